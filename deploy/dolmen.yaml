@@ -18,7 +18,7 @@
 #wal-dir: ""
 
 # Where applied data is kept: 'pebble' or 'rocksdb' on disk, 'memory' in memory with checkpoint files.
-# 'rocksdb' is part of programs that were built with it. Dolmen only.
+# 'rocksdb' needs a build that includes it. Dolmen only.
 #storage-engine: pebble
 
 # Where to listen for other members.
@@ -27,10 +27,10 @@
 # Where to listen for clients: gRPC, and HTTP unless --listen-client-http-urls is set.
 #listen-client-urls: http://localhost:2379
 
-# Where to listen for HTTP clients only; takes HTTP away from --listen-client-urls.
+# Where to listen for HTTP clients only. If set, --listen-client-urls serves only gRPC.
 #listen-client-http-urls: ""
 
-# Applied entries after which the store is flushed and the raft log truncated.
+# Number of applied entries after which the store is flushed and the raft log is truncated.
 #snapshot-count: 10000
 
 # Milliseconds between the leader's heartbeats.
@@ -39,61 +39,63 @@
 # Milliseconds without a leader after which a member campaigns; at least 5 heartbeats.
 #election-timeout: 1000
 
-# Raft log files to keep, 0 for all.
+# Number of raft log files to keep; 0 keeps all.
 #max-wals: 5
 
-# Keep this process in RAM.
+# Lock the memory of this process in RAM.
 #memory-mlock: false
 
 # Serve the JSON gateway under /v3.
 #enable-grpc-gateway: true
 
-# Named switches, 'A=true,B=false'; --help lists them.
+# Feature gates to turn on or off, as in 'A=true,B=false'; --help lists them.
 #feature-gates: ""
 
-# Most stored data, in bytes or as in 8G; above it writes are refused. 0 is the default of 2 GiB, below 0 no
-# limit. Changes while running.
+# Maximum size of the stored data, such as 8G; writes beyond it are refused. 0 means 2 GiB, and a negative
+# value means no limit. Changes while running.
 #quota-backend-bytes: 0
 
-# Memory for the engine, resident values and responses in flight, in bytes or as in 512M or 2GiB; 0 is a share
-# of the memory of the machine. Dolmen only.
+# Memory for the engine, resident values and responses in flight, in bytes or with a unit (512M, 2GiB); 0 uses
+# a share of the machine's memory. Dolmen only.
 #memory-budget: 0
 
-# Most operations in one transaction. Changes while running.
+# Maximum number of operations in a transaction. Changes while running.
 #max-txn-ops: 128
 
-# Largest request, in bytes or as in 1.5M. Changes while running.
+# Maximum size of a request, in bytes or with a unit (1.5M). Changes while running.
 #max-request-bytes: 1572864
 
-# Most requests that may wait to enter the raft log; more are refused with 'too many requests'. Dolmen only.
+# Maximum number of requests waiting to enter the raft log; more are refused with 'too many requests'. Dolmen
+# only.
 #max-queued-requests: 16384
 
-# Most bytes of events queued on one watch stream for a slow client, or as in 4M; later events are read from
-# the store when it is ready. Dolmen only.
+# Maximum size of the events queued on one watch stream, in bytes or with a unit (4M). A slow client gets later
+# events from the store when it is ready. Dolmen only.
 #watch-queue-size: 4M
 
-# Size of a message when a client saves a snapshot, in bytes or as in 32K. Dolmen only.
+# Size of each message of a snapshot that a client saves, in bytes or with a unit (32K). Dolmen only.
 #snapshot-chunk-size: 32K
 
 # gRPC server for clients: 'grpc-go', or 'dolmen', which is faster. Dolmen only.
 #grpc-transport: dolmen
 
-# Most streams that one connection may hold open.
+# Maximum number of open streams per connection.
 #max-concurrent-streams: 4294967295
 
-# Shortest interval at which a client may ping.
+# Minimum interval between a client's pings.
 #grpc-keepalive-min-time: 5s
 
 # Idle time after which the server pings a connection; 0 turns it off.
 #grpc-keepalive-interval: 2h0m0s
 
-# Time to wait for the answer to a ping before closing the connection.
+# Time to wait for the response to a ping before closing the connection.
 #grpc-keepalive-timeout: 20s
 
 # How often the leader revokes expired leases; a lease may live this much longer than its TTL. Dolmen only.
 #lease-check-interval: 500ms
 
-# Longest time for a clean stop; then the process ends anyway. No acknowledged write is lost. Dolmen only.
+# Maximum time for a clean shutdown, after which the process exits anyway. No acknowledged write is lost.
+# Dolmen only.
 #shutdown-timeout: 30s
 
 socket-options:
@@ -107,30 +109,32 @@ socket-options:
 
 # ---- Clients ----
 
-# Requests a second of one client; more are refused. 0 is no limit. Dolmen only. Changes while running.
+# Maximum number of requests per second from one client; more are refused. 0 means no limit. Dolmen only.
+# Changes while running.
 #max-client-requests: 0
 
-# Connections of clients; more are refused. 0 is no limit. Dolmen only. Changes while running.
+# Maximum number of client connections; more are refused. 0 means no limit. Dolmen only. Changes while running.
 #max-connections: 0
 
-# Connections from one address; more are refused. 0 is no limit. Dolmen only. Changes while running.
+# Maximum number of connections from one address; more are refused. 0 means no limit. Dolmen only. Changes
+# while running.
 #max-client-connections: 0
 
-# Watches; more are refused. 0 is no limit. Dolmen only. Changes while running.
+# Maximum number of watches; more are refused. 0 means no limit. Dolmen only. Changes while running.
 #max-watches: 0
 
-# Watches of one client; more are refused. 0 is no limit. Dolmen only. Changes while running.
+# Maximum number of watches per client; more are refused. 0 means no limit. Dolmen only. Changes while running.
 #max-client-watches: 0
 
-# Leases; more are refused. 0 is no limit. Dolmen only. Changes while running.
+# Maximum number of leases; more are refused. 0 means no limit. Dolmen only. Changes while running.
 #max-leases: 0
 
-# Leases that one client has granted here and that have not ended; more are refused. 0 is no limit. Dolmen
-# only. Changes while running.
+# Maximum number of live leases that one client has created through this member; more are refused. 0 means no
+# limit. Dolmen only. Changes while running.
 #max-client-leases: 0
 
-# Longest response, in bytes or as in 64M, 2M at least; 0 is what gRPC can send, 2 GiB. Dolmen only. Changes
-# while running.
+# Maximum size of a response, in bytes or with a unit (64M), at least 2M; 0 means gRPC's limit of 2 GiB. Dolmen
+# only. Changes while running.
 #max-response-bytes: 0
 
 
@@ -140,19 +144,20 @@ socket-options:
 # of them belongs to. Dolmen only.
 #join: []
 
-# Number of machines in --join that found a cluster if there is none; the same on all of them. 0 never founds
-# one. Dolmen only.
+# Number of machines in --join that bootstrap a cluster if none exists; must be the same on all of them. 0
+# never bootstraps one. Dolmen only.
 #expect: 0
 
-# Hexadecimal ID of a cluster whose members call this machine, which founds a new one by --join nevertheless.
-# Dolmen only.
+# Hexadecimal ID of a cluster to ignore: --join may bootstrap a new cluster although members of that one
+# contact this machine. Dolmen only.
 #ignore-cluster: 0
 
-# Join a running cluster by --join without a peer certificate, for networks that only members can reach. Dolmen
-# only.
+# Let --join join a running cluster without a peer certificate, for networks that only members can reach.
+# Dolmen only.
 #insecure: false
 
-# Time after which the leader replaces a lost voter by a new member, at least 1m; 0 never does. Dolmen only.
+# Time after which the leader replaces a lost voter with a new member, at least 1m; 0 turns it off. Dolmen
+# only.
 #replace-after: 0s
 
 # This member's peer URLs, as other members reach them.
@@ -176,10 +181,10 @@ socket-options:
 # Ask for votes before raising the term, so that a returning member does not interrupt the leader.
 #pre-vote: true
 
-# History to keep: '5m', hours without a unit, or a number of revisions; 0 keeps all.
+# History to keep: a duration such as '5m' (a plain number means hours), or a number of revisions; 0 keeps all.
 #auto-compaction-retention: "0"
 
-# How to read --auto-compaction-retention: periodic or revision.
+# Whether --auto-compaction-retention is a duration (periodic) or a number of revisions (revision).
 #auto-compaction-mode: periodic
 
 discovery-config:
@@ -192,41 +197,41 @@ discovery-config:
     # gRPC endpoints of the discovery service.
     #endpoints: []
 
-    # Longest connect to discovery.
+    # Timeout for connecting to the discovery service.
     #dial-timeout: 2s
 
-    # Longest request to discovery.
+    # Timeout for a request to the discovery service.
     #request-timeout: 5s
 
-    # Idle time before pinging discovery.
+    # Idle time before pinging the discovery service.
     #keepalive-time: 2s
 
-    # Wait for the answer to that ping.
+    # Time to wait for the discovery service to respond to a ping.
     #keepalive-timeout: 6s
 
     secure:
 
-      # Talk to discovery without TLS.
+      # Connect to the discovery service without TLS.
       #insecure-transport: true
 
-      # Do not verify discovery's certificate; for tests.
+      # Do not verify the discovery service's certificate; for tests.
       #insecure-skip-tls-verify: false
 
-      # Client certificate for discovery.
+      # Client certificate for the discovery service.
       #cert: ""
 
-      # Key of that certificate.
+      # Private key for --discovery-cert.
       #key: ""
 
-      # CA that signed discovery's certificate.
+      # CA that signed the discovery service's certificate.
       #cacert: ""
 
     auth:
 
-      # User, or user:password, at discovery.
+      # User, or user:password, for the discovery service.
       #username: ""
 
-      # Password at discovery.
+      # Password for the discovery service.
       #password: ""
 
 # DNS domain whose SRV records name the members.
@@ -243,19 +248,19 @@ client-transport-security:
   # Certificate of the client listeners.
   #cert-file: ""
 
-  # Key of that certificate.
+  # Private key for --cert-file.
   #key-file: ""
 
-  # Certificate this member uses as a client of itself; else --cert-file.
+  # Client certificate for this member's connections to itself; defaults to --cert-file.
   #client-cert-file: ""
 
-  # Key of that certificate.
+  # Private key for --client-cert-file.
   #client-key-file: ""
 
   # Require a certificate from clients.
   #client-cert-auth: false
 
-  # Host names that a client's certificate may carry.
+  # Allowed host names in client certificates.
   #allowed-hostname: []
 
   # CA that signs clients' certificates.
@@ -264,25 +269,25 @@ client-transport-security:
   # Serve clients with a generated certificate.
   #auto-tls: false
 
-  # Common names that a client's certificate may carry.
+  # Allowed common names in client certificates.
   #allowed-cn: []
 
-  # Do not compare the certificate of a client of the metrics URLs with its address.
+  # On the metrics URLs, do not check that a client's certificate matches its address.
   #skip-client-san-verification: false
 
-# Years that a generated certificate is valid.
+# Validity of a generated certificate, in years.
 #self-signed-cert-validity: 1
 
-# TLS cipher suites by Go's names; empty leaves the choice to Go.
+# TLS cipher suites, named as in Go; empty uses Go's defaults.
 #cipher-suites: []
 
-# Lowest TLS version: TLS1.2 or TLS1.3.
+# Minimum TLS version: TLS1.2 or TLS1.3.
 #tls-min-version: TLS1.2
 
-# Highest TLS version: TLS1.2, TLS1.3, or empty for Go's.
+# Maximum TLS version: TLS1.2, TLS1.3, or empty for Go's default.
 #tls-max-version: ""
 
-# Origins allowed to call over HTTP from a browser; empty or * allows all.
+# Origins allowed to send HTTP requests from a browser (CORS); empty or * allows all.
 #cors: '*'
 
 # Host names allowed in HTTP requests without TLS; empty or * allows all.
@@ -296,13 +301,13 @@ peer-transport-security:
   # Certificate of the peer listeners.
   #cert-file: ""
 
-  # Key of that certificate.
+  # Private key for --peer-cert-file.
   #key-file: ""
 
-  # Certificate for calling other members; else --peer-cert-file.
+  # Client certificate for connections to other members; defaults to --peer-cert-file.
   #client-cert-file: ""
 
-  # Key of that certificate.
+  # Private key for --peer-client-cert-file.
   #client-key-file: ""
 
   # Require a certificate from other members.
@@ -311,28 +316,28 @@ peer-transport-security:
   # CA that signs members' certificates.
   #trusted-ca-file: ""
 
-  # Common names that a member's certificate may carry.
+  # Allowed common names in member certificates.
   #allowed-cn: []
 
-  # Host names that a member's certificate may carry.
+  # Allowed host names in member certificates.
   #allowed-hostname: []
 
   # Use a generated certificate for connections between members.
   #auto-tls: false
 
-  # Do not compare a member's certificate with its address.
+  # Do not check that a member's certificate matches its address.
   #skip-client-san-verification: false
 
 
 # ---- Auth ----
 
-# Kind of token and its options: simple, or jwt,...
+# Token type and its options: 'simple', or 'jwt,option=value,...'.
 #auth-token: simple
 
 # Cost factor of password hashes.
 #bcrypt-cost: 10
 
-# Seconds that a simple token lives without being used.
+# Seconds after which an unused simple token expires.
 #auth-token-ttl: 300
 
 # How often expired tokens are removed and changed key files are reloaded.
@@ -344,32 +349,32 @@ peer-transport-security:
 # Serve Go profiles under /debug/pprof/ on client URLs, as --log-level=debug does without --strict-security.
 #enable-pprof: false
 
-# Serve pages for browsers under /console/ on client URLs: 'off', 'read', or 'write' to allow editing too.
-# Dolmen only.
+# Serve the web console under /console/ on client URLs: 'off', 'read', or 'write' to allow editing too. Dolmen
+# only.
 #console: "off"
 
 # 'basic', or 'extensive' to add a latency histogram for each gRPC method.
 #metrics: basic
 
-# Where else to serve /metrics and health, without client traffic.
+# Additional URLs that serve /metrics and health checks, but no client traffic.
 #listen-metrics-urls: ""
 
 
 # ---- Logging ----
 
-# Only zap.
+# Logger to use; only zap is supported.
 #logger: zap
 
-# Comma list of stderr, stdout, systemd/journal or file paths; default is stderr.
+# Comma-separated list of stderr, stdout, systemd/journal or file paths; 'default' means stderr.
 #log-outputs: [default]
 
-# Lowest level written: debug, info, warn, error, panic, fatal. Changes while running.
+# Minimum level to log: debug, info, warn, error, panic, fatal. Changes while running.
 #log-level: info
 
-# json, console, or auto: console on a terminal and json elsewhere (always json when called etcd).
+# json, console, or auto: console on a terminal and json elsewhere (always json if the program is named etcd).
 #log-format: auto
 
-# Rotate the one log file of --log-outputs.
+# Rotate the log file; --log-outputs must name exactly one file.
 #enable-log-rotation: false
 
 # When to rotate: maxsize in MB, maxage in days, maxbackups, localtime, compress.
@@ -381,27 +386,27 @@ peer-transport-security:
 
 # ---- Audit log ----
 
-# Which requests get a line: 'none', 'auth' (logins, users, roles), 'write' (all changes too) or 'all'. Dolmen
+# Which requests to log: 'none', 'auth' (logins, users, roles), 'write' (all changes too) or 'all'. Dolmen
 # only. Changes while running.
 #audit-level: none
 
-# Levels for keys with a prefix, 'prefix=level,prefix=level'; the longest prefix wins. Dolmen only. Changes
-# while running.
+# Audit levels by key prefix, 'prefix=level,prefix=level'; the longest prefix wins. Dolmen only. Changes while
+# running.
 #audit-rules: []
 
-# File for these lines, or stdout. Dolmen only.
+# Path of the audit log, or stdout. Dolmen only.
 #audit-log: stdout
 
 # If lines cannot be written: 'drop' and count them, or 'block' the requests that need one. Dolmen only.
 #audit-policy: drop
 
-# MB after which a new file is begun. Dolmen only.
+# Size in MB at which the audit log is rotated. Dolmen only.
 #audit-max-size: 100
 
-# Days that old files are kept; 0 keeps them. Dolmen only.
+# Days to keep rotated files; 0 means no limit. Dolmen only.
 #audit-max-age: 0
 
-# Old files to keep; 0 keeps all. Dolmen only.
+# Number of rotated files to keep; 0 keeps all. Dolmen only.
 #audit-max-backups: 10
 
 
@@ -414,36 +419,35 @@ peer-transport-security:
 # Time between two full snapshots, while there are changes. Dolmen only. Changes while running.
 #backup-full-every: 6h0m0s
 
-# For how long every state stays restorable, as in 30d; what is older is removed. 0 keeps all. Dolmen only.
-# Changes while running.
+# How long every state stays restorable, as in 30d; older data is removed. 0 keeps all. Dolmen only. Changes
+# while running.
 #backup-keep: 720h0m0s
 
-# Time between two drills, which restore the archive and compare it with what members had. 0 for none. Dolmen
-# only. Changes while running.
+# Time between two drills, which restore the archive and compare it with the members' data; 0 turns them off.
+# Dolmen only. Changes while running.
 #backup-verify-every: 168h0m0s
 
-# Most that a member keeps on its disk while the archive cannot be written, in bytes or as in 1G. Dolmen only.
-# Changes while running.
+# Maximum size of the backlog on a member's disk while the archive cannot be written, in bytes or with a unit
+# (1G). Dolmen only. Changes while running.
 #backup-backlog: 1G
 
-# Public keys of age (age1...) to encrypt the archive for, separated by commas. Dolmen only. Changes while
-# running.
+# Comma-separated age public keys (age1...) to encrypt the archive for. Dolmen only. Changes while running.
 #backup-recipients: ""
 
-# URL of an S3 server other than that of AWS. Dolmen only. Changes while running.
+# URL of an S3 server other than AWS. Dolmen only. Changes while running.
 #backup-s3-endpoint: ""
 
 # Region of the bucket. Dolmen only. Changes while running.
 #backup-s3-region: ""
 
-# Put the bucket into the path of URLs, not into the host name. Dolmen only. Changes while running.
+# Put the bucket name in the URL path instead of the host name. Dolmen only. Changes while running.
 #backup-s3-path-style: false
 
-# 'files': from AWS_ variables and files; 'instance': from the role of the machine or pod (IRSA, Pod Identity).
-# Dolmen only. Changes while running.
+# Source of the S3 credentials: 'files' for AWS_ variables and files, 'instance' for the role of the machine or
+# pod (IRSA, Pod Identity). Dolmen only. Changes while running.
 #backup-s3-credentials: files
 
-# Encryption by the server: AES256, or aws:kms with ':' and a key. Dolmen only. Changes while running.
+# Server-side encryption: AES256, aws:kms, or aws:kms:KEY. Dolmen only. Changes while running.
 #backup-s3-encryption: ""
 
 # CA that signed the server's certificate. Dolmen only. Changes while running.
@@ -456,20 +460,20 @@ peer-transport-security:
 # only.
 #pod-uid: ""
 
-# Name of the release. A member that serves records in the ConfigMap NAME-founded that its cluster exists.
-# Dolmen only.
+# Name of the Helm release. Once a member serves clients, it records in the ConfigMap NAME-founded that its
+# cluster exists. Dolmen only.
 #pod-release: ""
 
 # Point ID of a state that all pods restore, once. Dolmen only.
 #pod-restore-point: ""
 
-# Archive that has --pod-restore-point. Dolmen only.
+# Archive that contains --pod-restore-point. Dolmen only.
 #pod-restore-from: ""
 
 # File with the age key of that archive. Dolmen only.
 #pod-restore-identity: ""
 
-# Point ID from which a cluster has run; it is not restored again. Dolmen only.
+# Point ID from which a cluster has already run; it is not restored again. Dolmen only.
 #pod-restored: ""
 
 
@@ -484,40 +488,40 @@ peer-transport-security:
 # Service name in spans, the same on all members.
 #distributed-tracing-service-name: etcd
 
-# Instance id in spans, different on each member.
+# Instance ID in spans, different on each member.
 #distributed-tracing-instance-id: ""
 
-# Spans to export out of a million.
+# Number of spans to sample per million.
 #distributed-tracing-sampling-rate: 0
 
 
 # ---- Features ----
 
-# Period of comparing data between members; 0 turns it off.
+# Interval between checks that compare the members' data; 0 turns them off.
 #corrupt-check-time: 0s
 
-# Period of comparing compacted data between members.
+# Interval between checks that compare the members' compaction hashes.
 #compact-hash-check-time: 1m0s
 
-# Revisions deleted between two pauses of a compaction; 0 is the default of 1000.
+# Maximum number of revisions that a compaction deletes in one batch; 0 means 1000.
 #compaction-batch-limit: 0
 
-# Length of those pauses; 0 is the default of 10ms, and a number without a unit is nanoseconds: 1 is no pause.
+# Pause between compaction batches; 0 means 10ms. A number without a unit is nanoseconds, so 1 means no pause.
 #compaction-sleep-interval: 0s
 
-# Idle time after which a watch gets a progress notification; 0 is the default of 10m.
+# Idle time after which a watch gets a progress notification; 0 means 10m.
 #watch-progress-notify-interval: 0s
 
-# Log entries that take longer than this to apply. Changes while running.
+# Log a warning if applying entries takes longer than this. Changes while running.
 #warning-apply-duration: 100ms
 
-# Most learners in the cluster.
+# Maximum number of learners in the cluster.
 #max-learners: 1
 
-# Period of checking a running downgrade.
+# Interval between status checks during a downgrade.
 #downgrade-check-time: 5s
 
-# Entries kept in the log behind a snapshot for slow members.
+# Number of raft log entries kept after a snapshot, so that slow members can catch up.
 #snapshot-catchup-entries: 5000
 
 
@@ -526,8 +530,8 @@ peer-transport-security:
 # Start as a cluster of one, dropping the other members.
 #force-new-cluster: false
 
-# With --force-new-cluster: start although the backup has changes that this member lacks. Dolmen only.
+# With --force-new-cluster: start even if the backup has changes that this member lacks. Dolmen only.
 #accept-data-loss: false
 
-# Do not wait for the disk. A crash loses acknowledged writes.
+# Do not sync writes to disk. A crash loses acknowledged writes.
 #unsafe-no-fsync: false

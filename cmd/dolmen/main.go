@@ -152,7 +152,7 @@ func versionCommand(p *command.Process) *cobra.Command {
 	var form command.Format
 	cmd := &cobra.Command{
 		Use:     "version",
-		Short:   "Print the version of the program and of the etcd it is compatible with",
+		Short:   "Print the program's version and the compatible etcd version",
 		Example: "  dolmen version\n  dolmen version --json",
 		Args:    command.OnlyFlags(),
 		RunE: func(*cobra.Command, []string) error {

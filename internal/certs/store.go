@@ -267,7 +267,8 @@ func (s *Store) logExpired(u unit, e *expiry) {
 		return
 	}
 	s.cfg.Logger.Warn(
-		"an authority's certificate has expired, and connections that depend on it will fail; renew or remove it, which needs no restart", fields...)
+		"a CA certificate has expired, and connections that depend on it will fail; renew or remove it, "+
+			"which needs no restart", fields...)
 }
 
 // logChanges logs the changes that a check has found: new contents, new errors, and errors that
@@ -307,7 +308,8 @@ func newDescriptions(role string) descriptions {
 	labels := prometheus.Labels{"role": role}
 	return descriptions{
 		expiry: prometheus.NewDesc("dolmen_tls_certificate_expiry_seconds",
-			"When a certificate in use expires, in seconds since 1970. Of a file the 100 that expire first.",
+			"Unix time at which a certificate in use expires. Only the 100 certificates of each file that "+
+				"expire first are reported.",
 			[]string{"file", "subject", "serial"}, labels),
 		outdated: prometheus.NewDesc("dolmen_tls_file_outdated",
 			"1 if the file cannot be loaded, so that its previous content is in use.",

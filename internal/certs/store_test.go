@@ -335,7 +335,8 @@ func TestExpiredCertificateIsToldOf(t *testing.T) {
 // the member's certificate.
 func TestExpiredAuthorities(t *testing.T) {
 	const own = "a certificate has expired, and connections will fail; replace its file, which needs no restart"
-	const authority = "an authority's certificate has expired, and connections that depend on it will fail; renew or remove it, which needs no restart"
+	const authority = "a CA certificate has expired, and connections that depend on it will fail; renew or remove it, " +
+		"which needs no restart"
 	const soon = "a certificate expires within 30 days; replace its file, which needs no restart"
 	now := time.Now()
 	f := open(t, func(f *fixture, cfg *Config) {

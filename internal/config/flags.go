@@ -12,7 +12,7 @@ import (
 // The reasons why some options have no effect.
 const (
 	noBbolt     = "it tunes etcd's bbolt file, and this store has none"
-	noSnapshots = "it limits etcd's files of snapshots, and this store writes none"
+	noSnapshots = "it limits etcd's snapshot files, and this store writes none"
 	noWait      = "a single member leads at once, and members of a cluster wait as usual"
 )
 
@@ -29,26 +29,27 @@ func (t *optionTable) addMemberOptions(c *Config) {
 	t.urls(&c.ListenClientURLs, "listen-client-urls",
 		"Where to listen for clients: gRPC, and HTTP unless --listen-client-http-urls is set.")
 	t.urls(&c.ListenClientHTTPURLs, "listen-client-http-urls",
-		"Where to listen for HTTP clients only; takes HTTP away from --listen-client-urls.")
+		"Where to listen for HTTP clients only. If set, --listen-client-urls serves only gRPC.")
 	t.uint64(&c.SnapshotCount, "snapshot-count",
-		"Applied entries after which the store is flushed and the raft log truncated.")
+		"Number of applied entries after which the store is flushed and the raft log is truncated.")
 	t.value(millisValue{&c.HeartbeatInterval}, "heartbeat-interval", formNumber,
 		"Milliseconds between the leader's heartbeats.")
 	t.value(millisValue{&c.ElectionTimeout}, "election-timeout", formNumber,
 		"Milliseconds without a leader after which a member campaigns; at least 5 heartbeats.")
 	t.bool(&c.InitialElectionTickAdvance, "initial-election-tick-advance", "No effect: "+noWait+".").noEffect(noWait)
 	t.uint(&c.MaxSnapshots, "max-snapshots", "No effect: "+noSnapshots+". Deprecated.").noEffect(noSnapshots)
-	t.uint(&c.MaxWALs, "max-wals", "Raft log files to keep, 0 for all.")
-	t.bool(&c.MemoryMlock, "memory-mlock", "Keep this process in RAM.")
+	t.uint(&c.MaxWALs, "max-wals", "Number of raft log files to keep; 0 keeps all.")
+	t.bool(&c.MemoryMlock, "memory-mlock", "Lock the memory of this process in RAM.")
 	t.text(&c.Backend.FreelistType, "backend-bbolt-freelist-type", "No effect: "+noBbolt+".").noEffect(noBbolt)
 	t.duration(&c.Backend.BatchInterval, "backend-batch-interval", "No effect: "+noBbolt+".").noEffect(noBbolt)
 	t.int(&c.Backend.BatchLimit, "backend-batch-limit", "No effect: "+noBbolt+".").noEffect(noBbolt)
 	t.bool(&c.EnableGRPCGateway, "enable-grpc-gateway", "Serve the JSON gateway under /v3.")
 	t.duration(&c.RaftReadTimeout, "raft-read-timeout",
-		"Longest read on a connection between members; raised to 5s if shorter.").flagOnly()
+		"Read timeout of connections between members; raised to 5s if shorter.").flagOnly()
 	t.duration(&c.RaftWriteTimeout, "raft-write-timeout",
-		"Longest write on a connection between members; raised to 5s if shorter.").flagOnly()
-	t.value(&c.FeatureGates, "feature-gates", formWords, "Named switches, 'A=true,B=false'; --help lists them.")
+		"Write timeout of connections between members; raised to 5s if shorter.").flagOnly()
+	t.value(&c.FeatureGates, "feature-gates", formWords,
+		"Feature gates to turn on or off, as in 'A=true,B=false'; --help lists them.")
 }
 
 // engineUsage returns the help text of --storage-engine, such as "Where applied data is kept:
@@ -64,7 +65,7 @@ func engineUsage(engines engine.Descriptions) string {
 		}
 		names[e.Storage] = append(names[e.Storage], name)
 		if e.BuildTag != "" {
-			optional = append(optional, name+" is part of programs that were built with it. ")
+			optional = append(optional, name+" needs a build that includes it. ")
 		}
 	}
 	for i, place := range places {
@@ -77,33 +78,36 @@ func engineUsage(engines engine.Descriptions) string {
 // addLimitOptions adds the limits of requests, memory and connections.
 func (t *optionTable) addLimitOptions(c *Config) {
 	t.value(etcdSizeValue[int64]{&c.QuotaBackendBytes}, "quota-backend-bytes", formBytes,
-		"Most stored data, in bytes or as in 8G; above it writes are refused. 0 is the default of 2 GiB, below 0 no limit.").reloads()
+		"Maximum size of the stored data, such as 8G; writes beyond it are refused. 0 means 2 GiB, and a "+
+			"negative value means no limit.").reloads()
 	t.value(sizeValue{&c.MemoryBudget}, "memory-budget", formBytes,
-		"Memory for the engine, resident values and responses in flight, in bytes or as in 512M or 2GiB; "+
-			"0 is a share of the memory of the machine. Dolmen only.")
-	t.uint(&c.MaxTxnOps, "max-txn-ops", "Most operations in one transaction.").reloads()
+		"Memory for the engine, resident values and responses in flight, in bytes or with a unit (512M, "+
+			"2GiB); 0 uses a share of the machine's memory. Dolmen only.")
+	t.uint(&c.MaxTxnOps, "max-txn-ops", "Maximum number of operations in a transaction.").reloads()
 	t.value(etcdSizeValue[uint]{&c.MaxRequestBytes}, "max-request-bytes", formBytes,
-		"Largest request, in bytes or as in 1.5M.").reloads()
+		"Maximum size of a request, in bytes or with a unit (1.5M).").reloads()
 	t.uint(&c.MaxQueuedRequests, "max-queued-requests",
-		"Most requests that may wait to enter the raft log; more are refused with 'too many requests'. Dolmen only.")
+		"Maximum number of requests waiting to enter the raft log; more are refused with 'too many "+
+			"requests'. Dolmen only.")
 	t.value(sizeValue{&c.WatchQueueBytes}, "watch-queue-size", formBytes,
-		"Most bytes of events queued on one watch stream for a slow client, or as in 4M; later events are read from the "+
-			"store when it is ready. Dolmen only.")
+		"Maximum size of the events queued on one watch stream, in bytes or with a unit (4M). A slow "+
+			"client gets later events from the store when it is ready. Dolmen only.")
 	t.value(sizeValue{&c.SnapshotChunkBytes}, "snapshot-chunk-size", formBytes,
-		"Size of a message when a client saves a snapshot, in bytes or as in 32K. Dolmen only.")
+		"Size of each message of a snapshot that a client saves, in bytes or with a unit (32K). Dolmen only.")
 	t.value(choiceValue{p: &c.GRPC.Transport, choices: Transports()}, "grpc-transport", formText,
 		"gRPC server for clients: 'grpc-go', or 'dolmen', which is faster. Dolmen only.")
 	t.value(intValue[uint32]{&c.GRPC.MaxConcurrentStreams}, "max-concurrent-streams", formNumber,
-		"Most streams that one connection may hold open.")
-	t.duration(&c.GRPC.KeepAliveMinTime, "grpc-keepalive-min-time", "Shortest interval at which a client may ping.")
+		"Maximum number of open streams per connection.")
+	t.duration(&c.GRPC.KeepAliveMinTime, "grpc-keepalive-min-time", "Minimum interval between a client's pings.")
 	t.duration(&c.GRPC.KeepAliveInterval, "grpc-keepalive-interval",
 		"Idle time after which the server pings a connection; 0 turns it off.")
 	t.duration(&c.GRPC.KeepAliveTimeout, "grpc-keepalive-timeout",
-		"Time to wait for the answer to a ping before closing the connection.")
+		"Time to wait for the response to a ping before closing the connection.")
 	t.duration(&c.LeaseCheckInterval, "lease-check-interval",
 		"How often the leader revokes expired leases; a lease may live this much longer than its TTL. Dolmen only.")
 	t.duration(&c.ShutdownTimeout, "shutdown-timeout",
-		"Longest time for a clean stop; then the process ends anyway. No acknowledged write is lost. Dolmen only.")
+		"Maximum time for a clean shutdown, after which the process exits anyway. No acknowledged write is "+
+			"lost. Dolmen only.")
 	t.bool(&c.SocketReusePort, "socket-reuse-port",
 		"Set SO_REUSEPORT on listeners.").withKey("socket-options.reuse-port")
 	t.bool(&c.SocketReuseAddress, "socket-reuse-address",
@@ -115,10 +119,11 @@ func (t *optionTable) addLimitOptions(c *Config) {
 func (t *optionTable) addClientOptions(c *Config) {
 	t.group = "Clients"
 	for _, l := range clientLimits() {
-		t.int(&c.ClientLimits[l.kind], l.name, l.usage+"; more are refused. 0 is no limit. Dolmen only.").reloads()
+		t.int(&c.ClientLimits[l.kind], l.name, l.usage+"; more are refused. 0 means no limit. Dolmen only.").reloads()
 	}
 	t.value(sizeValue{&c.MaxResponseBytes}, "max-response-bytes", formBytes,
-		"Longest response, in bytes or as in 64M, 2M at least; 0 is what gRPC can send, 2 GiB. Dolmen only.").reloads()
+		"Maximum size of a response, in bytes or with a unit (64M), at least 2M; 0 means gRPC's limit of 2 "+
+			"GiB. Dolmen only.").reloads()
 }
 
 // clientLimit describes a limit on clients, and its flag.
@@ -130,13 +135,14 @@ type clientLimit struct {
 // clientLimits returns all limits that are flags. A new limit needs only a line here and a Kind.
 func clientLimits() []clientLimit {
 	return []clientLimit{
-		{limit.Requests, "max-client-requests", "Requests a second of one client"},
-		{limit.Connections, "max-connections", "Connections of clients"},
-		{limit.ClientConnections, "max-client-connections", "Connections from one address"},
-		{limit.Watches, "max-watches", "Watches"},
-		{limit.ClientWatches, "max-client-watches", "Watches of one client"},
-		{limit.Leases, "max-leases", "Leases"},
-		{limit.ClientLeases, "max-client-leases", "Leases that one client has granted here and that have not ended"},
+		{limit.Requests, "max-client-requests", "Maximum number of requests per second from one client"},
+		{limit.Connections, "max-connections", "Maximum number of client connections"},
+		{limit.ClientConnections, "max-client-connections", "Maximum number of connections from one address"},
+		{limit.Watches, "max-watches", "Maximum number of watches"},
+		{limit.ClientWatches, "max-client-watches", "Maximum number of watches per client"},
+		{limit.Leases, "max-leases", "Maximum number of leases"},
+		{limit.ClientLeases, "max-client-leases",
+			"Maximum number of live leases that one client has created through this member"},
 	}
 }
 
@@ -146,13 +152,17 @@ func (t *optionTable) addClusterOptions(c *Config) {
 	t.value(peerListValue{&c.Join}, "join", formList,
 		"Machines of the cluster, as in '10.0.0.1,10.0.0.2,10.0.0.3'; a member without data joins the cluster that one of them belongs to. Dolmen only.")
 	t.uint(&c.Expect, "expect",
-		"Number of machines in --join that found a cluster if there is none; the same on all of them. 0 never founds one. Dolmen only.")
+		"Number of machines in --join that bootstrap a cluster if none exists; must be the same on all of "+
+			"them. 0 never bootstraps one. Dolmen only.")
 	t.value(clusterIDValue{&c.IgnoreCluster}, "ignore-cluster", formNumber,
-		"Hexadecimal ID of a cluster whose members call this machine, which founds a new one by --join nevertheless. Dolmen only.")
+		"Hexadecimal ID of a cluster to ignore: --join may bootstrap a new cluster although members of "+
+			"that one contact this machine. Dolmen only.")
 	t.bool(&c.Insecure, "insecure",
-		"Join a running cluster by --join without a peer certificate, for networks that only members can reach. Dolmen only.")
+		"Let --join join a running cluster without a peer certificate, for networks that only members can "+
+			"reach. Dolmen only.")
 	t.duration(&c.ReplaceAfter, "replace-after",
-		"Time after which the leader replaces a lost voter by a new member, at least 1m; 0 never does. Dolmen only.")
+		"Time after which the leader replaces a lost voter with a new member, at least 1m; 0 turns it off. "+
+			"Dolmen only.")
 	t.urls(&c.AdvertisePeerURLs, "initial-advertise-peer-urls", "This member's peer URLs, as other members reach them.")
 	t.value(textValue{&c.InitialCluster}, "initial-cluster", formWords,
 		"Members at bootstrap, 'name=peer-url,name=peer-url'.")
@@ -167,9 +177,10 @@ func (t *optionTable) addClusterOptions(c *Config) {
 	t.bool(&c.PreVote, "pre-vote",
 		"Ask for votes before raising the term, so that a returning member does not interrupt the leader.")
 	t.text(&c.AutoCompactionRetention, "auto-compaction-retention",
-		"History to keep: '5m', hours without a unit, or a number of revisions; 0 keeps all.")
+		"History to keep: a duration such as '5m' (a plain number means hours), or a number of revisions; "+
+			"0 keeps all.")
 	t.text(&c.AutoCompactionMode, "auto-compaction-mode",
-		"How to read --auto-compaction-retention: periodic or revision.")
+		"Whether --auto-compaction-retention is a duration (periodic) or a number of revisions (revision).")
 	t.value(v2StagesValue{}, "v2-deprecation", formText, "No effect. Deprecated.").withHelpDefault("write-only")
 }
 
@@ -181,25 +192,29 @@ func (t *optionTable) addDiscoveryOptions(d *Discovery) {
 	t.value(sortedListValue{&d.Endpoints}, "discovery-endpoints", formList,
 		"gRPC endpoints of the discovery service.").withKey(in + "client.endpoints")
 	t.duration(&d.DialTimeout, "discovery-dial-timeout",
-		"Longest connect to discovery.").withKey(in + "client.dial-timeout")
+		"Timeout for connecting to the discovery service.").withKey(in + "client.dial-timeout")
 	t.duration(&d.RequestTimeout, "discovery-request-timeout",
-		"Longest request to discovery.").withKey(in + "client.request-timeout")
+		"Timeout for a request to the discovery service.").withKey(in + "client.request-timeout")
 	t.duration(&d.KeepAliveTime, "discovery-keepalive-time",
-		"Idle time before pinging discovery.").withKey(in + "client.keepalive-time")
+		"Idle time before pinging the discovery service.").withKey(in + "client.keepalive-time")
 	t.duration(&d.KeepAliveTimeout, "discovery-keepalive-timeout",
-		"Wait for the answer to that ping.").withKey(in + "client.keepalive-timeout")
+		"Time to wait for the discovery service to respond to a ping.").withKey(in + "client.keepalive-timeout")
 	t.bool(&d.InsecureTransport, "discovery-insecure-transport",
-		"Talk to discovery without TLS.").withKey(in + "client.secure.insecure-transport")
+		"Connect to the discovery service without TLS.").withKey(in + "client.secure.insecure-transport")
 	t.bool(&d.InsecureSkipVerify, "discovery-insecure-skip-tls-verify",
-		"Do not verify discovery's certificate; for tests.").withKey(in + "client.secure.insecure-skip-tls-verify")
-	t.text(&d.CertFile, "discovery-cert", "Client certificate for discovery.").withKey(in + "client.secure.cert")
-	t.text(&d.KeyFile, "discovery-key", "Key of that certificate.").withKey(in + "client.secure.key")
+		"Do not verify the discovery service's certificate; for tests.").
+		withKey(in + "client.secure.insecure-skip-tls-verify")
+	t.text(&d.CertFile, "discovery-cert",
+		"Client certificate for the discovery service.").withKey(in + "client.secure.cert")
+	t.text(&d.KeyFile, "discovery-key", "Private key for --discovery-cert.").withKey(in + "client.secure.key")
 	t.text(&d.CAFile, "discovery-cacert",
-		"CA that signed discovery's certificate.").withKey(in + "client.secure.cacert")
-	t.text(&d.User, "discovery-user", "User, or user:password, at discovery.").withKey(in + "client.auth.username")
-	t.text(&d.Password, "discovery-password", "Password at discovery.").withKey(in + "client.auth.password")
+		"CA that signed the discovery service's certificate.").withKey(in + "client.secure.cacert")
+	t.text(&d.User, "discovery-user",
+		"User, or user:password, for the discovery service.").withKey(in + "client.auth.username")
+	t.text(&d.Password, "discovery-password",
+		"Password for the discovery service.").withKey(in + "client.auth.password")
 	t.value(choiceValue{p: &d.Fallback, choices: []string{fallbackExit, fallbackProxy}},
-		"discovery-fallback", formText, "What to do when discovery fails; only 'exit' is left.").flagOnly()
+		"discovery-fallback", formText, "What to do when discovery fails; only 'exit' is still supported.").flagOnly()
 	t.text(&d.SRVDomain, "discovery-srv", "DNS domain whose SRV records name the members.")
 	t.text(&d.SRVServiceName, "discovery-srv-name", "Suffix of the SRV service name.")
 }
@@ -210,27 +225,28 @@ func (t *optionTable) addSecurityOptions(c *Config) {
 	t.group = "Security"
 	s := &c.ClientTLS
 	t.text(&s.CertFile, "cert-file", "Certificate of the client listeners.").withKey(in + "cert-file").reloadsFiles()
-	t.text(&s.KeyFile, "key-file", "Key of that certificate.").withKey(in + "key-file").reloadsFiles()
+	t.text(&s.KeyFile, "key-file", "Private key for --cert-file.").withKey(in + "key-file").reloadsFiles()
 	t.text(&s.ClientCertFile, "client-cert-file",
-		"Certificate this member uses as a client of itself; else --cert-file.").withKey(in + "client-cert-file").
+		"Client certificate for this member's connections to itself; defaults to --cert-file.").
+		withKey(in + "client-cert-file").
 		reloadsFiles()
 	t.text(&s.ClientKeyFile, "client-key-file",
-		"Key of that certificate.").withKey(in + "client-key-file").reloadsFiles()
+		"Private key for --client-cert-file.").withKey(in + "client-key-file").reloadsFiles()
 	t.bool(&s.ClientCertAuth, "client-cert-auth",
 		"Require a certificate from clients.").withKey(in + "client-cert-auth")
-	t.text(&s.CRLFile, "client-crl-file", "Revoked client certificates.").flagOnly().reloadsFiles()
+	t.text(&s.CRLFile, "client-crl-file", "Revocation list (CRL) for client certificates.").flagOnly().reloadsFiles()
 	t.value(listValue{&s.AllowedHostnames}, "client-cert-allowed-hostname", formList,
-		"Host names that a client's certificate may carry.").withKey(in + "allowed-hostname")
+		"Allowed host names in client certificates.").withKey(in + "allowed-hostname")
 	t.text(&s.TrustedCAFile, "trusted-ca-file",
 		"CA that signs clients' certificates.").withKey(in + "trusted-ca-file").reloadsFiles()
 	t.bool(&s.AutoTLS, "auto-tls", "Serve clients with a generated certificate.").withKey(in + "auto-tls")
-	t.uint(&c.SelfSignedCertValidity, "self-signed-cert-validity", "Years that a generated certificate is valid.")
+	t.uint(&c.SelfSignedCertValidity, "self-signed-cert-validity", "Validity of a generated certificate, in years.")
 	t.value(listValue{&c.CipherSuites}, "cipher-suites", formList,
-		"TLS cipher suites by Go's names; empty leaves the choice to Go.")
-	t.text(&c.TLSMinVersion, "tls-min-version", "Lowest TLS version: TLS1.2 or TLS1.3.")
-	t.text(&c.TLSMaxVersion, "tls-max-version", "Highest TLS version: TLS1.2, TLS1.3, or empty for Go's.")
+		"TLS cipher suites, named as in Go; empty uses Go's defaults.")
+	t.text(&c.TLSMinVersion, "tls-min-version", "Minimum TLS version: TLS1.2 or TLS1.3.")
+	t.text(&c.TLSMaxVersion, "tls-max-version", "Maximum TLS version: TLS1.2, TLS1.3, or empty for Go's default.")
 	t.value(originListValue{&c.CORS}, "cors", formWords,
-		"Origins allowed to call over HTTP from a browser; empty or * allows all.")
+		"Origins allowed to send HTTP requests from a browser (CORS); empty or * allows all.")
 	t.value(hostListValue{&c.HostWhitelist}, "host-whitelist", formWords,
 		"Host names allowed in HTTP requests without TLS; empty or * allows all.")
 	t.bool(&c.StrictSecurity, "strict-security",
@@ -242,9 +258,9 @@ func fileOnlyOptions(c *Config) []*option {
 	const in = "client-transport-security."
 	t := emptyOptionTable()
 	t.value(listValue{&c.ClientTLS.AllowedCNs}, "client-cert-allowed-cn", formList,
-		"Common names that a client's certificate may carry.").withKey(in + "allowed-cn")
+		"Allowed common names in client certificates.").withKey(in + "allowed-cn")
 	t.bool(&c.ClientTLS.SkipClientSANVerification, "client-skip-client-san-verification",
-		"Do not compare the certificate of a client of the metrics URLs with its address.").
+		"On the metrics URLs, do not check that a client's certificate matches its address.").
 		withKey(in + "skip-client-san-verification")
 	return t.options
 }
@@ -253,33 +269,35 @@ func fileOnlyOptions(c *Config) []*option {
 func (t *optionTable) addPeerTLSOptions(s *TLS) {
 	const in = "peer-transport-security."
 	t.text(&s.CertFile, "peer-cert-file", "Certificate of the peer listeners.").withKey(in + "cert-file").reloadsFiles()
-	t.text(&s.KeyFile, "peer-key-file", "Key of that certificate.").withKey(in + "key-file").reloadsFiles()
+	t.text(&s.KeyFile, "peer-key-file", "Private key for --peer-cert-file.").withKey(in + "key-file").reloadsFiles()
 	t.text(&s.ClientCertFile, "peer-client-cert-file",
-		"Certificate for calling other members; else --peer-cert-file.").withKey(in + "client-cert-file").reloadsFiles()
+		"Client certificate for connections to other members; defaults to --peer-cert-file.").
+		withKey(in + "client-cert-file").reloadsFiles()
 	t.text(&s.ClientKeyFile, "peer-client-key-file",
-		"Key of that certificate.").withKey(in + "client-key-file").reloadsFiles()
+		"Private key for --peer-client-cert-file.").withKey(in + "client-key-file").reloadsFiles()
 	t.bool(&s.ClientCertAuth, "peer-client-cert-auth",
 		"Require a certificate from other members.").withKey(in + "client-cert-auth")
 	t.text(&s.TrustedCAFile, "peer-trusted-ca-file",
 		"CA that signs members' certificates.").withKey(in + "trusted-ca-file").reloadsFiles()
 	t.value(listValue{&s.AllowedCNs}, "peer-cert-allowed-cn", formList,
-		"Common names that a member's certificate may carry.").withKey(in + "allowed-cn")
+		"Allowed common names in member certificates.").withKey(in + "allowed-cn")
 	t.value(listValue{&s.AllowedHostnames}, "peer-cert-allowed-hostname", formList,
-		"Host names that a member's certificate may carry.").withKey(in + "allowed-hostname")
+		"Allowed host names in member certificates.").withKey(in + "allowed-hostname")
 	t.bool(&s.AutoTLS, "peer-auto-tls",
 		"Use a generated certificate for connections between members.").withKey(in + "auto-tls")
-	t.text(&s.CRLFile, "peer-crl-file", "Revoked member certificates.").flagOnly().reloadsFiles()
+	t.text(&s.CRLFile, "peer-crl-file", "Revocation list (CRL) for member certificates.").flagOnly().reloadsFiles()
 	t.bool(&s.SkipClientSANVerification, "peer-skip-client-san-verification",
-		"Do not compare a member's certificate with its address.").withKey(in + "skip-client-san-verification")
+		"Do not check that a member's certificate matches its address.").withKey(in + "skip-client-san-verification")
 }
 
 // addMonitoringOptions adds the options for tokens, profiles and metrics.
 func (t *optionTable) addMonitoringOptions(c *Config) {
 	t.group = "Auth"
-	t.text(&c.Auth.Token, "auth-token", "Kind of token and its options: simple, or jwt,...").reloadsFiles()
+	t.text(&c.Auth.Token, "auth-token",
+		"Token type and its options: 'simple', or 'jwt,option=value,...'.").reloadsFiles()
 	t.uint(&c.Auth.BcryptCost, "bcrypt-cost", "Cost factor of password hashes.")
 	t.value(secondsValue{&c.Auth.TokenTTL}, "auth-token-ttl", formNumber,
-		"Seconds that a simple token lives without being used.")
+		"Seconds after which an unused simple token expires.")
 	t.duration(&c.Auth.TokenCleanupInterval, "auth-token-cleanup-interval",
 		"How often expired tokens are removed and changed key files are reloaded.")
 
@@ -287,23 +305,25 @@ func (t *optionTable) addMonitoringOptions(c *Config) {
 	t.bool(&c.EnablePprof, "enable-pprof",
 		"Serve Go profiles under /debug/pprof/ on client URLs, as --log-level=debug does without --strict-security.")
 	t.value(choiceValue{p: &c.Console, choices: []string{ConsoleOff, ConsoleRead, ConsoleWrite}}, "console", formText,
-		"Serve pages for browsers under /console/ on client URLs: 'off', 'read', or 'write' to allow editing too. Dolmen only.")
+		"Serve the web console under /console/ on client URLs: 'off', 'read', or 'write' to allow editing "+
+			"too. Dolmen only.")
 	t.text(&c.Metrics, "metrics", "'basic', or 'extensive' to add a latency histogram for each gRPC method.")
 	t.urls(&c.ListenMetricsURLs, "listen-metrics-urls",
-		"Where else to serve /metrics and health, without client traffic.")
+		"Additional URLs that serve /metrics and health checks, but no client traffic.")
 }
 
 // addLogOptions adds the options of the log.
 func (t *optionTable) addLogOptions(c *Config) {
 	t.group = "Logging"
 	l := &c.Log
-	t.text(&l.Logger, "logger", "Only zap.")
+	t.text(&l.Logger, "logger", "Logger to use; only zap is supported.")
 	t.value(sortedListValue{&l.Outputs}, "log-outputs", formList,
-		"Comma list of stderr, stdout, systemd/journal or file paths; default is stderr.")
-	t.text(&l.Level, "log-level", "Lowest level written: debug, info, warn, error, panic, fatal.").reloads()
+		"Comma-separated list of stderr, stdout, systemd/journal or file paths; 'default' means stderr.")
+	t.text(&l.Level, "log-level", "Minimum level to log: debug, info, warn, error, panic, fatal.").reloads()
 	t.text(&l.Format, "log-format",
-		"json, console, or auto: console on a terminal and json elsewhere (always json when called etcd).")
-	t.bool(&l.Rotate, "enable-log-rotation", "Rotate the one log file of --log-outputs.")
+		"json, console, or auto: console on a terminal and json elsewhere (always json if the program is "+
+			"named etcd).")
+	t.bool(&l.Rotate, "enable-log-rotation", "Rotate the log file; --log-outputs must name exactly one file.")
 	t.text(&l.RotationJSON, "log-rotation-config-json",
 		"When to rotate: maxsize in MB, maxage in days, maxbackups, localtime, compress.")
 	t.duration(&c.WarningUnaryRequestDuration, "warning-unary-request-duration",
@@ -314,15 +334,16 @@ func (t *optionTable) addLogOptions(c *Config) {
 func (t *optionTable) addAuditOptions(a *Audit) {
 	t.group = "Audit log"
 	t.value(choiceValue{p: &a.Level, choices: audit.LevelNames()}, "audit-level", formText,
-		"Which requests get a line: 'none', 'auth' (logins, users, roles), 'write' (all changes too) or 'all'. Dolmen only.").reloads()
+		"Which requests to log: 'none', 'auth' (logins, users, roles), 'write' (all changes too) or 'all'. "+
+			"Dolmen only.").reloads()
 	t.value(listValue{&a.Rules}, "audit-rules", formList,
-		"Levels for keys with a prefix, 'prefix=level,prefix=level'; the longest prefix wins. Dolmen only.").reloads()
-	t.text(&a.Path, "audit-log", "File for these lines, or stdout. Dolmen only.")
+		"Audit levels by key prefix, 'prefix=level,prefix=level'; the longest prefix wins. Dolmen only.").reloads()
+	t.text(&a.Path, "audit-log", "Path of the audit log, or stdout. Dolmen only.")
 	t.value(choiceValue{p: &a.Policy, choices: []string{AuditDrop, AuditBlock}}, "audit-policy", formText,
 		"If lines cannot be written: 'drop' and count them, or 'block' the requests that need one. Dolmen only.")
-	t.uint(&a.MaxSize, "audit-max-size", "MB after which a new file is begun. Dolmen only.")
-	t.uint(&a.MaxAge, "audit-max-age", "Days that old files are kept; 0 keeps them. Dolmen only.")
-	t.uint(&a.MaxBackups, "audit-max-backups", "Old files to keep; 0 keeps all. Dolmen only.")
+	t.uint(&a.MaxSize, "audit-max-size", "Size in MB at which the audit log is rotated. Dolmen only.")
+	t.uint(&a.MaxAge, "audit-max-age", "Days to keep rotated files; 0 means no limit. Dolmen only.")
+	t.uint(&a.MaxBackups, "audit-max-backups", "Number of rotated files to keep; 0 keeps all. Dolmen only.")
 }
 
 // addBackupOptions adds the options of the continuous backup.
@@ -333,25 +354,28 @@ func (t *optionTable) addBackupOptions(b *live.Backup) {
 	t.duration(&b.FullEvery, "backup-full-every",
 		"Time between two full snapshots, while there are changes. Dolmen only.").reloads()
 	t.duration(&b.Keep, "backup-keep",
-		"For how long every state stays restorable, as in 30d; what is older is removed. 0 keeps all. Dolmen only.").
+		"How long every state stays restorable, as in 30d; older data is removed. 0 keeps all. Dolmen only.").
 		reloads()
 	t.duration(&b.VerifyEvery, "backup-verify-every",
-		"Time between two drills, which restore the archive and compare it with what members had. 0 for none. Dolmen only.").reloads()
+		"Time between two drills, which restore the archive and compare it with the members' data; 0 turns "+
+			"them off. Dolmen only.").reloads()
 	t.value(sizeValue{&b.Backlog}, "backup-backlog", formBytes,
-		"Most that a member keeps on its disk while the archive cannot be written, in bytes or as in 1G. Dolmen only.").
+		"Maximum size of the backlog on a member's disk while the archive cannot be written, in bytes or "+
+			"with a unit (1G). Dolmen only.").
 		reloads()
 	t.text(&b.Recipients, "backup-recipients",
-		"Public keys of age (age1...) to encrypt the archive for, separated by commas. Dolmen only.").reloads()
+		"Comma-separated age public keys (age1...) to encrypt the archive for. Dolmen only.").reloads()
 	s := &b.S3
-	t.text(&s.Endpoint, "backup-s3-endpoint", "URL of an S3 server other than that of AWS. Dolmen only.").reloads()
+	t.text(&s.Endpoint, "backup-s3-endpoint", "URL of an S3 server other than AWS. Dolmen only.").reloads()
 	t.text(&s.Region, "backup-s3-region", "Region of the bucket. Dolmen only.").reloads()
 	t.bool(&s.PathStyle, "backup-s3-path-style",
-		"Put the bucket into the path of URLs, not into the host name. Dolmen only.").reloads()
+		"Put the bucket name in the URL path instead of the host name. Dolmen only.").reloads()
 	t.value(choiceValue{p: &s.Credentials, choices: []string{BackupCredentialsFiles, BackupCredentialsInstance}},
 		"backup-s3-credentials", formText,
-		"'files': from AWS_ variables and files; 'instance': from the role of the machine or pod (IRSA, Pod Identity). Dolmen only.").reloads()
+		"Source of the S3 credentials: 'files' for AWS_ variables and files, 'instance' for the role of "+
+			"the machine or pod (IRSA, Pod Identity). Dolmen only.").reloads()
 	t.text(&s.Encryption, "backup-s3-encryption",
-		"Encryption by the server: AES256, or aws:kms with ':' and a key. Dolmen only.").reloads()
+		"Server-side encryption: AES256, aws:kms, or aws:kms:KEY. Dolmen only.").reloads()
 	t.text(&s.CAFile, "backup-s3-ca-file", "CA that signed the server's certificate. Dolmen only.").reloads()
 }
 
@@ -361,30 +385,32 @@ func (t *optionTable) addTracingOptions(c *Tracing) {
 	t.bool(&c.Enabled, "enable-distributed-tracing", "Export OpenTelemetry spans.")
 	t.value(hostPortValue{&c.Address}, "distributed-tracing-address", formText, "host:port of the collector.")
 	t.text(&c.ServiceName, "distributed-tracing-service-name", "Service name in spans, the same on all members.")
-	t.text(&c.InstanceID, "distributed-tracing-instance-id", "Instance id in spans, different on each member.")
-	t.int(&c.SamplingRate, "distributed-tracing-sampling-rate", "Spans to export out of a million.")
+	t.text(&c.InstanceID, "distributed-tracing-instance-id", "Instance ID in spans, different on each member.")
+	t.int(&c.SamplingRate, "distributed-tracing-sampling-rate", "Number of spans to sample per million.")
 }
 
 // addFeatureOptions adds the options of background jobs and other features.
 func (t *optionTable) addFeatureOptions(c *Config) {
 	t.group = "Features"
-	t.duration(&c.CorruptCheckTime, "corrupt-check-time", "Period of comparing data between members; 0 turns it off.")
+	t.duration(&c.CorruptCheckTime, "corrupt-check-time",
+		"Interval between checks that compare the members' data; 0 turns them off.")
 	t.duration(&c.CompactHashCheckTime, "compact-hash-check-time",
-		"Period of comparing compacted data between members.")
+		"Interval between checks that compare the members' compaction hashes.")
 	t.int(&c.CompactionBatchLimit, "compaction-batch-limit",
-		"Revisions deleted between two pauses of a compaction; 0 is the default of 1000.")
+		"Maximum number of revisions that a compaction deletes in one batch; 0 means 1000.")
 	t.value(pauseValue{&c.CompactionSleepInterval}, "compaction-sleep-interval", formDuration,
-		"Length of those pauses; 0 is the default of 10ms, and a number without a unit is nanoseconds: 1 is no pause.")
+		"Pause between compaction batches; 0 means 10ms. A number without a unit is nanoseconds, so 1 "+
+			"means no pause.")
 	t.duration(&c.WatchProgressNotifyInterval, "watch-progress-notify-interval",
-		"Idle time after which a watch gets a progress notification; 0 is the default of 10m.")
+		"Idle time after which a watch gets a progress notification; 0 means 10m.")
 	t.duration(&c.WarningApplyDuration, "warning-apply-duration",
-		"Log entries that take longer than this to apply.").reloads()
+		"Log a warning if applying entries takes longer than this.").reloads()
 	t.uint(&c.Backend.DefragThreshold, "bootstrap-defrag-threshold-megabytes",
 		"No effect: "+noBbolt+".").noEffect(noBbolt)
-	t.int(&c.MaxLearners, "max-learners", "Most learners in the cluster.")
-	t.duration(&c.DowngradeCheckTime, "downgrade-check-time", "Period of checking a running downgrade.")
+	t.int(&c.MaxLearners, "max-learners", "Maximum number of learners in the cluster.")
+	t.duration(&c.DowngradeCheckTime, "downgrade-check-time", "Interval between status checks during a downgrade.")
 	t.uint64(&c.SnapshotCatchUpEntries, "snapshot-catchup-entries",
-		"Entries kept in the log behind a snapshot for slow members.")
+		"Number of raft log entries kept after a snapshot, so that slow members can catch up.")
 }
 
 // addOtherOptions adds unsafe options, those that are no settings of the member, and flags of old
@@ -393,12 +419,13 @@ func (t *optionTable) addOtherOptions(c *Config) {
 	t.group = "Unsafe"
 	t.bool(&c.ForceNewCluster, "force-new-cluster", "Start as a cluster of one, dropping the other members.")
 	t.bool(&c.AcceptDataLoss, "accept-data-loss",
-		"With --force-new-cluster: start although the backup has changes that this member lacks. Dolmen only.")
-	t.bool(&c.UnsafeNoFsync, "unsafe-no-fsync", "Do not wait for the disk. A crash loses acknowledged writes.")
+		"With --force-new-cluster: start even if the backup has changes that this member lacks. Dolmen only.")
+	t.bool(&c.UnsafeNoFsync, "unsafe-no-fsync", "Do not sync writes to disk. A crash loses acknowledged writes.")
 
 	t.group = "Other"
 	t.text(&t.configFile, "config-file",
-		"YAML or JSON file to read instead of flags and environment; a duration is 10s, or an integer: seconds, from 1,000,000 on nanoseconds as in etcd.").flagOnly()
+		"YAML or JSON file to read instead of flags and environment. Write durations as 10s; a plain "+
+			"integer means seconds, or nanoseconds as in etcd if it is 1,000,000 or more.").flagOnly()
 	t.bool(&t.version, "version", "Print the versions and exit.").flagOnly()
 	for _, name := range []string{
 		"cluster-active-size", "cluster-remove-delay", "cluster-sync-interval", "config", "force",

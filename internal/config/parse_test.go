@@ -143,7 +143,7 @@ func TestAnotherEngine(t *testing.T) {
 	require.ErrorContains(t, err, "must be one of pebble, memory, slate, granite")
 	require.Contains(t, Help(offered),
 		"Where applied data is kept: 'pebble' or 'slate' on disk, 'memory' in memory, 'granite' on stone. "+
-			"'granite' is part of programs that were built with it. Dolmen only.\n")
+			"'granite' needs a build that includes it. Dolmen only.\n")
 	for _, f := range Flags(offered) {
 		if f.Name == "storage-engine" {
 			require.Equal(t, offered.Names(), f.Choices)

@@ -23,12 +23,13 @@ func (t *optionTable) addPodOptions(p *Pod) {
 		"UID of this member's pod. A removed member joins again without its data, but only in another pod. "+
 			"Dolmen only.")
 	t.text(&p.Release, "pod-release",
-		"Name of the release. A member that serves records in the ConfigMap NAME-founded that its cluster exists. "+
-			"Dolmen only.")
+		"Name of the Helm release. Once a member serves clients, it records in the ConfigMap NAME-founded "+
+			"that its cluster exists. Dolmen only.")
 	t.text(&p.RestorePoint, "pod-restore-point", "Point ID of a state that all pods restore, once. Dolmen only.")
-	t.text(&p.RestoreFrom, "pod-restore-from", "Archive that has --pod-restore-point. Dolmen only.")
+	t.text(&p.RestoreFrom, "pod-restore-from", "Archive that contains --pod-restore-point. Dolmen only.")
 	t.text(&p.RestoreIdentity, "pod-restore-identity", "File with the age key of that archive. Dolmen only.")
-	t.text(&p.Restored, "pod-restored", "Point ID from which a cluster has run; it is not restored again. Dolmen only.")
+	t.text(&p.Restored, "pod-restored",
+		"Point ID from which a cluster has already run; it is not restored again. Dolmen only.")
 }
 
 // checkPod checks the settings of a member in a pod.

@@ -64,7 +64,7 @@ func TestSample(t *testing.T) {
 const referenceHead = `# Configuration
 
 Every setting of a member. ` + "`make docs`" +
-	` writes this page from the program's flags, and a test holds it against them.
+	` writes this page from the program's flags, and a test checks that it is current.
 
 A setting is given in one of three ways:
 
@@ -139,7 +139,7 @@ func renderReference() string {
 			reloadCell(o))
 	}
 	b.WriteString(
-		"\n## Feature gates\n\nFor `--feature-gates`, as in `A=true,B=false`. Either value of each is taken.\n\n| gate | stage | default | no effect, because |\n|---|---|---|---|\n")
+		"\n## Feature gates\n\nFor `--feature-gates`, as in `A=true,B=false`. Each gate accepts both values.\n\n| gate | stage | default | no effect, because |\n|---|---|---|---|\n")
 	for _, gate := range KnownGates() {
 		fmt.Fprintf(&b, "| `%s` | %s | `%t` | %s |\n", gate.Name, strings.ToLower(gate.Stage), gate.Default,
 			gate.InertReason)
@@ -152,8 +152,8 @@ func renderReference() string {
 // writeFormer lists the flags of older versions of etcd.
 func writeFormer(b *strings.Builder) {
 	b.WriteString(
-		"\n## Flags of etcd 3.5 and 3.6\n\nThese flags are gone since etcd 3.7. They still work, as variables and in the file too, and the log names what has taken their place. " +
-			"It is refused to give both.\n\n| flag | now |\n|---|---|\n")
+		"\n## Flags of etcd 3.5 and 3.6\n\netcd 3.7 removed these flags. They still work, as variables and in the file too, and the log names their replacements. " +
+			"Setting both the old and the new flag is an error.\n\n| flag | now |\n|---|---|\n")
 	for _, f := range formerFlags() {
 		now := codeSpan(f.replacement())
 		switch {

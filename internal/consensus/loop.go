@@ -159,7 +159,7 @@ func (l *loop) reportLateHeartbeats(after time.Duration) {
 	}
 
 	l.node.counters.LateHeartbeats.Add(uint64(others))
-	l.node.cfg.Logger.Warn("leader failed to send out heartbeat on time; it had too little processor time",
+	l.node.cfg.Logger.Warn("leader failed to send out heartbeat on time; it had too little CPU time",
 		zap.Duration("heartbeat-interval", interval), zap.Duration("expected-duration", 2*interval),
 		zap.Duration("took", after))
 }

@@ -347,14 +347,14 @@ func newCompactionMetrics() *compactionMetrics {
 	}
 	return &compactionMetrics{
 		indexPause: histogram("index_compaction_pause_duration_milliseconds",
-			"How long writes waited for a step of compaction, which takes from index and engine at once.", 0.5, 14),
+			"How long writes waited for a compaction step, which deletes from both the index and the engine.", 0.5, 14),
 		pause: histogram("db_compaction_pause_duration_milliseconds",
-			"How long writes waited for a step of compaction, which takes from index and engine at once.", 1, 13),
+			"How long writes waited for a compaction step, which deletes from both the index and the engine.", 1, 13),
 		total: histogram("db_compaction_total_duration_milliseconds",
 			"How long compactions took, pauses included.", 100, 14),
 		last: prometheus.NewGauge(prometheus.GaugeOpts{
 			Name: "etcd_debugging_mvcc_db_compaction_last",
-			Help: "When the last compaction finished, in seconds since 1970.",
+			Help: "Unix time at which the last compaction finished.",
 		}),
 		keys: prometheus.NewCounter(prometheus.CounterOpts{
 			Name: "etcd_debugging_mvcc_db_compaction_keys_total", Help: "Revisions that compaction has removed.",

@@ -277,7 +277,7 @@ func (m *DiskMonitor) record(from membership.Member, r DiskReport) {
 	m.mu.Unlock()
 
 	if r.Level > before {
-		m.cfg.Logger.Warn("the disk of another member fills up; free some space on it",
+		m.cfg.Logger.Warn("the disk of another member is filling up; free some space on it",
 			zap.String("remote-member-name", from.Name),
 			zap.Stringer("remote-member-id", types.ID(from.ID)), zap.Bool("takes-writes", r.Level < DiskFull))
 	}

@@ -131,7 +131,7 @@ func TestMonitor(t *testing.T) {
 		require.ErrorContains(t, m.Check(), "writes are refused")
 		require.Equal(t, []string{"the disk of member a is nearly full", "the disk of member b is nearly full"},
 			m.Problems())
-		require.Equal(t, 1, c.said("the disk of another member fills up"))
+		require.Equal(t, 1, c.said("the disk of another member is filling up"))
 
 		c.answer, c.status.Lead = DiskAmple, 2
 		c.space = free(0)

@@ -255,7 +255,7 @@ func (l *Lessor) CheckpointAll() {
 		ctx, &pb.InternalRaftRequest{LeaseCheckpoint: checkpointRequest(nil)}, term,
 	); err != nil {
 		l.Logger.Warn(
-			"could not save the remaining times of all leases; the next leader gives some leases their whole time to live",
+			"could not save the remaining TTLs of all leases; the next leader gives some leases their full TTL",
 			zap.Error(err))
 	}
 }

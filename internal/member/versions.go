@@ -67,7 +67,7 @@ func NewVersionMonitor(c VersionConfig) (*VersionMonitor, error) {
 		clusterVersion: v.Members.ClusterVersion(),
 		membersChanged: make(chan struct{}, 1),
 		metric: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "etcd_cluster_version", Help: "1 for the cluster's version, 0 for one that it had before.",
+			Name: "etcd_cluster_version", Help: "1 for the current cluster version, 0 for earlier ones.",
 		}, []string{"cluster_version"}),
 	}
 	if err := k.checkDowngrade(k.clusterVersion); err != nil {

@@ -133,7 +133,7 @@ func allowMethod(method string, next http.HandlerFunc) http.HandlerFunc {
 func (h handler) writeJSON(w http.ResponseWriter, answer any) {
 	w.Header().Set("Content-Type", "application/json")
 	if err := json.NewEncoder(w).Encode(answer); err != nil {
-		h.Logger.Debug("could not answer another member", zap.Error(err))
+		h.Logger.Debug("could not send a response to another member", zap.Error(err))
 	}
 }
 

@@ -392,7 +392,8 @@ func (d *deliveries) checkWhileRefused(ctx context.Context, lg *zap.Logger) {
 
 		if n := d.endSlow(checked); n > 0 {
 			d.ended.Add(n)
-			lg.Warn("ended responses that clients read too slowly, because others were refused for lack of memory",
+			lg.Warn(
+				"aborted responses that clients read too slowly, because others were refused for lack of memory",
 				zap.Int64("responses", n))
 		}
 	}

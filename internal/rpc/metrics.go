@@ -87,7 +87,8 @@ func registerTransportMetrics(registry prometheus.Registerer, t *transport.Serve
 		}, func() float64 { return float64(t.Connections()) })),
 		registry.Register(prometheus.NewCounterFunc(prometheus.CounterOpts{
 			Name: "dolmen_transport_floods_total",
-			Help: "Connections that were ended because their clients sent too much that is no request, as resets and pings.",
+			Help: "Connections closed because the client sent too many frames other than requests, such as resets " +
+				"and pings.",
 		}, func() float64 { return float64(t.Floods()) })),
 	)
 	if err != nil {
@@ -157,8 +158,8 @@ func newCallMetrics(extensive bool) *callMetrics {
 		return prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, labels)
 	}
 	t := &callMetrics{
-		started: counter("grpc_server_started_total", "Requests that were begun.", labels...),
-		handled: counter("grpc_server_handled_total", "Requests that were ended, by their status.",
+		started: counter("grpc_server_started_total", "Started requests.", labels...),
+		handled: counter("grpc_server_handled_total", "Completed requests, by status code.",
 			append(labels, "grpc_code")...),
 		received: counter("grpc_server_msg_received_total", "Messages received from clients.", labels...),
 		sent:     counter("grpc_server_msg_sent_total", "Messages sent to clients.", labels...),

@@ -62,7 +62,7 @@ func newArchiving(m *Member, logged []*raftpb.Entry, logTime time.Time, applied 
 		return a
 	}
 	if err := writer.RemoveScratch(fsys, dir); err != nil {
-		m.lg.Warn("could not remove what a drill of the backup has left; remove it by hand", zap.String("path", dir),
+		m.lg.Warn("could not remove the files left by a backup drill; remove them by hand", zap.String("path", dir),
 			zap.Error(err))
 	}
 	if a.isEnabled() {

@@ -177,7 +177,7 @@ type clocks struct {
 func newClocks(c clocksConfig) *clocks {
 	return &clocks{cfg: c, differ: map[uint64]bool{}, metric: prometheus.NewGaugeVec(prometheus.GaugeOpts{
 		Name: "dolmen_peer_clock_difference_seconds",
-		Help: "By how much the clock of another member is ahead of that of this one.",
+		Help: "How far another member's clock is ahead of this member's clock.",
 	}, []string{"To"})}
 }
 
@@ -232,9 +232,10 @@ func (c *clocks) compare(ctx context.Context) {
 		}
 		if differs {
 			c.cfg.Logger.Warn(
-				"the clock of another member differs from that of this one; check that both machines synchronize their clocks", fields...)
+				"the clock of another member differs from this member's clock; "+
+					"check that both machines synchronize their clocks", fields...)
 		} else {
-			c.cfg.Logger.Info("the clock of another member agrees with that of this one again", fields...)
+			c.cfg.Logger.Info("the clock of another member agrees with this member's clock again", fields...)
 		}
 	}
 	for id := range c.differ {

@@ -133,7 +133,7 @@ func TestFoundedBesideAnother(t *testing.T) {
 			m, err := Open(t.Context(), cfg, zap.New(core))
 			require.NoError(t, err)
 			kill(m)
-			said := lines.FilterMessageSnippet("a member of --initial-cluster is of another cluster").All()
+			said := lines.FilterMessageSnippet("a member of --initial-cluster belongs to another cluster").All()
 			require.Len(t, said, 1)
 			for _, want := range tc.want {
 				require.Contains(t, said[0].ContextMap()["error"], strings.ReplaceAll(want, "AURL", a.URL))

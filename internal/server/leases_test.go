@@ -331,7 +331,7 @@ func TestStalledClientCostsNoLease(t *testing.T) {
 	m.lessor.Expiry.Promote(time.Now().Add(-10*time.Second), 0) // a part of their time has passed
 	stop(t, m)
 	require.Len(t, lines.FilterMessage("some requests were cut off").All(), 1)
-	require.Empty(t, lines.FilterMessageSnippet("could not save the remaining times").All())
+	require.Empty(t, lines.FilterMessageSnippet("could not save the remaining TTLs").All())
 
 	again, err := Open(t.Context(), cfg, zap.NewNop())
 	require.NoError(t, err)

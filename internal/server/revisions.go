@@ -47,7 +47,7 @@ type revisionHistory struct {
 func newRevisionHistory(m *Member) *revisionHistory {
 	r := &revisionHistory{member: m, writers: history.WriterIndex{Limit: history.MaxSpans}}
 	if err := r.writers.Load(m.disk.FileSystem(), r.path(datadir.WritersFile)); err != nil {
-		m.lg.Warn("the users of earlier revisions are unknown to this member", zap.Error(err))
+		m.lg.Warn("this member does not know which users wrote earlier revisions", zap.Error(err))
 	}
 	v := m.state.AcquireView()
 	defer v.Release()
@@ -80,7 +80,8 @@ func (r *revisionHistory) record(t *state.ApplyResult) {
 // saveWriters writes the writers of revisions to their file.
 func (r *revisionHistory) saveWriters() {
 	if err := r.writers.Save(r.member.disk.FileSystem(), r.path(datadir.WritersFile)); err != nil {
-		r.member.lg.Warn("the users of the last revisions are lost if this member stops", zap.Error(err))
+		r.member.lg.Warn("could not save which users wrote the latest revisions; this is lost if the member stops",
+			zap.Error(err))
 	}
 }
 
@@ -135,7 +136,7 @@ func (r *revisionHistory) close() {
 		return
 	}
 	if err := r.file.Close(); err != nil {
-		r.member.lg.Warn("the last times of revisions are lost", zap.Error(err))
+		r.member.lg.Warn("the times of the latest revisions are lost", zap.Error(err))
 	}
 	r.file = nil
 }
@@ -154,7 +155,7 @@ func (r *revisionHistory) sample(ctx context.Context, idle time.Duration) {
 		return // if this lasts, lookups report that the revisions of this time are unknown
 	}
 	if err := r.file.Add(time.Now(), revision); err != nil {
-		r.member.lg.Debug("a time of a revision is not stored", zap.Error(err))
+		r.member.lg.Debug("could not store the time of a revision", zap.Error(err))
 	}
 }
 

@@ -200,7 +200,7 @@ func newMetrics() *metrics {
 		events: duration("watch_stream_duration", "a response with events to a watch"),
 		perEvent: duration("watch_stream_duration_per_event",
 			"a response with events to a watch, divided by their number"),
-		control:  duration("control_stream_duration", "the answer to the creation or the end of a watch"),
+		control:  duration("control_stream_duration", "the response to creating or canceling a watch"),
 		progress: duration("progress_duration", "a watch's progress"),
 		promotions: prometheus.NewCounter(prometheus.CounterOpts{
 			Name: "etcd_server_learner_promote_successes", Help: "Learners that this member promoted as the leader.",

@@ -182,7 +182,7 @@ func serveVersion(cfg Config) http.HandlerFunc {
 func writeJSON(cfg Config, w http.ResponseWriter, r *http.Request, value any) {
 	w.Header().Set("Content-Type", "application/json")
 	if err := json.NewEncoder(w).Encode(value); err != nil {
-		cfg.Logger.Debug("could not answer a request", zap.String("path", r.URL.Path), zap.Error(err))
+		cfg.Logger.Debug("could not send a response", zap.String("path", r.URL.Path), zap.Error(err))
 	}
 }
 

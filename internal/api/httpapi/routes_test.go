@@ -85,7 +85,7 @@ func TestClientsThatLeave(t *testing.T) {
 	f := newFixture(t, &member{}, func(cfg *Config) { cfg.Revisions = &fixedRevisions{} })
 	for _, path := range []string{"/revision", peers.DolmenVersionPath} {
 		f.Client.ServeHTTP(goneWriter{httptest.NewRecorder()}, httptest.NewRequest(http.MethodGet, path+"?at=7", nil))
-		lines := f.logs.FilterMessage("could not answer a request").FilterField(zap.String("path", path)).All()
+		lines := f.logs.FilterMessage("could not send a response").FilterField(zap.String("path", path)).All()
 		require.Len(t, lines, 1, path)
 		require.Equal(t, "broken pipe", lines[0].ContextMap()["error"])
 	}

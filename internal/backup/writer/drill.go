@@ -235,11 +235,11 @@ func (d *Driller) try(ctx context.Context, target, point string, began time.Time
 		result = d.Status().DrillResult
 	case err != nil:
 		result.Failure, result.Verified = err.Error(), d.Status().Verified
-		d.Logger.Error("the backup could not be restored, or is not what members had; see docs/backup.md",
+		d.Logger.Error("the backup could not be restored, or differs from the members' data; see docs/backup.md",
 			zap.String("target", target), zap.Error(err))
 	default:
 		restored.At = result.Ended
-		d.Logger.Info("a drill has restored the backup, which is what members had", zap.String("target", target),
+		d.Logger.Info("a drill has restored the backup, and it matches the members' data", zap.String("target", target),
 			zap.Int64("revision", restored.Revision), zap.Duration("took", took))
 	}
 
@@ -314,7 +314,7 @@ func (d *Driller) saveResult(r DrillResult) {
 	d.change(func(s *DrillStatus) { s.DrillResult = r })
 	if err := files.WriteJSON(d.Files, filepath.Join(d.Dir, resultFile), record{r, d.pause}); err != nil {
 		d.Logger.Warn(
-			"could not write down the result of a drill of the backup; after a restart the next one comes earlier",
+			"could not save the result of a backup drill; after a restart the next drill runs earlier",
 			zap.Error(err))
 	}
 }

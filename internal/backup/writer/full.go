@@ -316,7 +316,7 @@ func (u *uploader) logFailure(ctx context.Context, work func(context.Context) er
 	if err := u.recoverPanic(func() error { return work(ctx) }); err != nil && ctx.Err() == nil {
 		u.status.addFailure()
 		u.Logger.Warn(
-			"could not complete the work that goes with a full snapshot of the backup; the next one repeats it",
+			"could not complete the maintenance for a full snapshot of the backup; the next snapshot retries it",
 			zap.Error(err))
 	}
 }
@@ -363,7 +363,8 @@ func (u *uploader) removeExpired(ctx context.Context) error {
 		switch {
 		case errors.Is(err, archive.ErrForbidden):
 			u.Logger.Info(
-				"the credentials of the backup may not remove what has expired; run 'dolmen backup prune' with others",
+				"the credentials of the backup may not remove expired objects; run 'dolmen backup prune' with "+
+					"credentials that may",
 				zap.Int("objects", len(names)-i))
 			return nil
 		case err != nil && !errors.Is(err, archive.ErrNotFound):
@@ -372,7 +373,7 @@ func (u *uploader) removeExpired(ctx context.Context) error {
 	}
 
 	if len(names) > 0 {
-		u.Logger.Info("removed what has expired from the backup", zap.Int("objects", len(names)),
+		u.Logger.Info("removed expired objects from the backup", zap.Int("objects", len(names)),
 			zap.Duration("keep", u.keep))
 	}
 	return nil

@@ -300,6 +300,6 @@ func (a *Archiver) findHole(l *archive.Line, found *line) {
 	}
 
 	a.status.addGap()
-	a.Logger.Warn("objects of the backup are gone; a full snapshot follows",
+	a.Logger.Warn("objects of the backup are missing; a full snapshot follows",
 		zap.Stringer("target", a.target), zap.String("line", l.ID), zap.Uint64("first-missing", to+1))
 }

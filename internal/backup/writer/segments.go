@@ -307,7 +307,7 @@ func (a *Archiver) reportGap(end, next uint64) {
 	}
 	a.status.addGap()
 	a.Logger.Warn(
-		"the backup has a gap: this member did not have the entries any more that came next; a full snapshot follows",
+		"the backup has a gap: this member no longer had the next entries; a full snapshot follows",
 		zap.Stringer("target", a.target), zap.Uint64("first-missing", end+1), zap.Uint64("last-missing", next-1))
 }
 
@@ -330,7 +330,8 @@ func (a *Archiver) reportClock(now time.Time) {
 	case a.clocks.reported == was:
 	case a.clocks.reported.isDisputed:
 		a.Logger.Warn(
-			"no majority of clocks agrees, those of the members and of the backup's target; times in the backup may be wrong, and nothing in it expires",
+			"no majority of clocks agrees among the members and the backup target; times in the backup may be "+
+				"wrong, and nothing in it expires",
 			zap.Duration("ahead", ahead))
 	case a.clocks.reported.isWrong:
 		a.Logger.Warn("the clock of this machine is wrong; the backup gets the time on which most clocks agree",

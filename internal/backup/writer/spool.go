@@ -117,7 +117,8 @@ func OpenSpool(o SpoolOptions, logged []*raftpb.Entry, applied uint64) *Spool {
 		if s.store.last.Index+1 < logged[0].GetIndex() {
 			// Entries between the spool and the log are gone. They were archived, see isSafe, or
 			// the member got a snapshot instead of them.
-			o.Logger.Info("the spool of the backup begins anew, behind what the raft log does not have any more")
+			o.Logger.Info(
+				"restarting the spool of the backup, because the raft log no longer has the entries that follow it")
 			s.store.clear()
 		}
 		s.store.logged = archive.Position{Index: logged[n-1].GetIndex(), Term: logged[n-1].GetTerm(), Time: o.LogTime}

@@ -211,9 +211,9 @@ func (a *Archiver) reportError(err error) {
 
 	switch {
 	case err != nil && !before:
-		a.Logger.Warn("the backup does not go on; it is tried again until it does", zap.Error(err))
+		a.Logger.Warn("the backup is stalled; retrying until it succeeds", zap.Error(err))
 	case err == nil && before:
-		a.Logger.Info("the backup goes on")
+		a.Logger.Info("the backup has resumed")
 	}
 }
 
@@ -279,16 +279,18 @@ func NewMetrics(status func() Status) []prometheus.Collector {
 			return flag(s.Enabled)
 		}),
 		// The end of the backup is the last archived entry, see Status.Writer.
-		gauge("writer", "Whether this member has written the end of the backup. One member of a cluster has.",
+		gauge("writer",
+			"Whether this member wrote the newest part of the backup. This is true of one member per cluster.",
 			func(s *Status) float64 { return flag(s.Writer) }),
-		gauge("lag_seconds", "For how long the oldest change has been missing in the backup.", func(s *Status) float64 {
+		gauge("lag_seconds", "Age of the oldest change that is not in the backup yet.", func(s *Status) float64 {
 			return s.LagSeconds
 		}),
-		gauge("backlog_bytes", "Files with entries that wait for the backup.", func(s *Status) float64 {
-			return float64(s.BacklogBytes)
-		}),
+		gauge("backlog_bytes", "Bytes of local files with entries that are waiting to be archived.",
+			func(s *Status) float64 {
+				return float64(s.BacklogBytes)
+			}),
 		gauge("last_full_timestamp_seconds",
-			"The time of the newest full snapshot in the backup, in seconds since 1970, 0 if none is known.",
+			"Unix time of the newest full snapshot in the backup, 0 if none is known.",
 			func(s *Status) float64 {
 				if s.LastFull == nil {
 					return 0
@@ -296,7 +298,7 @@ func NewMetrics(status func() Status) []prometheus.Collector {
 				return float64(s.LastFull.Time.Unix())
 			}),
 		gauge("last_verified_timestamp_seconds",
-			"When a drill last restored the backup as members had it, in seconds since 1970, 0 if none has.",
+			"Unix time of the last drill whose restored data matched the members' data, 0 if there was none.",
 			func(s *Status) float64 {
 				if s.Drill.Verified == nil {
 					return 0
@@ -304,15 +306,18 @@ func NewMetrics(status func() Status) []prometheus.Collector {
 				return float64(s.Drill.Verified.At.Unix())
 			}),
 		gauge("drill_failed",
-			"Whether the last drill could not restore the backup, or restored other data than members had.",
+			"Whether the last drill failed to restore the backup, or restored data that differs from the "+
+				"members' data.",
 			func(s *Status) float64 { return flag(s.Drill.Failure != "") }),
-		gauge("drill_skipped", "Whether a drill is due and cannot take place. /backup/status says why.",
+		gauge("drill_skipped", "Whether a drill is due but cannot run. /backup/status says why.",
 			func(s *Status) float64 { return flag(s.Drill.Skipped != "") }),
 		counter("uploaded_bytes_total", "Bytes written to the backup.", func(s *Status) int64 {
 			return s.UploadedBytes
 		}),
-		counter("gaps_total", "How often entries were missing in the backup.", func(s *Status) int64 { return s.Gaps }),
-		counter("failures_total", "Attempts to write the backup that failed.", func(s *Status) int64 {
+		counter("gaps_total", "Gaps in the backup, where entries are missing.", func(s *Status) int64 {
+			return s.Gaps
+		}),
+		counter("failures_total", "Failed attempts to write the backup.", func(s *Status) int64 {
 			return s.Failures
 		}),
 	}

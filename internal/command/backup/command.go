@@ -19,7 +19,7 @@ import (
 func NewCommand(p *command.Process, online ...*cobra.Command) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "backup COMMAND",
-		Short: "Look at a continuous backup, verify it, and take states out of it",
+		Short: "Inspect and verify a continuous backup, and export states from it",
 		Long: "Works on the archive that members with --backup-to write. TARGET is the same address: s3://bucket/prefix,\n" +
 			"file:///directory, or a directory. Only \"now\" and \"status\" ask a running member; the others need the\n" +
 			"target and its credentials.\n\n" +
@@ -147,11 +147,14 @@ func verifyCommand(p *command.Process) *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "verify TARGET",
-		Short: "Restore a state of the archive, compare it with what members had, and discard it",
-		Long: "Replays the archive from one full snapshot past the next, if there are two, up to a state. Checksums of the\n" +
-			"keys must be those that members computed while they ran, and leases, users, roles and members must equal\n" +
-			"those of the next full snapshot. It takes as much disk as two and a half copies of the data,\n" +
-			"and half a GiB. At the end it says which state can be restored, and where the archive has gaps. The exit status\n" +
+		Short: "Restore a state of the archive, compare it with the members' data, and discard it",
+		Long: "Replays the archive from one full snapshot past the next, if there are two, up to a state. " +
+			"Checksums of the\n" +
+			"keys must match those that members computed while they ran, and leases, users, roles and members " +
+			"must equal\n" +
+			"those of the next full snapshot. It needs disk space for two and a half copies of the data,\n" +
+			"plus half a GiB. At the end it says which state can be restored, and where the archive has gaps. " +
+			"The exit status\n" +
 			"is 1 if the state cannot be restored, or if something is damaged or different.",
 		Example: "  dolmen backup verify s3://bucket/prod\n  dolmen backup verify /mnt/backups/prod --at 14:03 --scratch-dir /var/tmp",
 		Args:    command.OneArgument("target"),
@@ -179,7 +182,7 @@ func verifyCommand(p *command.Process) *cobra.Command {
 	}
 	source.AddFlags(cmd.Flags())
 	source.AddPointFlags(cmd.Flags(), "latest")
-	cmd.Flags().StringVar(&scratch, "scratch-dir", "", "directory for temporary files (default that of the system)")
+	cmd.Flags().StringVar(&scratch, "scratch-dir", "", "directory for temporary files (default: the system's)")
 	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	return cmd
 }

@@ -106,8 +106,10 @@ func listCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "list TARGET",
 		Short: "List the clusters, times and revisions that can be restored",
-		Long: "Lists for each cluster of an archive the ranges in which every revision can be restored. A line of history is\n" +
-			"what a cluster went through; a restored cluster begins a new one. Two ranges of a line have a gap between them.\n\n" +
+		Long: "Lists for each cluster of an archive the ranges in which every revision can be restored. A " +
+			"timeline is the\n" +
+			"history of one cluster; a restored cluster begins a new one. Two ranges of a timeline have a gap " +
+			"between them.\n\n" +
 			"The exit status is 1 if there is no archive.",
 		Example: "  dolmen backup list s3://bucket/prod\n  dolmen backup list /mnt/backups/prod --json | jq .lines",
 		Args:    command.OneArgument("target"),
@@ -225,7 +227,8 @@ func labelCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "label TARGET NAME",
 		Short: "Give a cluster of an archive a name",
-		Long: "Gives a cluster a name for people. Other commands show it, and take it as --cluster. An empty name removes it.\n" +
+		Long: "Gives a cluster a readable name. Other commands show it, and accept it as --cluster. An empty " +
+			"name removes it.\n" +
 			"If the archive has several clusters, --cluster says which one is meant.",
 		Example: "  dolmen backup label s3://bucket/backups prod\n  dolmen backup label s3://bucket/backups test --cluster 20261220t143000z-9f3a1c02",
 		Args:    cobra.MaximumNArgs(2),

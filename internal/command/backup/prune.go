@@ -32,11 +32,15 @@ func pruneCommand(p *command.Process) *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "prune TARGET",
-		Short: "Remove, or only list, what is older than a period",
-		Long: "Removes the objects of an archive that no state of the last --keep needs. It is for members whose credentials\n" +
-			"may not delete. The period ends at the newest archived change, or at the present if a wrong clock has put\n" +
-			"that into the future. Members with --backup-keep remove a little less: their period ends at the full snapshot\n" +
-			"before the newest one. The newest state of each cluster always stays, and files of others are never touched.",
+		Short: "Remove or list the objects that are older than a retention period",
+		Long: "Removes the objects of an archive that no state of the last --keep needs. It is for members whose " +
+			"credentials\n" +
+			"may not delete. The period ends at the newest archived change, or at the present if a wrong clock " +
+			"has put\n" +
+			"that into the future. Members with --backup-keep remove a little less: their period ends at the " +
+			"full snapshot\n" +
+			"before the newest one. The newest state of each cluster always stays, and unrelated files are " +
+			"never touched.",
 		Example: "  dolmen backup prune s3://bucket/prod --keep 30d --dry-run\n  dolmen backup prune s3://bucket/prod --keep 30d --yes",
 		Args:    command.OneArgument("target"),
 		RunE: func(cmd *cobra.Command, args []string) error {

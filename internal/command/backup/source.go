@@ -43,10 +43,10 @@ const flagPrefix = "backup-s3-"
 func (s *Source) AddFlags(flags *pflag.FlagSet) {
 	s.flags = flags
 	o := &s.options
-	flags.StringVar(&o.Endpoint, flagPrefix+"endpoint", "", "URL of an S3 server other than that of AWS")
+	flags.StringVar(&o.Endpoint, flagPrefix+"endpoint", "", "URL of an S3 server other than AWS")
 	flags.StringVar(&o.Region, flagPrefix+"region", "", "region of the bucket")
 	flags.BoolVar(&o.PathStyle, flagPrefix+"path-style", false,
-		"put the bucket into the path of URLs, not into the host name")
+		"put the bucket name in the URL path instead of the host name")
 	flags.StringVar(&s.credentials, flagPrefix+"credentials", "files",
 		"files: from AWS_ variables and files; instance: from the role of the machine or pod")
 	flags.StringVar(&o.CAFile, flagPrefix+"ca-file", "", "CA that signed the server's certificate")
@@ -65,7 +65,7 @@ func (s *Source) AddPointFlags(flags *pflag.FlagSet, at string) {
 // another way.
 func (s *Source) AddLineFlags(flags *pflag.FlagSet) {
 	s.addClusterFlag(flags)
-	flags.StringVar(&s.line, "line", "", "the line of history, if the time or revision is in several")
+	flags.StringVar(&s.line, "line", "", "the timeline, if the time or revision is in several")
 	flags.BoolVar(&s.allowMissing, "allow-missing", false,
 		"if objects of the archive are missing: take the last state before them")
 }

@@ -37,9 +37,9 @@ func GatewayCommand(p *command.Process) *cobra.Command {
 	start := &cobra.Command{
 		Short: "Start the gateway",
 		Long: `Forwards each TCP connection to a member of the cluster, so that clients on a machine need to know one local
-address only. It reads nothing of what passes: TLS and authentication are between clients and members.
+address only. It does not inspect the traffic: TLS and authentication are between clients and members.
 
-A member that cannot be reached gets no connections until it can be again. The gateway runs until a signal stops it.`,
+A member that cannot be reached gets no connections until it is back. The gateway runs until a signal stops it.`,
 		Example: "  " + p.ProgramName() + " gateway start --endpoints=10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379\n" +
 			"  " + p.ProgramName() + " gateway start --discovery-srv=example.com --listen-addr=127.0.0.1:2379",
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -48,10 +48,10 @@ A member that cannot be reached gets no connections until it can be again. The g
 		},
 	}
 	flags := start.Flags()
-	flags.StringVar(&f.listen, "listen-addr", "127.0.0.1:23790", "address to accept clients at")
+	flags.StringVar(&f.listen, "listen-addr", "127.0.0.1:23790", "address to listen on for clients")
 	f.addFlags(flags)
 	flags.StringVar(&f.caFile, "trusted-ca-file", "",
-		"authorities of which one must have signed the certificate of each member that --discovery-srv finds")
+		"CA bundle to verify the certificates of the members that --discovery-srv finds")
 	flags.DurationVar(&f.retryDelay, "retry-delay", time.Minute,
 		"how long to wait before retrying a member that cannot be reached")
 	return newProxyCommand(p, "gateway", "Forward TCP connections to the members of a cluster", start)
@@ -177,7 +177,7 @@ func filterVerified(
 		if e.Secure {
 			if err := checkServerCertificate(ctx, e.Address(), pool); err != nil {
 				lg.Warn(
-					"ignoring a member that DNS lists: no authority in --trusted-ca-file has signed its certificate",
+					"ignoring a member that DNS lists: no CA in --trusted-ca-file has signed its certificate",
 					zap.String("endpoint", e.URL()), zap.Error(err))
 				continue
 			}
@@ -246,7 +246,7 @@ func (f *endpointFlags) addFlags(flags *pflag.FlagSet) {
 		"client addresses of the cluster's members")
 	command.AllowSpaces(flags, "endpoints")
 	flags.StringVar(&f.domain, "discovery-srv", "",
-		"domain whose SRV records list the members, in the place of --endpoints")
+		"domain whose SRV records list the members, instead of --endpoints")
 	flags.StringVar(&f.service, "discovery-srv-name", "", "suffix of the service's name in those records")
 	flags.BoolVar(&f.insecure, "insecure-discovery", false, "accept SRV records of members without TLS, too")
 }

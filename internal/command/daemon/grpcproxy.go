@@ -55,8 +55,9 @@ func GRPCCommand(p *command.Process) *cobra.Command {
 	var f proxyFlags
 	start := &cobra.Command{
 		Short: "Start the proxy",
-		Long: `Serves clients in the place of a cluster's members and forwards each call to one of them, over one connection to
-each member. Clients keep their tokens and permissions. The proxy keeps no answers, so it is never behind the members.
+		Long: `Serves clients on behalf of a cluster's members and forwards each call to one of them, over one
+connection to each member. Clients keep their tokens and permissions. The proxy caches nothing, so it is never
+behind the members.
 
 It runs until a signal stops it. --metrics-addr and --listen-addr also serve /health and /metrics of the members, and
 /proxy/health and /proxy/metrics of the proxy.`,
@@ -88,26 +89,28 @@ func (f *proxyFlags) addFlags(flags *pflag.FlagSet) {
 	f.members.addFlags(flags)
 	f.clients.addFlags(flags)
 	d := config.Default().GRPC
-	flags.StringVar(&f.listen, "listen-addr", "127.0.0.1:23790", "address to accept clients at")
+	flags.StringVar(&f.listen, "listen-addr", "127.0.0.1:23790", "address to listen on for clients")
 	flags.StringVar(&f.metrics, "metrics-addr", "", "URL to serve metrics and health at, besides --listen-addr")
 	flags.DurationVar(&f.proxy.SyncInterval, "endpoints-auto-sync-interval", 0,
-		"how often to update the endpoints from the member list (0 is never)")
+		"how often to update the endpoints from the member list (0 means never)")
 	flags.StringVar(&f.user, "user", "", "user of the proxy itself, as name:password (or "+userVariable+
 		"), to read the member list and to register while authentication is on")
 	flags.StringVar(&f.proxy.Registration.URL, "advertise-client-url", "127.0.0.1:23790",
 		"address of this proxy in the member list; if it is empty, the list has the members")
 	flags.StringVar(&f.proxy.Registration.Prefix, "resolver-prefix", "",
-		"prefix of the keys at which proxies register, all with the same")
+		"key prefix under which proxies register; the same for all proxies")
 	flags.IntVar(&f.proxy.Registration.TTL, "resolver-ttl", 0,
 		"seconds after which the registration of a failed proxy expires")
-	flags.StringVar(&f.proxy.Namespace, "namespace", "", "prefix that the keys of clients have in the cluster")
+	flags.StringVar(&f.proxy.Namespace, "namespace", "", "prefix added to the keys of all client requests")
 	flags.BoolVar(&f.proxy.Pprof, "enable-pprof", false, "serve profiles at /debug/pprof/")
-	flags.IntVar(&f.proxy.RequestBytes, "max-send-bytes", defaultRequestBytes, "largest request to a member in bytes")
-	flags.IntVar(&f.proxy.ResponseBytes, "max-recv-bytes", math.MaxInt32, "largest answer of a member in bytes")
+	flags.IntVar(&f.proxy.RequestBytes, "max-send-bytes", defaultRequestBytes,
+		"maximum size of a request to a member, in bytes")
+	flags.IntVar(&f.proxy.ResponseBytes, "max-recv-bytes", math.MaxInt32,
+		"maximum size of a response from a member, in bytes")
 	flags.DurationVar(&f.proxy.KeepAlive.MinTime, "grpc-keepalive-min-time", d.KeepAliveMinTime,
-		"shortest interval between pings of a client")
+		"minimum interval between a client's pings")
 	flags.DurationVar(&f.proxy.KeepAlive.Interval, "grpc-keepalive-interval", d.KeepAliveInterval,
-		"idle time after which the proxy pings a client (0 is no pings)")
+		"idle time after which the proxy pings a client (0 disables pings)")
 	flags.DurationVar(&f.proxy.KeepAlive.Timeout, "grpc-keepalive-timeout", d.KeepAliveTimeout,
 		"how long a client may take to answer a ping")
 	flags.Uint32Var(&f.proxy.MaxConcurrentStreams, "max-concurrent-streams", math.MaxUint32,
@@ -235,15 +238,15 @@ type memberConnFlags struct {
 
 // addFlags defines the flags. Their names and defaults are those of etcd's grpc-proxy.
 func (f *memberConnFlags) addFlags(flags *pflag.FlagSet) {
-	flags.StringVar(&f.certFile, "cert", "", "certificate to show to members; it must not have a common name")
+	flags.StringVar(&f.certFile, "cert", "", "certificate to present to members; it must not have a common name")
 	flags.StringVar(&f.keyFile, "key", "", "key of that certificate")
-	flags.StringVar(&f.caFile, "cacert", "", "authorities that have signed the certificates of members")
+	flags.StringVar(&f.caFile, "cacert", "", "CA bundle to verify the certificates of members")
 	flags.BoolVar(&f.skipVerify, "insecure-skip-tls-verify", false, "accept any certificate of members; for tests")
 	flags.DurationVar(&f.pingTime, "dial-keepalive-time", 30*time.Second,
-		"idle time after which the proxy pings a member (0 is no pings)")
+		"idle time after which the proxy pings a member (0 disables pings)")
 	flags.DurationVar(&f.pingTimeout, "dial-keepalive-timeout", config.Default().GRPC.KeepAliveTimeout,
 		"how long a member may take to answer a ping")
-	flags.BoolVar(&f.pingIdle, "permit-without-stream", false, "ping members also while there are no calls")
+	flags.BoolVar(&f.pingIdle, "permit-without-stream", false, "ping members even while no calls are active")
 }
 
 // clientConfig returns the configuration of the client with which the proxy connects to the
@@ -290,18 +293,21 @@ type clientTLSFlags struct {
 
 // addFlags defines the flags. Their names and defaults are those of etcd's grpc-proxy.
 func (t *clientTLSFlags) addFlags(flags *pflag.FlagSet) {
-	flags.StringVar(&t.certs.CertFile, "cert-file", "", "certificate to show to clients")
+	flags.StringVar(&t.certs.CertFile, "cert-file", "", "certificate to present to clients")
 	flags.StringVar(&t.certs.KeyFile, "key-file", "", "key of that certificate")
 	flags.StringVar(&t.certs.TrustedCAFile, "trusted-ca-file", "",
-		"authorities of which one must have signed the certificate of each client")
-	flags.StringVar(&t.certs.CRLFile, "client-crl-file", "", "list of revoked certificates of clients")
-	flags.StringSliceVar(&t.cipherSuites, "listen-cipher-suites", nil, "TLS cipher suites for clients (Go's if empty)")
-	flags.StringVar(&t.minVersion, "tls-min-version", "TLS1.2", "lowest TLS version for clients: TLS1.2 or TLS1.3")
+		"CA bundle to verify client certificates; each client must present one")
+	flags.StringVar(&t.certs.CRLFile, "client-crl-file", "", "revocation list (CRL) for client certificates")
+	flags.StringSliceVar(&t.cipherSuites, "listen-cipher-suites", nil,
+		"TLS cipher suites for clients (Go's default if empty)")
+	flags.StringVar(&t.minVersion, "tls-min-version", "TLS1.2", "minimum TLS version for clients: TLS1.2 or TLS1.3")
 	flags.StringVar(&t.maxVersion, "tls-max-version", "",
-		"highest TLS version for clients: TLS1.2 or TLS1.3 (Go's if empty)")
+		"maximum TLS version for clients: TLS1.2 or TLS1.3 (Go's default if empty)")
 	flags.BoolVar(&t.auto, "auto-tls", false, "serve clients with a generated certificate")
-	flags.UintVar(&t.selfSignedValidity, "self-signed-cert-validity", 1, "years for which it is valid")
-	flags.StringVar(&t.dataDir, "data-dir", "default.proxy", "directory for it; nothing else is written")
+	flags.UintVar(&t.selfSignedValidity, "self-signed-cert-validity", 1,
+		"validity of the generated certificate, in years")
+	flags.StringVar(&t.dataDir, "data-dir", "default.proxy",
+		"directory for the generated certificate; nothing else is written")
 }
 
 // validateFlags refuses flags that contradict each other. It also reads the TLS versions and cipher

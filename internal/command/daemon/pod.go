@@ -29,7 +29,7 @@ func followPodRules(open opener, environ []string) opener {
 		go func() {
 			defer close(attended.done)
 			if err := p.Attend(attending, m); err != nil {
-				lg.Warn("failed to note that the member was removed", zap.Error(err))
+				lg.Warn("failed to record that the member was removed", zap.Error(err))
 			}
 		}()
 		return attended, nil

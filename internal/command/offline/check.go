@@ -50,13 +50,15 @@ func CheckCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "check",
 		Short: "Describe and check the data directory of a stopped member",
-		Long: "Opens the data directory of a stopped member, reads everything in it and holds it against each other:\n" +
+		Long: "Opens the data directory of a stopped member, reads all of it and checks that it is consistent:\n" +
 			"checksums, records, whether the raft log reaches from the engine's applied index to what is committed,\n" +
-			"and whose log it is. Nothing is written. A running member is left alone. It takes as much memory as\n" +
+			"and which member owns the log. Nothing is written. A running member is left alone. It takes as " +
+			"much memory as\n" +
 			"the member does.\n\n" +
-			"A directory that etcd has written is checked too, by the rules by which it is taken over.\n\n" +
-			"Exit status: 0 it is sound; 1 it is damaged, and the findings say how and what to do; 2 the command\n" +
-			"is called wrongly; 3 nothing can be said, because a member is running, nothing is there, or it cannot\n" +
+			"A directory that etcd has written is checked too, with the rules that apply when Dolmen takes it " +
+			"over.\n\n" +
+			"Exit status: 0 it is intact; 1 it is damaged, and the findings say how and what to do; 2 the command\n" +
+			"line is invalid; 3 it was not checked, because a member is running, it has no data, or it cannot\n" +
 			"be read.",
 		Example: "  dolmen check\n  dolmen check --data-dir /var/lib/a\n  dolmen check --data-dir /var/lib/a --json | jq .findings",
 		Args:    command.OnlyFlags("data-dir"),

@@ -175,7 +175,7 @@ func restoreCommand(p *command.Process) *cobra.Command {
 	def := config.Default()
 	cmd := &cobra.Command{
 		Use:   "restore FILE|TARGET",
-		Short: "Make the data directory of a member of a new cluster from a snapshot or a continuous backup",
+		Short: "Create a data directory for a new cluster from a snapshot or a continuous backup",
 		Long: `Makes the data directory of a member of a new cluster that begins with the data of a snapshot. Keys, their
 history, leases, users, roles and alarms are kept; the members are those of --initial-cluster. Each member of
 the new cluster is restored from the same file, with the same --initial-cluster and its own --name, and then
@@ -204,10 +204,12 @@ With --skip-hash-check, FILE can be the data directory of a stopped member, or i
 	flags := cmd.Flags()
 	flags.StringVar(&f.dataDir, "data-dir", "",
 		"directory to create, which must be empty or not exist (default <name>.etcd)")
-	flags.StringVar(&f.walDir, "wal-dir", "", "directory for the raft log; not there (default in --data-dir)")
+	flags.StringVar(&f.walDir, "wal-dir", "",
+		"directory for the raft log, which must be empty or not exist (default in --data-dir)")
 	flags.StringVar(&f.cluster, "initial-cluster", def.InitialCluster,
 		"members of the new cluster, as name=url,name=url")
-	flags.StringVar(&f.token, "initial-cluster-token", def.InitialClusterToken, "token that keeps clusters apart")
+	flags.StringVar(&f.token, "initial-cluster-token", def.InitialClusterToken,
+		"token that distinguishes this cluster from others")
 	flags.StringVar(&f.peerURLs, "initial-advertise-peer-urls", def.AdvertisePeerURLs[0].String(),
 		"peer URLs of this member, as in --initial-cluster")
 	flags.StringVar(&f.name, "name", def.Name, "name of this member")
@@ -228,8 +230,8 @@ With --skip-hash-check, FILE can be the data directory of a stopped member, or i
 	f.source.AddFlags(flags)
 	f.source.AddPointFlags(flags, "")
 	flags.BoolVar(&f.keep, "keep-revisions", false,
-		"with --at: do not raise the revisions; clients that run must be restarted")
-	flags.Uint64Var(&f.mmap, "initial-memory-map-size", 0, "accepted for etcdutl's sake, without effect")
+		"with --at: do not raise the revisions; running clients must be restarted")
+	flags.Uint64Var(&f.mmap, "initial-memory-map-size", 0, "no effect; accepted for compatibility with etcdutl")
 	f.format.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	must(flags.MarkHidden("initial-memory-map-size"), cmd.MarkFlagDirname("data-dir"), cmd.MarkFlagDirname("wal-dir"))
 	return cmd

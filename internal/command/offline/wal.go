@@ -46,13 +46,16 @@ func dumpCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "dump",
 		Short: "Print a raft log record by record",
-		Long: "Prints the records of a raft log with the place of each: whose log it is, snapshot records, raft's state,\n" +
+		Long: "Prints the records of a raft log with their positions: the log's owner, snapshot records, raft's " +
+			"state,\n" +
 			"and entries with the request that each holds. Values are printed as sizes unless --values is given;\n" +
-			"passwords are not printed. Nothing is written, and any size of log takes little memory.\n\n" +
+			"passwords are not printed. Nothing is written, and even a large log needs little memory.\n\n" +
 			"--kind takes the names of records (crc, metadata, snapshot, state, entry) and of the requests in\n" +
-			"entries (put, delete_range, txn, compaction, lease_grant, lease_revoke, auth_user_add, conf_change, ...).\n\n" +
-			"Exit status: 0 the log is sound; 1 it is damaged: what precedes the damage has been printed, and the error\n" +
-			"names the place; 2 the command is called wrongly; 3 there is no log, or it cannot be read.",
+			"entries (put, delete_range, txn, compaction, lease_grant, lease_revoke, auth_user_add, " +
+			"conf_change, ...).\n\n" +
+			"Exit status: 0 the log is intact; 1 it is damaged: the records before the damage are printed, and " +
+			"the error\n" +
+			"names the position; 2 the command line is invalid; 3 there is no log, or it cannot be read.",
 		Example: "  dolmen wal dump --data-dir /var/lib/a\n" +
 			"  dolmen wal dump --wal-dir /var/lib/a/member/wal --from 1000 --to 1010\n" +
 			"  dolmen wal dump --data-dir /var/lib/a --kind put,delete_range --json | jq -r .request.key",
@@ -74,7 +77,7 @@ func dumpCommand(p *command.Process) *cobra.Command {
 	cmd.Flags().Uint64Var(&o.From, "from", 0, "the first index to print")
 	cmd.Flags().Uint64Var(&o.To, "to", 0, "the last index to print; 0 is the end")
 	cmd.Flags().StringSliceVar(&o.Kinds, "kind", nil,
-		"kinds of records and requests to print, by commas; all without it")
+		"comma-separated kinds of records and requests to print (default all)")
 	cmd.Flags().BoolVar(&o.Values, "values", false, "also print the values of keys")
 	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	return cmd

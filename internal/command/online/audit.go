@@ -110,8 +110,8 @@ func auditVerifyCommand(p *command.Process) *cobra.Command {
 			"members, and compressed by gzip or zstd; - is standard input. Other output is skipped.\n\n" +
 			"Only a head shows that the end is complete. With --endpoints, the command asks these members for\n" +
 			"theirs. It contacts no member without that flag.\n\n" +
-			"Exit status: 0 the log is sound; 1 it is not, and the findings say where; 2 the command is called\n" +
-			"wrongly; 3 nothing can be said, because a file or a head cannot be read, or no line has a chain.",
+			"Exit status: 0 the log is intact; 1 it is not, and the findings say where; 2 the command line is\n" +
+			"invalid; 3 it was not checked, because a file or a head cannot be read, or no line has a chain.",
 		Example: "  dolmen audit verify /var/log/dolmen/audit*\n" +
 			"  dolmen audit verify --endpoints 10.0.0.1:2379 /var/log/dolmen/audit*\n" +
 			"  journalctl -u dolmen | dolmen audit verify -",

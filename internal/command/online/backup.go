@@ -75,11 +75,14 @@ func backupStatusCommand(p *command.Process) *cobra.Command {
 	c := &backupCall{Process: p}
 	cmd := &cobra.Command{
 		Use:   "status",
-		Short: "Show how far the continuous backup of a running cluster is",
-		Long: "Shows the target of the backup, the last archived change, how far the archive is behind, when a member last\n" +
-			"restored it on trial, and what went wrong. The first of the endpoints that answers is asked. Flags and\n" +
+		Short: "Show the progress of a running cluster's continuous backup",
+		Long: "Shows the target of the backup, the last archived change, how far the archive is behind, when a " +
+			"member last\n" +
+			"restored it in a drill, and what went wrong. The first of the endpoints that answers is asked. " +
+			"Flags and\n" +
 			"environment are etcdctl's.\n\n" +
-			"The exit status is 1 if nothing is archived at present, or if the last full snapshot or restore has failed.",
+			"The exit status is 1 if nothing is archived at present, or if the last full snapshot or restore " +
+			"has failed.",
 		Example: "  dolmen backup status\n  dolmen backup status --endpoints 10.0.0.1:2379 --json",
 		Args:    refuseArguments,
 		RunE: func(cmd *cobra.Command, _ []string) error {

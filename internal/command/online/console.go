@@ -35,9 +35,11 @@ func ConsoleCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "console",
 		Short: "Show the keys of a running cluster in a browser",
-		Long: "Serves pages with the keys, members and users of a cluster, until Ctrl-C. A value is changed only after a page has\n" +
+		Long: "Serves pages with the keys, members and users of a cluster, until Ctrl-C. A value is changed only " +
+			"after a page has\n" +
 			"shown the difference. Works with clusters of etcd too.\n\n" +
-			"Each printed address opens one browser. The pages have the rights of the flags, or of the user that signs in.\n" +
+			"Each printed address opens one browser. The pages use the credentials in the flags, or those of " +
+			"the user that signs in.\n" +
 			"Flags and environment are etcdctl's.",
 		Example: "  dolmen console\n  dolmen console --endpoints 10.0.0.1:2379 --user alice",
 		Args:    command.OnlyFlags("endpoints"),

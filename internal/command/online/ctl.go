@@ -53,7 +53,7 @@ func etcdctlRoot() *cobra.Command {
 func CtlCommand(p *command.Process) *cobra.Command {
 	return &cobra.Command{
 		Use:                CtlName + " COMMAND",
-		Short:              "etcdctl: read, write and watch keys, and look after a running cluster",
+		Short:              "etcdctl: read, write and watch keys, and manage a running cluster",
 		Example:            "  dolmen ctl put greeting hello\n  dolmen ctl --endpoints=10.0.0.1:2379 endpoint status -w table\n  dolmen help ctl get",
 		DisableFlagParsing: true,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -265,10 +265,11 @@ func clusterCommand(p *command.Process) *cobra.Command {
 	seal := &cobra.Command{
 		Use:   "seal",
 		Short: "Excludes members of etcd permanently, so that Dolmen can use features that etcd lacks",
-		Long: `Says that no member of etcd will be in the cluster any more. This cannot be taken back. From then on members send each other their
-data compressed, and "dolmen migrate back" refuses to work. Backups still restore to etcd.
+		Long: `Declares that the cluster will never have an etcd member again. This cannot be undone. From then on
+members send each other their data compressed, and "dolmen migrate back" refuses to work. Backups still restore to
+etcd.
 
-It is refused while a member of etcd is in the cluster, or one that does not answer.`,
+The command fails if any member runs etcd or does not respond.`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			cmd.SilenceUsage = true

@@ -37,8 +37,8 @@ func HistoryCommand(p *command.Process) *cobra.Command {
 and users are known only to members of Dolmen, and users are shown only to administrators. Works with clusters of
 etcd too.
 
---backup names the target of the continuous backup. Versions that the cluster has compacted are read from there, from
-the last full snapshot before the compaction on. --since begins earlier.`,
+--backup names the target of the continuous backup. Versions that the cluster has compacted are read from there,
+starting at the last full snapshot before the compaction. Use --since to start earlier.`,
 		Example: "  dolmen history /app/config\n  dolmen history /app/config --diff\n  dolmen history --prefix /app/ --json\n" +
 			"  dolmen history /app/config --backup s3://bucket/prod --since 2d",
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -70,7 +70,8 @@ the last full snapshot before the compaction on. --since begins earlier.`,
 	}
 	f.addFlags(cmd)
 	cmd.Flags().BoolVar(&diffs, "diff", false, "show which lines each version has changed; not with --json")
-	cmd.Flags().StringVar(&since, "since", "", "with --backup: the time or revision from which on to read the archive")
+	cmd.Flags().StringVar(&since, "since", "",
+		"with --backup: the time or revision at which to start reading the archive")
 	return cmd
 }
 

@@ -48,7 +48,7 @@ func MigrateCommand(p *command.Process) *cobra.Command {
 		Short: "Replace the members of a running etcd cluster, and go back",
 		Long: `Replaces the members of a running cluster one at a time. You write a plan, which names each old member and the new
 one that replaces it. The new member joins without a vote, gets all data and then its vote. After that, the old
-member is removed. Clients go on meanwhile, and of three members one may fail at every step.
+member is removed. Clients keep working, and one of three members may fail at any step.
 
 Each run finds the next step from the state of the cluster. So after an interruption, repeat the command.`,
 		Example: `  dolmen migrate plan --endpoints 10.0.0.1:2379 > migration.yaml    a draft, to be completed
@@ -81,7 +81,7 @@ func (f *migrateFlags) addChangeFlags(cmd *cobra.Command) {
 	cmd.Flags().StringSliceVar(&f.lost, "lost", nil,
 		"members that are down and will not return: they are removed first")
 	cmd.Flags().DurationVar(&f.errorTimeout, "patience", 30*time.Second,
-		"how long an error may last before the command ends with it")
+		"how long an error may persist before the command fails")
 }
 
 // migratePlanCommand returns the command "migrate plan".
@@ -330,17 +330,18 @@ func migrateBackCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "back",
 		Short: "Go back to etcd: a running cluster by its plan, or a stopped member in place",
-		Long: `With -f, replaces the new members by the old ones, from whatever step "run" has reached. The old members join anew
-and get the present data, so each has to begin without data. For that, the plan has the command "clear".
+		Long: `With -f, replaces the new members by the old ones, from whatever step "run" has reached. The old
+members join again and get the current data, so each has to begin without data. For that, the plan has the command
+"clear".
 
 With --data-dir, makes the data directory of a stopped member one that etcd 3.7 starts from, with the flags that it
 had before, as the same member of the same cluster: keys with their history, leases, users, alarms and the raft log.
-etcd 3.6 starts from it if the cluster was downgraded to 3.6 before. The other members may go on meanwhile, so a
+etcd 3.6 starts from it if the cluster was downgraded to 3.6 before. The other members can keep running, so a
 cluster goes back member by member. The engine's files are removed when etcd's are complete and were read back. An
 interrupted call leaves a directory that dolmen starts from, and can be repeated. Dolmen takes the directory over
 again when it is started on it.
 
-Exit status: 0 etcd is back; 1 it is not, and the message says why; 2 the command is called wrongly.`,
+Exit status: 0 etcd is back; 1 it is not, and the message says why; 2 the command line is invalid.`,
 		Example: "  dolmen migrate back -f migration.yaml\n\n" +
 			"  dolmen migrate back --data-dir /var/lib/a\n  etcd --name a --data-dir /var/lib/a",
 		Args: planOrDirectory,

@@ -33,8 +33,8 @@ func (f *clusterFlags) addFlags(cmd *cobra.Command, name, cluster string, enviro
 	flags := cmd.Flags()
 	flags.StringSliceVar(&f.endpoints, name, nil, "client addresses of the "+cluster+" cluster's members")
 	command.AllowSpaces(flags, name)
-	flags.StringVar(&f.cacert, name+"-cacert", "", "authority that has signed the "+cluster+" cluster's certificates")
-	flags.StringVar(&f.cert, name+"-cert", "", "certificate to show to the "+cluster+" cluster")
+	flags.StringVar(&f.cacert, name+"-cacert", "", "CA that signed the "+cluster+" cluster's certificates")
+	flags.StringVar(&f.cert, name+"-cert", "", "certificate to present to the "+cluster+" cluster")
 	flags.StringVar(&f.key, name+"-key", "", "key of that certificate")
 	variable := "MIRROR_" + strings.ToUpper(name) + "_USER"
 	flags.StringVar(&f.user, name+"-user", "",
@@ -97,10 +97,10 @@ func MirrorCommand(p *command.Process) *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "mirror",
-		Short: "Follow a cluster of etcd into a new one, and cut over to it",
-		Long: `Makes every change of an old cluster, of any version of etcd from 3.5 on, in a new one that was restored from
-its snapshot: each key has the same revisions, version and lease in both. It goes on until Ctrl-C and can be
-started again at any time; the new cluster's revision says where it goes on. Nobody else may write to the new
+		Short: "Mirror an etcd cluster into a new cluster, and cut over to it",
+		Long: `Replicates every change of an old cluster (etcd 3.5 or later) to a new one that was restored from
+its snapshot: each key has the same revisions, version and lease in both. It runs until Ctrl-C and can be
+started again at any time; the new cluster's revision says where it resumes. No other client may write to the new
 cluster meanwhile, and its leases live only while the mirror runs, so start it before the new members.
 
 With --cut-over it also makes the old cluster refuse puts, waits until the new one has everything, compares all

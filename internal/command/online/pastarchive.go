@@ -44,7 +44,7 @@ func (a *pastArchive) addFlags(flags *pflag.FlagSet, p *command.Process, format 
 	a.process, a.format = p, format
 	flags.StringVar(&a.url, "backup", "",
 		"target of the continuous backup, to read what the cluster has compacted: s3://bucket/prefix or a directory")
-	flags.StringVar(&a.scratch, "scratch-dir", "", "directory for temporary files (default that of the system)")
+	flags.StringVar(&a.scratch, "scratch-dir", "", "directory for temporary files (default: the system's)")
 	a.source.AddFlags(flags)
 	a.source.AddLineFlags(flags)
 }

@@ -28,7 +28,7 @@ func removeCommand(p *command.Process) *cobra.Command {
 	var ifNeeded bool
 	cmd := &cobra.Command{
 		Use:   "remove MEMBER...",
-		Short: "Remove members if all others answer",
+		Short: "Remove members, provided that all others respond",
 		Long: `Removes members, one after the other. If one of the other members does not answer, nothing is removed,
 because the cluster would then survive fewer losses or none.
 
@@ -75,7 +75,7 @@ remove. It also succeeds if no member answers, but only if each MEMBER is a URL 
 		},
 	}
 	addAccessFlags(cmd.Flags(), accessFlags()...)
-	cmd.Flags().BoolVar(&ifNeeded, "if-needed", false, "first look whether there is such a member, as status does")
+	cmd.Flags().BoolVar(&ifNeeded, "if-needed", false, "first check whether the member exists, as status does")
 	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	return cmd
 }

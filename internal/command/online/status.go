@@ -55,16 +55,23 @@ func StatusCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "status",
 		Short: "Show the members of a running cluster, what is wrong, and what to do",
-		Long: "Shows each member on one line. Below it shows what is wrong, and the command that solves it or checks your solution.\n" +
+		Long: "Shows each member on one line. Below it shows what is wrong, and the command that solves it or " +
+			"checks your solution.\n" +
 			"It tries a linearizable read at each member, and changes nothing.\n" +
-			"Any member is enough as the endpoint. Members of etcd can be among them; a dash stands for what is not known.\n" +
-			"While authentication is on, only users see all members, and only administrators see their settings and busy clients.\n" +
+			"Any member is enough as the endpoint. Members of etcd can be among them; a dash stands for what " +
+			"is not known.\n" +
+			"While authentication is on, only users see all members, and only administrators see their " +
+			"settings and busy clients.\n" +
 			"Flags and environment are etcdctl's.\n\n" +
-			"LAG is in entries of the log, FREE the space on the disk, CERT the time until a certificate expires, CLOCK by how much\n" +
-			"the clock is ahead of others, and BACKUP for how long the oldest change is missing in the backup.\n\n" +
-			"The exit status is 1 if something is wrong or could not be checked. Notes, such as an upgrade that is under way, do not count.\n\n" +
-			"With --security it shows instead what is open to attackers, and the settings that close it. This needs an administrator.\n" +
-			"The exit status is then 1 if something is open, otherwise 3 if something could not be checked, and otherwise 0.",
+			"LAG is in entries of the log, FREE the space on the disk, CERT the time until a certificate " +
+			"expires, CLOCK how far the\n" +
+			"clock is ahead of the others, and BACKUP the age of the oldest change that is not in the backup yet.\n\n" +
+			"The exit status is 1 if something is wrong or could not be checked. Notes, such as an upgrade " +
+			"that is under way, do not count.\n\n" +
+			"With --security it shows instead what is open to attackers, and the settings that close it. This " +
+			"needs an administrator.\n" +
+			"The exit status is then 1 if something is open, otherwise 3 if something could not be checked, " +
+			"and otherwise 0.",
 		Example: "  dolmen status\n  dolmen status --endpoints 10.0.0.1:2379 --watch\n  dolmen status --json | jq .problems\n" +
 			"  dolmen status --security --user=root",
 		Args: command.OnlyFlags("endpoints"),
@@ -74,7 +81,7 @@ func StatusCommand(p *command.Process) *cobra.Command {
 	addAccessFlags(cmd.Flags(), names[:slices.Index(names, "dial-timeout")]...)
 	c.form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	cmd.Flags().BoolVar(&c.watch, "watch", false,
-		"show it again and again, until q or Ctrl-C; once if the output is no terminal")
+		"refresh until q or Ctrl-C; print once if the output is not a terminal")
 	cmd.Flags().BoolVar(&c.security, "security", false,
 		"show what is open to attackers, and the settings that close it")
 	cmd.Flags().StringSliceVar(&c.accepted, "accept", nil, "checks of --security that may be open, as in metrics-tls")

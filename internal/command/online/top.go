@@ -35,11 +35,13 @@ func TopCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "top",
 		Short: "Show the keys, clients and requests that keep a running member busy",
-		Long: "Shows for the last minute the keys, clients, users and methods with the most requests, the slowest\n" +
-			"requests and the largest answers, as much as the window holds, again and again until q or Ctrl-C;\n" +
-			"once where the output is no terminal.\n" +
-			"Counts are estimates from one request in 64. While authentication is on, it takes an administrator.\n" +
-			"Flags are etcdctl's, and so is the environment: ETCDCTL_ENDPOINTS, ETCDCTL_USER and so on. The counts of\n" +
+		Long: "Shows the keys, clients, users and methods with the most requests in the last minute, the slowest " +
+			"requests\n" +
+			"and the largest responses, as many as fit in the window. It refreshes until q or Ctrl-C, or prints\n" +
+			"once if the output is not a terminal.\n" +
+			"Counts are estimates from one request in 64. While authentication is on, it needs an administrator.\n" +
+			"Flags are etcdctl's, and so is the environment: ETCDCTL_ENDPOINTS, ETCDCTL_USER and so on. The " +
+			"counts of\n" +
 			"all endpoints are added.",
 		Example: "  dolmen top\n  dolmen top --endpoints 10.0.0.1:2379,10.0.0.2:2379 --interval 5s\n  dolmen top --user root:password --once\n" +
 			"  dolmen top --json | jq .clients",
@@ -59,7 +61,7 @@ func TopCommand(p *command.Process) *cobra.Command {
 	addAccessFlags(cmd.Flags(), accessFlags()...)
 	f.format.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	cmd.Flags().DurationVar(&f.interval, "interval", 2*time.Second, "time between two refreshes")
-	cmd.Flags().BoolVar(&f.once, "once", false, "print one page and end")
+	cmd.Flags().BoolVar(&f.once, "once", false, "print one page and exit")
 	return cmd
 }
 

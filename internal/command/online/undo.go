@@ -30,12 +30,12 @@ func UndoCommand(p *command.Process) *cobra.Command {
 	f := undoFlags{pastFlags: pastFlags{Process: p}}
 	cmd := &cobra.Command{
 		Use:   "undo --prefix KEYS/ --to WHEN",
-		Short: "Bring keys back to what they were at a time or revision",
-		Long: `Shows how keys have changed since a time or a revision, asks, and writes what they were then. Keys that were created
-since are deleted, unless --deleted-only is given. A time is as in "2026-12-19 14:03", "14:03" or "10m" (ago). Clusters
-of etcd know only revisions.
+		Short: "Revert keys to their state at a time or revision",
+		Long: `Shows how keys have changed since a time or a revision, asks, and restores their earlier values. Keys
+that were created since are deleted, unless --deleted-only is given. A time is as in "2026-12-19 14:03", "14:03" or
+"10m" (ago). Clusters of etcd know only revisions.
 
---changed-between takes back only what has changed between two times or revisions. Keys that changed again later are
+--changed-between reverts only the changes between two times or revisions. Keys that changed again later are
 listed and left alone.
 
 A key with a live lease belongs to its owner, and is left alone unless --include-leased is given. It may be a lock,
@@ -63,7 +63,7 @@ others. If the command is interrupted, the same command with the revision that i
 	f.addFlags(cmd)
 	cmd.Flags().StringVar(&f.to, "to", "", "the time or revision to go back to")
 	cmd.Flags().StringVar(&f.between, "changed-between", "",
-		"instead of --to: two times or revisions; only what has changed between them is taken back")
+		"instead of --to: two times or revisions; only the changes between them are reverted")
 	cmd.Flags().BoolVarP(&f.yes, "yes", "y", false, "do not ask before the changes are written")
 	cmd.Flags().BoolVar(&f.deletedOnly, "deleted-only", false,
 		"only bring back keys that were deleted, and leave those that exist as they are")

@@ -65,7 +65,7 @@ func Prepare(ctx context.Context, cfg *config.Config, lg *zap.Logger, environ []
 		return p, p.checkScheme()
 	}
 	if name := cfg.Pod.Release; cfg.InitialClusterState == config.ClusterExisting && name != "" {
-		lg.Info("this pod has no data, and founds no cluster, because there has been one",
+		lg.Info("this pod has no data, and does not bootstrap a cluster, because one has already existed",
 			zap.String("advice", fmt.Sprintf("if all volumes are lost, set restore.point in the values to a new point "+
 				"ID. To begin without data instead, remove backup.to and restore.point, and run `kubectl delete "+
 				"configmap %s` and `kubectl delete pod --selector app=%s`", recordName(name), name)))
@@ -120,7 +120,7 @@ func (p *Pod) Attend(ctx context.Context, m Member) error {
 	case <-m.Done():
 	case <-m.Ready():
 		if err := p.volume.update(func(n *note) { n.ServedIn = p.cfg.Pod.UID }); err != nil {
-			p.lg.Warn("failed to note that the member serves in this pod", zap.Error(err))
+			p.lg.Warn("failed to record that the member serves in this pod", zap.Error(err))
 		}
 		p.keepRecord(ctx, m.Done())
 		<-m.Done()

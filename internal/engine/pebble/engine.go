@@ -404,15 +404,20 @@ func (e *Engine) Metrics() []engine.Metric {
 		all = append(all,
 			engine.Metric{
 				Name:  "level_bytes",
-				Help:  "Bytes of the tables of a level.",
+				Help:  "Bytes of the tables in each level.",
 				Level: i,
 				Value: float64(l.TablesSize),
 			},
-			engine.Metric{Name: "level_tables", Help: "Tables of a level.", Level: i, Value: float64(l.TablesCount)})
+			engine.Metric{
+				Name:  "level_tables",
+				Help:  "Number of tables in each level.",
+				Level: i,
+				Value: float64(l.TablesCount),
+			})
 	}
 
 	total := m.Total()
-	gauge("memtable_bytes", "Memory of what is not flushed, and of what is kept for reuse.",
+	gauge("memtable_bytes", "Memory of memtables, including those kept for reuse.",
 		float64(m.MemTable.Size+m.MemTable.ZombieSize))
 	gauge("cache_bytes", "Memory of cached blocks.", float64(m.BlockCache.Size))
 	counter("cache_hits_total", "Blocks that were found in the cache.", float64(m.BlockCache.Hits))
@@ -421,10 +426,10 @@ func (e *Engine) Metrics() []engine.Metric {
 	counter("flushed_bytes_total", "Bytes of tables that flushes wrote.", float64(total.TableBytesFlushed))
 	counter("compactions_total", "Compactions of tables.", float64(m.Compact.Count))
 	counter("compacted_bytes_total", "Bytes of tables that compactions wrote.", float64(total.TableBytesCompacted))
-	gauge("compactions_running", "Compactions of tables that run.", float64(m.Compact.NumInProgress))
-	gauge("compaction_debt_bytes", "Bytes to be compacted before the tree has its shape.",
+	gauge("compactions_running", "Table compactions in progress.", float64(m.Compact.NumInProgress))
+	gauge("compaction_debt_bytes", "Bytes that must be compacted for the LSM tree to reach a stable state.",
 		float64(m.Compact.EstimatedDebt))
-	gauge("garbage_bytes", "Bytes in tables that are deleted and not yet removed, an estimate.",
+	gauge("garbage_bytes", "Estimated bytes of deleted data that tables still contain.",
 		float64(m.Table.Garbage.PointDeletionsBytesEstimate+m.Table.Garbage.RangeDeletionsBytesEstimate))
 	gauge("read_runs", "Sorted runs that a scan merges.", float64(m.ReadAmp()))
 

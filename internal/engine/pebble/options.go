@@ -246,7 +246,7 @@ func (h *eventHandler) newListener() pebble.EventListener {
 			h.log.Warn("the disk is slow", zap.Stringer("operation", info))
 		},
 		LowDiskSpace: func(info pebble.LowDiskSpaceInfo) {
-			h.log.Warn("the disk fills up", zap.Stringer("space", info))
+			h.log.Warn("the disk is filling up", zap.Stringer("space", info))
 		},
 		WriteStallBegin: func(info pebble.WriteStallBeginInfo) {
 			h.stalled.Add(1)
@@ -255,7 +255,7 @@ func (h *eventHandler) newListener() pebble.EventListener {
 		},
 		WriteStallEnd: func() {
 			h.waited.Add(time.Now().UnixNano() - h.stallBegan.Swap(0))
-			h.log.Info("commits go on")
+			h.log.Info("commits have resumed")
 		},
 		PossibleAPIMisuse: func(info pebble.PossibleAPIMisuseInfo) {
 			h.log.Warn("possible misuse of pebble", zap.Stringer("what", info))

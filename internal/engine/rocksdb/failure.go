@@ -144,7 +144,7 @@ func (e *Engine) watchFailures() {
 			if waiting {
 				e.log.Warn("commits wait for flushes or compactions", zap.String("directory", e.name))
 			} else {
-				e.log.Info("commits go on", zap.String("directory", e.name))
+				e.log.Info("commits have resumed", zap.String("directory", e.name))
 			}
 		}
 	}

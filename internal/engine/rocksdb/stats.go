@@ -87,20 +87,20 @@ func (e *Engine) Metrics() []engine.Metric {
 
 	var all []engine.Metric
 	for level := range levels {
-		all = append(all, engine.Metric{Name: "level_tables", Help: "Tables of a level.", Level: level,
+		all = append(all, engine.Metric{Name: "level_tables", Help: "Number of tables in each level.", Level: level,
 			Value: e.floatProperty("rocksdb.num-files-at-level" + strconv.Itoa(level))})
 	}
 
 	for _, f := range []struct{ name, help, property string }{
-		{"memtable_bytes", "Memory of what is not flushed, and of what is kept for reuse.", propMemTables},
+		{"memtable_bytes", "Memory of memtables, including those kept for reuse.", propMemTables},
 		{"cache_bytes", "Memory of cached blocks.", propCache},
 		{"table_bytes", "Bytes of the tables that are in use.", "rocksdb.live-sst-files-size\x00"},
-		{"compactions_running", "Compactions of tables that run.", "rocksdb.num-running-compactions\x00"},
-		{"flushes_running", "Flushes of memtables that run.", "rocksdb.num-running-flushes\x00"},
-		{"compaction_debt_bytes", "Bytes to be compacted before the tree has its shape.",
+		{"compactions_running", "Table compactions in progress.", "rocksdb.num-running-compactions\x00"},
+		{"flushes_running", "Memtable flushes in progress.", "rocksdb.num-running-flushes\x00"},
+		{"compaction_debt_bytes", "Bytes that must be compacted for the LSM tree to reach a stable state.",
 			"rocksdb.estimate-pending-compaction-bytes\x00"},
 		{"writes_stopped", "Whether commits wait for flushes or compactions.", propStopped},
-		{"delayed_write_bytes_per_second", "How fast commits may be while they are slowed down, 0 if they are not.",
+		{"delayed_write_bytes_per_second", "Maximum write rate while commits are throttled, 0 if they are not.",
 			"rocksdb.actual-delayed-write-rate\x00"},
 	} {
 		all = append(all, engine.Metric{

@@ -42,13 +42,13 @@ func NewRecorder() *Recorder {
 	m := &Recorder{
 		Engine: newEngineRecorder(f), Leases: newLeaseRecorder(f),
 		requests: newDurations(f.newHistogramVec("etcd_server_request_duration_seconds",
-			"How long requests took, by what they ask for.", 0.001, 14, "type", "success")),
+			"How long requests took, by request type.", 0.001, 14, "type", "success")),
 		applied: newDurations(f.newHistogramVec("etcd_server_apply_duration_seconds",
 			"How long it took to apply entries of the log. Each entry counts with the time of all entries that were applied together.",
 			0.0001, 20, "version", "op", "success"), "v3"),
 		ranges: newDurations(f.newHistogramVec("etcd_server_range_duration_seconds",
 			"How long Range requests took, including the time that they waited.", 0.0001, 20, "success")),
-		turns: f.newHistogram("dolmen_apply_turn_entries", "Entries of the log that were applied together.", 1, 14),
+		turns: f.newHistogram("dolmen_apply_turn_entries", "Raft log entries applied in one batch.", 1, 14),
 		slowApplies: f.newCounter("etcd_server_slow_apply_total",
 			"Entries of the log that took longer to apply than --warning-apply-duration."),
 		hash:   f.newHistogram("etcd_mvcc_hash_duration_seconds", "How long Hash requests took.", .01, 15),
@@ -77,7 +77,8 @@ func newEngineRecorder(f *metricSet) engineRecorder {
 			"The same as etcd_disk_backend_commit_duration_seconds, because a commit has no other part.", 0.001, 14),
 		snapshots: f.newGauge("etcd_mvcc_db_open_read_transactions", "Views of the engine that are open."),
 		defragment: f.newHistogram("etcd_disk_backend_defrag_duration_seconds",
-			"How long the engine reclaimed space for Defragment requests. It serves meanwhile.", .1, 13),
+			"How long the engine took to reclaim space for Defragment requests. The member keeps serving meanwhile.",
+			.1, 13),
 		defragmenting: f.newGauge("etcd_disk_defrag_inflight",
 			"1 while the engine reclaims space for a Defragment request."),
 	}
@@ -116,14 +117,14 @@ type leaseRecorder struct {
 func newLeaseRecorder(f *metricSet) leaseRecorder {
 	return leaseRecorder{
 		ttl: f.newHistogram("etcd_debugging_lease_ttl_total",
-			"Times to live of leases that were granted, in seconds.", 1, 24),
+			"TTLs of granted leases, in seconds.", 1, 24),
 		granted: f.newCounter("etcd_debugging_lease_granted_total", "Leases that were granted."),
 		revoked: f.newCounter("etcd_debugging_lease_revoked_total",
-			"Leases that were revoked, by clients or because their time was over."),
+			"Leases that were revoked, by clients or because they expired."),
 		renewed: f.newCounter("etcd_debugging_lease_renewed_total",
-			"Leases that this member has renewed while it led."),
+			"Leases that this member renewed as the leader."),
 		expired: f.newCounter("etcd_debugging_server_lease_expired_total",
-			"Leases whose time was over while this member led."),
+			"Leases that expired while this member was the leader."),
 	}
 }
 

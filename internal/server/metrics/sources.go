@@ -67,7 +67,8 @@ func (rec *Recorder) Register(r prometheus.Registerer, s Sources) error {
 	f.addCounterFunc("dolmen_audit_dropped_total",
 		"Lines of the audit log that were dropped because its queue was full.",
 		func() float64 { return float64(s.Audit.Dropped()) })
-	f.addCounterFunc("dolmen_audit_summarized_total", "Requests without a login that the audit log has only counted.",
+	f.addCounterFunc("dolmen_audit_summarized_total",
+		"Unauthenticated requests that the audit log counted instead of logging each one.",
 		func() float64 { return float64(s.Audit.Summarized()) })
 	if s.Transport != nil {
 		f.addNetwork(s.Transport, s.SnapshotReceiver)
@@ -85,24 +86,26 @@ func (m *metricSet) addRaft(s *Sources) {
 	m.addGaugeFunc("etcd_server_has_leader", "Whether a leader is known.", func() float64 {
 		return boolValue(s.Requests.KnowsLeader())
 	})
-	m.addGaugeFunc("etcd_server_is_leader", "Whether this member leads.", func() float64 {
+	m.addGaugeFunc("etcd_server_is_leader", "Whether this member is the leader.", func() float64 {
 		return boolValue(s.Requests.IsLeader())
 	})
-	m.addGaugeFunc("etcd_server_is_learner", "Whether this member has no vote.", func() float64 {
+	m.addGaugeFunc("etcd_server_is_learner", "Whether this member is a learner.", func() float64 {
 		return boolValue(s.Requests.IsLearner())
 	})
 	m.addGaugeFunc("etcd_server_proposals_committed_total", "The committed index of the raft log.",
 		func() float64 { return float64(s.Consensus.Status().Commit) })
 	m.addGaugeFunc("etcd_server_proposals_applied_total", "The applied index of the raft log.",
 		viewFunc(s.State, func(v *state.View) float64 { return float64(v.Applied.Index) }))
-	m.addGaugeFunc("etcd_server_proposals_pending", "Requests of this member on their way through the log.",
+	m.addGaugeFunc("etcd_server_proposals_pending",
+		"Proposals of this member that are waiting to be committed and applied.",
 		func() float64 { return float64(s.Requests.PendingRequests()) })
-	m.addCounterFunc("etcd_server_leader_changes_seen_total", "Changes of the leader.",
+	m.addCounterFunc("etcd_server_leader_changes_seen_total", "Leader changes seen by this member.",
 		func() float64 { return float64(c.LeaderChanges.Load()) })
 	m.addCounterFunc("etcd_server_proposals_failed_total", "Proposals that were refused or dropped.",
 		func() float64 { return float64(c.ProposalsDropped.Load() + c.ProposalsRefused.Load()) })
 	m.addCounterFunc("etcd_server_heartbeat_send_failures_total",
-		"Heartbeats that this member, as the leader, sent more than an interval late. The cause is a lack of processor time, not the disk.",
+		"Heartbeats that this member, as the leader, sent more than an interval late. The cause is a lack "+
+			"of CPU time, not the disk.",
 		func() float64 { return float64(c.LateHeartbeats.Load()) })
 	m.addCounterFunc("etcd_server_slow_read_indexes_total",
 		"Read-index requests that were repeated because no response came.",
@@ -119,7 +122,7 @@ func (m *metricSet) addStore(s *Sources) {
 		return float64(s.Requests.QuotaBytes())
 	})
 	m.addGaugeFunc("etcd_mvcc_db_total_size_in_bytes",
-		"Bytes of the engine on disk, or the bytes in use if these are more.",
+		"Size of the engine on disk, or the bytes in use if that is larger.",
 		func() float64 { total, _ := s.DatabaseSizes(); return float64(total) })
 	m.addGaugeFunc("etcd_mvcc_db_total_size_in_use_in_bytes", "Live bytes, which the quota counts.",
 		func() float64 { _, inUse := s.DatabaseSizes(); return float64(inUse) })
@@ -137,14 +140,15 @@ func (m *metricSet) addStore(s *Sources) {
 	m.addGaugeFunc("dolmen_mvcc_revisions", "Revisions of keys that are stored.",
 		view(func(v *state.View) float64 { return float64(v.KV.RevisionCount()) }))
 	m.addGaugeFunc("dolmen_mvcc_index_bytes",
-		"Memory of the key index without keys and values, reckoned at 80 bytes a key and 15 for each older revision.",
+		"Memory of the key index without keys and values, estimated at 80 bytes per key and 15 per older "+
+			"revision.",
 		view(func(v *state.View) float64 {
 			keys := v.KV.KeyCount()
 			return float64(indexBytesPerKey*keys + indexBytesPerOldRevision*(v.KV.RevisionCount()-keys))
 		}))
 	m.addGaugeFunc("dolmen_mvcc_held_views", "Older views of the data that requests still read. They delay compaction.",
 		func() float64 { return float64(s.State.RetiredViewCount()) })
-	m.addGaugeFunc("dolmen_mvcc_resident_bytes", "Newest values that are in memory, in bytes.",
+	m.addGaugeFunc("dolmen_mvcc_resident_bytes", "Bytes of current values held in memory.",
 		view(func(v *state.View) float64 { bytes, _ := v.KV.ResidentBytes(); return float64(bytes) }))
 	m.addGaugeFunc("dolmen_mvcc_recent_roots",
 		"Roots of the key index that are retained for reads at revisions of the last minute.",
@@ -177,7 +181,7 @@ func (m *metricSet) addOperations(w *state.Metrics) {
 	counter("etcd_mvcc_range_total", "Ranges that were read, also for compares and previous values.", &w.Ranges)
 	counter("etcd_mvcc_put_total", "Keys that were put.", &w.Puts)
 	counter("etcd_mvcc_delete_total", "Ranges that were deleted, one for each key of a lease.", &w.Deletes)
-	counter("etcd_mvcc_txn_total", "Transactions with more than one of these operations.", &w.Txns)
+	counter("etcd_mvcc_txn_total", "Transactions with more than one range, put or delete.", &w.Txns)
 	m.addGaugeFunc("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of the keys and values that were put.",
 		func() float64 { return float64(w.PutBytes.Load()) })
 }
@@ -196,20 +200,20 @@ func (m *metricSet) addDisk(s *Sources) {
 		"Leadership transfers that this member started because its disk stalled.",
 		func() float64 { return float64(c.StallTransfers.Load()) })
 	m.addGaugeFunc("dolmen_disk_slowest_write_seconds",
-		"How long the slowest write of the raft log took in the last ten seconds, its sync included.",
+		"Duration of the slowest raft log write in the last ten seconds, including its sync.",
 		func() float64 { return c.SlowestWrite.Add(time.Now(), 0).Seconds() })
 	m.addGaugeFunc("dolmen_disk_full", "Whether less than dolmen_disk_reserve_bytes is free on the disk.",
 		func() float64 { return boolValue(s.Disks.Usage().Low) })
 	m.addGaugeFunc("dolmen_disk_free_bytes",
-		"How much can still be written where the data or the raft log is, whichever has less left.",
+		"Free space on the disk of the data or of the raft log, whichever has less.",
 		func() float64 { return float64(s.Disks.Usage().Free) })
 	m.addGaugeFunc("dolmen_disk_reserve_bytes",
-		"How much should stay free on that disk. Below half of it the member takes no more writes.",
+		"Space that should stay free on the disk. With less than half of it free, the member refuses writes.",
 		func() float64 { return float64(s.Disks.Usage().Reserve) })
-	m.addGaugeFunc("os_fd_limit", "How many files and connections the process may have open.", func() float64 {
+	m.addGaugeFunc("os_fd_limit", "Maximum number of open file descriptors.", func() float64 {
 		return float64(machine.OpenFileLimit())
 	})
-	m.addGaugeFunc("os_fd_used", "How many files and connections the process has open.", func() float64 {
+	m.addGaugeFunc("os_fd_used", "Number of open file descriptors.", func() float64 {
 		return float64(machine.CountOpenFiles())
 	})
 }
@@ -218,15 +222,15 @@ func (m *metricSet) addDisk(s *Sources) {
 func (m *metricSet) addWatches(hub *watch.Hub) {
 	m.addGaugeFunc("etcd_debugging_mvcc_watch_stream_total", "Open watch streams.",
 		func() float64 { return float64(hub.Stats().Streams) })
-	m.addGaugeFunc("etcd_debugging_mvcc_watcher_total", "Watches.",
+	m.addGaugeFunc("etcd_debugging_mvcc_watcher_total", "Open watches.",
 		func() float64 { return float64(hub.Stats().Watchers) })
-	m.addGaugeFunc("etcd_debugging_mvcc_slow_watcher_total", "Watches that are behind and catch up.",
+	m.addGaugeFunc("etcd_debugging_mvcc_slow_watcher_total", "Watches that are behind and catching up.",
 		func() float64 { return float64(hub.Stats().Slow) })
-	m.addGaugeFunc("dolmen_watch_behind_revisions", "Revisions that no watch has been given yet.",
+	m.addGaugeFunc("dolmen_watch_behind_revisions", "Revisions that have not been dispatched to watches yet.",
 		func() float64 { return float64(hub.Stats().Behind) })
-	m.addGaugeFunc("etcd_debugging_mvcc_pending_events_total", "Events that wait to be sent.",
+	m.addGaugeFunc("etcd_debugging_mvcc_pending_events_total", "Events waiting to be sent.",
 		func() float64 { return float64(hub.Stats().Pending) })
-	m.addCounterFunc("etcd_debugging_mvcc_events_total", "Events that were given to watches.",
+	m.addCounterFunc("etcd_debugging_mvcc_events_total", "Events delivered to watches.",
 		func() float64 { return float64(hub.Stats().Events) })
 }
 
@@ -244,12 +248,14 @@ func (m *metricSet) addLimits(c *limit.Clients) {
 // addNetwork adds the metrics of connections to other members.
 func (m *metricSet) addNetwork(t *peers.Transport, received *snapshots.Receiver) {
 	m.addCounterFunc("dolmen_snapshots_refused_total",
-		"Snapshots of other members that were damaged or not what their message says.",
+		"Snapshots from other members that were refused because they were damaged or did not match their "+
+			"raft message.",
 		func() float64 { return float64(received.Refused()) })
 	addMismatches := func(direction string, value func(received, sent uint64) uint64) {
 		m.add(prometheus.NewCounterFunc(prometheus.CounterOpts{
-			Name:        "dolmen_network_cluster_id_mismatches_total",
-			Help:        "Requests between members that were refused because of the cluster's ID: received from another cluster, or sent to one.",
+			Name: "dolmen_network_cluster_id_mismatches_total",
+			Help: "Peer requests refused because of a cluster ID mismatch: " +
+				"received from another cluster, or sent to one.",
 			ConstLabels: prometheus.Labels{"direction": direction},
 		}, func() float64 { return float64(value(t.ClusterMismatches())) }))
 	}
@@ -281,15 +287,17 @@ func (m *metricSet) addEtcdOnly() {
 
 // addResponseBudget adds the metrics of the memory budget of responses.
 func (m *metricSet) addResponseBudget(b *request.Budget) {
-	m.addGaugeFunc("dolmen_answers_bytes", "Bytes of answers that are being made and sent.", func() float64 {
+	m.addGaugeFunc("dolmen_answers_bytes", "Bytes of responses that are being built or sent.", func() float64 {
 		return float64(b.Used())
 	})
-	m.addGaugeFunc("dolmen_answers_limit_bytes", "Bytes that answers under way may have; one of them may have more.",
+	m.addGaugeFunc("dolmen_answers_limit_bytes",
+		"Maximum total bytes of responses in flight. A single response may exceed it.",
 		func() float64 { return float64(b.Limit()) })
-	m.addCounterFunc("dolmen_answers_refused_total", "Answers refused because those under way left no room.",
+	m.addCounterFunc("dolmen_answers_refused_total",
+		"Responses refused because the responses in flight had reached their memory limit.",
 		func() float64 { return float64(b.Refused()) })
 	m.addCounterFunc("dolmen_answers_cut_total",
-		"Answers that were ended because their clients read them too slowly while others were refused.",
+		"Responses aborted because their clients read them too slowly while other responses were being refused.",
 		func() float64 { return float64(b.EndedDeliveries()) })
 }
 
@@ -373,7 +381,7 @@ func raisedAlarms(st *state.State) seriesCollector {
 func diskLevels(disks *member.DiskMonitor) seriesCollector {
 	return seriesCollector{
 		prometheus.NewDesc("dolmen_member_disk_level",
-			"0 for a member whose disk has room, 1 if it is nearly full, 2 if it is full.",
+			"State of each member's disk: 0 if it has enough free space, 1 if it is nearly full, 2 if it is full.",
 			[]string{"server_id", "name"}, nil),
 		func(add func(float64, ...string)) {
 			disks.EachLevel(func(m membership.Member, level member.DiskLevel) {

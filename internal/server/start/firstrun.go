@@ -258,7 +258,8 @@ func (s Starter) askMember(ctx context.Context, m membership.Member) (running ru
 // which.
 func (s Starter) warnOtherCluster(err error) {
 	s.Logger.Warn(
-		"a member of --initial-cluster is of another cluster; none is founded with it until it is started anew",
+		"a member of --initial-cluster belongs to another cluster; no cluster is bootstrapped with it "+
+			"until it is started afresh",
 		zap.Error(err))
 }
 

@@ -64,8 +64,8 @@ func (s Starter) ForceOnce(
 			"%w, of which one was running; replace this member: remove it from the cluster, remove its data, and add it again; or %s",
 			ErrForceInterrupted, forceAgainAdvice)
 	case record != "" && !interrupted:
-		s.Logger.Warn("--force-new-cluster is ignored, because an earlier start had it; remove the flag. "+
-			"To force the member again, start it once without the flag and then with it",
+		s.Logger.Warn("--force-new-cluster is ignored, because an earlier start already used it; remove the flag. To "+
+			"force the member again, start it once without the flag and then with it",
 			zap.String("path", datadir.ForceRecordPath(s.memberDir())))
 		return false, nil
 	}

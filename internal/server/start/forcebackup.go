@@ -39,7 +39,7 @@ func (s Starter) requireNotBehind(ctx context.Context, revision int64, from *Res
 	}
 	switch {
 	case err != nil:
-		s.Logger.Warn("--force-new-cluster cannot compare this member with the backup, and goes on; the backup may "+
+		s.Logger.Warn("--force-new-cluster cannot compare this member with the backup, and continues; the backup may "+
 			"have newer writes",
 			zap.String("target", address), zap.Error(err))
 		return nil
