@@ -26,7 +26,8 @@ import (
 //
 // So a machine listens before it founds a cluster, and founds none while it has a caller. It joins
 // the caller's cluster only if that cluster lists it already, because the address may have been
-// reused for another purpose.
+// reused for another purpose. A call comes too late if the proposer has already read the agreement
+// of the machine, and commits (see Candidate).
 
 const (
 	// listenTime is how long a machine must have had no call before it founds a cluster. If a

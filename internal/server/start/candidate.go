@@ -23,7 +23,8 @@ import (
 //     commit they drop it only if the proposer has withdrawn it or has lost its disk, or if there
 //     is a cluster to join.
 //  3. The proposer commits its proposal when all have agreed. Until then, it withdraws the proposal
-//     if it finds a reason against it.
+//     if it finds a reason against it. The agreement of a machine does not count while that machine
+//     has callers.
 //  4. Each founder that learns of the commit starts as with --initial-cluster. So the members vote
 //     and serve only when a majority of them runs.
 //
@@ -61,7 +62,8 @@ type Candidate struct {
 	// vote.
 	Joins bool `json:"joins,omitempty"`
 
-	// Callers are the members that have called this machine. It founds no cluster while it has any.
+	// Callers are the members that have called this machine. While it has any, it makes, adopts and
+	// commits no proposal. It keeps an adopted one, which the proposer may have committed already.
 	Callers []Caller `json:"callers,omitempty"`
 }
 
@@ -161,6 +163,9 @@ func (p *Proposal) hasMachines(machines []Founder) bool {
 // holds reports whether the machine has made or adopted the proposal p.
 func (c Candidate) holds(p *Proposal) bool { return c.Proposal != nil && c.Proposal.Token == p.Token }
 
+// agreesTo reports whether the machine holds the proposal p, and knows no reason against it.
+func (c Candidate) agreesTo(p *Proposal) bool { return c.holds(p) && len(c.Callers) == 0 }
+
 // Addresses returns the addresses whose answers Step needs: those of --join, of the callers and of
 // the proposal.
 func (c Candidate) Addresses(join []string) []string {
@@ -189,6 +194,9 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 		c = c.learnOutcome(v)
 	}
 	if c.Proposal != nil {
+		if len(c.Callers) > 0 && c.Callers[0].Cluster != c.Proposal.clusterID() {
+			return c, Outlook{Wait: explainSilentCaller(c.Callers[0])}
+		}
 		return c, Outlook{Wait: c.explainOpenProposal(answers)}
 	}
 
@@ -306,9 +314,15 @@ func (c Candidate) learnOutcome(v View) Candidate {
 }
 
 // decide settles the proposal that c has made. It commits the proposal if all machines have agreed.
-// It withdraws the proposal if one of them can no longer agree, or if there is a cluster to join.
-// While other machines do not answer, it does neither.
+// It withdraws the proposal if one of them can no longer agree, if there is a cluster to join, or
+// if c has a caller. Withdrawing is safe, because no other machine commits before the proposer.
+// While other machines do not answer or have callers, it does neither.
 func (c Candidate) decide(v View) Candidate {
+	if len(c.Callers) > 0 {
+		c.Proposal = nil
+		return c
+	}
+
 	p, agreed := c.Proposal, 1
 	for _, a := range v.Answers {
 		if a.Cluster != 0 {
@@ -325,12 +339,12 @@ func (c Candidate) decide(v View) Candidate {
 			answered && a.ID != m.ID:
 			c.Proposal = nil // the flags have changed, or another machine or disk is there now
 			return c
-		case m.ID != c.ID && a.holds(p):
+		case m.ID != c.ID && a.agreesTo(p):
 			agreed++
 		}
 	}
 
-	if agreed == len(machines) {
+	if agreed == len(machines) && !v.Listening { // after a restart, the proposer listens again
 		return c.commit()
 	}
 	return c
@@ -406,7 +420,7 @@ func (c Candidate) findMachines(v View) (machines []Founder, wait string) {
 func (c Candidate) explainOpenProposal(answers map[string]Answer) string {
 	missing := []string{}
 	for _, m := range c.Proposal.machines() {
-		if m.ID != c.ID && !answers[m.URL].holds(c.Proposal) {
+		if m.ID != c.ID && !answers[m.URL].agreesTo(c.Proposal) {
 			missing = append(missing, m.URL)
 		}
 	}

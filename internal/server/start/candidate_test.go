@@ -65,6 +65,7 @@ func (m *machines) step(url string, lossy bool) Outlook {
 	for _, other := range c.Addresses(m.join) {
 		past := m.past[other]
 		switch {
+		case len(past) == 0: // a caller that does not answer
 		case lossy && m.rand.IntN(4) == 0:
 		case lossy && m.rand.IntN(4) == 0:
 			answers[other] = past[m.rand.IntN(len(past))]
@@ -262,4 +263,52 @@ func TestFreeName(t *testing.T) {
 	members[0].PeerURLs = change.Member.PeerURLs
 	require.Equal(t, "a", freeName("a", members, 3))
 	require.Equal(t, "b-2", freeName("b", members, 3))
+}
+
+// TestCalledAfterAgreeing: a member of an earlier cluster calls a machine that holds an open
+// proposal, and does not answer. No cluster is founded until the operator has that one ignored.
+func TestCalledAfterAgreeing(t *testing.T) {
+	t.Parallel()
+	for called := range 4 { // the proposer, the other founders, and a surplus machine
+		m := newMachines(t, 1, 4, 3)
+		stepAll := func(rounds int) {
+			for range rounds {
+				for _, url := range m.join {
+					m.step(url, false)
+				}
+			}
+		}
+		stepAll(1)
+
+		url := m.join[called]
+		c := m.disks[url]
+		require.NotNil(t, c.Proposal)
+		c.Callers = []Caller{{URL: "http://10.0.0.9:2380", Cluster: 0xabc}}
+		m.write(url, c)
+		stepAll(4)
+		require.Empty(t, m.clusters(), url)
+		require.Contains(t, m.step(url, false).Wait, "--ignore-cluster=abc")
+
+		c = m.disks[url]
+		c.Callers = nil
+		m.write(url, c)
+		stepAll(4)
+		require.Len(t, m.clusters(), 1, url)
+	}
+}
+
+// TestListenBeforeCommit: a proposer that was restarted has missed calls, so it listens again.
+func TestListenBeforeCommit(t *testing.T) {
+	t.Parallel()
+	m := newMachines(t, 1, 1, 1)
+	url := m.join[0]
+	m.step(url, false)
+
+	v := View{Join: m.join, Answers: map[string]Answer{url: {Candidate: m.disks[url]}}, Listening: true}
+	c, _ := m.disks[url].Step(v, m.newToken)
+	require.False(t, c.Committed)
+
+	v.Listening = false
+	c, _ = c.Step(v, m.newToken)
+	require.True(t, c.Committed)
 }

@@ -54,6 +54,7 @@ type machine struct {
 	disk   Candidate
 	shown  *Candidate // what other machines read, nil while the machine is down
 	joins  bool       // the machine has found a cluster that it has to join
+	called bool       // a member of an earlier cluster has called, and does not answer
 	asking []string   // the addresses that the machine has yet to ask
 	view   *View      // the answers so far, nil before the first question
 }
@@ -119,6 +120,9 @@ func (f *formation) disturb(m *machine) {
 	case n < 30:
 		f.note(m, "crashes")
 		f.stop(m)
+	case n >= 997: // a call arrives, or the operator adds --ignore-cluster
+		m.called = !m.called
+		f.note(m, "has a caller: %t", m.called)
 	case f.varies: // the rules do not cover lost disks then, see findMachines
 	case n < 36:
 		f.loseDisk(m)
@@ -178,7 +182,12 @@ func (f *formation) step(m *machine) error {
 	if f.bugs.ignoreSilent {
 		v.Join = slices.DeleteFunc(slices.Clone(v.Join), func(url string) bool { return v.Answers[url].ID == 0 })
 	}
-	next, outlook := m.disk.Step(v, func() string {
+	c := m.disk
+	c.Callers = nil
+	if m.called {
+		c.Callers = []Caller{{URL: "http://10.1.0.1:2380", Cluster: 1}}
+	}
+	next, outlook := c.Step(v, func() string {
 		f.count++
 		return fmt.Sprint("t", f.count)
 	})
@@ -202,6 +211,9 @@ func (f *formation) step(m *machine) error {
 		return nil
 	}
 	f.note(m, "founds %s", next.Proposal.Token)
+	if m.called && next.Proposal.Proposer == next.ID {
+		return fmt.Errorf("%s has committed although it has a caller", m.url)
+	}
 	return f.check(next)
 }
 
@@ -242,6 +254,7 @@ func (f *formation) settle() error {
 	f.calm = true
 	for _, m := range f.machines {
 		f.stop(m)
+		m.called = false
 	}
 	for round := range 12 {
 		for _, url := range f.flags.join {
