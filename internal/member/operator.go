@@ -67,9 +67,7 @@ func (o *Operator) Reconfigure(ctx context.Context, c membership.Change) ([]memb
 
 	// raft applies the change shortly after the state does, and refuses another change until then.
 	// readMatches serves as a barrier: it returns only after raft has applied the change.
-	if _, err := o.readMatches(ctx); err != nil {
-		return nil, err
-	}
+	_, _ = o.readMatches(ctx) // the change has taken effect even if the barrier fails
 
 	o.Logger.Info("applied a configuration change through raft", zap.Stringer("local-member-id", types.ID(o.MemberID)),
 		zap.Stringer("raft-conf-change", kind), zap.Stringer("raft-conf-change-node-id", types.ID(c.ID)))

@@ -71,6 +71,15 @@ func (t *Tracker) proposeInTerm(ctx context.Context, req *pb.InternalRaftRequest
 // on the expiry times that this member keeps. dropped, if not nil, is called if the entry never
 // gets into the log.
 func (t *Tracker) ProposeAsLeader(req *pb.InternalRaftRequest, term uint64, dropped func()) {
+	// The term is 0 if this member no longer leads. Consensus would forward such a proposal to any
+	// leader.
+	if term == 0 {
+		if dropped != nil {
+			dropped()
+		}
+		return
+	}
+
 	req.Header = t.rootHeader()
 	req.Header.ID = t.nextRequestID()
 

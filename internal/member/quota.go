@@ -25,8 +25,7 @@ type quota struct {
 	// propose proposes to activate the alarm and returns when that is applied.
 	propose func(context.Context, *pb.InternalRaftRequest) error
 
-	// wake wakes run when the applier has applied a write that exceeds the quota. It has capacity
-	// 1.
+	// wake wakes run when a write has exceeded the quota. It has capacity 1.
 	wake chan struct{}
 
 	mu struct {
@@ -95,12 +94,12 @@ func (t *Tracker) Admit(ctx context.Context, req *pb.InternalRaftRequest) error 
 	return nil
 }
 
-// reportExceeded reports that an applied write has exceeded the quota. It never blocks.
+// reportExceeded reports that a write has exceeded the quota. It never blocks.
 func (q *quota) reportExceeded() {
 	Wake(q.wake)
 }
 
-// run raises the alarm when the applier reports an exceeded quota. The proposer of the write cannot
+// run raises the alarm after reportExceeded. The proposer of the write cannot
 // be relied on to do so: it may have timed out or be another member.
 func (q *quota) run(ctx context.Context) error {
 	for {
@@ -159,7 +158,11 @@ func (q *quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 	err := q.propose(ctx, &pb.InternalRaftRequest{Alarm: &pb.AlarmRequest{
 		Action: pb.AlarmRequest_ACTIVATE, MemberID: q.MemberID, Alarm: pb.AlarmType_NOSPACE,
 	}})
-	if err != nil && ctx.Err() == nil && !errors.Is(err, consensus.ErrStopped) {
+	switch {
+	case err == nil || errors.Is(err, consensus.ErrStopped):
+	case ctx.Err() != nil:
+		q.reportExceeded() // run proposes it again, because other requests have relied on this one
+	default:
 		q.Logger.Warn("could not raise the NOSPACE alarm; the next write that exceeds the quota retries it",
 			zap.Error(err))
 	}

@@ -52,7 +52,7 @@ type Replacer struct {
 	// while nothing is to be replaced.
 	matches, earlier map[uint64]uint64
 
-	logged string // the last logged error
+	logged string // the last logged error of this replacement
 }
 
 // Run replaces lost voters until ctx ends.
@@ -89,7 +89,7 @@ func (r *Replacer) Run(ctx context.Context) error {
 func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Replacement) error {
 	lost := r.findLost(now)
 	if task.Lost = cmp.Or(task.Lost, lost); task.Lost == 0 {
-		r.matches, r.vacantSince = nil, time.Time{}
+		r.matches, r.vacantSince, r.logged = nil, time.Time{}, ""
 		return nil
 	}
 

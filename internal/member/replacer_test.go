@@ -2,6 +2,7 @@ package member
 
 import (
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -52,4 +53,12 @@ func TestReplacerFindsBegun(t *testing.T) {
 	// There are two voters and a learner now, as in the middle of a replacement. But the operator
 	// has made them.
 	require.Zero(t, apply(membership.Change{Kind: membership.RemoveNode, ID: 2}))
+}
+
+// TestReplacerForgetsError: an error of one replacement is logged again in a later one.
+func TestReplacerForgetsError(t *testing.T) {
+	t.Parallel()
+	r := &Replacer{Operator: &Operator{Config: newIdleTracker(t).cfg}, logged: "no quorum"}
+	require.NoError(t, r.check(t.Context(), time.Now(), membership.Replacement{}))
+	require.Empty(t, r.logged)
 }

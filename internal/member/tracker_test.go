@@ -344,3 +344,66 @@ func TestLazyTimeout(t *testing.T) {
 		require.ErrorIs(t, p.Err(), context.Canceled)
 	})
 }
+
+// newIdleTracker returns a tracker with an empty state, whose node does not run.
+func newIdleTracker(t *testing.T) *Tracker {
+	t.Helper()
+	st, err := state.Open(emptyEngine(t), state.Config{})
+	require.NoError(t, err)
+	c := Config{
+		Logger:    zap.NewNop(),
+		Live:      live.New(live.Settings{MaxRequestBytes: 1 << 20}),
+		State:     st,
+		Consensus: newNode(t, &sentMessages{}),
+	}
+	return NewTracker(c, func(*pb.InternalRaftRequest, bool, time.Duration) {})
+}
+
+// TestAlarmOutlivesItsClient: other requests share the proposal of the alarm, so it is repeated if
+// the client of the first one gives up.
+func TestAlarmOutlivesItsClient(t *testing.T) {
+	t.Parallel()
+	q := newIdleTracker(t).quota
+	ctx, cancel := context.WithCancel(t.Context())
+	q.propose = func(context.Context, *pb.InternalRaftRequest) error {
+		cancel()
+		return ctx.Err()
+	}
+	q.raiseAlarm(ctx, q.ownAlarmRaised)
+	require.Len(t, q.wake, 1)
+}
+
+// TestProposeAsFormerLeader: a member that has lost its leadership proposes nothing as leader.
+func TestProposeAsFormerLeader(t *testing.T) {
+	t.Parallel()
+	tracker, dropped := newIdleTracker(t), false
+	req := &pb.InternalRaftRequest{LeaseCheckpoint: checkpointRequest(nil)}
+	tracker.ProposeAsLeader(req, tracker.LeadingTerm(), func() { dropped = true })
+	require.True(t, dropped)
+}
+
+// TestReconfigureWhileBusy: a change that is applied succeeds, even if the queue of consensus is
+// full afterwards.
+func TestReconfigureWhileBusy(t *testing.T) {
+	t.Parallel()
+	tracker := newIdleTracker(t)
+	for busy := false; !busy; {
+		tracker.cfg.Consensus.Matches(func(_ map[uint64]uint64, err error) { busy = err != nil })
+	}
+
+	id := tracker.nextRequestID() + 1
+	ended := make(chan error, 1)
+	go func() {
+		o := &Operator{Config: tracker.cfg, Requests: tracker}
+		_, err := o.Reconfigure(t.Context(), membership.Change{Kind: membership.RemoveNode, ID: 2})
+		ended <- err
+	}()
+
+	var c *call
+	require.Eventually(t, func() bool {
+		c = tracker.pending.remove(id)
+		return c != nil
+	}, time.Minute, time.Millisecond)
+	c.proposer.Done(request.Result{Response: state.MembersResponse{}}, nil, nil)
+	require.NoError(t, <-ended)
+}
