@@ -10,6 +10,7 @@ import (
 	"hash/crc32"
 	"io"
 	"os"
+	"path/filepath"
 	"slices"
 	"sort"
 	"sync"
@@ -267,10 +268,13 @@ type TimeFile struct {
 	fsys files.System
 	path string
 
-	// The goroutine that calls Add and Close owns file, size and written. mu does not guard them.
+	// The goroutine that calls Add and Close owns the following fields. mu does not guard them.
 	file    files.File
 	size    int64    // of the magic and the valid records in the file
 	written timeSpan // the sample in the last record
+
+	// stale says that the last rewrite has failed. No record may be appended before one succeeds.
+	stale bool
 }
 
 // OpenTimes reads the file, or creates it if there is none.
@@ -363,7 +367,7 @@ func castagnoli() *crc32.Table { return crc32.MakeTable(crc32.Castagnoli) } // c
 func (f *TimeFile) Add(now time.Time, revision int64) error {
 	lastSeen, lastRevision := f.Last()
 	added, replaced := f.TimeIndex.Add(now, revision)
-	if replaced || f.size >= f.sizeLimit() {
+	if replaced || f.stale || f.size >= f.sizeLimit() {
 		return f.rewrite()
 	}
 
@@ -404,6 +408,8 @@ func (f *TimeFile) append(at, revision int64) error {
 // rewrite replaces the file by a new one that has only the first and the last sample of each span
 // in the index.
 func (f *TimeFile) rewrite() error {
+	f.stale = true
+
 	f.mu.Lock()
 	content := []byte(magic)
 	for i, s := range f.spans {
@@ -435,19 +441,24 @@ func (f *TimeFile) rewrite() error {
 	if err == nil {
 		err = next.Replace(f.path)
 	}
+	if err == nil {
+		err = f.fsys.SyncDir(filepath.Dir(f.path))
+	}
 	if err != nil {
 		return errors.Join(fmt.Errorf("write the times of revisions: %w", err), next.Discard())
 	}
 
 	old := f.file
-	f.file, f.size = next, int64(len(content))
+	f.file, f.size, f.stale = next, int64(len(content)), false
 	return old.Close()
 }
 
 // Close writes the last sample if it is not in the file yet, and closes the file.
 func (f *TimeFile) Close() error {
 	var err error
-	if at, revision := f.Last(); revision != 0 && at.UnixMilli() > f.written.to {
+	if f.stale {
+		err = f.rewrite()
+	} else if at, revision := f.Last(); revision != 0 && at.UnixMilli() > f.written.to {
 		err = f.append(at.UnixMilli(), revision)
 	}
 	return errors.Join(err, f.file.Close())

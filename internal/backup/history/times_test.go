@@ -1,14 +1,17 @@
 package history
 
 import (
+	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"syscall"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/files"
+	"github.com/dolmen-io/dolmen/internal/testkit/crashfs"
 )
 
 // at is a time some seconds after the first sample of a test.
@@ -269,4 +272,31 @@ func FuzzOpen(f *testing.F) {
 		}
 		require.NoError(t, x.Close())
 	})
+}
+
+// TestFailedRewrite: the next Add or Close repeats a rewrite that has failed, and the new file
+// survives a power cut. Otherwise the two spans of the revision would become one.
+func TestFailedRewrite(t *testing.T) {
+	t.Parallel()
+	for name, next := range map[string]func(*TimeFile) error{
+		"add":   func(f *TimeFile) error { return f.Add(at(101), 5) },
+		"close": (*TimeFile).Close,
+	} {
+		disk := crashfs.New(crashfs.Options{})
+		f, err := OpenTimes(disk, "TIMES")
+		require.NoError(t, err)
+		require.NoError(t, f.Add(at(0), 5))
+		require.NoError(t, f.Close())
+
+		f, err = OpenTimes(disk, "TIMES")
+		require.NoError(t, err)
+		disk.InjectFaults(func(crashfs.Op, string) error { return syscall.ENOSPC })
+		require.ErrorIs(t, f.Add(at(100), 5), syscall.ENOSPC)
+		disk.InjectFaults(func(crashfs.Op, string) error { return nil })
+		require.NoError(t, next(f))
+
+		reopened, err := OpenTimes(disk.Crash(rand.New(rand.NewPCG(1, 1)), 0), "TIMES")
+		require.NoError(t, err)
+		require.Equal(t, f.spans, reopened.spans, name)
+	}
 }

@@ -47,7 +47,9 @@ type WriterIndex struct {
 	mu    sync.Mutex
 	spans []span // by ascending revisions
 	last  int64  // the newest revision of the index
-	saved int64  // the value of last when the file was written
+
+	// unsaved says that the index has changed since it was loaded, or copied for Save.
+	unsaved bool
 }
 
 // span is a run of revisions with the same writer. It ends where the next one begins. The writer is
@@ -71,7 +73,7 @@ func (wi *WriterIndex) Add(revision int64, w Writer) {
 		added := w // a copy, so that Add allocates only for a new span
 		wi.append(span{revision, &added})
 	}
-	wi.last = revision
+	wi.last, wi.unsaved = revision, true
 }
 
 // Last returns the newest revision.
@@ -97,7 +99,7 @@ func (wi *WriterIndex) skip(revision int64) {
 	if n := len(wi.spans); n > 0 && wi.spans[n-1].Writer != nil {
 		wi.append(span{First: wi.last + 1})
 	}
-	wi.last = revision
+	wi.last, wi.unsaved = revision, true
 }
 
 // append adds a span. If the limit is reached, it drops the oldest half before.
@@ -118,7 +120,7 @@ func (wi *WriterIndex) Cut(revision int64) {
 // cut is Cut with mu held.
 func (wi *WriterIndex) cut(revision int64) {
 	if revision < wi.last {
-		wi.spans, wi.last = wi.spans[:wi.find(revision)+1], revision
+		wi.spans, wi.last, wi.unsaved = wi.spans[:wi.find(revision)+1], revision, true
 	}
 }
 
@@ -152,7 +154,7 @@ type file struct {
 	Spans []span `json:"spans"`
 }
 
-// Save writes the index to a file, unless nothing was added since the last call. It writes nothing
+// Save writes the index to a file, unless it is unchanged since the last call. It writes nothing
 // as long as the index has no auth user: a cluster that never used authentication needs no such
 // file.
 func (wi *WriterIndex) Save(fsys files.System, path string) error {
@@ -162,12 +164,11 @@ func (wi *WriterIndex) Save(fsys files.System, path string) error {
 	}
 
 	if err := files.WriteJSON(fsys, path, unsaved); err != nil {
+		wi.mu.Lock()
+		defer wi.mu.Unlock()
+		wi.unsaved = true
 		return fmt.Errorf("write the users of revisions: %w", err)
 	}
-
-	wi.mu.Lock()
-	defer wi.mu.Unlock()
-	wi.saved = unsaved.Last
 	return nil
 }
 
@@ -177,9 +178,10 @@ func (wi *WriterIndex) copyUnsaved() *file {
 	wi.mu.Lock()
 	defer wi.mu.Unlock()
 	hasUser := func(s span) bool { return s.Writer != nil && s.Writer.User != "" }
-	if wi.last == wi.saved || !slices.ContainsFunc(wi.spans, hasUser) {
+	if !wi.unsaved || !slices.ContainsFunc(wi.spans, hasUser) {
 		return nil
 	}
+	wi.unsaved = false
 	return &file{wi.last, slices.Clone(wi.spans)}
 }
 
@@ -196,6 +198,6 @@ func (wi *WriterIndex) Load(fsys files.System, path string) error {
 
 	wi.mu.Lock()
 	defer wi.mu.Unlock()
-	wi.spans, wi.last, wi.saved = f.Spans, f.Last, f.Last
+	wi.spans, wi.last, wi.unsaved = f.Spans, f.Last, false
 	return nil
 }

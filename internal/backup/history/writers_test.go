@@ -83,3 +83,17 @@ func TestOf(t *testing.T) {
 	require.Equal(t, Writer{User: "alice", LeaseEnded: true},
 		WriterOf(&pb.InternalRaftRequest{Header: by("alice"), LeaseRevoke: &pb.LeaseRevokeRequest{}}))
 }
+
+// TestSaveReplacedWriter: the file gets a new writer of a revision that it has already.
+func TestSaveReplacedWriter(t *testing.T) {
+	t.Parallel()
+	path := filepath.Join(t.TempDir(), "WRITERS")
+	var x, loaded WriterIndex
+	for _, user := range []string{"alice", "bob"} {
+		x.Add(2, Writer{User: user})
+		require.Error(t, x.Save(files.OS(), filepath.Join(path, "missing", "WRITERS")))
+		require.NoError(t, x.Save(files.OS(), path))
+		require.NoError(t, loaded.Load(files.OS(), path))
+		require.Equal(t, user, loaded.Find(2).User)
+	}
+}
