@@ -6,6 +6,7 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -351,4 +352,12 @@ func TestUncheckedReads(t *testing.T) {
 		}
 	}
 	require.NotZero(t, failed)
+}
+
+// TestSystemErrorIsNoDamage: an error of the operating system says nothing about a file's content.
+func TestSystemErrorIsNoDamage(t *testing.T) {
+	t.Parallel()
+	_, err := openDB(t.Context(), t.TempDir(), &bbolt.Options{})
+	require.ErrorIs(t, err, syscall.EISDIR)
+	require.NotErrorIs(t, err, ErrDamaged)
 }

@@ -34,6 +34,7 @@ import (
 	"os"
 	"path/filepath"
 	"runtime/debug"
+	"syscall"
 	"time"
 
 	"go.etcd.io/bbolt"
@@ -143,6 +144,8 @@ func openDB(ctx context.Context, path string, o *bbolt.Options) (*bbolt.DB, erro
 		switch {
 		case err == nil:
 			return db, nil
+		case errors.As(err, new(syscall.Errno)): // such as a missing permission, which is no damage
+			return nil, err
 		case !errors.Is(err, bbolterrors.ErrTimeout):
 			return nil, fmt.Errorf("%w: %w", ErrDamaged, err)
 		case ctx.Err() != nil:

@@ -26,6 +26,16 @@ type storeNode struct {
 	Children                    map[string]*storeNode
 }
 
+// hasNull reports whether a node below n is nil, which JSON's null decodes to.
+func (n *storeNode) hasNull() bool {
+	for _, child := range n.Children {
+		if child == nil || child.hasNull() {
+			return true
+		}
+	}
+	return false
+}
+
 // v2Store is the JSON form of etcd's v2 store, in which etcd still encodes the membership. Counters
 // and the empty history are left out; etcd creates them when it reads the store.
 type v2Store struct {
@@ -152,6 +162,9 @@ func DecodeMembers(snapshot *raftpb.Snapshot) (*membership.Table, error) {
 		}
 		if s.Root == nil {
 			return nil, fmt.Errorf("%w: it has no v2 store", ErrDamagedMessage)
+		}
+		if s.Root.hasNull() {
+			return nil, fmt.Errorf("%w: a key of its v2 store is null", ErrDamagedMessage)
 		}
 	}
 	if s.hasClientData() {

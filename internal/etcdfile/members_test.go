@@ -100,3 +100,15 @@ func TestDecodeChecksum(t *testing.T) {
 		require.ErrorIs(t, err, ErrDamagedMessage, text)
 	}
 }
+
+func TestDecodeMembersWithNull(t *testing.T) {
+	t.Parallel()
+	for _, children := range []string{
+		`{"0":null}`,
+		`{"2":{"Children":{"users":null}}}`,
+		`{"0":{"Children":{"members":{"Children":{"a":null}}}}}`,
+	} {
+		_, err := DecodeMembers(&raftpb.Snapshot{Data: []byte(`{"Root":{"Children":` + children + `}}`)})
+		require.ErrorIs(t, err, ErrDamagedMessage, children)
+	}
+}

@@ -154,7 +154,10 @@ func (s *scanner) scanPacked(f io.ReaderAt, size int64) error {
 		}
 	}
 
-	if _, err := u.r.ReadByte(); !errors.Is(err, io.EOF) {
+	switch _, err := u.r.ReadByte(); {
+	case err == nil:
+		return fmt.Errorf("%w: something follows its end", ErrDamaged)
+	case !errors.Is(err, io.EOF):
 		return fmt.Errorf("%w: something follows its end: %w", ErrDamaged, err)
 	}
 	return s.checkComplete()

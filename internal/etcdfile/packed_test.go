@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"testing"
 
+	"github.com/klauspost/compress/zstd"
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/engine"
@@ -118,4 +119,16 @@ func TestPackedDamage(t *testing.T) {
 		}
 	}
 	require.Error(t, scan(t, path, append(bytes.Clone(whole), 1)))
+}
+
+func TestPackedWithTrailingData(t *testing.T) {
+	t.Parallel()
+	eng := newEngine(t, "memory")
+	fill(t, eng, sample(t, 3, 10))
+	path := pack(t, eng)
+
+	content := must(zstd.NewWriter(nil)).EncodeAll([]byte("more"), must(os.ReadFile(path)))
+	err := scan(t, path, content)
+	require.ErrorContains(t, err, "something follows its end")
+	require.NotContains(t, err.Error(), "%!")
 }
