@@ -107,7 +107,7 @@ func TestMissingMarker(t *testing.T) {
 		require.ErrorIs(t, err, engine.ErrCorrupt)
 		require.ErrorContains(t, err, "marker.manifest")
 		_, err = pebble.OpenReadOnly(dir, pebble.Options{FS: vfs.Default})
-		require.Error(t, err)
+		require.ErrorIs(t, err, engine.ErrCorrupt)
 		require.Equal(t, tables, files(t, dir, "*.sst"))
 	}
 }
@@ -328,4 +328,21 @@ func TestCloseDuringScan(t *testing.T) {
 	e, err := pebble.Open("data", pebble.Options{FS: vfs.NewMem()})
 	require.NoError(t, err)
 	enginetest.CloseDuringScan(t, e)
+}
+
+// TestLockError: only a lock that is held is reported as the work of another process.
+func TestLockError(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	require.NoError(t, os.Mkdir(filepath.Join(dir, "LOCK"), 0o700))
+	_, err := pebble.Open(dir, pebble.Options{})
+	require.ErrorContains(t, err, "is a directory")
+	require.NotContains(t, err.Error(), "in use")
+
+	opts := pebble.Options{FS: vfs.NewMem()}
+	e, err := pebble.Open("engine", opts)
+	require.NoError(t, err)
+	_, err = pebble.Open("engine", opts)
+	require.ErrorContains(t, err, "in use")
+	require.NoError(t, e.Close())
 }

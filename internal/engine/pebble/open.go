@@ -29,8 +29,8 @@ func Open(dir string, opts Options) (*Engine, error) {
 	}
 
 	lock, err := pebble.LockDirectory(dir, fs)
-	if advised := engine.WithAdvice(err); advised != err { //nolint:errorlint // whether there is advice
-		return nil, fmt.Errorf("pebble: lock %s: %w", dir, advised)
+	if errno, ok := errors.AsType[syscall.Errno](err); ok && errno != syscall.EAGAIN { // EAGAIN: the lock is held
+		return nil, fmt.Errorf("pebble: lock %s: %w", dir, engine.WithAdvice(err))
 	}
 	if err != nil {
 		return nil, fmt.Errorf("pebble: lock %s: it is in use by another process, stop it first: %w", dir, err)
@@ -225,6 +225,9 @@ func OpenReadOnly(dir string, opts Options) (*Engine, error) {
 		return nil, fmt.Errorf("pebble: look at %s: %w", dir, err)
 	case !desc.Exists:
 		e.cancel()
+		if err := checkMissingMarker(opts.FS, dir); err != nil {
+			return nil, e.wrapOpenError(err)
+		}
 		return nil, fmt.Errorf("pebble: there is no engine in %s: %w", dir, fs.ErrNotExist)
 	}
 	if err := checkFiles(opts.FS, dir); err != nil {
