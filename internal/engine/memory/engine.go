@@ -17,6 +17,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"sync"
 	"sync/atomic"
 
 	"go.uber.org/zap"
@@ -54,7 +55,10 @@ type Engine struct {
 	// writeToken replaces it. Invariant: durable.seq <= current.seq.
 	durable atomic.Pointer[version]
 
-	closed atomic.Bool
+	// commitMu is held during Commit, and while Close sets closed. So Close flushes each commit
+	// that succeeds.
+	commitMu sync.Mutex
+	closed   atomic.Bool
 
 	// readOnly refuses commits and flushes.
 	readOnly bool
@@ -121,6 +125,9 @@ func Open(dir string, opts Options) (*Engine, error) {
 // Commit implements engine.Engine. It refuses a batch with an empty key or with an entry too large
 // for a checkpoint, as a whole.
 func (e *Engine) Commit(b *engine.Batch) error {
+	e.commitMu.Lock()
+	defer e.commitMu.Unlock()
+
 	if e.closed.Load() {
 		return fmt.Errorf("memory: commit: %w", engine.ErrClosed)
 	}
@@ -197,7 +204,11 @@ func (*Engine) StableScan() bool { return true }
 func (e *Engine) Close() error {
 	<-e.writeToken
 	defer func() { e.writeToken <- struct{}{} }()
-	if e.closed.Swap(true) {
+
+	e.commitMu.Lock()
+	wasClosed := e.closed.Swap(true)
+	e.commitMu.Unlock()
+	if wasClosed {
 		return fmt.Errorf("memory: close: %w", engine.ErrClosed)
 	}
 

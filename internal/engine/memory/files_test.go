@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -313,4 +314,41 @@ func TestOnDisk(t *testing.T) {
 	entries, err := os.ReadDir(dir)
 	require.NoError(t, err)
 	require.Len(t, entries, 2, "a checkpoint and the lock")
+}
+
+// TestCloseWaitsForCommit: each commit that succeeds is in the checkpoint that Close writes.
+func TestCloseWaitsForCommit(t *testing.T) {
+	t.Parallel()
+	for range 10 {
+		d := newFiles()
+		e := open(t, d)
+		begun, last := make(chan struct{}), make(chan string)
+		go func() {
+			// The same large batch is repeated, so that Close nearly always meets a commit.
+			var b engine.Batch
+			for i := range 5000 {
+				b.Put(fmt.Append(nil, i), nil)
+			}
+			committed := ""
+			for n := 0; ; n++ {
+				b.Put([]byte("n"), fmt.Append(nil, n))
+				err := e.Commit(&b)
+				if n == 0 {
+					close(begun)
+				}
+				if err != nil {
+					last <- committed
+					return
+				}
+				committed = strconv.Itoa(n)
+			}
+		}()
+
+		<-begun
+		require.NoError(t, e.Close())
+		want := <-last
+		reopened := open(t, d)
+		require.Equal(t, want, value(t, reopened, "n"))
+		require.NoError(t, reopened.Close())
+	}
 }
