@@ -218,3 +218,19 @@ func TestCutCalls(t *testing.T) {
 		require.False(t, f.Header().StreamID == 3, "%v", f)
 	}
 }
+
+// TestDrainBeforeServe: SETTINGS is the first frame, even if the server begins to stop right after
+// it has accepted the connection.
+func TestDrainBeforeServe(t *testing.T) {
+	t.Parallel()
+	client, server := net.Pipe()
+	c := newConn(New(Config{}), server, nil, nil)
+	c.drain()
+	go c.serve("")
+
+	f, err := http2.NewFramer(nil, client).ReadFrame()
+	require.NoError(t, err)
+	require.Equal(t, http2.FrameSettings, f.Header().Type)
+	require.NoError(t, client.Close())
+	<-c.done
+}

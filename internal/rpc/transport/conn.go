@@ -54,6 +54,9 @@ type conn struct {
 	base   context.Context // parent context of the streams: has the peer, ends with the connection
 	cancel context.CancelCauseFunc
 
+	// preface runs sendSettings before any other frame is sent. drain can be called before serve.
+	preface sync.Once
+
 	// Only the reader uses the fields from frames to unacknowledged.
 	frames     frameReader
 	headers    headerDecoder
@@ -187,7 +190,7 @@ const refusedFor = 2 * time.Second
 // serve runs the connection until it ends. If refused is not empty, each request gets it as its
 // error, and the connection ends after refusedFor.
 func (c *conn) serve(refused string) {
-	c.sendSettings()
+	c.preface.Do(c.sendSettings)
 	if refused != "" {
 		c.refused = status.New(codes.ResourceExhausted, refused)
 		defer time.AfterFunc(refusedFor, func() { c.fail(&goAwayError{http2.ErrCodeEnhanceYourCalm, refused}) }).Stop()
@@ -410,6 +413,8 @@ func (c *conn) idleLocked() bool { return len(c.mu.streams) == 0 && c.mu.out.emp
 // because new streams may be in flight. finishDrain names the last stream when the reply to the
 // ping shows that the client has read the GOAWAY, or after drainTimeout.
 func (c *conn) drain() {
+	c.preface.Do(c.sendSettings)
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.mu.failed != nil || c.mu.goAwaySent {
