@@ -278,7 +278,11 @@ func (l *loader) tryLoadIndexFile(s *Store) (*part, error) {
 	if s.compacted != s.finished {
 		return nil, fmt.Errorf("of no use before the compaction at %d is complete", s.compacted)
 	}
-	if x.revision < s.compacted || x.compacted > s.finished {
+	if x.compacted > s.finished {
+		return nil, fmt.Errorf("newer than the data: it is compacted to %d, and the data to %d",
+			x.compacted, s.finished)
+	}
+	if x.revision < s.compacted {
 		return nil, fmt.Errorf(
 			"older than the last compaction: it is of revision %d, compacted to %d, and the data are compacted to %d",
 			x.revision, x.compacted, s.compacted)

@@ -166,6 +166,14 @@ func TestIndexRefused(t *testing.T) {
 			require.ErrorIs(t, refusal(t, eng, index[:n]), errIndexCorrupt, "%d bytes", n)
 		}
 	})
+	t.Run("compacted further than the data", func(t *testing.T) {
+		eng := openEngine(t)
+		s, err := Load(eng, LoadOptions{})
+		require.NoError(t, err)
+		writeMore(t, s, eng, rand.New(rand.NewPCG(7, 8)), 100, 100)
+		compactTo(t, s, eng, s.CurrentRevision(), true)
+		require.ErrorContains(t, refusal(t, openEngine(t), indexOf(t, s)), "newer than the data")
+	})
 	for _, whole := range []bool{true, false} {
 		t.Run(fmt.Sprintf("compacted since, removal complete %v", whole), func(t *testing.T) {
 			rng := rand.New(rand.NewPCG(7, 8))
