@@ -318,7 +318,7 @@ func upgradeProblems() []Problem {
 		Command: "{ctl} member promote {id}",
 		found:   func(c *Cluster, m *Member) bool { return m.Role == "learner" && m.Lag < maxLag && !c.isReplacing() },
 	}, {
-		Key: "upgrade", Severity: Note, Page: "upgrade.md", OfCluster: true,
+		Key: "upgrade", Severity: Note, Page: "operations.md#upgrading", OfCluster: true,
 		Sentence: "an upgrade is under way: the members run different versions",
 		Advice:   "Install the newest version of Dolmen on the others, one after the other, the leader last",
 		found:    func(c *Cluster, _ *Member) bool { return c.haveDifferentBuilds() },
@@ -348,7 +348,7 @@ func diskProblems() []Problem {
 		Advice:   "Check the disk, and look for other programs that write to it. A restart does not help",
 		found:    isAbove("dolmen_disk_stalled", 0),
 	}, {
-		Key: "disk-slow", Severity: Warning, Alert: "DolmenSlowFsync", Page: "slow-requests.md",
+		Key: "disk-slow", Severity: Warning, Alert: "DolmenSlowFsync", Page: "troubleshooting.md#slow-requests",
 		Sentence: "the disk of {member} is slow",
 		Advice:   "Look for other programs that write to it, use a faster disk, or a separate one for --wal-dir",
 		found:    isAbove("dolmen_disk_slowest_write_seconds", 0.5),
@@ -405,7 +405,7 @@ func dataProblems() []Problem {
 			})
 		},
 	}, {
-		Key: "quota", Severity: Warning, Alert: "DolmenQuotaSoonFull", Page: "history.md#space", OfCluster: true,
+		Key: "quota", Severity: Warning, Alert: "DolmenQuotaSoonFull", Page: "storage.md#space", OfCluster: true,
 		Sentence: "more than 85% of the quota is used",
 		Advice:   "Delete keys and compact, or raise --quota-backend-bytes on all members",
 		found: func(c *Cluster, m *Member) bool {
@@ -425,7 +425,11 @@ const (
 
 func loadProblems() []Problem {
 	return []Problem{{
-		Key: ApplyLag, Severity: Warning, Alert: "DolmenSlowApply", Check: "apply_lag", Page: "slow-requests.md",
+		Key:      ApplyLag,
+		Severity: Warning,
+		Alert:    "DolmenSlowApply",
+		Check:    "apply_lag",
+		Page:     "troubleshooting.md#slow-requests",
 		Sentence: "{member} applies writes late",
 		Advice:   "Look for a busy processor, a slow disk or very large requests",
 		Command:  showTop,
@@ -437,7 +441,7 @@ func loadProblems() []Problem {
 		Key: ApplyHang, Severity: Critical, Check: "apply_hang",
 		Sentence: "{member} has stopped applying writes", Advice: "Restart it",
 	}, {
-		Key: "memory", Severity: Warning, Page: "memory.md",
+		Key: "memory", Severity: Warning, Page: "limits.md#the-memory-budget",
 		Sentence: "{member} uses nearly all memory that it may have, and may be killed",
 		Advice:   "Give it more memory, or lower --memory-budget. See which requests are large",
 		Command:  showTop,
@@ -452,7 +456,7 @@ func loadProblems() []Problem {
 		Command:  showTop,
 		found:    func(_ *Cluster, m *Member) bool { return m.Top.floods() },
 	}, {
-		Key: "requests-fail", Severity: Warning, Alert: "DolmenRequestsFail", Page: "errors.md",
+		Key: "requests-fail", Severity: Warning, Alert: "DolmenRequestsFail", Page: "troubleshooting.md#client-errors",
 		Sentence: "many requests fail",
 		Advice:   "See their method and grpc_code on the dashboard",
 	}, {

@@ -172,7 +172,7 @@ func TestLogLinesOfTroubles(t *testing.T) {
 			return err
 		}))
 	}
-	_, table, _ := strings.Cut(readText(t, docs+"troubleshooting.md"), "\n| line | do |\n|---|---|\n")
+	_, table, _ := strings.Cut(readText(t, docs+"logs.md"), "\n| line | do |\n|---|---|\n")
 	table, _, _ = strings.Cut(table, "\n\n")
 	lines := 0
 	for row := range strings.Lines(table) {

@@ -80,7 +80,7 @@ func (o *operator) readSerialNumber(m *machine) (string, error) {
 	return conn.(*tls.Conn).ConnectionState().PeerCertificates[0].SerialNumber.String(), nil
 }
 
-// upgrade takes all members back to the released version, and then upgrades them, as upgrade.md
+// upgrade takes all members back to the released version, and then upgrades them, as operations.md
 // says.
 func (o *operator) upgrade() {
 	o.site.Must("add_program previous " + site.Quote(*previousFlag))
@@ -100,7 +100,7 @@ func (o *operator) upgrade() {
 	}
 }
 
-// undo deletes keys by mistake, and brings them back with the command of restore.md.
+// undo deletes keys by mistake, and brings them back with the command of undo.md.
 func (o *operator) undo() {
 	m := o.pickMember()
 	if o.backup != noBackup {
@@ -115,7 +115,7 @@ func (o *operator) undo() {
 	before := time.Now().UTC().Format(time.RFC3339)
 	o.must(m, "sleep 2\ndolmen ctl del --prefix /app/")
 
-	command := strings.Replace(o.readBlocks("restore.md", "Keys were deleted")[0], "14:03", before, 1) + " --yes"
+	command := strings.Replace(o.readBlocks("undo.md", "Keys were deleted")[0], "14:03", before, 1) + " --yes"
 	if o.backup == noBackup {
 		command = strings.Replace(command, `--backup "$DOLMEN_BACKUP_TO" `, "", 1)
 	} else {
