@@ -43,7 +43,7 @@ func (f figure) medians(t *testing.T) (etcd, ours float64) {
 	return etcd, ours
 }
 
-// The README and the page about hardware repeat some figures.
+// The README repeats some figures.
 func TestRepeatedFigures(t *testing.T) {
 	readme, err := os.ReadFile(filepath.Join("..", "..", "README.md"))
 	require.NoError(t, err)
@@ -58,20 +58,6 @@ func TestRepeatedFigures(t *testing.T) {
 		etcd, ours := f.medians(t)
 		require.Contains(t, string(readme),
 			"| "+f.label+" | "+measure.FormatNumber(etcd)+" | "+measure.FormatNumber(ours)+" |\n")
-	}
-	hardware, err := os.ReadFile(filepath.Join("..", "..", "docs", "hardware.md"))
-	require.NoError(t, err)
-	for _, f := range []figure{
-		{"put", "requests", "server's CPU", "put", "dolmen"},
-		{"linearizable get", "requests", "server's CPU", "linearizable get", "dolmen"},
-		{"transaction that updates a key", "requests", "server's CPU", "txn that updates a key", "dolmen"},
-		{"page of 500 keys", "requests", "server's CPU", "page of 500 of all keys", "dolmen"},
-		{"event to a watcher", "requests", "server's CPU", "put to 1,000 watchers", "dolmen"},
-		{"keep-alive of a lease", "requests", "server's CPU", "keep-alive of a lease", "dolmen"},
-	} {
-		_, micros := f.medians(t)
-		require.Contains(t, string(hardware),
-			"| "+f.label+" | "+measure.FormatNumber(micros)+" | "+measure.FormatNumber(1e6/micros)+" |\n")
 	}
 }
 

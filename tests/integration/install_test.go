@@ -143,7 +143,7 @@ func TestGoInstall(t *testing.T) {
 	require.NoError(t, json.Unmarshal(run("mod", "edit", "-json"), &module))
 	require.Empty(t, module.Replace)
 	require.Empty(t, module.Exclude)
-	require.Contains(t, readText(t, docs+"install.md"), "go install "+module.Module.Path+"/cmd/dolmen@latest")
+	require.Contains(t, readText(t, docs+"install.md"), "go install ./cmd/dolmen")
 	require.Equal(t, "main\n", string(run("list", "-f", "{{.Name}}", module.Module.Path+"/cmd/dolmen")))
 	run("install", module.Module.Path+"/cmd/dolmen")
 }
