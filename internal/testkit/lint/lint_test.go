@@ -269,7 +269,7 @@ func TestLogPage(t *testing.T) {
 	require.NoError(t, err)
 	page, err := os.ReadFile(logPage)
 	require.NoError(t, err)
-	const head = "|---|---|---|\n"
+	const head = "| line | level | fields |\n|---|---|---|\n"
 	top, _, found := strings.Cut(string(page), head)
 	require.True(t, found)
 	var b strings.Builder
