@@ -261,8 +261,11 @@ func (g *guarded) testMethods(t *testing.T, w way, v visitor) {
 			assert.Contains(t, refusal, "CommonName of client", log.request)
 			log.expectNone(fullName(d))
 		case v.rights < m.needs:
-			assert.Regexp(t, v.refusal+"|^EOF$", refusal, log.request) // as in etcd, Observe just ends
-			log.expect(v, fullName(d), refusal == "EOF")
+			justEnds := refusal == "EOF" && d.Name() == "Observe" // as in etcd
+			if !justEnds {
+				assert.Regexp(t, v.refusal, refusal, log.request)
+			}
+			log.expect(v, fullName(d), justEnds)
 		default:
 			assert.True(t, refusal == "" || m.fails != "" && strings.Contains(refusal, m.fails), "%s: %s",
 				log.request, refusal)
