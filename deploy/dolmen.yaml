@@ -293,7 +293,8 @@ client-transport-security:
 # Host names allowed in HTTP requests without TLS; empty or * allows all.
 #host-whitelist: '*'
 
-# Be stricter than etcd about empty passwords, debug paths, expired certificates and watches. Dolmen only.
+# Refuse empty passwords and certificates that name no user, serve debug paths only to administrators, and end
+# connections and watches that have lost their certificate, authority or permission. Dolmen only.
 #strict-security: false
 
 peer-transport-security:

@@ -191,7 +191,8 @@ type Config struct {
 	CORS          []string
 	HostWhitelist []string
 	// StrictSecurity refuses what etcd permits and its clients may rely on: empty passwords, debug
-	// paths for all clients, and access that outlasts a certificate or a permission. Dolmen's own.
+	// paths for all clients, certificates that name no user, and access that outlasts a
+	// certificate, its authority or a permission. Dolmen's own.
 	StrictSecurity bool
 	// Auth configures tokens and passwords.
 	Auth Auth

@@ -250,7 +250,8 @@ func (t *optionTable) addSecurityOptions(c *Config) {
 	t.value(hostListValue{&c.HostWhitelist}, "host-whitelist", formWords,
 		"Host names allowed in HTTP requests without TLS; empty or * allows all.")
 	t.bool(&c.StrictSecurity, "strict-security",
-		"Be stricter than etcd about empty passwords, debug paths, expired certificates and watches. Dolmen only.")
+		"Refuse empty passwords and certificates that name no user, serve debug paths only to administrators, and "+
+			"end connections and watches that have lost their certificate, authority or permission. Dolmen only.")
 }
 
 // fileOnlyOptions returns the options that can be set only in a configuration file, as in etcd.
