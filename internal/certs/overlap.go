@@ -6,16 +6,47 @@ import (
 	"slices"
 )
 
-// AcceptsCertificatesOf reports whether listeners with this store accept the certificates that an
-// authority of other signs, whatever their names are. It is false if either has no authorities.
-func (s *Store) AcceptsCertificatesOf(other *Store) bool {
-	if s.slots.trusted < 0 || other.slots.trusted < 0 || len(s.cfg.AllowedCNs)+len(s.cfg.AllowedHostnames) > 0 {
+// AcceptsClientsOf reports whether listeners with this store accept certificates of the clients of
+// other. It is false if this store has no authorities.
+//
+// shown has the certificates of one such client, and may be empty. isClient reports whether a
+// common name is that of a client. Allowed host names are assumed to belong to no client.
+func (s *Store) AcceptsClientsOf(other *Store, shown []*x509.Certificate, isClient func(name string) bool) bool {
+	namesExcludeClients := len(s.cfg.AllowedHostnames) > 0 ||
+		len(s.cfg.AllowedCNs) > 0 && !slices.ContainsFunc(s.cfg.AllowedCNs, isClient)
+	if s.slots.trusted < 0 || namesExcludeClients {
 		return false
 	}
-	ours := s.checkFiles().states[s.slots.trusted].value.(*authorities)
-	theirs := other.checkFiles().states[other.slots.trusted].value.(*authorities)
 
+	// A client can send any intermediate authority with its certificate, so all known ones count.
+	ourFiles, theirFiles := s.checkFiles(), other.checkFiles()
+	ours := ourFiles.states[s.slots.trusted].value.(*authorities).withIntermediates(slices.Concat(
+		shown,
+		ourFiles.states[s.slots.server].value.(*keyPair).chain,
+		theirFiles.states[other.slots.server].value.(*keyPair).chain,
+	))
+	if len(shown) > 0 && ours.vouchFor(shown[0]) {
+		return true
+	}
+	if other.slots.trusted < 0 {
+		return false
+	}
+
+	theirs := theirFiles.states[other.slots.trusted].value.(*authorities)
 	return slices.ContainsFunc(theirs.certs, ours.vouchFor) || slices.ContainsFunc(ours.certs, theirs.haveKeyOf)
+}
+
+// withIntermediates returns the authorities and those among known that descend from them. The
+// result has no pool.
+func (a *authorities) withIntermediates(known []*x509.Certificate) *authorities {
+	all := &authorities{certs: slices.Clone(a.certs)}
+	isNew := func(cert *x509.Certificate) bool {
+		return cert.IsCA && !slices.ContainsFunc(all.certs, cert.Equal) && all.vouchFor(cert)
+	}
+	for i := slices.IndexFunc(known, isNew); i >= 0; i = slices.IndexFunc(known, isNew) {
+		all.certs = append(all.certs, known[i])
+	}
+	return all
 }
 
 // haveKeyOf reports whether one of the authorities has the key of a certificate. Two certificates

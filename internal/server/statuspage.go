@@ -1,6 +1,7 @@
 package server
 
 import (
+	"crypto/x509"
 	"net/http"
 
 	"go.etcd.io/etcd/client/pkg/v3/types"
@@ -32,17 +33,24 @@ func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run str
 
 	if standing == etcdapi.Administrator {
 		page.Settings, page.Top = m.shared.all(), m.topPage(m.frontend.top)
-		page.Security = m.securityFacts()
+		page.Security = m.securityFacts(r)
 	}
 	return page
 }
 
-// securityFacts returns what "dolmen status --security" cannot tell from the shared settings.
-func (m *Member) securityFacts() *telemetry.SecurityFacts {
+// securityFacts returns what "dolmen status --security" cannot tell from the shared settings. r is
+// the request of a client, whose certificates can show that the two ports share an authority.
+func (m *Member) securityFacts(r *http.Request) *telemetry.SecurityFacts {
+	var shown []*x509.Certificate
+	if r.TLS != nil {
+		shown = r.TLS.PeerCertificates
+	}
+	isUser := func(name string) bool { return m.cfg.ClientTLS.ClientCertAuth && m.Users().HasUser(name) }
+
 	clients, peers := m.frontend.ClientTLS, m.frontend.PeerTLS
 	return &telemetry.SecurityFacts{
 		Authentication:  m.hasUsers(),
-		SharedAuthority: clients != nil && peers != nil && peers.AcceptsCertificatesOf(clients),
+		SharedAuthority: clients != nil && peers != nil && peers.AcceptsClientsOf(clients, shown, isUser),
 		HTTPURLs:        types.URLs(m.cfg.ListenClientHTTPURLs).StringSlice(),
 		MetricsURLs:     types.URLs(m.cfg.ListenMetricsURLs).StringSlice(),
 	}

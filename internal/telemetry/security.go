@@ -126,7 +126,7 @@ func portChecks() []SecurityCheck {
 		Key: "shared-authority", Page: "tls.md#the-peer-port",
 		Sentence: "a client's certificate can be used at the peer port, which gives all data",
 		Advice: "Set --peer-trusted-ca-file to an authority that signs only the certificates of members, " +
-			"or --peer-cert-allowed-cn to the common names of members",
+			"or --peer-cert-allowed-cn to common names that members have and no user has",
 		told: func(_ *Cluster, _ *Member, _ Settings, f *SecurityFacts) Exposure { return openIf(f.SharedAuthority) },
 		seen: func(m *Member) Exposure { return seenOpenIf(m.Probes.PeersAcceptClient) },
 	}}
@@ -141,6 +141,14 @@ func accessChecks() []SecurityCheck {
 			seen:   func(m *Member) Exposure { return seenOpenIf(m.isOlder()) },
 		}
 	}
+
+	// Each client is an administrator while authentication is off.
+	debugPaths := strict("debug-paths", "all clients can read /debug/vars, and /debug/pprof if it is on")
+	debugPaths.Advice += ", and turn authentication on"
+	debugPaths.told = func(_ *Cluster, _ *Member, s Settings, f *SecurityFacts) Exposure {
+		return openIf(s["strict-security"] == "" || !f.Authentication)
+	}
+
 	return []SecurityCheck{
 		{
 			Key: "authentication", Page: "users.md#turn-it-on",
@@ -156,7 +164,7 @@ func accessChecks() []SecurityCheck {
 			},
 			seen: func(m *Member) Exposure { return m.Probes.Authentication },
 		},
-		strict("debug-paths", "all clients can read /debug/vars, and /debug/pprof if it is on"),
+		debugPaths,
 		strict("empty-passwords", "users can have an empty password"),
 		strict("lasting-access", "open connections outlast an expired certificate, and watches a lost permission"),
 	}

@@ -90,8 +90,9 @@ func TestSecurityOfOneMember(t *testing.T) {
 		"client-tls":       func(a *Answer, _ *pb.Member) { a.Page.Security.HTTPURLs = []string{"http://b:1"} },
 		"metrics-tls":      func(a *Answer, _ *pb.Member) { a.Page.Security.MetricsURLs = []string{"http://b:1"} },
 		"shared-authority": func(a *Answer, _ *pb.Member) { a.Page.Security.SharedAuthority = true },
-		"authentication":   func(a *Answer, _ *pb.Member) { a.Page.Security.Authentication = false },
 		"settings-differ":  func(a *Answer, _ *pb.Member) { a.Page.Settings["2"]["max-txn-ops"] = "5" },
+
+		"authentication debug-paths": func(a *Answer, _ *pb.Member) { a.Page.Security.Authentication = false },
 
 		"debug-paths empty-passwords lasting-access": func(a *Answer, _ *pb.Member) { a.Page = nil },
 		"peer-tls peer-certificates debug-paths empty-passwords lasting-access audit-off": func(

@@ -67,6 +67,19 @@ func newSerial(tb testing.TB) *big.Int {
 	return serial
 }
 
+// IssueAuthority creates an intermediate authority with a common name.
+func (a *Authority) IssueAuthority(name string) *Authority {
+	a.tb.Helper()
+	pair := a.Issue(name, nil, func(c *x509.Certificate) {
+		c.IsCA, c.BasicConstraintsValid, c.KeyUsage = true, true, a.Certificate.KeyUsage
+	})
+	return &Authority{
+		Certificate: pair.Certificate,
+		tb:          a.tb,
+		key:         pair.TLSCertificate().PrivateKey.(*ecdsa.PrivateKey),
+	}
+}
+
 // PEM returns the authority's certificate in PEM.
 func (a *Authority) PEM() []byte { return encodePEM("CERTIFICATE", a.Certificate.Raw) }
 
