@@ -199,7 +199,7 @@ func (l *auditLine) announce(ctx context.Context) error {
 		l.identifyCaller(ctx)
 	}
 	first := l.Record
-	first.Begins, first.Took = true, time.Since(l.Begun)
+	first.Begins, first.Took, first.Anonymous = true, time.Since(l.Begun), l.isAnonymous(nil)
 	return auditStatus(l.services.audit.Write(ctx, &first), errUnaudited)
 }
 
@@ -228,15 +228,20 @@ func (l *auditLine) complete(ctx context.Context, resp any, err error) {
 	if l.unidentified {
 		l.identifyCaller(ctx)
 	}
+	l.Anonymous = l.isAnonymous(err)
+}
 
+// isAnonymous reports whether the line falls under the quota of callers without a login. err is the
+// error of the request, nil while it runs.
+func (l *auditLine) isAnonymous(err error) bool {
 	// Without authentication, a failed request may have changed something, and a certificate is the
 	// only login.
-	if l.needsLogin {
-		changes := slices.ContainsFunc(l.Operations, func(op audit.Operation) bool { return op.Level < audit.All })
-		l.Anonymous = l.User == "" && (err != nil || !changes)
-	} else {
-		l.Anonymous = l.Certificate == "" && l.Refused
+	if !l.needsLogin {
+		return l.Certificate == "" && l.Refused
 	}
+
+	changes := slices.ContainsFunc(l.Operations, func(op audit.Operation) bool { return op.Level < audit.All })
+	return l.User == "" && (err != nil || !changes)
 }
 
 // isRefusal reports whether a request that ends with this code has certainly changed nothing.

@@ -24,6 +24,9 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/health"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
@@ -235,6 +238,41 @@ func TestNoAnswerWithoutLine(t *testing.T) {
 
 	err = f.services.AuditJoin(t.Context(), "http://a:2380", func() error { return nil })
 	require.Equal(t, codes.Unavailable, status.Code(err))
+}
+
+// TestStreamsWithoutLogin: gRPC's health service answers without a login. The quota covers both
+// lines of its streams.
+func TestStreamsWithoutLogin(t *testing.T) {
+	t.Parallel()
+	s, out := newSecured(t), &bytes.Buffer{}
+	rules, err := audit.ParseRules("all", nil)
+	require.NoError(t, err)
+	s.services.audit = audit.New(audit.Config{
+		Rules: func() *audit.Rules { return rules }, File: audit.File{MaxSize: 1}, Out: out, Logger: zap.NewNop(),
+	})
+
+	server := grpc.NewServer(grpc.StreamInterceptor(s.services.auditStream), grpc.WaitForHandlers(true))
+	healthpb.RegisterHealthServer(server, health.NewServer())
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	go func() { _ = server.Serve(listener) }()
+	defer server.Stop()
+	conn, err := grpc.NewClient(listener.Addr().String(), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	require.NoError(t, err)
+	defer conn.Close()
+
+	for range 600 {
+		ctx, cancel := context.WithCancel(t.Context())
+		stream, err := healthpb.NewHealthClient(conn).Watch(ctx, &healthpb.HealthCheckRequest{})
+		require.NoError(t, err)
+		require.NoError(t, errorOf(stream.Recv()))
+		cancel()
+	}
+	server.Stop()
+
+	require.NoError(t, s.services.audit.Close(t.Context()))
+	require.Contains(t, out.String(), `"begins":true`)
+	require.Less(t, out.Len(), 110<<10, "more than a tenth of a file")
 }
 
 func TestAuditOfPeersAndStreams(t *testing.T) {
