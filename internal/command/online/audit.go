@@ -9,6 +9,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"unicode"
 
 	"github.com/spf13/cobra"
 
@@ -125,8 +126,14 @@ func auditVerifyCommand(p *command.Process) *cobra.Command {
 			if expected.From < 0 {
 				return errors.New("--from must be a sequence number")
 			}
-			if err := addHeads(&expected, heads...); err != nil {
-				return fmt.Errorf("--head: %w", err)
+			for _, list := range heads {
+				texts := strings.FieldsFunc(list, separatesHeads)
+				if len(texts) == 0 {
+					return errors.New("--head is empty; give it the output of `dolmen audit head`")
+				}
+				if err := addHeads(&expected, texts...); err != nil {
+					return fmt.Errorf("--head: %w", err)
+				}
 			}
 
 			report, err := verifyFiles(p, cmd, paths, expected)
@@ -146,11 +153,15 @@ func auditVerifyCommand(p *command.Process) *cobra.Command {
 	addAccessFlags(cmd.Flags(), accessFlags()...)
 	endpoints := cmd.Flags().Lookup("endpoints")
 	endpoints.Usage, endpoints.DefValue = "the members whose heads the files must have", ""
-	cmd.Flags().StringSliceVar(&heads, "head", nil, "a head from 'dolmen audit head' that the files must have")
+	cmd.Flags().StringArrayVar(&heads, "head", nil, "`heads` from 'dolmen audit head' that the files must have")
 	cmd.Flags().Int64Var(&expected.From, "from", 0, "the sequence number from which the files must have all lines")
 	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	return cmd
 }
+
+// separatesHeads reports whether a character may stand between heads. The value of --head may be
+// the content of a file with one line for each member, and with a byte order mark.
+func separatesHeads(r rune) bool { return r == ',' || r == '\ufeff' || unicode.IsSpace(r) }
 
 // addHeads parses heads and adds them to expected.
 func addHeads(expected *audit.Expected, texts ...string) error {

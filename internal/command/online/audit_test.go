@@ -53,6 +53,15 @@ func TestAuditVerify(t *testing.T) {
 	require.NoError(t, json.Unmarshal([]byte(out), &report))
 	require.Equal(t, "missing-end", report.Findings[0].Kind)
 
+	// Each line of a file with heads counts. A failed "audit head" leaves an empty file.
+	other := "0123456789abcdef:1:" + strings.Repeat("0", 64)
+	for _, heads := range []string{head + other, "\ufeff" + other + "\r\n" + head, other + ", " + head} {
+		out = runAudit(t, command.StatusFailed, "verify", "--head="+heads, path)
+		require.Contains(t, out, "equals the expected head")
+		require.Contains(t, out, "no line of chain 0123456789abcdef")
+	}
+	require.Contains(t, runAudit(t, command.StatusUsage, "verify", "--head=", short), "--head is empty")
+
 	_, err = client.AuthEnable(t.Context())
 	require.NoError(t, err)
 	require.Contains(t, runAudit(t, statusUnverified, "verify", endpoint, path), "name one with --user")
