@@ -136,10 +136,10 @@ func open(t *testing.T, out *gated, block bool) *Log {
 }
 
 // longSize is about the size of the line of a longRecord.
-const longSize = 48 * maxKey
+const longSize = 42 * maxKey
 
 func longRecord() Record {
-	return Record{Method: "long", Operations: slices.Repeat([]Operation{{Key: bytes.Repeat([]byte("x"), maxKey)}}, 48)}
+	return Record{Method: "long", Operations: slices.Repeat([]Operation{{Key: bytes.Repeat([]byte("x"), maxKey)}}, 42)}
 }
 
 // TestDrop: while the output hangs, requests do not wait. Lines that do not fit into the queue are

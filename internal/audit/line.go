@@ -17,8 +17,9 @@ const lineTime = "2006-01-02T15:04:05.000000Z"
 // The limits of a line, in bytes. An escape sequence makes six bytes of one. Even then, a line has
 // room for the fields of a request and one operation.
 const (
-	// maxLine is the size of the longest line, with the fields of the chain.
-	maxLine = 64 << 10
+	// maxLine is the size of the longest line, with the fields of the chain. journald splits lines
+	// at 48 KiB, and the parts could not be verified.
+	maxLine = 47 << 10
 	// maxOperationsEnd is the offset in a line at which its operations must end. The fields after
 	// them fit into the rest.
 	maxOperationsEnd = maxLine - 4<<10

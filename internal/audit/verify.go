@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strconv"
 )
 
 // ErrNoChain says that the files have no line that can be verified.
@@ -111,6 +112,7 @@ type chainState struct {
 	ChainSummary
 	lastPlace place
 	hashes    map[int64]hash // of the last rememberedLines lines
+	stopped   bool           // the last line ends a run
 }
 
 // fileState is what a verifier has read of a file.
@@ -118,9 +120,10 @@ type fileState struct {
 	*sourceReader
 	counts   [chained + 1]int64 // by lineKind
 	repeated int64
-	// running says that the last line of a chain in the file is not the end of a run.
-	running bool
-	// stray is the first line without a chain since then, if there is one.
+	// stopped says that the last line of a chain in the file ends a run.
+	stopped bool
+	// stray is the first line without a chain since that line, or since the beginning of the file.
+	// It is zero if there is none, or if stopped is set.
 	stray place
 }
 
@@ -149,7 +152,7 @@ func (f *fileState) skipToChain() *parsedLine {
 			return line
 		}
 		f.counts[line.kind]++
-		if line.kind == unchained && f.running && f.stray.line == 0 {
+		if line.kind == unchained && !f.stopped && f.stray.line == 0 {
 			f.stray = f.place()
 		}
 	}
@@ -183,11 +186,11 @@ func (v *verifier) chooseNext(unread []*fileState) int {
 func (v *verifier) readFile(f *fileState) error {
 	for line := f.skipToChain(); line != nil; line = f.skipToChain() {
 		// Between two runs, an older version may have written to the file.
-		if line.AfterCrash || line.event == Started {
+		if line.AfterCrash || line.event == Started || f.counts[chained] == 0 && !v.continuesRun(line) {
 			f.stray = place{}
 		}
 		v.reportStray(f)
-		f.running = line.event != Stopped
+		f.stopped = line.event == Stopped
 
 		f.counts[chained]++
 		if !v.checkLine(line, f.place()) {
@@ -197,6 +200,12 @@ func (v *verifier) readFile(f *fileState) error {
 	}
 	v.reportStray(f)
 	return v.finishFile(f)
+}
+
+// continuesRun reports whether a line comes after those of a run that has not stopped.
+func (v *verifier) continuesRun(line *parsedLine) bool {
+	c := v.chains[line.Chain]
+	return c != nil && !c.stopped && line.Sequence > c.Last
 }
 
 func (v *verifier) reportStray(f *fileState) {
@@ -255,6 +264,7 @@ func (v *verifier) checkLine(line *parsedLine, at place) (isNew bool) {
 		c.Members = append(c.Members, line.member)
 	}
 	c.Last, c.LastTime, c.lastPlace = line.Sequence, line.time, at
+	c.stopped = line.event == Stopped
 	c.hashes[line.Sequence] = line.Hash
 	delete(c.hashes, line.Sequence-rememberedLines)
 	return true
@@ -344,9 +354,19 @@ func (v *verifier) finish() {
 
 	for _, c := range v.order {
 		c.Head = Head{Chain: c.Chain, Sequence: c.Last, Hash: c.hashes[c.Last]}.String()
+		c.FirstTime, c.LastTime = escapeControls(c.FirstTime), escapeControls(c.LastTime)
+		for i, member := range c.Members {
+			c.Members[i] = escapeControls(member)
+		}
 		v.report.Chains = append(v.report.Chains, c.ChainSummary)
 	}
 	v.report.Sound = len(v.report.Findings) == 0
+}
+
+// escapeControls makes a field safe for a terminal, where a forged one could hide the findings.
+func escapeControls(field string) string {
+	quoted := strconv.Quote(field)
+	return quoted[1 : len(quoted)-1]
 }
 
 // describeRange returns the subject and the verb of a sentence about some lines.

@@ -177,6 +177,10 @@ func TestFindings(t *testing.T) {
 			[][]string{slices.Concat(one[:2], []string{oldLine}, one[2:])}, Expected{},
 			Finding{"inserted", "file0", 3, "not part of the chain"},
 		},
+		"a forged line at the top of a file": {
+			[][]string{one, append([]string{oldLine}, two...)}, Expected{},
+			Finding{"inserted", "file1", 1, "not part of the chain"},
+		},
 		"dropped lines": {
 			[][]string{{string(newTestChain().appendLinked(nil, appendDropped(nil, time.Now(), 7)))}}, Expected{},
 			Finding{"dropped", "file0", 1, "(7)"},
@@ -228,6 +232,26 @@ func TestSoundLogs(t *testing.T) {
 
 	_, err := Verify(sourcesOf([]string{oldLine}, nil), Expected{})
 	require.ErrorIs(t, err, ErrNoChain)
+}
+
+// TestOlderVersionAfterRotation: an older version may have begun a file between two runs.
+func TestOlderVersionAfterRotation(t *testing.T) {
+	t.Parallel()
+	c := newTestChain()
+	one := []string{oldLine, c.link(NewEvent(Restored, nil), marks{}), c.link(NewEvent(Stopped, nil), marks{})}
+	two := []string{oldLine, c.link(NewEvent(Forced, nil), marks{})}
+	three := []string{oldLine, c.link(NewEvent(Started, nil), marks{AfterCrash: true})}
+
+	require.Empty(t, verifyLines(t, Expected{}, one, one, two, two, three).Findings)
+}
+
+// TestForgedTextStaysText: a line cannot send control characters to the terminal of an auditor.
+func TestForgedTextStaysText(t *testing.T) {
+	t.Parallel()
+	line := `{"time":"\u001b[8m","member":"a\nb","chain":"0123456789abcdef","sequence":1}`
+
+	c := verifyLines(t, Expected{}, []string{line}).Chains[0]
+	require.Equal(t, []string{`\x1b[8m`, `\x1b[8m`, `a\nb`}, append([]string{c.FirstTime, c.LastTime}, c.Members...))
 }
 
 func TestCompressedFiles(t *testing.T) {

@@ -334,7 +334,7 @@ func TestLongRequests(t *testing.T) {
 	}
 	parse := func(r *Record) (lines []parsed) {
 		for text := range strings.Lines(newTestChain().link(r, marks{true, true, true})) {
-			require.LessOrEqual(t, len(text), maxLine)
+			require.Less(t, len(text), 48<<10, "journald would split the line")
 			lines = append(lines, parsed{})
 			require.NoError(t, json.Unmarshal([]byte(text), &lines[len(lines)-1]))
 		}
