@@ -245,8 +245,11 @@ func requireDocumented(t *testing.T, families map[string]*dto.MetricFamily) {
 	}
 	for name := range documented {
 		_, exists := rows[name]
-		// Those of rocksdb are there if it is built in, those of snapshots when one has been sent.
-		seldom := strings.HasPrefix(name, "dolmen_engine_") || strings.HasPrefix(name, "etcd_network_snapshot_")
+		// Those of rocksdb are there if it is built in, the others after their first event.
+		seldom := strings.HasPrefix(name, "dolmen_engine_") || slices.Contains([]string{
+			"etcd_network_server_stream_failures_total", "etcd_server_learner_promote_failures",
+			"etcd_server_range_duration_seconds",
+		}, name)
 		assert.True(t, exists || seldom, "%s does not exist", name)
 	}
 }

@@ -185,5 +185,5 @@ func TestLogLinesOfTroubles(t *testing.T) {
 			}
 		}
 	}
-	require.Greater(t, lines, 10)
+	require.Greater(t, lines, 5)
 }

@@ -9,125 +9,135 @@ import (
 	"strings"
 )
 
-// LogLine is a line that the program may write into its log.
+// LogLine is a warning, an error or a fatal line that the program may write into its log.
 type LogLine struct {
-	Level, Text string
-	Fields      []string
+	Level string
+	// Text has "..." in the place of each part that is computed at run time.
+	Text string
 }
 
-// LogLines finds the log lines of the program in its source, ordered by text. It leaves out lines
-// whose text is built at run time.
+// computed stands for a part of a text that the source does not have.
+const computed = "..."
+
+// logCall describes a function that logs one of its arguments.
+type logCall struct {
+	level    string
+	argument int
+}
+
+// logCalls returns the functions that log a text, by name: zap's methods, and wrappers of them.
+func logCalls() map[string]logCall {
+	return map[string]logCall{
+		"Warn": {"warn", 0}, "Error": {"error", 0}, "Fatal": {"fatal", 0},
+		"warn": {"warn", 0}, "suspect": {"warn", 0}, "logWrongMethod": {"warn", 0}, "propose": {"warn", 1},
+		"logFatal": {"fatal", 1},
+	}
+}
+
+// textChoosers returns the functions whose results are logged, with the level.
+func textChoosers() map[string]string {
+	return map[string]string{"summarizeFailure": "fatal", "fetchErrorText": "warn"}
+}
+
+// LogLines finds the warnings, errors and fatal lines of the program in its source. They are
+// ordered by level, the most severe first, and then by text. Lines whose whole text is computed at
+// run time are left out.
 func LogLines(files []*File) []LogLine {
-	var all []LogLine
+	var lines []LogLine
 	for _, f := range files {
-		if f.IsTest() {
-			continue
-		}
-		for _, decl := range f.Syntax.Decls {
-			if fn, ok := decl.(*ast.FuncDecl); ok && fn.Body != nil {
-				all = append(all, logLinesIn(fn)...)
-			}
+		if !f.IsTest() && !strings.HasPrefix(f.Package, "internal/testkit/") {
+			lines = append(lines, logLinesIn(f.Syntax, stringConstants(files, f.Package))...)
 		}
 	}
-	slices.SortFunc(all, func(a, b LogLine) int {
-		return cmp.Or(cmp.Compare(a.Text, b.Text), cmp.Compare(a.Level, b.Level))
+
+	levels := []string{"fatal", "error", "warn"}
+	slices.SortFunc(lines, func(a, b LogLine) int {
+		return cmp.Or(slices.Index(levels, a.Level)-slices.Index(levels, b.Level),
+			cmp.Compare(strings.ToLower(a.Text), strings.ToLower(b.Text)), cmp.Compare(a.Text, b.Text))
 	})
-	// The same text with different fields in several places is one line for an operator.
-	merged := all[:0]
-	for _, l := range all {
-		if n := len(merged); n > 0 && merged[n-1].Text == l.Text && merged[n-1].Level == l.Level {
-			merged[n-1].Fields = append(merged[n-1].Fields, l.Fields...)
-			continue
-		}
-		merged = append(merged, l)
-	}
-	for i := range merged {
-		slices.Sort(merged[i].Fields)
-		merged[i].Fields = slices.Compact(merged[i].Fields)
-	}
-	return merged
+	return slices.Compact(lines)
 }
 
-func logLinesIn(fn *ast.FuncDecl) (lines []LogLine) {
-	// Fields that several lines share are variables of the function.
-	shared := map[string][]string{}
-	ast.Inspect(fn.Body, func(n ast.Node) bool {
-		if assign, ok := n.(*ast.AssignStmt); ok {
-			for i, to := range assign.Lhs {
-				if name, ok := to.(*ast.Ident); ok && i < len(assign.Rhs) {
-					shared[name.Name] = append(shared[name.Name], fieldsIn(assign.Rhs[i], nil)...)
-				}
+func logLinesIn(file *ast.File, known constants) (lines []LogLine) {
+	add := func(level string, e ast.Expr) {
+		if text := known.text(e); strings.ReplaceAll(text, computed, "") != "" {
+			lines = append(lines, LogLine{Level: level, Text: text})
+		}
+	}
+
+	calls, choosers := logCalls(), textChoosers()
+	var chosenLevel string // of the results of the function that is being inspected
+	ast.Inspect(file, func(n ast.Node) bool {
+		switch n := n.(type) {
+		case *ast.FuncDecl:
+			chosenLevel = choosers[n.Name.Name]
+		case *ast.ReturnStmt:
+			if chosenLevel != "" && len(n.Results) == 1 {
+				add(chosenLevel, n.Results[0])
 			}
-		}
-		return true
-	})
-	ast.Inspect(fn.Body, func(n ast.Node) bool {
-		call, ok := n.(*ast.CallExpr)
-		if !ok || len(call.Args) == 0 {
-			return true
-		}
-		method, ok := call.Fun.(*ast.SelectorExpr)
-		if ok && method.Sel.Name == "Check" && len(call.Args) == 2 {
-			// Its level is a variable, and its fields are written apart.
-			if text, ok := stringLiteral(call.Args[1]); ok && text != "" {
-				lines = append(lines, LogLine{
-					Level:  "varies",
-					Text:   text,
-					Fields: fieldsIn(&ast.FuncLit{Type: fn.Type, Body: fn.Body}, nil),
-				})
+		case *ast.CallExpr:
+			if call, ok := calls[calledName(n)]; ok && call.argument < len(n.Args) {
+				add(call.level, n.Args[call.argument])
 			}
-		}
-		if !ok || !slices.Contains([]string{"Debug", "Info", "Warn", "Error", "Fatal", "Panic"}, method.Sel.Name) {
-			return true
-		}
-		if text, ok := stringLiteral(call.Args[0]); ok {
-			line := LogLine{Level: strings.ToLower(method.Sel.Name), Text: text}
-			for _, arg := range call.Args[1:] {
-				line.Fields = append(line.Fields, fieldsIn(arg, shared)...)
-			}
-			lines = append(lines, line)
 		}
 		return true
 	})
 	return lines
 }
 
-// fieldsIn returns the names of the fields that an expression makes, and those of the variables in
-// it.
-func fieldsIn(e ast.Expr, shared map[string][]string) (names []string) {
-	ast.Inspect(e, func(n ast.Node) bool {
-		switch n := n.(type) {
-		case *ast.CallExpr:
-			made, ok := n.Fun.(*ast.SelectorExpr)
-			if !ok || len(n.Args) == 0 {
-				return true
-			}
-			if pkg, ok := made.X.(*ast.Ident); !ok || pkg.Name != "zap" {
-				return true
-			}
-			if made.Sel.Name == "Error" && len(n.Args) == 1 {
-				names = append(names, "error")
-			} else if name, ok := stringLiteral(n.Args[0]); ok {
-				names = append(names, name)
-			}
-		case *ast.Ident:
-			names = append(names, shared[n.Name]...)
-		}
-		return true
-	})
-	return names
+// calledName returns the name of the function or method that is called, without its receiver.
+func calledName(call *ast.CallExpr) string {
+	switch fn := call.Fun.(type) {
+	case *ast.Ident:
+		return fn.Name
+	case *ast.SelectorExpr:
+		return fn.Sel.Name
+	}
+	return ""
 }
 
-// stringLiteral returns a text that the source has as such, or in pieces.
-func stringLiteral(e ast.Expr) (string, bool) {
+// constants has the expressions of constants, by name.
+type constants map[string]ast.Expr
+
+// stringConstants returns the constants at the top level of a package.
+func stringConstants(files []*File, pkg string) constants {
+	known := constants{}
+	for _, f := range files {
+		if f.Package != pkg || f.IsTest() {
+			continue
+		}
+		for _, decl := range f.Syntax.Decls {
+			if group, ok := decl.(*ast.GenDecl); ok && group.Tok == token.CONST {
+				known.add(group)
+			}
+		}
+	}
+	return known
+}
+
+func (c constants) add(group *ast.GenDecl) {
+	for _, spec := range group.Specs {
+		if named, ok := spec.(*ast.ValueSpec); ok {
+			for i, value := range named.Values {
+				c[named.Names[i].Name] = value
+			}
+		}
+	}
+}
+
+// text returns the string that an expression has, with [computed] for the unknown parts.
+func (c constants) text(e ast.Expr) string {
 	switch e := e.(type) {
 	case *ast.BasicLit:
-		text, err := strconv.Unquote(e.Value)
-		return text, err == nil && e.Kind == token.STRING
+		if text, err := strconv.Unquote(e.Value); err == nil {
+			return text
+		}
+	case *ast.Ident:
+		if value, ok := c[e.Name]; ok {
+			return c.text(value)
+		}
 	case *ast.BinaryExpr:
-		left, first := stringLiteral(e.X)
-		right, second := stringLiteral(e.Y)
-		return left + right, first && second && e.Op == token.ADD
+		return c.text(e.X) + c.text(e.Y)
 	}
-	return "", false
+	return computed
 }
