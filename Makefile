@@ -1,5 +1,5 @@
-# Everything here works on a machine with Go and a C compiler (for the race detector), and nothing else. What needs
-# RocksDB is left out where its library is not installed and cannot be.
+# `make help` lists the targets. Building and `make test` need only Go. `make deps` installs what the longer suites need; they leave
+# RocksDB out if its library is missing.
 
 GO      ?= go
 OUT     := bin
@@ -13,17 +13,16 @@ ARGS    ?=
 # Where `make cluster` keeps the data of its members; ARGS are flags of each.
 CLUSTER ?= cluster.etcd
 
-# How many seeds `make sim` simulates, from which one on, and in how many processes: each runs one seed at a time. The processes
-# hold little and allocate much, so GOGC=400 makes them 1.45 times as fast.
+# How many seeds `make test-sim` simulates, from which one on, and in how many processes.
 SEEDS   ?= 20000
 FIRST_SEED ?= 1
 SIM_PROCESSES ?= $(shell nproc 2>/dev/null || echo 1)
 
-# How many seeds `make metamorphic` runs, and how many operations each has.
+# How many seeds `make test-metamorphic` runs, and how many operations each has.
 METAMORPHIC_SEEDS ?= 1000
 OPERATIONS ?= 400
 
-# How long, from which seed and on how many members `make robustness` lets faults strike. TIME is also for `make leases`.
+# How long, from which seed and on how many members `make test-robustness` lets faults strike. TIME is also for `make test-leases`.
 TIME    ?= 10m
 SEED    ?= 1
 MEMBERS ?= 3
@@ -33,33 +32,36 @@ MEMBERS ?= 3
 OPERATOR_SEEDS ?= covering,fresh
 OPERATOR_SITES ?= 6
 
-# How many leases the clients of `make leases` hold.
+# How many leases the clients of `make test-leases` hold.
 LEASES  ?= 100000
 
-# How many requests each client sends in `make clients`, beside a watch.
+# How many requests each client sends in `make test-clients`, beside a watch.
 REQUESTS ?= 100000
 
-# For how long `make backup` has faults strike in each of its six runs.
+# For how long `make test-backup` has faults strike in each of its six runs.
 BACKUP_TIME ?= 4m
 
-# How many calls of each kind `make locks` gives up.
+# How many calls of each kind `make test-locks` gives up.
 CALLS   ?= 30000
 
-# How many keys of a KiB `make bigdata` loads, the memory that the member may take in MiB (0 is 4 GiB for ten million keys), and the
+# How many keys of a KiB `make test-bigdata` loads, the memory that the member may take in MiB (0 is 4 GiB for ten million keys), and the
 # engine and transport; empty is each.
 KEYS    ?= 10000000
 LIMIT   ?= 0
 ENGINE  ?= pebble
 TRANSPORT ?= dolmen
 
-# Whom `make compat-cluster` talks to; `go test ./compat -args -help` says what they are.
+# Whom `make test-compat-cluster` talks to; `go test ./compat -args -help` says what they are.
 ENDPOINTS ?= leader follower leads-etcd follows-etcd etcd-leads etcd-follower
 
-# Flags of `make e2e`; `make e2e E2E=-help` lists them.
+# Flags of `make test-e2e`; `make test-e2e E2E=-help` lists them.
 E2E     ?=
 
-# The released commit with which `make surface` compares.
+# The released commit with which `make test-surface` compares.
 BASE    ?= 14475ba
+
+# COVER=1 makes `make test` and `make test-rest` measure the coverage.
+COVER   ?=
 
 # The least statement coverage of a package, in percent.
 COVERAGE ?= 75
@@ -71,74 +73,17 @@ PGO     ?= cmd/dolmen/cpu.pgo
 # The processor that `make static` builds for, as Go names it.
 GOARCH  ?= $(shell $(GO) env GOARCH)
 
-.PHONY: build static static-rocksdb release packages run cluster test race test-long test-troubles asan cover etcdctl vet lint audit fuzz bench benchmarks floods bench-console bench-store profiles pgo growth small-machines performance performance-page compat compat-cluster integration clients console kubernetes interchange crash copies migrate metamorphic robustness formation test-operator leases locks replace36 s3 versitygw backup bigdata sim surface e2e docs chart chart-short clean
-
-build: ## bin/dolmen, and bin/etcd, bin/etcdctl and bin/etcdutl as links to it
-	$(GO) build -buildvcs=auto -tags "$(TAGS)" -o $(OUT)/dolmen ./cmd/dolmen
-	for name in etcd etcdctl etcdutl; do ln -sf dolmen $(OUT)/$$name; done
-
-# What is not the same for every machine stays out of the file: paths, the linker's identity, the C library. Time zones are in it, for images
-# that have no files of them. The etcd package's variable is what the line of a start shows as git-sha.
-static: ## bin/static/dolmen for Linux on GOARCH, without the C library: the same bytes from the same commit
-	CGO_ENABLED=0 GOOS=linux GOARCH=$(GOARCH) $(GO) build -trimpath -buildvcs=auto -pgo=$(PGO) -tags timetzdata \
-		-ldflags "$(STATIC_LDFLAGS)" -o $(OUT)/static/dolmen ./cmd/dolmen
-
-# RocksDB and the C library are linked into the program, so that it runs on every distribution. Pebble brings zstd.
-static-rocksdb: ## bin/static/dolmen with the rocksdb engine, for this machine's processor; needs Debian's static libraries, and minutes
-	CGO_ENABLED=1 $(GO) build -trimpath -buildvcs=auto -pgo=$(PGO) -tags timetzdata,netgo,osusergo,rocksdb \
-		-ldflags "$(STATIC_LDFLAGS) -linkmode=external -extldflags '-static -lsnappy -lz -lbz2 -llz4'" -o $(OUT)/static/dolmen ./cmd/dolmen
-
 STATIC_LDFLAGS = -s -w -buildid= -X go.etcd.io/etcd/api/v3/version.GitSHA=$$(git rev-parse --short=7 HEAD 2>/dev/null || echo unknown)
 
-release: ## bin/release: archives and packages for Linux on amd64 and arm64 with checksums and lists of their parts, made twice and compared
-	@OUT=$(OUT) tools/release.sh $(OUT)/release
+# The packages of `make test` and of `make test-rest`. The tests of pemfile need openssl, and those of testkit test other tests.
+QUICK_PACKAGES = $(shell $(GO) list ./... | grep -v -e /internal/server$$ -e /pemfile$$ -e /internal/testkit/) ./internal/testkit/lint
+OTHER_PACKAGES = ./internal/certs/pemfile $(shell $(GO) list ./internal/testkit/... | grep -v -e /lint$$ -e /sim$$)
 
-packages: ## install, upgrade and remove the packages in a copy of this machine's files; needs root on Debian
-	@command -v rpm >/dev/null || { apt-get update -qq && apt-get install -y -qq rpm; }
-	cd tests && $(GO) test -count=1 -v -timeout 10m ./integration -run '^Test(Packages|Parts)$$' -args -packages
+# The tests of whole members that `make test` runs: one or two for each subject.
+QUICK_NODE := '^Test(Archiving|AutoCompaction|Crash|GiveBack|Guards|JoinFounds|Learner|LeaseOfReplacedLeader|LeasesOnFollowers|OneDiskFills|Quota|ReleasedDirectories|Restore|SecureClients|SnapshotForALaggingMember|StopUnderLoad|TakeOver|ThreeMembers|WritesWhileLeadershipMoves)$$'
 
-run: build ## a member on localhost:2379
-	$(OUT)/dolmen --data-dir $(DATA) $(ARGS)
-
-cluster: build ## three members on localhost, at ports 2379, 12379 and 22379, until Ctrl-C
-	@tools/cluster.sh $(OUT)/dolmen $(CLUSTER) $(ARGS)
-
-etcdctl: ## bin/etcdctl, etcd's own client at the version that the tests use, in the place of the link
-	rm -f $(OUT)/etcdctl
-	cd tests && $(GO) build -o ../$(OUT)/etcdctl go.etcd.io/etcd/etcdctl/v3
-
-# About 20 minutes, compiling included: what takes longer is below. Tests wait much, so more packages than there are
-# processors run at a time.
-test: compiler ## the tests of all modules; the parts that goroutines share also under the race detector
-	@mkdir -p $(OUT)
-	$(GO) test -short -vet=off -p 4 -timeout 15m -coverprofile=$(OUT)/cover.out $$($(GO) list ./... | grep -v -e /internal/server$$ -e /internal/testkit/sim$$)
-	$(GO) test -short -vet=off -parallel 8 -timeout 15m -coverpkg=$(NODE_COVERS) -coverprofile=$(OUT)/cover-node.out ./internal/server
-	$(GO) test -short -vet=off -timeout 15m -coverpkg=$(SIM_COVERS) -coverprofile=$(OUT)/cover-sim.out ./internal/testkit/sim
-	DOLMEN_TEST_TRANSPORT=grpc-go $(GO) test -vet=off -count=1 ./internal/rpc
-	@rm -f $(OUT)/cover-rocksdb.out; tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; \
-		$(GO) test -short -vet=off -tags $$tags -timeout 15m -coverprofile=$(OUT)/cover-rocksdb.out $(ROCKSDB_PACKAGES); }
-	$(GO) test -race -short -vet=off -p 3 -timeout 15m $(SHARED_PACKAGES)
-	@echo "comparing with a real etcd, which is built first"
-	cd tests && $(GO) test -short -vet=off -p 3 -parallel 4 -tags "$$(../.ci/rocksdb)" -timeout 25m $(PROCESS_PACKAGES)
-	cd bench && $(GO) test -vet=off -p 4 -timeout 15m ./...
-
-race: compiler ## the tests of the product and those with clients and clusters of processes under the race detector; about 15 minutes
-	$(GO) test -race -tags overwrite -short -p 3 -timeout 30m ./...
-	cd tests && $(GO) test -race -short -tags "$$(../.ci/rocksdb)" -timeout 30m ./integration ./interchange ./recovery ./robustness
-	cd bench && $(GO) test -race -timeout 15m ./...
-
-test-long: compiler ## what `make test` leaves out: other engines, moves from etcd and back, killed and stalled members, much data; about 15 minutes
-	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; \
-		$(GO) test -tags $$tags -timeout 15m ./internal/server -run $(ROCKSDB_NODE) && \
-		$(GO) test -tags $$tags -timeout 15m ./internal/testkit/metamorphic -run '^TestSeeds$$' -args -seeds 5; }
-	$(GO) test -timeout 5m ./internal/server -run '^TestStalledReaders$$'
-	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -timeout 15m ./interchange ./migrate ./recovery ./robustness ./bigdata
-	@set -e; tags=$$(.ci/rocksdb); for engine in $(filter-out pebble,$(ENGINES)) $$tags; do \
-		echo "a part of the integration and comparing tests, our engine is $$engine; the first on grpc-go"; cd tests; \
-		DOLMEN_TEST_TRANSPORT=grpc-go DOLMEN_TEST_ENGINE=$$engine \
-			$(GO) test -short -tags "$$tags" -timeout 15m ./integration -run $(INTEGRATION_PART); \
-		DOLMEN_TEST_ENGINE=$$engine $(GO) test -short -tags "$$tags" -timeout 15m ./compat -run $(COMPAT_PART) -args -seeds 1 -steps 300; \
-		cd ..; done
+# coverage,NAME,PACKAGES gives the flags that write a profile of coverage, if COVER is set.
+coverage = $(if $(COVER),-coverprofile=$(OUT)/cover-$1.out $(if $2,-coverpkg=$2))
 
 # What the tests of internal/server measure: a data directory is mostly tested with the member that runs on it.
 NODE_COVERS := ./internal/server,./internal/datadir,./internal/member,./internal/server/start,./internal/server/metrics,./internal/peers,./internal/snapshots
@@ -153,7 +98,7 @@ ROCKSDB_PACKAGES := ./internal/engine/rocksdb ./internal/config ./internal/comma
 SHARED_PACKAGES := ./internal/audit ./internal/state/auth ./internal/consensus ./internal/engine ./internal/state/lease ./internal/config/limit ./internal/config/live \
 	./internal/peers ./internal/rpc/transport ./internal/telemetry ./internal/watch
 
-# The tests with processes that `make test` runs.
+# The tests with processes that `make test-rest` runs.
 PROCESS_PACKAGES := ./backup ./compat ./conformance ./e2e ./harness ./integration ./leases ./locks ./operator ./surface
 
 # What the tests of internal/testkit/sim measure: a checker is tested with members that are broken on purpose.
@@ -165,12 +110,78 @@ ROCKSDB_NODE := '^Test(ThreeMembers|StopUnderLoad|Quota|TakeOver)$$/rocksdb'
 INTEGRATION_PART := '^Test(STM|Leasing|ClientWatchResumes|UsersAtOnce)$$'
 COMPAT_PART := '^Test(Random|HashKV|Compact|Defragment|WatchCompacted)$$'
 
-asan: compiler ## the rocksdb engine under the address sanitizer, which also finds what is never freed
-	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; $(GO) test -asan -tags $$tags -timeout 15m ./internal/engine/rocksdb; }
+# Where `make bench` and `make bench-store` write their figures; empty is a file of each in OUT.
+JSON    ?=
 
-cover: ## the statement coverage of each package in the last `make test`; fails below COVERAGE
-	@test -f $(OUT)/cover.out || { echo "run make test first: it measures what this looks at" >&2; exit 1; }
-	@awk -v least=$(COVERAGE) -f .ci/coverage.awk $(wildcard $(OUT)/cover.out $(OUT)/cover-node.out $(OUT)/cover-sim.out $(OUT)/cover-rocksdb.out)
+##@ Build and run
+
+.PHONY: build run cluster static static-rocksdb release etcdctl clean help deps
+
+build: ## bin/dolmen, and bin/etcd, bin/etcdctl and bin/etcdutl as links to it
+	$(GO) build -buildvcs=auto -tags "$(TAGS)" -o $(OUT)/dolmen ./cmd/dolmen
+	for name in etcd etcdctl etcdutl; do ln -sf dolmen $(OUT)/$$name; done
+
+run: build ## a member on localhost:2379
+	$(OUT)/dolmen --data-dir $(DATA) $(ARGS)
+
+cluster: build ## three members on localhost, at ports 2379, 12379 and 22379, until Ctrl-C
+	@tools/cluster.sh $(OUT)/dolmen $(CLUSTER) $(ARGS)
+
+# What is not the same for every machine stays out of the file: paths, the linker's identity, the C library. Time zones are in it, for images
+# that have no files of them. The etcd package's variable is what the line of a start shows as git-sha.
+static: ## bin/static/dolmen for Linux on GOARCH, without the C library: the same bytes from the same commit
+	CGO_ENABLED=0 GOOS=linux GOARCH=$(GOARCH) $(GO) build -trimpath -buildvcs=auto -pgo=$(PGO) -tags timetzdata \
+		-ldflags "$(STATIC_LDFLAGS)" -o $(OUT)/static/dolmen ./cmd/dolmen
+
+# RocksDB and the C library are linked into the program, so that it runs on every distribution. Pebble brings zstd.
+static-rocksdb: ## bin/static/dolmen with the rocksdb engine, for this machine's processor; needs Debian's static libraries, and minutes
+	CGO_ENABLED=1 $(GO) build -trimpath -buildvcs=auto -pgo=$(PGO) -tags timetzdata,netgo,osusergo,rocksdb \
+		-ldflags "$(STATIC_LDFLAGS) -linkmode=external -extldflags '-static -lsnappy -lz -lbz2 -llz4'" -o $(OUT)/static/dolmen ./cmd/dolmen
+
+release: ## bin/release: archives and packages for Linux on amd64 and arm64 with checksums and lists of their parts, made twice and compared
+	@OUT=$(OUT) tools/release.sh $(OUT)/release
+
+etcdctl: ## bin/etcdctl, etcd's own client at the version that the tests use, in the place of the link
+	rm -f $(OUT)/etcdctl
+	cd tests && $(GO) build -o ../$(OUT)/etcdctl go.etcd.io/etcd/etcdctl/v3
+
+clean: ## what was built, and the data of `make run` and `make cluster`
+	rm -rf $(OUT) $(DATA) $(CLUSTER) tests/bin bench/out
+
+help: ## this list
+	@awk -F ':.*## ' '/^##@ / { print "\n" substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  %-22s%s\n", $$1, $$2 }' Makefile
+
+deps: ## installs the Debian packages that the longer suites need; run it as root
+	.ci/deps compiler network rocksdb rpm browser
+
+##@ Before a commit
+
+.PHONY: test test-rest cover vet lint docs
+
+# Tests wait much, so more packages run at a time than there are processors.
+test: ## the short tests of the product; needs only Go
+	@mkdir -p $(OUT)
+	$(GO) test -short -vet=off -p 4 -timeout 15m $(call coverage,quick) $(QUICK_PACKAGES)
+	$(GO) test -short -vet=off -parallel 8 -timeout 15m $(call coverage,node-quick,$(NODE_COVERS)) ./internal/server -run $(QUICK_NODE)
+	@echo "Left out: most tests of whole members, RocksDB, the race detector, and the comparisons with etcd."
+	@echo "make test-rest runs those, and make help lists the long suites."
+
+test-rest: ## the other short tests: of whole members, of processes, with etcd, RocksDB and the race detector; about 20 minutes
+	@mkdir -p $(OUT)
+	$(GO) test -short -vet=off -p 4 -timeout 15m $(call coverage,rest) $(OTHER_PACKAGES)
+	$(GO) test -short -vet=off -parallel 8 -timeout 15m $(call coverage,node,$(NODE_COVERS)) ./internal/server -skip $(QUICK_NODE)
+	$(GO) test -short -vet=off -timeout 15m $(call coverage,sim,$(SIM_COVERS)) ./internal/testkit/sim
+	DOLMEN_TEST_TRANSPORT=grpc-go $(GO) test -vet=off -count=1 ./internal/rpc
+	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; \
+		$(GO) test -short -vet=off -tags $$tags -timeout 15m $(call coverage,rocksdb) $(ROCKSDB_PACKAGES); }
+	$(GO) test -race -short -vet=off -p 3 -timeout 15m $(SHARED_PACKAGES)
+	@echo "comparing with a real etcd, which is built first"
+	cd tests && $(GO) test -short -vet=off -p 3 -parallel 4 -tags "$$(../.ci/rocksdb)" -timeout 25m $(PROCESS_PACKAGES)
+	cd bench && $(GO) test -vet=off -p 4 -timeout 15m ./...
+
+cover: ## the statement coverage of each package after `make test test-rest COVER=1`; fails below COVERAGE
+	@test -f $(OUT)/cover-rest.out || { echo "run make test test-rest COVER=1 first: it measures the coverage" >&2; exit 1; }
+	@awk -v least=$(COVERAGE) -f .ci/coverage.awk $(OUT)/cover-*.out
 
 vet: ## go vet and the formatting of all modules
 	@unformatted=$$($$($(GO) env GOROOT)/bin/gofmt -l .); [ -z "$$unformatted" ] || { echo "not formatted by gofmt: $$unformatted" >&2; exit 1; }
@@ -185,81 +196,6 @@ lint: ## the linters of .golangci.yml in all modules, go vet among them; builds 
 	cd tests && $(GO) tool -modfile=../tools/go.mod golangci-lint run -c ../.golangci.yml --build-tags chart,clients,outages ./...
 	cd bench && $(GO) tool -modfile=../tools/go.mod golangci-lint run -c ../.golangci.yml ./...
 
-# Where goroutines take turns, an input does not cover the same twice, and making it smaller would take most of the time.
-fuzz: ## every fuzz test for FUZZTIME
-	@set -e; grep -rl --include='*_test.go' '^func Fuzz' cmd internal | sort | while read -r file; do \
-		for name in $$(sed -n 's/^func \(Fuzz[A-Za-z0-9_]*\)(.*/\1/p' "$$file"); do \
-			$(GO) test -run '^$$' -fuzz "^$$name\$$" -fuzztime $(FUZZTIME) -fuzzminimizetime 100x ./$$(dirname "$$file"); \
-		done; \
-	done
-
-benchmarks: ## every benchmark of the packages once, with allocations
-	$(GO) test -run '^$$' -bench . -benchmem -tags "$$(.ci/rocksdb)" ./...
-
-# Where `make bench` and `make bench-store` write their figures; empty is a file of each in OUT.
-JSON    ?=
-
-bench: ## requests to Dolmen and to etcd, in turns: how many, at what cost, how fast; about 30 minutes; ARGS="-help" lists its flags
-	@mkdir -p $(OUT)
-	cd bench && $(GO) build -o ../$(OUT)/bench-requests ./requests
-	$(GO) build -pgo=$(PGO) -o $(OUT)/bench-dolmen ./cmd/dolmen
-	$(OUT)/bench-requests -dolmen $(OUT)/bench-dolmen -json $(or $(JSON),$(OUT)/bench-requests.json) $(ARGS)
-
-floods: ## whether a client that asks for far too much holds up others; half a minute
-	cd bench && $(GO) run ./floods
-
-bench-console: build ## the times of the console's pages with a million keys, and whether a busy console holds up other clients; 10 minutes
-	cd bench && $(GO) run ./console -dolmen "$(abspath $(OUT))/dolmen" $(ARGS)
-
-bench-store: ## storage of each engine against etcd's, as packages and as servers; ARGS="-help" lists its flags
-	@mkdir -p $(OUT)
-	cd bench && $(GO) build -tags "$$(../.ci/rocksdb)" -o ../$(OUT)/bench-store ./store
-	$(OUT)/bench-store -json $(or $(JSON),$(OUT)/bench-store.json) $(ARGS)
-
-profiles: ## how our server's processor time of a request divides among its parts, for docs/performance.md; about a minute
-	@$(MAKE) bench JSON=$(OUT)/profiles.json ARGS="-subjects dolmen -scenarios put,get,txn,page,watch -rounds 1 -time 5s \
-		-profile $(OUT)/profiles -parts docs/performance/profiles.json"
-
-pgo: ## records the profile PGO anew, which is due when the way of frequent requests has changed; about two minutes
-	@$(MAKE) bench PGO=off JSON=$(OUT)/pgo.json ARGS="-subjects dolmen -rounds 1 -time 4s -open 0 -profile $(OUT)/profiles -pgo $(PGO) \
-		-scenarios put,get,txn,page,put-tls,get-tls,put-15k,watch,delete,keep-alive,put-compaction,put-3,get-3"
-
-performance: ## the figures of docs/performance.md and docs/performance-storage.md, measured anew on this machine, which should do nothing else; about an hour
-	@$(MAKE) bench-store JSON=docs/performance/storage.json
-	@$(MAKE) growth
-	@$(MAKE) bench JSON=docs/performance/requests.json ARGS=
-	@$(MAKE) small-machines
-	@$(MAKE) profiles
-	@$(MAKE) performance-page
-
-growth: ## what ten times as much of everything costs, at a twentieth of the whole size, for docs/performance-storage.md; about 6 minutes
-	@$(MAKE) bench-store JSON=docs/performance/growth.json ARGS="-engines pebble -groups growth -rounds 1 -scale 0.05 -idle 2s"
-
-small-machines: ## puts on disks that sync slowly, and requests on one processor, for docs/performance.md; about 5 minutes
-	@$(MAKE) bench JSON=docs/performance/disks.json ARGS="-scenarios put-sync-1ms,put-sync-5ms,put-sync-20ms -streams 8"
-	@taskset -c 0 $(MAKE) bench JSON=docs/performance/processor.json ARGS="-scenarios put,get,txn,mixed -streams 8"
-
-performance-page: ## docs/performance.md, docs/performance-storage.md and their plots from the figures below docs/performance
-	cd bench && for page in performance performance-storage; do $(GO) run ./page -page ../docs/$$page.md || exit; done
-
-compat: ## the long comparison with a real etcd, on each engine
-	@set -e; tags=$$(.ci/rocksdb); for engine in $(ENGINES) $$tags; do \
-		echo "comparing with etcd, our engine is $$engine"; \
-		(cd tests && DOLMEN_TEST_ENGINE=$$engine $(GO) test -tags "$$tags" -count=1 -v -timeout 60m ./compat -args -seeds 50 -steps 2000); \
-	done
-
-compat-cluster: ## the long comparison of three members with three of etcd: of ours, and of both kinds, at the leader and at a follower
-	@set -e; for endpoint in $(ENDPOINTS); do \
-		echo "comparing with etcd at the $$endpoint of three members"; \
-		(cd tests && $(GO) test -count=1 -v -parallel 4 -timeout 60m ./compat -args -endpoint $$endpoint -seeds 10 -steps 1000); \
-	done
-
-integration: ## the tests with clients and clusters of processes, on each engine
-	@set -e; tags=$$(.ci/rocksdb); for engine in $(ENGINES) $$tags; do \
-		echo "our engine is $$engine"; \
-		(cd tests && DOLMEN_TEST_ENGINE=$$engine $(GO) test -race -tags "$$tags" -count=1 -timeout 30m ./integration); \
-	done
-
 docs: ## what is written from the code: docs/configuration.md and deploy/dolmen.yaml from the flags, docs/metrics.md, docs/logs.md, deploy/kubernetes.yaml from the chart, and the problems in docs/troubleshooting.md
 	$(GO) test -count=1 ./internal/testkit/lint -run '^TestLogPage$$' -args -update-docs
 	$(GO) test -count=1 ./internal/config -run '^TestReference$$' -args -update-docs
@@ -268,114 +204,212 @@ docs: ## what is written from the code: docs/configuration.md and deploy/dolmen.
 	.ci/chart-programs helm
 	cd tests && $(GO) test -tags chart -count=1 ./chart -run '^TestPlainManifest$$' -args -update-docs
 
-chart: ## the life of the Helm chart in a real control plane, with Helm 3, Helm 4 and kubectl apply; needs root and micromamba; about 10 minutes
-	.ci/chart-programs
-	cd tests && $(GO) test -tags chart,operators -count=1 -v -parallel 6 -timeout 60m ./chart
+##@ Suites: storage and consensus
 
-chart-short: ## only the installation and an upgrade of the chart, its values, and the alerts with promtool; needs root and micromamba
-	.ci/chart-programs helm promtool
-	cd tests && $(GO) test -short -vet=off -tags "chart,$$(../.ci/rocksdb)" -count=1 -parallel 6 -timeout 10m ./chart
+.PHONY: test-long test-race test-asan test-fuzz test-sim test-crash test-metamorphic test-copies test-bigdata
 
-clients: ## smoke tests with clients in Node.js and Python, and REQUESTS of each; root on Debian gets what they need installed
-	@python=$$(.ci/clients) && cd tests && PYTHON=$$python $(GO) test -tags clients -count=1 -v -timeout 60m ./clients -args -requests $(REQUESTS)
+test-long: ## other engines, moves from etcd and back, killed and stalled members, much data; about 15 minutes
+	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; \
+		$(GO) test -tags $$tags -timeout 15m ./internal/server -run $(ROCKSDB_NODE) && \
+		$(GO) test -tags $$tags -timeout 15m ./internal/testkit/metamorphic -run '^TestSeeds$$' -args -seeds 5; }
+	$(GO) test -timeout 5m ./internal/server -run '^TestStalledReaders$$'
+	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -timeout 15m ./interchange ./migrate ./recovery ./robustness ./bigdata
+	@set -e; tags=$$(.ci/rocksdb); for engine in $(filter-out pebble,$(ENGINES)) $$tags; do \
+		echo "a part of the integration and comparing tests, our engine is $$engine; the first on grpc-go"; cd tests; \
+		DOLMEN_TEST_TRANSPORT=grpc-go DOLMEN_TEST_ENGINE=$$engine \
+			$(GO) test -short -tags "$$tags" -timeout 15m ./integration -run $(INTEGRATION_PART); \
+		DOLMEN_TEST_ENGINE=$$engine $(GO) test -short -tags "$$tags" -timeout 15m ./compat -run $(COMPAT_PART) -args -seeds 1 -steps 300; \
+		cd ..; done
 
-console: ## walks through the pages of dolmen console in Chromium, and saves screenshots in OUT/console; root on Debian gets Chromium and a font for Chinese installed
-	@{ command -v chromium && fc-list :lang=zh | grep .; } >/dev/null || \
-		{ apt-get update -qq && apt-get install -y -qq --no-install-recommends chromium fontconfig fonts-dejavu-core fonts-wqy-microhei; }
-	cd tests && $(GO) test -tags browser -count=1 -v -timeout 10m ./browser -args -shots "$(abspath $(OUT))/console"
+test-race: ## the short tests of the product and those with clients and clusters of processes under the race detector; about 15 minutes
+	$(GO) test -race -tags overwrite -short -p 3 -timeout 30m ./...
+	cd tests && $(GO) test -race -short -tags "$$(../.ci/rocksdb)" -timeout 30m ./integration ./interchange ./recovery ./robustness
+	cd bench && $(GO) test -race -timeout 15m ./...
 
-kubernetes: ## compares how the console decodes each kind of Kubernetes with Kubernetes' own types; ARGS=-update generates its table of fields anew
-	cd tests && $(GO) test -tags kubernetes -count=1 ./kubernetes -args $(ARGS)
+test-asan: ## the rocksdb engine under the address sanitizer, which also finds what is never freed
+	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; $(GO) test -asan -tags $$tags -timeout 15m ./internal/engine/rocksdb; }
 
-interchange: ## 100,000 keys from a real etcd to ours and back, on each engine
-	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 60m ./interchange -run ThereAndBack -args -keys 100000
+test-fuzz: ## every fuzz test for FUZZTIME
+	@GO="$(GO)" tools/fuzz.sh $(FUZZTIME)
 
-crash: ## the long kill-and-restart and power-cut rounds, on each engine
+test-sim: ## SEEDS simulated clusters, each from its seed; a failure prints its seed, and FIRST_SEED=n SEEDS=1 repeats it
+	$(GO) test -c -o $(OUT)/sim.test ./internal/testkit/sim
+	@tools/sim.sh $(OUT)/sim.test $(FIRST_SEED) $(SEEDS) $(SIM_PROCESSES)
+
+test-crash: ## the long kill-and-restart and power-cut rounds, on each engine
 	$(GO) test -tags "$$(.ci/rocksdb)" -count=1 -timeout 60m ./internal/engine/...
 	$(GO) test -count=1 -v -timeout 60m ./internal/server -run Crash -args -rounds 100
 	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 120m ./robustness -args -rounds 100
 
-copies: ## 100 copies of the data directory of a member under load, each started and compared, on each engine; about 20 minutes
-	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 120m ./integration -run '^TestCopyWhileRunning$$' -args -copies 100
-
-migrate: ## three members of etcd replaced by ours and back, again and again, with somebody killed at each step; about 15 minutes
-	cd tests && $(GO) test -count=1 -v -timeout 0 ./migrate -args -all
-
-metamorphic: ## METAMORPHIC_SEEDS scripts from FIRST_SEED on, each on all engines, options and restarts, with equal answers
+test-metamorphic: ## METAMORPHIC_SEEDS scripts from FIRST_SEED on, each on all engines, options and restarts, with equal answers
 	$(GO) test -tags "$$(.ci/rocksdb)" -count=1 -v -timeout 0 ./internal/testkit/metamorphic -run '^TestSeeds$$' \
 		-args -first-seed $(FIRST_SEED) -seeds $(METAMORPHIC_SEEDS) -operations $(OPERATIONS)
+
+test-copies: ## 100 copies of the data directory of a member under load, each started and compared, on each engine; about 20 minutes
+	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 120m ./integration -run '^TestCopyWhileRunning$$' -args -copies 100
+
+test-bigdata: ## KEYS keys of a KiB in a member that may take LIMIT MiB, on ENGINE and TRANSPORT; needs disk for three times the data
+	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 0 ./bigdata -args -keys $(KEYS) -limit $(LIMIT) \
+		-engine "$(ENGINE)" -transport "$(TRANSPORT)"
+
+##@ Suites: clusters under faults
+
+.PHONY: test-robustness test-troubles test-leases test-locks test-formation test-operator test-audit test-backup
+.PHONY: test-s3 versitygw
+
+test-robustness: ## TIME of random faults, from SEED, on a cluster of MEMBERS processes under load, and whether all was right
+	cd tests && $(GO) test -count=1 -v -timeout 0 ./robustness -run '^TestRandomFaults$$' -args -time $(TIME) -seed $(SEED) -members $(MEMBERS)
 
 test-troubles: ## nine troubles of one member of three, as leader and as follower, and that clients do not notice them; 2 minutes
 	cd tests && $(GO) test -count=1 -v -timeout 15m ./robustness -run '^TestTroubles$$'
 
-robustness: ## TIME of random faults, from SEED, on a cluster of MEMBERS processes under load, and whether all was right
-	cd tests && $(GO) test -count=1 -v -timeout 0 ./robustness -run '^TestRandomFaults$$' -args -time $(TIME) -seed $(SEED) -members $(MEMBERS)
+test-leases: ## LEASES leases of 10 s on ten clients, renewed through a follower for TIME, while the leader changes once a minute
+	cd tests && $(GO) test -count=1 -v -timeout 0 ./leases -run '^TestManyLeases$$' -args -leases $(LEASES) -clients 10 -time $(TIME) -interval 1m
 
-formation: ## machines that find their cluster by --join: 20,000 simulated formations, and processes under load in network namespaces, which need root; 3 minutes
+test-locks: ## CALLS calls of each kind for locks and elections given up at random moments under faults, on ours and on etcd; 40 minutes
+	cd tests && $(GO) test -count=1 -v -timeout 0 ./locks -args -workers 40 -calls $(CALLS)
+	cd tests && DOLMEN_TEST_SUBJECT=etcd $(GO) test -count=1 -v -timeout 0 ./locks -run '^TestGivenUp$$' -args -workers 40 -calls $(CALLS)
+
+test-formation: ## machines that find their cluster by --join: 20,000 simulated formations, and processes under load in network namespaces, which need root; 3 minutes
 	$(GO) test -count=1 ./internal/server/start -run '^TestFormation$$' -args -formation-seeds 20000
 	cd tests && $(GO) test -count=1 -v -timeout 15m -tags outages ./robustness -run '^TestFormation$$' -args -seed $(SEED)
 
 test-operator: ## an operator installs, damages and repairs clusters by what status, logs and pages say, from OPERATOR_SEEDS; needs root; ARGS=-help lists its flags
 	cd tests && $(GO) test -count=1 -v -timeout 60m -parallel $(OPERATOR_SITES) -tags outages ./operator -args -seeds $(OPERATOR_SEEDS) $(ARGS)
 
-audit: ## kills, full disks and rotations under a busy audit log, and damage to each line of random logs; 5 minutes
+test-audit: ## kills, full disks and rotations under a busy audit log, and damage to each line of random logs; 5 minutes
 	cd tests && $(GO) test -count=1 -v -timeout 0 ./integration -run '^TestAuditUnderFaults$$' -args -audit-rounds 90
 	$(GO) test -count=1 -timeout 0 ./internal/audit -run '^TestEveryDamageIsFound$$' -args -seeds 1000
 
-leases: ## LEASES leases of 10 s on ten clients, renewed through a follower for TIME, while the leader changes once a minute
-	cd tests && $(GO) test -count=1 -v -timeout 0 ./leases -run '^TestManyLeases$$' -args -leases $(LEASES) -clients 10 -time $(TIME) -interval 1m
+test-backup: versitygw ## restores of random revisions, outages, and an upgrade from 14475ba and back, from SEED, with a directory and two S3 servers; about 50 minutes
+	@set -e; for store in directory versitygw $$(.ci/radosgw); do \
+		(set -x; cd tests && VERSITYGW=$$PWD/bin/versitygw $(GO) test -tags outages -count=1 -v -timeout 60m ./backup \
+			-args -clocks -time $(BACKUP_TIME) -seed $(SEED) -revisions 200 -store $$store); \
+	done
 
-locks: ## CALLS calls of each kind for locks and elections given up at random moments under faults, on ours and on etcd; 40 minutes
-	cd tests && $(GO) test -count=1 -v -timeout 0 ./locks -args -workers 40 -calls $(CALLS)
-	cd tests && DOLMEN_TEST_SUBJECT=etcd $(GO) test -count=1 -v -timeout 0 ./locks -run '^TestGivenUp$$' -args -workers 40 -calls $(CALLS)
-
-replace36: ## three members of etcd 3.6 are replaced by ours under load, and go back in place
-	cd tests/etcd36 && $(GO) build -o ../bin/etcd36 go.etcd.io/etcd/server/v3
-	cd tests && ETCD_BINARY=$$PWD/bin/etcd36 $(GO) test -count=1 -v -timeout 15m ./robustness -run '^TestReplaceEtcd$$'
-
-s3: versitygw ## backups on two real S3 servers: versitygw, which is built first, and Ceph's, which is installed
+test-s3: versitygw ## backups on two real S3 servers: versitygw, which is built first, and Ceph's, which is installed
 	VERSITYGW=$$PWD/tests/bin/versitygw $(GO) test -tags s3 -count=1 -v -timeout 10m ./internal/backup/target \
 		-run "^TestServer$$/^($$(echo versitygw $$(.ci/radosgw) | tr ' ' '|'))$$"
 
 versitygw:
 	cd tests/s3 && $(GO) build -o ../bin/versitygw github.com/versity/versitygw/cmd/versitygw
 
-backup: versitygw ## restores of random revisions, outages, and an upgrade from 14475ba and back, from SEED, with a directory and two S3 servers; about 50 minutes
-	@set -e; for store in directory versitygw $$(.ci/radosgw); do \
-		(set -x; cd tests && VERSITYGW=$$PWD/bin/versitygw $(GO) test -tags outages -count=1 -v -timeout 60m ./backup \
-			-args -clocks -time $(BACKUP_TIME) -seed $(SEED) -revisions 200 -store $$store); \
+##@ Suites: etcd, clients and releases
+
+.PHONY: test-compat test-compat-cluster test-e2e test-integration test-interchange test-migrate test-replace36
+.PHONY: test-clients test-surface test-packages test-chart test-chart-short test-console test-kubernetes
+
+test-compat: ## the long comparison with a real etcd, on each engine
+	@set -e; tags=$$(.ci/rocksdb); for engine in $(ENGINES) $$tags; do \
+		echo "comparing with etcd, our engine is $$engine"; \
+		(cd tests && DOLMEN_TEST_ENGINE=$$engine $(GO) test -tags "$$tags" -count=1 -v -timeout 60m ./compat -args -seeds 50 -steps 2000); \
 	done
 
-bigdata: ## KEYS keys of a KiB in a member that may take LIMIT MiB, on ENGINE and TRANSPORT; needs disk for three times the data
-	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 0 ./bigdata -args -keys $(KEYS) -limit $(LIMIT) \
-		-engine "$(ENGINE)" -transport "$(TRANSPORT)"
+test-compat-cluster: ## the long comparison of three members with three of etcd: of ours, and of both kinds, at the leader and at a follower
+	@set -e; for endpoint in $(ENDPOINTS); do \
+		echo "comparing with etcd at the $$endpoint of three members"; \
+		(cd tests && $(GO) test -count=1 -v -parallel 4 -timeout 60m ./compat -args -endpoint $$endpoint -seeds 10 -steps 1000); \
+	done
 
-surface: ## whether the Go API, flags, commands, JSON, exit statuses, HTTP and metrics of BASE are still there; about 3 minutes
-	cd tests && $(GO) test -count=1 -v -timeout 30m ./surface -args -base $(BASE)
-
-e2e: ## etcd's own common tests on ours, with the official etcdctl and etcdutl; E2E="-run TestKV" runs some, E2E=-mixed also with members of etcd
+test-e2e: ## etcd's own common tests on ours, with the official etcdctl and etcdutl; E2E="-run TestKV" runs some, E2E=-mixed also with members of etcd
 	cd tests && $(GO) run ./e2e $(E2E)
 
-sim: ## SEEDS simulated clusters, each from its seed; a failure prints its seed, and FIRST_SEED=n SEEDS=1 repeats it
-	$(GO) test -c -o $(OUT)/sim.test ./internal/testkit/sim
-	@share=$$((($(SEEDS) + $(SIM_PROCESSES) - 1) / $(SIM_PROCESSES))); first=$(FIRST_SEED); end=$$(($(FIRST_SEED) + $(SEEDS))); pids=; \
-	while [ $$first -lt $$end ]; do \
-		left=$$((end - first)); \
-		GOMAXPROCS=1 GOGC=1200 $(OUT)/sim.test -test.run '^TestSeeds$$' -test.timeout 0 -progress 15s -first-seed $$first \
-			-seeds $$((left < share ? left : share)) & pids="$$pids $$!"; \
-		first=$$((first + share)); \
-	done; \
-	failed=0; for pid in $$pids; do wait $$pid || failed=1; done; exit $$failed
+test-integration: ## the tests with clients and clusters of processes, on each engine
+	@set -e; tags=$$(.ci/rocksdb); for engine in $(ENGINES) $$tags; do \
+		echo "our engine is $$engine"; \
+		(cd tests && DOLMEN_TEST_ENGINE=$$engine $(GO) test -race -tags "$$tags" -count=1 -timeout 30m ./integration); \
+	done
 
-clean: ## what was built, and the data of `make run` and `make cluster`
-	rm -rf $(OUT) $(DATA) $(CLUSTER) tests/bin bench/out
+test-interchange: ## 100,000 keys from a real etcd to ours and back, on each engine
+	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 60m ./interchange -run ThereAndBack -args -keys 100000
 
-# The race detector needs a C compiler, and the commands of docs/tls.md openssl.
-.PHONY: compiler
-compiler:
-	@{ command -v "$$($(GO) env CC)" && command -v openssl; } >/dev/null || { \
-		if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
-			apt-get update -qq && apt-get install -y -qq gcc libc6-dev openssl; \
-		else \
-			echo "the tests need a C compiler, the C library's headers and openssl (Debian: gcc libc6-dev openssl)" >&2; exit 1; \
-		fi; }
+test-migrate: ## three members of etcd replaced by ours and back, again and again, with somebody killed at each step; about 15 minutes
+	cd tests && $(GO) test -count=1 -v -timeout 0 ./migrate -args -all
+
+test-replace36: ## three members of etcd 3.6 are replaced by ours under load, and go back in place
+	cd tests/etcd36 && $(GO) build -o ../bin/etcd36 go.etcd.io/etcd/server/v3
+	cd tests && ETCD_BINARY=$$PWD/bin/etcd36 $(GO) test -count=1 -v -timeout 15m ./robustness -run '^TestReplaceEtcd$$'
+
+test-clients: ## smoke tests with clients in Node.js and Python, and REQUESTS of each; root on Debian gets what they need installed
+	@python=$$(.ci/clients) && cd tests && PYTHON=$$python $(GO) test -tags clients -count=1 -v -timeout 60m ./clients -args -requests $(REQUESTS)
+
+test-surface: ## whether the Go API, flags, commands, JSON, exit statuses, HTTP and metrics of BASE are still there; about 3 minutes
+	cd tests && $(GO) test -count=1 -v -timeout 30m ./surface -args -base $(BASE)
+
+test-packages: ## install, upgrade and remove the packages in a copy of this machine's files; needs root on Debian, and rpm
+	cd tests && $(GO) test -count=1 -v -timeout 10m ./integration -run '^Test(Packages|Parts)$$' -args -packages
+
+test-chart: ## the life of the Helm chart in a real control plane, with Helm 3, Helm 4 and kubectl apply; needs root and micromamba; about 10 minutes
+	.ci/chart-programs
+	cd tests && $(GO) test -tags chart,operators -count=1 -v -parallel 6 -timeout 60m ./chart
+
+test-chart-short: ## only the installation and an upgrade of the chart, its values, and the alerts with promtool; needs root and micromamba
+	.ci/chart-programs helm promtool
+	cd tests && $(GO) test -short -vet=off -tags "chart,$$(../.ci/rocksdb)" -count=1 -parallel 6 -timeout 10m ./chart
+
+test-console: ## walks through the pages of dolmen console in Chromium, and saves screenshots in OUT/console; needs Chromium and a font for Chinese
+	cd tests && $(GO) test -tags browser -count=1 -v -timeout 10m ./browser -args -shots "$(abspath $(OUT))/console"
+
+test-kubernetes: ## compares how the console decodes each kind of Kubernetes with Kubernetes' own types; ARGS=-update generates its table of fields anew
+	cd tests && $(GO) test -tags kubernetes -count=1 ./kubernetes -args $(ARGS)
+
+##@ Measurements, for an idle machine
+
+.PHONY: bench bench-store bench-packages bench-console bench-floods bench-growth bench-small-machines bench-profiles
+.PHONY: bench-pages performance-page pgo
+
+bench: ## requests to Dolmen and to etcd, in turns: how many, at what cost, how fast; about 30 minutes; ARGS="-help" lists its flags
+	@mkdir -p $(OUT)
+	cd bench && $(GO) build -o ../$(OUT)/bench-requests ./requests
+	$(GO) build -pgo=$(PGO) -o $(OUT)/bench-dolmen ./cmd/dolmen
+	$(OUT)/bench-requests -dolmen $(OUT)/bench-dolmen -json $(or $(JSON),$(OUT)/bench-requests.json) $(ARGS)
+
+bench-store: ## storage of each engine against etcd's, as packages and as servers; ARGS="-help" lists its flags
+	@mkdir -p $(OUT)
+	cd bench && $(GO) build -tags "$$(../.ci/rocksdb)" -o ../$(OUT)/bench-store ./store
+	$(OUT)/bench-store -json $(or $(JSON),$(OUT)/bench-store.json) $(ARGS)
+
+bench-packages: ## every benchmark of the packages once, with allocations
+	$(GO) test -run '^$$' -bench . -benchmem -tags "$$(.ci/rocksdb)" ./...
+
+bench-console: build ## the times of the console's pages with a million keys, and whether a busy console holds up other clients; 10 minutes
+	cd bench && $(GO) run ./console -dolmen "$(abspath $(OUT))/dolmen" $(ARGS)
+
+bench-floods: ## whether a client that asks for far too much holds up others; half a minute
+	cd bench && $(GO) run ./floods
+
+bench-growth: ## what ten times as much of everything costs, at a twentieth of the whole size, for docs/performance-storage.md; about 6 minutes
+	@$(MAKE) bench-store JSON=docs/performance/growth.json ARGS="-engines pebble -groups growth -rounds 1 -scale 0.05 -idle 2s"
+
+bench-small-machines: ## puts on disks that sync slowly, and requests on one processor, for docs/performance.md; about 5 minutes
+	@$(MAKE) bench JSON=docs/performance/disks.json ARGS="-scenarios put-sync-1ms,put-sync-5ms,put-sync-20ms -streams 8"
+	@taskset -c 0 $(MAKE) bench JSON=docs/performance/processor.json ARGS="-scenarios put,get,txn,mixed -streams 8"
+
+bench-profiles: ## how our server's processor time of a request divides among its parts, for docs/performance.md; about a minute
+	@$(MAKE) bench JSON=$(OUT)/profiles.json ARGS="-subjects dolmen -scenarios put,get,txn,page,watch -rounds 1 -time 5s \
+		-profile $(OUT)/profiles -parts docs/performance/profiles.json"
+
+bench-pages: ## the figures of docs/performance.md and docs/performance-storage.md, measured anew on this machine, which should do nothing else; about an hour
+	@$(MAKE) bench-store JSON=docs/performance/storage.json
+	@$(MAKE) bench-growth
+	@$(MAKE) bench JSON=docs/performance/requests.json ARGS=
+	@$(MAKE) bench-small-machines
+	@$(MAKE) bench-profiles
+	@$(MAKE) performance-page
+
+performance-page: ## docs/performance.md, docs/performance-storage.md and their plots from the figures below docs/performance
+	cd bench && for page in performance performance-storage; do $(GO) run ./page -page ../docs/$$page.md || exit; done
+
+pgo: ## records the profile PGO anew, which is due when the way of frequent requests has changed; about two minutes
+	@$(MAKE) bench PGO=off JSON=$(OUT)/pgo.json ARGS="-subjects dolmen -rounds 1 -time 4s -open 0 -profile $(OUT)/profiles -pgo $(PGO) \
+		-scenarios put,get,txn,page,put-tls,get-tls,put-15k,watch,delete,keep-alive,put-compaction,put-3,get-3"
+
+# Scripts may use these short names.
+SUITES := race asan fuzz packages compat compat-cluster integration chart clients console kubernetes interchange crash \
+	copies migrate metamorphic robustness formation leases locks replace36 s3 backup bigdata surface e2e sim
+MEASUREMENTS := floods growth profiles small-machines
+.PHONY: $(SUITES) $(MEASUREMENTS) benchmarks performance
+$(SUITES): %: test-%
+$(MEASUREMENTS): %: bench-%
+benchmarks: bench-packages
+performance: bench-pages

@@ -1,6 +1,5 @@
 // Package lint checks the rules of this code base that no general tool knows: the order of the
-// folders, that every goroutine is listed with its owner, that packages are documented, and that
-// comments name their subjects.
+// folders, that packages are documented, and that tests neither sleep nor skip.
 //
 // It reads source only and resolves no types, so that it runs in a second and on code that does not
 // compile yet. Its own tests run it on small bad sources, and TestModule on this module.
@@ -15,7 +14,6 @@ import (
 	"os"
 	"path"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"sort"
 	"strconv"
@@ -135,14 +133,12 @@ func skipFolder(full, name string) error {
 	return nil
 }
 
-// Check runs every rule. goroutines is the text of GoroutinePage. The findings are in the order of
-// their paths.
-func Check(files []*File, goroutines string) []Finding {
+// Check runs every rule. The findings are in the order of their paths.
+func Check(files []*File) []Finding {
 	var all []Finding
-	for _, rule := range []func([]*File) []Finding{checkDocs, checkForbidden, checkWords} {
+	for _, rule := range []func([]*File) []Finding{checkDocs, checkForbidden} {
 		all = append(all, rule(files)...)
 	}
-	all = append(all, checkGoroutines(files, goroutines)...)
 	sort.SliceStable(all, func(i, j int) bool {
 		if all[i].Path != all[j].Path {
 			return all[i].Path < all[j].Path
@@ -229,7 +225,7 @@ func checkForbidden(files []*File) []Finding {
 
 // CheckTests applies the rules for tests to the files of a module that has only tests.
 func CheckTests(files []*File) []Finding {
-	all := append(checkDocs(files), checkWords(files)...)
+	all := checkDocs(files)
 	for _, f := range files {
 		all = append(all, forbiddenCalls(f)...)
 	}
@@ -272,125 +268,4 @@ func forbiddenIn(f *File, decl ast.Decl) []Finding {
 		return true
 	})
 	return all
-}
-
-// goroutineLine is a row of the table: | `path.go:Function` | owner | queue | stop |.
-var goroutineLine = regexp.MustCompile("(?m)^\\| `([^`]+\\.go:[^`]+)` \\|([^|]+)\\|([^|]+)\\|([^|]+)\\|")
-
-// GoroutinePage has the table of goroutines.
-const GoroutinePage = "docs/goroutines.md"
-
-// checkGoroutines compares the go statements with the table in GoroutinePage, in both directions.
-func checkGoroutines(files []*File, table string) []Finding {
-	var all []Finding
-	listed, used := map[string]bool{}, map[string]bool{}
-	for _, row := range goroutineLine.FindAllStringSubmatch(table, -1) {
-		listed[row[1]] = true
-		for _, cell := range row[2:] {
-			if strings.TrimSpace(cell) == "" {
-				all = append(all, Finding{
-					Path: GoroutinePage,
-					Text: "goroutine " + row[1] + " needs an owner, a queue and a stop",
-				})
-				break
-			}
-		}
-	}
-	for _, f := range files {
-		if f.IsTest() {
-			continue
-		}
-		for _, decl := range f.Syntax.Decls {
-			where := f.Path + ":"
-			if function, ok := decl.(*ast.FuncDecl); ok {
-				where += functionName(function)
-			}
-			for _, pos := range goStatements(decl) {
-				used[where] = true
-				if !listed[where] {
-					all = append(all, f.newFinding(pos, "goroutine is not listed; add `%s` to the table in %s "+
-						"with its owner, its queue and how it stops", where, GoroutinePage))
-				}
-			}
-		}
-	}
-	for where := range listed {
-		if !used[where] {
-			all = append(all, Finding{
-				Path: GoroutinePage,
-				Text: "goroutine " + where + " is listed but not started there",
-			})
-		}
-	}
-	return all
-}
-
-// goStatements are the go statements in a declaration, and the calls of a method Go with a
-// function, which is how sync.WaitGroup and errgroup start goroutines.
-func goStatements(decl ast.Decl) []token.Pos {
-	var all []token.Pos
-	ast.Inspect(decl, func(n ast.Node) bool {
-		switch n := n.(type) {
-		case *ast.GoStmt:
-			all = append(all, n.Pos())
-		case *ast.CallExpr:
-			selector, ok := n.Fun.(*ast.SelectorExpr)
-			if ok && selector.Sel.Name == "Go" && len(n.Args) == 1 {
-				all = append(all, n.Pos())
-			}
-		}
-		return true
-	})
-	return all
-}
-
-// vagueSubjects are words that stand for a subject without naming it: the client, the caller, the
-// member.
-var vagueSubjects = regexp.MustCompile(`(?i)\b(who|whom|whoever|nobody|somebody)\b`)
-
-// maxVagueSubjects is how many of these words 1,000 lines of comments or documentation may have.
-const maxVagueSubjects = 5
-
-// checkWords counts persons in the comments of each package.
-func checkWords(files []*File) []Finding {
-	lines, words := map[string]int{}, map[string][]Finding{}
-	for _, f := range files {
-		for _, group := range f.Syntax.Comments {
-			for _, c := range group.List {
-				lines[f.Package] += 1 + strings.Count(c.Text, "\n")
-				for _, word := range vagueSubjects.FindAllString(c.Text, -1) {
-					words[f.Package] = append(words[f.Package],
-						f.newFinding(c.Pos(), "a comment says %q: name the subject", word))
-				}
-			}
-		}
-	}
-	var all []Finding
-	for pkg, found := range words {
-		if exceedsLimit(len(found), lines[pkg]) {
-			all = append(all, found...)
-		}
-	}
-	return all
-}
-
-func exceedsLimit(words, lines int) bool { return words*1000 > maxVagueSubjects*lines }
-
-// CheckPages counts persons in the documentation, whose pages are given by name.
-func CheckPages(pages map[string]string) []Finding {
-	lines := 0
-	var found []Finding
-	for name, text := range pages {
-		for i, line := range strings.Split(text, "\n") {
-			lines++
-			for _, word := range vagueSubjects.FindAllString(line, -1) {
-				found = append(found,
-					Finding{Path: name, Line: i + 1, Text: fmt.Sprintf("the page says %q: name the subject", word)})
-			}
-		}
-	}
-	if exceedsLimit(len(found), lines) {
-		return found
-	}
-	return nil
 }

@@ -18,9 +18,7 @@ func TestModule(t *testing.T) {
 	files, err := Load(root)
 	require.NoError(t, err)
 	require.NotEmpty(t, files)
-	goroutines, err := os.ReadFile(filepath.Join(root, GoroutinePage))
-	require.NoError(t, err)
-	for _, finding := range Check(files, string(goroutines)) {
+	for _, finding := range Check(files) {
 		t.Error(finding)
 	}
 	for name, reason := range exceptions() {
@@ -95,7 +93,7 @@ func TestCheckTests(t *testing.T) {
 // source is a file as given to Parse.
 type source struct{ path, text string }
 
-func check(t *testing.T, architecture string, sources ...source) []string {
+func check(t *testing.T, sources ...source) []string {
 	var files []*File
 	for _, s := range sources {
 		f, err := Parse(s.path, []byte(s.text))
@@ -103,7 +101,7 @@ func check(t *testing.T, architecture string, sources ...source) []string {
 		files = append(files, f)
 	}
 	all := []string{}
-	for _, finding := range Check(files, architecture) {
+	for _, finding := range Check(files) {
 		all = append(all, finding.String())
 	}
 	return all
@@ -112,20 +110,20 @@ func check(t *testing.T, architecture string, sources ...source) []string {
 const mvccDoc = "// Package mvcc is documented.\npackage mvcc\n"
 
 func TestDocs(t *testing.T) {
-	require.Empty(t, check(t, "", source{"internal/state/mvcc/a.go", mvccDoc},
+	require.Empty(t, check(t, source{"internal/state/mvcc/a.go", mvccDoc},
 		source{"internal/state/mvcc/b.go", "package mvcc"}))
-	require.Empty(t, check(t, "", source{"cmd/dolmen/main.go", "// Command dolmen runs.\npackage main"}))
+	require.Empty(t, check(t, source{"cmd/dolmen/main.go", "// Command dolmen runs.\npackage main"}))
 	for _, bad := range []string{
 		"package mvcc", "// Something else.\npackage mvcc", "// Package mvcc\n\npackage mvcc",
 	} {
 		require.Equal(t, []string{`internal/state/mvcc: package has no comment that begins "Package mvcc "`},
-			check(t, "", source{"internal/state/mvcc/a.go", bad}))
+			check(t, source{"internal/state/mvcc/a.go", bad}))
 	}
 }
 
 func TestForbidden(t *testing.T) {
 	require.Equal(t, []string{"internal/state/mvcc/a.go:3: no init functions: what a package needs is handed to it"},
-		check(t, "", source{"internal/state/mvcc/a.go", mvccDoc + "func init() {}\nfunc (t T) init() {}\n"}))
+		check(t, source{"internal/state/mvcc/a.go", mvccDoc + "func init() {}\nfunc (t T) init() {}\n"}))
 
 	bad := mvccDoc + "func f() {\n t.Skip()\n time.Sleep(1)\n tb.Skipf(\"\")\n b.SkipNow()\n}\n"
 	require.Equal(t, []string{
@@ -133,35 +131,9 @@ func TestForbidden(t *testing.T) {
 		"internal/state/mvcc/a_test.go:5: no time.Sleep in a test: wait for the condition, or use testing/synctest",
 		"internal/state/mvcc/a_test.go:6: no skipped tests: a test that cannot run here belongs elsewhere",
 		"internal/state/mvcc/a_test.go:7: no skipped tests: a test that cannot run here belongs elsewhere",
-	}, check(t, "", source{"internal/state/mvcc/a_test.go", bad}))
-	require.Empty(t, check(t, "", source{"internal/state/mvcc/a_test.go",
+	}, check(t, source{"internal/state/mvcc/a_test.go", bad}))
+	require.Empty(t, check(t, source{"internal/state/mvcc/a_test.go",
 		mvccDoc + "import \"testing/synctest\"\nfunc f() { time.Sleep(1) }\n"}))
-}
-
-func TestGoroutines(t *testing.T) {
-	code := source{
-		"internal/state/mvcc/a.go", mvccDoc + "func (t *T) run() {\n go f()\n}\nfunc g() {\n wg.Go(f)\n x.Go()\n}\n",
-	}
-	table := "| `internal/state/mvcc/a.go:T.run` | T | none | ends |\n| `internal/state/mvcc/a.go:g` | T | none | ends |\n"
-	require.Empty(t, check(t, table, code))
-
-	found := check(t, "", code)
-	require.Len(t, found, 2)
-	require.True(t, strings.HasPrefix(found[0],
-		"internal/state/mvcc/a.go:4: goroutine is not listed; add `internal/state/mvcc/a.go:T.run` "), found[0])
-	require.True(t, strings.HasPrefix(found[1],
-		"internal/state/mvcc/a.go:7: goroutine is not listed; add `internal/state/mvcc/a.go:g` "), found[1])
-
-	require.Equal(t, []string{
-		"docs/goroutines.md: goroutine internal/state/mvcc/a.go:gone is listed but not started there",
-	},
-		check(t, table+"| `internal/state/mvcc/a.go:gone` | T | none | ends |\n", code))
-	require.Equal(t, []string{
-		"docs/goroutines.md: goroutine internal/state/mvcc/a.go:g needs an owner, a queue and a stop",
-	},
-		check(t,
-			"| `internal/state/mvcc/a.go:T.run` | T | none | ends |\n| `internal/state/mvcc/a.go:g` | T |  | ends |\n",
-			code))
 }
 
 func TestLoad(t *testing.T) {
@@ -189,34 +161,6 @@ func TestLoad(t *testing.T) {
 	require.ErrorContains(t, err, "broken.go")
 	_, err = Load(filepath.Join(root, "absent"))
 	require.Error(t, err)
-}
-
-func TestWords(t *testing.T) {
-	few := mvccDoc + strings.Repeat("// The caller waits.\n", 400)
-	require.Empty(t, check(t, "", source{"internal/state/mvcc/a.go", few + "// Somebody waits, and nobody answers.\n"}))
-	require.Equal(t, []string{`internal/state/mvcc/a.go:3: a comment says "Whoever": name the subject`},
-		check(t, "",
-			source{"internal/state/mvcc/a.go", mvccDoc + "// Whoever waits gets it. Its whole time is whose?\n"}))
-	require.Equal(t, []Finding{{Path: "a.md", Line: 2, Text: `the page says "who": name the subject`}},
-		CheckPages(map[string]string{"a.md": "Clients\nwho wait\n", "b.md": "Members\n"}))
-}
-
-// TestPagesNameTheirSubjects holds the documentation to the rule for comments.
-func TestPagesNameTheirSubjects(t *testing.T) {
-	pages := map[string]string{}
-	for _, pattern := range []string{"*.md", "docs/*.md", "docs/formats/*.md"} {
-		names, err := filepath.Glob(filepath.Join("..", "..", "..", pattern))
-		require.NoError(t, err)
-		require.NotEmpty(t, names)
-		for _, name := range names {
-			text, err := os.ReadFile(name)
-			require.NoError(t, err)
-			pages[name] = string(text)
-		}
-	}
-	for _, finding := range CheckPages(pages) {
-		t.Error(finding)
-	}
 }
 
 var (
