@@ -169,7 +169,7 @@ func TestClosedLoop(t *testing.T) {
 
 // A request that takes longer than the run counts for the fraction of its duration within the run.
 func TestSlowRequests(t *testing.T) {
-	s := &service{hold: func() { <-time.After(100 * time.Millisecond) }}
+	s := &service{hold: func() { time.Sleep(100 * time.Millisecond) }}
 	_, address := serve(t, s)
 	l := dial(t, Config{Addresses: []string{address}}, 2, 10, func() Caller { return newEcho(t, 10, unlimited) })
 	r, err := l.Run(50*time.Millisecond, 0)
@@ -199,7 +199,7 @@ func TestRate(t *testing.T) {
 	first.Store(true)
 	s := &service{hold: func() {
 		if first.Swap(false) {
-			<-time.After(50 * time.Millisecond)
+			time.Sleep(50 * time.Millisecond)
 		}
 	}}
 	_, address := serve(t, s)

@@ -42,7 +42,7 @@ func (m Machine) CheckQuiet() error {
 // The benchmark must be idle meanwhile. It returns the error of CheckQuiet.
 func (r *Report) WatchIdle() error {
 	idle, all := processorTicks()
-	<-time.After(time.Second)
+	time.Sleep(time.Second)
 	idleAfter, allAfter := processorTicks()
 	if allAfter > all {
 		busy := 1 - (idleAfter-idle)/(allAfter-all)

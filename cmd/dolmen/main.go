@@ -66,7 +66,7 @@ func exitProcess(o command.Outcome, signals chan os.Signal) {
 	}
 	// The signal does not end the process if it was started with this signal ignored. A shell
 	// without job control starts background processes in this way.
-	<-time.After(signalTimeout)
+	time.Sleep(signalTimeout)
 	os.Exit(128 + int(o.Signal))
 }
 

@@ -34,7 +34,7 @@ func (c *countingKV) Get(_ context.Context, key string, options ...clientv3.OpOp
 		end = len(c.keys)
 	}
 	c.counted, c.requests = c.counted+end-first, c.requests+1
-	<-time.After(c.perRequest + time.Duration(end-first)*c.perKey)
+	time.Sleep(c.perRequest + time.Duration(end-first)*c.perKey)
 	res := &clientv3.GetResponse{Count: int64(end - first), More: end-first > int(op.Limit())}
 	for _, key := range c.keys[first:min(end, first+int(op.Limit()))] {
 		res.Kvs = append(res.Kvs, &mvccpb.KeyValue{Key: []byte(key)})

@@ -33,7 +33,7 @@ func TestEndedSession(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var all sessions
 		s, c := addSession(&all, "a", "")
-		<-time.After(idleTimeout)
+		time.Sleep(idleTimeout)
 		synctest.Wait()
 		require.Nil(t, all.find(s.key, true))
 		require.True(t, c.isClosed)

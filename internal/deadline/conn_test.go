@@ -37,7 +37,7 @@ func TestSlowWriteSucceeds(t *testing.T) {
 		go func() {
 			all := make([]byte, len(text))
 			for i := range all {
-				<-time.After(700 * time.Millisecond)
+				time.Sleep(700 * time.Millisecond)
 				_, _ = far.Read(all[i : i+1])
 			}
 			got <- string(all)

@@ -3,7 +3,9 @@ package machine
 import (
 	"runtime"
 	"runtime/debug"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -149,8 +151,21 @@ func TestReadHeapUse(t *testing.T) {
 	require.Len(t, block, 64<<20)
 }
 
-func TestTrimmerStops(t *testing.T) {
-	done := make(chan struct{})
-	close(done)
-	NewTrimmer().Run(done)
+func TestTrimmerChecksUntilItStops(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var checks atomic.Int64
+		trimmer := &Trimmer{readHeap: func() heapUse {
+			checks.Add(1)
+			return heapUse{}
+		}}
+		done := make(chan struct{})
+		go trimmer.Run(done)
+
+		time.Sleep(3*checkInterval + checkInterval/2)
+		require.EqualValues(t, 3, checks.Load())
+
+		close(done)
+		time.Sleep(3 * checkInterval)
+		require.EqualValues(t, 3, checks.Load())
+	})
 }

@@ -146,7 +146,7 @@ func TestClockDifference(t *testing.T) {
 			return
 		}
 		now := time.Now().Add(ahead)
-		<-time.After(delay)
+		time.Sleep(delay)
 		_ = json.NewEncoder(w).Encode(map[string]any{"OK": true, "Now": now})
 	}))
 	defer server.Close()

@@ -47,7 +47,7 @@ func TestAutoCompaction(t *testing.T) {
 				require.NoError(t, err)
 				defer stop(t, m)
 				<-m.Ready()
-				<-time.After(30 * time.Second) // the member notes revisions at each full minute
+				time.Sleep(30 * time.Second) // the member notes revisions at each full minute
 				minute := time.NewTicker(time.Minute)
 				defer minute.Stop()
 				for range 31 {

@@ -35,7 +35,7 @@ func renew(ctx context.Context, m *Member, id int64) (ttl int64, err error) {
 		if ttls[0] != lease.RenewLater {
 			return ttls[0], nil
 		}
-		<-time.After(lease.RenewalRetry)
+		time.Sleep(lease.RenewalRetry)
 	}
 }
 

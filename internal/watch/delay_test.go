@@ -45,7 +45,7 @@ func TestDelayEvents(t *testing.T) {
 				go func() {
 					for i := range writes {
 						s.hub.Publish(s.history.commit(fmt.Sprint("k=", i)), first+int64(i))
-						<-time.After(time.Millisecond)
+						time.Sleep(time.Millisecond)
 					}
 				}()
 				responses := 0
@@ -61,7 +61,7 @@ func TestDelayEvents(t *testing.T) {
 					}
 				}
 				require.LessOrEqual(t, responses, tc.maxResponses)
-				<-time.After(time.Millisecond) // the writer ends
+				time.Sleep(time.Millisecond) // the writer ends
 			})
 		})
 	}

@@ -106,7 +106,7 @@ func TestExpiredSimpleToken(t *testing.T) {
 			w.tryOne(expired[len(expired)-1])
 		}
 		// Longer than etcd needs to see it: the time to live and a round of its cleaner.
-		<-time.After(4 * time.Second)
+		time.Sleep(4 * time.Second)
 		for _, c := range expired {
 			w.tryAll(c)
 		}

@@ -256,7 +256,7 @@ func TestExpiringSignedToken(t *testing.T) {
 			w.fatalf("log in: %v", err)
 		}
 		c := withMetadata("a token of two seconds", "token", token)
-		<-time.After(3 * time.Second) // expiry is in whole seconds
+		time.Sleep(3 * time.Second) // expiry is in whole seconds
 		w.tryOne(c)
 	})
 }

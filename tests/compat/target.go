@@ -152,7 +152,7 @@ func (t *target) agreeOnLeader(wanted *uint64) (led int) {
 			}
 			continue
 		}
-		<-time.After(pollInterval)
+		time.Sleep(pollInterval)
 	}
 	t.t.Errorf("%s: the members did not agree on a leader within %v", t.cluster.Kind, startDeadline)
 	return 0

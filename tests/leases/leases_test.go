@@ -202,7 +202,7 @@ func TestManyLeases(t *testing.T) {
 		way.begin(at)
 		changed := time.Now()
 		next := c.leader(at)
-		<-time.After(time.Until(changed.Add(*interval)))
+		time.Sleep(time.Until(changed.Add(*interval)))
 		way.repair(at)
 		what := fmt.Sprintf("after %v: a leader %s, and another one leads",
 			time.Since(begun).Round(time.Second), way.what)

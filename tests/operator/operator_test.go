@@ -235,7 +235,7 @@ func poll(timeout time.Duration, look func() error) error {
 		if err == nil || time.Now().After(deadline) {
 			return err
 		}
-		<-time.After(pollInterval)
+		time.Sleep(pollInterval)
 	}
 }
 

@@ -95,7 +95,7 @@ func TestNewClusterInPlace(t *testing.T) {
 			m.SetArgs("--initial-cluster-token=new")
 			c.StartNoWait(i)
 			// It runs beside the old members for a while.
-			<-time.After(time.Second)
+			time.Sleep(time.Second)
 		}
 		for i, m := range c.Members {
 			c.AwaitReady(i)

@@ -42,7 +42,7 @@ func TestLostDataWhileAnotherMemberLags(t *testing.T) {
 				{keeps, lost, lags},
 			}[round%4] {
 				if i > 0 {
-					<-time.After(time.Duration(round*(i+1)%7) * 100 * time.Millisecond)
+					time.Sleep(time.Duration(round*(i+1)%7) * 100 * time.Millisecond)
 				}
 				c.StartNoWait(m)
 			}

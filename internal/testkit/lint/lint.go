@@ -10,6 +10,7 @@ import (
 	"go/ast"
 	"go/parser"
 	"go/token"
+	"go/types"
 	"io/fs"
 	"os"
 	"path"
@@ -152,10 +153,21 @@ func Check(files []*File) []Finding {
 // reason. Paths are relative to the module.
 func exceptions() map[string]string {
 	return map[string]string{
-		"internal/watch/model_test.go:client.churn":             "paces the load; nothing waits for it",
-		"internal/watch/model_test.go:client.read":              "paces the load; nothing waits for it",
-		"internal/testkit/enginetest/enginetest.go:testCompact": "compaction on request is an optional interface",
-		"robustness/fulldisk_test.go:TestFullDisk":              "needs file systems of its own, which not every sandbox lets it mount",
+		"internal/watch/model_test.go:client.churn":                    "paces the load; nothing waits for it",
+		"internal/watch/model_test.go:client.read":                     "paces the load; nothing waits for it",
+		"internal/testkit/enginetest/enginetest.go:testCompact":        "compaction on request is an optional interface",
+		"load/load_test.go:TestSlowRequests":                           "imitates a slow server",
+		"load/load_test.go:TestRate":                                   "imitates a slow server",
+		"measure/machine.go:Report.WatchIdle":                          "measures the idle time of one second",
+		"internal/peers/handler_test.go:TestClockDifference":           "imitates a slow member",
+		"compat/identity_test.go:TestExpiredSimpleToken":               "each use of a token would extend its life",
+		"compat/jwt_test.go:TestExpiringSignedToken":                   "waits for a token to expire",
+		"compat/target.go:target.agreeOnLeader":                        "polls a condition",
+		"leases/leases_test.go:TestManyLeases":                         "paces the changes of the leader",
+		"operator/operator_test.go:poll":                               "polls a condition",
+		"recovery/flags_test.go:TestNewClusterInPlace":                 "staggers the starts of members",
+		"recovery/lostdata_test.go:TestLostDataWhileAnotherMemberLags": "staggers the starts of members",
+		"robustness/fulldisk_test.go:TestFullDisk":                     "needs file systems of its own, which not every sandbox lets it mount",
 	}
 }
 
@@ -250,7 +262,15 @@ func forbiddenIn(f *File, decl ast.Decl) []Finding {
 	var all []Finding
 	// time.Sleep is the clock's inside testing/synctest: there it waits for nothing real.
 	simulated := slices.Contains(f.Imports(), "testing/synctest")
+	const noSleep = "no time.Sleep in a test: wait for the condition, or use testing/synctest"
+
 	ast.Inspect(decl, func(n ast.Node) bool {
+		for _, statement := range statementsOf(n) {
+			if isTimerWait(statement) && !simulated {
+				all = append(all, f.newFinding(statement.Pos(), noSleep))
+			}
+		}
+
 		selector, ok := n.(*ast.SelectorExpr)
 		if !ok {
 			return true
@@ -259,8 +279,7 @@ func forbiddenIn(f *File, decl ast.Decl) []Finding {
 		switch name := selector.Sel.Name; {
 		case of == nil:
 		case of.Name == "time" && name == "Sleep" && !simulated:
-			all = append(all, f.newFinding(n.Pos(),
-				"no time.Sleep in a test: wait for the condition, or use testing/synctest"))
+			all = append(all, f.newFinding(n.Pos(), noSleep))
 		case of.Name != "t" && of.Name != "b" && of.Name != "tb":
 		case name == "Skip" || name == "Skipf" || name == "SkipNow":
 			all = append(all, f.newFinding(n.Pos(), "no skipped tests: a test that cannot run here belongs elsewhere"))
@@ -268,4 +287,24 @@ func forbiddenIn(f *File, decl ast.Decl) []Finding {
 		return true
 	})
 	return all
+}
+
+// statementsOf returns the statements of a block or of a case. The condition of a case is not among
+// them.
+func statementsOf(n ast.Node) []ast.Stmt {
+	switch n := n.(type) {
+	case *ast.BlockStmt:
+		return n.List
+	case *ast.CaseClause:
+		return n.Body
+	case *ast.CommClause:
+		return n.Body
+	}
+	return nil
+}
+
+// isTimerWait reports whether a statement is <-time.After(...), which is another way to sleep.
+func isTimerWait(statement ast.Stmt) bool {
+	expression, ok := statement.(*ast.ExprStmt)
+	return ok && strings.HasPrefix(types.ExprString(expression.X), "<-time.After(")
 }

@@ -26,7 +26,8 @@ func TestModule(t *testing.T) {
 		file, _, _ := strings.Cut(name, ":")
 		_, ours := os.Stat(filepath.Join(root, file))
 		_, tests := os.Stat(filepath.Join(root, "tests", file))
-		require.True(t, ours == nil || tests == nil, "an exception for nothing: %s", name)
+		_, bench := os.Stat(filepath.Join(root, "bench", file))
+		require.True(t, ours == nil || tests == nil || bench == nil, "an exception for nothing: %s", name)
 	}
 }
 
@@ -134,6 +135,14 @@ func TestForbidden(t *testing.T) {
 	}, check(t, source{"internal/state/mvcc/a_test.go", bad}))
 	require.Empty(t, check(t, source{"internal/state/mvcc/a_test.go",
 		mvccDoc + "import \"testing/synctest\"\nfunc f() { time.Sleep(1) }\n"}))
+}
+
+func TestTimerWaits(t *testing.T) {
+	waits := mvccDoc + "func f() {\n select {\n case <-time.After(1):\n <-time.After(2)\n }\n <-time.After(3)\n}\n"
+	require.Equal(t, []string{
+		"internal/state/mvcc/a_test.go:6: no time.Sleep in a test: wait for the condition, or use testing/synctest",
+		"internal/state/mvcc/a_test.go:8: no time.Sleep in a test: wait for the condition, or use testing/synctest",
+	}, check(t, source{"internal/state/mvcc/a_test.go", waits}))
 }
 
 func TestLoad(t *testing.T) {
