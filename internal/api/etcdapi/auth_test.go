@@ -546,9 +546,8 @@ func TestCertificateNames(t *testing.T) {
 	_, err := s.services.identifyCaller(metadata.NewIncomingContext(with([]*x509.Certificate{leaf}),
 		metadata.Pairs("token", "x")), users)
 	require.ErrorIs(t, err, auth.ErrInvalidToken)
-	off := *s.services
-	off.credentials.CertificateNames = false
-	who, err := off.identifyCaller(with([]*x509.Certificate{leaf}), users)
+	s.services.credentials.CertificateNames = false
+	who, err := s.services.identifyCaller(with([]*x509.Certificate{leaf}), users)
 	require.NoError(t, err)
 	require.Equal(t, auth.Identity{}, who)
 }

@@ -256,8 +256,8 @@ func (e *etcdutlCall) defragCommand() *cobra.Command {
 		Short: "Defragments the storage of the etcd",
 		RunE: commandBody(func(ctx context.Context, _ []string) error {
 			if err := e.defragment(ctx, dir); err != nil {
-				return fmt.Errorf("Failed to defragment etcd data[%s] (%w)", dir,
-					err) //nolint:staticcheck // etcdutl's words
+				//nolint:staticcheck // etcdutl's words
+				return fmt.Errorf("Failed to defragment etcd data[%s] (%w)", dir, err)
 			}
 			return nil
 		}),

@@ -118,7 +118,7 @@ func auditVerifyCommand(p *command.Process) *cobra.Command {
 			"  journalctl -u dolmen | dolmen audit verify -",
 		Args: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 0 {
-				return fmt.Errorf("the files are missing; type:\n  %s FILE...", cmd.CommandPath())
+				return fmt.Errorf("the files are missing; type:\n  %s FILE", cmd.CommandPath())
 			}
 			return nil
 		},

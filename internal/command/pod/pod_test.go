@@ -136,6 +136,7 @@ func TestRestoreWaits(t *testing.T) {
 
 	// The faster pod starts no member here, so the slower one may never see it again.
 	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
 	var running sync.WaitGroup
 	for _, cfg := range pods {
 		running.Go(func() {
