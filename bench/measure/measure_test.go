@@ -17,7 +17,7 @@ import (
 func sample() *Report {
 	r := NewReport("a title", time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC), 3, "etcd", "pebble", "memory")
 	r.Machine = Machine{CPU: "a processor", Cores: 2, Memory: 24, System: "linux 6", Go: "go1.26", Load: 0.25}
-	r.Command, r.Conditions = "make performance", []string{"The same."}
+	r.Command, r.Conditions = "make bench-pages", []string{"The same."}
 	for i, v := range []float64{30, 10, 20} {
 		r.Add("reads", "etcd", Figure{Name: "page", Unit: "us", Value: v, Target: 10, TargetOf: []string{"pebble"}})
 		r.Add("reads", "pebble", Figure{Name: "page", Unit: "us", Value: float64(4 - i)})
@@ -87,7 +87,7 @@ func collapseSpaces(text string) string {
 }
 
 func TestMarkdown(t *testing.T) {
-	require.Equal(t, `    make performance
+	require.Equal(t, `    make bench-pages
 
 2026-01-02, medians of 3 rounds, a processor, 2 cores, 24 GiB, linux 6, go1.26 (load at the start 0.2).
 

@@ -154,7 +154,7 @@ func ReadReport(path string) (*Report, error) {
 	}
 	for _, s := range r.Scenarios {
 		if len(s.Parts) != len(parts) {
-			return nil, fmt.Errorf("%s has other parts than this version: run make profiles", path)
+			return nil, fmt.Errorf("%s has other parts than this version: run make bench-profiles", path)
 		}
 	}
 	return &r, nil

@@ -99,5 +99,5 @@ func TestTable(t *testing.T) {
 	r.Scenarios[0].Parts = nil
 	require.NoError(t, r.WriteFile(path))
 	_, err = ReadReport(path)
-	require.ErrorContains(t, err, "run make profiles")
+	require.ErrorContains(t, err, "run make bench-profiles")
 }

@@ -50,7 +50,7 @@ func reproduceCommand(args []string) string {
 		}
 	}
 	if kept == "" {
-		return "make performance"
+		return "make bench-pages"
 	}
 	return fmt.Sprintf("make bench-store ARGS=%q", kept[1:])
 }

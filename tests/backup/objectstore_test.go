@@ -54,7 +54,7 @@ func (s *s3Server) start() {
 	s.t.Helper()
 	s.process = s.command()
 	s.process.Stdout, s.process.Stderr, s.process.SysProcAttr = &s.output, &s.output, harness.ChildAttributes()
-	require.NoError(s.t, s.process.Start(), "make backup builds or installs the server")
+	require.NoError(s.t, s.process.Start(), "make test-backup builds or installs the server")
 	require.Eventually(s.t, func() bool {
 		c, err := net.Dial("tcp", s.listens)
 		return err == nil && c.Close() == nil

@@ -6,6 +6,6 @@
 // In TestManyRequests each of these clients, and grpc-go, sends 100,000 requests beside a watch.
 // The test counts the frames of both sides.
 //
-// The tests need what `make clients` installs, and are built with the tag clients alone. PYTHON
-// names the Python to use.
+// The tests need what `make test-clients` installs, and are built with the tag clients alone.
+// PYTHON names the Python to use.
 package clients

@@ -1,4 +1,4 @@
-// The etcd before 3.7, for `make replace36`.
+// The etcd before 3.7, for `make test-replace36`.
 module github.com/dolmen-io/dolmen/tests/etcd36
 
 go 1.26.0

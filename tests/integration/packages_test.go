@@ -80,8 +80,8 @@ func makePackages(t *testing.T) string {
 	return dir
 }
 
-// TestPackages installs, upgrades and removes the packages with dpkg and rpm. `make packages` runs
-// it.
+// TestPackages installs, upgrades and removes the packages with dpkg and rpm. `make test-packages`
+// runs it.
 func TestPackages(t *testing.T) {
 	if !*withPackages {
 		return

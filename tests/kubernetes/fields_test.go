@@ -128,7 +128,7 @@ func TestTable(t *testing.T) {
 	}
 	found, err := os.ReadFile(tablePath)
 	require.NoError(t, err)
-	require.True(t, want == string(found), "make kubernetes ARGS=-update writes the table anew")
+	require.True(t, want == string(found), "make test-kubernetes ARGS=-update writes the table anew")
 }
 
 // newFiller returns a source of objects that survive their encoding.

@@ -228,7 +228,7 @@ func TestThereAndBack(t *testing.T) {
 // ends. Then it is started again, and the next command continues.
 func TestEveryStep(t *testing.T) {
 	if !*all {
-		return // make migrate
+		return // make test-migrate
 	}
 	s := newSite(t)
 	back := false

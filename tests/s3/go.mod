@@ -1,4 +1,4 @@
-// The S3 server for `make s3`.
+// The S3 server for `make test-s3`.
 module github.com/dolmen-io/dolmen/tests/s3
 
 go 1.26.0

@@ -51,7 +51,7 @@ func startServer(t *testing.T, name string) (options Options, stop func()) {
 	server := servers[name](t, t.TempDir(), address)
 	var output bytes.Buffer
 	server.Stdout, server.Stderr = &output, &output
-	require.NoError(t, server.Start(), "make s3 builds or installs the server")
+	require.NoError(t, server.Start(), "make test-s3 builds or installs the server")
 	stop = sync.OnceFunc(func() {
 		_ = server.Process.Kill()
 		_ = server.Wait()

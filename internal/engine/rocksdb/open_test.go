@@ -129,8 +129,8 @@ func TestTornManifest(t *testing.T) {
 }
 
 // TestLeaks repeats every operation many times, with success and with an error. The address
-// sanitizer ("make asan") reports at the end the memory that C allocated and that was not freed. It
-// reports a use after free at once.
+// sanitizer ("make test-asan") reports at the end the memory that C allocated and that was not
+// freed. It reports a use after free at once.
 func TestLeaks(t *testing.T) {
 	const rounds = 50
 	dir := filepath.Join(t.TempDir(), "engine")
