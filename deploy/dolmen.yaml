@@ -474,8 +474,11 @@ peer-transport-security:
 # File with the age key of that archive. Dolmen only.
 #pod-restore-identity: ""
 
-# Point ID from which a cluster has already run; it is not restored again. Dolmen only.
+# Point IDs that are not restored again, separated by commas. Dolmen only.
 #pod-restored: ""
+
+# Cluster that has served last, as DIRECTORY:ID. A pod refuses older data of another one. Dolmen only.
+#pod-cluster: ""
 
 
 # ---- Distributed tracing ----

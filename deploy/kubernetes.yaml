@@ -122,9 +122,11 @@ spec:
             - name: DOLMEN_POD_UID
               valueFrom: {fieldRef: {fieldPath: metadata.uid}}
             - {name: DOLMEN_POD_RELEASE, value: "dolmen"}
-            # With the record, members without data create no other cluster, and restore no point a second time.
+            # With the record, pods run no second cluster, and restore no point a second time.
             - name: DOLMEN_INITIAL_CLUSTER_STATE
               valueFrom: {configMapKeyRef: {name: dolmen-founded, key: DOLMEN_INITIAL_CLUSTER_STATE, optional: true}}
+            - name: DOLMEN_POD_CLUSTER
+              valueFrom: {configMapKeyRef: {name: dolmen-founded, key: DOLMEN_POD_CLUSTER, optional: true}}
             - name: DOLMEN_POD_RESTORED
               valueFrom: {configMapKeyRef: {name: dolmen-founded, key: DOLMEN_POD_RESTORED, optional: true}}
           terminationMessagePolicy: FallbackToLogsOnError

@@ -12,8 +12,9 @@ type Pod struct {
 	// RestorePoint is the point ID of the state that all pods restore from the archive at
 	// RestoreFrom. RestoreIdentity is the key file of that archive, if it is encrypted.
 	RestorePoint, RestoreFrom, RestoreIdentity string
-	// Restored is the point ID from which a cluster has run, according to the record.
-	Restored string
+	// Restored has the point IDs that are never restored again, with commas between them. Cluster
+	// names the cluster that has served last, as DIRECTORY:ID. Both are from the record.
+	Restored, Cluster string
 }
 
 // addPodOptions adds the options that the Helm chart sets.
@@ -28,8 +29,9 @@ func (t *optionTable) addPodOptions(p *Pod) {
 	t.text(&p.RestorePoint, "pod-restore-point", "Point ID of a state that all pods restore, once. Dolmen only.")
 	t.text(&p.RestoreFrom, "pod-restore-from", "Archive that contains --pod-restore-point. Dolmen only.")
 	t.text(&p.RestoreIdentity, "pod-restore-identity", "File with the age key of that archive. Dolmen only.")
-	t.text(&p.Restored, "pod-restored",
-		"Point ID from which a cluster has already run; it is not restored again. Dolmen only.")
+	t.text(&p.Restored, "pod-restored", "Point IDs that are not restored again, separated by commas. Dolmen only.")
+	t.text(&p.Cluster, "pod-cluster",
+		"Cluster that has served last, as DIRECTORY:ID. A pod refuses older data of another one. Dolmen only.")
 }
 
 // checkPod checks the settings of a member in a pod.

@@ -64,6 +64,7 @@ func TestCluster(t *testing.T) {
 	run("first-helm3", way{helm: helm3}, upgradeFirstChart)
 	run("first-apply", way{helm: helm4, applies: true}, upgradeFirstChart)
 	run("restores", way{helm: helm4, tls: true}, restoreRunningCluster)
+	run("missed-restore", way{helm: helm4}, missRestore)
 	run("refusals", way{helm: helm3}, refuseUnsafeChanges)
 }
 

@@ -35,21 +35,29 @@ func installAndUpgrade(r *release) {
 	r.loseAllVolumes()
 }
 
-// requirePeerPortClosed: a client's certificate opens the port for clients, and not that for
-// members.
+// requirePeerPortClosed: the port for members accepts only the certificate of this release's
+// members. That for clients accepts each one from the authority.
 func requirePeerPortClosed(r *release) {
-	transport := &http.Transport{TLSClientConfig: r.clientTLS(), DisableKeepAlives: true}
-	client := &http.Client{Timeout: patience, Transport: transport}
-	for _, p := range r.listPods() {
-		response, err := client.Get("https://" + p.Status.PodIP + ":2379/version")
-		require.NoError(r.t, err)
-		response.Body.Close()
-
-		response, err = client.Get("https://" + p.Status.PodIP + ":2380/members")
-		if err == nil {
-			response.Body.Close()
+	get := func(url, name string) error {
+		secure := r.authority.ClientConfig(r.authority.Issue("client", []string{"*.dolmen-peers", name}))
+		secure.ServerName = "dolmen"
+		transport := &http.Transport{TLSClientConfig: secure, DisableKeepAlives: true}
+		response, err := (&http.Client{Timeout: patience, Transport: transport}).Get(url)
+		if err != nil {
+			return err
 		}
-		require.Error(r.t, err)
+		defer response.Body.Close()
+		require.Equal(r.t, http.StatusOK, response.StatusCode, url)
+		return nil
+	}
+
+	for _, p := range r.listPods() {
+		host := "https://" + p.Status.PodIP
+		for _, name := range []string{"client", "*.dolmen-peers.other.svc"} {
+			require.NoError(r.t, get(host+":2379/version", name))
+			require.Error(r.t, get(host+":2380/members", name), name)
+		}
+		require.NoError(r.t, get(host+":2380/members", "*.dolmen-peers."+r.namespace+".svc"))
 	}
 }
 

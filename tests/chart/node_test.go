@@ -231,6 +231,8 @@ func (n *node) serveDNS() {
 
 			m.Response, m.Authoritative, m.RecursionAvailable, m.Additionals = true, true, true, nil
 			switch q, ip := m.Questions[0], n.resolve(m.Questions[0].Name.String()); {
+			case !strings.HasSuffix(q.Name.String(), ".cluster.local."): // as in a cluster without the Internet
+				m.RCode = dnsmessage.RCodeServerFailure
 			case ip == nil:
 				m.RCode = dnsmessage.RCodeNameError
 			case q.Type == dnsmessage.TypeA:

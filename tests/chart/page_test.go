@@ -50,7 +50,8 @@ func followPage(r *release) {
 	r.requireHealthy()
 	r.awaitRecord("DOLMEN_POD_RESTORED", point)
 
-	r.run(next("Uninstall"))
+	uninstall := next("Uninstall")
+	r.run(uninstall)
 	r.awaitPods(0)
 	require.Empty(r.t, r.run("kubectl get persistentvolumeclaim --output name"))
 
@@ -62,9 +63,12 @@ func followPage(r *release) {
 	r.run(next("Argo CD, Flux and kubectl"))
 	requireMembers(r, "1")
 
-	r.run("kubectl delete configmap dolmen-founded")
+	r = newRelease(r.t, r.node, r.way, "without-rbac")
+	r.change("rbac=false", "replicas=1")
 	r.run(next("The record"))
 	r.loseAllVolumes()
+	r.run(uninstall)
+	require.ErrorIs(r.t, r.get("configmaps", "dolmen-founded", nil), errNotFound)
 
 	for section, left := range blocks {
 		require.Empty(r.t, left, "the test does not run these commands of %q", section)

@@ -24,7 +24,10 @@ import (
 	apps "k8s.io/api/apps/v1"
 	core "k8s.io/api/core/v1"
 
+	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
+	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
 // way is how a release is managed.
@@ -315,10 +318,26 @@ func (r *release) choosePoint(flags string) string {
 // loseAllVolumes deletes all volumes and pods. The new pods must found no cluster.
 func (r *release) loseAllVolumes() {
 	r.t.Helper()
-	// Before it founds a cluster, a pod logs other reasons to wait.
-	waits := r.expectLog("dolmen-0", "a cluster at http")
-	advises := r.expectLog("dolmen-0", "if all volumes are lost, set restore.point")
+	var awaited []func()
+	pods := r.listPods()
+	for _, p := range pods {
+		// A pod that may found a cluster logs other reasons to wait.
+		awaited = append(awaited, r.expectLog(p.Name, "to found one, start all its machines with --expect"),
+			r.expectLog(p.Name, "run `kubectl delete configmap dolmen-founded`"))
+	}
 	r.run("kubectl delete persistentvolumeclaim,pod --selector app=dolmen")
-	waits()
-	advises()
+	for _, wait := range awaited {
+		wait()
+	}
+
+	// All pods now wait at the same time, and none of them has begun a log.
+	r.awaitPods(len(pods))
+	require.Empty(r.t, r.node.findPods(r.namespace, func(p *pod) bool { return p.isReady.Load() }))
+	for _, p := range pods {
+		var claim core.PersistentVolumeClaim
+		require.NoError(r.t, r.get("persistentvolumeclaims", "data-"+p.Name, &claim))
+		dir := filepath.Join(r.node.volumes, string(claim.UID))
+		require.DirExists(r.t, dir)
+		require.False(r.t, wal.Exist(files.OS(), datadir.WALDir(dir+"/data", "")), p.Name)
+	}
 }

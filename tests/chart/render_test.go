@@ -93,7 +93,10 @@ func TestValues(t *testing.T) {
 		"flags: {quota-backend-bytes: 8589934592, auto-compaction-retention: 1h, pre-vote: false}": {
 			"--quota-backend-bytes=8589934592", "--auto-compaction-retention=1h", "--pre-vote=false",
 		},
-		"storage: {size: 1Ti, class: fast}": {"storage: 1Ti", "storageClassName: fast"},
+		"flags: {initial-cluster-state: existing}": {"--initial-cluster-state=existing",
+			"!DOLMEN_INITIAL_CLUSTER_STATE"},
+		"flags: {initial-cluster-state: new}": {"!--initial-cluster-state", "DOLMEN_INITIAL_CLUSTER_STATE"},
+		"storage: {size: 1Ti, class: fast}":   {"storage: 1Ti", "storageClassName: fast"},
 	} {
 		output := mustRender(t, values)
 		for _, text := range expected {
@@ -112,6 +115,7 @@ func TestPodValues(t *testing.T) {
 		decodeKind[apps.StatefulSet](t, output, "StatefulSet").Spec.Template.Spec,
 		decodeKind[batch.Job](t, output, "Job").Spec.Template.Spec,
 	} {
+		require.Len(t, spec.Containers[0].Resources.Requests, 2, "a ResourceQuota can demand both")
 		require.Equal(t, "own", spec.ServiceAccountName)
 		require.Equal(t, map[string]string{"disk": "ssd"}, spec.NodeSelector)
 		require.Equal(t, &core.PodSecurityContext{

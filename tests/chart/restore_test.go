@@ -3,6 +3,7 @@
 package chart
 
 import (
+	"slices"
 	"strings"
 
 	"filippo.io/age"
@@ -52,6 +53,40 @@ func restoreRunningCluster(r *release) {
 
 	// No member can say whether the last pods have a vote.
 	require.Contains(r.t, r.fail(r.deployCommand(r.values("replicas=3"), "")), "the cluster cannot be asked")
+}
+
+// missRestore: two volumes miss a restore, and do not run their old cluster beside the restored
+// one. After a second restore on new volumes, a rollback does not restore the first point again.
+func missRestore(r *release) {
+	r.change(r.backupValues()...)
+	r.client.writing.Lock()
+	first, kept := r.choosePoint(""), len(r.client.keys())
+	r.uninstall()
+	r.client.writing.Unlock()
+	r.change("replicas=1", "restore.point="+first, "restore.from="+r.values()["backup.to"], "backup.to=")
+	r.awaitRecord("DOLMEN_POD_RESTORED", first)
+
+	refusals := []func(){
+		r.expectLog("dolmen-1", "kubectl delete persistentvolumeclaim/data-dolmen-1 pod/dolmen-1"),
+		r.expectLog("dolmen-2", "kubectl delete persistentvolumeclaim/data-dolmen-2 pod/dolmen-2"),
+	}
+	r.deploy("replicas=3", "restore.point=")
+	for _, refuses := range refusals {
+		refuses()
+	}
+	r.run("kubectl delete persistentvolumeclaim/data-dolmen-{1,2} pod/dolmen-{1,2}")
+	r.requireHealthy()
+	r.change("replicas=1", "restore.point="+first)
+
+	r.client.writing.Lock()
+	r.client.forget(kept)
+	r.loseAllVolumes()
+	r.client.writing.Unlock()
+	_, printed, _ := strings.Cut(r.run("dolmen backup verify "+r.values()["restore.from"]), "Point ID:")
+	second := pointID.FindString(printed)
+	r.change("restore.point=" + second)
+	r.awaitRecord("DOLMEN_POD_RESTORED", strings.Join(slices.Sorted(slices.Values([]string{first, second})), ","))
+	r.rollBack()
 }
 
 // refuseUnsafeChanges: Helm changes nothing if the cluster would lose its majority. Its job needs a

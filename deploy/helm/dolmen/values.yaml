@@ -33,7 +33,7 @@ backup:
   # flags.backup-s3-credentials=instance instead.
   secret: ""
 
-# A restore of all members, see docs/kubernetes.md. It happens once, so these values can stay.
+# A restore of all members, see docs/kubernetes.md. It happens once, so these values can stay unless rbac is false.
 restore:
   # The point ID that "dolmen backup verify" prints.
   point: ""
@@ -51,12 +51,12 @@ monitoring:
 # A secret with ETCDCTL_USER=root:password. You need it to reduce replicas while authentication is on.
 userSecret: ""
 
-# A role with which members record that the cluster exists. Without it, create this record yourself, see docs/kubernetes.md.
+# A role with which members record that the cluster exists. Without it, create and delete this record yourself, see docs/kubernetes.md.
 rbac: true
 
 # Further fields of the pods, such as nodeSelector, tolerations or serviceAccountName. A securityContext takes the place of the
 # user and the groups 65532; on OpenShift, give securityContext: {runAsNonRoot: true}.
 pod: {}
 
-# The directory of the data on the volume. Keep it as it is.
+# The directory of the data on the volume. If your release has another one, such as "restored", keep that: "data" then has older data.
 directory: data

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"net/url"
+	"os"
 	"slices"
 	"strings"
 
@@ -51,9 +52,26 @@ func mayExist(ctx context.Context, name string) bool {
 	if err != nil || u.Hostname() == "" {
 		return true
 	}
-	_, err = net.DefaultResolver.LookupHost(ctx, u.Hostname())
+	settings, _ := os.ReadFile("/etc/resolv.conf") // without it, the name stays as it is
+	_, err = net.DefaultResolver.LookupHost(ctx, qualifyPodName(u.Hostname(), string(settings)))
 	var lookup *net.DNSError
 	return !errors.As(err, &lookup) || !lookup.IsNotFound
+}
+
+// qualifyPodName returns the absolute name for a pod of the Helm chart, POD.RELEASE-peers, if the
+// settings of the resolver are those of a pod. The DNS of Kubernetes passes the short name on to a
+// server that may never answer. Other names stay as they are.
+func qualifyPodName(host, settings string) string {
+	if strings.Count(host, ".") != 1 || !strings.HasSuffix(host, "-peers") {
+		return host
+	}
+	for line := range strings.Lines(settings) {
+		if words := strings.Fields(line); len(words) > 1 && words[0] == "search" &&
+			strings.Contains(words[1], ".svc.") {
+			return host + "." + strings.TrimSuffix(words[1], ".") + "."
+		}
+	}
+	return host
 }
 
 // mayBeNamed is isNamed for a member whose addresses may be hidden from the caller. It then assumes

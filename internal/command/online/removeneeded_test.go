@@ -29,3 +29,11 @@ func TestMayBeNamed(t *testing.T) {
 		require.Equal(t, c.want, mayBeNamed(m, c.text), "%v", c)
 	}
 }
+
+// TestQualifyPodName: only the name of a member's pod gets the domain of the namespace.
+func TestQualifyPodName(t *testing.T) {
+	const inPod = "nameserver 10.96.0.10\nsearch space.svc.example svc.example example\noptions ndots:5\n"
+	require.Equal(t, "a-3.a-peers.space.svc.example.", qualifyPodName("a-3.a-peers", inPod))
+	require.Equal(t, "a-3.a-peers", qualifyPodName("a-3.a-peers", "search example\n"))
+	require.Equal(t, "m1.example", qualifyPodName("m1.example", inPod))
+}

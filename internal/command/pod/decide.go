@@ -25,7 +25,8 @@ const (
 	stage              // read the point from the archive
 	takeStaged         // start from the staged directory
 	startEmpty         // move the data away, and join the restored cluster
-	keepData           // start with the volume as it is
+	keepData           // start with the volume as it is, now and later
+	skipPoint          // start with the volume as it is, but ask the founders again at the next start
 )
 
 // founder is the answer of another pod of --join. Only url is set if it does not answer.
@@ -47,21 +48,24 @@ type situation struct {
 	// clusters has the IDs that the restored cluster can have.
 	clusters  []uint64
 	hasStaged bool
-	// wasUsed says that the record or an archive knows of a cluster that has run from the point.
+	// wasUsed says that the record, the volume or an archive knows of a cluster that has run from
+	// the point.
 	wasUsed bool
-	others  []founder
+	// isCurrent says that the record has the point, and names the cluster of the volume's data.
+	isCurrent bool
+	others    []founder
 }
 
 // decide returns the verdict. If that is wait, awaited has the peer URLs of the pods that it needs.
 func (s situation) decide() (_ verdict, awaited []string) {
 	runs := slices.ContainsFunc(s.others, func(f founder) bool { return f.cluster != 0 })
 	switch {
-	case slices.Contains(s.clusters, s.dataCluster):
+	case s.isCurrent || slices.Contains(s.clusters, s.dataCluster):
 		return keepData, nil
 	case runs && (!s.hasStaged || s.self == 0):
 		return startEmpty, nil
-	case !s.hasStaged && s.wasUsed:
-		return keepData, nil
+	case !s.hasStaged && s.wasUsed: // the restored cluster may only be out of reach
+		return skipPoint, nil
 	case !s.hasStaged:
 		return stage, nil
 	}

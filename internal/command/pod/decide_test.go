@@ -54,7 +54,10 @@ func TestDecide(t *testing.T) {
 			situation{self: self, others: []founder{confirms, confirms}}, startEmpty,
 		},
 		"all volumes are lost": {
-			situation{self: self, wasUsed: true, others: []founder{silent, silent}}, keepData,
+			situation{self: self, wasUsed: true, others: []founder{silent, silent}}, skipPoint,
+		},
+		"a pod has an older restore": {
+			situation{self: self, dataCluster: old, isCurrent: true, others: []founder{silent, knowsRun}}, keepData,
 		},
 		"the values are back": {
 			situation{self: self, dataCluster: restored, others: []founder{knowsRun, knowsRun}}, keepData,

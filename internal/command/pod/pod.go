@@ -7,13 +7,18 @@
 //   - A removed member joins again without its data, but only in a new pod. Its old pod is usually
 //     about to be deleted, and would leave a voter behind that does not answer.
 //   - A pod restores a point once, and never after the restored cluster has run.
-//   - A pod refuses a volume that was written with the other setting for TLS.
+//   - A pod refuses a volume that was written with the other setting for TLS, or that has a cluster
+//     which another one has replaced.
 package pod
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"net/url"
+	"path/filepath"
+	"strings"
 
 	"go.uber.org/zap"
 
@@ -62,15 +67,44 @@ func Prepare(ctx context.Context, cfg *config.Config, lg *zap.Logger, environ []
 	}
 
 	if v.hasData() {
-		return p, p.checkScheme()
+		return p, errors.Join(p.checkScheme(), p.checkCluster())
 	}
-	if name := cfg.Pod.Release; cfg.InitialClusterState == config.ClusterExisting && name != "" {
+
+	if cfg.InitialClusterState == config.ClusterExisting {
 		lg.Info("this pod has no data, and does not bootstrap a cluster, because one has already existed",
 			zap.String("advice", fmt.Sprintf("if all volumes are lost, set restore.point in the values to a new point "+
 				"ID. To begin without data instead, remove backup.to and restore.point, and run `kubectl delete "+
-				"configmap %s` and `kubectl delete pod --selector app=%s`", recordName(name), name)))
+				"configmap %s` and `kubectl delete pod --selector app=%s`", recordName(p.release()), p.release())))
 	}
-	return p, nil
+	if v.note.NewerThan == cfg.Pod.Cluster {
+		return p, nil
+	}
+	return p, v.update(func(n *note) { n.NewerThan = cfg.Pod.Cluster })
+}
+
+// release returns the name of the release. A pod that writes no record takes it from its own name.
+func (p *Pod) release() string {
+	return cmp.Or(p.cfg.Pod.Release, strings.TrimSuffix(strings.TrimRight(p.cfg.Name, "0123456789"), "-"))
+}
+
+// checkCluster returns an error if the record names another cluster than the data, and the data is
+// older than the record. Such volumes have missed a restore, and could be a majority of their old
+// cluster. A record for another data directory does not count, because the operator has chosen this
+// one.
+func (p *Pod) checkCluster() error {
+	recorded := p.cfg.Pod.Cluster
+	dir, _, _ := strings.Cut(recorded, ":")
+	if dir != filepath.Base(p.volume.dir) || recorded == p.volume.note.NewerThan {
+		return nil
+	}
+	id := p.volume.readCluster()
+	if id == 0 || p.volume.nameCluster(id) == recorded { // the member reports a damaged log
+		return nil
+	}
+	return fmt.Errorf("%w: the volume %s has the cluster %s, but the release has since run %s, as after a restore. "+
+		"To join that without the old data, run `kubectl delete persistentvolumeclaim/%[2]s pod/%[5]s`. "+
+		"If no pod has that cluster any more, run `kubectl delete configmap %[6]s` instead",
+		datadir.ErrMismatch, p.claim(), p.volume.nameCluster(id), recorded, p.cfg.Name, recordName(p.release()))
 }
 
 // leaveRemovedMember moves the data of a removed member away, so that the pod joins as a new one.
@@ -97,12 +131,16 @@ func (p *Pod) leaveRemovedMember(ctx context.Context) error {
 // other way round. The members would call each other at the URLs in their data, and never meet.
 func (p *Pod) checkScheme() error {
 	c, err := start.ReadCandidate(files.OS(), datadir.MemberDir(p.cfg.DataDir))
-	if err != nil || c.Place.URL == "" || len(p.cfg.Join) == 1 { // a single member calls no other
+	if err != nil || c.Place.URL == "" {
 		return err
 	}
 	had, err := url.Parse(c.Place.URL)
 	if err != nil || config.UsesTLS(*had) == config.UsesTLS(p.cfg.Join[0]) {
 		return err
+	}
+	// A single member calls no other. One that was switched under an older program keeps running.
+	if len(p.cfg.Join) == 1 && p.volume.note.Scheme != had.Scheme {
+		return nil
 	}
 	return fmt.Errorf("%w: the volume %s has a member at %s, but TLS was switched on or off since. To keep the data, "+
 		"set tls in the values as it was. To begin without it, uninstall the release and delete all its volumes",
@@ -119,7 +157,10 @@ func (p *Pod) Attend(ctx context.Context, m Member) error {
 	select {
 	case <-m.Done():
 	case <-m.Ready():
-		if err := p.volume.update(func(n *note) { n.ServedIn = p.cfg.Pod.UID }); err != nil {
+		err := p.volume.update(func(n *note) {
+			n.ServedIn, n.Scheme, n.Used = p.cfg.Pod.UID, p.cfg.Join[0].Scheme, union(n.Used, p.recordedPoints())
+		})
+		if err != nil {
 			p.lg.Warn("failed to record that the member serves in this pod", zap.Error(err))
 		}
 		p.keepRecord(ctx, m.Done())

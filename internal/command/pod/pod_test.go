@@ -111,11 +111,79 @@ func TestRestoreOnce(t *testing.T) {
 	prepare(t, cfg)
 	require.FileExists(t, cfg.DataDir+"/new")
 
-	cfg.Join = append(cfg.Join, cfg.Join[0])
+}
+
+// serve lets a member serve in a pod that writes no record.
+func serve(t *testing.T, p *Pod) {
+	m := newEndingMember()
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	var attending sync.WaitGroup
+	attending.Go(func() { _ = p.Attend(ctx, m) })
+	m.ready <- struct{}{}
+	close(m.done)
+	attending.Wait()
+}
+
+// TestOtherScheme: a single member may keep a scheme that it got under an older program.
+func TestOtherScheme(t *testing.T) {
+	t.Parallel()
+	flags, _ := testArchive(t)
+	cfg := testPods(t, 1, flags...)[0]
+	prepare(t, cfg)
+	requireRefusal := func() {
+		_, err := Prepare(t.Context(), cfg, zap.NewNop(), nil)
+		require.ErrorIs(t, err, datadir.ErrMismatch)
+		require.ErrorContains(t, err, "the volume data-dolmen-0 has a member at http://")
+	}
+
 	cfg.Join[0].Scheme = "https"
+	serve(t, prepare(t, cfg))
+	prepare(t, cfg)
+	cfg.Join = append(cfg.Join, cfg.Join[0])
+	requireRefusal()
+
+	cfg.Join = cfg.Join[:1]
+	cfg.Join[0].Scheme = "http"
+	serve(t, prepare(t, cfg))
+	cfg.Join[0].Scheme = "https"
+	requireRefusal()
+}
+
+// TestOtherCluster: a pod refuses its data only if the record has named another cluster since.
+func TestOtherCluster(t *testing.T) {
+	t.Parallel()
+	flags, _ := testArchive(t)
+	cfg := testPods(t, 1, append(flags, "--pod-cluster=data:1")...)[0]
+	v := prepare(t, cfg).volume
+	for _, recorded := range []string{"data:1", "", v.nameCluster(v.readCluster()), "restored:2"} {
+		cfg.Pod.Cluster = recorded
+		prepare(t, cfg)
+	}
+
+	cfg.Pod.Cluster, cfg.Pod.RestorePoint = "data:2", ""
 	_, err := Prepare(t.Context(), cfg, zap.NewNop(), nil)
 	require.ErrorIs(t, err, datadir.ErrMismatch)
-	require.ErrorContains(t, err, "the volume data-dolmen-0 has a member at http://")
+	require.ErrorContains(t, err, "`kubectl delete persistentvolumeclaim/data-dolmen-0 pod/dolmen-0`")
+	require.ErrorContains(t, err, "`kubectl delete configmap dolmen-founded`")
+
+	// Data that a pod gets by joining is newer than the record.
+	require.NoError(t, os.Rename(cfg.DataDir, cfg.DataDir+".later"))
+	prepare(t, cfg)
+	require.NoError(t, os.Rename(cfg.DataDir+".later", cfg.DataDir))
+	prepare(t, cfg)
+}
+
+// TestPointsOutliveRecord: a volume keeps the points of the record for the next installation.
+func TestPointsOutliveRecord(t *testing.T) {
+	t.Parallel()
+	flags, point := testArchive(t)
+	cfg := testPods(t, 1, flags...)[0]
+	cfg.Pod.RestorePoint, cfg.Pod.Restored = "", point.String()
+	serve(t, prepare(t, cfg))
+
+	cfg.Pod.RestorePoint, cfg.Pod.Restored = point.String(), ""
+	require.False(t, prepare(t, cfg).volume.hasData())
 }
 
 // TestRestoreWaits: a pod that has staged the point is ready, and changes nothing until
@@ -167,10 +235,16 @@ func TestRestoreRefuses(t *testing.T) {
 	origin := archive.Origin{Line: r.Line, Cluster: point.Line, Raft: 1, From: point, IsRestored: true}
 	require.NoError(t, r.Target.Create(t.Context(), origin.Name(), strings.NewReader("{}")))
 
-	for _, witness := range []string{"--pod-restored=" + point.String(), "--backup-to=" + later} {
+	for _, witness := range []string{"--pod-restored=" + point.String() + ",later", "--backup-to=" + later} {
 		cfg := testPods(t, 1, append(flags, witness, "--pod-release=dolmen")...)[0]
 		require.False(t, prepare(t, cfg).volume.hasData(), witness)
 		require.Equal(t, config.ClusterExisting, cfg.InitialClusterState)
+
+		// The volume remembers the refusal, but can still join the restored cluster.
+		cfg.Pod.Restored, cfg.Backup.To = "", ""
+		v := prepare(t, cfg).volume
+		require.False(t, v.hasData(), witness)
+		require.False(t, v.hasSettled(point.String()), witness)
 	}
 }
 
@@ -234,19 +308,22 @@ func TestRemovedMember(t *testing.T) {
 // tests/chart has the real server.
 func TestRecordRetries(t *testing.T) {
 	t.Parallel()
-	m, patches := newEndingMember(), make(chan string, 1)
+	m, patches := newEndingMember(), make(chan string, 3)
 	var refusal sync.Once
 	api := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		refusal.Do(func() { w.WriteHeader(http.StatusForbidden) })
 		io.WriteString(w, `{"metadata": {"uid": "of-service"}, "message": "no role yet"}`)
 		if body, _ := io.ReadAll(r.Body); r.Method == http.MethodPatch {
 			patches <- r.Header.Get("Authorization") + " " + r.URL.Path + " " + string(body)
-			close(m.done)
+			if len(patches) == cap(patches) {
+				close(m.done)
+			}
 		}
 	}))
 	defer api.Close()
 
-	p := prepare(t, testPods(t, 1, "--pod-release=store")[0])
+	flags, point := testArchive(t)
+	p := prepare(t, testPods(t, 1, append(flags, "--pod-release=store", "--pod-restored=1.2.3")...)[0])
 	host, port, err := net.SplitHostPort(api.Listener.Addr().String())
 	require.NoError(t, err)
 	p.environ = []string{"KUBERNETES_SERVICE_HOST=" + host, "KUBERNETES_SERVICE_PORT=" + port}
@@ -259,5 +336,7 @@ func TestRecordRetries(t *testing.T) {
 	require.NoError(t, p.Attend(t.Context(), m))
 	require.Regexp(t, `^Bearer secret /api/v1/namespaces/space/configmaps/store-founded .*"existing".*"of-service"`,
 		<-patches)
+	require.Regexp(t, `"DOLMEN_POD_CLUSTER":"data:[0-9a-f]{8,}"`, <-patches)
+	require.Contains(t, <-patches, `"DOLMEN_POD_RESTORED":"1.2.3,`+point.String()+`"`)
 	require.Equal(t, "first", p.volume.note.ServedIn)
 }

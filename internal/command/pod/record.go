@@ -40,6 +40,11 @@ const (
 // recordName returns the name of a release's record.
 func recordName(release string) string { return release + "-founded" }
 
+// recordedPoints returns the point IDs that the record had when this container started.
+func (p *Pod) recordedPoints() []string {
+	return strings.Fields(strings.ReplaceAll(p.cfg.Pod.Restored, ",", " "))
+}
+
 // keepRecord tries to write the record until it succeeds, ctx ends or done is closed.
 func (p *Pod) keepRecord(ctx context.Context, done <-chan struct{}) {
 	if p.cfg.Pod.Release == "" {
@@ -69,8 +74,18 @@ func (p *Pod) keepRecord(ctx context.Context, done <-chan struct{}) {
 // object is a JSON object.
 type object = map[string]any
 
-// writeRecord records that the cluster exists, and from which point it has run.
+// writeRecord records the cluster of the member, and adds the points that only this volume knows.
 func (p *Pod) writeRecord(ctx context.Context) error {
+	cluster := p.volume.readCluster()
+	if cluster == 0 {
+		return fmt.Errorf("the log in %s does not name its cluster", p.volume.logDir)
+	}
+	recorded := union(p.recordedPoints())
+	points := union(recorded, p.volume.note.Points, p.volume.note.Used)
+	if len(points) == len(recorded) {
+		points = nil // the record may have more by now
+	}
+
 	api, err := p.connect()
 	if err != nil {
 		return err
@@ -84,11 +99,13 @@ func (p *Pod) writeRecord(ctx context.Context) error {
 	}
 	owners := []object{{"apiVersion": "v1", "kind": "Service", "name": owner, "uid": service.Metadata.UID}}
 
-	// Each key has its own field manager, so that a pod without a point does not remove that of
-	// others.
+	// Each key has its own field manager, so that a pod that omits a key does not remove it. The
+	// points come last: beside the cluster that a restore has replaced, they would confirm its
+	// data.
 	for _, entry := range []struct{ manager, key, value string }{
 		{"dolmen", "DOLMEN_INITIAL_CLUSTER_STATE", config.ClusterExisting},
-		{"dolmen-restore", "DOLMEN_POD_RESTORED", p.cfg.Pod.RestorePoint},
+		{"dolmen-cluster", "DOLMEN_POD_CLUSTER", p.volume.nameCluster(cluster)},
+		{"dolmen-restore", "DOLMEN_POD_RESTORED", strings.Join(points, ",")},
 	} {
 		if entry.value == "" {
 			continue

@@ -69,7 +69,7 @@ func (p *Pod) restoreOnce(ctx context.Context) (err error) {
 		return err
 	}
 
-	if v == keepData {
+	if v == keepData || v == skipPoint {
 		p.lg.Warn("the point is not restored, because a cluster has already run from it or from a later one",
 			zap.String("point-id", text), zap.String("advice", "for another restore, set restore.point to a new "+
 				"point ID, which `dolmen backup verify` prints"))
@@ -77,13 +77,15 @@ func (p *Pod) restoreOnce(ctx context.Context) (err error) {
 		p.lg.Info("starting in the restored cluster", zap.String("point-id", text),
 			zap.Bool("founder", v == takeStaged), zap.String("old-data", p.volume.beforeDir(text)))
 	}
-	return p.volume.settle(text, v)
+	return p.volume.settle(text, v, p.cfg.Pod.Cluster)
 }
 
 // plan sets r.founders, and returns what the flags and the volume say about the restore.
 func (r *restore) plan() (s situation, err error) {
 	point := r.point.String()
-	s.dataCluster, s.wasUsed = r.volume.readCluster(), r.cfg.Pod.Restored == point
+	isRecorded := slices.Contains(r.recordedPoints(), point)
+	s.dataCluster, s.wasUsed = r.volume.readCluster(), isRecorded || slices.Contains(r.volume.note.Used, point)
+	s.isCurrent = isRecorded && r.volume.nameCluster(s.dataCluster) == r.cfg.Pod.Cluster
 	r.hasStaged.Store(files.Exists(r.volume.fsys, datadir.MemberDir(r.volume.stagedDir(point))))
 
 	// The cluster may have been restored with one member, and have grown since.

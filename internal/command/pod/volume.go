@@ -27,10 +27,16 @@ type volume struct {
 
 // note is what a pod remembers besides the data of its member.
 type note struct {
-	// Points are the point IDs that this volume never restores again.
+	// Points are the point IDs whose restore has ended on this volume.
 	Points []string `json:"points,omitempty"`
+	// Used are point IDs that the record or an archive has ruled out. They outlive the record here.
+	Used []string `json:"used,omitempty"`
+	// NewerThan is the cluster that the record named when the data directory was empty or restored.
+	NewerThan string `json:"newer_than,omitempty"`
 	// ServedIn is the UID of the last pod in which the member has served clients.
 	ServedIn string `json:"served_in,omitempty"`
+	// Scheme is that of the peer URL in the flags when the member has served last.
+	Scheme string `json:"scheme,omitempty"`
 	// Removed says that the data directory belongs to a member that its cluster has removed.
 	Removed bool `json:"removed,omitempty"`
 }
@@ -81,6 +87,9 @@ func (v *volume) readCluster() (cluster uint64) {
 	return cluster
 }
 
+// nameCluster returns the name that the record has for a cluster in this data directory.
+func (v *volume) nameCluster(id uint64) string { return fmt.Sprintf("%s:%x", filepath.Base(v.dir), id) }
+
 // update changes the note durably.
 func (v *volume) update(change func(*note)) error {
 	change(&v.note)
@@ -104,8 +113,9 @@ func (v *volume) moveRemoved() error {
 }
 
 // settle ends the restore of a point on this volume, with the data that a verdict names. The note
-// commits this: if a crash follows, openVolume moves the directories.
-func (v *volume) settle(point string, by verdict) error {
+// commits this: if a crash follows, openVolume moves the directories. recorded is the cluster that
+// the record names.
+func (v *volume) settle(point string, by verdict, recorded string) error {
 	staged := v.stagedDir(point)
 	if by != takeStaged {
 		if err := errors.Join(v.fsys.RemoveAll(staged), files.SyncParent(v.fsys, staged)); err != nil {
@@ -118,10 +128,22 @@ func (v *volume) settle(point string, by verdict) error {
 		}
 	}
 
-	if err := v.update(func(n *note) { n.Points = append(n.Points, point) }); err != nil || by == keepData {
-		return err
+	switch by {
+	case skipPoint:
+		return v.update(func(n *note) { n.Used = union(n.Used, []string{point}) })
+	case keepData:
+		return v.update(func(n *note) { n.Points = append(n.Points, point) })
+	default:
+		if err := v.update(func(n *note) { n.Points, n.NewerThan = append(n.Points, point), recorded }); err != nil {
+			return err
+		}
+		return v.swap(point)
 	}
-	return v.swap(point)
+}
+
+// union returns the sorted texts of all lists, each one once.
+func union(lists ...[]string) []string {
+	return slices.Compact(slices.Sorted(slices.Values(slices.Concat(lists...))))
 }
 
 // swap makes the staged directory of a point the data directory. It retains the old one.

@@ -291,6 +291,12 @@
     0 dolmen_tls_certificate_expiry_seconds{file="tls.crt",subject="dolmen"}: "2500000x30"
 
 - alert: DolmenCertificateExpires
+  name: cert-manager has been renewing it for five minutes
+  fires: false
+  series:
+    0 dolmen_tls_certificate_expiry_seconds{file="tls.crt",subject="dolmen"}: "2593500x30"
+
+- alert: DolmenCertificateExpires
   name: in 31 days
   fires: false
   series:

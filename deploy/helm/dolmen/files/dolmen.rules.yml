@@ -123,6 +123,8 @@ groups:
           description: "it is {{ $value }} s off that of {{ $labels.instance }}"
       - alert: DolmenCertificateExpires
         expr: dolmen_tls_certificate_expiry_seconds - time() < 30 * 86400
+        # cert-manager renews a certificate when 30 days are left.
+        for: 15m
         labels: {severity: warning}
         annotations:
           summary: "a certificate of {{ $labels.instance }} expires in less than 30 days"

@@ -17,6 +17,8 @@
 {{- if and $point (not $from) }}
 {{- fail "restore.point needs a backup; set restore.from or backup.to" }}
 {{- end }}
+{{- /* A member refuses a flag beside its variable. "existing" takes the place of the record, and "new" is the default without one. */}}
+{{- $exists := eq (get .Values.flags "initial-cluster-state" | toString) "existing" }}
 {{- $identity := and $point $restore.identitySecret }}
 {{- $rbac := eq (include "dolmen.rbac" .) "true" }}
 {{- $account := include "dolmen.account" . }}
@@ -147,8 +149,8 @@ spec:
             - --peer-trusted-ca-file=/etc/dolmen/tls/ca.crt
             - --peer-client-cert-auth
             {{- if not (pick .Values.flags "peer-cert-allowed-cn" "peer-cert-allowed-hostname") }}
-            # The certificates of clients are from the same authority, but lack this name.
-            - --peer-cert-allowed-hostname={{ $name }}-0.{{ $name }}-peers
+            # The certificates of clients and of other releases may be from the same authority, but lack this name.
+            - --peer-cert-allowed-hostname={{ $name }}-0.{{ $name }}-peers.$(POD_NAMESPACE).svc
             {{- end }}
             # The address of a pod changes before DNS knows the new one.
             - --peer-skip-client-san-verification
@@ -166,7 +168,7 @@ spec:
             {{- if $identity }}
             - --pod-restore-identity=/etc/dolmen/identity/key.txt
             {{- end }}
-            {{- range $flag, $value := .Values.flags }}
+            {{- range $flag, $value := ternary .Values.flags (omit .Values.flags "initial-cluster-state") $exists }}
             - {{ printf "--%s=%s" $flag (kindIs "string" $value | ternary $value (toJson $value)) | quote }}
             {{- end }}
           env:
@@ -180,9 +182,13 @@ spec:
             {{- if $rbac }}
             - {name: DOLMEN_POD_RELEASE, value: {{ quote $name }}}
             {{- end }}
-            # With the record, members without data create no other cluster, and restore no point a second time.
+            # With the record, pods run no second cluster, and restore no point a second time.
+            {{- if not $exists }}
             - name: DOLMEN_INITIAL_CLUSTER_STATE
               valueFrom: {configMapKeyRef: {name: {{ $name }}-founded, key: DOLMEN_INITIAL_CLUSTER_STATE, optional: true}}
+            {{- end }}
+            - name: DOLMEN_POD_CLUSTER
+              valueFrom: {configMapKeyRef: {name: {{ $name }}-founded, key: DOLMEN_POD_CLUSTER, optional: true}}
             - name: DOLMEN_POD_RESTORED
               valueFrom: {configMapKeyRef: {name: {{ $name }}-founded, key: DOLMEN_POD_RESTORED, optional: true}}
             {{- if $tls }}

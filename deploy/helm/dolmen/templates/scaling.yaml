@@ -39,6 +39,10 @@ containers:
     envFrom: [{secretRef: {name: {{ . }}, optional: true}}]
     {{- end }}
     terminationMessagePolicy: FallbackToLogsOnError
+    {{- /* A ResourceQuota can demand each of these. */}}
+    resources:
+      requests: {cpu: 250m, memory: 256Mi}
+      limits: {cpu: 250m, memory: 256Mi}
     securityContext:
       {{- include "dolmen.containerSecurity" . | nindent 6 }}
     {{- if $tls }}
