@@ -7,7 +7,7 @@
 // without an allocation. Stored records are byte for byte those of etcd.
 //
 // Tokens and verified passwords are not replicated: each member keeps its own, and the changes of
-// its Table tell which of them end. The clock, the files and the randomness of tokens are
+// its Table say which of them become invalid. The clock, the files and the randomness of tokens are
 // arguments. bcrypt and signatures use their own randomness, and the Table uses neither. The
 // package starts no goroutine.
 //
@@ -61,9 +61,9 @@ var (
 	ErrNoPasswordUser = errors.New("auth: authentication failed, password was given for no password user")
 )
 
-// MaxNameBytes is the longest name of a new user or role: what etcd's file takes as a key (bbolt
-// v1.5.0, bucket.go: MaxKeySize). An etcd member ends when it applies a longer one. Entries and
-// records of versions without this limit stay valid.
+// MaxNameBytes is the longest name of a new user or role. It is the longest key in etcd's file
+// (bbolt v1.5.0, bucket.go: MaxKeySize). An etcd member crashes when it applies a longer one.
+// Entries and records of versions without this limit stay valid.
 const MaxNameBytes = 32768
 
 // ErrNameTooLong says that a name is longer than MaxNameBytes.
@@ -86,7 +86,8 @@ const (
 	RootRole = "root"
 )
 
-// Access is what a permission allows; its values are those of authpb.Permission_Type.
+// Access is the kind of access that a permission allows. Its values are those of
+// authpb.Permission_Type.
 type Access int32
 
 // The kinds of access. A stored permission may have another value, which allows nothing.
@@ -99,6 +100,7 @@ const (
 // Permission allows an access to a key or to a range of keys.
 type Permission struct {
 	Access Access
+
 	// Key and End are the range, as in requests: no End for one key, an End of one zero byte for
 	// all keys from Key on.
 	Key, End []byte
@@ -119,8 +121,10 @@ type ForwardedCaller struct{ Token, User string }
 // Login is an applied request to authenticate.
 type Login struct {
 	User string
+
 	// Revision is the revision of the table when the request was applied.
 	Revision uint64
+
 	// Prefix is the random part of a simple token, chosen by the proposer; empty if it issues no
 	// such tokens. Index is the raft index of the entry.
 	Prefix string
@@ -200,6 +204,7 @@ func decodeUser(key, value []byte) (*user, error) {
 	if string(m.GetName()) != string(key) {
 		return nil, fmt.Errorf("%w: the record of user %q holds user %q", ErrCorrupt, key, m.GetName())
 	}
+
 	roles := m.GetRoles()
 	slices.Sort(roles)
 	return &user{
@@ -220,6 +225,7 @@ func (r *role) encode() ([]byte, error) {
 		m.KeyPermission = append(m.KeyPermission,
 			&authpb.Permission{PermType: authpb.Permission_Type(p.Access), Key: p.Key, RangeEnd: p.End})
 	}
+
 	value, err := proto.Marshal(m)
 	if err != nil {
 		return nil, fmt.Errorf("auth: encode role %q: %w", r.name, err)
@@ -236,6 +242,7 @@ func decodeRole(key, value []byte) (*role, error) {
 	if string(m.GetName()) != string(key) {
 		return nil, fmt.Errorf("%w: the record of role %q holds role %q", ErrCorrupt, key, m.GetName())
 	}
+
 	r := &role{name: string(key)}
 	for _, p := range m.GetKeyPermission() {
 		r.permissions = append(r.permissions,
@@ -285,6 +292,7 @@ func (v *View) load(s engine.Snapshot) error {
 	default:
 		return fmt.Errorf("%w: %s is %x, neither 00 nor 01", ErrCorrupt, enabledKey, enabled)
 	}
+
 	revision, err := get(s, revisionKey)
 	if err != nil {
 		return err
@@ -296,8 +304,10 @@ func (v *View) load(s engine.Snapshot) error {
 	default:
 		return fmt.Errorf("%w: %s is %x, not 8 bytes long", ErrCorrupt, revisionKey, revision)
 	}
+
 	// A new table starts at revision 1, because an Identity with revision 0 is not authenticated.
 	v.revision = max(v.revision, 1)
+
 	if err := scan(s, engine.TableAuthRole, func(key, value []byte) error {
 		r, err := decodeRole(key, value)
 		v.roles = append(v.roles, r)
@@ -305,6 +315,7 @@ func (v *View) load(s engine.Snapshot) error {
 	}); err != nil {
 		return err
 	}
+
 	return scan(s, engine.TableAuthUser, func(key, value []byte) error {
 		u, err := decodeUser(key, value)
 		if err != nil {

@@ -37,17 +37,19 @@ const reloadInterval = 5 * time.Second
 type jwtTokens struct {
 	method         jwt.SigningMethod
 	ttl            time.Duration
-	publicKeyFile  string // names of files, empty if not configured
+	publicKeyFile  string // the names of the key files; empty if not configured
 	privateKeyFile string
 	readFile       func(name string) ([]byte, error)
 
+	// keys has the keys in use, and is never nil. Requests load it without a lock. Maintain
+	// replaces it while it holds mu.
 	keys atomic.Pointer[signingKeys]
 
 	mu struct {
 		sync.Mutex
-		checked time.Time // when the files were read last
-		files   keyFiles  // what was in them, even if it cannot be used
-		failed  string    // why they could not be read; empty if they could
+		checked time.Time // when the files were last read
+		files   keyFiles  // their contents at the last successful read, even if unusable
+		failed  string    // the error text of the last read; empty if it succeeded
 	}
 }
 
@@ -58,6 +60,7 @@ func newJWT(cfg TokenConfig, now time.Time) (*jwtTokens, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	j := &jwtTokens{
 		method:         method,
 		ttl:            defaultJWTTTL,
@@ -65,6 +68,7 @@ func newJWT(cfg TokenConfig, now time.Time) (*jwtTokens, error) {
 		privateKeyFile: values[optionPrivateKey],
 		readFile:       cfg.ReadFile,
 	}
+
 	if text := values[optionTTL]; text != "" {
 		if _, err := strconv.ParseUint(text, 10, 32); err == nil {
 			text += "s" // a number without a unit means seconds, as for --auth-token-ttl
@@ -75,6 +79,7 @@ func newJWT(cfg TokenConfig, now time.Time) (*jwtTokens, error) {
 				ErrInvalidOptions, text)
 		}
 	}
+
 	files, err := j.readKeyFiles()
 	if err != nil {
 		return nil, err
@@ -83,6 +88,7 @@ func newJWT(cfg TokenConfig, now time.Time) (*jwtTokens, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	j.keys.Store(k)
 	j.mu.checked, j.mu.files = now, files
 	return j, nil
@@ -99,12 +105,13 @@ func (j *jwtTokens) readKeyFiles() (f keyFiles, err error) {
 }
 
 // readKey reads a key file. It returns nil if the option names no file. An empty file is an error,
-// because the file may just be replaced: if it were treated like a missing private key, the member
-// would stop to issue tokens.
+// because its replacement may be in progress. If it counted as a missing private key, the member
+// would stop issuing tokens.
 func (j *jwtTokens) readKey(option, name string) ([]byte, error) {
 	if name == "" {
 		return nil, nil
 	}
+
 	key, err := j.readFile(name)
 	if err != nil {
 		return nil, fmt.Errorf("%w: read %s of --auth-token: %w", ErrInvalidOptions, option, err)
@@ -123,6 +130,7 @@ func (j *jwtTokens) Maintain(now time.Time) (reloaded bool, err error) {
 	if since := now.Sub(j.mu.checked); since >= 0 && since < reloadInterval {
 		return false, nil
 	}
+
 	j.mu.checked = now
 	files, err := j.readKeyFiles()
 	if err != nil {
@@ -132,10 +140,14 @@ func (j *jwtTokens) Maintain(now time.Time) (reloaded bool, err error) {
 		j.mu.failed = err.Error()
 		return false, fmt.Errorf("auth: the previous keys stay in use: %w", err)
 	}
+
 	j.mu.failed = ""
 	if files.equal(j.mu.files) {
 		return false, nil
 	}
+
+	// The contents are recorded before they are parsed, so that unusable files are reported only
+	// once.
 	j.mu.files = files
 	k, err := files.parseKeys(j.method)
 	if err != nil {
@@ -160,6 +172,7 @@ func (j *jwtTokens) Issue(l Login, now time.Time) (string, error) {
 	if k.sign == nil {
 		return "", ErrVerifyOnly
 	}
+
 	token, err := jwt.NewWithClaims(j.method, jwt.MapClaims{
 		claimUser:     l.User,
 		claimRevision: l.Revision,
@@ -178,15 +191,20 @@ func (j *jwtTokens) Identify(token string, _ uint64, now time.Time) (Identity, e
 	if who, ok := k.verified.find(token, now); ok {
 		return who, nil
 	}
+
 	// Only the configured method is accepted. Otherwise a forged token could choose a method for
 	// which a public key is a valid secret.
-	parser := jwt.NewParser(jwt.WithValidMethods([]string{j.method.Alg()}),
-		jwt.WithTimeFunc(func() time.Time { return now }))
+	parser := jwt.NewParser(
+		jwt.WithValidMethods([]string{j.method.Alg()}),
+		jwt.WithTimeFunc(func() time.Time { return now }),
+	)
 	claims := jwt.MapClaims{}
-	if _, err := parser.ParseWithClaims(token, claims,
-		func(*jwt.Token) (any, error) { return k.verify, nil }); err != nil {
+	if _, err := parser.ParseWithClaims(
+		token, claims, func(*jwt.Token) (any, error) { return k.verify, nil },
+	); err != nil {
 		return Identity{}, fmt.Errorf("%w: %w", ErrInvalidToken, err)
 	}
+
 	user, ok := claims[claimUser].(string)
 	if !ok {
 		return Identity{}, fmt.Errorf("%w: it has no claim %s", ErrInvalidToken, claimUser)
@@ -195,6 +213,7 @@ func (j *jwtTokens) Identify(token string, _ uint64, now time.Time) (Identity, e
 	if !ok || revision < 0 || revision >= 1<<64 {
 		return Identity{}, fmt.Errorf("%w: it has no claim %s", ErrInvalidToken, claimRevision)
 	}
+
 	who := Identity{user, uint64(revision)}
 	if ends, err := claims.GetExpirationTime(); err == nil {
 		k.verified.add(token, who, ends)
@@ -206,7 +225,7 @@ func (j *jwtTokens) Identify(token string, _ uint64, now time.Time) (Identity, e
 // and each request carries one. The zero value is an empty cache.
 type verifiedTokens struct {
 	sync.RWMutex
-	all map[string]verifiedToken
+	all map[string]verifiedToken // guarded by the mutex; at most maxVerified entries
 }
 
 type verifiedToken struct {
@@ -215,7 +234,7 @@ type verifiedToken struct {
 }
 
 const (
-	// maxVerified is the most tokens in the cache. When it is full, it is emptied.
+	// maxVerified is the maximum number of tokens in the cache. A full cache is emptied.
 	maxVerified = 1024
 	// maxVerifiedBytes is the longest token that is cached. Tokens signed with RSA keys of 4,096
 	// bits have about 900 bytes.
@@ -235,10 +254,12 @@ func (v *verifiedTokens) add(token string, who Identity, ends *jwt.NumericDate) 
 	if len(token) > maxVerifiedBytes {
 		return
 	}
+
 	t := verifiedToken{Identity: who}
 	if ends != nil {
 		t.ends = ends.Time
 	}
+
 	v.Lock()
 	defer v.Unlock()
 	if v.all == nil || len(v.all) >= maxVerified {
@@ -266,15 +287,18 @@ func (j *jwtTokens) KeyFingerprint() string {
 	if !isSecret {
 		key, _ = x509.MarshalPKIXPublicKey(verify) // it knows all kinds of keys that parseKeys returns
 	}
+
 	sum := sha256.Sum256(key)
 	return hex.EncodeToString(sum[:4])
 }
 
-// signingKeys sign and verify tokens. They never change. If sign is nil, this member only verifies
-// tokens.
+// signingKeys sign and verify tokens. The keys never change. If sign is nil, this member only
+// verifies tokens.
 type signingKeys struct {
 	sign, verify any
-	verified     verifiedTokens
+
+	// verified caches the tokens that these keys have verified. New keys start with an empty cache.
+	verified verifiedTokens
 }
 
 // signingMethod returns the signing method with a name. It refuses "none", which the library
@@ -302,8 +326,8 @@ func (f keyFiles) parseKeys(method jwt.SigningMethod) (*signingKeys, error) {
 			return nil, err
 		}
 		if public, ok := k.verify.(*ecdsa.PublicKey); !ok || public.Curve.Params().BitSize != m.CurveBits {
-			return nil, fmt.Errorf("%w: sign-method %s needs a key on the curve of %d bits", ErrInvalidOptions,
-				m.Alg(), m.CurveBits)
+			return nil, fmt.Errorf("%w: sign-method %s needs a key on the curve of %d bits",
+				ErrInvalidOptions, m.Alg(), m.CurveBits)
 		}
 		return k, nil
 	case *jwt.SigningMethodEd25519:
@@ -340,6 +364,7 @@ func parseKeyPair[Private crypto.Signer, Public publicKey](
 		}
 		k.sign, k.verify = private, private.Public()
 	}
+
 	if len(f.public) > 0 {
 		key, err := pemfile.ParsePublicKey(f.public)
 		public, ok := key.(Public)
@@ -354,6 +379,7 @@ func parseKeyPair[Private crypto.Signer, Public publicKey](
 		}
 		k.verify = public
 	}
+
 	if k.verify == nil {
 		return nil, fmt.Errorf("%w: --auth-token needs priv-key, pub-key, or both", ErrMissingKey)
 	}

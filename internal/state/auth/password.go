@@ -33,15 +33,19 @@ const (
 type PasswordConfig struct {
 	// Cost is the logarithm of bcrypt's rounds, 4 to 31. Any other value means DefaultCost.
 	Cost int
+
 	// MaxConcurrent is the maximum number of passwords that are hashed at the same time, 1 if 0.
 	// Each of them occupies a core.
 	MaxConcurrent int
+
 	// MaxWaiting is the maximum number of callers that wait for their turn in each queue,
 	// DefaultMaxWaiting if 0.
 	MaxWaiting int
+
 	// MaxRemembered is the maximum number of verified passwords in the cache, and that of logins,
 	// DefaultMaxRemembered if 0.
 	MaxRemembered int
+
 	// Random is a source of secrets: crypto/rand.Reader outside tests.
 	Random io.Reader
 }
@@ -50,6 +54,7 @@ type PasswordConfig struct {
 type Client struct {
 	// Address is the client's address without its port.
 	Address string
+
 	// User is the user that its token or certificate names, empty if there is none.
 	User string
 }
@@ -67,15 +72,16 @@ type Client struct {
 // clients have their own queue. So wrong passwords from other clients cannot keep them from logging
 // in, or an administrator from changing a password.
 type Passwords struct {
-	cost   int
-	key    []byte
+	cost int
+	key  []byte // the HMAC key of all fingerprints; never changes
+
 	turns  turns
 	checks sharedChecks
 
 	mu struct {
 		sync.Mutex
-		verified recentSet
-		logins   recentSet // pairs of user and address
+		verified recentSet // pairs of stored hash and matching password
+		logins   recentSet // pairs of user and address with a successful login
 	}
 }
 
@@ -85,9 +91,10 @@ type fingerprint [sha256.Size]byte
 // oldest.
 type recentSet struct {
 	known map[fingerprint]struct{}
-	order []fingerprint // a ring in the order of their addition
-	// where the next fingerprint is written to the ring; the oldest one is there if the ring is
-	// full
+	order []fingerprint // a ring of the fingerprints, in insertion order
+
+	// next is the position in order for the next fingerprint. If the ring is full, the oldest
+	// fingerprint is there.
 	next int
 }
 
@@ -100,6 +107,7 @@ func (r *recentSet) add(f fingerprint) {
 	if _, found := r.known[f]; found {
 		return
 	}
+
 	delete(r.known, r.order[r.next])
 	r.known[f] = struct{}{}
 	r.order[r.next] = f
@@ -112,7 +120,7 @@ func (r *recentSet) clear() {
 	r.next = 0
 }
 
-// NewPasswords returns an error only if cfg.Random does.
+// NewPasswords returns a Passwords with empty caches. It fails only if reading cfg.Random fails.
 func NewPasswords(cfg PasswordConfig) (*Passwords, error) {
 	if cfg.Cost < bcrypt.MinCost || cfg.Cost > bcrypt.MaxCost {
 		cfg.Cost = DefaultCost
@@ -123,6 +131,7 @@ func NewPasswords(cfg PasswordConfig) (*Passwords, error) {
 	if cfg.MaxRemembered <= 0 {
 		cfg.MaxRemembered = DefaultMaxRemembered
 	}
+
 	p := &Passwords{
 		cost:  cfg.Cost,
 		key:   make([]byte, sha256.Size),
@@ -131,6 +140,7 @@ func NewPasswords(cfg PasswordConfig) (*Passwords, error) {
 	if _, err := io.ReadFull(cfg.Random, p.key); err != nil {
 		return nil, fmt.Errorf("auth: make a key for verified passwords: %w", err)
 	}
+
 	p.mu.verified, p.mu.logins = newRecentSet(cfg.MaxRemembered), newRecentSet(cfg.MaxRemembered)
 	return p, nil
 }
@@ -138,7 +148,7 @@ func NewPasswords(cfg PasswordConfig) (*Passwords, error) {
 // Cost returns the cost in use: DefaultCost if the configured one was out of range.
 func (p *Passwords) Cost() int { return p.cost }
 
-// maxPassword is the most bytes of a password that bcrypt accepts.
+// maxPassword is the maximum length of a password that bcrypt accepts, in bytes.
 const maxPassword = 72
 
 // ValidatePasswordLength refuses a password that is too long to be hashed, at once and with the
@@ -150,8 +160,8 @@ func ValidatePasswordLength(password string) error {
 	return nil
 }
 
-// IsEmptyPassword reports whether bcrypt takes a password for the empty one. bcrypt appends a zero
-// byte to a password and repeats the result, and it ignores what follows the first 72 bytes.
+// IsEmptyPassword reports whether bcrypt treats a password like the empty one. bcrypt appends a
+// zero byte to a password and repeats the result. It uses only the first 72 bytes.
 func IsEmptyPassword(password string) bool {
 	return strings.Trim(password[:min(len(password), maxPassword)], "\x00") == ""
 }
@@ -164,6 +174,7 @@ func (p *Passwords) Hash(ctx context.Context, c Client, password string) ([]byte
 	if c.User != "" {
 		queue, name = knownClients, tokenPrefix+c.User
 	}
+
 	if err := p.turns.acquire(ctx, queue, name); err != nil {
 		return nil, err
 	}
@@ -171,9 +182,9 @@ func (p *Passwords) Hash(ctx context.Context, c Client, password string) ([]byte
 	return bcrypt.GenerateFromPassword([]byte(password), p.cost)
 }
 
-// Prefixes of the names in the queue of known clients, where clients with the same name share their
-// turns. Clients with a user's token have another name than clients that log in as this user. So
-// guesses at the user's password do not take their turns.
+// Prefixes of the names in the queue of known clients. Clients with the same name share their
+// turns. A client with a user's token has a different name than a client that logs in as this user.
+// So guesses at the password do not use up the turns of clients with a token.
 const (
 	tokenPrefix = "token "
 	loginPrefix = "login "
@@ -191,6 +202,7 @@ func (p *Passwords) Verify(ctx context.Context, c Client, user string, stored []
 	case p.has(&p.mu.logins, login):
 		id.queue, name = knownClients, loginPrefix+user
 	}
+
 	for {
 		shared, err := p.checks.do(ctx, id, func() error { return p.compare(ctx, id, name, stored, password) })
 		if err == nil {
@@ -199,8 +211,8 @@ func (p *Passwords) Verify(ctx context.Context, c Client, user string, stored []
 		if err == nil || !shared || errors.Is(err, ErrInvalidCredentials) || errors.Is(err, errCheckPanicked) {
 			return err
 		}
-		// This call has waited for the check of another caller, which did not get its turn or has
-		// given up. So it tries again.
+		// The shared check belonged to another caller, which got no turn or gave up. The password
+		// is still unchecked, so this call retries.
 	}
 }
 
@@ -210,6 +222,7 @@ func (p *Passwords) compare(ctx context.Context, id checkID, name string, stored
 	if p.has(&p.mu.verified, id.fingerprint) {
 		return nil
 	}
+
 	if err := p.turns.acquire(ctx, id.queue, name); err != nil {
 		return err
 	}
@@ -217,6 +230,7 @@ func (p *Passwords) compare(ctx context.Context, id checkID, name string, stored
 	if p.has(&p.mu.verified, id.fingerprint) { // a caller in the other queue has verified it meanwhile
 		return nil
 	}
+
 	if err := bcrypt.CompareHashAndPassword(stored, []byte(password)); err != nil {
 		return ErrInvalidCredentials
 	}
@@ -269,9 +283,9 @@ const maxSharing = 4096
 // sharedChecks lets callers that check the same password at the same time share one check. So many
 // clients with the same outdated password cost as much as one client.
 type sharedChecks struct {
-	mu      sync.Mutex
-	running map[checkID]*check
-	waiting int
+	mu      sync.Mutex         // guards running and waiting
+	running map[checkID]*check // the checks in flight
+	waiting int                // the number of callers that wait for them; at most maxSharing
 }
 
 // checkID identifies the checks with the same result. Callers that wait in different queues do not
@@ -281,6 +295,7 @@ type checkID struct {
 	queue int
 }
 
+// check is a password check in flight. Only the caller that runs it writes err.
 type check struct {
 	done chan struct{}
 	err  error // valid once done is closed
@@ -302,26 +317,32 @@ func (s *sharedChecks) do(ctx context.Context, id checkID, f func() error) (shar
 		}
 		s.running[id] = own
 		s.mu.Unlock()
+
 		defer func() {
 			s.mu.Lock()
 			delete(s.running, id)
 			s.mu.Unlock()
 			close(own.done)
 		}()
+
 		own.err = f()
 		return false, own.err
 	}
+
+	// Another caller runs the same check. Wait for its result.
 	if s.waiting >= maxSharing {
 		s.mu.Unlock()
 		return false, ErrTooManyChecks
 	}
 	s.waiting++
 	s.mu.Unlock()
+
 	defer func() {
 		s.mu.Lock()
 		s.waiting--
 		s.mu.Unlock()
 	}()
+
 	select {
 	case <-other.done:
 		return true, other.err
@@ -334,9 +355,9 @@ func (s *sharedChecks) do(ctx context.Context, id checkID, f func() error) (shar
 // which are served alternately. So unknown clients neither delay known ones for long nor fill their
 // queue.
 type turns struct {
-	mu     sync.Mutex
-	free   int // how many more callers may use bcrypt now; 0 while callers wait
-	most   int // the maximum length of a queue
+	mu     sync.Mutex // guards the fields below
+	free   int        // how many more callers may use bcrypt now; 0 while callers wait
+	most   int        // the maximum length of a queue
 	queues [2]fairQueue
 	last   int // the queue that had the last turn
 }
@@ -347,14 +368,15 @@ const (
 	otherClients
 )
 
-// fairQueue is a queue in which clients take turns, even if one client has many more waiting
-// callers than another. If the queue is full, a new caller replaces the last caller of the client
-// with the most callers, unless its own client has as many.
+// fairQueue serves clients in round-robin order, however many waiting callers each one has. If the
+// queue is full, a new caller evicts the last caller of the client with the most callers. That
+// client must have at least two callers more than the new caller's client.
 type fairQueue struct {
 	length  int            // the number of waiting callers
 	clients []*clientQueue // the first one has the next turn; each has at least one caller
 }
 
+// clientQueue has the waiting callers of one client, in arrival order.
 type clientQueue struct {
 	name    string
 	callers []caller
@@ -373,21 +395,26 @@ func (t *turns) acquire(ctx context.Context, queue int, name string) error {
 		t.mu.Unlock()
 		return nil
 	}
+
 	c := make(caller, 1)
 	err := t.queues[queue].add(name, c, t.most)
 	t.mu.Unlock()
 	if err != nil {
 		return err
 	}
+
 	select {
 	case err := <-c:
 		return err
 	case <-ctx.Done():
 	}
+
+	// The context has ended. If the caller is no longer queued, c already has its result: callers
+	// are dequeued and notified under mu.
 	t.mu.Lock()
 	waiting := t.queues[queue].remove(name, c)
 	t.mu.Unlock()
-	if !waiting && <-c == nil { // the caller got its turn just now, but does not need it any more
+	if !waiting && <-c == nil { // the turn arrived too late, so pass it on
 		t.release()
 	}
 	return ctx.Err()
@@ -420,6 +447,7 @@ func (q *fairQueue) add(name string, c caller, most int) error {
 	if at >= 0 {
 		others = len(q.clients[at].callers)
 	}
+
 	if q.length >= most {
 		longest := slices.MaxFunc(q.clients, func(a, b *clientQueue) int { return len(a.callers) - len(b.callers) })
 		if len(longest.callers) <= others+1 {
@@ -429,6 +457,7 @@ func (q *fairQueue) add(name string, c caller, most int) error {
 		q.remove(longest.name, replaced)
 		replaced <- ErrTooManyChecks
 	}
+
 	if at < 0 {
 		q.clients = append(q.clients, &clientQueue{name: name})
 		at = len(q.clients) - 1
@@ -449,6 +478,7 @@ func (q *fairQueue) remove(name string, c caller) bool {
 	if i < 0 {
 		return false
 	}
+
 	from.callers = slices.Delete(from.callers, i, i+1)
 	if len(from.callers) == 0 {
 		q.clients = slices.Delete(q.clients, at, at+1)
@@ -462,6 +492,8 @@ func (q *fairQueue) next() caller {
 	first := q.clients[0]
 	c := first.callers[0]
 	q.remove(first.name, c)
+
+	// A client that still has callers moves to the end of the queue.
 	if len(first.callers) > 0 {
 		q.clients = append(q.clients[1:], first)
 	}

@@ -17,7 +17,11 @@ import (
 // errors that its comment lists reject the request. Any other error means that a record cannot be
 // encoded, and the member must stop.
 type Table struct {
-	view    *View
+	// view is the current view. A change copies it, and clones each slice before modifying it,
+	// because other goroutines may still read the old view.
+	view *View
+
+	// changes has the changes since the last call of DrainChanges.
 	changes []Change
 }
 
@@ -30,7 +34,9 @@ func Load(s engine.Snapshot) (*Table, error) {
 	if err := v.load(s); err != nil {
 		return nil, err
 	}
-	v.minTokenRevision = v.revision // signed tokens that are older may belong to a former password, see View.CheckToken
+
+	// Older signed tokens may belong to a former password, see View.CheckToken.
+	v.minTokenRevision = v.revision
 	return &Table{view: v, changes: []Change{{Kind: Reset}}}, nil
 }
 
@@ -66,6 +72,7 @@ func (t *Table) Enable(b *engine.Batch) error {
 	case !u.root:
 		return ErrRootRoleNotFound
 	}
+
 	next := *t.view
 	next.enabled = true
 	putEnabled(b, true)
@@ -78,11 +85,14 @@ func (t *Table) Disable(b *engine.Batch) {
 	if !t.view.enabled {
 		return
 	}
+
 	next := *t.view
 	next.enabled = false
 	putEnabled(b, false)
 	t.commit(b, &next)
-	next.minTokenRevision = next.revision // commit has raised the revision
+
+	// This follows commit, which raises the revision. Other goroutines cannot see next yet.
+	next.minTokenRevision = next.revision
 	t.changes = append(t.changes, Change{Kind: Reset})
 }
 
@@ -99,6 +109,7 @@ func (t *Table) Authenticate(name, prefix string, index uint64) (Login, error) {
 	if u == nil || u.noPassword {
 		return Login{}, ErrInvalidCredentials
 	}
+
 	// The name comes from the record, so that all tokens of a user share one copy of it.
 	l := Login{User: u.name, Revision: t.view.revision, Prefix: prefix, Index: index}
 	t.changes = append(t.changes, Change{Authenticated, l})
@@ -118,6 +129,7 @@ func (t *Table) UserAdd(b *engine.Batch, name, password string, noPassword bool)
 	if found {
 		return ErrUserExists
 	}
+
 	u := &user{
 		name:                name,
 		noPassword:          noPassword,
@@ -131,6 +143,7 @@ func (t *Table) UserAdd(b *engine.Batch, name, password string, noPassword bool)
 	if err != nil {
 		return err
 	}
+
 	b.Put(u.key(), value)
 	next := *t.view
 	next.users = slices.Insert(slices.Clone(next.users), i, u)
@@ -138,13 +151,14 @@ func (t *Table) UserAdd(b *engine.Batch, name, password string, noPassword bool)
 	return nil
 }
 
-// setPassword sets the hash of a user's password, which is given as for UserAdd. A user without
-// password stays without.
+// setPassword sets the hash of a user's password, which is given as for UserAdd. It ignores the
+// password if the user has noPassword set.
 func (u *user) setPassword(password string) error {
 	u.password = nil
 	if u.noPassword {
 		return nil
 	}
+
 	var err error
 	if u.password, err = base64.StdEncoding.DecodeString(password); err != nil {
 		return ErrNoPasswordUser // as on members that run etcd: all members must return the same error
@@ -163,11 +177,13 @@ func (t *Table) UserDelete(b *engine.Batch, name string) error {
 	if !found {
 		return ErrUserNotFound
 	}
+
 	b.Delete(t.view.users[i].key())
 	next := *t.view
 	next.users = slices.Delete(slices.Clone(next.users), i, i+1)
 	next.lastDeletion = next.revision + 1
 	t.commit(b, &next)
+
 	t.credentialsChanged(name)
 	return nil
 }
@@ -177,8 +193,8 @@ func (t *Table) credentialsChanged(name string) {
 }
 
 // UserChangePassword replaces a user's password, which is given as for UserAdd, and ends the user's
-// tokens. If password is empty, no password matches afterwards. A user without password stays
-// without.
+// tokens. If password is empty, no password matches afterwards. A user that was added with
+// noPassword gets no password.
 //
 // Errors: ErrUserNotFound; ErrNoPasswordUser for a password that is not base64.
 func (t *Table) UserChangePassword(b *engine.Batch, name, password string) error {
@@ -207,6 +223,7 @@ func (t *Table) UserGrantRole(b *engine.Batch, name, role string) error {
 	case u.hasRole(role):
 		return nil
 	}
+
 	return t.updateUser(b, name, func(u *user) error {
 		u.roles = append(slices.Clone(u.roles), role)
 		slices.Sort(u.roles)
@@ -238,6 +255,7 @@ func (t *Table) updateUser(b *engine.Batch, name string, change func(*user) erro
 	if !found {
 		return ErrUserNotFound
 	}
+
 	u := *t.view.users[i]
 	if err := change(&u); err != nil {
 		return err
@@ -246,6 +264,7 @@ func (t *Table) updateUser(b *engine.Batch, name string, change func(*user) erro
 	if err != nil {
 		return err
 	}
+
 	b.Put(u.key(), value)
 	t.view.derivePermissions(&u)
 	next := *t.view
@@ -268,11 +287,13 @@ func (t *Table) RoleAdd(b *engine.Batch, name string) error {
 	if found {
 		return ErrRoleExists
 	}
+
 	r := &role{name: name}
 	value, err := r.encode()
 	if err != nil {
 		return err
 	}
+
 	b.Put(r.key(), value)
 	next := *t.view
 	next.roles = slices.Insert(slices.Clone(next.roles), i, r)
@@ -291,14 +312,19 @@ func (t *Table) RoleDelete(b *engine.Batch, name string) error {
 	if !found {
 		return ErrRoleNotFound
 	}
+
 	next := *t.view
 	next.roles = slices.Delete(slices.Clone(next.roles), i, i+1)
 	next.users = slices.Clone(next.users)
-	changed := engine.Batch{} // separate from b, which must not change if a user cannot be encoded
+
+	// The users are collected in a separate batch, because b must not change if one of them cannot
+	// be encoded.
+	changed := engine.Batch{}
 	for i, old := range next.users {
 		if !old.hasRole(name) {
 			continue
 		}
+
 		u := *old
 		u.roles = removeName(u.roles, name)
 		value, err := u.encode()
@@ -309,6 +335,7 @@ func (t *Table) RoleDelete(b *engine.Batch, name string) error {
 		next.derivePermissions(&u)
 		next.users[i] = &u
 	}
+
 	b.Delete(t.view.roles[i].key())
 	for _, op := range changed.Ops() {
 		b.Put(op.Key, op.Value)
@@ -329,6 +356,7 @@ func (t *Table) RoleGrantPermission(b *engine.Batch, name string, p *Permission)
 	if _, ok := newSpan(p.Key, p.End); !ok {
 		return ErrInvalidManagement
 	}
+
 	return t.updateRole(b, name, func(r *role) error {
 		r.permissions = slices.Clone(r.permissions)
 		// As in etcd, only the first of several permissions with the same key is compared, and the
@@ -342,6 +370,7 @@ func (t *Table) RoleGrantPermission(b *engine.Batch, name string, p *Permission)
 			r.permissions[i].Access = p.Access
 			return nil
 		}
+
 		r.permissions = append(r.permissions, *p)
 		sort.Sort(byKey(r.permissions))
 		return nil
@@ -380,6 +409,7 @@ func (t *Table) updateRole(b *engine.Batch, name string, change func(*role) erro
 	if !found {
 		return ErrRoleNotFound
 	}
+
 	r := *t.view.roles[i]
 	if err := change(&r); err != nil {
 		return err
@@ -388,6 +418,7 @@ func (t *Table) updateRole(b *engine.Batch, name string, change func(*role) erro
 	if err != nil {
 		return err
 	}
+
 	b.Put(r.key(), value)
 	r.deriveSpans()
 	next := *t.view
@@ -398,7 +429,8 @@ func (t *Table) updateRole(b *engine.Batch, name string, change func(*role) erro
 	return nil
 }
 
-// updateRoleHolders derives the permissions of all users that have a role anew.
+// updateRoleHolders recomputes the permissions of all users that have a role. v must be a new view
+// that no other goroutine can see yet.
 func (v *View) updateRoleHolders(role string) {
 	v.users = slices.Clone(v.users)
 	for i, old := range v.users {

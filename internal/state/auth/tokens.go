@@ -93,6 +93,7 @@ const (
 type TokenOptions struct {
 	kind   string
 	values map[string]string
+
 	// Unknown are the names of options that have no effect, ascending. They deserve a warning.
 	Unknown []string
 }
@@ -116,6 +117,7 @@ func ParseTokenOptions(text string) (TokenOptions, error) {
 		}
 		o.values[pair[0]] = pair[1]
 	}
+
 	switch o.kind {
 	case kindNone, kindSimple:
 		return o, nil
@@ -124,6 +126,7 @@ func ParseTokenOptions(text string) (TokenOptions, error) {
 		return TokenOptions{}, fmt.Errorf("%w: --auth-token has the unknown type %q; use simple or jwt",
 			ErrInvalidOptions, o.kind)
 	}
+
 	known := []string{optionMethod, optionPublicKey, optionPrivateKey, optionTTL}
 	for name := range o.values {
 		if !slices.Contains(known, name) {
@@ -137,13 +140,17 @@ func ParseTokenOptions(text string) (TokenOptions, error) {
 // TokenConfig configures NewTokens.
 type TokenConfig struct {
 	Options TokenOptions
+
 	// SimpleTTL is how long a simple token lives without being used; DefaultSimpleTTL if 0 or less.
 	SimpleTTL time.Duration
-	// MaxSimpleTokens is the maximum number of simple tokens, DefaultMaxSimpleTokens if 0. If there
-	// are as many, a new token replaces the least recently used one.
+
+	// MaxSimpleTokens is the maximum number of simple tokens, DefaultMaxSimpleTokens if 0. At the
+	// limit, a new token evicts the least recently used one.
 	MaxSimpleTokens int
+
 	// Random is the source of simple tokens: crypto/rand.Reader outside tests.
 	Random io.Reader
+
 	// ReadFile reads a key file: os.ReadFile outside tests.
 	ReadFile func(name string) ([]byte, error)
 }
@@ -203,6 +210,9 @@ type simpleTokens struct {
 
 	mu struct {
 		sync.RWMutex
+
+		// tokens indexes the elements of used by their token.
+		// Invariant: len(tokens) == used.Len() <= max.
 		tokens map[string]*list.Element
 		used   *list.List // of *simpleToken, least recently used first
 	}
@@ -233,6 +243,7 @@ func (s *simpleTokens) NewPrefix() (string, error) {
 	// len(tokenLetters) on are dropped, because they would make the first letters more likely than
 	// others.
 	const fair = 256 / len(tokenLetters) * len(tokenLetters)
+
 	prefix := make([]byte, 0, prefixLength)
 	var buf [prefixLength]byte
 	for len(prefix) < prefixLength {
@@ -261,6 +272,7 @@ func (s *simpleTokens) RequiredIndex(token string) uint64 {
 	if !found {
 		return 0
 	}
+
 	index, err := strconv.ParseUint(text, 10, 64)
 	if err != nil {
 		return 0
@@ -276,8 +288,9 @@ func (s *simpleTokens) Identify(token string, revision uint64, now time.Time) (I
 		s.mu.RUnlock()
 		return Identity{}, ErrInvalidToken
 	}
-	r := *e.Value.(*simpleToken)
+	r := *e.Value.(*simpleToken) // a copy, because recordUse writes lastUsed
 	s.mu.RUnlock()
+
 	if s.expired(r.lastUsed, now) {
 		return Identity{}, fmt.Errorf("%w: it was not used for %v", ErrInvalidToken, s.ttl)
 	}
@@ -308,6 +321,7 @@ func (s *simpleTokens) ApplyChanges(changes []Change, now time.Time) {
 	if len(changes) == 0 {
 		return
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, c := range changes {
@@ -330,14 +344,17 @@ func (s *simpleTokens) addToken(l Login, now time.Time) {
 	if l.Prefix == "" {
 		return
 	}
+
 	token := l.token()
 	s.removeToken(s.mu.tokens[token])
 	if len(s.mu.tokens) >= s.max {
 		s.removeToken(s.mu.used.Front())
 	}
+
 	s.mu.tokens[token] = s.mu.used.PushBack(&simpleToken{token, l.User, now})
 }
 
+// removeToken removes the token in e, which may be nil. The caller holds the lock.
 func (s *simpleTokens) removeToken(e *list.Element) {
 	if e != nil {
 		delete(s.mu.tokens, e.Value.(*simpleToken).token)

@@ -16,28 +16,34 @@ import (
 type View struct {
 	enabled  bool
 	revision uint64
+
 	// minTokenRevision is the revision at which the table was loaded, or auth was last turned off.
 	// Older signed tokens are refused, see CheckToken.
 	minTokenRevision uint64
+
 	// lastDeletion is the revision at which a user was last deleted, 0 if none was since the table
 	// was loaded.
 	lastDeletion uint64
-	users        []*user // by name
-	roles        []*role // by name
+
+	users []*user // sorted by name
+	roles []*role // sorted by name
 }
 
 // user and role are records that never change once a view holds them.
 type user struct {
 	name       string
-	password   []byte   // bcrypt's text; empty if no password fits
+	password   []byte   // the bcrypt hash; empty if no password matches
 	roles      []string // ascending; may name the root role without a record
 	noPassword bool
+
 	// credentialsRevision is the revision at which the user was added or got the current password.
 	// It is not stored, so it is 0 if that was before the table was loaded.
 	credentialsRevision uint64
+
 	// earlierDeletion is View.lastDeletion when the user was added. A former user with the same
 	// name existed only before that revision.
 	earlierDeletion uint64
+
 	// lacksOptions says that an old version of etcd has written the record, without options. To
 	// keep the record the same on all members, it is also written back without them.
 	lacksOptions bool
@@ -98,6 +104,7 @@ func (v *View) CheckAccess(who Identity, key, end []byte, access Access) error {
 	if who.Revision < v.revision {
 		return ErrOldRevision
 	}
+
 	u := v.findUser(who.User)
 	switch {
 	case u == nil:
@@ -105,7 +112,7 @@ func (v *View) CheckAccess(who Identity, key, end []byte, access Access) error {
 	case u.root:
 		return nil
 	case !u.allows(key, end, access),
-		// such a range is empty, but etcd may refuse it, see intervalTrees
+		// An inverted range is empty, but etcd may refuse it. See intervalTrees.
 		isInverted(key, end) && !u.intervalTrees.allows(key, end, access):
 		return ErrPermissionDenied
 	}
@@ -167,6 +174,7 @@ func (v *View) CheckAdmin(who Identity) error {
 	if who.User == "" {
 		return ErrUserEmpty
 	}
+
 	u := v.findUser(who.User)
 	switch {
 	case u == nil:
@@ -178,9 +186,9 @@ func (v *View) CheckAdmin(who Identity) error {
 }
 
 // CheckToken refuses a signed token that was issued before its user was added, before the user's
-// password was changed, or before auth was turned off. The table does not know when this happened
-// if it was before the table was loaded. So it also refuses all tokens from before that. Error:
-// ErrOldRevision.
+// password was changed, or before auth was turned off. The revisions of these events are not
+// stored. So CheckToken also refuses all tokens with a revision below that at which the table was
+// loaded. Error: ErrOldRevision.
 func (v *View) CheckToken(who Identity) error {
 	since := v.minTokenRevision
 	if u := v.findUser(who.User); u != nil {
@@ -278,6 +286,7 @@ func (v *View) PasswordHash(name string) ([]byte, error) {
 	if !v.enabled {
 		return nil, ErrNotEnabled
 	}
+
 	u := v.findUser(name)
 	switch {
 	case u == nil:
@@ -299,11 +308,13 @@ func (v *View) derivePermissions(u *user) {
 			held = append(held, r)
 		}
 	}
+
 	u.intervalTrees = &intervalTrees{roles: held}
 	if len(held) == 1 {
 		u.read, u.write = held[0].read, held[0].write
 		return
 	}
+
 	var read, write []span
 	for _, r := range held {
 		read, write = append(read, r.read...), append(write, r.write...)
@@ -363,6 +374,7 @@ func merge(all []span) spans {
 			merged = append(merged, s)
 			continue
 		}
+
 		last := &merged[len(merged)-1]
 		switch {
 		case last.open: // it includes all further spans
@@ -392,6 +404,7 @@ func (ss spans) covers(key, end []byte) bool {
 			hi = mid
 		}
 	}
+
 	if lo == 0 {
 		return false
 	}
@@ -413,7 +426,7 @@ func (ss spans) covers(key, end []byte) bool {
 type intervalTrees struct {
 	roles []*role // in the order of their names
 
-	once        sync.Once
+	once        sync.Once // builds read and write, which never change afterwards
 	read, write adt.IntervalTree
 }
 
@@ -436,6 +449,7 @@ func (t *intervalTrees) buildTrees() {
 			if len(p.End) == 0 {
 				i = adt.NewBytesAffinePoint(p.Key)
 			}
+
 			if p.Access == Read || p.Access == ReadWrite {
 				t.read.Insert(i, nil)
 			}
@@ -449,7 +463,7 @@ func (t *intervalTrees) buildTrees() {
 // allows reports whether etcd would allow the access to an inverted range.
 func (t *intervalTrees) allows(key, end []byte, access Access) bool {
 	t.once.Do(t.buildTrees)
-	// cloned only here, so that CheckAccess does not allocate for other ranges
+	// The keys are cloned only here, so that CheckAccess does not allocate for other ranges.
 	i := adt.NewBytesAffineInterval(bytes.Clone(key), bytes.Clone(end))
 	return (access == Write || t.read.Contains(i)) && (access == Read || t.write.Contains(i))
 }
