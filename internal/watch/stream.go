@@ -11,7 +11,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/request"
 )
 
-// The reasons for refusing a watch. Clients recognise these texts.
+// The reasons for refusing a watch. Clients recognize these texts.
 const (
 	reasonCompacted   = "etcdserver: mvcc: required revision has been compacted"
 	reasonDuplicateID = "mvcc: duplicate watch ID provided on the WatchStream"
@@ -28,15 +28,20 @@ const NoWatch = -1
 type CreateRequest struct {
 	// ID is the watch's ID on its stream, 0 to have one assigned.
 	ID int64
+
 	// Key and End are the range to watch. An empty key means the smallest key, "\0"; an empty end
 	// means the single key, and "\0" no upper limit. Both are copied.
 	Key, End []byte
+
 	// StartRevision is the first revision to deliver; 0 means the one after the current revision.
 	StartRevision int64
+
 	// NoPut and NoDelete exclude events of that kind.
 	NoPut, NoDelete bool
+
 	// PrevKV and Fragment are copied to every response of the watch.
 	PrevKV, Fragment bool
+
 	// ProgressNotify requests periodic responses without events while there are no events.
 	ProgressNotify bool
 }
@@ -45,17 +50,23 @@ type CreateRequest struct {
 type Response struct {
 	// WatchID is the ID of the watch, or NoWatch.
 	WatchID int64
+
 	// Revision is the revision in the response's header. For a watch that a compaction ended it is
 	// 0, and must be sent as 0.
 	Revision int64
+
 	// If Created and Canceled are both set, the watch was refused for the given Reason.
 	Created, Canceled bool
+
 	// CompactRevision is set when a compaction ended the watch.
 	CompactRevision int64
 	Reason          string
-	Events          []Event
+
+	Events []Event
+
 	// PrevKV is set if the watch wants Event.Prev, and Fragment if a large response is to be split.
 	PrevKV, Fragment bool
+
 	// More is set if Next has another response ready, so that both can be sent in one write.
 	More bool
 }
@@ -66,20 +77,22 @@ type Response struct {
 // client that does not read its responses.
 type Stream struct {
 	hub      *Hub
-	limiter  Limiter // may be nil
-	interval time.Duration
+	limiter  Limiter       // may be nil
+	interval time.Duration // the time between progress notifications, including jitter
+
 	controls chan struct{} // has an element for every queued control response
 	wake     chan struct{} // has an element if Next should look for responses
 	done     chan struct{} // closed by Close
 
-	// turn is held by the goroutine that calls Next, except while it sleeps: then the hub may send
-	// on its behalf.
+	// turn is held by the goroutine that calls Next, except while it sleeps. The hub may then take
+	// turn and send on its behalf. turn also guards trySend and flush.
+	// Lock order: turn, Hub.mu, mu.
 	turn    sync.Mutex
 	trySend func(Response) bool // nil if all responses are returned by Next
-	flush   func()              // sends what trySend has taken
+	flush   func()              // sends the responses that trySend has buffered
 
-	// Guarded by turn.
-	dequeued       []Response // responses taken from the queue; dequeued[returned:] are still to be returned
+	// The following fields are guarded by turn.
+	dequeued       []Response // taken from the queue; Next has yet to return dequeued[returned:]
 	returned       int
 	hasReservation bool // mu.sending belongs to the response that was returned last
 	delay          eventDelay
@@ -89,20 +102,38 @@ type Stream struct {
 		closed    bool
 		waiting   bool // Next is sleeping
 		isPausing bool // Next is in a pause of DelayEvents
-		watchers  map[int64]*watcher
-		nextID    int64
 
-		queue          []queuedResponse // queue[head:] are the queued responses
-		head           int
-		responses      int    // number of queued responses, without control responses
-		bytes          int    // size of the queued events
-		pushed, popped uint64 // numbers of responses that were ever added to the queue and removed from it
+		// watchers has all watchers by ID, including those that a compaction has ended.
+		watchers map[int64]*watcher
+		nextID   int64 // the first candidate for the next assigned ID
 
-		laggards []*watcher           // watchers that are catching up, in the order of their turns, see nextLaggard
-		unsynced int                  // number of watchers that are lagging or compacted
-		queued   bool                 // the next response comes from the queue, not from a laggard
-		sending  *request.Reservation // reservation of the catch-up response that is being sent; nil without one
-		floor    int64                // highest revision in the header of a response that did not come from dispatching
+		// queue[head:] are the queued responses.
+		queue     []queuedResponse
+		head      int
+		responses int // number of queued responses, without control responses
+		bytes     int // size of the queued events
+
+		// pushed and popped count all responses that have entered and left the queue.
+		// Invariant: pushed - popped == len(queue) - head, until the stream is closed.
+		pushed, popped uint64
+
+		// laggards are the watchers that are catching up, in the order of their turns. The list may
+		// also contain canceled watchers, see nextLaggard.
+		laggards []*watcher
+
+		// unsynced is the number of watchers that are lagging or compacted.
+		unsynced int
+
+		// queued says that the queue has the next turn. Next alternates between the queue and the
+		// laggards.
+		queued bool
+
+		// sending is the reservation of the catch-up response that is being sent; nil without one.
+		sending *request.Reservation
+
+		// floor is the highest header revision of a response that confirmed a new watch or came
+		// from a catch-up. No progress response is queued with a lower revision.
+		floor int64
 
 		future   map[int64]*watcher // watchers whose start was above the current revision
 		notify   map[int64]*watcher // watchers that want progress notifications
@@ -111,10 +142,11 @@ type Stream struct {
 	}
 }
 
+// queuedResponse is a response in the queue of a stream.
 type queuedResponse struct {
 	Response
-	bytes   int
-	control bool
+	bytes   int  // the size of its events
+	control bool // it holds a slot in Stream.controls
 }
 
 // Limiter limits the number of watches that the owner of a stream may have, on all of its streams
@@ -136,6 +168,7 @@ func (h *Hub) NewLimitedStream(a Limiter) *Stream {
 	_, jitter := math.Modf(float64(h.streams.Add(1)) * math.Phi)
 	interval := h.opts.ProgressInterval
 	interval += time.Duration(jitter * float64(interval) / 10)
+
 	s := &Stream{
 		hub:      h,
 		limiter:  a,
@@ -144,7 +177,7 @@ func (h *Hub) NewLimitedStream(a Limiter) *Stream {
 		wake:     make(chan struct{}, 1),
 		done:     make(chan struct{}),
 	}
-	s.turn.Lock()
+	s.turn.Lock() // on behalf of the goroutine that will call Next
 	s.mu.watchers = make(map[int64]*watcher)
 	s.mu.nextTick = time.Now().Add(interval)
 	h.stats.streams.Add(1)
@@ -152,8 +185,8 @@ func (h *Hub) NewLimitedStream(a Limiter) *Stream {
 }
 
 // SetTrySend registers a function with which the hub itself sends responses while Next sleeps. This
-// is cheaper than to wake a goroutine for each stream. The hub does so only if it need not read the
-// history for a response.
+// is cheaper than waking a goroutine for each stream. The hub sends only responses that need no
+// read of the history.
 //
 // send must not block. It reports whether it has accepted the response. If not, Next returns the
 // response. send may buffer responses until the hub calls flush, which it does after it has sent on
@@ -168,6 +201,7 @@ func (s *Stream) acquireControl(ctx context.Context) error {
 		return ErrClosed
 	default:
 	}
+
 	select {
 	case s.controls <- struct{}{}:
 		return nil
@@ -180,8 +214,8 @@ func (s *Stream) acquireControl(ctx context.Context) error {
 
 func (s *Stream) releaseControl() { <-s.controls }
 
-// releaseReservation releases the memory reservation of the response that Next has returned last:
-// it was sent. Stream.mu is held.
+// releaseReservation releases the memory reservation of the response that Next returned last.
+// Stream.mu is held.
 func (s *Stream) releaseReservation() {
 	s.mu.sending.Release()
 	s.mu.sending = nil
@@ -195,6 +229,7 @@ func (s *Stream) ResizeReservation(bytes int) {
 	if !s.hasReservation {
 		return
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.mu.closed {
@@ -216,9 +251,11 @@ func (s *Stream) Create(ctx context.Context, req CreateRequest) error {
 	if !ok {
 		return s.Refuse(ctx, reasonEmptyRange)
 	}
+
 	if err := s.acquireControl(ctx); err != nil {
 		return err
 	}
+
 	w := &watcher{
 		stream: s, id: req.ID, span: span, startRevision: req.StartRevision,
 		prevKV: req.PrevKV, fragment: req.Fragment, notify: req.ProgressNotify,
@@ -229,6 +266,9 @@ func (s *Stream) Create(ctx context.Context, req CreateRequest) error {
 	if req.NoDelete {
 		w.filter |= filterDelete
 	}
+
+	// Hub.mu is held from reading the current revision until the watcher is registered, so the hub
+	// dispatches nothing in between.
 	h := s.hub
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -238,18 +278,22 @@ func (s *Stream) Create(ctx context.Context, req CreateRequest) error {
 		s.releaseControl()
 		return ErrClosed
 	}
+
 	current, _ := h.history.Revisions()
 	if reason := s.assignID(w); reason != "" {
 		s.pushControl(newRefusal(current, reason))
 		return nil
 	}
+
+	// The confirmation is queued first, because it must precede the events of the watch.
 	s.pushControl(Response{WatchID: w.id, Revision: current, Created: true})
 	s.registerWatcher(w, current)
 	return nil
 }
 
 // assignID gives a new watcher its ID and adds it to the stream. If a limit is reached or the
-// client has chosen an ID that is in use, it returns the reason for the refusal.
+// client has chosen an ID that is in use, it returns the reason for the refusal. The locks of the
+// hub and of the stream are held.
 func (s *Stream) assignID(w *watcher) (reason string) {
 	if len(s.mu.watchers) >= s.hub.opts.StreamWatches {
 		return reasonTooMany
@@ -257,11 +301,14 @@ func (s *Stream) assignID(w *watcher) (reason string) {
 	if w.id != 0 && s.mu.watchers[w.id] != nil {
 		return reasonDuplicateID
 	}
+
+	// The limiter is the last check, so a refusal never has to undo Acquire.
 	if s.limiter != nil {
 		if refused := s.limiter.Acquire(); refused != "" {
 			return refused
 		}
 	}
+
 	if w.id == 0 {
 		for s.mu.watchers[s.mu.nextID] != nil {
 			s.mu.nextID++
@@ -269,13 +316,14 @@ func (s *Stream) assignID(w *watcher) (reason string) {
 		w.id = s.mu.nextID
 		s.mu.nextID++
 	}
+
 	s.mu.watchers[w.id] = w
 	return ""
 }
 
 // registerWatcher starts to serve a new watcher. If the watcher starts in the past, it first
 // catches up from the history. Otherwise it is live at once. The response that confirms the watch
-// must already be queued.
+// must already be queued. The locks of the hub and of the stream are held.
 func (s *Stream) registerWatcher(w *watcher, current int64) {
 	h := s.hub
 	h.stats.watchers.Add(1)
@@ -283,12 +331,14 @@ func (s *Stream) registerWatcher(w *watcher, current int64) {
 	if w.notify {
 		s.addNotify(w)
 	}
+
 	if w.startRevision > current {
 		if s.mu.future == nil {
 			s.mu.future = make(map[int64]*watcher)
 		}
 		s.mu.future[w.id] = w
 	}
+
 	if w.startRevision != 0 && w.startRevision <= current {
 		s.startCatchUp(w, w.startRevision)
 		return
@@ -330,6 +380,7 @@ func (s *Stream) Refuse(ctx context.Context, reason string) error {
 	if err := s.acquireControl(ctx); err != nil {
 		return err
 	}
+
 	current, _ := s.hub.history.Revisions()
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -347,13 +398,14 @@ func newRefusal(current int64, reason string) Response {
 
 // Cancel ends a watch and queues a response that confirms it, the last one of the watch. If the
 // stream has no watch with the ID, there is no response. A watch that a compaction has ended keeps
-// its ID until it is cancelled.
+// its ID until it is canceled.
 //
 // Errors: ErrClosed, or the context's error.
 func (s *Stream) Cancel(ctx context.Context, id int64) error {
 	if err := s.acquireControl(ctx); err != nil {
 		return err
 	}
+
 	s.hub.mu.Lock()
 	defer s.hub.mu.Unlock()
 	s.mu.Lock()
@@ -362,18 +414,20 @@ func (s *Stream) Cancel(ctx context.Context, id int64) error {
 		s.releaseControl()
 		return ErrClosed
 	}
+
 	w := s.mu.watchers[id]
 	if w == nil {
 		s.releaseControl()
 		return nil
 	}
+
 	s.removeWatcher(w)
 	current, _ := s.hub.history.Revisions()
 	s.pushControl(Response{WatchID: id, Revision: current, Canceled: true})
 	return nil
 }
 
-// removeWatcher removes a watcher that was cancelled, or whose stream was closed. The caller holds
+// removeWatcher removes a watcher that was canceled, or whose stream was closed. The caller holds
 // the locks of the hub and of the stream.
 func (s *Stream) removeWatcher(w *watcher) {
 	switch w.state {
@@ -381,7 +435,7 @@ func (s *Stream) removeWatcher(w *watcher) {
 		s.hub.mu.index.remove(w)
 		s.hub.stats.watchers.Add(-1)
 	case lagging:
-		// The watcher stays in the list of laggards until its turn, which saves a search. Cancelled
+		// The watcher stays in the list of laggards until its turn, which saves a search. Canceled
 		// watchers cannot accumulate there: the client must have read two responses for each of
 		// them, and Next removes at least one with each response.
 		s.mu.unsynced--
@@ -390,6 +444,7 @@ func (s *Stream) removeWatcher(w *watcher) {
 	case compacted:
 		s.mu.unsynced--
 	}
+
 	w.state = gone
 	if s.limiter != nil && s.mu.watchers[w.id] != nil {
 		s.limiter.Release()
@@ -409,19 +464,25 @@ func (s *Stream) Close() {
 		s.mu.Unlock()
 		return
 	}
+
 	s.mu.closed = true
 	close(s.done)
+
 	s.releaseReservation()
 	for _, e := range s.mu.queue[s.mu.head:] {
 		s.hub.stats.pending.Add(-int64(len(e.Events)))
 	}
 	s.mu.queue, s.mu.head = nil, 0
 	s.mu.laggards, s.mu.due = nil, nil
+
 	watchers := make([]*watcher, 0, len(s.mu.watchers))
 	for _, w := range s.mu.watchers {
 		watchers = append(watchers, w)
 	}
 	s.mu.Unlock()
+
+	// Hub.mu precedes Stream.mu in the lock order, so Stream.mu was released above. The hub can
+	// dispatch between two chunks.
 	for chunk := range slices.Chunk(watchers, closeChunk) {
 		s.hub.mu.Lock()
 		s.mu.Lock()
@@ -431,6 +492,7 @@ func (s *Stream) Close() {
 		s.mu.Unlock()
 		s.hub.mu.Unlock()
 	}
+
 	s.hub.stats.streams.Add(-1)
 }
 
@@ -442,17 +504,21 @@ func (s *Stream) queueEvents(w *watcher, rev int64, b *eventBatch) bool {
 		// Close removes the watcher soon; until then nothing must be queued for it.
 		return true
 	}
+
 	opts := &s.hub.opts
 	if s.mu.responses >= opts.QueueResponses || (s.mu.bytes > 0 && s.mu.bytes+b.bytes > opts.QueueBytes) {
 		s.startCatchUp(w, rev)
 		return false
 	}
+
 	w.nextRevision = rev + 1
 	w.sent = true
 	s.mu.responses++
 	s.hub.stats.pending.Add(int64(len(b.events)))
 	s.appendResponse(queuedResponse{Response: w.newResponse(rev, b.events), bytes: b.bytes})
-	if s.mu.waiting || s.mustEndPause() { // the hub wakes the stream after the whole revision is queued
+
+	// The hub wakes the stream only after the whole revision is queued.
+	if s.mu.waiting || s.mustEndPause() {
 		s.mu.waiting, s.mu.isPausing = false, false
 		s.hub.sleepingStreams = append(s.hub.sleepingStreams, s)
 	}
@@ -471,6 +537,7 @@ func (s *Stream) startCatchUp(w *watcher, next int64) {
 		s.hub.stats.watchers.Add(-1)
 		return
 	}
+
 	s.mu.laggards = append(s.mu.laggards, w)
 	s.mu.unsynced++
 	s.hub.stats.slow.Add(1)
@@ -484,7 +551,7 @@ func (s *Stream) pushResponse(e queuedResponse) {
 	s.notifyNext()
 }
 
-// appendResponse adds a response to the queue, without waking Next.
+// appendResponse adds a response to the queue, without waking Next. Stream.mu is held.
 func (s *Stream) appendResponse(e queuedResponse) {
 	// Moving the queued entries to the front bounds the slice to twice the longest queue.
 	if s.mu.head > 0 && len(s.mu.queue) == cap(s.mu.queue) {
@@ -492,6 +559,7 @@ func (s *Stream) appendResponse(e queuedResponse) {
 		clear(s.mu.queue[n:])
 		s.mu.queue, s.mu.head = s.mu.queue[:n], 0
 	}
+
 	s.mu.queue = append(s.mu.queue, e)
 	s.mu.bytes += e.bytes
 	s.mu.pushed++
