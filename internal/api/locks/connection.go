@@ -21,7 +21,9 @@ import (
 
 // methodTable has the gRPC methods that recipes can call in this process, by their full names.
 type methodTable struct {
-	lg     *zap.Logger
+	lg *zap.Logger
+
+	// The maps are filled before the first call and only read afterwards, so they need no lock.
 	unary  map[string]func(ctx context.Context, decode func(any) error) (any, error)
 	stream map[string]func(grpc.ServerStream) error
 }
@@ -55,8 +57,9 @@ func (m *methodTable) addService(desc *grpc.ServiceDesc, service any) {
 // not run, because the call of Lock or Election has already passed them.
 type localConn struct {
 	methods *methodTable
-	streams sync.WaitGroup // the handlers of streams that are running
-	// endCall ends the call of Lock or Election for a reason.
+	streams sync.WaitGroup // counts the running stream handlers
+
+	// endCall cancels the call of Lock or Election with a cause.
 	endCall context.CancelCauseFunc
 }
 
@@ -65,17 +68,19 @@ func unknownMethodError(method string) error {
 }
 
 // Invoke implements grpc.ClientConnInterface. A transaction runs until its outcome is known, even
-// if the caller has given up, because a recipe removes its key only if it knows that it has created
-// the key.
+// if the caller has given up. A recipe needs the outcome, because it removes only a key that it
+// knows it has created.
 func (c *localConn) Invoke(ctx context.Context, method string, args, reply any, _ ...grpc.CallOption) error {
 	call, found := c.methods.unary[method]
 	if !found {
 		return unknownMethodError(method)
 	}
+
 	request, err := encode(args)
 	if err != nil {
 		return err
 	}
+
 	if method == pb.KV_Txn_FullMethodName {
 		ctx = context.WithoutCancel(ctx) // the member limits how long a transaction takes
 	}
@@ -83,6 +88,7 @@ func (c *localConn) Invoke(ctx context.Context, method string, args, reply any, 
 	if err != nil {
 		return err
 	}
+
 	answer, err := encode(res)
 	if err != nil {
 		return err
@@ -93,7 +99,7 @@ func (c *localConn) Invoke(ctx context.Context, method string, args, reply any, 
 // encode encodes a message. The client and the service exchange encoded messages, as over a
 // connection, so that they share no memory.
 func encode(m any) ([]byte, error) {
-	// the memory of the copy is not reserved, because locks and elections read few keys
+	// The memory of the copy is not reserved, because locks and elections read few keys.
 	defer rpc.ReservationOf(m).Release()
 	switch m := m.(type) {
 	case rpc.Marshaler:
@@ -122,6 +128,7 @@ func (c *localConn) NewStream(
 	if !found {
 		return nil, unknownMethodError(method)
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	p := &pipe{
 		ctx:        ctx,
@@ -130,6 +137,7 @@ func (c *localConn) NewStream(
 		sendClosed: make(chan struct{}),
 		done:       make(chan struct{}),
 	}
+
 	c.streams.Go(func() {
 		defer cancel()
 		defer close(p.done)
@@ -159,12 +167,14 @@ func (m *methodTable) recoverPanics(method string, call func() error) (err error
 // pipe is a gRPC stream between two goroutines of this process. It buffers one message in each
 // direction. Sending another one blocks.
 type pipe struct {
-	ctx        context.Context
-	up, down   chan []byte // the messages of the caller, and those of the handler
-	closeOnce  sync.Once
+	ctx      context.Context
+	up, down chan []byte // up goes to the handler, down to the caller
+
+	closeOnce  sync.Once     // closes sendClosed
 	sendClosed chan struct{} // closed by CloseSend
-	done       chan struct{} // closed when the handler has returned
-	err        error         // the handler's error; valid once done is closed
+
+	done chan struct{} // closed when the handler has returned
+	err  error         // the handler's error; valid once done is closed
 }
 
 // clientEnd is the caller's side of a pipe. It implements grpc.ClientStream.
@@ -185,6 +195,7 @@ func (e clientEnd) SendMsg(m any) error {
 	if err != nil {
 		return err
 	}
+
 	select {
 	case e.up <- b:
 		return nil
@@ -203,11 +214,13 @@ func (e clientEnd) RecvMsg(m any) error {
 		return decode(b, m)
 	case <-e.done:
 	}
+
 	select {
 	case b := <-e.down: // sent before the handler returned
 		return decode(b, m)
 	default:
 	}
+
 	if e.err == nil {
 		return io.EOF
 	}
@@ -235,6 +248,7 @@ func (e serverEnd) SendMsg(m any) error {
 	if err != nil {
 		return err
 	}
+
 	select {
 	case e.down <- b:
 		return nil
@@ -252,6 +266,7 @@ func (e serverEnd) RecvMsg(m any) error {
 		return e.goneError()
 	case <-e.sendClosed:
 	}
+
 	select {
 	case b := <-e.up: // sent before the client finished
 		return decode(b, m)

@@ -33,6 +33,7 @@ type Services struct {
 	methods     *methodTable
 	waitingKeys waitingKeys
 	commit      Commit
+
 	// running is a context that ends when Stop is called.
 	running context.Context
 	stop    context.CancelFunc
@@ -67,7 +68,7 @@ func (s *Services) Register(r grpc.ServiceRegistrar) {
 }
 
 // Stop ends all calls that wait for a lock or an election, and all later calls. It is called before
-// the member stops, because these calls could wait for ever. Their keys are removed.
+// the member stops, because these calls could wait forever. Their keys are removed.
 func (s *Services) Stop() { s.stop() }
 
 // newClient returns the etcd client for one call, and a function that closes it. ctx is the context
@@ -110,7 +111,7 @@ func (s *Services) withStop(ctx context.Context) (context.Context, context.Cance
 	}
 }
 
-// noLease is the argument lease of runRecipe for recipes that write no keys.
+// noLease is passed to runRecipe as the lease of a recipe that writes no keys.
 const noLease = -1
 
 // runRecipe runs a recipe for a call, in a session with the given lease. If lease is 0, runRecipe
@@ -124,16 +125,20 @@ func runRecipe[T any](
 	defer cancel(nil)
 	c, end := s.newClient(ctx, cancel)
 	defer end()
-	session, err := concurrency.NewSession(c, concurrency.WithLease(clientv3.LeaseID(lease)),
-		concurrency.WithContext(ctx))
+
+	session, err := concurrency.NewSession(
+		c, concurrency.WithLease(clientv3.LeaseID(lease)), concurrency.WithContext(ctx),
+	)
 	if err != nil {
 		return none, callError(ctx, err)
 	}
 	session.Orphan() // the session must not send keep-alives, see unkeptLease
+
 	res, err := recipe(ctx, session)
 	if err == nil {
 		return res, nil
 	}
+
 	if lease == 0 {
 		// Retry until Stop is called. If this does not succeed, the lease expires later.
 		_, _ = lockqueue.Retry(s.running, func() (*clientv3.LeaseRevokeResponse, error) {
@@ -182,6 +187,7 @@ func (l locks) Unlock(ctx context.Context, r *v3lockpb.UnlockRequest) (*v3lockpb
 	defer cancel(nil)
 	c, end := l.newClient(ctx, cancel)
 	defer end()
+
 	res, err := c.Delete(ctx, string(r.GetKey()))
 	if err != nil {
 		return nil, callError(ctx, err)
@@ -215,16 +221,18 @@ func (es elections) Campaign(
 					if string(kv.Value) == value {
 						return false, nil
 					}
-					return true, concurrency.ResumeElection(session, name, string(kv.Key),
-						kv.CreateRevision).Proclaim(ctx, value)
+					return true, concurrency.ResumeElection(session, name, string(kv.Key), kv.CreateRevision).
+						Proclaim(ctx, value)
 				},
 			})
+
 			if errors.Is(err, lockqueue.ErrGone) {
 				err = concurrency.ErrElectionNotLeader
 			}
 			if err != nil {
 				return nil, err
 			}
+
 			return &v3electionpb.CampaignResponse{Header: t.createHeader, Leader: &v3electionpb.LeaderKey{
 				Name: r.GetName(), Key: []byte(t.Key), Rev: t.Revision, Lease: int64(session.Lease()),
 			}}, nil
@@ -233,7 +241,8 @@ func (es elections) Campaign(
 
 // resumeElection runs a recipe for a leader that an earlier call of Campaign has elected. leader is
 // the key from the response of that call. As in etcd, a new lease is granted if leader names none.
-func resumeElection[T any](ctx context.Context, s *Services, leader *v3electionpb.LeaderKey,
+func resumeElection[T any](
+	ctx context.Context, s *Services, leader *v3electionpb.LeaderKey,
 	recipe func(context.Context, *concurrency.Election) (T, error),
 ) (T, error) {
 	if leader == nil {
@@ -241,8 +250,9 @@ func resumeElection[T any](ctx context.Context, s *Services, leader *v3electionp
 		return none, errNoLeaderField
 	}
 	return runRecipe(ctx, s, leader.GetLease(), func(ctx context.Context, session *concurrency.Session) (T, error) {
-		return recipe(ctx, concurrency.ResumeElection(session, string(leader.GetName()), string(leader.GetKey()),
-			leader.GetRev()))
+		return recipe(ctx, concurrency.ResumeElection(
+			session, string(leader.GetName()), string(leader.GetKey()), leader.GetRev(),
+		))
 	})
 }
 
@@ -299,6 +309,7 @@ func (es elections) Observe(r *v3electionpb.LeaderRequest, stream v3electionpb.E
 				for range leaders { // wait until the observer's goroutine has ended
 				}
 			}()
+
 			for res := range leaders {
 				if err := stream.Send(leaderResponse(res)); err != nil {
 					return struct{}{}, err

@@ -37,27 +37,37 @@ const maxOwned = 1 << 16
 // another member has created writes the key again. A member then removes a key only if it has made
 // all writes of the key itself, which it recognizes by the version of the key.
 type waitingKeys struct {
+	// mu guards both maps and the fields of each waitingKey.
 	mu    sync.Mutex
 	byKey map[string]*waitingKey
-	// the create revisions of keys that callers were told they own; no member removes these keys
+
+	// owned has the create revisions of keys that callers were told they own. No member removes
+	// these keys when a caller gives up.
 	owned map[int64]struct{}
 }
 
 // waitingKey is a key for which calls wait on this member. The key can be removed and created again
 // meanwhile.
 type waitingKey struct {
-	calls int // the number of calls, and of their transactions that have not ended
-	// the create revision of the newest key that the calls have written; 0 if they have written
-	// none
+	// calls is the number of calls, plus their transactions in flight.
+	calls int
+
+	// revision is the create revision of the newest key that the calls have written; 0 if they have
+	// written none.
 	revision int64
-	created  bool          // one of the calls has created the key with this revision
-	writes   int64         // how often the calls have written the key with this revision
-	owned    int64         // the create revision of the newest key that a caller was told it owns
-	removed  chan struct{} // closed when the key was removed; nil unless the removal has begun
+
+	created bool  // one of the calls has created the key with this revision
+	writes  int64 // how often the calls have written the key with this revision
+
+	// owned is the create revision of the newest key that a caller was told it owns.
+	owned int64
+
+	// removed is nil until the removal of the key begins, and is closed when the removal ends.
+	removed chan struct{}
 }
 
-// addCall registers a call that waits for a key. If this member is just deleting the key from the
-// store, addCall first waits until that has ended.
+// addCall registers a call that waits for a key. If this member is deleting the key from the store,
+// addCall first waits for the deletion to end.
 func (k *waitingKeys) addCall(ctx context.Context, key string) (*waitingKey, error) {
 	for {
 		k.mu.Lock()
@@ -71,6 +81,7 @@ func (k *waitingKeys) addCall(ctx context.Context, key string) (*waitingKey, err
 			p.calls++
 		}
 		k.mu.Unlock()
+
 		if removed == nil {
 			return p, nil
 		}
@@ -121,13 +132,16 @@ func (k *waitingKeys) endCall(key string, p *waitingKey, ownedRevision int64, re
 	if !k.dropCall(key, p, ownedRevision) {
 		return
 	}
+
 	defer func() {
 		k.mu.Lock()
 		defer k.mu.Unlock()
 		close(p.removed)
 		delete(k.byKey, key)
 	}()
-	remove(p.revision, p.writes) // without the lock, because no call changes p any more: new calls wait in addCall
+
+	// Reading p needs no lock, because no call changes it any more: new calls wait in addCall.
+	remove(p.revision, p.writes)
 }
 
 // dropCall ends a call and reports whether its key must be removed. In this case new calls for the
@@ -135,12 +149,14 @@ func (k *waitingKeys) endCall(key string, p *waitingKey, ownedRevision int64, re
 func (k *waitingKeys) dropCall(key string, p *waitingKey, ownedRevision int64) (remove bool) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
+
 	if ownedRevision != 0 {
 		if len(k.owned) >= maxOwned {
 			clear(k.owned)
 		}
 		k.owned[ownedRevision] = struct{}{}
 	}
+
 	p.owned = max(p.owned, ownedRevision)
 	p.calls--
 	switch {
@@ -162,11 +178,12 @@ type acquiredKey struct {
 	acquireHeader *pb.ResponseHeader // the header of the response that has shown that no other key is older
 }
 
-// waitRequest is what a caller of Lock or Campaign wants.
+// waitRequest has the arguments of a call of Lock or Campaign.
 type waitRequest struct {
 	session *concurrency.Session
 	name    string
 	value   string // the value for the key if the call creates it
+
 	// onExisting is called if an earlier call has created the key, and reports whether it has
 	// written the key. It may be nil.
 	onExisting func(context.Context, *mvccpb.KeyValue) (wrote bool, err error)
@@ -185,10 +202,12 @@ func (s *Services) acquireKey(ctx context.Context, r waitRequest) (acquiredKey, 
 	if err != nil {
 		return acquiredKey{}, err
 	}
+
 	t, err := s.createAndWait(ctx, r, p, key)
 	if err == nil {
 		err = ctx.Err() // if the caller has given up meanwhile, it does not learn that it owns the key
 	}
+
 	ownedRevision := t.Revision
 	if err != nil {
 		ownedRevision = 0
@@ -239,6 +258,7 @@ func (s *Services) createAndWait(ctx context.Context, r waitRequest, p *waitingK
 	if err != nil {
 		return acquiredKey{}, err
 	}
+
 	t := acquiredKey{
 		QueueKey:      lockqueue.QueueKey{Key: key, Revision: resp.Header.Revision},
 		createHeader:  resp.Header,
@@ -254,6 +274,7 @@ func (s *Services) createAndWait(ctx context.Context, r waitRequest, p *waitingK
 		if !retained { // the key was removed meanwhile
 			return s.createAndWait(ctx, r, p, key)
 		}
+
 		if r.onExisting != nil {
 			wrote, err := r.onExisting(ctx, existing)
 			if err != nil {
@@ -264,6 +285,7 @@ func (s *Services) createAndWait(ctx context.Context, r waitRequest, p *waitingK
 			}
 		}
 	}
+
 	// The second response has the oldest key below the name. If this is another key, the caller has
 	// to wait.
 	if first := resp.Responses[1].GetResponseRange().Kvs; len(first) > 0 && first[0].CreateRevision != t.Revision {
@@ -285,13 +307,16 @@ func (s *Services) create(
 		resp *clientv3.TxnResponse
 		err  error
 	}
-	// ends when the transaction is lost or has ended
+
+	// lostOrEnded is done when the transaction is lost or has ended.
 	lostOrEnded, signal := context.WithCancel(context.WithoutCancel(ctx))
 	ended := make(chan outcome, 1)
+
 	// The transaction has its own stages for the log of slow requests, because it may write them
 	// after the call has ended.
 	txnCtx, stages := request.WithStages(consensus.WithLostSignal(ctx, signal))
 	s.waitingKeys.addTransaction(p)
+
 	go func() {
 		defer signal()
 		var o outcome
@@ -304,27 +329,31 @@ func (s *Services) create(
 		})
 		ended <- o
 	}()
+
+	// The goroutine sends its outcome before it signals. So an empty channel means that the signal
+	// came from consensus.
 	<-lostOrEnded.Done()
 	select {
 	case o := <-ended:
 		*request.StagesOf(ctx) = *stages
 		return o.resp, o.err
-	default: // the transaction is lost
+	default: // the transaction may be lost
 		return nil, rpctypes.ErrTimeoutDueToLeaderFail
 	}
 }
 
-// retainKey ensures that no other member removes the key found, which an earlier call has created.
-// If that call was on another member and its caller gives up, the other member would remove the
-// key. retainKey prevents this by writing the key again, see waitingKeys. It returns false if the
-// key no longer exists.
+// retainKey ensures that no other member removes found, a key that an earlier call has created. If
+// that call was on another member and its caller gives up, the other member would remove the key.
+// retainKey prevents this by writing the key again, see waitingKeys. It returns false if the key no
+// longer exists.
 func (s *Services) retainKey(
 	ctx context.Context, client *clientv3.Client, p *waitingKey, found lockqueue.QueueKey,
 ) (bool, error) {
 	if s.waitingKeys.isRetained(p, found.Revision) {
 		return true, nil
 	}
-	// keeps the value and the lease
+
+	// The put keeps the value and the lease, and raises the version.
 	rewrite := clientv3.OpPut(found.Key, "", clientv3.WithIgnoreValue(), clientv3.WithIgnoreLease())
 	resp, err := client.Txn(ctx).If(found.ExistsCmp()).Then(rewrite).Commit()
 	if err != nil || !resp.Succeeded {
