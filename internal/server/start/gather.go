@@ -41,12 +41,20 @@ const waitLogInterval = time.Minute
 // found.
 type gathering struct {
 	Starter
+
+	// candidate is the state of this machine. Other machines read shown, which save updates only
+	// after the state is durable.
 	candidate Candidate
-	shown     atomic.Pointer[Candidate] // what other machines read: the candidate as it is on the disk
-	cluster   uint64                    // the cluster that other machines are told; 0 except in CheckAlone
-	calls     callLog
-	waits     string // the last logged reason to wait
-	logged    time.Time
+	shown     atomic.Pointer[Candidate]
+
+	// cluster is the cluster ID that other machines are told. It is 0 except in CheckAlone.
+	cluster uint64
+
+	calls callLog
+
+	// waits is the last logged reason to wait, and logged is the time of that line.
+	waits  string
+	logged time.Time
 }
 
 // ReadCandidate returns the Candidate of this machine. It is zero unless the member was started
@@ -71,6 +79,7 @@ func (s Starter) gather(ctx context.Context) (config.InitialCluster, error) {
 	if g.candidate.Committed {
 		return s.resumeGathered(g.candidate)
 	}
+
 	next := g.candidate
 	if next.ID == 0 {
 		next.ID = rand.Uint64()
@@ -82,6 +91,7 @@ func (s Starter) gather(ctx context.Context) (config.InitialCluster, error) {
 	if err := g.save(next); err != nil {
 		return config.InitialCluster{}, err
 	}
+
 	g.calls.ignored, g.calls.quietSince = s.Config.IgnoreCluster, time.Now()
 	stop := g.serve()
 	found, err := g.run(ctx)
@@ -115,6 +125,7 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 		if err := ctx.Err(); err != nil { // the answers are incomplete
 			return config.InitialCluster{}, err
 		}
+
 		if len(outlook.Founders) > 0 {
 			hasBackup, err := g.HasBackup(ctx)
 			switch {
@@ -126,14 +137,17 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 				next, outlook, interval = g.candidate, Outlook{Wait: g.explainBackup(outlook.Founders)}, joinInterval
 			}
 		}
+
 		if err := g.save(next); err != nil {
 			return config.InitialCluster{}, err
 		}
+
 		if next.Committed {
 			g.Logger.Info("founding a cluster", zap.Any("members", next.Proposal.Founders),
 				zap.String("initial-cluster-token", next.Proposal.Token))
 			return g.resumeGathered(next)
 		}
+
 		if outlook.Join != "" {
 			found, wait, err := g.joinRunning(ctx, outlook.Join, v)
 			if err != nil || wait == "" {
@@ -141,14 +155,17 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 			}
 			outlook.Wait, interval = wait, joinInterval
 		}
+
 		var cause error
 		if outlook.Join == "" {
 			outlook.Wait, cause = explainFailures(outlook.Wait, failures)
 		}
+
 		// A caller that is new has not been asked yet, so the reason to wait may be wrong.
 		if !slices.ContainsFunc(next.Callers, func(c Caller) bool { return !slices.Contains(asked, c.URL) }) {
 			g.logWait(outlook.Wait, cause)
 		}
+
 		if err := sleep(ctx, interval); err != nil {
 			return config.InitialCluster{}, err
 		}
@@ -171,6 +188,7 @@ func (s Starter) resumeGathered(c Candidate) (found config.InitialCluster, err e
 	}
 	s.Config.AdvertisePeerURLs = replaceAnyHost(s.Config.AdvertisePeerURLs, host)
 	s.Config.AdvertiseClientURLs = replaceAnyHost(s.Config.AdvertiseClientURLs, host)
+
 	if c.Committed {
 		return c.Proposal.initialCluster(c.Place.Name)
 	}
@@ -228,8 +246,8 @@ func freeName(name string, members []membership.Member, id uint64) string {
 }
 
 // joinRunning finds the place of this machine in the cluster of the member at an address, or asks
-// for one if that member is in --join. wait says for what the machine has to wait. If it is empty,
-// the result has the members of the cluster, and this one as the cluster knows it.
+// for one if that member is in --join. wait is the reason to wait. If it is empty, the result has
+// the members of the cluster, and this one as the cluster knows it.
 func (g *gathering) joinRunning(
 	ctx context.Context, address string, v View,
 ) (found config.InitialCluster, wait string, err error) {
@@ -238,6 +256,7 @@ func (g *gathering) joinRunning(
 	if err != nil || len(running.members) == 0 {
 		return found, address + " to read its raft log", nil
 	}
+
 	for i, m := range running.members {
 		if !slices.Contains(m.PeerURLs, own) {
 			continue
@@ -248,34 +267,39 @@ func (g *gathering) joinRunning(
 		if err := g.checkVersions(ctx, running.members, m.ID); err != nil { // a new cluster decides its version soon
 			return found, err.Error(), nil
 		}
+
 		next := g.candidate
 		next.Place = Place{freeName(g.Config.Name, running.members, m.ID), own}
 		if err := g.save(next); err != nil {
 			return found, "", err
 		}
+
 		g.Logger.Info("joining a cluster", zap.Stringer("cluster-id", types.ID(running.id)),
 			zap.String("member", address), zap.String("peer-url", own))
 		_, err := g.resumeGathered(next)
 		running.members[i].Name = g.Config.Name
 		return config.InitialCluster{Members: running.members, Self: running.members[i]}, "", err
 	}
+
 	if !slices.Contains(v.Join, address) {
 		return found, explainForeignCaller(Caller{URL: address, Cluster: running.id}), nil
 	}
+
 	isNamesake := func(m membership.Member) bool { return m.Name == g.Config.Name }
 	if lost := g.findSilent(ctx, running.members, isNamesake); lost != nil {
 		return found, fmt.Sprintf("%s at %s, which has the same name and does not answer. If this machine takes its "+
 			"place, run %s, and otherwise start this one with another --name",
 			lost.Name, strings.Join(lost.OriginalPeerURLs(), ","), g.replaceCommand(running, *lost, own)), nil
 	}
+
 	if u, err := url.Parse(address); err != nil || !g.Config.PeerTLS.HasCertificate() && !g.Config.Insecure &&
 		!config.IsLoopback(u.Hostname()) {
-		return found, "",
-			cmp.Or(err,
-				fmt.Errorf(
-					"%s belongs to a cluster, which this machine may join only with a certificate: give it --peer-cert-file, "+
-						"--peer-key-file and --peer-trusted-ca-file, or --insecure if nobody else can reach the network of the members", address))
+		return found, "", cmp.Or(err, fmt.Errorf(
+			"%s belongs to a cluster, which this machine may join only with a certificate: give it --peer-cert-file, "+
+				"--peer-key-file and --peer-trusted-ca-file, or --insecure if nobody else can reach the network of the members",
+			address))
 	}
+
 	next := g.candidate
 	next.Joins = true
 	if err := g.save(next); err != nil {
@@ -294,8 +318,8 @@ func (g *gathering) ignoreAdvice(running runningCluster) string {
 	return ". To found a second cluster instead, add --ignore-cluster=" + types.ID(running.id).String()
 }
 
-// explainLostMember says how this machine returns to the cluster in which it was the member lost.
-// own is the peer URL of this machine.
+// explainLostMember says how this machine can return to its cluster after it has lost its data.
+// lost is the member that it was, and own is the peer URL of this machine.
 func (g *gathering) explainLostMember(
 	ctx context.Context, running runningCluster, lost membership.Member, own string,
 ) string {
@@ -346,7 +370,7 @@ func (g *gathering) findSilent(
 	return nil
 }
 
-// askForPlace asks the cluster to add this machine as a learner, and returns for what it waits. If
+// askForPlace asks the cluster to add this machine as a learner, and returns the reason to wait. If
 // the cluster has enough learners, they get the request too, because they may wait for another
 // machine before they ask for their votes.
 func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own string) (wait string) {
@@ -443,9 +467,9 @@ func (s Starter) askMachines(
 	return answers, failures
 }
 
-// explainFailures returns for what a machine waits, and the error behind that, if any. That is
-// wait, unless another machine accepts connections but cannot be asked. Its port is open then, and
-// the settings for TLS do not fit.
+// explainFailures returns the reason to wait and its cause, if any. The reason is wait, unless
+// another machine accepts connections but fails the request. Its port is open then, and the TLS
+// settings do not match.
 func explainFailures(wait string, failures map[string]error) (string, error) {
 	for _, address := range slices.Sorted(maps.Keys(failures)) {
 		err := failures[address]
@@ -460,8 +484,8 @@ func explainFailures(wait string, failures map[string]error) (string, error) {
 	return wait, nil
 }
 
-// logWait logs for what this machine waits, if that has changed or was logged long ago. cause may
-// be nil. It does not count as a change, because its text can have ports and times.
+// logWait logs the reason to wait, if it has changed or was logged long ago. cause may be nil. A
+// new cause does not count as a change, because its text can contain ports and times.
 func (g *gathering) logWait(why string, cause error) {
 	if why == g.waits && time.Since(g.logged) < waitLogInterval {
 		return
@@ -470,24 +494,26 @@ func (g *gathering) logWait(why string, cause error) {
 	g.Logger.Info("this machine belongs to no cluster yet, and waits", zap.String("for", why), zap.Error(cause))
 }
 
-// serve answers the questions of other machines on the peer listeners. The returned function ends
-// that, and leaves the listeners open for the member.
+// serve answers the requests of other machines on the peer listeners. The returned function stops
+// serving, and leaves the listeners open for the member.
 func (g *gathering) serve() (stop func() error) {
 	server := &http.Server{
 		ReadHeaderTimeout: joinTimeout,
 		ErrorLog:          zap.NewStdLog(zap.NewNop()),
 		Handler:           http.HandlerFunc(g.answer),
 	}
+
 	var serving sync.WaitGroup
 	for _, l := range g.PeerListeners {
 		var ln net.Listener = borrowedListener{l.Listener}
 		if l.TLS != nil {
 			ln = tls.NewListener(ln, l.TLS)
 		}
-		// it ends with http.ErrServerClosed; if it fails, this machine does not see itself and
-		// waits
+		// Serve ends with http.ErrServerClosed. If it fails earlier, this machine does not see
+		// itself and waits.
 		serving.Go(func() { _ = server.Serve(ln) })
 	}
+
 	return func() error {
 		err := server.Close()
 		serving.Wait()
