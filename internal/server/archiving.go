@@ -31,12 +31,19 @@ import (
 // archiving runs the continuous backup of a member while --backup-to names a target. The flag can
 // change at run time. It implements writer.Member.
 type archiving struct {
-	member  *Member
-	current atomic.Pointer[activeArchive] // nil without a target
-	clock   *archive.TrustedClock
-	// reloaded has room for one value, which it gets when the settings have changed.
+	member *Member
+
+	// current is nil without a target. After the start, only the goroutine of run stores it. Any
+	// goroutine may load it.
+	current atomic.Pointer[activeArchive]
+
+	clock *archive.TrustedClock
+
+	// reloaded signals that the settings have changed. It buffers one signal.
 	reloaded chan struct{}
-	logTime  time.Time // when the raft log was last written before this start
+
+	logTime time.Time // when the raft log was last written before this start
+
 	// revision is the revision of the store after the last recorded turn, 0 if it is not known.
 	// Only the applier uses it.
 	revision int64
@@ -57,14 +64,17 @@ func newArchiving(m *Member, logged []*raftpb.Entry, logTime time.Time, applied 
 	if m.peers != nil {
 		a.clock = archive.NewLocalClock() // tests without a network compare no clocks
 	}
+
 	fsys, dir := m.disk.FileSystem(), datadir.BackupDir(m.cfg.DataDir)
 	if !files.Exists(fsys, dir) && !a.isEnabled() {
 		return a
 	}
+
 	if err := writer.RemoveScratch(fsys, dir); err != nil {
 		m.lg.Warn("could not remove the files left by a backup drill; remove them by hand", zap.String("path", dir),
 			zap.Error(err))
 	}
+
 	if a.isEnabled() {
 		a.open(logged, applied)
 	} else {
@@ -81,13 +91,20 @@ func (a *archiving) isEnabled() bool        { return a.settings().To != "" }
 func (a *archiving) open(logged []*raftpb.Entry, applied uint64) {
 	m, spool := a.member, a.openSpool(logged, applied)
 	archiver := writer.NewArchiver(writer.ArchiverConfig{
-		Logger: m.lg, Member: a, Spool: spool, Files: m.disk.FileSystem(), Dir: datadir.BackupDir(m.cfg.DataDir),
-		OpenTarget:   openBackupTarget,
-		CreateTarget: func(b *live.Backup) error { return target.MakeDir(b.To) },
-		Settings:     a.settings,
-		Random:       rand.Uint32,
-		AskMembers:   a.askMembers, OtherRecipients: m.shared.recipients, Clock: a.clock, Members: m.appliedMembers,
-		WasRemoved: m.wasRemoved,
+		Logger:          m.lg,
+		Member:          a,
+		Spool:           spool,
+		Files:           m.disk.FileSystem(),
+		Dir:             datadir.BackupDir(m.cfg.DataDir),
+		OpenTarget:      openBackupTarget,
+		CreateTarget:    func(b *live.Backup) error { return target.MakeDir(b.To) },
+		Settings:        a.settings,
+		Random:          rand.Uint32,
+		AskMembers:      a.askMembers,
+		OtherRecipients: m.shared.recipients,
+		Clock:           a.clock,
+		Members:         m.appliedMembers,
+		WasRemoved:      m.wasRemoved,
 		Header: archive.SegmentHeader{
 			Cluster: m.id.Cluster,
 			Member:  m.id.Member,
@@ -101,11 +118,12 @@ func (a *archiving) open(logged []*raftpb.Entry, applied uint64) {
 // The arguments are those of writer.OpenSpool.
 func (a *archiving) openSpool(logged []*raftpb.Entry, applied uint64) *writer.Spool {
 	return writer.OpenSpool(writer.SpoolOptions{
-		Files:  a.member.disk.FileSystem(),
-		Dir:    datadir.BackupDir(a.member.cfg.DataDir),
-		Logger: a.member.lg,
-		Limit:  a.spoolLimit,
-		Clock:  a.clock, LogTime: a.logTime,
+		Files:   a.member.disk.FileSystem(),
+		Dir:     datadir.BackupDir(a.member.cfg.DataDir),
+		Logger:  a.member.lg,
+		Limit:   a.spoolLimit,
+		Clock:   a.clock,
+		LogTime: a.logTime,
 		Settings: writer.SpoolSettings{
 			MinTTL:      minTTL(a.member.cfg.ElectionTimeout),
 			MaxLearners: a.member.cfg.MaxLearners,
@@ -130,6 +148,7 @@ func (a *archiving) run(ctx context.Context) error {
 		if a.isEnabled() {
 			a.archive(ctx)
 		}
+
 		select {
 		case <-ctx.Done():
 			return nil
@@ -138,8 +157,8 @@ func (a *archiving) run(ctx context.Context) error {
 	}
 }
 
-// targetClockDoubt is by how much the clock of a target can be read wrongly: servers report whole
-// seconds, and a network file system may report a time that it has cached.
+// targetClockDoubt is the uncertainty of a reading of the target's clock. Servers report whole
+// seconds, and a network file system may report a cached time.
 const targetClockDoubt = 2 * time.Second
 
 // readTargetClock compares the clock of the backup's target with that of this machine. The error is
@@ -149,6 +168,7 @@ func (a *archiving) readTargetClock(ctx context.Context) (archive.ClockReading, 
 	if c == nil {
 		return archive.ClockReading{}, errors.ErrUnsupported
 	}
+
 	start := time.Now()
 	targetTime, err := c.archiver.ReadClock(ctx)
 	halfTrip := time.Since(start) / 2 // the target has read its clock at about half of the time
@@ -161,11 +181,13 @@ func (a *archiving) archive(ctx context.Context) {
 	if a.current.Load() == nil {
 		a.open(nil, 0) // without entries of the raft log: the spool begins with the entry that is applied next
 	}
+
 	c, parts := a.current.Load(), newGroup()
 	defer parts.stop()
 	a.member.startPart(&parts, "spool of the backup", c.spool.Run)
 	a.member.startPart(&parts, "backup", c.archiver.Run)
 	a.member.startPart(&parts, "drills of the backup", c.driller.Run)
+
 	for a.isEnabled() {
 		select {
 		case <-ctx.Done():
@@ -173,6 +195,8 @@ func (a *archiving) archive(ctx context.Context) {
 		case <-a.reloaded:
 		}
 	}
+
+	// The settings name no target any more. Stop the parts before their spool is cleared.
 	parts.stop()
 	a.current.Store(nil)
 	c.spool.Clear()
@@ -190,6 +214,7 @@ func (a *archiving) record(entries []*raftpb.Entry, t *state.ApplyResult, now ti
 	if c == nil {
 		return
 	}
+
 	turn := writer.Turn{Entries: entries, Revisions: make([]int64, len(entries)), Time: now}
 	outcomes := t.Outcomes // in the order of the entries, but some entries have none
 	for i, e := range entries {
@@ -202,6 +227,7 @@ func (a *archiving) record(entries []*raftpb.Entry, t *state.ApplyResult, now ti
 		}
 		turn.Revisions[i] = a.revision
 	}
+
 	a.revision = t.View.KV.CurrentRevision()
 	turn.Revisions[len(entries)-1] = a.revision
 	c.spool.Add(turn)
@@ -225,6 +251,7 @@ func (a *archiving) archiveRest() {
 	if c == nil {
 		return
 	}
+
 	c.spool.Sync()
 	ctx, cancel := context.WithTimeout(context.Background(), restTimeout)
 	defer cancel()
@@ -260,6 +287,7 @@ func (a *archiving) takeFull(ctx context.Context) (any, error) {
 	if c == nil {
 		return nil, errNoBackup
 	}
+
 	full, err := c.archiver.TakeFull(ctx)
 	if err != nil {
 		return nil, err
@@ -283,6 +311,7 @@ func (a *archiving) cutLog(index, term uint64, members *raftpb.ConfState, keep u
 		return
 	}
 	truncate()
+
 }
 
 // IsLeader implements writer.Member.
@@ -332,24 +361,29 @@ const (
 	// A drill may use the member's memory budget divided by drillMemoryShare, in addition to it. A
 	// restore needs the key index, but no caches.
 	drillMemoryShare = 2
+
 	// minDrillMemory is the least memory for a drill. The restore of a few keys needs that much.
 	minDrillMemory = 256 << 20
 )
 
-// newDriller returns the driller, which now and then restores the archive of an archiver as a test,
-// beside the running member.
+// newDriller returns a driller for the archive of an archiver. The driller periodically restores
+// the archive as a test, while the member runs.
 func (a *archiving) newDriller(of *writer.Archiver) *writer.Driller {
 	m := a.member
 	return writer.NewDriller(writer.DrillConfig{
-		Logger:   m.lg,
-		Program:  m.cfg.Program,
-		Files:    m.disk.FileSystem(),
-		Dir:      datadir.BackupDir(m.cfg.DataDir),
-		Settings: a.settings,
-		Archive:  of.Replayable, IsLeader: a.IsLeader, AskMembers: a.askMembers,
-		DataBytes: func() int64 { _, inUse := m.databaseSizes(); return inUse }, FreeBytes: a.roomForDrill,
-		MemoryBytes: max(m.memory.Total/drillMemoryShare, minDrillMemory), Random: rand.Float64,
-		FreeMemory: func() int64 { return machine.ReadFreeMemory(os.DirFS("/")) },
+		Logger:      m.lg,
+		Program:     m.cfg.Program,
+		Files:       m.disk.FileSystem(),
+		Dir:         datadir.BackupDir(m.cfg.DataDir),
+		Settings:    a.settings,
+		Archive:     of.Replayable,
+		IsLeader:    a.IsLeader,
+		AskMembers:  a.askMembers,
+		DataBytes:   func() int64 { _, inUse := m.databaseSizes(); return inUse },
+		FreeBytes:   a.roomForDrill,
+		MemoryBytes: max(m.memory.Total/drillMemoryShare, minDrillMemory),
+		Random:      rand.Float64,
+		FreeMemory:  func() int64 { return machine.ReadFreeMemory(os.DirFS("/")) },
 	})
 }
 
@@ -381,8 +415,8 @@ func (a *archiving) askMembers(ctx context.Context) (reports []writer.DrillRepor
 	return reports, err
 }
 
-// report returns what this member reports to askMembers of the others. The report is empty without
-// a target.
+// report returns this member's response to askMembers of another member. It is empty without a
+// target.
 func (a *archiving) report() writer.DrillReport {
 	c := a.current.Load()
 	if c == nil {
@@ -407,6 +441,7 @@ func openBackupTarget(b *live.Backup) (archive.Target, error) {
 	if b.S3.Credentials == config.BackupCredentialsInstance {
 		o.Credentials = target.InstanceCredentials
 	}
+
 	t, err := target.Open(b.To, o)
 	if err != nil {
 		return nil, fmt.Errorf("--backup-to: %w", err)
@@ -426,10 +461,12 @@ func hasBackup(ctx context.Context, b *live.Backup) (bool, error) {
 	if err := target.MakeDir(b.To); err != nil {
 		return false, err
 	}
+
 	t, err := openBackupTarget(b)
 	if err != nil {
 		return false, err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, hasBackupTimeout)
 	defer cancel()
 	return archive.HasLine(ctx, t)
@@ -443,14 +480,15 @@ func checkBackupTarget(b *live.Backup) error {
 	return err
 }
 
-// openTargetOffline returns a target that is only good for its name, because it has neither
-// credentials nor certificates. It returns nil if the settings name no target.
+// openTargetOffline returns a target without credentials and certificates. Only its name is usable.
+// It returns nil if the settings name no target.
 func openTargetOffline(b *live.Backup) (archive.Target, error) {
 	if b.To == "" {
 		return nil, nil
 	}
 	syntax := *b
-	// these credentials are fetched only for the first request
+
+	// Instance credentials are not fetched before the first request.
 	syntax.S3.CAFile, syntax.S3.Credentials = "", config.BackupCredentialsInstance
 	return openBackupTarget(&syntax)
 }

@@ -36,16 +36,25 @@ const auditCloseTimeout = 2 * time.Second
 func (m *Member) openAudit() error {
 	cfg := &m.cfg.Audit
 	file := audit.File{
-		Path: cfg.Path, MaxSize: int(cfg.MaxSize), MaxAge: int(cfg.MaxAge), MaxBackups: int(cfg.MaxBackups),
+		Path:       cfg.Path,
+		MaxSize:    int(cfg.MaxSize),
+		MaxAge:     int(cfg.MaxAge),
+		MaxBackups: int(cfg.MaxBackups),
 	}
 	if cfg.Path == config.AuditStdout {
 		file.Path = ""
 	}
 	log := audit.New(audit.Config{
-		Rules: func() *audit.Rules { return m.live.Load().Audit },
-		Block: cfg.Policy == config.AuditBlock, NoSync: m.cfg.UnsafeNoFsync, MaxWait: m.requestTimeout,
-		File: file, Out: os.Stdout, Member: m.id.Member, Logger: m.lg,
-		Files: m.disk.FileSystem(), SavedPath: filepath.Join(memberDirectory(m.cfg), datadir.AuditFile),
+		Rules:     func() *audit.Rules { return m.live.Load().Audit },
+		Block:     cfg.Policy == config.AuditBlock,
+		NoSync:    m.cfg.UnsafeNoFsync,
+		MaxWait:   m.requestTimeout,
+		File:      file,
+		Out:       os.Stdout,
+		Member:    m.id.Member,
+		Logger:    m.lg,
+		Files:     m.disk.FileSystem(),
+		SavedPath: filepath.Join(memberDirectory(m.cfg), datadir.AuditFile),
 	})
 	m.frontend.audit = log
 
@@ -71,7 +80,7 @@ func (m *Member) openAudit() error {
 	return nil
 }
 
-// positionDetails returns the cluster of this member, and how far its data has come.
+// positionDetails returns the cluster ID and the current revision of this member.
 func (m *Member) positionDetails() audit.Details {
 	revision, _ := m.state.Revisions()
 	return audit.Details{"cluster": types.ID(m.id.Cluster).String(), "revision": revision}
@@ -88,7 +97,8 @@ func (m *Member) startEvent() *audit.Record {
 	return audit.NewEvent(audit.Started, details)
 }
 
-// auditRestore records the restore that has made the data directory, unless an earlier run has.
+// auditRestore records the restore that created the data directory, unless an earlier run has
+// recorded it.
 func (m *Member) auditRestore() {
 	if m.frontend.audit.Head() != "" {
 		return
@@ -125,8 +135,8 @@ func (m *Member) closeAudit(failed bool) {
 	}
 }
 
-// auditReload records the changes that a new configuration makes, before they take effect. rules
-// are its rules. After an error the caller must keep the old settings.
+// auditReload records the changes of a new configuration before they take effect. rules are the new
+// audit rules. After an error the caller must keep the old settings.
 func (m *Member) auditReload(cfg *config.Config, rules *audit.Rules) error {
 	log, changes := m.frontend.audit, audit.Details{}
 	for _, c := range m.reloaded.LiveChanges(cfg) {
@@ -135,6 +145,7 @@ func (m *Member) auditReload(cfg *config.Config, rules *audit.Rules) error {
 	if len(changes) == 0 || log.Off() && rules.Off() {
 		return nil
 	}
+
 	if log.Off() {
 		if err := log.CheckWritable(); err != nil {
 			return err
@@ -156,12 +167,14 @@ func (m *Member) auditMemberChanges(entries []*raftpb.Entry, changes []confchang
 	if m.frontend.audit.Off() {
 		return
 	}
+
 	for _, e := range entries {
 		if e.GetType() != raftpb.EntryConfChange || len(changes) == 0 {
 			continue
 		}
 		cc := changes[0]
 		changes = changes[1:]
+
 		change, err := membership.ParseChange(membership.ChangeKind(cc.GetType()), cc.GetNodeId(), cc.GetContext())
 		if err == nil && !cc.Rejected { // the state has parsed it before
 			m.frontend.audit.Append(memberEvent(change, e.GetIndex()))

@@ -21,7 +21,9 @@ import (
 // newDataChecker returns a checker that compares the data of this member with that of the others.
 func (m *Member) newDataChecker() *member.DataChecker {
 	return member.NewDataChecker(member.DataCheckerConfig{
-		Logger: m.lg, MemberID: m.id.Member, PeerCount: func() int { return len(m.otherMembers()) },
+		Logger:           m.lg,
+		MemberID:         m.id.Member,
+		PeerCount:        func() int { return len(m.otherMembers()) },
 		LocalHash:        m.localHash,
 		CompactionHashes: m.compactionHashes,
 		AwaitCommitted:   m.ReadIndex,
@@ -63,7 +65,9 @@ func (m *Member) raiseCorruptAlarm(ctx context.Context, member uint64) error {
 		return nil
 	}
 	return m.Commit(ctx, &pb.InternalRaftRequest{Alarm: &pb.AlarmRequest{
-		Action: pb.AlarmRequest_ACTIVATE, MemberID: member, Alarm: pb.AlarmType_CORRUPT,
+		Action:   pb.AlarmRequest_ACTIVATE,
+		MemberID: member,
+		Alarm:    pb.AlarmType_CORRUPT,
 	}})
 }
 
@@ -77,6 +81,7 @@ func (m *Member) checkInitially(ctx context.Context) error {
 	if m.forced {
 		return nil // the other members do not belong to its cluster any more
 	}
+
 	defer m.peerClient.CloseIdleConnections()
 	err := m.newDataChecker().InitialCheck(ctx)
 	if err != nil {
@@ -96,6 +101,7 @@ func (m *Member) compareClocks(ctx context.Context) error {
 func (m *Member) checkData(ctx context.Context) error {
 	defer m.peerClient.CloseIdleConnections()
 	checker := m.newDataChecker()
+
 	var periodic, compactions <-chan time.Time // ticks for the two checks; nil if the check is disabled
 	if every := m.cfg.CorruptCheckTime; every > 0 {
 		m.lg.Info("enabled corruption checking", zap.Duration("interval", every))
@@ -108,6 +114,7 @@ func (m *Member) checkData(ctx context.Context) error {
 		defer ticker.Stop()
 		compactions = ticker.C
 	}
+
 	for {
 		var check func(context.Context) error
 		select {
@@ -118,6 +125,7 @@ func (m *Member) checkData(ctx context.Context) error {
 		case <-periodic:
 			check = checker.PeriodicCheck
 		}
+
 		if !m.IsLeader() {
 			continue
 		}
@@ -131,12 +139,15 @@ const (
 	// clockInterval is the interval at which the clocks are compared. Clocks drift by some seconds
 	// a day at most, but the effect of setting one should be visible soon.
 	clockInterval = 10 * time.Second
+
 	// clockStep is how often run checks whether the clock of this machine was set. If it was, run
 	// compares the clocks at once. It also compares them at each step as long as the time for the
 	// backup is unknown.
 	clockStep = time.Second
+
 	// clockTimeout is the timeout for reading the clock of one member.
 	clockTimeout = 2 * time.Second
+
 	// maxClockDifference is the largest difference that is not logged. etcd has the same limit.
 	// Synchronized clocks differ by milliseconds, so at a difference of a second one of them is not
 	// synchronized. Then the times in the logs, history and backup of different members contradict
@@ -147,17 +158,22 @@ const (
 // clocksConfig configures clocks.
 type clocksConfig struct {
 	Logger *zap.Logger
+
 	// OtherMembers returns all members except this one.
 	OtherMembers func() []membership.Member
+
 	// Difference returns by how much the clock of a member is ahead of the clock of this one. The
 	// result can be wrong by up to doubt.
 	Difference func(context.Context, membership.Member) (ahead, doubt time.Duration, err error)
+
 	// Backup is the clock for the times in the backup. The results of the comparisons decide what
 	// time it shows.
 	Backup *archive.TrustedClock
+
 	// ReadTarget compares the clock of the backup's target with that of this machine. The error is
 	// errors.ErrUnsupported if the target has no clock.
 	ReadTarget func(context.Context) (archive.ClockReading, error)
+
 	// HasLeader reports whether the cluster has a leader.
 	HasLeader func() bool
 }
@@ -166,14 +182,16 @@ type clocksConfig struct {
 // differences, and sets the clock for the backup.
 type clocks struct {
 	cfg clocksConfig
+
 	// metric has the differences in seconds.
 	metric *prometheus.GaugeVec
-	// differ says for each member whose clock was compared whether the difference is above
-	// maxClockDifference.
+
+	// differ records for each compared member whether the difference exceeds maxClockDifference.
+	// Only the goroutine of run uses it.
 	differ map[uint64]bool
 }
 
-// newClocks returns clocks for run.
+// newClocks returns clocks that compare nothing until run is called.
 func newClocks(c clocksConfig) *clocks {
 	return &clocks{cfg: c, differ: map[uint64]bool{}, metric: prometheus.NewGaugeVec(prometheus.GaugeOpts{
 		Name: "dolmen_peer_clock_difference_seconds",
@@ -190,6 +208,7 @@ func (c *clocks) run(ctx context.Context) error {
 			last = now
 			c.compare(ctx)
 		}
+
 		select {
 		case <-ctx.Done():
 			return nil
@@ -211,7 +230,10 @@ func wasSet(from, to time.Time) bool {
 // backup. Members that do not answer have no metric.
 func (c *clocks) compare(ctx context.Context) {
 	answered, began := map[uint64]bool{}, time.Now()
-	members, readings := c.cfg.OtherMembers(), []archive.ClockReading{{}} // the first reading is that of this machine
+
+	// The first reading is that of this machine.
+	members, readings := c.cfg.OtherMembers(), []archive.ClockReading{{}}
+
 	for _, m := range members {
 		limited, cancel := context.WithTimeout(ctx, clockTimeout)
 		ahead, doubt, err := c.cfg.Difference(limited, m)
@@ -219,8 +241,10 @@ func (c *clocks) compare(ctx context.Context) {
 		if err != nil {
 			continue // not logged: the transport of raft messages logs that the member cannot be reached
 		}
+
 		answered[m.ID], readings = true, append(readings, archive.ClockReading{Ahead: ahead, Doubt: doubt})
 		c.metric.WithLabelValues(types.ID(m.ID).String()).Set(ahead.Seconds())
+
 		differs := ahead.Abs()-doubt > maxClockDifference
 		if differs == c.differ[m.ID] {
 			continue
@@ -238,11 +262,13 @@ func (c *clocks) compare(ctx context.Context) {
 			c.cfg.Logger.Info("the clock of another member agrees with this member's clock again", fields...)
 		}
 	}
+
 	for id := range c.differ {
 		if !answered[id] {
 			c.metric.DeleteLabelValues(types.ID(id).String())
 		}
 	}
+
 	// If the clock was set meanwhile, the readings contradict each other. Without a leader, most
 	// members may not have answered.
 	if now := time.Now(); !wasSet(began, now) && c.cfg.HasLeader() {

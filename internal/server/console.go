@@ -24,20 +24,23 @@ var errNoConsole = errors.New(
 // servedConsole is the console of a member.
 type servedConsole struct {
 	host.Console
-	listener *host.Listener // of its connections to the gRPC server
+	listener *host.Listener // accepts the console's connections to the gRPC server
 }
 
-// openConsole adds the console to the client URLs, if the flags ask for it. The HTTP handlers must
+// openConsole adds the console to the client URLs, if the flags enable it. The HTTP handlers must
 // exist.
 func (f *frontend) openConsole(cfg *config.Config, newConsole host.NewConsole) {
 	if cfg.Console == config.ConsoleOff {
 		return
 	}
+
 	m := &host.Member{
 		Hosts:            slices.Clone(cfg.HostWhitelist),
 		IsReadOnly:       cfg.Console != config.ConsoleWrite,
 		CertificateNames: cfg.ClientTLS.ClientCertAuth,
-		Listener:         host.Listen(), Handler: f.handlers.Client.Mux, TLS: f.configForOtherMembers,
+		Listener:         host.Listen(),
+		Handler:          f.handlers.Client.Mux,
+		TLS:              f.configForOtherMembers,
 	}
 	for _, u := range cfg.AdvertiseClientURLs {
 		m.URLs = append(m.URLs, u.String())
@@ -45,22 +48,26 @@ func (f *frontend) openConsole(cfg *config.Config, newConsole host.NewConsole) {
 	for _, u := range slices.Concat(cfg.AdvertiseClientURLs, cfg.ListenClientURLs, cfg.ListenClientHTTPURLs) {
 		m.Hosts = append(m.Hosts, u.Hostname())
 	}
+
 	f.console = &servedConsole{newConsole(m), m.Listener}
 	f.handlers.Client.Handle(consolePath, f.console)
 }
 
-// configForOtherMembers returns the TLS configuration with which the console asks other members how
-// they are, nil if this member has no certificate.
+// configForOtherMembers returns the TLS configuration with which the console requests the status of
+// other members. It returns nil if this member has no certificate.
 func (f *frontend) configForOtherMembers() *tls.Config {
 	if f.ClientTLS == nil {
 		return nil
 	}
 	cfg := f.ClientTLS.ClientConfig()
-	cfg.VerifyConnection = nil // it checks the names that are allowed for clients. The usual checks of a server remain
+
+	// VerifyConnection checks the names that are allowed for clients. The standard verification of
+	// the server remains.
+	cfg.VerifyConnection = nil
 	return cfg
 }
 
-// ServeHTTP implements http.Handler. It takes back the header of --cors, which by default lets the
+// ServeHTTP implements http.Handler. It removes the header of --cors, which by default lets the
 // scripts of all sites read responses.
 func (c *servedConsole) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	w.Header().Del("Access-Control-Allow-Origin")

@@ -12,8 +12,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/snapshots"
 )
 
-// currentBackup gives clients snapshots that have all acknowledged writes, if a majority can tell
-// which these are. It implements etcdapi.Backup.
+// currentBackup gives clients snapshots that contain all acknowledged writes, if a majority
+// confirms the commit index. It implements etcdapi.Backup.
 type currentBackup struct {
 	*snapshots.Backup
 	member *Member

@@ -33,9 +33,10 @@ func (f *frontend) answerStatusUntilReady(m *Member, l *listener) net.Listener {
 	waiting := rpc.NewLobby(ln, telemetry.StatusMark, l.Plain, f.ClientTLSConfig(l, false, protocolHTTP1))
 
 	server := &http.Server{
-		Handler:     m.earlyHandler(f.handlers.Client),
-		ReadTimeout: earlyTimeout, WriteTimeout: earlyTimeout,
-		ErrorLog: log.New(io.Discard, "", 0), // the command reports its own errors
+		Handler:      m.earlyHandler(f.handlers.Client),
+		ReadTimeout:  earlyTimeout,
+		WriteTimeout: earlyTimeout,
+		ErrorLog:     log.New(io.Discard, "", 0), // the command reports its own errors
 	}
 	server.SetKeepAlivesEnabled(false)
 
@@ -71,7 +72,7 @@ func (m *Member) earlyHandler(next http.Handler) http.Handler {
 			return
 		}
 
-		// The command takes a member that does not answer in time for one that waits.
+		// The command treats a member that does not answer in time as waiting.
 		select {
 		case <-r.Context().Done():
 		case <-m.ready:

@@ -8,13 +8,16 @@ import (
 	"github.com/dolmen-io/dolmen/internal/rpc"
 )
 
-// newForwarder returns the part that passes the calls of clients on while this member cannot serve
+// newForwarder returns the part that forwards the calls of clients while this member cannot serve
 // them. shared is the configuration that it shares with other parts.
 func (m *Member) newForwarder(shared member.Config) *member.Forwarder {
 	return member.NewForwarder(member.ForwarderConfig{
-		Config: shared, Stopping: m.stopping, OtherMembers: m.otherMembers,
-		Slots:       member.ForwardingSlots(machine.OpenFileLimit()),
-		AskProgress: m.peerClient.Progress, Send: m.peerClient.Forward,
+		Config:       shared,
+		Stopping:     m.stopping,
+		OtherMembers: m.otherMembers,
+		Slots:        member.ForwardingSlots(machine.OpenFileLimit()),
+		AskProgress:  m.peerClient.Progress,
+		Send:         m.peerClient.Forward,
 	})
 }
 
@@ -26,14 +29,17 @@ func maxExecutedCalls() int { return 4 * member.ForwardingSlots(machine.OpenFile
 // registerForwarding adds the routes at which this member executes the calls that others forward.
 func (m *Member) registerForwarding(mux *httpapi.Mux) {
 	peers.RegisterForwarding(mux.Handle, peers.ForwardingConfig{
-		ClusterID: m.id.Cluster, Logger: m.lg, Progress: m.progress, Execute: m.frontend.executor.Execute,
+		ClusterID:       m.id.Cluster,
+		Logger:          m.lg,
+		Progress:        m.progress,
+		Execute:         m.frontend.executor.Execute,
 		MaxMessageBytes: func() int { return rpc.MaxMessageBytes(m.live.Load()) },
 	})
 }
 
-// progress returns the progress of this member. It executes forwarded calls only while it serves
-// its own clients. isVerified says that the member that asks has a certificate of the cluster's
-// authority.
+// progress returns the progress of this member. The member executes forwarded calls only while it
+// serves its own clients. isVerified says that the requesting member has a certificate of the
+// cluster's CA.
 func (m *Member) progress(isVerified bool) member.Progress {
 	p := m.forwarder.Progress()
 	p.CanServe = p.CanServe && member.IsClosed(m.ready) && !member.IsClosed(m.Halted())

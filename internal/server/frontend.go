@@ -30,26 +30,32 @@ import (
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
-// frontend has what faces the network: the listeners, the gRPC server and the HTTP servers.
+// frontend holds the network-facing parts: the listeners, the gRPC server and the HTTP servers.
 type frontend struct {
 	*listeners
 	rpc      *rpc.Server
 	services *etcdapi.Services
+
 	// coordination has the Lock and Election services.
 	coordination *locks.Services
+
 	// executor executes the calls that other members forward.
 	executor *etcdapi.Executor
+
 	// gateway calls the gRPC server through loopback. Both are nil without --enable-grpc-gateway.
 	gateway  *httpapi.Gateway
 	loopback io.Closer
-	audit    *audit.Log
-	tracer   *telemetry.Tracer // nil without one
-	top      *telemetry.TopTable
+
+	audit  *audit.Log
+	tracer *telemetry.Tracer // nil if tracing is disabled
+	top    *telemetry.TopTable
 
 	handlers *httpapi.Handlers
 	console  *servedConsole // nil without --console
+
 	// peerServer serves HTTP on peer URLs.
 	peerServer http.Server
+
 	// serving has the goroutines of the listeners for clients and metrics, and servingPeers has
 	// those of the peer listeners.
 	serving, servingPeers sync.WaitGroup
@@ -78,6 +84,7 @@ func (f *frontend) buildServers(m *Member) (err error) {
 	if f.tracer, err = openTracer(&m.cfg.Tracing, f.lg); err != nil {
 		return err
 	}
+
 	services := etcdapi.New(m, m.lessor, m.operator, currentBackup{m.backups, m}, m.hub, etcdapi.Options{
 		Live:           m.live,
 		SnapshotChunk:  m.cfg.SnapshotChunkBytes,
@@ -90,9 +97,12 @@ func (f *frontend) buildServers(m *Member) (err error) {
 		StrictSecurity: m.cfg.StrictSecurity,
 		HasClientTLS:   m.cfg.ClientTLS.CertFile != "" || m.cfg.ClientTLS.AutoTLS,
 	}, etcdapi.Credentials{
-		Tokens: m.users.tokens, Passwords: m.users.passwords, CertificateNames: m.cfg.ClientTLS.ClientCertAuth,
+		Tokens:           m.users.tokens,
+		Passwords:        m.users.passwords,
+		CertificateNames: m.cfg.ClientTLS.ClientCertAuth,
 	}, f.audit)
 	f.services = services
+
 	unary, stream := services.Interceptors()
 	f.rpc, err = rpc.New(rpc.Config{
 		Live:                 m.live,
@@ -113,13 +123,19 @@ func (f *frontend) buildServers(m *Member) (err error) {
 			OnFinish:         m.metrics.RecordRPC,
 			ExtensiveMetrics: m.cfg.Metrics == config.MetricsExtensive,
 		},
-		User: services.User, Forwards: m.forwardsToLeader, MovesWatches: m.forwarder.IsMovingWatches,
-		Logger: f.lg, Registry: f.registry, Membership: m.Tracker,
-		Unary: unary, Stream: stream,
+		User:         services.User,
+		Forwards:     m.forwardsToLeader,
+		MovesWatches: m.forwarder.IsMovingWatches,
+		Logger:       f.lg,
+		Registry:     f.registry,
+		Membership:   m.Tracker,
+		Unary:        unary,
+		Stream:       stream,
 	})
 	if err != nil {
 		return err
 	}
+
 	services.Register(f.rpc)
 	services.RegisterNonBlocking(f.rpc)
 	f.coordination = locks.New(f.lg, m.CommitAsRoot)
@@ -138,9 +154,11 @@ func (f *frontend) servePeers(m *Member) {
 	f.peerServer.ReadHeaderTimeout = peerHeaderTimeout
 	f.peerServer.IdleTimeout = peerIdleTimeout
 	rpc.ReportEstablished(&f.peerServer)
-	// rafthttp logs itself why it ends a connection, and then panics, which the server would log
-	// again
+
+	// rafthttp logs why it ends a connection, and then panics. The server would log the panic as
+	// well.
 	f.peerServer.ErrorLog = log.New(io.Discard, "", 0)
+
 	countEvicted := func(address string) { m.clients.CountRefusal(limit.SilentConnections, address) }
 	for _, l := range f.Peer {
 		ln := peers.LimitWrites(l)
@@ -159,19 +177,34 @@ func (f *frontend) serveClients(m *Member) {
 	f.serveConsole(m)
 	for _, l := range f.Metrics {
 		// As in etcd, only these listeners compare the address of a client with its certificate.
-		ep := rpc.Endpoint{Listener: l, Plain: l.Plain, Handler: f.handlers.Metrics, Unlimited: true,
-			TLS: f.ClientTLSConfig(l, !m.cfg.ClientTLS.SkipClientSANVerification, protocolHTTP2, protocolHTTP1)}
+		ep := rpc.Endpoint{
+			Listener:  l,
+			Plain:     l.Plain,
+			Handler:   f.handlers.Metrics,
+			Unlimited: true,
+			TLS:       f.ClientTLSConfig(l, !m.cfg.ClientTLS.SkipClientSANVerification, protocolHTTP2, protocolHTTP1),
+		}
 		f.goServe(&f.serving, m, l, func() error { return f.rpc.Serve(ep) })
 	}
+
 	for _, l := range f.ClientHTTP {
-		f.serveWhenReady(m, l, "http", rpc.Endpoint{Listener: l, Plain: l.Plain, Handler: f.handlers.Client,
-			TLS: f.ClientTLSConfig(l, false, protocolHTTP2, protocolHTTP1)})
+		f.serveWhenReady(m, l, "http", rpc.Endpoint{
+			Listener: l,
+			Plain:    l.Plain,
+			Handler:  f.handlers.Client,
+			TLS:      f.ClientTLSConfig(l, false, protocolHTTP2, protocolHTTP1),
+		})
 	}
+
 	for _, l := range f.Client {
-		// --listen-client-http-urls has taken over HTTP, so the other client URLs serve only gRPC
+		// With --listen-client-http-urls, the other client URLs serve only gRPC.
 		if len(f.ClientHTTP) > 0 {
-			f.serveWhenReady(m, l, "grpc", rpc.Endpoint{Listener: l, Plain: l.Plain, GRPC: true,
-				TLS: f.ClientTLSConfig(l, false, protocolHTTP2)})
+			f.serveWhenReady(m, l, "grpc", rpc.Endpoint{
+				Listener: l,
+				Plain:    l.Plain,
+				GRPC:     true,
+				TLS:      f.ClientTLSConfig(l, false, protocolHTTP2),
+			})
 			continue
 		}
 		f.serveWhenReady(m, l, "grpc+http", rpc.Endpoint{
@@ -205,6 +238,7 @@ func (f *frontend) serveWhenReady(m *Member, l *listener, traffic string, ep rpc
 		case <-m.stopping:
 			return ep.Listener.Close()
 		}
+
 		fields := []zap.Field{zap.String("traffic", traffic), zap.String("address", l.Addr().String())}
 		f.lg.Info("ready to serve client requests", fields...)
 		if l.Plain {
@@ -216,6 +250,7 @@ func (f *frontend) serveWhenReady(m *Member, l *listener, traffic string, ep rpc
 		if ep.Handler != nil {
 			f.logConsole(l)
 		}
+
 		return f.rpc.Serve(ep)
 	})
 }
@@ -283,6 +318,7 @@ func (f *frontend) buildHandlers(m *Member, services *etcdapi.Services) error {
 	if err := f.openGateway(m); err != nil {
 		return err
 	}
+
 	run := rand.Text()
 	h, err := httpapi.New(httpapi.Config{
 		HealthConfig: httpapi.HealthConfig{
@@ -294,27 +330,32 @@ func (f *frontend) buildHandlers(m *Member, services *etcdapi.Services) error {
 			Checks:       m.healthChecks(),
 		},
 		AccessConfig: httpapi.AccessConfig{
-			CORS: m.cfg.CORS, HostWhitelist: m.cfg.HostWhitelist,
+			CORS:                m.cfg.CORS,
+			HostWhitelist:       m.cfg.HostWhitelist,
 			NamesInCertificates: func() bool { return m.cfg.ClientTLS.ClientCertAuth && m.Users().Enabled() },
 		},
 		Versions: m.reportedVersions,
-		Logger:   f.lg, Registry: f.registry, Process: prometheus.DefaultGatherer,
+		Logger:   f.lg,
+		Registry: f.registry,
+		Process:  prometheus.DefaultGatherer,
 		Vars: map[string]func() any{
 			"raft.status":           func() any { return m.cons.Status() },
 			"file_descriptor_limit": func() any { return machine.OpenFileLimit() },
 		},
-		Top: func() any { return m.topPage(f.top) }, AuthorizeAdmin: services.AuthorizeAdminPath,
-		Backup:    &httpapi.Backup{Status: func() any { return m.archiving.status() }, Now: m.archiving.takeFull},
-		Status:    func(r *http.Request) any { return m.statusPage(r, services, run) },
-		Revisions: m.history,
-		Pprof:     m.cfg.EnablePprof || f.lg.Core().Enabled(zap.DebugLevel) && !m.cfg.StrictSecurity,
-		Gateway:   f.gateway,
+		Top:            func() any { return m.topPage(f.top) },
+		AuthorizeAdmin: services.AuthorizeAdminPath,
+		Backup:         &httpapi.Backup{Status: func() any { return m.archiving.status() }, Now: m.archiving.takeFull},
+		Status:         func(r *http.Request) any { return m.statusPage(r, services, run) },
+		Revisions:      m.history,
+		Pprof:          m.cfg.EnablePprof || f.lg.Core().Enabled(zap.DebugLevel) && !m.cfg.StrictSecurity,
+		Gateway:        f.gateway,
 
 		GuardsDebugPaths: m.cfg.StrictSecurity,
 	})
 	if err != nil {
 		return err
 	}
+
 	f.handlers, f.peerServer.Handler = h, m.peerHandler(h.Peer, services)
 	return nil
 }
@@ -322,11 +363,22 @@ func (f *frontend) buildHandlers(m *Member, services *etcdapi.Services) error {
 // metricSources returns the parts of the member from which metrics are read.
 func (m *Member) metricSources(services *etcdapi.Services) metrics.Sources {
 	s := metrics.Sources{
-		Config: m.operator.Config, FeatureGates: &m.cfg.FeatureGates, Memory: m.memory,
-		Requests: m.Tracker, Applier: m.applier, Engine: m.eng, DatabaseSizes: m.databaseSizes,
-		Hub: m.hub, Clients: m.clients, Responses: m.responseBudget, Audit: m.frontend.audit,
-		Collectors: slices.Concat(services.Collectors(), []prometheus.Collector{m.versions.Metric(), m.clocks.metric},
-			writer.NewMetrics(m.archiving.status)),
+		Config:        m.operator.Config,
+		FeatureGates:  &m.cfg.FeatureGates,
+		Memory:        m.memory,
+		Requests:      m.Tracker,
+		Applier:       m.applier,
+		Engine:        m.eng,
+		DatabaseSizes: m.databaseSizes,
+		Hub:           m.hub,
+		Clients:       m.clients,
+		Responses:     m.responseBudget,
+		Audit:         m.frontend.audit,
+		Collectors: slices.Concat(
+			services.Collectors(),
+			[]prometheus.Collector{m.versions.Metric(), m.clocks.metric},
+			writer.NewMetrics(m.archiving.status),
+		),
 	}
 	if m.network != nil {
 		s.Transport, s.SnapshotReceiver = m.network.transport, m.network.receiver
@@ -344,6 +396,7 @@ func (f *frontend) openGateway(m *Member) error {
 	if err != nil {
 		return err
 	}
+
 	f.loopback = conn
 	f.gateway, err = httpapi.NewGateway(httpapi.GatewayConfig{
 		Conn:            conn,

@@ -20,15 +20,15 @@ import (
 // thisMember is the subject of the sentences of health checks.
 const thisMember = "this member"
 
-// The limits of the health checks are numbers of checks and not times: if the machine was
-// suspended, or this process got no processor time, much time passes between two checks although
-// the applier does not hang.
+// The limits of the health checks count checks, not time. If the machine was suspended or the
+// process got no CPU time, much time passes between two checks although the applier does not hang.
 const (
 	checkInterval = time.Second
 
 	// hungAfter is the number of checks without progress after which the applier is considered
 	// hung, so that only a restart helps. A turn takes milliseconds, or seconds on a slow disk.
 	hungAfter = 60
+
 	// A member becomes unhealthy after failureThreshold checks with a fault, and healthy after
 	// successThreshold checks without one. successThreshold is larger because clients reconnect at
 	// each change, and because a fault often returns soon after it has gone.
@@ -40,18 +40,24 @@ const (
 type healthMonitor struct {
 	lg     *zap.Logger
 	status func() consensus.Status
+
 	// installingSnapshot reports whether a snapshot is replacing the state. This may take any time,
 	// so the applier does not count as hung then.
 	installingSnapshot func() bool
-	// checkLeftBehind returns an error if a disk of this member is full and the others go on
-	// without it.
+
+	// checkLeftBehind returns an error if a disk of this member is full and the others continue
+	// without it, or if the audit log blocks requests.
 	checkLeftBehind func() error
+
 	// setServing sets the status that gRPC's health service reports.
 	setServing func(bool)
+
 	// maxLateChecks is the number of checks after which a committed entry that is still not applied
 	// is a fault, because requests time out.
 	maxLateChecks int
 
+	// mu guards the results of the checks. The goroutine of run writes them, and the handlers of
+	// the health pages read applier.
 	mu struct {
 		sync.Mutex
 		applier applierProgress
@@ -62,11 +68,13 @@ type healthMonitor struct {
 // applierProgress measures by the periodic checks whether the applier hangs, and how late it is.
 type applierProgress struct {
 	applied uint64 // the index of the last applied entry, at the last check
+
 	// stalledChecks is the number of consecutive checks that found entries to apply, but no
 	// progress.
 	stalledChecks int
 
 	target uint64 // the index of a committed entry, which the checks wait for
+
 	// lateChecks is the number of checks since target was chosen.
 	lateChecks int
 }
@@ -78,6 +86,7 @@ func (p *applierProgress) update(committed, applied uint64) {
 	if applied != p.applied || applied >= committed {
 		p.applied, p.stalledChecks = applied, 0
 	}
+
 	p.lateChecks++
 	if applied >= p.target { // target is applied, so the newest committed entry is the next target
 		p.target, p.lateChecks = committed, 0
@@ -98,6 +107,7 @@ func (s *servingStatus) recordCheck(faulty bool) (changed bool) {
 		s.streak = 0
 		return false
 	}
+
 	s.streak++
 	threshold := failureThreshold
 	if s.unhealthy {
@@ -106,6 +116,7 @@ func (s *servingStatus) recordCheck(faulty bool) (changed bool) {
 	if s.streak < threshold {
 		return false
 	}
+
 	s.unhealthy, s.streak = faulty, 0
 	return true
 }
@@ -122,6 +133,7 @@ func (m *healthMonitor) checkOnce() {
 	st := m.status()
 	m.updateProgress(&st)
 	fault := errors.Join(m.checkDiskStall(), m.checkApplyLag(), m.checkLeftBehind())
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	// A single voter always counts as healthy. Its clients have no other member to use, so it is
@@ -129,6 +141,7 @@ func (m *healthMonitor) checkOnce() {
 	if !m.mu.serving.recordCheck(fault != nil && len(st.Voters) > 1) {
 		return
 	}
+
 	m.setServing(!m.mu.serving.unhealthy)
 	if m.mu.serving.unhealthy {
 		m.lg.Warn("this member is unhealthy; gRPC's health service directs clients to the others", zap.Error(fault))
@@ -209,7 +222,7 @@ func (m *Member) healthChecks() httpapi.Checks {
 	}
 }
 
-// checkLeftBehind implements the field of healthMonitor.
+// checkLeftBehind implements healthMonitor.checkLeftBehind.
 func (m *Member) checkLeftBehind() error {
 	return errors.Join(m.disks.CheckLeftBehind(), m.checkAudit())
 }

@@ -16,25 +16,42 @@ import (
 
 // lifecycle starts and stops the goroutines of a member.
 type lifecycle struct {
-	lg          *zap.Logger
+	lg *zap.Logger
+
+	// ready is closed when the member serves clients. done is closed when it has stopped.
 	ready, done chan struct{}
+
 	// stopping is closed when the member begins to stop. It still answers requests in flight then.
 	stopping chan struct{}
-	stopOnce sync.Once   // closes stopping
-	failure  chan error  // has room for the first error that stops the member
-	err      error       // valid after done is closed
-	started  atomic.Bool // the goroutines are started
 
-	// The goroutines, in the order in which they stop.
+	stopOnce sync.Once // closes stopping
+
+	// failure buffers the first error that stops the member. supervise receives it.
+	failure chan error
+
+	// err is the result of Err. Only supervise writes it, before it closes done.
+	err error
+
+	// started is set when startParts begins to start the goroutines.
+	started atomic.Bool
+
+	// background and core hold the goroutines of the parts. core has consensus and the applier, and
+	// stops after background.
 	background, core group
+
 	// lateClose runs closeLate, which may end after done is closed.
 	lateClose sync.WaitGroup
 }
 
 func newLifecycle(lg *zap.Logger) *lifecycle {
 	return &lifecycle{
-		lg: lg, ready: make(chan struct{}), done: make(chan struct{}), stopping: make(chan struct{}),
-		failure: make(chan error, 1), background: newGroup(), core: newGroup(),
+		lg:         lg,
+		ready:      make(chan struct{}),
+		done:       make(chan struct{}),
+		stopping:   make(chan struct{}),
+		failure:    make(chan error, 1),
+		background: newGroup(),
+		core:       newGroup(),
 	}
 }
 
@@ -113,6 +130,7 @@ func (g *group) stopWithin(timeout time.Duration) bool {
 		defer close(ended)
 		g.Wait()
 	}()
+
 	timer := time.NewTimer(timeout)
 	defer timer.Stop()
 	select {
@@ -142,6 +160,7 @@ const failedStopTimeout = time.Second
 func (m *Member) shutdown(failed bool) {
 	m.stopOnce.Do(func() { close(m.stopping) })
 	m.lg.Info("closing etcd server", zap.String("name", m.cfg.Name), zap.String("data-dir", m.cfg.DataDir))
+
 	timeout := m.requestTimeout
 	if failed {
 		timeout = failedStopTimeout
@@ -150,17 +169,20 @@ func (m *Member) shutdown(failed bool) {
 		m.lessor.CheckpointAll()
 		m.operator.ResignLeadership()
 	}
+
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	if err := m.frontend.shutdownClients(ctx); err != nil {
 		m.lg.Warn("some requests were cut off", zap.Error(err))
 	}
+
 	if !failed {
 		if m.IsLeader() {
 			m.operator.ResignLeadership() // the first attempt has failed, or this member was elected again
 		}
 		m.Halt()
 	}
+
 	if failed {
 		if !m.background.stopWithin(failedStopTimeout) || !m.core.stopWithin(failedStopTimeout) {
 			m.lg.Error(
@@ -176,6 +198,8 @@ func (m *Member) shutdown(failed bool) {
 		if err := m.flusher.Flush(); err != nil {
 			m.fail(err)
 		}
+
+		// The applier must have ended before archiveRest runs.
 		m.core.stop()
 		m.archiving.archiveRest()
 		m.history.saveWriters()
@@ -183,6 +207,7 @@ func (m *Member) shutdown(failed bool) {
 			m.keyIndex.Write()
 		}
 	}
+
 	m.disconnectPeers()
 	m.closeAudit(failed)
 	if err := m.close(); err != nil {
@@ -222,9 +247,10 @@ func (m *Member) disconnectPeers() {
 // opened, because Open calls it after an error.
 func (m *Member) close() error {
 	var errs []error
-	if m.log != nil { // else consensus has closed it
+	if m.log != nil { // otherwise consensus has closed it
 		errs = append(errs, m.log.Close())
 	}
+
 	if m.defragmenter != nil {
 		m.defragmenter.Stop()
 	}
@@ -237,6 +263,7 @@ func (m *Member) close() error {
 	if err := errors.Join(errs...); err == nil && m.defragmenter != nil {
 		m.defragmenter.Wait() // a running compaction ends because the engine is closed
 	}
+
 	if m.archiving != nil {
 		errs = append(errs, m.archiving.close())
 	}
@@ -246,7 +273,7 @@ func (m *Member) close() error {
 	return errors.Join(errs...)
 }
 
-// abortOpen closes everything that was opened before Open has failed.
+// abortOpen closes everything that Open had opened before it failed.
 func (m *Member) abortOpen() error {
 	m.background.stop()
 	m.core.stop()
@@ -270,8 +297,10 @@ type StartPart int
 const (
 	// PartListeners is the addresses to listen at.
 	PartListeners StartPart = iota + 1
+
 	// PartCertificates is the certificates, keys and authorities for TLS.
 	PartCertificates
+
 	// PartData is the data directory and its files.
 	PartData
 )

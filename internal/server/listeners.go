@@ -25,15 +25,16 @@ import (
 	"github.com/dolmen-io/dolmen/internal/server/start"
 )
 
-// listeners has the bound addresses of a member, and the TLS certificates for them.
+// listeners holds the bound addresses of a member, and their TLS certificates.
 type listeners struct {
 	lg       *zap.Logger
 	registry *prometheus.Registry // gets the metrics of certificates
 
 	Client, ClientHTTP, Metrics, Peer []*listener
 
-	// The certificates of the listeners with TLS; nil if there are none.
+	// ClientTLS and PeerTLS hold the certificates. Each is nil if its role has none.
 	ClientTLS, PeerTLS *certs.Store
+
 	// PeerDialer opens all connections to other members, with PeerTLS. LoadCertificates sets it.
 	PeerDialer *peers.Dialer
 }
@@ -42,6 +43,7 @@ type listeners struct {
 type listener struct {
 	net.Listener
 	URL url.URL // the first URL with this address
+
 	// Plain enables connections without TLS, and Secure enables connections with TLS. Both may be
 	// set.
 	Plain, Secure bool
@@ -95,6 +97,7 @@ func listen(cfg *config.Config, lg *zap.Logger) (l *listeners, err error) {
 				(*group.into)[same].enableScheme(u)
 				continue
 			}
+
 			ln, err := bind(u, socketOptions(cfg))
 			if err != nil {
 				return nil, errors.Join(fmt.Errorf("listen on %s of %s: %w", u.String(), group.flag, err), l.Close())
@@ -134,6 +137,7 @@ func bind(u url.URL, options []int) (net.Listener, error) {
 		}}
 		return lc.Listen(context.Background(), "tcp", u.Host)
 	}
+
 	path := config.BindAddress(u)
 	if c, err := net.Dial("unix", path); err == nil {
 		return nil, errors.Join(errors.New("the socket is in use"), c.Close())
@@ -192,6 +196,7 @@ func (l *listeners) LoadCertificates(cfg *config.Config) (err error) {
 			return err
 		}
 	}
+
 	// Connections to other members need the certificates even if this member's own peer URLs do not
 	// use TLS.
 	if cfg.PeerTLS.HasCertificate() || cfg.PeerTLS.AutoTLS {
@@ -221,10 +226,10 @@ func (l *listeners) openCertificates(
 		if err != nil {
 			return nil, fmt.Errorf("failed to get %s self-signed certs: %w", role, err)
 		}
-		// No trusted authority is set, because the certificates of other members are self-signed
-		// too.
+		// No trusted CA is set, because the certificates of other members are self-signed too.
 		t = config.TLS{CertFile: certFile, KeyFile: keyFile}
 	}
+
 	suites, err := cfg.CipherSuiteIDs()
 	if err != nil {
 		return nil, err
@@ -233,6 +238,7 @@ func (l *listeners) openCertificates(
 	if err != nil {
 		return nil, err
 	}
+
 	l.lg.Info("starting with "+role+" TLS",
 		zap.String("tls-info",
 			fmt.Sprintf(
@@ -243,19 +249,32 @@ func (l *listeners) openCertificates(
 	store, err := certs.Open(certs.Config{
 		Role: role,
 		Files: certs.Files{
-			CertFile: t.CertFile, KeyFile: t.KeyFile, ClientCertFile: t.ClientCertFile, ClientKeyFile: t.ClientKeyFile,
-			TrustedCAFile: t.TrustedCAFile, CRLFile: t.CRLFile, OtherCRLFile: otherCRLFile(cfg, role),
+			CertFile:       t.CertFile,
+			KeyFile:        t.KeyFile,
+			ClientCertFile: t.ClientCertFile,
+			ClientKeyFile:  t.ClientKeyFile,
+			TrustedCAFile:  t.TrustedCAFile,
+			CRLFile:        t.CRLFile,
+			OtherCRLFile:   otherCRLFile(cfg, role),
 		},
-		ClientCertAuth: t.ClientCertAuth,
-		AllowedCNs:     t.AllowedCNs, AllowedHostnames: t.AllowedHostnames,
-		TrustAnyServer: generated, ServerName: serverName(cfg, role),
-		EndsWithAuthority: role == "peer" || cfg.StrictSecurity, EndsAtExpiry: role == "client" && cfg.StrictSecurity,
-		CipherSuites: suites, MinVersion: lowest, MaxVersion: highest,
-		Logger: l.lg, Now: time.Now, Resolver: net.DefaultResolver,
+		ClientCertAuth:    t.ClientCertAuth,
+		AllowedCNs:        t.AllowedCNs,
+		AllowedHostnames:  t.AllowedHostnames,
+		TrustAnyServer:    generated,
+		ServerName:        serverName(cfg, role),
+		EndsWithAuthority: role == "peer" || cfg.StrictSecurity,
+		EndsAtExpiry:      role == "client" && cfg.StrictSecurity,
+		CipherSuites:      suites,
+		MinVersion:        lowest,
+		MaxVersion:        highest,
+		Logger:            l.lg,
+		Now:               time.Now,
+		Resolver:          net.DefaultResolver,
 	})
 	if err != nil {
 		return nil, err
 	}
+
 	if err := l.registry.Register(store); err != nil {
 		return nil, fmt.Errorf("register metrics of certificates: %w", err)
 	}

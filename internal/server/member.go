@@ -2,9 +2,9 @@
 // of the member, runs their goroutines, and stops them in reverse order. No other package knows all
 // parts.
 //
-// A write goes this way: etcdapi calls Propose, which registers the request and hands it to
+// A write takes this path: etcdapi calls Propose, which registers the request and passes it to
 // consensus. The log writer makes it durable. The applier takes it from consensus, applies it to
-// the state, publishes its events to the watch hub, and gives the result to the proposer.
+// the state, publishes its events to the watch hub, and returns the result to the proposer.
 package server
 
 import (
@@ -54,32 +54,48 @@ type Member struct {
 	cons    *consensus.Node
 	applier *member.Applier
 	lessor  *member.Lessor
+
 	// unappliedLeases is written by consensus and read by the lessor.
 	unappliedLeases member.UnappliedLeases
-	metrics         *metrics.Recorder
-	history         *revisionHistory
+
+	metrics *metrics.Recorder
+	history *revisionHistory
 }
 
 // settings are the configuration of a member.
 type settings struct {
 	cfg *config.Config
+
 	// live has the settings that Reload changes.
 	live *live.Current
-	// reloaded is the configuration of the last Reload, or of the start. Only Reload uses it.
+
+	// reloaded is the configuration of the last Reload, or of the start. Only Reload uses it, and
+	// its calls do not overlap.
 	reloaded config.Config
+
 	// requestTimeout is the timeout of a request.
 	requestTimeout time.Duration
-	memory         machine.Budget
+
+	memory machine.Budget
 }
 
 // origin is the state from which this start began.
 type origin struct {
-	id       start.Identity
-	forced   bool            // this start has made the member the only one of its cluster (--force-new-cluster)
-	firstRun *start.FirstRun // nil unless the member has begun without data
+	id start.Identity
+
+	// forced is true if this start has made the member the only one of its cluster
+	// (--force-new-cluster).
+	forced bool
+
+	// firstRun is nil unless the member has started without data.
+	firstRun *start.FirstRun
+
 	// candidate says how the member has found its cluster, see --join.
 	candidate start.Candidate
-	logged    state.LoggedMembers // the members according to the raft log that existed before the start
+
+	// logged has the members according to the raft log that existed before the start.
+	logged state.LoggedMembers
+
 	// replayEnd is the index of the last entry that the raft log had before the start.
 	replayEnd uint64
 }
@@ -90,8 +106,9 @@ type peering struct {
 	peerClient *peers.Client
 	network    *network // nil in tests that have other peers
 	resolver   config.SRVResolver
-	// lastJoinRequest is when another machine has last asked this member to let it join the
-	// cluster, in Unix nanoseconds.
+
+	// lastJoinRequest is the time of the last join request from another machine, in Unix
+	// nanoseconds. The join handler writes it, and mayVote reads it.
 	lastJoinRequest atomic.Int64
 }
 
@@ -141,13 +158,17 @@ func OpenWithConsole(
 // environment has the disk, the network and the memory that a member uses. Tests replace them.
 type environment struct {
 	disk diskOpener
+
 	// wrapLog wraps the raft log of the disk, for tests that watch or delay its writes. It is nil
 	// otherwise.
 	wrapLog func(consensus.Log) consensus.Log
+
 	// peers are the other members. If it is nil, the member connects to them over the network.
-	peers    member.Peers
+	peers member.Peers
+
 	resolver config.SRVResolver
 	memory   machine.Memory
+
 	// newConsole is nil if the program has no console.
 	newConsole host.NewConsole
 }
@@ -161,9 +182,11 @@ func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, in enviro
 		peering:   peering{peers: in.peers, resolver: in.resolver},
 		lifecycle: newLifecycle(lg),
 	}
+
 	if cfg.Console != config.ConsoleOff && in.newConsole == nil {
 		return nil, errNoConsole
 	}
+
 	settings, err := cfg.LiveSettings()
 	if err != nil {
 		return nil, err
@@ -172,17 +195,21 @@ func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, in enviro
 		return nil, err
 	}
 	m.live = live.New(settings)
+
 	if m.users, err = newUsers(cfg, lg); err != nil {
 		return nil, err
 	}
+
 	front, err := openFrontend(cfg, lg)
 	if err != nil {
 		return nil, asStartError(PartListeners, err)
 	}
 	m.frontend, m.cfg = front, front.WithBoundPorts(cfg)
+
 	m.memory = machine.DivideMemory(cfg.MemoryBudget, in.memory)
 	m.cfg.MemoryBudget = m.memory.Total
 	logMemory(lg, m.memory, in.memory)
+
 	if err := m.openParts(ctx, in); err != nil {
 		return nil, errors.Join(asDataError(err), m.abortOpen())
 	}
@@ -197,6 +224,7 @@ func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, in enviro
 		m.frontend.shutdownPeers()
 		return nil, errors.Join(err, m.abortOpen())
 	}
+
 	m.frontend.openConsole(m.cfg, in.newConsole)
 	m.startParts()
 	return m, nil
@@ -211,6 +239,7 @@ func (m *Member) openParts(ctx context.Context, in environment) (err error) {
 	if err := m.frontend.LoadCertificates(m.cfg); err != nil {
 		return asStartError(PartCertificates, err)
 	}
+
 	eng, err := m.disk.OpenEngine(m.fail)
 	if err != nil {
 		return asStartError(PartData, err)
@@ -219,15 +248,18 @@ func (m *Member) openParts(ctx context.Context, in environment) (err error) {
 	if m.state, err = m.openState(); err != nil {
 		return asStartError(PartData, err)
 	}
+
 	applied := m.state.Applied()
-	// bootstrap changes it
+	// Read the time of the log's last write now, because bootstrap changes it.
 	logTime := datadir.ReadLogTime(m.disk.FileSystem(), datadir.WALDir(m.cfg.DataDir, m.cfg.WALDir), time.Now())
+
 	client := peers.NewClient(m.lg, m.requestTimeout, m.frontend.PeerDialer)
 	defer client.CloseIdleConnections()
 	from, err := m.bootstrap(ctx, client, applied)
 	if err != nil {
 		return err
 	}
+
 	m.shared = newSharedSettings(m)
 	m.archiving = newArchiving(m, from.Consensus.Entries, logTime, applied.Index)
 	m.peerClient = client.InCluster(m.id.Cluster, func(string, string) {})
@@ -241,6 +273,7 @@ func (m *Member) openParts(ctx context.Context, in environment) (err error) {
 		}
 		from.Consensus.Transport = m.network.transport
 	}
+
 	if in.wrapLog != nil {
 		from.Consensus.Log = in.wrapLog(from.Consensus.Log)
 	}
@@ -248,6 +281,7 @@ func (m *Member) openParts(ctx context.Context, in environment) (err error) {
 		return err
 	}
 	m.logStart(applied)
+
 	if err := m.buildParts(); err != nil {
 		return err
 	}
@@ -256,6 +290,7 @@ func (m *Member) openParts(ctx context.Context, in environment) (err error) {
 			return err
 		}
 	}
+
 	return m.frontend.buildServers(m)
 }
 
@@ -279,9 +314,11 @@ func (m *Member) bootstrap(
 		return from, err
 	}
 	m.id, m.log = from.Identity, from.Consensus.Log
+
 	if m.candidate, err = start.ReadCandidate(m.disk.FileSystem(), memberDirectory(m.cfg)); err != nil {
 		return from, err
 	}
+
 	if from.Reopened {
 		v := m.state.AcquireView()
 		err := starter.CheckRestartFlags(m.id.Member, v.Members)
@@ -293,13 +330,15 @@ func (m *Member) bootstrap(
 	if err := starter.CheckAlone(ctx, m.eng, from); err != nil {
 		return from, err
 	}
+
 	revision, _ := m.state.Revisions()
 	if m.forced, err = starter.ForceOnce(ctx, m.eng, revision, &from); err != nil {
 		return from, err
 	}
+
 	committed := max(from.Consensus.HardState.GetCommit(), applied.Index)
 	if from.Consensus.HardState == nil {
-		// a new log begins with a committed entry for each initial member
+		// A new log begins with a committed entry for each initial member.
 		committed = uint64(len(from.Consensus.Bootstrap))
 	}
 	m.firstRun, m.logged = from.FirstRun, state.ReadLoggedMembers(committed, from.Consensus.Entries)
@@ -330,28 +369,36 @@ func (m *Member) buildParts() (err error) {
 		ProgressInterval: m.cfg.WatchProgressNotifyInterval,
 		Budget:           m.responseBudget,
 	})
+
 	m.flusher = member.NewFlusher(m.lg, m.eng, m.archiving.cutLog, member.FlushPolicy{
-		Entries: m.cfg.SnapshotCount, Bytes: flushThreshold(m.disk), CatchUpEntries: m.cfg.SnapshotCatchUpEntries,
-		HasRoom: func() bool { room, err := m.disk.Space(); return err != nil || !room.DataFull },
+		Entries:        m.cfg.SnapshotCount,
+		Bytes:          flushThreshold(m.disk),
+		CatchUpEntries: m.cfg.SnapshotCatchUpEntries,
+		HasRoom:        func() bool { room, err := m.disk.Space(); return err != nil || !room.DataFull },
 	})
 	m.disks = m.newDiskMonitor()
+
 	m.backups = snapshots.NewBackup(m.snapshotSource(), m.stopping)
 	m.clients = &limit.Clients{}
 	m.leaseOwners = etcdapi.NewLeaseOwners(m.state, m.requestTimeout)
+
 	shared := member.Config{
-		Logger:    m.lg,
-		Live:      m.live,
-		ClusterID: m.id.Cluster,
-		MemberID:  m.id.Member,
-		State:     m.state,
-		Consensus: m.cons,
-		Peers:     m.peers,
-		Disks:     m.disks, RequestTimeout: m.requestTimeout, ElectionTimeout: m.cfg.ElectionTimeout,
+		Logger:          m.lg,
+		Live:            m.live,
+		ClusterID:       m.id.Cluster,
+		MemberID:        m.id.Member,
+		State:           m.state,
+		Consensus:       m.cons,
+		Peers:           m.peers,
+		Disks:           m.disks,
+		RequestTimeout:  m.requestTimeout,
+		ElectionTimeout: m.cfg.ElectionTimeout,
 	}
 	m.Tracker = member.NewTracker(shared, m.metrics.RecordProposal)
 	m.forwarder = m.newForwarder(shared)
 	m.defragmenter = member.NewDefragmenter(m.lg, m.eng)
 	m.history = newRevisionHistory(m)
+
 	m.operator = &member.Operator{
 		Config:            shared,
 		Requests:          m.Tracker,
@@ -359,13 +406,20 @@ func (m *Member) buildParts() (err error) {
 		Defragmenter:      m.defragmenter,
 	}
 	m.lessor = member.NewLessor(member.LessorConfig{
-		Config: shared, Requests: m.Tracker, CheckInterval: m.cfg.LeaseCheckInterval, Stopping: m.stopping,
-		OnRenewed: m.metrics.Leases.Renewed, OnExpired: m.metrics.Leases.Expired, Unapplied: &m.unappliedLeases,
+		Config:        shared,
+		Requests:      m.Tracker,
+		CheckInterval: m.cfg.LeaseCheckInterval,
+		Stopping:      m.stopping,
+		OnRenewed:     m.metrics.Leases.Renewed,
+		OnExpired:     m.metrics.Leases.Expired,
+		Unapplied:     &m.unappliedLeases,
 	})
 	m.applier = m.newApplier(shared)
+
 	if !engines.IsInMemory(m.cfg.StorageEngine) {
 		m.keyIndex = member.NewKeyIndexWriter(m.applier, m.disk.FileSystem(), m.disk.IndexFile, m.keyIndexRevision)
 	}
+
 	m.health = &healthMonitor{
 		lg:                 m.lg,
 		status:             m.cons.Status,
@@ -375,11 +429,19 @@ func (m *Member) buildParts() (err error) {
 		maxLateChecks:      int(m.requestTimeout / checkInterval),
 	}
 	m.clocks = newClocks(clocksConfig{
-		Logger: m.lg, OtherMembers: m.otherMembers, Difference: m.peerClient.ClockDifference,
-		Backup: m.archiving.clock, ReadTarget: m.archiving.readTargetClock, HasLeader: m.KnowsLeader,
+		Logger:       m.lg,
+		OtherMembers: m.otherMembers,
+		Difference:   m.peerClient.ClockDifference,
+		Backup:       m.archiving.clock,
+		ReadTarget:   m.archiving.readTargetClock,
+		HasLeader:    m.KnowsLeader,
 	})
 	m.versions, err = member.NewVersionMonitor(member.VersionConfig{
-		Config: shared, ServerVersion: serverVersion, Requests: m.Tracker, Lessor: m.lessor, Flusher: m.flusher,
+		Config:                 shared,
+		ServerVersion:          serverVersion,
+		Requests:               m.Tracker,
+		Lessor:                 m.lessor,
+		Flusher:                m.flusher,
 		DowngradeCheckInterval: m.cfg.DowngradeCheckTime,
 	})
 	return err
@@ -400,8 +462,10 @@ func (m *Member) startParts() {
 		successors := &member.SuccessorFinder{Config: m.operator.Config, AwaitCaughtUp: m.peerClient.AwaitCaughtUp}
 		m.startPart(&m.background, "successors", successors.Run)
 	}
+
 	m.startPart(&m.core, "consensus", m.cons.Run)
 	m.startPart(&m.core, "applier", func(context.Context) error { return m.applier.Run() })
+
 	m.startPart(&m.background, "watch", m.hub.Run)
 	m.startPart(&m.background, "slow readers", m.endSlowResponses)
 	m.startPart(&m.background, "flush", m.flusher.Run)
@@ -414,6 +478,7 @@ func (m *Member) startParts() {
 	m.startPart(&m.background, "snapshots for clients", m.backups.Run)
 	m.startPart(&m.background, "settings of the backup", m.archiving.run)
 	m.startPart(&m.background, "leases", m.lessor.Run)
+
 	if m.firstRun != nil {
 		m.startPart(&m.background, "first run", m.firstRun.Run)
 	}
@@ -432,6 +497,7 @@ func (m *Member) startParts() {
 	if m.candidate.Joins {
 		m.startPart(&m.background, "promotion", m.requestVote)
 	}
+
 	m.startPart(&m.background, "revoked certificates", m.frontend.closeDistrusted)
 	m.startPart(&m.background, "revoked watches", m.frontend.endRevokedWatches)
 	m.startPart(&m.background, "tokens", m.users.maintainTokens)
@@ -446,6 +512,7 @@ func (m *Member) startParts() {
 	m.startPart(&m.background, "health", m.health.run)
 	m.startPart(&m.background, "versions", m.versions.Run)
 	m.startPart(&m.background, "times of revisions", m.history.run)
+
 	m.frontend.serveClients(m)
 	go m.supervise()
 }
@@ -478,13 +545,21 @@ func (m *Member) Status() request.MemberStatus {
 	st := m.cons.Status()
 	v := m.state.AcquireView()
 	defer v.Release()
+
 	total, inUse := m.databaseSizes()
 	down := v.Members.Downgrade()
 	return request.MemberStatus{
-		Version: serverVersion, StorageVersion: m.versions.StorageVersion(),
-		DiskBytes: total, LiveBytes: inUse, QuotaBytes: m.QuotaBytes(),
-		Leader: st.Lead, RaftIndex: st.Commit, RaftApplied: v.Applied.Index, IsLearner: st.IsLearner,
-		DowngradeEnabled: down.Enabled, DowngradeTarget: down.TargetVersion,
-		DiskProblems: m.disks.Problems(),
+		Version:          serverVersion,
+		StorageVersion:   m.versions.StorageVersion(),
+		DiskBytes:        total,
+		LiveBytes:        inUse,
+		QuotaBytes:       m.QuotaBytes(),
+		Leader:           st.Lead,
+		RaftIndex:        st.Commit,
+		RaftApplied:      v.Applied.Index,
+		IsLearner:        st.IsLearner,
+		DowngradeEnabled: down.Enabled,
+		DowngradeTarget:  down.TargetVersion,
+		DiskProblems:     m.disks.Problems(),
 	}
 }

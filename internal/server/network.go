@@ -34,14 +34,20 @@ type network struct {
 	*peers.Client
 	m         *Member
 	transport *peers.Transport
+
 	// initialMembers are the members that this one knew at the start and that are not in its state
-	// yet: those of a new cluster, or of the cluster that it joins.
+	// yet: those of a new cluster, or of the cluster that it joins. After the start, only the
+	// applier uses it.
 	initialMembers []membership.Member
+
 	// removed are the members whose removal was committed but not applied at the start. Their
-	// messages are refused, because after --force-new-cluster they may have another log.
+	// messages are refused, because after --force-new-cluster they may have another log. The slice
+	// never changes.
 	removed []uint64
-	// selfRemoved is closed when the removal of this member is applied.
+
+	// selfRemoved is closed by the applier when it has applied the removal of this member.
 	selfRemoved chan struct{}
+
 	// sender and receiver are nil until consensus is open.
 	sender   *snapshots.Sender
 	receiver *snapshots.Receiver
@@ -55,19 +61,28 @@ func (m *Member) openNetwork(client *peers.Client, initialMembers []membership.M
 	if err := errors.Join(os.RemoveAll(dir), files.OS().MkdirAll(dir, files.DirMode)); err != nil {
 		return fmt.Errorf("make a directory for snapshots of other members: %w", err)
 	}
+
 	n := &network{
-		m: m, initialMembers: slices.Clone(initialMembers), removed: removed, selfRemoved: make(chan struct{}),
+		m:              m,
+		initialMembers: slices.Clone(initialMembers),
+		removed:        removed,
+		selfRemoved:    make(chan struct{}),
 	}
 	var err error
 	n.transport, err = peers.NewTransport(peers.TransportConfig{
-		MemberID: m.id.Member, ClusterID: m.id.Cluster, URLs: types.URLs(m.cfg.AdvertisePeerURLs).StringSlice(),
+		MemberID:    m.id.Member,
+		ClusterID:   m.id.Cluster,
+		URLs:        types.URLs(m.cfg.AdvertisePeerURLs).StringSlice(),
 		Dialer:      m.frontend.PeerDialer,
 		DialTimeout: time.Second + m.cfg.ElectionTimeout, // etcd's
-		Dir:         dir, Member: n, Logger: m.lg,
+		Dir:         dir,
+		Member:      n,
+		Logger:      m.lg,
 	})
 	if err != nil {
 		return err
 	}
+
 	n.Client = client.InCluster(m.id.Cluster, n.transport.ReportClusterMismatch)
 	m.peerClient, m.network, m.peers = n.Client, n, n
 	return nil
@@ -80,13 +95,25 @@ func (n *network) openSnapshots() error {
 	if !able {
 		return errors.New("this disk cannot hold the snapshots of other members")
 	}
+
 	n.sender = snapshots.NewSender(snapshots.SenderConfig{
-		Source: n.m.snapshotSource(), MaxLearners: n.m.cfg.MaxLearners, Consensus: n.m.cons, Transport: n.transport,
-		CheckRunsDolmen: n.checkRunsDolmen, IsDiskFull: n.m.disks.IsFull, RecordExport: n.m.auditSentSnapshot,
+		Source:          n.m.snapshotSource(),
+		MaxLearners:     n.m.cfg.MaxLearners,
+		Consensus:       n.m.cons,
+		Transport:       n.transport,
+		CheckRunsDolmen: n.checkRunsDolmen,
+		IsDiskFull:      n.m.disks.IsFull,
+		RecordExport:    n.m.auditSentSnapshot,
 	})
 	n.receiver = snapshots.NewReceiver(snapshots.ReceiverConfig{
-		Logger: n.m.lg, MemberID: n.m.id.Member, State: n.m.state, Engine: n.m.eng, Disk: disk, Consensus: n.m.cons,
-		AdmitSnapshot: n.m.disks.AdmitSnapshot, Fatal: n.m.fail,
+		Logger:        n.m.lg,
+		MemberID:      n.m.id.Member,
+		State:         n.m.state,
+		Engine:        n.m.eng,
+		Disk:          disk,
+		Consensus:     n.m.cons,
+		AdmitSnapshot: n.m.disks.AdmitSnapshot,
+		Fatal:         n.m.fail,
 	})
 	return nil
 }
@@ -128,6 +155,7 @@ func (n *network) updatePeers(v *membership.View) error {
 	if v.Removed(n.m.id.Member) && !member.IsClosed(n.selfRemoved) {
 		close(n.selfRemoved)
 	}
+
 	urls := map[uint64][]string{}
 	n.initialMembers = slices.DeleteFunc(n.initialMembers, func(m membership.Member) bool {
 		_, known := v.Member(m.ID)
@@ -141,6 +169,7 @@ func (n *network) updatePeers(v *membership.View) error {
 			urls[m.ID] = m.PeerURLs
 		}
 	}
+
 	err := n.transport.SetPeers(urls)
 	if errors.Is(err, peers.ErrStopped) {
 		return nil
@@ -151,7 +180,7 @@ func (n *network) updatePeers(v *membership.View) error {
 // watchRemoval stops the member when it was removed from the cluster. The member applies its
 // removal from its own log, or other members report the removal when they refuse its messages.
 func (n *network) watchRemoval(ctx context.Context) error {
-	var report error // of another member
+	var report error // set if another member has reported the removal
 	delay := time.Duration(0)
 	select {
 	case <-ctx.Done():
@@ -160,6 +189,7 @@ func (n *network) watchRemoval(ctx context.Context) error {
 	case <-n.selfRemoved:
 		delay = removalDelay // other members may still need messages of this one, for example to commit the removal
 	}
+
 	// Waiting requests would time out, because the other members refuse the messages of this one.
 	// Halt ends them with an error after which clients use another member.
 	n.m.Halt()
@@ -168,6 +198,7 @@ func (n *network) watchRemoval(ctx context.Context) error {
 	case <-ctx.Done():
 		return nil
 	}
+
 	n.m.lg.Warn("the member has been permanently removed from the cluster",
 		zap.Stringer("local-member-id", types.ID(n.m.id.Member)),
 		zap.NamedError("told", report))
@@ -176,7 +207,7 @@ func (n *network) watchRemoval(ctx context.Context) error {
 	return nil
 }
 
-// removalDelay is how long a member runs after it has applied its own removal. It is etcd's.
+// removalDelay is how long a member runs after it has applied its own removal, as in etcd.
 const removalDelay = time.Second
 
 // Step implements peers.Receiver.
@@ -213,18 +244,31 @@ func (n *network) ActiveSince(id uint64) time.Time { return n.transport.ActiveSi
 // raft messages, and those for the other requests that members make to each other.
 func (m *Member) peerHandler(mux *httpapi.Mux, services *etcdapi.Services) http.Handler {
 	registerAudited(mux, services, peers.HandlerConfig{
-		ClusterID: m.id.Cluster, Logger: m.lg, IsRunning: m.started.Load, Members: m.knownMembers, HashKV: m.hashKV,
-		AwaitCommitted: m.AwaitCommitted, Renew: m.renewForMember, TimeToLive: m.lessor.TimeToLiveLocally,
-		Downgrading: m.isDowngrading, JoinProgress: m.joinProgress, Candidate: m.candidate,
-		BackupReport: func() any { return m.archiving.report() }, ReceiveDiskReport: m.disks.Receive,
-		HasUsers: m.hasUsers, Promote: services.Promote, ErrorText: etcdapi.ErrorText,
-		Settings: func() any { return m.shared.own() },
+		ClusterID:         m.id.Cluster,
+		Logger:            m.lg,
+		IsRunning:         m.started.Load,
+		Members:           m.knownMembers,
+		HashKV:            m.hashKV,
+		AwaitCommitted:    m.AwaitCommitted,
+		Renew:             m.renewForMember,
+		TimeToLive:        m.lessor.TimeToLiveLocally,
+		Downgrading:       m.isDowngrading,
+		JoinProgress:      m.joinProgress,
+		Candidate:         m.candidate,
+		BackupReport:      func() any { return m.archiving.report() },
+		ReceiveDiskReport: m.disks.Receive,
+		HasUsers:          m.hasUsers,
+		Promote:           services.Promote,
+		ErrorText:         etcdapi.ErrorText,
+		Settings:          func() any { return m.shared.own() },
 		Join: func(ctx context.Context, isVerified bool, peerURL string) error {
 			if err := m.peerClient.CheckJoiner(ctx, isVerified, peerURL); err != nil {
 				return err
 			}
+
 			m.lastJoinRequest.Store(time.Now().UnixNano())
-			// machines ask every second, and each refusal would be in the raft log
+			// Check the limit before proposing. Machines ask every second, and each refusal would
+			// be in the raft log.
 			if countLearners(m.appliedMembers()) >= m.cfg.MaxLearners {
 				return membership.ErrTooManyLearners
 			}
@@ -232,6 +276,7 @@ func (m *Member) peerHandler(mux *httpapi.Mux, services *etcdapi.Services) http.
 		},
 	})
 	m.registerForwarding(mux)
+
 	if m.network == nil {
 		return mux
 	}
@@ -256,8 +301,8 @@ func (m *Member) limitSnapshots(next http.Handler) http.Handler {
 	})
 }
 
-// knownMembers returns the members by ascending ID, for a member that wants to join or to know
-// whether it has run before. known is false until this member has applied the log that it had at
+// knownMembers returns the members by ascending ID. Other members request them to join, or to learn
+// whether they have run before. known is false until this member has applied the log that it had at
 // the start.
 func (m *Member) knownMembers() (members []membership.Member, known bool) {
 	v := m.state.AcquireView()
@@ -289,7 +334,7 @@ func (m *Member) hasUsers() bool {
 
 // callAbsent runs start.Starter.CallAbsent.
 func (m *Member) callAbsent(ctx context.Context) error {
-	// Its own client does not count the answers of other clusters as mismatches.
+	// A separate client does not count the responses of other clusters as mismatches.
 	client := peers.NewClient(m.lg, m.requestTimeout, m.frontend.PeerDialer)
 	start.Starter{Config: m.cfg, Client: client, Resolver: m.resolver}.CallAbsent(ctx, m.id.Cluster, m.appliedMembers)
 	return nil
@@ -321,8 +366,8 @@ func (m *Member) isDowngrading(ctx context.Context) (bool, error) {
 	return v.Members.Downgrade().Enabled, nil
 }
 
-// joinProgress returns how much data of the cluster this member has received, for the time in which
-// it joins and serves no clients yet.
+// joinProgress returns how much of the cluster's data this member has received. It is of use while
+// the member joins and serves no clients yet.
 func (m *Member) joinProgress() (j peers.JoinProgress, err error) {
 	j.Received, err = dirSize(filepath.Join(memberDirectory(m.cfg), datadir.ReceivedDir))
 	j.Applied = m.state.AppliedIndex()

@@ -24,9 +24,9 @@ import (
 // serverVersion is the version of etcd that this program implements.
 var serverVersion = version.Version
 
-// publishAttributes writes the name and the client URLs of this member to the membership, which
-// every member has. From then on the other members know that this one has started.
-// publishAttributes then closes the channel of Ready, and the member begins to serve clients.
+// publishAttributes writes the name and the client URLs of this member to the replicated
+// membership. From then on the other members know that this one has started. publishAttributes then
+// closes the channel of Ready, and the member begins to serve clients.
 func (m *Member) publishAttributes(ctx context.Context) error {
 	urls := make([]string, 0, len(m.cfg.AdvertiseClientURLs))
 	for _, u := range m.cfg.AdvertiseClientURLs {
@@ -44,6 +44,7 @@ func (m *Member) publishAttributes(ctx context.Context) error {
 		self, ok := v.Members.Member(m.id.Member)
 		return ok && self.Name == m.cfg.Name && slices.Equal(self.ClientURLs, urls)
 	}
+
 	if !m.awaitMembership(ctx) {
 		return nil
 	}
@@ -51,6 +52,7 @@ func (m *Member) publishAttributes(ctx context.Context) error {
 	if ended, err := m.endFirstRun(ctx, task); !ended {
 		return err
 	}
+
 	becomeReady := sync.OnceFunc(func() { close(m.ready) })
 	// The attributes are proposed even if the state already has them. After a restart, the log may
 	// have later entries with other attributes, which are not applied yet.
@@ -59,6 +61,7 @@ func (m *Member) publishAttributes(ctx context.Context) error {
 		if err == nil && res.Err == nil && published() {
 			break
 		}
+
 		// While full disks prevent all writes, a restarted member serves reads, because the
 		// membership has its attributes from an earlier run.
 		if m.awaitsRoom() && published() {
@@ -68,6 +71,7 @@ func (m *Member) publishAttributes(ctx context.Context) error {
 			return nil
 		}
 	}
+
 	m.lg.Info("published local member to cluster through raft", zap.Stringer("local-member-id", types.ID(m.id.Member)),
 		zap.String("local-member-attributes", m.cfg.Name), zap.Strings("client-urls", urls),
 		zap.Duration("publish-timeout", m.requestTimeout))
@@ -92,6 +96,7 @@ func (m *Member) awaitMembership(ctx context.Context) bool {
 		if known {
 			return true
 		}
+
 		select {
 		case <-ctx.Done():
 			return false
@@ -105,8 +110,8 @@ func (m *Member) awaitMembership(ctx context.Context) bool {
 // no record of an earlier run of this member. This must happen before publishAttributes writes the
 // attributes, because the attributes are that record.
 //
-// ended is false if the member stops before, or if it has run before and must not run without its
-// data. In the second case err says so. task is what the caller wants to do, for log lines.
+// ended is false if the member stops first, or if it has run before and must not run without its
+// data. In the second case err says so. task names the caller's purpose in log lines.
 func (m *Member) endFirstRun(ctx context.Context, task string) (ended bool, err error) {
 	for m.firstRun != nil {
 		v, err := m.Read(ctx, true)
@@ -139,6 +144,7 @@ func (m *Member) awaitRetry(ctx context.Context, task string, err error) bool {
 	if ctx.Err() != nil || errors.Is(err, consensus.ErrStopped) {
 		return false
 	}
+
 	switch {
 	case errors.Is(err, consensus.ErrDiskFull): // the disk monitor logs it
 	case m.cons.Status().Lead == 0:
@@ -147,6 +153,7 @@ func (m *Member) awaitRetry(ctx context.Context, task string, err error) bool {
 	default:
 		m.lg.Warn("failed to "+task+"; trying again", zap.Error(err))
 	}
+
 	select {
 	case <-ctx.Done():
 		return false
@@ -158,13 +165,14 @@ func (m *Member) awaitRetry(ctx context.Context, task string, err error) bool {
 const (
 	// voteInterval is how often a learner checks whether it should have a vote.
 	voteInterval = time.Second
+
 	// joinRequestAge is how long another machine counts as waiting after its last request to join,
 	// which it repeats more often.
 	joinRequestAge = 30 * time.Second
 )
 
-// requestVote asks the leader to promote this member, which has joined the cluster as a learner by
-// itself, until it has a vote.
+// requestVote asks the leader to promote this member until it is a voter. It runs on members that
+// have joined the cluster as learners by themselves.
 func (m *Member) requestVote(ctx context.Context) error {
 	ticker := time.NewTicker(voteInterval)
 	defer ticker.Stop()
@@ -176,6 +184,7 @@ func (m *Member) requestVote(ctx context.Context) error {
 		if !self.IsLearner {
 			return nil
 		}
+
 		if member.IsClosed(m.ready) && m.mayVote(members) {
 			// The leader trusts the name only if this member has a certificate. Without users, and
 			// if the leader runs etcd, it needs none.
@@ -185,6 +194,7 @@ func (m *Member) requestVote(ctx context.Context) error {
 				m.logRefusedVote(err, members)
 			}
 		}
+
 		select {
 		case <-ctx.Done():
 			return nil
@@ -200,6 +210,7 @@ func (m *Member) logRefusedVote(err error, members []membership.Member) {
 		m.lg.Info("the leader has not promoted this learner yet; asking again", zap.Error(err))
 		return
 	}
+
 	voter := members[slices.IndexFunc(members, func(other membership.Member) bool { return !other.IsLearner })]
 	promote := start.Contact{Member: voter, HasUsers: true}.
 		Command(m.cfg, "ctl", "member", "promote", types.ID(m.id.Member).String())
@@ -207,15 +218,16 @@ func (m *Member) logRefusedVote(err error, members []membership.Member) {
 		zap.String("advice", "run "+promote))
 }
 
-// mayVote reports whether the cluster is better off if this learner gets a vote now. An even number
-// of voters survives no more losses than one voter less. So this member waits for another machine
-// to join, and until all voters are connected.
+// mayVote reports whether the cluster benefits if this learner gets a vote now. All voters must be
+// connected. An even number of voters tolerates no more failures than one voter fewer, so a learner
+// that would make the number even waits for another machine to join.
 func (m *Member) mayVote(members []membership.Member) bool {
 	for _, other := range members {
 		if !other.IsLearner && m.peers.ActiveSince(other.ID).IsZero() {
 			return false
 		}
 	}
+
 	learners := countLearners(members)
 	another := learners > 1 || time.Since(time.Unix(0, m.lastJoinRequest.Load())) < joinRequestAge
 	return (len(members)-learners)%2 == 0 || another

@@ -19,9 +19,11 @@ const (
 	// revisionTimeInterval is how often the current revision is recorded with its time. The times
 	// of revisions are as exact as that.
 	revisionTimeInterval = time.Second
+
 	// idleTimeInterval makes a member without writes skip every second sample. The samples are then
 	// two seconds apart, which is less than history.MaxGap even if one is late.
 	idleTimeInterval = 1500 * time.Millisecond
+
 	// writersInterval is how often the writers of revisions are saved. A crash loses the writers
 	// since the last save. The member learns them again if it applies the log entries of these
 	// revisions again.
@@ -33,11 +35,13 @@ const (
 type revisionHistory struct {
 	member  *Member
 	writers history.WriterIndex
+
 	// times is the index in file, nil if file is nil. Lookups read it without mu, so they never
 	// wait for a sample.
 	times atomic.Pointer[history.TimeIndex]
 
-	mu     sync.Mutex        // held while a sample is taken
+	// mu guards file and closed. It is held while a sample is taken.
+	mu     sync.Mutex
 	file   *history.TimeFile // nil until the first sample or lookup, and after an error
 	closed bool              // close was called, or the file could not be opened
 }
@@ -49,8 +53,10 @@ func newRevisionHistory(m *Member) *revisionHistory {
 	if err := r.writers.Load(m.disk.FileSystem(), r.path(datadir.WritersFile)); err != nil {
 		m.lg.Warn("this member does not know which users wrote earlier revisions", zap.Error(err))
 	}
+
 	v := m.state.AcquireView()
 	defer v.Release()
+
 	// Remove the writers of revisions that the state does not have yet. The member records them
 	// again when it applies the log entries. If the data directory is a copy that was made while
 	// the member ran, these revisions may even get other contents now.
@@ -92,8 +98,9 @@ func (r *revisionHistory) run(ctx context.Context) error {
 	defer ticker.Stop()
 	save := time.NewTicker(writersInterval)
 	defer save.Stop()
-	// waits for a leader, like the first writes. Without an earlier sample, their times would be
-	// unknown
+
+	// The first sample waits for a leader, as the first writes do. Without an earlier sample, their
+	// times would be unknown.
 	r.sample(ctx, 0)
 	for {
 		select {
@@ -114,6 +121,7 @@ func (r *revisionHistory) open() bool {
 	if r.file != nil || r.closed {
 		return r.file != nil
 	}
+
 	file, err := history.OpenTimes(r.member.disk.FileSystem(), r.path(datadir.TimesFile))
 	if err != nil {
 		r.closed = true
@@ -121,6 +129,7 @@ func (r *revisionHistory) open() bool {
 			zap.Error(err))
 		return false
 	}
+
 	r.file = file
 	r.times.Store(&file.TimeIndex)
 	return true
@@ -132,6 +141,7 @@ func (r *revisionHistory) close() {
 	defer r.mu.Unlock()
 	r.closed = true
 	r.times.Store(nil)
+
 	if r.file == nil {
 		return
 	}
@@ -141,19 +151,20 @@ func (r *revisionHistory) close() {
 	r.file = nil
 }
 
-// sample records that the current revision of the cluster is current now. It records nothing if
-// this member is not up to date, or if it has recorded the same revision less than the duration
-// idle ago.
+// sample records the cluster's current revision with the present time. It records nothing if this
+// member is not up to date, or if it recorded the same revision less than idle ago.
 func (r *revisionHistory) sample(ctx context.Context, idle time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if !r.open() {
 		return
 	}
+
 	revision, ok := r.readRevision(ctx, &r.file.TimeIndex, idle)
 	if !ok {
 		return // if this lasts, lookups report that the revisions of this time are unknown
 	}
+
 	if err := r.file.Add(time.Now(), revision); err != nil {
 		r.member.lg.Debug("could not store the time of a revision", zap.Error(err))
 	}
@@ -172,6 +183,7 @@ func (r *revisionHistory) readRevision(
 	if at, revision := x.Last(); revision == local && begun.Sub(at) < idle && !begun.Before(at) {
 		return 0, false
 	}
+
 	// The revision was current at some time between begun and the end of the read. The timeout
 	// limits this uncertainty.
 	ctx, cancel := context.WithTimeout(ctx, revisionTimeInterval)
@@ -196,6 +208,7 @@ func (r *revisionHistory) RefreshRevisions(ctx context.Context) {
 			return
 		}
 	}
+
 	if revision, ok := r.readRevision(ctx, x, revisionTimeInterval); ok {
 		x.Refresh(time.Now(), revision)
 	}

@@ -29,18 +29,24 @@ const (
 // sharedSettings compares the settings that must be equal on all members.
 type sharedSettings struct {
 	member *Member
-	flags  atomic.Pointer[telemetry.Settings] // of this member
+
+	// flags holds the settings of this member. reload replaces the map, and a stored map never
+	// changes.
+	flags atomic.Pointer[telemetry.Settings]
+
 	// others has an entry for each other member. It is nil until they were asked once. Only run
-	// replaces it, and the map never changes.
+	// replaces the map, and a stored map never changes.
 	others atomic.Pointer[map[uint64]toldSettings]
 }
 
 // toldSettings is the result of asking another member for its settings.
 type toldSettings struct {
-	// settings are those of the last answer. Members of etcd and of older versions tell none.
+	// settings come from the last response. Members of etcd and of older versions report none.
 	settings telemetry.Settings
+
 	// answers says that the member has answered the last request.
 	answers bool
+
 	// logged has the names of the differing settings in the last log line about this member.
 	logged []string
 }
@@ -149,8 +155,8 @@ func (s *sharedSettings) ask(ctx context.Context, other membership.Member, befor
 	return told
 }
 
-// recipients returns what the other members have told about their backups. asked is false until
-// all of them were asked.
+// recipients returns the backup recipients that the other members have reported. asked is false
+// until all of them were asked.
 func (s *sharedSettings) recipients() (others []writer.Recipients, asked bool) {
 	told, target := s.told(), (*s.flags.Load())["backup-to"]
 	for _, other := range s.member.otherMembers() {

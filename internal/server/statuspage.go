@@ -16,9 +16,13 @@ import (
 func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run string) *telemetry.StatusPage {
 	standing := services.StandingOf(httpapi.WithPeer(r), r)
 	page := &telemetry.StatusPage{
-		Cluster: types.ID(m.id.Cluster).String(), Member: types.ID(m.id.Member).String(), Run: run,
-		SettingsDiffer: m.shared.differ(), AuditBlocks: m.frontend.audit.IsBlocking(),
-		Forwards: m.forwarder.IsForwarding(), WrongPassword: standing == etcdapi.WrongPassword,
+		Cluster:        types.ID(m.id.Cluster).String(),
+		Member:         types.ID(m.id.Member).String(),
+		Run:            run,
+		SettingsDiffer: m.shared.differ(),
+		AuditBlocks:    m.frontend.audit.IsBlocking(),
+		Forwards:       m.forwarder.IsForwarding(),
+		WrongPassword:  standing == etcdapi.WrongPassword,
 	}
 
 	if standing >= etcdapi.User {
@@ -26,7 +30,11 @@ func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run str
 		page.AuditHead = &head
 		for _, l := range m.appliedMembers() {
 			page.Members = append(page.Members, telemetry.ListedMember{
-				ID: l.ID, Name: l.Name, PeerURLs: l.PeerURLs, ClientURLs: l.ClientURLs, IsLearner: l.IsLearner,
+				ID:         l.ID,
+				Name:       l.Name,
+				PeerURLs:   l.PeerURLs,
+				ClientURLs: l.ClientURLs,
+				IsLearner:  l.IsLearner,
 			})
 		}
 	}
@@ -38,8 +46,9 @@ func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run str
 	return page
 }
 
-// securityFacts returns what "dolmen status --security" cannot tell from the shared settings. r is
-// the request of a client, whose certificates can show that the two ports share an authority.
+// securityFacts returns the facts that "dolmen status --security" cannot derive from the shared
+// settings. r is the request of a client, whose certificates can show that the two ports share a
+// CA.
 func (m *Member) securityFacts(r *http.Request) *telemetry.SecurityFacts {
 	var shown []*x509.Certificate
 	if r.TLS != nil {

@@ -31,15 +31,19 @@ type storage struct {
 	disk disk
 	log  consensus.Log // the raft log; nil once consensus runs, which then closes it
 	eng  *engine.Swappable
+
 	// state reads and changes the data in the engine.
 	state *state.State
+
 	// keyIndexRevision is the revision of the key-index file that this start has loaded, 0 if it
 	// has loaded none.
 	keyIndexRevision int64
+
 	// keyIndex writes the next key-index file. It is nil with the memory engine, which needs no
 	// such file.
 	keyIndex *member.KeyIndexWriter
-	flusher  *member.Flusher
+
+	flusher *member.Flusher
 
 	defragmenter *member.Defragmenter
 }
@@ -48,10 +52,12 @@ type storage struct {
 // usable one, because that is much faster than reading all revisions from the engine.
 func (m *Member) openState() (*state.State, error) {
 	o := mvcc.LoadOptions{
-		Parts: runtime.GOMAXPROCS(0), Run: runParallel,
+		Parts:         runtime.GOMAXPROCS(0),
+		Run:           runParallel,
 		MaxValueBytes: m.memory.Values,
 		Progress:      func(n int64) { m.lg.Info("reading the key index", zap.Int64("keys-and-revisions", n)) },
 	}
+
 	path := m.disk.IndexFile()
 	warnUnusable := func(err error) {
 		m.lg.Warn("the saved key index cannot be used; reading all revisions instead", zap.String("path", path),
@@ -66,6 +72,7 @@ func (m *Member) openState() (*state.State, error) {
 		o.IndexFile, o.IndexRefused = index, warnUnusable
 		o.IndexRead = func(revision int64) { m.keyIndexRevision = revision }
 	}
+
 	return state.Open(m.eng, state.Config{
 		MinTTL:      minTTL(m.cfg.ElectionTimeout),
 		MaxLearners: m.cfg.MaxLearners,
@@ -113,12 +120,16 @@ type disk interface {
 	// OpenEngine opens the engine. The engine calls fatal, from any goroutine, after an error that
 	// it cannot recover from.
 	OpenEngine(fatal func(error)) (engine.Engine, error)
+
 	start.Disk
+
 	// IndexFile returns the path of the key index of the engine in use, on FileSystem. Any
 	// goroutine may call it.
 	IndexFile() string
+
 	// Space returns the free space. The error is errors.ErrUnsupported where it is unknown.
 	Space() (datadir.Space, error)
+
 	Close() error
 }
 
@@ -138,10 +149,15 @@ func openDirectory(ctx context.Context, cfg *config.Config, lg *zap.Logger) (dis
 // dataDirOptions returns the settings of a configuration that a data directory needs.
 func dataDirOptions(cfg *config.Config, lg *zap.Logger) datadir.Options {
 	o := datadir.Options{
-		Files: files.OS(), Logger: lg, DataDir: cfg.DataDir, WALDir: cfg.WALDir, Engine: cfg.StorageEngine,
-		WAL: wal.Options{UnsafeNoFsync: cfg.UnsafeNoFsync, MaxWALs: cfg.MaxWALs},
+		Files:   files.OS(),
+		Logger:  lg,
+		DataDir: cfg.DataDir,
+		WALDir:  cfg.WALDir,
+		Engine:  cfg.StorageEngine,
+		WAL:     wal.Options{UnsafeNoFsync: cfg.UnsafeNoFsync, MaxWALs: cfg.MaxWALs},
 	}
-	// the machine's memory is not needed: openWith has set the budget
+
+	// The machine's memory is not needed, because openWith has set the budget.
 	memory := machine.DivideMemory(cfg.MemoryBudget, machine.Memory{})
 	o.Engines = engines.Opener{
 		Logger:     lg,
@@ -167,9 +183,15 @@ func (m *Member) newDiskMonitor() *member.DiskMonitor {
 		report = m.network.WithTimeout(diskReportTimeout).ReportDisk
 	}
 	return member.NewDiskMonitor(member.DiskMonitorConfig{
-		Logger: m.lg, MemberID: m.id.Member, Consensus: m.cons, ElectionTimeout: m.cfg.ElectionTimeout,
-		ReadSpace: m.disk.Space, RequestFlush: m.flusher.RequestFlush, Members: m.appliedMembers,
-		IsConnected: func(id uint64) bool { return !m.peers.ActiveSince(id).IsZero() }, SendReport: report,
+		Logger:          m.lg,
+		MemberID:        m.id.Member,
+		Consensus:       m.cons,
+		ElectionTimeout: m.cfg.ElectionTimeout,
+		ReadSpace:       m.disk.Space,
+		RequestFlush:    m.flusher.RequestFlush,
+		Members:         m.appliedMembers,
+		IsConnected:     func(id uint64) bool { return !m.peers.ActiveSince(id).IsZero() },
+		SendReport:      report,
 	})
 }
 
@@ -201,8 +223,8 @@ func (m *Member) newApplier(shared member.Config) *member.Applier {
 	})
 }
 
-// turnApplied tells the other parts of the member what a turn has changed. A turn is a group of log
-// entries that the applier has applied together. The applier calls turnApplied after each turn:
+// turnApplied passes the changes of a turn to the other parts of the member. A turn is a group of
+// log entries that the applier has applied together. The applier calls turnApplied after each turn:
 // readers can already see the changes, but the requests of the turn are not answered yet.
 func (m *Member) turnApplied(entries []*raftpb.Entry, t *state.ApplyResult, now time.Time, took time.Duration) {
 	m.archiving.record(entries, t, now)

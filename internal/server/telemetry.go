@@ -35,6 +35,7 @@ func openTracer(c *config.Tracing, lg *zap.Logger) (*telemetry.Tracer, error) {
 	if !c.Enabled {
 		return nil, nil
 	}
+
 	sampling := telemetry.Sampling{PerMillion: c.SamplingRate}
 	if c.SamplingRate == 0 {
 		var err error
@@ -42,9 +43,13 @@ func openTracer(c *config.Tracing, lg *zap.Logger) (*telemetry.Tracer, error) {
 			lg.Warn("the trace sampling in the environment is ignored", zap.Error(err))
 		}
 	}
+
 	lg.Info("exporting traces", zap.String("address", c.Address), zap.Stringer("of", sampling))
 	return telemetry.NewTracer(context.Background(), telemetry.TraceOptions{
-		Address: c.Address, Service: c.ServiceName, Instance: c.InstanceID, Sampling: sampling,
+		Address:  c.Address,
+		Service:  c.ServiceName,
+		Instance: c.InstanceID,
+		Sampling: sampling,
 	})
 }
 
@@ -113,6 +118,7 @@ func (m *Member) logStart(applied state.Applied) {
 		zap.String("v2-deprecation", "write-only"),
 		zap.Uint64("applied-index", applied.Index),
 	)
+
 	if threshold := cfg.Backend.DefragThreshold; threshold > 0 {
 		size, inUse := m.databaseSizes()
 		m.lg.Info("Skipping defragmentation", zap.String("reason", "the engine frees space by itself"),
@@ -120,6 +126,7 @@ func (m *Member) logStart(applied state.Applied) {
 			zap.Int64("current-db-size-in-use-bytes", inUse),
 			zap.Uint("bootstrap-defrag-threshold-bytes", threshold<<20))
 	}
+
 	m.lg.Info("starting local member", zap.Stringer("local-member-id", types.ID(m.id.Member)),
 		zap.Stringer("cluster-id", types.ID(m.id.Cluster)))
 }

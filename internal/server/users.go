@@ -14,8 +14,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 )
 
-// users has the data about auth users that is not replicated: the tokens that were issued, and the
-// passwords that this member has verified.
+// users holds the authentication data that is not replicated: the issued tokens, and the passwords
+// that this member has verified.
 type users struct {
 	lg        *zap.Logger
 	tokens    auth.Tokens
@@ -37,6 +37,7 @@ func newUsers(cfg *config.Config, lg *zap.Logger) (*users, error) {
 	if opts.IsSimple() {
 		lg.Warn("simple token is not cryptographically signed")
 	}
+
 	u := &users{lg: lg, interval: cfg.Auth.TokenCleanupInterval}
 	u.tokens, err = auth.NewTokens(auth.TokenConfig{
 		Options:   opts,
@@ -47,6 +48,7 @@ func newUsers(cfg *config.Config, lg *zap.Logger) (*users, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	u.passwords, err = auth.NewPasswords(auth.PasswordConfig{Cost: int(cfg.Auth.BcryptCost), Random: rand.Reader})
 	if err != nil {
 		return nil, err
@@ -61,7 +63,7 @@ func newUsers(cfg *config.Config, lg *zap.Logger) (*users, error) {
 // dropReplayedLogins removes the logins that the raft log already had when this member started.
 // replayEnd is the index of the last entry of that log. The member applies these logins again, but
 // they must not make their tokens valid again: the tokens may have expired long ago, which the log
-// does not tell.
+// does not record.
 func dropReplayedLogins(changes []auth.Change, replayEnd uint64) []auth.Change {
 	return slices.DeleteFunc(changes, func(c auth.Change) bool {
 		return c.Kind == auth.Authenticated && c.Login.Index <= replayEnd
@@ -76,6 +78,7 @@ func (u *users) applyChanges(changes []auth.Change, table *auth.View, now time.T
 		u.tokens.ApplyChanges(changes, now)
 		u.passwords.ApplyChanges(changes)
 	}
+
 	if enabled := table.Enabled(); enabled != u.enabled {
 		u.enabled = enabled
 		text := "disabled authentication"
