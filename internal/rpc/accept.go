@@ -22,17 +22,17 @@ const (
 	maxAcceptBackoff = time.Second
 )
 
-// acceptor accepts the connections of a listener and prepares each on its own goroutine, so that a
-// silent connection does not delay the others. The listener must bound their number: it is to be
-// behind a LimitListener.
+// acceptor accepts the connections of a listener. It prepares each on its own goroutine, so that a
+// silent connection does not delay the others. It does not bound their number, so the listener must
+// be a LimitListener or be built on one.
 type acceptor struct {
 	listener net.Listener
-	closed   chan struct{}
+	closed   chan struct{} // closed when mu.closed is set
 
 	mu struct {
 		sync.Mutex
 		closed  bool
-		pending map[net.Conn]struct{}
+		pending map[net.Conn]struct{} // the connections that are being prepared
 	}
 }
 
@@ -51,6 +51,7 @@ func (a *acceptor) run(prepare func(context.Context, net.Conn)) error {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	defer func() { _ = a.close() }() // the reason for the end matters, not an error of closing
+
 	for {
 		conn, err := a.acceptWithRetry()
 		if err != nil {
@@ -71,10 +72,12 @@ func (a *acceptor) acceptWithRetry() (net.Conn, error) {
 		if err == nil {
 			return conn, nil
 		}
+
 		var passing interface{ Temporary() bool }
 		if !errors.As(err, &passing) || !passing.Temporary() {
 			return nil, err
 		}
+
 		timer := time.NewTimer(pause)
 		select {
 		case <-timer.C:
@@ -112,8 +115,10 @@ func (a *acceptor) close() error {
 	if a.mu.closed {
 		return nil
 	}
+
 	a.mu.closed = true
 	close(a.closed)
+
 	err := a.listener.Close()
 	for conn := range a.mu.pending {
 		_ = conn.Close() // the goroutine that prepares it gets an error and ends
@@ -163,9 +168,11 @@ func (b *branchListener) Addr() net.Addr { return b.addr }
 const (
 	// preface is the beginning of every HTTP/2 connection (RFC 9113, 3.4).
 	preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+
 	// handshakeRecord is the first byte of every TLS connection (RFC 8446, 5.1). No HTTP request
 	// begins with this byte.
 	handshakeRecord = 22
+
 	// sniffTimeout is how long a client may take to send the first bytes. Clients of every
 	// supported protocol send first and at once.
 	sniffTimeout = 5 * time.Second
@@ -184,8 +191,10 @@ const (
 // splitter distributes the connections of a listener to branches by their protocol.
 type splitter struct {
 	*acceptor
+
 	// detect returns the protocol of a connection, and the connection to serve.
 	detect func(net.Conn) (net.Conn, protocol, error)
+
 	// branches holds the branch of each protocol. Several protocols may share a branch; connections
 	// of a protocol without one are closed.
 	branches [protocolCount]*branchListener
@@ -216,8 +225,8 @@ func (s *splitter) dispatch(_ context.Context, conn net.Conn) {
 	detected, k, err := s.detect(conn)
 	s.untrackConn(conn)
 	if err != nil || s.branches[k] == nil || !s.branches[k].deliver(detected) {
-		// the client has gone, says nothing or speaks an unknown protocol, or the server is
-		// stopping: no reply would help
+		// The client has gone, is silent or speaks an unknown protocol, or the server is stopping.
+		// No response would help.
 		_ = conn.Close()
 	}
 }
@@ -236,6 +245,7 @@ func sniffProtocol(conn net.Conn) (_ net.Conn, k protocol, err error) {
 	if err := conn.SetReadDeadline(time.Now().Add(sniffTimeout)); err != nil {
 		return nil, protocolOther, err
 	}
+
 	buf := make([]byte, len(preface))
 	n := 0
 	for n < len(preface) {
@@ -248,6 +258,7 @@ func sniffProtocol(conn net.Conn) (_ net.Conn, k protocol, err error) {
 			return nil, protocolOther, err
 		}
 	}
+
 	switch {
 	case string(buf[:n]) == preface:
 		k = protocolHTTP2
@@ -299,7 +310,7 @@ func (c *sniffedConn) Read(p []byte) (int, error) {
 	return n, nil
 }
 
-// handshakeTimeout limits a TLS handshake; etcd's figure.
+// handshakeTimeout limits a TLS handshake, as in etcd.
 const handshakeTimeout = 10 * time.Second
 
 // TLSListener is a listener whose Accept returns a *tls.Conn after its TLS handshake. Handshakes
@@ -316,7 +327,7 @@ type TLSListener struct {
 	err   error // the reason for the end; valid once ended is closed
 }
 
-// NewTLSListener wraps a listener, which is to be a LimitListener: that bounds the number of
+// NewTLSListener wraps a listener, which should be a LimitListener to bound the number of
 // concurrent handshakes. role names the other side in the log, "client" or "peer". NewTLSListener
 // starts a goroutine that ends with Close or when the listener fails. certificates, if not nil,
 // records the connections, to close them after a revocation.
@@ -324,8 +335,13 @@ func NewTLSListener(
 	ln net.Listener, cfg *tls.Config, certificates *certs.Store, lg *zap.Logger, role string,
 ) *TLSListener {
 	l := &TLSListener{
-		acceptor: newAcceptor(ln), ready: newBranchListener(ln.Addr()), cfg: cfg, certificates: certificates, lg: lg,
-		rejectMessage: "rejected connection on " + role + " endpoint", ended: make(chan struct{}),
+		acceptor:      newAcceptor(ln),
+		ready:         newBranchListener(ln.Addr()),
+		cfg:           cfg,
+		certificates:  certificates,
+		lg:            lg,
+		rejectMessage: "rejected connection on " + role + " endpoint",
+		ended:         make(chan struct{}),
 	}
 	go l.run()
 	return l
@@ -357,10 +373,12 @@ func (t *TLSListener) reject(conn *tls.Conn, err error) {
 	if errors.Is(err, io.EOF) || errors.Is(err, net.ErrClosed) {
 		log = t.lg.Debug // the client has disconnected, or this server is stopping: not a certificate problem
 	}
+
 	state := conn.ConnectionState()
 	fields := []zap.Field{
 		zap.String("remote-addr", conn.RemoteAddr().String()), zap.String("server-name", state.ServerName),
 	}
+
 	shown := state.PeerCertificates
 	if invalid, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
 		shown = invalid.UnverifiedCertificates
@@ -373,6 +391,7 @@ func (t *TLSListener) reject(conn *tls.Conn, err error) {
 		}
 		fields = append(fields, zap.Strings("ip-addresses", addresses), zap.Strings("dns-names", leaf.DNSNames))
 	}
+
 	log(t.rejectMessage, append(fields, certs.LogField(shown), zap.Error(err))...)
 }
 

@@ -50,6 +50,7 @@ func (s *Server) checkUnary(
 	if transport.Checked(ctx) { // the request began on its connection's reader, which has checked it
 		return handler(ctx, req)
 	}
+
 	if s.cfg.Membership.IsLearner() && !allowedOnLearner(info.FullMethod, req) {
 		return nil, rpctypes.ErrGRPCNotSupportedForLearner
 	}
@@ -79,6 +80,7 @@ func (s *Server) checkMetadata(c CallMetadata, kind string, now time.Time) (need
 	if err := s.admitRequest(c, now); err != nil {
 		return false, err
 	}
+
 	version, given := c.Field(rpctypes.MetadataClientAPIVersionKey)
 	if !given {
 		version = unknownVersion
@@ -87,9 +89,11 @@ func (s *Server) checkMetadata(c CallMetadata, kind string, now time.Time) (need
 		return false, rpctypes.ErrGRPCInvalidClientAPIVersion
 	}
 	s.metrics.countRequest(kind, version)
+
 	if v, _ := c.Field(rpctypes.MetadataRequireLeaderKey); v != rpctypes.MetadataHasLeader {
 		return false, nil
 	}
+
 	isExempt := s.cfg.Forwards
 	if kind != "unary" {
 		isExempt = s.cfg.MovesWatches
@@ -112,17 +116,20 @@ func (s *Server) checkStream(
 	if err != nil {
 		return err
 	}
+
 	if info.IsClientStream {
 		ss = s.throttleStream(ss, info.FullMethod)
 	}
 	if !needsLeader && !isEndless(info) {
 		return handler(srv, ss)
 	}
+
 	st, err := s.streams.register(ss, needsLeader, isEndless(info))
 	if err != nil {
 		return err
 	}
 	defer s.streams.unregister(st)
+
 	err = handler(srv, st)
 	if reason := st.endReason(); reason != nil {
 		return reason
@@ -163,8 +170,8 @@ func (s *Server) recoverStream(
 	return handler(srv, ss)
 }
 
-// leaderlessTicks is how many election timeouts without a leader end a stream that requires one:
-// many reconnecting streams cost more than a short wait.
+// leaderlessTicks is the number of election timeouts without a leader after which the streams that
+// require one end. A short wait costs less than many reconnecting streams.
 const leaderlessTicks = 3
 
 // cancelableStream is a gRPC stream that the server can end. Its handler must return when its
@@ -226,6 +233,7 @@ func newStreamSet() *streamSet {
 func (s *streamSet) register(ss grpc.ServerStream, needsLeader, endless bool) (*cancelableStream, error) {
 	ctx, cancel := context.WithCancelCause(ss.Context())
 	st := &cancelableStream{ServerStream: ss, ctx: ctx, cancel: cancel, needsLeader: needsLeader, endless: endless}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if endless && s.mu.stopped != nil {
@@ -271,6 +279,7 @@ func (s *streamSet) endLeaderless() {
 func (s *Server) watchLeader() {
 	ticker := time.NewTicker(s.cfg.ElectionTimeout)
 	defer ticker.Stop()
+
 	leaderless := 0
 	for {
 		select {
@@ -278,6 +287,7 @@ func (s *Server) watchLeader() {
 			return
 		case <-ticker.C:
 		}
+
 		if s.cfg.Membership.HasLeader() {
 			leaderless = 0
 			continue

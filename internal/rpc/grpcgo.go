@@ -38,6 +38,7 @@ func (s *Server) grpcOptions() []grpc.ServerOption {
 		grpc.MaxSendMsgSize(math.MaxInt32),
 		grpc.MaxConcurrentStreams(s.cfg.MaxConcurrentStreams),
 	}
+
 	if k := s.cfg.KeepAlive; k.MinTime > 0 {
 		opts = append(opts, grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: k.MinTime}))
 	}
@@ -57,8 +58,8 @@ type codec struct {
 
 func (c *codec) Name() string { return proto.Name }
 
-// Marshal implements encoding.CodecV2. grpc-go calls it where nothing recovers a panic, which would
-// end the process.
+// Marshal implements encoding.CodecV2. It recovers panics, because grpc-go does not, and a panic
+// would end the process.
 func (c *codec) Marshal(v any) (data mem.BufferSlice, err error) {
 	defer func() {
 		if p := recover(); p != nil {
@@ -67,6 +68,7 @@ func (c *codec) Marshal(v any) (data mem.BufferSlice, err error) {
 			data, err = nil, errPanic
 		}
 	}()
+
 	data, err = c.encode(v)
 	if err == nil {
 		c.sent.Add(float64(data.Len()))
@@ -81,11 +83,13 @@ func (c *codec) encode(v any) (mem.BufferSlice, error) {
 	if !ok {
 		return c.proto.Marshal(v)
 	}
+
 	size := raw.Size()
 	pool := mem.DefaultBufferPool()
 	if reservation := ReservationOf(v); reservation != nil && size > request.SmallResponse {
 		pool = newReservedBuffer(reservation)
 	}
+
 	buf := pool.Get(size)
 	if b := raw.AppendTo((*buf)[:0]); len(b) != size {
 		pool.Put(buf)
@@ -113,8 +117,8 @@ type reservedBuffer struct {
 	cleanup     runtime.Cleanup
 }
 
-// Get implements mem.BufferPool. It allocates the buffer: another one of this size is seldom needed
-// soon.
+// Get implements mem.BufferPool. It always allocates, because another buffer of this size is seldom
+// needed soon.
 func (r *reservedBuffer) Get(size int) *[]byte {
 	b := make([]byte, size)
 	return &b
@@ -144,12 +148,14 @@ func (listenerCredentials) ServerHandshake(conn net.Conn) (net.Conn, credentials
 	if !ok {
 		return newFrameConn(conn), nil, nil
 	}
+
 	state := secure.ConnectionState()
 	if state.NegotiatedProtocol != "h2" {
 		return nil, nil, errNoHTTP2
 	}
 	return newFrameConn(conn), credentials.TLSInfo{
-		State: state, CommonAuthInfo: credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity},
+		State:          state,
+		CommonAuthInfo: credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity},
 	}, nil
 }
 
@@ -226,12 +232,13 @@ func (s *Server) withGRPC(next http.Handler) http.Handler {
 // and the message's length.
 const messagePrefixSize = 5
 
-// throttledBody is the body of a gRPC request that net/http reads. grpc-go reads everything that a
-// body has at once, into buffers of 16 KiB however little they hold, and keeps them until the
-// handler asks for messages. throttledBody returns the next message only after the handler has
-// received the previous one, and fills each buffer, so that one message at a time is in memory. The
-// client is throttled by HTTP/2 flow control: net/http extends its window only for data that was
-// read.
+// throttledBody is the body of a gRPC request that net/http reads. It keeps one message at a time
+// in memory.
+//
+// grpc-go reads all available data of a body at once, into buffers of 16 KiB however little they
+// hold. It keeps them until the handler asks for messages. So throttledBody fills each buffer, and
+// returns the next message only after the handler has received the previous one. HTTP/2 flow
+// control throttles the client, because net/http extends its window only for data that was read.
 type throttledBody struct {
 	io.ReadCloser
 	next   chan struct{} // has an element if the next message may be read
@@ -261,11 +268,13 @@ func (b *throttledBody) Read(p []byte) (int, error) {
 		b.remaining -= int64(n)
 		return n, err
 	}
+
 	select {
 	case <-b.next:
 	case <-b.closed:
 		return 0, http.ErrBodyReadAfterClose
 	}
+
 	n, err := io.ReadFull(b.ReadCloser, p[:messagePrefixSize])
 	if err == nil {
 		b.remaining = int64(binary.BigEndian.Uint32(p[1:messagePrefixSize]))

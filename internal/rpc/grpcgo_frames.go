@@ -22,18 +22,21 @@ const (
 	initialConnWindow = 65535 // RFC 9113, 6.9.2
 )
 
-// frameConn is a connection that grpc-go serves. It follows the frames in both directions, because
-// responses that clients read too slowly must be aborted: grpc-go neither tells how much of a
+// frameConn is a connection that grpc-go serves. It follows the frames in both directions, so that
+// responses can be aborted if clients read them too slowly. grpc-go neither reports how much of a
 // response was sent, nor has a function that ends one.
 type frameConn struct {
 	net.Conn
+
+	// Only Read uses received, and only Write uses written.
 	received, written frameScanner
 
 	window  atomic.Int64 // flow-control window of the connection for what the client receives
 	sent    atomic.Int64 // bytes written
-	writing atomic.Bool
-	// followed is the number of elements in mu.responses, and aborted is set if one of them was
-	// ever aborted.
+	writing atomic.Bool  // a Write is in progress
+
+	// followed is the number of elements in mu.responses, for reads without the lock. aborted is
+	// set once any response was aborted.
 	followed atomic.Int64
 	aborted  atomic.Bool
 
@@ -43,7 +46,9 @@ type frameConn struct {
 		resets    []uint32                  // streams that grpc-go is to reset
 		woken     bool                      // the read deadline is set to let Read return a reset
 	}
-	reset []byte // the rest of a frame that Read returns next
+
+	// reset is the rest of an injected frame, which Read returns next. Only Read uses it.
+	reset []byte
 }
 
 func newFrameConn(conn net.Conn) *frameConn {
@@ -58,10 +63,12 @@ func (c *frameConn) RemoteAddr() net.Addr { return taggedAddr{c.Conn.RemoteAddr(
 
 // frameDelivery is the response on a stream of a frameConn.
 type frameDelivery struct {
-	conn    *frameConn
-	stream  uint32
+	conn   *frameConn
+	stream uint32
+
+	// conn.mu guards size, sent and aborted.
 	size    int64 // bytes of the response, as reserved
-	sent    int64 // guarded by conn.mu, like aborted
+	sent    int64
 	aborted bool
 }
 
@@ -85,8 +92,10 @@ func (d *frameDelivery) Progress() request.Progress {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return request.Progress{
-		// an Unsent of 0 would mean that nothing is left to send
-		Sent: d.sent, Unsent: max(d.size-d.sent, 1), ConnectionSent: c.sent.Load(),
+		// An Unsent of 0 would mean that nothing is left to send.
+		Sent:             d.sent,
+		Unsent:           max(d.size-d.sent, 1),
+		ConnectionSent:   c.sent.Load(),
 		AwaitsConnection: c.writing.Load() || c.window.Load() <= 0,
 	}
 }
@@ -101,6 +110,7 @@ func (d *frameDelivery) Abort(closeConnection bool) {
 		_ = c.Close() // grpc-go notices it
 		return
 	}
+
 	d.aborted, c.mu.woken = true, true
 	c.aborted.Store(true)
 	c.mu.resets = append(c.mu.resets, d.stream)
@@ -120,6 +130,7 @@ func (c *frameConn) Read(p []byte) (int, error) {
 			c.reset = c.reset[n:]
 			return n, nil
 		}
+
 		n, err := c.Conn.Read(p)
 		c.received.scan(p[:n], c.onReceived)
 		if n > 0 || !errors.Is(err, os.ErrDeadlineExceeded) || !c.clearWake() {
@@ -128,14 +139,15 @@ func (c *frameConn) Read(p []byte) (int, error) {
 	}
 }
 
-// nextReset returns a frame that has grpc-go reset a stream, nil if none is to be reset: a
-// WINDOW_UPDATE by nothing (RFC 9113, 6.9).
+// nextReset returns a frame that makes grpc-go reset a stream: a WINDOW_UPDATE with the increment 0
+// (RFC 9113, 6.9). It returns nil if no stream has to be reset.
 func (c *frameConn) nextReset() []byte {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if len(c.mu.resets) == 0 {
 		return nil
 	}
+
 	b := []byte{0, 0, 4, byte(http2.FrameWindowUpdate), 0}
 	b = binary.BigEndian.AppendUint32(b, c.mu.resets[0])
 	c.mu.resets = c.mu.resets[1:]
@@ -151,8 +163,8 @@ func (c *frameConn) clearWake() bool {
 	return woken && c.SetReadDeadline(time.Time{}) == nil
 }
 
-// onReceived notes how much more the client lets the connection send, and which streams it has
-// reset. part is the next piece of the frame's payload.
+// onReceived records the client's updates of the connection window, and the streams that the client
+// has reset. part is the next piece of the frame's payload.
 func (c *frameConn) onReceived(f *frameScanner, part []byte) {
 	switch {
 	case f.kind == http2.FrameWindowUpdate && f.stream == 0:
@@ -170,6 +182,7 @@ func (c *frameConn) Write(p []byte) (int, error) {
 		p = slices.Clone(p) // onWritten may change it
 	}
 	c.written.scan(p, c.onWritten)
+
 	c.writing.Store(true)
 	defer c.writing.Store(false)
 	n, err := c.Conn.Write(p)
@@ -183,11 +196,13 @@ func (c *frameConn) onWritten(f *frameScanner, part []byte) {
 	if f.kind == http2.FrameData && f.offset == 0 {
 		c.window.Add(-int64(f.length))
 	}
+
 	if c.followed.Load() == 0 {
 		return
 	}
 	ends := (f.kind == http2.FrameData || f.kind == http2.FrameHeaders) && f.flags.Has(http2.FlagDataEndStream) ||
 		f.kind == http2.FrameRSTStream
+
 	c.mu.Lock()
 	if d := c.mu.responses[f.stream]; d != nil {
 		if f.kind == http2.FrameData {
@@ -199,6 +214,7 @@ func (c *frameConn) onWritten(f *frameScanner, part []byte) {
 		}
 	}
 	c.mu.Unlock()
+
 	if ends && f.offset+len(part) == f.length {
 		c.forget(f.stream)
 	}
@@ -223,6 +239,7 @@ type frameScanner struct {
 
 	header [frameHeaderSize]byte
 	have   int // bytes of header
+
 	// The frame whose payload follows, and the number of bytes of it that were seen.
 	kind           http2.FrameType
 	flags          http2.Flags
@@ -231,7 +248,7 @@ type frameScanner struct {
 	inHeaderBlock  bool // CONTINUATION must follow
 }
 
-// betweenFrames reports whether another frame may be inserted after what was scanned.
+// betweenFrames reports whether a frame may be inserted after the scanned bytes.
 func (f *frameScanner) betweenFrames() bool {
 	return f.preface == 0 && f.have == 0 && !f.inHeaderBlock
 }
@@ -241,6 +258,7 @@ func (f *frameScanner) betweenFrames() bool {
 func (f *frameScanner) scan(p []byte, visit func(f *frameScanner, part []byte)) {
 	skipped := min(f.preface, len(p))
 	f.preface -= skipped
+
 	for p = p[skipped:]; len(p) > 0; {
 		if f.have < frameHeaderSize {
 			n := copy(f.header[f.have:], p)
@@ -253,6 +271,7 @@ func (f *frameScanner) scan(p []byte, visit func(f *frameScanner, part []byte)) 
 				continue
 			}
 		}
+
 		part := p[:min(len(p), f.length-f.offset)]
 		visit(f, part)
 		p = p[len(part):]

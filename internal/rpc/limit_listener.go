@@ -9,30 +9,39 @@ import (
 )
 
 const (
-	// maxPendingConns is the most connections of a listener that may be open but not yet
+	// maxPendingConns is the maximum number of connections of a listener that are open but not yet
 	// established. With TLS each of them takes some tens of kilobytes.
 	maxPendingConns = 8192
-	// maxPendingPerClient is the most pending connections from one address. It exceeds the number
-	// of connections that a proxy opens within a round trip and a TLS handshake, and leaves half of
-	// the places to other addresses.
+
+	// maxPendingPerClient is the maximum number of pending connections from one address. It exceeds
+	// the number of connections that a proxy opens within a round trip and a TLS handshake. It
+	// leaves half of maxPendingConns to other addresses.
 	maxPendingPerClient = maxPendingConns / 2
 )
 
 // LimitListener is a listener that bounds how many connections are open, and how many of them are
 // pending. A connection is pending until it is established: over HTTP/2 by the client's preface and
-// SETTINGS, over HTTP/1.1 by the header of a first request. When the place of a pending one is
-// needed, the oldest one is closed, and those that have sent nothing come first. An established
-// connection is never closed, even if it is idle: its client would reconnect at once.
+// SETTINGS, over HTTP/1.1 by the header of a first request.
+//
+// At a limit, the listener evicts the oldest pending connection, and prefers those that have sent
+// nothing. It never evicts an established connection, even an idle one, because its client would
+// reconnect at once.
 type LimitListener struct {
 	net.Listener
 	slots chan struct{} // has an element for each open connection; nil for any number
-	// limits of pending connections: of all addresses, and of one address
+
+	// pendingLimit limits the pending connections of all addresses, and clientPendingLimit those of
+	// one address.
 	pendingLimit, clientPendingLimit int
-	closed                           chan struct{}
-	once                             sync.Once
+
+	closed chan struct{}
+	once   sync.Once
+
 	// onEvict is called with the address of each pending connection that was evicted.
 	onEvict func(client string)
 
+	// mu guards the queues of pending connections. Each pending connection is in all, and in the
+	// queue of its address in by.
 	mu struct {
 		sync.Mutex
 		all pendingQueue
@@ -52,6 +61,7 @@ func NewLimitListener(ln net.Listener, most int, onEvict func(client string)) *L
 		closed:             make(chan struct{}),
 		onEvict:            onEvict,
 	}
+
 	if l.onEvict == nil {
 		l.onEvict = func(string) {}
 	}
@@ -60,6 +70,7 @@ func NewLimitListener(ln net.Listener, most int, onEvict func(client string)) *L
 		l.pendingLimit = min(l.pendingLimit, max(most/2, 1))
 		l.clientPendingLimit = min(l.clientPendingLimit, max(l.pendingLimit/2, 1))
 	}
+
 	l.mu.by = map[string]*pendingQueue{}
 	return l
 }
@@ -88,14 +99,16 @@ type limitedConn struct {
 	net.Conn
 	listener *LimitListener
 	client   string
-	// once guards the release of the connection's slot.
+
+	// once ensures that the connection's slot is released only once.
 	once sync.Once
+
 	// sentData is set once data was read. established is set once the listener must not evict the
 	// connection.
 	sentData, established atomic.Bool
 
-	// The listener's lock guards these. inAll and inBy are the connection's elements in the
-	// listener's lists, nil if it is in none.
+	// listener.mu guards inAll, inBy and evicted. inAll and inBy are the connection's elements in
+	// the listener's lists, nil if it is in none.
 	inAll, inBy *list.Element
 	evicted     bool
 }
@@ -106,10 +119,12 @@ func (l *LimitListener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if err := l.acquireSlot(); err != nil {
 		_ = conn.Close() // no data was read or written, so an error does not matter
 		return nil, err
 	}
+
 	c := &limitedConn{Conn: conn, listener: l, client: hostOrSubnet(conn.RemoteAddr().String())}
 	l.addPending(c)
 	return c, nil
@@ -121,16 +136,19 @@ func (l *LimitListener) acquireSlot() error {
 	if l.slots == nil {
 		return nil
 	}
+
 	select {
 	case l.slots <- struct{}{}:
 		return nil
 	default:
 	}
+
 	l.mu.Lock()
 	oldest := l.mu.all.oldest()
 	l.markEvicted(oldest)
 	l.mu.Unlock()
 	l.closeEvicted(oldest)
+
 	select {
 	case l.slots <- struct{}{}:
 		return nil
@@ -155,21 +173,26 @@ func (l *LimitListener) addPending(c *limitedConn) {
 		by = &pendingQueue{}
 		l.mu.by[c.client] = by
 	}
+
 	switch {
 	case by.len() >= l.clientPendingLimit:
 		oldest = by.oldest()
 	case l.mu.all.len() >= l.pendingLimit:
 		oldest = l.mu.all.oldest()
 	}
+
 	c.inAll, c.inBy = l.mu.all.silent.PushBack(c), by.silent.PushBack(c)
-	l.markEvicted(oldest) // after c has entered, so that by stays in use
+	// Evict only after c was added. Otherwise the queue of its address could become empty and be
+	// deleted from the map.
+	l.markEvicted(oldest)
 	l.mu.Unlock()
+
 	l.closeEvicted(oldest)
 }
 
 // markEvicted marks a pending connection as evicted, so that it cannot become established, and
-// removes it from the lists. The caller then calls closeEvicted without the lock. Called with the
-// lock; nil is ignored.
+// removes it from the lists. It ignores nil. The caller must hold l.mu, and must call closeEvicted
+// after releasing it.
 func (l *LimitListener) markEvicted(c *limitedConn) {
 	if c != nil {
 		c.evicted = true
@@ -197,11 +220,12 @@ func (l *LimitListener) establish(c *limitedConn) bool {
 	return true
 }
 
-// removePending takes a connection out of the lists. Called with the lock.
+// removePending removes a connection from the lists. The caller must hold l.mu.
 func (l *LimitListener) removePending(c *limitedConn) {
 	if c.inAll == nil {
 		return
 	}
+
 	by := l.mu.by[c.client]
 	for _, from := range []*list.List{&l.mu.all.silent, &l.mu.all.sentData} {
 		from.Remove(c.inAll) // Remove ignores elements of other lists
@@ -209,6 +233,7 @@ func (l *LimitListener) removePending(c *limitedConn) {
 	for _, from := range []*list.List{&by.silent, &by.sentData} {
 		from.Remove(c.inBy)
 	}
+
 	c.inAll, c.inBy = nil, nil
 	if by.len() == 0 {
 		delete(l.mu.by, c.client)
@@ -223,6 +248,7 @@ func (l *LimitListener) markSentData(c *limitedConn) {
 	if c.inAll == nil {
 		return
 	}
+
 	by := l.mu.by[c.client]
 	l.mu.all.silent.Remove(c.inAll)
 	by.silent.Remove(c.inBy)

@@ -32,6 +32,7 @@ func (s *Server) admitRequest(c CallMetadata, now time.Time) error {
 	if most == 0 {
 		return nil
 	}
+
 	client := ClientID(c, s.cfg.User)
 	if s.cfg.Clients.Requests.Allow(client, now, most) {
 		return nil
@@ -88,8 +89,8 @@ func hostOrSubnet(address string) string {
 	return network.String()
 }
 
-// StripPort returns the host of an address, or an address without a port, as a unix socket has,
-// unchanged.
+// StripPort returns the host of an address. An address without a port, such as that of a unix
+// socket, is returned unchanged.
 func StripPort(address string) string {
 	host, _, err := net.SplitHostPort(address)
 	if err != nil {
@@ -106,6 +107,7 @@ func (s *Server) countConnection(addr net.Addr) (leave func(), refused string) {
 	if addr.Network() == LoopbackNetwork {
 		return func() {}, ""
 	}
+
 	client, limits, counted := hostOrSubnet(addr.String()), &s.cfg.Live.Load().ClientLimits, &s.cfg.Clients.Connections
 	reached, granted := s.cfg.Clients.Acquire(counted, client, limits, limit.Connections, limit.ClientConnections)
 	switch {
@@ -124,7 +126,8 @@ type webConnLimiter struct {
 	srv *Server
 	mu  struct {
 		sync.Mutex
-		leave map[net.Conn]func()
+		leave map[net.Conn]func() // for each counted connection, the function that stops counting it
+
 		// hijacked are the connections that the HTTP server no longer tracks: websockets. They end
 		// with their handlers.
 		hijacked map[net.Conn]bool
@@ -137,10 +140,12 @@ type webConnKey struct{}
 func (s *Server) limitWebConns(web *http.Server) {
 	w, next := &webConnLimiter{srv: s}, web.Handler
 	w.mu.leave, w.mu.hijacked = map[net.Conn]func(){}, map[net.Conn]bool{}
+
 	web.ConnState = w.onConnState
 	web.ConnContext = func(ctx context.Context, c net.Conn) context.Context {
 		return context.WithValue(ctx, webConnKey{}, c)
 	}
+
 	web.Handler = http.HandlerFunc(func(rw http.ResponseWriter, r *http.Request) {
 		defer func() {
 			if c, ok := r.Context().Value(webConnKey{}).(net.Conn); ok {
@@ -235,16 +240,19 @@ func (s *throttledStream) RecvMsg(v any) error {
 	if err := s.ServerStream.RecvMsg(v); err != nil {
 		return err
 	}
+
 	slowed := false
 	for {
 		wait := s.nextDelay(time.Now())
 		if wait == 0 {
 			return nil
 		}
+
 		if !slowed { // a delayed message counts as one refusal, however long it waits
 			slowed = true
 			s.srv.cfg.Clients.CountRefusal(limit.Requests, s.client)
 		}
+
 		timer := time.NewTimer(wait)
 		select {
 		case <-timer.C:

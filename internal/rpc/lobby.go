@@ -18,6 +18,7 @@ const (
 	// lobbySize is the number of connections that can wait. A new one displaces the oldest, whose
 	// client has probably given up.
 	lobbySize = 1024
+
 	// markBytes is how far a lobby looks for its mark. It is enough for the header of an HTTP
 	// request, and for the first message of TLS.
 	markBytes = 2048
@@ -45,11 +46,15 @@ type Lobby struct {
 	}
 }
 
-// NewLobby returns a lobby that does not let connections wait if their first bytes contain mark.
-// Such connections may be without TLS if plain is true, and with TLS if secure is not nil.
+// NewLobby returns a lobby. Connections whose first bytes contain mark do not wait, but go to
+// Marked. Such connections may be without TLS if plain is true, and with TLS if secure is not nil.
 func NewLobby(ln DeadlineListener, mark string, plain bool, secure *tls.Config) *Lobby {
 	return &Lobby{
-		DeadlineListener: ln, mark: []byte(mark), marked: newBranchListener(ln.Addr()), plain: plain, secure: secure,
+		DeadlineListener: ln,
+		mark:             []byte(mark),
+		marked:           newBranchListener(ln.Addr()),
+		plain:            plain,
+		secure:           secure,
 	}
 }
 
@@ -65,6 +70,7 @@ func (l *Lobby) Run(ctx context.Context) {
 		_ = l.SetDeadline(time.Now()) // it fails only if the listener is closed
 		close(interrupted)
 	})
+
 	for {
 		conn, err := l.DeadlineListener.Accept()
 		if err != nil {
@@ -72,9 +78,12 @@ func (l *Lobby) Run(ctx context.Context) {
 		}
 		l.admit(conn)
 	}
+
 	<-interrupted
 	_ = l.SetDeadline(time.Time{})
 
+	// Interrupt the goroutines that still peek. Then clear the deadlines for the server that
+	// accepts the connections next.
 	l.setReadDeadlines(time.Now())
 	l.peeking.Wait()
 	l.setReadDeadlines(time.Time{})
@@ -88,7 +97,8 @@ func (l *Lobby) setReadDeadlines(at time.Time) {
 	}
 }
 
-// admit lets a connection wait, and passes it on to marked if its first bytes ask for that.
+// admit adds a connection to the lobby, and passes it on to marked if its first bytes contain the
+// mark.
 func (l *Lobby) admit(conn net.Conn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -169,6 +179,7 @@ func peek(conn net.Conn) (first []byte) {
 	if err != nil {
 		return nil
 	}
+
 	_ = raw.Read(func(fd uintptr) (done bool) {
 		buffer := make([]byte, markBytes)
 		n, _, err := unix.Recvfrom(int(fd), buffer, unix.MSG_PEEK)

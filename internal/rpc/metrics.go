@@ -19,9 +19,11 @@ import (
 const (
 	// maxVersionSeries bounds the series of the request counter: a client chooses its own version.
 	maxVersionSeries = 128
+
 	// maxVersionLength bounds the length of one such label; "3.7" and its like are short.
 	maxVersionLength = 64
-	otherVersion     = "other"
+
+	otherVersion = "other"
 )
 
 // metrics are the counters of this package: etcd's under etcd's names, and Dolmen's count of
@@ -35,7 +37,8 @@ type metrics struct {
 	// latest is the counter of the latest request. Most requests have the same labels, and need
 	// neither lock nor map then.
 	latest atomic.Pointer[requestCounter]
-	mu     struct {
+
+	mu struct {
 		sync.RWMutex
 		series map[series]*requestCounter
 	}
@@ -71,6 +74,7 @@ func newMetrics(registry prometheus.Registerer, extensive bool) (*metrics, error
 		}),
 	}
 	m.mu.series = make(map[series]*requestCounter)
+
 	for _, c := range append(m.grpc.collectors(), m.sent, m.received, m.requests, m.panics) {
 		if err := registry.Register(c); err != nil {
 			return nil, fmt.Errorf("rpc: register metrics: %w", err)
@@ -83,7 +87,8 @@ func newMetrics(registry prometheus.Registerer, extensive bool) (*metrics, error
 func registerTransportMetrics(registry prometheus.Registerer, t *transport.Server) error {
 	err := errors.Join(
 		registry.Register(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "dolmen_transport_connections", Help: "Open connections of gRPC clients.",
+			Name: "dolmen_transport_connections",
+			Help: "Open connections of gRPC clients.",
 		}, func() float64 { return float64(t.Connections()) })),
 		registry.Register(prometheus.NewCounterFunc(prometheus.CounterOpts{
 			Name: "dolmen_transport_floods_total",
@@ -102,6 +107,7 @@ func (m *metrics) countRequest(kind, version string) {
 	if len(version) > maxVersionLength {
 		version = otherVersion
 	}
+
 	key := series{kind, version}
 	counter := m.latest.Load()
 	if counter == nil || counter.series != key {
@@ -125,6 +131,7 @@ func (m *metrics) newSeries(key series) *requestCounter {
 		// The series of this label are few and do not count towards maxVersionSeries.
 		return &requestCounter{series{key.kind, otherVersion}, m.requests.WithLabelValues(key.kind, otherVersion)}
 	}
+
 	// The key outlives the request, and its bytes may be part of a larger buffer.
 	key.version = strings.Clone(key.version)
 	counter := &requestCounter{key, m.requests.WithLabelValues(key.kind, key.version)}
@@ -165,9 +172,12 @@ func newCallMetrics(extensive bool) *callMetrics {
 		sent:     counter("grpc_server_msg_sent_total", "Messages sent to clients.", labels...),
 		methods:  map[string]*methodMetrics{},
 	}
+
 	if extensive {
 		t.latency = prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "grpc_server_handling_seconds", Help: "How long requests took.", Buckets: prometheus.DefBuckets,
+			Name:    "grpc_server_handling_seconds",
+			Help:    "How long requests took.",
+			Buckets: prometheus.DefBuckets,
 		}, labels)
 	}
 	return t

@@ -28,8 +28,10 @@ import (
 type CallMetadata interface {
 	// Field returns the first value of a field of the request's metadata.
 	Field(name string) (value string, ok bool)
+
 	// LastField returns the last value of a field, empty without one.
 	LastField(name string) string
+
 	// Peer returns the address and authentication of the connection's remote end, nil if they are
 	// not known.
 	Peer() *peer.Peer
@@ -67,8 +69,8 @@ func (c contextMetadata) Peer() *peer.Peer {
 	return p
 }
 
-// topSampleRate is the sampling rate of the table of top requests: besides notable requests it gets
-// one in so many.
+// topSampleRate is the sampling rate of the table of top requests. The table gets one in
+// topSampleRate requests, and all notable ones.
 const topSampleRate = 64
 
 // reportTargets says where a finished request is reported.
@@ -76,8 +78,10 @@ type reportTargets struct {
 	// level is the level of the request's log line; it is valid if logged is set.
 	level  zapcore.Level
 	logged bool
+
 	// parent is the context of the trace that the request belongs to; nil if it is not traced.
 	parent context.Context
+
 	// sampleWeight is the number of requests that this one represents in the top table; 0 if it was
 	// not sampled. inTop is set if the table gets the request at all.
 	sampleWeight int64
@@ -85,8 +89,8 @@ type reportTargets struct {
 }
 
 // selectTargets decides where a finished request is reported: in the log, in a trace, or in the
-// table of top requests. It depends on the duration of the request, its size in bytes and a sample.
-// Most requests are not reported, so selectTargets must be cheap.
+// table of top requests. The decision depends on the request's duration, its size in bytes and
+// sampling. Most requests are not reported, so selectTargets must be cheap.
 func (s *Server) selectTargets(c CallMetadata, took time.Duration, bytes int) (targets reportTargets) {
 	targets.level = zap.DebugLevel
 	if took > s.cfg.Live.Load().SlowRequest {
@@ -94,12 +98,14 @@ func (s *Server) selectTargets(c CallMetadata, took time.Duration, bytes int) (t
 	}
 	targets.logged = s.cfg.Logger.Core().Enabled(targets.level) &&
 		(targets.level == zap.DebugLevel || s.reports.allowSlowLine(time.Now()))
+
 	if s.cfg.Top != nil {
 		if rand.Uint32()%topSampleRate == 0 {
 			targets.sampleWeight = topSampleRate
 		}
 		targets.inTop = targets.sampleWeight > 0 || s.cfg.Top.IsNotable(took, int64(bytes))
 	}
+
 	if s.cfg.Tracer != nil {
 		parent, _ := c.Field("traceparent")
 		state, _ := c.Field("tracestate")
@@ -135,9 +141,11 @@ func (s *Server) writeReport(r *report) {
 	if from := ClientAddr(r.CallMetadata); from != "" {
 		remote = from
 	}
+
 	if r.logged {
 		r.log(s.cfg.Logger, remote, &d, &stages)
 	}
+
 	if r.parent != nil {
 		service, method, _ := strings.Cut(r.method[1:], "/")
 		s.cfg.Tracer.Record(r.parent, &telemetry.RequestSpan{
@@ -152,6 +160,7 @@ func (s *Server) writeReport(r *report) {
 			Stages:  listStages(&stages, r.took),
 		})
 	}
+
 	if r.inTop {
 		key, end := keysOf(req)
 		s.cfg.Top.Add(time.Now(), telemetry.TopRequest{
@@ -174,6 +183,7 @@ func (r *report) log(lg *zap.Logger, remote string, d *requestSummary, stages *r
 	if line == nil {
 		return
 	}
+
 	failed := zap.Skip()
 	if r.errorText != "" {
 		failed = zap.String("error", r.errorText)
@@ -182,6 +192,7 @@ func (r *report) log(lg *zap.Logger, remote string, d *requestSummary, stages *r
 	for _, one := range listStages(stages, r.took) {
 		fields = append(fields, zap.Duration(one.Name, one.Took))
 	}
+
 	line.Write(
 		zap.Time("start time", r.begun),
 		zap.Duration("time spent", r.took),
@@ -244,9 +255,11 @@ type reportQueue struct {
 const (
 	// maxReports is the capacity of the queue.
 	maxReports = 1024
+
 	// maxSlowLines limits the log lines about slow requests per second: when all requests are slow,
 	// the first lines show the reason.
 	maxSlowLines = 100
+
 	// summaryInterval is the interval at which the log gets the number of omitted lines.
 	summaryInterval = 10 * time.Second
 )
@@ -259,6 +272,7 @@ func (q *reportQueue) allowSlowLine(now time.Time) bool {
 	if second := now.Unix(); q.mu.second != second {
 		q.mu.second, q.mu.lines = second, 0
 	}
+
 	if q.mu.lines == maxSlowLines {
 		q.omitted.Add(1)
 		return false
@@ -286,6 +300,7 @@ func (s *Server) writeReports() {
 	defer close(s.reports.drained)
 	ticker := time.NewTicker(summaryInterval)
 	defer ticker.Stop()
+
 	var told [limit.NumKinds]int64 // the numbers of refused requests that were logged so far
 	for {
 		select {
@@ -333,6 +348,7 @@ func (s *Server) reportUnary(
 	ctx, stages := request.WithStages(ctx)
 	start := time.Now()
 	resp, err := handler(ctx, req)
+
 	took, bytes, caller := time.Since(start), encodedSize(req)+encodedSize(resp), CallMetadataOf(ctx)
 	if targets := s.selectTargets(caller, took, bytes); targets.selected() {
 		st := status.Convert(err)

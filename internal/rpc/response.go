@@ -26,12 +26,13 @@ type PartMarshaler = transport.PartMarshaler
 func ReservationOf(response any) *request.Reservation { return transport.ReservationOf(response) }
 
 const (
-	// wholeCopies is how many times a response is in memory that is encoded as a whole: its
+	// wholeCopies is the number of copies in memory of a response that is encoded as a whole: its
 	// key-values, its message, and the message once more if it is compressed.
 	wholeCopies = 3
-	// jsonCopies is how many times a response is in memory that the JSON gateway converts: the
-	// message as it was received and as one piece, the decoded message, and its JSON, which is a
-	// third longer and is copied while it grows.
+
+	// jsonCopies is the number of copies in memory of a response that the JSON gateway converts:
+	// the message as it was received and as one piece, the decoded message, and its JSON, which is
+	// a third longer and is copied while it grows.
 	jsonCopies = 5
 )
 
@@ -166,15 +167,18 @@ func (w *DeliveryWriter) Abort(closeConnection bool) {
 	if w.mu.ended {
 		return
 	}
+
 	if d, ok := w.ResponseWriter.(request.Delivery); ok {
 		d.Abort(closeConnection)
 		return
 	}
+
 	if w.mu.aborted && w.conn != nil {
 		_ = w.conn.Close() // net/http notices it
 		return
 	}
+
 	w.mu.aborted = true
-	// it fails only if the connection is gone
+	// SetWriteDeadline fails only if the connection is gone.
 	_ = http.NewResponseController(w.ResponseWriter).SetWriteDeadline(time.Now())
 }

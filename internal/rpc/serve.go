@@ -25,15 +25,18 @@ import (
 // Endpoint is a listener and the services on it.
 type Endpoint struct {
 	Listener net.Listener
+
 	// Plain enables connections without TLS, a non-nil TLS those with TLS. With both, the first
 	// byte of a connection decides.
 	Plain bool
 	TLS   *tls.Config
-	// GRPC enables gRPC, and Handler serves other HTTP requests. With both, plain connections that
-	// begin with the HTTP/2 preface are gRPC, and on TLS connections requests with the content type
-	// application/grpc are.
+
+	// GRPC enables gRPC, and Handler serves other HTTP requests. With both, a plain connection is
+	// gRPC if it begins with the HTTP/2 preface. On TLS connections, a request is gRPC if it has
+	// the content type application/grpc.
 	GRPC    bool
 	Handler http.Handler
+
 	// Unlimited exempts the connections from the limits. It is for endpoints of the operator, such
 	// as metrics.
 	Unlimited bool
@@ -49,10 +52,12 @@ func (s *Server) Serve(ep Endpoint) error {
 	if ep.Listener == nil || !ep.GRPC && ep.Handler == nil || !ep.Plain && ep.TLS == nil {
 		return errInvalidEndpoint
 	}
+
 	s.initMetrics()
 	ep.Listener = NewLimitListener(ep.Listener, s.cfg.MaxConnections, func(client string) {
 		s.cfg.Clients.CountRefusal(limit.SilentConnections, client)
 	})
+
 	var web *http.Server
 	if ep.Handler != nil {
 		web = s.newHTTPServer(ep)
@@ -66,9 +71,11 @@ func (s *Server) Serve(ep Endpoint) error {
 			servers[i].listener = split.addBranch(one.protocols...)
 		}
 	}
+
 	if !s.trackServers(split, web) {
 		return ep.Listener.Close()
 	}
+
 	if split == nil {
 		return s.serveError(ep.Listener, servers[0].serve(ep.Listener))
 	}
@@ -99,6 +106,7 @@ func (s *Server) protocolServers(ep Endpoint, web *http.Server) (all []protocolS
 			return web.Serve(ln) // if grpc-go is in use, web also passes gRPC requests on to it; see withGRPC
 		}})
 	}
+
 	switch {
 	case !ep.Plain:
 	case web == nil: // only gRPC
@@ -109,6 +117,7 @@ func (s *Server) protocolServers(ep Endpoint, web *http.Server) (all []protocolS
 		all = append(all, protocolServer{protocols: []protocol{protocolHTTP2}, serve: overGRPC},
 			protocolServer{protocols: []protocol{protocolOther}, serve: web.Serve})
 	}
+
 	if ep.TLS == nil && web != nil {
 		// A TLS client on a plain port gets an HTTP response from net/http, by which it can tell
 		// that the port does not use TLS.
@@ -128,9 +137,11 @@ func serveSplit(split *splitter, servers []protocolServer) error {
 			_ = split.close() // the reason for the end matters, not an error of closing
 		})
 	}
+
 	err := split.run()
 	serving.Wait()
 	close(ends)
+
 	for end := range ends {
 		if !isClosedError(end) {
 			err = end
@@ -157,6 +168,7 @@ func (s *Server) serveGRPC(ln net.Listener, handler http.Handler) error {
 	if s.transport != nil {
 		return s.transport.Serve(ln, handler)
 	}
+
 	ended := make(chan error, 1)
 	go func() { ended <- s.grpc.Serve(ln) }()
 	select {
@@ -175,6 +187,7 @@ func (s *Server) newHTTPServer(ep Endpoint) *http.Server {
 	if streams == 0 {
 		streams = math.MaxInt32 // 0 would be net/http's default
 	}
+
 	web := &http.Server{
 		Handler:           s.recoverHTTP(drainBody(ep.Handler)),
 		ReadHeaderTimeout: headerTimeout,
@@ -184,6 +197,7 @@ func (s *Server) newHTTPServer(ep Endpoint) *http.Server {
 		// for the operator.
 		ErrorLog: debugLog(s.cfg.Logger),
 	}
+
 	if web.TLSConfig != nil {
 		// net/http refuses a list without AES-128, which HTTP/2 names as mandatory. The listener
 		// makes the handshakes with ep.TLS, so the list stays in force.
@@ -192,12 +206,14 @@ func (s *Server) newHTTPServer(ep Endpoint) *http.Server {
 	if k := s.cfg.KeepAlive; k.Pings() {
 		web.HTTP2.SendPingTimeout, web.HTTP2.PingTimeout = k.Interval, k.Timeout
 	}
+
 	if ep.GRPC && s.transport == nil {
 		web.Handler = s.withGRPC(web.Handler)
 	}
 	if !ep.Unlimited {
 		s.limitWebConns(web)
 	}
+
 	ReportEstablished(web)
 	return web
 }
@@ -217,7 +233,7 @@ func drainBody(next http.Handler) http.Handler {
 		next.ServeHTTP(w, r)
 		if r.ProtoMajor == 2 && r.ContentLength != 0 &&
 			http.NewResponseController(w).SetReadDeadline(time.Now().Add(drainTimeout)) == nil {
-			// an error means the end of the body or of the connection
+			// An error means the end of the body or of the connection.
 			_, _ = io.CopyN(io.Discard, r.Body, maxDrainBytes)
 		}
 	})
@@ -282,6 +298,7 @@ func (s *Server) DialLoopback() (*grpc.ClientConn, error) {
 	if err != nil {
 		return nil, fmt.Errorf("rpc: connect the process to itself: %w", err)
 	}
+
 	go func() { // only Shutdown ends it
 		if s.transport != nil {
 			_ = s.transport.Serve(ln, nil)

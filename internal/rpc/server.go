@@ -37,10 +37,12 @@ const (
 	// etcd's allowance for the encoding around it. The service refuses requests between the two
 	// limits, the transport refuses larger messages.
 	grpcOverheadBytes = 512 << 10
+
 	// headerTimeout is how long an HTTP client may take to send a request's header. No client needs
 	// this long; etcd's five minutes would let a slow client hold a goroutine and a descriptor for
 	// longer.
 	headerTimeout = time.Minute
+
 	// cutGrace is how long Shutdown waits for handlers after it has cut their connections at its
 	// deadline.
 	cutGrace = time.Second
@@ -51,40 +53,52 @@ const (
 type Membership interface {
 	// HasLeader reports whether this member knows a leader.
 	HasLeader() bool
+
 	// IsLearner reports whether this member has no vote.
 	IsLearner() bool
 }
 
 // Config configures a Server.
 type Config struct {
-	// Live holds the limit of a request's size and the duration above which a unary request is
-	// logged as slow. This package does not limit responses. With GRPCGo the limit of the size
-	// stays that of the start.
+	// Live holds the size limit of a request, and the duration above which a unary request is
+	// logged as slow. This package does not limit responses. With GRPCGo, the size limit keeps its
+	// initial value.
 	Live *live.Current
-	// MaxConcurrentStreams is the most concurrent requests of one connection; 0 means no limit.
+
+	// MaxConcurrentStreams limits the concurrent requests of one connection; 0 means no limit.
 	MaxConcurrentStreams uint32
-	// MaxConnections is the most open connections of one listener; 0 means no limit. Further
+
+	// MaxConnections limits the open connections of one listener; 0 means no limit. Further
 	// connections wait in the listener's queue.
 	MaxConnections int
-	KeepAlive      KeepAlive
-	// ElectionTimeout is raft's. A stream that requires a leader ends after three of them without
-	// one.
+
+	KeepAlive KeepAlive
+
+	// ElectionTimeout is raft's election timeout. A stream that requires a leader ends after three
+	// timeouts without one.
 	ElectionTimeout time.Duration
+
 	// GRPCGo selects grpc-go in place of Dolmen's own transport.
 	GRPCGo bool
+
 	Reports
+
 	// User returns the name of the user that makes a request. Limits per client apply to it. It may
 	// be nil without Reports.Top.
 	User func(CallMetadata) string
+
 	// Forwards reports whether unary calls reach a leader through another member. It may be nil.
 	Forwards func() bool
+
 	// MovesWatches reports whether the member is sending its watchers to other members. Streams
 	// that require a leader then reach their handlers, whose error lets clients move. It may be
 	// nil.
 	MovesWatches func() bool
+
 	// Clients counts the resources that each client uses, for the limits in Live. If it is nil, the
 	// server creates its own.
 	Clients *limit.Clients
+
 	// Certificates records the connections with TLS, to close them after a revocation. It may be
 	// nil.
 	Certificates *certs.Store
@@ -106,9 +120,11 @@ type Reports struct {
 	// Tracer and Top may be nil.
 	Tracer *telemetry.Tracer
 	Top    *telemetry.TopTable
+
 	// OnFinish is called for each finished request, on the goroutine where the request ends, so it
 	// must not block. It may be nil.
 	OnFinish func(FinishedRequest)
+
 	// ExtensiveMetrics adds a histogram of the latency of each method.
 	ExtensiveMetrics bool
 }
@@ -117,10 +133,12 @@ type Reports struct {
 // for each listener on its own goroutine; Shutdown ends them all.
 type Server struct {
 	cfg Config
+
 	// transport is Dolmen's transport. It is nil with Config.GRPCGo; otherwise grpc and
 	// grpcOverHTTP are nil.
 	transport *transport.Server
 	grpc      *grpc.Server
+
 	// grpcOverHTTP serves the gRPC requests that net/http has read. It is separate from grpc
 	// because GracefulStop of a grpc.Server cuts such requests.
 	grpcOverHTTP *grpc.Server
@@ -131,12 +149,14 @@ type Server struct {
 	reports     reportQueue
 	metricsOnce sync.Once
 
+	// mu guards the servers that Shutdown must stop. No server is added after stopped is set.
 	mu struct {
 		sync.Mutex
 		stopped bool
 		splits  []*splitter
 		web     []*http.Server
 	}
+
 	stopping chan struct{} // closed when Shutdown begins
 	stopped  chan struct{} // closed when it ends
 }
@@ -151,12 +171,14 @@ func New(cfg Config) (*Server, error) {
 	if cfg.Logger == nil || cfg.Registry == nil || cfg.Membership == nil {
 		return nil, errors.New("rpc: a server needs a logger, a registry and a membership")
 	}
+
 	if cfg.Clients == nil {
 		cfg.Clients = &limit.Clients{}
 	}
 	if cfg.OnFinish == nil {
 		cfg.OnFinish = func(FinishedRequest) {}
 	}
+
 	m, err := newMetrics(cfg.Registry, cfg.ExtensiveMetrics)
 	if err != nil {
 		return nil, err
@@ -170,6 +192,7 @@ func New(cfg Config) (*Server, error) {
 		stopping: make(chan struct{}),
 		stopped:  make(chan struct{}),
 	}
+
 	if cfg.GRPCGo {
 		s.grpc = grpc.NewServer(append(s.grpcOptions(), grpc.Creds(listenerCredentials{}),
 			grpc.StatsHandler(grpcGoEvents{}))...)
@@ -180,6 +203,7 @@ func New(cfg Config) (*Server, error) {
 			return nil, err
 		}
 	}
+
 	s.RegisterService(&grpc_health_v1.Health_ServiceDesc, s.health)
 	go s.watchLeader()
 	go s.writeReports()
@@ -235,6 +259,7 @@ func (s *Server) Shutdown(ctx context.Context) error {
 	if !first {
 		return nil
 	}
+
 	defer func() {
 		close(s.stopped)
 		select {
@@ -242,11 +267,13 @@ func (s *Server) Shutdown(ctx context.Context) error {
 		case <-ctx.Done(): // the log may block
 		}
 	}()
+
 	s.health.Shutdown()
 	var errs []error
 	for _, split := range splits {
 		errs = append(errs, split.close())
 	}
+
 	if s.transport != nil {
 		return errors.Join(append(errs, s.shutdownTransport(ctx, web))...)
 	}
@@ -262,9 +289,11 @@ func (s *Server) shutdownGRPC(ctx context.Context, web []*http.Server) error {
 		<-webDone
 		s.grpcOverHTTP.GracefulStop() // every request has ended by now, or its connection was cut
 	}()
+
 	s.streams.endEndless(rpctypes.ErrGRPCStopped)
 	errs := []error{shutdownWeb(ctx, web)}
 	close(webDone)
+
 	select {
 	case <-drained:
 	case <-ctx.Done():

@@ -107,6 +107,7 @@ type NonBlockingCall struct {
 	srv     *Server
 	metrics *methodMetrics
 	start   time.Time
+
 	// queueReport is set if the call ends on a goroutine that other requests need. Its report is
 	// queued then, not written there.
 	queueReport bool
@@ -127,14 +128,17 @@ func (s *Server) HandleNonBlocking(full string, room Room, serve NonBlockingHand
 	if s.transport == nil {
 		return
 	}
+
 	m := s.metrics.grpc.methods[full]
 	s.transport.HandleNonBlocking(full, room, func(c *transport.Call) (taken bool) {
 		if s.cfg.Membership.IsLearner() {
 			return false // the handler's checks know which requests a learner answers
 		}
+
 		call := NonBlockingCall{Call: c, srv: s, metrics: m, start: time.Now()}
 		taken = true //nolint:wastedassign // it is what a panic returns
 		defer call.RecoverPanic()
+
 		if _, err := s.checkMetadata(c, "unary", call.start); err != nil {
 			call.Fail(err, unknownRequest{})
 			return true
@@ -177,13 +181,14 @@ func (c NonBlockingCall) RecoverPanic() {
 type CallDescriber interface {
 	// Describe returns the request and its response; the response is nil if the call failed.
 	Describe(NonBlockingCall) (req, resp any)
+
 	// Stages returns the time that the call, which began at begun, spent in each stage.
 	Stages(begun time.Time) request.Stages
 }
 
-// Respond ends the call with a message. It reports whether nothing refers to v and about any more,
-// so that the caller can use their memory again. That is not so if the message waits for the
-// client, or if the call is reported. The call itself must not be used afterwards.
+// Respond ends the call with a message. It reports whether v and about are unreferenced, so that
+// the caller can reuse their memory. They are still referenced if the message waits for the client,
+// or if the call is reported. The call itself must not be used afterwards.
 func (c NonBlockingCall) Respond(v Marshaler, about CallDescriber) (unused bool) {
 	size := v.Size()
 	c.Call.Respond(v)
@@ -203,17 +208,19 @@ func (c NonBlockingCall) Fail(err error, about CallDescriber) {
 func (c NonBlockingCall) recordEnd(
 	code codes.Code, failed string, responseBytes int, about CallDescriber,
 ) (reported bool) {
-	// The call is counted only now: before, it could still pass to its handler, which counts it.
+	// Count the call only now. Until its end it could still pass to its handler, which counts it.
 	c.metrics.countStart()
 	c.metrics.received.Inc()
 	c.srv.metrics.received.Add(float64(len(c.Message())))
 	took := time.Since(c.start)
 	c.srv.recordFinish(c.metrics, nil, code, took)
+
 	bytes := len(c.Message()) + responseBytes
 	targets := c.srv.selectTargets(c.Call, took, bytes)
 	if !targets.selected() {
 		return false
 	}
+
 	r := &report{
 		reportTargets: targets,
 		CallMetadata:  c.Call,
@@ -228,6 +235,7 @@ func (c NonBlockingCall) recordEnd(
 			return req, resp, about.Stages(c.start)
 		},
 	}
+
 	if c.queueReport {
 		c.srv.reports.enqueue(r)
 		return true
