@@ -27,6 +27,7 @@ type Client struct {
 	dialer  *Dialer
 	lg      *zap.Logger
 	timeout time.Duration // of a request to one URL
+
 	// clusterID is the cluster whose responses are accepted, 0 for any cluster. onClusterMismatch
 	// is called for responses of other clusters.
 	clusterID         uint64
@@ -45,8 +46,8 @@ func NewClient(lg *zap.Logger, timeout time.Duration, dialer *Dialer) *Client {
 	}}
 }
 
-// minDialTimeout is the least time for opening a connection. WithTimeout may allow a request more
-// time than the client had at first.
+// minDialTimeout is the minimum timeout for opening a connection. WithTimeout may allow a request
+// more time than the client had at first.
 const minDialTimeout = 30 * time.Second
 
 // Probe returns an error unless a connection to a peer URL can be opened within the client's
@@ -126,6 +127,7 @@ func (c *Client) askURL(ctx context.Context, url string, q peerRequest) (respons
 	url += q.path
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
+
 	req, err := http.NewRequestWithContext(ctx, q.method, target, bytes.NewReader(q.body))
 	if err != nil {
 		return response{}, fmt.Errorf("ask another member: %w", err)
@@ -133,11 +135,13 @@ func (c *Client) askURL(ctx context.Context, url string, q peerRequest) (respons
 	for name, values := range q.header {
 		req.Header[name] = values
 	}
+
 	res, err := c.http.Do(req)
 	if err != nil {
 		return response{}, fmt.Errorf("ask another member: %w", err)
 	}
 	defer func() { _ = res.Body.Close() }()
+
 	text, err := io.ReadAll(io.LimitReader(res.Body, q.limit))
 	if err != nil {
 		return response{}, fmt.Errorf("read the answer of %s: %w", url, err)

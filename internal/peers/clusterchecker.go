@@ -22,6 +22,7 @@ const (
 	// mismatchLogInterval is the shortest time between two log lines about the same member of
 	// another cluster. Such members retry many times a second.
 	mismatchLogInterval = time.Minute
+
 	// maxMismatchLogs is the number of members of other clusters that get separate log lines within
 	// mismatchLogInterval. All further ones share one line.
 	maxMismatchLogs = 64
@@ -56,12 +57,14 @@ func newClusterChecker(lg *zap.Logger, id, cluster uint64) *clusterChecker {
 func (cc *clusterChecker) logDue(subject string) bool {
 	cc.mu.Lock()
 	defer cc.mu.Unlock()
+
 	now := cc.now()
 	for other, at := range cc.mu.logged {
 		if now.Sub(at) >= mismatchLogInterval {
 			delete(cc.mu.logged, other)
 		}
 	}
+
 	if _, found := cc.mu.logged[subject]; !found && len(cc.mu.logged) >= maxMismatchLogs {
 		subject = "" // all further members share this one
 	}
@@ -98,6 +101,7 @@ func (cc *clusterChecker) refuseMismatch(w http.ResponseWriter, r *http.Request)
 	if theirs == cc.cluster.String() || !raft && !hash {
 		return false
 	}
+
 	cc.received.Add(1)
 	from := r.Header.Get("X-Server-From")
 	if cc.logDue("from " + from + theirs) {
@@ -107,9 +111,11 @@ func (cc *clusterChecker) refuseMismatch(w http.ResponseWriter, r *http.Request)
 			zap.String("remote-peer-urls", r.Header.Get("X-PeerURLs")), zap.String("path", r.URL.Path),
 			zap.Duration("next-line-after", mismatchLogInterval), zap.String("advice", mismatchAdvice))
 	}
+
 	if hash {
 		return false
 	}
+
 	w.Header().Set("X-Server-Version", version.Version)
 	w.Header().Set(ClusterHeader, cc.cluster.String())
 	http.Error(w, rafthttp.ErrClusterIDMismatch.Error(), http.StatusPreconditionFailed)
@@ -164,7 +170,7 @@ func (c mismatchCore) Check(e zapcore.Entry, ce *zapcore.CheckedEntry) *zapcore.
 }
 
 // Lines of rafthttp about a member with another version. The first is about a request from that
-// member, and the second about one to it.
+// member, and the second about a request to it.
 const (
 	versionRefused = "failed version compatibility check"
 	versionIgnored = "request sent was ignored by remote peer due to server version incompatibility"
@@ -179,16 +185,18 @@ func (c mismatchCore) Write(e zapcore.Entry, fields []zapcore.Field) error {
 	} else {
 		c.s.sent.Add(1)
 	}
+
 	for _, f := range fields {
 		if f.Key == "remote-peer-id" || f.Key == "remote-peer-server-name" {
 			subject += f.String
 		}
 	}
+
 	if !c.s.logDue(subject) || !c.Enabled(e.Level) {
 		return nil
 	}
 	// rafthttp logs an error, but the cause is a wrong configuration and not a failure of this
-	// member
+	// member.
 	e.Level = zapcore.WarnLevel
 	return c.Core.Write(e, append(fields, zap.Duration("next-line-after", mismatchLogInterval),
 		zap.String("advice", advice)))

@@ -25,13 +25,17 @@ import (
 const (
 	// progressPath is the path at which a member reports its member.Progress.
 	progressPath = "/dolmen/progress"
+
 	// forwardPath is the path at which a member executes the call of another member's client. The
 	// bodies are the gRPC messages.
 	forwardPath = "/dolmen/forward"
+
 	// callHeader has the other fields of the call or of its result, as JSON in base64.
 	callHeader = "X-Dolmen-Call"
+
 	// statusNotBegun is the HTTP status for a call that the member has not begun to execute.
 	statusNotBegun = http.StatusMisdirectedRequest
+
 	// statusRefused is statusNotBegun for a request.Refusal, which is in the body.
 	statusRefused = http.StatusForbidden
 )
@@ -46,10 +50,10 @@ func (c *Client) Progress(ctx context.Context, m membership.Member) (p member.Pr
 	return p, err
 }
 
-// Forward has another member execute a call. reserve is called with the size of the response before
-// it is read. Only ctx limits the time, but a call that may wait also fails if its connection goes
-// silent. The error is request.ErrNotForwarded or a request.Refusal if the call has certainly not
-// begun.
+// Forward makes another member execute a call. reserve is called with the size of the response
+// before it is read. Only ctx limits the time, but a call that may wait also fails if its
+// connection goes silent. The error is request.ErrNotForwarded or a request.Refusal if the call has
+// certainly not begun.
 func (c *Client) Forward(
 	ctx context.Context, m membership.Member, call *request.ForwardedCall, reserve func(bytes int64) error,
 ) (request.ForwardedResult, error) {
@@ -75,10 +79,12 @@ func (c *Client) Forward(
 func (c *Client) forwardToURL(
 	ctx context.Context, url string, call *request.ForwardedCall, reserve func(bytes int64) error,
 ) (result request.ForwardedResult, err error) {
+	// The call has certainly not begun as long as the request has no connection.
 	var connected atomic.Bool
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
 		GotConn: func(httptrace.GotConnInfo) { connected.Store(true) },
 	})
+
 	target := encodeSocketPath(url) + forwardPath
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, target, bytes.NewReader(call.Message))
 	if err != nil {
@@ -141,13 +147,16 @@ func readCallHeader(h http.Header, fields any) error {
 type ForwardingConfig struct {
 	ClusterID uint64
 	Logger    *zap.Logger
+
 	// Progress returns the answer for a member. isVerified is as for Execute.
 	Progress func(isVerified bool) member.Progress
+
 	// MaxMessageBytes returns the size of the largest request.
 	MaxMessageBytes func() int
+
 	// Execute executes a call and passes its result to respond. It returns an error instead if it
 	// does not begin the call. isVerified says that the sender has a certificate of the cluster's
-	// authority.
+	// CA.
 	Execute func(
 		ctx context.Context, call *request.ForwardedCall, isVerified bool, respond func(request.ForwardedResult),
 	) error

@@ -28,6 +28,7 @@ const JoinProgressPath = "/dolmen/joining"
 type JoinProgress struct {
 	// Received is the number of bytes received of a snapshot that is not installed yet.
 	Received int64 `json:"received"`
+
 	// Applied is the index of the last applied entry.
 	Applied uint64 `json:"applied"`
 }
@@ -37,46 +38,62 @@ type JoinProgress struct {
 type HandlerConfig struct {
 	ClusterID uint64
 	Logger    *zap.Logger
+
 	// IsRunning reports whether this member participates in its cluster. It does not while it
 	// starts and compares its data with that of the other members.
 	IsRunning func() bool
+
 	// Members returns the members by ascending ID. known is false until this member has applied the
 	// log that it had at its start: before that, the list may lack members, or show members as not
 	// started that have run before.
 	Members func() (members []membership.Member, known bool)
+
 	// HasUsers reports whether the cluster requires authentication.
 	HasUsers func() bool
+
 	// HashKV returns the checksum of the history up to a revision, and the current revision. The
 	// revision 0 stands for the current one. The error is mvcc.ErrCompacted, mvcc.ErrFuture or an
 	// error of the engine.
 	HashKV func(revision int64) (hash mvcc.Hash, current int64, err error)
+
 	// AwaitCommitted blocks until this member has applied every entry that was committed at the
 	// time of the call.
 	AwaitCommitted func(ctx context.Context) error
+
 	// Renew renews leases on the leader, with the results of member.Lessor.Renew. Error:
 	// lease.ErrNotPrimary.
 	Renew func(ctx context.Context, ids []int64) (ttls []int64, err error)
+
 	// TimeToLive returns the remaining time of a lease. Errors: lease.ErrNotFound,
 	// lease.ErrNotPrimary.
 	TimeToLive func(id int64) (lease.TimeToLive, error)
+
 	// Downgrading reports whether the cluster is being downgraded.
-	Downgrading  func(ctx context.Context) (bool, error)
+	Downgrading func(ctx context.Context) (bool, error)
+
 	JoinProgress func() (JoinProgress, error)
+
 	// Candidate is the start.Candidate of this member. It must encode as JSON.
 	Candidate any
+
 	// BackupReport returns the report of this member about the continuous backup. It must encode as
 	// JSON.
 	BackupReport func() any
+
 	// Settings returns the settings that the members share. They must encode as JSON.
 	Settings func() any
+
 	// ReceiveDiskReport records the report of another member and returns that of this one.
 	ReceiveDiskReport func(member.DiskReport) member.DiskReport
+
 	// Promote promotes a learner to a voting member on behalf of an administrator, and returns all
 	// members after that.
 	Promote func(ctx context.Context, by auth.ForwardedCaller, id uint64) ([]membership.Member, error)
-	// Join adds another machine, which has asked for it, as a learner with a peer URL. isVerified
-	// says that it has a certificate of the cluster's authority.
+
+	// Join adds another machine, at its own request, as a learner with a peer URL. isVerified says
+	// that the machine has a certificate of the cluster's CA.
 	Join func(ctx context.Context, isVerified bool, peerURL string) error
+
 	// ErrorText returns the text of an error that clients of the gRPC services receive.
 	ErrorText func(error) string
 }
@@ -166,7 +183,7 @@ func (h handler) serveCandidate(w http.ResponseWriter, _ *http.Request) {
 	h.writeJSON(w, h.Candidate)
 }
 
-// backupPath is the path at which a member reports what it knows about the continuous backup.
+// backupPath is the path at which a member reports its state of the continuous backup.
 const backupPath = "/dolmen/backup"
 
 // BackupReport asks another member for its report about the continuous backup, and decodes the
@@ -188,6 +205,7 @@ func (c *Client) askOptional(ctx context.Context, m membership.Member, path stri
 	case r.status != http.StatusOK:
 		return r.statusError()
 	}
+
 	if err := json.Unmarshal(r.body, report); err != nil {
 		return fmt.Errorf("read the answer to %s: %w", path, err)
 	}
@@ -202,7 +220,7 @@ func (h handler) serveBackupReport(w http.ResponseWriter, _ *http.Request) {
 const settingsPath = "/dolmen/settings"
 
 // Settings asks another member for the settings that the members share, and decodes them from JSON
-// into settings. Members of etcd and of older versions tell none, and settings then stays
+// into settings. Members of etcd and of older versions report none, and settings then stays
 // unchanged.
 func (c *Client) Settings(ctx context.Context, m membership.Member, settings any) error {
 	return c.askOptional(ctx, m, settingsPath, settings)
@@ -228,6 +246,7 @@ func (c *Client) ReportDisk(
 	if err != nil {
 		return answer, err
 	}
+
 	r, err := c.ask(ctx, m.PeerURLs, post(diskPath, "application/json", body))
 	switch {
 	case err != nil:
@@ -237,6 +256,7 @@ func (c *Client) ReportDisk(
 	case r.status != http.StatusOK:
 		return answer, r.statusError()
 	}
+
 	if err := json.Unmarshal(r.body, &answer); err != nil {
 		return answer, fmt.Errorf("read what it says about its disk: %w", err)
 	}
@@ -266,6 +286,7 @@ func (c *Client) ClockDifference(ctx context.Context, m membership.Member) (ahea
 	if r.status != http.StatusOK {
 		return 0, 0, r.statusError()
 	}
+
 	doubt = time.Since(start) / 2
 	var probe struct{ Now time.Time }
 	if err := json.Unmarshal(r.body, &probe); err != nil || probe.Now.IsZero() {

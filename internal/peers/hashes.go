@@ -61,6 +61,7 @@ func (c *Client) hashAt(ctx context.Context, url string, revision int64) (a memb
 	if err != nil {
 		return a, fmt.Errorf("ask for a checksum: %w", err)
 	}
+
 	q := peerRequest{
 		method: http.MethodGet,
 		path:   hashPath,
@@ -70,6 +71,7 @@ func (c *Client) hashAt(ctx context.Context, url string, revision int64) (a memb
 	}
 	q.header.Set("Content-Type", "application/json")
 	q.header.Set(ClusterHeader, types.ID(c.clusterID).String())
+
 	r, err := c.askURL(ctx, url, q)
 	if err != nil {
 		return a, fmt.Errorf("ask for a checksum: %w", err)
@@ -77,6 +79,7 @@ func (c *Client) hashAt(ctx context.Context, url string, revision int64) (a memb
 	if r.status != http.StatusOK {
 		return a, hashError(r)
 	}
+
 	var answer pb.HashKVResponse
 	if err := json.Unmarshal(r.body, &answer); err != nil {
 		return a, fmt.Errorf("read a checksum from %.80q: %w", r.body, err)
@@ -120,6 +123,7 @@ func (h handler) serveHashKV(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "cluster ID mismatch", http.StatusPreconditionFailed)
 		return
 	}
+
 	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxHashRequest))
 	if err != nil {
 		http.Error(w, "error reading body", http.StatusBadRequest)
@@ -131,15 +135,19 @@ func (h handler) serveHashKV(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "error unmarshalling request", http.StatusBadRequest)
 		return
 	}
+
 	hash, current, err := h.HashKV(req.GetRevision())
 	if err != nil {
 		h.Logger.Warn("failed to get hashKV", zap.Int64("requested-revision", req.GetRevision()), zap.Error(err))
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}
+
 	out, err := json.Marshal(&pb.HashKVResponse{
-		Header: &pb.ResponseHeader{Revision: current},
-		Hash:   hash.Sum, CompactRevision: hash.Compacted, HashRevision: hash.Revision,
+		Header:          &pb.ResponseHeader{Revision: current},
+		Hash:            hash.Sum,
+		CompactRevision: hash.Compacted,
+		HashRevision:    hash.Revision,
 	})
 	if err != nil {
 		http.Error(w, err.Error(), http.StatusInternalServerError)

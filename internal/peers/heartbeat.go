@@ -19,6 +19,7 @@ const (
 	lengthHeader = "X-Dolmen-Length"
 
 	heartbeatInterval = time.Second
+
 	// maxSilence is the time without a heartbeat after which each side ends the call.
 	maxSilence = 5 * time.Second
 )
@@ -61,10 +62,13 @@ func (h heartbeats) Read(p []byte) (int, error) {
 // echo answers the heartbeats of one request.
 type echo struct {
 	// ctx ends when the sender has gone or is silent.
-	ctx     context.Context
+	ctx context.Context
+
 	control *http.ResponseController
 	running sync.WaitGroup
 
+	// mu serializes the responses to heartbeats with mute. Once muted is set, only the handler uses
+	// the ResponseWriter.
 	mu struct {
 		sync.Mutex
 		muted bool
@@ -96,7 +100,7 @@ func startEcho(w http.ResponseWriter, r *http.Request) *echo {
 	return e
 }
 
-// mute ends the answers to heartbeats.
+// mute stops the responses to heartbeats.
 func (e *echo) mute() {
 	e.mu.Lock()
 	defer e.mu.Unlock()

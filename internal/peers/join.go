@@ -23,12 +23,16 @@ const (
 	// joinPath is the path at which a member adds the sender of a request to its cluster, as a
 	// learner. The request has the peer URL of the sender.
 	joinPath = "/dolmen/join"
+
 	// maxPeerURL is the maximum length of a peer URL in such a request.
 	maxPeerURL = 4 << 10
+
 	// callBackTimeout limits the request to a joining machine, which itself waits for ten seconds.
 	callBackTimeout = 5 * time.Second
+
 	// maxCandidateBytes limits the answer to that request. It can list the founders of a cluster.
 	maxCandidateBytes = 1 << 20
+
 	// callBackHeader marks a response whose body is a CallBackError.
 	callBackHeader = "X-Dolmen-Call-Back"
 )
@@ -52,8 +56,8 @@ func (c *Client) Join(ctx context.Context, urls []string, own string) error {
 	case err != nil:
 		return err
 	case r.status == http.StatusNotFound:
-		return errors.New("it runs etcd; add this machine with `etcdctl member add NAME --learner --peer-urls=" + own +
-			"`")
+		return errors.New(
+			"it runs etcd; add this machine with `etcdctl member add NAME --learner --peer-urls=" + own + "`")
 	case r.header.Get(callBackHeader) != "":
 		return CallBackError(fmt.Sprintf("%.1000s", strings.TrimSpace(string(r.body))))
 	case strings.Contains(string(r.body), rpctypes.ErrorDesc(rpctypes.ErrGRPCUserEmpty)):

@@ -30,7 +30,7 @@ const (
 // little more than a number.
 const maxLeaseRequest = 64 << 10
 
-// Error texts that members of etcd recognise.
+// Error texts that members of etcd recognize.
 const (
 	leaseNotFound   = "lease not found"
 	leaseNotPrimary = "not a primary lessor"
@@ -62,10 +62,12 @@ func (c *Client) TimeToLive(ctx context.Context, leader membership.Member, id in
 	if err := c.requestLease(ctx, leader, timeToLivePath, req, &res); err != nil {
 		return t, err
 	}
+
 	got := res.GetLeaseTimeToLiveResponse()
 	if got.GetID() != id {
 		return t, fmt.Errorf("lease %x: the leader has answered for lease %x", id, got.GetID())
 	}
+
 	t = lease.TimeToLive{Remaining: time.Duration(got.GetTTL()) * time.Second, Granted: got.GetGrantedTTL()}
 	for _, key := range got.GetKeys() {
 		t.Keys = append(t.Keys, string(key))
@@ -83,6 +85,7 @@ func (c *Client) requestLease(
 	if err != nil {
 		return err
 	}
+
 	r, err := c.ask(ctx, leader.PeerURLs, post(path, protobufType, body))
 	switch {
 	case err != nil:
@@ -94,6 +97,7 @@ func (c *Client) requestLease(
 	case r.status != http.StatusOK:
 		return fmt.Errorf("%w: %w", lease.ErrNotPrimary, r.statusError())
 	}
+
 	if err := proto.Unmarshal(r.body, res); err != nil {
 		return fmt.Errorf("read the answer about a lease: %w", err)
 	}
@@ -117,11 +121,13 @@ func (h handler) leaseHandler(
 			http.Error(w, "error reading body", http.StatusBadRequest)
 			return
 		}
+
 		res, status, err := answer(r.Context(), body)
 		if err != nil {
 			http.Error(w, err.Error(), status)
 			return
 		}
+
 		text, err := proto.Marshal(res)
 		if err != nil {
 			http.Error(w, err.Error(), http.StatusInternalServerError)
@@ -139,6 +145,7 @@ func (h handler) renewLease(ctx context.Context, body []byte) (proto.Message, in
 	if err := proto.Unmarshal(body, &req); err != nil {
 		return nil, http.StatusBadRequest, errBadRequest
 	}
+
 	ttl, err := h.awaitRenewal(ctx, req.GetID())
 	switch {
 	case errors.Is(err, lease.ErrNotPrimary):
@@ -162,6 +169,7 @@ func (h handler) awaitRenewal(ctx context.Context, id int64) (ttl int64, err err
 		if ttls[0] != lease.RenewLater {
 			return ttls[0], nil
 		}
+
 		timer := time.NewTimer(lease.RenewalRetry)
 		select {
 		case <-timer.C:
@@ -180,7 +188,7 @@ func (h handler) leaseTimeToLive(ctx context.Context, body []byte) (proto.Messag
 		return nil, http.StatusBadRequest, errBadRequest
 	}
 
-	// The lease may have been granted just before the request, or may have got a key.
+	// The lease may have been granted, or have received a key, just before the request.
 	if err := h.AwaitCommitted(ctx); err != nil {
 		return nil, http.StatusRequestTimeout, errors.New(leaseBehind)
 	}
@@ -195,8 +203,12 @@ func (h handler) leaseTimeToLive(ctx context.Context, body []byte) (proto.Messag
 	case err != nil:
 		return nil, http.StatusInternalServerError, err
 	}
+
 	res := &pb.LeaseTimeToLiveResponse{
-		Header: &pb.ResponseHeader{}, ID: asked.GetID(), TTL: int64(t.Remaining / time.Second), GrantedTTL: t.Granted,
+		Header:     &pb.ResponseHeader{},
+		ID:         asked.GetID(),
+		TTL:        int64(t.Remaining / time.Second),
+		GrantedTTL: t.Granted,
 	}
 	if asked.GetKeys() {
 		for _, key := range t.Keys {
@@ -219,6 +231,7 @@ const (
 	// some concurrency, because the leader exchanges messages with the other members for each
 	// request.
 	singleRenewals = 32
+
 	// singleRenewalTime is how long renewSingly sends requests. It leaves out the remaining leases,
 	// because the clients whose leases were renewed get their answers only after its end.
 	singleRenewalTime = 500 * time.Millisecond
@@ -236,6 +249,7 @@ func (c *Client) Renew(ctx context.Context, leader membership.Member, ids []int6
 	case r.status != http.StatusOK:
 		return nil, fmt.Errorf("%w: %w", lease.ErrNotPrimary, r.statusError())
 	}
+
 	ttls, err = decodeNumbers(r.body)
 	if err == nil && len(ttls) != len(ids) {
 		err = fmt.Errorf("it has %d results for %d leases", len(ttls), len(ids))
@@ -256,6 +270,7 @@ func (c *Client) renewSingly(ctx context.Context, leader membership.Member, ids 
 	var next, answered atomic.Int64              // next is the position in ids of the next lease to renew
 	failures := make(chan error, singleRenewals) // at most one for each worker
 	var workers sync.WaitGroup
+
 	for range min(singleRenewals, len(ids)) {
 		workers.Go(func() {
 			failed := false // after an error the worker sends no more requests
@@ -264,6 +279,7 @@ func (c *Client) renewSingly(ctx context.Context, leader membership.Member, ids 
 				if failed || time.Now().After(end) {
 					continue
 				}
+
 				ttl, err := c.renewOne(ctx, leader, ids[i])
 				if err != nil && !errors.Is(err, lease.ErrNotFound) {
 					failed = true
@@ -276,6 +292,7 @@ func (c *Client) renewSingly(ctx context.Context, leader membership.Member, ids 
 		})
 	}
 	workers.Wait()
+
 	if answered.Load() == 0 && len(failures) > 0 {
 		return nil, <-failures
 	}
@@ -290,11 +307,13 @@ func (h handler) renewAll(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "error reading body", http.StatusBadRequest)
 		return
 	}
+
 	ids, err := decodeNumbers(body)
 	if err != nil {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}
+
 	ttls, err := h.Renew(r.Context(), ids)
 	if err != nil {
 		http.Error(w, err.Error(), http.StatusServiceUnavailable)

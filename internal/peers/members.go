@@ -26,16 +26,20 @@ const DolmenVersionPath = "/dolmen/version"
 
 const (
 	membersPath = "/members"
+
 	// LogAppliedHeader is a header of the response at membersPath. It says that the responding
 	// member has applied the log that it had at its start, so its list of members is complete.
 	// Members of etcd and of older versions do not send this header, and may respond before they
 	// have applied their log.
 	LogAppliedHeader = "X-Dolmen-Log-Applied"
+
 	// usersHeader is a header of the response at membersPath if the cluster requires
 	// authentication.
 	usersHeader = "X-Dolmen-Users"
+
 	// URLsHeader has the peer URLs of the member that sends a request, separated by commas.
 	URLsHeader = "X-PeerURLs"
+
 	// AnnounceHeader has the cluster ID in the request of Client.Announce. With ClusterHeader, a
 	// member without --join would take the request for a sign that it belongs to that cluster.
 	AnnounceHeader = "X-Dolmen-Announced-Cluster"
@@ -50,6 +54,7 @@ func (c *Client) Versions(ctx context.Context, urls []string) (server, cluster s
 	if r.status != http.StatusOK {
 		return "", "", r.statusError()
 	}
+
 	var v struct {
 		Server  string `json:"etcdserver"`
 		Cluster string `json:"etcdcluster"`
@@ -97,9 +102,11 @@ var ErrStarting = errors.New("the member is starting")
 type Cluster struct {
 	ID      uint64
 	Members []membership.Member
+
 	// LogApplied says that the member has reported that it has applied its log, see
 	// LogAppliedHeader.
 	LogApplied bool
+
 	// HasUsers says that the cluster requires authentication. etcd and older versions do not tell.
 	HasUsers bool
 }
@@ -116,6 +123,7 @@ func (c *Client) Members(ctx context.Context, url string) (Cluster, error) {
 	case r.status != http.StatusOK:
 		return Cluster{}, r.statusError()
 	}
+
 	cluster := Cluster{LogApplied: r.header.Get(LogAppliedHeader) != "", HasUsers: r.header.Get(usersHeader) != ""}
 	if err := json.Unmarshal(r.body, &cluster.Members); err != nil {
 		return Cluster{}, fmt.Errorf("read members from %.80q: %w", r.body, err)
@@ -146,12 +154,14 @@ func (c *Client) Candidate(ctx context.Context, url string, candidate any) (clus
 	if err != nil {
 		return 0, err
 	}
+
 	if r.status != http.StatusOK {
 		if r, err = c.askURL(ctx, url, get(membersPath)); err != nil {
 			return 0, err
 		}
 		return r.clusterID() // a member that is starting tells it too
 	}
+
 	if err := json.Unmarshal(r.body, candidate); err != nil {
 		return 0, fmt.Errorf("read a candidate from %.80q: %w", r.body, err)
 	}
@@ -162,7 +172,7 @@ func (c *Client) Candidate(ctx context.Context, url string, candidate any) (clus
 }
 
 // Announce tells the machine at a peer URL that the member with the peer URLs own belongs to a
-// cluster. Only a machine that looks for its cluster takes notice. Often no machine is there, so
+// cluster. Only a machine that looks for its cluster acts on it. Often no machine is there, so
 // Announce reports no error.
 func (c *Client) Announce(ctx context.Context, url string, cluster uint64, own []string) {
 	q := get(CandidatePath)
@@ -181,6 +191,7 @@ func (h handler) serveMembers(w http.ResponseWriter, _ *http.Request) {
 			http.StatusServiceUnavailable)
 		return
 	}
+
 	w.Header().Set(LogAppliedHeader, "true")
 	if h.HasUsers() {
 		w.Header().Set(usersHeader, "true")
@@ -188,8 +199,8 @@ func (h handler) serveMembers(w http.ResponseWriter, _ *http.Request) {
 	h.writeJSON(w, members)
 }
 
-// isVerified reports whether a request comes from a machine with a certificate of the cluster's
-// authority. Such a machine counts as a member, because it can also send raft messages.
+// isVerified reports whether a request comes from a machine with a certificate of the cluster's CA.
+// Such a machine counts as a member, because it can also send raft messages.
 func isVerified(r *http.Request) bool { return r.TLS != nil && len(r.TLS.VerifiedChains) > 0 }
 
 const promotePath = "/members/promote/"
@@ -211,6 +222,7 @@ func (c *Client) Promote(
 	} else if by.User != "" {
 		q.header.Set(administratorHeader, base64.StdEncoding.EncodeToString([]byte(by.User)))
 	}
+
 	r, err := c.ask(ctx, leader.PeerURLs, q)
 	switch {
 	case err != nil:
@@ -225,7 +237,8 @@ func (c *Client) Promote(
 	case r.status == http.StatusRequestTimeout:
 		return nil, request.ErrTimeout
 	}
-	// the status does not tell these errors apart, but their texts do
+
+	// The status does not distinguish these errors, but their texts do.
 	for _, known := range member.FinalPromotionErrors() {
 		if strings.Contains(string(r.body), strings.TrimPrefix(rpctypes.ErrorDesc(known), "etcdserver: ")) {
 			return nil, known
@@ -257,6 +270,7 @@ func (h handler) servePromotion(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "member "+strconv.Quote(text)+" not found in cluster", http.StatusNotFound)
 		return
 	}
+
 	members, err := h.Promote(r.Context(), administrator(r), id)
 	fields := append(senderFields(r), zap.Stringer("member-id", types.ID(id)))
 	if err != nil {
@@ -265,6 +279,7 @@ func (h handler) servePromotion(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, text, code)
 		return
 	}
+
 	h.Logger.Info("promoted a learner at the request of another member", fields...)
 	h.writeJSON(w, members)
 }

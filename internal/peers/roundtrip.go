@@ -24,11 +24,13 @@ const (
 	// forward many concurrent requests to the leader. With Go's default of two, most of these
 	// requests would open a new connection, until the local ports run out.
 	maxIdleConns = 1024
+
 	// idleConnTimeout is how long an unused connection stays open. It is short, because only a
 	// failed request would reveal that such a connection has gone silent. Members of etcd close it
 	// after 5 s.
 	idleConnTimeout = 4 * time.Second
-	// suspectWait is the wait for a response after which a failed request suggests silence.
+
+	// suspectWait is the duration after which a failed request suggests a silent connection.
 	suspectWait = time.Second
 )
 
@@ -36,9 +38,11 @@ const (
 type poolConfig struct {
 	dialTimeout time.Duration
 	limits      deadline.Limits
+
 	// responseTimeout limits the time between a request and the header of its response; 0 is no
 	// limit.
 	responseTimeout time.Duration
+
 	// singleUse closes each connection after one request.
 	singleUse bool
 }
@@ -51,7 +55,8 @@ type pool struct{ tcp, unix *http.Transport }
 func newPool(d *Dialer, cfg poolConfig) *pool {
 	on := func(network string) *http.Transport {
 		t := &http.Transport{
-			MaxIdleConnsPerHost: maxIdleConns, IdleConnTimeout: idleConnTimeout,
+			MaxIdleConnsPerHost:   maxIdleConns,
+			IdleConnTimeout:       idleConnTimeout,
 			ResponseHeaderTimeout: cfg.responseTimeout,
 		}
 		if cfg.singleUse {
@@ -96,9 +101,11 @@ func (p *pool) CloseIdleConnections() {
 type timeouts struct {
 	// Limits are for streams and single messages. A stream has a heartbeat in each third of Read.
 	deadline.Limits
-	// snapshot is how long the receiver of a snapshot may accept no data. It is also the least time
-	// that the receiver has for installing the snapshot.
+
+	// snapshot is how long the receiver of a snapshot may accept no data. It is also the minimum
+	// time that the receiver has for installing the snapshot.
 	snapshot time.Duration
+
 	// body is how long the sender of a request may send no data. It is long, because a snapshot is
 	// made while it is sent, and gigabytes of removed revisions may lie between two of its bytes.
 	body time.Duration
@@ -134,10 +141,14 @@ func newRaftPools(d *Dialer, dialTimeout time.Duration, t timeouts) *raftPools {
 	return &raftPools{
 		streams: newPool(d, poolConfig{dialTimeout: dialTimeout, limits: t.Limits, singleUse: true}),
 		messages: newPool(d, poolConfig{
-			dialTimeout: dialTimeout, limits: deadline.Limits{Write: t.Write}, responseTimeout: t.Read,
+			dialTimeout:     dialTimeout,
+			limits:          deadline.Limits{Write: t.Write},
+			responseTimeout: t.Read,
 		}),
 		snapshots: newPool(d, poolConfig{
-			dialTimeout: dialTimeout, limits: deadline.Limits{Write: t.snapshot}, singleUse: true,
+			dialTimeout: dialTimeout,
+			limits:      deadline.Limits{Write: t.snapshot},
+			singleUse:   true,
 		}),
 		snapshotTimeout: t.snapshot,
 	}
@@ -219,6 +230,7 @@ type limitedBody struct {
 	io.ReadCloser
 	control *http.ResponseController
 	timeout time.Duration
+
 	// ended is set at the end of the body. The server then reads the connection itself, and a
 	// deadline would cancel the request.
 	ended bool

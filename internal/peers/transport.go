@@ -38,16 +38,20 @@ var ErrBadURL = errors.New("peers: bad peer URL")
 type Receiver interface {
 	// Step processes a raft message. An error ends the stream on which the message arrived.
 	Step(ctx context.Context, m *raftpb.Message) error
+
 	// ReceiveSnapshot processes the message of a snapshot. The database of the snapshot is in the
 	// file at path, which is removed afterwards. ReceiveSnapshot returns nil when the state is
 	// durable and raft has got the message, and an error if it refuses the snapshot.
 	ReceiveSnapshot(ctx context.Context, m *raftpb.Message, path string) error
+
 	// SendSnapshot is called with raft's message when another member needs a snapshot. It must not
 	// block. The snapshot is sent later, with Transport.SendSnapshot.
 	SendSnapshot(m *raftpb.Message)
+
 	// Removed reports whether a member was removed from the cluster. The transport refuses the
 	// messages of such a member.
 	Removed(id uint64) bool
+
 	// ReportUnreachable tells raft that a message to a member was not delivered. ReportSnapshot
 	// tells raft whether a snapshot has reached a member.
 	ReportUnreachable(id uint64)
@@ -57,14 +61,19 @@ type Receiver interface {
 // TransportConfig configures a Transport.
 type TransportConfig struct {
 	MemberID, ClusterID uint64
+
 	// URLs are the peer URLs of this member. The transport tells them to the other members.
 	URLs []string
+
 	// Dialer opens the connections to other members.
 	Dialer *Dialer
+
 	// DialTimeout limits the time to connect to another member.
 	DialTimeout time.Duration
+
 	// Dir is the directory for snapshots that are being received; it must exist.
-	Dir    string
+	Dir string
+
 	Member Receiver
 	Logger *zap.Logger
 }
@@ -77,6 +86,7 @@ type Transport struct {
 	pools       *raftPools
 	bodyTimeout time.Duration // see timeouts.body
 	removed     chan error    // see RemovalReported
+
 	// clusterChecker refuses, counts and logs requests from and to members of other clusters.
 	clusterChecker *clusterChecker
 
@@ -97,16 +107,25 @@ func NewTransport(cfg TransportConfig) (*Transport, error) {
 
 	limits := currentTimeouts()
 	t := &Transport{
-		cfg: cfg, pools: newRaftPools(cfg.Dialer, cfg.DialTimeout, limits), bodyTimeout: limits.body,
-		removed: make(chan error, 1), clusterChecker: newClusterChecker(cfg.Logger, cfg.MemberID, cfg.ClusterID),
+		cfg:            cfg,
+		pools:          newRaftPools(cfg.Dialer, cfg.DialTimeout, limits),
+		bodyTimeout:    limits.body,
+		removed:        make(chan error, 1),
+		clusterChecker: newClusterChecker(cfg.Logger, cfg.MemberID, cfg.ClusterID),
 	}
 	t.mu.peers = map[types.ID][]string{}
 
 	id := types.ID(cfg.MemberID)
 	t.inner = &rafthttp.Transport{
-		Logger: t.clusterChecker.countingLogger(), ID: id, URLs: urls, ClusterID: types.ID(cfg.ClusterID),
-		Raft: inbound{t}, Snapshotter: snap.New(cfg.Logger, cfg.Dir), ErrorC: t.removed,
-		ServerStats: stats.NewServerStats("", id.String()), LeaderStats: stats.NewLeaderStats(cfg.Logger, id.String()),
+		Logger:      t.clusterChecker.countingLogger(),
+		ID:          id,
+		URLs:        urls,
+		ClusterID:   types.ID(cfg.ClusterID),
+		Raft:        inbound{t},
+		Snapshotter: snap.New(cfg.Logger, cfg.Dir),
+		ErrorC:      t.removed,
+		ServerStats: stats.NewServerStats("", id.String()),
+		LeaderStats: stats.NewLeaderStats(cfg.Logger, id.String()),
 	}
 	if err := t.inner.Start(); err != nil {
 		return nil, fmt.Errorf("peers: start the transport: %w", err)
@@ -212,22 +231,26 @@ func (t *Transport) disconnect(id types.ID) {
 // members has the peer URLs by member ID. It may contain this member, which SetPeers ignores.
 // Connections to members whose URLs have not changed stay open.
 func (t *Transport) SetPeers(members map[uint64][]string) error {
+	// Validate all URLs first, so that an error changes nothing.
 	for id, urls := range members {
 		if _, err := types.NewURLs(urls); err != nil {
 			return fmt.Errorf("%w of member %x: %w", ErrBadURL, id, err)
 		}
 	}
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.mu.stopped {
 		return ErrStopped
 	}
+
 	for id := range t.mu.peers {
 		if _, stays := members[uint64(id)]; !stays {
 			delete(t.mu.peers, id)
 			time.AfterFunc(disconnectDelay, func() { t.disconnect(id) })
 		}
 	}
+
 	for member, urls := range members {
 		id := types.ID(member)
 		oldURLs, found := t.mu.peers[id]
@@ -285,9 +308,11 @@ func (in inbound) Process(ctx context.Context, m *raftpb.Message) error {
 			fmt.Errorf("peers: a message of member %s, which was removed from the cluster", types.ID(m.GetFrom())),
 		}
 	}
+
 	if m.GetType() != raftpb.MsgSnap {
 		return cfg.Member.Step(ctx, m)
 	}
+
 	path, err := in.t.inner.Snapshotter.DBFilePath(m.GetSnapshot().GetMetadata().GetIndex())
 	if err != nil {
 		return fmt.Errorf("peers: receive a snapshot: %w", err)
