@@ -35,10 +35,13 @@ type SenderConfig struct {
 	MaxLearners int
 	Consensus   *consensus.Node
 	Transport   *peers.Transport
+
 	// CheckRunsDolmen returns an error unless another member reports that it runs Dolmen.
 	CheckRunsDolmen func(context.Context, membership.Member) error
+
 	// IsDiskFull reports whether the disk of another member has no room for a snapshot.
 	IsDiskFull func(id uint64) bool
+
 	// RecordExport is called before a snapshot at a log index leaves for a member. After an error
 	// the snapshot is not sent. It may be nil.
 	RecordExport func(ctx context.Context, to membership.Member, index uint64) error
@@ -60,6 +63,7 @@ type Sender struct {
 		waiting map[uint64]*raftpb.Message // the newest request of raft for each member that needs a snapshot
 		asked   map[uint64]time.Time       // when raft made its last request for a member
 		sending map[uint64]bool            // the members to which a snapshot is being sent
+
 		// retained has the members that have received a snapshot, and the times until which the log
 		// entries after the snapshot are kept for them.
 		retained map[uint64]time.Time
@@ -156,6 +160,7 @@ func (s *Sender) Run(ctx context.Context) error {
 			continue
 		case <-s.wake:
 		}
+
 		for m := s.nextRequest(); m != nil && ctx.Err() == nil; m = s.nextRequest() {
 			if err := s.sendSnapshot(ctx, m); err != nil {
 				if !errors.Is(err, errDiskFull) { // the member with the full disk logs this itself
@@ -194,40 +199,49 @@ func (s *Sender) sendSnapshot(ctx context.Context, request *raftpb.Message) erro
 	if s.IsDiskFull(to) {
 		return errDiskFull
 	}
+
 	v := s.State.AcquireView()
 	receiver, _ := v.Members.Member(to)
 	v.Release()
 	if receiver.IsBeingReplaced() { // it is back, perhaps because the majority needs it, but its URLs lead nowhere
 		s.Transport.UpdatePeer(to, receiver.OriginalPeerURLs())
 	}
+
 	toDolmen, err := s.runsDolmen(ctx, to)
 	if err != nil {
 		return err
 	}
-	// before OpenSnapshot reads the data, so that no entry after the snapshot is removed
+
+	// Retain the entries before OpenSnapshot reads the data, so that no entry after the snapshot is
+	// removed.
 	s.Consensus.RetainEntries(to, s.State.AppliedIndex())
 	content, err := s.OpenSnapshot(ctx, toDolmen)
 	if err != nil {
 		return err
 	}
+
 	if s.RecordExport != nil {
 		receiver.ID = to // the applied log may lack the member
 		if err := s.RecordExport(ctx, receiver, content.Message.GetMetadata().GetIndex()); err != nil {
 			return errors.Join(err, content.Close())
 		}
 	}
+
 	if err := s.checkLeadsIn(request); err != nil { // the leader may have changed while the snapshot was made
 		return errors.Join(err, content.Close())
 	}
+
 	m := &raftpb.Message{
-		Type:    request.Type,
-		To:      request.To,
-		From:    request.From,
-		Term:    request.Term,
-		LogTerm: request.LogTerm,
-		Index:   request.Index,
-		Commit:  request.Commit, Snapshot: content.Message,
+		Type:     request.Type,
+		To:       request.To,
+		From:     request.From,
+		Term:     request.Term,
+		LogTerm:  request.LogTerm,
+		Index:    request.Index,
+		Commit:   request.Commit,
+		Snapshot: content.Message,
 	}
+
 	s.Logger.Info("sending a snapshot to a member that lags behind the log",
 		zap.Stringer("remote-peer-id", types.ID(to)),
 		zap.Uint64("snapshot-index", content.Message.GetMetadata().GetIndex()), zap.Int64("total-bytes", content.Size),
@@ -276,8 +290,10 @@ func (s *Sender) runsDolmen(ctx context.Context, id uint64) (bool, error) {
 // PeerSnapshot has all data in the form in which another member receives it. It must be closed.
 type PeerSnapshot struct {
 	io.ReadCloser
+
 	// Size is the size of the data in bytes.
 	Size int64
+
 	// Message describes the data for raft. It has the members, the position in the log, and the
 	// SHA-256 of the data.
 	Message *raftpb.Snapshot
@@ -297,18 +313,22 @@ func (s *Sender) OpenSnapshot(ctx context.Context, patient bool) (_ *PeerSnapsho
 	if err := s.checkRoomForCopy(); err != nil {
 		return nil, fmt.Errorf("make a snapshot of the data: %w", err)
 	}
+
 	eng, unpin := s.Engine.PinCurrent()
 	defer unpin()
 	view, err := eng.Snapshot()
 	if err != nil {
 		return nil, fmt.Errorf("make a snapshot of the data: %w", err)
 	}
-	release := view.Close // releases what the data is read from: the view, or later a file
+
+	// release frees the source of the data: first the view, and later possibly a file.
+	release := view.Close
 	defer func() {
 		if err != nil {
 			err = fmt.Errorf("make a snapshot of the data: %w", errors.Join(err, release()))
 		}
 	}()
+
 	at, err := state.SnapshotApplied(view)
 	if err != nil {
 		return nil, err
@@ -317,12 +337,13 @@ func (s *Sender) OpenSnapshot(ctx context.Context, patient bool) (_ *PeerSnapsho
 	if err != nil {
 		return nil, err
 	}
+
 	var f *snapshotFile
 	var sum [sha256.Size]byte
 	switch {
 	case table.CurrentView().Sealed():
-		// always a file on the disk: the checksum is needed first, and packing the data twice would
-		// take longer than writing it
+		// Always write a file. The checksum is needed first, and packing the data twice would take
+		// longer than writing it.
 		f, sum, err = s.writeSummed(ctx, view, etcdfile.Pack)
 	case patient && !s.InMemory:
 		f, sum, err = databaseWithSum(ctx, view)
@@ -332,13 +353,16 @@ func (s *Sender) OpenSnapshot(ctx context.Context, patient bool) (_ *PeerSnapsho
 	if err != nil {
 		return nil, err
 	}
+
 	if release, err = f.retain(view); err != nil {
 		return nil, err
 	}
+
 	members, err := etcdfile.EncodeMembers(table.CurrentView(), sum)
 	if err != nil {
 		return nil, err
 	}
+
 	data := newTransfer(time.Now, eng, &loggingReader{f.data, s.Logger}, release)
 	if err := s.transfers.add(data); err != nil {
 		return nil, err
@@ -347,7 +371,9 @@ func (s *Sender) OpenSnapshot(ctx context.Context, patient bool) (_ *PeerSnapsho
 		ReadCloser: data,
 		Size:       f.size,
 		Message: &raftpb.Snapshot{Data: members, Metadata: &raftpb.SnapshotMetadata{
-			Index: &at.Index, Term: &at.Term, ConfState: proto.Clone(at.ConfState).(*raftpb.ConfState),
+			Index:     &at.Index,
+			Term:      &at.Term,
+			ConfState: proto.Clone(at.ConfState).(*raftpb.ConfState),
 		}},
 	}, nil
 }
@@ -360,6 +386,7 @@ func databaseWithSum(ctx context.Context, view engine.Snapshot) (f *snapshotFile
 	if err != nil {
 		return nil, sum, err
 	}
+
 	h := sha256.New()
 	if _, err := io.Copy(h, d.Reader()); err != nil {
 		return nil, sum, err
