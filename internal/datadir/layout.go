@@ -102,8 +102,10 @@ type Layout struct {
 	Lock   string // the file that a running member has locked
 	Engine string // the directory of the engine
 	WAL    string // the directory of the raft log
+
 	// Imported is the directory that becomes Engine when an etcd directory is taken over.
 	Imported string
+
 	// EtcdDatabase is the database file of an etcd member.
 	EtcdDatabase string
 }
@@ -119,6 +121,7 @@ func NewLayout(fsys files.System, dataDir, log string) Layout {
 			eng = name
 		}
 	}
+
 	return Layout{
 		Member:       member,
 		Format:       filepath.Join(member, formatFile),
@@ -135,11 +138,14 @@ type Format struct {
 	Product string `json:"product"`
 	Format  int    `json:"format"`
 	Engine  string `json:"engine"`
+
 	// Directory is the name of the engine's directory. It is empty for member/engine, which a
 	// member uses until it receives a snapshot.
 	Directory string `json:"directory,omitempty"`
+
 	// Log is the identity of the raft log that belongs to the data, empty if there is none yet.
 	Log string `json:"log,omitempty"`
+
 	// Progress says that there is a file PROGRESS.
 	Progress bool `json:"progress,omitempty"`
 }
@@ -151,6 +157,7 @@ func ReadFormat(fsys files.System, path string) (Format, error) {
 	if err != nil {
 		return Format{}, fmt.Errorf("read the format of the data directory: %w", err)
 	}
+
 	var got Format
 	switch err := json.Unmarshal(b, &got); {
 	case err != nil || got.Product != product:
@@ -176,6 +183,7 @@ func (d *Directory) loadFormat() error {
 		return fmt.Errorf("%w: %s was written by the %s engine; start with --storage-engine=%s",
 			ErrMismatch, d.memberDir, got.Engine, got.Engine)
 	}
+
 	if _, err := engineDirOf(got); err != nil {
 		return err
 	}
@@ -221,6 +229,7 @@ func OpenIndex(fsys files.System, path string) (files.File, *io.SectionReader, e
 	if err != nil {
 		return nil, nil, err
 	}
+
 	info, err := file.Stat()
 	if err != nil {
 		return nil, nil, errors.Join(err, file.Close())

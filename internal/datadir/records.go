@@ -24,9 +24,11 @@ type ForceRecord string
 const (
 	ForceFollowed ForceRecord = "--force-new-cluster was followed\n"
 	ForceRefused  ForceRecord = "--force-new-cluster was refused\n"
+
 	// ForceBegun is written before the entries that remove the other members. The log may have a
 	// part of these entries, so the member can no longer rejoin its old cluster.
 	ForceBegun ForceRecord = "--force-new-cluster has begun\n"
+
 	// ForceSuspended replaces ForceBegun if a later start is refused because another member of the
 	// old cluster runs.
 	ForceSuspended ForceRecord = "--force-new-cluster has begun and was then refused\n"
@@ -77,11 +79,14 @@ func RemoveForceRecord(fsys files.System, dir string) error {
 // directory of a member.
 type RestoreRecord struct {
 	Time time.Time `json:"time"`
+
 	// Snapshot is the path of the snapshot, empty after a restore from an archive.
 	Snapshot string `json:"snapshot,omitempty"`
+
 	// Point is as in RestoreOptions.
-	Point    string `json:"point,omitempty"`
-	Revision int64  `json:"revision"`
+	Point string `json:"point,omitempty"`
+
+	Revision int64 `json:"revision"`
 }
 
 // ReadRestoreRecord returns the record in the directory of a member, zero if there is none.

@@ -29,25 +29,33 @@ type RestoreOptions struct {
 	// copy of an etcd member's database file, which has no checksum.
 	Snapshot      string
 	SkipHashCheck bool
+
 	// BumpRevision is added to the revision. Unless it is 0, all earlier revisions are compacted.
 	BumpRevision int64
+
 	// Point is the point ID of the state, or empty if the restore has none. The ID of the new
 	// cluster depends on it.
 	Point string
+
 	// ArchivedCluster is the ID of the cluster from whose history the new cluster branches off, if
 	// Snapshot was made from an archive. Otherwise it is empty.
 	ArchivedCluster string
+
 	// Members are the initial members of the new cluster, by ascending ID. Self is the one of them
 	// whose directory Restore creates.
 	Members []membership.Member
 	Self    membership.Member
+
 	// Founding returns the content of the FOUNDING file, given the members in the snapshot. It is
 	// nil unless the member runs with --join.
 	Founding func(former []membership.Member) Founding
+
 	// CheckFormer may refuse the restore, given the members in the snapshot. It may be nil.
 	CheckFormer func(former []membership.Member) error
+
 	// MaxLearners is the maximum number of learners in the cluster.
 	MaxLearners int
+
 	// Progress is called from time to time, and may be nil. done and total are in bytes; total is
 	// an estimate.
 	Progress func(step string, done, total int64)
@@ -68,6 +76,7 @@ type Founding struct {
 // Restored describes the data and the cluster of a restored member.
 type Restored struct {
 	*etcdfile.Contents
+
 	// Cluster is the ID of the new cluster. Members with different cluster IDs do not exchange
 	// messages.
 	Cluster uint64
@@ -90,8 +99,10 @@ const (
 	restoringDir = "member.restoring"
 	restoreFile  = "RESTORE"
 	buildPrefix  = "restoring."
+
 	// lostAndFound is a directory that file systems make in the root of a volume.
 	lostAndFound = "lost+found"
+
 	// restoredTerm is the raft term of restored data, as in etcd.
 	restoredTerm = 1
 )
@@ -111,6 +122,7 @@ func Restore(ctx context.Context, o Options, opts RestoreOptions) (_ *Restored, 
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
+
 	if err := file.CheckLength(); err != nil {
 		return nil, err
 	}
@@ -124,6 +136,7 @@ func Restore(ctx context.Context, o Options, opts RestoreOptions) (_ *Restored, 
 			return nil, err
 		}
 	}
+
 	r, err := newRestore(o, opts)
 	if err != nil {
 		return nil, err
@@ -131,6 +144,7 @@ func Restore(ctx context.Context, o Options, opts RestoreOptions) (_ *Restored, 
 	if err := r.prepareTarget(); err != nil {
 		return nil, err
 	}
+
 	restored, err := r.buildMember(ctx, file)
 	if err == nil && opts.CheckFormer != nil {
 		err = opts.CheckFormer(restored.MemberList)
@@ -158,6 +172,7 @@ type restore struct {
 	Options
 	opts RestoreOptions
 	note restoreNote
+
 	// relativeLogDir is the path of the log's directory within the member's directory, empty if the
 	// log is outside.
 	relativeLogDir string
@@ -173,6 +188,7 @@ type restoreNote struct {
 	// WAL is the absolute path of the log's directory, empty if that is within the member's
 	// directory.
 	WAL string `json:"wal"`
+
 	// ID is the identity of the log, see log.go.
 	ID string `json:"id"`
 }
@@ -184,6 +200,7 @@ func newRestore(o Options, opts RestoreOptions) (r *restore, err error) {
 	if r.note.ID, err = newLogID(); err != nil || o.WALDir == "" {
 		return r, err
 	}
+
 	// The paths in the note are absolute, because the next call may be made from another working
 	// directory.
 	log, err := filepath.Abs(o.WALDir)
@@ -194,6 +211,7 @@ func newRestore(o Options, opts RestoreOptions) (r *restore, err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if inside, err := filepath.Rel(member, log); err == nil && filepath.IsLocal(inside) {
 		r.relativeLogDir = inside
 	} else {
@@ -246,11 +264,13 @@ func (r *restore) prepareTarget() (err error) {
 			return err
 		}
 	}
+
 	for _, dir := range []string{r.DataDir, r.buildDir()} {
 		if err := r.makeDir(dir); err != nil {
 			return fmt.Errorf("make the data directory: %w", err)
 		}
 	}
+
 	r.lock, err = r.Files.Lock(filepath.Join(r.buildDir(), lockFile), os.O_WRONLY|os.O_CREATE, files.FileMode)
 	if errors.Is(err, files.ErrLocked) {
 		return fmt.Errorf("another restore into %s is running; wait for it or stop it", r.DataDir)
@@ -258,11 +278,13 @@ func (r *restore) prepareTarget() (err error) {
 	if err != nil {
 		return fmt.Errorf("lock %s: %w", r.buildDir(), err)
 	}
+
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, r.finish(true))
 		}
 	}()
+
 	if err := r.removeInterrupted(); err != nil {
 		return fmt.Errorf("remove what an interrupted restore has left: %w", err)
 	}
@@ -274,6 +296,7 @@ func (r *restore) prepareTarget() (err error) {
 			return err
 		}
 	}
+
 	return files.WriteJSON(r.Files, filepath.Join(r.buildDir(), restoreFile), r.note)
 }
 
@@ -296,10 +319,12 @@ func (r *restore) checkEmpty(flag, dir string) error {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("%s %q not empty or could not be read: %w", flag, dir, err)
 	}
+
 	absolute, err := filepath.Abs(dir)
 	if err != nil {
 		return err
 	}
+
 	for _, e := range entries {
 		withinEntry := filepath.Join(absolute, e.Name()) + string(filepath.Separator)
 		holdsLog := strings.HasPrefix(r.note.WAL+string(filepath.Separator), withinEntry)
@@ -319,14 +344,16 @@ func (r *restore) removeInterrupted() error {
 	var interrupted restoreNote
 	b, err := files.ReadFile(r.Files, filepath.Join(r.buildDir(), restoreFile))
 	if err == nil {
-		// if the note is incomplete, the restore was interrupted before it created a log
+		// If the note is incomplete, the restore was interrupted before it created a log.
 		_ = json.Unmarshal(b, &interrupted)
 	} else if !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
+
 	if err := r.removeLog(interrupted); err != nil {
 		return err
 	}
+
 	entries, err := r.Files.ReadDir(r.buildDir())
 	if err != nil {
 		return err
@@ -353,6 +380,7 @@ func (r *restore) removeLog(note restoreNote) error {
 	if err := r.Files.RemoveAll(filepath.Join(note.WAL, buildPrefix+note.ID)); err != nil {
 		return err
 	}
+
 	// placeLog may already have moved files of the log to their final directory.
 	if id, err := readLogID(r.Files, note.WAL); err != nil || id != note.ID {
 		return err
@@ -383,6 +411,7 @@ func (r *restore) buildMember(ctx context.Context, file *etcdfile.File) (*Restor
 	if err = errors.Join(err, eng.Close()); err != nil {
 		return nil, err
 	}
+
 	restored := &Restored{Contents: contents}
 	if r.opts.Point != "" {
 		restored.Cluster = membership.PointClusterID(r.opts.Members, r.opts.Point)
@@ -390,6 +419,7 @@ func (r *restore) buildMember(ctx context.Context, file *etcdfile.File) (*Restor
 		former := slices.Concat(contents.Conf.GetVoters(), contents.Conf.GetLearners(), contents.RemovedIDs)
 		restored.Cluster = membership.RestoredClusterID(r.opts.Members, former, contents.Revision)
 	}
+
 	if err := errors.Join(r.createLog(d, restored.Cluster), r.writeBackupNote(), r.writeRecord(contents)); err != nil {
 		return nil, err
 	}
@@ -438,6 +468,7 @@ func (r *restore) importSnapshot(
 	if err != nil {
 		return nil, err
 	}
+
 	sn, err := eng.Snapshot()
 	if err != nil {
 		return nil, err
@@ -446,6 +477,7 @@ func (r *restore) importSnapshot(
 	if err = errors.Join(err, sn.Close()); err != nil {
 		return nil, err
 	}
+
 	var batch engine.Batch
 	for _, m := range r.opts.Members {
 		if err := table.Apply(&batch, membership.Change{Kind: membership.AddNode, ID: m.ID, Member: m}); err != nil {
@@ -472,6 +504,7 @@ func (r *restore) createLog(d *Directory, cluster uint64) error {
 	if err := errors.Join(r.makeDir(filepath.Dir(d.logDir)), r.makeDir(d.logDir)); err != nil {
 		return fmt.Errorf("make the directory of the raft log: %w", err)
 	}
+
 	log, err := wal.Create(r.Logger, d.logDir, wal.Metadata{NodeID: r.opts.Self.ID, ClusterID: cluster}, d.logOptions())
 	if err != nil {
 		return err
@@ -500,6 +533,7 @@ func (r *restore) commit() error {
 			return fmt.Errorf("put the raft log in its place: %w", err)
 		}
 	}
+
 	err := files.RenameDurably(r.Files, r.buildDir(), MemberDir(r.DataDir))
 	r.committed = files.Exists(r.Files, MemberDir(r.DataDir)) // also if only the sync has failed
 	if err != nil {
@@ -512,10 +546,11 @@ func (r *restore) commit() error {
 // final one. The identity comes first. If a crash interrupts placeLog, the next restore recognizes
 // the other files by it.
 func (r *restore) placeLog() error {
-	// a restore into another data directory may have written its log there meanwhile
+	// A restore into another data directory may have written its log there meanwhile.
 	if err := r.checkEmpty("wal-dir", r.note.WAL); err != nil {
 		return err
 	}
+
 	from := r.buildLogDir()
 	segments, err := wal.SegmentFiles(r.Files, from)
 	if err != nil {

@@ -53,6 +53,7 @@ type ConvertOptions struct {
 // EtcdData describes the data from which etcd starts.
 type EtcdData struct {
 	*etcdfile.Contents // of etcd's database
+
 	// Ahead is the number of requests that are in the raft log but not in the database, after a
 	// crash or because they were in flight when the member stopped. Etcd applies the committed ones
 	// when it starts.
@@ -71,39 +72,45 @@ func ConvertToEtcd(ctx context.Context, o Options, opts ConvertOptions) (_ *Etcd
 	if err := d.checkConvertible(); err != nil {
 		return nil, err
 	}
+
 	if err := d.tryLock(); errors.Is(err, files.ErrLocked) {
 		return nil, fmt.Errorf("%s: %w", d.memberDir, ErrRunning)
 	} else if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, d.Close()) }()
+
 	if d.has(convertedFile) && !d.has(formatFile) { // an earlier call was interrupted after step 4
 		return d.resumeConversion(ctx)
 	}
+
 	format, err := ReadFormat(d.Files, d.memberPath(formatFile))
 	if err != nil {
 		return nil, err
 	}
 	if err := d.Engines.Check(format.Engine); err != nil {
-		return nil, fmt.Errorf("%w: %s was written by an engine that is not built in: %w", ErrMismatch,
-			d.memberDir, err)
+		return nil, fmt.Errorf("%w: %s was written by an engine that is not built in: %w",
+			ErrMismatch, d.memberDir, err)
 	}
 	d.Engine = format.Engine
 	if err := d.prepare(ctx); err != nil {
 		return nil, err
 	}
+
 	condition, err := NewLayout(o.Files, o.DataDir, o.WALDir).ReadCondition(o.Files)
 	if err != nil {
 		return nil, err
 	}
-	// Copied stays unset, so an inconsistent copy fails here; Dolmen has to start on it once first
+	// Copied stays unset, so an inconsistent copy fails here. Dolmen has to start on it once first.
 	d.condition.Reached = condition.Reached
+
 	g := &etcdConversion{Directory: d, opts: opts}
 	data, err := g.buildFiles(ctx)
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("give %s back to etcd, which is left as it was: %w", d.memberDir, err),
 			d.removeExports())
 	}
+
 	if err := g.commit(); err != nil {
 		return nil, fmt.Errorf("give %s back to etcd: %w", d.memberDir, err)
 	}
@@ -127,8 +134,8 @@ func (d *Directory) checkConvertible() error {
 			"%w: %s has no %s file that says what wrote it; restore the file, or restore the member from a backup",
 			ErrForeign, d.memberDir, formatFile)
 	}
-	return fmt.Errorf("%w: there is no member in %s; give the --data-dir that it had", ErrForeign,
-		filepath.Dir(d.memberDir))
+	return fmt.Errorf("%w: there is no member in %s; give the --data-dir that it had",
+		ErrForeign, filepath.Dir(d.memberDir))
 }
 
 // resumeConversion completes a call of ConvertToEtcd that was interrupted after step 4. The
@@ -138,6 +145,7 @@ func (d *Directory) resumeConversion(ctx context.Context) (_ *EtcdData, err erro
 	if err := d.finishConversion(); err != nil {
 		return nil, err
 	}
+
 	now, cancel := context.WithCancel(ctx)
 	cancel() // do not wait for an etcd that runs on the directory
 	file, err := etcdfile.Open(now, d.memberPath(etcdDatabase))
@@ -156,9 +164,11 @@ func (d *Directory) finishConversion() error {
 	if d.has(formatFile) || !d.has(convertedFile) {
 		return nil
 	}
+
 	if err := d.removeLogID(mark); err != nil {
 		return err
 	}
+
 	entries, err := d.Files.ReadDir(d.memberDir)
 	if err != nil {
 		return err
@@ -176,6 +186,7 @@ func (d *Directory) finishConversion() error {
 			}
 		}
 	}
+
 	// FORMAT.back is removed last. Without it, the next start would not know that the remaining
 	// files of Dolmen are obsolete.
 	if err := errors.Join(d.Files.SyncDir(d.memberDir), d.Files.Remove(mark),
@@ -193,10 +204,12 @@ func (d *Directory) removeLogID(mark string) error {
 	if err != nil || back.Log == "" {
 		return err
 	}
+
 	if !d.HasLog() {
 		return fmt.Errorf("%w: there is no raft log in %s; mount its disk, or give the --wal-dir that the member had",
 			ErrMismatch, d.logDir)
 	}
+
 	id, err := readLogID(d.Files, d.logDir)
 	if err != nil || id != back.Log {
 		return err
@@ -223,11 +236,13 @@ func (e *etcdConversion) buildFiles(ctx context.Context) (data *EtcdData, err er
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, eng.Close()) }()
+
 	sn, err := eng.Snapshot()
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, sn.Close()) }()
+
 	if e.at, err = state.SnapshotApplied(sn); err != nil {
 		return nil, err
 	}
@@ -238,6 +253,7 @@ func (e *etcdConversion) buildFiles(ctx context.Context) (data *EtcdData, err er
 	if table.CurrentView().Sealed() {
 		return nil, errStaysSealed
 	}
+
 	data = &EtcdData{}
 	if data.Ahead, err = e.markLog(); err != nil {
 		return nil, err
@@ -254,9 +270,11 @@ func (e *etcdConversion) markLog() (ahead int, err error) {
 		return 0, fmt.Errorf("%w: there is no raft log in %s; give the --wal-dir that the member had",
 			ErrMismatch, e.logDir)
 	}
+
 	if err := wal.Verify(e.Files, e.logDir, e.at.Index); err != nil {
 		return 0, err
 	}
+
 	log, restored, err := wal.Open(e.Logger, e.logDir, e.at.Index, e.logOptions())
 	if err != nil {
 		return 0, err
@@ -297,12 +315,14 @@ func (e *etcdConversion) exportDatabase(
 	if err != nil {
 		return nil, err
 	}
+
 	if err := e.Files.MkdirAll(e.buildDir(), files.DirMode); err != nil {
 		return nil, err
 	}
 	if err := CheckRoom(e.Files, e.memberDir, read.bytes); err != nil {
 		return nil, err
 	}
+
 	path := filepath.Join(e.buildDir(), filepath.Base(etcdDatabase))
 	writing := e.progressFunc("writing", read.bytes)
 	halved := func(bytes int64) { writing(bytes / 2) } // Export reads all records twice
@@ -312,6 +332,7 @@ func (e *etcdConversion) exportDatabase(
 	if err := e.saveMembers(sn); err != nil {
 		return nil, err
 	}
+
 	contents, err := e.verifyDatabase(ctx, path, sum, read.bytes)
 	return contents, errors.Join(err, e.syncFile(path), e.Files.SyncDir(e.buildDir()))
 }
@@ -337,7 +358,9 @@ func (e *etcdConversion) saveMembers(sn engine.Snapshot) error {
 		return err
 	}
 	return snap.New(e.Logger, e.buildDir()).SaveSnap(&raftpb.Snapshot{Data: data, Metadata: &raftpb.SnapshotMetadata{
-		Index: &e.at.Index, Term: &e.at.Term, ConfState: e.at.ConfState,
+		Index:     &e.at.Index,
+		Term:      &e.at.Term,
+		ConfState: e.at.ConfState,
 	}})
 }
 
@@ -352,10 +375,12 @@ func (e *etcdConversion) verifyDatabase(
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
+
 	c, err := file.Scan(ctx, e.progressFunc("checking", size), nil)
 	if err != nil {
 		return nil, err
 	}
+
 	if c.StateHash != sum || c.Index != e.at.Index || c.Term != e.at.Term {
 		return nil, fmt.Errorf(
 			"%w: it reads back with checksum %08x at index %d of term %d, the engine has %08x at %d of %d; "+
