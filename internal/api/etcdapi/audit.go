@@ -48,6 +48,7 @@ func (s *Services) auditUnary(
 	if s.audit.Off() {
 		return handler(ctx, req)
 	}
+
 	line, err := s.beginLine(ctx, info.FullMethod, req)
 	if err != nil {
 		return nil, err
@@ -55,12 +56,14 @@ func (s *Services) auditUnary(
 	if line == nil {
 		return handler(ctx, req)
 	}
+
 	returned := false
 	defer func() {
 		if !returned { // the handler has panicked, but may have executed the request
 			_ = line.finish(ctx, nil, errAuditedFailed)
 		}
 	}()
+
 	resp, err = handler(ctx, req)
 	returned = true
 	if auditErr := line.finish(ctx, resp, err); auditErr != nil && err == nil {
@@ -79,14 +82,16 @@ func (s *Services) auditStream(
 	if info.IsClientStream || s.audit.Off() {
 		return handler(srv, stream)
 	}
+
 	a := &auditedStream{ServerStream: stream, services: s, method: info.FullMethod}
 	err := errAuditedFailed // for the audit line if the handler panics
 	defer func() {
 		if a.line != nil {
-			// the client cannot get an error any more, because the messages have been sent
+			// The client cannot get an error any more, because the messages have been sent.
 			_ = a.line.finish(stream.Context(), a.last, err)
 		}
 	}()
+
 	err = handler(srv, a)
 	return err
 }
@@ -127,9 +132,11 @@ type auditLine struct {
 	request  any
 	audit.Record
 	single [1]audit.Operation // the memory of Operations if there is only one
+
 	// unidentified says that the caller could not be identified. The login of its token may not
 	// have been applied on this member yet, so complete tries again.
 	unidentified bool
+
 	// needsLogin says that authentication was on when the request began.
 	needsLogin bool
 }
@@ -225,6 +232,7 @@ func (l *auditLine) complete(ctx context.Context, resp any, err error) {
 	if err == nil {
 		l.addResponse(resp)
 	}
+
 	if l.unidentified {
 		l.identifyCaller(ctx)
 	}
@@ -263,12 +271,14 @@ func (l *auditLine) addResponse(resp any) {
 	case interface{ GetHeader() *pb.ResponseHeader }:
 		l.Revision = r.GetHeader().GetRevision()
 	}
+
 	if a, ok := resp.(*kvResponse); ok {
 		if t, ok := a.response.(*state.TxnResponse); ok {
 			l.Succeeded = &t.Succeeded
 			l.Operations = txnOperations(l.request.(*pb.TxnRequest), t)
 		}
 	}
+
 	if len(l.Operations) == 1 {
 		addAssigned(&l.Operations[0], resp)
 	}

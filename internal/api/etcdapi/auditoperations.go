@@ -18,6 +18,7 @@ func auditOperations(buffer []audit.Operation, req any) []audit.Operation {
 			return ops
 		}
 	}
+
 	for _, describe := range []func(any) (audit.Operation, bool){
 		keyOperation, leaseOperation, memberOperation, authOperation, lockOperation,
 	} {
@@ -62,6 +63,7 @@ func (a *txnAudit) addTxn(t *pb.TxnRequest, res *state.TxnResponse, mark, inFail
 			InFailureBranch: mark,
 		})
 	}
+
 	a.addBranch(t.GetSuccess(), res, res != nil && res.Succeeded, inFailure)
 	a.addBranch(t.GetFailure(), res, res != nil && !res.Succeeded, true)
 }
@@ -73,6 +75,7 @@ func (a *txnAudit) addBranch(ops []*pb.RequestOp, res *state.TxnResponse, execut
 	if a.done != nil {
 		mark = executed != a.done.Succeeded // see txnOperations
 	}
+
 	for i, o := range ops {
 		var op audit.Operation
 		switch r := o.GetRequest().(type) {
@@ -92,6 +95,7 @@ func (a *txnAudit) addBranch(ops []*pb.RequestOp, res *state.TxnResponse, execut
 		default:
 			continue
 		}
+
 		op.InFailureBranch = mark
 		a.ops = append(a.ops, op)
 	}
@@ -102,7 +106,7 @@ func (a *txnAudit) addBranch(ops []*pb.RequestOp, res *state.TxnResponse, execut
 // same for other kinds of requests.
 //
 // A snapshot reads all keys, but its line names none. So the keys are in From and To, which only
-// the rules of the log use. It also has the users, and is recorded at every level.
+// the rules of the log use. A snapshot also contains the users, so it is recorded at every level.
 func keyOperation(req any) (op audit.Operation, ok bool) {
 	switch r := req.(type) {
 	case *pb.RangeRequest:

@@ -35,25 +35,29 @@ func (s authServer) Authenticate(ctx context.Context, r *pb.AuthenticateRequest)
 	}
 	users := v.Auth
 	v.Release()
+
 	for range loginAttempts {
 		res, err := s.login(ctx, users, r)
 		if err != nil {
 			return nil, toStatus(err)
 		}
+
 		login := res.Response.(auth.Login)
-		if login.Revision == users.Revision() { // no user or role has changed since the password was verified
+		if login.Revision == users.Revision() { // no user or role has changed since the verification
 			token, err := s.credentials.Tokens.Issue(login, time.Now())
 			if err != nil {
 				return nil, toStatus(err)
 			}
 			return &pb.AuthenticateResponse{Header: s.responseHeader(res.Revision), Token: token}, nil
 		}
-		users = s.member.Users() // users or roles have changed since the password was verified, so it is verified again
+
+		// Users or roles have changed since the password was verified, so it is verified again.
+		users = s.member.Users()
 	}
 	return nil, toStatus(auth.ErrOldRevision)
 }
 
-// login verifies the password in r by the given users, and then writes the login to the log. The
+// login verifies the password in r against users, and then writes the login to the log. The
 // response in the result is an auth.Login.
 func (s authServer) login(ctx context.Context, users *auth.View, r *pb.AuthenticateRequest) (request.Result, error) {
 	if err := s.checkLogin(ctx, users, r.GetName(), r.GetPassword()); err != nil {
@@ -115,6 +119,7 @@ func (s authServer) UserAdd(ctx context.Context, r *pb.AuthUserAddRequest) (*pb.
 	if err := auth.ValidateName(r.GetName()); err != nil {
 		return nil, toStatus(err)
 	}
+
 	password := r.GetPassword()
 	r.Password, r.HashedPassword = "", "" // neither may enter the log as the client sent it
 	if !r.GetOptions().GetNoPassword() {
@@ -124,6 +129,7 @@ func (s authServer) UserAdd(ctx context.Context, r *pb.AuthUserAddRequest) (*pb.
 		}
 		r.HashedPassword = hashed
 	}
+
 	header, err := s.proposeChange(ctx, &pb.InternalRaftRequest{AuthUserAdd: r})
 	return &pb.AuthUserAddResponse{Header: header}, err
 }
@@ -150,6 +156,7 @@ func (s authServer) UserChangePassword(
 	} else if err := s.checkHashedPassword(ctx, r.GetName(), r.GetHashedPassword()); err != nil {
 		return nil, toStatus(err)
 	}
+
 	header, err := s.proposeChange(ctx, &pb.InternalRaftRequest{AuthUserChangePassword: r})
 	return &pb.AuthUserChangePasswordResponse{Header: header}, err
 }
@@ -218,6 +225,7 @@ func (s authServer) RoleGet(ctx context.Context, r *pb.AuthRoleGetRequest) (*pb.
 	if err != nil {
 		return nil, toStatus(err)
 	}
+
 	out := &pb.AuthRoleGetResponse{Header: s.responseHeader(res.Revision)}
 	for _, p := range res.Response.(state.PermissionsResponse).Permissions {
 		out.Perm = append(out.Perm, &authpb.Permission{

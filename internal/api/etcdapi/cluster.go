@@ -29,6 +29,7 @@ func (s clusterServer) MemberList(ctx context.Context, r *pb.MemberListRequest) 
 		return nil, toStatus(err)
 	}
 	defer v.Release()
+
 	who, err := s.identifyCaller(ctx, v.Auth)
 	if err == nil {
 		err = s.checkSignedIn(v.Auth, who)
@@ -36,10 +37,11 @@ func (s clusterServer) MemberList(ctx context.Context, r *pb.MemberListRequest) 
 	if err != nil {
 		return nil, toStatus(err)
 	}
+
 	return &pb.MemberListResponse{Header: s.responseHeader(0), Members: protoMembers(v.Members.Members())}, nil
 }
 
-// readyThreshold is the part of the leader's log that a learner must have before it may be
+// readyThreshold is the fraction of the leader's log that a learner must have before it may be
 // promoted, as in etcd.
 const readyThreshold = 0.9
 
@@ -53,15 +55,17 @@ func (s clusterServer) MemberAdd(ctx context.Context, r *pb.MemberAddRequest) (*
 	if err := s.authorizeAdmin(ctx); err != nil {
 		return nil, toStatus(err)
 	}
+
 	m, members, err := s.addMember(ctx, urls, r.GetIsLearner())
 	if err != nil {
 		return nil, toStatus(err)
 	}
-	return &pb.MemberAddResponse{Header: s.responseHeader(0), Member: protoMember(m),
-		Members: protoMembers(members)}, nil
+	return &pb.MemberAddResponse{
+		Header: s.responseHeader(0), Member: protoMember(m), Members: protoMembers(members),
+	}, nil
 }
 
-// addMember adds a member and returns it, with all members after that.
+// addMember adds a member. It returns the new member and the resulting member list.
 func (s clusterServer) addMember(
 	ctx context.Context, urls types.URLs, isLearner bool,
 ) (m membership.Member, members []membership.Member, err error) {
@@ -72,6 +76,7 @@ func (s clusterServer) addMember(
 	}); err != nil {
 		return m, nil, err
 	}
+
 	change := membership.Change{Kind: membership.AddNode, ID: m.ID, Member: m}
 	if m.IsLearner {
 		change.Kind = membership.AddLearnerNode
@@ -81,8 +86,8 @@ func (s clusterServer) addMember(
 }
 
 // Join adds another machine as a learner, at its own request. isVerified says that it has a
-// certificate of the cluster's authority. Without one, it may join only if clients without a user
-// may add members.
+// certificate from the cluster's CA. Without one, it may join only if unauthenticated clients may
+// add members.
 func (s *Services) Join(ctx context.Context, isVerified bool, peerURL string) error {
 	urls, err := types.NewURLs([]string{peerURL})
 	if err != nil {
@@ -93,6 +98,7 @@ func (s *Services) Join(ctx context.Context, isVerified bool, peerURL string) er
 			return err
 		}
 	}
+
 	_, _, err = clusterServer{Services: s}.addMember(ctx, urls, true)
 	return err
 }
@@ -133,6 +139,7 @@ func (s clusterServer) MemberRemove(ctx context.Context, r *pb.MemberRemoveReque
 	}); err != nil {
 		return nil, toStatus(err)
 	}
+
 	members, err := s.operator.Reconfigure(ctx, membership.Change{Kind: membership.RemoveNode, ID: r.GetID()})
 	return &pb.MemberRemoveResponse{Header: s.responseHeader(0), Members: protoMembers(members)}, toStatus(err)
 }
@@ -146,6 +153,7 @@ func (s clusterServer) MemberUpdate(ctx context.Context, r *pb.MemberUpdateReque
 	if _, err := types.NewURLs(r.GetPeerURLs()); err != nil {
 		return nil, rpctypes.ErrGRPCMemberBadURLs
 	}
+
 	members, err := s.operator.Reconfigure(ctx, membership.Change{
 		Kind: membership.UpdateNode, ID: r.GetID(), Member: membership.Member{ID: r.GetID(), PeerURLs: r.GetPeerURLs()},
 	})
@@ -174,6 +182,7 @@ func (s *Services) Promote(ctx context.Context, by auth.ForwardedCaller, id uint
 	if err != nil {
 		return nil, err
 	}
+
 	return clusterServer{Services: s}.promoteAs(ctx, by, id)
 }
 
@@ -198,6 +207,7 @@ func (s clusterServer) promoteAs(ctx context.Context, by auth.ForwardedCaller, i
 	if matches == nil { // this member does not lead
 		return s.operator.PromoteByLeader(ctx, id, by)
 	}
+
 	members, err := s.promoteReady(ctx, id, matches)
 	s.metrics.countPromotion(err)
 	return members, err
@@ -215,12 +225,14 @@ func (s clusterServer) promoteReady(
 	if float64(match) < readyThreshold*float64(matches[s.member.Header().Member]) {
 		return nil, rpctypes.ErrGRPCLearnerNotReady
 	}
+
 	if err := s.checkQuorumRule(ctx, func(v *membership.View, _ uint64) error { return v.CheckPromote() }); err != nil {
 		return nil, err
 	}
 	if err := s.checkSeal(ctx, id); err != nil {
 		return nil, err
 	}
+
 	return s.operator.Reconfigure(ctx, membership.Change{
 		Kind: membership.AddNode, ID: id, Member: membership.Member{ID: id}, Promote: true,
 	})
@@ -249,6 +261,7 @@ func (s clusterServer) checkSeal(ctx context.Context, id uint64) error {
 	if !found || !members.Sealed() {
 		return nil
 	}
+
 	if err := s.operator.CheckAllDolmen(ctx, []membership.Member{m}); err != nil {
 		return status.Errorf(codes.FailedPrecondition, "the cluster is sealed: %v", err)
 	}

@@ -38,11 +38,13 @@ func certificateName(c rpc.CallMetadata) (name string, found bool) {
 	if p == nil {
 		return "", false
 	}
-	// grpc-go wraps addresses, so their type says nothing
+
+	// grpc-go wraps addresses, so a type assertion would not recognize a ConsoleAddr.
 	if p.Addr != nil && p.Addr.Network() == console.Network() && p.Addr.String() == console.String() {
 		name, _ = url.QueryUnescape(c.LastField(metadataCertificate)) // empty after an error
 		return name, name != ""
 	}
+
 	info, _ := p.AuthInfo.(credentials.TLSInfo) // without TLS, it has no chains
 	return CommonName(&info.State)
 }

@@ -37,11 +37,18 @@ const (
 // member's own clients. It never forwards a call again.
 type Executor struct {
 	services *Services
+
 	// needsCertificate says that this member's own clients need a certificate.
 	needsCertificate bool
-	appliedIndex     func() uint64
-	methods          map[string]unaryHandler
-	// slots has an element for each call in flight.
+
+	// appliedIndex returns the index of the last log entry that this member has applied.
+	appliedIndex func() uint64
+
+	// methods has the handlers by full method name. It does not change after the first Execute.
+	methods map[string]unaryHandler
+
+	// slots has an element for each call in flight. Drain fills it, so that later calls are
+	// refused.
 	slots chan struct{}
 }
 
@@ -61,6 +68,7 @@ func NewExecutor(s *Services, needsCertificate bool, appliedIndex func() uint64,
 	// A forwarded keep-alive is a single call and not a stream.
 	renew := unaryMethod(&pb.Lease_ServiceDesc, "LeaseKeepAlive", leaseServer.renewOnce)
 	e.addMethod(pb.Lease_LeaseKeepAlive_FullMethodName, renew, leaseServer{Services: s})
+
 	e.methods[identifyMethod] = func(
 		ctx context.Context, _ func(any) error, i grpc.UnaryServerInterceptor,
 	) (any, error) {
@@ -94,10 +102,11 @@ func (e *Executor) addMethod(name string, m grpc.MethodDesc, service any) {
 }
 
 // Execute executes a call and passes its result to respond. It returns an error instead if it does
-// not begin the call. isVerified says that the sender has a certificate of the cluster's authority.
+// not begin the call. isVerified says that the sender has a certificate from the cluster's CA.
 //
-// The sender's word counts only if it is verified. Without that, the call has the rights of its
-// token, and it is refused if a client could not have made it without a certificate.
+// Execute trusts the client certificate that the sender reports only if the sender is verified.
+// Otherwise the call has the rights of its token, and is refused if a client could not have made it
+// without a certificate.
 func (e *Executor) Execute(
 	ctx context.Context, call *request.ForwardedCall, isVerified bool, respond func(request.ForwardedResult),
 ) error {
@@ -108,6 +117,7 @@ func (e *Executor) Execute(
 	case e.Refusal(isVerified) != "", call.CertificateIsUser && !isVerified:
 		return errUnverified
 	}
+
 	select {
 	case e.slots <- struct{}{}:
 		defer func() { <-e.slots }()
@@ -132,6 +142,7 @@ func (e *Executor) Execute(
 		}
 		return s.auditUnary(ctx, req, info, handler)
 	}
+
 	res, err := handle(clientContext(ctx, call, isVerified), decode, intercept)
 	if !begun {
 		return err
@@ -142,6 +153,7 @@ func (e *Executor) Execute(
 		defer rpc.ReservationOf(res).Release()
 		result.Message, err = encodeResponse(res)
 	}
+
 	st := status.Convert(toStatus(err))
 	result.Code, result.Error = uint32(st.Code()), st.Message()
 	respond(result)
@@ -160,7 +172,7 @@ func (e *Executor) Drain(ctx context.Context) {
 }
 
 // clientContext returns a context in which the services see the client of a forwarded call. Like
-// the console, the forwarding member speaks for a client whose connection it has.
+// the console, the forwarding member acts on behalf of a client that is connected to it.
 func clientContext(ctx context.Context, call *request.ForwardedCall, isVerified bool) context.Context {
 	certificate := ""
 	if isVerified {
@@ -209,6 +221,7 @@ func (s leaseServer) renewOnce(ctx context.Context, r *pb.LeaseKeepAliveRequest)
 			renewed := state.LeaseResponse{ID: r.GetID(), TTL: ttls[0]}
 			return &grantResponse{header: s.member.Header(), revision: revision, lease: renewed}, nil
 		}
+
 		select {
 		case <-time.After(lease.RenewalRetry):
 		case <-ctx.Done():

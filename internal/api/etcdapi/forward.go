@@ -25,7 +25,7 @@ import (
 )
 
 // Forwarder passes calls on to another member while this one cannot serve them. *member.Forwarder
-// implements it, and its comments say what each method does.
+// implements it and documents the methods.
 //
 // The decision is made before a call begins, so a write that this member has proposed is never
 // forwarded. The executing member identifies the user, checks the permissions and writes the audit
@@ -41,7 +41,7 @@ type Forwarder interface {
 	) (request.ForwardedResult, error)
 }
 
-// errNotFollowing ends a watch stream. After its code, clients resume their watches on another
+// errNotFollowing ends a watch stream. Its code makes clients resume their watches on another
 // member.
 var errNotFollowing = status.Error(codes.Unavailable, "dolmen: this member receives no changes; use another member")
 
@@ -54,7 +54,7 @@ var errUnknownLogin = status.Error(codes.Unavailable,
 var errUnhealthy = status.Error(codes.Unavailable,
 	"dolmen: this member only forwards requests; check its disk and its network")
 
-// healthKey is the key that "endpoint health" reads to learn whether one member is sound.
+// healthKey is the key that "endpoint health" reads to learn whether one member is healthy.
 const healthKey = "health"
 
 // isHealthCheck reports whether a request is the read of "endpoint health". Operators rely on it
@@ -76,7 +76,7 @@ func isForwardable(method string) bool {
 	return method == pb.Maintenance_Alarm_FullMethodName
 }
 
-// isLocalRead reports whether a request asks for the data as this member has it.
+// isLocalRead reports whether a request asks for this member's local data, which may be stale.
 func isLocalRead(req any) bool {
 	switch r := req.(type) {
 	case *pb.RangeRequest:
@@ -89,7 +89,7 @@ func isLocalRead(req any) bool {
 	return false
 }
 
-// mayWait reports whether a request may take any time.
+// mayWait reports whether a request may wait indefinitely.
 func mayWait(req any) bool {
 	switch r := req.(type) {
 	case *v3lockpb.LockRequest, *v3electionpb.CampaignRequest:
@@ -127,8 +127,8 @@ func (s *Services) lacksLogin(ctx context.Context) bool {
 	return err != nil
 }
 
-// missesLogin reports whether the token of a call is of a login that this member will not apply
-// soon.
+// missesLogin reports whether the token of a call comes from a login that this member will not
+// apply soon.
 func (s *Services) missesLogin(ctx context.Context) bool {
 	token, _ := tokenOf(rpc.CallMetadataOf(ctx))
 	return s.options.Forwarder != nil && s.options.Forwarder.Lacks(s.credentials.Tokens.RequiredIndex(token))
@@ -151,8 +151,8 @@ func (s *Services) identifyElsewhere(ctx context.Context, users *auth.View) (aut
 	return users.Identity(string(name.GetValue())), nil
 }
 
-// forwardUnary is a grpc.UnaryServerInterceptor. If no other member accepts a call that should be
-// forwarded, this member answers it as well as it can.
+// forwardUnary is a grpc.UnaryServerInterceptor that forwards the calls that this member cannot
+// serve. If no other member accepts such a call, this member handles it itself.
 func (s *Services) forwardUnary(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
@@ -160,9 +160,10 @@ func (s *Services) forwardUnary(
 	if !s.mustForward(ctx, local) || !isForwardable(info.FullMethod) {
 		return handler(ctx, req)
 	}
+
 	if isHealthCheck(req) {
-		// In an idle cluster, even a member with a full disk can read. "endpoint health" also takes
-		// a denied permission for a success.
+		// In an idle cluster, even a member with a full disk can read. "endpoint health" also
+		// counts a denied permission as a success.
 		res, err := handler(ctx, req)
 		if local || err != nil && !errors.Is(err, rpctypes.ErrGRPCPermissionDenied) {
 			return res, err
@@ -183,15 +184,16 @@ func (s *Services) forwardUnary(
 	return res, nil
 }
 
-// forward has another member execute a request. Errors: request.ErrNotForwarded, or the error for
-// the client.
+// forward sends a request to another member, which executes it. Errors: request.ErrNotForwarded, or
+// the error for the client.
 func (s *Services) forward(ctx context.Context, method string, req proto.Message) (_ *encodedResponse, err error) {
 	call, err := s.describeCall(ctx, method, req)
 	if err != nil {
 		return nil, err
 	}
 
-	// The executing member has applied its limit for the length of responses, which spares writes.
+	// The executing member has already applied its limit on the length of responses. That limit
+	// does not apply to writes.
 	reserved := s.newReserver(ctx)
 	reserved.maxBytes = maxResponseSize
 	defer func() {
@@ -199,6 +201,7 @@ func (s *Services) forward(ctx context.Context, method string, req proto.Message
 			reserved.reservation.Release()
 		}
 	}()
+
 	var refusal error
 	res, err := s.options.Forwarder.Forward(ctx, call, func(bytes int64) error {
 		refusal = reserveForwarded(reserved, req, bytes)
@@ -299,6 +302,7 @@ func (s *Services) adoptResponse(message []byte, memory reservationHolder) (*enc
 		own.Term = theirs.GetRaftTerm()
 		header, message = appendHeader(nil, &own, theirs.GetRevision()), message[n+length:]
 	}
+
 	return &encodedResponse{
 		reservationHolder: memory,
 		size:              len(header) + len(message),
@@ -308,9 +312,9 @@ func (s *Services) adoptResponse(message []byte, memory reservationHolder) (*enc
 	}, nil
 }
 
-// followChanges calls end when this member stops receiving changes while another member goes on.
-// If that is so already, it returns the error for a new watch stream. Otherwise the caller must
-// call stop, which returns false if end was called.
+// followChanges arranges for end to be called when this member stops receiving changes while
+// another member still receives them. If that is already the case, it returns the error for a new
+// watch stream. Otherwise the caller must call stop, which returns false if end was called.
 func (s *Services) followChanges(ctx context.Context, end func()) (stop func() bool, err error) {
 	if s.options.Forwarder == nil {
 		return func() bool { return true }, nil
@@ -320,14 +324,14 @@ func (s *Services) followChanges(ctx context.Context, end func()) (stop func() b
 		return context.AfterFunc(following, end), nil
 	}
 
-	// A client whose stream has just ended may come here again. ErrGRPCNoLeader would close all its
-	// watches, although other endpoints are sound.
+	// A client whose stream has just ended may reconnect to this member. ErrGRPCNoLeader would
+	// close all its watches, although other endpoints are healthy.
 	if s.options.Forwarder.IsMovingWatches() {
 		return nil, errNotFollowing
 	}
 
 	// A client that requires a leader wants an error rather than silence. After errNotFollowing,
-	// clientv3 would silently try again for ever if it has no other endpoint.
+	// clientv3 would silently retry forever if it has no other endpoint.
 	if v, _ := rpc.CallMetadataOf(ctx).Field(rpctypes.MetadataRequireLeaderKey); v == rpctypes.MetadataHasLeader {
 		return nil, rpctypes.ErrGRPCNoLeader
 	}

@@ -21,8 +21,10 @@ import (
 type Credentials struct {
 	// Tokens issues and verifies tokens.
 	Tokens auth.Tokens
+
 	// Passwords hashes and verifies passwords.
 	Passwords *auth.Passwords
+
 	// CertificateNames says that the common name of a verified client certificate authenticates the
 	// user with that name.
 	CertificateNames bool
@@ -57,6 +59,7 @@ func (s *Services) awaitToken(ctx context.Context) {
 	if !users.Enabled() || !request.MayBlock(ctx) {
 		return
 	}
+
 	text, _ := tokenOf(rpc.CallMetadataOf(ctx))
 	index := s.credentials.Tokens.RequiredIndex(text)
 	if index == 0 || s.missesLogin(ctx) {
@@ -81,11 +84,13 @@ func (s *Services) readView(ctx context.Context, linearizable bool) (*state.View
 // Errors: auth.ErrInvalidToken, even if there is also a certificate. If the request must not block,
 // the error is request.ErrWouldBlock instead, because awaitToken has not waited for the token.
 //
-// A member in trouble asks another one about a login that it lacks; see identifyElsewhere.
+// If this member will not apply the token's login soon, it asks another member; see
+// identifyElsewhere.
 func (s *Services) identifyCaller(ctx context.Context, users *auth.View) (auth.Identity, error) {
 	if !users.Enabled() {
 		return auth.Identity{}, nil // returns before CallMetadataOf, which allocates
 	}
+
 	who, err := s.identifyMetadata(rpc.CallMetadataOf(ctx), users)
 	if err != nil && !request.MayBlock(ctx) {
 		return who, request.ErrWouldBlock
@@ -163,7 +168,7 @@ func (s *Services) adminCaller(ctx context.Context) (auth.Identity, error) {
 	return who, err
 }
 
-// freshCaller is caller for requests about users, roles and the member itself. In addition it
+// freshCaller is like caller, for requests about users, roles and the member itself. It also
 // refuses an administrator's signed token that was issued before the administrator's password was
 // changed. etcd accepts such a token until it expires.
 func (s *Services) freshCaller(ctx context.Context) (auth.Identity, *auth.View, error) {
@@ -171,10 +176,11 @@ func (s *Services) freshCaller(ctx context.Context) (auth.Identity, *auth.View, 
 	if err != nil || !users.IsAdmin(who.User) {
 		return who, users, err
 	}
+
 	if who.Revision > users.Revision() {
-		// The token is of a later auth revision than this member has. Either the member lags, which
-		// the linearizable read corrects, or the token was issued before the cluster was restored
-		// from a backup.
+		// The token has a later auth revision than this member. Either the member lags, which the
+		// linearizable read corrects, or the token was issued before the cluster was restored from
+		// a backup.
 		v, readErr := s.member.Read(ctx, true)
 		if readErr != nil {
 			return who, users, readErr
@@ -185,6 +191,7 @@ func (s *Services) freshCaller(ctx context.Context) (auth.Identity, *auth.View, 
 			err = auth.ErrOldRevision
 		}
 	}
+
 	if err == nil {
 		err = users.CheckToken(who)
 	}
@@ -198,6 +205,7 @@ func (s *Services) AuthorizeAdminPath(ctx context.Context, path, token string) e
 	if token != "" {
 		ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(rpctypes.TokenFieldNameGRPC, token))
 	}
+
 	authorize := func(ctx context.Context, _ any) (any, error) { return nil, s.authorizeAdmin(ctx) }
 	var err error
 	if s.audit == nil {

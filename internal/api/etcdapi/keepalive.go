@@ -29,6 +29,7 @@ func (s leaseServer) LeaseKeepAlive(stream pb.Lease_LeaseKeepAliveServer) error 
 	ended := make(chan error, 1)
 	go k.receive()
 	go func() { ended <- k.answerAll() }()
+
 	select {
 	case err := <-ended:
 		rpc.Repanic(err)
@@ -43,17 +44,21 @@ func (s leaseServer) LeaseKeepAlive(stream pb.Lease_LeaseKeepAliveServer) error 
 type keepAliveStream struct {
 	leaseServer
 	stream pb.Lease_LeaseKeepAliveServer
-	added  chan struct{} // has an element if receive has changed mu
-	taken  chan struct{} // has an element if the queue has room again, for which receive may wait
+
+	added chan struct{} // has an element if receive has changed mu
+	taken chan struct{} // has an element if the queue has room again, for which receive may wait
 
 	// The following fields are only used by answerAll.
 	client    string // the name of the client for the limit of its rate; empty until it is needed
 	throttled bool   // the client has reached this limit, and its keep-alives wait
+
 	// lines has the audit lines of keep-alives that were begun and not answered yet, by lease. A
 	// keep-alive that needs no line has a nil element.
 	lines map[int64][]*auditLine
-	ids   []int64 // the IDs of the leases that are being renewed; the memory is reused
 
+	ids []int64 // the IDs of the leases that are being renewed; the memory is reused
+
+	// mu guards the state that receive and answerAll share.
 	mu struct {
 		sync.Mutex
 		waiting lease.KeepAlives // the queue
@@ -72,6 +77,7 @@ func (k *keepAliveStream) receive() {
 		}()
 		full := k.enqueue(request.GetID(), err)
 		signal(k.added)
+
 		if err != nil {
 			return
 		}
@@ -108,17 +114,21 @@ func (k *keepAliveStream) enqueue(id int64, err error) (full bool) {
 // ends, nil if the client has ended the stream.
 func (k *keepAliveStream) answerAll() error {
 	err := k.answerUntilEnd()
+
 	outcome := err // for the audit log
 	if p := (*rpc.PanicError)(nil); errors.As(err, &p) {
 		outcome = errAuditedFailed
 	}
-	for _, lines := range k.lines { // these keep-alives get no answer
+
+	// The keep-alives that still have a line get no answer.
+	for _, lines := range k.lines {
 		for _, line := range lines {
 			if line != nil {
 				_ = line.finish(k.stream.Context(), nil, outcome) // the stream ends with the first error
 			}
 		}
 	}
+
 	if errors.Is(err, io.EOF) {
 		return nil
 	}
@@ -130,9 +140,10 @@ func (k *keepAliveStream) answerAll() error {
 func (k *keepAliveStream) answerUntilEnd() (err error) {
 	defer rpc.CatchPanic(&err)
 	ctx := k.stream.Context()
-	var leases []lease.KeepAlive // those that are due next or, before takeDue, those that were renewed
+	var leases []lease.KeepAlive // the leases that are due; before takeDue, those just renewed
 	var ttls []int64             // the results of their renewals
 	var wait time.Duration
+
 	for {
 		if leases, wait, err = k.takeDue(leases, ttls); err != nil {
 			k.metrics.countFailure(ctx, receiving, apiLease, err)
@@ -160,6 +171,7 @@ func (k *keepAliveStream) await(ctx context.Context, wait time.Duration) error {
 		defer timer.Stop()
 		elapsed = timer.C
 	}
+
 	select {
 	case <-elapsed:
 	case <-k.added:
@@ -180,6 +192,7 @@ func (k *keepAliveStream) takeDue(
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	now := time.Now()
+
 	for i, ttl := range ttls {
 		if ttl == lease.RenewLater {
 			k.mu.waiting.Retry(renewed[i], now.Add(lease.RenewalRetry), now)
@@ -187,6 +200,7 @@ func (k *keepAliveStream) takeDue(
 		}
 		k.mu.waiting.Renewed(renewed[i].ID, time.Duration(ttl)*time.Second, now, k.maxMessages() > 0)
 	}
+
 	due, wait = k.mu.waiting.Take(now, func() time.Duration {
 		delay := k.countMessage(now)
 		limited = limited || delay > 0
@@ -198,8 +212,9 @@ func (k *keepAliveStream) takeDue(
 	case wait == lease.NothingWaits:
 		err = k.mu.err
 	}
-	// count only the moment at which the client reaches the limit, and not each keep-alive that
-	// waits
+
+	// A refusal is counted once when the client reaches the limit, and not for each keep-alive that
+	// waits.
 	if limited && !k.throttled {
 		k.options.Clients.CountRefusal(limit.Requests, k.client)
 	}
@@ -236,12 +251,14 @@ func (k *keepAliveStream) answer(ctx context.Context, due []lease.KeepAlive) ([]
 	if len(due) == 0 {
 		return nil, nil, refused
 	}
+
 	// The revision is read before the renewal: a client may conclude that the lease existed at this
 	// revision.
 	revision, err := k.currentRevision(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
+
 	header := k.member.Header()
 	k.ids = k.ids[:0]
 	for _, l := range due {
@@ -251,6 +268,7 @@ func (k *keepAliveStream) answer(ctx context.Context, due []lease.KeepAlive) ([]
 	if err != nil {
 		return nil, nil, err
 	}
+
 	for i, l := range due {
 		if ttls[i] == lease.RenewLater { // takeDue queues it again
 			continue
@@ -265,8 +283,8 @@ func (k *keepAliveStream) answer(ctx context.Context, due []lease.KeepAlive) ([]
 }
 
 // forwardAll has another member renew the leases in due, one after the other, and answers their
-// keep-alives. It is for a client whose login this member lacks. The renewals of other clients
-// reach the leader together, whatever trouble this member has. The error is request.ErrNotForwarded
+// keep-alives. It serves a client whose login this member lacks. The renewals of other clients go
+// to the leader in batches, even while this member forwards. The error is request.ErrNotForwarded
 // only if no keep-alive was answered.
 func (k *keepAliveStream) forwardAll(ctx context.Context, due []lease.KeepAlive) (ttls []int64, err error) {
 	for i, l := range due {

@@ -56,6 +56,7 @@ func (s *Services) RegisterNonBlocking(server *rpc.Server) {
 				if w == nil { // it needs the protobuf library, or only reads
 					return false
 				}
+
 				buffer, from := c.Buffer()
 				w.Services, w.call, w.body = s, c, request.Body{Buffer: buffer, From: from, To: from + len(c.Message())}
 				return w.tryHandle()
@@ -77,6 +78,7 @@ func unaryMethod[S any, R any](
 		if err := decode(req); err != nil {
 			return nil, err
 		}
+
 		handle := func(ctx context.Context, req any) (any, error) {
 			res, err := call(srv.(S), ctx, req.(*R))
 			if err != nil {
@@ -84,6 +86,7 @@ func unaryMethod[S any, R any](
 			}
 			return res, nil
 		}
+
 		if intercept == nil {
 			return handle(ctx, req)
 		}
@@ -109,6 +112,7 @@ func (s kvServer) compact(ctx context.Context, r *pb.CompactionRequest) (any, er
 	if err := s.authorizeAdmin(ctx); err != nil {
 		return nil, err
 	}
+
 	res, err := s.propose(ctx, &pb.InternalRaftRequest{Compaction: r})
 	if err == nil && r.GetPhysical() {
 		begun := time.Now()
@@ -176,6 +180,7 @@ func (s *Services) checkTxn(ctx context.Context, r *pb.TxnRequest) error {
 	if err := checkOperations(r, s.options.Live.Load().MaxTxnOps); err != nil {
 		return err
 	}
+
 	for _, branch := range [...][]*pb.RequestOp{r.GetSuccess(), r.GetFailure()} {
 		if len(branch) == 0 || len(branch) == 1 && branch[0].GetRequestTxn() == nil {
 			continue // a single operation cannot write a key twice
@@ -198,11 +203,13 @@ func checkOperations(r *pb.TxnRequest, maxOps int) error {
 	if ops > maxOps {
 		return rpctypes.ErrGRPCTooManyOps
 	}
+
 	for _, c := range r.GetCompare() {
 		if len(c.GetKey()) == 0 {
 			return rpctypes.ErrGRPCEmptyKey
 		}
 	}
+
 	for _, branch := range [][]*pb.RequestOp{r.GetSuccess(), r.GetFailure()} {
 		for _, op := range branch {
 			if err := checkOp(op, maxOps-ops); err != nil {
@@ -252,11 +259,14 @@ func (w *writeSet) addPut(key string, mayRepeat map[string]struct{}) error {
 	return nil
 }
 
-// checkConflicts returns what the operations of a branch write, or an error if they could write a
-// key twice. It uses etcd's interval tree, so it misses the same conflicts as etcd, for example
-// with a delete up to the end of the key space.
+// checkConflicts returns the keys and ranges that the operations of a branch write, or an error if
+// they could write a key twice. It uses etcd's interval tree, so it misses the same conflicts as
+// etcd, for example with a delete up to the end of the key space.
 func checkConflicts(ops []*pb.RequestOp) (*writeSet, error) {
 	w := &writeSet{puts: map[string]struct{}{}, deletes: adt.NewIntervalTree()}
+
+	// The deletes are collected first, because a put conflicts with a delete at any position in the
+	// branch. Deletes may overlap each other.
 	for _, op := range ops {
 		d := op.GetRequestDeleteRange()
 		if d == nil {
@@ -268,6 +278,7 @@ func checkConflicts(ops []*pb.RequestOp) (*writeSet, error) {
 		}
 		w.deletes.Insert(interval, struct{}{})
 	}
+
 	for _, op := range ops {
 		if t := op.GetRequestTxn(); t != nil {
 			if err := w.addTxn(t); err != nil {
@@ -275,6 +286,7 @@ func checkConflicts(ops []*pb.RequestOp) (*writeSet, error) {
 			}
 		}
 	}
+
 	for _, op := range ops {
 		if p := op.GetRequestPut(); p != nil {
 			if err := w.addPut(string(p.GetKey()), nil); err != nil {
@@ -297,6 +309,7 @@ func (w *writeSet) addTxn(t *pb.TxnRequest) error {
 	if err != nil {
 		return err
 	}
+
 	for key := range success.puts {
 		if err := w.addPut(key, nil); err != nil {
 			return err
@@ -307,6 +320,7 @@ func (w *writeSet) addTxn(t *pb.TxnRequest) error {
 			return err
 		}
 	}
+
 	allKeys := adt.NewStringAffineInterval("\x00", "")
 	w.deletes.Union(success.deletes, allKeys)
 	w.deletes.Union(failure.deletes, allKeys)

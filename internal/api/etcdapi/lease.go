@@ -62,6 +62,7 @@ func (s leaseServer) timeToLive(ctx context.Context, r *pb.LeaseTimeToLiveReques
 	if err := s.authorizeSignedIn(ctx); err != nil {
 		return nil, err
 	}
+
 	res := &pb.LeaseTimeToLiveResponse{ID: r.GetID(), TTL: -1}
 	t, err := s.leases.TimeToLive(ctx, r.GetID())
 	switch {
@@ -74,30 +75,35 @@ func (s leaseServer) timeToLive(ctx context.Context, r *pb.LeaseTimeToLiveReques
 			res.TTL = t.Granted // the remaining time is too long for a time.Duration
 		}
 	}
+
 	if !r.GetKeys() {
 		t.Keys = nil
 	} else if err := s.authorizeKeys(ctx, t.Keys); err != nil {
-		// t.Keys and not the keys that the lease has now, because these may be others
+		// The check covers t.Keys, because the lease may have other keys by now.
 		return nil, err
 	}
+
 	rev, err := s.currentRevision(ctx)
 	if err != nil {
 		return nil, err
 	}
 	res.Header = s.responseHeader(rev)
+
+	// Memory is reserved before the keys are copied.
 	reserved := s.newReserver(ctx)
 	keyBytes := int64(0)
 	for _, k := range t.Keys {
 		keyBytes += int64(messageSize(len(k)))
 	}
-	if err := reserved.Reserve(keyBytes, keyBytes); err != nil { // before the keys are copied
+	if err := reserved.Reserve(keyBytes, keyBytes); err != nil {
 		return nil, err
 	}
 	for _, k := range t.Keys {
 		res.Keys = append(res.Keys, []byte(k))
 	}
+
 	answer := &encodedResponse{revision: rev, size: proto.Size(res), appendTo: func(b []byte) []byte {
-		// it fails only for invalid strings, and the message has no strings
+		// MarshalAppend fails only for invalid strings, and the message has no strings.
 		b, _ = proto.MarshalOptions{}.MarshalAppend(b, res)
 		return b
 	}}
@@ -129,10 +135,12 @@ func (s leaseServer) LeaseLeases(ctx context.Context, _ *pb.LeaseLeasesRequest) 
 	if err := s.authorizeLeases(ctx, auth.Read, ids...); err != nil {
 		return nil, toStatus(err)
 	}
+
 	rev, err := s.currentRevision(ctx)
 	if err != nil {
 		return nil, toStatus(err)
 	}
+
 	res := &pb.LeaseLeasesResponse{Header: s.responseHeader(rev)}
 	for _, id := range ids {
 		res.Leases = append(res.Leases, &pb.LeaseStatus{ID: id})
@@ -151,11 +159,13 @@ func (s *Services) admitLease(ctx context.Context, id int64) (undo func(), err e
 	if owners == nil || limits[limit.Leases] == 0 && limits[limit.ClientLeases] == 0 {
 		return nil, nil
 	}
+
 	client := s.clientID(ctx)
 	if all := limits[limit.Leases]; all > 0 && owners.LeaseCount() >= all {
 		clients.CountRefusal(limit.Leases, client)
 		return nil, rpc.LimitError(all, "leases", "--max-leases")
 	}
+
 	undo, ok := owners.SetOwner(id, client, limits[limit.ClientLeases])
 	if !ok {
 		clients.CountRefusal(limit.ClientLeases, client)
@@ -172,8 +182,13 @@ type LeaseOwners struct {
 
 	mu struct {
 		sync.Mutex
-		of   map[int64]string               // the client of each lease, including leases whose grant is not applied yet
-		held map[string]map[int64]time.Time // the leases of each client, and when their grants began
+
+		// of has the client of each lease, including leases whose grant is not applied yet.
+		of map[int64]string
+
+		// held has the leases of each client, with the times at which their grants began.
+		// Invariant: of[id] == client if and only if held[client] has id. No inner map is empty.
+		held map[string]map[int64]time.Time
 	}
 }
 
@@ -194,15 +209,19 @@ func (o *LeaseOwners) LeaseCount() int { return o.state.Leases().Len() }
 func (o *LeaseOwners) SetOwner(id int64, client string, maxLeases int) (undo func(), ok bool) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
+
 	if _, known := o.mu.of[id]; known {
-		return func() {}, true // the lease exists or is being granted, so this grant will fail when it is applied
+		// The lease exists or is being granted, so this grant will fail when it is applied.
+		return func() {}, true
 	}
 	if maxLeases > 0 && len(o.mu.held[client]) >= maxLeases {
-		o.removeStale(client, time.Now().Add(-2*o.requestTimeout)) // grants that began before have certainly ended
+		// Grants that began more than two request timeouts ago have certainly ended.
+		o.removeStale(client, time.Now().Add(-2*o.requestTimeout))
 		if len(o.mu.held[client]) >= maxLeases {
 			return nil, false
 		}
 	}
+
 	if o.mu.held[client] == nil {
 		o.mu.held[client] = map[int64]time.Time{}
 	}

@@ -29,11 +29,13 @@ func (s maintenanceServer) Status(ctx context.Context, _ *pb.StatusRequest) (*pb
 	if err := s.authorizeSignedIn(ctx); err != nil {
 		return nil, toStatus(err)
 	}
+
 	v, err := s.member.Read(ctx, false)
 	if err != nil {
 		return nil, toStatus(err)
 	}
 	defer v.Release()
+
 	st := s.member.Status()
 	res := &pb.StatusResponse{
 		Header:  s.responseHeader(v.KV.CurrentRevision()),
@@ -43,6 +45,7 @@ func (s maintenanceServer) Status(ctx context.Context, _ *pb.StatusRequest) (*pb
 		IsLearner:     st.IsLearner,
 		DowngradeInfo: &pb.DowngradeInfo{Enabled: st.DowngradeEnabled, TargetVersion: st.DowngradeTarget},
 	}
+
 	if st.Leader == 0 {
 		res.Errors = append(res.Errors, rpctypes.ErrorDesc(rpctypes.ErrGRPCNoLeader))
 	}
@@ -70,10 +73,12 @@ func (s maintenanceServer) Alarm(ctx context.Context, r *pb.AlarmRequest) (*pb.A
 	if _, known := pb.AlarmRequest_AlarmAction_name[int32(r.GetAction())]; !known {
 		return nil, toStatus(state.ErrUnknownAction)
 	}
+
 	res, err := s.propose(ctx, &pb.InternalRaftRequest{Alarm: r})
 	if err != nil {
 		return nil, toStatus(err)
 	}
+
 	out := &pb.AlarmResponse{Header: s.responseHeader(res.Revision)}
 	for _, a := range res.Response.(state.AlarmResponse).Alarms {
 		out.Alarms = append(out.Alarms, alarmMember(a))
@@ -87,11 +92,13 @@ func (s maintenanceServer) HashKV(ctx context.Context, r *pb.HashKVRequest) (*pb
 	if err := s.authorizeAdmin(ctx); err != nil {
 		return nil, toStatus(err)
 	}
+
 	v, err := s.member.Read(ctx, false)
 	if err != nil {
 		return nil, toStatus(err)
 	}
 	defer v.Release()
+
 	h, err := v.HashKV(r.GetRevision())
 	if err != nil {
 		return nil, toStatus(err)
@@ -129,11 +136,13 @@ func (s maintenanceServer) Snapshot(_ *pb.SnapshotRequest, stream pb.Maintenance
 			err = toStatus(closeErr)
 		}
 	}()
+
 	sum := sha256.New()
 	for left := snapshot.Size; left > 0; {
 		if err := s.checkStillAdmin(&user); err != nil {
 			return err
 		}
+
 		// The transport may still use a message after Send returns, so each has its own buffer.
 		blob := make([]byte, min(left, s.options.SnapshotChunk))
 		if _, err := io.ReadFull(snapshot, blob); err != nil {
@@ -141,11 +150,14 @@ func (s maintenanceServer) Snapshot(_ *pb.SnapshotRequest, stream pb.Maintenance
 		}
 		left -= int64(len(blob))
 		_, _ = sum.Write(blob)
-		if err := stream.Send(&pb.SnapshotResponse{RemainingBytes: uint64(left), Blob: blob,
-			Version: snapshot.Version}); err != nil {
+
+		if err := stream.Send(&pb.SnapshotResponse{
+			RemainingBytes: uint64(left), Blob: blob, Version: snapshot.Version,
+		}); err != nil {
 			return toStatus(err)
 		}
 	}
+
 	return toStatus(stream.Send(&pb.SnapshotResponse{Blob: sum.Sum(nil), Version: snapshot.Version}))
 }
 
@@ -163,10 +175,12 @@ func (s maintenanceServer) MoveLeader(ctx context.Context, r *pb.MoveLeaderReque
 	if err := s.authorizeAdmin(ctx); err != nil {
 		return nil, toStatus(err)
 	}
+
 	self := s.member.Header().Member
 	if s.member.Status().Leader != self {
 		return nil, rpctypes.ErrGRPCNotLeader
 	}
+
 	members, err := s.members(ctx, false)
 	if err != nil {
 		return nil, toStatus(err)
@@ -175,11 +189,12 @@ func (s maintenanceServer) MoveLeader(ctx context.Context, r *pb.MoveLeaderReque
 	if !found || m.IsLearner {
 		return nil, rpctypes.ErrGRPCBadLeaderTransferee
 	}
+
 	return &pb.MoveLeaderResponse{}, toStatus(s.operator.MoveLeader(ctx, m.ID))
 }
 
-// Defragment implements pb.MaintenanceServer. It only starts to compact the engine, because the
-// client would time out before a large database is compacted.
+// Defragment implements pb.MaintenanceServer. It starts a compaction of the engine and does not
+// wait for it, because the client would time out before a large database is compacted.
 func (s maintenanceServer) Defragment(ctx context.Context, _ *pb.DefragmentRequest) (*pb.DefragmentResponse, error) {
 	if err := s.authorizeAdmin(ctx); err != nil {
 		return nil, toStatus(err)
@@ -195,11 +210,13 @@ func (s maintenanceServer) Downgrade(ctx context.Context, r *pb.DowngradeRequest
 	if err := s.authorizeAdmin(ctx); err != nil {
 		return nil, toStatus(err)
 	}
+
 	members, err := s.members(ctx, false)
 	if err != nil {
 		return nil, toStatus(err)
 	}
 	before := members.ClusterVersion()
+
 	switch r.GetAction() {
 	case pb.DowngradeRequest_VALIDATE:
 		_, err = s.downgradeTarget(ctx, before, r.GetVersion())
@@ -219,6 +236,7 @@ func (s maintenanceServer) Downgrade(ctx context.Context, r *pb.DowngradeRequest
 	if err != nil {
 		return nil, toStatus(err)
 	}
+
 	rev, err := s.currentRevision(ctx)
 	if err != nil {
 		return nil, toStatus(err)
@@ -237,6 +255,7 @@ func (s maintenanceServer) downgradeTarget(ctx context.Context, before, text str
 	if before == "" {
 		return "", rpctypes.ErrGRPCClusterVersionUnavailable
 	}
+
 	members, err := s.members(ctx, true)
 	switch {
 	case err != nil:

@@ -45,9 +45,9 @@ func isWrongPassword(err error) bool {
 }
 
 // hashPassword returns the hash of a new password, in base64 for the log. It first checks that the
-// caller is an administrator, because hashing takes more processor time than any other request. As
-// in etcd, the length is checked before that, so all callers can get the error for a password that
-// is too long.
+// caller is an administrator, because hashing takes more CPU time than any other request. As in
+// etcd, the length is checked before that, so all callers can get the error for a password that is
+// too long.
 func (s *Services) hashPassword(ctx context.Context, password string) (string, error) {
 	if err := auth.ValidatePasswordLength(password); err != nil {
 		return "", err

@@ -50,10 +50,12 @@ func (s *Services) readRange(ctx context.Context, r *pb.RangeRequest, v *state.V
 	if err != nil {
 		return nil, err
 	}
+
 	answer := s.ranges.Acquire()
 	answer.reserver, answer.header = s.makeReserver(), s.member.Header()
 	o := state.RangeOptions(r)
 	o.Buffer = answer.backing[:0]
+
 	if request.MayBlock(ctx) {
 		o.Canceled = func() bool { return ctx.Err() != nil }
 		if len(o.End) > 0 { // the response can be large
@@ -62,6 +64,7 @@ func (s *Services) readRange(ctx context.Context, r *pb.RangeRequest, v *state.V
 	} else {
 		o.Cold, answer.maxBytes = mvcc.ColdRefuse, min(answer.maxBytes, maxNonBlockingBytes)
 	}
+
 	err = answer.readRange(v, o)
 	switch {
 	case err == nil:
@@ -81,6 +84,7 @@ func (s kvServer) rangeKeys(ctx context.Context, r *pb.RangeRequest) (any, error
 		return nil, err
 	}
 	defer v.Release()
+
 	begun := time.Now()
 	answer, err := s.readRange(ctx, r, v)
 	request.StagesOf(ctx).Read = time.Since(begun)
@@ -102,6 +106,7 @@ func (s *Services) tryRange(c rpc.NonBlockingCall) bool {
 	if s.mustForward(c.Call, r.GetSerializable()) {
 		return false
 	}
+
 	v, err := s.rangeView(c.Call, &r)
 	if errors.Is(err, request.ErrWouldBlock) {
 		// With auth on, the handler does this: verifying a token can take longer than the read, and
@@ -112,6 +117,7 @@ func (s *Services) tryRange(c rpc.NonBlockingCall) bool {
 		return s.respondRange(c, nil, err, (*rangeResponse)(nil))
 	}
 	defer v.Release()
+
 	answer, err := s.readRange(c.Call, &r, v)
 	return s.respondRange(c, answer, err, answer)
 }
@@ -133,7 +139,7 @@ func (s *Services) respondRange(c rpc.NonBlockingCall, answer *rangeResponse, er
 	case err != nil:
 		c.Fail(toStatus(err), about)
 	default:
-		if c.Respond(answer, about) { // the connection has copied the answer, which nothing else refers to
+		if c.Respond(answer, about) { // the connection has copied the answer, so it can be reused
 			s.ranges.Release(answer)
 		}
 	}
@@ -208,14 +214,17 @@ func (s kvServer) txn(ctx context.Context, r *pb.TxnRequest) (any, error) {
 	if !IsReadOnly(r) {
 		return (&write{Services: s.Services, req: pb.InternalRaftRequest{Txn: r}}).handle(ctx)
 	}
+
 	if err := s.checkTxn(ctx, r); err != nil {
 		return nil, err
 	}
+
 	v, err := s.readView(ctx, !isSerializable(r))
 	if err != nil {
 		return nil, err
 	}
 	defer v.Release()
+
 	who, err := s.identifyCaller(ctx, v.Auth)
 	if err == nil {
 		err = v.CheckTxn(who, r)
@@ -226,6 +235,7 @@ func (s kvServer) txn(ctx context.Context, r *pb.TxnRequest) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	return s.readTxn(ctx, r, v)
 }
 
@@ -237,6 +247,7 @@ func (s kvServer) readTxn(ctx context.Context, r *pb.TxnRequest, v *state.View) 
 			reserved.reservation.Release()
 		}
 	}()
+
 	begun := time.Now()
 	res := v.ReadTxn(r, reserved, func() bool { return ctx.Err() != nil })
 	request.StagesOf(ctx).Read = time.Since(begun)
@@ -246,6 +257,7 @@ func (s kvServer) readTxn(ctx context.Context, r *pb.TxnRequest, v *state.View) 
 	if res.Err != nil {
 		return nil, res.Err
 	}
+
 	made := &kvResponse{}
 	if err := s.buildResponse(made, res, reserved.reservation); err != nil {
 		return nil, err
@@ -270,6 +282,7 @@ func (s kvServer) rangeStream(r *pb.RangeRequest, stream grpc.ServerStream) erro
 	if err := checkRange(r); err != nil {
 		return err
 	}
+
 	o := state.RangeOptions(r)
 	switch {
 	case o.Order != mvcc.SortNone && (o.Order != mvcc.SortAscend || o.Target != mvcc.SortByKey):
@@ -277,12 +290,14 @@ func (s kvServer) rangeStream(r *pb.RangeRequest, stream grpc.ServerStream) erro
 	case o.Filters():
 		return status.Error(codes.Unimplemented, "RangeStream does not support revision filters")
 	}
+
 	o.Order = mvcc.SortNone
 	c := chunkedRange{kvServer: s, stream: stream, reserved: s.newReserver(stream.Context()), o: o, total: o.Limit}
 	if c.total <= 0 {
 		c.total = math.MaxInt64
 	}
 	c.o.Limit, c.o.MaxBytes = min(firstChunkKeys, c.total), int64(s.options.Live.Load().MaxRequestBytes)
+
 	c.permit = s.permitStream(stream.Context(), o.Key, o.End)
 	// After success there is nothing to release, because sendChunks has given the reservation to
 	// the last message.
@@ -320,6 +335,7 @@ func (c *chunkedRange) sendChunks(linearizable bool) error {
 			return err
 		}
 		c.sent += int64(len(res.KVs))
+
 		if !res.More || c.sent >= c.total {
 			last := c.lastMessage(&res)
 			if err := c.reserved.resizeToMessage(last.size); err != nil {
@@ -330,11 +346,13 @@ func (c *chunkedRange) sendChunks(linearizable bool) error {
 			last.reservationHolder, c.reserved.reservation = c.reserved.reservationHolder, nil
 			return rpc.SendReserved(c.stream, last.reservation, last)
 		}
+
 		size := int64(kvsSize(res.KVs))
 		c.growChunks(size)
 		if err := rpc.SendReserved(c.stream, c.reserved.reservation, chunkMessage(&res)); err != nil {
 			return err
 		}
+
 		kv, err := mvcc.DecodeKeyValue(res.KVs[len(res.KVs)-1])
 		if err != nil {
 			return err
@@ -366,16 +384,19 @@ func (c *chunkedRange) readChunk(linearizable bool) (res mvcc.RangeResult, err e
 	if err := c.permit(v.Auth); err != nil {
 		return res, err
 	}
+
 	o := c.o
 	if c.revision == 0 {
 		o.Reserve = c.reserved
 	}
 	if res, err = v.Range(o); err == nil && o.Target != mvcc.SortByKey {
+		// The read is repeated in key order unless this chunk ends the stream.
 		if c.o.Target = mvcc.SortByKey; res.More && (o.Limit < c.total || int64(len(res.KVs)) < o.Limit) {
 			o.Target, o.Reserve = mvcc.SortByKey, nil
 			res, err = v.Range(o)
 		}
 	}
+
 	if err == nil && c.revision == 0 {
 		c.revision = res.Revision
 		if c.o.Revision <= 0 {

@@ -39,14 +39,16 @@ type rangeResponse struct {
 	header request.Header
 	result mvcc.RangeResult
 	size   int // 0 until readRange has succeeded
-	// the memory of result.KVs if there is a single key-value, so that it needs no allocation of
-	// its own
+
+	// backing is the memory of result.KVs if there is a single key-value. It saves an allocation.
 	backing [1][]byte
-	encoded *encodedPart // the progress of NextPart, nil before its first call
+
+	// encoded is the progress of NextPart, nil before its first call.
+	encoded *encodedPart
 }
 
-// encodedPart says how much of a rangeResponse NextPart has encoded: the header, the first keys
-// key-values, and the first kvOffset bytes of the next key-value.
+// encodedPart is the part of a rangeResponse that NextPart has encoded: the header, as many whole
+// key-values as keys says, and kvOffset bytes of the next key-value.
 type encodedPart struct{ keys, kvOffset int }
 
 // Size implements rpc.Marshaler.
@@ -58,13 +60,14 @@ func (r *rangeResponse) AppendTo(b []byte) []byte { return appendRange(b, &r.hea
 // NextPart implements rpc.PartMarshaler. It appends as much of the response to b as fits the
 // capacity of b, and continues there in the next call.
 func (r *rangeResponse) NextPart(b []byte) []byte {
-	// more than the size of a response header, of the tag and length of a key-value, or of the
-	// fields after the key-values
+	// headSize exceeds the size of a response header, of the tag and length of a key-value, and of
+	// the fields after the key-values.
 	const headSize = 64
 	if r.encoded == nil {
 		r.encoded = &encodedPart{}
 		b = appendHeader(b, &r.header, r.result.Revision)
 	}
+
 	done := r.encoded
 	for done.keys < len(r.result.KVs) {
 		kv := r.result.KVs[done.keys]
@@ -74,6 +77,7 @@ func (r *rangeResponse) NextPart(b []byte) []byte {
 			}
 			b = openMessage(b, fieldRangeKVs, len(kv))
 		}
+
 		part := kv[done.kvOffset:]
 		part = part[:min(len(part), cap(b)-len(b))]
 		b = append(b, part...)
@@ -83,6 +87,7 @@ func (r *rangeResponse) NextPart(b []byte) []byte {
 		}
 		done.keys, done.kvOffset = done.keys+1, 0
 	}
+
 	if cap(b)-len(b) < headSize {
 		return b
 	}
@@ -102,6 +107,7 @@ func (r *rangeResponse) readRange(v *state.View, o mvcc.RangeOptions) (err error
 	if r.result, err = v.Range(o); err != nil {
 		return err
 	}
+
 	size := rangeSize(&r.header, &r.result)
 	if err = r.resizeToMessage(size); err == nil {
 		r.size = size
@@ -152,9 +158,9 @@ type kvResponse struct {
 	size     int
 }
 
-// buildResponse sets a to the response to a request that was executed with the result res. share is
-// the memory that was reserved for the response, nil if there is none. The only error is that the
-// response is too long for gRPC. --max-response-bytes does not apply, because the request has
+// buildResponse stores in a the response to a request that was executed with the result res. share
+// is the memory that was reserved for the response, nil if there is none. The only error is that
+// the response is too long for gRPC. --max-response-bytes does not apply, because the request has
 // already taken effect.
 func (s *Services) buildResponse(a *kvResponse, res request.Result, share *request.Reservation) error {
 	*a = kvResponse{header: s.member.Header(), revision: res.Revision, response: res.Response}
@@ -166,6 +172,7 @@ func (s *Services) buildResponse(a *kvResponse, res request.Result, share *reque
 	case *state.TxnResponse:
 		a.size = txnSize(&a.header, a.revision, r)
 	}
+
 	if err := checkSize(int64(a.size), maxResponseSize); err != nil {
 		share.Release()
 		return err
@@ -236,12 +243,16 @@ func (h *reservationHolder) Reservation() *request.Reservation { return h.reserv
 // budget.
 type memoryCheck struct {
 	ctx context.Context // of the request
-	// how many copies of the response can be in memory at a time
-	copies     int64
+
+	// copies is the number of copies of the response that can be in memory at a time.
+	copies int64
+
 	freeMemory func(ctx context.Context, collect bool) (int64, error) // Options.FreeMemory
-	// the last result of freeMemory, 0 before the first call
+
+	// spareBytes is the last result of freeMemory, 0 before the first call.
 	spareBytes int64
-	// spareBytes was measured after a garbage collection
+
+	// collected says that spareBytes was measured after a garbage collection.
 	collected bool
 }
 
@@ -256,15 +267,16 @@ func (s *Services) newMemoryCheck(ctx context.Context, inParts bool) *memoryChec
 }
 
 // check returns an error if the process has too little memory for a response of the given size. It
-// first measures the free memory as it is. Only if that is too little, it measures once more after
-// a garbage collection, which takes time. If the request ends meanwhile, check returns the
-// context's error.
+// first measures the free memory. If that is too little, it measures once more after a garbage
+// collection, which takes time. If the request ends meanwhile, check returns the context's error.
 func (m *memoryCheck) check(bytes int64) error {
 	for needed := m.copies * bytes; needed > m.spareBytes; {
 		if m.collected {
 			return status.Errorf(codes.ResourceExhausted,
-				"dolmen: the answer needs %d MiB of memory or more, and this member has %d MiB left; ask for pages (--limit)", needed>>20, m.spareBytes>>20)
+				"dolmen: the answer needs %d MiB of memory or more, and this member has %d MiB left; ask for pages (--limit)",
+				needed>>20, m.spareBytes>>20)
 		}
+
 		m.collected = m.spareBytes != 0 // collect garbage if there was a measurement before
 		free, err := m.freeMemory(m.ctx, m.collected)
 		if err != nil {
@@ -280,11 +292,14 @@ func (m *memoryCheck) check(bytes int64) error {
 type reserver struct {
 	reservationHolder
 	budget *request.Budget
+
 	// maxBytes is the length of the longest response that is allowed.
 	maxBytes int64
+
 	// reservedBytes is the memory that the response needs so far, and messageBytes is the length of
 	// its key-values.
 	reservedBytes, messageBytes int64
+
 	// memory checks the memory of the process. It is nil for a response that cannot be large.
 	memory *memoryCheck
 }
@@ -313,6 +328,7 @@ func (s *Services) maxResponseBytes() int64 {
 func (r *reserver) Reserve(memory, returned int64) error {
 	r.reservedBytes += memory
 	r.messageBytes += returned
+
 	err := checkSize(r.messageBytes, r.maxBytes)
 	if err == nil && r.memory != nil && r.reservedBytes > r.budget.LargeResponse() {
 		err = r.memory.check(r.reservedBytes)
@@ -343,6 +359,8 @@ func (r *reserver) reserveTxn(v *mvcc.View, t *pb.TxnRequest) error {
 	if err := r.reserveBranch(v, t.GetSuccess()); err != nil {
 		return err
 	}
+
+	// Only one branch is executed, so the failure branch is counted from the same starting point.
 	successMemory, successMessage := r.reservedBytes, r.messageBytes
 	r.reservedBytes, r.messageBytes = memoryBefore, messageBefore
 	err := r.reserveBranch(v, t.GetFailure())
@@ -383,6 +401,7 @@ func (r *reserver) reservePuts(ranged *pb.RangeRequest, before []*pb.RequestOp) 
 	if ranged.GetRevision() > 0 || ranged.GetCountOnly() || ranged.GetKeysOnly() {
 		return nil // the range returns none of the new values
 	}
+
 	n := int64(0)
 	for _, op := range before {
 		if p := op.GetRequestPut(); p != nil && mvcc.RangeContains(p.GetKey(), ranged.GetKey(), ranged.GetRangeEnd()) {
@@ -403,7 +422,7 @@ func (r *reserver) reserveRange(v *mvcc.View, o mvcc.RangeOptions) error {
 	return err
 }
 
-// countReturned returns roughly how many key-values a transaction can return, by its branch that
+// countReturned estimates how many key-values a transaction can return. It uses the branch that
 // returns more. A range of several keys counts as 2, whatever its size. The caller only needs to
 // know whether the result is more than 1: a single key-value is not longer than a request, so no
 // memory has to be reserved for it.

@@ -11,14 +11,15 @@ import (
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
 
-// A stream is authorized when it begins, but can outlast the rights of its user. It is judged by
-// the user's present rights, and not by its token. A token also ends when it expires or when
-// unrelated users change, and that takes nothing from the client.
+// A stream is authorized when it begins, but can outlast the rights of its user. Later checks use
+// the user's current rights, and not the token. A token also ends when it expires or when unrelated
+// users change, and neither event takes any rights from the client.
 
 // streamUser is the user of a stream.
 type streamUser struct {
 	// name is empty if the stream has begun without a user, while authentication was off.
 	name string
+
 	// since is the auth revision at which the user was first seen to exist, 0 before that.
 	since uint64
 }
@@ -32,7 +33,8 @@ func (u *streamUser) wasDeleted(users *auth.View) bool {
 	return users.Enabled() && u.since != 0 && users.WasDeleted(auth.Identity{User: u.name, Revision: u.since})
 }
 
-// newStreamUser returns the user of a stream that was authorized as who, by users.
+// newStreamUser returns the user of a stream. who is the caller, and users is the view that has
+// authorized the stream.
 func (s *Services) newStreamUser(ctx context.Context, who auth.Identity, users *auth.View) streamUser {
 	if !users.Enabled() { // authentication may be turned on while the stream is open
 		who, _ = s.identifyMetadata(rpc.CallMetadataOf(ctx), users)
@@ -57,11 +59,15 @@ type watchGuard struct {
 	stream *watch.Stream
 	cancel context.CancelCauseFunc
 
+	// mu guards the fields below. The goroutine that receives the stream's requests shares them
+	// with EndRevokedWatches.
 	mu   sync.Mutex
 	user streamUser
+
 	// checked has the users and roles that allow all watches of the stream. It is nil before the
 	// first watch.
 	checked *auth.View
+
 	// isStale says that the watches were authorized by different views.
 	isStale bool
 }

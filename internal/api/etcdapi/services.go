@@ -40,8 +40,8 @@ import (
 
 // Member is the running member. It serves most requests, and Leases, Operator and Backup serve the
 // others. *member.Tracker, *member.Lessor, *member.Operator and *snapshots.Backup implement these
-// interfaces, and their comments say what each method does. Tests replace them, to need neither a
-// raft log nor other members.
+// interfaces and document the methods. Tests replace them, so that they need neither a raft log nor
+// other members.
 type Member interface {
 	Header() request.Header
 	Read(ctx context.Context, linearizable bool) (*state.View, error)
@@ -86,50 +86,63 @@ type Backup interface {
 type Options struct {
 	// Live has the current limits for the size of a request and the number of its operations.
 	Live *live.Current
+
 	// ResponseBudget limits the memory of responses that are being built or sent; nil means a
 	// budget of the default size.
 	ResponseBudget *request.Budget
+
 	// FreeMemory returns how many bytes the process can still allocate. If collect is true, it
 	// first collects garbage, which may take some seconds. Responses that need more memory are
 	// refused. If ctx ends first, it returns the context's error. If FreeMemory is nil, there is no
 	// such check.
 	FreeMemory func(ctx context.Context, collect bool) (int64, error)
+
 	// Clients counts the requests, connections and watches of each client for the limits in Live;
 	// nil means a new count.
 	Clients *limit.Clients
+
 	// LeaseOwners records the owners of leases; nil means that leases are not limited.
 	LeaseOwners *LeaseOwners
+
 	// SnapshotChunk is the number of bytes of a snapshot in one message; 0 means 32 KiB, as in
 	// etcd.
 	SnapshotChunk int64
+
 	// StrictReconfig refuses membership changes that could cost the cluster its majority.
 	StrictReconfig bool
+
 	// Forwarder passes on the calls that this member cannot serve; nil means that none is passed
 	// on.
 	Forwarder Forwarder
+
 	// HasClientTLS says that clients can connect with TLS.
 	HasClientTLS bool
+
 	// StrictSecurity is the value of --strict-security.
 	StrictSecurity bool
 }
 
 // Services are the gRPC services of one member.
 type Services struct {
-	member      Member
-	leases      Leases
-	operator    Operator
-	backup      Backup
-	hub         *watch.Hub
+	member   Member
+	leases   Leases
+	operator Operator
+	backup   Backup
+	hub      *watch.Hub
+
 	options     Options
 	credentials Credentials
 	audit       *audit.Log // nil without one
 	metrics     *metrics
-	// ranges has the memory of readRange's responses. respondRange releases those that the
-	// connection has copied. The garbage collector frees the others.
+
+	// ranges is the pool of readRange's responses. respondRange releases those that the connection
+	// has copied. The garbage collector frees the others.
 	ranges *request.Pool[rangeResponse]
-	// auditLines has the memory of audit lines. Only earlyWrite.end releases those that were
-	// written.
+
+	// auditLines is the pool of audit lines. selectLine releases the lines that no rule selects. Of
+	// the written lines, only those of earlyWrite.end return to the pool.
 	auditLines request.Pool[auditLine]
+
 	// sentEvents collects the events that the goroutine of the hub sends itself, so that each
 	// connection needs only one write. Only this goroutine uses it.
 	sentEvents request.ResponseBatch
@@ -148,6 +161,7 @@ func New(
 		options.Clients = &limit.Clients{}
 	}
 	options.SnapshotChunk = cmp.Or(options.SnapshotChunk, defaultSnapshotChunk)
+
 	return &Services{
 		member:      m,
 		leases:      l,
@@ -196,6 +210,7 @@ func newMetrics() *metrics {
 			Buckets: prometheus.ExponentialBuckets(0.001, 2, 14),
 		})
 	}
+
 	return &metrics{
 		events: duration("watch_stream_duration", "a response with events to a watch"),
 		perEvent: duration("watch_stream_duration_per_event",
@@ -305,7 +320,7 @@ var statuses = []struct{ err, status error }{
 	{auth.ErrRoleExists, rpctypes.ErrGRPCRoleAlreadyExist},
 	{auth.ErrRoleNotFound, rpctypes.ErrGRPCRoleNotFound},
 	{auth.ErrRoleNotGranted, rpctypes.ErrGRPCRoleNotGranted},
-	// etcd has no such error: a member of etcd ends when it applies a name that is too long.
+	// etcd has no such error: an etcd member crashes when it applies a name that is too long.
 	{auth.ErrNameTooLong, status.Errorf(codes.InvalidArgument,
 		"etcdserver: the name of a user or role can have %d bytes", auth.MaxNameBytes)},
 	{auth.ErrPermissionNotGiven, rpctypes.ErrGRPCPermissionNotGiven},
@@ -322,7 +337,7 @@ var statuses = []struct{ err, status error }{
 	// Clients try another member after an error of this code.
 	{consensus.ErrDiskFull,
 		status.Error(codes.Unavailable, "dolmen: the disk of this member is full; use another member")},
-	// these two come before ErrTimeout, which they wrap
+	// These two must precede ErrTimeout, which they wrap.
 	{request.ErrTimeoutLeaderFail, rpctypes.ErrGRPCTimeoutDueToLeaderFail},
 	{request.ErrTimeoutConnectionLost, rpctypes.ErrGRPCTimeoutDueToConnectionLost},
 	{request.ErrTimeout, rpctypes.ErrGRPCTimeout},
@@ -351,6 +366,7 @@ func toStatus(err error) error {
 			return s.status
 		}
 	}
+
 	contextStatus := status.FromContextError(err) // its code is Unknown if err is not the error of a context
 	if _, ok := status.FromError(err); ok && contextStatus.Code() == codes.Unknown {
 		return err // it is an error of gRPC already

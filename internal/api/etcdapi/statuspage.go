@@ -27,9 +27,9 @@ const (
 // StandingOf identifies the sender of a request for the status page by a password, a token or a
 // certificate. ctx must have the peer of the request.
 //
-// A password is verified by the users that this member has, without a login. So it works without a
-// majority and adds nothing to the raft log. The limits on passwords apply, and the audit log
-// records the attempt like a login. It records other requests like reads.
+// A password is verified against this member's users, without a login. So it works without a quorum
+// and adds nothing to the raft log. The limits on passwords apply, and the audit log records the
+// attempt like a login. It records other requests like reads.
 func (s *Services) StandingOf(ctx context.Context, r *http.Request) Standing {
 	users := s.member.Users()
 	if !users.Enabled() {

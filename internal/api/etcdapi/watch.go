@@ -54,12 +54,14 @@ func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 			cancel(nil)
 		}
 	}()
+
 	err = s.sendResponses(ctx, call, stream)
 	select {
 	case err = <-failed: // receiveRequests has failed and ended ctx, so err is only the consequence
 		rpc.Repanic(err)
 	default:
 	}
+
 	if errors.Is(context.Cause(ctx), rpc.ErrAccessLost) {
 		return rpc.ErrAccessLost
 	}
@@ -131,7 +133,7 @@ func (s watchServer) createWatch(ctx context.Context, guard *watchGuard, r *pb.W
 		return guard.stream.Refuse(ctx, watchRefusal(err))
 	}
 
-	// The guard is told afterwards, so that its next check includes the watch.
+	// The watch is recorded after its creation, so that the guard's next check includes it.
 	if err := guard.stream.Create(ctx, createRequest(r)); err != nil || users == nil {
 		return err
 	}
@@ -149,10 +151,12 @@ func (s watchServer) authorizeWatch(ctx context.Context, r *pb.WatchCreateReques
 	if r.GetStartRevision() < 0 {
 		return auth.Identity{}, nil, nil
 	}
+
 	key := r.GetKey()
 	if len(key) == 0 {
 		key = []byte{0}
 	}
+
 	s.awaitToken(ctx)
 	users := s.member.Users()
 	who, err := s.authorizeRead(ctx, users, key, r.GetRangeEnd())
@@ -165,6 +169,7 @@ func createRequest(r *pb.WatchCreateRequest) watch.CreateRequest {
 		ID: r.GetWatchId(), Key: r.GetKey(), End: r.GetRangeEnd(), StartRevision: r.GetStartRevision(),
 		PrevKV: r.GetPrevKv(), Fragment: r.GetFragment(), ProgressNotify: r.GetProgressNotify(),
 	}
+
 	for _, f := range r.GetFilters() {
 		switch f {
 		case pb.WatchCreateRequest_NOPUT:
@@ -177,21 +182,28 @@ func createRequest(r *pb.WatchCreateRequest) watch.CreateRequest {
 }
 
 // watchMessage is a message with a watch response, or with a fragment of one. It encodes itself
-// into the buffer of its connection. A stream uses one watchMessage for all responses.
+// into the buffer of its connection. A stream uses one watchMessage for all responses. The
+// goroutine of the stream owns it, but the hub may use it while that goroutine sleeps in Next; see
+// trySend.
 type watchMessage struct {
 	reservationHolder
+
 	// headerBytes is the encoded header, for the values of header and revision. Consecutive
 	// responses often have the same header.
 	headerBytes []byte
 	header      request.Header
 	revision    int64
-	response    *watch.Response
-	events      []watch.Event // the events in this message, which may be only some of those in response
-	fragment    bool          // another message with further events of response follows
-	size        int
+
+	response *watch.Response
+	events   []watch.Event // the events in this message, which may be only some of those in response
+	fragment bool          // another message with further events of response follows
+	size     int
+
 	// splits says that the client may have gRPC's default limit for messages, see sendRevisions.
 	splits bool
-	// collects messages that the hub sends itself; nil if the goroutine of the stream sends
+
+	// batch collects the messages that the hub sends itself; nil if the goroutine of the stream
+	// sends.
 	batch *request.ResponseBatch
 }
 
@@ -229,6 +241,7 @@ func (s watchServer) sendResponses(ctx context.Context, call grpc.ServerStream, 
 	r, resizeReservation := &watch.Response{}, stream.ResizeReservation
 	isClientV3 := len(metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataClientAPIVersionKey)) > 0
 	m := &watchMessage{response: r, splits: !isClientV3}
+
 	if s, ok := call.(*grpc.GenericServerStream[pb.WatchRequest, pb.WatchResponse]); ok {
 		call = s.ServerStream // the stream of the transport, which TrySender needs
 	}
@@ -239,10 +252,12 @@ func (s watchServer) sendResponses(ctx context.Context, call grpc.ServerStream, 
 		// does not block.
 		stream.SetTrySend(func(next watch.Response) bool { return s.trySend(try, m, next) }, s.sentEvents.Send)
 	}
+
 	for n := 0; ; n++ {
 		if *r, err = stream.Next(ctx); err != nil {
 			return err
 		}
+
 		isMeasured := n%watchSampleRate == 0
 		var begun time.Time
 		if isMeasured {
@@ -269,10 +284,12 @@ func (s watchServer) trySend(try func(rpc.Marshaler) bool, m *watchMessage, next
 	if next.Fragment && len(next.Events) > 1 || m.mustSplit(&next) {
 		return false // it may need several messages
 	}
+
 	*m.response = next
 	if err := s.prepareMessage(m, next.Events, false); err != nil {
 		return false
 	}
+
 	m.batch = &s.sentEvents
 	defer func() {
 		m.batch = nil
@@ -299,6 +316,7 @@ func (s watchServer) sendResponse(call grpc.ServerStream, m *watchMessage, resiz
 		resizeReservation(0)
 		return s.sendEvents(call, m, events, false)
 	}
+
 	m.setHeader(s.member.Header())
 	maxSize := s.options.Live.Load().MaxRequestBytes + grpcOverheadBytes
 	sizeWithoutEvents := len(m.headerBytes) + watchSize(r, nil, false)
@@ -306,6 +324,7 @@ func (s watchServer) sendResponse(call grpc.ServerStream, m *watchMessage, resiz
 		resizeReservation(0)
 		return s.sendEvents(call, m, events, false)
 	}
+
 	for {
 		// Find the number n of events that fit into the next message, at least one. As in etcd, the
 		// size of the fragment flag counts also for the last message, which does not have it.
@@ -317,6 +336,7 @@ func (s watchServer) sendResponse(call grpc.ServerStream, m *watchMessage, resiz
 			}
 			n++
 		}
+
 		isLast := n == len(events)
 		resizeReservation(eventsSize(events[n:], r.PrevKV))
 		if err := s.sendEvents(call, m, events[:n], !isLast); err != nil || isLast {

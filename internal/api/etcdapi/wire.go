@@ -99,6 +99,7 @@ func appendHeader(b []byte, header *request.Header, revision int64) []byte {
 	if header != nil {
 		h = *header
 	}
+
 	b = openMessage(b, fieldHeader, uintSize(h.Cluster)+uintSize(h.Member)+uintSize(uint64(revision))+uintSize(h.Term))
 	b = appendUint(b, fieldClusterID, h.Cluster)
 	b = appendUint(b, fieldMemberID, h.Member)

@@ -24,14 +24,17 @@ import (
 //     used if tryHandle returns false, and with grpc-go.
 type write struct {
 	*Services
-	req      pb.InternalRaftRequest
-	header   pb.RequestHeader
-	body     request.Body // the request as the client encoded it; zero if the handler runs
+	req    pb.InternalRaftRequest
+	header pb.RequestHeader
+	body   request.Body // the request as the client encoded it; zero if the handler runs
+
 	response rpc.Marshaler
 	answer   kvResponse // the memory of response, except for a grant
+
 	// reserver reserves the memory for the response; nil if the response is no longer than a
 	// request.
 	reserver *reserver
+
 	// undoAdmitLease undoes admitLease if the lease is not granted; nil if there is nothing to
 	// undo.
 	undoAdmitLease func()
@@ -49,12 +52,14 @@ func (w *write) prepare(ctx context.Context) error {
 	if err := w.validate(ctx); err != nil {
 		return err
 	}
+
 	who, users, err := w.caller(ctx)
 	if err != nil {
 		return err
 	}
 	w.header.Username, w.header.AuthRevision = who.User, who.Revision
 	w.req.Header = &w.header
+
 	if w.req.LeaseGrant != nil {
 		return w.prepareGrant(ctx, who, users)
 	}
@@ -80,12 +85,14 @@ func (w *write) prepareGrant(ctx context.Context, who auth.Identity, users *auth
 	if err := w.checkSignedIn(users, who); err != nil {
 		return err
 	}
+
 	if grant := w.req.LeaseGrant; grant.GetID() == 0 {
 		grant.ID = w.leases.NewID()
 		if w.body.Buffer != nil { // tryHandle has set the encoding of the request, which lacks the ID
 			w.body = grantBody(grant)
 		}
 	}
+
 	w.undoAdmitLease, err = w.admitLease(ctx, w.req.LeaseGrant.GetID())
 	return err
 }
@@ -94,7 +101,7 @@ func (w *write) prepareGrant(ctx context.Context, who auth.Identity, users *auth
 // buffer of its own: the log keeps the entry for a while, and must not keep the memory of the call
 // with it.
 func grantBody(r *pb.LeaseGrantRequest) request.Body {
-	// the log entry is built around the body
+	// The buffer has room on both sides, because the log entry is built around the body.
 	buffer := make([]byte, state.BodyHeadroom+state.MaxGrantSize+state.BodyTailroom)
 	n := len(state.AppendGrant(buffer[state.BodyHeadroom:state.BodyHeadroom], r))
 	return request.Body{Buffer: buffer, From: state.BodyHeadroom, To: state.BodyHeadroom + n}
@@ -114,9 +121,11 @@ func (w *write) reserveResponse(ctx context.Context, who auth.Identity) error {
 	if countReturned(txn) < 2 {
 		return nil
 	}
+
 	if !request.MayBlock(ctx) {
 		return request.ErrWouldBlock
 	}
+
 	v, err := w.member.Read(ctx, false)
 	if err != nil {
 		return err
@@ -125,6 +134,7 @@ func (w *write) reserveResponse(ctx context.Context, who auth.Identity) error {
 	if v.CheckTxn(who, txn) != nil {
 		return nil
 	}
+
 	w.reserver = w.newReserver(ctx)
 	return w.reserver.reserveTxn(v.KV, txn)
 }
@@ -137,16 +147,19 @@ func (w *write) setResponse(res request.Result, err error) error {
 		errors.Is(err, consensus.ErrDiskFull) || errors.Is(err, request.ErrTooLarge)) {
 		w.undoAdmitLease()
 	}
+
 	if err == nil {
 		err = res.Err
 	}
 	if err != nil {
 		return err
 	}
+
 	if lease, granted := res.Response.(state.LeaseResponse); granted {
 		w.response = &grantResponse{w.member.Header(), res.Revision, lease}
 		return nil
 	}
+
 	var share *request.Reservation
 	if w.reserver != nil {
 		share = w.reserver.reservation
@@ -165,6 +178,7 @@ func (w *write) handle(ctx context.Context) (any, error) {
 			w.reserver.reservation.Release()
 		}
 	}()
+
 	if err := w.prepare(ctx); err != nil {
 		return nil, err
 	}
@@ -178,20 +192,20 @@ func (w *write) handle(ctx context.Context) (any, error) {
 // the applier calls Done, which sends the response.
 type earlyWrite struct {
 	write
-	memory   interface{ release() } // a writeMemory that has this write
+	memory   interface{ release() } // the writeMemory that contains this write
 	call     rpc.NonBlockingCall
-	proposed bool
+	proposed bool       // the write was passed to TryPropose and not refused
 	index    uint64     // the index of the log entry, once it is applied
 	line     *auditLine // nil if the write needs none
 	err      error      // the error for the client, while the write waits for its line
 }
 
-// writeMemory has an earlyWrite with its request.
+// writeMemory holds an earlyWrite and its request in one allocation.
 //
-// A writeDecoder takes it from a pool, and earlyWrite.Done returns it there when the entry is
+// A writeDecoder takes it from a pool. earlyWrite.respond returns it to the pool when the entry is
 // applied and answered: then neither the member nor the transport refers to the write. A write that
 // ends in any other way is left to the garbage collector, because the applier may still read the
-// request, or a report about it is to be written.
+// request, or a report about it may still be written.
 type writeMemory[R any] struct {
 	earlyWrite
 	request R
@@ -220,9 +234,11 @@ func (w *earlyWrite) tryHandle() bool {
 	if w.line != nil {
 		w.line.User, w.line.unidentified = w.header.Username, w.req.Header == nil
 	}
+
 	if err == nil {
 		err = w.tryPropose()
 	}
+
 	if errors.Is(err, request.ErrWouldBlock) {
 		return false
 	}
@@ -262,7 +278,8 @@ func (w *earlyWrite) end(c rpc.NonBlockingCall, err error, in *request.ResponseB
 		return
 	}
 
-	s, line := w.Services, w.line // the log may answer and release the write at once
+	// WriteThen may answer and release the write at once, so w must not be used after it.
+	s, line := w.Services, w.line
 	w.line, w.err = nil, err
 	line.complete(c.Call, w.response, err)
 	s.audit.WriteThen(&line.Record, w, in)
