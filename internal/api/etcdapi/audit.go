@@ -110,6 +110,7 @@ type auditedStream struct {
 func (a *auditedStream) SendMsg(m any) error {
 	if a.line != nil && a.last == nil {
 		if err := a.line.announce(a.Context()); err != nil {
+			rpc.ReservationOf(m).Release() // the transport, which would do that, never gets the message
 			return err
 		}
 	}

@@ -31,6 +31,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/audit"
+	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -308,4 +309,39 @@ func TestAuditOfPeersAndStreams(t *testing.T) {
 		`{"method":"/etcdserverpb.Maintenance/Snapshot","operations":[{}],"begins":true`,
 		`{"method":"/etcdserverpb.Maintenance/Snapshot","operations":[{}],"code":"OK"`,
 	}, stableLines(out))
+}
+
+// requestOnlyStream is a stream that has received an empty request, and cannot send.
+type requestOnlyStream struct {
+	grpc.ServerStream
+	ctx context.Context
+}
+
+func (s requestOnlyStream) Context() context.Context { return s.ctx }
+func (requestOnlyStream) RecvMsg(any) error          { return nil }
+
+type reservedMessage struct{ reservation *request.Reservation }
+
+func (m reservedMessage) Reservation() *request.Reservation { return m.reservation }
+
+// A message that the stuck audit log holds back gives up its memory for responses.
+func TestUnauditedMessageIsReleased(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t)
+	reader, stuck := io.Pipe()
+	f.recordWrites(stuck, time.Millisecond)
+	defer func() { go io.Copy(io.Discard, reader) }()
+	budget := request.NewBudget(1 << 30)
+	reservation, err := budget.Reserve(1 << 20)
+	require.NoError(t, err)
+	require.NotZero(t, budget.Used())
+
+	info := &grpc.StreamServerInfo{FullMethod: pb.Maintenance_Snapshot_FullMethodName}
+	err = f.services.auditStream(nil, requestOnlyStream{ctx: t.Context()}, info,
+		func(_ any, s grpc.ServerStream) error {
+			require.NoError(t, s.RecvMsg(&pb.SnapshotRequest{}))
+			return s.SendMsg(reservedMessage{reservation})
+		})
+	require.Equal(t, codes.Unavailable, status.Code(err))
+	require.Zero(t, budget.Used())
 }
