@@ -143,11 +143,18 @@ func (q *quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 		return
 	}
 
+	abandoned := false
 	defer func() {
 		q.mu.Lock()
 		q.mu.raising = nil
 		q.mu.Unlock()
 		close(raising)
+
+		// run proposes the alarm again, because other requests have relied on this proposal. If it
+		// woke earlier, it would only wait for this one.
+		if abandoned {
+			q.reportExceeded()
+		}
 	}()
 	if isRaised() { // another goroutine may have raised the alarm before this one took the lock
 		return
@@ -161,7 +168,7 @@ func (q *quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 	switch {
 	case err == nil || errors.Is(err, consensus.ErrStopped):
 	case ctx.Err() != nil:
-		q.reportExceeded() // run proposes it again, because other requests have relied on this one
+		abandoned = true
 	default:
 		q.Logger.Warn("could not raise the NOSPACE alarm; the next write that exceeds the quota retries it",
 			zap.Error(err))
