@@ -37,7 +37,7 @@ func (t *optionTable) addPodOptions(p *Pod) {
 // checkPod checks the settings of a member in a pod.
 func (c *Config) checkPod() error {
 	switch p := c.Pod; {
-	case p == Pod{}:
+	case p == Pod{Cluster: p.Cluster, Restored: p.Restored}: // pods of older charts import the whole record
 		return nil
 	case p.UID == "" || len(c.Join) == 0:
 		return errors.New("the --pod- flags are for the Helm chart, and need --pod-uid and --join")

@@ -101,9 +101,10 @@ func (p *Pod) checkCluster() error {
 	if id == 0 || p.volume.nameCluster(id) == recorded { // the member reports a damaged log
 		return nil
 	}
-	return fmt.Errorf("%w: the volume %s has the cluster %s, but the release has since run %s, as after a restore. "+
-		"To join that without the old data, run `kubectl delete persistentvolumeclaim/%[2]s pod/%[5]s`. "+
-		"If no pod has that cluster any more, run `kubectl delete configmap %[6]s` instead",
+	return fmt.Errorf("%w: the volume %s has the cluster %s, but other pods have run %s, as after a restore. "+
+		"Either can have the newer data, so first look at the keys that the other pods serve. "+
+		"To drop this volume's data and join them, run `kubectl delete persistentvolumeclaim/%[2]s pod/%[5]s`. "+
+		"To keep it, remove their volumes and pods instead, and run `kubectl delete configmap %[6]s`",
 		datadir.ErrMismatch, p.claim(), p.volume.nameCluster(id), recorded, p.cfg.Name, recordName(p.release()))
 }
 
