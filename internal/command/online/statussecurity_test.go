@@ -15,7 +15,7 @@ import (
 func TestStatusSecurity(t *testing.T) {
 	member := embedtest.Start(t, "--strict-security", "--audit-level=write", "--audit-policy=block",
 		"--audit-log="+t.TempDir()+"/audit").Endpoints()[0]
-	const accept = "--accept=Client-TLS, peer-tls,peer-certificates,authentication"
+	const accept = "--accept=Client-TLS, peer-tls,peer-certificates,authentication,debug-paths"
 
 	for _, test := range []struct {
 		args   []string
