@@ -328,9 +328,9 @@ func (m reservedMessage) Reservation() *request.Reservation { return m.reservati
 func TestUnauditedMessageIsReleased(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t)
-	reader, stuck := io.Pipe()
-	f.recordWrites(stuck, time.Millisecond)
-	defer func() { go io.Copy(io.Discard, reader) }()
+	out := &stuckOutput{until: make(chan struct{})}
+	defer close(out.until)
+	f.recordWrites(out, time.Millisecond)
 	budget := request.NewBudget(1 << 30)
 	reservation, err := budget.Reserve(1 << 20)
 	require.NoError(t, err)
