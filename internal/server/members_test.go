@@ -113,7 +113,16 @@ func (f *fleet) awaitReady(i int) {
 	case <-f.members[i].Done():
 		require.FailNow(f.t, "the member has ended", "%v", f.members[i].Err())
 	case <-timer.C:
-		require.FailNow(f.t, "the member is not ready")
+		for member, lines := range f.lines {
+			if lines == nil {
+				continue
+			}
+			all := lines.All()
+			for _, line := range all[max(0, len(all)-40):] {
+				f.t.Log(member, line.Time.Format(time.StampMilli), line.Message, line.ContextMap())
+			}
+		}
+		require.FailNow(f.t, "the member is not ready", "member %d", i)
 	}
 }
 
