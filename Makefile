@@ -98,8 +98,8 @@ ROCKSDB_PACKAGES := ./internal/engine/rocksdb ./internal/config ./internal/comma
 SHARED_PACKAGES := ./internal/audit ./internal/state/auth ./internal/consensus ./internal/engine ./internal/state/lease ./internal/config/limit ./internal/config/live \
 	./internal/peers ./internal/rpc/transport ./internal/telemetry ./internal/watch
 
-# The tests with processes that `make test-rest` runs.
-PROCESS_PACKAGES := ./backup ./compat ./conformance ./e2e ./harness ./integration ./leases ./locks ./operator ./surface
+# The tests with processes that `make test-rest` runs, the longest first.
+PROCESS_PACKAGES := ./integration ./compat ./backup ./conformance ./e2e ./harness ./leases ./locks ./operator ./surface
 
 # What the tests of internal/testkit/sim measure: a checker is tested with members that are broken on purpose.
 SIM_COVERS := ./internal/testkit/sim,./internal/testkit/sim/check
@@ -339,7 +339,7 @@ test-surface: ## whether the Go API, flags, commands, JSON, exit statuses, HTTP 
 test-packages: ## install, upgrade and remove the packages in a copy of this machine's files; needs root on Debian, and rpm
 	cd tests && $(GO) test -count=1 -v -timeout 10m ./integration -run '^Test(Packages|Parts)$$' -args -packages
 
-test-chart: ## the life of the Helm chart in a real control plane, with Helm 3, Helm 4 and kubectl apply; needs root and micromamba; about 10 minutes
+test-chart: ## the life of the Helm chart in a real control plane, with Helm 3, Helm 4 and kubectl apply; needs root and micromamba; about 7 minutes
 	.ci/chart-programs
 	cd tests && $(GO) test -tags chart,operators -count=1 -v -parallel 6 -timeout 60m ./chart
 

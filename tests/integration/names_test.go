@@ -26,8 +26,11 @@ var (
 // knownFlags are those of a member and those that the tools tell of.
 func knownFlags(t *testing.T) map[string]bool {
 	t.Helper()
-	// the last three are systemctl's and split's
-	known := map[string]bool{"help": true, "now": true, "no-block": true, "filter": true}
+	known := map[string]bool{
+		"help": true,
+		// Flags of systemctl, split and Helm.
+		"now": true, "no-block": true, "filter": true, "no-hooks": true, "atomic": true, "rollback-on-failure": true,
+	}
 	texts := config.Help(engines.DescribeAll())
 	for _, command := range []string{
 		"ctl options", "help ctl get", "help ctl member add", "help ctl role grant-permission",
