@@ -199,7 +199,7 @@ lint: ## the linters of .golangci.yml in all modules, go vet among them; builds 
 docs: ## what is written from the code: docs/configuration.md and deploy/dolmen.yaml from the flags, docs/metrics.md, docs/logs.md, deploy/kubernetes.yaml from the chart, and the problems in docs/troubleshooting.md
 	$(GO) test -count=1 ./internal/testkit/lint -run '^TestLogPage$$' -args -update-docs
 	$(GO) test -count=1 ./internal/config -run '^TestReference$$' -args -update-docs
-	$(GO) test -count=1 ./internal/telemetry -run '^Test(Pages|Alerts)$$' -args -update-docs
+	$(GO) test -count=1 ./internal/diagnosis -run '^Test(Pages|Alerts)$$' -args -update-docs
 	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 ./integration -run '^Test(Monitoring|ChartFiles)$$' -args -update-docs
 	.ci/chart-programs helm
 	cd tests && $(GO) test -tags chart -count=1 ./chart -run '^TestPlainManifest$$' -args -update-docs
@@ -288,7 +288,7 @@ test-backup: versitygw ## restores of random revisions, outages, and an upgrade 
 	done
 
 test-s3: versitygw ## backups on two real S3 servers: versitygw, which is built first, and Ceph's, which is installed
-	VERSITYGW=$$PWD/tests/bin/versitygw $(GO) test -tags s3 -count=1 -v -timeout 10m ./internal/backup/target \
+	VERSITYGW=$$PWD/tests/bin/versitygw $(GO) test -tags s3 -count=1 -v -timeout 10m ./internal/backup/storage \
 		-run "^TestServer$$/^($$(echo versitygw $$(.ci/radosgw) | tr ' ' '|'))$$"
 
 versitygw:

@@ -36,8 +36,6 @@ var (
 	// ErrSealed says that the directory cannot be given back to etcd after
 	// "dolmen ctl cluster seal".
 	ErrSealed = errors.New("the cluster is sealed")
-	// ErrNoRoom says that the disk is too full for a copy of the data.
-	ErrNoRoom = errors.New("the disk is too full for a copy of the data")
 )
 
 // Options name the directories and the engine of a member, and say how to open them.

@@ -14,7 +14,6 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
-	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/files"
@@ -37,9 +36,10 @@ type RestoreOptions struct {
 	// cluster depends on it.
 	Point string
 
-	// ArchivedCluster is the ID of the cluster from whose history the new cluster branches off, if
-	// Snapshot was made from an archive. Otherwise it is empty.
-	ArchivedCluster string
+	// ArchiveNotes tell the continuous backup of the new member from which state its timeline
+	// branches off. Each is written as JSON, under its name, into the directory of the backup.
+	// There are notes only if Snapshot was made from an archive.
+	ArchiveNotes map[string]any
 
 	// Members are the initial members of the new cluster, by ascending ID. Self is the one of them
 	// whose directory Restore creates.
@@ -435,22 +435,28 @@ func (r *restore) buildMember(ctx context.Context, file *etcdfile.File) (*Restor
 // writeRecord records the restore for the audit log of the new member.
 func (r *restore) writeRecord(contents *etcdfile.Contents) error {
 	record := RestoreRecord{Time: time.Now().UTC(), Point: r.opts.Point, Revision: contents.Revision}
-	if r.opts.ArchivedCluster == "" { // otherwise the snapshot is a temporary file
+	if len(r.opts.ArchiveNotes) == 0 { // otherwise the snapshot is a temporary file
 		record.Snapshot = r.opts.Snapshot
 	}
 	return files.WriteJSON(r.Files, filepath.Join(r.buildDir(), restoredFile), record)
 }
 
-// writeBackupNote records from which point of which archive the data was restored. The continuous
-// backup of the new member reads this note. It writes nothing if the snapshot is not from an
-// archive.
+// writeBackupNote writes RestoreOptions.ArchiveNotes, if there are any.
 func (r *restore) writeBackupNote() error {
-	if r.opts.ArchivedCluster == "" {
+	if len(r.opts.ArchiveNotes) == 0 {
 		return nil
 	}
+
 	dir := filepath.Join(r.buildDir(), backupDir)
-	note := archive.RestoreNote{Cluster: r.opts.ArchivedCluster, Point: r.opts.Point}
-	return errors.Join(r.makeDir(dir), files.WriteJSON(r.Files, filepath.Join(dir, archive.RestoreNoteFile), note))
+	if err := r.makeDir(dir); err != nil {
+		return err
+	}
+	for name, note := range r.opts.ArchiveNotes {
+		if err := files.WriteJSON(r.Files, filepath.Join(dir, name), note); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // importSnapshot copies the data of the snapshot into the engine, and adds the initial members

@@ -185,25 +185,6 @@ func TestSpace(t *testing.T) {
 	require.ErrorIs(t, err, os.ErrNotExist)
 }
 
-// TestSpaceLevels: what is left decides, except for a copy that is removed soon.
-func TestSpaceLevels(t *testing.T) {
-	for _, tc := range []struct {
-		space     Space
-		low, full bool
-	}{
-		{Space{Free: 100}, false, false},
-		{Space{Free: 99}, true, false},
-		{Space{Free: 50}, true, false},
-		{Space{Free: 49}, true, true},
-		{Space{Free: 50, ExportBytes: 60}, false, false},
-		{Space{Free: 49, ExportBytes: 200}, true, true},
-	} {
-		tc.space.Reserve = 100
-		require.Equal(t, tc.low, tc.space.IsLow(), "%+v", tc.space)
-		require.Equal(t, tc.full, tc.space.IsFull(), "%+v", tc.space)
-	}
-}
-
 // TestSmallVolume: the segments of the log fit it.
 func TestSmallVolume(t *testing.T) {
 	o := testOptions(t, config.EngineMemory)
@@ -225,7 +206,7 @@ func TestCheckRoom(t *testing.T) {
 	dir := t.TempDir()
 	require.NoError(t, CheckRoom(fsys, dir, 10_000), "a few KB fit")
 	err := CheckRoom(fsys, dir, 80*mib)
-	require.ErrorIs(t, err, ErrNoRoom)
+	require.ErrorIs(t, err, files.ErrNoRoom)
 	require.ErrorContains(t, err, "make room")
 	require.ErrorIs(t, CheckRoom(fsys, filepath.Join(t.TempDir(), "none"), 0), os.ErrNotExist)
 }

@@ -9,9 +9,9 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 	"go.uber.org/zap"
 
-	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // DiskLevel says how full the disk of a member is.
@@ -31,7 +31,7 @@ const (
 )
 
 // levelOf returns the level for the free space.
-func levelOf(s datadir.Space) DiskLevel {
+func levelOf(s files.Space) DiskLevel {
 	switch {
 	case s.IsFull():
 		return DiskFull
@@ -91,7 +91,7 @@ func (l *DiskLevels) Own() DiskLevel {
 
 // Measure sets the level of this member's disk. A disk that was full counts as full until the whole
 // reserve is free. Otherwise the member would halt and resume for each segment.
-func (l *DiskLevels) Measure(s datadir.Space) {
+func (l *DiskLevels) Measure(s files.Space) {
 	next := levelOf(s)
 	if next == DiskLow && l.measured == DiskFull {
 		next = DiskFull
@@ -200,9 +200,9 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 // describe says how full the disk of a member is.
 func (l DiskLevel) describe(member string) string {
 	if l == DiskFull {
-		return telemetry.Describe(telemetry.DiskFull, member)
+		return diagnosis.Describe(diagnosis.DiskFull, member)
 	}
-	return telemetry.Describe(telemetry.DiskLow, member)
+	return diagnosis.Describe(diagnosis.DiskLow, member)
 }
 
 // RunReports sends this member's DiskReport to the others until ctx ends. It reports while the

@@ -13,7 +13,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/consensus"
-	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -44,7 +44,7 @@ type DiskMonitorConfig struct {
 	ElectionTimeout time.Duration
 
 	// ReadSpace returns the free space of the disk.
-	ReadSpace func() (datadir.Space, error)
+	ReadSpace func() (files.Space, error)
 
 	// RequestFlush asks for a flush of the engine, after which the log is cut. It does not block.
 	RequestFlush func()
@@ -314,7 +314,7 @@ const (
 )
 
 // AdmitSnapshot is called before more bytes of another member's snapshot are written. It returns
-// datadir.ErrNoRoom if they would fill the disk. total is the space that the snapshot needs, as far
+// files.ErrNoRoom if they would fill the disk. total is the space that the snapshot needs, as far
 // as it is known. After a refusal, this member counts as full until total bytes fit, but at most
 // for snapshotPatience. Meanwhile the leader sends no other snapshot.
 func (m *DiskMonitor) AdmitSnapshot(more, total int64) error {
@@ -339,13 +339,13 @@ func (m *DiskMonitor) AdmitSnapshot(more, total int64) error {
 			"refused a snapshot from another member, because the disk has no room for it; free some space",
 			zap.Int64("free-bytes", space.Free), zap.Int64("reserve-bytes", space.Reserve))
 	}
-	return fmt.Errorf("%w of another member: %d bytes are free, and %d should be; free some space", datadir.ErrNoRoom,
+	return fmt.Errorf("%w of another member: %d bytes are free, and %d should be; free some space", files.ErrNoRoom,
 		space.Free, space.Reserve)
 }
 
 // snapshotLacksSpaceLocked reports whether there is still no room for a snapshot that was refused.
 // The caller holds m.mu.
-func (m *DiskMonitor) snapshotLacksSpaceLocked(s datadir.Space, now time.Time) bool {
+func (m *DiskMonitor) snapshotLacksSpaceLocked(s files.Space, now time.Time) bool {
 	// If no snapshot was refused, snapshotUntil is zero and so in the past.
 	if now.After(m.mu.snapshotUntil) || s.FitsData(m.mu.snapshotBytes) {
 		m.mu.snapshotBytes, m.mu.snapshotUntil = 0, time.Time{}

@@ -16,7 +16,7 @@ import (
 	"go.uber.org/zap/zaptest/observer"
 
 	"github.com/dolmen-io/dolmen/internal/consensus"
-	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
@@ -24,7 +24,7 @@ import (
 // all fields while the monitor runs.
 type fullDisks struct {
 	sync.Mutex
-	space    datadir.Space
+	space    files.Space
 	err      error
 	status   consensus.Status
 	flushes  int
@@ -55,7 +55,7 @@ func (d *fullDisks) HandOver(to []uint64) {
 	d.handedTo = append(d.handedTo, to)
 }
 
-func (d *fullDisks) readSpace() (datadir.Space, error) {
+func (d *fullDisks) readSpace() (files.Space, error) {
 	d.Lock()
 	defer d.Unlock()
 	return d.space, d.err
@@ -165,7 +165,7 @@ func TestMonitor(t *testing.T) {
 // TestUnknownSpace: a member whose file system does not answer goes on.
 func TestUnknownSpace(t *testing.T) {
 	c, m := newFakeCluster()
-	c.space, c.err = datadir.Space{}, errors.New("the file system does not answer")
+	c.space, c.err = files.Space{}, errors.New("the file system does not answer")
 	m.update(time.Now())
 	require.NoError(t, m.CheckAll())
 	require.NoError(t, m.AdmitSnapshot(1<<40, 1))
@@ -194,7 +194,7 @@ func TestSnapshotWithoutRoom(t *testing.T) {
 	require.NoError(t, err)
 	c.space = free(reserve/2 - 1)
 	_, err = io.ReadFull(body, buffer)
-	require.ErrorIs(t, err, datadir.ErrNoRoom)
+	require.ErrorIs(t, err, files.ErrNoRoom)
 
 	c.space = free(reserve + snapshotStep) // the file is gone
 	m.update(now)
@@ -205,7 +205,7 @@ func TestSnapshotWithoutRoom(t *testing.T) {
 
 	c.space = free(reserve - 1)
 	require.NoError(t, m.AdmitSnapshot(reserve/3, reserve/3), "a small one fits a disk that is nearly full")
-	require.ErrorIs(t, m.AdmitSnapshot(reserve, 2*reserve), datadir.ErrNoRoom)
+	require.ErrorIs(t, m.AdmitSnapshot(reserve, 2*reserve), files.ErrNoRoom)
 	m.update(now)
 	require.True(t, m.IsHalted())
 	m.update(now.Add(snapshotPatience + time.Minute))
@@ -228,7 +228,7 @@ func TestSnapshotBesideASmallLogVolume(t *testing.T) {
 
 const reserve = 1000
 
-func free(bytes int64) datadir.Space { return datadir.Space{Free: bytes, Reserve: reserve} }
+func free(bytes int64) files.Space { return files.Space{Free: bytes, Reserve: reserve} }
 
 // TestMeasure: a disk that was full counts as full until the whole reserve is free.
 func TestMeasure(t *testing.T) {
@@ -245,7 +245,7 @@ func TestMeasure(t *testing.T) {
 		require.Equal(t, step.want, l.Own(), "%+v", step)
 	}
 	l.Measure(free(0))
-	l.Measure(datadir.Space{})
+	l.Measure(files.Space{})
 	require.Equal(t, DiskAmple, l.Own(), "an unknown space is no reason to stop")
 }
 

@@ -16,7 +16,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
-	"github.com/dolmen-io/dolmen/internal/backup/target"
+	"github.com/dolmen-io/dolmen/internal/backup/storage"
 	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/config/live"
@@ -97,7 +97,7 @@ func (a *archiving) open(logged []*raftpb.Entry, applied uint64) {
 		Files:           m.disk.FileSystem(),
 		Dir:             datadir.BackupDir(m.cfg.DataDir),
 		OpenTarget:      openBackupTarget,
-		CreateTarget:    func(b *live.Backup) error { return target.MakeDir(b.To) },
+		CreateTarget:    func(b *live.Backup) error { return storage.MakeDir(b.To) },
 		Settings:        a.settings,
 		Random:          rand.Uint32,
 		AskMembers:      a.askMembers,
@@ -430,7 +430,7 @@ func (a *archiving) report() writer.DrillReport {
 // openBackupTarget returns the target of the continuous backup that the settings name. It makes no
 // connection.
 func openBackupTarget(b *live.Backup) (archive.Target, error) {
-	o := target.Options{
+	o := storage.Options{
 		Endpoint:         b.S3.Endpoint,
 		Region:           b.S3.Region,
 		PathStyle:        b.S3.PathStyle,
@@ -439,10 +439,10 @@ func openBackupTarget(b *live.Backup) (archive.Target, error) {
 		Recipients:       writer.SplitRecipients(b.Recipients),
 	}
 	if b.S3.Credentials == config.BackupCredentialsInstance {
-		o.Credentials = target.InstanceCredentials
+		o.Credentials = storage.InstanceCredentials
 	}
 
-	t, err := target.Open(b.To, o)
+	t, err := storage.Open(b.To, o)
 	if err != nil {
 		return nil, fmt.Errorf("--backup-to: %w", err)
 	}
@@ -458,7 +458,7 @@ func hasBackup(ctx context.Context, b *live.Backup) (bool, error) {
 	if b.To == "" {
 		return false, nil
 	}
-	if err := target.MakeDir(b.To); err != nil {
+	if err := storage.MakeDir(b.To); err != nil {
 		return false, err
 	}
 

@@ -325,8 +325,8 @@ func TestDrillWithoutProgram(t *testing.T) {
 func TestDrillGivesWayToSpool(t *testing.T) {
 	a := &archiving{
 		member: &Member{
-			storage:  storage{disk: tightDisk{}},
-			settings: settings{live: live.New(live.Settings{Backup: live.Backup{Backlog: 1}})},
+			storageParts: storageParts{disk: tightDisk{}},
+			settings:     settings{live: live.New(live.Settings{Backup: live.Backup{Backlog: 1}})},
 		},
 	}
 	require.Positive(t, a.spoolLimit())
@@ -335,6 +335,6 @@ func TestDrillGivesWayToSpool(t *testing.T) {
 
 type tightDisk struct{ disk }
 
-func (tightDisk) Space() (datadir.Space, error) {
-	return datadir.Space{Free: 5 * reserve / 2, Reserve: reserve}, nil
+func (tightDisk) Space() (files.Space, error) {
+	return files.Space{Free: 5 * reserve / 2, Reserve: reserve}, nil
 }

@@ -19,7 +19,6 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
-	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/memory"
 	"github.com/dolmen-io/dolmen/internal/engine/pebble"
@@ -408,7 +407,7 @@ func (d *crashDisk) OpenLog(applied uint64) (*wal.Log, *wal.Restored, error) {
 func (d *crashDisk) wrapLog(log consensus.Log) consensus.Log { return &keptLog{log, d} }
 func (d *crashDisk) IndexFile() string                       { return logDir + indexSuffix }
 func (d *crashDisk) FileSystem() files.System                { return d.files }
-func (d *crashDisk) Space() (datadir.Space, error)           { return datadir.Space{}, errors.ErrUnsupported }
+func (d *crashDisk) Space() (files.Space, error)             { return files.Space{}, errors.ErrUnsupported }
 func (d *crashDisk) Close() error                            { return nil }
 
 // crash returns what a power cut at this moment would leave. Bytes and names that were not synced

@@ -10,9 +10,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/rpc"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // As in etcd, a member serves clients only after it has reached a majority. Until then their
@@ -30,7 +30,7 @@ func (f *frontend) answerStatusUntilReady(m *Member, l *listener) net.Listener {
 	if !ok {
 		return l
 	}
-	waiting := rpc.NewLobby(ln, telemetry.StatusMark, l.Plain, f.ClientTLSConfig(l, false, protocolHTTP1))
+	waiting := rpc.NewLobby(ln, diagnosis.StatusMark, l.Plain, f.ClientTLSConfig(l, false, protocolHTTP1))
 
 	server := &http.Server{
 		Handler:      m.earlyHandler(f.handlers.Client),
@@ -64,7 +64,7 @@ func (f *frontend) answerStatusUntilReady(m *Member, l *listener) net.Listener {
 // has applied its log, because users and roles decide what the pages show. A member without data
 // has none of these yet.
 func (m *Member) earlyHandler(next http.Handler) http.Handler {
-	pages := []string{"/metrics", peers.DolmenVersionPath, telemetry.StatusPath}
+	pages := []string{"/metrics", peers.DolmenVersionPath, diagnosis.StatusPath}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, hasApplied := m.knownMembers()
 		if m.firstRun == nil && hasApplied && slices.Contains(pages, r.URL.Path) {

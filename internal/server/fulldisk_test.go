@@ -21,6 +21,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/request"
 )
@@ -31,8 +32,8 @@ type sizedDisk struct {
 	left *atomic.Int64
 }
 
-func (d sizedDisk) Space() (datadir.Space, error) {
-	return datadir.Space{Free: d.left.Load(), Reserve: reserve}, nil
+func (d sizedDisk) Space() (files.Space, error) {
+	return files.Space{Free: d.left.Load(), Reserve: reserve}, nil
 }
 
 // sizedFleet is a fleet whose members have disks of their own, and a client for each member.

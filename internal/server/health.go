@@ -13,8 +13,8 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/member"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // thisMember is the subject of the sentences of health checks.
@@ -164,7 +164,7 @@ func (m *healthMonitor) updateProgress(st *consensus.Status) {
 // checkDiskStall returns an error while a write to the raft log is stalled.
 func (m *healthMonitor) checkDiskStall() error {
 	if m.status().DiskStalled {
-		return errors.New(telemetry.Describe(telemetry.DiskStalled, thisMember))
+		return errors.New(diagnosis.Describe(diagnosis.DiskStalled, thisMember))
 	}
 	return nil
 }
@@ -176,7 +176,7 @@ func (m *healthMonitor) checkApplyLag() error {
 	defer m.mu.Unlock()
 	if p := &m.mu.applier; p.lateChecks >= m.maxLateChecks {
 		return fmt.Errorf("%s: entry %d was committed %v ago, and the last that is applied is %d",
-			telemetry.Describe(telemetry.ApplyLag, thisMember), p.target,
+			diagnosis.Describe(diagnosis.ApplyLag, thisMember), p.target,
 			time.Duration(p.lateChecks)*checkInterval, p.applied)
 	}
 	return nil
@@ -191,7 +191,7 @@ func (m *healthMonitor) checkApplyHang() error {
 	// now, and may not start again.
 	if p := &m.mu.applier; p.stalledChecks >= hungAfter && !m.status().DiskStalled {
 		return fmt.Errorf("%s: nothing was applied after entry %d for %v, although there is more",
-			telemetry.Describe(telemetry.ApplyHang, thisMember), p.applied,
+			diagnosis.Describe(diagnosis.ApplyHang, thisMember), p.applied,
 			time.Duration(p.stalledChecks)*checkInterval)
 	}
 	return nil
@@ -230,14 +230,14 @@ func (m *Member) checkLeftBehind() error {
 // checkAudit returns an error while requests wait for the audit log, or are refused because of it.
 func (m *Member) checkAudit() error {
 	if m.frontend.audit.IsBlocking() {
-		return errors.New(telemetry.Describe(telemetry.AuditBlocks, thisMember))
+		return errors.New(diagnosis.Describe(diagnosis.AuditBlocks, thisMember))
 	}
 	return nil
 }
 
 func (m *Member) checkLeader() error {
 	if !m.KnowsLeader() {
-		return errors.New(telemetry.Describe(telemetry.NoLeader, thisMember))
+		return errors.New(diagnosis.Describe(diagnosis.NoLeader, thisMember))
 	}
 	return nil
 }
@@ -249,7 +249,7 @@ func (m *Member) checkAlarms() error {
 		raised = append(raised, fmt.Sprintf("%v of member %v", a.Type, types.ID(a.Member)))
 	}
 	if len(raised) > 0 {
-		return fmt.Errorf("%s: %s", telemetry.Describe(telemetry.AnyAlarm, thisMember), strings.Join(raised, ", "))
+		return fmt.Errorf("%s: %s", diagnosis.Describe(diagnosis.AnyAlarm, thisMember), strings.Join(raised, ", "))
 	}
 	return nil
 }

@@ -14,8 +14,8 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // TestHealthPaths asks a member for each of its own checks.
@@ -37,7 +37,7 @@ func TestHealthPaths(t *testing.T) {
 	} {
 		require.Equal(t, "ok\n", ask(path), path)
 		_, name, ofOne := strings.Cut(path[1:], "/")
-		require.True(t, !ofOne || slices.ContainsFunc(telemetry.Problems(), func(p telemetry.Problem) bool {
+		require.True(t, !ofOne || slices.ContainsFunc(diagnosis.Problems(), func(p diagnosis.Problem) bool {
 			return p.Check == name
 		}), name)
 	}

@@ -11,6 +11,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
@@ -323,7 +324,7 @@ func asStartError(part StartPart, err error) error {
 // or the raft log. It returns other errors unchanged.
 func asDataError(err error) error {
 	for _, known := range []error{
-		datadir.ErrForeign, datadir.ErrMismatch, datadir.ErrRunning, datadir.ErrNoRoom,
+		datadir.ErrForeign, datadir.ErrMismatch, datadir.ErrRunning, files.ErrNoRoom,
 		wal.ErrCorrupt, wal.ErrExists, wal.ErrLocked, wal.ErrNoCheckpoint, wal.ErrOccupied,
 	} {
 		if errors.Is(err, known) {

@@ -46,7 +46,7 @@ type Member struct {
 	*lifecycle
 	settings
 	origin
-	storage
+	storageParts
 	peering
 	serving
 	monitors

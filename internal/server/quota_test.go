@@ -19,8 +19,8 @@ import (
 	"go.uber.org/zap/zaptest/observer"
 
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
+	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/alarm"
@@ -188,11 +188,11 @@ type fillingDisk struct {
 	left atomic.Int64
 }
 
-func (d *fillingDisk) Space() (datadir.Space, error) {
+func (d *fillingDisk) Space() (files.Space, error) {
 	if left := d.left.Load(); left >= 0 {
-		return datadir.Space{Free: left, Reserve: reserve}, nil
+		return files.Space{Free: left, Reserve: reserve}, nil
 	}
-	return datadir.Space{}, errors.New("the file system does not answer")
+	return files.Space{}, errors.New("the file system does not answer")
 }
 
 // TestFlushAfter: on a small volume the log is cut more often.
@@ -203,7 +203,7 @@ func TestFlushAfter(t *testing.T) {
 
 type smallDisk struct{ disk }
 
-func (smallDisk) Space() (datadir.Space, error) { return datadir.Space{FlushBytes: 4 << 20}, nil }
+func (smallDisk) Space() (files.Space, error) { return files.Space{FlushBytes: 4 << 20}, nil }
 
 // awaitRefusal waits until the only member of a cluster refuses data for lack of space, or takes it
 // again.

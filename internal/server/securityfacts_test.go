@@ -9,16 +9,16 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
 // reportsSharedAuthority returns what the status page tells a client about the peer port.
 func (s *secureMember) reportsSharedAuthority(t *testing.T, client *tls.Config) bool {
-	_, body, err := s.get(t, client, true, s.ClientURLs()[0]+telemetry.StatusPath)
+	_, body, err := s.get(t, client, true, s.ClientURLs()[0]+diagnosis.StatusPath)
 	require.NoError(t, err)
 
-	var page telemetry.StatusPage
+	var page diagnosis.StatusPage
 	require.NoError(t, json.Unmarshal([]byte(body), &page))
 	require.NotNil(t, page.Security)
 	return page.Security.SharedAuthority

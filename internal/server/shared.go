@@ -14,9 +14,9 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 const (
@@ -32,7 +32,7 @@ type sharedSettings struct {
 
 	// flags holds the settings of this member. reload replaces the map, and a stored map never
 	// changes.
-	flags atomic.Pointer[telemetry.Settings]
+	flags atomic.Pointer[diagnosis.Settings]
 
 	// others has an entry for each other member. It is nil until they were asked once. Only run
 	// replaces the map, and a stored map never changes.
@@ -42,7 +42,7 @@ type sharedSettings struct {
 // toldSettings is the result of asking another member for its settings.
 type toldSettings struct {
 	// settings come from the last response. Members of etcd and of older versions report none.
-	settings telemetry.Settings
+	settings diagnosis.Settings
 
 	// answers says that the member has answered the last request.
 	answers bool
@@ -60,7 +60,7 @@ func newSharedSettings(m *Member) *sharedSettings {
 // reload takes the settings that can change at run time from cfg.
 func (s *sharedSettings) reload(cfg *config.Config) {
 	started := s.member.cfg
-	flags := telemetry.Settings(started.FlagValues(telemetry.SharedSettings(), cfg))
+	flags := diagnosis.Settings(started.FlagValues(diagnosis.SharedSettings(), cfg))
 
 	// The same setting must have the same text on all members, and addresses are never left out.
 	flags["listen-client-urls"] = types.URLs(started.ListenClientURLs).String()
@@ -74,10 +74,10 @@ func (s *sharedSettings) reload(cfg *config.Config) {
 }
 
 // own returns the settings of this member.
-func (s *sharedSettings) own() telemetry.Settings {
+func (s *sharedSettings) own() diagnosis.Settings {
 	own := maps.Clone(*s.flags.Load())
 	if signed, ok := s.member.users.tokens.(interface{ KeyFingerprint() string }); ok {
-		own[telemetry.TokenKey] = signed.KeyFingerprint()
+		own[diagnosis.TokenKey] = signed.KeyFingerprint()
 	}
 	return own
 }
@@ -91,8 +91,8 @@ func (s *sharedSettings) told() map[uint64]toldSettings {
 }
 
 // all returns the settings of this member and the last known ones of the others, by hexadecimal ID.
-func (s *sharedSettings) all() map[string]telemetry.Settings {
-	all := map[string]telemetry.Settings{types.ID(s.member.id.Member).String(): s.own()}
+func (s *sharedSettings) all() map[string]diagnosis.Settings {
+	all := map[string]diagnosis.Settings{types.ID(s.member.id.Member).String(): s.own()}
 	for id, other := range s.told() {
 		if len(other.settings) > 0 {
 			all[types.ID(id).String()] = other.settings

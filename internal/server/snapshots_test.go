@@ -20,8 +20,8 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
+	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/snapshots"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -269,20 +269,20 @@ func TestSilentMember(t *testing.T) {
 // spaceDisk is a disk of which only the free space is known.
 type spaceDisk struct {
 	disk
-	space datadir.Space
+	space files.Space
 }
 
-func (d spaceDisk) Space() (datadir.Space, error) { return d.space, nil }
+func (d spaceDisk) Space() (files.Space, error) { return d.space, nil }
 
 // TestSnapshotsWithAFullLog: a snapshot takes no room from a raft log that has its own volume, and
 // goes on when that is full.
 func TestSnapshotsWithAFullLog(t *testing.T) {
-	full := datadir.Space{Free: 1, Reserve: 100}
+	full := files.Space{Free: 1, Reserve: 100}
 	require.True(t, full.IsLow())
 	m := &Member{
-		lifecycle: newLifecycle(zap.NewNop()),
-		settings:  settings{cfg: quietConfig(t, config.EnginePebble)},
-		storage:   storage{disk: spaceDisk{space: full}},
+		lifecycle:    newLifecycle(zap.NewNop()),
+		settings:     settings{cfg: quietConfig(t, config.EnginePebble)},
+		storageParts: storageParts{disk: spaceDisk{space: full}},
 	}
 	require.NoError(t, m.snapshotSource().CheckSpace())
 	full.DataLow = true

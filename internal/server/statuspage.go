@@ -8,14 +8,14 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 )
 
 // statusPage returns the parts of the status page that the sender of a request may see. run is the
 // page's field Run.
-func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run string) *telemetry.StatusPage {
+func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run string) *diagnosis.StatusPage {
 	standing := services.StandingOf(httpapi.WithPeer(r), r)
-	page := &telemetry.StatusPage{
+	page := &diagnosis.StatusPage{
 		Cluster:        types.ID(m.id.Cluster).String(),
 		Member:         types.ID(m.id.Member).String(),
 		Run:            run,
@@ -29,7 +29,7 @@ func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run str
 		head := m.frontend.audit.Head()
 		page.AuditHead = &head
 		for _, l := range m.appliedMembers() {
-			page.Members = append(page.Members, telemetry.ListedMember{
+			page.Members = append(page.Members, diagnosis.ListedMember{
 				ID:         l.ID,
 				Name:       l.Name,
 				PeerURLs:   l.PeerURLs,
@@ -49,7 +49,7 @@ func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run str
 // securityFacts returns the facts that "dolmen status --security" cannot derive from the shared
 // settings. r is the request of a client, whose certificates can show that the two ports share a
 // CA.
-func (m *Member) securityFacts(r *http.Request) *telemetry.SecurityFacts {
+func (m *Member) securityFacts(r *http.Request) *diagnosis.SecurityFacts {
 	var shown []*x509.Certificate
 	if r.TLS != nil {
 		shown = r.TLS.PeerCertificates
@@ -57,7 +57,7 @@ func (m *Member) securityFacts(r *http.Request) *telemetry.SecurityFacts {
 	isUser := func(name string) bool { return m.cfg.ClientTLS.ClientCertAuth && m.Users().HasUser(name) }
 
 	clients, peers := m.frontend.ClientTLS, m.frontend.PeerTLS
-	return &telemetry.SecurityFacts{
+	return &diagnosis.SecurityFacts{
 		Authentication:  m.hasUsers(),
 		SharedAuthority: clients != nil && peers != nil && peers.AcceptsClientsOf(clients, shown, isUser),
 		HTTPURLs:        types.URLs(m.cfg.ListenClientHTTPURLs).StringSlice(),

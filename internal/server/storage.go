@@ -26,8 +26,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
-// storage has the data of a member.
-type storage struct {
+// storageParts has the data of a member.
+type storageParts struct {
 	disk disk
 	log  consensus.Log // the raft log; nil once consensus runs, which then closes it
 	eng  *engine.Swappable
@@ -91,7 +91,7 @@ func minTTL(election time.Duration) int64 {
 // size that the space quota limits. total is the size of the engine's files, but at least inUse:
 // the files can be smaller, because they are compressed and lack the newest writes. So an operator
 // can compare total with the quota, and is warned in time.
-func (s *storage) databaseSizes() (total, inUse int64) {
+func (s *storageParts) databaseSizes() (total, inUse int64) {
 	inUse = s.state.QuotaBytes()
 	return max(s.eng.Stats().DiskBytes, inUse), inUse
 }
@@ -128,7 +128,7 @@ type disk interface {
 	IndexFile() string
 
 	// Space returns the free space. The error is errors.ErrUnsupported where it is unknown.
-	Space() (datadir.Space, error)
+	Space() (files.Space, error)
 
 	Close() error
 }

@@ -308,7 +308,7 @@ type PeerSnapshot struct {
 // v3.7.3, embed/etcd.go). Making the file can take longer between two bytes, because gigabytes of
 // removed revisions may have to be skipped.
 //
-// The error is datadir.ErrNoRoom if the disk has no room for a copy of the data.
+// The error is files.ErrNoRoom if the disk has no room for a copy of the data.
 func (s *Sender) OpenSnapshot(ctx context.Context, patient bool) (_ *PeerSnapshot, err error) {
 	if err := s.checkRoomForCopy(); err != nil {
 		return nil, fmt.Errorf("make a snapshot of the data: %w", err)

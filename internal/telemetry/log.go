@@ -1,5 +1,5 @@
 // Package telemetry writes a member's structured log in etcd's format, exports traces of requests,
-// and knows what can be wrong with a cluster.
+// and counts the requests for "dolmen top". It also makes text from users safe to print.
 package telemetry
 
 import (

@@ -26,12 +26,12 @@ import (
 	"k8s.io/client-go/kubernetes/scheme"
 	"sigs.k8s.io/randfill"
 
-	"github.com/dolmen-io/dolmen/internal/command/kubernetes"
+	"github.com/dolmen-io/dolmen/internal/kubernetes"
 )
 
 var update = flag.Bool("update", false, "write the table anew")
 
-const tablePath = "../../internal/command/kubernetes/fields.txt"
+const tablePath = "../../internal/kubernetes/fields.txt"
 
 // listKinds returns the kinds that have the metadata of an object. Lists and options are not
 // stored.

@@ -16,9 +16,9 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
 
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/rpc"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // Versions is the response of /version.
@@ -52,7 +52,7 @@ type Config struct {
 	// Top returns the response of /debug/top, which is encoded as JSON. If Top is nil, the path is
 	// not served.
 	Top func() any
-	// Status returns the response to a request for telemetry.StatusPath, which is encoded as JSON.
+	// Status returns the response to a request for diagnosis.StatusPath, which is encoded as JSON.
 	// It checks the permissions itself. If Status is nil, the path is not served.
 	Status func(*http.Request) any
 	// AuthorizeAdmin returns an error if the token of a request for a path does not belong to an
@@ -125,7 +125,7 @@ func New(cfg Config) (*Handlers, error) {
 		client.Handle("/debug/top", onlyGET(serveTop(cfg)))
 	}
 	if cfg.Status != nil {
-		client.Handle(telemetry.StatusPath, onlyGET(func(w http.ResponseWriter, r *http.Request) {
+		client.Handle(diagnosis.StatusPath, onlyGET(func(w http.ResponseWriter, r *http.Request) {
 			writeJSON(cfg, w, r, cfg.Status(r))
 		}))
 	}

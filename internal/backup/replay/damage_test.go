@@ -16,7 +16,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
-	"github.com/dolmen-io/dolmen/internal/backup/target"
+	"github.com/dolmen-io/dolmen/internal/backup/storage"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/files"
@@ -296,7 +296,7 @@ func (w withoutLine) List(ctx context.Context, prefix, after string, fn func(arc
 // TestEarlyArchive reads an archive that the first version with continuous backups has written:
 // lines of production, of a test cluster, and of production after a restore.
 func TestEarlyArchive(t *testing.T) {
-	early, err := target.Open("testdata/early", target.Options{})
+	early, err := storage.Open("testdata/early", storage.Options{})
 	require.NoError(t, err)
 	const production, test, restored = "20261221t103844z-8530d6af", "20261221t103857z-f7cd9124",
 		"20261221t103912z-38d28d1d"

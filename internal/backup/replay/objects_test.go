@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
-	"github.com/dolmen-io/dolmen/internal/backup/target"
+	"github.com/dolmen-io/dolmen/internal/backup/storage"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 )
 
@@ -76,7 +76,7 @@ func TestStalledConnection(t *testing.T) {
 			return ctx.Err()
 		}
 		broken := &brokenTarget{Memory: memory, failures: 1, fail: stall, reads: map[string]int{}}
-		slowTarget := target.NewBounded(broken, target.NewCalls(1, func() {}))
+		slowTarget := storage.NewBounded(broken, storage.NewCalls(1, func() {}))
 		var content []byte
 		read := func(r io.Reader) (err error) {
 			content, err = io.ReadAll(iotest.OneByteReader(r))
@@ -86,7 +86,7 @@ func TestStalledConnection(t *testing.T) {
 		require.Equal(t, "content", string(content))
 
 		broken.failures = 100
-		require.ErrorIs(t, readObject(t.Context(), slowTarget, "a", read), target.ErrStalled)
+		require.ErrorIs(t, readObject(t.Context(), slowTarget, "a", read), storage.ErrStalled)
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
 		require.ErrorIs(t, readObject(ctx, slowTarget, "a", read), context.Canceled)

@@ -22,7 +22,7 @@ import (
 // Options configures a restore.
 type Options struct {
 	// Target has the archive. Its calls must end when their context ends, even if the target no
-	// longer answers, as those of a target.BoundedTarget do.
+	// longer answers, as those of a storage.BoundedTarget do.
 	Target archive.Target
 
 	Plan  *archive.Plan

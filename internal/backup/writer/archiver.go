@@ -40,7 +40,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
-	"github.com/dolmen-io/dolmen/internal/backup/target"
+	"github.com/dolmen-io/dolmen/internal/backup/storage"
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -321,10 +321,10 @@ type connection struct {
 
 	// dated is the same target for ReadClock, which runs on another goroutine. It is nil until the
 	// target is open.
-	dated atomic.Pointer[target.BoundedTarget]
+	dated atomic.Pointer[storage.BoundedTarget]
 
-	opening *target.Calls // runs the calls that open the target
-	tried   live.Backup   // the settings with which opening was created
+	opening *storage.Calls // runs the calls that open the target
+	tried   live.Backup    // the settings with which opening was created
 }
 
 // openTarget opens the target, unless it is open with the current settings. If the settings have
@@ -338,7 +338,7 @@ func (a *Archiver) openTarget(ctx context.Context) error {
 	if a.opening == nil || *settings != a.tried {
 		// New settings get their own calls, so that a hanging call with the old ones does not block
 		// them.
-		a.opening, a.tried = target.NewCalls(1, a.reportSilence), *settings
+		a.opening, a.tried = storage.NewCalls(1, a.reportSilence), *settings
 	}
 	var t archive.Target
 	err := a.opening.Await(ctx, func(context.Context) (err error) {
@@ -369,7 +369,7 @@ func (a *Archiver) openTarget(ctx context.Context) error {
 	}
 
 	// Each activity gets its own limit of one call, see connection.
-	bound := func() *target.BoundedTarget { return target.NewBounded(t, target.NewCalls(1, a.reportSilence)) }
+	bound := func() *storage.BoundedTarget { return storage.NewBounded(t, storage.NewCalls(1, a.reportSilence)) }
 	a.target, a.uploads = bound(), bound()
 	a.dated.Store(bound())
 

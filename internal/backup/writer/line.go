@@ -13,7 +13,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
-	"github.com/dolmen-io/dolmen/internal/backup/target"
+	"github.com/dolmen-io/dolmen/internal/backup/storage"
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
@@ -39,7 +39,7 @@ type description struct {
 // createNote stores a small object. It succeeds if the object exists, because an earlier attempt
 // may have stored it.
 func createNote(ctx context.Context, to archive.Target, name, content string) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, segmentTimeout, target.ErrStalled)
+	ctx, cancel := context.WithTimeoutCause(ctx, segmentTimeout, storage.ErrStalled)
 	defer cancel()
 	if err := to.Create(ctx, name, strings.NewReader(content)); err != nil && !errors.Is(err, archive.ErrExists) {
 		return fmt.Errorf("write %s: %w", name, err)

@@ -11,7 +11,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
-	"github.com/dolmen-io/dolmen/internal/backup/target"
+	"github.com/dolmen-io/dolmen/internal/backup/storage"
 )
 
 // segmentTimeout bounds the upload of a segment: 8 MiB over a slow connection.
@@ -272,7 +272,7 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 	}
 	size := content.Len()
 
-	ctx, cancel := context.WithTimeoutCause(ctx, segmentTimeout, target.ErrStalled)
+	ctx, cancel := context.WithTimeoutCause(ctx, segmentTimeout, storage.ErrStalled)
 	defer cancel()
 
 	// If the object exists, an earlier attempt has stored it without getting an answer. Its name

@@ -8,7 +8,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
-	"github.com/dolmen-io/dolmen/internal/backup/target"
+	"github.com/dolmen-io/dolmen/internal/backup/storage"
 )
 
 // Status describes the continuous backup as one member sees it. It is the response of
@@ -218,7 +218,7 @@ func (a *Archiver) reportError(err error) {
 }
 
 // reportSilence reports a target that does not answer, while the call is still in flight.
-func (a *Archiver) reportSilence() { a.reportError(target.ErrSilent) }
+func (a *Archiver) reportSilence() { a.reportError(storage.ErrSilent) }
 
 // Status returns the present status.
 func (a *Archiver) Status(now time.Time) Status {

@@ -14,7 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
-	"github.com/dolmen-io/dolmen/internal/backup/target"
+	"github.com/dolmen-io/dolmen/internal/backup/storage"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
@@ -436,7 +436,7 @@ func TestInterrupted(t *testing.T) {
 // later changes into the archive.
 func TestPruneWithWrongClock(t *testing.T) {
 	dir, r := record(t, 200)
-	to, err := target.Open(dir, target.Options{})
+	to, err := storage.Open(dir, storage.Options{})
 	require.NoError(t, err)
 	c, err := archive.ReadCatalog(t.Context(), to)
 	require.NoError(t, err)

@@ -14,7 +14,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
-	"github.com/dolmen-io/dolmen/internal/backup/target"
+	"github.com/dolmen-io/dolmen/internal/backup/storage"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/when"
@@ -23,7 +23,7 @@ import (
 // Source has the flags that say how to reach an archive, and which state in it is meant.
 type Source struct {
 	flags       *pflag.FlagSet
-	options     target.Options
+	options     storage.Options
 	credentials string
 	at          string
 	// cluster, line and allowMissing are as in archive.Choice.
@@ -147,12 +147,12 @@ func (s *Source) openTarget(p *command.Process, url string) (archive.Target, err
 	switch {
 	case failed != nil:
 		return nil, failed
-	case s.credentials == target.InstanceCredentials:
+	case s.credentials == storage.InstanceCredentials:
 		s.options.Credentials = s.credentials
 	case s.credentials != "files":
 		return nil, fmt.Errorf("--%scredentials=%s is unknown; give files or instance", flagPrefix, s.credentials)
 	}
-	t, err := target.Open(url, s.options)
+	t, err := storage.Open(url, s.options)
 	if err != nil {
 		return nil, err
 	}
@@ -165,8 +165,8 @@ const parallelCalls = 16
 // boundTarget returns a target whose calls fail if the server does not answer for long. Some time
 // before that, it writes to announcements that the command waits.
 func boundTarget(t archive.Target, announcements io.Writer) archive.Target {
-	report := func() { fmt.Fprintf(announcements, "Waiting for %s: %v\n", t, target.ErrSilent) }
-	return target.NewBounded(t, target.NewCalls(parallelCalls, report))
+	report := func() { fmt.Fprintf(announcements, "Waiting for %s: %v\n", t, storage.ErrSilent) }
+	return storage.NewBounded(t, storage.NewCalls(parallelCalls, report))
 }
 
 // Follow makes later calls read the history of a running cluster. cluster is the ID of the cluster

@@ -16,7 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
-	"github.com/dolmen-io/dolmen/internal/backup/target"
+	"github.com/dolmen-io/dolmen/internal/backup/storage"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 )
@@ -132,7 +132,7 @@ func TestMissingObjects(t *testing.T) {
 // has a complete command for what it means by each. It is no question if that is one state.
 func TestDisputedTime(t *testing.T) {
 	dir, r := record(t, 200)
-	to, err := target.Open(dir, target.Options{})
+	to, err := storage.Open(dir, storage.Options{})
 	require.NoError(t, err)
 	first, last := r.Segments[1], r.Segments[len(r.Segments)-2]
 	disputed := archive.ClockNote{Line: r.Line, Index: first.First - 1, Time: r.Truths[first.First].Time}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"os"
 
+	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/command/backup"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
@@ -28,8 +29,9 @@ func RestoreFounder(
 
 // pointOptions returns the options that restore a point from the snapshot file with its state.
 func pointOptions(a *backup.Archive, point *backup.Point, file string) datadir.RestoreOptions {
+	note := archive.RestoreNote{Cluster: point.Cluster.ID, Point: point.ID.String()}
 	return datadir.RestoreOptions{
-		Snapshot: file, BumpRevision: point.ID.Bump, Point: point.ID.String(), ArchivedCluster: point.Cluster.ID,
-		Progress: a.Progress,
+		Snapshot: file, BumpRevision: point.ID.Bump, Point: note.Point, Progress: a.Progress,
+		ArchiveNotes: map[string]any{archive.RestoreNoteFile: note},
 	}
 }

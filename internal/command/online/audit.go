@@ -15,7 +15,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/audit"
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 )
 
 // statusUnverified is the exit status of "audit verify" if it cannot say whether a log is sound.
@@ -81,8 +81,8 @@ func fetchHeads(p *command.Process, cmd *cobra.Command) (heads []memberHead, err
 	defer client.client.CloseIdleConnections()
 
 	for _, url := range client.urls {
-		var page telemetry.StatusPage
-		if err := client.getJSON(context.Background(), url+telemetry.StatusPath, &page); err != nil {
+		var page diagnosis.StatusPage
+		if err := client.getJSON(context.Background(), url+diagnosis.StatusPath, &page); err != nil {
 			return nil, fmt.Errorf("ask for the head of the audit log: %w", err)
 		}
 		switch {

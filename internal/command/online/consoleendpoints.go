@@ -15,7 +15,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/console"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 )
 
 // warnOfAccess prints each endpoint at which no member answers, and a password that the cluster
@@ -120,7 +120,7 @@ func (a *access) explainEndpoints(ctx context.Context) (causes []string, isAnswe
 	found := (&statusCall{access: a, client: members, timeout: surveyTimeout}).survey(ctx).Members
 	for i, url := range urls {
 		cause := explainMalformed(url)
-		if at := slices.IndexFunc(found, func(m *telemetry.Member) bool { return m.Address == url }); at >= 0 {
+		if at := slices.IndexFunc(found, func(m *diagnosis.Member) bool { return m.Address == url }); at >= 0 {
 			cause = found[at].Error
 		}
 		isAnswered = isAnswered || cause == ""

@@ -18,8 +18,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/replay"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/command/backup"
-	"github.com/dolmen-io/dolmen/internal/command/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/command/revert"
+	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/when"
 )
 

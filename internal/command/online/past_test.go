@@ -19,8 +19,8 @@ import (
 	"github.com/dolmen-io/dolmen/embed"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/command/backup"
-	"github.com/dolmen-io/dolmen/internal/command/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/command/revert"
+	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 )

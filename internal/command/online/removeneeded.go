@@ -13,8 +13,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // ifNeededVariable stands for the flag --if-needed. The Helm chart sets it instead of the flag,
@@ -25,11 +25,11 @@ const ifNeededVariable = "ETCDCTL_IF_NEEDED"
 // majority nor a user. If no member answers, it returns an error unless all names are URLs whose
 // hosts are unknown. So a hook can call it before each change, also before the first installation.
 func needsRemoval(ctx context.Context, p *command.Process, cmd *cobra.Command, names []string) (bool, error) {
-	var members []*telemetry.Member
+	var members []*diagnosis.Member
 	status := &statusCall{Process: p}
 	err := status.connect(cmd)
 	if err == nil {
-		isUnlisted := func(m *telemetry.Member) bool { return m.Listed == nil }
+		isUnlisted := func(m *diagnosis.Member) bool { return m.Listed == nil }
 		members = slices.DeleteFunc(status.survey(ctx).Members, isUnlisted)
 		err = errors.New("no member answers at " + strings.Join(status.access.endpoints, ","))
 	}
@@ -39,7 +39,7 @@ func needsRemoval(ctx context.Context, p *command.Process, cmd *cobra.Command, n
 			return false, fmt.Errorf("nothing is removed, because %s may be a member, and the cluster cannot be "+
 				"asked; repair the cluster before you make it smaller: %w", name, err)
 		}
-		if slices.ContainsFunc(members, func(m *telemetry.Member) bool { return mayBeNamed(m, name) }) {
+		if slices.ContainsFunc(members, func(m *diagnosis.Member) bool { return mayBeNamed(m, name) }) {
 			return true, nil
 		}
 	}
@@ -76,7 +76,7 @@ func qualifyPodName(host, settings string) string {
 
 // mayBeNamed is isNamed for a member whose addresses may be hidden from the caller. It then assumes
 // that the member is named after its host, perhaps with a number.
-func mayBeNamed(m *telemetry.Member, text string) bool {
+func mayBeNamed(m *diagnosis.Member, text string) bool {
 	listed := membership.Member{
 		ID: m.Listed.ID, Name: m.Name, PeerURLs: m.Listed.PeerURLs, ClientURLs: m.Listed.ClientURLs,
 	}

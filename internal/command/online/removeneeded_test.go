@@ -6,7 +6,7 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 )
 
 // TestMayBeNamed: the name of a member stands for its host only if its addresses are hidden.
@@ -25,7 +25,7 @@ func TestMayBeNamed(t *testing.T) {
 		{"dolmen-3", "dolmen-3", nil, true},
 		{"dolmen-3", "dolmen", nil, false},
 	} {
-		m := &telemetry.Member{Name: c.name, Listed: &pb.Member{ID: 1, PeerURLs: c.peerURLs}}
+		m := &diagnosis.Member{Name: c.name, Listed: &pb.Member{ID: 1, PeerURLs: c.peerURLs}}
 		require.Equal(t, c.want, mayBeNamed(m, c.text), "%v", c)
 	}
 }

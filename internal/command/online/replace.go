@@ -18,9 +18,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 const (
@@ -90,9 +90,9 @@ You can interrupt the command. The same command continues from there.`,
 
 // clusterView is the state of a cluster at one moment.
 type clusterView struct {
-	*telemetry.Cluster
+	*diagnosis.Cluster
 	members []membership.Member
-	contact *telemetry.Member // the member that gets the requests
+	contact *diagnosis.Member // the member that gets the requests
 }
 
 // health returns the health of a member.
@@ -103,7 +103,7 @@ func (v *clusterView) health(id uint64) membership.Health {
 	return membership.Down
 }
 
-func (v *clusterView) find(id uint64) *telemetry.Member {
+func (v *clusterView) find(id uint64) *diagnosis.Member {
 	for _, m := range v.Members {
 		if m.ID == types.ID(id).String() && !m.IsForeign {
 			return m
@@ -125,7 +125,7 @@ func (c *replaceCall) look(ctx context.Context) (*clusterView, error) {
 				"or if their data is lost, see `%s`", nameMembers(v.Missing()), c.access.commandLine("status", c.flags))
 	}
 
-	v.contact = telemetry.ChooseContact(slices.DeleteFunc(v.Voters(), func(m *telemetry.Member) bool {
+	v.contact = diagnosis.ChooseContact(slices.DeleteFunc(v.Voters(), func(m *diagnosis.Member) bool {
 		return strings.HasPrefix(m.Build, "etcd ")
 	}))
 	if v.contact == nil || !v.contact.Serves {

@@ -8,8 +8,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 func TestFindMember(t *testing.T) {
@@ -86,7 +86,7 @@ func TestStartCommand(t *testing.T) {
 		}
 		line := func() string {
 			settings, _ := c.startSettings(&clusterView{
-				Cluster: &telemetry.Cluster{},
+				Cluster: &diagnosis.Cluster{},
 				members: append(members, c.successor),
 			})
 			text := "dolmen"
@@ -113,7 +113,7 @@ func TestExplainReplacement(t *testing.T) {
 	}
 	c.successor = membership.Member{ID: 0xb2, PeerURLs: []string{"https://10.0.0.1:2380"}, IsLearner: true}
 	v := &clusterView{
-		Cluster: &telemetry.Cluster{},
+		Cluster: &diagnosis.Cluster{},
 		members: []membership.Member{
 			c.lost, c.successor, {ID: 0xc3, Name: "c", PeerURLs: []string{"https://10.0.0.3:2380"}},
 		},

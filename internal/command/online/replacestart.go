@@ -11,7 +11,7 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 )
 
 // tellStart prints how to start the new member, unless that has started.
@@ -30,7 +30,7 @@ func (c *replaceCall) tellStart(v *clusterView) {
 		"is so if it waits with --join, or if systemd restarts it with flags that name the present members.\n\n" +
 		"With systemd, put these lines into " + environmentFile + " in place of the lost member's, and run\n" +
 		"systemctl restart dolmen:\n\n    " + strings.Join(lines, "\n    ") + "\n\n"
-	if slices.ContainsFunc(settings, func(s telemetry.Setting) bool { return strings.HasSuffix(s.Flag, "-file") }) {
+	if slices.ContainsFunc(settings, func(s diagnosis.Setting) bool { return strings.HasSuffix(s.Flag, "-file") }) {
 		hint += "The machine needs these files, with certificates for its own address.\n"
 	}
 	if !isComplete {
@@ -50,11 +50,11 @@ func (c *replaceCall) tellStart(v *clusterView) {
 
 // startSettings returns the settings of the new member: its name, its addresses, and the settings
 // that the other members share. isComplete is false if these do not tell theirs.
-func (c *replaceCall) startSettings(v *clusterView) (all []telemetry.Setting, isComplete bool) {
+func (c *replaceCall) startSettings(v *clusterView) (all []diagnosis.Setting, isComplete bool) {
 	name := cmp.Or(c.lost.Name, types.ID(c.successor.ID).String())
 	shared, isComplete := v.SettingsFor(name, v.find(c.lost.ID))
 	schemeBy := func(flags ...string) string { // of URLs that the flags leave out
-		if slices.ContainsFunc(shared, func(s telemetry.Setting) bool { return slices.Contains(flags, s.Flag) }) {
+		if slices.ContainsFunc(shared, func(s diagnosis.Setting) bool { return slices.Contains(flags, s.Flag) }) {
 			return "https"
 		}
 		return "http"
@@ -76,11 +76,11 @@ func (c *replaceCall) startSettings(v *clusterView) (all []telemetry.Setting, is
 		}
 		addresses, isUsual = append(addresses, address), isUsual && u.Port() == own.Port()
 	}
-	all = []telemetry.Setting{
-		telemetry.NewSetting("name", name), telemetry.NewSetting("join", strings.Join(addresses, ",")),
+	all = []diagnosis.Setting{
+		diagnosis.NewSetting("name", name), diagnosis.NewSetting("join", strings.Join(addresses, ",")),
 	}
 	if !isUsual {
-		all = append(all, telemetry.NewSetting("listen-peer-urls", listenURL(*own)))
+		all = append(all, diagnosis.NewSetting("listen-peer-urls", listenURL(*own)))
 	}
 
 	client := neturl.URL{Scheme: clientScheme, Host: net.JoinHostPort(own.Hostname(), "2379")}
@@ -93,7 +93,7 @@ func (c *replaceCall) startSettings(v *clusterView) (all []telemetry.Setting, is
 		client.Scheme = "https"
 	}
 	if client.Port() != "2379" || client.Scheme != clientScheme {
-		all = append(all, telemetry.NewSetting("listen-client-urls", listenURL(client)))
+		all = append(all, diagnosis.NewSetting("listen-client-urls", listenURL(client)))
 	}
 	return append(all, shared...), isComplete
 }

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -147,7 +148,7 @@ func (c *statusCall) checkPassword() error {
 }
 
 // surveyOnce asks the members. A wrong password is an error, and other failed logins get a warning.
-func (c *statusCall) surveyOnce(ctx context.Context) (*telemetry.Cluster, error) {
+func (c *statusCall) surveyOnce(ctx context.Context) (*diagnosis.Cluster, error) {
 	cluster := c.survey(ctx)
 	if err := c.checkPassword(); err != nil {
 		return nil, err
@@ -173,11 +174,11 @@ func (c *statusCall) run(ctx context.Context) (exit int, err error) {
 	}
 
 	problems := c.report(cluster)
-	if slices.ContainsFunc(problems, func(p reportedProblem) bool { return p.Severity != telemetry.Note }) {
+	if slices.ContainsFunc(problems, func(p reportedProblem) bool { return p.Severity != diagnosis.Note }) {
 		exit = command.StatusFailed
 	}
 	return exit, c.form.Print(c.Stdout, struct {
-		*telemetry.Cluster
+		*diagnosis.Cluster
 		Problems []reportedProblem `json:"problems"`
 	}{cluster, problems}, c.describe(cluster, problems, true))
 }
@@ -192,11 +193,11 @@ type reportedProblem struct {
 	Command  string `json:"command"`
 	Page     string `json:"page"`
 	// Settings are those that the member needs to agree with the others.
-	Settings []telemetry.Setting `json:"settings,omitempty"`
+	Settings []diagnosis.Setting `json:"settings,omitempty"`
 }
 
 // report describes what is wrong with a cluster. The commands are complete.
-func (c *statusCall) report(cluster *telemetry.Cluster) []reportedProblem {
+func (c *statusCall) report(cluster *diagnosis.Cluster) []reportedProblem {
 	plain := telemetry.ReplaceUnprintable
 	quoted := func(s string) string { return command.ShellQuote([]string{s}) }
 
@@ -218,11 +219,11 @@ func (c *statusCall) report(cluster *telemetry.Cluster) []reportedProblem {
 
 		reason := m.Error
 		switch f.Key {
-		case telemetry.NoMetrics:
+		case diagnosis.NoMetrics:
 			reason = m.Unread
-		case telemetry.NoReads:
+		case diagnosis.NoReads:
 			reason = m.ReadError
-		case telemetry.SettingsDiffer:
+		case diagnosis.SettingsDiffer:
 			r.Settings = cluster.Corrections(m)
 		}
 		if reason != "" {
@@ -236,7 +237,7 @@ func (c *statusCall) report(cluster *telemetry.Cluster) []reportedProblem {
 // placeholders returns the values of the placeholders in the texts of a problem that a member has.
 // quote prepares a word for the kind of text.
 func (c *statusCall) placeholders(
-	cluster *telemetry.Cluster, m *telemetry.Member, quote func(string) string,
+	cluster *diagnosis.Cluster, m *diagnosis.Member, quote func(string) string,
 ) *strings.Replacer {
 	client, user := "", ""
 	if m.Top != nil && len(m.Top.Clients) > 0 {
@@ -245,7 +246,7 @@ func (c *statusCall) placeholders(
 	if c.access.user == "" && cluster.NeedsUser() {
 		user = repeatUserFlag("root")
 	}
-	contact := cmp.Or(cluster.Contact(), &telemetry.Member{})
+	contact := cmp.Or(cluster.Contact(), &diagnosis.Member{})
 	address := contact.Address
 	for _, other := range cluster.Members {
 		if !contact.Serves && other.Serves && !other.IsForeign { // the metrics may be at a URL without gRPC
@@ -276,7 +277,7 @@ func (c *statusCall) placeholders(
 }
 
 // nameMembers returns the names of members for a sentence, as in "members b, c".
-func nameMembers(members []*telemetry.Member) string {
+func nameMembers(members []*diagnosis.Member) string {
 	var names []string
 	for _, m := range members {
 		names = append(names, cmp.Or(m.Name, m.ID))
@@ -288,7 +289,7 @@ func nameMembers(members []*telemetry.Member) string {
 }
 
 // describeCorrections says how to give a member some settings, as a part of a sentence.
-func describeCorrections(settings []telemetry.Setting) string {
+func describeCorrections(settings []diagnosis.Setting) string {
 	var edits, steps []string
 	for _, s := range settings {
 		switch {
@@ -314,7 +315,7 @@ const environmentFile = "/etc/dolmen/dolmen.env"
 func (p *reportedProblem) begin() string { return strings.ToUpper(p.Sentence[:1]) + p.Sentence[1:] }
 
 // describe returns the table of the members and the problems, with or without what to do.
-func (c *statusCall) describe(cluster *telemetry.Cluster, problems []reportedProblem, advise bool) string {
+func (c *statusCall) describe(cluster *diagnosis.Cluster, problems []reportedProblem, advise bool) string {
 	var text strings.Builder
 	writeMembers(&text, cluster.Members)
 	if len(problems) == 0 {
@@ -338,7 +339,7 @@ func (c *statusCall) describe(cluster *telemetry.Cluster, problems []reportedPro
 }
 
 // countDays returns a number of whole days that remain, in words.
-func countDays(days telemetry.Number) string {
+func countDays(days diagnosis.Number) string {
 	switch days {
 	case 0:
 		return "less than a day"
@@ -370,17 +371,17 @@ const (
 )
 
 // tabulate returns the cells of a table with a row for each member, below the heads of the columns.
-func tabulate(members []*telemetry.Member) [][]string {
+func tabulate(members []*diagnosis.Member) [][]string {
 	rows := [][]string{
 		{"NAME", "ADDRESS", "BUILD", "ROLE", "LAG", "FREE", "MEMORY", "ALARMS", "CERT", "CLOCK", "BACKUP"},
 	}
-	count := func(n telemetry.Number, unit string) string {
+	count := func(n diagnosis.Number, unit string) string {
 		if !n.IsKnown() {
 			return ""
 		}
 		return fmt.Sprintf("%d%s", int64(math.Round(float64(n))), unit)
 	}
-	size := func(n telemetry.Number) string {
+	size := func(n diagnosis.Number) string {
 		if !n.IsKnown() {
 			return ""
 		}
@@ -408,7 +409,7 @@ func tabulate(members []*telemetry.Member) [][]string {
 }
 
 // writeMembers writes a table with a line for each member.
-func writeMembers(out io.Writer, members []*telemetry.Member) {
+func writeMembers(out io.Writer, members []*diagnosis.Member) {
 	rows := tabulate(members)
 	const address = 1
 	widths, others := make([]int, len(rows[0])), 0

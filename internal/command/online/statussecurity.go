@@ -14,6 +14,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -24,14 +25,14 @@ const statusUnchecked = 3
 // securityReport is the output of "status --security".
 type securityReport struct {
 	// State is the worst state of the checks that are not accepted.
-	State  telemetry.Exposure `json:"state"`
+	State  diagnosis.Exposure `json:"state"`
 	Checks []securityResult   `json:"checks"`
 	// Unchecked has the members for which a check has no result.
 	Unchecked []uncheckedMember `json:"unchecked"`
 }
 
 type securityResult struct {
-	telemetry.SecurityResult
+	diagnosis.SecurityResult
 	// Accepted says that --accept names the check.
 	Accepted bool `json:"accepted"`
 }
@@ -44,7 +45,7 @@ type uncheckedMember struct {
 // checkSecurityFlags returns an error if the flags do not go together. It normalizes --accept.
 func (c *statusCall) checkSecurityFlags() error {
 	var keys []string
-	for _, check := range telemetry.SecurityChecks() {
+	for _, check := range diagnosis.SecurityChecks() {
 		keys = append(keys, check.Key)
 	}
 	for i, key := range c.accepted {
@@ -78,12 +79,12 @@ func (c *statusCall) runSecurity(ctx context.Context) (int, error) {
 	probes.Wait()
 
 	report := newSecurityReport(cluster, c.accepted)
-	statuses := map[telemetry.Exposure]int{telemetry.Open: command.StatusFailed, telemetry.Unknown: statusUnchecked}
+	statuses := map[diagnosis.Exposure]int{diagnosis.Open: command.StatusFailed, diagnosis.Unknown: statusUnchecked}
 	return statuses[report.State], c.form.Print(c.Stdout, report, report.describe())
 }
 
 // probe finds out from outside what a member does not tell. Its requests change nothing.
-func (c *statusCall) probe(ctx context.Context, m *telemetry.Member) (p telemetry.Probes) {
+func (c *statusCall) probe(ctx context.Context, m *diagnosis.Member) (p diagnosis.Probes) {
 	if m.Error != "" {
 		return p
 	}
@@ -105,12 +106,12 @@ func (c *statusCall) probe(ctx context.Context, m *telemetry.Member) (p telemetr
 // probeAuthentication reads with a token that no member has issued. A read without a token would
 // prove nothing, because the operator's certificate may name a user. AuthStatus would enter the
 // log.
-func (c *statusCall) probeAuthentication(ctx context.Context, url string) telemetry.Exposure {
+func (c *statusCall) probeAuthentication(ctx context.Context, url string) diagnosis.Exposure {
 	one := c.access.withoutUser()
-	one.endpoints, one.token = []string{url}, telemetry.StatusMark
+	one.endpoints, one.token = []string{url}, diagnosis.StatusMark
 	client, err := one.connect(nil, nil)
 	if err != nil {
-		return telemetry.Unknown
+		return diagnosis.Unknown
 	}
 	defer func() { _ = client.Close() }() // no request is in flight
 
@@ -122,11 +123,11 @@ func (c *statusCall) probeAuthentication(ctx context.Context, url string) teleme
 	})
 	switch {
 	case err == nil:
-		return telemetry.Open
+		return diagnosis.Open
 	case isRefusal(err):
-		return telemetry.Closed
+		return diagnosis.Closed
 	}
-	return telemetry.Unknown
+	return diagnosis.Unknown
 }
 
 // peerPortAnswers reports whether a peer URL tells its version on a connection with this
@@ -143,8 +144,8 @@ func (c *statusCall) peerPortAnswers(ctx context.Context, url string, cfg *tls.C
 }
 
 // newSecurityReport checks a cluster. accepted has the keys of the checks that may be open.
-func newSecurityReport(cluster *telemetry.Cluster, accepted []string) *securityReport {
-	report := &securityReport{State: telemetry.Closed, Unchecked: []uncheckedMember{}}
+func newSecurityReport(cluster *diagnosis.Cluster, accepted []string) *securityReport {
+	report := &securityReport{State: diagnosis.Closed, Unchecked: []uncheckedMember{}}
 	unknown := map[string]bool{}
 	for _, r := range cluster.CheckSecurity() {
 		result := securityResult{r, slices.Contains(accepted, r.Key)}
@@ -155,10 +156,10 @@ func newSecurityReport(cluster *telemetry.Cluster, accepted []string) *securityR
 
 		// To accept a finding is not to accept that members were not seen.
 		switch {
-		case r.State == telemetry.Open && !result.Accepted:
-			report.State = telemetry.Open
-		case report.State == telemetry.Closed && (r.State == telemetry.Unknown || len(r.Unknown) > 0):
-			report.State = telemetry.Unknown
+		case r.State == diagnosis.Open && !result.Accepted:
+			report.State = diagnosis.Open
+		case report.State == diagnosis.Closed && (r.State == diagnosis.Unknown || len(r.Unknown) > 0):
+			report.State = diagnosis.Unknown
 		}
 	}
 
@@ -184,7 +185,7 @@ func (r *securityReport) describe() string {
 	fmt.Fprintln(table, "CHECK\tSTATE\tOPEN AT\tUNKNOWN AT")
 	for _, check := range r.Checks {
 		state := string(check.State)
-		if check.Accepted && check.State == telemetry.Open {
+		if check.Accepted && check.State == diagnosis.Open {
 			state = "accepted"
 		}
 		fmt.Fprintf(table, "%s\t%s\t%s\t%s\n", check.Key, state, names(check.Open), names(check.Unknown))
@@ -192,7 +193,7 @@ func (r *securityReport) describe() string {
 	_ = table.Flush() // a strings.Builder does not fail
 
 	for _, check := range r.Checks {
-		if check.State == telemetry.Open && !check.Accepted {
+		if check.State == diagnosis.Open && !check.Accepted {
 			fmt.Fprintf(&text, "\n%s: %s.\n%s\n", check.Key, check.Sentence, wrapText("  ", check.Advice+"."))
 		}
 	}
@@ -201,7 +202,7 @@ func (r *securityReport) describe() string {
 		fmt.Fprintf(&text, "\n%s\n", wrapText("", telemetry.ReplaceUnprintable(sentence)))
 	}
 
-	if r.State == telemetry.Closed {
+	if r.State == diagnosis.Closed {
 		text.WriteString("\nAll members have passed.\n")
 	}
 	return text.String()

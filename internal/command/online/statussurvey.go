@@ -30,6 +30,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
@@ -47,14 +48,14 @@ type survey struct {
 	mu struct {
 		sync.Mutex
 		asked    map[string]bool // by URL
-		answers  []telemetry.Answer
+		answers  []diagnosis.Answer
 		loginErr error
 	}
 }
 
 // survey asks all endpoints at once, and the other members as soon as an answer has listed them.
 // Each member has the whole timeout, so that a slow endpoint does not make the others look dead.
-func (c *statusCall) survey(ctx context.Context) *telemetry.Cluster {
+func (c *statusCall) survey(ctx context.Context) *diagnosis.Cluster {
 	s := &survey{statusCall: c, anonymous: &memberClient{client: markForStatus(c.client.client)}}
 	defer s.anonymous.client.CloseIdleConnections()
 	s.mu.asked = map[string]bool{}
@@ -64,15 +65,15 @@ func (c *statusCall) survey(ctx context.Context) *telemetry.Cluster {
 
 	// A member that lags may not know the newest password.
 	c.loginErr = s.mu.loginErr
-	isRefused := func(a telemetry.Answer) bool { return a.Page != nil && a.Page.WrongPassword }
-	isAccepted := func(a telemetry.Answer) bool { return a.Page != nil && a.Page.Members != nil && a.Serves }
+	isRefused := func(a diagnosis.Answer) bool { return a.Page != nil && a.Page.WrongPassword }
+	isAccepted := func(a diagnosis.Answer) bool { return a.Page != nil && a.Page.Members != nil && a.Serves }
 	if slices.ContainsFunc(s.mu.answers, isRefused) && !slices.ContainsFunc(s.mu.answers, isAccepted) {
 		c.loginErr = fmt.Errorf("log in as %s: %w", c.access.user, rpctypes.ErrGRPCAuthFailed)
 	}
-	return telemetry.NewCluster(s.mu.answers, time.Now())
+	return diagnosis.NewCluster(s.mu.answers, time.Now())
 }
 
-// markForStatus returns a copy of a client whose connections have telemetry.StatusMark. It returns
+// markForStatus returns a copy of a client whose connections have diagnosis.StatusMark. It returns
 // the client of a member's console unchanged, which has no network connections.
 func markForStatus(client *http.Client) *http.Client {
 	original, ok := client.Transport.(*http.Transport)
@@ -81,17 +82,17 @@ func markForStatus(client *http.Client) *http.Client {
 	}
 	transport := original.Clone()
 	transport.TLSClientConfig = cmp.Or(transport.TLSClientConfig, &tls.Config{})
-	transport.TLSClientConfig.NextProtos = []string{"http/1.1", telemetry.StatusMark}
+	transport.TLSClientConfig.NextProtos = []string{"http/1.1", diagnosis.StatusMark}
 	return &http.Client{Transport: statusTransport{transport}, Timeout: client.Timeout}
 }
 
-// statusTransport sends telemetry.StatusMark as the user agent.
+// statusTransport sends diagnosis.StatusMark as the user agent.
 type statusTransport struct{ *http.Transport }
 
 // RoundTrip implements http.RoundTripper.
 func (t statusTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	r = r.Clone(r.Context())
-	r.Header.Set("User-Agent", telemetry.StatusMark)
+	r.Header.Set("User-Agent", diagnosis.StatusMark)
 	return t.Transport.RoundTrip(r)
 }
 
@@ -135,7 +136,7 @@ func (s *survey) mayGetCredentials(url string) bool {
 }
 
 // ask asks the member at a URL about itself and its cluster, and tries a linearizable read there.
-func (s *survey) ask(whole context.Context, url string) (a telemetry.Answer) {
+func (s *survey) ask(whole context.Context, url string) (a diagnosis.Answer) {
 	ctx, cancel := context.WithTimeout(whole, s.timeout)
 	defer cancel()
 	a.Address, a.IsEndpoint = url, slices.Contains(s.client.urls, url)
@@ -201,7 +202,7 @@ func awaitRead(ctx context.Context, read <-chan error) error {
 
 // askMetrics adds the metrics of a member to its answer, or why they are missing. It reports
 // whether the address serves HTTP pages.
-func (s *survey) askMetrics(ctx context.Context, conn *grpc.ClientConn, a *telemetry.Answer) bool {
+func (s *survey) askMetrics(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer) bool {
 	var connected atomic.Bool
 	failure := s.readMetrics(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
 		ConnectDone: func(_, _ string, err error) {
@@ -224,7 +225,7 @@ func (s *survey) askMetrics(ctx context.Context, conn *grpc.ClientConn, a *telem
 }
 
 // askPages adds the version and the status page of a member to its answer. etcd has neither.
-func (s *survey) askPages(ctx context.Context, conn *grpc.ClientConn, a *telemetry.Answer) {
+func (s *survey) askPages(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer) {
 	ctx, cancel := context.WithTimeout(ctx, s.timeout)
 	defer cancel()
 
@@ -243,7 +244,7 @@ func (s *survey) askPages(ctx context.Context, conn *grpc.ClientConn, a *telemet
 }
 
 // readStatusPage reads the status page of a member. The error is errNoPage if it has none.
-func (s *survey) readStatusPage(ctx context.Context, a *telemetry.Answer) error {
+func (s *survey) readStatusPage(ctx context.Context, a *diagnosis.Answer) error {
 	client, url := *s.anonymous, a.Address
 	switch {
 	case !s.mayGetCredentials(url):
@@ -256,8 +257,8 @@ func (s *survey) readStatusPage(ctx context.Context, a *telemetry.Answer) error 
 		client.token = s.logIn()
 	}
 
-	page := &telemetry.StatusPage{}
-	if err := client.getJSON(ctx, url+telemetry.StatusPath, page); err != nil {
+	page := &diagnosis.StatusPage{}
+	if err := client.getJSON(ctx, url+diagnosis.StatusPath, page); err != nil {
 		return err
 	}
 	a.Page = page
@@ -271,7 +272,7 @@ func (s *survey) readStatusPage(ctx context.Context, a *telemetry.Answer) error 
 // askOverGRPC asks a member without a status page for the list of members and its busiest clients.
 // If the member lacksMetrics, it asks for some of their values, and returns the error of this
 // request.
-func (s *survey) askOverGRPC(ctx context.Context, conn *grpc.ClientConn, a *telemetry.Answer, lacksMetrics bool) error {
+func (s *survey) askOverGRPC(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer, lacksMetrics bool) error {
 	cluster := pb.NewClusterClient(conn)
 	list, err := cluster.MemberList(ctx, &pb.MemberListRequest{})
 
@@ -337,7 +338,7 @@ func explainReadError(err error) string {
 }
 
 // readMetrics reads the metrics of a member, and when its certificate expires.
-func (s *survey) readMetrics(ctx context.Context, url string, a *telemetry.Answer) (err error) {
+func (s *survey) readMetrics(ctx context.Context, url string, a *diagnosis.Answer) (err error) {
 	// expfmt panics on some damaged pages, and this goroutine may be in a member that serves a
 	// console
 	defer rpc.CatchPanic(&err)
@@ -362,7 +363,7 @@ func (s *survey) readMetrics(ctx context.Context, url string, a *telemetry.Answe
 }
 
 // readStatus asks over gRPC for some of the values that the metrics have.
-func readStatus(ctx context.Context, conn *grpc.ClientConn, a *telemetry.Answer) error {
+func readStatus(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer) error {
 	st, err := pb.NewMaintenanceClient(conn).Status(ctx, &pb.StatusRequest{})
 	if err != nil {
 		return err
@@ -374,7 +375,7 @@ func readStatus(ctx context.Context, conn *grpc.ClientConn, a *telemetry.Answer)
 		return 0
 	}
 	a.ID, a.Cluster = types.ID(st.GetHeader().GetMemberId()).String(), types.ID(st.GetHeader().GetClusterId()).String()
-	a.Metrics = telemetry.NewMetrics(map[string]float64{
+	a.Metrics = diagnosis.NewMetrics(map[string]float64{
 		"etcd_server_has_leader":                one(st.GetLeader() != 0),
 		"etcd_server_is_leader":                 one(st.GetLeader() == st.GetHeader().GetMemberId()),
 		"etcd_server_is_learner":                one(st.GetIsLearner()),

@@ -9,7 +9,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
-	"github.com/dolmen-io/dolmen/internal/backup/target"
+	"github.com/dolmen-io/dolmen/internal/backup/storage"
 	"github.com/dolmen-io/dolmen/internal/when"
 )
 
@@ -101,7 +101,7 @@ func (s Starter) readBackup(ctx context.Context) (_ *archive.Catalog, address st
 	defer silence.Stop()
 
 	// The calls of a bounded target end with the context, even on a share that hangs.
-	bounded := target.NewBounded(watchedTarget{t, silence}, target.NewCalls(1, func() {}))
+	bounded := storage.NewBounded(watchedTarget{t, silence}, storage.NewCalls(1, func() {}))
 	catalog, err := archive.ReadCatalog(ctx, bounded)
 	return catalog, t.String(), err
 }

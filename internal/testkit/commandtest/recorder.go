@@ -22,7 +22,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
-	"github.com/dolmen-io/dolmen/internal/backup/target"
+	"github.com/dolmen-io/dolmen/internal/backup/storage"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/memory"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
@@ -114,7 +114,7 @@ func (r *Recorder) ApplyEntry(kind raftpb.EntryType, data []byte) {
 
 // NewDirRecorder returns a member without data whose archive is in a directory.
 func NewDirRecorder(t testing.TB, dir string, seed uint64) *Recorder {
-	to, err := target.Open(dir, target.Options{})
+	to, err := storage.Open(dir, storage.Options{})
 	require.NoError(t, err)
 	return NewRecorder(t, to, seed)
 }

@@ -10,7 +10,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"github.com/dolmen-io/dolmen/internal/consensus"
-	"github.com/dolmen-io/dolmen/internal/datadir"
+	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/member"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/testkit/clientcheck"
@@ -125,7 +125,7 @@ func (m *simMember) monitorDisk() {
 		return
 	}
 	d.mayRefuse = m.mayRefuseWrites()
-	d.levels.Measure(datadir.Space{Free: diskReserve - m.space.missing, Reserve: diskReserve})
+	d.levels.Measure(files.Space{Free: diskReserve - m.space.missing, Reserve: diskReserve})
 	own, st, halted := d.levels.Own(), m.node.Status(), d.decision.Halt
 	d.decision = d.levels.Decide(st.Voters, m.isConnected, m.now())
 	if w.options.bugs.refuseWhenLow {

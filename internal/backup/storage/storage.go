@@ -1,6 +1,6 @@
-// Package target stores the objects of an archive: in a directory, which may be a mounted share, or
+// Package storage stores the objects of an archive: in a directory, which may be a mounted share, or
 // in a bucket of an S3 server. It encrypts them on request.
-package target
+package storage
 
 import (
 	"cmp"

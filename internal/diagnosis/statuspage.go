@@ -1,4 +1,6 @@
-package telemetry
+package diagnosis
+
+import "github.com/dolmen-io/dolmen/internal/telemetry"
 
 // StatusPath is the path of a member's StatusPage on its client URLs.
 const StatusPath = "/dolmen/status"
@@ -34,7 +36,7 @@ type StatusPage struct {
 	// Settings has the settings of this member, and the last known ones of the others, by member
 	// ID. While authentication is on, only administrators get Settings, Top and Security.
 	Settings map[string]Settings `json:"settings,omitempty"`
-	Top      *TopPage            `json:"top,omitempty"`
+	Top      *telemetry.TopPage  `json:"top,omitempty"`
 	Security *SecurityFacts      `json:"security,omitempty"`
 }
 

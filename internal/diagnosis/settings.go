@@ -1,4 +1,4 @@
-package telemetry
+package diagnosis
 
 import (
 	"cmp"
@@ -6,6 +6,8 @@ import (
 	"net/url"
 	"slices"
 	"strings"
+
+	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // Settings has the values of the flags that the members of a cluster share, by the flags' names.
@@ -149,7 +151,7 @@ func NewSetting(flag, value string) Setting {
 
 // Line returns the setting as a line of an environment file of systemd.
 func (s Setting) Line() string {
-	value := ReplaceUnprintable(s.Value)
+	value := telemetry.ReplaceUnprintable(s.Value)
 	if strings.ContainsAny(value, " \"'\\$`#;&|<>()*") {
 		value = `"` + strings.NewReplacer(`\`, `\\`, `"`, `\"`, `$`, `\$`, "`", "\\`").Replace(value) + `"`
 	}

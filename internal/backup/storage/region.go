@@ -1,4 +1,4 @@
-package target
+package storage
 
 import (
 	"net/http"

@@ -1,4 +1,7 @@
-package telemetry
+// Package diagnosis knows what can be wrong with a cluster. It combines the answers of the members
+// to a Cluster, finds its problems, and has the advice for each. "dolmen status", the health
+// checks, the console and the alerts share these rules. The package does no I/O.
+package diagnosis
 
 import (
 	"cmp"
@@ -14,6 +17,7 @@ import (
 	"go.etcd.io/etcd/client/pkg/v3/types"
 
 	"github.com/dolmen-io/dolmen/internal/state/membership"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // Number is a measured value. It is NaN if it is unknown, so that no comparison with it is true.
@@ -102,10 +106,10 @@ type Answer struct {
 
 	// List has the members of the cluster, as this member knows them. It is nil if they are
 	// unknown.
-	List    []*pb.Member `json:"-"`
-	Page    *StatusPage  `json:"-"` // nil for members of etcd and of older versions
-	Metrics Metrics      `json:"-"`
-	Top     *TopPage     `json:"-"` // nil without the permission to see it
+	List    []*pb.Member       `json:"-"`
+	Page    *StatusPage        `json:"-"` // nil for members of etcd and of older versions
+	Metrics Metrics            `json:"-"`
+	Top     *telemetry.TopPage `json:"-"` // nil without the permission to see it
 	// CertificateEnd is when the certificate of this address expires, zero without TLS.
 	CertificateEnd time.Time `json:"-"`
 }

@@ -1,8 +1,10 @@
-package telemetry
+package diagnosis
 
 import (
 	"slices"
 	"strings"
+
+	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // The severities of a problem. A note is no reason to act at night.
@@ -454,7 +456,7 @@ func loadProblems() []Problem {
 		Sentence: "one client sends most of the requests to {member}",
 		Advice:   "If {client} should not, stop it, or set max-client-requests on all members. See what it does",
 		Command:  showTop,
-		found:    func(_ *Cluster, m *Member) bool { return m.Top.floods() },
+		found:    func(_ *Cluster, m *Member) bool { return floods(m.Top) },
 	}, {
 		Key: "requests-fail", Severity: Warning, Alert: "DolmenRequestsFail", Page: "troubleshooting.md#client-errors",
 		Sentence: "many requests fail",
@@ -474,7 +476,7 @@ func loadProblems() []Problem {
 }
 
 // floods reports whether one client sends most requests, and many.
-func (p *TopPage) floods() bool {
+func floods(p *telemetry.TopPage) bool {
 	if p == nil || p.Report == nil || len(p.Clients) == 0 {
 		return false
 	}

@@ -1,6 +1,6 @@
 //go:build s3
 
-package target
+package storage
 
 import (
 	"bytes"

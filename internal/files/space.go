@@ -1,0 +1,56 @@
+package files
+
+import "errors"
+
+// ErrNoRoom says that the disk is too full for a copy of the data.
+var ErrNoRoom = errors.New("the disk is too full for a copy of the data")
+
+// FullShare divides the reserve. A disk is full if less than half of the reserve is free, because
+// the next segment of the raft log and a flush may then not fit. A temporary copy of the data must
+// also leave half of the reserve free.
+const FullShare = 2
+
+// Space describes the free disk space for a member's data. Sizes are in bytes.
+type Space struct {
+	// Free is the free space, and Reserve the space that must stay free. If the engine and the raft
+	// log are on different volumes, both values are those of the volume that has less left above
+	// its reserve.
+	Free, Reserve int64
+
+	// DataFree and DataReserve are the values of the engine's volume if Free and Reserve are those
+	// of the raft log's volume. Otherwise they are 0.
+	DataFree, DataReserve int64
+
+	// DataLow says that IsLow is true for the volume of the engine, even if Free and Reserve are
+	// those of the raft log's volume.
+	DataLow bool
+
+	// DataFull says that the volume of the engine may have no room for a flush.
+	DataFull bool
+
+	// ExportBytes is the size of the temporary files that are being sent to members or clients.
+	// They will soon be removed.
+	ExportBytes int64
+
+	// FlushBytes is the size of a segment. The engine must be flushed each time the log has grown
+	// by this many bytes, because old segments can be deleted only after a flush.
+	FlushBytes int64
+}
+
+// IsLow reports whether less than the reserve is free. Another member should then lead, because a
+// member stops if it cannot write its raft log.
+func (s Space) IsLow() bool { return s.Free+s.ExportBytes < s.Reserve || s.IsFull() }
+
+// IsFull reports whether the next segment of the raft log and a flush may not fit. The member then
+// accepts no more data.
+func (s Space) IsFull() bool { return s.Free < s.Reserve/FullShare }
+
+// FitsData reports whether the given number of bytes can be written to the data directory without
+// filling a volume. It is false if the volume of the raft log is full already.
+func (s Space) FitsData(bytes int64) bool {
+	data := Space{Free: s.Free - bytes, Reserve: s.Reserve}
+	if s.DataReserve > 0 {
+		data = Space{Free: s.DataFree - bytes, Reserve: s.DataReserve}
+	}
+	return !s.IsFull() && !data.IsFull()
+}
