@@ -73,10 +73,11 @@ type conn struct {
 // call is the state of a caller on its connection.
 type call struct {
 	Caller
-	method   *Method
-	id       uint32 // stream ID, 0 if no stream is open
-	inFlight bool   // a request is in flight
-	since    time.Time
+	scheduled Scheduled // the Caller, or nil
+	method    *Method
+	id        uint32 // stream ID, 0 if no stream is open
+	inFlight  bool   // a request is in flight
+	since     time.Time
 
 	headerReceived bool   // the response's header has arrived
 	messages       int    // number of messages in the response
@@ -104,6 +105,7 @@ func newConn(nc net.Conn, callers []Caller, config Config) *conn {
 	m.latencies = map[*Method]*measure.Histogram{}
 	for i, caller := range callers {
 		m.calls[i].Caller = caller
+		m.calls[i].scheduled, _ = caller.(Scheduled)
 	}
 	m.headers, m.answers = newRequestHeaders(config), newResponseHeaders()
 	m.nextID, m.quota = 1, quota{connection: initialWindow, stream: initialWindow}

@@ -49,6 +49,12 @@ type Caller interface {
 	CheckResponse(answer []byte) error
 }
 
+// Scheduled is a Caller that needs to know when its requests are due.
+type Scheduled interface {
+	// SetDue is called before NextRequest, with the time from which the latency counts.
+	SetDue(time.Time)
+}
+
 // Config describes the servers, the connections and their callers.
 type Config struct {
 	// Addresses are the addresses of the servers. Connections are distributed over them in turn.

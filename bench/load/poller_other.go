@@ -21,6 +21,7 @@ func newPoller() (*poller, error)                              { return nil, err
 func (*poller) add(*socket, *conn) error                       { return errOnlyLinux }
 func (*poller) awaitIdle(context.Context, time.Duration) error { return errOnlyLinux }
 func (*poller) close() error                                   { return nil }
+func (*poller) receive(time.Duration) error                    { return errOnlyLinux }
 func (*poller) run(context.Context, iter.Seq[dueRequest], *measure.Histogram) error {
 	return errOnlyLinux
 }

@@ -53,6 +53,9 @@ func fractionWithin(since, until, end time.Time) float64 {
 // sendRequest sends a caller's next request, if there is one. Its latency is measured from since.
 func (c *conn) sendRequest(call *call, since time.Time) {
 	m := &c.mu
+	if call.scheduled != nil {
+		call.scheduled.SetDue(since)
+	}
 	m.scratch = append(m.scratch[:0], 0, 0, 0, 0, 0)
 	method, message := call.NextRequest(m.scratch)
 	m.scratch = message

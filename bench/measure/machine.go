@@ -132,6 +132,22 @@ func ResidentMemory(pid int) (anon, file float64, err error) {
 	return anon, file, nil
 }
 
+// PeakMemory returns the most resident memory that a process has had since its start or since
+// ResetPeakMemory, in bytes.
+func PeakMemory(pid int) (float64, error) {
+	path := fmt.Sprintf("/proc/%d/status", pid)
+	kib, err := strconv.ParseFloat(strings.TrimSuffix(procField(path, "VmHWM"), " kB"), 64)
+	if err != nil {
+		return 0, fmt.Errorf("read VmHWM in %s: %w", path, err)
+	}
+	return kib * 1024, nil
+}
+
+// ResetPeakMemory sets the peak of a process's resident memory to the present value.
+func ResetPeakMemory(pid int) error {
+	return os.WriteFile(fmt.Sprintf("/proc/%d/clear_refs", pid), []byte("5"), 0o600)
+}
+
 // ticksPerSecond is the number of ticks per second in which /proc counts processor time, on every
 // platform that Go supports.
 const ticksPerSecond = 100

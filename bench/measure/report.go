@@ -35,8 +35,7 @@ type Report struct {
 	// Subjects are the names of what was measured, in the order of the columns. One of them is
 	// Reference.
 	Subjects []string `json:"subjects"`
-	// Columns lists groups that have the same rows. They are shown as columns of one table, which
-	// comes first.
+	// Columns lists groups that have the same rows. They are shown as columns of one table.
 	Columns []Column `json:"beside,omitempty"`
 	Rows    []*Row   `json:"rows"`
 }

@@ -32,17 +32,19 @@ type table struct {
 	rows  [][]string
 }
 
-// tables returns the tables of the report: first the one of the groups in Columns, if there are
-// any, then one for each other group.
+// tables returns a table for each group. The groups in Columns share one, in the place of the first
+// of them.
 func (r *Report) tables() (all []table) {
-	if len(r.Columns) > 0 {
-		all = append(all, r.columnsTable())
-		for _, subject := range r.laterSubjects() {
-			all = append(all, r.changesTable(subject))
-		}
-	}
+	hasColumns := false
 	r.eachGroup(func(group string, rows []*Row) {
 		if slices.ContainsFunc(r.Columns, func(c Column) bool { return c.Group == group }) {
+			if !hasColumns {
+				all = append(all, r.columnsTable())
+				for _, subject := range r.laterSubjects() {
+					all = append(all, r.changesTable(subject))
+				}
+			}
+			hasColumns = true
 			return
 		}
 		t := table{title: group, head: []string{Reference}}

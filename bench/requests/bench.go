@@ -53,6 +53,7 @@ func (b *bench) run(ctx context.Context) error {
 	}
 	for round := range b.rounds {
 		for _, kind := range []serverKind{
+			kubernetesServers,
 			{},
 			{audit: "drop"},
 			{audit: "block"},
@@ -77,6 +78,10 @@ func (b *bench) run(ctx context.Context) error {
 
 // runRound measures scenarios on newly started servers.
 func (b *bench) runRound(ctx context.Context, round int, kind serverKind, chosen []scenario) (err error) {
+	if kind.kubernetes {
+		return b.runKubernetes(ctx, round, chosen)
+	}
+
 	var targets []*target
 	defer func() {
 		for _, t := range targets {
@@ -94,6 +99,9 @@ func (b *bench) runRound(ctx context.Context, round int, kind serverKind, chosen
 		}
 		targets = append(targets, t)
 		if err := b.startServers(ctx, t, kind); err != nil {
+			return fmt.Errorf("%s: %w", subject, err)
+		}
+		if err := errors.Join(t.makeKeys(ctx, pods, b.keys), t.pause()); err != nil {
 			return fmt.Errorf("%s: %w", subject, err)
 		}
 	}
@@ -141,8 +149,7 @@ func (b *bench) serverCommand(t *target, kind serverKind) (binary string, args [
 	return b.programs.Dolmen, args
 }
 
-// startServers starts the servers of a target, unless the flag -address names a running one, and
-// fills them with keys.
+// startServers starts the servers of a target, unless the flag -address names a running one.
 func (b *bench) startServers(ctx context.Context, t *target, kind serverKind) (err error) {
 	if b.address == "" {
 		if t.dir, err = os.MkdirTemp(b.dir, t.subject+"-"); err != nil {
@@ -162,7 +169,7 @@ func (b *bench) startServers(ctx context.Context, t *target, kind serverKind) (e
 		failures := make([]error, len(t.servers))
 		for i, s := range t.servers {
 			t.addresses, t.tlsAddresses = append(t.addresses, s.Address()), append(t.tlsAddresses, s.TLSAddress())
-			s.Certificate = b.certificate
+			s.Certificate, s.PeerTLS = b.certificate, kind.kubernetes
 			all.Go(func() { _, failures[i] = s.Start(ctx) })
 		}
 		all.Wait()
@@ -170,7 +177,7 @@ func (b *bench) startServers(ctx context.Context, t *target, kind serverKind) (e
 			return err
 		}
 	}
-	return errors.Join(t.makeKeys(ctx, pods, b.keys), t.pause())
+	return nil
 }
 
 // serverFlags are the flags of all servers. The quota is large enough for all writes of a run.

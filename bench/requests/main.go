@@ -8,7 +8,9 @@
 // both servers can handle; it gives the latencies.
 //
 // A scenario with a rate of its own has only one run, with the requests of independent clients.
+// That includes the first ones, which have the traffic of Kubernetes.
 //
+//	bench-requests -scenarios kubernetes-500,kubernetes-1500 -rounds 4
 //	bench-requests -scenarios put,get -subjects dolmen -rounds 1 -profile profiles
 //	bench-requests -scenarios put,get -subjects dolmen -rounds 6 -before dolmen-of-yesterday
 //	bench-requests -scenarios put,put-audit-drop,put-audit-block -subjects dolmen -open 0
@@ -43,15 +45,17 @@ type options struct {
 	rate                 float64
 	connections, streams int
 	dataset
-	unusedKeys           int
-	unusedFor            time.Duration
-	memoryPuts           int
-	serverArgs, args     string
-	address              string
-	dir                  string
-	json                 string
-	profile, parts, pgo  string
-	dolmen, before, etcd string
+	unusedKeys            int
+	unusedFor             time.Duration
+	memoryPuts            int
+	pods                  int
+	trafficTime, stepTime time.Duration
+	serverArgs, args      string
+	address               string
+	dir                   string
+	json                  string
+	profile, parts, pgo   string
+	dolmen, before, etcd  string
 }
 
 func defaultOptions() options {
@@ -60,6 +64,7 @@ func defaultOptions() options {
 		warm: 500 * time.Millisecond, time: 2500 * time.Millisecond, openTime: 2500 * time.Millisecond,
 		connections: 8, streams: 64, dataset: dataset{keys: 100_000, valueSize: 256},
 		unusedKeys: 300_000, unusedFor: 30 * time.Second, memoryPuts: 1_000_000,
+		pods: 20_000, trafficTime: 2 * compactionInterval, stepTime: 3 * time.Second,
 	}
 	for _, s := range scenarios() {
 		if !s.servers.onSlowDisk {
@@ -89,6 +94,10 @@ func (o *options) registerFlags(f *flag.FlagSet) {
 	f.DurationVar(&o.unusedFor, "cold-after", o.unusedFor,
 		"how long the server runs in that scenario before they are read")
 	f.IntVar(&o.memoryPuts, "memory-puts", o.memoryPuts, "puts in the scenario memory")
+	f.IntVar(&o.pods, "pods", o.pods, "pods in the scenarios kubernetes-*; there are a tenth as many leases")
+	f.DurationVar(&o.trafficTime, "kubernetes-time", o.trafficTime,
+		"how long each of them is measured; a compaction runs once in every 10s")
+	f.DurationVar(&o.stepTime, "ladder-time", o.stepTime, "how long each rate of kubernetes-ladder is measured")
 	f.StringVar(&o.serverArgs, "server-args", o.serverArgs, "further flags of our server, with spaces between them")
 	f.StringVar(&o.args, "args", o.args, "further flags of all servers, with spaces between them")
 	f.StringVar(&o.address, "address", o.address,
@@ -154,6 +163,9 @@ func (o *options) validate() error {
 	if o.rounds < 1 || o.connections < 1 || o.streams < 1 || o.keys < 1 || o.unusedKeys < 1 || o.memoryPuts < 1 {
 		return errors.New("rounds, connections, streams, keys, cold keys and puts have to be at least 1")
 	}
+	if least := podsPerNode * kubernetesServers.members; o.pods < least {
+		return fmt.Errorf("pods have to be at least %d", least)
+	}
 	if o.address != "" && len(o.subjects) != 1 {
 		return errors.New("say with -subjects which server has the address")
 	}
@@ -169,7 +181,7 @@ func (o *options) validateScenarios() error {
 	var known, own []string // own are those that a running server cannot have
 	for _, s := range scenarios() {
 		known = append(known, s.name)
-		if s.tls || s.servers.alone || s.servers.onSlowDisk || s.servers.audit != "" {
+		if s.tls || s.servers.kubernetes || s.servers.alone || s.servers.onSlowDisk || s.servers.audit != "" {
 			own = append(own, s.name)
 		}
 	}

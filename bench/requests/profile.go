@@ -5,34 +5,59 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"os"
 	"path/filepath"
+	"sync"
+	"time"
 
 	"github.com/google/pprof/profile"
 
 	"github.com/dolmen-io/dolmen/bench/parts"
 )
 
-// startProfile records a CPU profile of a target's first server during the measurement. The channel
-// receives the outcome. Without a directory for profiles nothing is recorded.
-func (b *bench) startProfile(ctx context.Context, s *scenario, round int, t *target) <-chan error {
+// startProfile records a CPU profile of each server of a target for some time. The channel receives
+// the outcome. Without a directory for profiles nothing is recorded.
+func (b *bench) startProfile(ctx context.Context, s *scenario, round int, t *target, long time.Duration) <-chan error {
 	done := make(chan error, 1)
 	if b.profile == "" {
 		done <- nil
 		return done
 	}
-	seconds := max(int(b.time.Seconds()), 1)
-	go func() {
-		url := fmt.Sprintf("http://%s/debug/pprof/profile?seconds=%d", t.addresses[0], seconds)
-		if err := downloadFile(ctx, url, b.profilePath(s, t.subject, round)); err != nil {
-			done <- fmt.Errorf("get a profile of %s: %w", t.subject, err)
-			return
-		}
-		done <- nil
-	}()
+	go func() { done <- recordProfiles(ctx, t, long, b.profilePath(s, t.subject, round)) }()
 	return done
+}
+
+// recordProfiles writes the sum of the profiles of a target's servers to a file. The samples of each
+// have the label "member".
+func recordProfiles(ctx context.Context, t *target, long time.Duration, path string) error {
+	var all sync.WaitGroup
+	profiles, failures := make([]*profile.Profile, len(t.addresses)), make([]error, len(t.addresses))
+	for i, address := range t.addresses {
+		url := fmt.Sprintf("http://%s/debug/pprof/profile?seconds=%d", address, max(int(long.Seconds()), 1))
+		all.Go(func() { profiles[i], failures[i] = downloadProfile(ctx, url) })
+	}
+	all.Wait()
+	if err := errors.Join(failures...); err != nil {
+		return fmt.Errorf("get a profile of %s: %w", t.subject, err)
+	}
+
+	for i, p := range profiles {
+		p.SetLabel("member", []string{string(rune('a' + i))})
+	}
+	merged, err := profile.Merge(profiles)
+	if err != nil {
+		return fmt.Errorf("merge the profiles: %w", err)
+	}
+	return writeProfile(merged, path)
+}
+
+func writeProfile(p *profile.Profile, path string) error {
+	var encoded bytes.Buffer
+	if err := p.Write(&encoded); err != nil {
+		return err
+	}
+	return os.WriteFile(path, encoded.Bytes(), 0o644)
 }
 
 func (b *bench) profilePath(s *scenario, subject string, round int) string {
@@ -60,12 +85,15 @@ func (b *bench) readProfiles(s *scenario) (profiles []*profile.Profile, err erro
 func (b *bench) writeCompilerProfile() error {
 	var all []*profile.Profile
 	for _, s := range scenarios() {
-		if b.report.FindRow(cpuGroup, s.title) == nil {
+		if b.report.FindRow(cpuGroup, s.title) == nil && b.report.FindRow(s.title, updateCPU) == nil {
 			continue
 		}
 		profiles, err := b.readProfiles(&s)
 		if err != nil {
 			return err
+		}
+		for _, p := range profiles {
+			p.RemoveLabel("member")
 		}
 		all = append(all, profiles...)
 	}
@@ -79,15 +107,11 @@ func (b *bench) writeCompilerProfile() error {
 	for _, f := range merged.Function {
 		f.Filename = ""
 	}
-	var encoded bytes.Buffer
-	if err := merged.Write(&encoded); err != nil {
-		return err
-	}
-	return os.WriteFile(b.pgo, encoded.Bytes(), 0o644)
+	return writeProfile(merged, b.pgo)
 }
 
 // writeDivision writes the division of the processor time of Dolmen's requests. It omits scenarios
-// with three members, for which only one member has a profile.
+// with three members.
 func (b *bench) writeDivision() error {
 	r := parts.Report{Date: b.report.Date, Machine: b.report.Machine}
 	for _, s := range scenarios() {
@@ -109,24 +133,18 @@ func (b *bench) writeDivision() error {
 	return r.WriteFile(b.parts)
 }
 
-// downloadFile saves the response of a URL to a file.
-func downloadFile(ctx context.Context, url, path string) (err error) {
+func downloadProfile(ctx context.Context, url string) (_ *profile.Profile, err error) {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	response, err := http.DefaultClient.Do(request)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	defer func() { err = errors.Join(err, response.Body.Close()) }()
 	if response.StatusCode != http.StatusOK {
-		return errors.New(response.Status)
+		return nil, errors.New(response.Status)
 	}
-	out, err := os.Create(path)
-	if err != nil {
-		return err
-	}
-	_, err = io.Copy(out, response.Body)
-	return errors.Join(err, out.Close())
+	return profile.Parse(response.Body)
 }

@@ -33,6 +33,7 @@ func shortOptions(t *testing.T) options {
 	o.rounds, o.warm, o.time, o.openTime = 1, 10*time.Millisecond, 40*time.Millisecond, 40*time.Millisecond
 	o.connections, o.streams, o.keys = 2, 4, 1000
 	o.unusedKeys, o.unusedFor, o.memoryPuts = 500, time.Millisecond, 1000
+	o.pods, o.trafficTime, o.stepTime = 600, 200*time.Millisecond, 20*time.Millisecond
 	o.dir, o.json = t.TempDir(), filepath.Join(t.TempDir(), "report.json")
 	return o
 }
@@ -51,14 +52,28 @@ func TestRun(t *testing.T) {
 	require.NoError(t, run(t.Context(), o))
 	r, err := measure.ReadReport(o.json)
 	require.NoError(t, err)
-	require.Len(t, r.ColumnRowNames(), len(o.scenarios)-1)
+	require.Len(t, r.ColumnRowNames(), len(o.scenarios)-1-len(kubernetesScenarios()))
 	for _, subject := range o.subjects {
 		require.Len(t, r.FindRow(residentGroup, "after 1000 puts").Values[subject], 1)
 		for _, name := range []string{"p99 of Put", "p99 of Range"} {
 			require.Len(t, r.FindRow("15,000 puts and 80,000 gets a second", name).Values[subject], 1)
 		}
 	}
-	for _, s := range scenarios() {
+	for _, s := range kubernetesScenarios() {
+		names := []string{updateCPU, updateP99, eventP99, peakMemory, generatorCPU}
+		switch {
+		case s.traffic.rate == 0:
+			names = []string{highestRate, "p99 at 1000 updates a second"}
+		case s.traffic.reads:
+			names = append(names, progressP99, listMedian)
+		}
+		for _, name := range names {
+			for _, subject := range o.subjects {
+				require.Len(t, r.FindRow(s.title, name).Values[subject], 1, "%s of %s by %s", name, s.title, subject)
+			}
+		}
+	}
+	for _, s := range requestScenarios() {
 		if !slices.Contains(o.scenarios, s.name) || s.servers.alone {
 			continue
 		}
@@ -130,7 +145,7 @@ func TestDivide(t *testing.T) {
 	o := defaultOptions()
 	o.rounds, o.profile, o.parts = 2, t.TempDir(), filepath.Join(t.TempDir(), "parts.json")
 	b := newBench(o)
-	put := &scenarios()[0]
+	put := &requestScenarios()[0]
 	for round, name := range []string{"syscall.write", "runtime.gcBgMarkWorker"} {
 		b.report.Add(cpuGroup, ours, measure.Figure{Name: put.title, Value: 20})
 		f := &profile.Function{ID: 1, Name: name, Filename: "/home/user/file.go"}

@@ -18,6 +18,8 @@ type scenario struct {
 	title string // name in the report
 	// servers are those that it needs.
 	servers serverKind
+	// traffic is the load on kubernetesServers. Only cpuTarget applies besides.
+	traffic traffic
 	// tls is set if the connections use TLS.
 	tls bool
 	// connections and streams per connection; 0 means those of the options.
@@ -47,6 +49,8 @@ type scenario struct {
 // serverKind says on which servers a scenario runs. Those of one kind share them.
 type serverKind struct {
 	members int // of a cluster; 0 means a single server
+	// kubernetes: they have TLS between them, and the objects of Kubernetes.
+	kubernetes bool
 	// alone: no other scenario uses them.
 	alone bool
 	// onSlowDisk: syncs take at least as long as the scenario says.
@@ -77,7 +81,10 @@ type runner interface {
 	Close() error
 }
 
-func scenarios() []scenario {
+func scenarios() []scenario { return append(kubernetesScenarios(), requestScenarios()...) }
+
+// requestScenarios returns the scenarios with one or few kinds of small requests.
+func requestScenarios() []scenario {
 	get := newGetter(false)
 	return []scenario{
 		{name: "put", title: "put", caller: newPutter, rateTarget: 5},

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"path"
 	"runtime"
-	"time"
 
 	"github.com/dolmen-io/dolmen/bench/load"
 	"github.com/dolmen-io/dolmen/bench/measure"
@@ -42,18 +41,6 @@ func (s *session) connectLoad(ctx context.Context) (err error) {
 	return err
 }
 
-// cpuTimes is the processor time that the servers and this process have used up to a time.
-type cpuTimes struct {
-	at             time.Time
-	server, client time.Duration
-}
-
-func (s *session) cpuUsed() (u cpuTimes, err error) {
-	u.at, u.client = time.Now(), measure.SelfCPU()
-	u.server, err = s.target.cpuTime()
-	return u, err
-}
-
 // measureCost measures the responses per second, which it returns, and the processor time. That is
 // in a closed loop, or at the rate of the scenario; then it measures the latencies too.
 func (s *session) measureCost(ctx context.Context, round int) (float64, error) {
@@ -63,8 +50,8 @@ func (s *session) measureCost(ctx context.Context, round int) (float64, error) {
 	if _, err := s.Run(s.warm, s.scenario.rate); err != nil {
 		return 0, err
 	}
-	profiled := s.startProfile(ctx, s.scenario, round, s.target)
-	before, err := s.cpuUsed()
+	profiled := s.startProfile(ctx, s.scenario, round, s.target, s.time)
+	before, err := s.target.cpuUsed()
 	if err != nil {
 		return 0, err
 	}
@@ -72,7 +59,7 @@ func (s *session) measureCost(ctx context.Context, round int) (float64, error) {
 	if err != nil {
 		return 0, err
 	}
-	after, err := s.cpuUsed()
+	after, err := s.target.cpuUsed()
 	if err != nil {
 		return 0, err
 	}

@@ -51,6 +51,56 @@ func (t *target) cpuTime() (sum time.Duration, err error) {
 	return sum, nil
 }
 
+// cpuTimes is the processor time that the servers and this process have used up to a time.
+type cpuTimes struct {
+	at             time.Time
+	server, client time.Duration
+}
+
+func (t *target) cpuUsed() (u cpuTimes, err error) {
+	u.at, u.client = time.Now(), measure.SelfCPU()
+	u.server, err = t.cpuTime()
+	return u, err
+}
+
+// awaitQuiet waits until the servers have finished their background work, but at most for limit.
+func (t *target) awaitQuiet(ctx context.Context, limit time.Duration) error {
+	const interval, quiet = 300 * time.Millisecond, 30 * time.Millisecond
+	var before time.Duration
+	for end := time.Now().Add(limit); time.Until(end) > interval; {
+		used, err := t.cpuTime()
+		if err != nil || used-before <= quiet {
+			return err
+		}
+		before = used
+		select {
+		case <-time.After(interval):
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+	return nil
+}
+
+// peakMemory returns the most resident memory of one server since resetPeakMemory, in bytes.
+func (t *target) peakMemory() (most float64, err error) {
+	for _, s := range t.servers {
+		peak, err := measure.PeakMemory(s.Pid())
+		if err != nil {
+			return 0, err
+		}
+		most = max(most, peak)
+	}
+	return most, nil
+}
+
+func (t *target) resetPeakMemory() (err error) {
+	for _, s := range t.servers {
+		err = errors.Join(err, measure.ResetPeakMemory(s.Pid()))
+	}
+	return err
+}
+
 // residentMemory returns the resident memory of the servers in bytes.
 func (t *target) residentMemory() (sum float64, err error) {
 	for _, s := range t.servers {

@@ -28,6 +28,8 @@ type Server struct {
 	Launcher []string
 	// Certificate, unless it is nil, is what the server uses at TLSAddress.
 	Certificate *Certificate
+	// PeerTLS is set if the members use TLS between them. It must be the same for all.
+	PeerTLS bool
 
 	name, cluster        string // the member's name, and all members with their peer addresses
 	binary               string
@@ -109,10 +111,17 @@ func (s *Server) Start(ctx context.Context) (ready time.Duration, err error) {
 
 // addressFlags returns the flags for the server's name, directory, addresses and certificate.
 func (s *Server) addressFlags() []string {
+	scheme := "http://"
+	if s.PeerTLS {
+		scheme = "https://"
+	}
 	flags := []string{
 		"--name=" + s.name, "--data-dir=" + s.DataDir, "--advertise-client-urls=http://" + s.client,
-		"--listen-peer-urls=http://" + s.peer, "--initial-advertise-peer-urls=http://" + s.peer,
-		"--initial-cluster=" + s.cluster,
+		"--listen-peer-urls=" + scheme + s.peer, "--initial-advertise-peer-urls=" + scheme + s.peer,
+		"--initial-cluster=" + strings.ReplaceAll(s.cluster, "http://", scheme),
+	}
+	if s.PeerTLS {
+		flags = append(flags, "--peer-auto-tls")
 	}
 	if s.Certificate == nil {
 		return append(flags, "--listen-client-urls=http://"+s.client)

@@ -1,0 +1,49 @@
+package objects
+
+import (
+	"bytes"
+	"compress/flate"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+func compressionRatio(t *testing.T, value []byte) float64 {
+	t.Helper()
+	var out bytes.Buffer
+	w, err := flate.NewWriter(&out, flate.DefaultCompression)
+	require.NoError(t, err)
+	_, err = w.Write(value)
+	require.NoError(t, err)
+	require.NoError(t, w.Close())
+	return float64(len(value)) / float64(out.Len())
+}
+
+func TestPods(t *testing.T) {
+	t.Parallel()
+	var size, ratio float64
+	for n := 0; n < workloads*replicas; n += replicas {
+		pod := AppendPod(nil, n, 0)
+		require.GreaterOrEqual(t, len(pod), smallestPod)
+		require.LessOrEqual(t, len(pod), largestPod)
+		require.Negative(t, bytes.Compare(PodKey(n), PodKey(n+1)))
+		size += float64(len(pod)) / workloads
+		ratio += compressionRatio(t, pod) / workloads
+	}
+	require.InEpsilon(t, 8000, size, 0.05)
+	require.InDelta(t, 3, ratio, 0.5)
+}
+
+func TestVersions(t *testing.T) {
+	t.Parallel()
+	for _, appendObject := range []func([]byte, int, int) []byte{AppendPod, AppendLease} {
+		object := appendObject(nil, 1, 1)
+		require.Equal(t, "a"+string(object), string(appendObject([]byte("a"), 1, 1)))
+		require.NotEqual(t, object, appendObject(nil, 2, 1))
+		require.NotEqual(t, object, appendObject(nil, 1, 2))
+		require.Len(t, appendObject(nil, 1, 2), len(object))
+	}
+	require.InEpsilon(t, 500, len(AppendLease(nil, 0, 0)), 0.1)
+	require.Len(t, AppendPods([]byte("a"), 30_000, 1, 1), 30_001)
+	require.NotEqual(t, LeaseKey(1), LeaseKey(2))
+}

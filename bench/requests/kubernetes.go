@@ -1,0 +1,205 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"runtime"
+	"time"
+
+	"github.com/dolmen-io/dolmen/bench/measure"
+)
+
+// traffic describes a scenario with the traffic of Kubernetes. Three members have TLS, also between
+// them. Each has one client, which updates objects and watches all of them.
+type traffic struct {
+	// rate is the number of updates a second; 0 means each rate of the ladder.
+	rate float64
+	// compacts is set if a compaction runs every compactionInterval.
+	compacts bool
+	// reads is set if the clients also list pods and request progress.
+	reads bool
+}
+
+// kubernetesServers are the servers of all scenarios with traffic.
+var kubernetesServers = serverKind{members: 3, kubernetes: true}
+
+func kubernetesScenarios() []scenario {
+	all := []scenario{
+		{
+			name: "kubernetes-500", title: "Kubernetes, 500 updates a second",
+			traffic: traffic{rate: 500, compacts: true}, cpuTarget: 1.5,
+		},
+		{
+			name: "kubernetes-1500", title: "Kubernetes, 1,500 updates a second",
+			traffic: traffic{rate: 1500, compacts: true}, cpuTarget: 1.5,
+		},
+		{
+			name: "kubernetes-uncompacted", title: "Kubernetes, 500 updates a second, no compactions",
+			traffic: traffic{rate: 500},
+		},
+		{
+			name: "kubernetes-reads", title: "Kubernetes, 500 updates a second, lists and progress requests",
+			traffic: traffic{rate: 500, compacts: true, reads: true},
+		},
+		// It comes last, because it overloads the servers.
+		{name: "kubernetes-ladder", title: "Kubernetes, rising rates"},
+	}
+	for i := range all {
+		all[i].servers = kubernetesServers
+	}
+	return all
+}
+
+// The figures of a scenario with traffic. Its title is their group.
+const (
+	updateCPU    = "CPU time of all members for an update"
+	updateP50    = "p50 of an update"
+	updateP99    = "p99 of an update"
+	eventP99     = "p99 of an event's delay"
+	progressP99  = "p99 of a progress answer"
+	listMedian   = "median of a list"
+	peakMemory   = "peak memory of a member"
+	generatorCPU = "CPU time of the load generator for an update"
+	highestRate  = "highest rate"
+)
+
+// ladder has the rates at which latencies are measured, in updates a second.
+var ladder = []float64{1000, 2000, 4000, 6000, 8000, 12_000, 16_000}
+
+// givesUp is the p99 from which on a server does not keep up with a rate. It is Kubernetes'
+// objective for a whole API call.
+const givesUp = time.Second
+
+// runKubernetes measures scenarios with traffic. Each subject has the machine to itself, from its
+// start to its end, because a suspended cluster would begin with an election.
+func (b *bench) runKubernetes(ctx context.Context, round int, chosen []scenario) (err error) {
+	for _, subject := range subjectOrder(b.subjects, round) {
+		b.logProgress("round %d of %d: start %s with %d pods", round+1, b.rounds, subject, b.pods)
+		t := &target{subject: subject, certificate: b.certificate}
+		if failure := errors.Join(b.measureCluster(ctx, round, t, chosen), t.killServers()); failure != nil {
+			err = errors.Join(err, fmt.Errorf("%s: %w", subject, failure))
+		}
+	}
+	return err
+}
+
+// measureCluster starts and fills the servers of a target, and runs the scenarios on them.
+func (b *bench) measureCluster(ctx context.Context, round int, t *target, chosen []scenario) (err error) {
+	if err := b.startServers(ctx, t, kubernetesServers); err != nil {
+		return err
+	}
+	c, err := newControlPlane(ctx, t, b.pods)
+	if err != nil {
+		return errors.Join(err, t.checkRunning())
+	}
+	defer func() { err = errors.Join(err, c.close()) }()
+	if err := t.awaitQuiet(ctx, b.trafficTime/2); err != nil {
+		return err
+	}
+
+	for _, s := range chosen {
+		b.logProgress("round %d of %d: %s", round+1, b.rounds, s.title)
+		if s.traffic.rate == 0 {
+			err = b.climbLadder(ctx, &s, c)
+		} else {
+			err = b.measureTraffic(ctx, round, &s, c)
+		}
+		if err != nil {
+			return errors.Join(fmt.Errorf("%s: %w", s.name, err), t.checkRunning())
+		}
+	}
+	return nil
+}
+
+// measureTraffic runs a scenario with a fixed rate, and adds its figures to the report.
+func (b *bench) measureTraffic(ctx context.Context, round int, s *scenario, c *controlPlane) error {
+	t := c.target
+	if _, err := c.run(ctx, b.warm, traffic{rate: s.traffic.rate}); err != nil {
+		return err
+	}
+
+	if err := t.resetPeakMemory(); err != nil {
+		return err
+	}
+	profiled := b.startProfile(ctx, s, round, t, b.trafficTime)
+	before, err := t.cpuUsed()
+	if err != nil {
+		return err
+	}
+	result, err := c.run(ctx, b.trafficTime, s.traffic)
+	if err != nil {
+		return err
+	}
+	after, err := t.cpuUsed()
+	if err != nil {
+		return err
+	}
+	peak, err := t.peakMemory()
+	if err != nil {
+		return err
+	}
+
+	updates := float64(result.updates.Count())
+	if updates == 0 {
+		return errors.New("no update was answered")
+	}
+	figures := []measure.Figure{
+		{
+			Name: updateCPU, Unit: "us", Target: s.cpuTarget,
+			Value: float64((after.server - before.server).Microseconds()) / updates,
+		},
+		milliseconds(updateP50, &result.updates, 0.5),
+		milliseconds(updateP99, &result.updates, 0.99),
+		milliseconds(eventP99, &result.events, 0.99),
+		{Name: peakMemory, Unit: "MiB", Value: peak / (1 << 20)},
+		{Name: generatorCPU, Unit: "us", Value: float64((after.client - before.client).Microseconds()) / updates},
+	}
+	if s.traffic.reads {
+		figures = append(figures, milliseconds(progressP99, &result.progress, 0.99),
+			milliseconds(listMedian, &result.lists, 0.5))
+	}
+	for _, f := range figures {
+		b.logProgress("  %s: %s: %s %s", t.subject, f.Name, measure.FormatNumber(f.Value), f.Unit)
+		b.report.Add(s.title, t.subject, f)
+	}
+	return <-profiled
+}
+
+// milliseconds returns a quantile of latencies as a figure.
+func milliseconds(name string, latencies *measure.Histogram, q float64) measure.Figure {
+	return measure.Figure{Name: name, Unit: "ms", Value: latencies.Quantile(q) / 1000}
+}
+
+// climbLadder measures the p99 of updates at each rate of the ladder, until the servers give up.
+func (b *bench) climbLadder(ctx context.Context, s *scenario, c *controlPlane) error {
+	subject, highest, share := c.target.subject, 0., 0.
+	for _, rate := range ladder {
+		began, used := time.Now(), measure.SelfCPU()
+		result, err := c.run(ctx, b.stepTime, traffic{rate: rate})
+		if err != nil {
+			if err := errors.Join(ctx.Err(), c.target.checkRunning()); err != nil {
+				return err
+			}
+			b.logProgress("  %s gives up at %.0f/s: %v", subject, rate, err)
+			break
+		}
+
+		p99 := milliseconds(fmt.Sprintf("p99 at %.0f updates a second", rate), &result.updates, 0.99)
+		share = 100 * (measure.SelfCPU() - used).Seconds() / time.Since(began).Seconds() / float64(runtime.NumCPU())
+		b.logProgress("  %s: %s: %.1f ms; the load generator used %.0f%% of the CPUs", subject, p99.Name, p99.Value, share)
+		b.report.Add(s.title, subject, p99)
+
+		// A short step ends before a small excess of requests has become a long queue.
+		if p99.Value > float64(givesUp.Milliseconds()) || result.answered < keepsUp*float64(result.updates.Count()) {
+			break
+		}
+		highest = rate
+	}
+	b.report.Add(s.title, subject, measure.Figure{Name: highestRate, Unit: "/s", HigherIsBetter: true, Value: highest})
+	b.report.Add(s.title, subject, measure.Figure{Name: "load generator's share of the CPUs", Unit: "%", Value: share})
+	return nil
+}
+
+// keepsUp is the share of a step's updates that a server must answer within the step.
+const keepsUp = 0.9
