@@ -6,6 +6,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/dolmen-io/dolmen/tests/harness"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
 // certified is a caller with a client certificate of a common name.
@@ -24,6 +25,7 @@ func (r *realm) dialAs(secure *harness.TLSFiles, name string) *grpc.ClientConn {
 // TestCertificates: with --client-cert-auth the common name of a client's certificate is a user,
 // unless a token says something else.
 func TestCertificates(t *testing.T) {
+	t.Parallel()
 	secure := harness.NewTLSFiles(t)
 	nameless := secure.Authority.ClientConfig(secure.Authority.Issue("", nil))
 	for _, user := range []string{
@@ -34,7 +36,13 @@ func TestCertificates(t *testing.T) {
 			compare(t, harness.Options{TLS: nameless, Args: append(secure.ArgsWithClients(), cheapPasswords)},
 				func(r *Recorder) {
 					w := newRealm(r)
-					w.tryAll(w.certified(secure, user))
+					c := w.certified(secure, user)
+					if user == "root" && r.role.isFollower() {
+						// The leader does not believe the user that a follower names. etcd asks it
+						// again until the request times out, and Dolmen returns its refusal.
+						c.omitted = pb.Cluster_MemberPromote_FullMethodName
+					}
+					w.tryAll(c)
 				})
 		})
 	}

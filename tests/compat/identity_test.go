@@ -23,6 +23,7 @@ func mostUsers() []caller {
 
 // TestSimpleTokens: what everybody may do, each user with a simple token.
 func TestSimpleTokens(t *testing.T) {
+	t.Parallel()
 	for _, c := range append([]caller{nobody}, mostUsers()...) {
 		t.Run(c.name, func(t *testing.T) {
 			compare(t, harness.Options{Args: []string{cheapPasswords}}, func(r *Recorder) {

@@ -185,11 +185,18 @@ func signingMethods() []jwt.SigningMethod {
 	}
 }
 
-// TestSignedTokens: what everybody may do, each user with a signed token. The short run takes one
-// algorithm: which one signs is nothing that the checks of a request see.
+// triesAllTokens reports whether each kind of signed token is tried with every request. A member
+// checks a signature by itself, so clusters try only some, as short runs do.
+func triesAllTokens(t *testing.T) bool {
+	t.Helper()
+	return !testing.Short() && chosenRole(t) == alone
+}
+
+// TestSignedTokens: what everybody may do, each user with a signed token.
 func TestSignedTokens(t *testing.T) {
+	t.Parallel()
 	for _, method := range signingMethods() {
-		if testing.Short() && method != jwt.SigningMethodES256 {
+		if !triesAllTokens(t) && method != jwt.SigningMethodES256 {
 			continue
 		}
 		t.Run(method.Alg(), func(t *testing.T) {
@@ -207,6 +214,8 @@ func TestSignedTokens(t *testing.T) {
 
 // TestForgedSignedTokens: what those may do whose token does not hold.
 func TestForgedSignedTokens(t *testing.T) {
+	t.Parallel()
+	triesAll := triesAllTokens(t)
 	for _, method := range signingMethods() {
 		t.Run(method.Alg(), func(t *testing.T) {
 			s := newSigner(t, method)
@@ -222,7 +231,7 @@ func TestForgedSignedTokens(t *testing.T) {
 					if c.name == "old revision, of root" {
 						continue // authentication is turned off and on meanwhile, which ends it here and not in etcd
 					}
-					if !testing.Short() || strings.HasPrefix(c.name, "expired") || strings.HasPrefix(c.name, "old") ||
+					if triesAll || strings.HasPrefix(c.name, "expired") || strings.HasPrefix(c.name, "old") ||
 						strings.HasPrefix(c.name, "another") {
 						w.tryAll(c)
 					}

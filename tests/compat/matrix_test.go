@@ -307,6 +307,8 @@ func TestMatrixIsComplete(t *testing.T) {
 // tryAll lets a caller try every method.
 func (r *realm) tryAll(c caller) {
 	list := matrix(r.peerURL())
+	delete(list, c.omitted)
+
 	for _, m := range etcdRPCs() {
 		for _, a := range list[m.path] {
 			if r.callAs(c, m, a.req) != nil {

@@ -27,6 +27,7 @@ type caller struct {
 	// metadata returns the metadata of the next request, as keys and values. It is called before
 	// each request, and may be nil.
 	metadata func(*realm) []string
+	omitted  string // the path of a method that tryAll leaves out
 }
 
 var nobody = caller{name: "nobody"}
@@ -132,14 +133,18 @@ func (r *realm) callAllAs(c caller, reqs ...proto.Message) {
 // callAsRoot sends unary requests as root, whether authentication is on or not. It records only
 // errors.
 func (r *realm) callAsRoot(reqs ...proto.Message) {
+	ctx, needsLogin := r.ctx, true
 	for _, req := range reqs {
-		ctx := r.ctx
-		if t, err := r.login("root"); err == nil {
-			ctx = metadata.AppendToOutgoingContext(ctx, "token", t)
+		if needsLogin {
+			ctx = asRoot(r.ctx, r.conn)
 		}
 		if _, err := invoke(ctx, r.conn, req); err != nil {
 			r.notef("! root cannot %T: %s", req, renderError(err))
 		}
+
+		// A change of users or roles can end the token.
+		m, _ := rpcOf(req)
+		needsLogin = m.service() == "Auth"
 	}
 	r.clearCache()
 }
