@@ -38,8 +38,39 @@ LEASES  ?= 100000
 # How many requests each client sends in `make test-clients`, beside a watch.
 REQUESTS ?= 100000
 
-# For how long `make test-backup` has faults strike in each of its six runs.
+# For how long `make test-backup` has faults strike in each of its six runs, and how many revisions it restores in each.
 BACKUP_TIME ?= 4m
+REVISIONS ?= 200
+
+# How often `make test-crash` ends each server.
+CRASH_ROUNDS ?= 100
+
+# How many copies `make test-copies` makes on each engine.
+COPIES  ?= 100
+
+# The rounds of faults in `make test-audit`, and the number of logs that it damages.
+AUDIT_ROUNDS ?= 90
+AUDIT_LOGS ?= 1000
+
+# How many random sequences `make test-compat` compares and how long they are, and how many `make test-compat-cluster` compares.
+COMPAT_SEEDS ?= 50
+COMPAT_STEPS ?= 2000
+CLUSTER_SEEDS ?= 10
+
+# A pattern for the tests that `make test-integration` runs.
+INTEGRATION_TESTS ?= .
+
+# How many keys `make test-interchange` moves.
+INTERCHANGE_KEYS ?= 100000
+
+# With false, `make test-migrate` kills only some of the processes at each step.
+ALL_KILLS ?= true
+
+# SHORT=-short leaves the slowest cases out of test-crash, test-compat, test-compat-cluster and test-integration.
+SHORT   ?=
+
+# The suites that `make test-release` runs; empty is all.
+ONLY    ?=
 
 # How many calls of each kind `make test-locks` gives up.
 CALLS   ?= 30000
@@ -152,7 +183,7 @@ help: ## this list
 	@awk -F ':.*## ' '/^##@ / { print "\n" substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  %-22s%s\n", $$1, $$2 }' Makefile
 
 deps: ## installs the Debian packages that the longer suites need; run it as root
-	.ci/deps compiler network rocksdb rpm browser
+	.ci/deps compiler network rocksdb rpm browser clients ceph
 
 ##@ Before a commit
 
@@ -204,6 +235,13 @@ docs: ## what is written from the code: docs/configuration.md and deploy/dolmen.
 	.ci/chart-programs helm
 	cd tests && $(GO) test -tags chart -count=1 ./chart -run '^TestPlainManifest$$' -args -update-docs
 
+##@ Before a release
+
+.PHONY: test-release
+
+test-release: ## each suite below at a small size, within 90 minutes, and a table of the results; needs root and make deps; ONLY names some
+	@MAKE="$(MAKE)" tools/suites.sh $(OUT)/suites $(ONLY)
+
 ##@ Suites: storage and consensus
 
 .PHONY: test-long test-race test-asan test-fuzz test-sim test-crash test-metamorphic test-copies test-bigdata
@@ -237,16 +275,16 @@ test-sim: ## SEEDS simulated clusters, each from its seed; a failure prints its 
 	@tools/sim.sh $(OUT)/sim.test $(FIRST_SEED) $(SEEDS) $(SIM_PROCESSES)
 
 test-crash: ## the long kill-and-restart and power-cut rounds, on each engine
-	$(GO) test -tags "$$(.ci/rocksdb)" -count=1 -timeout 60m ./internal/engine/...
-	$(GO) test -count=1 -v -timeout 60m ./internal/server -run Crash -args -rounds 100
-	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 120m ./robustness -args -rounds 100
+	$(GO) test $(SHORT) -tags "$$(.ci/rocksdb)" -count=1 -timeout 60m ./internal/engine/...
+	$(GO) test -count=1 -v -timeout 60m ./internal/server -run Crash -args -rounds $(CRASH_ROUNDS)
+	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 120m ./robustness -run '^TestKillUnderLoad$$' -args -rounds $(CRASH_ROUNDS)
 
 test-metamorphic: ## METAMORPHIC_SEEDS scripts from FIRST_SEED on, each on all engines, options and restarts, with equal answers
 	$(GO) test -tags "$$(.ci/rocksdb)" -count=1 -v -timeout 0 ./internal/testkit/metamorphic -run '^TestSeeds$$' \
 		-args -first-seed $(FIRST_SEED) -seeds $(METAMORPHIC_SEEDS) -operations $(OPERATIONS)
 
-test-copies: ## 100 copies of the data directory of a member under load, each started and compared, on each engine; about 20 minutes
-	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 120m ./integration -run '^TestCopyWhileRunning$$' -args -copies 100
+test-copies: ## COPIES copies of the data directory of a member under load, each started and compared, on each engine; about 20 minutes
+	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 120m ./integration -run '^TestCopyWhileRunning$$' -args -copies $(COPIES)
 
 test-bigdata: ## KEYS keys of a KiB in a member that may take LIMIT MiB, on ENGINE and TRANSPORT; needs disk for three times the data
 	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 0 ./bigdata -args -keys $(KEYS) -limit $(LIMIT) \
@@ -278,16 +316,16 @@ test-operator: ## an operator installs, damages and repairs clusters by what sta
 	cd tests && $(GO) test -count=1 -v -timeout 60m -parallel $(OPERATOR_SITES) -tags outages ./operator -args -seeds $(OPERATOR_SEEDS) $(ARGS)
 
 test-audit: ## kills, full disks and rotations under a busy audit log, and damage to each line of random logs; 5 minutes
-	cd tests && $(GO) test -count=1 -v -timeout 0 ./integration -run '^TestAuditUnderFaults$$' -args -audit-rounds 90
-	$(GO) test -count=1 -timeout 0 ./internal/audit -run '^TestEveryDamageIsFound$$' -args -seeds 1000
+	cd tests && $(GO) test -count=1 -v -timeout 0 ./integration -run '^TestAuditUnderFaults$$' -args -audit-rounds $(AUDIT_ROUNDS)
+	$(GO) test -count=1 -timeout 0 ./internal/audit -run '^TestEveryDamageIsFound$$' -args -seeds $(AUDIT_LOGS)
 
 test-backup: versitygw ## restores of random revisions, outages, and an upgrade from 14475ba and back, from SEED, with a directory and two S3 servers; about 50 minutes
 	@set -e; for store in directory versitygw $$(.ci/radosgw); do \
 		(set -x; cd tests && VERSITYGW=$$PWD/bin/versitygw $(GO) test -tags outages -count=1 -v -timeout 60m ./backup \
-			-args -clocks -time $(BACKUP_TIME) -seed $(SEED) -revisions 200 -store $$store); \
+			-args -clocks -time $(BACKUP_TIME) -seed $(SEED) -revisions $(REVISIONS) -store $$store); \
 	done
 
-test-s3: versitygw ## backups on two real S3 servers: versitygw, which is built first, and Ceph's, which is installed
+test-s3: versitygw ## backups on two real S3 servers: versitygw, which is built first, and Ceph's, if it is installed
 	VERSITYGW=$$PWD/tests/bin/versitygw $(GO) test -tags s3 -count=1 -v -timeout 10m ./internal/backup/storage \
 		-run "^TestServer$$/^($$(echo versitygw $$(.ci/radosgw) | tr ' ' '|'))$$"
 
@@ -302,13 +340,14 @@ versitygw:
 test-compat: ## the long comparison with a real etcd, on each engine
 	@set -e; tags=$$(.ci/rocksdb); for engine in $(ENGINES) $$tags; do \
 		echo "comparing with etcd, our engine is $$engine"; \
-		(cd tests && DOLMEN_TEST_ENGINE=$$engine $(GO) test -tags "$$tags" -count=1 -v -timeout 60m ./compat -args -seeds 50 -steps 2000); \
+		(cd tests && DOLMEN_TEST_ENGINE=$$engine $(GO) test $(SHORT) -tags "$$tags" -count=1 -v -parallel 6 -timeout 60m ./compat \
+			-args -seeds $(COMPAT_SEEDS) -steps $(COMPAT_STEPS)); \
 	done
 
 test-compat-cluster: ## the long comparison of three members with three of etcd: of ours, and of both kinds, at the leader and at a follower
 	@set -e; for endpoint in $(ENDPOINTS); do \
 		echo "comparing with etcd at the $$endpoint of three members"; \
-		(cd tests && $(GO) test -count=1 -v -parallel 4 -timeout 60m ./compat -args -endpoint $$endpoint -seeds 10 -steps 1000); \
+		(cd tests && $(GO) test $(SHORT) -count=1 -v -parallel 4 -timeout 60m ./compat -args -endpoint $$endpoint -seeds $(CLUSTER_SEEDS) -steps 1000); \
 	done
 
 test-e2e: ## etcd's own common tests on ours, with the official etcdctl and etcdutl; E2E="-run TestKV" runs some, E2E=-mixed also with members of etcd
@@ -317,20 +356,21 @@ test-e2e: ## etcd's own common tests on ours, with the official etcdctl and etcd
 test-integration: ## the tests with clients and clusters of processes, on each engine
 	@set -e; tags=$$(.ci/rocksdb); for engine in $(ENGINES) $$tags; do \
 		echo "our engine is $$engine"; \
-		(cd tests && DOLMEN_TEST_ENGINE=$$engine $(GO) test -race -tags "$$tags" -count=1 -timeout 30m ./integration); \
+		(cd tests && DOLMEN_TEST_ENGINE=$$engine $(GO) test $(SHORT) -race -tags "$$tags" -count=1 -timeout 30m ./integration \
+			-run $(INTEGRATION_TESTS)); \
 	done
 
-test-interchange: ## 100,000 keys from a real etcd to ours and back, on each engine
-	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 60m ./interchange -run ThereAndBack -args -keys 100000
+test-interchange: ## INTERCHANGE_KEYS keys from a real etcd to ours and back, on each engine
+	cd tests && $(GO) test -tags "$$(../.ci/rocksdb)" -count=1 -v -timeout 60m ./interchange -run ThereAndBack -args -keys $(INTERCHANGE_KEYS)
 
 test-migrate: ## three members of etcd replaced by ours and back, again and again, with somebody killed at each step; about 15 minutes
-	cd tests && $(GO) test -count=1 -v -timeout 0 ./migrate -args -all
+	cd tests && $(GO) test -count=1 -v -timeout 0 ./migrate -args -all=$(ALL_KILLS)
 
 test-replace36: ## three members of etcd 3.6 are replaced by ours under load, and go back in place
 	cd tests/etcd36 && $(GO) build -o ../bin/etcd36 go.etcd.io/etcd/server/v3
 	cd tests && ETCD_BINARY=$$PWD/bin/etcd36 $(GO) test -count=1 -v -timeout 15m ./robustness -run '^TestReplaceEtcd$$'
 
-test-clients: ## smoke tests with clients in Node.js and Python, and REQUESTS of each; root on Debian gets what they need installed
+test-clients: ## smoke tests with clients in Node.js and Python, and REQUESTS of each; needs make deps
 	@python=$$(.ci/clients) && cd tests && PYTHON=$$python $(GO) test -tags clients -count=1 -v -timeout 60m ./clients -args -requests $(REQUESTS)
 
 test-surface: ## whether the Go API, flags, commands, JSON, exit statuses, HTTP and metrics of BASE are still there; about 3 minutes

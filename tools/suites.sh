@@ -1,0 +1,63 @@
+#!/usr/bin/env bash
+# Runs long suites one after the other, each at its size for a release. It goes on after a failure, and ends with a table.
+#
+#     tools/suites.sh LOG-DIRECTORY [SUITE...]
+#
+# Without names, it runs each target test-* of the Makefile that is not part of .ci/run. So a new suite cannot be forgotten.
+set -uo pipefail
+cd "$(dirname "$0")/.." || exit
+logs=$1
+shift
+
+# size sets the variables of the Makefile with which a suite fits into a run of 90 minutes. Suites that it does not name run in full.
+size() {
+	case $1 in
+	test-fuzz) variables=(FUZZTIME=2s) ;;
+	test-sim) variables=(SEEDS=500) ;;
+	test-crash) variables=(CRASH_ROUNDS=10 SHORT=-short) ;;
+	test-metamorphic) variables=(METAMORPHIC_SEEDS=20) ;;
+	test-copies) variables=(COPIES=5) ;;
+	test-bigdata) variables=(KEYS=500000) ;;
+	test-robustness) variables=(TIME=90s) ;;
+	test-leases) variables=(TIME=70s) ;;
+	test-locks) variables=(CALLS=500) ;;
+	test-operator) variables=('OPERATOR_SEEDS=1628,215,540') ;;
+	test-audit) variables=(AUDIT_ROUNDS=10 AUDIT_LOGS=100) ;;
+	test-backup) variables=(BACKUP_TIME=15s REVISIONS=20) ;;
+	test-compat) variables=(COMPAT_SEEDS=2 COMPAT_STEPS=1000 SHORT=-short) ;;
+	test-compat-cluster) variables=(CLUSTER_SEEDS=2 SHORT=-short 'ENDPOINTS=follower etcd-leads') ;;
+	test-e2e) variables=('E2E=-run "^Test(KV|Txn|Lease|Watch|Compact)"') ;;
+	test-integration) variables=('INTEGRATION_TESTS=$(INTEGRATION_PART)' SHORT=-short) ;;
+	test-interchange) variables=(INTERCHANGE_KEYS=20000) ;;
+	test-migrate) variables=(ALL_KILLS=false) ;;
+	test-clients) variables=(REQUESTS=5000) ;;
+	*) variables=() ;;
+	esac
+}
+
+suites=("$@")
+if [ $# = 0 ]; then
+	mapfile -t suites < <(sed -n 's/^\(test-[a-z0-9-]*\):.*##.*/\1/p' Makefile | grep -vx -e test-rest -e test-chart-short -e test-release)
+fi
+
+mkdir -p "$logs"
+row='%-21s %-7s %7s  %s\n'
+table=()
+failed=0
+for suite in "${suites[@]}"; do
+	size "$suite"
+	echo "make $suite ${variables[*]}"
+
+	began=$SECONDS result=passed log=
+	if ! "${MAKE:-make}" "$suite" "${variables[@]}" </dev/null >"$logs/$suite.log" 2>&1; then
+		result=FAILED log=$logs/$suite.log failed=$((failed + 1))
+		echo "failed; see $log"
+	fi
+	table+=("$suite" "$result" "$((SECONDS - began))" "$log")
+done
+
+echo
+# shellcheck disable=SC2059 # the format of a row
+printf "$row" suite result seconds log "${table[@]}"
+echo "$failed of ${#suites[@]} suites failed, in $(((SECONDS + 59) / 60)) minutes"
+[ "$failed" = 0 ]
