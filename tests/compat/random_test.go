@@ -144,11 +144,16 @@ func runCounting(t *testing.T, where role, sequence []Step) (index, answered int
 // allows more, by a single step.
 func TestRandomFindsDifference(t *testing.T) {
 	t.Parallel()
+	if isSkipped(t) {
+		return
+	}
+
+	// Any other failure among the many tries would lead the search away from this difference.
 	differs := func(s []Step) bool {
 		p := newPair(t, alone, harness.Etcd, false, "--max-txn-ops=1")
 		defer p.close()
 		_, err := p.run(s)
-		return err != nil
+		return err != nil && strings.Contains(err.Error(), "too many operations")
 	}
 	sequence := generateSteps(1, 40, false)
 	if !differs(sequence) {

@@ -63,6 +63,8 @@ var singleMemberOnly = map[string]string{
 	"TestMetrics":           "counts requests, which other members send by themselves",
 	"TestPings":             "is about connections and no member behind them",
 	"TestQuotaFills":        "fills files whose sizes are each member's own",
+	// It starts two single servers in every role.
+	"TestRandomFindsDifference": "tests the comparison itself",
 	// What three members answer to reconfigurations: TestReconfigurationOfThree.
 	"TestLearnerOfASingleMember": "changes the only member's URLs, and removes it",
 	"TestSecondVoter":            "has an only member lose its quorum",
