@@ -24,12 +24,17 @@ type streamUser struct {
 	since uint64
 }
 
-// wasDeleted reports whether authentication is on and the user was deleted, even if a new user has
-// the same name.
-func (u *streamUser) wasDeleted(users *auth.View) bool {
+// recordExistence sets since if the user exists for the first time. The user of a certificate may
+// be created after its stream, so each check begins with this call.
+func (u *streamUser) recordExistence(users *auth.View) {
 	if u.since == 0 && users.HasUser(u.name) {
 		u.since = users.Revision()
 	}
+}
+
+// wasDeleted reports whether authentication is on and the user was deleted after recordExistence
+// saw it, even if a new user has the same name.
+func (u *streamUser) wasDeleted(users *auth.View) bool {
 	return users.Enabled() && u.since != 0 && users.WasDeleted(auth.Identity{User: u.name, Revision: u.since})
 }
 
@@ -40,7 +45,7 @@ func (s *Services) newStreamUser(ctx context.Context, who auth.Identity, users *
 		who, _ = s.identifyMetadata(rpc.CallMetadataOf(ctx), users)
 	}
 	u := streamUser{name: who.User}
-	u.wasDeleted(users)
+	u.recordExistence(users)
 	return u
 }
 
@@ -48,6 +53,7 @@ func (s *Services) newStreamUser(ctx context.Context, who auth.Identity, users *
 // Options.StrictSecurity it also does so if the user is no longer an administrator.
 func (s *Services) checkStillAdmin(u *streamUser) error {
 	users := s.member.Users()
+	u.recordExistence(users)
 	if u.wasDeleted(users) || s.options.StrictSecurity && users.CheckAdmin(users.Identity(u.name)) != nil {
 		return rpc.ErrAccessLost
 	}
@@ -97,6 +103,7 @@ func (g *watchGuard) hasLostAccess(currentUsers func() *auth.View, isStrict bool
 	}
 	g.checked, g.isStale = users, false
 
+	g.user.recordExistence(users)
 	if g.user.wasDeleted(users) {
 		return g.user.name, true
 	}
