@@ -29,11 +29,15 @@ type ApplierConfig struct {
 	Engine  engine.Engine
 	Flusher *Flusher
 
-	// Requests tracks the requests of this member. Expiry has the expiry times of leases. Hub
-	// delivers events to watches.
-	Requests *Tracker
-	Expiry   *lease.Expiry
-	Hub      *watch.Hub
+	// Proposer gets the results of this member's requests, Reader the progress, and Quota the
+	// writes that have exceeded it.
+	Proposer *Proposer
+	Reader   *Reader
+	Quota    *Quota
+
+	// Expiry has the expiry times of leases. Hub delivers events to watches.
+	Expiry *lease.Expiry
+	Hub    *watch.Hub
 
 	// Pace is the pace of compactions. Zero fields mean etcd's defaults.
 	Pace CompactionPace
@@ -86,7 +90,7 @@ func NewApplier(c ApplierConfig) *Applier {
 		hasher:  h,
 		pace:    pace,
 		metrics: newCompactionMetrics(),
-		removed: c.Requests.removed,
+		removed: c.Reader.removed,
 	}}
 }
 
@@ -199,8 +203,8 @@ func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, erro
 
 	now, index := time.Now(), turn.View.Applied.Index
 	took := now.Sub(start)
-	a.Requests.applyStarted.Record(index, start)
-	a.Requests.applyFinished.Record(index, now)
+	a.Proposer.applyStarted.Record(index, start)
+	a.Proposer.applyFinished.Record(index, now)
 
 	logged := b.Entries[len(b.Entries)-len(entries):]
 	a.TurnApplied(logged[:turn.AppliedEntries], turn, now, took)
@@ -217,7 +221,7 @@ func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, erro
 	// A replayed entry has raised its alarm before the restart, and the alarm may have been
 	// disarmed since.
 	if turn.OverQuotaIndex > a.ReplayEnd {
-		a.Requests.quota.reportExceeded()
+		a.Quota.reportExceeded()
 	}
 
 	// Inform consensus before the clients. A client that has the response to a membership change
@@ -226,9 +230,9 @@ func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, erro
 		a.Consensus.BatchApplied(b, turn.ConfChanges)
 	}
 
-	a.Requests.pending.answerApplied(turn.Outcomes)
+	a.Proposer.pending.answerApplied(turn.Outcomes)
 	a.State.RecycleOutcomes(turn)
-	a.Requests.applied.Advance(index)
+	a.Reader.applied.Advance(index)
 
 	if slow := a.Live.Load().SlowApply; took > slow {
 		a.Logger.Warn("apply request took too long", zap.Duration("took", took),
@@ -258,8 +262,8 @@ func (a *Applier) replaceState(b consensus.Batch) error {
 	a.Expiry.ReloadLeases(a.State.LoadedLeases(), time.Now())
 	a.Hub.Publish(nil, view.KV.CurrentRevision())
 	a.Consensus.BatchApplied(b, nil)
-	a.Requests.removed.Advance(removedUpTo(a.State.FinishedCompaction()))
-	a.Requests.applied.Advance(view.Applied.Index)
+	a.Reader.removed.Advance(removedUpTo(a.State.FinishedCompaction()))
+	a.Reader.applied.Advance(view.Applied.Index)
 
 	if err := a.updateMembers(view.Members); err != nil {
 		return err
@@ -314,6 +318,6 @@ func (a *Applier) decodeEntries(in []*raftpb.Entry) (out []state.Entry, size int
 		}
 	}
 
-	a.Requests.pending.fillRequests(out)
+	a.Proposer.pending.fillRequests(out)
 	return out, size, nil
 }

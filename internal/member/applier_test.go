@@ -81,7 +81,8 @@ func TestReplace(t *testing.T) {
 			a := NewApplier(ApplierConfig{
 				Config: Config{Logger: zap.NewNop(), State: s, Consensus: newNode(t, &sentMessages{})}, Engine: i.eng,
 				Flusher:  NewFlusher(zap.NewNop(), i.eng, nil, FlushPolicy{}),
-				Requests: &Tracker{applied: newWatermark(0), removed: newWatermark(0)},
+				Proposer: &Proposer{},
+				Reader:   &Reader{applied: newWatermark(0), removed: newWatermark(0)},
 				Expiry:   lease.NewExpiry(lease.Options{}, time.Now()), Hub: watch.New(s, watch.Options{}),
 				InstallSnapshot: i.InstallSnapshot,
 				StateReplaced:   func(*state.View, time.Time) {},

@@ -12,9 +12,15 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
 
-// RunAutoCompaction compacts by the policy of --auto-compaction-* while this member leads, until
-// ctx ends.
-func (t *Tracker) RunAutoCompaction(ctx context.Context, cfg *config.Config) error {
+// AutoCompactor compacts the store by the policies of etcd's automatic compaction.
+type AutoCompactor struct {
+	Config
+	Role     *Role
+	Proposer *Proposer
+}
+
+// Run compacts by the policy of --auto-compaction-* while this member leads, until ctx ends.
+func (a *AutoCompactor) Run(ctx context.Context, cfg *config.Config) error {
 	retention, err := cfg.CompactionRetention()
 	if err != nil || retention <= 0 {
 		return err
@@ -26,26 +32,26 @@ func (t *Tracker) RunAutoCompaction(ctx context.Context, cfg *config.Config) err
 		mode, kept = "revision", zap.Int64("revision-compaction-retention", int64(retention))
 		policy = &revisionCompaction{retention: int64(retention)}
 	} else {
-		current, _ := t.cfg.State.Revisions()
+		current, _ := a.State.Revisions()
 		policy = newPeriodicCompaction(retention, time.Now(), current)
 	}
 
 	Every(ctx, policy.Interval(), func(time.Time) {
 		now := time.Now() // the tick may be old after a slow compaction
-		current, _ := t.cfg.State.Revisions()
-		revision, due := policy.CompactionDue(now, current, t.IsLeader())
+		current, _ := a.State.Revisions()
+		revision, due := policy.CompactionDue(now, current, a.Role.IsLeader())
 		if !due {
 			return
 		}
 
-		t.cfg.Logger.Info("starting auto "+mode+" compaction", zap.Int64("revision", revision), kept)
-		if err := t.Compact(ctx, revision); err != nil {
-			t.cfg.Logger.Warn("failed auto "+mode+" compaction", zap.Int64("revision", revision), kept,
+		a.Logger.Info("starting auto "+mode+" compaction", zap.Int64("revision", revision), kept)
+		if err := a.Proposer.Compact(ctx, revision); err != nil {
+			a.Logger.Warn("failed auto "+mode+" compaction", zap.Int64("revision", revision), kept,
 				zap.Duration("retry-interval", policy.Interval()), zap.Error(err))
 			return
 		}
 
-		t.cfg.Logger.Info("completed auto "+mode+" compaction", zap.Int64("revision", revision), kept,
+		a.Logger.Info("completed auto "+mode+" compaction", zap.Int64("revision", revision), kept,
 			zap.Duration("took", time.Since(now)))
 		policy.CompactionDone(time.Now(), revision)
 	})
@@ -54,8 +60,8 @@ func (t *Tracker) RunAutoCompaction(ctx context.Context, cfg *config.Config) err
 
 // Compact compacts the store up to a revision. It returns nil if the store is already compacted
 // that far.
-func (t *Tracker) Compact(ctx context.Context, revision int64) error {
-	err := t.Commit(ctx, &pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: revision}})
+func (pr *Proposer) Compact(ctx context.Context, revision int64) error {
+	err := pr.Commit(ctx, &pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: revision}})
 	if errors.Is(err, mvcc.ErrCompacted) {
 		return nil
 	}

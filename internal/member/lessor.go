@@ -36,7 +36,9 @@ var ErrRunsEtcd = errors.New("is a member of etcd")
 // LessorConfig configures a Lessor.
 type LessorConfig struct {
 	Config
-	Requests *Tracker
+	Role     *Role
+	Proposer *Proposer
+	Reader   *Reader
 
 	// Unapplied must get the entries of consensus.Config.OnLeaderAppend.
 	Unapplied *UnappliedLeases
@@ -95,7 +97,7 @@ func (l *Lessor) Run(ctx context.Context) error {
 	for {
 		// Take the channel before reading the term, so that no change of leader is missed.
 		changed := l.Consensus.LeaderChanged()
-		leading := l.Requests.LeadingTerm()
+		leading := l.Role.LeadingTerm()
 
 		if term != 0 && leading != term {
 			// This also applies if this member leads again in a later term: it does not know the
@@ -105,7 +107,7 @@ func (l *Lessor) Run(ctx context.Context) error {
 			l.Expiry.Demote()
 		}
 
-		if term == 0 && leading != 0 && l.Requests.ReadIndex(ctx) == nil && l.Requests.LeadingTerm() == leading {
+		if term == 0 && leading != 0 && l.Reader.ReadIndex(ctx) == nil && l.Role.LeadingTerm() == leading {
 			// ReadIndex returns when this leader has applied all entries committed before its term:
 			// Promote must know every checkpoint. If ReadIndex fails, the next iteration tries
 			// again.
@@ -202,7 +204,7 @@ func (l *Lessor) revokeExpired(at time.Time, term uint64) {
 	most := max(int(maxRevokeRate*l.CheckInterval/time.Second), 1)
 	for _, id := range l.Expiry.ExpiredLeases(at, most) {
 		l.OnExpired()
-		l.Requests.ProposeAsLeader(&pb.InternalRaftRequest{LeaseRevoke: &pb.LeaseRevokeRequest{ID: id}}, term, nil)
+		l.Proposer.ProposeAsLeader(&pb.InternalRaftRequest{LeaseRevoke: &pb.LeaseRevokeRequest{ID: id}}, term, nil)
 	}
 }
 
@@ -212,7 +214,7 @@ func (l *Lessor) proposeCheckpoints(due []lease.Checkpoint, term uint64) {
 	for len(due) > 0 {
 		n := min(len(due), checkpointBatch)
 		batch := due[:n]
-		l.Requests.ProposeAsLeader(&pb.InternalRaftRequest{LeaseCheckpoint: checkpointRequest(batch)}, term, func() {
+		l.Proposer.ProposeAsLeader(&pb.InternalRaftRequest{LeaseCheckpoint: checkpointRequest(batch)}, term, func() {
 			l.Expiry.CheckpointsDropped(batch)
 		})
 		due = due[n:]
@@ -232,7 +234,7 @@ func checkpointRequest(due []lease.Checkpoint) *pb.LeaseCheckpointRequest {
 // live again. It returns when the checkpoints are applied, or after two election timeouts. Clients
 // may renew leases meanwhile, which clears their checkpoints.
 func (l *Lessor) CheckpointAll() {
-	term := l.Requests.LeadingTerm()
+	term := l.Role.LeadingTerm()
 	if !l.IsPrimary() || term == 0 {
 		return
 	}
@@ -251,7 +253,7 @@ func (l *Lessor) CheckpointAll() {
 
 	// Wait by proposing an empty request. It follows the checkpoints in the log, so it is applied
 	// after them.
-	if _, err := l.Requests.proposeInTerm(
+	if _, err := l.Proposer.proposeInTerm(
 		ctx, &pb.InternalRaftRequest{LeaseCheckpoint: checkpointRequest(nil)}, term,
 	); err != nil {
 		l.Logger.Warn(
@@ -262,7 +264,7 @@ func (l *Lessor) CheckpointAll() {
 
 // NewID returns an ID for a lease whose client left the choice to the server. It is positive, and
 // no other member returns it. The IDs of a member ascend, so that the engine appends its leases.
-func (l *Lessor) NewID() int64 { return l.Requests.nextLeaseID() }
+func (l *Lessor) NewID() int64 { return l.Proposer.nextLeaseID() }
 
 // IDs returns the IDs of all leases, ordered by remaining time.
 func (l *Lessor) IDs() []int64 { return l.Expiry.IDsByExpiry() }
@@ -294,6 +296,6 @@ func (l *Lessor) UpdateAllDolmen(ctx context.Context, patience time.Duration) {
 		l.allDolmen.Store(true)
 	case errors.Is(err, ErrRunsEtcd):
 		l.allDolmen.Store(false)
-		l.proposeCheckpoints(l.Expiry.ClearingCheckpoints(checkpointBatch), l.Requests.LeadingTerm())
+		l.proposeCheckpoints(l.Expiry.ClearingCheckpoints(checkpointBatch), l.Role.LeadingTerm())
 	}
 }

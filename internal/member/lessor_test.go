@@ -47,7 +47,8 @@ func TestForwardedTogether(t *testing.T) {
 		l := &Lessor{
 			LessorConfig: LessorConfig{
 				Config:   Config{Peers: leader, ElectionTimeout: time.Second},
-				Requests: &Tracker{},
+				Role:     &Role{},
+				Proposer: &Proposer{},
 			},
 		}
 		to := leadership{changed: make(chan struct{})}
@@ -77,7 +78,8 @@ func TestForwardsEndWithTheirLeader(t *testing.T) {
 		l := &Lessor{
 			LessorConfig: LessorConfig{
 				Config:   Config{Peers: &leaderOfLeases{}, ElectionTimeout: 10 * time.Millisecond},
-				Requests: &Tracker{},
+				Role:     &Role{},
+				Proposer: &Proposer{},
 			},
 		}
 		changed := make(chan struct{})

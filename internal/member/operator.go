@@ -24,7 +24,9 @@ import (
 // Operator executes the requests of a cluster's operator.
 type Operator struct {
 	Config
-	Requests          *Tracker
+	Role              *Role
+	Proposer          *Proposer
+	Reader            *Reader
 	HeartbeatInterval time.Duration
 	Defragmenter      *Defragmenter
 }
@@ -37,17 +39,17 @@ const steadyAfter = 5 * time.Second
 
 // Reconfigure proposes a membership change and returns all members after it. It waits until the
 // change is applied on this member, by raft too. An impossible change is rejected with the errors
-// of membership.Table.Check; other errors are those of Tracker.Propose.
+// of membership.Table.Check; other errors are those of Proposer.Propose.
 func (o *Operator) Reconfigure(ctx context.Context, c membership.Change) ([]membership.Member, error) {
 	if ctx.Err() != nil {
-		return nil, o.Requests.contextError(ctx, time.Now(), false)
+		return nil, o.Proposer.contextError(ctx, time.Now(), false)
 	}
 
 	context, err := c.EncodeContext()
 	if err != nil {
 		return nil, err
 	}
-	id := o.Requests.nextRequestID()
+	id := o.Proposer.nextRequestID()
 	kind := raftpb.ConfChangeType(c.Kind)
 	data, err := proto.Marshal(&raftpb.ConfChange{Id: &id, Type: &kind, NodeId: &c.ID, Context: context})
 	if err != nil {
@@ -57,7 +59,7 @@ func (o *Operator) Reconfigure(ctx context.Context, c membership.Change) ([]memb
 		return nil, request.ErrTooLarge
 	}
 
-	res, err := o.Requests.proposeEntry(ctx, id, nil, consensus.Proposal{Type: raftpb.EntryConfChange, Data: data})
+	res, err := o.Proposer.proposeEntry(ctx, id, nil, consensus.Proposal{Type: raftpb.EntryConfChange, Data: data})
 	if err == nil {
 		err = res.Err
 	}
@@ -89,7 +91,7 @@ func (o *Operator) readMatches(ctx context.Context) (map[uint64]uint64, error) {
 	case a := <-got:
 		return a.matches, a.err
 	case <-ctx.Done():
-		return nil, o.Requests.contextError(ctx, begun, true)
+		return nil, o.Proposer.contextError(ctx, begun, true)
 	}
 }
 
@@ -98,12 +100,12 @@ func (o *Operator) readMatches(ctx context.Context) (map[uint64]uint64, error) {
 // consensus.ErrStopped or the context's.
 func (o *Operator) Matches(ctx context.Context) (map[uint64]uint64, error) {
 	begun := time.Now()
-	err := o.Requests.AwaitCommitted(ctx)
+	err := o.Reader.AwaitCommitted(ctx)
 	switch {
 	case err == nil:
 		return o.readMatches(ctx)
 	case ctx.Err() != nil:
-		return nil, o.Requests.contextError(ctx, begun, true)
+		return nil, o.Proposer.contextError(ctx, begun, true)
 	}
 	return nil, err
 }
@@ -143,7 +145,7 @@ func (o *Operator) PromoteByLeader(
 		asked = asked || found
 		select {
 		case <-ticker.C:
-		case <-o.Requests.Halted():
+		case <-o.Halted:
 			return nil, consensus.ErrStopped
 		case <-ctx.Done():
 			switch {
@@ -178,12 +180,12 @@ func (o *Operator) askToPromote(
 	ctx context.Context, id uint64, by auth.ForwardedCaller,
 ) (members []membership.Member, found bool, err error) {
 	changed := o.Consensus.LeaderChanged()
-	leader, found := o.Requests.Leader()
+	leader, found := o.Role.Leader()
 	if !found {
 		return nil, false, nil
 	}
 
-	ctx, end := o.Requests.whileLeading(ctx, changed)
+	ctx, end := o.Role.whileLeading(ctx, changed)
 	defer end()
 	if members, err = o.Peers.Promote(ctx, leader, id, by); err != nil {
 		o.Logger.Debug("the leader did not promote a member", zap.Stringer("leader", types.ID(leader.ID)),
@@ -194,7 +196,7 @@ func (o *Operator) askToPromote(
 
 // members returns all members as the cluster knows them now.
 func (o *Operator) members(ctx context.Context) ([]membership.Member, error) {
-	v, err := o.Requests.Read(ctx, true)
+	v, err := o.Reader.Read(ctx, true)
 	if err != nil {
 		return nil, err
 	}
@@ -247,7 +249,7 @@ func (o *Operator) MoveLeader(ctx context.Context, target uint64) error {
 		}
 		select {
 		case <-changed:
-		case <-o.Requests.Halted():
+		case <-o.Halted:
 			return consensus.ErrStopped
 		case <-ctx.Done():
 			return request.ErrTransferTimeout
@@ -291,7 +293,7 @@ func (o *Operator) ResignLeadership() {
 		if err = o.transferLeadership(target); err == nil {
 			return
 		}
-		if !o.Requests.IsLeader() {
+		if !o.Role.IsLeader() {
 			break // this member has lost the majority
 		}
 	}

@@ -5,10 +5,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"sync"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/pkg/v3/idutil"
 	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
 	"google.golang.org/protobuf/proto"
@@ -16,8 +18,69 @@ import (
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
+
+// Proposer proposes the writes of this member, and tracks them until they are answered. The applier
+// reports their results to it. Any goroutine may propose.
+type Proposer struct {
+	cfg     Config
+	role    *Role
+	quota   *Quota
+	ids     *idutil.Generator
+	pending *pendingCalls
+
+	// dropped is the method value dropCall, which all proposals share.
+	dropped func(id uint64, err error)
+
+	// applyStarted and applyFinished record when the turn of an entry began, and when the entry was
+	// applied. Only the applier writes them.
+	applyStarted, applyFinished consensus.IndexTimes
+}
+
+// NewProposer returns the proposer and the quota of a member. They are created together, because
+// the quota proposes its alarm, and a write that exceeds the quota waits for that alarm. The caller
+// must start RunTimeouts and Quota.Run.
+//
+// ended is called when a proposed request has ended; known is false if its result is unknown.
+func NewProposer(
+	c Config, role *Role, ended func(r *pb.InternalRaftRequest, known bool, took time.Duration),
+) (*Proposer, *Quota) {
+	pr := &Proposer{
+		cfg:     c,
+		role:    role,
+		ids:     idutil.NewGenerator(uint16(c.MemberID), time.Now()),
+		pending: newPendingCalls(ended),
+	}
+	pr.dropped = pr.dropCall
+	pr.quota = newQuota(c, pr.Commit)
+	return pr, pr.quota
+}
+
+// Stop ends all waiting and later proposals with consensus.ErrStopped.
+func (pr *Proposer) Stop() { pr.pending.stop(consensus.ErrStopped) }
+
+// nextRequestID returns the ID of a new request.
+func (pr *Proposer) nextRequestID() uint64 { return pr.ids.Next() }
+
+// nextLeaseID returns an ID for a lease. As in etcd, the IDs of requests and leases come from one
+// generator.
+func (pr *Proposer) nextLeaseID() int64 { return int64(pr.ids.Next() & math.MaxInt64) }
+
+// PendingRequests returns the number of proposed requests that have not ended.
+func (pr *Proposer) PendingRequests() int { return pr.pending.size() }
+
+// rootHeader returns a request header in the name of root, because permissions must not stop the
+// work of the member itself.
+func (pr *Proposer) rootHeader() *pb.RequestHeader {
+	users := pr.cfg.State.Users()
+	if !users.Enabled() {
+		return &pb.RequestHeader{}
+	}
+	root := users.Identity(auth.RootUser)
+	return &pb.RequestHeader{Username: root.User, AuthRevision: root.Revision}
+}
 
 // Propose proposes a request and returns the result of applying it. The request's header names the
 // user, and Propose sets its ID. The request must not be changed afterwards. If the request was
@@ -27,42 +90,44 @@ import (
 // request.ErrTooLarge, consensus.ErrBusy, consensus.ErrDiskFull, request.ErrTimeout and the errors
 // that wrap it, request.ErrCanceled, consensus.ErrStopped, or context.DeadlineExceeded without a
 // leader.
-func (t *Tracker) Propose(ctx context.Context, req *pb.InternalRaftRequest) (request.Result, error) {
-	res, err := t.proposeInTerm(ctx, req, 0)
+func (pr *Proposer) Propose(ctx context.Context, req *pb.InternalRaftRequest) (request.Result, error) {
+	res, err := pr.proposeInTerm(ctx, req, 0)
 	if err == nil && errors.Is(res.Err, state.ErrNoSpace) {
 		// The write may have been applied in excess of the quota. The alarm must be raised before
 		// the client learns of the error.
-		t.quota.raiseAlarm(ctx, t.quota.anyAlarmRaised)
+		pr.quota.raiseAlarm(ctx, pr.quota.anyAlarmRaised)
 	}
 	return res, err
 }
 
 // Commit proposes a request and returns when it is applied. Unlike Propose it raises no alarm.
-func (t *Tracker) Commit(ctx context.Context, req *pb.InternalRaftRequest) error {
-	res, err := t.proposeInTerm(ctx, req, 0)
+func (pr *Proposer) Commit(ctx context.Context, req *pb.InternalRaftRequest) error {
+	res, err := pr.proposeInTerm(ctx, req, 0)
 	return errors.Join(err, res.Err)
 }
 
 // CommitAsRoot executes a transaction in the name of root.
-func (t *Tracker) CommitAsRoot(ctx context.Context, r *pb.TxnRequest) error {
-	return t.Commit(ctx, &pb.InternalRaftRequest{Header: t.rootHeader(), Txn: r})
+func (pr *Proposer) CommitAsRoot(ctx context.Context, r *pb.TxnRequest) error {
+	return pr.Commit(ctx, &pb.InternalRaftRequest{Header: pr.rootHeader(), Txn: r})
 }
 
 // proposeInTerm is like Propose, but raises no alarm. If term is not 0, the entry is only accepted
 // while this member leads in that term.
-func (t *Tracker) proposeInTerm(ctx context.Context, req *pb.InternalRaftRequest, term uint64) (request.Result, error) {
+func (pr *Proposer) proposeInTerm(
+	ctx context.Context, req *pb.InternalRaftRequest, term uint64,
+) (request.Result, error) {
 	if ctx.Err() != nil {
-		return request.Result{}, t.contextError(ctx, time.Now(), false)
+		return request.Result{}, pr.contextError(ctx, time.Now(), false)
 	}
 
 	if req.Header == nil {
 		req.Header = &pb.RequestHeader{}
 	}
-	id, data, err := t.encodeRequest(req, request.Body{})
+	id, data, err := pr.encodeRequest(req, request.Body{})
 	if err != nil {
 		return request.Result{}, err
 	}
-	return t.proposeEntry(ctx, id, req, consensus.Proposal{Type: raftpb.EntryNormal, Data: data, Term: term})
+	return pr.proposeEntry(ctx, id, req, consensus.Proposal{Type: raftpb.EntryNormal, Data: data, Term: term})
 }
 
 // ProposeAsLeader proposes a request as the leader of a term and does not wait for its result. The
@@ -70,7 +135,7 @@ func (t *Tracker) proposeInTerm(ctx context.Context, req *pb.InternalRaftRequest
 // itself. The proposal is dropped if leadership moves before it is in the log, because it depends
 // on the expiry times that this member keeps. dropped, if not nil, is called if the entry never
 // gets into the log.
-func (t *Tracker) ProposeAsLeader(req *pb.InternalRaftRequest, term uint64, dropped func()) {
+func (pr *Proposer) ProposeAsLeader(req *pb.InternalRaftRequest, term uint64, dropped func()) {
 	// The term is 0 if this member no longer leads. Consensus would forward such a proposal to any
 	// leader.
 	if term == 0 {
@@ -80,8 +145,8 @@ func (t *Tracker) ProposeAsLeader(req *pb.InternalRaftRequest, term uint64, drop
 		return
 	}
 
-	req.Header = t.rootHeader()
-	req.Header.ID = t.nextRequestID()
+	req.Header = pr.rootHeader()
+	req.Header.ID = pr.nextRequestID()
 
 	data, err := proto.Marshal(req)
 	if err == nil {
@@ -89,14 +154,14 @@ func (t *Tracker) ProposeAsLeader(req *pb.InternalRaftRequest, term uint64, drop
 		if dropped != nil {
 			p.Dropped = func(uint64, error) { dropped() }
 		}
-		err = t.cfg.Consensus.Propose(p)
+		err = pr.cfg.Consensus.Propose(p)
 	}
 
 	if err != nil && dropped != nil {
 		dropped()
 	}
 	if err != nil && !errors.Is(err, consensus.ErrStopped) && !errors.Is(err, consensus.ErrDiskFull) {
-		t.cfg.Logger.Warn("could not propose to revoke or checkpoint leases; it will be retried", zap.Error(err))
+		pr.cfg.Logger.Warn("could not propose to revoke or checkpoint leases; it will be retried", zap.Error(err))
 	}
 }
 
@@ -105,31 +170,31 @@ func (t *Tracker) ProposeAsLeader(req *pb.InternalRaftRequest, term uint64, drop
 // If it returns nil, the proposal's Receiver gets the result, or an error of Propose if the result
 // is missing or unknown. If it returns an error, the request was not proposed and Receiver is not
 // called. Examples are request.ErrWouldBlock without a leader, and consensus.ErrBusy.
-func (t *Tracker) TryPropose(p request.Proposal) error {
-	if st := t.cfg.Consensus.Status(); st.Lead == 0 || st.LeaderSilent {
+func (pr *Proposer) TryPropose(p request.Proposal) error {
+	if st := pr.cfg.Consensus.Status(); st.Lead == 0 || st.LeaderSilent {
 		return request.ErrWouldBlock // a request that waits for a leader must be withdrawn when its client gives up
 	}
 
-	id, data, err := t.encodeRequest(p.Request, p.Body)
+	id, data, err := pr.encodeRequest(p.Request, p.Body)
 	if err != nil {
 		return err
 	}
 
-	c := t.pending.memory.Acquire() // answerApplied releases it
+	c := pr.pending.memory.Acquire() // answerApplied releases it
 	c.data, c.request, c.begun, c.deadline, c.proposer = data, p.Request, time.Now(), p.Deadline, p.Receiver
-	return t.submitEntry(id, c, consensus.Proposal{Type: raftpb.EntryNormal, Data: data})
+	return pr.submitEntry(id, c, consensus.Proposal{Type: raftpb.EntryNormal, Data: data})
 }
 
 // encodeRequest assigns an ID to a request and returns its entry. body is passed to
 // state.EncodeEntry.
-func (t *Tracker) encodeRequest(req *pb.InternalRaftRequest, body request.Body) (id uint64, entry []byte, err error) {
-	id = t.ids.Next()
+func (pr *Proposer) encodeRequest(req *pb.InternalRaftRequest, body request.Body) (id uint64, entry []byte, err error) {
+	id = pr.ids.Next()
 	req.Header.ID = id
 	if entry, err = state.EncodeEntry(req, body); err != nil {
 		return 0, nil, fmt.Errorf("encode the request: %w", err)
 	}
 
-	if len(entry) > t.cfg.Live.Load().MaxRequestBytes {
+	if len(entry) > pr.cfg.Live.Load().MaxRequestBytes {
 		return 0, nil, request.ErrTooLarge
 	}
 	return id, entry, nil
@@ -137,46 +202,46 @@ func (t *Tracker) encodeRequest(req *pb.InternalRaftRequest, body request.Body) 
 
 // proposeEntry proposes an entry with the request ID and waits for its result. req is the request
 // in the entry, nil for a membership change.
-func (t *Tracker) proposeEntry(
+func (pr *Proposer) proposeEntry(
 	ctx context.Context, id uint64, req *pb.InternalRaftRequest, p consensus.Proposal,
 ) (request.Result, error) {
 	ended := make(resultChan, 1)
 	c := &call{data: p.Data, request: req, begun: time.Now(), ctx: ctx, proposer: ended}
-	if err := t.submitEntry(id, c, p); err != nil {
+	if err := pr.submitEntry(id, c, p); err != nil {
 		return request.Result{}, err
 	}
 
 	select {
 	case a := <-ended:
-		*request.StagesOf(ctx) = t.WriteStages(a.result.Index, c.begun)
+		*request.StagesOf(ctx) = pr.WriteStages(a.result.Index, c.begun)
 		return a.result, a.err
 	case <-ctx.Done():
 	}
 
 	// The goroutine that removes a call ends it. If another one was first, its result is on the
 	// way.
-	if t.pending.remove(id) == nil {
+	if pr.pending.remove(id) == nil {
 		a := <-ended
 		return a.result, a.err
 	}
 
-	*request.StagesOf(ctx) = t.WriteStages(0, c.begun)
-	t.recordUnanswered(c)
-	return request.Result{}, t.contextError(ctx, c.begun, !c.proposalState.Withdraw())
+	*request.StagesOf(ctx) = pr.WriteStages(0, c.begun)
+	pr.recordUnanswered(c)
+	return request.Result{}, pr.contextError(ctx, c.begun, !c.proposalState.Withdraw())
 }
 
 // submitEntry proposes an entry with the request ID. If it returns nil, the call's proposer gets
 // the result of the entry, or an error if there is none or it is unknown.
-func (t *Tracker) submitEntry(id uint64, c *call, p consensus.Proposal) error {
+func (pr *Proposer) submitEntry(id uint64, c *call, p consensus.Proposal) error {
 	// Register the call first, because the entry may be applied before Propose returns.
-	if err := t.pending.add(id, c); err != nil {
+	if err := pr.pending.add(id, c); err != nil {
 		return err
 	}
 
 	// If Propose fails but the call is gone, another goroutine has ended it. The error must then
 	// not be returned too.
-	p.State, p.ID, p.Dropped = &c.proposalState, id, t.dropped
-	if err := t.cfg.Consensus.Propose(p); err != nil && t.pending.remove(id) != nil {
+	p.State, p.ID, p.Dropped = &c.proposalState, id, pr.dropped
+	if err := pr.cfg.Consensus.Propose(p); err != nil && pr.pending.remove(id) != nil {
 		return err
 	}
 	return nil
@@ -184,28 +249,28 @@ func (t *Tracker) submitEntry(id uint64, c *call, p consensus.Proposal) error {
 
 // dropCall ends the call with a request ID because its entry never got into the log. It does
 // nothing if the call has already ended.
-func (t *Tracker) dropCall(id uint64, err error) {
-	c := t.pending.remove(id)
+func (pr *Proposer) dropCall(id uint64, err error) {
+	c := pr.pending.remove(id)
 	if c == nil {
 		return
 	}
 	if errors.Is(err, consensus.ErrTimeout) {
-		err = t.proposalTimeoutError(c.begun, false)
+		err = pr.proposalTimeoutError(c.begun, false)
 	}
-	t.failCall(c, err)
+	pr.failCall(c, err)
 }
 
 // recordUnanswered reports a proposed request that did not get into the log, or whose result is
 // unknown.
-func (t *Tracker) recordUnanswered(c *call) {
+func (pr *Proposer) recordUnanswered(c *call) {
 	if c.request != nil {
-		t.pending.ended(c.request, false, time.Since(c.begun))
+		pr.pending.ended(c.request, false, time.Since(c.begun))
 	}
 }
 
 // failCall ends a call whose result is unknown, or which has none.
-func (t *Tracker) failCall(c *call, err error) {
-	t.recordUnanswered(c)
+func (pr *Proposer) failCall(c *call, err error) {
+	pr.recordUnanswered(c)
 	c.proposer.Done(request.Result{}, err, nil)
 }
 
@@ -221,21 +286,21 @@ func RequestTimeout(electionTimeout time.Duration) time.Duration {
 const timeoutPoll = 100 * time.Millisecond
 
 // RunTimeouts ends requests that have timed out or were lost with an earlier leader. It returns
-// when ctx ends.
-func (t *Tracker) RunTimeouts(ctx context.Context) error {
+// when ctx ends. One timer serves writes and reads, so that an idle member wakes less often.
+func RunTimeouts(ctx context.Context, pr *Proposer, reader *Reader) error {
 	Every(ctx, timeoutPoll, func(now time.Time) {
-		t.readQueue.endExpired(now)
+		reader.queue.endExpired(now)
 
-		patience := t.cfg.RequestTimeout
-		if t.cfg.Disks.IsHalted() {
-			patience = t.cfg.ElectionTimeout // this member applies no more entries, but other members can answer
+		patience := pr.cfg.RequestTimeout
+		if pr.cfg.Disks.IsHalted() {
+			patience = pr.cfg.ElectionTimeout // this member applies no more entries, but other members can answer
 		}
-		for _, c := range t.pending.removeTimedOut(now, patience) {
-			t.failCall(c, t.proposalTimeoutError(c.begun, !c.proposalState.Withdraw()))
+		for _, c := range pr.pending.removeTimedOut(now, patience) {
+			pr.failCall(c, pr.proposalTimeoutError(c.begun, !c.proposalState.Withdraw()))
 		}
 
-		for _, c := range t.pending.removeLost(t.cfg.Consensus.IsLost) {
-			t.failCall(c, request.ErrTimeoutLeaderFail)
+		for _, c := range pr.pending.removeLost(pr.cfg.Consensus.IsLost) {
+			pr.failCall(c, request.ErrTimeoutLeaderFail)
 		}
 	})
 	return nil
@@ -243,25 +308,25 @@ func (t *Tracker) RunTimeouts(ctx context.Context) error {
 
 // contextError returns the error of a request whose context has ended. begun and taken are as for
 // proposalTimeoutError.
-func (t *Tracker) contextError(ctx context.Context, begun time.Time, taken bool) error {
+func (pr *Proposer) contextError(ctx context.Context, begun time.Time, taken bool) error {
 	if errors.Is(ctx.Err(), context.Canceled) {
 		return request.ErrCanceled
 	}
-	return t.proposalTimeoutError(begun, taken)
+	return pr.proposalTimeoutError(begun, taken)
 }
 
 // proposalTimeoutError returns the error of a request that has timed out. begun is its start, and
 // taken is true if raft has accepted it. Without a leader, a request that was not accepted gets
 // DeadlineExceeded, because etcd does not propose it at all.
-func (t *Tracker) proposalTimeoutError(begun time.Time, taken bool) error {
-	st := t.cfg.Consensus.Status()
+func (pr *Proposer) proposalTimeoutError(begun time.Time, taken bool) error {
+	st := pr.cfg.Consensus.Status()
 	if !taken && st.Lead == 0 {
 		return context.DeadlineExceeded
 	}
 
-	v := t.cfg.State.AcquireView()
+	v := pr.cfg.State.AcquireView()
 	defer v.Release()
-	return timeoutCause(begun, &st, t.cfg.ElectionTimeout, v.Members.Members(), t.cfg.Peers.ActiveSince)
+	return timeoutCause(begun, &st, pr.cfg.ElectionTimeout, v.Members.Members(), pr.cfg.Peers.ActiveSince)
 }
 
 // timeoutCause returns the error for the likely cause of a timeout, by etcd's rules.
@@ -311,25 +376,25 @@ func timeoutCause(
 // An index of 0 means that the request has no result yet. All its time is then attributed to the
 // queue if there is no leader, and to raft otherwise. Stages that were passed too many turns ago
 // are unknown and stay 0.
-func (t *Tracker) WriteStages(index uint64, begun time.Time) (s request.Stages) {
+func (pr *Proposer) WriteStages(index uint64, begun time.Time) (s request.Stages) {
 	if index == 0 {
 		waits := &s.Raft
-		if !t.KnowsLeader() {
+		if !pr.role.KnowsLeader() {
 			waits = &s.Queue
 		}
 		*waits = time.Since(begun)
 		return s
 	}
 
-	log, last := t.cfg.Consensus.EntryTimes(), begun
+	log, last := pr.cfg.Consensus.EntryTimes(), begun
 	for _, stage := range []struct {
 		when func(uint64) (time.Time, bool)
 		took *time.Duration
 	}{
 		{log.Accepted.TimeOf, &s.Queue},
 		{log.Durable.TimeOf, &s.Fsync},
-		{t.applyStarted.TimeOf, &s.Raft},
-		{t.applyFinished.TimeOf, &s.Apply},
+		{pr.applyStarted.TimeOf, &s.Raft},
+		{pr.applyFinished.TimeOf, &s.Apply},
 	} {
 		// An entry that another member proposed does not pass the stages of this member's log in
 		// this order.
@@ -387,7 +452,7 @@ func (c resultChan) Done(res request.Result, err error, _ *request.ResponseBatch
 // pendingCalls holds the calls of this member by request ID. Consensus limits their number: each is
 // in its queue, in the log, or about to be applied. The code that removes a call must also end it.
 type pendingCalls struct {
-	// ended is called when a request has ended; see NewTracker.
+	// ended is called when a request has ended; see NewProposer.
 	ended func(*pb.InternalRaftRequest, bool, time.Duration)
 
 	// memory pools the calls of TryPropose. A call returns to the pool only if it was answered with

@@ -29,10 +29,10 @@ import (
 // TestNextLeaseID: lease IDs are positive and ascending, regardless of the member's ID.
 func TestNextLeaseID(t *testing.T) {
 	for _, member := range []uint16{0, 1, 0xffff} {
-		tracker := &Tracker{ids: idutil.NewGenerator(member, time.Now())}
+		proposer := &Proposer{ids: idutil.NewGenerator(member, time.Now())}
 		last := int64(0)
 		for range 1000 {
-			id := tracker.nextLeaseID()
+			id := proposer.nextLeaseID()
 			require.Greater(t, id, last)
 			last = id
 		}
@@ -216,14 +216,14 @@ func TestHaltWithdrawsProposals(t *testing.T) {
 			require.NoError(t, err)
 		}
 	}
-	tracker := &Tracker{
-		cfg: Config{Consensus: node}, halted: make(chan struct{}), readQueue: &readQueue{},
+	proposer := &Proposer{
+		cfg:     Config{Consensus: node},
 		pending: newPendingCalls(func(*pb.InternalRaftRequest, bool, time.Duration) {}),
 	}
 	ended := make(resultChan, 1)
-	require.NoError(t, tracker.submitEntry(7, &call{proposer: ended}, consensus.Proposal{Data: []byte("x")}))
+	require.NoError(t, proposer.submitEntry(7, &call{proposer: ended}, consensus.Proposal{Data: []byte("x")}))
 	runTurns()
-	tracker.Halt()
+	proposer.Stop()
 	require.ErrorIs(t, (<-ended).err, consensus.ErrStopped)
 
 	require.NoError(t, node.Step(t.Context(), &raftpb.Message{
@@ -276,7 +276,7 @@ func TestQuotaLines(t *testing.T) {
 		9 << 30: {"quota exceeds the maximum value", "enabled backend quota"},
 	} {
 		core, lines := observer.New(zapcore.InfoLevel)
-		(&quota{Config: Config{Logger: zap.New(core), Live: live.New(live.Settings{QuotaBytes: limit})}}).logStart()
+		(&Quota{Config: Config{Logger: zap.New(core), Live: live.New(live.Settings{QuotaBytes: limit})}}).logStart()
 		var got []string
 		for _, e := range lines.All() {
 			got = append(got, e.Message)
@@ -295,7 +295,7 @@ func TestRaiseAlarmInVain(t *testing.T) {
 	st, err := state.Open(eng, state.Config{})
 	require.NoError(t, err)
 	tries := 0
-	q := &quota{
+	q := &Quota{
 		Config: Config{Logger: zap.New(core), State: st, Live: live.New(live.Settings{})},
 		propose: func(context.Context, *pb.InternalRaftRequest) error {
 			tries++
@@ -345,8 +345,8 @@ func TestLazyTimeout(t *testing.T) {
 	})
 }
 
-// newIdleTracker returns a tracker with an empty state, whose node does not run.
-func newIdleTracker(t *testing.T) *Tracker {
+// newIdleProposer returns a proposer with an empty state, whose node does not run.
+func newIdleProposer(t *testing.T) *Proposer {
 	t.Helper()
 	st, err := state.Open(emptyEngine(t), state.Config{})
 	require.NoError(t, err)
@@ -356,14 +356,15 @@ func newIdleTracker(t *testing.T) *Tracker {
 		State:     st,
 		Consensus: newNode(t, &sentMessages{}),
 	}
-	return NewTracker(c, func(*pb.InternalRaftRequest, bool, time.Duration) {})
+	proposer, _ := NewProposer(c, NewRole(c), func(*pb.InternalRaftRequest, bool, time.Duration) {})
+	return proposer
 }
 
 // TestAlarmOutlivesItsClient: other requests share the proposal of the alarm, so it is repeated if
 // the client of the first one gives up.
 func TestAlarmOutlivesItsClient(t *testing.T) {
 	t.Parallel()
-	q := newIdleTracker(t).quota
+	q := newIdleProposer(t).quota
 	ctx, cancel := context.WithCancel(t.Context())
 	q.propose = func(context.Context, *pb.InternalRaftRequest) error {
 		cancel()
@@ -376,9 +377,9 @@ func TestAlarmOutlivesItsClient(t *testing.T) {
 // TestProposeAsFormerLeader: a member that has lost its leadership proposes nothing as leader.
 func TestProposeAsFormerLeader(t *testing.T) {
 	t.Parallel()
-	tracker, dropped := newIdleTracker(t), false
+	proposer, dropped := newIdleProposer(t), false
 	req := &pb.InternalRaftRequest{LeaseCheckpoint: checkpointRequest(nil)}
-	tracker.ProposeAsLeader(req, tracker.LeadingTerm(), func() { dropped = true })
+	proposer.ProposeAsLeader(req, proposer.role.LeadingTerm(), func() { dropped = true })
 	require.True(t, dropped)
 }
 
@@ -386,22 +387,22 @@ func TestProposeAsFormerLeader(t *testing.T) {
 // full afterwards.
 func TestReconfigureWhileBusy(t *testing.T) {
 	t.Parallel()
-	tracker := newIdleTracker(t)
+	proposer := newIdleProposer(t)
 	for busy := false; !busy; {
-		tracker.cfg.Consensus.Matches(func(_ map[uint64]uint64, err error) { busy = err != nil })
+		proposer.cfg.Consensus.Matches(func(_ map[uint64]uint64, err error) { busy = err != nil })
 	}
 
-	id := tracker.nextRequestID() + 1
+	id := proposer.nextRequestID() + 1
 	ended := make(chan error, 1)
 	go func() {
-		o := &Operator{Config: tracker.cfg, Requests: tracker}
+		o := &Operator{Config: proposer.cfg, Role: proposer.role, Proposer: proposer, Reader: NewReader(proposer.cfg)}
 		_, err := o.Reconfigure(t.Context(), membership.Change{Kind: membership.RemoveNode, ID: 2})
 		ended <- err
 	}()
 
 	var c *call
 	require.Eventually(t, func() bool {
-		c = tracker.pending.remove(id)
+		c = proposer.pending.remove(id)
 		return c != nil
 	}, time.Minute, time.Millisecond)
 	c.proposer.Done(request.Result{Response: state.MembersResponse{}}, nil, nil)

@@ -17,15 +17,15 @@ import (
 // largeQuota is the quota in bytes above which etcd logs a warning.
 const largeQuota = 8 << 30
 
-// quota raises the NOSPACE alarm when this member's live bytes reach the limit. The alarm then
-// makes the state refuse writes on all members.
-type quota struct {
+// Quota refuses writes while space is short. It raises the NOSPACE alarm when this member's live
+// bytes reach the limit. The alarm then makes the state refuse writes on all members.
+type Quota struct {
 	Config
 
 	// propose proposes to activate the alarm and returns when that is applied.
 	propose func(context.Context, *pb.InternalRaftRequest) error
 
-	// wake wakes run when a write has exceeded the quota. It has capacity 1.
+	// wake wakes Run when a write has exceeded the quota. It has capacity 1.
 	wake chan struct{}
 
 	mu struct {
@@ -36,12 +36,19 @@ type quota struct {
 	}
 }
 
-// limit returns the quota for live bytes. A negative value means no limit.
-func (q *quota) limit() int64 { return q.Live.Load().QuotaBytes }
+// newQuota returns the quota of a member, and logs it.
+func newQuota(c Config, propose func(context.Context, *pb.InternalRaftRequest) error) *Quota {
+	q := &Quota{Config: c, propose: propose, wake: make(chan struct{}, 1)}
+	q.logStart()
+	return q
+}
+
+// Limit returns the quota for live bytes. A negative value means no limit.
+func (q *Quota) Limit() int64 { return q.Live.Load().QuotaBytes }
 
 // logStart logs the quota at the start of the member, with etcd's messages.
-func (q *quota) logStart() {
-	limit := q.limit()
+func (q *Quota) logStart() {
+	limit := q.Limit()
 	size := zap.Int64("quota-size-bytes", limit)
 	switch {
 	case limit < 0:
@@ -64,11 +71,11 @@ const ampleQuota = 256 << 20
 //
 // If the context must not block, Admit returns request.ErrWouldBlock unless there is ample room for
 // all requests in flight.
-func (t *Tracker) Admit(ctx context.Context, req *pb.InternalRaftRequest) error {
+func (q *Quota) Admit(ctx context.Context, req *pb.InternalRaftRequest) error {
 	switch {
-	case t.cfg.Disks.RefusesUntilReconnect():
+	case q.Disks.RefusesUntilReconnect():
 		return request.ErrNoLeader // clients retry after this error, but not after ErrNoSpace
-	case t.cfg.Disks.RefusesAll():
+	case q.Disks.RefusesAll():
 		return state.ErrNoSpace
 	}
 
@@ -78,30 +85,30 @@ func (t *Tracker) Admit(ctx context.Context, req *pb.InternalRaftRequest) error 
 	}
 
 	if !request.MayBlock(ctx) {
-		if t.cfg.Disks.RefusesData() || state.ExceedsQuota(t.cfg.State.QuotaBytes(), cost+ampleQuota, t.quota.limit()) {
+		if q.Disks.RefusesData() || state.ExceedsQuota(q.State.QuotaBytes(), cost+ampleQuota, q.Limit()) {
 			return request.ErrWouldBlock
 		}
 		return nil
 	}
 
-	if state.ExceedsQuota(t.cfg.State.QuotaBytes(), cost, t.quota.limit()) {
-		t.quota.raiseAlarm(ctx, t.quota.ownAlarmRaised)
+	if state.ExceedsQuota(q.State.QuotaBytes(), cost, q.Limit()) {
+		q.raiseAlarm(ctx, q.ownAlarmRaised)
 		return state.ErrNoSpace
 	}
-	if t.cfg.Disks.RefusesData() {
+	if q.Disks.RefusesData() {
 		return state.ErrNoSpace
 	}
 	return nil
 }
 
 // reportExceeded reports that a write has exceeded the quota. It never blocks.
-func (q *quota) reportExceeded() {
+func (q *Quota) reportExceeded() {
 	Wake(q.wake)
 }
 
-// run raises the alarm after reportExceeded. The proposer of the write cannot
+// Run raises the alarm after reportExceeded. The proposer of the write cannot
 // be relied on to do so: it may have timed out or be another member.
-func (q *quota) run(ctx context.Context) error {
+func (q *Quota) Run(ctx context.Context) error {
 	for {
 		select {
 		case <-ctx.Done():
@@ -113,15 +120,15 @@ func (q *quota) run(ctx context.Context) error {
 }
 
 // ownAlarmRaised reports whether this member has raised the alarm.
-func (q *quota) ownAlarmRaised() bool { return q.State.Alarms().IsRaised(q.MemberID, alarm.NoSpace) }
+func (q *Quota) ownAlarmRaised() bool { return q.State.Alarms().IsRaised(q.MemberID, alarm.NoSpace) }
 
 // anyAlarmRaised reports whether any member has raised the alarm.
-func (q *quota) anyAlarmRaised() bool { return q.State.Alarms().NoSpace }
+func (q *Quota) anyAlarmRaised() bool { return q.State.Alarms().NoSpace }
 
 // raiseAlarm raises this member's NOSPACE alarm and waits until that is applied. It does nothing if
 // isRaised, which is ownAlarmRaised or anyAlarmRaised, returns true. Concurrent calls share one
 // proposal.
-func (q *quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
+func (q *Quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 	if isRaised() {
 		return
 	}
@@ -150,7 +157,7 @@ func (q *quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 		q.mu.Unlock()
 		close(raising)
 
-		// run proposes the alarm again, because other requests have relied on this proposal. If it
+		// Run proposes the alarm again, because other requests have relied on this proposal. If it
 		// woke earlier, it would only wait for this one.
 		if abandoned {
 			q.reportExceeded()
@@ -161,7 +168,7 @@ func (q *quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 	}
 
 	q.Logger.Warn("message exceeded backend quota; raising alarm",
-		zap.Int64("quota-size-bytes", q.limit()), zap.Int64("live-bytes", q.State.QuotaBytes()))
+		zap.Int64("quota-size-bytes", q.Limit()), zap.Int64("live-bytes", q.State.QuotaBytes()))
 	err := q.propose(ctx, &pb.InternalRaftRequest{Alarm: &pb.AlarmRequest{
 		Action: pb.AlarmRequest_ACTIVATE, MemberID: q.MemberID, Alarm: pb.AlarmType_NOSPACE,
 	}})

@@ -12,57 +12,86 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state"
 )
 
+// Reader delays reads until the state of this member is recent enough. The applier reports its
+// progress to it. Any goroutine may read.
+type Reader struct {
+	cfg   Config
+	queue *readQueue
+
+	// applied is the index of the last entry that readers see. removed tracks the last compaction
+	// whose revisions are removed; see removedUpTo. Only the applier advances them.
+	applied, removed *watermark
+}
+
+// NewReader returns the reader of a member. The caller must start Run and RunTimeouts.
+func NewReader(c Config) *Reader {
+	applied := newWatermark(c.State.AppliedIndex())
+	return &Reader{
+		cfg:     c,
+		queue:   newReadQueue(applied, c.RequestTimeout, c.Disks.Halted),
+		applied: applied,
+		removed: newWatermark(removedUpTo(c.State.FinishedCompaction())),
+	}
+}
+
+// Run answers the reads of TryRead until ctx ends.
+func (r *Reader) Run(ctx context.Context) error { return r.queue.run(ctx) }
+
+// Stop ends the reads of TryRead with consensus.ErrStopped, and refuses later ones. The other reads
+// end when Config.Halted is closed.
+func (r *Reader) Stop() { r.queue.stop() }
+
 // Read returns the newest view, which the caller must release. A linearizable read sees every write
 // that any member acknowledged before the call.
 //
 // Errors: request.ErrTimeout, consensus.ErrBusy, consensus.ErrLeaderChanged, consensus.ErrDiskFull,
 // consensus.ErrStopped or the context's. If the read has to wait and the context must not block,
 // the error is request.ErrWouldBlock.
-func (t *Tracker) Read(ctx context.Context, linearizable bool) (*state.View, error) {
-	if linearizable && !t.cfg.Consensus.Status().SoleMember {
+func (r *Reader) Read(ctx context.Context, linearizable bool) (*state.View, error) {
+	if linearizable && !r.cfg.Consensus.Status().SoleMember {
 		if !request.MayBlock(ctx) {
 			return nil, request.ErrWouldBlock
 		}
 
 		begun := time.Now()
-		err := t.ReadIndex(ctx)
+		err := r.ReadIndex(ctx)
 		request.StagesOf(ctx).Raft = time.Since(begun)
 		if err != nil {
 			return nil, err
 		}
 	}
-	return t.cfg.State.AcquireView(), nil
+	return r.cfg.State.AcquireView(), nil
 }
 
 // ReadIndex returns when this member has applied everything that was acknowledged to clients before
 // the call.
-func (t *Tracker) ReadIndex(ctx context.Context) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, t.cfg.RequestTimeout, request.ErrTimeout)
+func (r *Reader) ReadIndex(ctx context.Context) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, r.cfg.RequestTimeout, request.ErrTimeout)
 	defer cancel()
 
-	index, err := t.requestReadIndex(ctx)
+	index, err := r.requestReadIndex(ctx)
 	if err != nil {
 		return err
 	}
-	return t.awaitIndex(ctx, index)
+	return r.awaitIndex(ctx, index)
 }
 
 // requestReadIndex returns the commit index of the leader, after a quorum has confirmed that it
 // still leads. It does not wait for the applier. Consensus ends a round that takes too long.
-func (t *Tracker) requestReadIndex(ctx context.Context) (uint64, error) {
+func (r *Reader) requestReadIndex(ctx context.Context) (uint64, error) {
 	type position struct {
 		index uint64
 		err   error
 	}
 	got := make(chan position, 1)
-	t.cfg.Consensus.ReadIndex(func(index uint64, err error) { got <- position{index, err} })
+	r.cfg.Consensus.ReadIndex(func(index uint64, err error) { got <- position{index, err} })
 
 	select {
 	case p := <-got:
 		return p.index, readIndexError(p.err)
 	case <-ctx.Done():
 		return 0, readContextError(ctx)
-	case <-t.halted:
+	case <-r.cfg.Halted:
 		return 0, consensus.ErrStopped
 	}
 }
@@ -86,41 +115,41 @@ func readContextError(ctx context.Context) error {
 
 // AwaitIndex returns when the entry at an index is applied on this member. Errors:
 // request.ErrTimeout, consensus.ErrDiskFull, consensus.ErrStopped or the context's.
-func (t *Tracker) AwaitIndex(ctx context.Context, index uint64) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, t.cfg.RequestTimeout, request.ErrTimeout)
+func (r *Reader) AwaitIndex(ctx context.Context, index uint64) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, r.cfg.RequestTimeout, request.ErrTimeout)
 	defer cancel()
-	return t.awaitIndex(ctx, index)
+	return r.awaitIndex(ctx, index)
 }
 
 // AwaitAcknowledged returns when the entry at an index is applied on this member, or when it is
 // certain that no member has acknowledged such an entry yet. It has the errors of AwaitIndex.
-func (t *Tracker) AwaitAcknowledged(ctx context.Context, index uint64) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, t.cfg.RequestTimeout, request.ErrTimeout)
+func (r *Reader) AwaitAcknowledged(ctx context.Context, index uint64) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, r.cfg.RequestTimeout, request.ErrTimeout)
 	defer cancel()
 
-	if index > t.cfg.Consensus.Status().Commit && t.ReadIndex(ctx) == nil {
+	if index > r.cfg.Consensus.Status().Commit && r.ReadIndex(ctx) == nil {
 		return nil
 	}
-	return t.awaitIndex(ctx, index)
+	return r.awaitIndex(ctx, index)
 }
 
 // awaitIndex returns when the entry at an index is applied. Errors: request.ErrTimeout,
 // consensus.ErrDiskFull, consensus.ErrStopped or the context's.
-func (t *Tracker) awaitIndex(ctx context.Context, index uint64) error {
-	if t.applied.Reached(index) {
+func (r *Reader) awaitIndex(ctx context.Context, index uint64) error {
+	if r.applied.Reached(index) {
 		return nil
 	}
 
-	reached, forget := t.applied.Wait(index)
+	reached, forget := r.applied.Wait(index)
 	defer forget()
 	select {
 	case <-reached:
 		return nil
 	case <-ctx.Done():
 		return readContextError(ctx)
-	case <-t.cfg.Disks.Halted():
+	case <-r.cfg.Disks.Halted():
 		return consensus.ErrDiskFull
-	case <-t.halted:
+	case <-r.cfg.Halted:
 		return consensus.ErrStopped
 	}
 }
@@ -131,11 +160,11 @@ const ApplyTimeout = time.Second
 // AwaitCommitted waits until this member, the leader, has applied all entries committed before the
 // call. Other members may have applied more entries than the leader. Their clients may therefore
 // know of leases that the leader does not know yet. Error: request.ErrApplyTimeout.
-func (t *Tracker) AwaitCommitted(ctx context.Context) error {
+func (r *Reader) AwaitCommitted(ctx context.Context) error {
 	waiting, cancel := context.WithTimeout(ctx, ApplyTimeout)
 	defer cancel()
 
-	err := t.awaitIndex(waiting, t.cfg.Consensus.Status().Commit)
+	err := r.awaitIndex(waiting, r.cfg.Consensus.Status().Commit)
 	if err != nil && waiting.Err() != nil && ctx.Err() == nil {
 		return request.ErrApplyTimeout
 	}
@@ -144,15 +173,15 @@ func (t *Tracker) AwaitCommitted(ctx context.Context) error {
 
 // AwaitCompaction returns when the compaction at revision is complete, for clients that ask for a
 // physical compaction. Errors: consensus.ErrStopped or the context's.
-func (t *Tracker) AwaitCompaction(ctx context.Context, revision int64) error {
-	reached, forget := t.removed.Wait(removedUpTo(revision))
+func (r *Reader) AwaitCompaction(ctx context.Context, revision int64) error {
+	reached, forget := r.removed.Wait(removedUpTo(revision))
 	defer forget()
 	select {
 	case <-reached:
 		return nil
 	case <-ctx.Done():
 		return ctx.Err()
-	case <-t.halted:
+	case <-r.cfg.Halted:
 		return consensus.ErrStopped
 	}
 }
@@ -160,12 +189,12 @@ func (t *Tracker) AwaitCompaction(ctx context.Context, revision int64) error {
 // TryRead begins a linearizable read without blocking. It calls done.Done when the read may be
 // answered from the newest view, or with an error of Read. It returns false, and does not call
 // done, if too many reads are waiting.
-func (t *Tracker) TryRead(done request.WaitingRead) bool {
-	read := t.readQueue.admit(done)
+func (r *Reader) TryRead(done request.WaitingRead) bool {
+	read := r.queue.admit(done)
 	if read == nil {
 		return false
 	}
-	t.cfg.Consensus.ReadIndex(func(index uint64, err error) { t.readQueue.setIndex(read, index, err) })
+	r.cfg.Consensus.ReadIndex(func(index uint64, err error) { r.queue.setIndex(read, index, err) })
 	return true
 }
 

@@ -33,7 +33,7 @@ func (l *Lessor) Renew(ctx context.Context, ids []int64) (ttls []int64, err erro
 // A lease must not end because the applier lags. So a renewal depends on the applier only if the
 // log has a grant or a revocation of its lease that is not applied yet.
 func (l *Lessor) RenewLocally(ctx context.Context, ids []int64) ([]int64, error) {
-	term := l.Requests.LeadingTerm()
+	term := l.Role.LeadingTerm()
 	if term == 0 {
 		return nil, lease.ErrNotPrimary
 	}
@@ -47,7 +47,7 @@ func (l *Lessor) RenewLocally(ctx context.Context, ids []int64) ([]int64, error)
 		// leases.
 		waiting, cancel := context.WithTimeout(ctx, lease.RenewalRetry)
 		defer cancel()
-		if l.Requests.awaitIndex(waiting, awaited) == nil {
+		if l.Reader.awaitIndex(waiting, awaited) == nil {
 			ttls, _, err = l.renewInTerm(ids, term)
 		}
 	}
@@ -65,8 +65,8 @@ func (l *Lessor) RenewLocally(ctx context.Context, ids []int64) ([]int64, error)
 func (l *Lessor) renewInTerm(ids []int64, term uint64) (ttls []int64, awaited uint64, err error) {
 	// The entries are read before the term is checked, because a later term discards them.
 	isPrimary := l.primaryTerm.Load() == term
-	unapplied := l.Unapplied.Since(l.Requests.applied.Load())
-	if !isPrimary || l.Requests.LeadingTerm() != term {
+	unapplied := l.Unapplied.Since(l.Reader.applied.Load())
+	if !isPrimary || l.Role.LeadingTerm() != term {
 		return nil, 0, lease.ErrNotPrimary
 	}
 
@@ -87,7 +87,7 @@ func (l *Lessor) confirmLeadership(ctx context.Context) error {
 	if l.Consensus.Status().SoleMember {
 		return nil
 	}
-	if _, err := l.Requests.requestReadIndex(ctx); err != nil {
+	if _, err := l.Reader.requestReadIndex(ctx); err != nil {
 		return fmt.Errorf("%w: %w", lease.ErrNotPrimary, err)
 	}
 	return nil
@@ -191,7 +191,7 @@ func (l *Lessor) sendForwards() {
 		// A request that gets no response within this timeout has lost its connection. Its callers
 		// retry on another one.
 		ctx, cancel := context.WithTimeout(context.Background(), 2*l.ElectionTimeout)
-		leading, end := l.Requests.whileLeading(ctx, r.to.changed)
+		leading, end := l.Role.whileLeading(ctx, r.to.changed)
 		r.ttls, r.err = l.Peers.Renew(leading, r.to.Member, r.ids)
 		end()
 		cancel()
@@ -219,7 +219,7 @@ func (l *Lessor) withLeader(
 	ctx context.Context, local func(context.Context) error, remote func(context.Context, leadership) error,
 ) error {
 	// Fast path on the leader. It saves the cost of a timeout, because local has its own.
-	if l.Requests.IsLeader() {
+	if l.Role.IsLeader() {
 		if err := local(ctx); !errors.Is(err, lease.ErrNotPrimary) {
 			return err
 		}
@@ -232,15 +232,15 @@ func (l *Lessor) withLeader(
 	for {
 		var err error
 		changed := l.Consensus.LeaderChanged()
-		switch leader, found := l.Requests.Leader(); {
-		case l.Requests.IsLeader():
+		switch leader, found := l.Role.Leader(); {
+		case l.Role.IsLeader():
 			err = local(ctx)
 			if !errors.Is(err, lease.ErrNotPrimary) {
 				return err
 			}
 		case found:
 			to := leadership{leader, changed}
-			leading, end := l.Requests.whileLeading(ctx, changed)
+			leading, end := l.Role.whileLeading(ctx, changed)
 			err = remote(leading, to)
 			end()
 			if err == nil || errors.Is(err, lease.ErrNotFound) {
@@ -257,7 +257,7 @@ func (l *Lessor) withLeader(
 		case <-changed:
 		case <-ctx.Done():
 			return l.leaderTimeoutError(ctx, err)
-		case <-l.Requests.Halted():
+		case <-l.Halted:
 			return consensus.ErrStopped
 		}
 	}
@@ -271,14 +271,14 @@ func (l *Lessor) leaderTimeoutError(ctx context.Context, err error) error {
 	case l.Consensus.Status().Lead == 0 && !errors.Is(ctx.Err(), context.Canceled):
 		return request.ErrNoLeader
 	}
-	return l.Requests.timeoutError(ctx)
+	return timeoutError(ctx)
 }
 
 // TimeToLive returns the remaining time and the keys of a lease. Error: lease.ErrNotFound, and
 // those of a request to the leader.
 func (l *Lessor) TimeToLive(ctx context.Context, id int64) (t lease.TimeToLive, err error) {
 	err = l.withLeader(ctx, func(ctx context.Context) error {
-		if err := l.Requests.AwaitCommitted(ctx); err != nil {
+		if err := l.Reader.AwaitCommitted(ctx); err != nil {
 			return err
 		}
 		t, err = l.TimeToLiveLocally(id)
@@ -298,4 +298,13 @@ func (l *Lessor) TimeToLiveLocally(id int64) (lease.TimeToLive, error) {
 		return lease.TimeToLive{}, err
 	}
 	return lease.TimeToLive{Remaining: left, Granted: granted, Keys: l.State.Leases().AttachedKeys(id)}, nil
+}
+
+// timeoutError returns the error of a request to the leader that has waited until ctx ended. Unlike
+// readContextError it returns ErrTimeout for the client's deadline too.
+func timeoutError(ctx context.Context) error {
+	if errors.Is(ctx.Err(), context.Canceled) {
+		return ctx.Err()
+	}
+	return request.ErrTimeout
 }

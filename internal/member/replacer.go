@@ -60,7 +60,7 @@ func (r *Replacer) Run(ctx context.Context) error {
 	Every(ctx, replaceCheckInterval, func(time.Time) {
 		// Followers call findBegun too, to keep lost and successor current.
 		begun := r.findBegun(r.appliedMembers())
-		if !r.Requests.IsLeader() {
+		if !r.Role.IsLeader() {
 			r.lostSince, r.matches, r.vacantSince = nil, nil, time.Time{}
 			return
 		}

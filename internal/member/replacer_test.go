@@ -58,7 +58,7 @@ func TestReplacerFindsBegun(t *testing.T) {
 // TestReplacerForgetsError: an error of one replacement is logged again in a later one.
 func TestReplacerForgetsError(t *testing.T) {
 	t.Parallel()
-	r := &Replacer{Operator: &Operator{Config: newIdleTracker(t).cfg}, logged: "no quorum"}
+	r := &Replacer{Operator: &Operator{Config: newIdleProposer(t).cfg}, logged: "no quorum"}
 	require.NoError(t, r.check(t.Context(), time.Now(), membership.Replacement{}))
 	require.Empty(t, r.logged)
 }

@@ -29,7 +29,9 @@ var ErrDowngrade = errors.New("invalid downgrade; server version is lower than d
 type VersionConfig struct {
 	Config
 	ServerVersion string // the version of this program, as "3.7.3"
-	Requests      *Tracker
+	Role          *Role
+	Proposer      *Proposer
+	Reader        *Reader
 	Lessor        *Lessor
 	Flusher       *Flusher
 
@@ -125,7 +127,7 @@ func (vm *VersionMonitor) Run(ctx context.Context) error {
 			return err
 		}
 
-		if vm.Requests.IsLeader() {
+		if vm.Role.IsLeader() {
 			vm.proposeClusterVersion(ctx)
 			vm.Lessor.UpdateAllDolmen(ctx, VersionInterval)
 		}
@@ -137,7 +139,7 @@ func (vm *VersionMonitor) Run(ctx context.Context) error {
 		case <-ticker.C:
 		case <-vm.membersChanged:
 		case <-downgrade:
-			if vm.Requests.IsLeader() {
+			if vm.Role.IsLeader() {
 				vm.endDowngrade(ctx)
 			}
 		}
@@ -245,7 +247,7 @@ func (vm *VersionMonitor) proposeClusterVersion(ctx context.Context) {
 // readMembers returns the current members. The read is linearizable, because a new leader may not
 // have applied the decisions of its predecessor yet.
 func (vm *VersionMonitor) readMembers(ctx context.Context) (*membership.View, error) {
-	v, err := vm.Requests.Read(ctx, true)
+	v, err := vm.Reader.Read(ctx, true)
 	if err != nil {
 		return nil, err
 	}
@@ -269,7 +271,7 @@ func (vm *VersionMonitor) endDowngrade(ctx context.Context) {
 // propose proposes a request and waits for it. If that fails, it logs the message failed, unless
 // the member is stopping.
 func (vm *VersionMonitor) propose(ctx context.Context, failed string, req *pb.InternalRaftRequest) {
-	res, err := vm.Requests.Propose(ctx, req)
+	res, err := vm.Proposer.Propose(ctx, req)
 	if err := errors.Join(err, res.Err); err != nil && ctx.Err() == nil && !errors.Is(err, consensus.ErrStopped) {
 		vm.Logger.Warn(failed, zap.Error(err))
 	}

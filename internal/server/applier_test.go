@@ -88,7 +88,7 @@ func TestLeaderWithHangingEngineHandsOver(t *testing.T) {
 	gates[at].hang()
 
 	// The leader never learns of this lease, so only another leader can end it.
-	_, err := healthy.Propose(t.Context(), grantRequest(7, 2))
+	_, err := healthy.requests.proposer.Propose(t.Context(), grantRequest(7, 2))
 	require.NoError(t, err)
 	require.Eventually(t, func() bool { return !healthy.state.Leases().Exists(7) }, 30*time.Second, 10*time.Millisecond)
 	require.Equal(t, 1, f.lines[at].FilterMessage(stalledApplierHandover).Len())
@@ -114,7 +114,7 @@ func TestLeasesWhileAllAppliersLag(t *testing.T) {
 	for _, r := range []*pb.InternalRaftRequest{
 		grantRequest(revoked, 600), grantRequest(kept, 4), grantRequest(abandoned, 6),
 	} {
-		_, err := leader.Propose(t.Context(), r)
+		_, err := leader.requests.proposer.Propose(t.Context(), r)
 		require.NoError(t, err)
 	}
 
@@ -126,7 +126,7 @@ func TestLeasesWhileAllAppliersLag(t *testing.T) {
 		{LeaseRevoke: &pb.LeaseRevokeRequest{ID: revoked}},
 		grantRequest(granted, 600),
 	} {
-		go func() { _, _ = follower.Propose(t.Context(), r) }() // it may time out
+		go func() { _, _ = follower.requests.proposer.Propose(t.Context(), r) }() // it may time out
 	}
 	require.Eventually(t, func() bool { return leader.cons.Status().Commit >= commit+2 }, fleetPatience,
 		time.Millisecond)

@@ -315,7 +315,7 @@ func (a *archiving) cutLog(index, term uint64, members *raftpb.ConfState, keep u
 }
 
 // IsLeader implements writer.Member.
-func (a *archiving) IsLeader() bool { return a.member.IsLeader() }
+func (a *archiving) IsLeader() bool { return a.member.requests.role.IsLeader() }
 
 // IsAlone implements writer.Member.
 func (a *archiving) IsAlone() bool { return len(a.member.otherMembers()) == 0 }
@@ -326,11 +326,14 @@ func (a *archiving) IsCorrupt() bool {
 }
 
 // AwaitCommitted implements writer.Member.
-func (a *archiving) AwaitCommitted(ctx context.Context) error { return a.member.ReadIndex(ctx) }
+func (a *archiving) AwaitCommitted(ctx context.Context) error {
+	return a.member.requests.reader.ReadIndex(ctx)
+}
 
 // AppendEntry implements writer.Member. It appends a request for the alarms, which changes nothing.
 func (a *archiving) AppendEntry(ctx context.Context) error {
-	return a.member.Commit(ctx, &pb.InternalRaftRequest{Alarm: &pb.AlarmRequest{Action: pb.AlarmRequest_GET}})
+	return a.member.requests.proposer.Commit(ctx,
+		&pb.InternalRaftRequest{Alarm: &pb.AlarmRequest{Action: pb.AlarmRequest_GET}})
 }
 
 // Snapshot implements writer.Member. It returns all data of the member for a full snapshot in the

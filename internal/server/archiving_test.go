@@ -81,7 +81,7 @@ func TestArchiving(t *testing.T) {
 			}
 			for n := range 50 {
 				key := fmt.Sprintf("key %d of round %d", n, round)
-				res, err := m.Propose(t.Context(), put(key, "v"))
+				res, err := m.requests.proposer.Propose(t.Context(), put(key, "v"))
 				require.NoError(t, err)
 				written[key] = res.Revision
 			}

@@ -26,7 +26,7 @@ func (m *Member) newDataChecker() *member.DataChecker {
 		PeerCount:        func() int { return len(m.otherMembers()) },
 		LocalHash:        m.localHash,
 		CompactionHashes: m.compactionHashes,
-		AwaitCommitted:   m.ReadIndex,
+		AwaitCommitted:   m.requests.reader.ReadIndex,
 		RaiseAlarm:       m.raiseCorruptAlarm,
 		FetchPeerHashes: func(ctx context.Context, revision int64) []member.PeerHash {
 			return m.peerClient.Hashes(ctx, m.otherMembers(), revision)
@@ -64,7 +64,7 @@ func (m *Member) raiseCorruptAlarm(ctx context.Context, member uint64) error {
 	if m.state.Alarms().IsRaised(member, alarm.Corrupt) {
 		return nil
 	}
-	return m.Commit(ctx, &pb.InternalRaftRequest{Alarm: &pb.AlarmRequest{
+	return m.requests.proposer.Commit(ctx, &pb.InternalRaftRequest{Alarm: &pb.AlarmRequest{
 		Action:   pb.AlarmRequest_ACTIVATE,
 		MemberID: member,
 		Alarm:    pb.AlarmType_CORRUPT,
@@ -126,7 +126,7 @@ func (m *Member) checkData(ctx context.Context) error {
 			check = checker.PeriodicCheck
 		}
 
-		if !m.IsLeader() {
+		if !m.requests.role.IsLeader() {
 			continue
 		}
 		if err := check(ctx); err != nil && ctx.Err() == nil {

@@ -116,14 +116,14 @@ func TestChecks(t *testing.T) {
 			tw := newTwin(t)
 			tw.join(t, m)
 			compactAt := func(revision int64) error {
-				res, err := m.Propose(t.Context(), put("k", "v"))
-				if err := errors.Join(err, res.Err, m.Compact(t.Context(), revision)); err != nil {
+				res, err := m.requests.proposer.Propose(t.Context(), put("k", "v"))
+				if err := errors.Join(err, res.Err, m.requests.proposer.Compact(t.Context(), revision)); err != nil {
 					return err
 				}
-				require.NoError(t, m.AwaitCompaction(t.Context(), revision))
+				require.NoError(t, m.requests.reader.AwaitCompaction(t.Context(), revision))
 				// At the compacted revision the other would answer with what it kept, which is of
 				// another compaction.
-				res, err = m.Propose(t.Context(), put("k", "w"))
+				res, err = m.requests.proposer.Propose(t.Context(), put("k", "w"))
 				return errors.Join(err, res.Err)
 			}
 			require.NoError(t, compactAt(2))
@@ -137,7 +137,7 @@ func TestChecks(t *testing.T) {
 			}
 			require.Eventually(t, func() bool { return len(alarms(m)) > 0 }, testPatience, time.Millisecond)
 			require.Equal(t, alarm.Corrupt, alarms(m)[0].Type)
-			res, err := m.Propose(t.Context(), put("k", "v"))
+			res, err := m.requests.proposer.Propose(t.Context(), put("k", "v"))
 			require.NoError(t, err)
 			require.Error(t, res.Err, "a corrupt cluster takes no writes")
 		})
@@ -192,7 +192,7 @@ func TestPeerHashes(t *testing.T) {
 	for range 9 {
 		propose(t, m, "k", "v")
 	}
-	require.NoError(t, m.Compact(t.Context(), 5))
+	require.NoError(t, m.requests.proposer.Compact(t.Context(), 5))
 	serve := func(text string, status int) string {
 		s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			w.WriteHeader(status)

@@ -159,7 +159,7 @@ func TestASecondVoterTakesTheQuorum(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		require.ErrorIs(t, o.MoveLeader(ctx, 7), request.ErrTransferTimeout)
-		for m.HasLeader() {
+		for m.requests.role.HasLeader() {
 			time.Sleep(cfg.ElectionTimeout)
 		}
 		matches, err := o.Matches(t.Context())
@@ -186,11 +186,11 @@ func TestWhatALeaderTookMayHappen(t *testing.T) {
 		m, _ := startWithPeers(t, cfg, d, &fakePeers{})
 		_, err := m.operator.Reconfigure(t.Context(), addition(membership.AddNode, 7, "http://b:1"))
 		require.NoError(t, err)
-		require.True(t, m.HasLeader())
-		_, err = m.Propose(t.Context(), put("k", "v"))
+		require.True(t, m.requests.role.HasLeader())
+		_, err = m.requests.proposer.Propose(t.Context(), put("k", "v"))
 		require.ErrorIs(t, err, request.ErrTimeout)
-		require.False(t, m.HasLeader())
-		_, err = m.Propose(t.Context(), put("k", "v"))
+		require.False(t, m.requests.role.HasLeader())
+		_, err = m.requests.proposer.Propose(t.Context(), put("k", "v"))
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		require.NoError(t, m.Stop(context.Background()))
 	})
@@ -264,7 +264,7 @@ func (m *Member) clusterVersion() string {
 }
 
 func (m *Member) setDowngrade(t *testing.T, target string) {
-	_, err := m.Propose(t.Context(), &pb.InternalRaftRequest{
+	_, err := m.requests.proposer.Propose(t.Context(), &pb.InternalRaftRequest{
 		DowngradeInfoSet: &membershippb.DowngradeInfoSetRequest{Enabled: target != "", Ver: target},
 	})
 	require.NoError(t, err)
@@ -354,7 +354,7 @@ func TestAFinishedDowngradeEnds(t *testing.T) {
 		require.Equal(t, "3.6.0", m.clusterVersion())
 
 		// A cluster that goes on without this member leaves it behind.
-		_, err := m.Propose(t.Context(),
+		_, err := m.requests.proposer.Propose(t.Context(),
 			&pb.InternalRaftRequest{ClusterVersionSet: &membershippb.ClusterVersionSetRequest{Ver: "3.8.0"}})
 		require.NoError(t, err)
 		<-m.Done()

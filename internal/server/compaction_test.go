@@ -60,7 +60,7 @@ func TestAutoCompaction(t *testing.T) {
 					line := fmt.Sprintf("%s auto %s compaction", word, tc.mode)
 					require.Len(t, lines.FilterMessage(line).All(), tc.times)
 				}
-				require.NoError(t, m.Compact(t.Context(), 1), "what is compacted already is fine")
+				require.NoError(t, m.requests.proposer.Compact(t.Context(), 1), "what is compacted already is fine")
 			})
 		})
 	}
@@ -190,7 +190,7 @@ func overwrite(tb testing.TB, m benched, revisions int) {
 						RequestPut: &pb.PutRequest{Key: benchKey((w*each+i)*benchPage + k), Value: value},
 					}})
 				}
-				if _, err := m.Propose(tb.Context(), &pb.InternalRaftRequest{Txn: txn}); err != nil {
+				if _, err := m.requests.proposer.Propose(tb.Context(), &pb.InternalRaftRequest{Txn: txn}); err != nil {
 					tb.Error(err)
 					return
 				}
@@ -235,11 +235,11 @@ func (b benched) loadWhileCompacting(tb testing.TB) (latencies, int) {
 	var compaction sync.WaitGroup
 	compaction.Go(func() {
 		defer cancel()
-		if err := b.Compact(tb.Context(), revision); err != nil {
+		if err := b.requests.proposer.Compact(tb.Context(), revision); err != nil {
 			tb.Error(err)
 			return
 		}
-		if err := b.AwaitCompaction(tb.Context(), revision); err != nil {
+		if err := b.requests.reader.AwaitCompaction(tb.Context(), revision); err != nil {
 			tb.Error(err)
 		}
 	})
@@ -271,7 +271,8 @@ func (b benched) load(tb testing.TB, ctx context.Context) latencies {
 			for n := i * 17; n == i*17 || ctx.Err() == nil; n += 31 { // at least once, also on a busy machine
 				start := time.Now()
 				if i < benchWriters {
-					if _, err := b.Propose(tb.Context(), put(string(benchKey(n)), "value")); err != nil {
+					if _, err := b.requests.proposer.Propose(tb.Context(),
+						put(string(benchKey(n)), "value")); err != nil {
 						tb.Error(err)
 						return
 					}

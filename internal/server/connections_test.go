@@ -61,7 +61,7 @@ func TestSilentPeerConnections(t *testing.T) {
 	failures := make(chan error)
 	for range 12 {
 		go func() {
-			_, err := leader.Propose(t.Context(), put("large", large))
+			_, err := leader.requests.proposer.Propose(t.Context(), put("large", large))
 			failures <- err
 		}()
 	}

@@ -186,7 +186,7 @@ func (c *client) run() {
 }
 
 func (c *client) propose(req *pb.InternalRaftRequest) (request.Result, error) {
-	res, err := c.member.Propose(context.Background(), req)
+	res, err := c.member.requests.proposer.Propose(context.Background(), req)
 	if err == nil && res.Err != nil {
 		c.ledger.try(func() { c.ledger.complain("%v was rejected: %v", req, res.Err) })
 		return res, res.Err
@@ -299,7 +299,7 @@ func (c *client) compact() error {
 	if to <= compacted {
 		return nil
 	}
-	res, err := c.member.Propose(context.Background(),
+	res, err := c.member.requests.proposer.Propose(context.Background(),
 		&pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: to}})
 	if err == nil && res.Err == nil { // another client's may have gone further
 		c.ledger.ack(func() { c.ledger.compacted = max(c.ledger.compacted, to) })

@@ -32,7 +32,7 @@ func (b currentBackup) Snapshot(ctx context.Context) (*snapshots.DatabaseFile, e
 		return b.Backup.Snapshot(ctx)
 	}
 
-	if err := m.AwaitIndex(ctx, committed); err != nil && ctx.Err() == nil {
+	if err := m.requests.reader.AwaitIndex(ctx, committed); err != nil && ctx.Err() == nil {
 		if advice := m.describeLag(committed); advice != "" {
 			return nil, status.Error(codes.FailedPrecondition, advice)
 		}

@@ -116,7 +116,7 @@ func (l *lagging) receive(m *raftpb.Message, file []byte) error {
 
 // value is what a serializable read finds.
 func (l *lagging) value(key string) string {
-	v, err := l.m.Read(l.t.Context(), false)
+	v, err := l.m.requests.reader.Read(l.t.Context(), false)
 	require.NoError(l.t, err)
 	defer v.Release()
 	res, err := v.KV.Range(mvcc.RangeOptions{Key: []byte(key)})

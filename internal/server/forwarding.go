@@ -42,7 +42,7 @@ func (m *Member) registerForwarding(mux *httpapi.Mux) {
 // cluster's CA.
 func (m *Member) progress(isVerified bool) member.Progress {
 	p := m.forwarder.Progress()
-	p.CanServe = p.CanServe && member.IsClosed(m.ready) && !member.IsClosed(m.Halted())
+	p.CanServe = p.CanServe && member.IsClosed(m.ready) && !member.IsClosed(m.requests.halted)
 	if refusal := m.frontend.executor.Refusal(isVerified); p.CanServe && refusal != "" {
 		p.CanServe, p.Refusal = false, refusal
 	}
@@ -51,4 +51,6 @@ func (m *Member) progress(isVerified bool) member.Progress {
 
 // forwardsToLeader reports whether a call that requires a leader reaches one through another
 // member.
-func (m *Member) forwardsToLeader() bool { return m.KnowsLeader() && m.forwarder.IsForwarding() }
+func (m *Member) forwardsToLeader() bool {
+	return m.requests.role.KnowsLeader() && m.forwarder.IsForwarding()
+}

@@ -181,7 +181,7 @@ func TestForwardedRights(t *testing.T) {
 	must(users.UserChangePassword(login("root"), &pb.AuthUserChangePasswordRequest{Name: "alice", Password: "new"}))
 	for _, m := range f.members {
 		if m != f.members[full] {
-			require.NoError(t, m.ReadIndex(ctx))
+			require.NoError(t, m.requests.reader.ReadIndex(ctx))
 		}
 	}
 	_, err = kv.Put(earlier, &pb.PutRequest{Key: []byte("mine")})

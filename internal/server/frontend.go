@@ -85,7 +85,8 @@ func (f *frontend) buildServers(m *Member) (err error) {
 		return err
 	}
 
-	services := etcdapi.New(m, m.lessor, m.operator, currentBackup{m.backups, m}, m.hub, etcdapi.Options{
+	served := &servedMember{requests: m.requests, status: m.Status}
+	services := etcdapi.New(served, m.lessor, m.operator, currentBackup{m.backups, m}, m.hub, etcdapi.Options{
 		Live:           m.live,
 		SnapshotChunk:  m.cfg.SnapshotChunkBytes,
 		ResponseBudget: m.responseBudget,
@@ -128,7 +129,7 @@ func (f *frontend) buildServers(m *Member) (err error) {
 		MovesWatches: m.forwarder.IsMovingWatches,
 		Logger:       f.lg,
 		Registry:     f.registry,
-		Membership:   m.Tracker,
+		Membership:   m.requests.role,
 		Unary:        unary,
 		Stream:       stream,
 	})
@@ -138,7 +139,7 @@ func (f *frontend) buildServers(m *Member) (err error) {
 
 	services.Register(f.rpc)
 	services.RegisterNonBlocking(f.rpc)
-	f.coordination = locks.New(f.lg, m.CommitAsRoot)
+	f.coordination = locks.New(f.lg, m.requests.proposer.CommitAsRoot)
 	services.Register(f.coordination)
 	f.coordination.Register(f.rpc)
 
@@ -323,8 +324,8 @@ func (f *frontend) buildHandlers(m *Member, services *etcdapi.Services) error {
 	h, err := httpapi.New(httpapi.Config{
 		HealthConfig: httpapi.HealthConfig{
 			Alarms:       m.alarms,
-			HasLeader:    m.KnowsLeader,
-			IsLearner:    m.IsLearner,
+			HasLeader:    m.requests.role.KnowsLeader,
+			IsLearner:    m.requests.role.IsLearner,
 			Probe:        m.probe,
 			ProbeTimeout: m.requestTimeout,
 			Checks:       m.healthChecks(),
@@ -332,7 +333,7 @@ func (f *frontend) buildHandlers(m *Member, services *etcdapi.Services) error {
 		AccessConfig: httpapi.AccessConfig{
 			CORS:                m.cfg.CORS,
 			HostWhitelist:       m.cfg.HostWhitelist,
-			NamesInCertificates: func() bool { return m.cfg.ClientTLS.ClientCertAuth && m.Users().Enabled() },
+			NamesInCertificates: func() bool { return m.cfg.ClientTLS.ClientCertAuth && m.state.Users().Enabled() },
 		},
 		Versions: m.reportedVersions,
 		Logger:   f.lg,
@@ -366,7 +367,9 @@ func (m *Member) metricSources(services *etcdapi.Services) metrics.Sources {
 		Config:        m.operator.Config,
 		FeatureGates:  &m.cfg.FeatureGates,
 		Memory:        m.memory,
-		Requests:      m.Tracker,
+		Role:          m.requests.role,
+		Proposer:      m.requests.proposer,
+		Quota:         m.requests.quota,
 		Applier:       m.applier,
 		Engine:        m.eng,
 		DatabaseSizes: m.databaseSizes,
@@ -423,7 +426,7 @@ func (m *Member) alarms() []alarm.Alarm { return m.state.Alarms().Alarms }
 // probe checks for the health pages whether a read of a client would succeed now. serializable has
 // the same meaning as in a Range request.
 func (m *Member) probe(ctx context.Context, serializable bool) error {
-	v, err := m.Read(ctx, !serializable)
+	v, err := m.requests.reader.Read(ctx, !serializable)
 	if err != nil {
 		return errors.New(etcdapi.ErrorText(err))
 	}

@@ -222,7 +222,8 @@ func TestDiskFillsDuringAStart(t *testing.T) {
 		f.crash(i)
 	}
 	f.open(0)
-	require.Eventually(t, func() bool { return f.members[0].PendingRequests() > 0 }, fleetPatience, time.Millisecond)
+	require.Eventually(t, func() bool { return f.members[0].requests.proposer.PendingRequests() > 0 },
+		fleetPatience, time.Millisecond)
 	f.left[0].Store(0)
 	require.Eventually(t, f.members[0].disks.IsHalted, fleetPatience, time.Millisecond)
 	f.open(1)
@@ -288,7 +289,7 @@ func TestRestartWithTwoFullDisks(t *testing.T) {
 	f.fill(c)
 	f.write(a, "c lacks this")
 	f.fill(b)
-	require.NoError(t, f.members[a].TryPropose(request.Proposal{
+	require.NoError(t, f.members[a].requests.proposer.TryPropose(request.Proposal{
 		Request: &pb.InternalRaftRequest{
 			Header: &pb.RequestHeader{},
 			Put:    &pb.PutRequest{Key: []byte("only a has this")},
@@ -306,10 +307,11 @@ func TestRestartWithTwoFullDisks(t *testing.T) {
 	}
 	f.open(a)
 	f.open(b)
-	require.Eventually(t, f.members[a].IsLeader, fleetPatience, time.Millisecond)
+	require.Eventually(t, f.members[a].requests.role.IsLeader, fleetPatience, time.Millisecond)
 	f.open(c)
 	for _, i := range []int{a, b} {
-		require.Eventually(t, func() bool { return f.members[i].ReadIndex(t.Context()) == nil }, fleetPatience,
+		require.Eventually(t, func() bool { return f.members[i].requests.reader.ReadIndex(t.Context()) == nil },
+			fleetPatience,
 			time.Millisecond)
 		require.EqualValues(t, 1, versionOf(t, f.members[i], "c lacks this"))
 	}

@@ -187,7 +187,7 @@ func TestGiveBackRefused(t *testing.T) {
 		}, datadir.ErrMismatch, "belongs to other data"},
 		"sealed": {func(t *testing.T, cfg *config.Config) {
 			m := serve(t, cfg)
-			_, err := m.Propose(t.Context(), &pb.InternalRaftRequest{
+			_, err := m.requests.proposer.Propose(t.Context(), &pb.InternalRaftRequest{
 				DowngradeInfoSet: &membershippb.DowngradeInfoSetRequest{Ver: membership.SealMark},
 			})
 			require.NoError(t, err)

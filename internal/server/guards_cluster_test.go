@@ -155,7 +155,7 @@ func (g *guarded) prepare(t *testing.T, beforeDeletion func()) map[string]string
 		tokens[user] = loginAs(t, m, user)
 	}
 	for _, m := range g.members {
-		v, err := m.Read(t.Context(), true) // it has all of that
+		v, err := m.requests.reader.Read(t.Context(), true) // it has all of that
 		require.NoError(t, err)
 		v.Release()
 	}

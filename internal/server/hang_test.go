@@ -107,7 +107,7 @@ func TestLeaderOnHangingDiskHandsOver(t *testing.T) {
 	gates[at].hang()
 	asked := make(chan error, 1)
 	go func() {
-		_, err := stuck.Propose(context.Background(), put("asked", "of it"))
+		_, err := stuck.requests.proposer.Propose(context.Background(), put("asked", "of it"))
 		asked <- err
 	}()
 	require.Eventually(t, func() bool {
@@ -188,7 +188,7 @@ func TestStuckEngineDoesNotHoldUpTheEnd(t *testing.T) {
 	require.NoError(t, err)
 	ready(t, m)
 	close(d.armed)
-	_, err = m.Propose(t.Context(), put("k", "v"))
+	_, err = m.requests.proposer.Propose(t.Context(), put("k", "v"))
 	require.Error(t, err)
 	select {
 	case <-m.Done():

@@ -236,7 +236,7 @@ func (m *Member) checkAudit() error {
 }
 
 func (m *Member) checkLeader() error {
-	if !m.KnowsLeader() {
+	if !m.requests.role.KnowsLeader() {
 		return errors.New(diagnosis.Describe(diagnosis.NoLeader, thisMember))
 	}
 	return nil

@@ -42,7 +42,7 @@ func TestHealthPaths(t *testing.T) {
 		}), name)
 	}
 	raise := &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 0xa, Alarm: pb.AlarmType(alarm.NoSpace)}
-	_, err = m.Propose(t.Context(), &pb.InternalRaftRequest{Alarm: raise})
+	_, err = m.requests.proposer.Propose(t.Context(), &pb.InternalRaftRequest{Alarm: raise})
 	require.NoError(t, err)
 	require.Equal(t, "[-]alarms failed: an alarm is raised, so writes are refused: NOSPACE of member a\n\n",
 		ask("/readyz/alarms"))

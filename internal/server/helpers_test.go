@@ -152,7 +152,7 @@ func versionOf(t *testing.T, m *Member, key string) int64 {
 // read returns a key-value, zero if there is none.
 func read(t *testing.T, m *Member, key string) mvcc.KeyValue {
 	t.Helper()
-	v, err := m.Read(t.Context(), true)
+	v, err := m.requests.reader.Read(t.Context(), true)
 	require.NoError(t, err)
 	defer v.Release()
 	res, err := v.KV.Range(mvcc.RangeOptions{Key: []byte(key)})
@@ -177,19 +177,20 @@ func startMember(t *testing.T, cfg *config.Config, d disk) *Member {
 // grant makes a lease with a key of its name.
 func grant(t *testing.T, m *Member, id, ttl int64) {
 	t.Helper()
-	res, err := m.Propose(t.Context(), &pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: id, TTL: ttl}})
+	res, err := m.requests.proposer.Propose(t.Context(),
+		&pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: id, TTL: ttl}})
 	require.NoError(t, err)
 	require.NoError(t, res.Err)
 	req := put("k", "v")
 	req.Put.Lease = id
-	res, err = m.Propose(t.Context(), req)
+	res, err = m.requests.proposer.Propose(t.Context(), req)
 	require.NoError(t, err)
 	require.NoError(t, res.Err)
 }
 
 func propose(t *testing.T, m *Member, key, value string) {
 	t.Helper()
-	res, err := m.Propose(t.Context(), put(key, value))
+	res, err := m.requests.proposer.Propose(t.Context(), put(key, value))
 	require.NoError(t, err)
 	require.NoError(t, res.Err)
 }

@@ -202,7 +202,7 @@ func TestLeaderWithoutAQuorumRevokesNoLease(t *testing.T) {
 		_, err := m.operator.Reconfigure(t.Context(), addition(membership.AddNode, 2, "http://a:1"))
 		require.NoError(t, err)
 		time.Sleep(5 * time.Second)
-		require.True(t, m.IsLeader())
+		require.True(t, m.requests.role.IsLeader())
 		require.Negative(t, left(t, m, 7))
 		require.Zero(t, metric(t, m, "etcd_debugging_server_lease_expired_total"))
 		stop(t, m)
@@ -242,7 +242,7 @@ func TestTimeToLiveOfALeaseThatIsNotApplied(t *testing.T) {
 		gate := make(chan struct{})
 		d.gate.Store(&gate)
 		go func() {
-			_, _ = m.Propose(context.Background(),
+			_, _ = m.requests.proposer.Propose(context.Background(),
 				&pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: 7, TTL: 60}})
 		}()
 		synctest.Wait()
@@ -309,12 +309,12 @@ func TestStalledClientCostsNoLease(t *testing.T) {
 
 	const leases = 1200 // more than one entry of the log takes
 	for id := range int64(leases) {
-		_, err := m.Propose(t.Context(),
+		_, err := m.requests.proposer.Propose(t.Context(),
 			&pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: id + 1, TTL: 1000}})
 		require.NoError(t, err)
 	}
 	for _, key := range []string{"a", "b", "c", "d"} {
-		_, err := m.Propose(t.Context(),
+		_, err := m.requests.proposer.Propose(t.Context(),
 			&pb.InternalRaftRequest{Put: &pb.PutRequest{Key: []byte(key), Value: make([]byte, 1<<20)}})
 		require.NoError(t, err)
 	}

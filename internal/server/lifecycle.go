@@ -165,7 +165,7 @@ func (m *Member) shutdown(failed bool) {
 	timeout := m.requestTimeout
 	if failed {
 		timeout = failedStopTimeout
-		m.Halt() // ends all waiting requests
+		m.requests.halt() // ends all waiting requests
 	} else {
 		m.lessor.CheckpointAll()
 		m.operator.ResignLeadership()
@@ -178,10 +178,10 @@ func (m *Member) shutdown(failed bool) {
 	}
 
 	if !failed {
-		if m.IsLeader() {
+		if m.requests.role.IsLeader() {
 			m.operator.ResignLeadership() // the first attempt has failed, or this member was elected again
 		}
-		m.Halt()
+		m.requests.halt()
 	}
 
 	if failed {

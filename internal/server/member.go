@@ -42,7 +42,6 @@ import (
 
 // Member is a running member.
 type Member struct {
-	*member.Tracker
 	*lifecycle
 	settings
 	origin
@@ -51,9 +50,10 @@ type Member struct {
 	serving
 	monitors
 
-	cons    *consensus.Node
-	applier *member.Applier
-	lessor  *member.Lessor
+	cons     *consensus.Node
+	requests *requests
+	applier  *member.Applier
+	lessor   *member.Lessor
 
 	// unappliedLeases is written by consensus and read by the lessor.
 	unappliedLeases member.UnappliedLeases
@@ -382,7 +382,7 @@ func (m *Member) buildParts() (err error) {
 	m.clients = &limit.Clients{}
 	m.leaseOwners = etcdapi.NewLeaseOwners(m.state, m.requestTimeout)
 
-	shared := member.Config{
+	m.requests = newRequests(member.Config{
 		Logger:          m.lg,
 		Live:            m.live,
 		ClusterID:       m.id.Cluster,
@@ -393,21 +393,25 @@ func (m *Member) buildParts() (err error) {
 		Disks:           m.disks,
 		RequestTimeout:  m.requestTimeout,
 		ElectionTimeout: m.cfg.ElectionTimeout,
-	}
-	m.Tracker = member.NewTracker(shared, m.metrics.RecordProposal)
+	}, m.metrics)
+	shared := m.requests.config
 	m.forwarder = m.newForwarder(shared)
 	m.defragmenter = member.NewDefragmenter(m.lg, m.eng)
 	m.history = newRevisionHistory(m)
 
 	m.operator = &member.Operator{
 		Config:            shared,
-		Requests:          m.Tracker,
+		Role:              m.requests.role,
+		Proposer:          m.requests.proposer,
+		Reader:            m.requests.reader,
 		HeartbeatInterval: m.cfg.HeartbeatInterval,
 		Defragmenter:      m.defragmenter,
 	}
 	m.lessor = member.NewLessor(member.LessorConfig{
 		Config:        shared,
-		Requests:      m.Tracker,
+		Role:          m.requests.role,
+		Proposer:      m.requests.proposer,
+		Reader:        m.requests.reader,
 		CheckInterval: m.cfg.LeaseCheckInterval,
 		Stopping:      m.stopping,
 		OnRenewed:     m.metrics.Leases.Renewed,
@@ -434,12 +438,14 @@ func (m *Member) buildParts() (err error) {
 		Difference:   m.peerClient.ClockDifference,
 		Backup:       m.archiving.clock,
 		ReadTarget:   m.archiving.readTargetClock,
-		HasLeader:    m.KnowsLeader,
+		HasLeader:    m.requests.role.KnowsLeader,
 	})
 	m.versions, err = member.NewVersionMonitor(member.VersionConfig{
 		Config:                 shared,
 		ServerVersion:          serverVersion,
-		Requests:               m.Tracker,
+		Role:                   m.requests.role,
+		Proposer:               m.requests.proposer,
+		Reader:                 m.requests.reader,
 		Lessor:                 m.lessor,
 		Flusher:                m.flusher,
 		DowngradeCheckInterval: m.cfg.DowngradeCheckTime,
@@ -469,8 +475,8 @@ func (m *Member) startParts() {
 	m.startPart(&m.background, "watch", m.hub.Run)
 	m.startPart(&m.background, "slow readers", m.endSlowResponses)
 	m.startPart(&m.background, "flush", m.flusher.Run)
-	m.startPart(&m.background, "late requests", m.RunTimeouts)
-	m.startPart(&m.background, "reads that wait", m.RunReads)
+	m.startPart(&m.background, "late requests", m.requests.runTimeouts)
+	m.startPart(&m.background, "reads that wait", m.requests.reader.Run)
 	if m.keyIndex != nil {
 		m.startPart(&m.background, "key index", m.keyIndex.Run)
 	}
@@ -503,10 +509,11 @@ func (m *Member) startParts() {
 	m.startPart(&m.background, "tokens", m.users.maintainTokens)
 	m.startPart(&m.background, "compaction hash", m.applier.RunHasher)
 	m.startPart(&m.background, "auto compaction", func(ctx context.Context) error {
-		return m.RunAutoCompaction(ctx, m.cfg)
+		c := member.AutoCompactor{Config: m.requests.config, Role: m.requests.role, Proposer: m.requests.proposer}
+		return c.Run(ctx, m.cfg)
 	})
 	m.startPart(&m.background, "corruption checks", m.checkData)
-	m.startPart(&m.background, "quota", m.RunQuota)
+	m.startPart(&m.background, "quota", m.requests.quota.Run)
 	m.startPart(&m.background, "free space", m.disks.Run)
 	m.startPart(&m.background, "reports of free space", m.disks.RunReports)
 	m.startPart(&m.background, "health", m.health.run)
@@ -553,7 +560,7 @@ func (m *Member) Status() request.MemberStatus {
 		StorageVersion:   m.versions.StorageVersion(),
 		DiskBytes:        total,
 		LiveBytes:        inUse,
-		QuotaBytes:       m.QuotaBytes(),
+		QuotaBytes:       m.requests.quota.Limit(),
 		Leader:           st.Lead,
 		RaftIndex:        st.Commit,
 		RaftApplied:      v.Applied.Index,

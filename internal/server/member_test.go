@@ -126,7 +126,8 @@ func TestFailures(t *testing.T) {
 			for i := range 4 {
 				clients.Go(func() {
 					for n := 0; ; n++ {
-						if _, err := m.Propose(context.Background(), put(fmt.Sprint(i), fmt.Sprint(n))); err != nil {
+						if _, err := m.requests.proposer.Propose(context.Background(),
+							put(fmt.Sprint(i), fmt.Sprint(n))); err != nil {
 							if !errors.Is(err, consensus.ErrStopped) {
 								t.Errorf("a request ends with %v", err)
 							}
@@ -180,10 +181,11 @@ func TestStopUnderLoad(t *testing.T) {
 			for i := range acked {
 				clients.Go(func() {
 					for n := int64(1); ; n++ {
-						_, err := m.Propose(context.Background(), put(fmt.Sprint("k", i), fmt.Sprint(n)))
+						_, err := m.requests.proposer.Propose(context.Background(),
+							put(fmt.Sprint("k", i), fmt.Sprint(n)))
 						if err == nil {
 							acked[i].Store(n)
-							err = m.ReadIndex(context.Background())
+							err = m.requests.reader.ReadIndex(context.Background())
 						}
 						if i == 0 && n == 20 {
 							close(enough)
@@ -200,7 +202,7 @@ func TestStopUnderLoad(t *testing.T) {
 			<-enough
 			stop(t, m)
 			clients.Wait()
-			_, err := m.Propose(context.Background(), put("k", "v"))
+			_, err := m.requests.proposer.Propose(context.Background(), put("k", "v"))
 			require.ErrorIs(t, err, consensus.ErrStopped)
 			noGoroutines(t)
 
@@ -234,14 +236,14 @@ func TestDeadlines(t *testing.T) {
 		m, err := openOn(t, quietConfig(t, config.EngineMemory), zap.NewNop(), d)
 		require.NoError(t, err)
 		start := time.Now()
-		_, err = m.Propose(t.Context(), put("k", "v"))
+		_, err = m.requests.proposer.Propose(t.Context(), put("k", "v"))
 		require.ErrorIs(t, err, context.DeadlineExceeded, "without a leader")
 		require.InDelta(t, m.requestTimeout, time.Since(start), float64(100*time.Millisecond))
-		_, err = m.Read(t.Context(), true)
+		_, err = m.requests.reader.Read(t.Context(), true)
 		require.ErrorIs(t, err, request.ErrTimeout)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		_, err = m.Propose(ctx, put("withdrawn", "v"))
+		_, err = m.requests.proposer.Propose(ctx, put("withdrawn", "v"))
 		require.ErrorIs(t, err, context.DeadlineExceeded, "without a leader")
 		close(d.gate)
 		<-m.Ready()
@@ -250,20 +252,20 @@ func TestDeadlines(t *testing.T) {
 		synctest.Wait()
 		d.gate = make(chan struct{}) // no goroutine is in Append
 		start = time.Now()
-		_, err = m.Propose(t.Context(), put("k", "v"))
+		_, err = m.requests.proposer.Propose(t.Context(), put("k", "v"))
 		require.ErrorIs(t, err, request.ErrTimeout, "with a leader")
 		require.InDelta(t, m.requestTimeout, time.Since(start), float64(100*time.Millisecond))
 		ctx, cancel = context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		_, err = m.Propose(ctx, put("k", "v"))
+		_, err = m.requests.proposer.Propose(ctx, put("k", "v"))
 		require.ErrorIs(t, err, request.ErrTimeout)
 		ctx, cancel = context.WithCancel(t.Context())
 		time.AfterFunc(time.Second, cancel)
-		_, err = m.Propose(ctx, put("k", "v"))
+		_, err = m.requests.proposer.Propose(ctx, put("k", "v"))
 		require.ErrorIs(t, err, request.ErrCanceled)
-		_, err = m.Propose(t.Context(), put("k", strings.Repeat("v", int(m.cfg.MaxRequestBytes))))
+		_, err = m.requests.proposer.Propose(t.Context(), put("k", strings.Repeat("v", int(m.cfg.MaxRequestBytes))))
 		require.ErrorIs(t, err, request.ErrTooLarge)
-		require.Zero(t, m.PendingRequests())
+		require.Zero(t, m.requests.proposer.PendingRequests())
 		close(d.gate)
 		require.NoError(t, m.Stop(context.Background()))
 	})
@@ -277,14 +279,15 @@ func TestCompactionGoesOn(t *testing.T) {
 	for n := range 100 {
 		propose(t, m, fmt.Sprint("k", n%5), "v")
 	}
-	res, err := m.Propose(t.Context(), &pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: 90}})
+	res, err := m.requests.proposer.Propose(t.Context(),
+		&pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: 90}})
 	require.NoError(t, err)
 	require.NoError(t, res.Err)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	require.ErrorIs(t, m.AwaitCompaction(ctx, 90), context.Canceled)
+	require.ErrorIs(t, m.requests.reader.AwaitCompaction(ctx, 90), context.Canceled)
 	waiting := make(chan error, 1)
-	go func() { waiting <- m.AwaitCompaction(context.Background(), 90) }()
+	go func() { waiting <- m.requests.reader.AwaitCompaction(context.Background(), 90) }()
 	stop(t, m)
 	require.ErrorIs(t, <-waiting, consensus.ErrStopped)
 	require.Less(t, m.state.FinishedCompaction(), int64(90))
@@ -293,8 +296,8 @@ func TestCompactionGoesOn(t *testing.T) {
 	core, lines := observer.New(zapcore.InfoLevel)
 	m, err = Open(t.Context(), cfg, zap.New(core))
 	require.NoError(t, err)
-	require.NoError(t, m.AwaitCompaction(t.Context(), 90))
-	require.NoError(t, m.AwaitCompaction(t.Context(), 0), "it is done")
+	require.NoError(t, m.requests.reader.AwaitCompaction(t.Context(), 90))
+	require.NoError(t, m.requests.reader.AwaitCompaction(t.Context(), 0), "it is done")
 	ready(t, m)
 	hashes := func() []mvcc.Hash { return m.compactionHashes() }
 	require.Empty(t, hashes(), "others may have carried it out otherwise")
@@ -302,8 +305,8 @@ func TestCompactionGoesOn(t *testing.T) {
 		"previous compaction was interrupted, skip storing compaction hash value"} {
 		require.Len(t, lines.FilterMessage(line).All(), 1, line)
 	}
-	require.NoError(t, m.Compact(t.Context(), 95))
-	require.NoError(t, m.AwaitCompaction(t.Context(), 95))
+	require.NoError(t, m.requests.proposer.Compact(t.Context(), 95))
+	require.NoError(t, m.requests.reader.AwaitCompaction(t.Context(), 95))
 	require.Len(t, hashes(), 1)
 	require.EqualValues(t, 95, hashes()[0].Revision)
 	require.EqualValues(t, 90, hashes()[0].Compacted)

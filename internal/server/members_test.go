@@ -178,7 +178,7 @@ func (f *fleet) leader() (at int) {
 func (f *fleet) put(i int, key, value string) {
 	f.t.Helper()
 	require.Eventually(f.t, func() bool {
-		res, err := f.members[i].Propose(f.t.Context(), put(key, value))
+		res, err := f.members[i].requests.proposer.Propose(f.t.Context(), put(key, value))
 		return err == nil && res.Err == nil
 	}, fleetPatience, 10*time.Millisecond)
 }
@@ -188,7 +188,7 @@ func (f *fleet) require(key, value string) {
 	f.t.Helper()
 	f.running(func(i int, m *Member) {
 		require.Eventually(f.t, func() bool {
-			v, err := m.Read(f.t.Context(), true)
+			v, err := m.requests.reader.Read(f.t.Context(), true)
 			if err == nil {
 				v.Release()
 			}
@@ -349,7 +349,7 @@ func TestLearner(t *testing.T) {
 	f := newFleet(t, config.EngineMemory, 3)
 	at := f.add(config.EngineMemory, membership.AddLearnerNode)
 	f.awaitReady(at)
-	require.True(t, f.members[at].IsLearner())
+	require.True(t, f.members[at].requests.role.IsLearner())
 	f.put(0, "k", "v")
 	leader := f.leader()
 	via := f.members[(leader+1)%3].operator
@@ -357,7 +357,8 @@ func TestLearner(t *testing.T) {
 		members, err := via.PromoteByLeader(t.Context(), f.members[at].id.Member, auth.ForwardedCaller{})
 		return err == nil && len(members) == 4
 	}, fleetPatience, 100*time.Millisecond)
-	require.Eventually(t, func() bool { return !f.members[at].IsLearner() }, fleetPatience, 10*time.Millisecond)
+	require.Eventually(t, func() bool { return !f.members[at].requests.role.IsLearner() }, fleetPatience,
+		10*time.Millisecond)
 	require.Eventually(t, func() bool { // while it is a little behind, that is said first, as etcd does
 		_, err := via.PromoteByLeader(t.Context(), f.members[at].id.Member, auth.ForwardedCaller{})
 		return errors.Is(err, rpctypes.ErrGRPCMemberNotLearner)
@@ -477,9 +478,9 @@ func TestFiveMembers(t *testing.T) {
 		require.Eventually(t, func() bool { return m.cons.Status().Lead == 0 }, fleetPatience, 10*time.Millisecond)
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 		defer cancel()
-		_, err := m.Propose(ctx, put("k", "lost"))
+		_, err := m.requests.proposer.Propose(ctx, put("k", "lost"))
 		require.Equal(t, context.DeadlineExceeded, err)
-		v, err := m.Read(t.Context(), false)
+		v, err := m.requests.reader.Read(t.Context(), false)
 		require.NoError(t, err)
 		v.Release()
 	})

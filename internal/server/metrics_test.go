@@ -89,7 +89,7 @@ func TestRevisionTimes(t *testing.T) {
 		cfg, d := quietConfig(t, config.EngineMemory), newCrashDisk(config.EngineMemory)
 		m := startMember(t, cfg, d)
 		synctest.Wait() // the member takes the first sample at once, so that the first write has a time
-		res, err := m.Propose(t.Context(), put("a", "1"))
+		res, err := m.requests.proposer.Propose(t.Context(), put("a", "1"))
 		require.NoError(t, err)
 		require.NotNil(t, res)
 		m.history.sample(t.Context(), 0)

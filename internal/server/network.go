@@ -192,7 +192,7 @@ func (n *network) watchRemoval(ctx context.Context) error {
 
 	// Waiting requests would time out, because the other members refuse the messages of this one.
 	// Halt ends them with an error after which clients use another member.
-	n.m.Halt()
+	n.m.requests.halt()
 	select {
 	case <-time.After(delay):
 	case <-ctx.Done():
@@ -249,7 +249,7 @@ func (m *Member) peerHandler(mux *httpapi.Mux, services *etcdapi.Services) http.
 		IsRunning:         m.started.Load,
 		Members:           m.knownMembers,
 		HashKV:            m.hashKV,
-		AwaitCommitted:    m.AwaitCommitted,
+		AwaitCommitted:    m.requests.reader.AwaitCommitted,
 		Renew:             m.renewForMember,
 		TimeToLive:        m.lessor.TimeToLiveLocally,
 		Downgrading:       m.isDowngrading,
@@ -358,7 +358,7 @@ func (m *Member) renewForMember(ctx context.Context, ids []int64) (ttls []int64,
 
 // isDowngrading reports whether the cluster is being downgraded to an earlier version.
 func (m *Member) isDowngrading(ctx context.Context) (bool, error) {
-	v, err := m.Read(ctx, true)
+	v, err := m.requests.reader.Read(ctx, true)
 	if err != nil {
 		return false, err
 	}

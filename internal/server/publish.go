@@ -57,7 +57,7 @@ func (m *Member) publishAttributes(ctx context.Context) error {
 	// The attributes are proposed even if the state already has them. After a restart, the log may
 	// have later entries with other attributes, which are not applied yet.
 	for {
-		res, err := m.Propose(ctx, request())
+		res, err := m.requests.proposer.Propose(ctx, request())
 		if err == nil && res.Err == nil && published() {
 			break
 		}
@@ -114,7 +114,7 @@ func (m *Member) awaitMembership(ctx context.Context) bool {
 // data. In the second case err says so. task names the caller's purpose in log lines.
 func (m *Member) endFirstRun(ctx context.Context, task string) (ended bool, err error) {
 	for m.firstRun != nil {
-		v, err := m.Read(ctx, true)
+		v, err := m.requests.reader.Read(ctx, true)
 		if err == nil {
 			self, _ := v.Members.Member(m.id.Member)
 			v.Release()

@@ -28,7 +28,7 @@ import (
 
 // admitted does what a service does with a request that writes.
 func admitted(m *Member, req *pb.InternalRaftRequest) error {
-	if err := m.Admit(context.Background(), req); err != nil {
+	if err := m.requests.quota.Admit(context.Background(), req); err != nil {
 		return err
 	}
 	return proposed(m, req)
@@ -36,7 +36,7 @@ func admitted(m *Member, req *pb.InternalRaftRequest) error {
 
 // proposed does what a member does with a request that another has admitted.
 func proposed(m *Member, req *pb.InternalRaftRequest) error {
-	res, err := m.Propose(context.Background(), req)
+	res, err := m.requests.proposer.Propose(context.Background(), req)
 	return errors.Join(err, res.Err)
 }
 
@@ -44,7 +44,7 @@ func alarms(m *Member) []alarm.Alarm { return m.state.Alarms().Alarms }
 
 func disarm(t *testing.T, m *Member) {
 	t.Helper()
-	require.NoError(t, m.Commit(t.Context(), &pb.InternalRaftRequest{Alarm: &pb.AlarmRequest{
+	require.NoError(t, m.requests.proposer.Commit(t.Context(), &pb.InternalRaftRequest{Alarm: &pb.AlarmRequest{
 		Action: pb.AlarmRequest_DEACTIVATE, MemberID: m.id.Member, Alarm: pb.AlarmType_NOSPACE,
 	}}))
 	require.Empty(t, alarms(m))
@@ -108,7 +108,7 @@ func TestQuota(t *testing.T) {
 			current, _ := m.state.Revisions()
 			require.NoError(t,
 				admitted(m, &pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: current}}))
-			require.NoError(t, m.AwaitCompaction(t.Context(), current))
+			require.NoError(t, m.requests.reader.AwaitCompaction(t.Context(), current))
 			require.ErrorIs(t, admitted(m, put("a", "")), state.ErrNoSpace, "an alarm must be disarmed")
 			disarm(t, m)
 			require.NoError(t, admitted(m, put("a", "")))
@@ -129,14 +129,14 @@ func TestAppliedOverQuota(t *testing.T) {
 	cfg.QuotaBackendBytes = 8 << 10
 	m := serve(t, cfg)
 	defer stop(t, m)
-	res, err := m.Propose(t.Context(), put("a", strings.Repeat("x", 9000)))
+	res, err := m.requests.proposer.Propose(t.Context(), put("a", strings.Repeat("x", 9000)))
 	require.NoError(t, err)
 	require.ErrorIs(t, res.Err, state.ErrNoSpace)
 	require.Len(t, alarms(m), 1, "who hears of it finds the alarm")
 	require.EqualValues(t, 1, versionOf(t, m, "a"), "it was applied")
 
 	disarm(t, m)
-	m.ProposeAsLeader(put("a", "y"), m.LeadingTerm(), nil)
+	m.requests.proposer.ProposeAsLeader(put("a", "y"), m.requests.role.LeadingTerm(), nil)
 	require.Eventually(t, func() bool { return len(alarms(m)) == 1 }, testPatience, time.Millisecond)
 	require.EqualValues(t, 2, versionOf(t, m, "a"))
 }
@@ -154,14 +154,14 @@ func TestQuotaAfterCrash(t *testing.T) {
 		require.NoError(t, proposed(m, &pb.InternalRaftRequest{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("a")}}))
 		current, _ := m.state.Revisions()
 		require.NoError(t, proposed(m, &pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: current}}))
-		require.NoError(t, m.AwaitCompaction(t.Context(), current))
+		require.NoError(t, m.requests.reader.AwaitCompaction(t.Context(), current))
 		disarm(t, m)
 		require.NoError(t, admitted(m, put("c", "")))
 		after := d.crash(rand.New(rand.NewPCG(1, 1)), 0)
 		stop(t, m)
 
 		m = startMember(t, cfg, after)
-		require.NoError(t, m.AwaitCompaction(t.Context(), current))
+		require.NoError(t, m.requests.reader.AwaitCompaction(t.Context(), current))
 		synctest.Wait()
 		require.EqualValues(t, 1, versionOf(t, m, "c"), "the log is replayed")
 		require.Empty(t, alarms(m))
@@ -223,7 +223,7 @@ func TestDiskFills(t *testing.T) {
 	defer stop(t, m)
 	require.ErrorIs(t, admitted(m, put("a", "1")), state.ErrNoSpace)
 	require.NoError(t, admitted(m, &pb.InternalRaftRequest{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("a")}}))
-	require.NoError(t, m.ReadIndex(t.Context()))
+	require.NoError(t, m.requests.reader.ReadIndex(t.Context()))
 	require.Empty(t, alarms(m))
 	d.left.Store(reserve)
 	awaitRefusal(t, m, false)

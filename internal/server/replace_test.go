@@ -77,7 +77,7 @@ func TestReplacementEndsWithSnapshot(t *testing.T) {
 	lost, leader := (at+1)%3, f.members[at]
 	setAlarm := func(action pb.AlarmRequest_AlarmAction) {
 		t.Helper()
-		require.NoError(t, leader.Commit(t.Context(),
+		require.NoError(t, leader.requests.proposer.Commit(t.Context(),
 			&pb.InternalRaftRequest{Alarm: &pb.AlarmRequest{Action: action, Alarm: pb.AlarmType_CORRUPT}}))
 	}
 	healthy := f.members[(at+2)%3].id.Member

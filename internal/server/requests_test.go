@@ -43,21 +43,21 @@ func TestTryPropose(t *testing.T) {
 	write := func(value int) error {
 		req := put("k", string(make([]byte, value)))
 		req.Header = &pb.RequestHeader{}
-		if err := m.Admit(onReader, req); err != nil {
+		if err := m.requests.quota.Admit(onReader, req); err != nil {
 			return err
 		}
-		return m.TryPropose(request.Proposal{Request: req, Receiver: ended})
+		return m.requests.proposer.TryPropose(request.Proposal{Request: req, Receiver: ended})
 	}
 	begun := time.Now()
 	require.NoError(t, write(10))
 	got := <-ended
 	require.NoError(t, errors.Join(got.err, got.result.Err))
-	s, took := m.WriteStages(got.result.Index, begun), time.Since(begun)
+	s, took := m.requests.proposer.WriteStages(got.result.Index, begun), time.Since(begun)
 	require.Positive(t, s.Queue)
 	require.Positive(t, s.Fsync)
 	require.Positive(t, s.Apply)
 	require.LessOrEqual(t, s.Queue+s.Fsync+s.Raft+s.Apply, took)
-	require.Positive(t, m.WriteStages(0, begun).Raft, "a request that is not decided")
+	require.Positive(t, m.requests.proposer.WriteStages(0, begun).Raft, "a request that is not decided")
 	require.EqualValues(t, 2, got.result.Revision)
 	require.ErrorIs(t, write(m.live.Load().MaxRequestBytes), request.ErrTooLarge)
 	d.left.Store(0)

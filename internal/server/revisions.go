@@ -188,7 +188,7 @@ func (r *revisionHistory) readRevision(
 	// limits this uncertainty.
 	ctx, cancel := context.WithTimeout(ctx, revisionTimeInterval)
 	defer cancel()
-	v, err := r.member.Read(ctx, true)
+	v, err := r.member.requests.reader.Read(ctx, true)
 	if err != nil {
 		return 0, false
 	}

@@ -30,7 +30,7 @@ import (
 
 func (f *fleet) compact(i int, revision int64) {
 	f.t.Helper()
-	res, err := f.members[i].Propose(f.t.Context(),
+	res, err := f.members[i].requests.proposer.Propose(f.t.Context(),
 		&pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: revision}})
 	require.NoError(f.t, err)
 	require.NoError(f.t, res.Err)
@@ -96,7 +96,7 @@ func TestReadsWhileASnapshotTakesThePlace(t *testing.T) {
 	// The compaction of the state before is forgotten, that of the new one is taken up.
 	removed, stop := context.WithTimeout(t.Context(), fleetPatience)
 	defer stop()
-	require.NoError(t, l.m.AwaitCompaction(removed, 120))
+	require.NoError(t, l.m.requests.reader.AwaitCompaction(removed, 120))
 	require.Equal(t, after.kv, hashes(t, l.m).kv)
 }
 
@@ -238,7 +238,7 @@ func (r *readers) backup() (sums, error) {
 func TestSnapshotOfAnOlderTerm(t *testing.T) {
 	f := newFleet(t, config.EnginePebble, 1)
 	m := f.members[f.leader()]
-	term := m.LeadingTerm()
+	term := m.requests.role.LeadingTerm()
 	require.NotZero(t, term)
 	m.network.SendSnapshot(&raftpb.Message{Type: raftpb.MsgSnap.Enum(), To: new(uint64(7)), Term: new(term - 1)})
 	require.Eventually(t, func() bool {

@@ -95,13 +95,14 @@ func openForStalls(t *testing.T, transport string, separate bool) *Member {
 	t.Cleanup(func() { stop(t, m) })
 	ready(t, m)
 	for i := range stalledValues {
-		_, err := m.Propose(t.Context(), put(fmt.Sprintf("k%02d", i), string(make([]byte, stalledValueBytes))))
+		_, err := m.requests.proposer.Propose(t.Context(),
+			put(fmt.Sprintf("k%02d", i), string(make([]byte, stalledValueBytes))))
 		require.NoError(t, err)
 	}
-	_, err = m.Propose(t.Context(),
+	_, err = m.requests.proposer.Propose(t.Context(),
 		&pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: stalledLease, TTL: 600}})
 	require.NoError(t, err)
-	_, err = m.Propose(t.Context(),
+	_, err = m.requests.proposer.Propose(t.Context(),
 		&pb.InternalRaftRequest{Put: &pb.PutRequest{Key: make([]byte, 200<<10), Lease: stalledLease}})
 	require.NoError(t, err)
 	return m
@@ -113,7 +114,8 @@ func (w *stallingWay) try(ctx context.Context, m *Member) error {
 	ctx, cancel := context.WithTimeout(ctx, testPatience)
 	defer cancel()
 	for _, size := range []int{5 << 10, 100 << 10, 300 << 10} {
-		if _, err := m.Propose(ctx, put(fmt.Sprint("size/", size), string(make([]byte, size)))); err != nil {
+		if _, err := m.requests.proposer.Propose(ctx,
+			put(fmt.Sprint("size/", size), string(make([]byte, size)))); err != nil {
 			return err
 		}
 	}

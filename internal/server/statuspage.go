@@ -54,7 +54,7 @@ func (m *Member) securityFacts(r *http.Request) *diagnosis.SecurityFacts {
 	if r.TLS != nil {
 		shown = r.TLS.PeerCertificates
 	}
-	isUser := func(name string) bool { return m.cfg.ClientTLS.ClientCertAuth && m.Users().HasUser(name) }
+	isUser := func(name string) bool { return m.cfg.ClientTLS.ClientCertAuth && m.state.Users().HasUser(name) }
 
 	clients, peers := m.frontend.ClientTLS, m.frontend.PeerTLS
 	return &diagnosis.SecurityFacts{

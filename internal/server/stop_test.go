@@ -46,7 +46,7 @@ func TestRenewalsWhileLeadershipMoves(t *testing.T) {
 	at := f.leader()
 	m := f.members[at]
 	for id := range int64(clients * leases) {
-		_, err := m.Propose(t.Context(),
+		_, err := m.requests.proposer.Propose(t.Context(),
 			&pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: id + 1, TTL: 60}})
 		require.NoError(t, err)
 	}
@@ -75,7 +75,7 @@ func TestLostCheckpointsAreForgotten(t *testing.T) {
 	at := f.leader()
 	m := f.members[at]
 	for id := range int64(10) {
-		_, err := m.Propose(t.Context(),
+		_, err := m.requests.proposer.Propose(t.Context(),
 			&pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: id + 1, TTL: 60}})
 		require.NoError(t, err)
 	}
@@ -99,7 +99,8 @@ func TestWritesWhileLeadershipMoves(t *testing.T) {
 	for client := range 32 {
 		writing.Go(func() {
 			for i := 0; ; i++ {
-				_, err := m.Propose(context.Background(), put(fmt.Sprintf("k%d", client), fmt.Sprint(i)))
+				_, err := m.requests.proposer.Propose(context.Background(),
+					put(fmt.Sprintf("k%d", client), fmt.Sprint(i)))
 				if err != nil {
 					assert.NotErrorIs(t, err, raft.ErrProposalDropped)
 					return
@@ -161,7 +162,7 @@ func TestPanics(t *testing.T) {
 			ready(t, m)
 			test.act(d, m)
 			for n := 0; err == nil; n++ {
-				_, err = m.Propose(context.Background(), put("k", fmt.Sprint(n)))
+				_, err = m.requests.proposer.Propose(context.Background(), put("k", fmt.Sprint(n)))
 			}
 			require.ErrorIs(t, err, consensus.ErrStopped)
 			<-m.Done()

@@ -45,13 +45,14 @@ func (c manualContext) Err() error {
 func proposedTo(t *testing.T, m *Member, key string) (begun time.Time, pass func() error) {
 	ctx := manualContext{t.Context(), make(chan struct{})}
 	got := make(chan error, 1)
-	before := m.PendingRequests()
+	before := m.requests.proposer.PendingRequests()
 	begun = time.Now()
 	go func() {
-		_, err := m.Propose(ctx, put(key, "v"))
+		_, err := m.requests.proposer.Propose(ctx, put(key, "v"))
 		got <- err
 	}()
-	require.Eventually(t, func() bool { return m.PendingRequests() > before }, fleetPatience, time.Millisecond)
+	require.Eventually(t, func() bool { return m.requests.proposer.PendingRequests() > before }, fleetPatience,
+		time.Millisecond)
 	return begun, func() error {
 		close(ctx.passed)
 		return <-got
@@ -67,14 +68,14 @@ func TestTimeoutsOfAClusterThatHasLostItsQuorum(t *testing.T) {
 	f.crash((lead + 2) % 3)
 
 	// What the leader takes before it notices is in its log, and may still happen.
-	for m.IsLeader() {
+	for m.requests.role.IsLeader() {
 		_, pass := proposedTo(t, m, "taken")
 		require.Eventually(t, func() bool { // rafthttp notices at its next message
 			return m.peers.ActiveSince(f.otherID(m)).IsZero()
 		}, fleetPatience, time.Millisecond)
-		leads := m.IsLeader()
+		leads := m.requests.role.IsLeader()
 		err := pass()
-		if leads && m.IsLeader() {
+		if leads && m.requests.role.IsLeader() {
 			require.ErrorIs(t, err, request.ErrTimeoutConnectionLost)
 			break
 		}
@@ -90,9 +91,9 @@ func TestTimeoutsOfAClusterThatHasLostItsQuorum(t *testing.T) {
 	require.Equal(t, context.DeadlineExceeded, pass())
 	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 	defer cancel()
-	_, err := m.Read(ctx, true)
+	_, err := m.requests.reader.Read(ctx, true)
 	require.Equal(t, context.DeadlineExceeded, err)
-	v, err := m.Read(t.Context(), false)
+	v, err := m.requests.reader.Read(t.Context(), false)
 	require.NoError(t, err)
 	v.Release()
 }
@@ -147,10 +148,10 @@ func TestOwnDeadlineWithoutALeader(t *testing.T) {
 	require.Eventually(t, func() bool { return m.cons.Status().Lead == 0 }, fleetPatience, time.Millisecond)
 	read := make(chan error, 1)
 	go func() {
-		_, err := m.Read(context.Background(), true)
+		_, err := m.requests.reader.Read(context.Background(), true)
 		read <- err
 	}()
-	_, err := m.Propose(t.Context(), put("k", "v"))
+	_, err := m.requests.proposer.Propose(t.Context(), put("k", "v"))
 	require.Equal(t, context.DeadlineExceeded, err)
 	require.Equal(t, request.ErrTimeout, <-read)
 }
@@ -201,7 +202,8 @@ func TestDeadlineWithoutAQuorum(t *testing.T) {
 			f.crash(lead)
 			for _, known := range []bool{true, false} {
 				if !known {
-					require.Eventually(t, func() bool { return !m.HasLeader() }, fleetPatience, time.Millisecond)
+					require.Eventually(t, func() bool { return !m.requests.role.HasLeader() }, fleetPatience,
+						time.Millisecond)
 				}
 				var asking sync.WaitGroup
 				for _, tc := range []struct {

@@ -23,10 +23,10 @@ import (
 func as(t *testing.T, m *Member, user string, req *pb.InternalRaftRequest) error {
 	t.Helper()
 	if user != "" {
-		who := m.Users().Identity(user)
+		who := m.state.Users().Identity(user)
 		req.Header = &pb.RequestHeader{Username: who.User, AuthRevision: who.Revision}
 	}
-	res, err := m.Propose(t.Context(), req)
+	res, err := m.requests.proposer.Propose(t.Context(), req)
 	require.NoError(t, err)
 	return res.Err
 }
@@ -50,7 +50,7 @@ func loginAs(t *testing.T, m *Member, user string) string {
 	t.Helper()
 	prefix, err := m.users.tokens.NewPrefix()
 	require.NoError(t, err)
-	res, err := m.Propose(t.Context(), &pb.InternalRaftRequest{
+	res, err := m.requests.proposer.Propose(t.Context(), &pb.InternalRaftRequest{
 		Authenticate: &pb.InternalAuthenticateRequest{Name: user, SimpleToken: prefix},
 	})
 	require.NoError(t, err)
@@ -61,7 +61,7 @@ func loginAs(t *testing.T, m *Member, user string) string {
 }
 
 func known(m *Member, token string) bool {
-	_, err := m.users.tokens.Identify(token, m.Users().Revision(), time.Now())
+	_, err := m.users.tokens.Identify(token, m.state.Users().Revision(), time.Now())
 	return err == nil
 }
 
@@ -95,7 +95,7 @@ func TestUsers(t *testing.T) {
 		token = login(t, m)
 		stop(t, m)
 		m = startMember(t, cfg, d)
-		require.True(t, m.Users().Enabled(), "users are replicated")
+		require.True(t, m.state.Users().Enabled(), "users are replicated")
 		require.False(t, known(m, token), "tokens are the process' own")
 		token = login(t, m)
 		require.NoError(t, as(t, m, "root", &pb.InternalRaftRequest{AuthDisable: &pb.AuthDisableRequest{}}))
@@ -117,7 +117,7 @@ func TestTokensEndInACrash(t *testing.T) {
 		after := d.crash(rand.New(rand.NewPCG(1, 1)), 0)
 		stop(t, m)
 		m = startMember(t, cfg, after)
-		require.True(t, m.Users().Enabled(), "the log is replayed")
+		require.True(t, m.state.Users().Enabled(), "the log is replayed")
 		require.False(t, known(m, token))
 		require.True(t, known(m, login(t, m)))
 		stop(t, m)
@@ -130,16 +130,17 @@ func TestAwait(t *testing.T) {
 		v := m.state.AcquireView()
 		next := v.Applied.Index + 1
 		v.Release()
-		require.ErrorIs(t, m.AwaitIndex(t.Context(), next+1000), request.ErrTimeout, "the index never comes")
-		require.NoError(t, m.AwaitAcknowledged(t.Context(), next+1000),
+		require.ErrorIs(t, m.requests.reader.AwaitIndex(t.Context(), next+1000), request.ErrTimeout,
+			"the index never comes")
+		require.NoError(t, m.requests.reader.AwaitAcknowledged(t.Context(), next+1000),
 			"a token from before a restore is refused at once")
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
-		require.ErrorIs(t, m.AwaitIndex(ctx, next+1000), context.Canceled)
+		require.ErrorIs(t, m.requests.reader.AwaitIndex(ctx, next+1000), context.Canceled)
 		require.NoError(t, as(t, m, "", put("a", "1")))
-		require.NoError(t, m.AwaitIndex(t.Context(), next))
+		require.NoError(t, m.requests.reader.AwaitIndex(t.Context(), next))
 		stop(t, m)
-		require.ErrorIs(t, m.AwaitIndex(t.Context(), next+1000), consensus.ErrStopped)
+		require.ErrorIs(t, m.requests.reader.AwaitIndex(t.Context(), next+1000), consensus.ErrStopped)
 	})
 }
 

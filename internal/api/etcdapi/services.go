@@ -39,9 +39,8 @@ import (
 )
 
 // Member is the running member. It serves most requests, and Leases, Operator and Backup serve the
-// others. *member.Tracker, *member.Lessor, *member.Operator and *snapshots.Backup implement these
-// interfaces and document the methods. Tests replace them, so that they need neither a raft log nor
-// other members.
+// others. The parts in package member and *snapshots.Backup implement and document the methods.
+// Tests replace them, so that they need neither a raft log nor other members.
 type Member interface {
 	Header() request.Header
 	Read(ctx context.Context, linearizable bool) (*state.View, error)

@@ -30,7 +30,9 @@ type Sources struct {
 	member.Config
 	FeatureGates *config.FeatureGates
 	Memory       machine.Budget
-	Requests     *member.Tracker
+	Role         *member.Role
+	Proposer     *member.Proposer
+	Quota        *member.Quota
 	Applier      *member.Applier
 	Engine       *engine.Swappable
 	// DatabaseSizes returns the two sizes that etcd reports for its database, in bytes.
@@ -84,13 +86,13 @@ func (rec *Recorder) Register(r prometheus.Registerer, s Sources) error {
 func (m *metricSet) addRaft(s *Sources) {
 	c := s.Consensus.Counters()
 	m.addGaugeFunc("etcd_server_has_leader", "Whether a leader is known.", func() float64 {
-		return boolValue(s.Requests.KnowsLeader())
+		return boolValue(s.Role.KnowsLeader())
 	})
 	m.addGaugeFunc("etcd_server_is_leader", "Whether this member is the leader.", func() float64 {
-		return boolValue(s.Requests.IsLeader())
+		return boolValue(s.Role.IsLeader())
 	})
 	m.addGaugeFunc("etcd_server_is_learner", "Whether this member is a learner.", func() float64 {
-		return boolValue(s.Requests.IsLearner())
+		return boolValue(s.Role.IsLearner())
 	})
 	m.addGaugeFunc("etcd_server_proposals_committed_total", "The committed index of the raft log.",
 		func() float64 { return float64(s.Consensus.Status().Commit) })
@@ -98,7 +100,7 @@ func (m *metricSet) addRaft(s *Sources) {
 		viewFunc(s.State, func(v *state.View) float64 { return float64(v.Applied.Index) }))
 	m.addGaugeFunc("etcd_server_proposals_pending",
 		"Proposals of this member that are waiting to be committed and applied.",
-		func() float64 { return float64(s.Requests.PendingRequests()) })
+		func() float64 { return float64(s.Proposer.PendingRequests()) })
 	m.addCounterFunc("etcd_server_leader_changes_seen_total", "Leader changes seen by this member.",
 		func() float64 { return float64(c.LeaderChanges.Load()) })
 	m.addCounterFunc("etcd_server_proposals_failed_total", "Proposals that were refused or dropped.",
@@ -119,7 +121,7 @@ func (m *metricSet) addRaft(s *Sources) {
 func (m *metricSet) addStore(s *Sources) {
 	view := func(get func(*state.View) float64) func() float64 { return viewFunc(s.State, get) }
 	m.addGaugeFunc("etcd_server_quota_backend_bytes", "The quota in bytes.", func() float64 {
-		return float64(s.Requests.QuotaBytes())
+		return float64(s.Quota.Limit())
 	})
 	m.addGaugeFunc("etcd_mvcc_db_total_size_in_bytes",
 		"Size of the engine on disk, or the bytes in use if that is larger.",

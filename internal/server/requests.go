@@ -1,0 +1,92 @@
+package server
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/request"
+	"github.com/dolmen-io/dolmen/internal/server/metrics"
+	"github.com/dolmen-io/dolmen/internal/state"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
+)
+
+// requests has the parts of a member in which requests wait for consensus and for the applier.
+type requests struct {
+	// config is shared by all parts of package member. Its Halted is halted.
+	config member.Config
+
+	role     *member.Role
+	proposer *member.Proposer
+	quota    *member.Quota
+	reader   *member.Reader
+
+	halted   chan struct{} // closed by halt
+	haltOnce sync.Once
+}
+
+// newRequests creates the parts for requests. It sets c.Halted.
+func newRequests(c member.Config, recorder *metrics.Recorder) *requests {
+	halted := make(chan struct{})
+	c.Halted = halted
+
+	r := &requests{config: c, role: member.NewRole(c), reader: member.NewReader(c), halted: halted}
+	r.proposer, r.quota = member.NewProposer(c, r.role, recorder.RecordProposal)
+	return r
+}
+
+// runTimeouts ends the requests that have timed out or were lost, until ctx ends.
+func (r *requests) runTimeouts(ctx context.Context) error {
+	return member.RunTimeouts(ctx, r.proposer, r.reader)
+}
+
+// halt ends all waiting requests with consensus.ErrStopped. Later requests fail too, except
+// serializable reads. It may be called more than once.
+func (r *requests) halt() {
+	r.haltOnce.Do(func() {
+		close(r.halted)
+		r.proposer.Stop()
+		r.reader.Stop()
+	})
+}
+
+// servedMember implements etcdapi.Member. It passes each call to the part that has its subject.
+type servedMember struct {
+	requests *requests
+	status   func() request.MemberStatus
+}
+
+func (s *servedMember) Header() request.Header       { return s.requests.role.Header() }
+func (s *servedMember) Users() *auth.View            { return s.requests.config.State.Users() }
+func (s *servedMember) Status() request.MemberStatus { return s.status() }
+
+func (s *servedMember) Read(ctx context.Context, linearizable bool) (*state.View, error) {
+	return s.requests.reader.Read(ctx, linearizable)
+}
+
+func (s *servedMember) TryRead(done request.WaitingRead) bool { return s.requests.reader.TryRead(done) }
+
+func (s *servedMember) AwaitCompaction(ctx context.Context, revision int64) error {
+	return s.requests.reader.AwaitCompaction(ctx, revision)
+}
+
+func (s *servedMember) AwaitAcknowledged(ctx context.Context, index uint64) error {
+	return s.requests.reader.AwaitAcknowledged(ctx, index)
+}
+
+func (s *servedMember) Admit(ctx context.Context, req *pb.InternalRaftRequest) error {
+	return s.requests.quota.Admit(ctx, req)
+}
+
+func (s *servedMember) Propose(ctx context.Context, req *pb.InternalRaftRequest) (request.Result, error) {
+	return s.requests.proposer.Propose(ctx, req)
+}
+
+func (s *servedMember) TryPropose(p request.Proposal) error { return s.requests.proposer.TryPropose(p) }
+
+func (s *servedMember) WriteStages(index uint64, begun time.Time) request.Stages {
+	return s.requests.proposer.WriteStages(index, begun)
+}
