@@ -144,6 +144,12 @@ COMPAT_PART := '^Test(Random|HashKV|Compact|Defragment|WatchCompacted)$$'
 # Where `make bench` and `make bench-store` write their figures; empty is a file of each in OUT.
 JSON    ?=
 
+# A commit or a program that `make bench` measures too. In `make bench-pages` it is for the part kubernetes.
+BEFORE  ?=
+
+# The parts of `make bench-pages`, each with its file in docs/performance.
+PARTS   ?= kubernetes variants requests large
+
 ##@ Build and run
 
 .PHONY: build run cluster static static-rocksdb release etcdctl clean help deps
@@ -396,13 +402,25 @@ test-kubernetes: ## compares how the console decodes each kind of Kubernetes wit
 ##@ Measurements, for an idle machine
 
 .PHONY: bench bench-store bench-packages bench-console bench-floods bench-growth bench-small-machines bench-profiles
-.PHONY: bench-pages performance-page pgo
+.PHONY: bench-programs bench-before bench-pages performance-page pgo
 
-bench: ## requests to Dolmen and to etcd, in turns: how many, at what cost, how fast; about 30 minutes; ARGS="-help" lists its flags
+REQUESTS_BENCH = $(OUT)/bench-requests -dolmen $(OUT)/bench-dolmen -etcd $(OUT)/bench-etcd
+BEFORE_FLAG = $(if $(BEFORE),-before $(OUT)/bench-before)
+
+bench-programs: ## only builds what `make bench`, `make bench-before` and `make bench-pages` run
 	@mkdir -p $(OUT)
-	cd bench && $(GO) build -o ../$(OUT)/bench-requests ./requests
+	cd bench && $(GO) build -o "$(abspath $(OUT))/bench-requests" ./requests
+	cd bench && $(GO) build -o "$(abspath $(OUT))/bench-etcd" go.etcd.io/etcd/server/v3
 	$(GO) build -pgo=$(PGO) -o $(OUT)/bench-dolmen ./cmd/dolmen
-	$(OUT)/bench-requests -dolmen $(OUT)/bench-dolmen -json $(or $(JSON),$(OUT)/bench-requests.json) $(ARGS)
+	$(if $(BEFORE),GO="$(GO)" tools/build-before.sh "$(BEFORE)" "$(PGO)" "$(abspath $(OUT))/bench-before")
+
+bench: bench-programs ## the traffic of Kubernetes and other requests to Dolmen and to etcd, in turns; about 45 minutes; ARGS="-help" lists its flags
+	$(REQUESTS_BENCH) $(BEFORE_FLAG) -json $(or $(JSON),$(OUT)/bench-requests.json) $(ARGS)
+
+bench-before: ## most scenarios of `make bench` in turns with BEFORE, a commit or a program; marks losses of more than 10%; about 7 minutes
+	@test -n "$(BEFORE)" || { echo "name a commit or a program, as in: make bench-before BEFORE=HEAD~1" >&2; exit 1; }
+	@$(MAKE) bench JSON=$(OUT)/bench-before.json ARGS="-subjects dolmen -rounds 4 -warm 200ms -time 1s -open 0 \
+		-scenarios put,get-serializable,get,get-token,txn,page,count,mixed,put-15k,get-80k,put-1x1,get-1x1,put-1x64,get-1x64,put-clientv3,get-clientv3,watch,watch-10,watch-clientv3,delete,keep-alive,grant,put-compaction,put-3,get-3,put-sync-5ms $(ARGS)"
 
 bench-store: ## storage of each engine against etcd's, as packages and as servers; ARGS="-help" lists its flags
 	@mkdir -p $(OUT)
@@ -418,31 +436,39 @@ bench-console: build ## the times of the console's pages with a million keys, an
 bench-floods: ## whether a client that asks for far too much holds up others; half a minute
 	cd bench && $(GO) run ./floods
 
-bench-growth: ## what ten times as much of everything costs, at a twentieth of the whole size, for docs/performance-storage.md; about 6 minutes
-	@$(MAKE) bench-store JSON=docs/performance/growth.json ARGS="-engines pebble -groups growth -rounds 1 -scale 0.05 -idle 2s"
+bench-growth: ## what ten times as much of everything costs, at a twentieth of the whole size; about 6 minutes
+	@$(MAKE) bench-store JSON=$(OUT)/bench-growth.json ARGS="-engines pebble -groups growth -rounds 1 -scale 0.05 -idle 2s"
 
-bench-small-machines: ## puts on disks that sync slowly, and requests on one processor, for docs/performance.md; about 5 minutes
-	@$(MAKE) bench JSON=docs/performance/disks.json ARGS="-scenarios put-sync-1ms,put-sync-5ms,put-sync-20ms -streams 8"
-	@taskset -c 0 $(MAKE) bench JSON=docs/performance/processor.json ARGS="-scenarios put,get,txn,mixed -streams 8"
+bench-small-machines: ## puts on disks that sync slowly, and requests on one CPU; about 5 minutes
+	@$(MAKE) bench JSON=$(OUT)/bench-disks.json ARGS="-scenarios put-sync-1ms,put-sync-5ms,put-sync-20ms -streams 8"
+	@taskset -c 0 $(MAKE) bench JSON=$(OUT)/bench-one-cpu.json ARGS="-scenarios put,get,txn,mixed -streams 8"
 
-bench-profiles: ## how our server's processor time of a request divides among its parts, for docs/performance.md; about a minute
+bench-profiles: ## how our server's CPU time of a request divides among its parts; about a minute
 	@$(MAKE) bench JSON=$(OUT)/profiles.json ARGS="-subjects dolmen -scenarios put,get,txn,page,watch -rounds 1 -time 5s \
-		-profile $(OUT)/profiles -parts docs/performance/profiles.json"
+		-profile $(OUT)/profiles -parts $(OUT)/parts.md"
+	@cat $(OUT)/parts.md
 
-bench-pages: ## the figures of docs/performance.md and docs/performance-storage.md, measured anew on this machine, which should do nothing else; about an hour
-	@$(MAKE) bench-store JSON=docs/performance/storage.json
-	@$(MAKE) bench-growth
-	@$(MAKE) bench JSON=docs/performance/requests.json ARGS=
-	@$(MAKE) bench-small-machines
-	@$(MAKE) bench-profiles
-	@$(MAKE) performance-page
+# The commands of the parts of `make bench-pages`. docs/performance.md describes their durations.
+PART_kubernetes = $(REQUESTS_BENCH) $(BEFORE_FLAG) -scenarios kubernetes-500,kubernetes-1500 -rounds 4 -kubernetes-time 10s
+PART_variants = $(REQUESTS_BENCH) -scenarios kubernetes-uncompacted,kubernetes-reads,kubernetes-ladder -rounds 1 \
+	-kubernetes-time 10s -ladder-time 2s
+PART_requests = $(REQUESTS_BENCH) -scenarios put,get,txn,page,put-1x1,watch,put-3,get-3,put-sync-5ms -rounds 3 -time 1500ms -open 0
+PART_large = $(OUT)/bench-large -dolmen $(OUT)/bench-dolmen -etcd $(OUT)/bench-etcd -parts compare
 
-performance-page: ## docs/performance.md, docs/performance-storage.md and their plots from the figures below docs/performance
-	cd bench && for page in performance performance-storage; do $(GO) run ./page -page ../docs/$$page.md || exit; done
+# A part that fails does not stop the others. The pause lets the kernel finish the work of the previous one.
+bench-pages: bench-programs ## the figures of docs/performance.md and the READMEs, measured anew on this machine, which should do nothing else; about 16 minutes
+	$(if $(filter large,$(PARTS)),cd bench && $(GO) build -o "$(abspath $(OUT))/bench-large" ./large)
+	@failed=; $(foreach part,$(PARTS),rm -f docs/performance/$(part).json; sync; sleep 2; \
+		$(PART_$(part)) -json docs/performance/$(part).json || failed="$$failed $(part)";) \
+		$(MAKE) performance-page && [ -z "$$failed" ] || { echo "incomplete: $${failed:-the pages}" >&2; exit 1; }
+
+performance-page: ## the figures of docs/performance.md and the READMEs, from the reports below docs/performance
+	cd bench && $(GO) run ./page
 
 pgo: ## records the profile PGO anew, which is due when the way of frequent requests has changed; about two minutes
-	@$(MAKE) bench PGO=off JSON=$(OUT)/pgo.json ARGS="-subjects dolmen -rounds 1 -time 4s -open 0 -profile $(OUT)/profiles -pgo $(PGO) \
-		-scenarios put,get,txn,page,put-tls,get-tls,put-15k,watch,delete,keep-alive,put-compaction,put-3,get-3"
+	@$(MAKE) bench PGO=off JSON=$(OUT)/pgo.json ARGS="-subjects dolmen -rounds 1 -time 4s -open 0 -kubernetes-time 10s \
+		-profile $(OUT)/profiles -pgo $(PGO) \
+		-scenarios kubernetes-500,kubernetes-1500,put,get,txn,page,put-tls,get-tls,put-15k,watch,delete,keep-alive,put-compaction,put-3,get-3"
 
 # Scripts may use these short names.
 SUITES := race asan fuzz packages compat compat-cluster integration chart clients console kubernetes interchange crash \

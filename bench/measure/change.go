@@ -27,7 +27,7 @@ func (r *Report) changesTable(subject string) table {
 		for _, column := range r.Columns {
 			cell := "-"
 			if row := r.FindRow(column.Group, name); row != nil {
-				cell = row.formatChange(subject)
+				cell = row.formatChange(subject, column.Ratio)
 			}
 			cells = append(cells, cell)
 		}
@@ -36,9 +36,12 @@ func (r *Report) changesTable(subject string) table {
 	return t
 }
 
+// leastChange is the ratio to Before below which a figure is marked as a loss.
+const leastChange = 0.9
+
 // formatChange formats how many times better than Before a subject is: the median of the rounds'
 // ratios, and their quartiles. If 1 lies between the quartiles, the difference is noise.
-func (r *Row) formatChange(subject string) string {
+func (r *Row) formatChange(subject string, marksLoss bool) string {
 	var ratios []float64
 	before, later := r.Values[Before], r.Values[subject]
 	for round := range min(len(before), len(later)) {
@@ -54,6 +57,10 @@ func (r *Row) formatChange(subject string) string {
 	if len(ratios) == 0 {
 		return "-"
 	}
-	return fmt.Sprintf("%s (%s to %s)", FormatNumber(Median(ratios)), FormatNumber(Quantile(ratios, 0.25)),
+	text := fmt.Sprintf("%s (%s to %s)", FormatNumber(Median(ratios)), FormatNumber(Quantile(ratios, 0.25)),
 		FormatNumber(Quantile(ratios, 0.75)))
+	if marksLoss && Median(ratios) < leastChange {
+		return "LOSS " + text
+	}
+	return text
 }

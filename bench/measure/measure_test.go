@@ -86,21 +86,11 @@ func collapseSpaces(text string) string {
 	return strings.Join(lines, "\n")
 }
 
-func TestMarkdown(t *testing.T) {
-	require.Equal(t, `    make bench-pages
-
-2026-01-02, medians of 3 rounds, a processor, 2 cores, 24 GiB, linux 6, go1.26 (load at the start 0.2).
-
-* The same.
-
-| reads | etcd | pebble | ratio | memory | ratio |
-|---|--:|--:|--:|--:|--:|
-| page [us] | 20.0 | 3.00 | 6.67 | - | - |
-
-| writes | etcd | pebble | ratio | memory | ratio |
-|---|--:|--:|--:|--:|--:|
-| load [keys/s] | 20.0k | 10.0k | 0.5 | 80.0k | 4.00 |
-`, sample().Markdown())
+func printReport(t *testing.T, r *Report) string {
+	t.Helper()
+	var text strings.Builder
+	require.NoError(t, r.Print(&text))
+	return collapseSpaces(text.String())
 }
 
 func TestCheckQuiet(t *testing.T) {
@@ -116,7 +106,7 @@ func TestCheckQuiet(t *testing.T) {
 func TestOneRound(t *testing.T) {
 	r := sample()
 	r.Rounds = 1
-	require.Contains(t, r.Markdown(), "2026-01-02, one round, a processor")
+	require.Contains(t, printReport(t, r), "a title: one round;")
 }
 
 func TestNumber(t *testing.T) {
@@ -309,25 +299,12 @@ func TestBeside(t *testing.T) {
 		r.Add(group, "etcd", Figure{Name: "share", Value: 0.5})
 		r.Add(group, "dolmen", Figure{Name: "share", Value: 0.9})
 	}
-	r.FindRow("checked", "share").Least = 0.95 // not in the page
+	r.FindRow("checked", "share").Least = 0.95
 	r.FindRow("p99", "get").Most = 2
 	require.Equal(t, []string{"put", "get", "odd"}, r.ColumnRowNames())
 	require.Nil(t, r.FindRow("rate", "odd"))
-	_, tables, _ := strings.Cut(r.Markdown(), ").\n")
-	require.Equal(t, `
-| etcd / dolmen | rate [/s] | ratio | p99 [us] | none | ratio |
-|---|--:|--:|--:|--:|--:|
-| put | 1.00 / 3.00 | 3.00 | 4.00 / 3.00 | - | - |
-| get | 1.00 / 3.00 | 3.00 | 4.00 / 3.00 | - | - |
-| odd | - | - | 5.00 / - | - | - |
-
-| other | etcd | dolmen | ratio |
-|---|--:|--:|--:|
-| share | 0.5 | 0.9 | 0.556 |
-`, tables)
-	var text strings.Builder
-	require.NoError(t, r.Print(&text))
-	require.Contains(t, collapseSpaces(text.String()),
+	require.Contains(t, printReport(t, r), "share 0.5 0.9 (0.95 wanted) 0.556\n")
+	require.Contains(t, printReport(t, r),
 		"ratio goal\nput 1.00 / 3.00 3.00 (4.00 wanted) 4.00 / 3.00 - - rate 4x\n"+
 			"get 1.00 / 3.00 3.00 (4.00 wanted) 4.00 / 3.00 (2.00 wanted) - - rate 4x, p99 at most 2 us\n"+
 			"odd - - 5.00 / - - - -\n")
@@ -347,18 +324,11 @@ func TestChanges(t *testing.T) {
 		r.Add("memory", "dolmen", Figure{Name: "after puts", Value: 2})
 		r.Add("memory", Before, Figure{Name: "after puts", Value: 1})
 	}
-	_, tables, _ := strings.Cut(r.Markdown(), ").\n")
-	require.Equal(t, `
-| dolmen / before | rate | p99 | none |
-|---|--:|--:|--:|
-| put | 330 / 300 | 50.0 / 100 | - |
-
-| dolmen against before: median (quartiles) of the rounds' ratios | rate | p99 | none |
-|---|--:|--:|--:|
-| put | 1.10 (1.00 to 1.20) | 2.00 (2.00 to 2.00) | - |
-
-| memory | etcd | dolmen | ratio | before | ratio | dolmen against before |
-|---|--:|--:|--:|--:|--:|--:|
-| after puts | - | 2.00 | - | 1.00 | - | 0.5 (0.5 to 0.5) |
-`, tables)
+	for _, line := range []string{
+		"put 330 / 300 50.0 / 100 -",
+		"put 1.10 (1.00 to 1.20) 2.00 (2.00 to 2.00) -",
+		"after puts - 2.00 - 1.00 - LOSS 0.5 (0.5 to 0.5)",
+	} {
+		require.Contains(t, printReport(t, r), "\n"+line+"\n")
+	}
 }

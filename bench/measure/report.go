@@ -12,6 +12,8 @@ import (
 	"os"
 	"slices"
 	"time"
+
+	"go.etcd.io/etcd/api/v3/version"
 )
 
 // Reference is the subject with which the others are compared.
@@ -20,14 +22,16 @@ const Reference = "etcd"
 // Before is the subject that is an earlier version of the others.
 const Before = "before"
 
-// Report is the outcome of a run. All tables, plots and pages are generated from it.
+// Report is the outcome of a run. All tables and pages are generated from it.
 type Report struct {
 	// Title is a short description of what was measured.
 	Title string `json:"title"`
 	// Command reproduces the report when run in the root of the repository.
 	Command string `json:"command"`
 	// Date is the day of the run.
-	Date    string  `json:"date"`
+	Date string `json:"date"`
+	// Etcd is the version of etcd that the benchmarks build.
+	Etcd    string  `json:"etcd"`
 	Machine Machine `json:"machine"`
 	Rounds  int     `json:"rounds"`
 	// Conditions are sentences that describe what was the same for all subjects.
@@ -51,6 +55,7 @@ func NewReport(title string, began time.Time, rounds int, subjects ...string) *R
 	return &Report{
 		Title:    title,
 		Date:     began.Format(time.DateOnly),
+		Etcd:     version.Version,
 		Machine:  ThisMachine(),
 		Rounds:   rounds,
 		Subjects: subjects,

@@ -149,7 +149,7 @@ func (r *Report) formatRow(row *Row) []string {
 		all = append(all, row.formatMedian(subject), row.formatRatio(subject))
 	}
 	for _, subject := range r.laterSubjects() {
-		all = append(all, row.formatChange(subject))
+		all = append(all, row.formatChange(subject, true))
 	}
 	return all
 }
@@ -216,41 +216,4 @@ func (r *Report) Print(out io.Writer) error {
 		}
 	}
 	return w.Flush()
-}
-
-// withoutTargets returns a copy of the report without targets, which are only for developers.
-// Groups with a Least go too: they repeat other figures to hold them to it.
-func (r *Report) withoutTargets() *Report {
-	plain := *r
-	plain.Rows = nil
-	for _, row := range r.Rows {
-		if slices.ContainsFunc(r.Rows, func(other *Row) bool { return other.Group == row.Group && other.Least > 0 }) {
-			continue
-		}
-		copied := *row
-		copied.Target, copied.Most = 0, 0
-		plain.Rows = append(plain.Rows, &copied)
-	}
-	return &plain
-}
-
-// Markdown returns the report as a section of a page: the command, the machine, the conditions, and
-// a table for each group, without targets.
-func (r *Report) Markdown() string {
-	var b strings.Builder
-	fmt.Fprintf(&b, "    %s\n\n%s, %s, %s.\n", r.Command, r.Date, r.describeMedians(), r.Machine)
-	if len(r.Conditions) > 0 {
-		b.WriteString("\n")
-	}
-	for _, c := range r.Conditions {
-		fmt.Fprintf(&b, "* %s\n", c)
-	}
-	for _, t := range r.withoutTargets().tables() {
-		fmt.Fprintf(&b, "\n| %s | %s |\n|---|%s\n", t.title, strings.Join(t.head, " | "),
-			strings.Repeat("--:|", len(t.head)))
-		for _, row := range t.rows {
-			fmt.Fprintf(&b, "| %s |\n", strings.Join(row, " | "))
-		}
-	}
-	return b.String()
 }

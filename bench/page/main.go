@@ -1,130 +1,117 @@
-// Command page inserts the reports below docs/performance into a page, such as docs/performance.md,
-// and draws their plots. The figures of the page must not be edited by hand; a test compares them
-// with the reports.
+// Command page writes the figures of the reports below docs/performance into docs/performance.md
+// and both READMEs. The figures must not be edited by hand; a test compares them with the reports.
 //
-// A report is inserted between two marks in the page:
+// A table is inserted between two marks:
 //
-//	<!-- report: performance/storage.json -->
-//	<!-- end of report -->
+//	<!-- figures: kubernetes -->
+//	<!-- end of figures -->
 package main
 
 import (
-	"bytes"
 	"errors"
 	"flag"
 	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 
 	"github.com/dolmen-io/dolmen/bench/measure"
-	"github.com/dolmen-io/dolmen/bench/parts"
-	"github.com/dolmen-io/dolmen/bench/plot"
 )
 
+// pages are the files with figures, and their languages.
+var pages = map[string]language{"docs/performance.md": english, "README.md": english, "README.zh-CN.md": chinese}
+
 func main() {
-	page := flag.String("page", "docs/performance.md", "the page")
+	root := flag.String("root", "..", "the root of the repository")
 	flag.Parse()
-	if err := run(*page); err != nil {
+	if err := run(*root); err != nil {
 		fmt.Fprintln(os.Stderr, "page:", err)
 		os.Exit(1)
 	}
 }
 
-// run regenerates the page and its plots.
-func run(page string) error {
-	files, err := generatePage(page)
+// run regenerates the pages.
+func run(root string) error {
+	files, err := generatePages(root)
 	if err != nil {
 		return err
 	}
 	for path, text := range files {
-		if err := os.WriteFile(path, text, 0o644); err != nil {
+		if err := os.WriteFile(path, []byte(text), 0o644); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// The marks around a report in the page.
-const (
-	beginMark = "<!-- report: "
-	markEnd   = " -->\n"
-	endMark   = "<!-- end of report -->\n"
-)
-
-// generatePage returns the contents of the page and of its plots, by path.
-func generatePage(page string) (map[string][]byte, error) {
-	text, err := os.ReadFile(page)
+// generatePages returns the contents of the pages, by path.
+func generatePages(root string) (map[string]string, error) {
+	all, err := readReports(filepath.Join(root, "docs", "performance"))
 	if err != nil {
 		return nil, err
 	}
-	files, conditions := map[string][]byte{}, map[string]bool{}
-	var out bytes.Buffer
-	rest := string(text)
-	for {
-		before, after, found := strings.Cut(rest, beginMark)
-		out.WriteString(before)
-		if !found {
-			break
-		}
-		name, after, named := strings.Cut(after, markEnd)
-		_, after, ended := strings.Cut(after, endMark)
-		if !named || !ended {
-			return nil, fmt.Errorf("%s: a report has no end", page)
-		}
-		rest = after
-		inside, err := renderReport(filepath.Dir(page), name, conditions, files)
+
+	files := map[string]string{}
+	for name, lang := range pages {
+		path := filepath.Join(root, name)
+		text, err := os.ReadFile(path)
 		if err != nil {
 			return nil, err
 		}
-		out.WriteString(beginMark + name + markEnd + inside + endMark)
+		if files[path], err = insertFigures(string(text), all, lang); err != nil {
+			return nil, fmt.Errorf("%s: %w", path, err)
+		}
 	}
-	if len(files) == 0 {
-		return nil, errors.New(page + " has no report")
-	}
-	files[page] = out.Bytes()
 	return files, nil
 }
 
-// profilesFile is the file name of the report on processor time, which package parts reads. It has
-// no plot.
-const profilesFile = "profiles.json"
-
-// checkPublishable returns an error if the machine was busy when the run began.
-func checkPublishable(name string, m measure.Machine) error {
-	if err := m.CheckQuiet(); err != nil {
-		return fmt.Errorf("%s is not published: %w", name, err)
+// readReports reads the reports in a directory. They must be from one quiet machine and one version
+// of etcd.
+func readReports(dir string) (all reports, err error) {
+	paths, err := filepath.Glob(filepath.Join(dir, "*.json"))
+	if err != nil || len(paths) == 0 {
+		return nil, errors.Join(err, errors.New(dir+" has no report: run make bench-pages"))
 	}
-	return nil
+	for _, path := range paths {
+		r, err := measure.ReadReport(path)
+		if err != nil {
+			return nil, err
+		}
+		if err := r.Machine.CheckQuiet(); err != nil {
+			return nil, fmt.Errorf("%s is not published: %w", path, err)
+		}
+		if all = append(all, r); describeSetup(r) != describeSetup(all[0]) {
+			return nil, fmt.Errorf("%s and %s differ in their machine or version of etcd: run make bench-pages",
+				paths[0], path)
+		}
+	}
+	return all, nil
 }
 
-// renderReport returns the text of a report for the page, and adds the report's plot to files.
-// Conditions that an earlier report of the page has stated are omitted; those of this one are added
-// to them.
-func renderReport(dir, name string, stated map[string]bool, files map[string][]byte) (string, error) {
-	if filepath.Base(name) == profilesFile {
-		report, err := parts.ReadReport(filepath.Join(dir, name))
-		if err == nil {
-			err = checkPublishable(name, report.Machine)
+// The marks around the figures in a page.
+const (
+	beginMark = "<!-- figures: "
+	markEnd   = " -->\n"
+	endMark   = "<!-- end of figures -->\n"
+)
+
+// insertFigures returns a page with new contents between its marks.
+func insertFigures(page string, all reports, lang language) (string, error) {
+	parts := strings.Split(page, beginMark)
+	if len(parts) == 1 {
+		return "", errors.New("the page has no mark for figures")
+	}
+	for i := 1; i < len(parts); i++ {
+		name, rest, named := strings.Cut(parts[i], markEnd)
+		_, rest, ended := strings.Cut(rest, endMark)
+		if !named || !ended {
+			return "", errors.New("a mark for figures has no end")
 		}
+		inside, err := all.render(name, lang)
 		if err != nil {
 			return "", err
 		}
-		return report.Markdown(), nil
+		parts[i] = name + markEnd + inside + endMark + rest
 	}
-	report, err := measure.ReadReport(filepath.Join(dir, name))
-	if err == nil {
-		err = checkPublishable(name, report.Machine)
-	}
-	if err != nil {
-		return "", err
-	}
-	report.Conditions = slices.DeleteFunc(report.Conditions, func(c string) bool { return stated[c] })
-	for _, c := range report.Conditions {
-		stated[c] = true
-	}
-	picture := strings.TrimSuffix(name, ".json") + ".svg"
-	files[filepath.Join(dir, picture)] = []byte(plot.DrawRatios(report))
-	return fmt.Sprintf("%s\n![%s, ratios](%s)\n", report.Markdown(), report.Title, picture), nil
+	return strings.Join(parts, beginMark), nil
 }

@@ -3,104 +3,110 @@ package main
 import (
 	"os"
 	"path/filepath"
-	"strings"
+	"regexp"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/bench/measure"
-	"github.com/dolmen-io/dolmen/bench/plot"
 )
 
 // The pages match the reports, so their figures were not edited by hand.
 func TestPagesAreOfTheirReports(t *testing.T) {
-	for page, reports := range map[string]int{"performance.md": 3, "performance-storage.md": 2} {
-		files, err := generatePage(filepath.Join("..", "..", "docs", page))
+	t.Parallel()
+	files, err := generatePages(filepath.Join("..", ".."))
+	require.NoError(t, err)
+	for path, want := range files {
+		got, err := os.ReadFile(path)
 		require.NoError(t, err)
-		require.Len(t, files, 1+reports, "the page and a plot for each report")
-		for path, want := range files {
-			got, err := os.ReadFile(path)
-			require.NoError(t, err)
-			require.True(t, string(want) == string(got),
-				"%s differs from what the reports give: run make performance-page", path)
+		require.True(t, want == string(got), "%s differs from what the reports give: run make performance-page", path)
+	}
+}
+
+// Any figure can appear in the READMEs, which must have the same numbers.
+func TestTranslations(t *testing.T) {
+	t.Parallel()
+	number := regexp.MustCompile(`[0-9]+`)
+	for _, table := range tables() {
+		for _, f := range table.figures {
+			if f.ofGenerator {
+				continue
+			}
+			require.NotEmpty(t, f.label[chinese], f.name)
+			require.ElementsMatch(t, number.FindAllString(table.subject[english]+f.label[english], -1),
+				number.FindAllString(table.subject[chinese]+f.label[chinese], -1), f.name)
 		}
 	}
 }
 
-// figure is a row of a page that repeats a figure of a report.
-type figure struct{ label, report, group, name, subject string }
-
-// medians returns the values of etcd and of the subject in that row.
-func (f figure) medians(t *testing.T) (etcd, ours float64) {
-	t.Helper()
-	report, err := measure.ReadReport(filepath.Join("..", "..", "docs", "performance", f.report+".json"))
-	require.NoError(t, err)
-	row := report.FindRow(f.group, f.name)
-	require.NotNil(t, row, f.name)
-	etcd, _ = row.Median(measure.Reference)
-	ours, _ = row.Median(f.subject)
-	return etcd, ours
-}
-
-// The README repeats some figures.
-func TestRepeatedFigures(t *testing.T) {
-	readme, err := os.ReadFile(filepath.Join("..", "..", "README.md"))
-	require.NoError(t, err)
-	for _, f := range []figure{
-		{"puts per second", "requests", "requests", "put", "dolmen"},
-		{"linearizable gets per second", "requests", "requests", "linearizable get", "dolmen"},
-		{"puts per second, three members", "requests", "requests", "put, three members", "dolmen"},
-		{"pages of 500 among 100,000 keys, per second", "requests", "requests", "page of 500 of all keys", "dolmen"},
-		{"memory for each of a million keys, in bytes", "storage", "servers", "RssAnon and RssFile", "pebble"},
-		{"restart with a million keys, in seconds", "storage", "servers", "restart after a stop", "pebble"},
-	} {
-		etcd, ours := f.medians(t)
-		require.Contains(t, string(readme),
-			"| "+f.label+" | "+measure.FormatNumber(etcd)+" | "+measure.FormatNumber(ours)+" |\n")
+func sampleReport() *measure.Report {
+	r := measure.NewReport("requests", time.Now(), 1, measure.Reference, ours)
+	r.Etcd = "3.7.0"
+	for name, value := range map[string]float64{put.name: 12_345, txn.name: 900, page.name: 2000} {
+		r.Add("requests", measure.Reference, measure.Figure{Name: name, Unit: "/s", HigherIsBetter: true, Value: 1000})
+		r.Add("requests", ours, measure.Figure{Name: name, Value: value})
 	}
+	r.Add("Kubernetes, rising rates", ours, measure.Figure{Name: "p99 at 8000 updates a second", Unit: "ms", Value: 9})
+	return r
 }
 
-func TestGenerate(t *testing.T) {
-	dir := t.TempDir()
-	page := filepath.Join(dir, "page.md")
-	write := func(text string) { require.NoError(t, os.WriteFile(page, []byte(text), 0o600)) }
-	r := measure.NewReport("storage", time.Now(), 1, "etcd", "pebble")
-	r.Conditions = []string{"fsync is on."}
-	r.Add("reads", "etcd", measure.Figure{Name: "get", Unit: "us", Value: 2})
-	r.Add("reads", "pebble", measure.Figure{Name: "get", Unit: "us", Value: 1})
-	require.NoError(t, os.Mkdir(filepath.Join(dir, "data"), 0o700))
-	require.NoError(t, r.WriteFile(filepath.Join(dir, "data", "a.json")))
-
-	const again = "<!-- report: data/a.json -->\n<!-- end of report -->\n"
-	write("# Title\n\n<!-- report: data/a.json -->\nedited by hand\n<!-- end of report -->\n\nText.\n" + again)
-	require.NoError(t, run(page))
-	end := "\n![storage, ratios](data/a.svg)\n<!-- end of report -->\n"
-	want := "# Title\n\n<!-- report: data/a.json -->\n" + r.Markdown() + end + "\nText.\n" +
-		// conditions are stated once
-		"<!-- report: data/a.json -->\n" + strings.Replace(r.Markdown(), "* fsync is on.\n\n", "", 1) + end
-	for range 2 { // a second run changes nothing
-		text, err := os.ReadFile(page)
+func TestInsertFigures(t *testing.T) {
+	t.Parallel()
+	for name, want := range map[string]string{
+		// It has the headline, and the row in which etcd is better.
+		"summary": "| | etcd 3.7.0 | Dolmen | ratio |\n" + alignments +
+			"| full load: puts | 1,000/s | 12,300/s | 12 |\n" +
+			"| full load: transactions that update a key | 1,000/s | 900/s | 0.90 |\n",
+		"ladder": "| one round | etcd | Dolmen | ratio |\n" + alignments +
+			"| p99 at 8,000 updates/s | - | 9.00 ms | - |\n",
+		"large": "`make bench-pages` measures these figures.\n",
+	} {
+		before, after := "# Title\n"+beginMark+name+markEnd, endMark+"Text.\n"
+		got, err := insertFigures(before+"edited by hand\n"+after, reports{sampleReport()}, english)
 		require.NoError(t, err)
-		require.Equal(t, want, string(text))
-		require.NoError(t, run(page))
+		require.Equal(t, before+want+after, got)
 	}
-	picture, err := os.ReadFile(filepath.Join(dir, "data", "a.svg"))
-	require.NoError(t, err)
-	require.Equal(t, plot.DrawRatios(r), string(picture))
-
-	busy := 0.5
-	r.Machine.Busy = &busy
-	require.NoError(t, r.WriteFile(filepath.Join(dir, "data", "busy.json")))
-	for text, complaint := range map[string]string{
-		"<!-- report: data/busy.json -->\n<!-- end of report -->\n": "other programs used 50% of the processors",
-		"nothing":                              "has no report",
-		"<!-- report: data/a.json -->\nno end": "a report has no end",
-		"<!-- report: data/b.json -->\n<!-- end of report -->\n":           "b.json",
-		"<!-- report: data/a.json -->\n<!-- report: data/a.json -->\nmore": "a report has no end",
+	for page, complaint := range map[string]string{
+		"nothing":                           "has no mark",
+		beginMark + "large" + markEnd:       "has no end",
+		beginMark + "a" + markEnd + endMark: `no figures "a"`,
 	} {
-		write(text)
-		require.ErrorContains(t, run(page), complaint)
+		_, err := insertFigures(page, reports{sampleReport()}, english)
+		require.ErrorContains(t, err, complaint)
 	}
-	require.Error(t, run(filepath.Join(dir, "none.md")))
+}
+
+func TestRun(t *testing.T) {
+	t.Parallel()
+	root := t.TempDir()
+	dir := filepath.Join(root, "docs", "performance")
+	require.NoError(t, os.MkdirAll(dir, 0o700))
+	for name := range pages {
+		require.NoError(t, os.WriteFile(filepath.Join(root, name), []byte(beginMark+"summary"+markEnd+endMark), 0o600))
+	}
+	require.ErrorContains(t, run(root), "has no report")
+
+	r := sampleReport()
+	require.NoError(t, r.WriteFile(filepath.Join(dir, "a.json")))
+	require.NoError(t, run(root))
+	readme, err := os.ReadFile(filepath.Join(root, "README.zh-CN.md"))
+	require.NoError(t, err)
+	require.Contains(t, string(readme), "| 满负载：写入 | 1,000/s | 12,300/s | 12 |\n")
+
+	r.Etcd = "3.7.1"
+	require.NoError(t, r.WriteFile(filepath.Join(dir, "b.json")))
+	require.ErrorContains(t, run(root), "differ in their machine or version of etcd")
+	r.Machine.Busy = new(0.5)
+	require.NoError(t, r.WriteFile(filepath.Join(dir, "b.json")))
+	require.ErrorContains(t, run(root), "other programs used 50%")
+}
+
+func TestFormatDigits(t *testing.T) {
+	t.Parallel()
+	for value, want := range map[float64]string{
+		0: "0", 0.01234: "0.0123", 9.999: "10.0", 999.9: "1,000", 1_234_567: "1,230,000",
+	} {
+		require.Equal(t, want, formatDigits(value, 3))
+	}
 }

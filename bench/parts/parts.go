@@ -3,9 +3,7 @@
 package parts
 
 import (
-	"encoding/json"
 	"fmt"
-	"os"
 	"slices"
 	"strings"
 
@@ -41,25 +39,25 @@ var parts = []struct {
 
 // Report divides the time of requests in some scenarios.
 type Report struct {
-	Date      string          `json:"date"`
-	Machine   measure.Machine `json:"machine"`
-	Scenarios []Scenario      `json:"scenarios"`
+	Date      string
+	Machine   measure.Machine
+	Scenarios []Scenario
 }
 
 // Scenario is the division for the requests of one scenario.
 type Scenario struct {
-	Name string `json:"scenario"`
+	Name string
 	// Samples is the number of samples in the profiles. With few samples the shares are not
 	// reliable.
-	Samples int    `json:"samples"`
-	Parts   []Part `json:"parts"`
+	Samples int
+	Parts   []Part
 }
 
 // Part is the time that a part takes of a request: as a fraction of 1, and in microseconds.
 type Part struct {
-	Name         string  `json:"part"`
-	Share        float64 `json:"share"`
-	Microseconds float64 `json:"microseconds"`
+	Name         string
+	Share        float64
+	Microseconds float64
 }
 
 // DivideTime divides the duration of a request, in microseconds, in proportion to the samples of
@@ -101,7 +99,7 @@ func partOf(sample *profile.Sample) int {
 	return len(parts) - 1
 }
 
-// Markdown returns the report as a section of a page.
+// Markdown returns the report as a table.
 func (r *Report) Markdown() string {
 	rows := [][]string{{"us per request (share)"}}
 	for _, part := range parts {
@@ -131,31 +129,4 @@ func (r *Report) Markdown() string {
 		}
 	}
 	return b.String()
-}
-
-// WriteFile writes the report to a file as JSON.
-func (r *Report) WriteFile(path string) error {
-	text, err := json.MarshalIndent(r, "", "  ")
-	if err != nil {
-		return fmt.Errorf("encode the division of the time: %w", err)
-	}
-	return os.WriteFile(path, append(text, '\n'), 0o644)
-}
-
-// ReadReport reads a report from a file.
-func ReadReport(path string) (*Report, error) {
-	text, err := os.ReadFile(path)
-	if err != nil {
-		return nil, err
-	}
-	var r Report
-	if err := json.Unmarshal(text, &r); err != nil {
-		return nil, fmt.Errorf("%s does not say where the time goes: %w", path, err)
-	}
-	for _, s := range r.Scenarios {
-		if len(s.Parts) != len(parts) {
-			return nil, fmt.Errorf("%s has other parts than this version: run make bench-profiles", path)
-		}
-	}
-	return &r, nil
 }

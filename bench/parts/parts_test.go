@@ -1,7 +1,6 @@
 package parts
 
 import (
-	"path/filepath"
 	"testing"
 
 	"github.com/google/pprof/profile"
@@ -74,11 +73,6 @@ func TestTable(t *testing.T) {
 		Machine:   measure.Machine{CPU: "a processor", Cores: 2},
 		Scenarios: []Scenario{sample(t), other},
 	}
-	path := filepath.Join(t.TempDir(), "a.json")
-	require.NoError(t, r.WriteFile(path))
-	got, err := ReadReport(path)
-	require.NoError(t, err)
-	require.Equal(t, r, got)
 	require.Equal(t, "2026-01-02, "+r.Machine.String()+`.
 
 | us per request (share) | put | get |
@@ -95,9 +89,5 @@ func TestTable(t *testing.T) {
 | scheduling and the rest | 7.50 (15%) | 7.50 (15%) |
 | all | 50.0 | 50.0 |
 | samples | 100 | 100 |
-`, got.Markdown())
-	r.Scenarios[0].Parts = nil
-	require.NoError(t, r.WriteFile(path))
-	_, err = ReadReport(path)
-	require.ErrorContains(t, err, "run make bench-profiles")
+`, r.Markdown())
 }

@@ -22,6 +22,7 @@ type bench struct {
 	certificate *server.Certificate
 	began       time.Time
 	report      *measure.Report
+	failures    []error // of scenarios and rounds that the run has left out
 }
 
 func newBench(o options) *bench {
@@ -64,22 +65,33 @@ func (b *bench) run(ctx context.Context) error {
 			chosen := slices.DeleteFunc(scenarios(), func(s scenario) bool {
 				return s.servers != kind || !slices.Contains(b.scenarios, s.name)
 			})
-			if len(chosen) == 0 {
-				continue
-			}
-			if err := b.runRound(ctx, round, kind, chosen); err != nil {
-				return err
+			if len(chosen) > 0 && ctx.Err() == nil {
+				b.recordOutcome(b.runRound(ctx, round, kind, chosen))
 			}
 		}
 	}
 	b.setTargets()
-	return nil
+	b.recordOutcome(context.Cause(ctx))
+	return errors.Join(b.failures...)
+}
+
+// recordOutcome saves the figures so far, and keeps an error for the end of the run. So one failure
+// does not lose the other scenarios.
+func (b *bench) recordOutcome(err error) {
+	if b.json != "" {
+		err = errors.Join(err, b.report.WriteFile(b.json))
+	}
+	if err != nil {
+		b.logProgress("failed: %v", err)
+		b.failures = append(b.failures, err)
+	}
 }
 
 // runRound measures scenarios on newly started servers.
 func (b *bench) runRound(ctx context.Context, round int, kind serverKind, chosen []scenario) (err error) {
 	if kind.kubernetes {
-		return b.runKubernetes(ctx, round, chosen)
+		b.runKubernetes(ctx, round, chosen)
+		return nil
 	}
 
 	var targets []*target
@@ -107,8 +119,12 @@ func (b *bench) runRound(ctx context.Context, round int, kind serverKind, chosen
 	}
 	for _, s := range chosen {
 		b.logProgress("round %d of %d: %s", round+1, b.rounds, s.title)
-		if err := b.measureScenario(ctx, round, &s, targets); err != nil {
-			return fmt.Errorf("%s: %w", s.name, err)
+		err := b.measureScenario(ctx, round, &s, targets)
+		if err != nil {
+			err = fmt.Errorf("%s: %w", s.name, err)
+		}
+		if b.recordOutcome(err); ctx.Err() != nil {
+			break
 		}
 	}
 	return nil

@@ -73,32 +73,39 @@ const givesUp = time.Second
 
 // runKubernetes measures scenarios with traffic. Each subject has the machine to itself, from its
 // start to its end, because a suspended cluster would begin with an election.
-func (b *bench) runKubernetes(ctx context.Context, round int, chosen []scenario) (err error) {
+// After a failure, the remaining scenarios get new servers.
+func (b *bench) runKubernetes(ctx context.Context, round int, chosen []scenario) {
 	for _, subject := range subjectOrder(b.subjects, round) {
-		b.logProgress("round %d of %d: start %s with %d pods", round+1, b.rounds, subject, b.pods)
-		t := &target{subject: subject, certificate: b.certificate}
-		if failure := errors.Join(b.measureCluster(ctx, round, t, chosen), t.killServers()); failure != nil {
-			err = errors.Join(err, fmt.Errorf("%s: %w", subject, failure))
+		for left := chosen; len(left) > 0 && ctx.Err() == nil; {
+			b.logProgress("round %d of %d: start %s with %d pods", round+1, b.rounds, subject, b.pods)
+			t := &target{subject: subject, certificate: b.certificate}
+			done, err := b.measureCluster(ctx, round, t, left)
+			if err != nil {
+				err = fmt.Errorf("%s: %s: %w", left[done].name, subject, errors.Join(err, t.checkRunning()))
+				done++
+			}
+			b.recordOutcome(errors.Join(err, t.killServers()))
+			left = left[done:]
 		}
 	}
-	return err
 }
 
-// measureCluster starts and fills the servers of a target, and runs the scenarios on them.
-func (b *bench) measureCluster(ctx context.Context, round int, t *target, chosen []scenario) (err error) {
+// measureCluster starts and fills the servers of a target, and runs the scenarios on them until one
+// fails. It returns the number of those that have succeeded.
+func (b *bench) measureCluster(ctx context.Context, round int, t *target, chosen []scenario) (done int, err error) {
 	if err := b.startServers(ctx, t, kubernetesServers); err != nil {
-		return err
+		return 0, err
 	}
 	c, err := newControlPlane(ctx, t, b.pods)
 	if err != nil {
-		return errors.Join(err, t.checkRunning())
+		return 0, err
 	}
-	defer func() { err = errors.Join(err, c.close()) }()
+	defer func() { b.recordOutcome(c.close()) }()
 	if err := t.awaitQuiet(ctx, b.trafficTime/2); err != nil {
-		return err
+		return 0, err
 	}
 
-	for _, s := range chosen {
+	for i, s := range chosen {
 		b.logProgress("round %d of %d: %s", round+1, b.rounds, s.title)
 		if s.traffic.rate == 0 {
 			err = b.climbLadder(ctx, &s, c)
@@ -106,10 +113,10 @@ func (b *bench) measureCluster(ctx context.Context, round int, t *target, chosen
 			err = b.measureTraffic(ctx, round, &s, c)
 		}
 		if err != nil {
-			return errors.Join(fmt.Errorf("%s: %w", s.name, err), t.checkRunning())
+			return i, err
 		}
 	}
-	return nil
+	return len(chosen), nil
 }
 
 // measureTraffic runs a scenario with a fixed rate, and adds its figures to the report.

@@ -107,7 +107,7 @@ func (o *options) registerFlags(f *flag.FlagSet) {
 	f.StringVar(&o.profile, "profile", o.profile,
 		"a directory for processor profiles of the servers; they cost some time")
 	f.StringVar(&o.parts, "parts", o.parts,
-		"the file that gets how the time of our server divides, by its profiles; not of three members")
+		"the file that gets a table of how the time of our server divides, by its profiles; not of three members")
 	f.StringVar(&o.pgo, "pgo", o.pgo, "the file that gets all profiles of our server, merged for the compiler")
 	f.StringVar(&o.dolmen, "dolmen", o.dolmen, "our program; it is built if empty")
 	f.StringVar(&o.etcd, "etcd", o.etcd, "etcd's program; it is built if empty")
@@ -135,13 +135,8 @@ func run(ctx context.Context, o options) (err error) {
 		return err
 	}
 	b := newBench(o)
-	if err = errors.Join(b.run(ctx), os.RemoveAll(o.dir)); err != nil {
+	if err = errors.Join(b.run(ctx), os.RemoveAll(o.dir), b.report.Print(os.Stdout)); err != nil {
 		return err
-	}
-	if o.json != "" {
-		if err := b.report.WriteFile(o.json); err != nil {
-			return err
-		}
 	}
 	if o.parts != "" {
 		if err := b.writeDivision(); err != nil {
@@ -153,7 +148,7 @@ func run(ctx context.Context, o options) (err error) {
 			return err
 		}
 	}
-	return b.report.Print(os.Stdout)
+	return nil
 }
 
 func (o *options) validate() error {

@@ -130,7 +130,7 @@ func (b *bench) writeDivision() error {
 		}
 		r.Scenarios = append(r.Scenarios, divided)
 	}
-	return r.WriteFile(b.parts)
+	return os.WriteFile(b.parts, []byte(r.Markdown()), 0o644)
 }
 
 func downloadProfile(ctx context.Context, url string) (_ *profile.Profile, err error) {

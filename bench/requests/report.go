@@ -8,7 +8,7 @@ import (
 	"github.com/dolmen-io/dolmen/bench/measure"
 )
 
-// Groups of the report. Each has all scenarios. docs/performance.md explains them.
+// Groups of the report. Each has all scenarios.
 const (
 	rateGroup   = "requests"
 	cpuGroup    = "server's CPU"
@@ -36,6 +36,9 @@ const (
 // generator used too much of the machine, that is the server's processor time instead of the
 // requests per second.
 func (b *bench) setTargets() {
+	if len(b.failures) > 0 { // the rounds of two rows may not match
+		return
+	}
 	for _, s := range scenarios() {
 		rate, cpu := b.report.FindRow(rateGroup, s.title), b.report.FindRow(cpuGroup, s.title)
 		if rate == nil {
@@ -85,7 +88,6 @@ func (b *bench) compareWithout(s *scenario, busy bool) {
 }
 
 // describeConditions describes the sizes of this run, and what the chosen scenarios need.
-// docs/performance.md has the conditions of all runs.
 func (o *options) describeConditions() []string {
 	conditions := []string{
 		fmt.Sprintf("There are %d keys of %d bytes, with random values of %d bytes.", o.keys, keySize, o.valueSize),
@@ -93,6 +95,7 @@ func (o *options) describeConditions() []string {
 			o.connections, o.streams),
 		fmt.Sprintf("After a warm-up of %v, requests are counted for %v. Then latencies are measured for %v.", o.warm,
 			o.time, o.openTime),
+		"Latencies are measured at 70% of etcd's requests per second, from the time when a request was due.",
 		"Above 4,000 requests per second, the load generator sends several at once, every 250 us.",
 	}
 	if o.serverArgs != "" {
@@ -102,6 +105,8 @@ func (o *options) describeConditions() []string {
 		text  string
 		holds func(*scenario) bool
 	}{
+		{fmt.Sprintf("Kubernetes has %d pods and is measured for %v, as docs/performance.md describes it.", o.pods,
+			o.trafficTime), func(s *scenario) bool { return s.servers.kubernetes }},
 		{"In rows with \"one connection\", it has 64 concurrent requests.", func(s *scenario) bool {
 			return s.connections == 1 && s.streams > 1
 		}},

@@ -22,7 +22,6 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/dolmen-io/dolmen/bench/measure"
-	"github.com/dolmen-io/dolmen/bench/parts"
 	"github.com/dolmen-io/dolmen/bench/server"
 	"github.com/dolmen-io/dolmen/internal/testkit/slowdisk"
 )
@@ -121,7 +120,9 @@ func TestBefore(t *testing.T) {
 	for _, group := range []string{rateGroup, p99Group} {
 		require.Len(t, b.report.FindRow(group, "put, 8 in flight").Values[measure.Before], 2)
 	}
-	require.Contains(t, b.report.Markdown(), "dolmen against before")
+	var text strings.Builder
+	require.NoError(t, b.report.Print(&text))
+	require.Contains(t, text.String(), "dolmen against before")
 	o.before += ".not"
 	require.ErrorIs(t, o.validate(), os.ErrNotExist)
 }
@@ -163,10 +164,9 @@ func TestDivide(t *testing.T) {
 		require.NoError(t, errors.Join(p.Write(out), out.Close()))
 	}
 	require.NoError(t, b.writeDivision())
-	r, err := parts.ReadReport(o.parts)
+	table, err := os.ReadFile(o.parts)
 	require.NoError(t, err)
-	require.Len(t, r.Scenarios, 1)
-	require.Contains(t, r.Scenarios[0].Parts, parts.Part{Name: "garbage collection", Share: 0.75, Microseconds: 15})
+	require.Contains(t, string(table), "| garbage collection | 15.0 (75%) |")
 
 	b.pgo = filepath.Join(t.TempDir(), "cpu.pgo")
 	require.NoError(t, b.writeCompilerProfile())
@@ -241,6 +241,24 @@ func TestAddress(t *testing.T) {
 		server.Stop()
 		require.NoError(t, <-ended)
 	}
+}
+
+// A scenario that fails does not lose the figures of the others.
+func TestFailedScenario(t *testing.T) {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	server := grpc.NewServer()
+	pb.RegisterKVServer(server, &liar{count: 2, size: 256})
+	go server.Serve(l)
+	defer server.Stop()
+
+	o := shortOptions(t)
+	o.subjects, o.address, o.rounds = measure.List{measure.Reference}, l.Addr().String(), 2
+	o.scenarios = measure.List{"get", "put-8x1"}
+	require.ErrorContains(t, run(t.Context(), o), "count 2, want 1")
+	r, err := measure.ReadReport(o.json)
+	require.NoError(t, err)
+	require.Len(t, r.FindRow(rateGroup, "put, 8 in flight").Values[measure.Reference], 2)
 }
 
 func TestOptions(t *testing.T) {

@@ -99,7 +99,11 @@ func requestScenarios() []scenario {
 			least:   0.95,
 		},
 		{name: "txn", title: "txn that updates a key", caller: newUpdater, cpuTarget: 6},
-		{name: "page", title: "page of 500 of all keys", caller: newPager(500), cpuTarget: 60},
+		// etcd would need seconds for more concurrent pages after the end of a run.
+		{
+			name: "page", title: "page of 500 of all keys", caller: newPager(500), cpuTarget: 60,
+			connections: 8, streams: 8,
+		},
 		{name: "count", title: "count of all keys", caller: newCounter, rateTarget: 1000},
 		{name: "mixed", title: "70% get, 20% put, 10% page of 50", caller: newMixer, rateTarget: 30},
 		{name: "put-tls", title: "put, TLS", caller: newPutter, tls: true},

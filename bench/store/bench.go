@@ -50,7 +50,7 @@ func reproduceCommand(args []string) string {
 		}
 	}
 	if kept == "" {
-		return "make bench-pages"
+		return "make bench-store"
 	}
 	return fmt.Sprintf("make bench-store ARGS=%q", kept[1:])
 }

@@ -205,7 +205,7 @@ func TestOptions(t *testing.T) {
 	require.Equal(t, []string{"etcd", "memory", "pebble"}, b.report.Subjects)
 	require.Equal(t, []string{"pebble", "etcd", "memory"}, b.subjectOrder(5))
 	require.Equal(t, "3.7.5", etcdVersion())
-	require.Equal(t, "make bench-pages", reproduceCommand([]string{"-json=a", "-dir", "b"}))
+	require.Equal(t, "make bench-store", reproduceCommand([]string{"-json=a", "-dir", "b"}))
 	require.Equal(t, `make bench-store ARGS="-cpu -rounds 1 --groups=reads"`,
 		reproduceCommand([]string{"-cpu", "-rounds", "1", "--etcd", "x", "--groups=reads"}))
 

@@ -1,0 +1,146 @@
+package main
+
+import (
+	"fmt"
+	"slices"
+)
+
+type language int
+
+const (
+	english language = iota
+	chinese
+)
+
+// text has the same words in each language. Both must have the same numbers.
+type text [2]string
+
+// figure is a row of a report that is published.
+type figure struct {
+	group, name string // in the report
+	label       text
+	// headline is set if the READMEs show the figure, however good it is.
+	headline bool
+	// ofGenerator is set if the figure describes the load generator, and not the servers.
+	ofGenerator bool
+}
+
+// table is a table of docs/performance.md.
+type table struct {
+	name string // in its mark
+	// subject precedes the labels in the READMEs, which lack the page's headings.
+	subject text
+	figures []figure
+}
+
+// tables returns what the pages show, in the order of the READMEs.
+func tables() []table {
+	kubernetes := text{"Kubernetes, ", "Kubernetes，"}
+	return []table{
+		{"kubernetes", kubernetes, slices.Concat(updateFigures("500"), updateFigures("1,500"))},
+		{"variants", kubernetes, variantFigures()},
+		{"ladder", kubernetes, ladderFigures()},
+		{"large", text{"6 GB of objects: ", "6 GB 对象："}, largeFigures()},
+		{"throughput", text{"full load: ", "满负载："}, throughputFigures()},
+		{"cost", text{"full load: ", "满负载："}, costFigures()},
+	}
+}
+
+// quantity is the name of a row, with its label.
+type quantity struct {
+	name     string
+	label    text
+	headline bool
+}
+
+var (
+	updateCPU = quantity{"CPU time of all members for an update", text{"CPU time of an update", "每次更新的 CPU 时间"}, true}
+	updateP50 = quantity{"p50 of an update", text{"p50 of an update", "更新延迟的 p50"}, false}
+	updateP99 = quantity{"p99 of an update", text{"p99 of an update", "更新延迟的 p99"}, true}
+	eventP99  = quantity{"p99 of an event's delay", text{"p99 of an event", "事件延迟的 p99"}, false}
+	peak      = quantity{"peak memory of a member", text{"peak memory of a member", "单个成员的内存峰值"}, true}
+)
+
+// groupFigures returns figures of one group. Their labels begin with a prefix.
+func groupFigures(group string, prefix text, quantities ...quantity) (all []figure) {
+	for _, q := range quantities {
+		all = append(all, figure{
+			group: group, name: q.name, headline: q.headline,
+			label: text{prefix[english] + q.label[english], prefix[chinese] + q.label[chinese]},
+		})
+	}
+	return all
+}
+
+func updateFigures(rate string) []figure {
+	group := "Kubernetes, " + rate + " updates a second"
+	prefix := text{rate + " updates/s: ", "每秒 " + rate + " 次更新："}
+	return append(groupFigures(group, prefix, updateCPU, updateP50, updateP99, eventP99, peak), figure{
+		group: group, name: "CPU time of the load generator for an update", ofGenerator: true,
+		label: text{prefix[english] + "the load generator's CPU time for an update"},
+	})
+}
+
+func variantFigures() []figure {
+	const group = "Kubernetes, 500 updates a second, "
+	all := slices.Concat(
+		groupFigures(group+"no compactions", text{"no compactions: ", "不压缩历史版本："}, updateCPU, updateP99, eventP99),
+		groupFigures(group+"lists and progress requests", text{"with reads: ", "同时读取："}, updateP99,
+			quantity{name: "p99 of a progress answer", label: text{"p99 of a progress answer", "进度响应延迟的 p99"}},
+			quantity{name: "median of a list", label: text{"p50 of a list", "列表耗时的 p50"}}))
+	for i := range all {
+		all[i].headline = false
+	}
+	return all
+}
+
+func ladderFigures() (all []figure) {
+	const group = "Kubernetes, rising rates"
+	for _, rate := range []float64{1000, 2000, 4000, 6000, 8000, 12_000, 16_000} {
+		number := formatDigits(rate, 3)
+		all = append(all, figure{
+			group: group, name: fmt.Sprintf("p99 at %.0f updates a second", rate),
+			label: text{"p99 at " + number + " updates/s", "每秒 " + number + " 次更新时延迟的 p99"},
+		})
+	}
+	return append(all,
+		figure{group: group, name: "highest rate", label: text{"highest sustained rate", "可持续的最高更新速率"}, headline: true},
+		figure{
+			group: group, name: "load generator's share of the CPUs", ofGenerator: true,
+			label: text{"the load generator's share of the CPUs at the last rate"},
+		})
+}
+
+func largeFigures() []figure {
+	return groupFigures("6 GB that no client reads", text{},
+		quantity{"puts", text{"puts", "写入"}, false},
+		quantity{"peak anonymous memory", text{"peak anonymous memory", "匿名内存峰值"}, true},
+		quantity{"peak disk space", text{"peak disk space", "磁盘占用峰值"}, true},
+		quantity{"start after a kill", text{"start after a kill", "强制终止后的启动耗时"}, true})
+}
+
+var (
+	put   = quantity{"put", text{"puts", "写入"}, true}
+	get   = quantity{"linearizable get", text{"linearizable gets", "线性一致性读"}, true}
+	txn   = quantity{"txn that updates a key", text{"transactions that update a key", "更新单个键的事务"}, false}
+	page  = quantity{"page of 500 of all keys", text{"pages of 500 keys", "分页读取（每页 500 个键）"}, false}
+	put3  = quantity{"put, three members", text{"puts, three members", "写入（三个成员）"}, true}
+	get3  = quantity{"get, three members", text{"linearizable gets, three members", "线性一致性读（三个成员）"}, false}
+	watch = quantity{"put to 1,000 watchers", text{"puts to 1,000 watchers", "写入并通知 1,000 个监听者"}, false}
+)
+
+func throughputFigures() []figure {
+	return groupFigures("requests", text{}, put, get, txn, page, watch, put3, get3,
+		quantity{"put, one at a time", text{"puts, one at a time", "逐个写入"}, false},
+		quantity{"put, syncs of 5ms", text{"puts, if a sync takes 5 ms", "写入（每次同步耗时 5 ms）"}, false})
+}
+
+func costFigures() []figure {
+	all := slices.Concat(
+		groupFigures("server's CPU", text{"CPU time of ", "CPU 时间，"}, put, get, txn, page, put3, get3),
+		groupFigures("memory", text{"memory after ", "内存，"}, put, put3))
+	for i := range all {
+		all[i].headline = false
+	}
+	return all
+}

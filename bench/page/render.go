@@ -1,0 +1,126 @@
+package main
+
+import (
+	"fmt"
+	"math"
+	"strconv"
+	"strings"
+
+	"github.com/dolmen-io/dolmen/bench/measure"
+)
+
+// ours is the name of Dolmen among the subjects.
+const ours = "dolmen"
+
+// noBetter is the ratio below which the READMEs show a figure, even if it is no headline. Smaller
+// differences are noise.
+const noBetter = 1.1
+
+// reports are the parts of one run.
+type reports []*measure.Report
+
+// findRow returns the row of a figure, nil if it was not measured.
+func (all reports) findRow(f figure) (*measure.Row, *measure.Report) {
+	for _, r := range all {
+		if row := r.FindRow(f.group, f.name); row != nil {
+			return row, r
+		}
+	}
+	return nil, nil
+}
+
+// render returns the text for the mark with a name.
+func (all reports) render(name string, lang language) (string, error) {
+	switch name {
+	case "setup":
+		return describeSetup(all[0]), nil
+	case "summary":
+		return all.renderSummary(lang), nil
+	}
+	for _, t := range tables() {
+		if t.name == name {
+			return all.renderTable(t), nil
+		}
+	}
+	return "", fmt.Errorf("there are no figures %q", name)
+}
+
+func describeSetup(r *measure.Report) string {
+	m := r.Machine
+	return fmt.Sprintf("The reference is etcd %s. The machine: %s, %d cores, %.0f GiB, %s, %s.\n",
+		r.Etcd, m.CPU, m.Cores, m.Memory, m.System, m.Go)
+}
+
+const alignments = "|---|--:|--:|--:|\n"
+
+// renderTable returns a table of docs/performance.md.
+func (all reports) renderTable(t table) string {
+	var rows string
+	var rounds int
+	for _, f := range t.figures {
+		if row, r := all.findRow(f); row != nil {
+			rows += formatRow(f.label[english], f, row)
+			rounds = r.Rounds
+		}
+	}
+	switch rounds {
+	case 0:
+		return "`make bench-pages` measures these figures.\n"
+	case 1:
+		return "| one round | etcd | Dolmen | ratio |\n" + alignments + rows
+	}
+	return fmt.Sprintf("| medians of %d rounds | etcd | Dolmen | ratio |\n", rounds) + alignments + rows
+}
+
+// renderSummary returns the table of a README. It has the headlines, and all figures in which
+// Dolmen is no better than etcd.
+func (all reports) renderSummary(lang language) string {
+	summary := fmt.Sprintf("| | etcd %s | Dolmen | %s |\n", all[0].Etcd, text{"ratio", "倍数"}[lang]) + alignments
+	for _, t := range tables() {
+		for _, f := range t.figures {
+			row, _ := all.findRow(f)
+			if row == nil || f.ofGenerator {
+				continue
+			}
+			if ratio, ok := row.Ratio(ours); f.headline || ok && ratio < noBetter {
+				summary += formatRow(t.subject[lang]+f.label[lang], f, row)
+			}
+		}
+	}
+	return summary
+}
+
+// formatRow returns a line of a table.
+func formatRow(label string, f figure, row *measure.Row) string {
+	cells := []string{label, "-", "-", "-"}
+	for i, subject := range []string{measure.Reference, ours} {
+		if median, ok := row.Median(subject); ok {
+			cells[1+i] = formatDigits(median, 3) + formatUnit(row.Unit)
+		}
+	}
+	if ratio, ok := row.Ratio(ours); ok && !f.ofGenerator {
+		cells[3] = formatDigits(ratio, 2)
+	}
+	return "| " + strings.Join(cells, " | ") + " |\n"
+}
+
+func formatUnit(unit string) string {
+	if unit == "/s" || unit == "%" {
+		return unit
+	}
+	return " " + unit
+}
+
+// formatDigits rounds a value to a number of significant digits, and separates its thousands.
+func formatDigits(value float64, digits int) string {
+	if value <= 0 {
+		return "0"
+	}
+	value, _ = strconv.ParseFloat(strconv.FormatFloat(value, 'e', digits-1, 64), 64)
+	whole := int(math.Floor(math.Log10(value)+1e-9)) + 1
+	number := strconv.FormatFloat(value, 'f', max(digits-whole, 0), 64)
+	for at := whole - 3; at > 0; at -= 3 {
+		number = number[:at] + "," + number[at:]
+	}
+	return number
+}
