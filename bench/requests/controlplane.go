@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -37,6 +38,8 @@ type controlPlane struct {
 	client  *clientv3.Client // compacts
 	// compacted is the revision of the last compaction.
 	compacted int64
+	// listed is a revision at or before that of the list in progress, 0 if there is none.
+	listed atomic.Int64
 }
 
 // trafficResult has the latencies of a run. All count from the time when a request was due; those
@@ -134,6 +137,8 @@ func (c *controlPlane) run(ctx context.Context, long time.Duration, t traffic) (
 	}
 	if t.reads {
 		chores = append(chores, chore{0, listInterval, func(due time.Time) error {
+			c.listed.Store(c.caches[0].completeRevision())
+			defer c.listed.Store(0)
 			err := c.lists.listNamespace()
 			r.lists.Add(time.Since(due))
 			return err
@@ -176,7 +181,7 @@ func (c *controlPlane) compact(ctx context.Context) error {
 	for _, cache := range c.caches[1:] {
 		revision = min(revision, cache.completeRevision())
 	}
-	if listed := c.lists.revision.Load(); listed != 0 {
+	if listed := c.listed.Load(); listed != 0 {
 		revision = min(revision, listed)
 	}
 	if revision <= c.compacted {

@@ -1,10 +1,10 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"sync/atomic"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -24,10 +24,8 @@ type listLoad struct {
 	lists   int // number of lists so far
 	first   int // number of the first pod in the namespace of the next list
 
-	// revision is that of the list in progress, 0 if there is none or before its first page.
-	revision atomic.Int64
-	request  *pb.RangeRequest // of the next page, nil after the last one
-	listed   int
+	request *pb.RangeRequest // of the next page, nil after the last one
+	listed  int
 }
 
 func dialLists(ctx context.Context, t *target, pods int) (*listLoad, error) {
@@ -58,7 +56,6 @@ func (l *listLoad) listNamespace() error {
 		Key: []byte(prefix), RangeEnd: []byte(clientv3.GetPrefixRangeEnd(prefix)), Limit: pageSize,
 	}
 	l.listed = 0
-	defer l.revision.Store(0)
 	if _, err := l.members[l.lists%len(l.members)].Run(rpcLimit, 0); err != nil {
 		return fmt.Errorf("list %s: %w", prefix, err)
 	}
@@ -85,7 +82,7 @@ func (l *listLoad) CheckResponse(answer []byte) error {
 		switch f.number {
 		case 1:
 			revision, _ := findField(f.bytes, 3)
-			l.revision.CompareAndSwap(0, int64(revision.value))
+			l.request.Revision = cmp.Or(l.request.Revision, int64(revision.value))
 		case 2:
 			last = f.bytes
 			l.listed++
@@ -99,6 +96,6 @@ func (l *listLoad) CheckResponse(answer []byte) error {
 	}
 
 	kv, err := readKeyValue(last)
-	l.request.Key, l.request.Revision = []byte(string(kv.key)+"\x00"), l.revision.Load()
+	l.request.Key = []byte(string(kv.key) + "\x00")
 	return errors.Join(err, f.checkValid())
 }
