@@ -31,6 +31,8 @@ func TestPods(t *testing.T) {
 		ratio += compressionRatio(t, pod) / workloads
 	}
 	require.InEpsilon(t, 8000, size, 0.05)
+	// The values and managed fields of the pod and of the node in the test data of Kubernetes'
+	// structured-merge-diff compress by 2.9 and 3.2.
 	require.InDelta(t, 3, ratio, 0.5)
 }
 

@@ -18,7 +18,7 @@ import (
 const (
 	// compactionInterval is a thirtieth of kube-apiserver's, so that a short run has a compaction.
 	compactionInterval = 10 * time.Second
-	// progressInterval is how often kube-apiserver requests progress while reads wait for its cache.
+	// progressInterval is how often kube-apiserver requests progress while a read waits.
 	progressInterval = 100 * time.Millisecond
 	// listInterval is the time between two lists of a namespace.
 	listInterval = time.Second

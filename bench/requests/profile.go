@@ -28,8 +28,8 @@ func (b *bench) startProfile(ctx context.Context, s *scenario, round int, t *tar
 	return done
 }
 
-// recordProfiles writes the sum of the profiles of a target's servers to a file. The samples of each
-// have the label "member".
+// recordProfiles writes the sum of the profiles of a target's servers to a file. Each sample
+// has the label "member".
 func recordProfiles(ctx context.Context, t *target, long time.Duration, path string) error {
 	var all sync.WaitGroup
 	profiles, failures := make([]*profile.Profile, len(t.addresses)), make([]error, len(t.addresses))
