@@ -394,8 +394,12 @@ func (r *restore) removeLog(note restoreNote) error {
 			return err
 		}
 	}
+
 	// The identity is removed last, because it shows that the segments belong to this restore.
-	return errors.Join(r.Files.SyncDir(note.WAL), r.Files.Remove(filepath.Join(note.WAL, idFile)))
+	if err := r.Files.SyncDir(note.WAL); err != nil {
+		return err
+	}
+	return r.Files.Remove(filepath.Join(note.WAL, idFile))
 }
 
 // buildMember writes all files of the member into the build directories. It chooses the ID of the

@@ -178,7 +178,7 @@ func (d *Directory) finishConversion() error {
 		_, index := isIndex(e.Name())
 		isOurs := slices.Contains([]string{
 			engineDir, importDir, exportDir, backupDir, ReceivedDir, forcedFile, firstRunFile, progressFile, TimesFile,
-			WritersFile, restoredFile, AuditFile,
+			WritersFile, restoredFile, AuditFile, foundingFile,
 		}, e.Name())
 		if staged || index || isOurs {
 			if err := d.Files.RemoveAll(d.memberPath(e.Name())); err != nil {
@@ -189,8 +189,11 @@ func (d *Directory) finishConversion() error {
 
 	// FORMAT.back is removed last. Without it, the next start would not know that the remaining
 	// files of Dolmen are obsolete.
-	if err := errors.Join(d.Files.SyncDir(d.memberDir), d.Files.Remove(mark),
-		d.Files.SyncDir(d.memberDir)); err != nil {
+	err = d.Files.SyncDir(d.memberDir)
+	if err == nil {
+		err = errors.Join(d.Files.Remove(mark), d.Files.SyncDir(d.memberDir))
+	}
+	if err != nil {
 		return fmt.Errorf("remove what is left of a directory that was given back to etcd: %w", err)
 	}
 	return nil
