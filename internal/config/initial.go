@@ -19,6 +19,10 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
+// ErrNameNotListed says that the initial cluster has no member with this member's name. The text is
+// etcd's.
+var ErrNameNotListed = errors.New("couldn't find local name")
+
 // resolveTimeout is the timeout for resolving host names while URLs are compared.
 const resolveTimeout = 30 * time.Second
 
@@ -55,8 +59,8 @@ func NewInitialCluster(name string, urls types.URLsMap, token string) (f Initial
 		return cmp.Or(cmp.Compare(a.ID, b.ID), strings.Compare(a.Name, b.Name))
 	})
 	if f.Self.ID == 0 {
-		return f, fmt.Errorf("couldn't find local name %q in the initial cluster configuration, which has %s; "+
-			"give --name as it is called there, or correct --initial-cluster", name, f)
+		return f, fmt.Errorf("%w %q in the initial cluster configuration, which has %s; "+
+			"give --name as it is called there, or correct --initial-cluster", ErrNameNotListed, name, f)
 	}
 	return f, nil
 }

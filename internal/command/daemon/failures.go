@@ -7,7 +7,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"syscall"
 
 	"go.uber.org/zap"
@@ -65,14 +64,13 @@ func (p *program) setupFailureStatus(err error) int {
 // errors below are permanent failures. All others may pass with time, such as a port that is in
 // use, a name that is not resolved or a full disk.
 func (p *program) openFailureStatus(err error) int {
-	lasting := strings.Contains(err.Error(), "couldn't find local name") // in --initial-cluster; the text is etcd's
-	for _, known := range []error{
-		datadir.ErrForeign, datadir.ErrMismatch, fs.ErrPermission, start.ErrRegistryFull, start.ErrBehindBackup,
+	for _, lasting := range []error{
+		config.ErrNameNotListed, datadir.ErrForeign, datadir.ErrMismatch, fs.ErrPermission, start.ErrRegistryFull,
+		start.ErrBehindBackup,
 	} {
-		lasting = lasting || errors.Is(err, known)
-	}
-	if lasting {
-		return p.permanentFailureStatus(command.StatusFailed)
+		if errors.Is(err, lasting) {
+			return p.permanentFailureStatus(command.StatusFailed)
+		}
 	}
 	return command.StatusFailed
 }
@@ -116,9 +114,8 @@ const (
 )
 
 // logStartError logs why the member could not be opened. etcd logs "discovery failed" for all
-// reasons but two: a discovery token that is used up, and an --initial-cluster that does not
-// include the member. Some tools look for this text. So under the name etcd it is the last line,
-// after the one with the actual reason.
+// reasons but a discovery token that is used up. Some tools look for this text. So under the name
+// etcd it is the last line, after the one with the actual reason.
 func (p *program) logStartError(lg *zap.Logger, cfg *config.Config, err error) {
 	err = files.ExplainAccess(err)
 	if errors.Is(err, start.ErrRegistryFull) {
@@ -128,26 +125,13 @@ func (p *program) logStartError(lg *zap.Logger, cfg *config.Config, err error) {
 		lg.Warn("do not reuse discovery token; generate a new one to bootstrap a cluster")
 		return
 	}
-	text := err.Error()
-	// --initial-cluster does not include this member
-	lacksMember := strings.Contains(text, "include") && strings.Contains(text, "--initial-cluster")
-	if !lacksMember {
-		what := summarizeFailure(err)
-		if p.Name == command.EtcdName && what != discoveryFailed {
-			lg.WithOptions(zap.AddStacktrace(zapcore.InvalidLevel)).Error(what, zap.Error(err))
-			what = discoveryFailed
-		}
-		logFatal(lg, what, zap.Error(err))
-		return
+
+	what := summarizeFailure(err)
+	if p.Name == command.EtcdName && what != discoveryFailed {
+		lg.WithOptions(zap.AddStacktrace(zapcore.InvalidLevel)).Error(what, zap.Error(err))
+		what = discoveryFailed
 	}
-	lg.Warn("failed to start", zap.Error(err))
-	if cfg.InitialCluster == cfg.InitialClusterFromName() {
-		lg.Warn("forgot to set --initial-cluster?")
-	}
-	defaults := config.Default()
-	if len(cfg.AdvertisePeerURLs) == 1 && cfg.AdvertisePeerURLs[0] == defaults.AdvertisePeerURLs[0] {
-		lg.Warn("forgot to set --initial-advertise-peer-urls?")
-	}
+	logFatal(lg, what, zap.Error(err))
 }
 
 // inspectDataDir logs what the data directory holds, in etcd's words. It returns an error if the

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/datadir"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
 )
@@ -55,12 +56,13 @@ func TestHopelessStarts(t *testing.T) {
 			hopeless: true,
 		},
 		"no such member": {
-			open:     errors.New(`couldn't find local name "a" in the initial cluster configuration`),
+			open:     fmt.Errorf("%w a", config.ErrNameNotListed),
 			status:   1,
 			hopeless: true,
 		},
-		"a port in use": {open: fmt.Errorf("listen: %w", syscall.EADDRINUSE), status: 1},
-		"a full disk":   {open: fmt.Errorf("write: %w", syscall.ENOSPC), status: 1},
+		"a text that only resembles it": {open: errors.New("read /couldn't find local name: timeout"), status: 1},
+		"a port in use":                 {open: fmt.Errorf("listen: %w", syscall.EADDRINUSE), status: 1},
+		"a full disk":                   {open: fmt.Errorf("write: %w", syscall.ENOSPC), status: 1},
 	}
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {

@@ -260,11 +260,10 @@ func TestBootstrapFails(t *testing.T) {
 	require.Equal(t, "must not be opened", lines[len(lines)-1]["error"])
 
 	v = invoke(t, "etcd")
-	v.open = opens(nil, errors.New("--initial-cluster must include http://localhost:2380"))
+	v.open = opens(nil, errors.New("--initial-cluster has no member named include"))
 	require.Equal(t, command.Outcome{Status: 1}, v.run())
 	messages := v.messages(t)
-	require.Equal(t, []string{"warn failed to start", "warn forgot to set --initial-cluster?",
-		"warn forgot to set --initial-advertise-peer-urls?"}, messages[len(messages)-3:])
+	require.Equal(t, "fatal discovery failed", messages[len(messages)-1], "words in the error decide nothing")
 
 	v = invoke(t, "etcd")
 	v.open = opens(nil, start.ErrRegistryFull)
