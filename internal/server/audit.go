@@ -73,7 +73,7 @@ func (m *Member) openAudit() error {
 		return errors.Join(err, log.Close(context.Background())) // it has no lines to wait for
 	}
 	m.auditRestore()
-	if m.forced {
+	if m.origin.forced {
 		log.Append(audit.NewEvent(audit.Forced, m.positionDetails()))
 	}
 	log.Append(m.startEvent())

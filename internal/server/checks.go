@@ -78,7 +78,7 @@ func (m *Member) checkInitially(ctx context.Context) error {
 	if !m.cfg.FeatureGates.Enabled(config.GateInitialCorruptCheck) || m.state.Applied().Index == 0 {
 		return nil
 	}
-	if m.forced {
+	if m.origin.forced {
 		return nil // the other members do not belong to its cluster any more
 	}
 
@@ -93,7 +93,7 @@ func (m *Member) checkInitially(ctx context.Context) error {
 // compareClocks compares the clocks of the members until ctx ends.
 func (m *Member) compareClocks(ctx context.Context) error {
 	defer m.peerClient.CloseIdleConnections()
-	return m.clocks.run(ctx)
+	return m.monitors.clocks.run(ctx)
 }
 
 // checkData compares the data of all members at intervals, until ctx ends. There are two kinds of

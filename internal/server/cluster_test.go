@@ -289,7 +289,7 @@ func TestDowngradeOfASingleMember(t *testing.T) {
 		}
 		for version, want := range map[string]float64{"3.6": 1, "3.7": 0} {
 			var metric dto.Metric
-			require.NoError(t, m.versions.Metric().WithLabelValues(version).Write(&metric))
+			require.NoError(t, m.monitors.versions.Metric().WithLabelValues(version).Write(&metric))
 			require.Equal(t, want, metric.GetGauge().GetValue(), version)
 		}
 		time.Sleep(3 * cfg.DowngradeCheckTime)

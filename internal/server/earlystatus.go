@@ -67,7 +67,7 @@ func (m *Member) earlyHandler(next http.Handler) http.Handler {
 	pages := []string{"/metrics", peers.DolmenVersionPath, diagnosis.StatusPath}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, hasApplied := m.knownMembers()
-		if m.firstRun == nil && hasApplied && slices.Contains(pages, r.URL.Path) {
+		if m.origin.firstRun == nil && hasApplied && slices.Contains(pages, r.URL.Path) {
 			next.ServeHTTP(w, r)
 			return
 		}

@@ -379,7 +379,7 @@ func (m *Member) metricSources(services *etcdapi.Services) metrics.Sources {
 		Audit:         m.frontend.audit,
 		Collectors: slices.Concat(
 			services.Collectors(),
-			[]prometheus.Collector{m.versions.Metric(), m.clocks.metric},
+			[]prometheus.Collector{m.monitors.versions.Metric(), m.monitors.clocks.metric},
 			writer.NewMetrics(m.archiving.status),
 		),
 	}
@@ -441,7 +441,7 @@ func (m *Member) reportedVersions() httpapi.Versions {
 	return httpapi.Versions{
 		Server:  serverVersion,
 		Cluster: v.Members.ClusterVersion(),
-		Storage: m.versions.StorageVersion(),
+		Storage: m.monitors.versions.StorageVersion(),
 		Sealed:  v.Members.Sealed(),
 	}
 }

@@ -210,9 +210,9 @@ func (m *Member) healthChecks() httpapi.Checks {
 	}
 	auditLog := check("audit_log", m.checkAudit)
 	return httpapi.Checks{
-		Live: []httpapi.Check{check("apply_hang", m.health.checkApplyHang)},
+		Live: []httpapi.Check{check("apply_hang", m.monitors.health.checkApplyHang)},
 		Ready: []httpapi.Check{
-			check("disk_stall", m.health.checkDiskStall), check("apply_lag", m.health.checkApplyLag),
+			check("disk_stall", m.monitors.health.checkDiskStall), check("apply_lag", m.monitors.health.checkApplyLag),
 			check("disk_space", m.disks.Check), auditLog,
 		},
 		Health: []httpapi.Check{auditLog},

@@ -20,7 +20,6 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
-	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/config/limit"
 	"github.com/dolmen-io/dolmen/internal/config/live"
@@ -36,7 +35,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/server/metrics"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/snapshots"
-	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/watch"
 )
 
@@ -44,16 +42,19 @@ import (
 type Member struct {
 	*lifecycle
 	settings
-	origin
 	storageParts
 	peering
 	serving
-	monitors
+
+	id       start.Identity
+	origin   origin
+	monitors monitors
 
 	cons     *consensus.Node
 	requests *requests
 	applier  *member.Applier
 	lessor   *member.Lessor
+	disks    *member.DiskMonitor
 
 	// unappliedLeases is written by consensus and read by the lessor.
 	unappliedLeases member.UnappliedLeases
@@ -77,27 +78,6 @@ type settings struct {
 	requestTimeout time.Duration
 
 	memory machine.Budget
-}
-
-// origin is the state from which this start began.
-type origin struct {
-	id start.Identity
-
-	// forced is true if this start has made the member the only one of its cluster
-	// (--force-new-cluster).
-	forced bool
-
-	// firstRun is nil unless the member has started without data.
-	firstRun *start.FirstRun
-
-	// candidate says how the member has found its cluster, see --join.
-	candidate start.Candidate
-
-	// logged has the members according to the raft log that existed before the start.
-	logged state.LoggedMembers
-
-	// replayEnd is the index of the last entry that the raft log had before the start.
-	replayEnd uint64
 }
 
 // peering has the connections of a member with others.
@@ -125,14 +105,6 @@ type serving struct {
 	backups        *snapshots.Backup
 	archiving      *archiving
 	shared         *sharedSettings
-}
-
-// monitors compare this member with the others and with its limits.
-type monitors struct {
-	disks    *member.DiskMonitor
-	versions *member.VersionMonitor
-	health   *healthMonitor
-	clocks   *clocks
 }
 
 // Open starts a member: it opens the data, binds the listeners and starts the goroutines. It
@@ -255,10 +227,12 @@ func (m *Member) openParts(ctx context.Context, in environment) (err error) {
 
 	client := peers.NewClient(m.lg, m.requestTimeout, m.frontend.PeerDialer)
 	defer client.CloseIdleConnections()
-	from, err := m.bootstrap(ctx, client, applied)
+	from, origin, err := m.bootstrap(ctx, client, applied)
+	m.log = from.Consensus.Log // close needs it also after an error
 	if err != nil {
 		return err
 	}
+	m.id, m.origin = from.Identity, origin
 
 	m.shared = newSharedSettings(m)
 	m.archiving = newArchiving(m, from.Consensus.Entries, logTime, applied.Index)
@@ -292,58 +266,6 @@ func (m *Member) openParts(ctx context.Context, in environment) (err error) {
 	}
 
 	return m.frontend.buildServers(m)
-}
-
-// bootstrap opens or creates the raft log. It returns the state from which consensus starts, and
-// records in m what other parts need of that state. If --force-new-cluster is set, bootstrap first
-// makes this member the only one of its cluster.
-func (m *Member) bootstrap(
-	ctx context.Context, client *peers.Client, applied state.Applied,
-) (from start.Result, err error) {
-	starter := start.Starter{
-		Config:        m.cfg,
-		Logger:        m.lg,
-		Disk:          m.disk,
-		Client:        client,
-		Resolver:      m.resolver,
-		PeerListeners: m.frontend.PeerListeners(),
-		HasBackup:     func(ctx context.Context) (bool, error) { return hasBackup(ctx, &m.live.Load().Backup) },
-		OpenBackup:    func() (archive.Target, error) { return openBackupTarget(&m.live.Load().Backup) },
-	}
-	if from, err = starter.OpenLog(ctx, applied); err != nil {
-		return from, err
-	}
-	m.id, m.log = from.Identity, from.Consensus.Log
-
-	if m.candidate, err = start.ReadCandidate(m.disk.FileSystem(), memberDirectory(m.cfg)); err != nil {
-		return from, err
-	}
-
-	if from.Reopened {
-		v := m.state.AcquireView()
-		err := starter.CheckRestartFlags(m.id.Member, v.Members)
-		v.Release()
-		if err != nil {
-			return from, err
-		}
-	}
-	if err := starter.CheckAlone(ctx, m.eng, from); err != nil {
-		return from, err
-	}
-
-	revision, _ := m.state.Revisions()
-	if m.forced, err = starter.ForceOnce(ctx, m.eng, revision, &from); err != nil {
-		return from, err
-	}
-
-	committed := max(from.Consensus.HardState.GetCommit(), applied.Index)
-	if from.Consensus.HardState == nil {
-		// A new log begins with a committed entry for each initial member.
-		committed = uint64(len(from.Consensus.Bootstrap))
-	}
-	m.firstRun, m.logged = from.FirstRun, state.ReadLoggedMembers(committed, from.Consensus.Entries)
-	m.replayEnd = consensus.LastIndex(from.Consensus.Entries)
-	return from, nil
 }
 
 // openConsensus opens consensus with the state from which the member starts, c, and with the
@@ -424,32 +346,7 @@ func (m *Member) buildParts() (err error) {
 		m.keyIndex = member.NewKeyIndexWriter(m.applier, m.disk.FileSystem(), m.disk.IndexFile, m.keyIndexRevision)
 	}
 
-	m.health = &healthMonitor{
-		lg:                 m.lg,
-		status:             m.cons.Status,
-		installingSnapshot: m.applier.InstallingSnapshot,
-		checkLeftBehind:    m.checkLeftBehind,
-		setServing:         func(ok bool) { m.frontend.rpc.SetServing(ok) },
-		maxLateChecks:      int(m.requestTimeout / checkInterval),
-	}
-	m.clocks = newClocks(clocksConfig{
-		Logger:       m.lg,
-		OtherMembers: m.otherMembers,
-		Difference:   m.peerClient.ClockDifference,
-		Backup:       m.archiving.clock,
-		ReadTarget:   m.archiving.readTargetClock,
-		HasLeader:    m.requests.role.KnowsLeader,
-	})
-	m.versions, err = member.NewVersionMonitor(member.VersionConfig{
-		Config:                 shared,
-		ServerVersion:          serverVersion,
-		Role:                   m.requests.role,
-		Proposer:               m.requests.proposer,
-		Reader:                 m.requests.reader,
-		Lessor:                 m.lessor,
-		Flusher:                m.flusher,
-		DowngradeCheckInterval: m.cfg.DowngradeCheckTime,
-	})
+	m.monitors, err = m.newMonitors()
 	return err
 }
 
@@ -485,8 +382,8 @@ func (m *Member) startParts() {
 	m.startPart(&m.background, "settings of the backup", m.archiving.run)
 	m.startPart(&m.background, "leases", m.lessor.Run)
 
-	if m.firstRun != nil {
-		m.startPart(&m.background, "first run", m.firstRun.Run)
+	if m.origin.firstRun != nil {
+		m.startPart(&m.background, "first run", m.origin.firstRun.Run)
 	}
 	m.startPart(&m.background, "publish", m.publishAttributes)
 	if m.cfg.ReplaceAfter > 0 {
@@ -500,7 +397,7 @@ func (m *Member) startParts() {
 	if len(m.cfg.Join) > 0 {
 		m.startPart(&m.background, "calls to absent machines", m.callAbsent)
 	}
-	if m.candidate.Joins {
+	if m.origin.candidate.Joins {
 		m.startPart(&m.background, "promotion", m.requestVote)
 	}
 
@@ -516,8 +413,8 @@ func (m *Member) startParts() {
 	m.startPart(&m.background, "quota", m.requests.quota.Run)
 	m.startPart(&m.background, "free space", m.disks.Run)
 	m.startPart(&m.background, "reports of free space", m.disks.RunReports)
-	m.startPart(&m.background, "health", m.health.run)
-	m.startPart(&m.background, "versions", m.versions.Run)
+	m.startPart(&m.background, "health", m.monitors.health.run)
+	m.startPart(&m.background, "versions", m.monitors.versions.Run)
 	m.startPart(&m.background, "times of revisions", m.history.run)
 
 	m.frontend.serveClients(m)
@@ -557,7 +454,7 @@ func (m *Member) Status() request.MemberStatus {
 	down := v.Members.Downgrade()
 	return request.MemberStatus{
 		Version:          serverVersion,
-		StorageVersion:   m.versions.StorageVersion(),
+		StorageVersion:   m.monitors.versions.StorageVersion(),
 		DiskBytes:        total,
 		LiveBytes:        inUse,
 		QuotaBytes:       m.requests.quota.Limit(),

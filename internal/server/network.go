@@ -254,7 +254,7 @@ func (m *Member) peerHandler(mux *httpapi.Mux, services *etcdapi.Services) http.
 		TimeToLive:        m.lessor.TimeToLiveLocally,
 		Downgrading:       m.isDowngrading,
 		JoinProgress:      m.joinProgress,
-		Candidate:         m.candidate,
+		Candidate:         m.origin.candidate,
 		BackupReport:      func() any { return m.archiving.report() },
 		ReceiveDiskReport: m.disks.Receive,
 		HasUsers:          m.hasUsers,
@@ -307,8 +307,8 @@ func (m *Member) limitSnapshots(next http.Handler) http.Handler {
 func (m *Member) knownMembers() (members []membership.Member, known bool) {
 	v := m.state.AcquireView()
 	defer v.Release()
-	members, known = m.logged.Members(v)
-	return m.firstRun.CompleteRuns(members), known
+	members, known = m.origin.logged.Members(v)
+	return m.origin.firstRun.CompleteRuns(members), known
 }
 
 // appliedMembers returns the members according to the log entries that this member has applied.

@@ -113,12 +113,12 @@ func (m *Member) awaitMembership(ctx context.Context) bool {
 // ended is false if the member stops first, or if it has run before and must not run without its
 // data. In the second case err says so. task names the caller's purpose in log lines.
 func (m *Member) endFirstRun(ctx context.Context, task string) (ended bool, err error) {
-	for m.firstRun != nil {
+	for m.origin.firstRun != nil {
 		v, err := m.requests.reader.Read(ctx, true)
 		if err == nil {
 			self, _ := v.Members.Member(m.id.Member)
 			v.Release()
-			err := m.firstRun.End(self)
+			err := m.origin.firstRun.End(self)
 			return err == nil, err
 		}
 		if !m.awaitRetry(ctx, task, err) {

@@ -216,7 +216,7 @@ func (m *Member) newApplier(shared member.Config) *member.Applier {
 		Quota:           m.requests.quota,
 		Expiry:          m.lessor.Expiry,
 		Hub:             m.hub,
-		ReplayEnd:       m.replayEnd,
+		ReplayEnd:       m.origin.replayEnd,
 		Pace:            member.CompactionPace{Batch: m.cfg.CompactionBatchLimit, Pause: m.cfg.CompactionSleepInterval},
 		TurnApplied:     m.turnApplied,
 		InstallSnapshot: func(b consensus.Batch) error { return m.network.receiver.Install(b) },
@@ -237,7 +237,7 @@ func (m *Member) turnApplied(entries []*raftpb.Entry, t *state.ApplyResult, now 
 	if len(t.LeaseChanges) > 0 {
 		m.leaseOwners.RemoveRevoked(t.LeaseChanges)
 	}
-	m.users.applyChanges(dropReplayedLogins(t.AuthChanges, m.replayEnd), t.View.Auth, now)
+	m.users.applyChanges(dropReplayedLogins(t.AuthChanges, m.origin.replayEnd), t.View.Auth, now)
 	m.metrics.RecordTurn(t.Outcomes, t.AppliedEntries, took, m.live.Load().SlowApply)
 }
 
@@ -253,7 +253,7 @@ func (m *Member) stateReplaced(v *state.View, now time.Time) {
 // updateMembers passes the current members to the parts that depend on them. The applier calls it
 // at the start and after each change.
 func (m *Member) updateMembers(v *membership.View) error {
-	m.versions.MembersChanged()
+	m.monitors.versions.MembersChanged()
 	if m.network == nil {
 		return nil
 	}

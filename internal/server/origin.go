@@ -1,0 +1,83 @@
+package server
+
+import (
+	"context"
+
+	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/server/start"
+	"github.com/dolmen-io/dolmen/internal/state"
+)
+
+// origin is the state from which this start began. It does not change afterwards.
+type origin struct {
+	// forced is true if this start has made the member the only one of its cluster
+	// (--force-new-cluster).
+	forced bool
+
+	// firstRun is nil unless the member has started without data.
+	firstRun *start.FirstRun
+
+	// candidate says how the member has found its cluster, see --join.
+	candidate start.Candidate
+
+	// logged has the members according to the raft log that existed before the start.
+	logged state.LoggedMembers
+
+	// replayEnd is the index of the last entry that the raft log had before the start.
+	replayEnd uint64
+}
+
+// bootstrap opens or creates the raft log. It returns the state from which consensus starts, and
+// the part of it that the member needs later. If --force-new-cluster is set, bootstrap first makes
+// this member the only one of its cluster.
+//
+// from has the log as soon as it is open, also with an error. The caller must close it.
+func (m *Member) bootstrap(
+	ctx context.Context, client *peers.Client, applied state.Applied,
+) (from start.Result, o origin, err error) {
+	starter := start.Starter{
+		Config:        m.cfg,
+		Logger:        m.lg,
+		Disk:          m.disk,
+		Client:        client,
+		Resolver:      m.resolver,
+		PeerListeners: m.frontend.PeerListeners(),
+		HasBackup:     func(ctx context.Context) (bool, error) { return hasBackup(ctx, &m.live.Load().Backup) },
+		OpenBackup:    func() (archive.Target, error) { return openBackupTarget(&m.live.Load().Backup) },
+	}
+	if from, err = starter.OpenLog(ctx, applied); err != nil {
+		return start.Result{}, o, err
+	}
+
+	if o.candidate, err = start.ReadCandidate(m.disk.FileSystem(), memberDirectory(m.cfg)); err != nil {
+		return from, o, err
+	}
+
+	if from.Reopened {
+		v := m.state.AcquireView()
+		err := starter.CheckRestartFlags(from.Identity.Member, v.Members)
+		v.Release()
+		if err != nil {
+			return from, o, err
+		}
+	}
+	if err := starter.CheckAlone(ctx, m.eng, from); err != nil {
+		return from, o, err
+	}
+
+	revision, _ := m.state.Revisions()
+	if o.forced, err = starter.ForceOnce(ctx, m.eng, revision, &from); err != nil {
+		return from, o, err
+	}
+
+	committed := max(from.Consensus.HardState.GetCommit(), applied.Index)
+	if from.Consensus.HardState == nil {
+		// A new log begins with a committed entry for each initial member.
+		committed = uint64(len(from.Consensus.Bootstrap))
+	}
+	o.firstRun, o.logged = from.FirstRun, state.ReadLoggedMembers(committed, from.Consensus.Entries)
+	o.replayEnd = consensus.LastIndex(from.Consensus.Entries)
+	return from, o, nil
+}
