@@ -49,7 +49,7 @@ func TestRetainer(t *testing.T) {
 	require.Equal(t, []string{"a", "b", "c", "d", "e"}, r.at(maxRetention))
 	require.Empty(t, r.at(2*maxRetention-2*time.Minute))
 	require.Equal(t, []string{"f"}, r.at(2*maxRetention))
-	require.Zero(t, r.mu.bytes)
+	require.Zero(t, r.Bytes())
 }
 
 func TestRetainerWithoutRoom(t *testing.T) {

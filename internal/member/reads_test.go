@@ -131,7 +131,7 @@ func TestWatermark(t *testing.T) {
 	require.False(t, IsClosed(never))
 	cancelLater()
 	cancelNever()
-	require.Empty(t, p.mu.waiting)
+	require.Zero(t, p.waiterCount())
 
 	var all sync.WaitGroup
 	for i := range uint64(100) {
@@ -145,7 +145,7 @@ func TestWatermark(t *testing.T) {
 		p.Advance(i + 1)
 	}
 	all.Wait()
-	require.Empty(t, p.mu.waiting)
+	require.Zero(t, p.waiterCount())
 }
 
 // TestWatermarkInAnyOrder: in any order of calls, exactly those goroutines wait whose value is not
@@ -186,11 +186,11 @@ func TestWatermarkInAnyOrder(t *testing.T) {
 				left++
 			}
 		}
-		require.Len(t, p.mu.waiting, left)
+		require.Equal(t, left, p.waiterCount())
 	}
 	for _, w := range all {
 		w.cancel()
 		w.cancel() // the second does nothing
 	}
-	require.Empty(t, p.mu.waiting)
+	require.Zero(t, p.waiterCount())
 }

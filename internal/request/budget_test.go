@@ -248,7 +248,7 @@ func TestSlowReaders(t *testing.T) {
 				require.Equal(t, test.closed, c.closed)
 				require.Equal(t, test.aborted, b.EndedDeliveries() > 0)
 				held.Release()
-				require.Empty(t, b.deliveries.mu.list)
+				require.Zero(t, b.deliveries.count())
 			})
 		})
 	}
@@ -269,7 +269,7 @@ func TestDeliveriesAreForgotten(t *testing.T) {
 	for i, at := range []int{1, 4, 0, 3, 2} {
 		all[at].Release()
 		all[at].Release()
-		require.Len(t, b.deliveries.mu.list, len(all)-i-1)
+		require.Equal(t, len(all)-i-1, b.deliveries.count())
 		for place, d := range b.deliveries.mu.list {
 			require.EqualValues(t, place+1, d.delivered.Load())
 		}

@@ -43,10 +43,10 @@ func TestRatesAreBounded(t *testing.T) {
 	for i := range maxClients + 100 {
 		r.Allow(fmt.Sprint(i), now, 10)
 	}
-	require.LessOrEqual(t, len(r.mu.full), maxClients+1)
+	require.LessOrEqual(t, r.clientCount(), maxClients+1)
 	require.False(t, r.Allow("new", now, 10))
 	require.True(t, r.Allow("new", now.Add(time.Minute), 10))
-	require.Len(t, r.mu.full, 1)
+	require.Equal(t, 1, r.clientCount())
 }
 
 func TestAcquire(t *testing.T) {
@@ -70,8 +70,9 @@ func TestAcquire(t *testing.T) {
 		c.Watches.Release("a")
 	}
 	c.Watches.Release("b")
-	require.Empty(t, c.Watches.mu.by)
-	require.Zero(t, c.Watches.mu.all)
+	clients, slots := c.Watches.inUse()
+	require.Zero(t, clients)
+	require.Zero(t, slots)
 	require.Equal(t, []int64{1, 1, 0},
 		[]int64{c.RefusalCount(Watches), c.RefusalCount(ClientWatches), c.RefusalCount(Leases)})
 }

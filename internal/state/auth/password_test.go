@@ -42,7 +42,7 @@ func TestPasswords(t *testing.T) {
 			"nothing fits a user without a stored password")
 		require.ErrorIs(t, p.Verify(ctx, Client{}, "u", []byte("junk"), "junk"), ErrInvalidCredentials)
 	}
-	require.Len(t, p.mu.verified.known, 2)
+	require.Equal(t, 2, p.verifiedCount())
 
 	_, err = p.Hash(ctx, Client{}, string(make([]byte, 73)))
 	require.EqualError(t, err, "bcrypt: password length exceeds 72 bytes")
@@ -69,18 +69,18 @@ func TestVerifiedPasswordsAreForgotten(t *testing.T) {
 		// A second goroutine may have verified the same password at the same time.
 		p.remember(&p.mu.verified, p.fingerprint(h, fmt.Sprint(i)))
 	}
-	require.Len(t, p.mu.verified.known, 3)
+	require.Equal(t, 3, p.verifiedCount())
 	for i, h := range hashes {
 		require.Equal(t, i >= 2, p.has(&p.mu.verified, p.fingerprint(h, fmt.Sprint(i))), "password %d", i)
 	}
 	p.ApplyChanges([]Change{login("u", "P", 1)})
-	require.Len(t, p.mu.verified.known, 3)
+	require.Equal(t, 3, p.verifiedCount())
 	p.ApplyChanges([]Change{login("u", "P", 1), {CredentialsChanged, Login{User: "u"}}})
-	require.Empty(t, p.mu.verified.known)
+	require.Zero(t, p.verifiedCount())
 	require.NoError(t, p.Verify(ctx, Client{}, "u", hashes[0], "0"))
-	require.Len(t, p.mu.verified.known, 1)
+	require.Equal(t, 1, p.verifiedCount())
 	p.ApplyChanges([]Change{{Kind: Reset}})
-	require.Empty(t, p.mu.verified.known)
+	require.Zero(t, p.verifiedCount())
 
 	// A fingerprint depends on the member's key, on the hash, on the password, and on the boundary
 	// between the two.

@@ -166,8 +166,8 @@ func TestSimpleTokensExpire(t *testing.T) {
 	count := func(seconds float64) int {
 		_, err := tokens.Maintain(at(seconds))
 		require.NoError(t, err)
-		require.Equal(t, len(tokens.(*simpleTokens).mu.tokens), tokens.(*simpleTokens).mu.used.Len())
-		return len(tokens.(*simpleTokens).mu.tokens)
+		require.Equal(t, tokens.(*simpleTokens).count(), tokens.(*simpleTokens).orderedCount())
+		return tokens.(*simpleTokens).count()
 	}
 	tokens.ApplyChanges([]Change{login("a", "A", 1)}, at(0))
 	tokens.ApplyChanges([]Change{login("b", "B", 2)}, at(1))
@@ -209,7 +209,7 @@ func TestSimpleTokensAreBounded(t *testing.T) {
 		_, err := tokens.Identify(token, 1, start())
 		require.Equal(t, valid, err == nil, token)
 	}
-	require.Len(t, tokens.(*simpleTokens).mu.tokens, 3)
+	require.Equal(t, 3, tokens.(*simpleTokens).count())
 }
 
 func TestSimpleTokensFromManyGoroutines(t *testing.T) {
@@ -244,6 +244,6 @@ func TestSimpleTokensFromManyGoroutines(t *testing.T) {
 		require.ErrorIs(t, err, ErrInvalidToken)
 	}
 	s := tokens.(*simpleTokens)
-	require.LessOrEqual(t, len(s.mu.tokens), 50)
-	require.Equal(t, len(s.mu.tokens), s.mu.used.Len())
+	require.LessOrEqual(t, s.count(), 50)
+	require.Equal(t, s.count(), s.orderedCount())
 }
