@@ -93,14 +93,10 @@ const hasCampaigned = math.MaxUint64
 // proposedData is the data of the proposals that raft has accepted.
 type proposedData struct {
 	// uncommitted is the size of the data that raft has accepted as the leader of term and that is
-	// not applied yet. raft counts the same, but not the data that detach removes. It logs a
-	// warning for each proposal above its limit, so stepProposal must refuse such proposals first.
+	// not applied yet. raft counts the same. It logs a warning for each proposal above its limit,
+	// so stepProposal must refuse such proposals first.
 	uncommitted uint64
 	term        uint64
-
-	// detached is the data of entries that raft has taken since the last ready, in order; see
-	// detach.
-	detached [][]byte
 }
 
 // effects is the result of a turn. loop.executeEffects carries it out.
@@ -245,10 +241,7 @@ func (c *core) stepProposal(m *raftpb.Message) error {
 		return raft.ErrProposalDropped
 	}
 
-	restore := c.detach(m.GetEntries())
-	err := c.rn.Step(m)
-	restore(err == nil)
-	if err != nil {
+	if err := c.rn.Step(m); err != nil {
 		return err
 	}
 
@@ -381,7 +374,6 @@ func (c *core) ready() effects {
 			switch m.GetTo() {
 			case raft.LocalAppendThread:
 				c.snapshotIndex = max(c.snapshotIndex, m.GetSnapshot().GetMetadata().GetIndex())
-				c.reattach(m.GetEntries()) // the data of proposals, which raft did not get
 				eff.write = append(eff.write, m)
 			case raft.LocalApplyThread:
 				c.applied.addCommitted(m)
@@ -421,71 +413,6 @@ func delayVoteRequests(msgs []*raftpb.Message) []*raftpb.Message {
 		}
 	}
 	return slices.DeleteFunc(msgs, isRequest)
-}
-
-// raft copies every proposal with its data. In a cluster of one member, this takes some percent of
-// the CPU time of a put. raft needs the data of ordinary entries only to limit their size, and here
-// core.proposalRoom does that. So the leader of such a cluster proposes entries without their data
-// (detach). The entries that raft creates from the proposals get the data back before they are
-// written (reattach).
-
-// withoutData stands for data that was detached. It is empty but not nil, unlike the data of the
-// entry with which a leader begins its term.
-var withoutData = []byte{}
-
-// detach removes the data from ordinary entries before raft gets them, if this member leads and is
-// the only one. Otherwise it does nothing. The caller must then call restore, which puts the data
-// back into ents. taken says that raft has accepted the entries: the data is then kept for
-// reattach.
-func (c *core) detach(ents []*raftpb.Entry) (restore func(taken bool)) {
-	if c.rn.BasicStatus().RaftState != raft.StateLeader || !isSoleMember(c.conf, c.id) {
-		return func(bool) {}
-	}
-
-	before := len(c.proposed.detached)
-	offered := make([]*raftpb.Entry, 0, len(ents)) // the entries without their data; raft may replace elements of ents
-	for _, e := range ents {
-		switch {
-		case isConfChange(e):
-		case len(e.GetData()) == 0:
-			e.Data = nil // reattach takes any other empty data for withoutData
-		default:
-			c.proposed.detached, offered = append(c.proposed.detached, e.GetData()), append(offered, e)
-			e.Data = withoutData
-		}
-	}
-
-	return func(taken bool) {
-		for i, e := range offered {
-			e.Data = c.proposed.detached[before+i]
-		}
-		if !taken {
-			clear(c.proposed.detached[before:])
-			c.proposed.detached = c.proposed.detached[:before]
-		}
-	}
-}
-
-// reattach puts the data that detach has removed into the entries that raft has made of the
-// proposals. ready calls it before any other code sees them.
-func (c *core) reattach(ents []*raftpb.Entry) {
-	if len(c.proposed.detached) == 0 {
-		return // another member's entries may have empty data that is not nil, and keep it
-	}
-
-	n := 0
-	for _, e := range ents {
-		if e.Data != nil && len(e.Data) == 0 {
-			e.Data = c.proposed.detached[n]
-			n++
-		}
-	}
-	if n != len(c.proposed.detached) {
-		panic(impossibleState{"raft has taken proposals and not written them"})
-	}
-
-	clear(c.proposed.detached)
-	c.proposed.detached = c.proposed.detached[:0]
 }
 
 func isConfChange(e *raftpb.Entry) bool { return e.GetType() != raftpb.EntryNormal }

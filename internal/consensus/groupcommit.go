@@ -94,10 +94,10 @@ func (w *logWriter) awaitGroup() {
 
 // recordWrite records the duration of a write, and computes how many entries the next write waits
 // for. It expects one entry for each written one, because those clients send their next requests.
-// It adds the entries that other clients have queued meanwhile, and the deferred proposals.
+// It adds the entries that other clients have queued meanwhile.
 //
 // It must be called before raft or another member learns of the write.
-func (w *logWriter) recordWrite(ents []*raftpb.Entry, deferred int) {
+func (w *logWriter) recordWrite(ents []*raftpb.Entry) {
 	g := &w.group
 	if len(ents) == 0 || g.began.IsZero() {
 		return
@@ -110,7 +110,7 @@ func (w *logWriter) recordWrite(ents []*raftpb.Entry, deferred int) {
 		return
 	}
 
-	g.expected = len(ents) + deferred
+	g.expected = len(ents)
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, m := range w.mu.msgs {

@@ -2,7 +2,6 @@ package consensus
 
 import (
 	"sync"
-	"sync/atomic"
 
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
@@ -21,10 +20,6 @@ const (
 	maxQueuedMessages  = 4096     // from other members, which repeat lost messages
 	maxQueuedCommands  = 1024
 )
-
-// maxDeferredProposals and maxDeferredBytes bound the deferred proposals. A larger batch wakes the
-// loop at once: its turn is worth the fixed cost, and should overlap with the write.
-const maxDeferredProposals, maxDeferredBytes = 32, 64 << 10
 
 // arrivals is the loop's input since its last turn.
 type arrivals struct {
@@ -87,19 +82,11 @@ func (c command) aboutSnapshot() bool {
 // inbox holds all input of the loop. Adding to it never blocks and wakes the loop. Input from
 // clients and other members is bounded here. The applier and the log writer only add answers to
 // work that the loop gave them, which bounds their input.
-//
-// While the only voter writes its log, proposals are deferred: they do not wake the loop, but share
-// the turn that the end of the write causes. They could not be written earlier anyway. With several
-// voters this would do harm, because followers could not tell how many entries to wait for, see
-// logWriter.awaitGroup.
 type inbox struct {
 	wake chan struct{} // of capacity 1: a token means that there is input for the loop
 
 	// maxProposals is the maximum number of queued proposals.
 	maxProposals int
-
-	// isSoleVoter says that this member is the only voter. The loop sets it in each turn.
-	isSoleVoter atomic.Bool
 
 	mu struct {
 		sync.Mutex
@@ -113,7 +100,6 @@ type inbox struct {
 
 		stopped bool
 		full    bool  // proposals are refused until more of the log is flushed, see setFull
-		writing bool  // between beginWrite and addWritten
 		failure error // the first error passed to setFailure
 	}
 }
@@ -143,10 +129,7 @@ func (in *inbox) addProposal(p Proposal) error {
 	}
 
 	in.mu.proposals = append(in.mu.proposals, p)
-	if isDeferred := in.mu.writing && in.isSoleVoter.Load() && in.mu.queued < maxDeferredProposals &&
-		in.mu.queuedBytes < maxDeferredBytes; !isDeferred {
-		in.wakeLoop()
-	}
+	in.wakeLoop()
 	return nil
 }
 
@@ -229,29 +212,10 @@ func (in *inbox) addApplied(b Batch, changes []confchange.Change) {
 	in.wakeLoop()
 }
 
-// beginWrite records that the log writer has begun a write. The writer ends it with addWritten or
-// setFailure, which both wake the loop.
-func (in *inbox) beginWrite() {
-	in.mu.Lock()
-	defer in.mu.Unlock()
-	in.mu.writing = true
-}
-
-// countDeferred returns the number of proposals that wait for the end of the write.
-func (in *inbox) countDeferred() int {
-	if !in.isSoleVoter.Load() {
-		return 0
-	}
-	in.mu.Lock()
-	defer in.mu.Unlock()
-	return len(in.mu.proposals)
-}
-
 // addWritten tells the loop that messages of the log writer are durable.
 func (in *inbox) addWritten(msgs []*raftpb.Message) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	in.mu.writing = false
 	in.mu.written = append(in.mu.written, msgs...)
 	in.wakeLoop()
 }

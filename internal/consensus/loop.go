@@ -296,12 +296,6 @@ func (l *loop) processArrivals(in *arrivals) error {
 	}
 
 	l.executeEffects(l.core.ready())
-	l.node.inbox.isSoleVoter.Store(isSoleVoter(l.core.conf, l.core.id))
-
-	// The log writer resumes only now, so that its next write includes the entries of this turn.
-	if len(in.written) > 0 {
-		l.node.writer.resume()
-	}
 	return nil
 }
 

@@ -108,7 +108,6 @@ type logWriter struct {
 		recorded   termVote
 		checkpoint checkpoint // the newest one queued; it stays here after it is written
 		stopped    bool
-		paused     bool // see pause
 
 		// quiet is 1 plus the ticks since the last message with a hard state. Above quietTicks the
 		// writer syncs the log and resets quiet to 0.
@@ -219,32 +218,6 @@ func (w *logWriter) stop() {
 	w.wakeWriter()
 }
 
-// pause holds back the next write until resume, so that it includes the proposals that were
-// deferred during the last one. They would otherwise wait for two writes if other entries are
-// queued already.
-func (w *logWriter) pause() {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.mu.paused = true
-}
-
-// resume ends a pause. The loop calls it after each turn that follows on a write.
-func (w *logWriter) resume() {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if w.mu.paused {
-		w.mu.paused = false
-		w.wakeWriter()
-	}
-}
-
-// isPaused reports whether the next write must wait for resume.
-func (w *logWriter) isPaused() bool {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.mu.paused && !w.mu.stopped
-}
-
 // takeQueued returns everything that is queued, and whether it must be synced although no message
 // waits for it. It reuses the memory of spare for the next messages.
 func (w *logWriter) takeQueued(spare []*raftpb.Message) (msgs []*raftpb.Message, cp checkpoint, sync, stopped bool) {
@@ -270,9 +243,6 @@ func (w *logWriter) run() error {
 	}()
 
 	for range w.wake {
-		if w.isPaused() {
-			continue
-		}
 		w.awaitGroup()
 
 		began := time.Now()
@@ -317,7 +287,6 @@ func (w *logWriter) writeMessages(msgs []*raftpb.Message) error {
 	if len(msgs) == 0 {
 		return nil
 	}
-	w.inbox.beginWrite()
 
 	// hs and ents collect the messages for the next Append.
 	var hs *raftpb.HardState
@@ -359,12 +328,7 @@ func (w *logWriter) writeMessages(msgs []*raftpb.Message) error {
 		return err
 	}
 
-	// The pause must begin before addWritten, which causes the turn that ends it.
-	deferred := w.inbox.countDeferred()
-	if deferred > 0 {
-		w.pause()
-	}
-	w.recordWrite(ents, deferred)
+	w.recordWrite(ents)
 	w.durable.recordLast(msgs, w.now)
 
 	// The messages are durable, so raft and other members may learn of them.

@@ -108,43 +108,6 @@ func TestNoGroup(t *testing.T) {
 	})
 }
 
-// TestDeferredProposals: the proposals that arrive during a write share a turn of the loop.
-func TestDeferredProposals(t *testing.T) {
-	testWrites(t, func(t *testing.T, m *runningNode, writeTime time.Duration) {
-		const perWrite = 20
-		_, entries := measureWrites(m, writeTime, func(propose func()) {
-			for range writeLimit * perWrite / 2 {
-				propose()
-				time.Sleep(writeTime / perWrite)
-			}
-		}, func(func()) {})
-		require.EqualValues(t, writeLimit*perWrite/2, entries)
-		require.Less(t, float64(m.Counters().Turns.Load()), entries/2)
-	})
-}
-
-// TestDeferredProposalsAreInTheNextWrite: also if a read has caused a turn during the write, so
-// that some entries are queued before them.
-func TestDeferredProposalsAreInTheNextWrite(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		writeTime := writeTimes[0]
-		m := startSlow(t, writeTime)
-		sent := make(chan time.Time, 4*writeLimit)
-		var slowest time.Duration
-		measureWrites(m, writeTime, func(propose func()) {
-			for i := range cap(sent) {
-				sent <- time.Now()
-				propose()
-				if i%5 == 0 {
-					m.ReadIndex(func(uint64, error) {})
-				}
-				time.Sleep(writeTime * 3 / 20)
-			}
-		}, func(func()) { slowest = max(slowest, time.Since(<-sent)) })
-		require.LessOrEqual(t, slowest, 2*writeTime+maxGroupWait(writeTime), "the rest of one write, and its own")
-	})
-}
-
 // TestRareRequests: a request that came during the write of another client's is rarely delayed,
 // although the log writer cannot know that no third one follows.
 func TestRareRequests(t *testing.T) {
@@ -205,7 +168,7 @@ func TestWhatWaitsForAGroup(t *testing.T) {
 				w := newLogWriter(&fakeLog{}, nil, 1, newInbox(1), &Counters{}, nil)
 				w.group.began = time.Now()
 				time.Sleep(writeTime)
-				w.recordWrite(c.written, 0)
+				w.recordWrite(c.written)
 				w.addMessages([]*raftpb.Message{c.queued})
 				began := time.Now()
 				w.awaitGroup()
