@@ -76,6 +76,10 @@ type core struct {
 	// empty entry. Only a leader holds conf changes back.
 	pendingConfIndex uint64
 
+	// commitOnly holds the messages since the last ready that need no response; see
+	// stepEmptyAppend.
+	commitOnly []*raftpb.Message
+
 	proposed proposedData
 	disk     diskState
 
@@ -374,6 +378,7 @@ func (c *core) ready() effects {
 			switch m.GetTo() {
 			case raft.LocalAppendThread:
 				c.snapshotIndex = max(c.snapshotIndex, m.GetSnapshot().GetMetadata().GetIndex())
+				c.omitResponses(m)
 				eff.write = append(eff.write, m)
 			case raft.LocalApplyThread:
 				c.applied.addCommitted(m)

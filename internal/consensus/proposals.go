@@ -274,6 +274,10 @@ func (l *loop) stepMessages(msgs []*raftpb.Message) {
 				continue
 			}
 		}
+		if m.GetType() == raftpb.MsgApp && len(m.GetEntries()) == 0 {
+			l.core.stepEmptyAppend(m)
+			continue
+		}
 		l.core.step(m)
 	}
 }
