@@ -42,6 +42,9 @@ type conn struct {
 	limits Limits
 }
 
+// NetConn returns the underlying connection.
+func (c *conn) NetConn() net.Conn { return c.Conn }
+
 // Read implements net.Conn.
 func (c *conn) Read(p []byte) (int, error) {
 	if c.limits.Read > 0 {

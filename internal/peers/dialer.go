@@ -18,6 +18,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/certs"
 	"github.com/dolmen-io/dolmen/internal/deadline"
+	"github.com/dolmen-io/dolmen/internal/socket"
 )
 
 // handshakeTimeout limits a TLS handshake with another member, as in etcd.
@@ -114,7 +115,7 @@ func (d *Dialer) dialFuncs(network string, timeout time.Duration, limits deadlin
 		if err != nil {
 			return nil, err
 		}
-		return limits.Apply(conn), nil
+		return limits.Apply(socket.Wrap(conn)), nil
 	}
 	secure = func(ctx context.Context, _, address string) (net.Conn, error) {
 		conn, err := plain(ctx, network, address)

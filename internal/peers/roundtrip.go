@@ -17,6 +17,7 @@ import (
 	"go.etcd.io/etcd/server/v3/etcdserver/api/rafthttp"
 
 	"github.com/dolmen-io/dolmen/internal/deadline"
+	"github.com/dolmen-io/dolmen/internal/socket"
 )
 
 const (
@@ -126,9 +127,10 @@ func SetTimeouts(read, write time.Duration) {
 
 // LimitWrites returns a listener for a peer URL whose connections have the write timeout of
 // SetTimeouts. rafthttp has one writer for each stream. While that writer blocks on a silent
-// connection, it does not take the new connection of the other member.
+// connection, it does not take the new connection of the other member. Only connections of this
+// listener can become links.
 func LimitWrites(ln net.Listener) net.Listener {
-	return deadline.Limits{Write: currentTimeouts().Write}.ApplyToListener(ln)
+	return deadline.Limits{Write: currentTimeouts().Write}.ApplyToListener(socket.WrapListener(ln))
 }
 
 // raftPools is the http.RoundTripper for all requests of rafthttp.

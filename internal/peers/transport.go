@@ -1,9 +1,10 @@
 // Package peers connects a member with the others, at their peer URLs.
 //
-// Transport carries raft messages and snapshots. It is a thin layer over etcd's rafthttp and uses
-// etcd's protocol, so that members of Dolmen and etcd can form one cluster. Client makes all other
-// requests to members, and RegisterHandlers registers the handlers that answer them. Either side
-// may be a member of etcd. One Dialer opens the connections of both.
+// Transport carries raft messages and snapshots. It uses etcd's rafthttp, so that members of Dolmen
+// and etcd can form one cluster. Between two members of Dolmen, raft messages take a link instead,
+// which needs less CPU time. Client makes all other requests to members, and RegisterHandlers
+// registers the handlers that answer them. Either side may be a member of etcd. One Dialer opens
+// all connections.
 package peers
 
 import (
@@ -36,7 +37,7 @@ var ErrBadURL = errors.New("peers: bad peer URL")
 
 // Receiver is the member that owns a Transport. Its methods are called from many goroutines.
 type Receiver interface {
-	// Step processes a raft message. An error ends the stream on which the message arrived.
+	// Step processes a raft message. It must not block. After an error the message is lost.
 	Step(ctx context.Context, m *raftpb.Message) error
 
 	// ReceiveSnapshot processes the message of a snapshot. The database of the snapshot is in the
@@ -83,6 +84,7 @@ type TransportConfig struct {
 type Transport struct {
 	cfg         TransportConfig
 	inner       *rafthttp.Transport
+	links       *links
 	pools       *raftPools
 	bodyTimeout time.Duration // see timeouts.body
 	removed     chan error    // see RemovalReported
@@ -114,6 +116,13 @@ func NewTransport(cfg TransportConfig) (*Transport, error) {
 		clusterChecker: newClusterChecker(cfg.Logger, cfg.MemberID, cfg.ClusterID),
 	}
 	t.mu.peers = map[types.ID][]string{}
+
+	t.links = newLinks(linksConfig{
+		TransportConfig: cfg,
+		limits:          limits.Limits,
+		activeSince:     t.ActiveSince,
+		process:         inbound{t}.Process,
+	})
 
 	id := types.ID(cfg.MemberID)
 	t.inner = &rafthttp.Transport{
@@ -149,6 +158,11 @@ const peerURLsHeader = "X-PeerURLs"
 func (t *Transport) Handler() http.Handler {
 	inner := t.inner.Handler()
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == linkPath {
+			t.links.ServeHTTP(w, r)
+			return
+		}
+
 		r = r.Clone(r.Context())
 		if urls := r.Header.Get(peerURLsHeader); urls != "" {
 			r.Header.Set(peerURLsHeader, strings.Join(encodeSocketPaths(strings.Split(urls, ",")), ","))
@@ -199,7 +213,7 @@ func (t *Transport) Send(msgs []*raftpb.Message) {
 		}
 		msgs = slices.DeleteFunc(slices.Clone(msgs), isSnapshot)
 	}
-	t.inner.Send(msgs)
+	t.inner.Send(t.links.send(msgs))
 }
 
 func isSnapshot(m *raftpb.Message) bool { return m.GetType() == raftpb.MsgSnap }
@@ -223,6 +237,7 @@ func (t *Transport) disconnect(id types.ID) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if !t.mu.stopped {
+		t.links.removePeer(id)
 		t.inner.RemovePeer(id)
 	}
 }
@@ -259,8 +274,10 @@ func (t *Transport) SetPeers(members map[uint64][]string) error {
 			continue
 		case !found:
 			t.inner.AddPeer(id, encodeSocketPaths(urls))
+			t.links.setPeer(id, urls)
 		case !slices.Equal(oldURLs, urls):
 			t.inner.UpdatePeer(id, encodeSocketPaths(urls))
+			t.links.setPeer(id, urls)
 		}
 		t.mu.peers[id] = slices.Clone(urls)
 	}
@@ -275,6 +292,7 @@ func (t *Transport) UpdatePeer(member uint64, urls []string) {
 	id := types.ID(member)
 	if old, found := t.mu.peers[id]; found && !t.mu.stopped && !slices.Equal(old, urls) {
 		t.inner.UpdatePeer(id, encodeSocketPaths(urls))
+		t.links.setPeer(id, urls)
 		t.mu.peers[id] = slices.Clone(urls)
 	}
 }
@@ -292,6 +310,7 @@ func (t *Transport) Stop() {
 		return
 	}
 	t.mu.stopped = true
+	t.links.stop()
 	t.inner.Stop()
 	t.pools.messages.CloseIdleConnections()
 }

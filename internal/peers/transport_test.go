@@ -90,6 +90,7 @@ func newLoggingMember(t *testing.T, id, cluster uint64, lg *zap.Logger) *peerMem
 		Logger:      lg,
 	})
 	require.NoError(t, err)
+	m.server.Listener = LimitWrites(m.server.Listener)
 	m.server.Start()
 	t.Cleanup(func() {
 		m.transport.Stop()

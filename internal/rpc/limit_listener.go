@@ -6,6 +6,8 @@ import (
 	"net/http"
 	"sync"
 	"sync/atomic"
+
+	"github.com/dolmen-io/dolmen/internal/socket"
 )
 
 const (
@@ -125,7 +127,7 @@ func (l *LimitListener) Accept() (net.Conn, error) {
 		return nil, err
 	}
 
-	c := &limitedConn{Conn: conn, listener: l, client: hostOrSubnet(conn.RemoteAddr().String())}
+	c := &limitedConn{Conn: socket.Wrap(conn), listener: l, client: hostOrSubnet(conn.RemoteAddr().String())}
 	l.addPending(c)
 	return c, nil
 }
@@ -280,6 +282,9 @@ func (c *limitedConn) Close() error {
 	c.once.Do(c.listener.releaseSlot)
 	return err
 }
+
+// NetConn returns the underlying connection.
+func (c *limitedConn) NetConn() net.Conn { return c.Conn }
 
 // CloseWrite shuts down the write side only, so that the client can read the rest of the data.
 func (c *limitedConn) CloseWrite() error { return closeWrite(c.Conn) }

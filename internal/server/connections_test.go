@@ -163,6 +163,11 @@ func TestClustersFormOverAllPeerSettings(t *testing.T) {
 			ttls, err := f.members[1-f.leader()].lessor.Renew(t.Context(), []int64{7})
 			require.NoError(t, err)
 			require.Equal(t, []int64{600}, ttls)
+			for _, lines := range f.lines {
+				require.Eventually(t, func() bool {
+					return lines.FilterMessage("opened a link to another member").Len() > 0
+				}, fleetPatience, time.Millisecond)
+			}
 		})
 	}
 }

@@ -102,6 +102,7 @@ func peerRoutes() []guardedRoute {
 		{route: "/members/hashkv", request: "GET /members/hashkv {}"},
 		{route: "/raft", status: http.StatusMethodNotAllowed},
 		{route: "/raft/", request: "GET /raft/probing"},
+		{route: "/raft/", request: "GET /raft/stream/dolmen/link", status: http.StatusPreconditionFailed},
 		{route: "/leases", status: http.StatusMethodNotAllowed},
 		{route: "/leases/internal", status: http.StatusMethodNotAllowed},
 		{route: "POST /dolmen/leases", request: "POST /dolmen/leases x", status: http.StatusBadRequest},

@@ -13,7 +13,7 @@ import (
 // folder and of later ones.
 var order = strings.Fields(
 	`cmd testkit command embed server console api rpc snapshots peers member consensus datadir backup etcdfile
-	wal config audit diagnosis kubernetes telemetry machine when state engine certs files deadline watch request
+	wal config audit diagnosis kubernetes telemetry machine when state engine certs files socket deadline watch request
 	concurrency lockqueue`)
 
 func TestImportsFollowTheOrder(t *testing.T) {

@@ -1,0 +1,246 @@
+package peers
+
+import (
+	"errors"
+	"io"
+	"net"
+	"sync"
+	"time"
+
+	"go.etcd.io/etcd/server/v3/etcdserver/api/rafthttp"
+	"go.etcd.io/raft/v3/raftpb"
+
+	"github.com/dolmen-io/dolmen/internal/deadline"
+	"github.com/dolmen-io/dolmen/internal/socket"
+)
+
+const (
+	// maxDirectBytes is the most entry data that the caller of send writes itself. For more, waking
+	// the writer costs little in comparison, and the caller has better things to do.
+	maxDirectBytes = 32 << 10
+
+	// maxQueuedMessages bounds the queue of a link, as rafthttp bounds that of a stream. raft
+	// bounds the bytes of the entries in flight.
+	maxQueuedMessages = 4096
+
+	// writeBytes is the amount of frames from which the writer collects no more for one write.
+	writeBytes = 256 << 10
+
+	// linkReadBytes is the size of the buffer from which frames are read.
+	linkReadBytes = 64 << 10
+)
+
+// link is one connection between two members of Dolmen. It carries raft messages in both
+// directions, each in the order in which they were sent. After an error it is not used again.
+//
+// The caller of send usually writes its messages itself, which wakes no goroutine. It never waits
+// for the other member: the socket keeps the data that the kernel does not accept. The link's
+// writer goroutine sends that rest, large messages, and messages that had to queue behind them.
+type link struct {
+	conn    net.Conn     // with TLS, if the peer URL has it
+	socket  *socket.Conn // below conn
+	frames  frameReader  // only run uses it
+	limits  deadline.Limits
+	metrics linkMetrics
+
+	wake chan struct{} // of capacity 1: a token makes the writer look at the queue and the socket
+
+	// writing is held while conn is written, and while messages are between the queue and conn. It
+	// guards buffer. send only tries to lock it.
+	writing sync.Mutex
+	buffer  []byte
+
+	mu struct {
+		sync.Mutex
+		queue []*raftpb.Message
+		err   error // the first reason for the end
+	}
+}
+
+// newLink returns a link on a connection whose handshake is complete. in reads from conn, with the
+// read limit. raw is the socket below conn.
+func newLink(conn net.Conn, raw *socket.Conn, in io.Reader, limits deadline.Limits, metrics linkMetrics) *link {
+	raw.BufferWrites()
+	return &link{
+		conn:    conn,
+		socket:  raw,
+		frames:  frameReader{from: in},
+		limits:  limits,
+		metrics: metrics,
+		wake:    make(chan struct{}, 1),
+	}
+}
+
+// send sends messages without blocking, and does not keep the slice. It returns false if it has
+// dropped them because the queue is full.
+func (l *link) send(msgs []*raftpb.Message) bool {
+	l.mu.Lock()
+	if len(l.mu.queue) == 0 && entryBytes(msgs) <= maxDirectBytes && l.writing.TryLock() {
+		l.mu.Unlock()
+		isWritten := l.writeDirectly(msgs)
+		l.writing.Unlock()
+		if isWritten {
+			return true
+		}
+		l.mu.Lock()
+	}
+	defer l.mu.Unlock()
+
+	if len(l.mu.queue) >= maxQueuedMessages {
+		return false
+	}
+	l.mu.queue = append(l.mu.queue, msgs...)
+	l.wakeWriter()
+	return true
+}
+
+// writeDirectly writes messages for send, unless earlier data still waits in the socket. The caller
+// holds l.writing.
+func (l *link) writeDirectly(msgs []*raftpb.Message) bool {
+	if l.socket.HasUnsent() {
+		return false
+	}
+
+	for len(msgs) > 0 {
+		var err error
+		if msgs, err = l.writeSome(msgs); err != nil {
+			l.close(err)
+		}
+	}
+	if l.socket.HasUnsent() {
+		l.wakeWriter()
+	}
+	return true
+}
+
+func entryBytes(msgs []*raftpb.Message) (n int) {
+	for _, m := range msgs {
+		for _, e := range m.GetEntries() {
+			n += len(e.GetData())
+		}
+	}
+	return n
+}
+
+func (l *link) wakeWriter() {
+	select {
+	case l.wake <- struct{}{}:
+	default:
+	}
+}
+
+// writeSome passes the first messages to the connection in one write, and returns the others. It
+// does not block. The caller holds l.writing.
+func (l *link) writeSome(msgs []*raftpb.Message) (rest []*raftpb.Message, err error) {
+	b := l.buffer[:0]
+	for ; len(msgs) > 0 && len(b) < writeBytes; msgs = msgs[1:] {
+		if b, err = appendFrame(b, msgs[0]); err != nil {
+			return nil, err
+		}
+	}
+	if cap(b) <= keptBufferBytes {
+		l.buffer = b
+	}
+
+	if _, err := l.conn.Write(b); err != nil {
+		return nil, err
+	}
+	l.metrics.sentBytes.Add(float64(len(b)))
+	return msgs, nil
+}
+
+// run passes each message that arrives to receive, until the link fails or is closed. It returns
+// the reason, after the writer has ended too.
+func (l *link) run(receive func(*raftpb.Message)) error {
+	ended := make(chan struct{})
+	var writer sync.WaitGroup
+	writer.Go(func() { l.close(l.runWriter(ended)) })
+
+	l.close(l.readFrames(receive))
+	close(ended)
+	writer.Wait()
+
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.mu.err
+}
+
+// readFrames reads frames until an error.
+func (l *link) readFrames(receive func(*raftpb.Message)) error {
+	for {
+		m, size, err := l.frames.next()
+		if err != nil {
+			return err
+		}
+		l.metrics.receivedBytes.Add(float64(size))
+
+		if isSnapshot(m) {
+			return errors.New("a snapshot has arrived without its data")
+		}
+		if m != nil {
+			receive(m)
+		}
+	}
+}
+
+// runWriter writes the queue until ended is closed or a write fails. It also sends empty frames,
+// because the other member gives up a silent link. Its read limit may be lower than this member's,
+// but not lower than the default.
+func (l *link) runWriter(ended <-chan struct{}) error {
+	heartbeats := time.NewTicker(min(l.limits.Read, rafthttp.DefaultConnReadTimeout) / 3)
+	defer heartbeats.Stop()
+
+	for {
+		isHeartbeatDue := false
+		select {
+		case <-ended:
+			return net.ErrClosed
+		case <-heartbeats.C:
+			isHeartbeatDue = true
+		case <-l.wake:
+		}
+		if err := l.writeQueue(isHeartbeatDue); err != nil {
+			return err
+		}
+	}
+}
+
+// writeQueue blocks until the kernel has the socket's unsent data and the queued messages.
+func (l *link) writeQueue(withHeartbeat bool) error {
+	// The lock comes first. Otherwise send could find the queue empty, and overtake its messages.
+	l.writing.Lock()
+	defer l.writing.Unlock()
+
+	l.mu.Lock()
+	msgs := l.mu.queue
+	l.mu.queue = nil
+	l.mu.Unlock()
+	if withHeartbeat {
+		msgs = append(msgs, nil)
+	}
+
+	for {
+		err := l.socket.Flush(l.limits.Write)
+		if err != nil || len(msgs) == 0 {
+			return err
+		}
+		if msgs, err = l.writeSome(msgs); err != nil {
+			return err
+		}
+	}
+}
+
+// close ends the link for a reason, unless it has ended already. It does not wait for the other
+// member.
+func (l *link) close(reason error) {
+	l.mu.Lock()
+	isFirst := l.mu.err == nil
+	if isFirst {
+		l.mu.err = reason
+	}
+	l.mu.Unlock()
+
+	if isFirst {
+		_ = l.conn.Close() // raft repeats lost messages
+	}
+}

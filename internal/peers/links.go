@@ -1,0 +1,321 @@
+package peers
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/version"
+	"go.etcd.io/etcd/client/pkg/v3/types"
+	"go.etcd.io/etcd/server/v3/etcdserver/api/rafthttp"
+	"go.etcd.io/raft/v3/raftpb"
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/deadline"
+	"github.com/dolmen-io/dolmen/internal/socket"
+)
+
+// Of two members, the one with the lower ID asks for a link, by an HTTP upgrade on the peer port.
+// rafthttp stays connected beside it. It decides whether a peer is active, checks versions, tells a
+// member of its removal, and carries the messages whenever there is no link. A change between the
+// two can lose or reorder messages, which raft tolerates.
+
+const (
+	// linkPath lies among rafthttp's streams. So the cluster ID is checked as for these, and
+	// members of etcd and of older versions answer with 404 and log nothing.
+	linkPath     = "/raft/stream/dolmen/link"
+	linkProtocol = "dolmen-raft/1"
+
+	fromHeader = "X-Server-From"
+	toHeader   = "X-Raft-To"
+
+	// After a link has ended or an attempt has failed, the next attempt follows after a pause. It
+	// doubles from minLinkPause, rafthttp's pause, to maxLinkPause while a peer refuses.
+	minLinkPause = 100 * time.Millisecond
+	maxLinkPause = 30 * time.Second
+)
+
+var errLinkReplaced = errors.New("the peer has opened another connection")
+
+// linksConfig configures links.
+type linksConfig struct {
+	TransportConfig
+	limits deadline.Limits
+
+	// activeSince is Transport.ActiveSince, and process handles a message that has arrived.
+	activeSince func(id uint64) time.Time
+	process     func(context.Context, *raftpb.Message) error
+}
+
+// links opens, accepts and ends the links of a member. Any goroutine may call its methods.
+type links struct {
+	cfg     linksConfig
+	running sync.WaitGroup // the goroutines that dial, and the handlers that run a link
+
+	mu struct {
+		sync.RWMutex
+		peers map[uint64]*linkPeer
+	}
+}
+
+// linkPeer is another member with its present URLs.
+type linkPeer struct {
+	id   types.ID
+	urls []string
+
+	// ctx ends when the member is no peer any more, or has other URLs. Its link then ends too.
+	ctx    context.Context
+	cancel context.CancelFunc
+
+	link atomic.Pointer[link] // nil while there is none
+}
+
+func newLinks(cfg linksConfig) *links {
+	ls := &links{cfg: cfg}
+	ls.mu.peers = map[uint64]*linkPeer{}
+	return ls
+}
+
+// setPeer adds a peer, or replaces it by one with other URLs. It must not be called after stop.
+func (ls *links) setPeer(id types.ID, urls []string) {
+	ls.removePeer(id)
+	p := &linkPeer{id: id, urls: encodeSocketPaths(urls)}
+	p.ctx, p.cancel = context.WithCancel(context.Background())
+
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+	ls.mu.peers[uint64(id)] = p
+	if ls.cfg.MemberID < uint64(id) {
+		ls.running.Go(func() { ls.keepLinked(p) })
+	}
+}
+
+// removePeer ends the link to a peer, and accepts no further one.
+func (ls *links) removePeer(id types.ID) {
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+	if p := ls.mu.peers[uint64(id)]; p != nil {
+		p.cancel()
+		delete(ls.mu.peers, uint64(id))
+	}
+}
+
+// stop ends all links, and waits for their goroutines.
+func (ls *links) stop() {
+	ls.mu.Lock()
+	for _, p := range ls.mu.peers {
+		p.cancel()
+	}
+	clear(ls.mu.peers)
+	ls.mu.Unlock()
+
+	ls.running.Wait()
+}
+
+// find returns the link to a member, or nil.
+func (ls *links) find(id uint64) *link {
+	ls.mu.RLock()
+	defer ls.mu.RUnlock()
+	if p := ls.mu.peers[id]; p != nil {
+		return p.link.Load()
+	}
+	return nil
+}
+
+// send sends the messages for members with a link, all for one member together. It returns the
+// other messages. It does not block.
+func (ls *links) send(msgs []*raftpb.Message) (unlinked []*raftpb.Message) {
+	// The capacities keep the usual lists off the heap.
+	served, batch := make([]uint64, 0, 8), make([]*raftpb.Message, 0, 16)
+	for i, first := range msgs {
+		to := first.GetTo()
+		if slices.Contains(served, to) {
+			continue
+		}
+		served, batch = append(served, to), batch[:0]
+		for _, m := range msgs[i:] {
+			if m.GetTo() == to {
+				batch = append(batch, m)
+			}
+		}
+
+		if l := ls.find(to); l == nil {
+			unlinked = append(unlinked, batch...)
+		} else if !l.send(batch) {
+			l.metrics.countFailure()
+			ls.cfg.Member.ReportUnreachable(to)
+			ls.cfg.Logger.Warn("dropped internal Raft message since sending buffer is full",
+				zap.Stringer("message-type", first.GetType()), zap.Stringer("remote-peer-id", types.ID(to)))
+		}
+	}
+	return unlinked
+}
+
+// run uses a link for a peer until it ends.
+func (ls *links) run(p *linkPeer, l *link) {
+	defer context.AfterFunc(p.ctx, func() { l.close(net.ErrClosed) })()
+	if old := p.link.Swap(l); old != nil {
+		old.close(errLinkReplaced)
+	}
+	lg := ls.cfg.Logger.With(zap.Stringer("remote-peer-id", p.id))
+	lg.Info("opened a link to another member")
+
+	err := l.run(func(m *raftpb.Message) {
+		if err := ls.cfg.process(p.ctx, m); err != nil && p.ctx.Err() == nil {
+			lg.Warn("failed to process Raft message", zap.Error(err))
+		}
+	})
+
+	p.link.CompareAndSwap(l, nil)
+	if p.ctx.Err() == nil {
+		// Messages may be lost. rafthttp warns if the peer is really gone.
+		l.metrics.countFailure()
+		ls.cfg.Member.ReportUnreachable(uint64(p.id))
+		lg.Info("lost the link to another member", zap.Error(err))
+	}
+}
+
+// keepLinked opens a link to a peer whenever there is none, until the peer's context ends. It asks
+// only a peer that rafthttp has reached, which therefore has the right cluster and version.
+func (ls *links) keepLinked(p *linkPeer) {
+	ticker := time.NewTicker(minLinkPause)
+	defer ticker.Stop()
+
+	var since, next time.Time // of the peer's activity, and of the next attempt
+	pause := minLinkPause
+	for attempt := 0; ; {
+		select {
+		case <-p.ctx.Done():
+			return
+		case <-ticker.C:
+		}
+
+		// A peer that was away may have come back with another program.
+		if active := ls.cfg.activeSince(uint64(p.id)); !active.Equal(since) {
+			since, next, pause = active, time.Time{}, minLinkPause
+		}
+		if since.IsZero() || time.Now().Before(next) {
+			continue
+		}
+
+		l, err := ls.dial(p, p.urls[attempt%len(p.urls)])
+		if err != nil {
+			ls.cfg.Logger.Debug("cannot open a link to another member", zap.Stringer("remote-peer-id", p.id),
+				zap.Error(err))
+			attempt++
+			next, pause = time.Now().Add(pause), min(2*pause, maxLinkPause)
+			continue
+		}
+		ls.run(p, l)
+		pause = minLinkPause
+	}
+}
+
+// dial opens a link to a peer at one of its URLs.
+func (ls *links) dial(p *linkPeer, peerURL string) (*link, error) {
+	req, err := http.NewRequest(http.MethodGet, peerURL+linkPath, nil)
+	if err != nil {
+		return nil, err
+	}
+	req.Header.Set("Connection", "Upgrade")
+	req.Header.Set("Upgrade", linkProtocol)
+	req.Header.Set(ClusterHeader, types.ID(ls.cfg.ClusterID).String())
+	req.Header.Set(fromHeader, types.ID(ls.cfg.MemberID).String())
+	req.Header.Set(toHeader, p.id.String())
+	req.Header.Set("X-Server-Version", version.Version)
+	req.Header.Set("X-Min-Cluster-Version", version.MinClusterVersion)
+
+	connect, connectSecurely := ls.cfg.Dialer.dialFuncs(networkOf(req.URL), ls.cfg.DialTimeout, ls.cfg.limits)
+	if strings.HasSuffix(req.URL.Scheme, "s") { // https or unixs
+		connect = connectSecurely
+	}
+	conn, err := connect(p.ctx, "", req.URL.Host)
+	if err != nil {
+		return nil, err
+	}
+	closeConn := func() { _ = conn.Close() } // no message was sent
+	defer context.AfterFunc(p.ctx, closeConn)()
+
+	in := bufio.NewReaderSize(conn, linkReadBytes)
+	if err := upgrade(conn, in, req); err != nil {
+		closeConn()
+		return nil, err
+	}
+	return newLink(conn, socket.Find(conn), in, ls.cfg.limits, newLinkMetrics(p.id)), nil
+}
+
+// upgrade sends the request for a link, and returns an error unless the response agrees.
+func upgrade(out io.Writer, in *bufio.Reader, req *http.Request) error {
+	if err := req.Write(out); err != nil {
+		return err
+	}
+	res, err := http.ReadResponse(in, req) //nolint:bodyclose // frames follow, or the connection is closed
+	if err != nil {
+		return err
+	}
+	if res.StatusCode != http.StatusSwitchingProtocols || res.Header.Get("Upgrade") != linkProtocol {
+		return fmt.Errorf("the member answers %d", res.StatusCode)
+	}
+	return nil
+}
+
+// ServeHTTP accepts the request of a peer for a link, and runs the link until it ends.
+func (ls *links) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	from, err := types.IDFromString(r.Header.Get(fromHeader))
+	switch {
+	case r.Header.Get(ClusterHeader) != types.ID(ls.cfg.ClusterID).String():
+		http.Error(w, rafthttp.ErrClusterIDMismatch.Error(), http.StatusPreconditionFailed)
+		return
+	case err != nil || r.Method != http.MethodGet || r.Header.Get("Upgrade") != linkProtocol:
+		http.Error(w, "a link needs GET, the ID of a member, and an upgrade to "+linkProtocol, http.StatusBadRequest)
+		return
+	case r.Header.Get(toHeader) != types.ID(ls.cfg.MemberID).String():
+		http.Error(w, "the link is for another member", http.StatusPreconditionFailed)
+		return
+	case ls.cfg.Member.Removed(uint64(from)):
+		http.Error(w, "removed member", http.StatusGone)
+		return
+	}
+
+	// stop removes all peers under the lock before it waits, so it does not miss this handler.
+	ls.mu.RLock()
+	p := ls.mu.peers[uint64(from)]
+	if p != nil {
+		ls.running.Add(1)
+		defer ls.running.Done()
+	}
+	ls.mu.RUnlock()
+	if p == nil {
+		http.Error(w, "this member does not know the sender yet", http.StatusNotFound)
+		return
+	}
+
+	conn, buffered, err := http.NewResponseController(w).Hijack()
+	if err != nil {
+		http.Error(w, "a link needs HTTP/1.1", http.StatusHTTPVersionNotSupported)
+		return
+	}
+	raw := socket.Find(conn)
+	if raw == nil || buffered.Reader.Buffered() > 0 { // a peer sends no frame before the response
+		_ = conn.Close() // no message was sent
+		return
+	}
+
+	in := bufio.NewReaderSize(deadline.Limits{Read: ls.cfg.limits.Read}.Apply(conn), linkReadBytes)
+	l := newLink(conn, raw, in, ls.cfg.limits, newLinkMetrics(p.id))
+	const agreed = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: " + linkProtocol + "\r\n\r\n"
+	if _, err := io.WriteString(conn, agreed); err != nil {
+		l.close(err)
+		return
+	}
+	ls.run(p, l)
+}

@@ -1,0 +1,229 @@
+// Package socket reads and writes network connections without waking other threads.
+//
+// Go's sockets never block in the kernel, but package net still announces each system call to the
+// scheduler. In a process that was idle, this wakes the runtime's monitor thread (sysmon), which
+// then polls until the process is idle again. A member with a moderate load is idle between any two
+// messages, and the monitor would cost more CPU time than the calls.
+package socket
+
+import (
+	"errors"
+	"io"
+	"net"
+	"os"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/dolmen-io/dolmen/internal/deadline"
+)
+
+// maxCallBytes is the most data in one system call. The scheduler cannot interrupt the call, so it
+// must be short.
+const maxCallBytes = 256 << 10
+
+// Conn is a TCP or Unix connection. It behaves like the connection that it wraps, until
+// BufferWrites is called.
+type Conn struct {
+	net.Conn
+	raw syscall.RawConn
+
+	reader, writer transfer
+
+	// The lock of writer guards isBuffered and unsent.
+	isBuffered bool
+
+	// unsent is the data that Write has accepted and the kernel has not. While it is not empty,
+	// only Flush writes to the socket.
+	unsent []byte
+}
+
+// transfer is the read or the write in progress. Its callbacks are made once, so that a call
+// allocates nothing.
+type transfer struct {
+	sync.Mutex
+	data []byte
+	done int // bytes of data
+	err  error
+
+	// try makes system calls until one would block, and reports whether the transfer has ended.
+	try func(fd uintptr) bool
+}
+
+// Wrap returns a *Conn for a TCP or Unix connection, and any other connection unchanged.
+func Wrap(conn net.Conn) net.Conn {
+	var raw syscall.RawConn
+	switch conn := conn.(type) {
+	case *net.TCPConn:
+		raw, _ = conn.SyscallConn() // it fails only for a zero value
+	case *net.UnixConn:
+		raw, _ = conn.SyscallConn()
+	}
+	if raw == nil {
+		return conn
+	}
+
+	c := &Conn{Conn: conn, raw: raw}
+	c.reader.try, c.writer.try = c.reader.tryRead, c.writer.tryWrite
+	return c
+}
+
+// WrapListener returns a listener that applies Wrap to its connections.
+func WrapListener(ln net.Listener) net.Listener { return listener{ln} }
+
+type listener struct{ net.Listener }
+
+// Accept implements net.Listener.
+func (l listener) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	return Wrap(conn), nil
+}
+
+// Find returns the Conn below the layers of a connection, such as TLS, or nil if there is none.
+// Each layer must have the method NetConn.
+func Find(conn net.Conn) *Conn {
+	for {
+		switch c := conn.(type) {
+		case *Conn:
+			return c
+		case interface{ NetConn() net.Conn }:
+			conn = c.NetConn()
+		default:
+			return nil
+		}
+	}
+}
+
+// Read implements net.Conn.
+func (c *Conn) Read(p []byte) (int, error) {
+	if len(p) == 0 {
+		return 0, nil
+	}
+
+	r := &c.reader
+	r.Lock()
+	defer r.Unlock()
+	r.data, r.done, r.err = p, 0, nil
+	err := c.raw.Read(r.try)
+	r.data = nil
+
+	if err == nil && r.err == nil && r.done == 0 {
+		return 0, io.EOF
+	}
+	return r.done, c.describe("read", err, r.err)
+}
+
+func (t *transfer) tryRead(fd uintptr) bool {
+	for {
+		n, err := read(fd, t.data[:min(len(t.data), maxCallBytes)])
+		switch {
+		case err == nil:
+			t.done = n
+			return true
+		case errors.Is(err, syscall.EAGAIN):
+			return false
+		case !errors.Is(err, syscall.EINTR):
+			t.err = err
+			return true
+		}
+	}
+}
+
+// Write implements net.Conn.
+func (c *Conn) Write(p []byte) (int, error) {
+	w := &c.writer
+	w.Lock()
+	defer w.Unlock()
+	if len(c.unsent) > 0 {
+		c.unsent = append(c.unsent, p...)
+		return len(p), nil
+	}
+
+	w.data, w.done, w.err = p, 0, nil
+	defer func() { w.data = nil }()
+	if !c.isBuffered {
+		err := c.raw.Write(w.try)
+		return w.done, c.describe("write", err, w.err)
+	}
+
+	// Control neither waits for the socket nor looks at its deadline.
+	err := c.raw.Control(func(fd uintptr) { w.tryWrite(fd) })
+	if err := c.describe("write", err, w.err); err != nil {
+		return w.done, err
+	}
+	c.unsent = append(c.unsent, p[w.done:]...)
+	return len(p), nil
+}
+
+func (t *transfer) tryWrite(fd uintptr) bool {
+	for t.done < len(t.data) {
+		n, err := write(fd, t.data[t.done:min(len(t.data), t.done+maxCallBytes)])
+		switch {
+		case err == nil:
+			t.done += n
+		case errors.Is(err, syscall.EAGAIN):
+			return false
+		case !errors.Is(err, syscall.EINTR):
+			t.err = err
+			return true
+		}
+	}
+	return true
+}
+
+// describe returns the error that package net has for a failed operation, or nil. waitErr is the
+// error of the syscall.RawConn, and callErr that of the system call.
+func (c *Conn) describe(op string, waitErr, callErr error) error {
+	if waitErr == nil && callErr == nil {
+		return nil
+	}
+
+	cause := os.NewSyscallError(op, callErr)
+	if waitErr != nil {
+		cause = errors.Unwrap(waitErr) // waitErr is a *net.OpError with another name of the operation
+	}
+	return &net.OpError{Op: op, Net: c.LocalAddr().Network(), Source: c.LocalAddr(), Addr: c.RemoteAddr(), Err: cause}
+}
+
+// BufferWrites makes all later calls of Write return at once. Data that the kernel does not accept
+// stays in memory until Flush, so the caller must check HasUnsent and bound what it writes. This
+// lets a goroutine that must not block write through TLS, which cannot continue a partial write.
+func (c *Conn) BufferWrites() {
+	c.writer.Lock()
+	defer c.writer.Unlock()
+	c.isBuffered = true
+}
+
+// HasUnsent reports whether data waits for Flush.
+func (c *Conn) HasUnsent() bool {
+	c.writer.Lock()
+	defer c.writer.Unlock()
+	return len(c.unsent) > 0
+}
+
+// Flush blocks until the kernel has all data of earlier writes. It fails if the other side accepts
+// no data for the time of limit. It may run concurrently with Write, but not with another Flush.
+func (c *Conn) Flush(limit time.Duration) error {
+	for sent := 0; ; {
+		c.writer.Lock()
+		if c.unsent = c.unsent[sent:]; len(c.unsent) == 0 {
+			c.unsent = nil
+		}
+		rest := c.unsent
+		c.writer.Unlock()
+		if rest == nil {
+			return nil
+		}
+
+		var err error
+		if sent, err = (deadline.Limits{Write: limit}).Apply(c.Conn).Write(rest); err != nil {
+			return err
+		}
+	}
+}
+
+// CloseWrite shuts down the write side, as that of a *net.TCPConn does.
+func (c *Conn) CloseWrite() error { return c.Conn.(interface{ CloseWrite() error }).CloseWrite() }
