@@ -197,6 +197,9 @@ func (b *Batch) Len() int { return len(b.ops) }
 // ByteSize returns the memory that the operations refer to, in bytes.
 func (b *Batch) ByteSize() int { return b.bytes }
 
+// DataSize returns the size of the keys and values, in bytes.
+func (b *Batch) DataSize() int { return b.bytes - len(b.ops)*opOverhead }
+
 // maxKeptOps limits the slice that a batch keeps for reuse, so that a single large turn does not
 // occupy its memory for ever.
 const maxKeptOps = 16384

@@ -6,6 +6,7 @@ import (
 	"io/fs"
 	"os"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.uber.org/zap"
@@ -27,6 +28,13 @@ const (
 	// retainShare limits the retained files to an eighth of the free space, because the copy needs
 	// space too.
 	retainShare = 8
+	// A copy may take RetainFor while clients write up to 10 MB a second. Beyond that, the obsolete
+	// files of this time would soon exceed the data. So while more than heavyBytes were written in
+	// the last heavyPolls polls, a Retainer keeps only heavyRetainedBytes. heavyBytes is a third
+	// above that rate, for the bytes that the log and the engine add to a write.
+	heavyBytes         = 400_000_000
+	heavyPolls         = 30
+	heavyRetainedBytes = 128 << 20
 	// retainPoll is the interval at which a Retainer checks the time and the free space.
 	retainPoll = time.Second
 	// retryRemoval is the time that a Retainer waits after a file could not be removed.
@@ -34,8 +42,9 @@ const (
 )
 
 // Retainer removes obsolete files, but only after RetainFor, and many at a time. It removes them
-// earlier if they take more than an eighth of the free space. Close does not remove the remaining
-// files. The owner of the files removes them at its next start.
+// earlier if they take more than an eighth of the free space, and during heavy writes, see
+// AddWritten. Close does not remove the remaining files. The owner of the files removes them at its
+// next start.
 type Retainer struct {
 	lg     *zap.Logger
 	remove func(path string) error
@@ -60,6 +69,14 @@ type Retainer struct {
 	// pausedUntil is the time until which nothing is removed, after an error. Only the goroutine
 	// uses it.
 	pausedUntil time.Time
+
+	// written is the sum of the arguments of AddWritten.
+	written atomic.Int64
+
+	// writtenAtPolls has the values of written at the last polls, the oldest first. heavy says that
+	// they differ from the present one by more than heavyBytes. Only the goroutine uses both.
+	writtenAtPolls [heavyPolls]int64
+	heavy          bool
 }
 
 // retainedFile is an obsolete file that will be removed.
@@ -104,6 +121,22 @@ func (r *Retainer) addFile(path string, bytes int64, now time.Time) {
 	r.mu.bytes += bytes
 }
 
+// AddWritten counts bytes of new data that the owner of the files has written for clients. Data
+// that it only rewrites does not count. A nil Retainer ignores the call.
+func (r *Retainer) AddWritten(bytes int) {
+	if r != nil {
+		r.written.Add(int64(bytes))
+	}
+}
+
+// sampleWrites records the written bytes at a poll, and decides whether the writes are heavy.
+func (r *Retainer) sampleWrites() {
+	written := r.written.Load()
+	r.heavy = written-r.writtenAtPolls[0] > heavyBytes
+	copy(r.writtenAtPolls[:], r.writtenAtPolls[1:])
+	r.writtenAtPolls[heavyPolls-1] = written
+}
+
 // Bytes returns the total size of the files that are still to be removed. A nil Retainer has none.
 func (r *Retainer) Bytes() int64 {
 	if r == nil {
@@ -136,8 +169,9 @@ func (r *Retainer) run(ctx context.Context) {
 
 // removeDue removes files if it is time to do so, see removalDue. It then removes all files that
 // are older than RetainFor. If the other files take too much space, it also removes the oldest of
-// them.
+// them. It must be called once for each poll.
 func (r *Retainer) removeDue(now time.Time) {
+	r.sampleWrites()
 	if !now.After(r.pausedUntil) || !r.removalDue(now) {
 		return
 	}
@@ -194,9 +228,12 @@ func (r *Retainer) dropOldest() {
 	r.mu.files = r.mu.files[1:]
 }
 
-// hasRoom reports whether the retained files may take so many bytes, see retainShare. It returns
-// true if the free space is not known.
+// hasRoom reports whether the retained files may take so many bytes, see heavyRetainedBytes and
+// retainShare. Free space that is not known counts as enough.
 func (r *Retainer) hasRoom(bytes int64) bool {
+	if r.heavy && bytes > heavyRetainedBytes {
+		return false
+	}
 	if r.free == nil {
 		return true
 	}

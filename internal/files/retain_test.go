@@ -61,6 +61,41 @@ func TestRetainerWithoutRoom(t *testing.T) {
 	require.Equal(t, []string{"b", "c"}, r.at(RetainFor+2*time.Minute), "what is due goes when there is much of it")
 }
 
+// TestRetainerDuringHeavyWrites: at 10 MB of writes a second, each file stays for RetainFor. At a
+// higher rate few files stay, and afterwards all of them stay again.
+func TestRetainerDuringHeavyWrites(t *testing.T) {
+	start := time.Now()
+	now, shortest := start, time.Duration(math.MaxInt64)
+	r := newRetainer(zap.NewNop(), func(path string) error {
+		added, err := time.ParseDuration(path)
+		shortest = min(shortest, now.Sub(start)-added)
+		return err
+	}, nil, false)
+
+	// write returns the largest size of the retained files. Each byte makes three obsolete.
+	write := func(rate, seconds int) (most int64) {
+		for range seconds {
+			r.AddWritten(rate)
+			r.addFile(now.Sub(start).String(), 3*int64(rate), now)
+			now = now.Add(retainPoll)
+			r.removeDue(now)
+			most = max(most, r.Bytes())
+		}
+		return most
+	}
+
+	write(12_000_000, 600) // 10 MB with the bytes that log and engine add
+	require.Equal(t, RetainFor, shortest)
+
+	write(100_000_000, 2)
+	require.LessOrEqual(t, write(20_000_000, 100), int64(heavyRetainedBytes))
+
+	write(10_000_000, heavyPolls)
+	shortest = math.MaxInt64
+	write(10_000_000, 600)
+	require.Equal(t, RetainFor, shortest)
+}
+
 func TestRetainerAfterAnError(t *testing.T) {
 	r := newRetention(false)
 	r.broken = "a"

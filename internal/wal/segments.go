@@ -11,6 +11,7 @@ import (
 	"strings"
 	"sync"
 
+	"go.etcd.io/raft/v3/raftpb"
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/files"
@@ -303,6 +304,16 @@ func newPurger(lg *zap.Logger, dir string, opts Options) *purger {
 		p.running.Go(p.run)
 	}
 	return p
+}
+
+// countWritten tells the retainer about new entries, because it keeps fewer segments during heavy
+// writes.
+func (p *purger) countWritten(ents []*raftpb.Entry) {
+	bytes := 0
+	for _, e := range ents {
+		bytes += len(e.GetData())
+	}
+	p.retainer.AddWritten(bytes)
 }
 
 // wakeUp wakes the purger's goroutine. It does not block.

@@ -134,6 +134,7 @@ func (e *Engine) Commit(b *engine.Batch) error {
 	if e.readOnly {
 		return fmt.Errorf("memory: commit: %w", engine.ErrReadOnly)
 	}
+	e.dir.retainer.AddWritten(b.DataSize())
 
 	for _, op := range b.Ops() {
 		switch {

@@ -117,6 +117,7 @@ func (e *Engine) Commit(b *engine.Batch) error {
 		return fmt.Errorf("pebble: commit: batch of %d bytes, the limit is %d", b.ByteSize(), maxBatchBytes)
 	}
 
+	e.retainer.AddWritten(b.DataSize())
 	batch := e.db.NewBatchWithSize(b.ByteSize())
 	err := fillBatch(batch, b.Ops())
 	if err == nil && !batch.Empty() {
@@ -423,7 +424,8 @@ func (e *Engine) Metrics() []engine.Metric {
 	counter("cache_hits_total", "Blocks that were found in the cache.", float64(m.BlockCache.Hits))
 	counter("cache_misses_total", "Blocks that were read from files.", float64(m.BlockCache.Misses))
 	counter("flushes_total", "Flushes of memtables.", float64(m.Flush.Count))
-	counter("flushed_bytes_total", "Bytes of tables that flushes wrote.", float64(total.TableBytesFlushed))
+	// Flushes write only to L0. Pebble's total would add the bytes of all commits.
+	counter("flushed_bytes_total", "Bytes of tables that flushes wrote.", float64(m.Levels[0].TableBytesFlushed))
 	counter("compactions_total", "Compactions of tables.", float64(m.Compact.Count))
 	counter("compacted_bytes_total", "Bytes of tables that compactions wrote.", float64(total.TableBytesCompacted))
 	gauge("compactions_running", "Table compactions in progress.", float64(m.Compact.NumInProgress))

@@ -42,7 +42,7 @@ const (
 
 	// maxMemTableBytes is the largest and the default size of a memtable. With values of 256 bytes,
 	// larger memtables neither sped up BenchmarkLoad nor reduced the bytes written. A member
-	// flushes every 10,000 entries or 64 MiB of log in any case. 10,000 such puts need just over 4
+	// flushes every 10,000 entries or 16 MiB of log in any case. 10,000 such puts need just over 4
 	// MiB.
 	maxMemTableBytes = 6 << 20
 
@@ -64,7 +64,7 @@ const (
 	// allocates and clears memory for a block, reads it and decodes it. That takes 11.6 us of CPU
 	// time with blocks of 4 KiB, 14.2 us with 8 KiB, and 28 us with 32 KiB (BenchmarkExactRead).
 	//
-	// The block cache holds the index blocks of about 15 GiB of tables. With more data, a read
+	// The block cache holds the index blocks of about 8 GiB of tables. With more data, a read
 	// often has to load an index block. It then takes 40 us with index blocks of 64 KiB, and 94 us
 	// with 256 KiB. A cached index block costs the same with both sizes.
 	//

@@ -167,6 +167,7 @@ func (e *Engine) Commit(b *engine.Batch) error {
 		return fmt.Errorf("rocksdb: commit: batch of %d bytes, the limit is %d", b.ByteSize(), maxBatchBytes)
 	}
 
+	e.files.addWritten(b.DataSize())
 	packed, err := encodeOps(e.encodedOps[:0], b.Ops())
 	if err != nil {
 		return fmt.Errorf("rocksdb: commit: %w", err)

@@ -31,7 +31,7 @@ const (
 	defaultCacheBytes = 16 << 20
 
 	// DefaultMemTableBytes is the default size of a memtable. It is small, because a member flushes
-	// every 10,000 entries or 64 MiB of log in any case.
+	// every 10,000 entries or 16 MiB of log in any case.
 	DefaultMemTableBytes = 8 << 20
 
 	// memTableCount bounds the memory of unflushed data: one memtable is being filled, one is being

@@ -168,6 +168,13 @@ func (f *retainedFiles) collectRemoved() {
 	}
 }
 
+// addWritten is files.Retainer.AddWritten.
+func (f *retainedFiles) addWritten(bytes int) {
+	if f != nil {
+		f.retainer.AddWritten(bytes)
+	}
+}
+
 // bytes returns the total size of the files that the retainer has.
 func (f *retainedFiles) bytes() int64 {
 	if f == nil {
