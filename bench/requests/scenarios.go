@@ -181,7 +181,7 @@ func requestScenarios() []scenario {
 		// Only a scenario that begins with a long pause may follow this one on the same servers,
 		// because much of what it compacts is removed after it has ended.
 		{name: "put-compaction", title: "put during compactions", caller: newPutter, start: startCompaction},
-		{name: "get-cold", title: "get of a value not used for 30 s", start: startColdReads, cpuTarget: 5},
+		{name: "get-cold", title: "get of a value not used for 30 s", start: startColdReads, cpuTarget: 3},
 		{
 			name:    "memory",
 			title:   "memory after puts",

@@ -55,6 +55,13 @@ func (w *worker) createHistory(keys int) (err error) {
 	if err := w.s.flush(); err != nil {
 		return err
 	}
+
+	// The reads are those of values in use. Dolmen keeps a value in memory from its second list on.
+	for range 2 {
+		if _, _, err := w.s.readRange(allKeys, 0, 0); err != nil {
+			return err
+		}
+	}
 	w.reads = readsAt(w.s, sortedKeys(keys), recent, old)
 	return nil
 }

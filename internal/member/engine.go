@@ -65,8 +65,8 @@ func NewFlusher(lg *zap.Logger, eng engine.Engine, cutLog CutLog, p FlushPolicy)
 
 const (
 	// FlushBytes is the maximum size of the log between two flushes, in bytes, if the disk has room
-	// for it.
-	FlushBytes = 64 << 20
+	// for it. Raft keeps this part of the log in memory, and a start after a crash replays it.
+	FlushBytes = 16 << 20
 
 	// A member without writes for idleAfter flushes if at least idleBytes of log were applied since
 	// the last flush. Otherwise the log and the engine would keep them in memory.
@@ -278,18 +278,40 @@ type KeyIndexWriter struct {
 	// savedRevision is the revision of the file at savedPath, 0 if there is none.
 	savedRevision int64
 	savedPath     string
+
+	// lastTry is the last attempt to write the file, or the start of the member. Failed attempts
+	// count too, so that they are not repeated at each check.
+	lastTry indexAttempt
+}
+
+// indexAttempt is an attempt to write the key index.
+type indexAttempt struct {
+	time       time.Time
+	path       string
+	addedBytes int64 // mvcc.View.AddedBytes of its view
 }
 
 // NewKeyIndexWriter returns a KeyIndexWriter. written is the revision of the existing file, 0 if
 // there is none.
 func NewKeyIndexWriter(a *Applier, fsys files.System, path func() string, written int64) *KeyIndexWriter {
-	return &KeyIndexWriter{applier: a, files: fsys, path: path, savedRevision: written, savedPath: path()}
+	return &KeyIndexWriter{
+		applier: a, files: fsys, path: path, savedRevision: written, savedPath: path(),
+		lastTry: indexAttempt{time: time.Now()},
+	}
 }
 
 const (
-	// indexCheckInterval is how often Run checks whether the file should be renewed. It is also the
-	// minimum time between two files.
-	indexCheckInterval = time.Minute
+	// indexCheckInterval is how often Run checks whether the file should be renewed.
+	indexCheckInterval = time.Second
+
+	// The file is renewed at once after minIndexBytes of new revisions, which a starting member
+	// reads in a tenth of a second. In a large store, it also takes indexBytesPerRevision for each
+	// revision in the index. Writing the file then costs about a hundredth as much as these writes.
+	minIndexBytes         = 128 << 20
+	indexBytesPerRevision = 512
+
+	// indexPause is the minimum time between two files that are due for another reason.
+	indexPause = time.Minute
 
 	// minIndexChanges is the minimum number of new revisions for which the file is renewed. A
 	// starting member reads that many in a fraction of a second. In a large store, the number must
@@ -300,8 +322,8 @@ const (
 
 // Run renews the file when that would shorten the next start enough, until ctx ends.
 func (k *KeyIndexWriter) Run(ctx context.Context) error {
-	Every(ctx, indexCheckInterval, func(time.Time) {
-		if k.isDue() {
+	Every(ctx, indexCheckInterval, func(now time.Time) {
+		if k.isDue(now) {
 			k.Write()
 		}
 	})
@@ -310,12 +332,28 @@ func (k *KeyIndexWriter) Run(ctx context.Context) error {
 
 // isDue reports whether a new file would shorten the next start enough. A file older than the last
 // compaction is useless.
-func (k *KeyIndexWriter) isDue() bool {
+func (k *KeyIndexWriter) isDue(now time.Time) bool {
 	v := k.applier.State.AcquireView()
 	defer v.Release()
+	if v.KV.FinishedCompaction() != v.KV.CompactedRevision() {
+		return false // no file can be written now
+	}
+
+	added := v.KV.AddedBytes()
+	if k.lastTry.path == k.path() { // otherwise a snapshot has replaced the store, and its count
+		added -= k.lastTry.addedBytes
+	}
+	if added > max(minIndexBytes, v.KV.RevisionCount()*indexBytesPerRevision) {
+		return true
+	}
+	if now.Sub(k.lastTry.time) < indexPause {
+		return false
+	}
+
 	changed := v.KV.CurrentRevision() - k.fileRevision()
+	large := v.KV.KeyCount() > minIndexChanges || v.KV.StoredBytes() > minIndexBytes
 	return changed > max(minIndexChanges, v.KV.KeyCount()/indexShare) ||
-		changed > 0 && v.KV.CompactedRevision() > k.fileRevision() && v.KV.KeyCount() > minIndexChanges
+		changed > 0 && v.KV.CompactedRevision() > k.fileRevision() && large
 }
 
 // fileRevision returns the revision of the file beside the engine in use, 0 if there is none.
@@ -338,9 +376,12 @@ func (k *KeyIndexWriter) Write() {
 	defer v.Release()
 
 	revision, size, err := k.writeTo(path, v)
+	if errors.Is(err, mvcc.ErrCompacting) {
+		return // the next call tries again
+	}
+
+	k.lastTry = indexAttempt{time: start, path: path, addedBytes: v.KV.AddedBytes()}
 	switch {
-	case errors.Is(err, mvcc.ErrCompacting):
-		// The next call tries again.
 	case err != nil:
 		k.applier.Logger.Warn("could not save the key index; the next start reads all revisions instead",
 			zap.String("path", path), zap.Error(err))

@@ -233,7 +233,7 @@ func (i *indexed) entry(r *pb.InternalRaftRequest) state.Entry {
 func TestKeyIndex(t *testing.T) {
 	x := newIndexed(t)
 	x.put("a", "b", "c")
-	require.False(t, x.keeper.isDue(), "three revisions are read faster than looked for")
+	require.False(t, x.keeper.isDue(time.Now().Add(indexPause)), "three revisions are read faster than looked for")
 	x.keeper.Write()
 	require.EqualValues(t, 4, x.keeper.savedRevision)
 	require.Equal(t, "saved the key index", x.logs.TakeAll()[0].Message)
@@ -276,15 +276,40 @@ func TestKeyIndexIsDue(t *testing.T) {
 		}
 		x.put(keys...)
 	}
-	require.True(t, x.keeper.isDue())
+	require.True(t, x.keeper.isDue(time.Now().Add(indexPause)))
 	x.keeper.Write()
-	require.False(t, x.keeper.isDue())
+	require.False(t, x.keeper.isDue(time.Now().Add(indexPause)))
 	x.put("one", "more")
-	require.False(t, x.keeper.isDue())
+	require.False(t, x.keeper.isDue(time.Now().Add(indexPause)))
 	current := x.state.AcquireView().KV.CurrentRevision()
 	_, err := x.state.Apply([]state.Entry{
 		x.entry(&pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: current}}),
 	})
 	require.NoError(t, err)
-	require.True(t, x.keeper.isDue(), "one that is older than the last compaction is of no use")
+	later := time.Now().Add(indexPause)
+	require.False(t, x.keeper.isDue(later), "the compaction is under way")
+	_, err = x.state.RemoveCompacted(2*minIndexChanges, true)
+	require.NoError(t, err)
+	require.False(t, x.keeper.isDue(x.keeper.lastTry.time), "the last file is too new")
+	require.True(t, x.keeper.isDue(later), "one that is older than the last compaction is of no use")
+}
+
+// TestKeyIndexIsDueByBytes: large writes renew the file without a pause, but a failed attempt is
+// not repeated at once.
+func TestKeyIndexIsDueByBytes(t *testing.T) {
+	t.Parallel()
+	x := newIndexed(t)
+	value := make([]byte, minIndexBytes/32)
+	for range 32 {
+		require.False(t, x.keeper.isDue(time.Now()))
+		put := &pb.PutRequest{Key: []byte("a"), Value: value}
+		_, err := x.state.Apply([]state.Entry{x.entry(&pb.InternalRaftRequest{Put: put})})
+		require.NoError(t, err)
+	}
+	require.True(t, x.keeper.isDue(time.Now()))
+
+	x.path = filepath.Join(x.path, "missing", "engine.index")
+	x.keeper.Write()
+	require.Equal(t, zapcore.WarnLevel, x.logs.TakeAll()[0].Level)
+	require.False(t, x.keeper.isDue(time.Now()))
 }

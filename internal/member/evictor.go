@@ -9,13 +9,13 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state"
 )
 
-// Evictor evicts the least recently used values when memory runs low. Memory is low when the values
-// have nearly used up their share of the memory budget, or when the heap is close to Go's memory
-// limit.
+// Evictor evicts values that clients no longer read.
 //
-// It uses the clock algorithm: a hand sweeps over the keys in rounds, and clears the mark of use on
-// each value that it passes. A value that is still unmarked when the hand returns was not used for
-// a whole round. Such values are evicted while memory is low.
+// It uses the clock algorithm: a hand sweeps over the keys in rounds, and clears the mark that a
+// read has left on a value. A value that is still unmarked when the hand returns was not read for a
+// whole round, and is evicted. The hand moves faster while memory is low. Memory is low when the
+// values have nearly used up their share of the memory budget, or when the heap is close to Go's
+// memory limit.
 //
 // Only the goroutine of Run uses the fields.
 type Evictor struct {
@@ -32,11 +32,15 @@ type Evictor struct {
 const (
 	evictInterval = time.Second
 
-	// The hand rests while less than 1/restShare of the memory for values is in use. Above that, a
-	// round takes about roundSteps intervals. If memory runs low earlier, the hand moves as fast as
-	// necessary.
-	restShare  = 2
-	roundSteps = 60
+	// The hand rests while the values take at most restBytes, and at most 1/restShare of their
+	// memory. Evicting them would save little.
+	restBytes = 64 << 20
+	restShare = 2
+
+	// roundSteps is the number of intervals that a round takes while memory is not low. A value
+	// stays for one to two rounds after its last read, so clients that poll every few minutes find
+	// it in memory.
+	roundSteps = 300
 
 	// maxScannedKeys is the maximum number of keys scanned in an interval, which takes about 20 ms.
 	// lowMemoryKeys is the number scanned between two checks of the free memory. It is small
@@ -70,7 +74,7 @@ func (e *Evictor) Run(ctx context.Context) error {
 }
 
 // advance moves the hand by the number of keys that is due in an interval. If memory is low, it
-// evicts unused values until there is room, or until it has scanned maxScannedKeys.
+// evicts unread values until there is room, or until it has scanned maxScannedKeys.
 func (e *Evictor) advance() {
 	v := e.state.AcquireView()
 	defer v.Release()
@@ -87,8 +91,8 @@ func (e *Evictor) advance() {
 			e.nextKey, _ = v.KV.EvictUnread(e.nextKey, lowMemoryKeys)
 			resident, _ = v.KV.ResidentBytes()
 		}
-	case resident > limit/restShare:
-		e.nextKey = v.KV.MarkUnread(e.nextKey, min(maxScannedKeys, int(v.KV.KeyCount()/roundSteps)+1))
+	case resident > min(restBytes, limit/restShare):
+		e.nextKey, _ = v.KV.EvictUnread(e.nextKey, min(maxScannedKeys, int(v.KV.KeyCount()/roundSteps)+1))
 	}
 }
 

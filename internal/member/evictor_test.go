@@ -55,56 +55,31 @@ func isNearlyFull(v *state.View) bool {
 	return resident > most-most/8
 }
 
-// TestEvictorKeepsValues: values that are not used stay in memory as long as there is room for
-// them.
-func TestEvictorKeepsValues(t *testing.T) {
-	const size = 1 << 20
-	s := newLimitedState(t, 100*size)
-	for key := range 80 {
+// putAndRead writes keys and reads each of them, so that its value stays in memory.
+func (s *limitedState) putAndRead(t *testing.T, first, n, size int) {
+	for key := first; key < first+n; key++ {
 		s.putValue(t, key, size)
-	}
-	for range 10 * roundSteps {
-		s.evictor.advance()
-	}
-	for key := range 80 {
 		require.NoError(t, s.read(key, mvcc.ColdRefuse))
 	}
 }
 
-// TestEvictorOldestFirst: when the memory runs out, values that were not used for long are evicted,
-// wherever their keys are, and only as many as need be.
-func TestEvictorOldestFirst(t *testing.T) {
+// TestEvictorFollowsUse: values that are no longer read are evicted although there is room for
+// them, until few are left. Values that are read stay.
+func TestEvictorFollowsUse(t *testing.T) {
 	const size = 1 << 20
-	s := newLimitedState(t, 100*size)
-	for key := range 80 {
-		s.putValue(t, key, size)
-	}
-	for range 3 * roundSteps {
+	s := newLimitedState(t, 1000*size)
+	s.putAndRead(t, 0, 80, size)
+	for range 2 * roundSteps {
 		for key := range 40 {
 			require.NoError(t, s.read(key, mvcc.ColdRefuse))
 		}
 		s.evictor.advance()
 	}
-	for key := 80; key < 95; key++ {
-		s.putValue(t, key, size)
-	}
-	s.evictor.advance()
+
 	v := s.state.AcquireView()
 	defer v.Release()
-	require.False(t, isNearlyFull(v))
-	cold := 0
-	for key := range 95 {
-		err := s.read(key, mvcc.ColdRefuse)
-		if err == nil {
-			continue
-		}
-		require.ErrorIs(t, err, mvcc.ErrCold)
-		require.True(t, key >= 40 && key < 80, "k%03d was used lately", key)
-		cold++
-	}
-	require.Positive(t, cold)
-	require.Less(t, cold, 30, "what is enough is enough")
-	require.NoError(t, s.read(0, mvcc.ColdLoad))
+	resident, _ := v.KV.ResidentBytes()
+	require.InDelta(t, restBytes, resident, 2*size)
 }
 
 // TestEvictorWhenMemoryIsShort: while memory is short, the evictor does not wait for the next
@@ -135,11 +110,9 @@ func TestEvictorWhenMemoryIsShort(t *testing.T) {
 // TestEvictorLeavesRoomForGarbage: when live memory comes near Go's memory limit, values are
 // evicted a few at a time after each collection, until there is room or few are left.
 func TestEvictorLeavesRoomForGarbage(t *testing.T) {
-	const size, keys = 16 << 10, 600
+	const size, keys = 16 << 10, 480
 	s := newLimitedState(t, 1000*size)
-	for key := range keys {
-		s.putValue(t, key, size)
-	}
+	s.putAndRead(t, 0, keys, size)
 	heap := machine.Heap{Collections: 1, Live: 75, Limit: 100}
 	s.evictor.readHeap = func() machine.Heap { return heap }
 	advance := func() int64 {

@@ -198,8 +198,8 @@ func (m *Member) newDiskMonitor() *member.DiskMonitor {
 // flushThreshold returns after how many bytes of raft log the engine is flushed. The log can be
 // truncated only after a flush, so the threshold is lower on a small volume.
 func flushThreshold(d disk) int {
-	if space, err := d.Space(); err == nil && space.FlushBytes > 0 && space.FlushBytes < wal.DefaultSegmentBytes {
-		return int(space.FlushBytes)
+	if space, err := d.Space(); err == nil && space.FlushBytes > 0 {
+		return int(min(space.FlushBytes, member.FlushBytes))
 	}
 	return member.FlushBytes
 }

@@ -216,14 +216,7 @@ func Open(eng engine.Engine, cfg Config) (_ *State, err error) {
 // invalidate all tokens and cached passwords. The checksums of earlier compactions are dropped.
 // Older views continue to read the engine that was replaced.
 func (s *State) Reload() (*View, error) {
-	cfg := s.cfg
-	if resident, most := s.views.newest.Load().KV.ResidentBytes(); most > 0 {
-		// The values of the old state stay in memory until the new one is published, so both share
-		// the limit.
-		cfg.LoadOptions.MaxLoadedBytes = max(1, most-resident)
-	}
-
-	next, err := loadContent(s.eng, cfg)
+	next, err := loadContent(s.eng, s.cfg)
 	if err == nil && next.applied.Index < s.applied.Index {
 		next.viewEngine.release()
 		err = fmt.Errorf("the engine's index %d is older than the %d that was applied", next.applied.Index,

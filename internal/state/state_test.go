@@ -58,37 +58,28 @@ func TestReload(t *testing.T) {
 	require.ErrorContains(t, err, "older")
 }
 
-// TestReloadSharesMemory: while a snapshot is loaded, the values before it and those from it
-// together stay within the limit.
-func TestReloadSharesMemory(t *testing.T) {
+// TestReloadLoadsNoValues: while a snapshot is loaded, only the values from before it take memory.
+func TestReloadLoadsNoValues(t *testing.T) {
 	const most = 1000
 	cfg := testConfig
 	cfg.LoadOptions.MaxValueBytes = most
 	eng := &replaceable{openEngine(t)}
 	s, err := Open(eng, cfg)
 	require.NoError(t, err)
-	var puts []string
-	for _, key := range []string{"a", "b", "c", "d"} {
-		puts = append(puts, fmt.Sprintf("put:{key:%q value:%q}", key, strings.Repeat("v", 200)))
-	}
-	mustApply(t, s, puts[:3]...)
-	before, _ := s.views.newest.Load().KV.ResidentBytes()
-	require.Greater(t, before, int64(most/2))
 
 	other := open(t, openEngine(t))
-	mustApply(t, other, puts...)
+	mustApply(t, other, fmt.Sprintf(`put:{key:"a" value:%q}`, strings.Repeat("v", 200)))
 	eng.Engine = other.eng
 	view, err := s.Reload()
 	require.NoError(t, err)
 	loaded, limit := view.KV.ResidentBytes()
-	require.Positive(t, loaded)
-	require.LessOrEqual(t, before+loaded, int64(most))
+	require.Zero(t, loaded)
 	require.EqualValues(t, most, limit)
-	res, err := view.Range(mvcc.RangeOptions{Key: []byte("a"), End: []byte("z")})
+
+	res, err := view.Range(mvcc.RangeOptions{Key: []byte("a")})
 	require.NoError(t, err)
-	require.Len(t, res.KVs, 4)
 	after, _ := view.KV.ResidentBytes()
-	require.Greater(t, after, int64(most/2), "the values before are gone, so these may take their room")
+	require.EqualValues(t, len(res.KVs[0]), after)
 }
 
 // TestViewsKeepTheirEngine: a view reads values that are not in memory from the engine that it is

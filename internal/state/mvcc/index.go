@@ -253,7 +253,6 @@ func (l *loader) loadIndexFile(s *Store) *part {
 	p, err := l.tryLoadIndexFile(s)
 	if err != nil {
 		l.readCount.Store(0) // the engine's revisions will be read from the beginning
-		s.values.bytes.Store(0)
 		if l.IndexRefused != nil {
 			l.IndexRefused(fmt.Errorf("mvcc: the index file is %w", err))
 		}

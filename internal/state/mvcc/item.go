@@ -48,7 +48,7 @@ func keyFromKV(kv []byte) []byte {
 }
 
 // version is the state of a key from one revision on. It has 32 bytes, because there is one for
-// each key. Once the version is reachable, main and sub never change, and in state only usedBit
+// each key. Once the version is reachable, main and sub never change, and in state only readBit
 // does.
 //
 // data points to the rest of the version. It has one of three forms, which its first byte
@@ -65,7 +65,7 @@ type version struct {
 	main int64
 	sub  uint32
 
-	// state has the length of the stored bytes (resident or not), tombstoneBit and usedBit.
+	// state has the length of the stored bytes (resident or not), tombstoneBit and readBit.
 	state atomic.Uint32
 
 	data atomic.Pointer[byte]
@@ -79,10 +79,9 @@ const (
 	formSummary = 1
 	formCold    = 2
 
-	// tombstoneBit says that the key was deleted, usedBit that the value was read or written
-	// recently.
+	// tombstoneBit says that the key was deleted, readBit that the value was read recently.
 	tombstoneBit = 1 << 31
-	usedBit      = 1 << 30
+	readBit      = 1 << 30
 
 	// maxStored is the maximum length of a version's bytes: just below 1 GiB, far above the limit
 	// of any request.
@@ -105,7 +104,7 @@ func (v *version) setStored(rev Revision, tombstone bool, stored []byte) error {
 	}
 
 	v.main, v.sub = rev.Main, uint32(rev.Sub)
-	state := uint32(len(stored)) | usedBit
+	state := uint32(len(stored))
 	if tombstone {
 		state |= tombstoneBit
 	}
@@ -121,11 +120,20 @@ func (v *version) tombstone() bool { return v.state.Load()&tombstoneBit != 0 }
 // size returns the length of the stored bytes, whether they are resident or not.
 func (v *version) size() int64 { return int64(v.state.Load() & maxStored) }
 
-// markUsed marks the version as used.
-func (v *version) markUsed() {
-	if v.state.Load()&usedBit == 0 {
-		v.state.Or(usedBit)
+// wasRead reports whether the value was read since View.EvictUnread last visited the key.
+func (v *version) wasRead() bool { return v.state.Load()&readBit != 0 }
+
+// markRead marks the value as read.
+func (v *version) markRead() {
+	if !v.wasRead() {
+		v.state.Or(readBit)
 	}
+}
+
+// isHot reports whether the value is in memory and was read recently.
+func (v *version) isHot() bool {
+	_, resident := v.residentKV()
+	return resident && v.wasRead()
 }
 
 // form returns formCold, formSummary, or something else for resident bytes.

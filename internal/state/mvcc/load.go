@@ -23,7 +23,7 @@ type Attachment struct {
 }
 
 // LoadOptions say how a store is loaded. The zero value loads it on the calling goroutine, without
-// reporting progress, and keeps all of the newest values in memory.
+// reporting progress, and keeps all values in memory that are written or read afterwards.
 type LoadOptions struct {
 	// Parts is the number of parts in which the history is read, at most maxParts. The result does
 	// not depend on it.
@@ -38,10 +38,6 @@ type LoadOptions struct {
 	// their revision. An engine whose bytes are in memory anyway, see engine.StableScanner, is not
 	// bounded.
 	MaxValueBytes int64
-
-	// MaxLoadedBytes replaces MaxValueBytes until the store is loaded, 0 for the same limit. A
-	// lower one leaves room for the values of another store that is still in use.
-	MaxLoadedBytes int64
 
 	// BeforeRevision leaves out the revisions from this one on, 0 for none.
 	BeforeRevision int64
@@ -83,8 +79,8 @@ func (o *LoadOptions) run(tasks []func()) {
 	}
 }
 
-// Load builds a store from the revisions in the engine. If a compaction had been accepted but was
-// not complete, RemoveCompacted continues it.
+// Load builds a store from the revisions in the engine. It keeps none of their values in memory. If
+// a compaction had been accepted but was not complete, RemoveCompacted continues it.
 func Load(eng engine.Engine, o LoadOptions) (_ *Store, err error) {
 	sn, err := eng.Snapshot()
 	if err != nil {
@@ -96,7 +92,7 @@ func Load(eng engine.Engine, o LoadOptions) (_ *Store, err error) {
 	if !o.Unobserved {
 		s.retained.limits = defaultRootLimits()
 	}
-	s.values.maxBytes = cmp.Or(o.MaxLoadedBytes, o.MaxValueBytes)
+	s.values.maxBytes = o.MaxValueBytes
 
 	if s.finished, err = readCompactionMark(sn, finishedKey); err != nil {
 		return nil, fmt.Errorf("mvcc: load: finished compaction: %w", err)
@@ -111,7 +107,7 @@ func Load(eng engine.Engine, o LoadOptions) (_ *Store, err error) {
 	if st, ok := eng.(engine.StableScanner); ok && st.StableScan() {
 		// The values refer to the engine's own memory, so a limit would save nothing. An index file
 		// is not used, because it has no values.
-		s.values.stable, s.values.maxBytes, o.MaxValueBytes, o.IndexFile = true, 0, 0, nil
+		s.values.stable, s.values.maxBytes, o.IndexFile = true, 0, nil
 	}
 	parts, err := l.readParts(s)
 	if err != nil {
@@ -121,6 +117,7 @@ func Load(eng engine.Engine, o LoadOptions) (_ *Store, err error) {
 	for _, part := range parts {
 		s.current = max(s.current, part.current)
 		s.bytes += part.bytes
+		s.addedBytes += part.scannedBytes
 		s.revisions += part.revisions
 	}
 
@@ -129,7 +126,6 @@ func Load(eng engine.Engine, o LoadOptions) (_ *Store, err error) {
 	s.keys = int64(s.tree.root.live)
 	s.current = max(s.current, s.compacted) // some versions of etcd remove a delete at the compacted revision
 	s.retainRoot()
-	s.values.maxBytes = o.MaxValueBytes // MaxLoadedBytes was for loading only
 
 	if o.Attach != nil {
 		for _, it := range leased {
@@ -177,6 +173,9 @@ type part struct {
 
 	// revisions is the number of stored revisions in the part, and bytes their size in the engine.
 	bytes, revisions int64
+
+	// scannedBytes is the size of the revisions that were read from the engine.
+	scannedBytes int64
 }
 
 // minPartRevisions is the maximum number of revisions after an index file that are added directly
@@ -288,6 +287,7 @@ func (p *part) add(key, value []byte) error {
 
 	p.current = rev.Main
 	p.bytes += int64(len(key) + len(value))
+	p.scannedBytes += int64(len(key) + len(value))
 	p.revisions++
 	p.leases = p.leases || kv.LeaseID != 0
 
@@ -321,18 +321,19 @@ func (p *part) add(key, value []byte) error {
 	return nil
 }
 
-// makeVersion returns the version for a revision that was read from the engine. Its value stays in
-// memory if the memory limit allows it. Otherwise the version is cold. The version is not marked as
-// used, so that values that no request reads are evicted first.
+// makeVersion returns the version for a revision that was read from the engine. The version is
+// cold, unless the engine has its bytes in memory anyway.
 func (p *part) makeVersion(rev Revision, tombstone bool, value []byte, kv *KeyValue) (*version, error) {
-	cold := !tombstone && len(value) > 0 && !p.loader.values.tryReserve(int64(len(value)))
-	stored := value
-	if !cold && !p.loader.values.stable {
-		stored = bytes.Clone(value) // value is valid only during the scan
-	}
-	v, err := newVersion(rev, tombstone, stored)
-	v.state.Store(v.state.Load() &^ usedBit)
-	if cold {
+	v, err := newVersion(rev, tombstone, value)
+
+	// Unless the engine is stable, value is valid only during the scan.
+	switch values := p.loader.values; {
+	case values.stable && !tombstone:
+		values.bytes.Add(int64(len(value)))
+	case values.stable:
+	case tombstone || len(value) == 0:
+		v.data.Store(exactCopy(value))
+	default:
 		v.data.Store(encodeCold(kv.Key, summary{create: kv.CreateRevision, ver: kv.Version, lease: kv.LeaseID}))
 	}
 	return v, err

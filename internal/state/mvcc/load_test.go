@@ -61,7 +61,7 @@ func formatChains(s *Store) string {
 			kv, _ := v.residentBytes(v.data.Load())
 			s := v.summary()
 			for _, n := range []int64{
-				v.main, int64(v.sub), int64(v.state.Load() &^ usedBit), s.create, s.ver, s.lease,
+				v.main, int64(v.sub), int64(v.state.Load() &^ readBit), s.create, s.ver, s.lease,
 			} {
 				b = strconv.AppendInt(append(b, ' '), n, 10)
 			}
@@ -95,26 +95,6 @@ func TestLoadInParts(t *testing.T) {
 		require.Equal(t, []int64{one.current, one.keys, one.bytes, one.revisions, int64(one.tree.size)},
 			[]int64{s.current, s.keys, s.bytes, s.revisions, int64(s.tree.size)})
 	}
-}
-
-// TestLoadedValuesAreUnused: values that a load keeps in memory can be evicted at once. A value
-// that a request has read from the engine counts as used, like one that was in memory.
-func TestLoadedValuesAreUnused(t *testing.T) {
-	eng := writtenEngine(t, 100, 1000)
-	s, err := Load(eng, LoadOptions{})
-	require.NoError(t, err)
-	v := s.Publish()
-	resident, _ := v.ResidentBytes()
-	require.Positive(t, resident)
-	_, freed := v.EvictUnread(nil, 1000)
-	require.Equal(t, resident, freed)
-
-	res, err := v.Range(RangeOptions{Key: []byte{0}, End: []byte{0}, Limit: 1})
-	require.NoError(t, err)
-	_, freed = v.EvictUnread(nil, 1000)
-	require.Zero(t, freed, "it was read since the last round")
-	_, freed = v.EvictUnread(nil, 1000)
-	require.EqualValues(t, len(res.KVs[0]), freed)
 }
 
 // TestLoadOfLittle loads a history that is shorter than the number of parts, and an empty one.

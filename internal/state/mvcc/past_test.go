@@ -1,6 +1,7 @@
 package mvcc
 
 import (
+	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -87,7 +88,8 @@ func TestPutAndRemoveInOneTurn(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, history(loaded), history(s))
 	require.Equal(t, loaded.extent, s.extent)
-	got, _ := v.ResidentBytes()
-	want, _ := loaded.Publish().ResidentBytes()
-	require.Equal(t, want, got)
+	all, err := v.Range(RangeOptions{Key: []byte{0}, End: []byte{0}, Cold: ColdRefuse})
+	require.NoError(t, err)
+	resident, _ := v.ResidentBytes()
+	require.EqualValues(t, len(slices.Concat(all.KVs...)), resident)
 }

@@ -22,8 +22,8 @@
 // Each revision is stored as exactly the encoded mvccpb.KeyValue that clients receive. Ranges,
 // watches, transactions and the engine share those bytes, and none of them modifies them. The index
 // has no copy of a key either: besides its encoded KeyValue a key costs an item of 16 bytes, a
-// version of 32 and its share of a leaf (BenchmarkMemory). A newest value that is not used for a
-// while can be evicted, see LoadOptions.MaxValueBytes: the key and a summary then replace it.
+// version of 32 and its share of a leaf (BenchmarkMemory). A newest value stays in memory only if
+// it was written or read recently, see valueCache. Otherwise the key and a summary replace it.
 package mvcc
 
 import (
@@ -62,6 +62,13 @@ type Store struct {
 
 	// values counts the resident values. The store shares it with all its views.
 	values *valueCache
+
+	// written has the newest writes, whose values stay in memory although they may not be read.
+	written writtenValues
+
+	// addedBytes is the size of the revisions that Load has read from the engine, and of those that
+	// were written since.
+	addedBytes int64
 
 	// extent includes the changes of the current turn. Each view has a copy.
 	extent
@@ -126,8 +133,8 @@ type turn struct {
 	// changedItems has an item for each change of the turn, so an item may occur more than once.
 	changedItems []*item
 
-	// evicted is the number of changedItems that EvictWritten has visited.
-	evicted int
+	// queued is the number of changedItems that EvictWritten has visited.
+	queued int
 }
 
 // BeginTurn starts a turn whose changes go into batch. The list of the turn's events is allocated
@@ -147,8 +154,8 @@ func (s *Store) TurnEvents() []watch.Event {
 }
 
 // Publish ends the turn and returns its View. The turn's batch must have been committed. Publish
-// also evicts the values that the turn has overwritten, and new values while the memory limit is
-// exceeded: the engine has all of them.
+// also evicts the values that the turn has overwritten, and calls EvictWritten: the engine has all
+// values now.
 func (s *Store) Publish() *View {
 	prefetchVersions(s.changedItems, (*item).previousVersion) // packOverwritten reads them
 	prefetchPasts(s.changedItems)
@@ -156,23 +163,16 @@ func (s *Store) Publish() *View {
 		it.packOverwritten(s.values)
 	}
 
-	// Evict new values only now, because dropping the overwritten ones may have made enough room.
+	// Evict other values only now, because dropping the overwritten ones may have made enough room.
 	s.EvictWritten()
 	clear(s.changedItems)
-	s.changedItems, s.evicted = s.changedItems[:0], 0
+	s.changedItems, s.queued = s.changedItems[:0], 0
 
 	s.retainRootIfDue()
 	return &View{
 		eng: s.eng, values: s.values, root: s.tree.publish(), extent: s.extent,
 		roots: s.retained.roots, openChanges: s.retained.openChanges, rootBytes: s.retained.bytes,
-	}
-}
-
-// EvictWritten evicts values that the turn has written, until the resident values are within the
-// limit. They must have been committed to the engine.
-func (s *Store) EvictWritten() {
-	for ; s.evicted < len(s.changedItems) && s.values.overLimit(); s.evicted++ {
-		s.values.evictNewest(s.changedItems[s.evicted].head.Load())
+		addedBytes: s.addedBytes,
 	}
 }
 
@@ -341,6 +341,9 @@ func (t *Txn) Put(key, value []byte, lease int64) (PreviousVersion, error) {
 		return prev, err
 	}
 	s.values.bytes.Add(int64(len(stored)))
+	if exists && old.isHot() {
+		v.markRead() // clients that read the old value will probably read the new one
+	}
 
 	// Link the old version before v becomes the head. Readers of published views share the item,
 	// and must always find their version.
@@ -473,6 +476,7 @@ func (t *Txn) record(it *item, stored, event []byte, prev *version, tombstone bo
 	key := s.newEngineKey(t.rev, tombstone)
 	s.batch.Put(key, stored)
 	s.bytes += int64(len(key) + len(stored))
+	s.addedBytes += int64(len(key) + len(stored))
 	s.revisions++
 	s.changedItems = append(s.changedItems, it)
 

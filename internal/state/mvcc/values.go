@@ -7,8 +7,8 @@ import (
 
 // valueCache counts the bytes of the values in memory (resident values) of a store and its views,
 // and enforces their limit. A value becomes resident when it is written, or when it is read and
-// there is room. It is evicted when its key is overwritten, or by View.EvictUnread if it was not
-// used for a while.
+// there is room. It is evicted when its key is overwritten, when it leaves the writtenValues
+// without having been read, or by View.EvictUnread if it was not read for a while.
 type valueCache struct {
 	// maxBytes is LoadOptions.MaxValueBytes, 0 for no limit. It does not change after Load.
 	maxBytes int64
@@ -56,14 +56,14 @@ func (c *valueCache) evictNewest(v *version) int64 {
 }
 
 // makeResident keeps the value of a cold version in memory from now on, if there is room, and marks
-// the version as used. kv is the encoded KeyValue, which the caller has read from the engine.
+// the version as read. kv is the encoded KeyValue, which the caller has read from the engine.
 func (c *valueCache) makeResident(v *version, kv []byte) {
 	data := v.data.Load()
 	if v.form(data) != formCold || int64(len(kv)) != v.size() || !c.tryReserve(v.size()) {
 		return
 	}
 
-	v.markUsed() // first, so that the evictor does not find it unused
+	v.markRead() // first, so that the evictor does not find it unread
 	if !v.data.CompareAndSwap(data, unsafe.SliceData(kv)) {
 		// Another reader was first, or the version was overwritten.
 		c.bytes.Add(-v.size())
@@ -73,26 +73,13 @@ func (c *valueCache) makeResident(v *version, kv []byte) {
 // ResidentBytes returns the bytes of values in memory and their limit, 0 for none.
 func (v *View) ResidentBytes() (bytes, most int64) { return v.values.bytes.Load(), v.values.maxBytes }
 
-// EvictUnread evicts values that were not read or written since it or MarkUnread last visited them.
-// It visits up to limit keys, beginning with from, or with the first key if from is nil. It returns
-// the key to continue with, nil at the end, and the number of bytes that it evicted.
+// EvictUnread evicts values that were not read since it last visited them. It visits up to limit
+// keys, beginning with from, or with the first key if from is nil. It returns the key to continue
+// with, nil at the end, and the number of bytes that it evicted.
 //
 // It must be called on the newest view and by one goroutine at a time. Readers and the applier may
 // run at the same time.
 func (v *View) EvictUnread(from []byte, limit int) (next []byte, freed int64) {
-	return v.scanValues(from, limit, v.values.evictNewest)
-}
-
-// MarkUnread is EvictUnread without the eviction: a value that is not read or written afterwards
-// counts as unread.
-func (v *View) MarkUnread(from []byte, limit int) (next []byte) {
-	next, _ = v.scanValues(from, limit, func(*version) int64 { return 0 })
-	return next
-}
-
-// scanValues calls unread for the newest versions that were not used since the last scan, and
-// clears usedBit in the others.
-func (v *View) scanValues(from []byte, limit int, unread func(*version) int64) (next []byte, freed int64) {
 	if v.values.stable {
 		return nil, 0
 	}
@@ -109,10 +96,10 @@ func (v *View) scanValues(from []byte, limit int, unread func(*version) int64) (
 		switch {
 		case ver.main > v.current:
 			// The engine may not hold the value yet.
-		case ver.state.Load()&usedBit != 0:
-			ver.state.And(^uint32(usedBit))
+		case ver.wasRead():
+			ver.state.And(^uint32(readBit))
 		default:
-			freed += unread(ver)
+			freed += v.values.evictNewest(ver)
 		}
 		return true
 	})

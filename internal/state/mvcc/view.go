@@ -149,7 +149,14 @@ type View struct {
 
 	// rootBytes is retainedRoots.bytes at the time of publishing.
 	rootBytes int64
+
+	// addedBytes is Store.addedBytes at the time of publishing.
+	addedBytes int64
 }
+
+// AddedBytes returns the size of the revisions that Load has read from the engine and not from an
+// index file, plus the size of all revisions that were written since.
+func (v *View) AddedBytes() int64 { return v.addedBytes }
 
 // Range reads a range at o.Revision. It returns ErrFuture and ErrCompacted for revisions that
 // cannot be read; other errors are the engine's.
@@ -181,7 +188,7 @@ func (v *View) Range(o RangeOptions) (RangeResult, error) {
 
 // newReader returns a reader for the requested revision.
 func (v *View) newReader(o *RangeOptions) (reader, error) {
-	r := reader{v: v, revision: v.current}
+	r := reader{v: v, revision: v.current, lists: len(o.End) > 0}
 	switch {
 	case o.Revision > v.current:
 		return r, ErrFuture
@@ -197,6 +204,9 @@ func (v *View) newReader(o *RangeOptions) (reader, error) {
 type reader struct {
 	v        *View
 	revision int64
+
+	// lists says that the reader reads a range and not a single key.
+	lists bool
 
 	// root has the keys that exist at the revision. hasRoot is false if the revision is too old.
 	// Then a range must examine all keys of its span, also to count them.
@@ -385,7 +395,7 @@ func (r reader) loadKV(f *foundKey) ([]byte, error) {
 		return f.kv, nil
 	}
 	if kv, ok := f.v.residentKV(); ok {
-		f.v.markUsed()
+		f.v.markRead()
 		f.kv = kv
 		return kv, nil
 	}
@@ -399,8 +409,14 @@ func (r reader) loadKV(f *foundKey) ([]byte, error) {
 		return nil, err
 	}
 
+	// Clients such as kube-apiserver list all keys once, and then follow them with a watch. So a
+	// list makes a value resident only if it was read before.
 	f.kv = kv
-	r.v.values.makeResident(f.v, kv)
+	if r.lists && !f.v.wasRead() {
+		f.v.markRead()
+	} else {
+		r.v.values.makeResident(f.v, kv)
+	}
 	return kv, nil
 }
 
