@@ -98,6 +98,11 @@ type Config struct {
 	// would never be triggered. 0 means defaultMaxUnflushedBytes.
 	MaxUnflushedBytes uint64
 
+	// MaxRetainedBytes bounds the entries that are kept for members that are being sent a snapshot.
+	// Beyond it such a member may need another snapshot, which is better than this member running
+	// out of memory. The bound is at least minRetainedBytes.
+	MaxRetainedBytes uint64
+
 	// OnLeaderAppend, if not nil, gets the entries that this member appends to its log as the
 	// leader, before they can be committed, and the applied index. The loop calls it after it has
 	// published the Status of the entries' term. It must not block or change the entries.
@@ -224,7 +229,7 @@ func Open(cfg Config) (*Node, error) {
 	t := newRaftStorage(hs, confchange.CloneConfState(cfg.ConfState),
 		position{cfg.PrevEntry.Index, cfg.PrevEntry.Term}, cfg.Entries)
 	t.markFlushed(cfg.Applied) // the engine has these entries on disk
-	t.sendsSnapshots = cfg.Transport != nil
+	t.sendsSnapshots, t.maxRetained = cfg.Transport != nil, cfg.MaxRetainedBytes
 	t.setSnapshotMeta(cfg.Applied, t.conf)
 	c, err := newCore(cfg, t)
 	if err != nil {
@@ -442,7 +447,7 @@ func (n *Node) ReportSnapshot(id uint64, failed bool) {
 
 // RetainEntries keeps the entries above index in memory until ReleaseEntries, even if a later
 // Checkpoint covers them. A snapshot that ends at index is in flight to the member, which needs
-// these entries next. maxRetainedBytes bounds the memory.
+// these entries next. Config.MaxRetainedBytes bounds the memory.
 func (n *Node) RetainEntries(member, index uint64) {
 	_ = n.inbox.addCommand(command{kind: retainEntries, member: member, index: index}) // nothing is sent after the end
 }

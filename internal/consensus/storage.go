@@ -52,6 +52,9 @@ type raftStorage struct {
 	// retained maps each member that is being sent a snapshot to the index above which entries are
 	// kept for it. The entries after the snapshot must still be in memory when it has arrived.
 	retained map[uint64]uint64
+
+	// maxRetained is Config.MaxRetainedBytes.
+	maxRetained uint64
 }
 
 // position names an entry of the log.
@@ -62,10 +65,8 @@ type position struct{ index, term uint64 }
 // snapshot.
 const maxCatchUpBytes = 64 << 20
 
-// maxRetainedBytes bounds the entries that are kept for members that are being sent a snapshot.
-// Beyond it such a member may need another snapshot, which is better than this member running out
-// of memory.
-const maxRetainedBytes = 256 << 20
+// minRetainedBytes is the lowest value of Config.MaxRetainedBytes that takes effect.
+const minRetainedBytes = 256 << 20
 
 // newRaftStorage returns the storage of a member that starts with these entries in its log. prev is
 // the position before the first entry.
@@ -161,11 +162,11 @@ func (s *raftStorage) releaseFor(member uint64) { delete(s.retained, member) }
 
 // compact frees memory after a flush of the engine. It drops the entries up to index, except the
 // last keep ones, which lagging members may need. If these take more than maxCatchUpBytes, it keeps
-// fewer. Entries that are not flushed, and up to maxRetainedBytes for members that are being sent a
+// fewer. Entries that are not flushed, and up to maxRetained bytes for members that are being sent a
 // snapshot, stay.
 func (s *raftStorage) compact(index, keep uint64) {
 	index = min(index, s.flushed)
-	if s.bytes <= maxRetainedBytes {
+	if s.bytes <= max(s.maxRetained, minRetainedBytes) {
 		for _, retained := range s.retained {
 			index = min(index, retained)
 		}

@@ -243,10 +243,14 @@ func TestRetainEntries(t *testing.T) {
 	tail.retainFor(2, 90)
 	big := newEntries(1, 101, 104)
 	for _, e := range big {
-		e.Data = make([]byte, maxRetainedBytes/3)
+		e.Data = make([]byte, minRetainedBytes/3)
 	}
 	require.NoError(t, tail.append(big))
 	tail.markFlushed(104)
+	tail.maxRetained = 2 * minRetainedBytes
+	tail.compact(104, 0)
+	require.Equal(t, uint64(90), tail.prev.index, "a member with more memory waits longer")
+	tail.maxRetained = 0
 	tail.compact(104, 0)
 	require.Equal(t, uint64(104), tail.prev.index, "memory is worth more than a second snapshot")
 

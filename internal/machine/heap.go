@@ -30,8 +30,7 @@ func ReadHeap() Heap {
 // SetMinGarbage makes Go's garbage collector wait until there are this many bytes of garbage. By
 // default the collector starts when there is as much garbage as live memory. With a small store
 // under load, it would then run many times a second and take a third of the CPU time of a put. The
-// soft limit of Go's memory still takes precedence. If the process spends little of its time on
-// collections, the minimum falls to as little as half of bytes.
+// soft limit of Go's memory still takes precedence.
 //
 // With a large store, the collector starts earlier than by default, to save memory: when the
 // garbage is maxPercent of the live memory. The cost of a collection depends on the memory with
@@ -41,7 +40,7 @@ func ReadHeap() Heap {
 // The setting holds until stop is called. It changes the whole process, so only the program's main
 // function and its commands should call SetMinGarbage.
 func SetMinGarbage(bytes int64) (stop func()) {
-	g := &gcTuner{most: uint64(bytes), least: uint64(bytes), percent: defaultGCPercent}
+	g := &gcTuner{least: uint64(bytes), percent: defaultGCPercent}
 	g.adjustPercent(true)
 	return func() {
 		g.stopped.Store(true)
@@ -58,29 +57,14 @@ const (
 	// That costs a microsecond per put.
 	maxPercent   = 50
 	maxScanShare = 5
-	// gcShare is the fraction of its CPU time that a process may spend on collections to save
-	// memory.
-	gcShare = 0.1
-	// minBusyShare is the lowest CPU utilization that the tuner assumes. Otherwise the rare
-	// collections of an idle process would exceed gcShare.
-	minBusyShare = 0.05
 )
 
 // gcTuner adjusts the garbage collector's percentage (GOGC) to the live memory after each
 // collection. Calls of adjustPercent never overlap, so only stopped needs to be atomic.
 type gcTuner struct {
-	most    uint64   // the argument of SetMinGarbage
-	least   uint64   // the current minimum of garbage, between most/2 and most
-	percent int      // the percentage that was set last
-	times   cpuTimes // up to the last collection
+	least   uint64 // the argument of SetMinGarbage
+	percent int    // the percentage that was set last
 	stopped atomic.Bool
-}
-
-// cpuTimes are seconds of CPU time.
-type cpuTimes struct {
-	collecting float64 // also on processors that had nothing else to do, because operators see this time as well
-	working    float64 // in the program's own code
-	available  float64 // of all processors that Go may use
 }
 
 // gcSentinel is an unreferenced object. The next collection frees it, and the Go runtime then calls
@@ -96,53 +80,13 @@ func (g *gcTuner) adjustPercent(first bool) {
 		return
 	}
 	defer runtime.AddCleanup(&gcSentinel{}, g.adjustPercent, false) // last, so that two calls never overlap
-	g.tune(first)
-}
 
-// tune updates the minimum of garbage and the percentage once. Unlike adjustPercent, it arranges no
-// further call.
-func (g *gcTuner) tune(first bool) {
-	live, scanned, times := readCollection()
-	if !first {
-		g.scaleGarbage(times)
-	}
-	g.times = times
-
-	percent := gcPercentFor(g.least, live, scanned)
+	sample := []metrics.Sample{{Name: "/gc/heap/live:bytes"}, {Name: "/gc/scan/heap:bytes"}}
+	metrics.Read(sample)
+	percent := gcPercentFor(g.least, sample[0].Value.Uint64(), sample[1].Value.Uint64())
 	if change := percent - g.percent; first || max(change, -change) > g.percent/minChangeShare {
 		g.percent = percent
 		debug.SetGCPercent(percent)
-	}
-}
-
-// readCollection returns the live bytes at the last collection, the bytes with pointers, and the
-// times of the process up to then.
-func readCollection() (live, scanned uint64, t cpuTimes) {
-	sample := []metrics.Sample{
-		{Name: "/gc/heap/live:bytes"},
-		{Name: "/gc/scan/heap:bytes"},
-		{Name: "/cpu/classes/gc/total:cpu-seconds"},
-		{Name: "/cpu/classes/user:cpu-seconds"},
-		{Name: "/cpu/classes/total:cpu-seconds"},
-	}
-	metrics.Read(sample)
-	t = cpuTimes{
-		collecting: sample[2].Value.Float64(),
-		working:    sample[3].Value.Float64(),
-		available:  sample[4].Value.Float64(),
-	}
-	return sample[0].Value.Uint64(), sample[1].Value.Uint64(), t
-}
-
-// scaleGarbage sets the minimum of garbage after a collection, between most/2 and most. The target
-// is the minimum at which collections take gcShare of the CPU time. scaleGarbage moves only halfway
-// to the target, because single collections vary widely.
-func (g *gcTuner) scaleGarbage(now cpuTimes) {
-	collecting := now.collecting - g.times.collecting
-	busy := max(collecting+now.working-g.times.working, minBusyShare*(now.available-g.times.available))
-	if busy > 0 {
-		wanted := float64(g.least) * collecting / busy / gcShare
-		g.least = min(max((g.least+uint64(wanted))/2, g.most/2), g.most)
 	}
 }
 

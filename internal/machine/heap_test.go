@@ -31,48 +31,6 @@ func TestGCPercentFor(t *testing.T) {
 	require.Equal(t, 1, gcPercentFor(0, 1<<40, 0))
 }
 
-func TestScaleGarbage(t *testing.T) {
-	const most = 64 << 20
-	// collect returns the garbage after some collections. Between two of them, the program works
-	// one second for each MiB of garbage.
-	collect := func(n int, garbage uint64, collecting, available float64) uint64 {
-		g := &gcTuner{most: most, least: garbage}
-		for range n {
-			now := cpuTimes{
-				g.times.collecting + collecting, g.times.working + float64(g.least>>20), g.times.available + available,
-			}
-			g.scaleGarbage(now)
-			g.times = now
-		}
-		return g.least
-	}
-	require.EqualValues(t, most/2, collect(100, most, 1, 200), "cheap collections")
-	require.EqualValues(t, most, collect(100, most/2, 20, 200), "expensive collections")
-	require.EqualValues(t, most/2, collect(100, most, 20, 100_000), "the process is nearly idle")
-	require.InDelta(t, 45<<20, collect(100, most, 5, 200), 1<<20, "5 of 50 seconds")
-	require.InDelta(t, 45<<20, collect(100, most/2, 5, 200), 1<<20)
-	require.InDelta(t, 48<<20, collect(1, most/2, 8, 200), 1, "one expensive collection")
-
-	g := &gcTuner{most: most, least: 40 << 20}
-	g.scaleGarbage(cpuTimes{})
-	require.EqualValues(t, 40<<20, g.least, "no time has passed")
-}
-
-// TestTunerReadsTimes: the tuner uses the times of this process. After much work, it lowers the
-// garbage.
-func TestTunerReadsTimes(t *testing.T) {
-	defer debug.SetGCPercent(debug.SetGCPercent(defaultGCPercent))
-	runtime.GC()
-	_, _, times := readCollection()
-	require.Positive(t, times.collecting)
-	require.LessOrEqual(t, times.collecting+times.working, times.available*1.001)
-
-	g := &gcTuner{most: 64 << 20, least: 64 << 20, times: cpuTimes{working: -1e6}}
-	g.tune(false)
-	require.Less(t, g.least, uint64(33<<20))
-	require.GreaterOrEqual(t, g.times.collecting, times.collecting)
-}
-
 // TestSetMinGarbage: the size of the live memory after a collection decides how much garbage the
 // next collection waits for.
 func TestSetMinGarbage(t *testing.T) {

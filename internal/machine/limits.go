@@ -96,13 +96,15 @@ const (
 	// unknownMemory is the budget if the size of the memory is unknown, in bytes.
 	unknownMemory = 512 << 20
 
-	// Values get half of the budget, because resident values make reads fast. The block cache is
-	// less useful: the system already caches the same files in compressed form, and a value that
-	// was read from a block is in memory twice. It only needs room for the indexes of some tables.
+	// Values that clients read get half of the budget, because resident values make reads fast. The
+	// block cache is less useful: the system already caches the same files in compressed form, and
+	// a value that was read from a block is in memory twice. The checksum of each compaction fills
+	// the cache with blocks that no client reads. It only needs room for the tables' indexes.
 	valuesShare     = 2
+	backlogShare    = 4
 	responsesShare  = 8
 	blockCacheShare = 8
-	maxBlockCache   = 64 << 20
+	maxBlockCache   = 32 << 20
 	// An idle engine keeps two memtables, one of them for reuse. Memtables above 8 MiB made no load
 	// faster (BenchmarkLoad of the pebble engine). In a memtable below 4 MiB, a single request of
 	// 1.5 MiB would take a large part.
@@ -133,6 +135,11 @@ func DivideMemory(budget int64, has Memory) Budget {
 		Responses:  budget / responsesShare,
 	}
 }
+
+// Backlog returns the memory for log entries that wait while another member receives a snapshot.
+// It is a quarter of the budget, which is about the rest beside the parts. A snapshot of many
+// gigabytes takes minutes, and is useless if the entries of this time are dropped.
+func (b Budget) Backlog() int64 { return b.Total / backlogShare }
 
 // BudgetPart is a part of a Budget with its name in logs and metrics.
 type BudgetPart struct {

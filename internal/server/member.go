@@ -275,6 +275,7 @@ func (m *Member) openConsensus(c consensus.Config) (err error) {
 	c.ElectionTicks = m.cfg.ElectionTicks()
 	c.HeartbeatTicks = 1
 	c.PreVote = m.cfg.PreVote
+	c.MaxRetainedBytes = uint64(m.memory.Backlog())
 	c.QueuedProposals = int(min(m.cfg.MaxQueuedRequests, math.MaxInt32))
 	c.Logger, c.Now, c.NewTimer = m.lg, time.Now, machine.NewExactTimer
 	c.OnLeaderAppend = m.unappliedLeases.Record
