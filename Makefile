@@ -401,7 +401,7 @@ test-kubernetes: ## compares how the console decodes each kind of Kubernetes wit
 
 ##@ Measurements, for an idle machine
 
-.PHONY: bench bench-store bench-packages bench-console bench-floods bench-growth bench-small-machines bench-profiles
+.PHONY: bench bench-store bench-large bench-packages bench-console bench-floods bench-growth bench-small-machines bench-profiles
 .PHONY: bench-programs bench-before bench-pages performance-page pgo
 
 REQUESTS_BENCH = $(OUT)/bench-requests -dolmen $(OUT)/bench-dolmen -etcd $(OUT)/bench-etcd
@@ -426,6 +426,12 @@ bench-store: ## storage of each engine against etcd's, as packages and as server
 	@mkdir -p $(OUT)
 	cd bench && $(GO) build -tags "$$(../.ci/rocksdb)" -o ../$(OUT)/bench-store ./store
 	$(OUT)/bench-store -json $(or $(JSON),$(OUT)/bench-store.json) $(ARGS)
+
+bench-large: ## 6 GB in turns with etcd, and whether 30 GB cost at most ten times as much as 3; about 25 minutes and 45 GB of disk; ARGS="-help" lists its flags
+	@mkdir -p $(OUT)
+	cd bench && $(GO) build -o ../$(OUT)/bench-large ./large
+	$(GO) build -pgo=$(PGO) -o $(OUT)/bench-dolmen ./cmd/dolmen
+	$(OUT)/bench-large -dolmen $(OUT)/bench-dolmen -json $(or $(JSON),$(OUT)/bench-large.json) $(ARGS)
 
 bench-packages: ## every benchmark of the packages once, with allocations
 	$(GO) test -run '^$$' -bench . -benchmem -tags "$$(.ci/rocksdb)" ./...

@@ -82,24 +82,10 @@ const startTimeout = 5 * time.Minute
 // Start starts the process and waits until it responds to a linearizable read. It returns the time
 // that this took.
 func (s *Server) Start(ctx context.Context) (ready time.Duration, err error) {
-	if s.log, err = os.Create(s.DataDir + ".log"); err != nil {
+	began := time.Now()
+	if err := s.Launch(); err != nil {
 		return 0, err
 	}
-	command := slices.Concat(s.Launcher, []string{s.binary}, s.addressFlags(), s.args)
-	s.cmd = exec.Command(command[0], command[1:]...)
-	s.cmd.Stdout, s.cmd.Stderr = s.log, s.log
-	s.cmd.Env = plainEnvironment()
-	s.cmd.SysProcAttr = ChildAttributes()
-	began := time.Now()
-	if err := s.cmd.Start(); err != nil {
-		return 0, errors.Join(err, s.log.Close())
-	}
-	cmd, exited := s.cmd, make(chan struct{})
-	s.exited = exited
-	go func() {
-		s.ended = cmd.Wait()
-		close(exited)
-	}()
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	if err := s.awaitReady(ctx); err != nil {
@@ -107,6 +93,28 @@ func (s *Server) Start(ctx context.Context) (ready time.Duration, err error) {
 		return 0, errors.Join(err, s.Kill())
 	}
 	return time.Since(began), nil
+}
+
+// Launch starts the process, and does not wait for it.
+func (s *Server) Launch() (err error) {
+	if s.log, err = os.Create(s.DataDir + ".log"); err != nil {
+		return err
+	}
+	command := slices.Concat(s.Launcher, []string{s.binary}, s.addressFlags(), s.args)
+	s.cmd = exec.Command(command[0], command[1:]...)
+	s.cmd.Stdout, s.cmd.Stderr = s.log, s.log
+	s.cmd.Env = plainEnvironment()
+	s.cmd.SysProcAttr = ChildAttributes()
+	if err := s.cmd.Start(); err != nil {
+		return errors.Join(err, s.log.Close())
+	}
+	cmd, exited := s.cmd, make(chan struct{})
+	s.exited = exited
+	go func() {
+		s.ended = cmd.Wait()
+		close(exited)
+	}()
+	return nil
 }
 
 // addressFlags returns the flags for the server's name, directory, addresses and certificate.

@@ -1,0 +1,96 @@
+// Command large measures a member with gigabytes of objects of 12 KB. It has two parts. "compare"
+// measures memory, disk space and the start after a kill, in turns with etcd. "growth" takes Dolmen
+// through the life of a large store and of one with a tenth of its size, and fails if time or
+// memory grow faster than the data.
+//
+//	go run ./large -parts growth -gb 30
+package main
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"io"
+	"os"
+	"os/signal"
+	"slices"
+	"syscall"
+
+	"github.com/dolmen-io/dolmen/bench/measure"
+	"github.com/dolmen-io/dolmen/bench/server"
+)
+
+// The names of the parts in the flag -parts.
+const (
+	comparePart = "compare"
+	growthPart  = "growth"
+)
+
+// options are the flags. Sizes are in GB of values.
+type options struct {
+	parts, subjects             measure.List
+	compareGB, growthGB, copyGB float64
+	rounds                      int
+	programs                    server.Programs
+	dir, json                   string
+}
+
+func main() {
+	o := options{parts: measure.List{comparePart, growthPart}, subjects: measure.List{measure.Reference, ours}}
+	flag.Var(&o.parts, "parts", "the parts to run")
+	flag.Float64Var(&o.compareGB, "compare-gb", 6, "compare: the size of the data")
+	flag.Var(&o.subjects, "subjects", "compare: the servers to measure")
+	flag.IntVar(&o.rounds, "rounds", 4, "compare: the number of rounds")
+	flag.StringVar(&o.json, "json", "", "compare: the file that gets the report")
+	flag.Float64Var(&o.growthGB, "gb", 30, "growth: the size of the data")
+	flag.Float64Var(&o.copyGB, "copy-gb", 0,
+		"growth: the size at which a snapshot is saved and a member joins; 0 is the largest that the disk allows")
+	flag.StringVar(&o.dir, "dir", "", "the directory for the data; the system's temporary one if empty")
+	flag.StringVar(&o.programs.Dolmen, "dolmen", "", "our program; it is built if empty")
+	flag.StringVar(&o.programs.Etcd, "etcd", "", "etcd's program; it is built if empty")
+	flag.Parse()
+
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	err := run(ctx, os.Stdout, o)
+	stop()
+	if err != nil {
+		fmt.Fprintln(os.Stderr, "large:", err)
+		os.Exit(1)
+	}
+}
+
+// run runs the parts in a directory of their own, and removes it afterwards.
+func run(ctx context.Context, out io.Writer, o options) (err error) {
+	for _, part := range o.parts {
+		if part != comparePart && part != growthPart {
+			return fmt.Errorf("there is no part %q; they are %s and %s", part, comparePart, growthPart)
+		}
+	}
+	for _, subject := range o.subjects {
+		if subject != measure.Reference && subject != ours {
+			return fmt.Errorf("there is no subject %q; they are %s and %s", subject, measure.Reference, ours)
+		}
+	}
+	if o.rounds < 1 || o.compareGB <= 0 || o.growthGB <= 0 || o.copyGB < 0 {
+		return errors.New("-rounds, -compare-gb and -gb must be above 0, and -copy-gb must not be negative")
+	}
+
+	if err := o.programs.Build(ctx, ""); err != nil {
+		return err
+	}
+	if o.dir, err = os.MkdirTemp(o.dir, "dolmen-large-"); err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, os.RemoveAll(o.dir)) }()
+
+	if slices.Contains(o.parts, comparePart) {
+		if err := compare(ctx, out, o); err != nil {
+			return err
+		}
+	}
+	if slices.Contains(o.parts, growthPart) {
+		return checkGrowth(ctx, out, o)
+	}
+	return nil
+}

@@ -1,0 +1,57 @@
+package main
+
+import (
+	"bytes"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/bench/measure"
+)
+
+// TestRun: a small run measures everything and removes its files. The test does not judge the
+// times.
+func TestRun(t *testing.T) {
+	t.Parallel()
+	o := options{
+		parts: measure.List{comparePart, growthPart}, subjects: measure.List{measure.Reference, ours},
+		compareGB: 0.005, growthGB: 0.02, rounds: 1,
+		dir: t.TempDir(), json: filepath.Join(t.TempDir(), "large.json"),
+	}
+	var out bytes.Buffer
+	if err := run(t.Context(), &out, o); err != nil {
+		require.ErrorContains(t, err, "the time grows faster than the data")
+	}
+	require.Contains(t, out.String(), "| new member | 0.002 / 0.02 | ")
+
+	r, err := measure.ReadReport(o.json)
+	require.NoError(t, err)
+	require.Len(t, r.Rows, 4)
+	for _, row := range r.Rows {
+		_, ok := row.Ratio(ours)
+		require.True(t, ok, row.Name)
+	}
+
+	left, err := os.ReadDir(o.dir)
+	require.NoError(t, err)
+	require.Empty(t, left)
+}
+
+func TestCompareSteps(t *testing.T) {
+	t.Parallel()
+	costs := func(took time.Duration, memory float64) step { return step{usage: usage{took: took, memory: memory}} }
+	small := costs(time.Minute, 100)
+	require.NoError(t, compareSteps(small, costs(12*time.Minute, 1000)))
+	require.ErrorContains(t, compareSteps(small, costs(20*time.Minute, 100)), "the time grows")
+	require.ErrorContains(t, compareSteps(small, costs(time.Minute, 1001)), "the memory grows")
+}
+
+func TestWrongFlags(t *testing.T) {
+	t.Parallel()
+	require.ErrorContains(t, run(t.Context(), nil, options{parts: measure.List{"all"}}), `no part "all"`)
+	require.ErrorContains(t, run(t.Context(), nil, options{subjects: measure.List{"x"}}), `no subject "x"`)
+	require.ErrorContains(t, run(t.Context(), nil, options{}), "must be above 0")
+}
