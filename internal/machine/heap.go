@@ -32,10 +32,10 @@ func ReadHeap() Heap {
 // under load, it would then run many times a second and take a third of the CPU time of a put. The
 // soft limit of Go's memory still takes precedence.
 //
-// With a large store, the collector starts earlier than by default, to save memory: when the
-// garbage is maxPercent of the live memory. The cost of a collection depends on the memory with
-// pointers, and values have none. So the garbage is also limited to maxScanShare times the memory
-// with pointers, which depends on the number of keys and not on the size of their values.
+// With a large store, the garbage is at most maxPercent of the live memory. The cost of a
+// collection depends on the memory with pointers, and values have none. So the garbage is also
+// limited to maxScanShare times the memory with pointers, which depends on the number of keys and
+// not on the size of their values.
 //
 // The setting holds until stop is called. It changes the whole process, so only the program's main
 // function and its commands should call SetMinGarbage.
@@ -53,10 +53,10 @@ const (
 	// minChangeShare limits how often the percentage is set, because setting it stops the program
 	// for a moment. It is set only if it changes by more than an eighth.
 	minChangeShare = 8
-	// maxPercent and maxScanShare: with a million keys, the collector runs once in 100,000 puts.
-	// That costs a microsecond per put.
-	maxPercent   = 50
-	maxScanShare = 5
+	// maxPercent and maxScanShare: with a million keys, the collector runs about once in 100,000
+	// puts. That costs a microsecond per put. Most live memory of such a store is its key index.
+	maxPercent   = 100
+	maxScanShare = 2
 )
 
 // gcTuner adjusts the garbage collector's percentage (GOGC) to the live memory after each

@@ -27,7 +27,7 @@ func TestGCPercentFor(t *testing.T) {
 	require.Equal(t, maxPercent, gcPercentFor(10, 1000<<20, 1<<30))
 	require.Equal(t, 400, gcPercentFor(4<<30, 1<<30, 1<<30))
 	require.Equal(t, 6400, gcPercentFor(256<<20, 0, 0), "before the first collection")
-	require.Equal(t, 25, gcPercentFor(10, 1000<<20, 50<<20), "most are values")
+	require.Equal(t, 10, gcPercentFor(10, 1000<<20, 50<<20), "most are values")
 	require.Equal(t, 1, gcPercentFor(0, 1<<40, 0))
 }
 

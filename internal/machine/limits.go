@@ -104,7 +104,7 @@ const (
 	backlogShare    = 4
 	responsesShare  = 8
 	blockCacheShare = 8
-	maxBlockCache   = 32 << 20
+	maxBlockCache   = 16 << 20
 	// An idle engine keeps two memtables, one of them for reuse. Memtables above 8 MiB made no load
 	// faster (BenchmarkLoad of the pebble engine). In a memtable below 4 MiB, a single request of
 	// 1.5 MiB would take a large part.

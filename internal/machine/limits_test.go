@@ -39,11 +39,11 @@ func TestDivideMemory(t *testing.T) {
 		has    Memory
 		want   Budget
 	}{
-		{"a group", 0, Memory{Total: 64 * gib, Limit: 4 * gib}, Budget{2 * gib, 32 * mib, 24 * mib, gib, 256 * mib}},
-		{"a machine", 0, Memory{Total: 16 * gib}, Budget{4 * gib, 32 * mib, 24 * mib, 2 * gib, 512 * mib}},
-		{"nobody knows", 0, Memory{}, Budget{512 * mib, 32 * mib, 24 * mib, 256 * mib, 64 * mib}},
+		{"a group", 0, Memory{Total: 64 * gib, Limit: 4 * gib}, Budget{2 * gib, 16 * mib, 24 * mib, gib, 256 * mib}},
+		{"a machine", 0, Memory{Total: 16 * gib}, Budget{4 * gib, 16 * mib, 24 * mib, 2 * gib, 512 * mib}},
+		{"nobody knows", 0, Memory{}, Budget{512 * mib, 16 * mib, 24 * mib, 256 * mib, 64 * mib}},
 		{"a small group", 0, Memory{Limit: 64 * mib}, Budget{64 * mib, 8 * mib, 12 * mib, 32 * mib, 8 * mib}},
-		{"given", 256 * mib, Memory{Limit: 4 * gib}, Budget{256 * mib, 32 * mib, 16 * mib, 128 * mib, 32 * mib}},
+		{"given", 256 * mib, Memory{Limit: 4 * gib}, Budget{256 * mib, 16 * mib, 16 * mib, 128 * mib, 32 * mib}},
 		{"the least", MinBudget, Memory{}, Budget{64 * mib, 8 * mib, 12 * mib, 32 * mib, 8 * mib}},
 	} {
 		t.Run(test.name, func(t *testing.T) {

@@ -281,7 +281,7 @@ func TestKeyIndexIsDue(t *testing.T) {
 	require.False(t, x.keeper.isDue(time.Now().Add(indexPause)))
 	x.put("one", "more")
 	require.False(t, x.keeper.isDue(time.Now().Add(indexPause)))
-	current := x.state.AcquireView().KV.CurrentRevision()
+	current, _ := x.state.Revisions()
 	_, err := x.state.Apply([]state.Entry{
 		x.entry(&pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: current}}),
 	})

@@ -64,7 +64,7 @@ const (
 	// allocates and clears memory for a block, reads it and decodes it. That takes 11.6 us of CPU
 	// time with blocks of 4 KiB, 14.2 us with 8 KiB, and 28 us with 32 KiB (BenchmarkExactRead).
 	//
-	// The block cache holds the index blocks of about 8 GiB of tables. With more data, a read
+	// The block cache holds the index blocks of about 5 GiB of tables. With more data, a read
 	// often has to load an index block. It then takes 40 us with index blocks of 64 KiB, and 94 us
 	// with 256 KiB. A cached index block costs the same with both sizes.
 	//
