@@ -427,7 +427,7 @@ bench-store: ## storage of each engine against etcd's, as packages and as server
 	cd bench && $(GO) build -tags "$$(../.ci/rocksdb)" -o ../$(OUT)/bench-store ./store
 	$(OUT)/bench-store -json $(or $(JSON),$(OUT)/bench-store.json) $(ARGS)
 
-bench-large: ## 6 GB in turns with etcd, and whether 30 GB cost at most ten times as much as 3; about 25 minutes and 45 GB of disk; ARGS="-help" lists its flags
+bench-large: ## 6 GB in turns with etcd, and whether 30 GB cost at most ten times as much as 3; about 45 minutes and 45 GB of disk; ARGS="-help" lists its flags
 	@mkdir -p $(OUT)
 	cd bench && $(GO) build -o ../$(OUT)/bench-large ./large
 	$(GO) build -pgo=$(PGO) -o $(OUT)/bench-dolmen ./cmd/dolmen
