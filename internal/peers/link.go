@@ -4,6 +4,7 @@ import (
 	"errors"
 	"io"
 	"net"
+	"slices"
 	"sync"
 	"time"
 
@@ -28,6 +29,11 @@ const (
 
 	// linkReadBytes is the size of the buffer from which frames are read.
 	linkReadBytes = 64 << 10
+
+	// For backlogTime after a message had to queue, data may still wait in the kernel or in a
+	// proxy. In that time, rafthttp carries a copy of one heartbeat in each heartbeatCopyPause.
+	backlogTime        = 30 * time.Second
+	heartbeatCopyPause = 50 * time.Millisecond
 )
 
 // link is one connection between two members of Dolmen. It carries raft messages in both
@@ -54,6 +60,9 @@ type link struct {
 		sync.Mutex
 		queue []*raftpb.Message
 		err   error // the first reason for the end
+
+		// queued is when a message last had to queue, and copied when a heartbeat was last copied.
+		queued, copied time.Time
 	}
 }
 
@@ -71,6 +80,27 @@ func newLink(conn net.Conn, raw *socket.Conn, in io.Reader, limits deadline.Limi
 	}
 }
 
+// greet proves to both members that frames pass in both directions. An upgrade alone does not: a
+// proxy may pass nothing after it, or deliver a request that its sender has long given up. So the
+// members take turns to send three empty frames, and the one that has dialed begins.
+func (l *link) greet(hasDialed bool) error {
+	l.writing.Lock()
+	defer l.writing.Unlock()
+
+	for _, sends := range []bool{hasDialed, !hasDialed, hasDialed} {
+		var err error
+		if sends {
+			_, err = l.writeSome([]*raftpb.Message{nil})
+		} else {
+			_, _, err = l.frames.next()
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // send sends messages without blocking, and does not keep the slice. It returns false if it has
 // dropped them because the queue is full.
 func (l *link) send(msgs []*raftpb.Message) bool {
@@ -86,12 +116,33 @@ func (l *link) send(msgs []*raftpb.Message) bool {
 	}
 	defer l.mu.Unlock()
 
+	l.mu.queued = time.Now()
 	if len(l.mu.queue) >= maxQueuedMessages {
 		return false
 	}
 	l.mu.queue = append(l.mu.queue, msgs...)
 	l.wakeWriter()
 	return true
+}
+
+// pickHeartbeat returns a heartbeat among msgs that rafthttp must carry too, or nil. On a slow
+// network, the entries in front of a heartbeat can take longer than an election timeout. The
+// follower would give up its leader, and reads would wait for the entries. rafthttp has a separate
+// connection for heartbeats, and raft tolerates that one arrives twice.
+func (l *link) pickHeartbeat(msgs []*raftpb.Message) *raftpb.Message {
+	at := slices.IndexFunc(msgs, func(m *raftpb.Message) bool { return m.GetType() == raftpb.MsgHeartbeat })
+	if at < 0 {
+		return nil
+	}
+
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	now := time.Now()
+	if now.Sub(l.mu.queued) > backlogTime || now.Sub(l.mu.copied) < heartbeatCopyPause {
+		return nil
+	}
+	l.mu.copied = now
+	return msgs[at]
 }
 
 // writeDirectly writes messages for send, unless earlier data still waits in the socket. The caller

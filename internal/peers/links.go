@@ -67,12 +67,12 @@ type links struct {
 	}
 }
 
-// linkPeer is another member with its present URLs.
+// linkPeer is another member.
 type linkPeer struct {
 	id   types.ID
-	urls []string
+	urls atomic.Pointer[[]string] // for the next link
 
-	// ctx ends when the member is no peer any more, or has other URLs. Its link then ends too.
+	// ctx ends when the member is no peer any more. Its link then ends too.
 	ctx    context.Context
 	cancel context.CancelFunc
 
@@ -85,14 +85,20 @@ func newLinks(cfg linksConfig) *links {
 	return ls
 }
 
-// setPeer adds a peer, or replaces it by one with other URLs. It must not be called after stop.
+// setPeer adds a peer, or changes its URLs. An open link stays, as rafthttp's streams do, because
+// its end would lose forwarded proposals. setPeer must not be called after stop.
 func (ls *links) setPeer(id types.ID, urls []string) {
-	ls.removePeer(id)
-	p := &linkPeer{id: id, urls: encodeSocketPaths(urls)}
-	p.ctx, p.cancel = context.WithCancel(context.Background())
-
+	urls = encodeSocketPaths(urls)
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
+	if p := ls.mu.peers[uint64(id)]; p != nil {
+		p.urls.Store(&urls)
+		return
+	}
+
+	p := &linkPeer{id: id}
+	p.urls.Store(&urls)
+	p.ctx, p.cancel = context.WithCancel(context.Background())
 	ls.mu.peers[uint64(id)] = p
 	if ls.cfg.MemberID < uint64(id) {
 		ls.running.Go(func() { ls.keepLinked(p) })
@@ -132,7 +138,7 @@ func (ls *links) find(id uint64) *link {
 }
 
 // send sends the messages for members with a link, all for one member together. It returns the
-// other messages. It does not block.
+// messages that rafthttp must carry: the others, and some heartbeats. It does not block.
 func (ls *links) send(msgs []*raftpb.Message) (unlinked []*raftpb.Message) {
 	// The capacities keep the usual lists off the heap.
 	served, batch := make([]uint64, 0, 8), make([]*raftpb.Message, 0, 16)
@@ -148,21 +154,33 @@ func (ls *links) send(msgs []*raftpb.Message) (unlinked []*raftpb.Message) {
 			}
 		}
 
-		if l := ls.find(to); l == nil {
+		l := ls.find(to)
+		if l == nil {
 			unlinked = append(unlinked, batch...)
-		} else if !l.send(batch) {
+			continue
+		}
+
+		if !l.send(batch) {
 			l.metrics.countFailure()
 			ls.cfg.Member.ReportUnreachable(to)
 			ls.cfg.Logger.Warn("dropped internal Raft message since sending buffer is full",
 				zap.Stringer("message-type", first.GetType()), zap.Stringer("remote-peer-id", types.ID(to)))
 		}
+		if heartbeat := l.pickHeartbeat(batch); heartbeat != nil {
+			unlinked = append(unlinked, heartbeat)
+		}
 	}
 	return unlinked
 }
 
-// run uses a link for a peer until it ends.
-func (ls *links) run(p *linkPeer, l *link) {
+// run uses a link for a peer until it ends. It returns an error only if the link has never worked.
+func (ls *links) run(p *linkPeer, l *link, hasDialed bool) error {
 	defer context.AfterFunc(p.ctx, func() { l.close(net.ErrClosed) })()
+	if err := l.greet(hasDialed); err != nil {
+		l.close(err)
+		return fmt.Errorf("no frames pass after the upgrade: %w", err)
+	}
+
 	if old := p.link.Swap(l); old != nil {
 		old.close(errLinkReplaced)
 	}
@@ -182,6 +200,7 @@ func (ls *links) run(p *linkPeer, l *link) {
 		ls.cfg.Member.ReportUnreachable(uint64(p.id))
 		lg.Info("lost the link to another member", zap.Error(err))
 	}
+	return nil
 }
 
 // keepLinked opens a link to a peer whenever there is none, until the peer's context ends. It asks
@@ -207,7 +226,11 @@ func (ls *links) keepLinked(p *linkPeer) {
 			continue
 		}
 
-		l, err := ls.dial(p, p.urls[attempt%len(p.urls)])
+		urls := *p.urls.Load()
+		l, err := ls.dial(p, urls[attempt%len(urls)])
+		if err == nil {
+			err = ls.run(p, l, true)
+		}
 		if err != nil {
 			ls.cfg.Logger.Debug("cannot open a link to another member", zap.Stringer("remote-peer-id", p.id),
 				zap.Error(err))
@@ -215,7 +238,6 @@ func (ls *links) keepLinked(p *linkPeer) {
 			next, pause = time.Now().Add(pause), min(2*pause, maxLinkPause)
 			continue
 		}
-		ls.run(p, l)
 		pause = minLinkPause
 	}
 }
@@ -317,5 +339,5 @@ func (ls *links) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		l.close(err)
 		return
 	}
-	ls.run(p, l)
+	_ = ls.run(p, l, false) // the peer logs the error, and tries again
 }
