@@ -90,13 +90,14 @@ func TestLeaderWithHangingEngineHandsOver(t *testing.T) {
 	// The leader never learns of this lease, so only another leader can end it.
 	_, err := healthy.requests.proposer.Propose(t.Context(), grantRequest(7, 2))
 	require.NoError(t, err)
-	require.Eventually(t, func() bool { return !healthy.state.Leases().Exists(7) }, 30*time.Second, 10*time.Millisecond)
+	require.Eventually(t, func() bool { return !healthy.storage.state.Leases().Exists(7) },
+		30*time.Second, 10*time.Millisecond)
 	require.Equal(t, 1, f.lines[at].FilterMessage(stalledApplierHandover).Len())
 
 	next := f.members[f.leader()]
 	ctx, cancel := context.WithTimeout(t.Context(), 2*next.cfg.ElectionTimeout)
 	defer cancel()
-	require.Error(t, next.operator.MoveLeader(ctx, stuck.id.Member))
+	require.Error(t, next.serving.operator.MoveLeader(ctx, stuck.id.Member))
 
 	gates[at].release()
 	f.put(at, "after", "v")

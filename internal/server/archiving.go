@@ -58,10 +58,10 @@ type activeArchive struct {
 
 // newArchiving opens the spool if there is a target, and otherwise removes the spool of an earlier
 // run. logged has the entries of the raft log. applied is the index up to which the engine has
-// applied them, and logTime is when the log was last written.
-func newArchiving(m *Member, logged []*raftpb.Entry, logTime time.Time, applied uint64) *archiving {
+// applied them, and logTime is when the log was last written. hasNetwork is false only in tests.
+func newArchiving(m *Member, logged []*raftpb.Entry, logTime time.Time, applied uint64, hasNetwork bool) *archiving {
 	a := &archiving{member: m, reloaded: make(chan struct{}, 1), logTime: logTime, clock: &archive.TrustedClock{}}
-	if m.peers != nil {
+	if !hasNetwork {
 		a.clock = archive.NewLocalClock() // tests without a network compare no clocks
 	}
 
@@ -83,7 +83,7 @@ func newArchiving(m *Member, logged []*raftpb.Entry, logTime time.Time, applied 
 	return a
 }
 
-func (a *archiving) settings() *live.Backup { return &a.member.live.Load().Backup }
+func (a *archiving) settings() *live.Backup { return &a.member.settings.live.Load().Backup }
 func (a *archiving) isEnabled() bool        { return a.settings().To != "" }
 
 // open creates the parts of the backup. From then on the applier adds entries to the spool. archive
@@ -184,9 +184,9 @@ func (a *archiving) archive(ctx context.Context) {
 
 	c, parts := a.current.Load(), newGroup()
 	defer parts.stop()
-	a.member.startPart(&parts, "spool of the backup", c.spool.Run)
-	a.member.startPart(&parts, "backup", c.archiver.Run)
-	a.member.startPart(&parts, "drills of the backup", c.driller.Run)
+	a.member.life.startPart(&parts, "spool of the backup", c.spool.Run)
+	a.member.life.startPart(&parts, "backup", c.archiver.Run)
+	a.member.life.startPart(&parts, "drills of the backup", c.driller.Run)
 
 	for a.isEnabled() {
 		select {
@@ -311,7 +311,6 @@ func (a *archiving) cutLog(index, term uint64, members *raftpb.ConfState, keep u
 		return
 	}
 	truncate()
-
 }
 
 // IsLeader implements writer.Member.
@@ -322,7 +321,7 @@ func (a *archiving) IsAlone() bool { return len(a.member.otherMembers()) == 0 }
 
 // IsCorrupt implements writer.Member.
 func (a *archiving) IsCorrupt() bool {
-	return a.member.state.Alarms().IsRaised(a.member.id.Member, alarm.Corrupt)
+	return a.member.storage.state.Alarms().IsRaised(a.member.id.Member, alarm.Corrupt)
 }
 
 // AwaitCommitted implements writer.Member.
@@ -339,7 +338,7 @@ func (a *archiving) AppendEntry(ctx context.Context) error {
 // Snapshot implements writer.Member. It returns all data of the member for a full snapshot in the
 // archive.
 func (a *archiving) Snapshot(ctx context.Context) (*writer.Snapshot, error) {
-	s, err := a.member.backups.OpenPositioned(ctx)
+	s, err := a.member.serving.backups.OpenPositioned(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -354,7 +353,7 @@ func (a *archiving) Snapshot(ctx context.Context) (*writer.Snapshot, error) {
 
 // HashKV implements writer.Member. The result says for which entry and revision the checksum is.
 func (a *archiving) HashKV(ctx context.Context) (archive.Check, error) {
-	v := a.member.state.AcquireView()
+	v := a.member.storage.state.AcquireView()
 	defer v.Release()
 	h, err := v.KV.HashCurrent(ctx)
 	return archive.Check{Index: v.Applied.Index, Revision: h.Revision, Compacted: max(h.Compacted, 0), Hash: h.Sum}, err
@@ -382,9 +381,9 @@ func (a *archiving) newDriller(of *writer.Archiver) *writer.Driller {
 		Archive:     of.Replayable,
 		IsLeader:    a.IsLeader,
 		AskMembers:  a.askMembers,
-		DataBytes:   func() int64 { _, inUse := m.databaseSizes(); return inUse },
+		DataBytes:   func() int64 { _, inUse := m.storage.databaseSizes(); return inUse },
 		FreeBytes:   a.roomForDrill,
-		MemoryBytes: max(m.memory.Total/drillMemoryShare, minDrillMemory),
+		MemoryBytes: max(m.settings.memory.Total/drillMemoryShare, minDrillMemory),
 		Random:      rand.Float64,
 		FreeMemory:  func() int64 { return machine.ReadFreeMemory(os.DirFS("/")) },
 	})
@@ -405,10 +404,10 @@ func (a *archiving) roomForDrill() int64 {
 // members do not answer, it returns the reports of the others and an error that says why the
 // reports are missing.
 func (a *archiving) askMembers(ctx context.Context) (reports []writer.DrillReport, err error) {
-	defer a.member.peerClient.CloseIdleConnections()
+	defer a.member.peering.client.CloseIdleConnections()
 	for _, other := range a.member.otherMembers() {
 		report := writer.DrillReport{}
-		if requestErr := a.member.peerClient.BackupReport(ctx, other, &report); requestErr != nil {
+		if requestErr := a.member.peering.client.BackupReport(ctx, other, &report); requestErr != nil {
 			err = errors.Join(err, fmt.Errorf("member %s: %w", other.Name, requestErr))
 			continue
 		}

@@ -119,7 +119,7 @@ func TestArchivingAfterPowerCut(t *testing.T) {
 				propose(t, m, key, "v")
 				written[key] = true
 			}
-			require.NoError(t, m.eng.Flush())
+			require.NoError(t, m.storage.eng.Flush())
 			after := disk.crash(rng, rng.IntN(101))
 			require.NoError(t, m.Stop(context.Background()))
 			disk = after
@@ -272,7 +272,7 @@ func TestArchivedTimeAfterCrash(t *testing.T) {
 				time.Sleep(10 * time.Minute)
 				propose(t, m, "late", "v")
 				if flushed {
-					require.NoError(t, m.eng.Flush())
+					require.NoError(t, m.storage.eng.Flush())
 				}
 				written := time.Now()
 				after := datedDisk{
@@ -325,8 +325,8 @@ func TestDrillWithoutProgram(t *testing.T) {
 func TestDrillGivesWayToSpool(t *testing.T) {
 	a := &archiving{
 		member: &Member{
-			storageParts: storageParts{disk: tightDisk{}},
-			settings:     settings{live: live.New(live.Settings{Backup: live.Backup{Backlog: 1}})},
+			disk:     tightDisk{},
+			settings: &settings{live: live.New(live.Settings{Backup: live.Backup{Backlog: 1}})},
 		},
 	}
 	require.Positive(t, a.spoolLimit())

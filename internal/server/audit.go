@@ -45,10 +45,10 @@ func (m *Member) openAudit() error {
 		file.Path = ""
 	}
 	log := audit.New(audit.Config{
-		Rules:     func() *audit.Rules { return m.live.Load().Audit },
+		Rules:     func() *audit.Rules { return m.settings.live.Load().Audit },
 		Block:     cfg.Policy == config.AuditBlock,
 		NoSync:    m.cfg.UnsafeNoFsync,
-		MaxWait:   m.requestTimeout,
+		MaxWait:   m.settings.requestTimeout,
 		File:      file,
 		Out:       os.Stdout,
 		Member:    m.id.Member,
@@ -82,7 +82,7 @@ func (m *Member) openAudit() error {
 
 // positionDetails returns the cluster ID and the current revision of this member.
 func (m *Member) positionDetails() audit.Details {
-	revision, _ := m.state.Revisions()
+	revision, _ := m.storage.state.Revisions()
 	return audit.Details{"cluster": types.ID(m.id.Cluster).String(), "revision": revision}
 }
 
@@ -139,7 +139,7 @@ func (m *Member) closeAudit(failed bool) {
 // audit rules. After an error the caller must keep the old settings.
 func (m *Member) auditReload(cfg *config.Config, rules *audit.Rules) error {
 	log, changes := m.frontend.audit, audit.Details{}
-	for _, c := range m.reloaded.LiveChanges(cfg) {
+	for _, c := range m.settings.reloaded.LiveChanges(cfg) {
 		changes[c.Key] = audit.Details{"from": c.From, "to": c.To}
 	}
 	if len(changes) == 0 || log.Off() && rules.Off() {

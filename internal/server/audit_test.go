@@ -90,7 +90,7 @@ func TestAuditOfMembers(t *testing.T) {
 
 	moved := membership.Member{ID: f.members[2].id.Member, PeerURLs: []string{"http://127.0.0.1:1"}}
 	change := membership.Change{Kind: membership.UpdateNode, ID: moved.ID, Member: moved}
-	_, err := f.members[0].operator.Reconfigure(t.Context(), change)
+	_, err := f.members[0].serving.operator.Reconfigure(t.Context(), change)
 	require.NoError(t, err)
 	awaitAudited(t, f.cfgs[1], event("member-updated", 2)+`.*"urls":\["http://127.0.0.1:1"\]`)
 

@@ -29,7 +29,7 @@ func (m *Member) newDataChecker() *member.DataChecker {
 		AwaitCommitted:   m.requests.reader.ReadIndex,
 		RaiseAlarm:       m.raiseCorruptAlarm,
 		FetchPeerHashes: func(ctx context.Context, revision int64) []member.PeerHash {
-			return m.peerClient.Hashes(ctx, m.otherMembers(), revision)
+			return m.peering.client.Hashes(ctx, m.otherMembers(), revision)
 		},
 	})
 }
@@ -43,7 +43,7 @@ func (m *Member) otherMembers() []membership.Member {
 
 // localHash returns the checksum of this member's data at a revision.
 func (m *Member) localHash(revision int64) (member.DataHash, error) {
-	v := m.state.AcquireView()
+	v := m.storage.state.AcquireView()
 	defer v.Release()
 	h, err := v.KV.HashByRev(revision)
 	return member.DataHash{
@@ -54,14 +54,14 @@ func (m *Member) localHash(revision int64) (member.DataHash, error) {
 }
 
 func (m *Member) compactionHashes() []mvcc.Hash {
-	v := m.state.AcquireView()
+	v := m.storage.state.AcquireView()
 	defer v.Release()
 	return v.CompactionHashes
 }
 
 // raiseCorruptAlarm raises the CORRUPT alarm for a member, unless it is raised already.
 func (m *Member) raiseCorruptAlarm(ctx context.Context, member uint64) error {
-	if m.state.Alarms().IsRaised(member, alarm.Corrupt) {
+	if m.storage.state.Alarms().IsRaised(member, alarm.Corrupt) {
 		return nil
 	}
 	return m.requests.proposer.Commit(ctx, &pb.InternalRaftRequest{Alarm: &pb.AlarmRequest{
@@ -75,14 +75,14 @@ func (m *Member) raiseCorruptAlarm(ctx context.Context, member uint64) error {
 // clients. If the data differs, it returns an error, and the member does not start. Only members
 // with data and with the feature gate InitialCorruptCheck are checked.
 func (m *Member) checkInitially(ctx context.Context) error {
-	if !m.cfg.FeatureGates.Enabled(config.GateInitialCorruptCheck) || m.state.Applied().Index == 0 {
+	if !m.cfg.FeatureGates.Enabled(config.GateInitialCorruptCheck) || m.storage.state.Applied().Index == 0 {
 		return nil
 	}
 	if m.origin.forced {
 		return nil // the other members do not belong to its cluster any more
 	}
 
-	defer m.peerClient.CloseIdleConnections()
+	defer m.peering.client.CloseIdleConnections()
 	err := m.newDataChecker().InitialCheck(ctx)
 	if err != nil {
 		m.lg.Error("checkInitialHashKV failed", zap.Error(err))
@@ -92,14 +92,14 @@ func (m *Member) checkInitially(ctx context.Context) error {
 
 // compareClocks compares the clocks of the members until ctx ends.
 func (m *Member) compareClocks(ctx context.Context) error {
-	defer m.peerClient.CloseIdleConnections()
+	defer m.peering.client.CloseIdleConnections()
 	return m.monitors.clocks.run(ctx)
 }
 
 // checkData compares the data of all members at intervals, until ctx ends. There are two kinds of
 // checks, which flags enable. Only the leader makes them, so that they are made once in a cluster.
 func (m *Member) checkData(ctx context.Context) error {
-	defer m.peerClient.CloseIdleConnections()
+	defer m.peering.client.CloseIdleConnections()
 	checker := m.newDataChecker()
 
 	var periodic, compactions <-chan time.Time // ticks for the two checks; nil if the check is disabled

@@ -114,7 +114,7 @@ func TestReconfigure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg, d := inMemory(t)
 		m, lines := startWithPeers(t, cfg, d, &fakePeers{})
-		o := m.operator
+		o := m.serving.operator
 		for id := uint64(2); id < 6; id++ { // each at once after the other: raft has taken the one before
 			_, err := o.Reconfigure(t.Context(), addition(membership.AddLearnerNode, id, "http://a:1"))
 			require.NoError(t, err)
@@ -151,7 +151,7 @@ func TestASecondVoterTakesTheQuorum(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg, d := inMemory(t)
 		m, _ := startWithPeers(t, cfg, d, &fakePeers{})
-		o := m.operator
+		o := m.serving.operator
 		members, err := o.Reconfigure(t.Context(), addition(membership.AddNode, 7, "http://b:1"))
 		require.NoError(t, err)
 		require.Len(t, members, 2)
@@ -168,7 +168,7 @@ func TestASecondVoterTakesTheQuorum(t *testing.T) {
 		begun := time.Now()
 		_, err = o.PromoteByLeader(t.Context(), 7, auth.ForwardedCaller{})
 		require.ErrorIs(t, err, request.ErrNoLeader)
-		require.Equal(t, m.requestTimeout, time.Since(begun))
+		require.Equal(t, m.settings.requestTimeout, time.Since(begun))
 		ctx, cancel = context.WithCancel(t.Context())
 		cancel()
 		_, err = o.PromoteByLeader(ctx, 7, auth.ForwardedCaller{})
@@ -184,7 +184,7 @@ func TestWhatALeaderTookMayHappen(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg, d := inMemory(t)
 		m, _ := startWithPeers(t, cfg, d, &fakePeers{})
-		_, err := m.operator.Reconfigure(t.Context(), addition(membership.AddNode, 7, "http://b:1"))
+		_, err := m.serving.operator.Reconfigure(t.Context(), addition(membership.AddNode, 7, "http://b:1"))
 		require.NoError(t, err)
 		require.True(t, m.requests.role.HasLeader())
 		_, err = m.requests.proposer.Propose(t.Context(), put("k", "v"))
@@ -200,9 +200,9 @@ func TestMoveLeaderToItself(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg, d := inMemory(t)
 		m, lines := startWithPeers(t, cfg, d, &fakePeers{})
-		require.NoError(t, m.operator.MoveLeader(t.Context(), m.id.Member))
+		require.NoError(t, m.serving.operator.MoveLeader(t.Context(), m.id.Member))
 		require.Equal(t, 1, lines.FilterMessage("leadership transfer finished").Len())
-		members, err := m.operator.PromoteByLeader(t.Context(), 7, auth.ForwardedCaller{})
+		members, err := m.serving.operator.PromoteByLeader(t.Context(), 7, auth.ForwardedCaller{})
 		require.NoError(t, err)
 		require.Equal(t, m.id.Member, members[0].ID, "the leader is asked")
 		require.NoError(t, m.Stop(context.Background()))
@@ -216,7 +216,7 @@ func TestPromotionIsAskedForAgain(t *testing.T) {
 		cfg, d := inMemory(t)
 		c := &fakePeers{}
 		m, _ := startWithPeers(t, cfg, d, c)
-		o := m.operator
+		o := m.serving.operator
 		unknown := errors.New("member promote: unknown error(whatever)")
 		c.refusals = []error{unknown, unknown}
 		begun := time.Now()
@@ -237,7 +237,7 @@ func TestPromotionIsAskedForAgain(t *testing.T) {
 		members, err := o.PromoteByLeader(t.Context(), 7, auth.ForwardedCaller{})
 		require.NoError(t, err, "the first request has promoted it")
 		require.Len(t, members, 1)
-		c.refusals = slices.Repeat([]error{unknown}, int(m.requestTimeout/member.LeaderPoll)+1)
+		c.refusals = slices.Repeat([]error{unknown}, int(m.settings.requestTimeout/member.LeaderPoll)+1)
 		_, err = o.PromoteByLeader(t.Context(), 7, auth.ForwardedCaller{})
 		require.ErrorIs(t, err, request.ErrTimeout)
 		require.NoError(t, m.Stop(context.Background()))
@@ -258,7 +258,7 @@ func TestConnected(t *testing.T) {
 }
 
 func (m *Member) clusterVersion() string {
-	v := m.state.AcquireView()
+	v := m.storage.state.AcquireView()
 	defer v.Release()
 	return v.Members.ClusterVersion()
 }
@@ -316,7 +316,7 @@ func TestVersionsOfSeveralMembers(t *testing.T) {
 		cfg, d := inMemory(t)
 		others := &fakePeers{}
 		m, lines := startWithPeers(t, cfg, d, others)
-		_, err := m.operator.Reconfigure(t.Context(), addition(membership.AddLearnerNode, 7, "http://b:1"))
+		_, err := m.serving.operator.Reconfigure(t.Context(), addition(membership.AddLearnerNode, 7, "http://b:1"))
 		require.NoError(t, err)
 		m.setDowngrade(t, "3.6.0")
 		time.Sleep(3 * member.VersionInterval)
@@ -370,7 +370,7 @@ func TestStopDuringDefragment(t *testing.T) {
 	for range 100 {
 		propose(t, m, "k", "v")
 	}
-	m.operator.Defragment()
+	m.serving.operator.Defragment()
 	stop(t, m)
 	noGoroutines(t)
 }

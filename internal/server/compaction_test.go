@@ -54,7 +54,7 @@ func TestAutoCompaction(t *testing.T) {
 					<-minute.C
 					propose(t, m, "k", "v")
 				}
-				_, compacted := m.state.Revisions()
+				_, compacted := m.storage.state.Revisions()
 				require.Equal(t, tc.compacted, compacted)
 				for _, word := range []string{"starting", "completed"} {
 					line := fmt.Sprintf("%s auto %s compaction", word, tc.mode)
@@ -226,7 +226,7 @@ func (b benched) loadFor(tb testing.TB, d time.Duration) latencies {
 // loadWhileCompacting puts and reads until a compaction at the current revision has removed
 // everything, and says how many revisions that were.
 func (b benched) loadWhileCompacting(tb testing.TB) (latencies, int) {
-	before := b.state.AcquireView()
+	before := b.storage.state.AcquireView()
 	revision := before.KV.CurrentRevision()
 	before.Release()
 	removed := b.removed(tb)
@@ -279,7 +279,7 @@ func (b benched) load(tb testing.TB, ctx context.Context) latencies {
 					parts[i].puts = append(parts[i].puts, time.Since(start))
 					continue
 				}
-				v := b.state.AcquireView()
+				v := b.storage.state.AcquireView()
 				_, err := v.KV.Range(mvcc.RangeOptions{Key: benchKey(n), End: []byte{0}, Limit: benchPage})
 				v.Release()
 				if err != nil {

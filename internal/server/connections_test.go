@@ -92,7 +92,7 @@ func TestOpenConnectionsAndChangedCertificates(t *testing.T) {
 				cfg.PeerTLS.CRLFile = servertest.WriteFile(t, t.TempDir(), "crl", other.RevocationList())
 			})
 			connectedSince := func(from, to int) time.Time {
-				return f.members[from].network.ActiveSince(f.members[to].id.Member)
+				return f.members[from].peering.network.ActiveSince(f.members[to].id.Member)
 			}
 			f.put(0, "k", "before")
 			f.require("k", "before")
@@ -115,7 +115,7 @@ func TestOpenConnectionsAndChangedCertificates(t *testing.T) {
 
 			f.put(0, "k", "after")
 			require.Equal(t, since, connectedSince(0, 1), "the trusted members have reconnected")
-			require.Less(t, f.members[2].state.AppliedIndex(), f.members[0].state.AppliedIndex())
+			require.Less(t, f.members[2].storage.state.AppliedIndex(), f.members[0].storage.state.AppliedIndex())
 		})
 	}
 }

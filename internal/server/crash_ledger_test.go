@@ -141,7 +141,7 @@ func (l *ledger) held() (ids []int64) {
 func (l *ledger) check(m *Member, rng *rand.Rand) []string {
 	l.Lock()
 	defer l.Unlock()
-	view := m.state.AcquireView()
+	view := m.storage.state.AcquireView()
 	defer view.Release()
 	current, compacted := view.KV.CurrentRevision(), view.KV.CompactedRevision()
 	if compacted < l.compacted {
@@ -167,7 +167,7 @@ func (l *ledger) check(m *Member, rng *rand.Rand) []string {
 func (l *ledger) checkHistory(m *Member, compacted, current int64) {
 	history := map[int64][]change{}
 	last := watch.Event{}
-	err := m.state.ReadEvents(compacted+1, current, []byte{0}, []byte{0}, func(e watch.Event) bool {
+	err := m.storage.state.ReadEvents(compacted+1, current, []byte{0}, []byte{0}, func(e watch.Event) bool {
 		if e.Main < last.Main || e.Main == last.Main && e.Sub <= last.Sub {
 			l.complain("revision %d.%d follows %d.%d", e.Main, e.Sub, last.Main, last.Sub)
 		}
@@ -268,7 +268,7 @@ func (l *ledger) checkContent(kv *mvcc.View, revision int64) {
 // checkLeases compares the leases and what is attached to them.
 func (l *ledger) checkLeases(m *Member, current int64) {
 	for id := range l.granting {
-		if _, acknowledged := l.leases[id]; !acknowledged && m.state.Leases().Exists(id) {
+		if _, acknowledged := l.leases[id]; !acknowledged && m.storage.state.Leases().Exists(id) {
 			l.leases[id] = true
 		}
 	}
@@ -277,7 +277,7 @@ func (l *ledger) checkLeases(m *Member, current int64) {
 		attached[c.lease] = append(attached[c.lease], c.key)
 	}
 	for id, held := range l.leases {
-		switch exists := m.state.Leases().Exists(id); {
+		switch exists := m.storage.state.Leases().Exists(id); {
 		case held && !exists && !l.revoking[id]:
 			l.complain("lost: lease %x was granted and not revoked", id)
 		case !held && exists:
@@ -286,7 +286,7 @@ func (l *ledger) checkLeases(m *Member, current int64) {
 			delete(l.leases, id)
 		default:
 			slices.Sort(attached[id])
-			if keys := m.state.Leases().AttachedKeys(id); !slices.Equal(keys, attached[id]) {
+			if keys := m.storage.state.Leases().AttachedKeys(id); !slices.Equal(keys, attached[id]) {
 				l.complain("lease %x has the keys %v, the history says %v", id, keys, attached[id])
 			}
 		}

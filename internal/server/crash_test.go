@@ -276,7 +276,7 @@ func (c *client) revoke() error {
 	id := c.leases[0]
 	c.leases = c.leases[1:]
 	// A crash may have come between the grant and the put.
-	attached := len(c.member.state.Leases().AttachedKeys(id)) > 0
+	attached := len(c.member.storage.state.Leases().AttachedKeys(id)) > 0
 	c.ledger.try(func() { c.ledger.revoking[id], c.ledger.deletes[leaseKey(id)] = true, true })
 	res, err := c.propose(&pb.InternalRaftRequest{LeaseRevoke: &pb.LeaseRevokeRequest{ID: id}})
 	if err != nil {
@@ -294,7 +294,7 @@ func (c *client) revoke() error {
 // compact goes up to where all revisions are known, or else the check could not tell what lies
 // below.
 func (c *client) compact() error {
-	_, compacted := c.member.state.Revisions()
+	_, compacted := c.member.storage.state.Revisions()
 	to := c.ledger.known() - c.rng.Int64N(20)
 	if to <= compacted {
 		return nil

@@ -28,7 +28,7 @@ func (b currentBackup) Snapshot(ctx context.Context) (*snapshots.DatabaseFile, e
 	if !isConfirmed {
 		m.lg.Warn(
 			"no majority confirms that this member has the last writes, so the snapshot for a client may lack them",
-			zap.Uint64("applied-index", m.state.AppliedIndex()))
+			zap.Uint64("applied-index", m.storage.state.AppliedIndex()))
 		return b.Backup.Snapshot(ctx)
 	}
 
@@ -63,7 +63,7 @@ func (m *Member) askCommitted(ctx context.Context) (index uint64, isConfirmed bo
 // index committed. It returns "" if the member has them by now, or if it is the leader: then no
 // other member is known to have more.
 func (m *Member) describeLag(committed uint64) string {
-	applied, leader := m.state.AppliedIndex(), m.cons.Status().Lead
+	applied, leader := m.storage.state.AppliedIndex(), m.cons.Status().Lead
 	if applied >= committed || leader == m.id.Member {
 		return ""
 	}

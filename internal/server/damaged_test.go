@@ -90,7 +90,7 @@ func newLagging(t *testing.T, engineName string) *lagging {
 // contentOf returns the snapshot that a member sends to others.
 func contentOf(t *testing.T, m *Member) (message *raftpb.Snapshot, data []byte) {
 	t.Helper()
-	content, err := m.network.sender.OpenSnapshot(t.Context(), true)
+	content, err := m.peering.network.sender.OpenSnapshot(t.Context(), true)
 	require.NoError(t, err)
 	data, err = io.ReadAll(content)
 	require.NoError(t, err)
@@ -103,15 +103,15 @@ func contentOf(t *testing.T, m *Member) (message *raftpb.Snapshot, data []byte) 
 func (f *fleet) awaitReplay(i int) {
 	f.t.Helper()
 	m := f.members[i]
-	require.Eventually(f.t, func() bool { return m.state.AppliedIndex() == m.cons.Status().Commit }, fleetPatience,
-		time.Millisecond)
+	require.Eventually(f.t, func() bool { return m.storage.state.AppliedIndex() == m.cons.Status().Commit },
+		fleetPatience, time.Millisecond)
 }
 
 // receive hands the member a snapshot as the transport does.
 func (l *lagging) receive(m *raftpb.Message, file []byte) error {
 	path := filepath.Join(l.t.TempDir(), "received.db")
 	require.NoError(l.t, os.WriteFile(path, file, 0o600))
-	return l.m.network.ReceiveSnapshot(context.Background(), m, path)
+	return l.m.peering.network.ReceiveSnapshot(context.Background(), m, path)
 }
 
 // value is what a serializable read finds.
@@ -140,7 +140,7 @@ func TestDamagedSnapshots(t *testing.T) {
 	for _, engineName := range engines.DescribeAll().BuiltNames() {
 		t.Run(engineName, func(t *testing.T) {
 			l := newLagging(t, engineName)
-			v := l.m.state.AcquireView()
+			v := l.m.storage.state.AcquireView()
 			before, applied := v, v.Applied.Index
 			defer before.Release()
 			want, err := v.HashKV(0)
@@ -155,7 +155,7 @@ func TestDamagedSnapshots(t *testing.T) {
 				refused++
 				require.InDelta(t, refused, metric(t, l.m, "dolmen_snapshots_refused_total"), 0)
 				require.Equal(t, "v", l.value("before"), "it serves on")
-				v := l.m.state.AcquireView()
+				v := l.m.storage.state.AcquireView()
 				defer v.Release()
 				got, err := v.HashKV(0)
 				require.NoError(t, err)
@@ -187,7 +187,7 @@ func TestDamagedSnapshots(t *testing.T) {
 			}
 			require.NoError(t, l.receive(good, l.file))
 			require.Eventually(t, func() bool {
-				return l.m.state.AppliedIndex() == good.GetSnapshot().GetMetadata().GetIndex()
+				return l.m.storage.state.AppliedIndex() == good.GetSnapshot().GetMetadata().GetIndex()
 			},
 				fleetPatience, 10*time.Millisecond)
 			require.Equal(t, fmt.Sprintf("7-%01000d", 7), l.value("k007"))
@@ -274,7 +274,7 @@ func lies(m *raftpb.Message) map[string]lie {
 func TestBadSnapshotsAreRefused(t *testing.T) {
 	f := newFleet(t, config.EngineMemory, 1)
 	f.put(0, "k", "v")
-	n := f.members[0].network
+	n := f.members[0].peering.network
 	path := filepath.Join(t.TempDir(), "db")
 	snapshot, content := contentOf(t, f.members[0])
 	require.NoError(t, os.WriteFile(path, content, 0o600))

@@ -45,8 +45,8 @@ func (f *frontend) answerStatusUntilReady(m *Member, l *listener) net.Listener {
 	running.Go(func() { waiting.Run(ctx) })
 	running.Go(func() { _ = server.Serve(waiting.Marked()) }) // it ends with http.ErrServerClosed
 	select {
-	case <-m.ready:
-	case <-m.stopping:
+	case <-m.life.ready:
+	case <-m.life.stopping:
 	}
 
 	// Requests in flight get a moment to finish.
@@ -75,7 +75,7 @@ func (m *Member) earlyHandler(next http.Handler) http.Handler {
 		// The command treats a member that does not answer in time as waiting.
 		select {
 		case <-r.Context().Done():
-		case <-m.ready:
+		case <-m.life.ready:
 			next.ServeHTTP(w, r)
 			return
 		case <-time.After(earlyTimeout):

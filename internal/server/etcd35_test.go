@@ -45,7 +45,7 @@ func requireDataOf35(t *testing.T, m *Member) {
 	leases := m.lessor.Expiry.IDsByExpiry()
 	require.Len(t, leases, 1)
 	require.Equal(t, leases[0], read(t, m, "leased").LeaseID)
-	v := m.state.AcquireView()
+	v := m.storage.state.AcquireView()
 	defer v.Release()
 	require.True(t, v.Auth.HasRole("u", "r"))
 	_, err := v.KV.Range(mvcc.RangeOptions{Key: []byte("k"), Revision: 3})
@@ -89,7 +89,7 @@ func TestTakeOverThreeMembersOf35(t *testing.T) {
 			f.require("new", "1")
 			for _, m := range f.members {
 				requireDataOf35(t, m)
-				v := m.state.AcquireView()
+				v := m.storage.state.AcquireView()
 				require.ElementsMatch(t, []string{
 					"a unix://a:2380", "b unix://b:2380", "d unix://d:2380", " unix://f:2380 learner",
 				},

@@ -155,7 +155,7 @@ func TestMembersAreToldWhenTheLogIsApplied(t *testing.T) {
 	m := serve(t, quietConfig(t, config.EngineMemory))
 	_, known := m.knownMembers()
 	require.True(t, known)
-	m.origin.logged = state.ReadLoggedMembers(m.state.AppliedIndex()+1, nil)
+	m.origin.logged = state.ReadLoggedMembers(m.storage.state.AppliedIndex()+1, nil)
 	_, known = m.knownMembers()
 	require.False(t, known)
 	stop(t, m)

@@ -25,7 +25,7 @@ import (
 // hashKV is the checksum of all that a member holds, with the revision.
 func hashKV(t *testing.T, m *Member) string {
 	t.Helper()
-	v := m.state.AcquireView()
+	v := m.storage.state.AcquireView()
 	defer v.Release()
 	h, err := v.HashKV(0)
 	require.NoError(t, err)
@@ -94,7 +94,7 @@ func TestForceNewCluster(t *testing.T) {
 			f.awaitReady(at)
 			f.require("again", "true")
 			f.requireEqual()
-			require.Equal(t, []string{"k"}, f.members[at].state.Leases().AttachedKeys(7))
+			require.Equal(t, []string{"k"}, f.members[at].storage.state.Leases().AttachedKeys(7))
 		})
 	}
 }
@@ -107,7 +107,7 @@ func (f *fleet) addAs(engineName string, like *config.Config) (i int) {
 	cfg.InitialClusterState, cfg.InitialCluster = config.ClusterExisting, f.cluster()
 	now := time.Now()
 	m := membership.NewMember("", []string{cfg.AdvertisePeerURLs[0].String()}, cfg.InitialClusterToken, false, &now)
-	_, err := f.members[0].operator.Reconfigure(f.t.Context(),
+	_, err := f.members[0].serving.operator.Reconfigure(f.t.Context(),
 		membership.Change{Kind: membership.AddNode, ID: m.ID, Member: m})
 	require.NoError(f.t, err)
 	f.open(len(f.cfgs) - 1)
@@ -357,8 +357,8 @@ func TestForcedMemberIgnoresTheOthers(t *testing.T) {
 	f.crash(0)
 	f.cfgs[0].ForceNewCluster = false
 	f.open(0)
-	require.Contains(t, f.members[0].network.removed, dropped) // as of the opening: the applier runs by now
-	require.True(t, f.members[0].network.Removed(dropped))
+	require.Contains(t, f.members[0].peering.network.removed, dropped) // as of the opening: the applier runs by now
+	require.True(t, f.members[0].peering.network.Removed(dropped))
 	f.awaitReady(0)
 	f.require("k", "alone")
 }

@@ -8,19 +8,6 @@ import (
 	"github.com/dolmen-io/dolmen/internal/rpc"
 )
 
-// newForwarder returns the part that forwards the calls of clients while this member cannot serve
-// them. shared is the configuration that it shares with other parts.
-func (m *Member) newForwarder(shared member.Config) *member.Forwarder {
-	return member.NewForwarder(member.ForwarderConfig{
-		Config:       shared,
-		Stopping:     m.stopping,
-		OtherMembers: m.otherMembers,
-		Slots:        member.ForwardingSlots(machine.OpenFileLimit()),
-		AskProgress:  m.peerClient.Progress,
-		Send:         m.peerClient.Forward,
-	})
-}
-
 // maxExecutedCalls returns how many forwarded calls this member executes at once. That is enough
 // for both kinds of calls of two members, and takes at most a quarter of a usual limit of open
 // files.
@@ -33,7 +20,7 @@ func (m *Member) registerForwarding(mux *httpapi.Mux) {
 		Logger:          m.lg,
 		Progress:        m.progress,
 		Execute:         m.frontend.executor.Execute,
-		MaxMessageBytes: func() int { return rpc.MaxMessageBytes(m.live.Load()) },
+		MaxMessageBytes: func() int { return rpc.MaxMessageBytes(m.settings.live.Load()) },
 	})
 }
 
@@ -41,8 +28,8 @@ func (m *Member) registerForwarding(mux *httpapi.Mux) {
 // serves its own clients. isVerified says that the requesting member has a certificate of the
 // cluster's CA.
 func (m *Member) progress(isVerified bool) member.Progress {
-	p := m.forwarder.Progress()
-	p.CanServe = p.CanServe && member.IsClosed(m.ready) && !member.IsClosed(m.requests.halted)
+	p := m.serving.forwarder.Progress()
+	p.CanServe = p.CanServe && member.IsClosed(m.life.ready) && !member.IsClosed(m.requests.halted)
 	if refusal := m.frontend.executor.Refusal(isVerified); p.CanServe && refusal != "" {
 		p.CanServe, p.Refusal = false, refusal
 	}
@@ -52,5 +39,5 @@ func (m *Member) progress(isVerified bool) member.Progress {
 // forwardsToLeader reports whether a call that requires a leader reaches one through another
 // member.
 func (m *Member) forwardsToLeader() bool {
-	return m.requests.role.KnowsLeader() && m.forwarder.IsForwarding()
+	return m.requests.role.KnowsLeader() && m.serving.forwarder.IsForwarding()
 }

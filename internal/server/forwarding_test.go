@@ -100,7 +100,8 @@ func testFullMemberForwards(t *testing.T, f *sizedFleet) {
 	require.NoError(t, err)
 	require.Less(t, own.GetHeader().GetRevision(), written.GetHeader().GetRevision(), "the status is its own")
 	for _, m := range f.members {
-		require.Eventually(t, func() bool { return m.responseBudget.Used() == 0 }, fleetPatience, time.Millisecond)
+		require.Eventually(t, func() bool { return m.serving.responseBudget.Used() == 0 },
+			fleetPatience, time.Millisecond)
 	}
 
 	// Without another member, it answers by itself.
@@ -193,7 +194,7 @@ func TestForwardedRights(t *testing.T) {
 	leader := membership.Member{PeerURLs: []string{f.cfgs[lead].AdvertisePeerURLs[0].String()}}
 	send := func(call request.ForwardedCall) (request.ForwardedResult, error) {
 		call.Message, call.Certificate = message, "root"
-		return f.members[full].peerClient.Forward(ctx, leader, &call, func(int64) error { return nil })
+		return f.members[full].peering.client.Forward(ctx, leader, &call, func(int64) error { return nil })
 	}
 	_, err = send(request.ForwardedCall{Method: pb.KV_Range_FullMethodName, CertificateIsUser: true})
 	require.ErrorIs(t, err, request.ErrNotForwarded)
@@ -263,7 +264,7 @@ func TestStatusWithForwardedLogin(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), fleetPatience)
 	defer cancel()
 
-	endpoint, before := clientAddress(f.members[full]), f.members[lead].state.AppliedIndex()
+	endpoint, before := clientAddress(f.members[full]), f.members[lead].storage.state.AppliedIndex()
 	c, err := clientv3.New(clientv3.Config{
 		Endpoints: []string{endpoint}, Username: "root", Password: "secret", Logger: zap.NewNop(),
 	})
@@ -275,7 +276,7 @@ func TestStatusWithForwardedLogin(t *testing.T) {
 	require.NoError(t, err)
 	_, err = c.Defragment(ctx, endpoint)
 	require.NoError(t, err)
-	require.Less(t, f.members[lead].state.AppliedIndex(), before+10, "no storm of logins")
+	require.Less(t, f.members[lead].storage.state.AppliedIndex(), before+10, "no storm of logins")
 
 	statusWith := func(token string) error {
 		as := metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, token)
@@ -361,10 +362,10 @@ func TestForwardingWithClientTLS(t *testing.T) {
 	t.Run("certificates and plain peers", func(t *testing.T) {
 		f, full, connect := start(t, true, false)
 		require.Eventually(t, func() bool {
-			following := f.members[full].forwarder.Following()
+			following := f.members[full].serving.forwarder.Following()
 			return following.Err() != nil && f.lines[full].FilterMessage(warning).Len() > 0
 		}, fleetPatience, time.Millisecond, "watches still move")
-		require.False(t, f.members[full].forwarder.IsForwarding())
+		require.False(t, f.members[full].serving.forwarder.IsForwarding())
 		require.ErrorContains(t, put(connect("root")), "disk of this member is full")
 		requireOneWarning(t, f, full, "--peer-trusted-ca-file")
 	})

@@ -86,15 +86,16 @@ func (f *frontend) buildServers(m *Member) (err error) {
 	}
 
 	served := &servedMember{requests: m.requests, status: m.Status}
-	services := etcdapi.New(served, m.lessor, m.operator, currentBackup{m.backups, m}, m.hub, etcdapi.Options{
-		Live:           m.live,
+	backups := currentBackup{m.serving.backups, m}
+	services := etcdapi.New(served, m.lessor, m.serving.operator, backups, m.serving.hub, etcdapi.Options{
+		Live:           m.settings.live,
 		SnapshotChunk:  m.cfg.SnapshotChunkBytes,
-		ResponseBudget: m.responseBudget,
+		ResponseBudget: m.serving.responseBudget,
 		FreeMemory:     machine.SpareMemory,
 		StrictReconfig: m.cfg.StrictReconfigCheck,
-		Clients:        m.clients,
-		LeaseOwners:    m.leaseOwners,
-		Forwarder:      m.forwarder,
+		Clients:        m.serving.clients,
+		LeaseOwners:    m.serving.leaseOwners,
+		Forwarder:      m.serving.forwarder,
 		StrictSecurity: m.cfg.StrictSecurity,
 		HasClientTLS:   m.cfg.ClientTLS.CertFile != "" || m.cfg.ClientTLS.AutoTLS,
 	}, etcdapi.Credentials{
@@ -106,7 +107,7 @@ func (f *frontend) buildServers(m *Member) (err error) {
 
 	unary, stream := services.Interceptors()
 	f.rpc, err = rpc.New(rpc.Config{
-		Live:                 m.live,
+		Live:                 m.settings.live,
 		MaxConnections:       machine.MaxConnections(machine.OpenFileLimit()),
 		GRPCGo:               m.cfg.GRPC.Transport == config.TransportGRPCGo,
 		MaxConcurrentStreams: m.cfg.GRPC.MaxConcurrentStreams,
@@ -116,7 +117,7 @@ func (f *frontend) buildServers(m *Member) (err error) {
 			Timeout:  m.cfg.GRPC.KeepAliveTimeout,
 		},
 		ElectionTimeout: m.cfg.ElectionTimeout,
-		Clients:         m.clients,
+		Clients:         m.serving.clients,
 		Certificates:    f.ClientTLS,
 		Reports: rpc.Reports{
 			Tracer:           f.tracer,
@@ -126,7 +127,7 @@ func (f *frontend) buildServers(m *Member) (err error) {
 		},
 		User:         services.User,
 		Forwards:     m.forwardsToLeader,
-		MovesWatches: m.forwarder.IsMovingWatches,
+		MovesWatches: m.serving.forwarder.IsMovingWatches,
 		Logger:       f.lg,
 		Registry:     f.registry,
 		Membership:   m.requests.role,
@@ -144,7 +145,7 @@ func (f *frontend) buildServers(m *Member) (err error) {
 	f.coordination.Register(f.rpc)
 
 	needsCertificate := m.cfg.ClientTLS.ClientCertAuth || m.cfg.ClientTLS.TrustedCAFile != ""
-	f.executor = etcdapi.NewExecutor(services, needsCertificate, m.state.AppliedIndex, maxExecutedCalls())
+	f.executor = etcdapi.NewExecutor(services, needsCertificate, m.storage.state.AppliedIndex, maxExecutedCalls())
 	f.coordination.Register(f.executor)
 	return f.buildHandlers(m, services)
 }
@@ -160,7 +161,7 @@ func (f *frontend) servePeers(m *Member) {
 	// well.
 	f.peerServer.ErrorLog = log.New(io.Discard, "", 0)
 
-	countEvicted := func(address string) { m.clients.CountRefusal(limit.SilentConnections, address) }
+	countEvicted := func(address string) { m.serving.clients.CountRefusal(limit.SilentConnections, address) }
 	for _, l := range f.Peer {
 		ln := peers.LimitWrites(l)
 		ln = rpc.NewLimitListener(ln, machine.MaxConnections(machine.OpenFileLimit()), countEvicted)
@@ -222,7 +223,7 @@ func (f *frontend) serveClients(m *Member) {
 func (f *frontend) goServe(group *sync.WaitGroup, m *Member, l *listener, serve func() error) {
 	group.Go(func() {
 		if err := serve(); err != nil {
-			m.fail(fmt.Errorf("listener failed: %s: %w", l.URL.String(), err))
+			m.life.fail(fmt.Errorf("listener failed: %s: %w", l.URL.String(), err))
 		}
 	})
 }
@@ -235,8 +236,8 @@ func (f *frontend) serveWhenReady(m *Member, l *listener, traffic string, ep rpc
 			ep.Listener = f.answerStatusUntilReady(m, l)
 		}
 		select {
-		case <-m.ready:
-		case <-m.stopping:
+		case <-m.life.ready:
+		case <-m.life.stopping:
 			return ep.Listener.Close()
 		}
 
@@ -259,7 +260,7 @@ func (f *frontend) serveWhenReady(m *Member, l *listener, traffic string, ep rpc
 // endSlowResponses ends responses that clients read too slowly, if other responses are refused
 // because too little memory is left for them.
 func (m *Member) endSlowResponses(ctx context.Context) error {
-	m.responseBudget.Run(ctx, m.lg)
+	m.serving.responseBudget.Run(ctx, m.lg)
 	return nil
 }
 
@@ -327,13 +328,15 @@ func (f *frontend) buildHandlers(m *Member, services *etcdapi.Services) error {
 			HasLeader:    m.requests.role.KnowsLeader,
 			IsLearner:    m.requests.role.IsLearner,
 			Probe:        m.probe,
-			ProbeTimeout: m.requestTimeout,
+			ProbeTimeout: m.settings.requestTimeout,
 			Checks:       m.healthChecks(),
 		},
 		AccessConfig: httpapi.AccessConfig{
-			CORS:                m.cfg.CORS,
-			HostWhitelist:       m.cfg.HostWhitelist,
-			NamesInCertificates: func() bool { return m.cfg.ClientTLS.ClientCertAuth && m.state.Users().Enabled() },
+			CORS:          m.cfg.CORS,
+			HostWhitelist: m.cfg.HostWhitelist,
+			NamesInCertificates: func() bool {
+				return m.cfg.ClientTLS.ClientCertAuth && m.storage.state.Users().Enabled()
+			},
 		},
 		Versions: m.reportedVersions,
 		Logger:   f.lg,
@@ -364,18 +367,18 @@ func (f *frontend) buildHandlers(m *Member, services *etcdapi.Services) error {
 // metricSources returns the parts of the member from which metrics are read.
 func (m *Member) metricSources(services *etcdapi.Services) metrics.Sources {
 	s := metrics.Sources{
-		Config:        m.operator.Config,
+		Config:        m.serving.operator.Config,
 		FeatureGates:  &m.cfg.FeatureGates,
-		Memory:        m.memory,
+		Memory:        m.settings.memory,
 		Role:          m.requests.role,
 		Proposer:      m.requests.proposer,
 		Quota:         m.requests.quota,
 		Applier:       m.applier,
-		Engine:        m.eng,
-		DatabaseSizes: m.databaseSizes,
-		Hub:           m.hub,
-		Clients:       m.clients,
-		Responses:     m.responseBudget,
+		Engine:        m.storage.eng,
+		DatabaseSizes: m.storage.databaseSizes,
+		Hub:           m.serving.hub,
+		Clients:       m.serving.clients,
+		Responses:     m.serving.responseBudget,
 		Audit:         m.frontend.audit,
 		Collectors: slices.Concat(
 			services.Collectors(),
@@ -383,8 +386,8 @@ func (m *Member) metricSources(services *etcdapi.Services) metrics.Sources {
 			writer.NewMetrics(m.archiving.status),
 		),
 	}
-	if m.network != nil {
-		s.Transport, s.SnapshotReceiver = m.network.transport, m.network.receiver
+	if m.peering.network != nil {
+		s.Transport, s.SnapshotReceiver = m.peering.network.transport, m.peering.network.receiver
 	}
 	return s
 }
@@ -403,8 +406,8 @@ func (f *frontend) openGateway(m *Member) error {
 	f.loopback = conn
 	f.gateway, err = httpapi.NewGateway(httpapi.GatewayConfig{
 		Conn:            conn,
-		MaxMessageBytes: func() int { return rpc.MaxMessageBytes(m.live.Load()) },
-		ResponseBudget:  m.responseBudget,
+		MaxMessageBytes: func() int { return rpc.MaxMessageBytes(m.settings.live.Load()) },
+		ResponseBudget:  m.serving.responseBudget,
 	})
 	return err
 }
@@ -421,7 +424,7 @@ func (f *frontend) closeGateway() error {
 }
 
 // alarms returns the raised alarms.
-func (m *Member) alarms() []alarm.Alarm { return m.state.Alarms().Alarms }
+func (m *Member) alarms() []alarm.Alarm { return m.storage.state.Alarms().Alarms }
 
 // probe checks for the health pages whether a read of a client would succeed now. serializable has
 // the same meaning as in a Range request.
@@ -436,7 +439,7 @@ func (m *Member) probe(ctx context.Context, serializable bool) error {
 
 // reportedVersions returns the versions that clients and other members see.
 func (m *Member) reportedVersions() httpapi.Versions {
-	v := m.state.AcquireView()
+	v := m.storage.state.AcquireView()
 	defer v.Release()
 	return httpapi.Versions{
 		Server:  serverVersion,

@@ -93,7 +93,7 @@ func (f *sizedFleet) fill(i int) {
 	f.t.Helper()
 	f.left[i].Store(0)
 	require.Eventually(f.t, func() bool {
-		return f.members[i].disks.IsHalted() && f.members[i].forwarder.IsForwarding()
+		return f.members[i].disks.IsHalted() && f.members[i].serving.forwarder.IsForwarding()
 	}, fleetPatience, time.Millisecond)
 }
 
@@ -165,7 +165,7 @@ func TestOneDiskFills(t *testing.T) {
 	for n := range 200 { // more than the leader keeps for members that lag
 		f.write(n%3, fmt.Sprint("full-", n))
 	}
-	require.Less(t, f.members[full].state.AppliedIndex()+100, f.members[other].state.AppliedIndex())
+	require.Less(t, f.members[full].storage.state.AppliedIndex()+100, f.members[other].storage.state.AppliedIndex())
 	require.ErrorContains(t, f.members[full].disks.Check(), "the disk of this member is full, so it takes no writes")
 	name := fmt.Sprintf("the disk of member m%d is full", full)
 	require.Eventually(t, func() bool { return slices.Equal([]string{name}, f.members[other].Status().DiskProblems) },
@@ -297,7 +297,7 @@ func TestRestartWithTwoFullDisks(t *testing.T) {
 		Receiver: ignoredResult{},
 	}))
 	require.Eventually(t, func() bool {
-		matches, err := f.members[a].operator.Matches(t.Context())
+		matches, err := f.members[a].serving.operator.Matches(t.Context())
 		return err == nil && matches[f.members[a].id.Member] > matches[f.members[b].id.Member]
 	}, fleetPatience, time.Millisecond)
 

@@ -128,13 +128,13 @@ func TestMayVote(t *testing.T) {
 		}
 		return append(members, membership.Member{IsLearner: true})
 	}
-	m := &Member{peering: peering{peers: &fakePeers{since: time.Now()}}}
+	m := &Member{peering: &peering{peers: &fakePeers{since: time.Now()}}}
 	require.True(t, m.mayVote(voters(2)))
 	require.False(t, m.mayVote(voters(3)))
 	require.True(t, m.mayVote(append(voters(3), membership.Member{IsLearner: true})), "another one joins")
-	m.lastJoinRequest.Store(time.Now().UnixNano())
+	m.peering.lastJoinRequest.Store(time.Now().UnixNano())
 	require.True(t, m.mayVote(voters(3)), "another one asks to join")
-	m.peers = &fakePeers{}
+	m.peering.peers = &fakePeers{}
 	require.False(t, m.mayVote(voters(2)), "voters are not connected")
 }
 
@@ -179,7 +179,7 @@ func TestJoinWithUsersWithoutCertificates(t *testing.T) {
 
 	s, own := f.seek(1), f.cfgs[1].AdvertisePeerURLs[0].String()
 	s.awaitReason("`dolmen ctl member add m1 --learner --peer-urls=" + own + access)
-	_, err := f.members[0].operator.Reconfigure(t.Context(), addition(membership.AddLearnerNode, 7, own))
+	_, err := f.members[0].serving.operator.Reconfigure(t.Context(), addition(membership.AddLearnerNode, 7, own))
 	require.NoError(t, err)
 	s.awaitMember()
 

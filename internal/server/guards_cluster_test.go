@@ -77,7 +77,7 @@ func newGuarded(t *testing.T) *guarded {
 		}
 	})
 	if at := g.leader(); at != leading {
-		require.NoError(t, g.members[at].operator.MoveLeader(t.Context(), g.members[leading].id.Member))
+		require.NoError(t, g.members[at].serving.operator.MoveLeader(t.Context(), g.members[leading].id.Member))
 	}
 	g.addUsers(t)
 	return g
@@ -164,7 +164,7 @@ func (g *guarded) prepare(t *testing.T, beforeDeletion func()) map[string]string
 
 // change runs something while a member has other settings.
 func (g *guarded) change(member int, set func(*live.Settings), run func()) {
-	current := g.members[member].live
+	current := g.members[member].settings.live
 	before := current.Load()
 	defer current.Store(before)
 	changed := *before

@@ -197,7 +197,7 @@ func TestStuckEngineDoesNotHoldUpTheEnd(t *testing.T) {
 	}
 	require.ErrorIs(t, m.Err(), errStuck)
 	close(d.release)
-	m.lateClose.Wait()
+	m.life.lateClose.Wait()
 	noGoroutines(t)
 	again, err := Open(t.Context(), cfg, zap.NewNop())
 	require.NoError(t, err, "its files are closed once the part has ended")

@@ -91,14 +91,14 @@ func TestTimesAmongEtcds(t *testing.T) {
 		cfg, d := inMemory(t)
 		others := &fakePeers{}
 		m, _ := startWithPeers(t, cfg, d, others)
-		_, err := m.operator.Reconfigure(t.Context(), addition(membership.AddLearnerNode, 2, "http://a:1"))
+		_, err := m.serving.operator.Reconfigure(t.Context(), addition(membership.AddLearnerNode, 2, "http://a:1"))
 		require.NoError(t, err)
 		grant(t, m, 7, 3600)
 		time.Sleep(100 * time.Second)
 		stop(t, m)
 
 		noted := func() int64 {
-			l, found := m.state.Leases().Get(7)
+			l, found := m.storage.state.Leases().Get(7)
 			require.True(t, found)
 			return l.RemainingTTL
 		}
@@ -131,7 +131,7 @@ func TestRemainingTimeIsRoundedUp(t *testing.T) {
 		require.Less(t, left(t, m, 7), 3500*time.Second)
 		stop(t, m)
 		m = startMember(t, cfg, d)
-		l, found := m.state.Leases().Get(7)
+		l, found := m.storage.state.Leases().Get(7)
 		require.True(t, found)
 		require.EqualValues(t, 3500, l.RemainingTTL)
 		stop(t, m)
@@ -199,7 +199,7 @@ func TestLeaderWithoutAQuorumRevokesNoLease(t *testing.T) {
 		grant(t, m, 7, 20)
 		time.Sleep(18 * time.Second)
 		// which never answers
-		_, err := m.operator.Reconfigure(t.Context(), addition(membership.AddNode, 2, "http://a:1"))
+		_, err := m.serving.operator.Reconfigure(t.Context(), addition(membership.AddNode, 2, "http://a:1"))
 		require.NoError(t, err)
 		time.Sleep(5 * time.Second)
 		require.True(t, m.requests.role.IsLeader())
@@ -246,7 +246,7 @@ func TestTimeToLiveOfALeaseThatIsNotApplied(t *testing.T) {
 				&pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: 7, TTL: 60}})
 		}()
 		synctest.Wait()
-		require.Greater(t, m.cons.Status().Commit, m.state.AppliedIndex(), "it is committed")
+		require.Greater(t, m.cons.Status().Commit, m.storage.state.AppliedIndex(), "it is committed")
 		_, err := m.lessor.TimeToLive(t.Context(), 7)
 		require.ErrorIs(t, err, request.ErrApplyTimeout)
 		answered := make(chan error, 1)
@@ -327,7 +327,7 @@ func TestStalledClientCostsNoLease(t *testing.T) {
 
 	require.Eventually(t, func() bool { return m.lessor.IsPrimary() && m.monitors.versions.StorageVersion() != "" },
 		testPatience, time.Millisecond) // from here on no goroutine reads patience
-	m.requestTimeout = 5 * time.Second
+	m.settings.requestTimeout = 5 * time.Second
 	m.lessor.Expiry.Promote(time.Now().Add(-10*time.Second), 0) // a part of their time has passed
 	stop(t, m)
 	require.Len(t, lines.FilterMessage("some requests were cut off").All(), 1)
@@ -338,7 +338,7 @@ func TestStalledClientCostsNoLease(t *testing.T) {
 	defer stop(t, again)
 	ready(t, again)
 	for id := range int64(leases) {
-		l, ok := again.state.Leases().Get(id + 1)
+		l, ok := again.storage.state.Leases().Get(id + 1)
 		require.True(t, ok)
 		require.Positive(t, l.RemainingTTL, "lease %x", id+1)
 	}

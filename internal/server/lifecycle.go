@@ -73,6 +73,16 @@ func (l *lifecycle) startPart(g *group, name string, run func(context.Context) e
 	})
 }
 
+// startBackground is startPart in the group background.
+func (l *lifecycle) startBackground(name string, run func(context.Context) error) {
+	l.startPart(&l.background, name, run)
+}
+
+// startCore is startPart in the group core.
+func (l *lifecycle) startCore(name string, run func(context.Context) error) {
+	l.startPart(&l.core, name, run)
+}
+
 // fail stops the member because of an error, which Err then returns. If the member has failed
 // before, fail does nothing.
 func (l *lifecycle) fail(err error) {
@@ -82,21 +92,32 @@ func (l *lifecycle) fail(err error) {
 	}
 }
 
-// Ready is closed when the member serves clients.
-func (l *lifecycle) Ready() <-chan struct{} { return l.ready }
+// supervise waits until a part fails or beginStop is called, and then calls shutdown. It closes
+// done when shutdown has returned.
+func (l *lifecycle) supervise(shutdown func(failed bool)) {
+	defer close(l.done)
+	select {
+	case l.err = <-l.failure:
+		l.lg.Error("a part of the member has failed; stopping", zap.Error(l.err))
+		l.beginStop()
+		shutdown(true)
+	case <-l.stopping:
+		shutdown(false)
+		select {
+		case l.err = <-l.failure: // it occurred during the shutdown
+		default:
+		}
+	}
+}
 
-// Done is closed when the member has stopped, whatever the reason.
-func (l *lifecycle) Done() <-chan struct{} { return l.done }
-
-// Err returns the error that stopped the member or that occurred while it stopped, nil if there was
-// none. It must not be called before Done is closed.
-func (l *lifecycle) Err() error { return l.err }
-
-// Stop stops the member: it refuses new requests, waits for those in flight, stops the parts, and
-// makes all data durable. If ctx ends first, Stop returns its error and the member continues to
-// stop.
-func (l *lifecycle) Stop(ctx context.Context) error {
+// beginStop closes stopping, and does not wait. It may be called more than once.
+func (l *lifecycle) beginStop() {
 	l.stopOnce.Do(func() { close(l.stopping) })
+}
+
+// stop is beginStop, and waits until the member has stopped or ctx ends.
+func (l *lifecycle) stop(ctx context.Context) error {
+	l.beginStop()
 	select {
 	case <-l.done:
 		return l.err
@@ -159,16 +180,15 @@ const failedStopTimeout = time.Second
 // If failed is true, a part of the member has failed, and its state may be wrong. Then shutdown
 // writes nothing and waits only for a short time.
 func (m *Member) shutdown(failed bool) {
-	m.stopOnce.Do(func() { close(m.stopping) })
 	m.lg.Info("closing etcd server", zap.String("name", m.cfg.Name), zap.String("data-dir", m.cfg.DataDir))
 
-	timeout := m.requestTimeout
+	timeout := m.settings.requestTimeout
 	if failed {
 		timeout = failedStopTimeout
 		m.requests.halt() // ends all waiting requests
 	} else {
 		m.lessor.CheckpointAll()
-		m.operator.ResignLeadership()
+		m.serving.operator.ResignLeadership()
 	}
 
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
@@ -179,29 +199,29 @@ func (m *Member) shutdown(failed bool) {
 
 	if !failed {
 		if m.requests.role.IsLeader() {
-			m.operator.ResignLeadership() // the first attempt has failed, or this member was elected again
+			m.serving.operator.ResignLeadership() // the first attempt has failed, or this member was elected again
 		}
 		m.requests.halt()
 	}
 
 	if failed {
-		if !m.background.stopWithin(failedStopTimeout) || !m.core.stopWithin(failedStopTimeout) {
+		if !m.life.background.stopWithin(failedStopTimeout) || !m.life.core.stopWithin(failedStopTimeout) {
 			m.lg.Error(
 				"a part of the member does not stop; the files of the member stay open until it stops or the process ends",
 				zap.String("data-dir", m.cfg.DataDir))
-			m.lateClose.Go(m.closeLate)
+			m.life.lateClose.Go(m.closeLate)
 			m.disconnectPeers()
 			m.closeAudit(failed)
 			return
 		}
 	} else {
-		m.background.stop()
+		m.life.background.stop()
 		if err := m.flusher.Flush(); err != nil {
-			m.fail(err)
+			m.life.fail(err)
 		}
 
 		// The applier must have ended before archiveRest runs.
-		m.core.stop()
+		m.life.core.stop()
 		m.archiving.archiveRest()
 		m.history.saveWriters()
 		if m.keyIndex != nil {
@@ -212,7 +232,7 @@ func (m *Member) shutdown(failed bool) {
 	m.disconnectPeers()
 	m.closeAudit(failed)
 	if err := m.close(); err != nil {
-		m.fail(err)
+		m.life.fail(err)
 	}
 	m.lg.Info("closed etcd server", zap.String("name", m.cfg.Name), zap.String("data-dir", m.cfg.DataDir))
 }
@@ -221,8 +241,8 @@ func (m *Member) shutdown(failed bool) {
 // goroutines. It waits for them without a timeout. The files must be closed because the program
 // that embeds the member may continue, and an open engine would retry its writes for ever.
 func (m *Member) closeLate() {
-	m.background.stop()
-	m.core.stop()
+	m.life.background.stop()
+	m.life.core.stop()
 	if err := m.close(); err != nil {
 		m.lg.Warn("could not close the files of a member that has failed", zap.String("data-dir", m.cfg.DataDir),
 			zap.Error(err))
@@ -232,15 +252,10 @@ func (m *Member) closeLate() {
 // disconnectPeers closes all connections with other members, and the engines of snapshots that were
 // received but not installed.
 func (m *Member) disconnectPeers() {
-	if m.network != nil {
-		m.network.transport.Stop()
-	}
+	m.peering.stopTransport()
 	m.frontend.shutdownPeers()
-	if m.network != nil {
-		if err := m.network.receiver.Stop(); err != nil {
-			m.lg.Warn("could not close a snapshot that was received", zap.Error(err))
-		}
-		m.network.CloseIdleConnections()
+	if err := m.peering.close(); err != nil {
+		m.lg.Warn("could not close a snapshot that was received", zap.Error(err))
 	}
 }
 
@@ -251,20 +266,9 @@ func (m *Member) close() error {
 	if m.log != nil { // otherwise consensus has closed it
 		errs = append(errs, m.log.Close())
 	}
-
-	if m.defragmenter != nil {
-		m.defragmenter.Stop()
+	if m.storage != nil {
+		errs = append(errs, m.storage.close())
 	}
-	if m.state != nil {
-		m.state.Close()
-	}
-	if m.eng != nil {
-		errs = append(errs, m.eng.Close())
-	}
-	if err := errors.Join(errs...); err == nil && m.defragmenter != nil {
-		m.defragmenter.Wait() // a running compaction ends because the engine is closed
-	}
-
 	if m.archiving != nil {
 		errs = append(errs, m.archiving.close())
 	}
@@ -276,10 +280,10 @@ func (m *Member) close() error {
 
 // abortOpen closes everything that Open had opened before it failed.
 func (m *Member) abortOpen() error {
-	m.background.stop()
-	m.core.stop()
-	if m.network != nil {
-		m.network.transport.Stop()
+	m.life.background.stop()
+	m.life.core.stop()
+	if m.peering != nil {
+		m.peering.stopTransport()
 	}
 	m.closeAudit(true)
 	return errors.Join(m.frontend.close(), m.close())

@@ -13,20 +13,15 @@ import (
 	"math"
 	"net"
 	"os"
-	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
 
-	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/config"
-	"github.com/dolmen-io/dolmen/internal/config/limit"
-	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/console/host"
 	"github.com/dolmen-io/dolmen/internal/datadir"
-	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/engines"
 	"github.com/dolmen-io/dolmen/internal/machine"
 	"github.com/dolmen-io/dolmen/internal/member"
@@ -34,77 +29,48 @@ import (
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/server/metrics"
 	"github.com/dolmen-io/dolmen/internal/server/start"
-	"github.com/dolmen-io/dolmen/internal/snapshots"
-	"github.com/dolmen-io/dolmen/internal/watch"
 )
 
-// Member is a running member.
+// Member is a running member. Open sets its fields in the order in which they stand here, and each
+// part is built from earlier ones. Only log changes afterwards.
 type Member struct {
-	*lifecycle
-	settings
-	storageParts
-	peering
-	serving
+	lg       *zap.Logger
+	metrics  *metrics.Recorder
+	life     *lifecycle
+	settings *settings
+	users    *users
+	frontend *frontend
 
-	id       start.Identity
-	origin   origin
-	monitors monitors
+	// cfg is the configuration of the start, with the bound ports and the memory budget in use.
+	cfg *config.Config
 
-	cons     *consensus.Node
-	requests *requests
-	applier  *member.Applier
-	lessor   *member.Lessor
-	disks    *member.DiskMonitor
+	disk    disk
+	storage *storageParts
+	log     consensus.Log // the raft log; nil once consensus runs, which then closes it
+	id      start.Identity
+	origin  origin
+
+	shared    *sharedSettings
+	archiving *archiving
+	peering   *peering
 
 	// unappliedLeases is written by consensus and read by the lessor.
 	unappliedLeases member.UnappliedLeases
 
-	metrics *metrics.Recorder
-	history *revisionHistory
-}
+	cons     *consensus.Node
+	flusher  *member.Flusher
+	disks    *member.DiskMonitor
+	requests *requests
+	serving  *serving
+	history  *revisionHistory
+	lessor   *member.Lessor
+	applier  *member.Applier
 
-// settings are the configuration of a member.
-type settings struct {
-	cfg *config.Config
+	// keyIndex writes the next key-index file. It is nil with the memory engine, which needs no
+	// such file.
+	keyIndex *member.KeyIndexWriter
 
-	// live has the settings that Reload changes.
-	live *live.Current
-
-	// reloaded is the configuration of the last Reload, or of the start. Only Reload uses it, and
-	// its calls do not overlap.
-	reloaded config.Config
-
-	// requestTimeout is the timeout of a request.
-	requestTimeout time.Duration
-
-	memory machine.Budget
-}
-
-// peering has the connections of a member with others.
-type peering struct {
-	peers      member.Peers
-	peerClient *peers.Client
-	network    *network // nil in tests that have other peers
-	resolver   config.SRVResolver
-
-	// lastJoinRequest is the time of the last join request from another machine, in Unix
-	// nanoseconds. The join handler writes it, and mayVote reads it.
-	lastJoinRequest atomic.Int64
-}
-
-// serving has the parts of a member that serve clients.
-type serving struct {
-	frontend       *frontend
-	hub            *watch.Hub
-	users          *users
-	operator       *member.Operator
-	forwarder      *member.Forwarder
-	responseBudget *request.Budget
-	clients        *limit.Clients
-	leaseOwners    *etcdapi.LeaseOwners
-	backups        *snapshots.Backup
-	archiving      *archiving
-	shared         *sharedSettings
+	monitors monitors
 }
 
 // Open starts a member: it opens the data, binds the listeners and starts the goroutines. It
@@ -148,26 +114,15 @@ type environment struct {
 // openWith is Open in a given environment. It opens the parts one after the other, and closes them
 // all if one fails.
 func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, in environment) (*Member, error) {
-	m := &Member{
-		settings:  settings{cfg: cfg, reloaded: *cfg, requestTimeout: member.RequestTimeout(cfg.ElectionTimeout)},
-		metrics:   metrics.NewRecorder(),
-		peering:   peering{peers: in.peers, resolver: in.resolver},
-		lifecycle: newLifecycle(lg),
-	}
-
 	if cfg.Console != config.ConsoleOff && in.newConsole == nil {
 		return nil, errNoConsole
 	}
 
-	settings, err := cfg.LiveSettings()
-	if err != nil {
+	m := &Member{lg: lg, metrics: metrics.NewRecorder(), life: newLifecycle(lg)}
+	var err error
+	if m.settings, err = newSettings(cfg, in.memory); err != nil {
 		return nil, err
 	}
-	if err := checkBackupTarget(&settings.Backup); err != nil {
-		return nil, err
-	}
-	m.live = live.New(settings)
-
 	if m.users, err = newUsers(cfg, lg); err != nil {
 		return nil, err
 	}
@@ -177,10 +132,8 @@ func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, in enviro
 		return nil, asStartError(PartListeners, err)
 	}
 	m.frontend, m.cfg = front, front.WithBoundPorts(cfg)
-
-	m.memory = machine.DivideMemory(cfg.MemoryBudget, in.memory)
-	m.cfg.MemoryBudget = m.memory.Total
-	logMemory(lg, m.memory, in.memory)
+	m.cfg.MemoryBudget = m.settings.memory.Total
+	logMemory(lg, m.settings.memory, in.memory)
 
 	if err := m.openParts(ctx, in); err != nil {
 		return nil, errors.Join(asDataError(err), m.abortOpen())
@@ -212,22 +165,25 @@ func (m *Member) openParts(ctx context.Context, in environment) (err error) {
 		return asStartError(PartCertificates, err)
 	}
 
-	eng, err := m.disk.OpenEngine(m.fail)
+	m.storage, err = openStorage(storageConfig{
+		lg:       m.lg,
+		cfg:      m.cfg,
+		settings: m.settings,
+		disk:     m.disk,
+		metrics:  m.metrics,
+		fatal:    m.life.fail,
+	})
 	if err != nil {
 		return asStartError(PartData, err)
 	}
-	m.eng = engine.NewSwappable(eng, &m.metrics.Engine)
-	if m.state, err = m.openState(); err != nil {
-		return asStartError(PartData, err)
-	}
 
-	applied := m.state.Applied()
+	applied := m.storage.state.Applied()
 	// Read the time of the log's last write now, because bootstrap changes it.
 	logTime := datadir.ReadLogTime(m.disk.FileSystem(), datadir.WALDir(m.cfg.DataDir, m.cfg.WALDir), time.Now())
 
-	client := peers.NewClient(m.lg, m.requestTimeout, m.frontend.PeerDialer)
+	client := peers.NewClient(m.lg, m.settings.requestTimeout, m.frontend.PeerDialer)
 	defer client.CloseIdleConnections()
-	from, origin, err := m.bootstrap(ctx, client, applied)
+	from, origin, err := m.bootstrap(ctx, client, in.resolver, applied)
 	m.log = from.Consensus.Log // close needs it also after an error
 	if err != nil {
 		return err
@@ -235,17 +191,12 @@ func (m *Member) openParts(ctx context.Context, in environment) (err error) {
 	m.id, m.origin = from.Identity, origin
 
 	m.shared = newSharedSettings(m)
-	m.archiving = newArchiving(m, from.Consensus.Entries, logTime, applied.Index)
-	m.peerClient = client.InCluster(m.id.Cluster, func(string, string) {})
-	if m.peers == nil { // not a test that replaces the network
-		removed, err := start.CommittedRemovals(m.eng, m.cfg.MaxLearners, m.id.Member, from.Consensus)
-		if err != nil {
-			return err
-		}
-		if err := m.openNetwork(client, from.InitialMembers, removed); err != nil {
-			return err
-		}
-		from.Consensus.Transport = m.network.transport
+	m.archiving = newArchiving(m, from.Consensus.Entries, logTime, applied.Index, in.peers == nil)
+	if m.peering, err = m.openPeering(in, client, from); err != nil {
+		return err
+	}
+	if m.peering.network != nil {
+		from.Consensus.Transport = m.peering.network.transport
 	}
 
 	if in.wrapLog != nil {
@@ -259,8 +210,8 @@ func (m *Member) openParts(ctx context.Context, in environment) (err error) {
 	if err := m.buildParts(); err != nil {
 		return err
 	}
-	if m.network != nil {
-		if err := m.network.openSnapshots(); err != nil {
+	if m.peering.network != nil {
+		if err := m.peering.network.openSnapshots(); err != nil {
 			return err
 		}
 	}
@@ -275,7 +226,7 @@ func (m *Member) openConsensus(c consensus.Config) (err error) {
 	c.ElectionTicks = m.cfg.ElectionTicks()
 	c.HeartbeatTicks = 1
 	c.PreVote = m.cfg.PreVote
-	c.MaxRetainedBytes = uint64(m.memory.Backlog())
+	c.MaxRetainedBytes = uint64(m.settings.memory.Backlog())
 	c.QueuedProposals = int(min(m.cfg.MaxQueuedRequests, math.MaxInt32))
 	c.Logger, c.Now, c.NewTimer = m.lg, time.Now, machine.NewExactTimer
 	c.OnLeaderAppend = m.unappliedLeases.Record
@@ -286,14 +237,7 @@ func (m *Member) openConsensus(c consensus.Config) (err error) {
 // buildParts creates the parts that use storage and consensus. It starts no goroutines; startParts
 // does.
 func (m *Member) buildParts() (err error) {
-	m.responseBudget = request.NewBudget(m.memory.Responses)
-	m.hub = watch.New(m.state, watch.Options{
-		QueueBytes:       int(m.cfg.WatchQueueBytes),
-		ProgressInterval: m.cfg.WatchProgressNotifyInterval,
-		Budget:           m.responseBudget,
-	})
-
-	m.flusher = member.NewFlusher(m.lg, m.eng, m.archiving.cutLog, member.FlushPolicy{
+	m.flusher = member.NewFlusher(m.lg, m.storage.eng, m.archiving.cutLog, member.FlushPolicy{
 		Entries:        m.cfg.SnapshotCount,
 		Bytes:          flushThreshold(m.disk),
 		CatchUpEntries: m.cfg.SnapshotCatchUpEntries,
@@ -301,42 +245,39 @@ func (m *Member) buildParts() (err error) {
 	})
 	m.disks = m.newDiskMonitor()
 
-	m.backups = snapshots.NewBackup(m.snapshotSource(), m.stopping)
-	m.clients = &limit.Clients{}
-	m.leaseOwners = etcdapi.NewLeaseOwners(m.state, m.requestTimeout)
-
 	m.requests = newRequests(member.Config{
 		Logger:          m.lg,
-		Live:            m.live,
+		Live:            m.settings.live,
 		ClusterID:       m.id.Cluster,
 		MemberID:        m.id.Member,
-		State:           m.state,
+		State:           m.storage.state,
 		Consensus:       m.cons,
-		Peers:           m.peers,
+		Peers:           m.peering.peers,
 		Disks:           m.disks,
-		RequestTimeout:  m.requestTimeout,
+		RequestTimeout:  m.settings.requestTimeout,
 		ElectionTimeout: m.cfg.ElectionTimeout,
 	}, m.metrics)
 	shared := m.requests.config
-	m.forwarder = m.newForwarder(shared)
-	m.defragmenter = member.NewDefragmenter(m.lg, m.eng)
+
+	m.serving = newServing(servingConfig{
+		cfg:          m.cfg,
+		settings:     m.settings,
+		storage:      m.storage,
+		peering:      m.peering,
+		requests:     m.requests,
+		snapshots:    m.snapshotSource(),
+		otherMembers: m.otherMembers,
+		stopping:     m.life.stopping,
+	})
 	m.history = newRevisionHistory(m)
 
-	m.operator = &member.Operator{
-		Config:            shared,
-		Role:              m.requests.role,
-		Proposer:          m.requests.proposer,
-		Reader:            m.requests.reader,
-		HeartbeatInterval: m.cfg.HeartbeatInterval,
-		Defragmenter:      m.defragmenter,
-	}
 	m.lessor = member.NewLessor(member.LessorConfig{
 		Config:        shared,
 		Role:          m.requests.role,
 		Proposer:      m.requests.proposer,
 		Reader:        m.requests.reader,
 		CheckInterval: m.cfg.LeaseCheckInterval,
-		Stopping:      m.stopping,
+		Stopping:      m.life.stopping,
 		OnRenewed:     m.metrics.Leases.Renewed,
 		OnExpired:     m.metrics.Leases.Expired,
 		Unapplied:     &m.unappliedLeases,
@@ -344,7 +285,8 @@ func (m *Member) buildParts() (err error) {
 	m.applier = m.newApplier(shared)
 
 	if !engines.IsInMemory(m.cfg.StorageEngine) {
-		m.keyIndex = member.NewKeyIndexWriter(m.applier, m.disk.FileSystem(), m.disk.IndexFile, m.keyIndexRevision)
+		m.keyIndex = member.NewKeyIndexWriter(m.applier, m.disk.FileSystem(), m.disk.IndexFile,
+			m.storage.keyIndexRevision)
 	}
 
 	m.monitors, err = m.newMonitors()
@@ -355,88 +297,87 @@ func (m *Member) buildParts() (err error) {
 // and serves clients as soon as it is ready.
 func (m *Member) startParts() {
 	m.log = nil // consensus closes it
-	m.started.Store(true)
-	if m.network != nil {
-		m.startPart(&m.background, "removal", m.network.watchRemoval)
-		m.startPart(&m.background, "snapshots for members", m.network.sender.Run)
-		m.startPart(&m.background, "snapshots of members", m.network.receiver.Run)
-		m.startPart(&m.background, "forwarding", m.forwarder.Run)
-		m.startPart(&m.background, "clocks", m.compareClocks)
-		m.startPart(&m.background, "settings of the members", m.shared.run)
-		successors := &member.SuccessorFinder{Config: m.operator.Config, AwaitCaughtUp: m.peerClient.AwaitCaughtUp}
-		m.startPart(&m.background, "successors", successors.Run)
+	m.life.started.Store(true)
+	if m.peering.network != nil {
+		m.life.startBackground("removal", m.peering.network.watchRemoval)
+		m.life.startBackground("snapshots for members", m.peering.network.sender.Run)
+		m.life.startBackground("snapshots of members", m.peering.network.receiver.Run)
+		m.life.startBackground("forwarding", m.serving.forwarder.Run)
+		m.life.startBackground("clocks", m.compareClocks)
+		m.life.startBackground("settings of the members", m.shared.run)
+		successors := &member.SuccessorFinder{Config: m.requests.config, AwaitCaughtUp: m.peering.client.AwaitCaughtUp}
+		m.life.startBackground("successors", successors.Run)
 	}
 
-	m.startPart(&m.core, "consensus", m.cons.Run)
-	m.startPart(&m.core, "applier", func(context.Context) error { return m.applier.Run() })
+	m.life.startCore("consensus", m.cons.Run)
+	m.life.startCore("applier", func(context.Context) error { return m.applier.Run() })
 
-	m.startPart(&m.background, "watch", m.hub.Run)
-	m.startPart(&m.background, "slow readers", m.endSlowResponses)
-	m.startPart(&m.background, "flush", m.flusher.Run)
-	m.startPart(&m.background, "late requests", m.requests.runTimeouts)
-	m.startPart(&m.background, "reads that wait", m.requests.reader.Run)
+	m.life.startBackground("watch", m.serving.hub.Run)
+	m.life.startBackground("slow readers", m.endSlowResponses)
+	m.life.startBackground("flush", m.flusher.Run)
+	m.life.startBackground("late requests", m.requests.runTimeouts)
+	m.life.startBackground("reads that wait", m.requests.reader.Run)
 	if m.keyIndex != nil {
-		m.startPart(&m.background, "key index", m.keyIndex.Run)
+		m.life.startBackground("key index", m.keyIndex.Run)
 	}
-	m.startPart(&m.background, "cold values", member.NewEvictor(m.state).Run)
-	m.startPart(&m.background, "snapshots for clients", m.backups.Run)
-	m.startPart(&m.background, "settings of the backup", m.archiving.run)
-	m.startPart(&m.background, "leases", m.lessor.Run)
+	m.life.startBackground("cold values", member.NewEvictor(m.storage.state).Run)
+	m.life.startBackground("snapshots for clients", m.serving.backups.Run)
+	m.life.startBackground("settings of the backup", m.archiving.run)
+	m.life.startBackground("leases", m.lessor.Run)
 
 	if m.origin.firstRun != nil {
-		m.startPart(&m.background, "first run", m.origin.firstRun.Run)
+		m.life.startBackground("first run", m.origin.firstRun.Run)
 	}
-	m.startPart(&m.background, "publish", m.publishAttributes)
+	m.life.startBackground("publish", m.publishAttributes)
 	if m.cfg.ReplaceAfter > 0 {
 		r := &member.Replacer{
-			Operator:      m.operator,
+			Operator:      m.serving.operator,
 			After:         m.cfg.ReplaceAfter,
-			NeedsSnapshot: m.network.sender.NeedsSnapshot,
+			NeedsSnapshot: m.peering.network.sender.NeedsSnapshot,
 		}
-		m.startPart(&m.background, "replacement", r.Run)
+		m.life.startBackground("replacement", r.Run)
 	}
 	if len(m.cfg.Join) > 0 {
-		m.startPart(&m.background, "calls to absent machines", m.callAbsent)
+		m.life.startBackground("calls to absent machines", m.callAbsent)
 	}
 	if m.origin.candidate.Joins {
-		m.startPart(&m.background, "promotion", m.requestVote)
+		m.life.startBackground("promotion", m.requestVote)
 	}
 
-	m.startPart(&m.background, "revoked certificates", m.frontend.closeDistrusted)
-	m.startPart(&m.background, "revoked watches", m.frontend.endRevokedWatches)
-	m.startPart(&m.background, "tokens", m.users.maintainTokens)
-	m.startPart(&m.background, "compaction hash", m.applier.RunHasher)
-	m.startPart(&m.background, "auto compaction", func(ctx context.Context) error {
+	m.life.startBackground("revoked certificates", m.frontend.closeDistrusted)
+	m.life.startBackground("revoked watches", m.frontend.endRevokedWatches)
+	m.life.startBackground("tokens", m.users.maintainTokens)
+	m.life.startBackground("compaction hash", m.applier.RunHasher)
+	m.life.startBackground("auto compaction", func(ctx context.Context) error {
 		c := member.AutoCompactor{Config: m.requests.config, Role: m.requests.role, Proposer: m.requests.proposer}
 		return c.Run(ctx, m.cfg)
 	})
-	m.startPart(&m.background, "corruption checks", m.checkData)
-	m.startPart(&m.background, "quota", m.requests.quota.Run)
-	m.startPart(&m.background, "free space", m.disks.Run)
-	m.startPart(&m.background, "reports of free space", m.disks.RunReports)
-	m.startPart(&m.background, "health", m.monitors.health.run)
-	m.startPart(&m.background, "versions", m.monitors.versions.Run)
-	m.startPart(&m.background, "times of revisions", m.history.run)
+	m.life.startBackground("corruption checks", m.checkData)
+	m.life.startBackground("quota", m.requests.quota.Run)
+	m.life.startBackground("free space", m.disks.Run)
+	m.life.startBackground("reports of free space", m.disks.RunReports)
+	m.life.startBackground("health", m.monitors.health.run)
+	m.life.startBackground("versions", m.monitors.versions.Run)
+	m.life.startBackground("times of revisions", m.history.run)
 
 	m.frontend.serveClients(m)
-	go m.supervise()
+	go m.life.supervise(m.shutdown)
 }
 
-// supervise waits until a part fails or Stop is called, and then shuts the member down.
-func (m *Member) supervise() {
-	defer close(m.done)
-	select {
-	case m.err = <-m.failure:
-		m.lg.Error("a part of the member has failed; stopping", zap.Error(m.err))
-		m.shutdown(true)
-	case <-m.stopping:
-		m.shutdown(false)
-		select {
-		case m.err = <-m.failure: // it occurred during the shutdown
-		default:
-		}
-	}
-}
+// Ready is closed when the member serves clients.
+func (m *Member) Ready() <-chan struct{} { return m.life.ready }
+
+// Done is closed when the member has stopped, whatever the reason.
+func (m *Member) Done() <-chan struct{} { return m.life.done }
+
+// Err returns the error that stopped the member or that occurred while it stopped, nil if there was
+// none. It must not be called before Done is closed.
+func (m *Member) Err() error { return m.life.err }
+
+// Stop stops the member: it refuses new requests, waits for those in flight, stops the parts, and
+// makes all data durable. If ctx ends first, Stop returns its error and the member continues to
+// stop.
+func (m *Member) Stop(ctx context.Context) error { return m.life.stop(ctx) }
 
 // ClientURLs returns the URLs on which clients are served. A port 0 is replaced by the bound one.
 func (m *Member) ClientURLs() []string { return m.frontend.ClientURLs() }
@@ -448,10 +389,10 @@ func (m *Member) Registry() prometheus.Gatherer { return m.frontend.registry }
 // the member.
 func (m *Member) Status() request.MemberStatus {
 	st := m.cons.Status()
-	v := m.state.AcquireView()
+	v := m.storage.state.AcquireView()
 	defer v.Release()
 
-	total, inUse := m.databaseSizes()
+	total, inUse := m.storage.databaseSizes()
 	down := v.Members.Downgrade()
 	return request.MemberStatus{
 		Version:          serverVersion,

@@ -238,7 +238,7 @@ func TestDeadlines(t *testing.T) {
 		start := time.Now()
 		_, err = m.requests.proposer.Propose(t.Context(), put("k", "v"))
 		require.ErrorIs(t, err, context.DeadlineExceeded, "without a leader")
-		require.InDelta(t, m.requestTimeout, time.Since(start), float64(100*time.Millisecond))
+		require.InDelta(t, m.settings.requestTimeout, time.Since(start), float64(100*time.Millisecond))
 		_, err = m.requests.reader.Read(t.Context(), true)
 		require.ErrorIs(t, err, request.ErrTimeout)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
@@ -254,7 +254,7 @@ func TestDeadlines(t *testing.T) {
 		start = time.Now()
 		_, err = m.requests.proposer.Propose(t.Context(), put("k", "v"))
 		require.ErrorIs(t, err, request.ErrTimeout, "with a leader")
-		require.InDelta(t, m.requestTimeout, time.Since(start), float64(100*time.Millisecond))
+		require.InDelta(t, m.settings.requestTimeout, time.Since(start), float64(100*time.Millisecond))
 		ctx, cancel = context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		_, err = m.requests.proposer.Propose(ctx, put("k", "v"))
@@ -290,7 +290,7 @@ func TestCompactionGoesOn(t *testing.T) {
 	go func() { waiting <- m.requests.reader.AwaitCompaction(context.Background(), 90) }()
 	stop(t, m)
 	require.ErrorIs(t, <-waiting, consensus.ErrStopped)
-	require.Less(t, m.state.FinishedCompaction(), int64(90))
+	require.Less(t, m.storage.state.FinishedCompaction(), int64(90))
 
 	cfg.CompactionBatchLimit, cfg.CompactionSleepInterval = 0, 0
 	core, lines := observer.New(zapcore.InfoLevel)

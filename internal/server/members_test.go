@@ -131,9 +131,9 @@ var errKilled = errors.New("killed")
 // kill ends a member without notifying other members and without writing anything. Afterwards all
 // its files and connections are closed.
 func kill(m *Member) {
-	m.fail(errKilled)
+	m.life.fail(errKilled)
 	<-m.Done()
-	m.lateClose.Wait()
+	m.life.lateClose.Wait()
 }
 
 // crash kills a member, which can be opened again.
@@ -205,7 +205,7 @@ func (f *fleet) requireEqual() {
 		sums := map[uint32]bool{}
 		revisions := map[int64]bool{}
 		f.running(func(_ int, m *Member) {
-			v := m.state.AcquireView()
+			v := m.storage.state.AcquireView()
 			defer v.Release()
 			h, err := v.HashKV(0)
 			require.NoError(f.t, err)
@@ -286,7 +286,8 @@ func (f *fleet) add(engineName string, kind membership.ChangeKind) (i int) {
 		kind == membership.AddLearnerNode, &now)
 	require.Eventually(f.t, func() bool { return f.members[0].clusterVersion() != "" }, fleetPatience, time.Millisecond,
 		"nobody joins before")
-	_, err := f.members[0].operator.Reconfigure(f.t.Context(), membership.Change{Kind: kind, ID: m.ID, Member: m})
+	_, err := f.members[0].serving.operator.Reconfigure(f.t.Context(),
+		membership.Change{Kind: kind, ID: m.ID, Member: m})
 	require.NoError(f.t, err)
 	f.open(i)
 	return i
@@ -305,7 +306,7 @@ func TestAddAndRemoveMembers(t *testing.T) {
 
 	// A removed member stops by itself.
 	gone := f.members[at]
-	_, err := f.members[0].operator.Reconfigure(t.Context(),
+	_, err := f.members[0].serving.operator.Reconfigure(t.Context(),
 		membership.Change{Kind: membership.RemoveNode, ID: gone.id.Member})
 	require.NoError(t, err)
 	<-gone.Done()
@@ -334,7 +335,7 @@ func TestJoinRefused(t *testing.T) {
 	fails("says that the cluster has 1 members, --initial-cluster has 2")
 	now := time.Now()
 	m := membership.NewMember("", []string{"http://127.0.0.1:1"}, "x", true, &now)
-	_, err := f.members[0].operator.Reconfigure(t.Context(),
+	_, err := f.members[0].serving.operator.Reconfigure(t.Context(),
 		membership.Change{Kind: membership.AddLearnerNode, ID: m.ID, Member: m})
 	require.NoError(t, err)
 	fails("unmatched member while checking PeerURLs")
@@ -352,7 +353,7 @@ func TestLearner(t *testing.T) {
 	require.True(t, f.members[at].requests.role.IsLearner())
 	f.put(0, "k", "v")
 	leader := f.leader()
-	via := f.members[(leader+1)%3].operator
+	via := f.members[(leader+1)%3].serving.operator
 	require.Eventually(t, func() bool {
 		members, err := via.PromoteByLeader(t.Context(), f.members[at].id.Member, auth.ForwardedCaller{})
 		return err == nil && len(members) == 4
@@ -374,7 +375,7 @@ func TestLeaderRemovesItself(t *testing.T) {
 		f := newFleet(t, config.EngineMemory, n)
 		f.put(0, "k", "v")
 		m := f.members[f.leader()]
-		members, err := m.operator.Reconfigure(t.Context(),
+		members, err := m.serving.operator.Reconfigure(t.Context(),
 			membership.Change{Kind: membership.RemoveNode, ID: m.id.Member})
 		require.NoError(t, err, "%d members", n)
 		require.Len(t, members, n-1)
@@ -405,7 +406,7 @@ func TestSnapshotForALaggingMember(t *testing.T) {
 			f.require("k49", "399")
 			f.requireEqual()
 			require.Equal(t, 1, f.lines[at].FilterMessage("applied snapshot").Len())
-			require.Equal(t, []string{"k"}, f.members[at].state.Leases().AttachedKeys(7))
+			require.Equal(t, []string{"k"}, f.members[at].storage.state.Leases().AttachedKeys(7))
 
 			f.put(at, "after", "v")
 			f.crash(at)
@@ -448,7 +449,7 @@ func TestNoConnectionOutlivesAMember(t *testing.T) {
 	cfg.InitialCluster = f.cluster() + ",other=" + other.URL
 	m, err := Open(t.Context(), cfg, zap.NewNop())
 	require.NoError(t, err)
-	version, err := m.peers.ServerVersion(t.Context(), membership.Member{PeerURLs: []string{other.URL}})
+	version, err := m.peering.peers.ServerVersion(t.Context(), membership.Member{PeerURLs: []string{other.URL}})
 	require.NoError(t, err)
 	require.Equal(t, "3.7.0", version)
 	require.NotZero(t, count())
@@ -501,12 +502,12 @@ func TestLeaseOutlivesItsLeader(t *testing.T) {
 	f.requireEqual()
 	target := (old + 1) % 3
 	require.Eventually(t, func() bool { return f.members[old].lessor.IsPrimary() }, fleetPatience, time.Millisecond)
-	require.NoError(t, f.members[old].operator.MoveLeader(t.Context(), f.members[target].id.Member))
+	require.NoError(t, f.members[old].serving.operator.MoveLeader(t.Context(), f.members[target].id.Member))
 	require.Eventually(t, func() bool {
 		return !f.members[old].lessor.IsPrimary() && f.members[target].lessor.IsPrimary()
 	}, fleetPatience, time.Millisecond)
 	require.Eventually(t, func() bool {
-		_, known := f.members[old].state.Leases().Get(7)
+		_, known := f.members[old].storage.state.Leases().Get(7)
 		return !known
 	}, fleetPatience, 5*time.Millisecond)
 	require.GreaterOrEqual(t, time.Since(begun), 3*time.Second)

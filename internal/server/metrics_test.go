@@ -61,7 +61,7 @@ func TestEngineMetrics(t *testing.T) {
 		t.Run(test.engine, func(t *testing.T) {
 			m, err := openOn(t, quietConfig(t, test.engine), zap.NewNop(), directoryOf(t, quietConfig(t, test.engine)))
 			require.NoError(t, err)
-			require.NoError(t, m.eng.Flush())
+			require.NoError(t, m.storage.eng.Flush())
 			shown := map[string]float64{}
 			families, err := m.Registry().Gather()
 			require.NoError(t, err)
@@ -78,7 +78,7 @@ func TestEngineMetrics(t *testing.T) {
 				require.Positive(t, shown["flushes_total"])
 			}
 			stop(t, m)
-			require.Empty(t, m.eng.Metrics(), "it is closed")
+			require.Empty(t, m.storage.eng.Metrics(), "it is closed")
 		})
 	}
 }
@@ -93,7 +93,7 @@ func TestRevisionTimes(t *testing.T) {
 		require.NoError(t, err)
 		require.NotNil(t, res)
 		m.history.sample(t.Context(), 0)
-		v := m.state.AcquireView()
+		v := m.storage.state.AcquireView()
 		revision := v.KV.CurrentRevision()
 		v.Release()
 		written, err := m.history.TimeOf(revision)

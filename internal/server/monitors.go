@@ -19,13 +19,13 @@ func (m *Member) newMonitors() (monitors, error) {
 		installingSnapshot: m.applier.InstallingSnapshot,
 		checkLeftBehind:    m.checkLeftBehind,
 		setServing:         func(ok bool) { m.frontend.rpc.SetServing(ok) },
-		maxLateChecks:      int(m.requestTimeout / checkInterval),
+		maxLateChecks:      int(m.settings.requestTimeout / checkInterval),
 	}
 
 	clocks := newClocks(clocksConfig{
 		Logger:       m.lg,
 		OtherMembers: m.otherMembers,
-		Difference:   m.peerClient.ClockDifference,
+		Difference:   m.peering.client.ClockDifference,
 		Backup:       m.archiving.clock,
 		ReadTarget:   m.archiving.readTargetClock,
 		HasLeader:    m.requests.role.KnowsLeader,

@@ -56,10 +56,12 @@ type network struct {
 // openNetwork creates the network of the member with its transport, which connects to the other
 // members later, in updatePeers. It also removes the snapshots that an earlier run was receiving.
 // initialMembers and removed are fields of network.
-func (m *Member) openNetwork(client *peers.Client, initialMembers []membership.Member, removed []uint64) error {
+func (m *Member) openNetwork(
+	client *peers.Client, initialMembers []membership.Member, removed []uint64,
+) (*network, error) {
 	dir := filepath.Join(memberDirectory(m.cfg), datadir.ReceivedDir)
 	if err := errors.Join(os.RemoveAll(dir), files.OS().MkdirAll(dir, files.DirMode)); err != nil {
-		return fmt.Errorf("make a directory for snapshots of other members: %w", err)
+		return nil, fmt.Errorf("make a directory for snapshots of other members: %w", err)
 	}
 
 	n := &network{
@@ -80,12 +82,11 @@ func (m *Member) openNetwork(client *peers.Client, initialMembers []membership.M
 		Logger:      m.lg,
 	})
 	if err != nil {
-		return err
+		return nil, err
 	}
 
 	n.Client = client.InCluster(m.id.Cluster, n.transport.ReportClusterMismatch)
-	m.peerClient, m.network, m.peers = n.Client, n, n
-	return nil
+	return n, nil
 }
 
 // openSnapshots creates the sender and the receiver of snapshots, by which members that lag behind
@@ -108,12 +109,12 @@ func (n *network) openSnapshots() error {
 	n.receiver = snapshots.NewReceiver(snapshots.ReceiverConfig{
 		Logger:        n.m.lg,
 		MemberID:      n.m.id.Member,
-		State:         n.m.state,
-		Engine:        n.m.eng,
+		State:         n.m.storage.state,
+		Engine:        n.m.storage.eng,
 		Disk:          disk,
 		Consensus:     n.m.cons,
 		AdmitSnapshot: n.m.disks.AdmitSnapshot,
-		Fatal:         n.m.fail,
+		Fatal:         n.m.life.fail,
 	})
 	return nil
 }
@@ -132,8 +133,8 @@ func (n *network) checkRunsDolmen(ctx context.Context, m membership.Member) erro
 func (m *Member) snapshotSource() snapshots.Source {
 	return snapshots.Source{
 		Logger:   m.lg,
-		State:    m.state,
-		Engine:   m.eng,
+		State:    m.storage.state,
+		Engine:   m.storage.eng,
 		DataDir:  m.cfg.DataDir,
 		InMemory: engines.IsInMemory(m.cfg.StorageEngine),
 		CheckSpace: func() error {
@@ -203,7 +204,7 @@ func (n *network) watchRemoval(ctx context.Context) error {
 		zap.Stringer("local-member-id", types.ID(n.m.id.Member)),
 		zap.NamedError("told", report))
 	n.m.lg.Warn("data-dir used by this member must be removed", zap.String("data-dir", n.m.cfg.DataDir))
-	n.m.stopOnce.Do(func() { close(n.m.stopping) })
+	n.m.life.beginStop()
 	return nil
 }
 
@@ -246,7 +247,7 @@ func (m *Member) peerHandler(mux *httpapi.Mux, services *etcdapi.Services) http.
 	registerAudited(mux, services, peers.HandlerConfig{
 		ClusterID:         m.id.Cluster,
 		Logger:            m.lg,
-		IsRunning:         m.started.Load,
+		IsRunning:         m.life.started.Load,
 		Members:           m.knownMembers,
 		HashKV:            m.hashKV,
 		AwaitCommitted:    m.requests.reader.AwaitCommitted,
@@ -262,11 +263,11 @@ func (m *Member) peerHandler(mux *httpapi.Mux, services *etcdapi.Services) http.
 		ErrorText:         etcdapi.ErrorText,
 		Settings:          func() any { return m.shared.own() },
 		Join: func(ctx context.Context, isVerified bool, peerURL string) error {
-			if err := m.peerClient.CheckJoiner(ctx, isVerified, peerURL); err != nil {
+			if err := m.peering.client.CheckJoiner(ctx, isVerified, peerURL); err != nil {
 				return err
 			}
 
-			m.lastJoinRequest.Store(time.Now().UnixNano())
+			m.peering.lastJoinRequest.Store(time.Now().UnixNano())
 			// Check the limit before proposing. Machines ask every second, and each refusal would
 			// be in the raft log.
 			if countLearners(m.appliedMembers()) >= m.cfg.MaxLearners {
@@ -277,13 +278,13 @@ func (m *Member) peerHandler(mux *httpapi.Mux, services *etcdapi.Services) http.
 	})
 	m.registerForwarding(mux)
 
-	if m.network == nil {
+	if m.peering.network == nil {
 		return mux
 	}
-	raft := peers.WhenRunning(m.started.Load, m.limitSnapshots(m.network.transport.Handler()))
+	raft := peers.WhenRunning(m.life.started.Load, m.limitSnapshots(m.peering.network.transport.Handler()))
 	mux.Handle("/raft", raft)
 	mux.Handle("/raft/", raft)
-	return m.network.transport.CheckClusterID(mux)
+	return m.peering.network.transport.CheckClusterID(mux)
 }
 
 // limitSnapshots returns a handler that refuses a snapshot of another member if the disk is full,
@@ -305,7 +306,7 @@ func (m *Member) limitSnapshots(next http.Handler) http.Handler {
 // whether they have run before. known is false until this member has applied the log that it had at
 // the start.
 func (m *Member) knownMembers() (members []membership.Member, known bool) {
-	v := m.state.AcquireView()
+	v := m.storage.state.AcquireView()
 	defer v.Release()
 	members, known = m.origin.logged.Members(v)
 	return m.origin.firstRun.CompleteRuns(members), known
@@ -313,21 +314,21 @@ func (m *Member) knownMembers() (members []membership.Member, known bool) {
 
 // appliedMembers returns the members according to the log entries that this member has applied.
 func (m *Member) appliedMembers() []membership.Member {
-	v := m.state.AcquireView()
+	v := m.storage.state.AcquireView()
 	defer v.Release()
 	return v.Members.Members()
 }
 
 // wasRemoved reports whether this member has applied the removal of a member.
 func (m *Member) wasRemoved(id uint64) bool {
-	v := m.state.AcquireView()
+	v := m.storage.state.AcquireView()
 	defer v.Release()
 	return v.Members.Removed(id)
 }
 
 // hasUsers reports whether the cluster requires authentication.
 func (m *Member) hasUsers() bool {
-	v := m.state.AcquireView()
+	v := m.storage.state.AcquireView()
 	defer v.Release()
 	return v.Auth.Enabled()
 }
@@ -335,14 +336,15 @@ func (m *Member) hasUsers() bool {
 // callAbsent runs start.Starter.CallAbsent.
 func (m *Member) callAbsent(ctx context.Context) error {
 	// A separate client does not count the responses of other clusters as mismatches.
-	client := peers.NewClient(m.lg, m.requestTimeout, m.frontend.PeerDialer)
-	start.Starter{Config: m.cfg, Client: client, Resolver: m.resolver}.CallAbsent(ctx, m.id.Cluster, m.appliedMembers)
+	client := peers.NewClient(m.lg, m.settings.requestTimeout, m.frontend.PeerDialer)
+	starter := start.Starter{Config: m.cfg, Client: client, Resolver: m.peering.resolver}
+	starter.CallAbsent(ctx, m.id.Cluster, m.appliedMembers)
 	return nil
 }
 
 // hashKV returns the checksum of the history up to a revision, and the current revision.
 func (m *Member) hashKV(revision int64) (mvcc.Hash, int64, error) {
-	v := m.state.AcquireView()
+	v := m.storage.state.AcquireView()
 	defer v.Release()
 	h, err := v.HashKV(revision)
 	return h, v.KV.CurrentRevision(), err
@@ -351,7 +353,7 @@ func (m *Member) hashKV(revision int64) (mvcc.Hash, int64, error) {
 // renewForMember renews leases for another member, which has received the keep-alives of clients.
 // Only the leader can renew leases.
 func (m *Member) renewForMember(ctx context.Context, ids []int64) (ttls []int64, err error) {
-	ctx, cancel := context.WithTimeout(ctx, m.requestTimeout)
+	ctx, cancel := context.WithTimeout(ctx, m.settings.requestTimeout)
 	defer cancel()
 	return m.lessor.RenewLocally(ctx, ids)
 }
@@ -370,7 +372,7 @@ func (m *Member) isDowngrading(ctx context.Context) (bool, error) {
 // the member joins and serves no clients yet.
 func (m *Member) joinProgress() (j peers.JoinProgress, err error) {
 	j.Received, err = dirSize(filepath.Join(memberDirectory(m.cfg), datadir.ReceivedDir))
-	j.Applied = m.state.AppliedIndex()
+	j.Applied = m.storage.state.AppliedIndex()
 	return j, err
 }
 

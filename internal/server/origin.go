@@ -4,6 +4,8 @@ import (
 	"context"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/server/start"
@@ -35,17 +37,18 @@ type origin struct {
 //
 // from has the log as soon as it is open, also with an error. The caller must close it.
 func (m *Member) bootstrap(
-	ctx context.Context, client *peers.Client, applied state.Applied,
+	ctx context.Context, client *peers.Client, resolver config.SRVResolver, applied state.Applied,
 ) (from start.Result, o origin, err error) {
+	backup := func() *live.Backup { return &m.settings.live.Load().Backup }
 	starter := start.Starter{
 		Config:        m.cfg,
 		Logger:        m.lg,
 		Disk:          m.disk,
 		Client:        client,
-		Resolver:      m.resolver,
+		Resolver:      resolver,
 		PeerListeners: m.frontend.PeerListeners(),
-		HasBackup:     func(ctx context.Context) (bool, error) { return hasBackup(ctx, &m.live.Load().Backup) },
-		OpenBackup:    func() (archive.Target, error) { return openBackupTarget(&m.live.Load().Backup) },
+		HasBackup:     func(ctx context.Context) (bool, error) { return hasBackup(ctx, backup()) },
+		OpenBackup:    func() (archive.Target, error) { return openBackupTarget(backup()) },
 	}
 	if from, err = starter.OpenLog(ctx, applied); err != nil {
 		return start.Result{}, o, err
@@ -56,19 +59,19 @@ func (m *Member) bootstrap(
 	}
 
 	if from.Reopened {
-		v := m.state.AcquireView()
+		v := m.storage.state.AcquireView()
 		err := starter.CheckRestartFlags(from.Identity.Member, v.Members)
 		v.Release()
 		if err != nil {
 			return from, o, err
 		}
 	}
-	if err := starter.CheckAlone(ctx, m.eng, from); err != nil {
+	if err := starter.CheckAlone(ctx, m.storage.eng, from); err != nil {
 		return from, o, err
 	}
 
-	revision, _ := m.state.Revisions()
-	if o.forced, err = starter.ForceOnce(ctx, m.eng, revision, &from); err != nil {
+	revision, _ := m.storage.state.Revisions()
+	if o.forced, err = starter.ForceOnce(ctx, m.storage.eng, revision, &from); err != nil {
 		return from, o, err
 	}
 

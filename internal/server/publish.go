@@ -39,7 +39,7 @@ func (m *Member) publishAttributes(ctx context.Context) error {
 		}}
 	}
 	published := func() bool {
-		v := m.state.AcquireView()
+		v := m.storage.state.AcquireView()
 		defer v.Release()
 		self, ok := v.Members.Member(m.id.Member)
 		return ok && self.Name == m.cfg.Name && slices.Equal(self.ClientURLs, urls)
@@ -53,7 +53,7 @@ func (m *Member) publishAttributes(ctx context.Context) error {
 		return err
 	}
 
-	becomeReady := sync.OnceFunc(func() { close(m.ready) })
+	becomeReady := sync.OnceFunc(func() { close(m.life.ready) })
 	// The attributes are proposed even if the state already has them. After a restart, the log may
 	// have later entries with other attributes, which are not applied yet.
 	for {
@@ -74,7 +74,7 @@ func (m *Member) publishAttributes(ctx context.Context) error {
 
 	m.lg.Info("published local member to cluster through raft", zap.Stringer("local-member-id", types.ID(m.id.Member)),
 		zap.String("local-member-attributes", m.cfg.Name), zap.Strings("client-urls", urls),
-		zap.Duration("publish-timeout", m.requestTimeout))
+		zap.Duration("publish-timeout", m.settings.requestTimeout))
 	becomeReady()
 	return nil
 }
@@ -90,7 +90,7 @@ const membershipPoll = 10 * time.Millisecond
 // would never apply the entry of the proposal, and the proposal would get no answer.
 func (m *Member) awaitMembership(ctx context.Context) bool {
 	for {
-		v := m.state.AcquireView()
+		v := m.storage.state.AcquireView()
 		_, known := v.Members.Member(m.id.Member)
 		v.Release()
 		if known {
@@ -177,7 +177,7 @@ func (m *Member) requestVote(ctx context.Context) error {
 	ticker := time.NewTicker(voteInterval)
 	defer ticker.Stop()
 	for logged := ""; m.awaitMembership(ctx); {
-		v := m.state.AcquireView()
+		v := m.storage.state.AcquireView()
 		members := v.Members.Members()
 		self, _ := v.Members.Member(m.id.Member)
 		v.Release()
@@ -185,10 +185,10 @@ func (m *Member) requestVote(ctx context.Context) error {
 			return nil
 		}
 
-		if member.IsClosed(m.ready) && m.mayVote(members) {
+		if member.IsClosed(m.life.ready) && m.mayVote(members) {
 			// The leader trusts the name only if this member has a certificate. Without users, and
 			// if the leader runs etcd, it needs none.
-			_, err := m.operator.PromoteByLeader(ctx, m.id.Member, auth.ForwardedCaller{User: auth.RootUser})
+			_, err := m.serving.operator.PromoteByLeader(ctx, m.id.Member, auth.ForwardedCaller{User: auth.RootUser})
 			if err != nil && ctx.Err() == nil && err.Error() != logged {
 				logged = err.Error()
 				m.logRefusedVote(err, members)
@@ -223,13 +223,13 @@ func (m *Member) logRefusedVote(err error, members []membership.Member) {
 // that would make the number even waits for another machine to join.
 func (m *Member) mayVote(members []membership.Member) bool {
 	for _, other := range members {
-		if !other.IsLearner && m.peers.ActiveSince(other.ID).IsZero() {
+		if !other.IsLearner && m.peering.peers.ActiveSince(other.ID).IsZero() {
 			return false
 		}
 	}
 
 	learners := countLearners(members)
-	another := learners > 1 || time.Since(time.Unix(0, m.lastJoinRequest.Load())) < joinRequestAge
+	another := learners > 1 || time.Since(time.Unix(0, m.peering.lastJoinRequest.Load())) < joinRequestAge
 	return (len(members)-learners)%2 == 0 || another
 }
 

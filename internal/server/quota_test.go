@@ -40,7 +40,7 @@ func proposed(m *Member, req *pb.InternalRaftRequest) error {
 	return errors.Join(err, res.Err)
 }
 
-func alarms(m *Member) []alarm.Alarm { return m.state.Alarms().Alarms }
+func alarms(m *Member) []alarm.Alarm { return m.storage.state.Alarms().Alarms }
 
 func disarm(t *testing.T, m *Member) {
 	t.Helper()
@@ -79,7 +79,7 @@ func TestQuota(t *testing.T) {
 			own := []alarm.Alarm{{Member: m.id.Member, Type: alarm.NoSpace}}
 			require.Equal(t, own, alarms(m))
 			require.Len(t, lines.FilterMessage("message exceeded backend quota; raising alarm").All(), 1)
-			require.InDelta(t, 64<<10, m.state.QuotaBytes(), 10*1300, "no more is written than was on its way")
+			require.InDelta(t, 64<<10, m.storage.state.QuotaBytes(), 10*1300, "no more is written than was on its way")
 
 			refused := []*pb.InternalRaftRequest{
 				put("", ""), {LeaseGrant: &pb.LeaseGrantRequest{ID: 1, TTL: 100}},
@@ -105,7 +105,7 @@ func TestQuota(t *testing.T) {
 			require.NoError(t, admitted(m, &pb.InternalRaftRequest{Txn: &pb.TxnRequest{
 				Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: all}}},
 			}}))
-			current, _ := m.state.Revisions()
+			current, _ := m.storage.state.Revisions()
 			require.NoError(t,
 				admitted(m, &pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: current}}))
 			require.NoError(t, m.requests.reader.AwaitCompaction(t.Context(), current))
@@ -114,7 +114,7 @@ func TestQuota(t *testing.T) {
 			require.NoError(t, admitted(m, put("a", "")))
 			require.Empty(t, alarms(m))
 			st := m.Status()
-			require.Equal(t, m.state.QuotaBytes(), st.LiveBytes)
+			require.Equal(t, m.storage.state.QuotaBytes(), st.LiveBytes)
 			require.GreaterOrEqual(t, st.DiskBytes, st.LiveBytes)
 			require.EqualValues(t, 64<<10, st.QuotaBytes)
 			stop(t, m)
@@ -152,7 +152,7 @@ func TestQuotaAfterCrash(t *testing.T) {
 		require.ErrorIs(t, proposed(m, put("a", strings.Repeat("x", 9000))), state.ErrNoSpace)
 		require.Len(t, alarms(m), 1)
 		require.NoError(t, proposed(m, &pb.InternalRaftRequest{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("a")}}))
-		current, _ := m.state.Revisions()
+		current, _ := m.storage.state.Revisions()
 		require.NoError(t, proposed(m, &pb.InternalRaftRequest{Compaction: &pb.CompactionRequest{Revision: current}}))
 		require.NoError(t, m.requests.reader.AwaitCompaction(t.Context(), current))
 		disarm(t, m)

@@ -10,19 +10,16 @@ import (
 // Reload applies those settings of cfg that may change while the member runs, and ignores the
 // others. If it returns an error, it has changed nothing. Calls must not overlap.
 func (m *Member) Reload(cfg *config.Config) error {
-	settings, err := cfg.LiveSettings()
+	settings, err := checkedLiveSettings(cfg)
 	if err != nil {
-		return err
-	}
-	if err := checkBackupTarget(&settings.Backup); err != nil {
 		return err
 	}
 	if err := m.auditReload(cfg, settings.Audit); err != nil {
 		return err
 	}
 
-	m.reloaded = *cfg
-	m.live.Store(&settings)
+	m.settings.reloaded = *cfg
+	m.settings.live.Store(&settings)
 	m.shared.reload(cfg)
 	m.archiving.reload()
 	for _, store := range []*certs.Store{m.frontend.ClientTLS, m.frontend.PeerTLS} {

@@ -81,7 +81,7 @@ func TestReplacementEndsWithSnapshot(t *testing.T) {
 			&pb.InternalRaftRequest{Alarm: &pb.AlarmRequest{Action: action, Alarm: pb.AlarmType_CORRUPT}}))
 	}
 	healthy := f.members[(at+2)%3].id.Member
-	require.Eventually(t, func() bool { return leader.operator.Connected(healthy).Stable }, fleetPatience,
+	require.Eventually(t, func() bool { return leader.serving.operator.Connected(healthy).Stable }, fleetPatience,
 		10*time.Millisecond)
 	setAlarm(pb.AlarmRequest_ACTIVATE)
 	before := leader.appliedMembers()
@@ -136,14 +136,14 @@ func TestLeaseOfReplacedLeader(t *testing.T) {
 			return membership.Healthy
 		})
 	require.NoError(t, err)
-	_, err = f.members[at].operator.Reconfigure(t.Context(), begin)
+	_, err = f.members[at].serving.operator.Reconfigure(t.Context(), begin)
 	require.NoError(t, err)
 	// raft ignores a transfer to a member that has not applied the change yet, and MoveLeader then
 	// waits until its context ends.
 	require.Eventually(t, func() bool {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		return f.members[at].operator.MoveLeader(ctx, next) == nil
+		return f.members[at].serving.operator.MoveLeader(ctx, next) == nil
 	}, time.Minute, time.Millisecond)
 	require.Equal(t, (at+1)%3, f.leader())
 	grant(t, f.members[at], 7, 60)
@@ -174,7 +174,7 @@ func TestPlaceStaysFreeForAnotherAddress(t *testing.T) {
 
 	m, learner := awaitLearner()
 	removed := time.Now()
-	_, err := m.operator.Reconfigure(t.Context(), membership.Change{Kind: membership.RemoveNode, ID: learner})
+	_, err := m.serving.operator.Reconfigure(t.Context(), membership.Change{Kind: membership.RemoveNode, ID: learner})
 	require.NoError(t, err)
 	awaitLearner()
 	require.GreaterOrEqual(t, time.Since(removed), vacancy)

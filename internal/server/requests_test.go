@@ -59,17 +59,21 @@ func TestTryPropose(t *testing.T) {
 	require.LessOrEqual(t, s.Queue+s.Fsync+s.Raft+s.Apply, took)
 	require.Positive(t, m.requests.proposer.WriteStages(0, begun).Raft, "a request that is not decided")
 	require.EqualValues(t, 2, got.result.Revision)
-	require.ErrorIs(t, write(m.live.Load().MaxRequestBytes), request.ErrTooLarge)
+	require.ErrorIs(t, write(m.settings.live.Load().MaxRequestBytes), request.ErrTooLarge)
 	d.left.Store(0)
 	awaitRefusal(t, m, true)
 	require.ErrorIs(t, write(1), request.ErrWouldBlock, "the disk is nearly full")
 	d.left.Store(reserve)
 	awaitRefusal(t, m, false)
-	settings := *m.live.Load()
+	settings := *m.settings.live.Load()
 	settings.QuotaBytes = room
-	m.live.Store(&settings)
+	m.settings.live.Store(&settings)
 	require.ErrorIs(t, write(1), request.ErrWouldBlock, "it might be the one that finds no room")
-	m.live.Store(&live.Settings{MaxRequestBytes: settings.MaxRequestBytes, QuotaBytes: -1, Audit: settings.Audit})
+	m.settings.live.Store(&live.Settings{
+		MaxRequestBytes: settings.MaxRequestBytes,
+		QuotaBytes:      -1,
+		Audit:           settings.Audit,
+	})
 	stop(t, m)
 	require.Error(t, write(1), "stopped")
 	require.Empty(t, ended)

@@ -41,7 +41,7 @@ func saved(t *testing.T) string {
 // backupOf returns the database file that a client gets from a member.
 func backupOf(t *testing.T, m *Member) []byte {
 	t.Helper()
-	s, err := snapshots.NewBackup(m.snapshotSource(), m.stopping).Snapshot(t.Context())
+	s, err := snapshots.NewBackup(m.snapshotSource(), m.life.stopping).Snapshot(t.Context())
 	require.NoError(t, err)
 	b := make([]byte, s.Size)
 	_, err = io.ReadFull(s, b)

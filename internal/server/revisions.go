@@ -54,7 +54,7 @@ func newRevisionHistory(m *Member) *revisionHistory {
 		m.lg.Warn("this member does not know which users wrote earlier revisions", zap.Error(err))
 	}
 
-	v := m.state.AcquireView()
+	v := m.storage.state.AcquireView()
 	defer v.Release()
 
 	// Remove the writers of revisions that the state does not have yet. The member records them
@@ -177,7 +177,7 @@ func (r *revisionHistory) readRevision(
 	ctx context.Context, x *history.TimeIndex, idle time.Duration,
 ) (revision int64, ok bool) {
 	begun := time.Now()
-	v := r.member.state.AcquireView()
+	v := r.member.storage.state.AcquireView()
 	local := v.KV.CurrentRevision()
 	v.Release()
 	if at, revision := x.Last(); revision == local && begun.Sub(at) < idle && !begun.Before(at) {

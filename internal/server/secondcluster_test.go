@@ -142,7 +142,7 @@ func TestWipedFounder(t *testing.T) {
 		if next.Kind == membership.AddLearnerNode {
 			next.ID, next.Member.ID = 7, 7
 		}
-		_, err = leader.operator.Reconfigure(t.Context(), next)
+		_, err = leader.serving.operator.Reconfigure(t.Context(), next)
 		require.NoError(t, err)
 	}
 	s.awaitMember()
@@ -218,7 +218,8 @@ func TestIgnoreCluster(t *testing.T) {
 	cfg := f.configure(config.EngineMemory)
 	cfg.InitialCluster, cfg.Join, cfg.Expect = "", cfg.ListenPeerURLs, 1
 	old := f.members[0]
-	_, err := old.operator.Reconfigure(t.Context(), addition(membership.AddLearnerNode, 7, cfg.Join[0].String()))
+	_, err := old.serving.operator.Reconfigure(t.Context(),
+		addition(membership.AddLearnerNode, 7, cfg.Join[0].String()))
 	require.NoError(t, err)
 
 	cfg.IgnoreCluster = old.id.Cluster
@@ -315,7 +316,7 @@ func TestLoneMemberWithJoin(t *testing.T) {
 	for _, change := range []membership.Change{
 		addition(membership.AddLearnerNode, 7, "http://127.0.0.1:1"), {Kind: membership.RemoveNode, ID: 7},
 	} {
-		_, err := f.members[0].operator.Reconfigure(t.Context(), change)
+		_, err := f.members[0].serving.operator.Reconfigure(t.Context(), change)
 		require.NoError(t, err)
 	}
 	f.crash(0)

@@ -142,7 +142,7 @@ func (s *sharedSettings) compare(ctx context.Context) {
 // ask asks a member for its settings. before is the result of the last request.
 func (s *sharedSettings) ask(ctx context.Context, other membership.Member, before toldSettings) toldSettings {
 	told := toldSettings{answers: true}
-	if err := s.member.peerClient.Settings(ctx, other, &told.settings); err != nil {
+	if err := s.member.peering.client.Settings(ctx, other, &told.settings); err != nil {
 		before.answers = false
 		return before
 	}
@@ -161,7 +161,7 @@ func (s *sharedSettings) recipients() (others []writer.Recipients, asked bool) {
 	told, target := s.told(), (*s.flags.Load())["backup-to"]
 	for _, other := range s.member.otherMembers() {
 		t, found := told[other.ID]
-		if !found && s.member.network != nil {
+		if !found && s.member.peering.network != nil {
 			return nil, false
 		}
 		r := writer.Recipients{Member: other.ID, Leads: other.ID == s.member.cons.Status().Lead, IsSilent: !t.answers}

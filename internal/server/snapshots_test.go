@@ -86,7 +86,7 @@ func TestReadsWhileASnapshotTakesThePlace(t *testing.T) {
 	r := &readers{t: t, m: l.m, before: before, after: after}
 	wait := r.start(ctx)
 	require.NoError(t, l.receive(message, file))
-	require.Eventually(t, func() bool { return l.m.state.AppliedIndex() == snapshot.GetMetadata().GetIndex() },
+	require.Eventually(t, func() bool { return l.m.storage.state.AppliedIndex() == snapshot.GetMetadata().GetIndex() },
 		fleetPatience, time.Millisecond)
 	require.Eventually(t, func() bool { return r.all(after) }, fleetPatience, time.Millisecond)
 	cancel()
@@ -105,7 +105,7 @@ type sums struct{ kv mvcc.Hash }
 
 func hashes(t *testing.T, m *Member) sums {
 	t.Helper()
-	v := m.state.AcquireView()
+	v := m.storage.state.AcquireView()
 	defer v.Release()
 	h, err := v.HashKV(0)
 	require.NoError(t, err)
@@ -165,7 +165,7 @@ func (r *readers) start(ctx context.Context) (wait func()) {
 	all.Go(func() {
 		for ctx.Err() == nil {
 			if _, _, err := snapshots.NewBackup(r.m.snapshotSource(),
-				r.m.stopping).Hash(context.Background()); err != nil {
+				r.m.life.stopping).Hash(context.Background()); err != nil {
 				r.t.Errorf("hash: %v", err)
 			}
 		}
@@ -180,7 +180,7 @@ func (r *readers) hashKV() (sums, error) {
 
 // history reads what was, revision by revision: each is of its revision, or compacted.
 func (r *readers) history() (sums, error) {
-	v := r.m.state.AcquireView()
+	v := r.m.storage.state.AcquireView()
 	defer v.Release()
 	for revision := v.KV.CompactedRevision() + 1; revision <= v.KV.CurrentRevision(); revision++ {
 		res, err := v.KV.Range(mvcc.RangeOptions{Key: []byte("again"), Revision: revision})
@@ -207,7 +207,7 @@ func (r *readers) history() (sums, error) {
 
 // backup makes a file and reads it.
 func (r *readers) backup() (sums, error) {
-	s, err := snapshots.NewBackup(r.m.snapshotSource(), r.m.stopping).Snapshot(context.Background())
+	s, err := snapshots.NewBackup(r.m.snapshotSource(), r.m.life.stopping).Snapshot(context.Background())
 	if err != nil {
 		return sums{}, err
 	}
@@ -240,7 +240,8 @@ func TestSnapshotOfAnOlderTerm(t *testing.T) {
 	m := f.members[f.leader()]
 	term := m.requests.role.LeadingTerm()
 	require.NotZero(t, term)
-	m.network.SendSnapshot(&raftpb.Message{Type: raftpb.MsgSnap.Enum(), To: new(uint64(7)), Term: new(term - 1)})
+	m.peering.network.SendSnapshot(
+		&raftpb.Message{Type: raftpb.MsgSnap.Enum(), To: new(uint64(7)), Term: new(term - 1)})
 	require.Eventually(t, func() bool {
 		said := f.lines[0].FilterMessageSnippet("could not make a snapshot for another member").All()
 		return len(said) > 0 && strings.Contains(said[0].ContextMap()["error"].(string), "does not lead in term")
@@ -280,9 +281,10 @@ func TestSnapshotsWithAFullLog(t *testing.T) {
 	full := files.Space{Free: 1, Reserve: 100}
 	require.True(t, full.IsLow())
 	m := &Member{
-		lifecycle:    newLifecycle(zap.NewNop()),
-		settings:     settings{cfg: quietConfig(t, config.EnginePebble)},
-		storageParts: storageParts{disk: spaceDisk{space: full}},
+		lg:      zap.NewNop(),
+		cfg:     quietConfig(t, config.EnginePebble),
+		disk:    spaceDisk{space: full},
+		storage: &storageParts{},
 	}
 	require.NoError(t, m.snapshotSource().CheckSpace())
 	full.DataLow = true

@@ -21,7 +21,7 @@ func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run str
 		Run:            run,
 		SettingsDiffer: m.shared.differ(),
 		AuditBlocks:    m.frontend.audit.IsBlocking(),
-		Forwards:       m.forwarder.IsForwarding(),
+		Forwards:       m.serving.forwarder.IsForwarding(),
 		WrongPassword:  standing == etcdapi.WrongPassword,
 	}
 
@@ -54,7 +54,7 @@ func (m *Member) securityFacts(r *http.Request) *diagnosis.SecurityFacts {
 	if r.TLS != nil {
 		shown = r.TLS.PeerCertificates
 	}
-	isUser := func(name string) bool { return m.cfg.ClientTLS.ClientCertAuth && m.state.Users().HasUser(name) }
+	isUser := func(name string) bool { return m.cfg.ClientTLS.ClientCertAuth && m.storage.state.Users().HasUser(name) }
 
 	clients, peers := m.frontend.ClientTLS, m.frontend.PeerTLS
 	return &diagnosis.SecurityFacts{

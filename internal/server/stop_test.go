@@ -148,10 +148,10 @@ func TestPanics(t *testing.T) {
 			m.cons.ReadIndex(func(uint64, error) { panic(errPanic) })
 		}},
 		{"watches", "watch: panic: by the test", func(_ *brokenDisk, m *Member) {
-			startPanic(m, &m.background, "watch")
+			startPanic(m, &m.life.background, "watch")
 		}},
 		{"any part of the core", "any: panic: by the test", func(_ *brokenDisk, m *Member) {
-			startPanic(m, &m.core, "any")
+			startPanic(m, &m.life.core, "any")
 		}},
 	} {
 		t.Run(test.part, func(t *testing.T) {
@@ -180,5 +180,5 @@ func TestPanics(t *testing.T) {
 
 // startPanic starts a part as startParts does, that panics.
 func startPanic(m *Member, g *group, name string) {
-	m.startPart(g, name, func(context.Context) error { panic(errPanic) })
+	m.life.startPart(g, name, func(context.Context) error { panic(errPanic) })
 }

@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"errors"
 	"math"
 	"runtime"
 	"sync"
@@ -19,6 +20,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/machine"
 	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/server/metrics"
 	"github.com/dolmen-io/dolmen/internal/server/start"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -26,11 +28,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
-// storageParts has the data of a member.
+// storageParts has the engine of a member, and the state in it.
 type storageParts struct {
-	disk disk
-	log  consensus.Log // the raft log; nil once consensus runs, which then closes it
-	eng  *engine.Swappable
+	eng *engine.Swappable
 
 	// state reads and changes the data in the engine.
 	state *state.State
@@ -39,46 +39,87 @@ type storageParts struct {
 	// has loaded none.
 	keyIndexRevision int64
 
-	// keyIndex writes the next key-index file. It is nil with the memory engine, which needs no
-	// such file.
-	keyIndex *member.KeyIndexWriter
-
-	flusher *member.Flusher
-
 	defragmenter *member.Defragmenter
+}
+
+// storageConfig has the arguments of openStorage.
+type storageConfig struct {
+	lg       *zap.Logger
+	cfg      *config.Config
+	settings *settings
+	disk     disk
+	metrics  *metrics.Recorder
+
+	// fatal stops the member after an error that the engine cannot recover from.
+	fatal func(error)
+}
+
+// openStorage opens the engine on a disk, and loads the state from it. After an error the engine is
+// closed. The caller closes the disk, after the storage.
+func openStorage(c storageConfig) (*storageParts, error) {
+	opened, err := c.disk.OpenEngine(c.fatal)
+	if err != nil {
+		return nil, err
+	}
+	eng := engine.NewSwappable(opened, &c.metrics.Engine)
+
+	loaded, keyIndexRevision, err := openState(c, eng)
+	if err != nil {
+		return nil, errors.Join(err, eng.Close())
+	}
+	return &storageParts{
+		eng:              eng,
+		state:            loaded,
+		keyIndexRevision: keyIndexRevision,
+		defragmenter:     member.NewDefragmenter(c.lg, eng),
+	}, nil
+}
+
+// close closes the state and the engine. The goroutines of the member must have ended.
+func (s *storageParts) close() error {
+	s.defragmenter.Stop()
+	s.state.Close()
+	if err := s.eng.Close(); err != nil {
+		return err
+	}
+
+	s.defragmenter.Wait() // a running compaction ends because the engine is closed
+	return nil
 }
 
 // openState loads the state from the engine. It loads the key index from its file if there is a
 // usable one, because that is much faster than reading all revisions from the engine.
-func (m *Member) openState() (*state.State, error) {
+// keyIndexRevision is the revision of that file, 0 if it was not loaded.
+func openState(c storageConfig, eng *engine.Swappable) (loaded *state.State, keyIndexRevision int64, err error) {
 	o := mvcc.LoadOptions{
 		Parts:         runtime.GOMAXPROCS(0),
 		Run:           runParallel,
-		MaxValueBytes: m.memory.Values,
-		Progress:      func(n int64) { m.lg.Info("reading the key index", zap.Int64("keys-and-revisions", n)) },
+		MaxValueBytes: c.settings.memory.Values,
+		Progress:      func(n int64) { c.lg.Info("reading the key index", zap.Int64("keys-and-revisions", n)) },
 	}
 
-	path := m.disk.IndexFile()
+	path := c.disk.IndexFile()
 	warnUnusable := func(err error) {
-		m.lg.Warn("the saved key index cannot be used; reading all revisions instead", zap.String("path", path),
+		c.lg.Warn("the saved key index cannot be used; reading all revisions instead", zap.String("path", path),
 			zap.Error(err))
 	}
-	file, index, err := datadir.OpenIndex(m.disk.FileSystem(), path)
+	file, index, err := datadir.OpenIndex(c.disk.FileSystem(), path)
 	if err != nil {
 		warnUnusable(err)
 	}
 	if file != nil { // it is nil if there is no such file, or after an error
 		defer func() { _ = file.Close() }()
 		o.IndexFile, o.IndexRefused = index, warnUnusable
-		o.IndexRead = func(revision int64) { m.keyIndexRevision = revision }
+		o.IndexRead = func(revision int64) { keyIndexRevision = revision }
 	}
 
-	return state.Open(m.eng, state.Config{
-		MinTTL:      minTTL(m.cfg.ElectionTimeout),
-		MaxLearners: m.cfg.MaxLearners,
-		Quota:       func() int64 { return m.live.Load().QuotaBytes },
+	loaded, err = state.Open(eng, state.Config{
+		MinTTL:      minTTL(c.cfg.ElectionTimeout),
+		MaxLearners: c.cfg.MaxLearners,
+		Quota:       func() int64 { return c.settings.live.Load().QuotaBytes },
 		LoadOptions: o,
 	})
+	return loaded, keyIndexRevision, err
 }
 
 // minTTL returns the smallest time to live of a lease, in seconds. It is one and a half election
@@ -178,9 +219,9 @@ const diskReportTimeout = time.Second
 // newDiskMonitor returns the monitor of the free disk space of all members. Consensus and the
 // flusher must exist.
 func (m *Member) newDiskMonitor() *member.DiskMonitor {
-	report := m.peers.ReportDisk
-	if m.network != nil {
-		report = m.network.WithTimeout(diskReportTimeout).ReportDisk
+	report := m.peering.peers.ReportDisk
+	if m.peering.network != nil {
+		report = m.peering.network.WithTimeout(diskReportTimeout).ReportDisk
 	}
 	return member.NewDiskMonitor(member.DiskMonitorConfig{
 		Logger:          m.lg,
@@ -190,7 +231,7 @@ func (m *Member) newDiskMonitor() *member.DiskMonitor {
 		ReadSpace:       m.disk.Space,
 		RequestFlush:    m.flusher.RequestFlush,
 		Members:         m.appliedMembers,
-		IsConnected:     func(id uint64) bool { return !m.peers.ActiveSince(id).IsZero() },
+		IsConnected:     func(id uint64) bool { return !m.peering.peers.ActiveSince(id).IsZero() },
 		SendReport:      report,
 	})
 }
@@ -209,17 +250,17 @@ func flushThreshold(d disk) int {
 func (m *Member) newApplier(shared member.Config) *member.Applier {
 	return member.NewApplier(member.ApplierConfig{
 		Config:          shared,
-		Engine:          m.eng,
+		Engine:          m.storage.eng,
 		Flusher:         m.flusher,
 		Proposer:        m.requests.proposer,
 		Reader:          m.requests.reader,
 		Quota:           m.requests.quota,
 		Expiry:          m.lessor.Expiry,
-		Hub:             m.hub,
+		Hub:             m.serving.hub,
 		ReplayEnd:       m.origin.replayEnd,
 		Pace:            member.CompactionPace{Batch: m.cfg.CompactionBatchLimit, Pause: m.cfg.CompactionSleepInterval},
 		TurnApplied:     m.turnApplied,
-		InstallSnapshot: func(b consensus.Batch) error { return m.network.receiver.Install(b) },
+		InstallSnapshot: func(b consensus.Batch) error { return m.peering.network.receiver.Install(b) },
 		StateReplaced:   m.stateReplaced,
 		UpdateMembers:   m.updateMembers,
 	})
@@ -235,10 +276,10 @@ func (m *Member) turnApplied(entries []*raftpb.Entry, t *state.ApplyResult, now 
 		m.auditMemberChanges(entries, t.ConfChanges)
 	}
 	if len(t.LeaseChanges) > 0 {
-		m.leaseOwners.RemoveRevoked(t.LeaseChanges)
+		m.serving.leaseOwners.RemoveRevoked(t.LeaseChanges)
 	}
 	m.users.applyChanges(dropReplayedLogins(t.AuthChanges, m.origin.replayEnd), t.View.Auth, now)
-	m.metrics.RecordTurn(t.Outcomes, t.AppliedEntries, took, m.live.Load().SlowApply)
+	m.metrics.RecordTurn(t.Outcomes, t.AppliedEntries, took, m.settings.live.Load().SlowApply)
 }
 
 // stateReplaced tells the parts that follow the entries of the log that a snapshot from another
@@ -254,8 +295,8 @@ func (m *Member) stateReplaced(v *state.View, now time.Time) {
 // at the start and after each change.
 func (m *Member) updateMembers(v *membership.View) error {
 	m.monitors.versions.MembersChanged()
-	if m.network == nil {
+	if m.peering.network == nil {
 		return nil
 	}
-	return m.network.updatePeers(v)
+	return m.peering.network.updatePeers(v)
 }

@@ -369,7 +369,7 @@ func TestStartFromIndex(t *testing.T) {
 	}
 	holds := func(m *Member, revision int64, value string) {
 		t.Helper()
-		v := m.state.AcquireView()
+		v := m.storage.state.AcquireView()
 		defer v.Release()
 		require.Equal(t, revision, v.KV.CurrentRevision())
 		res, err := v.Range(mvcc.RangeOptions{Key: []byte("k")})
@@ -385,11 +385,11 @@ func TestStartFromIndex(t *testing.T) {
 
 	m, logs := begin()
 	require.Zero(t, logs.FilterMessage(unusable).Len())
-	v := m.state.AcquireView()
+	v := m.storage.state.AcquireView()
 	resident, _ := v.KV.ResidentBytes()
 	v.Release()
 	require.Zero(t, resident, "values were read, though there is an index")
-	require.EqualValues(t, 2, m.keyIndexRevision)
+	require.EqualValues(t, 2, m.storage.keyIndexRevision)
 	holds(m, 2, "1")
 	propose(t, m, "k", "2")
 	old, err := os.ReadFile(path)

@@ -20,7 +20,7 @@ import (
 // topPage returns the content of /debug/top: the requests that keep this member busy, from table,
 // and the numbers of watches.
 func (m *Member) topPage(table *telemetry.TopTable) *telemetry.TopPage {
-	s := m.hub.Stats()
+	s := m.serving.hub.Stats()
 	return &telemetry.TopPage{
 		Member:   m.cfg.Name,
 		MemberID: fmt.Sprintf("%x", m.id.Member),
@@ -107,7 +107,7 @@ func (m *Member) logStart(applied state.Applied) {
 		zap.String("discovery-token", cfg.Discovery.Token),
 		zap.Strings("discovery-endpoints", cfg.Discovery.Endpoints),
 		zap.String("discovery-srv", cfg.Discovery.SRVDomain),
-		zap.Int64("quota-backend-bytes", m.live.Load().QuotaBytes),
+		zap.Int64("quota-backend-bytes", m.settings.live.Load().QuotaBytes),
 		zap.Uint("max-request-bytes", cfg.MaxRequestBytes),
 		zap.Uint32("max-concurrent-streams", cfg.GRPC.MaxConcurrentStreams),
 		zap.Bool("pre-vote", cfg.PreVote),
@@ -120,7 +120,7 @@ func (m *Member) logStart(applied state.Applied) {
 	)
 
 	if threshold := cfg.Backend.DefragThreshold; threshold > 0 {
-		size, inUse := m.databaseSizes()
+		size, inUse := m.storage.databaseSizes()
 		m.lg.Info("Skipping defragmentation", zap.String("reason", "the engine frees space by itself"),
 			zap.Int64("current-db-size-bytes", size),
 			zap.Int64("current-db-size-in-use-bytes", inUse),

@@ -67,11 +67,11 @@ func TestTimeoutsOfAClusterThatHasLostItsQuorum(t *testing.T) {
 	f.crash((lead + 1) % 3)
 	f.crash((lead + 2) % 3)
 
-	// What the leader takes before it notices is in its log, and may still happen.
+	// Proposals that the leader accepts before it notices are in its log, and may still commit.
 	for m.requests.role.IsLeader() {
 		_, pass := proposedTo(t, m, "taken")
 		require.Eventually(t, func() bool { // rafthttp notices at its next message
-			return m.peers.ActiveSince(f.otherID(m)).IsZero()
+			return m.peering.peers.ActiveSince(f.otherID(m)).IsZero()
 		}, fleetPatience, time.Millisecond)
 		leads := m.requests.role.IsLeader()
 		err := pass()
@@ -100,7 +100,7 @@ func TestTimeoutsOfAClusterThatHasLostItsQuorum(t *testing.T) {
 
 // otherID is the ID of a member that does not run.
 func (f *fleet) otherID(m *Member) uint64 {
-	v := m.state.AcquireView()
+	v := m.storage.state.AcquireView()
 	defer v.Release()
 	for _, other := range v.Members.Members() {
 		if other.ID != m.id.Member {
@@ -122,7 +122,8 @@ func TestTimeoutOfAFollowerWhoseLeaderIsLost(t *testing.T) {
 	begun, pass := proposedTo(t, m, "lost")
 	_, passLate := proposedTo(t, m, "lost too")
 	ended := time.Now()
-	require.Eventually(t, func() bool { return m.peers.ActiveSince(old).IsZero() }, fleetPatience, time.Millisecond)
+	require.Eventually(t, func() bool { return m.peering.peers.ActiveSince(old).IsZero() },
+		fleetPatience, time.Millisecond)
 	if err := pass(); m.cons.Status().Lead == old {
 		require.ErrorIs(t, err, request.ErrTimeoutConnectionLost)
 	}

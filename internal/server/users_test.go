@@ -23,7 +23,7 @@ import (
 func as(t *testing.T, m *Member, user string, req *pb.InternalRaftRequest) error {
 	t.Helper()
 	if user != "" {
-		who := m.state.Users().Identity(user)
+		who := m.storage.state.Users().Identity(user)
 		req.Header = &pb.RequestHeader{Username: who.User, AuthRevision: who.Revision}
 	}
 	res, err := m.requests.proposer.Propose(t.Context(), req)
@@ -61,7 +61,7 @@ func loginAs(t *testing.T, m *Member, user string) string {
 }
 
 func known(m *Member, token string) bool {
-	_, err := m.users.tokens.Identify(token, m.state.Users().Revision(), time.Now())
+	_, err := m.users.tokens.Identify(token, m.storage.state.Users().Revision(), time.Now())
 	return err == nil
 }
 
@@ -95,7 +95,7 @@ func TestUsers(t *testing.T) {
 		token = login(t, m)
 		stop(t, m)
 		m = startMember(t, cfg, d)
-		require.True(t, m.state.Users().Enabled(), "users are replicated")
+		require.True(t, m.storage.state.Users().Enabled(), "users are replicated")
 		require.False(t, known(m, token), "tokens are the process' own")
 		token = login(t, m)
 		require.NoError(t, as(t, m, "root", &pb.InternalRaftRequest{AuthDisable: &pb.AuthDisableRequest{}}))
@@ -117,7 +117,7 @@ func TestTokensEndInACrash(t *testing.T) {
 		after := d.crash(rand.New(rand.NewPCG(1, 1)), 0)
 		stop(t, m)
 		m = startMember(t, cfg, after)
-		require.True(t, m.state.Users().Enabled(), "the log is replayed")
+		require.True(t, m.storage.state.Users().Enabled(), "the log is replayed")
 		require.False(t, known(m, token))
 		require.True(t, known(m, login(t, m)))
 		stop(t, m)
@@ -127,7 +127,7 @@ func TestTokensEndInACrash(t *testing.T) {
 func TestAwait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := startMember(t, quietConfig(t, config.EngineMemory), newCrashDisk(config.EngineMemory))
-		v := m.state.AcquireView()
+		v := m.storage.state.AcquireView()
 		next := v.Applied.Index + 1
 		v.Release()
 		require.ErrorIs(t, m.requests.reader.AwaitIndex(t.Context(), next+1000), request.ErrTimeout,

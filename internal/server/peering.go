@@ -1,0 +1,59 @@
+package server
+
+import (
+	"sync/atomic"
+
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/peers"
+	"github.com/dolmen-io/dolmen/internal/server/start"
+)
+
+// peering has the connections of a member with others.
+type peering struct {
+	peers    member.Peers
+	client   *peers.Client
+	network  *network // nil in tests that have other peers
+	resolver config.SRVResolver
+
+	// lastJoinRequest is the time of the last join request from another machine, in Unix
+	// nanoseconds. The join handler writes it, and mayVote reads it.
+	lastJoinRequest atomic.Int64
+}
+
+// openPeering returns the connections with the cluster that from names. client belongs to no
+// cluster yet. The storage must be open, and the member must know its ID.
+func (m *Member) openPeering(in environment, client *peers.Client, from start.Result) (*peering, error) {
+	if in.peers != nil { // a test replaces the network
+		client = client.InCluster(m.id.Cluster, func(string, string) {})
+		return &peering{peers: in.peers, client: client, resolver: in.resolver}, nil
+	}
+
+	removed, err := start.CommittedRemovals(m.storage.eng, m.cfg.MaxLearners, m.id.Member, from.Consensus)
+	if err != nil {
+		return nil, err
+	}
+	n, err := m.openNetwork(client, from.InitialMembers, removed)
+	if err != nil {
+		return nil, err
+	}
+	return &peering{peers: n, client: n.Client, network: n, resolver: in.resolver}, nil
+}
+
+// stopTransport ends the exchange of raft messages.
+func (p *peering) stopTransport() {
+	if p.network != nil {
+		p.network.transport.Stop()
+	}
+}
+
+// close closes the idle connections, and the engines of snapshots that were received but not
+// installed. The transport and the server of the peer URLs must have stopped, so that no further
+// snapshot arrives.
+func (p *peering) close() error {
+	if p.network == nil {
+		return nil
+	}
+	defer p.network.CloseIdleConnections()
+	return p.network.receiver.Stop()
+}

@@ -1,0 +1,49 @@
+package server
+
+import (
+	"time"
+
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/config/live"
+	"github.com/dolmen-io/dolmen/internal/machine"
+	"github.com/dolmen-io/dolmen/internal/member"
+)
+
+// settings are the values that a member derives from its configuration.
+type settings struct {
+	// live has the settings that Reload changes.
+	live *live.Current
+
+	// reloaded is the configuration of the last Reload, or of the start. Only Reload uses it, and
+	// its calls do not overlap.
+	reloaded config.Config
+
+	// requestTimeout is the timeout of a request.
+	requestTimeout time.Duration
+
+	memory machine.Budget
+}
+
+// newSettings returns the settings of a member that starts on a machine with the given memory.
+func newSettings(cfg *config.Config, memory machine.Memory) (*settings, error) {
+	current, err := checkedLiveSettings(cfg)
+	if err != nil {
+		return nil, err
+	}
+	return &settings{
+		live:           live.New(current),
+		reloaded:       *cfg,
+		requestTimeout: member.RequestTimeout(cfg.ElectionTimeout),
+		memory:         machine.DivideMemory(cfg.MemoryBudget, memory),
+	}, nil
+}
+
+// checkedLiveSettings returns the settings of cfg that may change while the member runs, or an
+// error if the member cannot use them.
+func checkedLiveSettings(cfg *config.Config) (live.Settings, error) {
+	current, err := cfg.LiveSettings()
+	if err != nil {
+		return live.Settings{}, err
+	}
+	return current, checkBackupTarget(&current.Backup)
+}
