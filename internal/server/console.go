@@ -24,7 +24,7 @@ var errNoConsole = errors.New(
 // servedConsole is the console of a member.
 type servedConsole struct {
 	host.Console
-	listener *host.Listener // accepts the console's connections to the gRPC server
+	listener *rpc.Loopback // accepts the console's connections to the gRPC server
 }
 
 // openConsole adds the console to the client URLs, if the flags enable it. The HTTP handlers must

@@ -13,13 +13,7 @@ import (
 // and of forwarded calls. Only with this address can a request name a certificate in its metadata.
 //
 // The JSON gateway also connects in memory, but it passes on metadata that its clients have chosen.
-type ConsoleAddr struct{}
-
-// Network implements net.Addr.
-func (ConsoleAddr) Network() string { return rpc.LoopbackNetwork }
-
-// String implements net.Addr.
-func (ConsoleAddr) String() string { return "console" }
+const ConsoleAddr rpc.LoopbackAddr = "console"
 
 // metadataCertificate has the common name of a browser's certificate, escaped as in the query of a
 // URL.
@@ -34,13 +28,13 @@ func ConsoleMetadata(address, certificate string) map[string]string {
 // certificateName returns the common name of the verified certificate of a request's client, and
 // whether there is such a certificate. The client of the console's requests is the browser.
 func certificateName(c rpc.CallMetadata) (name string, found bool) {
-	p, console := c.Peer(), ConsoleAddr{}
+	p := c.Peer()
 	if p == nil {
 		return "", false
 	}
 
-	// grpc-go wraps addresses, so a type assertion would not recognize a ConsoleAddr.
-	if p.Addr != nil && p.Addr.Network() == console.Network() && p.Addr.String() == console.String() {
+	// grpc-go wraps addresses, so a type assertion would not recognize ConsoleAddr.
+	if p.Addr != nil && p.Addr.Network() == ConsoleAddr.Network() && p.Addr.String() == ConsoleAddr.String() {
 		name, _ = url.QueryUnescape(c.LastField(metadataCertificate)) // empty after an error
 		return name, name != ""
 	}

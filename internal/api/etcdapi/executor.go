@@ -185,7 +185,7 @@ func clientContext(ctx context.Context, call *request.ForwardedCall, isVerified 
 	if call.Token != nil {
 		md.Set(rpctypes.TokenFieldNameGRPC, string(call.Token))
 	}
-	return peer.NewContext(metadata.NewIncomingContext(ctx, md), &peer.Peer{Addr: ConsoleAddr{}})
+	return peer.NewContext(metadata.NewIncomingContext(ctx, md), &peer.Peer{Addr: ConsoleAddr})
 }
 
 func encodeResponse(res any) ([]byte, error) {

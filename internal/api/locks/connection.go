@@ -55,6 +55,9 @@ func (m *methodTable) addService(desc *grpc.ServiceDesc, service any) {
 // localConn is a grpc.ClientConnInterface that calls methods in this process directly. The called
 // services see the context of the original caller, with its metadata and identity. Interceptors are
 // not run, because the call of Lock or Election has already passed them.
+//
+// An rpc.Loopback cannot replace it. A connection would lose the caller's identity, count each step
+// of a recipe against the caller's limits, and refuse the cleanup of a recipe during a shutdown.
 type localConn struct {
 	methods *methodTable
 	streams sync.WaitGroup // counts the running stream handlers

@@ -12,7 +12,6 @@ import (
 	"crypto/tls"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"slices"
 	"strings"
@@ -20,8 +19,6 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
@@ -49,37 +46,20 @@ type Member struct {
 	// CertificateNames says that the common name of a client certificate is the name of a user.
 	CertificateNames bool
 	// Listener leads to its gRPC services, and Handler serves its HTTP paths.
-	Listener *Listener
+	Listener *rpc.Loopback
 	Handler  http.Handler
 	// TLS returns the configuration for a connection to the client URL of another member, nil for
 	// Go's default.
 	TLS func() *tls.Config
 }
 
-// Listener accepts the in-memory connections of a console.
-type Listener struct{ *bufconn.Listener }
-
 // connectionBuffer is the capacity of each direction of a connection, in bytes. It is small,
 // because each session has a connection.
 const connectionBuffer = 32 << 10
 
-// Listen returns a new Listener.
-func Listen() *Listener { return &Listener{bufconn.Listen(connectionBuffer)} }
-
-// Accept implements net.Listener.
-func (l *Listener) Accept() (net.Conn, error) {
-	conn, err := l.Listener.Accept()
-	if err != nil {
-		return nil, net.ErrClosed // the only reason
-	}
-	return consoleConn{conn}, nil
-}
-
-// consoleConn is the member's end of a connection from its console.
-type consoleConn struct{ net.Conn }
-
-// RemoteAddr implements net.Conn.
-func (consoleConn) RemoteAddr() net.Addr { return etcdapi.ConsoleAddr{} }
+// Listen returns a listener for the in-memory connections of a console. Only their address lets a
+// request name the certificate of a browser.
+func Listen() *rpc.Loopback { return rpc.ListenLoopback(etcdapi.ConsoleAddr, connectionBuffer) }
 
 // ClientOf returns the client that has sent a request, as the member's limits name it: an IPv4
 // address or an IPv6 network.
@@ -136,11 +116,8 @@ func (b *Browser) Configure(cfg *clientv3.Config) {
 		}
 		return
 	}
-	cfg.DialOptions = append(cfg.DialOptions,
-		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
-			return b.member.Listener.DialContext(ctx)
-		}),
-		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithPerRPCCredentials(browserCredentials{b}))
+	cfg.DialOptions = append(cfg.DialOptions, b.member.Listener.DialOptions()...)
+	cfg.DialOptions = append(cfg.DialOptions, grpc.WithPerRPCCredentials(browserCredentials{b}))
 }
 
 // browserCredentials adds the address and the certificate of a browser to gRPC requests.
