@@ -17,13 +17,22 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/files"
 )
 
 // scratchDir is the directory in DrillConfig.Dir for the temporary files of a restore.
 const scratchDir = "restoring"
+
+const (
+	// DrillVariable is set in the environment of the command "backup verify" that a drill runs. It
+	// is no flag, because an older program, which may have replaced this one, would refuse it.
+	DrillVariable = "DOLMEN_IN_DRILL"
+
+	// StatusUnavailable is the exit status of that command if the target is not available. It is
+	// EX_TEMPFAIL of sysexits.h. Without DrillVariable, the status is 1 as for any failure.
+	StatusUnavailable = 75
+)
 
 // RemoveScratch removes the temporary files of a restore. They are left behind if the member was
 // killed during a drill.
@@ -158,7 +167,8 @@ func (d *Driller) runProgram(ctx context.Context, args []string) ([]byte, error)
 	out, errs := &headWriter{}, &headWriter{}
 	cmd := exec.CommandContext(ctx, d.Program, args...)
 	cmd.Args[0] = "dolmen" // if the program is started under the name etcd, it does not have this command
-	cmd.Env = append(os.Environ(), "GOMAXPROCS=1", "GOMEMLIMIT="+strconv.FormatInt(d.MemoryBytes/100*heapShare, 10))
+	cmd.Env = append(os.Environ(), DrillVariable+"=1", "GOMAXPROCS=1",
+		"GOMEMLIMIT="+strconv.FormatInt(d.MemoryBytes/100*heapShare, 10))
 	cmd.Stdout, cmd.Stderr, cmd.WaitDelay, cmd.SysProcAttr = out, errs, leaveTimeout, newAttributes()
 
 	// Linux kills the process when the thread that started it ends, so this thread must stay.
@@ -238,7 +248,7 @@ func explainExit(err error, printed string) error {
 	switch {
 	case printed == "":
 		return err
-	case strings.Contains(printed, archive.ErrUnavailable.Error()):
+	case exit.ExitCode() == StatusUnavailable:
 		return skipError(printed)
 	}
 	return errors.New(printed)

@@ -195,9 +195,9 @@ func TestObstacles(t *testing.T) {
 		"by a signal (signal: killed), perhaps": func(m *drilledMember) {
 			require.NoError(t, os.WriteFile(m.Program, []byte("#!/bin/sh\nkill -9 $$"), 0o700))
 		},
-		"the backup target is not available": func(m *drilledMember) {
+		"no route to the target": func(m *drilledMember) {
 			require.NoError(t, os.WriteFile(m.Program,
-				[]byte("#!/bin/sh\necho 'Error: the backup target is not available: timeout' >&2; exit 1"), 0o700))
+				[]byte("#!/bin/sh\necho 'Error: no route to the target' >&2; exit ${"+DrillVariable+":+75}"), 0o700))
 		},
 		"the process of the last drill does not e": func(m *drilledMember) { m.leftover = make(chan struct{}) },
 	} {

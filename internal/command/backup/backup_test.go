@@ -15,6 +15,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/storage"
+	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
@@ -243,6 +244,19 @@ func TestVerify(t *testing.T) {
 	require.NoError(t, json.Unmarshal([]byte(run(t, "verify", dir, "--json", "--at", first)), &verified))
 	require.Equal(t, 1, *verified.Checksums)
 	require.Empty(t, verified.Compared)
+}
+
+// TestVerifyInDrill: only a drill gets another exit status, and only if the target is not available.
+func TestVerifyInDrill(t *testing.T) {
+	empty := t.TempDir()
+	missing := filepath.Join(empty, "not mounted")
+	refuse(t, command.StatusFailed, "verify", missing)
+
+	for target, status := range map[string]int{missing: writer.StatusUnavailable, empty: command.StatusFailed} {
+		c := commandtest.New(t, "dolmen", "backup", "verify", target)
+		c.Environ = []string{writer.DrillVariable + "=1"}
+		require.Equal(t, command.Outcome{Status: status}, c.Run(NewCommand(&c.Process)), c.Errs.String())
+	}
 }
 
 // TestVerifyGaps: a verification shows the gaps that the archive has, and no others.

@@ -11,6 +11,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/replay"
+	"github.com/dolmen-io/dolmen/internal/backup/writer"
 	"github.com/dolmen-io/dolmen/internal/command"
 )
 
@@ -166,7 +167,7 @@ func verifyCommand(p *command.Process) *cobra.Command {
 				}
 				point, restored, next, err := source.verify(ctx, p, args[0], form, dir)
 				if err = errors.Join(err, os.RemoveAll(dir)); err != nil {
-					return err
+					return markForDrill(p, err)
 				}
 				record := newPointRecord(point, restored)
 				record.Checksums = &restored.Checksums
@@ -185,6 +186,15 @@ func verifyCommand(p *command.Process) *cobra.Command {
 	cmd.Flags().StringVar(&scratch, "scratch-dir", "", "directory for temporary files (default: the system's)")
 	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	return cmd
+}
+
+// markForDrill gives the error of "backup verify" its own exit status if a member's drill runs the
+// command and the target is not available. The drill then does not report the archive as damaged.
+func markForDrill(p *command.Process, err error) error {
+	if command.Getenv(p.Environ, writer.DrillVariable) != "" && errors.Is(err, archive.ErrUnavailable) {
+		return command.NewExitError(writer.StatusUnavailable, err)
+	}
+	return err
 }
 
 // describeVerified describes a state that was restored on trial, for people. next is the full
