@@ -93,22 +93,37 @@ func (c *Client) hashAt(ctx context.Context, url string, revision int64) (a memb
 	return a, nil
 }
 
-// hashError returns the error for a response to a request for a checksum. It recognizes known
-// errors by status and text, which are those of etcd.
+// hashRefusals are the errors that etcd's protocol has for a request for a checksum, each with the
+// status and the text of its response.
+var hashRefusals = []struct {
+	err    error
+	status int
+	text   string
+}{
+	{mvcc.ErrCompacted, http.StatusBadRequest, "mvcc: required revision has been compacted"},
+	{mvcc.ErrFuture, http.StatusBadRequest, "mvcc: required revision is a future revision"},
+	{member.ErrOtherCluster, http.StatusPreconditionFailed, "cluster ID mismatch"},
+}
+
+// hashError returns the error for a response that refuses a request for a checksum.
 func hashError(r response) error {
-	for _, known := range []struct {
-		status int
-		err    error
-	}{
-		{http.StatusBadRequest, mvcc.ErrCompacted},
-		{http.StatusBadRequest, mvcc.ErrFuture},
-		{http.StatusPreconditionFailed, member.ErrOtherCluster},
-	} {
-		if r.status == known.status && strings.Contains(string(r.body), known.err.Error()) {
+	for _, known := range hashRefusals {
+		if r.status == known.status && strings.Contains(string(r.body), known.text) {
 			return known.err
 		}
 	}
 	return r.statusError()
+}
+
+// refuseHash writes the response that hashError turns into err.
+func refuseHash(w http.ResponseWriter, err error) {
+	for _, known := range hashRefusals {
+		if errors.Is(err, known.err) {
+			http.Error(w, known.text, known.status)
+			return
+		}
+	}
+	http.Error(w, err.Error(), http.StatusBadRequest)
 }
 
 // maxHashRequest limits the body of a request for a checksum, which contains one number.
@@ -120,7 +135,7 @@ const maxHashRequest = 4 << 10
 func (h handler) serveHashKV(w http.ResponseWriter, r *http.Request) {
 	cluster := types.ID(h.ClusterID).String()
 	if theirs := r.Header.Get(ClusterHeader); theirs != "" && theirs != cluster {
-		http.Error(w, "cluster ID mismatch", http.StatusPreconditionFailed)
+		refuseHash(w, member.ErrOtherCluster)
 		return
 	}
 
@@ -139,7 +154,7 @@ func (h handler) serveHashKV(w http.ResponseWriter, r *http.Request) {
 	hash, current, err := h.HashKV(req.GetRevision())
 	if err != nil {
 		h.Logger.Warn("failed to get hashKV", zap.Int64("requested-revision", req.GetRevision()), zap.Error(err))
-		http.Error(w, err.Error(), http.StatusBadRequest)
+		refuseHash(w, err)
 		return
 	}
 
