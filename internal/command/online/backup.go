@@ -136,7 +136,7 @@ func describeBackupStatus(s *writer.Status, address string) string {
 		if s.Cluster != "" { // an older version does not tell it
 			line("cluster", "%s", s.Cluster)
 		}
-		line("line of history", "%s", s.Line)
+		line("timeline", "%s", s.Line)
 		if s.Oldest != nil {
 			line("oldest state", "%s", point(s.Oldest))
 		}

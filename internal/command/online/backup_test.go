@@ -79,7 +79,7 @@ func TestBackup(t *testing.T) {
 	out, _ = run(command.StatusOK, "status")
 	require.Regexp(t,
 		`verified +revision 5 of 2026-12-\d\d \d\d:\d\d:05 \S+, restored at 2026-12-\d\d \d\d:\d\d:05 \S+\nnot verified +no room\n`, out)
-	require.Regexp(t, `line of history +l\noldest state +revision 2 of `, out)
+	require.Regexp(t, `timeline +l\noldest state +revision 2 of `, out)
 	require.Regexp(t, `writes nothing +until 2026-12-\d\d \d\d:\d\d:05 \S+: another member may have them\n`, out)
 	out, _ = run(command.StatusOK, "now")
 	require.Contains(t, out, "Archived a full snapshot: revision 7 of 2026-12-")
