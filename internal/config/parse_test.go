@@ -176,7 +176,7 @@ func TestAudit(t *testing.T) {
 	}
 }
 
-// FuzzFile reads arbitrary configuration files. Whatever is accepted must be valid.
+// FuzzFile reads arbitrary configuration files. An accepted file must be valid.
 func FuzzFile(f *testing.F) {
 	f.Add("name: a\nlisten-peer-urls: http://localhost:1\nheartbeat-interval: 10\n")
 	f.Add(`{"client-transport-security": {"allowed-cn": ["a"]}, "discovery-config": {"client": null}}`)

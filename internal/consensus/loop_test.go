@@ -161,7 +161,7 @@ func TestMessagesAndCommandsAreBounded(t *testing.T) {
 	for range maxQueuedCommands + 1 {
 		n.ReportUnreachable(2)
 	}
-	require.Len(t, n.inbox.mu.commands, maxQueuedCommands)
+	require.Len(t, n.inbox.peek().commands, maxQueuedCommands)
 	n.inbox.stop()
 	require.ErrorIs(t, n.Step(context.Background(), heartbeat), ErrStopped)
 	ctx, cancel := context.WithCancel(context.Background())
@@ -611,7 +611,8 @@ func TestStepperFails(t *testing.T) {
 	log.mu.err = broken
 	require.ErrorIs(t, h.WriteLog(), broken)
 	require.ErrorIs(t, h.Tick(), broken)
-	require.ErrorIs(t, n.inbox.mu.failure, broken)
+	_, err = n.inbox.takeArrivals(arrivals{})
+	require.ErrorIs(t, err, broken)
 }
 
 func TestRaftLogger(t *testing.T) {

@@ -53,11 +53,11 @@ func TestUnconfirmedSenders(t *testing.T) {
 	}
 	require.NoError(t, n.Step(t.Context(), beat))
 	require.ErrorIs(t, n.Step(t.Context(), snapshot), ErrUnconfirmed)
-	require.Empty(t, n.inbox.mu.messages)
+	require.Empty(t, n.inbox.peek().messages)
 	peers.Add(2)
 	require.NoError(t, n.Step(t.Context(), beat))
 	require.NoError(t, n.Step(t.Context(), snapshot))
-	require.Len(t, n.inbox.mu.messages, 2)
+	require.Len(t, n.inbox.peek().messages, 2)
 }
 
 func TestValidateMessage(t *testing.T) {

@@ -187,9 +187,9 @@ func TestInstallOrder(t *testing.T) {
 	require.False(t, ok)
 }
 
-// TestSecondSnapshot queues a snapshot while another one waits for the applier. What followed the
-// first is in the second: it is not applied, but raft hears that it was, or it would hand out no
-// more entries.
+// TestSecondSnapshot queues a snapshot while another one waits for the applier. The log that
+// followed the first is in the second: it is not applied, but raft hears that it was, or it would
+// hand out no more entries.
 func TestSecondSnapshot(t *testing.T) {
 	apply := func(from, to uint64) *raftpb.Message {
 		return &raftpb.Message{Type: raftpb.MsgStorageApply.Enum(), Entries: newEntries(1, from, to),

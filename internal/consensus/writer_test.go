@@ -256,7 +256,7 @@ func TestLogWriterMergesWhatFollows(t *testing.T) {
 	require.Equal(t, [][2]uint64{{1, 4}, {3, 5}}, log.calls, "a suffix that is overwritten is written first")
 	require.Equal(t, []uint64{1, 2}, log.terms)
 	require.Equal(t, 4, sent.n)
-	require.Len(t, w.inbox.mu.written, 4)
+	require.Len(t, w.inbox.peek().written, 4)
 
 	// Messages that only move the commit index do not wake the writer, and the last one replaces
 	// those before it.
@@ -264,7 +264,7 @@ func TestLogWriterMergesWhatFollows(t *testing.T) {
 	w.addMessages([]*raftpb.Message{message(2, nil, 0)})
 	w.addMessages([]*raftpb.Message{message(2, nil, 0)})
 	require.Empty(t, w.wake)
-	require.Len(t, w.mu.msgs, 1)
+	require.Equal(t, 1, w.queuedCount())
 	w.addMessages([]*raftpb.Message{message(3, nil, 0)})
 	require.Len(t, w.wake, 1, "a new term is written at once")
 }

@@ -350,7 +350,7 @@ func TestRequestsOfOtherClusters(t *testing.T) {
 		ask(t, m, http.MethodPost, "/raft", fmt.Sprintf("%x", 0x100+i))
 	}
 	require.LessOrEqual(t, len(all()), 3+maxMismatchLogs+1)
-	require.LessOrEqual(t, len(m.transport.clusterChecker.mu.logged), maxMismatchLogs+1)
+	require.LessOrEqual(t, m.transport.clusterChecker.loggedCount(), maxMismatchLogs+1)
 }
 
 // TestMembersOfTwoClusters: two members of different clusters try to connect to each other many

@@ -351,7 +351,7 @@ func TestClientVersion(t *testing.T) {
 		f.server.metrics.countRequest("unary", fmt.Sprint(i))
 	}
 	f.server.metrics.countRequest("unary", string(make([]byte, maxVersionLength+1)))
-	require.LessOrEqual(t, len(f.server.metrics.mu.series), maxVersionSeries)
+	require.LessOrEqual(t, f.server.metrics.seriesCount(), maxVersionSeries)
 	require.Equal(t, float64(maxVersionSeries+3+1), f.metric(t, name, "type=unary", "client_api_version=other"))
 }
 

@@ -65,7 +65,7 @@ func TestBounded(t *testing.T) {
 			Weight: 1,
 		})
 	}
-	require.Len(t, table.mu.slices[now.Unix()/10%sliceCount].prefixes, maxNames)
+	require.Equal(t, maxNames, table.prefixCount(now))
 	r := table.Report(now)
 	require.Len(t, r.Prefixes, maxEntries)
 	require.Equal(t, NameStats{"/hot/", 5 * maxNames, r.Prefixes[0].Bytes}, r.Prefixes[0])

@@ -192,7 +192,7 @@ func TestPiecesEndWithPages(t *testing.T) {
 }
 
 // TestAnySectorsOfAnAppendMayBeLost cuts the last append short at every byte, and takes sectors
-// away from it: a disk writes them in any order. What was appended before must be there.
+// away from it: a disk writes them in any order. Earlier appends must survive.
 func TestAnySectorsOfAnAppendMayBeLost(t *testing.T) {
 	smallSegments(t, 16<<10)
 	l, dir := create(t, Options{UnsafeNoFsync: true})

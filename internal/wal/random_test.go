@@ -260,7 +260,7 @@ func (r *randomMember) reopen() {
 	}
 	r.log = log
 	if r.rng.IntN(2) == 0 {
-		// What was read is on disk, whatever became of the syncs before.
+		// The entries that were read are durable, even if earlier syncs failed.
 		r.fs = r.fs.Crash(r.rng, 0)
 		if r.log, got, err = Open(zap.NewNop(), randomDir, applied, randomOptions(r.fs)); err != nil {
 			r.fail("after another power cut: %v", err)

@@ -20,7 +20,7 @@ import (
 )
 
 // TestCopyOfALogInUse opens logs of which each page was copied before something was written to it,
-// and the next page afterwards. What the pages before it hold is kept.
+// and the next page afterwards. The entries in earlier pages are kept.
 func TestCopyOfALogInUse(t *testing.T) {
 	smallSegments(t, 128<<10)
 	l, image := create(t, Options{})

@@ -261,7 +261,7 @@ func TestCreateLeavesWhatIsNotOurs(t *testing.T) {
 }
 
 // TestNothingIsWrittenAfterAFailure takes the directory away while a segment is begun, and gives it
-// back. What is written then would be in a segment that has no name.
+// back. A later write would be in a segment that has no name.
 func TestNothingIsWrittenAfterAFailure(t *testing.T) {
 	smallSegments(t, 4<<10)
 	l, dir := create(t, Options{})

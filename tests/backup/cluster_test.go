@@ -150,7 +150,7 @@ func (c *testCluster) awaitProgress(count int64) {
 }
 
 // finishLoad ends the load and waits until the archive has all that was written. It returns the
-// last revision and the line of history.
+// last revision and the timeline.
 func (c *testCluster) finishLoad() (revision int64, line string) {
 	c.t.Helper()
 	c.endLoad()
@@ -189,7 +189,7 @@ func (c *testCluster) takeFull(member int) error {
 	return err
 }
 
-// archivedLine is a line of history as "dolmen backup list" describes it.
+// archivedLine is a timeline as "dolmen backup list" describes it.
 type archivedLine struct {
 	Line    string          `json:"line"`
 	Cluster string          `json:"cluster"`
@@ -217,7 +217,7 @@ func (c *testCluster) list(target string) ([]archivedLine, error) {
 }
 
 // findArchived returns the revision up to which every state can be restored. It is 0 if there are
-// several lines of history.
+// several timelines.
 func findArchived(lines []archivedLine) int64 {
 	if len(lines) != 1 || len(lines[0].Ranges) == 0 {
 		return 0
@@ -225,9 +225,8 @@ func findArchived(lines []archivedLine) int64 {
 	return lines[0].Ranges[0].To.Revision
 }
 
-// awaitArchived returns the line of history in which every state up to a revision can be restored.
-// For a moment there is a gap whenever a full snapshot is archived before the last changes that it
-// has.
+// awaitArchived returns the timeline in which every state up to a revision can be restored. For a
+// moment there is a gap whenever a full snapshot is archived before the last changes that it has.
 func (c *testCluster) awaitArchived(revision int64) (line string) {
 	c.t.Helper()
 	var last atomic.Value

@@ -44,8 +44,8 @@ func pause(ctx context.Context, d time.Duration) {
 	}
 }
 
-// load changes the data of a cluster in all ways. What it does is drawn from a seed, and when from
-// the answers of the members.
+// load changes the data of a cluster in all ways. A seed chooses its requests, and their timing
+// depends on the members' responses.
 type load struct {
 	root, limited *clientv3.Client
 	recorder      *recorder

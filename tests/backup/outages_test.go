@@ -16,8 +16,8 @@ import (
 // maxLag is for how long an acknowledged write may be missing in the archive while nothing fails.
 const maxLag = 15 * time.Second
 
-// TestOutages kills the member that archives, or all, and has the store fail. What was acknowledged
-// some time before can be restored at once. After the outage the archive has no gap.
+// TestOutages kills the member that archives, or all, and has the store fail. Writes that were
+// acknowledged some time before can be restored at once. After the outage the archive has no gap.
 func TestOutages(t *testing.T) {
 	c := startCluster(t)
 	rng := rand.New(rand.NewPCG(*seed, 0))

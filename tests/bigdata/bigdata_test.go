@@ -81,7 +81,7 @@ func run(t *testing.T, engine, transport string) {
 	if harness.RaceDetectorOn() {
 		most *= 10 // what its detector takes
 	}
-	// What the engine keeps outside Go's heap, and heap that the system has not taken back yet, is
+	// The engine's memory outside Go's heap, and heap that the system has not taken back yet, come
 	// on top of Go's own limit.
 	goLimit := w.limit / 4 * 3
 	w.server = harness.Start(t, harness.Dolmen, harness.Options{

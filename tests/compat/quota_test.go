@@ -89,8 +89,8 @@ func TestQuotaNotExceeded(t *testing.T) {
 	}
 }
 
-// TestQuotaFills: a member fills up. What is deleted makes no room before it is compacted away, and
-// in etcd not even then.
+// TestQuotaFills: a member fills up. Deleted keys free no space before they are compacted, and in
+// etcd not even then.
 func TestQuotaFills(t *testing.T) {
 	compare(t, harness.Options{Args: []string{"--quota-backend-bytes=16777216", "--backend-batch-limit=1"}},
 		func(r *Recorder) {

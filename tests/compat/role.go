@@ -65,7 +65,7 @@ var singleMemberOnly = map[string]string{
 	"TestQuotaFills":        "fills files whose sizes are each member's own",
 	// It starts two single servers in every role.
 	"TestRandomFindsDifference": "tests the comparison itself",
-	// What three members answer to reconfigurations: TestReconfigurationOfThree.
+	// TestReconfigurationOfThree compares the responses of three members to reconfigurations.
 	"TestLearnerOfASingleMember": "changes the only member's URLs, and removes it",
 	"TestSecondVoter":            "has an only member lose its quorum",
 	"TestLooseReconfiguration":   "counts the votes of an only member",

@@ -25,7 +25,7 @@ import (
 const (
 	auditClients = 4
 	auditRounds  = 12 // of writes of each kind by each client
-	// What must never be written.
+	// The audit log must never contain these secrets.
 	auditValue    = "SECRET-VALUE"
 	auditPassword = "SECRET-PASSWORD"
 )

@@ -157,7 +157,7 @@ func request(ctx context.Context, args []string) (*http.Request, error) {
 	return r, err
 }
 
-// sendLikeCurl runs a command without curl. What it returns is closed to end a stream.
+// sendLikeCurl runs a command without curl. Closing the result ends a stream.
 func sendLikeCurl(ctx context.Context, args []string) (io.ReadCloser, error) {
 	r, err := request(ctx, args)
 	if err != nil {

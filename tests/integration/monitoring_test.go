@@ -75,7 +75,7 @@ func (s series) has(name string) bool {
 	return slices.ContainsFunc(s, func(l labels.Labels) bool { return l.Get(model.MetricNameLabel) == name })
 }
 
-// find says whether a selector finds something. What Prometheus adds to a scrape is taken for
+// find says whether a selector finds something. Anything that Prometheus adds to a scrape counts as
 // found.
 func (s series) find(selector *parser.VectorSelector) bool {
 	for _, one := range s {

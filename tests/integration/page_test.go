@@ -131,7 +131,7 @@ func (r *reader) endOthers() {
 		require.NoError(r.t, err)
 		_ = syscall.Kill(pid, syscall.SIGKILL) // it may have ended
 	}
-	// What a command has stopped may still be writing.
+	// A process that a command has stopped may still be writing.
 	require.Eventually(r.t, func() bool { return os.RemoveAll(r.dir) == nil }, memberPatience, 20*time.Millisecond)
 }
 
@@ -221,8 +221,8 @@ func (r *reader) end(name string, sig syscall.Signal) {
 	_ = cmd.Wait() // a signal is what ended it
 }
 
-// runClient runs what is no member, in a shell, and returns what it prints. What asks a cluster is
-// asked again while there is no leader.
+// runClient runs a command other than a member in a shell, and returns its output. It retries a
+// request to a cluster while there is no leader.
 func (r *reader) runClient(line string, fails bool) string { return r.runIn("", line, fails) }
 
 // runIn is runClient in a shell in which other lines were typed before.

@@ -30,7 +30,7 @@ type actor struct {
 	endpoint string
 	client   *clientv3.Client
 
-	// What became of writes, by key.
+	// acked and refused have the writes with a known outcome, by key.
 	acked, refused map[string]string
 	// unsure are those that may have happened or not.
 	unsure map[string]string
@@ -195,7 +195,7 @@ func population(ctx context.Context, t *testing.T, c *clientv3.Client, endpoint 
 }
 
 // TestUsersAtOnce: several users write at once while an administrator changes roles and passwords.
-// What was acknowledged is there, what was refused is not, and no permitted write is refused.
+// Acknowledged writes are stored, refused ones are not, and no permitted write is refused.
 func TestUsersAtOnce(t *testing.T) {
 	server := harness.Start(t, harness.SubjectKind(), harness.Options{NoFsync: true, Args: []string{"--bcrypt-cost=4"}})
 	first, ctx := newClient(t, server.Endpoint())

@@ -198,7 +198,7 @@ func (w *writer) keepWriting() (stop func()) {
 	}
 }
 
-// checkWritten fails if something acknowledged is gone. What was not may be there too.
+// checkWritten fails if an acknowledged write is gone. Unacknowledged writes may be there too.
 func (w *writer) checkWritten() {
 	w.t.Helper()
 	for key, n := range w.written {

@@ -100,7 +100,7 @@ func stallRequest(t *testing.T, m *harness.Server) {
 	conn := m.Dial()
 	_, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ClientStreams: true}, pb.KV_Range_FullMethodName)
 	require.NoError(t, err)
-	// What follows on the same connection is answered after the member has seen the beginning.
+	// A later request on the same connection is answered after the member has seen the beginning.
 	_, err = pb.NewKVClient(conn).Range(testContext(t), &pb.RangeRequest{Key: []byte("k")})
 	require.NoError(t, err)
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-// What an operator does to a cluster under load costs no acknowledged write, and clients see no
+// An operator's changes to a cluster under load cost no acknowledged write, and clients see no
 // error after which they may not try again; runFinalChecks looks for both.
 
 // underLoad runs a cluster of three under load, and act when the load has written something.

@@ -33,7 +33,7 @@ func TestReplaceEtcd(t *testing.T) {
 	w.awaitWrites(500) // more entries than the log keeps for members that lag
 	first, err := w.etcds[0].Status(t.Context(), w.cluster.Members[0].Endpoint())
 	require.NoError(t, err)
-	// What it stores is of its own version only some seconds after it has started.
+	// Its storage version equals its own version only some seconds after it has started.
 	major, rest, _ := strings.Cut(first.Version, ".")
 	minor, _, _ := strings.Cut(rest, ".")
 	stores := major + "." + minor + ".0"

@@ -20,7 +20,7 @@ const inOwnMounts = "ROBUSTNESS_IN_OWN_MOUNTS"
 func withOwnDisks(t *testing.T, f func(size int64)) {
 	t.Helper()
 	if os.Getenv(inOwnMounts) != "" {
-		// What is mounted here is not to be seen outside.
+		// Mounts of this process must not be visible outside.
 		if err := unix.Mount("", "/", "", unix.MS_REC|unix.MS_PRIVATE, ""); err != nil {
 			t.Fatal(os.NewSyscallError("mount", err))
 		}

@@ -155,8 +155,8 @@ func TestLeaseOwners(t *testing.T) {
 	require.Nil(t, own(4, "a"))
 	o.mu.held["a"][3] = time.Now().Add(-time.Hour)
 	require.NotNil(t, own(4, "a"), "nothing came of the other one")
-	require.Len(t, o.mu.held["a"], 1)
-	require.Len(t, o.mu.of, 1)
+	require.Equal(t, 1, o.countOf("a"))
+	require.Equal(t, 1, o.count())
 }
 
 // keepAliveClient is the server's side of a stream of keep-alives whose client is the test.

@@ -278,7 +278,7 @@ func TestDamagedArchive(t *testing.T) {
 	}
 }
 
-// withoutLine is a target that does not have a line of history.
+// withoutLine is a target that does not have a timeline.
 type withoutLine struct {
 	archive.Target
 	line string

@@ -169,7 +169,7 @@ func TestVerify(t *testing.T) {
 	require.Equal(t, other.Checks[1].Revision, difference.Revision)
 	require.ErrorContains(t, err, fmt.Sprintf("up to revision %d nothing differed", other.Fulls[0].Revision))
 
-	// The caller can accept it. What is restored is the same.
+	// The caller can accept it. The restored state is the same.
 	var accepted []*DifferenceError
 	o.AcceptDifference = func(d *DifferenceError) { accepted = append(accepted, d) }
 	point, err = Verify(t.Context(), o)

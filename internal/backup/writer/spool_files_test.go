@@ -159,8 +159,8 @@ func TestBusy(t *testing.T) {
 	}
 }
 
-// TestSlowDisk: the applier does not wait. What finds no room in memory is lost, and a new run
-// begins.
+// TestSlowDisk: the applier does not wait. Entries that do not fit in memory are lost, and a new
+// run begins.
 func TestSlowDisk(t *testing.T) {
 	s := OpenSpool(options(crashfs.New(crashfs.Options{})), nil, 0)
 	s.Add(makeTurn(1, 1, 0))

@@ -195,7 +195,7 @@ func writeFormat1(t *testing.T) (dir string) {
 	return dir
 }
 
-// TestFormat1 opens a checkpoint of the first format. What follows it is a whole one of this
+// TestFormat1 opens a checkpoint of the first format. The next checkpoint is a whole one of this
 // format: the program that wrote the first would not see changes.
 func TestFormat1(t *testing.T) {
 	want := map[string]string{"large": strings.Repeat("x", 600<<10), "none": "", "\x80\x01": "table"}

@@ -176,7 +176,8 @@ func TestDiskFailures(t *testing.T) {
 }
 
 // TestKillThenPowerCut ends the process within a flush, starts the engine on what the operating
-// system still shows, and cuts the power then. What the start called durable must be there.
+// system still shows, and cuts the power then. Data that the start reported as durable must
+// survive.
 func TestKillThenPowerCut(t *testing.T) {
 	killed := errors.New("process killed")
 	seen := map[string]bool{}

@@ -56,8 +56,8 @@ func filler(n int) []byte {
 	return record
 }
 
-// TestTornManifest: a power cut leaves any part of the manifest's last record. What it takes back
-// is the flush that wrote it. Where another record follows, it is damage.
+// TestTornManifest: a power cut leaves any part of the manifest's last record. That undoes the
+// flush that wrote the record. Where another record follows, it is damage.
 func TestTornManifest(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "engine")
 	e, err := rocksdb.Open(dir, rocksdb.Options{})

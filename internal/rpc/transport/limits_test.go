@@ -268,11 +268,10 @@ func TestUnread(t *testing.T) {
 	c := p.only(t)
 	asked := uint32(0)
 	full := func() bool {
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		require.LessOrEqual(t, c.mu.out.queue.held, int64(maxHeld+2*size))
-		require.LessOrEqual(t, len(c.mu.out.buf), maxUnsent)
-		return c.mu.out.queue.held > maxHeld
+		s := c.sendState()
+		require.LessOrEqual(t, s.held, int64(maxHeld+2*size))
+		require.LessOrEqual(t, s.unsent, maxUnsent)
+		return s.held > maxHeld
 	}
 	answered := func() bool {
 		c.mu.Lock()

@@ -61,7 +61,7 @@ func TestSlowClient(t *testing.T) {
 		stopped := time.Now()
 		<-ended
 		require.LessOrEqual(t, time.Since(stopped), writeTimeout)
-		require.ErrorIs(t, c.mu.failed, os.ErrDeadlineExceeded)
+		require.ErrorIs(t, c.sendState().failed, os.ErrDeadlineExceeded)
 		require.EqualValues(t, 15*writeSize, c.nc.sent.Load())
 	})
 }
@@ -130,7 +130,7 @@ func TestSendWithoutWindow(t *testing.T) {
 		}
 	})
 	require.Equal(t, want, got)
-	require.Zero(t, c.mu.out.queue.held)
+	require.Zero(t, c.sendState().held)
 	require.True(t, ss.TrySend(inPlaceAnswer{m}))
 }
 
@@ -220,7 +220,7 @@ func TestBatchedMessages(t *testing.T) {
 		batch.Send()
 		require.Len(t, c.wake, 1)
 		<-c.wake
-		require.Zero(t, c.mu.writeHolds)
+		require.Zero(t, c.sendState().writeHolds)
 	}
 }
 

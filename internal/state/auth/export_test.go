@@ -20,3 +20,8 @@ func (s *simpleTokens) orderedCount() int {
 	defer s.mu.Unlock()
 	return s.mu.used.Len()
 }
+
+// isVerified reports whether a password is remembered as correct for a hash.
+func (p *Passwords) isVerified(hash []byte, password string) bool {
+	return p.has(&p.mu.verified, p.fingerprint(hash, password))
+}

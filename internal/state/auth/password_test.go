@@ -71,7 +71,7 @@ func TestVerifiedPasswordsAreForgotten(t *testing.T) {
 	}
 	require.Equal(t, 3, p.verifiedCount())
 	for i, h := range hashes {
-		require.Equal(t, i >= 2, p.has(&p.mu.verified, p.fingerprint(h, fmt.Sprint(i))), "password %d", i)
+		require.Equal(t, i >= 2, p.isVerified(h, fmt.Sprint(i)), "password %d", i)
 	}
 	p.ApplyChanges([]Change{login("u", "P", 1)})
 	require.Equal(t, 3, p.verifiedCount())

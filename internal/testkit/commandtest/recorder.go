@@ -54,8 +54,7 @@ type Recorder struct {
 	Checks   []archive.Check
 	// Unarchived is the index of the first entry that is in no segment yet.
 	Unarchived uint64
-	// Line is the line of history that the member writes. Tests may change it before anything is
-	// archived.
+	// Line is the timeline that the member writes. Tests may change it before anything is archived.
 	Line string
 	// Origin says which cluster that line is of. It is only written if a test sets it.
 	Origin archive.Origin
@@ -67,7 +66,7 @@ type Recorder struct {
 	cfg   state.Config
 }
 
-// Line is the line of history that a Recorder writes, if a test does not change it.
+// Line is the timeline that a Recorder writes, if a test does not change it.
 const Line = "20240506t143000z-9f3a1c02"
 
 // began is when the recorder applied entry 0; each entry comes a second later.

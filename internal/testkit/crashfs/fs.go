@@ -123,8 +123,8 @@ func (f *FS) ProcessEnded() bool {
 	return f.mu.ended
 }
 
-// EndProcess closes all open files and releases their locks, as the end of a process does. What was
-// written stays, and the next process begins.
+// EndProcess closes all open files and releases their locks, as the end of a process does. Written
+// data stays, and the next process begins.
 func (f *FS) EndProcess() {
 	f.mu.Lock()
 	defer f.mu.Unlock()

@@ -194,7 +194,7 @@ func TestEndProcess(t *testing.T) {
 	require.ErrorIs(t, f.Sync(), fs.ErrClosed)
 }
 
-// TestEndProcessAfter ends a process between two changes. What it does after that has no effect.
+// TestEndProcessAfter ends a process between two changes. Its later changes have no effect.
 func TestEndProcessAfter(t *testing.T) {
 	d := crashfs.New(crashfs.Options{})
 	f := create(t, d, "f", "1")

@@ -246,8 +246,8 @@ func onPebble(opts pebble.Options) func() (Disk, error) {
 	return func() (Disk, error) { return pebbleDisk{vfs.NewCrashableMem(), opts}, nil }
 }
 
-// rocksDisk is a directory of the operating system. What a crash leaves of it is what the end of
-// the process does: this engine's own tests are where its file system forgets.
+// rocksDisk is a directory of the operating system. A crash leaves the same files in it as the end
+// of the process does: this engine's own tests are where its file system forgets.
 type rocksDisk struct {
 	dir  string
 	opts rocksdb.Options

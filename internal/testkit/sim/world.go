@@ -78,7 +78,7 @@ type bugs struct {
 	trustSilence  bool     // a member without data takes part if no other one says at its start that it has run before
 }
 
-// What a seed has to reach before its run ends.
+// The run of a seed ends when it has reached these counts.
 const (
 	wantOperations = 1000 // with a certain outcome
 	wantLeaders    = 4    // the first, and three changes
