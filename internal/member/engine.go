@@ -136,17 +136,20 @@ func (f *Flusher) Run(ctx context.Context) error {
 	}
 }
 
+// hasRoom reports whether a flush fits the disk.
+func (f *Flusher) hasRoom() bool { return f.policy.HasRoom == nil || f.policy.HasRoom() }
+
 // awaitRoom waits until a flush fits the disk. It returns false if ctx ends first. The log is not
 // cut meanwhile.
 func (f *Flusher) awaitRoom(ctx context.Context) bool {
-	if f.policy.HasRoom == nil || f.policy.HasRoom() {
+	if f.hasRoom() {
 		return true
 	}
 
 	f.lg.Warn("the disk has no room for a flush of the engine, which waits until there is some; free some space")
 	ticker := time.NewTicker(roomPoll)
 	defer ticker.Stop()
-	for !f.policy.HasRoom() {
+	for !f.hasRoom() {
 		select {
 		case <-ctx.Done():
 			return false
@@ -322,12 +325,16 @@ const (
 
 // Run renews the file when that would shorten the next start enough, until ctx ends.
 func (k *KeyIndexWriter) Run(ctx context.Context) error {
-	Every(ctx, indexCheckInterval, func(now time.Time) {
-		if k.isDue(now) {
-			k.Write()
-		}
-	})
+	Every(ctx, indexCheckInterval, k.writeIfDue)
 	return nil
+}
+
+// writeIfDue renews the file if it is due. Write flushes the engine, so the disk must have room for
+// that, see FlushPolicy.HasRoom.
+func (k *KeyIndexWriter) writeIfDue(now time.Time) {
+	if k.isDue(now) && k.applier.Flusher.hasRoom() {
+		k.Write()
+	}
 }
 
 // isDue reports whether a new file would shorten the next start enough. A file older than the last

@@ -294,8 +294,8 @@ func TestKeyIndexIsDue(t *testing.T) {
 	require.True(t, x.keeper.isDue(later), "one that is older than the last compaction is of no use")
 }
 
-// TestKeyIndexIsDueByBytes: large writes renew the file without a pause, but a failed attempt is
-// not repeated at once.
+// TestKeyIndexIsDueByBytes: large writes renew the file without a pause, but only if the disk has
+// room for a flush. A failed attempt is not repeated at once.
 func TestKeyIndexIsDueByBytes(t *testing.T) {
 	t.Parallel()
 	x := newIndexed(t)
@@ -308,8 +308,14 @@ func TestKeyIndexIsDueByBytes(t *testing.T) {
 	}
 	require.True(t, x.keeper.isDue(time.Now()))
 
+	var room atomic.Bool
+	x.keeper.applier.Flusher = NewFlusher(zap.NewNop(), x.eng, nil, FlushPolicy{HasRoom: room.Load})
+	x.keeper.writeIfDue(time.Now())
+	require.NoFileExists(t, x.path, "an engine cannot continue after a failed flush")
+
+	room.Store(true)
 	x.path = filepath.Join(x.path, "missing", "engine.index")
-	x.keeper.Write()
+	x.keeper.writeIfDue(time.Now())
 	require.Equal(t, zapcore.WarnLevel, x.logs.TakeAll()[0].Level)
 	require.False(t, x.keeper.isDue(time.Now()))
 }
