@@ -162,8 +162,8 @@ func (s *raftStorage) releaseFor(member uint64) { delete(s.retained, member) }
 
 // compact frees memory after a flush of the engine. It drops the entries up to index, except the
 // last keep ones, which lagging members may need. If these take more than maxCatchUpBytes, it keeps
-// fewer. Entries that are not flushed, and up to maxRetained bytes for members that are being sent a
-// snapshot, stay.
+// fewer. Entries that are not flushed, and up to maxRetained bytes for members that are being sent
+// a snapshot, stay.
 func (s *raftStorage) compact(index, keep uint64) {
 	index = min(index, s.flushed)
 	if s.bytes <= max(s.maxRetained, minRetainedBytes) {
