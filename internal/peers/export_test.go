@@ -1,8 +1,8 @@
 package peers
 
 // loggedCount returns the number of senders whose last log line is remembered.
-func (s *clusterChecker) loggedCount() int {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return len(s.mu.logged)
+func (cc *clusterChecker) loggedCount() int {
+	cc.mu.Lock()
+	defer cc.mu.Unlock()
+	return len(cc.mu.logged)
 }
