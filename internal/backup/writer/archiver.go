@@ -190,7 +190,8 @@ type round struct {
 }
 
 // Run archives until ctx ends. It may be called only once. It never fails: it logs errors of the
-// target and retries. It returns even if the target no longer answers.
+// target and retries. It returns even if the target no longer answers. Before it returns, it writes
+// the progress file and waits for the upload of a full snapshot to end.
 func (a *Archiver) Run(ctx context.Context) error {
 	defer close(a.ended)
 	defer a.fulls.running.Wait()
@@ -268,11 +269,13 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 		return errors.Join(err, missingErr)
 	}
 
+	// Segments and full snapshots are named by the trusted time, so no round runs without it.
 	if !a.Clock.IsKnown() {
 		return nil
 	}
 	a.reportClock(now)
 
+	// If no ordinary round is due, only a member with the leader's duty runs a short one.
 	switch {
 	case a.isDue(now):
 		a.round.isShort = false // an ordinary round archives the full segment too
@@ -327,8 +330,10 @@ type connection struct {
 	tried   live.Backup    // the settings with which opening was created
 }
 
-// openTarget opens the target, unless it is open with the current settings. If the settings have
-// changed, it also resets the timeline and the survey.
+// openTarget opens the target, unless it is open with the current settings. It reads this member's
+// progress in the target, and creates the directory of a target that the member has never used. It
+// resets the timeline and the survey. If the target has moved, it cancels the upload of a full
+// snapshot.
 func (a *Archiver) openTarget(ctx context.Context) error {
 	settings := a.Settings()
 	if a.target != nil && *settings == a.settings {
@@ -373,6 +378,7 @@ func (a *Archiver) openTarget(ctx context.Context) error {
 	a.target, a.uploads = bound(), bound()
 	a.dated.Store(bound())
 
+	// If the target is the same as before, keep the recipients that are in memory.
 	saved := known
 	if a.known.Target == known.Target { // the file may be a minute old
 		known.Recipients, known.RenewAfter = a.known.Recipients, a.known.RenewAfter
@@ -396,6 +402,8 @@ func (a *Archiver) ReadClock(ctx context.Context) (time.Time, error) {
 
 // isDue reports whether it is time for an ordinary round.
 func (a *Archiver) isDue(now time.Time) bool {
+	// A round is due at once for a request, for a retry, and while this member waits for the other
+	// members' recipients. Otherwise it is due after surveyInterval.
 	since := now.Sub(a.survey.at)
 	hasFailed := a.round.pause > 0
 	if len(a.fulls.waiting) > 0 || hasFailed || since >= surveyInterval || a.duty.unfit == reasonUnknownRecipients {

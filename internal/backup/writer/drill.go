@@ -210,7 +210,7 @@ func (d *Driller) claim(ctx context.Context) bool {
 }
 
 // try runs a drill and records its result. point is the point ID of the state to restore. claim
-// must have succeeded before.
+// must have succeeded before. The result goes to the status and to the file.
 func (d *Driller) try(ctx context.Context, target, point string, began time.Time) {
 	defer d.change(func(s *DrillStatus) { s.Running = false })
 
@@ -234,6 +234,7 @@ func (d *Driller) try(ctx context.Context, target, point string, began time.Time
 		d.skip(skipped.Error())
 		result = d.Status().DrillResult
 	case err != nil:
+		// A failure keeps the state that an earlier drill has verified.
 		result.Failure, result.Verified = err.Error(), d.Status().Verified
 		d.Logger.Error("the backup could not be restored, or differs from the members' data; see docs/backup.md",
 			zap.String("target", target), zap.Error(err))
@@ -321,13 +322,14 @@ func (d *Driller) saveResult(r DrillResult) {
 
 // adoptResults takes over newer results that other members know, because a drill by any member
 // counts for the cluster. If this member's own result is about another archive than target, it is
-// dropped.
+// dropped. A changed result is written to the file.
 func (d *Driller) adoptResults(target string, others []DrillReport) {
 	known := d.Status().DrillResult
 	if known.Target != target {
 		known, d.pause = DrillResult{Target: target}, pause{}
 	}
 
+	// The newest drill may have failed. So it and the newest verified state are chosen separately.
 	newest := known
 	for _, o := range others {
 		r := o.Drill.DrillResult

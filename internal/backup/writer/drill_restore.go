@@ -77,6 +77,7 @@ func (d *Driller) findObstacle() string {
 			need>>20, elsewhere)
 	}
 
+	// Only one restore may run at a time, so the process of the last drill must have ended.
 	if d.leftover != nil {
 		select {
 		case <-d.leftover:
@@ -244,6 +245,8 @@ func explainExit(err error, printed string) error {
 			exit, elsewhere))
 	}
 
+	// The process has ended with an exit status. Its own message is the better error, if it has
+	// one.
 	printed = strings.TrimPrefix(strings.TrimSpace(printed), "Error: ")
 	switch {
 	case printed == "":

@@ -106,6 +106,7 @@ func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Dur
 	switch {
 	case a.duty.unfit != "":
 		a.duty.waits = &Wait{Reason: a.duty.unfit}
+		// While the others' recipients are only unknown, a request waits instead of failing.
 		if isWanted && a.duty.unfit == reasonOtherRecipients {
 			return false, errors.New(a.duty.unfit)
 		}
@@ -120,7 +121,9 @@ func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Dur
 	case leads || a.replacesLeader(ctx, now):
 		return true, nil
 	case !a.duty.leaderIdle.since.IsZero() || missing < takeoverAfter && (!isWanted || now.Sub(wanted) < takeoverAfter):
-		return false, nil // another member should begin the timeline soon, and a request waits for it
+		// There is no timeline, but another member should begin one soon. Either the members take
+		// turns in place of an idle leader, or the leader has not had takeoverAfter yet.
+		return false, nil // a request keeps waiting
 	case isWanted && a.lacksLeader(ctx):
 		a.duty.leaderless = true
 		return true, nil
@@ -169,6 +172,9 @@ func (a *Archiver) wroteLast() bool { return a.line != nil && a.line.end.Member 
 // After yieldPeriod it returns false, because no other member seems to have the entries.
 func (a *Archiver) mustYield(now time.Time) bool {
 	spooled := a.Spool.Extent()
+
+	// Without a timeline, the survey tells whether this member may lack the entries of one. The
+	// only member of a cluster never yields, because no other member can have the entries.
 	lacks := a.survey.mayHaveLine
 	if a.line != nil {
 		lacks = !spooled.IsEmpty() && spooled.First > a.line.end.Index+1
@@ -212,6 +218,8 @@ func (a *Archiver) findOldestMissing() (*archive.Entry, error) {
 	if a.line != nil {
 		from = max(from, a.line.end.Index+1)
 	}
+
+	// Read small parts, because the first entry is usually the result.
 	for {
 		entries, err := a.Spool.Read(from, 64<<10)
 		if err != nil || len(entries) == 0 {
@@ -319,12 +327,14 @@ func lacksBase(first uint64, newest *archive.Full) bool {
 // index from which on there is no gap up to the first of them, 0 if it is unknown.
 func findRun(known uint64, segments []archive.Segment) (first uint64) {
 	first = known
+
+	// end is the last index of the previous segment, 0 before the first one.
 	var end uint64
 	for _, s := range segments {
 		switch {
 		case end == 0 && first == 0, end != 0 && s.First > end+1:
-			first = s.First
-		case s.First < first:
+			first = s.First // the run begins here, or begins anew after a gap
+		case s.First < first: // segments can overlap, so a later one may reach further back
 			first = s.First
 		}
 		end = s.Index

@@ -71,6 +71,7 @@ const fullPause = time.Minute
 // startFull begins to upload a full snapshot if one is due and no other upload is in progress.
 // finishFull takes the result in a later step.
 func (a *Archiver) startFull(ctx context.Context, now time.Time) {
+	// A request does not wait for the pause after a failed upload.
 	if a.line == nil || a.fulls.job != nil || now.Before(a.fulls.retryAt) && len(a.fulls.waiting) == 0 {
 		return
 	}
@@ -78,6 +79,8 @@ func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 	a.measureReplay()
 	reason := decideFull(a.line.first, a.line.end.Position, a.line.full, a.known.Size, a.settings.FullEvery,
 		a.Clock.Time(now))
+
+	// A snapshot for new recipients must come after RenewAfter, or needsRenewal would stay true.
 	switch {
 	case len(a.fulls.waiting) > 0:
 		reason = dueOnRequest
@@ -149,8 +152,11 @@ func (a *Archiver) finishFull(now time.Time) {
 			a.fulls.retryAt = now.Add(fullPause)
 			a.Logger.Warn("could not upload a full snapshot to the backup", zap.Error(r.err))
 		} else if a.line != nil && a.line.end.Line == r.full.Line {
+			// The snapshot belongs to the timeline that this member still continues.
 			a.line.isReplayable = a.line.isReplayable || isNewerFull(&r.full, a.line.full)
 			a.line.full = &r.full
+
+			// Only the entries that were applied since the upload began still count for a replay.
 			if a.known.Full != r.full.Index {
 				a.known.Full, a.known.Size = r.full.Index, a.known.Size-a.fulls.job.size
 			}
@@ -264,6 +270,7 @@ func (u *uploader) uploadFull(ctx context.Context) (full archive.Full, err error
 	if len(entries) > 0 {
 		full.Time, full.Checksum = entries[0].Time, archive.EntryChecksum(&entries[0])
 	}
+	// Times never run backwards in a timeline.
 	if full.Time.Before(u.end.Time) {
 		full.Time = u.end.Time
 	}
@@ -339,10 +346,13 @@ func (u *uploader) uploadCheck(ctx context.Context) error {
 // The retention period ends at the time of the previous full snapshot, and not now. So if the clock
 // was set to a wrong time in the future since then, nothing expires before the next full snapshot.
 func (u *uploader) removeExpired(ctx context.Context) error {
+	// Nothing expires without a retention period, without an earlier full snapshot, or while the
+	// time is uncertain.
 	if u.keep <= 0 || u.previous == nil || u.Clock.IsDisputed() {
 		return nil
 	}
 
+	// A wrong clock may have dated the previous snapshot in the future.
 	until := u.previous.Time
 	if u.began.Before(until) {
 		until = u.began

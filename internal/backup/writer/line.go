@@ -73,12 +73,17 @@ func (a *Archiver) storeOrigin(ctx context.Context, o archive.Origin) error {
 //
 // joinBeginnings gives the newer timeline a second origin, which says that it continues the older
 // one. Readers use the first origin in the listing. That is the new one, because its name has the
-// older cluster. found is the newest timeline that this member's log continues.
+// older cluster. found is the newest timeline that this member's log continues. Its origin is
+// updated too.
 func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found *line) error {
+	// No repair is needed if found is the oldest timeline.
 	if c.Lines[0].ID == found.end.Line {
 		return nil
 	}
 
+	// Walk through this cluster's timelines up to found, oldest first. before is the origin of the
+	// previous one. An origin that names its own timeline as the cluster claims to begin the
+	// cluster.
 	var before *archive.Origin
 	for _, l := range c.Lines {
 		match, err := a.compareLine(ctx, l)
@@ -123,14 +128,17 @@ func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin,
 	origin := archive.Origin{Line: line, Cluster: line, Raft: a.Header.Cluster}
 	last, isKnown := archive.ParseSegment(a.known.Last)
 	cluster := a.known.Cluster
+
 	switch {
 	case a.line != nil:
 		origin.From = a.line.point()
 	case isKnown:
+		// lostEnd is set if other members have extended the timeline to an entry that this member
+		// no longer has.
 		origin.From = archive.PointID{Line: last.Line, Index: max(last.Index, a.survey.lostEnd)}
 
-		// The log does not continue the timeline, so the member's data was restored to an earlier
-		// state.
+		// Unless the member has only lost that entry, its log differs from the timeline. Its data
+		// was then restored to an earlier state.
 		origin.IsRestored = a.survey.lostEnd == 0
 	default:
 		cluster = ""
@@ -160,7 +168,7 @@ func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin,
 	found, err := archive.ReadCluster(ctx, a.target, origin.From.Line)
 
 	// The archive lacks the timeline if the data was restored from another archive. Then a new
-	// cluster begins.
+	// cluster begins. Both results below include the error of ReadCluster.
 	if found == "" && !isKnown {
 		return archive.Origin{Line: line, Cluster: line, Raft: a.Header.Cluster}, err
 	}
@@ -180,6 +188,9 @@ func (a *Archiver) inferOrigin(c *archive.Catalog, l *archive.Line) archive.Orig
 	}
 
 	origin := archive.Origin{Line: line, Cluster: cluster, Raft: a.Header.Cluster, From: l.Before()}
+
+	// The origin is complete if the catalog has found the branch, or if this member knows no older
+	// timeline of its cluster.
 	last, ok := archive.ParseSegment(a.known.Last)
 	if !ok || origin.From.Line != "" || a.known.Cluster == "" || last.Line >= line {
 		return origin
@@ -201,11 +212,13 @@ type endNotes struct {
 	at   time.Time
 }
 
-// writeEndIfDue writes an archive.End if it is time for the next one. It says which entry is the
-// last of the timeline, and until when there was no further change. With it a restore notices if
-// the last segments are missing, and distinguishes a quiet cluster from one whose backup has
+// writeEndIfDue writes an archive.End if it is time for the next one. An End says which entry is
+// the last of the timeline, and until when there was no further change. With it, a restore notices
+// if the last segments are missing, and distinguishes a quiet cluster from one whose backup has
 // stopped.
 func (a *Archiver) writeEndIfDue(ctx context.Context, now time.Time) error {
+	// The leader writes Ends. The member that archived the last entry does so too, because the
+	// leader may have no target. Neither writes while it leaves the archive to other members.
 	if a.line == nil || a.duty.waits != nil || !a.Member.IsLeader() && !a.wroteLast() {
 		return nil
 	}
@@ -213,18 +226,21 @@ func (a *Archiver) writeEndIfDue(ctx context.Context, now time.Time) error {
 	end := a.newEnd()
 	isNew, since := end.Line != a.ends.last.Line || end.Index != a.ends.last.Index, now.Sub(a.ends.at)
 
-	// since is negative if the clock was set back.
+	// The next End is due after endInterval if the timeline has grown, and otherwise after
+	// quietInterval. If the clock was set back, since is negative and the End is due at once.
 	if since >= 0 && (since < endInterval || !isNew && since < quietInterval) {
 		return nil
 	}
 
+	// The End gets the present time only if the archive has all committed changes. Otherwise it
+	// keeps the time of its entry.
 	switch isComplete, err := a.confirmEnd(ctx); {
 	case err != nil:
 		return err
 	case isComplete:
 		end.Time = a.unchangedUntil(now)
 	case !isNew:
-		return nil // it would say the same as the last one
+		return nil // the End would add nothing to the last one
 	}
 	return a.storeEnd(ctx, end, now)
 }
@@ -261,7 +277,8 @@ func (a *Archiver) storeEnd(ctx context.Context, end archive.End, now time.Time)
 }
 
 // confirmEnd reports whether the archive has all changes that were committed before the call. It
-// asks a majority of members for the last committed entry.
+// asks a majority of members for the last committed entry. Without their response, the result is
+// false and no error.
 func (a *Archiver) confirmEnd(ctx context.Context) (bool, error) {
 	if a.load.isBusy {
 		return false, nil // there are always newer changes

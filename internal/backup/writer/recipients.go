@@ -49,6 +49,7 @@ func electRecipients(own, before string, others []Recipients) string {
 		}
 	}
 
+	// With two or more candidates, at least one answering member has keys.
 	if len(votes) > 1 {
 		delete(votes, unencrypted)
 	}
@@ -80,13 +81,17 @@ const (
 )
 
 // checkRecipients decides whether this member has the recipients of the archive, and whether it
-// stands in for a leader that lacks them. It records both in the duty.
+// stands in for a leader that lacks them. It records both in the duty. It also records the elected
+// recipients in the progress, and raises RenewAfter if objects may have been written for other
+// ones.
 func (a *Archiver) checkRecipients() {
 	own := strings.Join(SplitRecipients(a.settings.Recipients), ",")
 	others, asked := a.OtherRecipients()
 	a.duty.unfit, a.duty.standsIn = "", false
 
-	// A leader is connected to a majority, so it will soon have the answers that it needs.
+	// A member is clueless if an archive exists, but the member knows no earlier election and no
+	// other member answers. A clueless leader waits: it is connected to a majority, so it will soon
+	// have the answers.
 	silent := len(slices.DeleteFunc(slices.Clone(others), func(o Recipients) bool { return !o.IsSilent }))
 	isClueless := a.known.Recipients == "" && silent > 0 && silent == len(others) && !a.survey.newestLine.IsZero()
 	if !asked || isClueless && a.Member.IsLeader() {
@@ -117,7 +122,7 @@ func (a *Archiver) checkRecipients() {
 			isFirst = isFirst && o.Member > a.Header.Member
 		default:
 			a.duty.standsIn = a.duty.standsIn || o.Leads
-			if a.line != nil && a.line.end.Member == o.Member { // it may have written before it learnt of the change
+			if a.line != nil && a.line.end.Member == o.Member { // it may have written before it learned of the change
 				a.known.RenewAfter = max(a.known.RenewAfter, a.line.end.Index)
 			}
 		}

@@ -30,13 +30,16 @@ type segmentMemory struct {
 const retainedBytes = 1 << 20
 
 // writeSegments archives the entries that the timeline lacks. If there is no timeline, or if its
-// end is in the future because of a wrong clock, it begins one.
+// end is in the future because of a wrong clock, it begins one. It ends by saving the progress, see
+// saveProgress.
 func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 	spooled := a.Spool.Extent()
 	if spooled.IsEmpty() {
 		return a.appendEntry(ctx) // the next round archives this entry
 	}
 
+	// The new timeline begins with the last entry of the spool. The full snapshot that follows
+	// covers the earlier ones.
 	if a.line == nil {
 		if err := a.checkEmpty(ctx); err != nil {
 			return err
@@ -60,6 +63,7 @@ func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 		}
 	}
 
+	// A short round may have left entries for the next round.
 	a.round.examined = spooled.Last.Index
 	if a.round.isShort {
 		a.round.examined = a.line.end.Index
@@ -85,6 +89,7 @@ func (a *Archiver) endsInFuture(now time.Time) bool {
 // extendLine archives the entries of the spool that the timeline lacks. In a short round it
 // archives only one segment.
 func (a *Archiver) extendLine(ctx context.Context, spooled Extent, now time.Time) error {
+	// If the spool has lost entries, the timeline continues after the gap.
 	next := max(a.line.end.Index+1, spooled.First)
 	if next > spooled.Last.Index && !a.load.isBusy {
 		a.memory = segmentMemory{} // nothing is written at present, so the memory can be freed
@@ -103,7 +108,8 @@ func (a *Archiver) extendLine(ctx context.Context, spooled Extent, now time.Time
 
 // ArchiveRest archives the entries that were applied since the last segment. A member that writes
 // to the archive calls it when it stops. So if the whole cluster is stopped, a restore loses
-// nothing. ArchiveRest must be called after Run has returned, while the spool is open.
+// nothing. ArchiveRest also writes the progress file and an archive.End. It must be called
+// after Run has returned, while the spool is open.
 func (a *Archiver) ArchiveRest(ctx context.Context) error {
 	spooled := a.Spool.Extent()
 	isWriter := a.duty.led || a.wroteLast()
@@ -120,6 +126,7 @@ func (a *Archiver) ArchiveRest(ctx context.Context) error {
 		return err
 	}
 
+	// Only the sole member of a cluster knows that there were no further changes until now.
 	end := a.newEnd()
 	if a.Member.IsAlone() {
 		end.Time = a.unchangedUntil(now)
@@ -228,7 +235,8 @@ func (a *Archiver) beginLine(ctx context.Context, entry uint64, now time.Time) e
 }
 
 // writeSegment archives a segment with the entry first and those that follow it. If no entry in the
-// rest of the spool changes anything, it writes nothing, unless always is set.
+// rest of the spool changes anything, it writes nothing, unless always is set. After the upload, it
+// advances the timeline and trims the spool.
 func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time, always bool) error {
 	run, err := a.Spool.ReadInto(&a.memory.read, first, segmentBytes)
 	if err != nil {
@@ -238,7 +246,8 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 		return fmt.Errorf("the spool has lost entry %d", first)
 	}
 
-	// All entries of a segment must have been applied with the settings in its header.
+	// All entries of a segment must have been applied with the settings in its header. The segment
+	// should also end with a unique entry, see Run.UpToUnique.
 	settings, next := a.Spool.SettingsOf(first)
 	run = run.Before(next).UpToUnique()
 	last := &run.Entries[len(run.Entries)-1]
@@ -265,6 +274,8 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 	content := &a.memory.content
 	content.Reset()
 	if a.memory.writer.Stored = a.load.isBusy; a.load.isBusy {
+		// The size is known without compression. The extra bytes are for the headers of the segment
+		// and its blocks.
 		content.Grow(len(run.Records) + len(run.Records)/1000 + 1000)
 	}
 	if err := a.memory.writer.Write(content, h, run.Records); err != nil {
@@ -284,6 +295,7 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 		return err
 	}
 
+	// Free the memory of a small segment, see retainedBytes.
 	if size < retainedBytes && !a.load.isBusy {
 		a.memory = segmentMemory{}
 	}
@@ -399,6 +411,9 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 	}
 
 	first, last := entries[0].Index, entries[len(entries)-1].Index
+
+	// While the last note says that times are uncertain, even the smallest correction of a time
+	// counts as uncertain.
 	wasDisputed, limit := a.clocks.noted.isDisputed(), archive.ClockTolerance
 	if wasDisputed {
 		limit = 0
@@ -418,10 +433,12 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 	case wasDisputed: // a majority agrees again, but some entries still have the time of a wrong clock
 		uncertain = max(uncertain, findBehind(entries, note.Time, a.clocks.noted.latest))
 	case !end.IsZero() && note.Time.Sub(end) > archive.ClockTolerance:
-		// The clock was set after the entries had got their times. They were applied at some time
-		// between the end of the timeline and now.
+		// If alignTimes has found wrong times, the clock was set after the entries had got them.
+		// These entries were applied at some time between the end of the timeline and now.
 		note.Earliest, note.Latest = end, note.Time.Add(note.Time.Sub(end))
 	default:
+		// The timeline is empty, or its end is at most ClockTolerance old. Corrected times then
+		// need no note.
 		uncertain = 0
 	}
 
@@ -434,6 +451,8 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 		}
 	}
 
+	// End the uncertain period with a note whose three times are equal. If no entry of this segment
+	// is uncertain, the note precedes the first one.
 	uncertain = max(uncertain, first-1)
 	if a.clocks.noted.isDisputed() && uncertain < last { // the times after this entry are certain
 		at := entries[uncertain+1-first].Time
@@ -449,7 +468,8 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 }
 
 // findBehind returns the index of the last entry that got its time from a clock that was behind, 0
-// if there is none. behind is by how much the clock was behind, and now is the right time.
+// if there is none. behind is by how much the clock was behind, and now is the right time. An entry
+// counts if its time is nearer to the present time of that clock than to now.
 func findBehind(entries []archive.Entry, now time.Time, behind time.Duration) uint64 {
 	for _, e := range slices.Backward(entries) {
 		if behind > archive.ClockTolerance && now.Sub(e.Time) > behind/2 {

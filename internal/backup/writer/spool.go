@@ -113,6 +113,7 @@ func OpenSpool(o SpoolOptions, logged []*raftpb.Entry, applied uint64) *Spool {
 		s.store.discard(err)
 	}
 
+	// Check that the log continues the spool, and record where the log ends, see store.entryTime.
 	if n := len(logged); n > 0 {
 		if s.store.last.Index+1 < logged[0].GetIndex() {
 			// Entries between the spool and the log are gone. They were archived, see isSafe, or
@@ -203,7 +204,8 @@ func (s *Spool) Run(ctx context.Context) error {
 // they are lost, and the spool is empty.
 func (s *Spool) Sync() { s.write(allEntries) }
 
-// write takes all queued turns into the store, and writes the selected entries to files.
+// write takes all queued turns into the store, and writes the selected entries to files. It then
+// makes the calls of CallWhenDurable that are due, and signals Ready if a segment is full.
 func (s *Spool) write(selected selection) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -218,6 +220,8 @@ func (s *Spool) write(selected selection) {
 	s.publishExtent()
 	s.callWaiting()
 
+	// A file has the size of a segment of the archive. The extra chunk allows for archived entries
+	// that store.trim has left in memory.
 	if s.store.recent.bytes >= int(s.store.fileBytes)+s.store.recent.chunkBytes {
 		select {
 		case s.ready <- struct{}{}:

@@ -82,7 +82,8 @@ func (s *store) bytes() (sum int64) {
 // load finds the files at the start, and reads the newest one to find its last entry. A crash may
 // have damaged the end of that file. The next file then begins at the first lost entry. The other
 // files need not be read: each was durable before the next one began, and ends where the next one
-// begins. If one does not, store.read notices it.
+// begins. If one does not, store.read notices it. load creates a missing directory, syncs the
+// newest file, and removes retired files and trailing files without a valid entry.
 func (s *store) load() error {
 	if err := files.MkdirAllDurably(s.Files, s.Dir); err != nil {
 		return fmt.Errorf("open the spool of the backup: %w", err)
@@ -142,6 +143,7 @@ func (s *store) listSegments() error {
 	}
 
 	for _, name := range names {
+		// Ignore all files whose names path does not produce, such as settingsFile.
 		digits, isSegment := strings.CutSuffix(name.Name(), fileSuffix)
 		first, err := strconv.ParseUint(digits, 16, 64)
 		if !isSegment || err != nil || s.path(first) != filepath.Join(s.Dir, name.Name()) {
@@ -325,6 +327,7 @@ func (s *store) writeChunks(count int) error {
 func (s *store) writeChunk(c *chunk) error {
 	begin, end := 0, 0 // the part of the records that belongs to the newest file and is not written yet
 	for index := c.first; index < c.end; index++ {
+		// Before a new file begins, the old one gets the records that were counted for it.
 		if s.file == nil || s.segments[len(s.segments)-1].bytes >= s.fileBytes {
 			if err := s.writeRecords(c.records[begin:end]); err != nil {
 				return err
@@ -458,9 +461,13 @@ func (s *store) remove(g segment) {
 // newest file always stays.
 func (s *store) enforceLimit() {
 	limit, sum := s.Limit(), s.bytes()
+
+	// Log again only after the spool has shrunk well below the limit, and not for each dropped
+	// file.
 	if sum <= limit/2 {
 		s.dropping = false
 	}
+
 	for len(s.segments) > 1 && sum > limit {
 		if !s.dropping {
 			s.dropping = true
@@ -524,6 +531,7 @@ func (s *store) retireFiles(count int) {
 			err = errors.Join(err, f.Close())
 		}
 		if err != nil {
+			// The file cannot be emptied, so it is removed at once.
 			s.remove(g)
 			continue
 		}

@@ -40,6 +40,7 @@ func (s *segment) selectPart(from uint64, maxBytes int) (begin, end mark) {
 		begin = s.marks[next-1]
 	}
 
+	// The entry begins before the next mark. So maxBytes after that mark are enough.
 	if next < len(s.marks) {
 		limit := s.marks[next].offset + int64(maxBytes)
 		if i := sort.Search(len(s.marks), func(i int) bool { return s.marks[i].offset >= limit }); i < len(s.marks) {
@@ -140,7 +141,7 @@ func (b *Buffer) run(maxBytes int) Run {
 }
 
 // read implements Spool.ReadInto. It reads older entries from files, and then the newest ones from
-// memory.
+// memory. If a file is damaged, it drops that file and all earlier ones, and returns errDamaged.
 func (s *store) read(b *Buffer, from uint64, maxBytes int) (Run, error) {
 	b.reset()
 	for i, g := range s.segments {
@@ -155,11 +156,13 @@ func (s *store) read(b *Buffer, from uint64, maxBytes int) (Run, error) {
 		if err != nil {
 			return Run{}, err
 		}
+		// Stop if there are enough entries, or if only a part of this file was read.
 		if b.bytes >= maxBytes || b.next(from) < g.end {
 			return b.run(maxBytes), nil
 		}
 	}
 
+	// Allocate once for all chunks that are read.
 	b.content = slices.Grow(b.content, min(s.recent.bytes, maxBytes-b.bytes+s.recent.chunkBytes))
 	for i := range s.recent.chunks {
 		c := &s.recent.chunks[i]
@@ -167,6 +170,8 @@ func (s *store) read(b *Buffer, from uint64, maxBytes int) (Run, error) {
 			part, end := c.selectPart(next, maxBytes-b.bytes)
 			records := b.grow(len(part))
 			copy(records, part)
+			// Records in memory cannot be damaged, so neither their checksums nor the result are
+			// checked.
 			b.decode(records, next, end, next, archive.SplitRecord)
 		}
 	}
@@ -182,6 +187,7 @@ func (s *store) readSegment(b *Buffer, g *segment, from uint64, maxBytes int) er
 	if err == nil {
 		var n int
 		n, err = f.ReadAt(records, begin.offset)
+		// If the file is too short, decode must not find the records of an earlier read.
 		clear(records[n:])
 		err = errors.Join(err, f.Close())
 	}
@@ -240,13 +246,16 @@ const maxSpare = 16
 
 // append adds an entry and returns the size of its record.
 func (r *recent) append(e *archive.Entry) (size int) {
+	// Begin a new chunk if the last one takes no more entries. It gets spare memory if there is
+	// any.
 	n := len(r.chunks)
 	if n == 0 || r.chunks[n-1].aged || len(r.chunks[n-1].records) >= r.chunkBytes {
 		next := chunk{first: e.Index}
 		if last := len(r.spare) - 1; last >= 0 {
 			next.records, r.spare = r.spare[last][:0], r.spare[:last]
 		} else if n > 0 && !r.chunks[n-1].aged {
-			// The last chunk has become full, so this one probably will too.
+			// The last chunk has become full, so this one probably will too. The extra eighth is
+			// for the record that crosses chunkBytes.
 			next.records = make([]byte, 0, r.chunkBytes+r.chunkBytes/8)
 		}
 		r.chunks, n = append(r.chunks, next), n+1
@@ -324,11 +333,19 @@ const (
 	maxPeriods = 16
 )
 
-// openSettings reads the periods at the start. If the settings have changed, a new period begins
-// after the entry applied, because the member applies all later entries with the new settings.
+// openSettings sets s.periods from settingsFile at the start. If the settings have changed, a new
+// period begins after the entry applied, because the member applies all later entries with the new
+// settings. It writes the file if the periods have changed.
+//
+// s.periods is valid even after an error. If the file cannot be read, the current settings become
+// the only period. The caller must then discard the stored entries, because their settings are
+// unknown.
 func (s *store) openSettings(applied uint64) error {
 	path := filepath.Join(s.Dir, settingsFile)
-	known, err := files.ReadJSON[[]period](s.Files, path)
+	known, err := files.ReadJSON[[]period](s.Files, path) // err is returned at the end
+
+	// A period that begins after applied is obsolete: the member applies its entries in this run,
+	// with the current settings.
 	s.periods = slices.DeleteFunc(slices.Clone(known), func(p period) bool { return p.First > applied })
 
 	switch n := len(s.periods); {

@@ -167,7 +167,9 @@ func (b *statusBoard) setFull(r fullResult) {
 	})
 }
 
-// updateStatus records the result of a round. err is the error of the round, nil if it succeeded.
+// updateStatus records the result of a round in the status, together with the archiver's present
+// state. It logs when rounds begin to fail and when they succeed again. err is the error of the
+// round, nil if it succeeded.
 func (a *Archiver) updateStatus(err error) {
 	a.status.change(func(s *Status) {
 		s.Errors, s.Waiting = Errors{}, a.duty.waits

@@ -173,17 +173,22 @@ const auditInterval = 10 * time.Minute
 // listArchive lists the objects that are new since the last survey. It lists everything if this
 // member has never seen the archive, or if the last segment that it has seen is gone. isAudit says
 // that the result has all segments since the newest full snapshot, so that findHole can look for
-// missing ones.
+// missing ones. The error is an errLost if the target has lost the member's timeline and has no
+// later one.
 func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archive.Catalog, isAudit bool, err error) {
 	if a.known.Last == "" {
 		found, err = archive.ReadCatalog(ctx, a.target)
 		return found, true, err
 	}
 
+	// Each timeline is listed from its last known segment on. a.line tells where the later
+	// timelines end, unless it is out of date.
 	ends, full := []string{a.known.Last}, (*archive.Full)(nil)
 	if a.line != nil && a.line.last() == a.known.Last {
 		ends, full = append(ends, a.line.later...), a.line.full
 	}
+
+	// An audit is also due if the clock was set back.
 	isAudit = now.Sub(a.survey.audited) >= a.survey.auditPause || now.Before(a.survey.audited)
 	if a.listsAllFulls(isAudit) {
 		full = nil
@@ -217,7 +222,8 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 
 // updateSurvey lists the new objects of the archive, and sets a.line to the timeline that this
 // member's raft log continues, or to nil if there is none. It also lets the spool drop archived
-// entries, and looks for missing segments from time to time.
+// entries, and looks for missing segments from time to time. It may write an origin to the archive,
+// see joinBeginnings.
 func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 	catalog, isAudit, err := a.listArchive(ctx, now)
 	if err != nil {
@@ -248,6 +254,8 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 		}
 	}
 
+	// The listing may have only the newest full snapshot. The previous survey then tells whether an
+	// older one exists.
 	if before := a.line; before != nil && found != nil && before.end.Line == found.end.Line {
 		found.isReplayable = found.full != nil &&
 			(found.isReplayable || before.isReplayable || isNewerFull(found.full, before.full))
@@ -358,12 +366,16 @@ func (a *Archiver) compareLine(ctx context.Context, l *archive.Line) (logMatch, 
 		}
 		isRecognised, isNewest := a.isRecognised(end), i == len(l.Segments)-1
 		match := compareHistory(end, entry, isRecognised, applied)
+
+		// Each result is final, with two exceptions. Equal entries prove nothing unless they are
+		// unique or recognized. A lost entry decides only for the newest segment.
 		isProof := match != matchYes || isRecognised || entry.IsUnique()
 		if isProof && (isNewest || match != matchLost) {
 			return match, nil
 		}
 	}
 
+	// The names of the segments have not decided it.
 	if len(l.Segments) == 0 {
 		return matchLost, nil
 	}
@@ -428,7 +440,7 @@ func nameLaterEnds(c *archive.Catalog, line string) (names []string) {
 }
 
 // describeLine returns the state that this member needs to continue the timeline l. l may have only
-// the newest objects of the timeline.
+// the newest objects of the timeline. It must have a segment.
 func (a *Archiver) describeLine(c *archive.Catalog, l *archive.Line) *line {
 	last := l.Segments[len(l.Segments)-1]
 	found := &line{end: last}
@@ -441,12 +453,14 @@ func (a *Archiver) describeLine(c *archive.Catalog, l *archive.Line) *line {
 		found.origin = a.inferOrigin(c, l)
 	}
 
+	// The progress tells since when the segments before the listed ones have no gap.
 	var known uint64
 	if l.ID == a.known.Line {
 		known = a.known.First
 	}
 	found.first = findRun(known, l.Segments)
 
+	// Take the newest full snapshot whose entry the timeline or this member has reached.
 	n := len(l.Fulls)
 	for applied := a.Spool.Extent().Last.Index; n > 0 && l.Fulls[n-1].Index > max(last.Index, applied); {
 		n-- // a full snapshot that is ahead of the timeline was probably copied here from another one
