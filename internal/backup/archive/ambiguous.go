@@ -65,6 +65,8 @@ func newAmbiguousError(found []finding, until Until, w when.When) *AmbiguousErro
 	for _, f := range found {
 		spans := f.spansToOffer()
 		for _, s := range spans {
+			// The cluster selects the state if it has only one span. Otherwise the timeline must be
+			// named.
 			choice, flag := Choice{Line: s.ID}, "--line="+s.ID
 			if len(found) > 1 && len(spans) == 1 {
 				choice, flag = Choice{Cluster: f.ID}, "--cluster="+f.ID
@@ -113,6 +115,8 @@ func explainMissing(found []finding, until Until, w when.When) *MissingError {
 			return e
 		}
 
+		// Reachable is the latest end of a span before the state, and Next the earliest beginning
+		// after it.
 		for _, s := range f.spans {
 			if until.compare(s.To) < 0 && (e.Reachable.Index == 0 || until.comparePositions(s.To, e.Reachable) > 0) {
 				e.Reachable = s.To
@@ -190,6 +194,8 @@ func (c *Catalog) planByClocks(until Until, choice Choice, w when.When) (*Plan, 
 		return nil, missing[0] // by both clocks
 	}
 
+	// The time is not ambiguous if both clocks have a plan and the plans agree. With only one
+	// candidate, first and last are the same plan.
 	last := found.Candidates[len(found.Candidates)-1].Plan
 	if first := found.Candidates[0].Plan; first != last && first.Line == last.Line && first.Until == last.Until {
 		return last, nil
@@ -221,6 +227,8 @@ func (p *Plan) archivedUntil(l *Line, clock chosenClock) Until {
 		return p.Until
 	}
 
+	// Find the segment in which the replay ends. If there is none, the replay includes all
+	// segments.
 	after := p.Full.Index
 	for _, s := range p.Segments {
 		if p.Until.IsBefore(s.Position) {
@@ -264,6 +272,7 @@ func (p *Plan) lastBefore() Position {
 // explainClocks returns the text of the error for a time that may mean several states, because
 // clocks contradicted each other. It lists the candidates.
 func (c *Catalog) explainClocks(candidates []Candidate, w when.When) string {
+	// Find the largest difference between the clocks at the end of any candidate.
 	var difference time.Duration
 	for _, candidate := range candidates {
 		until, l := candidate.Plan.Until, findLine(c.Lines, candidate.Line)

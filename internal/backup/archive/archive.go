@@ -271,6 +271,7 @@ func joinNumbers(numbers ...uint64) string {
 // which must be all zero. text must have the suffix end. splitName returns false for any other
 // text.
 func splitName(text, end string, numbers []uint64) bool {
+	// Each number takes 17 bytes: 16 digits and a dash. The last number has no dash.
 	text, found := strings.CutSuffix(text, end)
 	if !found || len(text) != 17*len(numbers)-1 {
 		return false
@@ -321,6 +322,9 @@ func parseSegment(line, text string) (s Segment, ok bool) {
 	if len(text) < groupBytes {
 		return s, false
 	}
+
+	// The directories must fit the last index (n[0]), and the first index (n[1]) must be from 1 to
+	// the last one. The other numbers must fit their types.
 	group, text := text[:groupBytes], text[groupBytes:]
 	if !splitName(text, segmentEnd, n[:]) || group != groupSegments(text) || n[1] == 0 || n[1] > n[0] ||
 		n[3] > math.MaxInt64 || n[4] > maxTime || n[5] > math.MaxUint32 {
@@ -391,6 +395,7 @@ func parseOrigin(line, text string) (o Origin, ok bool) {
 
 	o = Origin{Line: line, Cluster: cluster, Raft: id[0]}
 	if isBranch {
+		// from is LINE.INDEX.BUMP after a restore, and otherwise LINE.INDEX.
 		o.IsRestored = strings.Count(from, ".") == 2
 		if !o.IsRestored {
 			from += ".0" // a point ID has a bump

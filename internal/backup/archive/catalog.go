@@ -77,6 +77,7 @@ func (c *Catalog) add(o Object) {
 		return
 	}
 
+	// Names come in order, so the object belongs to the last timeline or to a new one.
 	id, rest, _ := strings.Cut(name, "/")
 	var l *Line
 	if n := len(c.Lines); n > 0 && c.Lines[n-1].ID == id {

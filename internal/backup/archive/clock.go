@@ -162,7 +162,7 @@ func (c *TrustedClock) set(at time.Time, r ClockReading, possible []ClockReading
 }
 
 // findMajority returns the most exact reading with which more than half of the readings agree.
-// There is none if only one reading is given.
+// At least two readings must agree, so found is false if only one is given.
 func findMajority(readings []ClockReading) (chosen ClockReading, found bool) {
 	for _, r := range readings {
 		agreeing := 0
@@ -290,7 +290,8 @@ func (l *Line) MayFollow(f Full, state Until) bool {
 
 // datedBy returns a copy of the timeline in which uncertain times are replaced by those of one
 // clock, see dateBy. The copy is for comparisons of times only: the name of an object contains its
-// time, so the archive does not have the names of the copied objects.
+// time, so the archive does not have the names of the copied objects. If no time is uncertain, the
+// result is l itself.
 func (l *Line) datedBy(clock chosenClock, in period) *Line {
 	if !slices.ContainsFunc(l.Clocks, ClockNote.IsDisputed) {
 		return l
@@ -319,6 +320,8 @@ func (l *Line) datedBy(clock chosenClock, in period) *Line {
 func (c *Catalog) datedBy(clock chosenClock) *Catalog {
 	dated := &Catalog{labels: c.labels}
 	for _, l := range c.Lines {
+		// The period begins at the branch. If the timeline before had ended by then, it begins when
+		// that timeline was last written.
 		var in period
 		for _, before := range dated.Lines {
 			if !l.branchesOff(before) {
@@ -330,6 +333,7 @@ func (c *Catalog) datedBy(clock chosenClock) *Catalog {
 			}
 		}
 
+		// The period ends when the first timeline begins that has replaced l.
 		for _, next := range c.Lines {
 			if began := next.beganBy(mostAhead); next.branchesOff(l) &&
 				!l.wentOnBeside(next) && (in.to.IsZero() || began.Before(in.to)) {

@@ -75,6 +75,9 @@ func (c *Catalog) identifyLines() []string {
 			continue
 		}
 		ids[i] = l.ID // unless it belongs to the cluster of another timeline
+
+		// earlier has the distinct clusters of the older timelines. A restored timeline is assigned
+		// only if there is just one, because its origin is otherwise unknown.
 		earlier := slices.Compact(slices.Sorted(slices.Values(ids[:i])))
 		hasSameRaftID := func(k int) bool { return ids[k] != "" && c.Lines[k].raft == l.raft }
 		if k := findNearest(i, len(ids), hasSameRaftID); k >= 0 {
@@ -104,7 +107,8 @@ func findNearest(i, n int, matches func(int) bool) int {
 
 // readClusters determines the clusters of the timelines that have no origin, because early versions
 // wrote none or the object is lost. The header of a segment has the raft cluster ID, and usually a
-// copy of the origin. If there is only one timeline, readClusters reads nothing.
+// copy of the origin. If there is only one timeline, readClusters reads nothing. It fails only if
+// the target is unavailable or ctx has ended.
 func (c *Catalog) readClusters(ctx context.Context, t Target) error {
 	if len(c.Lines) < 2 {
 		return nil
@@ -165,6 +169,7 @@ func (c *Cluster) history(line string, onlyEnded bool) []*Line {
 // say it, because an early version began it, the result is the newest earlier timeline that had
 // ended by then.
 func (c *Cluster) findBefore(l *Line) *Line {
+	// The first timeline of a cluster has an empty from.Line, for which findLine returns nil.
 	isFirst := l.Origin != nil && l.Origin.Cluster == l.ID
 	if from := l.Before(); from.Line != "" || isFirst {
 		if from.Line >= l.ID {
@@ -334,8 +339,9 @@ func (l *Line) findShared(s Segment) uint64 {
 		return 0
 	}
 
-	// s may begin with the last entry of l and continue after it. Then no checksum can prove the
-	// match. The term and the raft cluster ID decide, and the caller compares the ID.
+	// s may contain the last entry of l and continue after it: last is then only the newest segment
+	// of l. No checksum can prove this match. The term and the raft cluster ID decide, and the
+	// caller compares the ID.
 	if last := l.Segments[max(i-1, 0):]; l.raft != 0 && i > 0 && len(last) == 1 &&
 		last[0].Index >= s.First && last[0].Term == s.Term {
 		return last[0].Index
@@ -410,6 +416,7 @@ func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) [
 		lines = c.history(current, true)
 	}
 
+	// newest is the time of the newest restorable state in all timelines.
 	var newest time.Time
 
 	// begins has the time of the first restorable state of each timeline, zero if there is none.

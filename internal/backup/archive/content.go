@@ -81,6 +81,7 @@ func (s *SegmentWriter) Write(w io.Writer, h SegmentHeader, records []byte) erro
 		return err
 	}
 
+	// The magic comes first. The header follows as a record, with length and checksum.
 	header := append([]byte(segmentMagic), make([]byte, prefixBytes)...)
 	header = append(header, text...)
 	sealRecord(header[len(segmentMagic):])
@@ -97,7 +98,8 @@ func (s *SegmentWriter) Write(w io.Writer, h SegmentHeader, records []byte) erro
 // ReadSegment calls fn for each entry of a segment in order, and verifies all checksums. fn may
 // keep the entry's data, but neither of its arguments. An error of fn or r ends the reading and is
 // returned unchanged. If the segment is damaged, the error is ErrDamaged, but fn may already have
-// been called for the entries before the damage.
+// been called for the entries before the damage. A segment of a newer format is refused with
+// another error.
 func ReadSegment(r io.Reader, fn func(*SegmentHeader, *Entry) error) error {
 	d, err := newDecoder(r)
 	if err != nil {
@@ -372,6 +374,8 @@ func checkName(r *bufio.Reader, name string) (isNamed bool, err error) {
 		return false, err
 	}
 
+	// An object without the frame has no name. If it is damaged instead, its decompression fails
+	// later.
 	if len(frame) < prefix || binary.LittleEndian.Uint32(frame) != nameMagic {
 		return false, nil
 	}

@@ -87,7 +87,8 @@ func Scrub(data []byte) []byte {
 }
 
 // mayHoldSecret reports whether an encoded request may hold a password. To be fast, it reads only
-// the field numbers: nearly all entries are writes of keys, which have none of these fields.
+// the field numbers: nearly all entries are writes of keys, which have none of these fields. It
+// returns false for data that cannot be decoded.
 func mayHoldSecret(data []byte) bool {
 	for len(data) > 0 {
 		number, kind, n := protowire.ConsumeTag(data)

@@ -29,6 +29,7 @@ func (l Lead) ChangesKeys() bool { return l.Last.Revision != l.Shared }
 // names of objects, so it needs no key for an encrypted archive. It fails if the archive has no
 // timeline of the member's cluster.
 func (c *Catalog) Compare(log MemberLog) (Lead, error) {
+	// Find the newest timeline with the member's raft cluster ID.
 	var own *Line
 	for _, l := range c.Lines {
 		if l.raft == log.Raft || l.raft == 0 && own == nil { // early versions wrote no origin
@@ -49,7 +50,8 @@ func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 	}
 
 	// Archived entries are committed. So the log has all of them if it ends in a later term. If it
-	// ends in an earlier one, its uncommitted entries may have been replaced.
+	// ends in an earlier one, or if a later timeline follows, its uncommitted entries may have been
+	// replaced. shared is the last entry that log and archive certainly have in common.
 	last, _ := newest.Last()
 	shared := log.Index
 	switch {
@@ -83,6 +85,9 @@ func (c *Cluster) FindAbandoned(line string) *Line {
 			}
 		}
 
+		// Names have revisions only for the ends of segments. So take the first segment that
+		// reaches kept and has a known revision. A higher revision in l proves that keys changed
+		// after the branch.
 		i := slices.IndexFunc(l.Segments, func(s Segment) bool { return s.Index >= kept && s.Revision != 0 })
 		if kept != 0 && i >= 0 && l.Segments[i].Revision < l.HighestRevision() {
 			return l

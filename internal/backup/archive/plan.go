@@ -132,6 +132,7 @@ const abandonedAfter = 30 * 24 * time.Hour
 func (c *Catalog) Plan(w when.When, choice Choice) (*Plan, error) {
 	until := Until{Revision: w.Revision, Time: w.Time}
 	if w.Point != "" {
+		// A point ID names both the timeline and the entry.
 		p, err := ParsePointID(w.Point)
 		if err != nil {
 			return nil, err
@@ -169,6 +170,7 @@ func (c *Catalog) plan(until Until, choice Choice, w when.When) (*Plan, error) {
 		return nil, c.explainNothing("")
 	}
 
+	// At most one span has the state. Without one, nearest is the last span before the state.
 	nearest := f.before
 	if len(f.fitting) == 1 {
 		nearest = &f.fitting[0]
@@ -257,11 +259,15 @@ func selectPossible(all []finding, until Until) []finding {
 	var possible []finding
 	at := until.Time // for the newest state, the last time at which any cluster has run
 	for _, f := range all {
+		// The ID of a cluster is that of its first timeline. If the archive still has this
+		// timeline, it tells the beginning more exactly.
 		began, _ := parseLineID(f.ID)
 		if first := f.Lines[0]; first.ID == f.ID {
 			began = first.start()
 		}
 
+		// A cluster has had the state if it existed at the wanted time, or has reached the wanted
+		// revision. The only cluster counts even if its archived revisions are lower.
 		existed := until.Time.IsZero() || !began.After(until.Time)
 		hasReached := until.Revision == 0 || until.compare(f.highest()) >= 0
 		hadState := existed && (len(all) == 1 || hasReached)
@@ -307,6 +313,7 @@ func (f *finding) selectSpans(until Until) {
 			// nearer to the next revision.
 			fitting[s.Line] = s
 		default:
+			// The span ends before the state.
 			if f.before == nil || until.comparePositions(s.To, f.before.To) >= 0 {
 				f.before = &f.spans[i]
 			}
@@ -343,10 +350,13 @@ func (f *finding) addAbandoned(until Until) {
 	if len(f.fitting) > 0 {
 		own = &f.fitting[0]
 	}
+
+	// Only a time after the known end of the cluster's own span can be in such a gap.
 	if until.Time.IsZero() || own == nil || until.compare(own.To) >= 0 || !until.Time.After(own.unchangedUntil) {
 		return
 	}
 
+	// The own span stays a candidate, so that the user has to choose.
 	other := finding{Cluster: f.Cluster, lines: f.otherLines, spans: listSpans(f.otherLines)}
 	other.selectSpans(until)
 	if len(other.fitting) > 0 {
@@ -389,6 +399,7 @@ func (f *finding) plan(s *span, until Until) *Plan {
 		p.End = s.To
 	}
 
+	// Full snapshots are in order, so the last match wins.
 	for _, full := range s.Fulls {
 		if full.Index >= s.From.Index && full.Index <= s.To.Index && until.compare(s.positionOf(full)) <= 0 {
 			p.Full = full
