@@ -72,6 +72,7 @@ func newScratchEngine(fsys files.System, dir string, fileBytes int64) (*scratchE
 
 // Commit implements engine.Engine. After an error the engine must not be used.
 func (e *scratchEngine) Commit(b *engine.Batch) error {
+	// Snapshots read the engine itself, so a commit would change them.
 	if e.open > 0 {
 		return errors.New("commit to the engine of a replay while a snapshot is open")
 	}
@@ -103,6 +104,8 @@ func (e *scratchEngine) appendRevision(key, value []byte) error {
 	if err != nil {
 		return err
 	}
+
+	// The sub revision must also fit into storedRevision.sub beside the flags.
 	if n := len(e.revisions); n > 0 && compareRevisions(e.revisions[n-1].revision(), rev) >= 0 ||
 		rev.Sub >= 1<<(32-subShift) {
 		return fmt.Errorf("revision %d.%d is out of order", rev.Main, rev.Sub)
@@ -303,6 +306,7 @@ func (s *scratchSnapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value [
 		return err
 	}
 
+	// In reverse, each value is read separately, because a valueReader only reads forward.
 	for _, name := range slices.Backward(names) {
 		if !fn([]byte(name), s.tables[name]) {
 			return nil
@@ -502,6 +506,7 @@ type valueReader struct {
 
 // read returns the value at an offset. It is valid until the next call.
 func (r *valueReader) read(offset, size int64) ([]byte, error) {
+	// Move the window if the value ends after it. One read must not cross the end of a file.
 	if offset+size > r.begin+int64(len(r.window)) {
 		_, end := r.log.fileAt(offset)
 		n := min(max(r.ahead, size), end-offset)

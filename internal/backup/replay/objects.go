@@ -63,7 +63,8 @@ func (o *Options) closeFull(file *etcdfile.File) error {
 }
 
 // importFull copies the full snapshot of the plan into an empty engine. isNamed is false if the
-// snapshot does not contain its own name, because an early version wrote it.
+// snapshot does not contain its own name, because an early version wrote it. The error is an
+// ObjectError if the snapshot is missing or damaged, or does not match its name.
 func (o *Options) importFull(ctx context.Context, eng engine.Engine) (isNamed bool, err error) {
 	full := &o.Plan.Full
 	file, isNamed, err := o.openFull(ctx, full)
@@ -319,6 +320,7 @@ func eachEntry(
 // stay unchanged. before is the last position that can be restored without the object, or zero for
 // a full snapshot.
 func wrapObject(name string, before archive.Position, err error) error {
+	// A canceled or failed download proves no damage, and an ObjectError already names its object.
 	if errors.Is(err, context.Canceled) || errors.Is(err, archive.ErrUnavailable) || errors.As(err, new(*ObjectError)) {
 		return err
 	}

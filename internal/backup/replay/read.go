@@ -41,7 +41,7 @@ const (
 )
 
 // ReadKeys restores the data of a plan, calls fn for the keys of a range in ascending order, and
-// discards the data.
+// discards the data. It returns the restored state.
 func ReadKeys(ctx context.Context, o Options, r Range, fn func(*mvccpb.KeyValue) error) (*Point, error) {
 	return o.run(ctx, func(ctx context.Context, eng engine.Engine) error {
 		s, err := state.Open(eng, state.Config{LoadOptions: mvcc.LoadOptions{MaxValueBytes: residentBytes}})
@@ -68,6 +68,7 @@ func ReadKeys(ctx context.Context, o Options, r Range, fn func(*mvccpb.KeyValue)
 				page.Key = append(bytes.Clone(kv.Key), 0) // the next page begins right after this key
 			}
 
+			// A range without an end is a single key, so it has no next page.
 			if !res.More || len(r.End) == 0 {
 				return nil
 			}
@@ -143,7 +144,8 @@ func (h *replayedHistory) addEntry(e *archive.Entry, request *pb.InternalRaftReq
 	h.writers.Add(e.Revision, history.WriterOf(request))
 }
 
-// passVersions calls fn for the versions that were written since the last call.
+// passVersions calls fn for the versions that were written since the last call. It then drops their
+// writers to free memory.
 func (h *replayedHistory) passVersions(ctx context.Context, eng engine.Engine) (err error) {
 	defer h.writers.Forget()
 	sn, err := eng.Snapshot()
@@ -152,6 +154,7 @@ func (h *replayedHistory) passVersions(ctx context.Context, eng engine.Engine) (
 	}
 	defer func() { err = errors.Join(err, sn.Close()) }()
 
+	// The callback of Scan cannot return an error, so it leaves one in failed.
 	var failed error
 	err = sn.Scan(
 		mvcc.Revision{Main: h.next}.EngineKey(false), engine.RevisionsEnd, false,
@@ -175,6 +178,7 @@ func (h *replayedHistory) passVersion(eng engine.Engine, key, value []byte, revi
 		return err
 	}
 
+	// A deletion has only its key and revision. A put replaces both with the stored key-value.
 	e := &mvccpb.Event{
 		Type: mvccpb.Event_DELETE,
 		Kv:   &mvccpb.KeyValue{Key: bytes.Clone(stored.Key), ModRevision: revision},
@@ -241,6 +245,7 @@ func (t *revisionTimes) addEntry(e *archive.Entry) {
 		if t.isUnknown { // the entries before, whose revisions are unknown, may have written those after t.last
 			t.times = append(t.times, revisionTime{revision: t.last + 1})
 		}
+		// Revisions within a second of the last recorded time share that time.
 		if n := len(t.times); n == 0 || e.Time.Sub(t.times[n-1].time).Abs() >= time.Second {
 			t.times = append(t.times, revisionTime{e.Revision, e.Time})
 		}

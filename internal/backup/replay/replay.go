@@ -183,7 +183,8 @@ func (o *Options) findEnd(ctx context.Context) (archive.Position, error) {
 //
 // If end is zero, the last entry is not known yet. The replay then ends before the first entry with
 // a higher revision than the plan's. If the archive does not have the revision of this entry, the
-// replay finds it only by applying the entry, and the error is a passedError.
+// replay finds it only by applying the entry, and the error is a passedError. That error has the
+// position before the entry.
 func (o *Options) runOnce(
 	ctx context.Context, end archive.Position, use func(context.Context, engine.Engine) error,
 ) (point *Point, err error) {
@@ -270,6 +271,8 @@ func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError)
 		}
 	}
 
+	// There is at most one candidate for each of the two clocks. With only one, the time is before
+	// the archive by the other clock, so it stays ambiguous.
 	first, last := e.Candidates[0], e.Candidates[len(e.Candidates)-1]
 	if len(e.Candidates) > 1 && first.Line == last.Line && first.Last.Index == last.Last.Index {
 		return last.Plan, nil
@@ -285,6 +288,8 @@ func (o *Options) locateEnd(ctx context.Context) (end archive.Position, exact bo
 	end, exact = o.Plan.Full.Position, true
 	until := o.Plan.Until
 	for _, s := range o.Plan.Segments {
+		// A segment need not be read if its name shows that it ends within the plan. Revision 0 in
+		// the name means unknown.
 		isUnknown := until.Revision != 0 && s.Revision == 0
 		if !isUnknown && !until.IsBefore(s.Position) {
 			end = end.Extend(s.Position) // the plan includes the whole segment

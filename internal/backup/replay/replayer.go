@@ -140,10 +140,14 @@ func (r *replayer) replaySegment(ctx context.Context, s *segment) (finished bool
 	}
 	r.isOwn = true // the first segment continues the full snapshot
 
+	// Segments can overlap. If this one repeats the last replayed entry, term and checksum must
+	// match.
 	for i := range s.entries {
 		e := &s.entries[i]
 		switch {
 		case r.end.Index != 0 && e.Index > r.end.Index, r.end.Index == 0 && e.Revision > r.Plan.Until.Revision:
+			// The entry is after the end: by its index if the end is known, otherwise by its
+			// revision.
 			return true, r.applyTurn(ctx)
 		case e.Index < r.last.Index:
 			continue // an earlier segment or the full snapshot has the entry
@@ -182,6 +186,8 @@ func (r *replayer) refuseHistory(s *segment) error {
 //   - The entry is a membership change, which must be the last entry of a turn.
 //   - The data after the entry is to be compared.
 //   - The entry may exceed the wanted revision.
+//
+// It then makes the comparison, or returns a passedError if the revision is exceeded.
 func (r *replayer) addEntry(ctx context.Context, s *segment, e *archive.Entry, request *pb.InternalRaftRequest) error {
 	before := r.last
 
@@ -229,7 +235,7 @@ func (r *replayer) addEntry(ctx context.Context, s *segment, e *archive.Entry, r
 }
 
 // applyTurn applies and commits the entries that addEntry has collected. If much has been written
-// since the last time, it also removes compacted revisions.
+// since the last time, it also removes compacted revisions. It fails if the disk is nearly full.
 func (r *replayer) applyTurn(ctx context.Context) error {
 	for rest := r.turn; len(rest) > 0; { // Apply may take only a part of them
 		t, err := r.state.Apply(rest)
@@ -327,6 +333,8 @@ func (r *replayer) finish(ctx context.Context) error {
 	}
 
 	r.last.Revision, _ = r.state.Revisions()
+
+	// A matching checksum also proves that the full snapshot belongs to the timeline.
 	if !r.isOwn && r.checksums == 0 {
 		return r.handleDifference(r.newDifference(r.last.Revision,
 			"the full snapshot may be of another timeline, because no other object continues it or has its checksum"))
@@ -385,6 +393,7 @@ func (r *replayer) compareHere(ctx context.Context) error {
 		}
 	}
 
+	// compareHere can be called several times at one index, but the snapshot is compared only once.
 	isFull := r.Compare != nil && r.Compare.Index == r.last.Index && !r.compared
 	if isFull {
 		if err := r.compareFull(ctx); err != nil {
@@ -393,6 +402,7 @@ func (r *replayer) compareHere(ctx context.Context) error {
 		r.compared = true
 	}
 
+	// Record the last position without a difference, for the text of a later DifferenceError.
 	if isFull || r.checksums > before {
 		r.equal = r.last
 		r.equal.Revision, _ = r.state.Revisions()
@@ -447,7 +457,8 @@ func (r *replayer) handleDifference(d *DifferenceError) error {
 }
 
 // compareFull compares all replayed data with the full snapshot in Options.Compare, which a running
-// member wrote after the same entry.
+// member wrote after the same entry. A difference always ends the replay, even with
+// AcceptDifference.
 func (r *replayer) compareFull(ctx context.Context) (err error) {
 	file, _, err := r.openFull(ctx, r.Compare)
 	if err != nil {
@@ -464,6 +475,7 @@ func (r *replayer) compareFull(ctx context.Context) (err error) {
 		return wrapObject(r.Compare.Name(), archive.Position{}, err)
 	}
 
+	// Compare the keys first, and then all other tables.
 	v := r.state.AcquireView()
 	defer v.Release()
 	replayed, err := v.KV.HashByRev(0)
