@@ -83,11 +83,14 @@ func (t *BoundedTarget) Open(ctx context.Context, name string) (io.ReadCloser, e
 		}
 		return err
 	})
+
+	// No response is expected until the caller reads, see reader.Read.
 	w.pause()
 	if err != nil {
 		w.end()
 		return nil, err
 	}
+
 	content, passed := io.Pipe()
 	context.AfterFunc(ctx, func() { _ = passed.CloseWithError(context.Cause(ctx)) }) // it never fails
 	go passContent(passed, object)
@@ -136,9 +139,11 @@ const (
 	// silence is how long a target may take to answer before this is reported. The call continues,
 	// because a slow target may still answer.
 	silence = 5 * time.Second
+
 	// timeout is how long a target may take to answer before the call is given up. It begins anew
 	// with each object of a listing and each read of a content.
 	timeout = time.Minute
+
 	// leaveTimeout is how long the caller still waits for a call after its context has ended. An
 	// interrupted upload removes its parts in this time.
 	leaveTimeout = 5 * time.Second
@@ -147,6 +152,7 @@ const (
 var (
 	// ErrSilent describes a target that has not answered yet.
 	ErrSilent = fmt.Errorf("%w: it has not answered for %v", archive.ErrUnavailable, silence)
+
 	// ErrStalled is the error of a call that was given up.
 	ErrStalled = fmt.Errorf("%w: it has not answered for %v", archive.ErrUnavailable, timeout)
 )
@@ -171,13 +177,16 @@ type outcome struct {
 }
 
 // await runs f in a goroutine and returns its error, or the cause for which ctx has ended. After an
-// error f may still be running, so the caller must not use variables that f sets.
+// error f may still be running, so the caller must not use variables that f sets. It first waits
+// until fewer calls run than the limit allows. If f panics, await panics too.
 func (c *Calls) await(ctx context.Context, f func() error) error {
 	select {
 	case c.room <- struct{}{}:
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
+
+	// The channel is buffered, so that the goroutine can end after await has returned.
 	ended := make(chan outcome, 1)
 	go func() {
 		var o outcome
@@ -190,6 +199,7 @@ func (c *Calls) await(ctx context.Context, f func() error) error {
 		}()
 		o.err = f()
 	}()
+
 	var o outcome
 	select {
 	case o = <-ended:
@@ -204,9 +214,11 @@ func (c *Calls) await(ctx context.Context, f func() error) error {
 			return context.Cause(ctx)
 		}
 	}
+
 	if o.panic != "" {
 		panic(o.panic) // in the goroutine of the caller, where the member recovers it
 	}
+	// The cause, such as ErrStalled, says more than the error of a canceled call.
 	if o.err != nil && ctx.Err() != nil {
 		return context.Cause(ctx)
 	}

@@ -34,8 +34,10 @@ const (
 	// an upload takes. S3 allows 10,000 parts, so an object has up to 160 GB.
 	partBytes = 16 << 20
 	maxParts  = 10_000
+
 	// attempts is how often a request is tried. The client waits up to a second between them.
 	attempts = 3
+
 	// abortTimeout is how long it may take to remove the parts of a failed upload.
 	abortTimeout = 10 * time.Second
 )
@@ -45,6 +47,7 @@ type bucket struct {
 	client       *minio.Core
 	name, prefix string // the prefix is empty or ends with a slash
 	sse          encrypt.ServerSide
+
 	// unconditional says that the server does not support conditional writes, which store an object
 	// only if its name is free.
 	unconditional atomic.Bool
@@ -58,6 +61,7 @@ func openBucket(address string, o Options) (*bucket, error) {
 		return nil, errors.New(
 			"the address of backups in S3 must have the form s3://bucket/prefix; credentials and endpoint are settings of their own")
 	}
+
 	b := &bucket{name: u.Host, prefix: strings.Trim(u.Path, "/")}
 	if b.prefix != "" {
 		b.prefix += "/"
@@ -65,6 +69,7 @@ func openBucket(address string, o Options) (*bucket, error) {
 	if b.sse, err = parseServerEncryption(o.ServerEncryption); err != nil {
 		return nil, err
 	}
+
 	endpoint, err := parseEndpoint(cmp.Or(o.Endpoint, "https://s3.amazonaws.com"))
 	if err != nil {
 		return nil, err
@@ -76,14 +81,17 @@ func openBucket(address string, o Options) (*bucket, error) {
 	if o.PathStyle {
 		settings.BucketLookup = minio.BucketLookupPath
 	}
+
 	transport, err := newTransport(settings.Secure, o.CAFile, cmp.Or(o.stallTimeout, timeout))
 	if err != nil {
 		return nil, err
 	}
+	// b.client is set below, before any request can ask for the credentials.
 	settings.Transport = datedTransport{regionalTransport{
 		RoundTripper: cmp.Or[http.RoundTripper](o.transport, transport),
 		credentials:  func() (credentials.Value, error) { return b.client.GetCreds() },
 	}}
+
 	if settings.Creds, err = findCredentials(o.Credentials); err != nil {
 		return nil, err
 	}
@@ -107,6 +115,7 @@ func parseEndpoint(text string) (*url.URL, error) {
 
 // parseServerEncryption parses Options.ServerEncryption.
 func parseServerEncryption(text string) (encrypt.ServerSide, error) {
+	// kind is empty if the text begins with aws:kms. key is then the rest, with its colon.
 	kind, key, _ := strings.Cut(text, "aws:kms")
 	switch {
 	case text == "":
@@ -153,6 +162,8 @@ func (b *bucket) String() string { return strings.TrimSuffix("s3://"+b.name+"/"+
 // Ceph at the end of an upload in parts (github.com/ceph/ceph/pull/64830). If two requests create
 // the same object there at the same time, no harm is done: equal names have equal content.
 func (b *bucket) Create(ctx context.Context, name string, r io.Reader) error {
+	// Any refusal by the server lets the upload proceed. Usually it says that the object does not
+	// exist.
 	key := b.prefix + name
 	switch _, err := b.client.StatObject(ctx, b.name, key, minio.StatObjectOptions{}); {
 	case err == nil:
@@ -160,10 +171,12 @@ func (b *bucket) Create(ctx context.Context, name string, r io.Reader) error {
 	case minio.ToErrorResponse(err).Code == "": // there was no answer
 		return b.explain("write", name, err)
 	}
+
 	options := minio.PutObjectOptions{ServerSideEncryption: b.sse, ContentType: "application/octet-stream"}
 	if !b.unconditional.Load() {
 		options.SetMatchETagExcept("*")
 	}
+
 	// The first part decides between the two kinds of uploads, because the size of r is unknown.
 	source := &archive.SourceReader{Context: ctx, Reader: r}
 	var first bytes.Buffer
@@ -177,6 +190,9 @@ func (b *bucket) Create(ctx context.Context, name string, r io.Reader) error {
 	if source.Err != nil {
 		return source.Err
 	}
+
+	// A server without conditional writes responds with NotImplemented. This call cannot retry,
+	// because it has consumed r.
 	isFirstRefusal := minio.ToErrorResponse(err).Code == minio.NotImplemented && !b.unconditional.Swap(true)
 	if isFirstRefusal {
 		return fmt.Errorf("%w: the server does not know conditional requests; the next attempt does without them",
@@ -205,29 +221,35 @@ func (b *bucket) uploadWhole(ctx context.Context, key string, content []byte, o 
 }
 
 // uploadParts uploads a large object in parts. part is the first one, of partBytes, and rest has
-// the others. They use the same memory one after the other.
+// the others. They use the same memory one after the other. After an error, uploadParts aborts the
+// upload.
 func (b *bucket) uploadParts(
 	ctx context.Context, key string, part []byte, rest io.Reader, o minio.PutObjectOptions,
 ) (err error) {
-	// o also has the condition, which belongs to the last request
+	// The first request gets its own options, because the condition in o belongs to the last
+	// request.
 	begin := minio.PutObjectOptions{ServerSideEncryption: b.sse, ContentType: o.ContentType}
 	id, err := b.client.NewMultipartUpload(ctx, b.name, key, begin)
 	if err != nil {
 		return err
 	}
+
 	defer func() {
 		if err != nil {
+			// The abort must also run if ctx has ended.
 			abort, cancel := context.WithTimeout(context.WithoutCancel(ctx), abortTimeout)
 			defer cancel()
-			// if it fails, the lifecycle rules of the bucket remove the parts
+			// If the abort fails, the lifecycle rules of the bucket remove the parts.
 			_ = b.client.AbortMultipartUpload(abort, b.name, key, id)
 		}
 	}()
+
 	var parts []minio.CompletePart
 	for len(part) > 0 {
 		if len(parts) == maxParts {
 			return fmt.Errorf("the object is larger than %d GB", partBytes*maxParts/1_000_000_000)
 		}
+
 		number := len(parts) + 1
 		sent, err := b.client.PutObjectPart(ctx, b.name, key, id, number, bytes.NewReader(part), int64(len(part)),
 			minio.PutObjectPartOptions{Md5Base64: sumMD5(part)})
@@ -235,12 +257,15 @@ func (b *bucket) uploadParts(
 			return err
 		}
 		parts = append(parts, minio.CompletePart{PartNumber: number, ETag: sent.ETag})
+
+		// A short read is the last part. An empty one ends the loop.
 		n, err := io.ReadFull(rest, part[:partBytes])
 		if err != nil && !errors.Is(err, io.EOF) && !errors.Is(err, io.ErrUnexpectedEOF) {
 			return err
 		}
 		part = part[:n]
 	}
+
 	_, err = b.client.CompleteMultipartUpload(ctx, b.name, key, id, parts, o)
 	return err
 }
@@ -276,6 +301,7 @@ func (b *bucket) List(ctx context.Context, prefix, after string, fn func(archive
 	if after != "" {
 		o.StartAfter = b.prefix + after
 	}
+
 	for object := range b.client.ListObjectsIter(ctx, b.name, o) {
 		if object.Err != nil {
 			return b.explain("list", prefix, object.Err)
@@ -288,6 +314,8 @@ func (b *bucket) List(ctx context.Context, prefix, after string, fn func(archive
 			return err
 		}
 	}
+
+	// A listing that ctx has ended may be incomplete.
 	return ctx.Err()
 }
 
@@ -313,12 +341,13 @@ func (b *bucket) explain(operation, name string, err error) error {
 	return fmt.Errorf("%s %s: %w: %s", operation, b, kind, text)
 }
 
-// classify returns what an error of the S3 client means and what to do, and the error of package
-// archive that it corresponds to.
+// classify translates an error of the S3 client. kind is the corresponding error of package
+// archive. text gives the cause and the remedy, and is empty if kind says enough.
 func (b *bucket) classify(err error) (text string, kind error) {
 	response := minio.ToErrorResponse(err)
 	switch response.Code {
 	case "":
+		// Without a code, no server has responded.
 		return b.describeNetworkError(err), archive.ErrUnavailable
 	case minio.NoSuchKey:
 		return "", archive.ErrNotFound
@@ -346,6 +375,7 @@ func (b *bucket) classify(err error) (text string, kind error) {
 	case "QuotaExceeded": // it has the status 403, as a missing permission
 		return "the quota of the bucket or of its user is used up; raise it, or keep less", archive.ErrUnavailable
 	}
+
 	if response.StatusCode == http.StatusForbidden || response.StatusCode == http.StatusUnauthorized {
 		return "the credentials do not permit it (" + response.Message + ")", archive.ErrForbidden
 	}
@@ -389,6 +419,8 @@ func findCredentials(source string) (*credentials.Credentials, error) {
 	default:
 		return nil, fmt.Errorf("the source of credentials for backups must be %q or empty", InstanceCredentials)
 	}
+
+	// Try the environment first, and then the file. Only the error of the file is reported.
 	var err error
 	for _, found := range []*credentials.Credentials{credentials.NewEnvAWS(), credentials.New(&credentialsFile{})} {
 		var value credentials.Value
@@ -397,6 +429,7 @@ func findCredentials(source string) (*credentials.Credentials, error) {
 			return found, nil
 		}
 	}
+
 	const advice = "there are no credentials for S3; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or write them into ~/.aws/credentials; " +
 		"for the role of a machine or of a pod (IRSA, Pod Identity), set --backup-s3-credentials=instance"
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
@@ -414,13 +447,15 @@ func (c *credentialsFile) Retrieve() (credentials.Value, error) {
 	return c.RetrieveWithCredContext(nil)
 }
 
-// RetrieveWithCredContext implements credentials.Provider.
+// RetrieveWithCredContext implements credentials.Provider. It replaces each error that may quote
+// the file.
 func (c *credentialsFile) RetrieveWithCredContext(cc *credentials.CredContext) (credentials.Value, error) {
 	value, err := c.FileAWSCredentials.RetrieveWithCredContext(cc)
+
 	var inFile *fs.PathError
 	var inProgram *exec.ExitError
 	var noProgram *exec.Error
-	// these quote only names and an exit status
+	// These errors quote only names and an exit status.
 	isSafe := errors.As(err, &inFile) || errors.As(err, &inProgram) || errors.As(err, &noProgram)
 	if err != nil && !isSafe {
 		err = errors.New(

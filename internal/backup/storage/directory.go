@@ -47,12 +47,15 @@ func (d *directory) Create(ctx context.Context, name string, r io.Reader) error 
 	if err != nil {
 		return err
 	}
+
+	// Check the root first, because MkdirAllDurably would create it on a share that is not mounted.
 	if err := d.checkRoot(); err != nil {
 		return err
 	}
 	if err := files.MkdirAllDurably(d.fsys, filepath.Dir(path)); err != nil {
 		return d.explain("write", name, err)
 	}
+
 	checkFree := func() error {
 		if files.Exists(d.fsys, path) {
 			return fmt.Errorf("%s: %w", path, archive.ErrExists)
@@ -62,6 +65,7 @@ func (d *directory) Create(ctx context.Context, name string, r io.Reader) error 
 	if err := checkFree(); err != nil {
 		return err
 	}
+
 	// Another member may write the same object meanwhile. So WriteAtomic checks again before it
 	// gives the file its name.
 	source := &archive.SourceReader{Context: ctx, Reader: r}
@@ -95,6 +99,7 @@ func (d *directory) Remove(_ context.Context, name string) error {
 	if err := d.fsys.Remove(path); err != nil {
 		return d.explain("remove", name, err)
 	}
+
 	// The system refuses to remove a directory that is not empty. The separator behind the name
 	// keeps it from removing a symbolic link to a directory.
 	for dir := filepath.Dir(path); dir != d.root && d.fsys.Remove(dir+string(filepath.Separator)) == nil; {
@@ -130,6 +135,7 @@ func (d *directory) list(ctx context.Context, dir, prefix, after string, fn func
 	if err != nil {
 		return err
 	}
+
 	for _, e := range entries {
 		if err := ctx.Err(); err != nil {
 			return err
@@ -140,6 +146,7 @@ func (d *directory) list(ctx context.Context, dir, prefix, after string, fn func
 			}
 			continue
 		}
+
 		info, err := e.Info()
 		if errors.Is(err, fs.ErrNotExist) {
 			continue // it was removed meanwhile
@@ -164,11 +171,14 @@ func (d *directory) selectEntries(dir, prefix, after string) ([]listed, error) {
 	if err != nil {
 		return nil, d.explain("list", dir, err)
 	}
+
 	var selected []listed
 	for _, e := range entries {
 		name := dir + e.Name()
 		var isWanted bool
 		if e.IsDir() {
+			// The directory is needed if it lies within the prefix or leads to it. It must also
+			// sort behind after, or contain that name.
 			name += "/"
 			isWanted = (strings.HasPrefix(name, prefix) || strings.HasPrefix(prefix, name)) &&
 				(name > after || strings.HasPrefix(after, name))
@@ -179,6 +189,7 @@ func (d *directory) selectEntries(dir, prefix, after string) ([]listed, error) {
 			selected = append(selected, listed{e, name})
 		}
 	}
+
 	slices.SortFunc(selected, func(a, b listed) int { return cmp.Compare(a.name, b.name) })
 	return selected, nil
 }
@@ -205,9 +216,11 @@ func (d *directory) explain(operation, name string, err error) error {
 	if err == nil {
 		return nil
 	}
+
 	kind := archive.ErrUnavailable
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
+		// If the root is missing too, the object may only be unmounted.
 		if err := d.checkRoot(); err != nil {
 			return err
 		}
@@ -215,6 +228,7 @@ func (d *directory) explain(operation, name string, err error) error {
 	case errors.Is(err, fs.ErrPermission), errors.Is(err, syscall.EROFS):
 		kind = archive.ErrForbidden
 	}
+
 	if inPath := (*fs.PathError)(nil); errors.As(err, &inPath) {
 		err = inPath.Err // without the path, which follows
 	}
@@ -236,11 +250,13 @@ func (d *directory) writeStamp(path string) (written time.Time, err error) {
 		return written, err
 	}
 	defer func() { err = errors.Join(err, d.fsys.Remove(path)) }()
+
 	// The file gets the server's time only when its content reaches the server.
 	_, err = f.Write([]byte{'\n'})
 	if err = errors.Join(err, f.Sync(), f.Close()); err != nil {
 		return written, err
 	}
+
 	info, err := d.fsys.Stat(path)
 	if err != nil {
 		return written, err

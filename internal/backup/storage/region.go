@@ -23,12 +23,14 @@ type regionalTransport struct {
 	credentials func() (credentials.Value, error)
 }
 
-// RoundTrip implements http.RoundTripper.
+// RoundTrip implements http.RoundTripper. If the request is signed for another region than
+// us-east-1 but addressed to the fallback host, RoundTrip sends a copy to the host of that region.
 func (t regionalTransport) RoundTrip(request *http.Request) (*http.Response, error) {
 	signed := signedRegion.FindStringSubmatch(request.Header.Get("Authorization"))
 	if signed == nil || signed[1] == "us-east-1" || !fallbackHost.MatchString(request.URL.Host) {
 		return t.RoundTripper.RoundTrip(request)
 	}
+
 	keys, err := t.credentials()
 	if err != nil {
 		if request.Body != nil {

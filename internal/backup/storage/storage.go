@@ -1,5 +1,5 @@
-// Package storage stores the objects of an archive: in a directory, which may be a mounted share, or
-// in a bucket of an S3 server. It encrypts them on request.
+// Package storage stores the objects of an archive: in a directory, which may be a mounted share,
+// or in a bucket of an S3 server. It encrypts them on request.
 package storage
 
 import (
@@ -31,29 +31,36 @@ type Options struct {
 	// Credentials is InstanceCredentials, or empty for the credentials in the environment or in
 	// AWS' files.
 	Credentials string
+
 	// Endpoint is the URL of an S3 server that is not Amazon's, such as https://minio.example:9000.
 	Endpoint string
-	// Region of the bucket. If it is empty, AWS_REGION and AWS_DEFAULT_REGION count, and then the
-	// server is asked.
+
+	// Region is the region of the bucket. If it is empty, AWS_REGION or AWS_DEFAULT_REGION is used.
+	// Without these, the client asks the server.
 	Region string
-	// PathStyle has requests name the bucket in the path and not in the host. It is automatic for a
-	// server at an IP address.
+
+	// PathStyle puts the bucket's name in the path of requests instead of the host. It is automatic
+	// for a server at an IP address.
 	PathStyle bool
+
 	// ServerEncryption is empty, "AES256", "aws:kms", or "aws:kms:" and the ID of a key: how the
 	// server encrypts what it stores.
 	ServerEncryption string
+
 	// CAFile has PEM certificates that the server's certificate is verified with, beside those of
 	// the system.
 	CAFile string
 
 	// Recipients are public keys of age. If there are any, new objects are encrypted for them.
 	Recipients []string
+
 	// IdentityFile has private keys of age, as age-keygen writes it. It is needed to read encrypted
 	// objects only.
 	IdentityFile string
 
 	// stallTimeout replaces the timeout of a silent S3 server in tests.
 	stallTimeout time.Duration
+
 	// transport replaces the network in tests.
 	transport http.RoundTripper
 }
@@ -73,6 +80,7 @@ func Open(address string, o Options) (archive.Target, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var to archive.Target
 	switch parseScheme(address) {
 	case "", "file":
@@ -88,6 +96,7 @@ func Open(address string, o Options) (archive.Target, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	return &sealed{Target: to, keys: keys}, nil
 }
 
@@ -134,9 +143,11 @@ func parseDir(address string) (string, error) {
 		}
 		path = u.Path
 	}
+
 	if path == "" {
 		return "", errors.New("the address of the backups is empty; " + addressForms)
 	}
+	// A mistyped address such as s3:/bucket must not be taken for a relative path.
 	if strings.HasPrefix(strings.ToLower(path), "s3:") {
 		return "", errors.New("the address of the backups lacks a slash; " + addressForms)
 	}
@@ -168,6 +179,7 @@ func parseKeys(o Options) (k keys, err error) {
 				"the public keys for backups must be those that age-keygen prints; they begin with age1")
 		}
 	}
+
 	if o.IdentityFile == "" {
 		return k, nil
 	}
@@ -198,6 +210,8 @@ func (s *sealed) Create(ctx context.Context, name string, r io.Reader) error {
 // Open implements archive.Target. An object may be stored encrypted or not. The more likely name is
 // tried first.
 func (s *sealed) Open(ctx context.Context, name string) (io.ReadCloser, error) {
+	// Without any key, the object is probably not encrypted. The second attempt then serves to
+	// report that a key is needed.
 	if len(s.recipients) == 0 && len(s.identities) == 0 {
 		content, err := s.Target.Open(ctx, name)
 		if !errors.Is(err, archive.ErrNotFound) {
@@ -205,6 +219,7 @@ func (s *sealed) Open(ctx context.Context, name string) (io.ReadCloser, error) {
 		}
 		return s.openEncrypted(ctx, name, err)
 	}
+
 	content, err := s.openEncrypted(ctx, name, nil)
 	if errors.Is(err, archive.ErrNotFound) {
 		return s.Target.Open(ctx, name)
@@ -236,6 +251,7 @@ func (s *sealed) decrypt(stored io.ReadCloser) (io.ReadCloser, error) {
 		return nil, errors.New(
 			"the backup is encrypted; add --identity with the file of its private key, which age-keygen has written")
 	}
+
 	source := &archive.SourceReader{Context: context.Background(), Reader: stored}
 	plain, err := age.Decrypt(source, s.identities...)
 	var other *age.NoIdentityMatchError
@@ -276,7 +292,8 @@ func (s *sealed) List(ctx context.Context, prefix, after string, fn func(archive
 	last := after
 	return s.Target.List(ctx, prefix, after, func(o archive.Object) error {
 		o.Name = strings.TrimSuffix(o.Name, encryptedEnd)
-		// it was listed already, or only its name with .age belongs to this listing
+		// Skip the object if it was listed already, or if only its name with .age belongs to this
+		// listing.
 		if o.Name <= last || !strings.HasPrefix(o.Name, prefix) {
 			return nil
 		}
