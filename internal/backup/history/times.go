@@ -108,6 +108,7 @@ func (ti *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 			return false, replaced
 		}
 
+		// The clock counts as corrected. Cut the index off before this sample.
 		for len(ti.spans) > 0 && ti.spans[len(ti.spans)-1].from >= at {
 			ti.spans = ti.spans[:len(ti.spans)-1]
 		}
@@ -152,6 +153,7 @@ func (ti *TimeIndex) Refresh(now time.Time, revision int64) {
 		at = max(at, last.to)
 	}
 
+	// A lower revision than that of latest is out of date, and is ignored.
 	switch {
 	case revision > ti.latest.revision:
 		ti.latest = timeSpan{at, at, revision}
@@ -222,6 +224,8 @@ func (ti *TimeIndex) RevisionAt(t, now time.Time) (int64, error) {
 	if next < ti.length() {
 		end = ti.span(next).from
 	}
+
+	// A time between two spans belongs to the earlier one, unless samples are missing there.
 	if at > s.to && end-s.to > MaxGap.Milliseconds() {
 		return 0, fmt.Errorf("%w: it was not up to date between %s and %s", ErrUnknown,
 			formatTime(time.UnixMilli(s.to).In(t.Location())), formatTime(time.UnixMilli(end).In(t.Location())))
@@ -235,7 +239,8 @@ func (ti *TimeIndex) TimeOf(revision int64) (time.Time, error) {
 	ti.mu.Lock()
 	defer ti.mu.Unlock()
 
-	// Find the span in which the revision was seen first.
+	// Find the span in which the revision was seen first. It was written between that span and the
+	// one before, so both must exist and be close together.
 	i := sort.Search(ti.length(), func(i int) bool { return ti.span(i).revision >= revision })
 	if i == 0 || i == ti.length() || ti.span(i).from-ti.span(i-1).to > MaxGap.Milliseconds() {
 		return time.Time{}, fmt.Errorf("this member does not know when revision %d was written", revision)
@@ -364,6 +369,8 @@ func castagnoli() *crc32.Table { return crc32.MakeTable(crc32.Castagnoli) } // c
 
 // Add adds a sample to the index, and writes it to the file if the revision has changed or the last
 // record is a minute old. It does not sync the file. After an error the sample is still in memory.
+// It rewrites the whole file if samples were replaced, if the file has grown too large, or if the
+// last rewrite has failed.
 func (f *TimeFile) Add(now time.Time, revision int64) error {
 	lastSeen, lastRevision := f.Last()
 	added, replaced := f.TimeIndex.Add(now, revision)
@@ -371,6 +378,7 @@ func (f *TimeFile) Add(now time.Time, revision int64) error {
 		return f.rewrite()
 	}
 
+	// The index may have adjusted the time and the revision of the sample.
 	at, revision := f.Last()
 	isRecent := revision == f.written.revision && at.UnixMilli()-f.written.to < extendInterval.Milliseconds()
 	if !added || isRecent {
@@ -408,6 +416,7 @@ func (f *TimeFile) append(at, revision int64) error {
 // rewrite replaces the file by a new one that has only the first and the last sample of each span
 // in the index.
 func (f *TimeFile) rewrite() error {
+	// The flag stays set if any step below fails.
 	f.stale = true
 
 	f.mu.Lock()

@@ -164,6 +164,7 @@ func (wi *WriterIndex) Save(fsys files.System, path string) error {
 	}
 
 	if err := files.WriteJSON(fsys, path, unsaved); err != nil {
+		// copyUnsaved has cleared the flag. Set it again, so that the next call retries.
 		wi.mu.Lock()
 		defer wi.mu.Unlock()
 		wi.unsaved = true
