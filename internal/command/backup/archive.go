@@ -1,6 +1,6 @@
-// Package backup has the commands that read the archive of a continuous backup, and what "dolmen
-// snapshot restore" shares with them. They need the target and its credentials, and no running
-// member.
+// Package backup has the commands that read the archive of a continuous backup, and the code that
+// "dolmen snapshot restore" shares with them. They need the target and its credentials, and no
+// running member.
 package backup
 
 import (
@@ -27,23 +27,29 @@ import (
 type Archive struct {
 	Target  archive.Target
 	Catalog *archive.Catalog
+
 	// Warnings gets a line for each damaged object that a restore does without, and for each
 	// difference that it accepts.
 	Warnings io.Writer
+
 	// Notes gets a description of the state that a command is about to take. It is io.Discard if
 	// the result is JSON, which describes the state too.
 	Notes io.Writer
+
 	// AcceptsDifferences lets a restore continue if the data differs from what a member had.
 	AcceptsDifferences bool
+
 	// Progress may be nil.
 	Progress func(step string, done, total int64)
 
 	// Args are the arguments of the command, with exact times. Errors suggest command lines that
 	// are made from them.
 	Args []string
+
 	// NameState returns the flag, and its value, with which such a command line names another
 	// state. If NameState is nil, the flag is --at.
 	NameState func(state string) (flag, value string)
+
 	// damaged is set if a full snapshot was damaged and an older one has replaced it. It is the
 	// error of the damaged one.
 	damaged *replay.ObjectError
@@ -126,6 +132,7 @@ func (a *Archive) findPoint(ctx context.Context, at when.When, choice archive.Ch
 	if err := a.requireArchive(); err != nil {
 		return nil, err
 	}
+
 	point := &Point{isLatest: at == when.When{}}
 	err := a.replayState(ctx, at, choice, func(plan *archive.Plan) (err error) {
 		point.Cluster, point.ID.Line, point.isLast = plan.Cluster, plan.Line, plan.End != archive.Position{}
@@ -135,7 +142,9 @@ func (a *Archive) findPoint(ctx context.Context, at when.When, choice archive.Ch
 	if err != nil {
 		return nil, err
 	}
+
 	point.ID.Index, point.ID.Bump = point.Index, a.chooseBump(point.Revision, time.Now())
+	// Parsing fails only if at is not a point ID.
 	if id, err := archive.ParsePointID(at.Point); err == nil {
 		point.ID.Bump = id.Bump
 	}
@@ -162,18 +171,20 @@ func (a *Archive) replayPoint(
 	if err != nil {
 		return nil, err
 	}
+
+	// Keep the time that findPoint has located. restored.Time may be wrong, because the replay may
+	// have begun at a full snapshot of a member whose clock is ahead.
 	located := p.Time
 	p.Position = restored.Position
 	if !located.IsZero() {
-		// restored.Time may be wrong: the replay may have begun at a full snapshot of a member
-		// whose clock is ahead
 		p.Time = located
 	}
 	return restored, nil
 }
 
 // replayState calls run with a plan for a state. If the full snapshot is damaged, it calls run
-// again with a plan that begins at an older one of the same timeline.
+// again with a plan that begins at an older one of the same timeline. Before that, it removes the
+// damaged snapshot from the catalog, records it in a.damaged, and prints a warning.
 func (a *Archive) replayState(
 	ctx context.Context, at when.When, choice archive.Choice, run func(*archive.Plan) error,
 ) error {
@@ -187,11 +198,14 @@ func (a *Archive) replayState(
 		if err != nil {
 			return a.explainPlan(ctx, err, at, choice)
 		}
-		// another attempt stays in this timeline
+
+		// Further attempts stay in this timeline.
 		choice = archive.Choice{Line: plan.Line, AllowMissing: choice.AllowMissing}
 		if err = run(plan); err == nil {
 			return nil
 		}
+
+		// Only a damaged full snapshot can be replaced. Each attempt drops one, so the loop ends.
 		if !errors.As(err, &damaged) || !damaged.Full || !a.dropFull(plan.Line, damaged.Name) {
 			return a.explainDamage(plan.Line, err)
 		}
@@ -283,6 +297,7 @@ func (a *Archive) planVerification(p *Point) (*archive.Plan, *archive.Full, erro
 	if err != nil {
 		return nil, nil, err
 	}
+
 	// While the catalog lacks the snapshot at which a restore would begin, a plan begins at an
 	// older one.
 	timeline := a.findTimeline(direct.Line)
@@ -318,10 +333,12 @@ func (s *Source) FindRevision(ctx context.Context, a *Archive, revision int64, s
 // Versions says which versions of keys to read from an archive.
 type Versions struct {
 	replay.Range
+
 	// Since is the time or revision from which on versions are needed. Reading begins at the last
 	// full snapshot before Since. If Since is zero, it begins at the last full snapshot before the
 	// end.
 	Since when.When
+
 	// Previous requests each event with the version before it.
 	Previous bool
 }
@@ -352,6 +369,7 @@ func (a *Archive) beginBefore(p *Point, since archive.Until) error {
 	if err != nil || since == (archive.Until{}) {
 		return err
 	}
+
 	timeline := a.findTimeline(plan.Line)
 	for err == nil && timeline.MayFollow(plan.Full, since) {
 		fulls := slices.Clone(timeline.Fulls)
@@ -375,6 +393,9 @@ const (
 // OpenForRestore opens the archive at a URL for a command that restores. The command shows its
 // progress on standard error, unless its result is for programs. end erases the progress bar, and
 // must be called before the result is printed. It may be called again.
+//
+// Until end is called, the garbage collector runs less often (see garbageShare), unless GOGC or
+// GOMEMLIMIT is set.
 func (s *Source) OpenForRestore(
 	ctx context.Context, p *command.Process, url string, form command.Format,
 ) (a *Archive, end func(), err error) {
@@ -382,14 +403,16 @@ func (s *Source) OpenForRestore(
 	if err != nil {
 		return nil, nil, err
 	}
+
 	bar := p.ProgressBar()
 	if form != command.FormatJSON {
 		bar.Lines = true
 		a.Progress, a.Notes = bar.ProgressFunc(), bar
 	}
 	a.Warnings = bar
+
 	if command.Getenv(p.Environ, "GOGC") != "" || command.Getenv(p.Environ, "GOMEMLIMIT") != "" {
-		return a, bar.Clear, nil // the caller has decided how much memory the process may use
+		return a, bar.Clear, nil // the user has decided how much memory the process may use
 	}
 	stop := machine.SetMinGarbage(min(machine.ReadMemory(os.DirFS("/")).Available()/garbageShare, maxGarbage))
 	return a, func() {

@@ -49,6 +49,7 @@ type pointRecord struct {
 	Keys      int64     `json:"keys"`
 	Cluster   string    `json:"cluster"`
 	Label     string    `json:"label,omitempty"`
+
 	// Only "verify" sets the following fields. Checksums is how many checksums of members were
 	// compared, and Compared names the full snapshot with which the state was compared. Gaps lists
 	// the gaps in the timelines of the cluster.
@@ -77,6 +78,7 @@ func fetchCommand(p *command.Process) *cobra.Command {
 		out      string
 		skipHash bool
 	)
+
 	cmd := &cobra.Command{
 		Use:   "fetch TARGET",
 		Short: "Write a state of the archive as a snapshot file, which etcd reads too",
@@ -92,21 +94,25 @@ func fetchCommand(p *command.Process) *cobra.Command {
 				return fmt.Errorf("the file to write is missing; type:\n  dolmen %s -o point.db",
 					command.ShellQuote(source.writeExactTime(p.Args, time.Now())))
 			}
+
 			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
 				if _, err := os.Lstat(out); err == nil {
 					return fmt.Errorf("%s exists already; choose another name with -o", out)
 				}
+
 				start := time.Now()
 				a, end, err := source.OpenForRestore(ctx, p, args[0], form)
 				if err != nil {
 					return err
 				}
 				defer end()
+
 				a.AcceptsDifferences = skipHash
 				point, restored, err := source.fetch(ctx, a, out)
 				if err != nil {
 					return err
 				}
+
 				end() // erases the progress bar
 				record := newPointRecord(point, restored)
 				record.File = out
@@ -118,6 +124,7 @@ func fetchCommand(p *command.Process) *cobra.Command {
 			})
 		},
 	}
+
 	source.AddFlags(cmd.Flags())
 	source.AddPointFlags(cmd.Flags(), "latest")
 	cmd.Flags().StringVarP(&out, "output", "o", "", "the file to write; it must not exist")
@@ -146,6 +153,7 @@ func verifyCommand(p *command.Process) *cobra.Command {
 		form    command.Format
 		scratch string
 	)
+
 	cmd := &cobra.Command{
 		Use:   "verify TARGET",
 		Short: "Restore a state of the archive, compare it with the members' data, and discard it",
@@ -169,6 +177,7 @@ func verifyCommand(p *command.Process) *cobra.Command {
 				if err = errors.Join(err, os.RemoveAll(dir)); err != nil {
 					return markForDrill(p, err)
 				}
+
 				record := newPointRecord(point, restored)
 				record.Checksums = &restored.Checksums
 				if restored.Compared {
@@ -181,6 +190,7 @@ func verifyCommand(p *command.Process) *cobra.Command {
 			})
 		},
 	}
+
 	source.AddFlags(cmd.Flags())
 	source.AddPointFlags(cmd.Flags(), "latest")
 	cmd.Flags().StringVar(&scratch, "scratch-dir", "", "directory for temporary files (default: the system's)")
@@ -198,7 +208,8 @@ func markForDrill(p *command.Process, err error) error {
 }
 
 // describeVerified describes a state that was restored on trial, for people. next is the full
-// snapshot with which it was compared.
+// snapshot with which it was compared. url is the address of the archive, for the command line that
+// the text suggests.
 func describeVerified(url string, point *Point, restored *replay.Point, next *archive.Full, gaps []gapRecord) string {
 	text := fmt.Sprintf("The archive is sound up to %s.\n", point)
 	if len(gaps) > 0 {
@@ -207,6 +218,7 @@ func describeVerified(url string, point *Point, restored *replay.Point, next *ar
 			text += g.String() + "\n"
 		}
 	}
+
 	text += fmt.Sprintf("Cluster: %s, with %d keys then.\n", DescribeCluster(point.Cluster), restored.Keys)
 	switch {
 	case restored.Compared:
@@ -217,14 +229,17 @@ func describeVerified(url string, point *Point, restored *replay.Point, next *ar
 	default:
 		text += "Compared: nothing, for the archive has no checksum of a member on the way to this state.\n"
 	}
+
 	return text +
 		fmt.Sprintf(
 			"Point ID: %s\nThis state can be restored. Make a member from it with: dolmen snapshot restore %s --at=%s --data-dir new.etcd\n",
 			point.ID, command.ShellQuote([]string{url}), point.ID)
 }
 
-// verify restores a state on trial and compares it with what members had. It also returns the full
-// snapshot with which the state was compared, or nil if there was none.
+// verify restores the state that the flags name in the directory scratch, compares it with the
+// members' data, and discards it. It returns the state's point, the result of the replay, and the
+// full snapshot with which the state was compared, or nil if there was none. A damaged full
+// snapshot is an error even if another one leads to the state.
 func (s *Source) verify(ctx context.Context, p *command.Process, url string, form command.Format, scratch string) (
 	*Point, *replay.Point, *archive.Full, error,
 ) {
@@ -233,6 +248,7 @@ func (s *Source) verify(ctx context.Context, p *command.Process, url string, for
 		return nil, nil, nil, err
 	}
 	defer end()
+
 	point, err := s.Find(ctx, a, scratch)
 	if err != nil {
 		return nil, nil, nil, err
@@ -240,6 +256,7 @@ func (s *Source) verify(ctx context.Context, p *command.Process, url string, for
 	if a.damaged != nil { // Find has passed over a damaged full snapshot
 		return nil, nil, nil, explainReplaced(point, a.damaged)
 	}
+
 	plan, next, err := a.planVerification(point)
 	if err != nil {
 		return nil, nil, nil, err
@@ -247,6 +264,7 @@ func (s *Source) verify(ctx context.Context, p *command.Process, url string, for
 	o := a.replayOptions(plan, scratch)
 	o.Compare = next
 	restored, err := replay.Verify(ctx, o)
+
 	// If one of the two full snapshots is damaged, the other one still leads to the point.
 	var damaged *replay.ObjectError
 	if errors.As(err, &damaged) && damaged.Full && next != nil && !errors.Is(err, replay.ErrDiffers) {
@@ -255,6 +273,7 @@ func (s *Source) verify(ctx context.Context, p *command.Process, url string, for
 	if err != nil {
 		return nil, nil, nil, a.explainDamage(plan.Line, err)
 	}
+
 	point.Position = restored.Position
 	return point, restored, next, nil
 }

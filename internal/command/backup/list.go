@@ -27,19 +27,23 @@ type archiveRecord struct {
 type clusterRecord struct {
 	Cluster string `json:"cluster"`
 	Label   string `json:"label,omitempty"`
+
 	// Members are names with addresses, for people.
 	Members []string `json:"members,omitempty"`
 }
 
 type timelineRecord struct {
 	Line string `json:"line"`
+
 	// Ranges are the parts without a gap, oldest first.
 	Ranges []rangeRecord `json:"ranges"`
 	Fulls  int           `json:"full_snapshots"`
 	Bytes  int64         `json:"size"`
 	Gaps   []gapRecord   `json:"gaps,omitempty"`
+
 	// Cluster is the ID of its cluster.
 	Cluster string `json:"cluster"`
+
 	// From is the timeline from which this one branches off, and Restored says that it did so by a
 	// restore.
 	From     string `json:"from_line,omitempty"`
@@ -103,6 +107,7 @@ func listCommand(p *command.Process) *cobra.Command {
 		source Source
 		form   command.Format
 	)
+
 	cmd := &cobra.Command{
 		Use:   "list TARGET",
 		Short: "List the clusters, times and revisions that can be restored",
@@ -123,11 +128,15 @@ func listCommand(p *command.Process) *cobra.Command {
 				if err != nil {
 					return err
 				}
+
+				// The result is printed even if there is no archive. The error then sets the exit
+				// status.
 				record := a.describe(ctx, clusters)
 				return errors.Join(form.Print(p.Stdout, record, record.String()), a.requireArchive())
 			})
 		},
 	}
+
 	source.AddFlags(cmd.Flags())
 	source.addClusterFlag(cmd.Flags())
 	form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
@@ -147,19 +156,21 @@ func (a *Archive) describe(ctx context.Context, clusters []*archive.Cluster) *ar
 	return r
 }
 
-// newTimelineRecord describes a timeline of a cluster: what of it can be restored, its gaps and its
+// newTimelineRecord describes a timeline of a cluster: its restorable ranges, its gaps and its
 // size.
 func newTimelineRecord(c *archive.Cluster, l *archive.Line) timelineRecord {
 	t := timelineRecord{Line: l.ID, Ranges: []rangeRecord{}, Fulls: len(l.Fulls), Gaps: listGaps(l), Cluster: c.ID}
 	if l.Origin != nil {
 		t.From, t.Restored = l.Origin.From.Line, l.Origin.IsRestored
 	}
+
 	for _, f := range l.Fulls {
 		t.Bytes += f.Size
 	}
 	for _, s := range l.Segments {
 		t.Bytes += s.Size
 	}
+
 	for _, r := range l.Ranges() {
 		t.Ranges = append(t.Ranges, rangeRecord{newEndRecord(r.From), newEndRecord(r.To)})
 	}
@@ -197,6 +208,7 @@ func writeTimelines(w *strings.Builder, cluster string, timelines []timelineReco
 		if l.Cluster != cluster {
 			continue
 		}
+
 		id, fulls, size := l.Line, fmt.Sprint(l.Fulls), command.FormatBytes(l.Bytes)
 		if len(l.Ranges) == 0 {
 			fmt.Fprintf(table, "%s\tnothing can be restored\t\t\t%s\t%s\n", id, fulls, size)
@@ -207,6 +219,7 @@ func writeTimelines(w *strings.Builder, cluster string, timelines []timelineReco
 				r.From.Revision, r.To.Revision, fulls, size)
 			id, fulls, size = "", "", "" // they are about the whole timeline, and only in its first row
 		}
+
 		switch {
 		case l.Restored:
 			fmt.Fprintf(&notes, "%s was restored from %s\n", l.Line, l.From)
@@ -217,6 +230,7 @@ func writeTimelines(w *strings.Builder, cluster string, timelines []timelineReco
 			fmt.Fprintln(&notes, g)
 		}
 	}
+
 	_ = table.Flush() // it cannot fail, because w takes every write
 	w.WriteString(notes.String())
 }
@@ -224,6 +238,7 @@ func writeTimelines(w *strings.Builder, cluster string, timelines []timelineReco
 // labelCommand returns the command "backup label".
 func labelCommand(p *command.Process) *cobra.Command {
 	var source Source
+
 	cmd := &cobra.Command{
 		Use:   "label TARGET NAME",
 		Short: "Give a cluster of an archive a name",
@@ -244,6 +259,7 @@ func labelCommand(p *command.Process) *cobra.Command {
 			})
 		},
 	}
+
 	source.AddFlags(cmd.Flags())
 	source.addClusterFlag(cmd.Flags())
 	return cmd
@@ -259,8 +275,9 @@ func checkLabel(name string) error {
 	return nil
 }
 
-// label gives a cluster of the archive a name. If the archive has several, --cluster must say which
-// one.
+// label gives a cluster of the archive a name: it writes an archive.Label to the target and prints
+// a confirmation. An empty name removes the label. If the archive has several clusters, --cluster
+// must say which one.
 func (s *Source) label(ctx context.Context, p *command.Process, url, name string) error {
 	a, err := s.Open(ctx, p, url)
 	if err != nil {
@@ -269,6 +286,7 @@ func (s *Source) label(ctx context.Context, p *command.Process, url, name string
 	if err := a.requireArchive(); err != nil {
 		return err
 	}
+
 	clusters, err := s.findClusters(a)
 	if err != nil {
 		return err
@@ -281,6 +299,9 @@ func (s *Source) label(ctx context.Context, p *command.Process, url, name string
 		}
 		return command.NewExitError(command.StatusAmbiguous, errors.New(text))
 	}
+
+	// --cluster accepts labels and IDs, so the name must differ from the label and the ID of each
+	// other cluster.
 	labelled := clusters[0]
 	isOther := func(c *archive.Cluster) bool {
 		return c.ID != labelled.ID && name != "" && (c.Label == name || c.ID == name)
@@ -288,6 +309,7 @@ func (s *Source) label(ctx context.Context, p *command.Process, url, name string
 	if slices.ContainsFunc(a.Catalog.Clusters(), isOther) {
 		return fmt.Errorf("another cluster of the archive has the name %s", name)
 	}
+
 	label := archive.Label{Cluster: labelled.ID, Time: time.Now(), Text: name}
 	if err := a.Target.Create(ctx, label.Name(), strings.NewReader("")); err != nil {
 		return fmt.Errorf("write the name of the cluster: %w", err)

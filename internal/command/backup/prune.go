@@ -30,6 +30,7 @@ func pruneCommand(p *command.Process) *cobra.Command {
 		keep        string
 		dryRun, yes bool
 	)
+
 	cmd := &cobra.Command{
 		Use:   "prune TARGET",
 		Short: "Remove or list the objects that are older than a retention period",
@@ -44,6 +45,7 @@ func pruneCommand(p *command.Process) *cobra.Command {
 		Example: "  dolmen backup prune s3://bucket/prod --keep 30d --dry-run\n  dolmen backup prune s3://bucket/prod --keep 30d --yes",
 		Args:    command.OneArgument("target"),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			// Exactly one of the two flags is required.
 			if dryRun == yes {
 				return errors.New("give --dry-run to see what would be removed, or --yes to remove it")
 			}
@@ -51,6 +53,7 @@ func pruneCommand(p *command.Process) *cobra.Command {
 			if err != nil {
 				return err
 			}
+
 			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
 				a, err := source.Open(ctx, p, args[0])
 				if err != nil {
@@ -60,10 +63,12 @@ func pruneCommand(p *command.Process) *cobra.Command {
 				if err != nil {
 					return err
 				}
+
 				names, err := a.prune(ctx, clusters, period, time.Now(), dryRun)
 				if err != nil {
 					return err
 				}
+
 				if form == command.FormatJSON {
 					return json.NewEncoder(p.Stdout).Encode(pruneRecord{Removed: !dryRun, Objects: names})
 				}
@@ -75,6 +80,7 @@ func pruneCommand(p *command.Process) *cobra.Command {
 			})
 		},
 	}
+
 	source.AddFlags(cmd.Flags())
 	source.addClusterFlag(cmd.Flags())
 	cmd.Flags().StringVar(&keep, "keep", "", "how long every state stays restorable, as in 30d")
@@ -122,8 +128,10 @@ func findOldest(clusters []*archive.Cluster, without []string) (oldest time.Time
 	for _, name := range without {
 		removed[name] = true
 	}
+
 	for _, c := range clusters {
 		for _, l := range c.Lines {
+			// left is the timeline without the removed objects.
 			left := archive.Line{
 				ID: l.ID,
 				Fulls: slices.DeleteFunc(slices.Clone(l.Fulls), func(f archive.Full) bool {
@@ -151,6 +159,7 @@ func (a *Archive) prune(
 	if err := a.requireArchive(); err != nil {
 		return nil, err
 	}
+
 	names := []string{} // a list in JSON, also if it is empty
 	for _, c := range clusters {
 		names = append(names, c.Expired(keep, now, "")...)
@@ -158,6 +167,8 @@ func (a *Archive) prune(
 	if dryRun {
 		return names, nil
 	}
+
+	// An object may be gone already, because members remove expired objects too.
 	for i, name := range names {
 		if err := a.Target.Remove(ctx, name); err != nil && !errors.Is(err, archive.ErrNotFound) {
 			return nil, fmt.Errorf("after %d of %d objects were removed: %w", i, len(names), err)

@@ -17,8 +17,10 @@ const (
 	// revisionStep is the least that revisions are raised by. It is the number that etcd's
 	// documentation recommends.
 	revisionStep = 1_000_000_000
+
 	// unarchived is a bound for the writes that clients have seen and the archive has not.
 	unarchived = 100_000_000
+
 	// revisionsPerSecond is more than a cluster can write. Until the year 2255 its product with the
 	// Unix time is below 2^53, up to which programs that read numbers as floating point are exact.
 	revisionsPerSecond = 1_000_000
@@ -76,7 +78,9 @@ func IsFresh(first int64, now time.Time) bool {
 // WarnOfUsedRevisions warns if a cluster that is restored from a point would repeat revisions, and
 // names a fresh ID of the same state. It does not refuse, because a machine may be restored while
 // the others already run and archive. isGiven says that the operator has supplied the point ID.
+// Such an ID gets UseOnceNote if there is nothing to warn of.
 func (a *Archive) WarnOfUsedRevisions(p *Point, isGiven bool, now time.Time) {
+	// first is the revision at which the restored cluster begins.
 	first, fresh := p.Revision+p.ID.Bump, p.ID
 	fresh.Bump = a.chooseBump(p.Revision, now)
 	if p.ID.Bump == 0 {
@@ -84,6 +88,7 @@ func (a *Archive) WarnOfUsedRevisions(p *Point, isGiven bool, now time.Time) {
 		return
 	}
 
+	// Later reasons replace earlier ones. The strongest one is a timeline that began at this point.
 	var reason string
 	if !IsFresh(first, now) {
 		reason = "this point ID is old, and may have been restored before"
@@ -97,6 +102,7 @@ func (a *Archive) WarnOfUsedRevisions(p *Point, isGiven bool, now time.Time) {
 			reason = fmt.Sprintf("timeline %s has reached revision %d since this point ID was chosen", l.ID, highest)
 		}
 	}
+
 	switch {
 	case reason != "":
 		fmt.Fprintf(a.Warnings, "Warning: %s. Unless this machine completes that restore, it %s. "+

@@ -26,9 +26,11 @@ type Source struct {
 	options     storage.Options
 	credentials string
 	at          string
+
 	// cluster, line and allowMissing are as in archive.Choice.
 	cluster, line string
 	allowMissing  bool
+
 	// running and current are the IDs of the running cluster and of its present timeline, see
 	// Follow.
 	running, current string
@@ -50,6 +52,7 @@ func (s *Source) AddFlags(flags *pflag.FlagSet) {
 	flags.StringVar(&s.credentials, flagPrefix+"credentials", "files",
 		"files: from AWS_ variables and files; instance: from the role of the machine or pod")
 	flags.StringVar(&o.CAFile, flagPrefix+"ca-file", "", "CA that signed the server's certificate")
+
 	// Commands that only list objects need no key. They accept one, so that all commands take the
 	// same flags for a target.
 	flags.StringVar(&o.IdentityFile, "identity", "", "file with the age key for an encrypted archive")
@@ -128,7 +131,7 @@ func (s *Source) writeExactTime(args []string, now time.Time) []string {
 }
 
 // openTarget opens the target at url with the settings of the command's flags. A flag that was not
-// given takes its value from the environment.
+// given takes its value from the environment. The target's calls time out, see boundTarget.
 func (s *Source) openTarget(p *command.Process, url string) (archive.Target, error) {
 	var failed error
 	s.flags.VisitAll(func(f *pflag.Flag) {
@@ -144,6 +147,7 @@ func (s *Source) openTarget(p *command.Process, url string) (archive.Target, err
 			}
 		}
 	})
+
 	switch {
 	case failed != nil:
 		return nil, failed
@@ -152,6 +156,7 @@ func (s *Source) openTarget(p *command.Process, url string) (archive.Target, err
 	case s.credentials != "files":
 		return nil, fmt.Errorf("--%scredentials=%s is unknown; give files or instance", flagPrefix, s.credentials)
 	}
+
 	t, err := storage.Open(url, s.options)
 	if err != nil {
 		return nil, err
@@ -230,7 +235,8 @@ func (a *Archive) explainPlan(ctx context.Context, err error, at when.When, choi
 	case errors.As(err, &ambiguous) && ambiguous.Candidates[0].Plan != nil: // clocks contradicted each other
 		return command.NewExitError(command.StatusAmbiguous, errors.New(a.explainClocks(ambiguous)))
 	case errors.As(err, &ambiguous):
-		// the next lines only list flags, and whole command lines replace them
+		// Keep only the first line of the error. The others list flags, which whole command lines
+		// replace here.
 		text, _, _ := strings.Cut(ambiguous.Error(), "\n")
 		for _, c := range ambiguous.Candidates {
 			flag := "--line=" + c.Line
@@ -242,6 +248,7 @@ func (a *Archive) explainPlan(ctx context.Context, err error, at when.When, choi
 		}
 		return command.NewExitError(command.StatusAmbiguous, errors.New(text))
 	case errors.As(err, &missing) && !choice.AllowMissing:
+		// Suggest --allow-missing only if it would lead to a plan.
 		choice.AllowMissing = true
 		if _, failed := a.Catalog.Plan(at, choice); failed == nil {
 			return fmt.Errorf("%w\nTo take the last state before it nevertheless, type:\n  %s", err,
@@ -255,6 +262,7 @@ func (a *Archive) explainPlan(ctx context.Context, err error, at when.When, choi
 // contradicted each other then. It lists the state by each clock, with a complete command line, and
 // says how many revisions lie between them.
 func (a *Archive) explainClocks(e *archive.AmbiguousError) string {
+	// Keep only the first line of the error. The list below replaces the others.
 	text, _, _ := strings.Cut(e.Error(), "\n")
 	first, last := e.Candidates[0], e.Candidates[len(e.Candidates)-1]
 	for _, c := range e.Candidates {
@@ -267,6 +275,8 @@ func (a *Archive) explainClocks(e *archive.AmbiguousError) string {
 		flag, value := a.nameState(id.String())
 		text += "\n  dolmen " + command.ShellQuote(SetFlag(a.Args, flag, value))
 	}
+
+	// between is -1 if both states have the same revision, and 0 if their revisions are adjacent.
 	switch between := last.Last.Revision - first.Last.Revision - 1; {
 	case len(e.Candidates) == 1 || first.Line != last.Line: // no revisions lie between
 	case between < 0:
@@ -326,6 +336,7 @@ func (a *Archive) readMembers(ctx context.Context, c *archive.Cluster) []string 
 		if err != nil {
 			continue
 		}
+
 		var origin struct {
 			Members []struct {
 				Name     string
@@ -336,6 +347,7 @@ func (a *Archive) readMembers(ctx context.Context, c *archive.Cluster) []string 
 		if err != nil || len(origin.Members) == 0 {
 			continue
 		}
+
 		members := make([]string, len(origin.Members))
 		for i, m := range origin.Members {
 			members[i] = cmp.Or(m.Name, "a member") + " at " + strings.Join(m.PeerURLs, " and ")
@@ -346,9 +358,11 @@ func (a *Archive) readMembers(ctx context.Context, c *archive.Cluster) []string 
 }
 
 // AnnounceState writes which state a command is about to take, and up to when the archive has newer
-// changes.
+// changes. If the user has asked for the newest state, it also warns of an abandoned timeline with
+// changes that this state lacks.
 func (a *Archive) AnnounceState(p *Point) {
 	text := fmt.Sprintf("This is cluster %s at %s, its last change by then.", DescribeCluster(p.Cluster), p)
+
 	// Newer entries that change no key do not count. They have the same revision, and follow within
 	// a second, as after the start of a member.
 	if newest := newestChange(p.Cluster); newest.Revision > p.Revision || newest.Time.Sub(p.Time) > time.Second {
