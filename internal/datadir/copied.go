@@ -137,6 +137,8 @@ func (d *Directory) repairCopiedLog(log *wal.Log, r *wal.Restored, at state.Appl
 	if found && term == at.Term {
 		return nil // the log has the entry
 	}
+	// A committed entry is never replaced, so copying at different times cannot explain another
+	// term.
 	if found && r.HardState.GetCommit() >= at.Index {
 		return fmt.Errorf(
 			"%w: entry %d is of term %d in the raft log and of term %d in the engine, so they are of different members",
@@ -290,10 +292,12 @@ func (l Layout) ReadCondition(fsys files.System) (c Condition, err error) {
 	if errors.Is(err, fs.ErrNotExist) && !format.Progress {
 		return c, nil // no member has run here, or only an older version, which did not write PROGRESS
 	}
+	// A missing permission does not mean that the copy is incomplete.
 	if errors.Is(err, fs.ErrPermission) {
 		return c, err
 	}
 
+	// Any other read error is reported like a file that cannot be decoded.
 	var p progress
 	if err == nil {
 		err = json.Unmarshal(content, &p)
@@ -352,6 +356,7 @@ type progressWriter struct {
 // system of the raft log stores modification times. start makes the same check for the file system
 // of PROGRESS.
 func (w *progressWriter) start(keepsTimes bool) {
+	// The check needs the file. So write it first, and write it again if it has lost its time.
 	w.running = keepsTimes
 	w.writeCurrent()
 	if keepsTimes && !hasContentTime(w.fsys, w.path) {

@@ -29,10 +29,13 @@ import (
 var (
 	// ErrForeign says that a data directory holds something that this version cannot open.
 	ErrForeign = errors.New("the data directory cannot be used")
+
 	// ErrMismatch says that the data directory belongs to a member with another configuration.
 	ErrMismatch = errors.New("the data directory does not fit the configuration")
+
 	// ErrRunning says that a member has the data directory open.
 	ErrRunning = errors.New("a member is running on the data directory; stop it first")
+
 	// ErrSealed says that the directory cannot be given back to etcd after
 	// "dolmen ctl cluster seal".
 	ErrSealed = errors.New("the cluster is sealed")
@@ -60,6 +63,7 @@ type Options struct {
 type Engines interface {
 	// Check returns an error if this program does not contain the engine.
 	Check(name string) error
+
 	// Open opens or creates the engine in a directory. The engine calls fatal, from any goroutine,
 	// when it cannot go on.
 	Open(name, path string, fatal func(error)) (engine.Engine, error)
@@ -100,6 +104,7 @@ const (
 	// lockWarnAfter is the time after which a start warns that another process still holds the
 	// directory.
 	lockWarnAfter = 10 * time.Second
+
 	// lockPoll is the interval at which a start tries to lock the directory.
 	lockPoll = 50 * time.Millisecond
 )
@@ -112,6 +117,9 @@ func newDirectory(o Options) *Directory {
 
 // Open creates or checks a data directory and locks it. While another process holds the lock,
 // usually the previous member that is shutting down, Open waits until ctx ends.
+//
+// Open also completes operations that a crash has interrupted, and takes over the directory of an
+// etcd member, see prepare. The caller must close the directory.
 func Open(ctx context.Context, o Options) (*Directory, error) {
 	d := newDirectory(o)
 	if err := CheckAccess(o.Files, o.DataDir, o.WALDir); err != nil {
@@ -143,6 +151,7 @@ func Open(ctx context.Context, o Options) (*Directory, error) {
 			zap.String("path", d.memberDir))
 	}
 
+	// Inline is set in simulations. They get no retainer, so replaced engines are removed at once.
 	if !o.WAL.Inline {
 		d.retainer = files.NewRetainer(o.Logger, o.Files.RemoveAll, o.FreeBytes)
 	}
@@ -182,7 +191,8 @@ func (d *Directory) Close() error {
 }
 
 // prepare brings a locked directory into the form that OpenEngine expects. It completes operations
-// that a crash has interrupted, and takes over the directory of an etcd member.
+// that a crash has interrupted, and takes over the directory of an etcd member. It writes FORMAT in
+// a new directory, and removes files that the member cannot use.
 func (d *Directory) prepare(ctx context.Context) error {
 	if err := d.finishConversion(); err != nil {
 		return err
@@ -246,6 +256,7 @@ func (d *Directory) checkForeign() error {
 		return fmt.Errorf("read the data directory: %w", err)
 	}
 
+	// With FORMAT.back, prepare completes the interrupted conversion to etcd.
 	if d.has(formatFile) || d.has(convertedFile) {
 		return nil
 	}

@@ -93,6 +93,8 @@ func (d *Directory) stopEtcd35(ctx context.Context) error {
 		return err
 	}
 
+	// Find the newest file *.snap in member/snap and in the directories that takeovers have put
+	// aside.
 	var dir, newest string
 	for _, e := range entries {
 		if e.Name() != snapDir && !strings.HasPrefix(e.Name(), takenOverName) {
@@ -111,6 +113,8 @@ func (d *Directory) stopEtcd35(ctx context.Context) error {
 		}
 	}
 
+	// No copy is needed if there is no such file, if it is in place already, or if the data is of a
+	// later etcd.
 	if newest == "" || dir == snapDir || isAfter35(ctx, filepath.Join(d.memberPath(dir), filepath.Base(etcdDatabase))) {
 		return nil
 	}
@@ -175,7 +179,8 @@ func readMemberChanges(fsys files.System, dir string, after, last uint64) (chang
 }
 
 // decodeMemberChange decodes an entry. For an entry that does not change the membership, both
-// pointers of the result are nil.
+// pointers of the result are nil. The error is etcdfile.ErrV2Keys for a client's request of the v2
+// API.
 func decodeMemberChange(e *raftpb.Entry) (c memberChange, err error) {
 	c.index = e.GetIndex()
 	if e.GetType() != raftpb.EntryNormal {
@@ -183,10 +188,12 @@ func decodeMemberChange(e *raftpb.Entry) (c memberChange, err error) {
 		return c, proto.Unmarshal(e.GetData(), c.conf)
 	}
 
+	// Empty entries and the frequent kinds of requests do not change the membership.
 	if len(e.GetData()) == 0 || state.DecodeFrequent(e.GetData()) != nil {
 		return c, nil
 	}
 
+	// etcd 3.5 writes the cluster version and the attributes of members as requests of the v2 API.
 	req, err := state.DecodeV2Request(e.GetData())
 	switch {
 	case errors.Is(err, state.ErrV2Client):

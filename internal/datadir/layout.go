@@ -184,6 +184,7 @@ func (d *Directory) loadFormat() error {
 			ErrMismatch, d.memberDir, got.Engine, got.Engine)
 	}
 
+	// Validate the name of the engine's directory here, because engineDirName does not.
 	if _, err := engineDirOf(got); err != nil {
 		return err
 	}

@@ -124,6 +124,7 @@ func (d *Directory) checkLog() error {
 		return nil
 	}
 
+	// The log must have the identity that FORMAT names. Without FORMAT, it must have none.
 	id, err := readLogID(d.Files, d.logDir)
 	switch {
 	case err != nil:
@@ -168,6 +169,7 @@ func (d *Directory) hasRestoredLog() bool {
 		}
 		return nil
 	})
+	// A log that cannot be read does not count as that of a restore.
 	return err == nil
 }
 
@@ -280,6 +282,7 @@ func (d *Directory) CreateLog(md wal.Metadata) (*wal.Log, error) {
 func (d *Directory) logOptions() wal.Options {
 	o := d.WAL
 	o.Retain, o.Copied, o.Reached = !o.Inline, d.condition.LogCopied, d.condition.Reached
+	// If the size of the volume is unknown, the log uses its default.
 	if size, _, err := d.Files.Space(d.logDir); err == nil && o.SegmentBytes == 0 {
 		o.SegmentBytes = segmentBytes(size)
 	}

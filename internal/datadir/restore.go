@@ -257,8 +257,10 @@ func (r *restore) buildLogDir() string {
 
 // prepareTarget creates the directory in which the member is built, and locks it. Then it removes
 // the files of an interrupted restore and checks that the data directory and the directory of the
-// log are empty.
+// log are empty. Last, it writes the RESTORE file. After a success, the caller must call finish.
 func (r *restore) prepareTarget() (err error) {
+	// Refuse a directory that is in use before creating anything in it. The check is repeated under
+	// the lock.
 	if !files.Exists(r.Files, r.buildDir()) {
 		if err := r.checkEmpty("data-dir", r.DataDir); err != nil {
 			return err
@@ -358,6 +360,7 @@ func (r *restore) removeInterrupted() error {
 	if err != nil {
 		return err
 	}
+
 	// The note is removed last, because it says where the log is. If the removal is interrupted
 	// too, the next restore needs it.
 	for _, e := range entries {
@@ -464,10 +467,12 @@ func (r *restore) writeBackupNote() error {
 }
 
 // importSnapshot copies the data of the snapshot into the engine, and adds the initial members
-// instead of the old ones.
+// instead of the old ones. It flushes the engine. In the result, the numbers of members are those
+// of the new cluster, but the lists are those of the snapshot.
 func (r *restore) importSnapshot(
 	ctx context.Context, file *etcdfile.File, eng engine.Engine,
 ) (*etcdfile.Contents, error) {
+	// As with etcdutl, the data gets one raft index for each initial member, see Restore.
 	at := state.Applied{Index: uint64(len(r.opts.Members)), Term: restoredTerm, ConfState: r.confState()}
 	contents, err := file.Import(ctx, eng, etcdfile.ImportOptions{
 		Position:     &at,

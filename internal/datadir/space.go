@@ -32,7 +32,8 @@ func segmentBytes(volume int64) int64 {
 }
 
 // Space returns the free space for the engine and the raft log, which may be on different volumes.
-// The error is errors.ErrUnsupported on systems that do not report the free space.
+// The error is errors.ErrUnsupported on systems that do not report the free space. Of two volumes,
+// the result describes the one that has less left above its reserve.
 func (o Options) Space() (files.Space, error) {
 	dataDir, logDir := MemberDir(o.DataDir), WALDir(o.DataDir, o.WALDir)
 	size, free, err := o.Files.Space(dataDir)
@@ -72,7 +73,8 @@ func (o Options) Space() (files.Space, error) {
 		return data, nil
 	}
 
-	// Of two volumes, report the one that has less left above its reserve.
+	// The volumes differ. Files that are being sent are temporary, so their space counts as free in
+	// the comparison.
 	data.DataLow = data.IsLow()
 	log.DataLow = data.DataLow
 	if log.Free-log.Reserve < data.Free+data.ExportBytes-data.Reserve {
@@ -107,8 +109,8 @@ func (o Options) exportBytes() (bytes int64) {
 	return bytes
 }
 
-// CheckRoom returns files.ErrNoRoom if a temporary copy of the data in dir would not leave enough space
-// for writes. recordBytes is the size of the records in the copy.
+// CheckRoom returns files.ErrNoRoom if a temporary copy of the data in dir would not leave enough
+// space for writes. recordBytes is the size of the records in the copy.
 func CheckRoom(fsys files.System, dir string, recordBytes int64) error {
 	size, free, err := fsys.Space(dir)
 	if err != nil {

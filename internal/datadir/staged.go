@@ -104,7 +104,8 @@ func (d *Directory) OpenEngine(fatal func(error)) (engine.Engine, error) {
 		return nil, errors.Join(err, eng.Close())
 	}
 
-	// Complete the installation of a snapshot that a crash has interrupted.
+	// Complete the installation of a snapshot that a crash has interrupted. An error of
+	// recordedInstall skips the remaining steps, and is returned at the end.
 	interrupted, found, err := d.recordedInstall(staged, at.Index)
 	if err == nil && found {
 		if err := eng.Close(); err != nil {
@@ -153,6 +154,8 @@ func (d *Directory) finishInstall(index uint64, fatal func(error)) (engine.Engin
 		err = fmt.Errorf("%w: %s is at index %d", errStagedIncomplete, d.memberPath(stagedName(index)), at.Index)
 	}
 	if err == nil {
+		// The function that removes the previous engine is not needed, because OpenEngine removes
+		// it.
 		_, err = d.SwitchToStaged(index)
 	}
 	if err != nil {

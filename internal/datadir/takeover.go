@@ -64,6 +64,8 @@ func (d *Directory) takeOver(ctx context.Context) error {
 // 4), unless an earlier start has done it. If an etcd member has run on the directory after an
 // earlier takeover, finishTakeOver first imports its newer data.
 func (d *Directory) finishTakeOver(ctx context.Context) error {
+	// Step 3 is due only if there is no engine yet. Otherwise member/engine.import is left from an
+	// interrupted importNewerEtcd.
 	if d.has(importDir) && !d.has(engineDir) && d.engineDirName() == engineDir {
 		if err := files.RenameDurably(d.Files, d.memberPath(importDir), d.memberPath(engineDir)); err != nil {
 			return fmt.Errorf("put the imported engine in its place: %w", err)
@@ -87,7 +89,8 @@ func (d *Directory) finishTakeOver(ctx context.Context) error {
 }
 
 // importNewerEtcd replaces the engine with etcd's database if the database has applied a later raft
-// entry. This happens if an etcd member has run on the directory after Dolmen took it over.
+// entry. This happens if an etcd member has run on the directory after Dolmen took it over. It
+// returns ErrMismatch if the two have different histories.
 func (d *Directory) importNewerEtcd(ctx context.Context) error {
 	at, err := d.enginePosition()
 	if err != nil {

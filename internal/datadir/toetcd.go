@@ -118,7 +118,7 @@ func ConvertToEtcd(ctx context.Context, o Options, opts ConvertOptions) (_ *Etcd
 }
 
 // checkConvertible returns an error unless the directory belongs to a Dolmen member, or an earlier
-// call of ConvertToEtcd was interrupted. It only looks at which files exist, so that an unsuitable
+// call of ConvertToEtcd was interrupted. It writes nothing, so that an unsuitable
 // directory is not changed.
 func (d *Directory) checkConvertible() error {
 	_, err := ReadFormat(d.Files, d.memberPath(formatFile))
@@ -232,7 +232,7 @@ type etcdConversion struct {
 func (e *etcdConversion) buildDir() string { return filepath.Join(e.memberPath(exportDir), snapDir) }
 
 // buildFiles prepares the raft log and builds etcd's files (steps 1 and 2). The engine stays, and
-// the directory still belongs to Dolmen.
+// the directory still belongs to Dolmen. buildFiles fails with ErrSealed if the cluster is sealed.
 func (e *etcdConversion) buildFiles(ctx context.Context) (data *EtcdData, err error) {
 	eng, err := e.OpenEngine(nil)
 	if err != nil {
@@ -249,6 +249,8 @@ func (e *etcdConversion) buildFiles(ctx context.Context) (data *EtcdData, err er
 	if e.at, err = state.SnapshotApplied(sn); err != nil {
 		return nil, err
 	}
+
+	// The table is only read, so the limit for learners does not matter.
 	table, err := membership.Load(sn, 0)
 	if err != nil {
 		return nil, err
@@ -267,7 +269,8 @@ func (e *etcdConversion) buildFiles(ctx context.Context) (data *EtcdData, err er
 
 // markLog writes a snapshot record for the last entry that etcd's database will contain. Etcd reads
 // the log from this record on. markLog returns how many requests follow it. If no entry was ever
-// applied, etcd reads the log from its beginning and needs no record.
+// applied, etcd reads the log from its beginning and needs no record. The error is ErrSealed if one
+// of the following requests seals the cluster.
 func (e *etcdConversion) markLog() (ahead int, err error) {
 	if !e.HasLog() {
 		return 0, fmt.Errorf("%w: there is no raft log in %s; give the --wal-dir that the member had",
@@ -313,6 +316,8 @@ func requestsAfter(entries []*raftpb.Entry, index uint64) (n int, sealed bool) {
 func (e *etcdConversion) exportDatabase(
 	ctx context.Context, sn engine.Snapshot, estimate int64,
 ) (*etcdfile.Contents, error) {
+	// The first pass computes the checksum. It also measures the data, for the check of the free
+	// space.
 	read := &countingSnapshot{Snapshot: sn, report: e.progressFunc("reading", estimate)}
 	sum, err := etcdfile.Hash(ctx, read)
 	if err != nil {
@@ -356,6 +361,7 @@ func (e *etcdConversion) saveMembers(sn engine.Snapshot) error {
 	if err != nil {
 		return err
 	}
+
 	data, err := etcdfile.EncodeMembers(table.CurrentView(), [sha256.Size]byte{})
 	if err != nil {
 		return err
