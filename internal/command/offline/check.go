@@ -71,6 +71,7 @@ func CheckCommand(p *command.Process) *cobra.Command {
 			case err != nil:
 				return command.NewExitError(statusUnknown, err)
 			}
+
 			if form == command.FormatJSON {
 				encoder := json.NewEncoder(p.Stdout)
 				encoder.SetIndent("", "  ")
@@ -78,6 +79,7 @@ func CheckCommand(p *command.Process) *cobra.Command {
 			} else {
 				_, err = io.WriteString(p.Stdout, command.PrintableLines(report.String()))
 			}
+
 			switch {
 			case err != nil:
 				return command.NewExitError(statusUnknown, err)
@@ -103,16 +105,19 @@ func Check(dataDir, walDir string) (*Report, error) {
 	if err := datadir.CheckAccess(files.OS(), dataDir, walDir); err != nil {
 		return nil, err
 	}
+
 	at := datadir.NewLayout(files.OS(), dataDir, walDir)
 	r := &Report{DataDir: dataDir, Kind: "dolmen", Findings: []Finding{}}
 	if err := r.detectKind(at); err != nil {
 		return nil, err
 	}
+
 	unlock, err := lockAll(at)
 	if err != nil {
 		return nil, err
 	}
 	defer unlock()
+
 	if r.Kind == "etcd" {
 		err = r.checkEtcd(at)
 	} else {
@@ -121,6 +126,7 @@ func Check(dataDir, walDir string) (*Report, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	r.Sound = len(r.Findings) == 0
 	return r, nil
 }
@@ -164,11 +170,13 @@ func lockAll(at datadir.Layout) (unlock func(), err error) {
 			_ = h.Close() // opened for reading only
 		}
 	}
+
 	paths := []string{at.Lock}
 	segments, err := wal.SegmentFiles(files.OS(), at.WAL)
 	if err == nil && len(segments) > 0 {
 		paths = append(paths, segments[len(segments)-1].Path) // the file that etcd locks
 	}
+
 	for _, path := range paths {
 		h, err := shareLock(path)
 		if errors.Is(err, fs.ErrNotExist) {
@@ -200,6 +208,7 @@ func shareLock(path string) (io.Closer, error) {
 // Damage becomes a finding. An error means that the directory could not be checked.
 func (r *Report) checkDolmen(at datadir.Layout) error {
 	options := datadir.Options{Files: files.OS(), DataDir: r.DataDir, WALDir: at.WAL}
+
 	// If the FORMAT file is missing or damaged, format.Product is empty. This is a finding by
 	// itself, and the errors that follow from it below are left out.
 	format, err := datadir.ReadFormat(files.OS(), at.Format)
@@ -211,12 +220,16 @@ func (r *Report) checkDolmen(at datadir.Layout) error {
 	case err != nil:
 		return err
 	}
+
 	r.Format = format.Format
+
+	// The Imported directory has the engine until the takeover of an etcd member is complete.
 	dir := at.Engine
 	if !fileExists(dir) && fileExists(at.Imported) {
 		dir = at.Imported
 		r.addNote("taking over the directory of an etcd member was interrupted; the next start completes it")
 	}
+
 	condition, err := at.ReadCondition(files.OS())
 	if errors.Is(err, datadir.ErrForeign) && format.Product != "" {
 		r.addFinding("PROGRESS", "Copy the directory again, or restore the member from a backup.", "%v", err)
@@ -228,6 +241,7 @@ func (r *Report) checkDolmen(at datadir.Layout) error {
 			"the directory is a copy that was made while a member ran on it; the next start makes its parts fit together, " +
 				"and the figures below can be older than what is in the raft log")
 	}
+
 	if err := r.checkEngine(dir, format.Engine, condition.Copied); err != nil {
 		return err
 	}
@@ -236,6 +250,7 @@ func (r *Report) checkDolmen(at datadir.Layout) error {
 			r.addFinding("engine", restoreAdvice, "%s: %v", dir, err)
 		}
 	}
+
 	if wal.Exist(files.OS(), at.WAL) {
 		if err := r.checkLog(at.WAL, condition); err != nil {
 			return err
@@ -249,6 +264,7 @@ func (r *Report) checkDolmen(at datadir.Layout) error {
 		r.addFinding("raft log", "Name the --wal-dir that the member had, or restore the member from a backup.",
 			"there is none in %s, though the engine has applied index %d", at.WAL, r.Engine.Applied)
 	}
+
 	r.checkMember()
 	if !condition.Copied {
 		r.noteUnapplied()
@@ -307,10 +323,12 @@ func (r *Report) checkEngine(dir, name string, copied bool) error {
 		r.addFinding("engine", restoreAdvice, "%v", err)
 		return nil
 	}
+
 	if err := r.readEngine(eng, name); err != nil {
 		r.addFinding("engine", restoreAdvice, "%v", err)
 	}
-	// the error may only follow from damage that was found before
+
+	// An error of Close may only be a consequence of damage that was already reported.
 	if err := eng.Close(); err != nil && len(r.Findings) == 0 {
 		r.addFinding("engine", restoreAdvice, "%v", err)
 	}
@@ -325,11 +343,13 @@ func (r *Report) readEngine(eng engine.Engine, name string) error {
 		return err
 	}
 	r.Engine = &Engine{Name: name, Bytes: eng.Stats().DiskBytes, Applied: applied.Index, AppliedTerm: applied.Term}
+
 	if v, ok := eng.(interface{ Verify() error }); ok { // it checks data that a scan of all keys does not read
 		if err := v.Verify(); err != nil {
 			return err
 		}
 	}
+
 	st, err := openState(eng)
 	if err != nil {
 		return err
@@ -344,6 +364,7 @@ func (r *Report) readEngine(eng engine.Engine, name string) error {
 
 // openState loads the state as a member does at its start, but keeps no values in memory.
 func openState(eng engine.Engine) (*state.State, error) {
+	// A MaxValueBytes of 0 would mean no limit.
 	return state.Open(eng, state.Config{MinTTL: 1, MaxLearners: 1, LoadOptions: mvcc.LoadOptions{MaxValueBytes: 1}})
 }
 
@@ -378,14 +399,17 @@ func (r *Report) describeState(st *state.State, revisions int64) {
 		Compacted: max(0, v.KV.CompactedRevision()),
 		Finished:  max(0, st.FinishedCompaction()),
 	}
+
 	r.Cluster.Version, r.Cluster.Removed = v.Members.ClusterVersion(), len(v.Members.RemovedIDs())
 	for _, m := range v.Members.Members() {
 		r.Cluster.Members = append(r.Cluster.Members, newClusterMember(m))
 	}
+
 	r.Leases = &Leases{Leases: st.Leases().Len()}
 	for _, l := range st.LoadedLeases() {
 		r.Leases.Keys += len(st.Leases().AttachedKeys(l.Lease.ID))
 	}
+
 	for _, a := range v.Alarms.Alarms {
 		r.Alarms = append(r.Alarms, Alarm{Member: string(hex(a.Member)), Type: a.Type.String()})
 	}

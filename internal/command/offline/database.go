@@ -43,7 +43,8 @@ func (r *Report) checkEtcd(at datadir.Layout) error {
 }
 
 // checkDatabase reads etcd's database in the same way as a start of Dolmen that takes over the
-// directory. Damage becomes a finding.
+// directory, and adds its figures and members to the report. Damage becomes a finding. An error
+// means that the database could not be checked.
 func (r *Report) checkDatabase(at datadir.Layout) (err error) {
 	path := at.EtcdDatabase
 	now, cancel := context.WithCancel(context.Background())
@@ -59,6 +60,7 @@ func (r *Report) checkDatabase(at datadir.Layout) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
+
 	scan := &databaseScan{report: r, leases: map[int64]bool{}, attached: map[string]int64{}}
 	c, err := file.Scan(context.Background(), nil, scan.addRecord)
 	switch {
@@ -68,6 +70,7 @@ func (r *Report) checkDatabase(at datadir.Layout) (err error) {
 	case err != nil:
 		return err
 	}
+
 	members, err := datadir.EtcdMembers(zap.NewNop(), files.OS(), at, file)
 	if err != nil {
 		r.addFinding("members", "Correct this before Dolmen starts on the directory.", "%v", err)
@@ -79,6 +82,7 @@ func (r *Report) checkDatabase(at datadir.Layout) (err error) {
 			r.Cluster.Members = append(r.Cluster.Members, newClusterMember(m))
 		}
 	}
+
 	scan.fillReport(c)
 	return nil
 }
@@ -136,6 +140,8 @@ func (d *databaseScan) fillReport(c *etcdfile.Contents) {
 	r.Database = &Database{Bytes: c.Size, Version: c.Version, Applied: c.Index, AppliedTerm: c.Term}
 	r.Cluster.Version, r.Cluster.Removed = c.ClusterVersion, c.Removed
 	r.Keys = &Keys{
+		// An empty store is at revision 1. A compaction may have removed the records of the newest
+		// revision.
 		Revision:  max(1, c.Revision, c.Scheduled, c.Finished),
 		Keys:      int64(c.Keys),
 		Revisions: int64(c.Revisions),
@@ -143,12 +149,14 @@ func (d *databaseScan) fillReport(c *etcdfile.Contents) {
 		Compacted: max(c.Scheduled, c.Finished),
 		Finished:  c.Finished,
 	}
+
 	r.Leases = &Leases{Leases: c.Leases}
 	for _, lease := range d.attached {
 		if d.leases[lease] { // a key may name a lease that has ended
 			r.Leases.Keys++
 		}
 	}
+
 	d.auth.Enabled, d.auth.Users, d.auth.Roles = c.AuthEnabled, c.Users, c.Roles
 	r.Auth = &d.auth
 }
@@ -194,6 +202,7 @@ func HashKV(ctx context.Context, path string, revision int64) (hash mvcc.Hash, e
 	} else if err != nil {
 		return hash, err
 	}
+
 	file, err := etcdfile.Open(ctx, path)
 	if err != nil {
 		return hash, err
@@ -209,6 +218,7 @@ func hashEngine(at datadir.Layout, revision int64) (hash mvcc.Hash, err error) {
 		return hash, err
 	}
 	defer unlock()
+
 	format, err := datadir.ReadFormat(files.OS(), at.Format)
 	if err != nil {
 		return hash, err
@@ -217,11 +227,13 @@ func hashEngine(at datadir.Layout, revision int64) (hash mvcc.Hash, err error) {
 	if err != nil {
 		return hash, err
 	}
+
 	eng, err := engines.OpenReadOnly(format.Engine, at.Engine, condition.Copied)
 	if err != nil {
 		return hash, err
 	}
 	defer func() { err = errors.Join(err, eng.Close()) }()
+
 	st, err := openState(eng)
 	if err != nil {
 		return hash, err

@@ -121,6 +121,7 @@ func applyLog(ctx context.Context, d *datadir.Directory, eng engine.Engine) erro
 	for len(rest) > 0 && ctx.Err() == nil {
 		// A membership change must be the last entry of a turn.
 		end := slices.IndexFunc(rest, func(e state.Entry) bool { return e.ConfChange != nil }) + 1
+		// end is 0 if no membership change is left.
 		turn, err := st.Apply(rest[:cmp.Or(end, len(rest))])
 		if err != nil {
 			return err

@@ -44,6 +44,7 @@ func RunEtcdutl(p *command.Process) int {
 	if err == nil {
 		return command.StatusOK
 	}
+
 	// cobra has already printed errors about the arguments, above the usage. etcdutl prints them
 	// again below the usage.
 	fmt.Fprintln(p.Stderr, "Error:", err)
@@ -65,6 +66,7 @@ type etcdutlCall struct {
 func etcdutlRoot(p *command.Process) *cobra.Command {
 	u := &etcdutlCall{Process: p}
 	root := &cobra.Command{Use: EtcdutlName, Short: "An administrative command line tool for etcd3."}
+
 	root.PersistentFlags().DurationVar(&u.timeout, "timeout", 10*time.Second,
 		"time to wait to obtain a file lock on db file, 0 to block indefinitely")
 	root.PersistentFlags().StringVarP(&u.format, "write-out", "w", "simple",
@@ -72,6 +74,7 @@ func etcdutlRoot(p *command.Process) *cobra.Command {
 	formats := cobra.FixedCompletions([]string{"fields", "json", "protobuf", "simple", "table"},
 		cobra.ShellCompDirectiveDefault)
 	must(root.RegisterFlagCompletionFunc("write-out", formats))
+
 	snapshot := &cobra.Command{Use: "snapshot <subcommand>", Short: "Manages etcd node snapshots"}
 	snapshot.AddCommand(u.restoreCommand(), u.statusCommand())
 	root.AddCommand(u.defragCommand(), snapshot, u.hashKVCommand(), u.versionCommand(), u.completionCommand(),
@@ -121,11 +124,13 @@ func (e *etcdutlCall) restoreCommand() *cobra.Command {
 				return command.NewExitError(statusBadArgs,
 					errors.New("--mark-compacted required if --revision-bump > 0"))
 			}
+
 			messages := *e.Process
 			messages.Stdout = e.Stderr // etcdutl's standard output is empty
 			return f.run(ctx, &messages, args[0])
 		}),
 	}
+
 	flags := cmd.Flags()
 	flags.StringVar(&f.dataDir, "data-dir", "", "Path to the output data directory")
 	flags.StringVar(&f.walDir, "wal-dir", "", "Path to the WAL directory (use --data-dir if none given)")
@@ -299,6 +304,7 @@ func (e *etcdutlCall) migrateCommand() *cobra.Command {
 			if err != nil {
 				return command.NewExitError(statusBadArgs, err)
 			}
+
 			ours, err := isDolmenDir(dir)
 			switch {
 			case err != nil:
@@ -307,6 +313,7 @@ func (e *etcdutlCall) migrateCommand() *cobra.Command {
 				return fmt.Errorf(
 					"%s was written by etcd; migrate it with etcd's own etcdutl, or start a member on it, which takes it over", dir)
 			}
+
 			if own := semver.New(version.Version); to.Major != own.Major || to.Minor != own.Minor {
 				return fmt.Errorf(
 					"%s is of a Dolmen member, and etcd %s does not start on it; make it etcd's first: dolmen migrate back --data-dir %s",
@@ -317,6 +324,7 @@ func (e *etcdutlCall) migrateCommand() *cobra.Command {
 			return err
 		}),
 	}
+
 	flags := cmd.Flags()
 	flags.StringVar(&dir, "data-dir", "", "Path to the etcd data dir")
 	flags.StringVar(&target, "target-version", "",

@@ -69,6 +69,7 @@ func (c *logCheck) checkRecord(r wal.Record) error {
 	case r.Entry != nil:
 		c.checkEntry(r)
 	}
+
 	if err := c.history.AddRecord(r); err != nil {
 		c.addProblem("%v: %s", err, r)
 	}
@@ -99,11 +100,13 @@ func (c *logCheck) addProblem(format string, args ...any) {
 }
 
 // compareWithStore checks that log and store fit together, by the rules that a member applies at
-// its start. It is called after the last record.
+// its start. It also reports how many more requests cannot be decoded. It is called after the last
+// record.
 func (c *logCheck) compareWithStore() {
 	if c.unreadable > 1 {
 		c.addProblem("the requests in %d more entries cannot be decoded either", c.unreadable-1)
 	}
+
 	checkpoint := c.newestCheckpoint()
 	switch {
 	case c.metadata == nil:
@@ -171,8 +174,9 @@ func (c *logCheck) compareCopy(reached uint64) {
 	}
 }
 
-// checkLog reads the log in dir and compares it with the store, which was read before. Damage
-// becomes a finding. An error means that the log could not be read.
+// checkLog reads the log in dir and compares it with the store, which was read before. It adds the
+// log and the IDs of its member and cluster to the report. Damage becomes a finding. An error means
+// that the log could not be read.
 func (r *Report) checkLog(dir string, condition datadir.Condition) error {
 	c := &logCheck{log: Log{Dir: dir}, store: r.store()}
 	segments, err := wal.SegmentFiles(files.OS(), dir)
@@ -183,14 +187,19 @@ func (r *Report) checkLog(dir string, condition datadir.Condition) error {
 		c.log.Segments++
 		c.log.Bytes += f.Bytes
 	}
+
 	torn, err := wal.Scan(dir, wal.Options{Files: files.OS(), Copied: condition.LogCopied}, c.checkRecord)
 	if err != nil && !errors.Is(err, wal.ErrCorrupt) {
 		return fmt.Errorf("read the raft log: %w", err)
 	}
+
 	if first, last := c.history.FirstIndex(), c.history.LastIndex(); first <= last {
 		c.log.First, c.log.Last, c.log.Entries = first, last, int(last+1-first)
 	}
+
+	// The commit index in the log may be old, because a new commit index alone causes no sync.
 	c.log.Term, c.log.Commit = c.hardState.GetTerm(), max(c.hardState.GetCommit(), c.applied)
+
 	switch {
 	case err != nil:
 		c.addProblem("%s", strings.TrimPrefix(err.Error(), wal.ErrCorrupt.Error()+": "))
@@ -203,6 +212,7 @@ func (r *Report) checkLog(dir string, condition datadir.Condition) error {
 				condition.Reached)
 		}
 	}
+
 	if torn != nil {
 		r.addNote(
 			"a crash has torn the end of the raft log, %s at offset %d; the next start cuts it off, nothing in it was acknowledged",

@@ -11,21 +11,27 @@ import (
 // Report is the result of Check. Parts of the directory that could not be read are nil.
 type Report struct {
 	DataDir string `json:"data_dir"`
+
 	// Kind is the program that wrote the directory: "dolmen" or "etcd".
 	Kind string `json:"kind"`
+
 	// Format is the version of the directory's format, 0 if etcd wrote the directory.
 	Format int     `json:"format,omitempty"`
 	Engine *Engine `json:"engine,omitempty"`
+
 	// Database replaces Engine if etcd wrote the directory.
 	Database *Database `json:"database,omitempty"`
-	Log      *Log      `json:"log,omitempty"`
-	Cluster  Cluster   `json:"cluster"`
-	Keys     *Keys     `json:"keys,omitempty"`
-	Leases   *Leases   `json:"leases,omitempty"`
-	Alarms   []Alarm   `json:"alarms,omitempty"`
-	Auth     *Auth     `json:"auth,omitempty"`
+
+	Log     *Log    `json:"log,omitempty"`
+	Cluster Cluster `json:"cluster"`
+	Keys    *Keys   `json:"keys,omitempty"`
+	Leases  *Leases `json:"leases,omitempty"`
+	Alarms  []Alarm `json:"alarms,omitempty"`
+	Auth    *Auth   `json:"auth,omitempty"`
+
 	// Notes are observations that are no damage.
 	Notes []string `json:"notes,omitempty"`
+
 	// Findings list the damage. Sound is true if there is none.
 	Findings []Finding `json:"findings"`
 	Sound    bool      `json:"sound"`
@@ -124,11 +130,13 @@ func (r *Report) String() string {
 	line := func(name, format string, args ...any) {
 		fmt.Fprintf(&b, "%-15s "+format+"\n", append([]any{name}, args...)...)
 	}
+
 	if r.Kind == "etcd" {
 		line("data directory", "%s, written by etcd", r.DataDir)
 	} else {
 		line("data directory", "%s, written by dolmen (format %d)", r.DataDir, r.Format)
 	}
+
 	r.writeCluster(line)
 	if e := r.Engine; e != nil {
 		line("engine", "%s, %s; applied index %d of term %d", e.Name, formatBytes(e.Bytes), e.Applied, e.AppliedTerm)
@@ -141,10 +149,12 @@ func (r *Report) String() string {
 		line("", "%s, %d to %d; term %d, committed to %d; a start reads from %d",
 			plural(l.Entries, "entry"), l.First, l.Last, l.Term, l.Commit, l.ReadFrom)
 	}
+
 	for _, note := range r.Notes {
 		line("note", "%s", note)
 	}
 	r.writeContent(line)
+
 	if len(r.Findings) == 0 {
 		b.WriteString("\nsound\n")
 	} else {

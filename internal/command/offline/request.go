@@ -88,13 +88,17 @@ func decodeRequest(e *raftpb.Entry, values bool) Request {
 		}
 		m = &pb.InternalRaftRequest{}
 	}
+
 	if err := proto.Unmarshal(e.GetData(), m); err != nil {
-		old, oldErr := state.DecodeV2Request(e.GetData()) // the log may still have requests of etcd's API v2
+		// The log may still have requests of etcd's API v2. kind is set only for a membership
+		// change, which is never such a request.
+		old, oldErr := state.DecodeV2Request(e.GetData())
 		if kind != "" || oldErr != nil {
 			return Request{Kind: "unreadable", Err: err}
 		}
 		m = old
 	}
+
 	r := Request{Kind: kind}
 	f := formatter{values: values}
 	if kind != "" {
@@ -121,7 +125,7 @@ type formatter struct{ values bool }
 func (f formatter) addRequest(r *Request, m protoreflect.Message) {
 	m.Range(func(d protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 		switch {
-		case d.Message() == nil:
+		case d.Message() == nil: // the request's ID is the only field that is no message
 			r.fields = append(r.fields, field{"request_id", rawText(v.String())})
 		case d.Name() == "header":
 			header, ok := v.Message().Interface().(*pb.RequestHeader)
@@ -150,6 +154,7 @@ func (f formatter) formatMessage(m protoreflect.Message) fieldList {
 		if !m.Has(d) && !shownAtZero(d) || visibilityOf(d.Name()) == neverShown {
 			continue
 		}
+
 		v := m.Get(d)
 		name := string(d.Name())
 		if !d.IsList() {

@@ -29,27 +29,33 @@ type restoreFlags struct {
 	skipHash, compacted            bool
 	bump, mmap                     uint64
 	format                         command.Format
+
 	// source and keep are for a restore from an archive. keep says that the new cluster has the
 	// revisions of the archive, and does not raise them.
 	source backup.Source
 	keep   bool
+
 	// asMember, join and expect make the restore read the member's settings, see usesSettings.
 	asMember     bool
 	join, expect string
+
 	// emptyCluster says that --initial-cluster was given with an empty value.
 	emptyCluster bool
+
 	// wroteScratch says that the temporary snapshot file in the data directory belongs to this
 	// restore.
 	wroteScratch bool
 }
 
 // forgetDefaults empties the flags that were not given, so that settings of the member can take
-// their place.
+// their place. It does so only if a flag asks for these settings, see usesSettings. It also sets
+// f.emptyCluster.
 func (f *restoreFlags) forgetDefaults(flags *pflag.FlagSet) {
 	f.emptyCluster = flags.Changed("initial-cluster") && f.cluster == ""
 	if !f.asMember && f.join == "" && f.expect == "" && !f.emptyCluster {
 		return
 	}
+
 	for name, value := range map[string]*string{
 		"name": &f.name, "initial-cluster": &f.cluster, "initial-cluster-token": &f.token,
 		"initial-advertise-peer-urls": &f.peerURLs, "storage-engine": &f.engine,
@@ -80,10 +86,14 @@ func (f *restoreFlags) run(ctx context.Context, p *command.Process, from string)
 			return err
 		}
 		m.lacksSettings = f.asMember && f.cluster == "" && cfg.InitialClusterOmitted && len(cfg.Join) == 0
+
+		// A machine that is no founder gets no data. But if --at still has to be resolved to a
+		// point ID, the machine continues until it can print that ID for the founders.
 		choosesPoint := f.source.HasPoint() && !f.source.IsPointID() && (!isFile(from) || isLatest(f.source.At()))
 		if m.noFounder != nil && !choosesPoint {
 			return f.skipMember(p, m)
 		}
+
 		if f.cluster == "" && !f.usesSettings(p.Environ) {
 			fmt.Fprintln(p.Stderr, "Warning: --initial-cluster is empty, so this member becomes a cluster of its own. "+
 				"If the cluster has several members, restore each with the same --initial-cluster, or the same "+
@@ -101,6 +111,7 @@ func (f *restoreFlags) run(ctx context.Context, p *command.Process, from string)
 				_ = os.Remove(m.cfg.DataDir) // this fails if the directory is not empty, which is intended
 			}
 		}()
+
 		if f.source.HasPoint() && !isFile(from) {
 			return f.restorePoint(ctx, p, m, from)
 		}
@@ -201,6 +212,7 @@ With --skip-hash-check, FILE can be the data directory of a stopped member, or i
 			return f.run(cmd.Context(), p, args[0])
 		},
 	}
+
 	flags := cmd.Flags()
 	flags.StringVar(&f.dataDir, "data-dir", "",
 		"directory to create, which must be empty or not exist (default <name>.etcd)")
@@ -227,6 +239,7 @@ With --skip-hash-check, FILE can be the data directory of a stopped member, or i
 		"increase the revision by this number, so that no client sees an older one than before; needs --mark-compacted")
 	flags.BoolVar(&f.compacted, "mark-compacted", false,
 		"compact all revisions before the bumped one; needs --bump-revision")
+
 	f.source.AddFlags(flags)
 	f.source.AddPointFlags(flags, "")
 	flags.BoolVar(&f.keep, "keep-revisions", false,
@@ -275,7 +288,7 @@ func (f *restoreFlags) checkPointFlags(from string) error {
 	case hasPoint && (f.bump > 0 || f.compacted):
 		return errors.New("--bump-revision and --mark-compacted are for snapshot files without --at; " +
 			"with --at the revisions are raised by as much as is needed")
-	case hasPoint && !isFile(from):
+	case hasPoint && !isFile(from): // a restore from an archive, which may use all remaining flags
 		return nil
 	case !isFile(from) && (strings.Contains(from, "://") || fileExists(from)):
 		return fmt.Errorf(
@@ -284,6 +297,7 @@ func (f *restoreFlags) checkPointFlags(from string) error {
 		return errors.New("--keep-revisions goes with --at and a continuous backup; " +
 			"the revisions of a snapshot file stay unless --bump-revision or --at is given")
 	}
+
 	if name := f.source.FindGivenFlag(); name != "" {
 		return fmt.Errorf(
 			"--%s goes with --at, for a restore from a continuous backup; a snapshot file needs no such flag", name)
@@ -355,6 +369,7 @@ func (f *restoreFlags) writeRestoredPoint(
 	record.Archived.Cluster, record.Archived.Label = point.Cluster.ID, point.Cluster.Label
 	text := fmt.Sprintf("Restored %s to %s in %v: %d keys, %d leases, %d users.\n", point, dir,
 		took.Round(time.Millisecond), r.Keys, r.Leases, r.Users)
+
 	if point.ID.Bump > 0 {
 		text += fmt.Sprintf("Revisions are raised by %d, to %d: clients read anew.\n", point.ID.Bump, r.Revision)
 	}
@@ -385,6 +400,7 @@ func ConvertToEtcd(ctx context.Context, p *command.Process, at DataDirFlags, for
 			"a start with --force-new-cluster was interrupted: etcd could rejoin the old cluster with a log that disagrees; " +
 				"start the member with the flag again first, or replace it")
 	}
+
 	bar := p.ProgressBar()
 	start := time.Now()
 	c, err := datadir.ConvertToEtcd(ctx, o, datadir.ConvertOptions{Progress: bar.ProgressFunc()})
@@ -392,6 +408,7 @@ func ConvertToEtcd(ctx context.Context, p *command.Process, at DataDirFlags, for
 	if err != nil {
 		return err
 	}
+
 	converted := newContents(c.Contents)
 	converted.DataDir, converted.Ahead = at.data, c.Ahead
 	text := fmt.Sprintf("%s is etcd's again after %v: revision %d, %d keys, %d leases, %d users.\n",

@@ -29,8 +29,10 @@ func (p filePoint) String() string {
 // isLatest reports whether the value of --at asks for a new point ID of a file.
 func isLatest(at string) bool { return strings.EqualFold(at, "latest") || strings.EqualFold(at, "now") }
 
-// chooseFilePoint returns the point that --at names in a file with the contents c.
+// chooseFilePoint returns the point that --at names in a file with the contents c. For "latest" it
+// makes a new point, whose bump depends on now. Any other value must be a point ID of this file.
 func chooseFilePoint(c *etcdfile.Contents, at string, now time.Time) (filePoint, error) {
+	// A compaction may have removed the records of the newest revision.
 	own := filePoint{hash: c.StateHash, revision: max(c.Revision, c.Scheduled, c.Finished)}
 	if isLatest(at) {
 		own.bump = backup.ChooseFileBump(own.revision, now)
@@ -38,6 +40,7 @@ func chooseFilePoint(c *etcdfile.Contents, at string, now time.Time) (filePoint,
 	}
 
 	var id filePoint
+	// Sscanf ignores trailing text, so the ID must also print as it was given.
 	_, err := fmt.Sscanf(at, filePointFormat, &id.hash, &id.revision, &id.bump)
 	switch {
 	case err != nil || id.String() != at || id.bump < 0:
@@ -95,8 +98,9 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 	return f.format.Print(p.Stdout, record, text)
 }
 
-// findFilePoint returns the point that --at names in a snapshot file, and warns if its revisions
-// may have been used.
+// findFilePoint returns the point that --at names in a snapshot file. It reads the whole file, and
+// warns on standard error if the restored cluster may repeat revisions. If other machines need the
+// same point, it refuses --at=latest with an error that names the point ID to use.
 func (f *restoreFlags) findFilePoint(
 	ctx context.Context, p *command.Process, m newMember, file string,
 ) (filePoint, error) {
@@ -104,15 +108,21 @@ func (f *restoreFlags) findFilePoint(
 	if err != nil {
 		return filePoint{}, err
 	}
+
 	now := time.Now()
 	id, err := chooseFilePoint(c, f.source.At(), now)
 	if err != nil {
 		return id, err
 	}
+
+	// "latest" derives the bump from the clock, so each machine would get other revisions.
 	if isLatest(f.source.At()) && f.needsPointID(m) {
 		return id, demandPointID(p, fmt.Sprintf("revision %d", id.revision), id)
 	}
 
+	// Nothing records earlier restores of a file. So the bump raises the revision to a number that
+	// grows with the time, and a later restore gets higher revisions. That is not certain if the
+	// file's revision is already near that number or above it, or if the point ID is old.
 	switch {
 	case backup.IsAheadOfClock(id.revision, now):
 		fmt.Fprintf(p.Stderr,
@@ -139,8 +149,9 @@ func (f *restoreFlags) noteFileRevisions(p *command.Process) {
 		condition, backup.RepeatsRevisions)
 }
 
-// prepareFile returns the path of a snapshot file with the data at from. For the directory of a
-// Dolmen member, it writes this file to the scratch path of the new member.
+// prepareFile returns the path of a snapshot file with the data at from. For the directory of an
+// etcd member, this is its database. For the directory of a Dolmen member, it writes this file to
+// the scratch path of the new member. A member's data needs --skip-hash-check.
 func (f *restoreFlags) prepareFile(ctx context.Context, m newMember, from string) (string, error) {
 	dir, isMember := findMemberData(from)
 	if !isMember {
@@ -150,6 +161,7 @@ func (f *restoreFlags) prepareFile(ctx context.Context, m newMember, from string
 		return "", fmt.Errorf("%s is the data of a member, which has no checksum and may lack the last writes of "+
 			"its cluster; to restore it nevertheless, add --skip-hash-check", from)
 	}
+
 	at := datadir.NewLayout(files.OS(), dir, "")
 	if !fileExists(at.Format) {
 		return at.EtcdDatabase, nil

@@ -12,7 +12,8 @@ import (
 )
 
 // RestoreFounder creates the data directory in cfg from a point of an archive, as "snapshot
-// restore" does for a member with --join. founders are the initial members of the new cluster.
+// restore" does for a member with --join. founders are the initial members of the new cluster. The
+// state passes through a temporary snapshot file in the data directory.
 func RestoreFounder(
 	ctx context.Context, cfg *config.Config, founders config.InitialCluster, a *backup.Archive, point *backup.Point,
 ) error {

@@ -25,9 +25,11 @@ import (
 type newMember struct {
 	cfg     *config.Config
 	cluster config.InitialCluster
+
 	// noFounder wraps config.ErrNoFounder or config.ErrNotInJoin if the member gets no data. It can
 	// still choose the state for the others.
 	noFounder error
+
 	// lacksSettings says that --as-member has found no settings that name a cluster.
 	lacksSettings bool
 }
@@ -78,7 +80,9 @@ func (f *restoreFlags) usesSettings(environ []string) bool {
 	return f.asMember || f.join != "" || f.expect != "" || f.emptyCluster && slices.ContainsFunc(namesOthers, isSet)
 }
 
-// config returns the configuration of the restored member. An empty flag counts as not given.
+// config returns the configuration of the restored member: the flags, completed by the member's
+// settings if usesSettings says so, and otherwise by the defaults. An empty flag counts as not
+// given.
 func (f *restoreFlags) config(environ []string) (cfg *config.Config, err error) {
 	cfg = config.Default()
 	usesSettings := f.usesSettings(environ)
@@ -94,6 +98,8 @@ func (f *restoreFlags) config(environ []string) (cfg *config.Config, err error) 
 	if err := engines.DescribeAll().CheckAvailable(cfg.StorageEngine); err != nil {
 		return nil, err
 	}
+
+	// --initial-cluster overrides a --join in the member's settings.
 	if f.cluster != "" {
 		cfg.Join = nil
 	}
@@ -124,6 +130,8 @@ func (f *restoreFlags) readSettings(environ []string) (*config.Config, error) {
 			continue
 		}
 		args = append(args, "--"+flag[0]+"="+flag[1])
+
+		// config.Parse refuses a setting that both a flag and a variable give.
 		name := strings.ToUpper(flag[0]) + "="
 		environ = slices.DeleteFunc(slices.Clone(environ), func(variable string) bool {
 			return strings.HasPrefix(variable, "DOLMEN_"+name) || strings.HasPrefix(variable, "ETCD_"+name)
@@ -149,6 +157,8 @@ func (m newMember) dirOptions() datadir.Options {
 // restore creates the member's data directory from the snapshot that o names.
 func (m newMember) restore(ctx context.Context, o datadir.RestoreOptions) (*datadir.Restored, error) {
 	o.Members, o.Self, o.MaxLearners = m.cluster.Members, m.cluster.Self, m.cfg.MaxLearners
+
+	// A member with --join keeps its identity and its place in the FOUNDING file.
 	if len(m.cfg.Join) > 0 {
 		o.Founding = func(former []membership.Member) datadir.Founding {
 			f := datadir.Founding{ID: o.Self.ID, Name: m.cfg.Name, Expect: len(o.Members)}
@@ -156,6 +166,7 @@ func (m newMember) restore(ctx context.Context, o datadir.RestoreOptions) (*data
 			return f
 		}
 	}
+
 	if m.lacksSettings {
 		o.CheckFormer = m.checkWasAlone
 	}

@@ -35,8 +35,8 @@ member, and copies of an etcd member's own file (member/snap/db). No member need
 	return cmd
 }
 
-// scanSnapshot reads a whole snapshot file. If check is set, it also verifies the checksum at the
-// end of the file.
+// scanSnapshot reads a whole snapshot file and returns a summary of its contents. It shows a
+// progress bar meanwhile. If check is set, it also verifies the checksum at the end of the file.
 func scanSnapshot(ctx context.Context, p *command.Process, path string, check bool) (c *etcdfile.Contents, err error) {
 	now, cancel := context.WithCancel(ctx)
 	cancel() // with a canceled context, Open does not wait for a file that a member has open
@@ -45,6 +45,7 @@ func scanSnapshot(ctx context.Context, p *command.Process, path string, check bo
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
+
 	bar := p.ProgressBar()
 	defer bar.Clear()
 	// step returns the function that shows the progress of a step, or nil if the progress is not
@@ -55,6 +56,7 @@ func scanSnapshot(ctx context.Context, p *command.Process, path string, check bo
 		}
 		return nil
 	}
+
 	if check {
 		if err := file.VerifyTrailer(ctx, step("checksum")); err != nil {
 			return nil, err
@@ -109,6 +111,7 @@ the message says where.`,
 				if err != nil {
 					return err
 				}
+
 				c := newContents(found)
 				c.File, c.Checksum = args[0], new(!skipHash)
 				return form.Print(p.Stdout, c, describeSnapshot(args[0], found, !skipHash))

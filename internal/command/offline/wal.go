@@ -66,6 +66,7 @@ func dumpCommand(p *command.Process) *cobra.Command {
 					return fmt.Errorf("there is no kind %q; these are: %s", kind, strings.Join(DumpKinds(), ", "))
 				}
 			}
+
 			if o.To != 0 && o.To < o.From {
 				return fmt.Errorf("--to %d is before --from %d", o.To, o.From)
 			}
@@ -73,6 +74,7 @@ func dumpCommand(p *command.Process) *cobra.Command {
 			return dumpLog(p, datadir.WALDir(at.data, at.wal), o)
 		},
 	}
+
 	at.AddFlags(cmd)
 	cmd.Flags().Uint64Var(&o.From, "from", 0, "the first index to print")
 	cmd.Flags().Uint64Var(&o.To, "to", 0, "the last index to print; 0 is the end")
@@ -163,6 +165,7 @@ func DumpLog(w io.Writer, dir string, o DumpOptions) (DumpSummary, error) {
 	if len(segments) == 0 {
 		return d.DumpSummary, fmt.Errorf("%w: %s holds no file of a raft log", ErrNoData, dir)
 	}
+
 	// The lock only tells whether a member has the log open.
 	switch lock, err := shareLock(segments[len(segments)-1].Path); {
 	case errors.Is(err, ErrInUse):
@@ -174,6 +177,7 @@ func DumpLog(w io.Writer, dir string, o DumpOptions) (DumpSummary, error) {
 			return d.DumpSummary, fmt.Errorf("unlock the raft log: %w", err)
 		}
 	}
+
 	d.Torn, err = wal.Scan(dir, wal.Options{}, d.dumpRecord)
 	if err == nil {
 		err = d.unreadable
@@ -208,9 +212,10 @@ func (d *dumper) dumpRecord(r wal.Record) error {
 	case r.Entry != nil:
 		index = r.Entry.GetIndex()
 		kind = d.fillEntry(&line, r.Entry)
-	default:
+	default: // a record of the kind crc
 		line.fields = []field{{"checksum", rawText(fmt.Sprintf("%08x", r.Checksum))}}
 	}
+
 	if !d.matchesOptions(line.Record, kind, index) {
 		return nil
 	}
@@ -266,6 +271,7 @@ func (d *dumper) printLine(line *dumpLine) error {
 		_, err = d.out.Write(append(b, '\n'))
 		return err
 	}
+
 	if line.File != d.path {
 		d.path = line.File
 		fmt.Fprintln(d.out, d.path)
