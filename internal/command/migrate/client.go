@@ -67,20 +67,23 @@ func (c *Client) Close() {
 	}
 }
 
-// findMembers returns the member list from the first endpoint that answers. It tries the endpoint
-// that answered last, and then all URLs of the plan. The cluster answers only if it has a majority.
+// findMembers returns the member list from the first endpoint that answers, and leaves c.etcd
+// connected to it. It tries the endpoint that answered last, and then all URLs of the plan. The
+// cluster answers only if it has a majority.
 func (c *Client) findMembers(ctx context.Context) (*clientv3.MemberListResponse, error) {
-	// otherwise the client would wait for an endpoint that is down
+	// Without anyListens, the request would wait for an endpoint that is down.
 	if c.etcd != nil && c.anyListens(ctx, c.etcd.Endpoints()) {
 		if list, err := c.listMembers(ctx); err == nil {
 			return list, nil
 		}
 	}
+
 	c.Close()
 	urls := slices.Clone(c.plan.Endpoints)
 	for _, m := range c.plan.allMembers() {
 		urls = append(urls, m.ClientURLs...)
 	}
+
 	var errs []error
 	tried := map[string]bool{}
 	for _, u := range urls {
@@ -102,6 +105,7 @@ func (c *Client) connect(ctx context.Context, u string) (*clientv3.MemberListRes
 	if err := c.checkListens(ctx, u); err != nil {
 		return nil, err
 	}
+
 	cfg := clientv3.Config{
 		Endpoints:       []string{u},
 		TLS:             c.tls,
@@ -118,6 +122,7 @@ func (c *Client) connect(ctx context.Context, u string) (*clientv3.MemberListRes
 		c.etcd = nil
 		return nil, err
 	}
+
 	list, err := c.listMembers(ctx)
 	if err != nil {
 		c.Close()
@@ -140,6 +145,7 @@ func (c *Client) checkListens(ctx context.Context, text string) error {
 	if err != nil || !strings.HasPrefix(u.Scheme, "http") {
 		return err // a unix socket needs no check, because a connection to it fails at once
 	}
+
 	d := net.Dialer{Timeout: connectTimeout}
 	conn, err := d.DialContext(ctx, "tcp", u.Host)
 	if err != nil {
@@ -167,17 +173,21 @@ func (c *Client) probeURLs(ctx context.Context, urls []string) (open, refused bo
 }
 
 // ReadCluster returns the present state of the cluster. It gets the member list from the cluster,
-// and then asks each member for its own state.
+// and then asks each member for its own state. It also directs later requests to the leader.
 func (c *Client) ReadCluster(ctx context.Context) (*Cluster, error) {
 	list, err := c.findMembers(ctx)
 	if err != nil {
 		return nil, err
 	}
 	slices.SortFunc(list.Members, func(a, b *pb.Member) int { return strings.Compare(a.GetName(), b.GetName()) })
+
+	// The log grows while the members are asked one after the other. So their indexes are limited
+	// to the one that the log has now.
 	begin, err := c.requestStatus(ctx, c.etcd.Endpoints()[0])
 	if err != nil {
 		return nil, fmt.Errorf("ask %s how it is: %w", c.etcd.Endpoints()[0], err)
 	}
+
 	seen := &Cluster{ID: list.Header.GetClusterId()}
 	for _, m := range list.Members {
 		s := MemberState{
@@ -199,11 +209,14 @@ func (c *Client) ReadCluster(ctx context.Context) (*Cluster, error) {
 		seen.Members = append(seen.Members, s)
 	}
 	seen.Leader = leaderOf(seen.Members)
+
+	// A server at the peer URL of a planned member that is not in the cluster is a stray.
 	for _, m := range c.plan.allMembers() {
 		if seen.findMember(m) == nil && c.anyListens(ctx, m.PeerURLs) {
 			seen.StrayServers = append(seen.StrayServers, m.Name)
 		}
 	}
+
 	for _, m := range seen.Members {
 		if m.ID == seen.Leader && m.Answers {
 			c.etcd.SetEndpoints(m.AnswerURL) // only the leader accepts some of the requests
@@ -212,14 +225,17 @@ func (c *Client) ReadCluster(ctx context.Context) (*Cluster, error) {
 	return seen, nil
 }
 
-// queryMember queries a member itself and records its answer in s. It returns nil if the member
-// does not answer.
+// queryMember queries a member itself and records its answer in s. It tries the member's client
+// URLs in turn, and returns the status from the first one at which this member answers. The result
+// is nil if the member does not answer.
 func (c *Client) queryMember(ctx context.Context, s *MemberState) *clientv3.StatusResponse {
 	s.Listens, s.ConnRefused = c.probeURLs(ctx, s.PeerURLs)
+
 	for _, u := range s.ClientURLs {
 		if c.checkListens(ctx, u) != nil {
 			continue
 		}
+
 		says, err := c.requestStatus(ctx, u)
 		if err != nil {
 			s.StatusError = err.Error()
@@ -229,6 +245,7 @@ func (c *Client) queryMember(ctx context.Context, s *MemberState) *clientv3.Stat
 			s.OtherMemberAnswers = true
 			continue
 		}
+
 		s.Answers, s.AnswerURL, s.OtherMemberAnswers = true, u, false
 		s.MemberStatus = MemberStatus{
 			Version:  says.Version,
@@ -242,6 +259,8 @@ func (c *Client) queryMember(ctx context.Context, s *MemberState) *clientv3.Stat
 		s.Kind, s.Sealed = c.detectKind(ctx, u)
 		return says
 	}
+
+	// A member that listens for peers but serves no clients may still receive its data.
 	if s.Listens {
 		c.queryJoining(ctx, s)
 	}
@@ -283,6 +302,7 @@ func (c *Client) detectKind(ctx context.Context, u string) (kind Kind, sealed bo
 		return Unknown, false
 	}
 	defer func() { _ = resp.Body.Close() }() // it was read, or is not needed
+
 	switch resp.StatusCode {
 	case http.StatusOK:
 		var says struct{ Sealed bool }
@@ -303,6 +323,7 @@ func (c *Client) queryJoining(ctx context.Context, s *MemberState) {
 		return
 	}
 	defer func() { _ = resp.Body.Close() }() // it was read, or is not needed
+
 	var says struct {
 		Received int64
 		Applied  uint64
@@ -313,8 +334,9 @@ func (c *Client) queryJoining(ctx context.Context, s *MemberState) {
 	}
 }
 
-// compareHashes compares the checksums of all voters at a revision that all of them have. If voters
-// are compacted to different revisions, it returns an error, and a later call may succeed.
+// compareHashes compares the checksums of all voters that answer, at a revision that all of them
+// have. If voters are compacted to different revisions, it returns an error, and a later call may
+// succeed. Different checksums are a final *BlockedError.
 func (c *Client) compareHashes(ctx context.Context, seen *Cluster) error {
 	type sum struct {
 		hash    uint32
@@ -322,12 +344,15 @@ func (c *Client) compareHashes(ctx context.Context, seen *Cluster) error {
 	}
 	var first sum // that of firstMember, with which the others are compared
 	var firstMember *MemberState
+
+	// All voters have the lowest of their revisions.
 	revision := int64(0)
 	for i := range seen.Members {
 		if m := &seen.Members[i]; m.Answers && !m.Learner && (revision == 0 || m.Revision < revision) {
 			revision = m.Revision
 		}
 	}
+
 	for i := range seen.Members {
 		m := &seen.Members[i]
 		if !m.Answers || m.Learner {

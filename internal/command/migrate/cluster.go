@@ -27,6 +27,7 @@ type Cluster struct {
 	Alarms  []string
 	Auth    bool
 	Members []MemberState
+
 	// StrayServers are names from the plan that are not members of the cluster, although a server
 	// listens at their peer URLs.
 	StrayServers []string
@@ -38,16 +39,20 @@ type MemberState struct {
 	Name                 string // "" until it has served for the first time
 	PeerURLs, ClientURLs []string
 	Learner              bool
+
 	// Listens says that the member's peer address is open, and Answers that it serves clients.
 	// OtherMemberAnswers says that another member answers at its client URLs, for example because
 	// it was started with an old data directory.
 	Listens, Answers, OtherMemberAnswers bool
+
 	// ConnRefused says that the machine at the member's peer address can be reached, but no server
 	// listens there.
 	ConnRefused bool
+
 	// AnswerURL is the client URL at which the member has answered with its own ID. At its other
 	// URLs there may be another member, for example if the URL has the address 127.0.0.1.
 	AnswerURL string
+
 	// StatusError is the error with which the member has answered the status request, or "" if
 	// there was none.
 	StatusError string
@@ -258,6 +263,7 @@ func (c *Cluster) newRow(name string, m *MemberState, state string) Row {
 		Size:    m.Size,
 		State:   state,
 	}
+
 	switch {
 	case m.Learner:
 		r.Role = "learner"
@@ -267,6 +273,8 @@ func (c *Cluster) newRow(name string, m *MemberState, state string) Row {
 	if index := c.leaderIndex(); m.Answers && m.Applied < index {
 		r.Behind = index - m.Applied
 	}
+
+	// A member that still joins reports only how much it has received.
 	if !m.Answers {
 		r.State += "; does not answer"
 		r.Size = m.Received

@@ -113,6 +113,7 @@ func parsePlan(text []byte) (*Plan, error) {
 	if err := yaml.UnmarshalStrict(text, p); err != nil {
 		return nil, err
 	}
+
 	var errs []error
 	for i, endpoint := range p.Endpoints {
 		p.Endpoints[i] = strings.TrimSpace(endpoint)
@@ -123,12 +124,14 @@ func parsePlan(text []byte) (*Plan, error) {
 	if len(p.Members) == 0 {
 		errs = append(errs, errors.New("members: none is named"))
 	}
+
 	names, peers := map[string]string{}, map[string]string{}
 	for i := range p.Members {
 		r := &p.Members[i]
 		errs = append(errs, r.validate(fmt.Sprintf("members[%d]", i), names, peers)...)
 		errs = append(errs, r.Successor.validate(fmt.Sprintf("members[%d].replacement", i), names, peers)...)
 	}
+
 	if err := errors.Join(errs...); err != nil {
 		return nil, err
 	}
@@ -146,10 +149,12 @@ func (m *PlannedMember) validate(place string, names, peers map[string]string) (
 			wrong(f.field, "is missing")
 		}
 	}
+
 	if other := names[m.Name]; other != "" && m.Name != "" {
 		wrong("name", "%s has the name %q too", other, m.Name)
 	}
 	names[m.Name] = place
+
 	for _, f := range []struct {
 		field  string
 		urls   []string
@@ -168,6 +173,7 @@ func (m *PlannedMember) validate(place string, names, peers map[string]string) (
 				"is missing; a member listens at an address and not at a name: try http://0.0.0.0:PORT")
 		}
 	}
+
 	for _, u := range m.PeerURLs {
 		if other := peers[u]; other != "" {
 			wrong("peer-urls", "%s has %s too; both run at the same time for a while", other, u)

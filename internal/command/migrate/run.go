@@ -38,23 +38,28 @@ type Runner struct {
 	Plan   *Plan
 	Task   *Task
 	Client *Client
+
 	// ErrorTimeout is how long an error may last before Run returns it. A cluster needs some time
 	// after each change.
 	ErrorTimeout time.Duration
+
 	// Print is called with a line before each step, and with a line for each failure that does not
 	// stop the run.
 	Print func(line string)
+
 	// Progress is called with the progress of a joining member. It may be nil.
 	Progress func(Progress)
 
 	lastLine string
 	compared map[uint64]bool // IDs of voters whose data was compared and equal
 	cleared  map[string]bool // names of members whose clear command has run
-	waits    struct {
+
+	waits struct {
 		since time.Time // zero if the run is not waiting
 		last  Progress
 		told  bool // whether Print was called to say that the wait is long
 	}
+
 	failingSince time.Time // when the present series of errors began; zero if there is none
 }
 
@@ -78,6 +83,7 @@ func (r *Runner) Run(ctx context.Context) error {
 		case time.Since(r.failingSince) > r.ErrorTimeout:
 			return err
 		}
+
 		if err != nil || s.Action == Await {
 			command.Sleep(ctx, pollInterval)
 		}
@@ -91,18 +97,21 @@ func isFinal(err error) bool {
 	return errors.As(err, &failed) || errors.As(err, &blocked) && blocked.final
 }
 
-// runStep looks at the cluster and executes one step. Before a step that relies on the data of the
-// voters, runStep compares the data if there is a voter that was not compared yet. This may take
-// minutes, so runStep then returns, and the next call decides from the new state of the cluster.
+// runStep looks at the cluster, executes one step and returns it. Before it adds or removes a
+// member, runStep compares the data of the voters if there is a voter that was not compared yet.
+// This may take minutes, so runStep then returns without executing the step, and the next call
+// decides from the new state of the cluster.
 func (r *Runner) runStep(ctx context.Context) (Step, error) {
 	seen, err := r.Client.ReadCluster(ctx)
 	if err != nil {
 		return Step{}, err
 	}
+
 	s, err := r.Task.NextStep(seen)
 	if err != nil {
 		return s, err
 	}
+
 	if s.Action == Add || s.Action == Remove {
 		if compared, err := r.compareVoters(ctx, seen); compared || err != nil {
 			return s, err
@@ -111,11 +120,13 @@ func (r *Runner) runStep(ctx context.Context) (Step, error) {
 	if s.Action == Await {
 		return s, r.trackProgress(seen, s)
 	}
+
 	r.waits.since = time.Time{} // the run is not waiting
 	if line := s.String(); line != r.lastLine && s.Action != Done {
 		r.lastLine = line
 		r.Print(line)
 	}
+
 	if err := r.executeStep(ctx, seen, s); err != nil {
 		return s, err
 	}
@@ -123,8 +134,8 @@ func (r *Runner) runStep(ctx context.Context) (Step, error) {
 	return s, nil
 }
 
-// compareVoters compares the data of the voters unless all of them were compared before. It reports
-// whether it had to compare.
+// compareVoters compares the data of the voters that answer, unless all of them were compared
+// before. It reports whether it had to compare.
 func (r *Runner) compareVoters(ctx context.Context, seen *Cluster) (compared bool, err error) {
 	known := true
 	for _, m := range seen.Members {
@@ -133,11 +144,13 @@ func (r *Runner) compareVoters(ctx context.Context, seen *Cluster) (compared boo
 	if known {
 		return false, nil
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, time.Duration(r.Plan.Timeout))
 	defer cancel()
 	if err := r.Client.compareHashes(ctx, seen); err != nil {
 		return true, err
 	}
+
 	for _, m := range seen.Members {
 		r.compared[m.ID] = !m.Learner && m.Answers
 	}
@@ -154,25 +167,30 @@ func (r *Runner) trackProgress(seen *Cluster, s Step) error {
 	if r.Progress != nil && now.Done > 0 { // there is no progress before the start, and while a snapshot is installed
 		r.Progress(now)
 	}
+
 	if r.waits.since.IsZero() || now.Done != r.waits.last.Done {
 		r.waits.since, r.waits.last, r.waits.told = time.Now(), now, false
 	}
+
 	limit, lasts := time.Duration(r.Plan.Timeout), time.Since(r.waits.since)
 	if lasts <= limit {
+		// The operator is told once about a long wait.
 		if lasts > r.ErrorTimeout && !r.waits.told {
 			r.waits.told = true
 			r.Print(fmt.Sprintf("%s: so far %s; this ends after %v", s, m.describeStall(r.ErrorTimeout), limit))
 		}
 		return nil
 	}
+
 	return &BlockedError{fmt.Sprintf("%s does not come up: %s", s.Member.Name, m.describeStall(limit)),
 		fmt.Sprintf(
 			"see its log, which may find data of before in its directory. `%s` goes on; with --lost %s it is taken out first and joins anew",
 			r.Task.Command, s.Member.Name), true}
 }
 
-// executeStep runs the member's command for a step, or changes the membership. A failed stop is
-// only a warning, because the member has been removed from the cluster before.
+// executeStep runs the member's command for a step, or changes the membership. Before it adds a
+// member, it runs the member's clear command once. A failed stop is only a warning, because the
+// member has been removed from the cluster before.
 func (r *Runner) executeStep(ctx context.Context, seen *Cluster, s Step) error {
 	m, limit := &s.Member, time.Duration(r.Plan.Timeout)
 	settings := r.Client.joinEnvironment(m, seen)
@@ -221,8 +239,9 @@ const (
 	stopTimeout = 5 * time.Second
 )
 
-// runCommand runs a command of the plan. The command gets the member's settings in its environment
-// and on its standard input, from which it can pass them to another machine.
+// runCommand runs a command of the plan, for at most limit. what is the command's name in the plan.
+// The command gets the member's settings in its environment and on its standard input, from which
+// it can pass them to another machine. If it fails, the error is a *CommandError.
 //
 // The command may leave a member running. So its output goes to a file, which needs no reader. It
 // also runs in its own session, so that a signal that interrupts this program does not reach the
@@ -232,6 +251,7 @@ func runCommand(
 ) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
+
 	out, err := os.CreateTemp("", "dolmen-migrate-")
 	if err != nil {
 		return err
@@ -240,14 +260,17 @@ func runCommand(
 	if err := os.Remove(out.Name()); err != nil { // the open file needs no name
 		return err
 	}
+
 	cmd := exec.CommandContext(ctx, "/bin/sh", "-c", command)
 	cmd.Stdout, cmd.Stderr = out, out
 	cmd.Stdin = strings.NewReader(strings.Join(settings, "\n") + "\n")
+	// The ETCD_ variables of this process must not become settings of the member.
 	cmd.Env = append(slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "ETCD_") }),
 		settings...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
-	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGTERM) }
+	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGTERM) } // the whole process group
 	cmd.WaitDelay = stopTimeout
+
 	if err := cmd.Run(); err != nil {
 		if ctx.Err() != nil {
 			err = fmt.Errorf("it did not end within %v: %w", limit, err)
@@ -276,6 +299,7 @@ func outputTail(out *os.File) string {
 func (c *Client) joinEnvironment(m *PlannedMember, seen *Cluster) []string {
 	var cluster []string
 	for _, other := range seen.Members {
+		// A member has no name in the cluster before its first start.
 		name := other.Name
 		if planned := findMemberAt(c.plan.allMembers(), other.PeerURLs); name == "" && planned != nil {
 			name = planned.Name
@@ -284,6 +308,7 @@ func (c *Client) joinEnvironment(m *PlannedMember, seen *Cluster) []string {
 			cluster = append(cluster, name+"="+u)
 		}
 	}
+
 	join := func(urls []string) string { return strings.Join(urls, ",") }
 	return []string{
 		"ETCD_NAME=" + m.Name,

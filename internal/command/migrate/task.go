@@ -72,10 +72,13 @@ func blockedf(remedy, format string, args ...any) error {
 // while one is down.
 type Task struct {
 	Moves []Move
+
 	// Command is the command line that continues the task. Errors suggest it to the operator.
 	Command string
+
 	// WantedKind is the program that the joining members must run.
 	WantedKind Kind
+
 	// Lost has the names of members that will not come back.
 	Lost []string
 
@@ -126,18 +129,21 @@ const withoutEtcd36 = "3.7.0"
 // cluster without etcd 3.6. After that step etcd 3.6 cannot join again. The result is "" if the
 // cluster has no such member or keeps one.
 func (t *Task) LastOfEtcd36(c *Cluster, steps []Step) (last string) {
+	// left has the members of etcd 3.6 that no step has removed yet.
 	left := map[uint64]bool{}
 	for i := range c.Members {
 		if m := &c.Members[i]; m.Version != "" && !membership.VersionsCompatible(m.Version, withoutEtcd36) {
 			left[m.ID] = true
 		}
 	}
+
 	for _, s := range steps {
 		if m := c.findMember(&s.Member); s.Action == Remove && m != nil && left[m.ID] {
 			last = s.Member.Name
 			delete(left, m.ID)
 		}
 	}
+
 	if len(left) > 0 || t.WantedKind != Dolmen {
 		return ""
 	}
@@ -154,7 +160,9 @@ func (t *Task) NextStep(c *Cluster) (Step, error) {
 	if err := t.checkCluster(c); err != nil {
 		return Step{}, err
 	}
-	// a replacement has its vote, so the member that it replaces has to leave first
+
+	// If the cluster is full, a replacement has its vote, so the member that it replaces has to
+	// leave first.
 	full := c.countVoters() > t.wantedVoters(c)
 	for _, m := range t.Moves {
 		leaves, joins := c.findMember(&m.Leaves), c.findMember(&m.Joins)
@@ -168,6 +176,7 @@ func (t *Task) NextStep(c *Cluster) (Step, error) {
 			return t.promotionStep(c, &m.Joins, joins)
 		}
 	}
+
 	if full {
 		return t.removalStep(c)
 	}
@@ -198,7 +207,9 @@ func (t *Task) unplannedMembers(c *Cluster) (all []*MemberState) {
 	return all
 }
 
-// removeLost returns the step that removes a member which the operator has declared lost.
+// removeLost returns the step that removes a member which the operator has declared lost. The step
+// is zero if no such member is in the cluster. It is an error if the plan lacks the name, or if the
+// member answers.
 func (t *Task) removeLost(c *Cluster) (Step, error) {
 	for _, name := range t.Lost {
 		planned := t.plannedMembers()
@@ -207,7 +218,7 @@ func (t *Task) removeLost(c *Cluster) (Step, error) {
 			return Step{}, blockedf("give a name of the plan", "--lost %s names no member of the plan", name)
 		}
 		switch m := c.findMember(planned[i]); {
-		case m == nil:
+		case m == nil: // it is removed already
 		case m.Answers:
 			return Step{}, blockedf("leave out --lost "+name, "%s answers and is not lost", name)
 		default:
@@ -230,6 +241,7 @@ func (t *Task) checkCluster(c *Cluster) error {
 		return blockedf("see to its cause, then `dolmen ctl alarm disarm`", "the cluster has an alarm: %s",
 			strings.Join(c.Alarms, ", "))
 	}
+
 	for i := range c.Members {
 		m := &c.Members[i]
 		planned := findMemberAt(t.plannedMembers(), m.PeerURLs)
@@ -255,7 +267,7 @@ func (t *Task) checkCluster(c *Cluster) error {
 				"%s runs etcd %s", m.Name, m.Version)
 		case m.Answers && !m.Learner && c.describeLag(m) != "": // it may catch up
 			return t.lagError(c, m, planned)
-		case m.Answers:
+		case m.Answers: // the remaining cases are for members that do not answer
 		case planned == nil:
 			return blockedf("start it, or remove it with `dolmen ctl member remove`", "member %x %s %s", m.ID, m.Name,
 				m.describeSilence())
@@ -292,6 +304,7 @@ func (t *Task) checkPlan(c *Cluster) error {
 		if c.findMember(&m.Leaves) != nil || c.findMember(&m.Joins) != nil || t.needsNoStop(m.Leaves.Name) {
 			continue
 		}
+		// If all members of the plan are missing, the plan is for another cluster.
 		if missing++; len(others) > 0 || missing == len(t.Moves) {
 			return blockedf(fmt.Sprintf("correct its peer-urls in the plan, or, if it was removed, run `%s --lost %s`",
 				t.Command, m.Leaves.Name),
@@ -322,7 +335,7 @@ func (t *Task) promotionStep(c *Cluster, m *PlannedMember, seen *MemberState) (S
 		s.Action = Start
 	case !seen.Answers:
 		s.Action = Await
-	case t.WantedKind != "" && seen.Kind != t.WantedKind && (seen.Kind == Etcd || seen.Kind == Dolmen):
+	case t.WantedKind != "" && seen.Kind != t.WantedKind && (seen.Kind == Etcd || seen.Kind == Dolmen): // not Unknown
 		return s, blockedf(fmt.Sprintf(
 			"correct its start command, stop it, put its data directory aside, and run `%s --lost %s`",
 			t.Command, m.Name),
@@ -382,6 +395,7 @@ func (t *Task) removalStep(c *Cluster) (Step, error) {
 		}
 		handOver = Step{Action: HandOver, Member: m.Joins, ID: joins.ID}
 	}
+
 	if handOver.Action == "" {
 		return Step{}, blockedf("look at `dolmen ctl member list`",
 			"the cluster has %d voters, which fits no step of the plan", c.countVoters())
