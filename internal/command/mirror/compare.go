@@ -30,10 +30,12 @@ const (
 )
 
 // compareKeys compares the keys of both clusters at a revision, page by page, and returns how many
-// keys it has compared. It ends after a number of pages. Errors: ErrDiverged if any field of a key
-// differs, ErrCompacted if a cluster has compacted the revision.
+// keys it has compared. It ends after a number of pages, and reports its progress after each page.
+// Errors: ErrDiverged if any field of a key differs, ErrCompacted if a cluster has compacted the
+// revision.
 func (m *mirror) compareKeys(ctx context.Context, revision int64, pages int) (keys int, err error) {
 	defer func() { m.compared = 0 }()
+
 	pageKeys, next := int64(firstPage), []byte{0}
 	for ; pages > 0; pages-- {
 		old, err := m.readPage(ctx, m.from, revision, next, &pageKeys)
@@ -44,6 +46,7 @@ func (m *mirror) compareKeys(ctx context.Context, revision int64, pages int) (ke
 		if err != nil {
 			return 0, fmt.Errorf("read the keys of the new cluster: %w", err)
 		}
+
 		n := min(len(old.Kvs), len(copied.Kvs)) // readPage may have lowered pageKeys for the second page
 		for i, kv := range old.Kvs[:n] {
 			if !proto.Equal(kv, copied.Kvs[i]) {
@@ -51,6 +54,8 @@ func (m *mirror) compareKeys(ctx context.Context, revision int64, pages int) (ke
 			}
 		}
 		keys += n
+
+		// The comparison ends when both pages are the last ones, or one cluster has no more keys.
 		if !old.More && !copied.More || n == 0 {
 			if len(old.Kvs) != len(copied.Kvs) {
 				return 0, divergedError("at revision %d it has %d keys from %q on, and the old one %d", revision,
@@ -58,10 +63,13 @@ func (m *mirror) compareKeys(ctx context.Context, revision int64, pages int) (ke
 			}
 			return keys, nil
 		}
+
 		next = nextKey(old.Kvs[n-1].GetKey())
+		// A page that is far below pageBytes has room for twice as many keys.
 		if proto.Size(copied) < pageBytes/8 {
 			pageKeys = min(2*pageKeys, maxPage)
 		}
+
 		m.compared = keys
 		m.reportProgress()
 	}
@@ -97,8 +105,8 @@ func (m *mirror) readPage(
 			RangeEnd: []byte{0},
 			Revision: revision,
 			Limit:    *pageKeys,
-		},
-			grpc.MaxCallRecvMsgSize(maxBytes))
+		}, grpc.MaxCallRecvMsgSize(maxBytes))
+
 		switch {
 		case errors.Is(rpctypes.Error(err), rpctypes.ErrCompacted):
 			return nil, finalError{fmt.Errorf("%w: revision %d", ErrCompacted, revision)}
@@ -113,6 +121,8 @@ func (m *mirror) readPage(
 // them from the snapshot, and a watch has no events for later changes. The mirror does not copy
 // them, because passwords cannot be read. For the same reason it does not notice a changed
 // password.
+//
+// Before a cut-over, it is an error if authentication is on only in the old cluster.
 func (m *mirror) compareUsers(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
@@ -124,20 +134,23 @@ func (m *mirror) compareUsers(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("read the users of the new cluster: %w", err)
 	}
+
 	if m.CutOver && old[authentication] == "on" && now[authentication] == "off" {
 		return errors.New(
 			"authentication is on in the old cluster and off in the new one, where every client would have all permissions: restore it from a snapshot of the old one, " +
 				"which has the users, or make them there and call `dolmen ctl auth enable`")
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(old)) {
 		if now[name] != old[name] {
-			m.OnWarning(
-				fmt.Sprintf(
-					"%s is %s in the old cluster and %s in the new one; change the new one with `dolmen ctl user`, `role` and `auth`",
-					name, cmp.Or(old[name], "missing"), cmp.Or(now[name], "missing")))
+			m.OnWarning(fmt.Sprintf(
+				"%s is %s in the old cluster and %s in the new one; change the new one with `dolmen ctl user`, `role` and `auth`",
+				name, cmp.Or(old[name], "missing"), cmp.Or(now[name], "missing")))
 		}
 		delete(now, name)
 	}
+
+	// Only the entries that the old cluster lacks are left.
 	for _, name := range slices.Sorted(maps.Keys(now)) {
 		m.OnWarning(fmt.Sprintf("%s is not in the old cluster, and %s in the new one", name, now[name]))
 	}
@@ -148,7 +161,8 @@ func (m *mirror) compareUsers(ctx context.Context) error {
 const authentication = "authentication"
 
 // describeAccounts returns a description of each user and each role, and whether authentication is
-// on.
+// on. The keys are "user NAME", "role NAME" and authentication. Equal accounts have equal
+// descriptions.
 func describeAccounts(ctx context.Context, client *clientv3.Client) (map[string]string, error) {
 	status, err := client.AuthStatus(ctx)
 	if err != nil {
@@ -158,6 +172,7 @@ func describeAccounts(ctx context.Context, client *clientv3.Client) (map[string]
 	if status.Enabled {
 		all[authentication] = "on"
 	}
+
 	users, err := client.UserList(ctx)
 	if err != nil {
 		return nil, err
@@ -170,6 +185,7 @@ func describeAccounts(ctx context.Context, client *clientv3.Client) (map[string]
 		slices.Sort(user.Roles)
 		all["user "+name] = "with the roles " + strings.Join(user.Roles, ", ")
 	}
+
 	roles, err := client.RoleList(ctx)
 	if err != nil {
 		return nil, err

@@ -57,7 +57,8 @@ func (m *mirror) fenceAndCompare(ctx context.Context) (res *Result, err error) {
 	}); err != nil {
 		return nil, err
 	}
-	// if another mirror has fenced the cluster, a failure of this one must not lift that fence
+
+	// If another mirror has fenced the cluster, a failure of this one must not lift that fence.
 	if err := m.fence.check(ctx); err != nil {
 		return nil, err
 	}
@@ -72,6 +73,7 @@ func (m *mirror) fenceAndCompare(ctx context.Context) (res *Result, err error) {
 			return nil, fmt.Errorf("fence the old cluster: %w", err)
 		}
 	}
+
 	if err := m.awaitQuiet(ctx); err != nil {
 		return nil, err
 	}
@@ -80,19 +82,23 @@ func (m *mirror) fenceAndCompare(ctx context.Context) (res *Result, err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	// During the comparison the old cluster may have changed again: the fence stops neither
 	// deletions nor the end of leases.
 	if err := m.awaitQuiet(ctx); err != nil {
 		return nil, err
 	}
+
 	if err := m.compareUsers(ctx); err != nil {
 		return nil, err
 	}
+
 	// The clients need leases that are alive. If these cannot be renewed, the clients have to stay
 	// at the old cluster, so this comes before OnCutOver.
 	if err := newLeaseKeeper(m.to, m.leases.foreign).renewAll(ctx); err != nil {
 		return nil, fmt.Errorf("renew the leases of the new cluster: %w", err)
 	}
+
 	return &Result{Revision: m.revision, Keys: keys, Leases: len(m.leases.known)}, nil
 }
 
@@ -102,6 +108,7 @@ func (m *mirror) awaitQuiet(ctx context.Context) error {
 	m.step, m.quietPolls = "waiting until nothing changes", 0
 	m.leases.matched = time.Time{} // the next poll compares the leases
 	return m.followChanges(ctx, func() bool {
+		// While leases differ, each poll compares them again, and no poll counts as quiet.
 		if m.leases.differences > 0 {
 			m.leases.matched, m.quietPolls = time.Time{}, 0
 		}
@@ -158,6 +165,8 @@ func (f *fence) ensureAbsent(ctx context.Context) error {
 func (f *fence) check(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
+	// The answer is valid from the time of the question: the fence may be set while it is in
+	// flight.
 	asked := time.Now().Round(0)
 	alarms, err := f.cluster.AlarmList(ctx)
 	if err != nil {

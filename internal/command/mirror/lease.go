@@ -34,13 +34,17 @@ const (
 )
 
 // leaseKeeper keeps the leases of the new cluster alive. It renews each after a third of its TTL.
+// One goroutine owns a keeper. Only foreign is shared.
 type leaseKeeper struct {
 	memberConn
+
 	foreign *leaseSet           // leases that the keeper does not renew, see leaseMatcher; nil for none
 	due     map[int64]time.Time // when to renew each lease of the cluster
+
 	// responseTimeout is how long the member may be silent. It begins with silenceTimeout and
 	// doubles after each failure, since all members may be slow.
 	responseTimeout time.Duration
+
 	// stream is the open keep-alive stream, or nil. It is kept, because a client with a password
 	// logs in for each stream.
 	stream pb.Lease_LeaseKeepAliveClient
@@ -129,11 +133,13 @@ func (k *leaseKeeper) renew(ctx context.Context, all bool) error {
 	if err == nil && len(batch) > 0 {
 		err = k.sendRenewals(batch, now, all)
 	}
+
 	if err != nil {
 		k.closeStream()
 		k.responseTimeout = min(2*k.responseTimeout, requestTimeout)
 		return err
 	}
+
 	k.responseTimeout = silenceTimeout
 	return nil
 }
@@ -147,6 +153,8 @@ func (k *leaseKeeper) dueLeases(ctx context.Context, now time.Time, all bool) (b
 	if err != nil {
 		return nil, err
 	}
+
+	// The new map omits the leases that have ended. A new lease gets the zero time.
 	old := k.due
 	k.due = make(map[int64]time.Time, len(ids))
 	for id := range ids {
@@ -161,12 +169,14 @@ func (k *leaseKeeper) dueLeases(ctx context.Context, now time.Time, all bool) (b
 	return batch, nil
 }
 
-// sendRenewals renews the leases of a batch. It fails when no response has arrived for
-// k.responseTimeout.
+// sendRenewals renews the leases of a batch, which were due at now. It fails when no response has
+// arrived for k.responseTimeout. Unless all is set, it leaves the rest of the batch to the next
+// call after requestTimeout.
 func (k *leaseKeeper) sendRenewals(batch []int64, now time.Time, all bool) error {
 	if err := k.openStream(); err != nil {
 		return err
 	}
+
 	late := time.AfterFunc(k.responseTimeout, k.cancel)
 	defer late.Stop()
 	for some := range slices.Chunk(batch, renewBatch) {
@@ -186,6 +196,8 @@ func (k *leaseKeeper) openStream() (err error) {
 	if k.stream != nil {
 		return nil
 	}
+
+	// The stream outlives this call, so only the timer limits the wait, and not a deadline.
 	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(context.Background()))
 	late := time.AfterFunc(k.responseTimeout, cancel)
 	defer late.Stop()
@@ -196,14 +208,15 @@ func (k *leaseKeeper) openStream() (err error) {
 	return err
 }
 
-// exchangeKeepAlives sends a keep-alive for each lease and reads the responses. Each response
-// resets late, the timer that ends the stream.
+// exchangeKeepAlives sends a keep-alive for each lease and reads the responses. Each response makes
+// its lease due after a third of its TTL. It also resets late, the timer that ends the stream.
 func (k *leaseKeeper) exchangeKeepAlives(ids []int64, now time.Time, late *time.Timer) error {
 	for _, id := range ids {
 		if err := k.stream.Send(&pb.LeaseKeepAliveRequest{ID: id}); err != nil {
 			return err
 		}
 	}
+
 	for range ids {
 		resp, err := k.stream.Recv()
 		if err != nil {
@@ -224,17 +237,22 @@ func (k *leaseKeeper) closeStream() {
 	k.disconnect()
 }
 
-// leaseMatcher gives the new cluster the leases of the old one.
+// leaseMatcher gives the new cluster the leases of the old one. The mirror's main goroutine owns
+// it, and shares only foreign with the leaseKeeper.
 type leaseMatcher struct {
 	from, to memberConn // of the old cluster and of the new one
 	fence    *fence
-	// leases of the new cluster, without foreign ones, as of the last comparison and the grants
-	// since
+
+	// known has the leases of the new cluster, without foreign ones, as of the last comparison and
+	// the grants since.
 	known map[int64]bool
-	seen  map[int64]bool // leases that the old cluster has had since this mirror began
-	// leases of the new cluster that have no keys, and that the old cluster has not had since this
-	// mirror began
-	foreign     *leaseSet
+
+	seen map[int64]bool // leases that the old cluster has had since this mirror began
+
+	// foreign has the leases of the new cluster that have no keys, and that the old cluster has not
+	// had since this mirror began.
+	foreign *leaseSet
+
 	matched     time.Time // when the leases of the clusters were last compared
 	differences int       // how many leases still differed then
 }
@@ -265,6 +283,7 @@ func (l *leaseMatcher) matchIfDue(ctx context.Context) (err error) {
 func (l *leaseMatcher) match(ctx context.Context) (left int, err error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
+
 	there, err := l.from.listLeases(ctx)
 	if err != nil {
 		return 0, err
@@ -273,13 +292,19 @@ func (l *leaseMatcher) match(ctx context.Context) (left int, err error) {
 	if err != nil {
 		return 0, err
 	}
-	// even if no lease differs: a mirror that was forgotten ends after another one's cut-over
+
+	// The fence is checked even if no lease differs, so that a forgotten mirror ends after the
+	// cut-over of another one.
 	if err := l.fence.ensureAbsent(ctx); err != nil {
 		return 0, err
 	}
+
 	l.foreign.intersect(here)
 	l.known = maps.Clone(here)
 	changed := 0
+
+	// Grant the leases that only the old cluster has. Changes beyond maxLeaseChanges wait for the
+	// next call.
 	for id := range there {
 		l.seen[id] = true
 		if here[id] {
@@ -292,6 +317,8 @@ func (l *leaseMatcher) match(ctx context.Context) (left int, err error) {
 			return 0, err
 		}
 	}
+
+	// End the leases that only the new cluster has.
 	for id := range here {
 		if there[id] {
 			continue
@@ -308,6 +335,7 @@ func (l *leaseMatcher) match(ctx context.Context) (left int, err error) {
 			left++
 		}
 	}
+
 	maps.DeleteFunc(l.seen, func(id int64, _ bool) bool { return !there[id] && !here[id] })
 	return left, nil
 }
@@ -323,6 +351,7 @@ func (l *leaseMatcher) grant(ctx context.Context, id int64, needed bool) error {
 	if err != nil {
 		return err
 	}
+	// The TTL is not positive if the lease has ended.
 	ttl := there.GrantedTTL
 	if ttl <= 0 {
 		if !needed {
@@ -330,10 +359,12 @@ func (l *leaseMatcher) grant(ctx context.Context, id int64, needed bool) error {
 		}
 		ttl = endedTTL
 	}
+
 	_, err = pb.NewLeaseClient(l.to.client.ActiveConnection()).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: id, TTL: ttl})
 	if err != nil && !errors.Is(rpctypes.Error(err), rpctypes.ErrLeaseExist) {
 		return err
 	}
+
 	l.known[id] = true
 	l.foreign.set(id, false)
 	return nil
@@ -354,6 +385,7 @@ func (l *leaseMatcher) endEmpty(ctx context.Context, id int64) (kept bool, err e
 	if err != nil || len(lease.Keys) > 0 {
 		return true, err
 	}
+
 	if !l.seen[id] {
 		l.foreign.set(id, true)
 	} else if err := l.fence.ensureAbsent(ctx); err != nil {
@@ -448,12 +480,14 @@ func (m *memberConn) listLeases(ctx context.Context) (ids map[int64]bool, err er
 	if err != nil {
 		return nil, err
 	}
+
 	look, cancel := context.WithTimeout(ctx, revisionTimeout)
 	defer cancel()
 	if _, err := pb.NewKVClient(conn).Range(look,
 		&pb.RangeRequest{Key: []byte("revision"), CountOnly: true}); err != nil {
 		return nil, err
 	}
+
 	res, err := pb.NewLeaseClient(conn).LeaseLeases(ctx, &pb.LeaseLeasesRequest{})
 	if err != nil {
 		return nil, err

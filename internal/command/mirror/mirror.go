@@ -95,12 +95,15 @@ type mirror struct {
 	pipeline *pipeline
 
 	revision int64 // the new cluster's revision up to which all writes are confirmed
-	// the last revision that was sent to the new cluster; the request may still be without a
-	// response
+
+	// sentRevision is the last revision that was sent to the new cluster. The request may still be
+	// without a response.
 	sentRevision int64
-	// whether the keys of m.revision are still to be compared, as a proof that both clusters have
-	// one history
+
+	// unverified says that the keys of revision are still to be compared, as a proof that both
+	// clusters have one history.
 	unverified bool
+
 	step       string
 	lag        lagTracker
 	compared   int       // how many keys the present comparison has compared
@@ -119,6 +122,7 @@ func Run(ctx context.Context, o Options) error {
 		Backoff: backoff.Config{BaseDelay: retryPause / 2, Multiplier: 1.5, MaxDelay: 2 * retryPause}})
 	o.From.DialOptions = append(slices.Clone(o.From.DialOptions), again)
 	o.To.DialOptions = append(slices.Clone(o.To.DialOptions), again)
+
 	from, err := clientv3.New(o.From)
 	if err != nil {
 		return fmt.Errorf("the old cluster: %w", err)
@@ -129,6 +133,7 @@ func Run(ctx context.Context, o Options) error {
 		return fmt.Errorf("the new cluster: %w", err)
 	}
 	defer func() { _ = to.Close() }()
+
 	m := newMirror(o, from, to)
 	defer m.leases.disconnect()
 	defer m.pipeline.close()
@@ -143,14 +148,15 @@ func Run(ctx context.Context, o Options) error {
 	err = m.run(ctx)
 	stop()
 	keeper.Wait()
+
 	switch {
+	// An error of the mirror itself matters more than one of the last renewal.
 	case renewErr == nil || err != nil:
 		return err
 	case o.CutOver: // the clients are on their way, and the leases were renewed before
-		o.OnWarning(
-			fmt.Sprintf(
-				"the leases of the new cluster could not be renewed once more, so have the clients go over at once: %s",
-				status.Convert(renewErr).Message()))
+		o.OnWarning(fmt.Sprintf(
+			"the leases of the new cluster could not be renewed once more, so have the clients go over at once: %s",
+			status.Convert(renewErr).Message()))
 		return nil
 	}
 	return fmt.Errorf("renew the leases of the new cluster for the last time: %w", renewErr)
@@ -187,6 +193,8 @@ func (m *mirror) run(ctx context.Context) error {
 		m.step = "following"
 		err = m.followChanges(ctx, func() bool { return false })
 	}
+
+	// Without a cut-over, the end of ctx is the normal way to stop.
 	if ctx.Err() != nil && !m.CutOver {
 		return nil
 	}
@@ -194,7 +202,8 @@ func (m *mirror) run(ctx context.Context) error {
 }
 
 // checkCopy reads the revision of the new cluster, from which the mirror continues, and checks that
-// the cluster is a copy of the old one. It writes no revision.
+// the cluster is a copy of the old one. It also refuses an old cluster that is fenced, and a new
+// one that has an alarm. It writes no revision.
 func (m *mirror) checkCopy(ctx context.Context) error {
 	if _, err := m.awaitRevision(ctx, m.from, "the old cluster"); err != nil {
 		return err
@@ -207,6 +216,7 @@ func (m *mirror) checkCopy(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	m.sentRevision = m.revision
 	m.lag.addSample(there, time.Now())
 	if m.revision > there {
@@ -214,6 +224,7 @@ func (m *mirror) checkCopy(ctx context.Context) error {
 			"it is at revision %d and the old one at %d, so it has changes of its own, as after a cut-over",
 			m.revision, there)
 	}
+
 	if err := m.fence.check(ctx); err != nil {
 		return err
 	}
@@ -226,9 +237,11 @@ func (m *mirror) checkCopy(ctx context.Context) error {
 			"the new cluster has the alarm %v, which a snapshot may have brought: when its cause is gone, use `dolmen ctl alarm disarm` there",
 			alarms.Alarms[0].GetAlarm())
 	}
+
 	if err := m.checkDistinct(ctx); err != nil {
 		return err
 	}
+
 	// The watch will check the last revision only. A page of keys may show other differences at
 	// once.
 	if _, err := m.compareKeys(ctx, m.revision, 1); err != nil {
@@ -237,8 +250,9 @@ func (m *mirror) checkCopy(ctx context.Context) error {
 	return m.compareUsers(ctx)
 }
 
-// awaitRevision waits until a cluster answers, and returns its revision. If the cluster does not
-// answer within startTimeout, it returns the last error, which has the cause.
+// awaitRevision waits until a cluster answers, and returns its revision. name describes the cluster
+// in errors. If the cluster does not answer within startTimeout, it returns the last error, which
+// has the cause.
 func (m *mirror) awaitRevision(ctx context.Context, client *clientv3.Client, name string) (int64, error) {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
@@ -262,6 +276,7 @@ func (m *mirror) awaitRevision(ctx context.Context, client *clientv3.Client, nam
 // lease in the new cluster, looks for it in the old one, and revokes it. If the mirror stops before
 // that, the lease ends after endedTTL, a minute.
 func (m *mirror) checkDistinct(ctx context.Context) error {
+	// The ID is random and positive: 0 would let the cluster choose one.
 	id := clientv3.LeaseID(rand.Int64N(1<<62) + 1)
 	if _, err := pb.NewLeaseClient(m.to.ActiveConnection()).LeaseGrant(ctx, &pb.LeaseGrantRequest{
 		ID:  int64(id),
@@ -269,6 +284,8 @@ func (m *mirror) checkDistinct(ctx context.Context) error {
 	}); err != nil {
 		return fmt.Errorf("grant a lease in the new cluster: %w", err)
 	}
+
+	// The lease is revoked even if the old cluster has not answered.
 	there, err := m.from.TimeToLive(ctx, id)
 	if _, failed := m.to.Revoke(ctx, id); err != nil || failed != nil {
 		return fmt.Errorf("see whether both are one cluster: %w", errors.Join(err, failed))
@@ -300,12 +317,14 @@ func (m *mirror) followWatch(ctx context.Context, enough func() bool) error {
 	defer cancel()
 	m.lastHeard = time.Now()
 	g := gatherer{next: m.revision + 1}
-	// the watch begins with the last revision that the new cluster already has, so that
-	// writeRevisions can verify it
+
+	// The watch begins with the last revision that the new cluster already has, so that
+	// writeRevisions can verify it.
 	if m.unverified {
 		g = gatherer{next: m.revision, mayMiss: true}
 	}
 	changes := watchChanges(ctx, m.from, g)
+
 	clock := time.NewTicker(pollInterval)
 	defer clock.Stop()
 	for {
@@ -327,12 +346,14 @@ func (m *mirror) followWatch(ctx context.Context, enough func() bool) error {
 	}
 }
 
-// writeRevisions writes the revisions that a watch has sent to the new cluster. It first tries to
-// write many revisions at once with writePipelined, and writes a revision by itself if that has
-// written none.
+// writeRevisions writes the revisions that a watch has sent to the new cluster, and advances
+// m.revision. It first tries to write many revisions at once with writePipelined, and writes a
+// revision by itself if that has written none. Afterwards it returns the error of the watch if that
+// is final, and otherwise only records it.
 func (m *mirror) writeRevisions(ctx context.Context, n watchBatch) error {
 	m.lastHeard = time.Now()
 	m.grantMissingLeases(ctx, n.revisions)
+
 	for rest := n.revisions; len(rest) > 0; {
 		written := 1
 		if rest[0].number == m.revision { // the new cluster had this revision already at the start
@@ -348,6 +369,7 @@ func (m *mirror) writeRevisions(ctx context.Context, n watchBatch) error {
 		m.revision, m.unverified, m.lastError = rest[written-1].number, false, nil
 		rest = rest[written:]
 	}
+
 	if isFinal(n.err) {
 		return n.err
 	}
@@ -357,11 +379,13 @@ func (m *mirror) writeRevisions(ctx context.Context, n watchBatch) error {
 	return nil
 }
 
-// pollClusters compares the revisions and the leases of both clusters. If a cluster does not
-// answer, pollClusters records the error, and the next poll tries again. It returns errSilent if
-// the watch has missed changes for watchTimeout.
+// pollClusters compares the revisions and the leases of both clusters, counts m.quietPolls and
+// reports the progress. If a cluster does not answer, pollClusters records the error, and the next
+// poll tries again. It returns ErrDiverged if a cluster has an impossible revision, and errSilent
+// if the watch has missed changes for watchTimeout.
 func (m *mirror) pollClusters(ctx context.Context) error {
 	defer m.reportProgress()
+
 	there, err := revisionOf(ctx, m.from)
 	if err == nil {
 		m.lag.addSample(there, time.Now())
@@ -370,6 +394,7 @@ func (m *mirror) pollClusters(ctx context.Context) error {
 				there, m.revision)
 		}
 	}
+
 	// The new cluster is asked even if the old one does not answer. After a cut-over, the old one
 	// may be gone and clients write to the new one. The mirror then has to end, so that it does not
 	// keep their leases alive for ever.
@@ -377,6 +402,7 @@ func (m *mirror) pollClusters(ctx context.Context) error {
 	if failed == nil && (here < m.revision || here > m.sentRevision) {
 		return revisionError(here, m.revision)
 	}
+
 	if err = cmp.Or(err, failed); err == nil {
 		err = m.leases.matchIfDue(ctx)
 	}
@@ -387,11 +413,13 @@ func (m *mirror) pollClusters(ctx context.Context) error {
 		m.lastError, m.quietPolls = err, 0
 		return nil
 	}
+
 	if there == m.revision { // the new cluster has everything
 		m.lastError = nil
 		m.quietPolls++
 		return nil
 	}
+
 	m.quietPolls = 0
 	if time.Since(m.lastHeard) > watchTimeout {
 		m.lastError = errSilent
@@ -503,7 +531,7 @@ func (l *lagTracker) addSample(revision int64, at time.Time) {
 // behind returns by how many revisions the new cluster, which has the given revision, is behind the
 // old one, and for how long it has been behind.
 func (l *lagTracker) behind(revision int64, now time.Time) (int64, time.Duration) {
-	// keep only the newest sample that the new cluster has reached
+	// Keep only the newest sample that the new cluster has reached.
 	for len(l.samples) > 1 && l.samples[1].revision <= revision {
 		l.samples = l.samples[1:]
 	}

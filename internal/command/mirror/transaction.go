@@ -39,7 +39,10 @@ func newTransaction(r revision) *pb.TxnRequest {
 			TargetUnion: &pb.Compare_Version{},
 		})
 	}
-	for _, e := range r.events[:min(len(r.events), fanOut-2)] { // pipelineTransactions adds one
+
+	// The conditions count as operations of their level, so there must be at most fanOut. Two
+	// places are reserved: for the condition above, and for the one that pipelineTransactions adds.
+	for _, e := range r.events[:min(len(r.events), fanOut-2)] {
 		t.Compare = append(t.Compare, beforeCondition(e))
 	}
 	return t
@@ -95,7 +98,8 @@ func nestOps(ops []*pb.RequestOp) []*pb.RequestOp {
 type countFunc func(first, last []byte) (int64, error)
 
 // shortTransaction returns the smallest request that repeats the changes of a revision. It has no
-// conditions, and deletes a range at once if the events delete every key in it.
+// conditions, and deletes a range at once if the events delete every key in it. Its only errors are
+// those of count.
 func shortTransaction(r revision, count countFunc) (*pb.TxnRequest, error) {
 	var puts [][]byte
 	for _, e := range r.events {
@@ -104,12 +108,14 @@ func shortTransaction(r revision, count countFunc) (*pb.TxnRequest, error) {
 		}
 	}
 	slices.SortFunc(puts, bytes.Compare)
+
 	var ops []*pb.RequestOp
 	for rest := r.events; len(rest) > 0; {
 		n, err := countAdjacent(rest[:countAscending(rest)], puts, count)
 		if err != nil {
 			return nil, err
 		}
+		// A put or a single deletion stays as it is.
 		if n < 2 {
 			ops = append(ops, replayOps(rest[:1])...)
 			rest = rest[1:]
@@ -136,7 +142,8 @@ func countAscending(events []*mvccpb.Event) int {
 }
 
 // countAdjacent returns how many of the first deletions can be replaced by the deletion of one
-// range. The range must contain no other key, and the revision must put no key into it.
+// range. The range must contain no other key, and the revision must put no key into it. puts has
+// the keys that the revision puts, sorted.
 func countAdjacent(deletions []*mvccpb.Event, puts [][]byte, count countFunc) (int, error) {
 	var failed error
 	// isAlone reports whether the range of the first n deletions has no other key.
@@ -150,6 +157,7 @@ func countAdjacent(deletions []*mvccpb.Event, puts [][]byte, count countFunc) (i
 		failed = err
 		return err == nil && keys == int64(n)
 	}
+
 	// A binary search works because a longer range contains all keys of a shorter one. few
 	// deletions are alone in their range, and many are not. Until many is known, the number to try
 	// doubles, because most ranges are very short or cover all deletions.
@@ -193,6 +201,7 @@ func (p *pipeline) connect(ctx context.Context) error {
 	if p.client != nil {
 		return nil
 	}
+
 	cfg := p.cfg
 	cfg.Username, cfg.Password = "", ""
 	if p.cfg.Username != "" {
@@ -204,6 +213,7 @@ func (p *pipeline) connect(ctx context.Context) error {
 			cfg.Token = login.Token
 		}
 	}
+
 	cfg.Endpoints = p.cfg.Endpoints[p.member%len(p.cfg.Endpoints):][:1]
 	p.member++
 	var err error
@@ -228,9 +238,11 @@ func pipelineTransactions(revisions []revision) []*pb.TxnRequest {
 	written := map[string]bool{}
 	for i, r := range revisions {
 		t := newTransaction(r)
+		// A large revision ends the chain. The caller writes it by itself.
 		if len(r.events) > fanOut || proto.Size(t) > maxPipelinedBytes {
 			break
 		}
+
 		if i > 0 {
 			last := revisions[i-1].events[0]
 			key := string(last.GetKv().GetKey())
@@ -240,9 +252,10 @@ func pipelineTransactions(revisions []revision) []*pb.TxnRequest {
 			written[key] = true
 			t.Compare = append(t.Compare, appliedCondition(last))
 		}
+
 		all = append(all, t)
-		// members check several operations on another goroutine, so a later transaction could
-		// overtake this one
+		// Members check several operations on another goroutine, so a later transaction could
+		// overtake this one.
 		if len(r.events) > 1 {
 			break
 		}
@@ -269,13 +282,17 @@ func (m *mirror) writePipelined(ctx context.Context, revisions []revision) (writ
 	defer cancel()
 	p := m.pipeline
 	all := pipelineTransactions(revisions[:min(p.window, len(revisions))])
+	// A single transaction gains nothing from the pipeline. The window still grows, because a
+	// window of one would otherwise stay so.
 	if len(all) < 2 {
 		p.window = min(p.window+1, maxPipeline)
 		return 0
 	}
+
 	if m.fence.ensureAbsent(ctx) != nil || p.connect(ctx) != nil {
 		return 0 // the caller's next request reports what is wrong
 	}
+
 	var streams []grpc.ClientStream
 	for i, t := range all {
 		// The unary call is opened as a stream, so that its message is sent now and in this order.
@@ -290,8 +307,10 @@ func (m *mirror) writePipelined(ctx context.Context, revisions []revision) (writ
 			break
 		}
 	}
+
 	broken := len(streams) < len(all)
-	// reads all responses, also after a failure, so that no transaction stays in flight
+	// Read all responses, also after a failure, so that no transaction stays in flight. Only the
+	// successes before the first failure count.
 	for i, stream := range streams {
 		var res pb.TxnResponse
 		err := stream.RecvMsg(&res)
@@ -300,9 +319,12 @@ func (m *mirror) writePipelined(ctx context.Context, revisions []revision) (writ
 			written++
 		}
 	}
+
 	if broken {
 		p.close()
 	}
+
+	// The window doubles after a full success, and otherwise shrinks to what was written.
 	p.window = min(2*p.window, maxPipeline)
 	if written < len(all) {
 		p.window = max(written, 1)

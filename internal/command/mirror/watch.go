@@ -84,6 +84,8 @@ func readStream(ctx context.Context, client *clientv3.Client, g *gatherer, out c
 	if err != nil {
 		return err
 	}
+
+	// A key and a range end of one zero byte select all keys.
 	all := []byte{0}
 	if err := stream.Send(&pb.WatchRequest{
 		RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
@@ -91,6 +93,7 @@ func readStream(ctx context.Context, client *clientv3.Client, g *gatherer, out c
 	}); err != nil {
 		return err
 	}
+
 	for {
 		resp, err := stream.Recv()
 		if err != nil {
@@ -99,6 +102,7 @@ func readStream(ctx context.Context, client *clientv3.Client, g *gatherer, out c
 		if resp.GetCanceled() {
 			return cancelError(resp, g.next)
 		}
+
 		revisions, err := g.add(resp.GetEvents(), resp.GetFragment())
 		if len(revisions) > 0 {
 			select {
@@ -157,6 +161,7 @@ func (g *gatherer) add(events []*mvccpb.Event, fragment bool) (whole []revision,
 		if len(g.partial.events) > 0 && number != g.partial.number {
 			whole = append(whole, g.takeRevision())
 		}
+		// The event begins a revision, which must be the next one.
 		if len(g.partial.events) == 0 {
 			if g.mayMiss && number == g.next+1 {
 				g.next++
@@ -166,14 +171,15 @@ func (g *gatherer) add(events []*mvccpb.Event, fragment bool) (whole []revision,
 			}
 			g.mayMiss = false
 		}
+
 		g.partial.number, g.partial.events = number, append(g.partial.events, e)
 		if g.bytes += proto.Size(e); g.bytes > maxRevisionBytes {
-			return whole,
-				fmt.Errorf(
-					"revision %d of the old cluster changes more than %d MiB at once; restore a snapshot that was saved after it",
-					number, maxRevisionBytes>>20)
+			return whole, fmt.Errorf(
+				"revision %d of the old cluster changes more than %d MiB at once; restore a snapshot that was saved after it",
+				number, maxRevisionBytes>>20)
 		}
 	}
+
 	if !fragment && len(g.partial.events) > 0 {
 		whole = append(whole, g.takeRevision())
 	}

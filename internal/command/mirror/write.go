@@ -38,7 +38,7 @@ type writeFunc func(ctx context.Context, r revision) (at int64, done bool, err e
 // writeRevision writes the next revision to the new cluster. It retries until the revision is
 // applied or a retry cannot help.
 func (m *mirror) writeRevision(ctx context.Context, r revision) error {
-	// if the cluster refuses one as too large, the next is tried
+	// If the cluster refuses a form as too large, the next one is tried.
 	forms := []writeFunc{m.writeGuarded, m.writeRevoke, m.writeShort}
 	for {
 		if err := m.awaitUnfenced(ctx); err != nil {
@@ -47,12 +47,13 @@ func (m *mirror) writeRevision(ctx context.Context, r revision) error {
 		ask, cancel := context.WithTimeout(ctx, requestTimeout)
 		at, done, err := forms[0](ask, r)
 		cancel()
+
 		switch {
 		case err == nil && at == r.number && done:
 			m.sentRevision = max(m.sentRevision, r.number)
 			return nil
 		case err == nil && at >= r.number && at <= m.sentRevision && !done:
-			// an earlier copy of the request was applied
+			// An earlier copy of the request was applied.
 			return m.verifyRevision(ctx, r)
 		case err == nil && at == r.number-1: // nothing was written, because a condition did not hold
 			return m.findDifference(ctx, r)
@@ -103,8 +104,7 @@ func isRefused(err error) bool {
 	return revert.IsTooLarge(err) ||
 		slices.ContainsFunc([]error{
 			rpctypes.ErrNoSpace, rpctypes.ErrDuplicateKey, rpctypes.ErrEmptyKey, rpctypes.ErrCorrupt,
-		},
-			func(e error) bool { return errors.Is(known, e) })
+		}, func(e error) bool { return errors.Is(known, e) })
 }
 
 func revisionError(at, due int64) error {
@@ -137,6 +137,7 @@ func (m *mirror) readKey(ctx context.Context, key []byte, revision int64) (*mvcc
 // of its transaction did not hold. The error names a key that had another version in the old
 // cluster before the revision.
 func (m *mirror) findDifference(ctx context.Context, r revision) error {
+	// Only the first keys have a condition, see newTransaction.
 	for _, e := range r.events[:min(len(r.events), fanOut)] {
 		kv := e.GetKv()
 		got, err := m.readKey(ctx, kv.GetKey(), 0)
@@ -158,6 +159,7 @@ func (m *mirror) explainRefusal(r revision, err error) error {
 	for _, e := range r.events {
 		size += proto.Size(e)
 	}
+
 	switch known := rpctypes.Error(err); {
 	case errors.Is(known, rpctypes.ErrNoSpace):
 		return fmt.Errorf(
@@ -166,6 +168,7 @@ func (m *mirror) explainRefusal(r revision, err error) error {
 		return fmt.Errorf(
 			"revision %d has %d changes (%w): restart the new cluster's members with --max-txn-ops=128 or more, and start the mirror again", r.number, len(r.events), err)
 	case revert.IsTooLarge(err):
+		// The suggested limit is the size in whole MiB, with at least 1 MiB to spare.
 		const mib = 1 << 20
 		return fmt.Errorf(
 			"revision %d has %d changes in %d bytes (%w): restart the new cluster's members with --max-request-bytes=%d, and start the mirror again",
@@ -187,6 +190,7 @@ func (m *mirror) awaitOutcome(ctx context.Context, r revision) (applied bool, er
 		if err == nil {
 			at, err = revisionOf(ctx, m.to)
 		}
+
 		switch {
 		case err != nil && isRefused(err):
 			return false, m.explainRefusal(r, err)
@@ -220,7 +224,7 @@ func (m *mirror) awaitApplied(ctx context.Context) error {
 }
 
 // verifyRevision returns ErrDiverged unless the new cluster had the keys of a revision as the old
-// one had them.
+// one had them. It compares only the first fanOut keys.
 func (m *mirror) verifyRevision(ctx context.Context, r revision) error {
 	for _, e := range r.events[:min(len(r.events), fanOut)] {
 		want := e.GetKv()
@@ -265,6 +269,7 @@ func (m *mirror) writeShort(ctx context.Context, r revision) (int64, bool, error
 	if err != nil {
 		return 0, false, err
 	}
+
 	if len(t.Success) == 1 && t.Success[0].GetRequestPut() != nil { // outside a transaction, a put may be larger
 		res, err := pb.NewKVClient(m.to.ActiveConnection()).Put(ctx, t.Success[0].GetRequestPut())
 		return res.GetHeader().GetRevision(), err == nil, err
@@ -287,6 +292,8 @@ func (m *mirror) writeRevoke(ctx context.Context, r revision) (int64, bool, erro
 	if countAscending(r.events) < len(r.events) {
 		return 0, false, tooLarge
 	}
+
+	// If one lease has all these keys, it is that of the first key.
 	first, err := m.to.Get(ctx, string(r.events[0].GetKv().GetKey()))
 	if err != nil {
 		return 0, false, err
@@ -295,6 +302,7 @@ func (m *mirror) writeRevoke(ctx context.Context, r revision) (int64, bool, erro
 		return 0, false, tooLarge
 	}
 	id := clientv3.LeaseID(first.Kvs[0].GetLease())
+
 	lease, err := m.to.TimeToLive(ctx, id, clientv3.WithAttachedKeys())
 	if err != nil {
 		return 0, false, err
@@ -305,6 +313,7 @@ func (m *mirror) writeRevoke(ctx context.Context, r revision) (int64, bool, erro
 	}) {
 		return 0, false, tooLarge
 	}
+
 	res, err := m.to.Revoke(ctx, id)
 	if err != nil {
 		return 0, false, err
