@@ -36,16 +36,21 @@ func forwardedServices() []*grpc.ServiceDesc {
 // forwarder forwards calls of clients to a member, and the responses back.
 type forwarder struct {
 	members grpc.ClientConnInterface
+
 	// longLived is the connection for streams, and for calls that wait for other clients.
 	longLived grpc.ClientConnInterface
 	options   []grpc.CallOption
+
 	// rewrites holds the rewrite of each method whose messages the proxy changes. All other
 	// messages are forwarded without decoding.
 	rewrites map[string]rewrite
+
 	// listMembers answers requests for the member list. If it is nil, they are forwarded.
 	listMembers func(context.Context) *pb.MemberListResponse
+
 	// order is nil unless GRPCConfig.Ordered is set.
 	order *revisionOrder
+
 	// decodeAll is set if the log needs all messages decoded.
 	decodeAll bool
 }
@@ -89,6 +94,7 @@ func (f *forwarder) forwardingDesc(member *grpc.ServiceDesc) (*grpc.ServiceDesc,
 		m.Handler = f.unaryHandler("/"+member.ServiceName+"/"+m.MethodName, &change)
 		own.Methods = append(own.Methods, m)
 	}
+
 	for _, s := range member.Streams {
 		change, err := f.rewriteOf(member.ServiceName, s.StreamName)
 		if err != nil {
@@ -123,12 +129,14 @@ func (f *forwarder) unaryHandler(method string, change *rewrite) grpc.MethodHand
 		if err := decode(req); err != nil {
 			return nil, err
 		}
+
 		call := func(ctx context.Context, req any) (any, error) {
 			if method == pb.Cluster_MemberList_FullMethodName && f.listMembers != nil {
 				return f.listMembers(outgoingContext(ctx)), nil
 			}
 			return f.forwardCall(outgoingContext(ctx), method, change, req.(proto.Message))
 		}
+
 		if interceptor == nil {
 			return call(ctx, req)
 		}
@@ -136,11 +144,13 @@ func (f *forwarder) unaryHandler(method string, change *rewrite) grpc.MethodHand
 	}
 }
 
-// forwardCall forwards a unary call to a member and returns the response.
+// forwardCall forwards a unary call to a member and returns the response. It rewrites both
+// messages, req in place.
 func (f *forwarder) forwardCall(
 	ctx context.Context, method string, change *rewrite, req proto.Message,
 ) (proto.Message, error) {
 	change.toMember(req)
+
 	members := f.members
 	if waitsForOthers(method) {
 		members = f.longLived
@@ -153,7 +163,8 @@ func (f *forwarder) forwardCall(
 		return resp, nil
 	}
 	resp, err := invoke()
-	// the response may be older than an earlier one; a second request then replaces it
+
+	// The response may be older than an earlier one. A second request then replaces it.
 	if err == nil && f.order != nil {
 		resp, err = f.order.ensureFresh(req, resp, invoke)
 	}
@@ -176,9 +187,10 @@ func (f *forwarder) streamHandler(method string, clientStreams bool, change *rew
 		if err != nil {
 			return err
 		}
+
 		if clientStreams {
 			go func() {
-				// after a normal end the member can still respond
+				// After a normal end of the requests, the member can still respond.
 				if err := change.sendRequests(client, member); err != nil {
 					cancel(err)
 				}
@@ -186,6 +198,7 @@ func (f *forwarder) streamHandler(method string, clientStreams bool, change *rew
 		} else if err := change.sendRequest(client, member); err != nil {
 			return err
 		}
+
 		err = change.sendResponses(member, client)
 		rpc.Repanic(context.Cause(ctx)) // a panic of sendRequests fails this call
 		return err
@@ -240,6 +253,7 @@ func (r *rewrite) sendResponses(member grpc.ClientStream, client grpc.ServerStre
 		if err != nil {
 			return err
 		}
+
 		r.toClient(resp)
 		if err := client.SendMsg(resp); err != nil {
 			return err
@@ -356,6 +370,8 @@ func (o *revisionOrder) ensureFresh(
 			return nil, err
 		}
 	}
+
+	// Raise newest to the revision of this response.
 	for now := headerRevision(resp); now > seen && !o.newest.CompareAndSwap(seen, now); {
 		seen = o.newest.Load() // another call has changed it meanwhile
 	}

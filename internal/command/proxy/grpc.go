@@ -58,16 +58,21 @@ const (
 type GRPCConfig struct {
 	// Members configures the connections to the members.
 	Members clientv3.Config
+
 	// User and Password are for the requests of the proxy itself: for the member list, and to
 	// register. Calls of clients do not use them. They are needed while authentication is on.
 	User, Password string
+
 	// SyncInterval is how often the endpoints are updated from the member list; 0 means never.
 	SyncInterval time.Duration
+
 	// RequestBytes limits the size of a message to a member, and ResponseBytes the size of a
 	// message from a member.
 	RequestBytes, ResponseBytes int
+
 	// Namespace is a key prefix that the proxy adds in requests and removes in responses.
 	Namespace string
+
 	// Ordered ensures that serializable reads do not return an older revision than earlier
 	// responses did.
 	Ordered      bool
@@ -75,13 +80,17 @@ type GRPCConfig struct {
 
 	// OpenTimeout is how long a call waits for a free stream to a member; 0 means 6 s.
 	OpenTimeout time.Duration
+
 	// MaxConcurrentStreams is the most concurrent calls of one client connection; 0 means no limit.
 	MaxConcurrentStreams uint32
 	KeepAlive            rpc.KeepAlive
+
 	// Certificates decides which clients with TLS stay connected after a revocation. It may be nil.
 	Certificates *certs.Store
+
 	// Pprof serves /debug/pprof to clients.
 	Pprof bool
+
 	// LogCalls logs every request and response.
 	LogCalls bool
 	Logger   *zap.Logger
@@ -92,6 +101,7 @@ type Registration struct {
 	// URL is the URL of this proxy, which the member list has instead of the members. If it is
 	// empty, clients get the members themselves.
 	URL string
+
 	// Prefix, if not empty, is the key prefix under which proxies register their URLs, with a lease
 	// of TTL seconds. The member list then has all registered proxies.
 	Prefix string
@@ -117,6 +127,7 @@ type GRPCProxy struct {
 // served.
 func NewGRPC(cfg GRPCConfig) (*GRPCProxy, error) {
 	cfg.Members.Logger = cfg.Logger.Named("client")
+
 	// The client for the requests of the proxy itself logs in as its own user, and keeps the
 	// interceptors of clientv3.
 	own := cfg.Members
@@ -134,6 +145,7 @@ func NewGRPC(cfg GRPCConfig) (*GRPCProxy, error) {
 		// clientv3's own interceptors would retry calls, and replace the API version that the
 		// caller has sent.
 		grpc.WithUnaryInterceptor(invokeOnce), grpc.WithStreamInterceptor(openOnce))
+
 	// Calls on this client wait while no member can be reached, until the caller's deadline, like
 	// calls of clientv3.
 	patient := cfg.Members
@@ -143,12 +155,14 @@ func NewGRPC(cfg GRPCConfig) (*GRPCProxy, error) {
 	if err != nil {
 		return nil, fmt.Errorf("connect to the members: %w", err)
 	}
+
 	// Long-lasting calls fail at once if no member can be reached. longLivedConn limits how long
 	// they wait.
 	lasting, err := clientv3.New(cfg.Members)
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("connect to the members: %w", err), client.Close())
 	}
+
 	useNamespace(client, cfg.Namespace)
 	ctx, cancel := context.WithCancel(context.Background())
 	p := &GRPCProxy{
@@ -163,10 +177,12 @@ func NewGRPC(cfg GRPCConfig) (*GRPCProxy, error) {
 			Transport: &http.Transport{TLSClientConfig: cfg.Members.TLS.Clone(), DisableKeepAlives: true},
 		},
 	}
+
 	if err := p.newServer(); err != nil {
 		cancel()
 		return nil, errors.Join(err, p.disconnect())
 	}
+
 	if cfg.Registration.Prefix != "" {
 		p.background.Go(func() { p.keepRegistered(ctx) })
 	}
@@ -202,17 +218,22 @@ type proxyMembership struct{}
 func (proxyMembership) HasLeader() bool { return true }
 func (proxyMembership) IsLearner() bool { return false }
 
-// newServer sets g.rpc to a server whose services forward each call to a member.
+// newServer sets g.rpc to a server whose services forward each call to a member. It also registers
+// the metrics of the process.
 func (g *GRPCProxy) newServer() (err error) {
 	g.registry.MustRegister(collectors.NewGoCollector(),
 		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+
 	c := rpc.Config{
+		// With this SlowRequest, the proxy logs no request as slow.
 		Live:                 live.New(live.Settings{MaxRequestBytes: g.cfg.RequestBytes, SlowRequest: math.MaxInt64}),
 		MaxConcurrentStreams: g.cfg.MaxConcurrentStreams,
 		KeepAlive:            g.cfg.KeepAlive,
 		ElectionTimeout:      leaderInterval,
 		Certificates:         g.cfg.Certificates,
-		Logger:               g.cfg.Logger, Registry: g.registry, Membership: proxyMembership{},
+		Logger:               g.cfg.Logger,
+		Registry:             g.registry,
+		Membership:           proxyMembership{},
 	}
 	if g.cfg.LogCalls {
 		c.Unary, c.Stream = []grpc.UnaryServerInterceptor{g.logUnary}, []grpc.StreamServerInterceptor{g.logStream}
@@ -220,6 +241,7 @@ func (g *GRPCProxy) newServer() (err error) {
 	if g.rpc, err = rpc.New(c); err != nil {
 		return err
 	}
+
 	f := &forwarder{
 		members:   g.client.ActiveConnection(),
 		longLived: newLongLivedConn(g.longLivedClient.ActiveConnection(), g.cfg.OpenTimeout, g.cfg.Logger),
@@ -228,6 +250,7 @@ func (g *GRPCProxy) newServer() (err error) {
 		},
 		decodeAll: g.cfg.LogCalls,
 	}
+	// ensureFresh needs decoded messages, so Ordered uses the rewrites even without a namespace.
 	if g.cfg.Namespace != "" || g.cfg.Ordered {
 		f.rewrites = namespace(g.cfg.Namespace).rewrites(g.cfg.Ordered)
 	}
@@ -237,6 +260,7 @@ func (g *GRPCProxy) newServer() (err error) {
 	if g.cfg.Registration.URL != "" {
 		f.listMembers = g.listProxies
 	}
+
 	for _, service := range forwardedServices() {
 		own, err := f.forwardingDesc(service)
 		if err != nil {
@@ -273,8 +297,9 @@ func (g *GRPCProxy) ServeMetrics(ln net.Listener, secure *tls.Config) error {
 // Shutdown removes the registration of the proxy, ends streams, waits for other calls until ctx
 // ends, and closes the connections to members.
 func (g *GRPCProxy) Shutdown(ctx context.Context) error {
-	// do not wait longer for a member that does not respond
+	// When ctx ends, closing the connections ends the wait for members that do not respond.
 	defer context.AfterFunc(ctx, func() { _ = g.disconnect() })()
+
 	g.stop()
 	g.background.Wait()
 	err := g.rpc.Shutdown(ctx)
@@ -324,6 +349,7 @@ func redactedJSON(m any, err error) string {
 	if err != nil || !ok {
 		return ""
 	}
+
 	message = proto.Clone(message)
 	fields := message.ProtoReflect()
 	fields.Range(func(field protoreflect.FieldDescriptor, _ protoreflect.Value) bool {
@@ -333,6 +359,7 @@ func redactedJSON(m any, err error) string {
 		}
 		return true
 	})
+
 	text, err := protojson.Marshal(message)
 	if err != nil {
 		return err.Error()

@@ -55,6 +55,7 @@ func (g *GRPCProxy) clientForItself(ctx context.Context) (*clientv3.Client, erro
 	if o.client != nil {
 		return o.client, nil
 	}
+
 	cfg := o.cfg
 	// The client is used after ctx has ended. So it has a context of its own, which ctx cancels
 	// only during the login.
@@ -62,10 +63,12 @@ func (g *GRPCProxy) clientForItself(ctx context.Context) (*clientv3.Client, erro
 	cfg.Context, cfg.DialTimeout = lifetime, ownTimeout
 	detach := context.AfterFunc(ctx, cancel)
 	client, err := clientv3.New(cfg)
+	// detach returns false if ctx has ended, which has canceled the client.
 	if !detach() || err != nil {
 		cancel()
 		return nil, errors.Join(err, ctx.Err())
 	}
+
 	useNamespace(client, g.cfg.Namespace)
 	client.SetEndpoints(g.client.Endpoints()...)
 	o.client = client
@@ -95,11 +98,12 @@ func (g *GRPCProxy) followMembers(ctx context.Context) {
 			return
 		case <-ticker.C:
 		}
+
 		err := g.updateEndpoints(ctx)
 		switch {
 		case err == nil:
 			reported = ""
-		case ctx.Err() != nil || err.Error() == reported:
+		case ctx.Err() != nil || err.Error() == reported: // nothing new to log
 		case errors.Is(err, rpctypes.ErrUserEmpty):
 			reported = err.Error()
 			g.cfg.Logger.Warn(
@@ -126,16 +130,19 @@ func (g *GRPCProxy) updateEndpoints(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	var endpoints []string
 	for _, m := range list.Members {
 		if m.Name != "" && !m.IsLearner {
 			endpoints = append(endpoints, m.ClientURLs...)
 		}
 	}
+
 	level := zap.InfoLevel
 	if slices.Equal(endpoints, g.client.Endpoints()) { // nothing new
 		level = zap.DebugLevel
 	}
+	// An empty list would leave the proxy without endpoints, so the old ones stay.
 	if len(endpoints) > 0 {
 		for _, c := range g.openClients() {
 			c.SetEndpoints(endpoints...)
@@ -190,6 +197,7 @@ func (g *GRPCProxy) registeredProxies(ctx context.Context) []*pb.Member {
 		g.cfg.Logger.Warn("cannot list the registered proxies; the member list contains only this one", zap.Error(err))
 		return nil
 	}
+
 	members := make([]*pb.Member, 0, len(all))
 	for _, e := range all {
 		var d proxyMetadata
@@ -216,6 +224,7 @@ func (g *GRPCProxy) keepRegistered(ctx context.Context) {
 			}
 			return
 		}
+
 		g.cfg.Logger.Info("registered this proxy", zap.String("prefix", g.cfg.Registration.Prefix),
 			zap.String("url", g.cfg.Registration.URL))
 		select {
@@ -247,6 +256,7 @@ func (g *GRPCProxy) registerOnce(ctx context.Context) (*concurrency.Session, err
 	if err != nil {
 		return nil, fmt.Errorf("keep the lease alive: %w", err)
 	}
+
 	about, err := json.Marshal(proxyMetadata{Name: hostname()})
 	if err != nil {
 		return nil, err

@@ -37,9 +37,12 @@ type TCPConfig struct {
 	// connections, in proportion to their weights; the others are used only while none of these can
 	// be reached.
 	Endpoints []*net.SRV
+
 	// RetryDelay is how long an endpoint that could not be reached is skipped.
 	RetryDelay time.Duration
-	Logger     *zap.Logger
+
+	Logger *zap.Logger
+
 	// Dial connects to an endpoint; nil means the DialContext of a net.Dialer.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 }
@@ -83,10 +86,12 @@ func NewTCP(cfg TCPConfig) *TCPProxy {
 func (t *TCPProxy) Serve(ctx context.Context, ln net.Listener) error {
 	ctx, cancel := context.WithCancel(ctx)
 	var forwarding sync.WaitGroup
+	// Deferred calls run in reverse order: cancel ends the goroutines before Wait waits for them.
 	defer forwarding.Wait()
 	defer cancel()
 	defer context.AfterFunc(ctx, func() { _ = ln.Close() })()
 	forwarding.Go(func() { t.retryDown(ctx) })
+
 	pause := minAcceptBackoff
 	for {
 		client, err := ln.Accept()
@@ -115,7 +120,9 @@ func (t *TCPProxy) forwardConn(ctx context.Context, client net.Conn) {
 		return
 	}
 	defer func() { _ = member.Close() }()
+	// Closing the connections ends both copies.
 	defer context.AfterFunc(ctx, func() { _, _ = client.Close(), member.Close() })()
+
 	var back sync.WaitGroup
 	back.Go(func() { copyAndClose(client, member) })
 	copyAndClose(member, client)
@@ -126,6 +133,7 @@ func (t *TCPProxy) forwardConn(ctx context.Context, client net.Conn) {
 // target, so that it sees the end of the data. After an error it closes both connections. Otherwise
 // it limits the silence of the other direction.
 func copyAndClose(to, from net.Conn) {
+	// from has a read deadline only after the other direction has ended.
 	n, err := io.Copy(to, from)
 	for n > 0 && errors.Is(err, os.ErrDeadlineExceeded) { // slow, but not silent
 		_ = from.SetReadDeadline(time.Now().Add(halfClosedTimeout)) // on a closed connection, Copy fails too
@@ -168,12 +176,14 @@ func (t *TCPProxy) dialEndpoint(ctx context.Context, e *endpoint) (net.Conn, err
 	return t.cfg.Dial(ctx, "tcp", e.address)
 }
 
-// recordResult records whether an endpoint could be reached, and logs it.
+// recordResult records whether an endpoint could be reached. It logs each failure, and the first
+// success after one.
 func (t *TCPProxy) recordResult(e *endpoint, err error) {
 	t.mu.Lock()
 	was := e.down
 	e.down = err != nil
 	t.mu.Unlock()
+
 	switch {
 	case err != nil && !was:
 		t.cfg.Logger.Warn("deactivated endpoint", zap.String("address", e.address),
@@ -197,11 +207,13 @@ const zeroWeight = 0.01
 func (t *TCPProxy) orderEndpoints() []*endpoint {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	all := slices.Clone(t.mu.endpoints)
 	weighted := map[uint16]bool{} // by priority: whether an endpoint has a weight
 	for _, e := range all {
 		weighted[e.priority] = weighted[e.priority] || e.weight > 0
 	}
+
 	// Endpoints without weights take turns. The others are drawn by weight: each gets an
 	// exponentially distributed key with its weight as the rate, and the probability of having the
 	// smallest key is proportional to the rate.
@@ -213,6 +225,7 @@ func (t *TCPProxy) orderEndpoints() []*endpoint {
 		}
 	}
 	t.mu.turn = (t.mu.turn + len(all) - 1) % len(all) // the next call begins one endpoint further on
+
 	slices.SortFunc(all, func(a, b *endpoint) int {
 		switch {
 		case a.down != b.down && a.down:

@@ -51,6 +51,7 @@ func serveHealth(check func(context.Context) error) http.HandlerFunc {
 			http.Error(w, "Method Not Allowed", http.StatusMethodNotAllowed)
 			return
 		}
+
 		verdict := struct {
 			Health string `json:"health"`
 			Reason string `json:"reason"`
@@ -59,6 +60,7 @@ func serveHealth(check func(context.Context) error) http.HandlerFunc {
 		if err != nil {
 			verdict.Health, verdict.Reason = "false", err.Error()
 		}
+
 		body, _ := json.Marshal(verdict) // two strings can always be encoded
 		if err != nil {
 			http.Error(w, string(body), http.StatusServiceUnavailable)
@@ -96,6 +98,7 @@ func (g *GRPCProxy) checkWatchable(ctx context.Context) error {
 	if err == nil {
 		_, err = stream.Recv()
 	}
+
 	switch {
 	case ctx.Err() != nil:
 		return errors.New("WATCH TIMEOUT")
