@@ -33,8 +33,10 @@ const (
 type founder struct {
 	url       string
 	hasStaged bool
+
 	// cluster is the ID of the restored cluster if the pod is a member of that, and otherwise 0.
 	cluster uint64
+
 	// members is its list of members, nil while it cannot tell.
 	members []membership.Member
 }
@@ -43,14 +45,18 @@ type founder struct {
 type situation struct {
 	// self is the ID of this pod's member in the restored cluster, 0 if the pod is no founder.
 	self uint64
+
 	// dataCluster is the ID of the cluster to which the volume's data belongs, 0 for none.
 	dataCluster uint64
+
 	// clusters has the IDs that the restored cluster can have.
 	clusters  []uint64
 	hasStaged bool
+
 	// wasUsed says that the record, the volume or an archive knows of a cluster that has run from
 	// the point.
 	wasUsed bool
+
 	// isCurrent says that the record has the point, and names the cluster of the volume's data.
 	isCurrent bool
 	others    []founder
@@ -58,11 +64,12 @@ type situation struct {
 
 // decide returns the verdict. If that is wait, awaited has the peer URLs of the pods that it needs.
 func (s situation) decide() (_ verdict, awaited []string) {
+	// runs says that another founder is already a member of the restored cluster.
 	runs := slices.ContainsFunc(s.others, func(f founder) bool { return f.cluster != 0 })
 	switch {
 	case s.isCurrent || slices.Contains(s.clusters, s.dataCluster):
 		return keepData, nil
-	case runs && (!s.hasStaged || s.self == 0):
+	case runs && (!s.hasStaged || s.self == 0): // this pod cannot be a founder
 		return startEmpty, nil
 	case !s.hasStaged && s.wasUsed: // the restored cluster may only be out of reach
 		return skipPoint, nil
@@ -70,6 +77,9 @@ func (s situation) decide() (_ verdict, awaited []string) {
 		return stage, nil
 	}
 
+	// The point is staged. Each other founder has to confirm that this member has never run: by its
+	// list of members, or by being still staged itself. A pod that is no founder waits until the
+	// restored cluster runs.
 	isNew := func(m membership.Member) bool { return m.ID == s.self && !m.HasRun() }
 	for _, f := range s.others {
 		switch {

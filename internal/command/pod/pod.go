@@ -34,6 +34,7 @@ type Pod struct {
 	lg      *zap.Logger
 	environ []string
 	volume  *volume
+
 	// accountDir has the token and the authority with which the pod reaches Kubernetes.
 	accountDir string
 }
@@ -47,8 +48,9 @@ type Member interface {
 	Err() error
 }
 
-// Prepare makes the volume fit for the member that cfg describes, and may change cfg. It blocks
-// while the member must not start.
+// Prepare makes the volume fit for the member that cfg describes, and may change cfg. It moves the
+// data of a removed member away, restores the point that cfg names, and refuses data that does not
+// fit. It blocks while the member must not start.
 func Prepare(ctx context.Context, cfg *config.Config, lg *zap.Logger, environ []string) (*Pod, error) {
 	v, err := openVolume(cfg)
 	if err != nil {
@@ -76,6 +78,9 @@ func Prepare(ctx context.Context, cfg *config.Config, lg *zap.Logger, environ []
 				"ID. To begin without data instead, remove backup.to and restore.point, and run `kubectl delete "+
 				"configmap %s` and `kubectl delete pod --selector app=%s`", recordName(p.release()), p.release())))
 	}
+
+	// The data that the member now gets is newer than the present record. checkCluster must not
+	// refuse it.
 	if v.note.NewerThan == cfg.Pod.Cluster {
 		return p, nil
 	}
@@ -97,6 +102,7 @@ func (p *Pod) checkCluster() error {
 	if dir != filepath.Base(p.volume.dir) || recorded == p.volume.note.NewerThan {
 		return nil
 	}
+
 	id := p.volume.readCluster()
 	if id == 0 || p.volume.nameCluster(id) == recorded { // the member reports a damaged log
 		return nil
@@ -135,6 +141,7 @@ func (p *Pod) checkScheme() error {
 	if err != nil || c.Place.URL == "" {
 		return err
 	}
+
 	had, err := url.Parse(c.Place.URL)
 	if err != nil || config.UsesTLS(*had) == config.UsesTLS(p.cfg.Join[0]) {
 		return err
@@ -168,6 +175,7 @@ func (p *Pod) Attend(ctx context.Context, m Member) error {
 		<-m.Done()
 	}
 
+	// A member that has stopped without an error and without being asked to was removed.
 	if ctx.Err() != nil || m.Err() != nil {
 		return nil
 	}

@@ -50,6 +50,7 @@ func (p *Pod) keepRecord(ctx context.Context, done <-chan struct{}) {
 	if p.cfg.Pod.Release == "" {
 		return
 	}
+
 	name := zap.String("configmap", recordName(p.cfg.Pod.Release))
 	for delay := minRecordDelay; ; delay = min(2*delay, maxRecordDelay) {
 		err := p.writeRecord(ctx)
@@ -74,7 +75,8 @@ func (p *Pod) keepRecord(ctx context.Context, done <-chan struct{}) {
 // object is a JSON object.
 type object = map[string]any
 
-// writeRecord records the cluster of the member, and adds the points that only this volume knows.
+// writeRecord records that the cluster of the member exists and which one it is. It also adds the
+// points that only this volume knows.
 func (p *Pod) writeRecord(ctx context.Context) error {
 	cluster := p.volume.readCluster()
 	if cluster == 0 {

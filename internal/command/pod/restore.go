@@ -35,6 +35,7 @@ const (
 type restore struct {
 	*Pod
 	point archive.PointID
+
 	// founders are the initial members of the restored cluster. Self is zero if this pod is none.
 	founders  config.InitialCluster
 	hasStaged atomic.Bool
@@ -45,12 +46,14 @@ type stagedAnswer struct {
 	Point string `json:"staged,omitempty"`
 }
 
-// restoreOnce blocks until the volume has the data with which the member starts.
+// restoreOnce blocks until the volume has the data with which the member starts. It does nothing if
+// the restore of the point has already ended on this volume.
 func (p *Pod) restoreOnce(ctx context.Context) (err error) {
 	text := p.cfg.Pod.RestorePoint
 	if p.volume.hasSettled(text) {
 		return nil
 	}
+
 	r := &restore{Pod: p}
 	if r.point, err = archive.ParsePointID(text); err != nil {
 		return err
@@ -59,6 +62,7 @@ func (p *Pod) restoreOnce(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+	// Until the verdict, a standby answers the other pods and the probes in place of the member.
 
 	standby, err := server.OpenStandby(p.cfg, p.lg, http.HandlerFunc(r.answerPeer), http.HandlerFunc(r.answerProbe))
 	if err != nil {
@@ -80,7 +84,8 @@ func (p *Pod) restoreOnce(ctx context.Context) (err error) {
 	return p.volume.settle(text, v, p.cfg.Pod.Cluster)
 }
 
-// plan sets r.founders, and returns what the flags and the volume say about the restore.
+// plan sets r.founders and r.hasStaged, and returns what the flags and the volume say about the
+// restore.
 func (r *restore) plan() (s situation, err error) {
 	point := r.point.String()
 	isRecorded := slices.Contains(r.recordedPoints(), point)
@@ -88,7 +93,8 @@ func (r *restore) plan() (s situation, err error) {
 	s.isCurrent = isRecorded && r.volume.nameCluster(s.dataCluster) == r.cfg.Pod.Cluster
 	r.hasStaged.Store(files.Exists(r.volume.fsys, datadir.MemberDir(r.volume.stagedDir(point))))
 
-	// The cluster may have been restored with one member, and have grown since.
+	// The cluster may have been restored with fewer members, and have grown since. So each prefix
+	// of --join gives a possible cluster ID. The last iteration leaves all founders in r.founders.
 	urls := types.URLsMap{}
 	for _, u := range r.cfg.Join {
 		urls[u.Host] = types.URLs{u}
@@ -98,6 +104,7 @@ func (r *restore) plan() (s situation, err error) {
 		s.clusters = append(s.clusters, membership.PointClusterID(r.founders.Members, point))
 	}
 
+	// NewInitialCluster has taken the last pod of --join for this one.
 	r.founders.Self = membership.Member{}
 	for _, m := range r.founders.Members {
 		if m.PeerURLs[0] == r.cfg.AdvertisePeerURLs[0].String() {
@@ -150,6 +157,7 @@ func (r *restore) askFounders(ctx context.Context, client *peers.Client, cluster
 		cluster, err := client.Candidate(ctx, f.url, &answer)
 		f.hasStaged = err == nil && answer.Point == r.point.String()
 
+		// Only the list of a member that has applied its log shows which members have run.
 		if slices.Contains(clusters, cluster) {
 			f.cluster = cluster
 			if known, err := client.Members(ctx, f.url); err == nil && known.ID == cluster && known.LogApplied {

@@ -53,6 +53,9 @@ func (r *restore) stage(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
+	// The restore must not repeat a revision of the point's own cluster, or of a cluster in the
+	// archive of --backup-to, whose lines were appended above.
 	repeats := func(l *archive.Line) bool { return l.HighestRevision() >= point.Revision+r.point.Bump }
 	switch {
 	case slices.ContainsFunc(slices.Concat(point.Cluster.Lines, lines[len(from.Catalog.Lines):]), repeats):

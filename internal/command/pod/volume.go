@@ -29,14 +29,19 @@ type volume struct {
 type note struct {
 	// Points are the point IDs whose restore has ended on this volume.
 	Points []string `json:"points,omitempty"`
+
 	// Used are point IDs that the record or an archive has ruled out. They outlive the record here.
 	Used []string `json:"used,omitempty"`
+
 	// NewerThan is the cluster that the record named when the data directory was empty or restored.
 	NewerThan string `json:"newer_than,omitempty"`
+
 	// ServedIn is the UID of the last pod in which the member has served clients.
 	ServedIn string `json:"served_in,omitempty"`
+
 	// Scheme is that of the peer URL in the flags when the member has served last.
 	Scheme string `json:"scheme,omitempty"`
+
 	// Removed says that the data directory belongs to a member that its cluster has removed.
 	Removed bool `json:"removed,omitempty"`
 }
@@ -53,6 +58,7 @@ func openVolume(cfg *config.Config) (v *volume, err error) {
 	if err != nil {
 		return nil, fmt.Errorf("read the volume: %w", err)
 	}
+
 	for _, e := range entries {
 		switch point, isStaged := strings.CutPrefix(e.Name(), filepath.Base(v.stagedDir(""))); {
 		case !isStaged:
@@ -76,6 +82,7 @@ func (v *volume) hasSettled(point string) bool { return slices.Contains(v.note.P
 // readCluster returns the ID of the cluster to which the data belongs, 0 if there is no data or the
 // beginning of the log is damaged.
 func (v *volume) readCluster() (cluster uint64) {
+	// The sentinel ends the scan at the first metadata. After any other error, cluster stays 0.
 	found := errors.New("found")
 	_, _ = wal.Scan(v.logDir, wal.Options{Files: v.fsys}, func(r wal.Record) error {
 		if r.Metadata == nil {
@@ -116,6 +123,9 @@ func (v *volume) moveRemoved() error {
 // commits this: if a crash follows, openVolume moves the directories. recorded is the cluster that
 // the record names.
 func (v *volume) settle(point string, by verdict, recorded string) error {
+	// A staged directory of a settled point replaces the data directory. So it must have its final
+	// content before the note is written: the point, nothing for startEmpty, or no directory at all
+	// if the data stays.
 	staged := v.stagedDir(point)
 	if by != takeStaged {
 		if err := errors.Join(v.fsys.RemoveAll(staged), files.SyncParent(v.fsys, staged)); err != nil {
