@@ -136,11 +136,13 @@ func (p *program) logStartError(lg *zap.Logger, cfg *config.Config, err error) {
 
 // inspectDataDir logs what the data directory holds, in etcd's words. It returns an error if the
 // directory holds data of etcd's former proxy for the API v2, because no member can start from it.
+// A missing directory counts as empty.
 func inspectDataDir(dir string, lg *zap.Logger) error {
 	entries, err := os.ReadDir(dir)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return files.ExplainAccess(err)
 	}
+
 	kind := "empty"
 	for _, entry := range entries {
 		switch entry.Name() {
@@ -160,6 +162,7 @@ func inspectDataDir(dir string, lg *zap.Logger) error {
 				zap.String("filename", entry.Name()), zap.String("data-dir", dir))
 		}
 	}
+
 	switch kind {
 	case "proxy":
 		return fmt.Errorf("v2 http proxy has already been deprecated in 3.6; %s is its data, choose another --data-dir",

@@ -72,8 +72,9 @@ func newProxyCommand(p *command.Process, name, short string, start *cobra.Comman
 	return cmd
 }
 
-// run forwards connections until ctx ends. given says that the user has set --endpoints, which the
-// gateway uses if --discovery-srv finds no member.
+// run forwards connections until ctx ends. It refuses to start if it would forward to itself. given
+// says that the user has set --endpoints, which the gateway uses if --discovery-srv finds no
+// member.
 func (f *gatewayFlags) run(ctx context.Context, lg *zap.Logger, given bool) error {
 	if f.retryDelay < 0 {
 		return fmt.Errorf("--retry-delay=%v is below 0", f.retryDelay)
@@ -81,10 +82,12 @@ func (f *gatewayFlags) run(ctx context.Context, lg *zap.Logger, given bool) erro
 	if f.retryDelay == 0 {
 		f.retryDelay = defaultRetryDelay
 	}
+
 	targets, err := f.forwardTargets(ctx, lg, given)
 	if err != nil {
 		return err
 	}
+
 	ln, err := listenTCP(ctx, "listen-addr", f.listen)
 	if err != nil {
 		return err
@@ -95,6 +98,7 @@ func (f *gatewayFlags) run(ctx context.Context, lg *zap.Logger, given bool) erro
 		return errors.Join(fmt.Errorf("--listen-addr=%s is also an endpoint: the gateway would forward to itself",
 			f.listen), ln.Close())
 	}
+
 	var addresses []string
 	for _, t := range targets {
 		addresses = append(addresses, net.JoinHostPort(t.Target, strconv.Itoa(int(t.Port))))
@@ -116,12 +120,14 @@ func (f *gatewayFlags) forwardTargets(ctx context.Context, lg *zap.Logger, given
 			return nil, err
 		}
 	}
+
 	for _, e := range found {
 		all = append(all, e.SRV)
 	}
 	if len(all) > 0 {
 		return all, nil
 	}
+
 	for _, endpoint := range f.endpoints {
 		host, port, err := net.SplitHostPort(trimScheme(endpoint))
 		if err != nil {
@@ -150,6 +156,7 @@ func (f *gatewayFlags) isListenAddress(ctx context.Context, own *net.TCPAddr, t 
 		return false // the name may be known later, when a connection needs it
 	}
 	for _, a := range addrs {
+		// A listener at 0.0.0.0 or :: also accepts connections to a loopback address.
 		if ip := net.IP(a.Unmap().AsSlice()); ip.Equal(own.IP) || own.IP.IsUnspecified() && ip.IsLoopback() {
 			return true
 		}
@@ -173,6 +180,7 @@ func filterVerified(
 	if err != nil {
 		return nil, fmt.Errorf("--trusted-ca-file: %w", err)
 	}
+
 	for _, e := range found {
 		if e.Secure {
 			if err := checkServerCertificate(ctx, e.Address(), pool); err != nil {
@@ -207,6 +215,8 @@ func checkServerCertificate(ctx context.Context, address string, trusted *x509.C
 			return why
 		},
 	}}
+
+	// An error of the connection itself is ignored: only VerifyConnection sets why.
 	if conn, err := dialer.DialContext(ctx, "tcp", address); err == nil {
 		_ = conn.Close() // only the certificate was needed
 	}
@@ -262,6 +272,7 @@ func (f *endpointFlags) discoverMembers(ctx context.Context, lg *zap.Logger, giv
 	if err != nil {
 		return nil, fmt.Errorf("--discovery-srv: %w", err)
 	}
+
 	var used []config.SRVEndpoint
 	for _, e := range found {
 		if !e.Secure && !f.insecure {
@@ -272,6 +283,7 @@ func (f *endpointFlags) discoverMembers(ctx context.Context, lg *zap.Logger, giv
 		lg.Info("found a member in SRV records", zap.String("domain", f.domain), zap.String("endpoint", e.URL()))
 		used = append(used, e)
 	}
+
 	if len(used) == 0 && !given {
 		return nil, fmt.Errorf(
 			"--discovery-srv: %s lists no member with TLS; give --insecure-discovery to accept those without", f.domain)

@@ -138,11 +138,13 @@ func (f *proxyFlags) validateFlags() error {
 	case strings.HasPrefix(f.metrics, "https://") && !f.clients.auto && f.clients.certs.CertFile == "":
 		return fmt.Errorf("--metrics-addr=%s needs a certificate: --cert-file and --key-file, or --auto-tls", f.metrics)
 	}
+
 	var hasPassword bool
 	f.proxy.User, f.proxy.Password, hasPassword = strings.Cut(f.user, ":")
 	if f.user != "" && !hasPassword {
 		return errors.New("--user has no password; give name:password")
 	}
+
 	if f.proxy.RequestBytes <= 0 {
 		f.proxy.RequestBytes = clientRequestBytes
 	}
@@ -159,20 +161,24 @@ func (f *proxyFlags) run(ctx context.Context, lg *zap.Logger, given bool) error 
 		lg.Warn("setting has no effect", zap.String("flag", "experimental-leasing-prefix"),
 			zap.String("reason", "every read is answered by a member"))
 	}
+
 	found, err := f.discoverMembers(ctx, lg, given)
 	if err != nil {
 		return err
 	}
+	// Members that DNS lists replace --endpoints.
 	if len(found) > 0 {
 		f.endpoints = nil
 	}
 	for _, e := range found {
 		f.endpoints = append(f.endpoints, e.URL())
 	}
+
 	if f.proxy.Members, err = f.members.clientConfig(lg); err != nil {
 		return err
 	}
 	f.proxy.Members.Endpoints = f.endpoints
+
 	if f.proxy.Certificates, err = f.clients.openCertificates(f.listen, lg); err != nil {
 		return err
 	}
@@ -180,6 +186,7 @@ func (f *proxyFlags) run(ctx context.Context, lg *zap.Logger, given bool) error 
 	if f.proxy.Certificates != nil {
 		secure = f.proxy.Certificates.ServerConfig(false, "h2", "http/1.1")
 	}
+
 	ln, err := listenTCP(ctx, "listen-addr", f.listen)
 	if err != nil {
 		return err
@@ -197,6 +204,7 @@ func (f *proxyFlags) run(ctx context.Context, lg *zap.Logger, given bool) error 
 		}
 		serving = append(serving, func(p *proxy.GRPCProxy) error { return p.ServeMetrics(metrics, metricsTLS) })
 	}
+
 	f.proxy.Logger = lg
 	proxy, err := proxy.NewGRPC(f.proxy)
 	if err != nil {
@@ -212,15 +220,19 @@ func (f *proxyFlags) run(ctx context.Context, lg *zap.Logger, given bool) error 
 func serveUntil(ctx context.Context, proxy *proxy.GRPCProxy, serving []func(*proxy.GRPCProxy) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
+
 	var listeners sync.WaitGroup
 	for _, serve := range serving {
 		listeners.Go(func() { cancel(serve(proxy)) })
 	}
+
 	<-ctx.Done()
 	err := context.Cause(ctx) // the error of a listener, or Canceled if ctx was to end
 	if errors.Is(err, context.Canceled) {
 		err = nil
 	}
+
+	// ctx has ended, so the shutdown needs a context of its own.
 	patience, stop := context.WithTimeout(context.Background(), shutdownTimeout)
 	defer stop()
 	err = errors.Join(err, proxy.Shutdown(patience))
@@ -250,7 +262,7 @@ func (f *memberConnFlags) addFlags(flags *pflag.FlagSet) {
 }
 
 // clientConfig returns the configuration of the client with which the proxy connects to the
-// members.
+// members. It uses TLS if one of the TLS flags is set.
 func (f *memberConnFlags) clientConfig(lg *zap.Logger) (clientv3.Config, error) {
 	c := clientv3.Config{
 		DialKeepAliveTime:    f.pingTime,
@@ -260,6 +272,7 @@ func (f *memberConnFlags) clientConfig(lg *zap.Logger) (clientv3.Config, error) 
 	if f.caFile == "" && f.certFile == "" && f.keyFile == "" && !f.skipVerify {
 		return c, nil
 	}
+
 	// EmptyCN refuses a certificate with a common name. Members would take that name for the user
 	// of every client.
 	info := transport.TLSInfo{
@@ -273,6 +286,7 @@ func (f *memberConnFlags) clientConfig(lg *zap.Logger) (clientv3.Config, error) 
 	if err != nil {
 		return c, fmt.Errorf("use --cacert, --cert and --key: %w", err)
 	}
+
 	secure.InsecureSkipVerify = f.skipVerify
 	if f.skipVerify {
 		lg.Warn("--insecure-skip-tls-verify: the certificates of members are not verified")
@@ -316,12 +330,14 @@ func (t *clientTLSFlags) validateFlags() (err error) {
 	if t.auto && t.selfSignedValidity == 0 {
 		return errors.New("--auto-tls needs a --self-signed-cert-validity of 1 or more years")
 	}
+
 	if t.certs.MinVersion, err = tlsutil.GetTLSVersion(t.minVersion); err != nil {
 		return fmt.Errorf("--tls-min-version: %w", err)
 	}
 	if t.certs.MaxVersion, err = tlsutil.GetTLSVersion(t.maxVersion); err != nil {
 		return fmt.Errorf("--tls-max-version: %w", err)
 	}
+
 	switch {
 	case t.certs.MaxVersion != 0 && t.certs.MinVersion > t.certs.MaxVersion:
 		return fmt.Errorf("--tls-min-version=%s is above --tls-max-version=%s", t.minVersion, t.maxVersion)
@@ -350,6 +366,7 @@ func (t *clientTLSFlags) openCertificates(address string, lg *zap.Logger) (*cert
 			return nil, fmt.Errorf("--auto-tls: %w", err)
 		}
 	}
+
 	c.Role, c.Logger, c.Now, c.Resolver = "client", lg, time.Now, net.DefaultResolver
 	return certs.Open(c)
 }

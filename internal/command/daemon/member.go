@@ -33,6 +33,7 @@ type program struct {
 	*command.Process
 	// suggest returns a hint to append to the error for an unknown flag, or "" if there is none.
 	suggest func() string
+
 	// newTriggers returns the channels that trigger a look at the configuration file. Until it is
 	// called, SIGHUP ends the process.
 	newTriggers func() reloadTriggers
@@ -79,6 +80,7 @@ func (p *program) run() command.Outcome {
 	if status, done := p.handleParseError(err); done {
 		return command.Outcome{Status: status}
 	}
+
 	lg, logErr := openLog(p.Process, cfg)
 	if logErr != nil {
 		// The settings of the log itself are wrong. A log with the default settings reports that.
@@ -90,6 +92,7 @@ func (p *program) run() command.Outcome {
 			return command.Outcome{Status: command.StatusFailed}
 		}
 	}
+
 	o := p.runMember(cfg, notices, err, lg)
 	if err := lg.Close(); err != nil {
 		fmt.Fprintln(p.Stderr, "closing the log:", err)
@@ -132,23 +135,27 @@ func (p *program) runMember(
 	defer redirectGlobalLogs(cfg, lg, p.Environ)()
 	notices.Log(lg)
 	lg.Info("Running: ", zap.Strings("args", append([]string{p.Name}, config.HidePasswords(p.Args)...)))
+
 	if parseErr != nil {
 		logConfigError(lg, parseErr)
 		return command.Outcome{Status: p.setupFailureStatus(parseErr)}
 	}
-	// for the reloader, which compares the file with the settings as they were read, without those
-	// that Complete adds
+
+	// The reloader compares the file with the settings as they were read, without those that
+	// Complete adds.
 	read := *cfg
 	var when reloadTriggers
-	// without a configuration file, SIGHUP ends a member on a terminal, as in etcd
+	// Without a configuration file, SIGHUP ends a member on a terminal, as in etcd.
 	if cfg.File.Path != "" || !p.Terminal {
 		when = p.newTriggers()
 	}
+
 	cfg.Complete(netutil.GetDefaultHost).Log(lg)
 	if err := errors.Join(checkDefaultDataDir(&read, cfg.DataDir), inspectDataDir(cfg.DataDir, lg)); err != nil {
 		logFatal(lg, dataDirUnusable, zap.String("data-dir", cfg.DataDir), zap.Error(err))
 		return command.Outcome{Status: p.setupFailureStatus(err)}
 	}
+
 	var m runningMember
 	sig, err := p.RunUntilSignal(context.Background(), func(sig os.Signal) { logSignal(lg, sig) },
 		func(ctx context.Context) (err error) {
@@ -165,6 +172,8 @@ func (p *program) runMember(
 		p.logStartError(lg, cfg, err)
 		return command.Outcome{Status: p.openFailureStatus(err)}
 	}
+
+	// The trimmer and the reloader start now, and end when this function returns.
 	defer startTrimmer()()
 	defer startReloader(&reloader{lg: log, member: m, running: &read}, when)()
 	return p.superviseMember(m, cfg.ShutdownTimeout, lg)
@@ -226,7 +235,8 @@ func newOpener(newConsole host.NewConsole) opener {
 	}
 }
 
-// openMember starts the member that the configuration describes.
+// openMember starts the member that the configuration describes. It first adapts the whole process:
+// the number of threads that run Go code, the memory settings and the timeouts of peer connections.
 func openMember(
 	ctx context.Context, cfg *config.Config, lg *zap.Logger, newConsole host.NewConsole,
 ) (runningMember, error) {
@@ -237,10 +247,12 @@ func openMember(
 			return nil, err
 		}
 	}
-	// the member runs this program to restore its backup on trial, and skips that without a path
+
+	// The member runs this program to restore its backup on trial, and skips that without a path.
 	if path, err := os.Executable(); err == nil {
 		cfg.Program = path
 	}
+
 	peers.SetTimeouts(cfg.RaftReadTimeout, cfg.RaftWriteTimeout)
 	m, err := server.OpenWithConsole(ctx, cfg, lg, newConsole)
 	if err != nil {
@@ -255,6 +267,7 @@ func openMember(
 func tuneMemory(cfg *config.Config, has machine.Memory, environ []string, lg *zap.Logger) {
 	machine.TuneMalloc()
 	shares := machine.DivideMemory(cfg.MemoryBudget, has)
+	// GOGC is the operator's own setting for the collector, and has priority.
 	if command.Getenv(environ, "GOGC") == "" {
 		machine.SetMinGarbage(min(shares.Total/garbageShare, maxGarbage))
 	}

@@ -33,6 +33,8 @@ func checkDefaultDataDir(given *config.Config, dir string) error {
 				"To go on with that data, %[3]s%[2]s. To begin without it, name %[1]s in that way", dir, other, setting)
 		}
 	}
+
+	// The cutset has a byte order mark, which an editor may leave in an empty file.
 	if given.File.Path != "" && strings.Trim(given.File.Text, " \t\r\n\ufeff") == "" {
 		return fmt.Errorf("the configuration file is empty, so the member would begin without data. "+
 			"Put its settings back. To begin a new member, %s%s", setting, dir)
@@ -50,6 +52,7 @@ func formerDataDirs(given *config.Config) (dirs []string) {
 		dirs = append(dirs, packagedDataDir)
 	}
 
+	// A variable may have left a comment at the end of the name, which the directory lacks.
 	if name := config.CutComment(given.Name); name != given.Name {
 		dirs = append(dirs, name+".etcd")
 	}

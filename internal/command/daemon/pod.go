@@ -24,6 +24,7 @@ func followPodRules(open opener, environ []string) opener {
 			return nil, err
 		}
 
+		// ctx ends only the opening, and Attend has to run as long as the member.
 		attending, cancel := context.WithCancel(context.Background())
 		attended := &podMember{runningMember: m, cancel: cancel, done: make(chan struct{})}
 		go func() {

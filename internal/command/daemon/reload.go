@@ -42,9 +42,11 @@ func notifyHangups() <-chan os.Signal {
 type reloader struct {
 	lg     *telemetry.Logger
 	member runningMember
+
 	// running is the configuration of the member, as it was read, without the defaults that
 	// Config.Complete adds.
 	running *config.Config
+
 	// lastSeen is the content of the file at the last look. lastTried is its content at the last
 	// reload, whether that succeeded or not.
 	lastSeen, lastTried content
@@ -68,6 +70,7 @@ func readContent(path string) content {
 func startReloader(r *reloader, when reloadTriggers) (end func()) {
 	r.lastTried = content{text: r.running.File.Text}
 	r.lastSeen = r.lastTried
+
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan struct{})
 	go func() {
@@ -116,8 +119,8 @@ func (r *reloader) reloadIfChanged(now content) {
 	r.lastSeen = now
 }
 
-// reload applies the present content of the file to the member, and logs the result. After an error
-// the member keeps its configuration.
+// reload applies the present content of the file to the member and to the level of the log, and
+// logs the result. After an error the member keeps its configuration.
 func (r *reloader) reload(now content) {
 	r.lastTried, r.lastSeen = now, now
 	path := zap.String("path", r.running.File.Path)
@@ -127,6 +130,7 @@ func (r *reloader) reload(now content) {
 		return
 	}
 	r.running = next
+
 	weaker := slices.DeleteFunc(slices.Clone(changed), func(c config.Change) bool { return !c.ReducesProtection })
 	tell := func() {
 		if len(weaker) > 0 {
@@ -135,6 +139,7 @@ func (r *reloader) reload(now content) {
 		r.lg.Info("reloaded the configuration file", path, zap.Stringers("changed", changed),
 			zap.Stringers("needs-restart", waiting))
 	}
+
 	// The line is logged with the more verbose of the two levels: before the level is raised, or
 	// after it is lowered.
 	level, _ := zapcore.ParseLevel(next.Log.Level) // it was validated
@@ -154,6 +159,7 @@ func (r *reloader) reloadMember(now content) (next *config.Config, changed, wait
 	if now.failure != "" {
 		return nil, nil, nil, errors.New(now.failure)
 	}
+
 	file, notices, err := config.FromFile(config.File{Path: r.running.File.Path, Text: now.text}, engines.DescribeAll())
 	notices.Log(r.lg.Logger)
 	if err != nil {

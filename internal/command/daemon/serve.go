@@ -29,10 +29,12 @@ func serve(p *command.Process, level string, run func(context.Context, *zap.Logg
 	}
 	defer func() { _ = lg.Close() }() // it has no file
 	defer redirectGlobalLogs(cfg, lg.Logger, p.Environ)()
+
 	stopped, err := p.RunUntilSignal(context.Background(), func(sig os.Signal) { logSignal(lg.Logger, sig) },
 		func(ctx context.Context) error {
 			return run(ctx, lg.Logger)
 		})
+
 	if stopped == 0 {
 		return command.Failure(err)
 	}
@@ -71,10 +73,12 @@ func openLog(p *command.Process, cfg *config.Config) (*telemetry.Logger, error) 
 // loggers.
 func redirectGlobalLogs(cfg *config.Config, lg *zap.Logger, environ []string) (undo func()) {
 	grpcLogger := lg
+	// gRPC's lines below the level warn are logged only for debugging.
 	if cfg.Log.Level != "debug" {
 		grpcLogger = lg.WithOptions(telemetry.AtLeast(zapcore.WarnLevel))
 	}
 	grpclog.SetLoggerV2(zapgrpc.NewLogger(grpcLogger))
+
 	restoreZap, restoreStd := zap.ReplaceGlobals(lg), func() {}
 	if !slices.ContainsFunc(environ, func(variable string) bool {
 		return strings.HasPrefix(variable, "GODEBUG=") && strings.Contains(variable, "http2debug=")
