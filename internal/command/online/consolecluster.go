@@ -68,8 +68,10 @@ func (c *consoleCluster) FindOrigins(ctx context.Context, revisions []int64) map
 	if times == nil { // members of etcd know no users either, so the login can be saved
 		return nil
 	}
+
 	var writers map[int64]*history.Writer
 	isWithheld := false
+	// The users are optional: after a failed login the result has only the times.
 	if _, err := c.openMembers(); err == nil {
 		c.mu.Lock()
 		defer c.mu.Unlock()
@@ -78,6 +80,7 @@ func (c *consoleCluster) FindOrigins(ctx context.Context, revisions []int64) map
 		writers = c.findWriters(ctx, revisions)
 		isWithheld = c.withholdsWriters
 	}
+
 	found := map[int64]console.Origin{}
 	for _, revision := range revisions {
 		o := console.Origin{IsWithheld: isWithheld}
@@ -106,6 +109,7 @@ func (c *consoleCluster) ReadStatus(ctx context.Context) (*console.Status, error
 		flags:        c.flags(),
 		prefersToken: true,
 	}
+
 	cluster := s.survey(ctx)
 	found := &console.Status{Rows: tabulate(cluster.Members)}
 	for _, p := range s.report(cluster) {
@@ -135,6 +139,7 @@ func (c *consoleCluster) ReadBackup(ctx context.Context) (*console.Backup, error
 	if err := m.requestJSON(ctx, http.MethodGet, httpapi.BackupStatusPath, nil, &found.Status); err != nil {
 		return nil, classifyRefusal(err)
 	}
+
 	found.List, found.Fetch = "dolmen backup list "+c.Quote(found.Target), "dolmen backup fetch "+c.Quote(found.Target)+
 		" -o state.db"
 	if found.Line != "" { // the archive may have other clusters
@@ -192,6 +197,7 @@ func (c *consoleCluster) Command(words string, arguments ...string) string {
 		}
 		text += " --"
 	}
+
 	for _, a := range arguments {
 		if strings.Contains(a, "\x00") || len(a) >= maxArgument {
 			return ""

@@ -59,15 +59,18 @@ remove. It also succeeds if no member answers, but only if each MEMBER is a URL 
 				return command.Failure(err)
 			}
 			defer func() { _ = client.Close() }() // no request is in flight
+
 			removed := []string{}
 			err = p.RunInterruptible(cmd.Context(), func(ctx context.Context) (err error) {
 				removed, err = removeMembers(ctx, client, a.timeout, names)
 				return err
 			})
+
 			text := none
 			if len(removed) > 0 {
 				text = "Removed " + strings.Join(removed, ", ") + "\n"
 			}
+			// Members that were removed before an error are still reported.
 			if err != nil && len(removed) == 0 {
 				return err
 			}
@@ -91,23 +94,31 @@ func removeMembers(
 		defer cancel()
 		return send(ctx)
 	}
+
 	var list *clientv3.MemberListResponse
-	if err := request(func(ctx context.Context) (err error) { list, err = client.MemberList(ctx); return err }); err !=
-		nil {
+	if err := request(func(ctx context.Context) (err error) {
+		list, err = client.MemberList(ctx)
+		return err
+	}); err != nil {
 		return nil, fmt.Errorf("list the members: %w", err)
 	}
+
 	fits := func(m *pb.Member, text string) bool {
 		return isNamed(membership.Member{ID: m.ID, Name: m.Name, PeerURLs: m.PeerURLs, ClientURLs: m.ClientURLs}, text)
 	}
+
 	var staying []string // a client URL of each voter that stays
 	for _, m := range list.Members {
 		if m.IsLearner || slices.ContainsFunc(names, func(text string) bool { return fits(m, text) }) {
 			continue
 		}
+		// A member without client URLs keeps this error.
 		err := errors.New("it has never run")
 		for _, url := range m.ClientURLs {
-			if err = request(func(ctx context.Context) error { _, err := client.Status(ctx, url); return err }); err ==
-				nil {
+			if err = request(func(ctx context.Context) error {
+				_, err := client.Status(ctx, url)
+				return err
+			}); err == nil {
 				staying = append(staying, url)
 				break
 			}
@@ -117,6 +128,7 @@ func removeMembers(
 				"nothing is removed, because member %s does not answer; start or replace it first: %w", m.Name, err)
 		}
 	}
+
 	if len(staying) == 0 {
 		return nil, errors.New("a cluster needs at least one voter, so leave out one of the members")
 	}
@@ -129,10 +141,11 @@ func removeMembers(
 		if i < 0 {
 			continue
 		}
+
 		remove := func(ctx context.Context) error { _, err := client.MemberRemove(ctx, list.Members[i].ID); return err }
 		err := request(remove)
 		for began := time.Now(); err != nil && time.Since(began) < removePatience && command.Sleep(ctx, time.Second); {
-			// the response of an earlier attempt was lost
+			// If the member is gone, an earlier attempt has succeeded and its response was lost.
 			if err = request(remove); errors.Is(err, rpctypes.ErrMemberNotFound) {
 				err = nil
 			}

@@ -25,6 +25,7 @@ const ifNeededVariable = "ETCDCTL_IF_NEEDED"
 // majority nor a user. If no member answers, it returns an error unless all names are URLs whose
 // hosts are unknown. So a hook can call it before each change, also before the first installation.
 func needsRemoval(ctx context.Context, p *command.Process, cmd *cobra.Command, names []string) (bool, error) {
+	// err is used only if no member is found. It is then the reason.
 	var members []*diagnosis.Member
 	status := &statusCall{Process: p}
 	err := status.connect(cmd)
@@ -65,6 +66,8 @@ func qualifyPodName(host, settings string) string {
 	if strings.Count(host, ".") != 1 || !strings.HasSuffix(host, "-peers") {
 		return host
 	}
+
+	// In a pod, the first search domain is NAMESPACE.svc.DOMAIN.
 	for line := range strings.Lines(settings) {
 		if words := strings.Fields(line); len(words) > 1 && words[0] == "search" &&
 			strings.Contains(words[1], ".svc.") {

@@ -81,6 +81,7 @@ You can interrupt the command. The same command continues from there.`,
 			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error { return c.run(ctx, args[0]) })
 		},
 	}
+	// The flags for timeouts are left out, because the command has its own.
 	names := accessFlags()
 	addAccessFlags(cmd.Flags(), names[:slices.Index(names, "dial-timeout")]...)
 	c.form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
@@ -167,12 +168,14 @@ func (c *replaceCall) request(
 		return err
 	}
 	defer func() { _ = client.Close() }() // no request is in flight
+
 	ctx, cancel := context.WithTimeout(ctx, replaceTimeout)
 	defer cancel()
 	list, err := send(ctx, pb.NewClusterClient(client.ActiveConnection()))
 	if err != nil {
 		return errors.New(status.Convert(err).Message())
 	}
+
 	v.members = nil
 	for _, m := range list {
 		v.members = append(v.members, membership.Member{
@@ -186,7 +189,7 @@ func (c *replaceCall) request(
 	return nil
 }
 
-// change makes a membership change.
+// change makes a membership change, and updates the members in v from the response.
 func (c *replaceCall) change(ctx context.Context, v *clusterView, next membership.Change) error {
 	return c.request(ctx, v, func(ctx context.Context, cluster pb.ClusterClient) ([]*pb.Member, error) {
 		switch {
@@ -212,7 +215,7 @@ type finalError struct{ error }
 // the command. Afterwards the command waits until the error is gone.
 func (c *replaceCall) run(ctx context.Context, name string) error {
 	defer c.bar.Clear()
-	healthy := time.Now() // the time of the last attempt without an error
+	healthy := time.Now() // when an attempt last ended with nothing but a wait for the new member
 	for {
 		err := c.advance(ctx, name)
 		var final finalError
@@ -225,7 +228,7 @@ func (c *replaceCall) run(ctx context.Context, name string) error {
 			return errors.New("interrupted; the same command continues")
 		case errors.Is(err, membership.ErrLearnerNotReady):
 			healthy = time.Now()
-		case time.Since(healthy) < replacePatience:
+		case time.Since(healthy) < replacePatience: // the error may pass
 		case c.begun:
 			c.tell(replaceEvent{Step: "wait", Text: "Waiting: " + err.Error()})
 		default:
@@ -242,14 +245,17 @@ func (c *replaceCall) advance(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
+
 	if !c.chosen {
 		if err := c.choose(v, name); err != nil {
 			return finalError{err}
 		}
 		c.chosen = true
 	}
+
 	for {
-		if successor, _ := c.target.FindSuccessor(v.members); successor.ID != 0 { // Next returns the error
+		// An error is ignored here, because Next returns it too.
+		if successor, _ := c.target.FindSuccessor(v.members); successor.ID != 0 {
 			c.successor = successor
 		}
 		next, err := c.target.Next(v.members, v.health)
@@ -257,9 +263,11 @@ func (c *replaceCall) advance(ctx context.Context, name string) error {
 			return c.explain(ctx, v, err)
 		}
 		if next.Kind == membership.RemoveNode && next.ID == c.target.Lost {
-			// afterwards, nothing else tells the new member from other learners
+			// After the lost member is removed, only its URLs tell the new member from other
+			// learners.
 			c.target.PeerURLs = c.successor.PeerURLs
 		}
+
 		if err := c.change(ctx, v, next); err != nil {
 			return err
 		}
@@ -285,7 +293,7 @@ type replaceEvent struct {
 	Environment []string `json:"environment,omitempty"`
 }
 
-// tell prints a message unless it was the last one.
+// tell prints a message, with the IDs of the lost and the new member, unless it was the last one.
 func (c *replaceCall) tell(e replaceEvent) {
 	if e.Text == c.told {
 		return
@@ -296,6 +304,7 @@ func (c *replaceCall) tell(e replaceEvent) {
 			*text = types.ID(id).String()
 		}
 	}
+
 	text := e.Text + "\n"
 	if e.Command != "" {
 		text += "\n    " + e.Command + "\n\n" + e.Hint
@@ -332,6 +341,7 @@ func (c *replaceCall) explain(ctx context.Context, v *clusterView, err error) er
 		}
 	case !errors.Is(err, membership.ErrNotLost):
 		return err
+	// The remaining cases are for ErrNotLost: the member to replace runs.
 	case slices.ContainsFunc(v.members, membership.Member.IsBeingReplaced):
 		return fmt.Errorf("member %s runs again, and so does the new member at its address; stop one of them", lost)
 	case c.begun:
@@ -353,6 +363,7 @@ func (c *replaceCall) showProgress(ctx context.Context, v *clusterView) {
 	if show == nil {
 		return
 	}
+
 	var joining peers.JoinProgress
 	done := int64(v.contact.Metrics.Value("etcd_server_proposals_committed_total"))
 	for _, u := range c.successor.PeerURLs {
@@ -366,15 +377,18 @@ func (c *replaceCall) showProgress(ctx context.Context, v *clusterView) {
 	}
 }
 
-// choose finds the member that the operator has named, and the address of the new one.
+// choose finds the member that the operator has named, and the address of the new one. It sets
+// c.lost, c.target and c.begun, and returns an error if the replacement must not begin.
 func (c *replaceCall) choose(v *clusterView, name string) error {
 	c.target.OthersMayBeDown = true
 	m, err := findMember(v.members, name)
 	if err != nil {
 		return err
 	}
+
 	switch {
 	case m.IsLearner && membership.MayLackVote(v.members):
+		// An earlier call may have removed the lost member, so that only the promotion is left.
 		c.begun, c.target.PeerURLs = true, m.PeerURLs
 		return nil
 	case m.IsLearner:
@@ -382,6 +396,7 @@ func (c *replaceCall) choose(v *clusterView, name string) error {
 			"member %s has no vote that another one could get; if its data is lost, run `dolmen ctl member remove %s` and add it again",
 			m.Label(), types.ID(m.ID))
 	}
+
 	c.lost, c.target.Lost, c.begun = m, m.ID, m.IsBeingReplaced()
 	if at := slices.IndexFunc(v.members, membership.Member.IsBeingReplaced); at >= 0 && !c.begun {
 		first := v.members[at].Label()
@@ -392,6 +407,7 @@ func (c *replaceCall) choose(v *clusterView, name string) error {
 		return fmt.Errorf("member %s runs, and answers at %s; stop it first if you want to replace it",
 			m.Label(), seen.Address)
 	}
+
 	if c.address == "" {
 		return nil
 	}
@@ -406,11 +422,13 @@ func (c *replaceCall) choose(v *clusterView, name string) error {
 	return nil
 }
 
-// findMember returns the member with a name, an ID or an address.
+// findMember returns the member with a name, an ID or an address. It is an error if none fits, or
+// several do.
 func findMember(members []membership.Member, text string) (membership.Member, error) {
 	text = strings.TrimSpace(text)
+	// The first test that fits a member decides.
 	for _, fits := range []func(m membership.Member) bool{
-		// the new member can have the same name
+		// The new member can have the same name as the one that it replaces.
 		func(m membership.Member) bool { return m.IsBeingReplaced() && isNamed(m, text) },
 		func(m membership.Member) bool { return m.Name == text },
 		func(m membership.Member) bool { return isNamed(m, text) },
@@ -454,10 +472,12 @@ func isNamed(m membership.Member, text string) bool {
 // completeAddress returns the peer URL for an address that may lack the scheme and the port. They
 // are then those of the lost member.
 func completeAddress(address string, lost []string) ([]string, error) {
+	// The lost member's first URL is the model. Without one, it is http and the default peer port.
 	like, err := neturl.Parse(slices.Concat(lost, []string{"http://:2380"})[0])
 	if err != nil {
 		return nil, err
 	}
+
 	scheme, host, found := strings.Cut(strings.TrimSuffix(strings.TrimSpace(address), "/"), "://")
 	if !found {
 		scheme, host = like.Scheme, scheme

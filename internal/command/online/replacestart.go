@@ -76,6 +76,7 @@ func (c *replaceCall) startSettings(v *clusterView) (all []diagnosis.Setting, is
 		}
 		addresses, isUsual = append(addresses, address), isUsual && u.Port() == own.Port()
 	}
+
 	all = []diagnosis.Setting{
 		diagnosis.NewSetting("name", name), diagnosis.NewSetting("join", strings.Join(addresses, ",")),
 	}
@@ -83,12 +84,14 @@ func (c *replaceCall) startSettings(v *clusterView) (all []diagnosis.Setting, is
 		all = append(all, diagnosis.NewSetting("listen-peer-urls", listenURL(*own)))
 	}
 
+	// Clients reach the new member at its own host, with the scheme and port of the lost member.
 	client := neturl.URL{Scheme: clientScheme, Host: net.JoinHostPort(own.Hostname(), "2379")}
 	if len(c.lost.ClientURLs) > 0 {
 		if old, err := neturl.Parse(c.lost.ClientURLs[0]); err == nil {
 			client = neturl.URL{Scheme: old.Scheme, Host: net.JoinHostPort(own.Hostname(), old.Port())}
 		}
 	}
+
 	if v.ServesClientsWithTLS() { // without certificates, the member then refuses to start
 		client.Scheme = "https"
 	}

@@ -35,6 +35,7 @@ type statusCall struct {
 	*command.Process
 	form  command.Format
 	watch bool
+
 	// security and accepted are the flags --security and --accept.
 	security bool
 	accepted []string
@@ -43,9 +44,11 @@ type statusCall struct {
 	client  *memberClient
 	timeout time.Duration // of the requests to one member
 	flags   string        // for the access, but not the endpoints, and quoted for a shell
+
 	// prefersToken says that all requests carry the token that the client has already. The audit
 	// log then names the user of a console in each line.
 	prefersToken bool
+
 	// loginErr says why the last survey could not use the user.
 	loginErr error
 }
@@ -78,6 +81,7 @@ func StatusCommand(p *command.Process) *cobra.Command {
 		Args: command.OnlyFlags("endpoints"),
 		RunE: func(cmd *cobra.Command, _ []string) error { return c.execute(cmd) },
 	}
+	// The flags for timeouts are left out, because the command has its own.
 	names := accessFlags()
 	addAccessFlags(cmd.Flags(), names[:slices.Index(names, "dial-timeout")]...)
 	c.form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
@@ -117,7 +121,8 @@ func (c *statusCall) execute(cmd *cobra.Command) error {
 	return nil
 }
 
-// connect reads the flags. It does not log in, because a login is a write and needs a majority.
+// connect reads the flags and, if needed, the password, and creates the client without a user. It
+// does not log in, because a login is a write and needs a majority.
 func (c *statusCall) connect(cmd *cobra.Command) (err error) {
 	a, err := readAccess(cmd.Flags(), c.Environ)
 	if err != nil {
@@ -128,10 +133,12 @@ func (c *statusCall) connect(cmd *cobra.Command) (err error) {
 	}
 	a.timeout = statusLoginTimeout
 	c.access = a
+
 	c.flags = repeatTLSFlags(cmd.Flags())
 	if cmd.Flags().Changed("user") {
 		c.flags += repeatUserFlag(a.user)
 	}
+
 	anonymous := *a
 	anonymous.user, anonymous.timeout = "", statusTimeout
 	c.client, err = newMemberClient(&anonymous, nil, nil)
@@ -159,7 +166,8 @@ func (c *statusCall) surveyOnce(ctx context.Context) (*diagnosis.Cluster, error)
 	return cluster, nil
 }
 
-// run shows the cluster, and returns the exit status.
+// run shows the cluster, and returns the exit status. With --watch on a terminal, it refreshes the
+// page until the user ends it.
 func (c *statusCall) run(ctx context.Context) (exit int, err error) {
 	if window := command.WindowOf(c.Stdout); window != nil && c.watch && c.form != command.FormatJSON {
 		return command.StatusOK, refreshWindow(ctx, window, statusInterval,
@@ -168,6 +176,7 @@ func (c *statusCall) run(ctx context.Context) (exit int, err error) {
 				return c.describe(cluster, c.report(cluster), false), c.checkPassword()
 			})
 	}
+
 	cluster, err := c.surveyOnce(ctx)
 	if err != nil {
 		return command.StatusFailed, err
@@ -196,7 +205,8 @@ type reportedProblem struct {
 	Settings []diagnosis.Setting `json:"settings,omitempty"`
 }
 
-// report describes what is wrong with a cluster. The commands are complete.
+// report describes what is wrong with a cluster. It fills in the placeholders, so the commands are
+// ready to run. A problem without a command of its own gets "dolmen status".
 func (c *statusCall) report(cluster *diagnosis.Cluster) []reportedProblem {
 	plain := telemetry.ReplaceUnprintable
 	quoted := func(s string) string { return command.ShellQuote([]string{s}) }
@@ -217,6 +227,7 @@ func (c *statusCall) report(cluster *diagnosis.Cluster) []reportedProblem {
 			r.Member = cmp.Or(m.Name, m.ID)
 		}
 
+		// The sentence ends with the error that shows the problem, if there is one.
 		reason := m.Error
 		switch f.Key {
 		case diagnosis.NoMetrics:
@@ -246,6 +257,7 @@ func (c *statusCall) placeholders(
 	if c.access.user == "" && cluster.NeedsUser() {
 		user = repeatUserFlag("root")
 	}
+
 	contact := cmp.Or(cluster.Contact(), &diagnosis.Member{})
 	address := contact.Address
 	for _, other := range cluster.Members {
@@ -314,10 +326,12 @@ const environmentFile = "/etc/dolmen/dolmen.env"
 // begin returns the sentence with a capital letter.
 func (p *reportedProblem) begin() string { return strings.ToUpper(p.Sentence[:1]) + p.Sentence[1:] }
 
-// describe returns the table of the members and the problems, with or without what to do.
+// describe returns the table of the members and the problems. If advise is set, each problem has
+// its advice and its command.
 func (c *statusCall) describe(cluster *diagnosis.Cluster, problems []reportedProblem, advise bool) string {
 	var text strings.Builder
 	writeMembers(&text, cluster.Members)
+
 	if len(problems) == 0 {
 		text.WriteString("\nNothing is wrong.\n")
 	}
@@ -326,12 +340,14 @@ func (c *statusCall) describe(cluster *diagnosis.Cluster, problems []reportedPro
 		if !advise { // a window would cut the commands
 			continue
 		}
+
 		check := ""
 		if strings.HasPrefix(p.Command, "dolmen status ") {
 			check = " Then check:"
 		}
 		fmt.Fprintf(&text, "%s\n    %s\n", wrapText("  ", p.Advice+"."+check), p.Command)
 	}
+
 	if !advise && len(problems) > 0 {
 		text.WriteString("\nWithout --watch, the command also shows what to do.\n")
 	}
@@ -371,6 +387,7 @@ const (
 )
 
 // tabulate returns the cells of a table with a row for each member, below the heads of the columns.
+// A dash stands for an empty cell.
 func tabulate(members []*diagnosis.Member) [][]string {
 	rows := [][]string{
 		{"NAME", "ADDRESS", "BUILD", "ROLE", "LAG", "FREE", "MEMORY", "ALARMS", "CERT", "CLOCK", "BACKUP"},
@@ -387,9 +404,12 @@ func tabulate(members []*diagnosis.Member) [][]string {
 		}
 		return command.FormatBytes(int64(n))
 	}
+
 	for _, m := range members {
 		build := m.Build
-		if len(build) > maxBuild { // without a release it ends with the commit
+		if len(build) > maxBuild {
+			// The name of a build that is no release ends with the commit. Git abbreviates commits
+			// to seven characters.
 			build = build[strings.LastIndex(build, "-")+1:]
 			build = build[:min(len(build), 7)]
 		}
@@ -400,6 +420,7 @@ func tabulate(members []*diagnosis.Member) [][]string {
 			count(m.CertificateDays, "d"), count(m.Clock, "s"), count(m.BackupLag, "s"),
 		})
 	}
+
 	for _, row := range rows {
 		for column := range row {
 			row[column] = cmp.Or(row[column], "-")
@@ -411,6 +432,9 @@ func tabulate(members []*diagnosis.Member) [][]string {
 // writeMembers writes a table with a line for each member.
 func writeMembers(out io.Writer, members []*diagnosis.Member) {
 	rows := tabulate(members)
+
+	// Each column is as wide as its widest cell, and two spaces follow it. Only the address is cut
+	// to fit the table into statusWidth.
 	const address = 1
 	widths, others := make([]int, len(rows[0])), 0
 	for column := range widths {
@@ -422,6 +446,7 @@ func writeMembers(out io.Writer, members []*diagnosis.Member) {
 		}
 	}
 	widths[address] = min(widths[address], max(statusWidth-others-2, minName))
+
 	for _, row := range rows {
 		row[address] = cutText(row[address], widths[address])
 		line := ""

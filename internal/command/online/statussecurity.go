@@ -63,7 +63,8 @@ func (c *statusCall) checkSecurityFlags() error {
 	return nil
 }
 
-// runSecurity shows what is open, and returns the exit status.
+// runSecurity shows what is open, and returns the exit status. It probes the members that do not
+// tell their settings.
 func (c *statusCall) runSecurity(ctx context.Context) (int, error) {
 	cluster, err := c.surveyOnce(ctx)
 	if err != nil {
@@ -78,6 +79,7 @@ func (c *statusCall) runSecurity(ctx context.Context) (int, error) {
 	}
 	probes.Wait()
 
+	// The state Closed is not in the map, and so gives the status 0.
 	report := newSecurityReport(cluster, c.accepted)
 	statuses := map[diagnosis.Exposure]int{diagnosis.Open: command.StatusFailed, diagnosis.Unknown: statusUnchecked}
 	return statuses[report.State], c.form.Print(c.Stdout, report, report.describe())
@@ -90,6 +92,8 @@ func (c *statusCall) probe(ctx context.Context, m *diagnosis.Member) (p diagnosi
 	}
 	p.Authentication = c.probeAuthentication(ctx, m.Address)
 
+	// Each peer port with TLS is tried without a certificate, and then with that of the client. If
+	// that certificate cannot be loaded, the second probe is left out.
 	withCertificate, err := c.access.tlsConfig()
 	for _, url := range m.Listed.GetPeerURLs() {
 		switch {

@@ -40,6 +40,7 @@ import (
 type survey struct {
 	*statusCall
 	anonymous *memberClient // for the pages that need no user
+
 	// logIn returns the token of the user, "" if there is none. It logs in at most once. Only
 	// members of etcd and of older versions need that: the others verify the password themselves.
 	logIn    func() string
@@ -55,6 +56,7 @@ type survey struct {
 
 // survey asks all endpoints at once, and the other members as soon as an answer has listed them.
 // Each member has the whole timeout, so that a slow endpoint does not make the others look dead.
+// survey also sets c.loginErr.
 func (c *statusCall) survey(ctx context.Context) *diagnosis.Cluster {
 	s := &survey{statusCall: c, anonymous: &memberClient{client: markForStatus(c.client.client)}}
 	defer s.anonymous.client.CloseIdleConnections()
@@ -63,7 +65,8 @@ func (c *statusCall) survey(ctx context.Context) *diagnosis.Cluster {
 	s.start(ctx, c.client.urls)
 	s.requests.Wait()
 
-	// A member that lags may not know the newest password.
+	// All requests have ended, so s.mu needs no lock. A member that lags may not know the newest
+	// password. So the password is wrong only if no member has accepted it.
 	c.loginErr = s.mu.loginErr
 	isRefused := func(a diagnosis.Answer) bool { return a.Page != nil && a.Page.WrongPassword }
 	isAccepted := func(a diagnosis.Answer) bool { return a.Page != nil && a.Page.Members != nil && a.Serves }
@@ -114,7 +117,8 @@ func (s *survey) start(ctx context.Context, urls []string) {
 	}
 }
 
-// fetchToken returns the token of the user. If there is none yet, it logs in.
+// fetchToken returns the token of the user. If there is none yet, it logs in. If that fails, it
+// records the error in s.mu.loginErr and returns "".
 func (s *survey) fetchToken() string {
 	if s.client.token != "" || s.access.user == "" || s.access.browser != nil {
 		return s.client.token
@@ -136,6 +140,8 @@ func (s *survey) mayGetCredentials(url string) bool {
 }
 
 // ask asks the member at a URL about itself and its cluster, and tries a linearizable read there.
+// It also starts to ask the members that the answer lists. whole is the context of the whole
+// survey.
 func (s *survey) ask(whole context.Context, url string) (a diagnosis.Answer) {
 	ctx, cancel := context.WithTimeout(whole, s.timeout)
 	defer cancel()
@@ -155,6 +161,7 @@ func (s *survey) ask(whole context.Context, url string) (a diagnosis.Answer) {
 	defer func() { _ = client.Close() }() // no request is in flight
 	conn := client.ActiveConnection()
 
+	// The read runs while the pages are fetched.
 	reading, endRead := context.WithCancel(whole)
 	defer endRead()
 	read := make(chan error, 1)
@@ -174,6 +181,7 @@ func (s *survey) ask(whole context.Context, url string) (a diagnosis.Answer) {
 
 	err = awaitRead(ctx, read)
 	a.Serves = err == nil
+	// A URL that serves only HTTP pages cannot answer a read, which is no problem of the member.
 	if err != nil && (!servesHTTP || !lacksGRPC(err)) {
 		a.ReadError = explainReadError(err)
 	}
@@ -201,8 +209,10 @@ func awaitRead(ctx context.Context, read <-chan error) error {
 }
 
 // askMetrics adds the metrics of a member to its answer, or why they are missing. It reports
-// whether the address serves HTTP pages.
+// whether the address serves HTTP pages. If it does not, askMetrics asks over gRPC instead.
 func (s *survey) askMetrics(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer) bool {
+	// The trace tells a member that hangs, which accepts the connection, from one that cannot be
+	// reached.
 	var connected atomic.Bool
 	failure := s.readMetrics(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
 		ConnectDone: func(_, _ string, err error) {
@@ -243,8 +253,11 @@ func (s *survey) askPages(ctx context.Context, conn *grpc.ClientConn, a *diagnos
 	}
 }
 
-// readStatusPage reads the status page of a member. The error is errNoPage if it has none.
+// readStatusPage adds the status page of a member, and the members that it lists, to the answer.
+// The error is errNoPage if the member has no such page.
 func (s *survey) readStatusPage(ctx context.Context, a *diagnosis.Answer) error {
+	// The password is preferred to a login, which is a write and needs a majority. Basic
+	// authentication cannot carry a user name with a colon.
 	client, url := *s.anonymous, a.Address
 	switch {
 	case !s.mayGetCredentials(url):
@@ -337,11 +350,13 @@ func explainReadError(err error) string {
 	return status.Convert(err).Message()
 }
 
-// readMetrics reads the metrics of a member, and when its certificate expires.
+// readMetrics adds the metrics of a member to its answer, and the time at which its certificate
+// expires. It records that time also if the certificate is invalid.
 func (s *survey) readMetrics(ctx context.Context, url string, a *diagnosis.Answer) (err error) {
 	// expfmt panics on some damaged pages, and this goroutine may be in a member that serves a
-	// console
+	// console.
 	defer rpc.CatchPanic(&err)
+
 	resp, err := s.anonymous.send(ctx, http.MethodGet, url+"/metrics", nil)
 	var invalid x509.CertificateInvalidError
 	if errors.As(err, &invalid) {
@@ -351,12 +366,14 @@ func (s *survey) readMetrics(ctx context.Context, url string, a *diagnosis.Answe
 		return err
 	}
 	defer func() { _ = resp.Body.Close() }() // it was read
+
 	if resp.TLS != nil {
 		a.CertificateEnd = resp.TLS.PeerCertificates[0].NotAfter
 	}
 	if resp.StatusCode != http.StatusOK {
 		return fmt.Errorf("%s has no metrics: it may be a peer URL", url)
 	}
+
 	parser := expfmt.NewTextParser(model.UTF8Validation)
 	a.Metrics, err = parser.TextToMetricFamilies(resp.Body)
 	return err
@@ -368,6 +385,7 @@ func readStatus(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer)
 	if err != nil {
 		return err
 	}
+
 	one := func(is bool) float64 {
 		if is {
 			return 1
