@@ -25,6 +25,7 @@ func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
 	if err != nil {
 		return nil, fmt.Errorf("configuration file %s: %w", path, err)
 	}
+
 	given := map[string]bool{}
 	options := append(newOptionTable(c).options, fileOnlyOptions(c)...)
 	noteUnknown(keys, options, notices)
@@ -33,11 +34,13 @@ func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
 			"the configuration file is not read to its end, and the rest has no effect; begin all settings in the same column, and have no --- between them",
 			zap.String("path", path), zap.Int("first-unread-line", line))
 	}
+
 	for _, o := range options {
 		raw, found := keys[o.key]
 		if o.key == "" || !found || string(raw) == "null" {
 			continue
 		}
+
 		given[o.Name] = true
 		c.File.noteUnquoted(o, raw, notices)
 		if err := o.setFromFile(raw); err != nil {
@@ -52,9 +55,13 @@ func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
 	if err := replaceFormer(given); err != nil {
 		return given, fmt.Errorf("configuration file %s: %w", path, err)
 	}
+
+	// In a file, a validity of 0 selects the default of one year.
 	if c.SelfSignedCertValidity == 0 {
 		c.SelfSignedCertValidity = 1
 	}
+
+	// The default of InitialCluster would conflict with these ways to find the other members.
 	d := &c.Discovery
 	if (d.SRVDomain != "" || len(d.Endpoints) > 0 || len(c.Join) > 0) && c.InitialCluster == Default().InitialCluster {
 		c.InitialCluster = ""
@@ -66,16 +73,18 @@ func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
 // the whole file. It reads only the first document. A document ends at a line that begins further
 // left than the first setting, or at "---".
 func (f File) unreadLine() int {
+	// column is the indentation of the first setting, or -1 before that setting.
 	column, number := -1, 0
 	for line := range strings.Lines(f.Text) {
 		number++
 		content := strings.TrimSpace(line)
 		begins := strings.Index(line, content)
+
 		switch {
 		case content == "" || content[0] == '#':
 		case column < 0 && content[0] == '{': // JSON
 			return 0
-		case column < 0 && (content[0] == '%' || strings.HasPrefix(content, "---")):
+		case column < 0 && (content[0] == '%' || strings.HasPrefix(content, "---")): // the document's header
 		case column < 0:
 			column = begins
 		case begins < column:
@@ -95,6 +104,7 @@ func noteUnknown(keys map[string]json.RawMessage, options []*option, notices *No
 			known = append(known, o.key)
 		}
 	}
+
 	for _, key := range slices.Sorted(maps.Keys(keys)) {
 		if slices.Contains(known, key) || string(keys[key]) == "null" {
 			continue
@@ -149,11 +159,12 @@ func flattenSettings(content []byte) (map[string]json.RawMessage, error) {
 }
 
 // flattenInto adds the settings of the section raw to flat. prefix is the path of the section with
-// a dot at its end, or empty for the whole file.
+// a dot at its end, or empty for the whole file. The paths in flat are in lower case.
 func flattenInto(flat map[string]json.RawMessage, prefix string, raw json.RawMessage) error {
 	if string(bytes.TrimSpace(raw)) == "null" {
 		return nil
 	}
+
 	var keys map[string]json.RawMessage
 	if err := json.Unmarshal(raw, &keys); err != nil {
 		if prefix == "" {
@@ -161,6 +172,7 @@ func flattenInto(flat map[string]json.RawMessage, prefix string, raw json.RawMes
 		}
 		return fmt.Errorf("invalid %s", strings.TrimSuffix(prefix, "."))
 	}
+
 	for key, value := range keys {
 		path := prefix + strings.ToLower(key)
 		if !isSection(path) {
@@ -174,7 +186,8 @@ func flattenInto(flat map[string]json.RawMessage, prefix string, raw json.RawMes
 	return nil
 }
 
-// setFromFile sets the option to its value in the configuration file.
+// setFromFile sets the option to its value in the configuration file. An invalid URL causes a
+// *FileURLError.
 func (o *option) setFromFile(raw json.RawMessage) error {
 	decoder := json.NewDecoder(bytes.NewReader(raw))
 	decoder.UseNumber()
@@ -182,10 +195,12 @@ func (o *option) setFromFile(raw json.RawMessage) error {
 	if err := decoder.Decode(&decoded); err != nil {
 		return err
 	}
+
 	text, err := o.form.formatValue(decoded)
 	if err != nil {
 		return fmt.Errorf("%w, not %s", err, raw)
 	}
+
 	if text == "" && o.form.emptyIsUnset() {
 		return nil
 	}
@@ -195,6 +210,7 @@ func (o *option) setFromFile(raw json.RawMessage) error {
 	if o.Name == "v2-deprecation" {
 		return nil // the setting has no effect, and etcd accepts any text for it in a file
 	}
+
 	if err := o.Value.Set(text); err != nil {
 		if o.form == formURLs {
 			return &FileURLError{Key: o.key, Err: err}
@@ -290,6 +306,8 @@ func (f File) noteUnquoted(o *option, raw json.RawMessage, notices *Notices) {
 	if err := decoder.Decode(&value); err != nil || o.form != formText && !o.form.isList() {
 		return
 	}
+
+	// note warns unless YAML has read the value as a string. The warning shows the line to write.
 	note := func(value any, linePrefix string) {
 		_, isText := value.(string)
 		if text, ok := formatScalar(value); ok && !isText {
@@ -298,12 +316,15 @@ func (f File) noteUnquoted(o *option, raw json.RawMessage, notices *Notices) {
 				zap.String("key", o.key), zap.String("quoted", linePrefix+`"`+hidePassword(o.Name, text)+`"`))
 		}
 	}
+
 	if list, ok := value.([]any); ok {
 		for _, one := range list {
 			note(one, "- ")
 		}
 		return
 	}
+
+	// A single value needs no warning if YAML has not changed its text.
 	if text, _ := formatScalar(value); !f.hasValue(o.key, text) {
 		note(value, lastSegment(o.key)+": ")
 	}

@@ -68,6 +68,7 @@ func engineUsage(engines engine.Descriptions) string {
 			optional = append(optional, name+" needs a build that includes it. ")
 		}
 	}
+
 	for i, place := range places {
 		places[i] = strings.Join(names[place], " or ") + " " + place
 	}

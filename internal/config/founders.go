@@ -20,7 +20,8 @@ import (
 // repeats it.
 const machinesTimeout = time.Second
 
-// JoinAddresses returns the sorted addresses of --join. varies says that a name has several.
+// JoinAddresses returns the sorted addresses of --join. A name that resolves to several machines is
+// replaced by their IP addresses. varies reports whether there is such a name.
 func (c *Config) JoinAddresses(ctx context.Context, resolver SRVResolver) (addresses []string, varies bool) {
 	for _, u := range c.Join {
 		machines := resolveMachines(ctx, resolver, u.Hostname())
@@ -28,28 +29,33 @@ func (c *Config) JoinAddresses(ctx context.Context, resolver SRVResolver) (addre
 			addresses = append(addresses, u.String()) // with its name, because that is in its certificate
 			continue
 		}
+
 		varies = true
 		for _, ip := range machines {
 			u.Host = net.JoinHostPort(ip.String(), u.Port())
 			addresses = append(addresses, u.String())
 		}
 	}
+
 	slices.Sort(addresses)
 	return slices.Compact(addresses), varies
 }
 
-// resolveMachines returns the addresses of the machines that have a name. If there are addresses
-// of IPv4, it returns only these, because a machine can have one of each kind.
+// resolveMachines returns the sorted IP addresses of the machines behind a host name. If there are
+// IPv4 addresses, it returns only these, because a machine can have one of each kind. It returns
+// nil for an IP address, for localhost, without a resolver, and if the lookup fails.
 func resolveMachines(ctx context.Context, resolver SRVResolver, host string) []netip.Addr {
 	if _, err := netip.ParseAddr(host); err == nil || IsLoopback(host) || resolver == nil {
 		return nil
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, machinesTimeout)
 	defer cancel()
 	all, err := resolver.LookupNetIP(ctx, "ip", host)
 	if err != nil {
 		return nil // the name does not answer then either
 	}
+
 	for i := range all {
 		all[i] = all[i].Unmap()
 	}
@@ -92,6 +98,8 @@ func (c *Config) RestoredFounders(
 	switch {
 	case expect == 0:
 		return InitialCluster{}, fmt.Errorf("%w, because it has no --expect", ErrNoFounder)
+	// These are the rules for founding a cluster. If DNS supplies the addresses, two machines may
+	// see different lists. With 2*expect addresses, two separate groups could then found clusters.
 	case len(addresses) < expect, varies && len(addresses) >= 2*expect:
 		return InitialCluster{}, fmt.Errorf("--expect is %d, but --join stands for %s; correct the names in DNS, "+
 			"or list the machines in --join", expect, strings.Join(addresses, ", "))
@@ -101,9 +109,12 @@ func (c *Config) RestoredFounders(
 	if err != nil {
 		return InitialCluster{}, fmt.Errorf("--join: %w", err)
 	}
+
+	// The addresses are sorted, so all machines choose the same founders.
 	founders := machines[:expect]
 	own, err := c.findOwnAddress(ctx, resolver, founders, local)
 	if errors.Is(err, ErrNotInJoin) {
+		// Tell a machine that is listed, but no founder, from one that is not listed at all.
 		if _, err = c.findOwnAddress(ctx, resolver, machines, local); err == nil {
 			err = fmt.Errorf("%w, because it is none of %s", ErrNoFounder, founders)
 		}
@@ -151,7 +162,8 @@ func (c *Config) findOwnAddress(
 		"--expect, and start it with an empty directory", ErrNotInJoin, machines)
 }
 
-// listensAt reports whether a connection to u reaches one of this member's peer listeners.
+// listensAt reports whether a connection to u reaches one of this member's peer listeners. local
+// has the addresses of this machine. The error is that of resolving the host of u.
 func (c *Config) listensAt(ctx context.Context, resolver SRVResolver, u url.URL, local []netip.Addr) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()
@@ -179,11 +191,14 @@ func (c *Config) listensAt(ctx context.Context, resolver SRVResolver, u url.URL,
 // RestoredName returns the name under which a restored founder runs. It is --name, with a number if
 // the members in the backup, former, show that several machines have this name.
 func (c *Config) RestoredName(founders InitialCluster, former []membership.Member) string {
+	// If machines shared the name, the backup has a member with the first numbered form, NAME-2.
 	second := UniqueName(c.Name, map[string]bool{c.Name: true})
 	if !slices.ContainsFunc(former, func(m membership.Member) bool { return m.Name == second }) {
 		return c.Name
 	}
 
+	// The founders take the names in the order of their peer URLs, so each gets a different name
+	// without asking the others.
 	taken := map[string]bool{}
 	for _, m := range founders.Members {
 		if m.PeerURLs[0] < founders.Self.PeerURLs[0] {

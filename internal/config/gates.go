@@ -111,6 +111,7 @@ func (g *FeatureGates) Set(text string) error {
 		}
 		parsed[name] = on
 	}
+
 	if g.set == nil {
 		g.set = parsed
 		return nil
@@ -274,7 +275,7 @@ func (v formerValue) IsBoolFlag() bool {
 }
 
 // Set sets the flag or the gate that has replaced the former flag. If there is none, Set returns
-// the refusal, unless the value turns the function off.
+// the refusal, unless the value turns the function off. A flag without a refusal accepts any value.
 func (v formerValue) Set(text string) error {
 	switch {
 	case v.by != nil:
@@ -288,6 +289,8 @@ func (v formerValue) Set(text string) error {
 	case v.refusal == "":
 		return nil
 	}
+
+	// An empty or false value leaves the removed function off.
 	if on, err := parseBoolean(text); trimQuotes(text) != "" && (err != nil || on) {
 		return errors.New(v.refusal)
 	}

@@ -46,6 +46,7 @@ func Help(engines engine.Descriptions) string {
 		if o.hidden {
 			continue
 		}
+
 		if o.group != group {
 			group = o.group
 			fmt.Fprintf(&b, "\n%s:\n", group)
@@ -56,6 +57,7 @@ func Help(engines engine.Descriptions) string {
 		}
 		fmt.Fprintf(&b, "  --%s '%s'\n    %s\n", o.Name, shown, o.Usage)
 	}
+
 	b.WriteString("\nFeature gates:\n")
 	for _, gate := range KnownGates() {
 		fmt.Fprintf(&b, "  %s=true|false (%s - default=%t)\n", gate.Name, gate.Stage, gate.Default)
@@ -91,7 +93,8 @@ func Flags(engines engine.Descriptions) []Flag {
 // similar. A name is similar if it differs in few letters, or if it is the same key in another
 // section of the configuration file.
 func closestName(key string, known []string) string {
-	best, least := "", max(2, len(key)/4)+1 // least is the number of different letters, which must be lower than this
+	// least is the distance to beat. At first, a quarter of the letters may differ, and at least 2.
+	best, least := "", max(2, len(key)/4)+1
 	for _, k := range known {
 		d := editDistance(key, k)
 		if lastSegment(k) == lastSegment(key) {
@@ -114,6 +117,9 @@ func editDistance(a, b string) int {
 	for j := range row {
 		row[j] = j
 	}
+
+	// Each round adds one letter of a and updates row in place. diagonal keeps the value that
+	// row[j] had in the round before.
 	for i := range len(a) {
 		diagonal := row[0]
 		row[0] = i + 1

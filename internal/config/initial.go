@@ -45,7 +45,7 @@ func ReadInitialCluster(cfg *Config) (InitialCluster, error) {
 }
 
 // NewInitialCluster returns the initial cluster for the peer URLs of its members, by member name.
-// name is the name of this member.
+// name is the name of this member. If urls lacks it, the error wraps ErrNameNotListed.
 func NewInitialCluster(name string, urls types.URLsMap, token string) (f InitialCluster, err error) {
 	f.Token = token
 	for named, peers := range urls {
@@ -58,6 +58,7 @@ func NewInitialCluster(name string, urls types.URLsMap, token string) (f Initial
 	slices.SortFunc(f.Members, func(a, b membership.Member) int {
 		return cmp.Or(cmp.Compare(a.ID, b.ID), strings.Compare(a.Name, b.Name))
 	})
+
 	if f.Self.ID == 0 {
 		return f, fmt.Errorf("%w %q in the initial cluster configuration, which has %s; "+
 			"give --name as it is called there, or correct --initial-cluster", ErrNameNotListed, name, f)
@@ -105,6 +106,8 @@ func (c InitialCluster) CheckAdvertised(ctx context.Context, cfg *Config, lg *za
 	if same {
 		return nil
 	}
+
+	// The rest only chooses the error that describes the difference best.
 	named := func(urls []string) string {
 		list := make([]string, 0, len(urls))
 		for _, u := range urls {
@@ -113,6 +116,7 @@ func (c InitialCluster) CheckAdvertised(ctx context.Context, cfg *Config, lg *za
 		return strings.Join(list, ",")
 	}
 	const advice = "make the two the same, with the same --initial-cluster on all members"
+
 	if missing := missingURLs(c.Self.PeerURLs, advertised); len(missing) > 0 {
 		return fmt.Errorf("--initial-cluster has %s but missing from --initial-advertise-peer-urls=%s (%w); %s",
 			named(missing), strings.Join(advertised, ","), reason, advice)
@@ -200,6 +204,8 @@ func LookUpSRV(ctx context.Context, r SRVResolver, domain, suffix string) (all [
 			all = append(all, SRVEndpoint{SRV: &trimmed, Secure: s.secure})
 		}
 	}
+
+	// A domain needs only one of the services, so a failed lookup matters only without any record.
 	if len(all) == 0 {
 		return nil, errors.Join(failures...)
 	}

@@ -58,12 +58,15 @@ func parsePeer(text string) (u url.URL, err error) {
 	if err != nil { // there is no port
 		host, port = strings.TrimSuffix(strings.TrimPrefix(address, "["), "]"), peerPort
 	}
+
 	ip, ipErr := netip.ParseAddr(host)
 	if ipErr == nil {
 		host = ip.Unmap().String()
 	}
 	host = strings.TrimSuffix(host, ".")
-	// as without a comma between two
+
+	// A host of only digits and dots is a mistyped IP address, such as two without a comma between
+	// them. It must not pass as a name.
 	isWrongIP := ipErr != nil && strings.Contains(host, ".") && strings.Trim(host, "0123456789.") == ""
 	_, portErr := strconv.ParseUint(port, 10, 16)
 	if portErr != nil || host == "" || isWrongIP || ipErr != nil && strings.ContainsAny(host, ":/?#@[]%") ||
@@ -71,6 +74,7 @@ func parsePeer(text string) (u url.URL, err error) {
 		return u, fmt.Errorf(
 			"%q is no address of a machine; write it as 10.0.0.1, 10.0.0.1:2380, node1 or https://node1:2380", text)
 	}
+
 	u.Host = net.JoinHostPort(host, port)
 	return u, nil
 }
@@ -97,6 +101,7 @@ func (i clusterIDValue) String() string {
 
 // checkJoin checks the settings of a member that finds its cluster by --join.
 func (c *Config) checkJoin() error {
+	// names is true if --join has a host name, and not only IP addresses.
 	names := slices.ContainsFunc(c.Join, func(u url.URL) bool {
 		_, err := netip.ParseAddr(u.Hostname())
 		return err != nil
@@ -104,6 +109,7 @@ func (c *Config) checkJoin() error {
 	isForClients := func(u url.URL) bool {
 		return slices.ContainsFunc(c.ListenClientURLs, func(l url.URL) bool { return l.Port() == u.Port() })
 	}
+
 	switch {
 	case len(c.Join) == 0 && c.Expect > 0:
 		return errors.New("--expect needs --join with the addresses of the machines that found the cluster")
@@ -129,6 +135,9 @@ func (c *Config) completeJoin() {
 	if host, err := os.Hostname(); c.Name == defaultName && err == nil {
 		c.Name = host
 	}
+
+	// If all addresses of --join have the same port, the member uses it too. Otherwise it uses the
+	// default port.
 	host, port := "localhost", c.Join[0].Port()
 	for _, u := range c.Join {
 		if !IsLoopback(u.Hostname()) {
@@ -138,6 +147,8 @@ func (c *Config) completeJoin() {
 			port = peerPort
 		}
 	}
+
+	// Only URLs that still have their defaults are replaced.
 	for _, l := range []struct {
 		listen, advertise *[]url.URL
 		standard          []url.URL

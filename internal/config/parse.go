@@ -46,6 +46,8 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 		}
 		return cfg, nil, &UsageError{t.suggestFlag(err)}
 	}
+
+	// A member takes no arguments besides flags. A space in a list, as in "a, b", leaves one.
 	if t.flags.NArg() > 0 {
 		advice := ""
 		if i := len(args) - t.flags.NArg(); i > 0 && strings.HasSuffix(args[i-1], ",") {
@@ -56,6 +58,7 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 	if t.version {
 		return cfg, nil, ErrVersion
 	}
+
 	env := environment{values: map[string]string{}}
 	env.load(environ)
 	path, err := t.filePath(&env)
@@ -70,6 +73,8 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 		cfg.IgnoredDataDir = ignored
 		return cfg, append(notices, env.notices...), err
 	}
+
+	// The defaults and notices are completed even if the environment has an error.
 	notices = env.notices
 	given, err := t.readEnvironment(&env, &notices, func(name, value string) bool {
 		return repeatsFlag(args, engines, name, value)
@@ -78,6 +83,7 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 	cfg.setDurationDefaults()
 	cfg.completeURLs()
 	noteIneffective(given, &notices)
+
 	if err == nil {
 		err = cfg.Validate()
 	}
@@ -97,6 +103,7 @@ func parseFile(path string, engines engine.Descriptions) (*Config, Notices, erro
 	if err != nil {
 		return cfg, fileNotices, err
 	}
+
 	var notices Notices
 	notices.info("loaded server configuration, other configuration command line flags and environment "+
 		"variables will be ignored if provided", zap.String("path", path))
@@ -155,10 +162,14 @@ func (t *optionTable) joinBooleans(args []string) []string {
 		if len(arg) < 2 || arg[0] != '-' || arg == "--" { // the end of the flags
 			return append(joined, args[i+1:]...)
 		}
+
 		f := t.flags.Lookup(strings.TrimPrefix(arg[1:], "-"))
 		if f == nil || i+1 == len(args) {
 			continue // the argument already contains a value, the flag is unknown, or no argument follows
 		}
+
+		// A flag that is not boolean always takes the next argument, which is copied unread. A
+		// boolean flag takes it only if it is a boolean value.
 		if isBoolean, ok := f.Value.(interface{ IsBoolFlag() bool }); !ok || !isBoolean.IsBoolFlag() {
 			joined = append(joined, args[i+1])
 			i++
@@ -173,14 +184,19 @@ func (t *optionTable) joinBooleans(args []string) []string {
 // normalizeFlags sets the defaults that depend on which flags were given, and raises the raft
 // timeouts to their minimum. As in etcd, these rules do not apply to a configuration file.
 func (c *Config) normalizeFlags(given map[string]bool, notices *Notices) {
+	// The default advertised URL may not match the given listen URLs. Without it, Validate asks for
+	// --advertise-client-urls. With --join, completeJoin derives the advertised URLs.
 	if given["listen-client-urls"] && !given["advertise-client-urls"] && len(c.Join) == 0 {
 		c.AdvertiseClientURLs = nil
 	}
+
+	// The default of InitialCluster would conflict with these ways to find the other members.
 	d := &c.Discovery
 	if (d.SRVDomain != "" || d.SRVServiceName != "" || len(d.Endpoints) > 0 || len(c.Join) > 0) &&
 		!given["initial-cluster"] {
 		c.InitialCluster = ""
 	}
+
 	for _, raised := range []struct {
 		name    string
 		timeout *time.Duration
@@ -252,9 +268,12 @@ var trailingComment = regexp.MustCompile(`\s+#.*|#\s.*`)
 func (e *environment) cutComment(name, value string) string {
 	whole := strings.TrimSpace(value)
 	comment := trailingComment.FindStringIndex(whole)
+	// A value that is in quotes as a whole has no comment.
 	if comment == nil || trimQuotes(value) != whole {
 		return value
 	}
+
+	// Only the variables of known flags are cut. A password may contain "#".
 	_, suffix, _ := strings.Cut(name, "_")
 	o := newOptionTable(Default()).find(strings.ToLower(strings.ReplaceAll(suffix, "_", "-")))
 	if o == nil || holdsPassword(o.Name) {
@@ -274,11 +293,13 @@ func (e *environment) cutComment(name, value string) string {
 // excludesComment reports whether the comment in a value cannot be meant as a part of it. That is
 // never known for free text, such as a name.
 func (o *option) excludesComment(value string) bool {
+	// A "#" belongs to a path if that path exists, or if it is in the name of an existing parent.
 	if strings.HasSuffix(o.Name, "-dir") || strings.HasSuffix(o.Name, "-file") {
 		parent := filepath.Dir(value)
 		return !pathExists(value) && (!strings.Contains(parent, "#") || !pathExists(parent))
 	}
 
+	// These options have a fixed syntax, in which no comment is valid.
 	_, isChoice := o.Value.(choiceValue)
 	fixedForms := []form{formNumber, formBool, formDuration, formURLs, formBytes}
 	fixedWords := []string{
@@ -331,6 +352,8 @@ func variableNames(flagName string) (ours, theirs string) {
 func (t *optionTable) readEnvironment(
 	env *environment, notices *Notices, repeats func(name, value string) bool,
 ) (map[string]bool, error) {
+	// given has names of flags, and the other two have names of variables. A variable is shadowed
+	// if the command line sets its flag, unless both have the same value.
 	given, shadowed, used := map[string]bool{}, map[string]bool{}, map[string]bool{}
 	t.flags.Visit(func(f *flag.Flag) {
 		given[f.Name] = true
@@ -351,7 +374,9 @@ func (t *optionTable) readEnvironment(
 		if given[f.Name] || f.Name == "version" {
 			return
 		}
+
 		variable, value, err := env.lookup(f.Name)
+		// Mark both names, so that checkUnused reports neither as unrecognized.
 		if err != nil || variable != "" {
 			ours, theirs := variableNames(f.Name)
 			used[ours], used[theirs] = true, true
@@ -369,6 +394,7 @@ func (t *optionTable) readEnvironment(
 			failed = err
 		}
 	})
+
 	if err := env.checkUnused(used, shadowed, notices); err != nil {
 		return given, err
 	}
@@ -475,6 +501,7 @@ func HidePasswords(args []string) []string {
 		name, value, hasValue := strings.Cut(strings.TrimPrefix(strings.TrimPrefix(arg, "-"), "-"), "=")
 		isFlag := strings.HasPrefix(arg, "-")
 		switch {
+		// A password may begin with a dash, so it is hidden even if it looks like a flag.
 		case before != "" && (!isFlag || holdsPassword(before)):
 			shown[i], before = hidePassword(before, arg), ""
 		case isFlag && hasValue:

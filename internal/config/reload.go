@@ -52,8 +52,8 @@ type Change struct {
 	ReducesProtection bool
 }
 
-// reducesProtection computes the field ReducesProtection. before and after are the settings of the
-// member.
+// reducesProtection reports whether the change weakens a protection, as the field ReducesProtection
+// defines it. before and after are the member's settings around the change.
 func (c Change) reducesProtection(before, after *live.Settings) bool {
 	switch c.Key {
 	case "audit-level":
@@ -67,6 +67,7 @@ func (c Change) reducesProtection(before, after *live.Settings) bool {
 	case "backup-verify-every":
 		return after.Backup.VerifyEvery == 0
 	}
+
 	isLimit := c.Key == "quota-backend-bytes" || strings.HasPrefix(c.Key, "max-")
 	return isLimit && limitValue(c.Key, c.To) > limitValue(c.Key, c.From)
 }
@@ -116,9 +117,11 @@ func (c *Config) MergeFile(file *Config) (next *Config, changed, waiting []Chang
 			fmt.Errorf(
 				"it would be read up to line %d only; begin all settings in the same column, and have no --- between them", line-1)
 	}
+
 	running := *c
 	next = &running
 	next.File = file.File
+
 	// The options in have are bound to the fields of next, so that setting an option changes next.
 	// Both lists have the same order.
 	have := append(newOptionTable(next).options, fileOnlyOptions(next)...)
@@ -127,8 +130,9 @@ func (c *Config) MergeFile(file *Config) (next *Config, changed, waiting []Chang
 		if from == to {
 			continue
 		}
+
 		change := want.describeChange(from, to)
-		// grpc-go cannot change this limit later
+		// grpc-go cannot change its limit for the size of a request while it runs.
 		if !want.reloadable || want.Name == "max-request-bytes" && c.GRPC.Transport == TransportGRPCGo {
 			waiting = append(waiting, change)
 			continue
@@ -138,6 +142,7 @@ func (c *Config) MergeFile(file *Config) (next *Config, changed, waiting []Chang
 		}
 		changed = append(changed, change)
 	}
+
 	if err := next.validate(false); err != nil {
 		return nil, nil, nil, fmt.Errorf(
 			"the changes that need no restart conflict with the other settings of the running member: %w", err)
@@ -221,6 +226,7 @@ func (c *Config) Complete(host func() (string, error)) Notices {
 	if len(c.Join) > 0 {
 		c.completeJoin()
 	}
+
 	address, err := host()
 	if err == nil && address != "" {
 		peer := replaceDefaultHost(&c.AdvertisePeerURLs, defaultPeerURL, c.ListenPeerURLs, address)
@@ -229,13 +235,17 @@ func (c *Config) Complete(host func() (string, error)) Notices {
 			notices.info("detected default host for advertise", zap.String("host", address))
 		}
 	}
+
+	// The initial cluster is made from the advertised peer URLs, so these must be final by now.
 	c.InitialClusterOmitted = c.InitialCluster == Default().InitialCluster
 	if c.Name != defaultName && c.InitialClusterOmitted {
 		c.InitialCluster = c.InitialClusterFromName()
 	}
+
 	if err != nil {
 		notices.info("failed to detect default host", zap.Error(err))
 	}
+
 	if c.DataDir == "" {
 		c.DataDir = c.Name + ".etcd"
 		notices.warn("'data-dir' was empty; using default", zap.String("data-dir", c.DataDir))

@@ -2,16 +2,21 @@ package config
 
 import "slices"
 
-// FlagValues returns the values of some flags as a command line would have them. A flag with its
-// default has the value "", and an unknown name has no entry. reloaded has the present values of
-// the settings that can change at run time.
+// FlagValues returns the values of the named flags as a command line would have them, without
+// passwords. A flag with its default has the value "", and an unknown name has no entry. c is the
+// configuration with which the member started. reloaded has the present values of the settings that
+// can change at run time.
 func (c *Config) FlagValues(names []string, reloaded *Config) map[string]string {
 	optionsOf := func(cfg Config) []*option {
+		// The flag's default is 0, which selects defaultQuota. A member that spells this size out
+		// has the same quota, so it must report the same value.
 		if cfg.QuotaBackendBytes == defaultQuota {
 			cfg.QuotaBackendBytes = 0
 		}
 		return append(newOptionTable(&cfg).options, fileOnlyOptions(&cfg)...)
 	}
+
+	// Every Config has the same options in the same order, so one index serves all three lists.
 	defaults, started, current := optionsOf(*Default()), optionsOf(*c), optionsOf(*reloaded)
 
 	values := map[string]string{}
@@ -22,6 +27,7 @@ func (c *Config) FlagValues(names []string, reloaded *Config) map[string]string 
 		if o.reloadable {
 			o = current[i]
 		}
+
 		values[o.Name] = ""
 		if text := o.Value.String(); text != defaults[i].Value.String() {
 			values[o.Name] = hidePassword(o.Name, text)

@@ -33,6 +33,7 @@ func (v urlListValue) Set(text string) error {
 	if err := CheckSeparators(strings.Split(text, ","), isURL); err != nil {
 		return err
 	}
+
 	all := types.URLs{}
 	for one := range strings.SplitSeq(text, ",") {
 		if one = trimURL(one); isAddress(one) {
@@ -179,10 +180,12 @@ func (v originListValue) Set(text string) error {
 		*v.p = []string{"*"}
 		return nil
 	}
+
 	all := strings.Split(text, ",")
 	if err := CheckSeparators(all, isURL); err != nil {
 		return err
 	}
+
 	for i := range all {
 		all[i] = completeOrigin(all[i])
 	}
@@ -371,6 +374,7 @@ func (c *Config) checkCertificates() error {
 			return errors.New("client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url")
 		}
 	}
+
 	if !c.PeerTLS.HasCertificate() && !c.PeerTLS.AutoTLS {
 		for _, u := range c.ListenPeerURLs {
 			if UsesTLS(u) {
@@ -406,6 +410,7 @@ func (c *Config) addTLSWarnings(notices *Notices) {
 				"a generated certificate serves everybody: ignoring authorities, allowed names and revocations of "+
 					one.role+" TLS; to demand certificates give the member its own", zap.String("role", one.role))
 		}
+
 		for _, u := range one.urls {
 			if UsesTLS(u) {
 				continue

@@ -47,7 +47,7 @@ const (
 func (c *Config) Validate() error { return c.validate(true) }
 
 // validate implements Validate. fromFlags says that the settings come from flags and not from a
-// configuration file, which accepts one value more.
+// configuration file, which is not checked for --discovery-fallback=proxy.
 func (c *Config) validate(fromFlags bool) error {
 	if fromFlags && c.Discovery.Fallback == fallbackProxy {
 		return fmt.Errorf("v2 proxy is deprecated, and --discovery-fallback can't be configured as %q", fallbackProxy)
@@ -90,6 +90,7 @@ func (l *Log) validate() error {
 	default:
 		return fmt.Errorf("unknown log format: %s, supported values json, console", l.Format)
 	}
+
 	if len(l.Outputs) > 1 && slices.Contains(l.Outputs, logDefault) {
 		return fmt.Errorf("multi logoutput for %q is not supported yet", logDefault)
 	}
@@ -97,9 +98,12 @@ func (l *Log) validate() error {
 		return fmt.Errorf("running with systemd/journal but other '--log-outputs' values (%q) are configured with "+
 			"'default'; override 'default' value with something else", l.Outputs)
 	}
+
 	if !l.Rotate {
 		return nil
 	}
+
+	// Rotation needs exactly one output that is a file.
 	files := 0
 	for _, output := range l.Outputs {
 		switch output {
@@ -207,6 +211,7 @@ func (c *Config) checkBootstrap() error {
 	if c.InitialClusterState != ClusterNew && c.InitialClusterState != ClusterExisting {
 		return fmt.Errorf("unexpected clusterState %q", c.InitialClusterState)
 	}
+
 	ways := 0
 	for _, used := range []bool{c.InitialCluster != "", c.Discovery.SRVDomain != "", len(c.Discovery.Endpoints) > 0} {
 		if used {
@@ -216,6 +221,7 @@ func (c *Config) checkBootstrap() error {
 	if ways > 1 {
 		return errConflictBootstrap
 	}
+
 	if (c.Discovery.Token != "") != (len(c.Discovery.Endpoints) > 0) {
 		return errors.New("both --discovery-token and --discovery-endpoints must be set")
 	}
@@ -263,6 +269,7 @@ func (c *Config) checkCompaction() error {
 	default:
 		return fmt.Errorf("unknown auto-compaction-mode %q", c.AutoCompactionMode)
 	}
+
 	retention, err := c.CompactionRetention()
 	if err == nil && retention < 0 {
 		// Etcd accepts this, and then compacts all the time.
@@ -271,6 +278,7 @@ func (c *Config) checkCompaction() error {
 	if err != nil {
 		return fmt.Errorf("error parsing CompactionRetention: %w", err)
 	}
+
 	if c.CompactHashCheckTime <= 0 {
 		return fmt.Errorf("--compact-hash-check-time must be >0 (set to %v)", c.CompactHashCheckTime)
 	}
@@ -307,6 +315,7 @@ func (c *Config) checkBounds() error {
 		return fmt.Errorf("--max-response-bytes=%s is too small; the least is %s", formatBytes(c.MaxResponseBytes),
 			formatBytes(minResponse))
 	}
+
 	for _, l := range clientLimits() {
 		if n := c.ClientLimits[l.kind]; n < 0 {
 			return fmt.Errorf("--%s must be >=0 (set to %d); 0 is no limit", l.name, n)

@@ -94,6 +94,7 @@ func (v intValue[T]) String() string {
 // parseInteger parses a number in Go's notation, such as 10 or 0x1f. The error is errRange if the
 // number does not fit into T, else errNumber.
 func parseInteger[T int | int64 | uint | uint32 | uint64](text string) (n T, err error) {
+	// The text is parsed into 64 bits. The number fits if the conversion to T preserves it.
 	var fits bool
 	if n--; n > 0 { // 0-1 is positive only in unsigned types
 		var wide uint64
@@ -106,6 +107,7 @@ func parseInteger[T int | int64 | uint | uint32 | uint64](text string) (n T, err
 		n = T(wide)
 		fits = int64(n) == wide
 	}
+
 	switch {
 	case errors.Is(err, strconv.ErrRange), err == nil && !fits:
 		return 0, errRange
@@ -232,6 +234,8 @@ func parseUnitCount(text string, unit time.Duration) (uint64, error) {
 		}
 		n = uint64(d / unit)
 	}
+
+	// The time must fit into a time.Duration.
 	if err == nil && n > math.MaxInt64/uint64(unit) {
 		return 0, errRange
 	}
@@ -268,14 +272,17 @@ func (v sizeValue) Set(text string) error {
 // parseSize parses a size with a unit. text is in upper case.
 func parseSize(text string) (int64, error) {
 	parts := sizeWithUnit.FindStringSubmatch(text) // the whole text, the number and the letter of the unit
+	// A fraction needs a unit, because there are no fractions of a byte.
 	if parts == nil || parts[2] == "" && strings.Contains(parts[1], ".") {
 		return 0, errSize
 	}
+
 	number, err := strconv.ParseFloat(parts[1], 64)
 	if err != nil {
 		return 0, errSize
 	}
 	if parts[2] != "" {
+		// K multiplies by 2^10, M by 2^20, and so on.
 		number = math.Ldexp(number, 10*(1+strings.Index(byteUnits, parts[2])))
 	}
 	if number >= math.MaxInt64 {

@@ -40,6 +40,7 @@ func (r *RateLimiter) AllowOrDelay(client string, now time.Time, perSecond int) 
 		return 0
 	}
 	each := time.Second / time.Duration(perSecond) // the time in which a bucket gets one token
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	full, known := r.mu.full[client]
@@ -50,6 +51,7 @@ func (r *RateLimiter) AllowOrDelay(client string, now time.Time, perSecond int) 
 			full = r.mu.full[client]
 		}
 	}
+
 	if full.Before(now) { // the bucket is already full
 		full = now
 	}
@@ -57,6 +59,8 @@ func (r *RateLimiter) AllowOrDelay(client string, now time.Time, perSecond int) 
 	if wait = full.Sub(now) - max(time.Second, each); wait > 0 { // an empty bucket is full again after a second
 		return wait
 	}
+
+	// Only a request that is served keeps its token.
 	if r.mu.full == nil {
 		r.mu.full = map[string]time.Time{}
 	}
@@ -98,12 +102,14 @@ const (
 func (s *Slots) acquire(client string, all, each int) acquireResult {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	switch {
 	case all > 0 && s.mu.all >= all:
 		return tooManyOfAll
 	case each > 0 && s.mu.by[client] >= each:
 		return tooManyOfClient
 	}
+
 	if s.mu.by == nil {
 		s.mu.by = map[string]int{}
 	}
