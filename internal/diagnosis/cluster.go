@@ -197,6 +197,8 @@ func NewCluster(answers []Answer, now time.Time) *Cluster {
 	}
 	own, foreign := separateClusters(answers)
 
+	// addListed needs the most current answer first. Afterwards the order of the addresses decides
+	// which answer of a member is kept.
 	c := &Cluster{Members: []*Member{}}
 	c.addListed(own)
 	slices.SortFunc(own, func(a, b Answer) int { return cmp.Compare(a.Address, b.Address) })
@@ -205,12 +207,16 @@ func NewCluster(answers []Answer, now time.Time) *Cluster {
 	}
 
 	c.readAlarms()
+
+	// The lag of each member is measured against the highest commit index of any member.
 	newest := unknown
+
 	for _, m := range c.Members {
 		if commit := m.Metrics.Value("etcd_server_proposals_committed_total"); commit > newest || !newest.IsKnown() {
 			newest = commit
 		}
 	}
+
 	for _, m := range c.Members {
 		m.connected = c.isConnected(m.ID)
 		if c.isHidden && m.Address == "" && !m.connected {
@@ -256,6 +262,8 @@ func (c *Cluster) addListed(answers []Answer) {
 		return cmp.Or(cmp.Compare(a.GetName(), b.GetName()), cmp.Compare(a.GetID(), b.GetID()))
 	})
 
+	// Each member starts with the error that is true if no answer belongs to it. Cluster.add
+	// replaces the error when it assigns an answer.
 	for _, l := range list {
 		m := &Member{Name: l.GetName(), Listed: l}
 		m.ID, m.Address, m.Error = types.ID(l.GetID()).String(), strings.Join(l.GetClientURLs(), ","),
@@ -292,6 +300,8 @@ func (m Metrics) nameOf(id string) string {
 // successful answer is kept. If only one address has the metrics, the address of the other is kept,
 // because gRPC is there.
 func (c *Cluster) add(a Answer) {
+	// An answer without an ID is matched by its address. An answer that matches no member gets its
+	// own entry.
 	at := slices.IndexFunc(c.Members, func(m *Member) bool {
 		return a.ID != "" && a.ID == m.ID || a.ID == "" && slices.Contains(m.Listed.GetClientURLs(), a.Address)
 	})
@@ -303,26 +313,30 @@ func (c *Cluster) add(a Answer) {
 	m := c.Members[at]
 	m.answersClients = m.answersClients || a.Error == "" && slices.Contains(m.Listed.GetClientURLs(), a.Address)
 	m.identified = m.identified || a.ID != ""
+
 	a.ID = m.ID
 	serves := m.Serves || a.Serves
 	switch {
-	case m.Error != "":
+	case m.Error != "": // the member has no successful answer yet
 		m.Answer = a
-	case a.Unread != "":
+	case a.Unread != "": // the new address has gRPC, but no metrics
 		m.Address, m.ReadError = a.Address, a.ReadError
-	case m.Unread != "" && a.Error == "":
+	case m.Unread != "" && a.Error == "": // the new address has the missing metrics
 		a.Address, a.ReadError = m.Address, m.ReadError
 		m.Answer = a
 	case a.Serves && !m.Serves:
 		m.Address = a.Address
 	}
+
+	// The member serves if a read has succeeded at any of its addresses.
 	if m.Serves = serves; serves {
 		m.ReadError = ""
 	}
 }
 
 // addForeign adds the member of another cluster that has given an answer, unless it has answered at
-// another address too.
+// another address too. It also marks a listed member as displaced if the answer came from that
+// member's address.
 func (c *Cluster) addForeign(a Answer, now time.Time) {
 	for _, m := range c.Members {
 		if m.Error != "" && slices.Contains(m.Listed.GetClientURLs(), a.Address) {
@@ -333,6 +347,7 @@ func (c *Cluster) addForeign(a Answer, now time.Time) {
 		return
 	}
 
+	// Describe the member as a cluster of its own, so that this cluster's values do not affect it.
 	m := &Member{Answer: a, IsForeign: true}
 	alone := &Cluster{Members: []*Member{m}}
 	alone.readAlarms()
@@ -409,11 +424,15 @@ func (m *Member) describe(c *Cluster, newest Number, now time.Time) {
 	case m.Metrics != nil:
 		m.Role = "follower"
 	}
+
 	m.Lag = max(newest-v("etcd_server_proposals_applied_total"), 0)
 	m.DiskFree, m.Memory, m.BackupLag = v("dolmen_disk_free_bytes"), v("process_resident_memory_bytes"), unknown
 	if v("dolmen_backup_enabled") > 0 {
 		m.BackupLag = v("dolmen_backup_lag_seconds")
 	}
+
+	// A CORRUPT alarm for member 0 means that no majority has equal data, so it concerns all
+	// members.
 	m.Alarms = []string{}
 	for _, a := range c.alarms {
 		if a.member == m.ID {
@@ -421,6 +440,8 @@ func (m *Member) describe(c *Cluster, newest Number, now time.Time) {
 		}
 		m.corrupt = m.corrupt || a.kind == "CORRUPT" && (a.member == m.ID || a.member == "0")
 	}
+
+	// Find the certificate that expires first: the one seen at the address, or one in the metrics.
 	end := unknown
 	if !m.CertificateEnd.IsZero() {
 		end = Number(m.CertificateEnd.Unix())
@@ -431,6 +452,7 @@ func (m *Member) describe(c *Cluster, newest Number, now time.Time) {
 		}
 	}
 	m.CertificateDays = Number(math.Floor(float64(end-Number(now.Unix())) / (24 * 60 * 60)))
+
 	m.Clock = c.clockOf(m.ID)
 }
 
@@ -446,9 +468,11 @@ func (c *Cluster) clockOf(id string) Number {
 	if len(ahead) == 0 {
 		return unknown
 	}
+
+	// An even number of measurements has two medians. If they disagree, the clock of a measuring
+	// member may be the wrong one, so the difference that is closer to zero counts.
 	slices.Sort(ahead)
 	low, high := ahead[(len(ahead)-1)/2], ahead[len(ahead)/2]
-	// two members disagree: the clock of one of them is wrong, so the smaller difference is right
 	if math.Abs(float64(low)) < math.Abs(float64(high)) {
 		return low
 	}
@@ -492,6 +516,10 @@ func (c *Cluster) Missing() []*Member {
 // lacksWriters reports whether the cluster serves reads, but too few voters can store new data.
 func (c *Cluster) lacksWriters() bool {
 	voters := c.Voters()
+
+	// able counts the voters that take part and whose disk is neither full (level 2) nor stalled.
+	// roomy counts those whose disk is not even nearly full (level 1). The comparisons are negated
+	// so that an unknown value, NaN, counts as healthy.
 	able, roomy := 0, 0
 	for _, m := range voters {
 		level := m.Metrics.Value("dolmen_member_disk_level", "server_id", m.ID)
@@ -503,6 +531,7 @@ func (c *Cluster) lacksWriters() bool {
 			roomy++
 		}
 	}
+
 	serves := slices.ContainsFunc(voters, func(m *Member) bool { return m.Serves })
 	return serves && len(voters) > 1 && min(able, roomy) <= len(voters)/2
 }

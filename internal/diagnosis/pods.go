@@ -30,17 +30,22 @@ func refineForPods(c *Cluster, p *Problem) {
 	if len(missing) == 0 || p.Key != "quorum-lost" && p.Key != "member-down" {
 		return
 	}
+
 	first, last := podNumber(missing[0]), 0
 	var ids []string
 	for _, other := range missing {
 		ids = append(ids, other.ID)
 		first, last = min(first, podNumber(other)), max(last, podNumber(other))
 	}
+
+	// The chart has an odd number of pods, numbered from 0. So after a reduction, the first missing
+	// number is odd, and no pod above it runs. first is -1 if a missing member is in no pod.
 	isAbove := func(other *Member) bool { return other.runs() && podNumber(other) > first }
-	if first%2 != 1 || slices.ContainsFunc(c.own(), isAbove) { // the chart has an odd number of pods
+	if first%2 != 1 || slices.ContainsFunc(c.own(), isAbove) {
 		return
 	}
 
+	// (last+1)|1 is the smallest odd number of replicas that includes the last missing pod.
 	p.Page = "kubernetes.md#scaling"
 	restore := fmt.Sprintf("If replicas was reduced, set it back to %d: the volumes still have all data", (last+1)|1)
 	if !c.HasQuorum() {

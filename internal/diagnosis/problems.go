@@ -90,13 +90,16 @@ type Finding struct {
 	Member *Member
 }
 
-// Diagnose returns what is wrong with a cluster.
+// Diagnose returns what is wrong with a cluster. The findings are in the order of Problems.
 func (c *Cluster) Diagnose() (all []Finding) {
 	for _, p := range Problems() {
 		for _, m := range c.Members {
+			// A problem concerns either foreign members or own ones. A problem of the whole cluster
+			// is reported once, with a member that has metrics.
 			if p.found == nil || p.ofForeign != m.IsForeign || p.OfCluster && m.Metrics == nil || !p.found(c, m) {
 				continue
 			}
+
 			f := Finding{p, m}
 			if p.refine != nil {
 				p.refine(c, m, &f.Problem)

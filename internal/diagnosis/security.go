@@ -281,6 +281,7 @@ func (c *Cluster) CheckSecurity() (results []SecurityResult) {
 		switch {
 		case len(r.Open) > 0:
 			r.State = Open
+		// Without the list of members, there may be members that were not checked.
 		case len(r.Unknown) == 0 && c.isListed():
 			r.State = Closed
 		}

@@ -10,8 +10,8 @@ import (
 
 // separateClusters divides answers into those of the cluster that the operator means, and those of
 // other clusters. The operator means the cluster with the most answering members among those that
-// answer at an endpoint. Addresses without an answer count as its own. In own, the most current
-// answers come first.
+// answer at an endpoint. Addresses without an answer count as its own if they are endpoints or in
+// its list of members. In own, the most current answers come first. The function reorders answers.
 func separateClusters(answers []Answer) (own, foreign []Answer) {
 	slices.SortStableFunc(answers, func(a, b Answer) int {
 		const applied = "etcd_server_proposals_applied_total"
@@ -19,6 +19,8 @@ func separateClusters(answers []Answer) (own, foreign []Answer) {
 			cmp.Compare(a.Address, b.Address))
 	})
 
+	// An answer joins the first cluster in which it contradicts no other answer. Answers without an
+	// ID are set aside as silent.
 	var clusters [][]Answer
 	var silent []Answer
 	for _, a := range answers {

@@ -179,6 +179,7 @@ func (rule settingRule) prevailing(members []*Member) (value string, known bool)
 		return "", false
 	}
 
+	// Members that lack a protection get no vote, so a single member that has it prevails.
 	if rule.protects {
 		votes[""] = 0
 	}
@@ -188,14 +189,16 @@ func (rule settingRule) prevailing(members []*Member) (value string, known bool)
 	}), true
 }
 
-// valueFor returns a member's own version of a value of another member, as far as it is known. An
-// operator usually names the files of a member after it, so the own name replaces that of the
-// other.
+// valueFor returns the value of this setting that the operator should give the member called name.
+// It derives the result from value, which a member in others has. Only paths of files change. An
+// operator usually names a member's files after the member, so node1's /etc/tls/node1.crt becomes
+// /etc/tls/node2.crt for node2.
 func (rule settingRule) valueFor(name, value string, others []*Member) string {
 	if !strings.HasSuffix(rule.flag, "-file") || name == "" {
 		return value
 	}
 
+	// Collect the different paths in use, and find the member that uses value.
 	var owner string
 	values := map[string]bool{}
 	for _, m := range others {
@@ -208,10 +211,15 @@ func (rule settingRule) valueFor(name, value string, others []*Member) string {
 			owner = m.Name
 		}
 	}
+
+	// If all members use one path, it is not named after a member, and suits this one too. Without
+	// an owner, there is no name to replace.
 	if len(values) == 1 || owner == "" {
 		return value
 	}
 
+	// Replace the owner's name where it is a whole word at the start of a path element: "node1"
+	// matches "node1.crt", but not "node10.crt".
 	parts := strings.Split(value, "/")
 	for i, part := range parts {
 		rest, found := strings.CutPrefix(part, owner)
@@ -231,6 +239,7 @@ func (c *Cluster) Corrections(m *Member) (all []Setting) {
 
 	for _, rule := range settingRules() {
 		own, told := m.settings[rule.flag]
+		// m is among the running members, so wanted is known whenever told is true.
 		wanted, _ := rule.prevailing(running)
 		if rule.essence == nil || !told || rule.essence(own) == rule.essence(wanted) {
 			continue
@@ -239,6 +248,7 @@ func (c *Cluster) Corrections(m *Member) (all []Setting) {
 		case rule.manual != "":
 			all = append(all, Setting{Flag: rule.flag, Manual: rule.manual})
 		case rule.isAddress:
+			// The member keeps its own addresses. TLS always prevails, so only that can be missing.
 			all = append(all, NewSetting(rule.flag, withTLS(own)))
 		default:
 			all = append(all, NewSetting(rule.flag, rule.valueFor(m.Name, wanted, running)))
@@ -266,12 +276,14 @@ func (c *Cluster) SettingsFor(name string, lost *Member) (all []Setting, known b
 			continue
 		}
 
+		// If the running members have different paths for a file, the path of the lost member is a
+		// better choice than one that is derived from another member's.
 		value = rule.valueFor(name, value, running)
 		isUniform := !slices.ContainsFunc(running, func(m *Member) bool {
 			return m.settings[rule.flag] != "" && m.settings[rule.flag] != value
 		})
 		if !isUniform && lost != nil && strings.HasSuffix(rule.flag, "-file") {
-			value = cmp.Or(lost.settings[rule.flag], value) // each member has its own file
+			value = cmp.Or(lost.settings[rule.flag], value)
 		}
 		all = append(all, NewSetting(rule.flag, value))
 	}
