@@ -101,11 +101,13 @@ func NewLogger(o LogOptions) (*Logger, error) {
 	if err != nil {
 		return nil, fmt.Errorf("log level: %w", err)
 	}
+
 	logger := &Logger{Level: zap.NewAtomicLevelAt(level)}
 	sink, err := logger.openOutputs(o)
 	if err != nil {
 		return nil, errors.Join(err, logger.closeFiles())
 	}
+
 	// With the journal as output, the lines must be JSON, because journalWriter reads the level
 	// from them.
 	console := o.Console && !slices.Contains(o.Outputs, journalOutput)
@@ -150,7 +152,9 @@ func (l *Logger) closeFiles() error {
 	return failed
 }
 
-// openOutputs returns one writer for all outputs. Duplicate outputs are used once.
+// openOutputs returns one writer for all outputs. Duplicate outputs are used once. If one of them
+// is /dev/null, the writer discards everything. The opened files are in l.files, also after an
+// error.
 func (l *Logger) openOutputs(o LogOptions) (zapcore.WriteSyncer, error) {
 	outputs := slices.Clone(o.Outputs)
 	slices.Sort(outputs)
@@ -158,6 +162,7 @@ func (l *Logger) openOutputs(o LogOptions) (zapcore.WriteSyncer, error) {
 	if slices.Contains(outputs, os.DevNull) {
 		return zapcore.AddSync(io.Discard), nil
 	}
+
 	var sinks []zapcore.WriteSyncer
 	hasStderr := false
 	for _, output := range outputs {
@@ -187,7 +192,7 @@ func (l *Logger) openOutputs(o LogOptions) (zapcore.WriteSyncer, error) {
 }
 
 // openFile opens a log file for appending. If a file with rotation cannot be opened, openFile only
-// writes a warning to stderr.
+// writes a warning to stderr. It creates a missing file, and adds the file to l.files.
 func (l *Logger) openFile(path string, rotation *Rotation, stderr io.Writer) (zapcore.WriteSyncer, error) {
 	if rotation != nil {
 		file := &lumberjack.Logger{
@@ -197,13 +202,14 @@ func (l *Logger) openFile(path string, rotation *Rotation, stderr io.Writer) (za
 		// Writing nothing opens the file. After an error the member starts nevertheless, as in
 		// etcd, because each log line tries to open the file again.
 		if _, err := file.Write(nil); err != nil {
-			// if this fails, nothing else can report it
+			// If this write fails too, there is no other place to report it.
 			_, _ = fmt.Fprintf(stderr, "log lines are lost until the log file can be opened: %v\n", err)
 		}
 		files.InheritOwner(path)
 		l.files = append(l.files, file)
 		return zapcore.AddSync(file), nil
 	}
+
 	file, err := os.OpenFile(path, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
 	if err != nil {
 		return nil, fmt.Errorf("log output: %w", err)

@@ -153,6 +153,9 @@ func (t *TopTable) Add(now time.Time, r TopRequest) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	s := t.currentSlice(now)
+
+	// Only requests of the sample are counted. All requests compete for the slowest and the
+	// largest.
 	if r.Weight > 0 {
 		count := func(in nameCounts, name string) {
 			if name != "" {
@@ -164,6 +167,7 @@ func (t *TopTable) Add(now time.Time, r TopRequest) {
 		count(s.users, r.User)
 		count(s.prefixes, KeyPrefix(r.Key))
 	}
+
 	one := RequestStats{
 		Method: r.Method,
 		Client: printableName([]byte(r.Client)),
@@ -178,7 +182,9 @@ func (t *TopTable) Add(now time.Time, r TopRequest) {
 	one.KeyBytes, one.EndBytes = cloneIfReplaced(r.Key, one.Key), cloneIfReplaced(r.End, one.End)
 	s.slowest = insertRanked(s.slowest, one, bySlowest)
 	s.largest = insertRanked(s.largest, one, byLargest)
-	// both lists are full; from now on only requests are notable that would replace others
+
+	// Both lists have the same length. Once they are full, a request is notable only if it would
+	// replace an entry.
 	if len(s.slowest) == maxEntries {
 		t.slowest.Store(int64(s.slowest[maxEntries-1].Took))
 		t.largest.Store(s.largest[maxEntries-1].Bytes)
@@ -186,7 +192,8 @@ func (t *TopTable) Add(now time.Time, r TopRequest) {
 }
 
 // currentSlice returns the slice to which the time now belongs. If an older slice is still in its
-// place, currentSlice replaces that by an empty one.
+// place, currentSlice replaces that by an empty one. It then also resets the limits of IsNotable.
+// t.mu must be held.
 func (t *TopTable) currentSlice(now time.Time) *timeSlice {
 	number := now.UnixNano() / int64(sliceLength)
 	s := &t.mu.slices[number%sliceCount]
@@ -215,6 +222,7 @@ func (n nameCounts) addCount(name string, requests, bytes int64) {
 		known.Bytes += bytes
 		return
 	}
+
 	added := &NameStats{Name: strings.Clone(name), Requests: requests, Bytes: bytes}
 	if len(n) >= maxNames {
 		var least *NameStats
@@ -248,9 +256,13 @@ func insertRanked(all []RequestStats, one RequestStats, order func(a, b RequestS
 func (t *TopTable) Report(now time.Time) *Report {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
+	// The report covers the complete slices and the elapsed part of the present one, but no time
+	// before the table began.
 	newest := now.UnixNano() / int64(sliceLength) // the number of the present slice, which is not complete yet
 	covered := (sliceCount-1)*sliceLength + now.Sub(time.Unix(0, newest*int64(sliceLength)))
 	r := &Report{Seconds: int64(min(covered, now.Sub(t.begun)) / time.Second)}
+
 	methods, clients, users, prefixes := nameCounts{}, nameCounts{}, nameCounts{}, nameCounts{}
 	for i := range t.mu.slices {
 		s := &t.mu.slices[i]
@@ -263,6 +275,7 @@ func (t *TopTable) Report(now time.Time) *Report {
 		prefixes.merge(s.prefixes)
 		r.Slowest, r.Largest = append(r.Slowest, s.slowest...), append(r.Largest, s.largest...)
 	}
+
 	r.Methods, r.Clients, r.Users, r.Prefixes = methods.mostFrequent(), clients.mostFrequent(), users.mostFrequent(),
 		prefixes.mostFrequent()
 	r.rankRequests()
@@ -364,6 +377,7 @@ func Merge(pages []*TopPage) *TopPage {
 	if len(pages) == 1 {
 		return pages[0]
 	}
+
 	all := &TopPage{Report: &Report{}}
 	members, methods, clients, users, prefixes := nameCounts{}, nameCounts{}, nameCounts{}, nameCounts{}, nameCounts{}
 	for i, p := range pages {
@@ -376,18 +390,22 @@ func Merge(pages []*TopPage) *TopPage {
 		all.Watches.Watches += p.Watches.Watches
 		all.Watches.Behind += p.Watches.Behind
 		all.Watches.Waiting += p.Watches.Waiting
+
+		// Each request has one method, so the sum over the methods is the member's total.
 		own := NameStats{Name: p.Member}
 		for _, method := range p.Methods {
 			own.Requests += method.Requests
 			own.Bytes += method.Bytes
 		}
 		members.addList([]NameStats{own})
+
 		methods.addList(p.Methods)
 		clients.addList(p.Clients)
 		users.addList(p.Users)
 		prefixes.addList(p.Prefixes)
 		all.Slowest, all.Largest = append(all.Slowest, p.Slowest...), append(all.Largest, p.Largest...)
 	}
+
 	all.Members = members.mostFrequent()
 	all.Methods, all.Clients, all.Users, all.Prefixes = methods.mostFrequent(), clients.mostFrequent(),
 		users.mostFrequent(), prefixes.mostFrequent()

@@ -102,6 +102,7 @@ func (t *Tracer) Record(parent context.Context, r *RequestSpan) {
 	if r.Failed != "" {
 		span.SetStatus(codes.Error, r.Failed)
 	}
+
 	at := r.Begun // the stages follow each other without a gap
 	for _, s := range r.Stages {
 		_, part := t.tracer.Start(ctx, s.Name, trace.WithTimestamp(at))
@@ -154,6 +155,7 @@ func (s Sampling) WithEnvironment(getenv func(string) string) (Sampling, error) 
 			argument = "1"
 		}
 		ratio, err := strconv.ParseFloat(argument, 64)
+		// The negated form also refuses NaN.
 		if err != nil || !(ratio >= 0 && ratio <= 1) {
 			return s, fmt.Errorf("%s=%q is no number from 0 to 1", argumentVariable, argument)
 		}
@@ -181,6 +183,9 @@ func (t *Tracer) Sample(parent, state string) context.Context {
 			"tracestate":  state,
 		})
 	}
+
+	// A valid trace context decides for itself, unless parents are ignored. Otherwise chance
+	// decides.
 	span := trace.SpanContextFromContext(ctx)
 	byParent := span.IsValid() && !t.sampling.IgnoreParents
 	if byParent && !span.IsSampled() || !byParent && !t.sampling.sampleRandomly() {
