@@ -64,17 +64,21 @@ func (s *Store) Handshake(
 	if err := secure.HandshakeContext(ctx); err != nil {
 		return secure, err
 	}
+
+	// A connection without a certificate cannot lose its trust, and is not recorded.
 	state := secure.ConnectionState()
 	if len(state.PeerCertificates) == 0 {
 		return secure, nil
 	}
 
+	// A chain ends with its first certificate that expires. One valid chain is enough.
 	tracked.shown, tracked.verified = state.PeerCertificates, state.VerifiedChains
 	for _, chain := range tracked.verified {
 		if end := slices.MinFunc(chain, compareExpiry).NotAfter; end.After(tracked.expires) {
 			tracked.expires = end
 		}
 	}
+
 	s.open.Lock()
 	defer s.open.Unlock()
 	s.open.all[tracked] = struct{}{}

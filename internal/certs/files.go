@@ -70,10 +70,12 @@ func (u unit) loadState(last *unitState, now func() time.Time) *unitState {
 	if last != nil && u.unchanged(last) {
 		return last
 	}
+
 	next := &unitState{}
 	if last != nil {
 		next.value, next.good = last.value, last.good
 	}
+
 	contents := make([][]byte, 0, len(u.paths))
 	for _, path := range u.paths {
 		content, s, err := readFile(path, now)
@@ -83,6 +85,8 @@ func (u unit) loadState(last *unitState, now func() time.Time) *unitState {
 		}
 		contents, next.stamps = append(contents, content), append(next.stamps, s)
 	}
+
+	// Parse only contents that are new.
 	next.seen = digest(contents)
 	if last != nil && next.seen == last.seen { // only the time of a file has changed, so the result is the same
 		next.failure = last.failure
@@ -91,6 +95,7 @@ func (u unit) loadState(last *unitState, now func() time.Time) *unitState {
 	if next.value != nil && next.seen == next.good {
 		return next // the files are again as they were before the invalid version
 	}
+
 	value, err := u.parse(u.paths, contents)
 	if err != nil {
 		next.failure = err.Error()
@@ -126,6 +131,8 @@ func readFile(path string, now func() time.Time) ([]byte, fileStamp, error) {
 	if err != nil {
 		return nil, fileStamp{}, err
 	}
+
+	// One byte more than the limit is read, to tell a file at the limit from a larger one.
 	begin := now()
 	content, err := io.ReadAll(io.LimitReader(f, maxFileSize+1))
 	if err != nil {
@@ -183,6 +190,7 @@ func parseKeyPair(paths []string, contents [][]byte) (any, error) {
 	if chain, err = orderChain(chain, key.Public()); err != nil {
 		return nil, err
 	}
+
 	out := &keyPair{tls: &tls.Certificate{PrivateKey: key, Leaf: chain[0]}, chain: chain}
 	for _, cert := range chain {
 		out.tls.Certificate = append(out.tls.Certificate, cert.Raw)
@@ -204,6 +212,8 @@ func orderChain(chain []*x509.Certificate, key crypto.PublicKey) ([]*x509.Certif
 	case 0:
 		return chain, nil
 	}
+
+	// Follow the issuers from the key's certificate. Certificates off this path come last.
 	rest, ordered := slices.Clone(chain), []*x509.Certificate(nil)
 	for next := own; next >= 0; {
 		last := rest[next]

@@ -41,6 +41,7 @@ func GenerateSelfSigned(
 		// The text is etcd's.
 		return "", "", errors.New("selfSignedCertValidity is invalid,it should be greater than 0")
 	}
+
 	if dir, err = filepath.Abs(dir); err != nil {
 		return "", "", fmt.Errorf("generate a certificate: %w", err)
 	}
@@ -48,12 +49,14 @@ func GenerateSelfSigned(
 	if isUsablePair(certFile, keyFile, now) {
 		return certFile, keyFile, nil
 	}
+
 	expiry := now.Add(time.Duration(years) * year)
 	lg.Warn("automatically generate certificates", zap.Time("certificate-validity-bound-not-after", expiry))
 	certPEM, keyPEM, err := createSelfSigned(hosts, now, expiry)
 	if err != nil {
 		return "", "", fmt.Errorf("generate a certificate: %w", err)
 	}
+
 	if err := files.MkdirAllOwned(dir, 0o700); err != nil {
 		return "", "", fmt.Errorf("generate a certificate: %w", err)
 	}
@@ -96,6 +99,7 @@ func createSelfSigned(hosts []string, now, expiry time.Time) (certPEM, keyPEM []
 		IsCA:                  true,
 	}
 	addHosts(template, hosts)
+
 	key, err := ecdsa.GenerateKey(elliptic.P521(), rand.Reader)
 	if err != nil {
 		return nil, nil, err

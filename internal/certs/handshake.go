@@ -28,6 +28,8 @@ func (s *Store) ServerConfig(checkAddress bool, protocols ...string) *tls.Config
 	if s.requiresClientCert() {
 		base.ClientAuth = tls.RequireAndVerifyClientCert
 	}
+
+	// Each handshake gets its own configuration, with the present contents of the files.
 	outer := base.Clone()
 	outer.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 		have := s.checkFiles()
@@ -36,6 +38,7 @@ func (s *Store) ServerConfig(checkAddress bool, protocols ...string) *tls.Config
 		if s.slots.trusted >= 0 {
 			cfg.ClientCAs = have.states[s.slots.trusted].value.(*authorities).pool
 		}
+
 		// crypto/tls also calls VerifyConnection when a session is resumed. So a revocation applies
 		// to resumed sessions too.
 		cfg.VerifyConnection = func(cs tls.ConnectionState) error {
@@ -81,6 +84,7 @@ func (s *Store) ClientConfig() *tls.Config {
 	cfg := s.baseConfig()
 	cfg.ServerName = s.cfg.ServerName
 	cfg.InsecureSkipVerify = s.cfg.TrustAnyServer //nolint:gosec // generated certificates cannot be verified
+
 	have := s.checkFiles()
 	if s.slots.trusted >= 0 {
 		cfg.RootCAs = have.states[s.slots.trusted].value.(*authorities).pool
@@ -194,6 +198,8 @@ func matchesAddress(ctx context.Context, r Resolver, ip string, allowed []string
 			names = append(names, name)
 		}
 	}
+
+	// A failed reverse lookup does not end the search: a forward lookup may still match.
 	reverse, err := r.LookupAddr(ctx, ip)
 	for _, name := range reverse {
 		name = strings.TrimSuffix(name, ".")
@@ -202,6 +208,7 @@ func matchesAddress(ctx context.Context, r Resolver, ip string, allowed []string
 			return true, nil
 		}
 	}
+
 	for _, name := range names {
 		addresses, lookupErr := r.LookupHost(ctx, name)
 		if lookupErr != nil {

@@ -32,6 +32,8 @@ func (s *Store) AcceptsClientsOf(other *Store, shown []*x509.Certificate, isClie
 		return false
 	}
 
+	// The authorities overlap if this store vouches for one of other's, or if both have one with
+	// the same key.
 	theirs := theirFiles.states[other.slots.trusted].value.(*authorities)
 	return slices.ContainsFunc(theirs.certs, ours.vouchFor) || slices.ContainsFunc(ours.certs, theirs.haveKeyOf)
 }

@@ -14,6 +14,7 @@ type revocations map[string][]*x509.RevocationList
 // parseRevocations parses a file with a single revocation list in DER, the only form that etcd
 // accepts, or with any number of lists in PEM. It returns revocations.
 func parseRevocations(_ []string, contents [][]byte) (any, error) {
+	// Without a PEM block, the whole file is one list in DER.
 	lists := contents
 	if pemfile.HasBlock(contents[0]) {
 		blocks, err := pemfile.Decode(contents[0])
@@ -58,6 +59,8 @@ func (r revocations) checkSerials(shown []*x509.Certificate) error {
 func (r revocations) checkIssued(verified [][]*x509.Certificate) error {
 	for _, chain := range verified {
 		for i, cert := range chain {
+			// The issuer is the next certificate of the chain. The last one counts as its own
+			// issuer.
 			issuer := chain[min(i+1, len(chain)-1)]
 			for _, list := range r[string(cert.SerialNumber.Bytes())] {
 				if bytes.Equal(list.RawIssuer, cert.RawIssuer) &&

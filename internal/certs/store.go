@@ -131,11 +131,13 @@ func Open(cfg Config) (*Store, error) {
 	if err := cfg.validate(); err != nil {
 		return nil, fmt.Errorf("TLS for %ss: %w", cfg.Role, err)
 	}
+
 	s := &Store{
 		cfg: cfg, checkLock: make(chan struct{}, 1), desc: newDescriptions(cfg.Role),
 		slots: slots{client: -1, trusted: -1, revoked: -1, otherRevoked: -1},
 		open:  openConns{all: map[*trackedConn]struct{}{}},
 	}
+
 	add := func(u unit) int {
 		s.units = append(s.units, u)
 		return len(s.units) - 1
@@ -153,6 +155,8 @@ func Open(cfg Config) (*Store, error) {
 	if cfg.OtherCRLFile != "" && cfg.OtherCRLFile != cfg.CRLFile {
 		s.slots.otherRevoked = add(unit{"revocation list", []string{cfg.OtherCRLFile}, parseRevocations})
 	}
+
+	// The first load must succeed, because there are no previous contents to keep.
 	first := &fileSet{states: make([]*unitState, len(s.units))}
 	s.expiries = make([][]expiry, len(s.units))
 	for i, u := range s.units {
@@ -190,15 +194,19 @@ func (s *Store) Generation() uint64 { return s.checkFiles().generation }
 
 // checkFiles checks the files for changes and returns the contents in use. Goroutines that call it
 // at the same time share one check. It must have begun after the call, so that the caller sees
-// every earlier change.
+// every earlier change. The check also logs changes and expiring certificates.
 func (s *Store) checkFiles() *fileSet {
 	checksBefore := s.checksBegun.Load()
 	s.checkLock <- struct{}{}
 	defer func() { <-s.checkLock }()
+
 	have := s.latest.Load()
 	if s.checksBegun.Load() > checksBefore {
 		return have // while this call waited for the lock, another goroutine has made a complete check
 	}
+
+	// A unit has a new state also after an error or a new modification time. Only new valid
+	// contents raise the generation.
 	s.checksBegun.Add(1)
 	next := &fileSet{generation: have.generation, states: make([]*unitState, len(s.units))}
 	changed := false
@@ -209,6 +217,7 @@ func (s *Store) checkFiles() *fileSet {
 			next.generation++
 		}
 	}
+
 	if changed {
 		s.latest.Store(next)
 		s.logChanges(have, next)
@@ -272,7 +281,7 @@ func (s *Store) logExpired(u unit, e *expiry) {
 }
 
 // logChanges logs the changes that a check has found: new contents, new errors, and errors that
-// have ended.
+// have ended. It also passes new contents to trackExpiry.
 func (s *Store) logChanges(have, next *fileSet) {
 	for i, u := range s.units {
 		was, is := have.states[i], next.states[i]
@@ -323,7 +332,8 @@ func (s *Store) Describe(out chan<- *prometheus.Desc) {
 	out <- s.desc.outdated
 }
 
-// Collect implements prometheus.Collector.
+// Collect implements prometheus.Collector. It checks the files, and sends the expiry of their
+// certificates and whether each file can be loaded.
 func (s *Store) Collect(out chan<- prometheus.Metric) {
 	have := s.checkFiles()
 	seen := map[[3]string]bool{}

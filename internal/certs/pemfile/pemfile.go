@@ -35,6 +35,7 @@ func Decode(content []byte) ([]*pem.Block, error) {
 	for block, rest := pem.Decode(content); block != nil; block, rest = pem.Decode(rest) {
 		blocks = append(blocks, block)
 	}
+
 	if begun := bytes.Count(content, beginBlock); begun != len(blocks) {
 		return nil, fmt.Errorf("%d of its %d PEM blocks are damaged or incomplete", begun-len(blocks), begun)
 	}
@@ -57,6 +58,8 @@ func normalize(content []byte) []byte {
 		}
 		content = []byte(string(utf16.Decode(units)))
 	}
+
+	// Decoded UTF-16 begins with the same mark as UTF-8, so this removes both.
 	content = bytes.TrimPrefix(content, []byte("\uFEFF"))
 	out := make([]byte, 0, len(content)+1)
 	for line := range bytes.Lines(content) {
@@ -71,6 +74,7 @@ func ParseCertificates(content []byte) ([]*x509.Certificate, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var all []*x509.Certificate
 	for _, block := range blocks {
 		if block.Type != "CERTIFICATE" {
@@ -96,6 +100,7 @@ func ParsePrivateKey(content []byte) (crypto.Signer, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	for _, block := range blocks {
 		if !strings.HasSuffix(block.Type, "PRIVATE KEY") {
 			continue
@@ -103,6 +108,8 @@ func ParsePrivateKey(content []byte) (crypto.Signer, error) {
 		if block.Type == "ENCRYPTED PRIVATE KEY" || strings.Contains(block.Headers["Proc-Type"], "ENCRYPTED") {
 			return nil, ErrEncrypted
 		}
+
+		// Each encoding is tried, whatever the type of the block says.
 		if key, err := x509.ParsePKCS8PrivateKey(block.Bytes); err == nil {
 			if signer, ok := key.(crypto.Signer); ok {
 				return signer, nil
@@ -128,6 +135,7 @@ func ParsePublicKey(content []byte) (crypto.PublicKey, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	for _, block := range blocks {
 		if key, err := x509.ParsePKIXPublicKey(block.Bytes); err == nil {
 			return key, nil
