@@ -81,21 +81,25 @@ var errDamaged = errors.New("the object is damaged")
 func Decode(value []byte) ([]byte, error) {
 	o, message := openEnvelope(value)
 	if o == nil {
+		// Without the envelope of protobuf, an object is JSON already.
 		if Identify(value) == nil {
 			return nil, errors.New("the value is no object of Kubernetes")
 		}
 		return value, nil
 	}
+
 	s := loadSchema()
 	fields := s.messages[s.kinds[[2]string{o.APIVersion, o.Kind}]]
 	if fields == nil {
 		fields = map[protowire.Number]field{1: {name: "metadata", kind: "meta/v1.ObjectMeta"}}
 	}
+
 	object := map[string]any{}
 	if err := s.decodeMessage(object, fields, message, 0); err != nil {
 		return nil, err
 	}
 	object["apiVersion"], object["kind"] = o.APIVersion, o.Kind
+
 	var b bytes.Buffer
 	encoder := json.NewEncoder(&b)
 	encoder.SetEscapeHTML(false)
@@ -113,6 +117,8 @@ func (s *schema) decodeMessage(
 			return errDamaged
 		}
 		message = rest
+
+		// An unknown field may be repeated, so its values are collected in a list.
 		f, isKnown := fields[r.number]
 		if !isKnown {
 			f = field{name: fmt.Sprintf("#%d", r.number), kind: "unknown", isList: true}
@@ -126,13 +132,16 @@ func (s *schema) decodeMessage(
 
 // decodeField adds one record of a field to an object.
 func (s *schema) decodeField(object map[string]any, f field, r record, depth int) error {
+	// A field without a name is inlined: its fields belong to the same object.
 	if f.name == "" {
 		return s.decodeMessage(object, s.messages[f.kind], r.bytes, depth+1)
 	}
+
 	entry := r.bytes
 	if f.isMap { // an entry is a message with the key as field 1, and the value as field 2
 		r = findRecord(entry, 2)
 	}
+
 	value, err := s.decodeValue(f.kind, r, depth)
 	switch {
 	case err != nil:
@@ -148,6 +157,7 @@ func (s *schema) decodeField(object map[string]any, f field, r record, depth int
 		list, _ := object[f.name].([]any) // nil for the first element
 		object[f.name] = append(list, value)
 	case value != nil && (!f.omitsZero || r.integer != 0 || len(r.bytes) > 0):
+		// JSON omits null, and a zero value if the table says so.
 		object[f.name] = value
 	}
 	return nil
@@ -176,6 +186,7 @@ func (s *schema) decodeValue(kind string, r record, depth int) (any, error) {
 	case "quantity":
 		return string(findBytes(r.bytes, 1)), nil
 	case "int-or-string":
+		// Field 1 says whether the value is the integer in field 2 (0) or the string in field 3.
 		if findRecord(r.bytes, 1).integer == 0 {
 			return int64(findRecord(r.bytes, 2).integer), nil
 		}
@@ -189,6 +200,8 @@ func (s *schema) decodeValue(kind string, r record, depth int) (any, error) {
 		}
 		return list, nil
 	}
+
+	// Any other kind is the name of a message.
 	object := map[string]any{}
 	return object, s.decodeMessage(object, s.messages[kind], r.bytes, depth+1)
 }

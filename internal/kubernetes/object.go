@@ -39,10 +39,14 @@ func (o *Object) String() string {
 // values.
 func Identify(value []byte) *Object {
 	if o, message := openEnvelope(value); o != nil {
+		// The metadata is field 1 of an object. In it, field 1 is the name and field 3 the
+		// namespace.
 		metadata := findBytes(message, 1)
 		o.Name, o.Namespace = string(findBytes(metadata, 1)), string(findBytes(metadata, 3))
 		return o
 	}
+
+	// Custom resources are JSON.
 	if !bytes.HasPrefix(bytes.TrimLeft(value, " \t\r\n"), []byte("{")) {
 		return nil
 	}
@@ -86,6 +90,7 @@ func cutRecord(message []byte) (r record, rest []byte, ok bool) {
 	if n < 0 {
 		return r, nil, false
 	}
+
 	r.number, r.isBytes, message = number, kind == protowire.BytesType, message[n:]
 	switch kind {
 	case protowire.BytesType:
