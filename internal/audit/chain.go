@@ -84,10 +84,12 @@ type chain struct {
 	next   marks // of the next line
 }
 
-// appendLinked appends lines to b, each with the fields of the chain.
+// appendLinked appends lines to b, each with the fields of the chain. It advances c.head to the
+// last of them.
 func (c *chain) appendLinked(b, lines []byte) []byte {
 	for line := range bytes.Lines(lines) {
 		start := len(b)
+		// Reopen the line's JSON object, to add the fields at its end.
 		o := jsonObject{b: append(b, line[:len(line)-len("}\n")]...), hasFields: true}
 		o.appendFlag("first", c.next.First)
 		o.appendFlag("after_crash", c.next.AfterCrash)
@@ -100,6 +102,7 @@ func (c *chain) appendLinked(b, lines []byte) []byte {
 		}
 		b = append(o.b, '}')
 
+		// The hash covers the line without its line break. The marks apply to one line only.
 		c.head.Sequence++
 		c.head.Hash, c.next = sha256.Sum256(b[start:]), marks{}
 		b = append(b, '\n')
@@ -170,10 +173,13 @@ func parseLine(text []byte) parsedLine {
 		LeftOut                 int64 `json:"left_out"`
 	}
 	var syntax *json.SyntaxError
+	// Only a syntax error shows a cut line. A field of a wrong type stays zero, and the checks
+	// below classify the line.
 	if err := json.Unmarshal(text, &fields); errors.As(err, &syntax) {
 		return parsedLine{kind: cutOff}
 	}
 
+	// Each line of a chain except the first has the hash of the line before it.
 	previous, hasPrevious := parseHash(fields.Previous)
 	switch {
 	case isPosition(fields.Chain, fields.Sequence) && hasPrevious == (fields.Sequence > 1):

@@ -24,18 +24,21 @@ type Saved struct {
 	Off    bool `json:"off"`
 }
 
-// resumeChain returns the state from which a run continues. last is the last line in the output,
-// zero if there is none or the output cannot be read.
+// resumeChain returns the head from which a run continues, and the marks of its first line. last is
+// the last line in the output, zero if there is none or the output cannot be read.
 func resumeChain(saved Saved, last Head) (Head, marks) {
 	head, err := ParseHead(saved.Head)
 	switch {
 	case err != nil && last.Sequence == 0:
+		// There is no earlier line, so a new chain begins.
 		return Head{Chain: fmt.Sprintf("%0*x", chainDigits, rand.Uint64())}, marks{}
 	case err != nil: // the data directory is new, and the log has outlived the old one
 		return last, marks{}
 	case last.Chain != head.Chain:
+		// The output does not show the saved chain. After a crash, the saved head may be too old.
 		return head, marks{AfterCrash: !saved.Closed, MayRepeat: !saved.Closed}
 	case last.Sequence > head.Sequence:
+		// The run before has ended without a durable head for its last lines.
 		return last, marks{AfterCrash: true}
 	}
 	return head, marks{AfterCrash: !saved.Closed}
@@ -50,7 +53,7 @@ type headFile struct {
 	size int        // of the content
 }
 
-// save replaces the content of the file.
+// save replaces the content of the file. It creates the file if necessary, and does not sync it.
 func (h *headFile) save(s Saved) error {
 	if h.fsys == nil {
 		return nil

@@ -45,7 +45,8 @@ func (r *Record) appendLines(b []byte) []byte {
 	}
 }
 
-// appendPart appends one line, and returns the operations that need another one.
+// appendPart appends one line, and returns the operations that need another one. part counts the
+// lines of the record from 1.
 func (r *Record) appendPart(b []byte, part int, operations []Operation) (_ []byte, rest []Operation) {
 	start := len(b)
 	o := jsonObject{b: append(b, '{')}
@@ -60,6 +61,8 @@ func (r *Record) appendPart(b []byte, part int, operations []Operation) (_ []byt
 		o.b = append(o.b, r.details...)
 	}
 
+	// A request without an effect gets one short line, which only counts the operations that do not
+	// fit.
 	if r.Refused || r.Anonymous {
 		omitted := o.appendOperations(operations, maxRefusedKey, start+maxRefusedEnd)
 		o.appendNumber("operations_left_out", int64(len(omitted)))

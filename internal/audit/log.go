@@ -174,6 +174,7 @@ func (l *Log) AwaitRoom(ctx context.Context) error {
 	if room == nil {
 		return nil
 	}
+
 	timeout := time.NewTimer(l.cfg.MaxWait)
 	defer timeout.Stop()
 	for ; room != nil; room = l.roomSignal() {
@@ -302,6 +303,7 @@ func (l *Log) queueWaiter(r *Record, w Waiter, turn *request.ResponseBatch) bool
 	}
 	q.waiters = append(q.waiters, w)
 
+	// With a turn, the writer wakes only when the turn ends, so that its lines share one sync.
 	switch {
 	case turn == nil:
 		l.wakeWriter()
@@ -362,7 +364,8 @@ func (l *Log) queueLine(r *Record) bool {
 }
 
 // takeBatch returns the queued lines for the next write, and replaces the queue by an empty one,
-// which reuses the memory of spare. It adds the lines about requests that have none of their own.
+// which reuses the memory of spare. It adds the lines about requests that have none of their own,
+// and records that a write begins. isLast says that Close was called.
 func (l *Log) takeBatch(spare []byte) (b *batch, isLast bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -394,6 +397,7 @@ func (l *Log) recordResult(err error) {
 		l.mu.room = make(chan struct{})
 	}
 	l.mu.Unlock()
+
 	switch {
 	case err != nil && !failedBefore:
 		l.cfg.Logger.Error("the audit log cannot be written; retrying every second",

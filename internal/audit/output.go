@@ -143,6 +143,8 @@ type rotatedFile struct {
 	nameSynced bool
 }
 
+// prepare implements output. It rotates the file if size more bytes do not fit. It opens the file
+// at the path if none is open, or if the open one is no longer there.
 func (f *rotatedFile) prepare(size int) (isEmpty bool, err error) {
 	info, err := os.Stat(f.Path)
 	if f.file != nil && (err != nil || !os.SameFile(info, f.info)) {
@@ -150,11 +152,13 @@ func (f *rotatedFile) prepare(size int) (isEmpty bool, err error) {
 		_ = f.close() // its lines are out of reach anyway
 	}
 
+	// An empty file is never rotated, nor is a pipe or a device.
 	if err == nil && info.Mode().IsRegular() && info.Size() > 0 && size > 0 && info.Size()+int64(size) > f.maxBytes() {
 		if err := f.rotate(info); err != nil {
 			return false, err
 		}
 	}
+
 	if f.file == nil {
 		if err := f.reopen(); err != nil {
 			return false, err
@@ -203,6 +207,7 @@ func (f *rotatedFile) reopen() error {
 		}
 	}
 
+	// A crash may have cut off the last line. write then ends it before the next one.
 	end := readEnd(f.Path, 1)
 	f.file, f.info, f.rotated = file, info, nil
 	f.unterminated, f.nameSynced = len(end) > 0 && end[0] != '\n', false
@@ -244,7 +249,8 @@ func (f *rotatedFile) sync() error {
 	return err
 }
 
-// readLast also reads the newest old file, because a run may have ended just after a rotation.
+// readLast implements output. If the file has no line of a chain, it reads the newest old file,
+// because a run may have ended just after a rotation.
 func (f *rotatedFile) readLast() (last Head) {
 	paths := []string{f.Path}
 	if old := f.backups(); len(old) > 0 {

@@ -55,6 +55,7 @@ func ParseRules(general string, prefixes []string) (*Rules, error) {
 	if r.general, err = parseLevel(general); err != nil {
 		return nil, err
 	}
+
 	for _, text := range prefixes {
 		if text == "" {
 			continue // an empty setting is a list with one empty text
@@ -67,6 +68,7 @@ func ParseRules(general string, prefixes []string) (*Rules, error) {
 		if err != nil {
 			return nil, fmt.Errorf("audit rule %q: %w", text, err)
 		}
+
 		one := prefixRule{prefix: []byte(text[:at]), level: level}
 		one.next = prefixEnd(one.prefix)
 		if slices.ContainsFunc(r.prefixes, func(p prefixRule) bool { return bytes.Equal(p.prefix, one.prefix) }) {
@@ -74,6 +76,8 @@ func ParseRules(general string, prefixes []string) (*Rules, error) {
 		}
 		r.prefixes = append(r.prefixes, one)
 	}
+
+	// LevelOf relies on this order: a longer prefix overrides a shorter one.
 	slices.SortFunc(r.prefixes, func(a, b prefixRule) int { return len(a.prefix) - len(b.prefix) })
 	return r, nil
 }
@@ -122,6 +126,9 @@ func (r *Rules) LevelOf(key, end []byte) Level {
 	if len(key) == 0 && len(end) == 0 {
 		return r.general
 	}
+
+	// level is that of the longest prefix that covers the whole range. within is the highest level
+	// of the prefixes that cover only a part of it.
 	open := request.IsOpenEnd(end)
 	level, within := r.general, None
 	for i := range r.prefixes {

@@ -40,13 +40,13 @@ func openSource(s Source) (*sourceReader, error) {
 	var text io.Reader = buffered
 	var err error
 	switch {
-	case begins("\x1f\x8b"):
+	case begins("\x1f\x8b"): // gzip
 		text, err = gzip.NewReader(buffered)
-	case begins("\x28\xb5\x2f\xfd"):
+	case begins("\x28\xb5\x2f\xfd"): // zstd
 		text, err = zstd.NewReader(buffered, zstd.WithDecoderConcurrency(1)) // so it has no goroutine to end
-	case begins("\xfd7zX", "BZh", "PK\x03\x04"):
+	case begins("\xfd7zX", "BZh", "PK\x03\x04"): // xz, bzip2, zip
 		err = errors.New("it is compressed, but not by gzip or zstd; unpack it first")
-	case begins("\xff\xfe", "\xfe\xff"):
+	case begins("\xff\xfe", "\xfe\xff"): // the byte order marks of UTF-16
 		err = errors.New("it was converted to UTF-16; convert it back to UTF-8, for example with iconv")
 	}
 	if err != nil {

@@ -83,6 +83,7 @@ func Verify(sources []Source, expected Expected) (*Report, error) {
 			return nil, err
 		}
 	}
+	// With expected heads, files without a chain are a finding and not an error.
 	if len(unread) == 0 && len(expected.Heads) == 0 {
 		return nil, ErrNoChain
 	}
@@ -168,6 +169,8 @@ func (v *verifier) chooseNext(unread []*fileState) int {
 		}
 	}
 
+	// Among the files with the lowest number of their chain, take one that begins or continues the
+	// chain. If all have a gap before them, take the one that begins earliest.
 	oldest := -1
 	for i, f := range unread {
 		line := f.peek()
@@ -185,7 +188,8 @@ func (v *verifier) chooseNext(unread []*fileState) int {
 // readFile checks the rest of a file.
 func (v *verifier) readFile(f *fileState) error {
 	for line := f.skipToChain(); line != nil; line = f.skipToChain() {
-		// Between two runs, an older version may have written to the file.
+		// Lines without a chain are a finding only within a run. Between two runs, an older version
+		// may have written to the file.
 		if line.AfterCrash || line.event == Started || f.counts[chained] == 0 && !v.continuesRun(line) {
 			f.stray = place{}
 		}
@@ -238,7 +242,7 @@ func (v *verifier) finishFile(f *fileState) error {
 }
 
 // checkLine checks a line against the earlier lines of its chain. It returns false if the line
-// repeats one of them.
+// repeats one of them. Otherwise it records the line as the last one of its chain.
 func (v *verifier) checkLine(line *parsedLine, at place) (isNew bool) {
 	c := v.chains[line.Chain]
 	switch {
@@ -260,6 +264,7 @@ func (v *verifier) checkLine(line *parsedLine, at place) (isNew bool) {
 	}
 	v.compareWithHeads(c, line)
 
+	// Forged files can name any number of members, so the list is bounded.
 	if !slices.Contains(c.Members, line.member) && len(c.Members) < maxFindings {
 		c.Members = append(c.Members, line.member)
 	}
@@ -307,6 +312,8 @@ func (v *verifier) checkLink(c *chainState, line *parsedLine, at place) {
 		v.addFinding("missing", at, "%s missing before this line", describeRange(c.Last+1, line.Sequence-1))
 	}
 
+	// The finding points at the earlier line if its place is known, which it is only for the last
+	// one.
 	if isKnown && previous != line.previous {
 		changed := at
 		if c.Last == line.Sequence-1 {

@@ -57,12 +57,15 @@ func (w *writer) run() {
 
 		b, isLast := w.takeBatch(spare)
 		if !w.writeBatch(b.lines) {
+			// The log is closed and cannot be written. The lines that were queued meanwhile are
+			// lost too.
 			last, _ := w.takeBatch(nil)
 			w.notifyWaiters(b, ErrStuck)
 			w.notifyWaiters(last, ErrStuck)
 			w.closeOutput(false)
 			return
 		}
+
 		w.recordResult(nil)
 		close(b.written)
 		w.notifyWaiters(b, nil)
@@ -99,11 +102,15 @@ func (w *writer) writeBatch(lines []byte) bool {
 	if len(lines) == 0 {
 		return !w.resumed || w.retry(nil, func() error { return w.prepare(0) })
 	}
+
+	// The first line of a run continues the chain of the run before.
 	if !w.resumed {
 		w.chain.head, w.chain.next = resumeChain(w.saved, w.out.readLast())
 		w.resumed = true
 	}
 
+	// The output is prepared before the lines are linked, because the first line of a file gets a
+	// mark, which its hash covers.
 	for len(lines) > 0 {
 		chunk := lines[:wholeLinesSize(lines, maxChunk)]
 		size := len(chunk) + maxChainFields*bytes.Count(chunk, []byte{'\n'})
@@ -111,6 +118,7 @@ func (w *writer) writeBatch(lines []byte) bool {
 			return false
 		}
 
+		// Linking advances the chain, so it happens once, outside the retries.
 		w.linked = w.chain.appendLinked(w.linked[:0], chunk)
 		p := pendingWrite{all: w.linked, rest: w.linked}
 		if !w.retry(lines, func() error { return w.commit(&p) }) {
@@ -182,6 +190,8 @@ func (w *writer) commit(p *pendingWrite) error {
 		}
 		p.cut = false
 	}
+
+	// Only whole lines count as written.
 	for len(p.rest) > 0 {
 		n, err := w.out.write(p.rest)
 		whole := bytes.LastIndexByte(p.rest[:n], '\n') + 1
@@ -193,8 +203,9 @@ func (w *writer) commit(p *pendingWrite) error {
 	if !w.cfg.Block || w.cfg.NoSync {
 		return nil
 	}
+
 	// After a failed sync, the system may have discarded the lines, and a second sync would
-	// succeed.
+	// succeed. So a retry writes the whole chunk again.
 	p.rest = p.all
 	return w.out.sync()
 }
@@ -218,7 +229,10 @@ func (w *writer) saveHead(s Saved) {
 }
 
 // closeOutput closes the output and the saved head. isComplete says that all lines were written.
+// Only then does it sync the output and save that the log was closed. An error of the output goes
+// to w.closeErr.
 func (w *writer) closeOutput(isComplete bool) {
+	// Without a line in this run, nothing is open.
 	if !w.resumed {
 		return
 	}
