@@ -249,6 +249,8 @@ func (l *auditLine) isAnonymous(err error) bool {
 		return l.Certificate == "" && l.Refused
 	}
 
+	// Operations of the level audit.All change no data. A change that has not failed is exempt from
+	// the quota, even without a user.
 	changes := slices.ContainsFunc(l.Operations, func(op audit.Operation) bool { return op.Level < audit.All })
 	return l.User == "" && (err != nil || !changes)
 }
@@ -323,6 +325,7 @@ func (s *Services) auditPeerRequest(ctx context.Context, method string, req any,
 		return run()
 	}
 
+	// The user is final: finish must not try to identify the caller by the machine's certificate.
 	line.User, line.unidentified = user, false
 	err = run()
 	if auditErr := line.finish(ctx, nil, err); err == nil {

@@ -69,6 +69,7 @@ func NewExecutor(s *Services, needsCertificate bool, appliedIndex func() uint64,
 	renew := unaryMethod(&pb.Lease_ServiceDesc, "LeaseKeepAlive", leaseServer.renewOnce)
 	e.addMethod(pb.Lease_LeaseKeepAlive_FullMethodName, renew, leaseServer{Services: s})
 
+	// identifyMethod belongs to no gRPC service, and has no request to decode.
 	e.methods[identifyMethod] = func(
 		ctx context.Context, _ func(any) error, i grpc.UnaryServerInterceptor,
 	) (any, error) {
@@ -125,6 +126,8 @@ func (e *Executor) Execute(
 		return errors.New("this member stops, or has too many forwarded requests")
 	}
 
+	// The generated handler decodes the request and then calls intercept, which may still refuse
+	// it. begun tells such a refusal from an error of the call itself.
 	s, begun := e.services, false
 	decode := func(req any) error { return proto.Unmarshal(call.Message, req.(proto.Message)) }
 	intercept := func(
@@ -201,7 +204,8 @@ func (s *Services) nameCaller(ctx context.Context, _ any) (any, error) {
 	return wrapperspb.Bytes([]byte(who.User)), err
 }
 
-// renewOnce answers a forwarded keep-alive.
+// renewOnce answers a forwarded keep-alive. While the lease cannot be renewed yet, it retries until
+// ctx ends.
 func (s leaseServer) renewOnce(ctx context.Context, r *pb.LeaseKeepAliveRequest) (any, error) {
 	if err := s.authorizeLeases(ctx, auth.Write, r.GetID()); err != nil {
 		return nil, err

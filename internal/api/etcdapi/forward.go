@@ -138,7 +138,9 @@ func (s *Services) missesLogin(ctx context.Context) bool {
 // auth.ErrInvalidToken, errUnknownLogin.
 func (s *Services) identifyElsewhere(ctx context.Context, users *auth.View) (auth.Identity, error) {
 	token, _ := tokenOf(rpc.CallMetadataOf(ctx))
-	call := &request.ForwardedCall{Method: identifyMethod, Token: []byte(token), MinIndex: 1} // it shows no data
+	// The answer shows no data, so it must not raise MissingIndex. A MinIndex above 0 prevents
+	// that.
+	call := &request.ForwardedCall{Method: identifyMethod, Token: []byte(token), MinIndex: 1}
 	res, err := s.options.Forwarder.Forward(ctx, call, func(int64) error { return nil })
 
 	var name wrapperspb.BytesValue
@@ -162,8 +164,9 @@ func (s *Services) forwardUnary(
 	}
 
 	if isHealthCheck(req) {
-		// In an idle cluster, even a member with a full disk can read. "endpoint health" also
-		// counts a denied permission as a success.
+		// This member runs the read itself, and reports a success as errUnhealthy unless the read
+		// is serializable. In an idle cluster, even a member with a full disk can read. "endpoint
+		// health" also counts a denied permission as a success.
 		res, err := handler(ctx, req)
 		if local || err != nil && !errors.Is(err, rpctypes.ErrGRPCPermissionDenied) {
 			return res, err
@@ -202,6 +205,7 @@ func (s *Services) forward(ctx context.Context, method string, req proto.Message
 		}
 	}()
 
+	// refusal tells an error of this member's reservation from a failure of the forwarding.
 	var refusal error
 	res, err := s.options.Forwarder.Forward(ctx, call, func(bytes int64) error {
 		refusal = reserveForwarded(reserved, req, bytes)
@@ -241,6 +245,8 @@ func (s *Services) describeCall(ctx context.Context, method string, req proto.Me
 	}
 	call := &request.ForwardedCall{Method: method, Message: message, MayWait: mayWait(req), Audited: s.isAudited(req)}
 	if isLocalRead(req) {
+		// A MinIndex above 0 also marks the read as serializable. Its answer then does not raise
+		// MissingIndex, which would keep such reads forwarded for as long as writes continue.
 		call.MinIndex = max(s.options.Forwarder.MissingIndex(), 1)
 	}
 
@@ -289,9 +295,11 @@ func (s *Services) reportUnknownOutcome(ctx context.Context, method string, req 
 }
 
 // adoptResponse returns the response of another member with the ID of this member in its header.
-// Clients use that ID to tell which member is behind an endpoint.
+// Clients use that ID to tell which member is behind an endpoint. The result takes over memory, the
+// reservation for message.
 func (s *Services) adoptResponse(message []byte, memory reservationHolder) (*encodedResponse, error) {
 	var header []byte
+	// The header is the first field, if there is one. Only it is decoded and replaced.
 	if field, kind, n := protowire.ConsumeTag(message); n > 0 && field == fieldHeader && kind == protowire.BytesType {
 		var theirs pb.ResponseHeader
 		encoded, length := protowire.ConsumeBytes(message[n:])

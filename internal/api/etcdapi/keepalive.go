@@ -289,6 +289,8 @@ func (k *keepAliveStream) answer(ctx context.Context, due []lease.KeepAlive) ([]
 func (k *keepAliveStream) forwardAll(ctx context.Context, due []lease.KeepAlive) (ttls []int64, err error) {
 	for i, l := range due {
 		res, err := k.forward(ctx, pb.Lease_LeaseKeepAlive_FullMethodName, &pb.LeaseKeepAliveRequest{ID: l.ID})
+		// After ErrNotForwarded the caller would answer all of due itself, and so some keep-alives
+		// twice.
 		if errors.Is(err, request.ErrNotForwarded) && i > 0 {
 			err = request.ErrTimeoutConnectionLost
 		}
@@ -299,6 +301,7 @@ func (k *keepAliveStream) forwardAll(ctx context.Context, due []lease.KeepAlive)
 		renewed := &pb.LeaseKeepAliveResponse{}
 		err = proto.Unmarshal(res.AppendTo(nil), renewed)
 		res.reservation.Release()
+		// One renewal answers all waiting keep-alives of the lease.
 		for n := 0; err == nil && n < l.Requests; n++ {
 			err = k.stream.SendMsg(renewed)
 		}
@@ -313,6 +316,7 @@ func (k *keepAliveStream) forwardAll(ctx context.Context, due []lease.KeepAlive)
 // admit checks whether the client may renew the leases in due, and begins the audit lines of their
 // keep-alives. If a keep-alive is refused, admit returns those before it and the error.
 func (k *keepAliveStream) admit(ctx context.Context, due []lease.KeepAlive) ([]lease.KeepAlive, error) {
+	// A refused caller is reported only after beginLines, so that the refusal is audited.
 	check, refused := k.leaseChecker(ctx, auth.Write)
 	for i, l := range due {
 		err := k.beginLines(ctx, l)
@@ -351,6 +355,7 @@ func (k *keepAliveStream) send(ctx context.Context, l lease.KeepAlive, res *gran
 	lines := k.lines[l.ID]
 	delete(k.lines, l.ID)
 	for i := range l.Requests {
+		// lines is empty while the audit log is off, and has nil where no rule selects the request.
 		if i < len(lines) && lines[i] != nil {
 			if err := lines[i].finish(ctx, res, nil); err != nil {
 				return err

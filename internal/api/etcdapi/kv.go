@@ -90,6 +90,7 @@ func unaryMethod[S any, R any](
 		if intercept == nil {
 			return handle(ctx, req)
 		}
+		// Concurrent calls share the outer info, so each sets Server in a copy.
 		info := info
 		info.Server = srv
 		return intercept(ctx, req, &info, handle)
@@ -279,6 +280,7 @@ func checkConflicts(ops []*pb.RequestOp) (*writeSet, error) {
 		w.deletes.Insert(interval, struct{}{})
 	}
 
+	// Nested transactions add deletes too, so they precede the puts of this branch.
 	for _, op := range ops {
 		if t := op.GetRequestTxn(); t != nil {
 			if err := w.addTxn(t); err != nil {
@@ -321,6 +323,8 @@ func (w *writeSet) addTxn(t *pb.TxnRequest) error {
 		}
 	}
 
+	// Union copies the intervals that overlap its second argument. An empty end means no upper
+	// bound.
 	allKeys := adt.NewStringAffineInterval("\x00", "")
 	w.deletes.Union(success.deletes, allKeys)
 	w.deletes.Union(failure.deletes, allKeys)

@@ -139,6 +139,7 @@ func (s maintenanceServer) Snapshot(_ *pb.SnapshotRequest, stream pb.Maintenance
 
 	sum := sha256.New()
 	for left := snapshot.Size; left > 0; {
+		// A download can outlast the rights of its user.
 		if err := s.checkStillAdmin(&user); err != nil {
 			return err
 		}

@@ -67,7 +67,8 @@ func (s *Services) hashPassword(ctx context.Context, password string) (string, e
 }
 
 // checkHashedPassword returns an error if empty passwords are refused, and a client has sent no
-// hash or that of the empty password. hashed is in base64.
+// hash or that of the empty password. hashed is in base64. Before it verifies the hash, it checks
+// that the caller is an administrator.
 func (s *Services) checkHashedPassword(ctx context.Context, name, hashed string) error {
 	if !s.options.StrictSecurity {
 		return nil
@@ -79,6 +80,7 @@ func (s *Services) checkHashedPassword(ctx context.Context, name, hashed string)
 		return errEmptyPassword
 	}
 
+	// The hash is that of the empty password if a login with that password would succeed.
 	stored, _ := base64.StdEncoding.DecodeString(hashed) // the applier rejects other texts
 	err := s.credentials.Passwords.Verify(ctx, s.passwordClient(ctx), name, stored, "")
 	switch {

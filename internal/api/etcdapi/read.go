@@ -56,6 +56,8 @@ func (s *Services) readRange(ctx context.Context, r *pb.RangeRequest, v *state.V
 	o := state.RangeOptions(r)
 	o.Buffer = answer.backing[:0]
 
+	// A worker may run a long read, which stops when the request ends. The goroutine of the
+	// connection may read only a short response from memory.
 	if request.MayBlock(ctx) {
 		o.Canceled = func() bool { return ctx.Err() != nil }
 		if len(o.End) > 0 { // the response can be large
@@ -291,6 +293,8 @@ func (s kvServer) rangeStream(r *pb.RangeRequest, stream grpc.ServerStream) erro
 		return status.Error(codes.Unimplemented, "RangeStream does not support revision filters")
 	}
 
+	// Only the ascending order of keys can have been requested, which needs no sorting. A limit of
+	// 0 means all keys.
 	o.Order = mvcc.SortNone
 	c := chunkedRange{kvServer: s, stream: stream, reserved: s.newReserver(stream.Context()), o: o, total: o.Limit}
 	if c.total <= 0 {
@@ -385,18 +389,22 @@ func (c *chunkedRange) readChunk(linearizable bool) (res mvcc.RangeResult, err e
 		return res, err
 	}
 
+	// Only the first chunk reserves memory here, and so may be refused. growChunks reserves for the
+	// others.
 	o := c.o
 	if c.revision == 0 {
 		o.Reserve = c.reserved
 	}
 	if res, err = v.Range(o); err == nil && o.Target != mvcc.SortByKey {
-		// The read is repeated in key order unless this chunk ends the stream.
+		// All later chunks are in key order. This one is read again in that order, unless it ends
+		// the stream: the range has no more keys, or the chunk has all that the client wants.
 		if c.o.Target = mvcc.SortByKey; res.More && (o.Limit < c.total || int64(len(res.KVs)) < o.Limit) {
 			o.Target, o.Reserve = mvcc.SortByKey, nil
 			res, err = v.Range(o)
 		}
 	}
 
+	// The first chunk fixes the revision of the later ones, unless the client has named a revision.
 	if err == nil && c.revision == 0 {
 		c.revision = res.Revision
 		if c.o.Revision <= 0 {

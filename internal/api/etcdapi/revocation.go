@@ -93,11 +93,14 @@ func (g *watchGuard) recordWatch(user streamUser, users *auth.View) {
 
 // hasLostAccess returns the user of the stream, and whether the stream must end. currentUsers
 // returns the present users and roles. With isStrict, the user must still be allowed to read each
-// range.
+// range. The returned name is meaningful only if lost is true.
 func (g *watchGuard) hasLostAccess(currentUsers func() *auth.View, isStrict bool) (user string, lost bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	users := currentUsers() // under the lock, so that it is not older than that of recordWatch
+
+	// There is nothing to check without a watch, or if these users have allowed all watches
+	// already.
 	if g.checked == nil || g.checked == users && !g.isStale {
 		return "", false
 	}
@@ -107,6 +110,7 @@ func (g *watchGuard) hasLostAccess(currentUsers func() *auth.View, isStrict bool
 	if g.user.wasDeleted(users) {
 		return g.user.name, true
 	}
+
 	if !isStrict || !users.Enabled() {
 		return "", false
 	}

@@ -62,6 +62,8 @@ func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 	default:
 	}
 
+	// Several events end the stream by canceling ctx. Find out which one it was, because each has
+	// its own error for the client.
 	if errors.Is(context.Cause(ctx), rpc.ErrAccessLost) {
 		return rpc.ErrAccessLost
 	}
@@ -69,6 +71,7 @@ func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 		if cause := context.Cause(call.Context()); cause != nil && !errors.Is(cause, context.Canceled) {
 			return toStatus(cause) // the server has ended the stream for this reason
 		}
+		// stopFollowing returns false if followChanges has ended the stream.
 		if !stopFollowing() {
 			return errNotFollowing
 		}
@@ -133,7 +136,8 @@ func (s watchServer) createWatch(ctx context.Context, guard *watchGuard, r *pb.W
 		return guard.stream.Refuse(ctx, watchRefusal(err))
 	}
 
-	// The watch is recorded after its creation, so that the guard's next check includes it.
+	// The watch is recorded after its creation, so that the guard's next check includes it. users
+	// is nil if the hub refuses the watch, and then there is nothing to record.
 	if err := guard.stream.Create(ctx, createRequest(r)); err != nil || users == nil {
 		return err
 	}
@@ -148,10 +152,12 @@ var watchInfo = grpc.UnaryServerInfo{FullMethod: pb.Watch_Watch_FullMethodName}
 // also returns the caller, and the users and roles that have decided. These are nil if the hub
 // refuses the watch anyway.
 func (s watchServer) authorizeWatch(ctx context.Context, r *pb.WatchCreateRequest) (auth.Identity, *auth.View, error) {
+	// The hub refuses a negative start revision.
 	if r.GetStartRevision() < 0 {
 		return auth.Identity{}, nil, nil
 	}
 
+	// An empty key stands for the smallest key.
 	key := r.GetKey()
 	if len(key) == 0 {
 		key = []byte{0}
@@ -286,6 +292,7 @@ func (s watchServer) trySend(try func(rpc.Marshaler) bool, m *watchMessage, next
 	}
 
 	*m.response = next
+	// sendResponses gets the same error when it sends the response, and ends the stream.
 	if err := s.prepareMessage(m, next.Events, false); err != nil {
 		return false
 	}
@@ -312,6 +319,7 @@ func (s watchServer) sendResponse(call grpc.ServerStream, m *watchMessage, resiz
 	if m.mustSplit(r) {
 		return s.sendRevisions(call, m, resizeReservation)
 	}
+	// A single event cannot be divided into fragments.
 	if !r.Fragment || len(events) < 2 {
 		resizeReservation(0)
 		return s.sendEvents(call, m, events, false)

@@ -112,12 +112,15 @@ func grantBody(r *pb.LeaseGrantRequest) request.Body {
 // any more. If the caller lacks a permission, nothing is reserved: the write is rejected when it is
 // applied.
 func (w *write) reserveResponse(ctx context.Context, who auth.Identity) error {
+	// A DeleteRange that returns several keys is estimated like a transaction of that one
+	// operation. txn stays nil for other writes, which return at most one key-value.
 	txn := w.req.Txn
 	if d := w.req.DeleteRange; d.GetPrevKv() && len(d.GetRangeEnd()) > 0 {
 		txn = &pb.TxnRequest{
 			Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: d}}},
 		}
 	}
+	// A single key-value is no longer than a request, and needs no reservation.
 	if countReturned(txn) < 2 {
 		return nil
 	}
@@ -140,7 +143,8 @@ func (w *write) reserveResponse(ctx context.Context, who auth.Identity) error {
 }
 
 // setResponse converts the result of a write to its response. It fails if the write failed, or if
-// gRPC cannot send the response.
+// gRPC cannot send the response. It stores the response in w.response. If a lease was certainly not
+// granted, it also takes the lease out of the client's count.
 func (w *write) setResponse(res request.Result, err error) error {
 	// After other errors, such as a timeout, the lease may still be granted.
 	if w.undoAdmitLease != nil && (res.Err != nil || errors.Is(err, consensus.ErrBusy) ||
@@ -210,12 +214,14 @@ func (w *earlyWrite) tryHandle() bool {
 		return false
 	}
 	if !w.audit.Off() {
+		// The handler can wait for room in the audit log, and this goroutine cannot.
 		if w.line = w.selectLine(w.call.Call, w.method(), w.protoRequest()); w.line != nil && w.audit.IsBlocking() {
 			return false
 		}
 	}
 
 	err := w.prepare(w.call.Call)
+	// prepare sets req.Header only after it has identified the caller.
 	if w.line != nil {
 		w.line.User, w.line.unidentified = w.header.Username, w.req.Header == nil
 	}

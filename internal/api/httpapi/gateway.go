@@ -69,6 +69,7 @@ func NewGateway(cfg GatewayConfig) (*Gateway, error) {
 	if cfg.ResponseBudget == nil {
 		cfg.ResponseBudget = request.NewBudget(0)
 	}
+
 	conn := reservingConn{cfg.Conn, cfg.ResponseBudget}
 	certificate := runtime.WithMetadata(func(_ context.Context, r *http.Request) metadata.MD {
 		return metadata.New(etcdapi.GatewayMetadata(r.TLS))
@@ -83,7 +84,9 @@ func NewGateway(cfg GatewayConfig) (*Gateway, error) {
 			limit: limit,
 		})),
 	}
+
 	g.running, g.stop = context.WithCancel(context.Background())
+
 	ctx := context.Background() // the handlers stay registered for as long as the mux exists
 	err := errors.Join(
 		gw.RegisterKVHandlerClient(ctx, g.mux, pb.NewKVClient(conn)),
@@ -108,6 +111,8 @@ func (g *Gateway) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		g.serveRequest(w, r)
 		return
 	}
+
+	// The lock ensures that no handler is added after Close has begun to wait.
 	g.mu.Lock()
 	if g.mu.stopped {
 		g.mu.Unlock()
@@ -117,6 +122,7 @@ func (g *Gateway) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	g.sockets.Add(1)
 	g.mu.Unlock()
 	defer g.sockets.Done()
+
 	g.serveSocket(w, r)
 }
 
@@ -197,6 +203,7 @@ func (c reservingConn) Invoke(ctx context.Context, method string, args, reply an
 	if err := c.ClientConnInterface.Invoke(ctx, method, args, reply, opts...); err != nil {
 		return err
 	}
+
 	h, ok := ctx.Value(reservationKey{}).(*requestReservation) // from serveRequest
 	m, isMessage := reply.(proto.Message)
 	if !ok || !isMessage {
@@ -206,6 +213,7 @@ func (c reservingConn) Invoke(ctx context.Context, method string, args, reply an
 	if size <= request.SmallResponse {
 		return nil
 	}
+
 	share, err := c.budget.Reserve(jsonMemoryFactor * size)
 	if err != nil {
 		proto.Reset(m) // frees the memory of the response
@@ -265,9 +273,12 @@ func (g *Gateway) serveSocket(w http.ResponseWriter, r *http.Request) {
 		return // Accept has sent the error response
 	}
 	conn.SetReadLimit(g.maxBodyBytes())
+
+	// The stream ends with the request, or when the gateway is closed.
 	ctx, cancel := context.WithCancel(r.Context())
 	defer cancel()
 	defer context.AfterFunc(g.running, cancel)()
+
 	body, messages := io.Pipe()
 	received := make(chan error, 1) // gets the result of the goroutine, which is an error only after a panic
 	go func() {
@@ -277,13 +288,15 @@ func (g *Gateway) serveSocket(w http.ResponseWriter, r *http.Request) {
 		defer rpc.CatchPanic(&err)
 		receiveMessages(ctx, conn, messages)
 	}()
-	// this must also happen after a panic, because the HTTP server does not manage the connection
-	// any more
+
+	// Close the connection and wait for the goroutine. This must also happen after a panic, because
+	// the HTTP server does not manage the connection any more.
 	defer func() {
 		_ = messages.CloseWithError(io.EOF)
 		_ = conn.CloseNow()
 		rpc.Repanic(<-received)
 	}()
+
 	answer := &socketWriter{ctx: ctx, conn: conn, header: http.Header{}}
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, r.URL.String(), body)
 	if err == nil {
@@ -292,6 +305,7 @@ func (g *Gateway) serveSocket(w http.ResponseWriter, r *http.Request) {
 		g.serveRequest(answer, req)
 		answer.finish()
 	}
+
 	_ = messages.CloseWithError(io.EOF) // unblocks the reader of the pipe and the goroutine that writes to it
 	if ctx.Err() == nil {
 		_ = conn.Close(websocket.StatusNormalClosure, "") // the client may have gone meanwhile

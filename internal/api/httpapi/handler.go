@@ -249,6 +249,7 @@ func (a *AccessControl) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if rest, found := strings.CutPrefix(r.URL.Path, "/v3beta/"); found {
 		r.URL.Path = "/v3/" + rest
 	}
+
 	if host := rpc.StripPort(r.Host); r.TLS == nil && !listAllows(a.cfg.HostWhitelist, host) {
 		a.cfg.Logger.Warn("rejecting HTTP request to prevent DNS rebinding attacks", zap.String("host", host))
 		http.Error(w, unknownHostText(host), http.StatusMisdirectedRequest)
@@ -259,6 +260,7 @@ func (a *AccessControl) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 			http.StatusBadRequest)
 		return
 	}
+
 	origin := r.Header.Get("Origin")
 	switch {
 	case listAllows(a.cfg.CORS, "*"):
@@ -272,6 +274,7 @@ func (a *AccessControl) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "websockets are not allowed from "+origin+" (--cors)", http.StatusForbidden)
 		return
 	}
+
 	if r.Method == http.MethodOptions { // a browser asks for the CORS headers before the actual request
 		w.WriteHeader(http.StatusOK)
 		return

@@ -124,6 +124,7 @@ func (h *health) serveHealth(w http.ResponseWriter, r *http.Request) {
 		v.Health = "false"
 	}
 	body, _ := json.Marshal(v) // strings always encode
+
 	if v.Reason != "" {
 		h.failed.Inc()
 		http.Error(w, string(body), http.StatusServiceUnavailable)
@@ -131,6 +132,7 @@ func (h *health) serveHealth(w http.ResponseWriter, r *http.Request) {
 			zap.Int("status-code", http.StatusServiceUnavailable))
 		return
 	}
+
 	h.success.Inc()
 	_, _ = w.Write(body) // it fails only if the client has gone
 }
@@ -149,6 +151,9 @@ func (h *health) unhealthyReason(r *http.Request) string {
 		}
 		return "ALARM UNKNOWN"
 	}
+
+	// Liveness probes set serializable. For them, neither a missing leader nor a failed check of
+	// Checks.Health makes the member unhealthy.
 	serializable := query.Get("serializable") == "true"
 	if !serializable && !h.cfg.HasLeader() {
 		return "RAFT NO LEADER"
@@ -158,6 +163,7 @@ func (h *health) unhealthyReason(r *http.Request) string {
 			return c.Name + ": " + err.Error()
 		}
 	}
+
 	ctx, cancel := context.WithTimeout(r.Context(), h.cfg.ProbeTimeout)
 	defer cancel()
 	if err := h.cfg.Probe(ctx, serializable); err != nil {
@@ -236,6 +242,7 @@ func (h *health) writeResult(w http.ResponseWriter, r *http.Request, text string
 			zap.Int("status-code", http.StatusServiceUnavailable))
 		return
 	}
+
 	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
 	w.Header().Set("X-Content-Type-Options", "nosniff")
 	if !r.URL.Query().Has("verbose") {
@@ -257,6 +264,7 @@ func (h *health) runChecks(ctx context.Context, kind string, checks []Check, qui
 		} else if !quiet {
 			fmt.Fprintf(&lines, "[+]%s ok\n", c.Name)
 		}
+
 		h.result.WithLabelValues(kind, c.Name).Set(value)
 		h.runs.WithLabelValues(kind, c.Name, status).Inc()
 	}

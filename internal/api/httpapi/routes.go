@@ -59,6 +59,7 @@ func (g mergedGatherer) Gather() ([]*dto.MetricFamily, error) {
 			}
 		}
 	}
+
 	slices.SortFunc(all, func(a, b *dto.MetricFamily) int { return strings.Compare(a.GetName(), b.GetName()) })
 	return all, errors.Join(errs...)
 }
@@ -69,8 +70,10 @@ func serveVars(cfg Config) http.HandlerFunc {
 	return func(w http.ResponseWriter, _ *http.Request) {
 		text := map[string]string{}
 		expvar.Do(func(kv expvar.KeyValue) { text[kv.Key] = kv.Value.String() })
+		// expvar's own cmdline would show secrets.
 		args, _ := json.Marshal(commandLine()) // strings always encode
 		text["cmdline"] = string(args)
+
 		for name, value := range cfg.Vars {
 			encoded, err := json.Marshal(value())
 			if err != nil {
@@ -80,6 +83,8 @@ func serveVars(cfg Config) http.HandlerFunc {
 			}
 			text[name] = string(encoded)
 		}
+
+		// The values are JSON already, so the object around them is written by hand.
 		var body strings.Builder
 		body.WriteString("{\n")
 		for i, name := range slices.Sorted(maps.Keys(text)) {
@@ -91,6 +96,7 @@ func serveVars(cfg Config) http.HandlerFunc {
 			body.WriteString(": " + text[name])
 		}
 		body.WriteString("\n}\n")
+
 		w.Header().Set("Content-Type", "application/json; charset=utf-8")
 		_, _ = w.Write([]byte(body.String())) // it fails only if the client has gone
 	}
@@ -199,7 +205,7 @@ type RevisionWriter struct {
 func serveWriters(cfg Config) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		revisions, err := parseRevisionsOrTimes(r.URL.Query()["of"], time.Time{})
-		// one of them is a time
+		// The parser also accepts times, which have the revision 0. This path does not.
 		if err == nil && slices.ContainsFunc(revisions, func(m revisionOrTime) bool { return m.revision == 0 }) {
 			err = errors.New("give revisions, as in " + WritersPath + "?of=1377")
 		}
@@ -207,6 +213,7 @@ func serveWriters(cfg Config) http.HandlerFunc {
 			http.Error(w, err.Error(), http.StatusBadRequest)
 			return
 		}
+
 		results := make([]RevisionWriter, len(revisions))
 		for i, m := range revisions {
 			results[i] = RevisionWriter{Revision: m.revision}
@@ -239,12 +246,14 @@ func serveRevisions(cfg Config) http.HandlerFunc {
 		ctx, cancel := context.WithTimeout(r.Context(), cfg.ProbeTimeout)
 		defer cancel()
 		cfg.Revisions.RefreshRevisions(ctx)
-		// the time must be after the refresh, whose revision it gets
+
+		// "now" is read after the refresh, so that it resolves to the refreshed revision.
 		queries, err := parseRevisionsOrTimes(r.URL.Query()["at"], time.Now())
 		if err != nil {
 			http.Error(w, err.Error(), http.StatusBadRequest)
 			return
 		}
+
 		results := make([]revisionResult, 0, len(queries))
 		for _, q := range queries {
 			results = append(results, findRevision(cfg.Revisions, q))
@@ -266,6 +275,7 @@ func parseRevisionsOrTimes(texts []string, now time.Time) ([]revisionOrTime, err
 	if len(texts) == 0 || len(texts) > maxRevisions {
 		return nil, fmt.Errorf("give 1 to %d times or revisions, as in /revision?at=2026-12-19T14:03:00Z", maxRevisions)
 	}
+
 	parsed := make([]revisionOrTime, len(texts))
 	for i, text := range texts {
 		if text == "now" {
@@ -276,6 +286,7 @@ func parseRevisionsOrTimes(texts []string, now time.Time) ([]revisionOrTime, err
 			parsed[i].revision = revision
 			continue
 		}
+
 		// A plus sign that is not escaped in a URL arrives as a space.
 		t, err := time.Parse(time.RFC3339, strings.ReplaceAll(text, " ", "+"))
 		if err != nil {
@@ -362,6 +373,8 @@ func commitFromBuild(info *debug.BuildInfo) string {
 			}
 		}
 	}
+
+	// Otherwise the commit comes from the version of the module.
 	tag := versionFromBuild(info).Dolmen
 	if commit := pseudoVersion.FindStringSubmatch(tag); commit != nil {
 		return commit[1][:7]

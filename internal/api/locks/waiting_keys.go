@@ -145,7 +145,8 @@ func (k *waitingKeys) endCall(key string, p *waitingKey, ownedRevision int64, re
 }
 
 // dropCall ends a call and reports whether its key must be removed. In this case new calls for the
-// key wait until p.removed is closed. The arguments are those of endCall.
+// key wait until p.removed is closed. The arguments are those of endCall. It also records that the
+// caller owns the key, unless ownedRevision is 0.
 func (k *waitingKeys) dropCall(key string, p *waitingKey, ownedRevision int64) (remove bool) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -264,6 +265,9 @@ func (s *Services) createAndWait(ctx context.Context, r waitRequest, p *waitingK
 		createHeader:  resp.Header,
 		acquireHeader: resp.Header,
 	}
+
+	// An earlier call with the same name and lease has created the key. This call shares it, and so
+	// its place in the queue.
 	if !resp.Succeeded {
 		existing := resp.Responses[0].GetResponseRange().Kvs[0]
 		t.Revision = existing.CreateRevision
