@@ -44,6 +44,7 @@ func Parse(text string, now time.Time) (When, error) {
 		words[i] = strings.TrimSuffix(word, ",")
 	}
 	clean := strings.Join(words, " ")
+
 	switch {
 	case clean == "":
 		return When{}, fmt.Errorf("the time or revision is empty; give %s", Examples)
@@ -54,6 +55,7 @@ func Parse(text string, now time.Time) (When, error) {
 	case pointID.MatchString(clean):
 		return When{Point: clean}, nil
 	}
+
 	if match := revision.FindStringSubmatch(clean); match != nil {
 		number, err := strconv.ParseInt(match[1], 10, 64)
 		if errors.Is(err, strconv.ErrRange) || number == 0 {
@@ -61,6 +63,8 @@ func Parse(text string, now time.Time) (When, error) {
 		}
 		return When{Revision: number}, err
 	}
+
+	// The remaining forms are times and ages.
 	t, ok := parseTime(words, now)
 	if !ok {
 		t, ok = parseTimeInZone(words, now)
@@ -80,6 +84,7 @@ func Parse(text string, now time.Time) (When, error) {
 		}
 		return When{}, fmt.Errorf("%q is neither a time nor a revision; give %s", text, Examples)
 	}
+
 	if t.Unix() <= 0 {
 		return When{}, fmt.Errorf("%q is before 1970", text)
 	}
@@ -137,6 +142,8 @@ func parseTime(words []string, now time.Time) (time.Time, bool) {
 		}
 		return false
 	})
+
+	// Try the text as a time of day, by putting each possible date before it.
 	text := strings.ToUpper(strings.Join(words, " "))
 	text = strings.NewReplacer(" AM", "AM", " PM", "PM").Replace(text)
 	for _, day := range days {
@@ -148,6 +155,8 @@ func parseTime(words []string, now time.Time) (time.Time, bool) {
 	if isNamed {
 		return time.Time{}, false
 	}
+
+	// Otherwise the text must have its own date.
 	if t, ok := parseDate(text, now.Location()); ok {
 		return t, true
 	}
@@ -182,6 +191,7 @@ func parseDate(text string, zone *time.Location) (time.Time, bool) {
 			}
 		}
 	}
+
 	// The first two are the output of the command date, the last is the form of times in backup
 	// archives.
 	for _, layout := range []string{
@@ -217,6 +227,7 @@ var durationPart = regexp.MustCompile(`^([0-9]+(?:\.[0-9]+)?) ?([a-z]+),? ?`)
 // "4w". If the duration is too long for its type, the result is the longest one. ok is false for
 // any other text.
 func ParseDuration(text string) (d time.Duration, ok bool) {
+	// The sum is a float, so that it can have fractions and cannot overflow.
 	var total float64
 	for text != "" {
 		part := durationPart.FindStringSubmatch(text)
@@ -231,6 +242,7 @@ func ParseDuration(text string) (d time.Duration, ok bool) {
 		total += number * float64(unit)
 		text, ok = text[len(part[0]):], true
 	}
+
 	if total >= math.MaxInt64 {
 		return math.MaxInt64, ok
 	}
