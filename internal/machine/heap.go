@@ -166,6 +166,8 @@ func (t *Trimmer) check() {
 		return
 	}
 
+	// A collection is worthwhile only if the process has allocated enough since the last trim, and
+	// if enough resident memory is not live.
 	t.quietChecks++
 	least := max(minUnusedBytes, use.live/minUnusedShare)
 	if t.quietChecks < idleChecks || use.allocated-t.trimmedAt < least || use.resident < use.live+least {

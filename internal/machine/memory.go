@@ -186,6 +186,8 @@ type memoryGroup struct {
 func memoryGroups(root fs.FS) (all []memoryGroup) {
 	groups := processCgroups(root)
 	for _, mount := range cgroupMounts(root) {
+		// Version 2 has one hierarchy. Of those of version 1, only that of the memory controller
+		// counts.
 		files := memoryFiles2
 		group, found := groups[""]
 		if mount.kind == "cgroup" {
@@ -197,6 +199,7 @@ func memoryGroups(root fs.FS) (all []memoryGroup) {
 			continue
 		}
 
+		// Walk up from the group of the process to the top of the mount.
 		dir := path.Clean("/" + mount.relativePath(group))
 		for ; dir != "/"; dir = path.Dir(dir) {
 			all = append(all, memoryGroup{path.Join(mount.at, dir), files})
@@ -330,6 +333,7 @@ func (c *collector) collect(ctx context.Context) error {
 		return ctx.Err()
 	}
 
+	// The pause after a collection is nine times its duration; see collectorShare.
 	c.begun.Add(1)
 	begin := time.Now()
 	c.run()
