@@ -212,8 +212,8 @@ func (rule settingRule) valueFor(name, value string, others []*Member) string {
 		}
 	}
 
-	// If all members use one path, it is not named after a member, and suits this one too. Without
-	// an owner, there is no name to replace.
+	// If only one path is in use, the members are assumed to share it, so it stays unchanged.
+	// Without an owner, there is no name to replace.
 	if len(values) == 1 || owner == "" {
 		return value
 	}
