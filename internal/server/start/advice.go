@@ -47,6 +47,7 @@ func clientTLSFlags(cfg *config.Config) (flags []string) {
 		flags = append(flags, "--cacert="+absolute(authority))
 	}
 
+	// The client port requires a certificate with either of these two flags.
 	if own.HasCertificate() && (own.ClientCertAuth || own.TrustedCAFile != "") {
 		flags = append(flags,
 			"--cert="+absolute(cmp.Or(own.ClientCertFile, own.CertFile)),

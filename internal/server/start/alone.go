@@ -28,6 +28,8 @@ import (
 // A cluster that ever had another member passes: it was shrunk or forced, and has kept its flags.
 func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result) error {
 	listed := s.listedMembers()
+
+	// Only a restarted member whose flags name other machines can be in conflict with them.
 	if !from.Reopened || from.FirstRun != nil || len(s.Config.Join) == 0 && len(listed) < 2 {
 		return nil
 	}
@@ -43,6 +45,7 @@ func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 	}
 	unplanned := origin == plainStart
 
+	// isListed says that the flags have one of this member's own peer URLs.
 	join, _ := s.Config.JoinAddresses(ctx, s.Resolver)
 	isListed := slices.ContainsFunc(self.PeerURLs, func(u string) bool {
 		return slices.Contains(slices.Concat(listed, join, types.URLs(s.Config.Join).StringSlice()), u)
@@ -66,6 +69,7 @@ func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 		return s.explainAlone("--initial-cluster describes another one", override)
 	}
 
+	// The remaining conflicts show only in the answers of the machines in the flags.
 	other, foundSelf, err := s.findOtherCluster(ctx, from.Cluster, slices.Concat(join, listed))
 	switch {
 	case err != nil:
@@ -129,6 +133,9 @@ func (s Starter) findOrigin() (loneOrigin, error) {
 	hasIndex := func(index uint64) bool {
 		return slices.ContainsFunc(checkpoints, func(c wal.Checkpoint) bool { return c.Index == index })
 	}
+
+	// c.ID is 0 if no Candidate is stored. After an error of Checkpoints, the caller ignores the
+	// origin.
 	switch {
 	case hasIndex(1) && c.ID == 0:
 		return plainRestore, err
@@ -151,7 +158,7 @@ func (s Starter) findOtherCluster(
 	g := &gathering{Starter: s, candidate: Candidate{ID: rand.Uint64()}, cluster: cluster}
 	g.shown.Store(&g.candidate)
 	stop := g.serve()
-	answers, _ := s.askMachines(ctx, addresses)
+	answers, _ := s.askMachines(ctx, addresses) // a machine that does not answer shows no conflict
 
 	for _, address := range slices.Sorted(maps.Keys(answers)) {
 		switch a := answers[address]; {

@@ -193,6 +193,9 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 	if c.Proposal != nil && !c.Committed {
 		c = c.learnOutcome(v)
 	}
+
+	// A machine that holds a proposal makes and adopts no other one. A caller from the proposed
+	// cluster is no obstacle, so it is not named as the reason to wait.
 	if c.Proposal != nil {
 		if len(c.Callers) > 0 && c.Callers[0].Cluster != c.Proposal.clusterID() {
 			return c, Outlook{Wait: explainSilentCaller(c.Callers[0])}
@@ -254,7 +257,8 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 }
 
 // findMember returns the outlook for a candidate if a machine at one of the addresses belongs to a
-// cluster. found is false if none does.
+// cluster. found is false if none does. If the machines belong to different clusters, the outlook
+// is to wait.
 func findMember(addresses []string, answers map[string]Answer) (outlook Outlook, found bool) {
 	member := ""
 	for _, url := range addresses {
@@ -275,6 +279,9 @@ func findMember(addresses []string, answers map[string]Answer) (outlook Outlook,
 func (c Candidate) learnOutcome(v View) Candidate {
 	p := c.Proposal
 	cluster := p.clusterID()
+
+	// A machine that belongs to the proposed cluster, or has committed the proposal, proves the
+	// commit.
 	for _, a := range v.Answers {
 		if a.Cluster == cluster || a.Committed && a.holds(p) {
 			return c.commit()
@@ -323,7 +330,7 @@ func (c Candidate) decide(v View) Candidate {
 		return c
 	}
 
-	p, agreed := c.Proposal, 1
+	p, agreed := c.Proposal, 1 // the proposer agrees itself
 	for _, a := range v.Answers {
 		if a.Cluster != 0 {
 			c.Proposal = nil

@@ -177,6 +177,8 @@ func (q srvQuery) findMembers(ctx context.Context, r config.SRVResolver, lg *zap
 		return "", err
 	}
 
+	// services has the records for https, and then those for http. One of the two look-ups may
+	// fail, so their errors are reported only if the records do not suffice.
 	var services [2][]srvRecord
 	var failures []error
 	for i, s := range []struct{ scheme, service string }{{"https", "etcd-server-ssl"}, {"http", "etcd-server"}} {
@@ -218,6 +220,7 @@ func (q srvQuery) findMembers(ctx context.Context, r config.SRVResolver, lg *zap
 		}
 	}
 
+	// The records must list each advertised URL of this member.
 	cluster := strings.Join(members, ",")
 	switch {
 	case len(members) == 0:
@@ -368,6 +371,8 @@ func groupRecords(secure, plain []srvRecord) [][]srvRecord {
 	usesPlain := slices.ContainsFunc(plain, srvRecord.isAdvertised)
 	members := pairRecords(secure, plain, usesSecure && usesPlain)
 
+	// hasUnusedRecord says that this member has two records, but advertises only one. Then each
+	// pair is cut down to the scheme that this member uses, and so is a pair on one port.
 	hasUnusedRecord := slices.ContainsFunc(members, func(m []srvRecord) bool {
 		return len(m) == 2 && m[0].isAdvertised() != m[1].isAdvertised()
 	})

@@ -78,7 +78,8 @@ type answer struct {
 }
 
 // Run asks all other members until the first run ends, or until ctx ends. It returns an error if
-// this member must not run.
+// this member must not run. As the confirmations arrive, it lets consensus exchange messages with
+// more members.
 func (f *FirstRun) Run(ctx context.Context) error {
 	defer f.starter.Client.CloseIdleConnections()
 
@@ -192,6 +193,9 @@ func (q *question) ask(ctx context.Context) (a answer, decided bool) {
 	if q.respondingSince.IsZero() {
 		q.respondingSince = time.Now()
 	}
+
+	// A member confirms only after it has applied its log, because the log may have the record of
+	// an earlier run. If it does not report that, it counts as applied after settleTime.
 	hasApplied := running.logApplied || time.Since(q.respondingSince) >= settleTime
 	running.listComplete = running.listComplete || len(running.members) > 0 && hasApplied
 
@@ -229,7 +233,8 @@ func (q *question) reportSilence(err error) {
 }
 
 // End ends the first run. self is this member according to a linearizable read. If self shows that
-// the member has run before, End returns an error, and the member must stop.
+// the member has run before, End returns an error, and the member must stop. Otherwise End removes
+// the record of the first run from the disk, and lets consensus exchange messages with all members.
 func (f *FirstRun) End(self membership.Member) error {
 	if self.HasRun() {
 		return f.intent.explainLostData(runningCluster{url: "the cluster"}, self)
@@ -265,9 +270,10 @@ func (s Starter) warnOtherCluster(err error) {
 
 // checkNewCluster returns an error if this member must not found the cluster that the flags
 // describe, because it belongs to a running one. It ignores members that do not answer. They may
-// not run yet, and FirstRun asks them again.
+// not run yet, and FirstRun asks them again. It logs the members of other clusters, and adds them
+// to t.strangers.
 func (s Starter) checkNewCluster(ctx context.Context, t intent) error {
-	if len(t.Members) == 1 {
+	if len(t.Members) == 1 { // there is no other member to ask
 		return s.checkCallers(ctx, t)
 	}
 

@@ -357,6 +357,8 @@ func (s Starter) requireDown(ctx context.Context, peerURL string, cluster uint64
 		return nil // the machine has lost its data, and waits for a cluster by --join
 	}
 
+	// Something listens at the address. The member counts as down only if the answer names another
+	// cluster.
 	running, err := s.askCluster(ctx, peerURL, downTimeout)
 	switch {
 	case err != nil:

@@ -22,7 +22,8 @@ const backupSilence = 10 * time.Second
 
 // requireNotBehind returns ErrBehindBackup if the archive has key changes that the member lacks,
 // unless --accept-data-loss is set. revision is the revision of the member's engine. The refusal is
-// not recorded, so the next start with the flag compares again.
+// not recorded, so the next start with the flag compares again. If the comparison fails,
+// requireNotBehind only logs a warning, because the target may be lost too.
 func (s Starter) requireNotBehind(ctx context.Context, revision int64, from *Result) error {
 	if s.Config.Backup.To == "" {
 		return nil
@@ -43,7 +44,7 @@ func (s Starter) requireNotBehind(ctx context.Context, revision int64, from *Res
 			"have newer writes",
 			zap.String("target", address), zap.Error(err))
 		return nil
-	case lead.Line == "":
+	case lead.Line == "": // the archive has no entries that the member lacks
 		return nil
 	case !lead.ChangesKeys():
 		s.Logger.Warn("--force-new-cluster loses the last entries of the backup; they change no keys, but can "+

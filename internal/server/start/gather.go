@@ -80,13 +80,15 @@ func (s Starter) gather(ctx context.Context) (config.InitialCluster, error) {
 		return s.resumeGathered(g.candidate)
 	}
 
+	// An earlier start may have stored a candidate. It keeps its ID and its proposal, but takes the
+	// current flags.
 	next := g.candidate
 	if next.ID == 0 {
 		next.ID = rand.Uint64()
 	}
 	next.Name, next.Expect = s.Config.Name, int(s.Config.Expect)
 	if s.Config.InitialClusterState == config.ClusterExisting {
-		next.Expect = 0
+		next.Expect = 0 // this machine only joins
 	}
 	if err := g.save(next); err != nil {
 		return config.InitialCluster{}, err
@@ -110,7 +112,9 @@ func (g *gathering) save(next Candidate) error {
 	return nil
 }
 
-// run asks the other machines for their states until the cluster is found.
+// run asks the other machines for their states until the cluster is founded or found, and returns
+// its initial members. Each round takes one Candidate.Step, writes the new state to the disk, and
+// then follows the outlook.
 func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 	for interval := askInterval; ; {
 		var v View
@@ -126,6 +130,8 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 			return config.InitialCluster{}, err
 		}
 
+		// A new cluster must not take the place of one that has a backup. If there is a backup, or
+		// that is unknown, the step is discarded.
 		if len(outlook.Founders) > 0 {
 			hasBackup, err := g.HasBackup(ctx)
 			switch {
@@ -138,6 +144,7 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 			}
 		}
 
+		// The state must be durable before this machine acts on it.
 		if err := g.save(next); err != nil {
 			return config.InitialCluster{}, err
 		}
@@ -173,7 +180,8 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 }
 
 // resumeGathered returns the initial members of the cluster that c has found, if c has founded it.
-// It sets the name and the advertised URLs in s.Config as far as the flags leave them open.
+// It sets the name and the advertised URLs in s.Config as far as the flags leave them open. If c
+// has joined a cluster, the result is empty, and InitialClusterState becomes "existing".
 func (s Starter) resumeGathered(c Candidate) (found config.InitialCluster, err error) {
 	host := s.localHost()
 	if c.Place.URL != "" {
@@ -247,7 +255,8 @@ func freeName(name string, members []membership.Member, id uint64) string {
 
 // joinRunning finds the place of this machine in the cluster of the member at an address, or asks
 // for one if that member is in --join. wait is the reason to wait. If it is empty, the result has
-// the members of the cluster, and this one as the cluster knows it.
+// the members of the cluster, and this one as the cluster knows it. joinRunning writes the place,
+// or the fact that it has asked for one, to the stored Candidate.
 func (g *gathering) joinRunning(
 	ctx context.Context, address string, v View,
 ) (found config.InitialCluster, wait string, err error) {
@@ -257,6 +266,8 @@ func (g *gathering) joinRunning(
 		return found, address + " to read its raft log", nil
 	}
 
+	// If the cluster lists the URL of this machine, it takes that place, unless a member has
+	// already run there.
 	for i, m := range running.members {
 		if !slices.Contains(m.PeerURLs, own) {
 			continue
@@ -281,6 +292,8 @@ func (g *gathering) joinRunning(
 		return config.InitialCluster{Members: running.members, Self: running.members[i]}, "", err
 	}
 
+	// The cluster does not list this machine. It asks for a place only in a cluster of --join, not
+	// in that of a caller.
 	if !slices.Contains(v.Join, address) {
 		return found, explainForeignCaller(Caller{URL: address, Cluster: running.id}), nil
 	}
@@ -292,6 +305,7 @@ func (g *gathering) joinRunning(
 			lost.Name, strings.Join(lost.OriginalPeerURLs(), ","), g.replaceCommand(running, *lost, own)), nil
 	}
 
+	// Joining over the network needs a peer certificate or --insecure.
 	if u, err := url.Parse(address); err != nil || !g.Config.PeerTLS.HasCertificate() && !g.Config.Insecure &&
 		!config.IsLoopback(u.Hostname()) {
 		return found, "", cmp.Or(err, fmt.Errorf(
@@ -337,6 +351,7 @@ func (g *gathering) explainLostMember(
 			answering++
 		}
 	}
+
 	if 2*answering <= voters { // no member can be replaced
 		return fmt.Sprintf("a majority of its cluster: %d of %d voters answer. Start the others. If their data is "+
 			"lost, %s says how to go on with --force-new-cluster. Also, %s",
@@ -392,6 +407,7 @@ func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own
 			"repeat it after five seconds. If it fails with \"too many learner members\", first follow the log of the "+
 			"machine that was added before", err, add)
 	}
+
 	lost := g.findSilent(ctx, running.members, func(m membership.Member) bool { return !m.IsLearner })
 	if lost != nil {
 		wait += fmt.Sprintf(". If this machine takes the place of %s, which does not answer, run %s",

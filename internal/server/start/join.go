@@ -348,19 +348,23 @@ func (c runningCluster) member(id uint64) (membership.Member, bool) {
 
 // CheckRestartFlags compares the flags of a restarted member with v, the membership in its state.
 // id is the ID of the member. It returns an error if the cluster has more learners than
-// --max-learners allows. It only logs a warning if the peer URLs differ, because
-// --initial-advertise-peer-urls has no effect on a member that has a log.
+// --max-learners allows. It logs a warning if the cluster has outgrown --join. It also only warns
+// if the peer URLs differ, because --initial-advertise-peer-urls has no effect on a member that has
+// a log.
 func (s Starter) CheckRestartFlags(id uint64, v *membership.View) error {
 	if learners := (runningCluster{members: v.Members()}).learners(); learners > s.Config.MaxLearners {
 		return tooManyLearnersError(learners, s.Config.MaxLearners)
 	}
 
+	// Warn if the machines of --join are less than half of the members, and may still found a
+	// cluster.
 	if founders := max(len(s.Config.Join), int(s.Config.Expect)); s.Config.Expect > 0 &&
 		2*founders < len(v.Members()) && s.Config.InitialClusterState == config.ClusterNew {
 		s.Logger.Warn("the cluster has outgrown --join: if these machines lose their disks while no other member " +
 			"reaches them, they found a second cluster; list all members in --join, and remove --expect")
 	}
 
+	// The default URL usually means that the flag was not given, so it causes no warning.
 	self, known := v.Member(id)
 	advertised := sortedURLs(types.URLs(s.Config.AdvertisePeerURLs).StringSlice())
 	if !known || slices.Equal(sortedURLs(self.PeerURLs), advertised) ||

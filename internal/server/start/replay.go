@@ -63,7 +63,7 @@ func (m *replayedMembership) replayRange(entries []*raftpb.Entry, after, last ui
 // commit points to the index of the last entry that is known to be committed. countKept advances it
 // over entries that were appended while this member was the only voter, because such entries are
 // committed as soon as they are written. It also applies the membership changes of the kept entries
-// to p.
+// to m.
 func (m *replayedMembership) countKept(entries []*raftpb.Entry, applied uint64, commit *uint64) (n int, err error) {
 	for n = 0; n < len(entries); n++ {
 		e := entries[n]
@@ -88,7 +88,7 @@ func (m *replayedMembership) countKept(entries []*raftpb.Entry, applied uint64, 
 
 // renumberEntries returns copies of the entries that countKept has not counted, with a new term and
 // with indexes after last. It leaves out removals of this member and entries without content. The
-// remaining entries close the gaps.
+// remaining entries close the gaps. It also applies the membership changes among them to m.
 func (m *replayedMembership) renumberEntries(
 	entries []*raftpb.Entry, last, term uint64,
 ) (renumbered []*raftpb.Entry, err error) {
@@ -122,7 +122,7 @@ func (m *replayedMembership) isSoleVoter() bool {
 	return slices.Equal(m.conf.GetVoters(), []uint64{m.self}) && len(m.conf.GetVotersOutgoing()) == 0
 }
 
-// replayChange applies the membership change of an entry to p. If the change is invalid, it has no
+// replayChange applies the membership change of an entry to m. If the change is invalid, it has no
 // effect, as when the member applies the entry later.
 func (m *replayedMembership) replayChange(e *raftpb.Entry) error {
 	cc := &raftpb.ConfChange{}
@@ -185,6 +185,8 @@ func CommittedRemovals(
 		return nil, err
 	}
 
+	// The table may have rejected a removal, so keep only those that have taken effect. replayRange
+	// has already returned the error of an unapplied entry that cannot be decoded.
 	for _, e := range c.Entries {
 		cc := &raftpb.ConfChange{}
 		if e.GetType() != raftpb.EntryConfChange || e.GetIndex() > commit || proto.Unmarshal(e.GetData(), cc) != nil {

@@ -116,6 +116,8 @@ func (s Starter) OpenLog(ctx context.Context, applied state.Applied) (Result, er
 			datadir.ErrMismatch, applied.Index, datadir.WALDir(s.Config.DataDir, s.Config.WALDir), files.ReplaceAdvice)
 	}
 
+	// The other machines may rely on the agreement of this one, and only a start with --join honors
+	// it.
 	if c, err := ReadCandidate(s.Disk.FileSystem(), s.memberDir()); err != nil ||
 		c.Proposal != nil && len(s.Config.Join) == 0 {
 		return Result{}, cmp.Or(err, fmt.Errorf(
@@ -223,6 +225,8 @@ func (s Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, 
 		Applied:   applied.Index, ConfState: applied.ConfState,
 	}}
 
+	// A log without a hard state has lost its first write. The initial members of the flags are
+	// used only if they result in the cluster ID of the log.
 	flags, err := s.initialClusterOnRestart(ctx, restored.HardState == nil)
 	if err == nil && s.Config.InitialClusterState == config.ClusterNew &&
 		membership.ClusterID(flags.Members) == o.Cluster {
@@ -266,6 +270,7 @@ func (s Starter) resumeFirstRun(o *Result, flags config.InitialCluster) error {
 func bootstrapPeers(members []membership.Member) ([]consensus.Peer, error) {
 	peers := make([]consensus.Peer, 0, len(members))
 	for _, m := range members {
+		// Only the context of the change is used: the member as JSON.
 		context, err := membership.Change{Kind: membership.UpdateNode, Member: m}.EncodeContext()
 		if err != nil {
 			return nil, err
