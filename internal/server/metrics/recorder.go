@@ -136,19 +136,24 @@ func (r *leaseRecorder) Expired() { r.expired.Inc() }
 
 // RecordTurn records a turn of the applier, which has applied a number of entries together in the
 // time took. If took is longer than slow, all entries of the turn count as slow. outcomes has the
-// results of those entries that have a request ID. Only the applier calls RecordTurn.
+// results of those entries that have a request ID. Only the applier calls RecordTurn. It also
+// counts the leases that the turn has granted and revoked.
 func (rec *Recorder) RecordTurn(outcomes []state.Outcome, entries int, took, slow time.Duration) {
 	rec.turns.Observe(float64(entries))
 	if took > slow {
 		rec.slowApplies.Add(float64(entries))
 	}
+
 	for i := range outcomes {
 		o := &outcomes[i]
 		if o.Request == nil { // a membership change
 			continue
 		}
+
+		// mvcc.ErrCompacted counts as a success in this metric.
 		err := o.Result.Err
 		rec.applied.observe(state.RequestKind(o.Request), err == nil || errors.Is(err, mvcc.ErrCompacted), took)
+
 		if err != nil {
 			continue
 		}
@@ -215,6 +220,8 @@ func (d *durations) observe(kind string, ok bool, took time.Duration) {
 			return
 		}
 	}
+
+	// Slow path: a failure, or the first success of its kind.
 	labels := slices.Clone(d.labels)
 	if kind != "" {
 		labels = append(labels, kind)
@@ -223,8 +230,8 @@ func (d *durations) observe(kind string, ok bool, took time.Duration) {
 	if ok {
 		next := maps.Clone(*d.successes.Load())
 		next[kind] = h
-		// if another goroutine stores a map at the same time, one kind is missing in the cache
-		// until its next operation
+		// If another goroutine stores a map at the same time, one kind is missing in the cache
+		// until its next operation.
 		d.successes.Store(&next)
 	}
 	h.Observe(took.Seconds())
@@ -305,7 +312,8 @@ type engineCollector struct{ eng *engine.Swappable }
 // any.
 func (c engineCollector) Describe(chan<- *prometheus.Desc) {}
 
-// Collect implements prometheus.Collector.
+// Collect implements prometheus.Collector. It returns three sizes that all engines have, and then
+// the engine's own metrics. Each name gets the prefix dolmen_engine_.
 func (c engineCollector) Collect(out chan<- prometheus.Metric) {
 	s := c.eng.Stats()
 	for _, m := range append([]engine.Metric{
@@ -328,6 +336,7 @@ func (c engineCollector) Collect(out chan<- prometheus.Metric) {
 		if m.Counter {
 			kind = prometheus.CounterValue
 		}
+
 		var labels, values []string
 		if m.Level != engine.NoLevel { // the metric is about one level of an LSM tree
 			labels, values = []string{"level"}, []string{strconv.Itoa(m.Level)}

@@ -49,9 +49,10 @@ type Sources struct {
 	Collectors []prometheus.Collector
 }
 
-// Register registers all metrics of a member: those that m records, and those that are read from
-// its parts in s.
+// Register registers all metrics of a member with r: those that rec records, and those that are
+// read from its parts in s.
 func (rec *Recorder) Register(r prometheus.Registerer, s Sources) error {
+	// Add to a copy, so that rec keeps only the metrics that it records.
 	f := slices.Clone(rec.all)
 	f.addRaft(&s)
 	f.addStore(&s)
@@ -62,20 +63,24 @@ func (rec *Recorder) Register(r prometheus.Registerer, s Sources) error {
 	f.addLimits(s.Clients)
 	f.addResponseBudget(s.Responses)
 	f.addMemoryBudget(s.Memory)
+
 	f.add(engineCollector{s.Engine}, knownPeers(&s), raisedAlarms(s.State), diskLevels(s.Disks),
 		featureGates(s.FeatureGates))
 	f.add(s.Collectors...)
 	f.add(s.Applier.CompactionMetrics()...)
+
 	f.addCounterFunc("dolmen_audit_dropped_total",
 		"Lines of the audit log that were dropped because its queue was full.",
 		func() float64 { return float64(s.Audit.Dropped()) })
 	f.addCounterFunc("dolmen_audit_summarized_total",
 		"Unauthenticated requests that the audit log counted instead of logging each one.",
 		func() float64 { return float64(s.Audit.Summarized()) })
+
 	if s.Transport != nil {
 		f.addNetwork(s.Transport, s.SnapshotReceiver)
 		f.add(activePeers(&s))
 	}
+
 	f.addInfoMetric("etcd_server_version", "server_version", version.Version)
 	f.addInfoMetric("etcd_server_go_version", "server_go_version", runtime.Version())
 	f.addInfoMetric("etcd_server_id", "server_id", strconv.FormatUint(s.MemberID, 16))
