@@ -57,8 +57,9 @@ type activeArchive struct {
 }
 
 // newArchiving opens the spool if there is a target, and otherwise removes the spool of an earlier
-// run. logged has the entries of the raft log. applied is the index up to which the engine has
-// applied them, and logTime is when the log was last written. hasNetwork is false only in tests.
+// run. In both cases it removes the files that a drill has left. logged has the entries of the raft
+// log. applied is the index up to which the engine has applied them, and logTime is when the log
+// was last written. hasNetwork is false only in tests.
 func newArchiving(m *Member, logged []*raftpb.Entry, logTime time.Time, applied uint64, hasNetwork bool) *archiving {
 	a := &archiving{member: m, reloaded: make(chan struct{}, 1), logTime: logTime, clock: &archive.TrustedClock{}}
 	if !hasNetwork {
@@ -207,8 +208,8 @@ func (a *archiving) reload() {
 	member.Wake(a.reloaded)
 }
 
-// record adds the entries of a turn to the spool, each with the revision of the store after it. The
-// applier calls record, so it must not wait.
+// record adds the entries of a turn to the spool, each with the revision of the store after it. It
+// does nothing without a target. The applier calls record, so it must not wait.
 func (a *archiving) record(entries []*raftpb.Entry, t *state.ApplyResult, now time.Time) {
 	c := a.current.Load()
 	if c == nil {
@@ -228,6 +229,7 @@ func (a *archiving) record(entries []*raftpb.Entry, t *state.ApplyResult, now ti
 		turn.Revisions[i] = a.revision
 	}
 
+	// The revision after the last entry is always known, because it is that of the new view.
 	a.revision = t.View.KV.CurrentRevision()
 	turn.Revisions[len(entries)-1] = a.revision
 	c.spool.Add(turn)
@@ -402,7 +404,7 @@ func (a *archiving) roomForDrill() int64 {
 
 // askMembers returns the reports of the other members about the backup and its drills. If some
 // members do not answer, it returns the reports of the others and an error that says why the
-// reports are missing.
+// reports are missing. It sets Member and Leads in each report from this member's own knowledge.
 func (a *archiving) askMembers(ctx context.Context) (reports []writer.DrillReport, err error) {
 	defer a.member.peering.client.CloseIdleConnections()
 	for _, other := range a.member.otherMembers() {
@@ -455,7 +457,7 @@ func openBackupTarget(b *live.Backup) (archive.Target, error) {
 const hasBackupTimeout = 10 * time.Second
 
 // hasBackup reports whether the target of the backup has data of a cluster. Without a target, it
-// has none.
+// has none. hasBackup creates the directory of a file target if it is missing.
 func hasBackup(ctx context.Context, b *live.Backup) (bool, error) {
 	if b.To == "" {
 		return false, nil

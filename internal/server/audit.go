@@ -42,7 +42,7 @@ func (m *Member) openAudit() error {
 		MaxBackups: int(cfg.MaxBackups),
 	}
 	if cfg.Path == config.AuditStdout {
-		file.Path = ""
+		file.Path = "" // the log then writes to Out
 	}
 	log := audit.New(audit.Config{
 		Rules:     func() *audit.Rules { return m.settings.live.Load().Audit },
@@ -58,6 +58,8 @@ func (m *Member) openAudit() error {
 	})
 	m.frontend.audit = log
 
+	// With auditing off, only the first start after a run with auditing is recorded. saved
+	// describes the previous run, and its Head is empty if no line was ever written.
 	if saved := log.Saved(); log.Off() {
 		if saved.Head == "" || saved.Off {
 			return nil
@@ -86,6 +88,8 @@ func (m *Member) positionDetails() audit.Details {
 	return audit.Details{"cluster": types.ID(m.id.Cluster).String(), "revision": revision}
 }
 
+// startEvent returns the record of this start, with the position, the version and the shared
+// settings that are not empty.
 func (m *Member) startEvent() *audit.Record {
 	settings := m.shared.own()
 	maps.DeleteFunc(settings, func(_, value string) bool { return value == "" })
@@ -100,14 +104,17 @@ func (m *Member) startEvent() *audit.Record {
 // auditRestore records the restore that created the data directory, unless an earlier run has
 // recorded it.
 func (m *Member) auditRestore() {
+	// A restore precedes all other lines, so a log that has a line is past it.
 	if m.frontend.audit.Head() != "" {
 		return
 	}
+
 	r, err := datadir.ReadRestoreRecord(m.disk.FileSystem(), memberDirectory(m.cfg))
-	if err == nil && r.Time.IsZero() {
+	if err == nil && r.Time.IsZero() { // no restore has created the directory
 		return
 	}
 
+	// A record that cannot be read gets a line too, with the error.
 	event := audit.NewEvent(audit.Restored, audit.Details{
 		"at": r.Time, "snapshot": r.Snapshot, "point": r.Point, "revision": r.Revision,
 		"cluster": types.ID(m.id.Cluster).String(),
@@ -146,6 +153,7 @@ func (m *Member) auditReload(cfg *config.Config, rules *audit.Rules) error {
 		return nil
 	}
 
+	// The new rules turn auditing on, so do the steps that openAudit has skipped.
 	if log.Off() {
 		if err := log.CheckWritable(); err != nil {
 			return err
@@ -168,6 +176,8 @@ func (m *Member) auditMemberChanges(entries []*raftpb.Entry, changes []confchang
 		return
 	}
 
+	// changes has one element for each entry with a membership change, in the same order. The
+	// entries are needed only for their indexes.
 	for _, e := range entries {
 		if e.GetType() != raftpb.EntryConfChange || len(changes) == 0 {
 			continue

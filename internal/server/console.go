@@ -45,6 +45,8 @@ func (f *frontend) openConsole(cfg *config.Config, newConsole host.NewConsole) {
 	for _, u := range cfg.AdvertiseClientURLs {
 		m.URLs = append(m.URLs, u.String())
 	}
+
+	// The console also accepts the hosts of this member's own client URLs.
 	for _, u := range slices.Concat(cfg.AdvertiseClientURLs, cfg.ListenClientURLs, cfg.ListenClientHTTPURLs) {
 		m.Hosts = append(m.Hosts, u.Hostname())
 	}

@@ -32,6 +32,7 @@ func (b currentBackup) Snapshot(ctx context.Context) (*snapshots.DatabaseFile, e
 		return b.Backup.Snapshot(ctx)
 	}
 
+	// A failed wait is an error only if another member is known to have more data.
 	if err := m.requests.reader.AwaitIndex(ctx, committed); err != nil && ctx.Err() == nil {
 		if advice := m.describeLag(committed); advice != "" {
 			return nil, status.Error(codes.FailedPrecondition, advice)

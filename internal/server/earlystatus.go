@@ -28,7 +28,7 @@ const earlyTimeout = 5 * time.Second
 func (f *frontend) answerStatusUntilReady(m *Member, l *listener) net.Listener {
 	ln, ok := l.Listener.(rpc.DeadlineListener)
 	if !ok {
-		return l
+		return l // a lobby must be able to interrupt Accept
 	}
 	waiting := rpc.NewLobby(ln, diagnosis.StatusMark, l.Plain, f.ClientTLSConfig(l, false, protocolHTTP1))
 
@@ -44,6 +44,7 @@ func (f *frontend) answerStatusUntilReady(m *Member, l *listener) net.Listener {
 	var running sync.WaitGroup
 	running.Go(func() { waiting.Run(ctx) })
 	running.Go(func() { _ = server.Serve(waiting.Marked()) }) // it ends with http.ErrServerClosed
+
 	select {
 	case <-m.life.ready:
 	case <-m.life.stopping:
@@ -62,7 +63,8 @@ func (f *frontend) answerStatusUntilReady(m *Member, l *listener) net.Listener {
 
 // earlyHandler serves the pages of next that `dolmen status` reads. It does so only if the member
 // has applied its log, because users and roles decide what the pages show. A member without data
-// has none of these yet.
+// has none of these yet. Any other request waits until the member is ready, and is aborted after
+// earlyTimeout.
 func (m *Member) earlyHandler(next http.Handler) http.Handler {
 	pages := []string{"/metrics", peers.DolmenVersionPath, diagnosis.StatusPath}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

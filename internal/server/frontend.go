@@ -75,8 +75,9 @@ func openFrontend(cfg *config.Config, lg *zap.Logger) (f *frontend, err error) {
 	return f, err
 }
 
-// buildServers creates the gRPC server with its services, and the HTTP handlers. All other parts of
-// the member must exist. serveClients and servePeers start to serve.
+// buildServers opens the audit log and the tracer. It then creates the gRPC server with its
+// services, the executor of forwarded calls, and the HTTP handlers. All other parts of the member
+// must exist. serveClients and servePeers start to serve.
 func (f *frontend) buildServers(m *Member) (err error) {
 	if err := m.openAudit(); err != nil {
 		return err
@@ -138,12 +139,15 @@ func (f *frontend) buildServers(m *Member) (err error) {
 		return err
 	}
 
+	// Lock and Election call the other services in this process, so these are registered with them
+	// too.
 	services.Register(f.rpc)
 	services.RegisterNonBlocking(f.rpc)
 	f.coordination = locks.New(f.lg, m.requests.proposer.CommitAsRoot)
 	services.Register(f.coordination)
 	f.coordination.Register(f.rpc)
 
+	// A trusted CA alone also makes the client port require a certificate.
 	needsCertificate := m.cfg.ClientTLS.ClientCertAuth || m.cfg.ClientTLS.TrustedCAFile != ""
 	f.executor = etcdapi.NewExecutor(services, needsCertificate, m.storage.state.AppliedIndex, maxExecutedCalls())
 	f.coordination.Register(f.executor)
@@ -232,6 +236,7 @@ func (f *frontend) goServe(group *sync.WaitGroup, m *Member, l *listener, serve 
 // before, it closes the listener. traffic names the protocols for log lines.
 func (f *frontend) serveWhenReady(m *Member, l *listener, traffic string, ep rpc.Endpoint) {
 	f.goServe(&f.serving, m, l, func() error {
+		// A listener with HTTP answers `dolmen status` even before the member is ready.
 		if ep.Handler != nil {
 			ep.Listener = f.answerStatusUntilReady(m, l)
 		}
@@ -321,6 +326,7 @@ func (f *frontend) buildHandlers(m *Member, services *etcdapi.Services) error {
 		return err
 	}
 
+	// run is new at each start. On the status page, it tells two members with the same ID apart.
 	run := rand.Text()
 	h, err := httpapi.New(httpapi.Config{
 		HealthConfig: httpapi.HealthConfig{

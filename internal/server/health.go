@@ -197,11 +197,12 @@ func (m *healthMonitor) checkApplyHang() error {
 	return nil
 }
 
-// healthChecks returns the checks of /livez and /readyz that etcd does not have:
+// healthChecks returns the checks of /livez, /readyz and /health that etcd does not have:
 //
 //   - Live has checks for faults that a restart of the member repairs.
 //   - Ready has checks for faults because of which clients should use another member.
-//   - Named has checks that do not influence /livez and /readyz. Some of their faults can affect
+//   - Health has checks that make /health fail, unless the request has serializable=true.
+//   - Named has checks that are served only at /readyz/NAME. Some of their faults can affect
 //     all members at once. If /readyz failed then, clients would lose all members, although these
 //     still serve reads and deletes.
 func (m *Member) healthChecks() httpapi.Checks {

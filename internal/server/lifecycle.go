@@ -204,6 +204,7 @@ func (m *Member) shutdown(failed bool) {
 		m.requests.halt()
 	}
 
+	// The background parts stop first, because they use consensus and the applier.
 	if failed {
 		if !m.life.background.stopWithin(failedStopTimeout) || !m.life.core.stopWithin(failedStopTimeout) {
 			m.lg.Error(

@@ -73,7 +73,8 @@ func (l *listener) enableScheme(u url.URL) {
 }
 
 // listen binds the addresses of all URLs that the flags give. URLs with the same address and flag
-// share a listener. listen accepts no connections.
+// share a listener. The exception is peer URLs with different schemes. listen accepts no
+// connections.
 func listen(cfg *config.Config, lg *zap.Logger) (l *listeners, err error) {
 	l = &listeners{lg: lg, registry: prometheus.NewRegistry()}
 	for _, group := range []struct {
@@ -188,7 +189,7 @@ const (
 
 // LoadCertificates loads the certificates of the listeners with TLS, or generates them if the flags
 // say so. It writes generated certificates to the data directory, so the member must have locked
-// the directory before.
+// the directory before. It also creates PeerDialer, with or without certificates.
 func (l *listeners) LoadCertificates(cfg *config.Config) (err error) {
 	if cfg.ServesTLS() {
 		hosts := hostsOf(cfg.ListenClientURLs, cfg.ListenClientHTTPURLs)
@@ -215,7 +216,8 @@ func hostsOf(lists ...[]url.URL) (hosts []string) {
 }
 
 // openCertificates opens the certificates for a role, "client" or "peer". If none are configured,
-// it generates a self-signed one for hosts.
+// it generates a self-signed one for hosts. It writes that certificate to the data directory, and
+// registers the metrics of the store.
 func (l *listeners) openCertificates(
 	cfg *config.Config, role string, t config.TLS, hosts []string,
 ) (*certs.Store, error) {

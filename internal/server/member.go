@@ -2,8 +2,8 @@
 // of the member, runs their goroutines, and stops them in reverse order. No other package knows all
 // parts.
 //
-// A write takes this path: etcdapi calls Propose, which registers the request and passes it to
-// consensus. The log writer makes it durable. The applier takes it from consensus, applies it to
+// A write takes this path: etcdapi calls member.Proposer, which registers the request and passes it
+// to consensus. The log writer makes it durable. The applier takes it from consensus, applies it to
 // the state, publishes its events to the watch hub, and returns the result to the proposer.
 package server
 
@@ -112,7 +112,7 @@ type environment struct {
 }
 
 // openWith is Open in a given environment. It opens the parts one after the other, and closes them
-// all if one fails.
+// all if one fails. It then makes the initial check of the data, and starts the parts.
 func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, in environment) (*Member, error) {
 	if cfg.Console != config.ConsoleOff && in.newConsole == nil {
 		return nil, errNoConsole
@@ -138,6 +138,7 @@ func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, in enviro
 	if err := m.openParts(ctx, in); err != nil {
 		return nil, errors.Join(asDataError(err), m.abortOpen())
 	}
+
 	// Peers are served before the initial check: members that start at the same time have to
 	// compare their data with each other.
 	m.frontend.servePeers(m)
@@ -181,6 +182,7 @@ func (m *Member) openParts(ctx context.Context, in environment) (err error) {
 	// Read the time of the log's last write now, because bootstrap changes it.
 	logTime := datadir.ReadLogTime(m.disk.FileSystem(), datadir.WALDir(m.cfg.DataDir, m.cfg.WALDir), time.Now())
 
+	// bootstrap determines the IDs of the member and its cluster. All later parts need them.
 	client := peers.NewClient(m.lg, m.settings.requestTimeout, m.frontend.PeerDialer)
 	defer client.CloseIdleConnections()
 	from, origin, err := m.bootstrap(ctx, client, in.resolver, applied)
@@ -237,6 +239,7 @@ func (m *Member) openConsensus(c consensus.Config) (err error) {
 // buildParts creates the parts that use storage and consensus. It starts no goroutines; startParts
 // does.
 func (m *Member) buildParts() (err error) {
+	// If the free space is unknown, a flush counts as fitting.
 	m.flusher = member.NewFlusher(m.lg, m.storage.eng, m.archiving.cutLog, member.FlushPolicy{
 		Entries:        m.cfg.SnapshotCount,
 		Bytes:          flushThreshold(m.disk),

@@ -151,7 +151,8 @@ func (m *Member) snapshotSource() snapshots.Source {
 
 // updatePeers connects to the members in v, the current members by the applied log, and disconnects
 // from all others. It also connects to the initial members that the applied log does not mention
-// yet. Only the applier calls it.
+// yet. If v has the removal of this member, updatePeers closes selfRemoved. Only the applier calls
+// it.
 func (n *network) updatePeers(v *membership.View) error {
 	if v.Removed(n.m.id.Member) && !member.IsClosed(n.selfRemoved) {
 		close(n.selfRemoved)
@@ -171,6 +172,7 @@ func (n *network) updatePeers(v *membership.View) error {
 		}
 	}
 
+	// The transport stops only when the member does, so ErrStopped is no failure.
 	err := n.transport.SetPeers(urls)
 	if errors.Is(err, peers.ErrStopped) {
 		return nil
@@ -192,7 +194,7 @@ func (n *network) watchRemoval(ctx context.Context) error {
 	}
 
 	// Waiting requests would time out, because the other members refuse the messages of this one.
-	// Halt ends them with an error after which clients use another member.
+	// halt ends them with an error after which clients use another member.
 	n.m.requests.halt()
 	select {
 	case <-time.After(delay):
@@ -267,7 +269,9 @@ func (m *Member) peerHandler(mux *httpapi.Mux, services *etcdapi.Services) http.
 				return err
 			}
 
+			// Even a refused request counts, because it shows that a machine waits; see mayVote.
 			m.peering.lastJoinRequest.Store(time.Now().UnixNano())
+
 			// Check the limit before proposing. Machines ask every second, and each refusal would
 			// be in the raft log.
 			if countLearners(m.appliedMembers()) >= m.cfg.MaxLearners {
@@ -278,7 +282,7 @@ func (m *Member) peerHandler(mux *httpapi.Mux, services *etcdapi.Services) http.
 	})
 	m.registerForwarding(mux)
 
-	if m.peering.network == nil {
+	if m.peering.network == nil { // a test has replaced the network
 		return mux
 	}
 	raft := peers.WhenRunning(m.life.started.Load, m.limitSnapshots(m.peering.network.transport.Handler()))

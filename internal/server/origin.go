@@ -32,8 +32,8 @@ type origin struct {
 }
 
 // bootstrap opens or creates the raft log. It returns the state from which consensus starts, and
-// the part of it that the member needs later. If --force-new-cluster is set, bootstrap first makes
-// this member the only one of its cluster.
+// the part of it that the member needs later. It returns an error if the flags contradict the data.
+// If --force-new-cluster is set, bootstrap makes this member the only one of its cluster.
 //
 // from has the log as soon as it is open, also with an error. The caller must close it.
 func (m *Member) bootstrap(
@@ -75,6 +75,8 @@ func (m *Member) bootstrap(
 		return from, o, err
 	}
 
+	// The log may have an old commit index after a crash, so the engine's applied index can be
+	// higher.
 	committed := max(from.Consensus.HardState.GetCommit(), applied.Index)
 	if from.Consensus.HardState == nil {
 		// A new log begins with a committed entry for each initial member.

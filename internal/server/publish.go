@@ -45,6 +45,8 @@ func (m *Member) publishAttributes(ctx context.Context) error {
 		return ok && self.Name == m.cfg.Name && slices.Equal(self.ClientURLs, urls)
 	}
 
+	// The attributes are the record that this member has run, so the first run must end before they
+	// are written.
 	if !m.awaitMembership(ctx) {
 		return nil
 	}
@@ -54,6 +56,7 @@ func (m *Member) publishAttributes(ctx context.Context) error {
 	}
 
 	becomeReady := sync.OnceFunc(func() { close(m.life.ready) })
+
 	// The attributes are proposed even if the state already has them. After a restart, the log may
 	// have later entries with other attributes, which are not applied yet.
 	for {
@@ -176,6 +179,8 @@ const (
 func (m *Member) requestVote(ctx context.Context) error {
 	ticker := time.NewTicker(voteInterval)
 	defer ticker.Stop()
+
+	// logged is the text of the last logged refusal, so that a repeated one is not logged again.
 	for logged := ""; m.awaitMembership(ctx); {
 		v := m.storage.state.AcquireView()
 		members := v.Members.Members()
@@ -228,6 +233,8 @@ func (m *Member) mayVote(members []membership.Member) bool {
 		}
 	}
 
+	// If the voters are even now, this vote makes them odd. Otherwise a second machine must be able
+	// to follow: another learner, or a machine that has recently asked to join.
 	learners := countLearners(members)
 	another := learners > 1 || time.Since(time.Unix(0, m.peering.lastJoinRequest.Load())) < joinRequestAge
 	return (len(members)-learners)%2 == 0 || another

@@ -180,6 +180,8 @@ func (r *revisionHistory) readRevision(
 	v := r.member.storage.state.AcquireView()
 	local := v.KV.CurrentRevision()
 	v.Release()
+
+	// A sample that lies in the future does not count as young: the clock was set back.
 	if at, revision := x.Last(); revision == local && begun.Sub(at) < idle && !begun.Before(at) {
 		return 0, false
 	}

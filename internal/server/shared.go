@@ -139,7 +139,9 @@ func (s *sharedSettings) compare(ctx context.Context) {
 	s.others.Store(&after)
 }
 
-// ask asks a member for its settings. before is the result of the last request.
+// ask asks a member for its settings. before is the result of the last request. If the member does
+// not answer, its last known settings are kept. ask logs a warning when the set of differing
+// settings changes.
 func (s *sharedSettings) ask(ctx context.Context, other membership.Member, before toldSettings) toldSettings {
 	told := toldSettings{answers: true}
 	if err := s.member.peering.client.Settings(ctx, other, &told.settings); err != nil {
@@ -156,7 +158,8 @@ func (s *sharedSettings) ask(ctx context.Context, other membership.Member, befor
 }
 
 // recipients returns the backup recipients that the other members have reported. asked is false
-// until all of them were asked.
+// until all of them were asked. It leaves out members that answer and have another target. A silent
+// member is included with its last known recipients.
 func (s *sharedSettings) recipients() (others []writer.Recipients, asked bool) {
 	told, target := s.told(), (*s.flags.Load())["backup-to"]
 	for _, other := range s.member.otherMembers() {

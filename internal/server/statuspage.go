@@ -12,7 +12,9 @@ import (
 )
 
 // statusPage returns the parts of the status page that the sender of a request may see. run is the
-// page's field Run.
+// page's field Run. Any sender gets the IDs and the flags for problems. A user also gets the
+// members and the head of the audit log. An administrator also gets the settings, the top requests
+// and the security facts.
 func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run string) *diagnosis.StatusPage {
 	standing := services.StandingOf(httpapi.WithPeer(r), r)
 	page := &diagnosis.StatusPage{
