@@ -112,6 +112,7 @@ func (cc *clusterChecker) refuseMismatch(w http.ResponseWriter, r *http.Request)
 			zap.Duration("next-line-after", mismatchLogInterval), zap.String("advice", mismatchAdvice))
 	}
 
+	// serveHashKV refuses the request itself.
 	if hash {
 		return false
 	}

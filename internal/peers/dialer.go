@@ -40,7 +40,8 @@ func NewDialer(lg *zap.Logger, certificates *certs.Store, source netip.Addr) *Di
 }
 
 // connect opens a connection without TLS. network is "tcp" or "unix", and address is the host of a
-// URL that encodeSocketPath has returned.
+// URL that encodeSocketPath has returned. A TCP connection comes from d.source if that is set. If
+// that address is unusable, connect warns once and lets the system choose one.
 func (d *Dialer) connect(ctx context.Context, network, address string, timeout time.Duration) (net.Conn, error) {
 	dialer := net.Dialer{Timeout: timeout}
 	if network == "unix" {

@@ -57,6 +57,8 @@ func (c *Client) Progress(ctx context.Context, m membership.Member) (p member.Pr
 func (c *Client) Forward(
 	ctx context.Context, m membership.Member, call *request.ForwardedCall, reserve func(bytes int64) error,
 ) (request.ForwardedResult, error) {
+	// Try the next URL only if the call has not begun. A refusal is kept for the result, because it
+	// says why.
 	notBegun := request.ErrNotForwarded
 	for _, url := range m.PeerURLs {
 		if call.IsSecret && !strings.HasPrefix(url, "https:") && !strings.HasPrefix(url, "unix") {
@@ -76,6 +78,8 @@ func (c *Client) Forward(
 	return request.ForwardedResult{}, notBegun
 }
 
+// forwardToURL is Forward for one URL of a member. The error matches request.ErrNotForwarded only
+// if the call has certainly not begun; a request.Refusal matches it too.
 func (c *Client) forwardToURL(
 	ctx context.Context, url string, call *request.ForwardedCall, reserve func(bytes int64) error,
 ) (result request.ForwardedResult, err error) {
@@ -171,6 +175,9 @@ func RegisterForwarding(handle func(pattern string, h http.Handler), c Forwardin
 	handle("POST "+forwardPath, http.HandlerFunc(c.serveCall))
 }
 
+// serveCall answers the request of Client.Forward. It executes the call and writes its result, or
+// refuses the call before it begins. While a call that may wait runs, serveCall answers its
+// heartbeats, and cancels the call if they stop.
 func (c ForwardingConfig) serveCall(w http.ResponseWriter, r *http.Request) {
 	call, err := c.readCall(w, r)
 	if err != nil {
@@ -192,6 +199,8 @@ func (c ForwardingConfig) serveCall(w http.ResponseWriter, r *http.Request) {
 			panic(http.ErrAbortHandler)
 		}
 	}()
+
+	// The answers to heartbeats write to w too, so they must end before the response begins.
 	err = c.Execute(ctx, call, isVerified(r), func(res request.ForwardedResult) {
 		endHeartbeats()
 		setCallHeader(w.Header(), res)
@@ -217,15 +226,22 @@ func refuseCall(w http.ResponseWriter, reason error) {
 	_, _ = io.WriteString(w, reason.Error()) // the caller may be gone
 }
 
-// readCall returns the call in a request, or an error if this member must not execute it.
+// readCall returns the call in a request, or an error if this member must not execute it. It reads
+// only the message, and leaves later heartbeats in the body for startEcho.
 func (c ForwardingConfig) readCall(w http.ResponseWriter, r *http.Request) (call *request.ForwardedCall, err error) {
 	// The body is read first. A response to an unread body would close the connection, and the
 	// sender might not learn that the call has not begun.
 	call = &request.ForwardedCall{}
 	body := r.Body
+
+	// MayWait is not among the fields in callHeader. The sender sets lengthHeader exactly for a
+	// call that may wait, because such a body continues with heartbeats and has no Content-Length
+	// (see withHeartbeats). An error of ParseInt means that the header is missing: the body is then
+	// only the message.
 	if length, err := strconv.ParseInt(r.Header.Get(lengthHeader), 10, 64); err == nil {
 		call.MayWait, body = true, io.NopCloser(io.LimitReader(body, length))
 	}
+
 	if call.Message, err = io.ReadAll(http.MaxBytesReader(w, body, int64(c.MaxMessageBytes()))); err != nil {
 		return nil, fmt.Errorf("read a forwarded request: %w", err)
 	}

@@ -288,6 +288,7 @@ func (c *Client) ClockDifference(ctx context.Context, m membership.Member) (ahea
 	}
 
 	doubt = time.Since(start) / 2
+
 	var probe struct{ Now time.Time }
 	if err := json.Unmarshal(r.body, &probe); err != nil || probe.Now.IsZero() {
 		return 0, 0, fmt.Errorf("the member tells no time: %.80q", r.body)

@@ -36,6 +36,8 @@ func withHeartbeats(req *http.Request) (_ *http.Request, stop func()) {
 		},
 	}))
 
+	// The body now has no known end, so the length of the message moves to a header. Without
+	// GetBody, net/http cannot send the body again.
 	req.Header.Set(lengthHeader, strconv.FormatInt(req.ContentLength, 10))
 	req.Body = io.NopCloser(io.MultiReader(req.Body, heartbeats{ctx.Done()}))
 	req.ContentLength, req.GetBody = -1, nil

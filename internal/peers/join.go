@@ -60,7 +60,7 @@ func (c *Client) Join(ctx context.Context, urls []string, own string) error {
 			"it runs etcd; add this machine with `etcdctl member add NAME --learner --peer-urls=" + own + "`")
 	case r.header.Get(callBackHeader) != "":
 		return CallBackError(fmt.Sprintf("%.1000s", strings.TrimSpace(string(r.body))))
-	case strings.Contains(string(r.body), rpctypes.ErrorDesc(rpctypes.ErrGRPCUserEmpty)):
+	case strings.Contains(string(r.body), rpctypes.ErrorDesc(rpctypes.ErrGRPCUserEmpty)): // the cluster wants a user
 		return ErrJoinNeedsAdmin
 	case r.status != http.StatusOK:
 		return r.statusError()
@@ -86,11 +86,12 @@ func (c *Client) CheckJoiner(ctx context.Context, isVerified bool, peerURL strin
 		return CallBackError("the members use TLS, but " + peerURL + " does not; give the machine https peer URLs")
 	}
 
+	// The machine belongs to no cluster yet, so the client checks no cluster ID.
 	q := get(CandidatePath)
 	q.limit = maxCandidateBytes
 	r, err := c.WithTimeout(callBackTimeout).InCluster(0, nil).askURL(ctx, peerURL, q)
 	if invalid, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
-		reason, _, _ := strings.Cut(invalid.Err.Error(), ": current time")
+		reason, _, _ := strings.Cut(invalid.Err.Error(), ": current time") // the time would vary
 		return CallBackError(peerURL + " shows no certificate of a member (" + reason + "); give the machine a " +
 			"--peer-cert-file that is valid for a server at that address")
 	}
@@ -118,7 +119,8 @@ type joinHandler struct {
 	refusals recentRefusals
 }
 
-// ServeHTTP implements http.Handler.
+// ServeHTTP implements http.Handler. The body is the peer URL of the machine to add. A refusal gets
+// the status 409 with the error's text, and is logged only if it is not among the recent ones.
 func (h *joinHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	own, err := io.ReadAll(io.LimitReader(r.Body, maxPeerURL))
 	if err == nil {
@@ -130,6 +132,7 @@ func (h *joinHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		h.Logger.Info("added a machine as a learner at its own request", fields...)
 		return
 	}
+
 	text := h.ErrorText(err)
 	if h.refusals.add(certificateField(r).String+text, time.Now()) {
 		h.Logger.Warn("refused to add a machine at its own request", append(fields, zap.String("error", text))...)

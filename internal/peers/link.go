@@ -104,6 +104,8 @@ func (l *link) greet(hasDialed bool) error {
 // send sends messages without blocking, and does not keep the slice. It returns false if it has
 // dropped them because the queue is full.
 func (l *link) send(msgs []*raftpb.Message) bool {
+	// Write directly only if that overtakes no queued message, is quick, and needs no wait for the
+	// writer.
 	l.mu.Lock()
 	if len(l.mu.queue) == 0 && entryBytes(msgs) <= maxDirectBytes && l.writing.TryLock() {
 		l.mu.Unlock()
@@ -138,6 +140,8 @@ func (l *link) pickHeartbeat(msgs []*raftpb.Message) *raftpb.Message {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	now := time.Now()
+
+	// A copy is needed only if a message had to queue recently, and one in each pause is enough.
 	if now.Sub(l.mu.queued) > backlogTime || now.Sub(l.mu.copied) < heartbeatCopyPause {
 		return nil
 	}
@@ -146,7 +150,8 @@ func (l *link) pickHeartbeat(msgs []*raftpb.Message) *raftpb.Message {
 }
 
 // writeDirectly writes messages for send, unless earlier data still waits in the socket. The caller
-// holds l.writing.
+// holds l.writing. It returns false only if such data waits. A failed write closes the link and
+// still returns true, because raft tolerates lost messages.
 func (l *link) writeDirectly(msgs []*raftpb.Message) bool {
 	if l.socket.HasUnsent() {
 		return false
@@ -228,7 +233,7 @@ func (l *link) readFrames(receive func(*raftpb.Message)) error {
 		if isSnapshot(m) {
 			return errors.New("a snapshot has arrived without its data")
 		}
-		if m != nil {
+		if m != nil { // an empty frame has no message
 			receive(m)
 		}
 	}
@@ -238,6 +243,7 @@ func (l *link) readFrames(receive func(*raftpb.Message)) error {
 // because the other member gives up a silent link. Its read limit may be lower than this member's,
 // but not lower than the default.
 func (l *link) runWriter(ended <-chan struct{}) error {
+	// Three empty frames in each read limit allow for one that is late.
 	heartbeats := time.NewTicker(min(l.limits.Read, rafthttp.DefaultConnReadTimeout) / 3)
 	defer heartbeats.Stop()
 
@@ -267,9 +273,11 @@ func (l *link) writeQueue(withHeartbeat bool) error {
 	l.mu.queue = nil
 	l.mu.Unlock()
 	if withHeartbeat {
-		msgs = append(msgs, nil)
+		msgs = append(msgs, nil) // nil becomes an empty frame
 	}
 
+	// writeSome never blocks, so wait for the kernel before each further write. This bounds the
+	// unsent data in the socket.
 	for {
 		err := l.socket.Flush(l.limits.Write)
 		if err != nil || len(msgs) == 0 {

@@ -138,7 +138,8 @@ func (ls *links) find(id uint64) *link {
 }
 
 // send sends the messages for members with a link, all for one member together. It returns the
-// messages that rafthttp must carry: the others, and some heartbeats. It does not block.
+// messages that rafthttp must carry: the others, and some heartbeats. It does not block. If the
+// queue of a link is full, it drops the messages and reports the member as unreachable.
 func (ls *links) send(msgs []*raftpb.Message) (unlinked []*raftpb.Message) {
 	// The capacities keep the usual lists off the heap.
 	served, batch := make([]uint64, 0, 8), make([]*raftpb.Message, 0, 16)
@@ -181,6 +182,7 @@ func (ls *links) run(p *linkPeer, l *link, hasDialed bool) error {
 		return fmt.Errorf("no frames pass after the upgrade: %w", err)
 	}
 
+	// Publish the link only after the greeting, so that no message takes a link that does not work.
 	if old := p.link.Swap(l); old != nil {
 		old.close(errLinkReplaced)
 	}
@@ -193,7 +195,7 @@ func (ls *links) run(p *linkPeer, l *link, hasDialed bool) error {
 		}
 	})
 
-	p.link.CompareAndSwap(l, nil)
+	p.link.CompareAndSwap(l, nil) // a newer link may have replaced l
 	if p.ctx.Err() == nil {
 		// Messages may be lost. rafthttp warns if the peer is really gone.
 		l.metrics.countFailure()
@@ -226,6 +228,7 @@ func (ls *links) keepLinked(p *linkPeer) {
 			continue
 		}
 
+		// Each failed attempt moves on to the next URL. run blocks for as long as the link works.
 		urls := *p.urls.Load()
 		l, err := ls.dial(p, urls[attempt%len(urls)])
 		if err == nil {

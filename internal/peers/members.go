@@ -155,6 +155,8 @@ func (c *Client) Candidate(ctx context.Context, url string, candidate any) (clus
 		return 0, err
 	}
 
+	// Members of etcd and of older versions lack the path, but their list of members names the
+	// cluster.
 	if r.status != http.StatusOK {
 		if r, err = c.askURL(ctx, url, get(membersPath)); err != nil {
 			return 0, err

@@ -61,7 +61,7 @@ func newPool(d *Dialer, cfg poolConfig) *pool {
 			ResponseHeaderTimeout: cfg.responseTimeout,
 		}
 		if cfg.singleUse {
-			t.MaxIdleConnsPerHost = -1
+			t.MaxIdleConnsPerHost = -1 // keep no idle connection
 		}
 		t.DialContext, t.DialTLSContext = d.dialFuncs(network, cfg.dialTimeout, cfg.limits)
 		return t

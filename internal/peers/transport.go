@@ -163,10 +163,14 @@ func (t *Transport) Handler() http.Handler {
 			return
 		}
 
+		// rafthttp may connect to the sender's URLs, so socket paths must be in the form that the
+		// Dialer expects.
 		r = r.Clone(r.Context())
 		if urls := r.Header.Get(peerURLsHeader); urls != "" {
 			r.Header.Set(peerURLsHeader, strings.Join(encodeSocketPaths(strings.Split(urls, ",")), ","))
 		}
+
+		// A sender that goes silent within its body must not block the handler for ever.
 		if r.ContentLength != 0 {
 			r.Body = &limitedBody{ReadCloser: r.Body, control: http.NewResponseController(w), timeout: t.bodyTimeout}
 		}
@@ -319,7 +323,8 @@ func (t *Transport) Stop() {
 type inbound struct{ t *Transport }
 
 // Process implements rafthttp.Raft. It processes a message from another member. rafthttp has
-// already saved the data of a snapshot message in a file.
+// already saved the data of a snapshot message in a file. Process passes that file to the member,
+// and then removes it. It refuses the messages of removed members.
 func (in inbound) Process(ctx context.Context, m *raftpb.Message) error {
 	cfg := &in.t.cfg
 	if cfg.Member.Removed(m.GetFrom()) {
