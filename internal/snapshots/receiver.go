@@ -206,7 +206,7 @@ func (r *Receiver) discardStaged(index uint64) {
 // Receive processes a snapshot message m, whose data is in the file at path. It imports the data
 // into a staged engine, and then passes the message to raft, which accepts or rejects the snapshot.
 // If raft rejects it, Receive removes the staged engine. If raft accepts it, the applier calls
-// Install later.
+// Install later. A snapshot that is outdated or already staged is not imported.
 func (r *Receiver) Receive(ctx context.Context, m *raftpb.Message, path string) error {
 	meta := m.GetSnapshot().GetMetadata()
 	if m.GetTo() != r.MemberID {

@@ -141,7 +141,9 @@ func (s *Sender) takeExpired(now time.Time) (members []uint64) {
 	return members
 }
 
-// Run sends the snapshots that raft requests until ctx ends. Then it aborts all transfers.
+// Run sends the snapshots that raft requests until ctx ends. Then it aborts all transfers. At
+// intervals it also aborts stale transfers, and releases the log entries that were retained for
+// finished ones.
 func (s *Sender) Run(ctx context.Context) error {
 	ticker := time.NewTicker(checkInterval)
 	defer ticker.Stop()
@@ -189,7 +191,8 @@ func (s *Sender) reportOutcome(to uint64, ok bool) {
 
 // sendSnapshot makes a snapshot of the current data and passes it to the transport, which sends it
 // in the background. request is the message by which raft has asked for it. The snapshot in that
-// message is replaced by the new one, which may be of a later index.
+// message is replaced by the new one, which may be of a later index. After an error, the caller
+// must call reportOutcome. Otherwise the end of the transfer calls it.
 func (s *Sender) sendSnapshot(ctx context.Context, request *raftpb.Message) error {
 	begun := time.Now()
 	to := request.GetTo()
@@ -201,7 +204,7 @@ func (s *Sender) sendSnapshot(ctx context.Context, request *raftpb.Message) erro
 	}
 
 	v := s.State.AcquireView()
-	receiver, _ := v.Members.Member(to)
+	receiver, _ := v.Members.Member(to) // zero if the applied log lacks the member
 	v.Release()
 	if receiver.IsBeingReplaced() { // it is back, perhaps because the majority needs it, but its URLs lead nowhere
 		s.Transport.UpdatePeer(to, receiver.OriginalPeerURLs())

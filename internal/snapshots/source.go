@@ -182,6 +182,7 @@ func (t *transfers) add(o *transfer) error {
 	}
 
 	t.mu.open = append(t.mu.open, o)
+
 	release := o.release
 	o.release = func() error {
 		t.mu.Lock()
