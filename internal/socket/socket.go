@@ -110,12 +110,15 @@ func (c *Conn) Read(p []byte) (int, error) {
 	err := c.raw.Read(r.try)
 	r.data = nil
 
+	// A successful read of 0 bytes means that the other side has closed the connection.
 	if err == nil && r.err == nil && r.done == 0 {
 		return 0, io.EOF
 	}
 	return r.done, c.describe("read", err, r.err)
 }
 
+// tryRead is transfer.try for a read. It returns false if the socket has no data yet, and repeats
+// an interrupted call.
 func (t *transfer) tryRead(fd uintptr) bool {
 	for {
 		n, err := read(fd, t.data[:min(len(t.data), maxCallBytes)])
@@ -132,11 +135,14 @@ func (t *transfer) tryRead(fd uintptr) bool {
 	}
 }
 
-// Write implements net.Conn.
+// Write implements net.Conn. After BufferWrites it never blocks, and keeps the data that the kernel
+// does not accept for Flush.
 func (c *Conn) Write(p []byte) (int, error) {
 	w := &c.writer
 	w.Lock()
 	defer w.Unlock()
+
+	// p must not overtake the data that waits for Flush.
 	if len(c.unsent) > 0 {
 		c.unsent = append(c.unsent, p...)
 		return len(p), nil
@@ -158,6 +164,8 @@ func (c *Conn) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
+// tryWrite is transfer.try for a write. It returns false if the kernel accepts no more data now,
+// and repeats an interrupted call.
 func (t *transfer) tryWrite(fd uintptr) bool {
 	for t.done < len(t.data) {
 		n, err := write(fd, t.data[t.done:min(len(t.data), t.done+maxCallBytes)])
@@ -208,6 +216,8 @@ func (c *Conn) HasUnsent() bool {
 // no data for the time of limit. It may run concurrently with Write, but not with another Flush.
 func (c *Conn) Flush(limit time.Duration) error {
 	for sent := 0; ; {
+		// Data stays in unsent until the kernel has it, so that a concurrent Write appends to
+		// unsent and does not overtake it.
 		c.writer.Lock()
 		if c.unsent = c.unsent[sent:]; len(c.unsent) == 0 {
 			c.unsent = nil
@@ -218,6 +228,7 @@ func (c *Conn) Flush(limit time.Duration) error {
 			return nil
 		}
 
+		// This write may block, so it uses the wrapped connection and does not hold the lock.
 		var err error
 		if sent, err = (deadline.Limits{Write: limit}).Apply(c.Conn).Write(rest); err != nil {
 			return err
