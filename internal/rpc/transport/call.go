@@ -128,6 +128,8 @@ func (st *stream) receiveMessage(ctx context.Context) ([]byte, error) {
 	}
 
 	data := m.data
+
+	// The first byte of the gRPC prefix is 0 for a plain message, and 1 for a compressed one.
 	switch {
 	case m.compressed == 0:
 	case m.compressed > 1:

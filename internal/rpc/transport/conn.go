@@ -219,6 +219,7 @@ func (c *conn) serve(refused string) {
 	c.mu.Unlock()
 	<-written
 
+	// If the client has not closed the connection, it may still send; see discardInput.
 	if !errors.Is(err, io.EOF) && !errors.Is(err, net.ErrClosed) {
 		c.nc.discardInput()
 	}
@@ -266,6 +267,7 @@ func (c *conn) failLocked(err error) {
 	}
 	c.mu.failed, c.mu.draining = err, true
 
+	// Count a flood, and tell the client the reason if HTTP/2 has a code for it.
 	var fault http2.ConnectionError
 	var said *goAwayError
 	switch {
@@ -314,6 +316,8 @@ func (c *conn) sendSettings() {
 		{ID: http2.SettingInitialWindowSize, Val: streamWindow},
 		{ID: http2.SettingMaxHeaderListSize, Val: maxHeaderList},
 	}
+
+	// Both 0 and the largest value mean no limit, which needs no setting.
 	if n := c.srv.cfg.MaxConcurrentStreams; n > 0 && n < 1<<32-1 {
 		settings = append(settings, http2.Setting{ID: http2.SettingMaxConcurrentStreams, Val: n})
 	}
@@ -339,6 +343,7 @@ func (c *conn) writeFrames() {
 		c.renewWriteDeadline()
 		c.mu.Unlock()
 
+		// The writer ends only when it has nothing to send, so that the last frames leave.
 		if len(b) == 0 {
 			if ended {
 				c.closeWriteSide()
@@ -422,6 +427,8 @@ func (c *conn) drain() {
 	}
 
 	c.mu.goAwaySent = true
+
+	// The highest possible stream ID excludes no stream.
 	c.mu.out.appendGoAway(1<<31-1, http2.ErrCodeNo, drainReason)
 	c.mu.out.appendPing(false, drainPing)
 	c.wakeWriter()

@@ -27,7 +27,7 @@ func (c *conn) handleFrame(f http2.Frame) error {
 	case *http2.PingFrame:
 		return c.handlePing(f)
 	case *http2.PriorityFrame:
-		if f.StreamDep == f.StreamID {
+		if f.StreamDep == f.StreamID { // a stream cannot depend on itself
 			return http2.StreamError{StreamID: f.StreamID, Code: http2.ErrCodeProtocol}
 		}
 		return c.flood.charge()
@@ -85,7 +85,7 @@ func (c *conn) handleHeaders() error {
 		return fault(http2.ErrCodeFrameSize)
 	case h.dependsOnSelf || !h.isRequest():
 		return fault(http2.ErrCodeProtocol)
-	case h.endStream && h.req.contentLength > 0:
+	case h.endStream && h.req.contentLength > 0: // it announces a body, but has none
 		return fault(http2.ErrCodeProtocol)
 	case c.mu.draining, c.isFull():
 		return fault(http2.ErrCodeRefusedStream)
@@ -108,7 +108,8 @@ func (c *conn) isFull() bool {
 }
 
 // openStream creates the stream of a request and starts its handler, unless the handler has to wait
-// for the message. Called with the lock.
+// for the message. Called with the lock. It answers a request that is not served at once; see
+// refuseRequest.
 func (c *conn) openStream(h *headerBlock) error {
 	st := c.newStream(h.id, h.req, h.endStream)
 	st.outbox.window = c.mu.out.initialWindow
@@ -169,7 +170,7 @@ func (c *conn) handleWindowUpdate(f *http2.WindowUpdateFrame) error {
 	} else {
 		st := c.mu.streams[f.StreamID]
 		if st == nil {
-			if f.StreamID > c.lastStream {
+			if f.StreamID > c.lastStream { // the stream was never opened
 				return http2.ConnectionError(http2.ErrCodeProtocol)
 			}
 			return c.flood.charge() // the stream has ended meanwhile
@@ -201,7 +202,7 @@ func (c *conn) handleReset(f *http2.RSTStreamFrame) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	if f.StreamID > c.lastStream {
+	if f.StreamID > c.lastStream { // the stream was never opened
 		return http2.ConnectionError(http2.ErrCodeProtocol)
 	}
 
@@ -225,6 +226,8 @@ func (c *conn) handleSettings(f *http2.SettingsFrame) error {
 	if f.IsAck() {
 		return c.flood.charge()
 	}
+
+	// A frame that repeats a setting is charged twice.
 	if f.HasDuplicates() {
 		if err := c.flood.charge(); err != nil {
 			return err
@@ -315,7 +318,7 @@ func (c *conn) handlePing(f *http2.PingFrame) error {
 		return errTooManyPings
 	}
 	if c.mu.out.control > maxControl {
-		return errFlood
+		return errFlood // the client does not read the acknowledgements
 	}
 	return c.flood.charge()
 }

@@ -75,6 +75,9 @@ func (d *headerDecoder) begin(id uint32, endStream, dependsOnSelf bool) {
 // or the block is too large.
 func (d *headerDecoder) decode(fragment []byte, last bool) error {
 	h := &d.block
+
+	// Only a block in one frame can be in the cache. A cached block is not decoded, so onField
+	// would miss its fields.
 	if h.fragments == 0 && last && d.onField == nil && d.cache.lookup(fragment, h) {
 		return nil
 	}
@@ -223,7 +226,7 @@ func (h *headerBlock) addField(f hpack.HeaderField) {
 	case "host":
 		r.hosts++
 		r.fields = append(r.fields, f)
-	case "grpc-message", "grpc-status", "grpc-message-type":
+	case "grpc-message", "grpc-status", "grpc-message-type": // reserved by gRPC, and dropped
 	default:
 		r.fields = append(r.fields, f)
 	}
@@ -307,7 +310,7 @@ var (
 // parseTimeout parses the value of grpc-timeout. A timeout that exceeds a Duration becomes the
 // longest Duration.
 func parseTimeout(s string) (time.Duration, error) {
-	if len(s) < 2 || len(s) > 9 {
+	if len(s) < 2 || len(s) > 9 { // one to eight digits, and the unit
 		return 0, fmt.Errorf("%q: %w", s, errTimeoutFormat)
 	}
 

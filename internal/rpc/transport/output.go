@@ -190,6 +190,8 @@ func (o *output) endFrame(at int, flags http2.Flags) {
 	if t == http2.FrameHeaders {
 		flags |= http2.FlagHeadersEndHeaders
 	}
+
+	// Bytes 0 to 2 of a frame header are the length, byte 3 is the type, and byte 4 has the flags.
 	o.buf[at], o.buf[at+1], o.buf[at+2], o.buf[at+4] = byte(n>>16), byte(n>>8), byte(n), byte(flags)
 }
 
@@ -236,7 +238,7 @@ func (o *output) splitHeaders(at int, flags http2.Flags) {
 
 		o.appendFrameHeader(len(part), t, flags, id)
 		o.buf = append(o.buf, part...)
-		t, flags = http2.FrameContinuation, 0
+		t, flags = http2.FrameContinuation, 0 // only the HEADERS frame may end the stream
 	}
 }
 
@@ -312,7 +314,8 @@ func (o *output) appendResponseHeaders(contentType string) {
 	}
 }
 
-// appendStatusOK appends grpc-status 0.
+// appendStatusOK appends grpc-status 0. The first call adds the field to the HPACK table, which
+// raises the index of the content type by one.
 func (o *output) appendStatusOK() {
 	f := &o.table
 	switch {
@@ -321,7 +324,7 @@ func (o *output) appendStatusOK() {
 	case f.statusOK > 0:
 		o.appendIndexed(f.statusOK)
 	default:
-		o.buf = append(o.buf, 0x40)
+		o.buf = append(o.buf, 0x40) // literal with incremental indexing and a new name
 		o.appendString([]byte("grpc-status"))
 		o.appendString([]byte("0"))
 		f.statusOK = firstDynamic
@@ -342,6 +345,9 @@ func (o *output) appendLiteral(name, value string) {
 // 5.1.
 func (o *output) appendString(s []byte) {
 	n := len(s)
+
+	// A length below 127 fits the first byte. Otherwise the rest follows in groups of 7 bits,
+	// lowest first, and the high bit says that another group follows.
 	if n < 127 {
 		o.buf = append(o.buf, byte(n))
 	} else {

@@ -110,9 +110,17 @@ func (c *conn) handleFrameError(err error) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	st := c.mu.streams[fault.StreamID]
+
+	// RFC 9113, 6.4 forbids a reset of a stream that was never opened, so such an error ends the
+	// connection. A client opens streams only with odd IDs, and has opened none above lastStream.
+	// The stream of the latest header block always counts as opened, because its HEADERS frame has
+	// arrived.
 	if st == nil && (fault.StreamID > c.lastStream || fault.StreamID%2 == 0) && fault.StreamID != c.headers.block.id {
-		return http2.ConnectionError(fault.Code) // the stream was never opened
+		return http2.ConnectionError(fault.Code)
 	}
+
+	// Above maxUnsent, requests are refused, and each refusal adds a reset to the buffer. Twice the
+	// limit bounds these resets.
 	if len(c.mu.out.buf) > 2*maxUnsent {
 		return errFlood // the client does not read, but goes on sending
 	}
@@ -206,10 +214,14 @@ func (c *conn) endWriteHold() {
 // frame, as most frames of requests are. It returns taken = false for all other frames, and for
 // invalid ones: the Framer reads and checks those.
 func (c *conn) handlePlainFrame(frame []byte, first bool) (taken bool, err error) {
+	// The Framer must see the first frame, which has to be SETTINGS, and any frame within a header
+	// block.
 	if first || c.headers.block.incomplete || frame == nil {
 		return false, nil
 	}
 
+	// A plain frame has no padding and no priority, and its header block is complete. The highest
+	// bit of the ID is reserved.
 	n := len(frame) - frameHeader
 	kind, flags, id := http2.FrameType(frame[3]), http2.Flags(frame[4]), binary.BigEndian.Uint32(frame[5:])
 	data := kind == http2.FrameData && flags&^http2.FlagDataEndStream == 0
@@ -265,6 +277,8 @@ func (c *conn) receiveData(f dataFrame) (begin *stream, err error) {
 		c.framesReady()
 	}
 
+	// The data of a stream that is not open is dropped. That is an error only if the stream was
+	// never opened, or if the client has ended it.
 	st := c.mu.streams[f.id]
 	if st == nil {
 		switch {

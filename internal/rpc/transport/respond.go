@@ -138,7 +138,8 @@ func (st *stream) respondMarshaler(raw Marshaler) {
 
 // respondLater queues a response. b is its beginning. If rest is not 0, parts encodes that many
 // further bytes. pooled is a buffer that returns to the pool once the response is sent. It may be
-// nil.
+// nil. held is the memory that the response has reserved, or nil. If the stream is closed, both are
+// released at once.
 func (st *stream) respondLater(b []byte, held *request.Reservation, pooled []byte, parts PartMarshaler, rest int) {
 	st.c.mu.Lock()
 	defer st.c.mu.Unlock()
@@ -170,7 +171,8 @@ func (st *stream) releaseResponse() {
 }
 
 // respondInPlace encodes a response of n bytes directly in the output buffer, if flow control
-// allows sending it at once. Otherwise it returns false.
+// allows sending it at once. Otherwise it returns false. It also ends the response with the status
+// OK. For a closed stream it sends nothing and returns true.
 func (st *stream) respondInPlace(raw Marshaler, n int) bool {
 	st.c.mu.Lock()
 	defer st.c.mu.Unlock()
@@ -211,6 +213,9 @@ func (st *stream) sendInPlace(raw Marshaler) bool {
 	}
 
 	o := &st.c.mu.out
+
+	// split says that the stream's last message is still in the buffer, with other frames behind
+	// it.
 	split := st.outbox.lastInPlace == o.takeCount+1 && !o.lastData.endsBuffer(st.id, len(o.buf))
 	if !split && st.encodeInPlace(raw, n) {
 		st.outbox.lastInPlace = o.takeCount + 1
@@ -218,6 +223,7 @@ func (st *stream) sendInPlace(raw Marshaler) bool {
 		return false
 	}
 
+	// If another message follows at once, that one wakes the writer.
 	if next, ok := raw.(Batchable); ok {
 		if batch := next.Batch(); batch != nil {
 			st.c.addTo(batch)
@@ -281,6 +287,7 @@ func (st *stream) encodeInPlace(raw Marshaler, n int) bool {
 		}
 	}()
 
+	// The gRPC prefix is a 0 for "not compressed", and the length.
 	at := o.beginData(st.id, int(size))
 	o.buf = append(o.buf, 0, byte(n>>24), byte(n>>16), byte(n>>8), byte(n))
 	o.buf = raw.AppendTo(o.buf)
@@ -347,6 +354,7 @@ func decompress(c encoding.Compressor, data []byte, limit int) ([]byte, error) {
 		return nil, status.Errorf(codes.Internal, "grpc: failed to decompress the message: %v", err)
 	}
 
+	// One byte beyond the limit shows that the message is too large.
 	out, err := io.ReadAll(io.LimitReader(r, int64(limit)+1))
 	if err != nil {
 		return nil, status.Errorf(codes.Internal, "grpc: failed to read decompressed data: %v", err)

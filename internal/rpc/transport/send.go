@@ -108,6 +108,8 @@ func (st *stream) sendFrame() (more, sent bool) {
 
 	if s.pendingBytes > 0 {
 		n := min(s.pendingBytes, s.window, o.window, int64(o.peerMaxFrame))
+
+		// The window of the connection is used up.
 		if n <= 0 {
 			return true, false
 		}
@@ -120,6 +122,9 @@ func (st *stream) sendFrame() (more, sent bool) {
 
 		s.window -= n
 		o.window -= n
+
+		// The client may reply to this frame, unless a small window has cut it short; see
+		// smallPiece.
 		if n >= smallPiece || whole {
 			st.c.flood.earned.Add(repliesToData + n/bytesPerReply)
 		}
@@ -304,7 +309,7 @@ func (st *stream) writeTrailer() {
 // plain text if the request is for the HTTP handler (st.web), and otherwise a gRPC status. Called
 // with the lock.
 func (st *stream) respondEarly(e *earlyResponse) {
-	if e.http == http.StatusOK {
+	if e.http == http.StatusOK { // an ordinary gRPC error
 		st.finish(e.grpc)
 		return
 	}

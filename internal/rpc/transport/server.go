@@ -301,6 +301,7 @@ func (s *Server) serveConn(nc net.Conn, web http.Handler) {
 	}
 	defer s.untrackConn(c)
 
+	// A refused connection is served too, but only to tell its client the reason; see refusedFor.
 	refused := ""
 	if s.cfg.CountConnection != nil {
 		var leave func()

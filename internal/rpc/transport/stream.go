@@ -121,6 +121,8 @@ func (st *stream) receiveData(data []byte, n int, last bool) (start bool, err er
 	if in.window -= int64(n); in.window < 0 {
 		return false, http2.StreamError{StreamID: st.id, Code: http2.ErrCodeFlowControl}
 	}
+
+	// The data must match the content-length, if the request has one (RFC 9113, 8.1.1).
 	if in.bodyLeft >= 0 {
 		if in.bodyLeft -= int64(len(data)); in.bodyLeft < 0 || last && in.bodyLeft > 0 {
 			return false, http2.StreamError{StreamID: st.id, Code: http2.ErrCodeProtocol}
@@ -141,6 +143,8 @@ func (st *stream) receiveData(data []byte, n int, last bool) (start bool, err er
 	if st.web && (last || in.bodyLeft == 0) {
 		st.releaseGrant() // the response may take any length of time
 	}
+
+	// The client has ended its side within a message.
 	if last && in.incoming.prefixLen > 0 && in.err == nil {
 		in.err = io.ErrUnexpectedEOF
 	}
@@ -218,6 +222,8 @@ func (st *stream) assembleMessages(data []byte) {
 // the current frame has after the prefix.
 func (st *stream) allocateMessage(here int) {
 	in, length := &st.inbox, st.inbox.incoming.length
+
+	// Only a message that is complete in this frame gets the Room of its method.
 	if m := st.method; m != nil && m.room.Headroom > 0 && here >= length {
 		size := m.room.Headroom + length
 		in.roomBuffer = make([]byte, size, size+m.room.Tailroom)
@@ -271,6 +277,8 @@ func (st *stream) releaseGrant() {
 // stream until there is room for that.
 func (st *stream) extendWindow() {
 	in := &st.inbox
+
+	// Only a gRPC message whose length is known, and which is still wanted, can need a grant.
 	if in.ended || in.discard || st.web || in.err != nil || in.incoming.prefixLen < prefixSize || in.waitsForGrant {
 		return
 	}
@@ -278,6 +286,7 @@ func (st *stream) extendWindow() {
 		return
 	}
 
+	// A stream must not overtake those that already wait.
 	if l := &st.c.mu.large; len(l.waiting) > 0 || !st.tryExtendWindow() {
 		in.waitsForGrant = true
 		l.waiting = append(l.waiting, st)
@@ -292,6 +301,8 @@ func (st *stream) tryExtendWindow() bool {
 	if rest <= 0 {
 		return true
 	}
+
+	// The grants beyond those for bodies belong to messages.
 	if l.granted > l.bodies && l.granted+rest > maxLarge {
 		return false
 	}
@@ -308,10 +319,15 @@ func (st *stream) tryExtendWindow() bool {
 // of the window is free.
 func (st *stream) returnWindow() {
 	in := &st.inbox
+
+	// The client needs no more window if the rest of the request is dropped, or fits the window
+	// that it has.
 	if in.ended || in.discard || st.closed != nil || in.bodyLeft >= 0 && in.window >= in.bodyLeft {
 		return
 	}
 
+	// room bounds the sum of the data that the stream keeps and the data that the client may still
+	// send.
 	room := int64(streamWindow)
 	if st.web {
 		room += in.largeGrant

@@ -13,7 +13,8 @@ import (
 	"golang.org/x/net/http2"
 )
 
-// serveWeb runs the HTTP handler for a request that is not gRPC.
+// serveWeb runs the HTTP handler for a request that is not gRPC. If the handler panics, serveWeb
+// resets the stream, so that the client does not take a partial response for a complete one.
 func (st *stream) serveWeb() {
 	w := &webWriter{st: st, header: http.Header{}}
 	r, err := st.webRequest()
@@ -74,6 +75,7 @@ func (st *stream) webRequest() (*http.Request, error) {
 		r.URL = u
 	}
 
+	// webBody answers the expectation at its first read, so the handler does not see the field.
 	expects := httpguts.HeaderValuesContainsToken(h["Expect"], "100-continue")
 	if expects {
 		delete(h, "Expect")
@@ -193,6 +195,8 @@ func (w *webWriter) completeHeader(done bool) {
 	if w.hasBody() && len(w.buf) > 0 && w.finalHeader.Get("Content-Encoding") == "" {
 		add("Content-Type", http.DetectContentType(w.buf))
 	}
+
+	// A handler may write no body for HEAD, so an empty one says nothing about the length.
 	if w.hasBody() && done && (len(w.buf) > 0 || !w.isHead()) {
 		add("Content-Length", strconv.Itoa(len(w.buf)))
 	}
