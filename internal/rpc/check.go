@@ -75,7 +75,7 @@ func allowedOnLearner(method string, req any) bool {
 
 // checkMetadata applies all checks that need only the request's metadata, and counts the request.
 // It reports whether the request requires a leader for as long as it runs. If it does and err is
-// nil, there is one now.
+// nil, there is one now, or the request is exempt. kind is "unary" or "stream".
 func (s *Server) checkMetadata(c CallMetadata, kind string, now time.Time) (needsLeader bool, err error) {
 	if err := s.admitRequest(c, now); err != nil {
 		return false, err
@@ -94,6 +94,8 @@ func (s *Server) checkMetadata(c CallMetadata, kind string, now time.Time) (need
 		return false, nil
 	}
 
+	// Without a leader, a unary call may still reach one through another member. A stream may have
+	// to reach its handler, whose error lets the client move to another member.
 	isExempt := s.cfg.Forwards
 	if kind != "unary" {
 		isExempt = s.cfg.MovesWatches
@@ -130,6 +132,8 @@ func (s *Server) checkStream(
 	}
 	defer s.streams.unregister(st)
 
+	// If the server has ended the stream, the handler knows only that its context was canceled. The
+	// client needs the reason.
 	err = handler(srv, st)
 	if reason := st.endReason(); reason != nil {
 		return reason

@@ -148,6 +148,7 @@ func (c *frameConn) nextReset() []byte {
 		return nil
 	}
 
+	// The frame has the length 4 in three bytes, the type, no flags, the stream, and the increment.
 	b := []byte{0, 0, 4, byte(http2.FrameWindowUpdate), 0}
 	b = binary.BigEndian.AppendUint32(b, c.mu.resets[0])
 	c.mu.resets = c.mu.resets[1:]
@@ -193,6 +194,7 @@ func (c *frameConn) Write(p []byte) (int, error) {
 // onWritten notes how much of each response has been sent, and how much more the connection may
 // send. It changes the reason of the resets that Abort has caused to one that clients understand.
 func (c *frameConn) onWritten(f *frameScanner, part []byte) {
+	// A frame may come in several parts. The first one counts for the whole frame.
 	if f.kind == http2.FrameData && f.offset == 0 {
 		c.window.Add(-int64(f.length))
 	}

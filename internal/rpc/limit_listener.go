@@ -67,6 +67,8 @@ func NewLimitListener(ln net.Listener, most int, onEvict func(client string)) *L
 	if l.onEvict == nil {
 		l.onEvict = func(string) {}
 	}
+
+	// Pending connections may take half of the slots, and those of one address half of these.
 	if most > 0 {
 		l.slots = make(chan struct{}, most)
 		l.pendingLimit = min(l.pendingLimit, max(most/2, 1))

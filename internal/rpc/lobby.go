@@ -79,6 +79,8 @@ func (l *Lobby) Run(ctx context.Context) {
 		l.admit(conn)
 	}
 
+	// Clear the deadline only after it was set. If Accept has failed earlier, this waits for the
+	// end of ctx.
 	<-interrupted
 	_ = l.SetDeadline(time.Time{})
 
@@ -98,7 +100,7 @@ func (l *Lobby) setReadDeadlines(at time.Time) {
 }
 
 // admit adds a connection to the lobby, and passes it on to marked if its first bytes contain the
-// mark.
+// mark. If the lobby is full, admit closes the oldest connection.
 func (l *Lobby) admit(conn net.Conn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -113,6 +115,8 @@ func (l *Lobby) admit(conn net.Conn) {
 		if !bytes.Contains(first, l.mark) {
 			return
 		}
+
+		// A connection of a kind that the port does not accept keeps waiting.
 		hasTLS := first[0] == handshakeRecord
 		if hasTLS && l.secure == nil || !hasTLS && !l.plain || !l.remove(conn) {
 			return
@@ -180,6 +184,8 @@ func peek(conn net.Conn) (first []byte) {
 		return nil
 	}
 
+	// Read waits and calls the function again while it returns false. After an error, first is
+	// empty.
 	_ = raw.Read(func(fd uintptr) (done bool) {
 		buffer := make([]byte, markBytes)
 		n, _, err := unix.Recvfrom(int(fd), buffer, unix.MSG_PEEK)

@@ -92,6 +92,8 @@ type reportTargets struct {
 // table of top requests. The decision depends on the request's duration, its size in bytes and
 // sampling. Most requests are not reported, so selectTargets must be cheap.
 func (s *Server) selectTargets(c CallMetadata, took time.Duration, bytes int) (targets reportTargets) {
+	// Every request has a line at the debug level. A slow one has a warning instead, at a limited
+	// rate.
 	targets.level = zap.DebugLevel
 	if took > s.cfg.Live.Load().SlowRequest {
 		targets.level = zap.WarnLevel
@@ -137,7 +139,7 @@ func (s *Server) writeReport(r *report) {
 	if r.logged || r.parent != nil {
 		d.content = redactedText(req)
 	}
-	remote := "No remote client info."
+	remote := "No remote client info." // etcd's text
 	if from := ClientAddr(r.CallMetadata); from != "" {
 		remote = from
 	}
@@ -188,7 +190,7 @@ func (r *report) log(lg *zap.Logger, remote string, d *requestSummary, stages *r
 	if r.errorText != "" {
 		failed = zap.String("error", r.errorText)
 	}
-	fields := make([]zap.Field, 0, 7)
+	fields := make([]zap.Field, 0, 7) // six stages, and "send"
 	for _, one := range listStages(stages, r.took) {
 		fields = append(fields, zap.Duration(one.Name, one.Took))
 	}
@@ -396,6 +398,8 @@ func summarize(req, resp any) requestSummary {
 		return d
 	case *pb.TxnRequest:
 		d := requestSummary{responseSize: encodedSize(resp)}
+
+		// Only the operations of the branch that was taken count.
 		taken := r.GetFailure()
 		if c, ok := resp.(interface{ GetSucceeded() bool }); ok && c.GetSucceeded() {
 			taken = r.GetSuccess()
@@ -440,7 +444,7 @@ func encodedSize(resp any) int {
 // rest of took, the request's total duration: encoding the response and handing it to the
 // connection.
 func listStages(s *request.Stages, took time.Duration) []telemetry.Stage {
-	all := make([]telemetry.Stage, 0, 7)
+	all := make([]telemetry.Stage, 0, 7) // six stages, and "send"
 	for _, one := range []telemetry.Stage{
 		{Name: "queue", Took: s.Queue},
 		{Name: "fsync", Took: s.Fsync},

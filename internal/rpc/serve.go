@@ -117,7 +117,7 @@ func (s *Server) protocolServers(ep Endpoint, web *http.Server) (all []protocolS
 
 	if ep.TLS == nil && web != nil {
 		// A TLS client on a plain port gets an HTTP response from net/http, by which it can tell
-		// that the port does not use TLS.
+		// that the port does not use TLS. The last server in all is that of web.
 		all[len(all)-1].protocols = append(all[len(all)-1].protocols, protocolTLS)
 	}
 	return all
@@ -139,6 +139,8 @@ func serveSplit(split *splitter, servers []protocolServer) error {
 	serving.Wait()
 	close(ends)
 
+	// The first server to end has closed the others. Prefer its error to those that only say
+	// "closed".
 	for end := range ends {
 		if !isClosedError(end) {
 			err = end

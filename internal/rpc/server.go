@@ -260,6 +260,7 @@ func (s *Server) Shutdown(ctx context.Context) error {
 		return nil
 	}
 
+	// At the end, closing stopped makes writeReports write the queued reports and return.
 	defer func() {
 		close(s.stopped)
 		select {
@@ -280,9 +281,13 @@ func (s *Server) Shutdown(ctx context.Context) error {
 	return errors.Join(append(errs, s.shutdownGRPC(ctx, web))...)
 }
 
-// shutdownGRPC implements Shutdown for grpc-go.
+// shutdownGRPC implements Shutdown for grpc-go. If ctx ends first, it cuts the remaining requests,
+// waits up to cutGrace for their handlers, and returns an error.
 func (s *Server) shutdownGRPC(ctx context.Context, web []*http.Server) error {
 	drained, webDone := make(chan struct{}), make(chan struct{})
+
+	// GracefulStop would cut the requests that net/http has read, so grpcOverHTTP stops only after
+	// the HTTP servers.
 	go func() {
 		defer close(drained)
 		s.grpc.GracefulStop()
