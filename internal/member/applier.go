@@ -206,6 +206,7 @@ func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, erro
 	a.Proposer.applyStarted.Record(index, start)
 	a.Proposer.applyFinished.Record(index, now)
 
+	// entries is the end of the batch, so logged is the same part of it in the form of the log.
 	logged := b.Entries[len(b.Entries)-len(entries):]
 	a.TurnApplied(logged[:turn.AppliedEntries], turn, now, took)
 
@@ -225,7 +226,7 @@ func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, erro
 	}
 
 	// Inform consensus before the clients. A client that has the response to a membership change
-	// may ask at once whether raft has applied it.
+	// may ask at once whether raft has applied it. Only the last turn completes the batch.
 	if turn.AppliedEntries == len(entries) {
 		a.Consensus.BatchApplied(b, turn.ConfChanges)
 	}

@@ -19,7 +19,8 @@ type AutoCompactor struct {
 	Proposer *Proposer
 }
 
-// Run compacts by the policy of --auto-compaction-* while this member leads, until ctx ends.
+// Run compacts by the policy of --auto-compaction-* while this member leads, until ctx ends. It
+// returns at once if the flags set no retention.
 func (a *AutoCompactor) Run(ctx context.Context, cfg *config.Config) error {
 	retention, err := cfg.CompactionRetention()
 	if err != nil || retention <= 0 {
@@ -28,6 +29,8 @@ func (a *AutoCompactor) Run(ctx context.Context, cfg *config.Config) error {
 
 	var policy compactionPolicy
 	mode, kept := "periodic", zap.Duration("compact-period", retention)
+
+	// In the mode "revision", retention is a number of revisions and not a duration.
 	if cfg.AutoCompactionMode == config.CompactionRevision {
 		mode, kept = "revision", zap.Int64("revision-compaction-retention", int64(retention))
 		policy = &revisionCompaction{retention: int64(retention)}

@@ -185,6 +185,8 @@ func (r *remover) step() error {
 		looked, removed int
 		done            state.RemovalResult
 	)
+
+	// The first slice runs whatever the time, so that each step makes progress.
 	for looked < r.pace.Batch && !done.Empty && !done.Blocked && (looked == 0 || time.Since(start) < maxStepTime) {
 		slice := min(sliceRevisions, r.pace.Batch-looked)
 		var err error

@@ -123,7 +123,7 @@ func (c *DataChecker) InitialCheck(ctx context.Context) error {
 
 		fields = append(fields, zap.Int64("remote-peer-revision", p.CurrentRevision),
 			zap.Int64("remote-peer-compact-revision", p.Compacted), zap.Uint32("remote-peer-hash", p.Sum))
-		if p.Compacted != own.Compacted {
+		if p.Compacted != own.Compacted { // the checksums cover different revisions
 			c.Logger.Warn("found different compact revision values from remote peer", fields...)
 			continue
 		}

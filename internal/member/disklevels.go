@@ -155,6 +155,7 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 	}
 
 	own := l.Own()
+
 	// Count the voters: room have room for data, able are connected and not full, and full have a
 	// full disk.
 	room, able, full := 0, 0, 0
@@ -184,11 +185,14 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 		return DiskDecision{RefuseData: room == 0, MayLead: true}
 	}
 
+	// All writes are refused only if a full disk is among the reasons for the missing majority.
 	quorum := len(voters)/2 + 1
 	d.RefuseAll = full > 0 && able < quorum
 	d.AwaitMembers = d.RefuseAll && len(voters)-full >= quorum
 	d.RefuseData = room < quorum || d.RefuseAll
 
+	// With a full disk, this member leads only if the others form no majority. The cluster can then
+	// still serve reads.
 	d.Halt = own == DiskFull
 	d.MayLead = !d.Halt || able < quorum
 	if d.Halt && d.MayLead {

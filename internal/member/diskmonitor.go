@@ -141,6 +141,7 @@ func (m *DiskMonitor) update(now time.Time) {
 		m.logRefusal(d.RefuseData)
 	}
 
+	// A leader hands over to a voter with more room, with a pause between two attempts.
 	if st.Lead == st.ID && len(d.Successors) > 0 && !now.Before(m.nextHandOver) {
 		pause := handOverPause
 		if d.Halt {

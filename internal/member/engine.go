@@ -173,7 +173,7 @@ func (f *Flusher) Flush() error {
 	if err != nil {
 		return err
 	}
-	if durable.Index <= f.checkpointIndex {
+	if durable.Index <= f.checkpointIndex { // the log is already cut there
 		return nil
 	}
 
@@ -346,6 +346,7 @@ func (k *KeyIndexWriter) isDue(now time.Time) bool {
 		return false // no file can be written now
 	}
 
+	// Many new bytes make the file due at once, without indexPause.
 	added := v.KV.AddedBytes()
 	if k.lastTry.path == k.path() { // otherwise a snapshot has replaced the store, and its count
 		added -= k.lastTry.addedBytes
@@ -357,6 +358,8 @@ func (k *KeyIndexWriter) isDue(now time.Time) bool {
 		return false
 	}
 
+	// After the pause, many new revisions make the file due. So does a compaction that has made the
+	// file of a large store useless.
 	changed := v.KV.CurrentRevision() - k.fileRevision()
 	large := v.KV.KeyCount() > minIndexChanges || v.KV.StoredBytes() > minIndexBytes
 	return changed > max(minIndexChanges, v.KV.KeyCount()/indexShare) ||

@@ -74,7 +74,8 @@ func (e *Evictor) Run(ctx context.Context) error {
 }
 
 // advance moves the hand by the number of keys that is due in an interval. If memory is low, it
-// evicts unread values until there is room, or until it has scanned maxScannedKeys.
+// evicts unread values until there is room, or until it has scanned maxScannedKeys. The hand rests
+// while the values take little memory; see restBytes.
 func (e *Evictor) advance() {
 	v := e.state.AcquireView()
 	defer v.Release()

@@ -133,11 +133,12 @@ func NewForwarder(c ForwarderConfig) *Forwarder {
 	return f
 }
 
-// Run compares this member with the others until ctx ends.
+// Run compares this member with the others until ctx ends. Each round publishes a new
+// forwardingView, and logs when forwarding begins or ends.
 func (f *Forwarder) Run(ctx context.Context) error {
 	var lag lagDetector
-	var sound []target
-	forwarded := false
+	var sound []target // the members that can serve, or only refuse the calls of this one
+	forwarded := false // as last logged
 
 	round := func(time.Time) {
 		next := *f.view.Load()
@@ -153,6 +154,8 @@ func (f *Forwarder) Run(ctx context.Context) error {
 		var stands bool
 		next.lags, stands = lag.record(f.cfg.State.AppliedIndex(), best)
 
+		// left says that the others continue without this member. The context of Following ends
+		// then, and a new one begins when this member follows again.
 		switch left := len(sound) > 0 && (stands || f.cfg.Disks.IsLeftBehind()); {
 		case left && next.abandoned.IsZero():
 			next.abandoned = time.Now()
@@ -163,6 +166,7 @@ func (f *Forwarder) Run(ctx context.Context) error {
 		}
 		f.view.Store(&next)
 
+		// A refusal matters only while this member would forward.
 		for _, t := range sound {
 			if t.progress.Refusal != "" && f.isTroubled(&next) {
 				f.logRefusal(t.member, t.progress.Refusal)
@@ -234,6 +238,7 @@ func rankTargets(targets []target) []target {
 			t.age >= lagRounds
 	})
 
+	// age is below lagRounds here, so a member without a leader ranks behind all that know one.
 	doubt := func(t target) int {
 		if !t.progress.KnowsLeader {
 			return t.age + lagRounds
@@ -344,8 +349,8 @@ func (f *Forwarder) Forward(
 			continue
 		}
 
-		// Serializable reads must not raise shown. Otherwise they would be forwarded for as long as
-		// writes continue.
+		// A call with a MinIndex is a serializable read, or shows no data. Serializable reads must
+		// not raise shown. Otherwise they would be forwarded for as long as writes continue.
 		if err == nil && call.MinIndex == 0 {
 			f.raiseShown(res.Applied)
 		}

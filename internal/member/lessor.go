@@ -179,8 +179,13 @@ func (g *RevocationGuard) Confirm(
 ) (expired time.Time, ok bool) {
 	expired, g.requested = g.requested, time.Time{}
 
-	// A long election timeout is for networks with long round trips.
+	// usual is the longest duration that does not count as slow. It grows with the election
+	// timeout, because a long one is for networks with long round trips. It also grows with the
+	// last duration, because all confirmations are slow under overload.
 	usual := max(slowConfirmation, electionTimeout/4, 2*g.took)
+
+	// A failed or slow confirmation postpones revocations. It begins a new period of postponement,
+	// unless it was requested within the last one.
 	if g.took = now.Sub(expired); err != nil || g.took > usual {
 		if expired.After(g.until) {
 			g.since = now
@@ -232,7 +237,8 @@ func checkpointRequest(due []lease.Checkpoint) *pb.LeaseCheckpointRequest {
 // CheckpointAll checkpoints the remaining times of all leases before a leader stops. Otherwise the
 // next leader, for example after a restart of the cluster, would give each lease its whole time to
 // live again. It returns when the checkpoints are applied, or after two election timeouts. Clients
-// may renew leases meanwhile, which clears their checkpoints.
+// may renew leases meanwhile, which clears their checkpoints. It does nothing unless this member
+// leads and all members run Dolmen; see UpdateAllDolmen.
 func (l *Lessor) CheckpointAll() {
 	term := l.Role.LeadingTerm()
 	if !l.IsPrimary() || term == 0 {

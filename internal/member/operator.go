@@ -325,8 +325,8 @@ func (o *Operator) transferCandidates(st consensus.Status) (ids []uint64) {
 }
 
 // transferLeadership transfers leadership to a voter. It returns nil if any other member leads
-// after that. It waits for two election timeouts: raft aborts a transfer after one, and the
-// transferee may need one to win.
+// after that, and errTransfereeGone if the voter disconnects. It waits for two election timeouts:
+// raft aborts a transfer after one, and the transferee may need one to win.
 func (o *Operator) transferLeadership(target uint64) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*o.ElectionTimeout)
 	defer cancel()

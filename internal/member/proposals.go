@@ -201,7 +201,8 @@ func (pr *Proposer) encodeRequest(req *pb.InternalRaftRequest, body request.Body
 }
 
 // proposeEntry proposes an entry with the request ID and waits for its result. req is the request
-// in the entry, nil for a membership change.
+// in the entry, nil for a membership change. It also records the durations of the stages in the
+// request.Stages of ctx.
 func (pr *Proposer) proposeEntry(
 	ctx context.Context, id uint64, req *pb.InternalRaftRequest, p consensus.Proposal,
 ) (request.Result, error) {
@@ -225,6 +226,7 @@ func (pr *Proposer) proposeEntry(
 		return a.result, a.err
 	}
 
+	// Withdraw fails if raft already has the proposal, which may then still take effect.
 	*request.StagesOf(ctx) = pr.WriteStages(0, c.begun)
 	pr.recordUnanswered(c)
 	return request.Result{}, pr.contextError(ctx, c.begun, !c.proposalState.Withdraw())
@@ -351,7 +353,7 @@ func timeoutCause(
 	}
 	connected := true
 	switch st.Lead {
-	case 0:
+	case 0: // without a leader, no connection is to blame
 	case st.ID:
 		n := 0
 		for _, m := range members {

@@ -48,6 +48,8 @@ func (r *Reader) Stop() { r.queue.stop() }
 // consensus.ErrStopped or the context's. If the read has to wait and the context must not block,
 // the error is request.ErrWouldBlock.
 func (r *Reader) Read(ctx context.Context, linearizable bool) (*state.View, error) {
+	// The only member of a cluster has applied all acknowledged writes, and needs no read-index
+	// round.
 	if linearizable && !r.cfg.Consensus.Status().SoleMember {
 		if !request.MayBlock(ctx) {
 			return nil, request.ErrWouldBlock
@@ -127,6 +129,8 @@ func (r *Reader) AwaitAcknowledged(ctx context.Context, index uint64) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, r.cfg.RequestTimeout, request.ErrTimeout)
 	defer cancel()
 
+	// An index above the commit index may never be reached. After a ReadIndex, this member has
+	// applied all acknowledged entries, so there is no need to wait for it.
 	if index > r.cfg.Consensus.Status().Commit && r.ReadIndex(ctx) == nil {
 		return nil
 	}

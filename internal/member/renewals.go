@@ -52,6 +52,7 @@ func (l *Lessor) RenewLocally(ctx context.Context, ids []int64) ([]int64, error)
 		}
 	}
 
+	// lease.RenewLater and the 0 of a missing lease are no renewals.
 	for _, ttl := range ttls {
 		if ttl > 0 {
 			l.OnRenewed()

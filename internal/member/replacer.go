@@ -105,6 +105,7 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 	}
 
 	r.earlier, r.matches = r.matches, matches
+	// health compares the matches of two checks, so the first check only records them.
 	if r.earlier == nil || r.matches == nil { // r.matches is nil if this member no longer leads
 		return nil
 	}
@@ -120,6 +121,8 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 			return err
 		}
 
+		// Leave the place free for a machine that waits to join; see vacancyTime. After that, add a
+		// learner with a new ID at the address of the lost voter.
 		if next.Kind == membership.AddLearnerNode {
 			if r.vacantSince = cmp.Or(r.vacantSince, now); now.Sub(r.vacantSince) < min(vacancyTime, r.After) {
 				return nil
@@ -128,6 +131,8 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 			next.ID = next.Member.ID
 		}
 
+		// No voter is replaced while the cluster has members of etcd. The lost voter and members
+		// that have never run cannot be asked.
 		others := slices.DeleteFunc(slices.Clone(members), func(m membership.Member) bool {
 			return m.ID == task.Lost || !m.HasRun()
 		})
@@ -162,7 +167,8 @@ func (r *Replacer) appliedMembers() *membership.View {
 }
 
 // findBegun returns the replacement that is in progress, or the zero value if there is none. It
-// ignores learners that an operator has added for another purpose.
+// ignores learners that an operator has added for another purpose. It also updates r.lost and
+// r.successor.
 func (r *Replacer) findBegun(v *membership.View) membership.Replacement {
 	members := v.Members()
 	if i := slices.IndexFunc(members, membership.Member.IsBeingReplaced); i >= 0 {
@@ -182,7 +188,7 @@ func (r *Replacer) findBegun(v *membership.View) membership.Replacement {
 }
 
 // findLost returns the ID of a voter that has been disconnected for long enough to replace it, 0 if
-// there is none.
+// there is none. It also updates r.lostSince.
 func (r *Replacer) findLost(now time.Time) (lost uint64) {
 	since := map[uint64]time.Time{}
 	for _, m := range r.appliedMembers().Members() {
@@ -199,7 +205,8 @@ func (r *Replacer) findLost(now time.Time) (lost uint64) {
 	return lost
 }
 
-// health returns the health of a member.
+// health returns the health of the member id, which must be in members. It judges by the
+// connection, the CORRUPT alarms, and how far the member's log matches that of this leader.
 func (r *Replacer) health(members []membership.Member, id uint64) membership.Health {
 	i := slices.IndexFunc(members, func(m membership.Member) bool { return m.ID == id })
 	last, match, connection := r.matches[r.MemberID], r.matches[id], r.Connected(id)
@@ -207,7 +214,7 @@ func (r *Replacer) health(members []membership.Member, id uint64) membership.Hea
 	switch {
 	case id == r.MemberID && !r.isCorrupt(id):
 		return membership.Healthy
-	case id == r.MemberID:
+	case id == r.MemberID: // this member is corrupt
 		return membership.Lagging
 	case members[i].IsBeingReplaced():
 		// This member cannot connect to the replaced one. But if that one runs, it connects to this

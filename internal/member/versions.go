@@ -108,7 +108,8 @@ func (vm *VersionMonitor) checkDowngrade(cluster string) error {
 	return nil
 }
 
-// Run follows the cluster version until ctx ends, and decides it while this member leads. Error:
+// Run follows the cluster version until ctx ends, and decides it while this member leads. The
+// leader also checks whether all members run Dolmen, and ends a downgrade that is complete. Error:
 // ErrDowngrade.
 func (vm *VersionMonitor) Run(ctx context.Context) error {
 	ticker := time.NewTicker(VersionInterval)
@@ -146,9 +147,9 @@ func (vm *VersionMonitor) Run(ctx context.Context) error {
 	}
 }
 
-// applyClusterVersion adopts the cluster version in the state. It logs a change, and updates the
-// metric and etcd's storage version. It returns ErrDowngrade if this program is too old for the new
-// version.
+// applyClusterVersion adopts the cluster version in the state. It logs a change and the sealing of
+// the cluster. It updates the metric and etcd's storage version. It returns ErrDowngrade if this
+// program is too old for the new version.
 func (vm *VersionMonitor) applyClusterVersion() error {
 	v := vm.State.AcquireView()
 	defer v.Release()
@@ -159,7 +160,7 @@ func (vm *VersionMonitor) applyClusterVersion() error {
 	}
 
 	from, to := vm.clusterVersion, v.Members.ClusterVersion()
-	if to == "" {
+	if to == "" { // the cluster has not decided its version yet
 		return nil
 	}
 	if from != to {
@@ -227,6 +228,8 @@ func (vm *VersionMonitor) proposeClusterVersion(ctx context.Context) {
 	if err != nil {
 		vm.Logger.Error("Failed to monitor cluster version", zap.Error(err))
 	}
+
+	// next is empty after an error, and if the version is to stay.
 	if next == "" {
 		return
 	}
