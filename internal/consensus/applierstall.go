@@ -90,6 +90,7 @@ func (l *loop) checkApplierStall() {
 		return
 	}
 
+	// A voter that is not in StateReplicate lags behind, or its position in the log is unknown.
 	to := l.core.mostCurrentVoter(func(id uint64, p tracker.Progress) bool {
 		return slices.Contains(s.successors, id) && p.State == tracker.StateReplicate
 	})

@@ -124,6 +124,8 @@ func (q *applyQueue) nextBatch() (Batch, bool) {
 	}
 
 	b := Batch{ConfState: q.conf}
+
+	// Collect messages until the batch ends with a conf change, or the snapshot is next.
 	for len(q.msgs) > 0 && !q.awaitingConf && (q.snapshot == nil || q.beforeSnapshot > 0) {
 		m := q.msgs[0]
 		ents := m.GetEntries()[q.consumed:]
@@ -159,7 +161,7 @@ func (q *applyQueue) nextBatch() (Batch, bool) {
 // ackBatch records that the applier has applied a batch. changes holds the applier's decision on
 // the conf change at the end of the batch, and is empty if there is none. ackBatch fails if the
 // batch is not the next one in order or if the decision is missing: the applier's state is then
-// unknown.
+// unknown. It also fails if raft would refuse the conf change.
 func (q *applyQueue) ackBatch(b Batch, changes []confchange.Change) error {
 	if b.isEmpty() || len(q.inFlight) == 0 || q.inFlight[0] != b.lastIndex() {
 		return fmt.Errorf(

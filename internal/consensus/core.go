@@ -232,6 +232,7 @@ func (c *core) proposalRoom() uint64 {
 		// raft counts from zero in each term, and a member leads at most once in a term.
 		c.proposed.uncommitted, c.proposed.term = 0, st.GetTerm()
 	}
+
 	if st.RaftState != raft.StateLeader || c.proposed.uncommitted == 0 {
 		return math.MaxUint64
 	}
@@ -273,8 +274,8 @@ func (c *core) compactableIndex(durable uint64) uint64 {
 }
 
 // finishAppend processes a MsgStorageAppend when its entries, hard state and snapshot are durable:
-// the storage gets the entries, and raft the responses. The log writer sends the responses to other
-// members.
+// the storage gets the entries, and raft gets the responses. A snapshot is queued for the applier.
+// The log writer sends the responses to other members.
 func (c *core) finishAppend(m *raftpb.Message) error {
 	if meta := m.GetSnapshot().GetMetadata(); meta.GetIndex() > 0 {
 		c.installSnapshot(meta)
@@ -318,6 +319,7 @@ func (c *core) finishApply(b Batch, changes []confchange.Change) error {
 		if err != nil {
 			return fmt.Errorf("apply the conf change at index %d: %w", b.lastIndex(), err)
 		}
+
 		was := c.conf
 		c.conf = next
 		if got := c.rn.ApplyConfChange(cc.ForRaft()); got != nil {
@@ -329,6 +331,7 @@ func (c *core) finishApply(b Batch, changes []confchange.Change) error {
 		}
 	}
 
+	// raft stops counting the data of applied entries, and so does c.proposed.
 	for _, m := range b.responses {
 		c.step(m)
 		if m.GetType() == raftpb.MsgStorageApplyResp {

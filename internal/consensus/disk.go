@@ -64,7 +64,8 @@ type diskState struct {
 func (d *diskState) mayCampaign() bool { return !d.stalled && !d.yields && d.abdicationTicks == 0 }
 
 // fitToDisk returns the part of a message that raft may see, or nil. Unless a disk is full, that is
-// the whole message.
+// the whole message. While this leader abdicates, raft gets no acknowledgements of followers; see
+// loop.abdicateIfBlocked.
 //
 // On a full disk, raft gets each MsgApp without its data. Its answer tells the leader up to which
 // index this log equals the leader's. Without this answer, the leader would send the same megabyte
@@ -116,7 +117,8 @@ const (
 // abdicateIfBlocked makes a leader step down if full disks keep it from committing the first entry
 // of its term, without which it serves no reads. The full members then elect the one of them with
 // the longest log. Its first entry replaces the entries that only members with room have. These
-// were never committed, because the new leader has the votes of a majority.
+// were never committed, because the new leader has the votes of a majority. It is called at each
+// tick, and only sets abdicationTicks: core.fitToDisk then makes raft step down.
 func (l *loop) abdicateIfBlocked() {
 	d, election := &l.core.disk, uint64(l.node.cfg.ElectionTicks)
 	if d.abdicationTicks > 0 {
@@ -142,6 +144,8 @@ func (c *core) isBlockedBy(full []uint64) bool {
 		return false
 	}
 
+	// A voter lacks the first entry of this term if its last known entry is of another term, or is
+	// not in the storage.
 	lacking := 0
 	c.rn.WithProgress(func(id uint64, _ raft.ProgressType, p tracker.Progress) {
 		if term, err := c.storage.Term(p.Match); slices.Contains(full, id) && (err != nil || term != c.term) {
@@ -151,7 +155,9 @@ func (c *core) isBlockedBy(full []uint64) bool {
 	return lacking > len(c.conf.GetVoters())/2
 }
 
-// hasEntry reports whether the log has the entry with an index and a term.
+// hasEntry reports whether the log has the entry with an index and a term. A committed index always
+// counts, because committed entries are equal on all members, and the storage may have dropped the
+// entry.
 func (c *core) hasEntry(index, term uint64) bool {
 	got, err := c.storage.Term(index)
 	return index <= c.commit || err == nil && got == term
@@ -208,9 +214,9 @@ func (c *core) mostCurrentVoter(eligible func(id uint64, p tracker.Progress) boo
 // vote durable (see delayVoteRequests).
 
 // stallTransferPause is the number of election timeouts between two transfers of leadership because
-// of the disk. It bounds how often leadership moves when all disks are bad. It also bounds the time
-// in which proposals are refused if the other member does not take over: raft aborts a transfer
-// after one election timeout.
+// of a stalled disk or applier. It bounds how often leadership moves when all disks are bad. It
+// also bounds the time in which proposals are refused if the other member does not take over: raft
+// aborts a transfer after one election timeout.
 const stallTransferPause = 10
 
 // stallDetector measures how long the log writer has been silent while messages wait for it. It

@@ -102,6 +102,8 @@ func (w *logWriter) recordWrite(ents []*raftpb.Entry) {
 	if len(ents) == 0 || g.began.IsZero() {
 		return
 	}
+
+	// After a fast write the next one does not wait, so expected is not needed.
 	if g.took = time.Since(g.began); g.took < minGroupWrite {
 		return
 	}

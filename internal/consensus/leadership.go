@@ -110,8 +110,9 @@ func (s *succession) update(now, leader, term, applied uint64) {
 const leaderlessElections = 2
 
 // endForLackOfLeader ends requests that have waited for leaderlessElections election timeouts,
-// because this member may be cut off from a leader that the others have. It is called at each tick
-// without a leader.
+// because this member may be cut off from a leader that the others have. These are reads in a
+// round, and proposals that other members have forwarded. It is called at each tick without a
+// leader.
 func (l *loop) endForLackOfLeader() {
 	patience := leaderlessElections * uint64(l.node.cfg.ElectionTicks)
 	if l.succession.leaderlessFor(l.now) >= patience {

@@ -154,6 +154,7 @@ func (l *loop) run(ctx context.Context) (err error) {
 func (l *loop) reportLateHeartbeats(after time.Duration) {
 	s, interval := l.node.status.Load(), l.node.cfg.TickInterval*time.Duration(l.node.cfg.HeartbeatTicks)
 	others := len(s.Voters) - 1
+	// A heartbeat counts as late if it is a whole interval overdue.
 	if after <= 2*interval || s.Lead != s.ID || others < 1 {
 		return
 	}
@@ -187,9 +188,9 @@ func (l *loop) runTurn() error {
 	return l.processArrivals(&in)
 }
 
-// tick advances raft's clock and the loop's own. It does everything that depends on time: it looks
-// for a stalled disk, repeats read-index rounds without an answer, and ends requests that have
-// waited too long.
+// tick advances raft's clock and the loop's own. It does everything that depends on time: it reacts
+// to a stalled or full disk and to a stalled applier, repeats read-index rounds without an answer,
+// and ends requests that have waited too long.
 func (l *loop) tick() {
 	l.now++
 	l.node.writer.tick()
@@ -287,6 +288,7 @@ func (l *loop) processArrivals(in *arrivals) error {
 	if err := l.core.maybeCampaign(); err != nil {
 		return err
 	}
+
 	l.proposeWaiting()
 	if len(l.reads.waiting) > 0 && l.core.canRead() {
 		if id, ok := l.reads.startRound(l.now); ok {
@@ -307,6 +309,7 @@ func (l *loop) executeEffects(eff effects) {
 	n.settledTerm.Store(l.succession.settled)
 	l.publishStatus()
 
+	// Entries stay in memory until the engine is flushed, so too many of them stop new proposals.
 	if full := l.core.storage.unflushed > n.cfg.MaxUnflushedBytes; full != l.full {
 		l.full = full
 		n.inbox.setFull(full)
@@ -346,6 +349,7 @@ func (l *loop) executeEffects(eff effects) {
 		n.committed <- b
 	}
 
+	// Answer the reads of the rounds that the leader has confirmed.
 	for _, rs := range eff.reads {
 		if id, ok := roundOf(rs); ok {
 			readers := l.reads.completeRound(id)
@@ -386,6 +390,7 @@ func (l *loop) publishStatus() {
 		s.IsLearner = s.IsLearner || id == c.id
 	}
 
+	// LeaderSince keeps its value until another leader is known.
 	old := l.node.status.Load()
 	if old != nil {
 		s.LeaderSince = old.LeaderSince

@@ -44,6 +44,7 @@ func validateMessage(m *raftpb.Message) error {
 			return fmt.Errorf("%v with %d entries, not one", m.GetType(), len(m.GetEntries()))
 		}
 	case raftpb.MsgHeartbeatResp:
+		// raft reads a context that is not empty as a number of 8 bytes.
 		if n := len(m.GetContext()); n > 0 && n < 8 {
 			return fmt.Errorf("heartbeat context of %d bytes", n)
 		}

@@ -255,7 +255,8 @@ func Open(cfg Config) (*Node, error) {
 	}
 
 	// The IDs of read-index rounds begin at a random number. Otherwise, an answer to a round from
-	// before a restart could be taken for the answer to a new round.
+	// before a restart could be taken for the answer to a new round. The shift leaves room for the
+	// IDs to grow without overflow.
 	n.loop = newLoop(n, c, binary.BigEndian.Uint64(seed[:])>>1, hs)
 
 	changed := make(chan struct{})
@@ -277,6 +278,7 @@ func (cfg *Config) validate() (*raftpb.HardState, error) {
 		return nil, fmt.Errorf("open consensus: tick interval is %v, must be positive", cfg.TickInterval)
 	}
 
+	// Find the position of the last entry. The entries must follow PrevEntry without a gap.
 	last := cfg.PrevEntry.Index
 	for _, e := range cfg.Entries {
 		if e.GetIndex() != last+1 {
@@ -293,6 +295,9 @@ func (cfg *Config) validate() (*raftpb.HardState, error) {
 
 	hs := &raftpb.HardState{Term: new(cfg.HardState.GetTerm()), Vote: new(cfg.HardState.GetVote()),
 		Commit: new(max(cfg.HardState.GetCommit(), cfg.Applied))}
+
+	// A log without a hard state is new, or a crash has torn its first write. Then nothing can have
+	// been applied, and only Bootstrap can replace the entries.
 	if raft.IsEmptyHardState(cfg.HardState) {
 		switch {
 		case cfg.Applied > 0:

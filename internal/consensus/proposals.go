@@ -142,6 +142,8 @@ func (l *loop) proposeWaiting() {
 	count := len(taken) - len(replaced)
 	l.node.counters.Proposed.Add(uint64(count))
 	l.node.inbox.releaseRoom(count, bytes, 0)
+
+	// If no proposal is kept, the next turn reuses the memory of the queue.
 	if l.waiting = kept; kept == nil {
 		l.waiting = request.Recycle(all)
 	}
@@ -200,6 +202,10 @@ func (l *loop) selectProposals() (taken, kept []waitingProposal, more bool) {
 			conf = false
 		}
 		bytes += len(p.Data)
+
+		// A proposal that exceeds maxTurnBytes is taken if it is the first. If only this limit
+		// stops the turn, the next turn follows at once. If raft has no room, the rest waits for an
+		// apply.
 		if full := uint64(bytes) > room; full || bytes > maxTurnBytes && len(taken) > 0 {
 			if len(taken) == 0 {
 				return nil, nil, false // without copying kept: this may repeat for many turns
@@ -260,7 +266,8 @@ func (l *loop) dropProposals(ps []waitingProposal, err error) {
 	l.node.inbox.releaseRoom(len(ps), bytes, 0)
 }
 
-// stepMessages passes raft the messages that other members have sent.
+// stepMessages passes raft the messages that other members have sent, and records whether the
+// leader was heard. Proposals that raft does not accept now are queued, see proposeForwarded.
 func (l *loop) stepMessages(msgs []*raftpb.Message) {
 	for _, m := range msgs {
 		l.succession.hear(l.now, m.GetFrom())
@@ -352,6 +359,8 @@ func (c *core) proposeEntries(ents []*raftpb.Entry) (verdict, []int) {
 	copy(offered, ents)
 	err := c.stepProposal(&raftpb.Message{Type: raftpb.MsgProp.Enum(), From: new(c.id), Entries: offered})
 	if err != nil {
+		// raft returns ErrProposalDropped for several reasons. A lack of room or of a leader is
+		// temporary, so the proposals may be offered again.
 		st := c.rn.BasicStatus()
 		switch {
 		case !errors.Is(err, raft.ErrProposalDropped):
@@ -370,6 +379,8 @@ func (c *core) proposeEntries(ents []*raftpb.Entry) (verdict, []int) {
 			replaced = append(replaced, i)
 		}
 	}
+
+	// Further conf changes wait until this one is applied. ready fills in its index.
 	if conf && c.rn.BasicStatus().Lead == c.id {
 		c.pendingConfIndex = noIndexYet
 	}

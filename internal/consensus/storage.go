@@ -108,6 +108,7 @@ func (s *raftStorage) append(ents []*raftpb.Entry) error {
 			s.lastIndex())
 	}
 
+	// Remove the entries that are replaced.
 	keep := from - s.prev.index - 1
 	for _, e := range s.entries[keep:] {
 		s.bytes -= entrySize(e)
@@ -166,6 +167,8 @@ func (s *raftStorage) releaseFor(member uint64) { delete(s.retained, member) }
 // a snapshot, stay.
 func (s *raftStorage) compact(index, keep uint64) {
 	index = min(index, s.flushed)
+
+	// Members that are being sent a snapshot keep their entries only while the memory allows it.
 	if s.bytes <= max(s.maxRetained, minRetainedBytes) {
 		for _, retained := range s.retained {
 			index = min(index, retained)
@@ -179,6 +182,8 @@ func (s *raftStorage) compact(index, keep uint64) {
 	if keep < index {
 		to = max(to, index-keep)
 	}
+
+	// Drop more if the entries kept for lagging members exceed maxCatchUpBytes.
 	var kept uint64
 	for i := index; i > to; i-- {
 		kept += entrySize(s.entries[i-s.prev.index-1])
@@ -218,6 +223,7 @@ func (s *raftStorage) Entries(lo, hi, maxSize uint64) ([]*raftpb.Entry, error) {
 	}
 
 	ents := s.entries[lo-s.prev.index-1 : hi-s.prev.index-1]
+	// As raft requires, the first entry is returned even if it exceeds maxSize.
 	var size uint64
 	for i, e := range ents {
 		size += encodedSize(e)

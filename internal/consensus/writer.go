@@ -155,7 +155,7 @@ type termVote struct{ term, vote uint64 }
 
 func termVoteOf(hs *raftpb.HardState) termVote { return termVote{hs.GetTerm(), hs.GetVote()} }
 
-// onlyMovesCommit updates r with a MsgStorageAppend and reports whether the message only moves the
+// onlyMovesCommit updates v with a MsgStorageAppend and reports whether the message only moves the
 // commit index, so that neither raft nor another member waits for it.
 func (v *termVote) onlyMovesCommit(m *raftpb.Message) bool {
 	idle := len(m.GetEntries()) == 0 && len(m.GetResponses()) == 0 && m.GetSnapshot() == nil &&
@@ -195,6 +195,8 @@ func (w *logWriter) addMessages(msgs []*raftpb.Message) {
 		awaited = awaited || !idle
 	}
 
+	// While the writer waits for a group, it is woken only for a complete group or an urgent
+	// message; see awaitGroup.
 	if awaited && (w.mu.awaited == 0 || w.countEntriesLocked() >= w.mu.awaited) {
 		w.wakeWriter()
 	}
@@ -257,7 +259,8 @@ func (w *logWriter) run() error {
 	return nil
 }
 
-// writeQueued writes everything that is queued, and reports whether stop was called before.
+// writeQueued writes the queued messages and the queued checkpoint, and syncs the commit index if
+// tick has asked for it. It reports whether stop was called before.
 func (w *logWriter) writeQueued() (stopped bool, err error) {
 	msgs, cp, sync, stopped := w.takeQueued(w.spare)
 	w.spare = msgs
@@ -320,6 +323,9 @@ func (w *logWriter) writeMessages(msgs []*raftpb.Message) error {
 		} else {
 			ents = append(ents, next...)
 		}
+
+		// Only a message with a new hard state has a term. The newest hard state replaces earlier
+		// ones.
 		if m.GetTerm() != 0 {
 			hs = &raftpb.HardState{Term: m.Term, Vote: m.Vote, Commit: m.Commit}
 		}
