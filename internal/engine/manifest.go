@@ -79,6 +79,7 @@ func FindManifestCorruption(r io.Reader) (ManifestResult, error) {
 		// After the corrupt chunk, the next valid chunk may begin at any offset.
 		for at < n {
 			size := chunkSize(block, at)
+			// Byte 6 is the type. Full chunks and first chunks begin a record.
 			if size > 0 && block[at+6] <= firstChunkType {
 				res.RecordsAfter++
 			}
@@ -111,6 +112,7 @@ func chunkSize(block []byte, at int) int {
 		return 0
 	}
 
+	// The header has the crc at offset 0, the length at 4 and the type at 6.
 	size := headerSize + int(binary.LittleEndian.Uint16(c[4:]))
 	emptyFirst := c[6] == firstChunkType && at+headerSize == blockSize // only such a chunk may be empty
 	if c[6] < fullChunkType || c[6] > lastChunkType || size > len(c) || size == headerSize && !emptyFirst {

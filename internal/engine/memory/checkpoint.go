@@ -124,6 +124,7 @@ func (c *checkpointWriter) updateChecksum(b []byte) {
 func (c *checkpointWriter) add(key, value []byte, removed bool) error {
 	c.count++
 	c.block = binary.AppendUvarint(c.block, uint64(len(key)))
+	// The length of a value is stored plus 1, because 0 stands for a removed key.
 	if removed {
 		c.block = append(c.block, 0)
 	} else {
@@ -154,6 +155,7 @@ func (c *checkpointWriter) closeBlock(tail []byte) error {
 		out, raw = c.compressBlock()
 	}
 
+	// Fill in the block's header: length, raw and crc.
 	binary.LittleEndian.PutUint32(out, uint32(len(out)-blockHeader+len(tail)))
 	binary.LittleEndian.PutUint32(out[4:], uint32(raw))
 	crc := crc32.Checksum(out[:8], castagnoli)
@@ -177,6 +179,8 @@ func (c *checkpointWriter) closeBlock(tail []byte) error {
 // little, it returns the block unchanged and 0.
 func (c *checkpointWriter) compressBlock() (out []byte, raw int) {
 	entries := c.block[blockHeader:]
+
+	// The reader refuses a compressed block of more than 2*blockSize bytes, see readBlock.
 	if most := s2.MaxEncodedLen(len(entries)); most < 0 || len(entries) > 2*blockSize {
 		return c.block, 0
 	} else if cap(c.compressed) < blockHeader+most {

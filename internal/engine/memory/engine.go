@@ -136,6 +136,7 @@ func (e *Engine) Commit(b *engine.Batch) error {
 	}
 	e.dir.retainer.AddWritten(b.DataSize())
 
+	// Check all operations before the first one is applied.
 	for _, op := range b.Ops() {
 		switch {
 		case op.Kind > engine.OpDelete:
@@ -206,6 +207,7 @@ func (e *Engine) Close() error {
 	<-e.writeToken
 	defer func() { e.writeToken <- struct{}{} }()
 
+	// No commit succeeds after this, so the flush below includes every commit.
 	e.commitMu.Lock()
 	wasClosed := e.closed.Swap(true)
 	e.commitMu.Unlock()

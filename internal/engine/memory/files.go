@@ -135,7 +135,7 @@ func (e *Engine) loadAndClean() (*version, error) {
 }
 
 // loadNewest loads the newest checkpoint and the checkpoints that it builds on. It returns an empty
-// version if there is none.
+// version if there is none. It also sets the engine's number, chain and sizes.
 func (e *Engine) loadNewest() (*version, error) {
 	names, err := e.dir.List()
 	if err != nil {
@@ -245,6 +245,7 @@ func (l *checkpointLoader) loadFile(number uint64) error {
 		return err
 	}
 
+	// The parent must be the file that was loaded last. Both are zero for a full checkpoint.
 	c := &l.engine.chain
 	if r.parent.number != c.lastFile().number || r.parent.checksum != c.lastFile().checksum {
 		return errors.Join(r.corruptError("it changes a checkpoint %d that is not the one in this directory",
@@ -330,6 +331,7 @@ func (e *Engine) removeObsolete() error {
 	}
 
 	if e.copied {
+		// A crash must not bring back an incomplete checkpoint either.
 		return e.dir.Sync()
 	}
 	return nil

@@ -68,6 +68,9 @@ func (e *Engine) flushUpTo(want uint64) error {
 
 	v := e.current.Load()
 	whole := e.chain.needsFullCheckpoint(v)
+
+	// Without room for a full checkpoint, write only the changes. That needs an earlier file in the
+	// current format.
 	if whole && len(e.chain.files) > 0 && !e.chain.oldFormat && !e.hasSpace(e.chain.estimateFullBytes(v)) {
 		e.log.Warn("the disk has no room for a full checkpoint; writing a checkpoint of the changes instead",
 			zap.String("directory", e.name), zap.Int64("needed-bytes", e.chain.estimateFullBytes(v)+minFreeBytes))
@@ -110,6 +113,7 @@ func (e *Engine) writeCheckpoint(v *version, whole bool) error {
 	e.durable.Store(v)
 
 	if whole {
+		// The old files count as extraBytes until removeObsolete has removed them.
 		e.extraBytes.Add(e.chain.totalBytes())
 		e.chain = chain{files: []checkpointFile{f}, contentBytes: v.size}
 	} else {

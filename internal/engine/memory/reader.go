@@ -117,6 +117,8 @@ func (c *checkpointReader) readHeader(number uint64) error {
 	if err != nil {
 		return err
 	}
+
+	// The layout at checkpointMagic shows the offsets.
 	if string(h[:8]) != checkpointMagic {
 		return c.corruptError("not a checkpoint: it begins with %q", h[:8])
 	}
@@ -211,6 +213,7 @@ func (c *checkpointReader) readBlock(b *block) (more bool, err error) {
 
 	c.updateChecksum(h)
 	length := binary.LittleEndian.Uint32(h)
+	// A length of zero is the beginning of the footer.
 	if length == 0 {
 		return false, nil
 	}
@@ -219,6 +222,7 @@ func (c *checkpointReader) readBlock(b *block) (more bool, err error) {
 		return false, c.corruptError("block of %d bytes", length)
 	}
 
+	// The header continues with raw, which format 1 lacks, and with the crc.
 	if c.format > formatV1 {
 		if h, err = c.readFixed(4); err != nil {
 			return false, err
@@ -398,7 +402,8 @@ func (d *decodedBlock) decodeEntries(b []byte, format uint32, whole bool) error 
 	return nil
 }
 
-// appendEntry appends an entry to the last leaf.
+// appendEntry appends an entry to the last leaf, or to a new one if that is full. It copies the key
+// and keeps the value.
 func (d *decodedBlock) appendEntry(key, value []byte) {
 	var n *node
 	if len(d.leaves) > 0 {

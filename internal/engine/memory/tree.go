@@ -143,7 +143,8 @@ func (e *edit) insertEntry(n *node, key, value []byte) (right *node, bound []byt
 	return right, bytes.Clone(right.key(0))
 }
 
-// insertChild inserts a child at index i of n.
+// insertChild inserts a child at index i of n, and splits n if it is full. The results are those of
+// insertBelow.
 func (e *edit) insertChild(n *node, i int, c child) (right *node, bound []byte) {
 	if len(n.children) < maxEntries {
 		n.children = slices.Insert(n.children, i, c)
@@ -221,6 +222,7 @@ func (e *edit) rebalanceChild(n *node, i int) {
 		return
 	}
 
+	// Try the left neighbor first, then the right one.
 	for _, left := range []int{i - 1, i} {
 		if left < 0 || left+1 >= len(n.children) {
 			continue

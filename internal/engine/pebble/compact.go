@@ -18,6 +18,7 @@ func (e *Engine) Compact() error {
 	}
 	defer e.gate.Leave()
 
+	// Get the channel before the compaction starts, so that its failure cannot be missed.
 	failing := e.events.compactionFailed()
 	c := e.startCompaction()
 	select {

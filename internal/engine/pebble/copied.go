@@ -70,6 +70,7 @@ func (o Options) findCompleteState(fs vfs.FS, dir string) (copiedFS, error) {
 	for i, marker := range markers {
 		_, manifest, _ := strings.Cut(strings.TrimPrefix(marker, manifestMarker), ".")
 		view := copiedFS{FS: fs, dir: dir, hiddenMarkers: markers[:i], manifest: fs.PathJoin(dir, manifest)}
+		// After an error, ends is empty, and the error goes into firstErr below.
 		ends, err := recordEnds(fs, view.manifest)
 		for _, end := range slices.Backward(ends[max(0, len(ends)-maxCopyAttempts):]) {
 			view.manifestBytes = end
@@ -156,6 +157,7 @@ func (c copiedFS) materialize() error {
 
 // truncateManifest replaces the manifest by its visible part.
 func (c copiedFS) truncateManifest() error {
+	// copiedFS.Open shows only the visible part.
 	from, err := c.Open(c.manifest)
 	if err != nil {
 		return err

@@ -195,6 +195,7 @@ func (e *Engine) GetDurable(key []byte) ([]byte, error) {
 		return nil, engine.ErrNotFound
 	}
 
+	// Only iterators can ignore memtables. The bounds include exactly this key.
 	it, err := e.db.NewIter(&pebble.IterOptions{
 		OnlyReadGuaranteedDurable: true,
 		LowerBound:                key,

@@ -245,6 +245,7 @@ func OpenReadOnly(dir string, opts Options) (*Engine, error) {
 	e.db = db
 
 	e.events.failure.MarkServing()
+	// Pebble may have reported damage as an event although Open has succeeded.
 	if err := e.events.failure.Err(); err != nil {
 		return nil, errors.Join(err, e.Close())
 	}

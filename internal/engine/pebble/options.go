@@ -277,6 +277,7 @@ func (h *eventHandler) backgroundError(err error) {
 		return
 	}
 
+	// The error is that of a compaction. Wake the callers that wait for one, see compactionFailed.
 	h.mu.Lock()
 	h.mu.failed = engine.WithAdvice(err)
 	close(h.mu.failing)

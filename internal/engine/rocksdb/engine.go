@@ -51,7 +51,8 @@ type Engine struct {
 	files   *retainedFiles // nil without Options.Retain
 
 	// The following objects are allocated in C. freeObjects frees them once no call is running.
-	// test is for checkStopped, and persisted for GetDurable.
+	// write has the options of Commit. test has those of the empty commit with which checkStopped
+	// tests whether RocksDB still accepts writes. persisted has the options of GetDurable.
 	db          *C.rocksdb_t
 	write, test *C.rocksdb_writeoptions_t
 	read        *C.rocksdb_readoptions_t
@@ -80,7 +81,8 @@ var (
 	_ engine.Compactor = (*Engine)(nil)
 )
 
-// newEngine returns an engine around an open database.
+// newEngine returns an engine around an open database, and allocates the C objects that its calls
+// share. freeObjects frees them and closes the database.
 func newEngine(dir string, db *C.rocksdb_t, opts Options) *Engine {
 	e := &Engine{
 		name:       dir,
@@ -104,9 +106,15 @@ func newEngine(dir string, db *C.rocksdb_t, opts Options) *Engine {
 
 	e.snapshots.open = map[*snapshot]struct{}{}
 
+	// No commit uses RocksDB's own log, because the raft log serves as one.
 	C.rocksdb_writeoptions_disable_WAL(e.write, 1)
 	C.rocksdb_writeoptions_disable_WAL(e.test, 1)
+
+	// The empty commit of checkStopped must not wait while commits are throttled or stalled. With
+	// this option it fails with "Incomplete" instead.
 	C.rocksdb_writeoptions_set_no_slowdown(e.test, 1)
+
+	// GetDurable must not see memtables, which a crash loses.
 	C.rocksdb_readoptions_set_read_tier(e.persisted, persistedTier)
 	return e
 }
@@ -299,6 +307,7 @@ func (e *Engine) Close() error {
 	}
 
 	e.freeObjects()
+	// RocksDB creates its files by itself, so they get their owner only afterwards.
 	files.InheritOwners(e.name)
 	if e.linkDir != "" {
 		err = errors.Join(err, os.RemoveAll(e.linkDir))
@@ -339,6 +348,7 @@ func (e *Engine) Verify() error {
 	}
 	defer e.gate.Leave()
 
+	// The scan must not evict the blocks that clients use. scanRange frees options.
 	options := C.rocksdb_readoptions_create()
 	C.rocksdb_readoptions_set_fill_cache(options, 0)
 	C.rocksdb_readoptions_set_ignore_range_deletions(options, 1)
@@ -402,6 +412,8 @@ func (s *snapshot) enter(op string) error {
 		return err
 	}
 
+	// Count the call as a user, unless the snapshot is closed. The count must never rise from 0,
+	// because the C objects are already freed then.
 	for n := s.users.Load(); n > 0 && !s.closed.Load(); n = s.users.Load() {
 		if s.users.CompareAndSwap(n, n+1) {
 			return nil

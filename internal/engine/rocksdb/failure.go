@@ -47,6 +47,7 @@ func (e *Engine) translateError(op, text string) error { return translateError(e
 
 // translateError is Engine.translateError for the database in dir.
 func translateError(dir, op, text string) error {
+	// Some of RocksDB's texts do not say which directory or file they mean. Add the path to them.
 	text = strings.Replace(text, "While fsync: a directory", "While fsync: the directory "+dir, 1)
 
 	if detail, damaged := strings.CutPrefix(text, corruption); damaged {
@@ -109,11 +110,15 @@ func (e *Engine) checkStopped(op string) error {
 const watchInterval = time.Second
 
 // watchFailures looks for errors in the background until the engine closes or has stopped. It also
-// logs when commits have to wait, and passes removed files to the retainer.
+// logs when commits have to wait, passes removed files to the retainer, and gives new files the
+// owner of the directory.
 func (e *Engine) watchFailures() {
 	defer close(e.watched)
 	ticker := time.NewTicker(watchInterval)
 	defer ticker.Stop()
+
+	// seen is the number of background errors at the last check. waiting says that commits were
+	// stalled then.
 	var seen uint64
 	waiting := false
 

@@ -216,6 +216,8 @@ func checkManifest(dir string) (path string, torn int64, err error) {
 		}
 	}
 
+	// A power cut leaves zeros, and at most the other records of the same change after them.
+	// Anything else is damage.
 	if found.RecordsAfter > maxTornRecords || found.RecordsAfter > 0 && !found.StartsWithZeros {
 		return path, -1, fmt.Errorf("%w: the manifest %s at offset %d", engine.ErrCorrupt, path, found.CorruptOffset)
 	}
@@ -234,7 +236,9 @@ func openUntorn(dir string, opts Options, files *retainedFiles) (*C.rocksdb_t, e
 		return db, err
 	}
 
-	// RocksDB locks the directory before it reads the manifest, so no other process uses it.
+	// RocksDB locks the directory before it reads the manifest, so no other process uses it. If
+	// checkManifest fails, torn is -1. A manifest that is torn at offset 0 has no earlier state to
+	// return to.
 	path, torn, _ := checkManifest(dir)
 	if torn <= 0 {
 		return nil, err
@@ -299,6 +303,7 @@ func openUntornReadOnly(dir string, opts Options) (db *C.rocksdb_t, links string
 		return nil, "", err
 	}
 
+	// If this attempt fails too, the caller gets the first error, which names the original files.
 	links, lerr := linkTruncated(dir, path, torn)
 	if lerr == nil {
 		if db, lerr = openWith(links, opts, nil, true, compressedTables, uncompressedTables); lerr == nil {
@@ -309,7 +314,8 @@ func openUntornReadOnly(dir string, opts Options) (db *C.rocksdb_t, links string
 }
 
 // linkTruncated creates a temporary directory with links to the files in dir. Instead of a link to
-// the file path, it has a copy of this file's first end bytes.
+// the file path, it has a copy of this file's first end bytes. The caller must remove the directory
+// links, also after an error.
 func linkTruncated(dir, path string, end int64) (links string, err error) {
 	if dir, err = filepath.Abs(dir); err != nil {
 		return "", err

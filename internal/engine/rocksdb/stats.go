@@ -45,6 +45,7 @@ func (e *Engine) Stats() engine.Stats { return e.stats.Get(e.gate, e.enter, e.co
 
 // computeStats returns the current sizes.
 func (e *Engine) computeStats() engine.Stats {
+	// Retained files are still in the directory, but do not count as DiskBytes.
 	disk := diskBytes(e.name)
 	retained := min(disk, e.files.bytes())
 	disk -= retained
