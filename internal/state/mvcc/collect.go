@@ -89,6 +89,7 @@ func (c *rangeCollector) grow(more int) error {
 // add adds a key to the list, and counts the memory that the range will need for it. It reserves
 // this memory once for keysPerReserve keys.
 func (c *rangeCollector) add(f foundKey) error {
+	// A full list doubles, and grows by at least 16 keys.
 	if len(c.list) == cap(c.list) {
 		if err := c.grow(max(16, len(c.list))); err != nil {
 			return err
@@ -102,6 +103,7 @@ func (c *rangeCollector) add(f foundKey) error {
 	if c.o.sortsValues() {
 		c.memory += f.v.size() + keyOverhead // reader.sort loads all values into a map
 	}
+	// The list can have one key more than the limit, which is not returned; see collectLimit.
 	if c.returnsAll && (c.o.Limit <= 0 || int64(len(c.list)) <= c.o.Limit) {
 		c.countReturned(c.o.responseSize(&f))
 	}
@@ -130,7 +132,7 @@ func (c *rangeCollector) reserve() error {
 }
 
 // truncateList cuts the sorted keys so that their key-values do not exceed o.MaxBytes, and reserves
-// memory for the response.
+// memory for the response. The first key always stays.
 func (c *rangeCollector) truncateList(list []foundKey) ([]foundKey, error) {
 	if c.returnsAll {
 		return list, nil // add has reserved the memory
@@ -164,7 +166,7 @@ func (t byTarget) Swap(i, j int) { t.list[i], t.list[j] = t.list[j], t.list[i] }
 func (t byTarget) Less(i, j int) bool { return t.less(&t.list[i], &t.list[j]) }
 
 // sort sorts list by the requested target and order. If a target other than the key has no order,
-// it sorts in ascending order.
+// it sorts in ascending order. Sorting by value loads all values, and only that can fail.
 func (r reader) sort(list []foundKey, o *RangeOptions) error {
 	if o.Target == SortByKey && o.Order != SortDescend {
 		return nil

@@ -189,6 +189,7 @@ func (it *item) cutCompacted(main int64, removed []removedVersion) (_ []removedV
 		found = found || v.main <= main
 	}
 
+	// The newest version always stays, because it has the key.
 	if len(removed) > 0 {
 		it.keepNewest(max(kept, 1))
 	}

@@ -205,8 +205,11 @@ func (v *View) newHistoryHasher(
 		crc: crc32.New(castagnoli), root: v.root,
 		compacted: compacted, last: last, isKept: isKept, survivesCompaction: survivesCompaction,
 	}
+
+	// The checksum begins with the name of etcd's bucket.
 	_, _ = h.crc.Write([]byte("key"))
 
+	// Search for one key that is kept, see anyKept.
 	v.root.ascend(span{open: true}, false, func(it *item) bool {
 		ver := it.at(last)
 		h.anyKept = ver != nil && isKept(ver)
@@ -287,6 +290,9 @@ func (v *View) hashUntil(ended func() error, revision int64) (Hash, error) {
 	if err != nil {
 		return Hash{}, fmt.Errorf("mvcc: hash: %w", err)
 	}
+
+	// For this checksum, a delete does not count as kept. A revision survives the compaction if a
+	// read at the compacted revision returns it.
 	h := v.newHistoryHasher(v.compacted, revision,
 		func(ver *version) bool { return !ver.tombstone() },
 		func(it *item, rev Revision) bool {

@@ -312,6 +312,7 @@ func (l *loader) tryLoadIndexFile(s *Store) (*part, error) {
 		return nil, err
 	}
 
+	// Join the parts into one tree.
 	whole := &part{loader: l, current: x.revision, bytes: x.bytes}
 	var leaves []*node
 	for _, p := range parts {
@@ -413,7 +414,7 @@ func (l *loader) readBlocks(x *indexFile, blocks []blockHandle) (*part, error) {
 
 // addIndexed decodes a key with its versions, newest first, and adds it to the part. It leaves out
 // the versions that the compaction at finished has removed. The values stay in the engine. If the
-// data is damaged, it sets d.bad.
+// data is damaged, it sets d.bad. The format is described at indexMagic.
 func (p *part) addIndexed(d *decoder, slab *slab, finished int64) {
 	key := d.key()
 	n := d.uvarint()
@@ -429,6 +430,7 @@ func (p *part) addIndexed(d *decoder, slab *slab, finished int64) {
 		}
 		rev := Revision{Main: main, Sub: int64(uint32(d.uvarint()))}
 		size := d.uvarint()
+		// The lowest bit of the size marks a tombstone.
 		stored, tombstone := int64(size>>1&maxStored), size&1 != 0
 		var s summary
 		if !tombstone {

@@ -88,6 +88,7 @@ func Load(eng engine.Engine, o LoadOptions) (_ *Store, err error) {
 	}
 	defer func() { err = errors.Join(err, sn.Close()) }()
 
+	// An empty store has revision 1.
 	s := &Store{eng: eng, values: &valueCache{}, extent: extent{current: 1}, noEvents: o.Unobserved}
 	if !o.Unobserved {
 		s.retained.limits = defaultRootLimits()
@@ -222,7 +223,7 @@ func (l *loader) endKey() []byte {
 }
 
 // splitHistory returns the n+1 engine keys that divide the history of [lo, hi), or fewer if it is
-// short, and the number of its revisions.
+// short, and the number of main revisions from its oldest to its newest one.
 func splitHistory(sn engine.Snapshot, lo, hi []byte, n int) (bounds [][]byte, revisions int64, err error) {
 	var ends [2]Revision // the oldest and the newest revision
 	found := false
@@ -244,6 +245,7 @@ func splitHistory(sn engine.Snapshot, lo, hi []byte, n int) (bounds [][]byte, re
 		revisions = ends[1].Main - ends[0].Main + 1
 	}
 
+	// Divide the main revisions evenly. Gaps that a compaction has left count too.
 	bounds = [][]byte{lo}
 	for i := 1; i < n && revisions > int64(n); i++ {
 		bounds = append(bounds, Revision{Main: ends[0].Main + revisions/int64(n)*int64(i)}.EngineKey(false))
@@ -332,6 +334,7 @@ func (p *part) makeVersion(rev Revision, tombstone bool, value []byte, kv *KeyVa
 		values.bytes.Add(int64(len(value)))
 	case values.stable:
 	case tombstone || len(value) == 0:
+		// These bytes hold at most the key, so they stay in memory.
 		v.data.Store(exactCopy(value))
 	default:
 		v.data.Store(encodeCold(kv.Key, summary{create: kv.CreateRevision, ver: kv.Version, lease: kv.LeaseID}))
@@ -349,6 +352,7 @@ const bulkNodeItems = 48
 // ranges (stretches), and joins the stretches in parallel.
 func (l *loader) joinParts(parts []*part) (*tree, []*item) {
 	leases := slices.ContainsFunc(parts, func(p *part) bool { return p.leases })
+	// A single part already has the whole tree.
 	if len(parts) == 1 {
 		t := parts[0].tree
 		return t, leasedItems(leases, func(yield func(*item) bool) { t.root.ascend(span{open: true}, true, yield) })
@@ -363,6 +367,7 @@ func (l *loader) joinParts(parts []*part) (*tree, []*item) {
 	}
 	done := make([]stretch, len(bounds)+1)
 	tasks := make([]func(), len(done))
+	// from[j] is the first item of part j that is in no stretch yet.
 	from := make([]int, len(parts))
 	for i := range done {
 		// The parts are divided before the first task runs, because joinItems makes the keys of
@@ -516,6 +521,7 @@ func buildTree(leaves []*node) *tree {
 	level := leaves
 	for len(level) > 1 {
 		var up []*node
+		// between gets the separators between the new nodes, for the next level.
 		var between []string
 		splitEvenly(len(level), func(from, to int) {
 			n := &node{gen: 1, children: slices.Clone(level[from:to])}

@@ -56,6 +56,7 @@ func (p *past) append(records []byte) *past {
 	old := p.records()
 	end := pastHeader + len(old) + len(records)
 	if p == nil || end > p.capacity {
+		// The header and the records share one allocation, see past.
 		grown := slices.Grow([]byte(nil), end+len(old)/pastSpareShare)
 		p = (*past)(unsafe.Pointer(unsafe.SliceData(grown)))
 		p.capacity = cap(grown)

@@ -25,6 +25,7 @@ func (s *Store) Prefetch(keys [][]byte) {
 	p := &s.prefetched
 	p.items, p.next, p.leaves = p.items[:0], 0, p.leaves[:0]
 
+	// First find the leaves, then the items in them, then their newest versions.
 	height := s.tree.root.height()
 	for _, key := range keys {
 		n := s.tree.root

@@ -154,6 +154,7 @@ func (r *retainedRoots) addRoot(main int64, root *node, gen uint64) {
 	r.openChanges = nil
 	r.states = append(r.states, rootState{gen: gen})
 
+	// If the keys are the same, the previous root is no longer needed.
 	switch {
 	case same && last == 0:
 		r.dropOldest(1)
@@ -171,6 +172,7 @@ func (r *retainedRoots) addRoot(main int64, root *node, gen uint64) {
 // root before it. If that would exceed limits.maxChanges for every root, it drops the oldest root
 // instead.
 func (r *retainedRoots) shrinkRoots() {
+	// The first and the last root cannot be merged, so best is 0 only if there is no candidate.
 	best, least := 0, r.limits.maxChanges+1
 	for i := 1; i < len(r.roots)-1; i++ {
 		if n := len(r.roots[i-1].changes) + len(r.roots[i].changes); n < least {
@@ -321,6 +323,7 @@ func (r *adjustedRoot) count(sp span) int {
 		if !sp.contains(c.it.key()) {
 			continue
 		}
+		// Undoing a delete adds a key, as applying a creation does.
 		if c.appeared() != r.undo {
 			n++
 		} else {
@@ -337,6 +340,7 @@ func (r *adjustedRoot) ascend(sp span, main int64, fn func(*item, *version) bool
 	missing := r.missing(sp, main)
 	more := true
 	r.root.ascend(sp, true, func(it *item) bool {
+		// Emit the missing keys that sort before this one.
 		for len(missing) > 0 && bytes.Compare(missing[0].key(), it.key()) < 0 {
 			if more = fn(missing[0], missing[0].liveAt(main)); !more {
 				return false

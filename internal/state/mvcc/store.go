@@ -265,6 +265,8 @@ func (t *Txn) get(key []byte) *item {
 	if t.lastItem != nil && bytes.Equal(t.lastItem.key(), key) {
 		return t.lastItem
 	}
+
+	// The prefetched item is for the transaction's first lookup.
 	if p := &t.s.prefetched; t.lastItem == nil && p.next < len(p.items) {
 		if it := p.items[p.next]; it != nil && bytes.Equal(it.key(), key) {
 			t.lastItem = it
@@ -310,7 +312,9 @@ func (s *Store) loadKV(v *version) ([]byte, error) {
 	return readKV(s.eng, v.rev())
 }
 
-// Put stores value under key, attached to lease (0 for none). It copies both.
+// Put stores value under key, attached to lease (0 for none). It copies both, and returns the
+// version that it has replaced. It fails only if the key-value or the transaction is too large for
+// a version.
 func (t *Txn) Put(key, value []byte, lease int64) (PreviousVersion, error) {
 	s := t.s
 	it := t.get(key)

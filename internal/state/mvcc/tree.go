@@ -151,6 +151,7 @@ func (t *tree) mutableNode(n *node) *node {
 	t.recordReplaced(n)
 	c := &node{gen: t.gen, live: n.live, bits: n.bits, prefix: n.prefix}
 	if n.leaf() {
+		// The copy has room for at least one insertion.
 		c.items = append(make([]*item, 0, max(len(n.items)+1, 8)), n.items...)
 		c.hints = append(make([]uint32, 0, max(len(n.items)+1, 8)), n.hints...)
 	} else {
@@ -336,6 +337,7 @@ func (t *tree) removeAt(n *node, key []byte) *node {
 	if n.leaf() {
 		i, _ := n.find(key)
 		low := n.bits & (1<<i - 1)
+		// The bits above i move down by one.
 		n.bits = low | (n.bits>>1)&^(1<<i-1)
 		if t.retainedGen > 0 { // a retained root may still refer to the item
 			t.replaced = append(t.replaced, replacedMemory{0, n.items[i].memorySize()})

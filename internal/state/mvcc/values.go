@@ -7,7 +7,8 @@ import (
 
 // valueCache counts the bytes of the values in memory (resident values) of a store and its views,
 // and enforces their limit. A value becomes resident when it is written, or when it is read and
-// there is room. It is evicted when its key is overwritten, when it leaves the writtenValues
+// there is room. A range of several keys makes a value resident only if it was read before, see
+// reader.loadKV. A value is evicted when its key is overwritten, when it leaves the writtenValues
 // without having been read, or by View.EvictUnread if it was not read for a while.
 type valueCache struct {
 	// maxBytes is LoadOptions.MaxValueBytes, 0 for no limit. It does not change after Load.

@@ -159,7 +159,8 @@ type View struct {
 func (v *View) AddedBytes() int64 { return v.addedBytes }
 
 // Range reads a range at o.Revision. It returns ErrFuture and ErrCompacted for revisions that
-// cannot be read; other errors are the engine's.
+// cannot be read, and ErrCold and ErrCanceled if the options ask for them. Other errors are those
+// of o.Reserve and of the engine.
 func (v *View) Range(o RangeOptions) (RangeResult, error) {
 	res := RangeResult{Revision: v.current}
 	r, err := v.newReader(&o)
@@ -389,7 +390,8 @@ func (f *foundKey) withoutValue() KeyValue {
 	return KeyValue{Key: f.it.key(), CreateRevision: s.create, ModRevision: f.v.main, Version: s.ver, LeaseID: s.lease}
 }
 
-// loadKV returns the encoded key-value of a version, from memory or from the engine.
+// loadKV returns the encoded key-value of a version, from memory or from the engine. It counts as a
+// read of the value, which may then stay in memory; see valueCache.
 func (r reader) loadKV(f *foundKey) ([]byte, error) {
 	if f.kv != nil {
 		return f.kv, nil
