@@ -109,7 +109,7 @@ func firstKey(req *pb.InternalRaftRequest) []byte {
 }
 
 // applyEntry applies an entry and adds its outcome to t. req is the decoded request, or nil if it
-// must still be decoded.
+// must still be decoded. A rejection is a part of the outcome. An error stops the member.
 func (s *State) applyEntry(t *ApplyResult, e *Entry, req *pb.InternalRaftRequest) error {
 	if e.ConfChange != nil {
 		return s.applyConfChange(t, e.ConfChange)
@@ -247,6 +247,7 @@ func (s *State) applyCluster(req *pb.InternalRaftRequest) (request.Result, error
 		case req.DowngradeInfoSet.GetEnabled():
 			d = membership.Downgrade{Enabled: true, TargetVersion: req.DowngradeInfoSet.GetVer()}
 		case req.DowngradeInfoSet.GetVer() == membership.SealMark:
+			// The log represents the seal as the end of a downgrade with a mark.
 			s.members.Seal(&s.batch)
 			return ok, nil
 		}
@@ -281,7 +282,8 @@ func (s *State) applyLeaseGrant(req *pb.LeaseGrantRequest) (request.Result, erro
 	return request.Result{Revision: s.store.CurrentRevision(), Response: LeaseResponse{ID: req.GetID(), TTL: ttl}}, nil
 }
 
-// applyLeaseRevoke removes a lease and deletes its keys, in key order and in one transaction.
+// applyLeaseRevoke removes a lease and deletes its keys, in key order and in one transaction. If
+// the lease has many keys, the deletes are committed in parts; see commitPart.
 func (s *State) applyLeaseRevoke(req *pb.LeaseRevokeRequest) (request.Result, error) {
 	keys, err := s.leases.Revoke(&s.batch, req.GetID())
 	if err != nil {

@@ -224,6 +224,7 @@ func decodeApplied(b []byte) (Applied, error) {
 		ConfState: &raftpb.ConfState{},
 	}
 
+	// A zero byte after index and term announces a PartialRevision, see appliedKey.
 	conf := b[16:]
 	if len(conf) > 8 && conf[0] == 0 {
 		a.PartialRevision, conf = int64(binary.BigEndian.Uint64(conf[1:])), conf[9:]
@@ -304,6 +305,7 @@ func (s *State) RemoveCompacted(limit int, finish bool) (RemovalResult, error) {
 	if !due {
 		return RemovalResult{}, nil
 	}
+	// A reader of an older view may still request the revisions.
 	if s.views.oldestReadable() < below {
 		return RemovalResult{Blocked: true}, nil
 	}

@@ -190,6 +190,8 @@ type (
 // contains another transaction, a compare of a range, or a range that is sorted or filtered.
 func DecodeTxn(b []byte, t *DecodedTxn) bool {
 	r := &t.Request
+
+	// All three fields of a TxnRequest are repeated messages.
 	return decodeFields(b, 1<<1|1<<2|1<<3, 0, func(f field) bool {
 		if !f.bytes {
 			return false
@@ -269,6 +271,8 @@ func decodeCompare(b []byte, c *pb.Compare) bool {
 // protobuf must decode it. The first range and the first put use the memory of t. Any other
 // operation takes one allocation, which includes its request and the oneof wrapper.
 func (t *DecodedTxn) decodeOp(b []byte) *pb.RequestOp {
+	// An operation has exactly one field: 1 for a range, 2 for a put, 3 for a delete. Its message
+	// may be empty.
 	f := fieldReader{rest: b}
 	got, ok := f.next(0, 1<<1|1<<2|1<<3)
 	if !ok || !got.bytes || len(f.rest) > 0 {

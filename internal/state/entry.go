@@ -78,6 +78,8 @@ func EncodeEntry(r *pb.InternalRaftRequest, body request.Body) ([]byte, error) {
 		field = fieldTxn
 	}
 
+	// The body follows a tag of one byte and its length. The header's tag takes two bytes, because
+	// its field number is above 15.
 	var room [BodyTailroom]byte
 	n, header := body.To-body.From, appendHeader(room[:0], r.Header)
 	b := ensureRoom(body, 1+protowire.SizeVarint(uint64(n)), 2+protowire.SizeBytes(len(header)))
@@ -197,6 +199,7 @@ func DecodeFrequent(data []byte) *pb.InternalRaftRequest {
 // decodeEntry is DecodeFrequent for data that is not empty. ok is false if protobuf must decode the
 // entry.
 func decodeEntry(b []byte) (req *pb.InternalRaftRequest, ok bool) {
+	// The request is the first field, and may be an empty message. The header follows it.
 	f := fieldReader{rest: b}
 	body, read := f.next(0, 1<<fieldPut|1<<fieldDelete|1<<fieldTxn|1<<fieldGrant)
 	if !read || !body.bytes {
@@ -362,6 +365,8 @@ type LoggedMembers struct {
 func ReadLoggedMembers(committed uint64, entries []*raftpb.Entry) LoggedMembers {
 	l := LoggedMembers{committed: committed, published: map[uint64]*pb.InternalRaftRequest{}}
 	for _, e := range entries {
+		// A frequent request publishes nothing, and is faster to recognize than to decode with
+		// protobuf.
 		if e.GetIndex() <= committed || e.GetType() != raftpb.EntryNormal || DecodeFrequent(e.GetData()) != nil {
 			continue
 		}

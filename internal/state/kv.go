@@ -56,7 +56,7 @@ func (s *State) applyPut(req *pb.PutRequest) (request.Result, error) {
 }
 
 // executePut executes a put that checkPut has accepted. It also moves the key to the lease of the
-// put.
+// put, and commits a part of the entry if the batch has become too large.
 func (s *State) executePut(txn *mvcc.Txn, req *pb.PutRequest) (*PutResponse, error) {
 	value, id := req.GetValue(), req.GetLease()
 	if req.GetIgnoreValue() || req.GetIgnoreLease() {
@@ -117,11 +117,12 @@ func (s *State) applyDeleteRange(req *pb.DeleteRangeRequest) (request.Result, er
 	return request.Result{Revision: txn.End(), Response: res}, nil
 }
 
-// executeDelete deletes a range and detaches its keys from their leases. After an error, some of
-// the keys may be deleted.
+// executeDelete deletes a range and detaches its keys from their leases. It commits a large delete
+// in parts. After an error, some of the keys may be deleted.
 func (s *State) executeDelete(txn *mvcc.Txn, req *pb.DeleteRangeRequest) (*DeleteResponse, error) {
 	s.step.deletes++
 	if req.GetPrevKv() {
+		// Reading the previous values counts as a range, see Metrics.
 		s.step.ranges++
 	}
 

@@ -560,6 +560,8 @@ func RequestKind(r *pb.InternalRaftRequest) string {
 		return "LeaseRevoke"
 	}
 
+	// Other requests are rare, so reflection finds their field. The ID and the header are set
+	// beside it.
 	kind := "Unknown"
 	r.ProtoReflect().Range(func(d protoreflect.FieldDescriptor, _ protoreflect.Value) bool {
 		if d.Message() == nil || d.Name() == "header" {

@@ -26,8 +26,8 @@ type txnPlan struct {
 	ops       []*pb.RequestOp // the operations of the chosen branch
 	nested    []txnPlan       // for the nested transactions among ops, in order
 
-	// ranges is the number of reads before the execution, for Metrics. checkOps adds the reads of
-	// keys whose value or lease a put keeps.
+	// ranges is the number of reads before the execution, for Metrics. checkOps adds the puts that
+	// read the previous version of their key.
 	ranges int64
 }
 
@@ -86,6 +86,7 @@ func compareHolds(r rangeReader, c *pb.Compare) (bool, error) {
 	}
 
 	o := mvcc.RangeOptions{Key: c.GetKey(), End: c.GetRangeEnd(), Limit: comparePageKeys, MaxBytes: comparePageBytes}
+	// Only a compare of values needs them. Other compares read nothing from the engine.
 	if c.GetTarget() != pb.Compare_VALUE {
 		o.Cold = mvcc.ColdOmit
 	}
@@ -96,6 +97,8 @@ func compareHolds(r rangeReader, c *pb.Compare) (bool, error) {
 			return false, err
 		}
 		if len(res.KVs) == 0 {
+			// An empty first page means that the range has no keys. After other pages, all keys
+			// have passed.
 			return !first || c.GetTarget() != pb.Compare_VALUE && compareKV(c, &mvcc.KeyValue{}), nil
 		}
 
@@ -241,6 +244,7 @@ func (v *View) ReadTxn(req *pb.TxnRequest, reserve mvcc.Reserver, canceled func(
 	reader := cancelable{v, canceled}
 	p, err := planTxn(reader, req)
 	if err == nil {
+		// Only puts need the leases.
 		err = p.checkOps(reader, nil, revisionLimits{v.KV.CurrentRevision(), v.KV.CompactedRevision()})
 	}
 	if err != nil {

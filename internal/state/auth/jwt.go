@@ -127,6 +127,8 @@ func (j *jwtTokens) readKey(option, name string) ([]byte, error) {
 func (j *jwtTokens) Maintain(now time.Time) (reloaded bool, err error) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
+
+	// If the clock has stepped back, the files are read at once.
 	if since := now.Sub(j.mu.checked); since >= 0 && since < reloadInterval {
 		return false, nil
 	}
@@ -209,12 +211,14 @@ func (j *jwtTokens) Identify(token string, _ uint64, now time.Time) (Identity, e
 	if !ok {
 		return Identity{}, fmt.Errorf("%w: it has no claim %s", ErrInvalidToken, claimUser)
 	}
+	// JSON numbers are decoded as float64. The revision must fit a uint64.
 	revision, ok := claims[claimRevision].(float64)
 	if !ok || revision < 0 || revision >= 1<<64 {
 		return Identity{}, fmt.Errorf("%w: it has no claim %s", ErrInvalidToken, claimRevision)
 	}
 
 	who := Identity{user, uint64(revision)}
+	// Cache the token, so that its next use needs no verification.
 	if ends, err := claims.GetExpirationTime(); err == nil {
 		k.verified.add(token, who, ends)
 	}

@@ -191,9 +191,10 @@ const (
 )
 
 // Verify compares a password with the stored hash of the user's password. It may wait for its turn
-// to use bcrypt. Errors: ErrInvalidCredentials if they do not match; ErrTooManyChecks; the
-// context's.
+// to use bcrypt. After a match, the client's address counts as known for this user. Errors:
+// ErrInvalidCredentials if they do not match; ErrTooManyChecks; the context's.
 func (p *Passwords) Verify(ctx context.Context, c Client, user string, stored []byte, password string) error {
+	// Choose the queue, and the name under which the client shares its turns; see Passwords.
 	login := p.fingerprint([]byte(user), c.Address)
 	id, name := checkID{p.fingerprint(stored, password), otherClients}, c.Address
 	switch {

@@ -130,6 +130,7 @@ func (t *Table) UserAdd(b *engine.Batch, name, password string, noPassword bool)
 		return ErrUserExists
 	}
 
+	// The user exists from the next revision on, which commit gives the view.
 	u := &user{
 		name:                name,
 		noPassword:          noPassword,
@@ -181,6 +182,7 @@ func (t *Table) UserDelete(b *engine.Batch, name string) error {
 	b.Delete(t.view.users[i].key())
 	next := *t.view
 	next.users = slices.Delete(slices.Clone(next.users), i, i+1)
+	// This is the revision that commit gives the view.
 	next.lastDeletion = next.revision + 1
 	t.commit(b, &next)
 

@@ -32,12 +32,16 @@ func NextConfState(cs *raftpb.ConfState, cc Change) (*raftpb.ConfState, error) {
 	if cc.ConfChange == nil {
 		return nil, errors.New("next configuration: no change given")
 	}
+
+	// Rebuild raft's tracker from the configuration. It sends no messages, so its limits do not
+	// matter.
 	changer := confchange.Changer{Tracker: tracker.MakeProgressTracker(1, 0)}
 	cfg, progress, err := confchange.Restore(changer, cs)
 	if err != nil {
 		return nil, fmt.Errorf("next configuration: restore %v: %w", cs, err)
 	}
 	changer.Tracker.Config, changer.Tracker.Progress = cfg, progress
+
 	cfg, progress, err = changer.Simple(cc.AsV2().Changes...)
 	if err != nil {
 		return nil, fmt.Errorf("next configuration: %v of member %x: %w", cc.GetType(), cc.GetNodeId(), err)

@@ -204,6 +204,7 @@ func (e *Expiry) Promote(now time.Time, extend time.Duration) {
 	}
 
 	slices.SortFunc(all, leaseExpiry.compare)
+	// Fewer leases cannot exceed the rate.
 	if len(all) >= e.opts.RevokeRate {
 		e.spreadExpiries(all)
 	}
@@ -366,7 +367,8 @@ func (e *Expiry) ExpiredLeases(now time.Time, limit int) []int64 {
 		}
 
 		// Queue the lease again for the retry. Its expiry stays, so it now counts as reported, see
-		// item.isReported.
+		// item.isReported. The retry is at least 1 ns away, so that this loop does not meet the
+		// lease again.
 		ids = append(ids, it.ID)
 		q.scheduleItem(p, saturatingAdd(at, max(e.opts.RetryAfter, 1)))
 	}
@@ -401,6 +403,9 @@ func (e *Expiry) DueCheckpoints(now time.Time, limit int) []Checkpoint {
 			q.remove(p)
 			continue
 		}
+
+		// The next checkpoint is at least 1 ns away, so that this loop does not meet the lease
+		// again.
 		q.scheduleItem(p, saturatingAdd(at, max(e.opts.CheckpointEvery, 1)))
 
 		// A lease that was just renewed, or extended past its time to live by Promote, needs no

@@ -64,6 +64,9 @@ type streamLease struct {
 // until it has returned a lease, before it adds more.
 func (a *KeepAlives) Add(id int64, now time.Time) (full bool) {
 	l := a.leaseEntry(id, now)
+
+	// The first waiting keep-alive puts the lease into the queue. It is due after half of the time
+	// that the lease has left.
 	if l.queued++; l.queued == 1 {
 		l.retryAt = time.Time{}
 		a.insert(l, now.Add(max(l.expires.Sub(now), 0)/2))
@@ -98,6 +101,7 @@ func (a *KeepAlives) leaseEntry(id int64, now time.Time) *streamLease {
 				delete(a.leases, id)
 			}
 		}
+		// The next sweep waits until the map has doubled, so sweeps cost little for each entry.
 		a.sweepAt = 2 * len(a.leases)
 	}
 
@@ -121,6 +125,7 @@ func (a *KeepAlives) Take(now time.Time, delay func() time.Duration) (due []Keep
 	kept := a.waiting[:0]
 	for _, l := range a.waiting {
 		left := l.retryAt.Sub(now) // the time for which this lease has to wait
+		// A lease that can be renewed waits for the rate, but not beyond its due time.
 		if left <= 0 && !a.full {
 			if left = l.due.Sub(now); left > 0 {
 				if rateDelay == 0 { // otherwise the rate is exhausted, and the other leases have to wait as well

@@ -26,7 +26,8 @@ type ConnectionState struct {
 	Stable bool
 }
 
-// countVoters counts the voters other than except, and how many of them have started.
+// countVoters counts the voters other than except, and how many of them have started. An except of
+// 0 excludes no voter.
 func (v *View) countVoters(except uint64) (all, started int) {
 	for _, m := range v.members {
 		if m.IsLearner || m.ID == except {

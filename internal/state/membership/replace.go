@@ -220,6 +220,7 @@ func (r Replacement) checkVoters(members []Member, health func(id uint64) Health
 		}
 	}
 
+	// With OthersMayBeDown, voters may be down but must not lag, and a majority must be healthy.
 	if names == nil || r.OthersMayBeDown && lagging == 0 && healthy >= quorum(voters) {
 		return nil
 	}

@@ -89,6 +89,8 @@ func VersionsCompatible(server, cluster string) bool {
 // the cluster and its oldest member. The leader then does not change the version.
 func (v *View) NextVersion(servers []string) (string, error) {
 	oldest, known := oldestMinor(servers)
+	// A cluster without a version gets one at once. Otherwise the versions of all members must be
+	// known, except as isLeftAtV2 describes.
 	switch {
 	case v.version == "" && known:
 		return oldest.String(), nil
