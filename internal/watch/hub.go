@@ -159,8 +159,8 @@ func New(h History, opts Options) *Hub {
 
 // Publish passes the events of a turn to the hub, in revision order. All events of a revision must
 // come in one call. current is the newest revision. A gap between the events, or between the last
-// event and current, means that this member has received a snapshot. Watchers then read the missing
-// events from the history.
+// event and current, means that this member has received a snapshot, or that a transaction was too
+// large to keep its events. Watchers then read the missing events from the history.
 //
 // Only one goroutine may call it, and only after the state at these revisions can be read. It does
 // not wait for any watcher. The hub keeps the slice, which must not be changed afterwards.
@@ -196,6 +196,7 @@ func (h *Hub) dispatchPublished(ctx context.Context) error {
 	for ctx.Err() == nil {
 		groups, low, high := h.ring.read(from, maxDispatchRevisions, buf[:0])
 		if from > high { // everything is dispatched
+			// Only watchers that catch up need more than keptRevisions.
 			if h.stats.slow.Load() == 0 {
 				h.ring.dropBelow(from - keptRevisions)
 			}
@@ -266,6 +267,7 @@ func (h *Hub) readHistory(from, to int64) (groups []revisionEvents, last int64, 
 	var events []Event
 	bytes := 0
 	err = h.history.ReadEvents(from, to, all, all, func(e Event) bool {
+		// An event of the next revision completes the group of the previous one.
 		if n := len(events); n > 0 && events[n-1].Main != e.Main {
 			g := revisionEvents{rev: events[0].Main, bytes: eventBytes(events), events: events}
 			groups, events = append(groups, g), nil

@@ -95,6 +95,8 @@ func (s *Stream) dequeueResponses() {
 		e := s.popResponse()
 		events += len(e.Events)
 		bytes += e.bytes
+		// While a watch catches up, Next alternates between it and the queue, so it takes one
+		// response.
 		e.More = s.queueLen() > 0 && len(s.mu.laggards) == 0
 		s.dequeued = append(s.dequeued, e.Response)
 

@@ -50,9 +50,10 @@ func newRing(limit int, high int64) *ring {
 	return r
 }
 
-// append adds the events of a turn. high is the newest revision. If a revision is missing, this
-// member has received it in a snapshot. The ring then drops its contents and restarts after the
-// gap, and watchers read the missing events from the history.
+// append adds the events of a turn. high is the newest revision. A revision is missing if this
+// member has received it in a snapshot, or if it was too large to keep its events. The ring then
+// drops its contents and restarts after the gap, and watchers read the missing events from the
+// history.
 func (r *ring) append(events []Event, high int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

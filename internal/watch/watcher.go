@@ -88,6 +88,8 @@ type collector struct {
 // is closed. The events of a revision are never divided between responses. Events must come in the
 // order of their revisions.
 func (c *collector) add(e *Event) bool {
+	// A scan can pass many events that do not match, so check periodically whether the stream is
+	// closed.
 	if c.seen++; c.seen%1024 == 0 {
 		select {
 		case <-c.w.stream.done:
@@ -101,6 +103,7 @@ func (c *collector) add(e *Event) bool {
 		return true
 	}
 
+	// The limits are checked only at the first event of a revision.
 	if e.Main != c.rev {
 		if c.revisionsLeft == 0 || c.bytesLeft <= 0 {
 			c.nextRevision = e.Main
@@ -115,6 +118,7 @@ func (c *collector) add(e *Event) bool {
 	}
 
 	c.bytesLeft -= len(e.Key) + len(e.KV) + len(e.Prev) + eventOverhead
+	// A previous value that is not in memory counts too, because loadPrevValues reads it later.
 	if c.w.prevKV {
 		c.bytesLeft -= int(e.PrevRef.Size)
 	}
