@@ -94,6 +94,8 @@ func (a *appender) rewriteUnsynced(e logEnd) error {
 		if err := a.ignoreNoSpace(a.copyTorn(e)); err != nil {
 			return fmt.Errorf("copy the torn end of the raft log: %w", err)
 		}
+
+		// Truncating and allocating again replaces the torn record by zeros.
 		if err := f.Truncate(e.offset); err != nil {
 			return a.encoder.pathError("truncate", err)
 		}
@@ -102,6 +104,7 @@ func (a *appender) rewriteUnsynced(e logEnd) error {
 		}
 	}
 
+	// Write the records after the last certain sync again.
 	buf := make([]byte, min(windowBytes, e.offset-e.synced))
 	for at := e.synced; at < e.offset; at += int64(len(buf)) {
 		buf = buf[:min(int64(len(buf)), e.offset-at)]
@@ -183,6 +186,8 @@ func (a *appender) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) err
 		if err := a.encoder.flush(); err != nil {
 			return err
 		}
+
+		// Zeros make later syncs faster, in this segment and in the next; see writeZerosAhead.
 		if !a.noSync {
 			a.pipeline.noteGrowth(begin, a.encoder.offset, a.previous)
 			if err := a.encoder.writeZerosAhead(begin); err != nil {
@@ -228,6 +233,7 @@ func (a *appender) replacedAbove(index uint64) bool {
 		return false
 	}
 
+	// Look at the segments that etcd would read, newest first.
 	for i := len(a.segments) - 1; i >= 0; i-- {
 		if a.segments[i].highest > index {
 			return true
@@ -283,6 +289,7 @@ func (a *appender) cut(first uint64, s *walpb.Snapshot) error {
 	if err := a.encoder.flush(); err != nil {
 		return err
 	}
+	// Free the rest of the preallocated file.
 	if err := a.encoder.file.Truncate(a.encoder.offset); err != nil {
 		return a.encoder.pathError("truncate", err)
 	}

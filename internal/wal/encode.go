@@ -75,6 +75,7 @@ const maxRecordHead = frameSize + 3 + 1 + 5 + 10
 func appendRecordHead(b []byte, kind int64, crc uint32, size int) (head []byte, padding int) {
 	start := len(b)
 	b = append(b, make([]byte, frameSize)...) // the length field, which is filled in below
+	// The fields of walpb.Record are 1 for the type, 2 for the checksum and 3 for the data.
 	b = appendUint(b, 1, uint64(kind))
 	b = appendUint(b, 2, uint64(crc))
 	if kind != crcType { // a checksum record has no data field; in other records the field can be empty
@@ -94,7 +95,8 @@ func appendRecordHead(b []byte, kind int64, crc uint32, size int) (head []byte, 
 	return b, padding
 }
 
-// appendEntryHead appends the encoding of an entry up to its data, which the caller appends.
+// appendEntryHead appends the encoding of an entry up to its data, which the caller appends. The
+// numbers are those of the fields of raftpb.Entry.
 func appendEntryHead(b []byte, e *raftpb.Entry) []byte {
 	if e.Type != nil {
 		b = appendUint(b, 1, uint64(*e.Type))

@@ -68,6 +68,7 @@ func (w *walker) examineEnd(r *reader, cause error) (logEnd, error) {
 	case r.offset%frameSize != 0: // all records are aligned
 		return corrupt("the record that ends here has a damaged length")
 	case w.copied:
+		// In a copy, a later sync is no sign of damage. Any data after the end is cut off.
 		_, hasData, err := r.findLaterSync()
 		e.torn = hasData || !errors.Is(cause, io.EOF)
 		return e, err
@@ -135,11 +136,13 @@ type recordHead struct {
 // headAt reads the head of the record whose encoding begins at an offset. ok is false if there is
 // no record. All versions of etcd and Dolmen write these three fields in this order, and no others.
 func (r *reader) headAt(offset int64) (h recordHead, ok bool, err error) {
+	// The three fields are shorter than 32 bytes, see maxRecordHead.
 	b, err := r.readBytes(offset, 32)
 	if err != nil {
 		return h, false, err
 	}
 
+	// field reads the next tag and the varint after it, which is a value or the length of the data.
 	at := 0
 	field := func(want protowire.Number, typ protowire.Type) (uint64, bool) {
 		num, t, n := protowire.ConsumeTag(b[at:])
@@ -204,6 +207,7 @@ func (r *reader) recordsAt(offset int64) (next, proof int64, err error) {
 	}
 	field := binary.LittleEndian.Uint64(frame)
 	size, padding := frameLength(field)
+	// The upper byte of the field is 0, or 0x80 plus the padding; see appendRecordHead.
 	if field == 0 || (size+padding)%frameSize != 0 || field>>56 != 0 && field>>56 != uint64(0x80|padding) ||
 		size+padding > r.size-offset-frameSize {
 		return 0, 0, nil
@@ -235,6 +239,7 @@ func (r *reader) recordsAt(offset int64) (next, proof int64, err error) {
 	for {
 		at := following.offset
 		rec, err := following.nextRecord()
+		// Only an error of the file system is returned. Any other error ends the run of records.
 		if isReadError(err) {
 			return 0, 0, err
 		}
@@ -268,6 +273,8 @@ type syncTracker struct {
 
 // addRecord processes the next record, which ends at an offset.
 func (s *syncTracker) addRecord(rec record, offset int64) {
+	// If this record begins another append, the previous one was synced. Only an entry or a hard
+	// state can continue an append after an entry.
 	if s.ended || s.afterEntry && rec.kind != entryType && rec.kind != stateType {
 		s.synced = s.pending
 	}
@@ -279,9 +286,14 @@ func (s *syncTracker) addRecord(rec record, offset int64) {
 	case stateType:
 		var term, vote uint64
 		_ = decodeFields(rec.data, []*uint64{1: &term, 2: &vote}, 0, nil) // no error, because the checksum is right
+
+		// A new term or vote is synced. A new commit index alone is not, so it leaves pending as it
+		// is.
 		if s.known && (term != s.term || vote != s.vote) {
 			s.pending, s.ended = offset, true
 		}
+
+		// A hard state after entries ends their append.
 		s.ended = s.ended || s.afterEntry
 		s.known, s.term, s.vote = true, term, vote
 	default: // a checkpoint, or the beginning of a segment

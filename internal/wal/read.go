@@ -117,6 +117,7 @@ func (c *logContents) addRecord(at recordPos, rec record) error {
 		c.log.addCheckpoint(checkpoint)
 		return err
 	case stateType:
+		// Only the commit index is needed here, which is field 3 of raftpb.HardState.
 		var commit uint64
 		err := decodeFields(rec.data, []*uint64{3: &commit}, 0, nil)
 		c.log.setCommit(commit)
@@ -204,6 +205,7 @@ func (c *logContents) entriesAfter(index uint64) (ents []*raftpb.Entry, err erro
 			open = at.segment
 		}
 
+		// A record's checksum continues that of the log before it, so the reader needs both.
 		r.offset, r.crc = at.offset, at.crc
 		rec, err := r.nextRecord()
 		if err != nil {

@@ -148,6 +148,7 @@ func newSegmentPipeline(opts Options, dir string) *segmentPipeline {
 	}
 
 	ctx, cancel := context.WithCancel(context.Background())
+	// The pipeline may be up to 8 portions of zeros behind. noteGrowth drops further ones.
 	s.made, s.grown, s.cancel = make(chan spareSegment), make(chan string, 8), cancel
 	s.running.Go(func() { s.run(ctx) })
 	return s
@@ -172,6 +173,8 @@ func (s *segmentPipeline) run(ctx context.Context) {
 			case previous := <-s.grown:
 				files.DropCache(previous, next.zeroed, zeroBytes)
 				if err := next.writeZeros(s.bytes); err != nil {
+					// Zeros are only an optimization, so the error is dropped. An error in creating
+					// the new segment reaches nextSegment.
 					next = s.replaceSegment(next)
 				}
 			case <-ctx.Done():

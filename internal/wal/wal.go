@@ -202,6 +202,7 @@ func createLog(lg *zap.Logger, dir string, md Metadata, opts Options) (*Log, err
 		return nil, err
 	}
 	t := newAppender(lg, dir, data, 0, opts)
+	// Every log begins with a checkpoint at index 0.
 	if err := t.beginSegment(0, 0, &walpb.Snapshot{Index: new(uint64), Term: new(uint64)}); err != nil {
 		return nil, errors.Join(err, t.close(false))
 	}
@@ -336,6 +337,8 @@ func (l *Log) appendBeforeChanges(hs *raftpb.HardState, ents []*raftpb.Entry) ([
 		if err := l.appender.appendEntries(before, ents[:i]); err != nil {
 			return nil, err
 		}
+
+		// The change is now the first entry, and the loop continues after it.
 		ents, i = ents[i:], 0
 	}
 	return ents, nil
