@@ -44,7 +44,7 @@ func (osSystem) OpenFile(name string, flag int, perm fs.FileMode) (File, error) 
 // all open files, and their locks, from fork until it runs its own program.
 const lockTimeout = time.Second
 
-// Lock implements System.
+// Lock implements System. It retries for lockTimeout before it returns ErrLocked.
 func (osSystem) Lock(name string, flag int, perm fs.FileMode) (File, error) {
 	for deadline := time.Now().Add(lockTimeout); ; time.Sleep(time.Millisecond) {
 		f, err := fileutil.TryLockFile(name, flag, perm)
@@ -214,6 +214,7 @@ func ExplainAccess(err error) error {
 		return err
 	}
 
+	// Find the file, or the nearest directory above it that exists.
 	for path := refused.Path; ; path = filepath.Dir(path) {
 		info, missing := os.Stat(path)
 		if missing != nil {

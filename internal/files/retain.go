@@ -182,6 +182,8 @@ func (r *Retainer) removeDue(now time.Time) {
 			return
 		}
 
+		// After a failure, the next polls remove nothing. Unless the order matters, this call still
+		// tries the other files.
 		if err := r.remove(f.path); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			r.pausedUntil = now.Add(retryRemoval)
 			r.lg.Warn("cannot remove an obsolete file; check the permissions of its directory",
