@@ -119,6 +119,7 @@ func (f *File) Scan(
 		return nil, err
 	}
 
+	// unchecked begins at its limit, so that the first record already checks ctx.
 	s := &scanner{
 		ctx:       ctx,
 		fn:        fn,
@@ -459,8 +460,8 @@ func (f *File) HashKV(revision int64) (hash mvcc.Hash, err error) {
 			}
 		}
 
-		// With the lowest limit, Load keeps no values in memory. HashByRev then reads them from the
-		// file.
+		// Load keeps no values in memory, and the lowest limit admits none later. HashByRev reads
+		// them from the file.
 		store, err := mvcc.Load(history{tx: tx}, mvcc.LoadOptions{MaxValueBytes: 1})
 		if err != nil {
 			return err

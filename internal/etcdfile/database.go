@@ -79,6 +79,7 @@ func (d *Database) Reader() io.Reader {
 func (w *pageWriter) writeMeta(id uint64, layout fileLayout) {
 	w.writeHeader(id, flagMeta, 0, 1)
 	begin, order := len(w.out), binary.NativeEndian
+	// The zeros are the flags, and the sequence number of the root bucket.
 	for _, n := range []uint32{metaMagic, metaVersion, pageBytes, 0} {
 		w.out = order.AppendUint32(w.out, n)
 	}
@@ -311,6 +312,7 @@ func (w *pageWriter) writeNode(n *node, flags uint16) (first []byte, id uint64) 
 			} else {
 				w.out = order.AppendUint64(w.out, e.child)
 			}
+			// The next key follows this record, and the next element is elementSize closer to it.
 			offset += e.keyBytes + e.valueBytes - elementSize
 		}
 

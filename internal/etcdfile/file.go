@@ -344,6 +344,8 @@ func (f *File) readMeta() (c Contents, err error) {
 			return nil
 		}
 		for _, key := range []string{indexKey, termKey} {
+			// setMeta expects 8 bytes, and the record is not checked. Any other value counts as
+			// unknown.
 			if value := meta.Get([]byte(key)); len(value) == 8 {
 				c.setMeta(key, value)
 			}

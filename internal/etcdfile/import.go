@@ -103,7 +103,8 @@ type importer struct {
 // add writes a record of the file to the engine. It skips the position in the raft log, which
 // finish writes, and the version of etcd's format, which an engine does not have. For a new cluster
 // it also skips the membership, the seal, and a cluster version with which this program could not
-// start.
+// start. With ImportOptions.Members it skips the membership and the cluster version, which finish
+// writes.
 func (in *importer) add(table byte, key, value []byte) error {
 	switch table {
 	case engine.TableMember, engine.TableMemberRemoved:
@@ -139,9 +140,10 @@ func (in *importer) commit() error {
 	return nil
 }
 
-// finish writes the remaining records: those for ImportOptions.BumpRevision, and the position in
-// the raft log. The position comes last, because an engine without it counts as empty. So an
-// interrupted import is never used.
+// finish writes the remaining records: those for ImportOptions.BumpRevision and
+// ImportOptions.Members, and the position in the raft log. The position comes last, because an
+// engine without it counts as empty. So an interrupted import is never used. finish also updates c
+// for a raised revision.
 func (in *importer) finish(c *Contents, opts ImportOptions) error {
 	at := opts.Position
 	if at == nil {

@@ -174,6 +174,7 @@ func DecodeMembers(snapshot *raftpb.Snapshot) (*membership.Table, error) {
 	var members []membership.Member
 	var removed []uint64
 	for name, node := range s.children("members") {
+		// An invalid ID is reported below, together with errors of the attributes.
 		id, err := types.IDFromString(name)
 		m := membership.Member{}
 		for _, attributes := range []string{"raftAttributes", "attributes"} {

@@ -154,6 +154,7 @@ func (s *scanner) scanPacked(f io.ReaderAt, size int64) error {
 		}
 	}
 
+	// Read up to the end of the frame, where zstd verifies its checksum.
 	switch _, err := u.r.ReadByte(); {
 	case err == nil:
 		return fmt.Errorf("%w: something follows its end", ErrDamaged)
@@ -202,6 +203,7 @@ func (u *unpacker) readPart(b []byte, added uint64) ([]byte, error) {
 		}
 	}
 
+	// An empty part must differ from the end of a bucket.
 	if b == nil {
 		b = []byte{}
 	}

@@ -133,6 +133,7 @@ func (p *pageChecker) readMeta() (root, freelist uint64, err error) {
 	case !found:
 		return 0, 0, fmt.Errorf("%w: neither of its two first pages is whole", ErrDamaged)
 	case p.end < 3 || p.end > uint64(maxFileBytes/p.pageSize):
+		// A file has at least the two meta pages and a root page.
 		return 0, 0, fmt.Errorf("%w: it claims to have %d pages", ErrDamaged, p.end)
 	}
 	return root, freelist, nil
@@ -154,6 +155,7 @@ func (p *pageChecker) markSeen(id uint64) bool {
 // spans. It returns an error if the header is wrong, or if an earlier reference led to one of these
 // pages. The bytes are valid until the next call.
 func (p *pageChecker) readPage(id uint64) ([]byte, error) {
+	// Pages 0 and 1 are the meta pages, to which nothing refers.
 	if id < 2 || id >= p.end {
 		return nil, fmt.Errorf("%w: page %d is referred to, of %d pages", ErrDamaged, id, p.end)
 	}
@@ -185,8 +187,9 @@ func (p *pageChecker) readPage(id uint64) ([]byte, error) {
 	return p.buf, err
 }
 
-// checkFreelist checks the page with the list of free pages. It does not check that the free pages
-// are unreferenced; bbolt's own check does.
+// checkFreelist checks the page with the list of free pages. Pages 0 and 1, the meta pages, cannot
+// be free. checkFreelist does not check that the free pages are unreferenced; bbolt's own check
+// does.
 func (p *pageChecker) checkFreelist(id uint64) error {
 	b, err := p.readPage(id)
 	if err != nil {
@@ -254,6 +257,7 @@ func (p *pageChecker) checkTree(id uint64, depth int, top bool, last *[]byte) er
 }
 
 // checkBranch checks the branch page id, whose bytes are b, and returns the IDs of its children.
+// The layout at the beginning of this file shows the offsets.
 func (p *pageChecker) checkBranch(id uint64, b []byte) ([]uint64, error) {
 	n := binary.NativeEndian
 	count := int(n.Uint16(b[10:]))
@@ -285,7 +289,8 @@ func elementBytes(b []byte, at int, offset, n uint32) ([]byte, bool) {
 
 // checkLeaf checks the records of the leaf page id, whose bytes are b. Their keys must be larger
 // than last, which checkLeaf updates. top says that all records are buckets; checkLeaf then returns
-// their root pages. A small bucket has none, because its only page is inside its record.
+// their root pages. A small bucket has none, because its only page is inside its record. The layout
+// at the beginning of this file shows the offsets.
 func (p *pageChecker) checkLeaf(id uint64, b []byte, top bool, last *[]byte) (roots []uint64, err error) {
 	n := binary.NativeEndian
 	count := int(n.Uint16(b[10:]))
