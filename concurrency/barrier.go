@@ -28,6 +28,7 @@ func NewBarrier(s *Session, name string) *Barrier { return &Barrier{session: s, 
 // wait for other participants.
 func (b *Barrier) Raise(ctx context.Context) (h *Hold, err error) {
 	err = b.session.runInSession(ctx, b.prefix, func(ctx context.Context) error {
+		// Only createTicket needs the read, whose response is not used here.
 		t, _, err := b.session.createTicket(ctx, b.prefix, "", nil, clientv3.OpGet(b.prefix, clientv3.WithCountOnly()))
 		if err == nil {
 			h = newHold(t)
@@ -99,6 +100,7 @@ func (e *Entry) Token() int64 { return e.round.end }
 // the two ended.
 func (b *DoubleBarrier) Enter(ctx context.Context) (e *Entry, err error) {
 	err = b.session.runInSession(ctx, "", func(ctx context.Context) error {
+		// Only createTicket needs the read, whose response is not used here.
 		t, _, err := b.session.createTicket(ctx, b.participantPrefix, "", b.removeDoor,
 			clientv3.OpGet(b.doorKey, clientv3.WithKeysOnly()))
 		if err != nil {

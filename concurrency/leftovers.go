@@ -75,6 +75,8 @@ func (s *Session) createKey(
 	resp, err := txn(lasting).Commit()
 	done()
 
+	// There is nothing to remove if the key was certainly not created, or if the caller will use
+	// it.
 	switch {
 	case lockqueue.IsRefused(err), err == nil && !resp.Succeeded:
 		return resp, err
@@ -131,6 +133,7 @@ func (s *Session) removeLater(l *leftover) {
 	defer s.leftovers.mu.Unlock()
 	s.leftovers.keys = append(s.leftovers.keys, l)
 
+	// The goroutine runs only while there are keys, so the first key starts it.
 	if len(s.leftovers.keys) == 1 {
 		go s.removeLeftovers()
 		return
@@ -182,6 +185,9 @@ func (l *leftovers) dueKeys(now time.Time) (due []*leftover, next time.Time) {
 			continue
 		}
 		kept = append(kept, k)
+
+		// A pause is half of the age (see scheduleNext), so a quarter of the age is about half of
+		// the pause.
 		if !k.nextTry.After(now.Add(now.Sub(k.since) / 4)) {
 			due = append(due, k)
 		}

@@ -48,6 +48,8 @@ func (s *Semaphore) Acquire(ctx context.Context) (*Hold, error) {
 	if err != nil {
 		return nil, describe(err, "acquire %s", s.slotPrefix)
 	}
+
+	// first is only the place in the queue. The caller gets a hold for the slot instead.
 	defer first.cancel(ErrReleased)
 
 	t, slot, watches := first.ticket, &ticket{session: s.session}, lockqueue.NewWatches(s.session.client)
@@ -151,8 +153,9 @@ func (s *Semaphore) TryAcquire(ctx context.Context) (*Hold, error) {
 }
 
 // trySlot acquires a free slot. If another client was faster, it leaves slot.Revision at 0, and the
-// caller tries again.
+// caller tries again. The error is ErrLocked if no slot is free or the semaphore has waiters.
 func (s *Semaphore) trySlot(ctx context.Context, slot *ticket) error {
+	// Waiters come first, so the queue must be empty.
 	idle := clientv3.Compare(clientv3.CreateRevision(s.queuePrefix), "=", 0).WithPrefix()
 	resp, err := s.session.client.Txn(ctx).If(idle).Then(s.takenSlotsOp()).Commit()
 	if err != nil {

@@ -154,6 +154,7 @@ func NewSession(ctx context.Context, client *clientv3.Client, ttl time.Duration)
 	s.leftovers.more = make(chan struct{}, 1)
 	s.ctx, s.cancel = context.WithCancelCause(context.Background())
 
+	// The context of inner ends when the keep-alive stops.
 	context.AfterFunc(inner.Ctx(), func() {
 		s.cancel(ErrSessionLost)
 		if s.lost() { // after Close, the context has another cause
