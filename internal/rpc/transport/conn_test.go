@@ -579,3 +579,23 @@ func TestRefusedConnections(t *testing.T) {
 	require.NoError(t, third.WritePing(false, [8]byte{}))
 	third.until(ping)
 }
+
+// TestHeadersWithTooMuchPadding: the rest of such a header block must not reach the previous block,
+// which a running handler reads.
+func TestHeadersWithTooMuchPadding(t *testing.T) {
+	t.Parallel()
+	r := dialRaw(t, start(t, nil))
+	r.call(1, "StreamingInputCall")
+
+	const padLength = 200 // more than the frame has
+	require.NoError(t, r.WriteRawFrame(http2.FrameHeaders, http2.FlagHeadersPadded, 1, []byte{padLength, 0}))
+
+	r.until(func(f http2.Frame) bool {
+		require.NotEqual(t, http2.FrameRSTStream, f.Header().Type, "only the stream has ended")
+		goAway, ok := f.(*http2.GoAwayFrame)
+		if ok {
+			require.Equal(t, http2.ErrCodeProtocol, goAway.ErrCode)
+		}
+		return ok
+	})
+}

@@ -25,6 +25,24 @@ func (r *frameReader) init(nc net.Conn) {
 	r.framer.SetMaxReadFrameSize(maxFrame)
 }
 
+// read returns the next frame from the Framer. The Framer blames a malformed HEADERS frame on its
+// stream. But the decoder of headers then misses a part of the block, and cannot go on. So read
+// returns an error of the connection instead, as RFC 9113, 6.2 demands.
+func (r *frameReader) read() (http2.Frame, error) {
+	header, err := r.framer.ReadFrameHeader()
+	if err != nil {
+		return nil, err
+	}
+
+	f, err := r.framer.ReadFrameForHeader(header)
+	if err != nil && header.Type == http2.FrameHeaders {
+		if fault, ok := errors.AsType[http2.StreamError](err); ok {
+			return nil, http2.ConnectionError(fault.Code)
+		}
+	}
+	return f, err
+}
+
 // readSafely is readFrames with a recovery: a panic ends this connection and nothing else.
 func (c *conn) readSafely() (err error) {
 	defer func() {
@@ -63,7 +81,7 @@ func (c *conn) readFrames() error {
 		}
 
 		// The Framer reads all other frames.
-		f, err := c.frames.framer.ReadFrame()
+		f, err := c.frames.read()
 		c.nc.recordRead()
 
 		// The first frame must be the client's SETTINGS, which completes the preface.
