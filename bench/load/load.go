@@ -1,4 +1,4 @@
-// Package load generates gRPC requests with so little processor time that it can share a small
+// Package load generates gRPC requests with so little CPU time that it can share a small
 // machine with the server.
 //
 // It implements HTTP/2 itself. One read of a connection receives all available responses, and one

@@ -45,7 +45,7 @@ func (r *Row) formatChange(subject string, marksLoss bool) string {
 	var ratios []float64
 	before, later := r.Values[Before], r.Values[subject]
 	for round := range min(len(before), len(later)) {
-		if before[round] == 0 || later[round] == 0 { // the processor time of a short run may be 0
+		if before[round] == 0 || later[round] == 0 { // the CPU time of a short run may be 0
 			continue
 		}
 		ratio := before[round] / later[round]

@@ -61,7 +61,7 @@ func MeasurePaced(ctx context.Context, interval time.Duration, fn, between func(
 type Clock func() time.Duration
 
 // WallClock returns a clock of elapsed time. SelfCPU, in contrast, is a clock of this process's
-// processor time.
+// CPU time.
 func WallClock() Clock {
 	began := time.Now()
 	return func() time.Duration { return time.Since(began) }

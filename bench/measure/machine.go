@@ -148,11 +148,11 @@ func ResetPeakMemory(pid int) error {
 	return os.WriteFile(fmt.Sprintf("/proc/%d/clear_refs", pid), []byte("5"), 0o600)
 }
 
-// ticksPerSecond is the number of ticks per second in which /proc counts processor time, on every
+// ticksPerSecond is the number of ticks per second in which /proc counts CPU time, on every
 // platform that Go supports.
 const ticksPerSecond = 100
 
-// ProcessCPU returns the processor time that a process has used.
+// ProcessCPU returns the CPU time that a process has used.
 func ProcessCPU(pid int) (time.Duration, error) {
 	path := fmt.Sprintf("/proc/%d/stat", pid)
 	text, err := os.ReadFile(path)

@@ -9,5 +9,5 @@ import (
 
 func allocatedBytes(info fs.FileInfo) int64 { return info.Size() }
 
-// SelfCPU returns 0: the processor time is not available on this system.
+// SelfCPU returns 0: the CPU time is not available on this system.
 func SelfCPU() time.Duration { return 0 }

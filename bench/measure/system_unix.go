@@ -17,7 +17,7 @@ func allocatedBytes(info fs.FileInfo) int64 {
 	return info.Size()
 }
 
-// SelfCPU returns the processor time that this process has used.
+// SelfCPU returns the CPU time that this process has used.
 func SelfCPU() time.Duration {
 	var used syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &used); err != nil {

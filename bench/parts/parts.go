@@ -1,4 +1,4 @@
-// Package parts divides the processor time of a request among the parts of Dolmen, based on CPU
+// Package parts divides the CPU time of a request among the parts of Dolmen, based on CPU
 // profiles.
 package parts
 

@@ -82,7 +82,7 @@ func findMetric(page io.Reader, name string) (float64, error) {
 }
 
 // compareBackup adds the ratio of each scenario's rate with a backup to that without it, round by
-// round. If the load generator used too much of the machine, the server's processor time counts
+// round. If the load generator used too much of the machine, the server's CPU time counts
 // instead.
 func (b *bench) compareBackup(s *scenario, busy bool) {
 	group, isCost := rateGroup, false

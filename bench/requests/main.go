@@ -4,7 +4,7 @@
 // Every server is a separate process that syncs its log. In a round both have the same keys, and
 // while one is measured the other is suspended. A scenario runs twice. The first run is a closed
 // loop, in which every caller sends its next request as soon as it has a response; it gives the
-// requests per second and the processor time. In the second run requests are due at a rate that
+// requests per second and the CPU time. In the second run requests are due at a rate that
 // both servers can handle; it gives the latencies.
 //
 // A scenario with a rate of its own has only one run, with the requests of independent clients.
@@ -105,7 +105,7 @@ func (o *options) registerFlags(f *flag.FlagSet) {
 	f.StringVar(&o.dir, "dir", o.dir, "where the data is made and removed again; a temporary directory if empty")
 	f.StringVar(&o.json, "json", o.json, "the file that the report is written to, besides the table on standard output")
 	f.StringVar(&o.profile, "profile", o.profile,
-		"a directory for processor profiles of the servers; they cost some time")
+		"a directory for CPU profiles of the servers; they cost some time")
 	f.StringVar(&o.parts, "parts", o.parts,
 		"the file that gets a table of how the time of our server divides, by its profiles; not of three members")
 	f.StringVar(&o.pgo, "pgo", o.pgo, "the file that gets all profiles of our server, merged for the compiler")

@@ -110,7 +110,7 @@ func (b *bench) writeCompilerProfile() error {
 	return writeProfile(merged, b.pgo)
 }
 
-// writeDivision writes the division of the processor time of Dolmen's requests. It omits scenarios
+// writeDivision writes the division of the CPU time of Dolmen's requests. It omits scenarios
 // with three members.
 func (b *bench) writeDivision() error {
 	r := parts.Report{Date: b.report.Date, Machine: b.report.Machine}

@@ -33,7 +33,7 @@ const (
 )
 
 // setTargets selects, after all measurements, the figures to which the targets apply. If the load
-// generator used too much of the machine, that is the server's processor time instead of the
+// generator used too much of the machine, that is the server's CPU time instead of the
 // requests per second.
 func (b *bench) setTargets() {
 	if len(b.failures) > 0 { // the rounds of two rows may not match

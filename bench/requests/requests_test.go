@@ -81,7 +81,7 @@ func TestRun(t *testing.T) {
 			require.NotNil(t, row, "%s of %s", column.Group, s.title)
 			for _, subject := range o.subjects {
 				require.Len(t, row.Values[subject], 1, "%s of %s by %s", column.Group, s.title, subject)
-				if column.Group != cpuGroup { // processor time may be 0, because the kernel counts it in steps of 10 ms
+				if column.Group != cpuGroup { // CPU time may be 0, because the kernel counts it in steps of 10 ms
 					require.Positive(t, row.Values[subject][0], "%s of %s by %s", column.Group, s.title, subject)
 				}
 			}

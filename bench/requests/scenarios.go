@@ -32,13 +32,13 @@ type scenario struct {
 	// 0 means a closed loop, followed by latencies at a rate that etcd can handle.
 	rate float64
 	// rateTarget, cpuTarget and p99Target are the wanted ratios of the requests per second, of the
-	// processor time and of the 99th percentile of the latencies. 0 means none, for p99Target 1.
+	// CPU time and of the 99th percentile of the latencies. 0 means none, for p99Target 1.
 	rateTarget, cpuTarget, p99Target float64
 	// p99Limit and cpuLimit are the wanted 99th percentile of Dolmen's latencies and its processor
 	// time; 0 means none.
 	p99Limit, cpuLimit time.Duration
 	syncTime           time.Duration // see serverKind
-	// events is the number of events per request, if the processor time is given per event.
+	// events is the number of events per request, if the CPU time is given per event.
 	events int
 	// without names a scenario that differs in one aspect. least is the fraction of that scenario's
 	// requests per second that Dolmen has to reach.

@@ -41,7 +41,7 @@ func (s *session) connectLoad(ctx context.Context) (err error) {
 	return err
 }
 
-// measureCost measures the responses per second, which it returns, and the processor time. That is
+// measureCost measures the responses per second, which it returns, and the CPU time. That is
 // in a closed loop, or at the rate of the scenario; then it measures the latencies too.
 func (s *session) measureCost(ctx context.Context, round int) (float64, error) {
 	if err := s.Prepare(s.warm+s.time, s.scenario.rate); err != nil {
@@ -73,7 +73,7 @@ func (s *session) measureCost(ctx context.Context, round int) (float64, error) {
 	}
 	client := (after.client - before.client).Seconds()
 	each := (after.server - before.server).Seconds() * 1e6 / all / float64(max(s.scenario.events, 1))
-	s.logProgress("  %s: %.0f/s, %.1f us of its processor time, %.2f of the load generator's", s.target.subject,
+	s.logProgress("  %s: %.0f/s, %.1f us of its CPU time, %.2f of the load generator's", s.target.subject,
 		result.Rate, each, client*1e6/all)
 	for _, f := range []struct {
 		group string

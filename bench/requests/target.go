@@ -39,7 +39,7 @@ func (t *target) useSlowDisk() (err error) {
 	return nil
 }
 
-// cpuTime returns the processor time that the servers have used.
+// cpuTime returns the CPU time that the servers have used.
 func (t *target) cpuTime() (sum time.Duration, err error) {
 	for _, s := range t.servers {
 		used, err := measure.ProcessCPU(s.Pid())
@@ -51,7 +51,7 @@ func (t *target) cpuTime() (sum time.Duration, err error) {
 	return sum, nil
 }
 
-// cpuTimes is the processor time that the servers and this process have used up to a time.
+// cpuTimes is the CPU time that the servers and this process have used up to a time.
 type cpuTimes struct {
 	at             time.Time
 	server, client time.Duration

@@ -68,7 +68,7 @@ func (b *bench) measureGrowth() error {
 	return nil
 }
 
-// growServer gives all loads to a new server, and returns the processor time of a piece of each.
+// growServer gives all loads to a new server, and returns the CPU time of a piece of each.
 // tenth has those of the smaller size, nil while that is measured.
 func (b *bench) growServer(
 	ctx context.Context, programs server.Programs, subject string, scale float64, tenth map[string]float64,
@@ -146,7 +146,7 @@ type grownServer struct {
 	expireAt time.Time // when the leases expire
 }
 
-// measureLoad returns the server's processor time in us for each piece of a load, and the memory in
+// measureLoad returns the server's CPU time in us for each piece of a load, and the memory in
 // bytes that each takes.
 func (g *grownServer) measureLoad(ctx context.Context, load growthLoad, n int) (cpu, memory float64, err error) {
 	anonBefore, _, err := measure.ResidentMemory(g.Pid())

@@ -83,7 +83,7 @@ func (o *options) registerFlags(f *flag.FlagSet) {
 	f.DurationVar(&o.quiet, "quiet", o.quiet, "how long latencies are measured without a compaction")
 	f.DurationVar(&o.call, "call", o.call, "how long each kind of read is repeated in a round")
 	f.BoolVar(&o.cpu, "cpu", o.cpu,
-		"measure reads in processor time, with that of the collector: for a machine that others use")
+		"measure reads in CPU time, with that of the collector: for a machine that others use")
 	f.StringVar(&o.dir, "dir", o.dir, "where the data is made and removed again; a temporary directory if empty")
 	f.StringVar(&o.json, "json", o.json, "the file that the report is written to, besides the table on standard output")
 	f.StringVar(&o.profiles, "profiles", o.profiles,

@@ -27,7 +27,7 @@ type workerConfig struct {
 	Profiles string
 	// Quiet is how long latencies are measured without a compaction.
 	Quiet time.Duration
-	// Call is how long each kind of read is repeated. CPU selects processor time instead of elapsed
+	// Call is how long each kind of read is repeated. CPU selects CPU time instead of elapsed
 	// time.
 	Call time.Duration
 	CPU  bool

@@ -35,7 +35,7 @@ const (
 	minSnapshotChunk = 1 << 10
 	maxSnapshotChunk = 2 << 20
 	// minLeaseCheck is short enough, because times to live of leases are whole seconds. A shorter
-	// interval would only cost processor time.
+	// interval would only cost CPU time.
 	minLeaseCheck = 10 * time.Millisecond
 	maxLeaseCheck = 10 * time.Second
 	// maxSamplingRate samples every span, because the rate is per million.

@@ -22,7 +22,7 @@ type CompactionPace struct {
 
 const (
 	// sliceRevisions is how many revisions and keys are examined between two checks of the clock.
-	// They take about 125 µs of processor time.
+	// They take about 125 µs of CPU time.
 	sliceRevisions = 100
 
 	// maxStepTime ends a step before its batch is complete. Writes wait while a step runs, but this

@@ -15,7 +15,7 @@ func newAttributes() *syscall.SysProcAttr {
 	return &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: true}
 }
 
-// lowerPriority gives a process the lowest priority for processor time, and makes the system kill
+// lowerPriority gives a process the lowest priority for CPU time, and makes the system kill
 // it first if memory is short. The process must have its own group. Errors are ignored, because the
 // restore also works with normal priority.
 func lowerPriority(pid int) {

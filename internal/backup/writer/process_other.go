@@ -11,7 +11,7 @@ import (
 // newAttributes returns attributes for a new process that signals from the terminal do not reach.
 func newAttributes() *syscall.SysProcAttr { return &syscall.SysProcAttr{Setpgid: true} }
 
-// lowerPriority gives a process the lowest priority for processor time. The process must have its
+// lowerPriority gives a process the lowest priority for CPU time. The process must have its
 // own group.
 func lowerPriority(pid int) { _ = unix.Setpriority(unix.PRIO_PGRP, pid, 19) }
 
