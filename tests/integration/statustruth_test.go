@@ -70,8 +70,14 @@ func TestStatusTriesReads(t *testing.T) {
 			proxy := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: listens})
 			proxy.FlushInterval, proxy.ErrorLog = -1, log.New(io.Discard, "", 0)
 			server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-				// A member sends over the streams that others request from it, and otherwise by
-				// POST.
+				// A link carries both directions, so this proxy could not mute one of them.
+				if r.Header.Get("Upgrade") != "" {
+					http.NotFound(w, r)
+					return
+				}
+
+				// Without links, a member sends over the streams that others request from it, and
+				// otherwise by POST.
 				if id := muted.Load(); id != nil &&
 					(r.Header.Get("X-Raft-To") == *id ||
 						r.Method == http.MethodPost && r.Header.Get("X-Server-From") == *id) {
