@@ -26,6 +26,8 @@ type target struct {
 	dir          string
 	created      map[space]int  // number of keys created in each space
 	disk         *slowdisk.Disk // nil if the servers' disk is as fast as it is
+
+	paused time.Time // when the last pause began
 }
 
 // useSlowDisk has the servers started on a disk that can be slow.
@@ -124,15 +126,27 @@ func (t *target) checkRunning() (err error) {
 // pause suspends the servers while others are measured, so that their background work does not
 // disturb these.
 func (t *target) pause() (err error) {
+	t.paused = time.Now()
 	for _, s := range t.servers {
 		err = errors.Join(err, s.Pause())
 	}
 	return err
 }
 
+// Members give up connections that were silent for five seconds. Writes that a follower forwards
+// before it has reconnected are lost. So a cluster gets reconnectTime after a pause of longPause.
+const (
+	longPause     = 3 * time.Second
+	reconnectTime = time.Second
+)
+
+// resume ends a pause, and waits until the servers can serve requests.
 func (t *target) resume() (err error) {
 	for _, s := range t.servers {
 		err = errors.Join(err, s.Resume())
+	}
+	if len(t.servers) > 1 && time.Since(t.paused) > longPause {
+		time.Sleep(reconnectTime)
 	}
 	return err
 }
