@@ -159,6 +159,7 @@ func exceptions() map[string]string {
 		"load/load_test.go:TestSlowRequests":                           "imitates a slow server",
 		"load/load_test.go:TestRate":                                   "imitates a slow server",
 		"measure/machine.go:Report.WatchIdle":                          "measures the idle time of one second",
+		"requests/target.go:target.resume":                             "a member does not show when it has noticed a silent connection",
 		"internal/peers/handler_test.go:TestClockDifference":           "imitates a slow member",
 		"compat/identity_test.go:TestExpiredSimpleToken":               "each use of a token would extend its life",
 		"compat/jwt_test.go:TestExpiringSignedToken":                   "waits for a token to expire",
