@@ -254,8 +254,7 @@ func TestStream(t *testing.T) {
 
 // A wrong response ends the run with an error that has the reason.
 func TestWrongAnswers(t *testing.T) {
-	s := &service{fails: status.Error(codes.Unavailable, "come back")}
-	server, address := serve(t, s)
+	_, address := serve(t, &service{fails: status.Error(codes.Unavailable, "come back")})
 	caller := func() Caller { return newEcho(t, 10, unlimited) }
 	run := func(caller func() Caller, rate float64) error {
 		l := dial(t, Config{Addresses: []string{address}}, 2, 2, caller)
@@ -268,7 +267,9 @@ func TestWrongAnswers(t *testing.T) {
 	}
 	require.ErrorContains(t, run(caller, 0), `/etcdserverpb.KV/Put: grpc-status "14", want 0: come back`)
 	require.ErrorContains(t, run(caller, 500), `/etcdserverpb.KV/Put: grpc-status "14", want 0: come back`)
-	s.fails = nil
+
+	// Requests of the runs above may still arrive at their server, so the next ones get another.
+	_, address = serve(t, &service{})
 	require.ErrorContains(t, run(func() Caller {
 		e := newEcho(t, 10, unlimited)
 		e.answer = nil
@@ -279,11 +280,27 @@ func TestWrongAnswers(t *testing.T) {
 		e.method = &Method{Path: "/no/method"}
 		return e
 	}, 0), `grpc-status "12"`)
+}
 
-	l := dial(t, Config{Addresses: []string{address}}, 1, 1, caller)
-	s.hold = func() { go server.GracefulStop() }
+// A server that stops ends the run with its reason, and accepts no further connection.
+func TestServerStops(t *testing.T) {
+	// The first request stops the server, and stays open so that the connection outlives the
+	// server's GOAWAY frame.
+	arrived, finish := make(chan struct{}), make(chan struct{})
+	defer close(finish)
+	server, address := serve(t, &service{hold: func() {
+		close(arrived)
+		<-finish
+	}})
+	go func() {
+		<-arrived
+		server.GracefulStop()
+	}()
+
+	l := dial(t, Config{Addresses: []string{address}}, 1, 1, func() Caller { return newEcho(t, 10, unlimited) })
 	_, err := l.Run(time.Minute, 0)
 	require.ErrorContains(t, err, "the server ends it: NO_ERROR")
+
 	_, err = Dial(t.Context(), Config{Addresses: []string{address}, Callers: make([][]Caller, 1)})
 	require.ErrorContains(t, err, "refused")
 }
