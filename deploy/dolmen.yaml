@@ -55,6 +55,10 @@
 # value means no limit. Changes while running.
 #quota-backend-bytes: 0
 
+# Limits of key prefixes, as in '/a/*/=1GiB:100000keys:500/s,/a/b/=unlimited'; a * gives each name its own
+# limit, and the most specific rule applies. Dolmen only. Changes while running.
+#prefix-limits: ""
+
 # Memory for the engine, resident values and responses in flight, in bytes or with a unit (512M, 2GiB); 0 uses
 # a share of the machine's memory. Dolmen only.
 #memory-budget: 0

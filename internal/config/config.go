@@ -134,6 +134,8 @@ type Config struct {
 	MaxQueuedRequests uint
 	// ClientLimits limits what clients may use, such as connections and watches. Dolmen's own.
 	ClientLimits limit.Limits
+	// PrefixLimits has the limits of key prefixes, see ParsePrefixLimits. Dolmen's own.
+	PrefixLimits string
 	// MaxResponseBytes is the maximum size of a response. 0 is the limit of gRPC, 2 GiB. Dolmen's
 	// own.
 	MaxResponseBytes int64

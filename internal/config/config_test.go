@@ -169,6 +169,7 @@ func anotherValue(o *option) string {
 		"audit-level":                 "all",
 		"backup-s3-credentials":       BackupCredentialsInstance,
 		"audit-rules":                 "a=all,b=none",
+		"prefix-limits":               "/a/=1GiB",
 		"audit-policy":                AuditBlock,
 		"discovery-fallback":          fallbackProxy,
 		"feature-gates":               "AllBeta=false",

@@ -81,6 +81,9 @@ func (t *optionTable) addLimitOptions(c *Config) {
 	t.value(etcdSizeValue[int64]{&c.QuotaBackendBytes}, "quota-backend-bytes", formBytes,
 		"Maximum size of the stored data, such as 8G; writes beyond it are refused. 0 means 2 GiB, and a "+
 			"negative value means no limit.").reloads()
+	t.value(prefixLimitsValue{&c.PrefixLimits}, "prefix-limits", formWords,
+		"Limits of key prefixes, as in '/a/*/=1GiB:100000keys:500/s,/a/b/=unlimited'; a * gives each name "+
+			"its own limit, and the most specific rule applies. Dolmen only.").reloads()
 	t.value(sizeValue{&c.MemoryBudget}, "memory-budget", formBytes,
 		"Memory for the engine, resident values and responses in flight, in bytes or with a unit (512M, "+
 			"2GiB); 0 uses a share of the machine's memory. Dolmen only.")

@@ -26,7 +26,12 @@ func (c *Config) LiveSettings() (live.Settings, error) {
 	if err != nil {
 		return live.Settings{}, fmt.Errorf("--audit-level, --audit-rules: %w", err)
 	}
+	prefixLimits, err := ParsePrefixLimits(c.PrefixLimits)
+	if err != nil {
+		return live.Settings{}, fmt.Errorf("--prefix-limits: %w", err)
+	}
 	s := live.Settings{
+		PrefixLimits:     prefixLimits,
 		MaxRequestBytes:  int(min(c.MaxRequestBytes, math.MaxInt32)),
 		MaxTxnOps:        int(min(c.MaxTxnOps, math.MaxInt32)),
 		QuotaBytes:       c.QuotaBackendBytes,
@@ -62,6 +67,8 @@ func (c Change) reducesProtection(before, after *live.Settings) bool {
 		return after.Audit.LowersPrefix(before.Audit)
 	case "backup-to", "backup-recipients", "backup-s3-encryption":
 		return c.To == ""
+	case "prefix-limits":
+		return after.PrefixLimits.PermitsMore(before.PrefixLimits)
 	case "backup-keep":
 		return after.Backup.Keep > 0 && (before.Backup.Keep == 0 || after.Backup.Keep < before.Backup.Keep)
 	case "backup-verify-every":

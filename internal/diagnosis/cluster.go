@@ -574,7 +574,7 @@ func (c *Cluster) haveDifferentBuilds() bool {
 }
 
 // NeedsUser reports whether members have withheld something from the operator for lack of a user.
-func (c *Cluster) NeedsUser() bool { return c.isHidden || c.hidesDifferences() }
+func (c *Cluster) NeedsUser() bool { return c.isHidden || c.hidesDifferences() || c.hidesPrefixes() }
 
 // hidesDifferences reports whether the settings of members differ, but the operator may not see
 // how.

@@ -70,7 +70,7 @@ const (
 // Problems returns all problems. Those that an operator should solve first come first.
 func Problems() []Problem {
 	return slices.Concat(memberProblems(), diskProblems(), dataProblems(), settingsProblems(), loadProblems(),
-		certificateProblems(),
+		prefixProblems(), certificateProblems(),
 		upgradeProblems(), backupProblems(), securityProblems())
 }
 
@@ -380,13 +380,14 @@ func dataProblems() []Problem {
 		Command: "{ctl} snapshot save before-" + timestamp +
 			".db && ({ctl} compact --physical {revision}; {ctl} alarm disarm)",
 		found: hasAlarm("NOSPACE"),
-		refine: func(c *Cluster, _ *Member, p *Problem) {
+		refine: func(c *Cluster, m *Member, p *Problem) {
 			v := c.Contact().Metrics.Value
 			if v("etcd_debugging_mvcc_compact_revision") >= v("etcd_debugging_mvcc_current_revision") {
 				p.Advice = "Old revisions are removed already. Allow writes again. If this does not last, delete keys, " +
 					"or raise --quota-backend-bytes on all members"
 				p.Command = "{ctl} alarm disarm"
 			}
+			c.adviseOnGrowth(m, p)
 		},
 	}, {
 		Key: "corrupt", Severity: Critical, Page: "troubleshooting.md#corrupt-members-differ",
@@ -418,6 +419,7 @@ func dataProblems() []Problem {
 			return quota > 0 && m.Metrics.Value("etcd_mvcc_db_total_size_in_use_in_bytes")/quota > 0.85 &&
 				len(c.alarms) == 0
 		},
+		refine: (*Cluster).adviseOnGrowth,
 	}}
 }
 

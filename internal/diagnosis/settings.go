@@ -55,7 +55,7 @@ func settingRules() (rules []settingRule) {
 	add(settingRule{essence: whole},
 		"auto-tls", "peer-auto-tls", "peer-skip-client-san-verification", "quota-backend-bytes", "max-request-bytes",
 		"max-txn-ops", "max-learners", "auto-compaction-mode", "auto-compaction-retention", "replace-after",
-		"backup-keep", "backup-s3-endpoint")
+		"backup-keep", "backup-s3-endpoint", "prefix-limits")
 	add(settingRule{essence: tokenKindOf}, "auth-token")
 	add(settingRule{essence: whole, manual: "give it the key files of --auth-token that the others have"}, TokenKey)
 	add(settingRule{

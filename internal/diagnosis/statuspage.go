@@ -38,6 +38,8 @@ type StatusPage struct {
 	Settings map[string]Settings `json:"settings,omitempty"`
 	Top      *telemetry.TopPage  `json:"top,omitempty"`
 	Security *SecurityFacts      `json:"security,omitempty"`
+	// Prefixes is a result of PrefixPage.Summary. It too is only for administrators.
+	Prefixes *PrefixPage `json:"prefixes,omitempty"`
 }
 
 // ListedMember is a member in the list of a StatusPage.

@@ -58,6 +58,11 @@ type ApplierConfig struct {
 	// UpdateMembers is called with the current members at the start, and whenever they or the
 	// cluster version change.
 	UpdateMembers func(v *membership.View) error
+
+	// CountStep is called between turns for each element of CountDue, which may be nil. It counts
+	// some keys of the state.
+	CountDue  <-chan struct{}
+	CountStep func()
 }
 
 // Applier owns the state: no other goroutine applies entries or removes compacted revisions.
@@ -142,6 +147,8 @@ func (a *Applier) Run() error {
 				return err
 			}
 			a.remover.startNext() // the batch may have had a compaction
+		case <-a.CountDue:
+			a.CountStep()
 		case <-snapshotTaken:
 			a.remover.hashBegun()
 		case sum := <-hashComputed:

@@ -96,6 +96,7 @@ func (f *frontend) buildServers(m *Member) (err error) {
 		StrictReconfig: m.cfg.StrictReconfigCheck,
 		Clients:        m.serving.clients,
 		LeaseOwners:    m.serving.leaseOwners,
+		AdmitPuts:      m.serving.prefixes.Admit,
 		Forwarder:      m.serving.forwarder,
 		StrictSecurity: m.cfg.StrictSecurity,
 		HasClientTLS:   m.cfg.ClientTLS.CertFile != "" || m.cfg.ClientTLS.AutoTLS,
@@ -356,6 +357,7 @@ func (f *frontend) buildHandlers(m *Member, services *etcdapi.Services) error {
 		AuthorizeAdmin: services.AuthorizeAdminPath,
 		Backup:         &httpapi.Backup{Status: func() any { return m.archiving.status() }, Now: m.archiving.takeFull},
 		Status:         func(r *http.Request) any { return m.statusPage(r, services, run) },
+		Prefixes:       &httpapi.Prefixes{Page: func() any { return m.prefixPage() }, AreSecret: m.hasUsers},
 		Revisions:      m.history,
 		Pprof:          m.cfg.EnablePprof || f.lg.Core().Enabled(zap.DebugLevel) && !m.cfg.StrictSecurity,
 		Gateway:        f.gateway,
@@ -388,6 +390,7 @@ func (m *Member) metricSources(services *etcdapi.Services) metrics.Sources {
 		Audit:         m.frontend.audit,
 		Collectors: slices.Concat(
 			services.Collectors(),
+			m.serving.prefixes.Collectors(),
 			[]prometheus.Collector{m.monitors.versions.Metric(), m.monitors.clocks.metric},
 			writer.NewMetrics(m.archiving.status),
 		),

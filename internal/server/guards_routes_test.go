@@ -78,6 +78,8 @@ func clientRoutes(isStrict bool) []guardedRoute {
 			request: "GET /revision/writers?of=2",
 			line:    "/revision/writers",
 		},
+		{route: "/dolmen/status", needs: administrators, shows: `"tracked"`, line: "/dolmen/status"},
+		{route: "/debug/prefixes", needs: administrators, line: "/debug/prefixes"},
 		{route: "/debug/top", needs: administrators, line: "/debug/top"},
 		{route: "/backup/status", needs: administrators, line: "/backup/status"},
 		{ // the cluster has no backup

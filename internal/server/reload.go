@@ -20,6 +20,7 @@ func (m *Member) Reload(cfg *config.Config) error {
 
 	m.settings.reloaded = *cfg
 	m.settings.live.Store(&settings)
+	m.serving.prefixes.Wake()
 	m.shared.reload(cfg)
 	m.archiving.reload()
 	for _, store := range []*certs.Store{m.frontend.ClientTLS, m.frontend.PeerTLS} {

@@ -6,6 +6,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config/limit"
 	"github.com/dolmen-io/dolmen/internal/machine"
 	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/member/prefixes"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/snapshots"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
@@ -20,6 +21,7 @@ type serving struct {
 	backups        *snapshots.Backup
 	clients        *limit.Clients
 	leaseOwners    *etcdapi.LeaseOwners
+	prefixes       *prefixes.Tracker
 	operator       *member.Operator
 
 	// forwarder forwards the calls of clients while this member cannot serve them.
@@ -52,6 +54,7 @@ func newServing(c servingConfig) *serving {
 		backups:     snapshots.NewBackup(c.snapshots, c.stopping),
 		clients:     &limit.Clients{},
 		leaseOwners: etcdapi.NewLeaseOwners(c.storage.state, c.settings.requestTimeout),
+		prefixes:    prefixes.NewTracker(c.requests.config.Logger, c.settings.live, c.storage.state),
 		operator: &member.Operator{
 			Config:            c.requests.config,
 			Role:              c.requests.role,

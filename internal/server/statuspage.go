@@ -43,7 +43,7 @@ func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run str
 
 	if standing == etcdapi.Administrator {
 		page.Settings, page.Top = m.shared.all(), m.topPage(m.frontend.top)
-		page.Security = m.securityFacts(r)
+		page.Security, page.Prefixes = m.securityFacts(r), m.prefixPage().Summary()
 	}
 	return page
 }

@@ -263,6 +263,8 @@ func (m *Member) newApplier(shared member.Config) *member.Applier {
 		InstallSnapshot: func(b consensus.Batch) error { return m.peering.network.receiver.Install(b) },
 		StateReplaced:   m.stateReplaced,
 		UpdateMembers:   m.updateMembers,
+		CountDue:        m.serving.prefixes.Due(),
+		CountStep:       m.serving.prefixes.CountStep,
 	})
 }
 
@@ -287,6 +289,7 @@ func (m *Member) turnApplied(entries []*raftpb.Entry, t *state.ApplyResult, now 
 func (m *Member) stateReplaced(v *state.View, now time.Time) {
 	m.auditReceivedSnapshot(v)
 	m.archiving.skip(v.Applied.Index)
+	m.serving.prefixes.StateReplaced()
 	m.history.writers.Skip(v.KV.CurrentRevision())
 	m.users.applyChanges(nil, v.Auth, now)
 }

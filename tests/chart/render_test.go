@@ -82,6 +82,8 @@ func TestValues(t *testing.T) {
 	t.Parallel()
 	for values, expected := range map[string][]string{
 		"replicas: 7": {"replicas: 7", "--expect=3", "!kind: Job"},
+		"prefixLimits: [/*/=1GiB:500/s, /a/=unlimited]": {`"--prefix-limits=/*/=1GiB:500/s,/a/=unlimited"`},
+
 		"rbac: false": {"serviceAccountName: default", "!kind: Role", "!DOLMEN_POD_RELEASE", "!Token: true"},
 		"tls: {issuer: ca, issuerKind: ClusterIssuer}": {
 			"kind: ClusterIssuer", "secretName: dolmen-tls", `"*.dolmen-peers.space.svc"`,
@@ -130,17 +132,18 @@ func TestPodValues(t *testing.T) {
 func TestRefusedValues(t *testing.T) {
 	t.Parallel()
 	for values, reason := range map[string]string{
-		"replicas: 4":                    "at '/replicas': value must be one of 1, 3, 5, 7",
-		"replica: 5":                     "additional properties 'replica' not allowed",
-		"image: {repository: dolmen}":    "at '/image': got object, want string",
-		"storage: {size: 20 GB}":         "at '/storage/size': '20 GB' does not match pattern",
-		"tls: {issuerKind: Secret}":      "at '/tls/issuerKind': value must be one of 'Issuer', 'ClusterIssuer'",
-		"backup: {to: /mnt/backups}":     "at '/backup/to': '/mnt/backups' does not match pattern '^(s3://.+)?$'",
-		"flags: {--max-txn-ops: 1}":      "invalid propertyName '--max-txn-ops'",
-		"flags: {max-txn-ops: [1]}":      "at '/flags/max-txn-ops': got array, want ",
-		`monitoring: {enabled: "false"}`: "at '/monitoring/enabled': got string, want boolean",
-		"pod: {containers: []}":          "additional properties 'containers' not allowed",
-		`restore: {point: "14:03"}`:      `restore.point is "14:03", which is no point ID`,
+		"replicas: 4":                                                  "at '/replicas': value must be one of 1, 3, 5, 7",
+		"replica: 5":                                                   "additional properties 'replica' not allowed",
+		"image: {repository: dolmen}":                                  "at '/image': got object, want string",
+		"storage: {size: 20 GB}":                                       "at '/storage/size': '20 GB' does not match pattern",
+		"tls: {issuerKind: Secret}":                                    "at '/tls/issuerKind': value must be one of 'Issuer', 'ClusterIssuer'",
+		"backup: {to: /mnt/backups}":                                   "at '/backup/to': '/mnt/backups' does not match pattern '^(s3://.+)?$'",
+		"flags: {--max-txn-ops: 1}":                                    "invalid propertyName '--max-txn-ops'",
+		"flags: {max-txn-ops: [1]}":                                    "at '/flags/max-txn-ops': got array, want ",
+		`monitoring: {enabled: "false"}`:                               "at '/monitoring/enabled': got string, want boolean",
+		"pod: {containers: []}":                                        "additional properties 'containers' not allowed",
+		`restore: {point: "14:03"}`:                                    `restore.point is "14:03", which is no point ID`,
+		"{prefixLimits: [/a/=1G], flags: {prefix-limits: /b/=1G}}":     "keep one of them",
 		"restore: {point: 20261219t090012z-9f3a1c02.12400.1000000000}": "set restore.from or backup.to",
 	} {
 		output, err := render(t, values)

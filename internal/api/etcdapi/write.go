@@ -63,7 +63,10 @@ func (w *write) prepare(ctx context.Context) error {
 	if w.req.LeaseGrant != nil {
 		return w.prepareGrant(ctx, who, users)
 	}
-	return w.reserveResponse(ctx, who)
+	if err := w.reserveResponse(ctx, who); err != nil {
+		return err
+	}
+	return w.checkPrefixLimits(who, users)
 }
 
 // validate refuses a request that is invalid regardless of the data.

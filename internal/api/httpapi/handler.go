@@ -58,6 +58,8 @@ type Config struct {
 	// AuthorizeAdmin returns an error if the token of a request for a path does not belong to an
 	// administrator.
 	AuthorizeAdmin func(ctx context.Context, path, token string) error
+	// Prefixes is the usage of key prefixes. If it is nil, its path is not served.
+	Prefixes *Prefixes
 	// Backup is the continuous backup. If it is nil, its paths are not served.
 	Backup *Backup
 	// Revisions answers /revision. If it is nil, the path is not served.
@@ -109,14 +111,19 @@ func New(cfg Config) (*Handlers, error) {
 	if err != nil {
 		return nil, err
 	}
-	metrics := newMetricsHandler(cfg)
+	all := mergedGatherer{cfg.Registry, cfg.Process}
+	metrics := newMetricsHandler(cfg, all)
 
 	metricsURLs := &Mux{}
 	metricsURLs.Handle("/metrics", metrics)
 	h.installHandlers(metricsURLs)
 
 	client := &Mux{}
-	client.Handle("/metrics", metrics)
+	if cfg.Prefixes != nil {
+		cfg.Prefixes.installHandlers(client, cfg, all)
+	} else {
+		client.Handle("/metrics", metrics)
+	}
 	h.installHandlers(client)
 	client.Handle("/version", onlyGET(serveVersion(cfg)))
 	client.Handle(peers.DolmenVersionPath, onlyGET(serveDolmenVersion(cfg)))

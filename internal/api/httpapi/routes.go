@@ -28,8 +28,7 @@ import (
 )
 
 // newMetricsHandler returns the handler of /metrics.
-func newMetricsHandler(cfg Config) http.Handler {
-	all := mergedGatherer{cfg.Registry, cfg.Process}
+func newMetricsHandler(cfg Config, all prometheus.Gatherer) http.Handler {
 	// If a metric cannot be gathered, the others are still served, because operators need them most
 	// in such a situation.
 	opts := promhttp.HandlerOpts{ErrorHandling: promhttp.ContinueOnError}

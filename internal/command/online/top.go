@@ -27,6 +27,7 @@ type topFlags struct {
 	format   command.Format
 	interval time.Duration
 	once     bool
+	prefixes bool
 }
 
 // TopCommand returns the command "top".
@@ -52,7 +53,9 @@ func TopCommand(p *command.Process) *cobra.Command {
 				return err
 			}
 			m, err := newMemberClient(a, cmd.InOrStdin(), p.Stderr)
-			if err == nil {
+			if err == nil && f.prefixes {
+				err = f.showPrefixes(p, m)
+			} else if err == nil {
 				err = f.showTop(p, m)
 			}
 			return command.Failure(err)
@@ -62,6 +65,8 @@ func TopCommand(p *command.Process) *cobra.Command {
 	f.format.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	cmd.Flags().DurationVar(&f.interval, "interval", 2*time.Second, "time between two refreshes")
 	cmd.Flags().BoolVar(&f.once, "once", false, "print one page and exit")
+	cmd.Flags().BoolVar(&f.prefixes, "prefixes", false,
+		"show the exact size, keys, writes and limit of each key prefix instead; OLD is what a compaction frees")
 	return cmd
 }
 

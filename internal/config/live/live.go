@@ -12,6 +12,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/audit"
 	"github.com/dolmen-io/dolmen/internal/config/limit"
+	"github.com/dolmen-io/dolmen/internal/prefix"
 )
 
 // Settings are the settings that may change. A value must not be modified after it is stored.
@@ -23,6 +24,8 @@ type Settings struct {
 	MaxTxnOps int
 	// QuotaBytes limits the size of the stored data. There is no limit if it is 0 or less.
 	QuotaBytes int64
+	// PrefixLimits limits what each key prefix may use. Package member/prefixes enforces it.
+	PrefixLimits *prefix.Rules
 	// SlowRequest and SlowApply are the durations above which a request and an applied entry are
 	// logged.
 	SlowRequest, SlowApply time.Duration

@@ -154,7 +154,9 @@ func (s *Store) RemoveCompacted(limit int, finish bool) (res RemovalResult) {
 		next = next[1:]
 		r.nextKey = append(append(r.nextKey[:0], it.key()...), 0)
 		var gone bool
-		if r.pending, gone = it.cutCompacted(r.Revision, r.pending[:0]); gone {
+		r.pending, gone = it.cutCompacted(r.Revision, r.pending[:0])
+		s.counters.countRemoved(it, r.pending)
+		if gone {
 			s.tree.remove(it.key())
 		}
 		work++

@@ -78,6 +78,7 @@ type Store struct {
 
 	removal  removal
 	retained retainedRoots
+	counters counters
 
 	turn
 	txn        Txn // the current transaction; BeginTxn reuses it
@@ -368,6 +369,7 @@ func (t *Txn) Put(key, value []byte, lease int64) (PreviousVersion, error) {
 		s.keys++
 		s.retained.addChange(it, t.rev.Main, true)
 	}
+	s.counters.countVersion(key, v, old)
 	t.record(it, stored, stored, eventPrev(old, exists, t.rev.Main), false)
 	return prev, nil
 }
@@ -446,6 +448,7 @@ func (t *Txn) writeTombstone(it *item, old *version, key []byte) error {
 	it.head.Store(v)
 	t.s.tree.setExists(key, false)
 	t.s.keys--
+	t.s.counters.countVersion(key, v, old)
 	t.s.retained.addChange(it, t.rev.Main, false)
 
 	var event []byte

@@ -13,8 +13,8 @@ import (
 // folder and of later ones.
 var order = strings.Fields(
 	`cmd testkit command embed server console api rpc snapshots peers member consensus datadir backup etcdfile
-	wal config audit diagnosis kubernetes telemetry machine when state engine certs files socket deadline watch request
-	concurrency lockqueue`)
+	wal config audit diagnosis kubernetes telemetry machine when prefix state engine certs files socket deadline watch
+	request concurrency lockqueue`)
 
 func TestImportsFollowTheOrder(t *testing.T) {
 	files, err := Load(filepath.Join("..", "..", ".."))

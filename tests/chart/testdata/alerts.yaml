@@ -152,6 +152,19 @@
     0 etcd_mvcc_db_total_size_in_use_in_bytes: "800x30"
     0 etcd_server_quota_backend_bytes: "1000x30"
 
+- alert: DolmenPrefixSoonFull
+  name: one prefix uses 80%
+  fires: true
+  series:
+    012 dolmen_prefix_limit_used_ratio{prefix="/a/"}: "0.8x30"
+    012 dolmen_prefix_limit_used_ratio{prefix="/b/"}: "0.1x30"
+
+- alert: DolmenPrefixSoonFull
+  name: a compaction has freed old revisions
+  fires: false
+  series:
+    012 dolmen_prefix_limit_used_ratio{prefix="/a/"}: "0.9x26 0.3 0.9x2"
+
 - alert: DolmenDiskStalled
   name: now
   fires: true

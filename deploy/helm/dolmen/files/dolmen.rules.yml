@@ -62,6 +62,13 @@ groups:
         annotations:
           summary: "more than 85% of the quota is used"
           description: "{{ $labels.instance }} uses {{ $value | humanizePercentage }}"
+      - alert: DolmenPrefixSoonFull
+        expr: max without (instance, pod) (dolmen_prefix_limit_used_ratio) >= 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "a prefix has used 80% of its limit or more"
+          description: "{{ $labels.prefix }} uses {{ $value | humanizePercentage }}"
       - alert: DolmenDiskStalled
         expr: dolmen_disk_stalled == 1 or increase(dolmen_disk_stalls_total[10m]) > 2
         labels: {severity: critical}

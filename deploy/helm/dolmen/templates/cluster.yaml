@@ -161,6 +161,12 @@ spec:
             {{- with .Values.backup.to }}
             - --backup-to={{ . }}
             {{- end }}
+            {{- with .Values.prefixLimits }}
+            {{- if hasKey $.Values.flags "prefix-limits" }}
+            {{- fail "prefixLimits and flags.prefix-limits are both set; keep one of them" }}
+            {{- end }}
+            - {{ printf "--prefix-limits=%s" (join "," .) | quote }}
+            {{- end }}
             {{- if $point }}
             - --pod-restore-point={{ $point }}
             - --pod-restore-from={{ $from }}

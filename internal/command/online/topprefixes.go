@@ -1,0 +1,94 @@
+package online
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"net/http"
+	"text/tabwriter"
+
+	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/prefix"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+)
+
+const (
+	// prefixNumbersWidth is the width of the columns after a prefix.
+	prefixNumbersWidth = 70
+	// prefixOtherLines is the number of lines of a page that are no prefixes.
+	prefixOtherLines = 4
+	// minPrefixName is the width of a prefix in a narrow window, which cuts the last columns.
+	minPrefixName = 32
+)
+
+// showPrefixes is showTop for "top --prefixes".
+func (f *topFlags) showPrefixes(p *command.Process, m *memberClient) error {
+	if window := command.WindowOf(p.Stdout); window != nil && !f.once && f.format != command.FormatJSON {
+		return p.RunInterruptible(context.Background(), func(ctx context.Context) error {
+			return refreshWindow(ctx, window, f.interval, func(ctx context.Context, width, height int) (string, error) {
+				page, err := m.fetchPrefixes(ctx)
+				if err != nil {
+					return "", err
+				}
+				page.Prefixes = page.Prefixes[:min(len(page.Prefixes), max(height-prefixOtherLines, 1))]
+				var text bytes.Buffer
+				err = writePrefixes(&text, page, max(width-prefixNumbersWidth, minPrefixName))
+				return text.String(), err
+			})
+		})
+	}
+
+	page, err := m.fetchPrefixes(context.Background())
+	if err != nil {
+		return err
+	}
+	if f.format == command.FormatJSON {
+		return json.NewEncoder(p.Stdout).Encode(page)
+	}
+	return writePrefixes(p.Stdout, page, math.MaxInt)
+}
+
+// fetchPrefixes returns the page of the first member that has one. All members have the same keys,
+// so their pages are not added.
+func (m *memberClient) fetchPrefixes(ctx context.Context) (page *diagnosis.PrefixPage, err error) {
+	for range m.urls {
+		page = &diagnosis.PrefixPage{}
+		if err = m.requestJSON(ctx, http.MethodGet, diagnosis.PrefixesPath, nil, page); !errors.Is(err, errNoPage) {
+			break
+		}
+		m.urls = append(m.urls[1:], m.urls[0]) // the member that has answered is the first
+	}
+	return page, err
+}
+
+// writePrefixes writes a page as text. name is the width of the prefixes in characters.
+func writePrefixes(out io.Writer, p *diagnosis.PrefixPage, name int) error {
+	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
+	counting := ""
+	if p.Counting {
+		counting = "; the member is still counting"
+	}
+	fmt.Fprintf(w, "%s; prefixes: %d, rules: %d%s\n", telemetry.ReplaceUnprintable(p.Member), p.Tracked, len(p.Rules),
+		counting)
+
+	fmt.Fprintln(w, "\nPREFIX\tSIZE\tOLD\tKEYS\tWRITES/S\tREFUSED\tUSED\tLIMIT")
+	for _, u := range p.Prefixes {
+		used, limit := "-", "-"
+		if u.Limit != nil {
+			limit = u.Limit.String()
+		}
+		if u.Full {
+			used = "full"
+		} else if share := u.Share(); share > 0 {
+			used = fmt.Sprintf("%.0f%%", math.Floor(100*share))
+		}
+		fmt.Fprintf(w, "%s\t%s\t%s\t%d\t%.1f\t%d\t%s\t%s\n", truncateName(u.Label(), name), prefix.FormatSize(u.Bytes),
+			prefix.FormatSize(u.OldBytes), u.Keys, u.WritesPerSecond, u.Refused, used, limit)
+	}
+	return w.Flush()
+}

@@ -1,0 +1,144 @@
+package diagnosis
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/dolmen-io/dolmen/internal/prefix"
+)
+
+// PrefixesPath is the path of a member's PrefixPage on its client URLs. It is for administrators
+// only.
+const PrefixesPath = "/debug/prefixes"
+
+// The metrics about prefixes that other packages know.
+const (
+	PrefixRulesMetric = "dolmen_prefix_rules"
+	PrefixShareMetric = "dolmen_prefix_limit_used_ratio"
+)
+
+// PrefixWarningShare is the share of its limit from which on a prefix is reported.
+const PrefixWarningShare = 0.8
+
+// PrefixPage has the usage of the key prefixes, as one member has counted it.
+type PrefixPage struct {
+	Member string `json:"member"`
+	// Counting says that the member has not yet counted all keys by Rules. Prefixes is then empty,
+	// or by the rules before.
+	Counting bool          `json:"counting"`
+	Rules    []prefix.Rule `json:"rules"`
+	// Tracked is the number of prefixes, including those that Summary has left out.
+	Tracked int `json:"tracked"`
+	// Prefixes begins with the largest. Each key is in exactly one of them.
+	Prefixes []PrefixUsage `json:"prefixes"`
+}
+
+// PrefixUsage is the usage of one prefix, without the longer prefixes that are listed themselves.
+type PrefixUsage struct {
+	// Prefix is a result of prefix.Escape. It is empty for the keys that are in no other prefix.
+	Prefix string `json:"prefix"`
+	// Shared says that this is the sum of those prefixes of a rule that are not tracked singly.
+	// They share one limit, and Prefix is the pattern of the rule.
+	Shared bool `json:"shared,omitempty"`
+
+	// Bytes includes OldBytes, which a compaction frees. GrownBytes is the change of Bytes in the
+	// last 30 to 60 minutes, or since the member has counted the keys.
+	Bytes      int64 `json:"bytes"`
+	OldBytes   int64 `json:"old_bytes"`
+	GrownBytes int64 `json:"grown_bytes"`
+	Keys       int64 `json:"keys"`
+
+	// WritesPerSecond is the rate of applied requests with puts, through all members.
+	WritesPerSecond float64 `json:"writes_per_second"`
+	// Refused is the number of requests that the member has refused since it has counted the keys.
+	Refused int64 `json:"refused"`
+
+	// Limit is nil if no rule matches. Full says that new keys are refused.
+	Limit *prefix.Limit `json:"limit"`
+	Full  bool          `json:"full"`
+}
+
+// Share returns the share of its limit on bytes or keys that the prefix uses, whichever is higher.
+// It is 0 without such a limit.
+func (u PrefixUsage) Share() float64 {
+	if u.Limit == nil {
+		return 0
+	}
+	return max(shareOf(u.Bytes, u.Limit.Bytes), shareOf(u.Keys, u.Limit.Keys))
+}
+
+func shareOf(used, limit int64) float64 {
+	if limit == 0 {
+		return 0
+	}
+	return float64(used) / float64(limit)
+}
+
+// Label returns the name of the prefix for a table.
+func (u PrefixUsage) Label() string {
+	switch {
+	case u.Shared:
+		return u.Prefix + " (further prefixes)"
+	case u.Prefix == "":
+		return "(other keys)"
+	}
+	return u.Prefix
+}
+
+// summaryRows is the number of prefixes that Summary keeps for each order.
+const summaryRows = 20
+
+func byShare(a, b PrefixUsage) int { return cmp.Compare(b.Share(), a.Share()) }
+
+func byGrowth(a, b PrefixUsage) int { return cmp.Compare(b.GrownBytes, a.GrownBytes) }
+
+// Summary returns a copy of the page with only the largest, the fullest, the fastest growing and
+// the shared prefixes.
+func (p *PrefixPage) Summary() *PrefixPage {
+	kept := map[string]bool{}
+	for _, order := range []func(a, b PrefixUsage) int{func(_, _ PrefixUsage) int { return 0 }, byShare, byGrowth} {
+		sorted := slices.SortedStableFunc(slices.Values(p.Prefixes), order)
+		for _, u := range sorted[:min(len(sorted), summaryRows)] {
+			kept[u.Prefix] = true
+		}
+	}
+
+	summary := *p
+	summary.Prefixes = slices.DeleteFunc(slices.Clone(p.Prefixes), func(u PrefixUsage) bool {
+		return !kept[u.Prefix] && !u.Shared
+	})
+	return &summary
+}
+
+// Prefixes returns the summary of the cluster's prefixes, with the refusals of all members. It is
+// nil if the operator is no administrator, or if no member counts prefixes.
+func (c *Cluster) Prefixes() *PrefixPage {
+	tellers := slices.DeleteFunc(c.own(), func(m *Member) bool { return m.Page == nil || m.Page.Prefixes == nil })
+	if len(tellers) == 0 {
+		return nil
+	}
+
+	// Sizes are equal on all members that are up to date, but their rules may differ.
+	best := slices.MaxFunc(tellers, func(a, b *Member) int {
+		pa, pb := a.Page.Prefixes, b.Page.Prefixes
+		return cmp.Or(compareBool(!pa.Counting, !pb.Counting), compareBool(a.Serves, b.Serves),
+			compareBool(len(pa.Rules) > 0, len(pb.Rules) > 0), compareBool(a.Role == "leader", b.Role == "leader"))
+	})
+	page := *best.Page.Prefixes
+	page.Prefixes = slices.Clone(page.Prefixes)
+
+	for _, m := range tellers {
+		if m == best || !slices.Equal(m.Page.Prefixes.Rules, page.Rules) {
+			continue
+		}
+		for _, theirs := range m.Page.Prefixes.Prefixes {
+			at := slices.IndexFunc(page.Prefixes, func(u PrefixUsage) bool { return u.Prefix == theirs.Prefix })
+			if at >= 0 {
+				u := &page.Prefixes[at]
+				u.Refused += theirs.Refused
+				u.Full = u.Full || theirs.Full && u.Share() >= PrefixWarningShare
+			}
+		}
+	}
+	return &page
+}

@@ -1,0 +1,127 @@
+package diagnosis
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/prefix"
+)
+
+// diagnosePrefixes returns the problems of a cluster with a quota of 1 GiB, whose members have
+// these prefixes. change, unless it is nil, alters the answers.
+func diagnosePrefixes(rules []prefix.Rule, prefixes []PrefixUsage, change func([]Answer)) map[string]Finding {
+	found := map[string]Finding{}
+	for _, f := range testCluster(func(a []Answer, _ []*pb.Member) {
+		for i := range a {
+			page := &PrefixPage{Rules: rules, Prefixes: append([]PrefixUsage{}, prefixes...)}
+			a[i].Page = &StatusPage{Member: a[i].ID, Prefixes: page}
+			setMetric(&a[i], "etcd_server_quota_backend_bytes", 1<<30)
+			setMetric(&a[i], PrefixRulesMetric, float64(len(rules)))
+		}
+		if change != nil {
+			change(a)
+		}
+	}).Diagnose() {
+		found[f.Key] = f
+	}
+	return found
+}
+
+func setMetric(a *Answer, name string, value float64) { a.Metrics[name] = series(name, value)[name] }
+
+func TestPrefixesNearTheirLimits(t *testing.T) {
+	t.Parallel()
+	rules := []prefix.Rule{{Pattern: "/*/", Limit: prefix.Limit{Bytes: 100 << 20, Keys: 10}}}
+	limit := &rules[0].Limit
+	require.Empty(t, diagnosePrefixes(rules, []PrefixUsage{{Prefix: "/a/", Bytes: 79 << 20, Limit: limit}}, nil))
+
+	found := diagnosePrefixes(rules, []PrefixUsage{
+		{Prefix: "/a/", Bytes: 99 << 20, OldBytes: 90 << 20, Limit: limit},
+		{Prefix: "/b/", Bytes: 80 << 20, Limit: limit},
+		{Prefix: "/c/", Keys: 9, Limit: limit},
+	}, func(a []Answer) { a[2].Page.Prefixes.Prefixes[0].Full = true }) // only this member has refused a key
+	require.Len(t, found, 2)
+
+	full, near := found["prefix-full"], found["prefix-fills"]
+	require.Equal(t, "a prefix is at its limit, so new keys there are refused: /a/ has 99 MiB of 100MiB", full.Sentence)
+	require.Contains(t, full.Command, "compact --physical")
+	require.Contains(t, near.Sentence, ": /c/ has 9 of 10 keys; /b/ has 80 MiB of 100MiB")
+	require.Empty(t, near.Command, "a compaction would not help")
+	require.Contains(t, near.Advice, `set DOLMEN_PREFIX_LIMITS="/*/=100MiB:10keys,/c/=100MiB:20keys" on all members`)
+
+	// Updates are refused too, and the owner may need them to delete keys.
+	full = diagnosePrefixes(rules,
+		[]PrefixUsage{{Prefix: "/a/", Bytes: 400 << 20, OldBytes: 101 << 20, Limit: limit, Full: true}}, nil)["prefix-full"]
+	require.Contains(t, full.Sentence, "new keys and updates")
+	require.Contains(t, full.Command, "compact --physical")
+	require.Contains(t, full.Advice, "/a/=800MiB:10keys")
+}
+
+func TestProblemsOfPrefixRules(t *testing.T) {
+	t.Parallel()
+	rules := []prefix.Rule{{Pattern: "/*/", Limit: prefix.Limit{Bytes: 512<<20 - 1}}}
+	require.Empty(t, diagnosePrefixes(rules, nil, nil))
+
+	found := diagnosePrefixes(rules, []PrefixUsage{{Prefix: "/*/", Shared: true, Limit: &rules[0].Limit}}, nil)
+	require.Contains(t, found["prefix-shared"].Sentence, "the rule for /*/ matches too many")
+
+	olderMember := func(a []Answer) {
+		a[1].Page = nil
+		delete(a[1].Metrics, PrefixRulesMetric)
+	}
+	require.Equal(t, "b", diagnosePrefixes(rules, nil, olderMember)["prefix-unenforced"].Member.Name)
+	require.Empty(t, diagnosePrefixes(nil, nil, olderMember))
+
+	found = diagnosePrefixes(rules, nil, func(a []Answer) {
+		for i := range a {
+			a[i].Page.Prefixes = nil
+			setMetric(&a[i], PrefixShareMetric, 0.8)
+		}
+	})
+	require.Contains(t, found["prefix-fills"].Advice, "Only administrators")
+
+	rules[0].Limit.Bytes++
+	require.Contains(t, diagnosePrefixes(rules, nil, nil)["prefix-limit-high"].Sentence,
+		"the rule is /*/=512MiB, and the quota 1.0 GiB")
+}
+
+// TestGrowthNearTheQuota: the advice names the prefix, and a rule that refuses its next write.
+func TestGrowthNearTheQuota(t *testing.T) {
+	t.Parallel()
+	large := PrefixUsage{Prefix: "/large/", Bytes: 600 << 20}
+	for want, grown := range map[string]PrefixUsage{
+		`/a/ has grown most, by 50 MiB to 300 MiB\. .* DOLMEN_PREFIX_LIMITS=/a/=256MiB `: {
+			Prefix: "/a/", Bytes: 300 << 20, GrownBytes: 50 << 20,
+		},
+		`DOLMEN_PREFIX_LIMITS=/a/=128MiB:5/s `: {
+			Prefix: "/a/", Bytes: 300 << 20, OldBytes: 256 << 20, GrownBytes: 50 << 20, Limit: &prefix.Limit{Rate: 5},
+		},
+		`/large/ is the largest, with 600 MiB\. .*=/large/=256MiB `: {Prefix: "/a/", Bytes: 300 << 20, GrownBytes: 1},
+		`/registry/leases/ has grown most[^=]*$`: {
+			Prefix: "/registry/leases/", Bytes: 300 << 20, GrownBytes: 50 << 20,
+		},
+		`keys without a tracked prefix has grown most[^=]*$`: {Bytes: 300 << 20, GrownBytes: 50 << 20},
+	} {
+		found := diagnosePrefixes(nil, []PrefixUsage{large, grown}, func(a []Answer) {
+			setMetric(&a[0], "etcd_mvcc_db_total_size_in_use_in_bytes", 900<<20)
+		})
+		require.Regexp(t, want, found["quota"].Advice)
+	}
+}
+
+func TestSummaryOfPrefixes(t *testing.T) {
+	t.Parallel()
+	page := &PrefixPage{}
+	for i := range 1000 {
+		page.Prefixes = append(page.Prefixes, PrefixUsage{Prefix: fmt.Sprint(i), Bytes: int64(1000 - i)})
+	}
+	page.Prefixes[500].Limit = &prefix.Limit{Bytes: 9}
+	page.Prefixes[600].GrownBytes, page.Prefixes[700].Shared = 1, true
+
+	kept := page.Summary().Prefixes
+	require.Equal(t, page.Prefixes[:summaryRows], kept[:summaryRows])
+	require.Equal(t, []PrefixUsage{page.Prefixes[500], page.Prefixes[600], page.Prefixes[700]}, kept[summaryRows:])
+}

@@ -1,0 +1,236 @@
+package diagnosis
+
+import (
+	"cmp"
+	"fmt"
+	"math/bits"
+	"slices"
+	"strings"
+
+	"github.com/dolmen-io/dolmen/internal/prefix"
+)
+
+// The texts in this file contain prefixes, which clients choose. prefix.Escape has replaced the
+// characters of placeholders and of shells in them.
+
+const (
+	prefixPage   = "limits.md#limits-by-prefix"
+	showPrefixes = "dolmen top --prefixes --once --endpoints={url}{flags}{user}"
+
+	// maxNamedPrefixes is the number of prefixes that one sentence names.
+	maxNamedPrefixes = 3
+)
+
+func prefixProblems() []Problem {
+	isFull := func(u PrefixUsage) bool { return u.Full }
+	isNear := func(u PrefixUsage) bool { return !u.Full && u.Share() >= PrefixWarningShare }
+	isShared := func(u PrefixUsage) bool { return u.Shared }
+	const makeRoom = "Stop the writer, and then delete keys or compact. Or raise the limit in --prefix-limits on all members"
+
+	return []Problem{{
+		Key: "prefix-full", Severity: Warning, Page: prefixPage, OfCluster: true,
+		Sentence: "a prefix is at its limit, so new keys there are refused",
+		Advice:   makeRoom,
+		found:    func(c *Cluster, _ *Member) bool { return len(c.selectPrefixes(isFull)) > 0 },
+		refine:   func(c *Cluster, _ *Member, p *Problem) { c.refineFullest(p, isFull) },
+	}, {
+		Key: "prefix-fills", Severity: Warning, Alert: "DolmenPrefixSoonFull", Page: prefixPage, OfCluster: true,
+		Sentence: "a prefix has used 80% of its limit or more",
+		Advice:   makeRoom,
+		found: func(c *Cluster, m *Member) bool {
+			return len(c.selectPrefixes(isNear)) > 0 ||
+				c.Prefixes() == nil && m.Metrics.Value(PrefixShareMetric) >= PrefixWarningShare
+		},
+		refine: func(c *Cluster, _ *Member, p *Problem) {
+			if c.Prefixes() == nil {
+				p.Advice, p.Command = "Only administrators may see which. Name one with --user", showAsUser
+				return
+			}
+			c.refineFullest(p, isNear)
+		},
+	}, {
+		Key: "prefix-shared", Severity: Warning, Page: "limits.md#how-many-prefixes", OfCluster: true,
+		Sentence: "a rule matches too many or too long prefixes, so some of them share one limit",
+		Advice:   "Delete the keys of unused prefixes and compact, or use a rule with fewer * in --prefix-limits",
+		Command:  showPrefixes,
+		found:    func(c *Cluster, _ *Member) bool { return len(c.selectPrefixes(isShared)) > 0 },
+		refine: func(c *Cluster, _ *Member, p *Problem) {
+			p.Sentence = strings.Replace(p.Sentence, "a rule", "the rule for "+c.selectPrefixes(isShared)[0].Prefix, 1)
+		},
+	}, {
+		Key: "prefix-limit-high", Severity: Warning, Page: prefixPage, OfCluster: true,
+		Sentence: "one prefix can use up the quota, because old revisions can take it to twice its limit",
+		Advice:   "Lower its limit in --prefix-limits to less than half of --quota-backend-bytes, or raise the quota, on all members",
+		found:    func(_ *Cluster, m *Member) bool { return m.excessiveRule() != nil },
+		refine: func(_ *Cluster, m *Member, p *Problem) {
+			p.Sentence += fmt.Sprintf(": the rule is %s, and the quota %s", m.excessiveRule(), prefix.FormatSize(m.quota()))
+		},
+	}, {
+		Key: "prefix-unenforced", Severity: Warning, Page: prefixPage,
+		Sentence: "{member} runs etcd or an older Dolmen, so --prefix-limits does not apply to its clients",
+		Advice:   "Install the newest version of Dolmen there. Until then, let clients use the other members",
+		found: func(c *Cluster, m *Member) bool {
+			hasRules := func(other *Member) bool { return other.Metrics.Value(PrefixRulesMetric) > 0 }
+			return m.Metrics != nil && m.Unread == "" && !m.Metrics.Value(PrefixRulesMetric).IsKnown() &&
+				slices.ContainsFunc(c.own(), hasRules)
+		},
+	}}
+}
+
+// selectPrefixes returns the known prefixes that meet a condition, the fullest first.
+func (c *Cluster) selectPrefixes(condition func(PrefixUsage) bool) []PrefixUsage {
+	page := c.Prefixes()
+	if page == nil {
+		return nil
+	}
+	selected := slices.DeleteFunc(page.Prefixes, func(u PrefixUsage) bool { return !condition(u) })
+	slices.SortStableFunc(selected, byShare)
+	return selected
+}
+
+// hidesPrefixes reports whether a prefix is near its limit, but the operator may not see which.
+func (c *Cluster) hidesPrefixes() bool {
+	return c.Prefixes() == nil && slices.ContainsFunc(c.own(), func(m *Member) bool {
+		return m.Metrics.Value(PrefixShareMetric) >= PrefixWarningShare
+	})
+}
+
+// refineFullest names the fullest prefixes that meet a condition, and gives advice for the first.
+func (c *Cluster) refineFullest(p *Problem, condition func(PrefixUsage) bool) {
+	selected := c.selectPrefixes(condition)
+	var named []string
+	for _, u := range selected[:min(len(selected), maxNamedPrefixes)] {
+		named = append(named, u.describe())
+	}
+	if len(selected) > maxNamedPrefixes {
+		named = append(named, "and more")
+	}
+
+	u := selected[0]
+	refusesUpdates := u.Limit.Bytes > 0 && u.OldBytes > u.Limit.Bytes
+	if refusesUpdates {
+		p.Sentence = strings.Replace(p.Sentence, "new keys", "new keys and updates", 1)
+	}
+	p.Sentence += ": " + strings.Join(named, "; ")
+
+	raise := "To raise the limit instead, " + describeRule(c.Prefixes().Rules, u.raisedRule())
+	compacted := u
+	compacted.Bytes -= u.OldBytes
+	v := c.Contact().Metrics.Value
+	isCompacted := v("etcd_debugging_mvcc_compact_revision") >= v("etcd_debugging_mvcc_current_revision")
+	if isCompacted || !refusesUpdates && compacted.Share() >= PrefixWarningShare {
+		p.Advice = fmt.Sprintf("If %s should not grow, stop its writer, delete keys there, and compact. %s",
+			u.Prefix, raise)
+		return
+	}
+	p.Advice = fmt.Sprintf("Old revisions take %s of %s. Stop its writer if that runs away. The command saves a snapshot, "+
+		"and removes the old revisions of all keys. %s", prefix.FormatSize(u.OldBytes), u.Prefix, raise)
+	p.Command = "{ctl} snapshot save before-" + timestamp + ".db && {ctl} compact --physical {revision}"
+}
+
+// describe says how much of its nearest limit a prefix uses.
+func (u PrefixUsage) describe() string {
+	if shareOf(u.Keys, u.Limit.Keys) > shareOf(u.Bytes, u.Limit.Bytes) {
+		return fmt.Sprintf("%s has %d of %d keys", u.Label(), u.Keys, u.Limit.Keys)
+	}
+	return fmt.Sprintf("%s has %s of %s", u.Label(), prefix.FormatSize(u.Bytes), prefix.Limit{Bytes: u.Limit.Bytes})
+}
+
+// raisedRule returns a rule for the prefix alone, which doubles its limits until they are not near.
+func (u PrefixUsage) raisedRule() prefix.Rule {
+	limit := *u.Limit
+	for shareOf(u.Bytes, limit.Bytes) >= PrefixWarningShare {
+		limit.Bytes *= 2
+	}
+	for shareOf(u.Keys, limit.Keys) >= PrefixWarningShare {
+		limit.Keys *= 2
+	}
+	return prefix.Rule{Pattern: u.Prefix, Limit: limit}
+}
+
+// describeRule says how to add a rule to others, as a part of a sentence. The rule replaces one
+// with the same pattern.
+func describeRule(rules []prefix.Rule, rule prefix.Rule) string {
+	rules = slices.DeleteFunc(slices.Clone(rules), func(r prefix.Rule) bool { return r.Pattern == rule.Pattern })
+	setting := NewSetting("prefix-limits", prefix.Join(append(rules, rule)))
+	return "set " + setting.Line() + " on all members (prefix-limits in a configuration file needs no restart)"
+}
+
+// quota returns the quota of a member in bytes, 0 if it is unknown or there is none.
+func (m *Member) quota() int64 {
+	if quota := m.Metrics.Value("etcd_server_quota_backend_bytes"); quota > 0 {
+		return int64(quota)
+	}
+	return 0
+}
+
+// excessiveRule returns a rule of the member that lets one prefix use up the quota, nil if there
+// is none.
+func (m *Member) excessiveRule() *prefix.Rule {
+	if m.Page == nil || m.Page.Prefixes == nil || m.quota() == 0 {
+		return nil
+	}
+	for _, rule := range m.Page.Prefixes.Rules {
+		if rule.Limit.Bytes >= m.quota()-m.quota()/2 {
+			return &rule
+		}
+	}
+	return nil
+}
+
+// adviseOnGrowth adds the prefix that has grown most to the advice about the quota, and the rule
+// that would stop it.
+func (c *Cluster) adviseOnGrowth(m *Member, p *Problem) {
+	page := c.Prefixes()
+	if page == nil || len(page.Prefixes) == 0 || m.quota() == 0 {
+		return
+	}
+
+	// If no prefix has grown by a hundredth of the quota, the growth was before the measurement.
+	u := slices.MinFunc(page.Prefixes, byGrowth)
+	if u.GrownBytes > m.quota()/100 {
+		p.Advice += fmt.Sprintf(". %s has grown most, by %s to %s", namePrefix(u), prefix.FormatSize(u.GrownBytes),
+			prefix.FormatSize(u.Bytes))
+	} else {
+		u = page.Prefixes[0]
+		p.Advice += fmt.Sprintf(". %s is the largest, with %s", namePrefix(u), prefix.FormatSize(u.Bytes))
+	}
+
+	if rule, found := u.stoppingRule(m.quota()); found {
+		p.Advice += ". To stop its growth, " + describeRule(page.Rules, rule)
+	}
+}
+
+func namePrefix(u PrefixUsage) string {
+	if u.Prefix == "" {
+		return "The group of keys without a tracked prefix"
+	}
+	return "The prefix " + u.Label()
+}
+
+// stoppingRule returns a rule that refuses the writes by which a prefix has grown: new keys, or
+// updates if it has mostly old revisions. There is none if the prefix must not be limited, or if
+// its limit is as low already.
+func (u PrefixUsage) stoppingRule(quota int64) (rule prefix.Rule, found bool) {
+	if u.Prefix == "" || u.Limit != nil && *u.Limit == (prefix.Limit{}) || hasHeartbeats(u.Prefix) {
+		return rule, false
+	}
+
+	// A quarter of the quota is well below the warning about high limits.
+	most := max(min(max(u.OldBytes, u.Bytes-u.OldBytes)-1, quota/4), 1)
+	limit := *cmp.Or(u.Limit, &prefix.Limit{})
+	lowered := int64(1) << (bits.Len64(uint64(most)) - 1)
+	if limit.Bytes > 0 && limit.Bytes <= lowered {
+		return rule, false
+	}
+	limit.Bytes = lowered
+	return prefix.Rule{Pattern: u.Prefix, Limit: limit}, true
+}
+
+// hasHeartbeats reports whether Kubernetes needs puts below a prefix for heartbeats or leader
+// election.
+func hasHeartbeats(name string) bool {
+	return slices.ContainsFunc([]string{"leases/", "masterleases/", "minions/", "pods/"}, func(resource string) bool {
+		return strings.HasPrefix("/registry/"+resource, name) || strings.HasPrefix(name, "/registry/"+resource)
+	})
+}

@@ -1,0 +1,294 @@
+package prefixes
+
+import (
+	"bytes"
+	"cmp"
+	"fmt"
+	"slices"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/prefix"
+	"github.com/dolmen-io/dolmen/internal/state/auth"
+	"github.com/dolmen-io/dolmen/internal/state/mvcc"
+)
+
+// recordOverhead is the most that a revision takes besides its key and value: its engine key, and
+// the other fields of its KeyValue.
+const recordOverhead = 64
+
+// limitedPut is a put into a prefix that has a limit.
+type limitedPut struct {
+	key  []byte
+	size int64
+
+	// group counts the key. It is nil if the prefix has no data yet. length is the length of the
+	// prefix in key, and 0 if the prefix shares the root of its rule.
+	group        *group
+	rule, length int
+}
+
+// comparePrefix orders puts so that those with a common limit are adjacent.
+func (p *limitedPut) comparePrefix(other *limitedPut) int {
+	return cmp.Or(cmp.Compare(p.rule, other.rule), bytes.Compare(p.key[:p.length], other.key[:other.length]))
+}
+
+// Admit returns a *Refusal if a put of a request exceeds a limit, and otherwise nil. It judges a
+// transaction by the puts of all its branches, because this member may lag. It does not block.
+//
+// If the caller may not write one of the limited keys, Admit returns nil, and the request is
+// rejected when it is applied. So such a caller learns nothing about the prefix, and cannot use up
+// its rate.
+func (t *Tracker) Admit(req *pb.InternalRaftRequest, who auth.Identity, users *auth.View) error {
+	tab := t.current.Load()
+	if tab == nil || tab.rules == nil {
+		return nil
+	}
+
+	var room [2]limitedPut
+	puts := room[:0]
+	if req.Put != nil {
+		puts = tab.appendPut(puts, req.Put)
+	} else if req.Txn != nil {
+		puts = tab.appendTxn(puts, req.Txn)
+	}
+	for i := range puts {
+		if users.CheckAccess(who, puts[i].key, nil, auth.Write) != nil {
+			return nil
+		}
+	}
+
+	r := t.judge(tab, puts)
+	if r == nil {
+		return nil
+	}
+	t.refusals[r.kind].Add(1)
+	t.lastRefusal.Store(r)
+	if !users.Enabled() || r.isVisibleTo(who, users) {
+		return r
+	}
+	censored := *r
+	censored.hidesUsage = true
+	return &censored
+}
+
+// appendPut appends a put if its prefix has a limit.
+func (t *table) appendPut(puts []limitedPut, r *pb.PutRequest) []limitedPut {
+	key := r.GetKey()
+	rule, length := t.rules.Match(key)
+	if rule == prefix.NoRule || *t.shared[rule].limit == (prefix.Limit{}) {
+		return puts
+	}
+
+	g := t.find(key[:length])
+	if root := &t.shared[rule]; g == nil && root.takesKeysOf(key[:length]) {
+		g, length = root, 0
+	}
+	size := int64(len(key) + len(r.GetValue()) + recordOverhead)
+	return append(puts, limitedPut{key: key, size: size, group: g, rule: rule, length: length})
+}
+
+// appendTxn is appendPut for all puts of a transaction, also of nested ones.
+func (t *table) appendTxn(puts []limitedPut, r *pb.TxnRequest) []limitedPut {
+	for _, branch := range [...][]*pb.RequestOp{r.GetSuccess(), r.GetFailure()} {
+		for _, op := range branch {
+			if put := op.GetRequestPut(); put != nil {
+				puts = t.appendPut(puts, put)
+			} else if txn := op.GetRequestTxn(); txn != nil {
+				puts = t.appendTxn(puts, txn)
+			}
+		}
+	}
+	return puts
+}
+
+// judge checks the puts of a request against the limits of their prefixes. It checks the rates
+// last, so that a request that is too large does not count for them.
+func (t *Tracker) judge(tab *table, puts []limitedPut) *Refusal {
+	if len(puts) > 1 {
+		// Of several puts of one key, the largest comes first.
+		slices.SortFunc(puts, func(a, b limitedPut) int {
+			return cmp.Or(a.comparePrefix(&b), bytes.Compare(a.key, b.key), cmp.Compare(b.size, a.size))
+		})
+	}
+
+	for from, to := 0, 0; from < len(puts); from = to {
+		to = prefixEnd(puts, from)
+		if r := t.judgeSize(tab, puts[from:to]); r != nil {
+			return r
+		}
+	}
+	for from := 0; from < len(puts); from = prefixEnd(puts, from) {
+		if g := puts[from].group; g != nil && g.limit.Rate > 0 && !g.takeToken(t.uptime()) {
+			return tab.refuse(&puts[from], kindRate, 0, 0)
+		}
+	}
+	return nil
+}
+
+// prefixEnd returns the position after the puts that have the prefix of puts[from].
+func prefixEnd(puts []limitedPut, from int) int {
+	to := from + 1
+	for to < len(puts) && puts[to].comparePrefix(&puts[from]) == 0 {
+		to++
+	}
+	return to
+}
+
+// judgeSize checks the puts into one prefix, sorted by key, against its limits on bytes and keys.
+func (t *Tracker) judgeSize(tab *table, puts []limitedPut) *Refusal {
+	first := &puts[0]
+	limit := tab.shared[first.rule].limit
+	var has mvcc.Usage
+	if g := first.group; g != nil {
+		has = g.usage()
+	}
+	exceeds := func(has, added, limit int64) bool { return limit > 0 && added > 0 && has+added > limit }
+
+	// Usually the puts fit even if all keys are new, and the keys need not be looked up.
+	var added mvcc.Usage
+	for i := range puts {
+		added.Bytes += puts[i].size
+		added.Keys++
+	}
+	if !exceeds(has.Bytes, added.Bytes, limit.Bytes) && !exceeds(has.Keys, added.Keys, limit.Keys) {
+		return nil
+	}
+
+	if limit.Bytes > 0 && has.OldBytes > limit.Bytes {
+		return tab.refuse(first, kindHistory, has.OldBytes, 0)
+	}
+	added = t.sumNewKeys(puts)
+	switch {
+	case exceeds(has.Keys, added.Keys, limit.Keys):
+		return tab.refuse(first, kindKeys, has.Keys, added.Keys)
+	case exceeds(has.Bytes, added.Bytes, limit.Bytes):
+		return tab.refuse(first, kindBytes, has.Bytes, added.Bytes)
+	}
+	return nil
+}
+
+// sumNewKeys returns the usage of those puts whose keys do not exist. It counts each key once.
+func (t *Tracker) sumNewKeys(puts []limitedPut) (added mvcc.Usage) {
+	v := t.state.AcquireView()
+	defer v.Release()
+
+	for i := range puts {
+		if i > 0 && bytes.Equal(puts[i].key, puts[i-1].key) {
+			continue
+		}
+		// Counting at the current revision reads only the index, and cannot fail.
+		if res, _ := v.KV.Range(mvcc.RangeOptions{Key: puts[i].key, CountOnly: true}); res.Count == 0 {
+			added.Bytes += puts[i].size
+			added.Keys++
+		}
+	}
+	return added
+}
+
+func (g *group) usage() mvcc.Usage {
+	return mvcc.Usage{Bytes: g.bytes.Load(), OldBytes: g.oldBytes.Load(), Keys: g.keys.Load()}
+}
+
+// takeToken counts a write for the rate of the group, unless that is used up. The writes of one
+// second may come at once. It is the algorithm of limit.RateLimiter, without its lock and its map.
+func (g *group) takeToken(now time.Duration) bool {
+	each := time.Second / time.Duration(g.limit.Rate)
+	for {
+		was := g.refilledAt.Load()
+		refilledAt := max(time.Duration(was), now) + each
+		if refilledAt-now > time.Second {
+			return false
+		}
+		if g.refilledAt.CompareAndSwap(was, int64(refilledAt)) {
+			return true
+		}
+	}
+}
+
+// kind is the reason of a refusal.
+type kind int
+
+const (
+	kindBytes   kind = iota // new keys would exceed the limit on bytes
+	kindHistory             // old revisions alone exceed the limit on bytes
+	kindKeys
+	kindRate
+	numKinds
+)
+
+// String returns the name of the kind in metrics.
+func (k kind) String() string { return [numKinds]string{"bytes", "old_revisions", "keys", "rate"}[k] }
+
+// Refusal is the error for a request that exceeds a limit.
+type Refusal struct {
+	kind kind
+	rule prefix.Rule
+
+	// name is the prefix. It is empty if the prefix shares the root of its rule.
+	name string
+
+	// has is the usage of the prefix, and added that of the request, in the unit of kind.
+	has, added int64
+
+	hidesUsage bool
+}
+
+// refuse returns the refusal of a put, and counts it for its group.
+func (t *table) refuse(p *limitedPut, k kind, has, added int64) *Refusal {
+	if g := p.group; g != nil {
+		g.refused.Add(1)
+		if k == kindBytes {
+			g.wanted.Store(added)
+		}
+	}
+	return &Refusal{kind: k, rule: t.rules.List()[p.rule], name: string(p.key[:p.length]), has: has, added: added}
+}
+
+// isVisibleTo reports whether a user may read or write all keys that the usage is about.
+func (r *Refusal) isVisibleTo(who auth.Identity, users *auth.View) bool {
+	if r.name == "" {
+		return users.CheckAdmin(who) == nil
+	}
+	end := []byte(r.name)
+	end[len(end)-1]++ // it is a slash
+	return users.CheckAccess(who, []byte(r.name), end, auth.Write) == nil ||
+		users.CheckAccess(who, []byte(r.name), end, auth.Read) == nil
+}
+
+// Error implements error. The text avoids the words of etcd's error for the quota, which would send
+// operators to defragment.
+func (r *Refusal) Error() string {
+	subject := "prefix " + prefix.Escape(r.name)
+	if r.name == "" {
+		subject = "the group of further prefixes " + r.rule.Pattern
+	}
+	limit := r.rule.Limit
+	maxBytes := prefix.Limit{Bytes: limit.Bytes}
+
+	var problem, usage, advice string
+	switch r.kind {
+	case kindBytes:
+		problem = fmt.Sprintf("has no room for new keys within its limit of %s", maxBytes)
+		usage = fmt.Sprintf(": it has %s, and the request adds %s", prefix.FormatSize(r.has),
+			prefix.FormatSize(r.added))
+		advice = "delete keys there and compact"
+	case kindHistory:
+		problem = fmt.Sprintf("has more old revisions than its limit of %s", maxBytes)
+		usage = ": they take " + prefix.FormatSize(r.has)
+		advice = "write less often there and compact"
+	case kindKeys:
+		problem = fmt.Sprintf("has no room for new keys within its limit of %d keys", limit.Keys)
+		usage = fmt.Sprintf(": it has %d, and the request adds %d", r.has, r.added)
+		advice = "delete keys there"
+	default:
+		problem = fmt.Sprintf("gets more writes than its limit of %d a second", limit.Rate)
+		advice = "try again later"
+	}
+
+	if r.hidesUsage {
+		usage = ""
+	}
+	return fmt.Sprintf("dolmen: %s %s%s; %s, or raise --prefix-limits", subject, problem, usage, advice)
+}

@@ -1,0 +1,68 @@
+package prefixes
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
+)
+
+// maxSeries is the number of prefixes that metrics name.
+const maxSeries = 20
+
+// Collectors returns the metrics of the tracker.
+func (t *Tracker) Collectors() []prometheus.Collector {
+	all := []prometheus.Collector{
+		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+			Name: diagnosis.PrefixRulesMetric, Help: "Rules in --prefix-limits.",
+		}, func() float64 { return float64(len(t.live.Load().PrefixLimits.List())) }),
+		shareCollector{t, prometheus.NewDesc(diagnosis.PrefixShareMetric,
+			"Share of its limit on bytes or keys that a prefix uses, for the 20 fullest prefixes; 0 with an empty label if there are none.",
+			[]string{"prefix"}, nil)},
+	}
+	for k := range numKinds {
+		all = append(all, prometheus.NewCounterFunc(prometheus.CounterOpts{
+			Name: "dolmen_prefix_refused_total", Help: "Writes refused because of --prefix-limits.",
+			ConstLabels: prometheus.Labels{"limit": k.String()},
+		}, func() float64 { return float64(t.refusals[k].Load()) }))
+	}
+	return all
+}
+
+// shareCollector reports the fullest prefixes.
+type shareCollector struct {
+	tracker *Tracker
+	desc    *prometheus.Desc
+}
+
+// Describe implements prometheus.Collector.
+func (c shareCollector) Describe(out chan<- *prometheus.Desc) { out <- c.desc }
+
+// Collect implements prometheus.Collector.
+func (c shareCollector) Collect(out chan<- prometheus.Metric) {
+	type series struct {
+		group *group
+		share float64
+	}
+	var all []series
+	if tab := c.tracker.current.Load(); tab != nil && tab.rules != nil {
+		for g := range tab.groups {
+			u := diagnosis.PrefixUsage{Bytes: g.bytes.Load(), Keys: g.keys.Load(), Limit: g.limit}
+			if share := u.Share(); share > 0 {
+				all = append(all, series{g, share})
+			}
+		}
+	}
+	if len(all) == 0 {
+		out <- prometheus.MustNewConstMetric(c.desc, prometheus.GaugeValue, 0, "")
+	}
+
+	slices.SortFunc(all, func(a, b series) int {
+		return cmp.Or(cmp.Compare(b.share, a.share), cmp.Compare(a.group.name, b.group.name))
+	})
+	for _, s := range all[:min(len(all), maxSeries)] {
+		out <- prometheus.MustNewConstMetric(c.desc, prometheus.GaugeValue, s.share, s.group.label())
+	}
+}

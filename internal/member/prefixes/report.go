@@ -1,0 +1,167 @@
+package prefixes
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/member"
+	"github.com/dolmen-io/dolmen/internal/prefix"
+)
+
+const (
+	// markInterval is the time between two marks of the writes, and between two log lines about
+	// refusals. growthInterval is that between two marks of the bytes. Rates and growth are
+	// measured from the older of two marks, so over one to two intervals.
+	markInterval   = 10 * time.Second
+	growthInterval = 30 * time.Minute
+
+	// maxLoggedPrefixes limits the length of the log line.
+	maxLoggedPrefixes = 10
+)
+
+// marks are earlier values of the counts of a group, the older one first. They are 0 if the group
+// did not exist then.
+type marks struct {
+	writes, bytes [2]int64
+	refused       int64 // at the last log line
+}
+
+// resetMarksLocked makes the present counts of a new table the base of its rates and its growth.
+func (t *Tracker) resetMarksLocked(tab *table) {
+	now := t.uptime()
+	t.mu.writesAt, t.mu.bytesAt = [2]time.Duration{now, now}, [2]time.Duration{now, now}
+	for g := range tab.groups {
+		writes, bytes := g.writes.Load(), g.bytes.Load()
+		g.marks = marks{writes: [2]int64{writes, writes}, bytes: [2]int64{bytes, bytes}}
+	}
+}
+
+// Run sets the marks and logs refusals until ctx ends.
+func (t *Tracker) Run(ctx context.Context) error {
+	member.Every(ctx, markInterval, func(time.Time) { t.mark() })
+	return nil
+}
+
+// mark sets the marks of all groups, and logs the refusals since the last call.
+func (t *Tracker) mark() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	tab := t.current.Load()
+	if tab == nil {
+		return
+	}
+	if tab.isStale.Load() {
+		t.Wake()
+	}
+
+	now := t.uptime()
+	t.mu.writesAt = [2]time.Duration{t.mu.writesAt[1], now}
+	marksBytes := now-t.mu.bytesAt[1] >= growthInterval
+	if marksBytes {
+		t.mu.bytesAt = [2]time.Duration{t.mu.bytesAt[1], now}
+	}
+
+	var refusing []string
+	for g := range tab.groups {
+		m := &g.marks
+		m.writes = [2]int64{m.writes[1], g.writes.Load()}
+		if marksBytes {
+			m.bytes = [2]int64{m.bytes[1], g.bytes.Load()}
+		}
+		refused := g.refused.Load()
+		if refused > m.refused && len(refusing) < maxLoggedPrefixes {
+			refusing = append(refusing, g.label())
+		}
+		m.refused = refused
+	}
+	t.logRefusalsLocked(refusing)
+}
+
+// logRefusalsLocked writes one line for all refusals since the last one.
+func (t *Tracker) logRefusalsLocked(prefixes []string) {
+	var all int64
+	for k := range t.refusals {
+		all += t.refusals[k].Load()
+	}
+	last := t.lastRefusal.Load()
+	if all == t.mu.logged || last == nil {
+		return
+	}
+
+	slices.Sort(prefixes)
+	t.lg.Warn("refused writes because of --prefix-limits; `dolmen status` says what to do",
+		zap.Int64("refused", all-t.mu.logged), zap.Strings("prefixes", prefixes), zap.String("last", last.Error()))
+	t.mu.logged = all
+}
+
+// label returns the printable name of a group. The root of a rule is named by its pattern.
+func (g *group) label() string {
+	if g.parent == nil {
+		return g.name
+	}
+	return prefix.Escape(g.name)
+}
+
+// Page returns the usage of all prefixes, without the name of the member.
+func (t *Tracker) Page() *diagnosis.PrefixPage {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	tab := t.current.Load()
+	page := &diagnosis.PrefixPage{
+		Counting: !t.hasWantedRules(tab),
+		Rules:    append([]prefix.Rule{}, t.live.Load().PrefixLimits.List()...),
+		Prefixes: []diagnosis.PrefixUsage{},
+	}
+	if tab == nil {
+		return page
+	}
+
+	// A second is the least, so that a few writes do not look like a flood.
+	seconds := max(t.uptime()-t.mu.writesAt[0], time.Second).Seconds()
+	rows := map[*group]int{}
+	for g := range tab.groups {
+		has := g.usage()
+		if has.Bytes == 0 {
+			continue
+		}
+
+		// If only some children of a prefix without a rule had room, it is shown as a whole.
+		shown := g
+		if p := g.parent; p != nil && p.parent != nil && p.closed.Load() {
+			shown = p
+		}
+		if _, known := rows[shown]; !known {
+			rows[shown] = len(page.Prefixes)
+			page.Prefixes = append(page.Prefixes, diagnosis.PrefixUsage{
+				Prefix: shown.label(), Shared: shown.parent == nil && shown.limit != nil, Limit: shown.limit,
+			})
+		}
+
+		u := &page.Prefixes[rows[shown]]
+		u.Bytes += has.Bytes
+		u.OldBytes += has.OldBytes
+		u.Keys += has.Keys
+		u.GrownBytes += has.Bytes - g.marks.bytes[0]
+		u.WritesPerSecond += float64(g.writes.Load()-g.marks.writes[0]) / seconds
+		u.Refused += g.refused.Load()
+		u.Full = g.isFull(u.Share())
+	}
+
+	slices.SortFunc(page.Prefixes, func(a, b diagnosis.PrefixUsage) int {
+		return cmp.Or(cmp.Compare(b.Bytes, a.Bytes), cmp.Compare(a.Prefix, b.Prefix))
+	})
+	page.Tracked = len(page.Prefixes)
+	return page
+}
+
+// isFull reports whether the group refuses new keys. New keys alone never reach the limit on
+// bytes, so a group is also full if it is near this limit and the last refused ones do not fit.
+func (g *group) isFull(share float64) bool {
+	return share >= 1 ||
+		share >= diagnosis.PrefixWarningShare && g.limit.Bytes > 0 && g.bytes.Load()+g.wanted.Load() > g.limit.Bytes
+}

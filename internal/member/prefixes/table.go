@@ -1,0 +1,252 @@
+package prefixes
+
+import (
+	"bytes"
+	"hash/maphash"
+	"math"
+	"sync/atomic"
+
+	"github.com/dolmen-io/dolmen/internal/prefix"
+	"github.com/dolmen-io/dolmen/internal/state/mvcc"
+)
+
+// bounds limit the memory of a table. A group takes about 200 bytes besides its name.
+type bounds struct {
+	// matched is the number of groups for rules with wildcards, all together.
+	matched int
+
+	// Keys without a rule are grouped by their first two names. first and second are the numbers of
+	// groups with one and with two names. siblings is the number of the latter with the same first
+	// name: Kubernetes has one for each built-in resource and each API group.
+	first, second, siblings int
+
+	// name is the length of a prefix in bytes, unless a rule spells it out.
+	name int
+}
+
+func defaultBounds() bounds {
+	return bounds{matched: 32768, first: 4096, second: 8192, siblings: 512, name: 512}
+}
+
+// group has the usage of the keys of one prefix. Each key is counted in exactly one group: that of
+// its prefix, or the parent of that if there was no room for it.
+type group struct {
+	// These fields never change. limit is nil without a rule. parent is nil for a root, which is
+	// not in the hash table. childPool is nil if the group can have no children.
+	name      string
+	limit     *prefix.Limit
+	parent    *group
+	childPool *pool
+
+	next atomic.Pointer[group] // in the same bucket
+
+	// Only the applier changes these. writes counts the revisions with puts.
+	bytes, oldBytes, keys, writes atomic.Int64
+
+	// closed says that the group has keys for which there was no room in a child. It gets no new
+	// children until it is empty, because a key must stay in the group that has counted it.
+	closed atomic.Bool
+
+	// Only the applier uses these. lastPut is the revision that writes has counted last.
+	children int
+	lastPut  int64
+
+	// Requests change these. refilledAt is the state of the rate limit, see takeToken. wanted is
+	// the size of the last new keys that the limit on bytes has refused.
+	refilledAt, refused, wanted atomic.Int64
+
+	marks marks // guarded by Tracker.mu
+}
+
+// pool limits the number of groups of one kind. Only the applier changes it.
+type pool struct {
+	size, perParent, maxName int
+
+	used int
+
+	// recounts says that the keys are counted anew if the pool has overflowed, and is half empty
+	// again.
+	recounts, overflowed bool
+}
+
+// bucketCount gives chains of less than three groups in a full table.
+const bucketCount = 1 << 14
+
+// table has the groups for one set of rules. Only the applier changes it, and other goroutines
+// read it without a lock.
+type table struct {
+	rules *prefix.Rules
+
+	// shared has the root of each rule, and rest is that of the keys without a rule. secondPool is
+	// the childPool of the children of rest.
+	shared     []group
+	rest       group
+	secondPool pool
+
+	seed    maphash.Seed
+	buckets [bucketCount]atomic.Pointer[group]
+
+	// isStale says that prefixes share a group although there is room for them now.
+	isStale atomic.Bool
+}
+
+func newTable(rules *prefix.Rules, b bounds) *table {
+	t := &table{
+		rules:      rules,
+		shared:     make([]group, len(rules.List())),
+		secondPool: pool{size: b.second, perParent: b.siblings, maxName: b.name},
+		seed:       maphash.MakeSeed(),
+	}
+	t.rest.childPool = &pool{size: b.first, perParent: b.first, maxName: b.name, recounts: true}
+
+	matched := &pool{size: b.matched, perParent: b.matched, maxName: b.name, recounts: true}
+	spelledOut := &pool{size: math.MaxInt, perParent: 1, maxName: math.MaxInt}
+	for i, rule := range rules.List() {
+		root := &t.shared[i]
+		root.name, root.limit, root.childPool = rule.Pattern, &rule.Limit, spelledOut
+		if rule.HasWildcard() {
+			root.childPool = matched
+		}
+	}
+	return t
+}
+
+// Count implements mvcc.Counter.
+func (t *table) Count(key []byte, change mvcc.Usage, putAt int64) {
+	g := t.groupOf(key)
+	if change.OldBytes != 0 {
+		g.oldBytes.Add(change.OldBytes)
+	}
+	if change.Keys != 0 {
+		g.keys.Add(change.Keys)
+	}
+	if putAt > g.lastPut {
+		g.lastPut = putAt
+		g.writes.Add(1)
+	}
+
+	if g.bytes.Add(change.Bytes) == 0 {
+		g.closed.Store(false)
+		t.removeEmpty(g)
+	}
+}
+
+// groupOf returns the group that counts a key, and adds it if necessary.
+func (t *table) groupOf(key []byte) *group {
+	if rule, length := t.rules.Match(key); rule != prefix.NoRule {
+		return t.childOf(&t.shared[rule], key[:length])
+	}
+
+	first := nameEnd(key, 1) // a slash at the beginning ends no name
+	if first == 0 {
+		return &t.rest
+	}
+	second := nameEnd(key, first)
+	if second == 0 {
+		return t.childOf(&t.rest, key[:first])
+	}
+
+	if g := t.find(key[:second]); g != nil {
+		return g
+	}
+	parent := t.childOf(&t.rest, key[:first])
+	if parent == &t.rest {
+		return parent
+	}
+	return t.childOf(parent, key[:second])
+}
+
+// nameEnd returns the position after the first slash at or after from, 0 if there is none.
+func nameEnd(key []byte, from int) int {
+	if from < len(key) {
+		if slash := bytes.IndexByte(key[from:], '/'); slash >= 0 {
+			return from + slash + 1
+		}
+	}
+	return 0
+}
+
+// find returns the group with a name, nil if there is none.
+func (t *table) find(name []byte) *group {
+	g := t.buckets[maphash.Bytes(t.seed, name)%bucketCount].Load()
+	for g != nil && g.name != string(name) {
+		g = g.next.Load()
+	}
+	return g
+}
+
+// takesKeysOf reports whether g itself counts the keys of a child that does not exist.
+func (g *group) takesKeysOf(name []byte) bool {
+	return g.closed.Load() || len(name) > g.childPool.maxName
+}
+
+// childOf returns the child of a group, and adds it if necessary. If there is no room for it,
+// childOf returns the parent.
+func (t *table) childOf(parent *group, name []byte) *group {
+	if g := t.find(name); g != nil {
+		return g
+	}
+	if parent.takesKeysOf(name) {
+		return parent
+	}
+	p := parent.childPool
+	if p.used >= p.size || parent.children >= p.perParent {
+		p.overflowed = true
+		parent.closed.Store(true)
+		return parent
+	}
+
+	g := &group{name: string(name), limit: parent.limit, parent: parent}
+	if parent == &t.rest {
+		g.childPool = &t.secondPool
+	}
+	p.used++
+	parent.children++
+
+	bucket := t.bucketOf(g)
+	g.next.Store(bucket.Load())
+	bucket.Store(g)
+	return g
+}
+
+func (t *table) bucketOf(g *group) *atomic.Pointer[group] {
+	return &t.buckets[maphash.String(t.seed, g.name)%bucketCount]
+}
+
+// removeEmpty removes a group that has neither data nor children, and then its parent likewise.
+func (t *table) removeEmpty(g *group) {
+	for ; g.parent != nil && g.children == 0 && g.bytes.Load() == 0; g = g.parent {
+		// g keeps its link, because a reader may be at g.
+		link := t.bucketOf(g)
+		for link.Load() != g {
+			link = &link.Load().next
+		}
+		link.Store(g.next.Load())
+
+		p := g.parent.childPool
+		p.used--
+		g.parent.children--
+		if p.recounts && p.overflowed && p.used <= p.size/2 {
+			t.isStale.Store(true)
+		}
+	}
+}
+
+// groups calls yield for all groups, also for the roots.
+func (t *table) groups(yield func(*group) bool) {
+	if !yield(&t.rest) {
+		return
+	}
+	for i := range t.shared {
+		if !yield(&t.shared[i]) {
+			return
+		}
+	}
+	for i := range t.buckets {
+		for g := t.buckets[i].Load(); g != nil; g = g.next.Load() {
+			if !yield(g) {
+				return
+			}
+		}
+	}
+}

@@ -1,0 +1,121 @@
+// Package prefixes counts the bytes, keys and writes of each key prefix, and refuses the puts that
+// --prefix-limits forbids.
+//
+// The counts are not stored. After a start, a snapshot or a change of the rules, the applier walks
+// the key index in small steps between its turns. From then on the store reports each change. The
+// check precedes the proposal and reads the counts without a lock. It never affects how an entry is
+// applied, so members may have different rules, or run etcd.
+package prefixes
+
+import (
+	"cmp"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/dolmen-io/dolmen/internal/config/live"
+	"github.com/dolmen-io/dolmen/internal/state"
+)
+
+// versionsPerStep is the number of versions that CountStep examines. A write waits about 0.1 ms
+// for such a step.
+const versionsPerStep = 1024
+
+// Tracker has the usage of the prefixes of one member. Any goroutine may call its methods, unless
+// their comments say otherwise.
+type Tracker struct {
+	lg    *zap.Logger
+	live  *live.Current
+	state *state.State
+
+	bounds    bounds
+	stepLimit int
+
+	// uptime returns the time since NewTracker.
+	uptime func() time.Duration
+
+	// due has an element while the applier should call CountStep.
+	due chan struct{}
+
+	// current is the last complete table, whose rules are in force. It is nil until the keys of the
+	// present state are counted. next is the table of the count in progress, which only the applier
+	// uses.
+	current atomic.Pointer[table]
+	next    *table
+
+	refusals    [numKinds]atomic.Int64
+	lastRefusal atomic.Pointer[Refusal]
+
+	// mu also guards the marks of the current groups.
+	mu struct {
+		sync.Mutex
+
+		// writesAt and bytesAt are the times of the marks, as uptimes.
+		writesAt, bytesAt [2]time.Duration
+
+		// logged is the number of refusals at the last log line.
+		logged int64
+	}
+}
+
+// NewTracker returns a tracker that has counted nothing yet.
+func NewTracker(lg *zap.Logger, settings *live.Current, s *state.State) *Tracker {
+	begun := time.Now()
+	t := &Tracker{
+		lg: lg, live: settings, state: s, bounds: defaultBounds(), stepLimit: versionsPerStep,
+		uptime: func() time.Duration { return time.Since(begun) },
+		due:    make(chan struct{}, 1),
+	}
+	t.Wake()
+	return t
+}
+
+// Due returns the channel that tells the applier to call CountStep.
+func (t *Tracker) Due() <-chan struct{} { return t.due }
+
+// Wake makes the tracker check whether it must count anew. The member calls it after a change of
+// its settings.
+func (t *Tracker) Wake() {
+	select {
+	case t.due <- struct{}{}:
+	default:
+	}
+}
+
+// StateReplaced drops all counts. The applier calls it after a snapshot has replaced the state.
+func (t *Tracker) StateReplaced() {
+	t.current.Store(nil)
+	t.next = nil
+	t.Wake()
+}
+
+// CountStep begins or continues to count the keys, if that is necessary. Only the applier may call
+// it.
+func (t *Tracker) CountStep() {
+	if newest := cmp.Or(t.next, t.current.Load()); !t.hasWantedRules(newest) || t.next == nil && newest.isStale.Load() {
+		t.next = newTable(t.live.Load().PrefixLimits, t.bounds)
+		t.state.BeginCount(t.next)
+	}
+	if t.next == nil {
+		return
+	}
+	if !t.state.ContinueCount(t.stepLimit) {
+		t.Wake()
+		return
+	}
+
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.resetMarksLocked(t.next)
+	t.current.Store(t.next)
+	t.next = nil
+}
+
+// hasWantedRules reports whether a table, which may be nil, has the rules of the settings.
+func (t *Tracker) hasWantedRules(tab *table) bool {
+	wanted := t.live.Load().PrefixLimits
+	return tab != nil && (tab.rules == wanted || slices.Equal(tab.rules.List(), wanted.List()))
+}

@@ -1,0 +1,200 @@
+// Package prefix has the rules of --prefix-limits: it finds the rule for a key, and writes
+// prefixes and limits as text. Package config reads the flag, and member/prefixes enforces it.
+package prefix
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/dustin/go-humanize"
+)
+
+// Limit is what one prefix may use. A field that is 0 has no limit.
+type Limit struct {
+	Bytes int64 `json:"bytes,omitempty"` // of all revisions that are not compacted
+	Keys  int64 `json:"keys,omitempty"`
+	Rate  int64 `json:"writes_per_second,omitempty"` // through each member
+}
+
+// Unlimited is the text of the zero Limit.
+const Unlimited = "unlimited"
+
+// String returns the limit as in a rule.
+func (l Limit) String() string {
+	var parts []string
+	if l.Bytes > 0 {
+		n, units := l.Bytes, []string{"B", "KiB", "MiB", "GiB", "TiB"}
+		for n%1024 == 0 && len(units) > 1 {
+			n, units = n/1024, units[1:]
+		}
+		parts = append(parts, strconv.FormatInt(n, 10)+units[0])
+	}
+	if l.Keys > 0 {
+		parts = append(parts, strconv.FormatInt(l.Keys, 10)+"keys")
+	}
+	if l.Rate > 0 {
+		parts = append(parts, strconv.FormatInt(l.Rate, 10)+"/s")
+	}
+
+	if len(parts) == 0 {
+		return Unlimited
+	}
+	return strings.Join(parts, ":")
+}
+
+// permitsMore reports whether l permits anything that other refuses.
+func (l Limit) permitsMore(other Limit) bool {
+	isHigher := func(a, b int64) bool { return b > 0 && (a == 0 || a > b) }
+	return isHigher(l.Bytes, other.Bytes) || isHigher(l.Keys, other.Keys) || isHigher(l.Rate, other.Rate)
+}
+
+// FormatSize returns a rounded size in the units of limits, which are powers of 1024.
+func FormatSize(bytes int64) string { return humanize.IBytes(uint64(max(bytes, 0))) }
+
+// Rule gives a limit to each prefix that matches a pattern.
+type Rule struct {
+	// Pattern is a result of CleanPattern. It ends with a slash, and a * stands for one name.
+	Pattern string `json:"pattern"`
+	Limit   Limit  `json:"limit"`
+}
+
+// String returns the rule as in the flag.
+func (r Rule) String() string { return r.Pattern + "=" + r.Limit.String() }
+
+// HasWildcard reports whether more than one prefix can match the rule.
+func (r Rule) HasWildcard() bool { return strings.Contains(r.Pattern, wildcard) }
+
+// Rules is a set of rules, which never changes. A nil *Rules is the empty set.
+type Rules struct {
+	list []Rule // sorted by pattern
+	root node
+}
+
+// node is the set of rules whose patterns begin with the same names.
+type node struct {
+	rule     int              // the position of the rule that ends here, or NoRule
+	named    map[string]*node // by the next name
+	wildcard *node
+}
+
+// NoRule is the result of Match for a key without a rule.
+const NoRule = -1
+
+// NewRules returns a set of rules, nil if the list is empty. It returns an error if two rules give
+// different limits to the same pattern.
+func NewRules(list []Rule) (*Rules, error) {
+	if len(list) == 0 {
+		return nil, nil
+	}
+	r := &Rules{list: slices.Clone(list), root: node{rule: NoRule}}
+	slices.SortStableFunc(r.list, func(a, b Rule) int { return strings.Compare(a.Pattern, b.Pattern) })
+	r.list = slices.Compact(r.list)
+
+	for i, rule := range r.list {
+		n := &r.root
+		for name := range strings.SplitSeq(strings.TrimSuffix(rule.Pattern, "/"), "/") {
+			n = n.child(name)
+		}
+		if n.rule != NoRule {
+			return nil, fmt.Errorf("%s and %s are for the same prefix; give one rule, with colons between its limits",
+				r.list[n.rule], rule)
+		}
+		n.rule = i
+	}
+	return r, nil
+}
+
+// child returns the node for the next name of a pattern, and adds it if necessary.
+func (n *node) child(name string) *node {
+	if name == wildcard {
+		if n.wildcard == nil {
+			n.wildcard = &node{rule: NoRule}
+		}
+		return n.wildcard
+	}
+
+	name = Unescape(name)
+	if n.named == nil {
+		n.named = map[string]*node{}
+	}
+	if n.named[name] == nil {
+		n.named[name] = &node{rule: NoRule}
+	}
+	return n.named[name]
+}
+
+// List returns the rules, sorted by pattern. The caller must not modify the result.
+func (r *Rules) List() []Rule {
+	if r == nil {
+		return nil
+	}
+	return r.list
+}
+
+// String returns the value of the flag. Equal sets have equal texts.
+func (r *Rules) String() string { return Join(r.List()) }
+
+// Join returns rules as a value of the flag.
+func Join(rules []Rule) string {
+	texts := make([]string, len(rules))
+	for i, rule := range rules {
+		texts[i] = rule.String()
+	}
+	return strings.Join(texts, ",")
+}
+
+// Match returns the position in List of the most specific rule for a key, and the length of the
+// key's prefix that it matches.
+//
+// Patterns are compared from the left: a name is more specific than a *, and both are more
+// specific than the end of a pattern. So /registry/leases/ precedes /registry/*/*/, and a rule
+// with wildcards never overrides an exemption.
+func (r *Rules) Match(key []byte) (rule, length int) {
+	if r == nil {
+		return NoRule, 0
+	}
+	return r.root.match(key, 0)
+}
+
+// match is Match for a key whose first bytes, up to at, have led to n.
+func (n *node) match(key []byte, at int) (rule, length int) {
+	if n.named == nil && n.wildcard == nil {
+		return n.rule, at
+	}
+	slash := bytes.IndexByte(key[at:], '/')
+	if slash < 0 {
+		return n.rule, at
+	}
+	end := at + slash
+
+	if next := n.named[string(key[at:end])]; next != nil {
+		if rule, length = next.match(key, end+1); rule != NoRule {
+			return rule, length
+		}
+	}
+	if n.wildcard != nil && end > 0 { // */ is not for keys that begin with a slash
+		if rule, length = n.wildcard.match(key, end+1); rule != NoRule {
+			return rule, length
+		}
+	}
+	return n.rule, at
+}
+
+// PermitsMore reports whether r has a higher limit than other for the pattern of one of their
+// rules.
+func (r *Rules) PermitsMore(other *Rules) bool {
+	return slices.ContainsFunc(slices.Concat(r.List(), other.List()), func(rule Rule) bool {
+		key := []byte(Unescape(rule.Pattern))
+		return r.limitOf(key).permitsMore(other.limitOf(key))
+	})
+}
+
+func (r *Rules) limitOf(key []byte) Limit {
+	if rule, _ := r.Match(key); rule != NoRule {
+		return r.list[rule].Limit
+	}
+	return Limit{}
+}

@@ -1,0 +1,131 @@
+package mvcc
+
+import "bytes"
+
+// Usage is the part of the store that some keys take, or a change of it.
+type Usage struct {
+	// Bytes is the size of all revisions that are not yet removed, as in StoredBytes.
+	Bytes int64
+
+	// OldBytes is the part of Bytes in values that were overwritten or deleted. It does not include
+	// tombstones, because a compaction keeps those of its own revision. So a compaction at the
+	// current revision makes it 0.
+	OldBytes int64
+
+	// Keys is the number of keys that exist.
+	Keys int64
+}
+
+// Counter sums the usage of keys, for example by prefix. The owner of the store calls it.
+type Counter interface {
+	// Count adds a change to the usage of a key, which is valid only during the call. putAt is the
+	// main revision if the change is a new put, and otherwise 0.
+	Count(key []byte, change Usage, putAt int64)
+}
+
+// counters are the receivers of changes in usage. The sum of the changes that a Counter gets for a
+// key is the usage of the key's item in the index. The index has the size of each version, so
+// counting reads neither values nor the engine.
+type counters struct {
+	// complete has the usage of all keys. It is nil until the first count has ended.
+	complete Counter
+
+	// partial has the usage of the keys below nextKey, and gets no changes of other keys. It is nil
+	// unless a count is in progress.
+	partial Counter
+	nextKey []byte
+}
+
+// BeginCount begins to count all keys into c, which must be empty. It abandons a count in
+// progress. The Counter of the last complete count gets all changes until ContinueCount returns
+// true, and c gets them from then on.
+func (s *Store) BeginCount(c Counter) { s.counters.partial, s.counters.nextKey = c, nil }
+
+// ContinueCount counts more keys, with about limit versions in all. It reports whether the count
+// is complete. Turns may change the store between two calls.
+func (s *Store) ContinueCount(limit int) (done bool) {
+	c := &s.counters
+	if c.partial == nil {
+		return true
+	}
+
+	done = true
+	s.tree.root.ascend(span{lo: c.nextKey, open: true}, false, func(it *item) bool {
+		if limit <= 0 {
+			c.nextKey, done = bytes.Clone(it.key()), false
+			return false
+		}
+		usage, versions := it.usage()
+		c.partial.Count(it.key(), usage, 0)
+		limit -= versions
+		return true
+	})
+
+	if done {
+		*c = counters{complete: c.partial}
+	}
+	return done
+}
+
+// usage returns the usage of a key, and the number of its versions.
+func (it *item) usage() (u Usage, versions int) {
+	for v := range it.versions {
+		size := engineBytes(v.size(), v.tombstone())
+		u.Bytes += size
+		if versions > 0 && !v.tombstone() {
+			u.OldBytes += size
+		}
+		versions++
+	}
+	if it.exists() {
+		u.Keys = 1
+	}
+	return u, versions
+}
+
+// engineBytes returns the size of a version together with its engine key.
+func engineBytes(stored int64, tombstone bool) int64 {
+	if tombstone {
+		return tombstoneLen + stored
+	}
+	return revisionLen + stored
+}
+
+// countVersion counts a new version of a key. old is the one before, nil for none.
+func (c *counters) countVersion(key []byte, v, old *version) {
+	change, putAt := Usage{Bytes: engineBytes(v.size(), v.tombstone())}, int64(0)
+	if !v.tombstone() {
+		change.Keys, putAt = 1, v.main
+	}
+	if old != nil && !old.tombstone() {
+		change.Keys--
+		change.OldBytes = engineBytes(old.size(), false)
+	}
+	c.count(key, change, putAt)
+}
+
+// countRemoved counts the versions that a compaction has cut from an item. They never include the
+// value of an existing key.
+func (c *counters) countRemoved(it *item, removed []removedVersion) {
+	if len(removed) == 0 {
+		return
+	}
+	var change Usage
+	for _, v := range removed {
+		size := engineBytes(int64(v.size), v.tombstone)
+		change.Bytes -= size
+		if !v.tombstone {
+			change.OldBytes -= size
+		}
+	}
+	c.count(it.key(), change, 0)
+}
+
+func (c *counters) count(key []byte, change Usage, putAt int64) {
+	if c.complete != nil {
+		c.complete.Count(key, change, putAt)
+	}
+	if c.partial != nil && bytes.Compare(key, c.nextKey) < 0 {
+		c.partial.Count(key, change, putAt)
+	}
+}
