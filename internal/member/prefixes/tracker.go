@@ -20,8 +20,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/state"
 )
 
-// versionsPerStep is the number of versions that CountStep examines. A write waits about 0.1 ms
-// for such a step.
+// versionsPerStep is the number of versions that CountStep examines. A write waits less than
+// half a millisecond for such a step.
 const versionsPerStep = 1024
 
 // Tracker has the usage of the prefixes of one member. Any goroutine may call its methods, unless
