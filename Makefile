@@ -341,7 +341,7 @@ versitygw:
 ##@ Suites: etcd, clients and releases
 
 .PHONY: test-compat test-compat-cluster test-e2e test-integration test-interchange test-migrate test-replace36
-.PHONY: test-clients test-surface test-packages test-chart test-chart-short test-console test-kubernetes
+.PHONY: test-clients test-surface test-packages test-chart test-chart-short test-runaway test-console test-kubernetes
 
 test-compat: ## the long comparison with a real etcd, on each engine
 	@set -e; tags=$$(.ci/rocksdb); for engine in $(ENGINES) $$tags; do \
@@ -393,6 +393,10 @@ test-chart-short: ## only the installation and an upgrade of the chart, its valu
 	.ci/chart-programs helm promtool
 	cd tests && $(GO) test -short -vet=off -tags "chart,$$(../.ci/rocksdb)" -count=1 -parallel 6 -timeout 10m ./chart
 
+test-runaway: ## custom resources run away in a real kube-apiserver, and --prefix-limits stops only them; needs micromamba; about a minute
+	.ci/chart-programs helm
+	cd tests && $(GO) test -tags chart,runaway -count=1 -v -timeout 15m ./chart -run '^TestRunawayResources$$'
+
 test-console: ## walks through the pages of dolmen console in Chromium, and saves screenshots in OUT/console; needs Chromium and a font for Chinese
 	cd tests && $(GO) test -tags browser -count=1 -v -timeout 10m ./browser -args -shots "$(abspath $(OUT))/console"
 
@@ -402,7 +406,7 @@ test-kubernetes: ## compares how the console decodes each kind of Kubernetes wit
 ##@ Measurements, for an idle machine
 
 .PHONY: bench bench-store bench-large bench-packages bench-console bench-floods bench-growth bench-small-machines bench-profiles
-.PHONY: bench-programs bench-before bench-pages performance-page pgo
+.PHONY: bench-prefixes bench-programs bench-before bench-pages performance-page pgo
 
 REQUESTS_BENCH = $(OUT)/bench-requests -dolmen $(OUT)/bench-dolmen -etcd $(OUT)/bench-etcd
 BEFORE_FLAG = $(if $(BEFORE),-before $(OUT)/bench-before)
@@ -441,6 +445,9 @@ bench-console: build ## the times of the console's pages with a million keys, an
 
 bench-floods: ## whether a client that asks for far too much holds up others; half a minute
 	cd bench && $(GO) run ./floods
+
+bench-prefixes: ## the share of --prefix-limits in a put, and whether one of 1,000 tenants that floods holds up the others; 2 minutes
+	cd bench && $(GO) run ./prefixes $(ARGS)
 
 bench-growth: ## what ten times as much of everything costs, at a twentieth of the whole size; about 6 minutes
 	@$(MAKE) bench-store JSON=$(OUT)/bench-growth.json ARGS="-engines pebble -groups growth -rounds 1 -scale 0.05 -idle 2s"

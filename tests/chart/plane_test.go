@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/tls"
+	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -38,6 +39,14 @@ type controlPlane struct {
 	t         *testing.T
 	authority *servertest.Authority
 	client    *http.Client
+	url       string // of kube-apiserver
+}
+
+// newControlPlane returns a control plane whose programs are not started yet.
+func newControlPlane(t *testing.T, authority *servertest.Authority, url string) *controlPlane {
+	return &controlPlane{t: t, authority: authority, url: url, client: &http.Client{Transport: &http.Transport{
+		TLSClientConfig: &tls.Config{RootCAs: authority.CertPool()}, ForceAttemptHTTP2: true,
+	}}}
 }
 
 // startControlPlane creates the network, and starts the control plane in it.
@@ -51,10 +60,7 @@ func startControlPlane(t *testing.T, dolmen string) *controlPlane {
 		printf 'nameserver ` + hostAddress + `\nsearch cluster.local\n' >/etc/resolv.conf
 		mkdir -p ` + pki + `/etcd`)
 
-	c := &controlPlane{t: t, authority: servertest.NewAuthority(t, "kubernetes")}
-	c.client = &http.Client{Transport: &http.Transport{
-		TLSClientConfig: &tls.Config{RootCAs: c.authority.CertPool()}, ForceAttemptHTTP2: true,
-	}}
+	c := newControlPlane(t, servertest.NewAuthority(t, "kubernetes"), apiURL)
 	ca := servertest.WriteFile(t, pki, "etcd/ca.crt", c.authority.PEM())
 	hosts := []string{hostAddress, "10.0.0.1", "10.0.0.2", "10.0.0.3"}
 	cert, key := c.authority.Issue("server", hosts).WriteFiles(pki, "server")
@@ -105,10 +111,10 @@ func (c *controlPlane) writeConfig(dir, namespace string) string {
 apiVersion: v1
 kind: Config
 current-context: test
-clusters: [{name: test, cluster: {server: %q, certificate-authority: %q}}]
+clusters: [{name: test, cluster: {server: %q, certificate-authority-data: %q}}]
 users: [{name: test, user: {token: %q}}]
 contexts: [{name: test, context: {cluster: test, user: test, namespace: %q}}]
-`, apiURL, pki+"/etcd/ca.crt", adminToken, namespace))
+`, c.url, base64.StdEncoding.EncodeToString(c.authority.PEM()), adminToken, namespace))
 }
 
 // object is a JSON object.
@@ -122,7 +128,7 @@ func (c *controlPlane) send(ctx context.Context, method, path string, body any) 
 	if body != nil {
 		text, _ = json.Marshal(body) // the tests send only plain values
 	}
-	request, err := http.NewRequestWithContext(ctx, method, apiURL+path, bytes.NewReader(text))
+	request, err := http.NewRequestWithContext(ctx, method, c.url+path, bytes.NewReader(text))
 	if err != nil {
 		return nil, err
 	}

@@ -154,7 +154,7 @@ func play(t *testing.T, seed uint64, p plan) {
 	actions := map[step]func(){
 		stepKill: o.kill, stepWipe: o.wipe, stepFullDisk: o.fillDisk, stepFirewall: o.firewall,
 		stepLostMajority: o.loseMajority, stepAllLost: o.loseAll, stepStaleCopy: o.startStaleCopy,
-		stepOtherSettings: o.changeSettings, stepFullQuota: o.fillQuota,
+		stepOtherSettings: o.changeSettings, stepFullQuota: o.fillQuota, stepFullPrefix: o.fillPrefix,
 		stepGrow: o.grow, stepShrink: o.shrink, stepReplace: o.moveMember, stepRenew: o.renewCertificates,
 		stepUpgrade: o.upgrade, stepUndo: o.undo, stepRestore: o.restoreEarlierState,
 	}

@@ -71,6 +71,7 @@ const (
 	stepStaleCopy     step = "stale-copy"
 	stepOtherSettings step = "other-settings"
 	stepFullQuota     step = "full-quota"
+	stepFullPrefix    step = "full-prefix"
 
 	stepGrow    step = "grow"
 	stepShrink  step = "shrink"
@@ -86,8 +87,8 @@ const (
 func (s setup) possibleSteps() []step {
 	steps := []step{
 		stepKill, stepWipe, stepFullDisk, stepFirewall, stepLostMajority, stepAllLost, stepStaleCopy,
-		stepOtherSettings, stepFullQuota, stepGrow, stepShrink, stepReplace, stepUpgrade, stepUndo,
-		stepRestore,
+		stepOtherSettings, stepFullQuota, stepFullPrefix, stepGrow, stepShrink, stepReplace, stepUpgrade,
+		stepUndo, stepRestore,
 	}
 	if s.tls {
 		steps = append(steps, stepRenew)

@@ -19,8 +19,8 @@ func TestCoveringSeeds(t *testing.T) {
 		}
 	}
 
-	// 19 choices and 16 steps, but no certificates to renew without TLS.
-	require.Len(t, covered, 19*16-1)
+	// 19 choices and 17 steps, but no certificates to renew without TLS.
+	require.Len(t, covered, 19*17-1)
 	require.NotContains(t, covered, pair{"tls=false", stepRenew})
 	require.LessOrEqual(t, len(seeds), 12, "the run would take too long")
 }
