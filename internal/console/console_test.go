@@ -213,7 +213,7 @@ func TestKey(t *testing.T) {
 	require.Regexp(t, fmt.Sprintf(`%016x</a>, 16m\d+s left of 16m40s`, lease.ID), page)
 	versions := b.follow(page, "Versions")
 	require.Regexp(t,
-		`(?s)Revision 3<.*<del>-color: red</del><ins>&#43;color: blue</ins></pre>.*Revision 2<.*<ins>&#43;color: red</ins>`, versions)
+		`(?s)Revision 3<.*<del>-color: <mark>red</mark></del><ins>&#43;color: <mark>blue</mark></ins></pre>.*Revision 2<.*<ins>&#43;color: red</ins>`, versions)
 	require.Contains(t, versions, "dolmen history --diff --endpoints=")
 	require.Contains(t, b.follow(versions, "Revision 2"), "color: red\nsize: 1</pre>")
 
@@ -333,7 +333,7 @@ func TestEdit(t *testing.T) {
 	require.Contains(t, form, "aria-label=\"Value\">\n\none\n&lt;two&gt;</textarea>")
 	require.Contains(t, form, `name="revision" value="2"`)
 	page := b.post(http.StatusOK, "edit", "key", "/a", "value", "\r\none\r\n2", "revision", "2")
-	require.Contains(t, page, "<pre><del>-&lt;two&gt;</del><ins>&#43;2</ins></pre>")
+	require.Contains(t, page, "<pre><del>-<mark>&lt;two&gt;</mark></del><ins>&#43;<mark>2</mark></ins></pre>")
 	value, revision, _ := get("/a")
 	require.Equal(t, "\none\n<two>", value, "the difference writes nothing")
 	require.EqualValues(t, 2, revision)

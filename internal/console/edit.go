@@ -12,6 +12,8 @@ import (
 	"go.etcd.io/etcd/api/v3/authpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/dolmen-io/dolmen/internal/keyspace/diff"
 )
 
 // editPage is the body of the pages that change a value: first the form with the value, and then
@@ -23,8 +25,8 @@ type editPage struct {
 	Cancel   string // the address of the key
 	Reveal   string // the address of the button that shows a secret value, empty unless the value is hidden
 	Value    string
-	Revision int64    // of the version that the difference is shown to, 0 if the key does not exist
-	Changes  []string // the lines that differ
+	Revision int64 // of the version that the difference is shown to, 0 if the key does not exist
+	Changes  diff.Difference
 	IsSame   bool
 
 	IsRevealed bool  // the user has asked for the secret value, so the form asks for the difference to it too
@@ -46,6 +48,9 @@ func (r *reader) readEditable(ctx context.Context, key string, revision int64) (
 	}
 	return res.Kvs[0], r.inspect(key, res.Kvs[0].Value).checkEditable()
 }
+
+// maxEditChanges is how many lines of a difference the page before a write shows.
+const maxEditChanges = 10_000
 
 // maxCommandValue is the size of the largest value that a command line has. Without a value, the
 // command reads it from its input.
@@ -191,7 +196,7 @@ func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 		p.Error = "The key has changed meanwhile. Nothing was written. This is the difference to its new value."
 	}
 	if body.Reveal == "" {
-		body.Changes = r.cluster.Compare(current.Value, []byte(value))
+		body.Changes = diff.Compare(current.Value, []byte(value), maxEditChanges)
 		body.BreaksJSON = isJSON(current.Value) && !json.Valid([]byte(value))
 	}
 	return p, 0, nil

@@ -47,9 +47,9 @@ func TestEditExplains(t *testing.T) {
 	}
 	b := startConsole(t, "--endpoints="+endpoint)
 	b.open("")
-	require.Equal(t, []string{"Only spaces", "The value is the same", "The value is empty"},
+	require.Equal(t, []string{"The value is the same", "The value is empty"},
 		findAll(b.get(http.StatusOK, "versions?key=/a"),
-			`class="note">(Only spaces|The value is the same|The value is empty)`))
+			`class="note">(The value is the same|The value is empty)`))
 
 	require.NotContains(t, b.post(http.StatusOK, "edit", "key", "/a", "value", "short", "revision", "5"), input)
 	require.Contains(t, b.post(http.StatusOK, "edit", "key", "/a", "value", strings.Repeat("long", 1000),

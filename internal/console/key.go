@@ -1,7 +1,6 @@
 package console
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -12,6 +11,8 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/dolmen-io/dolmen/internal/keyspace/diff"
 )
 
 // keyPage is the body of a page with a key.
@@ -112,25 +113,20 @@ type versionRow struct {
 	Revision, Lease int64
 	IsDeleted       bool
 	Value           storedValue
-	IsHidden        bool     // this version or the one before it is a hidden secret
-	IsSame          bool     // the version before has the same value
-	Changes         []string // the lines that differ from the version before, beginning with + or -
-	MoreChanges     int      // how many further lines differ
+	IsHidden        bool            // this version or the one before it is a hidden secret
+	Changes         diff.Difference // to the version before
 	Address         string
 	// the address of the form with this value, empty for the newest version and if the user cannot
 	// write it here
 	Restore string
 
-	readAt int64  // a revision at which the version was current
-	lines  []byte // the value as it is compared
+	readAt int64 // a revision at which the version was current
 }
 
 const (
 	// A page has up to pageVersions versions, and stops reading after versionBytes of values. If it
 	// has minVersions, it also stops after listTime.
 	pageVersions, minVersions, versionBytes = 20, 5, 2 << 20
-	// A version shows up to maxChanges lines, with up to maxChange bytes each.
-	maxChanges, maxChange = 200, 1000
 	// deletionsTimeout and maxDeletions bound the watch that searches the history for deletions of
 	// a key.
 	deletionsTimeout, maxDeletions = 6 * time.Second, 100_000
@@ -216,7 +212,6 @@ func (r *reader) walkVersions(ctx context.Context, body *versionsPage, key strin
 		if !row.IsDeleted {
 			row.Revision, row.Lease, row.Value = res.Kvs[0].ModRevision, res.Kvs[0].Lease,
 				r.inspect(key, res.Kvs[0].Value)
-			row.lines = r.splitFields(row.Value)
 		}
 		r.compareLast(body, row)
 		if row.IsDeleted {
@@ -256,15 +251,7 @@ func (r *reader) compareLast(body *versionsPage, older *versionRow) {
 	if row.IsHidden = r.isHidden(row.Value) || r.isHidden(older.Value); row.IsHidden || row.Value.Encryption != "" {
 		return
 	}
-	row.IsSame = bytes.Equal(older.Value.bytes, row.Value.bytes)
-	changes := r.cluster.Compare(older.lines, row.lines)
-	row.MoreChanges = max(len(changes)-maxChanges, 0)
-	for _, line := range changes[:len(changes)-row.MoreChanges] {
-		if len(line) > maxChange {
-			line = flatten([]byte(line[:maxChange+1]), 0, maxChange) + "…"
-		}
-		row.Changes = append(row.Changes, line)
-	}
+	row.Changes = compareValues(older.Value.bytes, row.Value.bytes)
 }
 
 // describeVersions adds times, users and addresses to the rows of a page.

@@ -80,7 +80,8 @@ func TestKubernetes(t *testing.T) {
 	require.NotContains(t, page, ">Edit</a>")
 	require.Contains(t, b.follow(page, "YAML"), "- manager: kubectl-edit\n")
 	require.Contains(t, b.follow(page, "JSON"), html.EscapeString(`"entry": "blue"`))
-	require.Contains(t, b.follow(page, "Versions"), "<pre><del>-  entry: red</del><ins>&#43;  entry: blue</ins></pre>")
+	require.Contains(t, b.follow(page, "Versions"),
+		`<pre><span class="place">.data</span><del>-entry: &#34;<mark>red</mark>&#34;</del><ins>&#43;entry: &#34;<mark>blue</mark>&#34;</ins></pre>`)
 	require.Contains(t, b.finishScan(b.get(http.StatusOK, "search?text=Entry:+b")), "<mark>entry: b</mark>lue")
 	for _, address := range []string{
 		"key?key=/encrypted", "versions?key=/encrypted", "search?prefix=/encrypted&text=text",
@@ -147,7 +148,7 @@ func TestSharedSecret(t *testing.T) {
 	require.Contains(t, b.post(http.StatusOK, "edit?key=/secrets/a", "reveal", ""), field,
 		"the form leads to the difference")
 	page := b.post(http.StatusOK, "edit?key=/secrets/a", "value", "new", "revision", "3", "reveal", "")
-	require.Contains(t, page, "<del>-hunter2</del>")
+	require.Contains(t, page, "<del>-<mark>hunter2</mark></del>")
 	require.Contains(t, page, field, "a conflict shows the next difference")
 	page = b.post(http.StatusOK, "edit?key=/secrets/a", "value", "new", "revision", "3", "reveal", "", "write", "yes")
 	require.Contains(t, page, "The value was written as revision 4.")
@@ -220,10 +221,10 @@ func TestVersions(t *testing.T) {
 	pages := readAll()
 	require.Equal(t, want, findAll(pages, `>Revision (\d+)`))
 	require.Equal(t, []string{"45", "10"}, findAll(pages, `Revision (\d+) <b>deleted`))
-	require.Len(t, findAll(pages, `(<pre><del>-  &#34;n&#34;: \d+</del><ins>&#43;  &#34;n&#34;: \d+</ins></pre>)`),
+	require.Len(t, findAll(pages, `(<pre><del>-n: [\d<>/mark]+</del><ins>&#43;n: [\d<>/mark]+</ins></pre>)`),
 		49-2-3, "also the last version of a page has its difference")
 	require.Contains(t, pages, "The history has no further version")
-	require.Regexp(t, `a{999}…</ins>.*and 100 more lines`, b.get(http.StatusOK, "versions?key=/long"))
+	require.Regexp(t, `a{1000}…</ins>.*and 100 more lines`, b.get(http.StatusOK, "versions?key=/long"))
 
 	_, err := c.Compact(t.Context(), 30)
 	require.NoError(t, err)

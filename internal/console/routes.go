@@ -39,8 +39,6 @@ type Cluster interface {
 	// ErrNotAdministrator.
 	ReadBackup(ctx context.Context) (*Backup, error)
 
-	// Compare returns the lines that differ between two values, beginning with + or -.
-	Compare(before, after []byte) []string
 	// IdentifyObject returns the kind of an object of Kubernetes, and a label with its kind and
 	// name. Both are empty for other values.
 	IdentifyObject(value []byte) (kind, label string)

@@ -11,6 +11,7 @@ import (
 	"unicode"
 	"unicode/utf8"
 
+	"github.com/dolmen-io/dolmen/internal/keyspace/diff"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
@@ -190,8 +191,8 @@ func (r *reader) formatStructure(v storedValue, view string) string {
 	return indentJSON(value)
 }
 
-// splitFields returns a value with a line for each field, so that a difference names the fields
-// that have changed. Values without fields stay as they are.
+// splitFields returns a value with a line for each field, so that a search finds a field as pages
+// show it. Values without fields stay as they are.
 func (r *reader) splitFields(v storedValue) []byte {
 	if view := v.listViews()[0]; view == viewObject || view == viewJSON {
 		if text := r.formatStructure(v, view); text != "" {
@@ -199,6 +200,15 @@ func (r *reader) splitFields(v storedValue) []byte {
 		}
 	}
 	return v.bytes
+}
+
+// maxChanges is how many lines of a difference a page shows for each of several values.
+const maxChanges = 200
+
+// compareValues returns the difference between two values. The caller must not show it if one of
+// them is hidden.
+func compareValues(before, after []byte) diff.Difference {
+	return diff.Compare(before, after, maxChanges)
 }
 
 // previewBytes is how many bytes of a value a row of a list shows.

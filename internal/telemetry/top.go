@@ -10,7 +10,6 @@ import (
 	"sync/atomic"
 	"time"
 	"unicode"
-	"unicode/utf8"
 )
 
 const (
@@ -356,13 +355,6 @@ func QuoteUnprintable(name string) string {
 	}
 	return name
 }
-
-// IsText reports whether a terminal and a browser show all characters of a value.
-func IsText(value []byte) bool { return utf8.Valid(value) && !bytes.ContainsFunc(value, IsHidden) }
-
-// IsHidden reports whether a character of a value is invisible, or changes how the text around it
-// is displayed.
-func IsHidden(r rune) bool { return !unicode.IsGraphic(r) && !strings.ContainsRune("\n\r\t", r) }
 
 // Merge combines the pages of several members into one. It adds the numbers of each name, and lists
 // the numbers of each member in Members. If there are several pages of one member, because it has

@@ -3,19 +3,16 @@ package online
 import (
 	"context"
 	"errors"
-	"fmt"
 	"net/http"
 	"slices"
 	"strings"
 	"sync"
 	"time"
 
-	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/backup/history"
-	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/console"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
@@ -160,11 +157,6 @@ func classifyRefusal(err error) error {
 	return err
 }
 
-// Compare implements console.Cluster.
-func (c *consoleCluster) Compare(before, after []byte) []string {
-	return diffValues(&mvccpb.KeyValue{Value: before}, &mvccpb.KeyValue{Value: after})
-}
-
 // IdentifyObject implements console.Cluster.
 func (c *consoleCluster) IdentifyObject(value []byte) (kind, label string) {
 	if o := kubernetes.Identify(value); o != nil {
@@ -207,19 +199,5 @@ func (c *consoleCluster) Command(words string, arguments ...string) string {
 	return text
 }
 
-// Quote implements console.Cluster. If the word has characters that are not printable, the result
-// is in the form of bash and zsh for bytes.
-func (c *consoleCluster) Quote(word string) string {
-	if telemetry.QuoteUnprintable(word) == word {
-		return command.ShellQuote([]string{word})
-	}
-	var b strings.Builder
-	for _, char := range []byte(word) {
-		if char < ' ' || char > '~' || char == '\'' || char == '\\' {
-			fmt.Fprintf(&b, `\x%02x`, char)
-		} else {
-			b.WriteByte(char)
-		}
-	}
-	return "$'" + b.String() + "'"
-}
+// Quote implements console.Cluster.
+func (c *consoleCluster) Quote(word string) string { return telemetry.ShellLine(word) }

@@ -7,13 +7,14 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/command/revert"
+	"github.com/dolmen-io/dolmen/internal/keyspace/diff"
+	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
@@ -168,75 +169,37 @@ func (l *changeList) summary() string {
 	return text
 }
 
-// maxDiffCells bounds the memory for a comparison: the product of the numbers of lines that differ.
-const maxDiffCells = 1 << 22
-
-// diffLines compares two texts. It returns the removed lines with "-" in front, and the added lines
-// with "+". For long texts it may return more lines than necessary.
-func diffLines(before, after []string) []string {
-	for len(before) > 0 && len(after) > 0 && before[0] == after[0] {
-		before, after = before[1:], after[1:]
-	}
-	for len(before) > 0 && len(after) > 0 && before[len(before)-1] == after[len(after)-1] {
-		before, after = before[:len(before)-1], after[:len(after)-1]
-	}
-	var changes []string
-	if len(before)*len(after) <= maxDiffCells {
-		common := commonLengths(before, after)
-		for len(before) > 0 && len(after) > 0 {
-			// the positions of the remaining lines in the texts
-			i, j := len(common)-1-len(before), len(common[0])-1-len(after)
-			switch {
-			case before[0] == after[0]:
-				before, after = before[1:], after[1:]
-			case common[i+1][j] >= common[i][j+1]:
-				changes, before = append(changes, "-"+before[0]), before[1:]
-			default:
-				changes, after = append(changes, "+"+after[0]), after[1:]
-			}
-		}
-	}
-	for _, line := range before {
-		changes = append(changes, "-"+line)
-	}
-	for _, line := range after {
-		changes = append(changes, "+"+line)
-	}
-	return slices.Clip(changes)
-}
-
-// commonLengths returns a table for diffLines. lengths[i][j] is the length of the longest common
-// subsequence of the lines a[i:] and b[j:].
-func commonLengths(a, b []string) [][]int32 {
-	lengths := make([][]int32, len(a)+1)
-	for i := len(a); i >= 0; i-- {
-		lengths[i] = make([]int32, len(b)+1)
-		for j := len(b) - 1; j >= 0 && i < len(a); j-- {
-			if a[i] == b[j] {
-				lengths[i][j] = lengths[i+1][j+1] + 1
-			} else {
-				lengths[i][j] = max(lengths[i+1][j], lengths[i][j+1])
-			}
-		}
-	}
-	return lengths
-}
-
 // quoteKey returns the name of a key for a terminal.
 func quoteKey(key []byte) string { return telemetry.QuoteUnprintable(string(key)) }
 
-// valueLines returns the lines of a value for a terminal. A binary value becomes one line, with its
-// first bytes in quotes.
-func valueLines(value []byte) []string {
-	if !telemetry.IsText(value) {
-		const shown = 48
-		return []string{
-			fmt.Sprintf("binary, %s, begins with %q", command.FormatBytes(int64(len(value))),
-				value[:min(len(value), shown)]),
-		}
+// maxDiffLines bounds the memory for the difference of one key.
+const maxDiffLines = 20_000
+
+// diffValues returns the lines that differ between two versions of a key, either of which may be
+// nil.
+func diffValues(before, after *mvccpb.KeyValue) (lines []string) {
+	d := diff.Compare(before.GetValue(), after.GetValue(), maxDiffLines)
+	for _, line := range d.Lines {
+		lines = append(lines, line.String())
 	}
-	text := strings.ReplaceAll(strings.TrimSuffix(string(value), "\n"), "\r\n", "\n")
-	return strings.Split(command.PrintableLines(text), "\n")
+	if d.More > 0 {
+		lines = append(lines, fmt.Sprintf("and %d more lines", d.More))
+	}
+	return lines
+}
+
+// valueLines returns the lines of a value for a terminal. Text is shown whole. Objects of Kubernetes
+// and binary values are shown as in the difference of their creation.
+func valueLines(value []byte) []string {
+	if telemetry.IsText(value) {
+		text := strings.ReplaceAll(strings.TrimSuffix(string(value), "\n"), "\r\n", "\n")
+		return strings.Split(strings.ReplaceAll(text, "\r", `\r`), "\n")
+	}
+	lines := diffValues(nil, &mvccpb.KeyValue{Value: value})
+	for i, line := range lines {
+		lines[i] = strings.TrimPrefix(line, diff.Added)
+	}
+	return lines
 }
 
 // printLines writes lines with an indent, below the line of the key that they belong to.

@@ -18,7 +18,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/backup/replay"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/command/backup"
-	"github.com/dolmen-io/dolmen/internal/command/revert"
+	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/when"
 )
@@ -344,16 +344,4 @@ func (l *versionList) printVersion(v replay.Version) error {
 // time: if it is given as --to, the state includes the version.
 func nextSecond(t time.Time) time.Time {
 	return t.Add(time.Second - time.Nanosecond).Truncate(time.Second)
-}
-
-// diffValues returns the lines that differ between two versions of a key, either of which may be
-// nil.
-func diffValues(before, after *mvccpb.KeyValue) []string {
-	lines := func(kv *mvccpb.KeyValue) []string {
-		if len(kv.GetValue()) == 0 {
-			return nil
-		}
-		return valueLines(kv.Value)
-	}
-	return diffLines(lines(before), lines(after))
 }

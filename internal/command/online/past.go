@@ -18,7 +18,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/backup/history"
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/command/revert"
+	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 )
 
 // pastFlags are the flags that "history", "diff" and "undo" share.

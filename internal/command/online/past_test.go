@@ -19,7 +19,7 @@ import (
 	"github.com/dolmen-io/dolmen/embed"
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/command/backup"
-	"github.com/dolmen-io/dolmen/internal/command/revert"
+	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/testkit/commandtest"
 	"github.com/dolmen-io/dolmen/internal/testkit/embedtest"
@@ -312,17 +312,6 @@ func TestResolveTimes(t *testing.T) {
 		`--to="2026-12-19T13:03:00Z": only members of Dolmen know the times of revisions; give a revision instead`)
 	_, err = resolve(etcd, young)
 	require.EqualError(t, err, `--to="2026-12-19T13:03:00Z": too early`)
-}
-
-func TestDiffLines(t *testing.T) {
-	for _, c := range []struct{ before, after, want string }{
-		{"", "", ""}, {"a", "a", ""}, {"a", "b", "-a +b"}, {"a b c", "a x c", "-b +x"},
-		{"a b c d", "b c e", "-a -d +e"}, {"", "a b", "+a +b"}, {"a b", "", "-a -b"},
-		{"a b a b", "b a b a", "-a +a"},
-	} {
-		require.Equal(t, c.want, strings.Join(diffLines(strings.Fields(c.before), strings.Fields(c.after)), " "),
-			"%s | %s", c.before, c.after)
-	}
 }
 
 // FuzzDecodeObject: any value can be shown.

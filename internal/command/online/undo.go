@@ -11,7 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/dolmen-io/dolmen/internal/command"
-	"github.com/dolmen-io/dolmen/internal/command/revert"
+	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 )
 
 // undoFlags are the flags of "undo".

@@ -1,39 +1,22 @@
 package revert
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
-	"hash/maphash"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// Undo brings keys back to an earlier state: Steps finds what has to change, and Write changes it.
-// The caller must close it.
-type Undo struct {
+// Plan collects changes of keys for a preview, and later writes those whose keys have not changed
+// meanwhile. The caller must close it.
+type Plan struct {
 	Client *Client
-	Keys   Keys
-	// Preview is the revision whose keys are replaced. A key that has changed since is left alone.
-	Preview int64
-	Target  State
-	// Window, if not nil, limits the undo to the keys that changed in this period.
-	Window *Window
-	// DeletedOnly restores keys that do not exist at the preview, and leaves all others as they
-	// are.
-	DeletedOnly bool
-	// WithoutLease restores keys without a lease if theirs has ended. Otherwise they are skipped.
-	WithoutLease bool
-	// Leased also changes keys that have a live lease, at the preview or in the target. Otherwise
-	// they are skipped: such a key can be a lock, and only its owner knows whether it holds the
-	// lock.
-	Leased bool
-	// Dir is the directory for a temporary file, which is made only for many changes. If it is
-	// empty, the system's directory is used.
-	Dir string
+	// WithoutLease, Leased and Dir are as in Undo.
+	WithoutLease, Leased bool
+	Dir                  string
 
 	leases map[int64]bool // by the ID of a lease: whether it exists
 	// kept has an event for each step that was not skipped: PrevKv has the key and its revision at
@@ -43,8 +26,8 @@ type Undo struct {
 	skipped int
 }
 
-// Step is a key that an Undo changes: Before is its state at the preview, and After the one to
-// restore.
+// Step is a key that a Plan changes: Before is its state at the preview, and After the one to
+// write.
 type Step struct {
 	Change
 	Skipped string // why the key is not changed, empty if it is
@@ -56,64 +39,54 @@ const (
 	LeaseEnded   = "its lease has ended"
 	Leased       = "it belongs to the owner of its lease"
 	ChangedAgain = "it has changed again since"
-	// LeaseEndedLate is the reason for a key that Steps had not skipped.
+	// LeaseEndedLate is the reason for a key that Add had not skipped.
 	LeaseEndedLate = "its lease has ended since the preview"
 	Changed        = "it has changed since the preview"
 	TooLarge       = "it is larger than the cluster accepts (--max-request-bytes)"
 )
 
-// Steps calls fn for each key that differs between the preview and the target, in the order of the
-// keys. It keeps for Write what it has read.
-func (u *Undo) Steps(ctx context.Context, fn func(Step) error) error {
-	u.kept.dir = u.Dir
-	var window *windowReader
-	if u.Window != nil {
-		window = u.Client.newWindowReader(u.Keys, u.Window)
-	}
-	return u.Client.Compare(ctx, u.Keys, State{Revision: u.Preview}, u.Target, func(c Change) error {
-		if u.DeletedOnly && c.Before != nil { // the key exists at the preview
-			return nil
-		}
-		step := Step{Change: c}
-		if window != nil {
-			inside, again, err := window.check(ctx, c)
-			if err != nil || !inside {
-				return err
-			}
-			if again {
-				step.Skipped = ChangedAgain
-			}
-		}
-		if step.Skipped == "" && (c.Before.GetLease() != 0 || c.After.GetLease() != 0) {
-			if err := u.checkLease(ctx, &step); err != nil {
-				return err
-			}
-			if step.isSame() { // an earlier run has restored it without its lease
-				return nil
-			}
-		}
-		if err := u.keep(step); err != nil {
+// Add applies the rules for leases to a step, keeps it for Write, and calls fn with it. It drops a
+// step that these rules leave without an effect. Each key may have only one step.
+func (p *Plan) Add(ctx context.Context, s Step, fn func(Step) error) error {
+	if s.Skipped == "" && (s.Before.GetLease() != 0 || s.After.GetLease() != 0) {
+		if err := p.checkLease(ctx, &s); err != nil {
 			return err
 		}
-		return fn(step)
-	})
+		if s.isSame() { // an earlier run has written it without its lease
+			return nil
+		}
+	}
+	if s.Skipped != "" {
+		p.skipped++
+		return fn(s)
+	}
+
+	p.kept.dir = p.Dir
+	before := &mvccpb.KeyValue{Key: s.Key(), ModRevision: s.Before.GetModRevision()}
+	if err := p.kept.add(&mvccpb.Event{PrevKv: before, Kv: s.After}); err != nil {
+		return err
+	}
+	return fn(s)
 }
+
+// Close discards the steps.
+func (p *Plan) Close() error { return p.kept.close() }
 
 // checkLease decides about a key that has a lease at the preview or in the target, as Leased and
 // WithoutLease say.
-func (u *Undo) checkLease(ctx context.Context, s *Step) (err error) {
+func (p *Plan) checkLease(ctx context.Context, s *Step) (err error) {
 	keepsLease := false
 	if s.After.GetLease() != 0 {
-		if keepsLease, err = u.leaseExists(ctx, s.After.Lease); err != nil {
+		if keepsLease, err = p.leaseExists(ctx, s.After.Lease); err != nil {
 			return err
 		}
 	}
 	hasEnded := s.After.GetLease() != 0 && !keepsLease
 
 	switch {
-	case !u.Leased && (keepsLease || s.Before.GetLease() != 0):
+	case !p.Leased && (keepsLease || s.Before.GetLease() != 0):
 		s.Skipped = Leased
-	case hasEnded && !u.WithoutLease:
+	case hasEnded && !p.WithoutLease:
 		s.Skipped = LeaseEnded
 	case hasEnded:
 		s.After.Lease, s.Note = 0, "without its lease, so it never expires"
@@ -125,53 +98,38 @@ func (u *Undo) checkLease(ctx context.Context, s *Step) (err error) {
 	return nil
 }
 
-// keep stores a step for Write, or counts it if it is skipped.
-func (u *Undo) keep(s Step) error {
-	if s.Skipped != "" {
-		u.skipped++
-		return nil
-	}
-	return u.kept.add(&mvccpb.Event{
-		PrevKv: &mvccpb.KeyValue{Key: s.Key(), ModRevision: s.Before.GetModRevision()},
-		Kv:     s.After,
-	})
-}
-
-// Close discards what Steps has kept.
-func (u *Undo) Close() error { return u.kept.close() }
-
-// maxLeases bounds how many leases Undo.leases has.
+// maxLeases bounds how many leases Plan.leases has.
 const maxLeases = 10_000
 
 // leaseExists reports whether a lease is alive. It stores the answer for the other keys of the
 // lease.
-func (u *Undo) leaseExists(ctx context.Context, id int64) (bool, error) {
-	exists, known := u.leases[id]
+func (p *Plan) leaseExists(ctx context.Context, id int64) (bool, error) {
+	exists, known := p.leases[id]
 	if known {
 		return exists, nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, u.Client.Timeout)
+	ctx, cancel := context.WithTimeout(ctx, p.Client.Timeout)
 	defer cancel()
-	res, err := u.Client.TimeToLive(ctx, clientv3.LeaseID(id))
+	res, err := p.Client.TimeToLive(ctx, clientv3.LeaseID(id))
 	if err != nil && !errors.Is(err, rpctypes.ErrLeaseNotFound) {
 		return false, err
 	}
 	exists = err == nil && res.TTL > 0
-	if u.leases == nil || len(u.leases) >= maxLeases {
-		u.leases = map[int64]bool{}
+	if p.leases == nil || len(p.leases) >= maxLeases {
+		p.leases = map[int64]bool{}
 	}
-	u.leases[id] = exists
+	p.leases[id] = exists
 	return exists, nil
 }
 
-// Result counts what an Undo has done.
+// Result counts what a Plan has written.
 type Result struct {
-	Restored     int   `json:"restored"` // keys with an earlier value
+	Restored     int   `json:"restored"` // keys that were given a value
 	Deleted      int   `json:"deleted"`
 	Skipped      int   `json:"skipped"`
 	Transactions int   `json:"transactions"`
 	Revision     int64 `json:"revision,omitempty"` // of the last transaction
-	// Previous is the revision before the first transaction. Another Undo takes this one back with
+	// Previous is the revision before the first transaction. An Undo takes the changes back with
 	// it.
 	Previous int64 `json:"previous_revision,omitempty"`
 }
@@ -183,19 +141,18 @@ const (
 	maxStepBytes = 1 << 20
 )
 
-// Write changes the keys as Steps has found, and calls onSkip for each key that it has to leave
+// Write changes the keys of the steps, and calls onSkip for each key that it has to leave
 // alone after all. Many keys take several transactions, so clients may see some of the changes
-// before the others. After an error the result counts what was written, and another Undo writes the
-// rest.
-func (u *Undo) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
+// before the others. After an error the result counts what was written.
+func (p *Plan) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
 	w := stepWriter{
-		client:       u.Client,
+		client:       p.Client,
 		onSkip:       onSkip,
-		withoutLease: u.WithoutLease,
+		withoutLease: p.WithoutLease,
 		batchSize:    maxSteps,
-		result:       Result{Skipped: u.skipped},
+		result:       Result{Skipped: p.skipped},
 	}
-	for steps := u.kept.read(); ; {
+	for steps := p.kept.read(); ; {
 		var e mvccpb.Event
 		more, err := steps.next(&e)
 		if err == nil && !more {
@@ -213,7 +170,7 @@ func (u *Undo) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
 type stepWriter struct {
 	client *Client
 	onSkip func(Step)
-	// withoutLease is Undo.WithoutLease.
+	// withoutLease is Plan.WithoutLease.
 	withoutLease bool
 	pending      []Step // for the next transaction
 	size         int    // the size of the keys and values in pending
@@ -223,7 +180,7 @@ type stepWriter struct {
 
 // add adds a step to the next transaction. If the transaction is full, add writes it first.
 func (w *stepWriter) add(ctx context.Context, s Step) error {
-	size := len(s.Key()) + len(s.After.GetValue())
+	size := 2*len(s.Key()) + len(s.After.GetValue()) // the condition has the key too
 	if len(w.pending) >= w.batchSize || len(w.pending) > 0 && w.size+size > maxStepBytes {
 		if err := w.flush(ctx); err != nil {
 			return err
@@ -363,73 +320,4 @@ func (w *stepWriter) count(steps []Step, revision int64) {
 			w.result.Restored++
 		}
 	}
-}
-
-// Window limits an Undo to the keys that changed between its target and a later state, End. Keys
-// that changed again after End are skipped.
-type Window struct {
-	End State
-	// ListDeleted calls fn for the keys that were deleted after End, up to the preview. It is
-	// called only if a key exists neither at End nor at the preview.
-	ListDeleted func(ctx context.Context, fn func(key []byte)) error
-}
-
-// windowReader compares the steps of an Undo with the end of a window, in the order of the keys.
-type windowReader struct {
-	*Window
-	cursor *cursor
-	// deleted has the hashes of the keys that were deleted after the window. It is nil until it is
-	// needed.
-	deleted map[uint64]struct{}
-	seed    maphash.Seed
-}
-
-func (c *Client) newWindowReader(k Keys, w *Window) *windowReader {
-	return &windowReader{Window: w, cursor: c.newCursor(k, w.End), seed: maphash.MakeSeed()}
-}
-
-// check reports whether a key changed in the window, and whether it changed again between the end
-// of the window and the preview. The window begins at the target of the undo: c.After is the key
-// there, and c.Before is the key at the preview.
-func (r *windowReader) check(ctx context.Context, c Change) (inside, again bool, err error) {
-	end, err := r.find(ctx, c.Key())
-	if err != nil || isSameVersion(end, c.After) {
-		return false, false, err
-	}
-	if end != nil || c.Before != nil {
-		return true, !isSameVersion(end, c.Before), nil
-	}
-	// The key exists neither at the end of the window nor at the preview. But it may have been
-	// created and deleted in between.
-	if r.deleted == nil {
-		r.deleted = map[uint64]struct{}{}
-		if err := r.ListDeleted(ctx, func(key []byte) { r.deleted[maphash.Bytes(r.seed, key)] = struct{}{} }); err !=
-			nil {
-			return false, false, err
-		}
-	}
-	_, again = r.deleted[maphash.Bytes(r.seed, c.Key())]
-	return true, again, nil
-}
-
-// find returns a key at the end of the window, without its value, or nil if it does not exist
-// there. Calls must come in the order of the keys.
-func (r *windowReader) find(ctx context.Context, key []byte) (*mvccpb.KeyValue, error) {
-	for {
-		kv, err := r.cursor.peek(ctx)
-		if err != nil || kv == nil || bytes.Compare(kv.Key, key) > 0 {
-			return nil, err
-		}
-		if r.cursor.next(); bytes.Equal(kv.Key, key) {
-			return kv, nil
-		}
-	}
-}
-
-// isSameVersion reports whether a key was not written between two states. Either may be nil.
-func isSameVersion(a, b *mvccpb.KeyValue) bool {
-	if a == nil || b == nil {
-		return a == b
-	}
-	return a.ModRevision == b.ModRevision && a.CreateRevision == b.CreateRevision && a.Version == b.Version
 }

@@ -35,6 +35,14 @@ func WithPrefix(prefix string) Keys {
 	return Keys{string(request.KeyBytes()), string(request.RangeBytes())}
 }
 
+// Contains reports whether a key is one of the keys.
+func (k Keys) Contains(key string) bool {
+	if k.End == "" {
+		return key == k.Start
+	}
+	return key >= k.Start && (key < k.End || k.End == "\x00")
+}
+
 // CompactedError says that a revision is no longer in the live history.
 type CompactedError struct {
 	Revision int64

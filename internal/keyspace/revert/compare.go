@@ -37,7 +37,12 @@ func (c Change) isSame() bool {
 // differs from that in the first.
 func (c *Client) Compare(ctx context.Context, k Keys, from, to State, fn func(Change) error) error {
 	before, after := c.newCursor(k, from), c.newCursor(k, to)
-	values := valueLoader{client: c, keys: k, from: from, to: to, batchSize: 8, maxReads: 2 * maxPending, fn: fn}
+	values := c.newValueLoader(from, to, func(change Change) error {
+		if change.isSame() {
+			return nil
+		}
+		return fn(change)
+	})
 	// A key with equal revisions has not changed, but only if both states are of one history. Saved
 	// keys may be from before a restore, after which the cluster has used the same revisions again.
 	isOneHistory := from.Saved == nil && to.Saved == nil
@@ -70,16 +75,40 @@ func (c *Client) Compare(ctx context.Context, k Keys, from, to State, fn func(Ch
 	}
 }
 
+// ReadAll calls fn for each key that exists at a revision, in the order of the keys.
+func (c *Client) ReadAll(ctx context.Context, k Keys, revision int64, fn func(*mvccpb.KeyValue) error) error {
+	return c.Compare(ctx, k, State{Saved: NewSavedKeys("")}, State{Revision: revision}, func(created Change) error {
+		return fn(created.After)
+	})
+}
+
+// CompareEach calls fn for each of some key-values, in their order. After is the key-value, and
+// Before is the same key in the cluster at a revision, even if the two are equal.
+func (c *Client) CompareEach(
+	ctx context.Context, revision int64, wanted []*mvccpb.KeyValue, fn func(Change) error,
+) error {
+	values := c.newValueLoader(State{Revision: revision}, State{Saved: NewSavedKeys("")}, fn)
+	for _, kv := range wanted {
+		if err := values.add(ctx, Change{&mvccpb.KeyValue{Key: kv.Key}, kv}); err != nil {
+			return err
+		}
+	}
+	return values.load(ctx)
+}
+
 // valueLoader reads the values of changed keys, for several keys in one request.
 type valueLoader struct {
 	client       *Client
-	keys         Keys
 	from, to     State
 	pending      []Change
 	pendingBytes int // the size of the saved values in pending
 	batchSize    int // how many changes are loaded together; it follows the size of the values
 	maxReads     int // how many values one transaction reads
 	fn           func(Change) error
+}
+
+func (c *Client) newValueLoader(from, to State, fn func(Change) error) *valueLoader {
+	return &valueLoader{client: c, from: from, to: to, batchSize: 8, maxReads: 2 * maxPending, fn: fn}
 }
 
 const (
@@ -101,14 +130,14 @@ func (l *valueLoader) add(ctx context.Context, c Change) error {
 	return l.load(ctx)
 }
 
-// valueRead says that the value of kv is to be read from a state. The result replaces kv.
+// valueRead says that the value of kv is to be read from a state. The result replaces kv. It is
+// nil if the state lacks the key.
 type valueRead struct {
 	kv   **mvccpb.KeyValue
 	from State
 }
 
 // load reads the values of the pending changes from the cluster, and passes the changes to fn.
-// Changes of a key that has equal values and leases in both states are left out.
 func (l *valueLoader) load(ctx context.Context) error {
 	var reads []valueRead
 	for i := range l.pending {
@@ -137,9 +166,6 @@ func (l *valueLoader) load(ctx context.Context) error {
 		l.batchSize = max(l.batchSize/4, 1)
 	}
 	for _, change := range l.pending {
-		if change.isSame() {
-			continue
-		}
 		if err := l.fn(change); err != nil {
 			return err
 		}
@@ -158,11 +184,14 @@ func (l *valueLoader) read(ctx context.Context, reads []valueRead) (size int, er
 	defer cancel()
 	res, err := l.client.Txn(request).Then(operations...).Commit()
 	if err != nil {
-		return 0, l.client.explainCompaction(ctx, l.keys, lowestRevision(reads), err)
+		return 0, l.client.explainCompaction(ctx, Keys{Start: string((*reads[0].kv).Key)}, lowestRevision(reads), err)
 	}
 	for i, r := range reads {
-		*r.kv = res.Responses[i].GetResponseRange().Kvs[0]
-		size += len((*r.kv).Value)
+		*r.kv = nil
+		if found := res.Responses[i].GetResponseRange().Kvs; len(found) > 0 {
+			*r.kv = found[0]
+			size += len(found[0].Value)
+		}
 	}
 	return size, nil
 }
@@ -281,7 +310,7 @@ func (f *recordFile) add(record proto.Message) error {
 		return nil
 	}
 	if err := f.writeTail(); err != nil {
-		return fmt.Errorf("keep old values in a temporary file: %w; --scratch-dir chooses another directory for it",
+		return fmt.Errorf("keep values in a temporary file: %w; --scratch-dir chooses another directory for it",
 			err)
 	}
 	return nil
@@ -334,7 +363,7 @@ func (r *recordReader) next(record proto.Message) (bool, error) {
 		return false, nil
 	}
 	if err != nil {
-		return false, fmt.Errorf("read old values from a temporary file: %w", err)
+		return false, fmt.Errorf("read values from a temporary file: %w", err)
 	}
 	return true, nil
 }

@@ -1,0 +1,195 @@
+package diff
+
+import (
+	"fmt"
+	"strconv"
+	"strings"
+	"unicode"
+	"unicode/utf8"
+
+	"github.com/dolmen-io/dolmen/internal/telemetry"
+)
+
+const (
+	// maxLineBytes is how much of a text a line shows. maxBinaryBytes is the same for binary
+	// values, whose bytes need up to four characters each.
+	maxLineBytes, maxBinaryBytes = 1000, 64
+	// A line of up to shortLine bytes is shown whole. Of a longer one, contextBytes are shown on
+	// each side of a change.
+	shortLine, contextBytes = 160, 32
+	// ellipsis stands for the part of a line that is cut.
+	ellipsis = "…"
+)
+
+// writeWhole writes a line that only one value has. label is the name of its field, or empty.
+func (w *writer) writeWhole(path, sign, label, text string) {
+	if w.begin(path, 1) {
+		w.Lines = append(w.Lines, Line{Sign: sign, Before: escape(label+cutEnd(text, maxLineBytes), false)})
+	}
+}
+
+// pair is a line in both values. Its two texts differ.
+type pair struct {
+	path, label   string
+	before, after string
+	maxBytes      int // of a marked part
+}
+
+// writePair writes a line as it was and as it is. A long line is written once for each of its parts
+// that has changed.
+func (w *writer) writePair(p pair) {
+	if w.isFull() {
+		w.More += 2
+		return
+	}
+
+	whole := narrow(p.before, p.after, hunk{0, len(p.before), 0, len(p.after)})
+	parts := []hunk{whole}
+	if min(whole.toA-whole.fromA, whole.toB-whole.fromB) > shortLine {
+		parts = w.findParts(p.before, p.after, whole)
+	}
+
+	for _, h := range parts {
+		if !w.begin(p.path, 2) {
+			continue
+		}
+		x, y := cutEnd(p.before[h.fromA:h.toA], p.maxBytes), cutEnd(p.after[h.fromB:h.toB], p.maxBytes)
+		removed, added := p.mark(Removed, p.before, h.fromA, h.toA, x), p.mark(Added, p.after, h.fromB, h.toB, y)
+		if removed.String()[1:] == added.String()[1:] { // one has a character, and the other its escape sequence
+			removed.Marked, added.Marked = strconv.QuoteToASCII(x), strconv.QuoteToASCII(y)
+		}
+		w.Lines = append(w.Lines, removed, added)
+	}
+}
+
+// mark returns one side of a pair. marked is text[from:to], which may be cut.
+func (p *pair) mark(sign, text string, from, to int, marked string) Line {
+	before, after := text[:from], text[to:]
+	if max(len(p.before), len(p.after)) > shortLine {
+		before, after = cutStart(before, contextBytes), cutEnd(after, contextBytes)
+	}
+
+	l := Line{Sign: sign, Before: escape(p.label+before, false), Marked: escape(marked, true), After: escape(after, false)}
+	if rest, endsInSpace := strings.CutSuffix(l.Marked, " "); endsInSpace && after == "" {
+		l.Marked = rest + `\x20` // a terminal would not show it
+	}
+	return l
+}
+
+// findParts compares the bytes of a hunk word by word, and returns the parts that differ. It joins
+// parts whose contexts would overlap.
+func (w *writer) findParts(before, after string, whole hunk) (parts []hunk) {
+	a, b := splitWords(before[whole.fromA:whole.toA]), splitWords(after[whole.fromB:whole.toB])
+	offsetA, offsetB := newOffsets(a, whole.fromA), newOffsets(b, whole.fromB)
+	for _, h := range w.findHunks(a, b) {
+		h = hunk{offsetA(h.fromA), offsetA(h.toA), offsetB(h.fromB), offsetB(h.toB)}
+		if last := len(parts) - 1; last >= 0 && h.fromA-parts[last].toA < 2*contextBytes {
+			parts[last].toA, parts[last].toB = h.toA, h.toB
+		} else {
+			parts = append(parts, h)
+		}
+	}
+
+	for i, h := range parts {
+		parts[i] = narrow(before, after, h)
+	}
+	return parts
+}
+
+// splitWords splits a text after each ASCII character that is no letter and no digit.
+func splitWords(text string) []string {
+	endsWord := func(c byte) bool {
+		return c < utf8.RuneSelf && !unicode.IsLetter(rune(c)) && !unicode.IsDigit(rune(c))
+	}
+	count := 1
+	for i := range len(text) {
+		if endsWord(text[i]) {
+			count++
+		}
+	}
+
+	words, start := make([]string, 0, count), 0
+	for i := range len(text) {
+		if endsWord(text[i]) || i == len(text)-1 {
+			words, start = append(words, text[start:i+1]), i+1
+		}
+	}
+	return words
+}
+
+// newOffsets returns a function that returns the offset of a word, if the first one is at offset.
+// Its arguments must not decrease.
+func newOffsets(words []string, offset int) func(word int) int {
+	next := 0
+	return func(word int) int {
+		for ; next < word; next++ {
+			offset += len(words[next])
+		}
+		return offset
+	}
+}
+
+// narrow removes the characters from a hunk of bytes with which both sides begin or end.
+func narrow(a, b string, h hunk) hunk {
+	for h.fromA < h.toA && h.fromB < h.toB {
+		_, n := utf8.DecodeRuneInString(a[h.fromA:h.toA])
+		if _, m := utf8.DecodeRuneInString(b[h.fromB:h.toB]); a[h.fromA:h.fromA+n] != b[h.fromB:h.fromB+m] {
+			break
+		}
+		h.fromA, h.fromB = h.fromA+n, h.fromB+n
+	}
+	for h.fromA < h.toA && h.fromB < h.toB {
+		_, n := utf8.DecodeLastRuneInString(a[h.fromA:h.toA])
+		if _, m := utf8.DecodeLastRuneInString(b[h.fromB:h.toB]); a[h.toA-n:h.toA] != b[h.toB-m:h.toB] {
+			break
+		}
+		h.toA, h.toB = h.toA-n, h.toB-n
+	}
+	return h
+}
+
+// cutEnd returns at most the first bytes of a text, in whole characters.
+func cutEnd(text string, most int) string {
+	if len(text) <= most {
+		return text
+	}
+	for n := 1; n < utf8.UTFMax && !utf8.RuneStart(text[most]); n++ {
+		most--
+	}
+	return text[:most] + ellipsis
+}
+
+// cutStart returns at most the last bytes of a text, in whole characters.
+func cutStart(text string, most int) string {
+	if len(text) <= most {
+		return text
+	}
+	start := len(text) - most
+	for n := 1; n < utf8.UTFMax && !utf8.RuneStart(text[start]); n++ {
+		start++
+	}
+	return ellipsis + text[start:]
+}
+
+// escape returns a text with Go's escape sequences for control characters and invalid bytes. In a
+// marked part, it also escapes tabs, joiners and other characters that readers cannot tell apart.
+func escape(text string, isMarked bool) string {
+	var b strings.Builder
+	for len(text) > 0 {
+		r, n := utf8.DecodeRuneInString(text)
+		switch {
+		case r == utf8.RuneError && n == 1:
+			fmt.Fprintf(&b, `\x%02x`, text[0])
+		case r == '\n' || r == '\r' || telemetry.IsHidden(r) || isMarked && isInvisible(r):
+			b.WriteString(strings.Trim(strconv.QuoteRuneToASCII(r), "'"))
+		default:
+			b.WriteString(text[:n])
+		}
+		text = text[n:]
+	}
+	return b.String()
+}
+
+func isInvisible(r rune) bool {
+	return !unicode.IsPrint(r) || unicode.In(r, unicode.Variation_Selector, unicode.Other_Default_Ignorable_Code_Point)
+}

@@ -1,0 +1,139 @@
+package revert
+
+import (
+	"bytes"
+	"context"
+	"hash/maphash"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+)
+
+// Undo brings keys back to an earlier state: Steps finds what has to change, and Write changes it.
+// The caller must close it.
+type Undo struct {
+	Client *Client
+	Keys   Keys
+	// Preview is the revision whose keys are replaced. A key that has changed since is left alone.
+	Preview int64
+	Target  State
+	// Window, if not nil, limits the undo to the keys that changed in this period.
+	Window *Window
+	// DeletedOnly restores keys that do not exist at the preview, and leaves all others as they
+	// are.
+	DeletedOnly bool
+	// WithoutLease restores keys without a lease if theirs has ended. Otherwise they are skipped.
+	WithoutLease bool
+	// Leased also changes keys that have a live lease, at the preview or in the target. Otherwise
+	// they are skipped: such a key can be a lock, and only its owner knows whether it holds the
+	// lock.
+	Leased bool
+	// Dir is the directory for a temporary file, which is made only for many changes. If it is
+	// empty, the system's directory is used.
+	Dir string
+
+	plan Plan
+}
+
+// Steps calls fn for each key that differs between the preview and the target, in the order of the
+// keys. It keeps for Write what it has read.
+func (u *Undo) Steps(ctx context.Context, fn func(Step) error) error {
+	u.plan = Plan{Client: u.Client, WithoutLease: u.WithoutLease, Leased: u.Leased, Dir: u.Dir}
+	var window *windowReader
+	if u.Window != nil {
+		window = u.Client.newWindowReader(u.Keys, u.Window)
+	}
+	return u.Client.Compare(ctx, u.Keys, State{Revision: u.Preview}, u.Target, func(c Change) error {
+		if u.DeletedOnly && c.Before != nil { // the key exists at the preview
+			return nil
+		}
+		step := Step{Change: c}
+		if window != nil {
+			inside, again, err := window.check(ctx, c)
+			if err != nil || !inside {
+				return err
+			}
+			if again {
+				step.Skipped = ChangedAgain
+			}
+		}
+		return u.plan.Add(ctx, step, fn)
+	})
+}
+
+// Write changes the keys as Steps has found; see Plan.Write. After an error, another Undo writes the
+// rest.
+func (u *Undo) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
+	return u.plan.Write(ctx, onSkip)
+}
+
+// Close discards what Steps has kept.
+func (u *Undo) Close() error { return u.plan.Close() }
+
+// Window limits an Undo to the keys that changed between its target and a later state, End. Keys
+// that changed again after End are skipped.
+type Window struct {
+	End State
+	// ListDeleted calls fn for the keys that were deleted after End, up to the preview. It is
+	// called only if a key exists neither at End nor at the preview.
+	ListDeleted func(ctx context.Context, fn func(key []byte)) error
+}
+
+// windowReader compares the steps of an Undo with the end of a window, in the order of the keys.
+type windowReader struct {
+	*Window
+	cursor *cursor
+	// deleted has the hashes of the keys that were deleted after the window. It is nil until it is
+	// needed.
+	deleted map[uint64]struct{}
+	seed    maphash.Seed
+}
+
+func (c *Client) newWindowReader(k Keys, w *Window) *windowReader {
+	return &windowReader{Window: w, cursor: c.newCursor(k, w.End), seed: maphash.MakeSeed()}
+}
+
+// check reports whether a key changed in the window, and whether it changed again between the end
+// of the window and the preview. The window begins at the target of the undo: c.After is the key
+// there, and c.Before is the key at the preview.
+func (r *windowReader) check(ctx context.Context, c Change) (inside, again bool, err error) {
+	end, err := r.find(ctx, c.Key())
+	if err != nil || isSameVersion(end, c.After) {
+		return false, false, err
+	}
+	if end != nil || c.Before != nil {
+		return true, !isSameVersion(end, c.Before), nil
+	}
+	// The key exists neither at the end of the window nor at the preview. But it may have been
+	// created and deleted in between.
+	if r.deleted == nil {
+		r.deleted = map[uint64]struct{}{}
+		if err := r.ListDeleted(ctx, func(key []byte) { r.deleted[maphash.Bytes(r.seed, key)] = struct{}{} }); err !=
+			nil {
+			return false, false, err
+		}
+	}
+	_, again = r.deleted[maphash.Bytes(r.seed, c.Key())]
+	return true, again, nil
+}
+
+// find returns a key at the end of the window, without its value, or nil if it does not exist
+// there. Calls must come in the order of the keys.
+func (r *windowReader) find(ctx context.Context, key []byte) (*mvccpb.KeyValue, error) {
+	for {
+		kv, err := r.cursor.peek(ctx)
+		if err != nil || kv == nil || bytes.Compare(kv.Key, key) > 0 {
+			return nil, err
+		}
+		if r.cursor.next(); bytes.Equal(kv.Key, key) {
+			return kv, nil
+		}
+	}
+}
+
+// isSameVersion reports whether a key was not written between two states. Either may be nil.
+func isSameVersion(a, b *mvccpb.KeyValue) bool {
+	if a == nil || b == nil {
+		return a == b
+	}
+	return a.ModRevision == b.ModRevision && a.CreateRevision == b.CreateRevision && a.Version == b.Version
+}

@@ -1,0 +1,141 @@
+package transfer
+
+import (
+	"bytes"
+	"context"
+	"io"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
+)
+
+// Import writes the keys of a file to a cluster: Steps finds the keys that have to change, and Write
+// changes them. An import deletes no keys. The caller must close it.
+type Import struct {
+	Client *revert.Client
+	// Keys limits the import to some keys of the file. The zero value means all.
+	Keys revert.Keys
+	// Revision is that of the preview. A key that has changed since is left alone. If it is 0,
+	// Steps sets it to the current revision.
+	Revision int64
+	// Overwrite also writes keys that exist with another value.
+	Overwrite bool
+	// Leased and WithoutLease are as in revert.Undo. The file takes the place of its target.
+	Leased, WithoutLease bool
+	// Refuse, if not nil, returns a reason to skip a key, or "".
+	Refuse func(revert.Change) string
+	// Dir is the directory for a temporary file, as in revert.Undo.
+	Dir string
+
+	plan    revert.Plan
+	preview Preview
+}
+
+// Exists is the reason to skip a key without Overwrite.
+const Exists = "it exists with another value"
+
+// Preview counts the keys of a file.
+type Preview struct {
+	Created, Changed, Skipped int
+	Same                      int // keys that have their value already
+	Outside                   int // keys that are not among Import.Keys
+	// Prefix is the longest prefix of all keys that are created or changed.
+	Prefix string
+}
+
+// batchKeys and batchBytes bound the keys of a file that are compared with the cluster together.
+const batchKeys, batchBytes = 1000, 4 << 20
+
+// Steps reads a file, and calls fn for each key that the cluster lacks or has with another value.
+// It writes nothing, and keeps the values for Write. A mistake in the file is a *FileError.
+func (i *Import) Steps(ctx context.Context, file io.Reader, fn func(revert.Step) error) (Preview, error) {
+	i.plan = revert.Plan{Client: i.Client, Leased: i.Leased, WithoutLease: i.WithoutLease, Dir: i.Dir}
+
+	var batch []*mvccpb.KeyValue
+	size := 0
+	flush := func() error {
+		err := i.compare(ctx, batch, fn)
+		batch, size = nil, 0
+		return err
+	}
+	err := readFile(file, func(kv *mvccpb.KeyValue) error {
+		if i.Keys != (revert.Keys{}) && !i.Keys.Contains(string(kv.Key)) {
+			i.preview.Outside++
+			return ctx.Err()
+		}
+		batch, size = append(batch, kv), size+len(kv.Key)+len(kv.Value)
+		if len(batch) < batchKeys && size < batchBytes {
+			return nil
+		}
+		return flush()
+	})
+	if err == nil {
+		err = flush()
+	}
+	return i.preview, err
+}
+
+// compare plans the steps for some keys of the file.
+func (i *Import) compare(ctx context.Context, batch []*mvccpb.KeyValue, fn func(revert.Step) error) error {
+	if len(batch) == 0 {
+		return nil
+	}
+	if i.Revision == 0 { // the user may have permission only for the keys of the file
+		header, err := i.Client.ReadHeader(ctx, revert.Keys{Start: string(batch[0].Key)}, 0)
+		if err != nil {
+			return err
+		}
+		i.Revision = header.Revision
+	}
+
+	return i.Client.CompareEach(ctx, i.Revision, batch, func(c revert.Change) error {
+		if c.Before != nil && bytes.Equal(c.Before.Value, c.After.Value) { // whatever the leases are
+			i.preview.Same++
+			return nil
+		}
+		step := revert.Step{Change: c}
+		if i.Refuse != nil {
+			step.Skipped = i.Refuse(c)
+		}
+		if step.Skipped == "" && c.Before != nil && !i.Overwrite {
+			step.Skipped = Exists
+		}
+		return i.plan.Add(ctx, step, func(s revert.Step) error {
+			i.preview.count(s)
+			return fn(s)
+		})
+	})
+}
+
+// count adds a step to the preview.
+func (p *Preview) count(s revert.Step) {
+	switch {
+	case s.Skipped != "":
+		p.Skipped++
+		return
+	case s.Before == nil:
+		p.Created++
+	default:
+		p.Changed++
+	}
+
+	key := s.Key()
+	if p.Created+p.Changed == 1 {
+		p.Prefix = string(key)
+	}
+	common := 0
+	for common < min(len(key), len(p.Prefix)) && key[common] == p.Prefix[common] {
+		common++
+	}
+	p.Prefix = p.Prefix[:common]
+}
+
+// Write writes the keys that Steps has not skipped, as revert.Plan.Write does. The caller must not
+// call it after an error of Steps. After an error of Write, another Import writes the rest.
+func (i *Import) Write(ctx context.Context, onSkip func(revert.Step)) (revert.Result, error) {
+	return i.plan.Write(ctx, onSkip)
+}
+
+// Close discards the values that Steps has kept.
+func (i *Import) Close() error { return i.plan.Close() }

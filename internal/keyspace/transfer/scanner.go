@@ -1,0 +1,197 @@
+package transfer
+
+import (
+	"bufio"
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+)
+
+// FileError says why a file cannot be imported.
+type FileError struct {
+	Line   int
+	Reason string
+}
+
+// Error implements error.
+func (e *FileError) Error() string { return fmt.Sprintf("line %d: %s", e.Line, e.Reason) }
+
+// maxScalar bounds the memory for one string of a file. Members accept values of 1.5 MiB by
+// default, and an escape sequence takes up to six bytes for one.
+const maxScalar = 256 << 20
+
+// scanner reads the punctuation and the values of JSON from a stream. Unlike json.Decoder, it knows
+// the line of each, and accepts a comma after the last item, which remains if a user deletes a line.
+type scanner struct {
+	in   *bufio.Reader
+	line int
+}
+
+// newScanner skips a byte order mark, and refuses files that are clearly no UTF-8.
+func newScanner(file io.Reader) (*scanner, error) {
+	s := &scanner{in: bufio.NewReaderSize(file, 64<<10), line: 1}
+	start, err := s.in.Peek(3)
+	switch {
+	case err != nil && !errors.Is(err, io.EOF):
+		return nil, err
+	case string(start) == "\ufeff":
+		_, err = s.in.Discard(len(start))
+		return s, err
+	case bytes.HasPrefix(start, []byte("\x1f\x8b")):
+		return nil, s.fail("the file is compressed; unpack it with gunzip")
+	case bytes.HasPrefix(start, []byte("\xff\xfe")), bytes.HasPrefix(start, []byte("\xfe\xff")),
+		bytes.Count(start, []byte{0}) > 0 && bytes.ContainsAny(start, "{["):
+		return nil, s.fail("the file is in UTF-16; save it as UTF-8")
+	}
+	return s, nil
+}
+
+// fail returns a FileError for the current line.
+func (s *scanner) fail(format string, args ...any) error {
+	return &FileError{s.line, fmt.Sprintf(format, args...)}
+}
+
+// skipSpace moves to the next byte that is no white space, and returns it without consuming it. It
+// returns io.EOF at the end of the file.
+func (s *scanner) skipSpace() (byte, error) {
+	for previous := byte(0); ; {
+		c, err := s.in.ReadByte()
+		switch {
+		case err != nil:
+			return 0, err
+		case c == '\r' || c == '\n' && previous != '\r':
+			s.line++
+		case c != ' ' && c != '\t' && c != '\n':
+			return c, s.in.UnreadByte()
+		}
+		previous = c
+	}
+}
+
+// peek is skipSpace for a place at which the file must not end.
+func (s *scanner) peek() (byte, error) {
+	c, err := s.skipSpace()
+	return c, s.explainEnd(err)
+}
+
+// explainEnd replaces io.EOF by a FileError.
+func (s *scanner) explainEnd(err error) error {
+	if errors.Is(err, io.EOF) {
+		return s.fail("the file ends too early; copy or export it again")
+	}
+	return err
+}
+
+// expect consumes the next byte, which must be one of some marks.
+func (s *scanner) expect(marks string) (byte, error) {
+	c, err := s.peek()
+	if err != nil {
+		return 0, err
+	}
+	if strings.IndexByte(marks, c) < 0 {
+		return 0, s.failAt(strings.Join(strings.Split(marks, ""), " or "))
+	}
+	return s.in.ReadByte()
+}
+
+// failAt returns the error for a next character that is not the expected one.
+func (s *scanner) failAt(expected string) error {
+	found, _, _ := s.in.ReadRune() // the caller has seen its first byte
+	return s.fail("found %q instead of %s; the file must be JSON, as dolmen export writes it", found, expected)
+}
+
+// readItems reads a list or an object between two marks. It calls fn at the start of each item.
+func (s *scanner) readItems(opening, closing string, fn func() error) error {
+	if _, err := s.expect(opening); err != nil {
+		return err
+	}
+	for {
+		c, err := s.peek()
+		if err == nil && c != closing[0] {
+			err = fn()
+		}
+		if err != nil {
+			return err
+		}
+		if c, err = s.expect("," + closing); err != nil || c != ',' {
+			return err
+		}
+	}
+}
+
+// readFields reads an object. It calls fn at the start of each field's value.
+func (s *scanner) readFields(fn func(name string) error) error {
+	return s.readItems("{", "}", func() error {
+		name, err := s.readString("a name in quotes")
+		if err == nil {
+			_, err = s.expect(":")
+		}
+		if err != nil {
+			return err
+		}
+		return fn(name)
+	})
+}
+
+// readString reads a string. expected describes it for the error if there is something else.
+func (s *scanner) readString(expected string) (text string, err error) {
+	if c, err := s.peek(); err != nil {
+		return "", err
+	} else if c != '"' {
+		return "", s.failAt(expected)
+	}
+
+	var raw []byte
+	for isEscaped := false; ; {
+		c, err := s.in.ReadByte()
+		switch {
+		case err != nil:
+			return "", s.explainEnd(err)
+		case c == '\n' || c == '\r':
+			return "", s.fail(`a text lacks its closing quote; write a line break as \n`)
+		case len(raw) == maxScalar:
+			return "", s.fail("a text is longer than %d MiB", maxScalar>>20)
+		}
+		if raw = append(raw, c); c == '"' && !isEscaped && len(raw) > 1 {
+			break
+		}
+		isEscaped = c == '\\' && !isEscaped
+	}
+
+	if err := json.Unmarshal(raw, &text); err != nil {
+		return "", s.fail(`%v; write a backslash as \\, and a tab as \t`, err)
+	}
+	if hasReplacements(raw, text) {
+		return "", s.fail("a text is no valid UTF-8; save the file as UTF-8")
+	}
+	return text, nil
+}
+
+// hasReplacements reports whether encoding/json has replaced invalid bytes, or half of a surrogate
+// pair, in the text that it has decoded from raw.
+func hasReplacements(raw []byte, text string) bool {
+	found := strings.Count(text, "\ufffd")
+	if found == 0 {
+		return false
+	}
+	written := strings.ReplaceAll(string(raw), `\\`, "-")
+	return found > strings.Count(written, "\ufffd")+strings.Count(strings.ToLower(written), `\ufffd`)
+}
+
+// readNumber reads an integer.
+func (s *scanner) readNumber() (string, error) {
+	const maxDigits = 21
+	if _, err := s.peek(); err != nil {
+		return "", err
+	}
+	next, _ := s.in.Peek(maxDigits) // the next read returns the error again
+	number := string(next[:len(next)-len(bytes.TrimLeft(next, "-0123456789"))])
+	if number == "" {
+		return "", s.failAt("a number")
+	}
+	_, err := s.in.Discard(len(number))
+	return number, err
+}

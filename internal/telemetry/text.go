@@ -1,0 +1,32 @@
+package telemetry
+
+import (
+	"bytes"
+	"strings"
+	"unicode"
+	"unicode/utf8"
+)
+
+// IsText reports whether a value is text that a terminal and a browser can show as it is.
+func IsText(value []byte) bool { return utf8.Valid(value) && !bytes.ContainsFunc(value, IsHidden) }
+
+// IsHidden reports whether a character of a value controls a terminal, or hides or reorders the text
+// around it. Line ends, tabs, and the invisible characters of ordinary text do not count.
+func IsHidden(r rune) bool {
+	return unicode.In(r, unicode.Cc, unicode.Cf, unicode.Zl, unicode.Zp) && !strings.ContainsRune("\n\r\t", r) &&
+		!unicode.In(r, ordinaryFormats, unicode.Prepended_Concatenation_Mark)
+}
+
+// ordinaryFormats has the format characters that editors and languages put into text.
+var ordinaryFormats = &unicode.RangeTable{
+	R16: []unicode.Range16{
+		{Lo: 0x00ad, Hi: 0x00ad, Stride: 1}, // soft hyphen
+		{Lo: 0x061c, Hi: 0x061c, Stride: 1}, // Arabic letter mark
+		{Lo: 0x180e, Hi: 0x180e, Stride: 1}, // Mongolian vowel separator
+		{Lo: 0x200b, Hi: 0x200f, Stride: 1}, // zero width space, joiners, marks of direction
+		{Lo: 0x2060, Hi: 0x2060, Stride: 1}, // word joiner
+		{Lo: 0xfeff, Hi: 0xfeff, Stride: 1}, // byte order mark
+	},
+	R32:         []unicode.Range32{{Lo: 0xe0020, Hi: 0xe007f, Stride: 1}}, // tags, in the emoji of flags
+	LatinOffset: 1,
+}
