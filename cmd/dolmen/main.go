@@ -6,6 +6,7 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"os/signal"
@@ -100,16 +101,18 @@ func takeProgramName(p *command.Process) {
 // newRootCommand returns the tree of all commands of dolmen, except those below "dolmen ctl".
 func newRootCommand(p *command.Process) *cobra.Command {
 	root := p.NewRootCommand()
-	root.AddCommand(
-		online.CtlCommand(p), online.StatusCommand(p), online.TopCommand(p), online.ClusterCommand(p),
-		online.MigrateCommand(p), online.MirrorCommand(p),
-		online.HistoryCommand(p), online.DiffCommand(p), online.UndoCommand(p), online.ConsoleCommand(p),
-		online.AuditCommand(p),
-		offline.CheckCommand(p), offline.WALCommand(p), offline.SnapshotCommand(p),
-		backup.NewCommand(p, online.BackupCommands(p)...),
-		daemon.GRPCCommand(p), daemon.GatewayCommand(p),
-		online.CompletionCommand(), versionCommand(p),
-	)
+	command.AddGroup(root, "Read and write keys",
+		online.CtlCommand(p), online.ConsoleCommand(p), online.ExportCommand(p), online.ImportCommand(p))
+	command.AddGroup(root, "See and undo changes",
+		online.HistoryCommand(p), online.DiffCommand(p), online.UndoCommand(p), online.AuditCommand(p))
+	command.AddGroup(root, "Watch and repair a cluster",
+		online.StatusCommand(p), online.TopCommand(p), online.ClusterCommand(p), offline.CheckCommand(p),
+		offline.WALCommand(p))
+	command.AddGroup(root, "Back up and restore",
+		backup.NewCommand(p, online.BackupCommands(p)...), offline.SnapshotCommand(p))
+	command.AddGroup(root, "Move from etcd", online.MigrateCommand(p), online.MirrorCommand(p))
+	command.AddGroup(root, "Run a proxy", daemon.GRPCCommand(p), daemon.GatewayCommand(p))
+	root.AddCommand(online.CompletionCommand(), versionCommand(p))
 	root.InitDefaultHelpCmd()
 	return root
 }
@@ -191,6 +194,8 @@ func suggestCommand(p *command.Process, root *cobra.Command) string {
 		}
 	}
 	switch {
+	case args[words-1] == "restore" && (group == root || group.Name() == "backup"):
+		return suggestRestore(args[words:])
 	case isCtlCommand(p, args[:words]):
 		return fmt.Sprintf("%q is a command of dolmen ctl; type:\n  dolmen %s%s", strings.Join(args[:words], " "), help,
 			ctlCommandLine(args))
@@ -203,6 +208,15 @@ func suggestCommand(p *command.Process, root *cobra.Command) string {
 			strings.TrimSpace("dolmen "+command.ShellQuote(args[1:])))
 	}
 	return unknownCommand(root, args[0])
+}
+
+// suggestRestore returns the error text for "dolmen restore", which may mean one of three commands.
+// args are the arguments after it.
+func suggestRestore(args []string) string {
+	return "there is no command \"restore\". To make a member from a snapshot file or a backup, type:\n" +
+		"  dolmen snapshot restore " + cmp.Or(command.ShellQuote(args), "FILE|TARGET") + "\n" +
+		"To bring back keys in a running cluster, from its history or from a file of dolmen export:\n" +
+		"  dolmen undo --prefix KEYS/ --to WHEN\n  dolmen import FILE"
 }
 
 // isCtlCommand reports whether words name a command of dolmen ctl, which has the commands of

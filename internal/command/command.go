@@ -160,7 +160,7 @@ func (e SignalError) Error() string { return "stopped by a signal: " + syscall.S
 // process is to end. Any error that is neither a [SignalError] nor an [ExitError] is about wrong
 // arguments.
 func (p *Process) Run(root *cobra.Command, args []string) Outcome {
-	root.SetArgs(args)
+	root.SetArgs(markBarePrefix(root, args))
 	cmd, err := root.ExecuteC()
 	var exit *ExitError
 	var stopped SignalError
@@ -205,7 +205,7 @@ func (p *Process) NewRootCommand() *cobra.Command {
 	}
 	root.SetOut(p.Stdout)
 	root.SetErr(p.Stderr)
-	root.SetUsageTemplate(usageTemplate)
+	root.SetUsageFunc(printUsage)
 	root.SetFlagErrorFunc(suggestFlag)
 	return root
 }
@@ -225,26 +225,6 @@ func suggestFlag(cmd *cobra.Command, err error) error {
 	})
 	return config.SuggestFlag(err, unknown.GetSpecifiedName(), names)
 }
-
-// usageTemplate is a shorter form of cobra's template. For the root command, it also shows how to
-// run a member.
-const usageTemplate = `Usage:{{if .HasParent}}{{if and .Runnable (not .HasAvailableSubCommands)}}
-  {{.UseLine}}{{end}}{{if .HasAvailableSubCommands}}
-  {{.CommandPath}} COMMAND{{end}}{{else}}
-  dolmen [flags of a member]
-  dolmen COMMAND{{end}}{{if .HasExample}}
-
-Examples:
-{{.Example}}{{end}}{{if .HasAvailableSubCommands}}
-
-Commands:{{range .Commands}}{{if or .IsAvailableCommand (eq .Name "help")}}
-  {{rpad .Name .NamePadding}} {{.Short}}{{end}}{{end}}
-
-"{{.CommandPath}} COMMAND --help" says more about one.{{end}}{{if and .HasParent .HasAvailableLocalFlags}}
-
-Flags:
-{{.LocalFlags.FlagUsages | trimTrailingWhitespaces}}{{end}}
-`
 
 // OnlyFlags refuses positional arguments. The error shows the call with the first argument as the
 // value of the first flag, and so on.
@@ -289,10 +269,31 @@ var clockTime = regexp.MustCompile(`^\d{1,2}:\d\d(:\d\d([.,]\d+)?)?$`)
 // IsClockTime reports whether an argument is a time of day.
 func IsClockTime(arg string) bool { return clockTime.MatchString(arg) }
 
-// ShellQuote joins arguments and quotes them for a shell. It hides the passwords of flags, because
-// messages get into logs.
+// Quote quotes a key, a value or a name for a shell, which passes on the same bytes.
+func Quote(word string) string { return telemetry.ShellLine(word) }
+
+// ShellQuote joins the arguments of a command line and quotes them for a shell. It hides passwords
+// and private keys, because messages get into logs. The name of a user without a password stays.
 func ShellQuote(args []string) string {
-	return telemetry.ShellLine(config.HidePasswords(args)...)
+	shown := config.HidePasswords(args)
+	for i, arg := range args {
+		flag, name, hasValue := strings.Cut(arg, "=")
+		if i > 0 && (!hasValue || !strings.HasPrefix(arg, "-")) {
+			flag, name = args[i-1], arg
+		}
+		if userFlag.MatchString(flag) && !strings.ContainsAny(name, ":=") {
+			shown[i] = arg
+		}
+	}
+	return telemetry.ShellLine(shown...)
+}
+
+var userFlag = regexp.MustCompile(`^--([a-z]+-)?user$`)
+
+// NewUnreachableError returns the error of all commands for endpoints at which no member answers.
+// endpoints lists them, each with its cause in parentheses.
+func NewUnreachableError(endpoints string) error {
+	return fmt.Errorf("no member answers at %s; correct --endpoints, or start the member", endpoints)
 }
 
 // endpointList is a list of endpoints, separated by commas that may have spaces around them.
@@ -323,6 +324,7 @@ func AllowSpaces(flags *pflag.FlagSet, name string) {
 
 const (
 	FormatSimple = "simple" // for people
+	FormatTable  = "table"  // etcdctl's name for the simple form, where that is a table
 	FormatJSON   = "json"   // for programs
 )
 

@@ -462,11 +462,12 @@ func hidePassword(flagName, value string) string {
 }
 
 // secretKey matches private keys of age. An operator may give one by mistake instead of a public
-// key. The member refuses it, but logs the flags before.
-var secretKey = regexp.MustCompile(`(?i)AGE-SECRET-[^\s,]*`)
+// key. The member refuses it, but logs the flags before. Inside a word or a path, only a key of
+// full length matches, so that a name such as /app/storage-secret-key stays.
+var secretKey = regexp.MustCompile(`(?i)(?:(^|[^\w/.-])AGE-SECRET-|AGE-SECRET-KEY-(?:PQ-)?1[0-9a-z]{58})[^\s,]*`)
 
 func hideSecretKeys(text string) string {
-	return secretKey.ReplaceAllLiteralString(text, hiddenPassword)
+	return secretKey.ReplaceAllString(text, "${1}"+hiddenPassword)
 }
 
 // hideURLUser returns a URL without the credentials in it. The member refuses a URL with

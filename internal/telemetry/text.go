@@ -10,8 +10,8 @@ import (
 // IsText reports whether a value is text that a terminal and a browser can show as it is.
 func IsText(value []byte) bool { return utf8.Valid(value) && !bytes.ContainsFunc(value, IsHidden) }
 
-// IsHidden reports whether a character of a value controls a terminal, or hides or reorders the text
-// around it. Line ends, tabs, and the invisible characters of ordinary text do not count.
+// IsHidden reports whether a character of a value controls a terminal, or hides or reorders the
+// text around it. Line ends, tabs, and the invisible characters of ordinary text do not count.
 func IsHidden(r rune) bool {
 	return unicode.In(r, unicode.Cc, unicode.Cf, unicode.Zl, unicode.Zp) && !strings.ContainsRune("\n\r\t", r) &&
 		!unicode.In(r, ordinaryFormats, unicode.Prepended_Concatenation_Mark)

@@ -10,6 +10,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/etcdfile"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
@@ -325,7 +326,7 @@ func (r *replayer) finish(ctx context.Context) error {
 	if r.last.Index < r.end.Index {
 		return fmt.Errorf(
 			"the archive ends at entry %d, before entry %d; list what it holds with: dolmen backup list %s",
-			r.last.Index, r.end.Index, r.Target)
+			r.last.Index, r.end.Index, telemetry.ShellLine(fmt.Sprint(r.Target)))
 	}
 
 	if err := r.removeCompacted(ctx); err != nil {

@@ -120,7 +120,7 @@ func fetchCommand(p *command.Process) *cobra.Command {
 					fmt.Sprintf(
 						"Wrote %s in %v: %s.\nPoint ID: %s\nMake a member from it with: dolmen snapshot restore %s --data-dir new.etcd\n",
 						out, time.Since(start).Round(time.Millisecond), point, point.ID,
-						command.ShellQuote([]string{out})))
+						command.Quote(out)))
 			})
 		},
 	}
@@ -186,7 +186,8 @@ func verifyCommand(p *command.Process) *cobra.Command {
 				for _, l := range point.Cluster.Lines {
 					record.Gaps = append(record.Gaps, listGaps(l)...)
 				}
-				return form.Print(p.Stdout, record, describeVerified(args[0], point, restored, next, record.Gaps))
+				text := describeVerified(source.repeatTarget(args[0]), point, restored, next, record.Gaps)
+				return form.Print(p.Stdout, record, text)
 			})
 		},
 	}
@@ -208,9 +209,11 @@ func markForDrill(p *command.Process, err error) error {
 }
 
 // describeVerified describes a state that was restored on trial, for people. next is the full
-// snapshot with which it was compared. url is the address of the archive, for the command line that
-// the text suggests.
-func describeVerified(url string, point *Point, restored *replay.Point, next *archive.Full, gaps []gapRecord) string {
+// snapshot with which it was compared. target has the arguments that name the archive, for the
+// command line that the text suggests.
+func describeVerified(
+	target string, point *Point, restored *replay.Point, next *archive.Full, gaps []gapRecord,
+) string {
 	text := fmt.Sprintf("The archive is sound up to %s.\n", point)
 	if len(gaps) > 0 {
 		text = fmt.Sprintf("The archive has gaps, but %s can be restored.\n", point)
@@ -233,7 +236,7 @@ func describeVerified(url string, point *Point, restored *replay.Point, next *ar
 	return text +
 		fmt.Sprintf(
 			"Point ID: %s\nThis state can be restored. Make a member from it with: dolmen snapshot restore %s --at=%s --data-dir new.etcd\n",
-			point.ID, command.ShellQuote([]string{url}), point.ID)
+			point.ID, target, point.ID)
 }
 
 // verify restores the state that the flags name in the directory scratch, compares it with the

@@ -52,10 +52,25 @@ func (s *Source) AddFlags(flags *pflag.FlagSet) {
 	flags.StringVar(&s.credentials, flagPrefix+"credentials", "files",
 		"files: from AWS_ variables and files; instance: from the role of the machine or pod")
 	flags.StringVar(&o.CAFile, flagPrefix+"ca-file", "", "CA that signed the server's certificate")
+	for _, name := range []string{"endpoint", "region", "path-style", "credentials", "ca-file"} {
+		command.SetSection(flags, command.S3Flags, flagPrefix+name)
+	}
 
 	// Commands that only list objects need no key. They accept one, so that all commands take the
 	// same flags for a target.
 	flags.StringVar(&o.IdentityFile, "identity", "", "file with the age key for an encrypted archive")
+}
+
+// repeatTarget returns the URL of a target with the flags of AddFlags that were given, quoted for a
+// shell.
+func (s *Source) repeatTarget(url string) string {
+	args := []string{url}
+	s.flags.Visit(func(f *pflag.Flag) {
+		if strings.HasPrefix(f.Name, flagPrefix) || f.Name == "identity" {
+			args = append(args, "--"+f.Name+"="+f.Value.String())
+		}
+	})
+	return command.ShellQuote(args)
 }
 
 // AddPointFlags defines the flags that choose a state. at is the default of --at.

@@ -84,7 +84,7 @@ func (c *Client) findMembers(ctx context.Context) (*clientv3.MemberListResponse,
 		urls = append(urls, m.ClientURLs...)
 	}
 
-	var errs []error
+	var causes []string
 	tried := map[string]bool{}
 	for _, u := range urls {
 		if tried[u] {
@@ -95,9 +95,14 @@ func (c *Client) findMembers(ctx context.Context) (*clientv3.MemberListResponse,
 		if err == nil {
 			return list, nil
 		}
-		errs = append(errs, fmt.Errorf("%s: %w", u, err))
+		var cause syscall.Errno
+		if errors.As(err, &cause) {
+			err = cause
+		}
+		causes = append(causes, fmt.Sprintf("%s (%v)", u, err))
 	}
-	return nil, fmt.Errorf("the cluster does not answer: %w", errors.Join(errs...))
+	return nil, fmt.Errorf("no member answers at %s; correct the endpoints, or start the member",
+		strings.Join(causes, ", "))
 }
 
 // connect creates a client for one URL, and keeps it if the cluster answers there.

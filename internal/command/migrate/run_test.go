@@ -358,7 +358,7 @@ func TestClient(t *testing.T) {
 	c, err := NewClient(nobody, "secret")
 	require.NoError(t, err)
 	_, err = c.ReadCluster(t.Context())
-	require.ErrorContains(t, err, "the cluster does not answer: "+nobody.Endpoints[0])
+	require.ErrorContains(t, err, "no member answers at "+nobody.Endpoints[0])
 	kind := func(status int, body string) (Kind, bool) {
 		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			require.Equal(t, versionPath, r.URL.Path)

@@ -183,7 +183,7 @@ func (m newMember) checkWasAlone(former []membership.Member) error {
 		"DOLMEN_INITIAL_CLUSTER, so each machine would become a cluster of its own. Export the member's variables "+
 		"(sudo drops them), or give its --join and --expect, or its --name, --initial-cluster and "+
 		"--initial-advertise-peer-urls. For a cluster of only this member, add %s",
-		listPeerURLs(former), command.ShellQuote([]string{"--initial-cluster=" + m.cfg.InitialClusterFromName()}))
+		listPeerURLs(former), command.Quote("--initial-cluster="+m.cfg.InitialClusterFromName()))
 }
 
 // describeCluster returns advice on the cluster of a restored member: how to clear its alarms, and

@@ -63,6 +63,7 @@ func addAccessFlags(flags *pflag.FlagSet, names ...string) {
 	for _, name := range names {
 		flags.AddFlag(etcdctl.PersistentFlags().Lookup(name))
 	}
+	command.SetSection(flags, command.ConnectionFlags, names...)
 }
 
 // readAccess reads the flags for the access to a cluster. A tool may have only some of them. As in
@@ -111,7 +112,7 @@ func completeUserFlag(flags *pflag.FlagSet, environ []string) {
 func repeatTLSFlags(flags *pflag.FlagSet) (text string) {
 	flags.Visit(func(f *pflag.Flag) {
 		if slices.Contains([]string{"cacert", "cert", "key", "insecure-skip-tls-verify"}, f.Name) {
-			text += " --" + f.Name + "=" + command.ShellQuote([]string{f.Value.String()})
+			text += " --" + f.Name + "=" + command.Quote(f.Value.String())
 		}
 	})
 	return text
@@ -119,12 +120,12 @@ func repeatTLSFlags(flags *pflag.FlagSet) (text string) {
 
 // repeatUserFlag returns the flag for a user, quoted for a shell. The command then asks for the
 // password.
-func repeatUserFlag(name string) string { return " --user=" + command.ShellQuote([]string{name}) }
+func repeatUserFlag(name string) string { return " --user=" + command.Quote(name) }
 
 // commandLine returns a command of dolmen for the same endpoints. flags are the other flags for the
 // access, quoted for a shell.
 func (a *access) commandLine(words, flags string) string {
-	return "dolmen " + words + " --endpoints=" + command.ShellQuote([]string{strings.Join(a.endpoints, ",")}) + flags
+	return "dolmen " + words + " --endpoints=" + command.Quote(strings.Join(a.endpoints, ",")) + flags
 }
 
 // credentials returns the user and the password. Without --user, the name is empty. As in etcdctl,

@@ -76,14 +76,14 @@ func fetchHeads(p *command.Process, cmd *cobra.Command) (heads []memberHead, err
 	}
 	client, err := newMemberClient(a, cmd.InOrStdin(), p.Stderr)
 	if err != nil {
-		return nil, err
+		return nil, a.explainFailure(cmd.Context(), err)
 	}
 	defer client.client.CloseIdleConnections()
 
 	for _, url := range client.urls {
 		var page diagnosis.StatusPage
 		if err := client.getJSON(context.Background(), url+diagnosis.StatusPath, &page); err != nil {
-			return nil, fmt.Errorf("ask for the head of the audit log: %w", err)
+			return nil, a.explainFailure(cmd.Context(), fmt.Errorf("ask for the head of the audit log: %w", err))
 		}
 		switch {
 		case page.AuditHead == nil && len(page.Members) == 0:
@@ -238,7 +238,7 @@ func (a *auditFiles) add(path string) error {
 		return err
 	case info.IsDir():
 		return fmt.Errorf("%s is a directory; give its files, as in: dolmen audit verify %s/*",
-			path, command.ShellQuote([]string{strings.TrimSuffix(path, "/")}))
+			path, command.Quote(strings.TrimSuffix(path, "/")))
 	case !slices.ContainsFunc(a.infos, func(other os.FileInfo) bool { return os.SameFile(info, other) }):
 		a.sources, a.infos = append(a.sources, audit.Source{Name: path, Reader: file}), append(a.infos, info)
 	}

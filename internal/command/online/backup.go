@@ -39,10 +39,10 @@ func (c *backupCall) run(cmd *cobra.Command, ask func(context.Context, *memberCl
 	}
 	return c.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
 		m, err := newMemberClient(a, cmd.InOrStdin(), c.Stderr)
-		if err != nil {
-			return err
+		if err == nil {
+			err = ask(ctx, m)
 		}
-		return ask(ctx, m)
+		return a.explainFailure(ctx, err)
 	})
 }
 

@@ -306,7 +306,7 @@ func sealCluster(p *command.Process, cmd *cobra.Command) error {
 	}
 	client, err := a.connect(cmd.InOrStdin(), p.Stderr)
 	if err != nil {
-		return err
+		return a.explainFailure(cmd.Context(), err)
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), a.timeout)
 	defer cancel()
@@ -316,7 +316,7 @@ func sealCluster(p *command.Process, cmd *cobra.Command) error {
 	if err != nil && strings.HasSuffix(status.Convert(err).Message(), "unknown method") {
 		err = errors.New("the member at this endpoint runs etcd, which cannot be sealed")
 	}
-	if err = errors.Join(err, client.Close()); err != nil {
+	if err = errors.Join(a.explainFailure(cmd.Context(), err), client.Close()); err != nil {
 		return errors.New(status.Convert(err).Message())
 	}
 	return nil

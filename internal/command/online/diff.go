@@ -188,8 +188,8 @@ func diffValues(before, after *mvccpb.KeyValue) (lines []string) {
 	return lines
 }
 
-// valueLines returns the lines of a value for a terminal. Text is shown whole. Objects of Kubernetes
-// and binary values are shown as in the difference of their creation.
+// valueLines returns the lines of a value for a terminal. Text is shown whole. Objects of
+// Kubernetes and binary values are shown as in the difference of their creation.
 func valueLines(value []byte) []string {
 	if telemetry.IsText(value) {
 		text := strings.ReplaceAll(strings.TrimSuffix(string(value), "\n"), "\r\n", "\n")

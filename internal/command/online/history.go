@@ -39,7 +39,7 @@ etcd too.
 
 --backup names the target of the continuous backup. Versions that the cluster has compacted are read from there,
 starting at the last full snapshot before the compaction. Use --since to start earlier.`,
-		Example: "  dolmen history /app/config\n  dolmen history /app/config --diff\n  dolmen history --prefix /app/ --json\n" +
+		Example: "  dolmen history /app/config\n  dolmen history /app/config --diff\n  dolmen history /app/ --prefix --json\n" +
 			"  dolmen history /app/config --backup s3://bucket/prod --since 2d",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			keys, err := f.parseKeys(cmd, args)
@@ -69,7 +69,7 @@ starting at the last full snapshot before the compaction. Use --since to start e
 		},
 	}
 	f.addFlags(cmd)
-	cmd.Flags().BoolVar(&diffs, "diff", false, "show which lines each version has changed; not with --json")
+	cmd.Flags().BoolVar(&diffs, "diff", false, "show which lines or fields each version has changed; not with --json")
 	cmd.Flags().StringVar(&since, "since", "",
 		"with --backup: the time or revision at which to start reading the archive")
 	return cmd

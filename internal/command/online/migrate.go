@@ -246,12 +246,12 @@ func (f *migrateFlags) draftPlan(ctx context.Context) error {
 func (f *migrateFlags) newTask(p *migrate.Plan, back bool) *migrate.Task {
 	t := &migrate.Task{
 		Moves:      p.Moves(back),
-		Command:    "dolmen migrate run -f " + f.file,
+		Command:    "dolmen migrate run -f " + command.Quote(f.file),
 		WantedKind: migrate.Dolmen,
 		Lost:       f.lost,
 	}
 	if back {
-		t.Command, t.WantedKind = "dolmen migrate back -f "+f.file, migrate.Etcd
+		t.Command, t.WantedKind = "dolmen migrate back -f "+command.Quote(f.file), migrate.Etcd
 	}
 	return t
 }

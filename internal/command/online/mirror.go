@@ -40,6 +40,7 @@ func (f *clusterFlags) addFlags(cmd *cobra.Command, name, cluster string, enviro
 	flags.StringVar(&f.user, name+"-user", "",
 		"an administrator of the "+cluster+" cluster, as name:password (or "+variable+")")
 	f.user = command.Getenv(environ, variable)
+	command.SetSection(flags, command.ConnectionFlags, name+"-cacert", name+"-cert", name+"-key", name+"-user")
 }
 
 // useEnvironment reads all settings from etcdctl's environment if no endpoints are given. Otherwise
@@ -88,6 +89,17 @@ func (f *clusterFlags) clientConfig() (cfg clientv3.Config, err error) {
 	return cfg, err
 }
 
+// repeatFlags returns etcdctl's flags for the certificates and the user, quoted for a shell.
+func (f *clusterFlags) repeatFlags() (text string) {
+	user, _, _ := strings.Cut(f.user, ":")
+	for _, flag := range [][2]string{{"cacert", f.cacert}, {"cert", f.cert}, {"key", f.key}, {"user", user}} {
+		if flag[1] != "" {
+			text += " --" + flag[0] + "=" + command.Quote(flag[1])
+		}
+	}
+	return text
+}
+
 // MirrorCommand returns the command "mirror".
 func MirrorCommand(p *command.Process) *cobra.Command {
 	var (
@@ -122,7 +134,7 @@ keys, and ends. If anything is wrong the old cluster takes writes again and the 
 				return err
 			}
 			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
-				return runMirror(ctx, p, o, form)
+				return runMirror(ctx, p, o, form, from.repeatFlags())
 			})
 		},
 	}
@@ -147,7 +159,9 @@ type cutOverResult struct {
 }
 
 // runMirror runs a mirror and prints its progress. After the cut-over it prints what to do next.
-func runMirror(ctx context.Context, p *command.Process, o mirror.Options, form command.Format) error {
+//
+// oldFlags are the flags of etcdctl for the old cluster, without its endpoints.
+func runMirror(ctx context.Context, p *command.Process, o mirror.Options, form command.Format, oldFlags string) error {
 	line := &progressLine{out: p.Stderr, terminal: p.Terminal}
 	o.OnProgress, o.OnWarning = line.showProgress, line.printLine
 	o.OnCutOver = func(r mirror.Result) {
@@ -168,8 +182,8 @@ func runMirror(ctx context.Context, p *command.Process, o mirror.Options, form c
 			r.Revision, r.Keys, r.Leases, strings.Join(o.To.Endpoints, ","))
 		if !o.NoFence {
 			fmt.Fprintf(p.Stdout,
-				"The old cluster refuses puts. To go back to it: dolmen ctl --endpoints=%s alarm disarm\n",
-				strings.Join(o.From.Endpoints, ","))
+				"The old cluster refuses puts. To go back to it: dolmen ctl --endpoints=%s%s alarm disarm\n",
+				command.Quote(strings.Join(o.From.Endpoints, ",")), oldFlags)
 		}
 		if o.KeepLeases > 0 {
 			fmt.Fprintf(p.Stdout, "The leases are kept alive for %v, or until Ctrl-C.\n", o.KeepLeases)

@@ -24,7 +24,7 @@ import (
 // pastFlags are the flags that "history", "diff" and "undo" share.
 type pastFlags struct {
 	*command.Process
-	prefix  string
+	keys    command.KeyArguments
 	values  bool
 	format  command.Format
 	archive pastArchive
@@ -33,29 +33,19 @@ type pastFlags struct {
 // addFlags defines the flags.
 func (f *pastFlags) addFlags(cmd *cobra.Command) {
 	addAccessFlags(cmd.Flags(), accessFlags()...)
-	f.format.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
-	cmd.Flags().StringVar(&f.prefix, "prefix", "",
-		"instead of a key: all keys that begin with this, or all keys if it is empty")
+	f.format.AddFlags(cmd, command.FormatSimple, command.FormatTable, command.FormatJSON)
+	f.keys.AddFlag(cmd.Flags())
 	cmd.Flags().BoolVar(&f.values, "values", false, "show values")
 	f.archive.addFlags(cmd.Flags(), f.Process, &f.format)
 }
 
 // parseKeys returns the keys that the arguments name: a single key, or those of --prefix.
 func (f *pastFlags) parseKeys(cmd *cobra.Command, args []string) (revert.Keys, error) {
-	isPrefix := cmd.Flags().Changed("prefix")
-	switch {
-	case (len(args) > 1 || len(args) == 1 && isPrefix) && command.IsClockTime(args[len(args)-1]):
-		return revert.Keys{}, command.ErrUnquotedTime
-	case len(args) > 1 || len(args) == 1 && isPrefix:
-		return revert.Keys{}, fmt.Errorf("%s takes one key or --prefix; for several keys call it several times",
-			cmd.CommandPath())
-	case isPrefix:
-		return revert.WithPrefix(f.prefix), nil
-	case len(args) == 0 || args[0] == "":
-		return revert.Keys{}, fmt.Errorf("the key is missing; type:\n  %[1]s KEY\n  %[1]s --prefix KEYS/",
-			cmd.CommandPath())
+	key, isPrefix, err := f.keys.Parse(cmd, args)
+	if isPrefix {
+		return revert.WithPrefix(key), err
 	}
-	return revert.Keys{Start: args[0]}, nil
+	return revert.Keys{Start: key}, err
 }
 
 // pastClient reads earlier states of a cluster.
@@ -85,7 +75,7 @@ func (f *pastFlags) openClient(cmd *cobra.Command, k revert.Keys) (*pastClient, 
 	}
 	c, err := newPastClient(a, cmd.InOrStdin(), f.Stderr)
 	if err != nil {
-		return nil, err
+		return nil, a.explainFailure(cmd.Context(), err)
 	}
 	c.archive = &f.archive
 	c.OnSlowProgress = func() {
@@ -94,7 +84,8 @@ func (f *pastFlags) openClient(cmd *cobra.Command, k revert.Keys) (*pastClient, 
 	}
 	now, err := c.ReadHeader(cmd.Context(), k, 0)
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("asking %v: %w", a.endpoints, err), c.Close())
+		err = a.explainFailure(cmd.Context(), fmt.Errorf("asking %v: %w", a.endpoints, err))
+		return nil, errors.Join(err, c.Close())
 	}
 	c.current, c.clusterID = now.Revision, now.ClusterId
 	return c, nil
@@ -136,10 +127,15 @@ func (f *pastFlags) runPast(cmd *cobra.Command, k revert.Keys, run func(*pastCli
 		}
 		err = errors.Join(err, c.Close())
 	}
-	if err != nil {
-		return command.NewExitError(command.StatusOf(err), errors.New(trimRPCPrefix(err)))
+	return newFailure(err)
+}
+
+// newFailure is command.Failure without the prefix that gRPC adds to errors.
+func newFailure(err error) error {
+	if err == nil {
+		return nil
 	}
-	return nil
+	return command.NewExitError(command.StatusOf(err), errors.New(trimRPCPrefix(err)))
 }
 
 // suggestPrefix returns a line that suggests --prefix, if a single key was named that does not
@@ -178,7 +174,7 @@ func (c *pastClient) explainAbsence(ctx context.Context, k revert.Keys, states .
 	// The states are equal, so it is enough to look at one of them.
 	res, err := c.Get(request, k.Start, clientv3.WithRange(k.End), clientv3.WithRev(states[live].Revision),
 		clientv3.WithKeysOnly(), clientv3.WithLimit(1))
-	name := command.ShellQuote([]string{k.Start})
+	name := command.Quote(k.Start)
 	switch {
 	case err != nil || len(res.Kvs) > 0: // an error adds nothing to the result
 		return ""
@@ -194,7 +190,7 @@ func (c *pastClient) explainAbsence(ctx context.Context, k revert.Keys, states .
 
 func describePrefix(key string) string {
 	return fmt.Sprintf("There is no key %s, but keys begin with it: perhaps you meant --prefix %[1]s\n",
-		command.ShellQuote([]string{key}))
+		command.Quote(key))
 }
 
 // findRevisions asks for the revisions at some times, or for the times of some revisions. at has

@@ -48,6 +48,7 @@ func call(t *testing.T, endpoint string, args ...string) (status int, out, errs 
 	c.Environ = []string{"ETCDCTL_ENDPOINTS=" + endpoint}
 	p := &c.Process
 	status = c.Run(HistoryCommand(p), DiffCommand(p), UndoCommand(p), MigrateCommand(p), MirrorCommand(p),
+		ExportCommand(p), ImportCommand(p), StatusCommand(p), AuditCommand(p), ClusterCommand(p),
 		TopCommand(p), backup.NewCommand(p, BackupCommands(p)...)).Status
 	return status, c.Out.String(), c.Errs.String()
 }
@@ -275,7 +276,7 @@ func TestPastWithoutMember(t *testing.T) {
 		c := commandtest.New(t, "dolmen", "undo", "a", "--to", "2", "--dial-timeout=100ms", "--command-timeout=100ms")
 		c.Environ = []string{"ETCDCTL_ENDPOINTS=" + silent.URL, "ETCDCTL_USER=" + user}
 		require.Equal(t, command.StatusFailed, c.Run(UndoCommand(&c.Process)).Status)
-		require.Contains(t, c.Errs.String(), "Error: asking ["+silent.URL+"]: ")
+		require.Contains(t, c.Errs.String(), "Error: no member answers at "+silent.URL+" (")
 	}
 }
 

@@ -56,14 +56,14 @@ remove. It also succeeds if no member answers, but only if each MEMBER is a URL 
 			}
 			client, err := a.connect(cmd.InOrStdin(), p.Stderr)
 			if err != nil {
-				return command.Failure(err)
+				return command.Failure(a.explainFailure(cmd.Context(), err))
 			}
 			defer func() { _ = client.Close() }() // no request is in flight
 
 			removed := []string{}
 			err = p.RunInterruptible(cmd.Context(), func(ctx context.Context) (err error) {
 				removed, err = removeMembers(ctx, client, a.timeout, names)
-				return err
+				return a.explainFailure(ctx, err)
 			})
 
 			text := none

@@ -232,7 +232,7 @@ func (c *replaceCall) run(ctx context.Context, name string) error {
 		case c.begun:
 			c.tell(replaceEvent{Step: "wait", Text: "Waiting: " + err.Error()})
 		default:
-			return err
+			return cmp.Or(c.access.checkReachable(ctx), err)
 		}
 		command.Sleep(ctx, replaceInterval)
 	}
@@ -327,14 +327,15 @@ func (c *replaceCall) explain(ctx context.Context, v *clusterView, err error) er
 	case errors.Is(err, membership.ErrLearnerNotReady) && c.successor.HasRun() &&
 		v.health(c.successor.ID) == membership.Down:
 		return fmt.Errorf(
-			"the new member %s does not answer; start it, or if its data is lost too, run `dolmen ctl member remove %s`",
-			describeMember(c.successor), types.ID(c.successor.ID))
+			"the new member %s does not answer; start it, or if its data is lost too, run `%s`",
+			describeMember(c.successor), c.removeCommand(c.successor))
 	case errors.Is(err, membership.ErrLearnerNotReady):
 		c.tellStart(v)
 		c.showProgress(ctx, v)
 		return err
 	case errors.Is(err, membership.ErrVoterDown):
-		return fmt.Errorf("%s; `dolmen status` says why", strings.TrimPrefix(err.Error(), "membership: "))
+		return fmt.Errorf("%s; `%s` says why", strings.TrimPrefix(err.Error(), "membership: "),
+			c.access.commandLine("status", c.flags))
 	case errors.Is(err, membership.ErrTooManyLearners):
 		return finalError{
 			errors.New("there are several learners; name the address of the one that takes the place with --address"),
@@ -348,6 +349,11 @@ func (c *replaceCall) explain(ctx context.Context, v *clusterView, err error) er
 		return finalError{fmt.Errorf("member %s runs again, and keeps its place", lost)}
 	}
 	return fmt.Errorf("other members are connected to member %s; stop it first", lost)
+}
+
+// removeCommand returns the command line that removes a member.
+func (c *replaceCall) removeCommand(m membership.Member) string {
+	return c.access.commandLine("ctl member remove "+types.ID(m.ID).String(), c.flags)
 }
 
 // describeMember returns the name, the ID and the peer URLs of a member.
@@ -393,15 +399,15 @@ func (c *replaceCall) choose(v *clusterView, name string) error {
 		return nil
 	case m.IsLearner:
 		return fmt.Errorf(
-			"member %s has no vote that another one could get; if its data is lost, run `dolmen ctl member remove %s` and add it again",
-			m.Label(), types.ID(m.ID))
+			"member %s has no vote that another one could get; if its data is lost, run `%s` and add it again",
+			m.Label(), c.removeCommand(m))
 	}
 
 	c.lost, c.target.Lost, c.begun = m, m.ID, m.IsBeingReplaced()
 	if at := slices.IndexFunc(v.members, membership.Member.IsBeingReplaced); at >= 0 && !c.begun {
 		first := v.members[at].Label()
 		return fmt.Errorf("members are replaced one after the other; first complete the replacement of %s with `%s`",
-			first, c.access.commandLine("cluster replace "+command.ShellQuote([]string{first}), c.flags))
+			first, c.access.commandLine("cluster replace "+command.Quote(first), c.flags))
 	}
 	if seen := v.find(m.ID); !c.begun && seen != nil && seen.Error == "" {
 		return fmt.Errorf("member %s runs, and answers at %s; stop it first if you want to replace it",

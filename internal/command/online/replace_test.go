@@ -118,6 +118,7 @@ func TestExplainReplacement(t *testing.T) {
 			c.lost, c.successor, {ID: 0xc3, Name: "c", PeerURLs: []string{"https://10.0.0.3:2380"}},
 		},
 	}
+	c.access = &access{endpoints: []string{"a:1"}}
 	require.ErrorIs(t, c.explain(t.Context(), v, membership.ErrLearnerNotReady), membership.ErrLearnerNotReady)
 	require.Contains(t, stdout.String(),
 		"dolmen --name=a --join=https://10.0.0.1,https://10.0.0.3 --listen-peer-urls=https://10.0.0.1:2380\n")
@@ -127,7 +128,7 @@ func TestExplainReplacement(t *testing.T) {
 	require.ErrorIs(t, c.explain(t.Context(), v, membership.ErrReplaced), membership.ErrReplaced)
 	require.Contains(t, stdout.String(), "Member without a name (b2) at https://10.0.0.1:2380 has the vote")
 	for reason, text := range map[error]string{
-		membership.ErrVoterDown:       "`dolmen status` says why",
+		membership.ErrVoterDown:       "`dolmen status --endpoints=a:1` says why",
 		membership.ErrTooManyLearners: "--address",
 		membership.ErrNotLost:         "stop one of them",
 		io.ErrUnexpectedEOF:           "unexpected EOF",

@@ -39,6 +39,8 @@ type statusCall struct {
 	// security and accepted are the flags --security and --accept.
 	security bool
 	accepted []string
+	// dialTimeout and commandTimeout are the flags of these names, 0 if they are not given.
+	dialTimeout, commandTimeout time.Duration
 
 	access  *access
 	client  *memberClient
@@ -84,7 +86,10 @@ func StatusCommand(p *command.Process) *cobra.Command {
 	// The flags for timeouts are left out, because the command has its own.
 	names := accessFlags()
 	addAccessFlags(cmd.Flags(), names[:slices.Index(names, "dial-timeout")]...)
-	c.form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
+	cmd.Flags().DurationVar(&c.dialTimeout, "dial-timeout", 0, "time for each member to answer (default 2.5s)")
+	cmd.Flags().DurationVar(&c.commandTimeout, "command-timeout", 0, "the same; if both are given, their sum counts")
+	command.SetSection(cmd.Flags(), command.ConnectionFlags, "dial-timeout", "command-timeout")
+	c.form.AddFlags(cmd, command.FormatSimple, command.FormatTable, command.FormatJSON)
 	cmd.Flags().BoolVar(&c.watch, "watch", false,
 		"refresh until q or Ctrl-C; print once if the output is not a terminal")
 	cmd.Flags().BoolVar(&c.security, "security", false,
@@ -131,7 +136,10 @@ func (c *statusCall) connect(cmd *cobra.Command) (err error) {
 	if a.user, a.password, err = a.credentials(cmd.InOrStdin(), c.Stderr); err != nil {
 		return err
 	}
-	a.timeout = statusLoginTimeout
+	a.timeout, c.timeout = statusLoginTimeout, statusTimeout
+	if given := max(c.dialTimeout, 0) + max(c.commandTimeout, 0); given > 0 {
+		a.dialTimeout, a.timeout, c.timeout = 0, given, given
+	}
 	c.access = a
 
 	c.flags = repeatTLSFlags(cmd.Flags())
@@ -140,9 +148,8 @@ func (c *statusCall) connect(cmd *cobra.Command) (err error) {
 	}
 
 	anonymous := *a
-	anonymous.user, anonymous.timeout = "", statusTimeout
+	anonymous.user, anonymous.timeout = "", c.timeout
 	c.client, err = newMemberClient(&anonymous, nil, nil)
-	c.timeout = statusTimeout
 	return err
 }
 
@@ -209,12 +216,11 @@ type reportedProblem struct {
 // ready to run. A problem without a command of its own gets "dolmen status".
 func (c *statusCall) report(cluster *diagnosis.Cluster) []reportedProblem {
 	plain := telemetry.ReplaceUnprintable
-	quoted := func(s string) string { return command.ShellQuote([]string{s}) }
 
 	all := []reportedProblem{}
 	for _, f := range cluster.Diagnose() {
 		m := f.Member
-		texts, commands := c.placeholders(cluster, m, plain), c.placeholders(cluster, m, quoted)
+		texts, commands := c.placeholders(cluster, m, plain), c.placeholders(cluster, m, command.Quote)
 		r := reportedProblem{
 			Problem:  f.Key,
 			Severity: f.Severity,

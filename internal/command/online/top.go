@@ -58,11 +58,12 @@ func TopCommand(p *command.Process) *cobra.Command {
 			} else if err == nil {
 				err = f.showTop(p, m)
 			}
-			return command.Failure(err)
+			return command.Failure(a.explainFailure(cmd.Context(), err))
 		},
 	}
 	addAccessFlags(cmd.Flags(), accessFlags()...)
-	f.format.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
+	f.format.AddFlags(cmd, command.FormatSimple, command.FormatTable, command.FormatJSON)
+	cmd.Flags().Bool("watch", false, "refresh in a terminal, as status --watch does; top does that by default")
 	cmd.Flags().DurationVar(&f.interval, "interval", 2*time.Second, "time between two refreshes")
 	cmd.Flags().BoolVar(&f.once, "once", false, "print one page and exit")
 	cmd.Flags().BoolVar(&f.prefixes, "prefixes", false,

@@ -20,6 +20,7 @@ type undoFlags struct {
 	to           string
 	between      string
 	yes          bool
+	dryRun       bool
 	withoutLease bool
 	leased       bool
 	deletedOnly  bool
@@ -65,6 +66,7 @@ others. If the command is interrupted, the same command with the revision that i
 	cmd.Flags().StringVar(&f.between, "changed-between", "",
 		"instead of --to: two times or revisions; only the changes between them are reverted")
 	cmd.Flags().BoolVarP(&f.yes, "yes", "y", false, "do not ask before the changes are written")
+	cmd.Flags().BoolVar(&f.dryRun, "dry-run", false, "show the changes, and write nothing")
 	cmd.Flags().BoolVar(&f.deletedOnly, "deleted-only", false,
 		"only bring back keys that were deleted, and leave those that exist as they are")
 	cmd.Flags().BoolVar(&f.withoutLease, "without-lease", false,
@@ -88,6 +90,9 @@ func (f *undoFlags) parseStates() ([]stateFlag, error) {
 	to, err := f.archive.parseState("to", f.to)
 	return []stateFlag{to}, err
 }
+
+// dryRunNote ends the preview of a command with --dry-run.
+const dryRunNote = "Nothing was written, because of --dry-run."
 
 // undoGoal is what to go back to: a state and, with --changed-between, the end of the changes that
 // are taken back.
@@ -168,6 +173,11 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 		}
 		return f.printResult(revert.Result{Skipped: list.skipped})
 	}
+	if f.dryRun {
+		fmt.Fprintln(people, dryRunNote)
+		return f.printResult(
+			revert.Result{Restored: list.created + list.changed, Deleted: list.deleted, Skipped: list.skipped})
+	}
 	if !f.yes {
 		if err := askConfirmation(people, cmd.InOrStdin()); err != nil {
 			return err
@@ -223,12 +233,12 @@ func (f *undoFlags) write(ctx context.Context, u *revert.Undo, goal undoGoal) er
 	if err := f.printResult(result); err != nil {
 		return err
 	}
-	return explainLeft(left, goal)
+	return explainLeft(left, " with "+goal.flag())
 }
 
 // explainLeft returns an error if keys were left alone that another call can write. left counts
-// these keys by the reason.
-func explainLeft(left map[string]int, goal undoGoal) error {
+// these keys by the reason. repeatWith ends the advice to repeat the command.
+func explainLeft(left map[string]int, repeatWith string) error {
 	var errs []error
 	if n := left[revert.Changed]; n > 0 {
 		errs = append(errs,
@@ -239,7 +249,7 @@ func explainLeft(left map[string]int, goal undoGoal) error {
 		errs = append(errs,
 			fmt.Errorf(
 				"%d keys were left alone because they are larger than the cluster accepts; raise --max-request-bytes of all members, "+
-					"and repeat the command with %s", n, goal.flag()))
+					"and repeat the command%s", n, repeatWith))
 	}
 	return errors.Join(errs...)
 }
@@ -247,7 +257,10 @@ func explainLeft(left map[string]int, goal undoGoal) error {
 // printResult prints what an undo has written, and how to take that back.
 func (f *undoFlags) printResult(r revert.Result) error {
 	if f.format == command.FormatJSON {
-		return json.NewEncoder(f.Stdout).Encode(r)
+		return json.NewEncoder(f.Stdout).Encode(struct {
+			revert.Result
+			DryRun bool `json:"dry_run,omitempty"`
+		}{r, f.dryRun})
 	}
 	if r.Transactions == 0 {
 		return nil

@@ -27,7 +27,8 @@ func render(before, after string) string {
 }
 
 func message(number protowire.Number, parts ...string) string {
-	return string(protowire.AppendString(protowire.AppendTag(nil, number, protowire.BytesType), strings.Join(parts, "")))
+	tag := protowire.AppendTag(nil, number, protowire.BytesType)
+	return string(protowire.AppendString(tag, strings.Join(parts, "")))
 }
 
 // deployment returns a Deployment as kube-apiserver stores it.

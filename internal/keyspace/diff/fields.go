@@ -12,8 +12,8 @@ import (
 )
 
 const (
-	// maxDepth and maxItems bound the objects and lists that are taken apart: their nesting, and the
-	// number of fields and items in both values. Further ones are compared as text.
+	// maxDepth and maxItems bound the objects and lists that are taken apart: their nesting, and
+	// the number of fields and items in both values. Further ones are compared as text.
 	maxDepth, maxItems = 32, 400_000
 	// maxName is how many bytes of a name a path has.
 	maxName = 100
@@ -46,8 +46,8 @@ func quoteName(name string) string {
 	return name
 }
 
-// decode returns an object of Kubernetes, or an object or a list in JSON, as JSON without spaces. It
-// returns "" for other values.
+// decode returns an object of Kubernetes, or an object or a list in JSON, as JSON without spaces.
+// It returns "" for other values.
 func decode(value []byte) (document string, isKubernetes bool) {
 	value = bytes.TrimPrefix(value, []byte("\ufeff"))
 	if decoded, err := kubernetes.Decode(value); err == nil {

@@ -69,7 +69,8 @@ func (p *pair) mark(sign, text string, from, to int, marked string) Line {
 		before, after = cutStart(before, contextBytes), cutEnd(after, contextBytes)
 	}
 
-	l := Line{Sign: sign, Before: escape(p.label+before, false), Marked: escape(marked, true), After: escape(after, false)}
+	l := Line{Sign: sign, Before: escape(p.label+before, false), After: escape(after, false)}
+	l.Marked = escape(marked, true)
 	if rest, endsInSpace := strings.CutSuffix(l.Marked, " "); endsInSpace && after == "" {
 		l.Marked = rest + `\x20` // a terminal would not show it
 	}

@@ -60,8 +60,8 @@ func (u *Undo) Steps(ctx context.Context, fn func(Step) error) error {
 	})
 }
 
-// Write changes the keys as Steps has found; see Plan.Write. After an error, another Undo writes the
-// rest.
+// Write changes the keys as Steps has found; see Plan.Write. After an error, another Undo writes
+// the rest.
 func (u *Undo) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
 	return u.plan.Write(ctx, onSkip)
 }

@@ -10,8 +10,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 )
 
-// Import writes the keys of a file to a cluster: Steps finds the keys that have to change, and Write
-// changes them. An import deletes no keys. The caller must close it.
+// Import writes the keys of a file to a cluster: Steps finds the keys that have to change, and
+// Write changes them. An import deletes no keys. The caller must close it.
 type Import struct {
 	Client *revert.Client
 	// Keys limits the import to some keys of the file. The zero value means all.

@@ -24,7 +24,8 @@ func (e *FileError) Error() string { return fmt.Sprintf("line %d: %s", e.Line, e
 const maxScalar = 256 << 20
 
 // scanner reads the punctuation and the values of JSON from a stream. Unlike json.Decoder, it knows
-// the line of each, and accepts a comma after the last item, which remains if a user deletes a line.
+// the line of each, and accepts a comma after the last item, which remains if a user deletes a
+// line.
 type scanner struct {
 	in   *bufio.Reader
 	line int

@@ -1,0 +1,113 @@
+package command
+
+import (
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+)
+
+// AddGroup adds commands that the help lists together, below a title and in this order.
+func AddGroup(root *cobra.Command, title string, commands ...*cobra.Command) {
+	names := make([]string, len(commands))
+	for i, cmd := range commands {
+		cmd.GroupID, names[i] = title, cmd.Name()
+	}
+	root.AddGroup(&cobra.Group{ID: title, Title: title})
+	root.AddCommand(commands...)
+
+	// cobra sorts commands by their names.
+	if root.Annotations == nil {
+		root.Annotations = map[string]string{}
+	}
+	root.Annotations[title] = strings.Join(names, " ")
+}
+
+// printUsage prints the part of a command's help that follows its description.
+func printUsage(cmd *cobra.Command) error {
+	var text strings.Builder
+	switch {
+	case !cmd.HasParent():
+		text.WriteString("Usage:\n  dolmen [flags of a member]\n  dolmen COMMAND\n")
+	case cmd.HasAvailableSubCommands():
+		fmt.Fprintf(&text, "Usage:\n  %s COMMAND\n", cmd.CommandPath())
+	default:
+		fmt.Fprintf(&text, "Usage:\n  %s\n", cmd.UseLine())
+	}
+	if cmd.HasExample() {
+		fmt.Fprintf(&text, "\nExamples:\n%s\n", cmd.Example)
+	}
+	if cmd.HasAvailableSubCommands() {
+		writeCommands(&text, cmd)
+	}
+	if cmd.HasParent() {
+		writeFlags(&text, cmd.LocalFlags())
+	}
+
+	_, err := io.WriteString(cmd.OutOrStderr(), text.String())
+	return err
+}
+
+// writeCommands lists the subcommands of a command: first its groups, and then the others.
+func writeCommands(out io.Writer, parent *cobra.Command) {
+	others := &cobra.Group{Title: "Commands"}
+	if len(parent.Groups()) > 0 {
+		others.Title = "Other commands"
+	}
+	for _, group := range append(slices.Clone(parent.Groups()), others) {
+		commands := slices.DeleteFunc(slices.Clone(parent.Commands()), func(cmd *cobra.Command) bool {
+			return cmd.GroupID != group.ID || !cmd.IsAvailableCommand() && cmd.Name() != "help"
+		})
+		order := strings.Fields(parent.Annotations[group.ID])
+		slices.SortStableFunc(commands, func(a, b *cobra.Command) int {
+			return slices.Index(order, a.Name()) - slices.Index(order, b.Name())
+		})
+
+		if len(commands) > 0 {
+			fmt.Fprintf(out, "\n%s:\n", group.Title)
+		}
+		for _, cmd := range commands {
+			fmt.Fprintf(out, "  %-*s %s\n", cmd.NamePadding(), cmd.Name(), cmd.Short)
+		}
+	}
+	fmt.Fprintf(out, "\n\"%s COMMAND --help\" says more about one.\n", parent.CommandPath())
+}
+
+// The titles of the sections in which the help lists flags.
+const (
+	ownFlags        = "Flags"
+	ConnectionFlags = "Flags for the connection, TLS and users"
+	S3Flags         = "Flags for S3"
+)
+
+// sectionAnnotation is the annotation of a flag that has the title of its section.
+const sectionAnnotation = "dolmen_section"
+
+// SetSection makes the help list some flags in a section after the command's own flags.
+func SetSection(flags *pflag.FlagSet, title string, names ...string) {
+	for _, name := range names {
+		if err := flags.SetAnnotation(name, sectionAnnotation, []string{title}); err != nil {
+			panic(err) // only without such a flag
+		}
+	}
+}
+
+// writeFlags lists flags by their sections.
+func writeFlags(out io.Writer, flags *pflag.FlagSet) {
+	for _, title := range []string{ownFlags, ConnectionFlags, S3Flags} {
+		section := pflag.NewFlagSet(title, pflag.ContinueOnError)
+		section.SortFlags = flags.SortFlags
+		flags.VisitAll(func(f *pflag.Flag) {
+			if titles := f.Annotations[sectionAnnotation]; slices.Contains(titles, title) ||
+				titles == nil && title == ownFlags {
+				section.AddFlag(f)
+			}
+		})
+		if section.HasAvailableFlags() {
+			fmt.Fprintf(out, "\n%s:\n%s\n", title, strings.TrimRight(section.FlagUsages(), " \n"))
+		}
+	}
+}

@@ -1,0 +1,127 @@
+package online
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
+	"github.com/dolmen-io/dolmen/internal/keyspace/transfer"
+)
+
+// standardStream is the name of standard input or output in place of a file.
+const standardStream = "-"
+
+// exportFlags are the flags of "export".
+type exportFlags struct {
+	pastFlags
+	file           string
+	revision       int64
+	leased, dryRun bool
+}
+
+// ExportCommand returns the command "export".
+func ExportCommand(p *command.Process) *cobra.Command {
+	f := exportFlags{pastFlags: pastFlags{Process: p}}
+	cmd := &cobra.Command{
+		Use:   "export --prefix KEYS/ -o FILE",
+		Short: "Write keys and their values to a file",
+		Long: `Writes keys and their values, all at one revision, to a JSON file that "dolmen import" reads. The file has a
+key on each line, and can be edited. It has no history, users or roles, and it is not encrypted.
+
+Keys with a lease, such as locks, are left out unless --include-leased is given. Works with clusters of etcd too.`,
+		Example: "  dolmen export --prefix /app/ -o app.json\n  dolmen export --prefix /app/ --dry-run\n" +
+			"  dolmen export --prefix /app/ | dolmen import - --endpoints 10.0.0.4:2379 --yes",
+		RunE: func(cmd *cobra.Command, args []string) error {
+			keys, err := f.parseKeys(cmd, args)
+			if err != nil {
+				return err
+			}
+			if f.revision < 0 {
+				return errors.New("--rev is negative; give a revision, or leave it out for the current one")
+			}
+			c, err := f.openClient(cmd, keys)
+			if err == nil {
+				err = p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
+					return f.export(ctx, c, keys)
+				})
+				err = errors.Join(err, c.Close())
+			}
+			return newFailure(err)
+		},
+	}
+	flags := cmd.Flags()
+	addAccessFlags(flags, accessFlags()...)
+	f.format.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
+	f.keys.AddFlag(flags)
+	flags.StringVarP(&f.file, "output", "o", standardStream,
+		"the file to write; it must not exist. - is standard output")
+	flags.Int64Var(&f.revision, "rev", 0, "the revision to export (default: the current one)")
+	flags.BoolVar(&f.leased, "include-leased", false, "also export keys with a lease")
+	flags.BoolVar(&f.dryRun, "dry-run", false, "count the keys, and write no file")
+	return cmd
+}
+
+// export writes the file, and prints what it has.
+func (f *exportFlags) export(ctx context.Context, c *pastClient, k revert.Keys) error {
+	if hint := c.suggestPrefix(ctx, k, &pastState{revisionTime: revisionTime{Revision: f.revision}}); hint != "" {
+		return errors.New(strings.TrimSpace(hint))
+	}
+
+	var done transfer.Exported
+	err := f.writeFile(func(w io.Writer) (err error) {
+		done, err = transfer.Export{Client: c.Client, Keys: k, Revision: f.revision, Leased: f.leased}.Write(ctx, w)
+		if err != nil && done.Keys > 0 {
+			return fmt.Errorf("the export has stopped after %d keys, and must be repeated: %w", done.Keys, err)
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+
+	verb, out := "Exported", f.Stdout
+	if f.dryRun {
+		verb = "Would export"
+	} else if f.file == standardStream {
+		out = f.Stderr
+	}
+	text := fmt.Sprintf("%s %d keys with %s at revision %d.\n", verb, done.Keys, command.FormatBytes(done.Bytes),
+		done.Revision)
+	if done.Leased > 0 {
+		text += fmt.Sprintf("Left out because they have a lease: %d. To export them too, add --include-leased.\n",
+			done.Leased)
+	}
+	return f.format.Print(out, done, text)
+}
+
+// writeFile calls write with the output that the flags name. It removes an incomplete file.
+func (f *exportFlags) writeFile(write func(io.Writer) error) error {
+	switch {
+	case f.dryRun:
+		return write(io.Discard)
+	case f.file == standardStream:
+		return write(f.Stdout)
+	}
+
+	file, err := os.OpenFile(f.file, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600) // values may be secrets
+	if errors.Is(err, fs.ErrExist) {
+		return fmt.Errorf("%s exists; remove it, or name another file with -o", f.file)
+	} else if err != nil {
+		return err
+	}
+	if err = write(file); err == nil {
+		err = file.Sync()
+	}
+	if err = errors.Join(err, file.Close()); err != nil {
+		return errors.Join(err, os.Remove(f.file))
+	}
+	return nil
+}

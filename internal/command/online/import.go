@@ -1,0 +1,198 @@
+package online
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+
+	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
+	"github.com/dolmen-io/dolmen/internal/keyspace/transfer"
+)
+
+// importCall is a call of "import".
+type importCall struct {
+	*command.Process
+	transfer.Import
+	format              command.Format
+	prefix              string
+	yes, dryRun, values bool
+
+	access *access
+	flags  string // for the access, but not the endpoints, and quoted for a shell
+}
+
+// ImportCommand returns the command "import".
+func ImportCommand(p *command.Process) *cobra.Command {
+	c := &importCall{Process: p}
+	cmd := &cobra.Command{
+		Use:   "import FILE",
+		Short: "Write the keys of a file to a cluster, after a preview",
+		Long: `Reads a file of "dolmen export", shows which keys it would create or change, asks, and writes them. It deletes
+no keys, and writes nothing if the file has a mistake. The file - is standard input.
+
+A key that exists with another value is left alone unless --overwrite is given. So is a key that changes while you
+read the list. Keys with a lease, in the file or in the cluster, are written only with --include-leased or
+--without-lease.
+
+More than 100 keys or 1 MiB take several transactions, so that clients may see some keys before the others. If the
+command is interrupted, the same command writes the rest. Works with clusters of etcd too.`,
+		Example: "  dolmen import app.json\n  dolmen import app.json --overwrite --values --dry-run\n" +
+			"  dolmen import all.json --prefix /app/ --yes",
+		Args: command.OneArgument("file"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if args[0] == standardStream && !c.yes && !c.dryRun {
+				return errors.New("standard input has the file, so the command cannot ask; add --yes or --dry-run")
+			}
+			return newFailure(c.run(cmd, args[0]))
+		},
+	}
+	flags := cmd.Flags()
+	addAccessFlags(flags, accessFlags()...)
+	c.format.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
+	flags.StringVar(&c.prefix, "prefix", "", "only the keys of the file that begin with this")
+	flags.BoolVar(&c.Overwrite, "overwrite", false, "also write keys that exist with another value")
+	flags.BoolVar(&c.Leased, "include-leased", false,
+		"also write keys with a live lease; a lock can then have two holders")
+	flags.BoolVar(&c.WithoutLease, "without-lease", false,
+		"write keys whose lease the cluster does not have without a lease, so that they stay")
+	flags.BoolVar(&c.values, "values", false, "show how values change")
+	flags.BoolVar(&c.dryRun, "dry-run", false, "show the changes, and write nothing")
+	flags.BoolVarP(&c.yes, "yes", "y", false, "do not ask before the keys are written")
+	flags.StringVar(&c.Dir, "scratch-dir", "", "directory for temporary files (default: the system's)")
+	return cmd
+}
+
+// run shows the changes, asks, and writes them.
+func (c *importCall) run(cmd *cobra.Command, name string) (err error) {
+	file := cmd.InOrStdin()
+	if name == standardStream {
+		name = "standard input"
+	} else {
+		opened, err := os.Open(name)
+		if err != nil {
+			return err
+		}
+		defer func() { _ = opened.Close() }() // it is only read
+		file = opened
+	}
+
+	if c.access, err = readAccess(cmd.Flags(), c.Environ); err != nil {
+		return err
+	}
+	client, err := newPastClient(c.access, cmd.InOrStdin(), c.Stderr)
+	if err != nil {
+		return c.access.explainFailure(cmd.Context(), err)
+	}
+	defer func() { err = errors.Join(err, c.Close(), client.Close()) }()
+	c.Client, c.Keys, c.flags = client.Client, revert.WithPrefix(c.prefix), repeatTLSFlags(cmd.Flags())
+	if cmd.Flags().Changed("user") {
+		c.flags += repeatUserFlag(client.Username)
+	}
+
+	people := c.format.Messages(c.Process)
+	preview, err := c.printPreview(cmd.Context(), people, file)
+	var mistake *transfer.FileError
+	switch {
+	case errors.As(err, &mistake):
+		return fmt.Errorf("%s, %w\nNothing was written", name, err)
+	case err != nil:
+		return c.access.explainFailure(cmd.Context(), err)
+	case preview.Created+preview.Changed == 0:
+		fmt.Fprintln(people, "There is nothing to write.")
+		return c.printResult(preview, revert.Result{Skipped: preview.Skipped})
+	case c.dryRun:
+		fmt.Fprintln(people, dryRunNote)
+		planned := revert.Result{Restored: preview.Created + preview.Changed, Skipped: preview.Skipped}
+		return c.printResult(preview, planned)
+	case !c.yes:
+		if err := askConfirmation(people, cmd.InOrStdin()); err != nil {
+			return err
+		}
+	}
+	return c.RunInterruptible(cmd.Context(), func(ctx context.Context) error { return c.write(ctx, people, preview) })
+}
+
+// printPreview prints the changes, and says how to write the keys that are left alone.
+func (c *importCall) printPreview(ctx context.Context, people io.Writer, file io.Reader) (transfer.Preview, error) {
+	list, left := &changeList{out: people, values: c.values}, map[string]int{}
+	preview, err := c.Steps(ctx, file, func(s revert.Step) error {
+		left[s.Skipped]++
+		if s.Skipped == revert.LeaseEnded { // it may be a lease of another cluster
+			s.Skipped = "the cluster does not have its lease"
+		}
+		return list.printStep(s)
+	})
+	if err != nil {
+		return preview, err
+	}
+
+	fmt.Fprintf(people, "%d created, %d changed, %d unchanged, %d skipped\n", preview.Created, preview.Changed,
+		preview.Same, preview.Skipped)
+	for _, hint := range []struct {
+		keys int
+		text string
+	}{
+		{preview.Outside, "Left out because they do not begin with the prefix: %d.\n"},
+		{left[transfer.Exists], "Left alone because they exist: %d. To replace their values, add --overwrite.\n"},
+		{left[revert.Leased], "Left alone because they have a live lease: %d. Such keys can be locks, which would " +
+			"get two holders. To write them too, add --include-leased.\n"},
+		{left[revert.LeaseEnded], "Left out because the cluster does not have their lease: %d. To write them as " +
+			"keys that never expire, add --without-lease.\n"},
+	} {
+		if hint.keys > 0 {
+			fmt.Fprintf(people, hint.text, hint.keys)
+		}
+	}
+	return preview, nil
+}
+
+// write writes the keys of the preview. It prints its result also if it stops halfway.
+func (c *importCall) write(ctx context.Context, people io.Writer, preview transfer.Preview) error {
+	left := map[string]int{}
+	result, err := c.Write(ctx, func(s revert.Step) {
+		left[s.Skipped]++
+		fmt.Fprintf(people, "! %s  skipped: %s\n", quoteKey(s.Key()), s.Skipped)
+	})
+	if err != nil {
+		err = fmt.Errorf("the import has stopped after %d of %d keys: %w\n"+
+			"The keys of one more transaction may have been written. To write the rest, repeat the command",
+			result.Restored, preview.Created+preview.Changed, c.access.explainFailure(ctx, err))
+	}
+	return errors.Join(err, c.printResult(preview, result), explainLeft(left, ""))
+}
+
+// importRecord is the result of an import, in JSON.
+type importRecord struct {
+	Written      int   `json:"written"`
+	Unchanged    int   `json:"unchanged"`
+	Skipped      int   `json:"skipped"`
+	Transactions int   `json:"transactions"`
+	Revision     int64 `json:"revision,omitempty"`
+	Previous     int64 `json:"previous_revision,omitempty"`
+	DryRun       bool  `json:"dry_run,omitempty"`
+}
+
+// printResult prints what an import has written, and the command that takes it back.
+func (c *importCall) printResult(preview transfer.Preview, r revert.Result) error {
+	text := ""
+	if r.Transactions > 0 {
+		prefix, _, _ := strings.Cut(preview.Prefix, "\x00") // no argument can have a zero byte
+		if folder := prefix[:strings.LastIndexByte(prefix, '/')+1]; !utf8.ValidString(prefix) {
+			prefix = folder // keys may share a part of a character
+		}
+		undo := fmt.Sprintf("undo --prefix=%s --changed-between=%d,%d", command.Quote(prefix), r.Previous, r.Revision)
+		text = fmt.Sprintf("Wrote %d keys, the last at revision %d. To take that back, type:\n  %s\n", r.Restored,
+			r.Revision, c.access.commandLine(undo, c.flags))
+	}
+	return c.format.Print(c.Stdout, importRecord{
+		Written: r.Restored, Unchanged: preview.Same, Skipped: r.Skipped, Transactions: r.Transactions,
+		Revision: r.Revision, Previous: r.Previous, DryRun: c.dryRun,
+	}, text)
+}

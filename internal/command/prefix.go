@@ -1,0 +1,106 @@
+package command
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+)
+
+const (
+	prefixFlag = "prefix"
+	// prefixAnnotation marks the flag of a KeyArguments.
+	prefixAnnotation = "dolmen_prefix"
+	// barePrefix is the value of --prefix if it was given without one. No argument of a process can
+	// contain a zero byte.
+	barePrefix = "\x00"
+)
+
+// KeyArguments names the keys of a command: a single key, or a prefix. The prefix is either the
+// value of --prefix, or as in etcdctl the argument, with --prefix anywhere on the line.
+type KeyArguments struct{ prefix string }
+
+// AddFlag defines --prefix.
+func (k *KeyArguments) AddFlag(flags *pflag.FlagSet) {
+	flags.StringVar(&k.prefix, prefixFlag, "",
+		`all keys that begin with this, or with the KEY before it; "" means all keys`)
+	flags.Lookup(prefixFlag).Annotations = map[string][]string{prefixAnnotation: nil}
+}
+
+// Parse returns the key or the prefix that a command was given.
+func (k *KeyArguments) Parse(cmd *cobra.Command, args []string) (key string, isPrefix bool, err error) {
+	isPrefix = cmd.Flags().Changed(prefixFlag)
+	hasValue := isPrefix && k.prefix != barePrefix
+	if on, err := strconv.ParseBool(k.prefix); err == nil && len(args) == 1 && !IsClockTime(args[0]) {
+		isPrefix, hasValue = on, false // etcdctl's --prefix=true
+	}
+	if hasValue {
+		args = append([]string{k.prefix}, args...)
+	}
+
+	switch {
+	case len(args) > 1 && slices.ContainsFunc(args, IsClockTime):
+		return "", false, ErrUnquotedTime
+	case len(args) > 1:
+		return "", false, fmt.Errorf("%s takes one key or --prefix; for several keys call it several times",
+			cmd.CommandPath())
+	case len(args) == 0 || args[0] == "" && !isPrefix:
+		return "", false, fmt.Errorf("the key is missing; type:\n  %[1]s KEY\n  %[1]s --prefix KEYS/",
+			cmd.CommandPath())
+	}
+	return args[0], isPrefix, nil
+}
+
+// markBarePrefix returns the arguments of the program with a value for a --prefix of KeyArguments
+// that has none: one that comes after the key, before another flag, or last. pflag cannot parse an
+// optional value that follows as an argument of its own.
+func markBarePrefix(root *cobra.Command, args []string) []string {
+	cmd, _, err := root.Find(args)
+	if err != nil || cmd.Flags().Lookup(prefixFlag) == nil {
+		return args
+	}
+	if _, isMarked := cmd.Flags().Lookup(prefixFlag).Annotations[prefixAnnotation]; !isMarked {
+		return args
+	}
+	cmd.InitDefaultHelpFlag()
+
+	args = slices.Clone(args)
+	keys := -strings.Count(cmd.CommandPath(), " ") // the names of commands are no keys
+	for i := 0; i < len(args) && args[i] != "--"; i++ {
+		f, hasValue := findFlag(cmd.Flags(), args[i])
+		switch {
+		case f == nil && !strings.HasPrefix(args[i], "-"):
+			keys++
+		case f == nil || hasValue || f.NoOptDefVal != "":
+		case f.Name == prefixFlag && (keys > 0 || endsFlag(cmd.Flags(), args[i+1:])):
+			args[i] += "=" + barePrefix
+		default:
+			i++ // the value of the flag
+		}
+	}
+	return args
+}
+
+// endsFlag reports whether the arguments after a flag cannot begin with its value.
+func endsFlag(flags *pflag.FlagSet, rest []string) bool {
+	if len(rest) == 0 || rest[0] == "--" && len(rest) == 2 {
+		return true
+	}
+	f, _ := findFlag(flags, rest[0])
+	return f != nil
+}
+
+// findFlag returns the flag that an argument names exactly, nil if there is none.
+func findFlag(flags *pflag.FlagSet, arg string) (f *pflag.Flag, hasValue bool) {
+	name, _, hasValue := strings.Cut(arg, "=")
+	if long, isLong := strings.CutPrefix(name, "--"); isLong {
+		return flags.Lookup(long), hasValue
+	}
+	if len(name) == 2 && name[0] == '-' {
+		return flags.ShorthandLookup(name[1:]), hasValue
+	}
+	return nil, false
+}
