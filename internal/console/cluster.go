@@ -16,21 +16,28 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/backup/writer"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // Status is the output of "dolmen status".
 type Status struct {
 	Rows     [][]string // the table of the members. The first row has the heads of the columns
-	Problems []Problem
+	Problems []Problem  // those to solve first come first
+	Cluster  *diagnosis.Cluster
+	Command  string // prints the status
 }
 
 // Problem is a fault of the cluster, with its remedy.
-type Problem struct{ Sentence, Advice, Command string }
+type Problem struct {
+	Key, Severity             string // as in diagnosis.Problem
+	Member                    string // its name or ID, empty if the whole cluster has the problem
+	Sentence, Advice, Command string
+}
 
 func (r *reader) readCluster(ctx context.Context) (page, error) {
 	p := page{Title: "Members", Section: "cluster", Command: r.cluster.Command("status")}
-	found, err := r.cluster.ReadStatus(ctx)
+	found, err := r.cluster.ReadStatus(ctx, false)
 	p.Body = found
 	return p, err
 }

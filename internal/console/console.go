@@ -3,6 +3,7 @@
 package console
 
 import (
+	"context"
 	"crypto/rand"
 	"embed"
 	"errors"
@@ -39,6 +40,9 @@ type Config struct {
 	HasTLS bool
 	// IsReadOnly says that the console changes no values.
 	IsReadOnly bool
+	// Survey, if it is not nil, asks all members how they are, with the rights of the console's
+	// flags but without a login. The overview uses it if Connect fails, as without a majority.
+	Survey func(context.Context) (*Status, error)
 }
 
 // Server is the HTTP handler of a console. It works below any path, because it looks only at the
@@ -49,6 +53,8 @@ type Server struct {
 	cookie     string // its name. Consoles on other ports of the same host get the same cookies
 	sessions   sessions
 	attempts   attempts
+	uploads    uploads
+	bulkTurns  chan struct{} // has an element for each running request that reads many keys
 
 	mu  sync.Mutex
 	key string // opens the next session
@@ -68,6 +74,7 @@ func New(cfg Config) *Server {
 		Config:     cfg,
 		protection: http.NewCrossOriginProtection(),
 		cookie:     "dolmen-" + rand.Text()[:8],
+		bulkTurns:  make(chan struct{}, maxBulkRequests),
 		key:        rand.Text(),
 	}
 	if s.Member == nil {
@@ -119,8 +126,12 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		http.ServeFileFS(w, r, assets, name)
 		return
 	}
-	if name == "edit" && s.IsReadOnly {
-		http.Error(w, "This console changes no values. The member needs --console=write.", http.StatusForbidden)
+	if s.IsReadOnly && changesKeys(r.Method, name) {
+		flag := "It was started with --read-only."
+		if s.Member != nil {
+			flag = "The member needs --console=write."
+		}
+		http.Error(w, "This console changes no values. "+flag, http.StatusForbidden)
 		return
 	}
 	current := s.admit(w, r, name)

@@ -65,7 +65,7 @@ func (b *browser) open(path string) {
 	require.NoError(b.t, err)
 	u.Path = path + u.Path
 	b.base = strings.TrimSuffix(u.String(), "?"+u.RawQuery)
-	require.Contains(b.t, b.get(http.StatusOK, "?"+u.RawQuery), `content="0; url=keys"`)
+	require.Contains(b.t, b.get(http.StatusOK, "?"+u.RawQuery), `content="0; url=overview"`)
 }
 
 // get returns the text of a page, without the escape sequences of HTML.

@@ -28,6 +28,11 @@ type editPage struct {
 	Revision int64 // of the version that the difference is shown to, 0 if the key does not exist
 	Changes  diff.Difference
 	IsSame   bool
+	// Begun is the revision on which the user's text is based. A form that shows the text again has
+	// this revision, and never a newer one, so the next difference warns of all changes since.
+	Begun    int64
+	IsUnsent bool // Value is the user's text
+	IsSecret bool // the browser must keep no draft of the text
 
 	IsRevealed bool  // the user has asked for the secret value, so the form asks for the difference to it too
 	Restored   int64 // the revision of the earlier version that the form has, 0 if it has the current one
@@ -72,6 +77,7 @@ func (r *reader) newEditPage(key string, current *mvccpb.KeyValue, value string)
 		Value:      value,
 		Revision:   current.ModRevision,
 		IsRevealed: r.isRevealed,
+		IsSecret:   r.isRevealed || isSecretKey(key),
 		ReadsInput: len(arguments) == 1 && p.Command != "",
 	}
 	if current.ModRevision > 0 && r.isHidden(r.inspect(key, current.Value)) {
@@ -94,6 +100,9 @@ func (r *reader) readEdit(ctx context.Context) (page, error) {
 	if err == nil && !r.mayWrite(ctx, key) {
 		err = errWriteDenied
 	}
+	if err == nil && current.ModRevision == 0 {
+		err = r.checkCreatable(ctx, key)
+	}
 	if err != nil {
 		return r.newKeyPage(key, ""), err
 	}
@@ -113,7 +122,12 @@ func (r *reader) readEdit(ctx context.Context) (page, error) {
 // mayWrite reads the roles, because a transaction that tests the permission would be audited as a
 // write. These reads go through the cluster's log, so callers check their other conditions first.
 func (r *reader) mayWrite(ctx context.Context, key string) bool {
-	if r.isReadOnly {
+	return r.mayWriteRange(ctx, parseRange(key, ""))
+}
+
+// mayWriteRange is mayWrite for all keys of a range.
+func (r *reader) mayWriteRange(ctx context.Context, wanted keyRange) bool {
+	if r.isReadOnly || r.isStale {
 		return false
 	}
 	c := r.cluster.API()
@@ -122,7 +136,7 @@ func (r *reader) mayWrite(ctx context.Context, key string) bool {
 	}
 	ranges, err := readAllowedRanges(ctx, c, authpb.WRITE)
 	if err != nil || slices.ContainsFunc(ranges, func(keys keyRange) bool {
-		return keys.Start <= key && !keys.endsBefore(key)
+		return keys.intersect(wanted) == wanted
 	}) {
 		return true
 	}
@@ -152,24 +166,47 @@ func (r *reader) writeIfAt(ctx context.Context, key string, revision int64, writ
 	return res.Header.Revision, nil
 }
 
+// readText returns the value of a form, with the line ends that it had before.
+func (r *reader) readText() string {
+	value := strings.ReplaceAll(r.query.Get("value"), crlf, "\n")
+	if r.query.Has("crlf") {
+		return strings.ReplaceAll(value, "\n", crlf)
+	}
+	return value
+}
+
+// keepUnsent returns the form that sends the text of a request again, nil if it has no text. It
+// needs no connection.
+func (r *reader) keepUnsent() *editPage {
+	key := r.query.Get("key")
+	if r.query.Get("value") == "" {
+		return nil
+	}
+	return &editPage{
+		Address: r.address("edit", "key", key, "sum", r.query.Get("sum")), Value: r.readText(),
+		Revision: r.number("revision"), IsUnsent: true,
+		IsRevealed: r.isRevealed, IsSecret: r.isRevealed || isSecretKey(key),
+	}
+}
+
 // edit handles the two forms. The first one leads to the difference between the new value and the
 // current one. The second one writes, but only if the current version is still the one of this
 // difference. Otherwise the difference is shown again. written is the revision of the write, 0
 // without one.
 func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
-	key, value := r.query.Get("key"), strings.ReplaceAll(r.query.Get("value"), crlf, "\n")
-	if r.query.Has("crlf") {
-		value = strings.ReplaceAll(value, "\n", crlf)
-	}
+	key, value := r.query.Get("key"), r.readText()
 	p = r.newKeyPage(key, "")
 	if r.query.Get("revision") == "" || !r.query.Has("value") {
-		return p, 0, refusal{http.StatusBadRequest, errors.New("the form is incomplete")}
+		return p, 0, errIncompleteForm
 	}
 	shown := r.number("revision")
 	if err := cmp.Or(r.badNumber, r.inspect(key, []byte(value)).checkEditable()); err != nil {
 		return p, 0, err
 	}
 	current, err := r.readEditable(ctx, key, 0)
+	if err == nil && current.ModRevision == 0 {
+		err = r.checkCreatable(ctx, key)
+	}
 	if err != nil {
 		return p, 0, err
 	}
@@ -186,12 +223,19 @@ func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 		}
 	}
 	p, body := r.newEditPage(key, current, value)
+	body.Begun, body.IsUnsent = shown, true
+	if r.query.Has("again") { // the button that leads back to the text
+		body.Revision, body.Reveal = r.number("again"), ""
+		return p, 0, r.badNumber
+	}
 	// also if the form is sent again because the response was lost
 	body.IsSame = current.ModRevision > 0 && value == string(current.Value)
 	switch {
 	case current.ModRevision == shown || body.IsSame:
 	case current.ModRevision == 0:
 		p.Error = "The key was deleted meanwhile. Nothing was written."
+	case shown == 0:
+		p.Error = "The key exists already. Nothing was written. This is the difference to its value."
 	default:
 		p.Error = "The key has changed meanwhile. Nothing was written. This is the difference to its new value."
 	}
@@ -257,10 +301,13 @@ func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *sess
 	switch {
 	case err != nil:
 		p.Title = "The change has failed"
-		writeFailure(w, r, p, err, rd.query.Get("value"))
+		p.Unsent = rd.keepUnsent()
+		writeFailure(w, r, p, err)
 	case written > 0 || isUndo:
 		redirect(w, rd.address("versions", "key", rd.query.Get("key"), "written", formatNumber(written), "undone",
 			formatNumber(rd.number("undo"))))
+	case rd.query.Has("again"):
+		writePage(w, r, http.StatusOK, "edit", p)
 	default:
 		writePage(w, r, http.StatusOK, "difference", p)
 	}

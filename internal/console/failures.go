@@ -7,6 +7,8 @@ import (
 	"strings"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 )
 
 // refusal is an error that the request has caused, and not the cluster.
@@ -21,6 +23,7 @@ var (
 	errWriteDenied = refusal{
 		http.StatusForbidden, errors.New("permission denied: your roles do not let you write this key"),
 	}
+	errIncompleteForm = refusal{http.StatusBadRequest, errors.New("the form is incomplete")}
 	// errUndoConflict is the error of an undo after another write.
 	errUndoConflict = refusal{http.StatusConflict, errors.New("the key has changed meanwhile, so nothing was undone")}
 )
@@ -81,7 +84,8 @@ func findRefusal(err error) (found refusal, ok bool) {
 		found = refusal{
 			http.StatusNotFound, errors.New("the cluster has not reached this revision; choose an earlier one"),
 		}
-	case errors.Is(known, rpctypes.ErrCompacted):
+	case errors.Is(known, rpctypes.ErrCompacted) || errors.As(err, new(*revert.CompactedError)) ||
+		errors.As(err, new(*MissingStateError)):
 		found = refusal{
 			http.StatusGone, errors.New("the required revision has been compacted, so the cluster no longer has it"),
 		}
@@ -116,22 +120,24 @@ func chooseStatus(err error) int {
 
 // failedPage is the body of the page with an error.
 type failedPage struct {
-	IsReadDenied   bool   // the user may not read the requested keys
-	IsClusterFault bool   // the cluster has failed, and the page is not one of those that say why
-	Unwritten      string // the value of a form, which the user would otherwise lose
+	IsReadDenied   bool // the user may not read the requested keys
+	IsClusterFault bool // the cluster has failed, and the page is not one of those that say why
+	NeedsSignIn    bool // the session has ended, or the cluster wants to know the user
 }
 
-// writeFailure answers with an error instead of the page p. unwritten is the value that the user
-// has sent, if any.
-func writeFailure(w http.ResponseWriter, r *http.Request, p page, err error, unwritten string) {
+// writeFailure answers with an error instead of the page p.
+func writeFailure(w http.ResponseWriter, r *http.Request, p page, err error) {
 	// only pages about keys have parents
-	body := failedPage{IsReadDenied: isDenied(err) && p.Parents != nil, Unwritten: unwritten}
+	body := failedPage{IsReadDenied: isDenied(err) && p.Parents != nil}
+	body.NeedsSignIn = needsSignIn(err) || errors.Is(err, errSessionEnded)
 	body.IsClusterFault = chooseStatus(err) == http.StatusBadGateway && p.Section != "cluster"
 	p.Body, p.Error = body, explain(err)
 	var endpoints *EndpointError
 	switch {
 	case body.IsReadDenied:
 		p.Error = "permission denied: your roles do not let you read these keys"
+	case body.NeedsSignIn && p.Unsent != nil:
+		p.Error = "the session has ended, so nothing was written"
 	case errors.As(err, &endpoints):
 		p.Error = endpoints.describe(chooseLanguage(r))
 	}

@@ -27,8 +27,10 @@ type keyPage struct {
 	Now, Versions string // addresses
 	// the address of the form that changes or creates the key, empty if the user cannot change it
 	// here
-	Edit   string
-	Longer string // the address of the keys that begin with this name
+	Edit         string
+	Delete       string // the address of the preview, empty if the user cannot delete the key here
+	IsInRegistry bool   // the key does not exist, and only Kubernetes may create it
+	Longer       string // the address of the keys that begin with this name
 }
 
 func (r *reader) readKey(ctx context.Context) (page, error) {
@@ -38,7 +40,7 @@ func (r *reader) readKey(ctx context.Context) (page, error) {
 		get += fmt.Sprintf(" --rev=%d", revision)
 	}
 	p := r.newKeyPage(key, r.cluster.Command(get, key))
-	res, err := r.cluster.API().Get(ctx, key, clientv3.WithRev(revision))
+	res, err := r.keys().Get(ctx, key, clientv3.WithRev(revision))
 	if err != nil {
 		return p, err
 	}
@@ -53,13 +55,13 @@ func (r *reader) readKey(ctx context.Context) (page, error) {
 		body.Key = res.Kvs[0]
 		body.Value = r.inspect(key, body.Key.Value)
 	}
-	if revision == 0 && body.Value.checkEditable() == nil && r.mayWrite(ctx, key) {
-		body.Edit = r.address("edit", "key", key)
+	if revision == 0 {
+		r.offerKeyActions(ctx, body, key)
 	}
 	if body.Key == nil {
 		return p, nil
 	}
-	if body.Key.Lease != 0 && revision == 0 {
+	if body.Key.Lease != 0 && revision == 0 && !r.isStale { // only the leader knows the time
 		body.Remaining = r.readRemaining(ctx, clientv3.LeaseID(body.Key.Lease))
 	}
 	address := func(view string) string {
@@ -78,6 +80,21 @@ func (r *reader) readKey(ctx context.Context) (page, error) {
 			link{Text: r.say(viewNames[view]), Address: address(view), IsCurrent: view == body.Shown.View})
 	}
 	return p, nil
+}
+
+// offerKeyActions adds the addresses that create, change and delete a key, as far as the user may.
+func (r *reader) offerKeyActions(ctx context.Context, body *keyPage, key string) {
+	body.IsInRegistry = body.Key == nil && errors.Is(r.checkCreatable(ctx, key), errRegistry)
+	if body.IsInRegistry || !r.mayWrite(ctx, key) {
+		return
+	}
+
+	if body.Value.checkEditable() == nil {
+		body.Edit = r.address("edit", "key", key)
+	}
+	if body.Key != nil {
+		body.Delete = r.address("delete", "key", key)
+	}
 }
 
 // Origin says when a revision was written, and by which user.
@@ -100,7 +117,7 @@ type versionsPage struct {
 	HasTimes       bool
 	HasUsers       bool
 	IsFirstPage    bool   // the page begins with the present state
-	Now            string // the address of the key
+	Now, Changed   string // the addresses of the key, and of its changes since a time
 	Reveal         string // the address of the button that shows secret values, empty unless some are hidden
 	// the address of the form that undoes the first row, empty unless the user has just written it
 	Undo   string
@@ -116,8 +133,8 @@ type versionRow struct {
 	IsHidden        bool            // this version or the one before it is a hidden secret
 	Changes         diff.Difference // to the version before
 	Address         string
-	// the address of the form with this value, empty for the newest version and if the user cannot
-	// write it here
+	// the address of the page that writes this value again, empty for the newest version and if the
+	// user cannot write it here
 	Restore string
 
 	readAt int64 // a revision at which the version was current
@@ -139,6 +156,7 @@ func (r *reader) readVersions(ctx context.Context) (page, error) {
 	key, at := r.query.Get("key"), r.number("at")
 	p := r.newKeyPage(key, r.cluster.Command("history --diff", key))
 	body := &versionsPage{IsFirstPage: at == 0, Now: r.address("key", "key", key)}
+	body.Changed = r.address("changed", "key", key, "since", "24h")
 	var deletions []int64
 	var err error
 	if r.query.Has("deleted") {
@@ -198,7 +216,7 @@ func (r *reader) walkVersions(ctx context.Context, body *versionsPage, key strin
 	}
 	size, until := 0, time.Now().Add(listTime)
 	for {
-		res, err := r.cluster.API().Get(ctx, key, clientv3.WithRev(at))
+		res, err := r.keys().Get(ctx, key, clientv3.WithRev(at))
 		if errors.Is(rpctypes.Error(err), rpctypes.ErrCompacted) {
 			body.IsCompacted = true
 			r.compareLast(body, &versionRow{})
@@ -260,7 +278,10 @@ func (r *reader) describeVersions(ctx context.Context, body *versionsPage, key s
 	for _, row := range body.Rows {
 		revisions = append(revisions, row.Revision)
 	}
-	origins := r.cluster.FindOrigins(ctx, revisions)
+	var origins map[int64]Origin
+	if !r.isStale { // members would wait for the majority
+		origins = r.cluster.FindOrigins(ctx, revisions)
+	}
 	for _, row := range body.Rows {
 		row.Origin = origins[row.Revision]
 		body.HasTimes, body.HasUsers = body.HasTimes || !row.Time.IsZero(), body.HasUsers || row.User != ""
@@ -282,6 +303,8 @@ func (r *reader) offerChanges(ctx context.Context, body *versionsPage, key strin
 			body.Undo = r.address("edit", "key", key)
 		case !isNewest && !row.IsDeleted && row.Value.checkEditable() == nil && mayWrite():
 			row.Restore = r.address("edit", "key", key, "revision", formatNumber(row.readAt))
+		case !isNewest && !row.IsDeleted && mayWrite(): // a form would damage the value
+			row.Restore = r.address("changed", "key", key, "since", formatNumber(row.readAt))
 		}
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"strings"
 	"sync"
 	"time"
 
@@ -22,6 +23,7 @@ import (
 // livePage is the body of a page that shows events as they happen.
 type livePage struct {
 	Events string // the address of the stream
+	From   int64  // the first revision after the page was read
 	Ranges []link // the readable keys; nil if the user may read all keys with the prefix
 }
 
@@ -29,28 +31,32 @@ func (r *reader) readLive(ctx context.Context) (page, error) {
 	prefix := r.query.Get("prefix")
 	p := r.newKeyPage(prefix, "")
 	p.Title = "Changes"
-	t, err := r.findWatchable(ctx, prefix)
+	t, revision, err := r.findWatchable(ctx, prefix)
 	if err == nil {
 		p.Command = r.cluster.Command("ctl watch --prefix", t.narrowPrefix(prefix))
-		p.Body = livePage{r.address("events", "prefix", prefix), r.describeLimits(t)}
+		p.Body = livePage{r.address("events", "prefix", prefix), revision + 1, r.describeLimits(t)}
 	}
 	return p, err
 }
 
-// findWatchable returns a tree with the keys that the user may watch below a prefix. Members check
-// a watch like a range. They also check the ranges in a branch of a transaction that does not run,
-// and then count no keys.
-func (r *reader) findWatchable(ctx context.Context, prefix string) (*tree, error) {
-	return r.readTree(ctx, func(t *tree) error {
+// findWatchable returns a tree with the keys that the user may watch below a prefix, and the
+// current revision. Members check a watch like a range. They also check the ranges in a branch of a
+// transaction that does not run, and then count no keys.
+func (r *reader) findWatchable(ctx context.Context, prefix string) (t *tree, revision int64, err error) {
+	t, err = r.readTree(ctx, func(t *tree) error {
 		ranges := t.below(prefix)
 		if len(ranges) == 0 {
 			return rpctypes.ErrPermissionDenied
 		}
 		probe := clientv3.OpGet(ranges[0].Start, clientv3.WithRange(cmp.Or(ranges[0].End, firstKey)),
 			clientv3.WithCountOnly())
-		_, err := t.client.Do(ctx, clientv3.OpTxn(nil, nil, []clientv3.Op{probe}))
+		res, err := t.client.Do(ctx, clientv3.OpTxn(nil, nil, []clientv3.Op{probe}))
+		if err == nil {
+			revision = res.Txn().Header.Revision
+		}
 		return err
 	})
+	return t, revision, err
 }
 
 const (
@@ -58,6 +64,10 @@ const (
 	// message has. The browser gets only the number of further events, so a busy prefix needs no
 	// more memory.
 	liveInterval, liveEvents = 250 * time.Millisecond, 50
+	// filteredEvents replaces liveEvents if the user has set a filter. A page keeps as many rows.
+	filteredEvents = 1000
+	// maxReplay is how many revisions a stream goes back at most.
+	maxReplay = 100_000
 	// liveHeartbeat is the longest time without a message. Proxies end a silent stream: nginx does
 	// so after 60 seconds.
 	liveHeartbeat = 30 * time.Second
@@ -81,23 +91,27 @@ type keyRow struct {
 }
 
 // serveEvents sends the changes of the keys with a prefix until the browser leaves, as server-sent
-// events. It ends with the session, too.
+// events. It ends with the session, too. With the parameter filter, it sends only the changes whose
+// rows have this text. With from, it begins at this revision, so a new filter also finds the
+// changes that the page has only counted.
 func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *session) {
 	c, _, err := current.connection(s.Connect)
 	rd, prefix := newReader(c, r.URL.Query(), chooseLanguage(r)), r.URL.Query().Get("prefix")
 	var t *tree
+	var now int64
 	if err == nil {
 		ctx, cancel := context.WithTimeout(r.Context(), pageTimeout)
-		t, err = rd.findWatchable(ctx, prefix)
+		t, now, err = rd.findWatchable(ctx, prefix)
 		cancel()
 	}
-	if err != nil {
+	from := max(cmp.Or(rd.number("from"), now+1), now-maxReplay)
+	if err = cmp.Or(err, rd.badNumber); err != nil {
 		http.Error(w, explain(err), chooseStatus(err))
 		return
 	}
 	w.Header().Set("Content-Type", "text/event-stream")
 	w.Header().Set("X-Accel-Buffering", "no") // nginx would keep the changes until its buffer is full
-	var changes liveChanges
+	changes := &liveChanges{reader: rd, filter: strings.ToLower(rd.query.Get("filter"))}
 	var watches sync.WaitGroup
 	defer watches.Wait()
 	// The watches of a client share a stream if they have the same metadata. A stream keeps its
@@ -106,39 +120,65 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 		rpc.LiveViewField, rand.Text()))
 	defer cancel()
 	for _, keys := range t.below(prefix) {
-		watch := c.API().Watch(ctx, keys.Start, clientv3.WithRange(cmp.Or(keys.End, firstKey)))
-		watches.Go(func() { changes.collect(watch) })
+		watch := func(from int64) clientv3.WatchChan {
+			return c.API().Watch(ctx, keys.Start, clientv3.WithRange(cmp.Or(keys.End, firstKey)),
+				clientv3.WithRev(from))
+		}
+		first := watch(from)
+		watches.Go(func() { changes.collect(first, watch) })
 	}
-	rd.streamEvents(w, &changes)
+	rd.streamEvents(w, changes)
 }
 
 // liveChanges has the events for the next message of a live view. It is safe for concurrent use.
 type liveChanges struct {
+	reader *reader
+	filter string // in lower case
+
 	mu     sync.Mutex
-	events []*mvccpb.Event // at most liveEvents
+	events []keyRow // at most liveEvents or filteredEvents
 	more   int
 	ended  error // the reason why the first watch has ended
 }
 
 // collect reads a watch until it ends. It never waits for the browser, because etcd's client
-// buffers unread events without a bound.
-func (c *liveChanges) collect(watch clientv3.WatchChan) {
-	for res := range watch {
+// buffers unread events without a bound. If the first revision has been compacted, collect watches
+// again from the oldest one.
+func (c *liveChanges) collect(watch clientv3.WatchChan, watchFrom func(revision int64) clientv3.WatchChan) {
+	res, isOpen := <-watch
+	if res.CompactRevision > 0 {
+		watch = watchFrom(res.CompactRevision)
+		res, isOpen = <-watch
+	}
+	for ; isOpen; res, isOpen = <-watch {
 		c.add(res.Events, res.Err())
 	}
 	c.add(nil, errors.New("the stream has ended"))
 }
 
-// add adds events. ended is nil unless their watch has ended.
+// add adds the events that pass the filter. ended is nil unless their watch has ended.
 func (c *liveChanges) add(events []*mvccpb.Event, ended error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	shown := min(len(events), liveEvents-len(c.events))
-	c.events, c.more, c.ended = append(c.events, events[:shown]...), c.more+len(events)-shown, cmp.Or(c.ended, ended)
+	c.ended = cmp.Or(c.ended, ended)
+	for _, e := range events {
+		if c.filter == "" && len(c.events) == liveEvents {
+			c.more++
+			continue
+		}
+
+		switch row := c.reader.describeEvent(e); {
+		case !strings.Contains(strings.ToLower(c.reader.formatRow(row)), c.filter):
+		case len(c.events) == filteredEvents:
+			c.more++
+		default:
+			c.events = append(c.events, row)
+		}
+	}
 }
 
 // take removes the events, and returns them with the number of further ones.
-func (c *liveChanges) take() (events []*mvccpb.Event, more int, ended error) {
+func (c *liveChanges) take() (events []keyRow, more int, ended error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	events, more = c.events, c.more
@@ -159,10 +199,7 @@ func (r *reader) streamEvents(w http.ResponseWriter, changes *liveChanges) {
 		if len(events) == 0 && ended == nil && time.Since(sent) <= liveHeartbeat {
 			continue
 		}
-		message := liveMessage{More: more}
-		for _, e := range events {
-			message.Events = append(message.Events, r.describeEvent(e))
-		}
+		message := liveMessage{Events: events, More: more}
 		if ended != nil {
 			message.Error = explain(ended)
 		}
@@ -189,7 +226,21 @@ func (r *reader) describeEvent(e *mvccpb.Event) keyRow {
 			row.Value.After += "…"
 		}
 	}
+	row.Value.bytes = nil // the row waits for the next message
 	return row
+}
+
+// formatRow returns the text that a page shows in the row of an event. It has no secret value, so a
+// filter reveals none.
+func (r *reader) formatRow(row keyRow) string {
+	switch name := formatName(row.Key) + " "; {
+	case row.IsDeleted:
+		return name + r.say("deleted")
+	case row.Value.Encryption != "":
+		return name + r.say("encrypted by Kubernetes: %s", row.Value.Encryption)
+	default:
+		return name + row.Value.Object + row.Value.After
+	}
 }
 
 // send sends a message, and reports whether the browser still reads.

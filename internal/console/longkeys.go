@@ -53,7 +53,7 @@ func (r *reader) expandKey(ctx context.Context) error {
 	if sum == "" {
 		return nil
 	}
-	res, err := withPrefix(r.query.Get("key")).get(ctx, r.cluster.API(), "", clientv3.WithKeysOnly(),
+	res, err := withPrefix(r.query.Get("key")).get(ctx, r.keys(), "", clientv3.WithKeysOnly(),
 		clientv3.WithLimit(maxCandidates))
 	if err != nil {
 		return err

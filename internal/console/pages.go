@@ -31,6 +31,9 @@ type page struct {
 	Prefix, Separator string // for the form that goes to a prefix
 	Command           string // shows the same in a terminal
 	Parents           []link
+	IsStale           bool      // the cluster has not confirmed the keys on the page
+	IsPosted          bool      // the page answers a form, so it may have a secret
+	Unsent            *editPage // the text of a form that has failed, which the user would otherwise lose
 	Body              any
 }
 
@@ -54,6 +57,7 @@ var loadTemplates = sync.OnceValue(func() map[language]*template.Template {
 			"size":     func(n int) string { return formatSize(int64(n)) },
 			"size64":   formatSize,
 			"count":    humanize.Comma,
+			"percent":  formatPercent,
 			"took":     func(d time.Duration) time.Duration { return d.Round(10 * time.Microsecond) },
 			"lease":    func(id int64) string { return fmt.Sprintf("%016x", id) },
 			"name":     formatName,
@@ -68,7 +72,7 @@ func formatSize(n int64) string { return humanize.Bytes(uint64(n)) }
 // writePage writes a page with the template of that name, in the language of the request.
 func writePage(w http.ResponseWriter, r *http.Request, status int, name string, p page) {
 	l := chooseLanguage(r)
-	p.OtherLanguage = l.linkOther(r)
+	p.OtherLanguage, p.IsPosted = l.linkOther(r), r.Method == http.MethodPost
 	var b bytes.Buffer
 	if err := loadTemplates()[l].ExecuteTemplate(&b, name, p); err != nil {
 		http.Error(w, err.Error(), http.StatusInternalServerError)
@@ -84,9 +88,9 @@ func writePage(w http.ResponseWriter, r *http.Request, status int, name string, 
 // answers with the form to sign in instead.
 func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *session, name string) {
 	read := pageReaders[name]
-	ctx, cancel := context.WithTimeout(r.Context(), pageTimeout)
-	defer cancel()
-	rd, signedIn, err := s.openReader(r, current)
+	rd, signedIn, err := s.openReader(r, current) // a login has a timeout of its own
+	ctx, end := s.beginRequest(r.Context(), name)
+	defer end()
 	if err == nil && needsConnection(name) {
 		err = rd.cluster.CheckConnection(ctx)
 	}
@@ -96,7 +100,9 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 			p, err = read(rd, ctx)
 			err = cmp.Or(rd.badNumber, err)
 		}
-		p.User = rd.cluster.API().Username
+		p.User, p.IsStale = rd.cluster.API().Username, rd.isStale
+	} else if name == firstPage {
+		p, err = s.surveyInstead(ctx, rd, err)
 	}
 	p.CanSignIn, p.Separator = !signedIn, rd.separator
 	switch {
@@ -104,7 +110,7 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 		writePage(w, r, http.StatusForbidden, "sign-in", page{Title: "Sign in", Body: ownAddress(r)})
 	case err != nil:
 		p.Title = "This page cannot be shown"
-		writeFailure(w, r, p, err, "")
+		writeFailure(w, r, p, err)
 	default:
 		writePage(w, r, http.StatusOK, name, p)
 	}
@@ -119,6 +125,9 @@ type reader struct {
 	isRevealed bool       // the user has asked for secret values
 	isReadOnly bool       // the console changes no values
 	badNumber  error      // see number
+	isStale    bool       // see staleKV
+	outage     *outageMemory
+	uploads    *uploads
 }
 
 // openReader returns the reader for a request, with the connection of its session. After an error,
@@ -127,7 +136,7 @@ func (s *Server) openReader(r *http.Request, current *session) (rd *reader, sign
 	malformed := parseForm(r)
 	c, signedIn, err := current.connection(s.Connect)
 	rd = newReader(c, r.Form, chooseLanguage(r))
-	rd.isReadOnly = s.IsReadOnly
+	rd.isReadOnly, rd.outage, rd.uploads = s.IsReadOnly, &current.outage, &s.uploads
 	// Only the body of a POST counts. So no address reveals a secret, whether it is shared,
 	// bookmarked or linked from another site.
 	rd.isRevealed = r.PostForm.Has("reveal")
@@ -156,7 +165,7 @@ const (
 // newReader returns a reader for the parameters of a page. It bounds the separator, which all links
 // of the page repeat.
 func newReader(c Cluster, query url.Values, l language) *reader {
-	r := &reader{language: l, cluster: c, query: query, separator: defaultSeparator}
+	r := &reader{language: l, cluster: c, query: query, separator: defaultSeparator, outage: &outageMemory{}}
 	if query.Has("separator") && len(query.Get("separator")) <= maxSeparator {
 		r.separator = query.Get("separator")
 	}
@@ -242,8 +251,10 @@ type keysPage struct {
 	IsContinued bool   // the page is not the first one
 	// The addresses of other pages about these keys. Versions is that of a key with the prefix as
 	// its whole name.
-	Live, Size, Search, Versions string
-	Ranges                       []link // the readable keys; nil if the user may read all
+	Live, Size, Search, Versions, Changed, Export string
+	// New, Import and Delete are empty if the user cannot write here.
+	New, Import, Delete string
+	Ranges              []link // the readable keys; nil if the user may read all
 }
 
 // row is an entry with its name relative to the folder, and its address.
@@ -274,6 +285,7 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 		Search:   r.address("search", "prefix", prefix),
 		Versions: r.address("versions", "key", prefix), Ranges: r.describeLimits(t), IsContinued: from != "",
 	}
+	r.offerFolderActions(ctx, &body, t, prefix)
 	if next != "" {
 		body.Next = r.address("keys", "prefix", prefix, "from", next, "shared",
 			formatNumber(int64(guessShared(prefix, entries[0].Key, next))))
@@ -294,6 +306,22 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 	}
 	p.Body = body
 	return p, nil
+}
+
+// offerFolderActions adds the addresses of the pages that read or change all keys with a prefix.
+// Reading roles goes through the cluster's log. So a list asks for the right to write only if it
+// had to read the roles anyway. Otherwise the next page asks.
+func (r *reader) offerFolderActions(ctx context.Context, body *keysPage, t *tree, prefix string) {
+	prefix = t.narrowPrefix(prefix)
+	body.Changed, body.Export = r.address("changed", "prefix", prefix), r.address("export", "prefix", prefix)
+	if r.isReadOnly || r.isStale || t.isLimited && !r.mayWriteRange(ctx, withPrefix(prefix)) {
+		return
+	}
+
+	body.New, body.Import = r.address("new", "prefix", prefix), r.address("import", "prefix", prefix)
+	if prefix != "" {
+		body.Delete = r.address("delete", "prefix", prefix)
+	}
 }
 
 // listCommand returns the command that lists keys with a prefix, from a key on.

@@ -207,7 +207,7 @@ func TestVersions(t *testing.T) {
 	put(t, c, "/long", strings.Repeat("a", 2000)+strings.Repeat("\n", 300)) // revision 51
 	b := startConsole(t, "--endpoints="+endpoint)
 	b.open("")
-	readAll := func() (all string) {
+	readPages := func() (all string) {
 		for page := b.get(http.StatusOK, "versions?key=/a"); ; {
 			require.LessOrEqual(t, strings.Count(page, `class="version"`), 20)
 			all += page
@@ -218,7 +218,7 @@ func TestVersions(t *testing.T) {
 			page = b.follow(page, next[0])
 		}
 	}
-	pages := readAll()
+	pages := readPages()
 	require.Equal(t, want, findAll(pages, `>Revision (\d+)`))
 	require.Equal(t, []string{"45", "10"}, findAll(pages, `Revision (\d+) <b>deleted`))
 	require.Len(t, findAll(pages, `(<pre><del>-n: [\d<>/mark]+</del><ins>&#43;n: [\d<>/mark]+</ins></pre>)`),
@@ -228,12 +228,12 @@ func TestVersions(t *testing.T) {
 
 	_, err := c.Compact(t.Context(), 30)
 	require.NoError(t, err)
-	pages = readAll()
+	pages = readPages()
 	require.Equal(t, want[:21], findAll(pages, `>Revision (\d+)`))
 	require.Equal(t, 1, strings.Count(pages, "has been compacted"))
 	_, err = c.Compact(t.Context(), 51)
 	require.NoError(t, err)
-	require.Contains(t, b.follow(readAll(), "Revision 50"), "&#34;n&#34;: 50",
+	require.Contains(t, b.follow(readPages(), "Revision 50"), "&#34;n&#34;: 50",
 		"the version is older than the compaction")
 }
 

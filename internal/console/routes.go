@@ -10,7 +10,9 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
+	"github.com/dolmen-io/dolmen/internal/when"
 )
 
 // Cluster is a connection to a cluster with the rights of one user. It has the functions that the
@@ -30,8 +32,11 @@ type Cluster interface {
 	// FindOrigins returns the times and users of revisions, as far as members know them and tell
 	// them to this user.
 	FindOrigins(ctx context.Context, revisions []int64) map[int64]Origin
-	// ReadStatus asks all members how they are.
-	ReadStatus(ctx context.Context) (*Status, error)
+	// FindState returns the state of keys at a time or a revision, if the user may read them. Its
+	// error may be a MissingStateError.
+	FindState(ctx context.Context, keys revert.Keys, at when.When) (*State, error)
+	// ReadStatus asks all members how they are, and if withSamples is set, for their samples.
+	ReadStatus(ctx context.Context, withSamples bool) (*Status, error)
 	// ReadTop returns the data of "dolmen top". Its error may be ErrNotDolmen or
 	// ErrNotAdministrator.
 	ReadTop(ctx context.Context) (*telemetry.TopPage, error)
@@ -65,6 +70,9 @@ var pageReaders = map[string]func(*reader, context.Context) (page, error){
 	"key": (*reader).readKey, "versions": (*reader).readVersions, "edit": (*reader).readEdit,
 	"cluster": (*reader).readCluster, "load": (*reader).readLoad, "backup": (*reader).readBackup,
 	"leases": (*reader).readLeases, "lease": (*reader).readLease, "users": (*reader).readUsers,
+	firstPage: (*reader).readOverview, "changed": (*reader).readChanges, "done": (*reader).readDone,
+	"new": (*reader).readNew, "delete": (*reader).readDelete,
+	"export": (*reader).readExport, "import": (*reader).readImport,
 }
 
 // handler answers a request of a session. name is the last part of the request's path.
@@ -75,7 +83,7 @@ var assetNames = []string{"style.css", "script.js"}
 
 // otherPages has the handlers of GET and HEAD for the names that are no pageReaders.
 var otherPages = map[string]handler{
-	"": func(_ *Server, w http.ResponseWriter, _ *http.Request, _ *session, _ string) { redirect(w, "keys") },
+	"": func(_ *Server, w http.ResponseWriter, _ *http.Request, _ *session, _ string) { redirect(w, firstPage) },
 	"sign-in": func(_ *Server, w http.ResponseWriter, r *http.Request, _ *session, name string) {
 		writePage(w, r, http.StatusOK, name, page{Title: "Sign in", Body: "keys"})
 	},
@@ -90,6 +98,8 @@ var forms = map[string]handler{
 		r.Body = http.MaxBytesReader(w, r.Body, maxForm)
 		s.serveEdit(w, r, current)
 	},
+	"changed": newFormHandler((*reader).restore), "delete": newFormHandler((*reader).delete),
+	"export": (*Server).serveExport, "upload": (*Server).serveUpload, "import": newFormHandler((*reader).importFile),
 	"key": (*Server).serveReveal, "versions": (*Server).serveReveal,
 	"sign-in": func(s *Server, w http.ResponseWriter, r *http.Request, current *session, _ string) {
 		r.Body = http.MaxBytesReader(w, r.Body, maxSmallForm)
@@ -134,7 +144,18 @@ func Routes() (routes []string) {
 // needsConnection reports whether a page reads through gRPC. The other pages ask members over HTTP,
 // and help most while the cluster is down.
 func needsConnection(name string) bool {
-	return name != "cluster" && name != "load" && name != "backup"
+	return name != "cluster" && name != "load" && name != "backup" && name != firstPage
+}
+
+// changesKeys reports whether a request writes keys, or only prepares that.
+func changesKeys(method, name string) bool {
+	return slices.Contains([]string{"edit", "new", "delete", "upload", "import"}, name) ||
+		name == "changed" && method == http.MethodPost
+}
+
+// isBulk reports whether a request may read all keys of a folder with their values.
+func isBulk(name string) bool {
+	return slices.Contains([]string{"changed", "delete", "export", "import"}, name)
 }
 
 // isOwnPage reports whether an address is the relative address of one of the pageReaders.
@@ -151,7 +172,7 @@ func ownAddress(r *http.Request) string {
 		address += "?" + r.URL.RawQuery
 	}
 	if strings.Contains(r.URL.Path, "?") || !isOwnPage(address) { // an escaped ? would begin the parameters
-		return "keys"
+		return firstPage
 	}
 	return address
 }

@@ -3,9 +3,24 @@
 
 const parse = text => new DOMParser().parseFromString(text, 'text/html');
 
+// remember keeps values with this entry of the browser's history, for Back and Reload. It also makes the entry a GET, so that the browser neither
+// sends a form again nor shows a secret again.
+const remember = (values, address = location.href) => history.replaceState({ ...history.state, ...values }, '', address);
+remember({});
+
+// The browser may keep a whole page for Back, even after the user has signed out. So a page is hidden when the user leaves it, loses its secrets, and
+// is read anew when it comes back.
+let mayHaveSecret = 'posted' in document.body.dataset;
+addEventListener('pagehide', () => {
+  document.documentElement.style.visibility = 'hidden';
+  if (mayHaveSecret) document.body.replaceChildren();
+});
+addEventListener('pageshow', event => event.persisted && location.reload());
+
 // fetchPart returns an element of the page to which a link or a button leads. If the page has none, the browser goes there, which shows the reason.
 async function fetchPart(link, selector, signal) {
   const address = link.href ?? link.formAction, form = link.href ? {} : { method: 'POST', body: new URLSearchParams({ [link.name]: link.value }) };
+  mayHaveSecret ||= !link.href;
   const text = await fetch(address, { signal, ...form }).then(response => response.ok && response.text()).catch(() => null);
   const part = text && parse(text).querySelector(selector);
   if (!part && !signal?.aborted) location = address;
@@ -22,7 +37,69 @@ async function load(link) {
   const hadFocus = document.activeElement === link, items = [...part.children], focusable = 'summary, a[href], pre[tabindex], [form=reveal]';
   const first = part.querySelector(focusable);
   item.replaceWith(...items);
+  items.filter(item => item.matches('pre[data-view]')).forEach(highlight);
   if (hadFocus) first?.focus();
+  if (link.dataset.load === '.tree') reopen();
+}
+
+// opened has the addresses of the open folders and of the further pages that were loaded. Back and Reload open them again.
+const opened = new Set(history.state.opened);
+let scrolled = history.state.scrolled;
+
+function markOpened(link, isOpen) {
+  const address = link.getAttribute('href');
+  if (opened.has(address) === isOpen) return;
+  if (isOpen) opened.add(address);
+  else opened.delete(address);
+  remember({ opened: [...opened] });
+}
+
+// reopen opens the remembered parts of the tree that have been loaded. It returns to the remembered position until the user does something.
+function reopen() {
+  for (const link of document.querySelectorAll('.tree summary > a, .tree .more:not(:only-child) > a')) {
+    if (!opened.has(link.getAttribute('href'))) continue;
+    if (link.dataset.load) load(link);
+    else link.closest('details').open = true;
+  }
+  if (scrolled) scrollTo(0, scrolled);
+}
+['wheel', 'keydown', 'pointerdown'].forEach(kind => addEventListener(kind, () => { scrolled = 0; }, { passive: true }));
+
+// The groups of these patterns are classes of style.css. No pattern goes beyond its line.
+const syntaxes = {
+  json: /(?<field>"(?:[^"\\\n]|\\.)*"(?=:))|(?<string>"(?:[^"\\\n]|\\.)*")|(?<literal>-?\d[\d.eE+-]*|true|false|null)/g,
+  yaml: /(?<comment>(?<!\S)#.*)|(?<field>(?<=^[ -]{0,80})(?:"[^"\n]*"|[^\s"'#:-][^\n:#]{0,200})(?=:(?: |$)))|(?<string>(?<!\S)(?:"(?:[^"\\\n]|\\.){0,2000}"|'[^'\n]{0,2000}'))|(?<literal>(?<=[:-] )(?:-?\d[\d.]*|true|false|null)$)/gm,
+};
+
+// highlight colours JSON and YAML. It only wraps parts of the text, so a value never becomes markup.
+function highlight(pre) {
+  const maxLength = 200_000, text = pre.textContent, view = pre.dataset.view;
+  const isYAML = view === 'yaml' || view === 'object' || view === 'text' && /^(?:(?:#.*|---)?\n)*(?:- )?[\w./-]+:\s/.test(text.slice(0, 2000));
+  if (text.length > maxLength || !isYAML && view !== 'json') return;
+  const parts = new DocumentFragment();
+  let end = 0;
+  for (const match of text.matchAll(isYAML ? syntaxes.yaml : syntaxes.json)) {
+    const className = 'syntax-' + Object.keys(match.groups).find(name => match.groups[name]);
+    parts.append(text.slice(end, match.index), Object.assign(document.createElement('span'), { className, textContent: match[0] }));
+    end = match.index + match[0].length;
+  }
+  pre.replaceChildren(parts, text.slice(end));
+}
+
+// copy copies the command beside a button, or the value of the page.
+async function copy(button) {
+  const stored = button.dataset.value && Uint8Array.from(atob(button.dataset.value), c => c.charCodeAt(0));
+  const text = stored ? new TextDecoder('utf-8', { ignoreBOM: true }).decode(stored)
+    : button.closest('.command')?.querySelector('input').value ?? document.querySelector('.value pre').textContent;
+  // Without TLS, only pages on localhost have navigator.clipboard.
+  const fill = event => { event.clipboardData.setData('text/plain', text); event.preventDefault(); };
+  document.addEventListener('copy', fill);
+  const isCopied = document.execCommand('copy');
+  document.removeEventListener('copy', fill);
+  if (!isCopied && !await navigator.clipboard?.writeText(text).then(() => true, () => false)) return;
+  button.dataset.text ??= button.textContent;
+  button.textContent = button.dataset.done;
+  setTimeout(() => { button.textContent = button.dataset.text; }, 2000);
 }
 
 // scan reads one page of a search or count after the other, until the user stops it. It also pauses after many results.
@@ -55,27 +132,91 @@ async function scan(area) {
 }
 
 document.addEventListener('toggle', event => {
+  if (!event.target.closest('.tree')) return;
+  markOpened(event.target.querySelector('summary > a'), event.target.open);
   const link = event.target.open && event.target.querySelector(':scope > ul > .more:only-child > a');
   if (link) load(link);
 }, true);
 
 document.addEventListener('click', event => {
+  if (event.target.closest('.tree a')) remember({ scrolled: scrollY });
   const target = event.target.closest('[data-load], .next, .copy');
   if (!target || event.ctrlKey || event.metaKey || event.shiftKey) return;
   event.preventDefault();
+  if (target.matches('.tree [data-load]')) markOpened(target, true);
   if (target.matches('.next')) scan(target.closest('.scan'));
   else if (target.matches('[data-load]')) load(target);
-  else {
-    const command = target.previousElementSibling;
-    command.select(); // without TLS, only pages on localhost may write to the clipboard
-    navigator.clipboard?.writeText(command.value).then(() => { target.textContent = target.dataset.done; }, () => {});
-  }
+  else copy(target);
 });
 
 document.querySelectorAll('a[data-auto], [data-auto] .next').forEach(link => link.click());
+document.querySelectorAll('pre[data-view]').forEach(highlight);
+document.querySelectorAll('input[name=key][autofocus]').forEach(input => input.setSelectionRange(input.value.length, input.value.length));
+if (document.querySelector('.tree')) reopen();
 
-// These pages may answer the form that reveals a secret. Reload and Back then hide the secret, and do not ask to send the form again.
-if (document.querySelector('.value, .versions, textarea[name]')) history.replaceState(null, '', location.href);
+// A draft is the user's text together with the revision on which it is based. Back and Reload restore both, so a change of another client is noticed.
+const editor = document.querySelector('form[data-draft]');
+if (editor) {
+  const fields = editor.elements, draft = history.state.draft;
+  let isChanged = 'unsent' in editor.dataset, saving;
+  if (draft && !isChanged) {
+    document.querySelector('#restored').hidden = false;
+    document.querySelector('#outdated').hidden = draft.revision === fields.revision.value;
+    [fields.value.value, fields.revision.value] = [draft.value, draft.revision];
+    fields.crlf?.remove();
+    if (draft.crlf) editor.append(Object.assign(document.createElement('input'), { type: 'hidden', name: 'crlf' }));
+  }
+  const save = address => isChanged &&
+    remember({ draft: { value: fields.value.value, revision: (fields.again ?? fields.revision).value, crlf: !!fields.crlf } }, address);
+  save(editor.action); // the form for a new key has sent its name in the body
+  editor.oninput = () => {
+    isChanged = true;
+    clearTimeout(saving);
+    saving = setTimeout(save, 500); // browsers limit how often a page changes its history
+  };
+  editor.onsubmit = window.onbeforeunload = () => { save(); };
+  editor.querySelector('.discard').onclick = () => {
+    isChanged = false;
+    remember({ draft: null });
+  };
+}
+
+// The overview reads itself anew while it is visible. If that fails, it says so, and greys out the last state.
+const overview = document.querySelector('#overview');
+if (overview) {
+  const interval = 5000, timeout = 15_000, unreached = document.querySelector('#unreached');
+  let readAt = Date.now(), triedAt = readAt, isReading = false;
+  const showAge = () => {
+    const age = document.querySelector('#age');
+    age.textContent = age.dataset.text.replace('{}', Math.round((Date.now() - readAt) / 1000));
+  };
+  const renew = async () => {
+    const response = await fetch('overview?renew', { signal: AbortSignal.timeout(timeout) }).catch(() => null);
+    const page = parse(await response?.text().catch(() => '') ?? ''), parts = [...page.querySelectorAll('#overview > *')];
+    const reason = unreached.querySelector('p');
+    unreached.hidden = parts.length > 0;
+    if (!unreached.hidden) {
+      reason.textContent = response?.status === 403 ? reason.dataset.ended : page.querySelector('.error')?.textContent ?? reason.dataset.unreached;
+      document.title = unreached.querySelector('h1').textContent;
+      return;
+    }
+    const focusable = () => [...overview.querySelectorAll('a, input, button')], focused = focusable().indexOf(document.activeElement);
+    parts.forEach((part, i) => part.isEqualNode(overview.children[i]) || overview.children[i].replaceWith(part));
+    focusable()[focused]?.focus({ preventScroll: true });
+    [document.title, readAt] = [page.title, Date.now()];
+  };
+  const tick = async () => {
+    showAge();
+    if (isReading || document.hidden || Date.now() - triedAt < interval) return;
+    isReading = true;
+    await renew();
+    [isReading, triedAt] = [false, Date.now()];
+    showAge();
+  };
+  setInterval(tick, 1000);
+  document.addEventListener('visibilitychange', tick);
+  showAge();
+}
 
 document.addEventListener('focusin', event => {
   if (event.target.matches('.command input, #search')) event.target.select();
@@ -87,7 +228,8 @@ document.addEventListener('keydown', event => {
   const rows = [...document.querySelectorAll('.tree summary, .tree li > a, .rows li > a')].filter(row => row.checkVisibility());
   const at = rows.indexOf(event.target.closest('summary, li > a'));
   const folder = event.target.closest('summary')?.parentElement;
-  if (event.key === '/') document.querySelector('#search')?.focus();
+  if (event.key === ' ' && event.target.matches('a[role=checkbox]')) event.target.click();
+  else if (event.key === '/') document.querySelector('#search')?.focus();
   else if (event.key === 'ArrowDown' && rows.length) rows[Math.min(at + 1, rows.length - 1)].focus();
   else if (event.key === 'ArrowUp' && at > 0) rows[at - 1].focus();
   else if (event.key === 'ArrowRight' && folder) folder.open = true;
@@ -100,28 +242,53 @@ document.addEventListener('keydown', event => {
 const live = document.querySelector('#live');
 if (live) {
   const pause = document.querySelector('#pause'), filter = document.querySelector('#filter'), state = document.querySelector('#state');
-  const maxRows = 1000, source = new EventSource(live.dataset.events);
-  let held = [], isPaused = false;
+  const maxRows = 1000;
+  let held = [], isPaused = false, source, typing;
   const text = row => [...row.querySelectorAll(':scope > :not(small)')].map(part => part.textContent).join(' ').toLowerCase();
   const hide = row => { row.hidden = row.children.length > 0 && !text(row).includes(filter.value.toLowerCase()); }; // notes stay
+  const revision = row => Number(row.querySelector('[data-revision]')?.dataset.revision); // no comparison holds for a note
+  const insert = row => {
+    let next = live.firstChild;
+    while (next && row.children.length > 0 && !(revision(next) <= revision(row)) && (next.children.length > 0 || filter.value)) next = next.nextSibling;
+    for (let same = next; same && revision(same) === revision(row); same = same.nextSibling) {
+      if (same.firstChild.isEqualNode(row.firstChild)) return;
+    }
+    live.insertBefore(row, next);
+  };
   const show = () => {
     const texts = state.dataset;
     state.textContent = [texts.again, isPaused ? `${texts.paused} ${held.length}` : texts.open, texts.ended][source.readyState];
     if (isPaused) return;
     held.forEach(hide);
-    live.prepend(...held.reverse());
+    held.forEach(insert);
     held = [];
-    while (live.children.length > maxRows) live.lastChild.remove();
+    const hidden = [...live.querySelectorAll(':scope > [hidden]')]; // they go first
+    while (live.children.length > maxRows) (hidden.pop() ?? live.lastChild).remove();
   };
-  source.onopen = source.onerror = show;
-  source.onmessage = event => {
-    held = [...held, ...parse(event.data).querySelectorAll('li')].slice(-maxRows);
-    show();
+  // The console filters before it drops the changes of a burst. So a new filter needs a new stream, which repeats the changes since the page was read.
+  const connect = () => {
+    const address = new URL(live.dataset.events, location);
+    if (filter.value) Object.entries({ filter: filter.value, from: live.dataset.from }).forEach(pair => address.searchParams.set(...pair));
+    source?.close();
+    source = new EventSource(address);
+    source.onopen = source.onerror = show;
+    source.onmessage = event => {
+      held = [...held, ...parse(event.data).querySelectorAll('li')].slice(-maxRows);
+      show();
+    };
   };
+  connect();
   pause.onclick = () => {
     isPaused = !isPaused;
     [pause.textContent, pause.dataset.other] = [pause.dataset.other, pause.textContent];
     show();
   };
-  filter.oninput = () => [...live.children].forEach(hide);
+  filter.oninput = () => {
+    [...live.children].forEach(hide);
+    clearTimeout(typing);
+    typing = setTimeout(() => {
+      if (filter.value) live.querySelectorAll(':scope > .note').forEach(note => note.remove()); // the new stream has those changes
+      connect();
+    }, 300);
+  };
 }

@@ -38,6 +38,8 @@ type session struct {
 	idle *time.Timer // ends the session
 	used uint64      // the value of sessions.uses at the last request
 
+	outage outageMemory
+
 	mu       sync.Mutex
 	cluster  Cluster // nil before the first page
 	signedIn bool    // with a password, and not by a certificate or the flags of the console

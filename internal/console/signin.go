@@ -23,7 +23,11 @@ func (s *Server) admit(w http.ResponseWriter, r *http.Request, name string) *ses
 	}
 	current := s.findSession(r, name)
 	if current == nil {
-		writePage(w, r, http.StatusForbidden, "closed", page{Title: "This browser has no session", Body: ownAddress(r)})
+		p := page{Title: "This browser has no session", Body: ownAddress(r)}
+		if r.Body = http.MaxBytesReader(w, r.Body, maxForm); name == "edit" && parseForm(r) == nil {
+			p.Unsent = newReader(nil, r.Form, english).keepUnsent()
+		}
+		writePage(w, r, http.StatusForbidden, "closed", p)
 	}
 	return current
 }
@@ -57,8 +61,15 @@ func (s *Server) findSession(r *http.Request, name string) *session {
 	if err != nil || cookie.Value == "" {
 		return nil
 	}
-	// An open live view repeats its request by itself, so this is no sign of a user.
-	return s.sessions.find(sessionKey{id: cookie.Value, certificate: host.CertificateOf(r)}, name != "events")
+	key := sessionKey{id: cookie.Value, certificate: host.CertificateOf(r)}
+
+	// A live view and the overview repeat their requests by themselves, so these are no sign of a
+	// user. The overview still keeps a session that has no password, as for a screen on a wall.
+	found := s.sessions.find(key, false)
+	if found == nil || name == "events" || name == firstPage && r.URL.Query().Has("renew") && found.owner != "" {
+		return found
+	}
+	return s.sessions.find(key, true)
 }
 
 // openSession adds a session under a new ID, and sets its cookie.
@@ -87,9 +98,9 @@ func (s *Server) redeemKey(w http.ResponseWriter, r *http.Request, key string) {
 		s.openSession(w, r, &session{})
 		// The next page is loaded by this one. After a redirect, a browser would not send the
 		// cookie if the address was opened from another site.
-		writePage(w, r, http.StatusOK, "opened", page{Title: "Dolmen", Body: "keys"})
+		writePage(w, r, http.StatusOK, "opened", page{Title: "Dolmen", Body: firstPage})
 	case s.findSession(r, "") != nil: // the browser has used the key already, for example when a tab is restored
-		redirect(w, "keys")
+		redirect(w, firstPage)
 	default:
 		writePage(w, r, http.StatusForbidden, "closed", page{Title: "This key was used or is wrong"})
 	}

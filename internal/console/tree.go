@@ -214,12 +214,12 @@ func (t *tree) count(ctx context.Context, prefix string) (n int64, err error) {
 // tree of the last call. It is an error if the user may read no key with the prefix of the page.
 func (r *reader) readTree(ctx context.Context, read func(*tree) error) (*tree, error) {
 	c := r.cluster.API()
-	t := &tree{client: c, ranges: []keyRange{{}}, separator: r.separator, until: time.Now().Add(listTime)}
+	t := &tree{client: r.keys(), ranges: []keyRange{{}}, separator: r.separator, until: time.Now().Add(listTime)}
 	err := read(t)
 	if c.Username == "" || !isDenied(err) {
 		return t, err
 	}
-	if t.ranges, err = readAllowedRanges(ctx, c, authpb.READ); err != nil {
+	if t.ranges, err = r.findReadable(ctx); err != nil {
 		return nil, err
 	}
 	if prefix := r.query.Get("prefix"); prefix != "" && len(t.below(prefix)) == 0 {

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
@@ -178,7 +179,7 @@ func (quietCluster) API() *clientv3.Client {
 type emptyKV struct{ clientv3.KV }
 
 func (emptyKV) Do(context.Context, clientv3.Op) (clientv3.OpResponse, error) {
-	return clientv3.OpResponse{}, nil
+	return (&clientv3.TxnResponse{Header: &pb.ResponseHeader{}}).OpResponse(), nil
 }
 
 type quietWatcher struct{ clientv3.Watcher }

@@ -2,6 +2,7 @@ package console
 
 import (
 	"bytes"
+	"encoding/base64"
 	"encoding/hex"
 	"encoding/json"
 	"errors"
@@ -35,8 +36,23 @@ func (r *reader) inspect(key string, value []byte) storedValue {
 		bytes:      value,
 		Object:     label,
 		Encryption: findEncryption(value),
-		IsSecret:   kind == "Secret" || strings.Contains(key, "/secrets/"),
+		IsSecret:   kind == "Secret" || isSecretKey(key),
 	}
+}
+
+// isSecretKey reports whether all values of a key are secret.
+func isSecretKey(key string) bool { return strings.Contains(key, "/secrets/") }
+
+// isOfKubernetes reports whether the API server of Kubernetes has written the value.
+func (v storedValue) isOfKubernetes() bool { return v.Object != "" || v.Encryption != "" }
+
+// Exact returns the value in base64, for the button that copies it. The page's text may be
+// formatted, and HTML changes line ends. It returns "" for a value that is no text, or is large.
+func (v storedValue) Exact() string {
+	if len(v.bytes) > maxEdit || !telemetry.IsText(v.bytes) {
+		return ""
+	}
+	return base64.StdEncoding.EncodeToString(v.bytes)
 }
 
 // isHidden reports whether a page must not contain a value.
@@ -65,7 +81,7 @@ const maxEdit = 256 << 10
 func (v storedValue) checkEditable() error {
 	const status = http.StatusUnprocessableEntity
 	switch {
-	case v.Object != "" || v.Encryption != "":
+	case v.isOfKubernetes():
 		return refusal{status, errors.New("the console does not change objects of Kubernetes; use kubectl")}
 	case len(v.bytes) > maxEdit:
 		return refusal{status, errors.New("the console changes no value above 256 KiB")}

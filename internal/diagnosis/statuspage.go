@@ -5,6 +5,9 @@ import "github.com/dolmen-io/dolmen/internal/telemetry"
 // StatusPath is the path of a member's StatusPage on its client URLs.
 const StatusPath = "/dolmen/status"
 
+// SamplesParameter in the query of StatusPath asks for the parts that only the console shows.
+const SamplesParameter = "samples"
+
 // StatusMark is in the first bytes that "dolmen status" sends on a connection: as its user agent,
 // or among the application protocols of TLS. A member that serves no clients yet answers only such
 // connections.
@@ -32,6 +35,10 @@ type StatusPage struct {
 	// AuditHead identifies the last line of the audit log, and is "" if there is none. Only the
 	// clients that get Members get it.
 	AuditHead *string `json:"audit_head,omitempty"`
+	// Name is the member's --initial-cluster-token, unless that is the default. Samples describe
+	// its last hour. Only the clients that get Members get them, and only with SamplesParameter.
+	Name    string   `json:"name,omitempty"`
+	Samples []Sample `json:"samples,omitempty"`
 
 	// Settings has the settings of this member, and the last known ones of the others, by member
 	// ID. While authentication is on, only administrators get Settings, Top and Security.

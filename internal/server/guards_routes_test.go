@@ -119,7 +119,7 @@ func peerRoutes() []guardedRoute {
 }
 
 // consoleRoutes returns the routes of the console. Their lines are those of its requests to the
-// member.
+// member. {now} stands for a revision that has the prepared keys.
 func consoleRoutes() []guardedRoute {
 	const read, txn = "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Txn"
 	return []guardedRoute{
@@ -152,6 +152,29 @@ func consoleRoutes() []guardedRoute {
 			route: "POST edit", needs: keyOwner, request: "POST edit key=a/new&value=x&revision=0&write=yes",
 			status: http.StatusSeeOther, line: txn,
 		},
+		{route: "GET new", needs: keyOwner, request: "GET new?prefix=a/", line: txn},
+		{route: "GET changed", needs: keyOwner, request: "GET changed?prefix=a/&since=1", line: read},
+		{
+			route: "POST changed", needs: keyOwner, status: http.StatusSeeOther, line: read,
+			request: "POST changed?key=a/treasure&since={now}&found={now}&preview={now}",
+		},
+		{route: "GET delete", needs: keyOwner, request: "GET delete?key=a/treasure", shows: "emeralds", line: read},
+		{ // the key has a lease, and so stays
+			route: "POST delete", needs: keyOwner, request: "POST delete?key=a/treasure&preview={now}",
+			status: http.StatusSeeOther, line: read,
+		},
+		{route: "GET done"}, // it only repeats its address
+		{route: "GET export", needs: keyOwner, request: "GET export?prefix=a/", line: read},
+		{
+			route: "POST export", needs: keyOwner, request: "POST export?prefix=a/&preview={now} leased=on",
+			shows: "emeralds", line: read,
+		},
+		{route: "GET import", needs: keyOwner, request: "GET import?prefix=a/", line: txn},
+		{route: "POST upload", needs: keyOwner, request: "POST upload?prefix=a/", status: http.StatusBadRequest, line: txn},
+		{
+			route: "POST import", needs: keyOwner, request: "POST import?prefix=a/&preview={now}&file=none",
+			status: http.StatusGone, line: txn,
+		},
 		{route: "GET leases", needs: keyOwner, shows: "lease?id=7", line: "/etcdserverpb.Lease/LeaseLeases"},
 		{
 			route:   "GET lease",
@@ -161,6 +184,7 @@ func consoleRoutes() []guardedRoute {
 			line:    "/etcdserverpb.Lease/LeaseTimeToLive",
 		},
 		{route: "GET cluster", needs: signedIn, shows: "leader", line: "/dolmen/status"},
+		{route: "GET overview", needs: signedIn, shows: "leader", line: "/dolmen/status"},
 		{route: "GET load", needs: administrators, shows: "Busiest users", line: "/debug/top"},
 		{route: "GET backup", needs: administrators, shows: "--backup-to", line: "/backup/status"},
 		{route: "GET users", needs: administrators, shows: "bystander", line: "/etcdserverpb.Auth/UserList"},
@@ -359,7 +383,9 @@ func (g *guarded) testConsole(t *testing.T) {
 				}
 			})
 
+			now := fmt.Sprint(read(t, g.members[leading], "a/treasure").ModRevision)
 			for _, r := range consoleRoutes() {
+				r.request = strings.ReplaceAll(r.request, "{now}", now)
 				switch log := g.checkAnswer(t, following, c, v, r); {
 				case log == nil:
 				case r.needs == nobody: // a login

@@ -8,6 +8,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/api/etcdapi"
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
+	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 )
 
@@ -38,6 +39,13 @@ func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run str
 				ClientURLs: l.ClientURLs,
 				IsLearner:  l.IsLearner,
 			})
+		}
+	}
+
+	if standing >= etcdapi.User && r.URL.Query().Has(diagnosis.SamplesParameter) {
+		page.Samples = m.metrics.Sampler.Samples()
+		if m.cfg.InitialClusterToken != config.Default().InitialClusterToken {
+			page.Name = m.cfg.InitialClusterToken
 		}
 	}
 

@@ -21,8 +21,10 @@ import (
 	"testing"
 	"time"
 
+	cdpbrowser "github.com/chromedp/cdproto/browser"
 	"github.com/chromedp/cdproto/emulation"
 	"github.com/chromedp/cdproto/input"
+	"github.com/chromedp/cdproto/page"
 	"github.com/chromedp/cdproto/runtime"
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
@@ -41,6 +43,9 @@ type browser struct {
 	ctx   context.Context
 	t     *testing.T
 	proxy *proxy
+	// restored counts the pages that came from the browser's cache of pages.
+	restored *atomic.Int64
+	marks    int // how many pages leave has marked
 }
 
 // do runs actions, such as the press of a key.
@@ -132,6 +137,18 @@ func (b *browser) chooseScheme(scheme string) {
 	require.NoError(b.t, err)
 }
 
+// allowDownloads makes the browser save downloads in a directory.
+func (b *browser) allowDownloads(dir string) {
+	_, err := chromedp.Call(b.ctx, cdpbrowser.SetDownloadBehavior,
+		cdpbrowser.SetDownloadBehaviorParams{Behavior: "allow", DownloadPath: dir})
+	require.NoError(b.t, err)
+}
+
+// chooseFile puts a file into the form of the page.
+func (b *browser) chooseFile(path string) {
+	b.do(chromedp.SetUploadFiles(chromedp.CSS("input[type=file]"), []string{path}))
+}
+
 // shoot saves a screenshot, if the flag asks for it.
 func (b *browser) shoot(name string) {
 	if *shots == "" {
@@ -140,7 +157,8 @@ func (b *browser) shoot(name string) {
 	image, err := chromedp.Run(b.ctx, chromedp.CaptureScreenshot())
 	require.NoError(b.t, err)
 	require.NoError(b.t, os.MkdirAll(*shots, 0o755))
-	name = strings.Join(append(strings.Split(b.t.Name(), "/")[1:3], name), "-")
+	tests := strings.Split(strings.TrimPrefix(strings.TrimPrefix(b.t.Name(), "TestConsole/"), "Test"), "/")
+	name = strings.ToLower(strings.Join(append(tests[:min(len(tests), 2)], name), "-"))
 	require.NoError(b.t, os.WriteFile(filepath.Join(*shots, name+".png"), image, 0o644))
 }
 
@@ -172,6 +190,8 @@ type proxy struct {
 	// counts those that wait.
 	holdsScans atomic.Bool
 	held       atomic.Int64
+	// isCut makes all requests fail, as if the console had stopped.
+	isCut atomic.Bool
 }
 
 func startProxy(t *testing.T, console *url.URL) *proxy {
@@ -179,6 +199,9 @@ func startProxy(t *testing.T, console *url.URL) *proxy {
 	p, forward := &proxy{},
 		httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: console.Host, Path: console.Path})
 	server := httptest.NewServer(http.StripPrefix(path, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if p.isCut.Load() {
+			panic(http.ErrAbortHandler)
+		}
 		if !p.holdsScans.Load() || !r.URL.Query().Has("seen") {
 			forward.ServeHTTP(w, r)
 			return
@@ -193,20 +216,27 @@ func startProxy(t *testing.T, console *url.URL) *proxy {
 }
 
 // startBrowser opens the address of a console through a proxy. It fails the test if a page has an
-// error of JavaScript.
-func startBrowser(t *testing.T, address *url.URL) *browser {
+// error of JavaScript. The cache of pages is on, also for pages with "no-store", as in a desktop's
+// Chrome.
+func startBrowser(t *testing.T, address *url.URL, more ...chromedp.ExecAllocatorOption) *browser {
 	p := startProxy(t, address)
 	options := append(chromedp.DefaultExecAllocatorOptions[:], chromedp.Flag("disable-quic", true),
 		chromedp.Flag("accept-lang", "en"),
 		chromedp.Flag("disable-component-update", true),
+		chromedp.Flag("enable-features",
+			"BackForwardCache,CacheControlNoStoreEnterBackForwardCache:level/restore-unless-cookie-change"),
 		chromedp.Flag("host-resolver-rules", "MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"))
 	if os.Geteuid() == 0 {
 		options = append(options, chromedp.NoSandbox) // Chromium does not start as root otherwise
 	}
-	allocator, end := chromedp.NewExecAllocator(context.Background(), options...)
+	allocator, end := chromedp.NewExecAllocator(context.Background(), append(options, more...)...)
 	var mu sync.Mutex
 	var faults []string
+	var restored atomic.Int64
 	ctx, closeTab := chromedp.NewContext(allocator, chromedp.WithListener(func(event any) {
+		if e, ok := event.(*page.EventFrameNavigated); ok && e.Type == page.NavigationTypeBackForwardCacheRestore {
+			restored.Add(1)
+		}
 		if e, ok := event.(*runtime.EventExceptionThrown); ok {
 			mu.Lock()
 			defer mu.Unlock()
@@ -223,5 +253,5 @@ func startBrowser(t *testing.T, address *url.URL) *browser {
 	// The first call starts Chromium, which ends with the context.
 	require.NoError(t, chromedp.Do(ctx, chromedp.EmulateViewport(1060, 620),
 		chromedp.Navigate(p.base+"?"+address.RawQuery)))
-	return &browser{ctx: ctx, t: t, proxy: p}
+	return &browser{ctx: ctx, t: t, proxy: p, restored: &restored}
 }

@@ -183,6 +183,7 @@ func (w *walk) signIn() {
 	w.shoot("sign-in")
 	w.keys(w.user + kb.Tab + "secret" + kb.Enter)
 	w.see(".user b", w.user)
+	w.open("keys")
 	w.await(`document.body.innerText.includes('Your roles let you read: /prod/*') === %v`, !w.isRoot)
 	w.keys(kb.Tab)
 	w.see(":focus", "Go to the content")
@@ -464,7 +465,7 @@ func (w *walk) runCommands() {
 		{"key?key=/prod/odd/invalid%FF", oddValues[2].value},
 		{"versions?key=/prod/app/gone", "+old value"}, {"key?key=" + secretKey, secretKey},
 		{"versions?key=" + secretKey, "Secret shop/db"},
-		{"leases", "found 1 leases"}, {"users", "alice"},
+		{"export?prefix=/prod/app/", "/prod/app/limits"}, {"leases", "found 1 leases"}, {"users", "alice"},
 	}
 	if w.isRoot {
 		pages = append(pages, [2]string{"edit?key=/prod/app/limits", "OK"})

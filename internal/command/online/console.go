@@ -25,6 +25,8 @@ type consoleCall struct {
 	*command.Process
 	listen, url string
 	noBrowser   bool
+	isReadOnly  bool
+	archive     consoleArchive
 	access      *access
 	tlsFlags    string // quoted for a shell
 }
@@ -61,6 +63,8 @@ func ConsoleCommand(p *command.Process) *cobra.Command {
 		"URL of the console for browsers, if it is behind a proxy, as in https://example.com/console/")
 	cmd.Flags().BoolVar(&c.noBrowser, "no-browser", false,
 		"only print the address. Otherwise a console in a terminal opens $BROWSER or the desktop's browser")
+	cmd.Flags().BoolVar(&c.isReadOnly, "read-only", false, "offer no pages that create, change or delete keys")
+	c.archive.addFlags(cmd.Flags(), p)
 	return cmd
 }
 
@@ -91,6 +95,7 @@ func (c *consoleCall) serve(ctx context.Context) error {
 	}
 	handler := console.New(console.Config{
 		Connect: c.connect, PrintKey: printKey, Hosts: []string{address.Hostname()}, HasTLS: address.Scheme == "https",
+		IsReadOnly: c.isReadOnly, Survey: c.survey,
 	})
 	defer handler.Close()
 	defer c.leadToConsole(address, first)()
@@ -165,5 +170,22 @@ func (c *consoleCall) connect(_ *host.Browser, name, password string) (console.C
 	if err != nil {
 		return nil, explainLogin(err)
 	}
-	return &consoleCluster{pastClient: client, tlsFlags: c.tlsFlags}, nil
+	return &consoleCluster{pastClient: client, tlsFlags: c.tlsFlags, archive: &c.archive}, nil
+}
+
+// survey implements console.Config.Survey.
+func (c *consoleCall) survey(ctx context.Context) (*console.Status, error) {
+	a := *c.access
+	a.timeout = statusLoginTimeout
+	members, err := newMemberClient(a.withoutUser(), nil, nil)
+	if err != nil {
+		return nil, err
+	}
+	defer members.client.CloseIdleConnections()
+
+	s := &statusCall{access: &a, client: members, timeout: surveyTimeout, flags: c.tlsFlags}
+	if a.user != "" {
+		s.flags += repeatUserFlag(a.user)
+	}
+	return s.surveyForConsole(ctx, true), nil
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/api/httpapi"
 	"github.com/dolmen-io/dolmen/internal/backup/history"
 	"github.com/dolmen-io/dolmen/internal/console"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/kubernetes"
 	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
@@ -22,6 +23,7 @@ import (
 type consoleCluster struct {
 	*pastClient
 	tlsFlags string
+	archive  *consoleArchive // nil in the console of a member
 
 	mu       sync.Mutex // guards the fields administrator, silent, tellsWriters and withholdsWriters of the pastClient
 	loggedIn time.Time  // when the administrator was opened
@@ -36,13 +38,17 @@ func (c *consoleCluster) API() *clientv3.Client { return c.Client.Client }
 
 // openMembers returns a client for the HTTP pages of members, with the rights of the user. Each
 // caller gets its own copy. If the login fails, as without a majority, openMembers returns a client
-// without a token beside the error.
+// with the last token, or with none, beside the error.
 func (c *consoleCluster) openMembers() (*memberClient, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if time.Since(c.loggedIn) > tokenLifetime {
 		m, err := newMemberClient(c.userAccess(), nil, nil)
 		if err != nil {
+			// Members verify a password without a majority, but a member's console sends none.
+			if m != nil && c.administrator != nil && c.access.browser != nil {
+				m.token = c.administrator.token
+			}
 			return m, err
 		}
 		c.administrator, c.loggedIn = m, time.Now()
@@ -94,7 +100,7 @@ func (c *consoleCluster) FindOrigins(ctx context.Context, revisions []int64) map
 
 // ReadStatus implements console.Cluster. Like the command, it goes on without a login if the
 // cluster has no majority.
-func (c *consoleCluster) ReadStatus(ctx context.Context) (*console.Status, error) {
+func (c *consoleCluster) ReadStatus(ctx context.Context, withSamples bool) (*console.Status, error) {
 	members, err := c.openMembers()
 	if members == nil {
 		return nil, err
@@ -106,14 +112,26 @@ func (c *consoleCluster) ReadStatus(ctx context.Context) (*console.Status, error
 		flags:        c.flags(),
 		prefersToken: true,
 	}
+	return s.surveyForConsole(ctx, withSamples), nil
+}
 
-	cluster := s.survey(ctx)
-	found := &console.Status{Rows: tabulate(cluster.Members)}
-	for _, p := range s.report(cluster) {
-		found.Problems = append(found.Problems,
-			console.Problem{Sentence: p.begin(), Advice: p.Advice, Command: p.Command})
+// surveyForConsole asks the members, and returns the findings that the command would print.
+func (c *statusCall) surveyForConsole(ctx context.Context, withSamples bool) *console.Status {
+	if withSamples {
+		c.query = "?" + diagnosis.SamplesParameter
 	}
-	return found, nil
+	cluster := c.survey(ctx)
+
+	found := &console.Status{
+		Rows: tabulate(cluster.Members), Cluster: cluster, Command: c.access.commandLine("status", c.flags),
+	}
+	for _, p := range c.report(cluster) {
+		found.Problems = append(found.Problems, console.Problem{
+			Key: p.Problem, Severity: p.Severity, Member: p.Member,
+			Sentence: p.begin(), Advice: p.Advice, Command: p.Command,
+		})
+	}
+	return found
 }
 
 // ReadTop implements console.Cluster.

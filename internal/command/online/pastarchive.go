@@ -33,6 +33,8 @@ type pastArchive struct {
 	cluster uint64          // states must be of the cluster for which raft uses this ID; 0 allows any cluster
 	isOther bool            // the user has chosen a history, which may not be that of the running cluster
 	format  *command.Format // of the command's result
+	// leavesSignals says that the process handles signals itself, also after the read.
+	leavesSignals bool
 }
 
 // typedValue is the exact value of a flag that names states. It means the same when it is typed
@@ -65,7 +67,9 @@ func (a *pastArchive) use(ctx context.Context, read func(context.Context, *opene
 	if err != nil {
 		return fmt.Errorf("--scratch-dir: %w", err)
 	}
-	defer signal.Reset(os.Interrupt, syscall.SIGTERM)
+	if !a.leavesSignals {
+		defer signal.Reset(os.Interrupt, syscall.SIGTERM)
+	}
 	defer func() { err = errors.Join(err, os.RemoveAll(scratch)) }()
 	return a.process.RunInterruptible(ctx, func(ctx context.Context) error {
 		opened, end, err := a.source.OpenForRestore(ctx, a.process, a.url, *a.format)

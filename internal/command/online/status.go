@@ -51,6 +51,9 @@ type statusCall struct {
 	// log then names the user of a console in each line.
 	prefersToken bool
 
+	// query follows the path of a member's status page.
+	query string
+
 	// loginErr says why the last survey could not use the user.
 	loginErr error
 }

@@ -271,7 +271,7 @@ func (s *survey) readStatusPage(ctx context.Context, a *diagnosis.Answer) error 
 	}
 
 	page := &diagnosis.StatusPage{}
-	if err := client.getJSON(ctx, url+diagnosis.StatusPath, page); err != nil {
+	if err := client.getJSON(ctx, url+diagnosis.StatusPath+s.query, page); err != nil {
 		return err
 	}
 	a.Page = page

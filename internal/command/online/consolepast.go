@@ -1,0 +1,96 @@
+package online
+
+import (
+	"context"
+	"io"
+	"os"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/spf13/pflag"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/console"
+	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
+	"github.com/dolmen-io/dolmen/internal/when"
+)
+
+// consoleArchive is the archive that "console --backup" reads for all its browsers.
+type consoleArchive struct {
+	pastArchive
+	flags *pflag.FlagSet // those of the archive
+	// reading lets one page at a time replay the archive, which needs the memory of a member.
+	reading sync.Mutex
+}
+
+// addFlags defines the flags. Pages name a state only by its time or revision, so there are no
+// flags that choose another history.
+func (a *consoleArchive) addFlags(flags *pflag.FlagSet, p *command.Process) {
+	quiet, form := *p, command.Format(command.FormatJSON) // this format has no progress bar
+	quiet.Stdout, quiet.Stderr, quiet.Terminal = io.Discard, io.Discard, false
+	quiet.StopSignals = func() <-chan os.Signal { return nil } // the console ends its pages itself
+	a.process, a.format, a.leavesSignals = &quiet, &form, true
+
+	a.flags = pflag.NewFlagSet("archive", pflag.ContinueOnError)
+	a.flags.StringVar(&a.url, "backup", "",
+		`target of the continuous backup, from which "What changed?" reads what the cluster has compacted`)
+	a.flags.StringVar(&a.scratch, "scratch-dir", "", "directory for temporary files of --backup (default: the system's)")
+	a.source.AddFlags(a.flags)
+	flags.AddFlagSet(a.flags)
+}
+
+// repeatFlags returns the given flags, quoted for a shell.
+func (a *consoleArchive) repeatFlags() string {
+	var text strings.Builder
+	a.flags.VisitAll(func(f *pflag.Flag) {
+		if f.Changed {
+			text.WriteString(" --" + f.Name + "=" + command.ShellQuote([]string{f.Value.String()}))
+		}
+	})
+	return text.String()
+}
+
+// FindState implements console.Cluster.
+func (c *consoleCluster) FindState(ctx context.Context, k revert.Keys, at when.When) (*console.State, error) {
+	// An archive has no rights for single keys. This read proves that the user may read these.
+	now, err := c.ReadHeader(ctx, k, 0)
+	if err != nil {
+		return nil, err
+	}
+	if at.Revision > now.Revision {
+		return nil, rpctypes.ErrFutureRev
+	}
+
+	// Pages of one session may run at once, so each has its own client.
+	past := &pastClient{
+		Client: c.Client, access: c.access, members: c.members, archive: &pastArchive{}, current: now.Revision,
+	}
+	flag := stateFlag{name: "to", text: at.String(), when: at, parsedAt: time.Now()}
+	found, err := past.findState(ctx, flag, k)
+	if err == nil {
+		return &console.State{State: found.state(), Time: found.Time}, nil
+	}
+	if !isMissing(err) {
+		return nil, err
+	}
+
+	if past.administrator, err = c.openMembers(); err != nil {
+		return nil, err
+	}
+	status := past.backupStatus(ctx)
+	if c.archive == nil || c.archive.url == "" {
+		return nil, &console.MissingStateError{Archive: status.Target}
+	}
+
+	c.archive.reading.Lock()
+	defer c.archive.reading.Unlock()
+	own := c.archive.pastArchive
+	own.cluster = now.ClusterId
+	own.source.Follow(status.Cluster, status.Line)
+	if found, err = own.readState(ctx, flag, k); err != nil {
+		return nil, err
+	}
+	return &console.State{State: found.state(), Time: found.Time, Flags: c.archive.repeatFlags()}, nil
+}

@@ -1,0 +1,310 @@
+package console
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"strings"
+	"time"
+
+	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
+	"github.com/dolmen-io/dolmen/internal/when"
+)
+
+// State is an earlier state of some keys. The receiver must close Saved, if it is not nil.
+type State struct {
+	revert.State
+	Time time.Time // zero if it is not known
+	// Flags are those with which a command reads the archive that has the state, quoted for a
+	// shell. They are empty for a state of the cluster.
+	Flags string
+}
+
+// MissingStateError says that the cluster no longer has a state, or does not know the revision of a
+// time, and that the console reads no archive.
+type MissingStateError struct {
+	Archive string // the target of the continuous backup, empty if there is none or the user may not know it
+}
+
+// Error implements error.
+func (e *MissingStateError) Error() string { return "the cluster does not have this state" }
+
+// defaultSince is the time that "What changed?" goes back unless the user chooses one.
+const defaultSince = "1h"
+
+// changesPage is the body of the page "What changed?".
+type changesPage struct {
+	*plan
+	Selection selection
+	Since     string // as the user has typed it
+	Choices   []link // other times
+	State     *State
+	Until     int64 // the end of the changes that an undo takes back, 0 for now
+	// Missing is set if the page begins later than the user has asked for.
+	Missing *missingState
+}
+
+// missingState has the ways to go on without the requested state.
+type missingState struct {
+	Command string // reads it from the archive
+	IsKnown bool   // Command has the real target of the archive
+	Oldest  string // the address of the page that restores the oldest state of the cluster
+}
+
+// parseSince returns the state that the parameter since names, and a text that means the same
+// later.
+func (r *reader) parseSince() (w when.When, exact string, err error) {
+	w, err = when.Parse(cmp.Or(strings.TrimSpace(r.query.Get("since")), defaultSince), time.Now())
+	switch {
+	case err != nil || w == when.When{} || w.Point != "": // a point may be of another cluster
+		return w, "", refusal{http.StatusBadRequest, errors.New(
+			"the time is not understood; write it as in 10m, 14:03 or 2026-12-19 14:03, or give a revision")}
+	case w.Time.After(time.Now()):
+		return w, "", refusal{http.StatusBadRequest, errors.New("this time is still to come; choose an earlier one")}
+	case w.Revision > 0:
+		return w, formatNumber(w.Revision), nil
+	}
+	return w, w.String(), nil
+}
+
+// newUndo returns the undo that the parameters of a page describe. preview is 0 for now. The caller
+// must close the undo.
+func (r *reader) newUndo(ctx context.Context, s selection, target revert.State, preview int64) (*revert.Undo, error) {
+	c := r.bulkClient()
+	header, err := c.ReadHeader(ctx, s.keys(), preview)
+	if err != nil {
+		return nil, err
+	}
+	u := &revert.Undo{
+		Client: c, Keys: s.keys(), Preview: cmp.Or(preview, header.Revision), Target: target,
+		DeletedOnly: r.query.Has("only"), Leased: r.query.Has("leased"), WithoutLease: r.query.Has("unleased"),
+	}
+
+	if until := r.number("until"); until > 0 {
+		listDeleted := func(ctx context.Context, fn func(key []byte)) error {
+			compacted, err := c.ListDeleted(ctx, u.Keys, until, u.Preview, fn)
+			if err == nil && compacted > 0 {
+				return &revert.CompactedError{Revision: until, First: compacted}
+			}
+			return err
+		}
+		u.Window = &revert.Window{End: revert.State{Revision: until}, ListDeleted: listDeleted}
+	}
+	return u, r.badNumber
+}
+
+// discard closes the temporary file of a state. An error does not matter, because the file has no
+// name and is not read again.
+func discard(saved *revert.SavedKeys) {
+	if saved != nil {
+		_ = saved.Close()
+	}
+}
+
+// readChanges lists the keys that differ from an earlier state. It is also the preview of their
+// restore.
+func (r *reader) readChanges(ctx context.Context) (page, error) {
+	s := r.selectKeys()
+	p := r.newKeyPage(s.Name, "")
+	p.Title = "What changed?"
+	since, exact, err := r.parseSince()
+	if err != nil {
+		return p, err
+	}
+	body := &changesPage{
+		plan: &plan{isPast: true, Cancel: r.showAddress(s)}, Selection: s, Until: r.number("until"),
+		Since: cmp.Or(r.query.Get("since"), defaultSince),
+	}
+	for _, c := range [][2]string{{"10m", r.say("10 minutes")}, {"1h", r.say("1 hour")}, {"24h", r.say("1 day")}} {
+		body.Choices = append(body.Choices, link{c[1], r.addressOf(s, "changed", "since", c[0]), c[0] == body.Since})
+	}
+
+	p.Command = r.undoCommand(s, exact, "")
+	body.State, err = r.cluster.FindState(ctx, s.keys(), since)
+	if missing := new(MissingStateError); errors.As(err, &missing) {
+		body.State, err = r.findOldest(ctx, s)
+		body.Missing = &missingState{IsKnown: missing.Archive != ""}
+		body.Missing.Command = r.undoCommand(s, exact,
+			" --backup="+r.cluster.Quote(cmp.Or(missing.Archive, "s3://BUCKET/PREFIX")))
+	}
+	if err != nil {
+		return p, err
+	}
+	defer discard(body.State.Saved)
+	if body.State.Saved == nil { // after a restore, an archive may have a revision twice
+		exact = formatNumber(body.State.Revision)
+	}
+	p.Command = r.undoCommand(s, exact, body.State.Flags)
+
+	u, err := r.newUndo(ctx, s, body.State.State, 0)
+	if err != nil {
+		return p, err
+	}
+	defer func() { _ = u.Close() }() // see discard
+	if err := u.Steps(ctx, func(step revert.Step) error { return r.addStep(body.plan, step) }); err != nil {
+		return p, err
+	}
+	r.addOrigins(ctx, body.Rows)
+	r.offerRestore(ctx, body, exact, u.Preview)
+	p.Body = body
+	return p, nil
+}
+
+// findOldest returns the oldest state that the cluster has.
+func (r *reader) findOldest(ctx context.Context, s selection) (*State, error) {
+	oldest := &State{State: revert.State{Revision: 1}}
+	_, err := r.bulkClient().ReadHeader(ctx, s.keys(), 1)
+	if compacted := new(revert.CompactedError); errors.As(err, &compacted) {
+		oldest.Revision, err = compacted.First, nil
+	}
+	return oldest, err
+}
+
+// addOrigins adds the time and the user of each key's last write.
+func (r *reader) addOrigins(ctx context.Context, rows []*planRow) {
+	var revisions []int64
+	for _, row := range rows {
+		if row.revision > 0 {
+			revisions = append(revisions, row.revision)
+		}
+	}
+	origins := r.cluster.FindOrigins(ctx, revisions)
+	for _, row := range rows {
+		row.Origin = origins[row.revision]
+	}
+}
+
+// offerRestore adds the options and the form that restore a state. exact names the state.
+func (r *reader) offerRestore(ctx context.Context, body *changesPage, exact string, preview int64) {
+	s := body.Selection
+	if len(body.Rows) == 1 {
+		body.Rows[0].IsOpen = true
+	}
+	if body.Missing != nil { // the user has not asked for this state
+		body.Missing.Oldest = r.addressOf(s, "changed", "since", exact)
+		return
+	}
+
+	if body.Deleted > 0 && body.Created+body.Changed > 0 || r.query.Has("only") {
+		body.Options = append(body.Options, r.newOption("changed", "only", r.say("Only deleted keys")))
+	}
+	r.offerLeaseOptions(body.plan, "changed")
+	if body.Writes == 0 || !r.mayWriteRange(ctx, s.keyRange()) {
+		return
+	}
+
+	body.Button = r.say("Restore keys: %d", body.Writes)
+	body.Submit = r.addressOf(s, "changed", "since", exact, "found", formatNumber(body.State.Revision),
+		"preview", formatNumber(preview), "until", formatNumber(body.Until), "only", r.query.Get("only"),
+		"leased", r.query.Get("leased"), "unleased", r.query.Get("unleased"))
+	for _, row := range body.Rows {
+		if len(body.Rows) > 1 && row.Skipped == "" {
+			row.Restore = r.address("changed", "key", row.Key, "since", exact)
+		}
+	}
+}
+
+// undoCommand returns the command that shows the same changes, and asks whether to take them back.
+func (r *reader) undoCommand(s selection, since, flags string) string {
+	command := "undo --to=" + r.cluster.Quote(since)
+	if until := r.number("until"); until > 0 {
+		command = "undo --changed-between=" + r.cluster.Quote(fmt.Sprint(since, ",", until))
+	}
+	if r.query.Has("only") {
+		command += " --deleted-only"
+	}
+	return r.commandOf(s, command+r.leaseFlags()+flags)
+}
+
+// restore writes the changes that readChanges has shown. Keys that have changed since are left
+// alone.
+func (r *reader) restore(ctx context.Context) (string, error) {
+	s := r.selectKeys()
+	preview, err := r.previewed()
+	if err != nil {
+		return "", err
+	}
+	since, _, err := r.parseSince()
+	if err != nil {
+		return "", err
+	}
+
+	state, err := r.cluster.FindState(ctx, s.keys(), since)
+	if err != nil {
+		return "", err
+	}
+	defer discard(state.Saved)
+	if state.Revision != r.number("found") {
+		return "", refusal{http.StatusConflict, errors.New("the preview is outdated; open it again")}
+	}
+	return r.writeUndo(ctx, s, state.State, preview)
+}
+
+// writeUndo brings keys from the state at the revision preview to the state target.
+func (r *reader) writeUndo(ctx context.Context, s selection, target revert.State, preview int64) (string, error) {
+	u, err := r.newUndo(ctx, s, target, preview)
+	if err != nil {
+		return "", err
+	}
+	defer func() { _ = u.Close() }() // see discard
+	if err := u.Steps(ctx, new(plan).count); err != nil {
+		return "", err
+	}
+	return r.writePlan(ctx, u, s)
+}
+
+// withoutKeys returns the state in which no key exists. A deletion is the undo to this state.
+func withoutKeys() revert.State { return revert.State{Saved: revert.NewSavedKeys("")} }
+
+// errDeleteAll is the error for a deletion without a key or prefix.
+var errDeleteAll = refusal{
+	http.StatusBadRequest, errors.New("the console does not delete all keys; choose a key or a folder"),
+}
+
+// readDelete is the preview of a deletion.
+func (r *reader) readDelete(ctx context.Context) (page, error) {
+	s := r.selectKeys()
+	p := r.newKeyPage(s.Name, "")
+	if p.Title = "Delete"; s.Name == "" {
+		return p, errDeleteAll
+	}
+	u, err := r.newUndo(ctx, s, withoutKeys(), 0)
+	if err != nil {
+		return p, err
+	}
+	defer func() { _ = u.Close() }() // see discard
+	if !r.mayWriteRange(ctx, s.keyRange()) {
+		return p, errWriteDenied
+	}
+
+	p.Command = r.commandOf(s, "ctl del")
+	body := &plan{Cancel: r.showAddress(s)}
+	if err := u.Steps(ctx, func(step revert.Step) error { return r.addStep(body, step) }); err != nil {
+		return p, err
+	}
+	if len(body.Rows) == 1 {
+		body.Rows[0].IsOpen = true
+	}
+	r.offerLeaseOptions(body, "delete")
+	if body.Writes > 0 {
+		body.Button = r.say("Delete keys: %d", body.Writes)
+		body.Submit = r.addressOf(s, "delete", "preview", formatNumber(u.Preview), "leased", r.query.Get("leased"))
+	}
+	p.Body = body
+	return p, nil
+}
+
+// delete deletes the keys that readDelete has shown, unless they have changed since.
+func (r *reader) delete(ctx context.Context) (string, error) {
+	s := r.selectKeys()
+	if s.Name == "" {
+		return "", errDeleteAll
+	}
+	preview, err := r.previewed()
+	if err != nil {
+		return "", err
+	}
+	return r.writeUndo(ctx, s, withoutKeys(), preview)
+}

@@ -1,0 +1,101 @@
+package console
+
+import (
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/dustin/go-humanize"
+
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
+)
+
+// chart is a value over time, as paths of SVG.
+type chart struct {
+	Title      string
+	Last, Top  string // the newest value, and the value at the upper edge
+	Line, Area string
+}
+
+// chartWidth and chartHeight are the size of the viewBox in overview.html.
+const chartWidth, chartHeight = 360, 100
+
+// drawCharts returns the charts of a cluster's samples, and how many minutes they cover. The charts
+// of members that have just started cover less than an hour, so that their lines are not too short
+// to read.
+func (r *reader) drawCharts(samples []diagnosis.Sample) (charts []chart, minutes int) {
+	if len(samples) == 0 {
+		return nil, 0
+	}
+	end := samples[len(samples)-1].Time
+	for _, minutes = range []int{2, 5, 15, 30, int(diagnosis.SampleAge.Minutes())} {
+		if end-samples[0].Time <= int64(60*minutes) {
+			break
+		}
+	}
+	begin := end - int64(60*minutes)
+	samples = slices.DeleteFunc(samples, func(s diagnosis.Sample) bool { return s.Time < begin })
+
+	draw := func(title string, value func(diagnosis.Sample) float64, format func(float64) string) {
+		top := 0.0
+		for _, s := range samples {
+			top = max(top, value(s))
+		}
+		top = roundUp(top)
+		c := chart{Title: title, Last: format(value(samples[len(samples)-1])), Top: format(top)}
+		c.Line, c.Area = drawPaths(samples, func(s diagnosis.Sample) (x, y float64) {
+			return chartWidth * float64(s.Time-begin) / float64(end-begin), chartHeight * (1 - value(s)/top)
+		})
+		charts = append(charts, c)
+	}
+	draw(r.say("Requests per second"), func(s diagnosis.Sample) float64 { return float64(s.Requests) }, formatAmount)
+	draw(r.say("Latency, 99th percentile"), func(s diagnosis.Sample) float64 { return 1000 * float64(s.Latency) },
+		func(ms float64) string { return formatAmount(ms) + " ms" })
+	draw(r.say("Size of the data"), func(s diagnosis.Sample) float64 { return float64(s.Bytes) },
+		func(bytes float64) string { return formatSize(int64(bytes)) })
+	return charts, minutes
+}
+
+// drawPaths returns the line through samples, and the area below it. Both have a gap where samples
+// are missing.
+func drawPaths(samples []diagnosis.Sample, place func(diagnosis.Sample) (x, y float64)) (line, area string) {
+	const interval = int64(diagnosis.SampleInterval / time.Second)
+	for len(samples) > 0 {
+		n := 1
+		for n < len(samples) && samples[n].Time-samples[n-1].Time <= interval {
+			n++
+		}
+
+		var points strings.Builder
+		for _, s := range samples[:n] {
+			x, y := place(s)
+			fmt.Fprintf(&points, " %.1f,%.1f", x, y)
+		}
+		left, _ := place(samples[0])
+		line += "M" + points.String() + " h0" // so that a single sample is a dot
+		area += fmt.Sprintf("M %.1f,%d%s V%[2]d z", left, chartHeight, points.String())
+		samples = samples[n:]
+	}
+	return line, area
+}
+
+// roundUp returns a round number above a value, and at least 1.
+func roundUp(value float64) float64 {
+	unit := math.Pow(10, math.Floor(math.Log10(max(value, 1))))
+	for _, factor := range []float64{1, 1.5, 2, 3, 5, 8} {
+		if factor*unit > value {
+			return factor * unit
+		}
+	}
+	return 10 * unit
+}
+
+// formatAmount returns a number with one decimal if it is below 10, and otherwise with none.
+func formatAmount(n float64) string {
+	if n < 10 {
+		return humanize.Ftoa(math.Round(10*n) / 10)
+	}
+	return humanize.Comma(int64(math.Round(n)))
+}

@@ -1,0 +1,61 @@
+package console
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"slices"
+	"strings"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+// newPage is the body of the form for a new key.
+type newPage struct{ Submit, Cancel string }
+
+// readNew returns the form for a new key in a folder. It leads to the same difference as an edit,
+// so a key that exists is not overwritten unasked.
+func (r *reader) readNew(ctx context.Context) (page, error) {
+	prefix := r.query.Get("prefix")
+	p := r.newKeyPage(prefix, "")
+	p.Title, p.Body = "New key", newPage{r.address("edit"), r.address("keys", "prefix", prefix)}
+	if _, _, err := r.findWatchable(ctx, prefix); err != nil {
+		return p, err
+	}
+	return p, r.checkCreatable(ctx, prefix)
+}
+
+// registryFolders are the folders in which distributions of Kubernetes keep their objects.
+var registryFolders = []string{"/registry/", "/kubernetes.io/"}
+
+// errRegistry is the error for a new key among the objects of Kubernetes. Its API server cannot
+// list a kind of objects if one of them is plain text.
+var errRegistry = refusal{
+	http.StatusUnprocessableEntity,
+	errors.New("the console creates no keys among the objects of Kubernetes; use kubectl, or restore a deleted object from its versions"),
+}
+
+// checkCreatable returns errRegistry if a key or prefix is in a folder of Kubernetes. Other
+// programs use such names too, so the first keys of the folder decide. If the user sees none, only
+// a folder at the beginning of the name counts.
+func (r *reader) checkCreatable(ctx context.Context, name string) error {
+	const inspected = 5
+	for _, folder := range registryFolders {
+		before, _, found := strings.Cut(name, folder)
+		if !found {
+			continue
+		}
+
+		res, err := r.keys().Get(ctx, before+folder, clientv3.WithPrefix(), clientv3.WithLimit(inspected))
+		if err != nil && !isDenied(err) {
+			return err
+		}
+		isObject := func(kv *mvccpb.KeyValue) bool { return r.inspect(string(kv.Key), kv.Value).isOfKubernetes() }
+		if isEmpty := err != nil || len(res.Kvs) == 0; isEmpty && before == "" ||
+			!isEmpty && slices.ContainsFunc(res.Kvs, isObject) {
+			return errRegistry
+		}
+	}
+	return nil
+}

@@ -1,0 +1,290 @@
+package console
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
+)
+
+// firstPage is the page with which a console opens.
+const firstPage = "overview"
+
+// The levels of health. They are classes of style.css, each with a colour and a sign.
+const (
+	levelGood     = "good"
+	levelWarning  = "warning"
+	levelFull     = "full"
+	levelCritical = "critical"
+	levelLost     = "lost"
+)
+
+// The keys of the problems that have a headline of their own.
+const quorumLost, noSpace, memberDown, quotaLow = "quorum-lost", "nospace", "member-down", "quota"
+
+// overviewPage is the body of the first page. It only presents the findings of "dolmen status",
+// and has no rules for problems itself.
+type overviewPage struct {
+	Name     string // of the cluster, empty if no member answers
+	Health   health
+	ReadAt   time.Time
+	Problems []Problem // without Notes
+	Notes    []Problem
+	Members  []memberCard
+	Data     *dataCard // nil if no member tells its size
+	Backup   backupCard
+	Prefixes []prefixRow
+	Charts   []chart
+	Minutes  int // how much time the charts cover
+}
+
+// health is the state of a cluster in a few words.
+type health struct{ Level, Headline, Detail string }
+
+// memberCard is a member in the overview.
+type memberCard struct{ Level, Name, State, Address, Build string }
+
+// dataCard has the size of the data and the quota, in bytes.
+type dataCard struct {
+	Level       string
+	Used, Quota int64 // Quota is 0 if there is none
+	Keys        int64
+}
+
+// Percent returns the part of the quota that is used.
+func (d *dataCard) Percent() int64 { return 100 * d.Used / max(d.Quota, 1) }
+
+// backupCard says how old the backup is.
+type backupCard struct {
+	Level, State string
+	Details      []string
+}
+
+func (r *reader) readOverview(ctx context.Context) (page, error) {
+	status, err := r.cluster.ReadStatus(ctx, true)
+	if err != nil {
+		return page{Section: firstPage}, err
+	}
+
+	// Signing in needs a majority. Without one, the page shows what members tell all clients.
+	contact := status.Cluster.Contact()
+	if status.Cluster.NeedsUser() && r.cluster.API().Username == "" && contact != nil && contact.Serves {
+		if _, err := r.cluster.API().Get(ctx, firstKey, clientv3.WithCountOnly()); needsSignIn(err) {
+			return page{}, err
+		}
+	}
+	return r.newOverview(status, time.Now()), nil
+}
+
+// surveyInstead returns the overview for a session whose connection has failed with an error. It
+// returns the error if the request has caused it, or if the flags have a wrong password.
+func (s *Server) surveyInstead(ctx context.Context, r *reader, failure error) (page, error) {
+	endpoints := &EndpointError{}
+	if _, isRefused := findRefusal(failure); isRefused || s.Survey == nil ||
+		errors.As(failure, &endpoints) && endpoints.RefusedUser != "" {
+		return page{}, failure
+	}
+
+	status, err := s.Survey(ctx)
+	if err != nil {
+		return page{}, failure
+	}
+	return r.newOverview(status, time.Now()), nil
+}
+
+// newOverview returns the overview of a cluster at the time now.
+func (r *reader) newOverview(status *Status, now time.Time) page {
+	body := &overviewPage{Name: nameCluster(status.Cluster), ReadAt: now, Backup: r.describeBackup(status, now)}
+	for _, p := range status.Problems {
+		if p.Severity == diagnosis.Note {
+			body.Notes = append(body.Notes, p)
+		} else {
+			body.Problems = append(body.Problems, p)
+		}
+	}
+	body.Health = r.describeHealth(status)
+
+	var samples [][]diagnosis.Sample
+	for _, m := range status.Cluster.Members {
+		body.Members = append(body.Members, r.describeMember(m, body.Problems))
+		if m.IsForeign {
+			continue
+		}
+		if m.Page != nil {
+			samples = append(samples, m.Page.Samples)
+		}
+		// Each member compares its own size with the quota, so the largest one counts.
+		if data := describeData(m, body.Problems); data != nil && (body.Data == nil || data.Used > body.Data.Used) {
+			body.Data = data
+		}
+	}
+	body.Prefixes = r.describePrefixes(status.Cluster.Prefixes())
+	body.Charts, body.Minutes = r.drawCharts(diagnosis.MergeSamples(samples...))
+
+	return page{Title: "Overview", Name: body.Health.Headline, Section: firstPage, Command: status.Command, Body: body}
+}
+
+// nameCluster returns the name that members give their cluster, or else its ID.
+func nameCluster(c *diagnosis.Cluster) string {
+	var name, id string
+	for _, m := range c.Members {
+		if m.IsForeign {
+			continue
+		}
+		if id = cmp.Or(id, m.Cluster); m.Page != nil {
+			name = cmp.Or(name, m.Page.Name)
+		}
+	}
+	return cmp.Or(name, id)
+}
+
+// filterProblems returns the problems that have a key or a severity.
+func filterProblems(all []Problem, keyOrSeverity string) []Problem {
+	return slices.DeleteFunc(slices.Clone(all), func(p Problem) bool {
+		return p.Key != keyOrSeverity && p.Severity != keyOrSeverity
+	})
+}
+
+// describeHealth returns the words for the most severe problem of a cluster.
+func (r *reader) describeHealth(status *Status) health {
+	find := func(keyOrSeverity string) []Problem { return filterProblems(status.Problems, keyOrSeverity) }
+	c := status.Cluster
+	voters := len(c.Voters())
+
+	switch {
+	case c.Contact() == nil:
+		return health{levelLost, r.say("No member answers"), r.say("The state of the cluster is unknown.")}
+	case len(find(quorumLost)) > 0:
+		return health{levelCritical, r.say("No majority"),
+			r.say("Voters that run: %d of %d. Writes fail, and keys that you read may be stale.",
+				voters-len(c.Missing()), voters)}
+	case len(find(noSpace)) > 0:
+		return health{levelFull, r.say("Quota is full"), r.say("Writes that add data are refused. Reads work.")}
+	case len(find(diagnosis.Critical)) > 0:
+		return health{levelCritical, r.say("Act now"), find(diagnosis.Critical)[0].Sentence + "."}
+	case len(find(memberDown)) > 0:
+		return health{levelWarning, r.say("%d of %d members down", len(find(memberDown)), len(c.Members)),
+			r.say("The cluster still serves reads and writes.")}
+	case len(find(diagnosis.Warning)) > 0:
+		return health{levelWarning, r.say("Needs attention"), find(diagnosis.Warning)[0].Sentence + "."}
+	}
+	return health{levelGood, r.say("Healthy"), r.say("The cluster serves reads and writes.")}
+}
+
+// describeMember returns the card of a member. problems has no notes.
+func (r *reader) describeMember(m *diagnosis.Member, problems []Problem) memberCard {
+	card := memberCard{Level: levelGood, Name: cmp.Or(m.Name, m.ID, "?"), Address: m.Address, Build: m.Build}
+	card.State = map[string]string{
+		"leader": r.say("leader"), "follower": r.say("follower"), "learner": r.say("learner"),
+	}[m.Role]
+
+	switch {
+	case m.Error != "":
+		card.Level, card.State = levelCritical, r.say("no answer")
+	case slices.ContainsFunc(problems, func(p Problem) bool { return p.Member == card.Name }):
+		card.Level = levelWarning
+	}
+	return card
+}
+
+// describeData returns the size of a member's data, nil if it is unknown.
+func describeData(m *diagnosis.Member, problems []Problem) *dataCard {
+	known := func(metric string) int64 {
+		if n := m.Metrics.Value(metric); n > 0 {
+			return int64(n)
+		}
+		return 0
+	}
+	// Members of etcd count their whole file, and members of Dolmen only the bytes in use.
+	used := "etcd_mvcc_db_total_size_in_bytes"
+	if m.Metrics.Value("dolmen_backup_enabled").IsKnown() {
+		used = "etcd_mvcc_db_total_size_in_use_in_bytes"
+	}
+	if !m.Metrics.Value(used).IsKnown() {
+		return nil
+	}
+
+	data := &dataCard{
+		Level: levelGood, Used: known(used), Quota: known("etcd_server_quota_backend_bytes"),
+		Keys: known("etcd_debugging_mvcc_keys_total"),
+	}
+	if len(filterProblems(problems, noSpace)) > 0 {
+		data.Level = levelFull
+	} else if len(filterProblems(problems, quotaLow)) > 0 {
+		data.Level = levelWarning
+	}
+	return data
+}
+
+// describeBackup returns the age of the continuous backup.
+func (r *reader) describeBackup(status *Status, now time.Time) backupCard {
+	card := backupCard{State: r.say("Unknown")}
+	var lag, full, verified time.Duration // the last two since 1970
+	seconds := func(n diagnosis.Number) time.Duration {
+		if n > 0 {
+			return time.Duration(n) * time.Second
+		}
+		return 0
+	}
+	for _, m := range status.Cluster.Members {
+		if !m.IsForeign && m.BackupLag.IsKnown() {
+			card.Level, lag = levelGood, max(lag, seconds(m.BackupLag))
+			full = max(full, seconds(m.Metrics.Value("dolmen_backup_last_full_timestamp_seconds")))
+			verified = max(verified, seconds(m.Metrics.Value("dolmen_backup_last_verified_timestamp_seconds")))
+		}
+	}
+	if card.Level == "" {
+		if len(filterProblems(status.Problems, "no-backup")) > 0 {
+			card.State, card.Details = r.say("None"), []string{r.say("Set --backup-to on all members.")}
+		}
+		return card
+	}
+
+	card.State = r.say("Up to date")
+	if lag > 0 {
+		card.State = r.say("%s behind", r.formatAge(lag))
+	}
+	if full > 0 {
+		card.Details = append(card.Details,
+			r.say("Last full snapshot: %s ago", r.formatAge(now.Sub(time.Unix(0, int64(full))))))
+	}
+	if verified > 0 {
+		card.Details = append(card.Details,
+			r.say("Last tested restore: %s ago", r.formatAge(now.Sub(time.Unix(0, int64(verified))))))
+	}
+	if len(filterProblems(status.Problems, "backup-lags")) > 0 {
+		card.Level = levelWarning
+	}
+	if len(filterProblems(status.Problems, "backup-unsound")) > 0 {
+		card.Level, card.State = levelCritical, r.say("Restore has failed")
+	}
+	return card
+}
+
+// formatAge returns a duration in its largest unit of which it has at least two.
+func (l language) formatAge(age time.Duration) string {
+	const day = 24 * time.Hour
+	switch {
+	case age >= 2*day:
+		return l.say("%d days", int(age/day))
+	case age >= 2*time.Hour:
+		return l.say("%d h", int(age/time.Hour))
+	case age >= 2*time.Minute:
+		return l.say("%d min", int(age/time.Minute))
+	}
+	return l.say("%d s", max(int(age/time.Second), 0))
+}
+
+// formatPercent returns the width of a bar, in percent. A part that is not 0 stays visible.
+func formatPercent(part, whole int64) string {
+	if part <= 0 || whole <= 0 {
+		return "0"
+	}
+	return fmt.Sprintf("%.1f%%", min(max(100*float64(part)/float64(whole), 1), 100))
+}

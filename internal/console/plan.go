@@ -1,0 +1,349 @@
+package console
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"net/http"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/dolmen-io/dolmen/internal/keyspace/diff"
+	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
+	"github.com/dolmen-io/dolmen/internal/keyspace/transfer"
+)
+
+const (
+	// bulkTimeout bounds a page or a form that reads all keys of a folder, or an archive.
+	bulkTimeout = 10 * time.Minute
+	// maxBulkRequests is how many of these a console serves at once. Further ones wait.
+	maxBulkRequests = 4
+	// A page changes at most maxPlanKeys keys with maxPlanBytes, because it keeps their values in a
+	// temporary file, which may be on a member's machine.
+	maxPlanKeys, maxPlanBytes = 100_000, 256 << 20
+	// A preview lists planRows keys, each with up to planLines lines of its difference.
+	planRows, planLines = 100, 40
+)
+
+// errPlanTooLarge is the error for more changes than a page makes.
+var errPlanTooLarge = refusal{
+	http.StatusRequestEntityTooLarge,
+	errors.New("these are more than 100,000 keys or 256 MiB; choose a smaller folder, or use the command below"),
+}
+
+// selection is the keys that a page is about: one key, or all keys with a prefix.
+type selection struct {
+	Name  string
+	IsKey bool
+}
+
+// selectKeys returns the keys that the parameter key or prefix names.
+func (r *reader) selectKeys() selection {
+	if key := r.query.Get("key"); key != "" {
+		return selection{key, true}
+	}
+	return selection{Name: r.query.Get("prefix")}
+}
+
+// Parameter returns the name of the parameter that has s.Name in an address.
+func (s selection) Parameter() string {
+	if s.IsKey {
+		return "key"
+	}
+	return "prefix"
+}
+
+func (s selection) keys() revert.Keys {
+	if s.IsKey {
+		return revert.Keys{Start: s.Name}
+	}
+	return revert.WithPrefix(s.Name)
+}
+
+func (s selection) keyRange() keyRange { return parseRange(s.keys().Start, s.keys().End) }
+
+// addressOf is reader.address for a page about selected keys.
+func (r *reader) addressOf(s selection, page string, pairs ...string) string {
+	return r.address(page, append(pairs, s.Parameter(), s.Name)...)
+}
+
+// commandOf is Cluster.Command for a command about selected keys.
+func (r *reader) commandOf(s selection, command string) string {
+	if !s.IsKey {
+		command += " --prefix"
+	}
+	return r.cluster.Command(command, s.Name)
+}
+
+// showAddress returns the address of the page that shows selected keys as they are now.
+func (r *reader) showAddress(s selection) string {
+	if s.IsKey {
+		return r.addressOf(s, "key")
+	}
+	return r.addressOf(s, "keys")
+}
+
+// bulkClient returns the client for comparisons of many keys.
+func (r *reader) bulkClient() *revert.Client {
+	return &revert.Client{Client: r.cluster.API(), Timeout: pageTimeout}
+}
+
+// option is a choice that changes a preview. Its link switches it.
+type option struct {
+	Text, Address string
+	IsOn          bool
+}
+
+// newOption returns the option for a parameter of a page.
+func (r *reader) newOption(page, parameter, text string) option {
+	var pairs []string
+	for name := range r.query {
+		if name != parameter && name != languageParameter && name != "sum" {
+			pairs = append(pairs, name, r.query.Get(name))
+		}
+	}
+	if !r.query.Has(parameter) {
+		pairs = append(pairs, parameter, "yes")
+	}
+	return option{text, r.address(page, pairs...), r.query.Has(parameter)}
+}
+
+// plan is the preview of a restore, a deletion or an import.
+type plan struct {
+	Rows                      []*planRow
+	More                      int // keys without a row
+	Created, Changed, Deleted int // with those that are left alone
+	Writes, Skipped           int
+	HasObjects                bool // an object of Kubernetes is among the writes
+	Options                   []option
+	// Submit is the address of the form that writes, empty if the user may not write. Button is the
+	// text of its button.
+	Submit, Button, Cancel string
+
+	isPast bool            // rows show what has happened to a key, which the write takes back
+	skips  map[string]bool // the reasons for which keys are left alone
+	bytes  int
+}
+
+// planRow is a key of a plan.
+type planRow struct {
+	Origin
+	Key, Address     string
+	Class, Kind      string // "created", "changed" or "deleted", and its text
+	Value            storedValue
+	IsHidden, IsOpen bool
+	Changes          diff.Difference
+	Skipped          string // why the key is left alone
+	Restore          string // the address that restores only this key
+
+	revision int64 // of the key's present value, 0 if it has none
+}
+
+// count counts a step, and fails if the plan becomes too large.
+func (p *plan) count(s revert.Step) error {
+	if s.Skipped == "" {
+		p.Writes++
+	} else {
+		if p.Skipped++; p.skips == nil {
+			p.skips = map[string]bool{}
+		}
+		p.skips[s.Skipped] = true
+	}
+	p.bytes += len(s.Key()) + len(s.After.GetValue())
+	if p.Writes+p.Skipped > maxPlanKeys || p.bytes > maxPlanBytes {
+		return errPlanTooLarge
+	}
+	return nil
+}
+
+// addStep adds a step to a preview.
+func (r *reader) addStep(p *plan, s revert.Step) error {
+	from, to := s.Before, s.After
+	kinds := [3]string{r.say("to create"), r.say("to overwrite"), r.say("to delete")}
+	if p.isPast {
+		from, to, kinds = to, from, [3]string{r.say("created"), r.say("changed"), r.say("deleted")}
+	}
+
+	key := string(s.Key())
+	row := &planRow{Key: key, Skipped: r.describeSkip(s.Skipped), revision: s.Before.GetModRevision()}
+	switch {
+	case from == nil:
+		row.Class, row.Kind = "created", kinds[0]
+		p.Created++
+	case to == nil:
+		row.Class, row.Kind = "deleted", kinds[2]
+		p.Deleted++
+	default:
+		row.Class, row.Kind, row.IsOpen = "changed", kinds[1], true
+		p.Changed++
+	}
+	if s.Skipped != "" && !p.isPast {
+		row.Class, row.Kind = "", r.say("stays")
+	}
+
+	row.Value = r.inspect(key, cmp.Or(to, from).Value)
+	p.HasObjects = p.HasObjects || s.Skipped == "" && row.Value.isOfKubernetes()
+	if len(p.Rows) == planRows {
+		p.More++
+	} else {
+		r.describeStep(row, from, to)
+		p.Rows = append(p.Rows, row)
+	}
+	return p.count(s)
+}
+
+// describeStep adds the address and the difference to a row. A preview never has a secret value.
+func (r *reader) describeStep(row *planRow, from, to *mvccpb.KeyValue) {
+	row.Address = r.address("versions", "key", row.Key)
+	row.IsHidden = r.inspect(row.Key, from.GetValue()).IsSecret || r.inspect(row.Key, to.GetValue()).IsSecret
+	if !row.IsHidden && row.Value.Encryption == "" {
+		row.Changes = diff.Compare(from.GetValue(), to.GetValue(), planLines)
+	}
+	row.Value.bytes = nil // the page needs only the labels
+}
+
+// describeSkip translates a reason for which a key is left alone.
+func (r *reader) describeSkip(reason string) string {
+	return cmp.Or(map[string]string{
+		revert.Leased:       r.say("it belongs to the owner of its lease"),
+		revert.LeaseEnded:   r.say("its lease has ended"),
+		transfer.Exists:     r.say("it exists with another value"),
+		revert.ChangedAgain: r.say("it has changed again since"),
+	}[reason], reason)
+}
+
+// offerLeaseOptions adds the options for the keys with leases that a preview has.
+func (r *reader) offerLeaseOptions(p *plan, page string) {
+	if p.skips[revert.Leased] || r.query.Has("leased") {
+		p.Options = append(p.Options, r.newOption(page, "leased",
+			r.say("Include keys with a lease. If such a key is a lock, it can get two holders.")))
+	}
+	if p.skips[revert.LeaseEnded] || r.query.Has("unleased") {
+		p.Options = append(p.Options, r.newOption(page, "unleased",
+			r.say("Write keys whose lease has ended without a lease, so that they stay.")))
+	}
+}
+
+// bulkWriter writes the steps that it has found, unless a key has changed since their preview.
+type bulkWriter interface {
+	Write(ctx context.Context, onSkip func(revert.Step)) (revert.Result, error)
+}
+
+// writePlan writes keys, and returns the address of the page with the result. It goes on if the
+// browser leaves, so that a reload does not stop it halfway.
+func (r *reader) writePlan(ctx context.Context, w bulkWriter, s selection) (string, error) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), bulkTimeout)
+	defer cancel()
+	var late int64
+	result, err := w.Write(ctx, func(revert.Step) { late++ })
+	if isDenied(err) {
+		err = errWriteDenied
+	}
+
+	if err != nil {
+		if _, isRefused := findRefusal(err); isRefused && result.Transactions == 0 { // nothing was written
+			return "", err
+		}
+		return "", errors.New(r.say("%s. At least %d keys were changed before. \"What changed?\" in their folder shows them",
+			r.say(explain(err)), result.Restored+result.Deleted))
+	}
+	return r.addressOf(s, "done", "written", formatNumber(int64(result.Restored)),
+		"deleted", formatNumber(int64(result.Deleted)), "late", formatNumber(late),
+		"since", formatNumber(result.Previous), "until", formatNumber(result.Revision),
+		"leased", r.query.Get("leased")), nil
+}
+
+// donePage is the body of the page that follows a write of many keys. All its numbers are from its
+// address, so Back and Reload write nothing again.
+type donePage struct {
+	Written, Deleted, Late int64
+	Undo, Show             string // addresses
+}
+
+func (r *reader) readDone(context.Context) (page, error) {
+	s := r.selectKeys()
+	p := r.newKeyPage(s.Name, "")
+	p.Title = "Result"
+	body := donePage{
+		Written: r.number("written"), Deleted: r.number("deleted"), Late: r.number("late"), Show: r.showAddress(s),
+	}
+	if since, until := formatNumber(r.number("since")), formatNumber(r.number("until")); since != "" && until != "" {
+		body.Undo = r.addressOf(s, "changed", "since", since, "until", until, "leased", r.query.Get("leased"))
+		p.Command = r.commandOf(s, "undo --changed-between="+since+","+until+r.leaseFlags())
+	}
+	p.Body = body
+	return p, nil
+}
+
+// leaseFlags returns the flags of a command for the options of offerLeaseOptions.
+func (r *reader) leaseFlags() (flags string) {
+	if r.query.Has("leased") {
+		flags += " --include-leased"
+	}
+	if r.query.Has("unleased") {
+		flags += " --without-lease"
+	}
+	return flags
+}
+
+// previewed returns the revision of the preview that a form belongs to.
+func (r *reader) previewed() (int64, error) {
+	if revision := r.number("preview"); revision > 0 {
+		return revision, nil
+	}
+	return 0, cmp.Or[error](r.badNumber, errIncompleteForm)
+}
+
+// beginRequest returns the context for a request of that name, and the function that ends it. A
+// request that reads many keys first waits for its turn.
+func (s *Server) beginRequest(ctx context.Context, name string) (context.Context, func()) {
+	if !isBulk(name) {
+		return context.WithTimeout(ctx, pageTimeout)
+	}
+	ctx, cancel := context.WithTimeout(ctx, bulkTimeout)
+	select {
+	case s.bulkTurns <- struct{}{}:
+		return ctx, func() { cancel(); <-s.bulkTurns }
+	case <-ctx.Done(): // the first request to the cluster fails
+		return ctx, cancel
+	}
+}
+
+// newFormHandler returns the handler of a form that leads to another page. submit returns the
+// address of that page.
+func newFormHandler(submit func(*reader, context.Context) (string, error)) handler {
+	return func(s *Server, w http.ResponseWriter, r *http.Request, current *session, name string) {
+		r.Body = http.MaxBytesReader(w, r.Body, maxSmallForm)
+		s.serveForm(w, r, current, name, submit)
+	}
+}
+
+// serveForm calls submit, and leads to the address that it returns. If that is empty, submit has
+// answered the request itself.
+func (s *Server) serveForm(
+	w http.ResponseWriter, r *http.Request, current *session, name string,
+	submit func(*reader, context.Context) (string, error),
+) {
+	ctx, end := s.beginRequest(r.Context(), name)
+	defer end()
+	rd, signedIn, err := s.openReader(r, current)
+	var next, user string
+	if err == nil {
+		user, err = rd.cluster.API().Username, rd.expandKey(ctx)
+	}
+	if err == nil {
+		next, err = submit(rd, ctx)
+	}
+
+	switch {
+	case needsSignIn(err):
+		writePage(w, r, http.StatusForbidden, "sign-in", page{Title: "Sign in", Body: ownAddress(r)})
+	case err != nil:
+		p := rd.newKeyPage(rd.selectKeys().Name, "")
+		p.Title, p.User, p.CanSignIn, p.Separator = "The request has failed", user, !signedIn, rd.separator
+		writeFailure(w, r, p, err)
+	case next != "":
+		redirect(w, next)
+	}
+}

@@ -1,0 +1,115 @@
+package console
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/authpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+const (
+	// A page waits confirmTimeout for a linearizable read. That covers an election with the default
+	// settings.
+	confirmTimeout = 3 * time.Second
+	// For outagePeriod after such a read has failed, pages wait only outageTimeout.
+	outagePeriod, outageTimeout = time.Minute, 500 * time.Millisecond
+)
+
+// outageMemory has what a session needs to read keys while the cluster has no majority. The zero
+// value is ready to use, and safe for concurrent use.
+type outageMemory struct {
+	mu     sync.Mutex
+	failed time.Time // when a read was not confirmed. It is zero after a confirmed one
+	// readable has the ranges that the user could read last. Reading roles needs a majority. The
+	// member still checks each request, so outdated ranges reveal nothing.
+	user     string
+	readable []keyRange
+}
+
+// chooseTimeout returns how long to wait for a linearizable read.
+func (m *outageMemory) chooseTimeout() time.Duration {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if time.Since(m.failed) < outagePeriod {
+		return outageTimeout
+	}
+	return confirmTimeout
+}
+
+// record records the result of a linearizable read. Further failures do not extend outagePeriod, so
+// a cluster that is only slow gets the whole timeout again.
+func (m *outageMemory) record(isConfirmed bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if isConfirmed {
+		m.failed = time.Time{}
+	} else if time.Since(m.failed) >= outagePeriod {
+		m.failed = time.Now()
+	}
+}
+
+// staleKV reads keys for a page that changes nothing. If the cluster does not confirm a read, it
+// reads the data of one member, and marks the page as possibly stale.
+type staleKV struct {
+	clientv3.KV
+	reader *reader
+}
+
+// keys returns the client with which the page reads keys.
+func (r *reader) keys() clientv3.KV { return staleKV{r.cluster.API(), r} }
+
+// Get implements clientv3.KV.
+func (kv staleKV) Get(ctx context.Context, key string, options ...clientv3.OpOption) (*clientv3.GetResponse, error) {
+	if r := kv.reader; !r.isStale {
+		confirming, cancel := context.WithTimeout(ctx, r.outage.chooseTimeout())
+		defer cancel()
+		res, err := kv.KV.Get(confirming, key, options...)
+		if ctx.Err() != nil {
+			return res, err
+		}
+
+		r.isStale = err != nil && (confirming.Err() != nil || isUnavailable(err))
+		if r.outage.record(!r.isStale); !r.isStale {
+			return res, err
+		}
+	}
+	return kv.KV.Get(ctx, key, append([]clientv3.OpOption{clientv3.WithSerializable()}, options...)...)
+}
+
+// isUnavailable reports whether a member has given up a request, as it does without a leader. A
+// member may notice the request's deadline before the client does.
+func isUnavailable(err error) bool {
+	code := status.Code(err)
+	if known := (rpctypes.EtcdError{}); errors.As(err, &known) {
+		code = known.Code()
+	}
+	return code == codes.Unavailable || code == codes.DeadlineExceeded
+}
+
+// findReadable returns the ranges that the user may read. On a stale page, these are the last known
+// ones.
+func (r *reader) findReadable(ctx context.Context) ([]keyRange, error) {
+	c, m := r.cluster.API(), r.outage
+	if r.isStale {
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		if m.user != c.Username {
+			return nil, rpctypes.ErrPermissionDenied
+		}
+		return m.readable, nil
+	}
+
+	ranges, err := readAllowedRanges(ctx, c, authpb.READ)
+	if err == nil {
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		m.user, m.readable = c.Username, ranges
+	}
+	return ranges, err
+}

@@ -1,0 +1,285 @@
+package console
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
+	"github.com/dolmen-io/dolmen/internal/keyspace/transfer"
+)
+
+// exportPage is the body of the preview of an export.
+type exportPage struct {
+	Keys, Bytes     int64 // of the keys that are exported in any case
+	Leased, Secrets int64 // the keys that are exported only on request
+	Submit, Cancel  string
+}
+
+func (r *reader) readExport(ctx context.Context) (page, error) {
+	s := selection{Name: r.query.Get("prefix")}
+	p := r.newKeyPage(s.Name, r.commandOf(s, "export"))
+	p.Title = "Export"
+	body := exportPage{Cancel: r.showAddress(s)}
+
+	count := func(kv *mvccpb.KeyValue) bool {
+		isSecret := r.inspect(string(kv.Key), kv.Value).IsSecret
+		if kv.Lease != 0 {
+			body.Leased++
+		}
+		if isSecret {
+			body.Secrets++
+		} else if kv.Lease == 0 {
+			body.Keys, body.Bytes = body.Keys+1, body.Bytes+int64(len(kv.Key)+len(kv.Value))
+		}
+		return true
+	}
+	counted, err := transfer.Export{Client: r.bulkClient(), Keys: s.keys(), Leased: true, Omit: count}.
+		Write(ctx, io.Discard)
+	body.Submit = r.addressOf(s, "export", "preview", formatNumber(counted.Revision))
+	p.Body = body
+	return p, err
+}
+
+// serveExport sends the file that readExport has described. It has secret values only if the form
+// asks for them.
+func (s *Server) serveExport(w http.ResponseWriter, r *http.Request, current *session, name string) {
+	r.Body = http.MaxBytesReader(w, r.Body, maxSmallForm)
+	s.serveForm(w, r, current, name, func(rd *reader, ctx context.Context) (string, error) {
+		preview, err := rd.previewed()
+		if err != nil {
+			return "", err
+		}
+		prefix := rd.query.Get("prefix")
+		file := &download{ResponseWriter: w, name: nameExport(prefix, preview)}
+		_, err = transfer.Export{
+			Client: rd.bulkClient(), Keys: revert.WithPrefix(prefix), Revision: preview, Leased: rd.query.Has("leased"),
+			Omit: func(kv *mvccpb.KeyValue) bool { return rd.isHidden(rd.inspect(string(kv.Key), kv.Value)) },
+		}.Write(ctx, file)
+		if err != nil && file.hasBegun {
+			panic(http.ErrAbortHandler) // so that the browser marks the download as failed
+		}
+		return "", err
+	})
+}
+
+var notInFileName = regexp.MustCompile(`[^A-Za-z0-9]+`)
+
+// nameExport returns the name of the file with the keys of a prefix at a revision.
+func nameExport(prefix string, revision int64) string {
+	const maxName = 100
+	name := strings.Trim(notInFileName.ReplaceAllString(prefix[:min(len(prefix), maxName)], "-"), "-")
+	return fmt.Sprintf("%s-%d.json", cmp.Or(name, "keys"), revision)
+}
+
+// download is a response that the browser saves as a file. Until the first write, the response can
+// still become a page.
+type download struct {
+	http.ResponseWriter
+	name     string
+	hasBegun bool
+}
+
+// Write implements io.Writer.
+func (d *download) Write(data []byte) (int, error) {
+	if !d.hasBegun {
+		d.hasBegun = true
+		d.Header().Set("Content-Type", "application/json")
+		d.Header().Set("Content-Disposition", `attachment; filename="`+d.name+`"`)
+	}
+	// A browser that reads nothing must not keep its turn.
+	control := http.NewResponseController(d.ResponseWriter)
+	setWriteDeadline(control, time.Now().Add(writeTimeout))
+	defer setWriteDeadline(control, time.Time{})
+	return d.ResponseWriter.Write(data)
+}
+
+// A console keeps maxUploads files of up to maxUpload bytes in memory, from their upload to their
+// import.
+const maxUploads, maxUpload = 4, 16 << 20
+
+// upload is a file to import.
+type upload struct {
+	id, name string
+	data     []byte
+	owner    Cluster // only this connection reads the file, so signing out ends the access to it
+}
+
+// uploads are the files that wait for their import. The zero value has none.
+type uploads struct {
+	mu  sync.Mutex
+	all []*upload // the oldest first
+}
+
+// add keeps a file for idleTimeout. It replaces the owner's last file, or else the oldest one if
+// there are too many.
+func (us *uploads) add(u *upload) {
+	us.remove(func(old *upload) bool { return old.owner == u.owner })
+	id := u.id // the timer must not retain the data
+	time.AfterFunc(idleTimeout, func() { us.remove(func(old *upload) bool { return old.id == id }) })
+
+	us.mu.Lock()
+	defer us.mu.Unlock()
+	us.all = append(slices.Delete(us.all, 0, max(len(us.all)+1-maxUploads, 0)), u)
+}
+
+func (us *uploads) remove(matches func(*upload) bool) {
+	us.mu.Lock()
+	defer us.mu.Unlock()
+	us.all = slices.DeleteFunc(us.all, matches)
+}
+
+// find returns a file of an owner.
+func (us *uploads) find(owner Cluster, id string) (*upload, error) {
+	us.mu.Lock()
+	defer us.mu.Unlock()
+	for _, u := range us.all {
+		if u.owner == owner && u.id == id {
+			return u, nil
+		}
+	}
+	return nil, refusal{http.StatusGone, errors.New("the console no longer has the file; choose it again")}
+}
+
+// serveUpload keeps the file of a form, and leads to the preview of its import.
+func (s *Server) serveUpload(w http.ResponseWriter, r *http.Request, current *session, name string) {
+	r.Body = http.MaxBytesReader(w, r.Body, maxUpload)
+	s.serveForm(w, r, current, name, func(rd *reader, ctx context.Context) (string, error) {
+		// Only users with keys in the folder may take memory.
+		prefix := rd.query.Get("prefix")
+		if _, _, err := rd.findWatchable(ctx, prefix); err != nil {
+			return "", err
+		}
+
+		u, err := readUpload(r)
+		switch {
+		case errors.As(err, new(*http.MaxBytesError)):
+			return "", refusal{
+				http.StatusRequestEntityTooLarge, errors.New("the file is larger than 16 MiB; use dolmen import"),
+			}
+		case err != nil:
+			return "", errIncompleteForm
+		}
+		u.id, u.owner = rand.Text(), rd.cluster
+		s.uploads.add(u)
+		return rd.address("import", "prefix", prefix, "file", u.id), nil
+	})
+}
+
+// readUpload reads the first field of a multipart form.
+func readUpload(r *http.Request) (*upload, error) {
+	parts, err := r.MultipartReader()
+	if err != nil {
+		return nil, err
+	}
+	part, err := parts.NextPart()
+	if err != nil {
+		return nil, err
+	}
+	data, err := io.ReadAll(part)
+	return &upload{name: part.FileName(), data: data}, err
+}
+
+// importPage is the body of the form for a file, and of the preview of its import.
+type importPage struct {
+	*plan          // nil before a file is chosen
+	Upload  string // the address of the form
+	File    string // its name
+	Preview transfer.Preview
+}
+
+// IsPreview reports whether a file was chosen.
+func (p *importPage) IsPreview() bool { return p.plan != nil }
+
+// planImport reads the file that the parameters name, and calls fn for each key that it would
+// change. preview is 0 for now. The caller must close the import, also after an error.
+func (r *reader) planImport(
+	ctx context.Context, file *upload, preview int64, fn func(revert.Step) error,
+) (*transfer.Import, transfer.Preview, error) {
+	i := &transfer.Import{
+		Client: r.bulkClient(), Keys: revert.WithPrefix(r.query.Get("prefix")), Revision: preview,
+		Overwrite: r.query.Has("overwrite"), Leased: r.query.Has("leased"), WithoutLease: r.query.Has("unleased"),
+	}
+	found, err := i.Steps(ctx, bytes.NewReader(file.data), fn)
+	if malformed := new(transfer.FileError); errors.As(err, &malformed) {
+		err = refusal{http.StatusBadRequest, errors.New(r.say("the file cannot be read: %v", malformed))}
+	}
+	return i, found, err
+}
+
+func (r *reader) readImport(ctx context.Context) (page, error) {
+	s := selection{Name: r.query.Get("prefix")}
+	p := r.newKeyPage(s.Name, "")
+	p.Title = "Import"
+	body := &importPage{Upload: r.addressOf(s, "upload")}
+	p.Body = body
+	if _, _, err := r.findWatchable(ctx, s.Name); err != nil || !r.query.Has("file") {
+		return p, err
+	}
+
+	file, err := r.uploads.find(r.cluster, r.query.Get("file"))
+	if err != nil {
+		return p, err
+	}
+	command := "import" + r.leaseFlags()
+	if s.Name != "" {
+		command += " --prefix=" + r.cluster.Quote(s.Name)
+	}
+	if r.query.Has("overwrite") {
+		command += " --overwrite"
+	}
+	p.Command = r.cluster.Command(command, file.name)
+
+	body.plan, body.File = &plan{Cancel: r.showAddress(s)}, file.name
+	i, found, err := r.planImport(ctx, file, 0, func(step revert.Step) error { return r.addStep(body.plan, step) })
+	defer func() { _ = i.Close() }() // see discard
+	if body.Preview = found; err != nil {
+		return p, err
+	}
+
+	if body.skips[transfer.Exists] || r.query.Has("overwrite") {
+		body.Options = append(body.Options,
+			r.newOption("import", "overwrite", r.say("Overwrite keys that have another value.")))
+	}
+	r.offerLeaseOptions(body.plan, "import")
+	if body.Writes > 0 {
+		body.Button = r.say("Import keys: %d", body.Writes)
+		body.Submit = r.addressOf(s, "import", "file", file.id, "preview", formatNumber(i.Revision),
+			"overwrite", r.query.Get("overwrite"), "leased", r.query.Get("leased"), "unleased", r.query.Get("unleased"))
+	}
+	return p, nil
+}
+
+// importFile writes the keys that readImport has shown, unless they have changed since.
+func (r *reader) importFile(ctx context.Context) (string, error) {
+	preview, err := r.previewed()
+	if err == nil {
+		_, _, err = r.findWatchable(ctx, r.query.Get("prefix")) // it asks a browser without a session to sign in
+	}
+	if err != nil {
+		return "", err
+	}
+	file, err := r.uploads.find(r.cluster, r.query.Get("file"))
+	if err != nil {
+		return "", err
+	}
+
+	i, found, err := r.planImport(ctx, file, preview, new(plan).count)
+	defer func() { _ = i.Close() }() // see discard
+	if err != nil {
+		return "", err
+	}
+	return r.writePlan(ctx, i, selection{Name: found.Prefix})
+}

@@ -1,0 +1,130 @@
+package diagnosis
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+)
+
+// A member takes a sample every SampleInterval, and keeps it for SampleAge. That needs 12 KB.
+const SampleInterval, SampleAge = 10 * time.Second, time.Hour
+
+// Sample describes the work of a member in one SampleInterval.
+type Sample struct {
+	// Time is the end of the interval in Unix seconds. It is a multiple of SampleInterval, so the
+	// samples of all members have the same times.
+	Time int64 `json:"time"`
+	// Requests is the number of reads and writes per second.
+	Requests float32 `json:"requests_per_second"`
+	// Latency is the 99th percentile of their durations, in seconds.
+	Latency float32 `json:"p99_seconds"`
+	// Bytes is the size of the data that the quota counts.
+	Bytes int64 `json:"bytes"`
+}
+
+// Sampler keeps the samples of a member in memory. The zero value has none. Its methods may be
+// called from any goroutine.
+type Sampler struct {
+	mu      sync.Mutex
+	samples []Sample // the oldest first
+}
+
+// Run takes samples until ctx ends. durations has histograms of the requests' durations, all with
+// the same buckets. Requests cost nothing more, because Run only reads these metrics.
+func (s *Sampler) Run(ctx context.Context, durations prometheus.Collector, size func() int64) error {
+	registry := prometheus.NewRegistry()
+	if err := registry.Register(durations); err != nil {
+		return err
+	}
+
+	for before := countRequests(registry, time.Now()); ; {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-time.After(time.Until(time.Now().Truncate(SampleInterval).Add(SampleInterval))):
+		}
+		now := countRequests(registry, time.Now())
+		s.add(newSample(before, now, size()))
+		before = now
+	}
+}
+
+// add adds a sample, and evicts those that are too old. If the clock was set back, it also evicts
+// those that are not before the new one.
+func (s *Sampler) add(sample Sample) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.samples = append(slices.DeleteFunc(s.samples, func(old Sample) bool {
+		return old.Time >= sample.Time || old.Time <= sample.Time-int64(SampleAge.Seconds())
+	}), sample)
+}
+
+// Samples returns the samples, the oldest first.
+func (s *Sampler) Samples() []Sample {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.Clone(s.samples)
+}
+
+// requestCounts counts the requests from the start of a member up to a time.
+type requestCounts struct {
+	at    time.Time
+	total uint64
+	upTo  map[float64]uint64 // the requests that took at most so many seconds
+}
+
+// countRequests adds up all histograms of a registry.
+func countRequests(registry prometheus.Gatherer, now time.Time) requestCounts {
+	counts := requestCounts{at: now, upTo: map[float64]uint64{}}
+	families, _ := registry.Gather() // it fails only for inconsistent metrics, and returns the others
+	for _, family := range families {
+		for _, series := range family.GetMetric() {
+			counts.total += series.GetHistogram().GetSampleCount()
+			for _, bucket := range series.GetHistogram().GetBucket() {
+				counts.upTo[bucket.GetUpperBound()] += bucket.GetCumulativeCount()
+			}
+		}
+	}
+	return counts
+}
+
+// newSample returns the sample for the time between two counts. Like Prometheus, it interpolates
+// the percentile within its bucket, and takes the last bound for slower requests.
+func newSample(before, now requestCounts, size int64) Sample {
+	sample := Sample{Time: now.at.Round(SampleInterval).Unix(), Bytes: size}
+	requests := float64(now.total - before.total)
+	if requests == 0 {
+		return sample
+	}
+	sample.Requests = float32(requests / max(now.at.Sub(before.at).Seconds(), 1))
+
+	rank, latency, faster := 0.99*requests, 0.0, 0.0
+	for _, bound := range slices.Sorted(maps.Keys(now.upTo)) {
+		count := float64(now.upTo[bound] - before.upTo[bound])
+		if count >= rank {
+			latency += (bound - latency) * (rank - faster) / (count - faster)
+			break
+		}
+		latency, faster = bound, count
+	}
+	sample.Latency = float32(latency)
+	return sample
+}
+
+// MergeSamples returns the samples of a cluster, the oldest first. Each has the requests of all
+// members, the latency of the slowest member and the size of the largest.
+func MergeSamples(members ...[]Sample) (merged []Sample) {
+	byTime := map[int64]Sample{}
+	for _, s := range slices.Concat(members...) {
+		sum := byTime[s.Time]
+		byTime[s.Time] = Sample{s.Time, sum.Requests + s.Requests, max(sum.Latency, s.Latency), max(sum.Bytes, s.Bytes)}
+	}
+	for _, at := range slices.Sorted(maps.Keys(byTime)) {
+		merged = append(merged, byTime[at])
+	}
+	return merged
+}

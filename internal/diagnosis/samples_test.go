@@ -1,0 +1,56 @@
+package diagnosis
+
+import (
+	"context"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/stretchr/testify/require"
+)
+
+// TestSampler: a sample has the requests of its own interval, of all kinds, and is kept for an
+// hour.
+func TestSampler(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		durations := prometheus.NewHistogramVec(
+			prometheus.HistogramOpts{Name: "durations", Buckets: []float64{1, 2, 4}}, []string{"kind"})
+		observe := func(kind string, n int, seconds float64) {
+			for range n {
+				durations.WithLabelValues(kind).Observe(seconds)
+			}
+		}
+		pass := func(d time.Duration) {
+			<-time.After(d)
+			synctest.Wait()
+		}
+		var s Sampler
+		ctx, cancel := context.WithCancel(t.Context())
+		ended := make(chan error)
+		go func() { ended <- s.Run(ctx, durations, func() int64 { return 7 }) }()
+		synctest.Wait()
+		begun := time.Now().Unix()
+
+		observe("read", 98, 0.5)
+		observe("write", 2, 3)
+		pass(SampleInterval)
+		observe("write", 10, 100)
+		pass(2 * SampleInterval)
+		require.Equal(t, []Sample{{begun + 10, 10, 3, 7}, {begun + 20, 1, 4, 7}, {begun + 30, 0, 0, 7}}, s.Samples())
+
+		pass(SampleAge)
+		require.Len(t, s.Samples(), int(SampleAge/SampleInterval))
+		require.Equal(t, begun+40, s.Samples()[0].Time)
+		s.add(Sample{Time: begun + 50}) // the clock was set back
+		require.Len(t, s.Samples(), 2)
+
+		cancel()
+		require.NoError(t, <-ended)
+	})
+}
+
+func TestMergeSamples(t *testing.T) {
+	require.Equal(t, []Sample{{10, 1, 1, 1}, {20, 5, 4, 9}},
+		MergeSamples([]Sample{{20, 2, 4, 8}}, nil, []Sample{{10, 1, 1, 1}, {20, 3, 2, 9}}))
+}

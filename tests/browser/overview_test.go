@@ -1,0 +1,111 @@
+//go:build browser
+
+package browser
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"math"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/chromedp/chromedp"
+	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/dolmen-io/dolmen/tests/harness"
+)
+
+var load = flag.Duration("load", 25*time.Second, "how long clients use the cluster before the first overview is shot")
+
+// TestOverview watches one tab while a cluster fills its quota and loses its members.
+func TestOverview(t *testing.T) {
+	cluster := harness.StartCluster(t, harness.Dolmen, 3, harness.ClusterOptions{
+		Options: harness.Options{NoFsync: true, Args: []string{
+			"--initial-cluster-token=shop", "--quota-backend-bytes=32000000", "--backup-to=file://" + t.TempDir(),
+			"--prefix-limits=/orders/=8MiB",
+		}},
+		Heartbeat: 100 * time.Millisecond, Election: 2 * time.Second,
+	})
+	c, err := clientv3.New(clientv3.Config{Endpoints: cluster.Endpoints()[:1]})
+	require.NoError(t, err)
+	defer c.Close()
+	w := &walk{client: c, browser: startBrowser(t, startConsole(t, cluster.Members[0].Endpoint()))}
+	w.see("#overview h1", "")
+	useCluster(t, c)
+	w.count(".chart", 3)
+	w.seeHealth("healthy", "Healthy")
+
+	cluster.Members[2].Kill()
+	w.seeHealth("member-down", "1 of 3 members down")
+	cluster.Members[1].Kill()
+	w.seeHealth("no-majority", "No majority")
+	w.open("keys?prefix=/orders/")
+	w.see(".stale", "Possibly stale")
+	w.count(".tree .key", 100)
+	w.shoot("stale")
+	w.back()
+
+	cluster.StartNoWait(1)
+	cluster.StartNoWait(2)
+	w.see("#overview h1", "Healthy")
+	require.Eventually(t, func() bool {
+		_, err := c.Put(t.Context(), fmt.Sprint("/uploads/", time.Now().UnixNano()), strings.Repeat("a", 1e6))
+		return err != nil && strings.Contains(err.Error(), "space exceeded")
+	}, time.Minute, time.Millisecond)
+	w.seeHealth("full", "Quota is full")
+
+	w.proxy.isCut.Store(true)
+	w.await(`!document.querySelector('#unreached').hidden && document.title === 'Connection lost'`)
+	w.shoot("unreached")
+	w.proxy.isCut.Store(false)
+	w.count("#unreached", 0)
+	for _, m := range cluster.Members {
+		m.Kill()
+	}
+	w.seeHealth("lost", "No member answers")
+}
+
+// useCluster sends requests at a rate that rises and falls, so that the charts have lines.
+func useCluster(t *testing.T, c *clientv3.Client) {
+	ctx, cancel := context.WithTimeout(t.Context(), *load)
+	defer cancel()
+	var clients sync.WaitGroup
+	for i, folder := range []string{"/orders/", "/sessions/", "/config/"} {
+		clients.Go(func() {
+			for n := 0; ctx.Err() == nil; n++ {
+				key := fmt.Sprintf("%s%05d", folder, n)
+				if n%8 == 0 || i == 0 && n < 800 {
+					c.Put(ctx, key, strings.Repeat("x", 3000>>(2*i)))
+				} else {
+					c.Get(ctx, key)
+				}
+				<-time.After(time.Duration(float64(time.Millisecond) * (30 + 15*math.Sin(float64(n)/400))))
+			}
+		})
+	}
+	clients.Wait()
+}
+
+// seeHealth waits until the page has renewed itself with a headline. It then looks at the page in
+// both schemes, wide and at the width of a phone.
+func (w *walk) seeHealth(name, headline string) {
+	w.t.Helper()
+	w.see("#overview h1", headline)
+	w.await(`document.title.startsWith(%q) && /^Updated \d+ s ago$/.test(document.querySelector('#age').textContent)`,
+		headline)
+	for _, size := range []struct {
+		name          string
+		width, height int64
+	}{{"phone", 390, 844}, {"wide", 1060, 860}} {
+		w.do(chromedp.EmulateViewport(size.width, size.height))
+		for _, scheme := range []string{"dark", "light"} {
+			w.chooseScheme(scheme)
+			w.await(`document.documentElement.scrollWidth <= innerWidth`)
+			w.shoot(name + "-" + size.name + "-" + scheme)
+		}
+	}
+}
