@@ -104,6 +104,40 @@ func TestLeaderWithHangingEngineHandsOver(t *testing.T) {
 	f.requireEqual()
 }
 
+// TestSnapshotWhileAllAppliersHang: the leader is the last source of a snapshot, so it sends one,
+// and warns.
+func TestSnapshotWhileAllAppliersHang(t *testing.T) {
+	t.Parallel()
+	f, gates := newFleetWithHangingEngines(t)
+	at := f.leader()
+	leader := f.members[at]
+	for _, g := range gates {
+		g.hang()
+		defer g.release()
+	}
+
+	commit := leader.cons.Status().Commit
+	go func() { _, _ = leader.requests.proposer.Propose(t.Context(), grantRequest(7, 600)) }() // it times out
+	require.Eventually(t, func() bool { return leader.cons.Status().Commit > commit }, fleetPatience, time.Millisecond)
+
+	saved := make(chan error, 1)
+	go func() {
+		file, err := currentBackup{leader.serving.backups, leader}.Snapshot(t.Context())
+		if err == nil {
+			err = file.Close()
+		}
+		saved <- err
+	}()
+	require.Eventually(t, func() bool {
+		return f.lines[at].FilterMessageSnippet("the leader has not applied the last writes").Len() == 1
+	}, fleetPatience, 10*time.Millisecond)
+
+	for _, g := range gates {
+		g.release()
+	}
+	require.NoError(t, <-saved)
+}
+
 // TestLeasesWhileAllAppliersLag: known leases are renewed through every member, abandoned ones are
 // revoked, and the leader stays.
 func TestLeasesWhileAllAppliersLag(t *testing.T) {

@@ -19,9 +19,10 @@ type currentBackup struct {
 	member *Member
 }
 
-// Snapshot waits until the member has applied all committed entries, and returns its data. If the
-// member cannot catch up, the error names a member that has the data. Without a majority, Snapshot
-// returns the data as it is, because there may be no better copy.
+// Snapshot waits until the member has applied all committed entries, and returns its data. If a
+// follower cannot catch up, the error names the leader. Without a majority, and on a leader that
+// cannot catch up, Snapshot warns and returns the data as it is, because there may be no better
+// copy.
 func (b currentBackup) Snapshot(ctx context.Context) (*snapshots.DatabaseFile, error) {
 	m := b.member
 	committed, isConfirmed := m.askCommitted(ctx)
@@ -32,11 +33,14 @@ func (b currentBackup) Snapshot(ctx context.Context) (*snapshots.DatabaseFile, e
 		return b.Backup.Snapshot(ctx)
 	}
 
-	// A failed wait is an error only if another member is known to have more data.
-	if err := m.requests.reader.AwaitIndex(ctx, committed); err != nil && ctx.Err() == nil {
-		if advice := m.describeLag(committed); advice != "" {
-			return nil, status.Error(codes.FailedPrecondition, advice)
+	err := m.requests.reader.AwaitIndex(ctx, committed)
+	applied, leader := m.storage.state.AppliedIndex(), m.cons.Status().Lead
+	if err != nil && ctx.Err() == nil && applied < committed {
+		if leader != m.id.Member {
+			return nil, status.Error(codes.FailedPrecondition, m.describeLag(committed-applied, leader))
 		}
+		m.lg.Warn("the leader has not applied the last writes, so the snapshot for a client lacks them",
+			zap.Uint64("applied-index", applied), zap.Uint64("commit-index", committed))
 	}
 	return b.Backup.Snapshot(ctx)
 }
@@ -60,15 +64,9 @@ func (m *Member) askCommitted(ctx context.Context) (index uint64, isConfirmed bo
 	return 0, false
 }
 
-// describeLag returns the error text for a snapshot of this member, which lacks entries up to the
-// index committed. It returns "" if the member has them by now, or if it is the leader: then no
-// other member is known to have more.
-func (m *Member) describeLag(committed uint64) string {
-	applied, leader := m.storage.state.AppliedIndex(), m.cons.Status().Lead
-	if applied >= committed || leader == m.id.Member {
-		return ""
-	}
-
+// describeLag returns the error text for a snapshot of this follower, which lacks this many entries.
+// leader is the leader's ID.
+func (m *Member) describeLag(missing, leader uint64) string {
 	cause, source := "", "another member"
 	if m.disks.IsHalted() {
 		cause = " because its disk is full"
@@ -80,5 +78,5 @@ func (m *Member) describeLag(committed uint64) string {
 	}
 	return fmt.Sprintf(
 		"member %s is behind%s, so its snapshot would lack the last %d entries of the log; save the snapshot from %s",
-		m.cfg.Name, cause, committed-applied, source)
+		m.cfg.Name, cause, missing, source)
 }
