@@ -5,7 +5,7 @@ import (
 	"runtime"
 	"runtime/debug"
 	"runtime/metrics"
-	"sync/atomic"
+	"sync"
 	"time"
 )
 
@@ -40,10 +40,12 @@ func ReadHeap() Heap {
 // The setting holds until stop is called. It changes the whole process, so only the program's main
 // function and its commands should call SetMinGarbage.
 func SetMinGarbage(bytes int64) (stop func()) {
-	g := &gcTuner{least: uint64(bytes), percent: defaultGCPercent}
-	g.adjustPercent(true)
+	g := &gcTuner{least: uint64(bytes)}
+	g.adjustPercent()
 	return func() {
-		g.stopped.Store(true)
+		g.mu.Lock()
+		defer g.mu.Unlock()
+		g.mu.stopped = true
 		debug.SetGCPercent(defaultGCPercent)
 	}
 }
@@ -60,11 +62,16 @@ const (
 )
 
 // gcTuner adjusts the garbage collector's percentage (GOGC) to the live memory after each
-// collection. Calls of adjustPercent never overlap, so only stopped needs to be atomic.
+// collection.
 type gcTuner struct {
-	least   uint64 // the argument of SetMinGarbage
-	percent int    // the percentage that was set last
-	stopped atomic.Bool
+	least uint64 // the argument of SetMinGarbage
+
+	// mu is held while the percentage is set, so that no adjustment follows the stop.
+	mu struct {
+		sync.Mutex
+		percent int // the percentage that was set last, or 0 before the first
+		stopped bool
+	}
 }
 
 // gcSentinel is an unreferenced object. The next collection frees it, and the Go runtime then calls
@@ -73,19 +80,20 @@ type gcTuner struct {
 type gcSentinel struct{ _ *gcTuner }
 
 // adjustPercent sets the percentage if it has changed enough. The Go runtime calls it after each
-// collection, because each call leaves a new gcSentinel. first says that SetMinGarbage has called
-// it directly.
-func (g *gcTuner) adjustPercent(first bool) {
-	if g.stopped.Load() {
+// collection, because each call leaves a new gcSentinel.
+func (g *gcTuner) adjustPercent() {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.mu.stopped {
 		return
 	}
-	defer runtime.AddCleanup(&gcSentinel{}, g.adjustPercent, false) // last, so that two calls never overlap
+	runtime.AddCleanup(&gcSentinel{}, (*gcTuner).adjustPercent, g)
 
 	sample := []metrics.Sample{{Name: "/gc/heap/live:bytes"}, {Name: "/gc/scan/heap:bytes"}}
 	metrics.Read(sample)
 	percent := gcPercentFor(g.least, sample[0].Value.Uint64(), sample[1].Value.Uint64())
-	if change := percent - g.percent; first || max(change, -change) > g.percent/minChangeShare {
-		g.percent = percent
+	if change := percent - g.mu.percent; max(change, -change) > g.mu.percent/minChangeShare {
+		g.mu.percent = percent
 		debug.SetGCPercent(percent)
 	}
 }
