@@ -150,6 +150,7 @@ func (q *Quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 		return
 	}
 
+	// abandoned says that the caller's context ended before the proposal had a result.
 	abandoned := false
 	defer func() {
 		q.mu.Lock()
@@ -157,8 +158,8 @@ func (q *Quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 		q.mu.Unlock()
 		close(raising)
 
-		// Run proposes the alarm again, because other requests have relied on this proposal. If it
-		// woke earlier, it would only wait for this one.
+		// Other callers have relied on this proposal, so wake Run to repeat it. raising is cleared
+		// first, or Run would only wait for the abandoned proposal.
 		if abandoned {
 			q.reportExceeded()
 		}

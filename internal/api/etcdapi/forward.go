@@ -163,18 +163,12 @@ func (s *Services) forwardUnary(
 		return handler(ctx, req)
 	}
 
+	// A health check asks about this member, so another one must not answer it.
 	if isHealthCheck(req) {
-		// This member runs the read itself, and reports a success as errUnhealthy unless the read
-		// is serializable. In an idle cluster, even a member with a full disk can read. "endpoint
-		// health" also counts a denied permission as a success.
-		res, err := handler(ctx, req)
-		if local || err != nil && !errors.Is(err, rpctypes.ErrGRPCPermissionDenied) {
-			return res, err
+		if local {
+			return handler(ctx, req)
 		}
-		if err == nil {
-			rpc.ReservationOf(res).Release()
-		}
-		return nil, errUnhealthy
+		return nil, failHealthCheck(handler(ctx, req))
 	}
 
 	res, err := s.forward(ctx, info.FullMethod, req.(proto.Message))
@@ -185,6 +179,22 @@ func (s *Services) forwardUnary(
 		return nil, toStatus(err)
 	}
 	return res, nil
+}
+
+// failHealthCheck returns the error for the linearizable read of "endpoint health" on a member that
+// forwards calls. res and err are the result of the member's own read.
+//
+// Such a member is unhealthy even if its read succeeds: in an idle cluster, a member with a full
+// disk can still read. If the read has failed, its error is kept, because it names the cause.
+func failHealthCheck(res any, err error) error {
+	switch {
+	case err == nil:
+		rpc.ReservationOf(res).Release()
+		return errUnhealthy
+	case errors.Is(err, rpctypes.ErrGRPCPermissionDenied): // "endpoint health" counts it as a success
+		return errUnhealthy
+	}
+	return err
 }
 
 // forward sends a request to another member, which executes it. Errors: request.ErrNotForwarded, or

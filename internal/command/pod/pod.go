@@ -146,8 +146,12 @@ func (p *Pod) checkScheme() error {
 	if err != nil || config.UsesTLS(*had) == config.UsesTLS(p.cfg.Join[0]) {
 		return err
 	}
-	// A single member calls no other. One that was switched under an older program keeps running.
-	if len(p.cfg.Join) == 1 && p.volume.note.Scheme != had.Scheme {
+
+	// A single member has no peers, so it can run with the other scheme. Older programs allowed
+	// that, and a member that already runs so keeps running. A new switch is refused, because
+	// members that join later would get the old URL.
+	wasSwitchedEarlier := p.volume.note.Scheme != had.Scheme
+	if len(p.cfg.Join) == 1 && wasSwitchedEarlier {
 		return nil
 	}
 	return fmt.Errorf("%w: the volume %s has a member at %s, but TLS was switched on or off since. To keep the data, "+

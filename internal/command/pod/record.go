@@ -85,7 +85,9 @@ func (p *Pod) writeRecord(ctx context.Context) error {
 	recorded := union(p.recordedPoints())
 	points := union(recorded, p.volume.note.Points, p.volume.note.Used)
 	if len(points) == len(recorded) {
-		points = nil // the record may have more by now
+		// There is nothing to add. Leave the key out, or points that other pods have recorded
+		// meanwhile would be overwritten.
+		points = nil
 	}
 
 	api, err := p.connect()
@@ -101,9 +103,10 @@ func (p *Pod) writeRecord(ctx context.Context) error {
 	}
 	owners := []object{{"apiVersion": "v1", "kind": "Service", "name": owner, "uid": service.Metadata.UID}}
 
-	// Each key has its own field manager, so that a pod that omits a key does not remove it. The
-	// points come last: beside the cluster that a restore has replaced, they would confirm its
-	// data.
+	// Each key has its own field manager, so that a pod that omits a key does not remove it.
+	//
+	// The cluster is written before the points. Otherwise, a pod could see a new point together
+	// with the cluster from before the restore, and take its old data for restored.
 	for _, entry := range []struct{ manager, key, value string }{
 		{"dolmen", "DOLMEN_INITIAL_CLUSTER_STATE", config.ClusterExisting},
 		{"dolmen-cluster", "DOLMEN_POD_CLUSTER", p.volume.nameCluster(cluster)},

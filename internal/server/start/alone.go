@@ -127,22 +127,28 @@ func (s Starter) findOrigin() (loneOrigin, error) {
 		return otherOrigin, err
 	}
 
-	// A restore of one member, also by etcdutl, puts a checkpoint at the first entry. If the log no
-	// longer has its beginning, the origin is unknown.
 	checkpoints, err := wal.Checkpoints(datadir.WALDir(s.Config.DataDir, s.Config.WALDir), wal.Options{Files: fsys})
+	if err != nil {
+		return otherOrigin, err
+	}
 	hasIndex := func(index uint64) bool {
 		return slices.ContainsFunc(checkpoints, func(c wal.Checkpoint) bool { return c.Index == index })
 	}
 
-	// c.ID is 0 if no Candidate is stored. After an error of Checkpoints, the caller ignores the
-	// origin.
+	// Each new log begins with a checkpoint at index 0. A restore of one member, also by etcdutl,
+	// adds one at index 1. If the log no longer has its beginning, the origin is unknown.
+	hasLogStart, wasRestored := hasIndex(0), hasIndex(1)
+
+	// A restore with --join stores a Candidate. So does a start with --join, but that has founded
+	// the cluster only if the Candidate is committed, which is excluded above.
+	hasCandidate := c.ID != 0
 	switch {
-	case hasIndex(1) && c.ID == 0:
-		return plainRestore, err
-	case hasIndex(0) && !hasIndex(1):
-		return plainStart, err
+	case wasRestored && !hasCandidate:
+		return plainRestore, nil
+	case hasLogStart && !wasRestored:
+		return plainStart, nil
 	}
-	return otherOrigin, err
+	return otherOrigin, nil
 }
 
 // findOtherCluster asks the machines at the given addresses. other is the address of another
