@@ -91,8 +91,7 @@ type versitygw struct {
 
 func startVersitygw(t *testing.T) *versitygw {
 	t.Helper()
-	addresses, err := harness.AllocateAddresses(1)
-	require.NoError(t, err)
+	addresses := harness.Addresses(t, 1)
 	data := t.TempDir()
 	require.NoError(t, os.MkdirAll(filepath.Join(data, "objects", bucket), 0o700))
 	require.NoError(t, os.Mkdir(filepath.Join(data, "attributes"), 0o700))
@@ -131,8 +130,7 @@ type radosgw struct {
 
 func startRadosgw(t *testing.T) *radosgw {
 	t.Helper()
-	addresses, err := harness.AllocateAddresses(2)
-	require.NoError(t, err)
+	addresses := harness.Addresses(t, 2)
 	script, err := filepath.Abs(filepath.Join("..", "s3", "radosgw"))
 	require.NoError(t, err)
 	data := t.TempDir()

@@ -3,14 +3,13 @@ package harness
 import (
 	"errors"
 	"fmt"
-	"math/rand/v2"
-	"net"
 	"path/filepath"
 	"strings"
-	"sync"
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
 // ClusterOptions are the options of a cluster. The zero value is ready to use.
@@ -105,12 +104,9 @@ func StartCluster(tb testing.TB, kind Kind, n int, opts ClusterOptions) *Cluster
 // newMember adds a member to c.Members and does not start it.
 func (c *Cluster) newMember(state string) *Server {
 	c.tb.Helper()
-	ports, err := processPorts.allocate(2)
-	if err != nil {
-		c.tb.Fatal(err)
-	}
+	client, peer := servertest.Address(c.tb), servertest.Address(c.tb)
 	i := len(c.Members)
-	p := &memberPlace{name: fmt.Sprintf("m%d", i), client: ports[0], peer: ports[1], advertised: ports[1], state: state,
+	p := &memberPlace{name: fmt.Sprintf("m%d", i), client: client, peer: peer, advertised: peer, state: state,
 		heartbeat: c.opts.Heartbeat, election: c.opts.Election, peerScheme: "http://"}
 	if c.opts.PeerTLS {
 		p.peerScheme = "https://"
@@ -132,56 +128,15 @@ func (c *Cluster) newMember(state string) *Server {
 	return s
 }
 
-// portAllocator reserves ports for members that are restarted at the same address.
-type portAllocator struct {
-	mu        sync.Mutex
-	allocated map[int]bool
-}
-
-// processPorts has the reserved ports of the whole process, so that none of its tests takes the
-// ports of a member that is down.
-var processPorts portAllocator
-
-// Reserved ports are below the ephemeral ports, which begin at 32768 on Linux. The system could
-// give an ephemeral port to another process while its member is down.
-const (
-	firstPort = 12_000
-	lastPort  = 32_767
-)
-
-// allocate returns n loopback addresses whose ports were free a moment ago. It returns no address
-// twice.
-func (a *portAllocator) allocate(n int) ([]string, error) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if a.allocated == nil {
-		a.allocated = map[int]bool{}
+// Addresses returns n loopback addresses that no other test gets, see servertest.Address.
+func Addresses(tb testing.TB, n int) []string {
+	tb.Helper()
+	addresses := make([]string, n)
+	for i := range addresses {
+		addresses[i] = servertest.Address(tb)
 	}
-	var addrs []string
-	for range lastPort - firstPort {
-		port := firstPort + rand.IntN(lastPort-firstPort+1)
-		if a.allocated[port] {
-			continue
-		}
-		l, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port))
-		if err != nil {
-			continue // the port is in use
-		}
-		a.allocated[port] = true
-		addrs = append(addrs, l.Addr().String())
-		if err := l.Close(); err != nil {
-			return nil, fmt.Errorf("pick a free port: %w", err)
-		}
-		if len(addrs) == n {
-			return addrs, nil
-		}
-	}
-	return nil, fmt.Errorf("no %d ports are free from %d to %d", n, firstPort, lastPort)
+	return addresses
 }
-
-// AllocateAddresses returns n loopback addresses for members that are restarted at the same
-// address. Outgoing connections never use these ports.
-func AllocateAddresses(n int) ([]string, error) { return processPorts.allocate(n) }
 
 // initialCluster returns the value of --initial-cluster with all present members.
 func (c *Cluster) initialCluster() string {

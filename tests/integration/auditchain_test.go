@@ -289,8 +289,7 @@ func TestAuditOfSettings(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	path, file := filepath.Join(dir, "audit.log"), filepath.Join(dir, "dolmen.yaml")
-	addresses, err := harness.AllocateAddresses(2)
-	require.NoError(t, err)
+	addresses := harness.Addresses(t, 2)
 	configure := func(level string) {
 		require.NoError(t, os.WriteFile(file, fmt.Appendf(nil, `data-dir: %s/data
 listen-client-urls: http://%[2]s

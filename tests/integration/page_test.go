@@ -142,8 +142,7 @@ func (r *reader) address(text string) string {
 	return anyAddress.ReplaceAllStringFunc(text, func(a string) string {
 		host, port, _ := strings.Cut(a, ":")
 		if r.ports[port] == "" {
-			free, err := harness.AllocateAddresses(1)
-			require.NoError(r.t, err)
+			free := harness.Addresses(r.t, 1)
 			r.ports[port] = strings.TrimPrefix(free[0], "127.0.0.1:")
 		}
 		return host + ":" + r.ports[port]

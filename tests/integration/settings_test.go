@@ -28,8 +28,7 @@ type joined struct {
 
 // newJoined reserves the addresses of n members.
 func newJoined(t *testing.T, n int, scheme string) *joined {
-	addresses, err := harness.AllocateAddresses(2 * n)
-	require.NoError(t, err)
+	addresses := harness.Addresses(t, 2*n)
 	j := &joined{
 		operator: newOperator(t, ""),
 		peers:    addresses[:n],

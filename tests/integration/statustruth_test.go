@@ -306,8 +306,7 @@ func TestRemoveThroughRemovedMember(t *testing.T) {
 // TestStatusWithHTTPURLs: a member that serves gRPC and HTTP at separate URLs is healthy at each.
 func TestStatusWithHTTPURLs(t *testing.T) {
 	t.Parallel()
-	free, err := harness.AllocateAddresses(1)
-	require.NoError(t, err)
+	free := harness.Addresses(t, 1)
 	pages := "http://" + free[0]
 	s := harness.Start(t, harness.Dolmen, harness.Options{Args: []string{"--listen-client-http-urls=" + pages}})
 	one, both := "--endpoints="+s.URL(), "--endpoints="+s.URL()+","+pages

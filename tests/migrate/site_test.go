@@ -54,8 +54,7 @@ func newSite(t *testing.T) *site {
 	require.NoError(t, err)
 	s.program, err = harness.DolmenPath()
 	require.NoError(t, err)
-	addresses, err := harness.AllocateAddresses(12)
-	require.NoError(t, err)
+	addresses := harness.Addresses(t, 12)
 	for i, name := range []string{"a", "a2", "b", "b2", "c", "c2"} {
 		m := &machine{program: etcd, client: "http://" + addresses[2*i], peer: "http://" + addresses[2*i+1]}
 		if strings.HasSuffix(name, "2") {

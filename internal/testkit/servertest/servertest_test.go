@@ -4,7 +4,6 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"fmt"
-	"net"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -36,18 +35,30 @@ func TestMadeCertificatesAreSound(t *testing.T) {
 	require.Equal(t, pair.Certificate.Raw, shown.Certificate[0])
 }
 
-// TestAddress: no address is given twice, and none whose port is in use.
+// TestAddress: no address is given twice, also not by the pool of another process.
 func TestAddress(t *testing.T) {
+	var other portPool
 	seen := map[string]bool{}
-	for range 100 {
-		next := fmt.Sprintf("127.0.0.1:%d", firstPort+(tried.Load()+1)%(lastPort-firstPort+1))
-		used, err := net.Listen("tcp", next)
-		address := Address(t)
-		require.NotEqual(t, next, address)
-		require.False(t, seen[address])
-		seen[address] = true
-		if err == nil {
-			require.NoError(t, used.Close())
+	for range 50 * blockSize {
+		theirs, err := other.take()
+		require.NoError(t, err)
+		for _, address := range []string{Address(t), theirs} {
+			require.False(t, seen[address], address)
+			seen[address] = true
 		}
 	}
+}
+
+// TestAddressInUse: a port on which another program listens is skipped.
+func TestAddressInUse(t *testing.T) {
+	var pool portPool
+	require.NoError(t, pool.claimBlockLocked())
+	next := pool.unused[0]
+	if used, err := listen(next); err == nil { // otherwise it is in use already
+		defer used.Close()
+	}
+
+	address, err := pool.take()
+	require.NoError(t, err)
+	require.NotEqual(t, fmt.Sprintf("127.0.0.1:%d", next), address)
 }

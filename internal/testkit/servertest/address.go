@@ -1,0 +1,91 @@
+package servertest
+
+import (
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"sync"
+	"syscall"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// Linux takes the ports of outgoing connections from 32768 on. A connection could take such a port
+// before the server listens, or while it is down.
+const (
+	firstPort = 10_240
+	blockSize = 32
+	blocks    = (32_768 - firstPort) / blockSize
+)
+
+// portPool gives out ports that no other pool gives out, also in other test processes. So a member
+// that is down keeps its port.
+//
+// A pool takes its ports from blocks. It owns a block as long as it listens on the block's first
+// port, which it does until the process ends.
+type portPool struct {
+	mu     sync.Mutex
+	owned  []net.Listener
+	unused []int // the ports of the last block that were not tried yet
+}
+
+var processPorts portPool
+
+// Address returns a loopback address whose port is free. No other test gets it while this process
+// runs.
+func Address(t testing.TB) string {
+	t.Helper()
+	address, err := processPorts.take()
+	require.NoError(t, err)
+	return address
+}
+
+// take returns the address of the next port that no program uses.
+func (p *portPool) take() (string, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for {
+		if len(p.unused) == 0 {
+			if err := p.claimBlockLocked(); err != nil {
+				return "", err
+			}
+		}
+
+		l, err := listen(p.unused[0])
+		p.unused = p.unused[1:]
+		if errors.Is(err, syscall.EADDRINUSE) {
+			continue
+		}
+		if err != nil {
+			return "", err
+		}
+		return l.Addr().String(), l.Close()
+	}
+}
+
+// claimBlockLocked makes the pool the owner of one more block.
+func (p *portPool) claimBlockLocked() error {
+	for _, block := range rand.Perm(blocks) {
+		first := firstPort + block*blockSize
+		l, err := listen(first)
+		if errors.Is(err, syscall.EADDRINUSE) {
+			continue
+		}
+		if err != nil {
+			return err
+		}
+
+		p.owned = append(p.owned, l)
+		for port := first + 1; port < first+blockSize; port++ {
+			p.unused = append(p.unused, port)
+		}
+		return nil
+	}
+	return errors.New("other tests own all blocks of ports")
+}
+
+func listen(port int) (net.Listener, error) {
+	return net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port))
+}
