@@ -26,7 +26,8 @@ func (c *Config) JoinAddresses(ctx context.Context, resolver SRVResolver) (addre
 	for _, u := range c.Join {
 		machines := resolveMachines(ctx, resolver, u.Hostname())
 		if len(machines) < 2 {
-			addresses = append(addresses, u.String()) // with its name, because that is in its certificate
+			// A single machine keeps its host name, because its certificate has that name.
+			addresses = append(addresses, u.String())
 			continue
 		}
 
@@ -53,7 +54,7 @@ func resolveMachines(ctx context.Context, resolver SRVResolver, host string) []n
 	defer cancel()
 	all, err := resolver.LookupNetIP(ctx, "ip", host)
 	if err != nil {
-		return nil // the name does not answer then either
+		return nil // JoinAddresses then keeps the name as it is
 	}
 
 	for i := range all {
@@ -176,11 +177,14 @@ func (c *Config) listensAt(ctx context.Context, resolver SRVResolver, u url.URL,
 		if listen.Port() != u.Port() {
 			continue
 		}
+
+		// localhost, the only name that a listen URL can have, is treated like 0.0.0.0.
 		bound, err := netip.ParseAddr(listen.Hostname())
-		bindsAll := err != nil || bound.IsUnspecified() // the only name in a listen URL is localhost
+		bindsAll := err != nil || bound.IsUnspecified()
 		for _, target := range targets {
 			target = target.Unmap()
-			if target == bound || bindsAll && (target.IsLoopback() || slices.Contains(local, target)) {
+			isThisMachine := target.IsLoopback() || slices.Contains(local, target)
+			if target == bound || (bindsAll && isThisMachine) {
 				return true, nil
 			}
 		}

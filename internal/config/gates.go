@@ -290,11 +290,13 @@ func (v formerValue) Set(text string) error {
 		return nil
 	}
 
-	// An empty or false value leaves the removed function off.
-	if on, err := parseBoolean(text); trimQuotes(text) != "" && (err != nil || on) {
-		return errors.New(v.refusal)
+	// An empty or false value leaves the removed function off. Any other value is refused.
+	on, err := parseBoolean(text)
+	isFalse := err == nil && !on
+	if isFalse || trimQuotes(text) == "" {
+		return nil
 	}
-	return nil
+	return errors.New(v.refusal)
 }
 
 // String returns "", because the setting is shown under its present name.

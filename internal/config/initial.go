@@ -46,24 +46,24 @@ func ReadInitialCluster(cfg *Config) (InitialCluster, error) {
 
 // NewInitialCluster returns the initial cluster for the peer URLs of its members, by member name.
 // name is the name of this member. If urls lacks it, the error wraps ErrNameNotListed.
-func NewInitialCluster(name string, urls types.URLsMap, token string) (f InitialCluster, err error) {
-	f.Token = token
-	for named, peers := range urls {
-		m := membership.NewMember(named, peers.StringSlice(), token, false, nil)
-		f.Members = append(f.Members, m)
-		if named == name {
-			f.Self = m
+func NewInitialCluster(name string, urls types.URLsMap, token string) (c InitialCluster, err error) {
+	c.Token = token
+	for memberName, peerURLs := range urls {
+		m := membership.NewMember(memberName, peerURLs.StringSlice(), token, false, nil)
+		c.Members = append(c.Members, m)
+		if memberName == name {
+			c.Self = m
 		}
 	}
-	slices.SortFunc(f.Members, func(a, b membership.Member) int {
+	slices.SortFunc(c.Members, func(a, b membership.Member) int {
 		return cmp.Or(cmp.Compare(a.ID, b.ID), strings.Compare(a.Name, b.Name))
 	})
 
-	if f.Self.ID == 0 {
-		return f, fmt.Errorf("%w %q in the initial cluster configuration, which has %s; "+
-			"give --name as it is called there, or correct --initial-cluster", ErrNameNotListed, name, f)
+	if c.Self.ID == 0 { // no member has the name
+		return c, fmt.Errorf("%w %q in the initial cluster configuration, which has %s; "+
+			"give --name as it is called there, or correct --initial-cluster", ErrNameNotListed, name, c)
 	}
-	return f, nil
+	return c, nil
 }
 
 // String formats the members as --initial-cluster does, ordered by name.

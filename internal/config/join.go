@@ -67,10 +67,13 @@ func parsePeer(text string) (u url.URL, err error) {
 
 	// A host of only digits and dots is a mistyped IP address, such as two without a comma between
 	// them. It must not pass as a name.
-	isWrongIP := ipErr != nil && strings.Contains(host, ".") && strings.Trim(host, "0123456789.") == ""
+	isName := ipErr != nil
+	isWrongIP := isName && strings.Contains(host, ".") && strings.Trim(host, "0123456789.") == ""
+
+	isWrongName := isName && strings.ContainsAny(host, ":/?#@[]%")
+	isWrongScheme := !slices.Contains([]string{"", "http", "https"}, u.Scheme)
 	_, portErr := strconv.ParseUint(port, 10, 16)
-	if portErr != nil || host == "" || isWrongIP || ipErr != nil && strings.ContainsAny(host, ":/?#@[]%") ||
-		!slices.Contains([]string{"", "http", "https"}, u.Scheme) {
+	if portErr != nil || host == "" || isWrongIP || isWrongName || isWrongScheme {
 		return u, fmt.Errorf(
 			"%q is no address of a machine; write it as 10.0.0.1, 10.0.0.1:2380, node1 or https://node1:2380", text)
 	}
@@ -101,8 +104,7 @@ func (i clusterIDValue) String() string {
 
 // checkJoin checks the settings of a member that finds its cluster by --join.
 func (c *Config) checkJoin() error {
-	// names is true if --join has a host name, and not only IP addresses.
-	names := slices.ContainsFunc(c.Join, func(u url.URL) bool {
+	hasHostName := slices.ContainsFunc(c.Join, func(u url.URL) bool {
 		_, err := netip.ParseAddr(u.Hostname())
 		return err != nil
 	})
@@ -121,16 +123,16 @@ func (c *Config) checkJoin() error {
 	case slices.ContainsFunc(c.Join, isForClients):
 		return errors.New("--join has a port of --listen-client-urls; it needs the port for members, which is " +
 			peerPort + " by default")
-	case c.Expect > uint(len(c.Join)) && !names: // a name can have several addresses
+	case c.Expect > uint(len(c.Join)) && !hasHostName: // a name can have several addresses
 		return fmt.Errorf("--expect=%d needs the addresses of as many machines, with this one, but --join has %d",
 			c.Expect, len(c.Join))
 	}
 	return nil
 }
 
-// completeJoin sets the defaults of a member that finds its cluster by --join. Unless all given
-// machines are this one, the member listens at all its addresses. Package start replaces the host
-// 0.0.0.0 in advertised URLs by the address at which other members reach this one.
+// completeJoin sets the defaults of a member that finds its cluster by --join. The member listens
+// on localhost if --join has only loopback addresses, and otherwise on 0.0.0.0. Package start
+// replaces 0.0.0.0 in advertised URLs by the address at which other members reach this member.
 func (c *Config) completeJoin() {
 	if host, err := os.Hostname(); c.Name == defaultName && err == nil {
 		c.Name = host

@@ -67,10 +67,12 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 	}
 
 	if path != "" {
-		_, variable, _ := env.lookup("data-dir") // the variables have no effect, so they cannot conflict
-		ignored := cmp.Or(cfg.DataDir, trimQuotes(variable))
+		// The file replaces all flags and variables. Only the data directory that they name is
+		// kept, as IgnoredDataDir. The variables have no effect, so a conflict is no error here.
+		_, envDataDir, _ := env.lookup("data-dir")
+		ignoredDataDir := cmp.Or(cfg.DataDir, trimQuotes(envDataDir))
 		cfg, notices, err = parseFile(path, engines)
-		cfg.IgnoredDataDir = ignored
+		cfg.IgnoredDataDir = ignoredDataDir
 		return cfg, append(notices, env.notices...), err
 	}
 
@@ -184,16 +186,17 @@ func (t *optionTable) joinBooleans(args []string) []string {
 // normalizeFlags sets the defaults that depend on which flags were given, and raises the raft
 // timeouts to their minimum. As in etcd, these rules do not apply to a configuration file.
 func (c *Config) normalizeFlags(given map[string]bool, notices *Notices) {
-	// The default advertised URL may not match the given listen URLs. Without it, Validate asks for
-	// --advertise-client-urls. With --join, completeJoin derives the advertised URLs.
+	// The default advertised URL may not match the given listen URLs. Remove that default, so that
+	// Validate asks for --advertise-client-urls. With --join, completeJoin derives the advertised
+	// URLs instead.
 	if given["listen-client-urls"] && !given["advertise-client-urls"] && len(c.Join) == 0 {
 		c.AdvertiseClientURLs = nil
 	}
 
 	// The default of InitialCluster would conflict with these ways to find the other members.
 	d := &c.Discovery
-	if (d.SRVDomain != "" || d.SRVServiceName != "" || len(d.Endpoints) > 0 || len(c.Join) > 0) &&
-		!given["initial-cluster"] {
+	findsMembers := d.SRVDomain != "" || d.SRVServiceName != "" || len(d.Endpoints) > 0 || len(c.Join) > 0
+	if findsMembers && !given["initial-cluster"] {
 		c.InitialCluster = ""
 	}
 
@@ -263,13 +266,14 @@ func (e *environment) load(environ []string) {
 // the value. If the value is in quotes, systemd drops the spaces before the comment.
 var trailingComment = regexp.MustCompile(`\s+#.*|#\s.*`)
 
-// cutComment returns the value of a variable without a comment at its end, and warns. It keeps the
-// comment where a member may depend on it, because etcd and older versions take it for the value.
+// cutComment returns the value of a variable without a comment at its end, and adds a warning. If
+// the comment could be a valid part of the value, cutComment keeps it: etcd and older versions of
+// Dolmen do not cut comments, so an existing member may depend on the whole value.
 func (e *environment) cutComment(name, value string) string {
 	whole := strings.TrimSpace(value)
 	comment := trailingComment.FindStringIndex(whole)
-	// A value that is in quotes as a whole has no comment.
-	if comment == nil || trimQuotes(value) != whole {
+	isQuoted := trimQuotes(value) != whole // a "#" inside the quotes begins no comment
+	if comment == nil || isQuoted {
 		return value
 	}
 
@@ -290,13 +294,15 @@ func (e *environment) cutComment(name, value string) string {
 	return whole[:comment[0]]
 }
 
-// excludesComment reports whether the comment in a value cannot be meant as a part of it. That is
-// never known for free text, such as a name.
+// excludesComment reports whether the comment at the end of value is certainly not a part of the
+// option's value. It returns false for options that take free text, such as a name.
 func (o *option) excludesComment(value string) bool {
-	// A "#" belongs to a path if that path exists, or if it is in the name of an existing parent.
+	// A "#" belongs to a path if the whole path exists, or if an existing parent directory has the
+	// "#" in its name.
 	if strings.HasSuffix(o.Name, "-dir") || strings.HasSuffix(o.Name, "-file") {
 		parent := filepath.Dir(value)
-		return !pathExists(value) && (!strings.Contains(parent, "#") || !pathExists(parent))
+		belongsToPath := pathExists(value) || (strings.Contains(parent, "#") && pathExists(parent))
+		return !belongsToPath
 	}
 
 	// These options have a fixed syntax, in which no comment is valid.
@@ -352,8 +358,8 @@ func variableNames(flagName string) (ours, theirs string) {
 func (t *optionTable) readEnvironment(
 	env *environment, notices *Notices, repeats func(name, value string) bool,
 ) (map[string]bool, error) {
-	// given has names of flags, and the other two have names of variables. A variable is shadowed
-	// if the command line sets its flag, unless both have the same value.
+	// given has names of flags. shadowed and used have names of variables. If the command line sets
+	// a flag, its variable counts as used if it has the same value, and as shadowed otherwise.
 	given, shadowed, used := map[string]bool{}, map[string]bool{}, map[string]bool{}
 	t.flags.Visit(func(f *flag.Flag) {
 		given[f.Name] = true
@@ -367,7 +373,9 @@ func (t *optionTable) readEnvironment(
 		}
 	})
 
-	var failed error // the last error; notices are complete in spite of it
+	// Set the other flags from their variables. An error does not end the visit, so that the
+	// notices are complete. failed is the last error.
+	var failed error
 	t.flags.VisitAll(func(f *flag.Flag) {
 		// Container images set ETCD_VERSION to the version of etcd in them. It does not stand for
 		// the flag --version.
@@ -376,23 +384,25 @@ func (t *optionTable) readEnvironment(
 		}
 
 		variable, value, err := env.lookup(f.Name)
+		if err == nil && variable == "" {
+			return // no variable sets this flag
+		}
+
 		// Mark both names, so that checkUnused reports neither as unrecognized.
-		if err != nil || variable != "" {
-			ours, theirs := variableNames(f.Name)
-			used[ours], used[theirs] = true, true
-		}
-		if err == nil && variable != "" {
-			if err = t.flags.Set(f.Name, value); err != nil {
-				err = fmt.Errorf("invalid value %q for %s: %w", value, variable, err)
-			} else {
-				given[f.Name] = true
-				notices.info("recognized and used environment variable",
-					zap.String("variable-name", variable), zap.String("variable-value", hidePassword(f.Name, value)))
-			}
-		}
+		ours, theirs := variableNames(f.Name)
+		used[ours], used[theirs] = true, true
 		if err != nil {
 			failed = err
+			return
 		}
+
+		if err := t.flags.Set(f.Name, value); err != nil {
+			failed = fmt.Errorf("invalid value %q for %s: %w", value, variable, err)
+			return
+		}
+		given[f.Name] = true
+		notices.info("recognized and used environment variable",
+			zap.String("variable-name", variable), zap.String("variable-value", hidePassword(f.Name, value)))
 	})
 
 	if err := env.checkUnused(used, shadowed, notices); err != nil {
@@ -497,20 +507,21 @@ func hideVariable(name, value string) string {
 // HideSecrets.
 func HidePasswords(args []string) []string {
 	shown := make([]string, len(args))
-	before := "" // the flag to which the next argument may be the value
+	openFlag := "" // the name of the previous argument, if that is a flag without "="
 	for i, arg := range args {
 		name, value, hasValue := strings.Cut(strings.TrimPrefix(strings.TrimPrefix(arg, "-"), "-"), "=")
 		isFlag := strings.HasPrefix(arg, "-")
+		// A password may begin with a dash, so it counts as a value even if it looks like a flag.
+		isValue := openFlag != "" && (!isFlag || holdsPassword(openFlag))
 		switch {
-		// A password may begin with a dash, so it is hidden even if it looks like a flag.
-		case before != "" && (!isFlag || holdsPassword(before)):
-			shown[i], before = hidePassword(before, arg), ""
+		case isValue:
+			shown[i], openFlag = hidePassword(openFlag, arg), ""
 		case isFlag && hasValue:
-			shown[i], before = arg[:strings.IndexByte(arg, '=')+1]+hidePassword(name, value), ""
+			shown[i], openFlag = arg[:strings.IndexByte(arg, '=')+1]+hidePassword(name, value), ""
 		case isFlag:
-			shown[i], before = arg, name
+			shown[i], openFlag = arg, name
 		default:
-			shown[i], before = hideSecretKeys(arg), ""
+			shown[i], openFlag = hideSecretKeys(arg), ""
 		}
 	}
 	return shown

@@ -76,30 +76,24 @@ var errPrefixLimit = errors.New("give a size (1GiB), keys (100000keys) or writes
 
 // addPrefixLimit parses one limit of a rule, and sets its field in l.
 func addPrefixLimit(l *prefix.Limit, text string) error {
+	// The patterns expect upper case, single spaces, and no underscores.
 	text = strings.ToUpper(strings.Join(strings.Fields(strings.ReplaceAll(text, "_", "")), " "))
 
 	var n int64
+	var err error
 	field := &l.Bytes
 	if parts := countWithUnit.FindStringSubmatch(text); parts != nil {
-		if field = &l.Rate; parts[3] != "" {
+		number, multiplier, keysUnit := parts[1], parts[2], parts[3]
+		field = &l.Rate
+		if keysUnit != "" {
 			field = &l.Keys
 		}
-		count, err := strconv.ParseFloat(parts[1]+map[string]string{"K": "e3", "M": "e6"}[parts[2]], 64)
-		if err != nil || count > math.MaxUint32 {
-			return errRange
-		}
-		// In 100.000keys, the dot may separate thousands.
-		if n = int64(count); float64(n) != count || parts[2] == "" && strings.Contains(parts[1], ".") {
-			return errNumber
-		}
+		n, err = parseCountLimit(number, multiplier)
 	} else {
-		// A number without a unit is refused, because it may mean keys as well as bytes.
-		var err error
-		if n, err = parseSize(text); errors.Is(err, errRange) {
-			return err
-		} else if err != nil || !strings.ContainsAny(text, byteUnits+"B") {
-			return errPrefixLimit
-		}
+		n, err = parseSizeLimit(text)
+	}
+	if err != nil {
+		return err
 	}
 
 	switch {
@@ -110,4 +104,35 @@ func addPrefixLimit(l *prefix.Limit, text string) error {
 	}
 	*field = n
 	return nil
+}
+
+// parseCountLimit parses a whole number of keys or writes. multiplier is "K", "M" or empty.
+func parseCountLimit(number, multiplier string) (int64, error) {
+	exponent := map[string]string{"K": "e3", "M": "e6"}[multiplier]
+	count, err := strconv.ParseFloat(number+exponent, 64)
+	if err != nil || count > math.MaxUint32 {
+		return 0, errRange
+	}
+
+	// A dot needs a multiplier, as in 1.5K. In 100.000keys, the dot may separate thousands.
+	isAmbiguous := multiplier == "" && strings.Contains(number, ".")
+	n := int64(count)
+	if float64(n) != count || isAmbiguous {
+		return 0, errNumber
+	}
+	return n, nil
+}
+
+// parseSizeLimit parses a size in upper case. It refuses a number without a unit, which may mean
+// keys as well as bytes.
+func parseSizeLimit(text string) (int64, error) {
+	n, err := parseSize(text)
+	hasUnit := strings.ContainsAny(text, byteUnits+"B")
+	switch {
+	case errors.Is(err, errRange):
+		return 0, err
+	case err != nil || !hasUnit:
+		return 0, errPrefixLimit
+	}
+	return n, nil
 }

@@ -70,9 +70,10 @@ func (c Change) reducesProtection(before, after *live.Settings) bool {
 	case "prefix-limits":
 		return after.PrefixLimits.PermitsMore(before.PrefixLimits)
 	case "backup-keep":
+		// 0 keeps all states, which is more than any duration keeps.
 		return after.Backup.Keep > 0 && (before.Backup.Keep == 0 || after.Backup.Keep < before.Backup.Keep)
 	case "backup-verify-every":
-		return after.Backup.VerifyEvery == 0
+		return after.Backup.VerifyEvery == 0 // 0 turns the checks off
 	}
 
 	isLimit := c.Key == "quota-backend-bytes" || strings.HasPrefix(c.Key, "max-")
@@ -119,6 +120,8 @@ func (c *Config) MergeFile(file *Config) (next *Config, changed, waiting []Chang
 	if c.File.hasSettings() && !file.File.hasSettings() {
 		return nil, nil, nil, errors.New("there are no settings in it any more")
 	}
+	// unreadLine is 0 if YAML reads the whole file. A file with unread lines is refused only if the
+	// present file has none.
 	if line := file.File.unreadLine(); line > 0 && c.File.unreadLine() == 0 {
 		return nil, nil, nil,
 			fmt.Errorf(
@@ -140,7 +143,8 @@ func (c *Config) MergeFile(file *Config) (next *Config, changed, waiting []Chang
 
 		change := want.describeChange(from, to)
 		// grpc-go cannot change its limit for the size of a request while it runs.
-		if !want.reloadable || want.Name == "max-request-bytes" && c.GRPC.Transport == TransportGRPCGo {
+		isFixedByGRPCGo := want.Name == "max-request-bytes" && c.GRPC.Transport == TransportGRPCGo
+		if !want.reloadable || isFixedByGRPCGo {
 			waiting = append(waiting, change)
 			continue
 		}
@@ -234,8 +238,9 @@ func (c *Config) Complete(host func() (string, error)) Notices {
 		c.completeJoin()
 	}
 
-	address, err := host()
-	if err == nil && address != "" {
+	// The member can run without the address, so hostErr only leads to a notice below.
+	address, hostErr := host()
+	if hostErr == nil && address != "" {
 		peer := replaceDefaultHost(&c.AdvertisePeerURLs, defaultPeerURL, c.ListenPeerURLs, address)
 		client := replaceDefaultHost(&c.AdvertiseClientURLs, defaultClientURL, c.ListenClientURLs, address)
 		if peer || client {
@@ -249,8 +254,8 @@ func (c *Config) Complete(host func() (string, error)) Notices {
 		c.InitialCluster = c.InitialClusterFromName()
 	}
 
-	if err != nil {
-		notices.info("failed to detect default host", zap.Error(err))
+	if hostErr != nil {
+		notices.info("failed to detect default host", zap.Error(hostErr))
 	}
 
 	if c.DataDir == "" {

@@ -17,6 +17,7 @@ func HideSecrets(args []string) []string {
 	isSecret := false // the argument before is a flag that takes a secret
 	for i, arg := range shown {
 		name, value, hasValue := strings.Cut(arg, "=")
+		// An @ or a ? before the first = belongs to a URL, and not to the name of a flag.
 		isFlag := strings.HasPrefix(arg, "-") && !strings.ContainsAny(name, "@?")
 		switch {
 		case isSecret:
@@ -45,7 +46,9 @@ func hideURLSecrets(text string) string {
 		if scheme := urlScheme.FindString(text); scheme != "" {
 			start = len(scheme)
 		}
-		if query >= 0 && query < at { // the @ may be in a parameter
+		// An @ after a ? can end a password that contains the ?, or be a part of a parameter. The
+		// text on either side of the @ may then be secret, so only the scheme stays.
+		if query >= 0 && query < at {
 			return text[:start] + hiddenPassword
 		}
 		text = text[:start] + hiddenPassword + text[at:]

@@ -308,10 +308,11 @@ func (c *Config) PeerSourceAddress() (source netip.Addr) {
 	for _, u := range c.AdvertisePeerURLs {
 		switch address, err := netip.ParseAddr(u.Hostname()); {
 		case err != nil || address.IsUnspecified() || isSocket(u):
+			// The URL has no IP address that could be the source.
 		case !address.IsLoopback():
 			return address
 		case !source.IsValid():
-			source = address
+			source = address // the first loopback address, in case no other address follows
 		}
 	}
 	return source

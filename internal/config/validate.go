@@ -272,7 +272,7 @@ func (c *Config) checkCompaction() error {
 
 	retention, err := c.CompactionRetention()
 	if err == nil && retention < 0 {
-		// Etcd accepts this, and then compacts all the time.
+		// etcd accepts a negative retention, and then compacts all the time.
 		err = fmt.Errorf("%q is less than nothing", c.AutoCompactionRetention)
 	}
 	if err != nil {

@@ -96,7 +96,8 @@ func (v intValue[T]) String() string {
 func parseInteger[T int | int64 | uint | uint32 | uint64](text string) (n T, err error) {
 	// The text is parsed into 64 bits. The number fits if the conversion to T preserves it.
 	var fits bool
-	if n--; n > 0 { // 0-1 is positive only in unsigned types
+	var zero T
+	if isUnsigned := zero-1 > 0; isUnsigned { // 0-1 wraps around only in unsigned types
 		var wide uint64
 		wide, err = strconv.ParseUint(text, 0, 64)
 		n = T(wide)
@@ -168,6 +169,8 @@ func parseDuration(text string) (time.Duration, error) {
 	case math.Abs(number) < minNanoseconds:
 		return time.Duration(math.Round(number * float64(time.Second))), nil
 	}
+
+	// A larger number means nanoseconds, and must be an integer.
 	n, err := strconv.ParseInt(text, 10, 64)
 	if err != nil {
 		return 0, errDuration
@@ -225,7 +228,7 @@ func (v secondsValue) String() string { return intValue[uint](v).String() }
 // this number, or a duration that is a multiple of unit.
 func parseUnitCount(text string, unit time.Duration) (uint64, error) {
 	n, err := parseInteger[uint64](trimQuotes(text))
-	if errors.Is(err, errNumber) {
+	if errors.Is(err, errNumber) { // the text is no plain number, so try it as a duration
 		var d time.Duration
 		if d, err = parseLooseDuration(trimQuotes(text)); err != nil || d < 0 || d%unit != 0 {
 			return 0, errors.New("give a whole number of " +
@@ -271,19 +274,24 @@ func (v sizeValue) Set(text string) error {
 
 // parseSize parses a size with a unit. text is in upper case.
 func parseSize(text string) (int64, error) {
-	parts := sizeWithUnit.FindStringSubmatch(text) // the whole text, the number and the letter of the unit
+	parts := sizeWithUnit.FindStringSubmatch(text)
+	if parts == nil {
+		return 0, errSize
+	}
+	digits, unit := parts[1], parts[2] // unit is a letter of byteUnits, or empty for bytes
+
 	// A fraction needs a unit, because there are no fractions of a byte.
-	if parts == nil || parts[2] == "" && strings.Contains(parts[1], ".") {
+	if unit == "" && strings.Contains(digits, ".") {
 		return 0, errSize
 	}
 
-	number, err := strconv.ParseFloat(parts[1], 64)
+	number, err := strconv.ParseFloat(digits, 64)
 	if err != nil {
 		return 0, errSize
 	}
-	if parts[2] != "" {
+	if unit != "" {
 		// K multiplies by 2^10, M by 2^20, and so on.
-		number = math.Ldexp(number, 10*(1+strings.Index(byteUnits, parts[2])))
+		number = math.Ldexp(number, 10*(1+strings.Index(byteUnits, unit)))
 	}
 	if number >= math.MaxInt64 {
 		return 0, errRange

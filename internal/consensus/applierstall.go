@@ -81,10 +81,11 @@ func (l *loop) updateApplierStall() {
 func (l *loop) checkApplierStall() {
 	s := &l.applier
 	s.ticks++
-	l.updateApplierStall()
+	l.updateApplierStall() // resets s if the applier is idle or has made progress
 
 	if l.core.soft.RaftState != raft.StateLeader {
-		s.successors = nil // the reports are outdated when this member leads again
+		// Only a leader needs successors. These would be outdated when this member leads again.
+		s.successors = nil
 	}
 	if len(s.successors) == 0 || s.ticks < s.transferAt || l.now < l.nextStallTransfer {
 		return

@@ -112,11 +112,14 @@ func (q *applyQueue) snapshotBatch() Batch {
 	return b
 }
 
+// isSnapshotNext reports whether a snapshot waits, and all entries before it are in batches.
+func (q *applyQueue) isSnapshotNext() bool { return q.snapshot != nil && q.beforeSnapshot == 0 }
+
 // nextBatch returns the next batch for the applier: all entries that wait, up to the first conf
 // change or snapshot. It returns false if there is no batch now. That is so after a conf change
 // until the applier has acknowledged it, because the ConfState of the next batch depends on it.
 func (q *applyQueue) nextBatch() (Batch, bool) {
-	if !q.awaitingConf && q.snapshot != nil && q.beforeSnapshot == 0 {
+	if !q.awaitingConf && q.isSnapshotNext() {
 		return q.snapshotBatch(), true
 	}
 	if q.awaitingConf || len(q.msgs) == 0 {
@@ -126,7 +129,7 @@ func (q *applyQueue) nextBatch() (Batch, bool) {
 	b := Batch{ConfState: q.conf}
 
 	// Collect messages until the batch ends with a conf change, or the snapshot is next.
-	for len(q.msgs) > 0 && !q.awaitingConf && (q.snapshot == nil || q.beforeSnapshot > 0) {
+	for len(q.msgs) > 0 && !q.awaitingConf && !q.isSnapshotNext() {
 		m := q.msgs[0]
 		ents := m.GetEntries()[q.consumed:]
 		for i, e := range ents {
@@ -149,6 +152,8 @@ func (q *applyQueue) nextBatch() (Batch, bool) {
 			// with the message's last entry.
 			break
 		}
+
+		// All entries of the message are in batches now, so the message leaves the queue.
 		b.responses = append(b.responses, m.GetResponses()...)
 		q.msgs[0], q.msgs, q.consumed = nil, q.msgs[1:], 0
 		q.beforeSnapshot = max(q.beforeSnapshot-1, 0)

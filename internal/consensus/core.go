@@ -209,10 +209,10 @@ func (c *core) step(m *raftpb.Message) {
 	}
 
 	if m.GetType() == raftpb.MsgReadIndex && !c.answersReads() {
-		return // the member that sent it asks again
+		return // the sender repeats a read-index request that gets no answer
 	}
 	if m = c.fitToDisk(m); m == nil {
-		return // the disk has no room for the entries
+		return // the message is dropped because of a full disk, here or on other members
 	}
 	if !c.disk.mayCampaign() {
 		switch m.GetType() {
@@ -302,9 +302,10 @@ func (c *core) installSnapshot(meta *raftpb.SnapshotMetadata) {
 	c.conf = confchange.CloneConfState(meta.GetConfState())
 }
 
-// finishApply tells raft that a batch is applied. changes is as for ackBatch. raft gets the conf
-// change at the end of the batch first, and then the responses, by which it learns that the entries
-// are applied: it relies on having the configuration of all applied entries.
+// finishApply tells raft that a batch is applied. changes holds the applier's decision on the conf
+// change at the end of the batch, if there is one. raft learns from the batch's responses that the
+// entries are applied. It must get the conf change first, because it relies on having the
+// configuration of all applied entries.
 func (c *core) finishApply(b Batch, changes []confchange.Change) error {
 	if err := c.applied.ackBatch(b, changes); err != nil {
 		return err
@@ -313,7 +314,7 @@ func (c *core) finishApply(b Batch, changes []confchange.Change) error {
 
 	for _, cc := range changes {
 		if b.lastIndex() <= c.snapshotIndex {
-			continue // the snapshot includes its result
+			continue // raft already has the configuration of a snapshot that includes this change
 		}
 		next, err := confchange.NextConfState(c.conf, cc)
 		if err != nil {
@@ -326,7 +327,8 @@ func (c *core) finishApply(b Batch, changes []confchange.Change) error {
 			c.conf = got
 		}
 		if isSoleMember(c.conf, c.id) && !isSoleMember(was, c.id) {
-			// A read without a round must wait for this index; see canReadLocally.
+			// This member has become the only one. The removed members may have applied entries up
+			// to the commit index, so reads need a read-index round until it is applied here too.
 			c.othersApplied = c.rn.BasicStatus().GetCommit()
 		}
 	}

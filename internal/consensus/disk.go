@@ -67,17 +67,17 @@ func (d *diskState) mayCampaign() bool { return !d.stalled && !d.yields && d.abd
 // the whole message. While this leader abdicates, raft gets no acknowledgements of followers; see
 // loop.abdicateIfBlocked.
 //
-// On a full disk, raft gets each MsgApp without its data. Its answer tells the leader up to which
-// index this log equals the leader's. Without this answer, the leader would send the same megabyte
-// of entries again with each heartbeat and each read. A leader that has the answer sends each
-// further entry once. These messages are dropped, because a rejection would make the leader begin
-// again.
+// On a full disk, raft gets a MsgApp without the entries that have data. raft's answer tells the
+// leader up to which index this log equals the leader's. Without this answer, the leader would send
+// the same megabyte of entries again with each heartbeat and each read. A leader that has the
+// answer sends each further entry once. fitToDisk drops these further messages, because raft would
+// reject them, and the leader would then begin again.
 func (c *core) fitToDisk(m *raftpb.Message) *raftpb.Message {
 	switch {
 	case c.disk.abdicationTicks > 0 && (m.GetType() == raftpb.MsgHeartbeatResp || m.GetType() == raftpb.MsgAppResp):
 		return nil // raft has no call to step down, but does so when it misses a quorum
 	case !c.disk.full:
-		c.disk.matchedTerm = 0
+		c.disk.matchedTerm = 0 // it is used only while the disk stays full
 		return m
 	case m.GetType() == raftpb.MsgSnap:
 		return nil
@@ -87,7 +87,9 @@ func (c *core) fitToDisk(m *raftpb.Message) *raftpb.Message {
 
 	var fitting []*raftpb.Entry
 	if c.hasEntry(m.GetIndex(), m.GetLogTerm()) {
+		// The log has the entry that precedes those of the message, so raft accepts the message.
 		c.disk.matchedTerm = m.GetTerm()
+
 		// The first entry of a leader's term has no data, and fits. It may replace entries of an
 		// earlier leader, and entries with data may follow it in the same message.
 		fitting = m.GetEntries()
@@ -115,13 +117,15 @@ const (
 )
 
 // abdicateIfBlocked makes a leader step down if full disks keep it from committing the first entry
-// of its term, without which it serves no reads. The full members then elect the one of them with
-// the longest log. Its first entry replaces the entries that only members with room have. These
-// were never committed, because the new leader has the votes of a majority. It is called at each
-// tick, and only sets abdicationTicks: core.fitToDisk then makes raft step down.
+// of its term. Such a leader serves no reads. Each tick calls abdicateIfBlocked, which only sets
+// abdicationTicks: core.fitToDisk then makes raft step down.
+//
+// The members with full disks then elect the one among them with the longest log. The first entry
+// of that new leader replaces the entries that exist only on members with room. The replaced
+// entries were never committed, because the new leader has the votes of a majority.
 func (l *loop) abdicateIfBlocked() {
 	d, election := &l.core.disk, uint64(l.node.cfg.ElectionTicks)
-	if d.abdicationTicks > 0 {
+	if d.abdicationTicks > 0 { // an abdication is in progress
 		d.abdicationTicks--
 		return
 	}
@@ -194,10 +198,14 @@ func (c *core) mostCurrentVoter(eligible func(id uint64, p tracker.Progress) boo
 
 	best, match := raft.None, uint64(0)
 	c.rn.WithProgress(func(id uint64, kind raft.ProgressType, p tracker.Progress) {
-		switch {
-		case id == c.id, kind != raft.ProgressTypePeer, !p.RecentActive, !eligible(id, p):
-		case best == raft.None, p.Match > match, p.Match == match && id < best:
-			// Among equal match indexes, the lowest ID wins.
+		isOtherVoter := id != c.id && kind == raft.ProgressTypePeer
+		if !isOtherVoter || !p.RecentActive || !eligible(id, p) {
+			return
+		}
+
+		// Among equal match indexes, the lowest ID wins.
+		winsTie := p.Match == match && id < best
+		if best == raft.None || p.Match > match || winsTie {
 			best, match = id, p.Match
 		}
 	})

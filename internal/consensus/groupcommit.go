@@ -79,17 +79,18 @@ func (w *logWriter) awaitGroup() {
 		w.timer = w.newTimer(w.wakeWriter)
 	}
 	w.timer.Set(limit)
-	defer w.timer.Set(0)
+	defer w.timer.Set(0) // stops the timer
 
 	for w.countQueuedEntries() < g.expected {
 		if time.Since(began) >= limit {
+			// The wait has timed out. Skip twice as many waits as after the last timeout.
 			g.skipped = min(max(2*g.skipped, 1), maxSkippedWaits)
 			g.skip = g.skipped
 			return
 		}
 		<-w.wake
 	}
-	g.skipped = 0
+	g.skipped = 0 // the wait has ended in time, so the backoff starts anew
 }
 
 // recordWrite records the duration of a write, and computes how many entries the next write waits
@@ -99,7 +100,7 @@ func (w *logWriter) awaitGroup() {
 // It must be called before raft or another member learns of the write.
 func (w *logWriter) recordWrite(ents []*raftpb.Entry) {
 	g := &w.group
-	if len(ents) == 0 || g.began.IsZero() {
+	if len(ents) == 0 || g.began.IsZero() { // began is zero with a Stepper, which reads no clock
 		return
 	}
 
@@ -117,8 +118,9 @@ func (w *logWriter) recordWrite(ents []*raftpb.Entry) {
 	defer w.mu.Unlock()
 	for _, m := range w.mu.msgs {
 		if m.GetCommit() >= ents[len(ents)-1].GetIndex() {
-			// A majority of other members was faster. The clients have their responses, and the
-			// queued entries are their next requests.
+			// A majority of other members was faster and has committed ents. So the entries that
+			// are queued from here on are the next requests of the same clients, which expected
+			// already counts.
 			return
 		}
 		g.expected += len(m.GetEntries())

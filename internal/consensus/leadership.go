@@ -86,16 +86,18 @@ func (s *succession) leaderlessFor(now uint64) uint64 {
 // newest applied entry. It records a change of the leader, and decides whether the proposals of
 // earlier terms are settled (see succession). They are settled as soon as an entry of the current
 // term is applied, or a grace time later if the previous leader was alive to the end.
-func (s *succession) update(now, leader, term, applied uint64) {
+func (s *succession) update(now, leader, term, appliedTerm uint64) {
 	if leader != s.leader {
 		if s.leader != raft.None {
+			// s.leader is still the previous leader. If that is another member and was alive to
+			// the end, it may still pass on proposals.
 			s.handsOver = s.leader != s.self && !s.isSilent(now)
 		}
 		s.leader, s.heard, s.unreachable = leader, now, false
 	}
 
-	if applied != term || s.settled == term {
-		return
+	if appliedTerm != term || s.settled == term {
+		return // no entry of the current term is applied yet, or the proposals are already settled
 	}
 	if s.appliedTerm != term {
 		s.appliedTerm, s.appliedTermSince = term, now
@@ -152,7 +154,8 @@ func (c *core) resignBeforeRemoval(ents []*raftpb.Entry) bool {
 	}
 
 	c.resigned.times++
-	c.rn.TransferLeader(voters[0] ^ voters[1] ^ c.id) // to the other voter
+	otherVoter := voters[0] ^ voters[1] ^ c.id // c.id is one of the two, and cancels out
+	c.rn.TransferLeader(otherVoter)
 	return true
 }
 

@@ -317,6 +317,7 @@ func (l *loop) executeEffects(eff effects) {
 
 	if eff.leaderChanged {
 		n.counters.LeaderChanges.Add(eff.newLeaders)
+		// Close the channel of Node.LeaderChanged, and put a new one in its place.
 		next := make(chan struct{})
 		close(*n.leader.Swap(&next))
 		if l.core.hasLeader() {
@@ -341,7 +342,9 @@ func (l *loop) executeEffects(eff effects) {
 		n.writer.addMessages(eff.write)
 	}
 
-	for len(n.committed) < cap(n.committed) { // only this goroutine sends, so the send does not block
+	// Pass batches to the applier while its channel has room. Only this goroutine sends on the
+	// channel, so the send does not block.
+	for len(n.committed) < cap(n.committed) {
 		b, ok := l.core.applied.nextBatch()
 		if !ok {
 			break
@@ -391,11 +394,12 @@ func (l *loop) publishStatus() {
 	}
 
 	// LeaderSince keeps its value until another leader is known.
-	old := l.node.status.Load()
+	old := l.node.status.Load() // nil at the first call
 	if old != nil {
 		s.LeaderSince = old.LeaderSince
 	}
-	if now := l.node.cfg.Now; now != nil && s.Lead != raft.None && (old == nil || s.Lead != old.Lead) {
+	hasNewLeader := s.Lead != raft.None && (old == nil || s.Lead != old.Lead)
+	if now := l.node.cfg.Now; now != nil && hasNewLeader {
 		s.LeaderSince = now()
 	}
 

@@ -214,8 +214,10 @@ func Open(cfg Config) (*Node, error) {
 		return nil, err
 	}
 
+	// Without a hard state, the log is new, or a crash has torn its first write. The log then
+	// begins again from Bootstrap. Any other log keeps its entries, and Bootstrap is ignored.
 	if raft.IsEmptyHardState(hs) {
-		cfg.Entries = nil // the log is new, or a crash has torn its first write: begin again from Bootstrap
+		cfg.Entries = nil
 	} else {
 		cfg.Bootstrap = nil
 	}
@@ -226,12 +228,13 @@ func Open(cfg Config) (*Node, error) {
 		cfg.Transport = confirmedTransport{cfg.Transport, cfg.ConfirmedPeers}
 	}
 
-	t := newRaftStorage(hs, confchange.CloneConfState(cfg.ConfState),
+	storage := newRaftStorage(hs, confchange.CloneConfState(cfg.ConfState),
 		position{cfg.PrevEntry.Index, cfg.PrevEntry.Term}, cfg.Entries)
-	t.markFlushed(cfg.Applied) // the engine has these entries on disk
-	t.sendsSnapshots, t.maxRetained = cfg.Transport != nil, cfg.MaxRetainedBytes
-	t.setSnapshotMeta(cfg.Applied, t.conf)
-	c, err := newCore(cfg, t)
+	storage.markFlushed(cfg.Applied) // the engine has these entries on disk
+	storage.sendsSnapshots = cfg.Transport != nil
+	storage.maxRetained = cfg.MaxRetainedBytes
+	storage.setSnapshotMeta(cfg.Applied, storage.conf)
+	c, err := newCore(cfg, storage)
 	if err != nil {
 		return nil, fmt.Errorf("open consensus: %w", err)
 	}

@@ -45,12 +45,12 @@ func (s *ProposalState) submittedBefore(term uint64) bool {
 // after which their proposers cannot withdraw them. It returns them in offered, and separately
 // those that were withdrawn before. ps is copied only if there are withdrawn ones.
 func markSubmitted(ps []waitingProposal, term uint64) (offered, withdrawn []waitingProposal) {
-	late := func(p waitingProposal) bool {
-		return p.State != nil && !p.State.submitted.CompareAndSwap(proposalWaiting, term)
-	}
-
 	for i, p := range ps {
-		if late(p) {
+		// The swap marks the proposal as submitted. It fails if the proposer has withdrawn it.
+		isWithdrawn := p.State != nil && !p.State.submitted.CompareAndSwap(proposalWaiting, term)
+
+		// offered is built only from the first withdrawn proposal on.
+		if isWithdrawn {
 			if withdrawn == nil {
 				offered = slices.Clone(ps[:i])
 			}
@@ -89,7 +89,8 @@ type waitingProposal struct {
 // wait while no leader is known or the leader is silent.
 func (l *loop) proposeWaiting() {
 	l.dropStaleProposals()
-	if l.core.disk.full { // proposals that other members have forwarded wait for the next leader
+	if l.core.disk.full {
+		// Drop this member's own proposals. Those of other members wait for the next leader.
 		l.dropIf(func(p waitingProposal) bool { return !p.forwarded }, ErrDiskFull)
 	}
 	if len(l.waiting) == 0 || !l.core.hasLeader() || l.succession.isSilent(l.now) {
@@ -101,9 +102,12 @@ func (l *loop) proposeWaiting() {
 		return
 	}
 
+	// all has the proposals of both taken and kept. It becomes the queue again if raft cannot
+	// accept proposals now.
+	all := l.waiting
+
 	// Proposals are marked before raft gets them, so that Withdraw cannot succeed for a proposal
 	// that raft has.
-	all := l.waiting
 	if offered, withdrawn := markSubmitted(taken, l.core.rn.BasicStatus().GetTerm()); len(withdrawn) > 0 {
 		l.dropProposals(withdrawn, ErrTimeout)
 		taken, all = offered, append(slices.Clone(offered), kept...)
@@ -114,13 +118,14 @@ func (l *loop) proposeWaiting() {
 		}
 	}
 
-	// If raft panics, proposals that could be in the log must not be reported as dropped.
+	// Empty the queue during the call. If raft panicked, loop.stop would report the proposals in
+	// the queue as dropped, although they could be in the log.
 	l.waiting = nil
 	v, replaced, bytes := l.offerProposals(taken)
 	switch v {
 	case retry:
 		markWaiting(taken)
-		l.waiting = all // until the next apply, leader or tick makes a turn
+		l.waiting = all // the turn after the next apply, leader change or tick offers them again
 		return
 	case refused:
 		staying, dropped := splitRefused(taken, l.core.isTransferring())
@@ -130,8 +135,8 @@ func (l *loop) proposeWaiting() {
 		return
 	}
 
-	// raft has replaced further conf changes by empty entries, because it accepts one at a time.
-	// They wait again, before the other proposals.
+	// raft has accepted the proposals. But it allows only one pending conf change, and has replaced
+	// any further ones by empty entries. Put those back at the front of the queue, in their order.
 	for i := len(replaced) - 1; i >= 0; i-- {
 		p := taken[replaced[i]]
 		bytes -= len(p.Data)
@@ -187,7 +192,8 @@ func (l *loop) offerProposals(ps []waitingProposal) (v verdict, replaced []int, 
 // more says that a turn should follow at once. If taken is empty, kept may be incomplete and must
 // be ignored.
 func (l *loop) selectProposals() (taken, kept []waitingProposal, more bool) {
-	conf, room := !l.core.hasPendingConfChange(), l.core.proposalRoom()
+	mayTakeConfChange := !l.core.hasPendingConfChange()
+	room := l.core.proposalRoom()
 	if l.allWaitingFit(min(room, maxTurnBytes)) {
 		return l.waiting, nil, false
 	}
@@ -195,22 +201,24 @@ func (l *loop) selectProposals() (taken, kept []waitingProposal, more bool) {
 	bytes := 0
 	for i, p := range l.waiting {
 		if p.Type != raftpb.EntryNormal {
-			if !conf {
+			if !mayTakeConfChange {
 				kept = append(kept, p)
 				continue
 			}
-			conf = false
+			mayTakeConfChange = false
 		}
 		bytes += len(p.Data)
 
 		// A proposal that exceeds maxTurnBytes is taken if it is the first. If only this limit
 		// stops the turn, the next turn follows at once. If raft has no room, the rest waits for an
 		// apply.
-		if full := uint64(bytes) > room; full || bytes > maxTurnBytes && len(taken) > 0 {
+		exceedsRoom := uint64(bytes) > room
+		exceedsTurn := bytes > maxTurnBytes && len(taken) > 0
+		if exceedsRoom || exceedsTurn {
 			if len(taken) == 0 {
 				return nil, nil, false // without copying kept: this may repeat for many turns
 			}
-			return taken, append(kept, l.waiting[i:]...), !full
+			return taken, append(kept, l.waiting[i:]...), !exceedsRoom
 		}
 		taken = append(taken, p)
 	}
@@ -275,7 +283,8 @@ func (l *loop) stepMessages(msgs []*raftpb.Message) {
 			continue // this member would be of no use as the leader
 		}
 		if m.GetType() == raftpb.MsgProp {
-			// On a follower that knows the leader, step below forwards the proposal.
+			// A leader, or a member without a leader, handles the proposal itself. A follower that
+			// knows the leader goes on to core.step below, where raft forwards the proposal.
 			if st := l.core.rn.BasicStatus(); st.RaftState == raft.StateLeader || st.Lead == raft.None {
 				l.proposeForwarded(m.GetEntries())
 				continue
@@ -350,7 +359,7 @@ func (c *core) proposeEntries(ents []*raftpb.Entry) (verdict, []int) {
 		return refused, nil
 	}
 	if c.disk.full && c.rn.BasicStatus().RaftState == raft.StateLeader {
-		return retry, nil // at the next leader
+		return retry, nil // the entries wait until the disk has room, or another member leads
 	}
 
 	// raft replaces a conf change that it does not accept within the message's slice. It gets a
@@ -359,29 +368,29 @@ func (c *core) proposeEntries(ents []*raftpb.Entry) (verdict, []int) {
 	copy(offered, ents)
 	err := c.stepProposal(&raftpb.Message{Type: raftpb.MsgProp.Enum(), From: new(c.id), Entries: offered})
 	if err != nil {
-		// raft returns ErrProposalDropped for several reasons. A lack of room or of a leader is
-		// temporary, so the proposals may be offered again.
+		// raft returns ErrProposalDropped for several reasons. A leader refuses proposals while it
+		// transfers leadership, or after its removal. The other reasons, a lack of room or of a
+		// leader, are temporary, so the proposals may be offered again.
 		st := c.rn.BasicStatus()
-		switch {
-		case !errors.Is(err, raft.ErrProposalDropped):
-			return refused, nil
-		case c.isTransferring(), st.Lead == c.id && !isMember(c.conf, c.id):
+		isRemovedLeader := st.Lead == c.id && !isMember(c.conf, c.id)
+		if !errors.Is(err, raft.ErrProposalDropped) || c.isTransferring() || isRemovedLeader {
 			return refused, nil
 		}
 		return retry, nil
 	}
 
 	var replaced []int
-	conf := false
+	hasConfChange := false
 	for i := range offered {
-		conf = conf || isConfChange(ents[i])
+		hasConfChange = hasConfChange || isConfChange(ents[i])
 		if offered[i] != ents[i] {
 			replaced = append(replaced, i)
 		}
 	}
 
-	// Further conf changes wait until this one is applied. ready fills in its index.
-	if conf && c.rn.BasicStatus().Lead == c.id {
+	// On the leader, further conf changes wait until this one is applied. Its index is not known
+	// yet: core.ready fills it in.
+	if hasConfChange && c.rn.BasicStatus().Lead == c.id {
 		c.pendingConfIndex = noIndexYet
 	}
 	return accepted, replaced

@@ -55,8 +55,12 @@ func (r *RateLimiter) AllowOrDelay(client string, now time.Time, perSecond int) 
 	if full.Before(now) { // the bucket is already full
 		full = now
 	}
-	full = full.Add(each)                                        // this request takes one token
-	if wait = full.Sub(now) - max(time.Second, each); wait > 0 { // an empty bucket is full again after a second
+	full = full.Add(each) // this request takes one token
+
+	// An empty bucket is full again after refillTime. If the bucket would need longer, it has no
+	// token for this request yet.
+	refillTime := max(time.Second, each)
+	if wait = full.Sub(now) - refillTime; wait > 0 {
 		return wait
 	}
 
