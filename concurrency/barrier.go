@@ -28,7 +28,7 @@ func NewBarrier(s *Session, name string) *Barrier { return &Barrier{session: s, 
 // wait for other participants.
 func (b *Barrier) Raise(ctx context.Context) (h *Hold, err error) {
 	err = b.session.runInSession(ctx, b.prefix, func(ctx context.Context) error {
-		// Only createTicket needs the read, whose response is not used here.
+		// createTicket requires a read operation. Raise does not use its response.
 		t, _, err := b.session.createTicket(ctx, b.prefix, "", nil, clientv3.OpGet(b.prefix, clientv3.WithCountOnly()))
 		if err == nil {
 			h = newHold(t)
@@ -99,8 +99,8 @@ func (e *Entry) Token() int64 { return e.round.end }
 // time. If ctx or the session ends first, Enter withdraws the caller, and the error says which of
 // the two ended.
 func (b *DoubleBarrier) Enter(ctx context.Context) (e *Entry, err error) {
-	err = b.session.runInSession(ctx, "", func(ctx context.Context) error {
-		// Only createTicket needs the read, whose response is not used here.
+	err = b.session.runInSession(ctx, prefixChecked, func(ctx context.Context) error {
+		// createTicket requires a read operation. Enter does not use its response.
 		t, _, err := b.session.createTicket(ctx, b.participantPrefix, "", b.removeDoor,
 			clientv3.OpGet(b.doorKey, clientv3.WithKeysOnly()))
 		if err != nil {
@@ -108,7 +108,7 @@ func (b *DoubleBarrier) Enter(ctx context.Context) (e *Entry, err error) {
 		}
 		entered, err := b.awaitRound(ctx, t)
 		if err != nil {
-			b.session.removeKey(ctx, "", t.remove)
+			b.session.removeKey(ctx, noLateKey, t.remove)
 			return err
 		}
 		e = &Entry{barrier: b, hold: newHold(t), round: entered}
@@ -141,15 +141,16 @@ func (b *DoubleBarrier) awaitRound(ctx context.Context, t *ticket) (round, error
 			return r, nil
 		}
 
-		in, last := resp.Responses[1].GetResponseRange().Kvs, rounds.lastEnd()
-		if countWaiting(in, last, t.Revision) < b.n {
+		// t counts only the waiters up to itself, so the n-th waiter to arrive opens the door.
+		participants, lastEnd := resp.Responses[1].GetResponseRange().Kvs, rounds.lastEnd()
+		if countWaiting(participants, lastEnd, t.Revision) < b.n {
 			err = watches.AwaitEvent(ctx, b.doorKey, resp.Header.Revision+1, clientv3.WithFilterDelete())
 		} else {
 			// Open the door only if no other participant has opened it meanwhile.
-			isUnchanged := clientv3.Compare(clientv3.ModRevision(b.doorKey), "=", last)
+			isUnchanged := clientv3.Compare(clientv3.ModRevision(b.doorKey), "=", lastEnd)
 			_, err = lockqueue.Retry(ctx, func() (*clientv3.TxnResponse, error) {
 				return client.Txn(ctx).If(t.ExistsCmp(), isUnchanged).
-					Then(clientv3.OpPut(b.doorKey, rounds.pruneEnds(in).String())).Commit()
+					Then(clientv3.OpPut(b.doorKey, rounds.pruneEnds(participants).String())).Commit()
 			})
 		}
 		if err != nil {
@@ -175,17 +176,18 @@ func countWaiting(in []*mvccpb.KeyValue, ended, last int64) (n int) {
 // error says which, and Leave may be called again to wait for the others.
 func (e *Entry) Leave(ctx context.Context) error {
 	b := e.barrier
-	err := b.session.runInSession(ctx, "", func(ctx context.Context) error {
+	err := b.session.runInSession(ctx, prefixChecked, func(ctx context.Context) error {
 		e.hold.cancel(ErrReleased)
-		b.session.removeKey(ctx, "", e.hold.ticket.remove)
+		b.session.removeKey(ctx, noLateKey, e.hold.ticket.remove)
 
 		if err := lockqueue.AwaitDeletes(ctx, b.session.client, b.participantPrefix, e.round.after,
 			e.round.end); err != nil {
 			return err
 		}
 
-		// The participant that would have removed the door may have died.
-		b.session.removeKey(ctx, "", b.removeDoor)
+		// Removing the last participant's key also removes the door (ticket.cleanup). That does not
+		// happen if the last participant has died, so the door is removed here too.
+		b.session.removeKey(ctx, noLateKey, b.removeDoor)
 		return nil
 	})
 	return describe(err, "leave barrier %s", b.participantPrefix)

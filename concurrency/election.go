@@ -47,7 +47,7 @@ func (e *Election) Campaign(ctx context.Context, value string) (*Term, error) {
 // other error the value may still change, but not after a later Proclaim has succeeded.
 func (t *Term) Proclaim(ctx context.Context, value string) error {
 	s := t.ticket.session
-	err := s.runInSession(ctx, "", func(ctx context.Context) error {
+	err := s.runInSession(ctx, prefixChecked, func(ctx context.Context) error {
 		_, err := lockqueue.Retry(ctx, func() (proclaimed bool, err error) {
 			for !proclaimed && err == nil {
 				proclaimed, err = t.tryProclaim(ctx, value)
@@ -76,15 +76,15 @@ func (t *Term) tryProclaim(ctx context.Context, value string) (proclaimed bool, 
 		return false, err
 	}
 
-	present := resp.Header.Revision
+	latest := resp.Header.Revision // the key's modification revision if the put was applied
 	if !resp.Succeeded {
 		kvs := resp.Responses[0].GetResponseRange().Kvs
 		if len(kvs) == 0 || kvs[0].CreateRevision != t.Token() {
 			return false, ErrNotHeld
 		}
-		present = kvs[0].ModRevision
+		latest = kvs[0].ModRevision
 	}
-	t.modRevision.CompareAndSwap(known, present) // if this fails, a concurrent call has stored a later revision
+	t.modRevision.CompareAndSwap(known, latest) // if this fails, a concurrent call has stored a later revision
 	return resp.Succeeded, nil
 }
 

@@ -57,18 +57,20 @@ func (t *ticket) release(ctx context.Context) error {
 	}
 
 	remove := func(ctx context.Context) (bool, error) { return t.Remove(ctx, s.client) }
-	if s.ctx.Err() != nil { // if closing the session failed, its keys remain until the lease expires
-		return notFound(remove(ctx))
+	if s.ctx.Err() != nil {
+		// The session is closed. If Close has failed to revoke the lease, the key still exists.
+		return removalError(remove(ctx))
 	}
 
-	// If a failed request has deleted the key, its retry finds no key. That counts as success.
 	lasting, done := s.graceContext(ctx)
 	defer done()
-	unknown := false // whether an earlier request may have deleted the key
+	isRetry := false
 	found, err := lockqueue.Retry(lasting, func() (bool, error) {
 		found, err := remove(lasting)
-		found = found || err == nil && unknown
-		unknown = err != nil
+		if err == nil && isRetry {
+			found = true // the request that failed may have deleted the key, which is a success
+		}
+		isRetry = err != nil
 		return found, err
 	})
 
@@ -78,18 +80,19 @@ func (t *ticket) release(ctx context.Context) error {
 	case err != nil:
 		s.removeLater(&leftover{remove: remove, since: time.Now(), nextTry: time.Now()})
 	}
-	return notFound(found, err)
+	return removalError(found, err)
 }
 
-// notFound returns err, or ErrNotHeld if a removal without an error has found no key.
-func notFound(found bool, err error) error {
+// removalError returns err, or ErrNotHeld if a removal without an error has found no key.
+func removalError(found bool, err error) error {
 	if err == nil && !found {
 		return ErrNotHeld
 	}
 	return err
 }
 
-// acquire creates a key below prefix and waits until no key below ahead is older.
+// acquire creates a key with value below prefix, and waits until no key below ahead is older. ahead
+// is the prefix of the keys that the caller has to wait for.
 func (s *Session) acquire(ctx context.Context, prefix, ahead, value string) (h *Hold, err error) {
 	err = s.runInSession(ctx, ahead, func(ctx context.Context) error {
 		// The same transaction reads the oldest key, so that one request is enough if there is no
@@ -101,7 +104,7 @@ func (s *Session) acquire(ctx context.Context, prefix, ahead, value string) (h *
 		}
 		if len(oldest.Kvs) > 0 && string(oldest.Kvs[0].Key) != t.Key {
 			if err := t.awaitTurn(ctx, ahead); err != nil {
-				s.removeKey(ctx, "", t.remove)
+				s.removeKey(ctx, noLateKey, t.remove)
 				return err
 			}
 		}
@@ -115,7 +118,7 @@ func (s *Session) acquire(ctx context.Context, prefix, ahead, value string) (h *
 func (s *Session) tryAcquire(ctx context.Context, prefix, ahead string) (h *Hold, err error) {
 	err = s.runInSession(ctx, ahead, func(ctx context.Context) error {
 		none := clientv3.Compare(clientv3.CreateRevision(ahead), "=", 0).WithPrefix()
-		// Only createTicket needs the read, whose response is not used here.
+		// createTicket requires a read operation. tryAcquire does not use its response.
 		t, _, err := s.createTicket(ctx, prefix, "", nil, clientv3.OpGet(prefix, clientv3.WithCountOnly()), none)
 		if err == nil {
 			h = newHold(t)
@@ -148,7 +151,7 @@ func (s *Session) newKey(prefix string) string {
 func (s *Session) createTicket(
 	ctx context.Context, prefix, value string, cleanup removeFunc, read clientv3.Op, conditions ...clientv3.Cmp,
 ) (*ticket, *clientv3.GetResponse, error) {
-	var created *ticket // by the last attempt
+	var created *ticket // the ticket of the last attempt
 	resp, err := lockqueue.Retry(ctx, func() (*clientv3.TxnResponse, error) {
 		t := &ticket{session: s, QueueKey: lockqueue.QueueKey{Key: s.newKey(prefix)}, cleanup: cleanup}
 		created = t

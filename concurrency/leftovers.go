@@ -30,6 +30,9 @@ const (
 	shortestPause = 20 * time.Millisecond
 )
 
+// noLateKey is the argument late of removeKey if no request can create the key any more.
+const noLateKey = ""
+
 // removeFunc deletes the key that a call has created, and reports whether the key existed. It may
 // be repeated.
 type removeFunc func(ctx context.Context) (found bool, err error)
@@ -75,19 +78,17 @@ func (s *Session) createKey(
 	resp, err := txn(lasting).Commit()
 	done()
 
-	// There is nothing to remove if the key was certainly not created, or if the caller will use
-	// it.
 	switch {
-	case lockqueue.IsRefused(err), err == nil && !resp.Succeeded:
+	case lockqueue.IsRefused(err), err == nil && !resp.Succeeded: // the key was certainly not created
 		return resp, err
-	case err == nil && ctx.Err() == nil:
+	case err == nil && ctx.Err() == nil: // the key was created, and the caller will use it
 		return resp, nil
 	}
 
 	// The key may exist, but the caller will not use it.
-	late := key
-	if lockqueue.IsFinal(err) {
-		late = ""
+	late := noLateKey
+	if !lockqueue.IsFinal(err) {
+		late = key // the servers may still apply the request
 	}
 	s.removeKey(ctx, late, remove)
 	if err == nil {
@@ -149,12 +150,14 @@ func (s *Session) removeLeftovers() {
 	for {
 		due, next := s.leftovers.dueKeys(time.Now())
 		if next.IsZero() {
-			return
+			return // no keys remain
 		}
 
 		if len(due) > 0 {
-			next = time.Now() // removeDue has changed the times
-			if !s.removeDue(due) {
+			// removeDue reschedules the keys, so next is outdated. The loop calls dueKeys again at
+			// once, or after a pause if the servers did not answer.
+			next = time.Now()
+			if answered := s.removeDue(due); !answered {
 				next = next.Add(unansweredPause)
 			}
 		}
@@ -181,14 +184,15 @@ func (l *leftovers) dueKeys(now time.Time) (due []*leftover, next time.Time) {
 
 	kept := l.keys[:0]
 	for _, k := range l.keys {
-		if k.nextTry.IsZero() {
+		if k.nextTry.IsZero() { // the key is certainly gone
 			continue
 		}
 		kept = append(kept, k)
 
 		// A pause is half of the age (see scheduleNext), so a quarter of the age is about half of
 		// the pause.
-		if !k.nextTry.After(now.Add(now.Sub(k.since) / 4)) {
+		age := now.Sub(k.since)
+		if !k.nextTry.After(now.Add(age / 4)) {
 			due = append(due, k)
 		}
 		if next.IsZero() || k.nextTry.Before(next) {
@@ -214,16 +218,17 @@ func (s *Session) removeDue(due []*leftover) (answered bool) {
 	}
 
 	for _, l := range due {
-		if l.lateKey != "" && present != nil && !present[l.lateKey] {
-			l.scheduleNext(false, nil)
+		isKnownAbsent := l.lateKey != "" && present != nil && !present[l.lateKey]
+		if isKnownAbsent {
+			l.scheduleNext(false, nil) // as after a removal that has found no key
 			continue
 		}
 
 		ctx, cancel := context.WithTimeout(s.ctx, removalTimeout)
 		found, err := l.remove(ctx)
-		answered = err == nil || !lockqueue.IsTemporary(err) && ctx.Err() == nil
+		isUnanswered := err != nil && (lockqueue.IsTemporary(err) || ctx.Err() != nil)
 		cancel()
-		if !answered {
+		if isUnanswered {
 			return false
 		}
 		l.scheduleNext(found, err)

@@ -52,23 +52,33 @@ func (s *Semaphore) Acquire(ctx context.Context) (*Hold, error) {
 	// first is only the place in the queue. The caller gets a hold for the slot instead.
 	defer first.cancel(ErrReleased)
 
-	t, slot, watches := first.ticket, &ticket{session: s.session}, lockqueue.NewWatches(s.session.client)
-	err = s.session.runInSession(ctx, "", func(ctx context.Context) error {
-		for slot.Revision == 0 {
-			_, err := lockqueue.Retry(ctx, func() (bool, error) { return true, s.moveToSlot(ctx, watches, t, slot) })
-			if err != nil {
-				// A request of moveToSlot that is still in flight has no effect once the waiter's
-				// key is gone.
-				s.session.removeKey(ctx, "", func(ctx context.Context) (bool, error) { return s.leaveQueue(ctx, t) })
-				return err
-			}
+	waiter, slot := first.ticket, &ticket{session: s.session}
+	watches := lockqueue.NewWatches(s.session.client)
+	err = s.session.runInSession(ctx, prefixChecked, func(ctx context.Context) error {
+		err := repeatUntilTaken(ctx, slot, func() error { return s.moveToSlot(ctx, watches, waiter, slot) })
+		if err != nil {
+			// A request of moveToSlot that is still in flight has no effect once the waiter's key
+			// is gone.
+			leave := func(ctx context.Context) (bool, error) { return s.leaveQueue(ctx, waiter) }
+			s.session.removeKey(ctx, noLateKey, leave)
 		}
-		return nil
+		return err
 	})
 	if err != nil {
 		return nil, describe(err, "acquire %s", s.slotPrefix)
 	}
 	return newHold(slot), nil
+}
+
+// repeatUntilTaken calls attempt until it has taken a slot, which it shows by setting
+// slot.Revision. Temporary errors are retried until ctx ends.
+func repeatUntilTaken(ctx context.Context, slot *ticket, attempt func() error) error {
+	for slot.Revision == 0 {
+		if _, err := lockqueue.Retry(ctx, func() (struct{}, error) { return struct{}{}, attempt() }); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // moveToSlot moves t, the first waiter of the queue, into a free slot, and sets slot to it. If no
@@ -83,7 +93,8 @@ func (s *Semaphore) moveToSlot(ctx context.Context, watches *lockqueue.Watches, 
 	}
 
 	slots := resp.Responses[0].GetResponseRange().Kvs
-	if !resp.Succeeded { // an earlier request without an answer may have moved the waiter
+	if !resp.Succeeded {
+		// The waiter's key is gone. An earlier request without an answer may have moved the waiter.
 		got, found := slotOf(t, slots)
 		if !found {
 			return ErrNotHeld
@@ -138,13 +149,8 @@ func (s *Semaphore) leaveQueue(ctx context.Context, t *ticket) (found bool, err 
 // is ErrLocked.
 func (s *Semaphore) TryAcquire(ctx context.Context) (*Hold, error) {
 	slot := &ticket{session: s.session}
-	err := s.session.runInSession(ctx, "", func(ctx context.Context) error {
-		for slot.Revision == 0 {
-			if _, err := lockqueue.Retry(ctx, func() (bool, error) { return true, s.trySlot(ctx, slot) }); err != nil {
-				return err
-			}
-		}
-		return nil
+	err := s.session.runInSession(ctx, prefixChecked, func(ctx context.Context) error {
+		return repeatUntilTaken(ctx, slot, func() error { return s.trySlot(ctx, slot) })
 	})
 	if err != nil {
 		return nil, describe(err, "try to acquire %s", s.slotPrefix)
@@ -170,16 +176,20 @@ func (s *Semaphore) trySlot(ctx context.Context, slot *ticket) error {
 		return ErrLocked
 	}
 
-	// owner distinguishes this call's slot from the slots of other calls.
+	// The value owner is unique, so that removeOwn never deletes the slot of another call.
 	key, owner := slot.Key, s.session.newKey(s.queuePrefix)
-	taken, err := s.session.createKey(ctx, key, func(ctx context.Context) clientv3.Txn {
+	take := func(ctx context.Context) clientv3.Txn {
+		// slot.Revision is 0, so its condition is that the slot is still free.
 		return s.session.client.Txn(ctx).If(idle, slot.ExistsCmp()).
 			Then(clientv3.OpPut(key, owner, clientv3.WithLease(s.session.Lease())))
-	}, func(ctx context.Context) (bool, error) {
+	}
+	removeOwn := func(ctx context.Context) (bool, error) {
 		resp, err := s.session.client.Txn(ctx).If(clientv3.Compare(clientv3.Value(key), "=", owner)).
 			Then(clientv3.OpDelete(key)).Commit()
 		return err == nil && resp.Succeeded, err
-	})
+	}
+
+	taken, err := s.session.createKey(ctx, key, take, removeOwn)
 	if err == nil && taken.Succeeded {
 		slot.Revision = taken.Header.Revision
 	}

@@ -128,7 +128,7 @@ type Session struct {
 // The error is ErrInvalid, the error of ctx, or an error of the client.
 func NewSession(ctx context.Context, client *clientv3.Client, ttl time.Duration) (*Session, error) {
 	if ttl > 0 && ttl < minTTL {
-		ttl *= time.Second
+		ttl *= time.Second // the caller has given a number of seconds
 	}
 	if ttl <= 0 {
 		return nil, fmt.Errorf("open session: %w: a time to live of %v; give at least a second", ErrInvalid, ttl)
@@ -227,9 +227,12 @@ func (s *Session) revokeLost() {
 // lost reports whether the session has ended without a call to Close.
 func (s *Session) lost() bool { return errors.Is(context.Cause(s.ctx), ErrSessionLost) }
 
+// prefixChecked is the argument prefix of runInSession if the prefix was checked earlier.
+const prefixChecked = ""
+
 // runInSession calls f with a context that ends with ctx or with the session. If that context ends,
 // the error says which of the two ended. runInSession refuses a prefix that is too long for a
-// request. The prefix is "" if the caller has checked it already.
+// request.
 func (s *Session) runInSession(ctx context.Context, prefix string, f func(context.Context) error) error {
 	if err := checkPrefix(prefix); err != nil {
 		return err
@@ -250,7 +253,7 @@ func (s *Session) runInSession(ctx context.Context, prefix string, f func(contex
 	case s.ctx.Err() != nil:
 		return context.Cause(s.ctx)
 	case errors.Is(err, rpctypes.ErrLeaseNotFound), s.client.Ctx().Err() != nil:
-		return ErrSessionLost // the keep-alive has not reported this yet
+		return ErrSessionLost // the lease is gone or the client is closed, and s.ctx has not ended yet
 	case ctx.Err() != nil && !errors.Is(err, ctx.Err()):
 		return fmt.Errorf("%w: %w", ctx.Err(), err)
 	default:

@@ -112,8 +112,11 @@ func Start(ctx context.Context, cfg *Config) (*Member, error) {
 	if err != nil {
 		return nil, fmt.Errorf("embed: configuration: %w", err)
 	}
+
+	// cfg.args derives --initial-cluster from the fields, but Flags may have changed the name or
+	// the peer URLs. So the value is derived again, unless Flags have replaced it.
 	if settings.InitialCluster == cfg.soloCluster() {
-		settings.InitialCluster = settings.InitialClusterFromName() // Flags may change the name or the URLs
+		settings.InitialCluster = settings.InitialClusterFromName()
 	}
 	settings.Complete(noHost).Log(lg)
 

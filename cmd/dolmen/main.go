@@ -45,7 +45,10 @@ func main() {
 			return signals
 		},
 	}
-	os.Args = append(os.Args[:1:1], config.HideSecrets(p.Args)...) // /debug/pprof of the proxy shows os.Args
+
+	// The proxy's /debug/pprof shows os.Args, so secrets are hidden there. The limited capacity
+	// makes append copy the slice, so p.Args keeps the real arguments.
+	os.Args = append(os.Args[:1:1], config.HideSecrets(p.Args)...)
 	exitProcess(run(p), signals)
 }
 
@@ -135,7 +138,7 @@ func isCommand(p *command.Process) bool {
 func runCommand(p *command.Process) command.Outcome {
 	root := newRootCommand(p)
 	args := p.Args
-	// dolmen ctl has its own tree of commands, and its own command help
+	// "help ctl ..." becomes "ctl help ...", because dolmen ctl has its own tree of commands.
 	if args[0] == "help" && len(args) > 1 && args[1] == online.CtlName {
 		args = append([]string{online.CtlName, "help"}, args[2:]...)
 	}
@@ -181,27 +184,31 @@ func suggestCommand(p *command.Process, root *cobra.Command) string {
 	if args[0] == online.CtlName && help == "" {
 		return suggestCtlSubcommand(p, root, args[1:])
 	}
-	words := 1 // how many of the arguments may name a command: those that name a group of commands, and the next one
-	group := root
+
+	// found is the deepest known command or group, and args[next] is the first word after its name.
+	found, next := root, 0
 	if isKnownCommand(root, args[0]) {
-		found, rest, err := root.Find(args)
-		group = found
-		words = len(args) - len(rest) + 1
-		if err != nil || len(rest) == 0 || args[words-1] != rest[0] || rest[0] == "-h" || rest[0] == "--help" {
-			// cobra runs the command, or prints its help or error; args[words-1] differs if a flag
-			// comes between the words
-			return ""
+		cmd, rest, err := root.Find(args)
+		if err != nil || len(rest) == 0 {
+			return "" // cobra runs the command, or prints its help or error
+		}
+		found, next = cmd, len(args)-len(rest)
+		hasFlagBetweenNames := args[next] != rest[0]
+		if hasFlagBetweenNames || rest[0] == "-h" || rest[0] == "--help" {
+			return "" // cobra handles these arguments too
 		}
 	}
+
+	words := args[:next+1] // the arguments that may be meant as the name of a command
 	switch {
-	case args[words-1] == "restore" && (group == root || group.Name() == "backup"):
-		return suggestRestore(args[words:])
-	case isCtlCommand(p, args[:words]):
-		return fmt.Sprintf("%q is a command of dolmen ctl; type:\n  dolmen %s%s", strings.Join(args[:words], " "), help,
+	case args[next] == "restore" && (found == root || found.Name() == "backup"):
+		return suggestRestore(args[next+1:])
+	case isCtlCommand(p, words):
+		return fmt.Sprintf("%q is a command of dolmen ctl; type:\n  dolmen %s%s", strings.Join(words, " "), help,
 			ctlCommandLine(args))
-	case group != root && group.HasSubCommands():
-		return unknownSubcommand(group, args[words-1:])
-	case group != root: // it is a command, and the next word is its argument
+	case found != root && found.HasSubCommands():
+		return unknownSubcommand(found, args[next:])
+	case found != root: // found is a command, and args[next] is its argument
 		return ""
 	case slices.Contains([]string{"start", "run", "serve", "server"}, args[0]):
 		return fmt.Sprintf("a member needs no command; type:\n  %s",
@@ -259,8 +266,9 @@ func suggestCtlSubcommand(p *command.Process, root *cobra.Command, args []string
 		return ""
 	}
 	path := append(strings.Fields(group.CommandPath())[2:], rest[0]) // without "dolmen ctl"
-	// dolmen itself has such a command
-	if own, left, err := root.Find(path); err == nil && own.HasParent() && len(left) == 0 {
+
+	// If the words name a command of dolmen itself, the text suggests that command.
+	if own, extra, err := root.Find(path); err == nil && own.HasParent() && len(extra) == 0 {
 		return fmt.Sprintf("%q is no command of dolmen ctl; type:\n  %s", strings.Join(path, " "),
 			strings.TrimSpace(own.CommandPath()+" "+command.ShellQuote(rest[1:])))
 	}
@@ -283,6 +291,8 @@ func unknownSubcommand(group *cobra.Command, args []string) string {
 			names = append(names, child.Name())
 		}
 	}
+
+	// If a flag follows a group with a single command, the user has left out that command.
 	if strings.HasPrefix(args[0], "-") && len(names) == 1 {
 		return fmt.Sprintf("the command is missing; type:\n  %s %s %s", group.CommandPath(), names[0],
 			command.ShellQuote(args))

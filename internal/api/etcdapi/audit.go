@@ -67,7 +67,7 @@ func (s *Services) auditUnary(
 	resp, err = handler(ctx, req)
 	returned = true
 	if auditErr := line.finish(ctx, resp, err); auditErr != nil && err == nil {
-		rpc.ReservationOf(resp).Release()
+		rpc.ReservationOf(resp).Release() // the response is dropped, so the transport will not release it
 		return nil, auditErr
 	}
 	return resp, err
@@ -149,10 +149,11 @@ const BackupNowPath = "/backup/now"
 // selects the request. It does not block.
 func (s *Services) selectLine(ctx context.Context, method string, req any) *auditLine {
 	if method == BackupNowPath {
-		req = &pb.SnapshotRequest{}
+		req = &pb.SnapshotRequest{} // a backup exports all data, so it is audited like a snapshot
 	}
 	line := s.auditLines.Acquire()
-	if line.Operations = auditOperations(line.single[:], req); !s.mustAudit(line.Operations) {
+	line.Operations = auditOperations(line.single[:], req)
+	if !s.mustAudit(line.Operations) {
 		s.auditLines.Release(line)
 		return nil
 	}
@@ -275,10 +276,10 @@ func (l *auditLine) addResponse(resp any) {
 		l.Revision = r.GetHeader().GetRevision()
 	}
 
-	if a, ok := resp.(*kvResponse); ok {
-		if t, ok := a.response.(*state.TxnResponse); ok {
-			l.Succeeded = &t.Succeeded
-			l.Operations = txnOperations(l.request.(*pb.TxnRequest), t)
+	if kv, ok := resp.(*kvResponse); ok {
+		if result, ok := kv.response.(*state.TxnResponse); ok {
+			l.Succeeded = &result.Succeeded
+			l.Operations = txnOperations(l.request.(*pb.TxnRequest), result)
 		}
 	}
 
@@ -315,7 +316,8 @@ func (s *Services) AuditPromotion(ctx context.Context, by auth.ForwardedCaller, 
 	return s.auditPeerRequest(ctx, promoteMethod, &pb.MemberPromoteRequest{ID: id}, user, promote)
 }
 
-// auditPeerRequest is auditUnary for a request of another machine, whose certificate names no user.
+// auditPeerRequest calls run, which executes the request req of another machine, and writes its
+// audit line in the name of user. An error of run takes precedence over one of the audit log.
 func (s *Services) auditPeerRequest(ctx context.Context, method string, req any, user string, run func() error) error {
 	line, err := s.beginLine(ctx, method, req)
 	if err != nil {

@@ -71,9 +71,14 @@ func (a *txnAudit) addTxn(t *pb.TxnRequest, res *state.TxnResponse, mark, inFail
 // addBranch adds the operations of a branch. res is the result of its transaction. executed says
 // whether the branch was executed, and inFailure whether it is a failure branch or in one.
 func (a *txnAudit) addBranch(ops []*pb.RequestOp, res *state.TxnResponse, executed, inFailure bool) {
+	// mark is the InFailureBranch of the operations. After the execution, a reader of the log takes
+	// an operation as executed if its mark differs from Succeeded of the outermost transaction.
 	mark := inFailure
 	if a.done != nil {
-		mark = executed != a.done.Succeeded // see txnOperations
+		mark = a.done.Succeeded
+		if executed {
+			mark = !a.done.Succeeded
+		}
 	}
 
 	for i, o := range ops {

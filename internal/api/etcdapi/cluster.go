@@ -31,10 +31,10 @@ func (s clusterServer) MemberList(ctx context.Context, r *pb.MemberListRequest) 
 	defer v.Release()
 
 	who, err := s.identifyCaller(ctx, v.Auth)
-	if err == nil {
-		err = s.checkSignedIn(v.Auth, who)
-	}
 	if err != nil {
+		return nil, toStatus(err)
+	}
+	if err := s.checkSignedIn(v.Auth, who); err != nil {
 		return nil, toStatus(err)
 	}
 
@@ -214,15 +214,16 @@ func (s clusterServer) promoteAs(ctx context.Context, by auth.ForwardedCaller, i
 }
 
 // promoteReady promotes a learner if it has nearly caught up with the log. This member must be the
-// leader. matches is the result of Operator.Matches.
+// leader. matches has for each member the index up to which that member has the log.
 func (s clusterServer) promoteReady(
 	ctx context.Context, id uint64, matches map[uint64]uint64,
 ) ([]membership.Member, error) {
-	match, found := matches[id]
+	learnerIndex, found := matches[id]
 	if !found {
 		return nil, membership.ErrNotFound
 	}
-	if float64(match) < readyThreshold*float64(matches[s.member.Header().Member]) {
+	leaderIndex := matches[s.member.Header().Member]
+	if float64(learnerIndex) < readyThreshold*float64(leaderIndex) {
 		return nil, rpctypes.ErrGRPCLearnerNotReady
 	}
 

@@ -69,11 +69,11 @@ func NewExecutor(s *Services, needsCertificate bool, appliedIndex func() uint64,
 	renew := unaryMethod(&pb.Lease_ServiceDesc, "LeaseKeepAlive", leaseServer.renewOnce)
 	e.addMethod(pb.Lease_LeaseKeepAlive_FullMethodName, renew, leaseServer{Services: s})
 
-	// identifyMethod belongs to no gRPC service, and has no request to decode.
+	// identifyMethod belongs to no gRPC service, so it has no request and no grpc.UnaryServerInfo.
 	e.methods[identifyMethod] = func(
-		ctx context.Context, _ func(any) error, i grpc.UnaryServerInterceptor,
+		ctx context.Context, _ func(any) error, intercept grpc.UnaryServerInterceptor,
 	) (any, error) {
-		return i(ctx, nil, nil, s.nameCaller)
+		return intercept(ctx, nil, nil, s.nameCaller)
 	}
 	return e
 }
@@ -115,7 +115,9 @@ func (e *Executor) Execute(
 	switch {
 	case !found:
 		return fmt.Errorf("the method %.100q cannot be forwarded", call.Method)
-	case e.Refusal(isVerified) != "", call.CertificateIsUser && !isVerified:
+	case e.Refusal(isVerified) != "":
+		return errUnverified
+	case call.CertificateIsUser && !isVerified: // only a verified sender may name the user
 		return errUnverified
 	}
 
@@ -136,11 +138,13 @@ func (e *Executor) Execute(
 		if call.Audited && !s.isAudited(req) {
 			return nil, errNotAudited
 		}
+		// A serializable read must not be answered before the entry at MinIndex is applied.
 		if err := s.member.AwaitAcknowledged(ctx, call.MinIndex); err != nil {
 			return nil, err
 		}
 		begun = true
-		if call.Method == identifyMethod { // the sender writes the audit line of the call that it serves
+		if call.Method == identifyMethod {
+			// The sender serves the client's request itself, and so writes the audit line.
 			return handler(ctx, req)
 		}
 		return s.auditUnary(ctx, req, info, handler)
@@ -210,7 +214,8 @@ func (s leaseServer) renewOnce(ctx context.Context, r *pb.LeaseKeepAliveRequest)
 	if err := s.authorizeLeases(ctx, auth.Write, r.GetID()); err != nil {
 		return nil, err
 	}
-	// The revision is read before the renewal, as in keepAliveStream.answer.
+	// The revision is read before the renewal: a client may conclude that the lease existed at this
+	// revision.
 	revision, err := s.currentRevision(ctx)
 	if err != nil {
 		return nil, err

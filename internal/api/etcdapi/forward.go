@@ -138,10 +138,13 @@ func (s *Services) missesLogin(ctx context.Context) bool {
 // auth.ErrInvalidToken, errUnknownLogin.
 func (s *Services) identifyElsewhere(ctx context.Context, users *auth.View) (auth.Identity, error) {
 	token, _ := tokenOf(rpc.CallMetadataOf(ctx))
-	// The answer shows no data, so it must not raise MissingIndex. A MinIndex above 0 prevents
-	// that.
+
+	// After a call with MinIndex 0, the Forwarder assumes that the client has seen newer data, and
+	// forwards serializable reads until this member has caught up. This answer contains no data, so
+	// the call has MinIndex 1.
 	call := &request.ForwardedCall{Method: identifyMethod, Token: []byte(token), MinIndex: 1}
-	res, err := s.options.Forwarder.Forward(ctx, call, func(int64) error { return nil })
+	reserveNothing := func(int64) error { return nil }
+	res, err := s.options.Forwarder.Forward(ctx, call, reserveNothing)
 
 	var name wrapperspb.BytesValue
 	switch {
@@ -205,8 +208,8 @@ func (s *Services) forward(ctx context.Context, method string, req proto.Message
 		return nil, err
 	}
 
-	// The executing member has already applied its limit on the length of responses. That limit
-	// does not apply to writes.
+	// This member's --max-response-bytes does not apply. The executing member has already checked a
+	// read against its own limit, and responses to writes are exempt.
 	reserved := s.newReserver(ctx)
 	reserved.maxBytes = maxResponseSize
 	defer func() {
@@ -215,7 +218,7 @@ func (s *Services) forward(ctx context.Context, method string, req proto.Message
 		}
 	}()
 
-	// refusal tells an error of this member's reservation from a failure of the forwarding.
+	// refusal is set if Forward fails because this member cannot reserve memory for the response.
 	var refusal error
 	res, err := s.options.Forwarder.Forward(ctx, call, func(bytes int64) error {
 		refusal = reserveForwarded(reserved, req, bytes)
@@ -255,14 +258,16 @@ func (s *Services) describeCall(ctx context.Context, method string, req proto.Me
 	}
 	call := &request.ForwardedCall{Method: method, Message: message, MayWait: mayWait(req), Audited: s.isAudited(req)}
 	if isLocalRead(req) {
-		// A MinIndex above 0 also marks the read as serializable. Its answer then does not raise
-		// MissingIndex, which would keep such reads forwarded for as long as writes continue.
+		// MinIndex is at least 1, because the Forwarder recognizes a serializable read by that. The
+		// answer to such a read must not raise MissingIndex. Otherwise serializable reads would be
+		// forwarded for as long as writes continue.
 		call.MinIndex = max(s.options.Forwarder.MissingIndex(), 1)
 	}
 
 	c := rpc.CallMetadataOf(ctx)
 	call.Address = rpc.ClientAddr(c)
 	if r, ok := req.(interface{ GetPassword() string }); ok && r.GetPassword() != "" {
+		// A password that may have arrived over TLS must not be passed on in clear text.
 		call.IsSecret = s.mayUseTLS(c.Peer())
 	}
 	call.Certificate = auditedCertificate(c)

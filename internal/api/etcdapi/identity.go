@@ -62,9 +62,14 @@ func (s *Services) awaitToken(ctx context.Context) {
 
 	text, _ := tokenOf(rpc.CallMetadataOf(ctx))
 	index := s.credentials.Tokens.RequiredIndex(text)
-	if index == 0 || s.missesLogin(ctx) {
+	if index == 0 { // the token depends on no log entry
 		return
 	}
+	if s.missesLogin(ctx) { // waiting is useless, and identifyCaller asks another member instead
+		return
+	}
+
+	// A token that this member already knows needs no wait.
 	if _, err := s.credentials.Tokens.Identify(text, users.Revision(), time.Now()); err != nil {
 		_ = s.member.AwaitAcknowledged(ctx, index) // an unknown token is refused later
 	}
@@ -188,14 +193,10 @@ func (s *Services) freshCaller(ctx context.Context) (auth.Identity, *auth.View, 
 		users = v.Auth
 		v.Release()
 		if who.Revision > users.Revision() {
-			err = auth.ErrOldRevision
+			return who, users, auth.ErrOldRevision
 		}
 	}
-
-	if err == nil {
-		err = users.CheckToken(who)
-	}
-	return who, users, err
+	return who, users, users.CheckToken(who)
 }
 
 // AuthorizeAdminPath returns an error unless the token of a request for an HTTP path belongs to an

@@ -32,7 +32,7 @@ func (s leaseServer) LeaseKeepAlive(stream pb.Lease_LeaseKeepAliveServer) error 
 
 	select {
 	case err := <-ended:
-		rpc.Repanic(err)
+		rpc.Repanic(err) // a panic in one of the goroutines becomes a panic of this handler
 		return toStatus(err)
 	case <-stream.Context().Done():
 		return toStatus(context.Cause(stream.Context()))
@@ -69,13 +69,15 @@ type keepAliveStream struct {
 // receive reads keep-alives from the client and queues them, until the stream ends. While the queue
 // is full, it waits.
 func (k *keepAliveStream) receive() {
-	var request pb.LeaseKeepAliveRequest
+	var req pb.LeaseKeepAliveRequest
 	for {
 		err := func() (err error) {
 			defer rpc.CatchPanic(&err)
-			return k.stream.RecvMsg(&request)
+			return k.stream.RecvMsg(&req)
 		}()
-		full := k.enqueue(request.GetID(), err)
+
+		// enqueue also passes an error on to answerAll, which then ends the stream.
+		full := k.enqueue(req.GetID(), err)
 		signal(k.added)
 
 		if err != nil {
@@ -124,7 +126,7 @@ func (k *keepAliveStream) answerAll() error {
 	for _, lines := range k.lines {
 		for _, line := range lines {
 			if line != nil {
-				_ = line.finish(k.stream.Context(), nil, outcome) // the stream ends with the first error
+				_ = line.finish(k.stream.Context(), nil, outcome) // the stream ends with err in any case
 			}
 		}
 	}
@@ -140,23 +142,24 @@ func (k *keepAliveStream) answerAll() error {
 func (k *keepAliveStream) answerUntilEnd() (err error) {
 	defer rpc.CatchPanic(&err)
 	ctx := k.stream.Context()
-	var leases []lease.KeepAlive // the leases that are due; before takeDue, those just renewed
-	var ttls []int64             // the results of their renewals
-	var wait time.Duration
+	var renewed []lease.KeepAlive // the leases of the last renewal, until takeDue has recorded it
+	var ttls []int64              // the result for each lease in renewed
 
 	for {
-		if leases, wait, err = k.takeDue(leases, ttls); err != nil {
-			k.metrics.countFailure(ctx, receiving, apiLease, err)
-			return err
+		due, wait, receiveErr := k.takeDue(renewed, ttls)
+		if receiveErr != nil {
+			k.metrics.countFailure(ctx, receiving, apiLease, receiveErr)
+			return receiveErr
 		}
-		ttls = nil
-		if len(leases) == 0 {
+		renewed, ttls = nil, nil
+
+		if len(due) == 0 {
 			if err = k.await(ctx, wait); err != nil {
 				return err
 			}
 			continue
 		}
-		if leases, ttls, err = k.answer(ctx, leases); err != nil {
+		if renewed, ttls, err = k.answer(ctx, due); err != nil {
 			return err
 		}
 	}
@@ -198,9 +201,11 @@ func (k *keepAliveStream) takeDue(
 			k.mu.waiting.Retry(renewed[i], now.Add(lease.RenewalRetry), now)
 			continue
 		}
-		k.mu.waiting.Renewed(renewed[i].ID, time.Duration(ttl)*time.Second, now, k.maxMessages() > 0)
+		hasRateLimit := k.maxMessages() > 0
+		k.mu.waiting.Renewed(renewed[i].ID, time.Duration(ttl)*time.Second, now, hasRateLimit)
 	}
 
+	// Take calls the function to ask how long the client's rate limit delays a keep-alive.
 	due, wait = k.mu.waiting.Take(now, func() time.Duration {
 		delay := k.countMessage(now)
 		limited = limited || delay > 0
@@ -241,13 +246,15 @@ func (k *keepAliveStream) countMessage(now time.Time) time.Duration {
 // and the results of their renewals, for takeDue. If a keep-alive is refused, answer still answers
 // those before it, and then returns an error, with which the stream ends.
 func (k *keepAliveStream) answer(ctx context.Context, due []lease.KeepAlive) ([]lease.KeepAlive, []int64, error) {
+	// If this member does not know the client's token, another member checks and renews the leases.
+	// If no other member accepts the call, this member continues below.
 	if k.lacksLogin(ctx) {
 		if ttls, err := k.forwardAll(ctx, due); !errors.Is(err, request.ErrNotForwarded) {
 			return due, ttls, err
 		}
 	}
 
-	due, refused := k.admit(ctx, due)
+	due, refused := k.admit(ctx, due) // due now ends before the first refused keep-alive
 	if len(due) == 0 {
 		return nil, nil, refused
 	}
@@ -316,17 +323,16 @@ func (k *keepAliveStream) forwardAll(ctx context.Context, due []lease.KeepAlive)
 // admit checks whether the client may renew the leases in due, and begins the audit lines of their
 // keep-alives. If a keep-alive is refused, admit returns those before it and the error.
 func (k *keepAliveStream) admit(ctx context.Context, due []lease.KeepAlive) ([]lease.KeepAlive, error) {
-	// A refused caller is reported only after beginLines, so that the refusal is audited.
-	check, refused := k.leaseChecker(ctx, auth.Write)
+	// callerErr is returned only after beginLines, so that the audit log records the refusal.
+	check, callerErr := k.leaseChecker(ctx, auth.Write)
 	for i, l := range due {
-		err := k.beginLines(ctx, l)
-		if err == nil {
-			err = refused
+		if err := k.beginLines(ctx, l); err != nil {
+			return due[:i], err
 		}
-		if err == nil {
-			err = check(l.ID)
+		if callerErr != nil {
+			return due[:i], callerErr
 		}
-		if err != nil {
+		if err := check(l.ID); err != nil {
 			return due[:i], err
 		}
 	}

@@ -21,7 +21,7 @@ type kvServer struct{ *Services }
 // methods whose responses encode themselves.
 func kvServiceDesc() *grpc.ServiceDesc {
 	desc := pb.KV_ServiceDesc
-	desc.HandlerType = (*any)(nil)
+	desc.HandlerType = (*any)(nil) // kvServer does not implement pb.KVServer
 	desc.Methods = []grpc.MethodDesc{
 		unaryMethod(&desc, "Range", kvServer.rangeKeys),
 		unaryMethod(&desc, "Put", kvServer.put),
@@ -53,12 +53,13 @@ func (s *Services) RegisterNonBlocking(server *rpc.Server) {
 					return false
 				}
 				w := decode(c.Message())
-				if w == nil { // it needs the protobuf library, or only reads
+				if w == nil { // the request needs the protobuf library for decoding, or only reads
 					return false
 				}
 
 				buffer, from := c.Buffer()
-				w.Services, w.call, w.body = s, c, request.Body{Buffer: buffer, From: from, To: from + len(c.Message())}
+				w.Services, w.call = s, c
+				w.body = request.Body{Buffer: buffer, From: from, To: from + len(c.Message())}
 				return w.tryHandle()
 			})
 	}
@@ -115,13 +116,17 @@ func (s kvServer) compact(ctx context.Context, r *pb.CompactionRequest) (any, er
 	}
 
 	res, err := s.propose(ctx, &pb.InternalRaftRequest{Compaction: r})
-	if err == nil && r.GetPhysical() {
-		begun := time.Now()
-		err = s.member.AwaitCompaction(ctx, r.GetRevision())
-		request.StagesOf(ctx).Compact = time.Since(begun)
-	}
 	if err != nil {
 		return nil, err
+	}
+
+	if r.GetPhysical() {
+		begun := time.Now()
+		err := s.member.AwaitCompaction(ctx, r.GetRevision())
+		request.StagesOf(ctx).Compact = time.Since(begun)
+		if err != nil {
+			return nil, err
+		}
 	}
 	return &pb.CompactionResponse{Header: s.responseHeader(res.Revision)}, nil
 }
@@ -183,8 +188,9 @@ func (s *Services) checkTxn(ctx context.Context, r *pb.TxnRequest) error {
 	}
 
 	for _, branch := range [...][]*pb.RequestOp{r.GetSuccess(), r.GetFailure()} {
-		if len(branch) == 0 || len(branch) == 1 && branch[0].GetRequestTxn() == nil {
-			continue // a single operation cannot write a key twice
+		isSingleOperation := len(branch) == 1 && branch[0].GetRequestTxn() == nil
+		if len(branch) == 0 || isSingleOperation {
+			continue // the branch cannot write a key twice
 		}
 		if !request.MayBlock(ctx) {
 			return request.ErrWouldBlock

@@ -66,7 +66,7 @@ func (s leaseServer) timeToLive(ctx context.Context, r *pb.LeaseTimeToLiveReques
 	res := &pb.LeaseTimeToLiveResponse{ID: r.GetID(), TTL: -1}
 	t, err := s.leases.TimeToLive(ctx, r.GetID())
 	switch {
-	case errors.Is(err, lease.ErrNotFound):
+	case errors.Is(err, lease.ErrNotFound): // the TTL stays -1
 	case err != nil:
 		return nil, err
 	default:
@@ -76,11 +76,14 @@ func (s leaseServer) timeToLive(ctx context.Context, r *pb.LeaseTimeToLiveReques
 		}
 	}
 
-	if !r.GetKeys() {
-		t.Keys = nil
-	} else if err := s.authorizeKeys(ctx, t.Keys); err != nil {
-		// The check covers t.Keys, because the lease may have other keys by now.
-		return nil, err
+	var keys []string
+	if r.GetKeys() {
+		// The permission is checked for exactly the returned keys, and not for the lease, which may
+		// have other keys by now.
+		keys = t.Keys
+		if err := s.authorizeKeys(ctx, keys); err != nil {
+			return nil, err
+		}
 	}
 
 	rev, err := s.currentRevision(ctx)
@@ -88,21 +91,28 @@ func (s leaseServer) timeToLive(ctx context.Context, r *pb.LeaseTimeToLiveReques
 		return nil, err
 	}
 	res.Header = s.responseHeader(rev)
+	return s.encodeTimeToLive(ctx, res, keys)
+}
 
+// encodeTimeToLive adds keys to res, and returns res as an *encodedResponse whose memory is
+// reserved.
+func (s leaseServer) encodeTimeToLive(
+	ctx context.Context, res *pb.LeaseTimeToLiveResponse, keys []string,
+) (any, error) {
 	// Memory is reserved before the keys are copied.
 	reserved := s.newReserver(ctx)
 	keyBytes := int64(0)
-	for _, k := range t.Keys {
+	for _, k := range keys {
 		keyBytes += int64(messageSize(len(k)))
 	}
 	if err := reserved.Reserve(keyBytes, keyBytes); err != nil {
 		return nil, err
 	}
-	for _, k := range t.Keys {
+	for _, k := range keys {
 		res.Keys = append(res.Keys, []byte(k))
 	}
 
-	answer := &encodedResponse{revision: rev, size: proto.Size(res), appendTo: func(b []byte) []byte {
+	answer := &encodedResponse{revision: res.Header.Revision, size: proto.Size(res), appendTo: func(b []byte) []byte {
 		// MarshalAppend fails only for invalid strings, and the message has no strings.
 		b, _ = proto.MarshalOptions{}.MarshalAppend(b, res)
 		return b
@@ -156,7 +166,8 @@ func (s leaseServer) LeaseLeases(ctx context.Context, _ *pb.LeaseLeasesRequest) 
 // leases are not limited.
 func (s *Services) admitLease(ctx context.Context, id int64) (undo func(), err error) {
 	limits, clients, owners := &s.options.Live.Load().ClientLimits, s.options.Clients, s.options.LeaseOwners
-	if owners == nil || limits[limit.Leases] == 0 && limits[limit.ClientLeases] == 0 {
+	isUnlimited := limits[limit.Leases] == 0 && limits[limit.ClientLeases] == 0
+	if owners == nil || isUnlimited {
 		return nil, nil
 	}
 

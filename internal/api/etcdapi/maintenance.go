@@ -119,10 +119,10 @@ const defaultSnapshotChunk = 32 << 10
 // have no header.
 func (s maintenanceServer) Snapshot(_ *pb.SnapshotRequest, stream pb.Maintenance_SnapshotServer) (err error) {
 	who, users, err := s.freshCaller(stream.Context())
-	if err == nil {
-		err = users.CheckAdmin(who)
-	}
 	if err != nil {
+		return toStatus(err)
+	}
+	if err := users.CheckAdmin(who); err != nil {
 		return toStatus(err)
 	}
 	user := s.newStreamUser(stream.Context(), who, users)
@@ -245,9 +245,9 @@ func (s maintenanceServer) Downgrade(ctx context.Context, r *pb.DowngradeRequest
 	return &pb.DowngradeResponse{Header: s.responseHeader(rev), Version: version.Cluster(before)}, nil
 }
 
-// downgradeTarget returns the cluster version in text, for example "3.6.0" for "3.6". It returns an
-// error if the cluster cannot be downgraded to this version. before is the cluster version, "" if
-// it is not decided yet.
+// downgradeTarget parses text, the version that the client asks for, and returns it as a cluster
+// version, for example "3.6.0" for "3.6". It returns an error if the cluster cannot be downgraded
+// to this version. before is the current cluster version, "" if it is not decided yet.
 func (s maintenanceServer) downgradeTarget(ctx context.Context, before, text string) (string, error) {
 	target, err := membership.ParseClusterVersion(text)
 	if err != nil {

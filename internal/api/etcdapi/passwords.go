@@ -26,9 +26,11 @@ func (s *Services) passwordClient(ctx context.Context) auth.Client {
 func (s *Services) checkLogin(ctx context.Context, users *auth.View, name, password string) error {
 	stored, err := users.PasswordHash(name)
 	switch {
-	case err != nil:
+	case err != nil: // the error is counted and returned below
 	case s.options.StrictSecurity && auth.IsEmptyPassword(password):
-		err = auth.ErrInvalidCredentials // the caller must not learn that the password is right
+		// An empty password gets the error of a wrong one, so that the client does not learn
+		// whether the user has this password.
+		err = auth.ErrInvalidCredentials
 	default:
 		err = s.credentials.Passwords.Verify(ctx, s.passwordClient(ctx), name, stored, password)
 	}
@@ -66,9 +68,9 @@ func (s *Services) hashPassword(ctx context.Context, password string) (string, e
 	return base64.StdEncoding.EncodeToString(text), nil
 }
 
-// checkHashedPassword returns an error if empty passwords are refused, and a client has sent no
-// hash or that of the empty password. hashed is in base64. Before it verifies the hash, it checks
-// that the caller is an administrator.
+// checkHashedPassword checks a password that the client has hashed itself. hashed is in base64.
+// With --strict-security, it returns an error if the hash is missing or is that of the empty
+// password. Before it verifies the hash, it checks that the caller is an administrator.
 func (s *Services) checkHashedPassword(ctx context.Context, name, hashed string) error {
 	if !s.options.StrictSecurity {
 		return nil

@@ -44,10 +44,10 @@ func (s *Services) rangeView(ctx context.Context, r *pb.RangeRequest) (*state.Vi
 // response or a value that is not in memory.
 func (s *Services) readRange(ctx context.Context, r *pb.RangeRequest, v *state.View) (*rangeResponse, error) {
 	who, err := s.authorizeRead(ctx, v.Auth, r.GetKey(), r.GetRangeEnd())
-	if err == nil {
-		err = checkAuthRevision(who, v.Auth)
-	}
 	if err != nil {
+		return nil, err
+	}
+	if err := checkAuthRevision(who, v.Auth); err != nil {
 		return nil, err
 	}
 
@@ -64,7 +64,8 @@ func (s *Services) readRange(ctx context.Context, r *pb.RangeRequest, v *state.V
 			answer.memory = s.newMemoryCheck(ctx, true)
 		}
 	} else {
-		o.Cold, answer.maxBytes = mvcc.ColdRefuse, min(answer.maxBytes, maxNonBlockingBytes)
+		o.Cold = mvcc.ColdRefuse // the read fails at a value that is not in memory
+		answer.maxBytes = min(answer.maxBytes, maxNonBlockingBytes)
 	}
 
 	err = answer.readRange(v, o)
@@ -76,7 +77,10 @@ func (s *Services) readRange(ctx context.Context, r *pb.RangeRequest, v *state.V
 	case request.MayBlock(ctx), errors.Is(err, rpctypes.ErrGRPCRequestTooManyRequests):
 		return nil, err
 	}
-	return nil, request.ErrWouldBlock // the response is too long, or a value is not in memory
+
+	// The response is too long for the goroutine of the connection, or a value is not in memory. A
+	// worker repeats the read.
+	return nil, request.ErrWouldBlock
 }
 
 // rangeKeys is the handler of Range.
@@ -111,11 +115,15 @@ func (s *Services) tryRange(c rpc.NonBlockingCall) bool {
 
 	v, err := s.rangeView(c.Call, &r)
 	if errors.Is(err, request.ErrWouldBlock) {
-		// With auth on, the handler does this: verifying a token can take longer than the read, and
-		// a single goroutine answers all waiting reads.
-		return !s.member.Users().Enabled() && s.member.TryRead(&waitingRange{Services: s, call: c})
+		// The read has to wait. With auth on, it is left to the gRPC handler: one goroutine answers
+		// all waiting reads, and verifying a token can take longer than the read.
+		if s.member.Users().Enabled() {
+			return false
+		}
+		return s.member.TryRead(&waitingRange{Services: s, call: c})
 	}
 	if err != nil {
+		// A nil *rangeResponse describes a failed call for the log of slow requests.
 		return s.respondRange(c, nil, err, (*rangeResponse)(nil))
 	}
 	defer v.Release()
@@ -228,13 +236,13 @@ func (s kvServer) txn(ctx context.Context, r *pb.TxnRequest) (any, error) {
 	defer v.Release()
 
 	who, err := s.identifyCaller(ctx, v.Auth)
-	if err == nil {
-		err = v.CheckTxn(who, r)
-	}
-	if err == nil {
-		err = checkAuthRevision(who, v.Auth)
-	}
 	if err != nil {
+		return nil, err
+	}
+	if err := v.CheckTxn(who, r); err != nil {
+		return nil, err
+	}
+	if err := checkAuthRevision(who, v.Auth); err != nil {
 		return nil, err
 	}
 
@@ -286,8 +294,9 @@ func (s kvServer) rangeStream(r *pb.RangeRequest, stream grpc.ServerStream) erro
 	}
 
 	o := state.RangeOptions(r)
+	isAscendingByKey := o.Order == mvcc.SortAscend && o.Target == mvcc.SortByKey
 	switch {
-	case o.Order != mvcc.SortNone && (o.Order != mvcc.SortAscend || o.Target != mvcc.SortByKey):
+	case o.Order != mvcc.SortNone && !isAscendingByKey:
 		return status.Error(codes.Unimplemented, "RangeStream does not support custom sort orders")
 	case o.Filters():
 		return status.Error(codes.Unimplemented, "RangeStream does not support revision filters")
@@ -391,27 +400,36 @@ func (c *chunkedRange) readChunk(linearizable bool) (res mvcc.RangeResult, err e
 
 	// Only the first chunk reserves memory here, and so may be refused. growChunks reserves for the
 	// others.
+	isFirst := c.revision == 0
 	o := c.o
-	if c.revision == 0 {
+	if isFirst {
 		o.Reserve = c.reserved
 	}
-	if res, err = v.Range(o); err == nil && o.Target != mvcc.SortByKey {
-		// All later chunks are in key order. This one is read again in that order, unless it ends
-		// the stream: the range has no more keys, or the chunk has all that the client wants.
-		if c.o.Target = mvcc.SortByKey; res.More && (o.Limit < c.total || int64(len(res.KVs)) < o.Limit) {
-			o.Target, o.Reserve = mvcc.SortByKey, nil
-			res, err = v.Range(o)
+	if res, err = v.Range(o); err != nil {
+		return res, err
+	}
+
+	// All later chunks are in key order. A chunk in another order is read again in key order,
+	// unless it is also the last chunk.
+	if o.Target != mvcc.SortByKey {
+		c.o.Target = mvcc.SortByKey
+		hasAllWanted := o.Limit >= c.total && int64(len(res.KVs)) >= o.Limit
+		if res.More && !hasAllWanted {
+			o.Target, o.Reserve = mvcc.SortByKey, nil // the first read has reserved the memory
+			if res, err = v.Range(o); err != nil {
+				return res, err
+			}
 		}
 	}
 
 	// The first chunk fixes the revision of the later ones, unless the client has named a revision.
-	if err == nil && c.revision == 0 {
+	if isFirst {
 		c.revision = res.Revision
 		if c.o.Revision <= 0 {
 			c.o.Revision = c.revision
 		}
 	}
-	return res, err
+	return res, nil
 }
 
 // permitStream returns a function that must be called before each chunk of a stream is read. Its

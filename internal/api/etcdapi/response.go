@@ -158,26 +158,26 @@ type kvResponse struct {
 	size     int
 }
 
-// buildResponse stores in a the response to a request that was executed with the result res. share
-// is the memory that was reserved for the response, nil if there is none. The only error is that
-// the response is too long for gRPC. --max-response-bytes does not apply, because the request has
-// already taken effect.
-func (s *Services) buildResponse(a *kvResponse, res request.Result, share *request.Reservation) error {
-	*a = kvResponse{header: s.member.Header(), revision: res.Revision, response: res.Response}
-	switch r := a.response.(type) {
+// buildResponse sets *out to the response to a request that was executed with the result res.
+// reserved is the memory that was reserved for the response, nil if there is none. The only error
+// is that the response is too long for gRPC. --max-response-bytes does not apply, because the
+// request has already taken effect.
+func (s *Services) buildResponse(out *kvResponse, res request.Result, reserved *request.Reservation) error {
+	*out = kvResponse{header: s.member.Header(), revision: res.Revision, response: res.Response}
+	switch r := out.response.(type) {
 	case *state.PutResponse:
-		a.size = putSize(&a.header, a.revision, r)
+		out.size = putSize(&out.header, out.revision, r)
 	case *state.DeleteResponse:
-		a.size = deleteSize(&a.header, a.revision, r)
+		out.size = deleteSize(&out.header, out.revision, r)
 	case *state.TxnResponse:
-		a.size = txnSize(&a.header, a.revision, r)
+		out.size = txnSize(&out.header, out.revision, r)
 	}
 
-	if err := checkSize(int64(a.size), maxResponseSize); err != nil {
-		share.Release()
+	if err := checkSize(int64(out.size), maxResponseSize); err != nil {
+		reserved.Release()
 		return err
 	}
-	a.reservation = s.options.ResponseBudget.Resize(share, int64(a.size))
+	out.reservation = s.options.ResponseBudget.Resize(reserved, int64(out.size))
 	return nil
 }
 
@@ -270,14 +270,16 @@ func (s *Services) newMemoryCheck(ctx context.Context, inParts bool) *memoryChec
 // first measures the free memory. If that is too little, it measures once more after a garbage
 // collection, which takes time. If the request ends meanwhile, check returns the context's error.
 func (m *memoryCheck) check(bytes int64) error {
-	for needed := m.copies * bytes; needed > m.spareBytes; {
-		if m.collected {
+	needed := m.copies * bytes
+	for needed > m.spareBytes {
+		if m.collected { // even a garbage collection has not freed enough
 			return status.Errorf(codes.ResourceExhausted,
 				"dolmen: the answer needs %d MiB of memory or more, and this member has %d MiB left; ask for pages (--limit)",
 				needed>>20, m.spareBytes>>20)
 		}
 
-		m.collected = m.spareBytes != 0 // collect garbage if there was a measurement before
+		// Only the second measurement collects garbage. spareBytes is 0 before the first one.
+		m.collected = m.spareBytes != 0
 		free, err := m.freeMemory(m.ctx, m.collected)
 		if err != nil {
 			return err
