@@ -94,7 +94,9 @@ func (c *Catalog) add(o Object) {
 	}
 
 	// A timeline enters the catalog with its first valid object.
-	if l.add(rest, o.Size) && (len(c.Lines) == 0 || c.Lines[len(c.Lines)-1] != l) {
+	isNew := len(c.Lines) == 0 || c.Lines[len(c.Lines)-1] != l
+	isValid := l.add(rest, o.Size)
+	if isNew && isValid {
 		c.Lines = append(c.Lines, l)
 	}
 }
@@ -313,9 +315,12 @@ func ReadEnds(ctx context.Context, t Target, full *Full, ends []string, audit bo
 		return nil, err
 	}
 
+	// Each listing begins at one of the ends, and stops at the timeline of the next end. So the
+	// older segments of that timeline are skipped.
 	for i, end := range ends {
 		after = nameBefore(end)
 		if i == 0 && audit {
+			// Begin at the newest full snapshot instead, if that is earlier.
 			after = min(after, lineDir(end)+c.nameSinceFull())
 		}
 		err := t.List(ctx, linesDir, after, func(o Object) error {
@@ -350,7 +355,10 @@ func (c *Catalog) nameSinceFull() string {
 // does not have the timeline.
 func ReadCluster(ctx context.Context, t Target, line string) (id string, err error) {
 	dir := lineDir(line)
-	take := func(o Object) error {
+
+	// takeFirst sets id from the first object of a listing, and ends the listing. Any object proves
+	// that the timeline exists, but only an origin names its cluster.
+	takeFirst := func(o Object) error {
 		id = line
 		if origin, ok := parseOrigin(line, strings.TrimPrefix(o.Name, dir+originDir+"/")); ok {
 			id = origin.Cluster
@@ -359,7 +367,7 @@ func ReadCluster(ctx context.Context, t Target, line string) (id string, err err
 	}
 
 	for _, prefix := range []string{dir + originDir + "/", dir} { // the origin, or else any object
-		if err := ignoreEnd(t.List(ctx, prefix, "", take)); id != "" || err != nil {
+		if err := ignoreEnd(t.List(ctx, prefix, "", takeFirst)); id != "" || err != nil {
 			return id, err
 		}
 	}

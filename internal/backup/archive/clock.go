@@ -119,9 +119,14 @@ func (c *TrustedClock) Update(
 
 	before, own := c.current.Load(), readings[0]
 	chosen, isDecided := findMajority(readings)
-	if !isDecided && count == 1 && before != nil && !before.isDisputed() && at.Sub(c.targetRead) < targetInterval {
-		// The target has confirmed the clock of the only member, which was not set since then.
-		chosen, isDecided = own, own.agreesWith(ClockReading{Ahead: before.timeAt(at).Sub(at)})
+
+	// The only member of a cluster needs the target for a majority, but reads its clock only once
+	// per targetInterval. In between, the member's clock decides if it agrees with the last
+	// decision.
+	isConfirmed := before != nil && !before.isDisputed() && at.Sub(c.targetRead) < targetInterval
+	if !isDecided && count == 1 && isConfirmed {
+		trusted := ClockReading{Ahead: before.timeAt(at).Sub(at)}
+		chosen, isDecided = own, own.agreesWith(trusted)
 	}
 
 	var guess ClockReading
@@ -307,9 +312,11 @@ func (l *Line) datedBy(clock chosenClock, in period) *Line {
 	for i := range dated.Ends {
 		dated.Ends[i].Time = l.dateBy(clock, Position{Index: l.Ends[i].Index, Time: l.Ends[i].Time}, in)
 	}
+
+	// Times never run backwards, so the time of each segment is the lower bound for the next one.
 	for i := range dated.Segments {
-		in.from = l.dateBy(clock, l.Segments[i].Position, in) // times never run backwards
-		dated.Segments[i].Time = in.from
+		dated.Segments[i].Time = l.dateBy(clock, l.Segments[i].Position, in)
+		in.from = dated.Segments[i].Time
 	}
 	return &dated
 }
@@ -328,15 +335,18 @@ func (c *Catalog) datedBy(clock chosenClock) *Catalog {
 				continue
 			}
 			in.from = before.timeBefore(l.Before().Index)
-			if !findLine(c.Lines, before.ID).wentOnBeside(l) {
+			undated := findLine(c.Lines, before.ID) // before with its archived times, as l has them
+			if !undated.wentOnBeside(l) {
 				_, in.from = before.lastKnown()
 			}
 		}
 
 		// The period ends when the first timeline begins that has replaced l.
 		for _, next := range c.Lines {
-			if began := next.beganBy(mostAhead); next.branchesOff(l) &&
-				!l.wentOnBeside(next) && (in.to.IsZero() || began.Before(in.to)) {
+			began := next.beganBy(mostAhead)
+			hasReplaced := next.branchesOff(l) && !l.wentOnBeside(next)
+			isEarliest := in.to.IsZero() || began.Before(in.to)
+			if hasReplaced && isEarliest {
 				in.to = began
 			}
 		}

@@ -60,10 +60,10 @@ func (c *Catalog) identifyLines() []string {
 		if l.Origin != nil {
 			ids[i] = l.Origin.Cluster
 
-			// The timeline from which this one branches off may have no origin.
-			if k := slices.IndexFunc(c.Lines[:i], func(from *Line) bool {
-				return from.ID == l.Origin.From.Line
-			}); k >= 0 {
+			// The timeline from which l branches off belongs to the same cluster. It may have no
+			// origin that says so.
+			isParent := func(from *Line) bool { return from.ID == l.Origin.From.Line }
+			if k := slices.IndexFunc(c.Lines[:i], isParent); k >= 0 {
 				ids[k] = ids[i]
 			}
 		}
@@ -76,14 +76,15 @@ func (c *Catalog) identifyLines() []string {
 		}
 		ids[i] = l.ID // unless it belongs to the cluster of another timeline
 
-		// earlier has the distinct clusters of the older timelines. A restored timeline is assigned
-		// only if there is just one, because its origin is otherwise unknown.
-		earlier := slices.Compact(slices.Sorted(slices.Values(ids[:i])))
+		// A restored timeline joins an older cluster only if there is exactly one. With several,
+		// nothing tells from which of them it was restored.
+		olderClusters := slices.Compact(slices.Sorted(slices.Values(ids[:i])))
+		isRestored := len(l.Fulls) > 0 && l.Fulls[0].Revision >= restoredRevision
 		hasSameRaftID := func(k int) bool { return ids[k] != "" && c.Lines[k].raft == l.raft }
 		if k := findNearest(i, len(ids), hasSameRaftID); k >= 0 {
 			ids[i] = ids[k]
-		} else if len(earlier) == 1 && len(l.Fulls) > 0 && l.Fulls[0].Revision >= restoredRevision {
-			ids[i] = earlier[0]
+		} else if isRestored && len(olderClusters) == 1 {
+			ids[i] = olderClusters[0]
 		}
 	}
 	return ids
@@ -237,7 +238,10 @@ func (c *Catalog) selectLines(choice Choice, at time.Time) ([]finding, error) {
 		all[i] = finding{Cluster: cluster, lines: cluster.Lines}
 		switch {
 		case choice.Current != "":
-			own := cluster.history(choice.Current, false)
+			// Search only the history of the running cluster. Its other timelines are kept for
+			// finding.addAbandoned.
+			const onlyEnded = false
+			own := cluster.history(choice.Current, onlyEnded)
 			all[i].lines = cutHistory(own, at)
 			all[i].otherLines = slices.DeleteFunc(slices.Clone(cluster.Lines), func(l *Line) bool {
 				return slices.Contains(own, l)
@@ -313,11 +317,13 @@ func (l *Line) Before() PointID { from, _ := l.branch(); return from }
 func (c *Catalog) findContinued() {
 	for i, l := range c.Lines {
 		isFirst := l.Origin != nil && l.Origin.Cluster == l.ID
-		if l.Before().Line != "" || isFirst || len(l.Segments) == 0 {
+		isBranchKnown := l.Before().Line != ""
+		if isBranchKnown || isFirst || len(l.Segments) == 0 {
 			continue
 		}
 
 		for _, before := range slices.Backward(c.Lines[:i]) {
+			// A timeline can continue only a raft log with the same raft cluster ID.
 			if index := before.findShared(l.Segments[0]); index != 0 && before.raft == l.raft {
 				l.continued = PointID{Line: before.ID, Index: index}
 				break
@@ -329,8 +335,8 @@ func (c *Catalog) findContinued() {
 // findShared returns the index of the last entry that l has in common with s, the first segment of
 // a later timeline. It is 0 if there is none.
 func (l *Line) findShared(s Segment) uint64 {
-	i, found := slices.BinarySearchFunc(l.Segments, s.Index, func(s Segment, index uint64) int {
-		return cmp.Compare(s.Index, index)
+	i, found := slices.BinarySearchFunc(l.Segments, s.Index, func(own Segment, index uint64) int {
+		return cmp.Compare(own.Index, index)
 	})
 	if found {
 		if same := l.Segments[i]; same.Term == s.Term && same.Checksum == s.Checksum {
@@ -339,12 +345,18 @@ func (l *Line) findShared(s Segment) uint64 {
 		return 0
 	}
 
-	// s may contain the last entry of l and continue after it: last is then only the newest segment
-	// of l. No checksum can prove this match. The term and the raft cluster ID decide, and the
-	// caller compares the ID.
-	if last := l.Segments[max(i-1, 0):]; l.raft != 0 && i > 0 && len(last) == 1 &&
-		last[0].Index >= s.First && last[0].Term == s.Term {
-		return last[0].Index
+	// No segment of l ends where s ends. But s may contain the last entry of l and continue after
+	// it.
+	endsAfterLine := i > 0 && i == len(l.Segments)
+	if !endsAfterLine {
+		return 0
+	}
+
+	// No checksum can prove such a match, so the term and the raft cluster ID decide. The ID must
+	// be known, and the caller compares it.
+	last := l.Segments[i-1]
+	if l.raft != 0 && last.Index >= s.First && last.Term == s.Term {
+		return last.Index
 	}
 	return 0
 }
@@ -422,7 +434,8 @@ func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) [
 	// begins has the time of the first restorable state of each timeline, zero if there is none.
 	begins := make([]time.Time, len(lines))
 
-	// dated has the same timelines with the times of the clock that was most ahead.
+	// dated has the same timelines with the times of the clock that was most ahead. It serves only
+	// to compare times. The names must come from lines, because a name contains the archived time.
 	dated := make([]*Line, len(lines))
 	for i, l := range lines {
 		dated[i] = l.datedBy(mostAhead, period{})
@@ -455,7 +468,8 @@ func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) [
 		// limit. Older objects are not.
 		for _, f := range slices.Backward(dated[i].Fulls) {
 			if !dated[i].positionOf(f).Time.After(limit) {
-				names = l.appendNames(names, l.Segments[:max(len(l.Segments)-1, 0)], f.Index)
+				allButNewest := l.Segments[:max(len(l.Segments)-1, 0)]
+				names = l.appendNames(names, allButNewest, f.Index)
 				break
 			}
 		}

@@ -29,10 +29,12 @@ func (l Lead) ChangesKeys() bool { return l.Last.Revision != l.Shared }
 // names of objects, so it needs no key for an encrypted archive. It fails if the archive has no
 // timeline of the member's cluster.
 func (c *Catalog) Compare(log MemberLog) (Lead, error) {
-	// Find the newest timeline with the member's raft cluster ID.
+	// Find the newest timeline with the member's raft cluster ID. If there is none, take the oldest
+	// one whose ID is unknown (0), because early versions wrote no origin.
 	var own *Line
 	for _, l := range c.Lines {
-		if l.raft == log.Raft || l.raft == 0 && own == nil { // early versions wrote no origin
+		isFallback := l.raft == 0 && own == nil
+		if l.raft == log.Raft || isFallback {
 			own = l
 		}
 	}
@@ -40,8 +42,8 @@ func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 		return Lead{}, errors.New("the target has no backup of this cluster")
 	}
 
-	// The cluster may have been restored since. A timeline belongs to a copy if it began while the
-	// member's own timeline continued.
+	// The cluster may have been restored since, so follow the branches to its newest timeline. Skip
+	// a branch that began while its predecessor was still written: it belongs to a copied cluster.
 	newest := own
 	for _, l := range c.Lines {
 		if l.branchesOff(newest) && !newest.wentOnBeside(l) {
@@ -49,18 +51,21 @@ func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 		}
 	}
 
-	// Archived entries are committed. So the log has all of them if it ends in a later term. If it
-	// ends in an earlier one, or if a later timeline follows, its uncommitted entries may have been
-	// replaced. shared is the last entry that log and archive certainly have in common.
+	// shared is the last entry that log and archive certainly have in common.
 	last, _ := newest.Last()
 	shared := log.Index
 	switch {
 	case newest != own, last.Term > log.Term:
+		// A later timeline or a later term may have replaced the uncommitted entries of the log.
 		shared = log.Committed
 	case last.Term < log.Term, last.Index <= log.Index:
+		// Archived entries are committed. So the log has all of them if it ends in a later term, or
+		// reaches as far in the same term.
 		return Lead{}, nil
 	}
 
+	// The engine may lag behind the log. So the names of shared segments can show a higher revision
+	// than the engine's.
 	lead := Lead{Line: newest.ID, Last: last, Shared: log.Revision}
 	for _, s := range own.Segments {
 		if s.Index <= shared {
@@ -78,7 +83,9 @@ func (c *Cluster) FindAbandoned(line string) *Line {
 		if l.ID >= line {
 			continue
 		}
-		var kept uint64 // the last entry of l that a later timeline has
+
+		// kept is the last entry of l that a later timeline has, 0 if none branches off from l.
+		var kept uint64
 		for _, later := range c.Lines {
 			if later.branchesOff(l) {
 				kept = max(kept, later.Before().Index)

@@ -97,7 +97,10 @@ func listSpans(lines []*Line) (spans []span) {
 		ranges := l.Ranges()
 		last, _ := l.lastKnown()
 		for i, r := range ranges {
-			s := span{Line: l, Range: r, unchangedUntil: r.To.Time, isCut: i+1 < len(ranges) || last > r.To.Index}
+			isCut := i+1 < len(ranges) || last > r.To.Index
+			s := span{Line: l, Range: r, unchangedUntil: r.To.Time, isCut: isCut}
+
+			// An End that is not beyond the range proves that no entry followed until its time.
 			for _, e := range l.Ends {
 				if e.Index <= r.To.Index && e.Time.After(s.unchangedUntil) {
 					s.unchangedUntil = e.Time
@@ -203,15 +206,21 @@ func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 			continue
 		}
 
-		if f.spans = listSpans(f.lines); len(f.spans) > 0 {
+		f.spans = listSpans(f.lines)
+		if len(f.spans) > 0 {
 			isRestorable = true
+
+			// Spans are joined only in a search by revision or index. After a wrong clock, the
+			// times of a timeline can overlap with those of the timeline that continues it.
 			if until.Revision != 0 || until.Index != 0 {
-				f.joinSpans() // not for a time: after a wrong clock, the times of the two timelines can overlap
+				f.joinSpans()
 			}
 			f.selectSpans(until)
 		}
+
+		// If several timelines in the history of a running cluster have the state, the newest wins.
 		if n := len(f.fitting); n > 1 && choice.Current != "" {
-			f.fitting = f.fitting[n-1:] // a running cluster means the newest timeline of its own history
+			f.fitting = f.fitting[n-1:]
 		}
 
 		f.addAbandoned(until)
@@ -257,7 +266,6 @@ func (c *Catalog) explainNothing(line string) error {
 // clusters that were abandoned long before, if there is another one.
 func selectPossible(all []finding, until Until) []finding {
 	var possible []finding
-	at := until.Time // for the newest state, the last time at which any cluster has run
 	for _, f := range all {
 		// The ID of a cluster is that of its first timeline. If the archive still has this
 		// timeline, it tells the beginning more exactly.
@@ -274,12 +282,16 @@ func selectPossible(all []finding, until Until) []finding {
 		if len(f.fitting) > 0 || hadState {
 			possible = append(possible, f)
 		}
-
-		if until == (Until{}) && f.seen.After(at) {
-			at = f.seen
-		}
 	}
 
+	// at is the time of the wanted state, and zero for a revision or an index. For the newest
+	// state, it is the last time at which any cluster has run.
+	at := until.Time
+	if wantsNewest := until == (Until{}); wantsNewest {
+		for _, f := range all {
+			at = later(at, f.seen)
+		}
+	}
 	if len(possible) > 1 && !at.IsZero() {
 		possible = slices.DeleteFunc(possible, func(f finding) bool { return at.Sub(f.seen) > abandonedAfter })
 	}
@@ -298,17 +310,20 @@ func (f *finding) highest() (p Position) {
 // selectSpans sets f.fitting to the spans that have the wanted state, and f.before to the last span
 // that ends before it.
 func (f *finding) selectSpans(until Until) {
-	if until == (Until{}) {
+	if wantsNewest := until == (Until{}); wantsNewest {
 		f.selectLatest()
 		return
 	}
 
 	// nearly has spans that ended so shortly before a time that they probably have its state.
 	fitting, nearly := map[*Line]span{}, map[*Line]span{}
+	isByTime := !until.Time.IsZero()
 	for i, s := range f.spans {
+		// The last state of a span is also the state at any later time up to unchangedUntil.
+		wasStillCurrent := isByTime && !until.Time.After(s.unchangedUntil)
 		switch {
 		case until.compare(s.From) > 0: // the span begins after the state
-		case until.compare(s.To) >= 0, !until.Time.IsZero() && !until.Time.After(s.unchangedUntil):
+		case until.compare(s.To) >= 0, wasStillCurrent:
 			// If two spans of a timeline have the revision, the later one wins, because it is
 			// nearer to the next revision.
 			fitting[s.Line] = s
@@ -317,7 +332,7 @@ func (f *finding) selectSpans(until Until) {
 			if f.before == nil || until.comparePositions(s.To, f.before.To) >= 0 {
 				f.before = &f.spans[i]
 			}
-			if !until.Time.IsZero() && !s.isCut && until.Time.Sub(s.unchangedUntil) <= silence {
+			if isByTime && !s.isCut && until.Time.Sub(s.unchangedUntil) <= silence {
 				nearly[s.Line] = s
 			}
 		}
@@ -327,7 +342,7 @@ func (f *finding) selectSpans(until Until) {
 		fitting = nearly
 
 		// Of a timeline that had ended and the one that was restored from it, only the newer one
-		// counts.
+		// counts. The loop needs a clone, because fitting and nearly are now the same map.
 		for next := range maps.Clone(nearly) {
 			maps.DeleteFunc(fitting, func(l *Line, _ span) bool { return next.branchesOff(l) && !l.wentOnBeside(next) })
 		}
@@ -346,13 +361,18 @@ func (f *finding) selectSpans(until Until) {
 // a wrong restore and a second restore from an earlier state: the timeline between the two restores
 // is abandoned, but clients saw its states at that time.
 func (f *finding) addAbandoned(until Until) {
+	// own is the span of the cluster's history that has the state, or else the last one before it.
 	own := f.before
 	if len(f.fitting) > 0 {
 		own = &f.fitting[0]
 	}
 
 	// Only a time after the known end of the cluster's own span can be in such a gap.
-	if until.Time.IsZero() || own == nil || until.compare(own.To) >= 0 || !until.Time.After(own.unchangedUntil) {
+	if until.Time.IsZero() || own == nil {
+		return
+	}
+	isAfterOwn := until.compare(own.To) < 0 && until.Time.After(own.unchangedUntil)
+	if !isAfterOwn {
 		return
 	}
 
@@ -393,9 +413,12 @@ func (f *finding) selectLatest() {
 // the state, and the segments from there.
 func (f *finding) plan(s *span, until Until) *Plan {
 	p := &Plan{Cluster: f.Cluster, Line: s.ID, Until: until}
-	if until.Time.After(s.unchangedUntil) || s.isCut && until.Index == 0 && until.compare(s.To) == 0 {
-		// Missing entries may belong to the state too: they can have an earlier time than the
-		// wanted one, or the same revision.
+
+	// Entries that are missing after the span may belong to the state too: they can have an earlier
+	// time than the wanted one, or the same revision. Only an index names the last entry exactly.
+	isAfterKnownEnd := until.Time.After(s.unchangedUntil)
+	isAtCut := s.isCut && until.Index == 0 && until.compare(s.To) == 0
+	if isAfterKnownEnd || isAtCut {
 		p.End = s.To
 	}
 
@@ -407,13 +430,15 @@ func (f *finding) plan(s *span, until Until) *Plan {
 	}
 
 	// The first full snapshot belongs to the timeline in any case. Any other one does if a segment
-	// ends with the same entry.
-	p.IsOwn = p.Full == s.Fulls[0] || slices.ContainsFunc(s.Segments, func(s Segment) bool {
-		return s.Index == p.Full.Index && (s.Checksum == p.Full.Checksum || p.Full.Checksum == 0)
+	// ends with the same entry. If the snapshot's checksum is unknown (0), the index is enough.
+	p.IsOwn = p.Full == s.Fulls[0] || slices.ContainsFunc(s.Segments, func(segment Segment) bool {
+		return segment.Index == p.Full.Index && (segment.Checksum == p.Full.Checksum || p.Full.Checksum == 0)
 	})
 
 	// Follow the segments up to the first one that passes the end. The replay stops inside it.
-	at, segments := p.Full.Position, newFollower(slices.Concat(s.Segments, s.next.beginning()), p.Full.Index)
+	// If joinSpans has extended the span, its last segments are those of the next timeline.
+	at := p.Full.Position
+	segments := newFollower(slices.Concat(s.Segments, s.next.beginning()), at.Index)
 	for until.Index == 0 || at.Index < until.Index {
 		next, found := segments.next(at)
 		if !found {

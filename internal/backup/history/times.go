@@ -84,12 +84,12 @@ func (ti *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 	defer ti.mu.Unlock()
 
 	at := now.UnixMilli()
-	if at-ti.latest.to <= MaxGap.Milliseconds() {
+	if isRefreshed := at-ti.latest.to <= MaxGap.Milliseconds(); isRefreshed {
 		revision = max(revision, ti.latest.revision)
 	}
 	ti.latest = timeSpan{}
 
-	// The store may have returned to an earlier revision.
+	// The store may have returned to an earlier revision. Then drop the spans of later ones.
 	before := len(ti.spans)
 	for len(ti.spans) > 0 && ti.spans[len(ti.spans)-1].revision > revision {
 		ti.spans = ti.spans[:len(ti.spans)-1]
@@ -97,11 +97,12 @@ func (ti *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 	replaced = len(ti.spans) < before
 	ti.ended = ti.ended || replaced
 
-	// The clock may have been set back: by a little, or by so much that the sample is dropped until
-	// the clock counts as corrected.
+	// If the clock was set back by less than maxStep, date the sample just after the last one.
 	if n := len(ti.spans); n > 0 && at <= ti.spans[n-1].to && at > ti.spans[n-1].to-maxStep.Milliseconds() {
 		at = ti.spans[n-1].to + 1
 	}
+
+	// If the clock was set back further, drop samples until it counts as corrected, see resetAfter.
 	if n := len(ti.spans); n > 0 && at <= ti.spans[n-1].to {
 		ti.behind++
 		if ti.behind < resetAfter {
@@ -128,6 +129,9 @@ func (ti *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 			ti.spans[n-1].to = at
 			return true, replaced
 		}
+
+		// A second span of the same revision begins. Report it as a replacement, because only a
+		// rewrite of a TimeFile writes the record that separates the two spans.
 		replaced = true
 	}
 
@@ -380,14 +384,18 @@ func (f *TimeFile) Add(now time.Time, revision int64) error {
 
 	// The index may have adjusted the time and the revision of the sample.
 	at, revision := f.Last()
-	isRecent := revision == f.written.revision && at.UnixMilli()-f.written.to < extendInterval.Milliseconds()
-	if !added || isRecent {
+
+	// While the revision stays the same, one record per extendInterval is enough.
+	hasRecentRecord := revision == f.written.revision && at.UnixMilli()-f.written.to < extendInterval.Milliseconds()
+	if !added || hasRecentRecord {
 		return nil
 	}
 
 	// The last sample of the previous revision may not be written yet. It says how long that
 	// revision was current.
-	if revision != lastRevision && lastSeen.UnixMilli() > f.written.to && lastRevision != 0 {
+	hadSample := lastRevision != 0
+	isUnwritten := hadSample && lastSeen.UnixMilli() > f.written.to
+	if revision != lastRevision && isUnwritten {
 		if err := f.append(lastSeen.UnixMilli(), lastRevision); err != nil {
 			return err
 		}

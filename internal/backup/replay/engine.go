@@ -105,9 +105,10 @@ func (e *scratchEngine) appendRevision(key, value []byte) error {
 		return err
 	}
 
-	// The sub revision must also fit into storedRevision.sub beside the flags.
-	if n := len(e.revisions); n > 0 && compareRevisions(e.revisions[n-1].revision(), rev) >= 0 ||
-		rev.Sub >= 1<<(32-subShift) {
+	n := len(e.revisions)
+	isNewest := n == 0 || compareRevisions(e.revisions[n-1].revision(), rev) < 0
+	subFits := rev.Sub < 1<<(32-subShift) // storedRevision.sub also holds the flags
+	if !isNewest || !subFits {
 		return fmt.Errorf("revision %d.%d is out of order", rev.Main, rev.Sub)
 	}
 
@@ -206,7 +207,10 @@ func (e *scratchEngine) seekRevision(rev mvcc.Revision) int {
 	}
 
 	isBelow := func(i int) bool { return compareRevisions(e.revisions[i].revision(), rev) < 0 }
-	guess := n - 1 - int(min(max(e.revisions[n-1].main-rev.Main, 0), int64(n-1)))
+	distance := min(max(e.revisions[n-1].main-rev.Main, 0), int64(n-1)) // from the last element
+	guess := n - 1 - int(distance)
+
+	// Move the window from..to away from the guess, up or down, until it contains the position.
 	from, to, step := guess, guess, 1
 	if isBelow(guess) {
 		for to < n && isBelow(to) {
@@ -285,17 +289,12 @@ func (s *scratchSnapshot) Close() error {
 
 // Scan implements engine.Snapshot. The keys of all revisions are below those of the other records.
 func (s *scratchSnapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value []byte) bool) error {
-	isBelow := func(key, limit []byte) bool { return bytes.Compare(key, limit) < 0 }
-	revisions := s.revisions[sort.Search(len(s.revisions), func(i int) bool {
-		return !isBelow(s.revisions[i].key(), lo)
-	}):]
-	names := s.names[sort.Search(len(s.names), func(i int) bool { return s.names[i] >= string(lo) }):]
-
+	// Narrow both sorted lists to the keys from lo up to hi. A nil hi means no upper bound.
+	revisions := s.revisions[countRevisionsBelow(s.revisions, lo):]
+	names := s.names[sort.SearchStrings(s.names, string(lo)):]
 	if hi != nil {
-		revisions = revisions[:sort.Search(len(revisions), func(i int) bool {
-			return !isBelow(revisions[i].key(), hi)
-		})]
-		names = names[:sort.Search(len(names), func(i int) bool { return names[i] >= string(hi) })]
+		revisions = revisions[:countRevisionsBelow(revisions, hi)]
+		names = names[:sort.SearchStrings(names, string(hi))]
 	}
 
 	if !reverse {
@@ -318,6 +317,11 @@ func (s *scratchSnapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value [
 		}
 	}
 	return nil
+}
+
+// countRevisionsBelow returns how many of the sorted revisions have an engine key below limit.
+func countRevisionsBelow(revisions []storedRevision, limit []byte) int {
+	return sort.Search(len(revisions), func(i int) bool { return bytes.Compare(revisions[i].key(), limit) >= 0 })
 }
 
 // scanRevisions calls fn for each of the revisions that was not removed. It reads the log in pieces
@@ -420,13 +424,16 @@ func (l *valueLog) startWrite() error {
 		}
 	}
 
-	// Swap the two buffers. The goroutine owns data until its result is received, and the write
-	// that used spare has ended above.
-	last, data, result := l.files[len(l.files)-1], l.tail, make(chan error, 1)
+	last, data := l.files[len(l.files)-1], l.tail
 	at := l.written - last.begin
 	l.written += int64(len(data))
-	l.tail, l.spare, l.writing = l.spare[:0], data, result
 
+	// Swap the two buffers. spare is free, because the write that used it has ended above.
+	l.tail, l.spare = l.spare[:0], data
+
+	// The goroutine owns data until awaitWrite has received the result.
+	result := make(chan error, 1)
+	l.writing = result
 	go func() {
 		_, err := last.WriteAt(data, at)
 		result <- err

@@ -114,20 +114,9 @@ func (o *Options) writeSnapshot(ctx context.Context, eng engine.Engine, path str
 		return fmt.Errorf("write %s: %w", path, err)
 	}
 
-	sum := sha256.New()
-	if _, err = io.Copy(io.MultiWriter(file, sum, o.newProgress("writing", data.Size())), data.Reader()); err == nil {
-		_, err = file.Write(sum.Sum(nil))
-	}
-
-	// Sync before the file gets its name, so that a crash leaves no incomplete snapshot at path.
+	err = copyWithChecksum(file, data.Reader(), o.newProgress("writing", data.Size()))
 	if err = errors.Join(err, ctx.Err()); err == nil {
-		err = file.Sync()
-	}
-	if err == nil && files.Exists(o.Files, path) {
-		err = fs.ErrExist // some file systems have no files without a name, and there Publish would replace the file
-	}
-	if err == nil {
-		err = file.Publish(path)
+		err = o.publishSnapshot(file, path)
 	}
 	if err != nil {
 		return describeSpace(fmt.Errorf("write %s: %w", path, errors.Join(err, file.Discard())), filepath.Dir(path))
@@ -138,6 +127,32 @@ func (o *Options) writeSnapshot(ctx context.Context, eng engine.Engine, path str
 		return fmt.Errorf("write %s: %w", path, errors.Join(err, o.Files.Remove(path)))
 	}
 	return nil
+}
+
+// copyWithChecksum copies content to w and appends its SHA-256 checksum. It reports the copied
+// bytes to p.
+func copyWithChecksum(w io.Writer, content io.Reader, p *progress) error {
+	sum := sha256.New()
+	if _, err := io.Copy(io.MultiWriter(w, sum, p), content); err != nil {
+		return err
+	}
+	_, err := w.Write(sum.Sum(nil))
+	return err
+}
+
+// publishSnapshot syncs a complete snapshot file and gives it the name path. If a file has that
+// name already, the error is fs.ErrExist.
+func (o *Options) publishSnapshot(file *files.PendingFile, path string) error {
+	// Sync before the file gets its name, so that a crash leaves no incomplete snapshot at path.
+	if err := file.Sync(); err != nil {
+		return err
+	}
+
+	// On a file system without unnamed files, Publish renames, and would replace an existing file.
+	if files.Exists(o.Files, path) {
+		return fs.ErrExist
+	}
+	return file.Publish(path)
 }
 
 // progress reports how many bytes were written to it.
@@ -236,14 +251,17 @@ func newSegmentReader(ctx context.Context, target archive.Target, segments []arc
 	return r
 }
 
-// readAhead starts a goroutine for each further segment, until segmentsAhead are being read or wait
-// for next.
+// readAhead starts a goroutine for each further segment, until segmentsAhead segments are pending.
+// A segment is pending until the method next returns it.
 func (r *segmentReader) readAhead() {
 	for len(r.remaining) > 0 && len(r.pending) < segmentsAhead {
-		p, s := pendingSegment{make(chan *segment, 1), make(chan struct{})}, r.remaining[0]
-		r.remaining, r.pending = r.remaining[1:], append(r.pending, p)
+		s := r.remaining[0]
+		r.remaining = r.remaining[1:]
+
+		p := pendingSegment{result: make(chan *segment, 1), isNext: make(chan struct{})}
+		r.pending = append(r.pending, p)
 		if len(r.pending) == 1 {
-			close(p.isNext)
+			close(p.isNext) // no other segment is before it
 		}
 
 		go func() {
@@ -301,9 +319,10 @@ func eachEntry(
 	next := s.First // the first entry that fn did not get yet
 	return readObject(ctx, target, s.Name(), func(object io.Reader) error {
 		return archive.ReadSegment(object, func(h *archive.SegmentHeader, e *archive.Entry) error {
+			// The name has the timeline, the range of indexes, and the checksum of the last entry.
+			headerMatches := h.Line == s.Line && h.First == s.First && h.Last == s.Index
 			isLast := e.Index == s.Index
-			if h.Line != s.Line || h.First != s.First || h.Last != s.Index ||
-				isLast && archive.EntryChecksum(e) != s.Checksum {
+			if !headerMatches || (isLast && archive.EntryChecksum(e) != s.Checksum) {
 				return fmt.Errorf("%w: it has the content of another object", archive.ErrDamaged)
 			}
 

@@ -156,17 +156,17 @@ func (h *replayedHistory) passVersions(ctx context.Context, eng engine.Engine) (
 
 	// The callback of Scan cannot return an error, so it leaves one in failed.
 	var failed error
-	err = sn.Scan(
-		mvcc.Revision{Main: h.next}.EngineKey(false), engine.RevisionsEnd, false,
-		func(key, value []byte) bool {
-			revision, tombstone, err := mvcc.ParseEngineKey(key)
-			if err == nil {
-				h.next = revision.Main + 1
-				err = h.passVersion(eng, key, value, revision.Main, tombstone)
-			}
-			failed = errors.Join(err, ctx.Err())
-			return failed == nil
-		})
+	first := mvcc.Revision{Main: h.next}.EngineKey(false) // the lowest key of that revision
+	const reverse = false
+	err = sn.Scan(first, engine.RevisionsEnd, reverse, func(key, value []byte) bool {
+		revision, tombstone, err := mvcc.ParseEngineKey(key)
+		if err == nil {
+			h.next = revision.Main + 1
+			err = h.passVersion(eng, key, value, revision.Main, tombstone)
+		}
+		failed = errors.Join(err, ctx.Err())
+		return failed == nil
+	})
 	return errors.Join(failed, err)
 }
 
@@ -237,14 +237,18 @@ type revisionTime struct {
 
 // addEntry records the time of the revision that an entry has written.
 func (t *revisionTimes) addEntry(e *archive.Entry) {
-	if e.Revision == 0 {
+	if e.Revision == 0 { // the archive does not have the revision of this entry
 		t.isUnknown = true
 		return
 	}
+
 	if e.Revision > t.last {
-		if t.isUnknown { // the entries before, whose revisions are unknown, may have written those after t.last
+		// Preceding entries with unknown revisions may have written the revisions after t.last. So
+		// record these with a zero time, which means unknown.
+		if t.isUnknown {
 			t.times = append(t.times, revisionTime{revision: t.last + 1})
 		}
+
 		// Revisions within a second of the last recorded time share that time.
 		if n := len(t.times); n == 0 || e.Time.Sub(t.times[n-1].time).Abs() >= time.Second {
 			t.times = append(t.times, revisionTime{e.Revision, e.Time})

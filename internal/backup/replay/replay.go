@@ -152,8 +152,9 @@ func (o *Options) run(ctx context.Context, use func(context.Context, engine.Engi
 		return nil, err
 	}
 	if !exact {
-		// Only a replay shows which entry exceeds the wanted revision, and it cannot undo this
-		// entry. So a second replay ends before it.
+		// The archive lacks the revisions of the entries near the end. A first replay finds the
+		// entry that exceeds the wanted revision, but cannot undo it. The second replay, below,
+		// stops before that entry.
 		if end, err = o.findEnd(ctx); err != nil {
 			return nil, err
 		}
@@ -300,8 +301,9 @@ func (o *Options) locateEnd(ctx context.Context) (end archive.Position, exact bo
 			at := e.Position()
 			switch {
 			case e.Index <= end.Index:
-				return nil
+				return nil // the full snapshot or an earlier segment has the entry
 			case until.Revision != 0 && e.Revision == 0:
+				// The entry's revision is unknown, so it may or may not exceed the wanted one.
 				exact = false
 				return errFound
 			case until.IsBefore(at):

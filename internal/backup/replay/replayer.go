@@ -135,27 +135,28 @@ func (r *replayer) replaySegment(ctx context.Context, s *segment) (finished bool
 
 	// The header names the previous segment. If that ends at the last replayed entry, the checksums
 	// must match.
-	if before, ok := archive.ParseSegment(s.header.Previous); ok &&
-		before.Index == r.last.Index && r.isOther(before.Checksum) {
+	previous, isSegment := archive.ParseSegment(s.header.Previous)
+	if isSegment && previous.Index == r.last.Index && r.isOther(previous.Checksum) {
 		return false, r.refuseHistory(s)
 	}
-	r.isOwn = true // the first segment continues the full snapshot
 
-	// Segments can overlap. If this one repeats the last replayed entry, term and checksum must
-	// match.
+	// A segment of the timeline continues the full snapshot, so the snapshot belongs to it too.
+	r.isOwn = true
+
 	for i := range s.entries {
 		e := &s.entries[i]
 		switch {
-		case r.end.Index != 0 && e.Index > r.end.Index, r.end.Index == 0 && e.Revision > r.Plan.Until.Revision:
-			// The entry is after the end: by its index if the end is known, otherwise by its
-			// revision.
+		case r.isAfterEnd(e):
 			return true, r.applyTurn(ctx)
 		case e.Index < r.last.Index:
 			continue // an earlier segment or the full snapshot has the entry
-		case e.Index == r.last.Index &&
-			(e.Term != r.last.Term && r.last.Term != 0 || r.isOther(archive.EntryChecksum(e))):
-			return false, r.refuseHistory(s)
 		case e.Index == r.last.Index:
+			// Segments can overlap. The repeated entry must have the term and the checksum of the
+			// last replayed one, as far as those are known.
+			isOtherTerm := r.last.Term != 0 && e.Term != r.last.Term
+			if isOtherTerm || r.isOther(archive.EntryChecksum(e)) {
+				return false, r.refuseHistory(s)
+			}
 			continue
 		case e.Index != r.last.Index+1:
 			return false, wrapObject(s.Name(), r.last,
@@ -168,6 +169,15 @@ func (r *replayer) replaySegment(ctx context.Context, s *segment) (finished bool
 
 	r.sum = s.Checksum
 	return false, ctx.Err()
+}
+
+// isAfterEnd reports whether an entry is after the end of the replay. The index decides if the last
+// entry is known, and otherwise the revision.
+func (r *replayer) isAfterEnd(e *archive.Entry) bool {
+	if r.end.Index != 0 {
+		return e.Index > r.end.Index
+	}
+	return e.Revision > r.Plan.Until.Revision
 }
 
 // isOther reports whether sum, which should be the checksum of the last replayed entry, is the
@@ -216,9 +226,11 @@ func (r *replayer) addEntry(ctx context.Context, s *segment, e *archive.Entry, r
 		r.history.addEntry(e, request)
 	}
 
-	isCompared := len(r.checks) > 0 && r.checks[0].Index <= e.Index || r.Compare != nil && r.Compare.Index == e.Index
-	if isUncertain || isCompared || entry.ConfChange != nil || len(r.turn) == turnEntries ||
-		r.pendingBytes >= turnBytes {
+	reachesChecksum := len(r.checks) > 0 && r.checks[0].Index <= e.Index
+	reachesSnapshot := r.Compare != nil && r.Compare.Index == e.Index
+	isCompared := reachesChecksum || reachesSnapshot
+	isTurnFull := len(r.turn) == turnEntries || r.pendingBytes >= turnBytes
+	if isTurnFull || entry.ConfChange != nil || isCompared || isUncertain {
 		if err := r.applyTurn(ctx); err != nil {
 			return err
 		}
@@ -296,8 +308,11 @@ func (r *replayer) openState(minTTL int64, maxLearners int) (err error) {
 		MinTTL: minTTL, MaxLearners: maxLearners, Unobserved: true,
 		LoadOptions: mvcc.LoadOptions{MaxValueBytes: residentBytes},
 	}
-	if r.state, err = state.Open(r.eng, r.cfg); err != nil || !isFirst {
+	if r.state, err = state.Open(r.eng, r.cfg); err != nil {
 		return err
+	}
+	if !isFirst {
+		return nil
 	}
 
 	full := &r.Plan.Full
@@ -335,8 +350,9 @@ func (r *replayer) finish(ctx context.Context) error {
 
 	r.last.Revision, _ = r.state.Revisions()
 
-	// A matching checksum also proves that the full snapshot belongs to the timeline.
-	if !r.isOwn && r.checksums == 0 {
+	// The full snapshot must belong to the timeline. One matching checksum is proof enough.
+	isProvenOwn := r.isOwn || r.checksums > 0
+	if !isProvenOwn {
 		return r.handleDifference(r.newDifference(r.last.Revision,
 			"the full snapshot may be of another timeline, because no other object continues it or has its checksum"))
 	}
@@ -423,14 +439,17 @@ func (r *replayer) compareChecksum(c archive.Check) error {
 	}
 
 	sum, err := v.KV.HashByRev(c.Revision)
-	switch {
-	case err == nil && max(sum.Compacted, 0) != max(c.Compacted, 0):
-		// The checksums are not comparable. They cover only revisions after the last compaction,
-		// and the member had compacted up to another revision.
-		return nil
-	case err != nil:
+	if err != nil {
 		return err
-	case sum.Sum != c.Hash:
+	}
+
+	// A checksum covers only the revisions after the last compaction. So two checksums are not
+	// comparable if the member had compacted up to another revision. Both -1 and 0 mean that there
+	// was no compaction.
+	if max(sum.Compacted, 0) != max(c.Compacted, 0) {
+		return nil
+	}
+	if sum.Sum != c.Hash {
 		return r.handleDifference(r.newDifference(c.Revision, "the keys have checksum %08x, member %x had %08x",
 			sum.Sum, c.Member, c.Hash))
 	}
@@ -467,11 +486,12 @@ func (r *replayer) compareFull(ctx context.Context) (err error) {
 	}
 	defer func() { err = errors.Join(err, r.closeFull(file)) }()
 
-	history, err := file.HashKV(0)
+	const newestRevision = 0 // for HashKV and HashByRev
+	archived, err := file.HashKV(newestRevision)
 	if err != nil {
 		return wrapObject(r.Compare.Name(), archive.Position{}, err)
 	}
-	contents, err := file.Scan(ctx, nil, nil)
+	contents, err := file.Scan(ctx, nil, nil) // computes the checksum of the other tables
 	if err != nil {
 		return wrapObject(r.Compare.Name(), archive.Position{}, err)
 	}
@@ -479,14 +499,14 @@ func (r *replayer) compareFull(ctx context.Context) (err error) {
 	// Compare the keys first, and then all other tables.
 	v := r.state.AcquireView()
 	defer v.Release()
-	replayed, err := v.KV.HashByRev(0)
+	replayed, err := v.KV.HashByRev(newestRevision)
 	if err != nil {
 		return err
 	}
-	if replayed != history {
-		return r.newDifference(history.Revision,
+	if replayed != archived {
+		return r.newDifference(archived.Revision,
 			"the keys have checksum %08x at revision %d, in %s they have %08x at revision %d",
-			replayed.Sum, replayed.Revision, r.Compare.Name(), history.Sum, history.Revision)
+			replayed.Sum, replayed.Revision, r.Compare.Name(), archived.Sum, archived.Revision)
 	}
 
 	tables, err := r.hashTables(ctx)
@@ -494,7 +514,7 @@ func (r *replayer) compareFull(ctx context.Context) (err error) {
 		return err
 	}
 	if tables != contents.TablesHash {
-		return r.newDifference(history.Revision,
+		return r.newDifference(archived.Revision,
 			"leases, users, roles, members and alarms have checksum %08x, in %s they have %08x",
 			tables, r.Compare.Name(), contents.TablesHash)
 	}

@@ -74,12 +74,14 @@ func (t *BoundedTarget) Clock(ctx context.Context) (time.Time, error) {
 // Open implements archive.Target. Reads of the content can hang too. So a goroutine makes them and
 // passes the content on through a pipe, whose reads end with the context.
 func (t *BoundedTarget) Open(ctx context.Context, name string) (io.ReadCloser, error) {
-	ctx, w := t.calls.watch(ctx) // the reader of the content ends it
+	// The watch outlives this call, because it also times the reads. reader.Close ends it.
+	ctx, w := t.calls.watch(ctx)
 	var object io.ReadCloser
 	err := t.calls.await(ctx, func() (err error) {
 		object, err = t.Target.Open(ctx, name)
 		if err == nil && ctx.Err() != nil {
-			return errors.Join(context.Cause(ctx), object.Close()) // the caller may no longer wait for the object
+			// await may have returned already, and then no other code would close the object.
+			return errors.Join(context.Cause(ctx), object.Close())
 		}
 		return err
 	})

@@ -162,8 +162,8 @@ func (b *bucket) String() string { return strings.TrimSuffix("s3://"+b.name+"/"+
 // Ceph at the end of an upload in parts (github.com/ceph/ceph/pull/64830). If two requests create
 // the same object there at the same time, no harm is done: equal names have equal content.
 func (b *bucket) Create(ctx context.Context, name string, r io.Reader) error {
-	// Any refusal by the server lets the upload proceed. Usually it says that the object does not
-	// exist.
+	// Ask whether the object exists. If the server responds with an error, which is usually "not
+	// found", the upload proceeds.
 	key := b.prefix + name
 	switch _, err := b.client.StatObject(ctx, b.name, key, minio.StatObjectOptions{}); {
 	case err == nil:
@@ -174,7 +174,7 @@ func (b *bucket) Create(ctx context.Context, name string, r io.Reader) error {
 
 	options := minio.PutObjectOptions{ServerSideEncryption: b.sse, ContentType: "application/octet-stream"}
 	if !b.unconditional.Load() {
-		options.SetMatchETagExcept("*")
+		options.SetMatchETagExcept("*") // If-None-Match: store the object only if its name is free
 	}
 
 	// The first part decides between the two kinds of uploads, because the size of r is unknown.
@@ -191,8 +191,8 @@ func (b *bucket) Create(ctx context.Context, name string, r io.Reader) error {
 		return source.Err
 	}
 
-	// A server without conditional writes responds with NotImplemented. This call cannot retry,
-	// because it has consumed r.
+	// A server without conditional writes responds with NotImplemented. Set b.unconditional, so
+	// that later calls omit the condition. This call cannot retry, because it has consumed r.
 	isFirstRefusal := minio.ToErrorResponse(err).Code == minio.NotImplemented && !b.unconditional.Swap(true)
 	if isFirstRefusal {
 		return fmt.Errorf("%w: the server does not know conditional requests; the next attempt does without them",
@@ -307,7 +307,8 @@ func (b *bucket) List(ctx context.Context, prefix, after string, fn func(archive
 			return b.explain("list", prefix, object.Err)
 		}
 		name := strings.TrimPrefix(object.Key, b.prefix)
-		if name <= after || strings.HasSuffix(name, "/") { // some servers list directories
+		isDirectory := strings.HasSuffix(name, "/") // some servers list directories too
+		if name <= after || isDirectory {
 			continue
 		}
 		if err := fn(archive.Object{Name: name, Size: object.Size}); err != nil {

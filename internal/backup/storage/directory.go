@@ -100,10 +100,12 @@ func (d *directory) Remove(_ context.Context, name string) error {
 		return d.explain("remove", name, err)
 	}
 
-	// The system refuses to remove a directory that is not empty. The separator behind the name
-	// keeps it from removing a symbolic link to a directory.
-	for dir := filepath.Dir(path); dir != d.root && d.fsys.Remove(dir+string(filepath.Separator)) == nil; {
-		dir = filepath.Dir(dir)
+	// Remove the parent directories until a removal fails, as it does for one that is not empty.
+	// With the separator behind the name, it also fails for a symbolic link to a directory.
+	for dir := filepath.Dir(path); dir != d.root; dir = filepath.Dir(dir) {
+		if d.fsys.Remove(dir+string(filepath.Separator)) != nil {
+			break
+		}
 	}
 	return nil
 }

@@ -39,10 +39,13 @@ func (t regionalTransport) RoundTrip(request *http.Request) (*http.Response, err
 		return nil, err
 	}
 
-	// The signature covers the host, so the request needs a new one.
 	region, moved := signed[1], request.Clone(request.Context())
+
+	// In the host, ${1} is the dot after a bucket's name, and ${2} is "s3." or "s3.dualstack.".
 	moved.URL.Host = fallbackHost.ReplaceAllString(request.URL.Host, "${1}${2}"+region+"."+amazonDomain(region))
 	moved.Host = moved.URL.Host
+
+	// The signature covers the host, so the request needs a new signature.
 	moved = signer.SignV4(*moved, keys.AccessKeyID, keys.SecretAccessKey, keys.SessionToken, region)
 	return t.RoundTripper.RoundTrip(moved)
 }

@@ -136,7 +136,7 @@ func parseDir(address string) (string, error) {
 	path := address
 	if parseScheme(address) != "" {
 		u, err := url.Parse(address)
-		if err != nil || u.Scheme != "file" || u.User != nil || u.Host != "" && u.Host != "localhost" || u.Path == "" {
+		if err != nil || !isLocalFileURL(u) {
 			return "",
 				errors.New(
 					"the address of the backups is not the URL of a directory; it has three slashes, as in file:///mnt/backups")
@@ -152,6 +152,12 @@ func parseDir(address string) (string, error) {
 		return "", errors.New("the address of the backups lacks a slash; " + addressForms)
 	}
 	return filepath.Abs(path)
+}
+
+// isLocalFileURL reports whether u has the form file:///path or file://localhost/path.
+func isLocalFileURL(u *url.URL) bool {
+	isLocal := u.Host == "" || u.Host == "localhost"
+	return u.Scheme == "file" && u.User == nil && isLocal && u.Path != ""
 }
 
 // encryptedEnd is the end of the names of encrypted objects. Callers of a target do not see it.

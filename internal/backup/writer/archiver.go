@@ -250,8 +250,10 @@ func (a *Archiver) step(ctx context.Context, now time.Time) {
 	// Back off exponentially.
 	a.round.pause = min(max(2*a.round.pause, minPause), maxPause)
 	a.round.retryAt = now.Add(a.round.pause)
+
 	answerAll(a.fulls.waiting, fullResult{err: err})
-	a.fulls.waiting, a.duty.wanted = nil, condition{}
+	a.fulls.waiting = nil
+	a.duty.wanted = condition{} // no request for a full snapshot waits any longer
 }
 
 // errCorrupt is the error of a member whose data may be wrong. It must not archive that data.
@@ -275,12 +277,14 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 	}
 	a.reportClock(now)
 
-	// If no ordinary round is due, only a member with the leader's duty runs a short one.
+	// Run has set isShort if the spool has enough entries for a full segment.
 	switch {
 	case a.isDue(now):
 		a.round.isShort = false // an ordinary round archives the full segment too
-	case !a.round.isShort || !a.leads():
-		return nil
+	case a.round.isShort && a.leads():
+		// Only a member with the leader's duty runs a short round.
+	default:
+		return nil // no round is due
 	}
 
 	// Find the missing changes and save the progress even if the survey fails. The status shows the
@@ -300,8 +304,9 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 		return a.writeEndIfDue(ctx, now)
 	}
 
-	// The renewal fails without a quorum. That must not hold segments back, so its error is
-	// returned last.
+	// A renewal is the full snapshot that follows a change of the recipients. Preparing it may
+	// append a raft entry, which fails without a quorum. That must not hold segments back, so the
+	// error is returned last.
 	renewalErr := a.prepareRenewal(ctx)
 	if err := a.writeSegments(ctx, now); err != nil {
 		if a.round.pause > 0 { // the last round failed too, perhaps because the target is full
@@ -355,15 +360,15 @@ func (a *Archiver) openTarget(ctx context.Context) error {
 	}
 	a.status.change(func(s *Status) { s.Target = t.String() })
 
-	known, err := readProgress(a.Files, a.Dir, t.String())
+	saved, err := readProgress(a.Files, a.Dir, t.String())
 	if err != nil {
 		return err
 	}
-	a.status.change(func(s *Status) { s.Cluster = known.Cluster }) // the first round adds the timeline
+	a.status.change(func(s *Status) { s.Cluster = saved.Cluster }) // the first round adds the timeline
 
 	// Create the target only if this member has never seen an archive there. Otherwise a missing
 	// directory may only be unmounted.
-	if known.Last == "" {
+	if saved.Last == "" {
 		if err := a.opening.Await(ctx, func(context.Context) error { return a.CreateTarget(settings) }); err != nil {
 			return err
 		}
@@ -378,12 +383,15 @@ func (a *Archiver) openTarget(ctx context.Context) error {
 	a.target, a.uploads = bound(), bound()
 	a.dated.Store(bound())
 
-	// If the target is the same as before, keep the recipients that are in memory.
-	saved := known
-	if a.known.Target == known.Target { // the file may be a minute old
-		known.Recipients, known.RenewAfter = a.known.Recipients, a.known.RenewAfter
+	// Continue from the progress in the file. That file may be a minute old. So if the target is
+	// the same as before, keep the state of the recipients that is in memory.
+	current := saved
+	if a.known.Target == saved.Target {
+		current.Recipients, current.RenewAfter = a.known.Recipients, a.known.RenewAfter
 	}
-	a.settings, a.known.progress, a.known.saved = *settings, known, saved
+	a.settings, a.known.progress, a.known.saved = *settings, current, saved
+
+	// The next survey finds the timeline anew.
 	a.line, a.survey, a.duty.leaderIdle = nil, survey{}, condition{}
 	return nil
 }
