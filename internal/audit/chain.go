@@ -181,14 +181,16 @@ func parseLine(text []byte) parsedLine {
 
 	// Each line of a chain except the first has the hash of the line before it.
 	previous, hasPrevious := parseHash(fields.Previous)
+	needsPrevious := fields.Sequence > 1
 	switch {
-	case isPosition(fields.Chain, fields.Sequence) && hasPrevious == (fields.Sequence > 1):
+	case isPosition(fields.Chain, fields.Sequence) && hasPrevious == needsPrevious:
 		return parsedLine{
 			kind: chained, Head: Head{Chain: fields.Chain, Sequence: fields.Sequence, Hash: sha256.Sum256(text)},
 			marks: fields.marks, previous: previous, time: fields.Time, member: fields.Member, dropped: fields.LeftOut,
 			event: Event(fields.Event),
 		}
 	case fields.Method == "" && fields.Event == "" && fields.LeftOut == 0:
+		// Each audit line describes a request, an event, or dropped lines.
 		return parsedLine{kind: foreign}
 	}
 	return parsedLine{kind: unchained}

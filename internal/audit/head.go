@@ -28,11 +28,13 @@ type Saved struct {
 // the last line in the output, zero if there is none or the output cannot be read.
 func resumeChain(saved Saved, last Head) (Head, marks) {
 	head, err := ParseHead(saved.Head)
+	hasSavedHead, hasLastLine := err == nil, last.Sequence != 0
 	switch {
-	case err != nil && last.Sequence == 0:
+	case !hasSavedHead && !hasLastLine:
 		// There is no earlier line, so a new chain begins.
 		return Head{Chain: fmt.Sprintf("%0*x", chainDigits, rand.Uint64())}, marks{}
-	case err != nil: // the data directory is new, and the log has outlived the old one
+	case !hasSavedHead:
+		// The data directory is new, and the log has outlived the old one.
 		return last, marks{}
 	case last.Chain != head.Chain:
 		// The output does not show the saved chain. After a crash, the saved head may be too old.

@@ -81,7 +81,7 @@ func (r *Record) appendPart(b []byte, part int, operations []Operation) (_ []byt
 	o.appendFlag("begins", r.Begins)
 	o.appendText("code", r.Code)
 	o.appendText("error", r.Error)
-	if r.event == "" {
+	if r.event == "" { // only a request has a duration
 		o.appendSeconds(r.Took)
 	}
 	return append(o.b, '}', '\n'), rest
@@ -97,6 +97,7 @@ func (o *jsonObject) appendOperations(operations []Operation, keyLimit, end int)
 	o.b = operations[0].appendJSON(append(o.b, '['), keyLimit)
 
 	for rest = operations[1:]; len(rest) > 0; rest = rest[1:] {
+		// o.b keeps its length until the operation is known to fit.
 		longer := rest[0].appendJSON(append(o.b, ','), keyLimit)
 		if len(longer) > end {
 			break
@@ -124,8 +125,11 @@ func (op *Operation) appendJSON(b []byte, keyLimit int) []byte {
 
 	if len(op.URLs) > 0 {
 		o.appendName("urls")
+		o.b = append(o.b, '[')
 		for i, u := range op.URLs[:min(len(op.URLs), maxURLs)] {
-			o.b = append(o.b, "[,"[min(i, 1)]) // a bracket before the first URL, a comma before the others
+			if i > 0 {
+				o.b = append(o.b, ',')
+			}
 			o.b = appendString(o.b, cutText(u))
 		}
 		o.b = append(o.b, ']')

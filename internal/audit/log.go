@@ -135,7 +135,8 @@ func (l *Log) CheckWritable() error {
 	if l.cfg.File.Path == "" {
 		return nil
 	}
-	// A named pipe would take the closing of the file for the end of the log.
+	// A named pipe is not checked: when the check closes the pipe, its reader would see the end of
+	// the log.
 	if info, err := os.Stat(l.cfg.File.Path); err == nil && info.Mode()&os.ModeNamedPipe != 0 {
 		return nil
 	}
@@ -337,35 +338,42 @@ func (l *Log) wakeWriter() {
 	}
 }
 
-// queueLine queues a line, unless it is dropped or only counted. The caller must hold l.mu.
+// queueLine queues a line. It returns false if the line is dropped or only counted instead. The
+// caller must hold l.mu.
 func (l *Log) queueLine(r *Record) bool {
 	q := l.mu.queue
 
-	// Callers without a login must not take the room in the queue from others either.
+	// Callers without a login have a quota, and may use only the first half of the queue. Beyond
+	// that, their requests are only counted for a summary, so that other lines still have room.
 	if r.Anonymous && (!l.mu.quota.hasRoom(time.Now()) || len(q.lines) >= maxQueued/2) {
 		l.mu.quota.count(r.Address, time.Now())
 		l.summarized.Add(1)
 		return false
 	}
 
-	// With Config.Block a line is never dropped: AwaitRoom has admitted its request, and the line
-	// needs about as much memory as the request already holds.
-	if l.mu.closed || !l.cfg.Block && r.event == "" && len(q.lines) >= maxQueued {
+	// A full queue drops the lines of requests, but not those of events. With Config.Block it drops
+	// none: AwaitRoom has admitted the request, and the line needs about as much memory as the
+	// request already holds.
+	isRequest := r.event == ""
+	overflows := !l.cfg.Block && isRequest && len(q.lines) >= maxQueued
+	if l.mu.closed || overflows {
 		l.mu.unreported++
 		l.dropped.Add(1)
 		return false
 	}
 
 	before := len(q.lines)
-	if q.lines = r.appendLines(q.lines); r.Anonymous {
+	q.lines = r.appendLines(q.lines)
+	if r.Anonymous {
 		l.mu.quota.charge(len(q.lines) - before)
 	}
 	return true
 }
 
 // takeBatch returns the queued lines for the next write, and replaces the queue by an empty one,
-// which reuses the memory of spare. It adds the lines about requests that have none of their own,
-// and records that a write begins. isLast says that Close was called.
+// which reuses the memory of spare. If they are due, it adds a line with the number of dropped
+// lines, and a summary of the requests that were only counted. It also records that a write begins.
+// isLast says that Close was called.
 func (l *Log) takeBatch(spare []byte) (b *batch, isLast bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -374,7 +382,8 @@ func (l *Log) takeBatch(spare []byte) (b *batch, isLast bool) {
 	l.mu.queue.lines = spare[:0]
 
 	now := time.Now()
-	if l.mu.unreported > 0 { // the queue was full when they were dropped, so their place is after all lines in it
+	if l.mu.unreported > 0 {
+		// The lines were dropped when the queue was full, so the report follows the queued lines.
 		b.lines = appendDropped(b.lines, now, l.mu.unreported)
 		l.mu.unreported = 0
 	}

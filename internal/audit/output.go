@@ -146,14 +146,17 @@ type rotatedFile struct {
 // prepare implements output. It rotates the file if size more bytes do not fit. It opens the file
 // at the path if none is open, or if the open one is no longer there.
 func (f *rotatedFile) prepare(size int) (isEmpty bool, err error) {
-	info, err := os.Stat(f.Path)
-	if f.file != nil && (err != nil || !os.SameFile(info, f.info)) {
+	info, statErr := os.Stat(f.Path)
+	exists := statErr == nil
+	if f.file != nil && (!exists || !os.SameFile(info, f.info)) {
 		f.lg.Warn("the file of the audit log was removed or renamed; opening a new one", zap.String("path", f.Path))
 		_ = f.close() // its lines are out of reach anyway
 	}
 
-	// An empty file is never rotated, nor is a pipe or a device.
-	if err == nil && info.Mode().IsRegular() && info.Size() > 0 && size > 0 && info.Size()+int64(size) > f.maxBytes() {
+	// An empty file is never rotated, nor is a pipe or a device. With a size of 0, the caller only
+	// wants the file to be open.
+	canRotate := exists && info.Mode().IsRegular() && info.Size() > 0
+	if canRotate && size > 0 && info.Size()+int64(size) > f.maxBytes() {
 		if err := f.rotate(info); err != nil {
 			return false, err
 		}
@@ -168,13 +171,15 @@ func (f *rotatedFile) prepare(size int) (isEmpty bool, err error) {
 	return info.Size() == 0 && info.Mode().IsRegular(), nil
 }
 
-// rotate gives the file the name of an old one. info describes it.
+// rotate closes the file and renames it to an old file, whose name has the time of the rotation.
+// info describes the file.
 func (f *rotatedFile) rotate(info fs.FileInfo) error {
 	if err := f.close(); err != nil {
 		return err
 	}
 
-	// The names must keep their order even if the clock is set back, because the first are removed.
+	// The new name must have the latest time even if the clock was set back, because removeOld
+	// removes the files with the earliest times.
 	now := time.Now().UTC().Truncate(time.Millisecond)
 	if old := f.backups(); len(old) > 0 && !now.After(old[0].rotated) {
 		now = old[0].rotated.Add(time.Millisecond)
@@ -199,7 +204,9 @@ func (f *rotatedFile) reopen() error {
 		return errors.Join(err, file.Close())
 	}
 
-	// A log collector may read the files through their group. Not every member may set that.
+	// After a rotation, the new file gets the mode and the owner of the old one, because a log
+	// collector may read the files through their group. Errors are ignored, because the process may
+	// lack the permission for this.
 	if f.rotated != nil {
 		_ = file.Chmod(f.rotated.Mode())
 		if owner, ok := f.rotated.Sys().(*syscall.Stat_t); ok {
@@ -207,10 +214,12 @@ func (f *rotatedFile) reopen() error {
 		}
 	}
 
-	// A crash may have cut off the last line. write then ends it before the next one.
-	end := readEnd(f.Path, 1)
-	f.file, f.info, f.rotated = file, info, nil
-	f.unterminated, f.nameSynced = len(end) > 0 && end[0] != '\n', false
+	// A crash may have cut off the last line. The next write then begins with a line break.
+	lastByte := readEnd(f.Path, 1)
+	f.unterminated = len(lastByte) > 0 && lastByte[0] != '\n'
+
+	f.file, f.info = file, info
+	f.rotated, f.nameSynced = nil, false
 	return nil
 }
 
@@ -258,7 +267,8 @@ func (f *rotatedFile) readLast() (last Head) {
 	}
 
 	for _, path := range paths {
-		// Lines that were written twice precede the end, so the last line is not always the newest.
+		// After a failed sync, a chunk is written again. If the run ended during that write, the
+		// last line is not the newest. So take the highest number of the last chain in the file.
 		for text := range bytes.Lines(readEnd(path, 4*maxChunk)) {
 			for line := range parseText(text) {
 				if line.kind == chained && (line.Chain != last.Chain || line.Sequence > last.Sequence) {
@@ -267,7 +277,7 @@ func (f *rotatedFile) readLast() (last Head) {
 			}
 		}
 		if last.Sequence > 0 {
-			break
+			break // this file has a line of a chain
 		}
 	}
 	return last

@@ -134,13 +134,29 @@ func (r *Rules) LevelOf(key, end []byte) Level {
 	for i := range r.prefixes {
 		p := &r.prefixes[i]
 		switch {
-		case bytes.HasPrefix(key, p.prefix) && !open &&
-			(len(end) == 0 || bytes.HasPrefix(end, p.prefix) || bytes.Equal(end, p.next)):
-			level = p.level // the whole range has the prefix, which is longer than those of earlier rules
-		case len(end) > 0 && (open || bytes.Compare(end, p.prefix) > 0) &&
-			(p.next == nil || bytes.Compare(key, p.next) < 0):
-			within = max(within, p.level) // some keys in the range have the prefix
+		case !open && p.covers(key, end):
+			level = p.level // the rules are sorted, so this prefix is longer than earlier matches
+		case len(end) > 0 && p.overlaps(key, end, open):
+			within = max(within, p.level)
 		}
 	}
 	return max(level, within)
+}
+
+// covers reports whether all keys from key to end have the prefix. An empty end means a single key.
+// The range must not have an open end.
+func (p *prefixRule) covers(key, end []byte) bool {
+	if !bytes.HasPrefix(key, p.prefix) {
+		return false
+	}
+	return len(end) == 0 || bytes.HasPrefix(end, p.prefix) || bytes.Equal(end, p.next)
+}
+
+// overlaps reports whether some keys from key to end have the prefix. open says that the range has
+// no end.
+func (p *prefixRule) overlaps(key, end []byte, open bool) bool {
+	if !open && bytes.Compare(end, p.prefix) <= 0 {
+		return false // the range ends before the first key with the prefix
+	}
+	return p.next == nil || bytes.Compare(key, p.next) < 0
 }

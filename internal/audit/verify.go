@@ -69,7 +69,8 @@ func Verify(sources []Source, expected Expected) (*Report, error) {
 	v := &verifier{Expected: expected, chains: map[string]*chainState{}, seenHeads: map[Head]bool{}}
 	v.report = Report{Chains: []ChainSummary{}, Findings: []Finding{}, Notes: []Finding{}}
 
-	// The first line of a chain in each file decides the order.
+	// Advance each file to its first line of a chain, by which chooseNext orders the files. A file
+	// without such a line is finished at once.
 	var unread []*fileState
 	for _, s := range sources {
 		r, err := openSource(s)
@@ -160,8 +161,10 @@ func (f *fileState) skipToChain() *parsedLine {
 }
 
 // chooseNext returns the index of the file to read next. Within a chain, lower numbers come first.
-// A file may end with the beginning of another chain, so a file with a gap before it has to wait.
+// A file whose first line follows a gap is read as late as possible, because the missing lines may
+// be at the end of a file that begins with another chain.
 func (v *verifier) chooseNext(unread []*fileState) int {
+	// For each chain, find the lowest number with which an unread file begins. Numbers start at 1.
 	lowest := map[string]int64{}
 	for _, f := range unread {
 		if line := f.peek(); lowest[line.Chain] == 0 || line.Sequence < lowest[line.Chain] {
@@ -175,7 +178,7 @@ func (v *verifier) chooseNext(unread []*fileState) int {
 	for i, f := range unread {
 		line := f.peek()
 		switch c := v.chains[line.Chain]; {
-		case line.Sequence != lowest[line.Chain]:
+		case line.Sequence != lowest[line.Chain]: // another file of this chain comes first
 		case line.Sequence == 1, c != nil && line.Sequence <= c.Last+1:
 			return i
 		case oldest < 0 || line.time < unread[oldest].peek().time:
@@ -188,16 +191,19 @@ func (v *verifier) chooseNext(unread []*fileState) int {
 // readFile checks the rest of a file.
 func (v *verifier) readFile(f *fileState) error {
 	for line := f.skipToChain(); line != nil; line = f.skipToChain() {
-		// Lines without a chain are a finding only within a run. Between two runs, an older version
-		// may have written to the file.
-		if line.AfterCrash || line.event == Started || f.counts[chained] == 0 && !v.continuesRun(line) {
+		// skipToChain has set f.stray if it has skipped lines without a chain. These are a finding
+		// only within a run of the member. Between two runs, an older version may have written to
+		// the file. Before the first line of a file, only the files read earlier can show a run.
+		beginsRun := line.AfterCrash || line.event == Started
+		isFirstInFile := f.counts[chained] == 0
+		if beginsRun || (isFirstInFile && !v.continuesRun(line)) {
 			f.stray = place{}
 		}
 		v.reportStray(f)
 		f.stopped = line.event == Stopped
 
 		f.counts[chained]++
-		if !v.checkLine(line, f.place()) {
+		if isNew := v.checkLine(line, f.place()); !isNew {
 			f.repeated++
 		}
 		f.advance()
@@ -275,17 +281,18 @@ func (v *verifier) checkLine(line *parsedLine, at place) (isNew bool) {
 	return true
 }
 
-// beginChain checks the first line that the files have of a chain.
+// beginChain registers a chain at the first line that the files have of it, and returns its state.
+// If earlier lines are absent, it adds a finding or a note, as Expected.From says.
 func (v *verifier) beginChain(line *parsedLine, at place) *chainState {
 	c := &chainState{hashes: map[int64]hash{}}
 	c.Chain, c.First, c.FirstTime = line.Chain, line.Sequence, line.time
 	v.chains[line.Chain], v.order = c, append(v.order, c)
 
 	switch {
-	case line.Sequence == 1:
+	case line.Sequence == 1: // the chain is complete at its beginning
 	case v.From > 0 && line.Sequence > v.From:
 		v.addFinding("missing", at, "%s missing before this line", describeRange(v.From, line.Sequence-1))
-	case v.From == 0 && !line.First:
+	case v.From == 0 && !line.First: // without From, the lines must begin where a member's file began
 		v.addFinding("missing", at, "the beginning is missing, up to sequence %d; if you have left it out on purpose, "+
 			"add --from=%d", line.Sequence-1, line.Sequence)
 	default:
@@ -296,7 +303,7 @@ func (v *verifier) beginChain(line *parsedLine, at place) *chainState {
 
 // checkLink checks that a line follows the last line of its chain.
 func (v *verifier) checkLink(c *chainState, line *parsedLine, at place) {
-	previous, isKnown := c.hashes[line.Sequence-1]
+	previousHash, hasPrevious := c.hashes[line.Sequence-1]
 	switch {
 	case line.Sequence <= c.Last && line.MayRepeat:
 		v.addNote("numbers-repeat", at, "the member has continued from its saved head; later lines prove nothing "+
@@ -305,16 +312,16 @@ func (v *verifier) checkLink(c *chainState, line *parsedLine, at place) {
 	case line.Sequence <= c.Last:
 		v.addFinding("order", at, "sequence %d comes after %d; lines were reordered, inserted or changed",
 			line.Sequence, c.Last)
-	case !isKnown && line.AfterCrash:
+	case !hasPrevious && line.AfterCrash:
 		v.addFinding("missing", at, "%s missing before this line; a power cut does that with --audit-policy=drop",
 			describeRange(c.Last+1, line.Sequence-1))
-	case !isKnown:
+	case !hasPrevious:
 		v.addFinding("missing", at, "%s missing before this line", describeRange(c.Last+1, line.Sequence-1))
 	}
 
-	// The finding points at the earlier line if its place is known, which it is only for the last
-	// one.
-	if isKnown && previous != line.previous {
+	if hasPrevious && previousHash != line.previous {
+		// The finding should point at the previous line, but only the place of the chain's last
+		// line is known. In other cases it points at this line.
 		changed := at
 		if c.Last == line.Sequence-1 {
 			changed = c.lastPlace

@@ -46,8 +46,8 @@ func newWriter(l *Log) *writer {
 // run writes the queued lines until Close is called.
 func (w *writer) run() {
 	defer close(w.done)
-	var spare []byte
-	var idle <-chan time.Time // nil until there was a line
+	var spare []byte          // the buffer of the last batch, which the next queue reuses
+	var idle <-chan time.Time // ticks every idleInterval, but only after the first line
 	for {
 		select {
 		case <-w.wake:
@@ -97,10 +97,13 @@ func (w *writer) pause(d time.Duration) bool {
 }
 
 // writeBatch writes lines, and retries after errors. It returns false if a write fails after Close
-// was called. Without lines, it only opens a file again that was removed.
+// was called. Without lines, it only reopens the file if that was removed.
 func (w *writer) writeBatch(lines []byte) bool {
 	if len(lines) == 0 {
-		return !w.resumed || w.retry(nil, func() error { return w.prepare(0) })
+		if !w.resumed {
+			return true // the output is not opened before the first line
+		}
+		return w.retry(nil, func() error { return w.prepare(0) })
 	}
 
 	// The first line of a run continues the chain of the run before.
@@ -147,14 +150,14 @@ func (w *writer) retry(unwritten []byte, attempt func() error) bool {
 		}
 		w.recordResult(err)
 
-		// Close ends the pause. One more attempt follows then, because the disk may have room
-		// again.
 		select {
 		case <-w.stopping:
 			w.cfg.Logger.Error("the last lines of the audit log were not written",
 				zap.Int("lines", bytes.Count(unwritten, []byte{'\n'})), zap.Error(err))
 			return false
 		default:
+			// If Close is called during the pause, the pause ends and one last attempt follows,
+			// because the disk may have room again.
 			w.pause(retryAfter)
 		}
 	}
@@ -173,7 +176,8 @@ type pendingWrite struct {
 // only in part, for example because the disk was full, commit ends that line and writes it again.
 func (w *writer) commit(p *pendingWrite) error {
 	if p.isRetry {
-		// An operator may have moved the file away to make room.
+		// An operator may have moved the file away to make room. The new, empty file then gets the
+		// whole chunk.
 		isEmpty, err := w.out.prepare(0)
 		if err != nil {
 			return err
@@ -182,7 +186,7 @@ func (w *writer) commit(p *pendingWrite) error {
 			p.rest, p.cut = p.all, false
 		}
 	}
-	p.isRetry = true
+	p.isRetry = true // for the next call, which follows only if this one fails
 
 	if p.cut {
 		if _, err := w.out.write([]byte{'\n'}); err != nil {
@@ -195,7 +199,9 @@ func (w *writer) commit(p *pendingWrite) error {
 	for len(p.rest) > 0 {
 		n, err := w.out.write(p.rest)
 		whole := bytes.LastIndexByte(p.rest[:n], '\n') + 1
-		if p.rest, p.cut = p.rest[whole:], whole < n; err != nil {
+		p.rest = p.rest[whole:]
+		p.cut = whole < n
+		if err != nil {
 			return err
 		}
 	}

@@ -97,11 +97,14 @@ func (g *watchGuard) recordWatch(user streamUser, users *auth.View) {
 func (g *watchGuard) hasLostAccess(currentUsers func() *auth.View, isStrict bool) (user string, lost bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	users := currentUsers() // under the lock, so that it is not older than that of recordWatch
 
-	// There is nothing to check without a watch, or if these users have allowed all watches
-	// already.
-	if g.checked == nil || g.checked == users && !g.isStale {
+	// The view is taken under the lock, so that it is not older than any view that recordWatch has
+	// recorded.
+	users := currentUsers()
+
+	hasNoWatch := g.checked == nil
+	isAlreadyChecked := g.checked == users && !g.isStale // this view has allowed all watches
+	if hasNoWatch || isAlreadyChecked {
 		return "", false
 	}
 	g.checked, g.isStale = users, false

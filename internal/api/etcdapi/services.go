@@ -369,11 +369,13 @@ func toStatus(err error) error {
 		}
 	}
 
-	contextStatus := status.FromContextError(err) // its code is Unknown if err is not the error of a context
-	if _, ok := status.FromError(err); ok && contextStatus.Code() == codes.Unknown {
-		return err // it is an error of gRPC already
+	// FromContextError gives the errors of a context their gRPC codes, and all others the code
+	// Unknown. An error that has a gRPC status already keeps it, unless it wraps a context's error.
+	converted := status.FromContextError(err)
+	if _, hasStatus := status.FromError(err); hasStatus && converted.Code() == codes.Unknown {
+		return err
 	}
-	return contextStatus.Err()
+	return converted.Err()
 }
 
 // ErrorText returns the error text that a client receives.

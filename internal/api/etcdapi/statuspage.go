@@ -39,8 +39,11 @@ func (s *Services) StandingOf(ctx context.Context, r *http.Request) Standing {
 	var who auth.Identity
 	var err error
 	if name, password, found := r.BasicAuth(); found {
-		who, err = users.Identity(name), s.verifyPassword(ctx, r.URL.Path, users, name, password)
+		who = users.Identity(name)
+		err = s.verifyPassword(ctx, r.URL.Path, users, name, password)
 	} else {
+		// freshCaller identifies the sender like the caller of a gRPC method, so the token goes
+		// into the metadata. auditUnary only adds the line for the audit log.
 		if token := strings.TrimPrefix(r.Header.Get("Authorization"), bearer); token != "" {
 			ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(rpctypes.TokenFieldNameGRPC, token))
 		}

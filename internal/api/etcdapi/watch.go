@@ -35,6 +35,8 @@ const grpcOverheadBytes = 512 << 10
 func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 	ctx, cancel := context.WithCancelCause(call.Context())
 	defer cancel(nil)
+
+	// The stream ends if this member stops receiving the changes that other members receive.
 	stopFollowing, err := s.followChanges(ctx, func() { cancel(nil) })
 	if err != nil {
 		return err
@@ -43,6 +45,8 @@ func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 
 	stream := s.hub.NewLimitedStream(&watchAllowance{s.Services, s.clientID(call.Context())})
 	defer stream.Close()
+
+	// The guard lets EndRevokedWatches end the stream if its user loses access.
 	guard := &watchGuard{stream: stream, cancel: cancel}
 	s.watchGuards.add(guard)
 	defer s.watchGuards.remove(guard)
@@ -89,11 +93,11 @@ func (s watchServer) receiveRequests(ctx context.Context, call pb.Watch_WatchSer
 		if errors.Is(err, io.EOF) {
 			return nil
 		}
-		s.metrics.countFailure(call.Context(), receiving, apiWatch, err)
-		if err == nil {
-			err = s.handleRequest(ctx, guard, req)
-		}
 		if err != nil {
+			s.metrics.countFailure(call.Context(), receiving, apiWatch, err)
+			return err
+		}
+		if err := s.handleRequest(ctx, guard, req); err != nil {
 			return err
 		}
 	}
@@ -136,11 +140,14 @@ func (s watchServer) createWatch(ctx context.Context, guard *watchGuard, r *pb.W
 		return guard.stream.Refuse(ctx, watchRefusal(err))
 	}
 
-	// The watch is recorded after its creation, so that the guard's next check includes it. users
-	// is nil if the hub refuses the watch, and then there is nothing to record.
-	if err := guard.stream.Create(ctx, createRequest(r)); err != nil || users == nil {
+	if err := guard.stream.Create(ctx, createRequest(r)); err != nil {
 		return err
 	}
+	if users == nil {
+		return nil // the hub has refused a negative start revision, see authorizeWatch
+	}
+
+	// The watch is recorded after its creation, so that the guard's next check includes it.
 	guard.recordWatch(s.newStreamUser(ctx, who, users), users)
 	return nil
 }
@@ -149,10 +156,9 @@ func (s watchServer) createWatch(ctx context.Context, guard *watchGuard, r *pb.W
 var watchInfo = grpc.UnaryServerInfo{FullMethod: pb.Watch_Watch_FullMethodName}
 
 // authorizeWatch returns an error unless the caller of a WatchCreateRequest may read its range. It
-// also returns the caller, and the users and roles that have decided. These are nil if the hub
-// refuses the watch anyway.
+// also returns the caller, and the view of users and roles that the check has used. For a negative
+// start revision it checks nothing and returns a nil view, because the hub refuses such a watch.
 func (s watchServer) authorizeWatch(ctx context.Context, r *pb.WatchCreateRequest) (auth.Identity, *auth.View, error) {
-	// The hub refuses a negative start revision.
 	if r.GetStartRevision() < 0 {
 		return auth.Identity{}, nil, nil
 	}
@@ -244,12 +250,13 @@ const liveViewPause = 50 * time.Millisecond
 func (s watchServer) sendResponses(ctx context.Context, call grpc.ServerStream, stream *watch.Stream) (err error) {
 	// r and m are reused for all responses of the stream, because SendMsg has encoded a message
 	// when it returns.
-	r, resizeReservation := &watch.Response{}, stream.ResizeReservation
+	r := &watch.Response{}
 	isClientV3 := len(metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataClientAPIVersionKey)) > 0
-	m := &watchMessage{response: r, splits: !isClientV3}
+	m := &watchMessage{response: r, splits: !isClientV3} // other clients may limit the size of a message
+	resizeReservation := stream.ResizeReservation
 
-	if s, ok := call.(*grpc.GenericServerStream[pb.WatchRequest, pb.WatchResponse]); ok {
-		call = s.ServerStream // the stream of the transport, which TrySender needs
+	if wrapper, ok := call.(*grpc.GenericServerStream[pb.WatchRequest, pb.WatchResponse]); ok {
+		call = wrapper.ServerStream // the stream of the transport, which TrySender needs
 	}
 	if len(metadata.ValueFromIncomingContext(ctx, rpc.LiveViewField)) > 0 {
 		stream.DelayEvents(liveViewPause)
@@ -287,16 +294,18 @@ const fragmentFlagSize = 2
 // a response. If trySend returns false, sendResponses sends the response. try is the result of
 // rpc.TrySender.
 func (s watchServer) trySend(try func(rpc.Marshaler) bool, m *watchMessage, next watch.Response) (sent bool) {
-	if next.Fragment && len(next.Events) > 1 || m.mustSplit(&next) {
-		return false // it may need several messages
+	mayNeedFragments := next.Fragment && len(next.Events) > 1
+	if mayNeedFragments || m.mustSplit(&next) {
+		return false // only sendResponse can send several messages
 	}
 
 	*m.response = next
-	// sendResponses gets the same error when it sends the response, and ends the stream.
 	if err := s.prepareMessage(m, next.Events, false); err != nil {
-		return false
+		return false // sendResponses gets the same error, and ends the stream
 	}
 
+	// The message joins the hub's batch, so that each connection needs only one write. If the
+	// message is not sent, the memory that prepareMessage has reserved must be released here.
 	m.batch = &s.sentEvents
 	defer func() {
 		m.batch = nil

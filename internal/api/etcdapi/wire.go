@@ -203,6 +203,9 @@ func appendTxn(b []byte, header *request.Header, revision int64, res *state.TxnR
 	return b
 }
 
+// nestedTxnRevision is the revision in the response to a nested transaction, whose header is empty.
+const nestedTxnRevision = 0
+
 // opSize returns the size of the response to one operation of a transaction. bare is the size of
 // the response itself. wrapped includes its tag and length in the ResponseOp around it. Both are 0
 // for an operation without content.
@@ -215,7 +218,7 @@ func opSize(op *state.OpResponse) (bare, wrapped int) {
 	case op.Delete != nil:
 		bare = deleteSize(nil, op.Revision, op.Delete)
 	case op.Txn != nil:
-		bare = txnSize(nil, 0, op.Txn)
+		bare = txnSize(nil, nestedTxnRevision, op.Txn)
 	default:
 		return 0, 0
 	}
@@ -234,7 +237,7 @@ func appendOp(b []byte, op *state.OpResponse) []byte {
 	case op.Delete != nil:
 		return appendDelete(openMessage(b, fieldOpDelete, bare), nil, op.Revision, op.Delete)
 	case op.Txn != nil:
-		return appendTxn(openMessage(b, fieldOpTxn, bare), nil, 0, op.Txn)
+		return appendTxn(openMessage(b, fieldOpTxn, bare), nil, nestedTxnRevision, op.Txn)
 	}
 	return b
 }

@@ -138,7 +138,7 @@ func (w *write) reserveResponse(ctx context.Context, who auth.Identity) error {
 	}
 	defer v.Release()
 	if v.CheckTxn(who, txn) != nil {
-		return nil
+		return nil // the applier rejects the write
 	}
 
 	w.reserver = w.newReserver(ctx)
@@ -149,9 +149,7 @@ func (w *write) reserveResponse(ctx context.Context, who auth.Identity) error {
 // gRPC cannot send the response. It stores the response in w.response. If a lease was certainly not
 // granted, it also takes the lease out of the client's count.
 func (w *write) setResponse(res request.Result, err error) error {
-	// After other errors, such as a timeout, the lease may still be granted.
-	if w.undoAdmitLease != nil && (res.Err != nil || errors.Is(err, consensus.ErrBusy) ||
-		errors.Is(err, consensus.ErrDiskFull) || errors.Is(err, request.ErrTooLarge)) {
+	if w.undoAdmitLease != nil && hasCertainlyFailed(res, err) {
 		w.undoAdmitLease()
 	}
 
@@ -178,8 +176,16 @@ func (w *write) setResponse(res request.Result, err error) error {
 	return nil
 }
 
+// hasCertainlyFailed reports whether a write was rejected when it was applied, or refused before it
+// entered the log. After other errors, such as a timeout, the write may still take effect.
+func hasCertainlyFailed(res request.Result, err error) bool {
+	return res.Err != nil || errors.Is(err, consensus.ErrBusy) || errors.Is(err, consensus.ErrDiskFull) ||
+		errors.Is(err, request.ErrTooLarge)
+}
+
 // handle executes the write in the gRPC handler and returns the response. It may block.
 func (w *write) handle(ctx context.Context) (any, error) {
+	// A response takes over the reserved memory. Without a response, the memory is released here.
 	defer func() {
 		if w.response == nil && w.reserver != nil {
 			w.reserver.reservation.Release()
@@ -217,16 +223,18 @@ func (w *earlyWrite) tryHandle() bool {
 		return false
 	}
 	if !w.audit.Off() {
-		// The handler can wait for room in the audit log, and this goroutine cannot.
-		if w.line = w.selectLine(w.call.Call, w.method(), w.protoRequest()); w.line != nil && w.audit.IsBlocking() {
-			return false
+		w.line = w.selectLine(w.call.Call, w.method(), w.protoRequest())
+		if w.line != nil && w.audit.IsBlocking() {
+			return false // the handler can wait for room in the audit log, and this goroutine cannot
 		}
 	}
 
 	err := w.prepare(w.call.Call)
-	// prepare sets req.Header only after it has identified the caller.
 	if w.line != nil {
-		w.line.User, w.line.unidentified = w.header.Username, w.req.Header == nil
+		// The audit line names the caller even if prepare has failed. prepare sets req.Header only
+		// after it has identified the caller.
+		w.line.User = w.header.Username
+		w.line.unidentified = w.req.Header == nil
 	}
 
 	if err == nil {
@@ -343,6 +351,10 @@ func (w *write) method() string {
 // but decode only requests in the usual encoding. A decoder returns nil for other messages, and for
 // a transaction that only reads.
 func writeDecoders() map[string]func(message []byte) *earlyWrite {
+	decodeWritingTxn := func(message []byte, t *state.DecodedTxn) bool {
+		return state.DecodeTxn(message, t) && !IsReadOnly(&t.Request)
+	}
+
 	return map[string]func(message []byte) *earlyWrite{
 		pb.KV_Put_FullMethodName: writeDecoder(state.DecodePut, func(w *write, r *pb.PutRequest) {
 			w.req.Put = r
@@ -350,9 +362,9 @@ func writeDecoders() map[string]func(message []byte) *earlyWrite {
 		pb.KV_DeleteRange_FullMethodName: writeDecoder(state.DecodeDelete, func(w *write, r *pb.DeleteRangeRequest) {
 			w.req.DeleteRange = r
 		}),
-		pb.KV_Txn_FullMethodName: writeDecoder(func(message []byte, t *state.DecodedTxn) bool {
-			return state.DecodeTxn(message, t) && !IsReadOnly(&t.Request)
-		}, func(w *write, t *state.DecodedTxn) { w.req.Txn = &t.Request }),
+		pb.KV_Txn_FullMethodName: writeDecoder(decodeWritingTxn, func(w *write, t *state.DecodedTxn) {
+			w.req.Txn = &t.Request
+		}),
 		pb.Lease_LeaseGrant_FullMethodName: writeDecoder(state.DecodeGrant, func(w *write, r *pb.LeaseGrantRequest) {
 			w.req.LeaseGrant = r
 		}),

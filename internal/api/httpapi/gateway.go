@@ -71,20 +71,21 @@ func NewGateway(cfg GatewayConfig) (*Gateway, error) {
 	}
 
 	conn := reservingConn{cfg.Conn, cfg.ResponseBudget}
-	certificate := runtime.WithMetadata(func(_ context.Context, r *http.Request) metadata.MD {
+
+	// The metadata passes the name in the client's certificate on to the audit log.
+	withCertName := runtime.WithMetadata(func(_ context.Context, r *http.Request) metadata.MD {
 		return metadata.New(etcdapi.GatewayMetadata(r.TLS))
 	})
-	g := &Gateway{
-		maxBodyBytes: limit,
-		mux: runtime.NewServeMux(certificate, runtime.WithMarshalerOption(runtime.MIMEWildcard, boundedMarshaler{
-			Marshaler: &runtime.HTTPBodyMarshaler{Marshaler: &runtime.JSONPb{
-				MarshalOptions:   protojson.MarshalOptions{UseProtoNames: true},
-				UnmarshalOptions: protojson.UnmarshalOptions{DiscardUnknown: true},
-			}},
-			limit: limit,
-		})),
+	marshaler := boundedMarshaler{
+		Marshaler: &runtime.HTTPBodyMarshaler{Marshaler: &runtime.JSONPb{
+			MarshalOptions:   protojson.MarshalOptions{UseProtoNames: true},
+			UnmarshalOptions: protojson.UnmarshalOptions{DiscardUnknown: true},
+		}},
+		limit: limit,
 	}
 
+	mux := runtime.NewServeMux(withCertName, runtime.WithMarshalerOption(runtime.MIMEWildcard, marshaler))
+	g := &Gateway{mux: mux, maxBodyBytes: limit}
 	g.running, g.stop = context.WithCancel(context.Background())
 
 	ctx := context.Background() // the handlers stay registered for as long as the mux exists
@@ -204,9 +205,10 @@ func (c reservingConn) Invoke(ctx context.Context, method string, args, reply an
 		return err
 	}
 
-	h, ok := ctx.Value(reservationKey{}).(*requestReservation) // from serveRequest
+	// serveRequest has put the holder into the context, and releases the reservation in it.
+	holder, hasHolder := ctx.Value(reservationKey{}).(*requestReservation)
 	m, isMessage := reply.(proto.Message)
-	if !ok || !isMessage {
+	if !hasHolder || !isMessage {
 		return nil
 	}
 	size := int64(proto.Size(m))
@@ -219,8 +221,8 @@ func (c reservingConn) Invoke(ctx context.Context, method string, args, reply an
 		proto.Reset(m) // frees the memory of the response
 		return err
 	}
-	h.reservation = share
-	share.Deliver(h.writer) // so that the response can be ended if the client reads it too slowly
+	holder.reservation = share
+	share.Deliver(holder.writer) // so that the response can be ended if the client reads it too slowly
 	return nil
 }
 
@@ -330,8 +332,9 @@ func receiveMessages(ctx context.Context, conn *websocket.Conn, into *io.PipeWri
 	}
 }
 
-// forwardHeaders copies the headers that identify the client from the request r for a websocket. A
-// token in the subprotocol or in the cookie becomes the header Authorization.
+// forwardHeaders copies the headers that identify the client from r, the request for a websocket. A
+// token in the subprotocol or in the cookie becomes the header Authorization. The cookie takes
+// precedence. A subprotocol without a token sets the header to "".
 func forwardHeaders(to http.Header, r *http.Request) {
 	for _, name := range []string{"Origin", "Referer"} {
 		if v := r.Header.Get(name); v != "" {

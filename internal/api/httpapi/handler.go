@@ -107,7 +107,7 @@ func New(cfg Config) (*Handlers, error) {
 	if cfg.Logger == nil || cfg.Registry == nil || cfg.Process == nil {
 		return nil, errors.New("httpapi: handlers need a logger, a registry and a gatherer")
 	}
-	h, err := newHealth(cfg)
+	healthChecks, err := newHealth(cfg)
 	if err != nil {
 		return nil, err
 	}
@@ -116,15 +116,16 @@ func New(cfg Config) (*Handlers, error) {
 
 	metricsURLs := &Mux{}
 	metricsURLs.Handle("/metrics", metrics)
-	h.installHandlers(metricsURLs)
+	healthChecks.installHandlers(metricsURLs)
 
 	client := &Mux{}
 	if cfg.Prefixes != nil {
+		// This also registers /metrics, with a handler that can hide the names of the prefixes.
 		cfg.Prefixes.installHandlers(client, cfg, all)
 	} else {
 		client.Handle("/metrics", metrics)
 	}
-	h.installHandlers(client)
+	healthChecks.installHandlers(client)
 	client.Handle("/version", onlyGET(serveVersion(cfg)))
 	client.Handle(peers.DolmenVersionPath, onlyGET(serveDolmenVersion(cfg)))
 	installDebugPaths(client, cfg)

@@ -217,16 +217,17 @@ func (es elections) Campaign(
 				session: session,
 				name:    name,
 				value:   value,
-				onExisting: func(ctx context.Context, kv *mvccpb.KeyValue) (bool, error) {
+				onExisting: func(ctx context.Context, kv *mvccpb.KeyValue) (wrote bool, err error) {
 					if string(kv.Value) == value {
 						return false, nil
 					}
-					return true, concurrency.ResumeElection(session, name, string(kv.Key), kv.CreateRevision).
-						Proclaim(ctx, value)
+					// Proclaim replaces the value of the key, even if the key is not the leader's.
+					election := concurrency.ResumeElection(session, name, string(kv.Key), kv.CreateRevision)
+					return true, election.Proclaim(ctx, value)
 				},
 			})
 
-			if errors.Is(err, lockqueue.ErrGone) {
+			if errors.Is(err, lockqueue.ErrGone) { // the key was removed while the call waited
 				err = concurrency.ErrElectionNotLeader
 			}
 			if err != nil {

@@ -77,14 +77,14 @@ func (k *waitingKeys) addCall(ctx context.Context, key string) (*waitingKey, err
 			k.byKey[key] = p
 		}
 		removed := p.removed
-		if removed == nil {
+		if removed == nil { // no removal has begun
 			p.calls++
+			k.mu.Unlock()
+			return p, nil
 		}
 		k.mu.Unlock()
 
-		if removed == nil {
-			return p, nil
-		}
+		// The end of the removal drops p from byKey, so the next round gets a new waitingKey.
 		select {
 		case <-removed:
 		case <-ctx.Done():
@@ -129,10 +129,11 @@ func (k *waitingKeys) isRetained(p *waitingKey, revision int64) bool {
 // failed. remove must delete the key from the store if it still has the given create revision and
 // number of writes.
 func (k *waitingKeys) endCall(key string, p *waitingKey, ownedRevision int64, remove func(revision, writes int64)) {
-	if !k.dropCall(key, p, ownedRevision) {
+	if mustRemove := k.dropCall(key, p, ownedRevision); !mustRemove {
 		return
 	}
 
+	// After the removal, wake the new calls for the key, which wait in addCall.
 	defer func() {
 		k.mu.Lock()
 		defer k.mu.Unlock()
@@ -211,7 +212,7 @@ func (s *Services) acquireKey(ctx context.Context, r waitRequest) (acquiredKey, 
 
 	ownedRevision := t.Revision
 	if err != nil {
-		ownedRevision = 0
+		ownedRevision = 0 // the caller does not own the key, so endCall may remove it
 	}
 	s.endCall(ctx, key, p, ownedRevision)
 	return t, err
@@ -312,12 +313,13 @@ func (s *Services) create(
 		err  error
 	}
 
-	// lostOrEnded is done when the transaction is lost or has ended.
+	// signal ends lostOrEnded. Package consensus calls it if the transaction may be lost, and the
+	// goroutine below calls it when the transaction has ended.
 	lostOrEnded, signal := context.WithCancel(context.WithoutCancel(ctx))
 	ended := make(chan outcome, 1)
 
-	// The transaction has its own stages for the log of slow requests, because it may write them
-	// after the call has ended.
+	// Stages are the timings for the log of slow requests. The transaction gets its own, because it
+	// may record them after the call has ended. The call copies them together with the outcome.
 	txnCtx, stages := request.WithStages(consensus.WithLostSignal(ctx, signal))
 	s.waitingKeys.addTransaction(p)
 
@@ -325,7 +327,7 @@ func (s *Services) create(
 		defer signal()
 		var o outcome
 		o.err = s.methods.recoverPanics("Txn", func() (err error) {
-			defer s.endCall(ctx, key, p, 0)
+			defer s.endCall(ctx, key, p, 0) // undoes addTransaction; 0 records no owner
 			if o.resp, err = commit(txnCtx); err == nil && o.resp.Succeeded {
 				s.waitingKeys.recordWrite(p, o.resp.Header.Revision, true)
 			}

@@ -65,8 +65,8 @@ func newAmbiguousError(found []finding, until Until, w when.When) *AmbiguousErro
 	for _, f := range found {
 		spans := f.spansToOffer()
 		for _, s := range spans {
-			// The cluster selects the state if it has only one span. Otherwise the timeline must be
-			// named.
+			// Among several clusters, --cluster is enough to select a cluster with only one span.
+			// In all other cases the user must name the timeline.
 			choice, flag := Choice{Line: s.ID}, "--line="+s.ID
 			if len(found) > 1 && len(spans) == 1 {
 				choice, flag = Choice{Cluster: f.ID}, "--cluster="+f.ID
@@ -107,7 +107,8 @@ func (f *finding) spansToOffer() []span {
 func explainMissing(found []finding, until Until, w when.When) *MissingError {
 	e := &MissingError{}
 	for _, f := range found {
-		if until == (Until{}) { // the newest state
+		if until == (Until{}) {
+			// The user wants the newest state. The span that should have it lacks its last objects.
 			e.Reachable = f.fitting[0].To
 			e.text = fmt.Sprintf(
 				"the newest state in the archive cannot be restored, because objects are missing; the last one before it is --at=%q",
@@ -116,12 +117,14 @@ func explainMissing(found []finding, until Until, w when.When) *MissingError {
 		}
 
 		// Reachable is the latest end of a span before the state, and Next the earliest beginning
-		// after it.
+		// after it. Their index is 0 as long as no such span is found.
 		for _, s := range f.spans {
-			if until.compare(s.To) < 0 && (e.Reachable.Index == 0 || until.comparePositions(s.To, e.Reachable) > 0) {
+			endsBefore := until.compare(s.To) < 0
+			if endsBefore && (e.Reachable.Index == 0 || until.comparePositions(s.To, e.Reachable) > 0) {
 				e.Reachable = s.To
 			}
-			if until.compare(s.From) > 0 && (e.Next.Index == 0 || until.comparePositions(s.From, e.Next) < 0) {
+			beginsAfter := until.compare(s.From) > 0
+			if beginsAfter && (e.Next.Index == 0 || until.comparePositions(s.From, e.Next) < 0) {
 				e.Next = s.From
 			}
 		}
@@ -164,8 +167,8 @@ func (c *Catalog) planByClocks(until Until, choice Choice, w when.When) (*Plan, 
 		return c.plan(until, choice, w) // a revision or an index does not depend on clocks
 	}
 
-	found := &AmbiguousError{}
-	var missing []error
+	var candidates []Candidate
+	var missing []error // an error for each clock by which the state cannot be restored
 	for _, clock := range []struct {
 		chosen chosenClock
 		name   string
@@ -174,8 +177,8 @@ func (c *Catalog) planByClocks(until Until, choice Choice, w when.When) (*Plan, 
 		if errors.As(err, new(*MissingError)) {
 			missing = append(missing, err)
 
-			// The nearest earlier state is a candidate, in case the state by the other clock is not
-			// missing.
+			// The other clock may still have a plan. The user then needs an alternative for this
+			// clock, which is the nearest earlier state.
 			nearest := choice
 			nearest.AllowMissing = true
 			if p, err = c.planBy(clock.chosen, until, nearest, w); errors.As(err, new(*MissingError)) {
@@ -186,23 +189,22 @@ func (c *Catalog) planByClocks(until Until, choice Choice, w when.When) (*Plan, 
 		if err != nil {
 			return nil, err
 		}
-		found.Candidates = append(found.Candidates,
+		candidates = append(candidates,
 			Candidate{Clock: clock.name, Plan: p, Cluster: p.Cluster, Line: p.Line, Last: p.lastBefore()})
 	}
 
 	if len(missing) == 2 {
-		return nil, missing[0] // by both clocks
+		return nil, missing[0] // the state is missing by both clocks
 	}
 
-	// The time is not ambiguous if both clocks have a plan and the plans agree. With only one
-	// candidate, first and last are the same plan.
-	last := found.Candidates[len(found.Candidates)-1].Plan
-	if first := found.Candidates[0].Plan; first != last && first.Line == last.Line && first.Until == last.Until {
-		return last, nil
+	// The time is not ambiguous if both clocks have a plan and the plans agree.
+	if len(candidates) == 2 {
+		ahead, behind := candidates[0].Plan, candidates[1].Plan
+		if ahead.Line == behind.Line && ahead.Until == behind.Until {
+			return behind, nil
+		}
 	}
-
-	found.text = c.explainClocks(found.Candidates, w)
-	return nil, found
+	return nil, &AmbiguousError{Candidates: candidates, text: c.explainClocks(candidates, w)}
 }
 
 // planBy plans for a time by one of the clocks that contradicted each other. The first plan, with
@@ -224,12 +226,12 @@ func (c *Catalog) planBy(clock chosenClock, until Until, choice Choice, w when.W
 // the same end in archived times. l is the timeline of the plan, as the archive has it.
 func (p *Plan) archivedUntil(l *Line, clock chosenClock) Until {
 	if p.Until.Time.IsZero() {
-		return p.Until
+		return p.Until // an index or a revision does not depend on clocks
 	}
 
 	// Find the segment in which the replay ends. If there is none, the replay includes all
 	// segments.
-	after := p.Full.Index
+	after := p.Full.Index // the last entry that the replay is known to include
 	for _, s := range p.Segments {
 		if p.Until.IsBefore(s.Position) {
 			return l.limitEnd(p.Until.Time, clock, after, s.Index)
@@ -276,7 +278,8 @@ func (c *Catalog) explainClocks(candidates []Candidate, w when.When) string {
 	var difference time.Duration
 	for _, candidate := range candidates {
 		until, l := candidate.Plan.Until, findLine(c.Lines, candidate.Line)
-		if i := l.findClockNote(max(until.Before, until.Index)); i >= 0 {
+		endIndex := max(until.Before, until.Index) // at most one of the two is set
+		if i := l.findClockNote(endIndex); i >= 0 {
 			difference = max(difference, l.Clocks[i].Latest.Sub(l.Clocks[i].Earliest))
 		}
 	}

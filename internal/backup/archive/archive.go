@@ -267,9 +267,9 @@ func joinNumbers(numbers ...uint64) string {
 	return b.String()
 }
 
-// splitName is the reverse of joinNumbers. It parses text, the last part of a name, into numbers,
-// which must be all zero. text must have the suffix end. splitName returns false for any other
-// text.
+// splitName is the reverse of joinNumbers. It parses text, the last part of a name, and stores the
+// result in numbers, which the caller must pass zeroed. It returns false unless text consists of
+// len(numbers) numbers and the suffix end.
 func splitName(text, end string, numbers []uint64) bool {
 	// Each number takes 17 bytes: 16 digits and a dash. The last number has no dash.
 	text, found := strings.CutSuffix(text, end)
@@ -318,24 +318,24 @@ func parseFull(line, text string) (f Full, ok bool) {
 // parseSegment parses text, the name of a segment without its timeline and directory. The numbers
 // are in the order of Segment.Name.
 func parseSegment(line, text string) (s Segment, ok bool) {
-	var n [7]uint64
 	if len(text) < groupBytes {
 		return s, false
 	}
 
-	// The directories must fit the last index (n[0]), and the first index (n[1]) must be from 1 to
-	// the last one. The other numbers must fit their types.
-	group, text := text[:groupBytes], text[groupBytes:]
-	if !splitName(text, segmentEnd, n[:]) || group != groupSegments(text) || n[1] == 0 || n[1] > n[0] ||
-		n[3] > math.MaxInt64 || n[4] > maxTime || n[5] > math.MaxUint32 {
+	// The directories before the file name must be those that follow from its first number.
+	var n [7]uint64
+	dirs, file := text[:groupBytes], text[groupBytes:]
+	if !splitName(file, segmentEnd, n[:]) || dirs != groupSegments(file) {
 		return s, false
 	}
 
-	return Segment{
-		Line: line, First: n[1],
-		Position: Position{Index: n[0], Term: n[2], Revision: int64(n[3]), Time: time.UnixMilli(int64(n[4])).UTC()},
-		Checksum: uint32(n[5]), Member: n[6],
-	}, true
+	last, first, term, revision, millis, checksum, member := n[0], n[1], n[2], n[3], n[4], n[5], n[6]
+	if first == 0 || first > last || revision > math.MaxInt64 || millis > maxTime || checksum > math.MaxUint32 {
+		return s, false
+	}
+
+	at := Position{Index: last, Term: term, Revision: int64(revision), Time: time.UnixMilli(int64(millis)).UTC()}
+	return Segment{Line: line, First: first, Position: at, Checksum: uint32(checksum), Member: member}, true
 }
 
 // ParseSegment parses the whole name of a segment. ok is false for any other name.
@@ -353,17 +353,21 @@ func ParseSegment(name string) (s Segment, ok bool) {
 // are in the order of Check.Name.
 func parseCheck(line, text string) (c Check, ok bool) {
 	var n [5]uint64
-	if !splitName(text, "", n[:]) || n[1] > math.MaxInt64 || n[2] > math.MaxInt64 || n[3] > math.MaxUint32 {
+	if !splitName(text, "", n[:]) {
+		return c, false
+	}
+	index, revision, compacted, sum, member := n[0], n[1], n[2], n[3], n[4]
+	if revision > math.MaxInt64 || compacted > math.MaxInt64 || sum > math.MaxUint32 {
 		return c, false
 	}
 
 	return Check{
 		Line:      line,
-		Index:     n[0],
-		Revision:  int64(n[1]),
-		Compacted: int64(n[2]),
-		Hash:      uint32(n[3]),
-		Member:    n[4],
+		Index:     index,
+		Revision:  int64(revision),
+		Compacted: int64(compacted),
+		Hash:      uint32(sum),
+		Member:    member,
 	}, true
 }
 
@@ -388,7 +392,7 @@ func parseOrigin(line, text string) (o Origin, ok bool) {
 	cluster, rest, _ := strings.Cut(text, ".")
 	raft, from, isBranch := strings.Cut(rest, ".")
 	var id [1]uint64
-	_, isLine := parseLineID(cluster)
+	_, isLine := parseLineID(cluster) // a cluster has the ID of its first timeline
 	if !isLine || !splitName(raft, "", id[:]) {
 		return o, false
 	}
@@ -398,7 +402,7 @@ func parseOrigin(line, text string) (o Origin, ok bool) {
 		// from is LINE.INDEX.BUMP after a restore, and otherwise LINE.INDEX.
 		o.IsRestored = strings.Count(from, ".") == 2
 		if !o.IsRestored {
-			from += ".0" // a point ID has a bump
+			from += ".0" // ParsePointID requires a BUMP
 		}
 		var err error
 		if o.From, err = ParsePointID(from); err != nil {
