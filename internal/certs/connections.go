@@ -71,7 +71,8 @@ func (s *Store) Handshake(
 		return secure, nil
 	}
 
-	// A chain ends with its first certificate that expires. One valid chain is enough.
+	// A chain expires as soon as one of its certificates does. The connection needs only one valid
+	// chain, so it expires with the last chain.
 	tracked.shown, tracked.verified = state.PeerCertificates, state.VerifiedChains
 	for _, chain := range tracked.verified {
 		if end := slices.MinFunc(chain, compareExpiry).NotAfter; end.After(tracked.expires) {
@@ -138,11 +139,15 @@ func (s *Store) checkStillTrusted(have *fileSet, conn *trackedConn, now time.Tim
 	if s.hasExpired(conn, now) {
 		return fmt.Errorf("the certificate or its authority has expired at %s", conn.expires.Format(time.RFC3339))
 	}
-	if !s.cfg.EndsWithAuthority || s.slots.trusted < 0 || len(conn.verified) == 0 {
+
+	// Only a connection that was verified with TrustedCAFile can lose its authority.
+	hasAuthority := s.slots.trusted >= 0 && len(conn.verified) > 0
+	if !s.cfg.EndsWithAuthority || !hasAuthority {
 		return nil
 	}
 
-	// Authorities come last in a chain, and are recognized without verifying a signature.
+	// One trusted certificate in any chain is enough. Search backward, because a chain ends with
+	// its authority, which vouchFor recognizes without verifying a signature.
 	trusted := have.states[s.slots.trusted].value.(*authorities)
 	for _, cert := range slices.Backward(slices.Concat(conn.verified...)) {
 		if trusted.vouchFor(cert) {

@@ -86,7 +86,8 @@ func (u unit) loadState(last *unitState, now func() time.Time) *unitState {
 		contents, next.stamps = append(contents, content), append(next.stamps, s)
 	}
 
-	// Parse only contents that are new.
+	// Parse the contents only if they differ from those at the last check (seen) and from the
+	// newest valid ones (good).
 	next.seen = digest(contents)
 	if last != nil && next.seen == last.seen { // only the time of a file has changed, so the result is the same
 		next.failure = last.failure

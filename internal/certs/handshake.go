@@ -168,6 +168,7 @@ type Resolver interface {
 // texts are etcd's.
 func checkAddress(ctx context.Context, r Resolver, leaf *x509.Certificate, ip string) error {
 	if len(leaf.IPAddresses) > 0 {
+		// After a mismatch of the addresses, one of the names may still match.
 		err := leaf.VerifyHostname(ip)
 		if err == nil || len(leaf.DNSNames) == 0 {
 			return err

@@ -6,16 +6,21 @@ import (
 	"slices"
 )
 
-// AcceptsClientsOf reports whether listeners with this store accept certificates of the clients of
-// other. It is false if this store has no authorities.
+// AcceptsClientsOf reports whether a listener that uses s accepts certificates that were issued for
+// the clients of the store other. It is false if s has no authorities.
 //
 // shown has the certificates of one such client, and may be empty. isClient reports whether a
 // common name is that of a client. Allowed host names are assumed to belong to no client.
 func (s *Store) AcceptsClientsOf(other *Store, shown []*x509.Certificate, isClient func(name string) bool) bool {
-	namesExcludeClients := len(s.cfg.AllowedHostnames) > 0 ||
-		len(s.cfg.AllowedCNs) > 0 && !slices.ContainsFunc(s.cfg.AllowedCNs, isClient)
-	if s.slots.trusted < 0 || namesExcludeClients {
+	// If s allows only certain names, one of them must be that of a client.
+	if len(s.cfg.AllowedHostnames) > 0 {
 		return false
+	}
+	if len(s.cfg.AllowedCNs) > 0 && !slices.ContainsFunc(s.cfg.AllowedCNs, isClient) {
+		return false
+	}
+	if s.slots.trusted < 0 {
+		return false // s has no authorities
 	}
 
 	// A client can send any intermediate authority with its certificate, so all known ones count.
@@ -32,8 +37,8 @@ func (s *Store) AcceptsClientsOf(other *Store, shown []*x509.Certificate, isClie
 		return false
 	}
 
-	// The authorities overlap if this store vouches for one of other's, or if both have one with
-	// the same key.
+	// s accepts the clients if one of its authorities is, or has signed, an authority of other. It
+	// also does if both stores have an authority with the same key.
 	theirs := theirFiles.states[other.slots.trusted].value.(*authorities)
 	return slices.ContainsFunc(theirs.certs, ours.vouchFor) || slices.ContainsFunc(ours.certs, theirs.haveKeyOf)
 }

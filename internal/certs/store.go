@@ -193,8 +193,8 @@ func (c *Config) validate() error {
 func (s *Store) Generation() uint64 { return s.checkFiles().generation }
 
 // checkFiles checks the files for changes and returns the contents in use. Goroutines that call it
-// at the same time share one check. It must have begun after the call, so that the caller sees
-// every earlier change. The check also logs changes and expiring certificates.
+// at the same time share one check. A caller uses only a check that began after its call, so that
+// it sees every earlier change. The check also logs changes and expiring certificates.
 func (s *Store) checkFiles() *fileSet {
 	checksBefore := s.checksBegun.Load()
 	s.checkLock <- struct{}{}
@@ -209,16 +209,16 @@ func (s *Store) checkFiles() *fileSet {
 	// contents raise the generation.
 	s.checksBegun.Add(1)
 	next := &fileSet{generation: have.generation, states: make([]*unitState, len(s.units))}
-	changed := false
+	hasNewState := false
 	for i, u := range s.units {
 		next.states[i] = u.loadState(have.states[i], s.cfg.Now)
-		changed = changed || next.states[i] != have.states[i]
+		hasNewState = hasNewState || next.states[i] != have.states[i]
 		if hasChanged(have.states[i], next.states[i]) {
 			next.generation++
 		}
 	}
 
-	if changed {
+	if hasNewState {
 		s.latest.Store(next)
 		s.logChanges(have, next)
 		have = next

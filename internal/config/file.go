@@ -37,7 +37,8 @@ func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
 
 	for _, o := range options {
 		raw, found := keys[o.key]
-		if o.key == "" || !found || string(raw) == "null" {
+		isFlagOnly := o.key == ""
+		if isFlagOnly || !found || string(raw) == "null" {
 			continue
 		}
 
@@ -46,7 +47,7 @@ func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
 		if err := o.setFromFile(raw); err != nil {
 			var bad *FileURLError
 			if errors.As(err, &bad) {
-				return given, err
+				return given, err // its text already names the key
 			}
 			return given, fmt.Errorf("configuration file %s: %s: %w", path, o.key, err)
 		}
@@ -63,33 +64,43 @@ func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
 
 	// The default of InitialCluster would conflict with these ways to find the other members.
 	d := &c.Discovery
-	if (d.SRVDomain != "" || len(d.Endpoints) > 0 || len(c.Join) > 0) && c.InitialCluster == Default().InitialCluster {
+	findsMembers := d.SRVDomain != "" || len(d.Endpoints) > 0 || len(c.Join) > 0
+	if findsMembers && c.InitialCluster == Default().InitialCluster {
 		c.InitialCluster = ""
 	}
 	return given, nil
 }
 
 // unreadLine returns the number of the first line that the YAML parser does not read, 0 if it reads
-// the whole file. It reads only the first document. A document ends at a line that begins further
-// left than the first setting, or at "---".
+// the whole file. The parser reads only the first document. A document ends at a line that begins
+// further left than the first setting, or at "---".
 func (f File) unreadLine() int {
 	// column is the indentation of the first setting, or -1 before that setting.
 	column, number := -1, 0
 	for line := range strings.Lines(f.Text) {
 		number++
 		content := strings.TrimSpace(line)
-		begins := strings.Index(line, content)
+		if content == "" || content[0] == '#' {
+			continue
+		}
+		indent := strings.Index(line, content)
+		isSeparator := strings.HasPrefix(content, "---")
 
-		switch {
-		case content == "" || content[0] == '#':
-		case column < 0 && content[0] == '{': // JSON
-			return 0
-		case column < 0 && (content[0] == '%' || strings.HasPrefix(content, "---")): // the document's header
-		case column < 0:
-			column = begins
-		case begins < column:
+		if column < 0 {
+			if content[0] == '{' {
+				return 0 // the file is JSON, in which indentation has no meaning
+			}
+			// A directive such as %YAML, or a separator, may precede the first setting.
+			if content[0] != '%' && !isSeparator {
+				column = indent
+			}
+			continue
+		}
+
+		if indent < column {
 			return number
-		case begins == 0 && strings.HasPrefix(content, "---"):
+		}
+		if indent == 0 && isSeparator {
 			column = math.MaxInt // so that the next line with content counts as unread
 		}
 	}
@@ -303,7 +314,10 @@ func (f File) noteUnquoted(o *option, raw json.RawMessage, notices *Notices) {
 	decoder := json.NewDecoder(bytes.NewReader(raw))
 	decoder.UseNumber()
 	var value any
-	if err := decoder.Decode(&value); err != nil || o.form != formText && !o.form.isList() {
+	if err := decoder.Decode(&value); err != nil {
+		return // setFromFile reports the error
+	}
+	if takesText := o.form == formText || o.form.isList(); !takesText {
 		return
 	}
 

@@ -162,26 +162,32 @@ func (d *Driller) step(ctx context.Context, now time.Time) {
 	others, unreachable := d.AskMembers(ctx)
 	d.adoptResults(target, others)
 
+	// If this member leads, it leaves the drill to the first other member with the same target.
 	follower := slices.IndexFunc(others, func(r DrillReport) bool { return r.Target == target })
-	obstacle, isTask := "", false
+
+	// obstacle says why a drill that is due does not take place. mustRun says that this member has
+	// to run the drill.
+	obstacle, mustRun := "", false
 	switch {
-	case newest == "" || now.Before(d.dueAt(every)): // no drill is due
+	case newest == "" || now.Before(d.dueAt(every)):
+		// The archive allows no drill yet, or none is due.
 	case now.Before(d.pause.RetryAt):
 		obstacle = d.pause.Reason
 	case follower >= 0 && d.IsLeader():
-		obstacle = others[follower].Drill.Skipped
+		obstacle = others[follower].Drill.Skipped // the leader shows the follower's obstacle
 	case slices.ContainsFunc(others, func(r DrillReport) bool { return r.Drill.Running }):
 		// Another member runs the drill.
 	default:
-		if obstacle = d.findObstacle(); obstacle == "" && unreachable != nil {
+		obstacle = d.findObstacle()
+		if obstacle == "" && unreachable != nil {
 			obstacle = "another member does not answer, and two must not restore at the same time: " +
 				strings.ReplaceAll(unreachable.Error(), "\n", "; ")
 		}
-		isTask = obstacle == ""
+		mustRun = obstacle == ""
 	}
 	d.skip(obstacle)
 
-	if isTask && d.claim(ctx) {
+	if mustRun && d.claim(ctx) {
 		d.try(ctx, target, newest, now)
 	}
 }

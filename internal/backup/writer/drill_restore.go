@@ -89,10 +89,10 @@ func (d *Driller) findObstacle() string {
 	return ""
 }
 
-// restore runs the command "backup verify" for a point of the archive. The command replays the
-// archive from the second newest full snapshot on, and compares the data with the newest one when
-// it reaches it. The error is a skipError if the drill says nothing about the archive. The caller
-// sets Restored.At.
+// restore runs the command "backup verify" for a point of the archive. The command loads the second
+// newest full snapshot and replays the entries after it. At the position of the newest full
+// snapshot, it compares the replayed data with that snapshot. The error is a skipError if the drill
+// says nothing about the archive. The caller sets Restored.At.
 func (d *Driller) restore(ctx context.Context, target, point string) (*Restored, error) {
 	scratch := filepath.Join(d.Dir, scratchDir)
 	if err := errors.Join(RemoveScratch(d.Files, d.Dir), d.Files.MkdirAll(scratch, files.DirMode)); err != nil {

@@ -99,12 +99,13 @@ func (c *condition) update(isTrue bool, now time.Time) (since time.Time) {
 // fails. If there is no leader, this member then begins the timeline.
 func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Duration) (bool, error) {
 	a.checkRecipients()
-	leads, isWanted := a.leads(), len(a.fulls.waiting) > 0
-	wanted := a.duty.wanted.update(isWanted && a.line == nil, now)
+	leads := a.leads()
+	isWanted := len(a.fulls.waiting) > 0 // an administrator has requested a full snapshot
+	wantedSince := a.duty.wanted.update(isWanted && a.line == nil, now)
 	a.duty.leaderless = false
 
 	switch {
-	case a.duty.unfit != "":
+	case a.duty.unfit != "": // checkRecipients has found that this member must not write
 		a.duty.waits = &Wait{Reason: a.duty.unfit}
 		// While the others' recipients are only unknown, a request waits instead of failing.
 		if isWanted && a.duty.unfit == reasonOtherRecipients {
@@ -120,11 +121,18 @@ func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Dur
 		return isWanted || mayWrite(leads, a.wroteLast(), missing), nil
 	case leads || a.replacesLeader(ctx, now):
 		return true, nil
-	case !a.duty.leaderIdle.since.IsZero() || missing < takeoverAfter && (!isWanted || now.Sub(wanted) < takeoverAfter):
-		// There is no timeline, but another member should begin one soon. Either the members take
-		// turns in place of an idle leader, or the leader has not had takeoverAfter yet.
+	}
+
+	// There is no timeline, and another member should begin one. If the leader has no target, the
+	// members take turns, see replacesLeader. Otherwise the leader has takeoverAfter to begin.
+	membersTakeTurns := !a.duty.leaderIdle.since.IsZero()
+	isRequestOverdue := isWanted && now.Sub(wantedSince) >= takeoverAfter
+	isLeaderOverdue := missing >= takeoverAfter || isRequestOverdue
+	if membersTakeTurns || !isLeaderOverdue {
 		return false, nil // a request keeps waiting
-	case isWanted && a.lacksLeader(ctx):
+	}
+
+	if isWanted && a.lacksLeader(ctx) {
 		a.duty.leaderless = true
 		return true, nil
 	}
@@ -308,7 +316,7 @@ func decideFull(
 		return dueAsBase
 	case end.Index <= newest.Index:
 		return notDue // nothing has changed
-	case end.Index-newest.Index+uint64(size)>>10 >= maxReplay:
+	case (end.Index-newest.Index)+uint64(size)/1024 >= maxReplay: // entries plus KiB, see maxReplay
 		return dueByReplay
 	case now.Sub(newest.Time) >= every:
 		return dueByTime
@@ -322,18 +330,20 @@ func lacksBase(first uint64, newest *archive.Full) bool {
 	return newest == nil || newest.Index+1 < first
 }
 
-// findRun returns the index from which on the segments of a timeline have no gap up to the last
-// one. segments may be only the newest ones, in the order of their last indexes. known is then the
-// index from which on there is no gap up to the first of them, 0 if it is unknown.
+// findRun returns the first index of the newest run of a timeline. A run is a sequence of segments
+// without a gap. segments is ordered by last indexes, and may lack the older segments. known is the
+// first index of the run that includes segments[0], or 0 if the caller does not know it.
 func findRun(known uint64, segments []archive.Segment) (first uint64) {
 	first = known
 
 	// end is the last index of the previous segment, 0 before the first one.
 	var end uint64
 	for _, s := range segments {
+		beginsFirstRun := end == 0 && first == 0
+		followsGap := end != 0 && s.First > end+1
 		switch {
-		case end == 0 && first == 0, end != 0 && s.First > end+1:
-			first = s.First // the run begins here, or begins anew after a gap
+		case beginsFirstRun, followsGap:
+			first = s.First
 		case s.First < first: // segments can overlap, so a later one may reach further back
 			first = s.First
 		}
@@ -354,13 +364,14 @@ func firstChange(entries []archive.Entry) *archive.Entry {
 }
 
 // alignTimes corrects the times of entries that a wrong clock has dated, so that times never run
-// backwards in a timeline. after is the time of the entry before them, which another member may
-// have dated. An earlier time becomes this time. A time after now becomes the time of the next
-// entry, or now for the last one.
+// backwards in a timeline. It changes the entries in place. An entry with a time later than now
+// gets the time of the next entry, or now if it is the last one. An entry with a time earlier than
+// that of the previous entry gets that time. previous is the time of the entry before entries[0],
+// which another member may have dated.
 //
 // alignTimes reports whether it has changed a time. wrong is the index of the last entry whose time
 // changed by more than limit, 0 if there is none.
-func alignTimes(entries []archive.Entry, after, now time.Time, limit time.Duration) (changed bool, wrong uint64) {
+func alignTimes(entries []archive.Entry, previous, now time.Time, limit time.Duration) (changed bool, wrong uint64) {
 	now = now.Truncate(time.Millisecond)
 	set := func(e *archive.Entry, at time.Time) {
 		if e.Time.Sub(at).Abs() > limit {
@@ -379,12 +390,12 @@ func alignTimes(entries []archive.Entry, after, now time.Time, limit time.Durati
 	}
 
 	// Then raise each time to at least the one before it. This comes last, so the order holds even
-	// if the argument after is in the future.
+	// if previous is in the future.
 	for i := range entries {
-		if entries[i].Time.Before(after) {
-			set(&entries[i], after)
+		if entries[i].Time.Before(previous) {
+			set(&entries[i], previous)
 		}
-		after = entries[i].Time
+		previous = entries[i].Time
 	}
 	return changed, wrong
 }

@@ -71,8 +71,10 @@ const fullPause = time.Minute
 // startFull begins to upload a full snapshot if one is due and no other upload is in progress.
 // finishFull takes the result in a later step.
 func (a *Archiver) startFull(ctx context.Context, now time.Time) {
-	// A request does not wait for the pause after a failed upload.
-	if a.line == nil || a.fulls.job != nil || now.Before(a.fulls.retryAt) && len(a.fulls.waiting) == 0 {
+	// After a failed upload, the next one waits until retryAt, unless an administrator requests it.
+	isRequested := len(a.fulls.waiting) > 0
+	mustPause := now.Before(a.fulls.retryAt) && !isRequested
+	if a.line == nil || a.fulls.job != nil || mustPause {
 		return
 	}
 
@@ -80,11 +82,12 @@ func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 	reason := decideFull(a.line.first, a.line.end.Position, a.line.full, a.known.Size, a.settings.FullEvery,
 		a.Clock.Time(now))
 
-	// A snapshot for new recipients must come after RenewAfter, or needsRenewal would stay true.
 	switch {
-	case len(a.fulls.waiting) > 0:
+	case isRequested:
 		reason = dueOnRequest
 	case a.needsRenewal() && a.line.end.Index > a.known.RenewAfter:
+		// The recipients have changed. The snapshot for the new ones must have an index above
+		// RenewAfter, or needsRenewal would stay true.
 		reason = dueByKeys
 	}
 	if reason == notDue {
@@ -145,29 +148,36 @@ func (a *Archiver) finishFull(now time.Time) {
 		return
 	}
 
+	var r fullResult
 	select {
-	case r := <-a.fulls.job.done:
-		a.fulls.err = r.err
-		if r.err != nil {
-			a.fulls.retryAt = now.Add(fullPause)
-			a.Logger.Warn("could not upload a full snapshot to the backup", zap.Error(r.err))
-		} else if a.line != nil && a.line.end.Line == r.full.Line {
-			// The snapshot belongs to the timeline that this member still continues.
-			a.line.isReplayable = a.line.isReplayable || isNewerFull(&r.full, a.line.full)
-			a.line.full = &r.full
-
-			// Only the entries that were applied since the upload began still count for a replay.
-			if a.known.Full != r.full.Index {
-				a.known.Full, a.known.Size = r.full.Index, a.known.Size-a.fulls.job.size
-			}
-			a.recordMissing(time.Time{}, now) // nothing is missing now, unless the next round finds newer changes
-		}
-
-		a.status.setFull(r)
-		answerAll(a.fulls.job.waiting, r)
-		a.fulls.job = nil
+	case r = <-a.fulls.job.done:
 	default:
+		return // the upload is still in progress
 	}
+
+	a.fulls.err = r.err
+	if r.err != nil {
+		a.fulls.retryAt = now.Add(fullPause)
+		a.Logger.Warn("could not upload a full snapshot to the backup", zap.Error(r.err))
+	} else if a.line != nil && a.line.end.Line == r.full.Line {
+		// The snapshot belongs to the timeline that this member still continues. If the timeline
+		// has an older full snapshot, a drill can now replay from that one to the new one.
+		a.line.isReplayable = a.line.isReplayable || isNewerFull(&r.full, a.line.full)
+		a.line.full = &r.full
+
+		// known.Size is the size of the entries that a restore must replay. The snapshot covers
+		// those before its upload began. If known.Full has this index, measureReplay or an earlier
+		// upload has already deducted them.
+		if a.known.Full != r.full.Index {
+			a.known.Full = r.full.Index
+			a.known.Size -= a.fulls.job.size
+		}
+		a.recordMissing(time.Time{}, now) // nothing is missing now, unless the next round finds newer changes
+	}
+
+	a.status.setFull(r)
+	answerAll(a.fulls.job.waiting, r)
+	a.fulls.job = nil
 }
 
 // dropFull cancels the upload of a full snapshot, if there is one. The waiting calls of TakeFull
@@ -286,9 +296,11 @@ func (u *uploader) uploadFull(ctx context.Context) (full archive.Full, err error
 			return archive.WriteFull(io.MultiWriter(w, &size), full.Name(), data)
 		}))
 	}()
+
+	// The goroutine reads data, so it must end before data is closed, even if the upload panics.
 	defer func() {
 		_ = r.Close()
-		<-compressed // also after a panic, because the goroutine reads data, which is closed next
+		<-compressed
 	}()
 
 	err = u.target.Create(ctx, full.Name(), r)
@@ -299,7 +311,7 @@ func (u *uploader) uploadFull(ctx context.Context) (full archive.Full, err error
 	<-compressed
 
 	if errors.Is(err, archive.ErrExists) {
-		err = nil // nothing has changed since it was written
+		err = nil // the archive already has a full snapshot of this state
 	}
 	u.status.addUpload(int64(size))
 	if err != nil {

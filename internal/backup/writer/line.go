@@ -82,8 +82,7 @@ func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found
 	}
 
 	// Walk through this cluster's timelines up to found, oldest first. before is the origin of the
-	// previous one. An origin that names its own timeline as the cluster claims to begin the
-	// cluster.
+	// previous one.
 	var before *archive.Origin
 	for _, l := range c.Lines {
 		match, err := a.compareLine(ctx, l)
@@ -96,21 +95,23 @@ func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found
 		}
 
 		origin := *l.Origin
-		if before != nil && origin.Cluster == l.ID {
-			// Another member may still add objects to the timeline before, up to the last applied
+		claimsBeginning := origin.Cluster == l.ID // a cluster has the ID of its first timeline
+		if before != nil && claimsBeginning {
+			// Another member may still add objects to the previous timeline, up to the last applied
 			// entry. So the newer timeline branches off only there.
 			a.Spool.Sync()
-			origin.Cluster, origin.From = before.Cluster,
-				archive.PointID{Line: before.Line, Index: a.Spool.Extent().Last.Index}
+			origin.Cluster = before.Cluster
+			origin.From = archive.PointID{Line: before.Line, Index: a.Spool.Extent().Last.Index}
 			if err := a.storeOrigin(ctx, origin); err != nil {
 				return err
 			}
 		}
 
-		if before = &origin; l.ID == found.end.Line {
+		if l.ID == found.end.Line {
 			found.origin = origin
 			break
 		}
+		before = &origin
 	}
 	return nil
 }
@@ -125,35 +126,39 @@ func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found
 // If there is none, a new cluster begins. The raft cluster ID cannot identify the cluster, because
 // clusters with the same URLs and token have the same one.
 func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin, error) {
-	origin := archive.Origin{Line: line, Cluster: line, Raft: a.Header.Cluster}
-	last, isKnown := archive.ParseSegment(a.known.Last)
-	cluster := a.known.Cluster
+	newCluster := archive.Origin{Line: line, Cluster: line, Raft: a.Header.Cluster}
+	origin := newCluster
+	last, hasSeenSegment := archive.ParseSegment(a.known.Last)
+	cluster := a.known.Cluster // "" if it is unknown
 
 	switch {
 	case a.line != nil:
 		origin.From = a.line.point()
-	case isKnown:
+	case hasSeenSegment:
 		// lostEnd is set if other members have extended the timeline to an entry that this member
 		// no longer has.
 		origin.From = archive.PointID{Line: last.Line, Index: max(last.Index, a.survey.lostEnd)}
 
-		// Unless the member has only lost that entry, its log differs from the timeline. Its data
-		// was then restored to an earlier state.
+		// Without a lostEnd, the member's log differs from the timeline. This means that its data
+		// was restored to an earlier state.
 		origin.IsRestored = a.survey.lostEnd == 0
 	default:
+		// This member has seen no segment. Take the newest timeline that a removed member has
+		// written or that another member has seen.
 		cluster = ""
 		origin.From = a.survey.orphan
 
 		// Ignore members that do not answer, because the others know the archive too.
 		others, _ := a.AskMembers(ctx)
 		for _, o := range others {
-			if s, ok := archive.ParseSegment(o.Newest); ok &&
-				o.Target == a.target.String() && s.Line >= origin.From.Line {
+			s, ok := archive.ParseSegment(o.Newest)
+			if ok && o.Target == a.target.String() && s.Line >= origin.From.Line {
 				origin.From = archive.PointID{Line: s.Line, Index: s.Index}
 			}
 		}
 	}
 
+	// If there is no point yet, only the note of a restore can give one.
 	if origin.From.Line == "" {
 		note, err := files.ReadJSON[archive.RestoreNote](a.Files, filepath.Join(a.Dir, archive.RestoreNoteFile))
 		if err != nil || note.Point == "" {
@@ -165,20 +170,23 @@ func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin,
 		cluster, origin.IsRestored = note.Cluster, true
 	}
 
-	found, err := archive.ReadCluster(ctx, a.target, origin.From.Line)
-
-	// The archive lacks the timeline if the data was restored from another archive. Then a new
-	// cluster begins. Both results below include the error of ReadCluster.
-	if found == "" && !isKnown {
-		return archive.Origin{Line: line, Cluster: line, Raft: a.Header.Cluster}, err
+	clusterInArchive, err := archive.ReadCluster(ctx, a.target, origin.From.Line)
+	if err != nil {
+		return archive.Origin{}, err
 	}
-	origin.Cluster = cmp.Or(cluster, found, origin.From.Line)
-	return origin, err
+
+	// The archive lacks the point's timeline if the data was restored from another archive.
+	if clusterInArchive == "" && !hasSeenSegment {
+		return newCluster, nil
+	}
+	origin.Cluster = cmp.Or(cluster, clusterInArchive, origin.From.Line)
+	return origin, nil
 }
 
-// inferOrigin returns the origin that l lacks, because an early version began it. This member's log
-// continues l, so the cluster is the one that the member knows, or else the one that the catalog
-// finds out. If the member has seen an older timeline before, l branches off from the end of that.
+// inferOrigin returns an origin for the timeline l, which has none because an early version of
+// Dolmen began it. This member's log continues l, so l belongs to the cluster that the member
+// knows. If the member knows none, the catalog tells the cluster. If the member has seen an older
+// timeline, l branches off from the end of the older one.
 func (a *Archiver) inferOrigin(c *archive.Catalog, l *archive.Line) archive.Origin {
 	line, cluster := l.ID, cmp.Or(a.known.Cluster, l.ID)
 
@@ -192,7 +200,8 @@ func (a *Archiver) inferOrigin(c *archive.Catalog, l *archive.Line) archive.Orig
 	// The origin is complete if the catalog has found the branch, or if this member knows no older
 	// timeline of its cluster.
 	last, ok := archive.ParseSegment(a.known.Last)
-	if !ok || origin.From.Line != "" || a.known.Cluster == "" || last.Line >= line {
+	knowsOlderLine := ok && a.known.Cluster != "" && last.Line < line
+	if origin.From.Line != "" || !knowsOlderLine {
 		return origin
 	}
 
@@ -200,7 +209,9 @@ func (a *Archiver) inferOrigin(c *archive.Catalog, l *archive.Line) archive.Orig
 	for _, before := range c.Lines {
 		if n := len(before.Segments); n > 0 && before.ID == last.Line {
 			// Other members may have extended the older timeline since this member saw it last.
-			origin.From.Index = max(last.Index, min(before.Segments[n-1].Index, l.Segments[0].Index))
+			// The branch is at its present end, but not after the first segment of l.
+			olderEnd, firstSegmentEnd := before.Segments[n-1].Index, l.Segments[0].Index
+			origin.From.Index = max(last.Index, min(olderEnd, firstSegmentEnd))
 		}
 	}
 	return origin
@@ -219,16 +230,22 @@ type endNotes struct {
 func (a *Archiver) writeEndIfDue(ctx context.Context, now time.Time) error {
 	// The leader writes Ends. The member that archived the last entry does so too, because the
 	// leader may have no target. Neither writes while it leaves the archive to other members.
-	if a.line == nil || a.duty.waits != nil || !a.Member.IsLeader() && !a.wroteLast() {
+	if a.line == nil || a.duty.waits != nil {
+		return nil
+	}
+	if !a.Member.IsLeader() && !a.wroteLast() {
 		return nil
 	}
 
 	end := a.newEnd()
-	isNew, since := end.Line != a.ends.last.Line || end.Index != a.ends.last.Index, now.Sub(a.ends.at)
+	hasGrown := end.Line != a.ends.last.Line || end.Index != a.ends.last.Index
+	interval := quietInterval
+	if hasGrown {
+		interval = endInterval
+	}
 
-	// The next End is due after endInterval if the timeline has grown, and otherwise after
-	// quietInterval. If the clock was set back, since is negative and the End is due at once.
-	if since >= 0 && (since < endInterval || !isNew && since < quietInterval) {
+	// If the clock was set back, since is negative and the End is due at once.
+	if since := now.Sub(a.ends.at); since >= 0 && since < interval {
 		return nil
 	}
 
@@ -239,7 +256,7 @@ func (a *Archiver) writeEndIfDue(ctx context.Context, now time.Time) error {
 		return err
 	case isComplete:
 		end.Time = a.unchangedUntil(now)
-	case !isNew:
+	case !hasGrown:
 		return nil // the End would add nothing to the last one
 	}
 	return a.storeEnd(ctx, end, now)
@@ -296,17 +313,19 @@ func (a *Archiver) confirmEnd(ctx context.Context) (bool, error) {
 }
 
 // findHole looks for segments that are missing between the newest full snapshot and the end of the
-// timeline. Changes behind such a hole cannot be restored. So findHole sets found.first to the last
-// segment, for which decideFull then requires a new full snapshot. l has all segments since the
-// newest full snapshot.
+// timeline. Changes behind such a hole cannot be restored. If there is a hole, findHole moves
+// found.first to the beginning of the last segment, so that decideFull requires a new full
+// snapshot. l is the listing of the timeline found, with all segments since its newest full
+// snapshot.
 func (a *Archiver) findHole(l *archive.Line, found *line) {
 	last, ranges := l.Segments[len(l.Segments)-1], l.Ranges()
 	if len(ranges) == 0 || found.full == nil {
 		return // there is no full snapshot, or this member has not reached its entry yet
 	}
 
-	to := ranges[len(ranges)-1].To.Index
-	if to >= last.Index { // nothing is missing
+	lastRestorable := ranges[len(ranges)-1].To.Index
+	if lastRestorable >= last.Index {
+		// Nothing is missing, so the segments have no gap at least since the full snapshot.
 		found.first = min(found.first, found.full.Index+1)
 		return
 	}
@@ -318,5 +337,5 @@ func (a *Archiver) findHole(l *archive.Line, found *line) {
 
 	a.status.addGap()
 	a.Logger.Warn("objects of the backup are missing; a full snapshot follows",
-		zap.Stringer("target", a.target), zap.String("line", l.ID), zap.Uint64("first-missing", to+1))
+		zap.Stringer("target", a.target), zap.String("line", l.ID), zap.Uint64("first-missing", lastRestorable+1))
 }

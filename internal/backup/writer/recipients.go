@@ -53,7 +53,10 @@ func electRecipients(own, before string, others []Recipients) string {
 	if len(votes) > 1 {
 		delete(votes, unencrypted)
 	}
-	if before != "" && before != unencrypted && silent > 0 {
+
+	// Silent members vote for the last result, but only if that was a list of keys.
+	wasEncrypted := before != "" && before != unencrypted
+	if wasEncrypted && silent > 0 {
 		votes[before] += silent
 	}
 
@@ -92,9 +95,11 @@ func (a *Archiver) checkRecipients() {
 	// A member is clueless if an archive exists, but the member knows no earlier election and no
 	// other member answers. A clueless leader waits: it is connected to a majority, so it will soon
 	// have the answers.
-	silent := len(slices.DeleteFunc(slices.Clone(others), func(o Recipients) bool { return !o.IsSilent }))
-	isClueless := a.known.Recipients == "" && silent > 0 && silent == len(others) && !a.survey.newestLine.IsZero()
-	if !asked || isClueless && a.Member.IsLeader() {
+	anyAnswers := slices.ContainsFunc(others, func(o Recipients) bool { return !o.IsSilent })
+	allSilent := len(others) > 0 && !anyAnswers
+	hasArchive := !a.survey.newestLine.IsZero()
+	isClueless := hasArchive && a.known.Recipients == "" && allSilent
+	if !asked || (isClueless && a.Member.IsLeader()) {
 		a.duty.unfit = reasonUnknownRecipients
 		return
 	}
@@ -114,20 +119,24 @@ func (a *Archiver) checkRecipients() {
 	}
 
 	// If the leader lacks the recipients, the member with the lowest ID that has them stands in.
-	isFirst := true
+	hasLowestID, leaderLacksThem := true, false
 	for _, o := range others {
-		switch {
-		case o.IsSilent:
-		case hasRecipients(o.Keys, elected):
-			isFirst = isFirst && o.Member > a.Header.Member
-		default:
-			a.duty.standsIn = a.duty.standsIn || o.Leads
-			if a.line != nil && a.line.end.Member == o.Member { // it may have written before it learned of the change
-				a.known.RenewAfter = max(a.known.RenewAfter, a.line.end.Index)
-			}
+		if o.IsSilent {
+			continue
+		}
+		if hasRecipients(o.Keys, elected) {
+			hasLowestID = hasLowestID && a.Header.Member < o.Member
+			continue
+		}
+		leaderLacksThem = leaderLacksThem || o.Leads
+
+		// The member o lacks the recipients. If it wrote the last segment, it may have done so
+		// before it learned of the change, and for other recipients.
+		if a.line != nil && a.line.end.Member == o.Member {
+			a.known.RenewAfter = max(a.known.RenewAfter, a.line.end.Index)
 		}
 	}
-	a.duty.standsIn = a.duty.standsIn && isFirst
+	a.duty.standsIn = leaderLacksThem && hasLowestID
 }
 
 // needsRenewal reports whether the newest state cannot be restored with the present key alone,

@@ -35,7 +35,8 @@ const retainedBytes = 1 << 20
 func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 	spooled := a.Spool.Extent()
 	if spooled.IsEmpty() {
-		return a.appendEntry(ctx) // the next round archives this entry
+		// A segment needs an entry. So append one to the raft log, which the next round archives.
+		return a.appendEntry(ctx)
 	}
 
 	// The new timeline begins with the last entry of the spool. The full snapshot that follows
@@ -63,7 +64,8 @@ func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 		}
 	}
 
-	// A short round may have left entries for the next round.
+	// Record up to which entry all changes are archived. A short round writes only one segment, and
+	// leaves the later entries to the next round.
 	a.round.examined = spooled.Last.Index
 	if a.round.isShort {
 		a.round.examined = a.line.end.Index
@@ -99,8 +101,11 @@ func (a *Archiver) extendLine(ctx context.Context, spooled Extent, now time.Time
 		if err := a.writeSegment(ctx, next, now, false); err != nil {
 			return err
 		}
-		if a.line.end.Index < next || a.round.isShort {
-			return nil // the other entries change nothing, or wait for the next round
+
+		// writeSegment writes nothing if the remaining entries change nothing.
+		wroteNothing := a.line.end.Index < next
+		if wroteNothing || a.round.isShort {
+			return nil
 		}
 	}
 	return nil
@@ -114,8 +119,10 @@ func (a *Archiver) ArchiveRest(ctx context.Context) error {
 	spooled := a.Spool.Extent()
 	isWriter := a.duty.led || a.wroteLast()
 
-	// If the archiver is not usable, the last round archived nothing either.
-	isUsable := a.line != nil && a.Clock.IsKnown() && a.round.pause == 0 && a.duty.waits == nil
+	// Write only if the last round could: it had a timeline and the time, it succeeded, and it did
+	// not leave writing to other members.
+	lastRoundFailed := a.round.pause != 0
+	isUsable := a.line != nil && a.Clock.IsKnown() && !lastRoundFailed && a.duty.waits == nil
 	if !isWriter || !isUsable || spooled.IsEmpty() || a.Member.IsCorrupt() {
 		return nil
 	}
@@ -199,11 +206,13 @@ func (a *Archiver) checkEmpty(ctx context.Context) error {
 // unique, beginLine appends one that is. Without a leader this is impossible.
 func (a *Archiver) beginLine(ctx context.Context, entry uint64, now time.Time) error {
 	first, err := a.readSpooled(entry)
-	if err == nil && first != nil && !first.IsUnique() && !a.duty.leaderless {
-		err = a.appendEntry(ctx)
-	}
 	if err != nil {
 		return err
+	}
+	if first != nil && !first.IsUnique() && !a.duty.leaderless {
+		if err := a.appendEntry(ctx); err != nil {
+			return err
+		}
 	}
 
 	// Members find a new timeline only if its name sorts after all others.
@@ -248,8 +257,8 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 
 	// All entries of a segment must have been applied with the settings in its header. The segment
 	// should also end with a unique entry, see Run.UpToUnique.
-	settings, next := a.Spool.SettingsOf(first)
-	run = run.Before(next).UpToUnique()
+	settings, settingsEnd := a.Spool.SettingsOf(first)
+	run = run.Before(settingsEnd).UpToUnique()
 	last := &run.Entries[len(run.Entries)-1]
 	if !always && firstChange(run.Entries) == nil && last.Index == a.Spool.Extent().Last.Index {
 		return nil
@@ -268,12 +277,14 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 		Checksum: archive.EntryChecksum(last), Member: a.Header.Member,
 	}
 	h := a.Header
-	h.Line, h.First, h.Last, h.Previous, h.Origin = s.Line, s.First, s.Index, a.line.last(), a.line.origin.String()
+	h.Line, h.First, h.Last = s.Line, s.First, s.Index
+	h.Previous, h.Origin = a.line.last(), a.line.origin.String()
 	h.MinTTL, h.MaxLearners = settings.MinTTL, settings.MaxLearners
 
 	content := &a.memory.content
 	content.Reset()
-	if a.memory.writer.Stored = a.load.isBusy; a.load.isBusy {
+	a.memory.writer.Stored = a.load.isBusy // a busy member does not compress
+	if a.load.isBusy {
 		// The size is known without compression. The extra bytes are for the headers of the segment
 		// and its blocks.
 		content.Grow(len(run.Records) + len(run.Records)/1000 + 1000)
@@ -288,9 +299,8 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 
 	// If the object exists, an earlier attempt has stored it without getting an answer. Its name
 	// says that it has the same entries.
-	if err := a.target.Create(
-		ctx, s.Name(), bytes.NewReader(content.Bytes()),
-	); err != nil && !errors.Is(err, archive.ErrExists) {
+	err = a.target.Create(ctx, s.Name(), bytes.NewReader(content.Bytes()))
+	if err != nil && !errors.Is(err, archive.ErrExists) {
 		a.memory = segmentMemory{} // a call that hangs may still read the old memory
 		return err
 	}
@@ -304,7 +314,7 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 	a.status.addUpload(int64(size))
 	a.reportGap(a.line.end.Index, first)
 	if a.line.first == 0 || first > a.line.end.Index+1 {
-		a.line.first = first
+		a.line.first = first // the segment is the first of its timeline, or the first after a gap
 	}
 	a.line.end = s
 	a.followLine()
@@ -419,19 +429,23 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 		limit = 0
 	}
 
-	// The last entries may have been applied after the round began. uncertain is the index of the
-	// last entry with an uncertain time, or 0.
+	// now is when the round began. The last entries may have been applied since then, and their
+	// times must not count as future ones.
 	present := now.Add(time.Since(a.round.began))
-	changed, uncertain := alignTimes(entries, a.line.end.Time, a.Clock.Time(present), limit)
+
+	// lastUncertain is the index of the last entry with an uncertain time, 0 if there is none.
+	changed, lastUncertain := alignTimes(entries, a.line.end.Time, a.Clock.Time(present), limit)
 
 	// Decide which entries have uncertain times, and whether they need a new note.
 	note := a.describeClocks(first-1, now)
-	isNew := !wasDisputed // the last note does not say it yet
+	needsNote := !wasDisputed // otherwise the last note already says that times are uncertain
 	switch end := a.line.end.Time; {
 	case a.Clock.IsDisputed():
-		uncertain, isNew = last, !a.clocks.noted.covers(newClockNoted(note))
+		// All times are uncertain. The last note is enough if it covers the present disagreement.
+		lastUncertain = last
+		needsNote = !a.clocks.noted.covers(newClockNoted(note))
 	case wasDisputed: // a majority agrees again, but some entries still have the time of a wrong clock
-		uncertain = max(uncertain, findBehind(entries, note.Time, a.clocks.noted.latest))
+		lastUncertain = max(lastUncertain, findBehind(entries, note.Time, a.clocks.noted.latest))
 	case !end.IsZero() && note.Time.Sub(end) > archive.ClockTolerance:
 		// If alignTimes has found wrong times, the clock was set after the entries had got them.
 		// These entries were applied at some time between the end of the timeline and now.
@@ -439,13 +453,16 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 	default:
 		// The timeline is empty, or its end is at most ClockTolerance old. Corrected times then
 		// need no note.
-		uncertain = 0
+		lastUncertain = 0
 	}
 
-	if !wasDisputed && uncertain > 0 && uncertain < a.clocks.noted.next {
-		return changed, nil // an earlier attempt to write this segment has written the notes
+	// If the last note already ends an uncertain period that includes these entries, an earlier
+	// attempt to write this segment has written the notes.
+	hasUncertain := lastUncertain > 0
+	if hasUncertain && !wasDisputed && lastUncertain < a.clocks.noted.next {
+		return changed, nil
 	}
-	if isNew && uncertain > 0 {
+	if hasUncertain && needsNote {
 		if err := a.writeClockNote(ctx, note); err != nil {
 			return false, err
 		}
@@ -453,12 +470,12 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 
 	// End the uncertain period with a note whose three times are equal. If no entry of this segment
 	// is uncertain, the note precedes the first one.
-	uncertain = max(uncertain, first-1)
-	if a.clocks.noted.isDisputed() && uncertain < last { // the times after this entry are certain
-		at := entries[uncertain+1-first].Time
+	firstCertain := max(lastUncertain+1, first)
+	if a.clocks.noted.isDisputed() && firstCertain <= last {
+		at := entries[firstCertain-first].Time
 		err = a.writeClockNote(ctx, archive.ClockNote{
 			Line:     note.Line,
-			Index:    uncertain,
+			Index:    firstCertain - 1,
 			Time:     at,
 			Earliest: at,
 			Latest:   at,

@@ -125,12 +125,14 @@ func OpenSpool(o SpoolOptions, logged []*raftpb.Entry, applied uint64) *Spool {
 		s.store.logged = archive.Position{Index: logged[n-1].GetIndex(), Term: logged[n-1].GetTerm(), Time: o.LogTime}
 	}
 
-	// Entries from the log get revision 0, which means unknown. Sync also publishes the first
-	// extent.
-	logged = logged[:sort.Search(len(logged), func(i int) bool { return logged[i].GetIndex() > applied })]
-	s.Add(Turn{Entries: logged, Revisions: make([]int64, len(logged)), Time: o.LogTime})
+	// Add the applied entries of the log. The store ignores those that it already has. The others
+	// get revision 0, which means unknown.
+	appliedCount := sort.Search(len(logged), func(i int) bool { return logged[i].GetIndex() > applied })
+	s.Add(Turn{Entries: logged[:appliedCount], Revisions: make([]int64, appliedCount), Time: o.LogTime})
+
+	// If the spool still ends before applied, it drops its entries, because a gap would follow.
 	s.Skip(applied)
-	s.Sync()
+	s.Sync() // also publishes the first extent
 	return s
 }
 
@@ -189,7 +191,7 @@ func (s *Spool) Run(ctx context.Context) error {
 		case <-retire.C:
 			s.removeRetired()
 		case <-s.wake:
-			s.write(noEntries)
+			s.write(noEntries) // only moves the queued turns into the store's memory
 		case <-ticker.C:
 			// Entries would get a wrong time while the clock is unknown. So they stay in the queue
 			// until it reaches wakeBytes.
@@ -220,8 +222,9 @@ func (s *Spool) write(selected selection) {
 	s.publishExtent()
 	s.callWaiting()
 
-	// A file has the size of a segment of the archive. The extra chunk allows for archived entries
-	// that store.trim has left in memory.
+	// Signal Ready if the entries in memory fill a segment of the archive, whose size equals
+	// fileBytes. Require one chunk more, because store.trim may have left that many archived
+	// entries in memory.
 	if s.store.recent.bytes >= int(s.store.fileBytes)+s.store.recent.chunkBytes {
 		select {
 		case s.ready <- struct{}{}:

@@ -79,11 +79,13 @@ func (s *store) bytes() (sum int64) {
 	return sum
 }
 
-// load finds the files at the start, and reads the newest one to find its last entry. A crash may
-// have damaged the end of that file. The next file then begins at the first lost entry. The other
-// files need not be read: each was durable before the next one began, and ends where the next one
-// begins. If one does not, store.read notices it. load creates a missing directory, syncs the
-// newest file, and removes retired files and trailing files without a valid entry.
+// load finds the files at the start, and reads the newest one to find its last entry. It creates a
+// missing directory, syncs the newest file, and removes retired files and trailing files without a
+// valid entry.
+//
+// A crash may have damaged the end of the newest file. The next file then begins at the first lost
+// entry. The other files need not be read: each was durable before the next one began, and ends
+// where the next one begins. If such a file is damaged nevertheless, store.read notices it.
 func (s *store) load() error {
 	if err := files.MkdirAllDurably(s.Files, s.Dir); err != nil {
 		return fmt.Errorf("open the spool of the backup: %w", err)
@@ -111,11 +113,12 @@ func (s *store) load() error {
 		s.segments = s.segments[:n-1]
 	}
 
-	// An empty file is a retired one, see retireFiles. Those before it were retired too.
+	// Remove the retired files, which retireFiles has emptied. It begins with the oldest, so all
+	// files up to the newest empty one are retired.
 	for i, g := range slices.Backward(s.segments) {
 		if g.bytes == 0 {
-			for _, g := range s.segments[:i+1] {
-				s.remove(g)
+			for _, retired := range s.segments[:i+1] {
+				s.remove(retired)
 			}
 			s.segments = s.segments[i+1:]
 			break
@@ -143,7 +146,7 @@ func (s *store) listSegments() error {
 	}
 
 	for _, name := range names {
-		// Ignore all files whose names path does not produce, such as settingsFile.
+		// Accept only names of the form that s.path produces. This skips settingsFile, for example.
 		digits, isSegment := strings.CutSuffix(name.Name(), fileSuffix)
 		first, err := strconv.ParseUint(digits, 16, 64)
 		if !isSegment || err != nil || s.path(first) != filepath.Join(s.Dir, name.Name()) {
@@ -186,19 +189,25 @@ const (
 // write adds the entries of turns to the store, writes the selected entries to files, and makes
 // them durable. After an error the store is empty.
 func (s *store) write(turns []Turn, selected selection) {
-	err := s.appendTurns(turns)
+	if err := s.appendTurns(turns); err != nil {
+		s.discard(err)
+		return
+	}
+
 	if s.failed {
-		// After a loss, write all entries at once. If the disk still fails, entries in memory would
-		// be lost soon, and some might be archived after a gap before that.
+		// After a loss, write all entries at once. If the disk still fails, entries that stayed in
+		// memory would soon be lost too. Meanwhile, the archiver might archive some of them after
+		// a gap.
 		selected = allEntries
 	}
 
-	switch {
-	case err != nil:
-	case selected == agedEntries:
+	var err error
+	switch selected {
+	case noEntries:
+	case agedEntries:
 		err = s.writeChunks(s.recent.countAged())
 		s.recent.age()
-	case selected == allEntries:
+	case allEntries:
 		err = s.writeChunks(len(s.recent.chunks))
 	}
 
@@ -213,6 +222,8 @@ func (s *store) write(turns []Turn, selected selection) {
 // or if the older entries belong to another history, it empties the store first.
 func (s *store) appendTurns(turns []Turn) error {
 	for _, t := range turns {
+		// t.skipped is 0 unless the turn comes from Spool.Skip. s.last.Index is 0 while the store
+		// is empty, and an empty store can begin at any index.
 		if s.last.Index != 0 && s.last.Index < t.skipped {
 			s.discard(fmt.Errorf("entries %d to %d are missing: another member has sent its data in their place",
 				s.last.Index+1, t.skipped))
@@ -313,7 +324,7 @@ func (s *store) writeChunks(count int) error {
 	}
 
 	if count > 0 {
-		s.failed = false
+		s.failed = false // entries have reached the disk, so it works again
 	}
 
 	// Drop the chunks only after the sync. isSafe lets the raft log drop entries that have left
@@ -517,7 +528,7 @@ type retiredFiles struct {
 // older entries back then, so the newest file is emptied durably.
 func (s *store) retireFiles(count int) {
 	newest := len(s.segments) - 1
-	if count > newest {
+	if count > newest { // all files are emptied, including the open one
 		_ = s.closeFile() // the bytes that it may fail to write are not needed
 		s.unsynced = false
 	}

@@ -31,8 +31,8 @@ func (s *segment) addMark(index uint64) {
 	}
 }
 
-// selectPart returns the marks between which a file must be read to get the entry from, and
-// maxBytes after it.
+// selectPart returns the marks between which a file must be read. That part has the entry with the
+// index from, and at least maxBytes of records from there on, or else the rest of the file.
 func (s *segment) selectPart(from uint64, maxBytes int) (begin, end mark) {
 	begin, end = mark{index: s.first}, mark{s.end, s.bytes}
 	next := sort.Search(len(s.marks), func(i int) bool { return s.marks[i].index > from })
@@ -104,28 +104,29 @@ func (b *Buffer) reset() { b.content, b.begin, b.entries, b.bytes = b.content[:0
 // next returns the index of the next entry to read. from is the index of the first wanted entry.
 func (b *Buffer) next(from uint64) uint64 { return from + uint64(len(b.entries)) }
 
-// decode decodes records, which are at the end of content. They should hold the entries from the
-// index begin up to, but not including, end. decode adds those with an index of at least from to
-// the buffer. If an entry is missing or damaged, decode stops there and returns its index.
+// decode adds the entries in records to the buffer, except those with an index below from. records
+// must be the end of b.content, and should hold the entries from the index begin up to, but not
+// including, end. If an entry is missing or damaged, decode stops there and returns its index.
 // Otherwise it returns 0.
 func (b *Buffer) decode(
-	records []byte, begin, end, from uint64, decode func([]byte) (archive.Entry, int),
+	records []byte, begin, end, from uint64, decodeRecord func([]byte) (archive.Entry, int),
 ) (missing uint64) {
 	for index := begin; index < end; index++ {
-		e, size := decode(records)
+		e, size := decodeRecord(records)
 		if size == 0 || e.Index != index {
 			return index
 		}
 		if index >= from {
 			if len(b.entries) == 0 {
-				b.begin = len(b.content) - len(records)
+				b.begin = len(b.content) - len(records) // the offset of this record in b.content
 			}
 			b.entries, b.bytes = append(b.entries, e), b.bytes+size
 		}
 		records = records[size:]
 	}
 
-	// A crash may have left an incomplete record, which the next records replace.
+	// Bytes remain if a crash has left an incomplete record in the file. Cut them off, so that the
+	// records of the next read follow directly.
 	b.content = b.content[:len(b.content)-len(records)]
 	return 0
 }
@@ -223,15 +224,20 @@ type chunk struct {
 	aged       bool // the chunk existed at the last call of age; it gets no more entries
 }
 
-// selectPart returns the records of the entry from and of the following ones, until they have at
-// least maxBytes. end is the index after the last one of them.
+// selectPart returns the records from the index from on, until they have at least maxBytes or the
+// chunk ends. It returns at least one record. end is the index after the last one.
 func (c *chunk) selectPart(from uint64, maxBytes int) (records []byte, end uint64) {
 	if from == c.first && len(c.records) <= maxBytes {
 		return c.records, c.end
 	}
 
+	// Walk through the records. at is the offset of the record with the index end, and begin is
+	// the offset of the first wanted one.
 	begin, at := 0, 0
-	for end = c.first; end < c.end && (end <= from || at-begin < maxBytes); end++ {
+	for end = c.first; end < c.end; end++ {
+		if end > from && at-begin >= maxBytes {
+			break
+		}
 		if end == from {
 			begin = at
 		}
@@ -334,8 +340,8 @@ const (
 )
 
 // openSettings sets s.periods from settingsFile at the start. If the settings have changed, a new
-// period begins after the entry applied, because the member applies all later entries with the new
-// settings. It writes the file if the periods have changed.
+// period begins after the index applied, because the member applies all later entries with the new
+// settings. openSettings writes the file if the periods have changed.
 //
 // s.periods is valid even after an error. If the file cannot be read, the current settings become
 // the only period. The caller must then discard the stored entries, because their settings are

@@ -183,8 +183,9 @@ func (a *Archiver) updateStatus(err error) {
 				s.LastFull, s.Oldest = newPoint(a.line.full.Position), newPoint(a.oldestFull().Position)
 			}
 
-			// A drill passes the newest full snapshot on its way to the last entry. So it must wait
-			// if this snapshot is newer than the last segment.
+			// Offer the last entry to drills, see Replayable. A drill replays up to that entry, and
+			// compares its data with the newest full snapshot on the way. So the snapshot must not
+			// be newer than the entry.
 			if a.line.isReplayable && a.line.full.Index <= a.line.end.Index {
 				a.status.point = a.line.point().String()
 			}

@@ -181,19 +181,21 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 		return found, true, err
 	}
 
-	// Each timeline is listed from its last known segment on. a.line tells where the later
-	// timelines end, unless it is out of date.
-	ends, full := []string{a.known.Last}, (*archive.Full)(nil)
+	// Each timeline is listed from its last known segment on, and ends has these segments. Full
+	// snapshots are listed from fullsFrom on, or all of them if it is nil. a.line knows the newest
+	// full snapshot and the ends of later timelines, unless it is out of date.
+	ends := []string{a.known.Last}
+	var fullsFrom *archive.Full
 	if a.line != nil && a.line.last() == a.known.Last {
-		ends, full = append(ends, a.line.later...), a.line.full
+		ends, fullsFrom = append(ends, a.line.later...), a.line.full
 	}
 
 	// An audit is also due if the clock was set back.
 	isAudit = now.Sub(a.survey.audited) >= a.survey.auditPause || now.Before(a.survey.audited)
 	if a.listsAllFulls(isAudit) {
-		full = nil
+		fullsFrom = nil
 	}
-	found, err = archive.ReadEnds(ctx, a.target, full, ends, isAudit)
+	found, err = archive.ReadEnds(ctx, a.target, fullsFrom, ends, isAudit)
 	if err != nil {
 		return nil, false, err
 	}
@@ -201,7 +203,8 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 	// The partial listing is enough if it has the last known segment and the cluster is known.
 	hasLast := func(l *archive.Line) bool {
 		isLast := func(s archive.Segment) bool { return s.Name() == a.known.Last }
-		return l.ID == a.known.Line && (l.Origin != nil || a.line != nil) && slices.ContainsFunc(l.Segments, isLast)
+		knowsOrigin := l.Origin != nil || a.line != nil
+		return l.ID == a.known.Line && knowsOrigin && slices.ContainsFunc(l.Segments, isLast)
 	}
 	if a.known.Cluster != "" && slices.ContainsFunc(found.Lines, hasLast) {
 		return found, isAudit, nil
@@ -246,8 +249,9 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 
 	if found != nil {
 		if err := a.joinBeginnings(ctx, catalog, found); err != nil {
-			// The last round failed too, perhaps because the target is full.
-			if a.round.pause > 0 && a.Member.IsLeader() {
+			// If writing fails repeatedly, the target may be full.
+			lastRoundFailed := a.round.pause > 0
+			if lastRoundFailed && a.Member.IsLeader() {
 				a.makeRoom(ctx, found, now)
 			}
 			return err
@@ -261,35 +265,48 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 			(found.isReplayable || before.isReplayable || isNewerFull(found.full, before.full))
 	}
 
-	// mayHaveLine makes this member wait for another one that can tell. After a restore that would
-	// be useless: all timelines belong to other histories then.
-	a.survey.mayHaveLine = found == nil && (doubts.lost || doubts.ahead && a.Spool.Extent().IsEmpty())
-	a.survey.at, a.line, a.survey.lostEnd, a.survey.newestLine = now, found, doubts.lostEnd, time.Time{}
+	a.line = found
+	a.recordSurvey(catalog, doubts, now)
+	if found == nil {
+		return nil
+	}
+
+	i := slices.IndexFunc(catalog.Lines, func(l *archive.Line) bool { return l.ID == found.end.Line })
+	listed := catalog.Lines[i]
+	if isAudit {
+		a.findHole(listed, found)
+		a.survey.audited = now
+		a.survey.auditPause = auditInterval * time.Duration(1+len(listed.Segments)/10_000) // see auditInterval
+	}
+	if a.listsAllFulls(isAudit) && found.full != nil {
+		a.survey.oldest, a.survey.newestFull = listed.Fulls[0], a.known.Full
+	}
+	found.later = nameLaterEnds(catalog, found.end.Line)
+	a.followLine()
+	a.measureReplay()
+	return nil
+}
+
+// recordSurvey records the time of a survey, its doubts, and the newest timeline of the archive.
+// a.line must already be the result of the survey.
+func (a *Archiver) recordSurvey(catalog *archive.Catalog, d doubts, now time.Time) {
+	// If this member lacks the entries to compare a timeline with its log, it waits for a member
+	// that has them, see mustYield. A timeline that is only ahead of the entries in the spool is
+	// no reason to wait: updateSurvey has found that it belongs to another history.
+	a.survey.mayHaveLine = false
+	if a.line == nil {
+		a.survey.mayHaveLine = d.lost || (d.ahead && a.Spool.Extent().IsEmpty())
+	}
+	a.survey.at, a.survey.lostEnd = now, d.lostEnd
 	if !a.round.isShort {
 		a.round.whole = now
 	}
 
-	a.survey.orphan = archive.PointID{}
+	a.survey.newestLine, a.survey.orphan = time.Time{}, archive.PointID{}
 	if n := len(catalog.Lines); n > 0 {
 		a.survey.newestLine = catalog.Lines[n-1].Began()
 		a.survey.orphan = a.findOrphanedEnd(catalog.Lines[n-1])
 	}
-
-	if found != nil {
-		i := slices.IndexFunc(catalog.Lines, func(l *archive.Line) bool { return l.ID == found.end.Line })
-		if isAudit {
-			a.findHole(catalog.Lines[i], found)
-			a.survey.audited, a.survey.auditPause = now,
-				auditInterval*time.Duration(1+len(catalog.Lines[i].Segments)/10_000)
-		}
-		if a.listsAllFulls(isAudit) && found.full != nil {
-			a.survey.oldest, a.survey.newestFull = catalog.Lines[i].Fulls[0], a.known.Full
-		}
-		found.later = nameLaterEnds(catalog, found.end.Line)
-		a.followLine()
-		a.measureReplay()
-	}
-	return nil
 }
 
 // isNewerFull reports whether a full snapshot follows another one. Either may be nil.
@@ -367,10 +384,12 @@ func (a *Archiver) compareLine(ctx context.Context, l *archive.Line) (logMatch, 
 		isRecognised, isNewest := a.isRecognised(end), i == len(l.Segments)-1
 		match := compareHistory(end, entry, isRecognised, applied)
 
-		// Each result is final, with two exceptions. Equal entries prove nothing unless they are
-		// unique or recognized. A lost entry decides only for the newest segment.
-		isProof := match != matchYes || isRecognised || entry.IsUnique()
-		if isProof && (isNewest || match != matchLost) {
+		switch {
+		case match == matchYes && !isRecognised && !entry.IsUnique():
+			// Another cluster can have the same entry, so compare the previous segment too.
+		case match == matchLost && !isNewest:
+			// The newer segments have matched, so the loss of this older entry decides nothing.
+		default:
 			return match, nil
 		}
 	}
@@ -453,16 +472,18 @@ func (a *Archiver) describeLine(c *archive.Catalog, l *archive.Line) *line {
 		found.origin = a.inferOrigin(c, l)
 	}
 
-	// The progress tells since when the segments before the listed ones have no gap.
-	var known uint64
+	// The listing may lack older segments. The saved progress tells from which index on they have
+	// no gap, but only for the member's own timeline.
+	var knownFirst uint64
 	if l.ID == a.known.Line {
-		known = a.known.First
+		knownFirst = a.known.First
 	}
-	found.first = findRun(known, l.Segments)
+	found.first = findRun(knownFirst, l.Segments)
 
 	// Take the newest full snapshot whose entry the timeline or this member has reached.
+	reached := max(last.Index, a.Spool.Extent().Last.Index)
 	n := len(l.Fulls)
-	for applied := a.Spool.Extent().Last.Index; n > 0 && l.Fulls[n-1].Index > max(last.Index, applied); {
+	for n > 0 && l.Fulls[n-1].Index > reached {
 		n-- // a full snapshot that is ahead of the timeline was probably copied here from another one
 	}
 	if n > 0 {
