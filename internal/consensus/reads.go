@@ -77,29 +77,31 @@ func (r *readRounds) overdueRounds(now uint64) []uint64 {
 	return ids
 }
 
-// removeExpired removes and returns the reads that have waited until the deadline. A round without
-// reads ends.
+// removeExpired removes and returns the reads that have waited until the deadline. A round ends if
+// all its reads have expired.
 func (r *readRounds) removeExpired(now uint64) []pendingRead {
-	var out []pendingRead
-	cut := func(rs []pendingRead) []pendingRead { // the oldest reads come first
+	var expired []pendingRead
+	// takeExpired moves the expired reads of rs to expired, and returns the rest. The oldest reads
+	// come first in rs.
+	takeExpired := func(rs []pendingRead) []pendingRead {
 		for len(rs) > 0 && now-rs[0].since >= r.deadline {
-			out = append(out, rs[0])
+			expired = append(expired, rs[0])
 			rs = rs[1:]
 		}
 		return rs
 	}
 
-	r.waiting = cut(r.waiting)
+	r.waiting = takeExpired(r.waiting)
 
 	open := r.rounds[:0]
 	for _, round := range r.rounds {
-		if round.reads = cut(round.reads); len(round.reads) > 0 {
+		if round.reads = takeExpired(round.reads); len(round.reads) > 0 {
 			open = append(open, round)
 		}
 	}
 	clear(r.rounds[len(open):])
 	r.rounds = open
-	return out
+	return expired
 }
 
 // restartRounds ends all rounds in flight, because there is another leader. Their reads wait for

@@ -76,27 +76,29 @@ type Counters struct {
 type RecentMax struct {
 	mu sync.Mutex
 
-	// now is the maximum since begun, and lastHalf that of the window before. Add starts a new
-	// window after five seconds. mu guards all three.
-	begun         time.Time
-	now, lastHalf time.Duration
+	// current is the maximum of the window that started at begun, and previous that of the window
+	// before. Add starts a new window after five seconds. mu guards all three.
+	begun             time.Time
+	current, previous time.Duration
 }
 
-// Add adds a duration that ended at a time, and returns the longest. Zero adds nothing.
+// Add records that an operation of the duration took has ended at the time at. It returns the
+// longest recent duration. A caller that only wants to read this maximum passes 0 for took.
 func (m *RecentMax) Add(at time.Time, took time.Duration) time.Duration {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
-	const half = 5 * time.Second
-	if since := at.Sub(m.begun); since >= half {
-		if m.lastHalf = m.now; since >= 2*half {
-			m.lastHalf = 0
+	const window = 5 * time.Second
+	if since := at.Sub(m.begun); since >= window {
+		m.previous = m.current
+		if since >= 2*window { // the window that ends here is too old to count
+			m.previous = 0
 		}
-		m.begun, m.now = at, 0
+		m.begun, m.current = at, 0
 	}
 
-	m.now = max(m.now, took)
-	return max(m.now, m.lastHalf)
+	m.current = max(m.current, took)
+	return max(m.current, m.previous)
 }
 
 // IndexTimes records when the entries of the log reached a certain stage, for example when they

@@ -163,8 +163,8 @@ func (s *raftStorage) releaseFor(member uint64) { delete(s.retained, member) }
 
 // compact frees memory after a flush of the engine. It drops the entries up to index, except the
 // last keep ones, which lagging members may need. If these take more than maxCatchUpBytes, it keeps
-// fewer. Entries that are not flushed, and up to maxRetained bytes for members that are being sent
-// a snapshot, stay.
+// fewer. It never drops entries that are not flushed. It also keeps the entries that members need
+// after a snapshot in flight, as long as all entries together fit in maxRetained.
 func (s *raftStorage) compact(index, keep uint64) {
 	index = min(index, s.flushed)
 
@@ -178,29 +178,29 @@ func (s *raftStorage) compact(index, keep uint64) {
 		return
 	}
 
-	to := s.prev.index // the last entry to drop
+	lastDropped := s.prev.index // the index of the last entry to drop
 	if keep < index {
-		to = max(to, index-keep)
+		lastDropped = max(lastDropped, index-keep)
 	}
 
 	// Drop more if the entries kept for lagging members exceed maxCatchUpBytes.
-	var kept uint64
-	for i := index; i > to; i-- {
-		kept += entrySize(s.entries[i-s.prev.index-1])
-		if kept > maxCatchUpBytes {
-			to = i
+	var keptBytes uint64
+	for i := index; i > lastDropped; i-- {
+		keptBytes += entrySize(s.entries[i-s.prev.index-1])
+		if keptBytes > maxCatchUpBytes {
+			lastDropped = i
 			break
 		}
 	}
 
-	n := to - s.prev.index
+	n := lastDropped - s.prev.index
 	if n == 0 {
 		return
 	}
 	for _, e := range s.entries[:n] {
 		s.bytes -= entrySize(e)
 	}
-	s.prev = position{index: to, term: s.entries[n-1].GetTerm()}
+	s.prev = position{index: lastDropped, term: s.entries[n-1].GetTerm()}
 
 	// Copy the rest to a new array. The old one can then be freed, and is unchanged as long as raft
 	// uses it. The new one has room for as many entries as the old one had, because about as many

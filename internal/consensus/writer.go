@@ -180,24 +180,28 @@ func (w *logWriter) addMessages(msgs []*raftpb.Message) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 
-	awaited := false
+	needsWrite := false // at least one message does more than move the commit index
 	for _, m := range msgs {
+		// Only a message with a hard state has a term. It restarts the count of quiet ticks, after
+		// which the commit index is synced; see tick.
 		if m.GetTerm() != 0 {
-			w.mu.quiet = 1 // the message has a hard state
+			w.mu.quiet = 1
 		}
 		idle := w.mu.recorded.onlyMovesCommit(m)
 		if idle && w.mu.idle {
-			w.mu.msgs[len(w.mu.msgs)-1] = m // its commit index is the newer one
+			// The last queued message also only moves the commit index, so m replaces it.
+			w.mu.msgs[len(w.mu.msgs)-1] = m
 			continue
 		}
 		w.mu.msgs = append(w.mu.msgs, m)
 		w.mu.idle = idle
-		awaited = awaited || !idle
+		needsWrite = needsWrite || !idle
 	}
 
 	// While the writer waits for a group, it is woken only for a complete group or an urgent
 	// message; see awaitGroup.
-	if awaited && (w.mu.awaited == 0 || w.countEntriesLocked() >= w.mu.awaited) {
+	waitsForGroup := w.mu.awaited != 0
+	if needsWrite && (!waitsForGroup || w.countEntriesLocked() >= w.mu.awaited) {
 		w.wakeWriter()
 	}
 }
@@ -248,7 +252,7 @@ func (w *logWriter) run() error {
 		w.awaitGroup()
 
 		began := time.Now()
-		w.group.began = began
+		w.group.began = began // recordWrite measures the write from this time
 		stopped, err := w.writeQueued()
 		now := time.Now()
 		w.counters.SlowestWrite.Add(now, now.Sub(began))
@@ -284,8 +288,8 @@ func (w *logWriter) writeQueued() (stopped bool, err error) {
 }
 
 // writeMessages makes the content of MsgStorageAppend messages durable, and then sends their
-// responses. Messages whose entries are contiguous share one Append. A snapshot in a message has
-// been written before, beside the log; the log only records it.
+// responses. Messages whose entries are contiguous share one Append. If a message has a snapshot,
+// the snapshot's data is already durable outside the log, and the log only records its position.
 func (w *logWriter) writeMessages(msgs []*raftpb.Message) error {
 	if len(msgs) == 0 {
 		return nil
@@ -334,6 +338,7 @@ func (w *logWriter) writeMessages(msgs []*raftpb.Message) error {
 		return err
 	}
 
+	// Record the last Append for the group commit, and the time at which the entries were durable.
 	w.recordWrite(ents)
 	w.durable.recordLast(msgs, w.now)
 

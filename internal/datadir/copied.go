@@ -56,22 +56,26 @@ func (d *Directory) startProgress(log *wal.Log) error {
 
 	w := &progressWriter{fsys: d.Files, logger: d.Logger, path: d.memberPath(progressFile), committed: log.Committed}
 	if d.WAL.UnsafeNoFsync {
-		w.committed = func() uint64 { return 0 } // a crash of the machine may lose any part of the log
+		// A crash of the machine may lose any part of the log, so PROGRESS promises no index.
+		w.committed = func() uint64 { return 0 }
 	}
 
 	// From here on, errors are only logged. On a full volume the member must still start, so that
 	// the operator can delete keys.
-	id := filepath.Join(d.logDir, idFile)
-	if !hasContentTime(d.Files, id) {
+	//
+	// Without the modification time from contentTime, the file ID marks the log as a copy. Writing
+	// the file again sets this time.
+	idPath := filepath.Join(d.logDir, idFile)
+	if !hasContentTime(d.Files, idPath) {
 		w.logFailure(d.writeLogID(d.format.Log))
 	}
 
 	// hasContentTime is still false if the file system does not store modification times.
-	w.start(hasContentTime(d.Files, id))
+	w.start(hasContentTime(d.Files, idPath))
 	d.progress = w
 
-	// FORMAT demands PROGRESS only once that file exists. Otherwise the next start would refuse the
-	// directory.
+	// With Format.Progress set, a start refuses a directory without PROGRESS. So set the field only
+	// if the file was written.
 	if f := d.format; !f.Progress && d.has(progressFile) {
 		f.Progress = true
 		w.logFailure(d.writeFormat(f))
@@ -137,15 +141,16 @@ func (d *Directory) repairCopiedLog(log *wal.Log, r *wal.Restored, at state.Appl
 	if found && term == at.Term {
 		return nil // the log has the entry
 	}
-	// A committed entry is never replaced, so copying at different times cannot explain another
-	// term.
+	// If the log has committed an entry of another term at this index, the time between the copies
+	// is not the cause, because a committed entry is never replaced.
 	if found && r.HardState.GetCommit() >= at.Index {
 		return fmt.Errorf(
 			"%w: entry %d is of term %d in the raft log and of term %d in the engine, so they are of different members",
 			ErrMismatch, at.Index, term, at.Term)
 	}
 
-	if at.PartialRevision != 0 { // the rest of the request is only in the missing entry
+	// The engine has committed only a part of a large request. The rest is in a missing entry.
+	if at.PartialRevision != 0 {
 		return errors.New(
 			"the copy of the engine holds a part of a request that the copy of the raft log lacks; copy the directory again")
 	}
@@ -173,6 +178,7 @@ func (d *Directory) repairCopiedLog(log *wal.Log, r *wal.Restored, at state.Appl
 		return err
 	}
 
+	// Make r describe the log as it is now: committed up to the checkpoint, and without entries.
 	hs.Commit = new(at.Index)
 	r.HardState, r.Checkpoint, r.Entries = hs, wal.Checkpoint{Index: at.Index, Term: at.Term}, nil
 	return nil
@@ -315,6 +321,8 @@ func (l Layout) ReadCondition(fsys files.System) (c Condition, err error) {
 		// log may have been copied before PROGRESS.
 		return Condition{Reached: p.Before}, nil
 	}
+
+	// PROGRESS has lost its modification time, so it was copied while a member ran.
 	return Condition{
 		Copied: true, LogCopied: !hasContentTime(fsys, filepath.Join(l.WAL, idFile)), Reached: p.Before,
 	}, nil
@@ -356,7 +364,8 @@ type progressWriter struct {
 // system of the raft log stores modification times. start makes the same check for the file system
 // of PROGRESS.
 func (w *progressWriter) start(keepsTimes bool) {
-	// The check needs the file. So write it first, and write it again if it has lost its time.
+	// Write PROGRESS, and check that the file system has stored its modification time. If not,
+	// write it again with running unset. Otherwise the next start would take it for a copy.
 	w.running = keepsTimes
 	w.writeCurrent()
 	if keepsTimes && !hasContentTime(w.fsys, w.path) {

@@ -256,7 +256,8 @@ func (d *Directory) checkForeign() error {
 		return fmt.Errorf("read the data directory: %w", err)
 	}
 
-	// With FORMAT.back, prepare completes the interrupted conversion to etcd.
+	// A directory with FORMAT is Dolmen's. With FORMAT.back (convertedFile), a conversion to etcd
+	// was interrupted, and prepare completes it. All further checks are for other directories.
 	if d.has(formatFile) || d.has(convertedFile) {
 		return nil
 	}
@@ -398,7 +399,7 @@ func checkReadable(fsys files.System, dir string) error {
 		var err error
 		path := filepath.Join(dir, e.Name())
 		switch {
-		case e.Name() == lostAndFound:
+		case e.Name() == lostAndFound: // belongs to the file system, and is not part of the data
 		case e.IsDir():
 			err = checkReadable(fsys, path)
 		case e.Type().IsRegular() && !isOwn(e):

@@ -33,16 +33,16 @@ import (
 //
 // The error is etcdfile.ErrV2Keys if clients have stored data in the v2 store.
 func EtcdMembers(lg *zap.Logger, fsys files.System, at Layout, file *etcdfile.File) (*membership.View, error) {
-	hasVersion, err := file.HasVersion()
+	hasVersion, err := file.HasVersion() // true for a database of etcd 3.6 or later
 	if err != nil || hasVersion || !wal.Exist(fsys, at.WAL) {
 		return nil, err
 	}
 
 	applied, _, err := file.Position()
-	if err == nil {
-		err = wal.VerifyWith(at.WAL, applied, wal.Options{Files: fsys})
-	}
 	if err != nil {
+		return nil, err
+	}
+	if err := wal.VerifyWith(at.WAL, applied, wal.Options{Files: fsys}); err != nil {
 		return nil, err
 	}
 
@@ -83,10 +83,11 @@ func EtcdMembers(lg *zap.Logger, fsys files.System, at Layout, file *etcdfile.Fi
 
 // stopEtcd35 makes sure that etcd 3.5 does not start on a directory that was taken over from it.
 //
-// Later versions stop because the raft log has a checkpoint, for which they find no database. etcd
-// 3.5 ignores a checkpoint without a file *.snap, and builds a new database from the log. If the
-// cluster was once restored, the log lacks the restored keys, and etcd would serve without them.
-// So stopEtcd35 keeps the newest of etcd's files *.snap in member/snap.
+// Later versions of etcd refuse to start, because the raft log has a checkpoint for which they find
+// no database. But etcd 3.5 ignores a checkpoint without a file *.snap, and builds a new database
+// from the log. If the cluster was once restored, the log lacks the restored keys, and etcd would
+// serve without them. So stopEtcd35 copies the newest of etcd's files *.snap back to member/snap.
+// etcd 3.5 then notices the checkpoint, and refuses to start too.
 func (d *Directory) stopEtcd35(ctx context.Context) error {
 	entries, err := d.Files.ReadDir(d.memberDir)
 	if err != nil {
@@ -101,8 +102,8 @@ func (d *Directory) stopEtcd35(ctx context.Context) error {
 			continue
 		}
 
-		// The error is ignored, because the entry may be a file: the operator's archive of that
-		// directory.
+		// The error is ignored, because e may be a file with such a name, for example an archive
+		// that the operator has made of snap.etcd.
 		snapshots, _ := d.Files.ReadDir(d.memberPath(e.Name()))
 		for _, s := range snapshots {
 			// The names begin with term and index, so the greatest name is the newest file. If two
@@ -198,7 +199,7 @@ func decodeMemberChange(e *raftpb.Entry) (c memberChange, err error) {
 	switch {
 	case errors.Is(err, state.ErrV2Client):
 		return c, fmt.Errorf("%w: %w", etcdfile.ErrV2Keys, err)
-	case err != nil: // a request of the API v3
+	case err != nil: // the entry is not a request of the v2 API, so decode it as one of the v3 API
 		req = &pb.InternalRaftRequest{}
 		if err := proto.Unmarshal(e.GetData(), req); err != nil {
 			return c, err
@@ -219,10 +220,13 @@ func (c memberChange) apply(t *membership.Table) error {
 	case c.conf != nil:
 		change, err := membership.ParseChange(membership.ChangeKind(c.conf.GetType()), c.conf.GetNodeId(),
 			c.conf.GetContext())
-		if err == nil && t.Check(change) == nil {
-			err = t.Apply(&unused, change)
+		if err != nil {
+			return err
 		}
-		return err
+		if valid := t.Check(change) == nil; !valid {
+			return nil
+		}
+		return t.Apply(&unused, change)
 	case c.request.ClusterVersionSet != nil:
 		return t.SetVersion(&unused, c.request.ClusterVersionSet.GetVer())
 	}

@@ -104,6 +104,8 @@ func (d *Directory) checkLog() error {
 		return err
 	}
 	isDolmen := err == nil // without FORMAT, the directory is new or belongs to etcd
+
+	// Refuse a FORMAT file with an invalid name of the engine's directory.
 	if _, err := engineDirOf(format); err != nil {
 		return err
 	}
@@ -114,9 +116,10 @@ func (d *Directory) checkLog() error {
 	}
 
 	if !d.HasLog() {
-		// Only a member with a log receives snapshots, so a staged engine shows that there was a
-		// log.
-		if format.Log != "" || format.Directory != "" || len(staged) > 0 {
+		// There was a log if FORMAT names one, or if the member has received a snapshot, which only
+		// a member with a log does. The engine of a snapshot is named in FORMAT or is still staged.
+		receivedSnapshot := format.Directory != "" || len(staged) > 0
+		if format.Log != "" || receivedSnapshot {
 			return fmt.Errorf(
 				"%w: there is no raft log in %s, though this data has one: mount its disk, or give the --wal-dir that the member had",
 				ErrMismatch, d.logDir)
@@ -182,7 +185,7 @@ func (d *Directory) hasRestoredLog() bool {
 // this snapshot.
 func (d *Directory) checkLogOrigin(applied uint64, revision int64) error {
 	if revision <= 1 || uint64(revision-1) <= applied {
-		return nil
+		return nil // the entries alone can have produced all revisions
 	}
 
 	checkpoints, err := wal.Checkpoints(d.logDir, wal.Options{Files: d.Files, Copied: d.condition.LogCopied})
@@ -190,6 +193,7 @@ func (d *Directory) checkLogOrigin(applied uint64, revision int64) error {
 		return err
 	}
 
+	// A checkpoint at index 0 is the beginning of an empty log, and stands for no snapshot.
 	if slices.ContainsFunc(checkpoints, func(c wal.Checkpoint) bool { return c.Index > 0 && c.Index <= applied }) {
 		return nil
 	}
@@ -301,12 +305,11 @@ func (d *Directory) OpenLog(applied uint64) (*wal.Log, *wal.Restored, error) {
 	// The repair comes first: startProgress records in PROGRESS that the directory is no longer a
 	// copy.
 	if d.condition.LogCopied {
-		err = d.repairCopiedLog(log, restored, d.copiedApplied)
+		if err := d.repairCopiedLog(log, restored, d.copiedApplied); err != nil {
+			return nil, nil, errors.Join(err, log.Close())
+		}
 	}
-	if err == nil {
-		err = errors.Join(d.assignLogID(), d.startProgress(log))
-	}
-	if err != nil {
+	if err := errors.Join(d.assignLogID(), d.startProgress(log)); err != nil {
 		return nil, nil, errors.Join(err, log.Close())
 	}
 	return log, restored, nil

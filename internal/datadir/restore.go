@@ -145,6 +145,8 @@ func Restore(ctx context.Context, o Options, opts RestoreOptions) (_ *Restored, 
 		return nil, err
 	}
 
+	// From here on, an error skips the remaining steps but not finish, which unlocks the build
+	// directory and removes the files of a failed restore.
 	restored, err := r.buildMember(ctx, file)
 	if err == nil && opts.CheckFormer != nil {
 		err = opts.CheckFormer(restored.MemberList)
@@ -152,7 +154,8 @@ func Restore(ctx context.Context, o Options, opts RestoreOptions) (_ *Restored, 
 	if err == nil {
 		err = r.commit()
 	}
-	if err = errors.Join(err, r.finish(err != nil)); err != nil {
+	failed := err != nil
+	if err = errors.Join(err, r.finish(failed)); err != nil {
 		return nil, err
 	}
 	return restored, nil
@@ -197,8 +200,11 @@ type restoreNote struct {
 // the member's directory or outside.
 func newRestore(o Options, opts RestoreOptions) (r *restore, err error) {
 	r = &restore{Options: o, opts: opts, relativeLogDir: walDir}
-	if r.note.ID, err = newLogID(); err != nil || o.WALDir == "" {
+	if r.note.ID, err = newLogID(); err != nil {
 		return r, err
+	}
+	if o.WALDir == "" {
+		return r, nil // the log has its default place within the member's directory
 	}
 
 	// The paths in the note are absolute, because the next call may be made from another working
@@ -328,10 +334,13 @@ func (r *restore) checkEmpty(flag, dir string) error {
 	}
 
 	for _, e := range entries {
-		withinEntry := filepath.Join(absolute, e.Name()) + string(filepath.Separator)
-		holdsLog := strings.HasPrefix(r.note.WAL+string(filepath.Separator), withinEntry)
-		if e.Name() != restoringDir && e.Name() != lostAndFound &&
-			!strings.HasPrefix(e.Name(), buildPrefix) && !holdsLog {
+		// holdsLog says that the directory of the log is e or lies below e. The separators make the
+		// comparison match only whole names.
+		entryPrefix := filepath.Join(absolute, e.Name()) + string(filepath.Separator)
+		holdsLog := strings.HasPrefix(r.note.WAL+string(filepath.Separator), entryPrefix)
+		isOfRestore := e.Name() == restoringDir || strings.HasPrefix(e.Name(), buildPrefix)
+		ignored := holdsLog || isOfRestore || e.Name() == lostAndFound
+		if !ignored {
 			return fmt.Errorf(
 				"%s %q not empty or could not be read: it holds %s; give a directory that is empty or not there",
 				flag, dir, e.Name())
@@ -408,6 +417,7 @@ func (r *restore) removeLog(note restoreNote) error {
 // buildMember writes all files of the member into the build directories. It chooses the ID of the
 // new cluster from the members and the data, so that all restored members choose the same.
 func (r *restore) buildMember(ctx context.Context, file *etcdfile.File) (*Restored, error) {
+	// d is a Directory whose paths are the build directories instead of the final ones.
 	d := newDirectory(r.Options)
 	d.memberDir, d.logDir = r.buildDir(), r.buildLogDir()
 	eng, err := d.openEngineIn(engineDir, nil)
@@ -484,6 +494,7 @@ func (r *restore) importSnapshot(
 		return nil, err
 	}
 
+	// The import has left out the old members. Add the initial members to the empty table.
 	sn, err := eng.Snapshot()
 	if err != nil {
 		return nil, err

@@ -73,11 +73,14 @@ func (o Options) Space() (files.Space, error) {
 		return data, nil
 	}
 
-	// The volumes differ. Files that are being sent are temporary, so their space counts as free in
-	// the comparison.
+	// The volumes differ. DataLow describes the engine's volume, whichever result is returned.
 	data.DataLow = data.IsLow()
 	log.DataLow = data.DataLow
-	if log.Free-log.Reserve < data.Free+data.ExportBytes-data.Reserve {
+
+	// Files that are being sent are temporary, so their space counts as free in the comparison.
+	logAboveReserve := log.Free - log.Reserve
+	dataAboveReserve := data.Free + data.ExportBytes - data.Reserve
+	if logAboveReserve < dataAboveReserve {
 		log.DataFree, log.DataReserve = data.Free, data.Reserve
 		return log, nil
 	}

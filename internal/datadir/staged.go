@@ -104,15 +104,19 @@ func (d *Directory) OpenEngine(fatal func(error)) (engine.Engine, error) {
 		return nil, errors.Join(err, eng.Close())
 	}
 
-	// Complete the installation of a snapshot that a crash has interrupted. An error of
-	// recordedInstall skips the remaining steps, and is returned at the end.
-	interrupted, found, err := d.recordedInstall(staged, at.Index)
-	if err == nil && found {
+	// Complete the installation of a snapshot that a crash has interrupted.
+	snapshotIndex, interrupted, err := d.recordedInstall(staged, at.Index)
+	if err != nil {
+		return nil, errors.Join(err, eng.Close())
+	}
+	if interrupted {
 		if err := eng.Close(); err != nil {
 			return nil, err
 		}
-		if eng, err = d.finishInstall(interrupted, fatal); errors.Is(err, errStagedIncomplete) {
-			eng, err = d.openEngineIn(d.engineDirName(), fatal) // the engine in use is still complete
+		eng, err = d.finishInstall(snapshotIndex, fatal)
+		if errors.Is(err, errStagedIncomplete) {
+			// Fall back to the engine that FORMAT names, which is still complete.
+			eng, err = d.openEngineIn(d.engineDirName(), fatal)
 		}
 		if err != nil {
 			return nil, err
@@ -121,14 +125,15 @@ func (d *Directory) OpenEngine(fatal func(error)) (engine.Engine, error) {
 
 	// Other engines are removed only now, because until here one of them could still replace the
 	// engine in use.
-	if err == nil {
-		err = d.removeUnusedEngines()
-	}
-	if err == nil && d.condition.Copied {
-		d.copiedApplied, err = state.DurableApplied(eng)
-	}
-	if err != nil {
+	if err := d.removeUnusedEngines(); err != nil {
 		return nil, errors.Join(err, eng.Close())
+	}
+
+	// OpenLog needs the position of a copied engine to repair the copied log.
+	if d.condition.Copied {
+		if d.copiedApplied, err = state.DurableApplied(eng); err != nil {
+			return nil, errors.Join(err, eng.Close())
+		}
 	}
 	return eng, nil
 }
@@ -150,15 +155,16 @@ func (d *Directory) finishInstall(index uint64, fatal func(error)) (engine.Engin
 	}
 
 	at, err := state.DurableApplied(eng)
-	if err == nil && at.Index != index {
-		err = fmt.Errorf("%w: %s is at index %d", errStagedIncomplete, d.memberPath(stagedName(index)), at.Index)
-	}
-	if err == nil {
-		// The function that removes the previous engine is not needed, because OpenEngine removes
-		// it.
-		_, err = d.SwitchToStaged(index)
-	}
 	if err != nil {
+		return nil, errors.Join(err, eng.Close())
+	}
+	if at.Index != index {
+		err := fmt.Errorf("%w: %s is at index %d", errStagedIncomplete, d.memberPath(stagedName(index)), at.Index)
+		return nil, errors.Join(err, eng.Close())
+	}
+
+	// The returned function is not needed, because OpenEngine removes the previous engine.
+	if _, err := d.SwitchToStaged(index); err != nil {
 		return nil, errors.Join(err, eng.Close())
 	}
 
@@ -220,8 +226,10 @@ func (d *Directory) removeUnusedEngines() error {
 	current := d.engineDirName()
 	for _, e := range entries {
 		_, isStaged := stagedIndex(e.Name())
-		indexed, isKeyIndex := isIndex(e.Name()) // indexed is the engine to which the key index belongs
-		if (isStaged || e.Name() == engineDir) && e.Name() != current || isKeyIndex && indexed != current {
+		isUnusedEngine := (isStaged || e.Name() == engineDir) && e.Name() != current
+		indexedEngine, isKeyIndex := isIndex(e.Name())
+		isUnusedKeyIndex := isKeyIndex && indexedEngine != current
+		if isUnusedEngine || isUnusedKeyIndex {
 			if err := d.Files.RemoveAll(filepath.Join(d.memberDir, e.Name())); err != nil {
 				return fmt.Errorf("remove an engine that is not in use: %w", err)
 			}

@@ -64,8 +64,9 @@ func (d *Directory) takeOver(ctx context.Context) error {
 // 4), unless an earlier start has done it. If an etcd member has run on the directory after an
 // earlier takeover, finishTakeOver first imports its newer data.
 func (d *Directory) finishTakeOver(ctx context.Context) error {
-	// Step 3 is due only if there is no engine yet. Otherwise member/engine.import is left from an
-	// interrupted importNewerEtcd.
+	// Step 3 is due only if there is no engine yet: member/engine does not exist, and FORMAT names
+	// no other directory. Otherwise member/engine.import is left from an interrupted
+	// importNewerEtcd.
 	if d.has(importDir) && !d.has(engineDir) && d.engineDirName() == engineDir {
 		if err := files.RenameDurably(d.Files, d.memberPath(importDir), d.memberPath(engineDir)); err != nil {
 			return fmt.Errorf("put the imported engine in its place: %w", err)
@@ -104,10 +105,13 @@ func (d *Directory) importNewerEtcd(ctx context.Context) error {
 	case index <= at.Index && term <= at.Term: // the engine has all of the database's data
 		return nil
 	case !hasVersion && wal.Verify(d.Files, d.logDir, at.Index) == nil:
-		// etcd 3.5 has built this database from the log alone, so it lacks the data of a restore.
-		// The log has all that etcd has added, and the member applies it to the engine.
+		// The database has no version, so etcd 3.5 has built it from the log alone, and it lacks
+		// the data of a restore. Keep the engine: the log continues from the engine's index, so the
+		// member will apply all entries that etcd has added.
 		return nil
-	case index <= at.Index || term < at.Term: // in one history, a newer entry cannot have a lower term
+	case index <= at.Index || term < at.Term:
+		// One side has the higher term, but not the higher index. In one history, terms never fall
+		// as the index grows.
 		return fmt.Errorf(
 			"%w: %s is at index %d of term %d, and the engine beside it at %d of %d, so they are of different histories: "+
 				"move the one away that is not this member's", ErrMismatch, d.memberPath(etcdDatabase), index, term,
@@ -176,7 +180,7 @@ func (d *Directory) importEtcd(ctx context.Context) (err error) {
 		return err
 	}
 
-	file, err := d.openEtcd(ctx)
+	file, err := d.openEtcd(ctx) // file is nil if the database is empty
 	switch {
 	case err != nil:
 		return err
@@ -259,18 +263,20 @@ func (d *Directory) openEtcd(ctx context.Context) (*etcdfile.File, error) {
 // it waits. After lockWarnAfter it logs a warning, and waits on until ctx ends.
 func (d *Directory) waitForEtcd(ctx context.Context) (*etcdfile.File, error) {
 	path := d.memberPath(etcdDatabase)
-	now, cancel := context.WithCancel(ctx)
-	cancel() // the first attempt does not wait
-	file, err := etcdfile.Open(now, path)
+
+	// With a context that has already ended, Open tries once and does not wait for the lock.
+	noWait, cancel := context.WithCancel(ctx)
+	cancel()
+	file, err := etcdfile.Open(noWait, path)
 	if !errors.Is(err, etcdfile.ErrLocked) || ctx.Err() != nil {
 		return file, err
 	}
 
 	d.Logger.Info("waiting for an etcd member to release the data directory; stop it, or start with another --data-dir",
 		zap.String("path", path))
-	patient, cancel := context.WithTimeout(ctx, lockWarnAfter)
+	untilWarning, cancel := context.WithTimeout(ctx, lockWarnAfter)
 	defer cancel()
-	file, err = etcdfile.Open(patient, path)
+	file, err = etcdfile.Open(untilWarning, path)
 	if !errors.Is(err, etcdfile.ErrLocked) || ctx.Err() != nil {
 		return file, err
 	}

@@ -101,17 +101,19 @@ func ConvertToEtcd(ctx context.Context, o Options, opts ConvertOptions) (_ *Etcd
 	if err != nil {
 		return nil, err
 	}
-	// Copied stays unset, so an inconsistent copy fails here. Dolmen has to start on it once first.
+	// Take over only Reached, with which markLog detects a log that has lost its end. Copied stays
+	// unset, so the conversion does not repair a copy whose files do not fit together, but fails.
+	// The operator must first start Dolmen on such a copy.
 	d.condition.Reached = condition.Reached
 
-	g := &etcdConversion{Directory: d, opts: opts}
-	data, err := g.buildFiles(ctx)
+	conversion := &etcdConversion{Directory: d, opts: opts}
+	data, err := conversion.buildFiles(ctx)
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("give %s back to etcd, which is left as it was: %w", d.memberDir, err),
 			d.removeExports())
 	}
 
-	if err := g.commit(); err != nil {
+	if err := conversion.commit(); err != nil {
 		return nil, fmt.Errorf("give %s back to etcd: %w", d.memberDir, err)
 	}
 	return data, nil
@@ -139,16 +141,18 @@ func (d *Directory) checkConvertible() error {
 }
 
 // resumeConversion completes a call of ConvertToEtcd that was interrupted after step 4. The
-// directory already belongs to etcd, so only Dolmen's files remain to be removed. The result has no
-// Ahead.
+// directory already belongs to etcd, so only Dolmen's files remain to be removed. The field Ahead
+// of the result is always 0.
 func (d *Directory) resumeConversion(ctx context.Context) (_ *EtcdData, err error) {
 	if err := d.finishConversion(); err != nil {
 		return nil, err
 	}
 
-	now, cancel := context.WithCancel(ctx)
-	cancel() // do not wait for an etcd that runs on the directory
-	file, err := etcdfile.Open(now, d.memberPath(etcdDatabase))
+	// With a context that has already ended, Open does not wait for an etcd that runs on the
+	// directory.
+	noWait, cancel := context.WithCancel(ctx)
+	cancel()
+	file, err := etcdfile.Open(noWait, d.memberPath(etcdDatabase))
 	if err != nil {
 		return nil, err
 	}
@@ -204,8 +208,11 @@ func (d *Directory) finishConversion() error {
 // identity belongs to other data and is not changed.
 func (d *Directory) removeLogID(mark string) error {
 	back, err := ReadFormat(d.Files, mark)
-	if err != nil || back.Log == "" {
+	if err != nil {
 		return err
+	}
+	if back.Log == "" {
+		return nil // no identity was recorded for the log
 	}
 
 	if !d.HasLog() {
@@ -357,12 +364,13 @@ func (e *etcdConversion) progressFunc(name string, total int64) func(int64) {
 // members. Etcd 3.6 needs this file. Later versions read both from the database, but still write
 // such files.
 func (e *etcdConversion) saveMembers(sn engine.Snapshot) error {
-	table, err := membership.Load(sn, 0)
+	table, err := membership.Load(sn, 0) // only read, so the limit for learners does not matter
 	if err != nil {
 		return err
 	}
 
-	data, err := etcdfile.EncodeMembers(table.CurrentView(), [sha256.Size]byte{})
+	var noSum [sha256.Size]byte // only a snapshot that is sent to a member needs a checksum
+	data, err := etcdfile.EncodeMembers(table.CurrentView(), noSum)
 	if err != nil {
 		return err
 	}

@@ -68,7 +68,8 @@ func (c *conn) Write(p []byte) (written int, err error) {
 		}
 		n, err := c.Conn.Write(p[written:])
 		written += n
-		if n == 0 || !errors.Is(err, os.ErrDeadlineExceeded) {
+		slowButProgressing := n > 0 && errors.Is(err, os.ErrDeadlineExceeded)
+		if !slowButProgressing {
 			return written, err
 		}
 	}

@@ -114,13 +114,21 @@ func chunkSize(block []byte, at int) int {
 
 	// The header has the crc at offset 0, the length at 4 and the type at 6.
 	size := headerSize + int(binary.LittleEndian.Uint16(c[4:]))
-	emptyFirst := c[6] == firstChunkType && at+headerSize == blockSize // only such a chunk may be empty
-	if c[6] < fullChunkType || c[6] > lastChunkType || size > len(c) || size == headerSize && !emptyFirst {
+	chunkType := c[6]
+	if chunkType < fullChunkType || chunkType > lastChunkType || size > len(c) {
 		return 0
 	}
 
+	// A chunk is empty only if it begins a record where the block has room for just the header.
+	mayBeEmpty := chunkType == firstChunkType && at+headerSize == blockSize
+	if size == headerSize && !mayBeEmpty {
+		return 0
+	}
+
+	// The format stores the crc masked: rotated and increased by a constant, as in Snappy.
 	sum := crc32.Checksum(c[6:size], castagnoli)
-	if sum = (sum>>15 | sum<<17) + 0xa282ead8; sum != binary.LittleEndian.Uint32(c) { // Snappy's mask
+	masked := (sum>>15 | sum<<17) + 0xa282ead8
+	if masked != binary.LittleEndian.Uint32(c) {
 		return 0
 	}
 	return size

@@ -96,7 +96,8 @@ func (o Opener) OpenCopy(name, path string, check func(engine.Engine) error, fat
 	readOnly, err := OpenReadOnly(name, path, true)
 	switch {
 	case errors.Is(err, fs.ErrNotExist) && !errors.Is(err, engine.ErrCorrupt):
-		// The copy has no engine. With ErrCorrupt it has one that lacks a file.
+		// The copy has no engine at all. An engine that only lacks a file reports ErrCorrupt too,
+		// and the next case returns that error.
 		if err := check(nil); err != nil {
 			return nil, err
 		}

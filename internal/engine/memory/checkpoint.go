@@ -176,15 +176,18 @@ func (c *checkpointWriter) closeBlock(tail []byte) error {
 }
 
 // compressBlock returns the compressed block and the uncompressed size. If compression saves too
-// little, it returns the block unchanged and 0.
+// little, it returns the block unchanged and 0. Either way, out begins with room for the header.
 func (c *checkpointWriter) compressBlock() (out []byte, raw int) {
 	entries := c.block[blockHeader:]
 
-	// The reader refuses a compressed block of more than 2*blockSize bytes, see readBlock.
-	if most := s2.MaxEncodedLen(len(entries)); most < 0 || len(entries) > 2*blockSize {
+	// Large blocks stay uncompressed. maxPacked is negative if the entries are too large for S2,
+	// and readBlock refuses a block that unpacks to more than 2*blockSize bytes.
+	maxPacked := s2.MaxEncodedLen(len(entries))
+	if maxPacked < 0 || len(entries) > 2*blockSize {
 		return c.block, 0
-	} else if cap(c.compressed) < blockHeader+most {
-		c.compressed = make([]byte, blockHeader+most)
+	}
+	if cap(c.compressed) < blockHeader+maxPacked {
+		c.compressed = make([]byte, blockHeader+maxPacked)
 	}
 
 	packed := s2.Encode(c.compressed[blockHeader:cap(c.compressed)], entries)

@@ -134,7 +134,7 @@ func (e *Engine) Commit(b *engine.Batch) error {
 	if e.readOnly {
 		return fmt.Errorf("memory: commit: %w", engine.ErrReadOnly)
 	}
-	e.dir.retainer.AddWritten(b.DataSize())
+	e.dir.retainer.AddWritten(b.DataSize()) // the retainer needs to know whether writes are heavy
 
 	// Check all operations before the first one is applied.
 	for _, op := range b.Ops() {
@@ -314,7 +314,7 @@ func OpenReadOnly(dir string, opts Options) (*Engine, error) {
 	}
 
 	v, err := e.loadNewest()
-	if err == nil && e.number == 0 {
+	if err == nil && e.number == 0 { // loadNewest has found no checkpoint: their numbers begin at 1
 		err = fmt.Errorf("there is no checkpoint in it: %w", fs.ErrNotExist)
 	}
 	if err != nil {

@@ -129,7 +129,8 @@ func (e *Engine) loadAndClean() (*version, error) {
 	}
 
 	err = e.removeObsolete()
-	// From now on, obsolete files may be retained, so that other programs can copy the directory.
+	// In a copy, removeObsolete removes files at once. Later calls treat the directory as usual,
+	// and may retain obsolete files for programs that copy it.
 	e.copied = false
 	return v, err
 }
@@ -201,7 +202,7 @@ func (e *Engine) chainNumbers(number uint64) ([]uint64, error) {
 			return nil, fmt.Errorf("checkpoint file %s: %w", checkpointName(number), err)
 		}
 
-		if number = r.parent.number; number == 0 {
+		if number = r.parent.number; number == 0 { // a full checkpoint has no parent
 			return numbers, nil
 		}
 		numbers = append([]uint64{number}, numbers...)
@@ -278,12 +279,14 @@ func (l *checkpointLoader) loadFile(number uint64) error {
 
 // addBlock adds the entries of a full checkpoint to the leaves, or applies changes to the tree.
 func (l *checkpointLoader) addBlock(d *decodedBlock) {
-	if d.operations == nil {
+	if d.operations == nil { // the block is of the full checkpoint
 		l.leaves = append(l.leaves, d.leaves...)
 		l.count, l.size = l.count+d.count, l.size+d.size
 		return
 	}
 
+	// At the first block of changes, build the tree from the leaves of the full checkpoint. The
+	// edit has the generation of the loaded nodes, so it changes them in place.
 	if l.edit == nil {
 		l.edit = &edit{version: *l.currentVersion(), gen: loadedGen}
 	}
@@ -314,14 +317,16 @@ func (e *Engine) removeObsolete() error {
 
 	for _, name := range names {
 		number, complete := parseCheckpointName(name)
-		_, ours := parseCheckpointName(strings.TrimSuffix(name, unfinishedSuffix))
-		if !ours || complete && e.chain.containsFile(number) {
+		inChain := complete && e.chain.containsFile(number)
+		_, isCheckpoint := parseCheckpointName(strings.TrimSuffix(name, unfinishedSuffix)) // complete or not
+		if !isCheckpoint || inChain {
 			continue
 		}
 
 		remove := e.dir.Remove
-		// In a copy, remove at once. The next start does not know that this was a copy, and would
-		// load a newer, incomplete checkpoint.
+		// A copy can have a checkpoint that is newer than the loaded one, but lacks a file on which
+		// it builds. Remove files at once: the next start does not know that this was a copy, and
+		// would fail on that checkpoint.
 		if e.copied {
 			remove = e.dir.RemoveNow
 		}
@@ -331,7 +336,7 @@ func (e *Engine) removeObsolete() error {
 	}
 
 	if e.copied {
-		// A crash must not bring back an incomplete checkpoint either.
+		// For the same reason, a crash must not bring the removed files back.
 		return e.dir.Sync()
 	}
 	return nil

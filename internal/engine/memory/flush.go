@@ -71,7 +71,8 @@ func (e *Engine) flushUpTo(want uint64) error {
 
 	// Without room for a full checkpoint, write only the changes. That needs an earlier file in the
 	// current format.
-	if whole && len(e.chain.files) > 0 && !e.chain.oldFormat && !e.hasSpace(e.chain.estimateFullBytes(v)) {
+	canWriteChanges := len(e.chain.files) > 0 && !e.chain.oldFormat
+	if whole && canWriteChanges && !e.hasSpace(e.chain.estimateFullBytes(v)) {
 		e.log.Warn("the disk has no room for a full checkpoint; writing a checkpoint of the changes instead",
 			zap.String("directory", e.name), zap.Int64("needed-bytes", e.chain.estimateFullBytes(v)+minFreeBytes))
 		whole = false
@@ -100,7 +101,7 @@ func (e *Engine) hasSpace(bytes int64) bool {
 func (e *Engine) writeCheckpoint(v *version, whole bool) error {
 	old := e.durable.Load()
 	if whole {
-		old = nil
+		old = nil // writeFile then writes all of v
 	}
 
 	e.number++
@@ -227,17 +228,21 @@ const progressCheckEntries = 1024
 // The two versions share all nodes below which nothing has changed. So it compares only the leaves
 // that they do not share. The cost depends on the number of nodes that commits have made since old.
 func (v *version) forEachChange(old *version, fn func(key, value []byte, removed bool) error) error {
-	shared := map[*node]struct{}{} // the highest nodes that both versions have
-	now := leafCursor{leaves: v.root.collectLeaves(nil, func(n *node) bool {
-		if n.gen > old.seq { // a later commit has made it
+	// Collect the leaves that only v has. This walk skips the subtrees that v shares with old, and
+	// records their roots in shared.
+	shared := map[*node]struct{}{}
+	now := leafCursor{leaves: v.root.collectLeaves(nil, func(n *node) (skip bool) {
+		if n.gen > old.seq { // a commit after old has made the node
 			return false
 		}
 		shared[n] = struct{}{}
 		return true
 	})}
-	before := leafCursor{leaves: old.root.collectLeaves(nil, func(n *node) bool {
-		_, is := shared[n]
-		return is
+
+	// Collect the leaves that only old has, by skipping the same subtrees.
+	before := leafCursor{leaves: old.root.collectLeaves(nil, func(n *node) (skip bool) {
+		_, isShared := shared[n]
+		return isShared
 	})}
 
 	now.skipEmptyLeaves()
@@ -252,6 +257,7 @@ func (v *version) forEachChange(old *version, fn func(key, value []byte, removed
 		case order > 0: // only old has the key
 			err = fn(before.key(), nil, true)
 		case order < 0 || now.slot().value != before.slot().value || now.slot().length != before.slot().length:
+			// Only v has the key, or its value has changed.
 			err = fn(now.key(), now.slot().valueBytes(), false)
 		}
 		if err != nil {

@@ -118,7 +118,7 @@ func (c *checkpointReader) readHeader(number uint64) error {
 		return err
 	}
 
-	// The layout at checkpointMagic shows the offsets.
+	// The magic is at offset 0, the format at 8, the number at 12 and the first crc at 20.
 	if string(h[:8]) != checkpointMagic {
 		return c.corruptError("not a checkpoint: it begins with %q", h[:8])
 	}
@@ -140,7 +140,8 @@ func (c *checkpointReader) readHeader(number uint64) error {
 		return nil
 	}
 
-	// The rest of the header names the parent.
+	// The rest of the header has the parent's number at offset 0, the parent's total checksum at 8,
+	// and the second crc at 12. That crc covers all bytes before it, as c.checksum does so far.
 	if h, err = c.readFixed(headerSize - sharedHeader); err != nil {
 		return err
 	}
@@ -171,8 +172,10 @@ func (c *checkpointReader) readBlocks(take func(*decodedBlock)) error {
 	}
 
 	for {
-		n, last, err := c.fillRound()
-		c.decodeBlocks(c.round[:n]) // also after an error, because an earlier block may be damaged as well
+		// The n blocks before a read error are decoded too. If one of them is damaged, its error is
+		// returned instead of readErr, because it comes first in the file.
+		n, last, readErr := c.fillRound()
+		c.decodeBlocks(c.round[:n])
 		for _, b := range c.round[:n] {
 			if b.err != nil {
 				return b.err
@@ -182,8 +185,8 @@ func (c *checkpointReader) readBlocks(take func(*decodedBlock)) error {
 			}
 		}
 
-		if err != nil {
-			return err
+		if readErr != nil {
+			return readErr
 		}
 		if last {
 			return c.readFooter()
@@ -205,6 +208,9 @@ func (c *checkpointReader) fillRound() (n int, last bool, err error) {
 }
 
 // readBlock reads a block without decoding it. It returns false if the footer is next.
+//
+// It updates two checksums. c.checksum is the total of the file. b.crc is the block's own: it gets
+// the fields length and raw here, and decode adds the content and compares the result with b.want.
 func (c *checkpointReader) readBlock(b *block) (more bool, err error) {
 	h, err := c.readFixed(4)
 	if err != nil {
@@ -222,7 +228,7 @@ func (c *checkpointReader) readBlock(b *block) (more bool, err error) {
 		return false, c.corruptError("block of %d bytes", length)
 	}
 
-	// The header continues with raw, which format 1 lacks, and with the crc.
+	// The header continues with raw, the uncompressed size. Format 1 lacks this field.
 	if c.format > formatV1 {
 		if h, err = c.readFixed(4); err != nil {
 			return false, err
@@ -234,6 +240,7 @@ func (c *checkpointReader) readBlock(b *block) (more bool, err error) {
 		}
 	}
 
+	// The header ends with the block's crc.
 	if h, err = c.readFixed(4); err != nil {
 		return false, err
 	}
@@ -252,10 +259,13 @@ func (c *checkpointReader) readBlock(b *block) (more bool, err error) {
 
 // decodeBlocks decodes blocks concurrently.
 func (c *checkpointReader) decodeBlocks(blocks []*block) {
+	whole := c.parent.number == 0 // a full checkpoint has no parent
+
+	// Each worker takes the next block until none is left. The calling goroutine is a worker too.
 	var next atomic.Int64
 	work := func() {
 		for i := next.Add(1) - 1; i < int64(len(blocks)); i = next.Add(1) - 1 {
-			blocks[i].decode(c.format, c.parent.number == 0)
+			blocks[i].decode(c.format, whole)
 		}
 	}
 
@@ -277,7 +287,7 @@ func (b *block) decode(format uint32, whole bool) {
 		return
 	}
 
-	if b.raw > 0 {
+	if b.raw > 0 { // the block is compressed
 		if n, err := s2.DecodedLen(content); err != nil || n != int(b.raw) {
 			b.err = corruptBefore(b.end, "packed block of %d bytes, not %d", n, b.raw)
 			return
