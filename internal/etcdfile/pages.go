@@ -97,7 +97,11 @@ func checkPages(r io.ReaderAt, size int64, pageSize int) (int64, error) {
 			return 0, err
 		}
 	}
-	return used, p.checkTree(root, 0, true, new([]byte))
+
+	// The tree of the root bucket begins at depth 0, and no key precedes it.
+	const inRootBucket = true
+	var lastKey []byte
+	return used, p.checkTree(root, 0, inRootBucket, &lastKey)
 }
 
 // readMeta returns the references in the newer meta page, and sets p.end. bbolt writes the two meta
@@ -115,11 +119,11 @@ func (p *pageChecker) readMeta() (root, freelist uint64, err error) {
 			return 0, 0, err
 		}
 
-		sum := fnv.New64a()
-		_, _ = sum.Write(b[:metaSize-8])
 		n := binary.NativeEndian
-		if n.Uint32(b) != metaMagic || n.Uint32(b[4:]) != metaVersion || n.Uint64(b[56:]) != sum.Sum64() ||
-			int64(n.Uint32(b[8:])) != p.pageSize {
+		magic, version, pageSize, checksum := n.Uint32(b), n.Uint32(b[4:]), n.Uint32(b[8:]), n.Uint64(b[56:])
+		sum := fnv.New64a()
+		_, _ = sum.Write(b[:metaSize-8]) // all fields before the checksum
+		if magic != metaMagic || version != metaVersion || checksum != sum.Sum64() || int64(pageSize) != p.pageSize {
 			continue
 		}
 
@@ -245,6 +249,7 @@ func (p *pageChecker) checkTree(id uint64, depth int, top bool, last *[]byte) er
 		if err != nil {
 			return err
 		}
+		// Each bucket orders its own keys, and is not the root bucket.
 		for _, root := range roots {
 			if err := p.checkTree(root, depth+1, false, new([]byte)); err != nil {
 				return err
@@ -268,7 +273,8 @@ func (p *pageChecker) checkBranch(id uint64, b []byte) ([]uint64, error) {
 	children := make([]uint64, count)
 	for i := range count {
 		at := pageHeader + i*elementSize
-		if _, ok := elementBytes(b, at, n.Uint32(b[at:]), n.Uint32(b[at+4:])); !ok {
+		keyOffset, keyLen := n.Uint32(b[at:]), n.Uint32(b[at+4:])
+		if _, ok := elementBytes(b, at, keyOffset, keyLen); !ok {
 			return nil, p.pageError(id, "the key of entry %d lies outside of it", i)
 		}
 		children[i] = n.Uint64(b[at+8:])
@@ -300,12 +306,13 @@ func (p *pageChecker) checkLeaf(id uint64, b []byte, top bool, last *[]byte) (ro
 
 	for i := range count {
 		at := pageHeader + i*elementSize
-		keyLen := n.Uint32(b[at+8:])
-		key, ok := elementBytes(b, at, n.Uint32(b[at+4:]), keyLen)
+		flags, keyOffset := n.Uint32(b[at:]), n.Uint32(b[at+4:])
+		keyLen, valueLen := n.Uint32(b[at+8:]), n.Uint32(b[at+12:])
+		key, ok := elementBytes(b, at, keyOffset, keyLen)
 		if !ok || keyLen == 0 {
 			return nil, p.pageError(id, "the key of record %d lies outside of it", i)
 		}
-		value, ok := elementBytes(b, at, n.Uint32(b[at+4:])+keyLen, n.Uint32(b[at+12:]))
+		value, ok := elementBytes(b, at, keyOffset+keyLen, valueLen)
 		if !ok {
 			return nil, p.pageError(id, "the value of record %d, key %q, lies outside of it", i, key)
 		}
@@ -315,7 +322,7 @@ func (p *pageChecker) checkLeaf(id uint64, b []byte, top bool, last *[]byte) (ro
 		}
 		*last = append((*last)[:0], key...)
 
-		if isBucket := n.Uint32(b[at:])&flagBucketLeaf != 0; isBucket != top {
+		if isBucket := flags&flagBucketLeaf != 0; isBucket != top {
 			return nil, p.pageError(id, "record %d, key %q, is a bucket where a record must be, or the other way round",
 				i, key)
 		}

@@ -105,6 +105,7 @@ func ReadFile(fsys System, name string) ([]byte, error) {
 // may be nil, when the new content is durable but the old file still exists. If ready returns an
 // error, the old file remains.
 func WriteAtomic(fsys System, path string, write func(io.Writer) error, ready func() error) error {
+	// Prefer a file without a name, which a program that copies the directory does not see.
 	tmp := path + ".tmp"
 	f, err := newUnnamed(fsys, tmp)
 	if errors.Is(err, errors.ErrUnsupported) {
@@ -157,11 +158,13 @@ func writeNamed(fsys System, tmp, path string, write func(io.Writer) error, read
 
 	// The content must be durable before the rename replaces the old file.
 	err = write(f)
-	if err = errors.Join(err, f.Sync(), f.Close()); err == nil && ready != nil {
-		err = ready()
-	}
-	if err != nil {
+	if err = errors.Join(err, f.Sync(), f.Close()); err != nil {
 		return err
+	}
+	if ready != nil {
+		if err := ready(); err != nil {
+			return err
+		}
 	}
 	return RenameDurably(fsys, tmp, path)
 }

@@ -185,7 +185,7 @@ func InheritOwners(dir string) {
 
 // MkdirAllOwned is os.MkdirAll with InheritOwner for each directory that it creates.
 func MkdirAllOwned(path string, perm fs.FileMode) error {
-	var missing []string
+	var missing []string // the directories that MkdirAll will create, the deepest first
 	for dir := filepath.Clean(path); ; dir = filepath.Dir(dir) {
 		if _, err := os.Stat(dir); !errors.Is(err, fs.ErrNotExist) {
 			break
@@ -193,6 +193,8 @@ func MkdirAllOwned(path string, perm fs.FileMode) error {
 		missing = append(missing, dir)
 	}
 
+	// Each directory takes the owner of its parent, so the parents come first. MkdirAll may have
+	// created some of them even if it fails.
 	err := os.MkdirAll(path, perm)
 	for _, dir := range slices.Backward(missing) {
 		InheritOwner(dir)
@@ -209,16 +211,19 @@ func (e explainedError) Unwrap() error { return e.error }
 // and the user of this process, and says what to do. It returns other errors unchanged, and also an
 // error that it has already extended.
 func ExplainAccess(err error) error {
+	if errors.As(err, new(explainedError)) {
+		return err
+	}
 	var refused *fs.PathError
-	if errors.As(err, new(explainedError)) || !errors.As(err, &refused) || !errors.Is(refused.Err, fs.ErrPermission) {
+	if !errors.As(err, &refused) || !errors.Is(refused.Err, fs.ErrPermission) {
 		return err
 	}
 
 	// Find the file, or the nearest directory above it that exists.
 	for path := refused.Path; ; path = filepath.Dir(path) {
-		info, missing := os.Stat(path)
-		if missing != nil {
-			if path == filepath.Dir(path) {
+		info, statErr := os.Stat(path)
+		if statErr != nil {
+			if path == filepath.Dir(path) { // there is no directory above
 				return err
 			}
 			continue // the file does not exist, or its directory cannot be read, so the owner of the directory matters

@@ -172,7 +172,8 @@ func (r *Retainer) run(ctx context.Context) {
 // them. It must be called once for each poll.
 func (r *Retainer) removeDue(now time.Time) {
 	r.sampleWrites()
-	if !now.After(r.pausedUntil) || !r.removalDue(now) {
+	paused := !now.After(r.pausedUntil)
+	if paused || !r.removalDue(now) {
 		return
 	}
 
@@ -191,8 +192,11 @@ func (r *Retainer) removeDue(now time.Time) {
 			if r.ordered {
 				return
 			}
+
+			// Move the file to the end of the queue. With the time now, it is not due again in this
+			// call.
 			r.dropOldest()
-			r.addFile(f.path, f.bytes, now) // to the end of the list
+			r.addFile(f.path, f.bytes, now)
 			continue
 		}
 		r.dropOldest()
@@ -258,8 +262,8 @@ func RemoveLater(path string) error {
 	time.AfterFunc(RetainFor, func() {
 		// Another file may have got the name meanwhile. It can even have the same inode number, so
 		// the modification time is compared too.
-		if now, err := os.Stat(path); err == nil && os.SameFile(now, emptied) &&
-			now.ModTime().Equal(emptied.ModTime()) {
+		current, err := os.Stat(path)
+		if err == nil && os.SameFile(current, emptied) && current.ModTime().Equal(emptied.ModTime()) {
 			_ = os.Remove(path) // if this fails, the next start removes the file
 		}
 	})

@@ -40,15 +40,16 @@ func (k QueueKey) Remove(ctx context.Context, client *Client) (found bool, err e
 	return err == nil && resp.Succeeded, err
 }
 
-// AwaitFirst waits until no key below prefix is older than p. It returns the header of the response
-// that showed this. The error is ErrGone if p was deleted meanwhile.
+// AwaitFirst waits until no key below prefix is older than k. It returns the header of the response
+// that showed this. The error is ErrGone if k was deleted meanwhile.
 func (k QueueKey) AwaitFirst(ctx context.Context, client *Client, prefix string) (*pb.ResponseHeader, error) {
-	last := append(clientv3.WithLastCreate(), clientv3.WithMaxCreateRev(k.Revision-1), clientv3.WithKeysOnly())
+	// These options select the key that was created last before k.
+	predecessor := append(clientv3.WithLastCreate(), clientv3.WithMaxCreateRev(k.Revision-1), clientv3.WithKeysOnly())
 	watches := NewWatches(client)
 
 	for {
 		resp, err := Retry(ctx, func() (*clientv3.TxnResponse, error) {
-			return client.Txn(ctx).If(k.ExistsCmp()).Then(clientv3.OpGet(prefix, last...)).Commit()
+			return client.Txn(ctx).If(k.ExistsCmp()).Then(clientv3.OpGet(prefix, predecessor...)).Commit()
 		})
 		if err != nil {
 			return nil, err
@@ -76,6 +77,7 @@ func (k QueueKey) AwaitFirst(ctx context.Context, client *Client, prefix string)
 func AwaitDeletes(ctx context.Context, client *Client, prefix string, after, upTo int64) error {
 	watches := NewWatches(client)
 	for {
+		// Read the newest of the keys. WithMaxCreateRev(0) sets no limit.
 		last := append(clientv3.WithLastCreate(), clientv3.WithMinCreateRev(after+1), clientv3.WithMaxCreateRev(upTo),
 			clientv3.WithKeysOnly())
 		resp, err := Retry(ctx, func() (*clientv3.GetResponse, error) { return client.Get(ctx, prefix, last...) })
@@ -91,6 +93,8 @@ func AwaitDeletes(ctx context.Context, client *Client, prefix string, after, upT
 		if upTo == 0 {
 			upTo = resp.Header.Revision
 		}
+
+		// Wait until this key is deleted, and then look for remaining ones.
 		if err := watches.AwaitEvent(ctx, string(resp.Kvs[0].Key), resp.Header.Revision+1,
 			clientv3.WithFilterPut()); err != nil {
 			return err

@@ -118,47 +118,51 @@ type Watch struct {
 // If the server refuses the token or does not answer in time, the error is ErrReread. Reading then
 // shows whether the caller still has access.
 func (w *Watches) Open(ctx context.Context, key string, revision int64, opts ...clientv3.OpOption) (*Watch, error) {
-	on := w.nextStream()
+	watchStream := w.nextStream()
 	// Without WithRequireLeader, a member that is cut off from the others would not end the watch.
-	own, cancel := context.WithCancelCause(metadata.AppendToOutgoingContext(clientv3.WithRequireLeader(ctx),
-		streamField, on.name))
-	reread := func() { cancel(ErrReread) }
+	streamCtx := metadata.AppendToOutgoingContext(clientv3.WithRequireLeader(ctx), streamField, watchStream.name)
+	watchCtx, cancel := context.WithCancelCause(streamCtx)
+	endWithReread := func() { cancel(ErrReread) }
 
 	// Until the watch is created, it ends after a timeout, or if another watch fails on the same
 	// stream.
-	timer := time.AfterFunc(min(openTimeout<<min(w.failures, 8), maxOpenTimeout), reread)
-	ignoreFailure := context.AfterFunc(on.failed, reread)
-	o := &Watch{ctx: own, Stop: func() {
+	const maxDoublings = 8 // keeps the shifts of durations from overflowing
+	timer := time.AfterFunc(min(openTimeout<<min(w.failures, maxDoublings), maxOpenTimeout), endWithReread)
+	ignoreStreamFailure := context.AfterFunc(watchStream.failed, endWithReread)
+	watch := &Watch{ctx: watchCtx, Stop: func() {
 		timer.Stop()
 		cancel(nil)
 	}}
 
-	o.Responses = w.client.Watch(own, key,
+	// The first response says whether the server has created the watch.
+	watch.Responses = w.client.Watch(watchCtx, key,
 		slices.Concat(opts, []clientv3.OpOption{clientv3.WithRev(revision), clientv3.WithCreatedNotify()})...)
-	first, ok := <-o.Responses
-	ignoreFailure()
+	first, ok := <-watch.Responses
+	ignoreStreamFailure()
 
 	// On success, the same timer limits the lifetime of the watch.
-	err := o.Check(first, ok)
+	err := watch.Check(first, ok)
 	if err == nil {
 		w.failures = 0
 		timer.Reset(rereadInterval/2 + rand.N(rereadInterval/2))
-		return o, nil
+		return watch, nil
+	}
+
+	watch.Stop()
+	refused := tokenRefused(err)
+	if !refused && !errors.Is(err, ErrReread) {
+		return nil, err
 	}
 
 	// After a refused token or a timeout, the stream may be stuck. Other watches must leave it.
-	o.Stop()
-	refused := tokenRefused(err)
-	if refused || errors.Is(err, ErrReread) {
-		on.fail()
-		w.ownStreams = true
-		w.failures++
-		err = ErrReread
-	}
+	watchStream.fail()
+	w.ownStreams = true
+	w.failures++
 	if refused {
-		_ = sleep(ctx, min(minBackoff<<min(w.failures, 8), maxBackoff)) // if ctx ends, the caller's read says so
+		// Back off before the caller tries again. If ctx ends meanwhile, the caller's read fails.
+		_ = sleep(ctx, min(minBackoff<<min(w.failures, maxDoublings), maxBackoff))
 	}
-	return nil, err
+	return nil, ErrReread
 }
 
 // nextStream returns the stream for the next watch. Once a watch of the waiter has failed, each

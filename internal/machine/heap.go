@@ -91,7 +91,8 @@ func (g *gcTuner) adjustPercent() {
 
 	sample := []metrics.Sample{{Name: "/gc/heap/live:bytes"}, {Name: "/gc/scan/heap:bytes"}}
 	metrics.Read(sample)
-	percent := gcPercentFor(g.least, sample[0].Value.Uint64(), sample[1].Value.Uint64())
+	live, scanned := sample[0].Value.Uint64(), sample[1].Value.Uint64()
+	percent := gcPercentFor(g.least, live, scanned)
 	if change := percent - g.mu.percent; max(change, -change) > g.mu.percent/minChangeShare {
 		g.mu.percent = percent
 		debug.SetGCPercent(percent)
@@ -174,11 +175,15 @@ func (t *Trimmer) check() {
 		return
 	}
 
+	t.quietChecks++
+	if t.quietChecks < idleChecks {
+		return
+	}
+
 	// A collection is worthwhile only if the process has allocated enough since the last trim, and
 	// if enough resident memory is not live.
-	t.quietChecks++
 	least := max(minUnusedBytes, use.live/minUnusedShare)
-	if t.quietChecks < idleChecks || use.allocated-t.trimmedAt < least || use.resident < use.live+least {
+	if use.allocated-t.trimmedAt < least || use.resident < use.live+least {
 		return
 	}
 

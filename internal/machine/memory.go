@@ -115,12 +115,16 @@ func cgroupMounts(root fs.FS) []cgroupMount {
 	for _, line := range readLines(root, "proc/self/mountinfo") {
 		before, after, _ := strings.Cut(line, " - ")
 		mount, filesystem := strings.Fields(before), strings.Fields(after)
-		if len(mount) < 5 || len(filesystem) < 3 || filesystem[0] != "cgroup" && filesystem[0] != "cgroup2" {
+		if len(mount) < 5 || len(filesystem) < 3 {
+			continue
+		}
+		kind := filesystem[0]
+		if kind != "cgroup" && kind != "cgroup2" {
 			continue
 		}
 
 		all = append(all, cgroupMount{
-			kind:    filesystem[0],
+			kind:    kind,
 			root:    unescape.Replace(mount[3]),
 			at:      strings.TrimPrefix(unescape.Replace(mount[4]), "/"),
 			options: filesystem[2],
@@ -186,11 +190,11 @@ type memoryGroup struct {
 func memoryGroups(root fs.FS) (all []memoryGroup) {
 	groups := processCgroups(root)
 	for _, mount := range cgroupMounts(root) {
-		// Version 2 has one hierarchy. Of those of version 1, only that of the memory controller
-		// counts.
+		// Version 2 has one hierarchy, which processCgroups names "". Version 1 has several, and
+		// only the hierarchy of the memory controller limits memory.
 		files := memoryFiles2
 		group, found := groups[""]
-		if mount.kind == "cgroup" {
+		if mount.kind == "cgroup" { // version 1
 			files = memoryFiles1
 			group, found = groups["memory"]
 			found = found && mount.hasController("memory")

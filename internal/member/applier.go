@@ -124,7 +124,7 @@ func (a *Applier) Run() error {
 	defer dropRoots.Stop()
 	timer := time.NewTimer(0)
 	defer timer.Stop()
-	var nextStep <-chan time.Time // fires when the next compaction step is due; nil if none is planned
+	var nextStep <-chan time.Time // timer.C while a compaction step is planned, otherwise nil
 
 	a.remover.resumeInterrupted()
 
@@ -136,7 +136,7 @@ func (a *Applier) Run() error {
 	}
 
 	for {
-		var pause time.Duration // before the next step
+		var pause time.Duration // the delay of the next compaction step; 0 unless a step has just run
 		snapshotTaken, hashComputed := a.remover.hashChannels()
 		select {
 		case b, ok := <-a.Consensus.Committed():
@@ -164,6 +164,7 @@ func (a *Applier) Run() error {
 			pause = a.remover.stepPause()
 		}
 
+		// Plan the next compaction step, unless one is planned already.
 		if nextStep == nil && a.remover.stepDue() {
 			timer.Reset(pause)
 			nextStep = timer.C
@@ -213,7 +214,7 @@ func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, erro
 	a.Proposer.applyStarted.Record(index, start)
 	a.Proposer.applyFinished.Record(index, now)
 
-	// entries is the end of the batch, so logged is the same part of it in the form of the log.
+	// TurnApplied takes raft's form of the entries. They are the last len(entries) of the batch.
 	logged := b.Entries[len(b.Entries)-len(entries):]
 	a.TurnApplied(logged[:turn.AppliedEntries], turn, now, took)
 
@@ -226,8 +227,8 @@ func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, erro
 	// Publish a turn without events too: progress notifications need the revision.
 	a.Hub.Publish(turn.Events, turn.View.KV.CurrentRevision())
 
-	// A replayed entry has raised its alarm before the restart, and the alarm may have been
-	// disarmed since.
+	// Raise the NOSPACE alarm if a new write has exceeded the quota. Entries up to ReplayEnd do not
+	// count: they raised the alarm before the restart, and it may have been disarmed since.
 	if turn.OverQuotaIndex > a.ReplayEnd {
 		a.Quota.reportExceeded()
 	}

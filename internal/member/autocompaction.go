@@ -27,14 +27,17 @@ func (a *AutoCompactor) Run(ctx context.Context, cfg *config.Config) error {
 		return err
 	}
 
-	var policy compactionPolicy
-	mode, kept := "periodic", zap.Duration("compact-period", retention)
-
-	// In the mode "revision", retention is a number of revisions and not a duration.
+	var (
+		policy compactionPolicy
+		mode   string    // the name of the policy in log lines
+		kept   zap.Field // the retention in log lines
+	)
 	if cfg.AutoCompactionMode == config.CompactionRevision {
+		// In this mode, retention is a number of revisions and not a duration.
 		mode, kept = "revision", zap.Int64("revision-compaction-retention", int64(retention))
 		policy = &revisionCompaction{retention: int64(retention)}
 	} else {
+		mode, kept = "periodic", zap.Duration("compact-period", retention)
 		current, _ := a.State.Revisions()
 		policy = newPeriodicCompaction(retention, time.Now(), current)
 	}

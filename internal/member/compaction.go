@@ -174,30 +174,32 @@ func (r *remover) step() error {
 
 	start := time.Now()
 
-	// Add the checksum before the last step, so that the view that shows the compaction as finished
-	// has it.
-	finish := r.phase == removalEmpty
-	if finish && r.job.HashComparable {
+	// The last step records the compaction as complete. Add the checksum before that, so that the
+	// first view that shows the finished compaction also has its checksum.
+	isLastStep := r.phase == removalEmpty
+	if isLastStep && r.job.HashComparable {
 		r.state.AddCompactionHash(*r.hash)
 	}
 
+	// Work in slices, and check the clock after each. So every step runs at least one slice.
 	var (
-		looked, removed int
-		done            state.RemovalResult
+		looked, removed int                 // the revisions examined and removed in this step
+		result          state.RemovalResult // of the latest slice
 	)
-
-	// The first slice runs whatever the time, so that each step makes progress.
-	for looked < r.pace.Batch && !done.Empty && !done.Blocked && (looked == 0 || time.Since(start) < maxStepTime) {
+	for looked < r.pace.Batch {
 		slice := min(sliceRevisions, r.pace.Batch-looked)
 		var err error
-		if done, err = r.state.RemoveCompacted(slice, finish); err != nil {
+		if result, err = r.state.RemoveCompacted(slice, isLastStep); err != nil {
 			return err
 		}
-		looked, removed = looked+slice, removed+done.Removed
+		looked, removed = looked+slice, removed+result.Removed
+		if result.Empty || result.Blocked || time.Since(start) >= maxStepTime {
+			break
+		}
 	}
 
 	took := time.Since(start)
-	if done.Blocked { // a reader still uses the revisions
+	if result.Blocked { // a reader still uses the revisions
 		r.nextPause = r.pace.Pause
 	} else {
 		r.nextPause = r.pace.pauseAfter(looked, took)
@@ -205,11 +207,11 @@ func (r *remover) step() error {
 	}
 
 	r.removedCount += removed
-	if done.Empty {
+	if result.Empty {
 		r.phase = removalEmpty
 	}
-	if done.Done {
-		r.finishCompaction(done.Finished)
+	if result.Done {
+		r.finishCompaction(result.Finished)
 		r.phase = removalIdle
 		r.startNext() // a compaction may have been accepted in the meantime
 	}
@@ -219,12 +221,14 @@ func (r *remover) step() error {
 // finishCompaction logs a complete compaction with etcd's messages, and wakes the requests that
 // wait for it.
 func (r *remover) finishCompaction(revision int64) {
-	took, files, live := time.Since(r.began), r.eng.Stats().DiskBytes, r.state.QuotaBytes()
+	took := time.Since(r.began)
+	diskBytes, liveBytes := r.eng.Stats().DiskBytes, r.state.QuotaBytes()
 	r.metrics.observeCompaction(took, time.Now())
 
 	r.lg.Info("finished scheduled compaction", zap.Int64("compact-revision", revision), zap.Duration("took", took),
 		zap.Int("number-of-keys-compacted", r.removedCount), zap.Uint32("hash", r.hash.Sum),
-		zap.Int64("current-db-size-bytes", max(files, live)), zap.Int64("current-db-size-in-use-bytes", live))
+		zap.Int64("current-db-size-bytes", max(diskBytes, liveBytes)),
+		zap.Int64("current-db-size-in-use-bytes", liveBytes))
 	if r.job.HashComparable {
 		r.lg.Info("storing new hash", zap.Uint32("hash", r.hash.Sum), zap.Int64("revision", r.hash.Revision),
 			zap.Int64("compact-revision", r.hash.Compacted))

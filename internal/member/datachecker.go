@@ -103,7 +103,7 @@ func (c *DataChecker) InitialCheck(ctx context.Context) error {
 
 	self := zap.String("local-member-id", hexID(c.MemberID))
 	c.Logger.Info("starting initial corruption check", self)
-	own, err := c.LocalHash(0)
+	own, err := c.LocalHash(0) // at the current revision
 	if err != nil {
 		return fmt.Errorf("%s failed to fetch hash (%w)", hexID(c.MemberID), err)
 	}
@@ -181,21 +181,22 @@ func (c *DataChecker) PeriodicCheck(ctx context.Context) error {
 		return err
 	}
 
-	for _, s := range first {
-		if slices.Contains(second, s) {
-			c.Logger.Error(s.what+"; raising the CORRUPT alarm", zap.String("suspect-member-id", hexID(s.member)),
-				zap.Int64("compact-revision", s.compacted))
-			return c.RaiseAlarm(ctx, s.member) // as in etcd, each check raises at most one alarm
+	for _, d := range first {
+		if slices.Contains(second, d) {
+			c.Logger.Error(d.what+"; raising the CORRUPT alarm", zap.String("suspect-member-id", hexID(d.member)),
+				zap.Int64("compact-revision", d.compacted))
+			return c.RaiseAlarm(ctx, d.member) // as in etcd, each check raises at most one alarm
 		}
 	}
 	return nil
 }
 
-// findDifferences compares this member, the leader, with all others once. It computes its own
-// checksum before and after it asks them. The first checksum gives the revision to ask for. The
-// second shows whether this member's data has changed without a write.
+// findDifferences compares this member, the leader, with all others once. It computes the leader's
+// checksum before and after it fetches those of the followers. The first checksum gives the
+// revision to ask for. The second shows whether the leader's data has changed without a write, and
+// gives the revisions that no follower may exceed.
 func (c *DataChecker) findDifferences(ctx context.Context) (found []difference, err error) {
-	before, err := c.LocalHash(0)
+	before, err := c.LocalHash(0) // at the current revision
 	if err != nil {
 		return nil, err
 	}
@@ -218,7 +219,8 @@ func (c *DataChecker) findDifferences(ctx context.Context) (found []difference, 
 		c.Logger.Warn(what, append(localFields(c.MemberID, before), fields...)...)
 		found = append(found, difference{what, member, before.Compacted})
 	}
-	if after.Revision == before.Revision && after.Compacted == before.Compacted && after.Sum != before.Sum {
+	sameRevisions := after.Revision == before.Revision && after.Compacted == before.Compacted
+	if sameRevisions && after.Sum != before.Sum {
 		suspect("found hash mismatch", c.MemberID, zap.Uint32("hash-2", after.Sum))
 	}
 
@@ -340,7 +342,9 @@ func (c *DataChecker) compareCompaction(ctx context.Context, own mvcc.Hash) (sto
 	}
 
 	peers := c.FetchPeerHashes(ctx, own.Revision)
-	now := hashMismatch{hash: own, members: map[uint32][]uint64{own.Sum: {c.MemberID}}}
+
+	// Group the members by checksum. They mismatch only if there is more than one group.
+	current := hashMismatch{hash: own, members: map[uint32][]uint64{own.Sum: {c.MemberID}}}
 	checked := 0
 	for _, p := range peers {
 		if p.Err != nil || p.Compacted != own.Compacted {
@@ -349,11 +353,11 @@ func (c *DataChecker) compareCompaction(ctx context.Context, own mvcc.Hash) (sto
 			continue
 		}
 		checked++
-		now.members[p.Sum] = sortIDs(append(now.members[p.Sum], p.ID))
+		current.members[p.Sum] = sortIDs(append(current.members[p.Sum], p.ID))
 	}
 
 	// All members that answered agree.
-	if len(now.members) == 1 {
+	if len(current.members) == 1 {
 		delete(c.mismatches, own.Revision)
 		if checked < len(peers) {
 			c.Logger.Warn("skipped revision in compaction hash check; was not able to check all peers",
@@ -368,14 +372,14 @@ func (c *DataChecker) compareCompaction(ctx context.Context, own mvcc.Hash) (sto
 	}
 
 	// An alarm stops all writes, so the first sighting of a mismatch is only recorded.
-	before, again := c.mismatches[own.Revision]
-	c.mismatches[own.Revision] = now
-	if !again || !before.equal(now) {
+	previous, seenBefore := c.mismatches[own.Revision]
+	c.mismatches[own.Revision] = current
+	if !seenBefore || !previous.equal(current) {
 		c.Logger.Warn("Detected compaction hash mismatch; it will be looked at again",
-			append(fields, zap.Any("members", formatMembers(now)))...)
+			append(fields, zap.Any("members", formatMembers(current)))...)
 		return false, nil
 	}
-	return true, c.raiseAlarms(ctx, now, len(peers)+1, fields)
+	return true, c.raiseAlarms(ctx, current, len(peers)+1, fields)
 }
 
 // raiseAlarms logs a mismatch and raises the CORRUPT alarm for each suspect member.

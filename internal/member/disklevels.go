@@ -156,25 +156,31 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 
 	own := l.Own()
 
-	// Count the voters: room have room for data, able are connected and not full, and full have a
-	// full disk.
-	room, able, full := 0, 0, 0
+	var (
+		withRoom int // voters that have room for more data, connected or not
+		writable int // connected voters whose disks are not full
+		full     int // voters whose disks are full, connected or not
+	)
 	for _, id := range voters {
-		level, connected := l.Of(id, now), id == l.self || isConnected(id)
+		level := l.Of(id, now)
+		connected := id == l.self || isConnected(id)
 		if level < DiskLow {
-			room++
+			withRoom++
 		}
 		if level < DiskFull && connected {
-			able++
+			writable++
 		}
 		if level == DiskFull {
 			full++
 		}
 
-		if id != l.self && connected && level == DiskFull {
+		if id == l.self || !connected {
+			continue
+		}
+		if level == DiskFull {
 			d.FullVoters = append(d.FullVoters, id)
 		}
-		if id != l.self && connected && level < own {
+		if level < own { // the voter has more room than this member
 			d.Successors = append(d.Successors, id)
 		}
 	}
@@ -182,21 +188,21 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 	// No other member can take over from the only voter. So it must still accept deletes and
 	// compactions, which make room.
 	if len(voters) == 1 && voters[0] == l.self {
-		return DiskDecision{RefuseData: room == 0, MayLead: true}
+		return DiskDecision{RefuseData: withRoom == 0, MayLead: true}
 	}
 
 	// All writes are refused only if a full disk is among the reasons for the missing majority.
 	quorum := len(voters)/2 + 1
-	d.RefuseAll = full > 0 && able < quorum
+	d.RefuseAll = full > 0 && writable < quorum
 	d.AwaitMembers = d.RefuseAll && len(voters)-full >= quorum
-	d.RefuseData = room < quorum || d.RefuseAll
+	d.RefuseData = withRoom < quorum || d.RefuseAll
 
 	// With a full disk, this member leads only if the others form no majority. The cluster can then
 	// still serve reads.
 	d.Halt = own == DiskFull
-	d.MayLead = !d.Halt || able < quorum
+	d.MayLead = !d.Halt || writable < quorum
 	if d.Halt && d.MayLead {
-		d.Successors = nil // none of them could commit anything
+		d.Successors = nil // without a majority, a successor could not commit entries either
 	}
 	return d
 }

@@ -112,8 +112,9 @@ func (m *DiskMonitor) Run(ctx context.Context) error {
 // update checks the free space, and carries out the decision of DiskLevels.Decide. If the free
 // space cannot be read, the disk counts as having room.
 func (m *DiskMonitor) update(now time.Time) {
-	space, err := m.cfg.ReadSpace()
-	if err == nil {
+	space, err := m.cfg.ReadSpace() // after an error space is zero, which Measure takes for DiskAmple
+	spaceKnown := err == nil
+	if spaceKnown {
 		m.free.Store(space.Free)
 		m.reserve.Store(space.Reserve)
 	}
@@ -128,7 +129,7 @@ func (m *DiskMonitor) update(now time.Time) {
 	m.mu.Unlock()
 
 	if own != before {
-		m.reportChange(before, own, err == nil)
+		m.reportChange(before, own, spaceKnown)
 	}
 
 	m.cfg.Consensus.SetDiskFull(d.Halt, d.MayLead)
@@ -137,12 +138,13 @@ func (m *DiskMonitor) update(now time.Time) {
 
 	m.refusesUntilReconnect.Store(d.AwaitMembers)
 	m.refusesAll.Store(d.RefuseAll)
-	if m.refusesData.Swap(d.RefuseData) != d.RefuseData {
+	if refusedBefore := m.refusesData.Swap(d.RefuseData); refusedBefore != d.RefuseData {
 		m.logRefusal(d.RefuseData)
 	}
 
 	// A leader hands over to a voter with more room, with a pause between two attempts.
-	if st.Lead == st.ID && len(d.Successors) > 0 && !now.Before(m.nextHandOver) {
+	isLeader, pauseOver := st.Lead == st.ID, !now.Before(m.nextHandOver)
+	if isLeader && len(d.Successors) > 0 && pauseOver {
 		pause := handOverPause
 		if d.Halt {
 			pause = fullHandOverPause
@@ -161,7 +163,7 @@ func (m *DiskMonitor) reportChange(before, own DiskLevel, known bool) {
 	Wake(m.changed)
 	free, reserve := zap.Int64("free-bytes", m.free.Load()), zap.Int64("reserve-bytes", m.reserve.Load())
 	switch {
-	case own > before:
+	case own > before: // the disk has become fuller
 		m.cfg.RequestFlush()
 		if before == DiskAmple {
 			m.cfg.Logger.Warn(
@@ -324,18 +326,20 @@ func (m *DiskMonitor) AdmitSnapshot(more, total int64) error {
 		return nil // an unknown space is no reason to refuse
 	}
 
-	// The messages below must describe the volume that lacks the room.
+	// The messages below must describe the volume that lacks the room. If DataReserve is set, Free
+	// and Reserve describe the separate volume of the raft log. Unless that volume is full, the
+	// engine's volume lacks the room.
 	if space.DataReserve > 0 && !space.IsFull() {
 		space.Free, space.Reserve = space.DataFree, space.DataReserve
 	}
 
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	first := m.mu.snapshotUntil.IsZero()
+	firstRefusal := m.mu.snapshotUntil.IsZero()
 	m.mu.snapshotBytes, m.mu.snapshotUntil = max(m.mu.snapshotBytes, total), time.Now().Add(snapshotPatience)
 
 	// Log only the first refusal: members of etcd and of older versions keep sending snapshots.
-	if first {
+	if firstRefusal {
 		m.cfg.Logger.Warn(
 			"refused a snapshot from another member, because the disk has no room for it; free some space",
 			zap.Int64("free-bytes", space.Free), zap.Int64("reserve-bytes", space.Reserve))

@@ -110,17 +110,18 @@ func (f *Flusher) Run(ctx context.Context) error {
 	idle := time.NewTicker(idleAfter)
 	defer idle.Stop()
 
-	// seen is appliedBytes at the last tick, and flushed is appliedBytes at the last flush.
-	seen, flushed := f.appliedBytes.Load(), int64(0)
+	// These are the values of appliedBytes at the last tick and at the last flush.
+	atLastTick, atLastFlush := f.appliedBytes.Load(), int64(0)
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-idle.C:
-			before := seen
-			seen = f.appliedBytes.Load()
-			if seen != before || seen-flushed < idleBytes {
-				continue // there were writes since the last tick, or a flush would free too little memory
+			applied := f.appliedBytes.Load()
+			hadWrites := applied != atLastTick
+			atLastTick = applied
+			if hadWrites || applied-atLastFlush < idleBytes {
+				continue // the member is not idle, or a flush would free too little memory
 			}
 		case <-f.wake:
 		}
@@ -129,7 +130,7 @@ func (f *Flusher) Run(ctx context.Context) error {
 			return nil
 		}
 
-		flushed = f.appliedBytes.Load()
+		atLastFlush = f.appliedBytes.Load()
 		if err := f.Flush(); err != nil {
 			return err
 		}
@@ -343,12 +344,13 @@ func (k *KeyIndexWriter) isDue(now time.Time) bool {
 	v := k.applier.State.AcquireView()
 	defer v.Release()
 	if v.KV.FinishedCompaction() != v.KV.CompactedRevision() {
-		return false // no file can be written now
+		return false // no file can be written while a compaction is under way
 	}
 
-	// Many new bytes make the file due at once, without indexPause.
+	// Many new bytes since the last attempt make the file due at once, without indexPause. If the
+	// path has changed, a snapshot has replaced the store, and AddedBytes counts from there.
 	added := v.KV.AddedBytes()
-	if k.lastTry.path == k.path() { // otherwise a snapshot has replaced the store, and its count
+	if k.lastTry.path == k.path() {
 		added -= k.lastTry.addedBytes
 	}
 	if added > max(minIndexBytes, v.KV.RevisionCount()*indexBytesPerRevision) {
@@ -360,10 +362,12 @@ func (k *KeyIndexWriter) isDue(now time.Time) bool {
 
 	// After the pause, many new revisions make the file due. So does a compaction that has made the
 	// file of a large store useless.
-	changed := v.KV.CurrentRevision() - k.fileRevision()
-	large := v.KV.KeyCount() > minIndexChanges || v.KV.StoredBytes() > minIndexBytes
-	return changed > max(minIndexChanges, v.KV.KeyCount()/indexShare) ||
-		changed > 0 && v.KV.CompactedRevision() > k.fileRevision() && large
+	newRevisions := v.KV.CurrentRevision() - k.fileRevision()
+	isLarge := v.KV.KeyCount() > minIndexChanges || v.KV.StoredBytes() > minIndexBytes
+	if newRevisions > max(minIndexChanges, v.KV.KeyCount()/indexShare) {
+		return true
+	}
+	return newRevisions > 0 && v.KV.CompactedRevision() > k.fileRevision() && isLarge
 }
 
 // fileRevision returns the revision of the file beside the engine in use, 0 if there is none.
@@ -395,7 +399,7 @@ func (k *KeyIndexWriter) Write() {
 	case err != nil:
 		k.applier.Logger.Warn("could not save the key index; the next start reads all revisions instead",
 			zap.String("path", path), zap.Error(err))
-	case revision != 0:
+	case revision != 0: // 0 means that the existing file is up to date
 		k.savedRevision, k.savedPath = revision, path
 		k.applier.Logger.Info("saved the key index", zap.String("path", path), zap.Int64("revision", revision),
 			zap.Int64("size-bytes", size), zap.Duration("took", time.Since(start)))
@@ -409,19 +413,21 @@ func (k *KeyIndexWriter) writeTo(path string, v *state.View) (revision, size int
 		return 0, 0, nil
 	}
 
-	err = files.WriteAtomic(k.files, path, func(w io.Writer) error {
+	writeIndex := func(w io.Writer) error {
 		counted := &countingWriter{Writer: w}
 		err := v.KV.WriteIndex(counted)
 		size = counted.bytes
 		return err
-	}, func() error {
-		// After a crash, the engine must have all revisions of the index. So flush it before the
-		// new file replaces the old one.
+	}
+	// After a crash, the engine must have all revisions of the index. So flush the engine before
+	// the new file replaces the old one.
+	flushEngine := func() error {
 		if err := k.applier.Engine.Flush(); err != nil {
 			return fmt.Errorf("flush the engine: %w", err)
 		}
 		return nil
-	})
+	}
+	err = files.WriteAtomic(k.files, path, writeIndex, flushEngine)
 	return v.KV.CurrentRevision(), size, err
 }
 

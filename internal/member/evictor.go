@@ -87,13 +87,15 @@ func (e *Evictor) advance() {
 
 	bound := min(limit-limit/spareShare, e.boundByHeap(resident, limit))
 	switch {
-	case resident > bound:
+	case resident > bound: // memory is low
 		for seen := 0; seen < maxScannedKeys && resident > bound; seen += lowMemoryKeys {
 			e.nextKey, _ = v.KV.EvictUnread(e.nextKey, lowMemoryKeys)
 			resident, _ = v.KV.ResidentBytes()
 		}
 	case resident > min(restBytes, limit/restShare):
-		e.nextKey, _ = v.KV.EvictUnread(e.nextKey, min(maxScannedKeys, int(v.KV.KeyCount()/roundSteps)+1))
+		// At the normal pace, a round over all keys takes roundSteps intervals.
+		dueKeys := min(maxScannedKeys, int(v.KV.KeyCount()/roundSteps)+1)
+		e.nextKey, _ = v.KV.EvictUnread(e.nextKey, dueKeys)
 	}
 }
 

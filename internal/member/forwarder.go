@@ -137,8 +137,8 @@ func NewForwarder(c ForwarderConfig) *Forwarder {
 // forwardingView, and logs when forwarding begins or ends.
 func (f *Forwarder) Run(ctx context.Context) error {
 	var lag lagDetector
-	var sound []target // the members that can serve, or only refuse the calls of this one
-	forwarded := false // as last logged
+	var sound []target     // the members that can serve, or only refuse the calls of this one
+	wasForwarding := false // the result of IsForwarding that was logged last
 
 	round := func(time.Time) {
 		next := *f.view.Load()
@@ -147,20 +147,22 @@ func (f *Forwarder) Run(ctx context.Context) error {
 
 		// A member that refuses calls still shows that this one lags, and can take over its
 		// watches.
-		var best uint64
+		var highestApplied uint64
 		for _, t := range sound {
-			best = max(best, t.progress.Applied)
+			highestApplied = max(highestApplied, t.progress.Applied)
 		}
-		var stands bool
-		next.lags, stands = lag.record(f.cfg.State.AppliedIndex(), best)
+		var stuck bool // this member lags, and has applied nothing for lagRounds
+		next.lags, stuck = lag.record(f.cfg.State.AppliedIndex(), highestApplied)
 
-		// left says that the others continue without this member. The context of Following ends
-		// then, and a new one begins when this member follows again.
-		switch left := len(sound) > 0 && (stands || f.cfg.Disks.IsLeftBehind()); {
-		case left && next.abandoned.IsZero():
+		// The context of Following ends when the others continue without this member. A new one
+		// begins when this member follows again.
+		leftBehind := len(sound) > 0 && (stuck || f.cfg.Disks.IsLeftBehind())
+		wasLeftBehind := !next.abandoned.IsZero()
+		switch {
+		case leftBehind && !wasLeftBehind:
 			next.abandoned = time.Now()
 			next.abandon()
-		case !left && !next.abandoned.IsZero():
+		case !leftBehind && wasLeftBehind:
 			next.abandoned = time.Time{}
 			next.following, next.abandon = context.WithCancel(context.Background())
 		}
@@ -172,9 +174,9 @@ func (f *Forwarder) Run(ctx context.Context) error {
 				f.logRefusal(t.member, t.progress.Refusal)
 			}
 		}
-		if now := f.IsForwarding(); now != forwarded && ctx.Err() == nil {
-			forwarded = now
-			f.logChange(now)
+		if forwarding := f.IsForwarding(); forwarding != wasForwarding && ctx.Err() == nil {
+			wasForwarding = forwarding
+			f.logChange(forwarding)
 		}
 	}
 
@@ -205,8 +207,9 @@ func (f *Forwarder) logRefusal(m membership.Member, reason request.Refusal) {
 	f.cfg.Logger.Warn("cannot forward requests to another member", zap.String("member", m.Name), zap.Error(reason))
 }
 
-// findTargets asks all other members for their progress, and returns the sound ones. A previous
-// target that does not answer stays a target until its progress is lagRounds old.
+// findTargets asks all other members for their progress, and returns the sound ones: those that can
+// serve, or only refuse the calls of this member. A previous target that does not answer stays a
+// target until its progress is lagRounds old.
 func (f *Forwarder) findTargets(ctx context.Context, previous []target) []target {
 	ctx, cancel := context.WithTimeout(ctx, progressInterval)
 	defer cancel()
@@ -229,16 +232,19 @@ func (f *Forwarder) findTargets(ctx context.Context, previous []target) []target
 	return rankTargets(targets)
 }
 
-// rankTargets removes the members that are not sound, and sorts the others, best first. It prefers
-// members that know a leader, then recent responses, then high applied indexes.
+// rankTargets removes the members that are not sound or whose progress is too old, and sorts the
+// others, best first. It prefers members that know a leader, then recent responses, then high
+// applied indexes.
 func rankTargets(targets []target) []target {
 	targets = slices.DeleteFunc(targets, func(t target) bool {
+		isSound := t.progress.CanServe || t.progress.Refusal != ""
 		// After a replacement, another member may answer at the same URL.
-		return !t.progress.CanServe && t.progress.Refusal == "" || t.progress.Member != t.member.ID ||
-			t.age >= lagRounds
+		isOtherMember := t.progress.Member != t.member.ID
+		return !isSound || isOtherMember || t.age >= lagRounds
 	})
 
-	// age is below lagRounds here, so a member without a leader ranks behind all that know one.
+	// The target with the lowest doubt comes first. age is below lagRounds here, so a member
+	// without a leader ranks behind all that know one.
 	doubt := func(t target) int {
 		if !t.progress.KnowsLeader {
 			return t.age + lagRounds
@@ -349,8 +355,9 @@ func (f *Forwarder) Forward(
 			continue
 		}
 
-		// A call with a MinIndex is a serializable read, or shows no data. Serializable reads must
-		// not raise shown. Otherwise they would be forwarded for as long as writes continue.
+		// Record how far the client has now seen the log; see MissingIndex. Skip calls with a
+		// MinIndex, which are serializable reads or show no data. If serializable reads raised
+		// f.shown, they would be forwarded for as long as writes continue.
 		if err == nil && call.MinIndex == 0 {
 			f.raiseShown(res.Applied)
 		}

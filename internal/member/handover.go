@@ -25,7 +25,9 @@ func (f *SuccessorFinder) Run(ctx context.Context) error {
 	return nil
 }
 
-// askVoters reports each voter to consensus as soon as it has caught up.
+// askVoters waits for each other voter to apply all committed entries, and reports the voter to
+// consensus as soon as it has. askVoters does nothing unless this member leads and its applier is
+// stalled.
 func (f *SuccessorFinder) askVoters(ctx context.Context) {
 	st := f.Consensus.Status()
 	if !st.ApplierStalled || st.Lead != st.ID {

@@ -91,7 +91,7 @@ func (l *Lessor) Run(ctx context.Context) error {
 	ticker := time.NewTicker(l.CheckInterval)
 	defer ticker.Stop()
 
-	var term uint64 // Run's copy of primaryTerm
+	var term uint64 // Run's copy of primaryTerm; 0 while this member keeps no expiry times
 	var guard RevocationGuard
 	confirmed := make(chan error, 1) // the result of the confirmation that guard has asked for
 	for {
@@ -100,17 +100,18 @@ func (l *Lessor) Run(ctx context.Context) error {
 		leading := l.Role.LeadingTerm()
 
 		if term != 0 && leading != term {
-			// This also applies if this member leads again in a later term: it does not know the
-			// renewals that another leader has granted in between.
+			// The term has ended, so drop the expiry times. They are outdated even if this member
+			// leads again in a later term, because another leader may have renewed leases.
 			term = 0
 			l.primaryTerm.Store(0)
 			l.Expiry.Demote()
 		}
 
-		if term == 0 && leading != 0 && l.Reader.ReadIndex(ctx) == nil && l.Role.LeadingTerm() == leading {
-			// ReadIndex returns when this leader has applied all entries committed before its term:
-			// Promote must know every checkpoint. If ReadIndex fails, the next iteration tries
-			// again.
+		// A new leader takes over the expiry times. Promote must know every checkpoint, so
+		// ReadIndex first waits until the entries of earlier terms are applied. If ReadIndex fails
+		// or the term ends meanwhile, the next iteration decides again.
+		isNewLeader := term == 0 && leading != 0
+		if isNewLeader && l.Reader.ReadIndex(ctx) == nil && l.Role.LeadingTerm() == leading {
 			term = leading
 			l.Expiry.Promote(time.Now(), l.ElectionTimeout)
 			l.primaryTerm.Store(term)
@@ -125,6 +126,7 @@ func (l *Lessor) Run(ctx context.Context) error {
 				break
 			}
 
+			// Leases are revoked only after a quorum has confirmed that this member still leads.
 			if guard.Check(now) {
 				l.Consensus.ReadIndex(func(_ uint64, err error) { confirmed <- err })
 			}
@@ -133,8 +135,9 @@ func (l *Lessor) Run(ctx context.Context) error {
 				l.proposeCheckpoints(l.Expiry.DueCheckpoints(now, checkpointBatch), term)
 			}
 		case err := <-confirmed:
-			if at, ok := guard.Confirm(time.Now(), l.ElectionTimeout, err); ok && term != 0 && !l.isStopping() {
-				l.revokeExpired(at, term)
+			expiredBy, mayRevoke := guard.Confirm(time.Now(), l.ElectionTimeout, err)
+			if mayRevoke && term != 0 && !l.isStopping() {
+				l.revokeExpired(expiredBy, term)
 			}
 		}
 	}
@@ -177,29 +180,33 @@ func (g *RevocationGuard) Check(now time.Time) (request bool) {
 func (g *RevocationGuard) Confirm(
 	now time.Time, electionTimeout time.Duration, err error,
 ) (expired time.Time, ok bool) {
-	expired, g.requested = g.requested, time.Time{}
+	requested := g.requested
+	g.requested = time.Time{}
 
 	// usual is the longest duration that does not count as slow. It grows with the election
 	// timeout, because a long one is for networks with long round trips. It also grows with the
 	// last duration, because all confirmations are slow under overload.
 	usual := max(slowConfirmation, electionTimeout/4, 2*g.took)
+	g.took = now.Sub(requested)
 
 	// A failed or slow confirmation postpones revocations. It begins a new period of postponement,
 	// unless it was requested within the last one.
-	if g.took = now.Sub(expired); err != nil || g.took > usual {
-		if expired.After(g.until) {
+	if err != nil || g.took > usual {
+		if requested.After(g.until) {
 			g.since = now
 		}
 		g.until = now.Add(renewalRetry)
 	}
-	if !now.Before(g.until) {
-		return expired, true
+	if postponed := now.Before(g.until); !postponed {
+		return requested, true
 	}
 
 	// Slow confirmations may recur for as long as a cluster is overloaded, but abandoned leases
-	// must still end. The bound covers the longest time for which a member leads without a quorum,
-	// which is two election timeouts, and a retry.
-	expired = expired.Add(-(2*electionTimeout + renewalRetry))
+	// must still end. So once the postponement has lasted for maxDelay, leases that expired at
+	// least that long ago are revoked. maxDelay covers the longest time for which a member leads
+	// without a quorum, which is two election timeouts, and a retry.
+	maxDelay := 2*electionTimeout + renewalRetry
+	expired = requested.Add(-maxDelay)
 	return expired, err == nil && !expired.Before(g.since)
 }
 
@@ -247,7 +254,8 @@ func (l *Lessor) CheckpointAll() {
 
 	ctx, cancel := context.WithTimeout(context.Background(), 2*l.ElectionTimeout)
 	defer cancel()
-	if l.UpdateAllDolmen(ctx, updateAllDolmenTimeout); !l.allDolmen.Load() {
+	l.UpdateAllDolmen(ctx, updateAllDolmenTimeout)
+	if !l.allDolmen.Load() {
 		return
 	}
 

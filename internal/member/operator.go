@@ -42,16 +42,16 @@ const steadyAfter = 5 * time.Second
 // of membership.Table.Check; other errors are those of Proposer.Propose.
 func (o *Operator) Reconfigure(ctx context.Context, c membership.Change) ([]membership.Member, error) {
 	if ctx.Err() != nil {
-		return nil, o.Proposer.contextError(ctx, time.Now(), false)
+		return nil, o.Proposer.contextError(ctx, time.Now(), false) // raft has not taken the change
 	}
 
-	context, err := c.EncodeContext()
+	changeContext, err := c.EncodeContext()
 	if err != nil {
 		return nil, err
 	}
 	id := o.Proposer.nextRequestID()
 	kind := raftpb.ConfChangeType(c.Kind)
-	data, err := proto.Marshal(&raftpb.ConfChange{Id: &id, Type: &kind, NodeId: &c.ID, Context: context})
+	data, err := proto.Marshal(&raftpb.ConfChange{Id: &id, Type: &kind, NodeId: &c.ID, Context: changeContext})
 	if err != nil {
 		return nil, err
 	}
@@ -60,11 +60,11 @@ func (o *Operator) Reconfigure(ctx context.Context, c membership.Change) ([]memb
 	}
 
 	res, err := o.Proposer.proposeEntry(ctx, id, nil, consensus.Proposal{Type: raftpb.EntryConfChange, Data: data})
-	if err == nil {
-		err = res.Err
-	}
 	if err != nil {
 		return nil, err
+	}
+	if res.Err != nil {
+		return nil, res.Err
 	}
 
 	// raft applies the change shortly after the state does, and refuses another change until then.
@@ -132,17 +132,19 @@ func (o *Operator) PromoteByLeader(
 	ticker := time.NewTicker(LeaderPoll)
 	defer ticker.Stop()
 
-	// asked is true once a leader was asked. That leader may have executed the request.
-	for asked := false; ; {
-		members, found, err := o.askToPromote(ctx, id, by)
-		switch {
-		case asked && errors.Is(err, rpctypes.ErrGRPCMemberNotLearner):
-			return o.members(ctx) // an earlier request has promoted it, and the answer was lost
-		case found && (err == nil || isFinalPromotionError(err)):
-			return members, err
+	askedBefore := false // an earlier attempt went to a leader, which may have executed it
+	for {
+		members, hasLeader, err := o.askToPromote(ctx, id, by)
+		if askedBefore && errors.Is(err, rpctypes.ErrGRPCMemberNotLearner) {
+			return o.members(ctx) // an earlier attempt has promoted the learner, and the answer was lost
+		}
+		if hasLeader {
+			if err == nil || isFinalPromotionError(err) {
+				return members, err
+			}
+			askedBefore = true
 		}
 
-		asked = asked || found
 		select {
 		case <-ticker.C:
 		case <-o.Halted:
@@ -151,7 +153,7 @@ func (o *Operator) PromoteByLeader(
 			switch {
 			case errors.Is(ctx.Err(), context.Canceled):
 				return nil, request.ErrCanceled
-			case found:
+			case hasLeader:
 				return nil, request.ErrTimeout
 			}
 			return nil, request.ErrNoLeader
@@ -312,14 +314,14 @@ func (o *Operator) transferCandidates(st consensus.Status) (ids []uint64) {
 		}
 	}
 
-	full := func(id uint64) int {
+	diskRank := func(id uint64) int {
 		if o.Disks.IsFull(id) {
 			return 1
 		}
 		return 0
 	}
 	slices.SortFunc(ids, func(a, b uint64) int {
-		return cmp.Or(cmp.Compare(full(a), full(b)), since[a].Compare(since[b]), cmp.Compare(a, b))
+		return cmp.Or(cmp.Compare(diskRank(a), diskRank(b)), since[a].Compare(since[b]), cmp.Compare(a, b))
 	})
 	return ids
 }
@@ -332,18 +334,18 @@ func (o *Operator) transferLeadership(target uint64) error {
 	defer cancel()
 
 	done := o.startTransfer(target)
-	look := time.NewTicker(o.HeartbeatInterval)
-	defer look.Stop()
+	ticker := time.NewTicker(o.HeartbeatInterval)
+	defer ticker.Stop()
 	for {
 		changed := o.Consensus.LeaderChanged()
-		if now := o.Consensus.Status().Lead; now != 0 && now != o.MemberID {
-			done(now)
+		if leader := o.Consensus.Status().Lead; leader != 0 && leader != o.MemberID {
+			done(leader)
 			return nil
 		}
 
 		select {
 		case <-changed:
-		case <-look.C:
+		case <-ticker.C:
 			if o.Peers.ActiveSince(target).IsZero() {
 				return errTransfereeGone // this happens when all members are stopped at once
 			}

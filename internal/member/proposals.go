@@ -117,7 +117,7 @@ func (pr *Proposer) proposeInTerm(
 	ctx context.Context, req *pb.InternalRaftRequest, term uint64,
 ) (request.Result, error) {
 	if ctx.Err() != nil {
-		return request.Result{}, pr.contextError(ctx, time.Now(), false)
+		return request.Result{}, pr.contextError(ctx, time.Now(), false) // raft has not taken the request
 	}
 
 	if req.Header == nil {
@@ -219,17 +219,19 @@ func (pr *Proposer) proposeEntry(
 	case <-ctx.Done():
 	}
 
-	// The goroutine that removes a call ends it. If another one was first, its result is on the
-	// way.
+	// The goroutine that removes a call from pending also ends it. If the call is gone already,
+	// another goroutine has removed it and sends the result.
 	if pr.pending.remove(id) == nil {
 		a := <-ended
 		return a.result, a.err
 	}
 
-	// Withdraw fails if raft already has the proposal, which may then still take effect.
-	*request.StagesOf(ctx) = pr.WriteStages(0, c.begun)
+	*request.StagesOf(ctx) = pr.WriteStages(0, c.begun) // index 0: the request has no result
 	pr.recordUnanswered(c)
-	return request.Result{}, pr.contextError(ctx, c.begun, !c.proposalState.Withdraw())
+
+	// Withdraw fails if raft has already taken the proposal, which may then still take effect.
+	taken := !c.proposalState.Withdraw()
+	return request.Result{}, pr.contextError(ctx, c.begun, taken)
 }
 
 // submitEntry proposes an entry with the request ID. If it returns nil, the call's proposer gets
@@ -293,12 +295,15 @@ func RunTimeouts(ctx context.Context, pr *Proposer, reader *Reader) error {
 	Every(ctx, timeoutPoll, func(now time.Time) {
 		reader.queue.endExpired(now)
 
+		// With a full disk, this member applies no more entries. Its writes then time out sooner,
+		// because other members can answer the clients.
 		patience := pr.cfg.RequestTimeout
 		if pr.cfg.Disks.IsHalted() {
-			patience = pr.cfg.ElectionTimeout // this member applies no more entries, but other members can answer
+			patience = pr.cfg.ElectionTimeout
 		}
 		for _, c := range pr.pending.removeTimedOut(now, patience) {
-			pr.failCall(c, pr.proposalTimeoutError(c.begun, !c.proposalState.Withdraw()))
+			taken := !c.proposalState.Withdraw() // Withdraw fails if raft has already taken the proposal
+			pr.failCall(c, pr.proposalTimeoutError(c.begun, taken))
 		}
 
 		for _, c := range pr.pending.removeLost(pr.cfg.Consensus.IsLost) {
@@ -347,7 +352,7 @@ func timeoutCause(
 		return request.ErrTimeoutLeaderFail
 	}
 
-	held := func(id uint64) bool {
+	stayedConnected := func(id uint64) bool {
 		since := activeSince(id)
 		return !since.IsZero() && since.Before(begun)
 	}
@@ -357,13 +362,13 @@ func timeoutCause(
 	case st.ID:
 		n := 0
 		for _, m := range members {
-			if m.ID == st.ID || held(m.ID) {
+			if m.ID == st.ID || stayedConnected(m.ID) {
 				n++
 			}
 		}
 		connected = n > len(members)/2
 	default:
-		connected = held(st.Lead)
+		connected = stayedConnected(st.Lead)
 	}
 
 	if !connected {
@@ -388,20 +393,21 @@ func (pr *Proposer) WriteStages(index uint64, begun time.Time) (s request.Stages
 		return s
 	}
 
-	log, last := pr.cfg.Consensus.EntryTimes(), begun
+	// Each stage lasts from the end of the previous one to its own end.
+	log, previousEnd := pr.cfg.Consensus.EntryTimes(), begun
 	for _, stage := range []struct {
-		when func(uint64) (time.Time, bool)
-		took *time.Duration
+		endOf func(index uint64) (time.Time, bool)
+		took  *time.Duration
 	}{
 		{log.Accepted.TimeOf, &s.Queue},
 		{log.Durable.TimeOf, &s.Fsync},
 		{pr.applyStarted.TimeOf, &s.Raft},
 		{pr.applyFinished.TimeOf, &s.Apply},
 	} {
-		// An entry that another member proposed does not pass the stages of this member's log in
-		// this order.
-		if at, known := stage.when(index); known && at.After(last) {
-			*stage.took, last = at.Sub(last), at
+		// Skip a stage that did not end after the previous one. An entry that another member
+		// proposed does not pass the stages of this member's log in this order.
+		if end, known := stage.endOf(index); known && end.After(previousEnd) {
+			*stage.took, previousEnd = end.Sub(previousEnd), end
 		}
 	}
 	return s
@@ -520,8 +526,9 @@ func (p *pendingCalls) fillRequests(entries []state.Entry) {
 			id = state.EntryID(e.Data)
 		}
 
-		// Only one entry gets the request, because the proposer may reuse its memory once that
-		// entry is applied.
+		// Compare the data too, because another member may have used the same ID. Only the first
+		// matching entry gets the request, because the proposer may reuse the request's memory once
+		// that entry is applied.
 		if c := p.mu.calls[id]; c != nil && !c.inApplier && bytes.Equal(c.data, e.Data) {
 			c.inApplier, e.Request = true, c.request
 		}
@@ -536,6 +543,8 @@ const answerBatch = 128
 func (p *pendingCalls) answerApplied(outcomes []state.Outcome) {
 	p.mu.Lock()
 	for i := range outcomes {
+		// An equal ID is not enough, because another member may have used it too. The outcome
+		// belongs to the call only if fillRequests has given the call's request to the entry.
 		id := outcomes[i].ID
 		if c := p.mu.calls[id]; c != nil && c.inApplier && c.request == outcomes[i].Request {
 			delete(p.mu.calls, id)
@@ -547,7 +556,7 @@ func (p *pendingCalls) answerApplied(outcomes []state.Outcome) {
 	// The removed calls now belong to this goroutine, so it answers them without the lock.
 	now := time.Now()
 	for i, e := range p.finished {
-		if e.request != nil {
+		if e.request != nil { // nil for a membership change
 			p.ended(e.request, true, now.Sub(e.begun))
 		}
 		e.proposer.Done(*e.result, nil, &p.answers)
@@ -572,23 +581,24 @@ func (p *pendingCalls) removeTimedOut(now time.Time, patience time.Duration) []*
 	})
 }
 
-// removeLost removes and returns the calls whose proposals are lost. A call whose context has a
-// consensus.LostSignal gets that signal instead, and keeps waiting. isLost is
-// consensus.Node.IsLost, which does not know which entries the applier has received.
+// removeLost removes and returns the calls whose proposals were lost with an earlier leader. If the
+// context of such a call has a consensus.LostSignal, removeLost calls that signal instead, and the
+// call keeps waiting. isLost is consensus.Node.IsLost.
 func (p *pendingCalls) removeLost(isLost func(*consensus.ProposalState) bool) []*call {
 	return p.removeIf(func(c *call) bool {
+		// An entry that the applier has received is not lost, but isLost does not know of that.
 		if c.inApplier || !isLost(&c.proposalState) {
 			return false
 		}
-		if c.ctx == nil {
+		if c.ctx == nil { // a call of TryPropose has no context, and so no signal
 			return true
 		}
 
-		signal := consensus.LostSignal(c.ctx)
-		if signal != nil {
+		if signal := consensus.LostSignal(c.ctx); signal != nil {
 			signal()
+			return false
 		}
-		return signal == nil
+		return true
 	})
 }
 

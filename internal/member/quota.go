@@ -158,8 +158,8 @@ func (q *Quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 		q.mu.Unlock()
 		close(raising)
 
-		// Other callers have relied on this proposal, so wake Run to repeat it. raising is cleared
-		// first, or Run would only wait for the abandoned proposal.
+		// Other callers have relied on an abandoned proposal, so wake Run to repeat it. This must
+		// follow the reset of q.mu.raising, or Run would only wait for the abandoned proposal.
 		if abandoned {
 			q.reportExceeded()
 		}

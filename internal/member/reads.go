@@ -368,9 +368,12 @@ func (r *readQueue) run(ctx context.Context) error {
 			}
 		}
 
+		// Answer each other read once its index is applied. Send the responses after every
+		// answerBatch reads.
 		for i, read := range batch {
 			if read.err == nil {
-				r.answerRead(read, r.awaitIndex(ctx, read, &answers), &answers)
+				err := r.awaitIndex(ctx, read, &answers)
+				r.answerRead(read, err, &answers)
 			}
 			if i%answerBatch == answerBatch-1 {
 				answers.Send()

@@ -34,7 +34,7 @@ func (l *Lessor) Renew(ctx context.Context, ids []int64) (ttls []int64, err erro
 // log has a grant or a revocation of its lease that is not applied yet.
 func (l *Lessor) RenewLocally(ctx context.Context, ids []int64) ([]int64, error) {
 	term := l.Role.LeadingTerm()
-	if term == 0 {
+	if term == 0 { // this member does not lead
 		return nil, lease.ErrNotPrimary
 	}
 	if err := l.confirmLeadership(ctx); err != nil {
@@ -43,8 +43,9 @@ func (l *Lessor) RenewLocally(ctx context.Context, ids []int64) ([]int64, error)
 
 	ttls, awaited, err := l.renewInTerm(ids, term)
 	if awaited != 0 {
-		// An applier usually lags by less than a sync. A longer wait would hold up the other
-		// leases.
+		// Some results depend on entries that are not applied yet. Wait briefly for the applier,
+		// which usually lags by less than a sync, and renew again. A longer wait would hold up the
+		// other leases. If the wait fails, these results stay lease.RenewLater.
 		waiting, cancel := context.WithTimeout(ctx, lease.RenewalRetry)
 		defer cancel()
 		if l.Reader.awaitIndex(waiting, awaited) == nil {
@@ -64,7 +65,8 @@ func (l *Lessor) RenewLocally(ctx context.Context, ids []int64) ([]int64, error)
 // renewInTerm renews leases after a quorum has confirmed that this member leads in a term. If some
 // results depend on entries that are not applied yet, awaited is the index of the last one.
 func (l *Lessor) renewInTerm(ids []int64, term uint64) (ttls []int64, awaited uint64, err error) {
-	// The entries are read before the term is checked, because a later term discards them.
+	// Read the unapplied entries first, and then check that this member still leads in the term.
+	// l.Unapplied discards its entries in a later term, so only this order proves them complete.
 	isPrimary := l.primaryTerm.Load() == term
 	unapplied := l.Unapplied.Since(l.Reader.applied.Load())
 	if !isPrimary || l.Role.LeadingTerm() != term {
@@ -76,8 +78,8 @@ func (l *Lessor) renewInTerm(ids []int64, term uint64) (ttls []int64, awaited ui
 		return nil, 0, err
 	}
 
-	// The stored checkpoints are out of date and must not outlive the renewals. They are cleared in
-	// this term or not at all: the next leader reads the checkpoints when its own term begins.
+	// Clear the checkpoints (stored remaining times) that the renewals have made stale. They are
+	// cleared in this term or not at all: the next leader reads them when its own term begins.
 	l.proposeCheckpoints(stale, term)
 	return ttls, unapplied.Withhold(ids, ttls), nil
 }
@@ -136,7 +138,8 @@ func (f *forwards) add(to leadership, ids []int64) (r *forwardedRenewals, at int
 	if n := len(f.waiting); n > 0 {
 		r = f.waiting[n-1]
 	}
-	// Begin a new request if none waits, or if the last one is full or for an earlier leader.
+	// Begin a new request if none waits, or if the last one is for an earlier leader or is full.
+	// Each leadership has its own channel changed, so the channel identifies it.
 	if r == nil || r.to.changed != to.changed || len(r.ids)+len(ids) > maxForwarded {
 		r = &forwardedRenewals{to: to, done: make(chan struct{})}
 		f.waiting = append(f.waiting, r)
@@ -145,7 +148,8 @@ func (f *forwards) add(to leadership, ids []int64) (r *forwardedRenewals, at int
 	at = len(r.ids)
 	r.ids = append(r.ids, ids...)
 
-	if start = f.underWay < maxForwards; start {
+	start = f.underWay < maxForwards
+	if start {
 		f.underWay++
 	}
 	return r, at, start
@@ -231,7 +235,9 @@ func (l *Lessor) withLeader(
 
 	var ticker *time.Ticker // created at the first retry
 	for {
-		var err error
+		var err error // of this attempt; nil if there is no leader to ask
+
+		// Take the channel before reading the leader, so that no change of leader is missed.
 		changed := l.Consensus.LeaderChanged()
 		switch leader, found := l.Role.Leader(); {
 		case l.Role.IsLeader():
@@ -241,9 +247,9 @@ func (l *Lessor) withLeader(
 			}
 		case found:
 			to := leadership{leader, changed}
-			leading, end := l.Role.whileLeading(ctx, changed)
+			leading, endAttempt := l.Role.whileLeading(ctx, changed)
 			err = remote(leading, to)
-			end()
+			endAttempt()
 			if err == nil || errors.Is(err, lease.ErrNotFound) {
 				return err
 			}

@@ -58,7 +58,7 @@ type Replacer struct {
 // Run replaces lost voters until ctx ends.
 func (r *Replacer) Run(ctx context.Context) error {
 	Every(ctx, replaceCheckInterval, func(time.Time) {
-		// Followers call findBegun too, to keep lost and successor current.
+		// Followers call findBegun too, because it keeps r.lost and r.successor current.
 		begun := r.findBegun(r.appliedMembers())
 		if !r.Role.IsLeader() {
 			r.lostSince, r.matches, r.vacantSince = nil, nil, time.Time{}
@@ -76,6 +76,7 @@ func (r *Replacer) Run(ctx context.Context) error {
 			}
 		}
 
+		// Log another error only if it differs from the last one, and the check was not cut short.
 		if err != nil && ctx.Err() == nil && err.Error() != r.logged {
 			r.logged = err.Error()
 			r.Logger.Warn("cannot replace a lost member at the moment", zap.Error(err))
@@ -87,8 +88,11 @@ func (r *Replacer) Run(ctx context.Context) error {
 // check makes the membership changes that are due. task is the result of findBegun. The error says
 // why the next change is not possible.
 func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Replacement) error {
+	// A replacement in progress comes before a new one. findLost runs in any case, because it
+	// records since when voters are disconnected.
 	lost := r.findLost(now)
-	if task.Lost = cmp.Or(task.Lost, lost); task.Lost == 0 {
+	task.Lost = cmp.Or(task.Lost, lost)
+	if task.Lost == 0 { // no voter is to be replaced
 		r.matches, r.vacantSince, r.logged = nil, time.Time{}, ""
 		return nil
 	}
@@ -110,11 +114,13 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 		return nil
 	}
 
+	// Each iteration makes one membership change. Only a removal is followed by another iteration.
 	for {
 		next, err := task.Next(members, func(id uint64) membership.Health { return r.health(members, id) })
 		if next.Kind != membership.AddLearnerNode {
-			// An operator may remove the learner, to make room for a machine at another address.
-			// The place must then be free for the whole time again.
+			// The place of the lost voter is not waiting for a learner, so reset the wait, also
+			// after an error. An operator may later remove the learner, to make room for a machine
+			// at another address. The place must then stay free for the whole vacancyTime again.
 			r.vacantSince = time.Time{}
 		}
 		if err != nil {
@@ -124,7 +130,8 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 		// Leave the place free for a machine that waits to join; see vacancyTime. After that, add a
 		// learner with a new ID at the address of the lost voter.
 		if next.Kind == membership.AddLearnerNode {
-			if r.vacantSince = cmp.Or(r.vacantSince, now); now.Sub(r.vacantSince) < min(vacancyTime, r.After) {
+			r.vacantSince = cmp.Or(r.vacantSince, now)
+			if now.Sub(r.vacantSince) < min(vacancyTime, r.After) {
 				return nil
 			}
 			next.Member = membership.NewMember("", next.Member.PeerURLs, "", true, &now)
@@ -209,7 +216,7 @@ func (r *Replacer) findLost(now time.Time) (lost uint64) {
 // connection, the CORRUPT alarms, and how far the member's log matches that of this leader.
 func (r *Replacer) health(members []membership.Member, id uint64) membership.Health {
 	i := slices.IndexFunc(members, func(m membership.Member) bool { return m.ID == id })
-	last, match, connection := r.matches[r.MemberID], r.matches[id], r.Connected(id)
+	leaderLast, match, connection := r.matches[r.MemberID], r.matches[id], r.Connected(id)
 
 	switch {
 	case id == r.MemberID && !r.isCorrupt(id):
@@ -217,16 +224,16 @@ func (r *Replacer) health(members []membership.Member, id uint64) membership.Hea
 	case id == r.MemberID: // this member is corrupt
 		return membership.Lagging
 	case members[i].IsBeingReplaced():
-		// This member cannot connect to the replaced one. But if that one runs, it connects to this
-		// member and acknowledges entries, such as the change of its URLs. If the log no longer has
-		// these entries, it needs a snapshot first.
-		if match == last || match > r.earlier[id] || r.NeedsSnapshot(id) {
+		// The leader cannot connect to a member that is being replaced, because the peer URLs of
+		// that member lead nowhere. But if the member runs, it connects to the leader. It then has
+		// all entries, or has acknowledged more since the last check, or needs a snapshot first.
+		if match == leaderLast || match > r.earlier[id] || r.NeedsSnapshot(id) {
 			return membership.Healthy
 		}
 		return membership.Down
 	case !connection.Connected:
 		return membership.Down
-	case connection.Stable && members[i].HasRun() && membership.HasCaughtUp(match, last) && !r.isCorrupt(id):
+	case connection.Stable && members[i].HasRun() && membership.HasCaughtUp(match, leaderLast) && !r.isCorrupt(id):
 		return membership.Healthy
 	}
 	return membership.Lagging

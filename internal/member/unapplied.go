@@ -50,7 +50,8 @@ func (u *UnappliedLeases) Record(entries []*raftpb.Entry, applied uint64) {
 	u.mu.entries = u.mu.entries.after(applied)
 	for _, e := range entries {
 		if e.GetTerm() != u.mu.term {
-			// The entries of earlier terms are replaced, or are applied before a lease is renewed.
+			// Forget the entries of earlier terms. Another leader has overwritten them, or this
+			// member applies them before it renews a lease in the new term.
 			u.mu.term, u.mu.entries = e.GetTerm(), nil
 		}
 
@@ -75,9 +76,10 @@ func (entries LeaseEntries) after(index uint64) LeaseEntries {
 	return entries[sort.Search(len(entries), func(i int) bool { return entries[i].index > index }):]
 }
 
-// Withhold sets a result of lease.Expiry.RenewAll to lease.RenewLater if one of the entries
-// contradicts it. A revocation contradicts a time to live, and a grant contradicts a zero. The
-// caller must get the entries before it calls RenewAll.
+// Withhold corrects the results of lease.Expiry.RenewAll that an unapplied entry contradicts, by
+// setting them to lease.RenewLater in ttls. ttls[i] is the result for ids[i]. A revocation
+// contradicts a time to live. A grant contradicts a zero, which says that the lease does not exist.
+// The caller must get the entries before it calls RenewAll.
 //
 // Withhold returns the index of the last contradicting entry, 0 if there is none.
 func (entries LeaseEntries) Withhold(ids, ttls []int64) (last uint64) {
@@ -85,21 +87,23 @@ func (entries LeaseEntries) Withhold(ids, ttls []int64) (last uint64) {
 		return 0
 	}
 
-	// The cost must not be the product of both lengths: each can be many thousands.
+	// Find the index of the last grant and of the last revocation of each lease in ids. Both lists
+	// can have many thousand elements, so ids is sorted for a binary search.
 	sorted := slices.Sorted(slices.Values(ids))
 	granted, revoked := map[int64]uint64{}, map[int64]uint64{}
 	for _, e := range entries {
-		switch _, isAsked := slices.BinarySearch(sorted, e.id); {
-		case !isAsked:
-		case e.revokes:
+		if _, isAsked := slices.BinarySearch(sorted, e.id); !isAsked {
+			continue
+		}
+		if e.revokes {
 			revoked[e.id] = e.index
-		default:
+		} else {
 			granted[e.id] = e.index
 		}
 	}
 
 	for i, id := range ids {
-		index := revoked[id]
+		index := revoked[id] // of the contradicting entry, 0 if there is none
 		if ttls[i] == 0 {
 			index = granted[id]
 		}
