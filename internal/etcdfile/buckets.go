@@ -358,10 +358,10 @@ func checkFields(bucket string, key, value []byte) error {
 	case bucket == "authRoles":
 		m = &authpb.Role{}
 	case bucket == "alarm":
-		m, value = &etcdserverpb.AlarmMember{}, key
+		m, value = &etcdserverpb.AlarmMember{}, key // an alarm is encoded in the key of its record
 	case bucket == "members":
 		return checkJSONFields(value, &membership.Member{})
-	case string(key) == downgradeKey:
+	case string(key) == downgradeKey: // in the bucket "cluster"
 		return checkJSONFields(value, &membership.Downgrade{})
 	default:
 		return nil
@@ -392,7 +392,7 @@ func hasUnknownFields(m protoreflect.Message) bool {
 	found := len(m.GetUnknown()) > 0
 	m.Range(func(d protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 		switch {
-		case d.Message() == nil:
+		case d.Message() == nil: // a scalar field contains no further fields
 		case d.IsList():
 			for i := range v.List().Len() {
 				found = found || hasUnknownFields(v.List().Get(i).Message())

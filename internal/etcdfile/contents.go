@@ -145,7 +145,8 @@ func (f *File) Scan(
 	c := &s.contents
 	c.Checksums = Checksums{s.crc.Sum32(), s.stateCRC.Sum32(), s.tablesCRC.Sum32()}
 	c.EtcdKeys = len(s.liveKeys)
-	delete(s.liveKeys, "") // the revision without a key that EtcdKeys includes
+	// A restore with --bump-revision adds a revision with an empty key. Only EtcdKeys counts it.
+	delete(s.liveKeys, "")
 	c.Keys = len(s.liveKeys)
 
 	// The file has the members in the order of their IDs as text, without leading zeros. That is
@@ -165,7 +166,8 @@ func (c *Contents) checkFormatVersion() error {
 	if c.Version == "" {
 		// etcd before 3.6 wrote no version, and before 3.5 no term either. A file without any data
 		// is accepted, because it looks the same in every version.
-		if c.Term == 0 && (c.Index != 0 || c.Revisions > 0) {
+		hasData := c.Index != 0 || c.Revisions > 0
+		if c.Term == 0 && hasData {
 			return fmt.Errorf(
 				"%w: it says neither its version nor its term, as before etcd 3.5; start it once with etcd 3.5 and 3.6",
 				ErrVersion)
@@ -242,6 +244,7 @@ type scanner struct {
 
 // scanTx reads all buckets of a bbolt file.
 func (s *scanner) scanTx(tx *bbolt.Tx) error {
+	// The version decides how records are checked, but its bucket comes last. So it is read first.
 	if meta := tx.Bucket([]byte(bucketMeta)); meta != nil {
 		s.newer = isNewer(string(meta.Get([]byte(storageVersionKey))))
 	}
@@ -264,11 +267,13 @@ func (s *scanner) scanTx(tx *bbolt.Tx) error {
 // an unknown one. The caller passes all buckets in the order of their names, and then calls
 // checkComplete.
 func (s *scanner) beginBucket(name []byte) (bucket, error) {
-	if len(s.missing) == 0 || s.missing[0].name != string(name) {
-		// The expected bucket would have come before this one.
-		if len(s.missing) > 0 && s.missing[0].name < string(name) {
-			return bucket{}, missingBucketError(s.missing[0].name)
-		}
+	// s.missing is sorted, so its first bucket is the expected one. If name sorts after the
+	// expected bucket, the file has skipped that bucket.
+	if len(s.missing) > 0 && s.missing[0].name < string(name) {
+		return bucket{}, missingBucketError(s.missing[0].name)
+	}
+	isExpected := len(s.missing) > 0 && s.missing[0].name == string(name)
+	if !isExpected {
 		return bucket{}, fmt.Errorf("%w: bucket %q %w; use a newer version", ErrVersion, name, errUnknownRecord)
 	}
 
@@ -460,8 +465,8 @@ func (f *File) HashKV(revision int64) (hash mvcc.Hash, err error) {
 			}
 		}
 
-		// Load keeps no values in memory, and the lowest limit admits none later. HashByRev reads
-		// them from the file.
+		// Load itself loads no values, and a limit of 1 byte keeps the store from caching any
+		// later. So HashByRev reads all values from the file.
 		store, err := mvcc.Load(history{tx: tx}, mvcc.LoadOptions{MaxValueBytes: 1})
 		if err != nil {
 			return err

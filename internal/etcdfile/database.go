@@ -79,14 +79,15 @@ func (d *Database) Reader() io.Reader {
 func (w *pageWriter) writeMeta(id uint64, layout fileLayout) {
 	w.writeHeader(id, flagMeta, 0, 1)
 	begin, order := len(w.out), binary.NativeEndian
-	// The zeros are the flags, and the sequence number of the root bucket.
-	for _, n := range []uint32{metaMagic, metaVersion, pageBytes, 0} {
+	const metaFlags, rootSequence = 0, 0
+	for _, n := range []uint32{metaMagic, metaVersion, pageBytes, metaFlags} {
 		w.out = order.AppendUint32(w.out, n)
 	}
-	for _, n := range []uint64{layout.root, 0, freelistPage, layout.pages, id} {
+	for _, n := range []uint64{layout.root, rootSequence, freelistPage, layout.pages, id} {
 		w.out = order.AppendUint64(w.out, n)
 	}
 
+	// The checksum covers all fields after the page header.
 	sum := fnv.New64a()
 	_, _ = sum.Write(w.out[begin:])
 	w.out = order.AppendUint64(w.out, sum.Sum64())
@@ -138,6 +139,7 @@ func (p *databasePages) writeMore() error {
 	}
 
 	if complete {
+		// Add the bucket to the root bucket. Its value begins with the ID of its own root page.
 		value := binary.NativeEndian.AppendUint64(nil, p.records.finish())
 		value = binary.NativeEndian.AppendUint64(value, 0) // the bucket's sequence number, which etcd does not use
 		p.names.add([]byte(b.name), value, flagBucketLeaf)
@@ -177,7 +179,9 @@ func (r *databaseReader) nextBytes() ([]byte, error) {
 
 		p.out, r.read = p.out[:0], 0
 		r.err = p.writeMore()
-		if r.err == nil && (p.next > r.layout.pages || p.complete && p.layout() != r.layout) {
+		tooManyPages := p.next > r.layout.pages
+		endsDifferently := p.complete && p.layout() != r.layout
+		if r.err == nil && (tooManyPages || endsDifferently) {
 			r.err = errViewChanged
 		}
 	}

@@ -65,8 +65,11 @@ type exporter struct {
 func (e *exporter) exportBucket(b bucket, fn func(key, value []byte) error) (complete bool, err error) {
 	// The bucket meta is not a copy of its table: metaRecords makes all its records.
 	if b.name != bucketMeta {
-		if err := e.exportTable(b, fn); err != nil || e.resumeKey != nil {
+		if err := e.exportTable(b, fn); err != nil {
 			return false, err
+		}
+		if paused := e.resumeKey != nil; paused {
+			return false, nil
 		}
 	}
 
@@ -85,10 +88,10 @@ func (e *exporter) exportBucket(b bucket, fn func(key, value []byte) error) (com
 // exportTable calls fn for the records of the bucket's table in the engine. It begins at resumeKey
 // if that is set. If it pauses, it sets resumeKey.
 func (e *exporter) exportTable(b bucket, fn func(key, value []byte) error) error {
-	prefix := 1 // the length of the table's byte, with which an engine key begins
+	prefixLen := 1 // an engine key begins with the byte of its table
 	lo, hi := b.engineRange()
-	if b.table == 0 {
-		prefix = 0
+	if b.table == 0 { // the revisions, which have no table
+		prefixLen = 0
 		var err error
 		// The engine may already hold a part of the next raft entry, which does not belong to the
 		// file.
@@ -97,39 +100,48 @@ func (e *exporter) exportTable(b bucket, fn func(key, value []byte) error) error
 		}
 	}
 
-	var failed error
 	if e.resumeKey != nil {
 		lo, e.resumeKey = e.resumeKey, nil
 	}
-	ordered := fileSorter{fn: fn}
+
+	var stopErr error // the error of ctx or fn that has ended the scan
+	sorter := fileSorter{fn: fn}
 	err := e.sn.Scan(lo, hi, false, func(engineKey, value []byte) bool {
-		if e.unchecked += recordCost + len(engineKey) + len(value); e.unchecked >= checkEvery {
-			e.unchecked, failed = 0, e.ctx.Err()
+		e.unchecked += recordCost + len(engineKey) + len(value)
+		if e.unchecked >= checkEvery {
+			e.unchecked = 0
+			if stopErr = e.ctx.Err(); stopErr != nil {
+				return false
+			}
 		}
 
-		key := engineKey[prefix:]
+		key := engineKey[prefixLen:]
 		switch {
-		case failed != nil:
 		case e.packed: // a packed file can have long keys, in any order
-			failed = fn(key, value)
+			stopErr = fn(key, value)
 		case b.table == engine.TableLease:
-			failed = fn(key, withFullTTL(value))
-		case b.table == engine.TableCluster && string(key) == sealKey: // etcd does not know the seal
+			stopErr = fn(key, withFullTTL(value))
+		case b.table == engine.TableCluster && string(key) == sealKey:
+			// The record is left out, because etcd does not know Dolmen's seal.
 		default:
-			failed = ordered.add(key, value)
+			stopErr = sorter.add(key, value) // the sorter passes the record on to fn
+		}
+		if stopErr != nil {
+			return false
 		}
 
-		// Pause only while the sorter is empty, because it does not outlive this call.
-		if failed == nil && len(ordered.held) == 0 && e.shouldPause != nil && e.shouldPause() {
+		// Pause only while the sorter is empty, because it does not outlive exportTable.
+		if len(sorter.held) == 0 && e.shouldPause != nil && e.shouldPause() {
 			e.resumeKey = append(bytes.Clone(engineKey), 0) // the next possible key
+			return false
 		}
-		return failed == nil && e.resumeKey == nil
+		return true
 	})
 
-	if err = errors.Join(err, failed); err != nil {
+	if err = errors.Join(err, stopErr); err != nil {
 		return err
 	}
-	return ordered.flush()
+	return sorter.flush()
 }
 
 // withFullTTL returns an encoded lease without its remaining time to live. By default etcd does not
@@ -162,7 +174,7 @@ func (e *exporter) extraRecords(b bucket) ([]record, error) {
 		if errors.Is(err, engine.ErrNotFound) {
 			return []record{{[]byte(authRevisionKey), binary.BigEndian.AppendUint64(nil, 1)}}, nil
 		}
-		return nil, err
+		return nil, err // err is nil if the table has the record
 	}
 	return nil, nil
 }

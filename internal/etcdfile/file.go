@@ -130,6 +130,7 @@ func Open(ctx context.Context, path string) (_ *File, err error) {
 		return nil, errors.Join(err, file.db.Close())
 	}
 	file.size = info.Size()
+	// The pages fill whole sectors, so a remainder of the size of a checksum is the trailer.
 	if file.size%sectorSize == sha256.Size {
 		file.size, file.trailer = file.size-sha256.Size, sha256.Size
 	}
@@ -151,6 +152,7 @@ func openDB(ctx context.Context, path string, o *bbolt.Options) (*bbolt.DB, erro
 		case ctx.Err() != nil:
 			return nil, fmt.Errorf("%w: %w", ErrLocked, ctx.Err())
 		}
+		// bbolt has timed out waiting for the lock, and ctx has not ended. Try again.
 	}
 }
 

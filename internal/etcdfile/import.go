@@ -100,27 +100,10 @@ type importer struct {
 	members    *membership.View // see ImportOptions.Members
 }
 
-// add writes a record of the file to the engine. It skips the position in the raft log, which
-// finish writes, and the version of etcd's format, which an engine does not have. For a new cluster
-// it also skips the membership, the seal, and a cluster version with which this program could not
-// start. With ImportOptions.Members it skips the membership and the cluster version, which finish
-// writes.
+// add writes a record of the file to the engine, unless skipsRecord excludes it.
 func (in *importer) add(table byte, key, value []byte) error {
-	switch table {
-	case engine.TableMember, engine.TableMemberRemoved:
-		if in.newCluster || in.members != nil {
-			return nil
-		}
-	case engine.TableCluster:
-		isVersion := string(key) == clusterVersionKey
-		if in.newCluster && (string(key) == sealKey || isVersion && isNewer(string(value))) ||
-			in.members != nil && isVersion {
-			return nil
-		}
-	case engine.TableMeta:
-		if string(key) != scheduledKey && string(key) != finishedKey {
-			return nil
-		}
+	if in.skipsRecord(table, key, value) {
+		return nil
 	}
 
 	in.batch.Put(bucket{table: table}.engineKey(key), bytes.Clone(value))
@@ -128,6 +111,31 @@ func (in *importer) add(table byte, key, value []byte) error {
 		return nil
 	}
 	return in.commit()
+}
+
+// skipsRecord reports whether the import leaves out a record of the file.
+func (in *importer) skipsRecord(table byte, key, value []byte) bool {
+	// With ImportOptions.Members, finish writes the membership and the cluster version.
+	replacesMembers := in.members != nil
+
+	switch table {
+	case engine.TableMember, engine.TableMemberRemoved:
+		return in.newCluster || replacesMembers
+	case engine.TableCluster:
+		switch string(key) {
+		case sealKey:
+			return in.newCluster
+		case clusterVersionKey:
+			// A new cluster does not inherit a version with which this program could not start.
+			return replacesMembers || (in.newCluster && isNewer(string(value)))
+		}
+	case engine.TableMeta:
+		// Only the compaction marks are copied. finish writes the position in the raft log, and an
+		// engine does not store the version of etcd's format.
+		isCompactionMark := string(key) == scheduledKey || string(key) == finishedKey
+		return !isCompactionMark
+	}
+	return false
 }
 
 // commit writes the batch to the engine and begins another one.
@@ -172,6 +180,7 @@ func (in *importer) finish(c *Contents, opts ImportOptions) error {
 		}
 	}
 
+	// Index 0 means that no entry is applied. An engine in that state stores no position.
 	if at.Index != 0 {
 		if err := at.WriteToBatch(&in.batch); err != nil {
 			return err

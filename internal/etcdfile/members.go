@@ -154,18 +154,9 @@ var ErrV2Keys = errors.New("clients have stored data with etcd's API v2, which D
 // snapshot is a v2 store, see EncodeMembers. The error is ErrV2Keys if the store also has data of
 // clients. If snapshot is nil, there are no members yet.
 func DecodeMembers(snapshot *raftpb.Snapshot) (*membership.Table, error) {
-	s := v2Store{Root: newDirectory("/")}
-	if snapshot != nil {
-		s.Root = nil
-		if err := json.Unmarshal(snapshot.GetData(), &s); err != nil {
-			return nil, fmt.Errorf("%w: %w", ErrDamagedMessage, err)
-		}
-		if s.Root == nil {
-			return nil, fmt.Errorf("%w: it has no v2 store", ErrDamagedMessage)
-		}
-		if s.Root.hasNull() {
-			return nil, fmt.Errorf("%w: a key of its v2 store is null", ErrDamagedMessage)
-		}
+	s, err := decodeV2Store(snapshot)
+	if err != nil {
+		return nil, err
 	}
 	if s.hasClientData() {
 		return nil, ErrV2Keys
@@ -186,9 +177,11 @@ func DecodeMembers(snapshot *raftpb.Snapshot) (*membership.Table, error) {
 			return nil, fmt.Errorf("%w: member %q: %w", ErrDamagedMessage, name, err)
 		}
 
-		// The store can be wrong here: before 3.5.36, "member update" made a voter of each learner
-		// in the store, but not in raft.
-		m.ID, m.IsLearner = uint64(id), slices.Contains(snapshot.GetMetadata().GetConfState().GetLearners(), uint64(id))
+		m.ID = uint64(id)
+		// Raft's configuration decides whether the member is a learner, because the store can be
+		// wrong. Before etcd 3.5.36, "member update" turned a learner into a voter in the store,
+		// but not in raft.
+		m.IsLearner = slices.Contains(snapshot.GetMetadata().GetConfState().GetLearners(), m.ID)
 		members = append(members, m)
 	}
 
@@ -201,10 +194,30 @@ func DecodeMembers(snapshot *raftpb.Snapshot) (*membership.Table, error) {
 	}
 
 	version := ""
-	if node := s.children("")["version"]; node != nil {
+	if node := s.children("")["version"]; node != nil { // the key /0/version
 		version = node.Value
 	}
 	return membership.NewTable(etcd35MaxLearners, members, removed, version)
+}
+
+// decodeV2Store returns the v2 store in the data of a raft snapshot, or an empty store if snapshot
+// is nil. No node of the result is nil.
+func decodeV2Store(snapshot *raftpb.Snapshot) (*v2Store, error) {
+	if snapshot == nil {
+		return &v2Store{Root: newDirectory("/")}, nil
+	}
+
+	s := &v2Store{}
+	if err := json.Unmarshal(snapshot.GetData(), s); err != nil {
+		return nil, fmt.Errorf("%w: %w", ErrDamagedMessage, err)
+	}
+	if s.Root == nil {
+		return nil, fmt.Errorf("%w: it has no v2 store", ErrDamagedMessage)
+	}
+	if s.Root.hasNull() {
+		return nil, fmt.Errorf("%w: a key of its v2 store is null", ErrDamagedMessage)
+	}
+	return s, nil
 }
 
 // etcd35MaxLearners is the maximum number of learners in a cluster of etcd 3.5. Members reject a

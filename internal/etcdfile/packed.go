@@ -90,15 +90,16 @@ func (p *packer) writeBuckets(e *exporter) error {
 		}
 		if _, err := e.exportBucket(b, func(key, value []byte) error {
 			p.bytes += int64(len(key) + len(value))
+			// The length of a key is written plus one, because 0 marks the end of the bucket.
 			return errors.Join(p.writePart(len(key)+1, key), p.writePart(len(value), value))
 		}); err != nil {
 			return fmt.Errorf("bucket %q: %w", b.name, err)
 		}
-		if err := p.writePart(0, nil); err != nil {
+		if err := p.writePart(0, nil); err != nil { // the end of the bucket
 			return err
 		}
 	}
-	return p.writePart(0, nil)
+	return p.writePart(0, nil) // an empty name follows the last bucket
 }
 
 // writePart writes the number n as a varint, and then b. n is the length of b, or one more for a
@@ -142,7 +143,7 @@ func (s *scanner) scanPacked(f io.ReaderAt, size int64) error {
 		if err != nil {
 			return err
 		}
-		if len(name) == 0 {
+		if len(name) == 0 { // an empty name follows the last bucket
 			break
 		}
 		kind, err := s.beginBucket(name)
@@ -154,7 +155,8 @@ func (s *scanner) scanPacked(f io.ReaderAt, size int64) error {
 		}
 	}
 
-	// Read up to the end of the frame, where zstd verifies its checksum.
+	// Try to read one more byte, which must fail with io.EOF. zstd then reaches the end of the
+	// frame and verifies its checksum.
 	switch _, err := u.r.ReadByte(); {
 	case err == nil:
 		return fmt.Errorf("%w: something follows its end", ErrDamaged)

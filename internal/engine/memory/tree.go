@@ -49,9 +49,9 @@ func (e *edit) publish() *version {
 }
 
 // mutableNode returns n itself if the edit has made it, otherwise a copy that the edit may change.
-// If more is set, the copy has room for as many entries as a node may have, otherwise only for
-// those in n.
-func (e *edit) mutableNode(n *node, more bool) *node {
+// The copy of an inner node always has room for maxEntries. The copy of a leaf has this room only
+// if willGrow is set.
+func (e *edit) mutableNode(n *node, willGrow bool) *node {
 	if n.gen == e.gen {
 		return n
 	}
@@ -62,12 +62,12 @@ func (e *edit) mutableNode(n *node, more bool) *node {
 		return c
 	}
 
-	keys, slots := len(n.keys), len(n.slots)
-	if more {
-		keys, slots = keyCapacity(n), maxEntries
+	keysCap, slotsCap := len(n.keys), len(n.slots)
+	if willGrow {
+		keysCap, slotsCap = keyCapacity(n), maxEntries
 	}
-	c.keys = append(make([]byte, 0, keys), n.keys...)
-	c.slots = append(make([]slot, 0, slots), n.slots...)
+	c.keys = append(make([]byte, 0, keysCap), n.keys...)
+	c.slots = append(make([]slot, 0, slotsCap), n.slots...)
 	return c
 }
 
@@ -236,25 +236,27 @@ func (e *edit) rebalanceChild(n *node, i int) {
 
 // joinChildren moves the content of child left+1 of n to child left.
 func (e *edit) joinChildren(n *node, left int) {
-	a, b := n.children[left].node, n.children[left+1]
-	if a.leaf() {
-		// Both leaves are copied into a new one, because a has no capacity for the entries of b.
-		c := &node{
-			gen: e.gen, insertHint: a.insertHint,
-			keys:  make([]byte, 0, len(a.keys)+len(b.node.keys)),
-			slots: make([]slot, 0, len(a.slots)+len(b.node.slots)),
+	leftNode, rightNode := n.children[left].node, n.children[left+1].node
+	var joined *node
+	if leftNode.leaf() {
+		// Both leaves are copied into a new one, because the left leaf may have no spare capacity.
+		joined = &node{
+			gen: e.gen, insertHint: leftNode.insertHint,
+			keys:  make([]byte, 0, len(leftNode.keys)+len(rightNode.keys)),
+			slots: make([]slot, 0, len(leftNode.slots)+len(rightNode.slots)),
 		}
-		c.appendFrom(a, 0)
-		c.appendFrom(b.node, 0)
-		a = c
+		joined.appendFrom(leftNode, 0)
+		joined.appendFrom(rightNode, 0)
 	} else {
-		a = e.mutableNode(a, true)
-		at := len(a.children)
-		a.children = append(a.children, b.node.children...)
-		a.children[at].bound = b.bound // it was the first child of its node, whose own bound is not used
+		joined = e.mutableNode(leftNode, true)
+		firstMoved := len(joined.children)
+		joined.children = append(joined.children, rightNode.children...)
+		// The bound of a first child is not used, so it may be wrong. The first child of rightNode
+		// is no longer first, and gets the bound that n has for rightNode.
+		joined.children[firstMoved].bound = n.children[left+1].bound
 	}
 
-	n.children[left].node = a
+	n.children[left].node = joined
 	n.children = slices.Delete(n.children, left+1, left+2)
 }
 
@@ -398,6 +400,7 @@ func (n *node) ascend(lo, hi []byte, fn func(key, value []byte) bool) bool {
 	}
 
 	for i := n.childIndex(lo); i < len(n.children); i++ {
+		// Stop at the first child whose keys are all at or above hi. Child 0 has no valid bound.
 		if i > 0 && hi != nil && bytes.Compare(n.children[i].bound, hi) >= 0 {
 			return true
 		}

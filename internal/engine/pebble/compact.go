@@ -23,7 +23,7 @@ func (e *Engine) Compact() error {
 	c := e.startCompaction()
 	select {
 	case <-c.done:
-		if errors.Is(c.err, context.Canceled) {
+		if errors.Is(c.err, context.Canceled) { // only Close cancels a compaction
 			return e.wrapError("compact", pebble.ErrClosed)
 		}
 		return e.wrapError("compact", c.err)
@@ -62,19 +62,17 @@ func (e *Engine) startCompaction() *compaction {
 	e.mu.compact = c
 	go func() {
 		defer close(c.done)
-		// This is above every key of the engine. The highest keys begin with the byte of a table,
-		// see engine.TableMeta.
+		// end is above every key of the engine: the highest keys begin with the byte of a table,
+		// see engine.TableMeta. nonEmptyKey(nil) is the lowest possible key.
 		end := bytes.Repeat([]byte{0xff}, 64)
 		c.err = e.db.Compact(ctx, nonEmptyKey(nil), end, false)
 	}()
 	return c
 }
 
-// cancelCompaction prevents further compactions, and cancels the one that startCompaction has
-// begun. Usually it waits until that one has ended. But while commits are stalled, Pebble's Compact
-// waits as well and ignores its context (v2.1.7, db.go: maybeInduceWriteStall). If an error has
-// stopped the engine, this may last for ever. So cancelCompaction then waits only for
-// failedCloseTimeout.
+// cancelCompaction prevents further compactions. It cancels the compaction that startCompaction has
+// begun, and waits for its end. It stops waiting if Pebble is stuck, or failedCloseTimeout after an
+// error has stopped the engine.
 func (e *Engine) cancelCompaction() {
 	e.events.scheduler.stopCompactions()
 	e.mu.Lock()
@@ -93,6 +91,8 @@ func (e *Engine) cancelCompaction() {
 	case <-e.events.failure.Failed():
 	}
 
+	// The engine has failed. While commits are stalled, Pebble's Compact waits too and ignores its
+	// context (v2.1.7, db.go: maybeInduceWriteStall). After a failure, the stall may never end.
 	select {
 	case <-c.done:
 	case <-time.After(failedCloseTimeout):

@@ -48,8 +48,16 @@ const maxCopyAttempts = 2000
 // manifest in use follow.
 const manifestMarker = markerPrefix + "manifest."
 
-// findCompleteState finds the newest state for which a copy has all files. If the directory has no
-// manifest, the view shows it unchanged.
+// parseMarker returns the number of a marker and the name of its manifest. An invalid number is not
+// reported here, because Pebble refuses such a marker.
+func parseMarker(marker string) (number uint64, manifest string) {
+	digits, manifest, _ := strings.Cut(strings.TrimPrefix(marker, manifestMarker), ".")
+	number, _ = strconv.ParseUint(digits, 10, 64)
+	return number, manifest
+}
+
+// findCompleteState returns a view of the newest state for which the copy in dir has all files. If
+// the directory has no manifest, the view shows the directory unchanged.
 func (o Options) findCompleteState(fs vfs.FS, dir string) (copiedFS, error) {
 	names, err := fs.List(dir)
 	if err != nil {
@@ -57,29 +65,32 @@ func (o Options) findCompleteState(fs vfs.FS, dir string) (copiedFS, error) {
 	}
 
 	markers := slices.DeleteFunc(names, func(name string) bool { return !strings.HasPrefix(name, manifestMarker) })
-	number := func(marker string) uint64 {
-		digits, _, _ := strings.Cut(strings.TrimPrefix(marker, manifestMarker), ".")
-		n, _ := strconv.ParseUint(digits, 10, 64) // Pebble refuses others
-		return n
-	}
-	slices.SortFunc(markers, func(a, b string) int { return cmp.Compare(number(b), number(a)) })
+	slices.SortFunc(markers, func(a, b string) int {
+		numberA, _ := parseMarker(a)
+		numberB, _ := parseMarker(b)
+		return cmp.Compare(numberB, numberA) // the newest comes first
+	})
 
 	// Try the manifests from the newest to the oldest, and within each the records from the last to
 	// the first.
 	var firstErr error // the reason why the newest state cannot be opened
 	for i, marker := range markers {
-		_, manifest, _ := strings.Cut(strings.TrimPrefix(marker, manifestMarker), ".")
+		_, manifest := parseMarker(marker)
 		view := copiedFS{FS: fs, dir: dir, hiddenMarkers: markers[:i], manifest: fs.PathJoin(dir, manifest)}
-		// After an error, ends is empty, and the error goes into firstErr below.
 		ends, err := recordEnds(fs, view.manifest)
-		for _, end := range slices.Backward(ends[max(0, len(ends)-maxCopyAttempts):]) {
+		if len(ends) == 0 { // the manifest is unreadable or empty
+			firstErr = cmp.Or(firstErr, err)
+			continue
+		}
+
+		newestEnds := ends[max(0, len(ends)-maxCopyAttempts):]
+		for _, end := range slices.Backward(newestEnds) {
 			view.manifestBytes = end
 			if err = o.tryOpen(view); err == nil {
 				return view, nil
 			}
 			firstErr = cmp.Or(firstErr, err)
 		}
-		firstErr = cmp.Or(firstErr, err)
 	}
 
 	if firstErr != nil {
@@ -98,10 +109,11 @@ func recordEnds(fs vfs.FS, name string) (ends []int64, err error) {
 	}
 	defer func() { err = errors.Join(err, f.Close()) }()
 
-	for records := record.NewReader(f, 0); ; {
+	records := record.NewReader(f, 0)
+	for {
 		r, err := records.Next()
 		if err == nil {
-			_, err = io.Copy(io.Discard, r)
+			_, err = io.Copy(io.Discard, r) // advance to the end of the record
 		}
 		if errors.Is(err, io.EOF) || record.IsInvalidRecord(err) {
 			return ends, nil
@@ -128,7 +140,7 @@ func (o Options) tryOpen(view copiedFS) error {
 // materialize changes the files of the copy to the state that the view shows: it cuts the manifest,
 // and removes the markers of newer manifests.
 func (c copiedFS) materialize() error {
-	if c.manifest == "" {
+	if c.manifest == "" { // the directory has no manifest, and the view shows it unchanged
 		return nil
 	}
 
@@ -273,10 +285,11 @@ func checkOptions(fs vfs.FS, dir, name string) error {
 	return nil
 }
 
-// checkManifest refuses a manifest that is damaged in the middle. Pebble assumes that a power cut
-// has torn the last record, and ignores the manifest from the first corrupt chunk on. It would
-// silently return to an old state and remove all newer tables. If only the last record is torn or
-// damaged, this is right: the engine opens in the state before this record.
+// checkManifest refuses a manifest that has further records after a corrupt chunk.
+//
+// Pebble ignores a manifest from the first corrupt chunk on, because it assumes that a power cut
+// has torn the last record. That is harmless if the chunk really belongs to the last record. After
+// damage in the middle, Pebble would silently return to an old state and remove all newer tables.
 func checkManifest(fs vfs.FS, name string) error {
 	f, err := fs.Open(name)
 	if err != nil {

@@ -117,7 +117,7 @@ func (e *Engine) Commit(b *engine.Batch) error {
 		return fmt.Errorf("pebble: commit: batch of %d bytes, the limit is %d", b.ByteSize(), maxBatchBytes)
 	}
 
-	e.retainer.AddWritten(b.DataSize())
+	e.retainer.AddWritten(b.DataSize()) // the retainer tracks whether writes are heavy
 	batch := e.db.NewBatchWithSize(b.ByteSize())
 	err := fillBatch(batch, b.Ops())
 	if err == nil && !batch.Empty() {
@@ -338,8 +338,8 @@ func (s *snapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value []byte) 
 
 	lo = nonEmptyKey(lo)
 	if hi != nil && bytes.Compare(lo, hi) >= 0 {
-		// The range is empty. It is read all the same, because a closed snapshot must return an
-		// error.
+		// The range is empty. Scan still creates an iterator, with equal bounds, because a closed
+		// snapshot must return an error.
 		hi = lo
 	}
 
@@ -353,17 +353,17 @@ func (s *snapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value []byte) 
 		first, next = it.Last, it.Prev
 	}
 	for ok := first(); ok; ok = next() {
-		value, verr := it.ValueAndErr()
-		if verr != nil {
-			err = verr
-			break
+		value, err := it.ValueAndErr()
+		if err != nil {
+			return s.engine.wrapError("scan", errors.Join(err, it.Close()))
 		}
 		if !fn(it.Key(), value) {
 			break
 		}
 	}
 
-	return s.engine.wrapError("scan", errors.Join(err, it.Close()))
+	// Close returns the error that has ended the iteration early, if there was one.
+	return s.engine.wrapError("scan", it.Close())
 }
 
 // Close implements engine.Snapshot.

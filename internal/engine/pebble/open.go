@@ -28,8 +28,10 @@ func Open(dir string, opts Options) (*Engine, error) {
 		return nil, engine.WithAdvice(fmt.Errorf("pebble: create %s: %w", dir, err))
 	}
 
+	// EAGAIN means that the lock is held. Other errors of the operating system have another cause,
+	// such as a missing permission, and get their own message.
 	lock, err := pebble.LockDirectory(dir, fs)
-	if errno, ok := errors.AsType[syscall.Errno](err); ok && errno != syscall.EAGAIN { // EAGAIN: the lock is held
+	if errno, ok := errors.AsType[syscall.Errno](err); ok && errno != syscall.EAGAIN {
 		return nil, fmt.Errorf("pebble: lock %s: %w", dir, engine.WithAdvice(err))
 	}
 	if err != nil {
@@ -57,10 +59,13 @@ func Open(dir string, opts Options) (*Engine, error) {
 		return nil, errors.Join(e.wrapOpenError(err), lock.Close())
 	}
 
-	// Compactions may start only now, see scheduler.
 	e.events.failure.MarkServing()
+	// Compactions start only now. If pebble.Open fails while one runs, the process panics.
 	compactions.allowCompactions()
-	if err := e.events.failure.Err(); err != nil { // from before MarkServing, so that opts.Fatal was not called
+
+	// A failure that was recorded before MarkServing has not reached opts.Fatal, so Open must
+	// return it.
+	if err := e.events.failure.Err(); err != nil {
 		return nil, errors.Join(err, e.Close())
 	}
 	return e, nil
@@ -113,7 +118,9 @@ func makeDirectory(fs vfs.FS, dir string) error {
 	switch {
 	case err == nil && !info.IsDir():
 		return &os.PathError{Op: "mkdir", Path: dir, Err: syscall.ENOTDIR}
-	case err == nil || !errors.Is(err, os.ErrNotExist):
+	case err == nil:
+		return nil
+	case !errors.Is(err, os.ErrNotExist):
 		return err
 	}
 
@@ -141,14 +148,16 @@ const failedCloseTimeout = time.Second
 // Close implements engine.Engine. It waits for running calls, flushes and closes the database.
 //
 // If an error has stopped the engine, Close returns this error, and does not flush. The process is
-// then about to end, so Close does not wait for long. But if no call is running any more, it still
-// closes the database, because Pebble would otherwise repeat a failed flush again and again.
+// then about to end, so Close waits at most failedCloseTimeout for running calls. If they end in
+// time, Close still closes the database, because Pebble would otherwise repeat a failed flush again
+// and again.
 func (e *Engine) Close() error {
 	if !e.gate.Close() {
 		return fmt.Errorf("pebble: close: %w", engine.ErrClosed)
 	}
 	defer e.closeRetainer()
 
+	// Make calls of Compact return. Then wait for all running calls, unless the engine fails first.
 	e.cancel()
 	select {
 	case <-e.gate.Drained():
@@ -179,6 +188,8 @@ func (e *Engine) Close() error {
 	default:
 	}
 
+	// From now on, a failed sync of the directory must not end the goroutine that closes the
+	// database, see stoppingDir.Sync.
 	e.events.closing.Store(true)
 	return errors.Join(err, e.closeDB())
 }
@@ -225,6 +236,7 @@ func OpenReadOnly(dir string, opts Options) (*Engine, error) {
 		return nil, fmt.Errorf("pebble: look at %s: %w", dir, err)
 	case !desc.Exists:
 		e.cancel()
+		// Peek also finds no database if only its marker file is lost, which is damage.
 		if err := checkMissingMarker(opts.FS, dir); err != nil {
 			return nil, e.wrapOpenError(err)
 		}

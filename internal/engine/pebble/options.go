@@ -109,19 +109,20 @@ const (
 // pebbleOptions returns Pebble's options. There is no bloom filter: keys are read by exact
 // revision, nearly always one that is there, and an unknown one lies outside most tables' bounds.
 func (o Options) pebbleOptions(events *eventHandler) *pebble.Options {
-	memTables, cache := cmp.Or(o.MemTables, minMemTables*maxMemTableBytes), cmp.Or(o.BlockCache, defaultCacheBytes)
-	memTable := min(memTables/minMemTables, maxMemTableBytes)
+	cacheBytes := cmp.Or(o.BlockCache, defaultCacheBytes)
+	unflushedBytes := cmp.Or(o.MemTables, minMemTables*maxMemTableBytes) // of all memtables together
+	memTableBytes := min(unflushedBytes/minMemTables, maxMemTableBytes)
 	listener := events.newListener()
 
 	p := &pebble.Options{
 		FS: o.FS,
 		// Pebble charges memtables to the cache, so they would otherwise evict the blocks.
-		CacheSize:                   cache + memTables,
+		CacheSize:                   cacheBytes + unflushedBytes,
 		DisableWAL:                  true,
 		DisableAutomaticCompactions: o.manualOnly,
 		FormatMajorVersion:          formatVersion,
-		MemTableSize:                uint64(memTable),
-		MemTableStopWritesThreshold: int(memTables / memTable),
+		MemTableSize:                uint64(memTableBytes),
+		MemTableStopWritesThreshold: int(unflushedBytes / memTableBytes),
 		L0CompactionFileThreshold:   l0CompactionTables,
 		L0CompactionThreshold:       l0CompactionRuns,
 		L0StopWritesThreshold:       l0StopRuns,
@@ -267,10 +268,15 @@ func (h *eventHandler) newListener() pebble.EventListener {
 // and is retried. A failed flush stops the engine: the disk does not accept data that must be
 // written, and Pebble would retry without a pause for as long as the process runs.
 func (h *eventHandler) backgroundError(err error) {
-	// The error is that of a flush if the last flush has ended with it.
-	if last := h.lastFlush.Load(); last != nil && errors.Is(err, *last) && *last != nil {
+	// Pebble does not say which work has failed. It was a flush if the last flush has ended with
+	// the same error.
+	lastFlushErr := h.lastFlush.Load() // nil before the first flush
+	flushFailed := lastFlushErr != nil && errors.Is(err, *lastFlushErr) && *lastFlushErr != nil
+	if flushFailed {
 		err = fmt.Errorf("pebble: flush: %w", err)
-		if !h.failure.IsServing() { // pebble.Open waits for this flush, and would never return
+		if !h.failure.IsServing() {
+			// The engine is still opening. pebble.Open waits for this flush and would never return,
+			// so giveUp makes openDB stop waiting. giveUp does not return.
 			h.giveUp(err)
 		}
 		h.failure.RecordError(err)

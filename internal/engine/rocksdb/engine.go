@@ -175,7 +175,7 @@ func (e *Engine) Commit(b *engine.Batch) error {
 		return fmt.Errorf("rocksdb: commit: batch of %d bytes, the limit is %d", b.ByteSize(), maxBatchBytes)
 	}
 
-	e.files.addWritten(b.DataSize())
+	e.files.addWritten(b.DataSize()) // the retainer tracks whether writes are heavy
 	packed, err := encodeOps(e.encodedOps[:0], b.Ops())
 	if err != nil {
 		return fmt.Errorf("rocksdb: commit: %w", err)
@@ -186,8 +186,9 @@ func (e *Engine) Commit(b *engine.Batch) error {
 
 	err = e.wrapWrite("commit", C.dolmen_write(e.db, e.write, e.batch, bytesPointer(packed), C.size_t(len(packed))))
 
+	// Keep both buffers for the next commit, even after an error, unless this batch was large.
 	e.encodedOps = packed
-	if len(packed) > maxKeptBytes { // free the memory after a large batch
+	if len(packed) > maxKeptBytes {
 		e.encodedOps = nil
 		C.rocksdb_writebatch_destroy(e.batch)
 		e.batch = C.rocksdb_writebatch_create()
@@ -277,11 +278,12 @@ func (e *Engine) Compact() error {
 	C.rocksdb_compact_range_opt(e.db, options, nil, 0, nil, 0)
 
 	select {
-	case <-e.closing:
+	case <-e.closing: // Close may have ended the compaction early
 		return fmt.Errorf("rocksdb: compact: %w", engine.ErrClosed)
 	default:
 	}
-	// The C API does not return the error of the compaction.
+	// The C API does not return the error of the compaction. So check whether an error has stopped
+	// RocksDB.
 	return e.checkStopped("compact")
 }
 
@@ -363,7 +365,7 @@ func (e *Engine) Snapshot() (engine.Snapshot, error) {
 	defer e.gate.Leave()
 
 	s := &snapshot{engine: e, snap: C.rocksdb_create_snapshot(e.db), read: C.rocksdb_readoptions_create()}
-	s.users.Store(1)
+	s.users.Store(1) // the open snapshot counts as one user, until Close releases it
 	C.rocksdb_readoptions_set_snapshot(s.read, s.snap)
 
 	e.snapshots.Lock()
@@ -381,7 +383,7 @@ func (e *Engine) releaseSnapshots() error {
 	e.snapshots.Unlock()
 
 	for s := range leaked {
-		if !s.closed.Swap(true) {
+		if wasClosed := s.closed.Swap(true); !wasClosed {
 			s.release()
 		}
 	}
@@ -507,8 +509,8 @@ func (s *snapshot) Close() error {
 // reads.
 const opHeader = 9
 
-// encodeOps appends operations to b in the form that dolmen_write reads. So a batch is passed to C
-// in one call and contains no pointers.
+// encodeOps encodes operations in the form that dolmen_write reads. So a batch is passed to C in
+// one call and contains no pointers. b must be empty; its memory is reused if it is large enough.
 func encodeOps(b []byte, ops []engine.Op) ([]byte, error) {
 	size := 0
 	for _, op := range ops {

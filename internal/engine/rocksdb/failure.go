@@ -52,7 +52,7 @@ func translateError(dir, op, text string) error {
 
 	if detail, damaged := strings.CutPrefix(text, corruption); damaged {
 		detail = strings.Replace(detail, currentFile+" file", filepath.Join(dir, currentFile), 1)
-		if !strings.Contains(op+detail, dir) {
+		if namesDir := strings.Contains(op+detail, dir); !namesDir {
 			op += " in " + dir
 		}
 		return engine.WithAdvice(fmt.Errorf("rocksdb: %s: %w: %s", op, engine.ErrCorrupt, detail))
@@ -117,10 +117,9 @@ func (e *Engine) watchFailures() {
 	ticker := time.NewTicker(watchInterval)
 	defer ticker.Stop()
 
-	// seen is the number of background errors at the last check. waiting says that commits were
-	// stalled then.
-	var seen uint64
-	waiting := false
+	// These are the results of the previous check.
+	var errorsSeen uint64
+	wasStalled := false
 
 	for {
 		select {
@@ -134,19 +133,19 @@ func (e *Engine) watchFailures() {
 		e.files.collectRemoved()
 		files.InheritOwners(e.name)
 
-		if n := e.intProperty(propErrors); n != seen {
-			seen = n
+		if n := e.intProperty(propErrors); n != errorsSeen {
+			errorsSeen = n
 			// A compaction that fails for lack of space loses nothing and is retried. Every other
-			// error stops RocksDB.
+			// error stops RocksDB. checkStopped then records the failure, which ends this loop.
 			if e.checkStopped("background work") == nil {
 				e.log.Error("a compaction failed and will be retried; check whether the disk is full",
 					zap.String("directory", e.name))
 			}
 		}
 
-		if now := e.intProperty(propStopped) != 0; now != waiting {
-			waiting = now
-			if waiting {
+		if stalled := e.intProperty(propStopped) != 0; stalled != wasStalled {
+			wasStalled = stalled
+			if stalled {
 				e.log.Warn("commits wait for flushes or compactions", zap.String("directory", e.name))
 			} else {
 				e.log.Info("commits have resumed", zap.String("directory", e.name))

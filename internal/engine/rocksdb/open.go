@@ -46,8 +46,9 @@ func Open(dir string, opts Options) (*Engine, error) {
 	e := newEngine(dir, db, opts)
 	e.files = retained
 
-	// An empty first commit tells RocksDB that memtables hold data that no log has. Without it, a
-	// GetDurable that overlaps the first real commit might return data that is not on disk.
+	// checkStopped is called for its empty commit. Only after a first commit does RocksDB know that
+	// memtables hold data that no log has. Without the empty commit, a GetDurable that overlaps the
+	// first real commit might return data that is not on disk.
 	if err := e.checkStopped("open " + dir); err != nil {
 		e.freeObjects()
 		return nil, err
@@ -64,6 +65,7 @@ func Open(dir string, opts Options) (*Engine, error) {
 // fs.ErrNotExist if there is no engine in dir, and engine.ErrCorrupt if the data that it reads is
 // damaged.
 func OpenReadOnly(dir string, opts Options) (*Engine, error) {
+	// checkCurrent accepts a directory without any database, but OpenReadOnly needs one.
 	err := checkCurrent(dir)
 	if err == nil {
 		_, err = os.Stat(filepath.Join(dir, currentFile))
@@ -83,7 +85,7 @@ func OpenReadOnly(dir string, opts Options) (*Engine, error) {
 	e := newEngine(dir, db, opts)
 	e.readOnly, e.linkDir = true, links
 	e.failure.MarkServing()
-	close(e.watched)
+	close(e.watched) // watchFailures does not run, so Close must not wait for it
 	return e, nil
 }
 
@@ -144,12 +146,12 @@ func translateOpenError(dir, text string) error {
 	case strings.Contains(text, "While lock file") || strings.Contains(text, "lock hold by current process"):
 		return fmt.Errorf("rocksdb: lock %s: it is in use by another process, stop it first: %s", dir, text)
 	case strings.Contains(text, "Direct I/O is not supported"):
-		// The engine does not request direct I/O. RocksDB returns this error when its first attempt
-		// to open this file failed and the second one succeeded.
+		// The text is misleading: the engine does not request direct I/O. RocksDB opens the file
+		// CURRENT twice, and returns this error if only the first attempt fails.
 		return engine.WithAdvice(fmt.Errorf("rocksdb: open %s: open the file %s at first: %w", dir,
 			currentFile, syscall.EIO))
 	case strings.HasPrefix(text, "IO error: No such file"):
-		text = corruption + text
+		text = corruption + text // with this prefix, translateError wraps engine.ErrCorrupt
 	}
 	return translateError(dir, "open "+dir, text)
 }
@@ -161,7 +163,7 @@ const currentFile = "CURRENT"
 // create a new database in it.
 func checkCurrent(dir string) error {
 	if _, err := os.Stat(filepath.Join(dir, currentFile)); !errors.Is(err, fs.ErrNotExist) {
-		return err
+		return err // nil if the file exists
 	}
 
 	entries, err := os.ReadDir(dir)
@@ -186,40 +188,51 @@ func checkCurrent(dir string) error {
 // A flush writes two records, and RocksDB writes changes that wait for each other together.
 const maxTornRecords = 3
 
+// notTorn is the offset that checkManifest returns if it has found no torn change.
+const notTorn = -1
+
 // checkManifest returns the path of the manifest, and the offset at which a power cut has torn its
-// last change. The offset is -1 if the change is not torn. If the manifest is damaged before its
-// last change, the error wraps engine.ErrCorrupt. RocksDB does not always notice such damage: after
-// zeros, it silently skips the remaining records of a block.
+// last change, or notTorn. If the manifest is damaged before its last change, the error wraps
+// engine.ErrCorrupt. RocksDB does not always notice such damage: after zeros, it silently skips the
+// remaining records of a block.
+//
+// It is no error if the manifest cannot be found or opened. RocksDB reports that when it opens the
+// database.
 func checkManifest(dir string) (path string, torn int64, err error) {
 	current, err := os.ReadFile(filepath.Join(dir, currentFile))
 	if err != nil {
-		return "", -1, nil //nolint:nilerr // RocksDB says what is missing
+		return "", notTorn, nil //nolint:nilerr // RocksDB creates a database or reports the error
 	}
 	name := strings.TrimSpace(string(current))
 	if !strings.HasPrefix(name, "MANIFEST-") || filepath.Base(name) != name {
-		return "", -1, nil // as above
+		return "", notTorn, nil // RocksDB reports the invalid name
 	}
 
 	path = filepath.Join(dir, name)
 	var found engine.ManifestResult
-	for range 2 { // another process may be writing the manifest; then the second attempt finds it complete
+	// A record that another process is just writing looks corrupt. So a manifest counts as corrupt
+	// only if a second reading confirms it.
+	for range 2 {
 		f, err := os.Open(path)
 		if err != nil {
-			return path, -1, nil //nolint:nilerr // again
+			return path, notTorn, nil //nolint:nilerr // RocksDB reports the error
 		}
 		found, err = engine.FindManifestCorruption(f)
 		if err = errors.Join(err, f.Close()); err != nil {
-			return path, -1, fmt.Errorf("read %s: %w", path, err)
+			return path, notTorn, fmt.Errorf("read %s: %w", path, err)
 		}
-		if found.CorruptOffset < 0 {
-			return path, -1, nil
+		if found.CorruptOffset < 0 { // the manifest is intact
+			return path, notTorn, nil
 		}
 	}
 
-	// A power cut leaves zeros, and at most the other records of the same change after them.
-	// Anything else is damage.
-	if found.RecordsAfter > maxTornRecords || found.RecordsAfter > 0 && !found.StartsWithZeros {
-		return path, -1, fmt.Errorf("%w: the manifest %s at offset %d", engine.ErrCorrupt, path, found.CorruptOffset)
+	// A power cut tears the last record, or leaves zeros that are followed only by the other
+	// records of the same change. Anything else is damage.
+	tornAtEnd := found.RecordsAfter == 0
+	tornWithinChange := found.StartsWithZeros && found.RecordsAfter <= maxTornRecords
+	if !tornAtEnd && !tornWithinChange {
+		return path, notTorn, fmt.Errorf("%w: the manifest %s at offset %d",
+			engine.ErrCorrupt, path, found.CorruptOffset)
 	}
 	return path, found.CorruptOffset, nil
 }
@@ -227,6 +240,7 @@ func checkManifest(dir string) (path string, torn int64, err error) {
 // openUntorn opens a database. If a power cut has torn the last change of its manifest, it removes
 // this change first.
 func openUntorn(dir string, opts Options, files *retainedFiles) (*C.rocksdb_t, error) {
+	// Refuse damage that RocksDB might not notice. A torn change is removed only if RocksDB fails.
 	if _, _, err := checkManifest(dir); err != nil {
 		return nil, engine.WithAdvice(fmt.Errorf("rocksdb: open %s: %w", dir, err))
 	}
@@ -236,20 +250,22 @@ func openUntorn(dir string, opts Options, files *retainedFiles) (*C.rocksdb_t, e
 		return db, err
 	}
 
-	// RocksDB locks the directory before it reads the manifest, so no other process uses it. If
-	// checkManifest fails, torn is -1. A manifest that is torn at offset 0 has no earlier state to
-	// return to.
-	path, torn, _ := checkManifest(dir)
-	if torn <= 0 {
+	// RocksDB has reported damage. It locks the directory before it reads the manifest, so no other
+	// process uses the directory, and the manifest may be changed.
+	path, torn, _ := checkManifest(dir) // after an error, torn is notTorn
+	// A manifest that is torn at offset 0 has no earlier state to return to.
+	if torn == notTorn || torn == 0 {
 		return nil, err
 	}
-	tail, terr := truncateFile(path, torn)
-	if terr != nil {
-		return nil, errors.Join(err, terr)
+	tail, truncateErr := truncateFile(path, torn)
+	if truncateErr != nil {
+		return nil, errors.Join(err, truncateErr)
 	}
 
-	db, again := openWith(dir, opts, files, false, compressedTables, uncompressedTables)
-	if again != nil { // the torn change was not the only problem, so the manifest is restored
+	db, retryErr := openWith(dir, opts, files, false, compressedTables, uncompressedTables)
+	if retryErr != nil {
+		// The torn change was not the only problem. Restore the manifest, and return the first
+		// error.
 		return nil, errors.Join(err, appendFile(path, tail))
 	}
 
@@ -299,18 +315,20 @@ func openUntornReadOnly(dir string, opts Options) (db *C.rocksdb_t, links string
 	if !errors.Is(err, engine.ErrCorrupt) {
 		return db, "", err
 	}
-	if torn <= 0 {
+	// A manifest that is torn at offset 0 has no earlier state to return to.
+	if torn == notTorn || torn == 0 {
 		return nil, "", err
 	}
 
 	// If this attempt fails too, the caller gets the first error, which names the original files.
-	links, lerr := linkTruncated(dir, path, torn)
-	if lerr == nil {
-		if db, lerr = openWith(links, opts, nil, true, compressedTables, uncompressedTables); lerr == nil {
-			return db, links, nil
-		}
+	links, retryErr := linkTruncated(dir, path, torn)
+	if retryErr == nil {
+		db, retryErr = openWith(links, opts, nil, true, compressedTables, uncompressedTables)
 	}
-	return nil, "", errors.Join(err, os.RemoveAll(links))
+	if retryErr != nil {
+		return nil, "", errors.Join(err, os.RemoveAll(links))
+	}
+	return db, links, nil
 }
 
 // linkTruncated creates a temporary directory with links to the files in dir. Instead of a link to
@@ -325,13 +343,17 @@ func linkTruncated(dir, path string, end int64) (links string, err error) {
 	}
 
 	entries, err := os.ReadDir(dir)
-	for _, entry := range entries {
-		if name := entry.Name(); err == nil && name != filepath.Base(path) {
-			err = os.Symlink(filepath.Join(dir, name), filepath.Join(links, name))
-		}
-	}
 	if err != nil {
 		return links, err
+	}
+	for _, entry := range entries {
+		name := entry.Name()
+		if name == filepath.Base(path) {
+			continue // this file is copied below
+		}
+		if err := os.Symlink(filepath.Join(dir, name), filepath.Join(links, name)); err != nil {
+			return links, err
+		}
 	}
 
 	from, err := os.Open(path)
