@@ -64,7 +64,7 @@ func NewVersionMonitor(c VersionConfig) (*VersionMonitor, error) {
 	v := c.State.AcquireView()
 	defer v.Release()
 
-	k := &VersionMonitor{
+	vm := &VersionMonitor{
 		VersionConfig:  c,
 		clusterVersion: v.Members.ClusterVersion(),
 		membersChanged: make(chan struct{}, 1),
@@ -72,19 +72,21 @@ func NewVersionMonitor(c VersionConfig) (*VersionMonitor, error) {
 			Name: "etcd_cluster_version", Help: "1 for the current cluster version, 0 for earlier ones.",
 		}, []string{"cluster_version"}),
 	}
-	if err := k.checkDowngrade(k.clusterVersion); err != nil {
+	if err := vm.checkDowngrade(vm.clusterVersion); err != nil {
 		return nil, err
 	}
 
-	k.storageVersion.Store(new(string))
-	if k.clusterVersion != "" {
-		k.metric.WithLabelValues(version.Cluster(k.clusterVersion)).Set(1)
+	vm.storageVersion.Store(new(string))
+	if vm.clusterVersion != "" {
+		vm.metric.WithLabelValues(version.Cluster(vm.clusterVersion)).Set(1)
 	}
-	if k.clusterVersion != membership.MinVersion { // as in applyClusterVersion
-		storage := k.clusterVersion
-		k.storageVersion.Store(&storage)
+	// MinVersion only says that the versions of the members are not known yet, so it does not
+	// become the storage version.
+	if vm.clusterVersion != membership.MinVersion {
+		storage := vm.clusterVersion
+		vm.storageVersion.Store(&storage)
 	}
-	return k, nil
+	return vm, nil
 }
 
 // StorageVersion returns the version that etcd calls the storage version. It follows the cluster
@@ -123,7 +125,8 @@ func (vm *VersionMonitor) Run(ctx context.Context) error {
 	}
 
 	for {
-		changed := vm.Consensus.LeaderChanged()
+		// Get the channel before the role is checked, so that no change of the leader is missed.
+		leaderChanged := vm.Consensus.LeaderChanged()
 		if err := vm.applyClusterVersion(); err != nil {
 			return err
 		}
@@ -136,7 +139,7 @@ func (vm *VersionMonitor) Run(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-changed:
+		case <-leaderChanged:
 		case <-ticker.C:
 		case <-vm.membersChanged:
 		case <-downgrade:
@@ -171,7 +174,8 @@ func (vm *VersionMonitor) applyClusterVersion() error {
 	}
 
 	storage := vm.StorageVersion()
-	// MinVersion says nothing about the members, so it does not become the storage version.
+	// MinVersion only says that the versions of the members are not known yet, so it does not
+	// become the storage version.
 	if to == membership.MinVersion || storage == to {
 		return nil
 	}
@@ -209,7 +213,9 @@ func (vm *VersionMonitor) setClusterVersion(from, to string) {
 	}
 	vm.metric.WithLabelValues(version.Cluster(to)).Set(1)
 
-	if membership.VersionsCompatible(from, to) && from != "" { // to is older than from
+	// VersionsCompatible reports that from is not older than to, and the two versions differ.
+	isDowngrade := membership.VersionsCompatible(from, to) && from != ""
+	if isDowngrade {
 		vm.Logger.Info("Cluster version downgrade detected, forcing snapshot",
 			zap.String("prev-cluster-version", from), zap.String("new-cluster-version", to))
 		vm.Flusher.RequestFlush()

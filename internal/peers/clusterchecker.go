@@ -96,9 +96,11 @@ func isRaftRequest(r *http.Request) bool {
 // all clusters. refuseMismatch only counts requests for checksums from another cluster, because
 // their handler refuses them itself.
 func (cc *clusterChecker) refuseMismatch(w http.ResponseWriter, r *http.Request) (refused bool) {
-	theirs, raft := r.Header.Get(ClusterHeader), isRaftRequest(r)
-	hash := r.URL.Path == hashPath && r.Method == http.MethodGet && theirs != ""
-	if theirs == cc.cluster.String() || !raft && !hash {
+	// A raft request must name its cluster. A request for a checksum is checked only if it does.
+	theirs := r.Header.Get(ClusterHeader)
+	isHashRequest := r.URL.Path == hashPath && r.Method == http.MethodGet && theirs != ""
+	mustMatch := isRaftRequest(r) || isHashRequest
+	if !mustMatch || theirs == cc.cluster.String() {
 		return false
 	}
 
@@ -113,7 +115,7 @@ func (cc *clusterChecker) refuseMismatch(w http.ResponseWriter, r *http.Request)
 	}
 
 	// serveHashKV refuses the request itself.
-	if hash {
+	if isHashRequest {
 		return false
 	}
 
@@ -178,8 +180,10 @@ const (
 )
 
 // Write implements zapcore.Core. It gets only the lines about mismatched cluster IDs or versions.
-// It counts those about clusters, and logs a line if one about the member is due.
+// It counts the lines about cluster IDs. It logs a line as a warning with advice, unless a similar
+// line about the same member was logged within mismatchLogInterval.
 func (c mismatchCore) Write(e zapcore.Entry, fields []zapcore.Field) error {
+	// subject is the key for logDue: the kind of the line, followed by the other member.
 	subject, advice := "to ", mismatchAdvice
 	if e.Message == versionRefused || e.Message == versionIgnored {
 		subject, advice = "version of ", versionAdvice

@@ -89,7 +89,7 @@ func (d *Dialer) secure(ctx context.Context, conn net.Conn, address string) (net
 
 	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
 	defer cancel()
-	secure, err := d.certificates.Handshake(ctx, conn, tls.Client, cfg)
+	secure, err := d.certificates.Handshake(ctx, conn, tls.Client, cfg) // it works on a nil Store too
 	if err != nil {
 		_ = conn.Close() // the error of the handshake says more
 		return nil, err

@@ -57,11 +57,12 @@ func (c *Client) Progress(ctx context.Context, m membership.Member) (p member.Pr
 func (c *Client) Forward(
 	ctx context.Context, m membership.Member, call *request.ForwardedCall, reserve func(bytes int64) error,
 ) (request.ForwardedResult, error) {
-	// Try the next URL only if the call has not begun. A refusal is kept for the result, because it
-	// says why.
+	// Try the next URL only if the call has not begun. notBegun is the error to return if no URL
+	// accepts the call. A request.Refusal replaces the general error, because it names the reason.
 	notBegun := request.ErrNotForwarded
 	for _, url := range m.PeerURLs {
-		if call.IsSecret && !strings.HasPrefix(url, "https:") && !strings.HasPrefix(url, "unix") {
+		isConfidential := strings.HasPrefix(url, "https:") || strings.HasPrefix(url, "unix")
+		if call.IsSecret && !isConfidential {
 			notBegun = errClearText
 			continue
 		}
@@ -102,7 +103,8 @@ func (c *Client) forwardToURL(
 		defer stop()
 	}
 
-	// net/http repeats a POST only if it has written nothing of it.
+	// Do cannot make the call run twice: net/http retries a POST only if it has written nothing of
+	// the request.
 	res, err := c.http.Do(req)
 	switch {
 	case err != nil && !connected.Load():
@@ -116,11 +118,15 @@ func (c *Client) forwardToURL(
 	case statusRefused:
 		reason, _ := io.ReadAll(io.LimitReader(res.Body, 1<<10)) // it is only for the log
 		return result, request.Refusal(bytes.TrimSpace(reason))
-	case statusNotBegun, http.StatusNotFound, http.StatusPreconditionFailed: // the last is of another cluster
+	case statusNotBegun, http.StatusNotFound, http.StatusPreconditionFailed:
+		// 404 comes from a member that lacks forwardPath, and 412 from a member of another cluster.
 		reason, _ := io.ReadAll(io.LimitReader(res.Body, 1<<10)) // it is only for the log
 		return result, fmt.Errorf("%w: %s", request.ErrNotForwarded, reason)
 	}
-	if res.StatusCode != http.StatusOK || res.ContentLength < 0 || readCallHeader(res.Header, &result) != nil {
+
+	// readCallHeader fills all fields of result except the message, which is the body.
+	isOKWithLength := res.StatusCode == http.StatusOK && res.ContentLength >= 0
+	if !isOKWithLength || readCallHeader(res.Header, &result) != nil {
 		return result, fmt.Errorf("forward a request: %s answers %d without a result", url, res.StatusCode)
 	}
 

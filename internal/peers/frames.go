@@ -60,7 +60,8 @@ func (r *frameReader) next() (m *raftpb.Message, frameBytes int, err error) {
 		return nil, 0, fmt.Errorf("a raft message has %d bytes, and the limit is %d", announced, maxFrameBytes)
 	}
 
-	// The buffer grows with the data that arrives, so that a wrong length takes no memory.
+	// Read the message in pieces of at most keptBufferBytes, and grow the buffer for each piece. So
+	// a wrong length cannot allocate much more memory than the data that really arrives.
 	size, b := int(announced), r.buffer[:0]
 	for len(b) < size {
 		n := min(size-len(b), keptBufferBytes)

@@ -56,10 +56,10 @@ func (c *Client) hashOf(ctx context.Context, peerMember membership.Member, revis
 }
 
 // hashAt requests the checksum of the data at a revision from one URL of a member.
-func (c *Client) hashAt(ctx context.Context, url string, revision int64) (a member.DataHash, err error) {
+func (c *Client) hashAt(ctx context.Context, url string, revision int64) (hash member.DataHash, err error) {
 	body, err := json.Marshal(&pb.HashKVRequest{Revision: revision})
 	if err != nil {
-		return a, fmt.Errorf("ask for a checksum: %w", err)
+		return hash, fmt.Errorf("ask for a checksum: %w", err)
 	}
 
 	q := peerRequest{
@@ -74,23 +74,23 @@ func (c *Client) hashAt(ctx context.Context, url string, revision int64) (a memb
 
 	r, err := c.askURL(ctx, url, q)
 	if err != nil {
-		return a, fmt.Errorf("ask for a checksum: %w", err)
+		return hash, fmt.Errorf("ask for a checksum: %w", err)
 	}
 	if r.status != http.StatusOK {
-		return a, hashError(r)
+		return hash, hashError(r)
 	}
 
 	var answer pb.HashKVResponse
 	if err := json.Unmarshal(r.body, &answer); err != nil {
-		return a, fmt.Errorf("read a checksum from %.80q: %w", r.body, err)
+		return hash, fmt.Errorf("read a checksum from %.80q: %w", r.body, err)
 	}
-	a.Hash = mvcc.Hash{
+	hash.Hash = mvcc.Hash{
 		Sum:       answer.GetHash(),
 		Compacted: answer.GetCompactRevision(),
 		Revision:  answer.GetHashRevision(),
 	}
-	a.CurrentRevision = answer.GetHeader().GetRevision()
-	return a, nil
+	hash.CurrentRevision = answer.GetHeader().GetRevision()
+	return hash, nil
 }
 
 // hashRefusals are the errors that etcd's protocol has for a request for a checksum, each with the

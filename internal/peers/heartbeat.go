@@ -77,8 +77,9 @@ type echo struct {
 	}
 }
 
-// startEcho answers the heartbeats of a request whose message was read. The handler must call mute
-// before it uses w, and finish before it returns.
+// startEcho starts a goroutine that answers the heartbeats of a request with the status 102. The
+// handler must have read the message from the body, so that only heartbeats remain. It must call
+// mute before it uses w, and finish before it returns.
 func startEcho(w http.ResponseWriter, r *http.Request) *echo {
 	ctx, cancel := context.WithCancel(r.Context())
 	e := &echo{ctx: ctx, control: http.NewResponseController(w)}
@@ -86,7 +87,8 @@ func startEcho(w http.ResponseWriter, r *http.Request) *echo {
 
 	e.running.Go(func() {
 		defer cancel()
-		for beats := make([]byte, 16); ; {
+		beats := make([]byte, 16) // the content and the number of the bytes do not matter
+		for {
 			_ = e.control.SetReadDeadline(time.Now().Add(maxSilence)) // on a closed connection, Read fails too
 			if _, err := r.Body.Read(beats); err != nil {
 				return

@@ -101,12 +101,14 @@ func (c *Client) CheckJoiner(ctx context.Context, isVerified bool, peerURL strin
 			"--initial-advertise-peer-urls, --listen-peer-urls and the peer certificates")
 	}
 
-	// Another address of a member, or its client port, would have a valid certificate too.
+	// A valid certificate is not enough, because the URL could be another address of a member, or
+	// its client port. So the machine must be in no cluster, and say that it has asked to join.
 	var candidate struct {
 		Joins bool `json:"joins"`
 	}
 	isMember := r.header.Get(ClusterHeader) != ""
-	if r.status != http.StatusOK || isMember || json.Unmarshal(r.body, &candidate) != nil || !candidate.Joins {
+	isCandidate := r.status == http.StatusOK && !isMember && json.Unmarshal(r.body, &candidate) == nil
+	if !isCandidate || !candidate.Joins {
 		return CallBackError("the machine at " + peerURL +
 			" does not ask to join; correct --initial-advertise-peer-urls")
 	}
@@ -120,21 +122,23 @@ type joinHandler struct {
 }
 
 // ServeHTTP implements http.Handler. The body is the peer URL of the machine to add. A refusal gets
-// the status 409 with the error's text, and is logged only if it is not among the recent ones.
+// the status 409 with the error's text. Repeated refusals are logged about once a minute.
 func (h *joinHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	own, err := io.ReadAll(io.LimitReader(r.Body, maxPeerURL))
+	peerURL, err := io.ReadAll(io.LimitReader(r.Body, maxPeerURL))
 	if err == nil {
-		err = h.Join(r.Context(), isVerified(r), string(own))
+		err = h.Join(r.Context(), isVerified(r), string(peerURL))
 	}
 
-	fields := append(senderFields(r), zap.ByteString("peer-url", own))
+	fields := append(senderFields(r), zap.ByteString("peer-url", peerURL))
 	if err == nil {
 		h.Logger.Info("added a machine as a learner at its own request", fields...)
 		return
 	}
 
 	text := h.ErrorText(err)
-	if h.refusals.add(certificateField(r).String+text, time.Now()) {
+	// Two refusals are the same if they have the same certificate of the sender and the same text.
+	refusalKey := certificateField(r).String + text
+	if isNew := h.refusals.add(refusalKey, time.Now()); isNew {
 		h.Logger.Warn("refused to add a machine at its own request", append(fields, zap.String("error", text))...)
 	}
 	if _, failed := errors.AsType[CallBackError](err); failed {

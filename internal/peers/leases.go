@@ -94,7 +94,7 @@ func (c *Client) requestLease(
 		return lease.ErrNotFound
 	case r.status == http.StatusRequestTimeout:
 		return request.ErrApplyTimeout
-	case r.status != http.StatusOK:
+	case r.status != http.StatusOK: // lease.ErrNotPrimary has no status of its own
 		return fmt.Errorf("%w: %w", lease.ErrNotPrimary, r.statusError())
 	}
 
@@ -267,14 +267,20 @@ func (c *Client) Renew(ctx context.Context, leader membership.Member, ids []int6
 func (c *Client) renewSingly(ctx context.Context, leader membership.Member, ids []int64) ([]int64, error) {
 	end := time.Now().Add(singleRenewalTime)
 	ttls := make([]int64, len(ids))
-	var next, answered atomic.Int64              // next is the position in ids of the next lease to renew
+	var answered atomic.Int64                    // the number of requests that have succeeded
 	failures := make(chan error, singleRenewals) // at most one for each worker
-	var workers sync.WaitGroup
 
+	// The workers share the leases. claimNext returns the next position in ids that no worker has.
+	var claimed atomic.Int64
+	claimNext := func() int64 { return claimed.Add(1) - 1 }
+
+	var workers sync.WaitGroup
 	for range min(singleRenewals, len(ids)) {
 		workers.Go(func() {
-			failed := false // after an error the worker sends no more requests
-			for i := next.Add(1) - 1; i < int64(len(ids)); i = next.Add(1) - 1 {
+			// After an error or the end of the time, a worker sends no more requests. It still
+			// claims leases, to set their results to RenewLater.
+			failed := false
+			for i := claimNext(); i < int64(len(ids)); i = claimNext() {
 				ttls[i] = lease.RenewLater
 				if failed || time.Now().After(end) {
 					continue

@@ -82,7 +82,8 @@ func newLink(conn net.Conn, raw *socket.Conn, in io.Reader, limits deadline.Limi
 
 // greet proves to both members that frames pass in both directions. An upgrade alone does not: a
 // proxy may pass nothing after it, or deliver a request that its sender has long given up. So the
-// members take turns to send three empty frames, and the one that has dialed begins.
+// members exchange three empty frames: the member that has dialed sends the first and the third,
+// and the other member sends the second.
 func (l *link) greet(hasDialed bool) error {
 	l.writing.Lock()
 	defer l.writing.Unlock()
@@ -90,7 +91,7 @@ func (l *link) greet(hasDialed bool) error {
 	for _, sends := range []bool{hasDialed, !hasDialed, hasDialed} {
 		var err error
 		if sends {
-			_, err = l.writeSome([]*raftpb.Message{nil})
+			_, err = l.writeSome([]*raftpb.Message{nil}) // nil becomes an empty frame
 		} else {
 			_, _, err = l.frames.next()
 		}
@@ -141,8 +142,11 @@ func (l *link) pickHeartbeat(msgs []*raftpb.Message) *raftpb.Message {
 	defer l.mu.Unlock()
 	now := time.Now()
 
-	// A copy is needed only if a message had to queue recently, and one in each pause is enough.
-	if now.Sub(l.mu.queued) > backlogTime || now.Sub(l.mu.copied) < heartbeatCopyPause {
+	// The link can have a backlog only if a message had to queue recently. Even then, one copy in
+	// each heartbeatCopyPause is enough.
+	mayHaveBacklog := now.Sub(l.mu.queued) <= backlogTime
+	wasJustCopied := now.Sub(l.mu.copied) < heartbeatCopyPause
+	if !mayHaveBacklog || wasJustCopied {
 		return nil
 	}
 	l.mu.copied = now
@@ -160,7 +164,7 @@ func (l *link) writeDirectly(msgs []*raftpb.Message) bool {
 	for len(msgs) > 0 {
 		var err error
 		if msgs, err = l.writeSome(msgs); err != nil {
-			l.close(err)
+			l.close(err) // writeSome has returned no messages, so the loop ends
 		}
 	}
 	if l.socket.HasUnsent() {
@@ -240,10 +244,10 @@ func (l *link) readFrames(receive func(*raftpb.Message)) error {
 }
 
 // runWriter writes the queue until ended is closed or a write fails. It also sends empty frames,
-// because the other member gives up a silent link. Its read limit may be lower than this member's,
-// but not lower than the default.
+// because the other member closes a link that is silent for longer than its read timeout.
 func (l *link) runWriter(ended <-chan struct{}) error {
-	// Three empty frames in each read limit allow for one that is late.
+	// The read timeout of the other member may be lower than that of this member, but not lower
+	// than the default. Send three empty frames within that time, so that one may be late.
 	heartbeats := time.NewTicker(min(l.limits.Read, rafthttp.DefaultConnReadTimeout) / 3)
 	defer heartbeats.Stop()
 
@@ -264,7 +268,8 @@ func (l *link) runWriter(ended <-chan struct{}) error {
 
 // writeQueue blocks until the kernel has the socket's unsent data and the queued messages.
 func (l *link) writeQueue(withHeartbeat bool) error {
-	// The lock comes first. Otherwise send could find the queue empty, and overtake its messages.
+	// Lock l.writing before the queue is emptied. Otherwise send could find the queue empty, and
+	// write newer messages before those that were taken from the queue.
 	l.writing.Lock()
 	defer l.writing.Unlock()
 

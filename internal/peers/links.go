@@ -100,7 +100,7 @@ func (ls *links) setPeer(id types.ID, urls []string) {
 	p.urls.Store(&urls)
 	p.ctx, p.cancel = context.WithCancel(context.Background())
 	ls.mu.peers[uint64(id)] = p
-	if ls.cfg.MemberID < uint64(id) {
+	if ls.cfg.MemberID < uint64(id) { // of two members, the one with the lower ID dials
 		ls.running.Go(func() { ls.keepLinked(p) })
 	}
 }
@@ -138,12 +138,15 @@ func (ls *links) find(id uint64) *link {
 }
 
 // send sends the messages for members with a link, all for one member together. It returns the
-// messages that rafthttp must carry: the others, and some heartbeats. It does not block. If the
-// queue of a link is full, it drops the messages and reports the member as unreachable.
+// messages that rafthttp must carry: those for members without a link, and the heartbeats that
+// link.pickHeartbeat chooses. It does not block. If the queue of a link is full, it drops the
+// messages and reports the member as unreachable.
 func (ls *links) send(msgs []*raftpb.Message) (unlinked []*raftpb.Message) {
-	// The capacities keep the usual lists off the heap.
-	served, batch := make([]uint64, 0, 8), make([]*raftpb.Message, 0, 16)
+	// With constant capacities, both slices stay on the stack unless they outgrow them.
+	served := make([]uint64, 0, 8)          // the members whose messages were handled
+	batch := make([]*raftpb.Message, 0, 16) // all messages for one member
 	for i, first := range msgs {
+		// The first message for a member collects all later messages for that member.
 		to := first.GetTo()
 		if slices.Contains(served, to) {
 			continue
@@ -176,7 +179,10 @@ func (ls *links) send(msgs []*raftpb.Message) (unlinked []*raftpb.Message) {
 
 // run uses a link for a peer until it ends. It returns an error only if the link has never worked.
 func (ls *links) run(p *linkPeer, l *link, hasDialed bool) error {
-	defer context.AfterFunc(p.ctx, func() { l.close(net.ErrClosed) })()
+	// Close the link when the peer is removed or the transport stops.
+	stopWatching := context.AfterFunc(p.ctx, func() { l.close(net.ErrClosed) })
+	defer stopWatching()
+
 	if err := l.greet(hasDialed); err != nil {
 		l.close(err)
 		return fmt.Errorf("no frames pass after the upgrade: %w", err)
@@ -211,7 +217,8 @@ func (ls *links) keepLinked(p *linkPeer) {
 	ticker := time.NewTicker(minLinkPause)
 	defer ticker.Stop()
 
-	var since, next time.Time // of the peer's activity, and of the next attempt
+	var activeSince time.Time // when rafthttp has reached the peer; zero while it is not connected
+	var nextAttempt time.Time // the earliest time of the next attempt
 	pause := minLinkPause
 	for attempt := 0; ; {
 		select {
@@ -220,11 +227,12 @@ func (ls *links) keepLinked(p *linkPeer) {
 		case <-ticker.C:
 		}
 
-		// A peer that was away may have come back with another program.
-		if active := ls.cfg.activeSince(uint64(p.id)); !active.Equal(since) {
-			since, next, pause = active, time.Time{}, minLinkPause
+		// Reset the backoff when the peer disconnects or reconnects. It may have restarted with a
+		// program that accepts links.
+		if since := ls.cfg.activeSince(uint64(p.id)); !since.Equal(activeSince) {
+			activeSince, nextAttempt, pause = since, time.Time{}, minLinkPause
 		}
-		if since.IsZero() || time.Now().Before(next) {
+		if activeSince.IsZero() || time.Now().Before(nextAttempt) {
 			continue
 		}
 
@@ -238,7 +246,7 @@ func (ls *links) keepLinked(p *linkPeer) {
 			ls.cfg.Logger.Debug("cannot open a link to another member", zap.Stringer("remote-peer-id", p.id),
 				zap.Error(err))
 			attempt++
-			next, pause = time.Now().Add(pause), min(2*pause, maxLinkPause)
+			nextAttempt, pause = time.Now().Add(pause), min(2*pause, maxLinkPause)
 			continue
 		}
 		pause = minLinkPause
@@ -268,7 +276,10 @@ func (ls *links) dial(p *linkPeer, peerURL string) (*link, error) {
 		return nil, err
 	}
 	closeConn := func() { _ = conn.Close() } // no message was sent
-	defer context.AfterFunc(p.ctx, closeConn)()
+
+	// upgrade takes no context, so the end of p.ctx interrupts it by closing the connection.
+	stopWatching := context.AfterFunc(p.ctx, closeConn)
+	defer stopWatching()
 
 	in := bufio.NewReaderSize(conn, linkReadBytes)
 	if err := upgrade(conn, in, req); err != nil {
@@ -311,7 +322,8 @@ func (ls *links) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 
-	// stop removes all peers under the lock before it waits, so it does not miss this handler.
+	// Add this handler to ls.running under the lock. links.stop removes all peers under the same
+	// lock before it waits. So either it waits for this handler, or the handler finds no peer.
 	ls.mu.RLock()
 	p := ls.mu.peers[uint64(from)]
 	if p != nil {
@@ -329,8 +341,11 @@ func (ls *links) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "a link needs HTTP/1.1", http.StatusHTTPVersionNotSupported)
 		return
 	}
+
+	// A link needs the socket.Conn that LimitWrites puts below each connection. Buffered data
+	// violates the protocol, because a peer sends no frame before it has the response.
 	raw := socket.Find(conn)
-	if raw == nil || buffered.Reader.Buffered() > 0 { // a peer sends no frame before the response
+	if raw == nil || buffered.Reader.Buffered() > 0 {
 		_ = conn.Close() // no message was sent
 		return
 	}

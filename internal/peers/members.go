@@ -161,13 +161,13 @@ func (c *Client) Candidate(ctx context.Context, url string, candidate any) (clus
 		if r, err = c.askURL(ctx, url, get(membersPath)); err != nil {
 			return 0, err
 		}
-		return r.clusterID() // a member that is starting tells it too
+		return r.clusterID() // the header is there even if a starting member refuses the request
 	}
 
 	if err := json.Unmarshal(r.body, candidate); err != nil {
 		return 0, fmt.Errorf("read a candidate from %.80q: %w", r.body, err)
 	}
-	if r.header.Get(ClusterHeader) == "" {
+	if r.header.Get(ClusterHeader) == "" { // the machine is still looking for its cluster
 		return 0, nil
 	}
 	return r.clusterID()

@@ -54,7 +54,7 @@ type pool struct{ tcp, unix *http.Transport }
 
 // newPool returns a pool that opens its connections with d.
 func newPool(d *Dialer, cfg poolConfig) *pool {
-	on := func(network string) *http.Transport {
+	newTransport := func(network string) *http.Transport {
 		t := &http.Transport{
 			MaxIdleConnsPerHost:   maxIdleConns,
 			IdleConnTimeout:       idleConnTimeout,
@@ -66,7 +66,7 @@ func newPool(d *Dialer, cfg poolConfig) *pool {
 		t.DialContext, t.DialTLSContext = d.dialFuncs(network, cfg.dialTimeout, cfg.limits)
 		return t
 	}
-	return &pool{tcp: on("tcp"), unix: on("unix")}
+	return &pool{tcp: newTransport("tcp"), unix: newTransport("unix")}
 }
 
 // RoundTrip implements http.RoundTripper. If a connection that has worked before brings no
@@ -86,8 +86,11 @@ func (p *pool) RoundTrip(req *http.Request) (*http.Response, error) {
 
 	begun := time.Now()
 	res, err := t.RoundTrip(req)
-	if err != nil && reused.Load() && (errors.Is(err, context.DeadlineExceeded) || time.Since(begun) >= suspectWait) {
-		t.CloseIdleConnections()
+	if err != nil && reused.Load() {
+		wasSilent := errors.Is(err, context.DeadlineExceeded) || time.Since(begun) >= suspectWait
+		if wasSilent {
+			t.CloseIdleConnections()
+		}
 	}
 	return res, err
 }
@@ -176,7 +179,10 @@ const slowestInstall = 64 << 10
 // the snapshot, so the timeout of the response grows with the size.
 func (p *raftPools) sendSnapshot(req *http.Request) (*http.Response, error) {
 	body := &countedBody{ReadCloser: req.Body}
-	var conn net.Conn // net/http calls GotConn before it passes the request to the writing goroutine
+
+	// The size is known once the request is written, so WroteRequest sets the timeout. conn needs
+	// no lock: net/http calls GotConn before it passes the request to the writing goroutine.
+	var conn net.Conn
 	trace := &httptrace.ClientTrace{
 		GotConn: func(c httptrace.GotConnInfo) { conn = c.Conn },
 		WroteRequest: func(httptrace.WroteRequestInfo) {
@@ -215,8 +221,9 @@ func (p *raftPools) install(t *rafthttp.Transport) error {
 			return fmt.Errorf("peers: this version of rafthttp keeps no HTTP client in %s", name)
 		}
 
-		// rafthttp's probers have the same pointer, so the value is replaced in place. The empty
-		// TLSNextProto keeps net/http from registering HTTP/2 for the scheme https.
+		// Replace rafthttp's http.Transport with one that passes every scheme on to p. Overwrite it
+		// in place, because rafthttp's probers hold the same pointer. The empty TLSNextProto keeps
+		// net/http from registering HTTP/2 for the scheme https.
 		theirs := (*http.Transport)(field.Elem().UnsafePointer())
 		*theirs = http.Transport{TLSNextProto: map[string]func(string, *tls.Conn) http.RoundTripper{}}
 		for _, scheme := range []string{"http", "https", "unix", "unixs"} {

@@ -123,7 +123,8 @@ func (b *Budget) Grow(s *Reservation, n int64) (*Reservation, error) {
 	}
 
 	// Reserve before the check, so that concurrent calls cannot exceed the budget together.
-	if b.setSize(grown, n); !b.fits() {
+	b.setSize(grown, n)
+	if !b.fits() {
 		b.setSize(grown, before)
 		b.recordRefusal()
 		return s, rpctypes.ErrGRPCRequestTooManyRequests
@@ -218,8 +219,12 @@ func (b *Budget) recordRefusal() {
 	b.refused.Add(1)
 	b.deliveries.requestChecks()
 
+	// now is at least 1, because a lastGC of 0 means that no collection was started yet.
 	now, last := max(1, int64(time.Since(b.begun))), b.lastGC.Load()
-	if last != 0 && now-last < int64(gcInterval) || !b.gcRunning.CompareAndSwap(false, true) {
+	if last != 0 && now-last < int64(gcInterval) {
+		return
+	}
+	if !b.gcRunning.CompareAndSwap(false, true) { // an earlier collection still runs
 		return
 	}
 
@@ -324,15 +329,15 @@ func (r *Reservation) Deliver(d Delivery) {
 func (d *deliveries) remove(s *Reservation) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	at := s.delivered.Swap(0)
-	if at == 0 {
+	position := s.delivered.Swap(0) // counted from 1; 0 means that s is not in the list
+	if position == 0 {
 		return
 	}
 
-	last := len(d.mu.list) - 1
-	if moved := d.mu.list[last]; int(at-1) != last {
-		d.mu.list[at-1] = moved
-		moved.delivered.Store(at)
+	index, last := int(position-1), len(d.mu.list)-1
+	if moved := d.mu.list[last]; index != last {
+		d.mu.list[index] = moved
+		moved.delivered.Store(position)
 	}
 	d.mu.list[last] = delivery{}
 	d.mu.list = d.mu.list[:last]
@@ -385,7 +390,7 @@ func (d *deliveries) checkWhileRefused(ctx context.Context, lg *zap.Logger) {
 		}
 
 		select {
-		case <-d.wanted:
+		case <-d.wanted: // a response was refused since the last check
 			quiet = 0
 		default:
 		}
@@ -425,6 +430,7 @@ func (d *deliveries) endSlow(checked map[*Reservation]*pace) (ended int64) {
 		}
 	}
 
+	// Forget the responses that have left the list.
 	for s := range checked {
 		if !present[s] {
 			delete(checked, s)
@@ -446,7 +452,11 @@ type pace struct {
 // has read too little in it. stuck then reports whether the whole connection sends almost nothing.
 func (p *pace) check(now Progress) (slow, stuck bool) {
 	p.size = max(p.size, now.Unsent)
-	if p.checks++; p.checks == 1 || now.Unsent == 0 { // a period begins, also if there is nothing to read
+	p.checks++
+
+	// The first check begins a period. So does a check that finds no unsent data, because the
+	// client has then nothing to read.
+	if p.checks == 1 || now.Unsent == 0 {
 		p.since, p.checks = now, 1
 		return false, false
 	}
@@ -454,10 +464,15 @@ func (p *pace) check(now Progress) (slow, stuck bool) {
 		return false, false
 	}
 
+	// The period is over. Measure its progress, and begin the next one.
 	least := max(MinDeliveryBytes, p.size/minDeliveryShare)
 	sent, byConnection := now.Sent-p.since.Sent, now.ConnectionSent-p.since.ConnectionSent
 	p.since, p.checks = now, 1
-	if sent >= least || now.AwaitsConnection && byConnection >= least {
+
+	// A response that waits for its connection is not slow if the connection sends enough for all
+	// of its responses together.
+	awaitsBusyConnection := now.AwaitsConnection && byConnection >= least
+	if sent >= least || awaitsBusyConnection {
 		return false, false
 	}
 	return true, now.AwaitsConnection && byConnection < MinDeliveryBytes

@@ -28,12 +28,16 @@ func OverwriteBuffer(b []byte) {
 // references, because that memory may have other owners.
 func overwriteObject(v any) { overwriteValue(reflect.ValueOf(v).Elem()) }
 
+// overwriteValue fills v, and recursively its fields and array elements, with values that reveal a
+// use after the release. v must be settable.
 func overwriteValue(v reflect.Value) {
-	number := releasedNumber
+	// Types of package sync stay intact. A goroutine that uses an overwritten lock after the
+	// release would block for ever.
 	if v.Type().PkgPath() == "sync" {
-		return // a late reader of a lock would wait for ever
+		return
 	}
 
+	number := releasedNumber // a variable, because the constant would overflow int64
 	switch v.Kind() {
 	case reflect.Struct:
 		for i := range v.NumField() {

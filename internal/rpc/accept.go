@@ -73,8 +73,8 @@ func (a *acceptor) acceptWithRetry() (net.Conn, error) {
 			return conn, nil
 		}
 
-		var passing interface{ Temporary() bool }
-		if !errors.As(err, &passing) || !passing.Temporary() {
+		var temporary interface{ Temporary() bool }
+		if !errors.As(err, &temporary) || !temporary.Temporary() {
 			return nil, err
 		}
 
@@ -240,8 +240,8 @@ func negotiatedProtocol(conn net.Conn) (net.Conn, protocol, error) {
 }
 
 // sniffProtocol detects the protocol of a connection by its first bytes. It reads until they are
-// the HTTP/2 preface or differ from it.
-func sniffProtocol(conn net.Conn) (_ net.Conn, k protocol, err error) {
+// the HTTP/2 preface or differ from it. The returned connection yields these bytes again.
+func sniffProtocol(conn net.Conn) (net.Conn, protocol, error) {
 	if err := conn.SetReadDeadline(time.Now().Add(sniffTimeout)); err != nil {
 		return nil, protocolOther, err
 	}
@@ -259,13 +259,14 @@ func sniffProtocol(conn net.Conn) (_ net.Conn, k protocol, err error) {
 		}
 	}
 
+	detected := protocolOther
 	switch {
 	case string(buf[:n]) == preface:
-		k = protocolHTTP2
+		detected = protocolHTTP2
 	case buf[0] == handshakeRecord:
-		k = protocolTLS
+		detected = protocolTLS
 	}
-	return &sniffedConn{Conn: conn, sniffed: buf[:n]}, k, conn.SetReadDeadline(time.Time{})
+	return &sniffedConn{Conn: conn, sniffed: buf[:n]}, detected, conn.SetReadDeadline(time.Time{})
 }
 
 // close ends run and the branches. It may be called more than once.

@@ -74,8 +74,9 @@ func allowedOnLearner(method string, req any) bool {
 }
 
 // checkMetadata applies all checks that need only the request's metadata, and counts the request.
-// It reports whether the request requires a leader for as long as it runs. If it does and err is
-// nil, there is one now, or the request is exempt. kind is "unary" or "stream".
+// needsLeader reports whether the client requires a leader for as long as the request runs. Such a
+// request is refused while there is no leader, unless Config.Forwards or Config.MovesWatches
+// exempts it. kind is "unary" or "stream".
 func (s *Server) checkMetadata(c CallMetadata, kind string, now time.Time) (needsLeader bool, err error) {
 	if err := s.admitRequest(c, now); err != nil {
 		return false, err
@@ -94,13 +95,17 @@ func (s *Server) checkMetadata(c CallMetadata, kind string, now time.Time) (need
 		return false, nil
 	}
 
-	// Without a leader, a unary call may still reach one through another member. A stream may have
-	// to reach its handler, whose error lets the client move to another member.
+	// A unary call is exempt while this member forwards calls, because another member may reach a
+	// leader. A stream is exempt while this member sends its watchers to other members, because
+	// the error of the stream's handler makes the client move. Both functions may be nil.
 	isExempt := s.cfg.Forwards
 	if kind != "unary" {
 		isExempt = s.cfg.MovesWatches
 	}
-	if s.cfg.Membership.HasLeader() || isExempt != nil && isExempt() {
+	if s.cfg.Membership.HasLeader() {
+		return true, nil
+	}
+	if isExempt != nil && isExempt() {
 		return true, nil
 	}
 	return true, rpctypes.ErrGRPCNoLeader

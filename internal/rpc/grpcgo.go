@@ -90,6 +90,7 @@ func (c *codec) encode(v any) (mem.BufferSlice, error) {
 		pool = newReservedBuffer(reservation)
 	}
 
+	// buf already has the length size, so AppendTo fills it in place if Size was right.
 	buf := pool.Get(size)
 	if b := raw.AppendTo((*buf)[:0]); len(b) != size {
 		pool.Put(buf)
@@ -269,6 +270,7 @@ func (b *throttledBody) Read(p []byte) (int, error) {
 		return n, err
 	}
 
+	// A new message begins. Wait until the handler has received the previous one.
 	select {
 	case <-b.next:
 	case <-b.closed:

@@ -133,9 +133,13 @@ func (c *frameConn) Read(p []byte) (int, error) {
 
 		n, err := c.Conn.Read(p)
 		c.received.scan(p[:n], c.onReceived)
-		if n > 0 || !errors.Is(err, os.ErrDeadlineExceeded) || !c.clearWake() {
-			return n, err
+
+		// If the deadline of Abort has interrupted the read, clear it and look for a reset again.
+		timedOut := n == 0 && errors.Is(err, os.ErrDeadlineExceeded)
+		if timedOut && c.clearWake() {
+			continue
 		}
+		return n, err
 	}
 }
 
@@ -192,7 +196,8 @@ func (c *frameConn) Write(p []byte) (int, error) {
 }
 
 // onWritten notes how much of each response has been sent, and how much more the connection may
-// send. It changes the reason of the resets that Abort has caused to one that clients understand.
+// send. part is the next piece of the frame's payload. In a reset that Abort has caused, onWritten
+// overwrites the error code in part with ENHANCE_YOUR_CALM, which clients understand.
 func (c *frameConn) onWritten(f *frameScanner, part []byte) {
 	// A frame may come in several parts. The first one counts for the whole frame.
 	if f.kind == http2.FrameData && f.offset == 0 {
@@ -202,8 +207,10 @@ func (c *frameConn) onWritten(f *frameScanner, part []byte) {
 	if c.followed.Load() == 0 {
 		return
 	}
-	ends := (f.kind == http2.FrameData || f.kind == http2.FrameHeaders) && f.flags.Has(http2.FlagDataEndStream) ||
-		f.kind == http2.FrameRSTStream
+
+	// The flag END_STREAM has the same bit in DATA and in HEADERS.
+	hasEndFlag := (f.kind == http2.FrameData || f.kind == http2.FrameHeaders) && f.flags.Has(http2.FlagDataEndStream)
+	endsStream := hasEndFlag || f.kind == http2.FrameRSTStream
 
 	c.mu.Lock()
 	if d := c.mu.responses[f.stream]; d != nil {
@@ -217,7 +224,8 @@ func (c *frameConn) onWritten(f *frameScanner, part []byte) {
 	}
 	c.mu.Unlock()
 
-	if ends && f.offset+len(part) == f.length {
+	isLastPart := f.offset+len(part) == f.length
+	if endsStream && isLastPart {
 		c.forget(f.stream)
 	}
 }
@@ -262,13 +270,18 @@ func (f *frameScanner) scan(p []byte, visit func(f *frameScanner, part []byte)) 
 	f.preface -= skipped
 
 	for p = p[skipped:]; len(p) > 0; {
+		// Collect the header, which may be split over several calls.
 		if f.have < frameHeaderSize {
 			n := copy(f.header[f.have:], p)
 			p = p[n:]
-			if f.have += n; f.have < frameHeaderSize {
+			f.have += n
+			if f.have < frameHeaderSize {
 				return
 			}
 			f.beginFrame()
+
+			// The loop checks whether p has bytes of the payload. A frame without a payload is
+			// visited at once, even if p is empty now.
 			if f.length > 0 {
 				continue
 			}
@@ -277,8 +290,9 @@ func (f *frameScanner) scan(p []byte, visit func(f *frameScanner, part []byte)) 
 		part := p[:min(len(p), f.length-f.offset)]
 		visit(f, part)
 		p = p[len(part):]
-		if f.offset += len(part); f.offset == f.length {
-			f.have = 0
+		f.offset += len(part)
+		if f.offset == f.length {
+			f.have = 0 // the frame is complete, and the next header follows
 		}
 	}
 }

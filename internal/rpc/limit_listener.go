@@ -172,20 +172,20 @@ func (l *LimitListener) releaseSlot() {
 func (l *LimitListener) addPending(c *limitedConn) {
 	var oldest *limitedConn
 	l.mu.Lock()
-	by := l.mu.by[c.client]
-	if by == nil {
-		by = &pendingQueue{}
-		l.mu.by[c.client] = by
+	ofClient := l.mu.by[c.client]
+	if ofClient == nil {
+		ofClient = &pendingQueue{}
+		l.mu.by[c.client] = ofClient
 	}
 
 	switch {
-	case by.len() >= l.clientPendingLimit:
-		oldest = by.oldest()
+	case ofClient.len() >= l.clientPendingLimit:
+		oldest = ofClient.oldest()
 	case l.mu.all.len() >= l.pendingLimit:
 		oldest = l.mu.all.oldest()
 	}
 
-	c.inAll, c.inBy = l.mu.all.silent.PushBack(c), by.silent.PushBack(c)
+	c.inAll, c.inBy = l.mu.all.silent.PushBack(c), ofClient.silent.PushBack(c)
 	// Evict only after c was added. Otherwise the queue of its address could become empty and be
 	// deleted from the map.
 	l.markEvicted(oldest)
@@ -230,16 +230,16 @@ func (l *LimitListener) removePending(c *limitedConn) {
 		return
 	}
 
-	by := l.mu.by[c.client]
+	ofClient := l.mu.by[c.client]
 	for _, from := range []*list.List{&l.mu.all.silent, &l.mu.all.sentData} {
 		from.Remove(c.inAll) // Remove ignores elements of other lists
 	}
-	for _, from := range []*list.List{&by.silent, &by.sentData} {
+	for _, from := range []*list.List{&ofClient.silent, &ofClient.sentData} {
 		from.Remove(c.inBy)
 	}
 
 	c.inAll, c.inBy = nil, nil
-	if by.len() == 0 {
+	if ofClient.len() == 0 {
 		delete(l.mu.by, c.client)
 	}
 }

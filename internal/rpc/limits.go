@@ -108,11 +108,15 @@ func (s *Server) countConnection(addr net.Addr) (leave func(), refused string) {
 		return func() {}, ""
 	}
 
-	client, limits, counted := hostOrSubnet(addr.String()), &s.cfg.Live.Load().ClientLimits, &s.cfg.Clients.Connections
-	reached, granted := s.cfg.Clients.Acquire(counted, client, limits, limit.Connections, limit.ClientConnections)
+	client := hostOrSubnet(addr.String())
+	limits := &s.cfg.Live.Load().ClientLimits
+	slots := &s.cfg.Clients.Connections
+
+	// If the connection is not granted, reached says which of the two limits has refused it.
+	reached, granted := s.cfg.Clients.Acquire(slots, client, limits, limit.Connections, limit.ClientConnections)
 	switch {
 	case granted:
-		return func() { counted.Release(client) }, ""
+		return func() { slots.Release(client) }, ""
 	case reached == limit.Connections:
 		return nil, fmt.Sprintf("dolmen: too many connections: more than %d; --max-connections", limits[reached])
 	}
@@ -146,6 +150,8 @@ func (s *Server) limitWebConns(web *http.Server) {
 		return context.WithValue(ctx, webConnKey{}, c)
 	}
 
+	// The HTTP server never reports the end of a hijacked connection. So the handler releases such
+	// a connection when it returns, and finds it in the context of the request.
 	web.Handler = http.HandlerFunc(func(rw http.ResponseWriter, r *http.Request) {
 		defer func() {
 			if c, ok := r.Context().Value(webConnKey{}).(net.Conn); ok {

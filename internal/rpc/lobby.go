@@ -79,8 +79,8 @@ func (l *Lobby) Run(ctx context.Context) {
 		l.admit(conn)
 	}
 
-	// Clear the deadline only after it was set. If Accept has failed earlier, this waits for the
-	// end of ctx.
+	// Wait until the function above has set the deadline, and then clear it. If Accept has failed
+	// for another reason, Run thus blocks here until ctx ends.
 	<-interrupted
 	_ = l.SetDeadline(time.Time{})
 
@@ -99,8 +99,8 @@ func (l *Lobby) setReadDeadlines(at time.Time) {
 	}
 }
 
-// admit adds a connection to the lobby, and passes it on to marked if its first bytes contain the
-// mark. If the lobby is full, admit closes the oldest connection.
+// admit adds a connection to the lobby, and starts a goroutine that peeks at its first bytes. If
+// the lobby is full, admit closes the oldest connection.
 func (l *Lobby) admit(conn net.Conn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -110,28 +110,40 @@ func (l *Lobby) admit(conn net.Conn) {
 	}
 	l.mu.waiting = append(l.mu.waiting, conn)
 
-	l.peeking.Go(func() {
-		first := peek(conn)
-		if !bytes.Contains(first, l.mark) {
-			return
-		}
+	l.peeking.Go(func() { l.deliverIfMarked(conn) })
+}
 
-		// A connection of a kind that the port does not accept keeps waiting.
-		hasTLS := first[0] == handshakeRecord
-		if hasTLS && l.secure == nil || !hasTLS && !l.plain || !l.remove(conn) {
-			return
-		}
+// deliverIfMarked waits for the first bytes of a connection in the lobby. If they contain the mark,
+// it takes the connection out of the lobby and passes it to the listener that Marked returns.
+func (l *Lobby) deliverIfMarked(conn net.Conn) {
+	first := peek(conn)
+	if !bytes.Contains(first, l.mark) {
+		return
+	}
 
-		prepared := conn
-		if hasTLS {
-			prepared = tls.Server(conn, l.secure)
-		}
-		if !l.marked.deliver(prepared) { // the lobby is about to open
-			l.mu.Lock()
-			defer l.mu.Unlock()
-			l.mu.waiting = append(l.mu.waiting, conn)
-		}
-	})
+	// A connection of a kind that the port does not accept keeps waiting.
+	hasTLS := first[0] == handshakeRecord
+	isAllowed := l.plain
+	if hasTLS {
+		isAllowed = l.secure != nil
+	}
+	if !isAllowed {
+		return
+	}
+	if !l.remove(conn) { // a newer connection has displaced conn, which is closed
+		return
+	}
+
+	prepared := conn
+	if hasTLS {
+		prepared = tls.Server(conn, l.secure)
+	}
+	if !l.marked.deliver(prepared) {
+		// The listener of marked connections is closed. Put conn back, so that Accept yields it.
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		l.mu.waiting = append(l.mu.waiting, conn)
+	}
 }
 
 // remove takes a connection out of the lobby. It returns false if another one has displaced it.
