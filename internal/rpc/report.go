@@ -92,8 +92,8 @@ type reportTargets struct {
 // table of top requests. The decision depends on the request's duration, its size in bytes and
 // sampling. Most requests are not reported, so selectTargets must be cheap.
 func (s *Server) selectTargets(c CallMetadata, took time.Duration, bytes int) (targets reportTargets) {
-	// Every request has a line at the debug level. A slow one has a warning instead, at a limited
-	// rate.
+	// A request is logged at the debug level, or as a warning if it is slow. Only the warnings are
+	// limited in rate.
 	targets.level = zap.DebugLevel
 	if took > s.cfg.Live.Load().SlowRequest {
 		targets.level = zap.WarnLevel
@@ -210,8 +210,9 @@ func (r *report) log(lg *zap.Logger, remote string, d *requestSummary, stages *r
 	)
 }
 
-// keysOf returns the key range of a request. For a transaction it is the range of its first
-// comparison, or of its first operation if there is no comparison.
+// keysOf returns the key range of a request. For a transaction it is the range of the first
+// comparison. A transaction without comparisons always succeeds, so keysOf then returns the range
+// of the first operation in Success.
 func keysOf(req any) (key, end []byte) {
 	switch r := req.(type) {
 	case *pb.RangeRequest:
@@ -351,7 +352,9 @@ func (s *Server) reportUnary(
 	start := time.Now()
 	resp, err := handler(ctx, req)
 
-	took, bytes, caller := time.Since(start), encodedSize(req)+encodedSize(resp), CallMetadataOf(ctx)
+	took := time.Since(start)
+	bytes := encodedSize(req) + encodedSize(resp)
+	caller := CallMetadataOf(ctx)
 	if targets := s.selectTargets(caller, took, bytes); targets.selected() {
 		st := status.Convert(err)
 		s.writeReport(&report{

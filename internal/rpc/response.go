@@ -159,8 +159,9 @@ func (w *DeliveryWriter) Progress() request.Progress {
 	return p
 }
 
-// Abort implements request.Delivery. With net/http it ends an HTTP/1.1 connection, or resets the
-// stream of HTTP/2. If that has not helped, the socket is blocked, and it closes the connection.
+// Abort implements request.Delivery. With net/http, the first call lets the write deadline expire,
+// which ends an HTTP/1.1 connection or resets an HTTP/2 stream. If the response has still not ended
+// at a further call, the socket is blocked, and Abort closes the connection.
 func (w *DeliveryWriter) Abort(closeConnection bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -168,7 +169,7 @@ func (w *DeliveryWriter) Abort(closeConnection bool) {
 		return
 	}
 
-	if d, ok := w.ResponseWriter.(request.Delivery); ok {
+	if d, ok := w.ResponseWriter.(request.Delivery); ok { // Dolmen's own transport
 		d.Abort(closeConnection)
 		return
 	}

@@ -46,7 +46,9 @@ var errInvalidEndpoint = errors.New(
 // listener fails. It closes the listener. If Shutdown was called before, Serve only closes the
 // listener.
 func (s *Server) Serve(ep Endpoint) error {
-	if ep.Listener == nil || !ep.GRPC && ep.Handler == nil || !ep.Plain && ep.TLS == nil {
+	hasService := ep.GRPC || ep.Handler != nil
+	acceptsConnections := ep.Plain || ep.TLS != nil
+	if ep.Listener == nil || !hasService || !acceptsConnections {
 		return errInvalidEndpoint
 	}
 
@@ -69,7 +71,7 @@ func (s *Server) Serve(ep Endpoint) error {
 		}
 	}
 
-	if !s.trackServers(split, web) {
+	if !s.trackServers(split, web) { // Shutdown was called
 		return ep.Listener.Close()
 	}
 
@@ -105,12 +107,12 @@ func (s *Server) protocolServers(ep Endpoint, web *http.Server) (all []protocolS
 	}
 
 	switch {
-	case !ep.Plain:
+	case !ep.Plain: // only TLS, whose server was added above
 	case web == nil: // only gRPC
 		all = append(all, protocolServer{protocols: []protocol{protocolOther, protocolHTTP2}, serve: overGRPC})
 	case !ep.GRPC: // only HTTP
 		all = append(all, protocolServer{protocols: []protocol{protocolOther, protocolHTTP2}, serve: web.Serve})
-	default:
+	default: // gRPC and HTTP
 		all = append(all, protocolServer{protocols: []protocol{protocolHTTP2}, serve: overGRPC},
 			protocolServer{protocols: []protocol{protocolOther}, serve: web.Serve})
 	}
@@ -139,8 +141,8 @@ func serveSplit(split *splitter, servers []protocolServer) error {
 	serving.Wait()
 	close(ends)
 
-	// The first server to end has closed the others. Prefer its error to those that only say
-	// "closed".
+	// The first server to end has closed the splitter, so the errors of the splitter and of the
+	// other servers only say "closed". Prefer an error that gives the reason.
 	for end := range ends {
 		if !isClosedError(end) {
 			err = end
@@ -184,13 +186,13 @@ func (s *Server) serveGRPC(ln net.Listener, handler http.Handler) error {
 func (s *Server) newHTTPServer(ep Endpoint) *http.Server {
 	streams := int(min(s.cfg.MaxConcurrentStreams, math.MaxInt32))
 	if streams == 0 {
-		streams = math.MaxInt32 // 0 would be net/http's default
+		streams = math.MaxInt32 // 0 means no limit in Config, but the default limit in net/http
 	}
 
 	web := &http.Server{
 		Handler:           s.recoverHTTP(drainBody(ep.Handler)),
 		ReadHeaderTimeout: headerTimeout,
-		TLSConfig:         ep.TLS.Clone(), // net/http completes it
+		TLSConfig:         ep.TLS.Clone(), // a copy, because net/http changes it
 		HTTP2:             &http.HTTP2Config{MaxConcurrentStreams: streams},
 		// net/http logs mistakes of clients here. They help to debug a client, and would be noise
 		// for the operator.
@@ -198,8 +200,9 @@ func (s *Server) newHTTPServer(ep Endpoint) *http.Server {
 	}
 
 	if web.TLSConfig != nil {
-		// net/http refuses a list without AES-128, which HTTP/2 names as mandatory. The listener
-		// makes the handshakes with ep.TLS, so the list stays in force.
+		// net/http refuses a list of cipher suites without AES-128, which HTTP/2 requires. So hide
+		// the list from net/http. It still applies, because the listener makes the handshakes with
+		// ep.TLS.
 		web.TLSConfig.CipherSuites = nil
 	}
 	if k := s.cfg.KeepAlive; k.Pings() {

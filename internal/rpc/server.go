@@ -286,6 +286,7 @@ func (s *Server) Shutdown(ctx context.Context) error {
 func (s *Server) shutdownGRPC(ctx context.Context, web []*http.Server) error {
 	drained, webDone := make(chan struct{}), make(chan struct{})
 
+	// Stop both gRPC servers in the background; drained is closed when they have stopped.
 	// GracefulStop would cut the requests that net/http has read, so grpcOverHTTP stops only after
 	// the HTTP servers.
 	go func() {
@@ -295,6 +296,7 @@ func (s *Server) shutdownGRPC(ctx context.Context, web []*http.Server) error {
 		s.grpcOverHTTP.GracefulStop() // every request has ended by now, or its connection was cut
 	}()
 
+	// A graceful stop waits for all streams, and streams such as watches never end by themselves.
 	s.streams.endEndless(rpctypes.ErrGRPCStopped)
 	errs := []error{shutdownWeb(ctx, web)}
 	close(webDone)
@@ -303,7 +305,8 @@ func (s *Server) shutdownGRPC(ctx context.Context, web []*http.Server) error {
 	case <-drained:
 	case <-ctx.Done():
 		errs = append(errs, fmt.Errorf("rpc: gRPC requests were cut: %w", ctx.Err()))
-		// Stop also waits for handlers once GracefulStop was called.
+		// Stop cuts the connections. It runs on its own goroutine, because after a call of
+		// GracefulStop it can block until all handlers have returned.
 		go s.grpc.Stop()
 		grace := time.NewTimer(cutGrace)
 		defer grace.Stop()

@@ -132,11 +132,15 @@ func (s *Server) HandleNonBlocking(full string, room Room, serve NonBlockingHand
 	m := s.metrics.grpc.methods[full]
 	s.transport.HandleNonBlocking(full, room, func(c *transport.Call) (taken bool) {
 		if s.cfg.Membership.IsLearner() {
-			return false // the handler's checks know which requests a learner answers
+			// A learner serves only some requests. Leave the decision to the checks of the handler.
+			return false
 		}
 
 		call := NonBlockingCall{Call: c, srv: s, metrics: m, start: time.Now()}
-		taken = true //nolint:wastedassign // it is what a panic returns
+
+		// After a panic, RecoverPanic fails the call. The result must then be true, or the
+		// transport would also run the method's handler.
+		taken = true //nolint:wastedassign // returned after a panic
 		defer call.RecoverPanic()
 
 		if _, err := s.checkMetadata(c, "unary", call.start); err != nil {
@@ -203,12 +207,14 @@ func (c NonBlockingCall) Fail(err error, about CallDescriber) {
 	c.recordEnd(st.Code(), st.Message(), 0, about)
 }
 
-// recordEnd counts a call that has ended, and reports it where selectTargets decides. If it returns
-// true, the report may still be queued, and refers to the call.
+// recordEnd counts a call that has ended, and reports it to the targets that selectTargets chooses.
+// It returns true if it has made a report. The caller must then not reuse the call, because the
+// report refers to the call and may still be queued.
 func (c NonBlockingCall) recordEnd(
-	code codes.Code, failed string, responseBytes int, about CallDescriber,
+	code codes.Code, errorText string, responseBytes int, about CallDescriber,
 ) (reported bool) {
-	// Count the call only now. Until its end it could still pass to its handler, which counts it.
+	// The start is counted only now. Before its end, the call could still have been passed to the
+	// method's handler, and countUnary would then have counted it a second time.
 	c.metrics.countStart()
 	c.metrics.received.Inc()
 	c.srv.metrics.received.Add(float64(len(c.Message())))
@@ -229,7 +235,7 @@ func (c NonBlockingCall) recordEnd(
 		took:          took,
 		bytes:         bytes,
 		code:          code,
-		errorText:     failed,
+		errorText:     errorText,
 		describe: func() (req, resp any, s request.Stages) {
 			req, resp = about.Describe(c)
 			return req, resp, about.Stages(c.start)

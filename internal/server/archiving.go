@@ -68,7 +68,7 @@ func newArchiving(m *Member, logged []*raftpb.Entry, logTime time.Time, applied 
 
 	fsys, dir := m.disk.FileSystem(), datadir.BackupDir(m.cfg.DataDir)
 	if !files.Exists(fsys, dir) && !a.isEnabled() {
-		return a
+		return a // there is nothing to open and nothing to remove
 	}
 
 	if err := writer.RemoveScratch(fsys, dir); err != nil {
@@ -79,6 +79,7 @@ func newArchiving(m *Member, logged []*raftpb.Entry, logTime time.Time, applied 
 	if a.isEnabled() {
 		a.open(logged, applied)
 	} else {
+		// The spool is left from a run that had a target. Open it only to remove its entries.
 		a.openSpool(nil, 0).Clear()
 	}
 	return a
@@ -180,7 +181,9 @@ func (a *archiving) readTargetClock(ctx context.Context) (archive.ClockReading, 
 // empties the spool.
 func (a *archiving) archive(ctx context.Context) {
 	if a.current.Load() == nil {
-		a.open(nil, 0) // without entries of the raft log: the spool begins with the entry that is applied next
+		// The target was set while the member runs. The spool gets no entries from the raft log, so
+		// it begins with the entry that is applied next.
+		a.open(nil, 0)
 	}
 
 	c, parts := a.current.Load(), newGroup()
@@ -217,13 +220,19 @@ func (a *archiving) record(entries []*raftpb.Entry, t *state.ApplyResult, now ti
 	}
 
 	turn := writer.Turn{Entries: entries, Revisions: make([]int64, len(entries)), Time: now}
-	outcomes := t.Outcomes // in the order of the entries, but some entries have none
+
+	// Outcomes are in the order of the entries, but some entries have none. a.revision carries the
+	// revision from one entry to the next, also across turns.
+	outcomes := t.Outcomes
 	for i, e := range entries {
 		switch {
 		case len(outcomes) > 0 && outcomes[0].Result.Index == e.GetIndex():
 			a.revision, outcomes = outcomes[0].Result.Revision, outcomes[1:]
 		case len(e.GetData()) > 0:
-			a.revision = 0 // unknown: the entry has a request without an ID, as old versions of etcd wrote them
+			// The revision is unknown. The entry has a request without an ID, as old versions of
+			// etcd wrote them. Or it is a membership change, which is the last entry of its turn
+			// and gets its revision below.
+			a.revision = 0
 		default: // an empty entry, which raft appends for a new leader, keeps the revision
 		}
 		turn.Revisions[i] = a.revision

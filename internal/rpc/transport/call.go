@@ -28,8 +28,12 @@ func (st *stream) serveRequest() {
 
 	ctx := &callContext{Context: st.handler.ctx, st: st}
 	if st.method.unary == nil {
-		st.finishWithError(st.callStreaming(ctx))
-	} else if err := st.callUnary(ctx); err != nil {
+		st.finishWithError(st.callStreaming(ctx)) // a nil error sends the status OK
+		return
+	}
+
+	// A unary call that succeeds has sent its status with the response.
+	if err := st.callUnary(ctx); err != nil {
 		st.finishWithError(err)
 	}
 }
@@ -211,9 +215,9 @@ var (
 // RecvMsg implements grpc.ServerStream. For a method that takes one message it waits until the
 // client has closed its side, as grpc-go does.
 func (s *serverStream) RecvMsg(v any) error {
-	one := !s.st.method.stream.ClientStreams
+	takesOneMessage := !s.st.method.stream.ClientStreams
 	data, err := s.receiveMessage()
-	if errors.Is(err, io.EOF) && one && !s.received {
+	if errors.Is(err, io.EOF) && takesOneMessage && !s.received {
 		return errNoRequest
 	}
 	if err != nil {
@@ -225,10 +229,11 @@ func (s *serverStream) RecvMsg(v any) error {
 		return status.Errorf(codes.Internal, "grpc: failed to unmarshal the received message: %v", err)
 	}
 
-	// A method that takes one message must get the end of the request next.
-	if !one {
+	if !takesOneMessage {
 		return nil
 	}
+
+	// The end of the request must follow the only message.
 	switch _, err := s.receiveMessage(); {
 	case err == nil:
 		return errSeveralRequests

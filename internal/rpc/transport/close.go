@@ -33,9 +33,10 @@ func (c *conn) closeStream(st *stream, why error) {
 	in := &st.inbox
 	c.mu.large.partial -= int64(len(in.incoming.data))
 
-	// After the end of a streaming call, goroutines of its handler may still receive the messages
-	// that have arrived.
-	if !errors.Is(why, errFinished) || st.method == nil || st.method.unary != nil {
+	// Drop the received messages, unless a streaming call has finished: goroutines of its handler
+	// may still receive them.
+	keepMessages := errors.Is(why, errFinished) && st.method != nil && st.method.unary == nil
+	if !keepMessages {
 		in.messages, in.first, in.queued = nil, [1]message{}, 0
 	}
 	in.incoming.data, in.discard = nil, true
@@ -50,7 +51,8 @@ func (c *conn) closeStream(st *stream, why error) {
 
 	// Drop the header fields if no handler will read them, because the closed stream may stay in a
 	// queue for a while. Other requests may share the header, so change a copy.
-	if st.handler.ctx == nil && !st.early.begun {
+	handlerBegun := st.handler.ctx != nil || st.early.begun
+	if !handlerBegun {
 		r := *st.request
 		r.fields = nil
 		st.request = &r

@@ -175,7 +175,8 @@ func newConn(s *Server, nc net.Conn, state *tls.ConnectionState, web http.Handle
 
 	c.frames.init(nc)
 	c.headers.init(s.cfg.OnHeaderField)
-	c.flood = newFloodLimiter(s.cfg.clock, newPingPolicy(s.cfg.KeepAlive.MinTime, state != nil && web != nil))
+	unlimitedPings := state != nil && web != nil // as in etcd, on a TLS port that also serves HTTP
+	c.flood = newFloodLimiter(s.cfg.clock, newPingPolicy(s.cfg.KeepAlive.MinTime, unlimitedPings))
 	c.mu.streams = make(map[uint32]*stream)
 	c.mu.out.init(&s.buffers)
 	c.sendBatched = c.endBatched
@@ -193,7 +194,8 @@ func (c *conn) serve(refused string) {
 	c.preface.Do(c.sendSettings)
 	if refused != "" {
 		c.refused = status.New(codes.ResourceExhausted, refused)
-		defer time.AfterFunc(refusedFor, func() { c.fail(&goAwayError{http2.ErrCodeEnhanceYourCalm, refused}) }).Stop()
+		timer := time.AfterFunc(refusedFor, func() { c.fail(&goAwayError{http2.ErrCodeEnhanceYourCalm, refused}) })
+		defer timer.Stop()
 	}
 
 	written := make(chan struct{})
@@ -212,22 +214,24 @@ func (c *conn) serve(refused string) {
 	c.closeRemaining(false)
 	c.cancel(errConnectionEnded)
 
-	// Give the writer lingerTimeout for the last frames. It does not renew the deadline of a failed
-	// connection.
+	// Give the writer lingerTimeout for the last frames. This deadline is final, because
+	// renewWriteDeadline does nothing once the connection has failed.
 	c.mu.Lock()
 	_ = c.nc.SetWriteDeadline(time.Now().Add(lingerTimeout)) // it fails only if the socket is gone
 	c.mu.Unlock()
 	<-written
 
-	// If the client has not closed the connection, it may still send; see discardInput.
-	if !errors.Is(err, io.EOF) && !errors.Is(err, net.ErrClosed) {
+	// On a socket that is still open, the client may still send. Closing the socket with unread
+	// data could make the client lose the last frames.
+	socketClosed := errors.Is(err, io.EOF) || errors.Is(err, net.ErrClosed)
+	if !socketClosed {
 		c.nc.discardInput()
 	}
 	_ = c.nc.Close() // the connection has failed, or everything was sent
 	c.closeRemaining(true)
 	close(c.done)
 
-	if !errors.Is(err, io.EOF) && !errors.Is(err, net.ErrClosed) {
+	if !socketClosed {
 		c.srv.cfg.Logger.Debug("a client's connection ended", zap.Stringer("remote", c.nc.RemoteAddr()), zap.Error(err))
 	}
 }
@@ -269,13 +273,13 @@ func (c *conn) failLocked(err error) {
 
 	// Count a flood, and tell the client the reason if HTTP/2 has a code for it.
 	var fault http2.ConnectionError
-	var said *goAwayError
+	var goAway *goAwayError
 	switch {
-	case errors.As(err, &said):
-		if said == errFlood || said == errTooManyPings {
+	case errors.As(err, &goAway):
+		if goAway == errFlood || goAway == errTooManyPings {
 			c.srv.floods.Add(1)
 		}
-		c.mu.out.appendGoAway(c.mu.out.lastStream, said.code, said.debug)
+		c.mu.out.appendGoAway(c.mu.out.lastStream, goAway.code, goAway.debug)
 	case errors.As(err, &fault):
 		c.mu.out.appendGoAway(c.mu.out.lastStream, http2.ErrCode(fault), "")
 	case errors.Is(err, http2.ErrFrameTooLarge):
@@ -334,12 +338,16 @@ func (c *conn) writeFrames() {
 		c.mu.Lock()
 		c.fillOutput()
 		b := c.mu.out.takeFrames()
-		c.mu.respondedSincePing, c.mu.hasResponse = c.mu.respondedSincePing || c.mu.hasResponse, false
+		if c.mu.hasResponse {
+			// A response allows the client another ping when it is sent. A ping may have cleared
+			// respondedSincePing since the response became ready.
+			c.mu.respondedSincePing, c.mu.hasResponse = true, false
+		}
 		if n := c.mu.out.messageBytes; n > 0 {
 			c.srv.cfg.OnSent(n)
 			c.mu.out.messageBytes = 0
 		}
-		ended := c.mu.failed != nil || c.mu.finalGoAwaySent && c.idleLocked()
+		ended := c.mu.failed != nil || (c.mu.finalGoAwaySent && c.idleLocked()) // failed or drained
 		c.renewWriteDeadline()
 		c.mu.Unlock()
 
@@ -373,7 +381,8 @@ func (c *conn) writeFrames() {
 func (c *conn) write(b []byte) error {
 	for {
 		n, err := c.nc.Write(b[:min(len(b), writeSize)])
-		if c.nc.sent.Add(int64(n)); err != nil {
+		c.nc.sent.Add(int64(n))
+		if err != nil {
 			return err
 		}
 
@@ -471,12 +480,15 @@ func (c *conn) keepAlive() (stop func()) {
 	// the client counts as a reply.
 	pinged := time.Time{}
 
+	// The timer runs check when the client may have been idle for interval, and when the reply to
+	// a ping is due.
 	check := func() {
 		mu.Lock()
 		defer mu.Unlock()
-		read := c.nc.begun.Add(time.Duration(c.nc.lastRead.Load()))
-		switch idle := time.Since(read); {
-		case !pinged.IsZero() && !read.After(pinged):
+		lastRead := c.nc.begun.Add(time.Duration(c.nc.lastRead.Load()))
+		pingUnanswered := !pinged.IsZero() && !lastRead.After(pinged)
+		switch idle := time.Since(lastRead); {
+		case pingUnanswered:
 			c.fail(errPingTimeout)
 			return
 		case idle >= interval:

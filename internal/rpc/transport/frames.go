@@ -14,7 +14,8 @@ func (c *conn) handleFrame(f http2.Frame) error {
 	case *http2.DataFrame:
 		return c.handleData(dataFrame{id: f.StreamID, data: f.Data(), length: int(f.Length), last: f.StreamEnded()})
 	case *http2.HeadersFrame:
-		c.headers.begin(f.StreamID, f.StreamEnded(), f.HasPriority() && f.Priority.StreamDep == f.StreamID)
+		dependsOnSelf := f.HasPriority() && f.Priority.StreamDep == f.StreamID
+		c.headers.begin(f.StreamID, f.StreamEnded(), dependsOnSelf)
 		return c.receiveHeaders(f.HeaderBlockFragment(), f.HeadersEnded())
 	case *http2.ContinuationFrame:
 		return c.receiveHeaders(f.HeaderBlockFragment(), f.HeadersEnded())
@@ -32,8 +33,8 @@ func (c *conn) handleFrame(f http2.Frame) error {
 		}
 		return c.flood.charge()
 	case *http2.GoAwayFrame:
-		// GOAWAY concerns streams that the server opens, and a client that fails closes the
-		// connection itself: RFC 9113, 6.8.
+		// A client's GOAWAY needs no action. It only forbids the server to open streams, which this
+		// server never does. After an error, the client closes the connection (RFC 9113, 6.8).
 		return c.flood.charge()
 	case *http2.PushPromiseFrame:
 		return http2.ConnectionError(http2.ErrCodeProtocol)
@@ -72,9 +73,11 @@ func (c *conn) handleHeaders() error {
 		return http2.ConnectionError(http2.ErrCodeStreamClosed)
 	}
 
-	// The ID counts as used even if the request is refused below. A later GOAWAY must not name a
-	// higher stream than the final one of drain.
+	// The ID counts as used even if the request is refused below.
 	c.lastStream = h.id
+
+	// A GOAWAY names out.lastStream. That ID is fixed once drain has sent its final GOAWAY, because
+	// a later GOAWAY must not name a higher one.
 	if !c.mu.finalGoAwaySent {
 		c.mu.out.lastStream = h.id
 	}
@@ -108,22 +111,22 @@ func (c *conn) isFull() bool {
 }
 
 // openStream creates the stream of a request and starts its handler, unless the handler has to wait
-// for the message. Called with the lock. It answers a request that is not served at once; see
-// refuseRequest.
+// for the message. A request that is refused gets an error response at once, without a handler.
+// Called with the lock.
 func (c *conn) openStream(h *headerBlock) error {
 	st := c.newStream(h.id, h.req, h.endStream)
 	st.outbox.window = c.mu.out.initialWindow
 	st.weight = int64(h.size + streamWeight)
 	c.mu.headerBytes += st.weight
 
-	wrong := c.refuseRequest(st.request)
-	if wrong == nil && st.method != nil {
-		wrong = st.chooseCompression()
+	refusal := c.refuseRequest(st.request)
+	if refusal == nil && st.method != nil {
+		refusal = st.chooseCompression() // refuses an unknown compressor
 	}
 
 	c.mu.streams[h.id] = st
-	if wrong != nil {
-		st.respondEarly(wrong)
+	if refusal != nil {
+		st.respondEarly(refusal)
 		return nil
 	}
 
@@ -131,7 +134,8 @@ func (c *conn) openStream(h *headerBlock) error {
 
 	// The handler of a unary call starts only when the message has arrived, or when the request has
 	// ended without one.
-	if st.method == nil || st.method.unary == nil || h.endStream {
+	unary := st.method != nil && st.method.unary != nil
+	if !unary || h.endStream {
 		st.handler.started = true
 		c.srv.runOnWorker(st)
 	}
@@ -149,6 +153,7 @@ func (c *conn) handleTrailers(st *stream) error {
 		return http2.StreamError{StreamID: h.id, Code: http2.ErrCodeProtocol}
 	}
 
+	// The trailer's fields are ignored. It acts as an empty DATA frame that ends the client's side.
 	start, err := st.receiveData(nil, 0, true)
 	if start {
 		c.srv.runOnWorker(st)
@@ -163,7 +168,8 @@ func (c *conn) handleWindowUpdate(f *http2.WindowUpdateFrame) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	if f.StreamID == 0 {
+	forConnection := f.StreamID == 0
+	if forConnection {
 		if c.mu.out.window += n; c.mu.out.window > maxWindow {
 			return http2.ConnectionError(http2.ErrCodeFlowControl)
 		}
@@ -182,9 +188,9 @@ func (c *conn) handleWindowUpdate(f *http2.WindowUpdateFrame) error {
 	}
 
 	if len(c.mu.out.queue.streams) > 0 {
-		if f.StreamID == 0 && n >= smallUpdate {
-			// The streams that wait go first. Otherwise responses to requests that arrived with the
-			// update would use up the window.
+		if forConnection && n >= smallUpdate {
+			// Give the new window to the waiting streams now, before the writer runs. Otherwise
+			// responses to requests that arrived with the update would use it up.
 			c.fillOutput()
 		}
 		c.framesReady()
@@ -212,12 +218,14 @@ func (c *conn) handleReset(f *http2.RSTStreamFrame) error {
 		return c.flood.charge()
 	}
 
-	// A request that has lasted quickCancelAge counts as answered.
-	answered := st.outbox.headers || c.nc.lastRead.Load()-st.begunAt >= int64(quickCancelAge)
-	if c.closeStream(st, errReset); answered {
-		return nil
+	// Only the cancellation of a young request whose response has not begun is charged.
+	age := time.Duration(c.nc.lastRead.Load() - st.begunAt)
+	cancelledAtOnce := !st.outbox.headers && age < quickCancelAge
+	c.closeStream(st, errReset)
+	if cancelledAtOnce {
+		return c.flood.chargeCancellation()
 	}
-	return c.flood.chargeCancellation()
+	return nil
 }
 
 // handleSettings applies the client's settings and acknowledges them. It charges the floodLimiter,
@@ -301,6 +309,7 @@ func (c *conn) handlePing(f *http2.PingFrame) error {
 		if f.Data == drainPing {
 			c.finishDrain()
 		}
+		// A ping of stopUpload has the ID of its stream in the last four bytes.
 		if id := binary.BigEndian.Uint32(f.Data[4:]); f.Data == stopUploadPing(id) {
 			c.resetAfterRead(id)
 		}

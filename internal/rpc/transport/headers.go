@@ -76,10 +76,11 @@ func (d *headerDecoder) begin(id uint32, endStream, dependsOnSelf bool) {
 func (d *headerDecoder) decode(fragment []byte, last bool) error {
 	h := &d.block
 
-	// Only a block in one frame can be in the cache. A cached block is not decoded, so onField
-	// would miss its fields.
-	if h.fragments == 0 && last && d.onField == nil && d.cache.lookup(fragment, h) {
-		return nil
+	// The cache has only blocks of one frame. It is bypassed if onField is set, because onField
+	// must see each field, and a cached block is not decoded again.
+	inOneFrame := h.fragments == 0 && last
+	if inOneFrame && d.onField == nil && d.cache.lookup(fragment, h) {
+		return nil // lookup has filled in h
 	}
 
 	h.incomplete = !last
@@ -183,7 +184,8 @@ func (h *headerBlock) addField(f hpack.HeaderField) {
 	}
 
 	h.size += int(f.Size())
-	if h.tooLarge = h.tooLarge || h.size > maxHeaderList; h.tooLarge {
+	if h.tooLarge || h.size > maxHeaderList {
+		h.tooLarge = true
 		return
 	}
 
@@ -210,7 +212,8 @@ func (h *headerBlock) addField(f hpack.HeaderField) {
 		r.fields = append(r.fields, f)
 	case "content-length":
 		n, err := strconv.ParseInt(f.Value, 10, 64)
-		if err != nil || n < 0 || r.contentLength >= 0 && r.contentLength != n {
+		contradictsEarlierField := r.contentLength >= 0 && r.contentLength != n
+		if err != nil || n < 0 || contradictsEarlierField {
 			h.invalid = true
 		}
 		r.contentLength = n
@@ -240,20 +243,21 @@ func (h *headerBlock) addPseudoField(f hpack.HeaderField) {
 		h.invalid = true // RFC 9113, 8.3: pseudo-header fields come first
 	}
 
-	twice := func(seen *bool) {
+	// markSeen records a field that may occur only once.
+	markSeen := func(seen *bool) {
 		h.invalid = h.invalid || *seen
 		*seen = true
 	}
 
 	switch f.Name {
 	case ":method":
-		twice(&h.seen.method)
+		markSeen(&h.seen.method)
 		r.method = f.Value
 	case ":scheme":
-		twice(&h.seen.scheme)
+		markSeen(&h.seen.scheme)
 		r.scheme = f.Value
 	case ":path":
-		twice(&h.seen.path)
+		markSeen(&h.seen.path)
 		r.path = f.Value
 		h.invalid = h.invalid || f.Value == ""
 	case ":authority":
@@ -386,7 +390,7 @@ func decodeBinary(v string) string {
 // in grpc-go, because clients decode the message as UTF-8.
 func percentEncode(s string) string {
 	if !utf8.ValidString(s) {
-		s = string([]rune(s))
+		s = string([]rune(s)) // the conversion replaces each invalid byte
 	}
 
 	const hex = "0123456789ABCDEF"

@@ -180,6 +180,7 @@ func (o *output) beginFrame(t http2.FrameType, id uint32) (at int) {
 // endFrame completes the frame that beginFrame has started. A header block that exceeds the
 // client's frame size is split into CONTINUATION frames.
 func (o *output) endFrame(at int, flags http2.Flags) {
+	// Bytes 0 to 2 of a frame header are the length, byte 3 is the type, and byte 4 has the flags.
 	n := len(o.buf) - at - frameHeader
 	t := http2.FrameType(o.buf[at+3])
 	if t == http2.FrameHeaders && n > o.peerMaxFrame {
@@ -191,7 +192,6 @@ func (o *output) endFrame(at int, flags http2.Flags) {
 		flags |= http2.FlagHeadersEndHeaders
 	}
 
-	// Bytes 0 to 2 of a frame header are the length, byte 3 is the type, and byte 4 has the flags.
 	o.buf[at], o.buf[at+1], o.buf[at+2], o.buf[at+4] = byte(n>>16), byte(n>>8), byte(n), byte(flags)
 }
 
@@ -224,7 +224,8 @@ func (o *output) endStream(id uint32) {
 // splitHeaders replaces the HEADERS frame that begins at this offset of buf by smaller frames: one
 // HEADERS frame, followed by CONTINUATION frames.
 func (o *output) splitHeaders(at int, flags http2.Flags) {
-	id := binary.BigEndian.Uint32(o.buf[at+5:])
+	// Take the frame out of buf. The block is copied, because the new frames overwrite it.
+	id := binary.BigEndian.Uint32(o.buf[at+5:]) // a frame header ends with the stream ID
 	block := append([]byte(nil), o.buf[at+frameHeader:]...)
 	o.buf = o.buf[:at]
 
@@ -293,23 +294,23 @@ func (o *output) appendStatus(code int) {
 const grpcContentType = "application/grpc"
 
 // appendResponseHeaders appends the two fields with which each response begins: :status and
-// content-type. The first response adds the content type to the HPACK table. A new field gets the
-// lowest dynamic index, and the index of the other field grows by one.
+// content-type. The first response adds the content type to the HPACK table. HPACK gives a new
+// field the lowest dynamic index, so the index of grpc-status grows by one if the table has it.
 func (o *output) appendResponseHeaders(contentType string) {
 	o.appendIndexed(staticStatus200)
 
-	f := &o.table
+	table := &o.table
 	switch {
-	case contentType != grpcContentType || f.disabled:
+	case contentType != grpcContentType || table.disabled:
 		o.appendLiteral("content-type", contentType)
-	case f.contentType > 0:
-		o.appendIndexed(f.contentType)
+	case table.contentType > 0:
+		o.appendIndexed(table.contentType)
 	default:
 		o.buf = append(o.buf, 0x40|staticContentType) // literal with incremental indexing
 		o.appendString([]byte(grpcContentType))
-		f.contentType = firstDynamic
-		if f.statusOK > 0 {
-			f.statusOK++
+		table.contentType = firstDynamic
+		if table.statusOK > 0 {
+			table.statusOK++
 		}
 	}
 }
@@ -317,19 +318,19 @@ func (o *output) appendResponseHeaders(contentType string) {
 // appendStatusOK appends grpc-status 0. The first call adds the field to the HPACK table, which
 // raises the index of the content type by one.
 func (o *output) appendStatusOK() {
-	f := &o.table
+	table := &o.table
 	switch {
-	case f.disabled:
+	case table.disabled:
 		o.appendLiteral("grpc-status", "0")
-	case f.statusOK > 0:
-		o.appendIndexed(f.statusOK)
+	case table.statusOK > 0:
+		o.appendIndexed(table.statusOK)
 	default:
 		o.buf = append(o.buf, 0x40) // literal with incremental indexing and a new name
 		o.appendString([]byte("grpc-status"))
 		o.appendString([]byte("0"))
-		f.statusOK = firstDynamic
-		if f.contentType > 0 {
-			f.contentType++
+		table.statusOK = firstDynamic
+		if table.contentType > 0 {
+			table.contentType++
 		}
 	}
 }

@@ -67,11 +67,13 @@ func (c *conn) readFrames() error {
 		frame := c.frames.buffered()
 		if frame == nil {
 			c.endBatch()
-			_, _ = c.frames.buffer.Peek(frameHeader) // the Framer's next read returns the error
+			// Wait for more data. If that fails, the Framer's next read returns the error.
+			_, _ = c.frames.buffer.Peek(frameHeader)
 			c.nc.recordRead()
 			frame = c.frames.buffered()
 		}
 
+		// Most DATA and HEADERS frames are handled directly in the read buffer.
 		if taken, err := c.handlePlainFrame(frame, first); taken {
 			if err := c.handleFrameError(err); err != nil {
 				c.endBatch()
@@ -84,26 +86,37 @@ func (c *conn) readFrames() error {
 		f, err := c.frames.read()
 		c.nc.recordRead()
 
-		// The first frame must be the client's SETTINGS, which completes the preface.
 		if err == nil && first {
-			if s, ok := f.(*http2.SettingsFrame); !ok || s.IsAck() {
-				return http2.ConnectionError(http2.ErrCodeProtocol)
+			if err := c.acceptFirstFrame(f); err != nil {
+				return err
 			}
-			if established := c.srv.cfg.OnEstablished; established != nil && !established(c.nc.Conn) {
-				return net.ErrClosed
-			}
-			c.endPreface()
 		}
 
 		if err == nil {
 			c.beginBatch()
 			err = c.handleFrame(f)
 		}
+
+		// An error from reading or from handling the frame may concern only one stream. The loop
+		// then continues.
 		if err := c.handleFrameError(err); err != nil {
 			c.endBatch()
 			return err
 		}
 	}
+}
+
+// acceptFirstFrame checks that the client's first frame is its SETTINGS, which completes the
+// preface. It then reports the connection to Config.OnEstablished. An error ends the connection.
+func (c *conn) acceptFirstFrame(f http2.Frame) error {
+	if s, ok := f.(*http2.SettingsFrame); !ok || s.IsAck() {
+		return http2.ConnectionError(http2.ErrCodeProtocol)
+	}
+	if established := c.srv.cfg.OnEstablished; established != nil && !established(c.nc.Conn) {
+		return net.ErrClosed
+	}
+	c.endPreface()
+	return nil
 }
 
 // handleFrameError handles the error of a frame. For an error of a single stream, it resets that
@@ -130,10 +143,11 @@ func (c *conn) handleFrameError(err error) error {
 	st := c.mu.streams[fault.StreamID]
 
 	// RFC 9113, 6.4 forbids a reset of a stream that was never opened, so such an error ends the
-	// connection. A client opens streams only with odd IDs, and has opened none above lastStream.
-	// The stream of the latest header block always counts as opened, because its HEADERS frame has
-	// arrived.
-	if st == nil && (fault.StreamID > c.lastStream || fault.StreamID%2 == 0) && fault.StreamID != c.headers.block.id {
+	// connection. The client has opened streams only with odd IDs up to lastStream. The stream of
+	// the latest header block always counts as opened, because its HEADERS frame has arrived.
+	inUsedIDs := fault.StreamID%2 == 1 && fault.StreamID <= c.lastStream
+	wasOpened := st != nil || inUsedIDs || fault.StreamID == c.headers.block.id
+	if !wasOpened {
 		return http2.ConnectionError(fault.Code)
 	}
 
@@ -152,8 +166,9 @@ func (c *conn) handleFrameError(err error) error {
 
 // readPreface reads the client's fixed preface. It sets a read deadline, which endPreface removes.
 func (c *conn) readPreface() error {
+	// If the connection has failed, keep the deadline in the past that failLocked has set.
 	c.mu.Lock()
-	err := c.mu.failed // after fail, its read deadline must stay
+	err := c.mu.failed
 	if err == nil {
 		err = c.nc.SetReadDeadline(time.Now().Add(prefaceTimeout))
 	}
@@ -238,19 +253,22 @@ func (c *conn) handlePlainFrame(frame []byte, first bool) (taken bool, err error
 		return false, nil
 	}
 
-	// A plain frame has no padding and no priority, and its header block is complete. The highest
-	// bit of the ID is reserved.
+	// A plain frame has no padding and no priority, and its header block is complete. So DATA has
+	// no flag and HEADERS only END_HEADERS, apart from END_STREAM.
 	n := len(frame) - frameHeader
 	kind, flags, id := http2.FrameType(frame[3]), http2.Flags(frame[4]), binary.BigEndian.Uint32(frame[5:])
-	data := kind == http2.FrameData && flags&^http2.FlagDataEndStream == 0
-	headers := kind == http2.FrameHeaders && flags&^http2.FlagHeadersEndStream == http2.FlagHeadersEndHeaders
-	if !data && !headers || id == 0 || id >= 1<<31 || n > maxFrame {
+	plainData := kind == http2.FrameData && flags&^http2.FlagDataEndStream == 0
+	plainHeaders := kind == http2.FrameHeaders && flags&^http2.FlagHeadersEndStream == http2.FlagHeadersEndHeaders
+	plain := plainData || plainHeaders
+	validID := id != 0 && id < 1<<31 // 0 is the connection, and the highest bit is reserved
+	if !plain || !validID || n > maxFrame {
 		return false, nil
 	}
 
 	c.beginBatch()
-	payload, last := frame[frameHeader:], flags&http2.FlagDataEndStream != 0
-	if data {
+	payload := frame[frameHeader:]
+	last := flags&http2.FlagDataEndStream != 0 // END_STREAM is the same bit in DATA and HEADERS
+	if plainData {
 		err = c.handleData(dataFrame{id: id, data: payload, length: n, last: last})
 	} else {
 		c.headers.begin(id, last, false)
@@ -284,8 +302,9 @@ func (c *conn) receiveData(f dataFrame) (begin *stream, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	// The connection's window covers only data in flight, so it is returned on arrival. Each stream
-	// limits the data that it keeps.
+	// The connection's window only limits the data in flight, because each stream limits the data
+	// that it keeps. So the window is extended as soon as half of it has arrived, without waiting
+	// for the handlers.
 	if c.unacknowledged += n; c.unacknowledged > connWindow {
 		return nil, http2.ConnectionError(http2.ErrCodeFlowControl)
 	}
@@ -314,7 +333,9 @@ func (c *conn) receiveData(f dataFrame) (begin *stream, err error) {
 
 	// Charge for empty frames and for small padded ones. Padding is returned to the client's
 	// window, so it must not be cheaper to send than data.
-	if len(f.data) == 0 && !f.last || len(f.data) < smallUpdate && int(n) > len(f.data) {
+	useless := len(f.data) == 0 && !f.last
+	smallAndPadded := len(f.data) < smallUpdate && f.length > len(f.data)
+	if useless || smallAndPadded {
 		if err := c.flood.charge(); err != nil {
 			return nil, err
 		}
@@ -322,7 +343,7 @@ func (c *conn) receiveData(f dataFrame) (begin *stream, err error) {
 
 	start, err := st.receiveData(f.data, int(n), f.last)
 	if !start {
-		st = nil
+		return nil, err
 	}
 	return st, err
 }

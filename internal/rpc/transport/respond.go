@@ -123,23 +123,26 @@ func (st *stream) respondMarshaler(raw Marshaler) {
 
 	st.c.srv.cfg.OnSent(n)
 
-	// A long response is encoded part by part while it is sent.
+	// A long response is encoded part by part while it is sent. Only its gRPC prefix is queued now:
+	// a 0 for "not compressed", and the length.
 	if long, ok := raw.(PartMarshaler); ok && n >= minInParts {
-		st.respondLater(binary.BigEndian.AppendUint32([]byte{0}, uint32(n)), ReservationOf(raw),
-			st.c.srv.buffers.get(partSize), long, n)
+		prefix := binary.BigEndian.AppendUint32([]byte{0}, uint32(n))
+		st.respondLater(prefix, ReservationOf(raw), st.c.srv.buffers.get(partSize), long, n)
 		return
 	}
 
-	// Any other response is encoded as a whole, and waits on the stream.
+	// Any other response is encoded as a whole, after the same prefix, and waits on the stream. b
+	// is both the data and the buffer that returns to the pool.
 	b := append(st.c.srv.buffers.get(prefixSize+n), 0)
 	b = raw.AppendTo(binary.BigEndian.AppendUint32(b, uint32(n)))
 	st.respondLater(b, ReservationOf(raw), b, nil, 0)
 }
 
-// respondLater queues a response. b is its beginning. If rest is not 0, parts encodes that many
-// further bytes. pooled is a buffer that returns to the pool once the response is sent. It may be
-// nil. held is the memory that the response has reserved, or nil. If the stream is closed, both are
-// released at once.
+// respondLater queues a response with the status OK. The response consists of b, followed by rest
+// bytes that parts encodes. If b is the whole response, parts is nil and rest is 0.
+//
+// held is the memory that the response has reserved, and pooled is a buffer from the pool. Either
+// may be nil. Both are released when the response is sent, or at once if the stream is closed.
 func (st *stream) respondLater(b []byte, held *request.Reservation, pooled []byte, parts PartMarshaler, rest int) {
 	st.c.mu.Lock()
 	defer st.c.mu.Unlock()
@@ -151,7 +154,7 @@ func (st *stream) respondLater(b []byte, held *request.Reservation, pooled []byt
 		return
 	}
 
-	held.Deliver(st)
+	held.Deliver(st) // lets request.Budget abort the response if the client reads too slowly
 	s.parts = parts
 	st.queueData(b)
 	s.pendingBytes += int64(rest)
@@ -184,11 +187,12 @@ func (st *stream) respondInPlace(raw Marshaler, n int) bool {
 		return false
 	}
 
-	// The send queue and the queue for grants may refer to the stream for some time after it is
-	// closed. Call.Release must not recycle it then.
-	listed := st.outbox.queued || st.inbox.waitsForGrant
+	// early.unused allows Call.Release to recycle the stream. That is unsafe if the stream is in
+	// the send queue or in the queue for grants, because a closed stream stays there for some time.
+	// Check this before finish closes the stream, which clears waitsForGrant.
+	inQueue := st.outbox.queued || st.inbox.waitsForGrant
 	st.finish(nil)
-	st.early.unused = !listed
+	st.early.unused = !inQueue
 	return true
 }
 
@@ -214,21 +218,23 @@ func (st *stream) sendInPlace(raw Marshaler) bool {
 
 	o := &st.c.mu.out
 
-	// split says that the stream's last message is still in the buffer, with other frames behind
-	// it.
-	split := st.outbox.lastInPlace == o.takeCount+1 && !o.lastData.endsBuffer(st.id, len(o.buf))
-	if !split && st.encodeInPlace(raw, n) {
-		st.outbox.lastInPlace = o.takeCount + 1
+	// currentBuffer numbers the output buffer that is being filled. If the stream's previous
+	// message is still in that buffer, with other frames behind it, the new message cannot share a
+	// frame with it.
+	currentBuffer := o.takeCount + 1
+	interleaved := st.outbox.lastInPlace == currentBuffer && !o.lastData.endsBuffer(st.id, len(o.buf))
+	if !interleaved && st.encodeInPlace(raw, n) {
+		st.outbox.lastInPlace = currentBuffer
 	} else if !st.queueSmall(raw, n) {
 		return false
 	}
 
-	// If another message follows at once, that one wakes the writer.
-	if next, ok := raw.(Batchable); ok {
-		if batch := next.Batch(); batch != nil {
+	if batchable, ok := raw.(Batchable); ok {
+		if batch := batchable.Batch(); batch != nil {
 			st.c.addTo(batch)
 		}
-		if next.MoreFollows() {
+		if batchable.MoreFollows() {
+			// Record the response as responseReady does, but let the next message wake the writer.
 			st.c.mu.respondedSincePing, st.c.mu.hasResponse = true, true
 			return true
 		}
@@ -248,8 +254,8 @@ func (st *stream) queueSmall(raw Marshaler, n int) bool {
 
 	last := len(s.pending) - 1
 	if last < 0 || cap(s.pending[last])-len(s.pending[last]) < size {
-		// A piece is as long as those before it together, so that many messages take few
-		// allocations.
+		// Begin a new piece. Its capacity is at least the size of all queued data, so that many
+		// messages take few allocations.
 		s.pending = append(s.pending, appendFramed(make([]byte, 0, max(size, int(s.pendingBytes))), raw, n))
 	} else {
 		s.pending[last] = appendFramed(s.pending[last], raw, n)

@@ -62,12 +62,18 @@ func (c *conn) framesReady() {
 // again and again. Called with the lock.
 func (c *conn) fillOutput() {
 	o := &c.mu.out
-	for len(o.queue.streams) > 0 && len(o.buf) < maxReady &&
-		(o.window > 0 || 2*o.queue.closed >= len(o.queue.streams)) {
+	for len(o.queue.streams) > 0 && len(o.buf) < maxReady {
 		onlyRemove := o.window <= 0 // nothing can be sent: this pass only removes closed streams
-		progress := false           // a stream has sent something or left the queue
+		manyClosed := 2*o.queue.closed >= len(o.queue.streams)
+		if onlyRemove && !manyClosed {
+			break
+		}
+
+		// In one pass, each stream gets at most one turn.
+		progress := false // a stream has sent something or left the queue
 		for range len(o.queue.streams) {
-			if len(o.buf) >= maxReady || o.window <= 0 && !onlyRemove {
+			usedUpWindow := !onlyRemove && o.window <= 0 // this pass has used up the window
+			if len(o.buf) >= maxReady || usedUpWindow {
 				break
 			}
 
@@ -102,7 +108,8 @@ func (c *conn) fillOutput() {
 // something. Called with the lock.
 func (st *stream) sendFrame() (more, sent bool) {
 	o, s := &st.c.mu.out, &st.outbox
-	if st.closed != nil || s.pendingBytes > 0 && s.window <= 0 {
+	awaitsStreamWindow := s.pendingBytes > 0 && s.window <= 0
+	if st.closed != nil || awaitsStreamWindow {
 		return false, false // requeue queues the stream again when its window grows
 	}
 
@@ -117,15 +124,15 @@ func (st *stream) sendFrame() (more, sent bool) {
 		st.openResponse()
 		o.grow(frameHeader + int(n))
 		at := o.beginData(st.id, int(n))
-		whole := s.moveTo(o, int(n))
+		endsPiece := s.moveTo(o, int(n))
 		o.endData(at)
 
 		s.window -= n
 		o.window -= n
 
-		// The client may reply to this frame, unless a small window has cut it short; see
-		// smallPiece.
-		if n >= smallPiece || whole {
+		// Allow the client the frames that it may send in reply, such as window updates. A frame
+		// that a tiny window has cut short earns none, or a client could flood with tiny updates.
+		if n >= smallPiece || endsPiece {
 			st.c.flood.earned.Add(repliesToData + n/bytesPerReply)
 		}
 		st.c.mu.respondedSincePing = true
@@ -156,8 +163,9 @@ func (box *outbox) moveTo(o *output, n int) (whole bool) {
 		part := b[:min(n, len(b))]
 		o.buf = append(o.buf, part...)
 		n -= len(part)
-		if box.pending[0] = b[len(part):]; len(box.pending[0]) > 0 {
-			return false
+		box.pending[0] = b[len(part):]
+		if len(box.pending[0]) > 0 {
+			return false // n is used up within this piece
 		}
 		box.pending[0] = nil
 		box.pending = box.pending[1:]
@@ -186,21 +194,24 @@ func (st *stream) discardQueued() {
 	st.dequeueBytes(st.outbox.pendingBytes)
 }
 
-// sendData sends a message of a stream. It blocks while more than streamQuota bytes of the stream
-// are unsent.
+// sendData queues a message of a stream, and then blocks while more than streamQuota bytes of the
+// stream are unsent. It returns an error if the stream is closed, or if ctx ends during the wait.
 func (st *stream) sendData(ctx context.Context, b []byte) error {
 	c := st.c
 	c.mu.Lock()
 	st.queueData(b)
 
-	for {
-		err := st.closed
-		if err != nil || st.outbox.pendingBytes <= streamQuota {
+	for { // each iteration begins with the lock held
+		if err := st.closed; err != nil {
 			c.mu.Unlock()
-			if errors.Is(err, errFinished) {
+			if errors.Is(err, errFinished) { // the caller sends after the end of the response
 				return status.Error(codes.Internal, err.Error())
 			}
 			return err
+		}
+		if st.outbox.pendingBytes <= streamQuota {
+			c.mu.Unlock()
+			return nil
 		}
 
 		// Create the channel under the lock, so that dequeueBytes cannot miss this sender.

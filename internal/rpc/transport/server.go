@@ -305,11 +305,13 @@ func (s *Server) serveConn(nc net.Conn, web http.Handler) {
 	refused := ""
 	if s.cfg.CountConnection != nil {
 		var leave func()
-		if leave, refused = s.cfg.CountConnection(nc.RemoteAddr()); refused == "" {
+		leave, refused = s.cfg.CountConnection(nc.RemoteAddr())
+		if refused == "" { // the connection is accepted
 			defer leave()
 		} else {
+			refusing := s.refusing.Add(1)
 			defer s.refusing.Add(-1)
-			if s.refusing.Add(1) > maxRefusing {
+			if refusing > maxRefusing {
 				_ = nc.Close() // too many connections are being told the reason already
 				return
 			}
@@ -384,13 +386,13 @@ func (s *Server) Shutdown(ctx context.Context) error {
 	for ln := range s.mu.listeners {
 		_ = ln.Close() // Serve reports a failure of the listener
 	}
-	none := len(s.mu.conns) == 0
+	noConns := len(s.mu.conns) == 0
 	for c := range s.mu.conns {
 		c.drain()
 	}
 	s.mu.Unlock()
 
-	if none {
+	if noConns {
 		return nil
 	}
 	select {

@@ -124,7 +124,9 @@ func (st *stream) receiveData(data []byte, n int, last bool) (start bool, err er
 
 	// The data must match the content-length, if the request has one (RFC 9113, 8.1.1).
 	if in.bodyLeft >= 0 {
-		if in.bodyLeft -= int64(len(data)); in.bodyLeft < 0 || last && in.bodyLeft > 0 {
+		in.bodyLeft -= int64(len(data))
+		tooLong, tooShort := in.bodyLeft < 0, last && in.bodyLeft > 0
+		if tooLong || tooShort {
 			return false, http2.StreamError{StreamID: st.id, Code: http2.ErrCodeProtocol}
 		}
 	}
@@ -140,8 +142,11 @@ func (st *stream) receiveData(data []byte, n int, last bool) (start bool, err er
 	st.returnPadding(n - len(data))
 
 	in.ended = last
+
+	// The body is complete. Release its extra window for other streams now, because the response
+	// may take any length of time.
 	if st.web && (last || in.bodyLeft == 0) {
-		st.releaseGrant() // the response may take any length of time
+		st.releaseGrant()
 	}
 
 	// The client has ended its side within a message.
@@ -218,13 +223,14 @@ func (st *stream) assembleMessages(data []byte) {
 	}
 }
 
-// allocateMessage allocates the buffer for the incoming message. here is the number of bytes that
-// the current frame has after the prefix.
-func (st *stream) allocateMessage(here int) {
+// allocateMessage allocates the buffer for the incoming message. arrived is the number of bytes
+// that the current frame has after the prefix.
+func (st *stream) allocateMessage(arrived int) {
 	in, length := &st.inbox, st.inbox.incoming.length
 
-	// Only a message that is complete in this frame gets the Room of its method.
-	if m := st.method; m != nil && m.room.Headroom > 0 && here >= length {
+	// A method may ask for free space around its message (Room). Only a message that is complete in
+	// this frame gets it. data begins empty after the headroom, and assembleMessages fills it.
+	if m := st.method; m != nil && m.room.Headroom > 0 && arrived >= length {
 		size := m.room.Headroom + length
 		in.roomBuffer = make([]byte, size, size+m.room.Tailroom)
 		in.incoming.data = in.roomBuffer[m.room.Headroom:m.room.Headroom]
@@ -233,7 +239,7 @@ func (st *stream) allocateMessage(here int) {
 
 	// The client only claims the length, so allocate in proportion to the data that has arrived. A
 	// message that has arrived in full is still copied only once.
-	in.roomBuffer, in.incoming.data = nil, make([]byte, 0, min(length, max(2*here, firstPartial)))
+	in.roomBuffer, in.incoming.data = nil, make([]byte, 0, min(length, max(2*arrived, firstPartial)))
 }
 
 // completeMessage moves the incoming message, which has arrived in full, to the handler's queue.
@@ -263,10 +269,14 @@ func (st *stream) releaseGrant() {
 	// Grant in arrival order, and stop at the first stream whose message does not fit.
 	for len(l.waiting) > 0 {
 		next := l.waiting[0]
-		if next.closed != nil {
+		switch {
+		case next.closed != nil:
 			l.closedWaiting--
-		} else if !next.inbox.ended && !next.tryExtendWindow() {
-			return
+		case next.inbox.ended: // the client sends no more, so the stream needs no window
+		default:
+			if !next.tryExtendWindow() {
+				return
+			}
 		}
 		next.inbox.waitsForGrant = false
 		l.waiting = l.waiting[1:]
@@ -278,8 +288,10 @@ func (st *stream) releaseGrant() {
 func (st *stream) extendWindow() {
 	in := &st.inbox
 
-	// Only a gRPC message whose length is known, and which is still wanted, can need a grant.
-	if in.ended || in.discard || st.web || in.err != nil || in.incoming.prefixLen < prefixSize || in.waitsForGrant {
+	// Only a gRPC message whose length is known, and which is still wanted, can need more window.
+	lengthKnown := !st.web && in.incoming.prefixLen >= prefixSize
+	wanted := !in.ended && !in.discard && in.err == nil
+	if !lengthKnown || !wanted || in.waitsForGrant {
 		return
 	}
 	if int64(in.incoming.missing()) <= in.window {
@@ -294,7 +306,8 @@ func (st *stream) extendWindow() {
 }
 
 // tryExtendWindow extends the window to cover the rest of the incomplete message, if maxLarge
-// allows it. It always succeeds if no other message has a grant, however large this one is.
+// allows it, and reports whether the window now covers the message. If no message has a grant yet,
+// it succeeds even for a message that exceeds maxLarge.
 func (st *stream) tryExtendWindow() bool {
 	in, l := &st.inbox, &st.c.mu.large
 	rest := int64(in.incoming.missing()) - in.window
@@ -302,8 +315,9 @@ func (st *stream) tryExtendWindow() bool {
 		return true
 	}
 
-	// The grants beyond those for bodies belong to messages.
-	if l.granted > l.bodies && l.granted+rest > maxLarge {
+	// l.granted is the sum of the grants for gRPC messages and for HTTP bodies.
+	grantedToMessages := l.granted - l.bodies
+	if grantedToMessages > 0 && l.granted+rest > maxLarge {
 		return false
 	}
 
@@ -320,9 +334,11 @@ func (st *stream) tryExtendWindow() bool {
 func (st *stream) returnWindow() {
 	in := &st.inbox
 
-	// The client needs no more window if the rest of the request is dropped, or fits the window
-	// that it has.
-	if in.ended || in.discard || st.closed != nil || in.bodyLeft >= 0 && in.window >= in.bodyLeft {
+	// The client needs no more window if no further data is expected, or if the rest of the
+	// content-length fits the present window.
+	expectsData := !in.ended && !in.discard && st.closed == nil
+	restFits := in.bodyLeft >= 0 && in.window >= in.bodyLeft
+	if !expectsData || restFits {
 		return
 	}
 
@@ -346,12 +362,17 @@ func (st *stream) returnWindow() {
 // large body without waiting, if the limits of the connection allow it. Called with the lock.
 func (st *stream) openBodyWindow() {
 	in, l := &st.inbox, &st.c.mu.large
+	if !st.web || in.ended {
+		return
+	}
+
 	size := int64(bodyWindow)
-	if in.bodyLeft >= 0 {
+	if in.bodyLeft >= 0 { // the request has a content-length
 		size = min(in.bodyLeft, maxBodyWindow)
 	}
 	more := size - in.window
-	if !st.web || in.ended || more <= 0 || l.bodies+more > maxBodies || l.granted+more > maxLarge {
+	withinLimits := l.bodies+more <= maxBodies && l.granted+more <= maxLarge
+	if more <= 0 || !withinLimits {
 		return
 	}
 
@@ -386,14 +407,17 @@ func (st *stream) nextMessage(ctx context.Context) (message, error) {
 			return m, nil
 		}
 
-		err := in.err
-		if err == nil && in.ended {
+		// err stays nil if a further message may arrive.
+		var err error
+		switch {
+		case in.err != nil:
+			err = in.err
+		case in.ended:
 			err = io.EOF
-		}
-		if err == nil {
+		case st.closed != nil:
 			err = st.closed
-		}
-		if err == nil && in.ready == nil {
+		case in.ready == nil:
+			// Create the channel under the lock, so that no signal is missed.
 			in.ready = make(chan struct{}, 1)
 		}
 		c.mu.Unlock()
@@ -452,7 +476,7 @@ func (c *conn) refuseRequest(r *requestHeader) *earlyResponse {
 			"num values of :authority: %v, num values of host: %v, both must only have 1 value as per HTTP/2 spec",
 			r.authorities, r.hosts)
 	case !r.grpc && c.web != nil:
-		return nil
+		return nil // the HTTP handler serves the request; the remaining checks are for gRPC
 	case !r.grpc:
 		return bad(http.StatusUnsupportedMediaType, codes.InvalidArgument, "invalid gRPC request content-type %q",
 			r.contentType)

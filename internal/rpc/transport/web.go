@@ -44,9 +44,10 @@ func (st *stream) webRequest() (*http.Request, error) {
 	for _, f := range q.fields {
 		switch f.Name {
 		case "host":
-			continue
+			continue // net/http has the host in Request.Host, not in the header
 		case "cookie":
-			if c := h.Get("Cookie"); c != "" { // RFC 9113, 8.2.3
+			// HTTP/2 may split the cookies over several fields. Join them (RFC 9113, 8.2.3).
+			if c := h.Get("Cookie"); c != "" {
 				h.Set("Cookie", c+"; "+f.Value)
 				continue
 			}
@@ -67,7 +68,7 @@ func (st *stream) webRequest() (*http.Request, error) {
 		RemoteAddr: st.c.nc.RemoteAddr().String(), TLS: st.c.nc.tls, ContentLength: q.contentLength,
 		Body: http.NoBody, URL: &url.URL{Host: host},
 	}
-	if q.method != http.MethodConnect {
+	if q.method != http.MethodConnect { // CONNECT has no path
 		u, err := url.ParseRequestURI(q.path)
 		if err != nil {
 			return nil, err
@@ -75,16 +76,17 @@ func (st *stream) webRequest() (*http.Request, error) {
 		r.URL = u
 	}
 
-	// webBody answers the expectation at its first read, so the handler does not see the field.
+	// The client may wait for "100 Continue" before it sends the body. webBody sends that at its
+	// first read, so the handler does not get the Expect field.
 	expects := httpguts.HeaderValuesContainsToken(h["Expect"], "100-continue")
 	if expects {
 		delete(h, "Expect")
 	}
 
-	if !st.hasNoBody() {
-		r.Body = &webBody{st: st, expectsContinue: expects}
-	} else {
+	if st.hasNoBody() {
 		r.ContentLength = 0
+	} else {
+		r.Body = &webBody{st: st, expectsContinue: expects}
 	}
 	return r.WithContext(st.handler.ctx), nil
 }
@@ -197,7 +199,8 @@ func (w *webWriter) completeHeader(done bool) {
 	}
 
 	// A handler may write no body for HEAD, so an empty one says nothing about the length.
-	if w.hasBody() && done && (len(w.buf) > 0 || !w.isHead()) {
+	emptyHead := w.isHead() && len(w.buf) == 0
+	if w.hasBody() && done && !emptyHead {
 		add("Content-Length", strconv.Itoa(len(w.buf)))
 	}
 	add("Date", time.Now().UTC().Format(http.TimeFormat))
@@ -237,8 +240,10 @@ func (w *webWriter) sendHeader(done bool) {
 		}
 	}
 
+	emptyBody := done && len(w.buf) == 0
+	st.outbox.endedByHeader = w.isHead() || emptyBody
 	flags := http2.Flags(0)
-	if st.outbox.endedByHeader = w.isHead() || done && len(w.buf) == 0; st.outbox.endedByHeader {
+	if st.outbox.endedByHeader {
 		flags = http2.FlagHeadersEndStream
 	}
 	o.endFrame(at, flags)
