@@ -184,11 +184,16 @@ func (t *Tracer) Sample(parent, state string) context.Context {
 		})
 	}
 
-	// A valid trace context decides for itself, unless parents are ignored. Otherwise chance
-	// decides.
+	// If the client has sent a valid trace context, its decision applies, unless parents are
+	// ignored. Otherwise the request is sampled at random.
 	span := trace.SpanContextFromContext(ctx)
-	byParent := span.IsValid() && !t.sampling.IgnoreParents
-	if byParent && !span.IsSampled() || !byParent && !t.sampling.sampleRandomly() {
+	var isTraced bool
+	if span.IsValid() && !t.sampling.IgnoreParents {
+		isTraced = span.IsSampled()
+	} else {
+		isTraced = t.sampling.sampleRandomly()
+	}
+	if !isTraced {
 		return nil
 	}
 	return ctx

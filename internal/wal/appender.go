@@ -62,8 +62,11 @@ func newAppender(lg *zap.Logger, dir string, metadata []byte, last uint64, opts 
 // already locked. checkpoint is the index from which a restart reads the log. resume also locks all
 // other segments that a restart needs. It makes the log's end durable, see rewriteUnsynced.
 func (a *appender) resume(newest files.File, c *logContents, checkpoint uint64) error {
+	a.state = c.state
+
+	// A restart needs the last segment that begins at or below the checkpoint, and all later ones.
 	all := c.walker.segments
-	a.segments, a.state = all[countReleasable(all, checkpoint+1):], c.state
+	a.segments = all[countReleasable(all, checkpoint+1):]
 	for _, s := range a.segments[:len(a.segments)-1] {
 		f, err := lockSegment(a.fsys, filepath.Join(a.dir, s.name))
 		if err != nil {
@@ -73,8 +76,9 @@ func (a *appender) resume(newest files.File, c *logContents, checkpoint uint64) 
 	}
 	a.files = append(a.files, newest)
 
-	a.encoder.file, a.encoder.path, a.encoder.offset, a.encoder.crc = newest, c.end.path, c.end.offset, c.end.crc
-	a.encoder.size = c.end.size
+	// The next record follows the last sound one.
+	a.encoder.file, a.encoder.path, a.encoder.size = newest, c.end.path, c.end.size
+	a.encoder.offset, a.encoder.crc = c.end.offset, c.end.crc
 	return a.rewriteUnsynced(c.end)
 }
 
@@ -203,7 +207,9 @@ func (a *appender) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) err
 // writeCheckpoint writes the hard state hs if the log does not have its commit index yet.
 func (a *appender) writeCheckpoint(hs *raftpb.HardState, s *walpb.Snapshot) error {
 	if a.replacedAbove(s.GetIndex()) {
-		return a.installSnapshot(hs, s) // for etcd, the record must be in a new segment
+		// Etcd would read replaced entries from the current segments. installSnapshot writes the
+		// record to a new segment, where etcd then begins to read.
+		return a.installSnapshot(hs, s)
 	}
 	if err := walpb.ValidateSnapshotForWrite(s); err != nil {
 		return err
@@ -229,11 +235,13 @@ func (a *appender) writeCheckpoint(hs *raftpb.HardState, s *walpb.Snapshot) erro
 // replaced later ones. If the log has no entry after this index, the replaced entries would come
 // back.
 func (a *appender) replacedAbove(index uint64) bool {
-	if index < a.last { // the next entry replaces them for etcd too
+	if index < a.last {
+		// Etcd reads the entry after index, which replaces all entries from its index on.
 		return false
 	}
 
-	// Look at the segments that etcd would read, newest first.
+	// The log ends at index, so any higher entry is a replaced one. Look for one in the segments
+	// that etcd would read, newest first.
 	for i := len(a.segments) - 1; i >= 0; i-- {
 		if a.segments[i].highest > index {
 			return true

@@ -211,10 +211,13 @@ var zeros [zeroBytes]byte
 // larger than the zeros. So no zeros follow such an append. from is the offset at which the append
 // began.
 func (p *pageWriter) writeZerosAhead(from int64) error {
-	if p.offset <= p.zeroed || p.offset-from >= zeroBytes {
+	hasZerosLeft := p.offset <= p.zeroed
+	isLargeAppend := p.offset-from >= zeroBytes
+	if hasZerosLeft || isLargeAppend {
 		return nil
 	}
 
+	// The zeros begin at the next page boundary.
 	at := (p.offset + pageBytes - 1) / pageBytes * pageBytes
 	n := min(zeroBytes, at, p.size-at) // a small log gets no more zeros than it has data
 	if n <= 0 {

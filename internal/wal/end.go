@@ -57,8 +57,9 @@ func (w *walker) examineEnd(r *reader, cause error) (logEnd, error) {
 	}
 
 	torn := errors.Is(cause, errTorn)
+	crashCanExplain := torn || errors.Is(cause, io.EOF)
 	switch {
-	case !torn && !errors.Is(cause, io.EOF) && !w.copied: // such as a wrong checksum, without a lost sector
+	case !crashCanExplain && !w.copied: // such as a wrong checksum, without a lost sector
 		return logEnd{}, w.corruptionError(last, r.offset, cause)
 	case r.offset == 0:
 		// A segment gets its name only after its first records are synced. So a crash can take them
@@ -86,6 +87,8 @@ func (w *walker) examineEnd(r *reader, cause error) (logEnd, error) {
 	if err != nil {
 		return logEnd{}, err
 	}
+	// later is 0 if nothing proves a sync. A log that was written without syncing can have holes
+	// anywhere.
 	if later > 0 && !w.unsynced {
 		return corrupt(
 			fmt.Sprintf(
@@ -111,6 +114,8 @@ func (r *reader) lengthDamaged() (bool, error) {
 		return false, nil
 	}
 
+	// Read the record by the size in its own head, without the length field. It is complete if it
+	// has data and the checksum of that data is right.
 	h, ok, err := r.headAt(r.offset + frameSize)
 	if err != nil || !ok || h.dataSize == 0 {
 		return false, err
@@ -122,7 +127,9 @@ func (r *reader) lengthDamaged() (bool, error) {
 
 	// The upper byte of the length field describes the padding and is not compared. A record that
 	// lacks only its padding is torn, not damaged.
-	return h.dataOffset+h.dataSize-r.offset-frameSize != int64(length&^(0xff<<56)), nil
+	statedSize, _ := frameLength(length)
+	actualSize := h.dataOffset + h.dataSize - (r.offset + frameSize)
+	return actualSize != statedSize, nil
 }
 
 // recordHead is the beginning of a record: its type, its checksum, and the position and size of its
@@ -157,12 +164,14 @@ func (r *reader) headAt(offset int64) (h recordHead, ok bool, err error) {
 		return v, true
 	}
 
-	kind, typed := field(1, protowire.VarintType)
-	crc, summed := field(2, protowire.VarintType)
-	size, sized := field(3, protowire.BytesType)
+	kind, hasKind := field(1, protowire.VarintType)
+	crc, hasCRC := field(2, protowire.VarintType)
+	size, hasSize := field(3, protowire.BytesType)
 	h = recordHead{kind: int64(kind), crc: uint32(crc), dataOffset: offset + int64(at), dataSize: int64(size)}
-	return h, typed && summed && sized && kind >= uint64(metadataType) && kind <= uint64(snapshotType) &&
-		size <= uint64(r.size-h.dataOffset), nil
+
+	isKnownKind := kind >= uint64(metadataType) && kind <= uint64(snapshotType)
+	fitsInFile := size <= uint64(r.size-h.dataOffset)
+	return h, hasKind && hasCRC && hasSize && isKnownKind && fitsInFile, nil
 }
 
 // findLaterSync searches the file beyond the reader's position for proof that data there was
@@ -184,6 +193,8 @@ func (r *reader) findLaterSync() (later int64, hasData bool, err error) {
 			continue
 		}
 
+		// The chunk has data. A record can begin at any aligned offset in it, so try each one, but
+		// skip the records that recordsAt has read.
 		hasData = true
 		for until := at + int64(len(b)); at < until; {
 			next, proof, err := r.recordsAt(at)
@@ -208,8 +219,11 @@ func (r *reader) recordsAt(offset int64) (next, proof int64, err error) {
 	field := binary.LittleEndian.Uint64(frame)
 	size, padding := frameLength(field)
 	// The upper byte of the field is 0, or 0x80 plus the padding; see appendRecordHead.
-	if field == 0 || (size+padding)%frameSize != 0 || field>>56 != 0 && field>>56 != uint64(0x80|padding) ||
-		size+padding > r.size-offset-frameSize {
+	upperByte := field >> 56
+	hasValidUpperByte := upperByte == 0 || upperByte == uint64(0x80|padding)
+	isAligned := (size+padding)%frameSize == 0
+	fitsInFile := size+padding <= r.size-offset-frameSize
+	if field == 0 || !hasValidUpperByte || !isAligned || !fitsInFile {
 		return 0, 0, nil
 	}
 	h, ok, err := r.headAt(offset + frameSize)
@@ -247,7 +261,8 @@ func (r *reader) recordsAt(offset int64) (next, proof int64, err error) {
 			break
 		}
 		next = following.offset
-		if s.addRecord(rec, following.offset); s.synced > 0 {
+		s.addRecord(rec, following.offset)
+		if s.synced > 0 { // this record begins a later append, so an earlier one was synced
 			return next, at, nil
 		}
 	}
@@ -275,7 +290,8 @@ type syncTracker struct {
 func (s *syncTracker) addRecord(rec record, offset int64) {
 	// If this record begins another append, the previous one was synced. Only an entry or a hard
 	// state can continue an append after an entry.
-	if s.ended || s.afterEntry && rec.kind != entryType && rec.kind != stateType {
+	canFollowEntry := rec.kind == entryType || rec.kind == stateType
+	if s.ended || (s.afterEntry && !canFollowEntry) {
 		s.synced = s.pending
 	}
 	s.ended = false

@@ -31,21 +31,22 @@ func readNeededSegments(dir string, applied uint64, opts Options) (*logContents,
 		return nil, Checkpoint{}, err
 	}
 
-	older := 0
+	skippable := 0 // the number of oldest segments that the engine does not need
 	if opts.Retain && !opts.Copied {
-		older = countReleasable(all, applied)
+		skippable = countReleasable(all, applied)
 	}
 
-	// The engine may be ahead of its last checkpoint, which may then be in an older segment. So
-	// each attempt reads more of them.
-	for more := 0; more < older; more = 2*more + 1 {
-		c, err := readSegments(dir, all[older-more:], applied, opts)
+	// The engine may be ahead of its last checkpoint, which may then be in a skippable segment. So
+	// the attempts also read 0, 1, 3, 7 ... of these segments.
+	for more := 0; more < skippable; more = 2*more + 1 {
+		segments := all[skippable-more:]
+		c, err := readSegments(dir, segments, applied, opts)
 		if err != nil || c.checkReached(applied, opts.Reached) != nil {
 			break // the log is damaged, and reading all of it gives a better error
 		}
-		// The checkpoint's own entry must be in these segments. Without it, an installed snapshot
-		// would look like a checkpoint.
-		if checkpoint, err := c.chooseCheckpoint(applied); err == nil && checkpoint.Index >= all[older-more].first {
+		// The checkpoint's own entry must be in these segments. Without that entry, LogicalLog
+		// cannot tell a checkpoint from an installed snapshot.
+		if checkpoint, err := c.chooseCheckpoint(applied); err == nil && checkpoint.Index >= segments[0].first {
 			return c, checkpoint, nil
 		}
 	}
@@ -172,15 +173,15 @@ func (c *logContents) checkReached(applied, reached uint64) error {
 // entriesAfter reads the entries after an index from the segments, with their data. It opens one
 // segment at a time.
 func (c *logContents) entriesAfter(index uint64) (ents []*raftpb.Entry, err error) {
-	h := c.log
-	if index >= h.last {
+	log := c.log
+	if index >= log.last {
 		return nil, nil
 	}
-	wanted := h.entries[index+1-h.first : h.last+1-h.first]
+	wanted := log.entries[index+1-log.first : log.last+1-log.first]
 	ents = make([]*raftpb.Entry, 0, len(wanted))
 
-	var r *reader // of the open segment, nil if none is open
-	open := int32(-1)
+	var r *reader     // of the open segment, nil if none is open
+	open := int32(-1) // the position of that segment in walker.segments
 	defer func() {
 		if r != nil {
 			err = errors.Join(err, r.file.Close())
@@ -190,10 +191,11 @@ func (c *logContents) entriesAfter(index uint64) (ents []*raftpb.Entry, err erro
 	for _, at := range wanted {
 		if at.segment != open {
 			if r != nil {
-				err, r = r.file.Close(), nil
-			}
-			if err != nil {
-				return nil, err
+				previous := r.file
+				r = nil // so that the deferred function does not close the file again
+				if err := previous.Close(); err != nil {
+					return nil, err
+				}
 			}
 			f, err := files.Open(c.walker.fsys, c.walker.segmentPath(int(at.segment)))
 			if err != nil {
@@ -367,13 +369,17 @@ func (l *LogicalLog) addEntry(index uint64, e entryPos) error {
 		}
 	}
 
+	// The log begins anew with this entry if it is empty, or if the entry replaces all others. The
+	// first entry that is read can also have any index, because older segments may be deleted.
+	beginsLog := l.first == 0 || index < l.first || (!l.begun && index != l.last+1)
+
 	// After a checkpoint for the last entry, an entry may continue replaced ones: see the exception
 	// at LogicalLog.
 	continuesReplaced := l.lastCheckpointed && index-l.first <= uint64(len(l.entries))
 	switch {
 	case index == 0:
 		return errors.New("there is no entry 0")
-	case l.first == 0, index < l.first, !l.begun && index != l.last+1: // the log begins with this entry
+	case beginsLog:
 		l.first, l.entries, l.baseTerm, l.baseKnown = index, nil, 0, false
 	case index > l.last+1 && !continuesReplaced:
 		return fmt.Errorf("entries %d to %d are missing before it", l.last+1, index-1)
@@ -406,7 +412,9 @@ func (l *LogicalLog) addCheckpoint(m Checkpoint) {
 	switch {
 	case m.Index+1 < l.first:
 		return // the log no longer has the entries around this checkpoint
-	case l.first == 0, m.Index+1 == l.first && !l.baseKnown: // the log begins with this checkpoint
+	case l.first == 0, m.Index+1 == l.first && !l.baseKnown:
+		// The log begins with this checkpoint: it is empty, or the checkpoint is the first one for
+		// the entry just before the oldest.
 		l.dropUpTo(m)
 	}
 

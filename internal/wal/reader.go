@@ -209,8 +209,8 @@ func decodeRawRecord(b []byte) (rec record, err error) {
 }
 
 // decodeFields decodes some fields of a protobuf message without allocating. It stores the integer
-// field with number n in *ints[n], and the field with number bytesField in *bytes. It skips all
-// other fields.
+// field with number n in *ints[n], and the field with number bytesField in *bytes. If bytesField is
+// 0, bytes may be nil. decodeFields skips all other fields.
 func decodeFields(b []byte, ints []*uint64, bytesField protowire.Number, bytes *[]byte) error {
 	for len(b) > 0 {
 		num, typ, n := protowire.ConsumeTag(b)
@@ -345,6 +345,7 @@ func (w *walker) walkSegment(i int, crc uint32, fn func(recordPos, record) error
 		return logEnd{}, err
 	}
 
+	isLastSegment := i == len(w.segments)-1
 	for {
 		at := recordPos{segment: int32(i), crc: r.crc, offset: r.offset}
 		rec, err := r.nextRecord()
@@ -352,18 +353,19 @@ func (w *walker) walkSegment(i int, crc uint32, fn func(recordPos, record) error
 		case err == nil:
 		case isReadError(err):
 			return logEnd{}, err
-		case i == len(w.segments)-1:
+		case isLastSegment:
 			return w.examineEnd(r, err)
-		case errors.Is(err, io.EOF) && !errors.Is(err, errTorn):
+		case errors.Is(err, io.EOF) && !errors.Is(err, errTorn): // an older segment ends after a whole record
 			return logEnd{crc: r.crc}, nil
 		default:
 			return logEnd{}, w.corruptionError(i, at.offset, err)
 		}
 
 		if rec.kind == crcType {
-			// For the oldest segment, nothing can be compared, because the segment before it was
-			// deleted.
-			if (i > 0 || at.offset > 0) && rec.crc != at.crc {
+			// A checksum record repeats the checksum of the log before it. The first record of the
+			// walk cannot be checked, because the segment before it was deleted or skipped.
+			isFirstRecord := i == 0 && at.offset == 0
+			if !isFirstRecord && rec.crc != at.crc {
 				return logEnd{}, w.corruptionError(i, at.offset,
 					errors.New("the segment does not follow on the one before, of which the end "+
 						"is missing, or is damaged at its beginning"))
@@ -374,7 +376,7 @@ func (w *walker) walkSegment(i int, crc uint32, fn func(recordPos, record) error
 		if err := fn(at, rec); err != nil {
 			return logEnd{}, w.corruptionError(i, at.offset, err)
 		}
-		if i == len(w.segments)-1 {
+		if isLastSegment {
 			w.syncs.addRecord(rec, r.offset)
 		}
 		w.last, w.hasLast = at, true

@@ -179,25 +179,27 @@ func decodeEntry(data []byte) (*raftpb.Entry, error) {
 		term, index uint64
 	}{}
 
+	// The fields of raftpb.Entry are 1 for the type, 2 for the term, 3 for the index and 4 for the
+	// data.
 	for b := data; len(b) > 0; {
-		num, typ, tag := protowire.ConsumeTag(b)
-		n := -1
+		num, typ, tagLen := protowire.ConsumeTag(b)
+		n := -1 // the length of the field's value; negative if the field is unknown or damaged
 		switch {
-		case tag < 0:
+		case tagLen < 0: // the tag is damaged
 		case num == 1 && typ == protowire.VarintType:
 			var v uint64
-			v, n = protowire.ConsumeVarint(b[tag:])
+			v, n = protowire.ConsumeVarint(b[tagLen:])
 			e.kind = raftpb.EntryType(v)
 			e.Type = &e.kind
 		case num == 2 && typ == protowire.VarintType:
-			e.term, n = protowire.ConsumeVarint(b[tag:])
+			e.term, n = protowire.ConsumeVarint(b[tagLen:])
 			e.Term = &e.term
 		case num == 3 && typ == protowire.VarintType:
-			e.index, n = protowire.ConsumeVarint(b[tag:])
+			e.index, n = protowire.ConsumeVarint(b[tagLen:])
 			e.Index = &e.index
 		case num == 4 && typ == protowire.BytesType:
 			var v []byte
-			v, n = protowire.ConsumeBytes(b[tag:])
+			v, n = protowire.ConsumeBytes(b[tagLen:])
 			e.Data = append(make([]byte, 0, len(v)), v...)
 		}
 
@@ -205,7 +207,7 @@ func decodeEntry(data []byte) (*raftpb.Entry, error) {
 			var other raftpb.Entry
 			return &other, proto.Unmarshal(data, &other)
 		}
-		b = b[tag+n:]
+		b = b[tagLen+n:]
 	}
 	return &e.Entry, nil
 }

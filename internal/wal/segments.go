@@ -43,11 +43,11 @@ func findSegments(fsys files.System, dir string) ([]segment, error) {
 	var out []segment
 	for _, e := range entries {
 		s := segment{name: e.Name()}
-		if n, err := fmt.Sscanf(s.name, "%016x-%016x.wal", &s.seq, &s.first); n != 2 || err != nil ||
-			!strings.HasSuffix(s.name, ".wal") {
-			continue
+		n, err := fmt.Sscanf(s.name, "%016x-%016x.wal", &s.seq, &s.first)
+		// Sscanf ignores text after its format, so it also accepts a name that ends in ".broken".
+		if err == nil && n == 2 && strings.HasSuffix(s.name, ".wal") {
+			out = append(out, s)
 		}
-		out = append(out, s)
 	}
 
 	// The numbers in the names have a fixed width, so the names sort by sequence number.
@@ -68,7 +68,8 @@ func checkEmptyDir(fsys files.System, dir string) error {
 	}
 
 	for _, e := range entries {
-		if (!e.Type().IsRegular() || !strings.HasSuffix(e.Name(), ".tmp")) && e.Name() != "lost+found" {
+		isTemporary := e.Type().IsRegular() && strings.HasSuffix(e.Name(), ".tmp")
+		if !isTemporary && e.Name() != "lost+found" {
 			return fmt.Errorf("%w: %s holds %s", ErrOccupied, dir, e.Name())
 		}
 	}
@@ -160,8 +161,10 @@ func (s *segmentPipeline) run(ctx context.Context) {
 	for {
 		next := s.createSegment()
 		for taken := false; !taken; {
+			// If an append already waits for the segment, serve it first. The second select could
+			// choose to write zeros instead.
 			select {
-			case s.made <- next: // an append that already waits for the segment comes before writing zeros
+			case s.made <- next:
 				taken = true
 				continue
 			default:
@@ -171,6 +174,7 @@ func (s *segmentPipeline) run(ctx context.Context) {
 			case s.made <- next:
 				taken = true
 			case previous := <-s.grown:
+				// Free as many cached pages of the previous segment as the zeros will take.
 				files.DropCache(previous, next.zeroed, zeroBytes)
 				if err := next.writeZeros(s.bytes); err != nil {
 					// Zeros are only an optimization, so the error is dropped. An error in creating
@@ -381,7 +385,7 @@ func (p *purger) purgeOrWarn(index uint64) {
 // purge deletes segments that only hold entries at or below index, oldest first, while there are
 // more than maxSegments.
 func (p *purger) purge(index uint64) error {
-	if p.maxSegments == 0 {
+	if p.maxSegments == 0 { // all segments are kept
 		return nil
 	}
 	all, err := findSegments(p.fsys, p.dir)

@@ -201,17 +201,17 @@ func createLog(lg *zap.Logger, dir string, md Metadata, opts Options) (*Log, err
 	if err := fsys.Mkdir(dir, files.DirMode); err != nil && !errors.Is(err, fs.ErrExist) {
 		return nil, err
 	}
-	t := newAppender(lg, dir, data, 0, opts)
+	a := newAppender(lg, dir, data, 0, opts)
 	// Every log begins with a checkpoint at index 0.
-	if err := t.beginSegment(0, 0, &walpb.Snapshot{Index: new(uint64), Term: new(uint64)}); err != nil {
-		return nil, errors.Join(err, t.close(false))
+	if err := a.beginSegment(0, 0, &walpb.Snapshot{Index: new(uint64), Term: new(uint64)}); err != nil {
+		return nil, errors.Join(err, a.close(false))
 	}
 
 	// The new directory is not durable until its parent is synced.
 	if err := files.SyncParent(fsys, dir); err != nil {
-		return nil, errors.Join(err, t.close(false))
+		return nil, errors.Join(err, a.close(false))
 	}
-	return newLog(t, opts), nil
+	return newLog(a, opts), nil
 }
 
 // Open opens the log in dir and reads it from the newest checkpoint that is not above applied, the
@@ -235,10 +235,11 @@ func openLog(lg *zap.Logger, dir string, applied uint64, opts Options) (_ *Log, 
 		return nil, nil, err
 	}
 
-	var t *appender
+	// After an error, release the lock. Once there is an appender, it owns newest.
+	var a *appender
 	defer func() {
-		if err != nil && t != nil {
-			err = errors.Join(err, t.close(false))
+		if err != nil && a != nil {
+			err = errors.Join(err, a.close(false))
 		} else if err != nil {
 			err = errors.Join(err, newest.Close())
 		}
@@ -253,12 +254,12 @@ func openLog(lg *zap.Logger, dir string, applied uint64, opts Options) (_ *Log, 
 		return nil, nil, err
 	}
 
-	t = newAppender(lg, dir, c.metadata, c.log.last, opts)
-	if err := t.resume(newest, c, checkpoint.Index); err != nil { // from here on, t closes newest
+	a = newAppender(lg, dir, c.metadata, c.log.last, opts)
+	if err := a.resume(newest, c, checkpoint.Index); err != nil {
 		return nil, nil, err
 	}
 
-	l := newLog(t, opts)
+	l := newLog(a, opts)
 	l.hs = c.state
 	l.committed.Store(l.hs.GetCommit())
 	return l, &Restored{Metadata: c.owner, HardState: c.state, Checkpoint: checkpoint, Entries: ents}, nil
@@ -285,7 +286,7 @@ func (l *Log) write(operation string, run func() error) error {
 // index has changed. After an error, all later writes to the log fail with the same error.
 func (l *Log) Append(hs *raftpb.HardState, ents []*raftpb.Entry) error {
 	l.purger.countWritten(ents)
-	return l.write("append to", func() (err error) {
+	return l.write("append to", func() error {
 		if hs == nil && len(ents) > 0 {
 			// Each append with entries ends with a hard state, even an unchanged one. So a reader
 			// knows which records were synced together, and can distinguish damage from an append
@@ -293,14 +294,21 @@ func (l *Log) Append(hs *raftpb.HardState, ents []*raftpb.Entry) error {
 			hs = l.hs
 		}
 
-		if ents, err = l.appendBeforeChanges(hs, ents); err == nil {
-			err = l.appender.appendEntries(hs, ents)
+		// appendBeforeChanges may write the first entries, to split the append at membership
+		// changes.
+		rest, err := l.appendBeforeChanges(hs, ents)
+		if err != nil {
+			return err
 		}
-		if err == nil && hs != nil {
+		if err := l.appender.appendEntries(hs, rest); err != nil {
+			return err
+		}
+
+		if hs != nil {
 			l.hs = hs
 			l.committed.Store(hs.GetCommit())
 		}
-		return err
+		return nil
 	})
 }
 

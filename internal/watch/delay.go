@@ -31,17 +31,20 @@ func (d *eventDelay) joinResponses(all []Response) []Response {
 		return all
 	}
 
-	joined, canJoin := all[:0], false // canJoin: the last joined response is joinable
+	joined := all[:0]
+	lastIsJoinable := false // of the last response in joined
 	for _, r := range all {
 		d.isPauseDue = d.isPauseDue || len(r.Events) > 0
 		isJoinable := len(r.Events) > 0 && !r.readsHistory()
-		if last := len(joined) - 1; canJoin && isJoinable && joined[last].WatchID == r.WatchID {
+		if last := len(joined) - 1; lastIsJoinable && isJoinable && joined[last].WatchID == r.WatchID {
+			// r replaces the last response, so the joined response has the newer header.
 			r.Events = append(joined[last].Events, r.Events...)
 			joined[last] = r
 			continue
 		}
-		r.Events = slices.Clip(r.Events) // other watches share them, so append must copy
-		joined, canJoin = append(joined, r), isJoinable
+		r.Events = slices.Clip(r.Events) // other watches share the events, so a later append must copy them
+		joined = append(joined, r)
+		lastIsJoinable = isJoinable
 	}
 	clear(all[len(joined):])
 	return joined

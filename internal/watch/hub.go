@@ -205,12 +205,12 @@ func (h *Hub) dispatchPublished(ctx context.Context) error {
 
 		var last int64 // the revision up to which groups has all events
 		switch {
-		case from >= low:
+		case from >= low: // the ring has the next events
 			last = groups[len(groups)-1].rev
-		case h.skipUnwatched(low - 1):
+		case h.skipUnwatched(low - 1): // the ring has dropped them, but no watcher is live
 			from = low
 			continue
-		default: // the ring begins after from, and there are live watchers
+		default: // the ring has dropped them, and there are live watchers
 			var err error
 			groups, last, err = h.readHistory(from, low-1)
 			if errors.Is(err, ErrCompacted) {
@@ -258,14 +258,14 @@ func (h *Hub) readHistory(from, to int64) (groups []revisionEvents, last int64, 
 	to = min(to, from+int64(h.opts.BatchRevisions)-1)
 	last = to
 
-	// reading must be set before the events are filtered. Otherwise a watcher could become live
-	// after its events were skipped as unwatched.
+	// h.mu.reading must be set before the events are filtered. Otherwise a watcher could become
+	// live after its events were skipped as unwatched.
 	h.mu.Lock()
 	h.mu.reading = to
 	h.mu.Unlock()
 
-	var events []Event
-	bytes := 0
+	var events []Event // the watched events of the revision that is being read
+	bytes := 0         // the size of groups
 	err = h.history.ReadEvents(from, to, all, all, func(e Event) bool {
 		// An event of the next revision completes the group of the previous one.
 		if n := len(events); n > 0 && events[n-1].Main != e.Main {
@@ -329,14 +329,14 @@ func (h *Hub) startSetCatchUp(s *watcherSet, from, to int64) {
 func (h *Hub) dispatch(groups []revisionEvents, last int64) {
 	h.queueRevisions(groups, last)
 
-	// Wake the streams beyond trySendStreams first: their goroutines work while this one sends to
-	// the others.
-	own := h.sleepingStreams[:min(len(h.sleepingStreams), trySendStreams)]
-	for _, s := range h.sleepingStreams[len(own):] {
+	// The hub itself sends to the first trySendStreams streams. It wakes the other streams before
+	// that, so that their goroutines send in parallel with the hub.
+	servedByHub := h.sleepingStreams[:min(len(h.sleepingStreams), trySendStreams)]
+	for _, s := range h.sleepingStreams[len(servedByHub):] {
 		s.wakeUp()
 	}
 
-	for streams := range slices.Chunk(own, flushStreams) {
+	for streams := range slices.Chunk(servedByHub, flushStreams) {
 		for _, s := range streams {
 			if !s.trySendQueued() {
 				s.wakeUp()
@@ -408,9 +408,14 @@ func (h *Hub) dispatchRevision(g *revisionEvents) {
 // dispatchSet queues the set's events of one revision for each watcher of the set. Watchers with
 // the same filter share the selected events. Hub.mu is held.
 func (h *Hub) dispatchSet(g *revisionEvents, s *watcherSet) {
-	var made [4]bool           // by filter: whether variants has the events
-	var variants [4]eventBatch // by filter
-	var locked *Stream         // watchers of one stream are mostly neighbours, so its lock is taken once for them
+	// There are four filters. selected[f] has the events that pass filter f, once isSelected[f] is
+	// set.
+	var selected [4]eventBatch
+	var isSelected [4]bool
+
+	// locked is the stream whose lock is held. Watchers of one stream are mostly neighbours, so the
+	// lock is kept until a watcher of another stream follows.
+	var locked *Stream
 
 	// Iterate from the end: if a watcher leaves the set, the last one, which has been served
 	// already, takes its place.
@@ -421,10 +426,10 @@ func (h *Hub) dispatchSet(g *revisionEvents, s *watcherSet) {
 		}
 
 		f := w.filter
-		if !made[f] {
-			made[f], variants[f] = true, selectEvents(g, s.matched, f)
+		if !isSelected[f] {
+			isSelected[f], selected[f] = true, selectEvents(g, s.matched, f)
 		}
-		if len(variants[f].events) == 0 {
+		if len(selected[f].events) == 0 {
 			continue
 		}
 
@@ -435,7 +440,7 @@ func (h *Hub) dispatchSet(g *revisionEvents, s *watcherSet) {
 			locked = w.stream
 			locked.mu.Lock()
 		}
-		if !locked.queueEvents(w, g.rev, &variants[f]) {
+		if !locked.queueEvents(w, g.rev, &selected[f]) {
 			h.mu.index.remove(w) // the queue is full, and the watcher catches up later
 		}
 	}
@@ -459,12 +464,12 @@ type eventBatch struct {
 // group. If there is no filter and the events are adjacent in the group, the result shares the
 // group's memory.
 func selectEvents(g *revisionEvents, matched []int32, f filter) eventBatch {
-	if f == 0 {
+	if f == 0 { // no filter
 		if len(matched) == len(g.events) {
 			return eventBatch{g.events, g.bytes}
 		}
 		first, n := matched[0], int32(len(matched))
-		if matched[n-1] == first+n-1 {
+		if matched[n-1] == first+n-1 { // matched is ascending, so it has no gap
 			events := g.events[first : first+n : first+n]
 			return eventBatch{events, eventBytes(events)}
 		}

@@ -41,10 +41,11 @@ func (s *Stream) Next(ctx context.Context) (Response, error) {
 			return Response{}, ErrClosed
 		}
 
-		// Each case releases Stream.mu.
+		// A watcher that is catching up and the queue take turns. Each case releases Stream.mu.
 		w := s.nextLaggard()
+		queueIsNext := s.mu.queued && s.queueLen() > 0
 		switch {
-		case w != nil && (!s.mu.queued || s.queueLen() == 0):
+		case w != nil && !queueIsNext:
 			s.mu.queued = true
 			from := w.nextRevision
 			s.mu.Unlock()
@@ -95,8 +96,8 @@ func (s *Stream) dequeueResponses() {
 		e := s.popResponse()
 		events += len(e.Events)
 		bytes += e.bytes
-		// While a watch catches up, Next alternates between it and the queue, so it takes one
-		// response.
+		// While a watch catches up, Next alternates between that watch and the queue. More is then
+		// false, which ends this loop after one response.
 		e.More = s.queueLen() > 0 && len(s.mu.laggards) == 0
 		s.dequeued = append(s.dequeued, e.Response)
 
@@ -142,7 +143,8 @@ func (s *Stream) trySendQueued() (done bool) {
 	s.hub.flushes = append(s.hub.flushes, s.flush)
 	defer func() {
 		if recover() != nil {
-			// Next returns the same response, so the panic recurs on the stream's own goroutine.
+			// A panic in trySend must not end the hub. Next returns the same response, so the panic
+			// recurs on the stream's own goroutine.
 			s.trySend, done = nil, false
 		}
 	}()
@@ -152,7 +154,8 @@ func (s *Stream) trySendQueued() (done bool) {
 		// The hub leaves catch-ups, progress notifications and the end of the stream to Next.
 		onlyQueued := !s.mu.closed && len(s.mu.laggards) == 0 && len(s.mu.notify) == 0 && len(s.mu.due) == 0
 		if !onlyQueued || s.queueLen() == 0 {
-			s.mu.waiting = onlyQueued // Next continues to sleep
+			// If all is sent, Next continues to sleep. Otherwise the caller wakes it.
+			s.mu.waiting = onlyQueued
 			s.mu.Unlock()
 			return onlyQueued
 		}
@@ -185,11 +188,15 @@ func (r *Response) prevBytes() (bytes int) {
 // them. It reads those that are not in memory from the history. Other watches share the events, so
 // it changes a copy of them.
 func (s *Stream) loadPrevValues(r Response) (Response, error) {
+	if !r.PrevKV {
+		return r, nil
+	}
+
 	copied := false
-	for i := 0; r.PrevKV && i < len(r.Events); i++ {
+	for i := range r.Events {
 		at := r.Events[i].PrevRef
 		if at == (KVRef{}) {
-			continue
+			continue // the previous value is in memory, or there is none
 		}
 		if !copied {
 			r.Events, copied = slices.Clone(r.Events), true
@@ -301,7 +308,9 @@ func (s *Stream) catchUp(w *watcher, from int64) (r Response, ok bool, err error
 	if c.nextRevision != 0 { // the response was full before revision to
 		next = c.nextRevision
 	}
-	if !s.advanceLaggard(w, max(next, from), current, len(c.events) > 0) || len(c.events) == 0 {
+	hasEvents := len(c.events) > 0
+	isOpen := s.advanceLaggard(w, max(next, from), current, hasEvents)
+	if !isOpen || !hasEvents {
 		return Response{}, false, nil
 	}
 	return w.newResponse(current, c.events), true, nil
@@ -366,8 +375,9 @@ func (s *Stream) advanceLaggard(w *watcher, next, current int64, sent bool) bool
 		s.mu.floor = max(s.mu.floor, current)
 	}
 
-	s.mu.laggards = s.mu.laggards[1:]
-	if next <= max(s.hub.mu.dispatched, s.hub.mu.reading, current) {
+	s.mu.laggards = s.mu.laggards[1:] // w is the first laggard
+	isBehind := next <= max(s.hub.mu.dispatched, s.hub.mu.reading, current)
+	if isBehind {
 		s.mu.laggards = append(s.mu.laggards, w)
 		return true
 	}
@@ -430,6 +440,7 @@ func (s *Stream) answerProgress(target, dispatched int64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
+	// A dropped request gives back the slot that RequestProgress has acquired for its response.
 	if s.mu.closed || len(s.mu.watchers) == 0 || s.mu.unsynced > 0 {
 		s.releaseControl()
 		return true
@@ -446,7 +457,7 @@ func (s *Stream) answerProgress(target, dispatched int64) bool {
 			s.releaseControl()
 			return true
 		}
-		delete(s.mu.future, id)
+		delete(s.mu.future, id) // this watch has begun
 	}
 
 	s.pushControl(Response{WatchID: NoWatch, Revision: dispatched})
@@ -473,6 +484,7 @@ func (s *Stream) addNotify(w *watcher) {
 func (s *Stream) queueProgress(now time.Time) {
 	s.mu.Lock()
 	if len(s.mu.notify) > 0 && !now.Before(s.mu.nextTick) {
+		// A tick is due. Move nextTick beyond now by whole intervals, and list the idle watches.
 		late := now.Sub(s.mu.nextTick)
 		s.mu.nextTick = s.mu.nextTick.Add(late - late%s.interval + s.interval)
 		s.mu.due = s.mu.due[:0]
@@ -484,9 +496,9 @@ func (s *Stream) queueProgress(now time.Time) {
 		}
 		slices.SortFunc(s.mu.due, func(a, b *watcher) int { return cmp.Compare(a.id, b.id) })
 	}
-	room := len(s.mu.due) > 0 && s.mu.responses < s.hub.opts.QueueResponses
+	canQueue := len(s.mu.due) > 0 && s.mu.responses < s.hub.opts.QueueResponses
 	s.mu.Unlock()
-	if !room {
+	if !canQueue {
 		return
 	}
 

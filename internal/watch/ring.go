@@ -59,6 +59,7 @@ func (r *ring) append(events []Event, high int64) {
 	defer r.mu.Unlock()
 
 	for len(events) > 0 {
+		// Take the events of the next revision.
 		n := 1
 		for n < len(events) && events[n].Main == events[0].Main {
 			n++
@@ -69,7 +70,7 @@ func (r *ring) append(events []Event, high int64) {
 		if g.rev <= r.mu.high {
 			continue // published before
 		}
-		if g.rev != r.mu.high+1 {
+		if g.rev != r.mu.high+1 { // there is a gap, so drop all groups
 			r.dropOldest(len(r.mu.groups) - r.mu.head)
 			r.mu.low = g.rev
 		}

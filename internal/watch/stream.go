@@ -309,7 +309,7 @@ func (s *Stream) assignID(w *watcher) (reason string) {
 		}
 	}
 
-	if w.id == 0 {
+	if w.id == 0 { // the client has not chosen an ID
 		for s.mu.watchers[s.mu.nextID] != nil {
 			s.mu.nextID++
 		}
@@ -339,6 +339,7 @@ func (s *Stream) registerWatcher(w *watcher, current int64) {
 		s.mu.future[w.id] = w
 	}
 
+	// A start revision of 0 means the revision after the current one.
 	if w.startRevision != 0 && w.startRevision <= current {
 		s.startCatchUp(w, w.startRevision)
 		return
@@ -435,9 +436,9 @@ func (s *Stream) removeWatcher(w *watcher) {
 		s.hub.mu.index.remove(w)
 		s.hub.stats.watchers.Add(-1)
 	case lagging:
-		// The watcher stays in the list of laggards until its turn, which saves a search. Canceled
-		// watchers cannot accumulate there: the client must have read two responses for each of
-		// them, and Next removes at least one with each response.
+		// The watcher stays in the list of laggards until nextLaggard drops it, which saves a
+		// search. Canceled watchers cannot accumulate there. Each causes two responses (created and
+		// canceled) that the client must read, and Next calls nextLaggard before each of them.
 		s.mu.unsynced--
 		s.hub.stats.slow.Add(-1)
 		s.hub.stats.watchers.Add(-1)
@@ -506,7 +507,9 @@ func (s *Stream) queueEvents(w *watcher, rev int64, b *eventBatch) bool {
 	}
 
 	opts := &s.hub.opts
-	if s.mu.responses >= opts.QueueResponses || (s.mu.bytes > 0 && s.mu.bytes+b.bytes > opts.QueueBytes) {
+	// A queue without events accepts a response of any size.
+	exceedsBytes := s.mu.bytes > 0 && s.mu.bytes+b.bytes > opts.QueueBytes
+	if s.mu.responses >= opts.QueueResponses || exceedsBytes {
 		s.startCatchUp(w, rev)
 		return false
 	}
@@ -533,6 +536,8 @@ func (s *Stream) startCatchUp(w *watcher, next int64) {
 	w.nextRevision = next
 	w.barrier = s.mu.pushed // the responses that are queued now come first
 	if s.mu.closed {
+		// Close has not reached this watcher yet. End it here; removeWatcher then leaves the index
+		// and the counts alone.
 		w.state = gone
 		s.hub.stats.watchers.Add(-1)
 		return

@@ -72,23 +72,28 @@ func Parse(text string, now time.Time) (When, error) {
 	if age, isAge := ParseAge(clean); isAge {
 		t, ok = now.Add(-age), true
 	}
-	if !ok { // find out what is wrong, for a useful error
-		if _, isDate := parseTime(append(words, "00:00"), now); isDate {
-			return When{}, fmt.Errorf(`%q has no time of day; give one too, as in "%s 14:03"`, text, clean)
-		}
-		if zone := findUnknownZone(words, now); zone != "" {
-			return When{},
-				fmt.Errorf(
-					`%q has the zone %s, which is unknown here; give its offset from UTC instead, as in "14:03 +01:00"`,
-					text, zone)
-		}
-		return When{}, fmt.Errorf("%q is neither a time nor a revision; give %s", text, Examples)
+	if !ok {
+		return When{}, explainInvalidTime(text, words, now)
 	}
 
 	if t.Unix() <= 0 {
 		return When{}, fmt.Errorf("%q is before 1970", text)
 	}
 	return When{Time: t}, nil
+}
+
+// explainInvalidTime returns the error for a text that Parse does not understand. It names the
+// probable mistake if it finds one. words are the words of text, in lower case.
+func explainInvalidTime(text string, words []string, now time.Time) error {
+	if _, isDate := parseTime(append(words, "00:00"), now); isDate {
+		return fmt.Errorf(`%q has no time of day; give one too, as in "%s 14:03"`, text, strings.Join(words, " "))
+	}
+	if zone := findUnknownZone(words, now); zone != "" {
+		return fmt.Errorf(
+			`%q has the zone %s, which is unknown here; give its offset from UTC instead, as in "14:03 +01:00"`,
+			text, zone)
+	}
+	return fmt.Errorf("%q is neither a time nor a revision; give %s", text, Examples)
 }
 
 // ExplainDay extends err, an error about the time that Parse has returned for text. It is for a
@@ -124,27 +129,26 @@ func (w When) String() string {
 // parseTime parses a time of day with or without a date, or with "today" or "yesterday". The words
 // are in lower case.
 func parseTime(words []string, now time.Time) (time.Time, bool) {
-	// Without a date, the result is the latest of these days at which the time is not after now.
-	// Tomorrow is possible if the text has another time zone, in which the next day has already
-	// begun.
+	// days are offsets from today. Without a date, the result is on the latest of these days on
+	// which the time is not after now. Tomorrow is possible if the text has another time zone, in
+	// which the next day has already begun.
 	days := []int{1, 0, -1}
 	isNamed := false // the text contains "today" or "yesterday"
-	words = slices.DeleteFunc(slices.Clone(words), func(word string) bool {
+	var rest []string
+	for _, word := range words {
 		switch word {
-		case "at":
-			return true
+		case "at": // as in "yesterday at 14:03"
 		case "today":
 			days, isNamed = []int{0}, true
-			return true
 		case "yesterday":
 			days, isNamed = []int{-1}, true
-			return true
+		default:
+			rest = append(rest, word)
 		}
-		return false
-	})
+	}
 
 	// Try the text as a time of day, by putting each possible date before it.
-	text := strings.ToUpper(strings.Join(words, " "))
+	text := strings.ToUpper(strings.Join(rest, " "))
 	text = strings.NewReplacer(" AM", "AM", " PM", "PM").Replace(text)
 	for _, day := range days {
 		t, ok := parseDate(now.AddDate(0, 0, day).Format("2006-01-02 ")+text, now.Location())
@@ -227,6 +231,10 @@ var durationPart = regexp.MustCompile(`^([0-9]+(?:\.[0-9]+)?) ?([a-z]+),? ?`)
 // "4w". If the duration is too long for its type, the result is the longest one. ok is false for
 // any other text.
 func ParseDuration(text string) (d time.Duration, ok bool) {
+	if text == "" {
+		return 0, false
+	}
+
 	// The sum is a float, so that it can have fractions and cannot overflow.
 	var total float64
 	for text != "" {
@@ -240,13 +248,13 @@ func ParseDuration(text string) (d time.Duration, ok bool) {
 			return 0, false
 		}
 		total += number * float64(unit)
-		text, ok = text[len(part[0]):], true
+		text = text[len(part[0]):]
 	}
 
 	if total >= math.MaxInt64 {
-		return math.MaxInt64, ok
+		return math.MaxInt64, true
 	}
-	return time.Duration(total), ok
+	return time.Duration(total), true
 }
 
 // ParseAge parses an age: "10m", "-10m", "2 Hours 5 minutes ago". Letter case and additional spaces

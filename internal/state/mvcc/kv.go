@@ -139,12 +139,13 @@ func DecodeKeyValue(b []byte) (kv KeyValue, err error) {
 		}
 		b = b[n:]
 
+		isIntField := num == fieldCreate || num == fieldMod || num == fieldVersion || num == fieldLease
 		switch {
 		case typ == protowire.BytesType && num == fieldKey:
 			kv.Key, n = protowire.ConsumeBytes(b)
 		case typ == protowire.BytesType && num == fieldValue:
 			kv.Value, n = protowire.ConsumeBytes(b)
-		case typ == protowire.VarintType && num >= fieldCreate && num <= fieldLease && num != fieldValue:
+		case typ == protowire.VarintType && isIntField:
 			var v uint64
 			v, n = protowire.ConsumeVarint(b)
 			*kv.intField(num) = int64(v)

@@ -104,12 +104,14 @@ func Load(eng engine.Engine, o LoadOptions) (_ *Store, err error) {
 	}
 	s.compacted = max(s.finished, scheduled)
 
-	l := &loader{LoadOptions: &o, sn: sn, values: s.values}
 	if st, ok := eng.(engine.StableScanner); ok && st.StableScan() {
 		// The values refer to the engine's own memory, so a limit would save nothing. An index file
 		// is not used, because it has no values.
-		s.values.stable, s.values.maxBytes, o.IndexFile = true, 0, nil
+		s.values.stable, s.values.maxBytes = true, 0
+		o.IndexFile = nil
 	}
+
+	l := &loader{LoadOptions: &o, sn: sn, values: s.values}
 	parts, err := l.readParts(s)
 	if err != nil {
 		return nil, fmt.Errorf("mvcc: load: %w", err)
@@ -125,7 +127,9 @@ func Load(eng engine.Engine, o LoadOptions) (_ *Store, err error) {
 	var leased []*item
 	s.tree, leased = l.joinParts(parts)
 	s.keys = int64(s.tree.root.live)
-	s.current = max(s.current, s.compacted) // some versions of etcd remove a delete at the compacted revision
+	// Some versions of etcd remove a delete at the compacted revision, so the newest stored
+	// revision can be below the compacted one.
+	s.current = max(s.current, s.compacted)
 	s.retainRoot()
 
 	if o.Attach != nil {
@@ -187,7 +191,7 @@ const minPartRevisions = 100_000
 // the parts oldest first. If there is an index file, its content is the first part, and only newer
 // revisions are read from the engine. If these are few, they are added to the first part.
 func (l *loader) readParts(s *Store) ([]*part, error) {
-	var lo []byte
+	var lo []byte // the engine key at which reading begins; nil is the beginning of the history
 	var parts []*part
 	if first := l.loadIndexFile(s); first != nil {
 		parts = append(parts, first)
@@ -195,11 +199,12 @@ func (l *loader) readParts(s *Store) ([]*part, error) {
 	}
 
 	hi := l.endKey()
-	bounds, span, err := splitHistory(l.sn, lo, hi, min(max(l.Parts, 1), maxParts))
+	bounds, revisions, err := splitHistory(l.sn, lo, hi, min(max(l.Parts, 1), maxParts))
 	if err != nil {
 		return nil, err
 	}
-	if len(parts) > 0 && span <= cmp.Or(l.minPartRevisions, minPartRevisions) {
+	hasIndexFile := len(parts) > 0
+	if hasIndexFile && revisions <= cmp.Or(l.minPartRevisions, minPartRevisions) {
 		return parts, parts[0].read(lo, hi)
 	}
 
@@ -222,35 +227,50 @@ func (l *loader) endKey() []byte {
 	return engine.RevisionsEnd
 }
 
-// splitHistory returns the n+1 engine keys that divide the history of [lo, hi), or fewer if it is
-// short, and the number of main revisions from its oldest to its newest one.
+// splitHistory divides the history of [lo, hi) into n parts, and returns the n+1 engine keys that
+// bound them. A short history gets only one part. revisions is the number of main revisions from
+// the oldest to the newest one.
 func splitHistory(sn engine.Snapshot, lo, hi []byte, n int) (bounds [][]byte, revisions int64, err error) {
-	var ends [2]Revision // the oldest and the newest revision
-	found := false
-	for i, newestFirst := range []bool{false, true} {
-		var failed error
-		err := sn.Scan(lo, hi, newestFirst, func(key, _ []byte) bool {
-			found = true
-			var err error
-			if ends[i], _, err = ParseEngineKey(key); err != nil {
-				failed = fmt.Errorf("%w: %w", ErrCorrupt, err)
-			}
-			return false
-		})
-		if err = errors.Join(err, failed); err != nil {
-			return nil, 0, err
-		}
+	oldest, newest, found, err := findHistoryEnds(sn, lo, hi)
+	if err != nil {
+		return nil, 0, err
 	}
 	if found {
-		revisions = ends[1].Main - ends[0].Main + 1
+		revisions = newest.Main - oldest.Main + 1
 	}
 
 	// Divide the main revisions evenly. Gaps that a compaction has left count too.
 	bounds = [][]byte{lo}
-	for i := 1; i < n && revisions > int64(n); i++ {
-		bounds = append(bounds, Revision{Main: ends[0].Main + revisions/int64(n)*int64(i)}.EngineKey(false))
+	if revisions > int64(n) {
+		perPart := revisions / int64(n)
+		for i := 1; i < n; i++ {
+			bounds = append(bounds, Revision{Main: oldest.Main + perPart*int64(i)}.EngineKey(false))
+		}
 	}
 	return append(bounds, hi), revisions, nil
+}
+
+// findHistoryEnds returns the oldest and the newest revision in [lo, hi). found is false if there
+// is no revision.
+func findHistoryEnds(sn engine.Snapshot, lo, hi []byte) (oldest, newest Revision, found bool, err error) {
+	readFirst := func(newestFirst bool, rev *Revision) error {
+		var failed error
+		err := sn.Scan(lo, hi, newestFirst, func(key, _ []byte) bool {
+			found = true
+			var err error
+			if *rev, _, err = ParseEngineKey(key); err != nil {
+				failed = fmt.Errorf("%w: %w", ErrCorrupt, err)
+			}
+			return false
+		})
+		return errors.Join(err, failed)
+	}
+
+	if err := readFirst(false, &oldest); err != nil {
+		return Revision{}, Revision{}, false, err
+	}
+	err = readFirst(true, &newest)
+	return oldest, newest, found, err
 }
 
 // read reads the revisions of [lo, hi), oldest first.
@@ -293,8 +313,9 @@ func (p *part) add(key, value []byte) error {
 	p.revisions++
 	p.leases = p.leases || kv.LeaseID != 0
 
-	// A revision without bytes is valid, see version.summaryOf.
-	if !tombstone && len(value) > 0 && (kv.Version <= 0 || kv.CreateRevision <= 0 || kv.ModRevision != rev.Main) {
+	// A tombstone has only a key. A revision without bytes is valid too, see version.summaryOf.
+	hasMetadata := !tombstone && len(value) > 0
+	if hasMetadata && (kv.Version <= 0 || kv.CreateRevision <= 0 || kv.ModRevision != rev.Main) {
 		return fmt.Errorf("%w: revision %d.%d holds version %d, created %d, modified %d",
 			ErrCorrupt, rev.Main, rev.Sub, kv.Version, kv.CreateRevision, kv.ModRevision)
 	}
@@ -313,6 +334,7 @@ func (p *part) add(key, value []byte) error {
 		return nil
 	}
 
+	// The key has older versions in this part. Make v the newest, and move the others to the past.
 	existed := it.exists()
 	v.prev.Store(it.head.Load())
 	it.head.Store(v)
@@ -327,19 +349,24 @@ func (p *part) add(key, value []byte) error {
 // cold, unless the engine has its bytes in memory anyway.
 func (p *part) makeVersion(rev Revision, tombstone bool, value []byte, kv *KeyValue) (*version, error) {
 	v, err := newVersion(rev, tombstone, value)
+	if err != nil {
+		return nil, err
+	}
 
 	// Unless the engine is stable, value is valid only during the scan.
 	switch values := p.loader.values; {
-	case values.stable && !tombstone:
-		values.bytes.Add(int64(len(value)))
 	case values.stable:
+		// The version keeps the engine's bytes. Tombstones do not count as resident values.
+		if !tombstone {
+			values.bytes.Add(int64(len(value)))
+		}
 	case tombstone || len(value) == 0:
 		// These bytes hold at most the key, so they stay in memory.
 		v.data.Store(exactCopy(value))
 	default:
 		v.data.Store(encodeCold(kv.Key, summary{create: kv.CreateRevision, ver: kv.Version, lease: kv.LeaseID}))
 	}
-	return v, err
+	return v, nil
 }
 
 // bulkNodeItems is the number of items per node in a tree that is built as a whole. Nodes are about
@@ -365,32 +392,34 @@ func (l *loader) joinParts(parts []*part) (*tree, []*item) {
 		leaves []*node
 		leased []*item
 	}
-	done := make([]stretch, len(bounds)+1)
-	tasks := make([]func(), len(done))
+	stretches := make([]stretch, len(bounds)+1)
+	tasks := make([]func(), len(stretches))
 	// from[j] is the first item of part j that is in no stretch yet.
 	from := make([]int, len(parts))
-	for i := range done {
+	for i := range stretches {
 		// The parts are divided before the first task runs, because joinItems makes the keys of
 		// older items unreadable.
 		sources := make([][]*item, len(parts))
 		for j, part := range parts {
-			to := len(part.items)
+			to := len(part.items) // the last stretch has no upper bound
 			if i < len(bounds) {
 				to = part.countBelow(bounds[i])
 			}
-			sources[j], from[j] = part.items[from[j]:max(from[j], to)], max(from[j], to)
+			to = max(to, from[j])
+			sources[j] = part.items[from[j]:to]
+			from[j] = to
 		}
 		tasks[i] = func() {
 			items := joinItems(sources, l.values)
-			done[i].leaves = buildLeaves(items)
-			done[i].leased = leasedItems(leases, slices.Values(items))
+			stretches[i].leaves = buildLeaves(items)
+			stretches[i].leased = leasedItems(leases, slices.Values(items))
 		}
 	}
 	l.run(tasks)
 
 	var leaves []*node
 	var leased []*item
-	for _, s := range done {
+	for _, s := range stretches {
 		leaves = append(leaves, s.leaves...)
 		leased = append(leased, s.leased...)
 	}
@@ -439,9 +468,10 @@ func (p *part) countBelow(key []byte) int {
 // item, without their values and keys.
 func joinItems(sources [][]*item, values *valueCache) []*item {
 	total := 0
-	keys := make([][]byte, len(sources)) // the next key of each
+	keys := make([][]byte, len(sources)) // keys[i] is the key of the first item left in sources[i]
 	for i, items := range sources {
-		if total += len(items); len(items) > 0 {
+		total += len(items)
+		if len(items) > 0 {
 			keys[i] = items[0].key()
 		}
 	}

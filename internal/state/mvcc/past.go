@@ -75,11 +75,12 @@ func newPast(records []byte) *past {
 		return nil
 	}
 
-	// append allocates the memory. The loop then overwrites the records in reverse order.
+	// append allocates the memory and sets its end. The loop then overwrites the records in place,
+	// in reverse order: sorted shares the memory of p.
 	p := (*past)(nil).append(records)
 	sorted := p.records()[:0]
 	for end := len(records); end > 0; {
-		from := end - int(records[end-1])
+		from := end - int(records[end-1]) // the last byte of a record is its length
 		sorted = append(sorted, records[from:end]...)
 		end = from
 	}
@@ -173,7 +174,7 @@ func (it *item) addPast(v *version, values *valueCache) {
 	s := v.summary()
 	it.past.Store(it.past.Load().append(appendRecord(room[:0], v.rev(), v.size(), v.tombstone(), s)))
 	if v.size() == 0 {
-		return // it has no first byte to mark its form
+		return // a version without bytes has no value to replace, see version.summaryOf
 	}
 
 	// Swap, because a reader or the evictor may change the form at the same time. The old form says
@@ -224,8 +225,10 @@ func (it *item) versions(yield func(*version) bool) {
 	}
 
 	for v := range it.past.Load().all {
-		if v.main > last.main || v.main == last.main && v.sub >= last.sub {
-			continue // it was moved to the past meanwhile
+		// Skip versions that the first loop has yielded and the applier has since moved here.
+		isOlder := v.main < last.main || (v.main == last.main && v.sub < last.sub)
+		if !isOlder {
+			continue
 		}
 		if !yield(v) {
 			return

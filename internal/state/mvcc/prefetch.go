@@ -95,7 +95,8 @@ func (it *item) newestVersion() *version { return it.head.Load() }
 // previousVersion returns the version that the current turn has replaced, nil if there is none.
 func (it *item) previousVersion() *version { return it.head.Load().prev.Load() }
 
-// prefetchVersions loads a version of each item, with the first and the last byte of its data.
+// prefetchVersions loads one version of each item into the processor's cache; which selects the
+// version. It reads the first byte of the version's data, and of a resident value also the last.
 //
 //go:noinline
 func prefetchVersions(items []*item, which func(*item) *version) (sum byte) {

@@ -140,10 +140,10 @@ func (r *retainedRoots) addReplaced(replaced []replacedMemory) {
 // key was created or deleted since the last retained root, the new root replaces the last one.
 // addRoot then drops or merges roots until they are within the limits.
 func (r *retainedRoots) addRoot(main int64, root *node, gen uint64) {
-	last := len(r.roots) - 1
-	same := last >= 0 && len(r.openChanges) == 0
-	if same {
-		main = r.roots[last].main // the new root is valid from there on
+	last := len(r.roots) - 1 // -1 if there is no root yet
+	sameKeys := last >= 0 && len(r.openChanges) == 0
+	if sameKeys {
+		main = r.roots[last].main // the new root also serves the revisions of the root that it replaces
 	}
 
 	roots := append(make([]retainedRoot, 0, len(r.roots)+1), r.roots...) // a copy, because views share the list
@@ -156,9 +156,9 @@ func (r *retainedRoots) addRoot(main int64, root *node, gen uint64) {
 
 	// If the keys are the same, the previous root is no longer needed.
 	switch {
-	case same && last == 0:
+	case sameKeys && last == 0: // mergeRoot cannot remove the first root
 		r.dropOldest(1)
-	case same:
+	case sameKeys:
 		r.mergeRoot(last)
 	}
 
@@ -348,9 +348,10 @@ func (r *adjustedRoot) ascend(sp span, main int64, fn func(*item, *version) bool
 			missing = missing[1:]
 		}
 		if len(missing) > 0 && missing[0] == it {
-			missing = missing[1:]
+			missing = missing[1:] // the root has this key after all, so it is emitted only below
 		}
 
+		// A key of the root may not exist at main.
 		if v := it.liveAt(main); v != nil {
 			more = fn(it, v)
 		}

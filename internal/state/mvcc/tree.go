@@ -206,18 +206,18 @@ func (t *tree) insertAt(n *node, key []byte, it *item, exists bool) (_, right *n
 	}
 
 	c := n.childIndex(key)
-	left, r, s := t.insertAt(n.children[c], key, it, exists)
-	n.children[c] = left
+	child, childRight, childSep := t.insertAt(n.children[c], key, it, exists)
+	n.children[c] = child
 	if exists {
 		n.live++
 	}
-	if r == nil {
+	if childRight == nil {
 		return n, nil, ""
 	}
 
 	// The child was split. Adding its right half may overfill n in turn.
-	n.children = slices.Insert(n.children, c+1, r)
-	n.setSeps(slices.Insert(n.seps, c, s))
+	n.children = slices.Insert(n.children, c+1, childRight)
+	n.setSeps(slices.Insert(n.seps, c, childSep))
 	if len(n.children) <= maxItems {
 		return n, nil, ""
 	}
@@ -349,9 +349,10 @@ func (t *tree) removeAt(n *node, key []byte) *node {
 
 	c := n.childIndex(key)
 	n.children[c] = t.removeAt(n.children[c], key)
-	switch { // merge the child with its left neighbour, or else with its right one
-	case c > 0 && t.mergeChildren(n, c-1):
-	case c+1 < len(n.children):
+
+	// Try to merge the child with its left neighbour, or else with its right one.
+	mergedLeft := c > 0 && t.mergeChildren(n, c-1)
+	if !mergedLeft && c+1 < len(n.children) {
 		t.mergeChildren(n, c)
 	}
 	return n
@@ -409,8 +410,8 @@ func (n *node) count(s span) int {
 }
 
 // ascend calls fn for the items of the span in key order, until fn returns false. If existing is
-// set, it skips the items of deleted keys, and subtrees that have no others. It returns false if
-// the caller need not continue with the next node: fn has returned false, or the span has ended.
+// set, it skips the items of deleted keys, and subtrees that have only such items. It returns false
+// if the walk is over: fn has returned false, or the span has ended.
 func (n *node) ascend(s span, existing bool, fn func(*item) bool) bool {
 	if existing && n.live == 0 {
 		return true
@@ -434,13 +435,13 @@ func (n *node) ascend(s span, existing bool, fn func(*item) bool) bool {
 
 	for c := n.childIndex(s.lo); c < len(n.children); c++ {
 		if c > 0 && !s.endsAfterString(n.seps[c-1]) {
-			return false
+			return false // the span ends before this child begins
 		}
-		in := s
+		childSpan := s
 		if c < len(n.seps) && s.endsAfterString(n.seps[c]) {
-			in.open = true // the whole child is below the end, so its keys need no comparison
+			childSpan.open = true // the whole child is below the end, so its keys need no comparison
 		}
-		if !n.children[c].ascend(in, existing, fn) {
+		if !n.children[c].ascend(childSpan, existing, fn) {
 			return false
 		}
 	}

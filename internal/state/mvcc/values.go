@@ -98,6 +98,7 @@ func (v *View) EvictUnread(from []byte, limit int) (next []byte, freed int64) {
 		case ver.main > v.current:
 			// The engine may not hold the value yet.
 		case ver.wasRead():
+			// Clear the mark. The next visit evicts the value unless it is read again.
 			ver.state.And(^uint32(readBit))
 		default:
 			freed += v.values.evictNewest(ver)

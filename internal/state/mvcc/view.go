@@ -297,13 +297,14 @@ func (o *RangeOptions) collectLimit() int64 {
 // readRange collects the keys of a span, sorts them, cuts the list to o.Limit and o.MaxBytes, and
 // loads the values.
 func (r reader) readRange(sp span, o RangeOptions, res RangeResult) (RangeResult, error) {
-	g := newRangeCollector(&o)
-	if err := r.collectKeys(sp, &g, &res); err != nil {
+	collector := newRangeCollector(&o)
+	if err := r.collectKeys(sp, &collector, &res); err != nil {
 		return res, err
 	}
 
-	list := g.list
-	if !o.ReserveOnly || !o.sortsValues() { // ReserveOnly must not load values, but sorting by value would
+	list := collector.list
+	skipSort := o.ReserveOnly && o.sortsValues() // sorting by value loads values, which ReserveOnly forbids
+	if !skipSort {
 		if err := r.sort(list, &o); err != nil {
 			return res, err
 		}
@@ -313,9 +314,11 @@ func (r reader) readRange(sp span, o RangeOptions, res RangeResult) (RangeResult
 		list = list[:o.Limit]
 		res.More = true
 	}
-	n := len(list)
-	list, err := g.truncateList(list)
-	res.More = res.More || len(list) < n
+
+	// truncateList applies o.MaxBytes, and reserves the memory for the response.
+	lenBefore := len(list)
+	list, err := collector.truncateList(list)
+	res.More = res.More || len(list) < lenBefore
 	if err != nil || o.ReserveOnly || len(list) == 0 {
 		return res, err
 	}
@@ -335,12 +338,12 @@ func (r reader) readRange(sp span, o RangeOptions, res RangeResult) (RangeResult
 	return res, nil
 }
 
-// collectKeys collects the keys of a span in g. If the reader has no root, it also counts all keys
-// of the span.
+// collectKeys collects the keys of a span in g, and reserves their memory. If the reader has a
+// root, res.Count must already be set. Otherwise collectKeys counts all keys of the span in it.
 func (r reader) collectKeys(sp span, g *rangeCollector, res *RangeResult) (err error) {
 	if r.hasRoot && !g.o.Filters() { // the number of keys is known, so their list can be allocated at once
 		n := res.Count
-		if g.maxKeys > 0 {
+		if g.maxKeys > 0 { // 0 is no limit
 			n = min(n, g.maxKeys)
 		}
 		if err := g.grow(int(min(n, maxInitialKeys))); err != nil {
@@ -362,9 +365,12 @@ func (r reader) collectKeys(sp span, g *rangeCollector, res *RangeResult) (err e
 		if !g.o.CountOnly && !g.full() && g.o.passes(v) {
 			err = g.add(foundKey{it: it, v: v})
 		}
+		if err != nil {
+			return false
+		}
 
 		// Without a root, the walk continues after the list is full, to count the remaining keys.
-		return err == nil && (!r.hasRoot || !g.full())
+		return !r.hasRoot || !g.full()
 	})
 	if err != nil {
 		return err
