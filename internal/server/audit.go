@@ -58,21 +58,13 @@ func (m *Member) openAudit() error {
 	})
 	m.frontend.audit = log
 
-	// With auditing off, only the first start after a run with auditing is recorded. saved
-	// describes the previous run, and its Head is empty if no line was ever written.
-	if saved := log.Saved(); log.Off() {
-		if saved.Head == "" || saved.Off {
-			return nil
-		}
-		m.lg.Warn("this member records no audit log, although it did in an earlier run", zap.String("head", saved.Head))
-		if saved.Path == file.Path { // a line in another place would leave a gap in the chain
-			log.Append(m.startEvent())
-		}
+	if log.Off() {
+		m.reportAuditTurnedOff(file.Path)
 		return nil
 	}
 
 	if err := log.CheckWritable(); err != nil {
-		return errors.Join(err, log.Close(context.Background())) // it has no lines to wait for
+		return errors.Join(err, log.Close(context.Background())) // the log has no lines to wait for
 	}
 	m.auditRestore()
 	if m.origin.forced {
@@ -80,6 +72,22 @@ func (m *Member) openAudit() error {
 	}
 	log.Append(m.startEvent())
 	return nil
+}
+
+// reportAuditTurnedOff warns and records the start if the previous run had auditing on. The caller
+// has found that this run has it off. path is the file of the audit log, "" for standard output.
+func (m *Member) reportAuditTurnedOff(path string) {
+	log := m.frontend.audit
+	previous := log.Saved()
+	neverWritten := previous.Head == ""
+	if neverWritten || previous.Off {
+		return
+	}
+
+	m.lg.Warn("this member records no audit log, although it did in an earlier run", zap.String("head", previous.Head))
+	if previous.Path == path { // a line in another place would leave a gap in the chain
+		log.Append(m.startEvent())
+	}
 }
 
 // positionDetails returns the cluster ID and the current revision of this member.
@@ -104,7 +112,7 @@ func (m *Member) startEvent() *audit.Record {
 // auditRestore records the restore that created the data directory, unless an earlier run has
 // recorded it.
 func (m *Member) auditRestore() {
-	// A restore precedes all other lines, so a log that has a line is past it.
+	// The line of a restore precedes all other lines, so it is due only while the log is empty.
 	if m.frontend.audit.Head() != "" {
 		return
 	}
@@ -149,7 +157,10 @@ func (m *Member) auditReload(cfg *config.Config, rules *audit.Rules) error {
 	for _, c := range m.settings.reloaded.LiveChanges(cfg) {
 		changes[c.Key] = audit.Details{"from": c.From, "to": c.To}
 	}
-	if len(changes) == 0 || log.Off() && rules.Off() {
+	if len(changes) == 0 {
+		return nil
+	}
+	if log.Off() && rules.Off() { // auditing is off, and stays off
 		return nil
 	}
 
@@ -186,7 +197,8 @@ func (m *Member) auditMemberChanges(entries []*raftpb.Entry, changes []confchang
 		changes = changes[1:]
 
 		change, err := membership.ParseChange(membership.ChangeKind(cc.GetType()), cc.GetNodeId(), cc.GetContext())
-		if err == nil && !cc.Rejected { // the state has parsed it before
+		// The state has parsed the same bytes before, so an accepted change causes no error here.
+		if err == nil && !cc.Rejected {
 			m.frontend.audit.Append(memberEvent(change, e.GetIndex()))
 		}
 	}
@@ -248,6 +260,7 @@ func registerAudited(mux *httpapi.Mux, services *etcdapi.Services, c peers.Handl
 		return members, err
 	}
 
+	// The audit log takes the address and the certificate of the sender from the request's context.
 	peers.RegisterHandlers(func(pattern string, h http.Handler) {
 		mux.Handle(pattern, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			h.ServeHTTP(w, r.WithContext(httpapi.WithPeer(r)))

@@ -203,9 +203,15 @@ func newClocks(c clocksConfig) *clocks {
 func (c *clocks) run(ctx context.Context) error {
 	ticker := time.NewTicker(clockStep)
 	defer ticker.Stop()
-	for last := (time.Time{}); ; {
-		if now := time.Now(); now.Sub(last) >= clockInterval || !c.cfg.Backup.IsKnown() || wasSet(last, now) {
-			last = now
+
+	var lastCompared time.Time
+	for {
+		// A comparison does not wait for the interval while the time for the backup is unknown, or
+		// after the clock of this machine was set.
+		now := time.Now()
+		isDue := now.Sub(lastCompared) >= clockInterval
+		if isDue || !c.cfg.Backup.IsKnown() || wasSet(lastCompared, now) {
+			lastCompared = now
 			c.compare(ctx)
 		}
 
@@ -229,10 +235,12 @@ func wasSet(from, to time.Time) bool {
 // metric, logs a difference that has become too large or small again, and updates the clock for the
 // backup. Members that do not answer have no metric.
 func (c *clocks) compare(ctx context.Context) {
-	answered, began := map[uint64]bool{}, time.Now()
+	began := time.Now()
+	members := c.cfg.OtherMembers()
+	answered := map[uint64]bool{}
 
-	// The first reading is that of this machine.
-	members, readings := c.cfg.OtherMembers(), []archive.ClockReading{{}}
+	// The first reading is that of this machine, whose difference is zero.
+	readings := []archive.ClockReading{{}}
 
 	for _, m := range members {
 		limited, cancel := context.WithTimeout(ctx, clockTimeout)
@@ -242,25 +250,10 @@ func (c *clocks) compare(ctx context.Context) {
 			continue // not logged: the transport of raft messages logs that the member cannot be reached
 		}
 
-		answered[m.ID], readings = true, append(readings, archive.ClockReading{Ahead: ahead, Doubt: doubt})
+		answered[m.ID] = true
+		readings = append(readings, archive.ClockReading{Ahead: ahead, Doubt: doubt})
 		c.metric.WithLabelValues(types.ID(m.ID).String()).Set(ahead.Seconds())
-
-		differs := ahead.Abs()-doubt > maxClockDifference
-		if differs == c.differ[m.ID] {
-			continue
-		}
-		c.differ[m.ID] = differs
-		fields := []zap.Field{
-			zap.Stringer("remote-member-id", types.ID(m.ID)), zap.String("remote-member-name", m.Name),
-			zap.Duration("ahead", ahead),
-		}
-		if differs {
-			c.cfg.Logger.Warn(
-				"the clock of another member differs from this member's clock; "+
-					"check that both machines synchronize their clocks", fields...)
-		} else {
-			c.cfg.Logger.Info("the clock of another member agrees with this member's clock again", fields...)
-		}
+		c.recordDifference(m, ahead, doubt)
 	}
 
 	for id := range c.differ {
@@ -269,13 +262,36 @@ func (c *clocks) compare(ctx context.Context) {
 		}
 	}
 
-	// If the clock was set meanwhile, the readings contradict each other. Without a leader, most
-	// members may not have answered.
+	// The clock for the backup is not updated in two cases. If the clock of this machine was set
+	// meanwhile, the readings contradict each other. Without a leader, most members may not have
+	// answered.
 	if now := time.Now(); !wasSet(began, now) && c.cfg.HasLeader() {
 		c.cfg.Backup.Update(now, readings, len(members)+1, func() (archive.ClockReading, error) {
 			ctx, cancel := context.WithTimeout(ctx, clockTimeout)
 			defer cancel()
 			return c.cfg.ReadTarget(ctx)
 		})
+	}
+}
+
+// recordDifference records whether the clock of a member is certainly off by more than
+// maxClockDifference. It logs a line when this changes.
+func (c *clocks) recordDifference(m membership.Member, ahead, doubt time.Duration) {
+	differs := ahead.Abs()-doubt > maxClockDifference
+	if differs == c.differ[m.ID] {
+		return
+	}
+	c.differ[m.ID] = differs
+
+	fields := []zap.Field{
+		zap.Stringer("remote-member-id", types.ID(m.ID)), zap.String("remote-member-name", m.Name),
+		zap.Duration("ahead", ahead),
+	}
+	if differs {
+		c.cfg.Logger.Warn(
+			"the clock of another member differs from this member's clock; "+
+				"check that both machines synchronize their clocks", fields...)
+	} else {
+		c.cfg.Logger.Info("the clock of another member agrees with this member's clock again", fields...)
 	}
 }

@@ -35,7 +35,8 @@ func (b currentBackup) Snapshot(ctx context.Context) (*snapshots.DatabaseFile, e
 
 	err := m.requests.reader.AwaitIndex(ctx, committed)
 	applied, leader := m.storage.state.AppliedIndex(), m.cons.Status().Lead
-	if err != nil && ctx.Err() == nil && applied < committed {
+	waitFailed := err != nil && ctx.Err() == nil // and not because the client has given up
+	if waitFailed && applied < committed {
 		if leader != m.id.Member {
 			return nil, status.Error(codes.FailedPrecondition, m.describeLag(committed-applied, leader))
 		}

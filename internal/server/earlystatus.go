@@ -62,19 +62,20 @@ func (f *frontend) answerStatusUntilReady(m *Member, l *listener) net.Listener {
 }
 
 // earlyHandler serves the pages of next that `dolmen status` reads. It does so only if the member
-// has applied its log, because users and roles decide what the pages show. A member without data
-// has none of these yet. Any other request waits until the member is ready, and is aborted after
-// earlyTimeout.
+// has applied its log, because users and roles decide what the pages show. A member that has
+// started without data has no users and roles yet. Any other request waits until the member is
+// ready, and is aborted after earlyTimeout.
 func (m *Member) earlyHandler(next http.Handler) http.Handler {
 	pages := []string{"/metrics", peers.DolmenVersionPath, diagnosis.StatusPath}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, hasApplied := m.knownMembers()
-		if m.origin.firstRun == nil && hasApplied && slices.Contains(pages, r.URL.Path) {
+		startedWithData := m.origin.firstRun == nil
+		if startedWithData && hasApplied && slices.Contains(pages, r.URL.Path) {
 			next.ServeHTTP(w, r)
 			return
 		}
 
-		// The command treats a member that does not answer in time as waiting.
+		// `dolmen status` treats a member that does not answer in time as waiting.
 		select {
 		case <-r.Context().Done():
 		case <-m.life.ready:

@@ -140,10 +140,11 @@ func (f *frontend) buildServers(m *Member) (err error) {
 		return err
 	}
 
-	// Lock and Election call the other services in this process, so these are registered with them
-	// too.
 	services.Register(f.rpc)
 	services.RegisterNonBlocking(f.rpc)
+
+	// Lock and Election call the other services within this process. So the other services are
+	// registered with f.coordination, as with a gRPC server.
 	f.coordination = locks.New(f.lg, m.requests.proposer.CommitAsRoot)
 	services.Register(f.coordination)
 	f.coordination.Register(f.rpc)
@@ -160,6 +161,8 @@ func (f *frontend) buildServers(m *Member) (err error) {
 func (f *frontend) servePeers(m *Member) {
 	f.peerServer.ReadHeaderTimeout = peerHeaderTimeout
 	f.peerServer.IdleTimeout = peerIdleTimeout
+
+	// The limit listeners below must not evict a connection that has sent a request.
 	rpc.ReportEstablished(&f.peerServer)
 
 	// rafthttp logs why it ends a connection, and then panics. The server would log the panic as
@@ -183,7 +186,8 @@ func (f *frontend) servePeers(m *Member) {
 func (f *frontend) serveClients(m *Member) {
 	f.serveConsole(m)
 	for _, l := range f.Metrics {
-		// As in etcd, only these listeners compare the address of a client with its certificate.
+		// As in etcd, only the listeners for metrics compare the address of a client with its
+		// certificate. The listeners below pass false to ClientTLSConfig.
 		ep := rpc.Endpoint{
 			Listener:  l,
 			Plain:     l.Plain,
@@ -329,6 +333,10 @@ func (f *frontend) buildHandlers(m *Member, services *etcdapi.Services) error {
 
 	// run is new at each start. On the status page, it tells two members with the same ID apart.
 	run := rand.Text()
+
+	// The log level debug also turns the profiles on, except with --strict-security.
+	servesPprof := m.cfg.EnablePprof || (f.lg.Core().Enabled(zap.DebugLevel) && !m.cfg.StrictSecurity)
+
 	h, err := httpapi.New(httpapi.Config{
 		HealthConfig: httpapi.HealthConfig{
 			Alarms:       m.alarms,
@@ -359,7 +367,7 @@ func (f *frontend) buildHandlers(m *Member, services *etcdapi.Services) error {
 		Status:         func(r *http.Request) any { return m.statusPage(r, services, run) },
 		Prefixes:       &httpapi.Prefixes{Page: func() any { return m.prefixPage() }, AreSecret: m.hasUsers},
 		Revisions:      m.history,
-		Pprof:          m.cfg.EnablePprof || f.lg.Core().Enabled(zap.DebugLevel) && !m.cfg.StrictSecurity,
+		Pprof:          servesPprof,
 		Gateway:        f.gateway,
 
 		GuardsDebugPaths: m.cfg.StrictSecurity,

@@ -103,7 +103,7 @@ type servingStatus struct {
 // recordCheck records whether a check has found a fault, and reports whether this changes
 // unhealthy.
 func (s *servingStatus) recordCheck(faulty bool) (changed bool) {
-	if faulty == s.unhealthy {
+	if faulty == s.unhealthy { // the check confirms the current status
 		s.streak = 0
 		return false
 	}
@@ -138,7 +138,8 @@ func (m *healthMonitor) checkOnce() {
 	defer m.mu.Unlock()
 	// A single voter always counts as healthy. Its clients have no other member to use, so it is
 	// better that their requests wait.
-	if !m.mu.serving.recordCheck(fault != nil && len(st.Voters) > 1) {
+	faulty := fault != nil && len(st.Voters) > 1
+	if changed := m.mu.serving.recordCheck(faulty); !changed {
 		return
 	}
 

@@ -201,12 +201,13 @@ func (m *Member) shutdown(failed bool) {
 		if m.requests.role.IsLeader() {
 			m.serving.operator.ResignLeadership() // the first attempt has failed, or this member was elected again
 		}
-		m.requests.halt()
+		m.requests.halt() // after a failure, this was done above
 	}
 
 	// The background parts stop first, because they use consensus and the applier.
 	if failed {
-		if !m.life.background.stopWithin(failedStopTimeout) || !m.life.core.stopWithin(failedStopTimeout) {
+		allEnded := m.life.background.stopWithin(failedStopTimeout) && m.life.core.stopWithin(failedStopTimeout)
+		if !allEnded {
 			m.lg.Error(
 				"a part of the member does not stop; the files of the member stay open until it stops or the process ends",
 				zap.String("data-dir", m.cfg.DataDir))
@@ -264,7 +265,7 @@ func (m *Member) disconnectPeers() {
 // opened, because Open calls it after an error.
 func (m *Member) close() error {
 	var errs []error
-	if m.log != nil { // otherwise consensus has closed it
+	if m.log != nil { // nil once consensus runs, which closes the log itself
 		errs = append(errs, m.log.Close())
 	}
 	if m.storage != nil {

@@ -72,9 +72,9 @@ func (l *listener) enableScheme(u url.URL) {
 	}
 }
 
-// listen binds the addresses of all URLs that the flags give. URLs with the same address and flag
-// share a listener. The exception is peer URLs with different schemes. listen accepts no
-// connections.
+// listen binds the addresses of all URLs that the flags give. The URLs of one flag share a listener
+// if they have the same address. Peer URLs must also have the same scheme for that. listen accepts
+// no connections.
 func listen(cfg *config.Config, lg *zap.Logger) (l *listeners, err error) {
 	l = &listeners{lg: lg, registry: prometheus.NewRegistry()}
 	for _, group := range []struct {
@@ -201,10 +201,12 @@ func (l *listeners) LoadCertificates(cfg *config.Config) (err error) {
 	// Connections to other members need the certificates even if this member's own peer URLs do not
 	// use TLS.
 	if cfg.PeerTLS.HasCertificate() || cfg.PeerTLS.AutoTLS {
-		l.PeerTLS, err = l.openCertificates(cfg, "peer", cfg.PeerTLS, hostsOf(cfg.ListenPeerURLs))
+		if l.PeerTLS, err = l.openCertificates(cfg, "peer", cfg.PeerTLS, hostsOf(cfg.ListenPeerURLs)); err != nil {
+			return err
+		}
 	}
 	l.PeerDialer = peers.NewDialer(l.lg, l.PeerTLS, cfg.PeerSourceAddress())
-	return err
+	return nil
 }
 
 // hostsOf returns the hosts of URLs, for which a certificate is generated.

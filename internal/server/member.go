@@ -144,7 +144,7 @@ func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, in enviro
 	m.frontend.servePeers(m)
 	err = m.checkInitially(ctx)
 	if err == nil {
-		err = ctx.Err()
+		err = ctx.Err() // the caller may have given up during the check
 	}
 	if err != nil {
 		m.frontend.shutdownPeers()
@@ -186,14 +186,15 @@ func (m *Member) openParts(ctx context.Context, in environment) (err error) {
 	client := peers.NewClient(m.lg, m.settings.requestTimeout, m.frontend.PeerDialer)
 	defer client.CloseIdleConnections()
 	from, origin, err := m.bootstrap(ctx, client, in.resolver, applied)
-	m.log = from.Consensus.Log // close needs it also after an error
+	m.log = from.Consensus.Log // set even after an error, so that abortOpen closes the log
 	if err != nil {
 		return err
 	}
 	m.id, m.origin = from.Identity, origin
 
 	m.shared = newSharedSettings(m)
-	m.archiving = newArchiving(m, from.Consensus.Entries, logTime, applied.Index, in.peers == nil)
+	hasNetwork := in.peers == nil // some tests replace the network by their own peers
+	m.archiving = newArchiving(m, from.Consensus.Entries, logTime, applied.Index, hasNetwork)
 	if m.peering, err = m.openPeering(in, client, from); err != nil {
 		return err
 	}
@@ -239,12 +240,15 @@ func (m *Member) openConsensus(c consensus.Config) (err error) {
 // buildParts creates the parts that use storage and consensus. It starts no goroutines; startParts
 // does.
 func (m *Member) buildParts() (err error) {
-	// If the free space is unknown, a flush counts as fitting.
+	hasRoom := func() bool {
+		space, err := m.disk.Space()
+		return err != nil || !space.DataFull // if the free space is unknown, assume that a flush fits
+	}
 	m.flusher = member.NewFlusher(m.lg, m.storage.eng, m.archiving.cutLog, member.FlushPolicy{
 		Entries:        m.cfg.SnapshotCount,
 		Bytes:          flushThreshold(m.disk),
 		CatchUpEntries: m.cfg.SnapshotCatchUpEntries,
-		HasRoom:        func() bool { room, err := m.disk.Space(); return err != nil || !room.DataFull },
+		HasRoom:        hasRoom,
 	})
 	m.disks = m.newDiskMonitor()
 
@@ -260,7 +264,6 @@ func (m *Member) buildParts() (err error) {
 		RequestTimeout:  m.settings.requestTimeout,
 		ElectionTimeout: m.cfg.ElectionTimeout,
 	}, m.metrics)
-	shared := m.requests.config
 
 	m.serving = newServing(servingConfig{
 		cfg:          m.cfg,
@@ -275,7 +278,7 @@ func (m *Member) buildParts() (err error) {
 	m.history = newRevisionHistory(m)
 
 	m.lessor = member.NewLessor(member.LessorConfig{
-		Config:        shared,
+		Config:        m.requests.config,
 		Role:          m.requests.role,
 		Proposer:      m.requests.proposer,
 		Reader:        m.requests.reader,
@@ -285,7 +288,7 @@ func (m *Member) buildParts() (err error) {
 		OnExpired:     m.metrics.Leases.Expired,
 		Unapplied:     &m.unappliedLeases,
 	})
-	m.applier = m.newApplier(shared)
+	m.applier = m.newApplier(m.requests.config)
 
 	if !engines.IsInMemory(m.cfg.StorageEngine) {
 		m.keyIndex = member.NewKeyIndexWriter(m.applier, m.disk.FileSystem(), m.disk.IndexFile,
@@ -299,7 +302,7 @@ func (m *Member) buildParts() (err error) {
 // startParts starts the goroutines of all parts. From then on the member takes part in its cluster,
 // and serves clients as soon as it is ready.
 func (m *Member) startParts() {
-	m.log = nil // consensus closes it
+	m.log = nil // from now on, consensus closes the raft log
 	m.life.started.Store(true)
 	if m.peering.network != nil {
 		m.life.startBackground("removal", m.peering.network.watchRemoval)

@@ -55,7 +55,7 @@ type network struct {
 
 // openNetwork creates the network of the member with its transport, which connects to the other
 // members later, in updatePeers. It also removes the snapshots that an earlier run was receiving.
-// initialMembers and removed are fields of network.
+// The comments in the type network explain initialMembers and removed.
 func (m *Member) openNetwork(
 	client *peers.Client, initialMembers []membership.Member, removed []uint64,
 ) (*network, error) {
@@ -158,15 +158,18 @@ func (n *network) updatePeers(v *membership.View) error {
 		close(n.selfRemoved)
 	}
 
-	urls := map[uint64][]string{}
+	// Once the applied log mentions an initial member, v alone decides about the connection to it.
 	n.initialMembers = slices.DeleteFunc(n.initialMembers, func(m membership.Member) bool {
 		_, known := v.Member(m.ID)
 		return known || v.Removed(m.ID)
 	})
+
+	urls := map[uint64][]string{}
 	for _, m := range n.initialMembers {
 		urls[m.ID] = m.PeerURLs
 	}
 	for _, m := range v.Members() {
+		// v may still list a member whose removal was already committed at the start.
 		if !slices.Contains(n.removed, m.ID) {
 			urls[m.ID] = m.PeerURLs
 		}

@@ -31,11 +31,12 @@ type origin struct {
 	replayEnd uint64
 }
 
-// bootstrap opens or creates the raft log. It returns the state from which consensus starts, and
-// the part of it that the member needs later. It returns an error if the flags contradict the data.
-// If --force-new-cluster is set, bootstrap makes this member the only one of its cluster.
+// bootstrap opens or creates the raft log. from is the state from which consensus starts, and o has
+// the facts about this start that the member needs later. bootstrap returns an error if the flags
+// contradict the data. If --force-new-cluster is set, it makes this member the only one of its
+// cluster.
 //
-// from has the log as soon as it is open, also with an error. The caller must close it.
+// Once the log is open, from contains it even if err is not nil. The caller must close the log.
 func (m *Member) bootstrap(
 	ctx context.Context, client *peers.Client, resolver config.SRVResolver, applied state.Applied,
 ) (from start.Result, o origin, err error) {

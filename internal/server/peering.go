@@ -21,11 +21,13 @@ type peering struct {
 	lastJoinRequest atomic.Int64
 }
 
-// openPeering returns the connections with the cluster that from names. client belongs to no
-// cluster yet. The storage must be open, and the member must know its ID.
+// openPeering returns the connections with the other members. from is the result of bootstrap.
+// client has no cluster ID yet, and openPeering derives a client that has one. The storage must be
+// open, and the member must know its ID.
 func (m *Member) openPeering(in environment, client *peers.Client, from start.Result) (*peering, error) {
 	if in.peers != nil { // a test replaces the network
-		client = client.InCluster(m.id.Cluster, func(string, string) {})
+		ignoreMismatch := func(string, string) {}
+		client = client.InCluster(m.id.Cluster, ignoreMismatch)
 		return &peering{peers: in.peers, client: client, resolver: in.resolver}, nil
 	}
 

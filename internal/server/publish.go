@@ -45,11 +45,12 @@ func (m *Member) publishAttributes(ctx context.Context) error {
 		return ok && self.Name == m.cfg.Name && slices.Equal(self.ClientURLs, urls)
 	}
 
-	// The attributes are the record that this member has run, so the first run must end before they
-	// are written.
 	if !m.awaitMembership(ctx) {
 		return nil
 	}
+
+	// Published attributes tell the cluster that this member has run. A member that has started
+	// without data must first check that no earlier run has published them.
 	const task = "publish this member's attributes"
 	if ended, err := m.endFirstRun(ctx, task); !ended {
 		return err
@@ -65,8 +66,8 @@ func (m *Member) publishAttributes(ctx context.Context) error {
 			break
 		}
 
-		// While full disks prevent all writes, a restarted member serves reads, because the
-		// membership has its attributes from an earlier run.
+		// Full disks may prevent the proposal. If an earlier run has published the same attributes,
+		// the member becomes ready nevertheless, so that it serves reads.
 		if m.awaitsRoom() && published() {
 			becomeReady()
 		}
@@ -116,19 +117,22 @@ func (m *Member) awaitMembership(ctx context.Context) bool {
 // ended is false if the member stops first, or if it has run before and must not run without its
 // data. In the second case err says so. task names the caller's purpose in log lines.
 func (m *Member) endFirstRun(ctx context.Context, task string) (ended bool, err error) {
-	for m.origin.firstRun != nil {
-		v, err := m.requests.reader.Read(ctx, true)
-		if err == nil {
+	if m.origin.firstRun == nil {
+		return true, nil
+	}
+
+	for {
+		v, readErr := m.requests.reader.Read(ctx, true)
+		if readErr == nil {
 			self, _ := v.Members.Member(m.id.Member)
 			v.Release()
-			err := m.origin.firstRun.End(self)
+			err = m.origin.firstRun.End(self)
 			return err == nil, err
 		}
-		if !m.awaitRetry(ctx, task, err) {
+		if !m.awaitRetry(ctx, task, readErr) {
 			return false, nil
 		}
 	}
-	return true, nil
 }
 
 // proposeRetryDelay is the time between two attempts.
@@ -181,7 +185,8 @@ func (m *Member) requestVote(ctx context.Context) error {
 	defer ticker.Stop()
 
 	// logged is the text of the last logged refusal, so that a repeated one is not logged again.
-	for logged := ""; m.awaitMembership(ctx); {
+	logged := ""
+	for m.awaitMembership(ctx) {
 		v := m.storage.state.AcquireView()
 		members := v.Members.Members()
 		self, _ := v.Members.Member(m.id.Member)
@@ -191,8 +196,8 @@ func (m *Member) requestVote(ctx context.Context) error {
 		}
 
 		if member.IsClosed(m.life.ready) && m.mayVote(members) {
-			// The leader trusts the name only if this member has a certificate. Without users, and
-			// if the leader runs etcd, it needs none.
+			// The request is made in the name of root. While authentication is on, a leader that
+			// runs Dolmen accepts this name only if this member has a peer certificate.
 			_, err := m.serving.operator.PromoteByLeader(ctx, m.id.Member, auth.ForwardedCaller{User: auth.RootUser})
 			if err != nil && ctx.Err() == nil && err.Error() != logged {
 				logged = err.Error()

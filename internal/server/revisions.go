@@ -99,8 +99,9 @@ func (r *revisionHistory) run(ctx context.Context) error {
 	save := time.NewTicker(writersInterval)
 	defer save.Stop()
 
-	// The first sample waits for a leader, as the first writes do. Without an earlier sample, their
-	// times would be unknown.
+	// The times of the first writes would be unknown without a sample before them. So the first
+	// sample is taken at once, and the idle time 0 keeps it from being skipped. Its read waits for
+	// a leader, as those writes do.
 	r.sample(ctx, 0)
 	for {
 		select {
@@ -118,8 +119,11 @@ func (r *revisionHistory) run(ctx context.Context) error {
 // open opens the file with the times of revisions, unless it is open already. After a failure or
 // close it does not try again. The result is whether the file is open. The caller must hold mu.
 func (r *revisionHistory) open() bool {
-	if r.file != nil || r.closed {
-		return r.file != nil
+	if r.file != nil {
+		return true
+	}
+	if r.closed {
+		return false
 	}
 
 	file, err := history.OpenTimes(r.member.disk.FileSystem(), r.path(datadir.TimesFile))
@@ -171,18 +175,20 @@ func (r *revisionHistory) sample(ctx context.Context, idle time.Duration) {
 }
 
 // readRevision returns the current revision of the cluster, by a linearizable read. ok is false if
-// the read fails. To save such reads, ok is also false if the last sample in x has the revision of
-// this member's state and is younger than idle.
+// the read fails. It also skips the read and returns false if a new sample would add little: the
+// last sample in times is younger than idle, and has the revision of this member's state.
 func (r *revisionHistory) readRevision(
-	ctx context.Context, x *history.TimeIndex, idle time.Duration,
+	ctx context.Context, times *history.TimeIndex, idle time.Duration,
 ) (revision int64, ok bool) {
 	begun := time.Now()
 	v := r.member.storage.state.AcquireView()
 	local := v.KV.CurrentRevision()
 	v.Release()
 
-	// A sample that lies in the future does not count as young: the clock was set back.
-	if at, revision := x.Last(); revision == local && begun.Sub(at) < idle && !begun.Before(at) {
+	lastTime, lastRevision := times.Last()
+	age := begun.Sub(lastTime)
+	isYoung := 0 <= age && age < idle // the age is negative if the clock was set back
+	if lastRevision == local && isYoung {
 		return 0, false
 	}
 
@@ -198,21 +204,22 @@ func (r *revisionHistory) readRevision(
 	return v.KV.CurrentRevision(), true
 }
 
-// RefreshRevisions implements httpapi.RevisionFinder. It writes nothing to the disk, because
-// clients without any permission can call it.
+// RefreshRevisions implements httpapi.RevisionFinder. It tells the index of times the cluster's
+// current revision. Unlike sample, it adds nothing to the file, because clients without any
+// permission can call it.
 func (r *revisionHistory) RefreshRevisions(ctx context.Context) {
-	x := r.times.Load()
-	if x == nil { // no sample was taken yet, or the history is closed
+	times := r.times.Load()
+	if times == nil { // no sample was taken yet, or the history is closed
 		r.mu.Lock()
-		r.open()
+		r.open() // sets r.times if it succeeds
 		r.mu.Unlock()
-		if x = r.times.Load(); x == nil {
+		if times = r.times.Load(); times == nil {
 			return
 		}
 	}
 
-	if revision, ok := r.readRevision(ctx, x, revisionTimeInterval); ok {
-		x.Refresh(time.Now(), revision)
+	if revision, ok := r.readRevision(ctx, times, revisionTimeInterval); ok {
+		times.Refresh(time.Now(), revision)
 	}
 }
 

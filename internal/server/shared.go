@@ -157,19 +157,26 @@ func (s *sharedSettings) ask(ctx context.Context, other membership.Member, befor
 	return told
 }
 
-// recipients returns the backup recipients that the other members have reported. asked is false
-// until all of them were asked. It leaves out members that answer and have another target. A silent
-// member is included with its last known recipients.
+// recipients returns the backup recipients that the other members have reported, for those that
+// have the same backup target as this member. A member that does not answer is always included,
+// with its last known recipients. asked is false until all other members were asked.
 func (s *sharedSettings) recipients() (others []writer.Recipients, asked bool) {
-	told, target := s.told(), (*s.flags.Load())["backup-to"]
+	told := s.told()
+	ownTarget := (*s.flags.Load())["backup-to"]
 	for _, other := range s.member.otherMembers() {
-		t, found := told[other.ID]
-		if !found && s.member.peering.network != nil {
+		// In tests without a network, no member is ever asked, and all count as silent.
+		report, wasAsked := told[other.ID]
+		if !wasAsked && s.member.peering.network != nil {
 			return nil, false
 		}
-		r := writer.Recipients{Member: other.ID, Leads: other.ID == s.member.cons.Status().Lead, IsSilent: !t.answers}
-		if r.IsSilent || t.settings["backup-to"] == target {
-			r.Keys = t.settings["backup-recipients"]
+
+		r := writer.Recipients{
+			Member:   other.ID,
+			Leads:    other.ID == s.member.cons.Status().Lead,
+			IsSilent: !report.answers,
+		}
+		if r.IsSilent || report.settings["backup-to"] == ownTarget {
+			r.Keys = report.settings["backup-recipients"]
 			others = append(others, r)
 		}
 	}

@@ -27,7 +27,8 @@ type Standby struct {
 	serving sync.WaitGroup
 }
 
-// OpenStandby serves one handler at the peer URLs, and another one at the metrics URLs without TLS.
+// OpenStandby serves the handler peer at the peer URLs, with TLS where they ask for it. It serves
+// the handler metrics at the metrics URLs, always without TLS. It does not bind the client URLs.
 func OpenStandby(cfg *config.Config, lg *zap.Logger, peer, metrics http.Handler) (*Standby, error) {
 	withoutClients := *cfg
 	withoutClients.ListenClientURLs, withoutClients.ListenClientHTTPURLs = nil, nil

@@ -44,6 +44,7 @@ func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run str
 
 	if standing >= etcdapi.User && r.URL.Query().Has(diagnosis.SamplesParameter) {
 		page.Samples = m.metrics.Sampler.Samples()
+		// A token that the operator has chosen serves as the name of the cluster.
 		if m.cfg.InitialClusterToken != config.Default().InitialClusterToken {
 			page.Name = m.cfg.InitialClusterToken
 		}
@@ -57,19 +58,19 @@ func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run str
 }
 
 // securityFacts returns the facts that "dolmen status --security" cannot derive from the shared
-// settings. r is the request of a client, whose certificates can show that the two ports share a
-// CA.
+// settings. r is the request of a client. Its certificates help to find out whether the peer port
+// accepts certificates that are meant for the client port.
 func (m *Member) securityFacts(r *http.Request) *diagnosis.SecurityFacts {
-	var shown []*x509.Certificate
+	var presented []*x509.Certificate
 	if r.TLS != nil {
-		shown = r.TLS.PeerCertificates
+		presented = r.TLS.PeerCertificates
 	}
 	isUser := func(name string) bool { return m.cfg.ClientTLS.ClientCertAuth && m.storage.state.Users().HasUser(name) }
 
-	clients, peers := m.frontend.ClientTLS, m.frontend.PeerTLS
+	clientTLS, peerTLS := m.frontend.ClientTLS, m.frontend.PeerTLS
 	return &diagnosis.SecurityFacts{
 		Authentication:  m.hasUsers(),
-		SharedAuthority: clients != nil && peers != nil && peers.AcceptsClientsOf(clients, shown, isUser),
+		SharedAuthority: clientTLS != nil && peerTLS != nil && peerTLS.AcceptsClientsOf(clientTLS, presented, isUser),
 		HTTPURLs:        types.URLs(m.cfg.ListenClientHTTPURLs).StringSlice(),
 		MetricsURLs:     types.URLs(m.cfg.ListenMetricsURLs).StringSlice(),
 	}

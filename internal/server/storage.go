@@ -198,7 +198,7 @@ func dataDirOptions(cfg *config.Config, lg *zap.Logger) datadir.Options {
 		WAL:     wal.Options{UnsafeNoFsync: cfg.UnsafeNoFsync, MaxWALs: cfg.MaxWALs},
 	}
 
-	// The machine's memory is not needed, because openWith has set the budget.
+	// DivideMemory needs the machine's memory only to choose a budget, and openWith has set one.
 	memory := machine.DivideMemory(cfg.MemoryBudget, machine.Memory{})
 	o.Engines = engines.Opener{
 		Logger:     lg,

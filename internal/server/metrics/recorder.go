@@ -41,25 +41,27 @@ type Recorder struct {
 // NewRecorder returns a recorder. It can record at once, but its metrics are served only after
 // Register.
 func NewRecorder() *Recorder {
-	f := &metricSet{}
+	// The two numbers of each histogram are the upper bound of its first bucket and the number of
+	// its buckets. The strings after them are the names of its labels.
+	set := &metricSet{}
 	m := &Recorder{
-		Engine: newEngineRecorder(f), Leases: newLeaseRecorder(f),
-		requests: newDurations(f.newHistogramVec("etcd_server_request_duration_seconds",
+		Engine: newEngineRecorder(set), Leases: newLeaseRecorder(set),
+		requests: newDurations(set.newHistogramVec("etcd_server_request_duration_seconds",
 			"How long requests took, by request type.", 0.001, 14, "type", "success")),
-		applied: newDurations(f.newHistogramVec("etcd_server_apply_duration_seconds",
+		applied: newDurations(set.newHistogramVec("etcd_server_apply_duration_seconds",
 			"How long it took to apply entries of the log. Each entry counts with the time of all entries that were applied together.",
-			0.0001, 20, "version", "op", "success"), "v3"),
-		ranges: newDurations(f.newHistogramVec("etcd_server_range_duration_seconds",
+			0.0001, 20, "version", "op", "success"), "v3"), // the label version is always "v3"
+		ranges: newDurations(set.newHistogramVec("etcd_server_range_duration_seconds",
 			"How long Range requests took, including the time that they waited.", 0.0001, 20, "success")),
-		turns: f.newHistogram("dolmen_apply_turn_entries", "Raft log entries applied in one batch.", 1, 14),
-		slowApplies: f.newCounter("etcd_server_slow_apply_total",
+		turns: set.newHistogram("dolmen_apply_turn_entries", "Raft log entries applied in one batch.", 1, 14),
+		slowApplies: set.newCounter("etcd_server_slow_apply_total",
 			"Entries of the log that took longer to apply than --warning-apply-duration."),
-		hash:   f.newHistogram("etcd_mvcc_hash_duration_seconds", "How long Hash requests took.", .01, 15),
-		hashKV: f.newHistogram("etcd_mvcc_hash_rev_duration_seconds", "How long HashKV requests took.", .01, 15),
-		backup: f.newHistogram("etcd_disk_backend_snapshot_duration_seconds",
+		hash:   set.newHistogram("etcd_mvcc_hash_duration_seconds", "How long Hash requests took.", .01, 15),
+		hashKV: set.newHistogram("etcd_mvcc_hash_rev_duration_seconds", "How long HashKV requests took.", .01, 15),
+		backup: set.newHistogram("etcd_disk_backend_snapshot_duration_seconds",
 			"How long Snapshot requests took, sending included.", .01, 17),
 	}
-	m.all = *f
+	m.all = *set
 	return m
 }
 
@@ -319,9 +321,13 @@ func (c engineCollector) Describe(chan<- *prometheus.Desc) {}
 // the engine's own metrics. Each name gets the prefix dolmen_engine_.
 func (c engineCollector) Collect(out chan<- prometheus.Metric) {
 	s := c.eng.Stats()
-	for _, m := range append([]engine.Metric{
-		{Name: "disk_bytes", Help: "Bytes of the engine's files, obsolete ones included.", Level: engine.NoLevel,
-			Value: float64(s.DiskBytes + s.RetainedBytes)},
+	sizes := []engine.Metric{
+		{
+			Name:  "disk_bytes",
+			Help:  "Bytes of the engine's files, obsolete ones included.",
+			Level: engine.NoLevel,
+			Value: float64(s.DiskBytes + s.RetainedBytes),
+		},
 		{
 			Name:  "live_bytes",
 			Help:  "Bytes of the engine's files that are not known to be obsolete.",
@@ -334,7 +340,9 @@ func (c engineCollector) Collect(out chan<- prometheus.Metric) {
 			Level: engine.NoLevel,
 			Value: float64(s.MemoryBytes),
 		},
-	}, c.eng.Metrics()...) {
+	}
+
+	for _, m := range append(sizes, c.eng.Metrics()...) {
 		kind := prometheus.GaugeValue
 		if m.Counter {
 			kind = prometheus.CounterValue

@@ -53,38 +53,38 @@ type Sources struct {
 // read from its parts in s.
 func (rec *Recorder) Register(r prometheus.Registerer, s Sources) error {
 	// Add to a copy, so that rec keeps only the metrics that it records.
-	f := slices.Clone(rec.all)
-	f.addRaft(&s)
-	f.addStore(&s)
-	f.addWatches(s.Hub)
-	f.addOperations(s.State.Metrics())
-	f.addEtcdOnly()
-	f.addDisk(&s)
-	f.addLimits(s.Clients)
-	f.addResponseBudget(s.Responses)
-	f.addMemoryBudget(s.Memory)
+	set := slices.Clone(rec.all)
+	set.addRaft(&s)
+	set.addStore(&s)
+	set.addWatches(s.Hub)
+	set.addOperations(s.State.Metrics())
+	set.addEtcdOnly()
+	set.addDisk(&s)
+	set.addLimits(s.Clients)
+	set.addResponseBudget(s.Responses)
+	set.addMemoryBudget(s.Memory)
 
-	f.add(engineCollector{s.Engine}, knownPeers(&s), raisedAlarms(s.State), diskLevels(s.Disks),
+	set.add(engineCollector{s.Engine}, knownPeers(&s), raisedAlarms(s.State), diskLevels(s.Disks),
 		featureGates(s.FeatureGates))
-	f.add(s.Collectors...)
-	f.add(s.Applier.CompactionMetrics()...)
+	set.add(s.Collectors...)
+	set.add(s.Applier.CompactionMetrics()...)
 
-	f.addCounterFunc("dolmen_audit_dropped_total",
+	set.addCounterFunc("dolmen_audit_dropped_total",
 		"Lines of the audit log that were dropped because its queue was full.",
 		func() float64 { return float64(s.Audit.Dropped()) })
-	f.addCounterFunc("dolmen_audit_summarized_total",
+	set.addCounterFunc("dolmen_audit_summarized_total",
 		"Unauthenticated requests that the audit log counted instead of logging each one.",
 		func() float64 { return float64(s.Audit.Summarized()) })
 
 	if s.Transport != nil {
-		f.addNetwork(s.Transport, s.SnapshotReceiver)
-		f.add(activePeers(&s))
+		set.addNetwork(s.Transport, s.SnapshotReceiver)
+		set.add(activePeers(&s))
 	}
 
-	f.addInfoMetric("etcd_server_version", "server_version", version.Version)
-	f.addInfoMetric("etcd_server_go_version", "server_go_version", runtime.Version())
-	f.addInfoMetric("etcd_server_id", "server_id", strconv.FormatUint(s.MemberID, 16))
-	return f.register(r)
+	set.addInfoMetric("etcd_server_version", "server_version", version.Version)
+	set.addInfoMetric("etcd_server_go_version", "server_go_version", runtime.Version())
+	set.addInfoMetric("etcd_server_id", "server_id", strconv.FormatUint(s.MemberID, 16))
+	return set.register(r)
 }
 
 // addRaft adds the metrics about leadership, proposals and reads.
@@ -208,7 +208,7 @@ func (m *metricSet) addDisk(s *Sources) {
 		func() float64 { return float64(c.StallTransfers.Load()) })
 	m.addGaugeFunc("dolmen_disk_slowest_write_seconds",
 		"Duration of the slowest raft log write in the last ten seconds, including its sync.",
-		func() float64 { return c.SlowestWrite.Add(time.Now(), 0).Seconds() })
+		func() float64 { return c.SlowestWrite.Add(time.Now(), 0).Seconds() }) // adding 0 only reads the maximum
 	m.addGaugeFunc("dolmen_disk_full", "Whether less than dolmen_disk_reserve_bytes is free on the disk.",
 		func() float64 { return boolValue(s.Disks.Usage().Low) })
 	m.addGaugeFunc("dolmen_disk_free_bytes",

@@ -40,15 +40,18 @@ func (c Contact) Command(cfg *config.Config, words ...string) string {
 // that the other members have the same CA, and the same rules for clients.
 func clientTLSFlags(cfg *config.Config) (flags []string) {
 	own := cfg.ClientTLS
-	switch authority := cmp.Or(own.TrustedCAFile, cfg.PeerTLS.TrustedCAFile); {
-	case own.AutoTLS && !own.HasCertificate():
+	isSelfSigned := own.AutoTLS && !own.HasCertificate()
+	authority := cmp.Or(own.TrustedCAFile, cfg.PeerTLS.TrustedCAFile)
+	switch {
+	case isSelfSigned:
 		flags = append(flags, "--insecure-skip-tls-verify")
 	case authority != "":
 		flags = append(flags, "--cacert="+absolute(authority))
 	}
 
-	// The client port requires a certificate with either of these two flags.
-	if own.HasCertificate() && (own.ClientCertAuth || own.TrustedCAFile != "") {
+	// A trusted CA alone also makes the client port require a certificate.
+	needsCertificate := own.ClientCertAuth || own.TrustedCAFile != ""
+	if own.HasCertificate() && needsCertificate {
 		flags = append(flags,
 			"--cert="+absolute(cmp.Or(own.ClientCertFile, own.CertFile)),
 			"--key="+absolute(cmp.Or(own.ClientKeyFile, own.KeyFile)))

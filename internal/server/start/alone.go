@@ -30,7 +30,10 @@ func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 	listed := s.listedMembers()
 
 	// Only a restarted member whose flags name other machines can be in conflict with them.
-	if !from.Reopened || from.FirstRun != nil || len(s.Config.Join) == 0 && len(listed) < 2 {
+	isRestart := from.Reopened && from.FirstRun == nil
+	hasJoin := len(s.Config.Join) > 0
+	namesMachines := hasJoin || len(listed) >= 2
+	if !isRestart || !namesMachines {
 		return nil
 	}
 
@@ -43,6 +46,8 @@ func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 	if err != nil {
 		return err
 	}
+
+	// unplanned says that a first start without --join has founded the cluster, maybe by mistake.
 	unplanned := origin == plainStart
 
 	// isListed says that the flags have one of this member's own peer URLs.
@@ -50,8 +55,10 @@ func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 	isListed := slices.ContainsFunc(self.PeerURLs, func(u string) bool {
 		return slices.Contains(slices.Concat(listed, join, types.URLs(s.Config.Join).StringSlice()), u)
 	})
+
+	// For the messages: the flag that names the machines, and how to start in spite of a conflict.
 	flag, override := "--join", "start it without --join and --expect"
-	if len(s.Config.Join) == 0 {
+	if !hasJoin {
 		flag, override = "--initial-cluster", "start it without --initial-cluster"
 	}
 
@@ -65,7 +72,7 @@ func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 			"and --expect=%d asks for a larger cluster. On each machine, move the data directory away and restore again "+
 			"with the member's --join and --expect. To keep it as a cluster of its own, start it with --expect=1",
 			datadir.ErrMismatch, s.Config.DataDir, strings.Join(self.PeerURLs, ","), s.Config.Expect)
-	case unplanned && len(s.Config.Join) == 0 && !isListed:
+	case unplanned && !hasJoin && !isListed:
 		return s.explainAlone("--initial-cluster describes another one", override)
 	}
 
@@ -80,6 +87,7 @@ func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 		s.Logger.Warn("this member is a cluster of its own, but a machine in its flags belongs to another cluster; "+
 			"if that is the old one, stop the member there", zap.String("peer-url", other), zap.String("flag", flag))
 	case unplanned && s.Config.Expect == 0 && !isListed && !foundSelf:
+		// Without --expect the flags ask only to join a cluster, and no address leads here.
 		return s.explainAlone("--join has only other machines", override)
 	}
 	return nil
@@ -122,9 +130,12 @@ const (
 // findOrigin returns the origin of this member's cluster, which has never had another member.
 func (s Starter) findOrigin() (loneOrigin, error) {
 	fsys := s.Disk.FileSystem()
-	c, err := ReadCandidate(fsys, s.memberDir())
-	if err != nil || c.Committed {
+	candidate, err := ReadCandidate(fsys, s.memberDir())
+	if err != nil {
 		return otherOrigin, err
+	}
+	if candidate.Committed { // a start with --join has founded the cluster
+		return otherOrigin, nil
 	}
 
 	checkpoints, err := wal.Checkpoints(datadir.WALDir(s.Config.DataDir, s.Config.WALDir), wal.Options{Files: fsys})
@@ -139,9 +150,10 @@ func (s Starter) findOrigin() (loneOrigin, error) {
 	// adds one at index 1. If the log no longer has its beginning, the origin is unknown.
 	hasLogStart, wasRestored := hasIndex(0), hasIndex(1)
 
-	// A restore with --join stores a Candidate. So does a start with --join, but that has founded
-	// the cluster only if the Candidate is committed, which is excluded above.
-	hasCandidate := c.ID != 0
+	// A restore with --join stores a Candidate, so a Candidate rules out plainRestore. It does not
+	// rule out plainStart: a start with --join that has not committed its Candidate has founded no
+	// cluster.
+	hasCandidate := candidate.ID != 0
 	switch {
 	case wasRestored && !hasCandidate:
 		return plainRestore, nil
@@ -161,9 +173,11 @@ func (s Starter) findOrigin() (loneOrigin, error) {
 func (s Starter) findOtherCluster(
 	ctx context.Context, cluster uint64, addresses []string,
 ) (other string, foundSelf bool, err error) {
+	// Until stop is called, this machine answers with the random ID and with its cluster.
 	g := &gathering{Starter: s, candidate: Candidate{ID: rand.Uint64()}, cluster: cluster}
 	g.shown.Store(&g.candidate)
 	stop := g.serve()
+
 	answers, _ := s.askMachines(ctx, addresses) // a machine that does not answer shows no conflict
 
 	for _, address := range slices.Sorted(maps.Keys(answers)) {

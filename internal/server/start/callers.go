@@ -55,15 +55,18 @@ type callLog struct {
 	quietSince time.Time // the last call, or when the machine began to listen
 }
 
-// record notes a request if a member of a cluster has sent it.
+// record adds the sender of a request to the callers, if it is a member of a cluster other than the
+// ignored one.
 func (l *callLog) record(r *http.Request) {
+	// The calls of CallAbsent have the cluster ID in AnnounceHeader, and other requests of members
+	// have it in ClusterHeader.
 	cluster, err := types.IDFromString(cmp.Or(r.Header.Get(peers.AnnounceHeader), r.Header.Get(peers.ClusterHeader)))
 	if err != nil || uint64(cluster) == l.ignored {
 		return
 	}
 	urls, err := types.NewURLs(strings.Split(r.Header.Get(peers.URLsHeader), ","))
 	if err != nil {
-		return // each member names its URLs when it calls
+		return // the sender is no member, because members always send their URLs
 	}
 
 	l.mu.Lock()
@@ -82,9 +85,8 @@ func (l *callLog) drain(known []Caller, answers map[string]Answer) (callers []Ca
 	defer l.mu.Unlock()
 
 	for _, c := range slices.Concat(known, l.callers) {
-		a, answered := answers[c.URL]
-		if answered {
-			c.Cluster = a.Cluster
+		if a, answered := answers[c.URL]; answered {
+			c.Cluster = a.Cluster // 0 if the caller belongs to no cluster any more
 		}
 		if c.Cluster != 0 && c.Cluster != l.ignored {
 			callers = addCaller(callers, c)

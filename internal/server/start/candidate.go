@@ -194,17 +194,18 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 		c = c.learnOutcome(v)
 	}
 
-	// A machine that holds a proposal makes and adopts no other one. A caller from the proposed
-	// cluster is no obstacle, so it is not named as the reason to wait.
+	// A machine that holds a proposal makes and adopts no other one, so it only waits.
 	if c.Proposal != nil {
-		if len(c.Callers) > 0 && c.Callers[0].Cluster != c.Proposal.clusterID() {
+		// A caller from the proposed cluster itself is no reason to wait.
+		calledByOtherCluster := len(c.Callers) > 0 && c.Callers[0].Cluster != c.Proposal.clusterID()
+		if calledByOtherCluster {
 			return c, Outlook{Wait: explainSilentCaller(c.Callers[0])}
 		}
 		return c, Outlook{Wait: c.explainOpenProposal(answers)}
 	}
 
-	// The operator has chosen the machines of --join, so their cluster comes before that of a
-	// caller.
+	// If a cluster exists, this machine joins it. The operator has chosen the machines of --join,
+	// so their cluster comes before that of a caller.
 	for _, addresses := range [][]string{join, c.callerURLs()} {
 		if outlook, found := findMember(addresses, answers); found {
 			return c, outlook
@@ -260,10 +261,10 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 // cluster. found is false if none does. If the machines belong to different clusters, the outlook
 // is to wait.
 func findMember(addresses []string, answers map[string]Answer) (outlook Outlook, found bool) {
-	member := ""
+	member := "" // the first address whose machine belongs to a cluster
 	for _, url := range addresses {
 		switch cluster := answers[url].Cluster; {
-		case cluster == 0:
+		case cluster == 0: // the machine belongs to no cluster, or does not answer
 		case member == "":
 			member = url
 		case cluster != answers[member].Cluster:
@@ -283,7 +284,8 @@ func (c Candidate) learnOutcome(v View) Candidate {
 	// A machine that belongs to the proposed cluster, or has committed the proposal, proves the
 	// commit.
 	for _, a := range v.Answers {
-		if a.Cluster == cluster || a.Committed && a.holds(p) {
+		hasCommitted := a.Committed && a.holds(p)
+		if a.Cluster == cluster || hasCommitted {
 			return c.commit()
 		}
 	}
@@ -292,32 +294,44 @@ func (c Candidate) learnOutcome(v View) Candidate {
 		return c.decide(v)
 	}
 
+	// c has adopted the proposal of another machine. It drops the proposal if there is another
+	// cluster to join, or if the proposal will not be committed.
 	for _, url := range slices.Concat(v.Join, c.callerURLs()) {
 		if v.Answers[url].Cluster != 0 {
-			c.Proposal = nil // this machine joins that cluster
+			c.Proposal = nil
 			return c
+		}
+	}
+	if p.isAbandoned(v) {
+		c.Proposal = nil
+	}
+	return c
+}
+
+// isAbandoned reports whether the proposer has withdrawn the proposal, or has lost its disk. The
+// caller must have checked that no answer in v shows a commit.
+func (p *Proposal) isAbandoned(v View) bool {
+	proposerLostDisk, allAnswered := false, true
+	for _, f := range p.Founders {
+		a, answered := v.Answers[f.URL]
+		if !answered {
+			allAnswered = false
+		}
+		if answered && f.ID == p.Proposer && a.ID != f.ID { // a machine without its disk has a new ID
+			proposerLostDisk = true
+		}
+
+		// An answer with a lower round is from before the proposal, and says nothing about it.
+		isWithdrawn := a.ID == p.Proposer && a.Round >= p.Round && !a.holds(p)
+		if isWithdrawn {
+			return true
 		}
 	}
 
 	// If the proposer has lost its disk and no other founder knows of a commit, there will be no
-	// commit. If one is in flight nevertheless, this machine finds that cluster later. This does
-	// not hold if --join can resolve to other machines by then (View.Varies).
-	isLost, allAnswer := false, !v.Varies
-	for _, f := range p.Founders {
-		a, answered := v.Answers[f.URL]
-		allAnswer = allAnswer && answered
-		isLost = isLost || f.ID == p.Proposer && answered && a.ID != f.ID
-		// An answer from before the proposal has a lower round.
-		if a.ID == p.Proposer && a.Round >= p.Round && !a.holds(p) {
-			c.Proposal = nil // it is withdrawn
-			return c
-		}
-	}
-
-	if isLost && allAnswer {
-		c.Proposal = nil
-	}
-	return c
+	// commit. If a commit is in flight nevertheless, this machine finds the new cluster later. It
+	// may miss that cluster if --join can resolve to other machines by then (View.Varies).
+	return proposerLostDisk && allAnswered && !v.Varies
 }
 
 // decide settles the proposal that c has made. It commits the proposal if all machines have agreed.
@@ -330,28 +344,31 @@ func (c Candidate) decide(v View) Candidate {
 		return c
 	}
 
-	p, agreed := c.Proposal, 1 // the proposer agrees itself
 	for _, a := range v.Answers {
-		if a.Cluster != 0 {
+		if a.Cluster != 0 { // there is a cluster to join
 			c.Proposal = nil
 			return c
 		}
 	}
 
+	p := c.Proposal
 	machines := p.machines()
+	agreed := 1 // the proposer itself
 	for i, m := range machines {
 		a, answered := v.Answers[m.URL]
+		flagsChanged := len(p.Founders) != c.Expect || len(machines) != len(v.Join) || v.Join[i] != m.URL
+		isReplaced := answered && a.ID != m.ID // another machine or disk is at the address now
 		switch {
-		case len(p.Founders) != c.Expect || len(machines) != len(v.Join) || v.Join[i] != m.URL ||
-			answered && a.ID != m.ID:
-			c.Proposal = nil // the flags have changed, or another machine or disk is there now
+		case flagsChanged || isReplaced:
+			c.Proposal = nil
 			return c
 		case m.ID != c.ID && a.agreesTo(p):
 			agreed++
 		}
 	}
 
-	if agreed == len(machines) && !v.Listening { // after a restart, the proposer listens again
+	// A proposer that was restarted listens for callers again before it commits.
+	if agreed == len(machines) && !v.Listening {
 		return c.commit()
 	}
 	return c
@@ -370,17 +387,18 @@ func (c Candidate) commit() Candidate {
 }
 
 // findMachines returns the machines of --join, if all of them answer and can found a cluster.
-// Otherwise wait says what is missing.
+// Otherwise wait says what is missing, in words that follow "waiting for".
 func (c Candidate) findMachines(v View) (machines []Founder, wait string) {
 	join := v.Join
-	if c.Expect == 0 {
+	if c.Expect == 0 { // this machine only joins a cluster
 		return nil, "a cluster at " + strings.Join(join, ", ") +
 			"; to found one, start all its machines with --expect and their number"
 	}
 	if len(join) < c.Expect {
 		return nil, fmt.Sprintf("%d addresses in --join: there are only %s", c.Expect, strings.Join(join, ", "))
 	}
-	// With fewer than 2*Expect machines, any two groups of founders have a machine in common, and
+	// If --join varies, different machines may choose different founders. That is safe only with
+	// fewer than 2*Expect machines: then any two groups of founders have a machine in common, and
 	// that machine agrees only once.
 	if v.Varies && len(join) >= 2*c.Expect {
 		return nil, fmt.Sprintf(
@@ -389,10 +407,10 @@ func (c Candidate) findMachines(v View) (machines []Founder, wait string) {
 	}
 
 	var silent []string
-	names, found := map[string]bool{}, map[uint64]string{}
+	takenNames, urlByID := map[string]bool{}, map[uint64]string{}
 	for _, url := range join {
 		a, answered := v.Answers[url]
-		other, twice := found[a.ID]
+		other, twice := urlByID[a.ID]
 		switch {
 		case !answered:
 			silent = append(silent, url) // it may belong to a cluster
@@ -404,8 +422,8 @@ func (c Candidate) findMachines(v View) (machines []Founder, wait string) {
 				url, a.Expect, c.Expect)
 		}
 
-		name := config.UniqueName(a.Name, names)
-		names[name], found[a.ID] = true, url
+		name := config.UniqueName(a.Name, takenNames)
+		takenNames[name], urlByID[a.ID] = true, url
 		machines = append(machines, Founder{a.ID, Place{name, url}})
 	}
 
@@ -416,7 +434,7 @@ func (c Candidate) findMachines(v View) (machines []Founder, wait string) {
 			advice += ", or remove it from --join on all machines"
 		}
 		return nil, strings.Join(silent, ", ") + advice
-	case found[c.ID] == "":
+	case urlByID[c.ID] == "": // this machine is not in --join
 		return nil, strings.Join(join, ", ") +
 			" to found a cluster, which this machine joins then. To found one with it, add its address to --join"
 	}

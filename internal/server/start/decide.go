@@ -165,7 +165,9 @@ func (in intent) relationOf(running runningCluster) clusterRelation {
 		return sameToken // the operator has not chosen a token to tell clusters apart
 	}
 	if running.isCaller && running.calledAs == in.Self.ID {
-		return sameToken // a caller tells only the ID of this member, which is derived from the token too
+		// A call has no member list. But it has the ID by which the caller knows this member, and
+		// that ID is derived from the token too.
+		return sameToken
 	}
 	if slices.ContainsFunc(running.members, func(m membership.Member) bool {
 		return membership.NewMember("", m.PeerURLs, in.Token, false, nil).ID == m.ID
@@ -188,12 +190,13 @@ func (in intent) findSelfIn(
 	self, found := running.member(in.Self.ID)
 	// A member that joins this cluster already has the ID from "member add", so it is not looked up
 	// by its URLs.
-	if !found && (!in.joins || relation != sameCluster) {
+	joinsThisCluster := in.joins && relation == sameCluster
+	if !found && !joinsThisCluster {
 		i := slices.IndexFunc(running.members, func(m membership.Member) bool {
 			return slices.Equal(sortedURLs(m.PeerURLs), in.Self.PeerURLs)
 		})
-		if found = i >= 0; found {
-			self = running.members[i]
+		if i >= 0 {
+			self, found = running.members[i], true
 		}
 	}
 
@@ -269,12 +272,13 @@ var errClusterIDMismatch = errors.New("cluster ID mismatch")
 // explainOtherCluster returns the error for a member of --initial-cluster that belongs to another
 // cluster. The probable cause depends on whether both clusters have the same peer URLs.
 func (in intent) explainOtherCluster(running runningCluster, _ membership.Member) error {
-	sameURLs := len(running.members) == len(in.Members) &&
-		!slices.ContainsFunc(running.members, func(m membership.Member) bool {
-			return !slices.ContainsFunc(in.Members, func(own membership.Member) bool {
-				return slices.Equal(sortedURLs(m.PeerURLs), own.PeerURLs)
-			})
+	isMissingInFlags := func(m membership.Member) bool {
+		return !slices.ContainsFunc(in.Members, func(own membership.Member) bool {
+			return slices.Equal(sortedURLs(m.PeerURLs), own.PeerURLs)
 		})
+	}
+	sameURLs := len(running.members) == len(in.Members) && !slices.ContainsFunc(running.members, isMissingInFlags)
+
 	why := "its members are others: " + running.describeDifference(in.InitialCluster)
 	if sameURLs {
 		why = "the URLs are the same, so the tokens differ, or members were replaced since it began; " +

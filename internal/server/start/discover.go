@@ -97,6 +97,7 @@ func (s Starter) discoverByRegistry(ctx context.Context) (config.InitialCluster,
 				"give --initial-cluster with its members instead of --discovery-endpoints")
 	}
 
+	// alone is a cluster of only this member. It tells the registry which member to register.
 	alone, err := config.NewInitialCluster(s.Config.Name, types.URLsMap{s.Config.Name: s.Config.AdvertisePeerURLs},
 		d.Token)
 	if err != nil {
@@ -196,29 +197,7 @@ func (q srvQuery) findMembers(ctx context.Context, r config.SRVResolver, lg *zap
 		failures = append(failures, err)
 	}
 
-	var members []string
-	seen := map[string]bool{} // the advertised URLs of this member that the records list
-	number := 0               // the name of the next other member
-	for _, records := range groupRecords(services[0], services[1]) {
-		name := q.Name
-		if !slices.ContainsFunc(records, srvRecord.isOwn) {
-			if strconv.Itoa(number) == q.Name { // this member already has the number as its name
-				number++
-			}
-			name = strconv.Itoa(number)
-			number++
-		}
-
-		for _, rec := range records {
-			if rec.isOwn() && !rec.isAdvertised() {
-				continue // lookUpService has reported the other scheme
-			}
-			if rec.isOwn() {
-				seen[rec.own.String()] = true
-			}
-			members = append(members, name+"="+rec.String())
-		}
-	}
+	members, seen := q.nameMembers(groupRecords(services[0], services[1]))
 
 	// The records must list each advertised URL of this member.
 	cluster := strings.Join(members, ",")
@@ -239,6 +218,35 @@ func (q srvQuery) findMembers(ctx context.Context, r config.SRVResolver, lg *zap
 		}
 	}
 	return cluster, nil
+}
+
+// nameMembers returns the elements of --initial-cluster, as NAME=URL. groups has the records of
+// each member. This member gets its own name, and the others get numbers. seen has the advertised
+// URLs of this member that the records list.
+func (q srvQuery) nameMembers(groups [][]srvRecord) (members []string, seen map[string]bool) {
+	seen = map[string]bool{}
+	number := 0 // the name of the next other member
+	for _, records := range groups {
+		name := q.Name
+		if !slices.ContainsFunc(records, srvRecord.isOwn) {
+			if strconv.Itoa(number) == q.Name { // this member already has the number as its name
+				number++
+			}
+			name = strconv.Itoa(number)
+			number++
+		}
+
+		for _, rec := range records {
+			if rec.isOwn() {
+				if !rec.isAdvertised() {
+					continue // the record has the wrong scheme, which lookUpService has reported
+				}
+				seen[rec.own.String()] = true
+			}
+			members = append(members, name+"="+rec.String())
+		}
+	}
+	return members, seen
 }
 
 func joinURLs(urls []url.URL) string {
@@ -275,8 +283,9 @@ func resolve(ctx context.Context, r config.SRVResolver, host, port string) (all 
 		return nil, fmt.Errorf("port %q: %w", port, err)
 	}
 
-	addrs := make([]netip.Addr, 1)
-	if addrs[0], err = netip.ParseAddr(host); err != nil {
+	ip, err := netip.ParseAddr(host)
+	addrs := []netip.Addr{ip}
+	if err != nil { // host is a name
 		if addrs, err = r.LookupNetIP(ctx, "ip", host); err != nil {
 			return nil, err
 		}
@@ -371,18 +380,21 @@ func groupRecords(secure, plain []srvRecord) [][]srvRecord {
 	usesPlain := slices.ContainsFunc(plain, srvRecord.isAdvertised)
 	members := pairRecords(secure, plain, usesSecure && usesPlain)
 
-	// hasUnusedRecord says that this member has two records, but advertises only one. Then each
-	// pair is cut down to the scheme that this member uses, and so is a pair on one port.
-	hasUnusedRecord := slices.ContainsFunc(members, func(m []srvRecord) bool {
-		return len(m) == 2 && m[0].isAdvertised() != m[1].isAdvertised()
+	// hasUnusedRecord says that this member has two records, but advertises only one.
+	hasUnusedRecord := slices.ContainsFunc(members, func(records []srvRecord) bool {
+		return len(records) == 2 && records[0].isAdvertised() != records[1].isAdvertised()
 	})
-	for i, m := range members {
-		switch {
-		case len(m) == 1 || !hasUnusedRecord && !m[0].sharesPort(m[1]):
-		case usesSecure:
-			members[i] = m[:1]
-		default:
-			members[i] = m[1:]
+
+	// If a member can have only one of its two records, it keeps the scheme that this member uses.
+	for i, records := range members {
+		hasSurplus := len(records) == 2 && (hasUnusedRecord || records[0].sharesPort(records[1]))
+		if !hasSurplus {
+			continue
+		}
+		if usesSecure {
+			members[i] = records[:1] // the https record
+		} else {
+			members[i] = records[1:] // the http record
 		}
 	}
 	return members
@@ -394,13 +406,16 @@ func pairRecords(secure, plain []srvRecord, usesBoth bool) (members [][]srvRecor
 	for _, rec := range secure {
 		members = append(members, []srvRecord{rec})
 	}
-	rest := slices.Clone(plain)
-	pair := func(belong func(a, b srvRecord) bool) {
-		for i, m := range members {
-			at := slices.IndexFunc(rest, func(rec srvRecord) bool { return belong(m[0], rec) })
-			if len(m) == 1 && at >= 0 {
-				members[i] = append(m, rest[at])
-				rest = slices.Delete(rest, at, at+1)
+
+	// pair gives each member that has only its https record the first unpaired http record that
+	// matches it.
+	unpaired := slices.Clone(plain)
+	pair := func(matches func(a, b srvRecord) bool) {
+		for i, records := range members {
+			at := slices.IndexFunc(unpaired, func(rec srvRecord) bool { return matches(records[0], rec) })
+			if len(records) == 1 && at >= 0 {
+				members[i] = append(records, unpaired[at])
+				unpaired = slices.Delete(unpaired, at, at+1)
 			}
 		}
 	}
@@ -409,9 +424,11 @@ func pairRecords(secure, plain []srvRecord, usesBoth bool) (members [][]srvRecor
 	pair(srvRecord.sharesPort)
 	pair(func(a, b srvRecord) bool { return a.isAdvertised() && b.isAdvertised() })
 
-	// If all members run on one machine, only their ports tell them apart.
+	// Two records of one machine are taken for one member. But if all records are of one machine,
+	// they may be different members, so they are paired only if this member uses both schemes.
 	all := slices.Concat(secure, plain)
-	if usesBoth || slices.ContainsFunc(all, func(rec srvRecord) bool { return !rec.sharesMachine(all[0]) }) {
+	onOtherMachine := func(rec srvRecord) bool { return !rec.sharesMachine(all[0]) }
+	if usesBoth || slices.ContainsFunc(all, onOtherMachine) {
 		pair(srvRecord.sharesMachine)
 	}
 
@@ -420,7 +437,7 @@ func pairRecords(secure, plain []srvRecord, usesBoth bool) (members [][]srvRecor
 		pair(func(_, _ srvRecord) bool { return true })
 	}
 
-	for _, rec := range rest {
+	for _, rec := range unpaired {
 		members = append(members, []srvRecord{rec})
 	}
 	return members
