@@ -213,7 +213,7 @@ func (vm *VersionMonitor) setClusterVersion(from, to string) {
 	}
 	vm.metric.WithLabelValues(version.Cluster(to)).Set(1)
 
-	// VersionsCompatible reports that from is not older than to, and the two versions differ.
+	// The two versions differ, so this is a downgrade if from is not older than to.
 	isDowngrade := membership.VersionsCompatible(from, to) && from != ""
 	if isDowngrade {
 		vm.Logger.Info("Cluster version downgrade detected, forcing snapshot",
