@@ -217,13 +217,13 @@ func Open(eng engine.Engine, cfg Config) (_ *State, err error) {
 // Older views continue to read the engine that was replaced.
 func (s *State) Reload() (*View, error) {
 	next, err := loadContent(s.eng, s.cfg)
-	if err == nil && next.applied.Index < s.applied.Index {
-		next.viewEngine.release()
-		err = fmt.Errorf("the engine's index %d is older than the %d that was applied", next.applied.Index,
-			s.applied.Index)
-	}
 	if err != nil {
 		return nil, fmt.Errorf("state: reload: %w", err)
+	}
+	if next.applied.Index < s.applied.Index {
+		next.viewEngine.release()
+		return nil, fmt.Errorf("state: reload: the engine's index %d is older than the %d that was applied",
+			next.applied.Index, s.applied.Index)
 	}
 
 	replaced := s.viewEngine
@@ -231,8 +231,8 @@ func (s *State) Reload() (*View, error) {
 	s.publishedLeases.Store(s.leases)
 	v := s.publishView()
 
-	// The order matters: publishView has retired the last view of the old state if it is in use, so
-	// retired now has all views that read the old engine.
+	// This must follow publishView, which adds the last view of the old state to s.views.retired if
+	// it has readers. Only then does that list have all views that still read the old engine.
 	replaced.markReplaced(s.views.retired)
 
 	// Readers of the old engine must not delay compactions of the new one.
@@ -263,7 +263,8 @@ func loadContent(eng engine.Engine, cfg Config) (c content, err error) {
 	if c.applied, err = readApplied(sn.Get(appliedKey)); err != nil {
 		return c, err
 	}
-	// The position is now that of a complete entry: mvcc.Load leaves the partial one out, and
+	// A crash may have left a part of a large entry in the engine. Move its revision out of
+	// c.applied, which then describes only complete entries. mvcc.Load skips the part, and
 	// beginTurn deletes it.
 	c.partialRevision, c.applied.PartialRevision = c.applied.PartialRevision, 0
 	if c.encodedConfState, err = proto.Marshal(c.applied.ConfState); err != nil {
@@ -560,8 +561,8 @@ func RequestKind(r *pb.InternalRaftRequest) string {
 		return "LeaseRevoke"
 	}
 
-	// Other requests are rare, so reflection finds their field. The ID and the header are set
-	// beside it.
+	// Other requests are rare, so reflection finds their field. Every request may also have an ID
+	// and a header, which are skipped. The ID is recognized by not being a message.
 	kind := "Unknown"
 	r.ProtoReflect().Range(func(d protoreflect.FieldDescriptor, _ protoreflect.Value) bool {
 		if d.Message() == nil || d.Name() == "header" {

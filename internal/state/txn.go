@@ -79,16 +79,19 @@ const (
 // keys, a compare of the value never holds. Any other compare then uses the zero key-value, so that
 // clients can test for a missing key with a version of 0.
 func compareHolds(r rangeReader, c *pb.Compare) (bool, error) {
-	// The metadata of a single key is in the index, so this frequent compare needs no range.
-	if txn, writes := r.(*mvcc.Txn); writes && len(c.GetRangeEnd()) == 0 && c.GetTarget() != pb.Compare_VALUE {
-		kv, _ := txn.KeyMetadata(c.GetKey())
+	needsValue := c.GetTarget() == pb.Compare_VALUE
+	isSingleKey := len(c.GetRangeEnd()) == 0
+
+	// The applier finds the metadata of a single key in the index, so this frequent compare needs
+	// no range.
+	if txn, inApplier := r.(*mvcc.Txn); inApplier && isSingleKey && !needsValue {
+		kv, _ := txn.KeyMetadata(c.GetKey()) // the zero key-value if the key does not exist
 		return compareKV(c, &kv), nil
 	}
 
 	o := mvcc.RangeOptions{Key: c.GetKey(), End: c.GetRangeEnd(), Limit: comparePageKeys, MaxBytes: comparePageBytes}
-	// Only a compare of values needs them. Other compares read nothing from the engine.
-	if c.GetTarget() != pb.Compare_VALUE {
-		o.Cold = mvcc.ColdOmit
+	if !needsValue {
+		o.Cold = mvcc.ColdOmit // do not read values from the engine
 	}
 
 	for first := true; ; first = false {
@@ -97,9 +100,11 @@ func compareHolds(r rangeReader, c *pb.Compare) (bool, error) {
 			return false, err
 		}
 		if len(res.KVs) == 0 {
-			// An empty first page means that the range has no keys. After other pages, all keys
-			// have passed.
-			return !first || c.GetTarget() != pb.Compare_VALUE && compareKV(c, &mvcc.KeyValue{}), nil
+			if !first {
+				return true, nil // the compare held for all keys of the earlier pages
+			}
+			// The range has no keys.
+			return !needsValue && compareKV(c, &mvcc.KeyValue{}), nil
 		}
 
 		var kv mvcc.KeyValue
@@ -154,9 +159,10 @@ func compareKV(c *pb.Compare, kv *mvcc.KeyValue) bool {
 type revisionLimits struct{ current, compacted int64 }
 
 // checkOps rejects a transaction if one of its operations would fail. It runs before the first
-// change, because executed operations cannot be undone.
+// change, because executed operations cannot be undone. It also adds the puts that read the
+// previous version of their key to p.ranges.
 func (p *txnPlan) checkOps(r rangeReader, leases *lease.Table, l revisionLimits) error {
-	nested := p.nested
+	nested := p.nested // the plans of the nested transactions that are not checked yet
 	for _, op := range p.ops {
 		var err error
 		switch t := op.GetRequest().(type) {
@@ -243,11 +249,13 @@ func (c cancelable) Range(o mvcc.RangeOptions) (mvcc.RangeResult, error) {
 func (v *View) ReadTxn(req *pb.TxnRequest, reserve mvcc.Reserver, canceled func() bool) request.Result {
 	reader := cancelable{v, canceled}
 	p, err := planTxn(reader, req)
-	if err == nil {
-		// Only puts need the leases.
-		err = p.checkOps(reader, nil, revisionLimits{v.KV.CurrentRevision(), v.KV.CompactedRevision()})
-	}
 	if err != nil {
+		return request.Result{Err: err}
+	}
+
+	// The lease table is nil, because checkOps needs it only for puts.
+	limits := revisionLimits{current: v.KV.CurrentRevision(), compacted: v.KV.CompactedRevision()}
+	if err := p.checkOps(reader, nil, limits); err != nil {
 		return request.Result{Err: err}
 	}
 

@@ -310,8 +310,11 @@ func (v *View) load(s engine.Snapshot) error {
 
 	if err := scan(s, engine.TableAuthRole, func(key, value []byte) error {
 		r, err := decodeRole(key, value)
+		if err != nil {
+			return err
+		}
 		v.roles = append(v.roles, r)
-		return err
+		return nil
 	}); err != nil {
 		return err
 	}

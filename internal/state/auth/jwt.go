@@ -378,6 +378,7 @@ func parseKeyPair[Private crypto.Signer, Public publicKey](
 		if err != nil {
 			return nil, fmt.Errorf("auth: pub-key %s of --auth-token: %w", f.publicName, err)
 		}
+		// If there is a private key, k.verify is its public half by now.
 		if k.verify != nil && !public.Equal(k.verify) {
 			return nil, ErrKeyMismatch
 		}

@@ -108,6 +108,8 @@ func (r *recentSet) add(f fingerprint) {
 		return
 	}
 
+	// Evict the oldest fingerprint. While the ring is not full, its slot is still zero, and nothing
+	// is deleted.
 	delete(r.known, r.order[r.next])
 	r.known[f] = struct{}{}
 	r.order[r.next] = f
@@ -194,9 +196,11 @@ const (
 // to use bcrypt. After a match, the client's address counts as known for this user. Errors:
 // ErrInvalidCredentials if they do not match; ErrTooManyChecks; the context's.
 func (p *Passwords) Verify(ctx context.Context, c Client, user string, stored []byte, password string) error {
-	// Choose the queue, and the name under which the client shares its turns; see Passwords.
+	// A client with a token, or with an earlier login from its address, waits in the queue of known
+	// clients. Within a queue, the callers with the same name count as one client.
 	login := p.fingerprint([]byte(user), c.Address)
-	id, name := checkID{p.fingerprint(stored, password), otherClients}, c.Address
+	id := checkID{fingerprint: p.fingerprint(stored, password), queue: otherClients}
+	name := c.Address
 	switch {
 	case c.User != "":
 		id.queue, name = knownClients, tokenPrefix+c.User
@@ -208,8 +212,10 @@ func (p *Passwords) Verify(ctx context.Context, c Client, user string, stored []
 		shared, err := p.checks.do(ctx, id, func() error { return p.compare(ctx, id, name, stored, password) })
 		if err == nil {
 			p.remember(&p.mu.logins, login)
+			return nil
 		}
-		if err == nil || !shared || errors.Is(err, ErrInvalidCredentials) || errors.Is(err, errCheckPanicked) {
+		checkRan := errors.Is(err, ErrInvalidCredentials) || errors.Is(err, errCheckPanicked)
+		if checkRan || !shared {
 			return err
 		}
 		// The shared check belonged to another caller, which got no turn or gave up. The password
@@ -413,10 +419,12 @@ func (t *turns) acquire(ctx context.Context, queue int, name string) error {
 	// The context has ended. If the caller is no longer queued, c already has its result: callers
 	// are dequeued and notified under mu.
 	t.mu.Lock()
-	waiting := t.queues[queue].remove(name, c)
+	wasQueued := t.queues[queue].remove(name, c)
 	t.mu.Unlock()
-	if !waiting && <-c == nil { // the turn arrived too late, so pass it on
-		t.release()
+	if !wasQueued {
+		if gotTurn := <-c == nil; gotTurn {
+			t.release() // the turn arrived too late, so pass it on
+		}
 	}
 	return ctx.Err()
 }
@@ -444,16 +452,19 @@ func (q *fairQueue) find(name string) int {
 // queue is full, the new caller replaces another one as fairQueue describes, or add returns
 // ErrTooManyChecks.
 func (q *fairQueue) add(name string, c caller, most int) error {
-	at, others := q.find(name), 0 // others is the number of callers that the client already has
+	at := q.find(name) // -1 if the client has no waiting callers
+	ownCallers := 0
 	if at >= 0 {
-		others = len(q.clients[at].callers)
+		ownCallers = len(q.clients[at].callers)
 	}
 
 	if q.length >= most {
 		longest := slices.MaxFunc(q.clients, func(a, b *clientQueue) int { return len(a.callers) - len(b.callers) })
-		if len(longest.callers) <= others+1 {
+		if len(longest.callers) < ownCallers+2 {
 			return ErrTooManyChecks
 		}
+		// The longest client keeps at least one caller. So it stays in q.clients, and the index at
+		// remains valid.
 		replaced := longest.callers[len(longest.callers)-1]
 		q.remove(longest.name, replaced)
 		replaced <- ErrTooManyChecks

@@ -322,7 +322,7 @@ func (t *Table) RoleDelete(b *engine.Batch, name string) error {
 	// The users are collected in a separate batch, because b must not change if one of them cannot
 	// be encoded.
 	changed := engine.Batch{}
-	for i, old := range next.users {
+	for j, old := range next.users {
 		if !old.hasRole(name) {
 			continue
 		}
@@ -335,7 +335,7 @@ func (t *Table) RoleDelete(b *engine.Batch, name string) error {
 		}
 		changed.Put(u.key(), value)
 		next.derivePermissions(&u)
-		next.users[i] = &u
+		next.users[j] = &u
 	}
 
 	b.Delete(t.view.roles[i].key())
@@ -355,7 +355,7 @@ func (t *Table) RoleGrantPermission(b *engine.Batch, name string, p *Permission)
 	if p == nil {
 		return ErrPermissionNotGiven
 	}
-	if _, ok := newSpan(p.Key, p.End); !ok {
+	if _, hasKeys := newSpan(p.Key, p.End); !hasKeys {
 		return ErrInvalidManagement
 	}
 

@@ -121,7 +121,7 @@ func ParseTokenOptions(text string) (TokenOptions, error) {
 	switch o.kind {
 	case kindNone, kindSimple:
 		return o, nil
-	case kindJWT:
+	case kindJWT: // its options are checked below
 	default:
 		return TokenOptions{}, fmt.Errorf("%w: --auth-token has the unknown type %q; use simple or jwt",
 			ErrInvalidOptions, o.kind)
@@ -346,9 +346,9 @@ func (s *simpleTokens) addToken(l Login, now time.Time) {
 	}
 
 	token := l.token()
-	s.removeToken(s.mu.tokens[token])
+	s.removeToken(s.mu.tokens[token]) // if the token is already stored, the new entry replaces it
 	if len(s.mu.tokens) >= s.max {
-		s.removeToken(s.mu.used.Front())
+		s.removeToken(s.mu.used.Front()) // evict the least recently used token
 	}
 
 	s.mu.tokens[token] = s.mu.used.PushBack(&simpleToken{token, l.User, now})

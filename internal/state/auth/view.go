@@ -111,9 +111,11 @@ func (v *View) CheckAccess(who Identity, key, end []byte, access Access) error {
 		return ErrPermissionDenied
 	case u.root:
 		return nil
-	case !u.allows(key, end, access),
-		// An inverted range is empty, but etcd may refuse it. See intervalTrees.
-		isInverted(key, end) && !u.intervalTrees.allows(key, end, access):
+	case !u.allows(key, end, access):
+		return ErrPermissionDenied
+	case isInverted(key, end) && !u.intervalTrees.allows(key, end, access):
+		// A range whose end is not after its key has no keys. But etcd refuses some of these
+		// ranges, and all members must decide alike. See intervalTrees.
 		return ErrPermissionDenied
 	}
 	return nil
@@ -365,7 +367,8 @@ func newSpan(key, end []byte) (s span, ok bool) {
 	return span{lo: key, hi: end}, bytes.Compare(key, end) < 0
 }
 
-// merge returns the union of spans, which may be in any order and overlap. It sorts all in place.
+// merge returns the union of spans, which may be in any order and overlap. It sorts its argument in
+// place.
 func merge(all []span) spans {
 	slices.SortFunc(all, func(a, b span) int { return bytes.Compare(a.lo, b.lo) })
 	var merged spans
@@ -377,13 +380,13 @@ func merge(all []span) spans {
 
 		last := &merged[len(merged)-1]
 		switch {
-		case last.open: // it includes all further spans
+		case last.open: // last includes all further spans
 			return merged
-		case bytes.Compare(s.lo, last.hi) > 0:
+		case bytes.Compare(s.lo, last.hi) > 0: // there is a gap between last and s
 			merged = append(merged, s)
 		case s.open:
 			last.hi, last.open = nil, true
-		case bytes.Compare(s.hi, last.hi) > 0:
+		case bytes.Compare(s.hi, last.hi) > 0: // s extends last
 			last.hi = s.hi
 		}
 	}
@@ -394,7 +397,8 @@ func merge(all []span) spans {
 // ends before its key is treated as its first key; see intervalTrees for the further check of such
 // a range.
 func (ss spans) covers(key, end []byte) bool {
-	// Only the last span that begins at or before key can contain it.
+	// Only the last span that begins at or before key can contain the range. After this binary
+	// search, lo is the index of the first span that begins after key.
 	lo, hi := 0, len(ss)
 	for lo < hi {
 		mid := int(uint(lo+hi) >> 1)
@@ -412,10 +416,13 @@ func (ss spans) covers(key, end []byte) bool {
 	switch {
 	case s.open:
 		return true
-	case bytes.Compare(key, s.hi) >= 0, request.IsOpenEnd(end):
+	case bytes.Compare(key, s.hi) >= 0: // the range begins after the span
+		return false
+	case request.IsOpenEnd(end): // the span has an upper limit, but the range has none
 		return false
 	}
-	return len(end) == 0 || bytes.Compare(end, s.hi) <= 0
+	isSingleKey := len(end) == 0
+	return isSingleKey || bytes.Compare(end, s.hi) <= 0
 }
 
 // intervalTrees has a user's permissions as intervals in a tree, as in etcd. It is used only for

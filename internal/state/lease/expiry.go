@@ -94,7 +94,8 @@ func (e *Expiry) ApplyChanges(changes []Change, now time.Time) {
 	for _, c := range changes {
 		switch c.Kind {
 		case Granted:
-			e.removeLease(c.Lease.ID) // it exists if the table was reloaded, see ReloadLeases
+			// ReloadLeases also passes grants of leases that already exist. They are replaced.
+			e.removeLease(c.Lease.ID)
 			p := e.mu.arena.add(item{Lease: c.Lease, expiry: forever})
 			e.mu.leases[c.Lease.ID] = p
 			if e.mu.primary {
@@ -204,13 +205,13 @@ func (e *Expiry) Promote(now time.Time, extend time.Duration) {
 	}
 
 	slices.SortFunc(all, leaseExpiry.compare)
-	// Fewer leases cannot exceed the rate.
+	// With fewer than RevokeRate leases in all, the rate cannot be exceeded.
 	if len(all) >= e.opts.RevokeRate {
 		e.spreadExpiries(all)
 	}
 
-	// This is fast, because the heap needs no reordering if items arrive in the order of their
-	// expiry.
+	// Queue the leases in the order of their expiry. That is fast, because the heap then needs no
+	// reordering.
 	for _, l := range all {
 		e.scheduleExpiry(l.index, l.expiry)
 		e.scheduleCheckpoint(l.index, at)
@@ -219,10 +220,12 @@ func (e *Expiry) Promote(now time.Time, extend time.Duration) {
 
 // spreadExpiries delays expiries so that at most three quarters of RevokeRate leases expire in a
 // second. The rest of the rate is for leases that are granted or renewed later. No lease loses
-// time. all is sorted by expiry, and remains sorted. The algorithm is that of etcd's lessor.
+// time. The slice all must be sorted by expiry. It is changed in place, and remains sorted. The
+// algorithm is that of etcd's lessor.
 //
-// A window begins with a lease and lasts a second. If too many leases expire in it, the later ones
-// are distributed evenly behind it, and the window grows with them.
+// A window begins at the expiry of a lease and lasts a second. If too many leases expire in the
+// window, the surplus ones are delayed at even intervals, and the window is extended to include
+// them.
 func (e *Expiry) spreadExpiries(all []leaseExpiry) {
 	rate := max(1, 3*e.opts.RevokeRate/4)
 	start := all[0].expiry
@@ -231,14 +234,16 @@ func (e *Expiry) spreadExpiries(all []leaseExpiry) {
 
 	for i := range all {
 		l := &all[i]
-		if l.expiry > end {
+		if l.expiry > end { // this lease begins a new window
 			start, end, n = l.expiry, saturatingAdd(l.expiry, time.Second), 1
 			continue
 		}
 
 		n++
 		if n > rate {
-			l.expiry = max(l.expiry, saturatingAdd(start, time.Duration(float64(time.Second)*float64(n)/float64(rate))))
+			// At the allowed rate, n leases need n/rate seconds to expire.
+			needed := time.Duration(float64(time.Second) * float64(n) / float64(rate))
+			l.expiry = max(l.expiry, saturatingAdd(start, needed))
 			end = max(end, l.expiry)
 		}
 	}
@@ -263,8 +268,8 @@ const (
 
 // RenewAll renews several leases, see Renew. For each lease it returns the time to live in seconds,
 // 0 if the lease does not exist, or RenewLater. RenewLater means that the lease is being revoked,
-// or that an older checkpoint must be cleared first. The caller must propose the checkpoints in
-// stale, which do that. Error: ErrNotPrimary.
+// or that an older checkpoint must be cleared first. stale has the checkpoints of 0 seconds that
+// clear the older ones, and the caller must propose them. Error: ErrNotPrimary.
 func (e *Expiry) RenewAll(ids []int64, now time.Time) (ttls []int64, stale []Checkpoint, err error) {
 	ttls = make([]int64, len(ids))
 	for i, id := range ids {
@@ -277,7 +282,9 @@ func (e *Expiry) RenewAll(ids []int64, now time.Time) (ttls []int64, stale []Che
 			ttls[i] = r.TTL
 		case errors.Is(err, ErrExpired), errors.Is(err, ErrClearing):
 			ttls[i] = RenewLater
-		case !errors.Is(err, ErrNotFound):
+		case errors.Is(err, ErrNotFound):
+			ttls[i] = 0
+		default:
 			return nil, nil, err
 		}
 	}
@@ -328,7 +335,10 @@ func (e *Expiry) Renew(id int64, now time.Time) (Renewal, error) {
 	if it.clearing {
 		return Renewal{}, ErrClearing
 	}
-	it.clearing = it.RemainingTTL > 0 || it.pendingCheckpoints > 0
+
+	// If the lease has a checkpoint, this caller must clear it. Further calls get ErrClearing until
+	// that is done.
+	it.clearing = it.hasCheckpoint()
 	return Renewal{TTL: it.TTL, ClearCheckpoint: it.clearing}, nil
 }
 
@@ -434,11 +444,13 @@ func (e *Expiry) FinalCheckpoints(now time.Time) []Checkpoint {
 	for id, p := range e.mu.leases {
 		it := e.mu.arena.itemAt(p)
 		remaining := max(roundUpSeconds(it.expiry-at), 1)
-		if remaining >= it.TTL && it.RemainingTTL == 0 && it.pendingCheckpoints == 0 {
+		hasWholeTTL := remaining >= it.TTL
+		hasNoCheckpoint := it.RemainingTTL == 0 && it.pendingCheckpoints == 0
+		if hasWholeTTL && hasNoCheckpoint {
 			continue
 		}
 		all = append(all, Checkpoint{ID: id, RemainingTTL: min(remaining, it.TTL)})
-		it.pendingCheckpoints++ // until it is applied, a renewal must clear it
+		it.pendingCheckpoints++ // so that Renew knows of this checkpoint before it is applied
 	}
 
 	slices.SortFunc(all, func(a, b Checkpoint) int { return cmp.Compare(a.ID, b.ID) })
@@ -455,13 +467,16 @@ func roundUpSeconds(left time.Duration) int64 { return 1 + int64((left-1)/time.S
 func (e *Expiry) ClearingCheckpoints(limit int) []Checkpoint {
 	e.mu.Lock()
 	defer e.mu.Unlock()
+	if !e.mu.primary {
+		return nil
+	}
 
 	var due []Checkpoint
 	for id, p := range e.mu.leases {
-		if len(due) == limit || !e.mu.primary {
+		if len(due) == limit {
 			break
 		}
-		if it := e.mu.arena.itemAt(p); it.RemainingTTL > 0 || it.pendingCheckpoints > 0 {
+		if e.mu.arena.itemAt(p).hasCheckpoint() {
 			due = append(due, Checkpoint{ID: id})
 		}
 	}

@@ -67,14 +67,20 @@ func (a *KeepAlives) Add(id int64, now time.Time) (full bool) {
 
 	// The first waiting keep-alive puts the lease into the queue. It is due after half of the time
 	// that the lease has left.
-	if l.queued++; l.queued == 1 {
+	l.queued++
+	isFirst := l.queued == 1
+	if isFirst {
 		l.retryAt = time.Time{}
-		a.insert(l, now.Add(max(l.expires.Sub(now), 0)/2))
+		left := max(l.expires.Sub(now), 0) // 0 if the expiry is unknown
+		a.insert(l, now.Add(left/2))
 	}
 
-	// A repeated keep-alive takes no memory, so it does not make the queue full, even if many
-	// leases wait. The next keep-alive on the stream may be for a lease that is about to expire.
-	a.full = l.queued == 1 && len(a.waiting) >= maxWaitingKeepAlives || l.queued >= maxWaitingKeepAlives
+	// The limit on leases applies only to a keep-alive that adds a lease, because a repeated one
+	// takes no memory. So repetitions do not keep the caller from reading on in the stream, where
+	// the next keep-alive may be for a lease that is about to expire.
+	tooManyLeases := isFirst && len(a.waiting) >= maxWaitingKeepAlives
+	tooManyRepeats := l.queued >= maxWaitingKeepAlives
+	a.full = tooManyLeases || tooManyRepeats
 	return a.full
 }
 
@@ -121,18 +127,19 @@ func (a *KeepAlives) leaseEntry(id int64, now time.Time) *streamLease {
 // about to expire.
 func (a *KeepAlives) Take(now time.Time, delay func() time.Duration) (due []KeepAlive, wait time.Duration) {
 	wait = NothingWaits
-	rateDelay := time.Duration(0)
+	rateDelay := time.Duration(0) // the last result of delay; above 0 once the rate is exhausted
 	kept := a.waiting[:0]
 	for _, l := range a.waiting {
-		left := l.retryAt.Sub(now) // the time for which this lease has to wait
-		// A lease that can be renewed waits for the rate, but not beyond its due time.
-		if left <= 0 && !a.full {
-			if left = l.due.Sub(now); left > 0 {
-				if rateDelay == 0 { // otherwise the rate is exhausted, and the other leases have to wait as well
-					rateDelay = delay()
-				}
-				left = min(left, rateDelay)
+		// left is the time for which this lease has to wait. First it waits for its retry.
+		left := l.retryAt.Sub(now)
+		mayRenew := left <= 0
+
+		// Then the lease waits for the rate, but not beyond its due time.
+		if untilDue := l.due.Sub(now); mayRenew && untilDue > 0 && !a.full {
+			if rateDelay == 0 {
+				rateDelay = delay()
 			}
+			left = min(untilDue, rateDelay)
 		}
 
 		if left > 0 {
@@ -144,7 +151,8 @@ func (a *KeepAlives) Take(now time.Time, delay func() time.Duration) (due []Keep
 		}
 
 		due = append(due, KeepAlive{ID: l.id, Requests: l.queued})
-		l.queued, a.full = 0, false
+		l.queued = 0
+		a.full = false // a full queue lets only one lease bypass the rate
 	}
 
 	clear(a.waiting[len(kept):])

@@ -254,7 +254,7 @@ func ParseChange(kind ChangeKind, id uint64, context []byte) (Change, error) {
 	switch kind {
 	case RemoveNode:
 		return c, nil
-	case AddNode, AddLearnerNode, UpdateNode:
+	case AddNode, AddLearnerNode, UpdateNode: // these have a context, which is parsed below
 	default:
 		return Change{}, fmt.Errorf("%w: membership change of unknown kind %d for member %x", ErrCorrupt, kind, id)
 	}
@@ -263,7 +263,8 @@ func ParseChange(kind ChangeKind, id uint64, context []byte) (Change, error) {
 	if err != nil {
 		return Change{}, err
 	}
-	c.Member, c.Promote = m, promote && kind != UpdateNode
+	c.Member = m
+	c.Promote = promote && kind != UpdateNode // an update never promotes, whatever its context says
 	if c.Member.ID != id {
 		return Change{}, fmt.Errorf("%w: membership change for member %x carries member %x", ErrCorrupt,
 			id, c.Member.ID)

@@ -69,17 +69,20 @@ func quorum(voters int) int { return voters/2 + 1 }
 //
 // Errors: ErrNotEnoughStarted, only for a new voter; ErrUnhealthy.
 func (v *View) CheckAdd(isLearner bool, self uint64, ask func(id uint64) ConnectionState) error {
-	all, started := v.countVoters(0)
-	if isLearner && slices.ContainsFunc(v.members, Member.IsBeingReplaced) &&
-		v.countConnected(self, ask) >= min(all-1, quorum(all)) {
+	voters, started := v.countVoters(0) // 0 excludes no voter
+
+	isForReplacement := isLearner && slices.ContainsFunc(v.members, Member.IsBeingReplaced)
+	if isForReplacement && v.countConnected(self, ask) >= min(voters-1, quorum(voters)) {
 		return nil
 	}
 
-	isSecond := all == 1 && started == 1
-	if !isLearner && !isSecond && started < quorum(all+1) {
+	// The present voters alone must reach the quorum of a cluster with one more voter.
+	newQuorum := quorum(voters + 1)
+	addsSecondMember := voters == 1 && started == 1
+	if !isLearner && !addsSecondMember && started < newQuorum {
 		return ErrNotEnoughStarted
 	}
-	if all != 1 && v.countConnected(self, ask) < quorum(all+1) {
+	if voters != 1 && v.countConnected(self, ask) < newQuorum {
 		return ErrUnhealthy
 	}
 	return nil
@@ -92,15 +95,17 @@ func (v *View) CheckRemove(id, self uint64, ask func(id uint64) ConnectionState)
 	if m, found := v.Member(id); found && m.IsLearner {
 		return nil
 	}
-	if all, started := v.countVoters(id); started < quorum(all) {
+	if remaining, started := v.countVoters(id); started < quorum(remaining) {
 		return ErrNotEnoughStarted
 	}
 
 	if id != self && !ask(id).Connected {
 		return nil // the member is down, so the cluster does not lose a working voter
 	}
-	all, _ := v.countVoters(0)
-	if v.countConnected(self, ask)-1 < quorum(all-1) { // without the removed member
+
+	// The removal costs the cluster one voter, and one connected voter.
+	voters, _ := v.countVoters(0) // 0 excludes no voter
+	if v.countConnected(self, ask)-1 < quorum(voters-1) {
 		return ErrUnhealthy
 	}
 	return nil
@@ -131,9 +136,9 @@ type Confirmations struct {
 	ran  []Member        // the members that have run before, as reported by the others
 }
 
-// Add records the confirmation of the member from, and the members that it knows. It returns the
-// members with which this member may exchange raft messages from now on. While too few members have
-// confirmed, there are none.
+// Add records that the member with the ID from has confirmed. members is the member list of that
+// member. Add returns the members with which this member may exchange raft messages from now on.
+// While too few members have confirmed, there are none.
 //
 // If no member has run before, the cluster is new, and one confirmation is enough. Otherwise this
 // member may have run, acknowledged writes together with any majority, and lost its data since. A
@@ -150,7 +155,8 @@ func (c *Confirmations) Add(from uint64, members []Member) (confirmed []uint64) 
 		}
 	}
 
-	if len(c.ran) > 0 && !c.overlapMajorities(members) {
+	clusterHasRun := len(c.ran) > 0
+	if clusterHasRun && !c.overlapMajorities(members) {
 		return nil
 	}
 

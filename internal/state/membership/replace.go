@@ -120,12 +120,15 @@ func (m Member) unreachablePeerURLs() []string {
 // Errors: ErrReplaced, ErrNotLost, ErrVoterDown with the names of these voters, ErrLearnerNotReady,
 // and ErrTooManyLearners if it is unclear which learner is the new member.
 func (r Replacement) Next(members []Member, health func(id uint64) Health) (Change, error) {
-	lost, isMember := r.findLost(members)
+	lost, lostIsMember := r.findLost(members)
 	successor, err := r.FindSuccessor(members)
-	switch {
-	case err != nil:
+	if err != nil {
 		return Change{}, err
-	case isMember && health(lost.ID) != Down:
+	}
+	hasSuccessor := successor.ID != 0
+
+	// If the lost member runs again, the replacement is undone.
+	if lostIsMember && health(lost.ID) != Down {
 		return returnPlace(lost, successor, health)
 	}
 
@@ -133,32 +136,33 @@ func (r Replacement) Next(members []Member, health func(id uint64) Health) (Chan
 		return Change{}, err
 	}
 
-	// other is a learner that has never run and is down. If the lost member has no successor, this
-	// learner is removed before the new one is added.
-	other := slices.IndexFunc(members, func(m Member) bool {
+	// unused is the index of a learner that has never run and is down, -1 if there is none. If the
+	// lost member has no successor, this learner is removed before the new one is added.
+	unused := slices.IndexFunc(members, func(m Member) bool {
 		return m.IsLearner && !m.HasRun() && health(m.ID) == Down
 	})
 
-	// The cases follow the steps that Replacement lists.
+	// The numbers are those of the steps that Replacement lists.
 	switch {
-	case isMember && !lost.IsBeingReplaced():
+	case lostIsMember && !lost.IsBeingReplaced(): // step 1
 		return updateURLs(lost, lost.unreachablePeerURLs()), nil
-	case isMember && successor.ID == 0 && other >= 0:
-		return Change{Kind: RemoveNode, ID: members[other].ID}, nil
-	case isMember && successor.ID == 0:
+	case lostIsMember && !hasSuccessor && unused >= 0:
+		return Change{Kind: RemoveNode, ID: members[unused].ID}, nil
+	case lostIsMember && !hasSuccessor: // step 2
 		urls := r.PeerURLs
 		if urls == nil {
 			urls = lost.OriginalPeerURLs()
 		}
 		return Change{Kind: AddLearnerNode, Member: Member{PeerURLs: urls, IsLearner: true}}, nil
-	case successor.ID == 0:
+	case !hasSuccessor: // the lost member is removed, and no learner is left to promote
 		return Change{}, ErrReplaced
 	case health(successor.ID) != Healthy:
 		return Change{}, ErrLearnerNotReady
-	case isMember:
+	case lostIsMember: // step 3
 		return Change{Kind: RemoveNode, ID: lost.ID}, nil
+	default: // step 4
+		return Change{Kind: AddNode, ID: successor.ID, Member: Member{ID: successor.ID}, Promote: true}, nil
 	}
-	return Change{Kind: AddNode, ID: successor.ID, Member: Member{ID: successor.ID}, Promote: true}, nil
 }
 
 // findLost returns the lost member, and whether it is still in the cluster.
@@ -171,20 +175,26 @@ func (r Replacement) findLost(members []Member) (lost Member, found bool) {
 }
 
 // FindSuccessor returns the member that takes the place of the lost one, or the zero Member if
-// there is none. If r.PeerURLs is nil, a learner that has joined earlier is the successor.
-// Otherwise a learner at other URLs is not the successor, unless it has run at the lost member's
-// URLs. Error: ErrTooManyLearners if several learners could be the successor.
+// there is none. The successor is:
+//   - If r.PeerURLs is nil: the member at the original URLs of the lost one, or else the only
+//     learner.
+//   - Otherwise: the learner at r.PeerURLs, or a member that has already run at the original URLs
+//     of the lost one.
+//
+// Error: ErrTooManyLearners if several learners could be the successor.
 func (r Replacement) FindSuccessor(members []Member) (Member, error) {
-	lost, _ := r.findLost(members)
+	lost, _ := r.findLost(members) // the zero Member if the lost one is already removed
+	urlsGiven := r.PeerURLs != nil
+
 	var learners []Member
 	for _, m := range members {
-		isAtAddress := m.ID != lost.ID && lost.IsBeingReplaced() && slices.Equal(m.PeerURLs, lost.OriginalPeerURLs())
+		hasLostURLs := m.ID != lost.ID && lost.IsBeingReplaced() && slices.Equal(m.PeerURLs, lost.OriginalPeerURLs())
 		switch {
-		case isAtAddress && (r.PeerURLs == nil || m.HasRun()):
-			return m, nil // it has a vote if the operator has promoted it
+		case hasLostURLs && (!urlsGiven || m.HasRun()):
+			return m, nil // m need not be a learner, because the operator may have promoted it
 		case m.IsLearner && slices.Equal(m.PeerURLs, r.PeerURLs):
 			return m, nil
-		case m.IsLearner && r.PeerURLs == nil:
+		case m.IsLearner && !urlsGiven:
 			learners = append(learners, m)
 		}
 	}
@@ -201,7 +211,7 @@ func (r Replacement) FindSuccessor(members []Member) (Member, error) {
 // checkVoters returns ErrVoterDown unless all voters except the lost one are healthy. See also
 // OthersMayBeDown.
 func (r Replacement) checkVoters(members []Member, health func(id uint64) Health) error {
-	var names []string
+	var unhealthy []string // the labels of the voters that are down or lag
 	voters, healthy, lagging := 0, 0, 0
 	for _, m := range members {
 		if m.IsLearner {
@@ -209,22 +219,25 @@ func (r Replacement) checkVoters(members []Member, health func(id uint64) Health
 		}
 		voters++
 		switch h := health(m.ID); {
-		case m.ID == r.Lost:
+		case m.ID == r.Lost: // counts only as a voter
 		case h == Healthy:
 			healthy++
 		case h == Lagging:
 			lagging++
-			fallthrough
+			unhealthy = append(unhealthy, m.Label())
 		default:
-			names = append(names, m.Label())
+			unhealthy = append(unhealthy, m.Label())
 		}
+	}
+	if len(unhealthy) == 0 {
+		return nil
 	}
 
 	// With OthersMayBeDown, voters may be down but must not lag, and a majority must be healthy.
-	if names == nil || r.OthersMayBeDown && lagging == 0 && healthy >= quorum(voters) {
+	if r.OthersMayBeDown && lagging == 0 && healthy >= quorum(voters) {
 		return nil
 	}
-	return fmt.Errorf("%w: %s", ErrVoterDown, strings.Join(names, ", "))
+	return fmt.Errorf("%w: %s", ErrVoterDown, strings.Join(unhealthy, ", "))
 }
 
 // returnPlace returns the next change that ends a replacement because the lost member runs again. A

@@ -128,8 +128,11 @@ func (v *View) loadCluster(s engine.Snapshot) error {
 	v.sealed = sealed != nil
 
 	downgrade, err := get(s, downgradeKey)
-	if err != nil || downgrade == nil {
+	if err != nil {
 		return err
+	}
+	if downgrade == nil {
+		return nil
 	}
 	if err := json.Unmarshal(downgrade, &v.downgrade); err != nil {
 		return fmt.Errorf("%w: downgrade: %w", ErrCorrupt, err)

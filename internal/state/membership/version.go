@@ -90,7 +90,8 @@ func VersionsCompatible(server, cluster string) bool {
 func (v *View) NextVersion(servers []string) (string, error) {
 	oldest, known := oldestMinor(servers)
 	// A cluster without a version gets one at once. Otherwise the versions of all members must be
-	// known, except as isLeftAtV2 describes.
+	// known. The exception is a cluster whose version is still below 3.6, although no member that
+	// answers is that old. It is raised to 3.6, so that members can join; see isLeftAtV2.
 	switch {
 	case v.version == "" && known:
 		return oldest.String(), nil

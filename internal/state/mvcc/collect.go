@@ -103,8 +103,11 @@ func (c *rangeCollector) add(f foundKey) error {
 	if c.o.sortsValues() {
 		c.memory += f.v.size() + keyOverhead // reader.sort loads all values into a map
 	}
-	// The list can have one key more than the limit, which is not returned; see collectLimit.
-	if c.returnsAll && (c.o.Limit <= 0 || int64(len(c.list)) <= c.o.Limit) {
+
+	// If it is already certain that the key will be returned, count its part of the response. The
+	// list can have one key more than the limit, which is not returned; see collectLimit.
+	isWithinLimit := c.o.Limit <= 0 || int64(len(c.list)) <= c.o.Limit
+	if c.returnsAll && isWithinLimit {
 		c.countReturned(c.o.responseSize(&f))
 	}
 	if len(c.list)%keysPerReserve == 0 {
@@ -165,11 +168,11 @@ func (t byTarget) Swap(i, j int) { t.list[i], t.list[j] = t.list[j], t.list[i] }
 
 func (t byTarget) Less(i, j int) bool { return t.less(&t.list[i], &t.list[j]) }
 
-// sort sorts list by the requested target and order. If a target other than the key has no order,
-// it sorts in ascending order. Sorting by value loads all values, and only that can fail.
+// sort sorts list by the requested target and order. If the request names no order, the order is
+// ascending. Sorting by value loads all values, and only that can fail.
 func (r reader) sort(list []foundKey, o *RangeOptions) error {
 	if o.Target == SortByKey && o.Order != SortDescend {
-		return nil
+		return nil // the keys were collected in this order
 	}
 
 	var less func(a, b *foundKey) bool

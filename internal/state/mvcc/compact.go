@@ -69,8 +69,9 @@ func (s *Store) Compact(main int64) error {
 	s.compacted = main
 	s.batch.Put(scheduledKey, Revision{Main: main}.EngineKey(false))
 
-	// This fixes the revision of the removal. Otherwise a compaction that is accepted before the
-	// removal begins would replace this one, and this one would get no checksum.
+	// Begin the removal now, unless one is in progress, so that its revision is main. Otherwise a
+	// later compaction could be accepted first. Both would then share one removal, and the
+	// compaction at main would get no checksum.
 	s.BeginRemoval()
 	return nil
 }
@@ -114,9 +115,9 @@ type RemovalResult struct {
 	Finished int64
 }
 
-// RemoveCompacted continues the compaction in progress. It examines keys and removes revisions,
-// about limit of both together, and adds the deletes to the turn's batch. If finish is set and
-// nothing is left to remove, it records that the compaction is complete.
+// RemoveCompacted continues the compaction in progress, and adds the deletes to the turn's batch.
+// limit bounds its work: each examined key and each removed revision counts as 1. If finish is set
+// and nothing is left to remove, it records that the compaction is complete.
 func (s *Store) RemoveCompacted(limit int, finish bool) (res RemovalResult) {
 	if _, due := s.BeginRemoval(); !due {
 		return res
@@ -124,8 +125,8 @@ func (s *Store) RemoveCompacted(limit int, finish bool) (res RemovalResult) {
 
 	r := &s.removal
 	work := 0
-	var room [itemsPerSeek]*item
-	var next []*item // the first keys from r.nextKey on, which were looked up together
+	var room [itemsPerSeek]*item // the array behind next
+	var next []*item             // the first keys from r.nextKey on, which were looked up together
 	for work < limit {
 		// Finish the previous key before the next one is examined.
 		if n := len(r.pending); n > 0 {
@@ -142,7 +143,8 @@ func (s *Store) RemoveCompacted(limit int, finish bool) (res RemovalResult) {
 		}
 		if len(next) == 0 {
 			r.keysDone = true
-			if res.Empty = true; finish {
+			res.Empty = true
+			if finish {
 				s.finishRemoval(&res)
 			}
 			return res
@@ -152,7 +154,7 @@ func (s *Store) RemoveCompacted(limit int, finish bool) (res RemovalResult) {
 		// engine.
 		it := next[0]
 		next = next[1:]
-		r.nextKey = append(append(r.nextKey[:0], it.key()...), 0)
+		r.nextKey = append(append(r.nextKey[:0], it.key()...), 0) // the smallest key after this one
 		var gone bool
 		r.pending, gone = it.cutCompacted(r.Revision, r.pending[:0])
 		s.counters.countRemoved(it, r.pending)
@@ -181,17 +183,22 @@ func (s *Store) finishRemoval(res *RemovalResult) {
 // retained roots may refer to the item. A delete exactly at main is kept, because a watch from main
 // must still deliver it.
 func (it *item) cutCompacted(main int64, removed []removedVersion) (_ []removedVersion, gone bool) {
-	kept, found := 0, false // found: the loop has passed the version that the key has at main
+	// The loop visits the versions newest first. passedMain says that it has passed the version
+	// that the key has at main, so all further ones are unreadable.
+	kept, passedMain := 0, false
 	for v := range it.versions {
-		if found || v.main < main && v.tombstone() {
+		isEarlierDelete := v.main < main && v.tombstone()
+		if passedMain || isEarlierDelete {
 			removed = append(removed, removedVersion{rev: v.rev(), size: uint32(v.size()), tombstone: v.tombstone()})
 		} else {
 			kept++
 		}
-		found = found || v.main <= main
+		if v.main <= main {
+			passedMain = true
+		}
 	}
 
-	// The newest version always stays, because it has the key.
+	// The item always keeps its newest version, because item.key reads the key from it.
 	if len(removed) > 0 {
 		it.keepNewest(max(kept, 1))
 	}

@@ -33,19 +33,27 @@ func (v *View) ReadEvents(from, to int64, key, end []byte, fn func(watch.Event) 
 	defer func() { err = errors.Join(err, sn.Close()) }()
 
 	sp := newSpan(key, end)
-	var failed error
-	more := true
+	var decodeErr error
+	wantsMore := true // the last result of fn
+	visit := func(engineKey, value []byte) bool {
+		ev, inSpan, err := v.decodeEvent(sp, engineKey, value)
+		if err != nil {
+			decodeErr = err
+			return false
+		}
+		if inSpan {
+			wantsMore = fn(ev)
+		}
+		return wantsMore
+	}
+
 	for _, r := range v.narrowRevisions(revisionRange{from, to}, key, end) {
 		err = sn.Scan(Revision{Main: r.first}.EngineKey(false), Revision{Main: r.last + 1}.EngineKey(false), false,
-			func(k, value []byte) bool {
-				ev, ok, err := v.decodeEvent(sp, k, value)
-				failed, more = err, err == nil && (!ok || fn(ev))
-				return more
-			})
-		if err = errors.Join(err, failed); err != nil {
+			visit)
+		if err = errors.Join(err, decodeErr); err != nil {
 			return fmt.Errorf("mvcc: history: %w", err)
 		}
-		if !more {
+		if !wantsMore {
 			break
 		}
 	}
@@ -71,8 +79,9 @@ func (v *View) narrowRevisions(all revisionRange, key, end []byte) []revisionRan
 		return nil
 	}
 
-	// budget is the cost of one scan of the whole range. Each version costs 1, and each part
-	// seekCost.
+	// Each main revision that has changed the key becomes a part with its own scan. budget begins
+	// as the cost of one scan of the whole range. Visiting a version costs 1, and each part costs
+	// seekCost. If the budget runs out, the one scan is cheaper.
 	var parts []revisionRange // the newest first
 	budget := all.last - all.first
 	for ver := range it.versions {
@@ -80,8 +89,12 @@ func (v *View) narrowRevisions(all revisionRange, key, end []byte) []revisionRan
 			break
 		}
 		budget--
-		if ver.main <= all.last && (len(parts) == 0 || parts[len(parts)-1].first != ver.main) {
-			parts, budget = append(parts, revisionRange{ver.main, ver.main}), budget-seekCost
+
+		// Versions with the same main revision share one part.
+		hasPart := len(parts) > 0 && parts[len(parts)-1].first == ver.main
+		if ver.main <= all.last && !hasPart {
+			parts = append(parts, revisionRange{ver.main, ver.main})
+			budget -= seekCost
 		}
 		if budget < 0 {
 			return []revisionRange{all}
@@ -108,6 +121,7 @@ func (v *View) decodeEvent(sp span, k, value []byte) (watch.Event, bool, error) 
 
 	ev := watch.Event{Main: rev.Main, Sub: rev.Sub, Delete: tombstone}
 	if tombstone {
+		// A stored delete has only the key, but its event also has the revision.
 		ev.KV = (&KeyValue{Key: kv.Key, ModRevision: rev.Main}).Encode()
 	} else {
 		ev.KV = bytes.Clone(value)
@@ -222,12 +236,16 @@ func (v *View) newHistoryHasher(
 // revision is after the last one that is included.
 func (h *historyHasher) add(key, value []byte) (more bool, err error) {
 	rev, tombstone, err := ParseEngineKey(key)
-	if err != nil || rev.Main > h.last {
+	if err != nil {
 		return false, err
 	}
+	if rev.Main > h.last {
+		return false, nil
+	}
 
+	// Skip a delete at the compacted revision, because only some versions of etcd keep it.
 	if rev.Main == h.compacted && tombstone {
-		return true, nil // some versions of etcd remove a delete at the compacted revision, others keep it
+		return true, nil
 	}
 	if rev.Main <= h.compacted {
 		kv, err := DecodeKeyValue(value)
@@ -277,12 +295,14 @@ const hashCheckKeys = 1024
 // hashUntil is HashByRev, but calls ended periodically. If ended returns an error, hashUntil stops
 // and returns the error.
 func (v *View) hashUntil(ended func() error, revision int64) (Hash, error) {
+	// Only 0 means the current revision. As in etcd, a negative revision is accepted, and lies
+	// before all history.
 	switch {
 	case revision > 0 && revision < v.compacted:
 		return Hash{}, ErrCompacted
 	case revision > v.current:
 		return Hash{}, ErrFuture
-	case revision == 0: // as in etcd, a negative revision is not the current one, but one before all history
+	case revision == 0:
 		revision = v.current
 	}
 
@@ -292,16 +312,16 @@ func (v *View) hashUntil(ended func() error, revision int64) (Hash, error) {
 	}
 
 	// For this checksum, a delete does not count as kept. A revision survives the compaction if a
-	// read at the compacted revision returns it.
-	h := v.newHistoryHasher(v.compacted, revision,
-		func(ver *version) bool { return !ver.tombstone() },
-		func(it *item, rev Revision) bool {
-			if it == nil {
-				return false
-			}
-			ver := it.liveAt(v.compacted)
-			return ver != nil && ver.rev() == rev
-		})
+	// read at the compacted revision returns it. historyHasher describes how both are used.
+	isKept := func(ver *version) bool { return !ver.tombstone() }
+	survivesCompaction := func(it *item, rev Revision) bool {
+		if it == nil {
+			return false
+		}
+		ver := it.liveAt(v.compacted)
+		return ver != nil && ver.rev() == rev
+	}
+	h := v.newHistoryHasher(v.compacted, revision, isKept, survivesCompaction)
 
 	var failed error
 	scanned := 0
@@ -355,10 +375,11 @@ const hashStepBytes = 4 << 20
 // whether the checksum is complete.
 func (c *CompactionHash) AddRevisions(limit int) (done bool, err error) {
 	var failed error
-	n, size, cut := 0, 0, false // cut says that revisions are left for the next call
+	n, size := 0, 0 // the number and the bytes of the revisions that this call has added
+	done = true
 	err = c.sn.Scan(c.next, engine.RevisionsEnd, false, func(key, value []byte) bool {
-		if cut = n >= limit || size >= hashStepBytes; cut {
-			c.next = bytes.Clone(key)
+		if n >= limit || size >= hashStepBytes {
+			c.next, done = bytes.Clone(key), false // the next call continues here
 			return false
 		}
 
@@ -371,7 +392,7 @@ func (c *CompactionHash) AddRevisions(limit int) (done bool, err error) {
 	if err = errors.Join(err, failed); err != nil {
 		return false, fmt.Errorf("mvcc: hash compaction %d: %w", c.h.last, err)
 	}
-	return !cut, nil
+	return done, nil
 }
 
 // Sum returns the checksum of the revisions that were added so far.

@@ -171,21 +171,22 @@ func (w *indexWriter) add(it *item, main int64) {
 	b = append(b, key[shared:]...)
 
 	b = binary.AppendUvarint(b, uint64(versions))
-	before := int64(0)
+	newerMain := int64(0) // the main revision of the version that was encoded last, 0 before the first
 	for v := range it.versions {
 		if v.main > main {
 			continue
 		}
 
-		delta := before - v.main
-		if before == 0 { // v is the newest
-			delta = v.main
+		// The newest version has its main revision, and each other one the difference.
+		delta := v.main
+		if newerMain != 0 {
+			delta = newerMain - v.main
 		}
-		before = v.main
+		newerMain = v.main
 		b = binary.AppendUvarint(b, uint64(delta))
 		b = binary.AppendUvarint(b, uint64(v.sub))
 
-		size := uint64(v.size()) << 1
+		size := uint64(v.size()) << 1 // the lowest bit marks a tombstone
 		if v.tombstone() {
 			b = binary.AppendUvarint(b, size|1)
 			continue
@@ -195,7 +196,8 @@ func (w *indexWriter) add(it *item, main int64) {
 	}
 
 	w.block = b
-	if w.lastKey = append(w.lastKey[:0], key...); len(w.block) >= indexBlockBytes {
+	w.lastKey = append(w.lastKey[:0], key...)
+	if len(w.block) >= indexBlockBytes {
 		w.flush()
 	}
 }
@@ -273,34 +275,17 @@ func (l *loader) tryLoadIndexFile(s *Store) (*part, error) {
 		return nil, err
 	}
 
-	// Check that the file fits the engine before any block is read.
-	if s.compacted != s.finished {
-		return nil, fmt.Errorf("of no use before the compaction at %d is complete", s.compacted)
-	}
-	if x.compacted > s.finished {
-		return nil, fmt.Errorf("newer than the data: it is compacted to %d, and the data to %d",
-			x.compacted, s.finished)
-	}
-	if x.revision < s.compacted {
-		return nil, fmt.Errorf(
-			"older than the last compaction: it is of revision %d, compacted to %d, and the data are compacted to %d",
-			x.revision, x.compacted, s.compacted)
-	}
-	if l.BeforeRevision > 0 && x.revision >= l.BeforeRevision {
-		return nil, fmt.Errorf("newer than the data: it is of revision %d, and the data end before %d", x.revision,
-			l.BeforeRevision)
-	}
-	check, err := snapshotFingerprint(l.sn, x.revision)
-	if err != nil {
+	if err := l.checkIndexFits(x, s); err != nil {
 		return nil, err
 	}
-	if check != x.fingerprint {
-		return nil, errIndexMismatch
-	}
 
-	// Each task decodes consecutive blocks, so the parts are in key order.
+	// readBlocks leaves out the versions that this compaction has removed.
 	x.finished = s.finished
-	parts := make([]*part, min(max(l.Parts, 1), maxParts, max(len(x.blocks), 1)))
+
+	// Decode the blocks in parallel, in at least one part. Each task decodes consecutive blocks, so
+	// the parts are in key order.
+	partCount := max(1, min(l.Parts, maxParts, len(x.blocks)))
+	parts := make([]*part, partCount)
 	errs := make([]error, len(parts))
 	tasks := make([]func(), len(parts))
 	for i := range parts {
@@ -328,12 +313,41 @@ func (l *loader) tryLoadIndexFile(s *Store) (*part, error) {
 	return whole, nil
 }
 
+// checkIndexFits returns an error unless the index file fits the engine, by the rules that
+// loadIndexFile describes. It reads no block of the file.
+func (l *loader) checkIndexFits(x *indexFile, s *Store) error {
+	if s.compacted != s.finished {
+		return fmt.Errorf("of no use before the compaction at %d is complete", s.compacted)
+	}
+	if x.compacted > s.finished {
+		return fmt.Errorf("newer than the data: it is compacted to %d, and the data to %d",
+			x.compacted, s.finished)
+	}
+	if x.revision < s.compacted {
+		return fmt.Errorf(
+			"older than the last compaction: it is of revision %d, compacted to %d, and the data are compacted to %d",
+			x.revision, x.compacted, s.compacted)
+	}
+	if l.BeforeRevision > 0 && x.revision >= l.BeforeRevision {
+		return fmt.Errorf("newer than the data: it is of revision %d, and the data end before %d", x.revision,
+			l.BeforeRevision)
+	}
+	check, err := snapshotFingerprint(l.sn, x.revision)
+	if err != nil {
+		return err
+	}
+	if check != x.fingerprint {
+		return errIndexMismatch
+	}
+	return nil
+}
+
 // openIndexFile reads and checks the end of an index file: the footer, its length and checksum, and
 // the magic text.
 func openIndexFile(r *io.SectionReader) (*indexFile, error) {
 	damaged := func(what string) error { return fmt.Errorf("%w: %s", errIndexCorrupt, what) }
 
-	end := r.Size() - int64(trailerSize)
+	end := r.Size() - int64(trailerSize) // the offset at which the footer ends
 	if end < 0 {
 		return nil, damaged("it is too short")
 	}
@@ -341,6 +355,7 @@ func openIndexFile(r *io.SectionReader) (*indexFile, error) {
 	if _, err := r.ReadAt(trailer, end); err != nil {
 		return nil, err
 	}
+	// The trailer has the footer's length in 4 bytes, its checksum in 4 bytes, and the magic text.
 	length := int64(binary.BigEndian.Uint32(trailer))
 	if string(trailer[8:]) != indexMagic || length > end {
 		return nil, damaged("it does not end as one")
@@ -368,7 +383,9 @@ func openIndexFile(r *io.SectionReader) (*indexFile, error) {
 	at := int64(0)
 	for n := d.uvarint(); n > 0 && !d.bad; n-- {
 		b := blockHandle{at, int64(d.uvarint())}
-		if at += b.length; b.length < 4 || b.length > end || at > end {
+		at += b.length
+		// A block has at least its checksum of 4 bytes, and lies within the file.
+		if b.length < 4 || b.length > end || at > end {
 			return nil, damaged("its footer is wrong")
 		}
 		x.blocks = append(x.blocks, b)
@@ -417,21 +434,25 @@ func (l *loader) readBlocks(x *indexFile, blocks []blockHandle) (*part, error) {
 // data is damaged, it sets d.bad. The format is described at indexMagic.
 func (p *part) addIndexed(d *decoder, slab *slab, finished int64) {
 	key := d.key()
-	n := d.uvarint()
+	versions := d.uvarint()
 	it := slab.allocItem()
 	slab.records = slab.records[:0]
 
 	main := int64(0)
-	for i := uint64(0); i < n && !d.bad; i++ {
-		if delta := int64(d.uvarint()); i == 0 {
-			main = delta
+	for i := uint64(0); i < versions && !d.bad; i++ {
+		// The first version has its main revision, and each other one the difference to the
+		// previous one.
+		if i == 0 {
+			main = int64(d.uvarint())
 		} else {
-			main -= delta
+			main -= int64(d.uvarint())
 		}
 		rev := Revision{Main: main, Sub: int64(uint32(d.uvarint()))}
-		size := d.uvarint()
-		// The lowest bit of the size marks a tombstone.
-		stored, tombstone := int64(size>>1&maxStored), size&1 != 0
+
+		// The lowest bit marks a tombstone, and the bits above it are the size.
+		sizeAndMark := d.uvarint()
+		stored := int64((sizeAndMark >> 1) & maxStored)
+		tombstone := sizeAndMark&1 != 0
 		var s summary
 		if !tombstone {
 			s = d.summary()
@@ -446,7 +467,7 @@ func (p *part) addIndexed(d *decoder, slab *slab, finished int64) {
 		p.leases = p.leases || s.lease != 0
 		it.head.Store(slab.makeNewest(key, rev, stored, tombstone, s))
 	}
-	if d.bad || n == 0 {
+	if d.bad || versions == 0 {
 		d.bad = true
 		return
 	}
@@ -461,13 +482,16 @@ func (s *slab) makeNewest(key []byte, rev Revision, size int64, tombstone bool, 
 	v.main, v.sub = rev.Main, uint32(rev.Sub)
 	v.state.Store(uint32(size))
 
+	// The data of a tombstone is its encoded key. Another version gets the cold form: its key and
+	// summary. A version of size 0 gets no data: a restore has written it only to raise the current
+	// revision, see version.summaryOf.
 	var data []byte
 	switch {
 	case tombstone:
 		v.state.Or(tombstoneBit)
 		kv := KeyValue{Key: key}
 		data = kv.appendTo(s.allocBytes(kv.size()))
-	case size > 0: // for a version without bytes, see summaryOf
+	case size > 0:
 		data = appendCold(s.allocBytes(maxColdSize(key)), key, about)
 	}
 	s.consumeBytes(len(data))
