@@ -122,9 +122,11 @@ func (b *Backup) Snapshot(ctx context.Context) (*DatabaseFile, error) {
 	}
 
 	begun := time.Now()
-	snapshot, err := b.openSnapshot(ctx, func(engine.Snapshot) error { return nil }, func() { <-b.slots })
+	inspectNothing := func(engine.Snapshot) error { return nil }
+	releaseSlot := func() { <-b.slots }
+	snapshot, err := b.openSnapshot(ctx, inspectNothing, releaseSlot)
 	if err != nil {
-		<-b.slots
+		releaseSlot()
 		return nil, fmt.Errorf("make a snapshot of the data: %w", err)
 	}
 
@@ -150,8 +152,8 @@ func (b *Backup) openSnapshot(
 		return nil, err
 	}
 
-	// release frees the source of the data: first the view, and after retain possibly a file. On
-	// success, the transfer takes over this duty.
+	// release frees the source of the data. That is the view, unless f.retain below replaces it by
+	// a file on disk. On success, the transfer calls release when it is closed.
 	release := view.Close
 	defer func() {
 		if err != nil {
@@ -304,11 +306,13 @@ func (r *checksumReader) Read(p []byte) (int, error) {
 	if !r.fileRead {
 		n, err := r.ReadCloser.Read(p)
 		_, _ = r.hash.Write(p[:n])
-		if n > 0 && errors.Is(err, io.EOF) {
-			return n, nil // the next call gets io.EOF again
-		}
 		if !errors.Is(err, io.EOF) {
 			return n, err
+		}
+		if n > 0 {
+			// The checksum still follows, so hide io.EOF. The file returns it again in the next
+			// call.
+			return n, nil
 		}
 		r.checksum, r.fileRead = r.hash.Sum(nil), true
 	}

@@ -230,7 +230,9 @@ func (r *Receiver) Receive(ctx context.Context, m *raftpb.Message, path string) 
 	applied := r.State.AppliedIndex()
 	r.discardStale(applied)
 	index := meta.GetIndex()
-	isNew := index > applied && r.needsSnapshot(index) // raft gets the message in any case, and answers it
+
+	// Only a new snapshot is imported. Raft also gets the message of any other one, and answers it.
+	isNew := index > applied && r.needsSnapshot(index)
 	if isNew {
 		if r.countStaged() >= maxStaged {
 			return fmt.Errorf("%w: %d wait to be taken up", ErrRefused, maxStaged)
@@ -388,13 +390,16 @@ func (r *Receiver) Install(b consensus.Batch) error {
 		return fmt.Errorf("the log says that a snapshot at index %d takes the engine's place, but there is none", index)
 	}
 
-	// FORMAT must name the new engine before the files of the previous one are removed.
-	remove, err := r.Disk.SwitchToStaged(index)
+	// The data directory must name the new engine as the one in use before the files of the
+	// previous engine are removed.
+	removePrevious, err := r.Disk.SwitchToStaged(index)
 	if err != nil {
 		return errors.Join(err, eng.Close())
 	}
-	r.Engine.Replace(eng, func(err error) {
-		if err = errors.Join(err, remove()); err != nil {
+
+	// Replace calls the function when the previous engine is closed, which waits for its readers.
+	r.Engine.Replace(eng, func(closeErr error) {
+		if err := errors.Join(closeErr, removePrevious()); err != nil {
 			r.Logger.Warn("could not remove the engine that a snapshot has replaced; the next start removes it",
 				zap.Error(err))
 		}

@@ -159,23 +159,31 @@ func (s *Sender) Run(ctx context.Context) error {
 			// The transport gets the error of an aborted transfer when it reads the next data. Raft
 			// then requests the snapshot again.
 			s.abortStale(&s.transfers, now, idleTimeout)
-			continue
 		case <-s.wake:
+			s.sendQueued(ctx, ticker.C)
+		}
+	}
+}
+
+// sendQueued begins a transfer for each queued request of raft, until ctx ends. After a failure it
+// waits for the next value from ticks.
+func (s *Sender) sendQueued(ctx context.Context, ticks <-chan time.Time) {
+	for m := s.nextRequest(); m != nil && ctx.Err() == nil; m = s.nextRequest() {
+		err := s.sendSnapshot(ctx, m)
+		if err == nil {
+			continue
+		}
+		if !errors.Is(err, errDiskFull) { // the member with the full disk logs this itself
+			s.Logger.Warn("could not make a snapshot for another member; it will be retried",
+				zap.Stringer("remote-peer-id", types.ID(m.GetTo())), zap.Error(err))
 		}
 
-		for m := s.nextRequest(); m != nil && ctx.Err() == nil; m = s.nextRequest() {
-			if err := s.sendSnapshot(ctx, m); err != nil {
-				if !errors.Is(err, errDiskFull) { // the member with the full disk logs this itself
-					s.Logger.Warn("could not make a snapshot for another member; it will be retried",
-						zap.Stringer("remote-peer-id", types.ID(m.GetTo())), zap.Error(err))
-				}
-				select { // pause, because raft repeats its request as soon as it learns of the failure
-				case <-ctx.Done():
-				case <-ticker.C:
-				}
-				s.reportOutcome(m.GetTo(), false)
-			}
+		// Pause, because raft repeats its request as soon as it learns of the failure.
+		select {
+		case <-ctx.Done():
+		case <-ticks:
 		}
+		s.reportOutcome(m.GetTo(), false)
 	}
 }
 
@@ -206,7 +214,10 @@ func (s *Sender) sendSnapshot(ctx context.Context, request *raftpb.Message) erro
 	v := s.State.AcquireView()
 	receiver, _ := v.Members.Member(to) // zero if the applied log lacks the member
 	v.Release()
-	if receiver.IsBeingReplaced() { // it is back, perhaps because the majority needs it, but its URLs lead nowhere
+
+	// A member that is being replaced has unreachable URLs. But this receiver has come back, and
+	// the majority may need it. So the transport gets its original URLs.
+	if receiver.IsBeingReplaced() {
 		s.Transport.UpdatePeer(to, receiver.OriginalPeerURLs())
 	}
 
@@ -273,7 +284,8 @@ func (s *Sender) checkLeadsIn(m *raftpb.Message) error {
 }
 
 // runsDolmen reports whether a member is known to run Dolmen. In a sealed cluster, it returns an
-// error if this is not known: snapshots then have a format that stops members of etcd.
+// error if the member does not confirm this: snapshots then have a format that stops members of
+// etcd. A member that the applied log lacks is not asked, and the result is false.
 func (s *Sender) runsDolmen(ctx context.Context, id uint64) (bool, error) {
 	v := s.State.AcquireView()
 	members := v.Members
@@ -282,7 +294,8 @@ func (s *Sender) runsDolmen(ctx context.Context, id uint64) (bool, error) {
 	if !found {
 		return false, nil
 	}
-	m.PeerURLs = m.OriginalPeerURLs()
+
+	m.PeerURLs = m.OriginalPeerURLs() // a member that is being replaced has unreachable URLs
 	err := s.CheckRunsDolmen(ctx, m)
 	if err != nil && members.Sealed() {
 		return false, fmt.Errorf("the cluster is sealed: %w", err)
@@ -324,7 +337,8 @@ func (s *Sender) OpenSnapshot(ctx context.Context, patient bool) (_ *PeerSnapsho
 		return nil, fmt.Errorf("make a snapshot of the data: %w", err)
 	}
 
-	// release frees the source of the data: first the view, and later possibly a file.
+	// release frees the source of the data. That is the view, unless f.retain below replaces it by
+	// a file on disk. On success, the transfer calls release when it is closed.
 	release := view.Close
 	defer func() {
 		if err != nil {
@@ -345,8 +359,8 @@ func (s *Sender) OpenSnapshot(ctx context.Context, patient bool) (_ *PeerSnapsho
 	var sum [sha256.Size]byte
 	switch {
 	case table.CurrentView().Sealed():
-		// Always write a file. The checksum is needed first, and packing the data twice would take
-		// longer than writing it.
+		// The smaller format is always written to a file. The checksum is sent before the data, so
+		// without a file the data would be packed twice, which takes longer than writing it.
 		f, sum, err = s.writeSummed(ctx, view, etcdfile.Pack)
 	case patient && !s.InMemory:
 		f, sum, err = databaseWithSum(ctx, view)

@@ -183,6 +183,7 @@ func (t *transfers) add(o *transfer) error {
 
 	t.mu.open = append(t.mu.open, o)
 
+	// Wrap the transfer's release function, so that closing the transfer removes it from the set.
 	release := o.release
 	o.release = func() error {
 		t.mu.Lock()

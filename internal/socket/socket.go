@@ -106,15 +106,18 @@ func (c *Conn) Read(p []byte) (int, error) {
 	r := &c.reader
 	r.Lock()
 	defer r.Unlock()
+
+	// raw.Read calls r.try whenever the socket may have data, until r.try returns true. r.try reads
+	// into r.data, and leaves the result of its system call in r.done and r.err.
 	r.data, r.done, r.err = p, 0, nil
-	err := c.raw.Read(r.try)
+	waitErr := c.raw.Read(r.try)
 	r.data = nil
 
 	// A successful read of 0 bytes means that the other side has closed the connection.
-	if err == nil && r.err == nil && r.done == 0 {
+	if waitErr == nil && r.err == nil && r.done == 0 {
 		return 0, io.EOF
 	}
-	return r.done, c.describe("read", err, r.err)
+	return r.done, c.describe("read", waitErr, r.err)
 }
 
 // tryRead is transfer.try for a read. It returns false if the socket has no data yet, and repeats
@@ -148,6 +151,7 @@ func (c *Conn) Write(p []byte) (int, error) {
 		return len(p), nil
 	}
 
+	// w.try and w.tryWrite write w.data, and leave their result in w.done and w.err.
 	w.data, w.done, w.err = p, 0, nil
 	defer func() { w.data = nil }()
 	if !c.isBuffered {
@@ -155,7 +159,8 @@ func (c *Conn) Write(p []byte) (int, error) {
 		return w.done, c.describe("write", err, w.err)
 	}
 
-	// Control neither waits for the socket nor looks at its deadline.
+	// Write as much as the kernel accepts now, and keep the rest. Unlike raw.Write, raw.Control
+	// neither waits for the socket nor looks at its deadline.
 	err := c.raw.Control(func(fd uintptr) { w.tryWrite(fd) })
 	if err := c.describe("write", err, w.err); err != nil {
 		return w.done, err
@@ -215,12 +220,14 @@ func (c *Conn) HasUnsent() bool {
 // Flush blocks until the kernel has all data of earlier writes. It fails if the other side accepts
 // no data for the time of limit. It may run concurrently with Write, but not with another Flush.
 func (c *Conn) Flush(limit time.Duration) error {
-	for sent := 0; ; {
+	sent := 0 // the bytes that the previous round has written
+	for {
 		// Data stays in unsent until the kernel has it, so that a concurrent Write appends to
 		// unsent and does not overtake it.
 		c.writer.Lock()
-		if c.unsent = c.unsent[sent:]; len(c.unsent) == 0 {
-			c.unsent = nil
+		c.unsent = c.unsent[sent:]
+		if len(c.unsent) == 0 {
+			c.unsent = nil // frees the buffer
 		}
 		rest := c.unsent
 		c.writer.Unlock()

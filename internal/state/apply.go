@@ -27,12 +27,15 @@ import (
 func (s *State) Apply(entries []Entry) (*ApplyResult, error) {
 	t := &ApplyResult{}
 	if !s.cfg.Unobserved {
+		// Reuse the memory that RecycleOutcomes has kept.
 		t.Outcomes, s.spareOutcomes = slices.Grow(s.spareOutcomes, len(entries)), nil
 	}
 	if err := s.beginTurn(len(entries)); err != nil {
 		return nil, err
 	}
 
+	// The entries are decoded and their keys are prefetched in groups of prefetchBatch. requests
+	// has the decoded requests of the current group.
 	var requests [prefetchBatch]*pb.InternalRaftRequest
 	for i := range entries {
 		e := &entries[i]
@@ -57,7 +60,8 @@ func (s *State) Apply(entries []Entry) (*ApplyResult, error) {
 
 		// End the turn early if the entry was committed in parts, or if batch and responses take
 		// too much memory.
-		if s.endEntry() || s.batch.ByteSize()+t.responseBytes >= s.cfg.BatchBytes {
+		inParts := s.endEntry()
+		if inParts || s.batch.ByteSize()+t.responseBytes >= s.cfg.BatchBytes {
 			break
 		}
 	}
@@ -125,7 +129,8 @@ func (s *State) applyEntry(t *ApplyResult, e *Entry, req *pb.InternalRaftRequest
 		}
 	}
 
-	// Compare with the size before the write, because the estimated cost is added to it.
+	// The quota is checked before the write. ExceedsQuota adds the estimated cost to the size, so
+	// afterwards the write would count twice.
 	overQuota := s.cfg.Quota != nil && ExceedsQuota(s.quotaBytes(), EstimateCost(req), s.cfg.Quota())
 	res, err := s.applyRequest(req)
 	if err != nil {
@@ -216,7 +221,7 @@ func (s *State) applyRequest(req *pb.InternalRaftRequest) (request.Result, error
 	case req.Alarm != nil:
 		return s.applyAlarm(req.Alarm)
 	case req.Range != nil:
-		s.step.ranges++
+		s.step.ranges++ // counts the read for Metrics
 		s.metrics.addStep(&s.step)
 		res, err := s.store.BeginTxn().Range(RangeOptions(req.Range))
 		return request.Result{Revision: res.Revision, Response: res}, classifyError(err)
@@ -233,13 +238,13 @@ func (s *State) applyRequest(req *pb.InternalRaftRequest) (request.Result, error
 // and the seal. It is called for requests of no other kind, so any other request is unknown to this
 // version, and the member must stop.
 func (s *State) applyCluster(req *pb.InternalRaftRequest) (request.Result, error) {
-	ok := request.Result{Revision: s.store.CurrentRevision()}
+	res := request.Result{Revision: s.store.CurrentRevision()}
 	switch {
 	case req.ClusterVersionSet != nil:
-		return ok, markFatal(s.members.SetVersion(&s.batch, req.ClusterVersionSet.GetVer()))
+		return res, markFatal(s.members.SetVersion(&s.batch, req.ClusterVersionSet.GetVer()))
 	case req.ClusterMemberAttrSet != nil:
 		set := req.ClusterMemberAttrSet
-		return ok, markFatal(s.members.SetAttributes(&s.batch, set.GetMember_ID(),
+		return res, markFatal(s.members.SetAttributes(&s.batch, set.GetMember_ID(),
 			set.GetMemberAttributes().GetName(), set.GetMemberAttributes().GetClientUrls()))
 	case req.DowngradeInfoSet != nil:
 		var d membership.Downgrade
@@ -247,14 +252,15 @@ func (s *State) applyCluster(req *pb.InternalRaftRequest) (request.Result, error
 		case req.DowngradeInfoSet.GetEnabled():
 			d = membership.Downgrade{Enabled: true, TargetVersion: req.DowngradeInfoSet.GetVer()}
 		case req.DowngradeInfoSet.GetVer() == membership.SealMark:
-			// The log represents the seal as the end of a downgrade with a mark.
+			// Sealing the cluster has no request of its own. The log has it as the end of a
+			// downgrade, with SealMark in the place of the version.
 			s.members.Seal(&s.batch)
-			return ok, nil
+			return res, nil
 		}
 		// d is still the zero value if the request ends a downgrade.
-		return ok, markFatal(s.members.SetDowngrade(&s.batch, d))
+		return res, markFatal(s.members.SetDowngrade(&s.batch, d))
 	case req.DowngradeVersionTest != nil:
-		return ok, nil // etcd's tests put these into a log; they mean nothing
+		return res, nil // etcd's tests put these into a log; they mean nothing
 	}
 
 	// If this member skipped the entry, its state would differ from that of members that know the
@@ -346,10 +352,10 @@ func (s *State) applyConfChange(t *ApplyResult, cc *raftpb.ConfChange) error {
 		return err
 	}
 
-	conf := confchange.Change{ConfChange: cc}
-	rejected := s.members.Check(change)
-	if rejected == nil {
-		next, err := confchange.NextConfState(s.applied.ConfState, conf)
+	raftChange := confchange.Change{ConfChange: cc}
+	rejection := s.members.Check(change)
+	if rejection == nil {
+		next, err := confchange.NextConfState(s.applied.ConfState, raftChange)
 		if err != nil {
 			return err
 		}
@@ -363,12 +369,13 @@ func (s *State) applyConfChange(t *ApplyResult, cc *raftpb.ConfChange) error {
 	}
 
 	// Raft must also learn of a rejected change, see confchange.Change.ForRaft.
-	conf.Rejected = rejected != nil
-	t.ConfChanges = append(t.ConfChanges, conf)
+	raftChange.Rejected = rejection != nil
+	t.ConfChanges = append(t.ConfChanges, raftChange)
 
+	// As with other entries, there is an outcome only if the entry has a request ID.
 	if id := cc.GetId(); id != 0 && !s.cfg.Unobserved {
 		t.Outcomes = append(t.Outcomes, Outcome{ID: id, Result: request.Result{
-			Err: rejected, Response: MembersResponse{Members: s.members.CurrentView().Members()},
+			Err: rejection, Response: MembersResponse{Members: s.members.CurrentView().Members()},
 		}})
 	}
 	return nil

@@ -179,6 +179,7 @@ func (s *State) applyAuth(req *pb.InternalRaftRequest, index uint64) (res reques
 	case req.AuthDisable != nil:
 		s.users.Disable(&s.batch)
 	default:
+		// These two functions set res.Response for the requests that have one.
 		if known, err = s.applyUsers(req, &res); !known {
 			known, err = s.applyRoles(req, &res)
 		}

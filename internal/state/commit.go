@@ -63,6 +63,7 @@ func (s *State) beginTurn(events int) error {
 // Applied.PartialRevision. So if another crash interrupts the deletion, the next start continues
 // it.
 func (s *State) discardPartialEntry() error {
+	// next is the engine key at which the next batch begins, nil if nothing is left to delete.
 	next := mvcc.Revision{Main: s.partialRevision}.EngineKey(false)
 	for next != nil {
 		sn, err := s.eng.Snapshot()
@@ -103,7 +104,8 @@ func (s *State) discardPartialEntry() error {
 // the size of a batch. It also commits the changes of earlier entries in the turn. The other
 // changes of the current entry stay in the turn's batch.
 func (s *State) commitPart(txn *mvcc.Txn) error {
-	if s.batch.ByteSize()-s.entry.startBytes < s.cfg.BatchBytes || !txn.Changed() {
+	entryBytes := s.batch.ByteSize() - s.entry.startBytes
+	if entryBytes < s.cfg.BatchBytes || !txn.Changed() {
 		return nil
 	}
 
@@ -115,7 +117,10 @@ func (s *State) commitPart(txn *mvcc.Txn) error {
 	s.applied.PartialRevision = txn.Revision()
 	var part engine.Batch
 	s.batch.MoveTo(&part, func(i int, key []byte) bool {
-		return i < s.entry.priorOps || bytes.Compare(key, engine.RevisionsEnd) < 0
+		if i < s.entry.priorOps {
+			return true // a change of an earlier entry
+		}
+		return bytes.Compare(key, engine.RevisionsEnd) < 0 // whether the key is that of a revision
 	})
 	part.Put(appliedKey, s.applied.encode(s.encodedConfState))
 
@@ -141,7 +146,7 @@ func (s *State) endEntry() (inParts bool) {
 // responseBytes returns the size of the key-values in a response. A turn ends when its responses
 // take too much memory.
 func responseBytes(response any) (n int) {
-	list := func(kvs [][]byte) {
+	addSizes := func(kvs [][]byte) {
 		for _, kv := range kvs {
 			n += len(kv)
 		}
@@ -151,19 +156,19 @@ func responseBytes(response any) (n int) {
 	case *PutResponse:
 		n += len(r.Prev)
 	case *DeleteResponse:
-		list(r.Prev)
+		addSizes(r.Prev)
 	case mvcc.RangeResult:
-		list(r.KVs)
+		addSizes(r.KVs)
 	case *TxnResponse:
 		for i := range r.Ops {
 			op := &r.Ops[i]
 			switch {
 			case op.Range != nil:
-				list(op.Range.KVs)
+				addSizes(op.Range.KVs)
 			case op.Put != nil:
 				n += len(op.Put.Prev)
 			case op.Delete != nil:
-				list(op.Delete.Prev)
+				addSizes(op.Delete.Prev)
 			case op.Txn != nil:
 				n += responseBytes(op.Txn)
 			}

@@ -42,16 +42,23 @@ func (f *fieldReader) next(repeated, optional uint16) (field, bool) {
 
 	// The tag must fit into one byte, field numbers must ascend, and only two wire types are known.
 	tag := f.rest[0]
-	got := field{number: tag >> 3, bytes: protowire.Type(tag&7) == protowire.BytesType}
-	again := got.number == f.last && repeated&(1<<got.number) != 0
-	if tag >= 0x80 || got.number <= f.last && !again || !got.bytes && protowire.Type(tag&7) != protowire.VarintType {
+	wireType := protowire.Type(tag & 7)
+	got := field{number: tag >> 3, bytes: wireType == protowire.BytesType}
+	bit := uint16(1) << got.number // stands for this field in repeated and optional
+	isRepetition := got.number == f.last && repeated&bit != 0
+	isInOrder := got.number > f.last || isRepetition
+	isKnownType := got.bytes || wireType == protowire.VarintType
+	if tag >= 0x80 || !isInOrder || !isKnownType {
 		return field{}, false
 	}
 
 	// v is the value of a varint field, or the length of a bytes field. Its encoding must be
-	// minimal.
+	// minimal, and protobuf leaves out a zero unless the field is repeated or optional.
 	v, n := protowire.ConsumeVarint(f.rest[1:])
-	if n < 0 || n != protowire.SizeVarint(v) || v == 0 && (repeated|optional)&(1<<got.number) == 0 {
+	if n < 0 || n != protowire.SizeVarint(v) {
+		return field{}, false
+	}
+	if mayBeZero := (repeated|optional)&bit != 0; v == 0 && !mayBeZero {
 		return field{}, false
 	}
 	f.rest, f.last = f.rest[1+n:], got.number
@@ -97,6 +104,7 @@ func decodeInto(b []byte, targets []any) bool {
 			return false
 		}
 
+		// Each case stores the field, and sets ok to whether the field fits the type of its target.
 		switch to := targets[got.number].(type) {
 		case *[]byte:
 			*to, ok = got.data, got.bytes
@@ -176,13 +184,13 @@ type DecodedTxn struct {
 type (
 	putOp struct {
 		pb.RequestOp
-		is  pb.RequestOp_RequestPut
-		put pb.PutRequest
+		oneof pb.RequestOp_RequestPut
+		put   pb.PutRequest
 	}
 	rangeOp struct {
 		pb.RequestOp
-		is pb.RequestOp_RequestRange
-		r  pb.RangeRequest
+		oneof pb.RequestOp_RequestRange
+		r     pb.RangeRequest
 	}
 )
 
@@ -191,15 +199,16 @@ type (
 func DecodeTxn(b []byte, t *DecodedTxn) bool {
 	r := &t.Request
 
-	// All three fields of a TxnRequest are repeated messages.
-	return decodeFields(b, 1<<1|1<<2|1<<3, 0, func(f field) bool {
+	// All three fields of a TxnRequest are repeated messages. The first element of each list uses
+	// the memory of t, which saves allocations.
+	const fieldCompare, fieldSuccess, fieldFailure = 1, 2, 3
+	const repeated = 1<<fieldCompare | 1<<fieldSuccess | 1<<fieldFailure
+	return decodeFields(b, repeated, 0, func(f field) bool {
 		if !f.bytes {
 			return false
 		}
 
-		// Field 1 is a compare. Fields 2 and 3 are operations of the success and the failure
-		// branch.
-		if f.number == 1 {
+		if f.number == fieldCompare {
 			c := &t.compare
 			if r.Compare == nil {
 				r.Compare = t.compares[:0]
@@ -212,12 +221,12 @@ func DecodeTxn(b []byte, t *DecodedTxn) bool {
 
 		op := t.decodeOp(f.data)
 		switch f.number {
-		case 2:
+		case fieldSuccess:
 			if r.Success == nil {
 				r.Success = t.success[:0]
 			}
 			r.Success = append(r.Success, op)
-		case 3:
+		case fieldFailure:
 			if r.Failure == nil {
 				r.Failure = t.failure[:0]
 			}
@@ -239,6 +248,7 @@ func decodeCompare(b []byte, c *pb.Compare) bool {
 			return false // a second value to compare with
 		}
 
+		// The results below say whether the field has the right wire type and a known value.
 		switch f.number {
 		case 1:
 			c.Result = pb.Compare_CompareResult(f.value)
@@ -263,7 +273,7 @@ func decodeCompare(b []byte, c *pb.Compare) bool {
 		default:
 			return false
 		}
-		return !f.bytes
+		return !f.bytes // the fields 4, 5, 6 and 8 are numbers
 	})
 }
 
@@ -271,40 +281,41 @@ func decodeCompare(b []byte, c *pb.Compare) bool {
 // protobuf must decode it. The first range and the first put use the memory of t. Any other
 // operation takes one allocation, which includes its request and the oneof wrapper.
 func (t *DecodedTxn) decodeOp(b []byte) *pb.RequestOp {
-	// An operation has exactly one field: 1 for a range, 2 for a put, 3 for a delete. Its message
-	// may be empty.
+	// An operation has exactly one of these fields. Its message may be empty.
+	const opRange, opPut, opDelete = 1, 2, 3
 	f := fieldReader{rest: b}
-	got, ok := f.next(0, 1<<1|1<<2|1<<3)
+	got, ok := f.next(0, 1<<opRange|1<<opPut|1<<opDelete)
 	if !ok || !got.bytes || len(f.rest) > 0 {
 		return nil
 	}
 
+	// Each case links the three parts of op: the RequestOp, the oneof wrapper and the request.
 	switch got.number {
-	case 1:
+	case opRange:
 		op := &t.get
-		if op.Request != nil {
+		if op.Request != nil { // an earlier range uses t.get
 			op = &rangeOp{}
 		}
-		op.Request, op.is.RequestRange = &op.is, &op.r
+		op.Request, op.oneof.RequestRange = &op.oneof, &op.r
 		if DecodeRange(got.data, &op.r) {
 			return &op.RequestOp
 		}
-	case 2:
+	case opPut:
 		op := &t.put
-		if op.Request != nil {
+		if op.Request != nil { // an earlier put uses t.put
 			op = &putOp{}
 		}
-		op.Request, op.is.RequestPut = &op.is, &op.put
+		op.Request, op.oneof.RequestPut = &op.oneof, &op.put
 		if DecodePut(got.data, &op.put) {
 			return &op.RequestOp
 		}
-	case 3:
+	case opDelete:
 		op := &struct {
 			pb.RequestOp
-			is  pb.RequestOp_RequestDeleteRange
-			del pb.DeleteRangeRequest
+			oneof pb.RequestOp_RequestDeleteRange
+			del   pb.DeleteRangeRequest
 		}{}
-		op.Request, op.is.RequestDeleteRange = &op.is, &op.del
+		op.Request, op.oneof.RequestDeleteRange = &op.oneof, &op.del
 		if DecodeDelete(got.data, &op.del) {
 			return &op.RequestOp
 		}

@@ -78,14 +78,18 @@ func EncodeEntry(r *pb.InternalRaftRequest, body request.Body) ([]byte, error) {
 		field = fieldTxn
 	}
 
-	// The body follows a tag of one byte and its length. The header's tag takes two bytes, because
-	// its field number is above 15.
-	var room [BodyTailroom]byte
-	n, header := body.To-body.From, appendHeader(room[:0], r.Header)
-	b := ensureRoom(body, 1+protowire.SizeVarint(uint64(n)), 2+protowire.SizeBytes(len(header)))
+	var headerBuffer [BodyTailroom]byte
+	header := appendHeader(headerBuffer[:0], r.Header)
 
-	b = protowire.AppendVarint(protowire.AppendTag(b, field, protowire.BytesType), uint64(n))
-	b = b[:len(b)+n] // the body, which ensureRoom has left at this place
+	// The entry is: tag, length, body, tag, length, header. The body's tag takes one byte. The
+	// header's tag takes two bytes, because its field number is above 15.
+	bodySize := body.To - body.From
+	before := 1 + protowire.SizeVarint(uint64(bodySize))
+	after := 2 + protowire.SizeBytes(len(header))
+	b := ensureRoom(body, before, after)
+
+	b = protowire.AppendVarint(protowire.AppendTag(b, field, protowire.BytesType), uint64(bodySize))
+	b = b[:len(b)+bodySize] // the body, which ensureRoom has left at this place
 	return protowire.AppendBytes(protowire.AppendTag(b, fieldHeader, protowire.BytesType), header), nil
 }
 
@@ -124,21 +128,27 @@ func EntryID(b []byte) uint64 {
 			continue
 		}
 
-		// Fields are encoded in order, so the ID is the first field of the header.
 		header, n := protowire.ConsumeBytes(b)
 		if n < 0 {
 			return 0
 		}
-		if num, typ, n = protowire.ConsumeTag(header); n < 0 || num != fieldID || typ != protowire.VarintType {
-			return 0
-		}
-		id, n := protowire.ConsumeVarint(header[n:])
-		if n < 0 {
-			return 0
-		}
-		return id
+		return decodeHeaderID(header)
 	}
 	return 0
+}
+
+// decodeHeaderID returns the ID in an encoded RequestHeader, 0 if there is none.
+func decodeHeaderID(header []byte) uint64 {
+	// Fields are encoded in order, so the ID is the first field of the header.
+	num, typ, n := protowire.ConsumeTag(header)
+	if n < 0 || num != fieldID || typ != protowire.VarintType {
+		return 0
+	}
+	id, n := protowire.ConsumeVarint(header[n:])
+	if n < 0 {
+		return 0
+	}
+	return id
 }
 
 // EntryLease returns the ID of the lease that an encoded request grants or revokes. ok is false for
@@ -173,11 +183,12 @@ func decodeLeaseID(body []byte, isRevocation bool) (id int64, revokes, ok bool) 
 		return r.GetID(), true, err == nil
 	}
 
+	// Try the fast decoder first. It needs a target for each field, also for the unused TTL.
 	var ttl int64
 	if decodeInto(body, []any{1: &ttl, 2: &id}) {
 		return id, false, true
 	}
-	r := &pb.LeaseGrantRequest{} // it is not in canonical form
+	r := &pb.LeaseGrantRequest{} // the grant is not in canonical form
 	err := proto.Unmarshal(body, r)
 	return r.GetID(), false, err == nil
 }
@@ -225,6 +236,7 @@ func decodeEntry(b []byte) (req *pb.InternalRaftRequest, ok bool) {
 	case fieldGrant:
 		r.LeaseGrant = &pb.LeaseGrantRequest{}
 		ok = DecodeGrant(body.data, r.LeaseGrant)
+	default: // any other request: ok stays false
 	}
 
 	r.Header = &r.header
@@ -275,7 +287,7 @@ func DecodeV2Request(data []byte) (*pb.InternalRaftRequest, error) {
 	member, isMember := strings.CutPrefix(path, v2MembersPath)
 	member, isAttributes := strings.CutSuffix(member, v2AttributesSuffix)
 	switch {
-	case method == "":
+	case method == "": // each request of the v2 store has a method
 		return nil, errNotV2Request
 	case method != "PUT":
 		return nil, fmt.Errorf("%w: %q of %q", ErrV2Client, method, path)
@@ -323,6 +335,7 @@ func decodeRequest(data []byte) (*pb.InternalRaftRequest, error) {
 // decodeV2Fields returns the first four fields of etcd 3.5's message etcdserverpb.Request. The
 // writes that DecodeV2Request translates have no others.
 func decodeV2Fields(b []byte) (id uint64, method, path, value string, err error) {
+	// Field 1 is the ID, and the fields 2 to 4 are strings. Other fields are skipped.
 	texts := map[protowire.Number]*string{2: &method, 3: &path, 4: &value}
 	for len(b) > 0 {
 		number, kind, n := protowire.ConsumeTag(b)

@@ -41,7 +41,8 @@ func (s *State) applyPut(req *pb.PutRequest) (request.Result, error) {
 	txn := s.store.BeginTxn()
 	if err := classifyError(checkPut(txn, s.leases, req)); err != nil {
 		if errors.Is(err, ErrKeyNotFound) {
-			s.step.ranges++ // the check has read the key
+			// The put is rejected, but checkPut has read the key, which Metrics counts as a range.
+			s.step.ranges++
 			s.metrics.addStep(&s.step)
 		}
 		return request.Result{}, err
@@ -58,12 +59,14 @@ func (s *State) applyPut(req *pb.PutRequest) (request.Result, error) {
 // executePut executes a put that checkPut has accepted. It also moves the key to the lease of the
 // put, and commits a part of the entry if the batch has become too large.
 func (s *State) executePut(txn *mvcc.Txn, req *pb.PutRequest) (*PutResponse, error) {
-	value, id := req.GetValue(), req.GetLease()
+	value, leaseID := req.GetValue(), req.GetLease()
 	if req.GetIgnoreValue() || req.GetIgnoreLease() {
-		// The key existed before the transaction. If an earlier operation of the transaction has
-		// deleted it, old is the zero value, and there is nothing to keep. Only a delete up to the
-		// end of the key space can do so: members refuse to propose other deletes together with a
-		// put of the same key.
+		// The put keeps the old value or lease. checkPut has verified that the key existed before
+		// the transaction, but an earlier operation of the transaction may have deleted it. Then
+		// old is the zero value, and the put keeps an empty value or no lease.
+		//
+		// This happens only after a delete up to the end of the key space. Members refuse to
+		// propose any other delete together with a put of the same key.
 		old, _ := txn.Lookup(req.GetKey())
 		stored, err := old.KV()
 		if err != nil {
@@ -78,22 +81,22 @@ func (s *State) executePut(txn *mvcc.Txn, req *pb.PutRequest) (*PutResponse, err
 			value = kv.Value
 		}
 		if req.GetIgnoreLease() {
-			id = kv.LeaseID
+			leaseID = kv.LeaseID
 		}
 	}
 
 	s.step.countPut(req, len(value))
-	prev, err := txn.Put(req.GetKey(), value, id)
+	prev, err := txn.Put(req.GetKey(), value, leaseID)
 	if err != nil {
 		return nil, err
 	}
-	if prev.Lease != id {
-		if err := s.moveToLease(string(req.GetKey()), prev.Lease, id); err != nil {
+	if prev.Lease != leaseID {
+		if err := s.moveToLease(string(req.GetKey()), prev.Lease, leaseID); err != nil {
 			return nil, err
 		}
 	}
 
-	res := withoutPrev
+	res := withoutPrev // shared between puts, so it must not be changed
 	if req.GetPrevKv() {
 		res = &PutResponse{}
 		if res.Prev, err = prev.KV(); err != nil {
@@ -154,11 +157,13 @@ func (s *State) applyTxn(req *pb.TxnRequest) (request.Result, error) {
 		return request.Result{}, fatalError{err}
 	}
 
-	err = p.checkOps(txn, s.leases, revisionLimits{s.store.CurrentRevision(), s.store.CompactedRevision()})
+	// The reads of the compares and checks count even if the transaction is rejected. They are the
+	// first of the two steps that Metrics describes.
+	checkErr := p.checkOps(txn, s.leases, revisionLimits{s.store.CurrentRevision(), s.store.CompactedRevision()})
 	s.step.ranges = p.totalRanges()
-	s.metrics.addStep(&s.step) // the first of the two steps that Metrics describes
-	if err = classifyError(err); err != nil {
-		return request.Result{}, err
+	s.metrics.addStep(&s.step)
+	if checkErr != nil {
+		return request.Result{}, classifyError(checkErr)
 	}
 
 	res, err := s.executeTxn(txn, &p)
@@ -174,7 +179,7 @@ func (s *State) applyTxn(req *pb.TxnRequest) (request.Result, error) {
 // error, some of them may have been executed.
 func (s *State) executeTxn(txn *mvcc.Txn, p *txnPlan) (*TxnResponse, error) {
 	res := &TxnResponse{Succeeded: p.succeeded, Ops: make([]OpResponse, len(p.ops))}
-	nested := p.nested
+	nested := p.nested // the plans of the nested transactions that are still to execute
 	for i, op := range p.ops {
 		out := &res.Ops[i]
 		var err error

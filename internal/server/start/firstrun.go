@@ -89,9 +89,12 @@ func (f *FirstRun) Run(ctx context.Context) error {
 	defer askers.Wait()
 	defer cancel()
 
-	answers, asked := make(chan answer), map[uint64]bool{f.intent.Self.ID: true}
+	answers := make(chan answer)
+	asked := map[uint64]bool{f.intent.Self.ID: true} // this member does not ask itself
 	var confirmations membership.Confirmations
-	for members := f.others; ; {
+	members := f.others
+	for {
+		// Start an asker for each member that has none yet. Each answer can name further members.
 		for _, m := range members {
 			if !asked[m.ID] {
 				asked[m.ID] = true
@@ -103,7 +106,9 @@ func (f *FirstRun) Run(ctx context.Context) error {
 		case a := <-answers:
 			if a.err != nil {
 				if f.isOver() {
-					return nil // the first run has just ended, and the other member already has a record of it
+					// The first run has just ended. So the run that the other member knows of is
+					// the present one, and not an earlier one.
+					return nil
 				}
 				return fmt.Errorf("%w; then remove the data directory %s, which this member has made without that",
 					a.err, f.starter.Config.DataDir)
@@ -194,14 +199,17 @@ func (q *question) ask(ctx context.Context) (a answer, decided bool) {
 		q.respondingSince = time.Now()
 	}
 
-	// A member confirms only after it has applied its log, because the log may have the record of
-	// an earlier run. If it does not report that, it counts as applied after settleTime.
+	// The log of the other member may have the record of an earlier run of this one, so it must be
+	// applied first. Some members never report that they have applied their log, see settleTime.
 	hasApplied := running.logApplied || time.Since(q.respondingSince) >= settleTime
-	running.listComplete = running.listComplete || len(running.members) > 0 && hasApplied
+	if hasApplied && len(running.members) > 0 {
+		running.listComplete = true
+	}
 
 	v, err := q.intent.decide(running)
 	switch v {
 	case takePart:
+		// The confirmation counts only if the other member has applied its log.
 		q.answered = hasApplied
 		return answer{from: q.to.ID, members: running.members}, hasApplied
 	case refuse:
@@ -334,7 +342,7 @@ func mayBeCalled(cfg *config.Config, self membership.Member) bool {
 	for _, u := range cfg.ListenPeerURLs {
 		listenPorts[u.Port()] = true
 	}
-	if listenPorts["0"] {
+	if listenPorts["0"] { // the system chooses the port
 		return false
 	}
 
@@ -343,7 +351,11 @@ func mayBeCalled(cfg *config.Config, self membership.Member) bool {
 	}
 	return slices.ContainsFunc(self.PeerURLs, func(text string) bool {
 		u, err := url.Parse(text)
-		return err != nil || !config.IsLoopback(u.Hostname()) || listenPorts[u.Port()]
+		if err != nil {
+			return true
+		}
+		isUnusedLocalPort := config.IsLoopback(u.Hostname()) && !listenPorts[u.Port()]
+		return !isUnusedLocalPort
 	})
 }
 
@@ -367,13 +379,15 @@ func (s Starter) checkCallers(ctx context.Context, t intent) error {
 
 // awaitCallers accepts connections for the duration d. It returns an error as soon as a caller
 // shows that this member belongs to the caller's cluster. It clears the deadline of the listener
-// before it returns.
+// before it returns. If the listener supports no deadline, awaitCallers does nothing.
 func (l PeerListener) awaitCallers(ctx context.Context, d time.Duration, t intent) error {
 	withDeadline, able := l.Listener.(interface{ SetDeadline(time.Time) error })
 	if !able {
 		return nil
 	}
+	clearDeadline := func() error { return withDeadline.SetDeadline(time.Time{}) }
 
+	// The loop normally ends when Accept fails at the deadline.
 	err := withDeadline.SetDeadline(time.Now().Add(d))
 	for err == nil && ctx.Err() == nil {
 		var conn net.Conn
@@ -389,14 +403,14 @@ func (l PeerListener) awaitCallers(ctx context.Context, d time.Duration, t inten
 			continue
 		}
 		if v, reason := t.decide(running); v == refuse {
-			return errors.Join(reason, withDeadline.SetDeadline(time.Time{}))
+			return errors.Join(reason, clearDeadline())
 		}
 	}
 
 	if errors.Is(err, os.ErrDeadlineExceeded) {
 		err = nil
 	}
-	if err := errors.Join(err, withDeadline.SetDeadline(time.Time{})); err != nil {
+	if err := errors.Join(err, clearDeadline()); err != nil {
 		return fmt.Errorf("listen for members that know this one: %w", err)
 	}
 	return nil

@@ -46,16 +46,17 @@ func (s Starter) ForceOnce(
 		return false, err
 	}
 
-	interrupted := record.Interrupted()
+	hasRecord, interrupted := record != "", record.Interrupted()
 	switch {
 	case !s.Config.ForceNewCluster && interrupted:
-		// Reset the record, so that the next start with the flag tries again even if an earlier one
-		// was refused.
+		// The member cannot run until the forced start is finished. The record may be
+		// ForceSuspended, which refuses the flag. ForceBegun lets the next start try again.
 		if err := s.recordForce(datadir.ForceBegun); err != nil {
 			return false, err
 		}
 		return false, fmt.Errorf("%w; %s", ErrForceInterrupted, finishForceAdvice)
-	case !s.Config.ForceNewCluster && record != "":
+	case !s.Config.ForceNewCluster && hasRecord:
+		// This start without the flag allows the next forced start.
 		return false, datadir.RemoveForceRecord(s.Disk.FileSystem(), s.memberDir())
 	case !s.Config.ForceNewCluster:
 		return false, nil
@@ -63,7 +64,7 @@ func (s Starter) ForceOnce(
 		return false, fmt.Errorf(
 			"%w, of which one was running; replace this member: remove it from the cluster, remove its data, and add it again; or %s",
 			ErrForceInterrupted, forceAgainAdvice)
-	case record != "" && !interrupted:
+	case hasRecord && !interrupted:
 		s.Logger.Warn("--force-new-cluster is ignored, because an earlier start already used it; remove the flag. To "+
 			"force the member again, start it once without the flag and then with it",
 			zap.String("path", datadir.ForceRecordPath(s.memberDir())))
@@ -71,30 +72,42 @@ func (s Starter) ForceOnce(
 	}
 
 	// There is no record, or a crash has interrupted the last forced start, which is repeated now.
-	if from.Reopened { // otherwise the log is new, and there is no old cluster
-		if err := s.requireOthersDown(ctx, eng, from, interrupted); err != nil {
-			return false, err
-		}
-		if !interrupted { // otherwise the first attempt has compared already, and has changed the log since
-			if err := s.requireNotBehind(ctx, revision, from); err != nil {
-				return false, err
-			}
-		}
-
-		s.Logger.Warn("--force-new-cluster loses the writes that only other members had, and then hands out " +
-			"revisions again that clients may have seen; restart the clients, or their watches can miss events")
-		if from.Consensus, err = s.makeSole(eng, from); err != nil {
-			return false, err
-		}
-
-		// The first run is over, because there are no other members to ask.
-		from.InitialMembers, from.FirstRun, from.Consensus.ConfirmedPeers = nil, nil, nil
-		if err := datadir.RemoveFirstRun(s.Disk.FileSystem(), s.memberDir()); err != nil {
+	// A member whose log is new has no old cluster to leave.
+	if from.Reopened {
+		if err := s.leaveOldCluster(ctx, eng, revision, from, interrupted); err != nil {
 			return false, err
 		}
 	}
-
 	return true, s.recordForce(datadir.ForceFollowed)
+}
+
+// leaveOldCluster checks that the member may be forced, makes it the only one of its cluster, and
+// updates *from accordingly. interrupted says that a crash has interrupted an earlier attempt. The
+// other arguments are those of ForceOnce.
+func (s Starter) leaveOldCluster(
+	ctx context.Context, eng engine.Engine, revision int64, from *Result, interrupted bool,
+) (err error) {
+	if err := s.requireOthersDown(ctx, eng, from, interrupted); err != nil {
+		return err
+	}
+
+	// An interrupted attempt has already compared the member with the backup, and has changed the
+	// log since.
+	if !interrupted {
+		if err := s.requireNotBehind(ctx, revision, from); err != nil {
+			return err
+		}
+	}
+
+	s.Logger.Warn("--force-new-cluster loses the writes that only other members had, and then hands out " +
+		"revisions again that clients may have seen; restart the clients, or their watches can miss events")
+	if from.Consensus, err = s.makeSole(eng, from); err != nil {
+		return err
+	}
+
+	// The first run is over, because there are no other members to ask.
+	from.InitialMembers, from.FirstRun, from.Consensus.ConfirmedPeers = nil, nil, nil
+	return datadir.RemoveFirstRun(s.Disk.FileSystem(), s.memberDir())
 }
 
 // makeSole calls MakeSoleMember for this member. It returns the state from which consensus starts.
@@ -195,45 +208,49 @@ func (f *forcing) makeSoleMember(c consensus.Config) (consensus.Config, error) {
 	}
 
 	commit := max(c.HardState.GetCommit(), c.Applied)
-	if last := max(c.PrevEntry.Index, consensus.LastIndex(c.Entries)); last < commit {
+	if logEnd := max(c.PrevEntry.Index, consensus.LastIndex(c.Entries)); logEnd < commit {
 		return c, fmt.Errorf("%w: the raft log ends at index %d, but up to %d was committed: it has lost its end; "+
-			"restore the member from a backup", datadir.ErrMismatch, last, commit)
+			"restore the member from a backup", datadir.ErrMismatch, logEnd, commit)
 	}
 
-	// Keep the longest possible prefix of the log as it is.
+	// Keep the longest possible prefix of the log as it is. countKept may advance commit.
 	commitBefore := commit
 	kept, err := replayed.countKept(c.Entries, c.Applied, &commit)
 	if err != nil {
 		return c, err
 	}
-	last := max(commit, consensus.LastIndex(c.Entries[:kept])) // the last kept entry
-	term := max(c.HardState.GetTerm(), c.PrevEntry.Term)       // the highest term in the log
-	for _, e := range c.Entries {
-		term = max(term, e.GetTerm())
-	}
+	lastKept := max(commit, consensus.LastIndex(c.Entries[:kept]))
 
-	// The entries after the prefix get a new term, and the membership changes follow them.
-	forced, err := replayed.renumberEntries(c.Entries[kept:], last, term+1)
+	highestTerm := max(c.HardState.GetTerm(), c.PrevEntry.Term)
+	for _, e := range c.Entries {
+		highestTerm = max(highestTerm, e.GetTerm())
+	}
+	newTerm := highestTerm + 1
+
+	// forced has the entries to write in the new term: first those after the prefix, and then the
+	// membership changes.
+	forced, err := replayed.renumberEntries(c.Entries[kept:], lastKept, newTerm)
 	if err != nil {
 		return c, err
 	}
 	if discarded := len(c.Entries) - kept - len(forced); discarded > 0 {
-		f.Logger.Info("discarding uncommitted WAL entries", zap.Uint64("entry-index", last+1),
+		f.Logger.Info("discarding uncommitted WAL entries", zap.Uint64("entry-index", lastKept+1),
 			zap.Uint64("commit-index-from-wal", commit), zap.Int("number-of-discarded-entries", discarded))
 	}
 
-	changes, dropped, err := f.confChangeEntries(replayed, last+uint64(len(forced)), term+1)
+	changes, dropped, err := f.confChangeEntries(replayed, lastKept+uint64(len(forced)), newTerm)
 	if err != nil {
 		return c, err
 	}
 	forced = append(forced, changes...)
 
+	c.Bootstrap = nil
+	c.Entries = append(c.Entries[:kept:kept], forced...) // leaves the caller's entries unchanged
+
 	// Commit the whole log. If it is committed already, there is nothing to write.
-	c.Bootstrap, c.Entries = nil, c.Entries[:kept:kept]
-	c.Entries = append(c.Entries, forced...)
-	if last = max(last, consensus.LastIndex(forced)); last > c.HardState.GetCommit() {
-		if c.HardState, err = f.writeForced(c.Log,
-			&raftpb.HardState{Term: new(term + 1), Vote: &f.MemberID, Commit: &last}, commit, forced); err != nil {
+	if newCommit := max(lastKept, consensus.LastIndex(forced)); newCommit > c.HardState.GetCommit() {
+		hs := &raftpb.HardState{Term: &newTerm, Vote: &f.MemberID, Commit: &newCommit}
+		if c.HardState, err = f.writeForced(c.Log, hs, commit, forced); err != nil {
 			return c, err
 		}
 	}
@@ -309,6 +326,7 @@ func (f *forcing) confChangeEntries(
 	}
 
 	for i, change := range changes {
+		// Try the change in memory first, so that the log gets no change that would be rejected.
 		if err := replayed.table.Apply(&replayed.scratch, change); err != nil {
 			return nil, nil, fmt.Errorf("%w: member %s at %v: %w", errNotMember, types.ID(change.ID),
 				change.Member.PeerURLs, err)
@@ -353,8 +371,10 @@ func (s Starter) requireDown(ctx context.Context, peerURL string, cluster uint64
 		return fmt.Errorf("may run, since this machine cannot reach its network: %w", err)
 	}
 
-	if id, err := s.Client.WithTimeout(downTimeout).Candidate(ctx, peerURL, &Candidate{}); err == nil && id == 0 {
-		return nil // the machine has lost its data, and waits for a cluster by --join
+	// A machine that reports the cluster ID 0 has lost its data, and waits for a cluster by --join.
+	itsCluster, err := s.Client.WithTimeout(downTimeout).Candidate(ctx, peerURL, &Candidate{})
+	if err == nil && itsCluster == 0 {
+		return nil
 	}
 
 	// Something listens at the address. The member counts as down only if the answer names another

@@ -34,6 +34,8 @@ func (s Starter) requireNotBehind(ctx context.Context, revision int64, from *Res
 		return fmt.Errorf("--force-new-cluster: compare with the backup: %w", ctx.Err())
 	}
 
+	// lead is how far the archive is ahead of the member. An error of readBackup is handled like
+	// one of the comparison.
 	var lead archive.Lead
 	if err == nil {
 		lead, err = catalog.Compare(describeLog(revision, from))
@@ -101,8 +103,10 @@ func (s Starter) readBackup(ctx context.Context) (_ *archive.Catalog, address st
 	silence := time.AfterFunc(backupSilence, func() { cancel(fmt.Errorf("no answer for %v", backupSilence)) })
 	defer silence.Stop()
 
-	// The calls of a bounded target end with the context, even on a share that hangs.
-	bounded := storage.NewBounded(watchedTarget{t, silence}, storage.NewCalls(1, func() {}))
+	// watchedTarget restarts the timer with each listed object. The bounded target makes a call
+	// return when ctx ends, even if the target is a network file system that hangs.
+	calls := storage.NewCalls(1, func() {}) // one call at a time, and no report of slow calls
+	bounded := storage.NewBounded(watchedTarget{t, silence}, calls)
 	catalog, err := archive.ReadCatalog(ctx, bounded)
 	return catalog, t.String(), err
 }

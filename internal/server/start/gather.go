@@ -83,7 +83,7 @@ func (s Starter) gather(ctx context.Context) (config.InitialCluster, error) {
 	// An earlier start may have stored a candidate. It keeps its ID and its proposal, but takes the
 	// current flags.
 	next := g.candidate
-	if next.ID == 0 {
+	if next.ID == 0 { // no candidate was stored
 		next.ID = rand.Uint64()
 	}
 	next.Name, next.Expect = s.Config.Name, int(s.Config.Expect)
@@ -114,7 +114,7 @@ func (g *gathering) save(next Candidate) error {
 
 // run asks the other machines for their states until the cluster is founded or found, and returns
 // its initial members. Each round takes one Candidate.Step, writes the new state to the disk, and
-// then follows the outlook.
+// then does what the Outlook of that step says: it joins a running cluster, or waits.
 func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 	for interval := askInterval; ; {
 		var v View
@@ -131,16 +131,17 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 		}
 
 		// A new cluster must not take the place of one that has a backup. If there is a backup, or
-		// that is unknown, the step is discarded.
+		// the check fails, the step is discarded: next is reset to the current state.
 		if len(outlook.Founders) > 0 {
 			hasBackup, err := g.HasBackup(ctx)
 			switch {
 			case err != nil:
-				next, outlook = g.candidate, Outlook{
-					Wait: "the backup, which can have the data of an earlier cluster: " + err.Error(),
-				}
+				next = g.candidate
+				outlook = Outlook{Wait: "the backup, which can have the data of an earlier cluster: " + err.Error()}
 			case hasBackup:
-				next, outlook, interval = g.candidate, Outlook{Wait: g.explainBackup(outlook.Founders)}, joinInterval
+				next = g.candidate
+				outlook = Outlook{Wait: g.explainBackup(outlook.Founders)}
+				interval = joinInterval
 			}
 		}
 
@@ -155,21 +156,21 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 			return g.resumeGathered(next)
 		}
 
+		var cause error // the error behind the reason to wait, if there is one
 		if outlook.Join != "" {
 			found, wait, err := g.joinRunning(ctx, outlook.Join, v)
-			if err != nil || wait == "" {
+			if err != nil || wait == "" { // without a reason to wait, this machine has its place
 				return found, err
 			}
 			outlook.Wait, interval = wait, joinInterval
-		}
-
-		var cause error
-		if outlook.Join == "" {
+		} else {
 			outlook.Wait, cause = explainFailures(outlook.Wait, failures)
 		}
 
-		// A caller that is new has not been asked yet, so the reason to wait may be wrong.
-		if !slices.ContainsFunc(next.Callers, func(c Caller) bool { return !slices.Contains(asked, c.URL) }) {
+		// The reason to wait may be wrong until all callers have been asked, so it is not logged in
+		// a round with a new caller.
+		isNewCaller := func(c Caller) bool { return !slices.Contains(asked, c.URL) }
+		if !slices.ContainsFunc(next.Callers, isNewCaller) {
 			g.logWait(outlook.Wait, cause)
 		}
 
@@ -179,12 +180,14 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 	}
 }
 
-// resumeGathered returns the initial members of the cluster that c has found, if c has founded it.
-// It sets the name and the advertised URLs in s.Config as far as the flags leave them open. If c
-// has joined a cluster, the result is empty, and InitialClusterState becomes "existing".
+// resumeGathered applies the outcome of a search by --join to s.Config: it sets the name and the
+// advertised URLs as far as the flags leave them open. If c is a founder of its cluster, the result
+// has the initial members. If c has joined a running cluster, the result is empty, and
+// InitialClusterState becomes "existing".
 func (s Starter) resumeGathered(c Candidate) (found config.InitialCluster, err error) {
 	host := s.localHost()
-	if c.Place.URL != "" {
+	hasCluster := c.Place.URL != ""
+	if hasCluster {
 		own, err := url.Parse(c.Place.URL)
 		if err != nil {
 			return found, err
@@ -200,7 +203,7 @@ func (s Starter) resumeGathered(c Candidate) (found config.InitialCluster, err e
 	if c.Committed {
 		return c.Proposal.initialCluster(c.Place.Name)
 	}
-	if c.Place.URL != "" {
+	if hasCluster { // c is no founder, so it has joined
 		s.Config.InitialClusterState = config.ClusterExisting
 	}
 	return found, nil
@@ -253,10 +256,12 @@ func freeName(name string, members []membership.Member, id uint64) string {
 	return config.UniqueName(name, taken)
 }
 
-// joinRunning finds the place of this machine in the cluster of the member at an address, or asks
-// for one if that member is in --join. wait is the reason to wait. If it is empty, the result has
-// the members of the cluster, and this one as the cluster knows it. joinRunning writes the place,
-// or the fact that it has asked for one, to the stored Candidate.
+// joinRunning makes one attempt to join the cluster of the member at an address. If that cluster
+// lists this machine, found has its members, and this one as the cluster knows it. Otherwise
+// joinRunning asks the cluster to add this machine, provided that the address is in --join. It
+// records the Place of this machine, or the fact that it has asked, in the stored Candidate.
+//
+// If wait is not empty, the caller must try again. The text completes "this machine waits for".
 func (g *gathering) joinRunning(
 	ctx context.Context, address string, v View,
 ) (found config.InitialCluster, wait string, err error) {
@@ -275,7 +280,8 @@ func (g *gathering) joinRunning(
 		if m.HasRun() {
 			return found, g.explainLostMember(ctx, running, m, own), nil
 		}
-		if err := g.checkVersions(ctx, running.members, m.ID); err != nil { // a new cluster decides its version soon
+		// A failed check is only a reason to wait, because a new cluster decides its version soon.
+		if err := g.checkVersions(ctx, running.members, m.ID); err != nil {
 			return found, err.Error(), nil
 		}
 
@@ -287,13 +293,13 @@ func (g *gathering) joinRunning(
 
 		g.Logger.Info("joining a cluster", zap.Stringer("cluster-id", types.ID(running.id)),
 			zap.String("member", address), zap.String("peer-url", own))
-		_, err := g.resumeGathered(next)
+		_, err := g.resumeGathered(next) // sets the name and the advertised URLs in g.Config
 		running.members[i].Name = g.Config.Name
 		return config.InitialCluster{Members: running.members, Self: running.members[i]}, "", err
 	}
 
-	// The cluster does not list this machine. It asks for a place only in a cluster of --join, not
-	// in that of a caller.
+	// The cluster does not list this machine. The machine asks to be added only if --join names the
+	// address, and not if it knows the address only because that member has called it.
 	if !slices.Contains(v.Join, address) {
 		return found, explainForeignCaller(Caller{URL: address, Cluster: running.id}), nil
 	}
@@ -306,12 +312,16 @@ func (g *gathering) joinRunning(
 	}
 
 	// Joining over the network needs a peer certificate or --insecure.
-	if u, err := url.Parse(address); err != nil || !g.Config.PeerTLS.HasCertificate() && !g.Config.Insecure &&
-		!config.IsLoopback(u.Hostname()) {
-		return found, "", cmp.Or(err, fmt.Errorf(
+	u, err := url.Parse(address)
+	if err != nil {
+		return found, "", err
+	}
+	mayJoin := g.Config.PeerTLS.HasCertificate() || g.Config.Insecure || config.IsLoopback(u.Hostname())
+	if !mayJoin {
+		return found, "", fmt.Errorf(
 			"%s belongs to a cluster, which this machine may join only with a certificate: give it --peer-cert-file, "+
 				"--peer-key-file and --peer-trusted-ca-file, or --insecure if nobody else can reach the network of the members",
-			address))
+			address)
 	}
 
 	next := g.candidate
@@ -346,13 +356,13 @@ func (g *gathering) explainLostMember(
 			continue
 		}
 		voters++
-		m.PeerURLs = m.OriginalPeerURLs()
+		m.PeerURLs = m.OriginalPeerURLs() // a member that is being replaced has unreachable URLs
 		if other, err := g.askMember(ctx, m); err == nil && other.id == running.id {
 			answering++
 		}
 	}
 
-	if 2*answering <= voters { // no member can be replaced
+	if 2*answering <= voters { // without a majority, the cluster cannot replace a member
 		return fmt.Sprintf("a majority of its cluster: %d of %d voters answer. Start the others. If their data is "+
 			"lost, %s says how to go on with --force-new-cluster. Also, %s",
 			answering, voters, running.contact(lost.ID).Command(g.Config, "status"), cause)
@@ -385,9 +395,8 @@ func (g *gathering) findSilent(
 	return nil
 }
 
-// askForPlace asks the cluster to add this machine as a learner, and returns the reason to wait. If
-// the cluster has enough learners, they get the request too, because they may wait for another
-// machine before they ask for their votes.
+// askForPlace asks the cluster to add this machine as a learner, and returns the reason to wait.
+// own is the peer URL of this machine.
 func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own string) (wait string) {
 	client := g.Client.WithTimeout(joinTimeout)
 	err := client.Join(ctx, []string{running.url}, own)
@@ -400,7 +409,7 @@ func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own
 		return wait // no change of the cluster would help
 	}
 	if errors.Is(err, peers.ErrJoinNeedsAdmin) {
-		running.hasUsers = true // older versions tell it only in this way
+		running.hasUsers = true // older versions reveal only by this error that the cluster has users
 		add := running.contact(0).Command(g.Config, "ctl", "member", "add", g.Config.Name, "--learner",
 			"--peer-urls="+own)
 		wait = fmt.Sprintf("an administrator to add it, because %v: run %s. If it fails with \"unhealthy cluster\", "+
@@ -414,9 +423,16 @@ func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own
 			lost.Label(), g.replaceCommand(running, *lost, own))
 	}
 
+	// The cluster may have refused because it has enough learners. The learners get the request
+	// too, because they may wait for another machine before they ask to become voters.
+	isReplacing := lost != nil && lost.IsBeingReplaced()
 	for _, m := range running.members {
-		// A learner that has never run only keeps the place of the lost member, and gives way.
-		if !m.IsLearner || lost != nil && lost.IsBeingReplaced() && !m.HasRun() {
+		if !m.IsLearner {
+			continue
+		}
+		if isReplacing && !m.HasRun() {
+			// This learner only reserves the place of the lost member. The replace command above
+			// removes it if necessary, so this machine does not have to wait for it.
 			continue
 		}
 		_ = client.Join(ctx, m.PeerURLs, own) // the next attempt shows whether it has helped
@@ -442,7 +458,7 @@ func (g *gathering) explainBackup(founders []Founder) string {
 			own = f.Place
 		}
 	}
-	if own.URL == "" {
+	if own.URL == "" { // this machine is no founder, so it waits for the founders
 		return strings.Join(cluster, ", ") + " to restore the backup or to found a cluster"
 	}
 
@@ -533,6 +549,7 @@ func (g *gathering) serve() (stop func() error) {
 	return func() error {
 		err := server.Close()
 		serving.Wait()
+		// Closing a borrowedListener has set a deadline. Clear it, so that the member can accept.
 		for _, l := range g.PeerListeners {
 			err = errors.Join(err, borrowedListener{l.Listener}.setDeadline(time.Time{}))
 		}

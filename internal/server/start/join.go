@@ -140,43 +140,45 @@ func (s Starter) matchMembers(
 			running.url, len(running.members), len(flags.Members), running.describeDifference(flags))
 	}
 
-	// Equal URLs are matched first, and removed from both lists. So the name of a stopped member,
-	// which may be gone from DNS, is resolved only if the two lists have different URLs for that
-	// member.
-	unlisted, listed := slices.Clone(running.members), slices.Clone(flags.Members)
+	// removeMatches removes each pair of members with the same peer URLs from the two lists below.
+	// It sets self when it finds this member.
+	onlyRunning, onlyInFlags := slices.Clone(running.members), slices.Clone(flags.Members)
 	resolverErrs := map[uint64]error{} // by the ID of the running member
-	match := func(ctx context.Context) {
-		unlisted = slices.DeleteFunc(unlisted, func(m membership.Member) bool {
-			at := slices.IndexFunc(listed, func(l membership.Member) (same bool) {
+	removeMatches := func(ctx context.Context) {
+		onlyRunning = slices.DeleteFunc(onlyRunning, func(m membership.Member) bool {
+			at := slices.IndexFunc(onlyInFlags, func(l membership.Member) (same bool) {
 				same, resolverErrs[m.ID] = netutil.URLStringsEqual(ctx, s.Logger, sortedURLs(m.PeerURLs), l.PeerURLs)
 				return same
 			})
 			if at < 0 {
 				return false
 			}
-			if listed[at].Name == flags.Self.Name {
+			if onlyInFlags[at].Name == flags.Self.Name {
 				self = m
 			}
-			listed = slices.Delete(listed, at, at+1)
+			onlyInFlags = slices.Delete(onlyInFlags, at, at+1)
 			return true
 		})
 	}
 
-	literally, cancel := context.WithCancel(ctx)
+	// The first pass compares the URLs as text, and the second one resolves host names. So the name
+	// of a stopped member, which may be gone from DNS, is resolved only if the two lists have
+	// different URLs for that member.
+	ended, cancel := context.WithCancel(ctx)
 	cancel() // with an ended context, URLStringsEqual asks no resolver
-	match(literally)
+	removeMatches(ended)
 	resolving, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()
-	match(resolving)
+	removeMatches(resolving)
 
-	if len(unlisted) > 0 {
-		m := unlisted[0]
+	if len(onlyRunning) > 0 {
+		m := onlyRunning[0]
 		return self,
 			fmt.Errorf("unmatched member while checking PeerURLs: no match found for existing member (%s, %v), "+
 				"last resolver error (%v), as %s tells: %s", types.ID(m.ID), m.PeerURLs, resolverErrs[m.ID],
 				running.url, running.describeDifference(flags))
 	}
-	if self.ID == 0 {
+	if self.ID == 0 { // this member was in none of the pairs
 		return self,
 			fmt.Errorf("unmatched member while checking PeerURLs: %s says that %s=%s is no member of the cluster: %s",
 				running.url, flags.Self.Name, strings.Join(flags.Self.PeerURLs, ","), running.describeDifference(flags))
@@ -357,9 +359,10 @@ func (s Starter) CheckRestartFlags(id uint64, v *membership.View) error {
 	}
 
 	// Warn if the machines of --join are less than half of the members, and may still found a
-	// cluster.
-	if founders := max(len(s.Config.Join), int(s.Config.Expect)); s.Config.Expect > 0 &&
-		2*founders < len(v.Members()) && s.Config.InitialClusterState == config.ClusterNew {
+	// cluster. --expect can exceed the length of --join, because a name can have several addresses.
+	joinMachines := max(len(s.Config.Join), int(s.Config.Expect))
+	mayFound := s.Config.Expect > 0 && s.Config.InitialClusterState == config.ClusterNew
+	if mayFound && 2*joinMachines < len(v.Members()) {
 		s.Logger.Warn("the cluster has outgrown --join: if these machines lose their disks while no other member " +
 			"reaches them, they found a second cluster; list all members in --join, and remove --expect")
 	}

@@ -117,7 +117,7 @@ func (j *registryJoiner) join(ctx context.Context) (string, error) {
 		return "", err
 	}
 
-	// The registrations are read first, because a member must not register if the cluster is full.
+	// A member must not register if the cluster is full. readRegistrations fails in that case.
 	if _, err := j.readRegistrations(ctx); err != nil {
 		return "", err
 	}
@@ -273,9 +273,12 @@ func (j *registryJoiner) readRegistrations(ctx context.Context) (r registeredClu
 		r.members = append(r.members, m)
 	}
 
-	// place is -1 if this member is not registered.
-	place := slices.IndexFunc(r.members, func(m registration) bool { return m.key == j.key() })
-	if place >= r.size || place < 0 && len(r.members) >= r.size {
+	// ahead is the number of members that have registered before this one.
+	ahead := slices.IndexFunc(r.members, func(m registration) bool { return m.key == j.key() })
+	if ahead < 0 { // this member has not registered yet
+		ahead = len(r.members)
+	}
+	if ahead >= r.size {
 		return r, fmt.Errorf(
 			"%w: its %d members are %s; begin each cluster with a token of its own, whose size is in %s",
 			ErrRegistryFull, r.size, strings.Join(r.values()[:r.size], " "), j.sizeKey())
@@ -341,25 +344,25 @@ func (r registeredCluster) values() []string {
 // malformed, or if two members have the same name or URL.
 func (r registeredCluster) initialCluster() (string, error) {
 	r.members = r.members[:r.size]
-	names, urls := map[string]string{}, map[string]string{} // the registration keys, by member name and by URL
+	keyByName, keyByURL := map[string]string{}, map[string]string{} // the keys of the registrations so far
 	for _, m := range r.members {
 		parsed, err := types.NewURLsMap(m.value)
 		if err != nil {
 			return "", fmt.Errorf("%w: %s is %q: %w", ErrInvalidPeerURL, m.key, m.value, err)
 		}
 		for name, list := range parsed {
-			if other, found := names[name]; found {
+			if other, found := keyByName[name]; found {
 				return "", fmt.Errorf(
 					"%w: %s and %s are both called %q; give each its own --name, and begin with a new token",
 					ErrDuplicateMember, other, m.key, name)
 			}
-			names[name] = m.key
+			keyByName[name] = m.key
 			for _, u := range list {
-				if other, found := urls[u.String()]; found && other != m.key {
+				if other, found := keyByURL[u.String()]; found && other != m.key {
 					return "", fmt.Errorf("%w: %s and %s are both at %s; begin with a new token",
 						ErrDuplicateMember, other, m.key, u.String())
 				}
-				urls[u.String()] = m.key
+				keyByURL[u.String()] = m.key
 			}
 		}
 	}

@@ -70,13 +70,15 @@ func (m *replayedMembership) countKept(entries []*raftpb.Entry, applied uint64, 
 		if e.GetIndex() > *commit {
 			switch {
 			case m.isSoleVoter() && e.GetIndex() == *commit+1:
-				*commit = e.GetIndex()
+				*commit = e.GetIndex() // kept, and committed without other voters
 			case e.GetType() == raftpb.EntryNormal: // kept
-			case e.GetType() != raftpb.EntryConfChange || m.removesSelf(e):
+			case e.GetType() == raftpb.EntryConfChange && !m.removesSelf(e): // kept
+			default:
 				return n, nil
 			}
 		}
 
+		// m already has the changes up to the index applied.
 		if e.GetIndex() > applied && e.GetType() == raftpb.EntryConfChange {
 			if err := m.replayChange(e); err != nil {
 				return 0, err
@@ -94,7 +96,7 @@ func (m *replayedMembership) renumberEntries(
 ) (renumbered []*raftpb.Entry, err error) {
 	for _, e := range entries {
 		switch {
-		case e.GetType() == raftpb.EntryNormal && len(e.GetData()) > 0:
+		case e.GetType() == raftpb.EntryNormal && len(e.GetData()) > 0: // copied below
 		case e.GetType() == raftpb.EntryConfChange && !m.removesSelf(e):
 			if err := m.replayChange(e); err != nil {
 				return nil, err
@@ -145,24 +147,25 @@ func (m *replayedMembership) replayChange(e *raftpb.Entry) error {
 func LoggedMembers(
 	eng engine.Engine, maxLearners int, self uint64, c consensus.Config,
 ) (others []membership.Member, err error) {
-	p, err := loadMembership(eng, maxLearners, self, c)
+	replayed, err := loadMembership(eng, maxLearners, self, c)
 	if err != nil {
 		return nil, err
 	}
 
 	seen := map[uint64]bool{self: true}
-	after := c.Applied
+	replayedUpTo := c.Applied
 
 	// It is unknown whether the changes after the commit index have taken effect. So the members
 	// before and after these changes are returned.
 	for _, last := range []uint64{c.HardState.GetCommit(), consensus.LastIndex(c.Entries)} {
-		if err := p.replayRange(c.Entries, after, last); err != nil {
+		if err := replayed.replayRange(c.Entries, replayedUpTo, last); err != nil {
 			return nil, err
 		}
-		after = max(after, last)
-		for _, other := range p.table.CurrentView().Members() {
+		replayedUpTo = max(replayedUpTo, last)
+		for _, other := range replayed.table.CurrentView().Members() {
 			if !seen[other.ID] {
-				seen[other.ID], others = true, append(others, other)
+				seen[other.ID] = true
+				others = append(others, other)
 			}
 		}
 	}
@@ -175,24 +178,26 @@ func LoggedMembers(
 func CommittedRemovals(
 	eng engine.Engine, maxLearners int, self uint64, c consensus.Config,
 ) (removed []uint64, err error) {
-	p, err := loadMembership(eng, maxLearners, self, c)
+	replayed, err := loadMembership(eng, maxLearners, self, c)
 	if err != nil {
 		return nil, err
 	}
 
 	commit := c.HardState.GetCommit()
-	if err := p.replayRange(c.Entries, c.Applied, commit); err != nil {
+	if err := replayed.replayRange(c.Entries, c.Applied, commit); err != nil {
 		return nil, err
 	}
 
-	// The table may have rejected a removal, so keep only those that have taken effect. replayRange
-	// has already returned the error of an unapplied entry that cannot be decoded.
+	// A committed removal may have been rejected, so return only those that have taken effect.
 	for _, e := range c.Entries {
-		cc := &raftpb.ConfChange{}
-		if e.GetType() != raftpb.EntryConfChange || e.GetIndex() > commit || proto.Unmarshal(e.GetData(), cc) != nil {
+		if e.GetType() != raftpb.EntryConfChange || e.GetIndex() > commit {
 			continue
 		}
-		if cc.GetType() == raftpb.ConfChangeRemoveNode && p.table.CurrentView().Removed(cc.GetNodeId()) {
+		cc := &raftpb.ConfChange{}
+		if proto.Unmarshal(e.GetData(), cc) != nil {
+			continue // if the entry were not applied yet, replayRange would have failed at it
+		}
+		if cc.GetType() == raftpb.ConfChangeRemoveNode && replayed.table.CurrentView().Removed(cc.GetNodeId()) {
 			removed = append(removed, cc.GetNodeId())
 		}
 	}

@@ -28,7 +28,6 @@
 package start
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -116,13 +115,16 @@ func (s Starter) OpenLog(ctx context.Context, applied state.Applied) (Result, er
 			datadir.ErrMismatch, applied.Index, datadir.WALDir(s.Config.DataDir, s.Config.WALDir), files.ReplaceAdvice)
 	}
 
-	// The other machines may rely on the agreement of this one, and only a start with --join honors
-	// it.
-	if c, err := ReadCandidate(s.Disk.FileSystem(), s.memberDir()); err != nil ||
-		c.Proposal != nil && len(s.Config.Join) == 0 {
-		return Result{}, cmp.Or(err, fmt.Errorf(
+	// In an earlier start with --join, this machine may have agreed to a proposal for a new
+	// cluster. The other machines rely on that agreement, and only a start with --join keeps it.
+	candidate, err := ReadCandidate(s.Disk.FileSystem(), s.memberDir())
+	if err != nil {
+		return Result{}, err
+	}
+	if candidate.Proposal != nil && len(s.Config.Join) == 0 {
+		return Result{}, fmt.Errorf(
 			"this member has agreed to found a cluster with other machines; start it with --join again, or remove its "+
-				"data directory %s", s.Config.DataDir))
+				"data directory %s", s.Config.DataDir)
 	}
 
 	flags, err := s.initialCluster(ctx)
@@ -157,12 +159,11 @@ func (s Starter) joinCluster(ctx context.Context, flags config.InitialCluster) (
 func (s Starter) createCluster(ctx context.Context, flags config.InitialCluster) (o Result, err error) {
 	// With DNS discovery or --join, the member has already found its own address in the list.
 	if s.Config.Discovery.SRVDomain == "" && len(s.Config.Join) == 0 {
-		err = flags.CheckAdvertised(ctx, s.Config, s.Logger)
+		if err := flags.CheckAdvertised(ctx, s.Config, s.Logger); err != nil {
+			return Result{}, err
+		}
 	}
-	if err == nil {
-		err = flags.CheckDuplicates()
-	}
-	if err != nil {
+	if err := flags.CheckDuplicates(); err != nil {
 		return Result{}, err
 	}
 
@@ -225,21 +226,23 @@ func (s Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, 
 		Applied:   applied.Index, ConfState: applied.ConfState,
 	}}
 
-	// A log without a hard state has lost its first write. The initial members of the flags are
-	// used only if they result in the cluster ID of the log.
-	flags, err := s.initialClusterOnRestart(ctx, restored.HardState == nil)
-	if err == nil && s.Config.InitialClusterState == config.ClusterNew &&
-		membership.ClusterID(flags.Members) == o.Cluster {
-		// Consensus uses Bootstrap only if a crash has torn the very first write of the log. The
-		// member then writes the initial members again.
-		o.InitialMembers = flags.Members
-		o.Consensus.Bootstrap, err = bootstrapPeers(flags.Members)
+	isTorn := restored.HardState == nil // a crash has torn the first write of the log
+	flags, err := s.initialClusterOnRestart(ctx, isTorn)
+	if err != nil {
+		return Result{}, errors.Join(err, log.Close())
 	}
 
-	if err == nil {
-		err = s.resumeFirstRun(&o, flags)
+	// The initial members of the flags are used only if they result in the cluster ID of the log.
+	if s.Config.InitialClusterState == config.ClusterNew && membership.ClusterID(flags.Members) == o.Cluster {
+		// Consensus uses Bootstrap only if the log is torn. The member then writes the initial
+		// members again.
+		o.InitialMembers = flags.Members
+		if o.Consensus.Bootstrap, err = bootstrapPeers(flags.Members); err != nil {
+			return Result{}, errors.Join(err, log.Close())
+		}
 	}
-	if err != nil {
+
+	if err := s.resumeFirstRun(&o, flags); err != nil {
 		return Result{}, errors.Join(err, log.Close())
 	}
 	return o, nil
@@ -247,11 +250,14 @@ func (s Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, 
 
 // resumeFirstRun begins the first run again if the member was stopped before its end, see FirstRun.
 // The flags may have changed since. So the IDs of the member and its cluster come from the log, and
-// the other members come from the record of the first run.
+// the other members come from the record of the first run. resumeFirstRun stores the run in o.
 func (s Starter) resumeFirstRun(o *Result, flags config.InitialCluster) error {
 	record, err := datadir.ReadFirstRun(s.Disk.FileSystem(), s.memberDir())
-	if err != nil || len(record.Members) == 0 { // without members there is no record
+	if err != nil {
 		return err
+	}
+	if len(record.Members) == 0 { // there is no record, so no first run is in progress
+		return nil
 	}
 
 	flags.Self = membership.Member{
