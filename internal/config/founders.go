@@ -178,13 +178,13 @@ func (c *Config) listensAt(ctx context.Context, resolver SRVResolver, u url.URL,
 			continue
 		}
 
-		// localhost, the only name that a listen URL can have, is treated like 0.0.0.0.
+		// The only name that a listen URL can have is localhost.
 		bound, err := netip.ParseAddr(listen.Hostname())
-		bindsAll := err != nil || bound.IsUnspecified()
+		bindsLoopback := err != nil
 		for _, target := range targets {
 			target = target.Unmap()
 			isThisMachine := target.IsLoopback() || slices.Contains(local, target)
-			if target == bound || (bindsAll && isThisMachine) {
+			if target == bound || (bindsLoopback && target.IsLoopback()) || (bound.IsUnspecified() && isThisMachine) {
 				return true, nil
 			}
 		}

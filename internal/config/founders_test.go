@@ -36,9 +36,9 @@ func TestRestoredFounders(t *testing.T) {
 		"a": "10.0.0.1", "b": "10.0.0.2", "c": "10.0.0.3", "debian": "127.0.1.1", "all": "10.0.0.3 10.0.0.2 10.0.0.1",
 	}}
 	for _, tc := range []struct {
-		join, advertise string
-		expect          uint
-		self, err       string
+		join, listen, advertise string
+		expect                  uint
+		self, err               string
 	}{
 		{join: "c,b,a", expect: 3, self: "http://b:2380"},
 		{join: "a,b,gone", expect: 3, self: "http://b:2380"},
@@ -48,6 +48,7 @@ func TestRestoredFounders(t *testing.T) {
 		{join: "a,b,c", expect: 1, err: ErrNoFounder.Error()},
 		{join: "a,b,c", err: ErrNoFounder.Error()},
 		{join: "a,c,192.0.2.1", expect: 3, err: ErrNotInJoin.Error()},
+		{join: "a,b,c", listen: "http://localhost:2380", expect: 3, err: ErrNotInJoin.Error()},
 		{join: "a,c", expect: 1, err: ErrNotInJoin.Error()},
 		{join: "a,c,gone", expect: 3, err: "no such host"},
 		{join: "a,b,10.0.0.2", expect: 3, err: "more than once"},
@@ -59,6 +60,9 @@ func TestRestoredFounders(t *testing.T) {
 		require.NoError(t, peerListValue{&c.Join}.Set(tc.join))
 		c.completeURLs()
 		c.completeJoin()
+		if tc.listen != "" {
+			require.NoError(t, peerListValue{&c.ListenPeerURLs}.Set(tc.listen))
+		}
 		if tc.advertise != "" {
 			require.NoError(t, c.SetPeers("", tc.advertise))
 		}
