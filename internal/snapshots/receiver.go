@@ -333,14 +333,14 @@ func sameIDs(a, b []uint64) bool {
 // importSnapshot imports the database file of a snapshot into a new staged engine, and checks the
 // contents. meta comes from the message of the snapshot. After an error, importSnapshot removes the
 // engine.
-func (r *Receiver) importSnapshot(meta *raftpb.SnapshotMetadata, path string) (_ engine.Engine, err error) {
+func (r *Receiver) importSnapshot(meta *raftpb.SnapshotMetadata, path string) (engine.Engine, error) {
 	begun, index := time.Now(), meta.GetIndex()
 
 	file, err := etcdfile.Open(r.ctx, path)
 	if err != nil {
 		return nil, err
 	}
-	defer func() { err = errors.Join(err, file.Close()) }()
+	defer file.Close() // it is only read
 
 	// The snapshot needs its size twice: for the file, and now for the engine.
 	if err := r.AdmitSnapshot(file.Size(), 2*file.Size()); err != nil {
