@@ -107,7 +107,12 @@ func (r *reader) readBytes(offset, n int64) ([]byte, error) {
 			return nil, &readError{err}
 		}
 		r.window, r.windowStart = r.window[:got], offset
-		n = min(n, int64(got))
+
+		// A running member shortens its last segment when it begins the next one.
+		if int64(got) < want {
+			r.size = offset + int64(got)
+			n = min(n, int64(got))
+		}
 	}
 	return r.window[offset-r.windowStart:][:n], nil
 }

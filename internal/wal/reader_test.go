@@ -264,3 +264,20 @@ func TestReplacedEntriesStayAway(t *testing.T) {
 		})
 	}
 }
+
+// TestSegmentShrinksWhileItIsRead: the search beyond the last record ends with the file.
+func TestSegmentShrinksWhileItIsRead(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "segment")
+	require.NoError(t, os.WriteFile(path, make([]byte, 4*windowBytes), 0o600))
+	f, err := files.Open(files.OS(), path)
+	require.NoError(t, err)
+	defer f.Close()
+	r, err := newReader(f, 0)
+	require.NoError(t, err)
+
+	require.NoError(t, os.Truncate(path, windowBytes+frameSize))
+	later, hasData, err := r.findLaterSync()
+	require.NoError(t, err)
+	require.Zero(t, later)
+	require.False(t, hasData)
+}
