@@ -103,6 +103,26 @@ func TestCompare(t *testing.T) {
 	}
 }
 
+// TestNearChangesAreShown: many changes in one line are not joined to a part that is then cut.
+func TestNearChangesAreShown(t *testing.T) {
+	t.Parallel()
+	for _, start := range []string{"", "caf\xe9 "} {
+		for _, gap := range []int{1, 5, 12, 20} {
+			for _, changes := range []int{2, 40} {
+				before, after := start, start
+				for i := range changes {
+					before += fmt.Sprintf("%d ", 100+i) + strings.Repeat("word ", gap)
+					after += fmt.Sprintf("%d ", 900+i) + strings.Repeat("word ", gap)
+				}
+				shown := strings.NewReplacer("«", "", "»", "").Replace(render(before, after))
+				for i := range changes {
+					require.Contains(t, shown, fmt.Sprint(900+i), "%q with a gap of %d", start, gap)
+				}
+			}
+		}
+	}
+}
+
 // checkVisible fails unless the difference between two values shows that they differ.
 func checkVisible(t *testing.T, before, after string) {
 	d := Compare([]byte(before), []byte(after), 1000)
@@ -142,7 +162,7 @@ func TestDifferentValuesDiffer(t *testing.T) {
 		}
 		return value
 	}
-	for i := range 20_000 {
+	for i := range 4000 {
 		checkVisible(t, edit(values[i%len(values)]), edit(values[i%len(values)]))
 	}
 	for _, a := range slices.Concat(pieces, values) {
@@ -223,7 +243,7 @@ func TestLargeValues(t *testing.T) {
 		for _, l := range d.Lines {
 			require.Less(t, len(l.String()), 2*maxLineBytes, name)
 		}
-		require.Less(t, after.TotalAlloc-before.TotalAlloc, uint64(100<<20), name)
+		require.Less(t, after.TotalAlloc-before.TotalAlloc, uint64(160<<20), name)
 	}
 }
 

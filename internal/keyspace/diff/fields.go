@@ -145,9 +145,12 @@ func (c *fieldComparison) compareContainers(f field, a, b string) bool {
 	case (a == "" || b == "") && f.depth > 0 && len(present) <= shortValue:
 		return false
 	}
-	itemsA, fitsA := splitItems(a, c.items)
-	itemsB, fitsB := splitItems(b, c.items-len(itemsA))
-	if !fitsA || !fitsB {
+	itemsA, fits := splitItems(a, c.items)
+	if !fits {
+		return false
+	}
+	itemsB, fits := splitItems(b, c.items-len(itemsA))
+	if !fits {
 		return false
 	}
 	c.items -= len(itemsA) + len(itemsB)
@@ -174,18 +177,22 @@ func (c *fieldComparison) compareNamed(f field, a, b []named) {
 		unmatched[item.name] = append(unmatched[item.name], j)
 	}
 
+	isMatched := make([]bool, len(b))
 	for _, item := range a {
 		other := ""
 		if queue := unmatched[item.name]; len(queue) > 0 {
 			other, unmatched[item.name] = b[queue[0]].value, queue[1:]
-			b[queue[0]].value = ""
+			isMatched[queue[0]] = true
 		}
 		f.name = item.name
 		c.compare(f, item.value, other)
 	}
-	for _, item := range b {
-		f.name = item.name
-		c.compare(f, "", item.value)
+
+	for j, item := range b {
+		if !isMatched[j] {
+			f.name = item.name
+			c.compare(f, "", item.value)
+		}
 	}
 }
 

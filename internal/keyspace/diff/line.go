@@ -45,8 +45,8 @@ func (w *writer) writePair(p pair) {
 
 	whole := narrow(p.before, p.after, hunk{0, len(p.before), 0, len(p.after)})
 	parts := []hunk{whole}
-	if min(whole.toA-whole.fromA, whole.toB-whole.fromB) > shortLine {
-		parts = w.findParts(p.before, p.after, whole)
+	if whole.size() > min(shortLine, p.maxBytes) {
+		parts = w.findParts(p.before, p.after, whole, p.maxBytes)
 	}
 
 	for _, h := range parts {
@@ -78,17 +78,19 @@ func (p *pair) mark(sign, text string, from, to int, marked string) Line {
 }
 
 // findParts compares the bytes of a hunk word by word, and returns the parts that differ. It joins
-// parts whose contexts would overlap.
-func (w *writer) findParts(before, after string, whole hunk) (parts []hunk) {
+// parts whose contexts would overlap, up to maxBytes. A cut of a longer part would hide changes.
+func (w *writer) findParts(before, after string, whole hunk, maxBytes int) (parts []hunk) {
 	a, b := splitWords(before[whole.fromA:whole.toA]), splitWords(after[whole.fromB:whole.toB])
 	offsetA, offsetB := newOffsets(a, whole.fromA), newOffsets(b, whole.fromB)
 	for _, h := range w.findHunks(a, b) {
 		h = hunk{offsetA(h.fromA), offsetA(h.toA), offsetB(h.fromB), offsetB(h.toB)}
 		if last := len(parts) - 1; last >= 0 && h.fromA-parts[last].toA < 2*contextBytes {
-			parts[last].toA, parts[last].toB = h.toA, h.toB
-		} else {
-			parts = append(parts, h)
+			if joined := (hunk{parts[last].fromA, h.toA, parts[last].fromB, h.toB}); joined.size() <= maxBytes {
+				parts[last] = joined
+				continue
+			}
 		}
+		parts = append(parts, h)
 	}
 
 	for i, h := range parts {

@@ -19,6 +19,9 @@ type matcher struct {
 // hunk says that the items a[fromA:toA] were replaced by b[fromB:toB].
 type hunk struct{ fromA, toA, fromB, toB int }
 
+// size returns the length of the longer side.
+func (h hunk) size() int { return max(h.toA-h.fromA, h.toB-h.fromB) }
+
 // align calls fn for the items that differ, in their order. i is an index of a, and j of b. Both
 // are set if one item took the place of another. Otherwise one of them is -1.
 func (m *matcher) align(a, b []string, fn func(i, j int)) {
