@@ -66,14 +66,37 @@ func IsTooLarge(err error) bool {
 // limits have the same status code.
 var messageSize = regexp.MustCompile(`(larger|longer) than|ask for pages`)
 
+// rateLimit matches the error text of --max-client-requests and of a rate in --prefix-limits.
+var rateLimit = regexp.MustCompile(`\b(a|per) second\b`)
+
+// ratePause is the time after which a request is repeated that has exceeded a rate.
+const ratePause = 200 * time.Millisecond
+
+// send sends a request, within the client's timeout. It repeats a request that a member has refused
+// because of a rate. That is safe for writes too, because the refusal precedes the proposal.
+func (c *Client) send(ctx context.Context, op clientv3.Op) (clientv3.OpResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
+	defer cancel()
+	for {
+		res, err := c.Do(ctx, op)
+		if status.Code(err) != codes.ResourceExhausted || !rateLimit.MatchString(err.Error()) {
+			return res, err
+		}
+		select {
+		case <-time.After(ratePause):
+		case <-ctx.Done():
+			return res, err
+		}
+	}
+}
+
 // get reads keys at a revision, 0 for the current one.
 func (c *Client) get(
 	ctx context.Context, k Keys, revision int64, options ...clientv3.OpOption,
 ) (*clientv3.GetResponse, error) {
-	request, cancel := context.WithTimeout(ctx, c.Timeout)
-	defer cancel()
-	res, err := c.Get(request, k.Start, append(options, clientv3.WithRange(k.End), clientv3.WithRev(revision))...)
-	return res, c.explainCompaction(ctx, k, revision, err)
+	options = append(options, clientv3.WithRange(k.End), clientv3.WithRev(revision))
+	res, err := c.send(ctx, clientv3.OpGet(k.Start, options...))
+	return res.Get(), c.explainCompaction(ctx, k, revision, err)
 }
 
 // explainCompaction converts the error of a read at a compacted revision to a CompactedError, which

@@ -180,15 +180,13 @@ func (l *valueLoader) read(ctx context.Context, reads []valueRead) (size int, er
 	for i, r := range reads {
 		operations[i] = clientv3.OpGet(string((*r.kv).Key), clientv3.WithRev(r.from.Revision))
 	}
-	request, cancel := context.WithTimeout(ctx, l.client.Timeout)
-	defer cancel()
-	res, err := l.client.Txn(request).Then(operations...).Commit()
+	res, err := l.client.send(ctx, clientv3.OpTxn(nil, operations, nil))
 	if err != nil {
 		return 0, l.client.explainCompaction(ctx, Keys{Start: string((*reads[0].kv).Key)}, lowestRevision(reads), err)
 	}
 	for i, r := range reads {
 		*r.kv = nil
-		if found := res.Responses[i].GetResponseRange().Kvs; len(found) > 0 {
+		if found := res.Txn().Responses[i].GetResponseRange().Kvs; len(found) > 0 {
 			*r.kv = found[0]
 			size += len(found[0].Value)
 		}

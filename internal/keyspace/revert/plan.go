@@ -215,8 +215,9 @@ func (w *stepWriter) commit(ctx context.Context, steps []Step) error {
 	}
 	leaseEnded := errors.Is(err, rpctypes.ErrLeaseNotFound)
 	switch {
-	case err == nil && written:
+	case written: // writeAlone can fail after its write
 		w.count(steps, revision)
+		return err
 	case len(steps) > 1 && (err == nil || leaseEnded || IsTooLarge(err)):
 		half := len(steps) / 2
 		if errors.Is(err, rpctypes.ErrTooManyOps) { // the cluster accepts fewer operations than by default
@@ -251,13 +252,11 @@ func (w *stepWriter) writeTogether(ctx context.Context, steps []Step) (revision 
 		unchanged = append(unchanged, clientv3.Compare(clientv3.ModRevision(key), "=", s.Before.GetModRevision()))
 		writes = append(writes, newWrite(key, s.After))
 	}
-	ctx, cancel := context.WithTimeout(ctx, w.client.Timeout)
-	defer cancel()
-	res, err := w.client.Txn(ctx).If(unchanged...).Then(writes...).Commit()
+	res, err := w.client.send(ctx, clientv3.OpTxn(unchanged, writes, nil))
 	if err != nil {
 		return 0, false, err
 	}
-	return res.Header.Revision, res.Succeeded, nil
+	return res.Txn().Header.Revision, res.Txn().Succeeded, nil
 }
 
 // writeAlone writes a step without a transaction. The condition of a transaction takes room in the
@@ -269,9 +268,7 @@ func (w *stepWriter) writeAlone(ctx context.Context, s Step) (revision int64, wr
 	if err != nil || before != s.Before.GetModRevision() {
 		return 0, false, err
 	}
-	request, cancel := context.WithTimeout(ctx, w.client.Timeout)
-	defer cancel()
-	res, err := w.client.Do(request, newWrite(string(s.Key()), s.After))
+	res, err := w.client.send(ctx, newWrite(string(s.Key()), s.After))
 	if err != nil {
 		return 0, false, err
 	}

@@ -90,7 +90,9 @@ func (i *Import) compare(ctx context.Context, batch []*mvccpb.KeyValue, fn func(
 	}
 
 	return i.Client.CompareEach(ctx, i.Revision, batch, func(c revert.Change) error {
-		if c.Before != nil && bytes.Equal(c.Before.Value, c.After.Value) { // whatever the leases are
+		hasValue := c.Before != nil && bytes.Equal(c.Before.Value, c.After.Value)
+		wouldExpire := c.Before.GetLease() != 0 && c.After.Lease == 0 // although the file's key is permanent
+		if hasValue && !wouldExpire {
 			i.preview.Same++
 			return nil
 		}
@@ -98,7 +100,7 @@ func (i *Import) compare(ctx context.Context, batch []*mvccpb.KeyValue, fn func(
 		if i.Refuse != nil {
 			step.Skipped = i.Refuse(c)
 		}
-		if step.Skipped == "" && c.Before != nil && !i.Overwrite {
+		if step.Skipped == "" && c.Before != nil && !hasValue && !i.Overwrite {
 			step.Skipped = Exists
 		}
 		return i.plan.Add(ctx, step, func(s revert.Step) error {

@@ -207,6 +207,25 @@ func TestImportContinues(t *testing.T) {
 	require.Len(t, readAll(t, c), 250)
 }
 
+// TestRateLimits: export and import wait if the cluster limits requests or puts per second.
+func TestRateLimits(t *testing.T) {
+	t.Parallel()
+	for _, flag := range []string{"--max-client-requests=5", "--prefix-limits=/a/=1/s"} {
+		c := newClient(t, flag)
+		var file strings.Builder
+		for i := range 250 {
+			fmt.Fprintf(&file, `{"key":"/a/%03d","value":"v"}`+"\n", i)
+		}
+		i := &transfer.Import{Client: c}
+		preview(t, i, file.String())
+		require.Equal(t, 250, write(t, i).Restored, flag)
+
+		done, err := transfer.Export{Client: c, Keys: revert.WithPrefix("")}.Write(t.Context(), io.Discard)
+		require.NoError(t, err, flag)
+		require.Equal(t, 250, done.Keys, flag)
+	}
+}
+
 func TestLeases(t *testing.T) {
 	t.Parallel()
 	c := newClient(t)
@@ -224,6 +243,8 @@ func TestLeases(t *testing.T) {
 
 	_, skipped := preview(t, &transfer.Import{Client: c, Overwrite: true}, `{"key":"lock","value":"you"}`)
 	require.Equal(t, revert.Leased, skipped["lock"])
+	_, skipped = preview(t, &transfer.Import{Client: c}, `{"key":"lock","value":"me"}`)
+	require.Equal(t, revert.Leased, skipped["lock"], "the key has its value, but will expire")
 	_, err = c.Delete(t.Context(), "lock")
 	require.NoError(t, err)
 	_, skipped = preview(t, &transfer.Import{Client: c}, file.String())
