@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
@@ -33,14 +32,17 @@ func removeCommand(p *command.Process) *cobra.Command {
 because the cluster would then survive fewer losses or none.
 
 MEMBER is the name, the ID or an address of a member. You can repeat the command: it ignores members that do not exist.
+If a MEMBER fits several members, nothing is removed, and the command lists their IDs.
 
 With --if-needed or ETCDCTL_IF_NEEDED=true, the command needs a healthy cluster and a user only if there is a member to
-remove. It also succeeds if no member answers, but only if each MEMBER is a URL whose host name does not exist.`,
+remove. It also succeeds if no member answers, but only if each MEMBER is a URL whose host name does not exist. During a
+replacement, a peer URL then stands for both the lost member and the new one at this URL.`,
 		Example: "  dolmen cluster remove d e\n  dolmen cluster remove 10.0.0.4",
 		Args:    cobra.MinimumNArgs(1),
 		RunE: func(cmd *cobra.Command, names []string) error {
 			const none = "There is no such member\n"
-			if ifNeeded || command.Getenv(p.Environ, ifNeededVariable) == "true" {
+			ifNeeded = ifNeeded || command.Getenv(p.Environ, ifNeededVariable) == "true"
+			if ifNeeded {
 				needed, err := needsRemoval(cmd.Context(), p, cmd, names)
 				if err != nil {
 					return command.Failure(err)
@@ -62,7 +64,7 @@ remove. It also succeeds if no member answers, but only if each MEMBER is a URL 
 
 			removed := []string{}
 			err = p.RunInterruptible(cmd.Context(), func(ctx context.Context) (err error) {
-				removed, err = removeMembers(ctx, client, a.timeout, names)
+				removed, err = removeMembers(ctx, client, a.timeout, names, ifNeeded)
 				return a.explainFailure(ctx, err)
 			})
 
@@ -86,8 +88,9 @@ remove. It also succeeds if no member answers, but only if each MEMBER is a URL 
 // removeMembers removes members by their names, IDs or addresses, in this order, and returns the
 // names of the removed ones. It removes none unless all other voters answer. The cluster itself
 // refuses a removal that would cost it the majority. Each request has the given timeout.
+// ifNeeded is as in chooseMembers.
 func removeMembers(
-	ctx context.Context, client *clientv3.Client, timeout time.Duration, names []string,
+	ctx context.Context, client *clientv3.Client, timeout time.Duration, names []string, ifNeeded bool,
 ) (removed []string, err error) {
 	request := func(send func(context.Context) error) error {
 		ctx, cancel := context.WithTimeout(ctx, timeout)
@@ -103,13 +106,20 @@ func removeMembers(
 		return nil, fmt.Errorf("list the members: %w", err)
 	}
 
-	fits := func(m *pb.Member, text string) bool {
-		return isNamed(membership.Member{ID: m.ID, Name: m.Name, PeerURLs: m.PeerURLs, ClientURLs: m.ClientURLs}, text)
+	var members []membership.Member
+	for _, m := range list.Members {
+		members = append(members, membership.Member{
+			ID: m.ID, Name: m.Name, PeerURLs: m.PeerURLs, ClientURLs: m.ClientURLs, IsLearner: m.IsLearner,
+		})
+	}
+	leaving, err := chooseMembers(members, names, ifNeeded)
+	if err != nil {
+		return nil, fmt.Errorf("nothing is removed, because %w", err)
 	}
 
 	var staying []string // a client URL of each voter that stays
-	for _, m := range list.Members {
-		if m.IsLearner || slices.ContainsFunc(names, func(text string) bool { return fits(m, text) }) {
+	for _, m := range members {
+		if m.IsLearner || slices.ContainsFunc(leaving, func(r removal) bool { return r.id == m.ID }) {
 			continue
 		}
 		// A member without client URLs keeps this error.
@@ -136,13 +146,8 @@ func removeMembers(
 	// A removed member stops, so it cannot take the next requests. It may be the only endpoint.
 	client.SetEndpoints(preferTLS(staying)...)
 
-	for _, text := range names {
-		i := slices.IndexFunc(list.Members, func(m *pb.Member) bool { return fits(m, text) })
-		if i < 0 {
-			continue
-		}
-
-		remove := func(ctx context.Context) error { _, err := client.MemberRemove(ctx, list.Members[i].ID); return err }
+	for _, r := range leaving {
+		remove := func(ctx context.Context) error { _, err := client.MemberRemove(ctx, r.id); return err }
 		err := request(remove)
 		for began := time.Now(); err != nil && time.Since(began) < removePatience && command.Sleep(ctx, time.Second); {
 			// If the member is gone, an earlier attempt has succeeded and its response was lost.
@@ -151,11 +156,43 @@ func removeMembers(
 			}
 		}
 		if err != nil {
-			return removed, fmt.Errorf("remove member %s: %w", text, err)
+			return removed, fmt.Errorf("remove member %s: %w", r.name, err)
 		}
-		removed = append(removed, cmp.Or(list.Members[i].Name, text))
+		removed = append(removed, r.name)
 	}
 	return removed, nil
+}
+
+// removal is a member to remove. If it has no name yet, name is the argument that has named it.
+type removal struct {
+	id   uint64
+	name string
+}
+
+// chooseMembers returns the members that names stand for, each once. It is an error if a name fits
+// several members. With ifNeeded, a peer URL may fit a lost member and its successor: the Helm
+// chart is about to stop the pod of both.
+func chooseMembers(members []membership.Member, names []string, ifNeeded bool) (chosen []removal, err error) {
+	for _, text := range names {
+		found := slices.DeleteFunc(slices.Clone(members), func(m membership.Member) bool { return !isNamed(m, text) })
+		isElsewhere := func(m membership.Member) bool {
+			return !slices.Contains(m.OriginalPeerURLs(), strings.TrimSuffix(text, "/"))
+		}
+		if len(found) > 1 && (!ifNeeded || slices.ContainsFunc(found, isElsewhere)) {
+			return nil, newAmbiguityError(text, found)
+		}
+
+		// The lost member goes first. Otherwise its replacement could add another successor.
+		if lost := slices.IndexFunc(found, membership.Member.IsBeingReplaced); lost > 0 {
+			found[0], found[lost] = found[lost], found[0]
+		}
+		for _, m := range found {
+			if !slices.ContainsFunc(chosen, func(r removal) bool { return r.id == m.ID }) {
+				chosen = append(chosen, removal{id: m.ID, name: cmp.Or(m.Name, text)})
+			}
+		}
+	}
+	return chosen, nil
 }
 
 // preferTLS returns those of the URLs that have TLS, or all if none has it. A client uses the same

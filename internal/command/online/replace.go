@@ -446,8 +446,7 @@ func findMember(members []membership.Member, text string) (membership.Member, er
 		case 1:
 			return found[0], nil
 		}
-		return membership.Member{},
-			fmt.Errorf("several members fit %q; give the ID of one, see `dolmen ctl member list`", text)
+		return membership.Member{}, newAmbiguityError(text, found)
 	}
 
 	var names []string
@@ -463,8 +462,27 @@ func findMember(members []membership.Member, text string) (membership.Member, er
 		strings.Join(names, ", "), hint)
 }
 
+// newAmbiguityError returns the error for a text that fits several members. It lists their IDs.
+func newAmbiguityError(text string, found []membership.Member) error {
+	var list strings.Builder
+	for _, m := range found {
+		fmt.Fprintf(&list, "\n  %s  %s at %s", types.ID(m.ID), cmp.Or(m.Name, "without a name"),
+			strings.Join(m.OriginalPeerURLs(), ","))
+		switch {
+		case m.IsBeingReplaced():
+			list.WriteString(", is being replaced")
+		case m.IsLearner:
+			list.WriteString(", a learner")
+		}
+	}
+	return fmt.Errorf("several members fit %q; give the ID of one:%s", text, &list)
+}
+
 // isNamed reports whether a text is the name, the ID or an address of a member.
 func isNamed(m membership.Member, text string) bool {
+	if text == "" { // a member that has never run has no name
+		return false
+	}
 	id, err := strconv.ParseUint(strings.TrimPrefix(text, "0x"), 16, 64)
 	if strings.EqualFold(m.Name, text) || err == nil && id == m.ID {
 		return true

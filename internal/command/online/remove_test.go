@@ -1,0 +1,64 @@
+package online
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
+)
+
+func TestChooseMembers(t *testing.T) {
+	t.Parallel()
+	const pod = "http://pod-3.peers:2380"
+	members := []membership.Member{
+		{ID: 0xa1, Name: "x", PeerURLs: []string{"http://one:1"}},
+		{ID: 0xb2, Name: "X", PeerURLs: []string{"http://one:2"}},
+		{ID: 0xc3, Name: "pod-3", PeerURLs: []string{pod}, IsLearner: true},
+		{ID: 0xd4, Name: "pod-3", PeerURLs: []string{"http://127.0.0.1:0", "http://127.0.0.1:0?" + pod}},
+		{ID: 0xe5, PeerURLs: []string{"http://new:1"}},
+	}
+	for _, ifNeeded := range []bool{false, true} {
+		chosen, err := chooseMembers(members, []string{"new", "gone", "", "a1", "one:1"}, ifNeeded)
+		require.NoError(t, err)
+		require.Equal(t, []removal{{0xe5, "new"}, {0xa1, "x"}}, chosen)
+
+		chosen, err = chooseMembers(members, []string{""}, ifNeeded)
+		require.NoError(t, err)
+		require.Empty(t, chosen)
+
+		for _, text := range []string{"x", "one", "pod-3", "pod-3.peers"} {
+			_, err := chooseMembers(members, []string{"new", text}, ifNeeded)
+			require.ErrorContains(t, err, "several members fit", text)
+		}
+	}
+
+	_, err := chooseMembers(members, []string{pod}, false)
+	require.EqualError(t, err, `several members fit "`+pod+`"; give the ID of one:`+
+		"\n  c3  pod-3 at "+pod+", a learner\n  d4  pod-3 at "+pod+", is being replaced")
+	chosen, err := chooseMembers(members, []string{pod}, true)
+	require.NoError(t, err)
+	require.Equal(t, []removal{{0xd4, "pod-3"}, {0xc3, "pod-3"}}, chosen)
+}
+
+// TestRemoveRefusesAmbiguousName: an address that fits two members removes neither, and their IDs
+// work.
+func TestRemoveRefusesAmbiguousName(t *testing.T) {
+	m, client := startMember(t, "--max-learners=2", "--strict-reconfig-check=false")
+	var ids []string
+	for _, url := range []string{"http://127.0.0.2:0", "https://127.0.0.2:0"} { // no server can listen there
+		added, err := client.MemberAddAsLearner(t.Context(), []string{url})
+		require.NoError(t, err)
+		ids = append(ids, fmt.Sprintf("%x", added.Member.ID))
+	}
+
+	_, errs := run(t, m.Endpoints()[0], command.StatusFailed, "cluster", "remove", "127.0.0.2")
+	require.Contains(t, errs, `nothing is removed, because several members fit "127.0.0.2"`)
+	for _, id := range ids {
+		require.Contains(t, errs, "\n  "+id+"  ")
+		out, _ := run(t, m.Endpoints()[0], command.StatusOK, "cluster", "remove", id)
+		require.Equal(t, "Removed "+id+"\n", out)
+	}
+}
