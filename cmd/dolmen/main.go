@@ -205,7 +205,7 @@ func suggestCommand(p *command.Process, root *cobra.Command) string {
 		return suggestRestore(args[next+1:])
 	case isCtlCommand(p, words):
 		return fmt.Sprintf("%q is a command of dolmen ctl; type:\n  dolmen %s%s", strings.Join(words, " "), help,
-			ctlCommandLine(args))
+			ctlCommandLine(p, args))
 	case found != root && found.HasSubCommands():
 		return unknownSubcommand(found, args[next:])
 	case found != root: // found is a command, and args[next] is its argument
@@ -220,6 +220,12 @@ func suggestCommand(p *command.Process, root *cobra.Command) string {
 // suggestRestore returns the error text for "dolmen restore", which may mean one of three commands.
 // args are the arguments after it.
 func suggestRestore(args []string) string {
+	// An argument may be a target with credentials in its URL, like the value of --backup-to.
+	args = slices.Clone(args)
+	for i, arg := range args {
+		args[i] = config.HidePasswords([]string{"--backup-to", arg})[1]
+	}
+
 	return "there is no command \"restore\". To make a member from a snapshot file or a backup, type:\n" +
 		"  dolmen snapshot restore " + cmp.Or(command.ShellQuote(args), "FILE|TARGET") + "\n" +
 		"To bring back keys in a running cluster, from its history or from a file of dolmen export:\n" +
@@ -241,13 +247,15 @@ func suggestCtlCommand(p *command.Process) string {
 	if cmd == nil || p.Name == command.EtcdName {
 		return ""
 	}
-	return fmt.Sprintf("; %q is a command of dolmen ctl; type:\n  dolmen %s", cmd.Name(), ctlCommandLine(p.Args))
+	return fmt.Sprintf("; %q is a command of dolmen ctl; type:\n  dolmen %s", cmd.Name(), ctlCommandLine(p, p.Args))
 }
 
 // ctlCommandLine returns the command line of dolmen ctl with the given arguments, for an error
 // text. It leaves out the arguments of the command "user", because they may contain a password.
-func ctlCommandLine(args []string) string {
-	if at := slices.Index(args, "user"); at >= 0 {
+func ctlCommandLine(p *command.Process, args []string) string {
+	cmd, _ := online.FindCtlCommand(p, args)
+	isOther := cmd != nil && cmd.Name() != "user" && cmd.Parent().Name() != "user" // "user" may be a key
+	if at := slices.Index(args, "user"); at >= 0 && !isOther {
 		return online.CtlName + " " + command.ShellQuote(args[:at+1]) + " ..."
 	}
 	return online.CtlName + " " + command.ShellQuote(args)

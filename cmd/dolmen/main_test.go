@@ -199,6 +199,8 @@ func TestMisunderstood(t *testing.T) {
 		{"dolmen", "restore a.db --name=a", 2, "type:\n  dolmen snapshot restore a.db --name=a\nTo bring back keys"},
 		{"dolmen", "backup restore", 2, "type:\n  dolmen snapshot restore FILE|TARGET\nTo"},
 		{"dolmen", "get /app/storage-secret-name", 2, "dolmen ctl get /app/storage-secret-name"},
+		{"dolmen", "put user age-secret-name", 2, "dolmen ctl put user age-secret-name"},
+		{"dolmen", "restore s3://id:se/cret@bucket/a", 2, "dolmen snapshot restore 's3://***@bucket/a'"},
 		{"dolmen", "user add root:secret", 2,
 			"Error: \"user\" is a command of dolmen ctl; type:\n  dolmen ctl user ...\n"},
 		{"dolmen", "--user root:secret get a", 2,

@@ -238,7 +238,7 @@ func OnlyFlags(flags ...string) cobra.PositionalArgs {
 		}
 		call := cmd.CommandPath()
 		for i, flag := range flags[:min(len(flags), len(args))] {
-			call += " --" + flag + " " + ShellQuote(args[i:i+1])
+			call += " --" + flag + " " + Quote(args[i])
 		}
 		return fmt.Errorf("%s takes flags and nothing else; type:\n  %s", cmd.CommandPath(), call)
 	}
@@ -257,7 +257,7 @@ func OneArgument(what string) cobra.PositionalArgs {
 			return ErrUnquotedTime
 		}
 		return fmt.Errorf("%s takes one %s at a time; type:\n  %s %s", cmd.CommandPath(), what, cmd.CommandPath(),
-			ShellQuote(args[:1]))
+			Quote(args[0]))
 	}
 }
 
@@ -273,7 +273,8 @@ func IsClockTime(arg string) bool { return clockTime.MatchString(arg) }
 func Quote(word string) string { return telemetry.ShellLine(word) }
 
 // ShellQuote joins the arguments of a command line and quotes them for a shell. It hides passwords
-// and private keys, because messages get into logs. The name of a user without a password stays.
+// and private keys in flags, because messages get into logs. Keys, values and the name of a user
+// without a password stay.
 func ShellQuote(args []string) string {
 	shown := config.HidePasswords(args)
 	for i, arg := range args {
@@ -281,7 +282,9 @@ func ShellQuote(args []string) string {
 		if i > 0 && (!hasValue || !strings.HasPrefix(arg, "-")) {
 			flag, name = args[i-1], arg
 		}
-		if userFlag.MatchString(flag) && !strings.ContainsAny(name, ":=") {
+
+		isPositional := !strings.HasPrefix(flag, "-") || flag == "--" || strings.Contains(flag, "=")
+		if isPositional || flag == "--"+prefixFlag || userFlag.MatchString(flag) && !strings.ContainsAny(name, ":=") {
 			shown[i] = arg
 		}
 	}

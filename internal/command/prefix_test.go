@@ -84,8 +84,13 @@ func TestHelp(t *testing.T) {
 // TestShellQuoteKeepsKeys: a repeated command line has its keys and users, but no secrets.
 func TestShellQuoteKeepsKeys(t *testing.T) {
 	t.Parallel()
-	line := "history /app/storage-secret-name --prefix=/image-secret-key-1 --user=root --from-user root"
-	require.Equal(t, line, ShellQuote(strings.Fields(line)))
+	for _, line := range []string{
+		"history /app/storage-secret-name --prefix=/image-secret-key-1 --user=root --from-user root",
+		"put age-secret-name AGE-SECRET-KEY-1QQ", "put --lease=1 age-secret-a -- age-secret-b",
+		"undo --prefix age-secret-name --prefix=app:age-secret-name", "put --prev-kv storage-secret-name a",
+	} {
+		require.Equal(t, line, ShellQuote(strings.Fields(line)))
+	}
 	require.Equal(t, `'--user=***' --password '***' --identity '***'`,
 		ShellQuote(strings.Fields("--user=root:pw --password pw --identity AGE-SECRET-KEY-1QQ")))
 }

@@ -28,15 +28,15 @@ func knownFlags(t *testing.T) map[string]bool {
 	t.Helper()
 	known := map[string]bool{
 		"help": true,
-		// Flags of systemctl, split and Helm.
-		"now": true, "no-block": true, "filter": true, "no-hooks": true, "atomic": true, "rollback-on-failure": true,
+		// Flags of systemctl and Helm.
+		"now": true, "no-block": true, "no-hooks": true, "atomic": true, "rollback-on-failure": true,
 	}
 	texts := config.Help(engines.DescribeAll())
 	for _, command := range []string{
 		"ctl options", "help ctl get", "help ctl member add", "help ctl role grant-permission",
 		"help ctl endpoint status", "help ctl compaction", "help top", "help status", "help audit verify",
 		"help ctl user add", "help check", "help wal dump", "help snapshot restore", "help snapshot status",
-		"help mirror",
+		"help mirror", "help export", "help import",
 		"help history", "help diff", "help undo", "help cluster replace", "help console", "help backup prune",
 		"help backup verify", "help migrate plan", "help migrate run", "help migrate status", "help grpc-proxy start",
 		"help gateway start",

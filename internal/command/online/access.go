@@ -66,6 +66,9 @@ func addAccessFlags(flags *pflag.FlagSet, names ...string) {
 	command.SetSection(flags, command.ConnectionFlags, names...)
 }
 
+// noVariableAnnotation marks a flag that readAccess does not read from the environment.
+const noVariableAnnotation = "dolmen_no_variable"
+
 // readAccess reads the flags for the access to a cluster. A tool may have only some of them. As in
 // etcdctl, a flag that was not given is read from the environment, for example --endpoints from
 // ETCDCTL_ENDPOINTS.
@@ -74,7 +77,7 @@ func readAccess(flags *pflag.FlagSet, environ []string) (*access, error) {
 	for _, name := range accessFlags() {
 		f, variable := flags.Lookup(name), envflags.FlagToEnv("ETCDCTL", name)
 		value := command.Getenv(environ, variable)
-		if f == nil || f.Changed || value == "" {
+		if f == nil || f.Changed || value == "" || f.Annotations[noVariableAnnotation] != nil {
 			continue
 		}
 		if err := f.Value.Set(value); err != nil {

@@ -56,7 +56,7 @@ func refuseArguments(cmd *cobra.Command, args []string) error {
 	if len(args) > 0 && isTarget(args[0]) {
 		return fmt.Errorf(
 			"%s asks a member, which knows its target; to see what is in a target, type:\n  dolmen backup list %s",
-			cmd.CommandPath(), command.ShellQuote(args[:1]))
+			cmd.CommandPath(), command.Quote(args[0]))
 	}
 	return command.OnlyFlags("endpoints")(cmd, args)
 }

@@ -46,7 +46,7 @@ func (a *consoleArchive) repeatFlags() string {
 	var text strings.Builder
 	a.flags.VisitAll(func(f *pflag.Flag) {
 		if f.Changed {
-			text.WriteString(" --" + f.Name + "=" + command.ShellQuote([]string{f.Value.String()}))
+			text.WriteString(" " + command.ShellQuote([]string{"--" + f.Name + "=" + f.Value.String()}))
 		}
 	})
 	return text.String()

@@ -71,6 +71,9 @@ Keys with a lease, such as locks, are left out unless --include-leased is given.
 
 // export writes the file, and prints what it has.
 func (f *exportFlags) export(ctx context.Context, c *pastClient, k revert.Keys) error {
+	if f.revision > c.current {
+		return fmt.Errorf("the cluster is only at revision %d; give an earlier --rev, or leave it out", c.current)
+	}
 	if hint := c.suggestPrefix(ctx, k, &pastState{revisionTime: revisionTime{Revision: f.revision}}); hint != "" {
 		return errors.New(strings.TrimSpace(hint))
 	}
@@ -98,6 +101,8 @@ func (f *exportFlags) export(ctx context.Context, c *pastClient, k revert.Keys) 
 	if done.Leased > 0 {
 		text += fmt.Sprintf("Left out because they have a lease: %d. To export them too, add --include-leased.\n",
 			done.Leased)
+	} else if done.Keys == 0 {
+		text += "There is no such key at this revision. Check the key or the prefix.\n"
 	}
 	return f.format.Print(out, done, text)
 }

@@ -165,6 +165,10 @@ func (c *importCall) write(ctx context.Context, people io.Writer, preview transf
 			"The keys of one more transaction may have been written. To write the rest, repeat the command",
 			result.Restored, preview.Created+preview.Changed, c.access.explainFailure(ctx, err))
 	}
+	if n := left[revert.LeaseEndedLate]; n > 0 {
+		err = errors.Join(err, fmt.Errorf("%d keys were left out because their lease has ended since the preview; "+
+			"to write them as keys that never expire, add --without-lease", n))
+	}
 	return errors.Join(err, c.printResult(preview, result), explainLeft(left, ""))
 }
 
@@ -188,8 +192,15 @@ func (c *importCall) printResult(preview transfer.Preview, r revert.Result) erro
 			prefix = folder // keys may share a part of a character
 		}
 		undo := fmt.Sprintf("undo --prefix=%s --changed-between=%d,%d", command.Quote(prefix), r.Previous, r.Revision)
+		if c.Leased {
+			undo += " --include-leased"
+		}
 		text = fmt.Sprintf("Wrote %d keys, the last at revision %d. To take that back, type:\n  %s\n", r.Restored,
 			r.Revision, c.access.commandLine(undo, c.flags))
+		if r.Revision-r.Previous > int64(r.Transactions) {
+			text += "Other clients have written between these revisions. That command also takes back their changes " +
+				"below the prefix, so read its list.\n"
+		}
 	}
 	return c.format.Print(c.Stdout, importRecord{
 		Written: r.Restored, Unchanged: preview.Same, Skipped: r.Skipped, Transactions: r.Transactions,

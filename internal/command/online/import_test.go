@@ -12,6 +12,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
+	"github.com/dolmen-io/dolmen/internal/keyspace/transfer"
 )
 
 // TestExportAndImport copies a prefix to another cluster, and takes that back with the printed
@@ -35,6 +37,10 @@ func TestExportAndImport(t *testing.T) {
 
 	_, errs := run(t, source, command.StatusFailed, "export", prefix)
 	require.Contains(t, errs, "perhaps you meant --prefix")
+	_, errs = run(t, source, command.StatusFailed, "export", "--prefix", prefix, "--rev=99")
+	require.Contains(t, errs, "the cluster is only at revision 4")
+	_, errs = run(t, source, command.StatusOK, "export", "--prefix=other")
+	require.Contains(t, errs, "There is no such key")
 	out, _ := run(t, source, command.StatusOK, "export", prefix, "--prefix", "-o", file, "--dry-run")
 	require.Regexp(t, `^Would export 2 keys .*\nLeft out because they have a lease: 1`, out)
 	require.NoFileExists(t, file)
@@ -65,12 +71,39 @@ func TestExportAndImport(t *testing.T) {
 	out, _ = run(t, "", command.StatusOK, append(undo, "--yes")...)
 	require.Contains(t, out, "Restored 1 and deleted 2 keys")
 
+	// Without the flag, undo would leave a key with a lease alone.
+	_, err = from.Delete(t.Context(), prefix+"lock")
+	require.NoError(t, err)
+	out, _ = run(t, source, command.StatusOK, "import", file, "--yes", "--include-leased")
+	require.Regexp(t, `dolmen undo .* --include-leased `, out)
+
 	require.NoError(t, os.WriteFile(file, []byte(`{"key":"new","value":""}`+"\r\n{"), 0o600))
 	_, errs = run(t, target, command.StatusFailed, "import", file, "--yes")
 	require.Contains(t, errs, "keys.json, line 2: the file ends too early")
 	res, err := to.Get(t.Context(), "new")
 	require.NoError(t, err)
 	require.Empty(t, res.Kvs)
+}
+
+// TestImportWarnsOfOtherWriters: the command that takes an import back can reach further.
+func TestImportWarnsOfOtherWriters(t *testing.T) {
+	t.Parallel()
+	for revision, warns := range map[int64]bool{12: false, 13: true} {
+		var out strings.Builder
+		c := importCall{Process: &command.Process{Stdout: &out}, access: &access{}}
+		result := revert.Result{Transactions: 2, Previous: 10, Revision: revision}
+		require.NoError(t, c.printResult(transfer.Preview{}, result))
+		require.Equal(t, warns, strings.Contains(out.String(), "Other clients have written"))
+	}
+}
+
+// TestStatusIgnoresTimeoutVariables: a long timeout for etcdctl does not delay a monitor.
+func TestStatusIgnoresTimeoutVariables(t *testing.T) {
+	t.Parallel()
+	p := &command.Process{Environ: []string{"ETCDCTL_COMMAND_TIMEOUT=60s", "ETCDCTL_DIAL_TIMEOUT=5"}}
+	a, err := readAccess(StatusCommand(p).Flags(), p.Environ)
+	require.NoError(t, err)
+	require.Zero(t, a.dialTimeout+a.timeout)
 }
 
 // TestObjectsAreDecoded: all commands that show differences name the field of an object.
@@ -104,6 +137,8 @@ func TestDeadEndpoint(t *testing.T) {
 		require.Equal(t, "Error: no member answers at "+down.URL+" (connection refused); correct --endpoints, "+
 			"or start the member\n", errs, line)
 	}
+	_, errs := run(t, down.URL, command.StatusFailed, "cluster", "remove", "a", "--if-needed")
+	require.Contains(t, errs, "no member answers at "+down.URL+" (connection refused)")
 	out, _ := run(t, down.URL, command.StatusFailed, "status", "-w", "table", "--dial-timeout=10s")
 	require.Contains(t, out, "No member answers at "+down.URL+" (connection refused)")
 }

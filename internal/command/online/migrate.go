@@ -194,21 +194,29 @@ func (f *migrateFlags) completeAccess(p *migrate.Plan) (password string, err err
 	if err != nil {
 		return "", err
 	}
-	for _, file := range []struct {
-		flag, name string
-		in         *string
+
+	// A file that only the environment names is not for a plan whose URLs do not use TLS.
+	isDraft := f.file == ""
+	usesEnvironment := isDraft || p.UsesTLS()
+	for _, setting := range []struct {
+		flag, given string
+		inPlan      *string
 	}{{"cacert", a.cacert, &p.CACert}, {"cert", a.cert, &p.Cert}, {"key", a.key, &p.Key}} {
-		// A file that only the environment names is not for a plan whose URLs do not use TLS.
-		if flags.Changed(file.flag) || *file.in == "" && (f.file == "" || p.UsesTLS()) {
-			*file.in = file.name
+		if flags.Changed(setting.flag) || *setting.inPlan == "" && usesEnvironment {
+			*setting.inPlan = setting.given
 		}
 	}
+	return f.completeUser(p, a)
+}
+
+// completeUser sets the user of a plan, and returns the password. It asks for a missing one.
+func (f *migrateFlags) completeUser(p *migrate.Plan, a *access) (password string, err error) {
 	name, password := a.user, a.password
 	if password == "" {
 		name, password, _ = strings.Cut(a.user, ":")
 	}
 	switch {
-	case flags.Changed("user"), p.User == "":
+	case f.cmd.Flags().Changed("user"), p.User == "":
 		p.User = name
 	case p.User != name && a.password == "":
 		password = "" // the password from the environment belongs to another user

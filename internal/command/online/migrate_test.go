@@ -160,7 +160,7 @@ func TestMigrateRefuses(t *testing.T) {
 		{"run", command.StatusFailed, "name the plan with -f"},
 		{"status -f " + file, command.StatusFailed, "members: none is named"},
 		{"status -w xml", command.StatusUsage, "--write-out=xml is not a format"},
-		{"plan --endpoints http://127.0.0.1:1", command.StatusFailed, "the cluster does not answer"},
+		{"plan --endpoints http://127.0.0.1:1", command.StatusFailed, "no member answers at"},
 		{"plan --endpoints http://127.0.0.1:1 --user root", command.StatusFailed, "the password of root is missing"},
 		{"plan --cacert absent", command.StatusFailed, "cacert, cert and key"},
 	} {

@@ -133,8 +133,8 @@ func TestPast(t *testing.T) {
 	out, _ = run("", command.StatusOK, "diff", "--prefix", "app/", "--from", "6", "--values")
 	require.Regexp(t, `^From revision 6 to revision 7 \(.*\):\n`, out)
 	require.Contains(t, out,
-		"- \"app/\\x1b[2J\"  4 B\n    -binary, 4 B, begins with \"\\x1b[2J\"\n- app/config  20 B\n    -color: blue\n    -size: 1\n- app/crd  66 B  Crontab daily\n")
-	require.Contains(t, out, "- app/pod  33 B  Pod web/front\n    -binary, 33 B, begins with \"k8s\\x00")
+		"- \"app/\\x1b[2J\"  4 B\n    -\\x1b[2J\n- app/config  20 B\n    -color: blue\n    -size: 1\n- app/crd  66 B  Crontab daily\n")
+	require.Contains(t, out, "- app/pod  33 B  Pod web/front\n    -\"#9\": [7]\n    -apiVersion: \"v1\"\n")
 	require.True(t, strings.HasSuffix(out, "\n0 created, 0 changed, 4 deleted\n"), out)
 	out, _ = run("", command.StatusOK, "diff", "app/config", "--from", "2", "--to", "3", "-w", "json")
 	require.JSONEq(t,

@@ -1,6 +1,7 @@
 package online
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -37,6 +38,9 @@ func needsRemoval(ctx context.Context, p *command.Process, cmd *cobra.Command, n
 
 	for _, name := range names {
 		if len(members) == 0 && mayExist(ctx, name) {
+			if status.client != nil {
+				err = cmp.Or(status.access.checkReachable(ctx), err)
+			}
 			return false, fmt.Errorf("nothing is removed, because %s may be a member, and the cluster cannot be "+
 				"asked; repair the cluster before you make it smaller: %w", name, err)
 		}

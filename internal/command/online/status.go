@@ -86,12 +86,18 @@ func StatusCommand(p *command.Process) *cobra.Command {
 		Args: command.OnlyFlags("endpoints"),
 		RunE: func(cmd *cobra.Command, _ []string) error { return c.execute(cmd) },
 	}
-	// The flags for timeouts are left out, because the command has its own.
+
+	// The command has timeouts of its own. It ignores etcdctl's variables for them, which may be
+	// set to minutes for a defragmentation.
 	names := accessFlags()
 	addAccessFlags(cmd.Flags(), names[:slices.Index(names, "dial-timeout")]...)
 	cmd.Flags().DurationVar(&c.dialTimeout, "dial-timeout", 0, "time for each member to answer (default 2.5s)")
 	cmd.Flags().DurationVar(&c.commandTimeout, "command-timeout", 0, "the same; if both are given, their sum counts")
 	command.SetSection(cmd.Flags(), command.ConnectionFlags, "dial-timeout", "command-timeout")
+	for _, name := range []string{"dial-timeout", "command-timeout"} {
+		cmd.Flags().Lookup(name).Annotations[noVariableAnnotation] = []string{"true"}
+	}
+
 	c.form.AddFlags(cmd, command.FormatSimple, command.FormatTable, command.FormatJSON)
 	cmd.Flags().BoolVar(&c.watch, "watch", false,
 		"refresh until q or Ctrl-C; print once if the output is not a terminal")
