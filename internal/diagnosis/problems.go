@@ -168,7 +168,7 @@ func memberProblems() []Problem {
 		found:   func(c *Cluster, m *Member) bool { return !c.HasQuorum() && m == c.mostCurrent() },
 	}, {
 		Key: "no-writes", Severity: Critical, OfCluster: true,
-		Sentence: "too few members can store new data, so the cluster refuses writes",
+		Sentence: "too few members can store new data, so the cluster refuses writes that add data",
 		Advice:   "Solve the problems of the single members",
 		found:    func(c *Cluster, _ *Member) bool { return c.lacksWriters() },
 	}, {
@@ -184,9 +184,9 @@ func memberProblems() []Problem {
 	}, {
 		Key: "no-answer", Severity: Warning, Page: "cluster.md#when-the-majority-is-lost",
 		Sentence: "no member answers at {url}",
-		Advice: "Correct --endpoints, or start the member. If it runs, start the others too, and read its log: after a start, a member " +
-			"answers only when it has reached a majority. If the data of the majority is gone for good, continue with one member, or " +
-			"restore a backup",
+		Advice: "Correct --endpoints, or start the member. If it runs, start the others too, and read its log: " +
+			"a member without data, or of etcd, answers only when it has reached a majority. " +
+			"If the data of the majority is gone for good, continue with one member, or restore a backup",
 		found: func(_ *Cluster, m *Member) bool { return m.Listed == nil && (m.Hangs || !m.runs()) },
 	}, {
 		Key: "hangs", Severity: Warning,
@@ -317,7 +317,7 @@ func upgradeProblems() []Problem {
 		},
 	}, {
 		Key: "learner", Severity: Note, Page: "cluster.md#one-more-member",
-		Sentence: "{member} has all data, but no vote",
+		Sentence: "{member} is a learner, and has no vote",
 		Advice: "If it was started with --join, it gets one when another machine joins, " +
 			"unless its log asks for an administrator. Otherwise, give it one",
 		Command: "{ctl} member promote {id}",
@@ -539,11 +539,13 @@ func backupProblems() []Problem {
 	}, {
 		Key: "backup-fails", Severity: Warning, Alert: "DolmenBackupFails", Page: backupPage,
 		Sentence: "{member} cannot write the backup",
-		Advice:   "The target is not mounted, refuses the credentials, or is behind a proxy that refuses large files",
+		Advice: "Its log says why. Often the target is not mounted, refuses the credentials, " +
+			"or is behind a proxy that refuses large files",
 	}, {
 		Key: "backup-gap", Severity: Warning, Alert: "DolmenBackupGap", Page: backupPage,
 		Sentence: "changes are missing in the backup",
-		Advice:   "More changes than --backup-backlog waited. You cannot restore states of that time, but all later ones",
+		Advice: "More changes than --backup-backlog waited, a member's disk lost them, or objects were removed. " +
+			"You cannot restore states of that time, but all from the next full snapshot on",
 	}, {
 		Key:       "backup-unsound",
 		Severity:  Critical,

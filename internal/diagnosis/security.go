@@ -332,6 +332,7 @@ func securityProblems() []Problem {
 	}, {
 		Key: "failed-logins", Severity: Warning, Alert: "DolmenFailedLogins", Page: "users.md#many-wrong-passwords",
 		Sentence: "many logins fail at {member}",
-		Advice:   "A client has an outdated password, or guesses passwords. The audit log has its address and the user",
+		Advice: "A client has an outdated password, or guesses passwords. " +
+			"The audit log, if there is one, has its address and the user",
 	}}
 }

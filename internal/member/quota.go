@@ -74,7 +74,7 @@ const ampleQuota = 256 << 20
 func (q *Quota) Admit(ctx context.Context, req *pb.InternalRaftRequest) error {
 	switch {
 	case q.Disks.RefusesUntilReconnect():
-		return request.ErrNoLeader // clients retry after this error, but not after ErrNoSpace
+		return request.ErrNoLeader // unlike ErrNoSpace, it tells clients that the trouble may pass
 	case q.Disks.RefusesAll():
 		return state.ErrNoSpace
 	}
