@@ -27,6 +27,8 @@ type PrefixPage struct {
 	// or by the rules before.
 	Counting bool          `json:"counting"`
 	Rules    []prefix.Rule `json:"rules"`
+	// Unmatched has the patterns of the rules that apply to no stored key, often because of a typo.
+	Unmatched []string `json:"unmatched,omitempty"`
 	// Tracked is the number of prefixes, including those that Summary has left out.
 	Tracked int `json:"tracked"`
 	// Prefixes begins with the largest. Each key is in exactly one of them.

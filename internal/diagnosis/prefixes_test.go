@@ -58,6 +58,11 @@ func TestPrefixesNearTheirLimits(t *testing.T) {
 	require.Contains(t, full.Sentence, "new keys and updates")
 	require.Contains(t, full.Command, "compact --physical")
 	require.Contains(t, full.Advice, "/a/=800MiB:10keys")
+
+	// The raised limit does not end an exemption.
+	full = diagnosePrefixes(append(rules, prefix.Rule{Pattern: "/*/locks/"}),
+		[]PrefixUsage{{Prefix: "/a/", Keys: 10, Limit: limit, Full: true}}, nil)["prefix-full"]
+	require.Contains(t, full.Advice, "/a/=100MiB:20keys,/a/locks/=unlimited")
 }
 
 func TestProblemsOfPrefixRules(t *testing.T) {

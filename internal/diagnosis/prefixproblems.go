@@ -148,11 +148,9 @@ func (u PrefixUsage) raisedRule() prefix.Rule {
 	return prefix.Rule{Pattern: u.Prefix, Limit: limit}
 }
 
-// describeRule says how to add a rule to others, as a part of a sentence. The rule replaces one
-// with the same pattern.
+// describeRule says how to add a rule to others, as a part of a sentence.
 func describeRule(rules []prefix.Rule, rule prefix.Rule) string {
-	rules = slices.DeleteFunc(slices.Clone(rules), func(r prefix.Rule) bool { return r.Pattern == rule.Pattern })
-	setting := NewSetting("prefix-limits", prefix.Join(append(rules, rule)))
+	setting := NewSetting("prefix-limits", prefix.Join(prefix.Add(rules, rule)))
 	return "set " + setting.Line() + " on all members (prefix-limits in a configuration file needs no restart)"
 }
 

@@ -146,12 +146,39 @@ func Join(rules []Rule) string {
 	return strings.Join(texts, ",")
 }
 
+// Add returns a copy of list with a rule for one prefix, which replaces a rule with the same
+// pattern. The longer prefixes below it keep their own limits: a rule for /a/ would hide /*/b/, so
+// Add also adds a rule for /a/b/.
+func Add(list []Rule, rule Rule) []Rule {
+	result := slices.DeleteFunc(slices.Clone(list), func(r Rule) bool { return r.Pattern == rule.Pattern })
+	result = append(result, rule)
+
+	before, _ := NewRules(list) // contradictory rules apply to no key
+	depth := strings.Count(rule.Pattern, "/")
+	for _, other := range list {
+		names := strings.SplitAfterN(other.Pattern, "/", depth+1)
+		if len(names) <= depth {
+			continue
+		}
+		pattern := rule.Pattern + names[depth]
+		if slices.ContainsFunc(result, func(r Rule) bool { return r.Pattern == pattern }) {
+			continue
+		}
+
+		key := []byte(Unescape(pattern))
+		if at, length := before.Match(key); at != NoRule && length == len(key) {
+			result = append(result, Rule{Pattern: pattern, Limit: before.list[at].Limit})
+		}
+	}
+	return result
+}
+
 // Match returns the position in List of the most specific rule for a key, and the length of the
 // key's prefix that it matches.
 //
 // Patterns are compared from the left: a name is more specific than a *, and both are more
-// specific than the end of a pattern. So /registry/leases/ precedes /registry/*/*/, and a rule
-// with wildcards never overrides an exemption.
+// specific than the end of a pattern. So /registry/leases/ precedes /registry/*/*/, and /a/
+// precedes /*/b/.
 func (r *Rules) Match(key []byte) (rule, length int) {
 	if r == nil {
 		return NoRule, 0

@@ -116,3 +116,24 @@ func FuzzEscape(f *testing.F) {
 		require.Len(t, raw, length)
 	})
 }
+
+// TestAdd: a new rule changes only the limit of its own prefix.
+func TestAdd(t *testing.T) {
+	t.Parallel()
+	list := []Rule{
+		{"/*/", Limit{Keys: 1}}, {"/*/locks/", Limit{}}, {"/*/logs/*/", Limit{Keys: 2}},
+		{"/b/", Limit{Keys: 3}}, {"/b/own/", Limit{Keys: 4}}, {"/c/locks/", Limit{Keys: 5}},
+	}
+	for pattern, added := range map[string]string{
+		"/a/":       "/a/=9keys,/a/locks/=unlimited,/a/logs/*/=2keys",
+		"/c/":       "/c/=9keys,/c/logs/*/=2keys",
+		"/a/locks/": "/a/locks/=9keys",
+	} {
+		require.Equal(t, Join(list)+","+added, Join(Add(list, Rule{pattern, Limit{Keys: 9}})))
+	}
+
+	// The old rule for /b/ has hidden those with wildcards already.
+	require.Equal(t, strings.Replace(Join(list), "/b/=3keys,", "", 1)+",/b/=9keys",
+		Join(Add(list, Rule{"/b/", Limit{Keys: 9}})))
+	require.Equal(t, "/a/=unlimited", Join(Add(nil, Rule{Pattern: "/a/"})))
+}

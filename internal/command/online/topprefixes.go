@@ -9,6 +9,7 @@ import (
 	"io"
 	"math"
 	"net/http"
+	"strings"
 	"text/tabwriter"
 
 	"github.com/dolmen-io/dolmen/internal/command"
@@ -21,7 +22,7 @@ const (
 	// prefixNumbersWidth is the width of the columns after a prefix.
 	prefixNumbersWidth = 70
 	// prefixOtherLines is the number of lines of a page that are no prefixes.
-	prefixOtherLines = 4
+	prefixOtherLines = 5
 	// minPrefixName is the width of a prefix in a narrow window, which cuts the last columns.
 	minPrefixName = 32
 )
@@ -75,6 +76,9 @@ func writePrefixes(out io.Writer, p *diagnosis.PrefixPage, name int) error {
 	}
 	fmt.Fprintf(w, "%s; prefixes: %d, rules: %d%s\n", telemetry.ReplaceUnprintable(p.Member), p.Tracked, len(p.Rules),
 		counting)
+	if len(p.Unmatched) > 0 {
+		fmt.Fprintln(w, "rules without keys:", telemetry.ReplaceUnprintable(strings.Join(p.Unmatched, " ")))
+	}
 
 	fmt.Fprintln(w, "\nPREFIX\tSIZE\tOLD\tKEYS\tWRITES/S\tREFUSED\tUSED\tLIMIT")
 	for _, u := range p.Prefixes {

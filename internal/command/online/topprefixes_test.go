@@ -20,6 +20,7 @@ func TestTopPrefixes(t *testing.T) {
 	limit := &prefix.Limit{Bytes: 1 << 30, Rate: 500}
 	served := &diagnosis.PrefixPage{
 		Member: "a", Counting: true, Tracked: 4, Rules: []prefix.Rule{{Pattern: "/*/", Limit: *limit}},
+		Unmatched: []string{"/c/*/", "d/"},
 		Prefixes: []diagnosis.PrefixUsage{
 			{Prefix: "/a/", Bytes: 1 << 30, OldBytes: 1 << 20, Keys: 7, Refused: 3, Limit: limit, Full: true},
 			{Prefix: "/b\x1b/", Bytes: 1<<30 - 1, WritesPerSecond: 12.34, Limit: limit},
@@ -40,6 +41,7 @@ func TestTopPrefixes(t *testing.T) {
 	var text strings.Builder
 	require.NoError(t, writePrefixes(&text, page, math.MaxInt))
 	require.Equal(t, `a; prefixes: 4, rules: 1; the member is still counting
+rules without keys: /c/*/ d/
 
 PREFIX                  SIZE      OLD      KEYS  WRITES/S  REFUSED  USED  LIMIT
 /a/                     1.0 GiB   1.0 MiB  7     0.0       3        full  1GiB:500/s

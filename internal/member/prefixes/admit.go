@@ -121,10 +121,21 @@ func (t *Tracker) judge(tab *table, puts []limitedPut) *Refusal {
 	}
 	for from := 0; from < len(puts); from = prefixEnd(puts, from) {
 		if g := puts[from].group; g != nil && g.limit.Rate > 0 && !g.takeToken(t.uptime()) {
+			returnTokens(puts[:from])
 			return tab.refuse(&puts[from], kindRate, 0, 0)
 		}
 	}
 	return nil
+}
+
+// returnTokens undoes takeToken for the prefixes of puts. Otherwise the retries of a transaction
+// that one prefix refuses would use up the rates of its other prefixes.
+func returnTokens(puts []limitedPut) {
+	for from := 0; from < len(puts); from = prefixEnd(puts, from) {
+		if g := puts[from].group; g != nil && g.limit.Rate > 0 {
+			g.refilledAt.Add(-int64(g.tokenInterval()))
+		}
+	}
 }
 
 // prefixEnd returns the position after the puts that have the prefix of puts[from].
@@ -191,10 +202,13 @@ func (g *group) usage() mvcc.Usage {
 	return mvcc.Usage{Bytes: g.bytes.Load(), OldBytes: g.oldBytes.Load(), Keys: g.keys.Load()}
 }
 
+// tokenInterval returns the time between two writes at the rate of the group.
+func (g *group) tokenInterval() time.Duration { return time.Second / time.Duration(g.limit.Rate) }
+
 // takeToken counts a write for the rate of the group, unless that is used up. The writes of one
 // second may come at once. It is the algorithm of limit.RateLimiter, without its lock and its map.
 func (g *group) takeToken(now time.Duration) bool {
-	each := time.Second / time.Duration(g.limit.Rate)
+	each := g.tokenInterval()
 	for {
 		was := g.refilledAt.Load()
 		refilledAt := max(time.Duration(was), now) + each

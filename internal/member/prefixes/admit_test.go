@@ -100,7 +100,9 @@ func TestRate(t *testing.T) {
 	m.now += 300 * time.Millisecond
 	require.Equal(t, 3, admitted(put("/a/k", 1)))
 	m.now += time.Hour
-	require.Equal(t, 10, admitted(put("/a/k", 1)))
+	require.Equal(t, 10, admitted(put("/b/k", 1)))
+	require.Zero(t, admitted(txn(ops(put("/a/k", 1), put("/b/k", 1)), nil)))
+	require.Equal(t, 10, admitted(put("/a/k", 1)), "transactions that another prefix refuses do not count")
 }
 
 // TestRefusalNeedsRights: a user learns the usage only with rights on the whole prefix. A user

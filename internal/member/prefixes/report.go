@@ -31,11 +31,11 @@ type marks struct {
 	refused       int64 // at the last log line
 }
 
-// resetMarksLocked makes the present counts of a new table the base of its rates and its growth.
-func (t *Tracker) resetMarksLocked(tab *table) {
-	now := t.uptime()
-	t.mu.writesAt, t.mu.bytesAt = [2]time.Duration{now, now}, [2]time.Duration{now, now}
-	for g := range tab.groups {
+// resetMarks makes the present counts the base of the rates and the growth. No other goroutine may
+// have the table yet.
+func (t *table) resetMarks(now time.Duration) {
+	t.writesAt, t.bytesAt = [2]time.Duration{now, now}, [2]time.Duration{now, now}
+	for g := range t.groups {
 		writes, bytes := g.writes.Load(), g.bytes.Load()
 		g.marks = marks{writes: [2]int64{writes, writes}, bytes: [2]int64{bytes, bytes}}
 	}
@@ -60,10 +60,10 @@ func (t *Tracker) mark() {
 	}
 
 	now := t.uptime()
-	t.mu.writesAt = [2]time.Duration{t.mu.writesAt[1], now}
-	marksBytes := now-t.mu.bytesAt[1] >= growthInterval
+	tab.writesAt = [2]time.Duration{tab.writesAt[1], now}
+	marksBytes := now-tab.bytesAt[1] >= growthInterval
 	if marksBytes {
-		t.mu.bytesAt = [2]time.Duration{t.mu.bytesAt[1], now}
+		tab.bytesAt = [2]time.Duration{tab.bytesAt[1], now}
 	}
 
 	var refusing []string
@@ -94,7 +94,7 @@ func (t *Tracker) logRefusalsLocked(prefixes []string) {
 	}
 
 	slices.Sort(prefixes)
-	t.lg.Warn("refused writes because of --prefix-limits; `dolmen status` says what to do",
+	t.lg.Warn("refused writes because of --prefix-limits; `dolmen top --prefixes` shows the usage of each prefix",
 		zap.Int64("refused", all-t.mu.logged), zap.Strings("prefixes", prefixes), zap.String("last", last.Error()))
 	t.mu.logged = all
 }
@@ -122,7 +122,7 @@ func (t *Tracker) Page() *diagnosis.PrefixPage {
 	}
 
 	// A second is the least, so that a few writes do not look like a flood.
-	seconds := max(t.uptime()-t.mu.writesAt[0], time.Second).Seconds()
+	seconds := max(t.uptime()-tab.writesAt[0], time.Second).Seconds()
 	rows := map[*group]int{}
 	for g := range tab.groups {
 		has := g.usage()
@@ -156,7 +156,26 @@ func (t *Tracker) Page() *diagnosis.PrefixPage {
 		return cmp.Or(cmp.Compare(b.Bytes, a.Bytes), cmp.Compare(a.Prefix, b.Prefix))
 	})
 	page.Tracked = len(page.Prefixes)
+	if !page.Counting {
+		page.Unmatched = tab.unmatchedPatterns()
+	}
 	return page
+}
+
+// unmatchedPatterns returns the patterns of the rules that apply to no stored key.
+func (t *table) unmatchedPatterns() (patterns []string) {
+	hasData := map[*prefix.Limit]bool{} // the groups of a rule share the pointer
+	for g := range t.groups {
+		if g.limit != nil && g.bytes.Load() > 0 {
+			hasData[g.limit] = true
+		}
+	}
+	for i := range t.shared {
+		if root := &t.shared[i]; !hasData[root.limit] {
+			patterns = append(patterns, root.name)
+		}
+	}
+	return patterns
 }
 
 // isFull reports whether the group refuses new keys. New keys alone never reach the limit on

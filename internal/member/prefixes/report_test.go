@@ -87,3 +87,11 @@ func TestMetrics(t *testing.T) {
 	require.EqualValues(t, 1, all.Value(diagnosis.PrefixRulesMetric))
 	require.EqualValues(t, 1, all.Value("dolmen_prefix_refused_total", "limit", "keys"))
 }
+
+// TestUnmatchedRules: the page names the rules that protect nothing.
+func TestUnmatchedRules(t *testing.T) {
+	t.Parallel()
+	m := newMember(t, "/jobs/*=1GiB, registry/*/=1GiB, /registry/*/=1GiB, /registry/lease/=unlimited")
+	m.apply(put("/jobs/1", 1), put("/registry/leases/a", 1))
+	require.Equal(t, []string{"/jobs/*/", "/registry/lease/", "registry/*/"}, m.Page().Unmatched)
+}

@@ -5,6 +5,7 @@ import (
 	"hash/maphash"
 	"math"
 	"sync/atomic"
+	"time"
 
 	"github.com/dolmen-io/dolmen/internal/prefix"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
@@ -12,7 +13,8 @@ import (
 
 // bounds limit the memory of a table. A group takes about 200 bytes besides its name.
 type bounds struct {
-	// matched is the number of groups for rules with wildcards, all together.
+	// matched is the number of groups for each rule with wildcards. Rules share no room, because
+	// the many prefixes of one rule would then force those of the others under one limit.
 	matched int
 
 	// Keys without a rule are grouped by their first two names. first and second are the numbers of
@@ -88,6 +90,9 @@ type table struct {
 
 	// isStale says that prefixes share a group although there is room for them now.
 	isStale atomic.Bool
+
+	// writesAt and bytesAt are the times of the groups' marks, as uptimes. Tracker.mu guards them.
+	writesAt, bytesAt [2]time.Duration
 }
 
 func newTable(rules *prefix.Rules, b bounds) *table {
@@ -99,13 +104,12 @@ func newTable(rules *prefix.Rules, b bounds) *table {
 	}
 	t.rest.childPool = &pool{size: b.first, perParent: b.first, maxName: b.name, recounts: true}
 
-	matched := &pool{size: b.matched, perParent: b.matched, maxName: b.name, recounts: true}
 	spelledOut := &pool{size: math.MaxInt, perParent: 1, maxName: math.MaxInt}
 	for i, rule := range rules.List() {
 		root := &t.shared[i]
 		root.name, root.limit, root.childPool = rule.Pattern, &rule.Limit, spelledOut
 		if rule.HasWildcard() {
-			root.childPool = matched
+			root.childPool = &pool{size: b.matched, perParent: b.matched, maxName: b.name, recounts: true}
 		}
 	}
 	return t

@@ -21,7 +21,7 @@ import (
 )
 
 // versionsPerStep is the number of versions that CountStep examines. A write waits less than
-// half a millisecond for such a step.
+// half a millisecond for such a step, unless one key has more versions.
 const versionsPerStep = 1024
 
 // Tracker has the usage of the prefixes of one member. Any goroutine may call its methods, unless
@@ -49,12 +49,9 @@ type Tracker struct {
 	refusals    [numKinds]atomic.Int64
 	lastRefusal atomic.Pointer[Refusal]
 
-	// mu also guards the marks of the current groups.
+	// mu also guards the marks of the current table and of its groups. The applier never takes it.
 	mu struct {
 		sync.Mutex
-
-		// writesAt and bytesAt are the times of the marks, as uptimes.
-		writesAt, bytesAt [2]time.Duration
 
 		// logged is the number of refusals at the last log line.
 		logged int64
@@ -107,9 +104,7 @@ func (t *Tracker) CountStep() {
 		return
 	}
 
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.resetMarksLocked(t.next)
+	t.next.resetMarks(t.uptime())
 	t.current.Store(t.next)
 	t.next = nil
 }

@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -22,6 +23,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/memory"
+	"github.com/dolmen-io/dolmen/internal/engine/pebble"
 	"github.com/dolmen-io/dolmen/internal/prefix"
 	"github.com/dolmen-io/dolmen/internal/state"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
@@ -29,8 +31,21 @@ import (
 
 var seeds = flag.Uint64("seeds", 20, "the number of random histories of TestCountsEqualTheData")
 
-// replaceable is an engine whose content a snapshot replaces.
-type replaceable struct{ engine.Engine }
+// replaceable is an engine whose content a snapshot replaces. It counts the reads.
+type replaceable struct {
+	engine.Engine
+	reads atomic.Int64
+}
+
+func (e *replaceable) Get(key []byte) ([]byte, error) {
+	e.reads.Add(1)
+	return e.Engine.Get(key)
+}
+
+func (e *replaceable) Snapshot() (engine.Snapshot, error) {
+	e.reads.Add(1)
+	return e.Engine.Snapshot()
+}
 
 // testMember is a state with a tracker. The test takes the place of the applier.
 type testMember struct {
@@ -41,16 +56,23 @@ type testMember struct {
 	now  time.Duration
 }
 
-func newEngine(t testing.TB) engine.Engine {
+func newMemoryEngine(t testing.TB) *replaceable {
 	eng, err := memory.Open(t.TempDir(), memory.Options{})
 	require.NoError(t, err)
 	t.Cleanup(func() { eng.Close() })
-	return eng
+	return &replaceable{Engine: eng}
+}
+
+func newPebbleEngine(t testing.TB) *replaceable {
+	eng, err := pebble.Open(t.TempDir(), pebble.Options{})
+	require.NoError(t, err)
+	t.Cleanup(func() { eng.Close() })
+	return &replaceable{Engine: eng}
 }
 
 // newMember returns a member with rules, which has counted its keys.
 func newMember(t testing.TB, rules string) *testMember {
-	m := &testMember{t: t, eng: &replaceable{newEngine(t)}}
+	m := &testMember{t: t, eng: newMemoryEngine(t)}
 	m.start(live.New(live.Settings{}), mvcc.LoadOptions{})
 	m.setRules(rules)
 	m.finishCount()
@@ -77,7 +99,9 @@ func (m *testMember) setRules(text string) {
 func (m *testMember) stepIfDue() bool {
 	select {
 	case <-m.Due():
+		reads := m.eng.reads.Load()
 		m.CountStep()
+		require.Equal(m.t, reads, m.eng.reads.Load(), "counting must not read the engine")
 		return true
 	default:
 		return false
@@ -104,7 +128,9 @@ func (m *testMember) apply(requests ...*pb.InternalRaftRequest) {
 
 // write applies a request unless the tracker refuses it.
 func (m *testMember) write(req *pb.InternalRaftRequest) error {
+	reads := m.eng.reads.Load()
 	err := m.Admit(req, m.state.Users().Identity(""), m.state.Users())
+	require.Equal(m.t, reads, m.eng.reads.Load(), "the check must not read the engine")
 	if err == nil {
 		m.apply(req)
 	}
@@ -177,9 +203,10 @@ func ops(requests ...*pb.InternalRaftRequest) []*pb.InternalRaftRequest { return
 // history is a member with a random history.
 type history struct {
 	*testMember
-	random *rand.Rand
-	bounds bounds
-	index  []byte // a saved key index
+	newEngine func(testing.TB) *replaceable
+	random    *rand.Rand
+	bounds    bounds
+	index     []byte // a saved key index
 }
 
 func (h *history) key() string {
@@ -210,7 +237,8 @@ func (h *history) change() *pb.InternalRaftRequest {
 	return req
 }
 
-// restart starts the member again, with the saved key index if it still fits.
+// restart starts the member again, with the saved key index if it still fits. The member keeps no
+// values in memory.
 func (h *history) restart() {
 	o := mvcc.LoadOptions{MaxValueBytes: 1}
 	if h.index != nil {
@@ -222,7 +250,7 @@ func (h *history) restart() {
 
 // installSnapshot replaces the engine by that of a member that is ahead.
 func (h *history) installSnapshot() {
-	other := &testMember{t: h.t, eng: &replaceable{newEngine(h.t)}}
+	other := &testMember{t: h.t, eng: h.newEngine(h.t)}
 	var batch engine.Batch
 	h.scan(nil, func(key, value []byte) { batch.Put(bytes.Clone(key), bytes.Clone(value)) })
 	require.NoError(h.t, other.eng.Commit(&batch))
@@ -237,8 +265,10 @@ func (h *history) installSnapshot() {
 
 func (h *history) step() {
 	switch n := h.random.IntN(100); {
-	case n < 45:
+	case n < 40:
 		h.apply(h.change(), h.change(), h.change())
+	case n < 45:
+		_ = h.write(h.change()) // the rules may refuse it
 	case n < 70:
 		h.stepIfDue()
 	case n < 75:
@@ -339,15 +369,22 @@ func (h *history) compare() {
 // TestCountsEqualTheData compares the counts with the revisions in the engine, after random puts,
 // deletes, transactions, ends of leases, compactions, restarts, snapshots and changes of the rules.
 // Counts and removals are interrupted by all of these. Every other history has room for only a few
-// prefixes.
+// prefixes, and half of both kinds run on Pebble.
 func TestCountsEqualTheData(t *testing.T) {
 	t.Parallel()
 	for seed := range *seeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			h := &history{testMember: newMember(t, ""), random: rand.New(rand.NewPCG(seed, 0)), bounds: defaultBounds()}
+			t.Parallel()
+			h := &history{newEngine: newMemoryEngine, random: rand.New(rand.NewPCG(seed, 0)), bounds: defaultBounds()}
 			if seed%2 == 1 {
 				h.bounds = bounds{matched: 4, first: 4, second: 6, siblings: 3, name: 12}
 			}
+			if seed%4 >= 2 {
+				h.newEngine = newPebbleEngine
+			}
+			h.testMember = &testMember{t: t, eng: h.newEngine(t)}
+			h.start(live.New(live.Settings{}), mvcc.LoadOptions{})
+
 			h.restart()
 			for range 1000 {
 				h.step()
@@ -404,6 +441,35 @@ func TestTooManyPrefixes(t *testing.T) {
 		"/t/a/", "/t/b/", "/t/c/", "/t/d/", "/t/spelled-out-in-a-long-rule/", "/u/", "/v/1/", "(other keys)",
 	}, m.labels())
 	require.EqualValues(t, 3, m.row("/u/").Keys)
+}
+
+// TestEachRuleHasItsOwnRoom: the many prefixes of one rule do not force those of another one under
+// a common limit.
+func TestEachRuleHasItsOwnRoom(t *testing.T) {
+	t.Parallel()
+	m := newMember(t, "")
+	m.bounds.matched = 2
+	m.apply(put("/a/1/k", 1), put("/a/2/k", 1), put("/a/3/k", 1), put("/b/k", 1), put("/c/k", 1))
+	m.setRules("/*/=2keys, /a/*/=unlimited")
+	m.finishCount()
+	require.NoError(t, m.write(put("/b/new", 1)))
+}
+
+// TestCountEndsDuringAFlood: new rules come into force although each turn adds more keys than a
+// step counts.
+func TestCountEndsDuringAFlood(t *testing.T) {
+	t.Parallel()
+	m := newMember(t, "")
+	m.stepLimit = 2
+	m.setRules("/a/=1keys")
+	for turn := 0; m.Page().Counting; turn++ {
+		require.Less(t, turn, 20, "the count does not end")
+		for i := range 10 {
+			m.apply(put(fmt.Sprintf("/a/%02d-%d", turn, i), 1))
+		}
+		m.stepIfDue()
+	}
+	require.Error(t, m.write(put("/a/new", 1)))
 }
 
 // TestReadersBesideTheApplier is for the race detector: checks and pages take no lock that the

@@ -34,20 +34,29 @@ type counters struct {
 	// unless a count is in progress.
 	partial Counter
 	nextKey []byte
+
+	// addedAhead is the number of new versions from nextKey on since the last step of the count.
+	addedAhead int
 }
 
 // BeginCount begins to count all keys into c, which must be empty. It abandons a count in
 // progress. The Counter of the last complete count gets all changes until ContinueCount returns
 // true, and c gets them from then on.
-func (s *Store) BeginCount(c Counter) { s.counters.partial, s.counters.nextKey = c, nil }
+func (s *Store) BeginCount(c Counter) {
+	s.counters = counters{complete: s.counters.complete, partial: c}
+}
 
 // ContinueCount counts more keys, with about limit versions in all. It reports whether the count
-// is complete. Turns may change the store between two calls.
+// is complete. Turns may change the store between two calls. The versions that they add to the
+// remaining work raise the limit, so a count ends under any load.
 func (s *Store) ContinueCount(limit int) (done bool) {
 	c := &s.counters
 	if c.partial == nil {
 		return true
 	}
+
+	limit += c.addedAhead
+	c.addedAhead = 0
 
 	done = true
 	s.tree.root.ascend(span{lo: c.nextKey, open: true}, false, func(it *item) bool {
@@ -125,7 +134,12 @@ func (c *counters) count(key []byte, change Usage, putAt int64) {
 	if c.complete != nil {
 		c.complete.Count(key, change, putAt)
 	}
-	if c.partial != nil && bytes.Compare(key, c.nextKey) < 0 {
+	if c.partial == nil {
+		return
+	}
+	if bytes.Compare(key, c.nextKey) < 0 {
 		c.partial.Count(key, change, putAt)
+	} else if change.Bytes > 0 {
+		c.addedAhead++
 	}
 }
