@@ -30,9 +30,10 @@ const tenants = 1000
 
 // options are the flags.
 type options struct {
-	binary string
-	long   time.Duration
-	rounds int
+	binary   string
+	profiles string
+	long     time.Duration
+	rounds   int
 
 	// rate is the number of puts a second of all modest tenants together, and flood that of the
 	// flooding one.
@@ -42,6 +43,7 @@ type options struct {
 func main() {
 	var o options
 	flag.StringVar(&o.binary, "dolmen", "", "our program; it is built if empty")
+	flag.StringVar(&o.profiles, "profiles", "", "an existing directory in which the profiles are saved")
 	flag.DurationVar(&o.long, "time", 10*time.Second, "the length of each measurement, at least a second")
 	flag.IntVar(&o.rounds, "rounds", 5, "the number of measurements of latency, with and without the flood in turns")
 	flag.Float64Var(&o.rate, "rate", 2000, "puts a second of all other tenants together")

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net/http"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -83,6 +85,10 @@ func (o *options) measureShare(
 		return nil, err
 	}
 
+	if err := o.saveProfile(p, name); err != nil {
+		return nil, err
+	}
+
 	var all, limits float64
 	for _, sample := range p.Sample {
 		all += float64(sample.Value[0])
@@ -95,6 +101,18 @@ func (o *options) measureShare(
 		{name: name + ": samples in the profile", value: all},
 		{name: name + ": percent for counting and checking", value: 100 * limits / max(all, 1), goal: goal},
 	}, nil
+}
+
+// saveProfile writes the profile of a measurement into the directory of -profiles, if that is set.
+func (o *options) saveProfile(p *profile.Profile, name string) error {
+	if o.profiles == "" {
+		return nil
+	}
+	f, err := os.Create(filepath.Join(o.profiles, strings.ReplaceAll(name, " ", "-")+".pprof"))
+	if err != nil {
+		return err
+	}
+	return errors.Join(p.Write(f), f.Close())
 }
 
 // isOfLimits reports whether a frame counts or checks prefixes.
@@ -145,7 +163,7 @@ func (o *options) measureFlood(ctx context.Context, s *server.Server) (_ []figur
 		flooded = append(flooded, result.Latencies.Quantile(0.99)/1000)
 	}
 
-	seconds := o.long.Seconds() * float64(o.rounds)
+	seconds := f.took.Seconds()
 	return []figure{
 		{name: "flood: accepted puts a second", value: float64(f.accepted.Load()) / seconds},
 		{name: "flood: refused puts a second", value: float64(f.refused.Load()) / seconds},
@@ -156,7 +174,12 @@ func (o *options) measureFlood(ctx context.Context, s *server.Server) (_ []figur
 }
 
 // flood counts the puts of the first tenant.
-type flood struct{ accepted, refused atomic.Int64 }
+type flood struct {
+	accepted, refused atomic.Int64
+
+	// took is the sum of all runs. A busy machine needs longer than planned.
+	took time.Duration
+}
 
 // run puts at a fixed rate, whatever the responses are.
 func (f *flood) run(ctx context.Context, s *server.Server, long time.Duration, rate float64) (err error) {
@@ -176,6 +199,8 @@ func (f *flood) run(ctx context.Context, s *server.Server, long time.Duration, r
 		f.accepted.Add(1)
 		return err
 	}
+	began := time.Now()
 	_, err = load.NewPool(ctx, slices.Repeat([]func(context.Context) error{put}, streams)...).Run(long, rate)
+	f.took += time.Since(began)
 	return err
 }
