@@ -393,7 +393,7 @@ test-chart-short: ## only the installation and an upgrade of the chart, its valu
 	.ci/chart-programs helm promtool
 	cd tests && $(GO) test -short -vet=off -tags "chart,$$(../.ci/rocksdb)" -count=1 -parallel 6 -timeout 10m ./chart
 
-test-runaway: ## custom resources run away in a real kube-apiserver, and --prefix-limits stops only them; needs micromamba; about a minute
+test-runaway: ## custom resources run away in a real kube-apiserver, and --prefix-limits stops only them; needs micromamba; about 2 minutes
 	.ci/chart-programs helm
 	cd tests && $(GO) test -tags chart,runaway -count=1 -v -timeout 15m ./chart -run '^TestRunawayResources$$'
 

@@ -5,6 +5,7 @@ package chart
 import (
 	"encoding/json"
 	"fmt"
+	"net"
 	"net/http"
 	"os"
 	"os/exec"
@@ -58,6 +59,7 @@ func TestRunawayResources(t *testing.T) {
 	out, err := c.tryKubectl(widget("objects.io", "refused"), "create", "--filename=-")
 	require.Error(t, err)
 	require.Contains(t, out, "prefix /registry/objects.io/ has no room for new keys within its limit of 2MiB: it has 6.")
+	t.Log(out)
 	c.flood(func(i int) error { return c.create("objects.io", fmt.Sprint("after-", i)) }, "no room for new keys")
 
 	// The other one runs away by updates of one object.
@@ -66,12 +68,20 @@ func TestRunawayResources(t *testing.T) {
 		return c.call(http.MethodPatch, widgetsPath("updates.io")+"/only", object{"count": i}, nil)
 	}, "prefix /registry/updates.io/ has more old revisions than its limit of 2MiB")
 
-	// An object with a finalizer is deleted by two updates, so the owner may need several
-	// compactions.
+	t.Log(c.top())
+
+	// kubectl deletes an object with a finalizer by an update, which needs a compaction now.
+	out, err = c.tryKubectl("", "delete", "widgets.updates.io", "only", "--wait=false")
+	require.Error(t, err)
+	require.Contains(t, out, "prefix /registry/updates.io/ has more old revisions")
+	t.Log(out)
+
+	// The deletions make old revisions themselves, so the owner needs several compactions. They
+	// come from a second kube-apiserver, because an earlier one would have disturbed the floods.
+	c.startAPIServer(servertest.Address(t), time.Second)
 	for _, group := range []string{"updates.io", "objects.io"} {
 		resource := "widgets." + group
 		await(t, "the removal of "+resource, func() error {
-			c.compact()
 			if out, err := c.tryKubectl("", "delete", resource, "--all", "--wait=false"); err != nil {
 				require.Contains(t, out, "old revisions")
 			}
@@ -79,8 +89,7 @@ func TestRunawayResources(t *testing.T) {
 		})
 		require.Empty(t, c.kubectl("", "get", resource, "--output=name"))
 	}
-	c.compact()
-	require.NoError(t, c.create("objects.io", "again"))
+	await(t, "room for a new object", func() error { return c.create("objects.io", "again") })
 	c.checkOthers()
 }
 
@@ -92,9 +101,8 @@ func documentedRules(t *testing.T) string {
 }
 
 func startRunawayCluster(t *testing.T) *runawayCluster {
-	authority := servertest.NewAuthority(t, "kubernetes")
-	c := &runawayCluster{dir: t.TempDir()}
-	c.controlPlane = newControlPlane(t, authority, "https://"+servertest.Address(t))
+	c, apiAddress := &runawayCluster{dir: t.TempDir()}, servertest.Address(t)
+	c.controlPlane = newControlPlane(t, servertest.NewAuthority(t, "kubernetes"), "https://"+apiAddress)
 
 	var err error
 	c.dolmen, err = harness.DolmenPath()
@@ -108,14 +116,7 @@ func startRunawayCluster(t *testing.T) *runawayCluster {
 	require.NoError(t, err)
 	t.Cleanup(func() { c.store.Close() })
 
-	cert, key := authority.Issue("server", []string{"127.0.0.1"}).WriteFiles(c.dir, "server")
-	tokens := servertest.WriteFile(t, c.dir, "tokens", []byte(adminToken+",admin,1,system:masters\n"))
-	c.start(program(t, "kubernetes/bin/kube-apiserver"), "--etcd-servers="+c.storeURL, "--etcd-compaction-interval=0",
-		"--bind-address=127.0.0.1", "--secure-port="+c.url[strings.LastIndex(c.url, ":")+1:],
-		"--advertise-address="+hostAddress, "--tls-cert-file="+cert, "--tls-private-key-file="+key,
-		"--token-auth-file="+tokens, "--service-account-issuer="+c.url, "--service-account-key-file="+cert,
-		"--service-account-signing-key-file="+key, "--service-cluster-ip-range=10.96.0.0/16",
-		"--disable-admission-plugins=ServiceAccount", "--enable-priority-and-fairness=false")
+	c.startAPIServer(apiAddress, 0)
 	await(t, "kube-apiserver", func() error { return c.call(http.MethodGet, "/readyz", nil, nil) })
 	await(t, "namespaces", func() error {
 		return c.call(http.MethodGet, "/api/v1/namespaces/kube-node-lease", nil, nil)
@@ -124,17 +125,39 @@ func startRunawayCluster(t *testing.T) *runawayCluster {
 	return c
 }
 
+// startAPIServer starts a kube-apiserver that compacts at an interval, or never if that is 0.
+func (c *runawayCluster) startAPIServer(address string, compaction time.Duration) {
+	host, port, err := net.SplitHostPort(address)
+	require.NoError(c.t, err)
+	dir := c.t.TempDir()
+	cert, key := c.authority.Issue("server", []string{host}).WriteFiles(dir, "server")
+	tokens := servertest.WriteFile(c.t, dir, "tokens", []byte(adminToken+",admin,1,system:masters\n"))
+
+	c.start(program(c.t, "kubernetes/bin/kube-apiserver"), "--etcd-servers="+c.storeURL,
+		"--etcd-compaction-interval="+compaction.String(), "--bind-address="+host, "--secure-port="+port,
+		"--advertise-address="+hostAddress, "--tls-cert-file="+cert, "--tls-private-key-file="+key,
+		"--token-auth-file="+tokens, "--service-account-issuer="+c.url, "--service-account-key-file="+cert,
+		"--service-account-signing-key-file="+key, "--service-cluster-ip-range=10.96.0.0/16",
+		"--disable-admission-plugins=ServiceAccount", "--enable-priority-and-fairness=false")
+}
+
 // setRules changes the configuration file, and waits until the member has counted by the rules.
 func (c *runawayCluster) setRules(rules string) {
 	require.NoError(c.t, os.WriteFile(c.dir+"/dolmen.yaml", []byte(c.settings+"prefix-limits: "+rules+"\n"), 0o600))
 	await(c.t, "the rules", func() error {
-		top := exec.CommandContext(c.t.Context(), c.dolmen, "top", "--prefixes", "--endpoints="+c.storeURL)
-		out, err := top.Output()
-		if err == nil && !strings.Contains(string(out), "unlimited") {
-			err = fmt.Errorf("dolmen top prints:\n%s", out)
+		if out := c.top(); !strings.Contains(out, "unlimited") {
+			return fmt.Errorf("dolmen top prints:\n%s", out)
 		}
-		return err
+		return nil
 	})
+}
+
+// top returns the output of "dolmen top --prefixes".
+func (c *runawayCluster) top() string {
+	top := exec.CommandContext(c.t.Context(), c.dolmen, "top", "--prefixes", "--endpoints="+c.storeURL)
+	out, err := top.CombinedOutput()
+	require.NoError(c.t, err, "%s", out)
+	return string(out)
 }
 
 func (c *runawayCluster) tryKubectl(input string, args ...string) (string, error) {
@@ -232,13 +255,4 @@ func (c *runawayCluster) checkOthers() {
 	alarms, err := pb.NewMaintenanceClient(c.store).Alarm(c.t.Context(), &pb.AlarmRequest{})
 	require.NoError(c.t, err)
 	require.Empty(c.t, alarms.GetAlarms())
-}
-
-// compact removes all old revisions, as kube-apiserver does every five minutes.
-func (c *runawayCluster) compact() {
-	kv := pb.NewKVClient(c.store)
-	put, err := kv.Put(c.t.Context(), &pb.PutRequest{Key: []byte("compact_rev_key")})
-	require.NoError(c.t, err)
-	_, err = kv.Compact(c.t.Context(), &pb.CompactionRequest{Revision: put.GetHeader().GetRevision(), Physical: true})
-	require.NoError(c.t, err)
 }
