@@ -67,7 +67,7 @@ func addAccessFlags(flags *pflag.FlagSet, names ...string) {
 }
 
 // noVariableAnnotation marks a flag that readAccess does not read from the environment.
-const noVariableAnnotation = "dolmen_no_variable"
+const noVariableAnnotation = "no-variable"
 
 // readAccess reads the flags for the access to a cluster. A tool may have only some of them. As in
 // etcdctl, a flag that was not given is read from the environment, for example --endpoints from
