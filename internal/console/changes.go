@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"strings"
 	"time"
@@ -13,7 +14,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/when"
 )
 
-// State is an earlier state of some keys. The receiver must close Saved, if it is not nil.
+// State is an earlier state of some keys. The receiver must close it.
 type State struct {
 	revert.State
 	Time time.Time // zero if it is not known
@@ -38,13 +39,20 @@ const defaultSince = "1h"
 type changesPage struct {
 	*plan
 	Selection selection
+	Separator string
 	Since     string // as the user has typed it
 	Choices   []link // other times
 	State     *State
 	Until     int64 // the end of the changes that an undo takes back, 0 for now
+	// Own is how many keys the write has changed that an undo takes back. It is 0 unless other
+	// clients wrote between the transactions of that write.
+	Own int64
 	// Missing is set if the page begins later than the user has asked for.
 	Missing *missingState
 }
+
+// HasForeign reports whether an undo has more keys than the write that it takes back.
+func (p *changesPage) HasForeign() bool { return p.Own > 0 && int64(p.Writes) > p.Own }
 
 // missingState has the ways to go on without the requested state.
 type missingState struct {
@@ -69,7 +77,7 @@ func (r *reader) parseSince() (w when.When, exact string, err error) {
 	return w, w.String(), nil
 }
 
-// newUndo returns the undo that the parameters of a page describe. preview is 0 for now. The caller
+// newUndo returns the undo that brings keys to the state target. preview is 0 for now. The caller
 // must close the undo.
 func (r *reader) newUndo(ctx context.Context, s selection, target revert.State, preview int64) (*revert.Undo, error) {
 	c := r.bulkClient()
@@ -77,14 +85,25 @@ func (r *reader) newUndo(ctx context.Context, s selection, target revert.State, 
 	if err != nil {
 		return nil, err
 	}
-	u := &revert.Undo{
+	return &revert.Undo{
 		Client: c, Keys: s.keys(), Preview: cmp.Or(preview, header.Revision), Target: target,
-		DeletedOnly: r.query.Has("only"), Leased: r.query.Has("leased"), WithoutLease: r.query.Has("unleased"),
+		Leased: r.isOn("leased"), WithoutLease: r.isOn("unleased"),
+	}, r.badNumber
+}
+
+// newRestore is newUndo with the further parameters of "What changed?".
+func (r *reader) newRestore(
+	ctx context.Context, s selection, target revert.State, preview int64,
+) (*revert.Undo, error) {
+	u, err := r.newUndo(ctx, s, target, preview)
+	if err != nil {
+		return nil, err
 	}
 
+	u.DeletedOnly = r.isOn("only")
 	if until := r.number("until"); until > 0 {
 		listDeleted := func(ctx context.Context, fn func(key []byte)) error {
-			compacted, err := c.ListDeleted(ctx, u.Keys, until, u.Preview, fn)
+			compacted, err := u.Client.ListDeleted(ctx, u.Keys, until, u.Preview, fn)
 			if err == nil && compacted > 0 {
 				return &revert.CompactedError{Revision: until, First: compacted}
 			}
@@ -95,12 +114,16 @@ func (r *reader) newUndo(ctx context.Context, s selection, target revert.State, 
 	return u, r.badNumber
 }
 
-// discard closes the temporary file of a state. An error does not matter, because the file has no
+// discard closes the owner of a temporary file. An error does not matter, because the file has no
 // name and is not read again.
-func discard(saved *revert.SavedKeys) {
-	if saved != nil {
-		_ = saved.Close()
+func discard(owner io.Closer) { _ = owner.Close() }
+
+// Close closes the temporary file of a state, if it has one.
+func (s *State) Close() error {
+	if s.Saved == nil {
+		return nil
 	}
+	return s.Saved.Close()
 }
 
 // readChanges lists the keys that differ from an earlier state. It is also the preview of their
@@ -109,18 +132,19 @@ func (r *reader) readChanges(ctx context.Context) (page, error) {
 	s := r.selectKeys()
 	p := r.newKeyPage(s.Name, "")
 	p.Title = "What changed?"
-	since, exact, err := r.parseSince()
-	if err != nil {
-		return p, err
-	}
 	body := &changesPage{
 		plan: &plan{isPast: true, Cancel: r.showAddress(s)}, Selection: s, Until: r.number("until"),
-		Since: cmp.Or(r.query.Get("since"), defaultSince),
+		Since: cmp.Or(r.query.Get("since"), defaultSince), Own: r.number("own"), Separator: r.separator,
 	}
 	for _, c := range [][2]string{{"10m", r.say("10 minutes")}, {"1h", r.say("1 hour")}, {"24h", r.say("1 day")}} {
 		body.Choices = append(body.Choices, link{c[1], r.addressOf(s, "changed", "since", c[0]), c[0] == body.Since})
 	}
+	p.Retry = body
 
+	since, exact, err := r.parseSince()
+	if err != nil {
+		return p, err
+	}
 	p.Command = r.undoCommand(s, exact, "")
 	body.State, err = r.cluster.FindState(ctx, s.keys(), since)
 	if missing := new(MissingStateError); errors.As(err, &missing) {
@@ -132,17 +156,17 @@ func (r *reader) readChanges(ctx context.Context) (page, error) {
 	if err != nil {
 		return p, err
 	}
-	defer discard(body.State.Saved)
+	defer discard(body.State)
 	if body.State.Saved == nil { // after a restore, an archive may have a revision twice
 		exact = formatNumber(body.State.Revision)
 	}
 	p.Command = r.undoCommand(s, exact, body.State.Flags)
 
-	u, err := r.newUndo(ctx, s, body.State.State, 0)
+	u, err := r.newRestore(ctx, s, body.State.State, 0)
 	if err != nil {
 		return p, err
 	}
-	defer func() { _ = u.Close() }() // see discard
+	defer discard(u)
 	if err := u.Steps(ctx, func(step revert.Step) error { return r.addStep(body.plan, step) }); err != nil {
 		return p, err
 	}
@@ -187,11 +211,11 @@ func (r *reader) offerRestore(ctx context.Context, body *changesPage, exact stri
 		return
 	}
 
-	if body.Deleted > 0 && body.Created+body.Changed > 0 || r.query.Has("only") {
+	if body.Deleted > 0 && body.Created+body.Changed > 0 || r.isOn("only") {
 		body.Options = append(body.Options, r.newOption("changed", "only", r.say("Only deleted keys")))
 	}
 	r.offerLeaseOptions(body.plan, "changed")
-	if body.Writes == 0 || !r.mayWriteRange(ctx, s.keyRange()) {
+	if body.Writes == 0 || body.HasForeign() || !r.mayWriteRange(ctx, s.keyRange()) {
 		return
 	}
 
@@ -212,7 +236,7 @@ func (r *reader) undoCommand(s selection, since, flags string) string {
 	if until := r.number("until"); until > 0 {
 		command = "undo --changed-between=" + r.cluster.Quote(fmt.Sprint(since, ",", until))
 	}
-	if r.query.Has("only") {
+	if r.isOn("only") {
 		command += " --deleted-only"
 	}
 	return r.commandOf(s, command+r.leaseFlags()+flags)
@@ -235,20 +259,21 @@ func (r *reader) restore(ctx context.Context) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	defer discard(state.Saved)
+	defer discard(state)
 	if state.Revision != r.number("found") {
 		return "", refusal{http.StatusConflict, errors.New("the preview is outdated; open it again")}
 	}
-	return r.writeUndo(ctx, s, state.State, preview)
-}
 
-// writeUndo brings keys from the state at the revision preview to the state target.
-func (r *reader) writeUndo(ctx context.Context, s selection, target revert.State, preview int64) (string, error) {
-	u, err := r.newUndo(ctx, s, target, preview)
+	u, err := r.newRestore(ctx, s, state.State, preview)
 	if err != nil {
 		return "", err
 	}
-	defer func() { _ = u.Close() }() // see discard
+	return r.writeUndo(ctx, s, u)
+}
+
+// writeUndo writes the steps of an undo, and closes it.
+func (r *reader) writeUndo(ctx context.Context, s selection, u *revert.Undo) (string, error) {
+	defer discard(u)
 	if err := u.Steps(ctx, new(plan).count); err != nil {
 		return "", err
 	}
@@ -274,7 +299,7 @@ func (r *reader) readDelete(ctx context.Context) (page, error) {
 	if err != nil {
 		return p, err
 	}
-	defer func() { _ = u.Close() }() // see discard
+	defer discard(u)
 	if !r.mayWriteRange(ctx, s.keyRange()) {
 		return p, errWriteDenied
 	}
@@ -306,5 +331,10 @@ func (r *reader) delete(ctx context.Context) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	return r.writeUndo(ctx, s, withoutKeys(), preview)
+
+	u, err := r.newUndo(ctx, s, withoutKeys(), preview)
+	if err != nil {
+		return "", err
+	}
+	return r.writeUndo(ctx, s, u)
 }

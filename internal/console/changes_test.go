@@ -108,7 +108,7 @@ func TestWhatChanged(t *testing.T) {
 		"since=soon": http.StatusBadRequest, "since=2999-01-01+10:00": http.StatusBadRequest,
 		"since=latest": http.StatusBadRequest, "since=999": http.StatusNotFound, "since=2&until=x": http.StatusBadRequest,
 	} {
-		b.get(status, "changed?"+address)
+		require.Contains(t, b.get(status, "changed?"+address), `name="since"`, "the user can choose another time")
 	}
 	b.post(http.StatusBadRequest, "changed?since=7&found=7")
 	b.post(http.StatusConflict, "changed?since=7&found=6&preview=9")
@@ -343,7 +343,7 @@ func TestLiveFilter(t *testing.T) {
 		defer func() { assert.NoError(t, res.Body.Close()) }()
 		meanwhile()
 		lines := bufio.NewScanner(res.Body)
-		for lines.Scan() && !strings.Contains(lines.Text(), "<li") {
+		for lines.Scan() && !strings.Contains(lines.Text(), "<li><a") {
 			continue
 		}
 		require.Equal(t, []string{key}, listRows(lines.Text()))

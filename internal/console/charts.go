@@ -52,7 +52,7 @@ func (r *reader) drawCharts(samples []diagnosis.Sample) (charts []chart, minutes
 	}
 	draw(r.say("Requests per second"), func(s diagnosis.Sample) float64 { return float64(s.Requests) }, formatAmount)
 	draw(r.say("Latency, 99th percentile"), func(s diagnosis.Sample) float64 { return 1000 * float64(s.Latency) },
-		func(ms float64) string { return formatAmount(ms) + " ms" })
+		formatLatency)
 	draw(r.say("Size of the data"), func(s diagnosis.Sample) float64 { return float64(s.Bytes) },
 		func(bytes float64) string { return formatSize(int64(bytes)) })
 	return charts, minutes
@@ -90,6 +90,14 @@ func roundUp(value float64) float64 {
 		}
 	}
 	return 10 * unit
+}
+
+// formatLatency returns milliseconds with a unit.
+func formatLatency(ms float64) string {
+	if ms >= 1000 {
+		return formatAmount(ms/1000) + " s"
+	}
+	return formatAmount(ms) + " ms"
 }
 
 // formatAmount returns a number with one decimal if it is below 10, and otherwise with none.

@@ -367,7 +367,7 @@ func TestEdit(t *testing.T) {
 	put(t, c, "/tab", "a b")
 	_, revision, _ = get("/tab")
 	page = b.post(http.StatusOK, "edit", "key", "/tab", "value", "a\tb", "revision", fmt.Sprint(revision))
-	require.Contains(t, page, "Only tabs, spaces or the end of the last line differ.")
+	require.Contains(t, page, `a<mark> </mark>b</del><ins>&#43;a<mark>\t</mark>b`)
 
 	const odd = "/a\n\xff" // in a field of a form, a browser would change this name
 	put(t, c, odd, "1")

@@ -1,6 +1,7 @@
 package console
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"net/http"
@@ -9,6 +10,8 @@ import (
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 )
 
 // newPage is the body of the form for a new key.
@@ -20,7 +23,7 @@ func (r *reader) readNew(ctx context.Context) (page, error) {
 	prefix := r.query.Get("prefix")
 	p := r.newKeyPage(prefix, "")
 	p.Title, p.Body = "New key", newPage{r.address("edit"), r.address("keys", "prefix", prefix)}
-	if _, _, err := r.findWatchable(ctx, prefix); err != nil {
+	if err := r.checkReadable(ctx, prefix); err != nil {
 		return p, err
 	}
 	return p, r.checkCreatable(ctx, prefix)
@@ -58,4 +61,47 @@ func (r *reader) checkCreatable(ctx context.Context, name string) error {
 		}
 	}
 	return nil
+}
+
+// notAnObject is the reason for which an import leaves a key of Kubernetes alone.
+const notAnObject = "not an object"
+
+// registryGuard keeps an import from writing other values among the objects of Kubernetes. It asks
+// the cluster once for each folder.
+type registryGuard struct {
+	reader     *reader
+	isRegistry map[string]bool // by folder
+	err        error           // of the first request that has failed
+}
+
+// findReason returns notAnObject if a change must not be written, and otherwise "".
+func (g *registryGuard) findReason(ctx context.Context, c revert.Change) string {
+	key := string(c.After.Key)
+	switch {
+	case g.reader.inspect(key, c.After.Value).isOfKubernetes():
+	case c.Before == nil && g.isInRegistry(ctx, key),
+		c.Before != nil && g.reader.inspect(key, c.Before.Value).isOfKubernetes():
+		return notAnObject
+	}
+	return ""
+}
+
+// isInRegistry reports whether checkCreatable refuses a key.
+func (g *registryGuard) isInRegistry(ctx context.Context, key string) bool {
+	end := 0
+	for _, folder := range registryFolders {
+		if at := strings.Index(key, folder); at >= 0 {
+			end = max(end, at+len(folder))
+		}
+	}
+
+	found, isKnown := g.isRegistry[key[:end]]
+	if !isKnown {
+		err := g.reader.checkCreatable(ctx, key[:end])
+		if found = errors.Is(err, errRegistry); !found {
+			g.err = cmp.Or(g.err, err)
+		}
+		g.isRegistry[key[:end]] = found
+	}
+	return found
 }

@@ -297,13 +297,15 @@ func (r *reader) describeVersions(ctx context.Context, body *versionsPage, key s
 // if the user may write the key.
 func (r *reader) offerChanges(ctx context.Context, body *versionsPage, key string) {
 	mayWrite := sync.OnceValue(func() bool { return r.mayWrite(ctx, key) })
+	// The form would damage some values, and creates no key among the objects of Kubernetes.
+	isRefused := sync.OnceValue(func() bool { return r.checkCreatable(ctx, key) != nil })
 	for i, row := range body.Rows {
 		switch isNewest := i == 0 && body.IsFirstPage; {
 		case isNewest && row.Revision == r.number("written") && mayWrite():
 			body.Undo = r.address("edit", "key", key)
-		case !isNewest && !row.IsDeleted && row.Value.checkEditable() == nil && mayWrite():
+		case !isNewest && !row.IsDeleted && row.Value.checkEditable() == nil && mayWrite() && !isRefused():
 			row.Restore = r.address("edit", "key", key, "revision", formatNumber(row.readAt))
-		case !isNewest && !row.IsDeleted && mayWrite(): // a form would damage the value
+		case !isNewest && !row.IsDeleted && mayWrite():
 			row.Restore = r.address("changed", "key", key, "since", formatNumber(row.readAt))
 		}
 	}

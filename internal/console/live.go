@@ -59,6 +59,13 @@ func (r *reader) findWatchable(ctx context.Context, prefix string) (t *tree, rev
 	return t, revision, err
 }
 
+// checkReadable returns an error unless the user may read some keys with a prefix. Pages that read
+// no keys call it, so that they too ask a browser to sign in.
+func (r *reader) checkReadable(ctx context.Context, prefix string) error {
+	_, _, err := r.findWatchable(ctx, prefix)
+	return err
+}
+
 const (
 	// liveInterval is the time between two messages of a stream, and liveEvents how many events a
 	// message has. The browser gets only the number of further events, so a busy prefix needs no
@@ -66,8 +73,9 @@ const (
 	liveInterval, liveEvents = 250 * time.Millisecond, 50
 	// filteredEvents replaces liveEvents if the user has set a filter. A page keeps as many rows.
 	filteredEvents = 1000
-	// maxReplay is how many revisions a stream goes back at most.
-	maxReplay = 100_000
+	// A stream goes back at most maxReplay revisions, and reads at most maxReplayBytes of them,
+	// because a member may send them faster than the filter reads them.
+	maxReplay, maxReplayBytes = 100_000, 64 << 20
 	// liveHeartbeat is the longest time without a message. Proxies end a silent stream: nginx does
 	// so after 60 seconds.
 	liveHeartbeat = 30 * time.Second
@@ -79,6 +87,7 @@ const (
 type liveMessage struct {
 	Events []keyRow
 	More   int
+	IsCut  bool // earlier changes were not replayed
 	Error  string
 }
 
@@ -104,14 +113,17 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 		t, now, err = rd.findWatchable(ctx, prefix)
 		cancel()
 	}
-	from := max(cmp.Or(rd.number("from"), now+1), now-maxReplay)
+	from := cmp.Or(rd.number("from"), now+1)
 	if err = cmp.Or(err, rd.badNumber); err != nil {
 		http.Error(w, explain(err), chooseStatus(err))
 		return
 	}
 	w.Header().Set("Content-Type", "text/event-stream")
 	w.Header().Set("X-Accel-Buffering", "no") // nginx would keep the changes until its buffer is full
-	changes := &liveChanges{reader: rd, filter: strings.ToLower(rd.query.Get("filter"))}
+	changes := &liveChanges{
+		reader: rd, filter: strings.ToLower(rd.query.Get("filter")), now: now, replayBytes: maxReplayBytes,
+		isCut: from < now-maxReplay,
+	}
 	var watches sync.WaitGroup
 	defer watches.Wait()
 	// The watches of a client share a stream if they have the same metadata. A stream keeps its
@@ -120,40 +132,63 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 		rpc.LiveViewField, rand.Text()))
 	defer cancel()
 	for _, keys := range t.below(prefix) {
-		watch := func(from int64) clientv3.WatchChan {
+		watch := func(ctx context.Context, from int64) clientv3.WatchChan {
 			return c.API().Watch(ctx, keys.Start, clientv3.WithRange(cmp.Or(keys.End, firstKey)),
 				clientv3.WithRev(from))
 		}
-		first := watch(from)
-		watches.Go(func() { changes.collect(first, watch) })
+		watches.Go(func() { changes.collect(ctx, max(from, now-maxReplay), watch) })
 	}
 	rd.streamEvents(w, changes)
 }
 
 // liveChanges has the events for the next message of a live view. It is safe for concurrent use.
 type liveChanges struct {
-	reader *reader
-	filter string // in lower case
+	reader      *reader
+	filter      string // in lower case
+	now         int64  // the revision at which the stream has begun
+	replayBytes int    // how many bytes of events up to now each watch reads
 
 	mu     sync.Mutex
 	events []keyRow // at most liveEvents or filteredEvents
 	more   int
+	isCut  bool
 	ended  error // the reason why the first watch has ended
 }
 
-// collect reads a watch until it ends. It never waits for the browser, because etcd's client
-// buffers unread events without a bound. If the first revision has been compacted, collect watches
-// again from the oldest one.
-func (c *liveChanges) collect(watch clientv3.WatchChan, watchFrom func(revision int64) clientv3.WatchChan) {
-	res, isOpen := <-watch
-	if res.CompactRevision > 0 {
-		watch = watchFrom(res.CompactRevision)
-		res, isOpen = <-watch
-	}
-	for ; isOpen; res, isOpen = <-watch {
-		c.add(res.Events, res.Err())
+// watchFunc watches keys from a revision on.
+type watchFunc func(ctx context.Context, from int64) clientv3.WatchChan
+
+// collect watches from a revision on, until ctx ends. It never waits for the browser, because
+// etcd's client buffers unread events without a bound.
+func (c *liveChanges) collect(ctx context.Context, from int64, watch watchFunc) {
+	for from = c.read(ctx, from, watch); from > 0; from = c.read(ctx, from, watch) {
+		c.mu.Lock()
+		c.isCut = true
+		c.mu.Unlock()
 	}
 	c.add(nil, errors.New("the stream has ended"))
+}
+
+// read reads one watch. If the earlier changes are compacted or too large, it returns the revision
+// at which the next watch begins. Otherwise it returns 0.
+func (c *liveChanges) read(ctx context.Context, from int64, watch watchFunc) (next int64) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	size := 0
+	for res := range watch(ctx, from) {
+		if res.CompactRevision > from && size == 0 {
+			return res.CompactRevision
+		}
+
+		c.add(res.Events, res.Err())
+		for _, e := range res.Events {
+			size += len(e.Kv.Key) + len(e.Kv.Value)
+		}
+		if n := len(res.Events); n > 0 && res.Events[n-1].Kv.ModRevision < c.now && size > c.replayBytes {
+			return c.now + 1
+		}
+	}
+	return 0
 }
 
 // add adds the events that pass the filter. ended is nil unless their watch has ended.
@@ -177,13 +212,16 @@ func (c *liveChanges) add(events []*mvccpb.Event, ended error) {
 	}
 }
 
-// take removes the events, and returns them with the number of further ones.
-func (c *liveChanges) take() (events []keyRow, more int, ended error) {
+// take removes the events, and returns them as a message.
+func (c *liveChanges) take() liveMessage {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	events, more = c.events, c.more
-	c.events, c.more = nil, 0
-	return events, more, c.ended
+	message := liveMessage{Events: c.events, More: c.more, IsCut: c.isCut}
+	if c.ended != nil {
+		message.Error = explain(c.ended)
+	}
+	c.events, c.more, c.isCut = nil, 0, false
+	return message
 }
 
 // streamEvents sends messages until the browser leaves or a watch ends.
@@ -195,15 +233,11 @@ func (r *reader) streamEvents(w http.ResponseWriter, changes *liveChanges) {
 	defer ticker.Stop()
 	for sent := time.Now(); ; {
 		<-ticker.C
-		events, more, ended := changes.take()
-		if len(events) == 0 && ended == nil && time.Since(sent) <= liveHeartbeat {
+		message := changes.take()
+		if len(message.Events) == 0 && !message.IsCut && message.Error == "" && time.Since(sent) <= liveHeartbeat {
 			continue
 		}
-		message := liveMessage{Events: events, More: more}
-		if ended != nil {
-			message.Error = explain(ended)
-		}
-		if !message.send(w, r.language) || ended != nil {
+		if !message.send(w, r.language) || message.Error != "" {
 			return
 		}
 		sent = time.Now()

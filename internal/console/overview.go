@@ -28,6 +28,10 @@ const (
 // The keys of the problems that have a headline of their own.
 const quorumLost, noSpace, memberDown, quotaLow = "quorum-lost", "nospace", "member-down", "quota"
 
+// warningPercent is the threshold of the problem quotaLow. That problem counts only bytes in use, so
+// it misses a member of etcd whose file has much free space.
+const warningPercent = 85
+
 // overviewPage is the body of the first page. It only presents the findings of "dolmen status",
 // and has no rules for problems itself.
 type overviewPage struct {
@@ -42,6 +46,7 @@ type overviewPage struct {
 	Prefixes []prefixRow
 	Charts   []chart
 	Minutes  int // how much time the charts cover
+	Sampled  int // how many members have samples
 }
 
 // health is the state of a cluster in a few words.
@@ -116,7 +121,7 @@ func (r *reader) newOverview(status *Status, now time.Time) page {
 		if m.IsForeign {
 			continue
 		}
-		if m.Page != nil {
+		if m.Page != nil && len(m.Page.Samples) > 0 {
 			samples = append(samples, m.Page.Samples)
 		}
 		// Each member compares its own size with the quota, so the largest one counts.
@@ -124,6 +129,7 @@ func (r *reader) newOverview(status *Status, now time.Time) page {
 			body.Data = data
 		}
 	}
+	body.Sampled = len(samples)
 	body.Prefixes = r.describePrefixes(status.Cluster.Prefixes())
 	body.Charts, body.Minutes = r.drawCharts(diagnosis.MergeSamples(samples...))
 
@@ -216,7 +222,7 @@ func describeData(m *diagnosis.Member, problems []Problem) *dataCard {
 	}
 	if len(filterProblems(problems, noSpace)) > 0 {
 		data.Level = levelFull
-	} else if len(filterProblems(problems, quotaLow)) > 0 {
+	} else if len(filterProblems(problems, quotaLow)) > 0 || data.Quota > 0 && data.Percent() > warningPercent {
 		data.Level = levelWarning
 	}
 	return data

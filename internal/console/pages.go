@@ -31,9 +31,10 @@ type page struct {
 	Prefix, Separator string // for the form that goes to a prefix
 	Command           string // shows the same in a terminal
 	Parents           []link
-	IsStale           bool      // the cluster has not confirmed the keys on the page
-	IsPosted          bool      // the page answers a form, so it may have a secret
-	Unsent            *editPage // the text of a form that has failed, which the user would otherwise lose
+	IsStale           bool         // the cluster has not confirmed the keys on the page
+	IsPosted          bool         // the page answers a form, so it may have a secret
+	Unsent            *editPage    // the text of a form that has failed, which the user would otherwise lose
+	Retry             *changesPage // the form that chooses another time after "What changed?" has failed
 	Body              any
 }
 

@@ -95,6 +95,10 @@ type option struct {
 	IsOn          bool
 }
 
+// isOn reports whether an option is chosen. An empty parameter does not count, because the address
+// of the form that writes would lose it.
+func (r *reader) isOn(parameter string) bool { return r.query.Get(parameter) != "" }
+
 // newOption returns the option for a parameter of a page.
 func (r *reader) newOption(page, parameter, text string) option {
 	var pairs []string
@@ -103,10 +107,10 @@ func (r *reader) newOption(page, parameter, text string) option {
 			pairs = append(pairs, name, r.query.Get(name))
 		}
 	}
-	if !r.query.Has(parameter) {
+	if !r.isOn(parameter) {
 		pairs = append(pairs, parameter, "yes")
 	}
-	return option{text, r.address(page, pairs...), r.query.Has(parameter)}
+	return option{text, r.address(page, pairs...), r.isOn(parameter)}
 }
 
 // plan is the preview of a restore, a deletion or an import.
@@ -183,7 +187,9 @@ func (r *reader) addStep(p *plan, s revert.Step) error {
 	}
 
 	row.Value = r.inspect(key, cmp.Or(to, from).Value)
-	p.HasObjects = p.HasObjects || s.Skipped == "" && row.Value.isOfKubernetes()
+	if !p.HasObjects && s.Skipped == "" {
+		p.HasObjects = row.Value.isOfKubernetes() || r.inspect(key, from.GetValue()).isOfKubernetes()
+	}
 	if len(p.Rows) == planRows {
 		p.More++
 	} else {
@@ -210,16 +216,17 @@ func (r *reader) describeSkip(reason string) string {
 		revert.LeaseEnded:   r.say("its lease has ended"),
 		transfer.Exists:     r.say("it exists with another value"),
 		revert.ChangedAgain: r.say("it has changed again since"),
+		notAnObject:         r.say("Kubernetes could not decode this value"),
 	}[reason], reason)
 }
 
 // offerLeaseOptions adds the options for the keys with leases that a preview has.
 func (r *reader) offerLeaseOptions(p *plan, page string) {
-	if p.skips[revert.Leased] || r.query.Has("leased") {
+	if p.skips[revert.Leased] || r.isOn("leased") {
 		p.Options = append(p.Options, r.newOption(page, "leased",
 			r.say("Include keys with a lease. If such a key is a lock, it can get two holders.")))
 	}
-	if p.skips[revert.LeaseEnded] || r.query.Has("unleased") {
+	if p.skips[revert.LeaseEnded] || r.isOn("unleased") {
 		p.Options = append(p.Options, r.newOption(page, "unleased",
 			r.say("Write keys whose lease has ended without a lease, so that they stay.")))
 	}
@@ -248,7 +255,13 @@ func (r *reader) writePlan(ctx context.Context, w bulkWriter, s selection) (stri
 		return "", errors.New(r.say("%s. At least %d keys were changed before. \"What changed?\" in their folder shows them",
 			r.say(explain(err)), result.Restored+result.Deleted))
 	}
-	return r.addressOf(s, "done", "written", formatNumber(int64(result.Restored)),
+
+	// An undo covers all revisions from the first transaction to the last one.
+	var own int64
+	if result.Revision-result.Previous > int64(result.Transactions) {
+		own = int64(result.Restored + result.Deleted)
+	}
+	return r.addressOf(s, "done", "own", formatNumber(own), "written", formatNumber(int64(result.Restored)),
 		"deleted", formatNumber(int64(result.Deleted)), "late", formatNumber(late),
 		"since", formatNumber(result.Previous), "until", formatNumber(result.Revision),
 		"leased", r.query.Get("leased")), nil
@@ -269,7 +282,8 @@ func (r *reader) readDone(context.Context) (page, error) {
 		Written: r.number("written"), Deleted: r.number("deleted"), Late: r.number("late"), Show: r.showAddress(s),
 	}
 	if since, until := formatNumber(r.number("since")), formatNumber(r.number("until")); since != "" && until != "" {
-		body.Undo = r.addressOf(s, "changed", "since", since, "until", until, "leased", r.query.Get("leased"))
+		body.Undo = r.addressOf(s, "changed", "since", since, "until", until, "leased", r.query.Get("leased"),
+			"own", formatNumber(r.number("own")))
 		p.Command = r.commandOf(s, "undo --changed-between="+since+","+until+r.leaseFlags())
 	}
 	p.Body = body
@@ -278,10 +292,10 @@ func (r *reader) readDone(context.Context) (page, error) {
 
 // leaseFlags returns the flags of a command for the options of offerLeaseOptions.
 func (r *reader) leaseFlags() (flags string) {
-	if r.query.Has("leased") {
+	if r.isOn("leased") {
 		flags += " --include-leased"
 	}
-	if r.query.Has("unleased") {
+	if r.isOn("unleased") {
 		flags += " --without-lease"
 	}
 	return flags
@@ -325,9 +339,10 @@ func (s *Server) serveForm(
 	w http.ResponseWriter, r *http.Request, current *session, name string,
 	submit func(*reader, context.Context) (string, error),
 ) {
+	// A browser that stalls in its form must not have a turn yet.
+	rd, signedIn, err := s.openReader(r, current)
 	ctx, end := s.beginRequest(r.Context(), name)
 	defer end()
-	rd, signedIn, err := s.openReader(r, current)
 	var next, user string
 	if err == nil {
 		user, err = rd.cluster.API().Username, rd.expandKey(ctx)

@@ -11,7 +11,7 @@ const largestPrefixes = 6
 // prefixRow is a prefix in the overview.
 type prefixRow struct {
 	Name        link
-	Level       string // empty without a limit
+	Level       string // empty unless it nears its limit
 	Bar         string // its size, relative to the largest prefix
 	Size, Limit string
 	Keys        int64
@@ -30,7 +30,7 @@ func (r *reader) describePrefixes(page *diagnosis.PrefixPage) (rows []prefixRow)
 
 		row := prefixRow{
 			Name: link{Text: u.Label()}, Bar: formatPercent(u.Bytes, page.Prefixes[0].Bytes),
-			Size: prefix.FormatSize(u.Bytes), Keys: u.Keys,
+			Size: formatSize(u.Bytes), Keys: u.Keys,
 		}
 		if !u.Shared && u.Prefix != "" {
 			row.Name.Address = r.address("keys", "prefix", prefix.Unescape(u.Prefix))
@@ -40,7 +40,6 @@ func (r *reader) describePrefixes(page *diagnosis.PrefixPage) (rows []prefixRow)
 		}
 
 		if u.Limit != nil && (u.Limit.Bytes > 0 || u.Limit.Keys > 0) {
-			row.Level = levelGood
 			row.Limit = r.say("%d%% of %s", int(100*u.Share()), row.Limit)
 		}
 		if u.Full {

@@ -22,7 +22,8 @@ async function fetchPart(link, selector, signal) {
   const address = link.href ?? link.formAction, form = link.href ? {} : { method: 'POST', body: new URLSearchParams({ [link.name]: link.value }) };
   mayHaveSecret ||= !link.href;
   const text = await fetch(address, { signal, ...form }).then(response => response.ok && response.text()).catch(() => null);
-  const part = text && parse(text).querySelector(selector);
+  const page = parse(text || ''), part = page.querySelector(selector), stale = page.querySelector('.stale');
+  if (part && stale && !document.querySelector('.stale')) document.querySelector('main').prepend(stale);
   if (!part && !signal?.aborted) location = address;
   return part;
 }
@@ -159,15 +160,18 @@ const editor = document.querySelector('form[data-draft]');
 if (editor) {
   const fields = editor.elements, draft = history.state.draft;
   let isChanged = 'unsent' in editor.dataset, saving;
-  if (draft && !isChanged) {
+  if (draft && fields.key) { // the form for a new key
+    [fields.key.value, fields.value.value] = [draft.key ?? '', draft.value];
+  } else if (draft && !isChanged) {
     document.querySelector('#restored').hidden = false;
     document.querySelector('#outdated').hidden = draft.revision === fields.revision.value;
     [fields.value.value, fields.revision.value] = [draft.value, draft.revision];
     fields.crlf?.remove();
     if (draft.crlf) editor.append(Object.assign(document.createElement('input'), { type: 'hidden', name: 'crlf' }));
   }
-  const save = address => isChanged &&
-    remember({ draft: { value: fields.value.value, revision: (fields.again ?? fields.revision).value, crlf: !!fields.crlf } }, address);
+  const readDraft = () => fields.key?.value.includes('/secrets/') ? null
+    : { key: fields.key?.value, value: fields.value.value, revision: (fields.again ?? fields.revision).value, crlf: !!fields.crlf };
+  const save = address => isChanged && remember({ draft: readDraft() }, address);
   save(editor.action); // the form for a new key has sent its name in the body
   editor.oninput = () => {
     isChanged = true;
@@ -175,10 +179,10 @@ if (editor) {
     saving = setTimeout(save, 500); // browsers limit how often a page changes its history
   };
   editor.onsubmit = window.onbeforeunload = () => { save(); };
-  editor.querySelector('.discard').onclick = () => {
+  editor.querySelector('.discard')?.addEventListener('click', () => {
     isChanged = false;
     remember({ draft: null });
-  };
+  });
 }
 
 // The overview reads itself anew while it is visible. If that fails, it says so, and greys out the last state.
@@ -200,7 +204,9 @@ if (overview) {
       document.title = unreached.querySelector('h1').textContent;
       return;
     }
-    const focusable = () => [...overview.querySelectorAll('a, input, button')], focused = focusable().indexOf(document.activeElement);
+    const focusable = () => [...overview.querySelectorAll('a, input, button, summary')], focused = focusable().indexOf(document.activeElement);
+    const wasOpen = new Map([...overview.querySelectorAll('details')].map(finding => [finding.firstChild.textContent, finding.open]));
+    page.querySelectorAll('details').forEach(finding => { finding.open = wasOpen.get(finding.firstChild.textContent) ?? finding.open; });
     parts.forEach((part, i) => part.isEqualNode(overview.children[i]) || overview.children[i].replaceWith(part));
     focusable()[focused]?.focus({ preventScroll: true });
     [document.title, readAt] = [page.title, Date.now()];

@@ -24,7 +24,8 @@ func (s *Server) admit(w http.ResponseWriter, r *http.Request, name string) *ses
 	current := s.findSession(r, name)
 	if current == nil {
 		p := page{Title: "This browser has no session", Body: ownAddress(r)}
-		if r.Body = http.MaxBytesReader(w, r.Body, maxForm); name == "edit" && parseForm(r) == nil {
+		r.Body = http.MaxBytesReader(w, r.Body, maxForm)
+		if r.Method == http.MethodPost && name == "edit" && parseForm(r) == nil {
 			p.Unsent = newReader(nil, r.Form, english).keepUnsent()
 		}
 		writePage(w, r, http.StatusForbidden, "closed", p)

@@ -13,6 +13,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -65,7 +66,7 @@ func (s *Server) serveExport(w http.ResponseWriter, r *http.Request, current *se
 		prefix := rd.query.Get("prefix")
 		file := &download{ResponseWriter: w, name: nameExport(prefix, preview)}
 		_, err = transfer.Export{
-			Client: rd.bulkClient(), Keys: revert.WithPrefix(prefix), Revision: preview, Leased: rd.query.Has("leased"),
+			Client: rd.bulkClient(), Keys: revert.WithPrefix(prefix), Revision: preview, Leased: rd.isOn("leased"),
 			Omit: func(kv *mvccpb.KeyValue) bool { return rd.isHidden(rd.inspect(string(kv.Key), kv.Value)) },
 		}.Write(ctx, file)
 		if err != nil && file.hasBegun {
@@ -110,6 +111,9 @@ func (d *download) Write(data []byte) (int, error) {
 // import.
 const maxUploads, maxUpload = 4, 16 << 20
 
+// uploadTimeout is enough for maxUpload bytes at 1 Mbit/s.
+const uploadTimeout = 3 * time.Minute
+
 // upload is a file to import.
 type upload struct {
 	id, name string
@@ -121,6 +125,31 @@ type upload struct {
 type uploads struct {
 	mu  sync.Mutex
 	all []*upload // the oldest first
+	// receiving counts the files that are being received. Each may take maxUpload bytes.
+	receiving atomic.Int64
+}
+
+// receive reads the file of a form, unless too many others are being received.
+func (us *uploads) receive(w http.ResponseWriter, r *http.Request) (*upload, error) {
+	defer us.receiving.Add(-1)
+	if us.receiving.Add(1) > maxUploads {
+		return nil, refusal{
+			http.StatusTooManyRequests, errors.New("the console is receiving other files; try again in a minute"),
+		}
+	}
+
+	// A member's HTTP/2 has no deadlines. A browser that stalls there blocks only other uploads.
+	_ = http.NewResponseController(w).SetReadDeadline(time.Now().Add(uploadTimeout))
+	u, err := readUpload(r)
+	switch {
+	case errors.As(err, new(*http.MaxBytesError)):
+		return nil, refusal{
+			http.StatusRequestEntityTooLarge, errors.New("the file is larger than 16 MiB; use dolmen import"),
+		}
+	case err != nil:
+		return nil, errIncompleteForm
+	}
+	return u, nil
 }
 
 // add keeps a file for idleTimeout. It replaces the owner's last file, or else the oldest one if
@@ -159,18 +188,13 @@ func (s *Server) serveUpload(w http.ResponseWriter, r *http.Request, current *se
 	s.serveForm(w, r, current, name, func(rd *reader, ctx context.Context) (string, error) {
 		// Only users with keys in the folder may take memory.
 		prefix := rd.query.Get("prefix")
-		if _, _, err := rd.findWatchable(ctx, prefix); err != nil {
+		if err := rd.checkReadable(ctx, prefix); err != nil {
 			return "", err
 		}
 
-		u, err := readUpload(r)
-		switch {
-		case errors.As(err, new(*http.MaxBytesError)):
-			return "", refusal{
-				http.StatusRequestEntityTooLarge, errors.New("the file is larger than 16 MiB; use dolmen import"),
-			}
-		case err != nil:
-			return "", errIncompleteForm
+		u, err := s.uploads.receive(w, r)
+		if err != nil {
+			return "", err
 		}
 		u.id, u.owner = rand.Text(), rd.cluster
 		s.uploads.add(u)
@@ -210,22 +234,27 @@ func (r *reader) planImport(
 ) (*transfer.Import, transfer.Preview, error) {
 	i := &transfer.Import{
 		Client: r.bulkClient(), Keys: revert.WithPrefix(r.query.Get("prefix")), Revision: preview,
-		Overwrite: r.query.Has("overwrite"), Leased: r.query.Has("leased"), WithoutLease: r.query.Has("unleased"),
+		Overwrite: r.isOn("overwrite"), Leased: r.isOn("leased"), WithoutLease: r.isOn("unleased"),
 	}
+	guard := registryGuard{reader: r, isRegistry: map[string]bool{}}
+	i.Refuse = func(c revert.Change) string { return guard.findReason(ctx, c) }
+
 	found, err := i.Steps(ctx, bytes.NewReader(file.data), fn)
 	if malformed := new(transfer.FileError); errors.As(err, &malformed) {
 		err = refusal{http.StatusBadRequest, errors.New(r.say("the file cannot be read: %v", malformed))}
 	}
-	return i, found, err
+	return i, found, cmp.Or(err, guard.err)
 }
 
+// readImport returns the form that chooses a file. If the parameters name an uploaded file, it
+// returns the preview of its import.
 func (r *reader) readImport(ctx context.Context) (page, error) {
 	s := selection{Name: r.query.Get("prefix")}
 	p := r.newKeyPage(s.Name, "")
 	p.Title = "Import"
 	body := &importPage{Upload: r.addressOf(s, "upload")}
 	p.Body = body
-	if _, _, err := r.findWatchable(ctx, s.Name); err != nil || !r.query.Has("file") {
+	if err := r.checkReadable(ctx, s.Name); err != nil || !r.query.Has("file") {
 		return p, err
 	}
 
@@ -237,19 +266,19 @@ func (r *reader) readImport(ctx context.Context) (page, error) {
 	if s.Name != "" {
 		command += " --prefix=" + r.cluster.Quote(s.Name)
 	}
-	if r.query.Has("overwrite") {
+	if r.isOn("overwrite") {
 		command += " --overwrite"
 	}
 	p.Command = r.cluster.Command(command, file.name)
 
 	body.plan, body.File = &plan{Cancel: r.showAddress(s)}, file.name
 	i, found, err := r.planImport(ctx, file, 0, func(step revert.Step) error { return r.addStep(body.plan, step) })
-	defer func() { _ = i.Close() }() // see discard
+	defer discard(i)
 	if body.Preview = found; err != nil {
 		return p, err
 	}
 
-	if body.skips[transfer.Exists] || r.query.Has("overwrite") {
+	if body.skips[transfer.Exists] || r.isOn("overwrite") {
 		body.Options = append(body.Options,
 			r.newOption("import", "overwrite", r.say("Overwrite keys that have another value.")))
 	}
@@ -266,7 +295,7 @@ func (r *reader) readImport(ctx context.Context) (page, error) {
 func (r *reader) importFile(ctx context.Context) (string, error) {
 	preview, err := r.previewed()
 	if err == nil {
-		_, _, err = r.findWatchable(ctx, r.query.Get("prefix")) // it asks a browser without a session to sign in
+		err = r.checkReadable(ctx, r.query.Get("prefix"))
 	}
 	if err != nil {
 		return "", err
@@ -277,7 +306,7 @@ func (r *reader) importFile(ctx context.Context) (string, error) {
 	}
 
 	i, found, err := r.planImport(ctx, file, preview, new(plan).count)
-	defer func() { _ = i.Close() }() // see discard
+	defer discard(i)
 	if err != nil {
 		return "", err
 	}

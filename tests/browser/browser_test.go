@@ -33,10 +33,10 @@ import (
 	"github.com/dolmen-io/dolmen/tests/harness"
 )
 
-var shots = flag.String("shots", "", "directory for screenshots")
-
-// patience is how long a page may take on a busy machine.
-const patience = 20 * time.Second
+var (
+	shots    = flag.String("shots", "", "directory for screenshots")
+	patience = flag.Duration("patience", time.Minute, "how long a page may take on a busy machine")
+)
 
 // browser is a tab of Chromium. It uses the keyboard alone.
 type browser struct {
@@ -51,7 +51,7 @@ type browser struct {
 // do runs actions, such as the press of a key.
 func (b *browser) do(actions ...chromedp.Action[chromedp.Void]) {
 	b.t.Helper()
-	ctx, cancel := context.WithTimeout(b.ctx, patience)
+	ctx, cancel := context.WithTimeout(b.ctx, *patience)
 	defer cancel()
 	require.NoError(b.t, chromedp.Do(ctx, actions...))
 }
@@ -67,14 +67,14 @@ func (b *browser) await(format string, values ...any) {
 	b.t.Helper()
 	expression := fmt.Sprintf(format, values...)
 	isTrue := func() bool {
-		ctx, cancel := context.WithTimeout(b.ctx, patience)
+		ctx, cancel := context.WithTimeout(b.ctx, *patience)
 		defer cancel()
 		// it fails while a page is replaced
 		result, err := chromedp.Run(ctx,
 			chromedp.Evaluate[bool]("document.readyState === 'complete' && !!("+expression+")"))
 		return err == nil && result
 	}
-	ticker, end := time.NewTicker(20*time.Millisecond), time.Now().Add(patience)
+	ticker, end := time.NewTicker(50*time.Millisecond), time.Now().Add(*patience)
 	defer ticker.Stop()
 	for ; !isTrue(); <-ticker.C {
 		if time.Now().After(end) {

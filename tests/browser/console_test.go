@@ -59,7 +59,7 @@ func TestConsole(t *testing.T) {
 
 func (w *walk) visitAll() {
 	w.fill()
-	w.signIn()
+	w.enter()
 	user := w.t
 	for _, task := range []struct {
 		name string
@@ -178,6 +178,14 @@ func (w *walk) fill() {
 	require.NoError(w.t, err)
 }
 
+// enter signs in at the list of keys. On a busy machine, the overview may get no answer in time,
+// and then does not ask for a user.
+func (w *walk) enter() {
+	w.await(`document.querySelector('main')`)
+	w.open("keys")
+	w.signIn()
+}
+
 func (w *walk) signIn() {
 	w.await(`document.activeElement.name === 'name'`)
 	w.shoot("sign-in")
@@ -226,10 +234,10 @@ func (w *walk) search() {
 	w.await(`document.activeElement.name === 'text'`)
 	w.keys("NEEDLE" + kb.Enter)
 	w.count("progress", 1)
-	require.Eventually(w.t, func() bool { return w.proxy.held.Load() == 1 }, patience, 10*time.Millisecond)
+	require.Eventually(w.t, func() bool { return w.proxy.held.Load() == 1 }, *patience, 10*time.Millisecond)
 	w.shoot("search")
 	w.press("Stop")
-	require.Eventually(w.t, func() bool { return w.proxy.held.Load() == 0 }, patience, 10*time.Millisecond,
+	require.Eventually(w.t, func() bool { return w.proxy.held.Load() == 0 }, *patience, 10*time.Millisecond,
 		"the browser cancels its request")
 	w.see(":focus", "Continue")
 	w.proxy.holdsScans.Store(false)
@@ -325,7 +333,8 @@ func (w *walk) readLongKey() {
 func (w *walk) readVersions() {
 	w.open("versions?key=" + deploymentKey)
 	w.see("del", "replicas: 2")
-	w.see("ins", "image: shop/web:1.5")
+	w.see("ins", `image: "shop/web:1.5"`)
+	w.see(".place", "containers[web]")
 	w.count(".facts strong", map[bool]int{true: 3}[w.isRoot && w.isDolmen])
 	if !w.isDolmen {
 		w.see(".origins", "members of etcd do not")
@@ -471,7 +480,7 @@ func (w *walk) runCommands() {
 		pages = append(pages, [2]string{"edit?key=/prod/app/limits", "OK"})
 	}
 	if w.isRoot && w.isDolmen {
-		pages = append(pages, [2]string{"load", "/prod/app/"}, [2]string{"backup", "REVISIONS"})
+		pages = append(pages, [2]string{"load", "REQUESTS/S"}, [2]string{"backup", "REVISIONS"})
 	}
 	for _, page := range pages {
 		w.open(page[0])

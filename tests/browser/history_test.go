@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
@@ -28,7 +29,7 @@ func startWalk(t *testing.T, isServed bool, options ...chromedp.ExecAllocatorOpt
 		address = startConsole(t, endpoint)
 	}
 	w.browser = startBrowser(t, address, options...)
-	w.signIn()
+	w.enter()
 	return w
 }
 
@@ -144,11 +145,9 @@ func TestSignOut(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			w := startWalk(t, isServed)
 			w.put(secretKey, newSecret("hunter2"))
-			for page, selector := range map[string]string{
-				"key?key=" + secretKey: "pre", "search?text=password": ".found pre",
-			} {
+			for _, page := range []string{"search?text=password", "key?key=" + secretKey} {
 				w.open(page)
-				w.reveal("Show the secret value", selector)
+				w.reveal("Show the secret value", "pre")
 				w.follow("Sign out")
 				w.back()
 				w.await(`!/hunter|%s/.test(document.documentElement.outerHTML)`, secretValue)
@@ -182,7 +181,10 @@ func TestEverydayWork(t *testing.T) {
 	for _, task := range []struct {
 		name string
 		do   func()
-	}{{"tree", w.returnToTree}, {"filter", w.filterBurst}, {"new", w.createAndDelete}, {"import", w.exportAndImport}} {
+	}{
+		{"tree", w.returnToTree}, {"filter", w.filterBurst}, {"new", w.createAndDelete}, {"import", w.exportAndImport},
+		{"invisible", w.compareInvisible}, {"object", w.restoreObject},
+	} {
 		t.Run(task.name, func(t *testing.T) {
 			w.t = t
 			task.do()
@@ -225,6 +227,35 @@ func (w *walk) filterBurst() {
 	w.count("#live li", 2)
 }
 
+// compareInvisible finds a change at the end of a binary value, and of texts with invisible
+// characters.
+func (w *walk) compareInvisible() {
+	for i, start := range []string{"\xff\x00", "\ufeff", "👩\u200d💻", "می\u200cشود"} {
+		key := fmt.Sprint("/invisible/", i)
+		for _, limit := range []string{"100", "999"} {
+			w.put(key, start+strings.Repeat("# comment\n", 20)+"limit: "+limit)
+		}
+		w.open("versions?key=" + key)
+		w.see("ins", "limit: 999")
+	}
+}
+
+// restoreObject brings back a deleted Deployment. No page offers to write a text in its place.
+func (w *walk) restoreObject() {
+	const key = "/registry/deployments/shop/gone"
+	w.put(key, newDeployment(2, "shop/web:1.4"))
+	_, err := w.client.Delete(w.t.Context(), key)
+	require.NoError(w.t, err)
+
+	w.open("key?key=" + key)
+	w.count("a[href^=edit]", 0)
+	w.follow("See its earlier versions")
+	w.follow("Restore")
+	w.shoot("restore-object")
+	w.follow("Restore keys: 1")
+	require.Equal(w.t, newDeployment(2, "shop/web:1.4"), w.get(key))
+}
+
 // createAndDelete creates a key, copies its value, deletes it, and brings it back.
 func (w *walk) createAndDelete() {
 	const key, value = "/prod/app/new", `{"a":["<i>",1.5,true]}`
@@ -233,6 +264,10 @@ func (w *walk) createAndDelete() {
 	w.await(`document.activeElement.name === 'key' && document.activeElement.selectionStart > 0`)
 	w.keys("new" + kb.Tab + value)
 	w.shoot("form")
+	w.follow("Show the difference")
+	w.back()
+	w.seeText(value)
+	w.await(`document.querySelector('input[name=key]').value === %q`, key)
 	w.follow("Show the difference")
 	w.reload()
 	w.seeText(value)
@@ -278,7 +313,7 @@ func (w *walk) exportAndImport() {
 	require.Eventually(w.t, func() bool {
 		files, _ = filepath.Glob(filepath.Join(dir, "prod-*.json"))
 		return len(files) == 1
-	}, patience, patience/1000)
+	}, *patience, 20*time.Millisecond)
 	file, err := os.ReadFile(files[0])
 	require.NoError(w.t, err)
 	require.False(w.t, strings.Contains(string(file), secretKey))

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/chromedp/chromedp"
+	"github.com/chromedp/chromedp/kb"
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
@@ -35,19 +36,34 @@ func TestOverview(t *testing.T) {
 	defer c.Close()
 	w := &walk{client: c, browser: startBrowser(t, startConsole(t, cluster.Members[0].Endpoint()))}
 	w.see("#overview h1", "")
-	useCluster(t, c)
+	for i := range 100 {
+		w.put(fmt.Sprintf("/orders/%05d", i), "")
+	}
+
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	var clients sync.WaitGroup
+	clients.Go(func() { useCluster(ctx, c) })
+	<-time.After(*load)
 	w.count(".chart", 3)
 	w.seeHealth("healthy", "Healthy")
+	stop()
+	clients.Wait()
 
 	cluster.Members[2].Kill()
 	w.seeHealth("member-down", "1 of 3 members down")
+
+	// The page is older than the outage, and loads a folder in place.
+	w.open("keys?prefix=/")
+	w.count(".stale", 0)
 	cluster.Members[1].Kill()
-	w.seeHealth("no-majority", "No majority")
-	w.open("keys?prefix=/orders/")
+	w.focus("summary a", "orders/")
+	w.keys(kb.ArrowRight)
 	w.see(".stale", "Possibly stale")
 	w.count(".tree .key", 100)
 	w.shoot("stale")
 	w.back()
+	w.seeHealth("no-majority", "No majority")
 
 	cluster.StartNoWait(1)
 	cluster.StartNoWait(2)
@@ -70,20 +86,18 @@ func TestOverview(t *testing.T) {
 }
 
 // useCluster sends requests at a rate that rises and falls, so that the charts have lines.
-func useCluster(t *testing.T, c *clientv3.Client) {
-	ctx, cancel := context.WithTimeout(t.Context(), *load)
-	defer cancel()
+func useCluster(ctx context.Context, c *clientv3.Client) {
 	var clients sync.WaitGroup
 	for i, folder := range []string{"/orders/", "/sessions/", "/config/"} {
 		clients.Go(func() {
 			for n := 0; ctx.Err() == nil; n++ {
 				key := fmt.Sprintf("%s%05d", folder, n)
-				if n%8 == 0 || i == 0 && n < 800 {
-					c.Put(ctx, key, strings.Repeat("x", 3000>>(2*i)))
+				if n%4 == 0 {
+					c.Put(ctx, key, strings.Repeat("x", 6000>>i))
 				} else {
 					c.Get(ctx, key)
 				}
-				<-time.After(time.Duration(float64(time.Millisecond) * (30 + 15*math.Sin(float64(n)/400))))
+				<-time.After(time.Duration(float64(time.Millisecond) * (90 + 35*math.Sin(float64(n)/250))))
 			}
 		})
 	}
@@ -100,7 +114,7 @@ func (w *walk) seeHealth(name, headline string) {
 	for _, size := range []struct {
 		name          string
 		width, height int64
-	}{{"phone", 390, 844}, {"wide", 1060, 860}} {
+	}{{"phone", 390, 844}, {"wide", 1060, 820}} {
 		w.do(chromedp.EmulateViewport(size.width, size.height))
 		for _, scheme := range []string{"dark", "light"} {
 			w.chooseScheme(scheme)

@@ -5,7 +5,6 @@ import (
 	"io"
 	"os"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/spf13/pflag"
@@ -22,7 +21,7 @@ type consoleArchive struct {
 	pastArchive
 	flags *pflag.FlagSet // those of the archive
 	// reading lets one page at a time replay the archive, which needs the memory of a member.
-	reading sync.Mutex
+	reading chan struct{}
 }
 
 // addFlags defines the flags. Pages name a state only by its time or revision, so there are no
@@ -32,6 +31,7 @@ func (a *consoleArchive) addFlags(flags *pflag.FlagSet, p *command.Process) {
 	quiet.Stdout, quiet.Stderr, quiet.Terminal = io.Discard, io.Discard, false
 	quiet.StopSignals = func() <-chan os.Signal { return nil } // the console ends its pages itself
 	a.process, a.format, a.leavesSignals = &quiet, &form, true
+	a.reading = make(chan struct{}, 1)
 
 	a.flags = pflag.NewFlagSet("archive", pflag.ContinueOnError)
 	a.flags.StringVar(&a.url, "backup", "",
@@ -84,8 +84,12 @@ func (c *consoleCluster) FindState(ctx context.Context, k revert.Keys, at when.W
 		return nil, &console.MissingStateError{Archive: status.Target}
 	}
 
-	c.archive.reading.Lock()
-	defer c.archive.reading.Unlock()
+	select {
+	case c.archive.reading <- struct{}{}:
+		defer func() { <-c.archive.reading }()
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
 	own := c.archive.pastArchive
 	own.cluster = now.ClusterId
 	own.source.Follow(status.Cluster, status.Line)
