@@ -264,7 +264,7 @@ func (w *walk) reveal(button, selector string) {
 	w.see("button", button)
 	w.await(`!/hunter|%s/.test(document.documentElement.outerHTML)`, secretValue)
 	w.press(button)
-	w.see(selector, "password: "+secretValue)
+	w.see(selector, secretValue)
 	w.await(`!location.href.includes('reveal') && !/hunter|%s/.test(document.querySelector('footer input').value)`,
 		secretValue)
 }
