@@ -118,7 +118,8 @@ func TestSecretTextIsKept(t *testing.T) {
 	b.open("")
 
 	page := b.post(http.StatusOK, "edit?key=/secrets/a", "value", "mine", "revision", "0")
-	require.Contains(t, page, `name="revision" value="0"><input type="hidden" name="value" value="mine"><button name="reveal">`)
+	require.Contains(t, page,
+		`name="revision" value="0"><input type="hidden" name="value" value="mine"><button name="reveal">`)
 	require.NotContains(t, page, "hunter2")
 
 	// A link cannot put a text into the form.

@@ -132,11 +132,16 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 		rpc.LiveViewField, rand.Text()))
 	defer cancel()
 	for _, keys := range t.below(prefix) {
+		// The first message tells the browser that all watches have begun.
+		begun := make(chan struct{})
+		begin := sync.OnceFunc(func() { close(begun) })
 		watch := func(ctx context.Context, from int64) clientv3.WatchChan {
+			defer begin()
 			return c.API().Watch(ctx, keys.Start, clientv3.WithRange(cmp.Or(keys.End, firstKey)),
 				clientv3.WithRev(from))
 		}
 		watches.Go(func() { changes.collect(ctx, max(from, now-maxReplay), watch) })
+		<-begun
 	}
 	rd.streamEvents(w, changes)
 }

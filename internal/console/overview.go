@@ -28,8 +28,8 @@ const (
 // The keys of the problems that have a headline of their own.
 const quorumLost, noSpace, memberDown, quotaLow = "quorum-lost", "nospace", "member-down", "quota"
 
-// warningPercent is the threshold of the problem quotaLow. That problem counts only bytes in use, so
-// it misses a member of etcd whose file has much free space.
+// warningPercent is the threshold of the problem quotaLow. That problem counts only bytes in use,
+// so it misses a member of etcd whose file has much free space.
 const warningPercent = 85
 
 // overviewPage is the body of the first page. It only presents the findings of "dolmen status",

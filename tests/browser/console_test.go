@@ -39,8 +39,9 @@ func TestConsole(t *testing.T) {
 			t.Run(c.name+"/"+user, func(t *testing.T) {
 				w := &walk{user: user, isRoot: user == "root", isDolmen: c.kind == harness.Dolmen}
 				var options harness.ClusterOptions
+				options.Args = []string{"--bcrypt-cost=4"} // a login must not time out on a busy machine
 				if w.isDolmen {
-					options.Args = []string{"--backup-to=file://" + t.TempDir(), "--console=write"}
+					options.Args = append(options.Args, "--backup-to=file://"+t.TempDir(), "--console=write")
 				}
 				// Unlike the member of harness.Start, this one advertises its own address. The page
 				// about the cluster asks the advertised addresses.

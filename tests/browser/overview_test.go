@@ -44,7 +44,7 @@ func TestOverview(t *testing.T) {
 	defer stop()
 	var clients sync.WaitGroup
 	clients.Go(func() { useCluster(ctx, c) })
-	<-time.After(*load)
+	time.Sleep(*load)
 	w.count(".chart", 3)
 	w.seeHealth("healthy", "Healthy")
 	stop()
@@ -97,7 +97,7 @@ func useCluster(ctx context.Context, c *clientv3.Client) {
 				} else {
 					c.Get(ctx, key)
 				}
-				<-time.After(time.Duration(float64(time.Millisecond) * (90 + 35*math.Sin(float64(n)/250))))
+				time.Sleep(time.Duration(float64(time.Millisecond) * (90 + 35*math.Sin(float64(n)/250))))
 			}
 		})
 	}
