@@ -198,7 +198,7 @@ func (w *walk) signIn() {
 	w.see(":focus", "Go to the content")
 	if !w.isRoot {
 		w.open("key?key=/test/a")
-		w.see(".error", "permission denied")
+		w.see(".error", "Permission denied")
 		w.shoot("denied")
 	}
 }
@@ -393,7 +393,7 @@ func (w *walk) edit() {
 		w.see(".views", "Versions")
 		w.count("a[href^=edit]", 0)
 		w.open("edit?key=" + configKey)
-		w.see(".error", "permission denied")
+		w.see(".error", "Permission denied")
 		return
 	}
 	w.press("Edit")

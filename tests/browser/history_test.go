@@ -163,7 +163,7 @@ func TestSignOut(t *testing.T) {
 			}
 			post("sign-out", "")
 			w.follow("Show the difference")
-			w.see(".error", "the session has ended")
+			w.see(".error", "The session has ended")
 			w.seeText("old mine")
 			w.shoot("ended")
 			post("sign-in", "name=root&password=secret")
