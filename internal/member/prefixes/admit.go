@@ -113,11 +113,12 @@ func (t *Tracker) judge(tab *table, puts []limitedPut) *Refusal {
 		})
 	}
 
-	for from, to := 0, 0; from < len(puts); from = to {
-		to = prefixEnd(puts, from)
+	for from := 0; from < len(puts); {
+		to := prefixEnd(puts, from)
 		if r := t.judgeSize(tab, puts[from:to]); r != nil {
 			return r
 		}
+		from = to
 	}
 	for from := 0; from < len(puts); from = prefixEnd(puts, from) {
 		if g := puts[from].group; g != nil && g.limit.Rate > 0 && !g.takeToken(t.uptime()) {
