@@ -166,8 +166,8 @@ func describeBackupStatus(s *writer.Status, address string) string {
 			time.Duration(c.AheadSeconds)*time.Second)
 	}
 	switch {
-	case s.Waiting == nil:
-	case s.Waiting.Until.IsZero():
+	case s.Waiting == nil: // the member has no reason to leave the archive to others
+	case s.Waiting.Until.IsZero(): // only a change of settings ends the wait
 		line("writes nothing", "%s", s.Waiting.Reason)
 	default:
 		line("writes nothing", "until %s: %s", when.When{Time: s.Waiting.Until.Local()}, s.Waiting.Reason)
@@ -199,7 +199,7 @@ func backupNowCommand(p *command.Process) *cobra.Command {
 		Args:    refuseArguments,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return c.run(cmd, func(ctx context.Context, m *memberClient) error {
-				m.client.Timeout = 0 // it takes as long as the upload
+				m.client.Timeout = 0 // no limit, because the request lasts as long as the upload
 				var full writer.TakenFull
 				if err := m.requestJSON(ctx, http.MethodPost, httpapi.BackupNowPath, nil, &full); err != nil {
 					return err

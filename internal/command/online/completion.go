@@ -50,23 +50,24 @@ func requireShell(cmd *cobra.Command, args []string) error {
 // writeScript writes the script of one of the shells that the command accepts.
 func writeScript(root *cobra.Command, shell string) error {
 	var script bytes.Buffer
-	var err error
 	switch shell {
 	case "bash":
-		if err = root.GenBashCompletionV2(&script, true); err == nil {
-			return writeBashCompletion(root.OutOrStdout(), script.String())
+		if err := root.GenBashCompletionV2(&script, true); err != nil {
+			return err
 		}
+		return writeBashCompletion(root.OutOrStdout(), script.String())
 	case "zsh":
-		if err = root.GenZshCompletion(&script); err == nil {
-			_, err = io.WriteString(root.OutOrStdout(), strings.Replace(script.String(), "\n", "\n"+loadCompdef, 1))
+		if err := root.GenZshCompletion(&script); err != nil {
+			return err
 		}
+		// loadCompdef is inserted after the first line.
+		_, err := io.WriteString(root.OutOrStdout(), strings.Replace(script.String(), "\n", "\n"+loadCompdef, 1))
 		return err
 	case "fish":
 		return root.GenFishCompletion(root.OutOrStdout(), true)
 	default:
 		return root.GenPowerShellCompletionWithDesc(root.OutOrStdout())
 	}
-	return err
 }
 
 // loadCompdef loads zsh's completion system, unless the user's settings have done that. It becomes
@@ -171,11 +172,12 @@ func memberCommand() *cobra.Command {
 				cobra.FixedCompletions(f.Choices, cobra.ShellCompDirectiveNoFileComp))
 		case directoryFlags.MatchString(f.Name):
 			err = cmd.MarkFlagDirname(f.Name)
-		case !fileFlags.MatchString(f.Name):
+		case fileFlags.MatchString(f.Name): // file names are cobra's default completion
+		default:
 			err = cmd.RegisterFlagCompletionFunc(f.Name, cobra.NoFileCompletions)
 		}
 		if err != nil {
-			panic(err) // a flag that was added above
+			panic(err) // cannot happen, because the flag was added above
 		}
 	}
 	return cmd

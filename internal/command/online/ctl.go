@@ -170,6 +170,8 @@ func addCtlCommands(root *cobra.Command, more ...*cobra.Command) {
 	)
 	root.AddCommand(more...)
 	etcdctl.SetHelpCmdGroup(root)
+
+	// The help leaves out the global flags and --help, and points to the command "options" instead.
 	root.Flags().BoolP("help", "h", false, "help for "+root.Name())
 	root.PersistentFlags().VisitAll(func(f *pflag.Flag) { f.Hidden = true })
 	root.Flags().Lookup("help").Hidden = true
@@ -215,7 +217,7 @@ func addCtlFlags(root *cobra.Command) {
 	formats := cobra.FixedCompletions([]string{"fields", "json", "protobuf", "simple", "table"},
 		cobra.ShellCompDirectiveDefault)
 	if err := root.RegisterFlagCompletionFunc("write-out", formats); err != nil {
-		panic(err) // only without the flag above
+		panic(err) // cannot happen, because the flag is defined above
 	}
 }
 
@@ -312,7 +314,7 @@ func sealCluster(p *command.Process, cmd *cobra.Command) error {
 	defer cancel()
 	_, err = pb.NewMaintenanceClient(client.ActiveConnection()).
 		Downgrade(ctx, &pb.DowngradeRequest{Action: etcdapi.SealAction})
-		// etcd's error for an unknown action
+	// etcd answers "unknown method" to an action that it does not know.
 	if err != nil && strings.HasSuffix(status.Convert(err).Message(), "unknown method") {
 		err = errors.New("the member at this endpoint runs etcd, which cannot be sealed")
 	}

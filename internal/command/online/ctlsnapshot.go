@@ -23,8 +23,11 @@ func warnOutdatedSnapshot(p *command.Process, root *cobra.Command) {
 			}
 			cmd.PreRun = func(cmd *cobra.Command, args []string) {
 				a, err := readAccess(copyAccessFlags(cmd.Flags()), p.Environ)
-				if err != nil || len(args) != 1 || len(a.endpoints) != 1 || cmd.Flags().Changed("discovery-srv") {
+				if err != nil || len(args) != 1 || len(a.endpoints) != 1 {
 					return // the command reports what is wrong with its arguments
+				}
+				if cmd.Flags().Changed("discovery-srv") {
+					return // the member comes from DNS, and not from a.endpoints
 				}
 				if err := checkCurrent(a); err != nil {
 					fmt.Fprintf(p.Stderr, "Warning: the member at %s cannot confirm that it has the last writes (%s), "+
@@ -49,7 +52,9 @@ func copyAccessFlags(given *pflag.FlagSet) *pflag.FlagSet {
 	return own
 }
 
-// checkCurrent returns the error of a linearizable read at a member that answers other reads.
+// checkCurrent returns an error if a member answers a serializable read, but no linearizable one.
+// Its data may then be outdated. It returns nil for a member that does not answer at all, and for a
+// learner, which never serves linearizable reads.
 func checkCurrent(a *access) error {
 	client, err := a.withoutUser().connect(nil, nil)
 	if err != nil {
@@ -66,7 +71,7 @@ func checkCurrent(a *access) error {
 		Serializable: true,
 	})
 	if err != nil && !isRefusal(err) {
-		return nil
+		return nil // the member does not answer; a refusal because of the user would be an answer
 	}
 
 	ctx, cancel = context.WithTimeout(context.Background(), statusTimeout)

@@ -108,7 +108,7 @@ type changeRecord struct {
 // printStep prints a change with the remarks of "undo", and counts it.
 func (l *changeList) printStep(s revert.Step) error {
 	c, skipped := s.Change, s.Skipped
-	sign, what := "~", ""
+	sign := "~"
 	switch {
 	case skipped != "":
 		l.skipped++
@@ -126,16 +126,18 @@ func (l *changeList) printStep(s revert.Step) error {
 		return json.NewEncoder(l.out).
 			Encode(changeRecord{c.Key(), newVersionRecord(c.Before, l.values), newVersionRecord(c.After, l.values)})
 	}
+
+	remarks := ""
 	if o := kubernetes.Identify(cmp.Or(c.After, c.Before).Value); o != nil {
-		what = "  " + o.String()
+		remarks = "  " + o.String()
 	}
 	if skipped != "" {
-		what += "  skipped: " + skipped
+		remarks += "  skipped: " + skipped
 	}
 	if s.Note != "" {
-		what += "  " + s.Note
+		remarks += "  " + s.Note
 	}
-	_, err := fmt.Fprintf(l.out, "%s %s  %s%s\n", sign, quoteKey(c.Key()), describeSizes(c), what)
+	_, err := fmt.Fprintf(l.out, "%s %s  %s%s\n", sign, quoteKey(c.Key()), describeSizes(c), remarks)
 	if l.values {
 		printLines(l.out, diffValues(c.Before, c.After))
 	}

@@ -48,13 +48,13 @@ Keys with a lease, such as locks, are left out unless --include-leased is given.
 				return errors.New("--rev is negative; give a revision, or leave it out for the current one")
 			}
 			c, err := f.openClient(cmd, keys)
-			if err == nil {
-				err = p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
-					return f.export(ctx, c, keys)
-				})
-				err = errors.Join(err, c.Close())
+			if err != nil {
+				return newFailure(err)
 			}
-			return newFailure(err)
+			err = p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
+				return f.export(ctx, c, keys)
+			})
+			return newFailure(errors.Join(err, c.Close()))
 		},
 	}
 	flags := cmd.Flags()
@@ -69,12 +69,14 @@ Keys with a lease, such as locks, are left out unless --include-leased is given.
 	return cmd
 }
 
-// export writes the file, and prints what it has.
+// export writes the file, and prints a summary of its content.
 func (f *exportFlags) export(ctx context.Context, c *pastClient, k revert.Keys) error {
 	if f.revision > c.current {
 		return fmt.Errorf("the cluster is only at revision %d; give an earlier --rev, or leave it out", c.current)
 	}
-	if hint := c.suggestPrefix(ctx, k, &pastState{revisionTime: revisionTime{Revision: f.revision}}); hint != "" {
+	// A single key that does not exist is an error if it is the prefix of other keys.
+	exported := &pastState{revisionTime: revisionTime{Revision: f.revision}}
+	if hint := c.suggestPrefix(ctx, k, exported); hint != "" {
 		return errors.New(strings.TrimSpace(hint))
 	}
 
@@ -94,7 +96,7 @@ func (f *exportFlags) export(ctx context.Context, c *pastClient, k revert.Keys) 
 	if f.dryRun {
 		verb = "Would export"
 	} else if f.file == standardStream {
-		out = f.Stderr
+		out = f.Stderr // standard output has the keys
 	}
 	text := fmt.Sprintf("%s %d keys with %s at revision %d.\n", verb, done.Keys, command.FormatBytes(done.Bytes),
 		done.Revision)

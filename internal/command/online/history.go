@@ -144,22 +144,25 @@ const maxPendingVersions, maxPendingBytes = 100, 8 << 20
 // compacted come from the archive, if one is named.
 func (l *versionList) print(ctx context.Context) error {
 	options := revert.VersionOptions{Previous: l.diffs, Dir: l.client.archive.scratch}
-	if l.client.archive.url != "" {
+	hasArchive := l.client.archive.url != ""
+	if hasArchive {
 		options.Older = func(compacted int64) error { return l.addArchived(ctx, compacted) }
 	}
 	compacted, err := l.client.ListVersions(ctx, l.keys, options, func(e *mvccpb.Event) error {
 		return l.add(ctx, replay.Version{Event: e})
 	})
-	if err == nil {
-		err = l.flush(ctx)
-	}
 	if err != nil {
 		return err
 	}
+	if err := l.flush(ctx); err != nil {
+		return err
+	}
+
+	// compacted is the revision of the cluster's compaction, or 0 if there was none.
 	switch {
-	case compacted == 0 && options.Older != nil:
+	case compacted == 0 && hasArchive:
 		l.notes = append(l.notes, "The cluster has its whole history; the archive was not read.")
-	case compacted > 0 && options.Older == nil:
+	case compacted > 0 && !hasArchive:
 		l.notes = append(l.notes, fmt.Sprintf("The history before revision %d has been compacted.", compacted),
 			l.client.suggestArchive(ctx))
 	}
@@ -203,20 +206,27 @@ func (l *versionList) addArchived(ctx context.Context, compacted int64) error {
 // keys begin with its name, the error suggests --prefix.
 func (l *versionList) explainEmpty(ctx context.Context) error {
 	err := errors.New("the history has no version of such a key")
-	if l.keys.End != "" {
+	if l.keys.End != "" { // several keys were named
 		return err
 	}
 	hint := l.client.suggestPrefix(ctx, l.keys)
-	if hint == "" { // keys that begin with this name may have been deleted; their first version ends the listing
-		found := errors.New("found")
-		_, failed := l.client.ListVersions(ctx, revert.WithPrefix(l.keys.Start), revert.VersionOptions{},
-			func(*mvccpb.Event) error { return found })
-		if !errors.Is(failed, found) {
+	if hint == "" {
+		// suggestPrefix sees only the current keys, but the longer keys may have been deleted.
+		if !l.hasVersionWithPrefix(ctx, l.keys.Start) {
 			return err
 		}
 		hint = describePrefix(l.keys.Start)
 	}
 	return fmt.Errorf("%w\n%s", err, strings.TrimSpace(hint))
+}
+
+// hasVersionWithPrefix reports whether the cluster's history has a version of a key that begins
+// with prefix. It returns false if the history cannot be read.
+func (l *versionList) hasVersionWithPrefix(ctx context.Context, prefix string) bool {
+	errFound := errors.New("found") // ends the listing at the first version
+	_, err := l.client.ListVersions(ctx, revert.WithPrefix(prefix), revert.VersionOptions{},
+		func(*mvccpb.Event) error { return errFound })
+	return errors.Is(err, errFound)
 }
 
 // add adds a version to the pending ones, and prints them when there are enough.
@@ -324,7 +334,7 @@ func (l *versionList) printVersion(v replay.Version) error {
 	if l.showsUsers {
 		line += fmt.Sprintf("  %-13s", describeWriter(r.Writer))
 	}
-	if l.keys.End != "" {
+	if l.keys.End != "" { // several keys were named
 		line += "  " + quoteKey(r.Key)
 	}
 	if r.Object != nil {

@@ -121,10 +121,12 @@ func (c *importCall) run(cmd *cobra.Command, name string) (err error) {
 
 // printPreview prints the changes, and says how to write the keys that are left alone.
 func (c *importCall) printPreview(ctx context.Context, people io.Writer, file io.Reader) (transfer.Preview, error) {
-	list, left := &changeList{out: people, values: c.values}, map[string]int{}
+	list := &changeList{out: people, values: c.values}
+	left := map[string]int{} // the number of keys that are left alone, by the reason
 	preview, err := c.Steps(ctx, file, func(s revert.Step) error {
 		left[s.Skipped]++
-		if s.Skipped == revert.LeaseEnded { // it may be a lease of another cluster
+		if s.Skipped == revert.LeaseEnded {
+			// The usual text would mislead, because the lease may belong to another cluster.
 			s.Skipped = "the cluster does not have its lease"
 		}
 		return list.printStep(s)
@@ -187,16 +189,14 @@ type importRecord struct {
 func (c *importCall) printResult(preview transfer.Preview, r revert.Result) error {
 	text := ""
 	if r.Transactions > 0 {
-		prefix, _, _ := strings.Cut(preview.Prefix, "\x00") // no argument can have a zero byte
-		if folder := prefix[:strings.LastIndexByte(prefix, '/')+1]; !utf8.ValidString(prefix) {
-			prefix = folder // keys may share a part of a character
-		}
+		prefix := prefixAsArgument(preview.Prefix)
 		undo := fmt.Sprintf("undo --prefix=%s --changed-between=%d,%d", command.Quote(prefix), r.Previous, r.Revision)
 		if c.Leased {
 			undo += " --include-leased"
 		}
 		text = fmt.Sprintf("Wrote %d keys, the last at revision %d. To take that back, type:\n  %s\n", r.Restored,
 			r.Revision, c.access.commandLine(undo, c.flags))
+		// Each transaction of the import accounts for one revision.
 		if r.Revision-r.Previous > int64(r.Transactions) {
 			text += "Other clients have written between these revisions. That command also takes back their changes " +
 				"below the prefix, so read its list.\n"
@@ -206,4 +206,14 @@ func (c *importCall) printResult(preview transfer.Preview, r revert.Result) erro
 		Written: r.Restored, Unchanged: preview.Same, Skipped: r.Skipped, Transactions: r.Transactions,
 		Revision: r.Revision, Previous: r.Previous, DryRun: c.dryRun,
 	}, text)
+}
+
+// prefixAsArgument shortens the common prefix of keys, so that it can be typed on a command line.
+func prefixAsArgument(prefix string) string {
+	prefix, _, _ = strings.Cut(prefix, "\x00") // no argument can have a zero byte
+	if !utf8.ValidString(prefix) {
+		// The keys may share only the first bytes of a character. Cut after the last slash.
+		return prefix[:strings.LastIndexByte(prefix, '/')+1]
+	}
+	return prefix
 }

@@ -195,14 +195,15 @@ func (f *migrateFlags) completeAccess(p *migrate.Plan) (password string, err err
 		return "", err
 	}
 
-	// A file that only the environment names is not for a plan whose URLs do not use TLS.
+	// The environment supplies certificates only to a draft, or to a plan whose URLs use TLS.
 	isDraft := f.file == ""
 	usesEnvironment := isDraft || p.UsesTLS()
 	for _, setting := range []struct {
 		flag, given string
 		inPlan      *string
 	}{{"cacert", a.cacert, &p.CACert}, {"cert", a.cert, &p.Cert}, {"key", a.key, &p.Key}} {
-		if flags.Changed(setting.flag) || *setting.inPlan == "" && usesEnvironment {
+		fillsGap := *setting.inPlan == "" && usesEnvironment
+		if flags.Changed(setting.flag) || fillsGap {
 			*setting.inPlan = setting.given
 		}
 	}
@@ -219,7 +220,8 @@ func (f *migrateFlags) completeUser(p *migrate.Plan, a *access) (password string
 	case f.cmd.Flags().Changed("user"), p.User == "":
 		p.User = name
 	case p.User != name && a.password == "":
-		password = "" // the password from the environment belongs to another user
+		// The password is part of ETCDCTL_USER, which names another user than the plan does.
+		password = ""
 	}
 	if p.User == "" || password != "" {
 		return password, nil
@@ -238,13 +240,16 @@ func (f *migrateFlags) draftPlan(ctx context.Context) error {
 	}
 	return f.withCluster(ctx, &migrate.Plan{Endpoints: a.endpoints}, func(m *migration) error {
 		draft, err := migrate.Draft(m.plan, m.cluster)
-		if err == nil && f.format == command.FormatJSON {
-			draft, err = yaml.YAMLToJSON(draft)
+		if err != nil {
+			return err
+		}
+		if f.format == command.FormatJSON {
+			if draft, err = yaml.YAMLToJSON(draft); err != nil {
+				return err
+			}
 			draft = append(draft, '\n')
 		}
-		if err == nil {
-			_, err = f.Stdout.Write(draft)
-		}
+		_, err = f.Stdout.Write(draft)
 		return err
 	})
 }
@@ -314,7 +319,7 @@ func (f *migrateFlags) replaceMembers(ctx context.Context, r *migrate.Runner) er
 	bar := f.ProgressBar()
 	r.Print = func(line string) {
 		bar.Clear()
-		// a reader that is gone does not end the migration
+		// An error is ignored, because a closed output must not end the migration.
 		_ = f.format.Print(f.Stdout, migrateEvent{Message: line}, line+"\n")
 	}
 	if progress := bar.ProgressFunc(); progress != nil {
@@ -354,12 +359,12 @@ Exit status: 0 etcd is back; 1 it is not, and the message says why; 2 the comman
 			"  dolmen migrate back --data-dir /var/lib/a\n  etcd --name a --data-dir /var/lib/a",
 		Args: planOrDirectory,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			inPlace := cmd.Flags().Changed("data-dir")
+			inPlace, byPlan := cmd.Flags().Changed("data-dir"), f.file != ""
 			switch {
-			case inPlace == (f.file != ""):
+			case inPlace == byPlan: // both or neither
 				return errors.New(
 					"say what goes back: a running cluster by its plan with -f, or a stopped member with --data-dir")
-			case !inPlace:
+			case byPlan:
 				return f.runPlan(cmd.Context(), true)
 			}
 			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {

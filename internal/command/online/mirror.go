@@ -43,8 +43,9 @@ func (f *clusterFlags) addFlags(cmd *cobra.Command, name, cluster string, enviro
 	command.SetSection(flags, command.ConnectionFlags, name+"-cacert", name+"-cert", name+"-key", name+"-user")
 }
 
-// useEnvironment reads all settings from etcdctl's environment if no endpoints are given. Otherwise
-// it reads none, because the environment describes a single cluster.
+// useEnvironment takes the endpoints, and all settings that the flags lack, from etcdctl's
+// environment. It does nothing if the flags name endpoints, because the environment may then
+// describe another cluster.
 func (f *clusterFlags) useEnvironment(environ []string) error {
 	if len(f.endpoints) > 0 || command.Getenv(environ, "ETCDCTL_ENDPOINTS") == "" {
 		return nil

@@ -66,8 +66,8 @@ type pastClient struct {
 	clusterID uint64 // the ID that raft uses for the cluster
 }
 
-// openClient connects to the cluster and reads its current revision. It reads the header of a
-// request for k, because the user may have permission for these keys only.
+// openClient connects to the cluster and reads its current revision. It takes the revision from the
+// response to a read of k, because the user may have permission for these keys only.
 func (f *pastFlags) openClient(cmd *cobra.Command, k revert.Keys) (*pastClient, error) {
 	a, err := readAccess(cmd.Flags(), f.Environ)
 	if err != nil {
@@ -108,26 +108,27 @@ func newPastClient(a *access, in io.Reader, out io.Writer) (*pastClient, error) 
 	}, nil
 }
 
-// runPast connects to the cluster and calls run with the client. An error of run is not about the
-// arguments: the process ends with the status of the error, or with StatusFailed. If the cluster
-// does not have a state that run needs, and --backup was not given, the error suggests --backup.
+// runPast connects to the cluster and calls run with the client. An error of run is reported as a
+// failure, without advice on the arguments. If the cluster does not have a state that run needs,
+// and --backup was not given, the error suggests --backup.
 func (f *pastFlags) runPast(cmd *cobra.Command, k revert.Keys, run func(*pastClient) error) error {
 	c, err := f.openClient(cmd, k)
-	if err == nil {
-		if f.archive.url != "" {
-			// An archive may have several clusters and timelines. Those of the running cluster are
-			// read, unless the user has chosen others.
-			status := c.backupStatus(cmd.Context())
-			f.archive.source.Follow(status.Cluster, status.Line)
-			f.archive.isOther = f.archive.source.HasChoice() && !f.archive.source.NamesTimeline(status.Line)
-		}
-		err = run(c)
-		if isMissing(err) && f.archive.url == "" {
-			err = fmt.Errorf("%w\n%s", err, c.suggestArchive(cmd.Context()))
-		}
-		err = errors.Join(err, c.Close())
+	if err != nil {
+		return newFailure(err)
 	}
-	return newFailure(err)
+	if f.archive.url != "" {
+		// An archive may have several clusters and timelines. Those of the running cluster are
+		// read, unless the user has chosen others.
+		running := c.backupStatus(cmd.Context())
+		f.archive.source.Follow(running.Cluster, running.Line)
+		f.archive.isOther = f.archive.source.HasChoice() && !f.archive.source.NamesTimeline(running.Line)
+	}
+
+	err = run(c)
+	if isMissing(err) && f.archive.url == "" {
+		err = fmt.Errorf("%w\n%s", err, c.suggestArchive(cmd.Context()))
+	}
+	return newFailure(errors.Join(err, c.Close()))
 }
 
 // newFailure is command.Failure without the prefix that gRPC adds to errors.
@@ -147,11 +148,12 @@ func (c *pastClient) suggestPrefix(ctx context.Context, k revert.Keys, states ..
 	}
 	revisions := []int64{c.current}
 	for _, s := range states {
-		if s.saved == nil { // of an archived state only the key itself was read
+		// An archived state is left out, because only the named key was read from the archive.
+		if s.saved == nil {
 			revisions = append(revisions, s.Revision)
 		}
 	}
-	// an error adds nothing to the result
+	// The hint is optional, so an error is ignored.
 	if found, err := c.IsOnlyPrefix(ctx, k.Start, revisions...); err != nil || !found {
 		return ""
 	}
@@ -176,11 +178,11 @@ func (c *pastClient) explainAbsence(ctx context.Context, k revert.Keys, states .
 		clientv3.WithKeysOnly(), clientv3.WithLimit(1))
 	name := command.Quote(k.Start)
 	switch {
-	case err != nil || len(res.Kvs) > 0: // an error adds nothing to the result
+	case err != nil || len(res.Kvs) > 0: // the hint is optional, so an error is ignored
 		return ""
 	case k == revert.WithPrefix(""):
 		return "There is no key at all in either state.\n"
-	case k.End == "":
+	case k.End == "": // a single key was named
 		return fmt.Sprintf("Neither state has a key %s. For all keys that begin with it, give --prefix %[1]s\n", name)
 	default:
 		return fmt.Sprintf(
@@ -193,9 +195,9 @@ func describePrefix(key string) string {
 		command.Quote(key))
 }
 
-// findRevisions asks for the revisions at some times, or for the times of some revisions. at has
-// them as text. If a member does not know one of them, the next member is asked. If no member knows
-// it, its result has an Error.
+// findRevisions returns a revision with its time for each element of at, which is a time or a
+// revision as text. It asks one member after the other until all elements are known. The result for
+// an element that no member knows has an Error. err is set only if no member has answered.
 func (m *memberClient) findRevisions(ctx context.Context, at []string) (found []revisionTime, err error) {
 	var failed []error
 	for _, member := range m.urls {
@@ -281,12 +283,18 @@ func (c *pastClient) findWriters(ctx context.Context, revisions []int64) map[int
 			continue
 		}
 		var answer []httpapi.RevisionWriter
-		if err := m.getJSON(ctx, member+httpapi.WritersPath+"?"+url.Values{"of": formatRevisions(revisions)}.Encode(),
-			&answer); err != nil {
-			c.silent[member], c.withholdsWriters = true, c.withholdsWriters || errors.Is(err, errNoAdministrator)
-			continue // the member is of etcd or of an older version, or the user is no administrator
+		query := url.Values{"of": formatRevisions(revisions)}.Encode()
+		if err := m.getJSON(ctx, member+httpapi.WritersPath+"?"+query, &answer); err != nil {
+			// The member runs etcd or an older version, or the user is no administrator.
+			c.silent[member] = true
+			if errors.Is(err, errNoAdministrator) {
+				c.withholdsWriters = true
+			}
+			continue
 		}
-		revisions, c.tellsWriters = nil, true
+		c.tellsWriters = true
+
+		revisions = nil // from here on, the revisions for the next member
 		for _, r := range answer {
 			if r.Unknown {
 				revisions = append(revisions, r.Revision)

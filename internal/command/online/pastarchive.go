@@ -91,8 +91,8 @@ func (a *pastArchive) use(ctx context.Context, read func(context.Context, *opene
 				progress(step, done, total)
 			}
 		}
-		// A restore removes its directory and makes it again. Inside scratch, no other user can
-		// take the name meanwhile.
+		// A restore removes its directory and creates it again. So it gets a subdirectory of the
+		// private directory scratch, where no other user can take the name meanwhile.
 		return read(ctx, &openedArchive{opened, filepath.Join(scratch, "restore"), endProgress})
 	})
 }
@@ -103,7 +103,8 @@ func (a *pastArchive) readState(ctx context.Context, f stateFlag, k revert.Keys)
 	var point *backup.Point
 	saved := revert.NewSavedKeys(a.scratch)
 	err := a.use(ctx, func(ctx context.Context, opened *openedArchive) (err error) {
-		// Errors suggest command lines with other states. This flag names the state there.
+		// An error may suggest a command line with another state. That line must name the state
+		// with the flag f, and keep the rest of the flag's value.
 		opened.NameState = func(state string) (string, string) { return f.name, f.before + state + f.after }
 		if point, err = a.source.FindState(ctx, opened.Archive, f.when, opened.scratch); err != nil {
 			return err
@@ -125,10 +126,11 @@ func (a *pastArchive) readState(ctx context.Context, f stateFlag, k revert.Keys)
 	}, nil
 }
 
-// requireCluster returns an error if a timeline is of another cluster than the one to which "undo"
-// writes the keys. The header of the timeline's last segment has the ID of its cluster. A timeline
-// that the user has chosen, or that the running cluster writes, needs no check.
+// requireCluster returns an error if a timeline belongs to another cluster than a.cluster, to which
+// "undo" writes the keys. The header of the timeline's last segment has the ID of its cluster.
 func (a *pastArchive) requireCluster(ctx context.Context, opened *openedArchive, timeline string) error {
+	// No check is needed if any cluster is allowed (0), or if the history is that of the running
+	// cluster.
 	if a.cluster == 0 || a.source.Follows(opened.Archive) {
 		return nil
 	}
@@ -195,10 +197,8 @@ func (a *pastArchive) readVersions(ctx context.Context, until int64, v backup.Ve
 			opened.endProgress()
 			return fn(v)
 		})
-		found.begin, found.end = revisionTime{Revision: first.Revision, Time: first.Time}, revisionTime{
-			Revision: point.Revision,
-			Time:     point.Time,
-		}
+		found.begin = revisionTime{Revision: first.Revision, Time: first.Time}
+		found.end = revisionTime{Revision: point.Revision, Time: point.Time}
 		found.describeTimelines(point.Cluster, point.ID.Line, first)
 		return err
 	})
@@ -244,13 +244,16 @@ func (c *pastClient) backupStatus(ctx context.Context) (known writer.Status) {
 	urls := slices.Clone(m.urls)
 	for i := 0; i < len(urls); i++ {
 		var s writer.Status
-		switch err := m.getJSON(ctx, urls[i]+httpapi.BackupStatusPath, &s); {
-		case err == nil && s.Line != "":
-			return s
-		case err == nil && (known.Target == "" || known.Cluster == "" && s.Cluster != ""):
-			known = s
+		if err := m.getJSON(ctx, urls[i]+httpapi.BackupStatusPath, &s); err == nil {
+			if s.Line != "" { // the member knows the timeline
+				return s
+			}
+			addsCluster := known.Cluster == "" && s.Cluster != ""
+			if known.Target == "" || addsCluster {
+				known = s
+			}
 		}
-		if i == len(m.urls)-1 {
+		if i == len(m.urls)-1 { // after the last endpoint, the loop continues with the other members
 			urls = append(urls, c.listOtherURLs(ctx, urls)...)
 		}
 	}

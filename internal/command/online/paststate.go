@@ -50,18 +50,28 @@ func (a *pastArchive) parseStates(name, text string) ([]stateFlag, error) {
 	}
 	endText, latest := strings.TrimSpace(texts[1]), now
 	if !begin.when.Time.IsZero() && command.IsClockTime(endText) {
-		latest = begin.when.Time.Add(24*time.Hour - 1) // a time of day means the last one that is not after latest
+		// parseStateAt takes the last such time of day that is not after latest. So the end falls
+		// into the 24 hours from the beginning.
+		latest = begin.when.Time.Add(24*time.Hour - time.Nanosecond)
 	}
 	end, err := a.parseStateAt(name, endText, latest)
 	if err != nil {
 		return nil, err
 	}
-	if first, last := begin.when, end.when; last.Revision > 0 && first.Revision >= last.Revision ||
-		!last.Time.IsZero() && !first.Time.Before(last.Time) {
+
+	// A revision cannot be compared with a time here, so such a pair passes.
+	first, last := begin.when, end.when
+	revisionsOutOfOrder := last.Revision > 0 && first.Revision >= last.Revision
+	timesOutOfOrder := !last.Time.IsZero() && !first.Time.Before(last.Time)
+	if revisionsOutOfOrder || timesOutOfOrder {
 		return nil, fmt.Errorf("--%s: %s is not before %s", name, begin.exactText(), end.exactText())
 	}
 	end.isCurrent = end.isCurrent || end.when.Time.After(now) // a time that is still to come means the present state
-	begin.after, end.before = ","+end.exactText(), begin.exactText()+","
+
+	// Errors suggest command lines with the whole value of the flag. So each state keeps the text
+	// of the other one.
+	begin.after = "," + end.exactText()
+	end.before = begin.exactText() + ","
 	a.typed = append(a.typed, typedValue{name, begin.exactText() + begin.after})
 	return []stateFlag{begin, end}, nil
 }
@@ -157,16 +167,17 @@ func (c *pastClient) listDeleted(ctx context.Context, k revert.Keys, after *past
 	if err != nil || compacted == 0 {
 		return err
 	}
-	// The cluster has compacted the first deletions. Those that it still has are read before those
-	// in the archive, because reading the archive may take so long that the next compaction removes
-	// them.
+
+	// The cluster has compacted the first deletions. Its remaining ones are read before the
+	// archive, which may take so long that the next compaction removes them. ListDeleted returns 0
+	// when it has listed them, and otherwise the revision of a newer compaction.
 	for next := compacted; next != 0; {
 		compacted = next
 		if next, err = c.ListDeleted(ctx, k, compacted, c.current, fn); err != nil {
 			return err
 		}
 	}
-	if after.saved == nil {
+	if after.saved == nil { // the state was found in the cluster, so the compaction came later
 		return fmt.Errorf("the history was compacted while it was read: %w",
 			&revert.CompactedError{Revision: after.Revision, First: compacted})
 	}
@@ -202,10 +213,11 @@ func (c *pastClient) findState(ctx context.Context, f stateFlag, k revert.Keys) 
 	// "now" always means the running cluster. "latest", the zero When, means the end of the history
 	// that the user has chosen.
 	isNow := f.isCurrent && f.when != when.When{}
-	if f.when.Point == "" && (isNow || !c.archive.isOther) {
+	mayBeInCluster := f.when.Point == "" && (isNow || !c.archive.isOther) // only archives have points
+	if mayBeInCluster {
 		live, err := c.resolve(ctx, f)
 		if err == nil && live.Revision != c.current {
-			_, err = c.ReadHeader(ctx, k, live.Revision)
+			_, err = c.ReadHeader(ctx, k, live.Revision) // fails if the revision is compacted
 		}
 		if err == nil {
 			return &pastState{revisionTime: live}, nil
@@ -250,6 +262,7 @@ func (c *pastClient) resolve(ctx context.Context, f stateFlag) (revisionTime, er
 	if found[0].Error != "" {
 		return revisionTime{}, unknownTimeError{fmt.Errorf("--%s=%q: %s", f.name, f.text, found[0].Error)}
 	}
-	found[0].Revision = min(found[0].Revision, c.current) // all states of a command are up to c.current
+	// The member may know newer revisions, but the command treats c.current as the present.
+	found[0].Revision = min(found[0].Revision, c.current)
 	return found[0], nil
 }

@@ -122,7 +122,7 @@ func removeMembers(
 		if m.IsLearner || slices.ContainsFunc(leaving, func(r removal) bool { return r.id == m.ID }) {
 			continue
 		}
-		// A member without client URLs keeps this error.
+		// One URL that answers is enough. A member without client URLs keeps the initial error.
 		err := errors.New("it has never run")
 		for _, url := range m.ClientURLs {
 			if err = request(func(ctx context.Context) error {
@@ -149,6 +149,7 @@ func removeMembers(
 	for _, r := range leaving {
 		remove := func(ctx context.Context) error { _, err := client.MemberRemove(ctx, r.id); return err }
 		err := request(remove)
+		// The cluster may refuse at first, so the request is repeated each second for a while.
 		for began := time.Now(); err != nil && time.Since(began) < removePatience && command.Sleep(ctx, time.Second); {
 			// If the member is gone, an earlier attempt has succeeded and its response was lost.
 			if err = request(remove); errors.Is(err, rpctypes.ErrMemberNotFound) {
@@ -178,8 +179,11 @@ func chooseMembers(members []membership.Member, names []string, ifNeeded bool) (
 		isElsewhere := func(m membership.Member) bool {
 			return !slices.Contains(m.OriginalPeerURLs(), strings.TrimSuffix(text, "/"))
 		}
-		if len(found) > 1 && (!ifNeeded || slices.ContainsFunc(found, isElsewhere)) {
-			return nil, newAmbiguityError(text, found)
+		if len(found) > 1 {
+			isSharedPeerURL := ifNeeded && !slices.ContainsFunc(found, isElsewhere)
+			if !isSharedPeerURL {
+				return nil, newAmbiguityError(text, found)
+			}
 		}
 
 		// The lost member goes first. Otherwise its replacement could add another successor.

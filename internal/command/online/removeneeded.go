@@ -26,23 +26,22 @@ const ifNeededVariable = "ETCDCTL_IF_NEEDED"
 // majority nor a user. If no member answers, it returns an error unless all names are URLs whose
 // hosts are unknown. So a hook can call it before each change, also before the first installation.
 func needsRemoval(ctx context.Context, p *command.Process, cmd *cobra.Command, names []string) (bool, error) {
-	// err is used only if no member is found. It is then the reason.
 	var members []*diagnosis.Member
 	status := &statusCall{Process: p}
-	err := status.connect(cmd)
-	if err == nil {
+	whyNoMembers := status.connect(cmd) // is reported only if members stays empty
+	if whyNoMembers == nil {
 		isUnlisted := func(m *diagnosis.Member) bool { return m.Listed == nil }
 		members = slices.DeleteFunc(status.survey(ctx).Members, isUnlisted)
-		err = errors.New("no member answers at " + strings.Join(status.access.endpoints, ","))
+		whyNoMembers = errors.New("no member answers at " + strings.Join(status.access.endpoints, ","))
 	}
 
 	for _, name := range names {
 		if len(members) == 0 && mayExist(ctx, name) {
-			if status.client != nil {
-				err = cmp.Or(status.access.checkReachable(ctx), err)
+			if status.client != nil { // connect has created a client, so the endpoints can be tried
+				whyNoMembers = cmp.Or(status.access.checkReachable(ctx), whyNoMembers)
 			}
 			return false, fmt.Errorf("nothing is removed, because %s may be a member, and the cluster cannot be "+
-				"asked; repair the cluster before you make it smaller: %w", name, err)
+				"asked; repair the cluster before you make it smaller: %w", name, whyNoMembers)
 		}
 		if slices.ContainsFunc(members, func(m *diagnosis.Member) bool { return mayBeNamed(m, name) }) {
 			return true, nil

@@ -113,8 +113,9 @@ func (v *clusterView) find(id uint64) *diagnosis.Member {
 	return nil
 }
 
-// look asks all members for their health, and one of them for the list of members. It prefers the
-// leader, but no member of etcd: in a cluster of three, etcd adds no member while one is down.
+// look asks all members for their health, chooses one as the contact, and asks it for the list of
+// members. The contact is preferably the leader. It is never a member of etcd, because in a cluster
+// of three, etcd adds no member while one is down.
 func (c *replaceCall) look(ctx context.Context) (*clusterView, error) {
 	v := &clusterView{Cluster: c.survey(ctx)}
 	if err := c.checkPassword(); err != nil {
@@ -139,7 +140,8 @@ func (c *replaceCall) look(ctx context.Context) (*clusterView, error) {
 		return r.GetMembers(), err
 	}
 	err := c.request(ctx, v, list)
-	// The token may have expired. Without one, a client certificate is enough for the list.
+	// A named user logs in after an error, because the token may have expired. The user also logs
+	// in if there is no token yet, because the list may have succeeded with a client certificate.
 	if c.access.user != "" && (err != nil || c.client.token == "") {
 		if err = c.logIn(v.contact.Address); err == nil {
 			err = c.request(ctx, v, list)
@@ -215,7 +217,8 @@ type finalError struct{ error }
 // the command. Afterwards the command waits until the error is gone.
 func (c *replaceCall) run(ctx context.Context, name string) error {
 	defer c.bar.Clear()
-	healthy := time.Now() // when an attempt last ended with nothing but a wait for the new member
+	// Waiting for the new member is normal. Other errors are timed from the last such wait.
+	lastNormal := time.Now()
 	for {
 		err := c.advance(ctx, name)
 		var final finalError
@@ -227,8 +230,8 @@ func (c *replaceCall) run(ctx context.Context, name string) error {
 		case ctx.Err() != nil:
 			return errors.New("interrupted; the same command continues")
 		case errors.Is(err, membership.ErrLearnerNotReady):
-			healthy = time.Now()
-		case time.Since(healthy) < replacePatience: // the error may pass
+			lastNormal = time.Now()
+		case time.Since(lastNormal) < replacePatience: // the error may pass
 		case c.begun:
 			c.tell(replaceEvent{Step: "wait", Text: "Waiting: " + err.Error()})
 		default:
@@ -263,8 +266,8 @@ func (c *replaceCall) advance(ctx context.Context, name string) error {
 			return c.explain(ctx, v, err)
 		}
 		if next.Kind == membership.RemoveNode && next.ID == c.target.Lost {
-			// After the lost member is removed, only its URLs tell the new member from other
-			// learners.
+			// Once the lost member is gone, the new member can be told from other learners only by
+			// its peer URLs. So they are recorded first.
 			c.target.PeerURLs = c.successor.PeerURLs
 		}
 
@@ -293,16 +296,18 @@ type replaceEvent struct {
 	Environment []string `json:"environment,omitempty"`
 }
 
-// tell prints a message, with the IDs of the lost and the new member, unless it was the last one.
+// tell prints a message with the IDs of the lost and the new member. It skips a message that
+// repeats the previous one.
 func (c *replaceCall) tell(e replaceEvent) {
 	if e.Text == c.told {
 		return
 	}
 	c.told = e.Text
-	for id, text := range map[uint64]*string{c.lost.ID: &e.Lost, c.successor.ID: &e.New} {
-		if id != 0 {
-			*text = types.ID(id).String()
-		}
+	if c.lost.ID != 0 {
+		e.Lost = types.ID(c.lost.ID).String()
+	}
+	if c.successor.ID != 0 {
+		e.New = types.ID(c.successor.ID).String()
 	}
 
 	text := e.Text + "\n"
@@ -310,7 +315,7 @@ func (c *replaceCall) tell(e replaceEvent) {
 		text += "\n    " + e.Command + "\n\n" + e.Hint
 	}
 	c.bar.Clear()
-	_ = c.form.Print(c.Stdout, e, text) // a reader that is gone does not end the replacement
+	_ = c.form.Print(c.Stdout, e, text) // a closed output must not end the replacement
 }
 
 // explain tells the operator why there is no next change. The error is that of
@@ -371,14 +376,14 @@ func (c *replaceCall) showProgress(ctx context.Context, v *clusterView) {
 	}
 
 	var joining peers.JoinProgress
-	done := int64(v.contact.Metrics.Value("etcd_server_proposals_committed_total"))
+	committed := int64(v.contact.Metrics.Value("etcd_server_proposals_committed_total"))
 	for _, u := range c.successor.PeerURLs {
 		if c.client.getJSON(ctx, u+peers.JoinProgressPath, &joining) == nil && joining.Received > 0 {
 			c.bar.Entries = false
 			show("new member", joining.Received, int64(v.contact.Metrics.Value("etcd_mvcc_db_total_size_in_bytes")))
 		} else if joining.Applied > 0 {
 			c.bar.Entries = true
-			show("new member", int64(joining.Applied), done)
+			show("new member", int64(joining.Applied), committed)
 		}
 	}
 }
@@ -403,13 +408,16 @@ func (c *replaceCall) choose(v *clusterView, name string) error {
 			m.Label(), c.removeCommand(m))
 	}
 
-	c.lost, c.target.Lost, c.begun = m, m.ID, m.IsBeingReplaced()
+	c.lost, c.target.Lost = m, m.ID
+	c.begun = m.IsBeingReplaced() // by an earlier call; the next two checks are then skipped
 	if at := slices.IndexFunc(v.members, membership.Member.IsBeingReplaced); at >= 0 && !c.begun {
 		first := v.members[at].Label()
 		return fmt.Errorf("members are replaced one after the other; first complete the replacement of %s with `%s`",
 			first, c.access.commandLine("cluster replace "+command.Quote(first), c.flags))
 	}
-	if seen := v.find(m.ID); !c.begun && seen != nil && seen.Error == "" {
+	seen := v.find(m.ID)
+	answers := seen != nil && seen.Error == ""
+	if answers && !c.begun {
 		return fmt.Errorf("member %s runs, and answers at %s; stop it first if you want to replace it",
 			m.Label(), seen.Address)
 	}
@@ -502,11 +510,12 @@ func completeAddress(address string, lost []string) ([]string, error) {
 		return nil, err
 	}
 
-	scheme, host, found := strings.Cut(strings.TrimSuffix(strings.TrimSpace(address), "/"), "://")
+	trimmed := strings.TrimSuffix(strings.TrimSpace(address), "/")
+	scheme, host, found := strings.Cut(trimmed, "://")
 	if !found {
-		scheme, host = like.Scheme, scheme
+		scheme, host = like.Scheme, trimmed
 	}
-	if _, _, err := net.SplitHostPort(host); err != nil {
+	if _, _, err := net.SplitHostPort(host); err != nil { // the address has no port
 		host = net.JoinHostPort(strings.Trim(host, "[]"), like.Port())
 	}
 	urls, err := types.NewURLs([]string{scheme + "://" + host})

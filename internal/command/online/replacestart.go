@@ -14,7 +14,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 )
 
-// tellStart prints how to start the new member, unless that has started.
+// tellStart prints how to start the new member, unless that member has already run.
 func (c *replaceCall) tellStart(v *clusterView) {
 	if c.successor.HasRun() {
 		return
@@ -49,11 +49,13 @@ func (c *replaceCall) tellStart(v *clusterView) {
 }
 
 // startSettings returns the settings of the new member: its name, its addresses, and the settings
-// that the other members share. isComplete is false if these do not tell theirs.
+// that the other members share. isComplete is false if no member has told its settings.
 func (c *replaceCall) startSettings(v *clusterView) (all []diagnosis.Setting, isComplete bool) {
 	name := cmp.Or(c.lost.Name, types.ID(c.successor.ID).String())
 	shared, isComplete := v.SettingsFor(name, v.find(c.lost.ID))
-	schemeBy := func(flags ...string) string { // of URLs that the flags leave out
+
+	// An address without a scheme means https if the shared settings have one of the flags for TLS.
+	schemeBy := func(flags ...string) string {
 		if slices.ContainsFunc(shared, func(s diagnosis.Setting) bool { return slices.Contains(flags, s.Flag) }) {
 			return "https"
 		}
@@ -61,10 +63,11 @@ func (c *replaceCall) startSettings(v *clusterView) (all []diagnosis.Setting, is
 	}
 	peerScheme, clientScheme := schemeBy("peer-cert-file", "peer-auto-tls"), schemeBy("cert-file", "auto-tls")
 
-	// The member knows its own address because it is one of --join.
+	// --join lists all members, and the new member finds its own address there. It needs
+	// --listen-peer-urls only if it has an unusual scheme, or if the members' ports differ.
 	own, _ := neturl.Parse(c.successor.PeerURLs[0]) // the cluster has checked the URLs
 	var addresses []string
-	isUsual := own.Scheme == peerScheme // the member listens as all members do
+	isUsual := own.Scheme == peerScheme
 	for _, m := range v.members {
 		u, err := neturl.Parse(m.PeerURLs[0])
 		if err != nil || m.IsBeingReplaced() {
@@ -74,7 +77,8 @@ func (c *replaceCall) startSettings(v *clusterView) (all []diagnosis.Setting, is
 		if u.Scheme != peerScheme {
 			address = u.Scheme + "://" + address
 		}
-		addresses, isUsual = append(addresses, address), isUsual && u.Port() == own.Port()
+		addresses = append(addresses, address)
+		isUsual = isUsual && u.Port() == own.Port()
 	}
 
 	all = []diagnosis.Setting{
@@ -92,7 +96,9 @@ func (c *replaceCall) startSettings(v *clusterView) (all []diagnosis.Setting, is
 		}
 	}
 
-	if v.ServesClientsWithTLS() { // without certificates, the member then refuses to start
+	if v.ServesClientsWithTLS() {
+		// If the new member lacks certificates, it then refuses to start instead of serving
+		// clients without TLS.
 		client.Scheme = "https"
 	}
 	if client.Port() != "2379" || client.Scheme != clientScheme {

@@ -112,25 +112,25 @@ func (c *statusCall) execute(cmd *cobra.Command) error {
 	if err := c.checkSecurityFlags(); err != nil {
 		return command.NewExitError(command.StatusUsage, err)
 	}
-	run, failed := c.run, command.StatusFailed
+	run, exitOnError := c.run, command.StatusFailed
 	if c.security {
-		run, failed = c.runSecurity, statusUnchecked
+		run, exitOnError = c.runSecurity, statusUnchecked
 	}
 
-	exit := command.StatusOK
-	err := c.connect(cmd)
-	if err == nil {
-		err = c.RunInterruptible(cmd.Context(), func(ctx context.Context) (err error) {
-			exit, err = run(ctx)
-			return err
-		})
+	if err := c.connect(cmd); err != nil {
+		return command.NewExitError(exitOnError, err)
 	}
+	exit := command.StatusOK
+	err := c.RunInterruptible(cmd.Context(), func(ctx context.Context) (err error) {
+		exit, err = run(ctx)
+		return err
+	})
 
 	switch {
 	case err != nil:
-		return command.NewExitError(failed, err)
+		return command.NewExitError(exitOnError, err)
 	case exit != command.StatusOK:
-		return command.NewExitError(exit, nil)
+		return command.NewExitError(exit, nil) // run has printed the findings
 	}
 	return nil
 }
@@ -145,6 +145,9 @@ func (c *statusCall) connect(cmd *cobra.Command) (err error) {
 	if a.user, a.password, err = a.credentials(cmd.InOrStdin(), c.Stderr); err != nil {
 		return err
 	}
+
+	// a.timeout bounds a login, and c.timeout the requests to one member. If flags give timeouts,
+	// their sum replaces both, and includes the time to connect.
 	a.timeout, c.timeout = statusLoginTimeout, statusTimeout
 	if given := max(c.dialTimeout, 0) + max(c.commandTimeout, 0); given > 0 {
 		a.dialTimeout, a.timeout, c.timeout = 0, given, given
@@ -273,11 +276,15 @@ func (c *statusCall) placeholders(
 		user = repeatUserFlag("root")
 	}
 
+	// Commands need an address that serves gRPC. The contact has sent metrics, but its URL may
+	// serve only HTTP pages.
 	contact := cmp.Or(cluster.Contact(), &diagnosis.Member{})
 	address := contact.Address
-	for _, other := range cluster.Members {
-		if !contact.Serves && other.Serves && !other.IsForeign { // the metrics may be at a URL without gRPC
-			address = other.Address
+	if !contact.Serves {
+		for _, other := range cluster.Members {
+			if other.Serves && !other.IsForeign {
+				address = other.Address
+			}
 		}
 	}
 	access := "--endpoints=" + quote(address) + c.flags + user
@@ -320,9 +327,9 @@ func describeCorrections(settings []diagnosis.Setting) string {
 	var edits, steps []string
 	for _, s := range settings {
 		switch {
-		case s.Manual != "":
+		case s.Manual != "": // the setting has no flag
 			steps = append(steps, s.Manual)
-		case s.Value == "":
+		case s.Value == "": // the member needs the default
 			edits = append(edits, "remove "+s.Variable)
 		default:
 			edits = append(edits, "set "+s.Line())
@@ -352,7 +359,7 @@ func (c *statusCall) describe(cluster *diagnosis.Cluster, problems []reportedPro
 	}
 	for _, p := range problems {
 		fmt.Fprintf(&text, "\n%s\n", wrapText("", p.begin()+"."))
-		if !advise { // a window would cut the commands
+		if !advise { // the window of --watch would cut off long commands
 			continue
 		}
 

@@ -49,7 +49,8 @@ func (c *statusCall) checkSecurityFlags() error {
 		keys = append(keys, check.Key)
 	}
 	for i, key := range c.accepted {
-		if c.accepted[i] = strings.ToLower(strings.TrimSpace(key)); !slices.Contains(keys, c.accepted[i]) {
+		c.accepted[i] = strings.ToLower(strings.TrimSpace(key))
+		if !slices.Contains(keys, c.accepted[i]) {
 			return fmt.Errorf("--accept: there is no check %q; there are %s", key, strings.Join(keys, ", "))
 		}
 	}
@@ -71,6 +72,8 @@ func (c *statusCall) runSecurity(ctx context.Context) (int, error) {
 		return statusUnchecked, err
 	}
 
+	// No member is probed if the members withhold their settings because the operator is no
+	// administrator.
 	var probes sync.WaitGroup
 	for _, m := range cluster.Members {
 		if !m.TellsSecurity() && !m.IsForeign && !cluster.WithholdsSecurity() {
@@ -87,7 +90,7 @@ func (c *statusCall) runSecurity(ctx context.Context) (int, error) {
 
 // probe finds out from outside what a member does not tell. Its requests change nothing.
 func (c *statusCall) probe(ctx context.Context, m *diagnosis.Member) (p diagnosis.Probes) {
-	if m.Error != "" {
+	if m.Error != "" { // the member does not answer
 		return p
 	}
 	p.Authentication = c.probeAuthentication(ctx, m.Address)
@@ -95,21 +98,23 @@ func (c *statusCall) probe(ctx context.Context, m *diagnosis.Member) (p diagnosi
 	// Each peer port with TLS is tried without a certificate, and then with that of the client. If
 	// that certificate cannot be loaded, the second probe is left out.
 	withCertificate, err := c.access.tlsConfig()
+	hasCertificate := err == nil && c.access.cert != ""
 	for _, url := range m.Listed.GetPeerURLs() {
 		switch {
 		case !strings.HasPrefix(url, "https:"):
 		case c.peerPortAnswers(ctx, url, &tls.Config{}):
 			p.PeersNeedNoCertificate = true
-		case err == nil && c.access.cert != "" && c.peerPortAnswers(ctx, url, withCertificate):
+		case hasCertificate && c.peerPortAnswers(ctx, url, withCertificate):
 			p.PeersAcceptClient = true
 		}
 	}
 	return p
 }
 
-// probeAuthentication reads with a token that no member has issued. A read without a token would
-// prove nothing, because the operator's certificate may name a user. AuthStatus would enter the
-// log.
+// probeAuthentication finds out whether a member demands authentication. It reads with a token that
+// no member has issued, which succeeds only while authentication is off. A read without a token
+// would prove nothing, because the operator's certificate may name a user. The request AuthStatus
+// is not used, because it adds an entry to the raft log.
 func (c *statusCall) probeAuthentication(ctx context.Context, url string) diagnosis.Exposure {
 	one := c.access.withoutUser()
 	one.endpoints, one.token = []string{url}, diagnosis.StatusMark
@@ -158,7 +163,8 @@ func newSecurityReport(cluster *diagnosis.Cluster, accepted []string) *securityR
 			unknown[label] = true
 		}
 
-		// To accept a finding is not to accept that members were not seen.
+		// --accept excuses only the state Open. A member that could not be checked still makes the
+		// report Unknown, unless the report is already Open.
 		switch {
 		case r.State == diagnosis.Open && !result.Accepted:
 			report.State = diagnosis.Open

@@ -147,7 +147,8 @@ func (s *survey) ask(whole context.Context, url string) (a diagnosis.Answer) {
 	defer cancel()
 	a.Address, a.IsEndpoint = url, slices.Contains(s.client.urls, url)
 
-	// The read needs no token, and a member that lags would wait for the login before it answers.
+	// The client does not log in. tryRead needs no token, and a member that lags would have to
+	// apply the login before it could answer.
 	one := s.access.withoutUser()
 	one.endpoints = []string{url}
 	if s.prefersToken && s.mayGetCredentials(url) {
@@ -167,7 +168,8 @@ func (s *survey) ask(whole context.Context, url string) (a diagnosis.Answer) {
 	read := make(chan error, 1)
 	s.requests.Go(func() { read <- tryRead(reading, conn) })
 
-	// A member that has sent its metrics is not dead, so it gets new time for its other pages.
+	// A member that has sent its metrics is not dead. So askPages starts a new timeout for the
+	// other pages, and needs the context of the whole survey.
 	servesHTTP := s.askMetrics(ctx, conn, &a)
 	if servesHTTP {
 		s.askPages(whole, conn, &a)
@@ -182,7 +184,8 @@ func (s *survey) ask(whole context.Context, url string) (a diagnosis.Answer) {
 	err = awaitRead(ctx, read)
 	a.Serves = err == nil
 	// A URL that serves only HTTP pages cannot answer a read, which is no problem of the member.
-	if err != nil && (!servesHTTP || !lacksGRPC(err)) {
+	servesOnlyHTTP := err != nil && servesHTTP && lacksGRPC(err)
+	if err != nil && !servesOnlyHTTP {
 		a.ReadError = explainReadError(err)
 	}
 	return a
@@ -214,24 +217,27 @@ func (s *survey) askMetrics(ctx context.Context, conn *grpc.ClientConn, a *diagn
 	// The trace tells a member that hangs, which accepts the connection, from one that cannot be
 	// reached.
 	var connected atomic.Bool
-	failure := s.readMetrics(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+	traced := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
 		ConnectDone: func(_, _ string, err error) {
 			if err == nil {
 				connected.Store(true)
 			}
 		},
 		GotConn: func(httptrace.GotConnInfo) { connected.Store(true) }, // also without a new connection
-	}), a.Address, a)
-
-	if failure != nil {
-		reason := explainSilence(failure)
-		if err := s.askOverGRPC(ctx, conn, a, true); err != nil && !isRefusal(err) {
-			a.Error, a.Hangs = reason, reason == noResponse && connected.Load()
-		} else {
-			a.Unread = reason // a URL can serve gRPC without HTTP pages
-		}
+	})
+	failure := s.readMetrics(traced, a.Address, a)
+	if failure == nil {
+		return true
 	}
-	return failure == nil
+
+	reason := explainSilence(failure)
+	if err := s.askOverGRPC(ctx, conn, a, true); err == nil || isRefusal(err) {
+		a.Unread = reason // the member answers, but this URL serves gRPC without HTTP pages
+		return false
+	}
+	a.Error = reason
+	a.Hangs = reason == noResponse && connected.Load()
+	return false
 }
 
 // askPages adds the version and the status page of a member to its answer. etcd has neither.
@@ -241,13 +247,14 @@ func (s *survey) askPages(ctx context.Context, conn *grpc.ClientConn, a *diagnos
 
 	var version struct{ Dolmen string }
 	err := s.anonymous.getJSON(ctx, a.Address+peers.DolmenVersionPath, &version)
-	if a.Build = version.Dolmen; err == nil {
+	a.Build = version.Dolmen
+	if err == nil {
 		err = s.readStatusPage(ctx, a)
 	}
 
 	switch {
 	case errors.Is(err, errNoPage):
-		_ = s.askOverGRPC(ctx, conn, a, false) // it fails only if metrics are missing
+		_ = s.askOverGRPC(ctx, conn, a, false) // returns nil for a member that has metrics
 	case err != nil:
 		a.Unread = explainSilence(err)
 	}
@@ -259,12 +266,12 @@ func (s *survey) readStatusPage(ctx context.Context, a *diagnosis.Answer) error 
 	// The password is preferred to a login, which is a write and needs a majority. Basic
 	// authentication cannot carry a user name with a colon.
 	client, url := *s.anonymous, a.Address
+	usesPassword := s.access.user != "" && s.access.token == "" && s.access.browser == nil
 	switch {
-	case !s.mayGetCredentials(url):
+	case !s.mayGetCredentials(url): // the request stays anonymous
 	case s.prefersToken && s.client.token != "":
 		client.token = s.client.token
-	case s.access.user != "" && s.access.token == "" && s.access.browser == nil &&
-		!strings.Contains(s.access.user, ":"):
+	case usesPassword && !strings.Contains(s.access.user, ":"):
 		client.token = "Basic " + base64.StdEncoding.EncodeToString([]byte(s.access.user+":"+s.access.password))
 	default:
 		client.token = s.logIn()
@@ -282,14 +289,15 @@ func (s *survey) readStatusPage(ctx context.Context, a *diagnosis.Answer) error 
 	return nil
 }
 
-// askOverGRPC asks a member without a status page for the list of members and its busiest clients.
-// If the member lacksMetrics, it asks for some of their values, and returns the error of this
-// request.
+// askOverGRPC asks a member without a status page for the list of members. If lacksMetrics is set,
+// it then calls readStatus in place of the metrics, and returns the error of that call. Otherwise
+// it asks for the member's busiest clients, and returns nil.
 func (s *survey) askOverGRPC(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer, lacksMetrics bool) error {
 	cluster := pb.NewClusterClient(conn)
 	list, err := cluster.MemberList(ctx, &pb.MemberListRequest{})
 
-	// Only a member that answers is worth a login.
+	// The user logs in only if the member has refused the request. After other errors, a login
+	// would not help.
 	token := ""
 	if isRefusal(err) && s.mayGetCredentials(a.Address) {
 		token = s.logIn()
@@ -306,7 +314,8 @@ func (s *survey) askOverGRPC(ctx context.Context, conn *grpc.ClientConn, a *diag
 	}
 
 	top := &telemetry.TopPage{}
-	if (&memberClient{client: s.client.client, token: token}).getJSON(ctx, a.Address+"/debug/top", top) == nil {
+	withToken := &memberClient{client: s.client.client, token: token}
+	if withToken.getJSON(ctx, a.Address+"/debug/top", top) == nil {
 		a.Top = top // only administrators see it
 	}
 	return nil
