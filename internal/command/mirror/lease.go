@@ -170,13 +170,14 @@ func (k *leaseKeeper) dueLeases(ctx context.Context, now time.Time, all bool) (b
 }
 
 // sendRenewals renews the leases of a batch, which were due at now. It fails when no response has
-// arrived for k.responseTimeout. Unless all is set, it leaves the rest of the batch to the next
-// call after requestTimeout.
+// arrived for k.responseTimeout. If all is set, it renews the whole batch. Otherwise it stops once
+// requestTimeout has passed since now.
 func (k *leaseKeeper) sendRenewals(batch []int64, now time.Time, all bool) error {
 	if err := k.openStream(); err != nil {
 		return err
 	}
 
+	// The timer ends the stream if the member is silent. Each response resets the timer.
 	late := time.AfterFunc(k.responseTimeout, k.cancel)
 	defer late.Stop()
 	for some := range slices.Chunk(batch, renewBatch) {
@@ -284,11 +285,11 @@ func (l *leaseMatcher) match(ctx context.Context) (left int, err error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 
-	there, err := l.from.listLeases(ctx)
+	inOld, err := l.from.listLeases(ctx)
 	if err != nil {
 		return 0, err
 	}
-	here, err := l.to.listLeases(ctx)
+	inNew, err := l.to.listLeases(ctx)
 	if err != nil {
 		return 0, err
 	}
@@ -299,44 +300,53 @@ func (l *leaseMatcher) match(ctx context.Context) (left int, err error) {
 		return 0, err
 	}
 
-	l.foreign.intersect(here)
-	l.known = maps.Clone(here)
-	changed := 0
+	l.foreign.intersect(inNew) // forget the foreign leases that have ended
+	l.known = maps.Clone(inNew)
+	changes := 0
 
 	// Grant the leases that only the old cluster has. Changes beyond maxLeaseChanges wait for the
-	// next call.
-	for id := range there {
+	// next call. A lease that both clusters have is not foreign.
+	for id := range inOld {
 		l.seen[id] = true
-		if here[id] {
+		if inNew[id] {
 			l.foreign.set(id, false)
 			continue
 		}
-		if changed++; changed > maxLeaseChanges {
+		changes++
+		if changes > maxLeaseChanges {
 			left++
-		} else if err := l.grant(ctx, id, false); err != nil {
+			continue
+		}
+		if err := l.grant(ctx, id, false); err != nil {
 			return 0, err
 		}
 	}
 
 	// End the leases that only the new cluster has.
-	for id := range here {
-		if there[id] {
+	for id := range inNew {
+		if inOld[id] {
 			continue
 		}
 		if l.foreign.has(id) {
-			delete(l.known, id)
+			delete(l.known, id) // l.known excludes foreign leases
 			continue
 		}
-		if changed++; changed > maxLeaseChanges {
+		changes++
+		if changes > maxLeaseChanges {
 			left++
-		} else if kept, err := l.endEmpty(ctx, id); err != nil {
+			continue
+		}
+		kept, err := l.endEmpty(ctx, id)
+		if err != nil {
 			return 0, err
-		} else if kept {
+		}
+		if kept {
 			left++
 		}
 	}
 
-	maps.DeleteFunc(l.seen, func(id int64, _ bool) bool { return !there[id] && !here[id] })
+	// Forget the leases that have ended in both clusters.
+	maps.DeleteFunc(l.seen, func(id int64, _ bool) bool { return !inOld[id] && !inNew[id] })
 	return left, nil
 }
 
@@ -347,12 +357,12 @@ func (l *leaseMatcher) grant(ctx context.Context, id int64, needed bool) error {
 	if err := l.fence.ensureAbsent(ctx); err != nil {
 		return err
 	}
-	there, err := l.from.client.TimeToLive(ctx, clientv3.LeaseID(id))
+	oldLease, err := l.from.client.TimeToLive(ctx, clientv3.LeaseID(id))
 	if err != nil {
 		return err
 	}
 	// The TTL is not positive if the lease has ended.
-	ttl := there.GrantedTTL
+	ttl := oldLease.GrantedTTL
 	if ttl <= 0 {
 		if !needed {
 			return nil
@@ -370,28 +380,33 @@ func (l *leaseMatcher) grant(ctx context.Context, id int64, needed bool) error {
 	return nil
 }
 
-// endEmpty ends a lease of the new cluster that the list of the old one lacks. It returns kept if
-// the lease has to stay for now, because it still has keys in the new cluster or has not ended in
-// the old one after all.
-//
-// To find that out, it first asks the leader of the old cluster: if several members share an
-// address, the list may come from one that lags. A lease that this mirror has never seen in the old
-// cluster is not revoked but becomes foreign.
+// endEmpty revokes a lease of the new cluster that was missing from the old cluster's list. If this
+// mirror has never seen the lease in the old cluster, endEmpty marks it as foreign instead. kept is
+// true if the lease has to stay for now, because it still has keys in the new cluster or has not
+// ended in the old one after all.
 func (l *leaseMatcher) endEmpty(ctx context.Context, id int64) (kept bool, err error) {
-	if there, err := l.from.client.TimeToLive(ctx, clientv3.LeaseID(id)); err != nil || there.GrantedTTL > 0 {
+	// If several members share an address, the list may have come from one that lags. The leader
+	// answers TimeToLive, and a positive TTL means that the lease still exists.
+	oldLease, err := l.from.client.TimeToLive(ctx, clientv3.LeaseID(id))
+	if err != nil || oldLease.GrantedTTL > 0 {
 		return true, err
 	}
-	lease, err := l.to.client.TimeToLive(ctx, clientv3.LeaseID(id), clientv3.WithAttachedKeys())
-	if err != nil || len(lease.Keys) > 0 {
+	newLease, err := l.to.client.TimeToLive(ctx, clientv3.LeaseID(id), clientv3.WithAttachedKeys())
+	if err != nil || len(newLease.Keys) > 0 {
 		return true, err
 	}
 
 	if !l.seen[id] {
 		l.foreign.set(id, true)
-	} else if err := l.fence.ensureAbsent(ctx); err != nil {
+		delete(l.known, id)
+		return false, nil
+	}
+
+	if err := l.fence.ensureAbsent(ctx); err != nil {
 		return true, err
-	} else if _, err = l.to.client.Revoke(ctx, clientv3.LeaseID(id)); err != nil &&
-		!errors.Is(err, rpctypes.ErrLeaseNotFound) {
+	}
+	_, err = l.to.client.Revoke(ctx, clientv3.LeaseID(id))
+	if err != nil && !errors.Is(err, rpctypes.ErrLeaseNotFound) {
 		return true, err
 	}
 	delete(l.known, id)
@@ -481,9 +496,9 @@ func (m *memberConn) listLeases(ctx context.Context) (ids map[int64]bool, err er
 		return nil, err
 	}
 
-	look, cancel := context.WithTimeout(ctx, revisionTimeout)
+	readCtx, cancel := context.WithTimeout(ctx, revisionTimeout)
 	defer cancel()
-	if _, err := pb.NewKVClient(conn).Range(look,
+	if _, err := pb.NewKVClient(conn).Range(readCtx,
 		&pb.RangeRequest{Key: []byte("revision"), CountOnly: true}); err != nil {
 		return nil, err
 	}

@@ -118,10 +118,10 @@ type mirror struct {
 func Run(ctx context.Context, o Options) error {
 	// By default gRPC waits up to two minutes before it reconnects to a member. Leases would expire
 	// meanwhile.
-	again := grpc.WithConnectParams(grpc.ConnectParams{MinConnectTimeout: revisionTimeout,
+	reconnectSoon := grpc.WithConnectParams(grpc.ConnectParams{MinConnectTimeout: revisionTimeout,
 		Backoff: backoff.Config{BaseDelay: retryPause / 2, Multiplier: 1.5, MaxDelay: 2 * retryPause}})
-	o.From.DialOptions = append(slices.Clone(o.From.DialOptions), again)
-	o.To.DialOptions = append(slices.Clone(o.To.DialOptions), again)
+	o.From.DialOptions = append(slices.Clone(o.From.DialOptions), reconnectSoon)
+	o.To.DialOptions = append(slices.Clone(o.To.DialOptions), reconnectSoon)
 
 	from, err := clientv3.New(o.From)
 	if err != nil {
@@ -139,21 +139,22 @@ func Run(ctx context.Context, o Options) error {
 	defer m.pipeline.close()
 
 	// The leases are renewed as long as m runs, which may be longer than ctx.
-	keeping, stop := context.WithCancel(context.WithoutCancel(ctx))
+	keeperCtx, stopKeeper := context.WithCancel(context.WithoutCancel(ctx))
 	var (
 		keeper   sync.WaitGroup
 		renewErr error // of the last renewal
 	)
-	keeper.Go(func() { renewErr = newLeaseKeeper(to, m.leases.foreign).run(keeping) })
+	keeper.Go(func() { renewErr = newLeaseKeeper(to, m.leases.foreign).run(keeperCtx) })
 	err = m.run(ctx)
-	stop()
+	stopKeeper()
 	keeper.Wait()
 
 	switch {
-	// An error of the mirror itself matters more than one of the last renewal.
-	case renewErr == nil || err != nil:
+	case err != nil: // an error of the mirror itself matters more than one of the last renewal
 		return err
-	case o.CutOver: // the clients are on their way, and the leases were renewed before
+	case renewErr == nil:
+		return nil
+	case o.CutOver: // the cut-over has succeeded, and the leases were renewed before
 		o.OnWarning(fmt.Sprintf(
 			"the leases of the new cluster could not be renewed once more, so have the clients go over at once: %s",
 			status.Convert(renewErr).Message()))
@@ -205,6 +206,7 @@ func (m *mirror) run(ctx context.Context) error {
 // the cluster is a copy of the old one. It also refuses an old cluster that is fenced, and a new
 // one that has an alarm. It writes no revision.
 func (m *mirror) checkCopy(ctx context.Context) error {
+	// Wait until both clusters answer.
 	if _, err := m.awaitRevision(ctx, m.from, "the old cluster"); err != nil {
 		return err
 	}
@@ -212,17 +214,18 @@ func (m *mirror) checkCopy(ctx context.Context) error {
 	if m.revision, err = m.awaitRevision(ctx, m.to, "the new cluster"); err != nil {
 		return err
 	}
-	there, err := m.awaitRevision(ctx, m.from, "the old cluster") // the wait for the new cluster may have taken a while
+	// Ask the old cluster again, because the wait for the new one may have taken a while.
+	oldRevision, err := m.awaitRevision(ctx, m.from, "the old cluster")
 	if err != nil {
 		return err
 	}
 
 	m.sentRevision = m.revision
-	m.lag.addSample(there, time.Now())
-	if m.revision > there {
+	m.lag.addSample(oldRevision, time.Now())
+	if m.revision > oldRevision {
 		return divergedError(
 			"it is at revision %d and the old one at %d, so it has changes of its own, as after a cut-over",
-			m.revision, there)
+			m.revision, oldRevision)
 	}
 
 	if err := m.fence.check(ctx); err != nil {
@@ -242,8 +245,8 @@ func (m *mirror) checkCopy(ctx context.Context) error {
 		return err
 	}
 
-	// The watch will check the last revision only. A page of keys may show other differences at
-	// once.
+	// writeRevisions will verify only the keys that m.revision has changed. Compare the first page
+	// of all keys too, which may reveal other differences right at the start.
 	if _, err := m.compareKeys(ctx, m.revision, 1); err != nil {
 		return err
 	}
@@ -264,7 +267,7 @@ func (m *mirror) awaitRevision(ctx context.Context, client *clientv3.Client, nam
 			return revision, nil
 		case isFinal(err):
 			return 0, fmt.Errorf("%s: %w", name, err)
-		case ctx.Err() != nil && m.lastError != nil:
+		case ctx.Err() != nil && m.lastError != nil: // pauseAfter has recorded the previous error
 			return 0, m.lastError
 		}
 		m.pauseAfter(ctx, fmt.Errorf("%s at %v does not answer: %w", name, client.Endpoints(), err))
@@ -286,11 +289,12 @@ func (m *mirror) checkDistinct(ctx context.Context) error {
 	}
 
 	// The lease is revoked even if the old cluster has not answered.
-	there, err := m.from.TimeToLive(ctx, id)
-	if _, failed := m.to.Revoke(ctx, id); err != nil || failed != nil {
-		return fmt.Errorf("see whether both are one cluster: %w", errors.Join(err, failed))
+	oldLease, err := m.from.TimeToLive(ctx, id)
+	_, revokeErr := m.to.Revoke(ctx, id)
+	if err != nil || revokeErr != nil {
+		return fmt.Errorf("see whether both are one cluster: %w", errors.Join(err, revokeErr))
 	}
-	if there.GrantedTTL > 0 {
+	if oldLease.GrantedTTL > 0 { // the old cluster has the lease
 		return errors.New("--from and --to are the same cluster")
 	}
 	return nil
@@ -316,10 +320,10 @@ func (m *mirror) followWatch(ctx context.Context, enough func() bool) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	m.lastHeard = time.Now()
-	g := gatherer{next: m.revision + 1}
 
-	// The watch begins with the last revision that the new cluster already has, so that
-	// writeRevisions can verify it.
+	// The watch normally begins with the first revision that the new cluster lacks. While
+	// m.revision is unverified, it begins one earlier, so that writeRevisions can verify it.
+	g := gatherer{next: m.revision + 1}
 	if m.unverified {
 		g = gatherer{next: m.revision, mayMiss: true}
 	}
@@ -347,36 +351,41 @@ func (m *mirror) followWatch(ctx context.Context, enough func() bool) error {
 }
 
 // writeRevisions writes the revisions that a watch has sent to the new cluster, and advances
-// m.revision. It first tries to write many revisions at once with writePipelined, and writes a
-// revision by itself if that has written none. Afterwards it returns the error of the watch if that
+// m.revision. Afterwards it handles batch.err, the error of the watch: it returns the error if it
 // is final, and otherwise only records it.
-func (m *mirror) writeRevisions(ctx context.Context, n watchBatch) error {
+func (m *mirror) writeRevisions(ctx context.Context, batch watchBatch) error {
 	m.lastHeard = time.Now()
-	m.grantMissingLeases(ctx, n.revisions)
+	m.grantMissingLeases(ctx, batch.revisions)
 
-	for rest := n.revisions; len(rest) > 0; {
-		written := 1
-		if rest[0].number == m.revision { // the new cluster had this revision already at the start
-			if err := m.verifyRevision(ctx, rest[0]); err != nil {
-				return err
-			}
-		} else if written = m.writePipelined(ctx, rest); written == 0 {
-			written = 1
-			if err := m.writeRevision(ctx, rest[0]); err != nil {
-				return err
-			}
+	for rest := batch.revisions; len(rest) > 0; {
+		written, err := m.writeFirstRevisions(ctx, rest)
+		if err != nil {
+			return err
 		}
 		m.revision, m.unverified, m.lastError = rest[written-1].number, false, nil
 		rest = rest[written:]
 	}
 
-	if isFinal(n.err) {
-		return n.err
+	if isFinal(batch.err) {
+		return batch.err
 	}
-	if n.err != nil {
-		m.lastError = n.err
+	if batch.err != nil {
+		m.lastError = batch.err
 	}
 	return nil
+}
+
+// writeFirstRevisions makes sure that the new cluster has at least the first of the revisions.
+// Unless it fails, it returns how many of them the cluster has now.
+func (m *mirror) writeFirstRevisions(ctx context.Context, revisions []revision) (int, error) {
+	first := revisions[0]
+	if first.number == m.revision { // the new cluster had this revision already at the start
+		return 1, m.verifyRevision(ctx, first)
+	}
+	if written := m.writePipelined(ctx, revisions); written > 0 {
+		return written, nil
+	}
+	return 1, m.writeRevision(ctx, first)
 }
 
 // pollClusters compares the revisions and the leases of both clusters, counts m.quietPolls and
@@ -386,24 +395,27 @@ func (m *mirror) writeRevisions(ctx context.Context, n watchBatch) error {
 func (m *mirror) pollClusters(ctx context.Context) error {
 	defer m.reportProgress()
 
-	there, err := revisionOf(ctx, m.from)
-	if err == nil {
-		m.lag.addSample(there, time.Now())
-		if there < m.revision {
+	oldRevision, oldErr := revisionOf(ctx, m.from)
+	if oldErr == nil {
+		m.lag.addSample(oldRevision, time.Now())
+		if oldRevision < m.revision {
 			return divergedError("the old one went back to revision %d from %d or more, as after a backup was restored",
-				there, m.revision)
+				oldRevision, m.revision)
 		}
 	}
 
 	// The new cluster is asked even if the old one does not answer. After a cut-over, the old one
 	// may be gone and clients write to the new one. The mirror then has to end, so that it does not
 	// keep their leases alive for ever.
-	here, failed := revisionOf(ctx, m.to)
-	if failed == nil && (here < m.revision || here > m.sentRevision) {
-		return revisionError(here, m.revision)
+	newRevision, newErr := revisionOf(ctx, m.to)
+	// The new cluster must have all confirmed revisions, and none that the mirror has not sent.
+	isExpected := m.revision <= newRevision && newRevision <= m.sentRevision
+	if newErr == nil && !isExpected {
+		return revisionError(newRevision, m.revision)
 	}
 
-	if err = cmp.Or(err, failed); err == nil {
+	err := cmp.Or(oldErr, newErr)
+	if err == nil {
 		err = m.leases.matchIfDue(ctx)
 	}
 	if isFinal(err) {
@@ -414,7 +426,7 @@ func (m *mirror) pollClusters(ctx context.Context) error {
 		return nil
 	}
 
-	if there == m.revision { // the new cluster has everything
+	if oldRevision == m.revision { // the new cluster has everything
 		m.lastError = nil
 		m.quietPolls++
 		return nil

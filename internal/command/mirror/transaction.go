@@ -27,8 +27,9 @@ const fanOut = 32
 // revision. If there are many keys, only the first ones have a condition.
 //
 // A copy of the request may arrive late, after a broken connection, and must not be applied again.
-// The condition of a put does not hold after the put. The condition of a deletion does, so if the
-// first change is a deletion, the request also requires that the key exists.
+// The condition of a put prevents that, because the put changes the key's version. The condition of
+// a deletion still holds after the deletion. So if the first change is a deletion, the request also
+// requires that the key exists.
 func newTransaction(r revision) *pb.TxnRequest {
 	t := &pb.TxnRequest{Success: nestOps(replayOps(r.events))}
 	if first := r.events[0]; first.GetType() == mvccpb.Event_DELETE {
@@ -36,7 +37,7 @@ func newTransaction(r revision) *pb.TxnRequest {
 			Key:         first.GetKv().GetKey(),
 			Target:      pb.Compare_VERSION,
 			Result:      pb.Compare_GREATER,
-			TargetUnion: &pb.Compare_Version{},
+			TargetUnion: &pb.Compare_Version{Version: 0}, // only a missing key has version 0
 		})
 	}
 
@@ -145,31 +146,37 @@ func countAscending(events []*mvccpb.Event) int {
 // range. The range must contain no other key, and the revision must put no key into it. puts has
 // the keys that the revision puts, sorted.
 func countAdjacent(deletions []*mvccpb.Event, puts [][]byte, count countFunc) (int, error) {
-	var failed error
-	// isAlone reports whether the range of the first n deletions has no other key.
+	// isAlone reports whether the range of the first n deletions has no other key. After an error
+	// of count it always returns false, which ends the search.
+	var countErr error
 	isAlone := func(n int) bool {
 		first, last := deletions[0].GetKv().GetKey(), deletions[n-1].GetKv().GetKey()
-		at, _ := slices.BinarySearchFunc(puts, first, bytes.Compare)
-		if failed != nil || at < len(puts) && bytes.Compare(puts[at], last) <= 0 {
+		nextPut, _ := slices.BinarySearchFunc(puts, first, bytes.Compare)
+		hasPut := nextPut < len(puts) && bytes.Compare(puts[nextPut], last) <= 0
+		if countErr != nil || hasPut {
 			return false
 		}
 		keys, err := count(first, last)
-		failed = err
+		countErr = err
 		return err == nil && keys == int64(n)
 	}
 
-	// A binary search works because a longer range contains all keys of a shorter one. few
-	// deletions are alone in their range, and many are not. Until many is known, the number to try
-	// doubles, because most ranges are very short or cover all deletions.
-	few, many := min(1, len(deletions)), len(deletions)+1
-	for n := 2; n < many; n = min(2*n, max(n+1, len(deletions))) {
+	// The result is at least known, and less than tooMany. Narrow these bounds by doubling n
+	// first, because most ranges are very short or cover all deletions. The last n to be tried is
+	// len(deletions); the step to n+1 then ends the loop.
+	known, tooMany := min(1, len(deletions)), len(deletions)+1
+	for n := 2; n < tooMany; n = min(2*n, max(n+1, len(deletions))) {
 		if !isAlone(n) {
-			many = n
+			tooMany = n
 			break
 		}
-		few = n
+		known = n
 	}
-	return few + sort.Search(many-few-1, func(i int) bool { return !isAlone(few + i + 1) }), failed
+
+	// A binary search between the bounds works because a longer range contains all keys of a
+	// shorter one.
+	more := sort.Search(tooMany-known-1, func(i int) bool { return !isAlone(known + i + 1) })
+	return known + more, countErr
 }
 
 const (
@@ -214,7 +221,8 @@ func (p *pipeline) connect(ctx context.Context) error {
 		}
 	}
 
-	cfg.Endpoints = p.cfg.Endpoints[p.member%len(p.cfg.Endpoints):][:1]
+	next := p.member % len(p.cfg.Endpoints)
+	cfg.Endpoints = p.cfg.Endpoints[next : next+1]
 	p.member++
 	var err error
 	p.client, err = clientv3.New(cfg)
@@ -229,13 +237,12 @@ func (p *pipeline) close() {
 }
 
 // pipelineTransactions returns transactions for the first revisions, as many as can be in flight
-// together. Each but the first has the condition that the one before it was applied. The first key
-// of the earlier revision shows that: after a put it has that revision, and after a deletion it is
-// missing. But a missing key proves nothing if another transaction in flight has written it, so the
-// chain ends there.
+// together. They form a chain: each but the first has the condition that the previous one was
+// applied. The condition tests the key of the previous revision. After a put, the key has that
+// revision. After a deletion, the key is missing.
 func pipelineTransactions(revisions []revision) []*pb.TxnRequest {
 	var all []*pb.TxnRequest
-	written := map[string]bool{}
+	written := map[string]bool{} // the keys that earlier transactions of the chain change
 	for i, r := range revisions {
 		t := newTransaction(r)
 		// A large revision ends the chain. The caller writes it by itself.
@@ -244,18 +251,20 @@ func pipelineTransactions(revisions []revision) []*pb.TxnRequest {
 		}
 
 		if i > 0 {
-			last := revisions[i-1].events[0]
-			key := string(last.GetKv().GetKey())
-			if last.GetType() == mvccpb.Event_DELETE && written[key] {
+			previous := revisions[i-1].events[0]
+			key := string(previous.GetKv().GetKey())
+			// If an earlier transaction of the chain changes the deleted key too, the key may be
+			// missing although the deletion was not applied. So the chain ends here.
+			if previous.GetType() == mvccpb.Event_DELETE && written[key] {
 				break
 			}
 			written[key] = true
-			t.Compare = append(t.Compare, appliedCondition(last))
+			t.Compare = append(t.Compare, appliedCondition(previous))
 		}
 
 		all = append(all, t)
-		// Members check several operations on another goroutine, so a later transaction could
-		// overtake this one.
+		// A transaction with several operations ends the chain. A member checks it on another
+		// goroutine, so a later transaction could overtake it.
 		if len(r.events) > 1 {
 			break
 		}
@@ -308,14 +317,16 @@ func (m *mirror) writePipelined(ctx context.Context, revisions []revision) (writ
 		}
 	}
 
-	broken := len(streams) < len(all)
 	// Read all responses, also after a failure, so that no transaction stays in flight. Only the
 	// successes before the first failure count.
+	broken := len(streams) < len(all) // whether a call has returned an error
 	for i, stream := range streams {
 		var res pb.TxnResponse
 		err := stream.RecvMsg(&res)
 		broken = broken || err != nil
-		if written == i && err == nil && res.GetSucceeded() && res.GetHeader().GetRevision() == revisions[i].number {
+		applied := err == nil && res.GetSucceeded() && res.GetHeader().GetRevision() == revisions[i].number
+		allEarlierApplied := written == i
+		if applied && allEarlierApplied {
 			written++
 		}
 	}

@@ -69,7 +69,8 @@ func watchChanges(ctx context.Context, client *clientv3.Client, g gatherer) <-ch
 				return
 			}
 			command.Sleep(ctx, retryPause)
-			g.partial, g.bytes = revision{}, 0 // the next stream sends this revision again
+			// Drop the incomplete revision. The next stream sends all its events again.
+			g.partial, g.bytes = revision{}, 0
 		}
 	}()
 	return out
@@ -103,6 +104,7 @@ func readStream(ctx context.Context, client *clientv3.Client, g *gatherer, out c
 			return cancelError(resp, g.next)
 		}
 
+		// Even with an error, add returns the revisions that were complete before. Send them first.
 		revisions, err := g.add(resp.GetEvents(), resp.GetFragment())
 		if len(revisions) > 0 {
 			select {
@@ -161,10 +163,10 @@ func (g *gatherer) add(events []*mvccpb.Event, fragment bool) (whole []revision,
 		if len(g.partial.events) > 0 && number != g.partial.number {
 			whole = append(whole, g.takeRevision())
 		}
-		// The event begins a revision, which must be the next one.
+		// If the event begins a revision, that revision must be the next one.
 		if len(g.partial.events) == 0 {
 			if g.mayMiss && number == g.next+1 {
-				g.next++
+				g.next++ // the first revision of the watch had no events
 			}
 			if number != g.next {
 				return whole, fmt.Errorf("the old cluster sent revision %d where %d was due", number, g.next)

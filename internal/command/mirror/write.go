@@ -38,27 +38,29 @@ type writeFunc func(ctx context.Context, r revision) (at int64, done bool, err e
 // writeRevision writes the next revision to the new cluster. It retries until the revision is
 // applied or a retry cannot help.
 func (m *mirror) writeRevision(ctx context.Context, r revision) error {
-	// If the cluster refuses a form as too large, the next one is tried.
+	// A revision can be written in three forms. forms[0] is the one in use. If the cluster refuses
+	// it as too large, the next one takes its place.
 	forms := []writeFunc{m.writeGuarded, m.writeRevoke, m.writeShort}
 	for {
 		if err := m.awaitUnfenced(ctx); err != nil {
 			return err
 		}
-		ask, cancel := context.WithTimeout(ctx, requestTimeout)
-		at, done, err := forms[0](ask, r)
+		requestCtx, cancel := context.WithTimeout(ctx, requestTimeout)
+		clusterRevision, wrote, err := forms[0](requestCtx, r)
 		cancel()
 
 		switch {
-		case err == nil && at == r.number && done:
+		case err == nil && clusterRevision == r.number && wrote:
 			m.sentRevision = max(m.sentRevision, r.number)
 			return nil
-		case err == nil && at >= r.number && at <= m.sentRevision && !done:
-			// An earlier copy of the request was applied.
+		case err == nil && !wrote && r.number <= clusterRevision && clusterRevision <= m.sentRevision:
+			// The cluster has the revision already, from an earlier copy of the request.
 			return m.verifyRevision(ctx, r)
-		case err == nil && at == r.number-1: // nothing was written, because a condition did not hold
+		case err == nil && clusterRevision == r.number-1:
+			// Nothing was written, because a condition did not hold.
 			return m.findDifference(ctx, r)
 		case err == nil: // another client has written to the new cluster
-			return revisionError(at, r.number)
+			return revisionError(clusterRevision, r.number)
 		case ctx.Err() != nil:
 			return ctx.Err()
 		case errors.Is(rpctypes.Error(err), rpctypes.ErrLeaseNotFound):
@@ -112,12 +114,12 @@ func revisionError(at, due int64) error {
 		"it is at revision %d where %d was due, so another client writes to it, or a lease ended in it while no mirror kept it alive", at, due)
 }
 
-// readKey returns a key of the new cluster at a revision, or nil if the key did not exist. It
-// retries until the cluster answers.
+// readKey returns a key of the new cluster at a revision, or nil if the key did not exist. Revision
+// 0 is the current one. readKey retries until the cluster answers.
 func (m *mirror) readKey(ctx context.Context, key []byte, revision int64) (*mvccpb.KeyValue, error) {
 	for {
-		ask, cancel := context.WithTimeout(ctx, requestTimeout)
-		res, err := m.to.Get(ask, string(key), clientv3.WithRev(revision))
+		requestCtx, cancel := context.WithTimeout(ctx, requestTimeout)
+		res, err := m.to.Get(requestCtx, string(key), clientv3.WithRev(revision))
 		cancel()
 		switch {
 		case err == nil && len(res.Kvs) == 0:
@@ -140,10 +142,11 @@ func (m *mirror) findDifference(ctx context.Context, r revision) error {
 	// Only the first keys have a condition, see newTransaction.
 	for _, e := range r.events[:min(len(r.events), fanOut)] {
 		kv := e.GetKv()
-		got, err := m.readKey(ctx, kv.GetKey(), 0)
+		got, err := m.readKey(ctx, kv.GetKey(), 0) // at the current revision
 		if err != nil {
 			return err
 		}
+		// A put raises the version by one. The getter returns version 0 for a missing key.
 		if e.GetType() == mvccpb.Event_PUT && got.GetVersion() != kv.GetVersion()-1 {
 			return divergedError("before revision %d the key %q has version %d in it, and had %d in the old one",
 				r.number, kv.GetKey(), got.GetVersion(), kv.GetVersion()-1)
@@ -185,10 +188,10 @@ func (m *mirror) explainRefusal(r revision, err error) error {
 func (m *mirror) awaitOutcome(ctx context.Context, r revision) (applied bool, err error) {
 	for ctx.Err() == nil {
 		command.Sleep(ctx, retryPause)
-		var at int64
+		var clusterRevision int64
 		err := m.awaitApplied(ctx)
 		if err == nil {
-			at, err = revisionOf(ctx, m.to)
+			clusterRevision, err = revisionOf(ctx, m.to)
 		}
 
 		switch {
@@ -199,12 +202,12 @@ func (m *mirror) awaitOutcome(ctx context.Context, r revision) (applied bool, er
 		case err != nil:
 			m.lastError = err
 			m.reportProgress()
-		case at >= r.number && at <= m.sentRevision:
+		case clusterRevision >= r.number && clusterRevision <= m.sentRevision: // the cluster has the revision
 			return true, m.verifyRevision(ctx, r)
-		case at == r.number-1:
+		case clusterRevision == r.number-1: // the request was not applied
 			return false, nil
-		default:
-			return false, revisionError(at, r.number)
+		default: // the mirror's own requests cannot have led to this revision
+			return false, revisionError(clusterRevision, r.number)
 		}
 	}
 	return false, ctx.Err()
@@ -270,7 +273,8 @@ func (m *mirror) writeShort(ctx context.Context, r revision) (int64, bool, error
 		return 0, false, err
 	}
 
-	if len(t.Success) == 1 && t.Success[0].GetRequestPut() != nil { // outside a transaction, a put may be larger
+	// A single put is sent without a transaction, so more of the size limit is left for its value.
+	if len(t.Success) == 1 && t.Success[0].GetRequestPut() != nil {
 		res, err := pb.NewKVClient(m.to.ActiveConnection()).Put(ctx, t.Success[0].GetRequestPut())
 		return res.GetHeader().GetRevision(), err == nil, err
 	}
@@ -289,7 +293,7 @@ func (m *mirror) commitTxn(ctx context.Context, t *pb.TxnRequest) (int64, bool, 
 // tries the next form.
 func (m *mirror) writeRevoke(ctx context.Context, r revision) (int64, bool, error) {
 	tooLarge := rpctypes.ErrGRPCRequestTooLarge
-	if countAscending(r.events) < len(r.events) {
+	if countAscending(r.events) < len(r.events) { // a revocation only deletes, in the order of the keys
 		return 0, false, tooLarge
 	}
 

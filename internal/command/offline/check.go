@@ -141,14 +141,14 @@ func (r *Report) addFinding(where, do, format string, args ...any) {
 
 func fileExists(path string) bool { return files.Exists(files.OS(), path) }
 
-// detectKind finds out whether Dolmen or etcd wrote the directory. It returns ErrNoData if neither
-// did.
+// detectKind changes r.Kind from "dolmen" to "etcd" if etcd wrote the directory. It returns
+// ErrNoData if neither program did.
 func (r *Report) detectKind(at datadir.Layout) error {
 	if _, err := os.Stat(r.DataDir); err != nil {
 		return fmt.Errorf("%w: %w", ErrNoData, err)
 	}
 	switch {
-	case fileExists(at.Format):
+	case fileExists(at.Format): // only Dolmen writes this file
 	case fileExists(at.EtcdDatabase):
 		r.Kind = "etcd"
 	case wal.Exist(files.OS(), at.WAL) || fileExists(at.Engine):
@@ -209,12 +209,13 @@ func shareLock(path string) (io.Closer, error) {
 func (r *Report) checkDolmen(at datadir.Layout) error {
 	options := datadir.Options{Files: files.OS(), DataDir: r.DataDir, WALDir: at.WAL}
 
-	// If the FORMAT file is missing or damaged, format.Product is empty. This is a finding by
-	// itself, and the errors that follow from it below are left out.
+	// A missing or damaged FORMAT file is a finding by itself. Later steps read the file too, so
+	// their errors count only if hasFormat is true.
 	format, err := datadir.ReadFormat(files.OS(), at.Format)
+	hasFormat := format.Product != ""
 	switch {
 	case errors.Is(err, fs.ErrNotExist): // detectKind has reported it
-	case errors.Is(err, datadir.ErrForeign) && format.Product == "":
+	case errors.Is(err, datadir.ErrForeign) && !hasFormat:
 		r.addFinding("FORMAT", "Restore the file, or the member from a backup: without it no member starts here.", "%v",
 			err)
 	case err != nil:
@@ -224,16 +225,17 @@ func (r *Report) checkDolmen(at datadir.Layout) error {
 	r.Format = format.Format
 
 	// The Imported directory has the engine until the takeover of an etcd member is complete.
-	dir := at.Engine
-	if !fileExists(dir) && fileExists(at.Imported) {
-		dir = at.Imported
+	engineDir := at.Engine
+	if !fileExists(engineDir) && fileExists(at.Imported) {
+		engineDir = at.Imported
 		r.addNote("taking over the directory of an etcd member was interrupted; the next start completes it")
 	}
 
+	// The PROGRESS file shows whether the directory is a copy. ErrForeign means an incomplete copy.
 	condition, err := at.ReadCondition(files.OS())
-	if errors.Is(err, datadir.ErrForeign) && format.Product != "" {
+	if errors.Is(err, datadir.ErrForeign) && hasFormat {
 		r.addFinding("PROGRESS", "Copy the directory again, or restore the member from a backup.", "%v", err)
-	} else if err != nil && format.Product != "" {
+	} else if err != nil && hasFormat {
 		return err
 	}
 	if condition.Copied {
@@ -242,12 +244,13 @@ func (r *Report) checkDolmen(at datadir.Layout) error {
 				"and the figures below can be older than what is in the raft log")
 	}
 
-	if err := r.checkEngine(dir, format.Engine, condition.Copied); err != nil {
+	if err := r.checkEngine(engineDir, format.Engine, condition.Copied); err != nil {
 		return err
 	}
 	if e := r.Engine; e != nil {
-		if err := datadir.CheckStaged(dir, e.Applied); err != nil {
-			r.addFinding("engine", restoreAdvice, "%s: %v", dir, err)
+		// An engine that began with the snapshot of another member must contain all of it.
+		if err := datadir.CheckStaged(engineDir, e.Applied); err != nil {
+			r.addFinding("engine", restoreAdvice, "%s: %v", engineDir, err)
 		}
 	}
 
@@ -255,9 +258,11 @@ func (r *Report) checkDolmen(at datadir.Layout) error {
 		if err := r.checkLog(at.WAL, condition); err != nil {
 			return err
 		}
+		// r.checkLog has checked the records. options.CheckLog compares the identity of the log
+		// with the one in the FORMAT file.
 		if err := options.CheckLog(); errors.Is(err, datadir.ErrMismatch) {
 			r.addFinding("raft log", "Name the --wal-dir that belongs to the --data-dir.", "%v", err)
-		} else if err != nil && format.Product != "" {
+		} else if err != nil && hasFormat {
 			return err
 		}
 	} else if r.Engine != nil && r.Engine.Applied > 0 {
@@ -344,7 +349,8 @@ func (r *Report) readEngine(eng engine.Engine, name string) error {
 	}
 	r.Engine = &Engine{Name: name, Bytes: eng.Stats().DiskBytes, Applied: applied.Index, AppliedTerm: applied.Term}
 
-	if v, ok := eng.(interface{ Verify() error }); ok { // it checks data that a scan of all keys does not read
+	// Some engines can verify all their data, including parts that a scan of all keys skips.
+	if v, ok := eng.(interface{ Verify() error }); ok {
 		if err := v.Verify(); err != nil {
 			return err
 		}
@@ -396,6 +402,7 @@ func (r *Report) describeState(st *state.State, revisions int64) {
 		Keys:      v.KV.KeyCount(),
 		Revisions: revisions,
 		Bytes:     v.KV.StoredBytes(),
+		// Without a compaction, the state has -1 and the report has 0.
 		Compacted: max(0, v.KV.CompactedRevision()),
 		Finished:  max(0, st.FinishedCompaction()),
 	}

@@ -47,9 +47,9 @@ func (r *Report) checkEtcd(at datadir.Layout) error {
 // means that the database could not be checked.
 func (r *Report) checkDatabase(at datadir.Layout) (err error) {
 	path := at.EtcdDatabase
-	now, cancel := context.WithCancel(context.Background())
+	noWait, cancel := context.WithCancel(context.Background())
 	cancel() // with a canceled context, Open does not wait for a database that is in use
-	file, err := etcdfile.Open(now, path)
+	file, err := etcdfile.Open(noWait, path)
 	switch {
 	case errors.Is(err, etcdfile.ErrLocked):
 		return fmt.Errorf("%w: %s", ErrInUse, path)
@@ -71,6 +71,8 @@ func (r *Report) checkDatabase(at datadir.Layout) (err error) {
 		return err
 	}
 
+	// The member list in a database of etcd 3.5 can be wrong. For such a database, EtcdMembers
+	// returns the right list, which replaces the scanned one. Otherwise it returns nil.
 	members, err := datadir.EtcdMembers(zap.NewNop(), files.OS(), at, file)
 	if err != nil {
 		r.addFinding("members", "Correct this before Dolmen starts on the directory.", "%v", err)
@@ -101,7 +103,7 @@ type databaseScan struct {
 func (d *databaseScan) addRecord(table byte, key, value []byte) error {
 	r := d.report
 	switch table {
-	case 0:
+	case 0: // revisions come in order, so the newest revision of a key decides its lease
 		kv, err := mvcc.DecodeKeyValue(value)
 		if err != nil {
 			return err
@@ -133,8 +135,8 @@ func (d *databaseScan) addRecord(table byte, key, value []byte) error {
 	return nil
 }
 
-// fillReport writes the figures of the database to the report. c has those that the scan itself has
-// counted.
+// fillReport writes the figures of the database to the report: those in c, which etcdfile has
+// counted, and those that addRecord has collected.
 func (d *databaseScan) fillReport(c *etcdfile.Contents) {
 	r := d.report
 	r.Database = &Database{Bytes: c.Size, Version: c.Version, Applied: c.Index, AppliedTerm: c.Term}
@@ -194,6 +196,7 @@ func databaseDataDir(path string) (dir string, ours bool) {
 // system.
 func HashKV(ctx context.Context, path string, revision int64) (hash mvcc.Hash, err error) {
 	if err := CheckDatabase(path); errors.Is(err, ErrNoDatabase) {
+		// The path is in the directory of a Dolmen member, so it stands for the engine.
 		dir, _ := databaseDataDir(path)
 		if err := datadir.CheckAccess(files.OS(), dir, ""); err != nil {
 			return hash, err

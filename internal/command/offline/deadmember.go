@@ -95,6 +95,8 @@ func applyLog(ctx context.Context, d *datadir.Directory, eng engine.Engine) erro
 	}
 	defer st.Close()
 	applied := st.Applied().Index
+
+	// OpenLog reads the entries into restored, so the log can be closed at once.
 	log, restored, err := d.OpenLog(applied)
 	if err != nil {
 		return err
@@ -119,10 +121,12 @@ func applyLog(ctx context.Context, d *datadir.Directory, eng engine.Engine) erro
 	}
 
 	for len(rest) > 0 && ctx.Err() == nil {
-		// A membership change must be the last entry of a turn.
-		end := slices.IndexFunc(rest, func(e state.Entry) bool { return e.ConfChange != nil }) + 1
-		// end is 0 if no membership change is left.
-		turn, err := st.Apply(rest[:cmp.Or(end, len(rest))])
+		// Apply accepts a membership change only as the last entry of a call.
+		end := len(rest)
+		if i := slices.IndexFunc(rest, func(e state.Entry) bool { return e.ConfChange != nil }); i >= 0 {
+			end = i + 1
+		}
+		turn, err := st.Apply(rest[:end])
 		if err != nil {
 			return err
 		}

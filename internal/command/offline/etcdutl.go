@@ -120,14 +120,15 @@ func (e *etcdutlCall) restoreCommand() *cobra.Command {
 			if err := requireOneFile("restore", args); err != nil {
 				return err
 			}
-			if (f.bump > 0) != f.compacted {
+			if (f.bump > 0) != f.compacted { // the two flags must be given together
 				return command.NewExitError(statusBadArgs,
 					errors.New("--mark-compacted required if --revision-bump > 0"))
 			}
 
-			messages := *e.Process
-			messages.Stdout = e.Stderr // etcdutl's standard output is empty
-			return f.run(ctx, &messages, args[0])
+			// etcdutl prints nothing on standard output here, so all text goes to standard error.
+			redirected := *e.Process
+			redirected.Stdout = e.Stderr
+			return f.run(ctx, &redirected, args[0])
 		}),
 	}
 

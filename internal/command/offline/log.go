@@ -107,6 +107,8 @@ func (c *logCheck) compareWithStore() {
 		c.addProblem("the requests in %d more entries cannot be decoded either", c.unreadable-1)
 	}
 
+	// checkpoint is nil if the log has no snapshot record from which a start could read. In the
+	// texts, "it" is the raft log, which the finding names.
 	checkpoint := c.newestCheckpoint()
 	switch {
 	case c.metadata == nil:
@@ -188,9 +190,11 @@ func (r *Report) checkLog(dir string, condition datadir.Condition) error {
 		c.log.Bytes += f.Bytes
 	}
 
-	torn, err := wal.Scan(dir, wal.Options{Files: files.OS(), Copied: condition.LogCopied}, c.checkRecord)
-	if err != nil && !errors.Is(err, wal.ErrCorrupt) {
-		return fmt.Errorf("read the raft log: %w", err)
+	// Damage ends the scan but not the check: the report still describes the records before it.
+	torn, scanErr := wal.Scan(dir, wal.Options{Files: files.OS(), Copied: condition.LogCopied}, c.checkRecord)
+	isDamaged := errors.Is(scanErr, wal.ErrCorrupt)
+	if scanErr != nil && !isDamaged {
+		return fmt.Errorf("read the raft log: %w", scanErr)
 	}
 
 	if first, last := c.history.FirstIndex(), c.history.LastIndex(); first <= last {
@@ -201,12 +205,13 @@ func (r *Report) checkLog(dir string, condition datadir.Condition) error {
 	c.log.Term, c.log.Commit = c.hardState.GetTerm(), max(c.hardState.GetCommit(), c.applied)
 
 	switch {
-	case err != nil:
-		c.addProblem("%s", strings.TrimPrefix(err.Error(), wal.ErrCorrupt.Error()+": "))
+	case isDamaged:
+		c.addProblem("%s", strings.TrimPrefix(scanErr.Error(), wal.ErrCorrupt.Error()+": "))
 	case condition.LogCopied:
 		c.compareCopy(condition.Reached)
 	default:
 		c.compareWithStore()
+		// The member has recorded an index that the log or the store must reach.
 		if last := max(c.history.LastIndex(), c.applied); last < condition.Reached {
 			c.addProblem("it ends at index %d but had entries up to %d that were committed: it has lost its end", last,
 				condition.Reached)

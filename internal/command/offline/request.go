@@ -76,7 +76,7 @@ func isID(name protoreflect.Name) bool {
 // keys, or only their sizes.
 func decodeRequest(e *raftpb.Entry, values bool) Request {
 	var m proto.Message
-	kind := ""
+	kind := "" // stays empty for a normal entry, whose kind addRequest finds
 	switch e.GetType() {
 	case raftpb.EntryConfChange:
 		m, kind = &raftpb.ConfChange{}, "conf_change"
@@ -88,12 +88,12 @@ func decodeRequest(e *raftpb.Entry, values bool) Request {
 		}
 		m = &pb.InternalRaftRequest{}
 	}
+	isConfChange := kind != ""
 
 	if err := proto.Unmarshal(e.GetData(), m); err != nil {
-		// The log may still have requests of etcd's API v2. kind is set only for a membership
-		// change, which is never such a request.
+		// A normal entry may still have a request of etcd's API v2.
 		old, oldErr := state.DecodeV2Request(e.GetData())
-		if kind != "" || oldErr != nil {
+		if isConfChange || oldErr != nil {
 			return Request{Kind: "unreadable", Err: err}
 		}
 		m = old
@@ -101,7 +101,7 @@ func decodeRequest(e *raftpb.Entry, values bool) Request {
 
 	r := Request{Kind: kind}
 	f := formatter{values: values}
-	if kind != "" {
+	if isConfChange {
 		r.fields = f.formatMessage(m.ProtoReflect())
 		return r
 	}
@@ -151,7 +151,8 @@ func (f formatter) formatMessage(m protoreflect.Message) fieldList {
 	descriptors := m.Descriptor().Fields()
 	for i := range descriptors.Len() {
 		d := descriptors.Get(i)
-		if !m.Has(d) && !shownAtZero(d) || visibilityOf(d.Name()) == neverShown {
+		hasValue := m.Has(d) || shownAtZero(d)
+		if !hasValue || visibilityOf(d.Name()) == neverShown {
 			continue
 		}
 
@@ -192,7 +193,7 @@ func (f formatter) formatField(d protoreflect.FieldDescriptor, v protoreflect.Va
 		if d.Kind() == protoreflect.BytesKind {
 			text = string(v.Bytes())
 		}
-		if see := visibilityOf(d.Name()); see == alwaysShown || see == shownWithValues && f.values {
+		if rule := visibilityOf(d.Name()); rule == alwaysShown || (rule == shownWithValues && f.values) {
 			return quotedText(text)
 		}
 		return hiddenSize(len(text))

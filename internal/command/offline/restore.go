@@ -47,12 +47,13 @@ type restoreFlags struct {
 	wroteScratch bool
 }
 
-// forgetDefaults empties the flags that were not given, so that settings of the member can take
-// their place. It does so only if a flag asks for these settings, see usesSettings. It also sets
-// f.emptyCluster.
+// forgetDefaults sets f.emptyCluster. If the restore may read the member's settings from the
+// environment (see usesSettings), it also empties the flags that were not given. Their defaults
+// would otherwise override these settings.
 func (f *restoreFlags) forgetDefaults(flags *pflag.FlagSet) {
 	f.emptyCluster = flags.Changed("initial-cluster") && f.cluster == ""
-	if !f.asMember && f.join == "" && f.expect == "" && !f.emptyCluster {
+	mayUseSettings := f.asMember || f.join != "" || f.expect != "" || f.emptyCluster
+	if !mayUseSettings {
 		return
 	}
 
@@ -85,11 +86,12 @@ func (f *restoreFlags) run(ctx context.Context, p *command.Process, from string)
 		if err != nil {
 			return err
 		}
-		m.lacksSettings = f.asMember && f.cluster == "" && cfg.InitialClusterOmitted && len(cfg.Join) == 0
+		namesCluster := f.cluster != "" || !cfg.InitialClusterOmitted || len(cfg.Join) > 0
+		m.lacksSettings = f.asMember && !namesCluster
 
-		// A machine that is no founder gets no data. But if --at still has to be resolved to a
-		// point ID, the machine continues until it can print that ID for the founders.
-		choosesPoint := f.source.HasPoint() && !f.source.IsPointID() && (!isFile(from) || isLatest(f.source.At()))
+		// Only the founders, the initial members of the new cluster, get data. Any other machine
+		// stops here, unless it can still work out the point ID and print it for the founders.
+		choosesPoint := f.choosesPoint(from)
 		if m.noFounder != nil && !choosesPoint {
 			return f.skipMember(p, m)
 		}
@@ -119,6 +121,15 @@ func (f *restoreFlags) run(ctx context.Context, p *command.Process, from string)
 	})
 }
 
+// choosesPoint reports whether the restore still has to resolve --at to a point ID.
+func (f *restoreFlags) choosesPoint(from string) bool {
+	if !f.source.HasPoint() || f.source.IsPointID() {
+		return false
+	}
+	// IsPointID knows only the IDs of archives. For a file, --at is either "latest" or an ID.
+	return !isFile(from) || isLatest(f.source.At())
+}
+
 // isFile reports whether from is a snapshot file or the data of a member, and so no archive.
 func isFile(from string) bool {
 	info, err := os.Stat(from)
@@ -144,7 +155,9 @@ func (f *restoreFlags) prepareScratch(m newMember) (dir, file string, err error)
 // skipMember ends the restore of a member that joins the restored cluster. Its directory must be
 // empty, or it would start with its old data.
 func (f *restoreFlags) skipMember(p *command.Process, m newMember) error {
-	if errors.Is(m.noFounder, config.ErrNotInJoin) { // a founder that is skipped would begin without data
+	// A machine that does not find its address in --join may be a founder nevertheless, for example
+	// behind NAT. If it were skipped, it would start without data.
+	if errors.Is(m.noFounder, config.ErrNotInJoin) {
 		return m.noFounder
 	}
 	if err := datadir.CheckRestoreTarget(m.dirOptions()); err != nil {
@@ -291,6 +304,7 @@ func (f *restoreFlags) checkPointFlags(from string) error {
 	case hasPoint && !isFile(from): // a restore from an archive, which may use all remaining flags
 		return nil
 	case !isFile(from) && (strings.Contains(from, "://") || fileExists(from)):
+		// A URL or a directory is probably an archive, but --at is missing.
 		return fmt.Errorf(
 			"%s is no snapshot file; if it is the target of a continuous backup, say which state to restore, as in --at=latest", from)
 	case f.keep:
@@ -298,6 +312,7 @@ func (f *restoreFlags) checkPointFlags(from string) error {
 			"the revisions of a snapshot file stay unless --bump-revision or --at is given")
 	}
 
+	// The source is a file, so refuse the flags that only an archive needs.
 	if name := f.source.FindGivenFlag(); name != "" {
 		return fmt.Errorf(
 			"--%s goes with --at, for a restore from a continuous backup; a snapshot file needs no such flag", name)

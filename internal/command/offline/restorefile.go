@@ -63,6 +63,7 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 	}
 
 	o := datadir.RestoreOptions{Snapshot: file, SkipHashCheck: f.skipHash, BumpRevision: int64(f.bump)}
+	// others completes the advice "restore each other member ..." of describeCluster.
 	others := "from the same file in the same way, which must print the same ID"
 	if f.source.HasPoint() {
 		id, err := f.findFilePoint(ctx, p, m, file)
@@ -163,7 +164,7 @@ func (f *restoreFlags) prepareFile(ctx context.Context, m newMember, from string
 	}
 
 	at := datadir.NewLayout(files.OS(), dir, "")
-	if !fileExists(at.Format) {
+	if !fileExists(at.Format) { // a member of etcd
 		return at.EtcdDatabase, nil
 	}
 

@@ -34,7 +34,8 @@ type newMember struct {
 	lacksSettings bool
 }
 
-// planMember finds the place of a member in its new cluster.
+// planMember determines the initial members of the new cluster, and which of them this member is.
+// With --join, this machine may be none of them. That is no error: m.noFounder then has the reason.
 func planMember(ctx context.Context, cfg *config.Config) (m newMember, err error) {
 	m.cfg = cfg
 	if len(m.cfg.Join) == 0 {
@@ -108,13 +109,15 @@ func (f *restoreFlags) config(environ []string) (cfg *config.Config, err error) 
 		return nil, err
 	}
 
+	// config.Parse empties the initial cluster if the settings have --join or use discovery.
+	usesDiscovery := usesSettings && cfg.InitialCluster == "" && len(cfg.Join) == 0
 	switch {
-	case usesSettings && cfg.InitialCluster == "" && len(cfg.Join) == 0:
+	case usesDiscovery:
 		return nil, errors.New("the member finds the others by discovery, which a restore does not ask; " +
 			"list all members with --initial-cluster=NAME=URL,NAME=URL")
 	case usesSettings:
 		cfg.Complete(netutil.GetDefaultHost)
-	case f.cluster == "":
+	case f.cluster == "": // the member becomes a cluster of its own
 		cfg.InitialCluster = cfg.InitialClusterFromName()
 	}
 	cfg.DataDir = cmp.Or(cfg.DataDir, cfg.Name+".etcd")
@@ -125,14 +128,14 @@ func (f *restoreFlags) config(environ []string) (cfg *config.Config, err error) 
 // --expect replace their variables.
 func (f *restoreFlags) readSettings(environ []string) (*config.Config, error) {
 	var args []string
-	for _, flag := range [][2]string{{"join", f.join}, {"expect", f.expect}} {
-		if flag[1] == "" {
+	for _, flag := range []struct{ name, value string }{{"join", f.join}, {"expect", f.expect}} {
+		if flag.value == "" {
 			continue
 		}
-		args = append(args, "--"+flag[0]+"="+flag[1])
+		args = append(args, "--"+flag.name+"="+flag.value)
 
 		// config.Parse refuses a setting that both a flag and a variable give.
-		name := strings.ToUpper(flag[0]) + "="
+		name := strings.ToUpper(flag.name) + "="
 		environ = slices.DeleteFunc(slices.Clone(environ), func(variable string) bool {
 			return strings.HasPrefix(variable, "DOLMEN_"+name) || strings.HasPrefix(variable, "ETCD_"+name)
 		})
@@ -142,7 +145,7 @@ func (f *restoreFlags) readSettings(environ []string) (*config.Config, error) {
 	switch {
 	case err != nil:
 		return nil, fmt.Errorf("read the settings of the member: %w", err)
-	case len(args) > 0 && cfg.File.Path != "":
+	case len(args) > 0 && cfg.File.Path != "": // with a configuration file, flags have no effect
 		return nil, fmt.Errorf("the member reads only %s; set join and expect there, and restore with --as-member",
 			cfg.File.Path)
 	}
@@ -158,7 +161,8 @@ func (m newMember) dirOptions() datadir.Options {
 func (m newMember) restore(ctx context.Context, o datadir.RestoreOptions) (*datadir.Restored, error) {
 	o.Members, o.Self, o.MaxLearners = m.cluster.Members, m.cluster.Self, m.cfg.MaxLearners
 
-	// A member with --join keeps its identity and its place in the FOUNDING file.
+	// A member with --join keeps its ID, name and peer URL in the FOUNDING file. former has the
+	// members in the snapshot.
 	if len(m.cfg.Join) > 0 {
 		o.Founding = func(former []membership.Member) datadir.Founding {
 			f := datadir.Founding{ID: o.Self.ID, Name: m.cfg.Name, Expect: len(o.Members)}

@@ -38,9 +38,9 @@ member, and copies of an etcd member's own file (member/snap/db). No member need
 // scanSnapshot reads a whole snapshot file and returns a summary of its contents. It shows a
 // progress bar meanwhile. If check is set, it also verifies the checksum at the end of the file.
 func scanSnapshot(ctx context.Context, p *command.Process, path string, check bool) (c *etcdfile.Contents, err error) {
-	now, cancel := context.WithCancel(ctx)
+	noWait, cancel := context.WithCancel(ctx)
 	cancel() // with a canceled context, Open does not wait for a file that a member has open
-	file, err := etcdfile.Open(now, path)
+	file, err := etcdfile.Open(noWait, path)
 	if err != nil {
 		return nil, err
 	}

@@ -196,6 +196,8 @@ type dumper struct {
 // dumpRecord prints a record as one line, if the options select it.
 func (d *dumper) dumpRecord(r wal.Record) error {
 	line := dumpLine{File: filepath.Base(r.Path), Offset: r.Offset, Record: r.TypeName()}
+	// The options select records by kind and index. The kind of an entry is that of its request.
+	// Only entries and snapshot records have an index.
 	kind, index := line.Record, uint64(0)
 	switch {
 	case r.Metadata != nil:

@@ -77,15 +77,18 @@ func readAccess(flags *pflag.FlagSet, environ []string) (*access, error) {
 	for _, name := range accessFlags() {
 		f, variable := flags.Lookup(name), envflags.FlagToEnv("ETCDCTL", name)
 		value := command.Getenv(environ, variable)
-		if f == nil || f.Changed || value == "" || f.Annotations[noVariableAnnotation] != nil {
+		takesVariable := f != nil && !f.Changed && f.Annotations[noVariableAnnotation] == nil
+		if !takesVariable || value == "" {
 			continue
 		}
 		if err := f.Value.Set(value); err != nil {
 			return nil, fmt.Errorf("%s: %w", variable, err)
 		}
 	}
+
+	// The getters fail for a flag that the tool does not have. Its field then stays zero.
 	text := func(name string) string {
-		value, _ := flags.GetString(name) // empty without such a flag; the same below
+		value, _ := flags.GetString(name)
 		return value
 	}
 	a := &access{cacert: text("cacert"), cert: text("cert"), key: text("key"),
@@ -259,6 +262,7 @@ func newMemberClient(a *access, in io.Reader, out io.Writer) (*memberClient, err
 	if a.browser != nil {
 		m.client.Transport = a.browser
 	}
+
 	for _, endpoint := range a.endpoints {
 		if !strings.Contains(endpoint, "://") {
 			scheme := "http://"
@@ -272,6 +276,8 @@ func newMemberClient(a *access, in io.Reader, out io.Writer) (*memberClient, err
 	if len(m.urls) == 0 {
 		return nil, errors.New("--endpoints is empty; give the client address of a member, as in 10.0.0.1:2379")
 	}
+
+	// A login is needed only if there is a user and no token.
 	if m.token != "" {
 		return m, nil
 	}
@@ -280,7 +286,7 @@ func newMemberClient(a *access, in io.Reader, out io.Writer) (*memberClient, err
 		return m, err
 	}
 	m.token, err = a.logIn(name, password)
-	// the URL may serve only HTTP
+	// logIn uses gRPC. These codes may mean that the endpoint serves only HTTP.
 	if code := status.Code(err); code == codes.Unavailable || code == codes.Unimplemented {
 		m.token, err = m.logInOverHTTP(name, password)
 	}
@@ -347,14 +353,16 @@ var (
 // failed request says what to do.
 func decodeResponse(url string, resp *http.Response, answer any) error {
 	text, err := io.ReadAll(resp.Body)
-	err = errors.Join(err, resp.Body.Close())
-	var failed struct{ Message string } // the JSON gateway returns errors in an object
+	if err = errors.Join(err, resp.Body.Close()); err != nil {
+		return err
+	}
+
+	// The JSON gateway returns an error as an object. Only its message is of use to the operator.
+	var failed struct{ Message string }
 	if resp.StatusCode != http.StatusOK && json.Unmarshal(text, &failed) == nil && failed.Message != "" {
 		text = []byte(failed.Message)
 	}
 	switch {
-	case err != nil:
-		return err
 	case resp.StatusCode == http.StatusNotFound:
 		return fmt.Errorf("%s does not exist: %w", url, errNoPage)
 	case resp.StatusCode == http.StatusForbidden:

@@ -1,7 +1,6 @@
 package online
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -85,6 +84,8 @@ func fetchHeads(p *command.Process, cmd *cobra.Command) (heads []memberHead, err
 		if err := client.getJSON(context.Background(), url+diagnosis.StatusPath, &page); err != nil {
 			return nil, a.explainFailure(cmd.Context(), fmt.Errorf("ask for the head of the audit log: %w", err))
 		}
+		// While authentication is on, only users get the member list and the head. So a page that
+		// has the list but no head comes from an older version.
 		switch {
 		case page.AuditHead == nil && len(page.Members) == 0:
 			return nil, fmt.Errorf("%s tells the head of its audit log only to a user; name one with --user", url)
@@ -151,6 +152,7 @@ func auditVerifyCommand(p *command.Process) *cobra.Command {
 	}
 
 	addAccessFlags(cmd.Flags(), accessFlags()...)
+	// This command contacts no member unless --endpoints is given, so its help shows no default.
 	endpoints := cmd.Flags().Lookup("endpoints")
 	endpoints.Usage, endpoints.DefValue = "the members whose heads the files must have", ""
 	cmd.Flags().StringArrayVar(&heads, "head", nil, "`heads` from 'dolmen audit head' that the files must have")
@@ -175,8 +177,9 @@ func addHeads(expected *audit.Expected, texts ...string) error {
 	return nil
 }
 
-// verifyFiles verifies files. It asks for the heads before it reads, because the members go on
-// writing.
+// verifyFiles verifies the audit log in the files at paths. With --endpoints, the files must also
+// contain the current heads of these members. The members go on writing, so verifyFiles fetches the
+// heads before it reads the files.
 func verifyFiles(
 	p *command.Process, cmd *cobra.Command, paths []string, expected audit.Expected,
 ) (*audit.Report, error) {
@@ -190,17 +193,20 @@ func verifyFiles(
 
 	if cmd.Flags().Changed("endpoints") {
 		heads, err := fetchHeads(p, cmd)
-		for _, h := range heads {
-			err = cmp.Or(err, addHeads(&expected, h.Head))
-		}
 		if err != nil {
 			return nil, err
 		}
+		for _, h := range heads {
+			if err := addHeads(&expected, h.Head); err != nil {
+				return nil, err
+			}
+		}
 
-		// If a member has rotated its file meanwhile, its head is in the new one.
+		// If a member has rotated its file meanwhile, its head is in a new file at the same path.
+		// So add the paths again; add skips the files that it already has.
 		for _, path := range paths {
 			if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() && path != "-" {
-				_ = files.add(path) // the report then says that the end is missing
+				_ = files.add(path) // after an error, the report says that the end is missing
 			}
 		}
 	}
