@@ -226,8 +226,8 @@ func suggestFlag(cmd *cobra.Command, err error) error {
 	return config.SuggestFlag(err, unknown.GetSpecifiedName(), names)
 }
 
-// OnlyFlags refuses positional arguments. The error shows the call with the first argument as the
-// value of the first flag, and so on.
+// OnlyFlags refuses positional arguments. The error suggests a corrected command line, in which the
+// first argument is the value of flags[0], the second that of flags[1], and so on.
 func OnlyFlags(flags ...string) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		if len(args) == 0 {
@@ -276,15 +276,19 @@ func Quote(word string) string { return telemetry.ShellLine(word) }
 // and private keys in flags, because messages get into logs. Keys, values and the name of a user
 // without a password stay.
 func ShellQuote(args []string) string {
+	// HidePasswords also hides keys and names that only look like secrets. The loop restores them.
 	shown := config.HidePasswords(args)
 	for i, arg := range args {
-		flag, name, hasValue := strings.Cut(arg, "=")
-		if i > 0 && (!hasValue || !strings.HasPrefix(arg, "-")) {
-			flag, name = args[i-1], arg
+		// Unless arg has the form --flag=value, it may be the value of the previous argument.
+		flag, value, hasValue := strings.Cut(arg, "=")
+		isFlagWithValue := hasValue && strings.HasPrefix(arg, "-")
+		if i > 0 && !isFlagWithValue {
+			flag, value = args[i-1], arg
 		}
 
 		isPositional := !strings.HasPrefix(flag, "-") || flag == "--" || strings.Contains(flag, "=")
-		if isPositional || flag == "--"+prefixFlag || userFlag.MatchString(flag) && !strings.ContainsAny(name, ":=") {
+		isUserWithoutPassword := userFlag.MatchString(flag) && !strings.ContainsAny(value, ":=")
+		if isPositional || flag == "--"+prefixFlag || isUserWithoutPassword {
 			shown[i] = arg
 		}
 	}
@@ -334,14 +338,15 @@ const (
 // Format is the form in which a command prints its result.
 type Format string
 
-// AddFlags defines --write-out, -w and --json. The first of the formats is the default.
+// AddFlags defines --write-out, -w and --json. The first of the formats is the default. AddFlags
+// also sets cmd.PreRunE, which refuses all other formats.
 func (f *Format) AddFlags(cmd *cobra.Command, formats ...string) {
 	list := JoinWithOr(formats)
 	cmd.Flags().StringVarP((*string)(f), "write-out", "w", formats[0], "format: "+list)
 	AddJSONFlag(cmd.Flags(), cmd.Flags())
 	if err := cmd.RegisterFlagCompletionFunc("write-out",
 		cobra.FixedCompletions(formats, cobra.ShellCompDirectiveNoFileComp)); err != nil {
-		panic(err) // only without the flag above
+		panic(err) // cannot happen, because --write-out was just defined
 	}
 	cmd.PreRunE = func(*cobra.Command, []string) error {
 		if !slices.Contains(formats, string(*f)) {

@@ -53,14 +53,15 @@ func printUsage(cmd *cobra.Command) error {
 
 // writeCommands lists the subcommands of a command: first its groups, and then the others.
 func writeCommands(out io.Writer, parent *cobra.Command) {
-	others := &cobra.Group{Title: "Commands"}
+	others := &cobra.Group{Title: "Commands"} // its empty ID matches the commands without a group
 	if len(parent.Groups()) > 0 {
 		others.Title = "Other commands"
 	}
 	for _, group := range append(slices.Clone(parent.Groups()), others) {
 		commands := slices.DeleteFunc(slices.Clone(parent.Commands()), func(cmd *cobra.Command) bool {
-			return cmd.GroupID != group.ID || !cmd.IsAvailableCommand() && cmd.Name() != "help"
+			return cmd.GroupID != group.ID || !isListed(cmd)
 		})
+		// AddGroup has stored the names of the group's commands in this annotation, in their order.
 		order := strings.Fields(parent.Annotations[group.ID])
 		slices.SortStableFunc(commands, func(a, b *cobra.Command) int {
 			return slices.Index(order, a.Name()) - slices.Index(order, b.Name())
@@ -75,6 +76,9 @@ func writeCommands(out io.Writer, parent *cobra.Command) {
 	}
 	fmt.Fprintf(out, "\n\"%s COMMAND --help\" says more about one.\n", parent.CommandPath())
 }
+
+// isListed reports whether the help lists a command. cobra does not count "help" as available.
+func isListed(cmd *cobra.Command) bool { return cmd.IsAvailableCommand() || cmd.Name() == "help" }
 
 // The titles of the sections in which the help lists flags.
 const (
@@ -95,14 +99,17 @@ func SetSection(flags *pflag.FlagSet, title string, names ...string) {
 	}
 }
 
-// writeFlags lists flags by their sections.
+// writeFlags lists flags by their sections. A flag without a section is listed under ownFlags.
 func writeFlags(out io.Writer, flags *pflag.FlagSet) {
 	for _, title := range []string{ownFlags, ConnectionFlags, S3Flags} {
 		section := pflag.NewFlagSet(title, pflag.ContinueOnError)
 		section.SortFlags = flags.SortFlags
 		flags.VisitAll(func(f *pflag.Flag) {
-			if titles := f.Annotations[sectionAnnotation]; slices.Contains(titles, title) ||
-				titles == nil && title == ownFlags {
+			titles := f.Annotations[sectionAnnotation]
+			if titles == nil {
+				titles = []string{ownFlags}
+			}
+			if slices.Contains(titles, title) {
 				section.AddFlag(f)
 			}
 		})

@@ -34,10 +34,13 @@ func (k *KeyArguments) AddFlag(flags *pflag.FlagSet) {
 func (k *KeyArguments) Parse(cmd *cobra.Command, args []string) (key string, isPrefix bool, err error) {
 	isPrefix = cmd.Flags().Changed(prefixFlag)
 	hasValue := isPrefix && k.prefix != barePrefix
+
+	// In etcdctl's form "KEY --prefix=true", the value is a switch and not a prefix. A time of day
+	// does not count as KEY, because it is the rest of a time that lacks quotes.
 	if on, err := strconv.ParseBool(k.prefix); err == nil && len(args) == 1 && !IsClockTime(args[0]) {
-		isPrefix, hasValue = on, false // etcdctl's --prefix=true
+		isPrefix, hasValue = on, false
 	}
-	if hasValue {
+	if hasValue { // from here on, the prefix is treated like a key argument
 		args = append([]string{k.prefix}, args...)
 	}
 
@@ -47,16 +50,17 @@ func (k *KeyArguments) Parse(cmd *cobra.Command, args []string) (key string, isP
 	case len(args) > 1:
 		return "", false, fmt.Errorf("%s takes one key or --prefix; for several keys call it several times",
 			cmd.CommandPath())
-	case len(args) == 0 || args[0] == "" && !isPrefix:
+	case len(args) == 0, args[0] == "" && !isPrefix: // only a prefix may be empty
 		return "", false, fmt.Errorf("the key is missing; type:\n  %[1]s KEY\n  %[1]s --prefix KEYS/",
 			cmd.CommandPath())
 	}
 	return args[0], isPrefix, nil
 }
 
-// markBarePrefix returns the arguments of the program with a value for a --prefix of KeyArguments
-// that has none: one that comes after the key, before another flag, or last. pflag cannot parse an
-// optional value that follows as an argument of its own.
+// markBarePrefix returns the arguments of the program, in which each --prefix without a value has
+// got the value barePrefix. The flag has no value if it comes after the key, before another flag,
+// or last. This is necessary because pflag cannot parse an optional value that follows as an
+// argument of its own. Only commands that use KeyArguments are affected.
 func markBarePrefix(root *cobra.Command, args []string) []string {
 	cmd, _, err := root.Find(args)
 	if err != nil || cmd.Flags().Lookup(prefixFlag) == nil {
@@ -65,20 +69,23 @@ func markBarePrefix(root *cobra.Command, args []string) []string {
 	if _, isMarked := cmd.Flags().Lookup(prefixFlag).Annotations[prefixAnnotation]; !isMarked {
 		return args
 	}
-	cmd.InitDefaultHelpFlag()
+	cmd.InitDefaultHelpFlag() // so that findFlag knows --help, which cobra would define only later
 
 	args = slices.Clone(args)
-	keys := -strings.Count(cmd.CommandPath(), " ") // the names of commands are no keys
+	commandNames := strings.Count(cmd.CommandPath(), " ") // the positional arguments before the key
+	positionals := 0
 	for i := 0; i < len(args) && args[i] != "--"; i++ {
 		f, hasValue := findFlag(cmd.Flags(), args[i])
+		isAfterKey := positionals > commandNames
 		switch {
 		case f == nil && !strings.HasPrefix(args[i], "-"):
-			keys++
+			positionals++
 		case f == nil || hasValue || f.NoOptDefVal != "":
-		case f.Name == prefixFlag && (keys > 0 || endsFlag(cmd.Flags(), args[i+1:])):
+			// The flag is unknown, or does not take the next argument as its value.
+		case f.Name == prefixFlag && (isAfterKey || endsFlag(cmd.Flags(), args[i+1:])):
 			args[i] += "=" + barePrefix
 		default:
-			i++ // the value of the flag
+			i++ // skip the value of the flag
 		}
 	}
 	return args

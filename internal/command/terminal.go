@@ -88,7 +88,9 @@ func QuitByKey(in *os.File, quit context.CancelFunc) (restore func(), err error)
 				quit()
 				return
 			case ctrlZ:
-				_ = term.Restore(fd, before) // it fails only without a terminal; so does MakeRaw
+				// Suspend the process group (PID 0), as the terminal does outside raw mode. Restore
+				// and MakeRaw fail only without a terminal.
+				_ = term.Restore(fd, before)
 				_ = syscall.Kill(0, syscall.SIGTSTP)
 				_, _ = term.MakeRaw(fd) // the shell has resumed the program
 			}
@@ -137,12 +139,12 @@ const (
 // or writes the lines. It returns nil if nothing is to be written.
 func (b *ProgressBar) ProgressFunc() func(step string, done, total int64) {
 	interval, template := barInterval, barTemplate
-	switch {
-	case b.Terminal:
-	case b.Lines:
-		interval, template, b.last = lineInterval, lineTemplate, time.Now()
-	default:
-		return nil
+	if !b.Terminal {
+		if !b.Lines {
+			return nil
+		}
+		interval, template = lineInterval, lineTemplate
+		b.last = time.Now() // delays the first line by one interval
 	}
 	return func(step string, done, total int64) {
 		if time.Since(b.last) < interval {
@@ -153,8 +155,8 @@ func (b *ProgressBar) ProgressFunc() func(step string, done, total int64) {
 		if b.Entries {
 			amount = fmt.Sprintf("%d entries", total)
 		}
-		text := pb.New64(total).SetCurrent(min(done, total)).SetWidth(barWidth).SetTemplateString(template).Set("step",
-			step).Set("total", amount).String()
+		bar := pb.New64(total).SetCurrent(min(done, total)).SetWidth(barWidth).SetTemplateString(template)
+		text := bar.Set("step", step).Set("total", amount).String()
 		if b.Terminal {
 			RedrawLine(b.Out, text)
 			b.shown = true

@@ -126,16 +126,17 @@ func (s *Source) FindState(ctx context.Context, a *Archive, at when.When, scratc
 }
 
 // findPoint returns the point of a state. If the archive does not say where the state ends, it
-// replays the archive up to there. It also chooses by how much a restore raises the revisions,
-// unless at is a point ID, which says that.
+// replays the archive up to there. It also chooses the bump, by which a restore raises the
+// revisions. If at is a point ID, the bump of that ID is kept.
 func (a *Archive) findPoint(ctx context.Context, at when.When, choice archive.Choice, scratch string) (*Point, error) {
 	if err := a.requireArchive(); err != nil {
 		return nil, err
 	}
 
-	point := &Point{isLatest: at == when.When{}}
+	point := &Point{isLatest: at == when.When{}} // the zero value means the newest state
 	err := a.replayState(ctx, at, choice, func(plan *archive.Plan) (err error) {
-		point.Cluster, point.ID.Line, point.isLast = plan.Cluster, plan.Line, plan.End != archive.Position{}
+		point.Cluster, point.ID.Line = plan.Cluster, plan.Line
+		point.isLast = plan.End != archive.Position{} // End is set if later changes may be missing
 		point.Position, err = replay.Locate(ctx, a.replayOptions(plan, scratch))
 		return err
 	})
@@ -188,7 +189,7 @@ func (a *Archive) replayPoint(
 func (a *Archive) replayState(
 	ctx context.Context, at when.When, choice archive.Choice, run func(*archive.Plan) error,
 ) error {
-	var damaged *replay.ObjectError
+	var damaged *replay.ObjectError // the error of the previous attempt; nil during the first one
 	for {
 		plan, err := a.plan(ctx, at, choice)
 		if err != nil && damaged != nil {
@@ -206,7 +207,8 @@ func (a *Archive) replayState(
 		}
 
 		// Only a damaged full snapshot can be replaced. Each attempt drops one, so the loop ends.
-		if !errors.As(err, &damaged) || !damaged.Full || !a.dropFull(plan.Line, damaged.Name) {
+		isFullDamaged := errors.As(err, &damaged) && damaged.Full
+		if !isFullDamaged || !a.dropFull(plan.Line, damaged.Name) {
 			return a.explainDamage(plan.Line, err)
 		}
 		a.damaged = damaged
@@ -288,9 +290,9 @@ func (a *Archive) replayOptions(plan *archive.Plan, scratch string) replay.Optio
 	return o
 }
 
-// planVerification returns a plan for a point, and a full snapshot on the way. The replay begins at
-// an older snapshot, so that the replayed state can be compared with this one. The snapshot is nil
-// if the replay has to begin with it.
+// planVerification returns a plan for a point, and a full snapshot to compare the replayed data
+// with. That snapshot is the one at which a normal restore would begin, and the plan begins at an
+// older one. If no older one leads to the point, the result is the normal plan and a nil snapshot.
 func (a *Archive) planVerification(p *Point) (*archive.Plan, *archive.Full, error) {
 	at := when.When{Point: p.ID.String()}
 	direct, err := a.Catalog.Plan(at, archive.Choice{})
@@ -298,8 +300,7 @@ func (a *Archive) planVerification(p *Point) (*archive.Plan, *archive.Full, erro
 		return nil, nil, err
 	}
 
-	// While the catalog lacks the snapshot at which a restore would begin, a plan begins at an
-	// older one.
+	// Hide the snapshot of the normal plan for a moment, so that the catalog chooses an older one.
 	timeline := a.findTimeline(direct.Line)
 	fulls := slices.Clone(timeline.Fulls)
 	a.dropFull(direct.Line, direct.Full.Name())
@@ -366,20 +367,24 @@ func (a *Archive) ReadVersions(
 func (a *Archive) beginBefore(p *Point, since archive.Until) error {
 	at := when.When{Point: p.ID.String()}
 	plan, err := a.Catalog.Plan(at, archive.Choice{})
-	if err != nil || since == (archive.Until{}) {
+	if err != nil {
 		return err
+	}
+	if since == (archive.Until{}) {
+		return nil // any snapshot is old enough
 	}
 
 	timeline := a.findTimeline(plan.Line)
-	for err == nil && timeline.MayFollow(plan.Full, since) {
+	for timeline.MayFollow(plan.Full, since) {
 		fulls := slices.Clone(timeline.Fulls)
 		a.dropFull(timeline.ID, plan.Full.Name())
 		if plan, err = a.Catalog.Plan(at, archive.Choice{}); err != nil {
-			timeline.Fulls = fulls
+			timeline.Fulls = fulls // undo the last removal
+
 			return nil //nolint:nilerr // no older snapshot leads to the point
 		}
 	}
-	return err
+	return nil
 }
 
 const (

@@ -15,8 +15,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command"
 )
 
-// NewCommand returns the command "backup". Its subcommands are those that read an archive, and the
-// subcommands online, which ask running members.
+// NewCommand returns the command "backup". Its subcommands are those that read an archive. The
+// caller passes the others, which ask running members, as online.
 func NewCommand(p *command.Process, online ...*cobra.Command) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "backup COMMAND",
@@ -268,9 +268,12 @@ func (s *Source) verify(ctx context.Context, p *command.Process, url string, for
 	o.Compare = next
 	restored, err := replay.Verify(ctx, o)
 
-	// If one of the two full snapshots is damaged, the other one still leads to the point.
+	// If one of the two full snapshots is damaged, the other one still leads to the point. Data
+	// that differs from a member's does not count as such damage.
 	var damaged *replay.ObjectError
-	if errors.As(err, &damaged) && damaged.Full && next != nil && !errors.Is(err, replay.ErrDiffers) {
+	isFullDamaged := errors.As(err, &damaged) && damaged.Full && !errors.Is(err, replay.ErrDiffers)
+	usesTwoFulls := next != nil
+	if isFullDamaged && usesTwoFulls {
 		return nil, nil, nil, explainReplaced(point, err)
 	}
 	if err != nil {

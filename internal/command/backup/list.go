@@ -84,7 +84,8 @@ func (g gapRecord) String() string {
 		describe(g.Before), g.Line)
 }
 
-// listGaps returns the gaps of a timeline.
+// listGaps returns the gaps of a timeline. A zero position means that no state can be restored on
+// that side of a gap.
 func listGaps(l *archive.Line) (gaps []gapRecord) {
 	for _, r := range l.Gaps() {
 		gap := gapRecord{Line: l.ID}
@@ -217,7 +218,8 @@ func writeTimelines(w *strings.Builder, cluster string, timelines []timelineReco
 			fmt.Fprintf(table, "%s\t%s\t%s\t%d to %d\t%s\t%s\n", id, when.When{Time: r.From.Time},
 				when.When{Time: r.To.Time},
 				r.From.Revision, r.To.Revision, fulls, size)
-			id, fulls, size = "", "", "" // they are about the whole timeline, and only in its first row
+			// These columns describe the whole timeline, so only its first row has them.
+			id, fulls, size = "", "", ""
 		}
 
 		switch {
@@ -303,13 +305,14 @@ func (s *Source) label(ctx context.Context, p *command.Process, url, name string
 	// --cluster accepts labels and IDs, so the name must differ from the label and the ID of each
 	// other cluster.
 	labelled := clusters[0]
-	isOther := func(c *archive.Cluster) bool {
+	conflicts := func(c *archive.Cluster) bool {
 		return c.ID != labelled.ID && name != "" && (c.Label == name || c.ID == name)
 	}
-	if slices.ContainsFunc(a.Catalog.Clusters(), isOther) {
+	if slices.ContainsFunc(a.Catalog.Clusters(), conflicts) {
 		return fmt.Errorf("another cluster of the archive has the name %s", name)
 	}
 
+	// The object is empty, because its name contains the whole label.
 	label := archive.Label{Cluster: labelled.ID, Time: time.Now(), Text: name}
 	if err := a.Target.Create(ctx, label.Name(), strings.NewReader("")); err != nil {
 		return fmt.Errorf("write the name of the cluster: %w", err)

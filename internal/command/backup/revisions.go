@@ -80,10 +80,10 @@ func IsFresh(first int64, now time.Time) bool {
 // the others already run and archive. isGiven says that the operator has supplied the point ID.
 // Such an ID gets UseOnceNote if there is nothing to warn of.
 func (a *Archive) WarnOfUsedRevisions(p *Point, isGiven bool, now time.Time) {
-	// first is the revision at which the restored cluster begins.
-	first, fresh := p.Revision+p.ID.Bump, p.ID
-	fresh.Bump = a.chooseBump(p.Revision, now)
-	if p.ID.Bump == 0 {
+	first := p.Revision + p.ID.Bump // the revision at which the restored cluster begins
+	freshID := p.ID
+	freshID.Bump = a.chooseBump(p.Revision, now)
+	if p.ID.Bump == 0 { // the restore does not raise the revisions
 		fmt.Fprintf(a.Warnings, "Note: if the cluster went on after this state, this restore %s.\n", RepeatsRevisions)
 		return
 	}
@@ -106,7 +106,7 @@ func (a *Archive) WarnOfUsedRevisions(p *Point, isGiven bool, now time.Time) {
 	switch {
 	case reason != "":
 		fmt.Fprintf(a.Warnings, "Warning: %s. Unless this machine completes that restore, it %s. "+
-			"For a new restore, give all machines the fresh ID --at=%s\n", reason, RepeatsRevisions, fresh)
+			"For a new restore, give all machines the fresh ID --at=%s\n", reason, RepeatsRevisions, freshID)
 	case isGiven:
 		fmt.Fprintln(a.Warnings, UseOnceNote)
 	}

@@ -168,7 +168,7 @@ func (s *Source) openTarget(p *command.Process, url string) (archive.Target, err
 		return nil, failed
 	case s.credentials == storage.InstanceCredentials:
 		s.options.Credentials = s.credentials
-	case s.credentials != "files":
+	case s.credentials != "files": // for "files", options.Credentials stays empty
 		return nil, fmt.Errorf("--%scredentials=%s is unknown; give files or instance", flagPrefix, s.credentials)
 	}
 
@@ -283,6 +283,7 @@ func (a *Archive) explainClocks(e *archive.AmbiguousError) string {
 	for _, c := range e.Candidates {
 		text += fmt.Sprintf("\nIf %s was right, the last change is %s in the archive", c.Clock,
 			DescribeState(c.Last.Revision, c.Last.Time))
+		// The cluster is named only if the candidates belong to several.
 		if c.Cluster.ID != first.Cluster.ID || c.Cluster.ID != last.Cluster.ID {
 			text += ", of cluster " + DescribeCluster(c.Cluster)
 		}
@@ -378,8 +379,8 @@ func (a *Archive) readMembers(ctx context.Context, c *archive.Cluster) []string 
 func (a *Archive) AnnounceState(p *Point) {
 	text := fmt.Sprintf("This is cluster %s at %s, its last change by then.", DescribeCluster(p.Cluster), p)
 
-	// Newer entries that change no key do not count. They have the same revision, and follow within
-	// a second, as after the start of a member.
+	// Entries that change no key and follow within a second do not count as newer changes. The
+	// start of a member causes such entries, for example.
 	if newest := newestChange(p.Cluster); newest.Revision > p.Revision || newest.Time.Sub(p.Time) > time.Second {
 		text += fmt.Sprintf(" Newer changes, up to %s, are left out.", DescribeState(newest.Revision, newest.Time))
 	}

@@ -113,9 +113,9 @@ const (
 	discoveryFailed = "discovery failed"
 )
 
-// logStartError logs why the member could not be opened. etcd logs "discovery failed" for all
-// reasons but a discovery token that is used up. Some tools look for this text. So under the name
-// etcd it is the last line, after the one with the actual reason.
+// logStartError logs why the member could not be opened. etcd logs "discovery failed" for every
+// reason except a discovery token that is used up, and some tools look for this text. So if the
+// program runs under the name etcd, it logs the actual reason first, and then that text.
 func (p *program) logStartError(lg *zap.Logger, cfg *config.Config, err error) {
 	err = files.ExplainAccess(err)
 	if errors.Is(err, start.ErrRegistryFull) {

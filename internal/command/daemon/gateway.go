@@ -43,8 +43,10 @@ A member that cannot be reached gets no connections until it is back. The gatewa
 		Example: "  " + p.ProgramName() + " gateway start --endpoints=10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379\n" +
 			"  " + p.ProgramName() + " gateway start --discovery-srv=example.com --listen-addr=127.0.0.1:2379",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			given := cmd.Flags().Changed("endpoints")
-			return serve(p, "info", func(ctx context.Context, lg *zap.Logger) error { return f.run(ctx, lg, given) })
+			hasEndpoints := cmd.Flags().Changed("endpoints")
+			return serve(p, "info", func(ctx context.Context, lg *zap.Logger) error {
+				return f.run(ctx, lg, hasEndpoints)
+			})
 		},
 	}
 	flags := start.Flags()
@@ -72,10 +74,10 @@ func newProxyCommand(p *command.Process, name, short string, start *cobra.Comman
 	return cmd
 }
 
-// run forwards connections until ctx ends. It refuses to start if it would forward to itself. given
-// says that the user has set --endpoints, which the gateway uses if --discovery-srv finds no
-// member.
-func (f *gatewayFlags) run(ctx context.Context, lg *zap.Logger, given bool) error {
+// run forwards connections until ctx ends. It refuses to start if it would forward to itself.
+// hasEndpoints says that the user has set --endpoints, which the gateway uses if --discovery-srv
+// finds no member.
+func (f *gatewayFlags) run(ctx context.Context, lg *zap.Logger, hasEndpoints bool) error {
 	if f.retryDelay < 0 {
 		return fmt.Errorf("--retry-delay=%v is below 0", f.retryDelay)
 	}
@@ -83,7 +85,7 @@ func (f *gatewayFlags) run(ctx context.Context, lg *zap.Logger, given bool) erro
 		f.retryDelay = defaultRetryDelay
 	}
 
-	targets, err := f.forwardTargets(ctx, lg, given)
+	targets, err := f.forwardTargets(ctx, lg, hasEndpoints)
 	if err != nil {
 		return err
 	}
@@ -92,9 +94,8 @@ func (f *gatewayFlags) run(ctx context.Context, lg *zap.Logger, given bool) erro
 	if err != nil {
 		return err
 	}
-	if own := ln.Addr().(*net.TCPAddr); slices.ContainsFunc(targets, func(t *net.SRV) bool {
-		return f.isListenAddress(ctx, own, t)
-	}) {
+	own := ln.Addr().(*net.TCPAddr)
+	if slices.ContainsFunc(targets, func(t *net.SRV) bool { return f.isListenAddress(ctx, own, t) }) {
 		return errors.Join(fmt.Errorf("--listen-addr=%s is also an endpoint: the gateway would forward to itself",
 			f.listen), ln.Close())
 	}
@@ -109,9 +110,12 @@ func (f *gatewayFlags) run(ctx context.Context, lg *zap.Logger, given bool) erro
 }
 
 // forwardTargets returns the members to which the gateway forwards connections: those that
-// --discovery-srv finds, or --endpoints if it finds none. given is as for run.
-func (f *gatewayFlags) forwardTargets(ctx context.Context, lg *zap.Logger, given bool) (all []*net.SRV, err error) {
-	found, err := f.discoverMembers(ctx, lg, given)
+// --discovery-srv finds, or --endpoints if it finds none. hasEndpoints says that the user has set
+// --endpoints.
+func (f *gatewayFlags) forwardTargets(
+	ctx context.Context, lg *zap.Logger, hasEndpoints bool,
+) (all []*net.SRV, err error) {
+	found, err := f.discoverMembers(ctx, lg, hasEndpoints)
 	if err != nil {
 		return nil, err
 	}
@@ -263,8 +267,11 @@ func (f *endpointFlags) addFlags(flags *pflag.FlagSet) {
 
 // discoverMembers returns the members that DNS lists for --discovery-srv, or none without this
 // flag. It leaves out members without TLS unless --insecure-discovery is set. If no member is left,
-// it returns an error, unless given is set: then the caller uses --endpoints.
-func (f *endpointFlags) discoverMembers(ctx context.Context, lg *zap.Logger, given bool) ([]config.SRVEndpoint, error) {
+// it returns an error, unless the user has set --endpoints (hasEndpoints): then the caller uses
+// those.
+func (f *endpointFlags) discoverMembers(
+	ctx context.Context, lg *zap.Logger, hasEndpoints bool,
+) ([]config.SRVEndpoint, error) {
 	if f.domain == "" {
 		return nil, nil
 	}
@@ -284,7 +291,7 @@ func (f *endpointFlags) discoverMembers(ctx context.Context, lg *zap.Logger, giv
 		used = append(used, e)
 	}
 
-	if len(used) == 0 && !given {
+	if len(used) == 0 && !hasEndpoints {
 		return nil, fmt.Errorf(
 			"--discovery-srv: %s lists no member with TLS; give --insecure-discovery to accept those without", f.domain)
 	}

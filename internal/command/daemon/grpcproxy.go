@@ -75,8 +75,10 @@ It runs until a signal stops it. --metrics-addr and --listen-addr also serve /he
 			if f.debug {
 				level = "debug"
 			}
-			given := cmd.Flags().Changed("endpoints")
-			return serve(p, level, func(ctx context.Context, lg *zap.Logger) error { return f.run(ctx, lg, given) })
+			hasEndpoints := cmd.Flags().Changed("endpoints")
+			return serve(p, level, func(ctx context.Context, lg *zap.Logger) error {
+				return f.run(ctx, lg, hasEndpoints)
+			})
 		},
 	}
 	f.addFlags(start.Flags())
@@ -154,15 +156,15 @@ func (f *proxyFlags) validateFlags() error {
 	return f.clients.validateFlags()
 }
 
-// run serves clients until ctx ends. given says that the user has set --endpoints, which the proxy
-// uses if --discovery-srv finds no member.
-func (f *proxyFlags) run(ctx context.Context, lg *zap.Logger, given bool) error {
+// run serves clients until ctx ends. hasEndpoints says that the user has set --endpoints, which the
+// proxy uses if --discovery-srv finds no member.
+func (f *proxyFlags) run(ctx context.Context, lg *zap.Logger, hasEndpoints bool) error {
 	if f.leasingPrefix != "" {
 		lg.Warn("setting has no effect", zap.String("flag", "experimental-leasing-prefix"),
 			zap.String("reason", "every read is answered by a member"))
 	}
 
-	found, err := f.discoverMembers(ctx, lg, given)
+	found, err := f.discoverMembers(ctx, lg, hasEndpoints)
 	if err != nil {
 		return err
 	}
@@ -184,7 +186,8 @@ func (f *proxyFlags) run(ctx context.Context, lg *zap.Logger, given bool) error 
 	}
 	var secure *tls.Config
 	if f.proxy.Certificates != nil {
-		secure = f.proxy.Certificates.ServerConfig(false, "h2", "http/1.1")
+		const checkAddress = false // a client's certificate need not match the client's address
+		secure = f.proxy.Certificates.ServerConfig(checkAddress, "h2", "http/1.1")
 	}
 
 	ln, err := listenTCP(ctx, "listen-addr", f.listen)
@@ -206,13 +209,13 @@ func (f *proxyFlags) run(ctx context.Context, lg *zap.Logger, given bool) error 
 	}
 
 	f.proxy.Logger = lg
-	proxy, err := proxy.NewGRPC(f.proxy)
+	grpcProxy, err := proxy.NewGRPC(f.proxy)
 	if err != nil {
 		return errors.Join(err, ln.Close())
 	}
 	lg.Info("started gRPC proxy", zap.Stringer("address", ln.Addr()), zap.Strings("endpoints", f.endpoints))
 	notifyReady(lg)
-	return serveUntil(ctx, proxy, serving)
+	return serveUntil(ctx, grpcProxy, serving)
 }
 
 // serveUntil runs the functions in serving, which serve one listener each, until ctx ends or one of
@@ -227,15 +230,15 @@ func serveUntil(ctx context.Context, proxy *proxy.GRPCProxy, serving []func(*pro
 	}
 
 	<-ctx.Done()
-	err := context.Cause(ctx) // the error of a listener, or Canceled if ctx was to end
+	err := context.Cause(ctx) // the error of a listener, or Canceled after a normal stop
 	if errors.Is(err, context.Canceled) {
 		err = nil
 	}
 
 	// ctx has ended, so the shutdown needs a context of its own.
-	patience, stop := context.WithTimeout(context.Background(), shutdownTimeout)
+	shutdownCtx, stop := context.WithTimeout(context.Background(), shutdownTimeout)
 	defer stop()
-	err = errors.Join(err, proxy.Shutdown(patience))
+	err = errors.Join(err, proxy.Shutdown(shutdownCtx))
 	listeners.Wait()
 	return err
 }

@@ -75,17 +75,21 @@ type runningMember interface {
 // run reads the settings, opens the log and runs the member. If the settings are wrong, it still
 // opens the log and reports the error there, because operators look there first.
 func (p *program) run() command.Outcome {
-	p.StopSignals() // from now on they do not end the process
-	cfg, notices, err := config.Parse(p.Args, p.Environ, engines.DescribeAll())
-	if status, done := p.handleParseError(err); done {
+	// The first call installs the signal handler. From now on, SIGINT and SIGTERM wait in a channel
+	// instead of ending the process.
+	p.StopSignals()
+
+	// runMember reports settingsErr when the log is open.
+	cfg, notices, settingsErr := config.Parse(p.Args, p.Environ, engines.DescribeAll())
+	if status, done := p.handleParseError(settingsErr); done {
 		return command.Outcome{Status: status}
 	}
 
 	lg, logErr := openLog(p.Process, cfg)
 	if logErr != nil {
 		// The settings of the log itself are wrong. A log with the default settings reports that.
-		if err == nil {
-			err = &logError{logErr}
+		if settingsErr == nil {
+			settingsErr = &logError{logErr}
 		}
 		if lg, logErr = openLog(p.Process, config.Default()); logErr != nil {
 			fmt.Fprintln(p.Stderr, logErr)
@@ -93,11 +97,11 @@ func (p *program) run() command.Outcome {
 		}
 	}
 
-	o := p.runMember(cfg, notices, err, lg)
+	outcome := p.runMember(cfg, notices, settingsErr, lg)
 	if err := lg.Close(); err != nil {
 		fmt.Fprintln(p.Stderr, "closing the log:", err)
 	}
-	return o
+	return outcome
 }
 
 // handleParseError handles the results of config.Parse that need no log: errors in the usage, and
@@ -110,7 +114,7 @@ func (p *program) handleParseError(err error) (status int, done bool) {
 	)
 	switch {
 	case errors.Is(err, config.ErrHelp):
-		// etcd prints the usage to standard error, which a pager does not show.
+		// The usage goes to standard output, unlike etcd's, so that a pager shows it.
 		fmt.Fprintf(p.Stdout, "%s\n%s", config.Usage(p.Name), config.Help(engines.DescribeAll()))
 		return command.StatusOK, true
 	case errors.Is(err, config.ErrVersion):
@@ -143,15 +147,18 @@ func (p *program) runMember(
 
 	// The reloader compares the file with the settings as they were read, without those that
 	// Complete adds.
-	read := *cfg
-	var when reloadTriggers
-	// Without a configuration file, SIGHUP ends a member on a terminal, as in etcd.
-	if cfg.File.Path != "" || !p.Terminal {
-		when = p.newTriggers()
+	asRead := *cfg
+
+	// newTriggers catches SIGHUP. But on a terminal and without a configuration file, SIGHUP has to
+	// end the member, as in etcd.
+	var triggers reloadTriggers
+	endsOnHangup := cfg.File.Path == "" && p.Terminal
+	if !endsOnHangup {
+		triggers = p.newTriggers()
 	}
 
 	cfg.Complete(netutil.GetDefaultHost).Log(lg)
-	if err := errors.Join(checkDefaultDataDir(&read, cfg.DataDir), inspectDataDir(cfg.DataDir, lg)); err != nil {
+	if err := errors.Join(checkDefaultDataDir(&asRead, cfg.DataDir), inspectDataDir(cfg.DataDir, lg)); err != nil {
 		logFatal(lg, dataDirUnusable, zap.String("data-dir", cfg.DataDir), zap.Error(err))
 		return command.Outcome{Status: p.setupFailureStatus(err)}
 	}
@@ -175,13 +182,13 @@ func (p *program) runMember(
 
 	// The trimmer and the reloader start now, and end when this function returns.
 	defer startTrimmer()()
-	defer startReloader(&reloader{lg: log, member: m, running: &read}, when)()
+	defer startReloader(&reloader{lg: log, member: m, running: &asRead}, triggers)()
 	return p.superviseMember(m, cfg.ShutdownTimeout, lg)
 }
 
 // superviseMember waits until an open member ends by itself or a signal arrives. After a signal it
-// stops the member, for which it waits at most for patience.
-func (p *program) superviseMember(m runningMember, patience time.Duration, lg *zap.Logger) command.Outcome {
+// stops the member, and waits at most stopTimeout for that.
+func (p *program) superviseMember(m runningMember, stopTimeout time.Duration, lg *zap.Logger) command.Outcome {
 	ready := m.Ready()
 	for {
 		select {
@@ -190,7 +197,7 @@ func (p *program) superviseMember(m runningMember, patience time.Duration, lg *z
 			ready = nil // so that the closed channel is not selected again
 		case sig := <-p.StopSignals():
 			logSignal(lg, sig)
-			return stopMember(m, sig.(syscall.Signal), patience, lg)
+			return stopMember(m, sig.(syscall.Signal), stopTimeout, lg)
 		case <-m.Done():
 			if err := m.Err(); err != nil {
 				logFatal(lg, "member failed", zap.Error(err))
@@ -201,10 +208,10 @@ func (p *program) superviseMember(m runningMember, patience time.Duration, lg *z
 	}
 }
 
-// stopMember stops a member after a signal, and waits at most for patience. The process is then to
+// stopMember stops a member after a signal, and waits at most stopTimeout. The process is then to
 // end by the same signal.
-func stopMember(m runningMember, sig syscall.Signal, patience time.Duration, lg *zap.Logger) command.Outcome {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+func stopMember(m runningMember, sig syscall.Signal, stopTimeout time.Duration, lg *zap.Logger) command.Outcome {
+	ctx, cancel := context.WithTimeout(context.Background(), stopTimeout)
 	defer cancel()
 	if err := m.Stop(ctx); err != nil {
 		lg.Warn("member did not stop cleanly; all acknowledged writes are in its raft log", zap.Error(err))
@@ -248,7 +255,8 @@ func openMember(
 		}
 	}
 
-	// The member runs this program to restore its backup on trial, and skips that without a path.
+	// The member tests its backup by running this program. If the program's path is unknown, the
+	// member skips that test.
 	if path, err := os.Executable(); err == nil {
 		cfg.Program = path
 	}

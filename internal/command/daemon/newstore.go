@@ -22,28 +22,31 @@ func checkDefaultDataDir(given *config.Config, dir string) error {
 	if given.DataDir != "" || holdsMember(dir) {
 		return nil
 	}
-	setting := "give --data-dir="
+
+	// howToSet tells the operator how to set the data directory. The errors append a path to it.
+	howToSet := "give --data-dir="
 	if given.File.Path != "" {
-		setting = "add to " + given.File.Path + ", which replaces all flags and variables, the line data-dir: "
+		howToSet = "add to " + given.File.Path + ", which replaces all flags and variables, the line data-dir: "
 	}
 
 	for _, other := range formerDataDirs(given) {
 		if holdsMember(other) {
 			return fmt.Errorf("the default data directory %[1]s is new, but %[2]s has the data of a member. "+
-				"To go on with that data, %[3]s%[2]s. To begin without it, name %[1]s in that way", dir, other, setting)
+				"To go on with that data, %[3]s%[2]s. To begin without it, name %[1]s in that way",
+				dir, other, howToSet)
 		}
 	}
 
 	// The cutset has a byte order mark, which an editor may leave in an empty file.
 	if given.File.Path != "" && strings.Trim(given.File.Text, " \t\r\n\ufeff") == "" {
 		return fmt.Errorf("the configuration file is empty, so the member would begin without data. "+
-			"Put its settings back. To begin a new member, %s%s", setting, dir)
+			"Put its settings back. To begin a new member, %s%s", howToSet, dir)
 	}
 	return nil
 }
 
 // formerDataDirs returns the directories that this member may have used before its settings changed
-// or got lost. If the operator has named the member, other members may share its working directory.
+// or got lost.
 func formerDataDirs(given *config.Config) (dirs []string) {
 	if given.IgnoredDataDir != "" {
 		dirs = append(dirs, given.IgnoredDataDir)
@@ -52,14 +55,18 @@ func formerDataDirs(given *config.Config) (dirs []string) {
 		dirs = append(dirs, packagedDataDir)
 	}
 
-	// A variable may have left a comment at the end of the name, which the directory lacks.
+	// A name from an environment variable may end in a comment by mistake. The member may have used
+	// the default directory of the name without that comment.
 	if name := config.CutComment(given.Name); name != given.Name {
 		dirs = append(dirs, name+".etcd")
 	}
 
-	// With --join the default name is that of the host, which changes with each container. A file
-	// may have lost the name.
-	if given.Name == config.Default().Name && (len(given.Join) > 0 || given.File.Path != "") {
+	// A member without a name of its own may have had another name before. With --join it takes the
+	// host's name, which changes with each container. A configuration file may have lost its line
+	// with the name. Then each entry of the working directory is a candidate. This does not hold if
+	// the operator has named the member, because other members may share its working directory.
+	isUnnamed := given.Name == config.Default().Name
+	if isUnnamed && (len(given.Join) > 0 || given.File.Path != "") {
 		entries, _ := os.ReadDir(".") // the member needs no right to list its working directory
 		for _, e := range entries {
 			dirs = append(dirs, e.Name())

@@ -9,7 +9,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/config"
 )
 
-// followPodRules returns an opener that follows the rules of package pod if the flags name a pod.
+// followPodRules wraps open for members of the Helm chart, whose flags name a Kubernetes pod. For
+// such a member, the result calls pod.Prepare before open, and then runs Pod.Attend in the
+// background, which records that the member serves or was removed. Other members are only opened.
 func followPodRules(open opener, environ []string) opener {
 	return func(ctx context.Context, cfg *config.Config, lg *zap.Logger) (runningMember, error) {
 		if cfg.Pod.UID == "" {

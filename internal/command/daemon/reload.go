@@ -132,7 +132,7 @@ func (r *reloader) reload(now content) {
 	r.running = next
 
 	weaker := slices.DeleteFunc(slices.Clone(changed), func(c config.Change) bool { return !c.ReducesProtection })
-	tell := func() {
+	logResult := func() {
 		if len(weaker) > 0 {
 			r.lg.Warn("the reloaded configuration file reduces protection", path, zap.Stringers("weaker", weaker))
 		}
@@ -140,16 +140,16 @@ func (r *reloader) reload(now content) {
 			zap.Stringers("needs-restart", waiting))
 	}
 
-	// The line is logged with the more verbose of the two levels: before the level is raised, or
-	// after it is lowered.
+	// A level above info would hide the result, so such a level is set after logging. Any other
+	// level is set first, because the old level might hide the result.
 	level, _ := zapcore.ParseLevel(next.Log.Level) // it was validated
 	if level > zapcore.InfoLevel {
-		tell()
+		logResult()
 		r.lg.Level.SetLevel(level)
 		return
 	}
 	r.lg.Level.SetLevel(level)
-	tell()
+	logResult()
 }
 
 // reloadMember applies to the member those settings of a file that may change while it runs. next

@@ -27,7 +27,7 @@ func serve(p *command.Process, level string, run func(context.Context, *zap.Logg
 	if err != nil {
 		return command.Failure(err)
 	}
-	defer func() { _ = lg.Close() }() // it has no file
+	defer func() { _ = lg.Close() }() // this log writes to no file, so nothing can be lost
 	defer redirectGlobalLogs(cfg, lg.Logger, p.Environ)()
 
 	stopped, err := p.RunUntilSignal(context.Background(), func(sig os.Signal) { logSignal(lg.Logger, sig) },
@@ -80,9 +80,10 @@ func redirectGlobalLogs(cfg *config.Config, lg *zap.Logger, environ []string) (u
 	grpclog.SetLoggerV2(zapgrpc.NewLogger(grpcLogger))
 
 	restoreZap, restoreStd := zap.ReplaceGlobals(lg), func() {}
-	if !slices.ContainsFunc(environ, func(variable string) bool {
+	tracesHTTP2 := slices.ContainsFunc(environ, func(variable string) bool {
 		return strings.HasPrefix(variable, "GODEBUG=") && strings.Contains(variable, "http2debug=")
-	}) {
+	})
+	if !tracesHTTP2 {
 		restoreStd = zap.RedirectStdLog(lg)
 	}
 	return func() {

@@ -78,7 +78,7 @@ func (c *Client) findMembers(ctx context.Context) (*clientv3.MemberListResponse,
 		}
 	}
 
-	c.Close()
+	c.Close() // drops the old connection; connect makes a new one
 	urls := slices.Clone(c.plan.Endpoints)
 	for _, m := range c.plan.allMembers() {
 		urls = append(urls, m.ClientURLs...)
@@ -97,7 +97,7 @@ func (c *Client) findMembers(ctx context.Context) (*clientv3.MemberListResponse,
 		}
 		var cause syscall.Errno
 		if errors.As(err, &cause) {
-			err = cause
+			err = cause // the short text, such as "connection refused"
 		}
 		causes = append(causes, fmt.Sprintf("%s (%v)", u, err))
 	}
@@ -147,8 +147,11 @@ func (c *Client) checkListens(ctx context.Context, text string) error {
 		text = "http://" + text
 	}
 	u, err := url.Parse(text)
-	if err != nil || !strings.HasPrefix(u.Scheme, "http") {
-		return err // a unix socket needs no check, because a connection to it fails at once
+	if err != nil {
+		return err
+	}
+	if !strings.HasPrefix(u.Scheme, "http") {
+		return nil // a unix socket needs no check, because a connection to it fails at once
 	}
 
 	d := net.Dialer{Timeout: connectTimeout}
@@ -186,9 +189,10 @@ func (c *Client) ReadCluster(ctx context.Context) (*Cluster, error) {
 	}
 	slices.SortFunc(list.Members, func(a, b *pb.Member) int { return strings.Compare(a.GetName(), b.GetName()) })
 
-	// The log grows while the members are asked one after the other. So their indexes are limited
-	// to the one that the log has now.
-	begin, err := c.requestStatus(ctx, c.etcd.Endpoints()[0])
+	// The log grows while the members are asked one after the other, so the members that are asked
+	// first would seem to lag. To prevent that, the loop caps each member's index at the one in
+	// this first status.
+	firstStatus, err := c.requestStatus(ctx, c.etcd.Endpoints()[0])
 	if err != nil {
 		return nil, fmt.Errorf("ask %s how it is: %w", c.etcd.Endpoints()[0], err)
 	}
@@ -207,9 +211,9 @@ func (c *Client) ReadCluster(ctx context.Context) (*Cluster, error) {
 		if planned := findMemberAt(c.plan.allMembers(), s.PeerURLs); planned != nil && len(s.ClientURLs) == 0 {
 			s.ClientURLs = planned.ClientURLs
 		}
-		if says := c.queryMember(ctx, &s); says != nil {
-			seen.noteAlarms(says.Errors)
-			s.Index = min(s.Index, begin.RaftIndex) // so that the members that were asked earlier do not seem to lag
+		if status := c.queryMember(ctx, &s); status != nil {
+			seen.noteAlarms(status.Errors)
+			s.Index = min(s.Index, firstStatus.RaftIndex)
 		}
 		seen.Members = append(seen.Members, s)
 	}
@@ -350,19 +354,22 @@ func (c *Client) compareHashes(ctx context.Context, seen *Cluster) error {
 	var first sum // that of firstMember, with which the others are compared
 	var firstMember *MemberState
 
-	// All voters have the lowest of their revisions.
-	revision := int64(0)
+	var voters []*MemberState // those that answer
 	for i := range seen.Members {
-		if m := &seen.Members[i]; m.Answers && !m.Learner && (revision == 0 || m.Revision < revision) {
+		if m := &seen.Members[i]; m.Answers && !m.Learner {
+			voters = append(voters, m)
+		}
+	}
+
+	// Find the lowest revision of the voters, which all of them have reached.
+	revision := int64(0) // 0 until the first voter is seen
+	for _, m := range voters {
+		if revision == 0 || m.Revision < revision {
 			revision = m.Revision
 		}
 	}
 
-	for i := range seen.Members {
-		m := &seen.Members[i]
-		if !m.Answers || m.Learner {
-			continue
-		}
+	for _, m := range voters {
 		says, err := c.etcd.HashKV(ctx, m.AnswerURL, revision)
 		if err != nil {
 			return fmt.Errorf("ask %s for the checksum of revision %d: %w", m.Name, revision, err)
@@ -376,8 +383,11 @@ func (c *Client) compareHashes(ctx context.Context, seen *Cluster) error {
 				m.Name, own.compact)
 		case own.hash != first.hash:
 			return &BlockedError{
-				fmt.Sprintf("%s and %s have different data at revision %d", firstMember.Name, m.Name, revision),
-				"find out which is right with `dolmen ctl endpoint hashkv --cluster` before anything is replaced", true,
+				Problem: fmt.Sprintf("%s and %s have different data at revision %d",
+					firstMember.Name, m.Name, revision),
+				Remedy: "find out which is right with `dolmen ctl endpoint hashkv --cluster` " +
+					"before anything is replaced",
+				final: true,
 			}
 		}
 	}

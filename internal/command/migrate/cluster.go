@@ -195,8 +195,9 @@ func (c *Cluster) afterStep(s Step) *Cluster {
 	case Add:
 		next.Members = append(next.Members,
 			MemberState{ID: next.freeID(), PeerURLs: s.Member.PeerURLs, ClientURLs: s.Member.ClientURLs, Learner: true})
-	case Start, Await:
-		m.Name, m.Listens, m.Answers, m.Leader, m.Applied = s.Member.Name, true, true, next.Leader, next.leaderIndex()
+	case Start, Await: // the member runs and has caught up
+		m.Name, m.Listens, m.Answers = s.Member.Name, true, true
+		m.Leader, m.Applied = next.Leader, next.leaderIndex()
 	case Promote:
 		m.Learner = false
 	case HandOver:

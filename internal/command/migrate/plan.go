@@ -138,8 +138,9 @@ func parsePlan(text []byte) (*Plan, error) {
 	return p, nil
 }
 
-// validate returns what is wrong with a member of the plan, and sets the default listen URLs. names
-// and peers map the names and peer URLs of the members checked before to their places in the file.
+// validate returns what is wrong with a member of the plan, and sets the default listen URLs. place
+// says where the member is in the file, as in "members[0]". names and peers map the names and peer
+// URLs of the members checked before to their places. validate adds this member to both maps.
 func (m *PlannedMember) validate(place string, names, peers map[string]string) (errs []error) {
 	wrong := func(field, format string, args ...any) {
 		errs = append(errs, fmt.Errorf("%s.%s: %s", place, field, fmt.Sprintf(format, args...)))
@@ -167,6 +168,7 @@ func (m *PlannedMember) validate(place string, names, peers map[string]string) (
 		if len(*f.listen) > 0 {
 			continue
 		}
+		// By default the member listens at its advertised URLs. That fails with host names.
 		*f.listen = f.urls
 		if slices.ContainsFunc(f.urls, namesHost) {
 			wrong("listen-"+f.field,

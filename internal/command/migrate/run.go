@@ -78,7 +78,7 @@ func (r *Runner) Run(ctx context.Context) error {
 			return nil
 		case err == nil:
 			r.failingSince = time.Time{}
-		case r.failingSince.IsZero():
+		case r.failingSince.IsZero(): // the first error of a series; retry until ErrorTimeout
 			r.failingSince = time.Now()
 		case time.Since(r.failingSince) > r.ErrorTimeout:
 			return err
@@ -137,11 +137,8 @@ func (r *Runner) runStep(ctx context.Context) (Step, error) {
 // compareVoters compares the data of the voters that answer, unless all of them were compared
 // before. It reports whether it had to compare.
 func (r *Runner) compareVoters(ctx context.Context, seen *Cluster) (compared bool, err error) {
-	known := true
-	for _, m := range seen.Members {
-		known = known && (m.Learner || !m.Answers || r.compared[m.ID])
-	}
-	if known {
+	needsComparison := func(m MemberState) bool { return !m.Learner && m.Answers && !r.compared[m.ID] }
+	if !slices.ContainsFunc(seen.Members, needsComparison) {
 		return false, nil
 	}
 
@@ -163,29 +160,34 @@ func (r *Runner) compareVoters(ctx context.Context, seen *Cluster) (compared boo
 // only the client URLs, the member shows none until it serves.
 func (r *Runner) trackProgress(seen *Cluster, s Step) error {
 	m := seen.findMember(&s.Member)
-	now := progressOf(seen, s.Member.Name, m)
-	if r.Progress != nil && now.Done > 0 { // there is no progress before the start, and while a snapshot is installed
-		r.Progress(now)
+	progress := progressOf(seen, s.Member.Name, m)
+	// Done is 0 before the member starts, and while it installs a snapshot.
+	if r.Progress != nil && progress.Done > 0 {
+		r.Progress(progress)
 	}
 
-	if r.waits.since.IsZero() || now.Done != r.waits.last.Done {
-		r.waits.since, r.waits.last, r.waits.told = time.Now(), now, false
+	// The timeout starts when the wait begins, and again after each progress.
+	if r.waits.since.IsZero() || progress.Done != r.waits.last.Done {
+		r.waits.since, r.waits.last, r.waits.told = time.Now(), progress, false
 	}
 
-	limit, lasts := time.Duration(r.Plan.Timeout), time.Since(r.waits.since)
-	if lasts <= limit {
+	limit, stalledFor := time.Duration(r.Plan.Timeout), time.Since(r.waits.since)
+	if stalledFor <= limit {
 		// The operator is told once about a long wait.
-		if lasts > r.ErrorTimeout && !r.waits.told {
+		if stalledFor > r.ErrorTimeout && !r.waits.told {
 			r.waits.told = true
 			r.Print(fmt.Sprintf("%s: so far %s; this ends after %v", s, m.describeStall(r.ErrorTimeout), limit))
 		}
 		return nil
 	}
 
-	return &BlockedError{fmt.Sprintf("%s does not come up: %s", s.Member.Name, m.describeStall(limit)),
-		fmt.Sprintf(
+	return &BlockedError{
+		Problem: fmt.Sprintf("%s does not come up: %s", s.Member.Name, m.describeStall(limit)),
+		Remedy: fmt.Sprintf(
 			"see its log, which may find data of before in its directory. `%s` goes on; with --lost %s it is taken out first and joins anew",
-			r.Task.Command, s.Member.Name), true}
+			r.Task.Command, s.Member.Name),
+		final: true,
+	}
 }
 
 // executeStep runs the member's command for a step, or changes the membership. Before it adds a

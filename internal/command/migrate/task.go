@@ -127,7 +127,7 @@ const withoutEtcd36 = "3.7.0"
 
 // LastOfEtcd36 returns the name of the member whose removal, in the steps of a forecast, leaves the
 // cluster without etcd 3.6. After that step etcd 3.6 cannot join again. The result is "" if the
-// cluster has no such member or keeps one.
+// cluster has no member of etcd 3.6, if it keeps one, or if the joining members do not run Dolmen.
 func (t *Task) LastOfEtcd36(c *Cluster, steps []Step) (last string) {
 	// left has the members of etcd 3.6 that no step has removed yet.
 	left := map[uint64]bool{}
@@ -154,6 +154,7 @@ func (t *Task) LastOfEtcd36(c *Cluster, steps []Step) (last string) {
 // order of the checks decides the order of the steps: a replacement that has begun is completed
 // before the next one begins.
 func (t *Task) NextStep(c *Cluster) (Step, error) {
+	// Lost members are removed first. The action is empty if none is left in the cluster.
 	if s, err := t.removeLost(c); err != nil || s.Action != "" {
 		return s, err
 	}
@@ -161,9 +162,9 @@ func (t *Task) NextStep(c *Cluster) (Step, error) {
 		return Step{}, err
 	}
 
-	// If the cluster is full, a replacement has its vote, so the member that it replaces has to
-	// leave first.
-	full := c.countVoters() > t.wantedVoters(c)
+	// The cluster has an extra voter if a replacement was promoted and the member that it replaces
+	// is still there. That member has to leave before another learner is promoted.
+	hasExtraVoter := c.countVoters() > t.wantedVoters(c)
 	for _, m := range t.Moves {
 		leaves, joins := c.findMember(&m.Leaves), c.findMember(&m.Joins)
 		switch {
@@ -171,13 +172,15 @@ func (t *Task) NextStep(c *Cluster) (Step, error) {
 			return Step{Action: Stop, Member: m.Leaves}, nil
 		case leaves != nil && leaves.Learner: // the direction of the migration was reversed
 			return Step{Action: Remove, Member: m.Leaves, ID: leaves.ID}, nil
-		case joins != nil && (joins.Learner && !full || !joins.Learner && !joins.Answers):
-			// the replacement needs its data, its vote or a start
+		case joins == nil: // the replacement has not been added yet
+		case joins.Learner && !hasExtraVoter: // the replacement needs a start, its data or its vote
+			return t.promotionStep(c, &m.Joins, joins)
+		case !joins.Learner && !joins.Answers: // the replacement is a voter, but is down
 			return t.promotionStep(c, &m.Joins, joins)
 		}
 	}
 
-	if full {
+	if hasExtraVoter {
 		return t.removalStep(c)
 	}
 	if m := t.nextToJoin(c); m != nil {
@@ -250,7 +253,7 @@ func (t *Task) checkCluster(c *Cluster) error {
 			return blockedf("promote it or remove it with `dolmen ctl member`",
 				"member %x %s is a learner that the plan does not name, and most clusters allow one", m.ID, m.Name)
 		case m.OtherMemberAnswers && planned != nil && !t.isLeaving(planned.Name):
-			// its server has another ID, so it has an old data directory
+			// The joining member answers with another ID, so it runs on an old data directory.
 			return blockedf(fmt.Sprintf("stop it, put its data directory aside, and run `%s --lost %s`", t.Command,
 				planned.Name),
 				"%s has started on the data of a member that was removed", planned.Name)
@@ -294,18 +297,23 @@ func (t *Task) lagError(c *Cluster, m *MemberState, planned *PlannedMember) erro
 		"%s %s", planned.Name, c.describeLag(m))
 }
 
-// checkPlan returns an error if the plan is for another cluster. If neither a member nor its
-// replacement is in the cluster, the member counts as lost. But if the cluster also has members
-// that the plan does not name, one of these may be the missing one, and checkPlan returns an error.
+// checkPlan returns an error if the plan does not fit the cluster. A member is missing if neither
+// it nor its replacement is in the cluster. That is usually no error: the member counts as lost.
 func (t *Task) checkPlan(c *Cluster) error {
-	others := t.unplannedMembers(c)
+	unplanned := t.unplannedMembers(c)
 	missing := 0
 	for _, m := range t.Moves {
-		if c.findMember(&m.Leaves) != nil || c.findMember(&m.Joins) != nil || t.needsNoStop(m.Leaves.Name) {
+		if c.findMember(&m.Leaves) != nil || c.findMember(&m.Joins) != nil {
 			continue
 		}
-		// If all members of the plan are missing, the plan is for another cluster.
-		if missing++; len(others) > 0 || missing == len(t.Moves) {
+		if t.needsNoStop(m.Leaves.Name) {
+			continue // this run has stopped the member, or the operator has declared it lost
+		}
+		missing++
+
+		// A member that the plan does not name may be the missing one, at other peer URLs. If all
+		// members of the plan are missing, the plan is for another cluster.
+		if len(unplanned) > 0 || missing == len(t.Moves) {
 			return blockedf(fmt.Sprintf("correct its peer-urls in the plan, or, if it was removed, run `%s --lost %s`",
 				t.Command, m.Leaves.Name),
 				"neither %s nor %s is a member of the cluster", m.Leaves.Name, m.Joins.Name)
@@ -330,12 +338,13 @@ const maxPromotionLag = 1000
 // voter that does not answer.
 func (t *Task) promotionStep(c *Cluster, m *PlannedMember, seen *MemberState) (Step, error) {
 	s := Step{Member: *m, ID: seen.ID}
+	isKindKnown := seen.Kind == Etcd || seen.Kind == Dolmen
 	switch {
 	case !seen.Answers && !seen.Listens && !t.started[m.Name]:
 		s.Action = Start
 	case !seen.Answers:
 		s.Action = Await
-	case t.WantedKind != "" && seen.Kind != t.WantedKind && (seen.Kind == Etcd || seen.Kind == Dolmen): // not Unknown
+	case isKindKnown && t.WantedKind != "" && seen.Kind != t.WantedKind:
 		return s, blockedf(fmt.Sprintf(
 			"correct its start command, stop it, put its data directory aside, and run `%s --lost %s`",
 			t.Command, m.Name),
@@ -351,17 +360,24 @@ func (t *Task) promotionStep(c *Cluster, m *PlannedMember, seen *MemberState) (S
 // nextToJoin returns the next member to add, or nil. Replacements of lost members come first, and
 // the replacement of the leader comes last.
 func (t *Task) nextToJoin(c *Cluster) (next *PlannedMember) {
-	best := 3 // above all ranks
+	// The member with the lowest rank joins first.
+	const (
+		replacesLost = iota
+		replacesFollower
+		replacesLeader
+		noRank
+	)
+	best := noRank
 	for i, m := range t.Moves {
 		if c.findMember(&m.Joins) != nil {
 			continue
 		}
-		rank := 1 // the member with the lowest rank joins first
+		rank := replacesFollower
 		switch leaves := c.findMember(&m.Leaves); {
 		case leaves == nil:
-			rank = 0
+			rank = replacesLost
 		case leaves.ID == c.Leader:
-			rank = 2
+			rank = replacesLeader
 		}
 		if rank < best {
 			best, next = rank, &t.Moves[i].Joins

@@ -30,14 +30,15 @@ const (
 )
 
 // compareKeys compares the keys of both clusters at a revision, page by page, and returns how many
-// keys it has compared. It ends after a number of pages, and reports its progress after each page.
+// keys it has compared. It reads at most maxPages pages, and reports its progress after each one.
 // Errors: ErrDiverged if any field of a key differs, ErrCompacted if a cluster has compacted the
 // revision.
-func (m *mirror) compareKeys(ctx context.Context, revision int64, pages int) (keys int, err error) {
-	defer func() { m.compared = 0 }()
+func (m *mirror) compareKeys(ctx context.Context, revision int64, maxPages int) (keys int, err error) {
+	defer func() { m.compared = 0 }() // later progress reports must not show this comparison
 
-	pageKeys, next := int64(firstPage), []byte{0}
-	for ; pages > 0; pages-- {
+	pageKeys := int64(firstPage)
+	next := []byte{0} // the key at which the next page begins; this is the lowest possible key
+	for range maxPages {
 		old, err := m.readPage(ctx, m.from, revision, next, &pageKeys)
 		if err != nil {
 			return 0, fmt.Errorf("read the keys of the old cluster: %w", err)
@@ -56,7 +57,8 @@ func (m *mirror) compareKeys(ctx context.Context, revision int64, pages int) (ke
 		keys += n
 
 		// The comparison ends when both pages are the last ones, or one cluster has no more keys.
-		if !old.More && !copied.More || n == 0 {
+		areLastPages := !old.More && !copied.More
+		if areLastPages || n == 0 {
 			if len(old.Kvs) != len(copied.Kvs) {
 				return 0, divergedError("at revision %d it has %d keys from %q on, and the old one %d", revision,
 					len(copied.Kvs), next, len(old.Kvs))
@@ -102,7 +104,7 @@ func (m *mirror) readPage(
 		}
 		res, err := clientv3.RetryKVClient(client).Range(ctx, &pb.RangeRequest{
 			Key:      from,
-			RangeEnd: []byte{0},
+			RangeEnd: []byte{0}, // no upper bound
 			Revision: revision,
 			Limit:    *pageKeys,
 		}, grpc.MaxCallRecvMsgSize(maxBytes))
@@ -110,10 +112,11 @@ func (m *mirror) readPage(
 		switch {
 		case errors.Is(rpctypes.Error(err), rpctypes.ErrCompacted):
 			return nil, finalError{fmt.Errorf("%w: revision %d", ErrCompacted, revision)}
-		case err == nil || !revert.IsTooLarge(err) || *pageKeys == 1:
+		case err != nil && revert.IsTooLarge(err) && *pageKeys != 1:
+			*pageKeys /= 2 // try again with a smaller page
+		default:
 			return res, err
 		}
-		*pageKeys /= 2
 	}
 }
 
@@ -130,29 +133,29 @@ func (m *mirror) compareUsers(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("read the users of the old cluster: %w", err)
 	}
-	now, err := describeAccounts(ctx, m.to)
+	copied, err := describeAccounts(ctx, m.to)
 	if err != nil {
 		return fmt.Errorf("read the users of the new cluster: %w", err)
 	}
 
-	if m.CutOver && old[authentication] == "on" && now[authentication] == "off" {
+	if m.CutOver && old[authentication] == "on" && copied[authentication] == "off" {
 		return errors.New(
 			"authentication is on in the old cluster and off in the new one, where every client would have all permissions: restore it from a snapshot of the old one, " +
 				"which has the users, or make them there and call `dolmen ctl auth enable`")
 	}
 
 	for _, name := range slices.Sorted(maps.Keys(old)) {
-		if now[name] != old[name] {
+		if copied[name] != old[name] {
 			m.OnWarning(fmt.Sprintf(
 				"%s is %s in the old cluster and %s in the new one; change the new one with `dolmen ctl user`, `role` and `auth`",
-				name, cmp.Or(old[name], "missing"), cmp.Or(now[name], "missing")))
+				name, cmp.Or(old[name], "missing"), cmp.Or(copied[name], "missing")))
 		}
-		delete(now, name)
+		delete(copied, name)
 	}
 
 	// Only the entries that the old cluster lacks are left.
-	for _, name := range slices.Sorted(maps.Keys(now)) {
-		m.OnWarning(fmt.Sprintf("%s is not in the old cluster, and %s in the new one", name, now[name]))
+	for _, name := range slices.Sorted(maps.Keys(copied)) {
+		m.OnWarning(fmt.Sprintf("%s is not in the old cluster, and %s in the new one", name, copied[name]))
 	}
 	return nil
 }

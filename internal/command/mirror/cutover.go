@@ -51,20 +51,23 @@ func (m *mirror) runCutOver(ctx context.Context) error {
 // again.
 func (m *mirror) fenceAndCompare(ctx context.Context) (res *Result, err error) {
 	m.step = "following before the cut-over"
-	if err := m.followChanges(ctx, func() bool {
+	isCloseEnough := func() bool {
 		behind, _ := m.lag.behind(m.revision, time.Now())
 		return behind <= maxFenceLag
-	}); err != nil {
+	}
+	if err := m.followChanges(ctx, isCloseEnough); err != nil {
 		return nil, err
 	}
 
-	// If another mirror has fenced the cluster, a failure of this one must not lift that fence.
+	// Give up if another mirror has fenced the cluster. Otherwise a later failure of this mirror
+	// would lift the other mirror's fence.
 	if err := m.fence.check(ctx); err != nil {
 		return nil, err
 	}
 	if !m.NoFence {
 		defer func() {
 			if err != nil {
+				// lift always returns an error, which says whether the old cluster is open again.
 				err = fmt.Errorf("%w; %w", err, m.fence.lift(context.WithoutCancel(ctx)))
 			}
 		}()
@@ -93,8 +96,8 @@ func (m *mirror) fenceAndCompare(ctx context.Context) (res *Result, err error) {
 		return nil, err
 	}
 
-	// The clients need leases that are alive. If these cannot be renewed, the clients have to stay
-	// at the old cluster, so this comes before OnCutOver.
+	// If the leases cannot be renewed in the new cluster, the clients have to stay at the old one.
+	// So the leases are renewed before OnCutOver announces the cut-over.
 	if err := newLeaseKeeper(m.to, m.leases.foreign).renewAll(ctx); err != nil {
 		return nil, fmt.Errorf("renew the leases of the new cluster: %w", err)
 	}
@@ -160,13 +163,13 @@ func (f *fence) ensureAbsent(ctx context.Context) error {
 	return f.check(ctx)
 }
 
-// check asks the old cluster whether it is fenced, and returns errFenced if it is. Each question is
-// an entry in the cluster's log.
+// check asks the old cluster whether it is fenced, and returns errFenced if it is. Otherwise it
+// records the time in f.absent. Each call adds an entry to the cluster's log.
 func (f *fence) check(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	// The answer is valid from the time of the question: the fence may be set while it is in
-	// flight.
+	// Take the time before the request, because the fence may be set while the answer is in flight.
+	// Round(0) selects the wall clock, as in ensureAbsent.
 	asked := time.Now().Round(0)
 	alarms, err := f.cluster.AlarmList(ctx)
 	if err != nil {
