@@ -90,7 +90,7 @@ func Decode(value []byte) ([]byte, error) {
 
 	s := loadSchema()
 	fields := s.messages[s.kinds[[2]string{o.APIVersion, o.Kind}]]
-	if fields == nil {
+	if fields == nil { // the kind is newer than the table
 		fields = map[protowire.Number]field{1: {name: "metadata", kind: "meta/v1.ObjectMeta"}}
 	}
 
@@ -143,9 +143,13 @@ func (s *schema) decodeField(object map[string]any, f field, r record, depth int
 	}
 
 	value, err := s.decodeValue(f.kind, r, depth)
-	switch {
-	case err != nil:
+	if err != nil {
 		return err
+	}
+
+	isZero := r.integer == 0 && len(r.bytes) == 0
+	isOmitted := value == nil || (f.omitsZero && isZero) // as in the JSON of the API server
+	switch {
 	case f.isMap:
 		entries, exists := object[f.name].(map[string]any)
 		if !exists {
@@ -156,8 +160,7 @@ func (s *schema) decodeField(object map[string]any, f field, r record, depth int
 	case f.isList:
 		list, _ := object[f.name].([]any) // nil for the first element
 		object[f.name] = append(list, value)
-	case value != nil && (!f.omitsZero || r.integer != 0 || len(r.bytes) > 0):
-		// JSON omits null, and a zero value if the table says so.
+	case !isOmitted:
 		object[f.name] = value
 	}
 	return nil

@@ -133,8 +133,10 @@ func (g undoGoal) close() error {
 // undo shows the changes, asks, and writes them. A signal ends the process at once, as usual,
 // except while an archive is read and while keys are written.
 func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, states []stateFlag) (err error) {
-	if c.archive.url != "" && states[0].when.Point == "" && !f.archive.source.HasChoice() {
-		// unless the user has chosen another history, only keys of this cluster are written to it
+	// A state from an archive must be of the running cluster, unless the user has chosen a history
+	// with a point ID, --cluster or --line.
+	namesPoint := states[0].when.Point != ""
+	if c.archive.url != "" && !namesPoint && !f.archive.source.HasChoice() {
 		c.archive.cluster = c.clusterID
 	}
 	goal, err := c.findGoal(cmd.Context(), states, k)
@@ -142,6 +144,7 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 		return err
 	}
 	defer func() { err = errors.Join(err, goal.close()) }()
+
 	u := &revert.Undo{
 		Client:       c.Client,
 		Keys:         k,
@@ -161,25 +164,26 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 		}
 	}
 	defer func() { err = errors.Join(err, u.Close()) }()
-	people := f.format.Messages(f.Process)
-	list, err := f.preview(cmd.Context(), people, u, goal)
+
+	messages := f.format.Messages(f.Process)
+	list, err := f.preview(cmd.Context(), messages, u, goal)
 	if err != nil {
 		return err
 	}
 	if list.created+list.changed+list.deleted == 0 {
 		if list.isEmpty() {
-			fmt.Fprint(people, c.explainAbsence(cmd.Context(), k, goal.to,
-				&pastState{revisionTime: revisionTime{Revision: c.current}}))
+			now := &pastState{revisionTime: revisionTime{Revision: c.current}}
+			fmt.Fprint(messages, c.explainAbsence(cmd.Context(), k, goal.to, now))
 		}
 		return f.printResult(revert.Result{Skipped: list.skipped})
 	}
 	if f.dryRun {
-		fmt.Fprintln(people, dryRunNote)
+		fmt.Fprintln(messages, dryRunNote)
 		return f.printResult(
 			revert.Result{Restored: list.created + list.changed, Deleted: list.deleted, Skipped: list.skipped})
 	}
 	if !f.yes {
-		if err := askConfirmation(people, cmd.InOrStdin()); err != nil {
+		if err := askConfirmation(messages, cmd.InOrStdin()); err != nil {
 			return err
 		}
 	}
@@ -188,30 +192,31 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 
 // preview prints the changes that an undo will write, and explains which keys it leaves alone. It
 // returns the list of changes with their numbers.
-func (f *undoFlags) preview(ctx context.Context, people io.Writer, u *revert.Undo, goal undoGoal) (*changeList, error) {
-	fmt.Fprintf(people, "%v:\n", goal)
-	list, left := &changeList{out: people, values: f.values}, map[string]int{}
+func (f *undoFlags) preview(ctx context.Context, out io.Writer, u *revert.Undo, goal undoGoal) (*changeList, error) {
+	fmt.Fprintf(out, "%v:\n", goal)
+	list := &changeList{out: out, values: f.values}
+	left := map[string]int{} // counts the keys that are left alone, by the reason
 	if err := u.Steps(ctx, func(s revert.Step) error {
 		left[s.Skipped]++
 		return list.printStep(s)
 	}); err != nil {
 		return nil, err
 	}
-	fmt.Fprintln(people, list.summary())
+	fmt.Fprintln(out, list.summary())
 	if n := left[revert.ChangedAgain]; n > 0 {
-		fmt.Fprintf(people,
+		fmt.Fprintf(out,
 			"Left alone because of later changes: %d. To take one back with its later changes, give its name and --to %s\n", n, goal.to.exactName())
 	}
 	if n := left[revert.Leased]; n > 0 {
-		fmt.Fprintf(people,
+		fmt.Fprintf(out,
 			"Left alone because they have a live lease: %d. Such keys can be locks, which would get two holders. "+
 				"To write them too, add --include-leased. The owner of a deleted lock may not know of the deletion: "+
 				"restart it.\n", n)
 	}
 	if list.created+list.changed+list.deleted == 0 {
-		fmt.Fprintln(people, "There is nothing to write.")
+		fmt.Fprintln(out, "There is nothing to write.")
 		if left[revert.LeaseEnded] > 0 {
-			fmt.Fprintln(people, "To bring back keys whose lease has ended, add --without-lease.")
+			fmt.Fprintln(out, "To bring back keys whose lease has ended, add --without-lease.")
 		}
 	}
 	return list, nil
@@ -273,17 +278,20 @@ func (f *undoFlags) printResult(r revert.Result) error {
 	if r.Skipped > 0 {
 		text += fmt.Sprintf("; skipped %d", r.Skipped)
 	}
-	flags := []string{"--to"} // those that the new command line must not have
+
+	// The command that takes the undo back must leave out some flags of this one.
+	flagsToDrop := []string{"--to"}
 	if f.between != "" {
-		flags[0] = "--changed-between " + f.between
+		flagsToDrop[0] = "--changed-between " + f.between
 	}
-	// they choose another history than that of the running cluster, which has the revisions
-	flags = append(flags, f.archive.source.ChoiceFlags()...)
-	if f.deletedOnly {
-		flags = append(flags, "--deleted-only") // it would leave the keys alone that were brought back
+	// The revisions in the advice are those of the running cluster. --cluster and --line could
+	// choose another history.
+	flagsToDrop = append(flagsToDrop, f.archive.source.ChoiceFlags()...)
+	if f.deletedOnly { // this flag would prevent the deletion of the restored keys
+		flagsToDrop = append(flagsToDrop, "--deleted-only")
 	}
 	_, err := fmt.Fprintf(f.Stdout,
 		"%s.\nTo take that back, repeat the command with --changed-between %d,%d instead of %s.\n", text, r.Previous,
-		r.Revision, strings.Join(flags, " and "))
+		r.Revision, strings.Join(flagsToDrop, " and "))
 	return err
 }

@@ -64,12 +64,14 @@ type situation struct {
 
 // decide returns the verdict. If that is wait, awaited has the peer URLs of the pods that it needs.
 func (s situation) decide() (_ verdict, awaited []string) {
-	// runs says that another founder is already a member of the restored cluster.
-	runs := slices.ContainsFunc(s.others, func(f founder) bool { return f.cluster != 0 })
+	isFounder := s.self != 0
+	// restoredRuns says that another founder is already a member of the restored cluster.
+	restoredRuns := slices.ContainsFunc(s.others, func(f founder) bool { return f.cluster != 0 })
+	canFound := isFounder && s.hasStaged
 	switch {
 	case s.isCurrent || slices.Contains(s.clusters, s.dataCluster):
 		return keepData, nil
-	case runs && (!s.hasStaged || s.self == 0): // this pod cannot be a founder
+	case restoredRuns && !canFound:
 		return startEmpty, nil
 	case !s.hasStaged && s.wasUsed: // the restored cluster may only be out of reach
 		return skipPoint, nil
@@ -82,10 +84,12 @@ func (s situation) decide() (_ verdict, awaited []string) {
 	// restored cluster runs.
 	isNew := func(m membership.Member) bool { return m.ID == s.self && !m.HasRun() }
 	for _, f := range s.others {
+		hasList := f.members != nil
+		confirms := hasList || f.hasStaged
 		switch {
-		case f.members != nil && !slices.ContainsFunc(f.members, isNew):
+		case hasList && !slices.ContainsFunc(f.members, isNew): // this member has run, or is not listed
 			return startEmpty, nil
-		case s.self == 0 || f.members == nil && !f.hasStaged:
+		case !isFounder || !confirms:
 			awaited = append(awaited, f.url)
 		}
 	}

@@ -62,7 +62,8 @@ func Prepare(ctx context.Context, cfg *config.Config, lg *zap.Logger, environ []
 		return nil, err
 	}
 	if cfg.Pod.RestorePoint != "" {
-		cfg.InitialClusterState = config.ClusterExisting // an empty cluster is never what a restore asks for
+		// A pod that is asked to restore a point must never found an empty cluster.
+		cfg.InitialClusterState = config.ClusterExisting
 		if err := p.restoreOnce(ctx); err != nil {
 			return nil, fmt.Errorf("restore %s: %w", cfg.Pod.RestorePoint, err)
 		}
@@ -79,8 +80,8 @@ func Prepare(ctx context.Context, cfg *config.Config, lg *zap.Logger, environ []
 				"configmap %s` and `kubectl delete pod --selector app=%s`", recordName(p.release()), p.release())))
 	}
 
-	// The data that the member now gets is newer than the present record. checkCluster must not
-	// refuse it.
+	// The volume is empty, so the data that the member now gets is newer than the record, which
+	// names cfg.Pod.Cluster. Note this, so that checkCluster accepts the data at later starts.
 	if v.note.NewerThan == cfg.Pod.Cluster {
 		return p, nil
 	}
@@ -98,13 +99,17 @@ func (p *Pod) release() string {
 // one.
 func (p *Pod) checkCluster() error {
 	recorded := p.cfg.Pod.Cluster
-	dir, _, _ := strings.Cut(recorded, ":")
-	if dir != filepath.Base(p.volume.dir) || recorded == p.volume.note.NewerThan {
+	recordedDir, _, _ := strings.Cut(recorded, ":") // the form is DIRECTORY:ID
+	isDataNewer := recorded == p.volume.note.NewerThan
+	if recordedDir != filepath.Base(p.volume.dir) || isDataNewer {
 		return nil
 	}
 
 	id := p.volume.readCluster()
-	if id == 0 || p.volume.nameCluster(id) == recorded { // the member reports a damaged log
+	if id == 0 { // the log is damaged, which the member reports when it starts
+		return nil
+	}
+	if p.volume.nameCluster(id) == recorded {
 		return nil
 	}
 	return fmt.Errorf("%w: the volume %s has the cluster %s, but other pods have run %s, as after a restore. "+
@@ -125,7 +130,7 @@ func (p *Pod) leaveRemovedMember(ctx context.Context) error {
 			zap.String("advice", "to add the member again, run `kubectl delete pod "+p.cfg.Name+"`"))
 		<-ctx.Done()
 		return ctx.Err()
-	case p.cfg.WALDir != "":
+	case p.cfg.WALDir != "": // moveRemoved would not move a log outside the data directory
 		return fmt.Errorf("the volume %s has the data of a removed member; delete the volume and the pod", p.claim())
 	}
 
@@ -138,25 +143,31 @@ func (p *Pod) leaveRemovedMember(ctx context.Context) error {
 // other way round. The members would call each other at the URLs in their data, and never meet.
 func (p *Pod) checkScheme() error {
 	c, err := start.ReadCandidate(files.OS(), datadir.MemberDir(p.cfg.DataDir))
-	if err != nil || c.Place.URL == "" {
+	if err != nil {
 		return err
 	}
+	if c.Place.URL == "" { // the member has not found a cluster with --join, so no URL is stored
+		return nil
+	}
 
-	had, err := url.Parse(c.Place.URL)
-	if err != nil || config.UsesTLS(*had) == config.UsesTLS(p.cfg.Join[0]) {
+	storedURL, err := url.Parse(c.Place.URL)
+	if err != nil {
 		return err
+	}
+	if config.UsesTLS(*storedURL) == config.UsesTLS(p.cfg.Join[0]) {
+		return nil
 	}
 
 	// A single member has no peers, so it can run with the other scheme. Older programs allowed
 	// that, and a member that already runs so keeps running. A new switch is refused, because
 	// members that join later would get the old URL.
-	wasSwitchedEarlier := p.volume.note.Scheme != had.Scheme
+	wasSwitchedEarlier := p.volume.note.Scheme != storedURL.Scheme
 	if len(p.cfg.Join) == 1 && wasSwitchedEarlier {
 		return nil
 	}
 	return fmt.Errorf("%w: the volume %s has a member at %s, but TLS was switched on or off since. To keep the data, "+
 		"set tls in the values as it was. To begin without it, uninstall the release and delete all its volumes",
-		datadir.ErrMismatch, p.claim(), had)
+		datadir.ErrMismatch, p.claim(), storedURL)
 }
 
 // claim returns the name of this pod's PersistentVolumeClaim.
@@ -170,7 +181,9 @@ func (p *Pod) Attend(ctx context.Context, m Member) error {
 	case <-m.Done():
 	case <-m.Ready():
 		err := p.volume.update(func(n *note) {
-			n.ServedIn, n.Scheme, n.Used = p.cfg.Pod.UID, p.cfg.Join[0].Scheme, union(n.Used, p.recordedPoints())
+			n.ServedIn = p.cfg.Pod.UID
+			n.Scheme = p.cfg.Join[0].Scheme
+			n.Used = union(n.Used, p.recordedPoints()) // the volume keeps these points if the record is deleted
 		})
 		if err != nil {
 			p.lg.Warn("failed to record that the member serves in this pod", zap.Error(err))

@@ -82,11 +82,12 @@ func (p *Pod) writeRecord(ctx context.Context) error {
 	if cluster == 0 {
 		return fmt.Errorf("the log in %s does not name its cluster", p.volume.logDir)
 	}
-	recorded := union(p.recordedPoints())
+
+	recorded := union(p.recordedPoints()) // without duplicates, so that the lengths can be compared
 	points := union(recorded, p.volume.note.Points, p.volume.note.Used)
 	if len(points) == len(recorded) {
-		// There is nothing to add. Leave the key out, or points that other pods have recorded
-		// meanwhile would be overwritten.
+		// There is nothing to add. Without points, the loop below skips DOLMEN_POD_RESTORED. So it
+		// does not overwrite points that other pods have recorded meanwhile.
 		points = nil
 	}
 
@@ -96,6 +97,7 @@ func (p *Pod) writeRecord(ctx context.Context) error {
 	}
 	defer api.client.CloseIdleConnections()
 
+	// The headless service owns the record, so that Kubernetes deletes both together.
 	name, owner := recordName(p.cfg.Pod.Release), p.cfg.Pod.Release+"-peers"
 	var service struct{ Metadata struct{ UID string } }
 	if err := api.call(ctx, http.MethodGet, "services/"+owner, nil, &service); err != nil {

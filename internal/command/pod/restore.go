@@ -58,17 +58,17 @@ func (p *Pod) restoreOnce(ctx context.Context) (err error) {
 	if r.point, err = archive.ParsePointID(text); err != nil {
 		return err
 	}
-	s, err := r.plan()
+	known, err := r.plan()
 	if err != nil {
 		return err
 	}
-	// Until the verdict, a standby answers the other pods and the probes in place of the member.
 
+	// Until the verdict, a standby answers the other pods and the probes in place of the member.
 	standby, err := server.OpenStandby(p.cfg, p.lg, http.HandlerFunc(r.answerPeer), http.HandlerFunc(r.answerProbe))
 	if err != nil {
 		return err
 	}
-	v, err := r.awaitVerdict(ctx, standby.Client, s)
+	v, err := r.awaitVerdict(ctx, standby.Client, known)
 	if err := errors.Join(err, standby.Close()); err != nil {
 		return err
 	}
@@ -89,7 +89,8 @@ func (p *Pod) restoreOnce(ctx context.Context) (err error) {
 func (r *restore) plan() (s situation, err error) {
 	point := r.point.String()
 	isRecorded := slices.Contains(r.recordedPoints(), point)
-	s.dataCluster, s.wasUsed = r.volume.readCluster(), isRecorded || slices.Contains(r.volume.note.Used, point)
+	s.dataCluster = r.volume.readCluster()
+	s.wasUsed = isRecorded || slices.Contains(r.volume.note.Used, point)
 	s.isCurrent = isRecorded && r.volume.nameCluster(s.dataCluster) == r.cfg.Pod.Cluster
 	r.hasStaged.Store(files.Exists(r.volume.fsys, datadir.MemberDir(r.volume.stagedDir(point))))
 
@@ -104,7 +105,8 @@ func (r *restore) plan() (s situation, err error) {
 		s.clusters = append(s.clusters, membership.PointClusterID(r.founders.Members, point))
 	}
 
-	// NewInitialCluster has taken the last pod of --join for this one.
+	// The loop has left the last pod of --join in Self. Replace it by this pod's member, or by zero
+	// if this pod is no founder.
 	r.founders.Self = membership.Member{}
 	for _, m := range r.founders.Members {
 		if m.PeerURLs[0] == r.cfg.AdvertisePeerURLs[0].String() {
@@ -117,10 +119,11 @@ func (r *restore) plan() (s situation, err error) {
 // awaitVerdict stages the point if that is needed, and returns the verdict with which the member
 // starts. The only error is that of ctx.
 func (r *restore) awaitVerdict(ctx context.Context, client *peers.Client, s situation) (verdict, error) {
-	var logged []string
-	var nextAttempt time.Time
+	var logged []string       // the awaited pods that the log has named last
+	var nextAttempt time.Time // to stage the point
 	for {
-		s.others, s.hasStaged = r.askFounders(ctx, client, s.clusters), r.hasStaged.Load()
+		s.others = r.askFounders(ctx, client, s.clusters)
+		s.hasStaged = r.hasStaged.Load()
 		if ctx.Err() != nil { // the answers are incomplete
 			return wait, ctx.Err()
 		}
@@ -132,6 +135,7 @@ func (r *restore) awaitVerdict(ctx context.Context, client *peers.Client, s situ
 			logged = awaited
 			r.lg.Info("this pod is prepared for the restore, and waits for others", zap.Strings("for", awaited))
 		case v == stage && time.Now().After(nextAttempt):
+			// The next call of decide sees the result. errUsed is a finding, not a failure.
 			err := r.stage(ctx)
 			s.wasUsed = errors.Is(err, errUsed)
 			r.hasStaged.Store(err == nil)

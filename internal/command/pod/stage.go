@@ -33,17 +33,21 @@ func (r *restore) stage(ctx context.Context) error {
 		return err
 	}
 
-	// The restored cluster writes to --backup-to, which can be another archive.
-	lines := from.Catalog.Lines
+	// The restored cluster writes to --backup-to. If that is another archive, its timelines are
+	// checked too.
+	var targetLines []*archive.Line
 	if address := r.cfg.Backup.To; address != "" && address != r.cfg.Pod.RestoreFrom {
 		to, err := source.Open(ctx, process, address)
 		if err != nil {
 			return err
 		}
-		lines = slices.Concat(lines, to.Catalog.Lines)
+		targetLines = to.Catalog.Lines
 	}
-	// This comes before Find, because the point itself may have expired long ago.
-	if slices.ContainsFunc(lines, func(l *archive.Line) bool { return l.Before() == r.point }) {
+
+	// A timeline that branches off at the point shows that a cluster has run from it. This check
+	// precedes Find, because the point itself may have expired long ago.
+	branchesAtPoint := func(l *archive.Line) bool { return l.Before() == r.point }
+	if slices.ContainsFunc(slices.Concat(from.Catalog.Lines, targetLines), branchesAtPoint) {
 		return errUsed
 	}
 
@@ -55,12 +59,12 @@ func (r *restore) stage(ctx context.Context) error {
 	}
 
 	// The restore must not repeat a revision of the point's own cluster, or of a cluster in the
-	// archive of --backup-to, whose lines were appended above.
+	// archive of --backup-to. Bump is the number by which the restore raises the revision.
 	repeats := func(l *archive.Line) bool { return l.HighestRevision() >= point.Revision+r.point.Bump }
 	switch {
-	case slices.ContainsFunc(slices.Concat(point.Cluster.Lines, lines[len(from.Catalog.Lines):]), repeats):
+	case slices.ContainsFunc(slices.Concat(point.Cluster.Lines, targetLines), repeats):
 		return errUsed
-	case r.founders.Self.ID == 0:
+	case r.founders.Self.ID == 0: // this pod is no founder
 		return nil
 	}
 

@@ -59,10 +59,14 @@ func openVolume(cfg *config.Config) (v *volume, err error) {
 		return nil, fmt.Errorf("read the volume: %w", err)
 	}
 
+	stagedPrefix := filepath.Base(v.stagedDir("")) // as in "data.staged-"
 	for _, e := range entries {
-		switch point, isStaged := strings.CutPrefix(e.Name(), filepath.Base(v.stagedDir(""))); {
-		case !isStaged:
-		case v.hasSettled(point):
+		point, isStaged := strings.CutPrefix(e.Name(), stagedPrefix)
+		if !isStaged {
+			continue
+		}
+		switch {
+		case v.hasSettled(point): // settle was interrupted after it had written the note
 			err = errors.Join(err, v.swap(point))
 		case point != cfg.Pod.RestorePoint:
 			err = errors.Join(err, v.fsys.RemoveAll(v.stagedDir(point)))
@@ -143,8 +147,11 @@ func (v *volume) settle(point string, by verdict, recorded string) error {
 		return v.update(func(n *note) { n.Used = union(n.Used, []string{point}) })
 	case keepData:
 		return v.update(func(n *note) { n.Points = append(n.Points, point) })
-	default:
-		if err := v.update(func(n *note) { n.Points, n.NewerThan = append(n.Points, point), recorded }); err != nil {
+	default: // takeStaged or startEmpty
+		if err := v.update(func(n *note) {
+			n.Points = append(n.Points, point)
+			n.NewerThan = recorded // checkCluster must accept the new data beside the old record
+		}); err != nil {
 			return err
 		}
 		return v.swap(point)

@@ -163,13 +163,15 @@ func (f *forwarder) forwardCall(
 		return resp, nil
 	}
 	resp, err := invoke()
-
-	// The response may be older than an earlier one. A second request then replaces it.
-	if err == nil && f.order != nil {
-		resp, err = f.order.ensureFresh(req, resp, invoke)
-	}
 	if err != nil {
 		return nil, err
+	}
+
+	// With GRPCConfig.Ordered, a read is repeated if its response is older than an earlier one.
+	if f.order != nil {
+		if resp, err = f.order.ensureFresh(req, resp, invoke); err != nil {
+			return nil, err
+		}
 	}
 	change.toClient(resp)
 	return resp, nil
@@ -190,7 +192,8 @@ func (f *forwarder) streamHandler(method string, clientStreams bool, change *rew
 
 		if clientStreams {
 			go func() {
-				// After a normal end of the requests, the member can still respond.
+				// Only an error cancels the stream. After a normal end of the requests, the member
+				// can still respond.
 				if err := change.sendRequests(client, member); err != nil {
 					cancel(err)
 				}
@@ -364,7 +367,8 @@ func (o *revisionOrder) ensureFresh(
 	req, resp proto.Message, repeat func() (proto.Message, error),
 ) (proto.Message, error) {
 	seen := o.newest.Load()
-	if (seen == 0 || headerRevision(resp) < seen) && makeLinearizable(req) {
+	mayBeStale := seen == 0 || headerRevision(resp) < seen // seen is 0 before the first response
+	if mayBeStale && makeLinearizable(req) {
 		var err error
 		if resp, err = repeat(); err != nil {
 			return nil, err
@@ -372,7 +376,8 @@ func (o *revisionOrder) ensureFresh(
 	}
 
 	// Raise newest to the revision of this response.
-	for now := headerRevision(resp); now > seen && !o.newest.CompareAndSwap(seen, now); {
+	revision := headerRevision(resp)
+	for revision > seen && !o.newest.CompareAndSwap(seen, revision) {
 		seen = o.newest.Load() // another call has changed it meanwhile
 	}
 	return resp, nil

@@ -130,8 +130,10 @@ func NewGRPC(cfg GRPCConfig) (*GRPCProxy, error) {
 
 	// The client for the requests of the proxy itself logs in as its own user, and keeps the
 	// interceptors of clientv3.
-	own := cfg.Members
-	own.Username, own.Password = cfg.User, cfg.Password
+	ownConfig := cfg.Members
+	ownConfig.Username, ownConfig.Password = cfg.User, cfg.Password
+
+	// The following options are for the two clients that forward calls.
 	cfg.Members.DialOptions = append(cfg.Members.DialOptions,
 		grpc.WithConnectParams(grpc.ConnectParams{
 			MinConnectTimeout: connectTimeout,
@@ -146,30 +148,33 @@ func NewGRPC(cfg GRPCConfig) (*GRPCProxy, error) {
 		// caller has sent.
 		grpc.WithUnaryInterceptor(invokeOnce), grpc.WithStreamInterceptor(openOnce))
 
-	// Calls on this client wait while no member can be reached, until the caller's deadline, like
-	// calls of clientv3.
-	patient := cfg.Members
-	patient.DialOptions = append(slices.Clone(patient.DialOptions),
+	// Short calls wait while no member can be reached, until the caller's deadline, like calls of
+	// clientv3.
+	shortConfig := cfg.Members
+	shortConfig.DialOptions = append(slices.Clone(shortConfig.DialOptions),
 		grpc.WithDefaultCallOptions(grpc.WaitForReady(true)))
-	client, err := clientv3.New(patient)
+	client, err := clientv3.New(shortConfig)
 	if err != nil {
 		return nil, fmt.Errorf("connect to the members: %w", err)
 	}
 
 	// Long-lasting calls fail at once if no member can be reached. longLivedConn limits how long
-	// they wait.
-	lasting, err := clientv3.New(cfg.Members)
+	// they wait for a free stream.
+	longLivedClient, err := clientv3.New(cfg.Members)
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("connect to the members: %w", err), client.Close())
 	}
 
+	// This affects only the proxy's own requests. Forwarded calls use the client's connection
+	// directly, and get the namespace from their rewrites.
 	useNamespace(client, cfg.Namespace)
+
 	ctx, cancel := context.WithCancel(context.Background())
 	p := &GRPCProxy{
 		cfg:             cfg,
 		client:          client,
-		longLivedClient: lasting,
-		own:             ownClient{cfg: own},
+		longLivedClient: longLivedClient,
+		own:             ownClient{cfg: ownConfig},
 		stop:            cancel,
 		registry:        prometheus.NewRegistry(),
 		// Requests for metrics are rare, and a connection that is kept for them could go silent.
@@ -413,15 +418,18 @@ func (r *rewrite) useMessageTypes(service, method string) error {
 		return fmt.Errorf("describe %s.%s: %w", service, method, err)
 	}
 	described := found.(protoreflect.MethodDescriptor)
-	for _, message := range []struct {
-		name protoreflect.FullName
-		into *func() proto.Message
-	}{{described.Input().FullName(), &r.newRequest}, {described.Output().FullName(), &r.newResponse}} {
-		kind, err := protoregistry.GlobalTypes.FindMessageByName(message.name)
-		if err != nil {
-			return fmt.Errorf("describe %s: %w", message.name, err)
-		}
-		*message.into = func() proto.Message { return kind.New().Interface() }
+	if r.newRequest, err = findConstructor(described.Input().FullName()); err != nil {
+		return err
 	}
-	return nil
+	r.newResponse, err = findConstructor(described.Output().FullName())
+	return err
+}
+
+// findConstructor returns a function that creates empty messages of the type with a name.
+func findConstructor(name protoreflect.FullName) (func() proto.Message, error) {
+	kind, err := protoregistry.GlobalTypes.FindMessageByName(name)
+	if err != nil {
+		return nil, fmt.Errorf("describe %s: %w", name, err)
+	}
+	return func() proto.Message { return kind.New().Interface() }, nil
 }

@@ -63,8 +63,8 @@ func (g *GRPCProxy) clientForItself(ctx context.Context) (*clientv3.Client, erro
 	cfg.Context, cfg.DialTimeout = lifetime, ownTimeout
 	detach := context.AfterFunc(ctx, cancel)
 	client, err := clientv3.New(cfg)
-	// detach returns false if ctx has ended, which has canceled the client.
-	if !detach() || err != nil {
+	wasCanceled := !detach() // ctx has ended during the login
+	if wasCanceled || err != nil {
 		cancel()
 		return nil, errors.Join(err, ctx.Err())
 	}

@@ -130,17 +130,20 @@ func (t *TCPProxy) forwardConn(ctx context.Context, client net.Conn) {
 }
 
 // copyAndClose copies data from one connection to the other, and then closes the write side of the
-// target, so that it sees the end of the data. After an error it closes both connections. Otherwise
-// it limits the silence of the other direction.
+// target, so that the target sees the end of the data. After an error it closes both connections.
+// One call runs for each direction. When one direction has ended, the other may be silent for
+// halfClosedTimeout.
 func copyAndClose(to, from net.Conn) {
-	// from has a read deadline only after the other direction has ended.
+	// The call for the other direction sets a read deadline on from when it ends. If data has
+	// arrived before the deadline, from is slow but not silent, and gets more time.
 	n, err := io.Copy(to, from)
-	for n > 0 && errors.Is(err, os.ErrDeadlineExceeded) { // slow, but not silent
+	for n > 0 && errors.Is(err, os.ErrDeadlineExceeded) {
 		_ = from.SetReadDeadline(time.Now().Add(halfClosedTimeout)) // on a closed connection, Copy fails too
 		n, err = io.Copy(to, from)
 	}
 
 	if err == nil {
+		// This deadline is for the other direction, which reads from to.
 		_ = to.SetReadDeadline(time.Now().Add(halfClosedTimeout))
 
 		closeWrite := to.Close
@@ -180,19 +183,19 @@ func (t *TCPProxy) dialEndpoint(ctx context.Context, e *endpoint) (net.Conn, err
 // success after one.
 func (t *TCPProxy) recordResult(e *endpoint, err error) {
 	t.mu.Lock()
-	was := e.down
+	wasDown := e.down
 	e.down = err != nil
 	t.mu.Unlock()
 
 	switch {
-	case err != nil && !was:
+	case err != nil && !wasDown:
 		t.cfg.Logger.Warn("deactivated endpoint", zap.String("address", e.address),
 			zap.Duration("interval", t.cfg.RetryDelay), zap.Error(err))
 	case err != nil:
 		t.cfg.Logger.Warn("failed to activate endpoint (stay inactive for another interval)",
 			zap.String("address", e.address),
 			zap.Duration("interval", t.cfg.RetryDelay), zap.Error(err))
-	case was:
+	case wasDown:
 		t.cfg.Logger.Info("activated", zap.String("address", e.address))
 	}
 }

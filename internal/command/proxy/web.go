@@ -88,17 +88,7 @@ func (g *GRPCProxy) checkReadable(ctx context.Context) error {
 func (g *GRPCProxy) checkWatchable(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, watchTimeout)
 	defer cancel()
-	stream, err := pb.NewWatchClient(g.client.ActiveConnection()).Watch(ctx)
-	if err == nil {
-		err = stream.Send(&pb.WatchRequest{
-			RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
-				Key: []byte(g.cfg.Namespace + healthKey)}},
-		})
-	}
-	if err == nil {
-		_, err = stream.Recv()
-	}
-
+	err := g.requestWatch(ctx)
 	switch {
 	case ctx.Err() != nil:
 		return errors.New("WATCH TIMEOUT")
@@ -106,6 +96,23 @@ func (g *GRPCProxy) checkWatchable(ctx context.Context) error {
 		return fmt.Errorf("WATCH ERROR:%w", rpctypes.Error(err))
 	}
 	return nil
+}
+
+// requestWatch opens a stream, requests a watch of healthKey, and waits for the first response. The
+// stream ends with ctx.
+func (g *GRPCProxy) requestWatch(ctx context.Context) error {
+	stream, err := pb.NewWatchClient(g.client.ActiveConnection()).Watch(ctx)
+	if err != nil {
+		return err
+	}
+	if err := stream.Send(&pb.WatchRequest{
+		RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
+			Key: []byte(g.cfg.Namespace + healthKey)}},
+	}); err != nil {
+		return err
+	}
+	_, err = stream.Recv()
+	return err
 }
 
 // memberMetrics responds with the metrics of the first member that returns them.

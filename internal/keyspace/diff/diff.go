@@ -114,7 +114,9 @@ func (w *writer) compareText(before, after, path string) {
 		switch {
 		case path != "":
 			return path
-		case before == "" || after == "" || w.isFull(): // a whole text shows its own structure
+		case before == "" || after == "": // the whole text is shown, with its own structure
+			return rootPath
+		case w.isFull(): // the line is only counted, and needs no path
 			return rootPath
 		}
 		return o.findPath(line)
@@ -122,15 +124,17 @@ func (w *writer) compareText(before, after, path string) {
 
 	w.align(a, b, func(i, j int) {
 		switch {
-		case j < 0:
+		case j < 0: // only a has the line
 			w.writeWhole(locate(&outlineA, i), Removed, "", trimLineEnd(a[i]))
-		case i < 0:
+		case i < 0: // only b has the line
 			w.writeWhole(locate(&outlineB, j), Added, "", trimLineEnd(b[j]))
 		default:
 			p := pair{path: locate(&outlineB, j), before: a[i], after: b[j], maxBytes: maxLineBytes}
 			// Line ends are shown only if they differ.
-			if x, y := trimLineEnd(a[i]), trimLineEnd(b[j]); a[i][len(x):] == b[j][len(y):] {
-				p.before, p.after = x, y
+			textA, textB := trimLineEnd(a[i]), trimLineEnd(b[j])
+			endA, endB := a[i][len(textA):], b[j][len(textB):]
+			if endA == endB {
+				p.before, p.after = textA, textB
 			}
 			w.writePair(p)
 		}

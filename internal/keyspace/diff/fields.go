@@ -113,9 +113,13 @@ func (f field) locate() (path, label string) {
 	return f.parent, quoteName(f.name) + ": "
 }
 
-// compare writes the difference between two values of a field.
+// compare writes the difference between two values of a field. "" means that the field is missing.
 func (c *fieldComparison) compare(f field, a, b string) {
-	if a == b || c.omitsManaged && f.depth == 2 && f.path() == managedFieldsPath {
+	if a == b {
+		return
+	}
+	// The test of the depth saves building the path of most fields.
+	if c.omitsManaged && f.depth == 2 && f.path() == managedFieldsPath {
 		return
 	}
 	if c.compareContainers(f, a, b) || c.compareTexts(f, a, b) {
@@ -136,15 +140,18 @@ func (c *fieldComparison) compare(f field, a, b string) {
 // compareContainers compares two objects or two lists, of which one may be missing. It returns
 // false if the values have to be compared as a whole.
 func (c *fieldComparison) compareContainers(f field, a, b string) bool {
-	present := max(a, b)
+	isOneMissing := a == "" || b == ""
+	present := max(a, b) // one of the values that exist, because "" is the smallest string
 	switch {
 	case !isContainer(present) || f.depth >= maxDepth:
 		return false
-	case a != "" && b != "" && a[0] != b[0]:
+	case !isOneMissing && a[0] != b[0]: // the values are not both objects or both lists
 		return false
-	case (a == "" || b == "") && f.depth > 0 && len(present) <= shortValue:
+	case isOneMissing && f.depth > 0 && len(present) <= shortValue: // one line shows the value
 		return false
 	}
+
+	// c.items limits how many fields and items are still taken apart.
 	itemsA, fits := splitItems(a, c.items)
 	if !fits {
 		return false
@@ -223,7 +230,8 @@ func (c *fieldComparison) compareTexts(f field, a, b string) bool {
 }
 
 // nameItems returns the items of two lists with their names, if each is an object with a field
-// "name", as containers are. ok is also false if the order has changed, which names would not show.
+// "name", as containers are. ok is also false if b repeats a name, or if the order has changed,
+// which a comparison by names would not show.
 func nameItems(a, b []string) (x, y []named, ok bool) {
 	if x, ok = findNames(a); !ok {
 		return nil, nil, false
@@ -236,6 +244,9 @@ func nameItems(a, b []string) (x, y []named, ok bool) {
 	for j, item := range y {
 		positions[item.name] = j
 	}
+	hasUniqueNames := len(positions) == len(y)
+
+	// The shared names must come in the same order in both lists.
 	last := -1
 	for _, item := range x {
 		if j, isShared := positions[item.name]; isShared {
@@ -245,18 +256,20 @@ func nameItems(a, b []string) (x, y []named, ok bool) {
 			last = j
 		}
 	}
-	return x, y, len(positions) == len(y)
+	return x, y, hasUniqueNames
 }
 
 // maxNamedFields bounds the size of the objects in which findNames looks for a name.
 const maxNamedFields = 100
 
+// findNames returns the items with the values of their fields "name". ok is false unless each item
+// is an object with such a field.
 func findNames(items []string) (all []named, ok bool) {
 	for _, item := range items {
 		if item[0] != '{' {
 			return nil, false
 		}
-		fields, _ := splitItems(item, maxNamedFields) // a larger object has no fields here
+		fields, _ := splitItems(item, maxNamedFields) // nil for a larger object, whose name is not used
 		name := ""
 		for _, f := range fields {
 			if value, isName := strings.CutPrefix(f, `"name":`); isName {
@@ -291,6 +304,8 @@ func splitItems(container string, most int) (items []string, ok bool) {
 	if len(container) <= len("{}") {
 		return nil, true
 	}
+	// The loop begins after the opening bracket. An item ends at a comma outside of strings and
+	// nested containers, or at the closing bracket, which is the last byte.
 	start, depth := 1, 0
 	for i := 1; i < len(container); i++ {
 		switch c := container[i]; {

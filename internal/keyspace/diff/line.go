@@ -39,7 +39,7 @@ type pair struct {
 // that has changed.
 func (w *writer) writePair(p pair) {
 	if w.isFull() {
-		w.More += 2
+		w.More += 2 // the removed and the added line
 		return
 	}
 
@@ -53,10 +53,15 @@ func (w *writer) writePair(p pair) {
 		if !w.begin(p.path, 2) {
 			continue
 		}
-		x, y := cutEnd(p.before[h.fromA:h.toA], p.maxBytes), cutEnd(p.after[h.fromB:h.toB], p.maxBytes)
-		removed, added := p.mark(Removed, p.before, h.fromA, h.toA, x), p.mark(Added, p.after, h.fromB, h.toB, y)
-		if removed.String()[1:] == added.String()[1:] { // one has a character, and the other its escape sequence
-			removed.Marked, added.Marked = strconv.QuoteToASCII(x), strconv.QuoteToASCII(y)
+		partA := cutEnd(p.before[h.fromA:h.toA], p.maxBytes)
+		partB := cutEnd(p.after[h.fromB:h.toB], p.maxBytes)
+		removed := p.mark(Removed, p.before, h.fromA, h.toA, partA)
+		added := p.mark(Added, p.after, h.fromB, h.toB, partB)
+
+		// The lines look the same after their signs if one has a character, and the other the text
+		// of its escape sequence. Quoting shows the difference.
+		if removed.String()[1:] == added.String()[1:] {
+			removed.Marked, added.Marked = strconv.QuoteToASCII(partA), strconv.QuoteToASCII(partB)
 		}
 		w.Lines = append(w.Lines, removed, added)
 	}
@@ -82,10 +87,14 @@ func (p *pair) mark(sign, text string, from, to int, marked string) Line {
 func (w *writer) findParts(before, after string, whole hunk, maxBytes int) (parts []hunk) {
 	a, b := splitWords(before[whole.fromA:whole.toA]), splitWords(after[whole.fromB:whole.toB])
 	offsetA, offsetB := newOffsets(a, whole.fromA), newOffsets(b, whole.fromB)
-	for _, h := range w.findHunks(a, b) {
-		h = hunk{offsetA(h.fromA), offsetA(h.toA), offsetB(h.fromB), offsetB(h.toB)}
-		if last := len(parts) - 1; last >= 0 && h.fromA-parts[last].toA < 2*contextBytes {
-			if joined := (hunk{parts[last].fromA, h.toA, parts[last].fromB, h.toB}); joined.size() <= maxBytes {
+	for _, words := range w.findHunks(a, b) {
+		// findHunks counts words, and the parts count bytes.
+		h := hunk{offsetA(words.fromA), offsetA(words.toA), offsetB(words.fromB), offsetB(words.toB)}
+		last := len(parts) - 1
+		contextsOverlap := last >= 0 && h.fromA-parts[last].toA < 2*contextBytes
+		if contextsOverlap {
+			joined := hunk{parts[last].fromA, h.toA, parts[last].fromB, h.toB}
+			if joined.size() <= maxBytes {
 				parts[last] = joined
 				continue
 			}
@@ -132,7 +141,8 @@ func newOffsets(words []string, offset int) func(word int) int {
 	}
 }
 
-// narrow removes the characters from a hunk of bytes with which both sides begin or end.
+// narrow shrinks a hunk of bytes by the common prefix and the common suffix of its two sides. It
+// removes only whole characters.
 func narrow(a, b string, h hunk) hunk {
 	for h.fromA < h.toA && h.fromB < h.toB {
 		_, n := utf8.DecodeRuneInString(a[h.fromA:h.toA])

@@ -42,6 +42,8 @@ func (m *matcher) align(a, b []string, fn func(i, j int)) {
 // findHunks returns the parts in which two sequences differ. If the search is too expensive, one
 // hunk reaches from the first difference to the last.
 func (m *matcher) findHunks(a, b []string) []hunk {
+	// Skip the common prefix and cut off the common suffix. If both sequences have items left,
+	// search for common ones among them.
 	start := 0
 	for start < len(a) && start < len(b) && a[start] == b[start] {
 		start++
@@ -66,13 +68,19 @@ func (m *matcher) search(a, b []string) (rounds [][]int) {
 		round := make([]int, d+1)
 		rounds = append(rounds, round)
 		for n := range round {
+			// x is the position in a, and y that in b. Besides the common items, the path has
+			// consumed n items of a by removals, and d-n items of b by additions.
 			x := 0
 			if d > 0 {
 				x, _ = extend(rounds[d-1], n)
 			}
-			y := x - 2*n + d
-			for m.steps--; x < len(a) && y < len(b); x, y = x+1, y+1 {
-				if m.steps -= 1 + min(len(a[x]), len(b[y]))/stepBytes; a[x] != b[y] {
+			y := x - n + (d - n)
+			m.steps--
+
+			// Follow the common items, which need no edits.
+			for ; x < len(a) && y < len(b); x, y = x+1, y+1 {
+				m.steps -= 1 + min(len(a[x]), len(b[y]))/stepBytes
+				if a[x] != b[y] {
 					break
 				}
 			}
@@ -101,18 +109,22 @@ func extend(previous []int, n int) (x int, isRemoval bool) {
 // traceBack returns the hunks on the path that search has found for sequences of two lengths. It
 // adds start to all positions.
 func traceBack(rounds [][]int, lengthA, lengthB, start int) (hunks []hunk) {
-	last := len(rounds) - 1
-	n := (lengthA - lengthB + last) / 2
-	for d := last; d > 0; d-- {
+	// As in search, a path has d edits, of which n are removals. The whole path has as many more
+	// removals than additions as a has more items than b.
+	edits := len(rounds) - 1
+	n := (lengthA - lengthB + edits) / 2
+	for d := edits; d > 0; d-- {
+		// x and y are the positions in a and b directly after edit d.
 		x, isRemoval := extend(rounds[d-1], n)
 		x += start
-		y := x - 2*n + d
-		edit := hunk{x, x, y - 1, y}
+		y := x - n + (d - n)
+		edit := hunk{x, x, y - 1, y} // an addition
 		if isRemoval {
 			edit = hunk{x - 1, x, y, y}
 			n--
 		}
 
+		// The hunks are collected from the end. An edit directly before a hunk extends that hunk.
 		if at := len(hunks) - 1; at >= 0 && hunks[at].fromA == x && hunks[at].fromB == y {
 			hunks[at].fromA, hunks[at].fromB = edit.fromA, edit.fromB
 		} else {

@@ -32,7 +32,7 @@ func (o *outline) findPath(line int) string {
 	path := rootPath
 	for _, l := range o.open {
 		switch {
-		case l.line == line:
+		case l.line == line: // a level that begins at the line does not contain it
 		case !l.isItem:
 			path = joinField(path, l.name)
 		case l.name != "":
@@ -51,14 +51,31 @@ func (o *outline) read(line int) {
 		return
 	}
 	if last := len(o.open) - 1; last >= 0 && o.open[last].isBlock && indent > o.open[last].indent {
+		return // the line is part of a block of text
+	}
+
+	isItem := isListItem(text)
+	index := o.closeLevels(indent, isItem)
+	if len(o.open) >= maxDepth {
 		return
 	}
 
-	// The items of a list may have the same indent as their field.
-	isItem, index := isListItem(text), 0
+	if isItem && len(o.open) > 0 { // without a field above it, the dash may be one of prose
+		spaces, rest := splitIndent(text[1:])
+		o.open = append(o.open, level{indent: indent, line: line, isItem: true, index: index, name: o.findName(line)})
+		indent, text = indent+1+spaces, rest // a field may follow the dash
+	}
+	o.openField(line, indent, text)
+}
+
+// closeLevels closes the levels that do not contain a line with an indent. If it closes an item
+// with the same indent, it returns the index of the next item of that list, and otherwise 0.
+func (o *outline) closeLevels(indent int, isItem bool) (index int) {
 	for last := len(o.open) - 1; last >= 0; last-- {
 		l := o.open[last]
-		if l.indent < indent || l.indent == indent && isItem && !l.isItem {
+		// The items of a list may have the same indent as their field.
+		isFieldOfItem := l.indent == indent && isItem && !l.isItem
+		if l.indent < indent || isFieldOfItem {
 			break
 		}
 		if l.isItem && l.indent == indent {
@@ -66,20 +83,20 @@ func (o *outline) read(line int) {
 		}
 		o.open = o.open[:last]
 	}
-	if len(o.open) >= maxDepth {
-		return
-	}
+	return index
+}
 
-	if isItem && len(o.open) > 0 { // without a field above it, the dash may be one of prose
-		inner, rest := splitIndent(text[1:])
-		o.open = append(o.open, level{indent: indent, line: line, isItem: true, index: index, name: o.findName(line)})
-		indent, text = indent+1+inner, rest
-	}
-	name, value, isField := strings.Cut(text+" ", ": ")
+// openField opens a level if the text of a line begins a field whose value is on the following
+// lines, as "spec:" and "script: |" do.
+func (o *outline) openField(line, indent int, text string) {
+	name, value, isField := strings.Cut(text+" ", ": ") // the added space matches a colon at the end
 	value, _, _ = strings.Cut(value, "#")
 	value = strings.TrimSpace(value)
+
+	// In YAML, a block of text begins with | or >, which + or - may follow.
 	isBlock := value != "" && strings.Trim(value, "|>+-") == "" && value != "-"
-	if isField && (value == "" || isBlock) && !strings.Contains(name, " ") {
+	valueFollows := value == "" || isBlock
+	if isField && valueFollows && !strings.Contains(name, " ") {
 		o.open = append(o.open, level{indent: indent, line: line, name: strings.Trim(name, `"'`), isBlock: isBlock})
 	}
 }
@@ -89,18 +106,21 @@ const nameDistance = 50
 
 // findName returns the field "name" of the item that begins at a line, "" if it has none.
 func (o *outline) findName(line int) string {
-	dash, text := splitIndent(o.lines[line])
-	inner, text := splitIndent(text[1:])
-	fields := dash + 1 + inner // the indent of the item's own fields
-	indent := fields
+	dashIndent, text := splitIndent(o.lines[line])
+	spaces, text := splitIndent(text[1:])
+	fieldIndent := dashIndent + 1 + spaces // of the item's own fields
+
+	// indent and text describe one line after the other, beginning with the rest after the dash.
+	indent := fieldIndent
 	for next := line + 1; ; next++ {
-		if name, isName := strings.CutPrefix(text, "name: "); isName && indent == fields {
+		if name, isName := strings.CutPrefix(text, "name: "); isName && indent == fieldIndent {
 			return strings.Trim(name, `"' `)
 		}
 		if next == len(o.lines) || next > line+nameDistance {
 			return ""
 		}
-		if indent, text = splitIndent(o.lines[next]); text != "" && indent <= dash {
+		indent, text = splitIndent(o.lines[next])
+		if text != "" && indent <= dashIndent { // the item has ended
 			return ""
 		}
 	}

@@ -37,6 +37,8 @@ func (c Change) isSame() bool {
 // differs from that in the first.
 func (c *Client) Compare(ctx context.Context, k Keys, from, to State, fn func(Change) error) error {
 	before, after := c.newCursor(k, from), c.newCursor(k, to)
+	// The cursors read the cluster's keys without values. So the loader gets each key that may have
+	// changed, and the comparison of the values decides.
 	values := c.newValueLoader(from, to, func(change Change) error {
 		if change.isSame() {
 			return nil
@@ -55,9 +57,11 @@ func (c *Client) Compare(ctx context.Context, k Keys, from, to State, fn func(Ch
 		if err != nil {
 			return err
 		}
+
+		// Merge the two sorted sequences. A key that comes first in one is missing in the other.
 		var change Change
 		switch {
-		case a == nil && b == nil:
+		case a == nil && b == nil: // both have ended, but some changes may still be pending
 			return values.load(ctx)
 		case b == nil || a != nil && bytes.Compare(a.Key, b.Key) < 0:
 			change.Before = before.next()
@@ -139,32 +143,16 @@ type valueRead struct {
 
 // load reads the values of the pending changes from the cluster, and passes the changes to fn.
 func (l *valueLoader) load(ctx context.Context) error {
-	var reads []valueRead
-	for i := range l.pending {
-		for _, side := range []valueRead{{&l.pending[i].Before, l.from}, {&l.pending[i].After, l.to}} {
-			if *side.kv != nil && side.from.Saved == nil { // saved keys have their values already
-				reads = append(reads, side)
-			}
-		}
-	}
-	size := 0
-	for len(reads) > 0 {
-		n := min(len(reads), l.maxReads)
-		read, err := l.read(ctx, reads[:n])
-		if IsTooLarge(err) && n > 1 {
-			l.maxReads = n / 2 // the cluster has lower limits than by default
-			continue
-		}
-		if err != nil {
-			return err
-		}
-		reads, size = reads[n:], size+read
+	size, err := l.readPending(ctx)
+	if err != nil {
+		return err
 	}
 	if size < smallResponse {
 		l.batchSize = min(2*l.batchSize, maxPending)
 	} else if size > largeResponse {
 		l.batchSize = max(l.batchSize/4, 1)
 	}
+
 	for _, change := range l.pending {
 		if err := l.fn(change); err != nil {
 			return err
@@ -174,7 +162,36 @@ func (l *valueLoader) load(ctx context.Context) error {
 	return nil
 }
 
-// read reads values from the cluster in one transaction, and returns their size.
+// readPending replaces the key-values of the pending changes by those with values, and returns the
+// size of the values that it has read from the cluster.
+func (l *valueLoader) readPending(ctx context.Context) (total int, err error) {
+	var reads []valueRead
+	for i := range l.pending {
+		for _, side := range []valueRead{{&l.pending[i].Before, l.from}, {&l.pending[i].After, l.to}} {
+			if *side.kv != nil && side.from.Saved == nil { // saved keys have their values already
+				reads = append(reads, side)
+			}
+		}
+	}
+
+	for len(reads) > 0 {
+		n := min(len(reads), l.maxReads)
+		size, err := l.read(ctx, reads[:n])
+		if IsTooLarge(err) && n > 1 {
+			l.maxReads = n / 2 // the cluster has lower limits than by default
+			continue
+		}
+		if err != nil {
+			return 0, err
+		}
+		reads = reads[n:]
+		total += size
+	}
+	return total, nil
+}
+
+// read reads values from the cluster in one transaction, and returns their size. It replaces the
+// key-value of each read by the result, or by nil if the key does not exist.
 func (l *valueLoader) read(ctx context.Context, reads []valueRead) (size int, err error) {
 	operations := make([]clientv3.Op, len(reads))
 	for i, r := range reads {
@@ -276,7 +293,7 @@ func (c *cursor) readPage(ctx context.Context) error {
 	}
 	c.page, c.atEnd = res.Kvs, !res.More
 	if res.More {
-		c.keys.Start = string(res.Kvs[len(res.Kvs)-1].Key) + "\x00"
+		c.keys.Start = string(res.Kvs[len(res.Kvs)-1].Key) + "\x00" // the smallest key after the page
 	}
 	return nil
 }

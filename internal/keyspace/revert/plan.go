@@ -48,11 +48,14 @@ const (
 // Add applies the rules for leases to a step, keeps it for Write, and calls fn with it. It drops a
 // step that these rules leave without an effect. Each key may have only one step.
 func (p *Plan) Add(ctx context.Context, s Step, fn func(Step) error) error {
-	if s.Skipped == "" && (s.Before.GetLease() != 0 || s.After.GetLease() != 0) {
+	hasLease := s.Before.GetLease() != 0 || s.After.GetLease() != 0
+	if s.Skipped == "" && hasLease {
 		if err := p.checkLease(ctx, &s); err != nil {
 			return err
 		}
-		if s.isSame() { // an earlier run has written it without its lease
+		// checkLease may have removed an ended lease from s.After. The step then has no effect if
+		// an earlier run has already restored the key without that lease.
+		if s.isSame() {
 			return nil
 		}
 	}
@@ -61,6 +64,7 @@ func (p *Plan) Add(ctx context.Context, s Step, fn func(Step) error) error {
 		return fn(s)
 	}
 
+	// Of the key at the preview, Write needs only the revision, to notice a later change.
 	p.kept.dir = p.Dir
 	before := &mvccpb.KeyValue{Key: s.Key(), ModRevision: s.Before.GetModRevision()}
 	if err := p.kept.add(&mvccpb.Event{PrevKv: before, Kv: s.After}); err != nil {
@@ -73,18 +77,19 @@ func (p *Plan) Add(ctx context.Context, s Step, fn func(Step) error) error {
 func (p *Plan) Close() error { return p.kept.close() }
 
 // checkLease decides about a key that has a lease at the preview or in the target, as Leased and
-// WithoutLease say.
+// WithoutLease say. It sets s.Skipped or s.Note, and may remove an ended lease from s.After.
 func (p *Plan) checkLease(ctx context.Context, s *Step) (err error) {
-	keepsLease := false
+	keepsLease := false // the lease in the target is alive
 	if s.After.GetLease() != 0 {
 		if keepsLease, err = p.leaseExists(ctx, s.After.Lease); err != nil {
 			return err
 		}
 	}
 	hasEnded := s.After.GetLease() != 0 && !keepsLease
+	hasLiveLease := keepsLease || s.Before.GetLease() != 0
 
 	switch {
-	case !p.Leased && (keepsLease || s.Before.GetLease() != 0):
+	case hasLiveLease && !p.Leased:
 		s.Skipped = Leased
 	case hasEnded && !p.WithoutLease:
 		s.Skipped = LeaseEnded
@@ -92,7 +97,7 @@ func (p *Plan) checkLease(ctx context.Context, s *Step) (err error) {
 		s.After.Lease, s.Note = 0, "without its lease, so it never expires"
 	case keepsLease:
 		s.Note = fmt.Sprintf("with lease %016x, whose owner is not asked", s.After.Lease)
-	default:
+	default: // the key has a lease only at the preview
 		s.Note = fmt.Sprintf("taken from the owner of lease %016x", s.Before.Lease)
 	}
 	return nil
@@ -155,15 +160,18 @@ func (p *Plan) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
 	for steps := p.kept.read(); ; {
 		var e mvccpb.Event
 		more, err := steps.next(&e)
-		if err == nil && !more {
-			err = w.flush(ctx)
-		} else if err == nil {
-			err = w.add(ctx, Step{Change: Change{Before: e.PrevKv, After: e.Kv}})
+		if err != nil {
+			return w.result, err
 		}
-		if err != nil || !more {
+		if !more {
+			break
+		}
+		if err := w.add(ctx, Step{Change: Change{Before: e.PrevKv, After: e.Kv}}); err != nil {
 			return w.result, err
 		}
 	}
+	err := w.flush(ctx)
+	return w.result, err
 }
 
 // stepWriter writes steps in transactions.
@@ -214,11 +222,12 @@ func (w *stepWriter) commit(ctx context.Context, steps []Step) error {
 		revision, written, err = w.writeAlone(ctx, steps[0])
 	}
 	leaseEnded := errors.Is(err, rpctypes.ErrLeaseNotFound)
+	keyChanged := err == nil && !written // the condition on one of the keys did not hold
 	switch {
-	case written: // writeAlone can fail after its write
+	case written: // err may be set, because writeAlone can fail after its write
 		w.count(steps, revision)
 		return err
-	case len(steps) > 1 && (err == nil || leaseEnded || IsTooLarge(err)):
+	case len(steps) > 1 && (keyChanged || leaseEnded || IsTooLarge(err)):
 		half := len(steps) / 2
 		if errors.Is(err, rpctypes.ErrTooManyOps) { // the cluster accepts fewer operations than by default
 			w.batchSize = min(w.batchSize, half)
@@ -227,10 +236,10 @@ func (w *stepWriter) commit(ctx context.Context, steps []Step) error {
 			return err
 		}
 		return w.commit(ctx, steps[half:])
-	case err == nil: // the condition on the only key did not hold
+	case keyChanged: // here and in the next three cases, there is only one step
 		w.skip(steps[0], Changed)
 	case leaseEnded && w.withoutLease && steps[0].After.GetLease() != 0:
-		steps[0].After.Lease = 0
+		steps[0].After.Lease = 0 // try again without the lease
 		return w.commit(ctx, steps)
 	case leaseEnded:
 		w.skip(steps[0], LeaseEndedLate)
@@ -265,9 +274,13 @@ func (w *stepWriter) writeTogether(ctx context.Context, steps []Step) (revision 
 // write. It returns an error if another client has changed the key in between.
 func (w *stepWriter) writeAlone(ctx context.Context, s Step) (revision int64, written bool, err error) {
 	before, err := w.readRevision(ctx, s, 0)
-	if err != nil || before != s.Before.GetModRevision() {
+	if err != nil {
 		return 0, false, err
 	}
+	if before != s.Before.GetModRevision() { // the key has changed since the preview
+		return 0, false, nil
+	}
+
 	res, err := w.client.send(ctx, newWrite(string(s.Key()), s.After))
 	if err != nil {
 		return 0, false, err
@@ -277,6 +290,8 @@ func (w *stepWriter) writeAlone(ctx context.Context, s Step) (revision int64, wr
 	} else {
 		revision = res.Del().Header.Revision
 	}
+
+	// The version that the write has replaced must be the one that was read before.
 	replaced, err := w.readRevision(ctx, s, revision-1)
 	if err == nil && replaced != before {
 		err = fmt.Errorf(

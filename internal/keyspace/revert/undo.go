@@ -48,11 +48,11 @@ func (u *Undo) Steps(ctx context.Context, fn func(Step) error) error {
 		}
 		step := Step{Change: c}
 		if window != nil {
-			inside, again, err := window.check(ctx, c)
-			if err != nil || !inside {
+			changedInWindow, changedAgain, err := window.check(ctx, c)
+			if err != nil || !changedInWindow {
 				return err
 			}
-			if again {
+			if changedAgain {
 				step.Skipped = ChangedAgain
 			}
 		}
@@ -96,19 +96,21 @@ func (c *Client) newWindowReader(k Keys, w *Window) *windowReader {
 // of the window and the preview. The window begins at the target of the undo: c.After is the key
 // there, and c.Before is the key at the preview.
 func (r *windowReader) check(ctx context.Context, c Change) (inside, again bool, err error) {
-	end, err := r.find(ctx, c.Key())
-	if err != nil || isSameVersion(end, c.After) {
+	atTarget, atPreview := c.After, c.Before
+	atEnd, err := r.find(ctx, c.Key())
+	if err != nil || isSameVersion(atEnd, atTarget) {
 		return false, false, err
 	}
-	if end != nil || c.Before != nil {
-		return true, !isSameVersion(end, c.Before), nil
+	if atEnd != nil || atPreview != nil {
+		return true, !isSameVersion(atEnd, atPreview), nil
 	}
+
 	// The key exists neither at the end of the window nor at the preview. But it may have been
 	// created and deleted in between.
 	if r.deleted == nil {
 		r.deleted = map[uint64]struct{}{}
-		if err := r.ListDeleted(ctx, func(key []byte) { r.deleted[maphash.Bytes(r.seed, key)] = struct{}{} }); err !=
-			nil {
+		addDeleted := func(key []byte) { r.deleted[maphash.Bytes(r.seed, key)] = struct{}{} }
+		if err := r.ListDeleted(ctx, addDeleted); err != nil {
 			return false, false, err
 		}
 	}

@@ -186,8 +186,9 @@ func (r *eventReader) read(ctx context.Context) (compacted int64, err error) {
 		switch {
 		case ctx.Err() != nil:
 			return 0, ctx.Err()
-		case errors.Is(err, errStream) && hasAdvanced: // another member may go on
-		case compacted != 0 && r.done > 0:
+		case errors.Is(err, errStream) && hasAdvanced:
+			continue // with a new stream, which may reach another member
+		case compacted != 0 && r.done > 0: // fn has got some events, and the rest is compacted
 			return 0, errCompactedMeanwhile
 		default:
 			return compacted, err
@@ -201,29 +202,16 @@ func (r *eventReader) read(ctx context.Context) (compacted int64, err error) {
 func (r *eventReader) readStream(ctx context.Context) (compacted int64, err error) {
 	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(ctx))
 	defer cancel()
-	stream, err := pb.NewWatchClient(r.client.ActiveConnection()).Watch(ctx, grpc.MaxCallRecvMsgSize(math.MaxInt32))
-	if err == nil {
-		// the answer, or its absence, tells progressReader whether the member is an old etcd
-		err = stream.Send(progressRequest())
-	}
-	if err == nil {
-		err = stream.Send(&pb.WatchRequest{
-			RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
-				Key:           []byte(r.keys.Start),
-				RangeEnd:      []byte(r.keys.End),
-				StartRevision: r.next,
-				PrevKv:        r.previous,
-				Filters:       r.filters,
-				Fragment:      true, ProgressNotify: true}},
-		})
-	}
+	stream, err := r.openStream(ctx)
 	if err != nil {
 		return 0, fmt.Errorf("%w: %w", errStream, err)
 	}
+
 	responses, failed := receiveResponses(ctx, stream)
 	ticker := time.NewTicker(progressInterval)
 	defer ticker.Stop()
-	skipped, progress := 0, progressReader{}
+	skipped := 0 // counts repeated events for passEvents
+	var progress progressReader
 	for {
 		select {
 		case res := <-responses:
@@ -239,6 +227,8 @@ func (r *eventReader) readStream(ctx context.Context) (compacted int64, err erro
 			if progress.read(res) >= r.until {
 				return 0, nil
 			}
+			// An old etcd answers progress requests too early, so asking it is useless. Without
+			// an event at r.until or later, the loop waits minutes for a regular notification.
 			if res.Created && progress.isHasty {
 				ticker.Stop()
 				if r.client.OnSlowProgress != nil {
@@ -253,6 +243,31 @@ func (r *eventReader) readStream(ctx context.Context) (compacted int64, err erro
 			}
 		}
 	}
+}
+
+// openStream opens a stream and requests the watch, from the revision r.next.
+func (r *eventReader) openStream(ctx context.Context) (pb.Watch_WatchClient, error) {
+	stream, err := pb.NewWatchClient(r.client.ActiveConnection()).Watch(ctx, grpc.MaxCallRecvMsgSize(math.MaxInt32))
+	if err != nil {
+		return nil, err
+	}
+
+	// Only an old etcd answers a progress request before the watch exists. progressReader
+	// recognizes such a member by this answer.
+	if err := stream.Send(progressRequest()); err != nil {
+		return nil, err
+	}
+	return stream, stream.Send(&pb.WatchRequest{
+		RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
+			Key:            []byte(r.keys.Start),
+			RangeEnd:       []byte(r.keys.End),
+			StartRevision:  r.next,
+			PrevKv:         r.previous,
+			Filters:        r.filters,
+			Fragment:       true,
+			ProgressNotify: true,
+		}},
+	})
 }
 
 func progressRequest() *pb.WatchRequest {
@@ -333,7 +348,7 @@ func (r *eventReader) passEvents(events []*mvccpb.Event, skipped *int) (finished
 			return false, err
 		}
 		r.done++
-		*skipped = r.done
+		*skipped = r.done // the following events of this stream are new, and must not be skipped
 	}
 	return false, nil
 }

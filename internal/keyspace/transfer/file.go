@@ -38,6 +38,7 @@ func readFile(file io.Reader, fn func(*mvccpb.KeyValue) error) error {
 		case errors.Is(err, io.EOF):
 			return nil
 		case err != nil:
+			return err
 		case c == '[':
 			err = r.readList()
 		default:
@@ -56,7 +57,7 @@ func (r *fileReader) readList() error {
 // readObject reads a key. At the top of a file, the object may be an export instead.
 func (r *fileReader) readObject(isTop bool) error {
 	line, isExport := r.line, false
-	fields := map[string]string{}
+	fields := map[string]string{} // the fields of a key; those of an export are not kept
 	err := r.readFields(func(name string) (err error) {
 		switch _, isRepeated := fields[name]; {
 		case isRepeated:
@@ -75,8 +76,11 @@ func (r *fileReader) readObject(isTop bool) error {
 		}
 		return err
 	})
-	if err != nil || isExport && len(fields) == 0 {
+	if err != nil {
 		return err
+	}
+	if isExport && len(fields) == 0 { // readList has passed the export's keys to fn
+		return nil
 	}
 
 	kv, reason := parseRecord(fields)

@@ -81,7 +81,9 @@ func (i *Import) compare(ctx context.Context, batch []*mvccpb.KeyValue, fn func(
 	if len(batch) == 0 {
 		return nil
 	}
-	if i.Revision == 0 { // the user may have permission only for the keys of the file
+	if i.Revision == 0 {
+		// Find the current revision by reading a key of the file, because the user may have
+		// permission only for those keys.
 		header, err := i.Client.ReadHeader(ctx, revert.Keys{Start: string(batch[0].Key)}, 0)
 		if err != nil {
 			return err
@@ -90,9 +92,10 @@ func (i *Import) compare(ctx context.Context, batch []*mvccpb.KeyValue, fn func(
 	}
 
 	return i.Client.CompareEach(ctx, i.Revision, batch, func(c revert.Change) error {
-		hasValue := c.Before != nil && bytes.Equal(c.Before.Value, c.After.Value)
+		// c.Before is the key in the cluster, nil if it is missing. c.After is the key in the file.
+		hasSameValue := c.Before != nil && bytes.Equal(c.Before.Value, c.After.Value)
 		wouldExpire := c.Before.GetLease() != 0 && c.After.Lease == 0 // although the file's key is permanent
-		if hasValue && !wouldExpire {
+		if hasSameValue && !wouldExpire {
 			i.preview.Same++
 			return nil
 		}
@@ -100,7 +103,8 @@ func (i *Import) compare(ctx context.Context, batch []*mvccpb.KeyValue, fn func(
 		if i.Refuse != nil {
 			step.Skipped = i.Refuse(c)
 		}
-		if step.Skipped == "" && c.Before != nil && !hasValue && !i.Overwrite {
+		hasOtherValue := c.Before != nil && !hasSameValue
+		if step.Skipped == "" && hasOtherValue && !i.Overwrite {
 			step.Skipped = Exists
 		}
 		return i.plan.Add(ctx, step, func(s revert.Step) error {
@@ -122,6 +126,7 @@ func (p *Preview) count(s revert.Step) {
 		p.Changed++
 	}
 
+	// The prefix begins as the first key, and shrinks to the part that each further key shares.
 	key := s.Key()
 	if p.Created+p.Changed == 1 {
 		p.Prefix = string(key)

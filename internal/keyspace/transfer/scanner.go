@@ -43,11 +43,19 @@ func newScanner(file io.Reader) (*scanner, error) {
 		return s, err
 	case bytes.HasPrefix(start, []byte("\x1f\x8b")):
 		return nil, s.fail("the file is compressed; unpack it with gunzip")
-	case bytes.HasPrefix(start, []byte("\xff\xfe")), bytes.HasPrefix(start, []byte("\xfe\xff")),
-		bytes.Count(start, []byte{0}) > 0 && bytes.ContainsAny(start, "{["):
+	case looksLikeUTF16(start):
 		return nil, s.fail("the file is in UTF-16; save it as UTF-8")
 	}
 	return s, nil
+}
+
+// looksLikeUTF16 reports whether the first bytes of a file are a byte order mark of UTF-16, or have
+// an opening bracket and a zero byte, as JSON in UTF-16 does.
+func looksLikeUTF16(start []byte) bool {
+	if bytes.HasPrefix(start, []byte("\xff\xfe")) || bytes.HasPrefix(start, []byte("\xfe\xff")) {
+		return true
+	}
+	return bytes.Count(start, []byte{0}) > 0 && bytes.ContainsAny(start, "{[")
 }
 
 // fail returns a FileError for the current line.
@@ -111,13 +119,16 @@ func (s *scanner) readItems(opening, closing string, fn func() error) error {
 	}
 	for {
 		c, err := s.peek()
-		if err == nil && c != closing[0] {
-			err = fn()
-		}
 		if err != nil {
 			return err
 		}
-		if c, err = s.expect("," + closing); err != nil || c != ',' {
+		// The closing mark comes instead of an item if there are no items, or after a last comma.
+		if c != closing[0] {
+			if err := fn(); err != nil {
+				return err
+			}
+		}
+		if mark, err := s.expect("," + closing); err != nil || mark != ',' {
 			return err
 		}
 	}
@@ -145,7 +156,7 @@ func (s *scanner) readString(expected string) (text string, err error) {
 		return "", s.failAt(expected)
 	}
 
-	var raw []byte
+	var raw []byte // the string as the file has it, with both quotes
 	for isEscaped := false; ; {
 		c, err := s.in.ReadByte()
 		switch {
@@ -156,7 +167,9 @@ func (s *scanner) readString(expected string) (text string, err error) {
 		case len(raw) == maxScalar:
 			return "", s.fail("a text is longer than %d MiB", maxScalar>>20)
 		}
-		if raw = append(raw, c); c == '"' && !isEscaped && len(raw) > 1 {
+		raw = append(raw, c)
+		isClosingQuote := c == '"' && !isEscaped && len(raw) > 1
+		if isClosingQuote {
 			break
 		}
 		isEscaped = c == '\\' && !isEscaped
