@@ -72,20 +72,29 @@ var rateLimit = regexp.MustCompile(`\b(a|per) second\b`)
 // ratePause is the time after which a request is repeated that has exceeded a rate.
 const ratePause = 200 * time.Millisecond
 
-// send sends a request, within the client's timeout. It repeats a request that a member has refused
-// because of a rate. That is safe for writes too, because the refusal precedes the proposal.
-func (c *Client) send(ctx context.Context, op clientv3.Op) (clientv3.OpResponse, error) {
+// send sends an operation on keys, as repeatAtRate does.
+func (c *Client) send(ctx context.Context, op clientv3.Op) (res clientv3.OpResponse, err error) {
+	err = c.repeatAtRate(ctx, func(ctx context.Context) (err error) {
+		res, err = c.Do(ctx, op)
+		return err
+	})
+	return res, err
+}
+
+// repeatAtRate sends a request, within the client's timeout. It repeats a request that a member has
+// refused because of a rate. That is safe for writes too: the refusal precedes the proposal.
+func (c *Client) repeatAtRate(ctx context.Context, request func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
 	for {
-		res, err := c.Do(ctx, op)
+		err := request(ctx)
 		if status.Code(err) != codes.ResourceExhausted || !rateLimit.MatchString(err.Error()) {
-			return res, err
+			return err
 		}
 		select {
 		case <-time.After(ratePause):
 		case <-ctx.Done():
-			return res, err
+			return err
 		}
 	}
 }

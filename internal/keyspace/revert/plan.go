@@ -113,9 +113,12 @@ func (p *Plan) leaseExists(ctx context.Context, id int64) (bool, error) {
 	if known {
 		return exists, nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, p.Client.Timeout)
-	defer cancel()
-	res, err := p.Client.TimeToLive(ctx, clientv3.LeaseID(id))
+
+	var res *clientv3.LeaseTimeToLiveResponse
+	err := p.Client.repeatAtRate(ctx, func(ctx context.Context) (err error) {
+		res, err = p.Client.TimeToLive(ctx, clientv3.LeaseID(id))
+		return err
+	})
 	if err != nil && !errors.Is(err, rpctypes.ErrLeaseNotFound) {
 		return false, err
 	}

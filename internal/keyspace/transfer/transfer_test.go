@@ -226,6 +226,20 @@ func TestRateLimits(t *testing.T) {
 	}
 }
 
+// TestManyLeasesAtALimitedRate: the preview asks for each lease, and waits if it asks too fast.
+func TestManyLeasesAtALimitedRate(t *testing.T) {
+	t.Parallel()
+	c := newClient(t, "--max-client-requests=10")
+	var file strings.Builder
+	for i := range 25 {
+		fmt.Fprintf(&file, `{"key":"%d","value":"v","lease":"%x"}`+"\n", i, i+1)
+	}
+
+	_, skipped := preview(t, &transfer.Import{Client: c, Leased: true}, file.String())
+	require.Len(t, skipped, 25)
+	require.Equal(t, revert.LeaseEnded, skipped["24"])
+}
+
 func TestLeases(t *testing.T) {
 	t.Parallel()
 	c := newClient(t)
