@@ -197,8 +197,9 @@ func boundTarget(t archive.Target, announcements io.Writer) archive.Target {
 // timeline.
 func (s *Source) Follow(cluster, timeline string) { s.running, s.current = cluster, timeline }
 
-// Follows reports whether the history in an archive is chosen by Follow.
-func (s *Source) Follows(a *Archive) bool { return s.ownHistory(a) != archive.Choice{} }
+// Follows reports whether the history in an archive is that of the timeline that Follow has named.
+// The cluster's ID alone does not prove that: a restored cluster keeps the ID of its origin.
+func (s *Source) Follows(a *Archive) bool { return s.ownHistory(a).Current != "" }
 
 // ownHistory returns the choice of the history that Follow has named. It is empty if Follow has no
 // effect on this archive.
