@@ -62,7 +62,7 @@ replacement, a peer URL then stands for both the lost member and the new one at 
 			}
 			defer func() { _ = client.Close() }() // no request is in flight
 
-			removed := []string{}
+			var removed []string
 			err = p.RunInterruptible(cmd.Context(), func(ctx context.Context) (err error) {
 				removed, err = removeMembers(ctx, client, a.timeout, names, ifNeeded)
 				return a.explainFailure(ctx, err)
@@ -76,7 +76,8 @@ replacement, a peer URL then stands for both the lost member and the new one at 
 			if err != nil && len(removed) == 0 {
 				return err
 			}
-			return errors.Join(err, form.Print(p.Stdout, map[string][]string{"removed": removed}, text))
+			list := append([]string{}, removed...) // in JSON, an empty list instead of null
+			return errors.Join(err, form.Print(p.Stdout, map[string][]string{"removed": list}, text))
 		},
 	}
 	addAccessFlags(cmd.Flags(), accessFlags()...)
