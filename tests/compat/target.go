@@ -52,6 +52,11 @@ var memberNames = []string{"leader", "follower", "other"}
 func startTarget(t *testing.T, kind harness.Kind, where role, opts harness.Options) *target {
 	t.Helper()
 	opts.NoFsync = true
+
+	// etcd's other checks take a stack trace for each lock, and read its users and roles after each
+	// write. That would cost most of the CPU time of a comparison.
+	opts.Env = append(slices.Clone(opts.Env), "ETCD_VERIFY=storage_wal")
+
 	if where == alone {
 		return &target{t: t, server: harness.Start(t, kind, opts)}
 	}
