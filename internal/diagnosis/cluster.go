@@ -37,6 +37,13 @@ func (n Number) MarshalJSON() ([]byte, error) {
 
 var unknown = Number(math.NaN())
 
+// The values of the metric dolmen_member_disk_level.
+const (
+	diskLevelRoomy      = 0
+	diskLevelNearlyFull = 1
+	diskLevelFull       = 2
+)
+
 // Metrics are the metrics of a member by their names.
 type Metrics map[string]*dto.MetricFamily
 
@@ -162,9 +169,10 @@ func (m *Member) runs() bool { return m.Error == "" || m.Hangs || m.connected ||
 func (m *Member) Health() membership.Health {
 	applied := m.Metrics.Value("etcd_server_proposals_applied_total")
 	switch {
-	case !m.runs() || m.Hangs && !m.connected:
+	case !m.runs(), m.Hangs && !m.connected:
 		return membership.Down
 	case m.isBeingReplaced() && !m.identified && !m.connected:
+		// An answer without an ID may be from the successor, which runs at the same address.
 		return membership.Down
 	case m.Error == "" && m.Metrics.Value("etcd_server_has_leader") > 0 && m.Lag >= 0 && !m.corrupt &&
 		membership.HasCaughtUp(uint64(applied), uint64(applied+m.Lag)):
@@ -197,8 +205,8 @@ func NewCluster(answers []Answer, now time.Time) *Cluster {
 	}
 	own, foreign := separateClusters(answers)
 
-	// addListed needs the most current answer first. Afterwards the order of the addresses decides
-	// which answer of a member is kept.
+	// addListed needs the order of separateClusters, with the most current answer first. The
+	// answers are then sorted by address, which decides which answer of a member add keeps.
 	c := &Cluster{Members: []*Member{}}
 	c.addListed(own)
 	slices.SortFunc(own, func(a, b Answer) int { return cmp.Compare(a.Address, b.Address) })
@@ -210,7 +218,6 @@ func NewCluster(answers []Answer, now time.Time) *Cluster {
 
 	// The lag of each member is measured against the highest commit index of any member.
 	newest := unknown
-
 	for _, m := range c.Members {
 		if commit := m.Metrics.Value("etcd_server_proposals_committed_total"); commit > newest || !newest.IsKnown() {
 			newest = commit
@@ -232,18 +239,21 @@ func NewCluster(answers []Answer, now time.Time) *Cluster {
 	return c
 }
 
-// complete sets the fields that the page or the metrics of an answer have.
+// complete fills in the fields of an answer that follow from its status page or its metrics.
 func (a *Answer) complete() {
 	if a.Page != nil {
 		a.ID, a.Cluster = a.Page.Member, a.Page.Cluster
 		a.Top = cmp.Or(a.Top, a.Page.Top)
-		if a.Page.Forwards && a.Serves { // clients notice nothing, but the cluster has one sound member less
+		// A member that forwards reads does not count as serving. Its clients notice nothing, but
+		// the cluster has one sound member less.
+		if a.Page.Forwards && a.Serves {
 			a.Serves, a.ReadError = false, "it forwards them to another member"
 		}
 	}
 	if series := a.Metrics["etcd_server_id"].GetMetric(); a.ID == "" && len(series) > 0 {
 		a.ID = labelOf(series[0], "server_id")
 	}
+	// A member that has metrics but has told no build is taken for a member of etcd.
 	if series := a.Metrics["etcd_server_version"].GetMetric(); a.Build == "" && a.Unread == "" && len(series) > 0 {
 		a.Build = "etcd " + labelOf(series[0], "server_version")
 	}
@@ -266,8 +276,9 @@ func (c *Cluster) addListed(answers []Answer) {
 	// replaces the error when it assigns an answer.
 	for _, l := range list {
 		m := &Member{Name: l.GetName(), Listed: l}
-		m.ID, m.Address, m.Error = types.ID(l.GetID()).String(), strings.Join(l.GetClientURLs(), ","),
-			"its client URL is unknown"
+		m.ID = types.ID(l.GetID()).String()
+		m.Address = strings.Join(l.GetClientURLs(), ",")
+		m.Error = "its client URL is unknown"
 		if m.Address != "" {
 			m.Error = "another member answers there"
 		}
@@ -297,13 +308,16 @@ func (m Metrics) nameOf(id string) string {
 }
 
 // add assigns an answer to its member. If the member was asked at several addresses, the first
-// successful answer is kept. If only one address has the metrics, the address of the other is kept,
-// because gRPC is there.
+// successful answer is kept. A member can serve gRPC and metrics at different addresses. It then
+// gets the answer that has the metrics, but the address that has gRPC.
 func (c *Cluster) add(a Answer) {
 	// An answer without an ID is matched by its address. An answer that matches no member gets its
 	// own entry.
 	at := slices.IndexFunc(c.Members, func(m *Member) bool {
-		return a.ID != "" && a.ID == m.ID || a.ID == "" && slices.Contains(m.Listed.GetClientURLs(), a.Address)
+		if a.ID != "" {
+			return a.ID == m.ID
+		}
+		return slices.Contains(m.Listed.GetClientURLs(), a.Address)
 	})
 	if at < 0 {
 		c.Members = append(c.Members, &Member{Answer: a})
@@ -311,10 +325,12 @@ func (c *Cluster) add(a Answer) {
 	}
 
 	m := c.Members[at]
-	m.answersClients = m.answersClients || a.Error == "" && slices.Contains(m.Listed.GetClientURLs(), a.Address)
+	if a.Error == "" && slices.Contains(m.Listed.GetClientURLs(), a.Address) {
+		m.answersClients = true
+	}
 	m.identified = m.identified || a.ID != ""
 
-	a.ID = m.ID
+	a.ID = m.ID // a may replace m.Answer below, and the member must keep its ID
 	serves := m.Serves || a.Serves
 	switch {
 	case m.Error != "": // the member has no successful answer yet
@@ -324,7 +340,7 @@ func (c *Cluster) add(a Answer) {
 	case m.Unread != "" && a.Error == "": // the new address has the missing metrics
 		a.Address, a.ReadError = m.Address, m.ReadError
 		m.Answer = a
-	case a.Serves && !m.Serves:
+	case a.Serves && !m.Serves: // a read has succeeded only at the new address
 		m.Address = a.Address
 	}
 
@@ -438,7 +454,9 @@ func (m *Member) describe(c *Cluster, newest Number, now time.Time) {
 		if a.member == m.ID {
 			m.Alarms = append(m.Alarms, a.kind)
 		}
-		m.corrupt = m.corrupt || a.kind == "CORRUPT" && (a.member == m.ID || a.member == "0")
+		if a.kind == "CORRUPT" && (a.member == m.ID || a.member == "0") {
+			m.corrupt = true
+		}
 	}
 
 	// Find the certificate that expires first: the one seen at the address, or one in the metrics.
@@ -517,17 +535,20 @@ func (c *Cluster) Missing() []*Member {
 func (c *Cluster) lacksWriters() bool {
 	voters := c.Voters()
 
-	// able counts the voters that take part and whose disk is neither full (level 2) nor stalled.
-	// roomy counts those whose disk is not even nearly full (level 1). The comparisons are negated
-	// so that an unknown value, NaN, counts as healthy.
+	// able counts the voters that take part and whose disk is neither full nor stalled. roomy
+	// counts those whose disk is not even nearly full. Writes need a majority in both counts. An
+	// unknown value, NaN, fails each comparison, and so counts as healthy.
 	able, roomy := 0, 0
 	for _, m := range voters {
 		level := m.Metrics.Value("dolmen_member_disk_level", "server_id", m.ID)
-		takesPart := m.Serves || m.Error != "" && m.connected
-		if takesPart && !(level > 1) && !(m.Metrics.Value("dolmen_disk_stalled") > 0) {
+		isFull, lacksRoom := level > diskLevelNearlyFull, level > diskLevelRoomy
+		isStalled := m.Metrics.Value("dolmen_disk_stalled") > 0
+		onlyPeersReachIt := m.Error != "" && m.connected
+		takesPart := m.Serves || onlyPeersReachIt
+		if takesPart && !isFull && !isStalled {
 			able++
 		}
-		if !(level > 0) {
+		if !lacksRoom {
 			roomy++
 		}
 	}

@@ -27,7 +27,8 @@ func podNumber(m *Member) int {
 // result of reducing the replicas without removing the members first.
 func refineForPods(c *Cluster, p *Problem) {
 	missing := slices.DeleteFunc(c.own(), func(m *Member) bool { return m.Listed == nil || m.runs() })
-	if len(missing) == 0 || p.Key != "quorum-lost" && p.Key != "member-down" {
+	isAboutMissing := p.Key == "quorum-lost" || p.Key == "member-down"
+	if len(missing) == 0 || !isAboutMissing {
 		return
 	}
 

@@ -97,8 +97,9 @@ func byGrowth(a, b PrefixUsage) int { return cmp.Compare(b.GrownBytes, a.GrownBy
 // Summary returns a copy of the page with only the largest, the fullest, the fastest growing and
 // the shared prefixes.
 func (p *PrefixPage) Summary() *PrefixPage {
+	asListed := func(_, _ PrefixUsage) int { return 0 } // the page begins with the largest
 	kept := map[string]bool{}
-	for _, order := range []func(a, b PrefixUsage) int{func(_, _ PrefixUsage) int { return 0 }, byShare, byGrowth} {
+	for _, order := range []func(a, b PrefixUsage) int{asListed, byShare, byGrowth} {
 		sorted := slices.SortedStableFunc(slices.Values(p.Prefixes), order)
 		for _, u := range sorted[:min(len(sorted), summaryRows)] {
 			kept[u.Prefix] = true
@@ -120,7 +121,8 @@ func (c *Cluster) Prefixes() *PrefixPage {
 		return nil
 	}
 
-	// Sizes are equal on all members that are up to date, but their rules may differ.
+	// Sizes are equal on all members that are up to date, but their rules may differ. Prefer a
+	// member that has finished counting, then one that serves, one with rules, and the leader.
 	best := slices.MaxFunc(tellers, func(a, b *Member) int {
 		pa, pb := a.Page.Prefixes, b.Page.Prefixes
 		return cmp.Or(compareBool(!pa.Counting, !pb.Counting), compareBool(a.Serves, b.Serves),
@@ -129,6 +131,9 @@ func (c *Cluster) Prefixes() *PrefixPage {
 	page := *best.Page.Prefixes
 	page.Prefixes = slices.Clone(page.Prefixes)
 
+	// Each member knows only its own refusals, and those can make it report a prefix as full. Add
+	// both from the other members with the same rules. Their "full" counts only if the chosen page
+	// also has the prefix near its limit.
 	for _, m := range tellers {
 		if m == best || !slices.Equal(m.Page.Prefixes.Rules, page.Rules) {
 			continue
@@ -138,7 +143,9 @@ func (c *Cluster) Prefixes() *PrefixPage {
 			if at >= 0 {
 				u := &page.Prefixes[at]
 				u.Refused += theirs.Refused
-				u.Full = u.Full || theirs.Full && u.Share() >= PrefixWarningShare
+				if theirs.Full && u.Share() >= PrefixWarningShare {
+					u.Full = true
+				}
 			}
 		}
 	}

@@ -38,8 +38,11 @@ func prefixProblems() []Problem {
 		Sentence: "a prefix has used 80% of its limit or more",
 		Advice:   makeRoom,
 		found: func(c *Cluster, m *Member) bool {
-			return len(c.selectPrefixes(isNear)) > 0 ||
-				c.Prefixes() == nil && m.Metrics.Value(PrefixShareMetric) >= PrefixWarningShare
+			if len(c.selectPrefixes(isNear)) > 0 {
+				return true
+			}
+			// If the operator may not see the prefixes, the metric still tells the highest share.
+			return c.Prefixes() == nil && m.Metrics.Value(PrefixShareMetric) >= PrefixWarningShare
 		},
 		refine: func(c *Cluster, _ *Member, p *Problem) {
 			if c.Prefixes() == nil {
@@ -114,11 +117,16 @@ func (c *Cluster) refineFullest(p *Problem, condition func(PrefixUsage) bool) {
 	p.Sentence += ": " + strings.Join(named, "; ")
 
 	raise := "To raise the limit instead, " + describeRule(c.Prefixes().Rules, u.raisedRule())
+
+	// Advise a compaction only if it helps: it lets updates pass again, or takes the prefix below
+	// the share for a warning.
 	compacted := u
 	compacted.Bytes -= u.OldBytes
 	v := c.Contact().Metrics.Value
 	isCompacted := v("etcd_debugging_mvcc_compact_revision") >= v("etcd_debugging_mvcc_current_revision")
-	if isCompacted || !refusesUpdates && compacted.Share() >= PrefixWarningShare {
+	staysNearLimit := compacted.Share() >= PrefixWarningShare
+	compactionHelps := !isCompacted && (refusesUpdates || !staysNearLimit)
+	if !compactionHelps {
 		p.Advice = fmt.Sprintf("If %s should not grow, stop its writer, delete keys there, and compact. %s",
 			u.Prefix, raise)
 		return
@@ -185,7 +193,8 @@ func (c *Cluster) adviseOnGrowth(m *Member, p *Problem) {
 	}
 
 	// If no prefix has grown by a hundredth of the quota, the growth was before the measurement.
-	u := slices.MinFunc(page.Prefixes, byGrowth)
+	// Then the advice names the largest prefix instead.
+	u := slices.MinFunc(page.Prefixes, byGrowth) // byGrowth puts the highest growth first
 	if u.GrownBytes > m.quota()/100 {
 		p.Advice += fmt.Sprintf(". %s has grown most, by %s to %s", namePrefix(u), prefix.FormatSize(u.GrownBytes),
 			prefix.FormatSize(u.Bytes))
@@ -210,14 +219,19 @@ func namePrefix(u PrefixUsage) string {
 // updates if it has mostly old revisions. There is none if the prefix must not be limited, or if
 // its limit is as low already.
 func (u PrefixUsage) stoppingRule(quota int64) (rule prefix.Rule, found bool) {
-	if u.Prefix == "" || u.Limit != nil && *u.Limit == (prefix.Limit{}) || hasHeartbeats(u.Prefix) {
+	isOtherKeys := u.Prefix == ""
+	isExempt := u.Limit != nil && *u.Limit == (prefix.Limit{}) // its rule says "unlimited"
+	if isOtherKeys || isExempt || hasHeartbeats(u.Prefix) {
 		return rule, false
 	}
 
-	// A quarter of the quota is well below the warning about high limits.
-	most := max(min(max(u.OldBytes, u.Bytes-u.OldBytes)-1, quota/4), 1)
+	// To refuse writes, the limit must be below the old revisions or the current ones, whichever
+	// take more. It is at most a quarter of the quota, well below the warning about high limits.
+	largerPart := max(u.OldBytes, u.Bytes-u.OldBytes)
+	most := max(min(largerPart-1, quota/4), 1)
+	lowered := int64(1) << (bits.Len64(uint64(most)) - 1) // rounded down to a power of two
+
 	limit := *cmp.Or(u.Limit, &prefix.Limit{})
-	lowered := int64(1) << (bits.Len64(uint64(most)) - 1)
 	if limit.Bytes > 0 && limit.Bytes <= lowered {
 		return rule, false
 	}

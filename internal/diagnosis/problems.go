@@ -94,9 +94,15 @@ type Finding struct {
 func (c *Cluster) Diagnose() (all []Finding) {
 	for _, p := range Problems() {
 		for _, m := range c.Members {
-			// A problem concerns either foreign members or own ones. A problem of the whole cluster
-			// is reported once, with a member that has metrics.
-			if p.found == nil || p.ofForeign != m.IsForeign || p.OfCluster && m.Metrics == nil || !p.found(c, m) {
+			// A problem concerns either foreign members or own ones.
+			if p.found == nil || p.ofForeign != m.IsForeign {
+				continue
+			}
+			// A problem of the whole cluster is reported once, with a member that has metrics.
+			if p.OfCluster && m.Metrics == nil {
+				continue
+			}
+			if !p.found(c, m) {
 				continue
 			}
 
@@ -200,8 +206,9 @@ func memberProblems() []Problem {
 		Advice: "Check that the network and firewalls let the other members reach it at {peer}. It then catches up " +
 			"by itself. Otherwise, read its log",
 		found: func(c *Cluster, m *Member) bool {
+			// Each of these causes is reported as a problem of its own.
 			isExplained := !c.HasQuorum() || m.Metrics.Value("etcd_server_has_leader") == 0 ||
-				m.Metrics.Value("dolmen_member_disk_level", "server_id", m.ID) == 2
+				m.Metrics.Value("dolmen_member_disk_level", "server_id", m.ID) == diskLevelFull
 			return m.ReadError != "" && m.Role != "learner" && !isExplained
 		},
 	}, {
@@ -210,7 +217,9 @@ func memberProblems() []Problem {
 		Advice: "Check the firewall. If clients cannot reach it either, correct its --listen-client-urls or " +
 			"--advertise-client-urls. If they reach it elsewhere, add that address to --endpoints",
 		found: func(c *Cluster, m *Member) bool {
-			return !c.isHidden && c.hasRun(m) && m.runs() && !m.Hangs && !m.answersClients && !(m.CertificateDays < 0)
+			// A hidden address, a hang and an expired certificate are problems of their own.
+			isExplained := c.isHidden || m.Hangs || m.CertificateDays < 0
+			return c.hasRun(m) && m.runs() && !m.answersClients && !isExplained
 		},
 		refine: func(_ *Cluster, m *Member, p *Problem) {
 			if m.Error == "" { // it was checked at another address
@@ -339,14 +348,14 @@ func diskProblems() []Problem {
 	}
 	return []Problem{{
 		Key: DiskFull, Severity: Critical, Check: "disk_space", Page: "troubleshooting.md#a-disk-is-full",
-		Sentence: "the disk of {member} is full", Advice: makeRoom, found: hasLevel(2),
+		Sentence: "the disk of {member} is full", Advice: makeRoom, found: hasLevel(diskLevelFull),
 	}, {
 		Key:      DiskLow,
 		Severity: Critical,
 		Alert:    "DolmenDiskFills",
 		Check:    "disks",
 		Page:     "troubleshooting.md#a-disk-is-full",
-		Sentence: "the disk of {member} is nearly full", Advice: makeRoom, found: hasLevel(1),
+		Sentence: "the disk of {member} is nearly full", Advice: makeRoom, found: hasLevel(diskLevelNearlyFull),
 	}, {
 		Key: DiskStalled, Severity: Critical, Alert: "DolmenDiskStalled", Check: "disk_stall",
 		Sentence: "the disk of {member} does not complete a write",
@@ -407,7 +416,9 @@ func dataProblems() []Problem {
 		Command:   "{ctl} alarm list",
 		found: func(c *Cluster, _ *Member) bool {
 			return slices.ContainsFunc(c.alarms, func(a alarmOf) bool {
-				return a.kind != "NOSPACE" && (a.kind != "CORRUPT" || a.member == "0")
+				// The two problems above report NOSPACE, and CORRUPT for a single member.
+				isOneMemberCorrupt := a.kind == "CORRUPT" && a.member != "0"
+				return a.kind != "NOSPACE" && !isOneMemberCorrupt
 			})
 		},
 	}, {
@@ -453,7 +464,8 @@ func loadProblems() []Problem {
 		Advice:   "Give it more memory, or lower --memory-budget. See which requests are large",
 		Command:  showTop,
 		found: func(_ *Cluster, m *Member) bool {
-			// The soft limit leaves a tenth of the memory, and what the engine has outside Go.
+			// Go's soft limit is nine tenths of the available memory, minus the engine's memory
+			// outside Go. So the sum is about nine tenths of the available memory.
 			return m.Memory > m.Metrics.Value("go_gc_gomemlimit_bytes")+m.Metrics.Value("dolmen_engine_memory_bytes")
 		},
 	}, {

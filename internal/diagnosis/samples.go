@@ -34,14 +34,17 @@ type Sampler struct {
 }
 
 // Run takes samples until ctx ends. durations has histograms of the requests' durations, all with
-// the same buckets. Requests cost nothing more, because Run only reads these metrics.
+// the same buckets. size returns the value of Sample.Bytes. Run only reads these metrics, so it
+// adds no work to a request.
 func (s *Sampler) Run(ctx context.Context, durations prometheus.Collector, size func() int64) error {
 	registry := prometheus.NewRegistry()
 	if err := registry.Register(durations); err != nil {
 		return err
 	}
 
-	for before := countRequests(registry, time.Now()); ; {
+	before := countRequests(registry, time.Now())
+	for {
+		// Wait for the next multiple of SampleInterval, so that all members sample at equal times.
 		select {
 		case <-ctx.Done():
 			return nil
@@ -102,6 +105,8 @@ func newSample(before, now requestCounts, size int64) Sample {
 	}
 	sample.Requests = float32(requests / max(now.at.Sub(before.at).Seconds(), 1))
 
+	// The buckets are cumulative, so the percentile is in the first one whose count reaches rank.
+	// Until then, latency and faster are the bound and the count of the previous bucket.
 	rank, latency, faster := 0.99*requests, 0.0, 0.0
 	for _, bound := range slices.Sorted(maps.Keys(now.upTo)) {
 		count := float64(now.upTo[bound] - before.upTo[bound])

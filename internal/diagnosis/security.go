@@ -96,7 +96,8 @@ func portChecks() []SecurityCheck {
 			return openIf(hasPlainURL(s["listen-client-urls"]) || hasPlainURL(f.HTTPURLs...) || isGenerated)
 		},
 		seen: func(m *Member) Exposure {
-			return seenOpenIf(hasPlainURL(m.Listed.GetClientURLs()...) || m.Error == "" && hasPlainURL(m.Address))
+			answersWithoutTLS := m.Error == "" && hasPlainURL(m.Address)
+			return seenOpenIf(hasPlainURL(m.Listed.GetClientURLs()...) || answersWithoutTLS)
 		},
 	}, {
 		Key: "peer-tls", Page: "tls.md",
@@ -117,7 +118,8 @@ func portChecks() []SecurityCheck {
 		Advice:   "Set --peer-trusted-ca-file, --peer-cert-file and --peer-key-file, and only https URLs in --listen-peer-urls",
 		told: bySettings(func(s Settings) bool {
 			verifies := s["peer-trusted-ca-file"] != "" && s["peer-cert-file"] != ""
-			return hasPlainURL(s["listen-peer-urls"]) || !verifies && strings.Contains(s["listen-peer-urls"], "https:")
+			hasUnverifiedTLS := !verifies && strings.Contains(s["listen-peer-urls"], "https:")
+			return hasPlainURL(s["listen-peer-urls"]) || hasUnverifiedTLS
 		}),
 		seen: func(m *Member) Exposure {
 			return seenOpenIf(hasPlainURL(m.Listed.GetPeerURLs()...) || m.Probes.PeersNeedNoCertificate)
@@ -304,14 +306,16 @@ func (c *Cluster) exposureOf(m *Member, check *SecurityCheck) Exposure {
 
 // ExplainUnknown says why checks of a member have no result, and what to do.
 func (c *Cluster) ExplainUnknown(m *Member) string {
+	isListFromMetrics := c.isHidden && c.isListed() // the operator may not see the real list
 	switch {
 	case m.IsForeign:
 		return "it belongs to another cluster. Correct --endpoints"
-	case c.WithholdsSecurity() || c.isHidden && c.isListed():
+	case c.WithholdsSecurity() || isListFromMetrics:
 		return "only administrators may see what is open. Name one with --user, or with --cert and --key"
 	case m.Error != "":
 		return "it does not answer (" + m.Error + "). Start it, or correct --endpoints"
 	case m.TellsSecurity():
+		// For such a member, only the check "authentication" can be without a result.
 		return "it serves no linearizable reads, so its users may be outdated. dolmen status says more"
 	case m.isOlder():
 		return "it runs " + m.Build + ", which does not tell its settings. Check its flags yourself, or upgrade it"

@@ -9,9 +9,10 @@ import (
 )
 
 // separateClusters divides answers into those of the cluster that the operator means, and those of
-// other clusters. The operator means the cluster with the most answering members among those that
-// answer at an endpoint. Addresses without an answer count as its own if they are endpoints or in
-// its list of members. In own, the most current answers come first. The function reorders answers.
+// other clusters. Of the clusters that answer at an endpoint, the operator means the one with the
+// most answering members. An address without an answer belongs to that cluster if the address is an
+// endpoint or in the cluster's list of members. In own, the most current answers come first. The
+// function reorders answers.
 func separateClusters(answers []Answer) (own, foreign []Answer) {
 	slices.SortStableFunc(answers, func(a, b Answer) int {
 		const applied = "etcd_server_proposals_applied_total"
@@ -48,7 +49,8 @@ func separateClusters(answers []Answer) (own, foreign []Answer) {
 	})
 	own, foreign = clusters[0], slices.Concat(clusters[1:]...)
 
-	// An address that only the list of another cluster has is no concern of this one.
+	// Keep the silent addresses that the operator has named, or that the chosen cluster lists. The
+	// remaining ones are from the lists of other clusters, and are dropped.
 	list := firstList(own)
 	for _, a := range silent {
 		isListed := slices.ContainsFunc(list, func(l *pb.Member) bool {

@@ -35,9 +35,11 @@ type settingRule struct {
 
 // settingRules returns the rules of all shared settings.
 func settingRules() (rules []settingRule) {
-	add := func(like settingRule, flags ...string) {
-		for _, like.flag = range flags {
-			rules = append(rules, like)
+	// add appends a copy of rule for each flag.
+	add := func(rule settingRule, flags ...string) {
+		for _, flag := range flags {
+			rule.flag = flag
+			rules = append(rules, rule)
 		}
 	}
 	whole := func(value string) string { return value }
@@ -271,7 +273,10 @@ func (c *Cluster) SettingsFor(name string, lost *Member) (all []Setting, known b
 	running := c.running()
 	for _, rule := range settingRules() {
 		value, told := rule.prevailing(running)
-		known = known || told && !rule.isAddress
+		// Addresses do not count, because the list of members has the client URLs of any member.
+		if told && !rule.isAddress {
+			known = true
+		}
 		if value == "" || rule.isAddress || rule.manual != "" {
 			continue
 		}

@@ -26,6 +26,7 @@ const Unlimited = "unlimited"
 func (l Limit) String() string {
 	var parts []string
 	if l.Bytes > 0 {
+		// Use the largest unit in which the size is a whole number.
 		n, units := l.Bytes, []string{"B", "KiB", "MiB", "GiB", "TiB"}
 		for n%1024 == 0 && len(units) > 1 {
 			n, units = n/1024, units[1:]
@@ -153,18 +154,21 @@ func Add(list []Rule, rule Rule) []Rule {
 	result := slices.DeleteFunc(slices.Clone(list), func(r Rule) bool { return r.Pattern == rule.Pattern })
 	result = append(result, rule)
 
-	before, _ := NewRules(list) // contradictory rules apply to no key
+	// If the old rules contradict each other, before is nil and matches no key.
+	before, _ := NewRules(list)
 	depth := strings.Count(rule.Pattern, "/")
 	for _, other := range list {
-		names := strings.SplitAfterN(other.Pattern, "/", depth+1)
-		if len(names) <= depth {
-			continue
+		// Replace the first names of the other pattern with the new prefix: /*/b/ becomes /a/b/.
+		parts := strings.SplitAfterN(other.Pattern, "/", depth+1)
+		if len(parts) <= depth {
+			continue // the other pattern is shorter than the new one
 		}
-		pattern := rule.Pattern + names[depth]
+		pattern := rule.Pattern + parts[depth]
 		if slices.ContainsFunc(result, func(r Rule) bool { return r.Pattern == pattern }) {
 			continue
 		}
 
+		// If an old rule matched this whole pattern, the pattern keeps the limit of that rule.
 		key := []byte(Unescape(pattern))
 		if at, length := before.Match(key); at != NoRule && length == len(key) {
 			result = append(result, Rule{Pattern: pattern, Limit: before.list[at].Limit})
@@ -202,7 +206,8 @@ func (n *node) match(key []byte, at int) (rule, length int) {
 			return rule, length
 		}
 	}
-	if n.wildcard != nil && end > 0 { // */ is not for keys that begin with a slash
+	// end is 0 for the empty name before the leading slash of a key. A * does not match that name.
+	if n.wildcard != nil && end > 0 {
 		if rule, length = n.wildcard.match(key, end+1); rule != NoRule {
 			return rule, length
 		}

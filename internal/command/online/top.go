@@ -53,9 +53,12 @@ func TopCommand(p *command.Process) *cobra.Command {
 				return err
 			}
 			m, err := newMemberClient(a, cmd.InOrStdin(), p.Stderr)
-			if err == nil && f.prefixes {
+			if err != nil {
+				return command.Failure(a.explainFailure(cmd.Context(), err))
+			}
+			if f.prefixes {
 				err = f.showPrefixes(p, m)
-			} else if err == nil {
+			} else {
 				err = f.showTop(p, m)
 			}
 			return command.Failure(a.explainFailure(cmd.Context(), err))
@@ -201,35 +204,38 @@ func truncateLists(p *telemetry.TopPage, rows func(length int) int) *telemetry.T
 // turn gets one more row while there is room. The returned function is for truncateLists, which
 // calls it once for each list, in the same order.
 func distributeLines(p *telemetry.TopPage, height int) func(int) int {
-	var lengths, rows []int
+	// This call of truncateLists cuts nothing. It only collects the lengths of the lists in order.
+	var lengths, rows []int // for each list: the rows that it has, and the rows that it may show
 	truncateLists(p, func(length int) int {
 		lengths, rows = append(lengths, length), append(rows, 0)
 		return length
 	})
-	left := height - 1 // without the first line, which describes the members
-	for gave := true; gave; {
-		gave = false
+
+	freeLines := height - 1 // without the first line, which describes the members
+	for addedRow := true; addedRow; {
+		addedRow = false
 		for i, length := range lengths {
 			lines := 1
 			if rows[i] == 0 {
 				lines = 3 // with an empty line and the heads of the columns
 			}
-			if rows[i] < length && lines <= left {
+			if rows[i] < length && lines <= freeLines {
 				rows[i]++
-				left -= lines
-				gave = true
+				freeLines -= lines
+				addedRow = true
 			}
 		}
 	}
-	next := 0
+
+	calls := 0
 	return func(int) int {
-		next++
-		return rows[next-1]
+		calls++
+		return rows[calls-1]
 	}
 }
 
-// writeTop writes a page as text. name is the width of the names in characters.
-func writeTop(out io.Writer, p *telemetry.TopPage, name int) error {
+// writeTop writes a page as text. nameWidth is the width of the names in characters.
+func writeTop(out io.Writer, p *telemetry.TopPage, nameWidth int) error {
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
 	notShown := ""
 	if len(p.NotShown) > 0 {
@@ -238,7 +244,7 @@ func writeTop(out io.Writer, p *telemetry.TopPage, name int) error {
 	fmt.Fprintf(w, "%s, the last %d seconds; %d watches on %d streams, %d behind, %d events waiting%s\n",
 		telemetry.ReplaceUnprintable(p.Member), p.Seconds, p.Watches.Watches, p.Watches.Streams, p.Watches.Behind,
 		p.Watches.Waiting, notShown)
-	perSecond := max(p.Seconds, 1)
+	seconds := max(p.Seconds, 1)
 	for _, list := range []struct {
 		title string
 		hot   []telemetry.NameStats
@@ -254,8 +260,8 @@ func writeTop(out io.Writer, p *telemetry.TopPage, name int) error {
 		}
 		fmt.Fprintf(w, "\n%s\tREQUESTS/S\tBYTES/S\n", list.title)
 		for _, h := range list.hot {
-			fmt.Fprintf(w, "%s\t%.0f\t%s\n", truncateName(h.Name, name), float64(h.Requests)/float64(perSecond),
-				command.FormatBytes(h.Bytes/perSecond))
+			fmt.Fprintf(w, "%s\t%.0f\t%s\n", truncateName(h.Name, nameWidth), float64(h.Requests)/float64(seconds),
+				command.FormatBytes(h.Bytes/seconds))
 		}
 	}
 	for _, list := range []struct {

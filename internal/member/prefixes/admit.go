@@ -35,7 +35,8 @@ func (p *limitedPut) comparePrefix(other *limitedPut) int {
 }
 
 // Admit returns a *Refusal if a put of a request exceeds a limit, and otherwise nil. It judges a
-// transaction by the puts of all its branches, because this member may lag. It does not block.
+// transaction by the puts of all its branches, because this member may lag, and so cannot tell
+// which branch will run. It does not block.
 //
 // If the caller may not write one of the limited keys, Admit returns nil, and the request is
 // rejected when it is applied. So such a caller learns nothing about the prefix, and cannot use up
@@ -46,7 +47,7 @@ func (t *Tracker) Admit(req *pb.InternalRaftRequest, who auth.Identity, users *a
 		return nil
 	}
 
-	var room [2]limitedPut
+	var room [2]limitedPut // spares a small request an allocation
 	puts := room[:0]
 	if req.Put != nil {
 		puts = tab.appendPut(puts, req.Put)
@@ -68,6 +69,7 @@ func (t *Tracker) Admit(req *pb.InternalRaftRequest, who auth.Identity, users *a
 	if !users.Enabled() || r.isVisibleTo(who, users) {
 		return r
 	}
+	// The caller may not learn the usage. lastRefusal still has it for the log, so change a copy.
 	censored := *r
 	censored.hidesUsage = true
 	return &censored
@@ -107,7 +109,8 @@ func (t *table) appendTxn(puts []limitedPut, r *pb.TxnRequest) []limitedPut {
 // last, so that a request that is too large does not count for them.
 func (t *Tracker) judge(tab *table, puts []limitedPut) *Refusal {
 	if len(puts) > 1 {
-		// Of several puts of one key, the largest comes first.
+		// Sort by prefix and then by key. Of several puts of one key, the largest comes first,
+		// because sumNewKeys counts only the first.
 		slices.SortFunc(puts, func(a, b limitedPut) int {
 			return cmp.Or(a.comparePrefix(&b), bytes.Compare(a.key, b.key), cmp.Compare(b.size, a.size))
 		})
@@ -120,6 +123,8 @@ func (t *Tracker) judge(tab *table, puts []limitedPut) *Refusal {
 		}
 		from = to
 	}
+
+	// The request takes one token from each of its prefixes that has data and a rate.
 	for from := 0; from < len(puts); from = prefixEnd(puts, from) {
 		if g := puts[from].group; g != nil && g.limit.Rate > 0 && !g.takeToken(t.uptime()) {
 			returnTokens(puts[:from])
@@ -168,9 +173,12 @@ func (t *Tracker) judgeSize(tab *table, puts []limitedPut) *Refusal {
 		return nil
 	}
 
+	// If the old revisions alone exceed the limit, all puts are refused, also updates.
 	if limit.Bytes > 0 && has.OldBytes > limit.Bytes {
 		return tab.refuse(first, kindHistory, has.OldBytes, 0)
 	}
+
+	// Otherwise updates pass, and only the new keys must fit.
 	added = t.sumNewKeys(puts)
 	switch {
 	case exceeds(has.Keys, added.Keys, limit.Keys):

@@ -56,9 +56,11 @@ func (t *Tracker) mark() {
 		return
 	}
 	if tab.isStale.Load() {
-		t.Wake()
+		t.Wake() // the applier then counts the keys into a new table
 	}
 
+	// Each pair of marks moves on: the newer mark becomes the older one. The marks of the writes
+	// move at each call, and those of the bytes once in growthInterval.
 	now := t.uptime()
 	tab.writesAt = [2]time.Duration{tab.writesAt[1], now}
 	marksBytes := now-tab.bytesAt[1] >= growthInterval
@@ -121,24 +123,27 @@ func (t *Tracker) Page() *diagnosis.PrefixPage {
 		return page
 	}
 
-	// A second is the least, so that a few writes do not look like a flood.
+	// Rates are taken over at least a second, so that a few writes do not look like a flood.
 	seconds := max(t.uptime()-tab.writesAt[0], time.Second).Seconds()
-	rows := map[*group]int{}
+	rows := map[*group]int{} // the position of each shown group in page.Prefixes
 	for g := range tab.groups {
 		has := g.usage()
 		if has.Bytes == 0 {
 			continue
 		}
 
-		// If only some children of a prefix without a rule had room, it is shown as a whole.
+		// Keys without a rule are grouped by two names, as in /a/b/. If the parent /a/ had no room
+		// for some of its children, all children are added to the row of the parent.
 		shown := g
-		if p := g.parent; p != nil && p.parent != nil && p.closed.Load() {
-			shown = p
+		hasTwoNames := g.parent != nil && g.parent.parent != nil
+		if hasTwoNames && g.parent.closed.Load() {
+			shown = g.parent
 		}
 		if _, known := rows[shown]; !known {
 			rows[shown] = len(page.Prefixes)
+			isRootOfRule := shown.parent == nil && shown.limit != nil
 			page.Prefixes = append(page.Prefixes, diagnosis.PrefixUsage{
-				Prefix: shown.label(), Shared: shown.parent == nil && shown.limit != nil, Limit: shown.limit,
+				Prefix: shown.label(), Shared: isRootOfRule, Limit: shown.limit,
 			})
 		}
 

@@ -95,6 +95,7 @@ type table struct {
 	writesAt, bytesAt [2]time.Duration
 }
 
+// newTable returns a table that has only the roots: one for each rule, and rest.
 func newTable(rules *prefix.Rules, b bounds) *table {
 	t := &table{
 		rules:      rules,
@@ -104,6 +105,7 @@ func newTable(rules *prefix.Rules, b bounds) *table {
 	}
 	t.rest.childPool = &pool{size: b.first, perParent: b.first, maxName: b.name, recounts: true}
 
+	// A rule without wildcards matches one prefix, so its root always has room for that child.
 	spelledOut := &pool{size: math.MaxInt, perParent: 1, maxName: math.MaxInt}
 	for i, rule := range rules.List() {
 		root := &t.shared[i]
@@ -124,11 +126,13 @@ func (t *table) Count(key []byte, change mvcc.Usage, putAt int64) {
 	if change.Keys != 0 {
 		g.keys.Add(change.Keys)
 	}
+	// The puts of a transaction share a revision, and count as one write. putAt is 0 without a put.
 	if putAt > g.lastPut {
 		g.lastPut = putAt
 		g.writes.Add(1)
 	}
 
+	// Once the group itself counts no keys, it may get new children again.
 	if g.bytes.Add(change.Bytes) == 0 {
 		g.closed.Store(false)
 		t.removeEmpty(g)
@@ -141,6 +145,8 @@ func (t *table) groupOf(key []byte) *group {
 		return t.childOf(&t.shared[rule], key[:length])
 	}
 
+	// A key without a rule is grouped by its first two names. first and second are the positions
+	// after these names, and 0 if the key lacks the name.
 	first := nameEnd(key, 1) // a slash at the beginning ends no name
 	if first == 0 {
 		return &t.rest
@@ -154,7 +160,7 @@ func (t *table) groupOf(key []byte) *group {
 		return g
 	}
 	parent := t.childOf(&t.rest, key[:first])
-	if parent == &t.rest {
+	if parent == &t.rest { // there is no room for the first name
 		return parent
 	}
 	return t.childOf(parent, key[:second])
@@ -220,7 +226,8 @@ func (t *table) bucketOf(g *group) *atomic.Pointer[group] {
 // removeEmpty removes a group that has neither data nor children, and then its parent likewise.
 func (t *table) removeEmpty(g *group) {
 	for ; g.parent != nil && g.children == 0 && g.bytes.Load() == 0; g = g.parent {
-		// g keeps its link, because a reader may be at g.
+		// Unlink g from its bucket. g.next stays set, because a reader without a lock may be at g,
+		// and must still reach the rest of the chain.
 		link := t.bucketOf(g)
 		for link.Load() != g {
 			link = &link.Load().next
@@ -230,6 +237,7 @@ func (t *table) removeEmpty(g *group) {
 		p := g.parent.childPool
 		p.used--
 		g.parent.children--
+		// Prefixes that had no room could get their own groups now, but only by a new count.
 		if p.recounts && p.overflowed && p.used <= p.size/2 {
 			t.isStale.Store(true)
 		}

@@ -92,7 +92,11 @@ func (t *Tracker) StateReplaced() {
 // CountStep begins or continues to count the keys, if that is necessary. Only the applier may call
 // it.
 func (t *Tracker) CountStep() {
-	if newest := cmp.Or(t.next, t.current.Load()); !t.hasWantedRules(newest) || t.next == nil && newest.isStale.Load() {
+	// Other rules start a new count at once, also during a count. A stale table starts one only if
+	// no count is in progress. hasWantedRules is false if there is no table yet.
+	newest := cmp.Or(t.next, t.current.Load())
+	isCounting := t.next != nil
+	if !t.hasWantedRules(newest) || (!isCounting && newest.isStale.Load()) {
 		t.next = newTable(t.live.Load().PrefixLimits, t.bounds)
 		t.state.BeginCount(t.next)
 	}
@@ -100,7 +104,7 @@ func (t *Tracker) CountStep() {
 		return
 	}
 	if !t.state.ContinueCount(t.stepLimit) {
-		t.Wake()
+		t.Wake() // ask the applier for another step
 		return
 	}
 
