@@ -199,7 +199,7 @@ type reservingConn struct {
 }
 
 // Invoke implements grpc.ClientConnInterface. If the budget has too little memory left for the
-// response, it returns an error instead.
+// response to a read, it returns an error instead.
 func (c reservingConn) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
 	if err := c.ClientConnInterface.Invoke(ctx, method, args, reply, opts...); err != nil {
 		return err
@@ -216,7 +216,7 @@ func (c reservingConn) Invoke(ctx context.Context, method string, args, reply an
 		return nil
 	}
 
-	share, err := c.budget.Reserve(jsonMemoryFactor * size)
+	share, err := c.reserve(args, jsonMemoryFactor*size)
 	if err != nil {
 		proto.Reset(m) // frees the memory of the response
 		return err
@@ -224,6 +224,21 @@ func (c reservingConn) Invoke(ctx context.Context, method string, args, reply an
 	holder.reservation = share
 	share.Deliver(holder.writer) // so that the response can be ended if the client reads it too slowly
 	return nil
+}
+
+// reserve reserves n bytes for the response to req, which has been executed. Only reads of keys and
+// leases can be refused. Another request may have changed something, and a refusal would tell its
+// client that it has not.
+func (c reservingConn) reserve(req any, n int64) (*request.Reservation, error) {
+	switch req := req.(type) {
+	case *pb.RangeRequest, *pb.LeaseTimeToLiveRequest, *pb.LeaseLeasesRequest:
+		return c.budget.Reserve(n)
+	case *pb.TxnRequest:
+		if etcdapi.IsReadOnly(req) {
+			return c.budget.Reserve(n)
+		}
+	}
+	return c.budget.Resize(nil, n), nil
 }
 
 // requestReservation has the reservation for the response to an HTTP request, nil if there is none.

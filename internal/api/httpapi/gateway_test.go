@@ -63,6 +63,13 @@ func (services) Put(_ context.Context, r *pb.PutRequest) (*pb.PutResponse, error
 	return &pb.PutResponse{Header: &pb.ResponseHeader{Revision: int64(len(r.GetValue()))}}, nil
 }
 
+// Txn responds with a value of 300,000 bytes.
+func (services) Txn(context.Context, *pb.TxnRequest) (*pb.TxnResponse, error) {
+	large := &pb.RangeResponse{Kvs: []*mvccpb.KeyValue{{Value: make([]byte, 300_000)}}}
+	response := &pb.ResponseOp{Response: &pb.ResponseOp_ResponseRange{ResponseRange: large}}
+	return &pb.TxnResponse{Responses: []*pb.ResponseOp{response}}, nil
+}
+
 // Watch responds to each request with the caller's token as the cancel reason. A cancellation of
 // watch 5 ends the stream.
 func (services) Watch(s pb.Watch_WatchServer) error {
@@ -419,6 +426,11 @@ func TestGatewayCounts(t *testing.T) {
 	require.JSONEq(t, `{"code":8,"message":"etcdserver: too many requests"}`, w.Body.String())
 	require.Equal(t, http.StatusOK, post(g, "/v3/kv/range", `{"key":"YQ==","limit":"150000"}`).Code)
 	require.Equal(t, http.StatusOK, post(g, "/v3/kv/range", `{"key":"YQ=="}`).Code)
+
+	// A write has taken effect when its response is counted, so it is not refused.
+	require.Equal(t, http.StatusTooManyRequests,
+		post(g, "/v3/kv/txn", `{"success":[{"requestRange":{"key":"YQ=="}}]}`).Code)
+	require.Equal(t, http.StatusOK, post(g, "/v3/kv/txn", `{"success":[{"requestPut":{"key":"YQ=="}}]}`).Code)
 	require.EqualValues(t, 300<<10, budget.Used())
 	share.Release()
 
