@@ -126,3 +126,12 @@ func TestSecretTextIsKept(t *testing.T) {
 	b.Client = newClient(t)
 	require.NotContains(t, b.get(http.StatusForbidden, "edit?key=/a&value=planted"), "<textarea")
 }
+
+// TestReloadOfUpload: after a failed upload, Reload leads to the form that chooses a file.
+func TestReloadOfUpload(t *testing.T) {
+	endpoint, _ := newCluster(t)
+	b := startConsole(t, "--endpoints="+endpoint)
+	b.open("")
+	b.post(http.StatusBadRequest, "upload?prefix=/a/")
+	require.Contains(t, b.get(http.StatusOK, "upload?prefix=/a/"), `<form action="upload?prefix=%2Fa%2F"`)
+}

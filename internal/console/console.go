@@ -54,6 +54,7 @@ type Server struct {
 	sessions   sessions
 	attempts   attempts
 	uploads    uploads
+	liveViews  liveViews
 	bulkTurns  chan struct{} // has an element for each running request that reads many keys
 
 	mu  sync.Mutex

@@ -28,6 +28,10 @@ var (
 	errUndoConflict = refusal{http.StatusConflict, errors.New("the key has changed meanwhile, so nothing was undone")}
 )
 
+// ErrLoginTimeout is the error of a ConnectFunc whose login gets no answer.
+var ErrLoginTimeout = errors.New(
+	"the login got no answer in time; check that a majority of the members runs, and try again")
+
 // EndpointError says that the flags of the console do not lead to a cluster.
 type EndpointError struct {
 	Endpoints   string // each with the cause, unless RefusedUser is set

@@ -2,6 +2,7 @@ package console_test
 
 import (
 	"fmt"
+	"net"
 	"net/http"
 	"strings"
 	"testing"
@@ -9,6 +10,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
 )
 
 // TestDenied: a page says which right the user lacks. Only a denied read leads to the readable
@@ -149,4 +151,22 @@ func TestWrongInput(t *testing.T) {
 	res, err := c.Get(t.Context(), "/new")
 	require.NoError(t, err)
 	require.EqualValues(t, 5, res.Header.Revision, "nothing was written")
+}
+
+// TestLoginTimeout: a login that gets no answer names the likely cause, and is a fault of the
+// cluster.
+func TestLoginTimeout(t *testing.T) {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	silent := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
+		<-stream.Context().Done()
+		return stream.Context().Err()
+	}))
+	go func() { _ = silent.Serve(listener) }() // it fails only after Stop
+	defer silent.Stop()
+
+	b := startConsole(t, "--endpoints="+listener.Addr().String(), "--dial-timeout=1s")
+	b.open("")
+	require.Contains(t, b.post(http.StatusBadGateway, "sign-in", "name", "alice", "password", "secret"),
+		">the login got no answer in time; check that a majority")
 }

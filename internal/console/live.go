@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -32,11 +33,17 @@ func (r *reader) readLive(ctx context.Context) (page, error) {
 	p := r.newKeyPage(prefix, "")
 	p.Title = "Changes"
 	t, revision, err := r.findWatchable(ctx, prefix)
-	if err == nil {
-		p.Command = r.cluster.Command("ctl watch --prefix", t.narrowPrefix(prefix))
-		p.Body = livePage{r.address("events", "prefix", prefix), revision + 1, r.describeLimits(t)}
+	if err != nil {
+		return p, err
 	}
-	return p, err
+
+	p.Command = r.cluster.Command("ctl watch --prefix", t.narrowPrefix(prefix))
+	// A browser does not tell the script why a stream was refused, so the page says it.
+	if r.liveViews.streams.Load() >= maxLiveViews {
+		return p, errManyLiveViews
+	}
+	p.Body = livePage{r.address("events", "prefix", prefix), revision + 1, r.describeLimits(t)}
+	return p, nil
 }
 
 // findWatchable returns a tree with the keys that the user may watch below a prefix, and the
@@ -87,7 +94,7 @@ const (
 type liveMessage struct {
 	Events []keyRow
 	More   int
-	IsCut  bool // earlier changes were not replayed
+	IsCut  bool // the filter has not searched some changes
 	Error  string
 }
 
@@ -114,15 +121,21 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 		cancel()
 	}
 	from := cmp.Or(rd.number("from"), now+1)
-	if err = cmp.Or(err, rd.badNumber); err != nil {
+	err = cmp.Or(err, rd.badNumber)
+	if err == nil && !reserve(&s.liveViews.streams, 1, maxLiveViews) {
+		err = errManyLiveViews
+	}
+	if err != nil {
 		http.Error(w, explain(err), chooseStatus(err))
 		return
 	}
+	defer s.liveViews.streams.Add(-1)
+
 	w.Header().Set("Content-Type", "text/event-stream")
 	w.Header().Set("X-Accel-Buffering", "no") // nginx would keep the changes until its buffer is full
 	changes := &liveChanges{
 		reader: rd, filter: strings.ToLower(rd.query.Get("filter")), now: now, replayBytes: maxReplayBytes,
-		isCut: from < now-maxReplay,
+		isCut: from < now-maxReplay, views: &s.liveViews,
 	}
 	var watches sync.WaitGroup
 	defer watches.Wait()
@@ -151,7 +164,9 @@ type liveChanges struct {
 	reader      *reader
 	filter      string // in lower case
 	now         int64  // the revision at which the stream has begun
-	replayBytes int    // how many bytes of events up to now each watch reads
+	replayBytes int64  // how many bytes of events up to now each watch reads
+	views       *liveViews
+	skipped     atomic.Int64 // events since the last message for which the backlog had no room
 
 	mu     sync.Mutex
 	events []keyRow // at most liveEvents or filteredEvents
@@ -163,44 +178,72 @@ type liveChanges struct {
 // watchFunc watches keys from a revision on.
 type watchFunc func(ctx context.Context, from int64) clientv3.WatchChan
 
-// collect watches from a revision on, until ctx ends. It never waits for the browser, because
-// etcd's client buffers unread events without a bound.
+// collect watches from a revision on, until ctx or the watch ends. etcd's client buffers unread
+// events without a bound. So the watch is read at once, into a bounded backlog, and another
+// goroutine turns the events into rows.
 func (c *liveChanges) collect(ctx context.Context, from int64, watch watchFunc) {
-	for from = c.read(ctx, from, watch); from > 0; from = c.read(ctx, from, watch) {
+	backlog := make(chan *eventBatch, maxBacklogBatches)
+	var adding sync.WaitGroup
+	adding.Go(func() {
+		for batch := range backlog {
+			if ctx.Err() == nil {
+				c.add(batch.events)
+			}
+			c.views.release(batch)
+		}
+	})
+
+	next, err := c.read(ctx, from, watch, backlog)
+	for next > 0 {
 		c.mu.Lock()
 		c.isCut = true
 		c.mu.Unlock()
+		next, err = c.read(ctx, next, watch, backlog)
 	}
-	c.add(nil, errors.New("the stream has ended"))
-}
+	close(backlog)
+	adding.Wait()
 
-// read reads one watch. If the earlier changes are compacted or too large, it returns the revision
-// at which the next watch begins. Otherwise it returns 0.
-func (c *liveChanges) read(ctx context.Context, from int64, watch watchFunc) (next int64) {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	size := 0
-	for res := range watch(ctx, from) {
-		if res.CompactRevision > from && size == 0 {
-			return res.CompactRevision
-		}
-
-		c.add(res.Events, res.Err())
-		for _, e := range res.Events {
-			size += len(e.Kv.Key) + len(e.Kv.Value)
-		}
-		if n := len(res.Events); n > 0 && res.Events[n-1].Kv.ModRevision < c.now && size > c.replayBytes {
-			return c.now + 1
-		}
-	}
-	return 0
-}
-
-// add adds the events that pass the filter. ended is nil unless their watch has ended.
-func (c *liveChanges) add(events []*mvccpb.Event, ended error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.ended = cmp.Or(c.ended, ended)
+	c.ended = cmp.Or(c.ended, err, errors.New("the stream has ended"))
+}
+
+// read reads one watch into a backlog, and skips the events for which that has no room. If the
+// earlier changes are compacted or too large, it returns the revision at which the next watch
+// begins. Otherwise it returns 0 and the error of the watch.
+func (c *liveChanges) read(
+	ctx context.Context, from int64, watch watchFunc, backlog chan<- *eventBatch,
+) (next int64, err error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	var received int64 // bytes
+	for res := range watch(ctx, from) {
+		if res.CompactRevision > from && received == 0 {
+			return res.CompactRevision, nil
+		}
+		err = cmp.Or(err, res.Err())
+		if len(res.Events) == 0 {
+			continue
+		}
+
+		batch := newEventBatch(res.Events)
+		if !c.views.enqueue(backlog, batch) {
+			c.skipped.Add(int64(len(res.Events)))
+		}
+		received += batch.bytes
+		isReplaying := res.Events[len(res.Events)-1].Kv.ModRevision < c.now
+		if isReplaying && received > c.replayBytes {
+			return c.now + 1, nil
+		}
+	}
+	return 0, err
+}
+
+// add adds the events that pass the filter. It only counts those for which the next message has no
+// room.
+func (c *liveChanges) add(events []*mvccpb.Event) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	for _, e := range events {
 		if c.filter == "" && len(c.events) == liveEvents {
 			c.more++
@@ -222,6 +265,11 @@ func (c *liveChanges) take() liveMessage {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	message := liveMessage{Events: c.events, More: c.more, IsCut: c.isCut}
+	if skipped := int(c.skipped.Swap(0)); c.filter == "" {
+		message.More += skipped
+	} else if skipped > 0 { // it is unknown how many of them pass the filter
+		message.IsCut = true
+	}
 	if c.ended != nil {
 		message.Error = explain(c.ended)
 	}
@@ -239,7 +287,8 @@ func (r *reader) streamEvents(w http.ResponseWriter, changes *liveChanges) {
 	for sent := time.Now(); ; {
 		<-ticker.C
 		message := changes.take()
-		if len(message.Events) == 0 && !message.IsCut && message.Error == "" && time.Since(sent) <= liveHeartbeat {
+		hasNews := len(message.Events) > 0 || message.More > 0 || message.IsCut || message.Error != ""
+		if !hasNews && time.Since(sent) <= liveHeartbeat {
 			continue
 		}
 		if !message.send(w, r.language) || message.Error != "" {

@@ -2,7 +2,11 @@ package console
 
 import (
 	"context"
+	"net/http"
+	"net/http/httptest"
+	"sync"
 	"testing"
+	"testing/synctest"
 
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -14,7 +18,7 @@ import (
 func TestReplayIsBounded(t *testing.T) {
 	t.Parallel()
 	// Further events are only counted.
-	changes := &liveChanges{now: 20, replayBytes: 25, events: make([]keyRow, liveEvents)}
+	changes := &liveChanges{now: 20, replayBytes: 25, events: make([]keyRow, liveEvents), views: &liveViews{}}
 	var begun []int64
 	changes.collect(t.Context(), 2, func(_ context.Context, from int64) clientv3.WatchChan {
 		begun = append(begun, from)
@@ -35,4 +39,69 @@ func TestReplayIsBounded(t *testing.T) {
 	require.Equal(t, []int64{2, 5, 21}, begun)
 	require.Equal(t, 3+10, message.More)
 	require.True(t, message.IsCut)
+}
+
+// slowCluster identifies no value until resumed is closed.
+type slowCluster struct {
+	Cluster
+	resumed chan struct{}
+}
+
+func (c slowCluster) IdentifyObject([]byte) (kind, label string) {
+	<-c.resumed
+	return "", ""
+}
+
+// TestLagIsBounded: a live view reads its watch while its filter is slow. It skips the events
+// beyond the backlog, and says so.
+func TestLagIsBounded(t *testing.T) {
+	t.Parallel()
+	const sent, size = 10, maxBacklogBytes / 4
+	kv := &mvccpb.KeyValue{Key: []byte("a"), Value: make([]byte, size)}
+	for _, filter := range []string{"", "a"} {
+		slow := slowCluster{resumed: make(chan struct{})}
+		changes := &liveChanges{reader: newReader(slow, nil, english), filter: filter, views: &liveViews{}}
+		watch := make(chan clientv3.WatchResponse)
+		go func() {
+			for range sent {
+				watch <- clientv3.WatchResponse{Events: []*mvccpb.Event{{Kv: kv}}}
+			}
+			watch <- clientv3.WatchResponse{} // it is received after the last event was handled
+			close(watch)
+			close(slow.resumed)
+		}()
+		changes.collect(t.Context(), 1, func(context.Context, int64) clientv3.WatchChan { return watch })
+
+		message := changes.take()
+		require.Len(t, message.Events, 3)
+		require.Equal(t, filter != "", message.IsCut)
+		require.Equal(t, filter == "", message.More == sent-3)
+		require.Zero(t, changes.views.backlogBytes.Load())
+	}
+}
+
+// TestManyLiveViews: a console refuses a further live view until another one has ended.
+func TestManyLiveViews(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := &Server{}
+		watch := func(ctx context.Context) int {
+			w := httptest.NewRecorder()
+			s.serveEvents(w, httptest.NewRequestWithContext(ctx, http.MethodGet, "/events", nil),
+				&session{cluster: quietCluster{}})
+			return w.Code
+		}
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		var views sync.WaitGroup
+		for range maxLiveViews {
+			views.Go(func() { watch(ctx) })
+		}
+		synctest.Wait()
+		require.Equal(t, http.StatusTooManyRequests, watch(ctx))
+
+		cancel()
+		views.Wait()
+		require.Equal(t, http.StatusOK, watch(ctx))
+	})
 }

@@ -129,6 +129,7 @@ type reader struct {
 	isStale    bool       // see staleKV
 	outage     *outageMemory
 	uploads    *uploads
+	liveViews  *liveViews
 }
 
 // openReader returns the reader for a request, with the connection of its session. After an error,
@@ -137,7 +138,7 @@ func (s *Server) openReader(r *http.Request, current *session) (rd *reader, sign
 	malformed := parseForm(r)
 	c, signedIn, err := current.connection(s.Connect)
 	rd = newReader(c, r.Form, chooseLanguage(r))
-	rd.isReadOnly, rd.outage, rd.uploads = s.IsReadOnly, &current.outage, &s.uploads
+	rd.isReadOnly, rd.outage, rd.uploads, rd.liveViews = s.IsReadOnly, &current.outage, &s.uploads, &s.liveViews
 	// Only the body of a POST counts. So no address reveals a secret, whether it is shared,
 	// bookmarked or linked from another site.
 	rd.isRevealed = r.PostForm.Has("reveal")

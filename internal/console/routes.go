@@ -90,6 +90,10 @@ var otherPages = map[string]handler{
 	"events": func(s *Server, w http.ResponseWriter, r *http.Request, current *session, _ string) {
 		s.serveEvents(w, r, current)
 	},
+	// A browser that reloads the page of a failed upload sends no file.
+	"upload": func(_ *Server, w http.ResponseWriter, r *http.Request, _ *session, _ string) {
+		redirect(w, ownAddress(r))
+	},
 }
 
 // forms has the handlers of POST.
@@ -165,9 +169,12 @@ func isOwnPage(address string) bool {
 }
 
 // ownAddress returns the relative address of the requested page, or the first page if there is no
-// such page.
+// such page. For an upload, it returns the page that chooses the file.
 func ownAddress(r *http.Request) string {
 	address := r.URL.Path[strings.LastIndex(r.URL.Path, "/")+1:]
+	if address == "upload" {
+		address = "import"
+	}
 	if r.URL.RawQuery != "" {
 		address += "?" + r.URL.RawQuery
 	}

@@ -128,8 +128,12 @@ func (s *Server) serveSignIn(w http.ResponseWriter, r *http.Request, current *se
 		opened.browser = s.Member.NewBrowser(r)
 	}
 	var err error
-	if opened.cluster, err = s.logIn(r.Context(), opened.browser, opened.owner,
-		r.PostFormValue("password")); err != nil {
+	opened.cluster, err = s.logIn(r.Context(), opened.browser, opened.owner, r.PostFormValue("password"))
+	if errors.Is(err, ErrLoginTimeout) {
+		refuse(http.StatusBadGateway, err)
+		return
+	}
+	if err != nil {
 		refuse(http.StatusForbidden, err)
 		return
 	}

@@ -124,7 +124,7 @@ func consoleRoutes() []guardedRoute {
 	const read, txn = "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Txn"
 	return []guardedRoute{
 		{route: "GET style.css"}, {route: "GET script.js"}, {route: "GET sign-in"},
-		{route: "GET ", status: http.StatusSeeOther},
+		{route: "GET ", status: http.StatusSeeOther}, {route: "GET upload", status: http.StatusSeeOther},
 
 		{route: "GET keys", needs: keyOwner, request: "GET keys?prefix=a/", shows: "treasure", line: read},
 		{

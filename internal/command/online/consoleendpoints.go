@@ -11,7 +11,9 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/console"
@@ -52,6 +54,10 @@ func (c *consoleCall) warnOfAccess(ctx context.Context) {
 func explainLogin(err error) error {
 	if errors.Is(err, rpctypes.ErrAuthFailed) {
 		return rpctypes.ErrAuthFailed
+	}
+	// A member may notice the deadline before the client does.
+	if errors.Is(err, context.DeadlineExceeded) || status.Code(err) == codes.DeadlineExceeded {
+		return console.ErrLoginTimeout
 	}
 	return errors.New(trimRPCPrefix(err))
 }
