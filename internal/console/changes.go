@@ -65,8 +65,9 @@ type missingState struct {
 // later.
 func (r *reader) parseSince() (w when.When, exact string, err error) {
 	w, err = when.Parse(cmp.Or(strings.TrimSpace(r.query.Get("since")), defaultSince), time.Now())
+	// The name of a point in an archive is refused, because the point may be of another cluster.
 	switch {
-	case err != nil || w == when.When{} || w.Point != "": // a point may be of another cluster
+	case err != nil || w == when.When{} || w.Point != "":
 		return w, "", refusal{http.StatusBadRequest, errors.New(
 			"the time is not understood; write it as in 10m, 14:03 or 2026-12-19 14:03, or give a revision")}
 	case w.Time.After(time.Now()):
@@ -91,7 +92,8 @@ func (r *reader) newUndo(ctx context.Context, s selection, target revert.State, 
 	}, r.badNumber
 }
 
-// newRestore is newUndo with the further parameters of "What changed?".
+// newRestore is newUndo with the further parameters of "What changed?". The parameter only limits
+// the undo to deleted keys, and until limits it to the changes up to that revision.
 func (r *reader) newRestore(
 	ctx context.Context, s selection, target revert.State, preview int64,
 ) (*revert.Undo, error) {
@@ -157,7 +159,10 @@ func (r *reader) readChanges(ctx context.Context) (page, error) {
 		return p, err
 	}
 	defer discard(body.State)
-	if body.State.Saved == nil { // after a restore, an archive may have a revision twice
+
+	// A state of the cluster is named by its revision from here on. A state of the archive keeps
+	// the user's time, because an archive may have a revision twice after a restore.
+	if body.State.Saved == nil {
 		exact = formatNumber(body.State.Revision)
 	}
 	p.Command = r.undoCommand(s, exact, body.State.Flags)
@@ -211,7 +216,8 @@ func (r *reader) offerRestore(ctx context.Context, body *changesPage, exact stri
 		return
 	}
 
-	if body.Deleted > 0 && body.Created+body.Changed > 0 || r.isOn("only") {
+	hasDeletedAndOthers := body.Deleted > 0 && body.Created+body.Changed > 0
+	if hasDeletedAndOthers || r.isOn("only") {
 		body.Options = append(body.Options, r.newOption("changed", "only", r.say("Only deleted keys")))
 	}
 	r.offerLeaseOptions(body.plan, "changed")
@@ -260,6 +266,7 @@ func (r *reader) restore(ctx context.Context) (string, error) {
 		return "", err
 	}
 	defer discard(state)
+	// The parameter found has the revision of the state that the preview has shown.
 	if state.Revision != r.number("found") {
 		return "", refusal{http.StatusConflict, errors.New("the preview is outdated; open it again")}
 	}
@@ -292,7 +299,8 @@ var errDeleteAll = refusal{
 func (r *reader) readDelete(ctx context.Context) (page, error) {
 	s := r.selectKeys()
 	p := r.newKeyPage(s.Name, "")
-	if p.Title = "Delete"; s.Name == "" {
+	p.Title = "Delete"
+	if s.Name == "" {
 		return p, errDeleteAll
 	}
 	u, err := r.newUndo(ctx, s, withoutKeys(), 0)

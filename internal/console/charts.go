@@ -30,6 +30,7 @@ func (r *reader) drawCharts(samples []diagnosis.Sample) (charts []chart, minutes
 		return nil, 0
 	}
 	end := samples[len(samples)-1].Time
+	// Choose the shortest span that has all samples, or else the longest span.
 	for _, minutes = range []int{2, 5, 15, 30, int(diagnosis.SampleAge.Minutes())} {
 		if end-samples[0].Time <= int64(60*minutes) {
 			break
@@ -63,7 +64,7 @@ func (r *reader) drawCharts(samples []diagnosis.Sample) (charts []chart, minutes
 func drawPaths(samples []diagnosis.Sample, place func(diagnosis.Sample) (x, y float64)) (line, area string) {
 	const interval = int64(diagnosis.SampleInterval / time.Second)
 	for len(samples) > 0 {
-		n := 1
+		n := 1 // the number of samples before the next gap
 		for n < len(samples) && samples[n].Time-samples[n-1].Time <= interval {
 			n++
 		}

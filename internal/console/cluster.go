@@ -108,7 +108,7 @@ func (r *reader) readLoad(ctx context.Context) (page, error) {
 		table := busiestTable{Title: list.Title}
 		for _, s := range list.all[:min(len(list.all), loadRows)] {
 			name := link{Text: telemetry.QuoteUnprintable(s.Name)}
-			// members replace what they cannot print
+			// Members replace the bytes that they cannot print, so a link would miss such a prefix.
 			if list.hasPrefix && !strings.ContainsRune(s.Name, unicode.ReplacementChar) {
 				name.Address = r.address("keys", "prefix", s.Name)
 			}
@@ -289,6 +289,8 @@ type permission struct {
 	Keys   link
 }
 
+// readUsers lists all users and roles. A user that may not list them sees only itself and its
+// roles.
 func (r *reader) readUsers(ctx context.Context) (page, error) {
 	p := page{Title: "Users and roles", Section: "users", Command: r.cluster.Command("ctl user list")}
 	c := r.cluster.API()
@@ -311,6 +313,7 @@ func (r *reader) readUsers(ctx context.Context) (page, error) {
 	default:
 		return p, err
 	}
+
 	body.MoreUsers = max(len(users)-maxUsers, 0)
 	for _, name := range users[:len(users)-body.MoreUsers] {
 		user, err := c.UserGet(ctx, name)
@@ -322,6 +325,7 @@ func (r *reader) readUsers(ctx context.Context) (page, error) {
 			roles = user.Roles
 		}
 	}
+
 	body.MoreRoles = max(len(roles)-maxRoles, 0)
 	for _, name := range roles[:len(roles)-body.MoreRoles] {
 		role, err := c.RoleGet(ctx, name)
@@ -330,6 +334,8 @@ func (r *reader) readUsers(ctx context.Context) (page, error) {
 		}
 		body.addRole(roleRow{name, r.describePermissions(name, role.Perm)})
 	}
+
+	// Users can have the role root although it was never added, and is therefore not listed.
 	hasRoot := func(user userRow) bool { return slices.Contains(user.Roles, rootRole) }
 	if !slices.Contains(roles[:len(body.Roles)], rootRole) && slices.ContainsFunc(body.Users, hasRoot) {
 		body.addRole(roleRow{rootRole, r.describePermissions(rootRole, nil)})

@@ -55,8 +55,11 @@ func (r *reader) checkCreatable(ctx context.Context, name string) error {
 			return err
 		}
 		isObject := func(kv *mvccpb.KeyValue) bool { return r.inspect(string(kv.Key), kv.Value).isOfKubernetes() }
-		if isEmpty := err != nil || len(res.Kvs) == 0; isEmpty && before == "" ||
-			!isEmpty && slices.ContainsFunc(res.Kvs, isObject) {
+		isRegistry := before == "" // unless the user sees keys in the folder
+		if err == nil && len(res.Kvs) > 0 {
+			isRegistry = slices.ContainsFunc(res.Kvs, isObject)
+		}
+		if isRegistry {
 			return errRegistry
 		}
 	}
@@ -88,7 +91,7 @@ func (g *registryGuard) findReason(ctx context.Context, c revert.Change) string 
 
 // isInRegistry reports whether checkCreatable refuses a key.
 func (g *registryGuard) isInRegistry(ctx context.Context, key string) bool {
-	end := 0
+	end := 0 // key[:end] ends with a registry folder, or is empty if the key is in none
 	for _, folder := range registryFolders {
 		if at := strings.Index(key, folder); at >= 0 {
 			end = max(end, at+len(folder))
@@ -98,7 +101,8 @@ func (g *registryGuard) isInRegistry(ctx context.Context, key string) bool {
 	found, isKnown := g.isRegistry[key[:end]]
 	if !isKnown {
 		err := g.reader.checkCreatable(ctx, key[:end])
-		if found = errors.Is(err, errRegistry); !found {
+		found = errors.Is(err, errRegistry)
+		if !found {
 			g.err = cmp.Or(g.err, err)
 		}
 		g.isRegistry[key[:end]] = found

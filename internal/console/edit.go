@@ -91,9 +91,10 @@ func (r *reader) newEditPage(key string, current *mvccpb.KeyValue, value string)
 func (r *reader) readEdit(ctx context.Context) (page, error) {
 	key, revision := r.query.Get("key"), r.number("revision")
 	current, err := r.readEditable(ctx, key, 0)
-	shown := current
+	shown := current // the version whose value the form has
 	if err == nil && revision > 0 {
-		if shown, err = r.readEditable(ctx, key, revision); err == nil && shown.ModRevision == 0 {
+		shown, err = r.readEditable(ctx, key, revision)
+		if err == nil && shown.ModRevision == 0 {
 			err = refusal{http.StatusNotFound, errors.New("the key did not exist at this revision")}
 		}
 	}
@@ -131,15 +132,17 @@ func (r *reader) mayWriteRange(ctx context.Context, wanted keyRange) bool {
 		return false
 	}
 	c := r.cluster.API()
-	if c.Username == "" {
+	if c.Username == "" { // the roles are unknown
 		return true
 	}
 	ranges, err := readAllowedRanges(ctx, c, authpb.WRITE)
-	if err != nil || slices.ContainsFunc(ranges, func(keys keyRange) bool {
-		return keys.intersect(wanted) == wanted
-	}) {
+	coversWanted := func(keys keyRange) bool { return keys.intersect(wanted) == wanted }
+	if err != nil || slices.ContainsFunc(ranges, coversWanted) {
 		return true
 	}
+
+	// The roles forbid the write, but they apply only while authentication is on. Only then can
+	// the request for its status be denied.
 	status, err := c.AuthStatus(ctx)
 	isEnforced := isDenied(err) || err == nil && status.Enabled
 	return !isEnforced
@@ -199,7 +202,7 @@ func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 	if r.query.Get("revision") == "" || !r.query.Has("value") {
 		return p, 0, errIncompleteForm
 	}
-	shown := r.number("revision")
+	shown := r.number("revision") // of the version that the user has seen, 0 for a new key
 	if err := cmp.Or(r.badNumber, r.inspect(key, []byte(value)).checkEditable()); err != nil {
 		return p, 0, err
 	}
@@ -210,6 +213,7 @@ func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 	if err != nil {
 		return p, 0, err
 	}
+
 	if r.query.Has("write") && current.ModRevision == shown {
 		write := clientv3.OpPut(key, value)
 		if shown > 0 {
@@ -218,17 +222,20 @@ func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 		if written, err := r.writeIfAt(ctx, key, shown, write); err != nil || written > 0 {
 			return p, written, err
 		}
+		// Another client has just changed the key, so the difference needs its new version.
 		if current, err = r.readEditable(ctx, key, 0); err != nil {
 			return p, 0, err
 		}
 	}
+
 	p, body := r.newEditPage(key, current, value)
 	body.Begun, body.IsUnsent = shown, true
 	if r.query.Has("again") { // the button that leads back to the text
 		body.Revision, body.Reveal = r.number("again"), ""
 		return p, 0, r.badNumber
 	}
-	// also if the form is sent again because the response was lost
+
+	// An equal value is no conflict: the form may be sent again because the response was lost.
 	body.IsSame = current.ModRevision > 0 && value == string(current.Value)
 	switch {
 	case current.ModRevision == shown || body.IsSame:
@@ -239,7 +246,7 @@ func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 	default:
 		p.Error = "The key has changed meanwhile. Nothing was written. This is the difference to its new value."
 	}
-	if body.Reveal == "" {
+	if body.Reveal == "" { // the current value is no hidden secret
 		body.Changes = diff.Compare(current.Value, []byte(value), maxEditChanges)
 		body.BreaksJSON = isJSON(current.Value) && !json.Valid([]byte(value))
 	}
@@ -279,7 +286,8 @@ func (r *reader) undo(ctx context.Context) error {
 // key, which offer to undo it.
 func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *session) {
 	rd, signedIn, err := s.openReader(r, current)
-	if err == nil && rd.isRevealed && len(r.PostForm) == 1 { // the button that reveals a secret leads to the first form
+	// A form with only the field reveal asks for the secret value in the editor.
+	if err == nil && rd.isRevealed && len(r.PostForm) == 1 {
 		s.servePage(w, r, current, "edit")
 		return
 	}

@@ -68,7 +68,7 @@ func needsSignIn(err error) bool {
 // cluster or the connection to it has failed.
 func findRefusal(err error) (found refusal, ok bool) {
 	switch known := rpctypes.Error(err); {
-	case errors.As(err, &found):
+	case errors.As(err, &found): // err is a refusal already
 	case errors.Is(known, rpctypes.ErrAuthFailed):
 		found = refusal{
 			http.StatusForbidden,
@@ -131,8 +131,8 @@ type failedPage struct {
 
 // writeFailure answers with an error instead of the page p.
 func writeFailure(w http.ResponseWriter, r *http.Request, p page, err error) {
-	// only pages about keys have parents
-	body := failedPage{IsReadDenied: isDenied(err) && p.Parents != nil}
+	isAboutKeys := p.Parents != nil
+	body := failedPage{IsReadDenied: isDenied(err) && isAboutKeys}
 	body.NeedsSignIn = needsSignIn(err) || errors.Is(err, errSessionEnded)
 	body.IsClusterFault = chooseStatus(err) == http.StatusBadGateway && p.Section != "cluster"
 	p.Body, p.Error = body, explain(err)

@@ -173,7 +173,12 @@ func (r *reader) readVersions(ctx context.Context) (page, error) {
 		p.Command = r.cluster.Command("history", key)
 	}
 	r.offerChanges(ctx, body, key)
-	if undone := r.number("undone"); at == 0 && (len(body.Rows) == 0 || body.Rows[0].Revision > undone) {
+
+	// After an undo, the address names the undone revision. The page confirms the undo only if the
+	// key has changed since that revision, or no longer exists.
+	undone := r.number("undone")
+	hasChangedSince := len(body.Rows) == 0 || body.Rows[0].Revision > undone
+	if body.IsFirstPage && hasChangedSince {
 		body.Undone = undone
 	}
 	p.Body = body
@@ -202,7 +207,11 @@ func (r *reader) findDeletions(
 		return reading.Err()
 	})
 	body.IsCompacted = compacted > 0
-	if body.IsIncomplete = err != nil && reading.Err() != nil && ctx.Err() == nil; body.IsIncomplete {
+
+	// A search that has reached deletionsTimeout or maxDeletions has not failed.
+	hasReachedBound := reading.Err() != nil && ctx.Err() == nil
+	body.IsIncomplete = err != nil && hasReachedBound
+	if body.IsIncomplete {
 		return revisions, nil
 	}
 	return revisions, err
@@ -232,11 +241,14 @@ func (r *reader) walkVersions(ctx context.Context, body *versionsPage, key strin
 				r.inspect(key, res.Kvs[0].Value)
 		}
 		r.compareLast(body, row)
+
+		// The key did not exist at this revision. The row is the last deletion up to it.
 		if row.IsDeleted {
 			for len(deletions) > 0 && deletions[len(deletions)-1] > at {
 				deletions = deletions[:len(deletions)-1]
 			}
 			if len(deletions) == 0 {
+				// Offer the search for deletions, unless it has run or the history begins here.
 				if !r.query.Has("deleted") && at > 1 {
 					if body.IsFirstPage && len(body.Rows) == 0 {
 						at = 0 // the next page has the first version, if there is one
@@ -247,9 +259,12 @@ func (r *reader) walkVersions(ctx context.Context, body *versionsPage, key strin
 			}
 			row.Revision = deletions[len(deletions)-1]
 		}
+
 		size += row.Value.Size()
-		if n := len(body.Rows); n == pageVersions || n > 0 && size > versionBytes ||
-			n >= minVersions && time.Now().After(until) {
+		isFull := len(body.Rows) == pageVersions
+		isLarge := len(body.Rows) > 0 && size > versionBytes
+		isLate := len(body.Rows) >= minVersions && time.Now().After(until)
+		if isFull || isLarge || isLate {
 			body.Older, body.IsCompacted = next(r.query.Get("deleted")), false
 			return nil
 		}
@@ -257,7 +272,8 @@ func (r *reader) walkVersions(ctx context.Context, body *versionsPage, key strin
 	}
 }
 
-// compareLast sets the changes of the last row of a page, which follows an older version.
+// compareLast sets the changes of the last row of a page, which follows an older version. older is
+// empty if that version is compacted.
 func (r *reader) compareLast(body *versionsPage, older *versionRow) {
 	if len(body.Rows) == 0 {
 		return
@@ -266,7 +282,8 @@ func (r *reader) compareLast(body *versionsPage, older *versionRow) {
 	if older.readAt != 0 { // otherwise the row's own revision may be compacted
 		row.readAt = row.Revision
 	}
-	if row.IsHidden = r.isHidden(row.Value) || r.isHidden(older.Value); row.IsHidden || row.Value.Encryption != "" {
+	row.IsHidden = r.isHidden(row.Value) || r.isHidden(older.Value)
+	if row.IsHidden || row.Value.Encryption != "" {
 		return
 	}
 	row.Changes = compareValues(older.Value.bytes, row.Value.bytes)
@@ -297,7 +314,8 @@ func (r *reader) describeVersions(ctx context.Context, body *versionsPage, key s
 // if the user may write the key.
 func (r *reader) offerChanges(ctx context.Context, body *versionsPage, key string) {
 	mayWrite := sync.OnceValue(func() bool { return r.mayWrite(ctx, key) })
-	// The form would damage some values, and creates no key among the objects of Kubernetes.
+	// The editor would damage some values, and creates no key among the objects of Kubernetes.
+	// Such versions are restored by "What changed?", which writes the stored bytes.
 	isRefused := sync.OnceValue(func() bool { return r.checkCreatable(ctx, key) != nil })
 	for i, row := range body.Rows {
 		switch isNewest := i == 0 && body.IsFirstPage; {

@@ -73,7 +73,7 @@ func chooseLanguage(r *http.Request) language {
 		tag, quality, hasQuality := strings.Cut(accepted, ";")
 		weight := 1.0
 		if hasQuality {
-			// 0 without a number
+			// A malformed number gives the weight 0, with which the language is never chosen.
 			weight, _ = strconv.ParseFloat(strings.TrimPrefix(strings.TrimSpace(quality), "q="), 64)
 		}
 		if l := parseLanguage(tag); l != "" && weight > bestWeight {

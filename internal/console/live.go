@@ -47,8 +47,8 @@ func (r *reader) readLive(ctx context.Context) (page, error) {
 }
 
 // findWatchable returns a tree with the keys that the user may watch below a prefix, and the
-// current revision. Members check a watch like a range. They also check the ranges in a branch of a
-// transaction that does not run, and then count no keys.
+// current revision. A watch needs the same permission as a range. The probe puts that range into
+// the branch of a transaction that does not run, so members check the permission but count no keys.
 func (r *reader) findWatchable(ctx context.Context, prefix string) (t *tree, revision int64, err error) {
 	t, err = r.readTree(ctx, func(t *tree) error {
 		ranges := t.below(prefix)
@@ -114,7 +114,7 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 	c, _, err := current.connection(s.Connect)
 	rd, prefix := newReader(c, r.URL.Query(), chooseLanguage(r)), r.URL.Query().Get("prefix")
 	var t *tree
-	var now int64
+	var now int64 // the current revision
 	if err == nil {
 		ctx, cancel := context.WithTimeout(r.Context(), pageTimeout)
 		t, now, err = rd.findWatchable(ctx, prefix)
@@ -139,13 +139,14 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 	}
 	var watches sync.WaitGroup
 	defer watches.Wait()
-	// The watches of a client share a stream if they have the same metadata. A stream keeps its
-	// first token, which may have expired for a later view.
+
+	// The watches of a client share a stream if they have the same metadata, and a stream keeps its
+	// first token, which may have expired by now. A random field gives this view its own stream.
 	ctx, cancel := context.WithCancel(metadata.AppendToOutgoingContext(clientv3.WithRequireLeader(r.Context()),
 		rpc.LiveViewField, rand.Text()))
 	defer cancel()
 	for _, keys := range t.below(prefix) {
-		// The first message tells the browser that all watches have begun.
+		// Wait for each watch, because the first message tells the browser that all have begun.
 		begun := make(chan struct{})
 		begin := sync.OnceFunc(func() { close(begun) })
 		watch := func(ctx context.Context, from int64) clientv3.WatchChan {
@@ -251,7 +252,7 @@ func (c *liveChanges) add(events []*mvccpb.Event) {
 		}
 
 		switch row := c.reader.describeEvent(e); {
-		case !strings.Contains(strings.ToLower(c.reader.formatRow(row)), c.filter):
+		case !strings.Contains(strings.ToLower(c.reader.formatRow(row)), c.filter): // it is left out
 		case len(c.events) == filteredEvents:
 			c.more++
 		default:

@@ -77,9 +77,11 @@ func (r *reader) readOverview(ctx context.Context) (page, error) {
 		return page{Section: firstPage}, err
 	}
 
-	// Signing in needs a majority. Without one, the page shows what members tell all clients.
+	// If members withhold details from a browser without a user, a read finds out whether it must
+	// sign in. That needs a majority. Without one, the page shows what members tell all clients.
 	contact := status.Cluster.Contact()
-	if status.Cluster.NeedsUser() && r.cluster.API().Username == "" && contact != nil && contact.Serves {
+	canSignIn := contact != nil && contact.Serves
+	if status.Cluster.NeedsUser() && r.cluster.API().Username == "" && canSignIn {
 		if _, err := r.cluster.API().Get(ctx, firstKey, clientv3.WithCountOnly()); needsSignIn(err) {
 			return page{}, err
 		}
@@ -91,8 +93,9 @@ func (r *reader) readOverview(ctx context.Context) (page, error) {
 // returns the error if the request has caused it, or if the flags have a wrong password.
 func (s *Server) surveyInstead(ctx context.Context, r *reader, failure error) (page, error) {
 	endpoints := &EndpointError{}
-	if _, isRefused := findRefusal(failure); isRefused || s.Survey == nil ||
-		errors.As(failure, &endpoints) && endpoints.RefusedUser != "" {
+	hasWrongPassword := errors.As(failure, &endpoints) && endpoints.RefusedUser != ""
+	_, isRefused := findRefusal(failure)
+	if isRefused || hasWrongPassword || s.Survey == nil {
 		return page{}, failure
 	}
 
@@ -207,7 +210,8 @@ func describeData(m *diagnosis.Member, problems []Problem) *dataCard {
 		}
 		return 0
 	}
-	// Members of etcd count their whole file, and members of Dolmen only the bytes in use.
+	// Members of etcd count their whole file, and members of Dolmen only the bytes in use. Only
+	// Dolmen has the metric dolmen_backup_enabled.
 	used := "etcd_mvcc_db_total_size_in_bytes"
 	if m.Metrics.Value("dolmen_backup_enabled").IsKnown() {
 		used = "etcd_mvcc_db_total_size_in_use_in_bytes"
@@ -220,9 +224,10 @@ func describeData(m *diagnosis.Member, problems []Problem) *dataCard {
 		Level: levelGood, Used: known(used), Quota: known("etcd_server_quota_backend_bytes"),
 		Keys: known("etcd_debugging_mvcc_keys_total"),
 	}
+	isNearQuota := data.Quota > 0 && data.Percent() > warningPercent
 	if len(filterProblems(problems, noSpace)) > 0 {
 		data.Level = levelFull
-	} else if len(filterProblems(problems, quotaLow)) > 0 || data.Quota > 0 && data.Percent() > warningPercent {
+	} else if len(filterProblems(problems, quotaLow)) > 0 || isNearQuota {
 		data.Level = levelWarning
 	}
 	return data
@@ -231,7 +236,8 @@ func describeData(m *diagnosis.Member, problems []Problem) *dataCard {
 // describeBackup returns the age of the continuous backup.
 func (r *reader) describeBackup(status *Status, now time.Time) backupCard {
 	card := backupCard{State: r.say("Unknown")}
-	var lag, full, verified time.Duration // the last two since 1970
+	var lag time.Duration
+	var full, verified time.Duration // the Unix times of the last full snapshot and tested restore
 	seconds := func(n diagnosis.Number) time.Duration {
 		if n > 0 {
 			return time.Duration(n) * time.Second
@@ -245,7 +251,7 @@ func (r *reader) describeBackup(status *Status, now time.Time) backupCard {
 			verified = max(verified, seconds(m.Metrics.Value("dolmen_backup_last_verified_timestamp_seconds")))
 		}
 	}
-	if card.Level == "" {
+	if card.Level == "" { // no member reports a backup
 		if len(filterProblems(status.Problems, "no-backup")) > 0 {
 			card.State, card.Details = r.say("None"), []string{r.say("Set --backup-to on all members.")}
 		}

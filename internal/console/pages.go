@@ -99,7 +99,7 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 	if err == nil {
 		if err = rd.expandKey(ctx); err == nil {
 			p, err = read(rd, ctx)
-			err = cmp.Or(rd.badNumber, err)
+			err = cmp.Or(rd.badNumber, err) // a malformed number may have caused err
 		}
 		p.User, p.IsStale = rd.cluster.API().Username, rd.isStale
 	} else if name == firstPage {
@@ -273,6 +273,7 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 	var entries []entry
 	var next string
 	t, err := r.readTree(ctx, func(t *tree) (err error) {
+		// The previous page has guessed how many bytes of from the keys of this page share.
 		t.split = withPrefix(from[:min(r.number("shared"), int64(len(from)))]).End
 		entries, next, err = t.listPage(ctx, prefix, from)
 		return err
@@ -316,7 +317,10 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 func (r *reader) offerFolderActions(ctx context.Context, body *keysPage, t *tree, prefix string) {
 	prefix = t.narrowPrefix(prefix)
 	body.Changed, body.Export = r.address("changed", "prefix", prefix), r.address("export", "prefix", prefix)
-	if r.isReadOnly || r.isStale || t.isLimited && !r.mayWriteRange(ctx, withPrefix(prefix)) {
+	if r.isReadOnly || r.isStale {
+		return
+	}
+	if t.isLimited && !r.mayWriteRange(ctx, withPrefix(prefix)) {
 		return
 	}
 

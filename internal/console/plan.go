@@ -149,7 +149,8 @@ func (p *plan) count(s revert.Step) error {
 	if s.Skipped == "" {
 		p.Writes++
 	} else {
-		if p.Skipped++; p.skips == nil {
+		p.Skipped++
+		if p.skips == nil {
 			p.skips = map[string]bool{}
 		}
 		p.skips[s.Skipped] = true
@@ -164,22 +165,23 @@ func (p *plan) count(s revert.Step) error {
 // addStep adds a step to a preview.
 func (r *reader) addStep(p *plan, s revert.Step) error {
 	from, to := s.Before, s.After
-	kinds := [3]string{r.say("to create"), r.say("to overwrite"), r.say("to delete")}
-	if p.isPast {
-		from, to, kinds = to, from, [3]string{r.say("created"), r.say("changed"), r.say("deleted")}
+	created, changed, deleted := r.say("to create"), r.say("to overwrite"), r.say("to delete")
+	if p.isPast { // the row shows the change that the step takes back
+		from, to = to, from
+		created, changed, deleted = r.say("created"), r.say("changed"), r.say("deleted")
 	}
 
 	key := string(s.Key())
 	row := &planRow{Key: key, Skipped: r.describeSkip(s.Skipped), revision: s.Before.GetModRevision()}
 	switch {
 	case from == nil:
-		row.Class, row.Kind = "created", kinds[0]
+		row.Class, row.Kind = "created", created
 		p.Created++
 	case to == nil:
-		row.Class, row.Kind = "deleted", kinds[2]
+		row.Class, row.Kind = "deleted", deleted
 		p.Deleted++
 	default:
-		row.Class, row.Kind, row.IsOpen = "changed", kinds[1], true
+		row.Class, row.Kind, row.IsOpen = "changed", changed, true
 		p.Changed++
 	}
 	if s.Skipped != "" && !p.isPast {
@@ -242,7 +244,7 @@ type bulkWriter interface {
 func (r *reader) writePlan(ctx context.Context, w bulkWriter, s selection) (string, error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), bulkTimeout)
 	defer cancel()
-	var late int64
+	var late int64 // the keys that are left alone although the preview would write them
 	result, err := w.Write(ctx, func(revert.Step) { late++ })
 	if isDenied(err) {
 		err = errWriteDenied
@@ -256,7 +258,9 @@ func (r *reader) writePlan(ctx context.Context, w bulkWriter, s selection) (stri
 			r.say(explain(err)), result.Restored+result.Deleted))
 	}
 
-	// An undo covers all revisions from the first transaction to the last one.
+	// An undo covers all revisions from the first transaction to the last one. If there are more
+	// revisions than transactions, other clients wrote in between. The preview of the undo then
+	// needs the number of keys that this write has changed.
 	var own int64
 	if result.Revision-result.Previous > int64(result.Transactions) {
 		own = int64(result.Restored + result.Deleted)

@@ -61,6 +61,8 @@ func (s *scan) endsPage() bool { return s.isFull || s.seen > 0 && time.Now().Aft
 func (s *scan) run(ctx context.Context, t *tree, prefix string) (isDone bool, err error) {
 	s.until = time.Now().Add(scanTime)
 	for _, keys := range t.below(prefix) {
+		// widen is by how many bytes a window that was too narrow shortens its prefix. It doubles
+		// each time, so that the scan crosses sparse keys quickly.
 		for widen := 1; !keys.endsBefore(s.from); {
 			if s.endsPage() {
 				return false, nil
@@ -75,7 +77,8 @@ func (s *scan) run(ctx context.Context, t *tree, prefix string) (isDone bool, er
 			if s.seen == 0 {
 				s.counted = res.Count
 			}
-			if s.from = from; res.More {
+			s.from = from
+			if res.More {
 				s.shared, widen = narrowWindow(s.shared, res), 1
 			}
 			if rest, err := s.visitNames(ctx, t.client, res.Kvs); err != nil || len(rest) > 0 {
@@ -84,6 +87,8 @@ func (s *scan) run(ctx context.Context, t *tree, prefix string) (isDone bool, er
 			if res.More {
 				continue
 			}
+
+			// The window has no further keys, so the next one begins at its end.
 			if window.End == keys.End {
 				break
 			}
@@ -121,11 +126,14 @@ func (s *scan) visitNames(
 		}
 		for _, kv := range part {
 			s.seen++
-			if s.isFull = s.visit(kv); s.isFull {
+			s.isFull = s.visit(kv)
+			if s.isFull {
 				end = string(kv.Key) + "\x00"
 				break
 			}
 		}
+
+		// All keys before end have been visited, so their names are dropped.
 		s.from = end
 		at, _ := slices.BinarySearchFunc(names, []byte(end), func(kv *mvccpb.KeyValue, key []byte) int {
 			return bytes.Compare(kv.Key, key)
@@ -181,8 +189,10 @@ func (r *reader) continueScan(ctx context.Context, s *scan) (p progress, err err
 	prefix := r.query.Get("prefix")
 	s.from, s.shared, p.Total = r.query.Get("from"), int(min(r.number("shared"), math.MaxInt32)), r.number("total")
 	t, err := r.readTree(ctx, func(t *tree) (err error) {
-		switch p.IsDone, err = s.run(ctx, t, prefix); {
-		case err != nil || p.IsDone || p.Total > 0:
+		p.IsDone, err = s.run(ctx, t, prefix)
+		switch {
+		case err != nil || p.IsDone: // no total is needed
+		case p.Total > 0: // an earlier page has counted the keys
 		case t.isLimited:
 			p.Total, err = t.count(ctx, prefix)
 		default: // the first window had all keys
@@ -257,8 +267,9 @@ func (r *reader) readSearch(ctx context.Context) (page, error) {
 		if row, isMatch := r.match(kv, wanted, body.InNames); isMatch {
 			body.Rows = append(body.Rows, row)
 		}
-		// decoding objects takes longer than reading them
-		return len(body.Rows) == pageEntries || !body.InNames && s.endsPage()
+		// Decoding objects takes longer than reading them, so the time is checked after each value.
+		isLate := !body.InNames && s.endsPage()
+		return len(body.Rows) == pageEntries || isLate
 	}
 	var err error
 	if body.progress, err = r.continueScan(ctx, s); err != nil {

@@ -145,8 +145,10 @@ func (ss *sessions) chooseEvicted() (chosen *session) {
 		owned[s.owner]++
 	}
 	for _, s := range ss.all {
-		if chosen == nil || owned[s.owner] > owned[chosen.owner] ||
-			owned[s.owner] == owned[chosen.owner] && s.used < chosen.used {
+		switch {
+		case chosen == nil, owned[s.owner] > owned[chosen.owner]:
+			chosen = s
+		case owned[s.owner] == owned[chosen.owner] && s.used < chosen.used:
 			chosen = s
 		}
 	}

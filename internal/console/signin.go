@@ -41,7 +41,7 @@ func (s *Server) admitAtMember(w http.ResponseWriter, r *http.Request, name stri
 	// request reads nothing. If the user has followed a link, the response loads the page again,
 	// now from the console's own site.
 	if site := r.Header.Get("Sec-Fetch-Site"); site == "cross-site" || site == "same-site" {
-		// without the dot, a colon would end a scheme
+		// Without "./", a browser would take the text before a colon for a scheme.
 		writePage(w, r, http.StatusOK, "opened", page{Title: "Dolmen", Body: "./" + ownAddress(r)})
 		return nil
 	}
@@ -67,10 +67,14 @@ func (s *Server) findSession(r *http.Request, name string) *session {
 	// A live view and the overview repeat their requests by themselves, so these are no sign of a
 	// user. The overview still keeps a session that has no password, as for a screen on a wall.
 	found := s.sessions.find(key, false)
-	if found == nil || name == "events" || name == firstPage && r.URL.Query().Has("renew") && found.owner != "" {
+	if found == nil {
+		return nil
+	}
+	isRenewal := name == firstPage && r.URL.Query().Has("renew")
+	if name == "events" || (isRenewal && found.owner != "") {
 		return found
 	}
-	return s.sessions.find(key, true)
+	return s.sessions.find(key, true) // this restarts the idle time
 }
 
 // openSession adds a session under a new ID, and sets its cookie.
@@ -138,7 +142,7 @@ func (s *Server) serveSignIn(w http.ResponseWriter, r *http.Request, current *se
 		return
 	}
 	s.attempts.succeed(client)
-	if current.key.id != "" {
+	if current.key.id != "" { // browsers share a session without an ID, so that one must stay
 		s.sessions.end(current)
 	}
 	s.openSession(w, r, opened)
@@ -156,7 +160,7 @@ func (s *Server) logIn(ctx context.Context, b *host.Browser, name, password stri
 	}
 	ctx, cancel := context.WithTimeout(ctx, pageTimeout)
 	defer cancel()
-	// etcd's client then accepts any password
+	// While authentication is off, etcd's client accepts any password.
 	if status, err := c.API().AuthStatus(ctx); err == nil && !status.Enabled {
 		_ = c.Close() // it has no request in flight
 		return nil, errors.New("authentication is off, so all pages are open without a user")

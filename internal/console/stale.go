@@ -75,7 +75,8 @@ func (kv staleKV) Get(ctx context.Context, key string, options ...clientv3.OpOpt
 		}
 
 		r.isStale = err != nil && (confirming.Err() != nil || isUnavailable(err))
-		if r.outage.record(!r.isStale); !r.isStale {
+		r.outage.record(!r.isStale)
+		if !r.isStale {
 			return res, err
 		}
 	}
@@ -99,7 +100,7 @@ func (r *reader) findReadable(ctx context.Context) ([]keyRange, error) {
 	if r.isStale {
 		m.mu.Lock()
 		defer m.mu.Unlock()
-		if m.user != c.Username {
+		if m.user != c.Username { // no ranges of this user are known
 			return nil, rpctypes.ErrPermissionDenied
 		}
 		return m.readable, nil

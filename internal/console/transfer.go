@@ -45,7 +45,7 @@ func (r *reader) readExport(ctx context.Context) (page, error) {
 		} else if kv.Lease == 0 {
 			body.Keys, body.Bytes = body.Keys+1, body.Bytes+int64(len(kv.Key)+len(kv.Value))
 		}
-		return true
+		return true // omits the key, because the preview only counts
 	}
 	counted, err := transfer.Export{Client: r.bulkClient(), Keys: s.keys(), Leased: true, Omit: count}.
 		Write(ctx, io.Discard)
@@ -274,9 +274,10 @@ func (r *reader) readImport(ctx context.Context) (page, error) {
 	body.plan, body.File = &plan{Cancel: r.showAddress(s)}, file.name
 	i, found, err := r.planImport(ctx, file, 0, func(step revert.Step) error { return r.addStep(body.plan, step) })
 	defer discard(i)
-	if body.Preview = found; err != nil {
+	if err != nil {
 		return p, err
 	}
+	body.Preview = found
 
 	if body.skips[transfer.Exists] || r.isOn("overwrite") {
 		body.Options = append(body.Options,

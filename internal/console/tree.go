@@ -119,7 +119,7 @@ func (t *tree) list(ctx context.Context, prefix, from string, most int) (entries
 			t.slowest = max(t.slowest, time.Since(began))
 			for _, kv := range res.Kvs {
 				key := string(kv.Key)
-				if key < from { // in the last folder
+				if key < from { // the key is in the folder that was just listed
 					continue
 				}
 				if len(entries) == most {
@@ -182,7 +182,9 @@ const maxJoined = 8
 func (t *tree) listPage(ctx context.Context, prefix, from string) (entries []entry, next string, err error) {
 	entries, next, err = t.list(ctx, prefix, from, pageEntries)
 	for range maxJoined {
-		if err != nil || from != "" || next != "" || len(entries) != 1 || !entries[0].IsFolder || t.isLate() {
+		isOnlyPage := from == "" && next == ""
+		isOneFolder := len(entries) == 1 && entries[0].IsFolder
+		if err != nil || !isOnlyPage || !isOneFolder || t.isLate() {
 			break
 		}
 		inner, rest, err := t.list(ctx, entries[0].Key, "", 1)
@@ -271,11 +273,15 @@ func joinRanges(all []keyRange) []keyRange {
 	slices.SortFunc(all, func(a, b keyRange) int { return cmp.Compare(a.Start, b.Start) })
 	var joined []keyRange
 	for _, r := range all {
-		if len(joined) == 0 || joined[len(joined)-1].End != "" && joined[len(joined)-1].End < r.Start {
+		if len(joined) == 0 {
 			joined = append(joined, r)
 			continue
 		}
-		if last := &joined[len(joined)-1]; last.End != "" && (r.End == "" || r.End > last.End) {
+		switch last := &joined[len(joined)-1]; {
+		case last.End == "": // last has all further keys
+		case last.End < r.Start:
+			joined = append(joined, r)
+		case r.End == "" || r.End > last.End:
 			last.End = r.End
 		}
 	}

@@ -269,6 +269,7 @@ func replaceHidden(text []byte) string {
 // indentJSON returns a JSON value with line breaks. It returns "" if the value is no JSON, or if
 // its text would exceed maxText: a small value that is deeply nested may need gigabytes.
 func indentJSON(value []byte) string {
+	// Estimate the size first: each bracket and comma outside a string adds a line with its indent.
 	size, depth, inString := len(value), 0, false
 	for i := 0; i < len(value) && size <= maxText; i++ {
 		switch c := value[i]; {

@@ -34,7 +34,8 @@ type yamlWriter struct {
 }
 
 // writeValue writes the next value, with depth as the indent of its further lines. The line has
-// been begun with a key or a dash.
+// been begun with a key (afterKey) or a dash. omitted is the path of a field within the value that
+// is left out, empty for none.
 func (w *yamlWriter) writeValue(depth int, afterKey bool, omitted []string) error {
 	token, err := w.tokens.Token()
 	if err != nil {
@@ -48,7 +49,7 @@ func (w *yamlWriter) writeValue(depth int, afterKey bool, omitted []string) erro
 		w.text.WriteByte(' ')
 	}
 	switch token := token.(type) {
-	case json.Delim:
+	case json.Delim: // an empty list or object
 		closing, err := w.tokens.Token()
 		fmt.Fprintf(&w.text, "%v%v\n", token, closing)
 		return err
@@ -70,16 +71,21 @@ func (w *yamlWriter) writeItems(isList bool, depth int, afterKey bool, omitted [
 			depth--
 		}
 	}
+
+	// After a dash, the first item continues that line. All other items need an indent.
 	for beginsLine := afterKey; w.tokens.More(); {
-		lead, inner := "- ", []string(nil)
+		lead := "- "
+		var omittedInside []string // the rest of the omitted path, if it leads through this item
 		if !isList {
 			key, err := w.tokens.Token()
 			if err != nil {
 				return err
 			}
 			name, _ := key.(string) // keys are strings
-			if lead = quoteYAML(name) + ":"; len(omitted) > 0 && name == omitted[0] {
-				if inner = omitted[1:]; len(inner) == 0 {
+			lead = quoteYAML(name) + ":"
+			if len(omitted) > 0 && name == omitted[0] {
+				omittedInside = omitted[1:]
+				if len(omittedInside) == 0 { // this is the omitted field, so its value is skipped
 					if err := w.tokens.Decode(new(json.RawMessage)); err != nil {
 						return err
 					}
@@ -90,11 +96,13 @@ func (w *yamlWriter) writeItems(isList bool, depth int, afterKey bool, omitted [
 		if beginsLine {
 			w.text.WriteString(strings.Repeat(indent, depth))
 		}
-		// before the value, because the indents of nested values grow quadratically
-		if w.text.WriteString(lead); w.text.Len() > maxText {
+		w.text.WriteString(lead)
+		// The size is checked before the value, because the indents of nested values grow
+		// quadratically.
+		if w.text.Len() > maxText {
 			return bytes.ErrTooLarge
 		}
-		if err := w.writeValue(depth+1, !isList, inner); err != nil {
+		if err := w.writeValue(depth+1, !isList, omittedInside); err != nil {
 			return err
 		}
 		beginsLine = true
@@ -107,8 +115,12 @@ func (w *yamlWriter) writeItems(isList bool, depth int, afterKey bool, omitted [
 // marks.
 func (w *yamlWriter) writeString(s string, depth int) error {
 	body, endsLine := strings.CutSuffix(s, "\n")
-	if !strings.Contains(body, "\n") || strings.Trim(body, " \n") != body || strings.Contains(body, " \n") ||
-		strings.ContainsFunc(body, func(r rune) bool { return r != '\n' && !unicode.IsPrint(r) }) {
+	isUnprintable := func(r rune) bool { return r != '\n' && !unicode.IsPrint(r) }
+	fitsBlock := strings.Contains(body, "\n") &&
+		strings.Trim(body, " \n") == body &&
+		!strings.Contains(body, " \n") &&
+		!strings.ContainsFunc(body, isUnprintable)
+	if !fitsBlock {
 		w.text.WriteString(quoteYAML(s) + "\n")
 		return nil
 	}
@@ -117,7 +129,8 @@ func (w *yamlWriter) writeString(s string, depth int) error {
 		w.text.WriteByte('-')
 	}
 	for line := range strings.SplitSeq(body, "\n") {
-		if w.text.WriteByte('\n'); line != "" {
+		w.text.WriteByte('\n')
+		if line != "" {
 			w.text.WriteString(strings.Repeat(indent, depth) + line)
 		}
 		if w.text.Len() > maxText {

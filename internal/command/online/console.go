@@ -98,12 +98,15 @@ func (c *consoleCall) serve(ctx context.Context) error {
 		IsReadOnly: c.isReadOnly, Survey: c.survey,
 	})
 	defer handler.Close()
-	defer c.leadToConsole(address, first)()
+	removeBrowserFile := c.leadToConsole(address, first) // console.New has set first
+	defer removeBrowserFile()
+
 	var checking sync.WaitGroup
 	defer checking.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	checking.Go(func() { c.warnOfAccess(ctx) })
+
 	server := &http.Server{Handler: handler, ReadHeaderTimeout: headerTimeout}
 	defer context.AfterFunc(ctx, func() { _ = server.Close() })()
 	if err := server.Serve(listener); !errors.Is(err, http.ErrServerClosed) {
@@ -119,7 +122,8 @@ func parseListen(flag string) (string, error) {
 	if !isURL {
 		return flag, nil
 	}
-	if address = strings.TrimSuffix(address, "/"); scheme != "http" || address == "" || strings.Contains(address, "/") {
+	address = strings.TrimSuffix(address, "/")
+	if scheme != "http" || address == "" || strings.Contains(address, "/") {
 		return "", fmt.Errorf(
 			"--listen=%s: give a host and port, as in localhost:2388; for TLS or a path, use a proxy and --url", flag)
 	}

@@ -82,6 +82,7 @@ func describeTunnel(address *neturl.URL, environ []string) string {
 		return ""
 	}
 	machine, _ := os.Hostname() // empty after an error
+	// SSH_CONNECTION has the address and the port of the client, and then those of this machine.
 	if connection := strings.Fields(command.Getenv(environ, "SSH_CONNECTION")); len(connection) == 4 {
 		machine = connection[2]
 	}

@@ -45,7 +45,8 @@ func (c *consoleCluster) openMembers() (*memberClient, error) {
 	if time.Since(c.loggedIn) > tokenLifetime {
 		m, err := newMemberClient(c.userAccess(), nil, nil)
 		if err != nil {
-			// Members verify a password without a majority, but a member's console sends none.
+			// Members verify a password without a majority. But a member's console (which has a
+			// browser) sends no password, so it needs its last token.
 			if m != nil && c.administrator != nil && c.access.browser != nil {
 				m.token = c.administrator.token
 			}
@@ -68,7 +69,7 @@ func (c *consoleCluster) userAccess() *access {
 // FindOrigins implements console.Cluster.
 func (c *consoleCluster) FindOrigins(ctx context.Context, revisions []int64) map[int64]console.Origin {
 	times := c.members.findTimes(ctx, revisions)
-	if times == nil { // members of etcd know no users either, so the login can be saved
+	if times == nil { // members of etcd know no users either, so no login is needed
 		return nil
 	}
 
@@ -78,6 +79,7 @@ func (c *consoleCluster) FindOrigins(ctx context.Context, revisions []int64) map
 	if _, err := c.openMembers(); err == nil {
 		c.mu.Lock()
 		defer c.mu.Unlock()
+		// findWriters remembers the members that were silent or have refused. Each page asks anew.
 		clear(c.silent)
 		c.withholdsWriters = false
 		writers = c.findWriters(ctx, revisions)

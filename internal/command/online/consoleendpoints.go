@@ -91,8 +91,11 @@ func (a *access) checkConnection(ctx context.Context, conn *grpc.ClientConn) err
 	if err != nil {
 		return err
 	}
-	if conn.GetState() == connectivity.Ready ||
-		isAnswered && a.awaitState(ctx, conn, connectivity.Ready) == connectivity.Ready {
+	if conn.GetState() == connectivity.Ready {
+		return nil
+	}
+	// A member that has answered over HTTP may have just started, so gRPC gets more time.
+	if isAnswered && a.awaitState(ctx, conn, connectivity.Ready) == connectivity.Ready {
 		return nil
 	}
 	return &console.EndpointError{Endpoints: strings.Join(causes, ", ")}
@@ -124,6 +127,8 @@ func (a *access) explainEndpoints(ctx context.Context) (causes []string, isAnswe
 	urls := members.urls
 	members.urls = slices.DeleteFunc(slices.Clone(urls), func(url string) bool { return explainMalformed(url) != "" })
 	found := (&statusCall{access: a, client: members, timeout: surveyTimeout}).survey(ctx).Members
+
+	// An endpoint without a cause has answered over HTTP, although gRPC cannot connect to it.
 	for i, url := range urls {
 		cause := explainMalformed(url)
 		if at := slices.IndexFunc(found, func(m *diagnosis.Member) bool { return m.Address == url }); at >= 0 {

@@ -76,6 +76,7 @@ func (c *consoleCluster) FindState(ctx context.Context, k revert.Keys, at when.W
 		return nil, err
 	}
 
+	// The cluster does not have the state. Its backup status names the archive that may have it.
 	if past.administrator, err = c.openMembers(); err != nil {
 		return nil, err
 	}
@@ -90,10 +91,10 @@ func (c *consoleCluster) FindState(ctx context.Context, k revert.Keys, at when.W
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
-	own := c.archive.pastArchive
-	own.cluster = now.ClusterId
-	own.source.Follow(status.Cluster, status.Line)
-	if found, err = own.readState(ctx, flag, k); err != nil {
+	archive := c.archive.pastArchive // a copy, because all pages share c.archive
+	archive.cluster = now.ClusterId
+	archive.source.Follow(status.Cluster, status.Line)
+	if found, err = archive.readState(ctx, flag, k); err != nil {
 		return nil, err
 	}
 	return &console.State{State: found.state(), Time: found.Time, Flags: c.archive.repeatFlags()}, nil
