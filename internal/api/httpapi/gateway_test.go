@@ -157,7 +157,7 @@ func TestGateway(t *testing.T) {
 		{"/v3/kv/range", ``, nil, 400, `{"code":3,"message":"etcdserver: key is not provided"}`},
 		{"/v3/kv/range", `{"key":"cGFuaWM="}`, nil, 500,
 			`{"code":13,"message":"dolmen: the request failed unexpectedly; the server's log says why"}`},
-		{"/v3/kv/txn", `{}`, nil, 501, `{"code":12,"message":"method Txn not implemented"}`},
+		{"/v3/kv/compaction", `{}`, nil, 501, `{"code":12,"message":"method Compact not implemented"}`},
 		{"/v3/nothing", `{}`, nil, 404, `{"code":5,"message":"Not Found"}`},
 		{"/v3/kv/put", `{"value":"` + strings.Repeat("AAAA", 10_000) + `"}`, nil, 200,
 			`{"header":{"revision":"30000"}}`},
