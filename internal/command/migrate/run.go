@@ -254,18 +254,21 @@ func runCommand(
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 
-	out, err := os.CreateTemp("", "dolmen-migrate-")
+	// The input is complete before the command starts. If this process were killed while it fills a
+	// pipe, the command would start the member without its settings.
+	in, err := newUnnamedFile(strings.Join(settings, "\n") + "\n")
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, in.Close()) }()
+	out, err := newUnnamedFile("")
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, out.Close()) }()
-	if err := os.Remove(out.Name()); err != nil { // the open file needs no name
-		return err
-	}
 
 	cmd := exec.CommandContext(ctx, "/bin/sh", "-c", command)
-	cmd.Stdout, cmd.Stderr = out, out
-	cmd.Stdin = strings.NewReader(strings.Join(settings, "\n") + "\n")
+	cmd.Stdin, cmd.Stdout, cmd.Stderr = in, out, out
 	// The ETCD_ variables of this process must not become settings of the member.
 	cmd.Env = append(slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "ETCD_") }),
 		settings...)
@@ -280,6 +283,24 @@ func runCommand(
 		return &CommandError{m.Name, what, command, outputTail(out), err}
 	}
 	return nil
+}
+
+// newUnnamedFile returns a temporary file with this content, positioned at its beginning. The file
+// disappears when the last process closes it.
+func newUnnamedFile(content string) (*os.File, error) {
+	f, err := os.CreateTemp("", "dolmen-migrate-")
+	if err != nil {
+		return nil, err
+	}
+
+	err = os.Remove(f.Name())
+	if err == nil {
+		_, err = f.WriteAt([]byte(content), 0)
+	}
+	if err != nil {
+		return nil, errors.Join(err, f.Close())
+	}
+	return f, nil
 }
 
 // outputTail returns the last maxOutput bytes of a command's output, for the error.

@@ -412,3 +412,11 @@ func TestRunCommand(t *testing.T) {
 	require.Len(t, failed.Output, maxOutput-1)
 	require.True(t, strings.HasSuffix(failed.Output, "xend"))
 }
+
+// TestSettingsPrecedeTheCommand: the input of a command is a complete file, so it does not depend on
+// this process, which may be killed.
+func TestSettingsPrecedeTheCommand(t *testing.T) {
+	const command = `test -f /dev/stdin && test "$(cat)" = ETCD_NAME=m`
+	require.NoError(t,
+		runCommand(t.Context(), &PlannedMember{Name: "m"}, "start", command, []string{"ETCD_NAME=m"}, time.Minute))
+}
