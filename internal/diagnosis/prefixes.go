@@ -114,7 +114,8 @@ func (p *PrefixPage) Summary() *PrefixPage {
 }
 
 // Prefixes returns the summary of the cluster's prefixes, with the refusals of all members. It is
-// nil if the operator is no administrator, or if no member counts prefixes.
+// nil if the operator is no administrator, or if no member counts prefixes. If the rules of the
+// members differ, it has each prefix that is near its limit on one of them.
 func (c *Cluster) Prefixes() *PrefixPage {
 	tellers := slices.DeleteFunc(c.own(), func(m *Member) bool { return m.Page == nil || m.Page.Prefixes == nil })
 	if len(tellers) == 0 {
@@ -149,5 +150,35 @@ func (c *Cluster) Prefixes() *PrefixPage {
 			}
 		}
 	}
+
+	// A member with other rules can have a lower limit, and then refuses the writes of its clients.
+	for _, m := range tellers {
+		if (m.Serves || !best.Serves) && !slices.Equal(m.Page.Prefixes.Rules, page.Rules) {
+			page.adoptFuller(m.Page.Prefixes.Prefixes)
+		}
+	}
 	return &page
+}
+
+// adoptFuller adds those of another member's prefixes that are near their limits. Each replaces the
+// same prefix of the page, unless that is fuller.
+func (p *PrefixPage) adoptFuller(others []PrefixUsage) {
+	for _, theirs := range others {
+		if theirs.Share() < PrefixWarningShare {
+			continue
+		}
+		at := slices.IndexFunc(p.Prefixes, func(u PrefixUsage) bool { return u.Prefix == theirs.Prefix })
+		if at < 0 {
+			p.Prefixes = append(p.Prefixes, theirs)
+			continue
+		}
+
+		u := &p.Prefixes[at]
+		refused := u.Refused + theirs.Refused
+		if cmp.Or(compareBool(theirs.Full, u.Full), cmp.Compare(theirs.Share(), u.Share())) > 0 {
+			*u = theirs
+		}
+		u.Refused = refused
+	}
+	slices.SortStableFunc(p.Prefixes, func(a, b PrefixUsage) int { return cmp.Compare(b.Bytes, a.Bytes) })
 }

@@ -50,7 +50,8 @@ func TestPrefixesNearTheirLimits(t *testing.T) {
 	require.Contains(t, full.Command, "compact --physical")
 	require.Contains(t, near.Sentence, ": /c/ has 9 of 10 keys; /b/ has 80 MiB of 100MiB")
 	require.Empty(t, near.Command, "a compaction would not help")
-	require.Contains(t, near.Advice, `set DOLMEN_PREFIX_LIMITS="/*/=100MiB:10keys,/c/=100MiB:20keys" on all members`)
+	require.Contains(t, near.Advice,
+		`set DOLMEN_PREFIX_LIMITS="/*/=100MiB:10keys,/c/=100MiB:20keys,/b/=200MiB:10keys" on all members`)
 
 	// Updates are refused too, and the owner may need them to delete keys.
 	full = diagnosePrefixes(rules,
@@ -129,4 +130,45 @@ func TestSummaryOfPrefixes(t *testing.T) {
 	kept := page.Summary().Prefixes
 	require.Equal(t, page.Prefixes[:summaryRows], kept[:summaryRows])
 	require.Equal(t, []PrefixUsage{page.Prefixes[500], page.Prefixes[600], page.Prefixes[700]}, kept[summaryRows:])
+}
+
+// TestSeveralFullPrefixes: the advice raises all limits, and says only of each prefix what is true
+// of it.
+func TestSeveralFullPrefixes(t *testing.T) {
+	t.Parallel()
+	rules := []prefix.Rule{
+		{Pattern: "/k/", Limit: prefix.Limit{Keys: 3}}, {Pattern: "/u/", Limit: prefix.Limit{Bytes: 1 << 20}},
+	}
+	keys := PrefixUsage{Prefix: "/k/", Keys: 3, Limit: &rules[0].Limit, Full: true}
+	old := PrefixUsage{Prefix: "/u/", Bytes: 3 << 20, OldBytes: 2 << 20, Limit: &rules[1].Limit, Full: true}
+
+	full := diagnosePrefixes(rules, []PrefixUsage{old, keys}, nil)["prefix-full"]
+	require.Contains(t, full.Sentence,
+		"new keys there are refused: /u/ has 3.0 MiB of 1MiB, and refuses updates too; /k/ has 3 of 3 keys")
+	require.Contains(t, full.Advice, "=/u/=4MiB,/k/=6keys ")
+
+	full = diagnosePrefixes(rules, []PrefixUsage{keys}, nil)["prefix-full"]
+	require.NotRegexp(t, "compact|updates", full.Sentence+full.Advice+full.Command)
+}
+
+// TestPrefixWithDifferentRules: a prefix is reported whichever member has the larger limit.
+func TestPrefixWithDifferentRules(t *testing.T) {
+	t.Parallel()
+	rules := []prefix.Rule{{Pattern: "/k/", Limit: prefix.Limit{Keys: 3}}}
+	larger := []prefix.Rule{{Pattern: "/k/", Limit: prefix.Limit{Keys: 30}}}
+	usage := []PrefixUsage{{Prefix: "/k/", Keys: 3, Limit: &rules[0].Limit, Full: true}}
+	for odd := range 3 {
+		found := diagnosePrefixes(rules, usage, func(a []Answer) {
+			a[odd].Page.Prefixes = &PrefixPage{
+				Rules: larger, Prefixes: []PrefixUsage{{Prefix: "/k/", Keys: 3, Limit: &larger[0].Limit}},
+			}
+			for i := range a {
+				own := Settings{"prefix-limits": prefix.Join(a[i].Page.Prefixes.Rules)}
+				a[i].Page.Settings = map[string]Settings{a[i].ID: own}
+			}
+		})
+		require.Contains(t, found["prefix-full"].Sentence, "/k/ has 3 of 3 keys")
+		require.Contains(t, found[SettingsDiffer].Sentence, `: its --prefix-limits is "/k/=30keys"`)
+		require.Contains(t, found[SettingsDiffer].Advice, "needs no restart")
+	}
 }

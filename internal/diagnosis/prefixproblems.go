@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/dolmen-io/dolmen/internal/prefix"
+	"github.com/dolmen-io/dolmen/internal/telemetry"
 )
 
 // The texts in this file contain prefixes, which clients choose. prefix.Escape has replaced the
@@ -98,42 +99,75 @@ func (c *Cluster) hidesPrefixes() bool {
 	})
 }
 
-// refineFullest names the fullest prefixes that meet a condition, and gives advice for the first.
+// refineFullest names the fullest prefixes that meet a condition. Its advice raises the limits of
+// all of them, and says how to make room in one.
 func (c *Cluster) refineFullest(p *Problem, condition func(PrefixUsage) bool) {
 	selected := c.selectPrefixes(condition)
+	allRefuseUpdates := !slices.ContainsFunc(selected, func(u PrefixUsage) bool { return !u.refusesUpdates() })
+	if allRefuseUpdates {
+		p.Sentence = strings.Replace(p.Sentence, "new keys", "new keys and updates", 1)
+	}
 	var named []string
 	for _, u := range selected[:min(len(selected), maxNamedPrefixes)] {
-		named = append(named, u.describe())
+		text := u.describe()
+		if u.refusesUpdates() && !allRefuseUpdates {
+			text += ", and refuses updates too"
+		}
+		named = append(named, text)
 	}
 	if len(selected) > maxNamedPrefixes {
 		named = append(named, "and more")
 	}
-
-	u := selected[0]
-	refusesUpdates := u.Limit.Bytes > 0 && u.OldBytes > u.Limit.Bytes
-	if refusesUpdates {
-		p.Sentence = strings.Replace(p.Sentence, "new keys", "new keys and updates", 1)
-	}
 	p.Sentence += ": " + strings.Join(named, "; ")
 
-	raise := "To raise the limit instead, " + describeRule(c.Prefixes().Rules, u.raisedRule())
+	rules := c.Prefixes().Rules
+	for _, u := range selected {
+		rules = prefix.Add(rules, u.raisedRule())
+	}
+	raise := "To raise the limit instead, " + describeRules(rules)
+	if len(selected) > 1 {
+		raise = "To raise the limits of all these prefixes instead, " + describeRules(rules)
+	}
 
-	// Advise a compaction only if it helps: it lets updates pass again, or takes the prefix below
-	// the share for a warning.
-	compacted := u
-	compacted.Bytes -= u.OldBytes
 	v := c.Contact().Metrics.Value
 	isCompacted := v("etcd_debugging_mvcc_compact_revision") >= v("etcd_debugging_mvcc_current_revision")
-	staysNearLimit := compacted.Share() >= PrefixWarningShare
-	compactionHelps := !isCompacted && (refusesUpdates || !staysNearLimit)
-	if !compactionHelps {
-		p.Advice = fmt.Sprintf("If %s should not grow, stop its writer, delete keys there, and compact. %s",
-			u.Prefix, raise)
+	if at := slices.IndexFunc(selected, PrefixUsage.gainsByCompaction); at >= 0 && !isCompacted {
+		u := selected[at]
+		p.Advice = fmt.Sprintf("Old revisions take %s of %s. Stop its writer if that runs away. The command saves "+
+			"a snapshot, and removes the old revisions of all keys. %s", prefix.FormatSize(u.OldBytes), u.Prefix, raise)
+		p.Command = "{ctl} snapshot save before-" + timestamp + ".db && {ctl} compact --physical {revision}"
 		return
 	}
-	p.Advice = fmt.Sprintf("Old revisions take %s of %s. Stop its writer if that runs away. The command saves a snapshot, "+
-		"and removes the old revisions of all keys. %s", prefix.FormatSize(u.OldBytes), u.Prefix, raise)
-	p.Command = "{ctl} snapshot save before-" + timestamp + ".db && {ctl} compact --physical {revision}"
+
+	// A deleted key counts for a limit on bytes until it is compacted, but not for one on keys.
+	u, steps := selected[0], "stop its writer, and delete keys there"
+	if shareOf(u.Bytes, u.Limit.Bytes) >= PrefixWarningShare {
+		steps = "stop its writer, delete keys there, and compact"
+	}
+	p.Advice = fmt.Sprintf("If %s should not grow, %s. %s", u.Prefix, steps, raise)
+}
+
+func (u PrefixUsage) refusesUpdates() bool { return u.Limit.Bytes > 0 && u.OldBytes > u.Limit.Bytes }
+
+// gainsByCompaction reports whether a compaction lets updates pass again, or takes the prefix below
+// the share for a warning.
+func (u PrefixUsage) gainsByCompaction() bool {
+	compacted := u
+	compacted.Bytes -= u.OldBytes
+	return u.refusesUpdates() || compacted.Share() < PrefixWarningShare
+}
+
+// refineDifferentRules shows the rules of a member if they differ from those of the others.
+func (c *Cluster) refineDifferentRules(m *Member, p *Problem) {
+	const flag = "prefix-limits"
+	corrections := c.Corrections(m)
+	if !slices.ContainsFunc(corrections, func(s Setting) bool { return s.Flag == flag }) {
+		return
+	}
+	p.Sentence += fmt.Sprintf(`: its --%s is "%s"`, flag, telemetry.ReplaceUnprintable(m.settings[flag]))
+	if len(corrections) == 1 {
+		p.Advice += ". If it has a configuration file, change " + flag + " there instead, which needs no restart"
+	}
 }
 
 // describe says how much of its nearest limit a prefix uses.
@@ -156,9 +190,9 @@ func (u PrefixUsage) raisedRule() prefix.Rule {
 	return prefix.Rule{Pattern: u.Prefix, Limit: limit}
 }
 
-// describeRule says how to add a rule to others, as a part of a sentence.
-func describeRule(rules []prefix.Rule, rule prefix.Rule) string {
-	setting := NewSetting("prefix-limits", prefix.Join(prefix.Add(rules, rule)))
+// describeRules says how to set rules, as a part of a sentence.
+func describeRules(rules []prefix.Rule) string {
+	setting := NewSetting("prefix-limits", prefix.Join(rules))
 	return "set " + setting.Line() + " on all members (prefix-limits in a configuration file needs no restart)"
 }
 
@@ -204,7 +238,7 @@ func (c *Cluster) adviseOnGrowth(m *Member, p *Problem) {
 	}
 
 	if rule, found := u.stoppingRule(m.quota()); found {
-		p.Advice += ". To stop its growth, " + describeRule(page.Rules, rule)
+		p.Advice += ". To stop its growth, " + describeRules(prefix.Add(page.Rules, rule))
 	}
 }
 

@@ -299,6 +299,7 @@ func settingsProblems() []Problem {
 		Sentence: "{member} has other settings than the rest of the cluster",
 		Advice:   "Unless you are changing all members one after the other, {settings}, and restart it",
 		found:    func(c *Cluster, m *Member) bool { return len(c.Corrections(m)) > 0 },
+		refine:   (*Cluster).refineDifferentRules,
 	}, {
 		Key: "settings-hidden", Severity: Warning, Page: page, OfCluster: true,
 		Sentence: "the settings of the members differ, and only administrators may see how",

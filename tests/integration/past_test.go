@@ -93,7 +93,7 @@ func TestPastTools(t *testing.T) {
 
 			out, errs, status = run("undo", "--prefix", "app/", "--to", from, "--yes", "--include-leased")
 			require.Zero(t, status, errs)
-			require.Contains(t, out, fmt.Sprintf("Restored %d and deleted 1 keys in 3 transactions", keys))
+			require.Contains(t, out, fmt.Sprintf("Restored %d and deleted 1 key in 3 transactions", keys))
 			got, err := client.Get(ctx, "app/", clientv3.WithPrefix())
 			must(t, err)
 			require.Len(t, got.Kvs, keys)

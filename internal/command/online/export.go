@@ -84,7 +84,7 @@ func (f *exportFlags) export(ctx context.Context, c *pastClient, k revert.Keys) 
 	err := f.writeFile(func(w io.Writer) (err error) {
 		done, err = transfer.Export{Client: c.Client, Keys: k, Revision: f.revision, Leased: f.leased}.Write(ctx, w)
 		if err != nil && done.Keys > 0 {
-			return fmt.Errorf("the export has stopped after %d keys, and must be repeated: %w", done.Keys, err)
+			return fmt.Errorf("the export has stopped after %s, and must be repeated: %w", countKeys(done.Keys), err)
 		}
 		return err
 	})
@@ -98,8 +98,8 @@ func (f *exportFlags) export(ctx context.Context, c *pastClient, k revert.Keys) 
 	} else if f.file == standardStream {
 		out = f.Stderr // standard output has the keys
 	}
-	text := fmt.Sprintf("%s %d keys with %s at revision %d.\n", verb, done.Keys, command.FormatBytes(done.Bytes),
-		done.Revision)
+	text := fmt.Sprintf("%s %s with %s at revision %d.\n", verb, countKeys(done.Keys),
+		command.FormatBytes(done.Bytes), done.Revision)
 	if done.Leased > 0 {
 		text += fmt.Sprintf("Left out because they have a lease: %d. To export them too, add --include-leased.\n",
 			done.Leased)

@@ -163,9 +163,8 @@ func (c *importCall) write(ctx context.Context, people io.Writer, preview transf
 		fmt.Fprintf(people, "! %s  skipped: %s\n", quoteKey(s.Key()), s.Skipped)
 	})
 	if err != nil {
-		err = fmt.Errorf("the import has stopped after %d of %d keys: %w\n"+
-			"The keys of one more transaction may have been written. To write the rest, repeat the command",
-			result.Restored, preview.Created+preview.Changed, c.access.explainFailure(ctx, err))
+		err = fmt.Errorf("the import has stopped after %d of %s: %w\n%s", result.Restored,
+			countKeys(preview.Created+preview.Changed), c.access.explainFailure(ctx, err), adviseOnRest(err))
 	}
 	if n := left[revert.LeaseEndedLate]; n > 0 {
 		err = errors.Join(err, fmt.Errorf("%d keys were left out because their lease has ended since the preview; "+
@@ -194,8 +193,8 @@ func (c *importCall) printResult(preview transfer.Preview, r revert.Result) erro
 		if c.Leased {
 			undo += " --include-leased"
 		}
-		text = fmt.Sprintf("Wrote %d keys, the last at revision %d. To take that back, type:\n  %s\n", r.Restored,
-			r.Revision, c.access.commandLine(undo, c.flags))
+		text = fmt.Sprintf("Wrote %s, the last at revision %d. To take that back, type:\n  %s\n",
+			countKeys(r.Restored), r.Revision, c.access.commandLine(undo, c.flags))
 		// Each transaction of the import accounts for one revision.
 		if r.Revision-r.Previous > int64(r.Transactions) {
 			text += "Other clients have written between these revisions. That command also takes back their changes " +

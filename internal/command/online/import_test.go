@@ -46,7 +46,7 @@ func TestExportAndImport(t *testing.T) {
 	require.NoFileExists(t, file)
 	out, errs = run(t, source, command.StatusOK, "export", "--prefix", prefix, "--rev=2")
 	require.Equal(t, 3, strings.Count(out, "\n"))
-	require.Contains(t, errs, "Exported 1 keys")
+	require.Contains(t, errs, "Exported 1 key with")
 	run(t, source, command.StatusOK, "export", "--prefix", prefix, "-o", file, "--include-leased")
 	_, errs = run(t, source, command.StatusFailed, "export", "--prefix", prefix, "-o", file)
 	require.Contains(t, errs, "keys.json exists")

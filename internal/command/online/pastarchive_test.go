@@ -64,7 +64,7 @@ func TestPastArchive(t *testing.T) {
 	out, _ = runAndCleanUp(command.StatusOK, "undo --prefix app/ --to "+commandtest.Line+".3.0 --yes --backup "+dir)
 	require.Regexp(t, `^Back to revision 3 \(2024-05-0.*\) in the archive of cluster `+commandtest.Line+
 		`:\n\+ app/color  3 B\n- app/new  1 B\n\+ app/size  5 B\n`, out)
-	require.Contains(t, out, "Restored 2 and deleted 1 keys at revision 6.\n")
+	require.Contains(t, out, "Restored 2 and deleted 1 key at revision 6.\n")
 
 	out, _ = runAndCleanUp(command.StatusOK,
 		"undo --prefix app/ --to 3 --yes --line "+commandtest.Line+" --backup "+dir)

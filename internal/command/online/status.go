@@ -275,6 +275,10 @@ func (c *statusCall) placeholders(
 	if c.access.user == "" && cluster.NeedsUser() {
 		user = repeatUserFlag("root")
 	}
+	flags := c.flags
+	if c.access.user != "" && c.loginErr == nil && cluster.NeedsUser() { // the user is no administrator
+		flags = strings.TrimSuffix(flags, repeatUserFlag(c.access.user)) + repeatUserFlag("root")
+	}
 
 	// Commands need an address that serves gRPC. The contact has sent metrics, but its URL may
 	// serve only HTTP pages.
@@ -287,7 +291,7 @@ func (c *statusCall) placeholders(
 			}
 		}
 	}
-	access := "--endpoints=" + quote(address) + c.flags + user
+	access := "--endpoints=" + quote(address) + flags + user
 
 	return strings.NewReplacer(
 		"{member}", "member "+quote(cmp.Or(m.Name, m.ID, m.Address)),
@@ -305,7 +309,7 @@ func (c *statusCall) placeholders(
 		"{revision}", fmt.Sprintf("%.0f", contact.Metrics.Value("etcd_debugging_mvcc_current_revision")),
 		"{access}", access,
 		"{ctl}", "dolmen ctl "+access,
-		"{flags}", c.flags,
+		"{flags}", flags,
 		"{user}", user,
 	)
 }

@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
@@ -187,7 +188,37 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 			return err
 		}
 	}
-	return f.RunInterruptible(cmd.Context(), func(ctx context.Context) error { return f.write(ctx, u, goal) })
+	err = f.RunInterruptible(cmd.Context(), func(ctx context.Context) error { return f.write(ctx, u, goal) })
+
+	// The usual remedy for a lack of room is a compaction, which would remove the target.
+	switch {
+	case errors.As(err, new(*revert.NoRoomError)):
+	case errors.Is(err, rpctypes.ErrNoSpace) && u.Target.Saved == nil:
+		err = fmt.Errorf("%w\nDo not compact: that removes the values to restore. Raise --quota-backend-bytes, "+
+			"or first save the keys", err)
+	default:
+		return err
+	}
+	return fmt.Errorf("%w\nThis command saves the keys. After a compaction, \"dolmen import\" writes them back:\n  %s",
+		err, f.exportCommand(cmd, c, k, u.Target.Revision))
+}
+
+// exportCommand returns the command that saves the keys as they were at a revision.
+func (f *undoFlags) exportCommand(cmd *cobra.Command, c *pastClient, k revert.Keys, revision int64) string {
+	keys := command.Quote(k.Start)
+	if k.End != "" {
+		keys = "--prefix=" + command.Quote(prefixAsArgument(k.Start))
+	}
+	export := fmt.Sprintf("export %s --rev=%d -o revision-%[2]d.json", keys, revision)
+	if f.leased || f.withoutLease {
+		export += " --include-leased"
+	}
+
+	flags := repeatTLSFlags(cmd.Flags())
+	if cmd.Flags().Changed("user") {
+		flags += repeatUserFlag(c.Username)
+	}
+	return c.access.commandLine(export, flags)
 }
 
 // preview prints the changes that an undo will write, and explains which keys it leaves alone. It
@@ -231,9 +262,8 @@ func (f *undoFlags) write(ctx context.Context, u *revert.Undo, goal undoGoal) er
 		fmt.Fprintf(f.format.Messages(f.Process), "! %s  skipped: %s\n", quoteKey(s.Key()), s.Skipped)
 	})
 	if err != nil {
-		return fmt.Errorf(
-			"after %d keys: %w\nSome of the others may have been written too. To write the rest, repeat the command with %s",
-			result.Restored+result.Deleted, err, goal.flag())
+		return fmt.Errorf("after %s: %w\n%s with %s", countKeys(result.Restored+result.Deleted), err,
+			adviseOnRest(err), goal.flag())
 	}
 	if err := f.printResult(result); err != nil {
 		return err
@@ -270,10 +300,10 @@ func (f *undoFlags) printResult(r revert.Result) error {
 	if r.Transactions == 0 {
 		return nil
 	}
-	text := fmt.Sprintf("Restored %d and deleted %d keys at revision %d", r.Restored, r.Deleted, r.Revision)
+	text := fmt.Sprintf("Restored %d and deleted %s at revision %d", r.Restored, countKeys(r.Deleted), r.Revision)
 	if r.Transactions > 1 {
-		text = fmt.Sprintf("Restored %d and deleted %d keys in %d transactions, the last at revision %d", r.Restored,
-			r.Deleted, r.Transactions, r.Revision)
+		text = fmt.Sprintf("Restored %d and deleted %s in %d transactions, the last at revision %d", r.Restored,
+			countKeys(r.Deleted), r.Transactions, r.Revision)
 	}
 	if r.Skipped > 0 {
 		text += fmt.Sprintf("; skipped %d", r.Skipped)

@@ -88,7 +88,7 @@ func (c *Client) repeatAtRate(ctx context.Context, request func(context.Context)
 	defer cancel()
 	for {
 		err := request(ctx)
-		if status.Code(err) != codes.ResourceExhausted || !rateLimit.MatchString(err.Error()) {
+		if !exceedsRate(err) {
 			return err
 		}
 		select {

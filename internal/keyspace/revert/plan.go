@@ -160,21 +160,37 @@ func (p *Plan) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
 		batchSize:    maxSteps,
 		result:       Result{Skipped: p.skipped},
 	}
-	for steps := p.kept.read(); ; {
+	err := p.writeSteps(ctx, &w, 0, func(Step) bool { return true })
+	if !keyLimit.MatchString(findPrefixCause(err)) {
+		return w.result, err
+	}
+
+	// A member judges a transaction without its deletions. So the remaining deletions go first, and
+	// make room. The writer has handled the steps in their order, and counted each one.
+	handled := w.result.Restored + w.result.Deleted + w.result.Skipped - p.skipped
+	if err = p.writeSteps(ctx, &w, handled, func(s Step) bool { return s.After == nil }); err == nil {
+		err = p.writeSteps(ctx, &w, handled, func(s Step) bool { return s.After != nil })
+	}
+	return w.result, err
+}
+
+// writeSteps writes the steps from the position first on that meet a condition.
+func (p *Plan) writeSteps(ctx context.Context, w *stepWriter, first int, condition func(Step) bool) error {
+	for i, steps := 0, p.kept.read(); ; i++ {
 		var e mvccpb.Event
 		more, err := steps.next(&e)
 		if err != nil {
-			return w.result, err
+			return err
 		}
 		if !more {
-			break
+			return w.flush(ctx)
 		}
-		if err := w.add(ctx, Step{Change: Change{Before: e.PrevKv, After: e.Kv}}); err != nil {
-			return w.result, err
+		if s := (Step{Change: Change{Before: e.PrevKv, After: e.Kv}}); i >= first && condition(s) {
+			if err := w.add(ctx, s); err != nil {
+				return err
+			}
 		}
 	}
-	err := w.flush(ctx)
-	return w.result, err
 }
 
 // stepWriter writes steps in transactions.

@@ -61,9 +61,10 @@ func (u *Undo) Steps(ctx context.Context, fn func(Step) error) error {
 }
 
 // Write changes the keys as Steps has found; see Plan.Write. After an error, another Undo writes
-// the rest.
+// the rest. The error is a NoRoomError if the values exceed the bytes of a prefix.
 func (u *Undo) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
-	return u.plan.Write(ctx, onSkip)
+	result, err := u.plan.Write(ctx, onSkip)
+	return result, explainNoRoom(err, u.Target)
 }
 
 // Close discards what Steps has kept.

@@ -184,7 +184,9 @@ func (t *Tracker) judgeSize(tab *table, puts []limitedPut) *Refusal {
 	case exceeds(has.Keys, added.Keys, limit.Keys):
 		return tab.refuse(first, kindKeys, has.Keys, added.Keys)
 	case exceeds(has.Bytes, added.Bytes, limit.Bytes):
-		return tab.refuse(first, kindBytes, has.Bytes, added.Bytes)
+		r := tab.refuse(first, kindBytes, has.Bytes, added.Bytes)
+		r.fitsCompacted = !exceeds(has.Bytes-has.OldBytes, added.Bytes, limit.Bytes)
+		return r
 	}
 	return nil
 }
@@ -255,6 +257,9 @@ type Refusal struct {
 	// has is the usage of the prefix, and added that of the request, in the unit of kind.
 	has, added int64
 
+	// fitsCompacted says that a compaction alone makes room for the bytes of the request.
+	fitsCompacted bool
+
 	hidesUsage bool
 }
 
@@ -290,21 +295,32 @@ func (r *Refusal) Error() string {
 	limit := r.rule.Limit
 	maxBytes := prefix.Limit{Bytes: limit.Bytes}
 
+	const compact = "compact to remove all old revisions"
 	var problem, usage, advice string
 	switch r.kind {
 	case kindBytes:
 		problem = fmt.Sprintf("has no room for new keys within its limit of %s", maxBytes)
 		usage = fmt.Sprintf(": it has %s, and the request adds %s", prefix.FormatSize(r.has),
 			prefix.FormatSize(r.added))
-		advice = "delete keys there and compact"
+		switch {
+		case r.added > limit.Bytes: // the request would not fit into an empty prefix
+			advice = "write less data there"
+		case r.fitsCompacted && !r.hidesUsage:
+			advice = compact
+		default:
+			advice = "delete keys there and compact"
+		}
 	case kindHistory:
 		problem = fmt.Sprintf("has more old revisions than its limit of %s", maxBytes)
 		usage = ": they take " + prefix.FormatSize(r.has)
-		advice = "write less often there and compact"
+		advice = compact
 	case kindKeys:
 		problem = fmt.Sprintf("has no room for new keys within its limit of %d keys", limit.Keys)
 		usage = fmt.Sprintf(": it has %d, and the request adds %d", r.has, r.added)
 		advice = "delete keys there"
+		if r.added > limit.Keys {
+			advice = "write fewer keys there"
+		}
 	default:
 		problem = fmt.Sprintf("gets more writes than its limit of %d a second", limit.Rate)
 		advice = "try again later"

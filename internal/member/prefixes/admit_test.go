@@ -34,7 +34,7 @@ func TestLimitOnBytes(t *testing.T) {
 		require.NoError(t, m.write(put("/a/0", 1024)))
 	}
 	require.EqualError(t, m.write(put("/a/0", 1)), "dolmen: prefix /a/ has more old revisions than its limit of 10KiB: "+
-		"they take 10 KiB; write less often there and compact, or raise --prefix-limits")
+		"they take 10 KiB; compact to remove all old revisions, or raise --prefix-limits")
 	require.NoError(t, m.write(txn(ops(remove("/a/7")), nil)))
 
 	m.compact()
@@ -177,4 +177,18 @@ func BenchmarkCount(b *testing.B) {
 		m.StateReplaced()
 		m.finishCount()
 	}
+}
+
+// TestAdviceFits: a refusal advises only steps that make room for the request.
+func TestAdviceFits(t *testing.T) {
+	t.Parallel()
+	m := newMember(t, "/a/=10KiB,/k/=1keys")
+	require.ErrorContains(t, m.write(put("/a/large", 11<<10)), "; write less data there, or raise")
+	require.ErrorContains(t, m.write(txn(ops(put("/k/1", 1), put("/k/2", 1)), nil)), "; write fewer keys there, or raise")
+
+	require.NoError(t, m.write(put("/a/1", 6<<10)))
+	require.NoError(t, m.write(remove("/a/")))
+	require.ErrorContains(t, m.write(put("/a/2", 6<<10)), "; compact to remove all old revisions, or raise")
+	m.compact()
+	require.NoError(t, m.write(put("/a/2", 6<<10)))
 }
