@@ -340,7 +340,7 @@ func (r *Receiver) importSnapshot(meta *raftpb.SnapshotMetadata, path string) (e
 	if err != nil {
 		return nil, err
 	}
-	defer file.Close() // it is only read
+	defer func() { _ = file.Close() }() // it is only read
 
 	// The snapshot needs its size twice: for the file, and now for the engine.
 	if err := r.AdmitSnapshot(file.Size(), 2*file.Size()); err != nil {
