@@ -79,7 +79,9 @@ type Operation struct {
 	Kind string
 	// Key and End are the range, as in etcd's requests.
 	Key, End []byte
-	// InFailureBranch says that the operation belongs to the failure branch of a transaction.
+	// InFailureBranch says that the operation belongs to the failure branch of a transaction. Once
+	// a nested transaction is executed, its operations count for the outermost branch that has run
+	// if they have run too, and otherwise for the other one.
 	InFailureBranch bool
 	// From and To are the range of keys that the operation affects, if that is not the range from
 	// Key to End. The rules use them, but they are not written.

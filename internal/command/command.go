@@ -279,20 +279,33 @@ func ShellQuote(args []string) string {
 	// HidePasswords also hides keys and names that only look like secrets. The loop restores them.
 	shown := config.HidePasswords(args)
 	for i, arg := range args {
-		// Unless arg has the form --flag=value, it may be the value of the previous argument.
-		flag, value, hasValue := strings.Cut(arg, "=")
-		isFlagWithValue := hasValue && strings.HasPrefix(arg, "-")
-		if i > 0 && !isFlagWithValue {
-			flag, value = args[i-1], arg
-		}
-
-		isPositional := !strings.HasPrefix(flag, "-") || flag == "--" || strings.Contains(flag, "=")
+		flag, value := findOwningFlag(args, i)
+		isKeyOrValue := flag == "" || flag == "--"+prefixFlag
+		// A password follows a colon. With "=", the argument may be another flag instead of a name.
 		isUserWithoutPassword := userFlag.MatchString(flag) && !strings.ContainsAny(value, ":=")
-		if isPositional || flag == "--"+prefixFlag || isUserWithoutPassword {
+		if isKeyOrValue || isUserWithoutPassword {
 			shown[i] = arg
 		}
 	}
 	return telemetry.ShellLine(shown...)
+}
+
+// findOwningFlag returns the flag whose value args[i] has or may be, and that value. flag is empty
+// for an argument that cannot belong to a flag.
+func findOwningFlag(args []string, i int) (flag, value string) {
+	if flag, value, hasValue := strings.Cut(args[i], "="); hasValue && strings.HasPrefix(flag, "-") {
+		return flag, value
+	}
+	if i == 0 {
+		return "", args[i]
+	}
+
+	previous := args[i-1]
+	isFlag := strings.HasPrefix(previous, "-") && previous != "--"
+	if !isFlag || strings.Contains(previous, "=") {
+		return "", args[i]
+	}
+	return previous, args[i]
 }
 
 var userFlag = regexp.MustCompile(`^--([a-z]+-)?user$`)

@@ -236,7 +236,8 @@ func (d *Directory) removeLater(name string) error {
 
 // progress is the content of PROGRESS.
 type progress struct {
-	// Running says that a member runs on the directory, or has crashed there.
+	// Running says that a member runs on the directory, or has crashed there. It stays false on a
+	// file system that does not store modification times, see progressWriter.running.
 	Running bool `json:"running"`
 
 	// Committed is an index that the raft log had reached when the file was written.

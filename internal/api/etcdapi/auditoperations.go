@@ -71,16 +71,7 @@ func (a *txnAudit) addTxn(t *pb.TxnRequest, res *state.TxnResponse, mark, inFail
 // addBranch adds the operations of a branch. res is the result of its transaction. executed says
 // whether the branch was executed, and inFailure whether it is a failure branch or in one.
 func (a *txnAudit) addBranch(ops []*pb.RequestOp, res *state.TxnResponse, executed, inFailure bool) {
-	// mark is the InFailureBranch of the operations. After the execution, a reader of the log takes
-	// an operation as executed if its mark differs from Succeeded of the outermost transaction.
-	mark := inFailure
-	if a.done != nil {
-		mark = a.done.Succeeded
-		if executed {
-			mark = !a.done.Succeeded
-		}
-	}
-
+	mark := a.failureMark(executed, inFailure)
 	for i, o := range ops {
 		var op audit.Operation
 		switch r := o.GetRequest().(type) {
@@ -104,6 +95,23 @@ func (a *txnAudit) addBranch(ops []*pb.RequestOp, res *state.TxnResponse, execut
 		op.InFailureBranch = mark
 		a.ops = append(a.ops, op)
 	}
+}
+
+// failureMark returns the InFailureBranch of the operations of a branch.
+//
+// A line records only the outcome of the outermost transaction. So after the execution, each
+// executed operation is marked as part of the outermost branch that has run, however it is nested,
+// and each other operation as part of the other branch.
+func (a *txnAudit) failureMark(executed, inFailure bool) bool {
+	if a.done == nil {
+		return inFailure
+	}
+
+	failureHasRun := !a.done.Succeeded
+	if executed {
+		return failureHasRun
+	}
+	return !failureHasRun
 }
 
 // keyOperation describes a request about keys for the audit log. ok is false if req is another

@@ -190,14 +190,16 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 	}
 	err = f.RunInterruptible(cmd.Context(), func(ctx context.Context) error { return f.write(ctx, u, goal) })
 
-	// The usual remedy for a lack of room is a compaction, which would remove the target.
-	switch {
-	case errors.As(err, new(*revert.NoRoomError)):
-	case errors.Is(err, rpctypes.ErrNoSpace) && u.Target.Saved == nil:
+	// The usual remedy for a lack of room is a compaction, which would remove the target, unless
+	// that was saved from an archive. A NoRoomError, for a prefix, already warns of it.
+	isPrefixFull := errors.As(err, new(*revert.NoRoomError))
+	isQuotaFull := errors.Is(err, rpctypes.ErrNoSpace) && u.Target.Saved == nil
+	if !isPrefixFull && !isQuotaFull {
+		return err
+	}
+	if isQuotaFull {
 		err = fmt.Errorf("%w\nDo not compact: that removes the values to restore. Raise --quota-backend-bytes, "+
 			"or first save the keys", err)
-	default:
-		return err
 	}
 	return fmt.Errorf("%w\nThis command saves the keys. After a compaction, \"dolmen import\" writes them back:\n  %s",
 		err, f.exportCommand(cmd, c, k, u.Target.Revision))

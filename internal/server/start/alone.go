@@ -26,6 +26,8 @@ import (
 // settings. Each such machine would serve a cluster of its own.
 //
 // A cluster that ever had another member passes: it was shrunk or forced, and has kept its flags.
+// CheckAlone also asks the machines in the flags, and only warns if a restored member finds another
+// cluster there.
 func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result) error {
 	listed := s.listedMembers()
 
@@ -50,7 +52,8 @@ func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 	// unplanned says that a first start without --join has founded the cluster, maybe by mistake.
 	unplanned := origin == plainStart
 
-	// isListed says that the flags have one of this member's own peer URLs.
+	// isListed says that the flags have one of this member's own peer URLs. They may then describe
+	// the cluster into which this one is meant to grow.
 	join, _ := s.Config.JoinAddresses(ctx, s.Resolver)
 	isListed := slices.ContainsFunc(self.PeerURLs, func(u string) bool {
 		return slices.Contains(slices.Concat(listed, join, types.URLs(s.Config.Join).StringSlice()), u)
@@ -65,14 +68,17 @@ func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 	// These conflicts show in the flags alone, without asking other machines.
 	switch {
 	case unplanned && s.Config.Expect > 1:
+		// The operator wants the machines to found a cluster together, which this one cannot do.
 		return s.explainAlone(fmt.Sprintf("--expect=%d asks for a larger one", s.Config.Expect),
 			"start it with --expect=1")
 	case origin == plainRestore && s.Config.Expect > 1 && !isListed:
+		// The restore lacked the member's flags, so the others could not reach it at its address.
 		return fmt.Errorf("%w: %s was restored as a cluster of only this member, at %s, but --join lacks that address "+
 			"and --expect=%d asks for a larger cluster. On each machine, move the data directory away and restore again "+
 			"with the member's --join and --expect. To keep it as a cluster of its own, start it with --expect=1",
 			datadir.ErrMismatch, s.Config.DataDir, strings.Join(self.PeerURLs, ","), s.Config.Expect)
 	case unplanned && !hasJoin && !isListed:
+		// The operator has added --initial-cluster after a start with the default address.
 		return s.explainAlone("--initial-cluster describes another one", override)
 	}
 
