@@ -39,6 +39,7 @@ type servingMember struct {
 func startServing(t *testing.T, flags ...[]string) (members []*servingMember, c *clientv3.Client) {
 	authority, dir := servertest.NewAuthority(t, "authority"), t.TempDir()
 	cert, key := authority.Issue("root", []string{"127.0.0.1"}).WriteFiles(dir, "member")
+	ca := servertest.WriteFile(t, dir, "ca.crt", authority.PEM())
 	var peers, cluster []string
 	for i := range flags {
 		peers = append(peers, "http://"+servertest.Address(t))
@@ -58,8 +59,7 @@ func startServing(t *testing.T, flags ...[]string) (members []*servingMember, c 
 			"--listen-peer-urls=" + peers[i], "--initial-advertise-peer-urls=" + peers[i],
 			"--listen-client-urls=http://" + m.address + ",https://" + m.address,
 			"--advertise-client-urls=https://" + m.address,
-			"--cert-file=" + cert, "--key-file=" + key, "--client-cert-auth",
-			"--trusted-ca-file=" + servertest.WriteFile(t, dir, "ca.crt", authority.PEM()),
+			"--cert-file=" + cert, "--key-file=" + key, "--client-cert-auth", "--trusted-ca-file=" + ca,
 			"--audit-level=all", "--audit-policy=block", "--audit-log=" + m.auditPath,
 		}, flags[i]...), nil, engines.DescribeAll())
 		require.NoError(t, err)
