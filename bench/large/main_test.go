@@ -13,17 +13,17 @@ import (
 )
 
 // TestRun: a small run measures everything and removes its files. The test does not judge the
-// times.
+// times, nor the memory, which at this size depends on when the collector runs.
 func TestRun(t *testing.T) {
 	t.Parallel()
 	o := options{
 		parts: measure.List{comparePart, growthPart}, subjects: measure.List{measure.Reference, ours},
-		compareGB: 0.005, growthGB: 0.02, rounds: 1,
+		compareGB: 0.005, growthGB: 0.02, copyGB: 0.02, rounds: 1,
 		dir: t.TempDir(), json: filepath.Join(t.TempDir(), "large.json"),
 	}
 	var out bytes.Buffer
 	if err := run(t.Context(), &out, o); err != nil {
-		require.ErrorContains(t, err, "the time grows faster than the data")
+		require.ErrorContains(t, err, "grows faster than the data")
 	}
 	require.Contains(t, out.String(), "| new member | 0.002 / 0.02 | ")
 
