@@ -1,10 +1,10 @@
 package online
 
 import (
-	"net/http/httptest"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -14,6 +14,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/keyspace/revert"
 	"github.com/dolmen-io/dolmen/internal/keyspace/transfer"
+	"github.com/dolmen-io/dolmen/internal/testkit/servertest"
 )
 
 // TestExportAndImport copies a prefix to another cluster, and takes that back with the printed
@@ -124,8 +125,7 @@ func TestObjectsAreDecoded(t *testing.T) {
 
 // TestDeadEndpoint: commands give the same message if no member answers.
 func TestDeadEndpoint(t *testing.T) {
-	down := httptest.NewServer(nil)
-	down.Close()
+	down := "http://" + servertest.Address(t)
 	file := filepath.Join(t.TempDir(), "keys.json")
 	require.NoError(t, os.WriteFile(file, []byte(`{"key":"a","value":""}`), 0o600))
 	for _, line := range []string{
@@ -133,12 +133,13 @@ func TestDeadEndpoint(t *testing.T) {
 		"top --watch", "top --user=a:b", "backup status", "backup now", "audit head", "cluster remove a",
 	} {
 		args := append(strings.Fields(line), "--dial-timeout=50ms", "--command-timeout=50ms")
-		_, errs := run(t, down.URL, command.StatusFailed, args...)
-		require.Equal(t, "Error: no member answers at "+down.URL+" (connection refused); correct --endpoints, "+
-			"or start the member\n", errs, line)
+		_, errs := run(t, down, command.StatusFailed, args...)
+		// On a busy machine, these timeouts can pass before the connection is refused.
+		require.Regexp(t, `^Error: no member answers at `+regexp.QuoteMeta(down)+` \((connection refused|`+
+			regexp.QuoteMeta(noResponse)+`)\); correct --endpoints, or start the member\n$`, errs, line)
 	}
-	_, errs := run(t, down.URL, command.StatusFailed, "cluster", "remove", "a", "--if-needed")
-	require.Contains(t, errs, "no member answers at "+down.URL+" (connection refused)")
-	out, _ := run(t, down.URL, command.StatusFailed, "status", "-w", "table", "--dial-timeout=10s")
-	require.Contains(t, out, "No member answers at "+down.URL+" (connection refused)")
+	_, errs := run(t, down, command.StatusFailed, "cluster", "remove", "a", "--if-needed")
+	require.Contains(t, errs, "no member answers at "+down+" (connection refused)")
+	out, _ := run(t, down, command.StatusFailed, "status", "-w", "table", "--dial-timeout=10s")
+	require.Contains(t, out, "No member answers at "+down+" (connection refused)")
 }
