@@ -18,8 +18,9 @@ const (
 	// A request for values has between minScanValues and maxScanValues keys. The number doubles
 	// while responses are smaller than scanBytes.
 	minScanValues, maxScanValues, scanBytes = 4, 256, 1 << 20
-	// scanTime is how long one page of a scan sends new requests.
-	scanTime = 60 * time.Millisecond
+	// One page of a scan sends new requests for scanTime, and at least minScanRequests. So a small
+	// scan needs only one page, also if the cluster is slow or far away.
+	scanTime, minScanRequests = 60 * time.Millisecond, 8
 	// After each request, a scan pauses pauseFactor times as long as it has worked, but at most
 	// maxPause, so that pages stay quick.
 	pauseFactor, maxPause = 2, 20 * time.Millisecond
@@ -39,6 +40,7 @@ type scan struct {
 	counted int64 // how many keys the first window has
 	seen    int64 // how many keys were visited
 	values  int   // how many keys the next request for values has
+	sent    int   // how many requests this page has sent
 	until   time.Time
 	resumed time.Time // the end of the last pause; zero before the first request
 	isFull  bool
@@ -51,11 +53,15 @@ func (s *scan) pause() {
 		time.Sleep(min(pauseFactor*time.Since(s.resumed), maxPause))
 	}
 	s.resumed = time.Now()
+	s.sent++
 }
 
 // endsPage reports whether the page must send no further request. Each page visits at least one
 // key.
-func (s *scan) endsPage() bool { return s.isFull || s.seen > 0 && time.Now().After(s.until) }
+func (s *scan) endsPage() bool {
+	hasProgressed := s.seen > 0 && s.sent >= minScanRequests
+	return s.isFull || hasProgressed && time.Now().After(s.until)
+}
 
 // run visits the keys that begin with a prefix, and reports whether it has reached their end.
 func (s *scan) run(ctx context.Context, t *tree, prefix string) (isDone bool, err error) {
