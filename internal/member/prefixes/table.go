@@ -32,7 +32,18 @@ func defaultBounds() bounds {
 
 // group has the usage of the keys of one prefix. Each key is counted in exactly one group: that of
 // its prefix, or the parent of that if there was no room for it.
+//
+// Counting a put mostly waits for memory. So the fields that it uses come first, within one cache
+// line of 64 bytes.
 type group struct {
+	hash uint64                // of name; never changes, and is 0 for a root
+	next atomic.Pointer[group] // in the same bucket
+
+	// Only the applier changes these. writes counts the revisions with puts, and lastPut, which
+	// only the applier reads, is the last of them.
+	bytes, oldBytes, keys, writes atomic.Int64
+	lastPut                       int64
+
 	// These fields never change. limit is nil without a rule. parent is nil for a root, which is
 	// not in the hash table. childPool is nil if the group can have no children.
 	name      string
@@ -40,24 +51,20 @@ type group struct {
 	parent    *group
 	childPool *pool
 
-	next atomic.Pointer[group] // in the same bucket
-
-	// Only the applier changes these. writes counts the revisions with puts.
-	bytes, oldBytes, keys, writes atomic.Int64
-
 	// closed says that the group has keys for which there was no room in a child. It gets no new
 	// children until it is empty, because a key must stay in the group that has counted it.
 	closed atomic.Bool
 
-	// Only the applier uses these. lastPut is the revision that writes has counted last.
-	children int
-	lastPut  int64
+	children int // only the applier uses it
 
 	// Requests change these. refilledAt is the state of the rate limit, see takeToken. wanted is
 	// the size of the last new keys that the limit on bytes has refused.
 	refilledAt, refused, wanted atomic.Int64
 
 	marks marks // guarded by Tracker.mu
+
+	// The allocator begins an object of 192 bytes at a cache line.
+	_ [16]byte
 }
 
 // pool limits the number of groups of one kind. Only the applier changes it.
@@ -177,9 +184,14 @@ func nameEnd(key []byte, from int) int {
 }
 
 // find returns the group with a name, nil if there is none.
+//
+// It compares only hashes, because reading the name would be one more wait for memory. The seed is
+// random, so two of 100,000 names have the same hash with a probability below one in a billion.
+// They would then share a group.
 func (t *table) find(name []byte) *group {
-	g := t.buckets[maphash.Bytes(t.seed, name)%bucketCount].Load()
-	for g != nil && g.name != string(name) {
+	hash := maphash.Bytes(t.seed, name)
+	g := t.buckets[hash%bucketCount].Load()
+	for g != nil && g.hash != hash {
 		g = g.next.Load()
 	}
 	return g
@@ -206,7 +218,7 @@ func (t *table) childOf(parent *group, name []byte) *group {
 		return parent
 	}
 
-	g := &group{name: string(name), limit: parent.limit, parent: parent}
+	g := &group{hash: maphash.Bytes(t.seed, name), name: string(name), limit: parent.limit, parent: parent}
 	if parent == &t.rest {
 		g.childPool = &t.secondPool
 	}
@@ -220,7 +232,7 @@ func (t *table) childOf(parent *group, name []byte) *group {
 }
 
 func (t *table) bucketOf(g *group) *atomic.Pointer[group] {
-	return &t.buckets[maphash.String(t.seed, g.name)%bucketCount]
+	return &t.buckets[g.hash%bucketCount]
 }
 
 // removeEmpty removes a group that has neither data nor children, and then its parent likewise.
