@@ -80,7 +80,7 @@ func TestScanIsLinear(t *testing.T) {
 // TestScanPauses: a scan keeps a member busy for a third of the time. It pauses less after a slow
 // request.
 func TestScanPauses(t *testing.T) {
-	for takes, busyShare := range map[time.Duration]float64{time.Millisecond: 0.35, 50 * time.Millisecond: 0.83} {
+	for takes, busyShare := range map[time.Duration]float64{time.Millisecond: 0.35, 50 * time.Millisecond: 0.74} {
 		for _, withValues := range []bool{false, true} {
 			synctest.Test(t, func(t *testing.T) {
 				b := &countingKV{perRequest: takes}
