@@ -54,7 +54,7 @@ func startTarget(t *testing.T, kind harness.Kind, where role, opts harness.Optio
 	opts.NoFsync = true
 
 	// etcd's other checks take a stack trace for each lock, and read its users and roles after each
-	// write. That would cost most of the CPU time of a comparison.
+	// write. That would make a comparison noticeably slower.
 	opts.Env = append(slices.Clone(opts.Env), "ETCD_VERIFY=storage_wal")
 
 	if where == alone {
