@@ -16,14 +16,18 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/config/limit"
+	"github.com/dolmen-io/dolmen/internal/refusal"
 )
 
 // LimitError returns the error of a request that a limit refuses. The text names the limit, for
 // example "more than 5 leases", and the flag that sets it. It always begins with "too many
 // requests", like etcd's error with the same code.
 func LimitError(most int, what, flag string) error {
-	return status.Error(codes.ResourceExhausted,
-		fmt.Sprintf("dolmen: too many requests: more than %d %s; %s", most, what, flag))
+	return status.Errorf(codes.ResourceExhausted, "%s; %s", describeExcess(most, what), flag)
+}
+
+func describeExcess(most int, what string) string {
+	return fmt.Sprintf("dolmen: too many requests: more than %d %s", most, what)
 }
 
 // admitRequest refuses a request if its client has exceeded the limit of requests per second.
@@ -42,7 +46,7 @@ func (s *Server) admitRequest(c CallMetadata, now time.Time) error {
 }
 
 func rateLimitError(most int) error {
-	return LimitError(most, "a second from one client", "--max-client-requests")
+	return refusal.New(refusal.Rate, describeExcess(most, "a second from one client"), "--max-client-requests").Err()
 }
 
 // ClientID returns the identity that limits apply to: the user of the request or, without one, the

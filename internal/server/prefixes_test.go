@@ -38,5 +38,6 @@ func TestForwardedWriteMeetsPrefixLimit(t *testing.T) {
 	err := put("/a/second")
 	require.Equal(t, codes.ResourceExhausted, status.Code(err), "%v", err)
 	require.ErrorContains(t, err, "prefix /a/ has no room for new keys within its limit of 1 keys: it has 1")
+	require.Len(t, status.Convert(err).Details(), 1, "the reason")
 	require.NoError(t, put("/b/first"))
 }

@@ -1,7 +1,6 @@
 package etcdapi
 
 import (
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/state/auth"
@@ -14,7 +13,7 @@ func (w *write) checkPrefixLimits(who auth.Identity, users *auth.View) error {
 		return nil
 	}
 	if err := w.options.AdmitPuts(&w.req, who, users); err != nil {
-		return status.Error(codes.ResourceExhausted, err.Error())
+		return status.Convert(err).Err()
 	}
 	return nil
 }

@@ -4,12 +4,14 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"math"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/dolmen-io/dolmen/internal/refusal"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/state"
@@ -225,8 +227,8 @@ func checkSize(n, limit int64) error {
 		return nil
 	}
 	if limit < maxResponseSize {
-		return status.Errorf(codes.ResourceExhausted,
-			"dolmen: the answer is longer than %d bytes: %d; ask for pages (--max-response-bytes)", limit, n)
+		cause := fmt.Sprintf("dolmen: the answer is longer than %d bytes: %d", limit, n)
+		return refusal.New(refusal.ResponseSize, cause, "ask for pages (--max-response-bytes)").Err()
 	}
 	return status.Errorf(codes.ResourceExhausted, "grpc: trying to send message larger than max (%d vs. %d)", n, limit)
 }
@@ -273,9 +275,9 @@ func (m *memoryCheck) check(bytes int64) error {
 	needed := m.copies * bytes
 	for needed > m.spareBytes {
 		if m.collected { // even a garbage collection has not freed enough
-			return status.Errorf(codes.ResourceExhausted,
-				"dolmen: the answer needs %d MiB of memory or more, and this member has %d MiB left; ask for pages (--limit)",
+			cause := fmt.Sprintf("dolmen: the answer needs %d MiB of memory or more, and this member has %d MiB left",
 				needed>>20, m.spareBytes>>20)
+			return refusal.New(refusal.ResponseSize, cause, "ask for pages (--limit)").Err()
 		}
 
 		// Only the second measurement collects garbage. spareBytes is 0 before the first one.

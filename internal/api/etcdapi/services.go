@@ -103,7 +103,8 @@ type Options struct {
 	// LeaseOwners records the owners of leases; nil means that leases are not limited.
 	LeaseOwners *LeaseOwners
 
-	// AdmitPuts is prefixes.Tracker.Admit; nil means that prefixes are not limited.
+	// AdmitPuts is prefixes.Tracker.Admit, whose errors have a gRPC status. nil means that prefixes
+	// are not limited.
 	AdmitPuts func(req *pb.InternalRaftRequest, who auth.Identity, users *auth.View) error
 
 	// SnapshotChunk is the number of bytes of a snapshot in one message; 0 means 32 KiB, as in

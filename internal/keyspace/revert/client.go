@@ -7,7 +7,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"regexp"
+	"strings"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -15,6 +15,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/dolmen-io/dolmen/internal/refusal"
 )
 
 // Client is a client of a cluster.
@@ -59,15 +61,14 @@ func (e *CompactedError) Error() string {
 func IsTooLarge(err error) bool {
 	known := rpctypes.Error(err)
 	return errors.Is(known, rpctypes.ErrRequestTooLarge) || errors.Is(known, rpctypes.ErrTooManyOps) ||
-		status.Code(err) == codes.ResourceExhausted && messageSize.MatchString(err.Error())
+		refusal.ReasonOf(err) == refusal.ResponseSize || exceedsMessageSize(err)
 }
 
-// messageSize matches the error text of gRPC and of members for a message that is too long. Other
-// limits have the same status code.
-var messageSize = regexp.MustCompile(`(larger|longer) than|ask for pages`)
-
-// rateLimit matches the error text of --max-client-requests and of a rate in --prefix-limits.
-var rateLimit = regexp.MustCompile(`\b(a|per) second\b`)
+// exceedsMessageSize reports whether gRPC has refused a message because of its size. gRPC says so
+// only in the text of its error.
+func exceedsMessageSize(err error) bool {
+	return status.Code(err) == codes.ResourceExhausted && strings.Contains(err.Error(), "larger than max")
+}
 
 // ratePause is the time after which a request is repeated that has exceeded a rate.
 const ratePause = 200 * time.Millisecond
@@ -88,7 +89,7 @@ func (c *Client) repeatAtRate(ctx context.Context, request func(context.Context)
 	defer cancel()
 	for {
 		err := request(ctx)
-		if !exceedsRate(err) {
+		if refusal.ReasonOf(err) != refusal.Rate {
 			return err
 		}
 		select {

@@ -8,6 +8,8 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/dolmen-io/dolmen/internal/refusal"
 )
 
 // Plan collects changes of keys for a preview, and later writes those whose keys have not changed
@@ -161,7 +163,7 @@ func (p *Plan) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
 		result:       Result{Skipped: p.skipped},
 	}
 	err := p.writeSteps(ctx, &w, 0, func(Step) bool { return true })
-	if !keyLimit.MatchString(findPrefixCause(err)) {
+	if refusal.ReasonOf(err) != refusal.PrefixKeys {
 		return w.result, err
 	}
 

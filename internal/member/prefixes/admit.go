@@ -8,8 +8,10 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/prefix"
+	"github.com/dolmen-io/dolmen/internal/refusal"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
 	"github.com/dolmen-io/dolmen/internal/state/mvcc"
 )
@@ -246,6 +248,11 @@ const (
 // String returns the name of the kind in metrics.
 func (k kind) String() string { return [numKinds]string{"bytes", "old_revisions", "keys", "rate"}[k] }
 
+// reason returns the kind as clients know it.
+func (k kind) reason() refusal.Reason {
+	return [numKinds]refusal.Reason{refusal.PrefixBytes, refusal.PrefixBytes, refusal.PrefixKeys, refusal.Rate}[k]
+}
+
 // Refusal is the error for a request that exceeds a limit.
 type Refusal struct {
 	kind kind
@@ -285,9 +292,12 @@ func (r *Refusal) isVisibleTo(who auth.Identity, users *auth.View) bool {
 		users.CheckAccess(who, []byte(r.name), end, auth.Read) == nil
 }
 
-// Error implements error. The text avoids the words of etcd's error for the quota, which would send
-// operators to defragment.
-func (r *Refusal) Error() string {
+// Error implements error.
+func (r *Refusal) Error() string { return r.GRPCStatus().Message() }
+
+// GRPCStatus returns what the client gets. The text avoids the words of etcd's error for the quota,
+// which would send operators to defragment.
+func (r *Refusal) GRPCStatus() *status.Status {
 	subject := "prefix " + prefix.Escape(r.name)
 	if r.name == "" {
 		subject = "the group of further prefixes " + r.rule.Pattern
@@ -329,5 +339,6 @@ func (r *Refusal) Error() string {
 	if r.hidesUsage {
 		usage = ""
 	}
-	return fmt.Sprintf("dolmen: %s %s%s; %s, or raise --prefix-limits", subject, problem, usage, advice)
+	cause := fmt.Sprintf("dolmen: %s %s%s", subject, problem, usage)
+	return refusal.New(r.kind.reason(), cause, advice+", or raise --prefix-limits")
 }

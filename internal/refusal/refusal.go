@@ -1,0 +1,79 @@
+// Package refusal tells a client which limit has refused its request. The limits share the status
+// code ResourceExhausted, so a member adds the reason as a detail of the gRPC status.
+package refusal
+
+import (
+	"strings"
+
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// Reason is the kind of limit. Clients receive these values, so they must not change.
+type Reason string
+
+// The reasons.
+const (
+	Rate         Reason = "RATE"          // --max-client-requests, or a rate in --prefix-limits
+	ResponseSize Reason = "RESPONSE_SIZE" // --max-response-bytes, or the member's free memory
+	PrefixBytes  Reason = "PREFIX_BYTES"
+	PrefixKeys   Reason = "PREFIX_KEYS"
+)
+
+// domain distinguishes Dolmen's reasons from those that a proxy may send.
+const domain = "dolmen"
+
+// adviceSeparator stands between the cause and the advice in a message.
+const adviceSeparator = "; "
+
+// New returns the status of a refusal. cause says what exceeds which limit. advice says what the
+// user can do, and must not contain a semicolon.
+func New(reason Reason, cause, advice string) *status.Status {
+	plain := status.New(codes.ResourceExhausted, cause+adviceSeparator+advice)
+	detailed, err := plain.WithDetails(&errdetails.ErrorInfo{Domain: domain, Reason: string(reason)})
+	if err != nil {
+		return plain
+	}
+	return detailed
+}
+
+// ReasonOf returns the reason of a refusal, and "" for other errors.
+func ReasonOf(err error) Reason {
+	s := status.Convert(err)
+	if s.Code() != codes.ResourceExhausted {
+		return ""
+	}
+	for _, detail := range s.Details() {
+		if info, ok := detail.(*errdetails.ErrorInfo); ok && info.GetDomain() == domain {
+			return Reason(info.GetReason())
+		}
+	}
+	return reasonOfEarlierRelease(s.Message())
+}
+
+// CauseOf returns the message of a refusal without its advice. err must not be wrapped.
+func CauseOf(err error) string {
+	message := status.Convert(err).Message()
+	if end := strings.LastIndex(message, adviceSeparator); end >= 0 {
+		return message[:end]
+	}
+	return message
+}
+
+// reasonOfEarlierRelease returns the reason for the message of a member that sends no details.
+// Unlike the messages of this release, these can no longer change.
+func reasonOfEarlierRelease(message string) Reason {
+	switch {
+	case strings.HasSuffix(message, "; --max-client-requests"),
+		strings.HasSuffix(message, "; try again later, or raise --prefix-limits"):
+		return Rate
+	case strings.HasSuffix(message, " keys there, or raise --prefix-limits"):
+		return PrefixKeys
+	case strings.HasSuffix(message, ", or raise --prefix-limits"):
+		return PrefixBytes
+	case strings.Contains(message, "; ask for pages ("):
+		return ResponseSize
+	}
+	return ""
+}
