@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -78,7 +77,7 @@ func (o *options) measureShare(
 	var p *profile.Profile
 	var profileErr error
 	var profiling sync.WaitGroup
-	profiling.Go(func() { p, profileErr = fetchProfile(ctx, s, o.long) })
+	profiling.Go(func() { p, profileErr = server.RecordProfile(ctx, s.Address(), o.long) })
 	result, err := l.Run(o.long, 0)
 	profiling.Wait()
 	if err = errors.Join(err, profileErr); err != nil {
@@ -121,20 +120,6 @@ func isOfLimits(l *profile.Location) bool {
 		name := line.Function.Name
 		return strings.Contains(name, "/member/prefixes.") || strings.Contains(name, "/mvcc.(*counters).")
 	})
-}
-
-func fetchProfile(ctx context.Context, s *server.Server, long time.Duration) (*profile.Profile, error) {
-	url := fmt.Sprintf("http://%s/debug/pprof/profile?seconds=%d", s.Address(), max(long/time.Second, 1))
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
-	if err != nil {
-		return nil, err
-	}
-	response, err := http.DefaultClient.Do(request)
-	if err != nil {
-		return nil, err
-	}
-	defer func() { _ = response.Body.Close() }() // it was read
-	return profile.Parse(response.Body)
 }
 
 // measureFlood returns the medians of the modest tenants' p99 with and without a flood.

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/http"
 	"os"
 	"path/filepath"
 	"sync"
@@ -14,6 +13,7 @@ import (
 	"github.com/google/pprof/profile"
 
 	"github.com/dolmen-io/dolmen/bench/parts"
+	"github.com/dolmen-io/dolmen/bench/server"
 )
 
 // startProfile records a CPU profile of each server of a target for some time. The channel receives
@@ -34,8 +34,7 @@ func recordProfiles(ctx context.Context, t *target, long time.Duration, path str
 	var all sync.WaitGroup
 	profiles, failures := make([]*profile.Profile, len(t.addresses)), make([]error, len(t.addresses))
 	for i, address := range t.addresses {
-		url := fmt.Sprintf("http://%s/debug/pprof/profile?seconds=%d", address, max(int(long.Seconds()), 1))
-		all.Go(func() { profiles[i], failures[i] = downloadProfile(ctx, url) })
+		all.Go(func() { profiles[i], failures[i] = server.RecordProfile(ctx, address, long) })
 	}
 	all.Wait()
 	if err := errors.Join(failures...); err != nil {
@@ -131,20 +130,4 @@ func (b *bench) writeDivision() error {
 		r.Scenarios = append(r.Scenarios, divided)
 	}
 	return os.WriteFile(b.parts, []byte(r.Markdown()), 0o644)
-}
-
-func downloadProfile(ctx context.Context, url string) (_ *profile.Profile, err error) {
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
-	if err != nil {
-		return nil, err
-	}
-	response, err := http.DefaultClient.Do(request)
-	if err != nil {
-		return nil, err
-	}
-	defer func() { err = errors.Join(err, response.Body.Close()) }()
-	if response.StatusCode != http.StatusOK {
-		return nil, errors.New(response.Status)
-	}
-	return profile.Parse(response.Body)
 }

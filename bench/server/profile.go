@@ -1,0 +1,32 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"time"
+
+	"github.com/google/pprof/profile"
+)
+
+// RecordProfile returns the CPU profile of the member at an address for the next period, which is
+// at least a second. The member needs --enable-pprof, and must not use TLS.
+func RecordProfile(ctx context.Context, address string, period time.Duration) (_ *profile.Profile, err error) {
+	url := fmt.Sprintf("http://%s/debug/pprof/profile?seconds=%d", address, max(period/time.Second, 1))
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+	if err != nil {
+		return nil, err
+	}
+
+	response, err := http.DefaultClient.Do(request)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, response.Body.Close()) }()
+
+	if response.StatusCode != http.StatusOK {
+		return nil, errors.New(response.Status)
+	}
+	return profile.Parse(response.Body)
+}
