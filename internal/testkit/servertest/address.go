@@ -20,6 +20,10 @@ const (
 	blocks    = (32_768 - firstPort) / blockSize
 )
 
+// e2eBlock is the first port of the block that etcd's own tests use (tests/e2e). They cannot be
+// given other ports.
+const e2eBlock = 20_000
+
 // portPool gives out ports that no other pool gives out, also in other test processes. So a member
 // that is down keeps its port.
 //
@@ -69,6 +73,10 @@ func (p *portPool) take() (string, error) {
 func (p *portPool) claimBlockLocked() error {
 	for _, block := range rand.Perm(blocks) {
 		first := firstPort + block*blockSize
+		if first == e2eBlock {
+			continue
+		}
+
 		l, err := listen(first)
 		if errors.Is(err, syscall.EADDRINUSE) {
 			continue
