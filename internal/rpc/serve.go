@@ -53,14 +53,16 @@ func (s *Server) Serve(ep Endpoint) error {
 	}
 
 	s.initMetrics()
-	ep.Listener = NewLimitListener(ep.Listener, s.cfg.MaxConnections, func(client string) {
-		s.cfg.Clients.CountRefusal(limit.SilentConnections, client)
-	})
+	countEvicted := func(client string) { s.cfg.Clients.CountRefusal(limit.SilentConnections, client) }
+	ep.Listener = NewLimitListener(ep.Listener, s.cfg.MaxConnections, countEvicted)
 
 	var web *http.Server
 	if ep.Handler != nil {
 		web = s.newHTTPServer(ep)
 	}
+
+	// If several servers share the listener, a splitter reads the first bytes of each connection.
+	// It passes the connection to a branch, which is the listener of one server.
 	servers := s.protocolServers(ep, web)
 	var split *splitter // nil if one server serves all connections
 	if len(servers) > 1 {
@@ -97,12 +99,14 @@ func (s *Server) protocolServers(ep Endpoint, web *http.Server) (all []protocolS
 		all = append(all, protocolServer{protocols: []protocol{protocolTLS}, serve: func(ln net.Listener) error {
 			ln = NewTLSListener(ln, ep.TLS, s.cfg.Certificates, s.cfg.Logger, "client")
 			switch {
-			case web == nil:
+			case web == nil: // only gRPC
 				return s.serveGRPC(ln, nil)
-			case s.transport != nil && ep.GRPC:
+			case s.transport != nil && ep.GRPC: // gRPC and HTTP, with Dolmen's own transport
 				return s.serveALPN(ln, web, ep.Handler)
 			}
-			return web.Serve(ln) // if grpc-go is in use, web also passes gRPC requests on to it; see withGRPC
+			// The endpoint has only HTTP, or grpc-go is in use. In the second case, web passes the
+			// gRPC requests on to grpc-go; see withGRPC.
+			return web.Serve(ln)
 		}})
 	}
 

@@ -126,7 +126,7 @@ type Room = transport.Room
 // service was registered and before the first Serve.
 func (s *Server) HandleNonBlocking(full string, room Room, serve NonBlockingHandler) {
 	if s.transport == nil {
-		return
+		return // grpc-go is in use, which always runs the method's handler
 	}
 
 	m := s.metrics.grpc.methods[full]
@@ -147,7 +147,7 @@ func (s *Server) HandleNonBlocking(full string, room Room, serve NonBlockingHand
 			call.Fail(err, unknownRequest{})
 			return true
 		}
-		c.MarkChecked()
+		c.MarkChecked() // if serve leaves the call to the handler, the check is not repeated
 		return serve(call)
 	})
 }

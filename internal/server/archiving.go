@@ -229,9 +229,9 @@ func (a *archiving) record(entries []*raftpb.Entry, t *state.ApplyResult, now ti
 		case len(outcomes) > 0 && outcomes[0].Result.Index == e.GetIndex():
 			a.revision, outcomes = outcomes[0].Result.Revision, outcomes[1:]
 		case len(e.GetData()) > 0:
-			// The revision is unknown. The entry has a request without an ID, as old versions of
-			// etcd wrote them. Or it is a membership change, which is the last entry of its turn
-			// and gets its revision below.
+			// The entry has data but no outcome, so its revision is unknown, which 0 stands for.
+			// Requests without an ID, which old versions of etcd wrote, have no outcome. The entry
+			// may also be a membership change. That ends its turn, and gets its revision below.
 			a.revision = 0
 		default: // an empty entry, which raft appends for a new leader, keeps the revision
 		}
@@ -482,7 +482,7 @@ func hasBackup(ctx context.Context, b *live.Backup) (bool, error) {
 
 	ctx, cancel := context.WithTimeout(ctx, hasBackupTimeout)
 	defer cancel()
-	return archive.HasLine(ctx, t)
+	return archive.HasLine(ctx, t) // a line is a timeline, one continuous history of a cluster
 }
 
 // checkBackupTarget returns an error if the address of the target or one of its settings is

@@ -75,11 +75,14 @@ func (m *Member) raiseCorruptAlarm(ctx context.Context, member uint64) error {
 // clients. If the data differs, it returns an error, and the member does not start. Only members
 // with data and with the feature gate InitialCorruptCheck are checked.
 func (m *Member) checkInitially(ctx context.Context) error {
-	if !m.cfg.FeatureGates.Enabled(config.GateInitialCorruptCheck) || m.storage.state.Applied().Index == 0 {
+	if !m.cfg.FeatureGates.Enabled(config.GateInitialCorruptCheck) {
 		return nil
 	}
+	if m.storage.state.Applied().Index == 0 {
+		return nil // the member has no data yet
+	}
 	if m.origin.forced {
-		return nil // the other members do not belong to its cluster any more
+		return nil // --force-new-cluster has just removed the other members
 	}
 
 	defer m.peering.client.CloseIdleConnections()
@@ -262,9 +265,9 @@ func (c *clocks) compare(ctx context.Context) {
 		}
 	}
 
-	// The clock for the backup is not updated in two cases. If the clock of this machine was set
-	// meanwhile, the readings contradict each other. Without a leader, most members may not have
-	// answered.
+	// Update the clock for the backup only if the readings are reliable. If the clock of this
+	// machine was set meanwhile, they contradict each other. Without a leader, most members may not
+	// have answered.
 	if now := time.Now(); !wasSet(began, now) && c.cfg.HasLeader() {
 		c.cfg.Backup.Update(now, readings, len(members)+1, func() (archive.ClockReading, error) {
 			ctx, cancel := context.WithTimeout(ctx, clockTimeout)

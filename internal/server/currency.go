@@ -35,8 +35,10 @@ func (b currentBackup) Snapshot(ctx context.Context) (*snapshots.DatabaseFile, e
 
 	err := m.requests.reader.AwaitIndex(ctx, committed)
 	applied, leader := m.storage.state.AppliedIndex(), m.cons.Status().Lead
-	waitFailed := err != nil && ctx.Err() == nil // and not because the client has given up
-	if waitFailed && applied < committed {
+
+	// If ctx has ended, the wait has failed because the client gave up, which shows no lag.
+	cannotCatchUp := err != nil && ctx.Err() == nil && applied < committed
+	if cannotCatchUp {
 		if leader != m.id.Member {
 			return nil, status.Error(codes.FailedPrecondition, m.describeLag(committed-applied, leader))
 		}

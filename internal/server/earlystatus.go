@@ -30,7 +30,10 @@ func (f *frontend) answerStatusUntilReady(m *Member, l *listener) net.Listener {
 	if !ok {
 		return l // a lobby must be able to interrupt Accept
 	}
-	waiting := rpc.NewLobby(ln, diagnosis.StatusMark, l.Plain, f.ClientTLSConfig(l, false, protocolHTTP1))
+
+	// The lobby passes the connections that have the mark of `dolmen status` to server. It holds
+	// all other connections until the member is ready.
+	lobby := rpc.NewLobby(ln, diagnosis.StatusMark, l.Plain, f.ClientTLSConfig(l, false, protocolHTTP1))
 
 	server := &http.Server{
 		Handler:      m.earlyHandler(f.handlers.Client),
@@ -42,8 +45,8 @@ func (f *frontend) answerStatusUntilReady(m *Member, l *listener) net.Listener {
 
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
-	running.Go(func() { waiting.Run(ctx) })
-	running.Go(func() { _ = server.Serve(waiting.Marked()) }) // it ends with http.ErrServerClosed
+	running.Go(func() { lobby.Run(ctx) })
+	running.Go(func() { _ = server.Serve(lobby.Marked()) }) // it ends with http.ErrServerClosed
 
 	select {
 	case <-m.life.ready:
@@ -58,13 +61,13 @@ func (f *frontend) answerStatusUntilReady(m *Member, l *listener) net.Listener {
 		_ = server.Close()
 	}
 	running.Wait()
-	return waiting
+	return lobby
 }
 
-// earlyHandler serves the pages of next that `dolmen status` reads. It does so only if the member
-// has applied its log, because users and roles decide what the pages show. A member that has
-// started without data has no users and roles yet. Any other request waits until the member is
-// ready, and is aborted after earlyTimeout.
+// earlyHandler wraps next for a member that is not ready yet. The pages that `dolmen status` reads
+// are served at once if the member knows the users and roles, which decide what the pages show. The
+// member knows them if it has started with data and has applied its log. Any other request waits
+// until the member is ready, and is aborted after earlyTimeout.
 func (m *Member) earlyHandler(next http.Handler) http.Handler {
 	pages := []string{"/metrics", peers.DolmenVersionPath, diagnosis.StatusPath}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -83,6 +86,6 @@ func (m *Member) earlyHandler(next http.Handler) http.Handler {
 			return
 		case <-time.After(earlyTimeout):
 		}
-		panic(http.ErrAbortHandler)
+		panic(http.ErrAbortHandler) // net/http closes the connection without a response
 	})
 }

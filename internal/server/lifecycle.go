@@ -211,24 +211,13 @@ func (m *Member) shutdown(failed bool) {
 			m.lg.Error(
 				"a part of the member does not stop; the files of the member stay open until it stops or the process ends",
 				zap.String("data-dir", m.cfg.DataDir))
-			m.life.lateClose.Go(m.closeLate)
+			m.life.lateClose.Go(m.closeLate) // closes the files when the goroutines have ended
 			m.disconnectPeers()
 			m.closeAudit(failed)
 			return
 		}
 	} else {
-		m.life.background.stop()
-		if err := m.flusher.Flush(); err != nil {
-			m.life.fail(err)
-		}
-
-		// The applier must have ended before archiveRest runs.
-		m.life.core.stop()
-		m.archiving.archiveRest()
-		m.history.saveWriters()
-		if m.keyIndex != nil {
-			m.keyIndex.Write()
-		}
+		m.stopPartsAndSave()
 	}
 
 	m.disconnectPeers()
@@ -237,6 +226,23 @@ func (m *Member) shutdown(failed bool) {
 		m.life.fail(err)
 	}
 	m.lg.Info("closed etcd server", zap.String("name", m.cfg.Name), zap.String("data-dir", m.cfg.DataDir))
+}
+
+// stopPartsAndSave stops the goroutines of a member that has not failed, and writes everything that
+// is only in memory.
+func (m *Member) stopPartsAndSave() {
+	m.life.background.stop()
+	if err := m.flusher.Flush(); err != nil {
+		m.life.fail(err)
+	}
+
+	// The applier must have ended before archiveRest runs.
+	m.life.core.stop()
+	m.archiving.archiveRest()
+	m.history.saveWriters()
+	if m.keyIndex != nil {
+		m.keyIndex.Write()
+	}
 }
 
 // closeLate closes the files of a failed member after shutdown has given up waiting for its

@@ -90,12 +90,12 @@ func listen(cfg *config.Config, lg *zap.Logger) (l *listeners, err error) {
 		{cfg.ListenMetricsURLs, &l.Metrics, "--listen-metrics-urls", true},
 	} {
 		for _, u := range group.urls {
-			same := slices.IndexFunc(*group.into, func(bound *listener) bool {
-				return config.BindAddress(bound.URL) == config.BindAddress(u) &&
-					(group.mixed || bound.URL.Scheme == u.Scheme)
-			})
-			if same >= 0 {
-				(*group.into)[same].enableScheme(u)
+			canShare := func(bound *listener) bool {
+				sameAddress := config.BindAddress(bound.URL) == config.BindAddress(u)
+				return sameAddress && (group.mixed || bound.URL.Scheme == u.Scheme)
+			}
+			if i := slices.IndexFunc(*group.into, canShare); i >= 0 {
+				(*group.into)[i].enableScheme(u)
 				continue
 			}
 
@@ -127,18 +127,10 @@ func socketOptions(cfg *config.Config) (options []int) {
 // socket options for TCP.
 func bind(u url.URL, options []int) (net.Listener, error) {
 	if !strings.HasPrefix(u.Scheme, "unix") {
-		lc := net.ListenConfig{Control: func(_, _ string, c syscall.RawConn) error {
-			var errs []error
-			err := c.Control(func(fd uintptr) {
-				for _, option := range options {
-					errs = append(errs, unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, option, 1))
-				}
-			})
-			return errors.Join(append(errs, err)...)
-		}}
-		return lc.Listen(context.Background(), "tcp", u.Host)
+		return bindTCP(u.Host, options)
 	}
 
+	// A socket file that accepts a connection belongs to a running process. Any other is stale.
 	path := config.BindAddress(u)
 	if c, err := net.Dial("unix", path); err == nil {
 		return nil, errors.Join(errors.New("the socket is in use"), c.Close())
@@ -150,6 +142,20 @@ func bind(u url.URL, options []int) (net.Listener, error) {
 		return nil, err
 	}
 	return net.Listen("unix", path)
+}
+
+// bindTCP binds a TCP address, after it has turned the given socket options on.
+func bindTCP(address string, options []int) (net.Listener, error) {
+	lc := net.ListenConfig{Control: func(_, _ string, c syscall.RawConn) error {
+		var errs []error
+		err := c.Control(func(fd uintptr) {
+			for _, option := range options {
+				errs = append(errs, unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, option, 1))
+			}
+		})
+		return errors.Join(append(errs, err)...)
+	}}
+	return lc.Listen(context.Background(), "tcp", address)
 }
 
 // ClientURLs returns a URL for each client listener. If a listener accepts connections with and

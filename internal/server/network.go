@@ -55,7 +55,8 @@ type network struct {
 
 // openNetwork creates the network of the member with its transport, which connects to the other
 // members later, in updatePeers. It also removes the snapshots that an earlier run was receiving.
-// The comments in the type network explain initialMembers and removed.
+// initialMembers are the members of a new cluster, or of the cluster that this member joins.
+// removed has the members whose removal is committed but not applied yet.
 func (m *Member) openNetwork(
 	client *peers.Client, initialMembers []membership.Member, removed []uint64,
 ) (*network, error) {
@@ -183,8 +184,9 @@ func (n *network) updatePeers(v *membership.View) error {
 	return err
 }
 
-// watchRemoval stops the member when it was removed from the cluster. The member applies its
-// removal from its own log, or other members report the removal when they refuse its messages.
+// watchRemoval waits until this member is removed from the cluster, and then stops it. The member
+// learns of its removal in one of two ways: it applies the removal from its own log, or another
+// member reports the removal when it refuses a message.
 func (n *network) watchRemoval(ctx context.Context) error {
 	var report error // set if another member has reported the removal
 	delay := time.Duration(0)
@@ -272,7 +274,8 @@ func (m *Member) peerHandler(mux *httpapi.Mux, services *etcdapi.Services) http.
 				return err
 			}
 
-			// Even a refused request counts, because it shows that a machine waits; see mayVote.
+			// Record that a machine waits to join, even if its request is refused below. mayVote
+			// uses this to decide whether a learner should get its vote.
 			m.peering.lastJoinRequest.Store(time.Now().UnixNano())
 
 			// Check the limit before proposing. Machines ask every second, and each refusal would

@@ -53,7 +53,7 @@ func (m *Member) publishAttributes(ctx context.Context) error {
 	// without data must first check that no earlier run has published them.
 	const task = "publish this member's attributes"
 	if ended, err := m.endFirstRun(ctx, task); !ended {
-		return err
+		return err // nil if the member stops; an error if it has run before and lost its data
 	}
 
 	becomeReady := sync.OnceFunc(func() { close(m.life.ready) })
@@ -195,11 +195,13 @@ func (m *Member) requestVote(ctx context.Context) error {
 			return nil
 		}
 
-		if member.IsClosed(m.life.ready) && m.mayVote(members) {
+		isReady := member.IsClosed(m.life.ready)
+		if isReady && m.mayVote(members) {
 			// The request is made in the name of root. While authentication is on, a leader that
 			// runs Dolmen accepts this name only if this member has a peer certificate.
 			_, err := m.serving.operator.PromoteByLeader(ctx, m.id.Member, auth.ForwardedCaller{User: auth.RootUser})
-			if err != nil && ctx.Err() == nil && err.Error() != logged {
+			isRefused := err != nil && ctx.Err() == nil // ctx ends when the member stops
+			if isRefused && err.Error() != logged {
 				logged = err.Error()
 				m.logRefusedVote(err, members)
 			}

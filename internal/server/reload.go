@@ -20,12 +20,17 @@ func (m *Member) Reload(cfg *config.Config) error {
 
 	m.settings.reloaded = *cfg
 	m.settings.live.Store(&settings)
+
+	// Tell the parts that keep something derived from the settings.
 	m.serving.prefixes.Wake()
 	m.shared.reload(cfg)
 	m.archiving.reload()
+
+	// Generation is called for its side effect: it reads certificate files that have changed. So
+	// errors in them are logged now, and not at the next TLS handshake.
 	for _, store := range []*certs.Store{m.frontend.ClientTLS, m.frontend.PeerTLS} {
 		if store != nil {
-			store.Generation() // reads changed files, so that errors are logged now and not at the next TLS handshake
+			store.Generation()
 		}
 	}
 	return nil

@@ -91,17 +91,17 @@ func (r *revisionHistory) saveWriters() {
 	}
 }
 
-// run takes a sample every second until ctx ends. It also saves the writers of revisions from time
-// to time.
+// run records the current revision with its time (a sample) every second, until ctx ends. From time
+// to time it also saves which users wrote the revisions.
 func (r *revisionHistory) run(ctx context.Context) error {
 	ticker := time.NewTicker(revisionTimeInterval)
 	defer ticker.Stop()
 	save := time.NewTicker(writersInterval)
 	defer save.Stop()
 
-	// The times of the first writes would be unknown without a sample before them. So the first
-	// sample is taken at once, and the idle time 0 keeps it from being skipped. Its read waits for
-	// a leader, as those writes do.
+	// Take the first sample at once, because the times of writes before it are unknown. With an
+	// idle time of 0, sample does not skip it as a repetition. The sample needs a leader, but so
+	// do the first writes.
 	r.sample(ctx, 0)
 	for {
 		select {

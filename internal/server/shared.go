@@ -164,7 +164,8 @@ func (s *sharedSettings) recipients() (others []writer.Recipients, asked bool) {
 	told := s.told()
 	ownTarget := (*s.flags.Load())["backup-to"]
 	for _, other := range s.member.otherMembers() {
-		// In tests without a network, no member is ever asked, and all count as silent.
+		// The result is incomplete while compare has not asked some member. But tests without a
+		// network never ask any member, and all members count as silent.
 		report, wasAsked := told[other.ID]
 		if !wasAsked && s.member.peering.network != nil {
 			return nil, false

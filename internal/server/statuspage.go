@@ -12,10 +12,12 @@ import (
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 )
 
-// statusPage returns the parts of the status page that the sender of a request may see. run is the
-// page's field Run. Any sender gets the IDs and the flags for problems. A user also gets the
-// members and the head of the audit log. An administrator also gets the settings, the top requests
-// and the security facts.
+// statusPage returns the parts of the status page that the sender of a request may see. run is a
+// random text that identifies this start of the member.
+//
+// Any sender gets the IDs and the flags for problems. A user also gets the members, the head of the
+// audit log, and on request the samples for the console's charts. An administrator also gets the
+// settings, the top requests and the security facts.
 func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run string) *diagnosis.StatusPage {
 	standing := services.StandingOf(httpapi.WithPeer(r), r)
 	page := &diagnosis.StatusPage{
@@ -65,6 +67,8 @@ func (m *Member) securityFacts(r *http.Request) *diagnosis.SecurityFacts {
 	if r.TLS != nil {
 		presented = r.TLS.PeerCertificates
 	}
+
+	// The name in a certificate identifies a user only with --client-cert-auth.
 	isUser := func(name string) bool { return m.cfg.ClientTLS.ClientCertAuth && m.storage.state.Users().HasUser(name) }
 
 	clientTLS, peerTLS := m.frontend.ClientTLS, m.frontend.PeerTLS

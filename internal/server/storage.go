@@ -109,6 +109,8 @@ func openState(c storageConfig, eng *engine.Swappable) (loaded *state.State, key
 	}
 	if file != nil { // it is nil if there is no such file, or after an error
 		defer func() { _ = file.Close() }()
+
+		// state.Open calls IndexRead if it has loaded the file, and IndexRefused if it cannot.
 		o.IndexFile, o.IndexRefused = index, warnUnusable
 		o.IndexRead = func(revision int64) { keyIndexRevision = revision }
 	}
@@ -219,6 +221,7 @@ const diskReportTimeout = time.Second
 // newDiskMonitor returns the monitor of the free disk space of all members. Consensus and the
 // flusher must exist.
 func (m *Member) newDiskMonitor() *member.DiskMonitor {
+	// Reports over the network get a short timeout. Only tests have peers without a network.
 	report := m.peering.peers.ReportDisk
 	if m.peering.network != nil {
 		report = m.peering.network.WithTimeout(diskReportTimeout).ReportDisk

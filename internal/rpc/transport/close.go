@@ -24,12 +24,15 @@ func (c *conn) closeStream(st *stream, why error) {
 	if st.outbox.queued {
 		c.mu.out.queue.closed++ // fillOutput removes the stream from the queue
 	}
+
+	// Remember that the client has ended its side, because further data is then an error.
 	if st.inbox.ended {
 		c.mu.endedStreams.clientEnded.add(st.id)
 	}
+
+	// The header and the incomplete message no longer count against the connection's limits.
 	delete(c.mu.streams, st.id)
 	c.mu.headerBytes -= st.weight
-
 	in := &st.inbox
 	c.mu.large.partial -= int64(len(in.incoming.data))
 

@@ -207,8 +207,8 @@ func (c *conn) serve(refused string) {
 	stopPinging := c.keepAlive()
 	err := c.readSafely()
 
-	// The reader has ended. End the requests whose responses are not complete. The writer may still
-	// send the complete ones.
+	// The reader has ended. Close the streams whose responses are not complete, and then cancel the
+	// contexts of all handlers. The writer may still send the complete responses.
 	c.fail(err)
 	stopPinging()
 	c.closeRemaining(false)
@@ -227,8 +227,8 @@ func (c *conn) serve(refused string) {
 	if !socketClosed {
 		c.nc.discardInput()
 	}
-	_ = c.nc.Close() // the connection has failed, or everything was sent
-	c.closeRemaining(true)
+	_ = c.nc.Close()       // the connection has failed, or everything was sent
+	c.closeRemaining(true) // also the streams whose complete responses were not sent
 	close(c.done)
 
 	if !socketClosed {
@@ -339,8 +339,8 @@ func (c *conn) writeFrames() {
 		c.fillOutput()
 		b := c.mu.out.takeFrames()
 		if c.mu.hasResponse {
-			// A response allows the client another ping when it is sent. A ping may have cleared
-			// respondedSincePing since the response became ready.
+			// A client may ping again after each response that it receives. responseReady has set
+			// respondedSincePing, but a ping may have cleared it while the response waited.
 			c.mu.respondedSincePing, c.mu.hasResponse = true, false
 		}
 		if n := c.mu.out.messageBytes; n > 0 {
@@ -471,7 +471,7 @@ func (c *conn) keepAlive() (stop func()) {
 	}
 
 	interval, timeout := c.srv.cfg.KeepAlive.Interval, c.srv.cfg.KeepAlive.Timeout
-	c.nc.recordRead()
+	c.nc.recordRead() // the idle time counts from now
 
 	// mu guards timer and pinged. It comes before the connection's lock in the lock order.
 	var mu sync.Mutex
@@ -498,7 +498,7 @@ func (c *conn) keepAlive() (stop func()) {
 			c.mu.Unlock()
 			c.wakeWriter()
 			timer.Reset(timeout)
-		default:
+		default: // the client was active within the interval
 			pinged = time.Time{}
 			timer.Reset(interval - idle)
 		}

@@ -62,14 +62,16 @@ func (c *conn) handleHeaders() error {
 	}
 
 	// The stream is not open. A new stream must have a higher ID than all earlier ones.
+	isOldID := h.id <= c.lastStream
 	switch {
 	case h.id%2 == 0: // clients use odd IDs
 		return http2.ConnectionError(http2.ErrCodeProtocol)
-	case h.id <= c.lastStream && h.endStream && h.isTrailer() && !c.mu.endedStreams.hasClientEnded(h.id):
-		// The client has sent this trailer before it learned that the stream is closed.
+	case isOldID && h.endStream && h.isTrailer() && !c.mu.endedStreams.hasClientEnded(h.id):
+		// The server has closed the stream first. The client has sent this trailer before it
+		// learned of that, so the trailer is no error.
 		c.mu.endedStreams.markClientEnded(h.id)
 		return c.flood.charge()
-	case h.id <= c.lastStream: // a stream that has ended, or that the client has skipped
+	case isOldID: // a stream that has ended, or that the client has skipped
 		return http2.ConnectionError(http2.ErrCodeStreamClosed)
 	}
 
@@ -187,10 +189,11 @@ func (c *conn) handleWindowUpdate(f *http2.WindowUpdateFrame) error {
 		st.requeue()
 	}
 
+	// The streams in the queue have data that waits to be sent.
 	if len(c.mu.out.queue.streams) > 0 {
 		if forConnection && n >= smallUpdate {
-			// Give the new window to the waiting streams now, before the writer runs. Otherwise
-			// responses to requests that arrived with the update would use it up.
+			// Let the waiting streams use the new window now, before the writer runs. Otherwise the
+			// reader would use the window up, with responses to requests that follow this frame.
 			c.fillOutput()
 		}
 		c.framesReady()
@@ -213,9 +216,9 @@ func (c *conn) handleReset(f *http2.RSTStreamFrame) error {
 	}
 
 	st := c.mu.streams[f.StreamID]
-	c.mu.endedStreams.markClientEnded(f.StreamID)
+	c.mu.endedStreams.markClientEnded(f.StreamID) // a reset also ends the client's side
 	if st == nil {
-		return c.flood.charge()
+		return c.flood.charge() // the stream has ended meanwhile
 	}
 
 	// Only the cancellation of a young request whose response has not begun is charged.
@@ -321,9 +324,10 @@ func (c *conn) handlePing(f *http2.PingFrame) error {
 	c.mu.out.appendPing(true, f.Data)
 	c.framesReady()
 
-	answered := c.mu.respondedSincePing
+	// A ping that follows a response is always allowed. The rate of other pings is limited.
+	followsResponse := c.mu.respondedSincePing
 	c.mu.respondedSincePing = false
-	if !c.flood.pings.allow(time.Now(), answered) {
+	if !c.flood.pings.allow(time.Now(), followsResponse) {
 		return errTooManyPings
 	}
 	if c.mu.out.control > maxControl {

@@ -180,7 +180,7 @@ func (c *headerCache) store(last []byte, h *headerBlock) {
 // whole block to keep its table in sync, even if the header is invalid.
 func (h *headerBlock) addField(f hpack.HeaderField) {
 	if h.req == nil {
-		h.req = &requestHeader{contentLength: -1}
+		h.req = &requestHeader{contentLength: -1} // the first field; -1 means no content-length
 	}
 
 	h.size += int(f.Size())
@@ -204,7 +204,7 @@ func (h *headerBlock) addField(f hpack.HeaderField) {
 	switch f.Name {
 	case "connection", "proxy-connection", "keep-alive", "transfer-encoding", "upgrade":
 		h.invalid = true // RFC 9113, 8.2.2
-	case "te":
+	case "te": // HTTP/2 allows only the value "trailers"
 		h.invalid = h.invalid || f.Value != "trailers"
 	case "content-type":
 		r.contentType = f.Value

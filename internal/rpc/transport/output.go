@@ -222,7 +222,7 @@ func (o *output) endStream(id uint32) {
 }
 
 // splitHeaders replaces the HEADERS frame that begins at this offset of buf by smaller frames: one
-// HEADERS frame, followed by CONTINUATION frames.
+// HEADERS frame, followed by CONTINUATION frames. The header block must not be empty.
 func (o *output) splitHeaders(at int, flags http2.Flags) {
 	// Take the frame out of buf. The block is copied, because the new frames overwrite it.
 	id := binary.BigEndian.Uint32(o.buf[at+5:]) // a frame header ends with the stream ID
@@ -230,7 +230,7 @@ func (o *output) splitHeaders(at int, flags http2.Flags) {
 	o.buf = o.buf[:at]
 
 	t := http2.FrameHeaders
-	for first := true; first || len(block) > 0; first = false {
+	for len(block) > 0 {
 		part := block[:min(len(block), o.peerMaxFrame)]
 		block = block[len(part):]
 		if len(block) == 0 {
@@ -294,8 +294,8 @@ func (o *output) appendStatus(code int) {
 const grpcContentType = "application/grpc"
 
 // appendResponseHeaders appends the two fields with which each response begins: :status and
-// content-type. The first response adds the content type to the HPACK table. HPACK gives a new
-// field the lowest dynamic index, so the index of grpc-status grows by one if the table has it.
+// content-type. The first response with the usual content type adds that field to the HPACK table,
+// and later responses send only its index.
 func (o *output) appendResponseHeaders(contentType string) {
 	o.appendIndexed(staticStatus200)
 
@@ -303,11 +303,13 @@ func (o *output) appendResponseHeaders(contentType string) {
 	switch {
 	case contentType != grpcContentType || table.disabled:
 		o.appendLiteral("content-type", contentType)
-	case table.contentType > 0:
+	case table.contentType > 0: // the table has the field
 		o.appendIndexed(table.contentType)
 	default:
 		o.buf = append(o.buf, 0x40|staticContentType) // literal with incremental indexing
 		o.appendString([]byte(grpcContentType))
+
+		// A new field gets the lowest dynamic index, and an older field moves up by one.
 		table.contentType = firstDynamic
 		if table.statusOK > 0 {
 			table.statusOK++
@@ -322,7 +324,7 @@ func (o *output) appendStatusOK() {
 	switch {
 	case table.disabled:
 		o.appendLiteral("grpc-status", "0")
-	case table.statusOK > 0:
+	case table.statusOK > 0: // the table has the field
 		o.appendIndexed(table.statusOK)
 	default:
 		o.buf = append(o.buf, 0x40) // literal with incremental indexing and a new name

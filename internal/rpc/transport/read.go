@@ -73,28 +73,11 @@ func (c *conn) readFrames() error {
 			frame = c.frames.buffered()
 		}
 
-		// Most DATA and HEADERS frames are handled directly in the read buffer.
-		if taken, err := c.handlePlainFrame(frame, first); taken {
-			if err := c.handleFrameError(err); err != nil {
-				c.endBatch()
-				return err
-			}
-			continue
-		}
-
-		// The Framer reads all other frames.
-		f, err := c.frames.read()
-		c.nc.recordRead()
-
-		if err == nil && first {
-			if err := c.acceptFirstFrame(f); err != nil {
-				return err
-			}
-		}
-
-		if err == nil {
-			c.beginBatch()
-			err = c.handleFrame(f)
+		// Most DATA and HEADERS frames are handled directly in the read buffer. The Framer reads
+		// all other frames.
+		taken, err := c.handlePlainFrame(frame, first)
+		if !taken {
+			err = c.handleWithFramer(first)
 		}
 
 		// An error from reading or from handling the frame may concern only one stream. The loop
@@ -104,6 +87,25 @@ func (c *conn) readFrames() error {
 			return err
 		}
 	}
+}
+
+// handleWithFramer reads the next frame with the Framer, and processes it. first says that it is
+// the first frame of the connection.
+func (c *conn) handleWithFramer(first bool) error {
+	f, err := c.frames.read()
+	c.nc.recordRead()
+	if err != nil {
+		return err
+	}
+
+	if first {
+		if err := c.acceptFirstFrame(f); err != nil {
+			return err
+		}
+	}
+
+	c.beginBatch()
+	return c.handleFrame(f)
 }
 
 // acceptFirstFrame checks that the client's first frame is its SETTINGS, which completes the
@@ -245,7 +247,8 @@ func (c *conn) endWriteHold() {
 
 // handlePlainFrame processes a buffered frame without the Framer if it is a plain DATA or HEADERS
 // frame, as most frames of requests are. It returns taken = false for all other frames, and for
-// invalid ones: the Framer reads and checks those.
+// invalid ones: the Framer reads and checks those. frame is nil if the buffer has only a part of
+// the next frame. first says that it is the first frame of the connection.
 func (c *conn) handlePlainFrame(frame []byte, first bool) (taken bool, err error) {
 	// The Framer must see the first frame, which has to be SETTINGS, and any frame within a header
 	// block.
@@ -323,9 +326,9 @@ func (c *conn) receiveData(f dataFrame) (begin *stream, err error) {
 			return nil, http2.ConnectionError(http2.ErrCodeProtocol)
 		case c.mu.endedStreams.hasClientEnded(f.id):
 			return nil, http2.StreamError{StreamID: f.id, Code: http2.ErrCodeStreamClosed}
-		case f.last:
+		case f.last: // the server has closed the stream first, and the client now ends its side
 			c.mu.endedStreams.markClientEnded(f.id)
-		case len(f.data) > 0:
+		case len(f.data) > 0: // the client still uploads a request that the server has closed
 			c.stopUpload(f.id)
 		}
 		return nil, c.flood.charge()

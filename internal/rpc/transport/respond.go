@@ -74,13 +74,15 @@ func (st *stream) encodeMessage(v any) ([]byte, error) {
 	st.c.srv.cfg.OnSent(len(b) - prefixSize)
 
 	compressed := byte(0)
-	if comp := st.compressor; comp != nil && len(b) > prefixSize {
+	isEmpty := len(b) == prefixSize
+	if comp := st.compressor; comp != nil && !isEmpty {
 		if b, err = compress(comp, b[prefixSize:]); err != nil {
 			return nil, status.Errorf(codes.Internal, "grpc: error while compressing: %v", err)
 		}
 		compressed = 1
 	}
 
+	// Fill in the prefix: the flag for compression, and the length of the message.
 	b[0] = compressed
 	binary.BigEndian.PutUint32(b[1:], uint32(len(b)-prefixSize))
 	return b, nil
@@ -157,6 +159,8 @@ func (st *stream) respondLater(b []byte, held *request.Reservation, pooled []byt
 	held.Deliver(st) // lets request.Budget abort the response if the client reads too slowly
 	s.parts = parts
 	st.queueData(b)
+
+	// queueData has counted only b. The bytes that are not encoded yet count as unsent too.
 	s.pendingBytes += int64(rest)
 	st.c.mu.out.queue.held += int64(rest)
 	st.finish(nil)
@@ -226,9 +230,10 @@ func (st *stream) sendInPlace(raw Marshaler) bool {
 	if !interleaved && st.encodeInPlace(raw, n) {
 		st.outbox.lastInPlace = currentBuffer
 	} else if !st.queueSmall(raw, n) {
-		return false
+		return false // the stream's quota is used up
 	}
 
+	// Wake the writer, unless the message is to share a write with further messages.
 	if batchable, ok := raw.(Batchable); ok {
 		if batch := batchable.Batch(); batch != nil {
 			st.c.addTo(batch)
@@ -277,7 +282,10 @@ func appendFramed(b []byte, raw Marshaler, n int) []byte {
 // message may not be sent at once. Called with the lock.
 func (st *stream) encodeInPlace(raw Marshaler, n int) bool {
 	o, size := &st.c.mu.out, int64(n)+prefixSize
-	if st.outbox.pendingBytes > 0 || size > st.outbox.window || size > o.window || len(o.buf) > maxReady {
+	earlierDataWaits := st.outbox.pendingBytes > 0 // the message must not overtake that data
+	fitsWindows := size <= st.outbox.window && size <= o.window
+	bufferFull := len(o.buf) > maxReady
+	if earlierDataWaits || !fitsWindows || bufferFull {
 		return false
 	}
 
@@ -303,6 +311,8 @@ func (st *stream) encodeInPlace(raw Marshaler, n int) bool {
 	o.messageBytes += n
 	st.outbox.window -= size
 	o.window -= size
+
+	// Allow the client the frames that it may send in reply, such as window updates.
 	st.c.flood.earned.Add(repliesToData + size/bytesPerReply)
 	return true
 }

@@ -78,9 +78,11 @@ func (c *conn) fillOutput() {
 			}
 
 			st := o.queue.pop()
-			more, sent := st.sendFrame()
-			progress = progress || sent || !more
-			if more {
+			staysQueued, sent := st.sendFrame()
+			if sent || !staysQueued {
+				progress = true
+			}
+			if staysQueued {
 				// Requeue at the end, so that the other streams come first, also in the next call.
 				o.queue.streams = append(o.queue.streams, st)
 				continue
@@ -98,7 +100,7 @@ func (c *conn) fillOutput() {
 	}
 
 	if len(o.queue.streams) == 0 {
-		o.queue.streams = nil
+		o.queue.streams = nil // release the backing array
 	}
 }
 
@@ -130,12 +132,14 @@ func (st *stream) sendFrame() (more, sent bool) {
 		s.window -= n
 		o.window -= n
 
-		// Allow the client the frames that it may send in reply, such as window updates. A frame
-		// that a tiny window has cut short earns none, or a client could flood with tiny updates.
-		if n >= smallPiece || endsPiece {
+		// The client may reply to data with frames such as window updates, which then do not count
+		// as a flood. A small frame that a window has cut short allows no replies. Otherwise a
+		// client could send tiny window updates without end.
+		cutShort := n < smallPiece && !endsPiece
+		if !cutShort {
 			st.c.flood.earned.Add(repliesToData + n/bytesPerReply)
 		}
-		st.c.mu.respondedSincePing = true
+		st.c.mu.respondedSincePing = true // the client may ping again
 		st.dequeueBytes(n)
 		sent = true
 	}
@@ -144,6 +148,7 @@ func (st *stream) sendFrame() (more, sent bool) {
 		return true, sent
 	}
 
+	// All queued data is written, so the stream leaves the queue.
 	s.pending = nil
 	if s.finished {
 		st.writeStreamEnd()
@@ -152,7 +157,8 @@ func (st *stream) sendFrame() (more, sent bool) {
 }
 
 // moveTo moves n bytes from pending to the output buffer. When pending is empty, it encodes the
-// next part of the message. It reports whether the last piece that it touched was moved entirely.
+// next part of the message. A piece is one element of pending. moveTo returns true if the n bytes
+// end at the end of a piece, and false if they end within one.
 func (box *outbox) moveTo(o *output, n int) (whole bool) {
 	for n > 0 {
 		if len(box.pending) == 0 {
@@ -341,6 +347,7 @@ func (st *stream) respondEarly(e *earlyResponse) {
 		return
 	}
 
+	// For gRPC, this one frame has the header and the status, and ends the stream.
 	o.appendLiteral("content-type", st.request.contentTypeOr(grpcContentType))
 	o.appendError(e.grpc)
 	o.endFrame(at, http2.FlagHeadersEndStream)

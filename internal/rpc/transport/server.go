@@ -401,6 +401,7 @@ func (s *Server) Shutdown(ctx context.Context) error {
 	case <-ctx.Done():
 	}
 
+	// ctx has ended, so cut the connections that are still open.
 	s.mu.Lock()
 	for c := range s.mu.conns {
 		c.fail(ErrStopped)

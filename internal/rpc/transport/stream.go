@@ -132,7 +132,7 @@ func (st *stream) receiveData(data []byte, n int, last bool) (start bool, err er
 	}
 
 	switch {
-	case in.discard:
+	case in.discard: // the stream is closed, so the data is dropped
 		in.queued = 0
 	case st.web:
 		st.appendBody(data)
@@ -160,8 +160,11 @@ func (st *stream) receiveData(data []byte, n int, last bool) (start bool, err er
 	// A unary handler starts once, as soon as it has a message, an error or the end of the request.
 	// Other handlers have started with the header.
 	unary := st.method != nil && st.method.unary != nil
-	start = unary && !st.handler.started && (len(in.messages) > 0 || in.err != nil || last)
-	st.handler.started = st.handler.started || start
+	hasInput := len(in.messages) > 0 || in.err != nil || last
+	start = unary && hasInput && !st.handler.started
+	if start {
+		st.handler.started = true
+	}
 	return start, nil
 }
 
@@ -256,8 +259,9 @@ func (st *stream) completeMessage() {
 	st.releaseGrant()
 }
 
-// releaseGrant releases the part of maxLarge that the stream has for a large message or body, and
-// grants it to waiting streams.
+// releaseGrant releases the stream's grant, which is the extra flow-control window for a large
+// message or body. maxLarge limits the sum of a connection's grants, so streams that wait for a
+// grant may now get one.
 func (st *stream) releaseGrant() {
 	l := &st.c.mu.large
 	l.granted -= st.inbox.largeGrant
@@ -266,11 +270,12 @@ func (st *stream) releaseGrant() {
 	}
 	st.inbox.largeGrant = 0
 
-	// Grant in arrival order, and stop at the first stream whose message does not fit.
+	// Take the waiting streams from the queue in arrival order, and extend their windows. Stop at
+	// the first stream whose message does not fit maxLarge.
 	for len(l.waiting) > 0 {
 		next := l.waiting[0]
 		switch {
-		case next.closed != nil:
+		case next.closed != nil: // the stream was closed while it waited, and only leaves the queue
 			l.closedWaiting--
 		case next.inbox.ended: // the client sends no more, so the stream needs no window
 		default:
@@ -318,7 +323,7 @@ func (st *stream) tryExtendWindow() bool {
 	// l.granted is the sum of the grants for gRPC messages and for HTTP bodies.
 	grantedToMessages := l.granted - l.bodies
 	if grantedToMessages > 0 && l.granted+rest > maxLarge {
-		return false
+		return false // releaseGrant tries again when another message is complete
 	}
 
 	l.granted += rest
@@ -346,15 +351,16 @@ func (st *stream) returnWindow() {
 	// send.
 	room := int64(streamWindow)
 	if st.web {
-		room += in.largeGrant
+		room += in.largeGrant // the extra window from openBodyWindow
 	}
-	want := room - in.queued - int64(len(in.incoming.data)) - in.window
-	if want < room/2 {
+	kept := in.queued + int64(len(in.incoming.data))
+	free := room - kept - in.window
+	if free < room/2 {
 		return
 	}
 
-	in.window += want
-	st.c.mu.out.appendWindowUpdate(st.id, want)
+	in.window += free
+	st.c.mu.out.appendWindowUpdate(st.id, free)
 	st.c.wakeWriter()
 }
 
@@ -399,7 +405,7 @@ func (st *stream) nextMessage(ctx context.Context) (message, error) {
 				in.messages = nil
 			}
 			in.queued -= int64(len(m.data))
-			if !st.web {
+			if !st.web { // a gRPC message was counted with its prefix
 				in.queued -= prefixSize
 			}
 			st.returnWindow()
@@ -434,11 +440,12 @@ func (st *stream) nextMessage(ctx context.Context) (message, error) {
 	}
 }
 
-// newStream creates the stream of a request's header. Called by the reader.
-func (c *conn) newStream(id uint32, r *requestHeader, last bool) *stream {
+// newStream creates the stream of a request's header. endStream says that the header is the whole
+// request. Called by the reader.
+func (c *conn) newStream(id uint32, r *requestHeader, endStream bool) *stream {
 	st := c.srv.streams.Acquire()
 	st.c, st.id, st.request, st.begunAt = c, id, r, c.nc.lastRead.Load()
-	st.inbox.window, st.inbox.ended, st.inbox.bodyLeft = streamWindow, last, r.contentLength
+	st.inbox.window, st.inbox.ended, st.inbox.bodyLeft = streamWindow, endStream, r.contentLength
 
 	if r.timeout > 0 {
 		st.deadline = time.Now().Add(r.timeout)

@@ -194,6 +194,8 @@ func (w *webWriter) completeHeader(done bool) {
 		}
 	}
 
+	// Guess the content type from the first bytes of the body. The bytes of an encoded body, such
+	// as a compressed one, do not show its type.
 	if w.hasBody() && len(w.buf) > 0 && w.finalHeader.Get("Content-Encoding") == "" {
 		add("Content-Type", http.DetectContentType(w.buf))
 	}
@@ -228,6 +230,8 @@ func (w *webWriter) sendHeader(done bool) {
 	at := o.beginFrame(http2.FrameHeaders, st.id)
 	o.beginHeaderBlock()
 	o.appendStatus(w.code)
+
+	// Leave out the fields that are malformed, or that HTTP/2 forbids.
 	for _, name := range slices.Sorted(maps.Keys(w.finalHeader)) {
 		lower := strings.ToLower(name)
 		if !httpguts.ValidHeaderFieldName(name) || slices.Contains(hopByHop, lower) {

@@ -155,12 +155,12 @@ func (rec *Recorder) RecordTurn(outcomes []state.Outcome, entries int, took, slo
 			continue
 		}
 
-		// mvcc.ErrCompacted counts as a success in this metric.
 		err := o.Result.Err
-		rec.applied.observe(state.RequestKind(o.Request), err == nil || errors.Is(err, mvcc.ErrCompacted), took)
+		countsAsSuccess := err == nil || errors.Is(err, mvcc.ErrCompacted)
+		rec.applied.observe(state.RequestKind(o.Request), countsAsSuccess, took)
 
 		if err != nil {
-			continue
+			continue // a rejected request has granted or revoked no lease
 		}
 		if grant, ok := o.Result.Response.(state.LeaseResponse); ok {
 			rec.Leases.granted.Inc()

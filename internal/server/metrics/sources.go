@@ -253,18 +253,20 @@ func (m *metricSet) addLimits(c *limit.Clients) {
 }
 
 // addNetwork adds the metrics of connections to other members.
-func (m *metricSet) addNetwork(t *peers.Transport, received *snapshots.Receiver) {
+func (m *metricSet) addNetwork(t *peers.Transport, receiver *snapshots.Receiver) {
 	m.addCounterFunc("dolmen_snapshots_refused_total",
 		"Snapshots from other members that were refused because they were damaged or did not match their "+
 			"raft message.",
-		func() float64 { return float64(received.Refused()) })
-	addMismatches := func(direction string, value func(received, sent uint64) uint64) {
+		func() float64 { return float64(receiver.Refused()) })
+
+	// ClusterMismatches returns a count for each direction, and pick selects one of the two.
+	addMismatches := func(direction string, pick func(received, sent uint64) uint64) {
 		m.add(prometheus.NewCounterFunc(prometheus.CounterOpts{
 			Name: "dolmen_network_cluster_id_mismatches_total",
 			Help: "Peer requests refused because of a cluster ID mismatch: " +
 				"received from another cluster, or sent to one.",
 			ConstLabels: prometheus.Labels{"direction": direction},
-		}, func() float64 { return float64(value(t.ClusterMismatches())) }))
+		}, func() float64 { return float64(pick(t.ClusterMismatches())) }))
 	}
 	addMismatches("received", func(received, _ uint64) uint64 { return received })
 	addMismatches("sent", func(_, sent uint64) uint64 { return sent })

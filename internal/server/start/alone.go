@@ -52,12 +52,12 @@ func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 	// unplanned says that a first start without --join has founded the cluster, maybe by mistake.
 	unplanned := origin == plainStart
 
-	// isListed says that the flags have one of this member's own peer URLs. They may then describe
-	// the cluster into which this one is meant to grow.
-	join, _ := s.Config.JoinAddresses(ctx, s.Resolver)
-	isListed := slices.ContainsFunc(self.PeerURLs, func(u string) bool {
-		return slices.Contains(slices.Concat(listed, join, types.URLs(s.Config.Join).StringSlice()), u)
-	})
+	// flagURLs has the peer URLs of --initial-cluster, and those of --join both as resolved and as
+	// written. If one of them is this member's own, the operator may plan to grow this cluster into
+	// the one that the flags describe.
+	join, _ := s.Config.JoinAddresses(ctx, s.Resolver) // the second result is no error
+	flagURLs := slices.Concat(listed, join, types.URLs(s.Config.Join).StringSlice())
+	isListed := slices.ContainsFunc(self.PeerURLs, func(u string) bool { return slices.Contains(flagURLs, u) })
 
 	// For the messages: the flag that names the machines, and how to start in spite of a conflict.
 	flag, override := "--join", "start it without --join and --expect"
@@ -68,11 +68,13 @@ func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 	// These conflicts show in the flags alone, without asking other machines.
 	switch {
 	case unplanned && s.Config.Expect > 1:
-		// The operator wants the machines to found a cluster together, which this one cannot do.
+		// The operator wants the machines to found a cluster together, but this machine has
+		// already founded one of its own.
 		return s.explainAlone(fmt.Sprintf("--expect=%d asks for a larger one", s.Config.Expect),
 			"start it with --expect=1")
 	case origin == plainRestore && s.Config.Expect > 1 && !isListed:
-		// The restore lacked the member's flags, so the others could not reach it at its address.
+		// The operator has restored without --join, and the member got an address that --join
+		// lacks. The other machines of the larger cluster would not find the member there.
 		return fmt.Errorf("%w: %s was restored as a cluster of only this member, at %s, but --join lacks that address "+
 			"and --expect=%d asks for a larger cluster. On each machine, move the data directory away and restore again "+
 			"with the member's --join and --expect. To keep it as a cluster of its own, start it with --expect=1",
@@ -84,16 +86,19 @@ func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 
 	// The remaining conflicts show only in the answers of the machines in the flags.
 	other, foundSelf, err := s.findOtherCluster(ctx, from.Cluster, slices.Concat(join, listed))
-	switch {
-	case err != nil:
+	if err != nil {
 		return err
-	case other != "" && unplanned:
+	}
+	foundOtherCluster := other != ""
+	flagsLeadHere := isListed || foundSelf
+	switch {
+	case foundOtherCluster && unplanned:
 		return s.explainAlone(other+" of "+flag+" belongs to another one", override)
-	case other != "": // as after a restore, while a member of the old cluster still runs
+	case foundOtherCluster: // as after a restore, while a member of the old cluster still runs
 		s.Logger.Warn("this member is a cluster of its own, but a machine in its flags belongs to another cluster; "+
 			"if that is the old one, stop the member there", zap.String("peer-url", other), zap.String("flag", flag))
-	case unplanned && s.Config.Expect == 0 && !isListed && !foundSelf:
-		// Without --expect the flags ask only to join a cluster, and no address leads here.
+	case unplanned && s.Config.Expect == 0 && !flagsLeadHere:
+		// Without --expect, the operator wants this machine to join a cluster of other machines.
 		return s.explainAlone("--join has only other machines", override)
 	}
 	return nil
@@ -156,9 +161,9 @@ func (s Starter) findOrigin() (loneOrigin, error) {
 	// adds one at index 1. If the log no longer has its beginning, the origin is unknown.
 	hasLogStart, wasRestored := hasIndex(0), hasIndex(1)
 
-	// A restore with --join stores a Candidate, so a Candidate rules out plainRestore. It does not
-	// rule out plainStart: a start with --join that has not committed its Candidate has founded no
-	// cluster.
+	// A restore with --join stores a Candidate, so only a restore without one is a plainRestore.
+	// Without a restore, the Candidate does not matter. It is not committed, so the start with
+	// --join that stored it has not founded this cluster.
 	hasCandidate := candidate.ID != 0
 	switch {
 	case wasRestored && !hasCandidate:
@@ -190,7 +195,7 @@ func (s Starter) findOtherCluster(
 		switch a := answers[address]; {
 		case a.ID == g.candidate.ID:
 			foundSelf = true
-		case a.Cluster != 0:
+		case a.Cluster != 0: // 0 means that the machine belongs to no cluster
 			other = address
 		}
 	}

@@ -62,7 +62,7 @@ func (l *callLog) record(r *http.Request) {
 	// have it in ClusterHeader.
 	cluster, err := types.IDFromString(cmp.Or(r.Header.Get(peers.AnnounceHeader), r.Header.Get(peers.ClusterHeader)))
 	if err != nil || uint64(cluster) == l.ignored {
-		return
+		return // the request names no cluster, or the ignored one
 	}
 	urls, err := types.NewURLs(strings.Split(r.Header.Get(peers.URLsHeader), ","))
 	if err != nil {
@@ -77,9 +77,10 @@ func (l *callLog) record(r *http.Request) {
 	}
 }
 
-// drain returns the known callers and those that have called since the last drain. It drops callers
-// that have answered without a cluster, because they have lost their data too. listening says that
-// less than listenTime has passed since quietSince.
+// drain returns the known callers and those that have called since the last drain. answers has the
+// states that machines have just reported, by URL. drain drops a caller that reports no cluster,
+// because it has lost its data too. listening says that the machine must still wait for calls: it
+// has not yet listened for listenTime without getting one.
 func (l *callLog) drain(known []Caller, answers map[string]Answer) (callers []Caller, listening bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -194,9 +194,11 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 		c = c.learnOutcome(v)
 	}
 
-	// A machine that holds a proposal makes and adopts no other one, so it only waits.
+	// A machine that holds a proposal makes and adopts no other one, so it only waits. If the
+	// proposal is committed, the machine starts as a founder instead, and the outlook is not used.
 	if c.Proposal != nil {
-		// A caller from the proposed cluster itself is no reason to wait.
+		// c.Callers has the members that have called this machine. A member of the proposed cluster
+		// itself is no reason to wait.
 		calledByOtherCluster := len(c.Callers) > 0 && c.Callers[0].Cluster != c.Proposal.clusterID()
 		if calledByOtherCluster {
 			return c, Outlook{Wait: explainSilentCaller(c.Callers[0])}
@@ -211,6 +213,7 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 			return c, outlook
 		}
 	}
+	// A member has called but does not answer now. Its cluster may still exist, so none is founded.
 	if len(c.Callers) > 0 {
 		return c, Outlook{Wait: explainSilentCaller(c.Callers[0])}
 	}
@@ -229,7 +232,7 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 	if first.ID != c.ID {
 		p := answers[first.URL].Proposal
 		switch {
-		case p == nil || p.Proposer != first.ID:
+		case p == nil || p.Proposer != first.ID: // the first machine has not proposed yet
 			return c, Outlook{Founders: founders, Wait: first.URL + " to found the cluster"}
 		case len(p.Founders) != c.Expect || !p.hasMachines(machines):
 			return c, Outlook{Wait: "the same --join on all machines: " + first.URL + " has another one"}
@@ -328,9 +331,10 @@ func (p *Proposal) isAbandoned(v View) bool {
 		}
 	}
 
-	// If the proposer has lost its disk and no other founder knows of a commit, there will be no
-	// commit. If a commit is in flight nevertheless, this machine finds the new cluster later. It
-	// may miss that cluster if --join can resolve to other machines by then (View.Varies).
+	// The proposal is abandoned if the proposer has lost its disk, and all founders answer without
+	// knowing of a commit. News of an earlier commit may still be in flight to a founder. This
+	// machine then finds the new cluster later, by --join. That could fail if --join can resolve to
+	// other machines by then (v.Varies), so in that case the machine keeps the proposal.
 	return proposerLostDisk && allAnswered && !v.Varies
 }
 
@@ -356,6 +360,9 @@ func (c Candidate) decide(v View) Candidate {
 	agreed := 1 // the proposer itself
 	for i, m := range machines {
 		a, answered := v.Answers[m.URL]
+
+		// The proposal is outdated if --expect or the addresses of --join have changed since it was
+		// made. machines and v.Join are both sorted by address.
 		flagsChanged := len(p.Founders) != c.Expect || len(machines) != len(v.Join) || v.Join[i] != m.URL
 		isReplaced := answered && a.ID != m.ID // another machine or disk is at the address now
 		switch {
