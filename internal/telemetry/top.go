@@ -360,6 +360,7 @@ func QuoteUnprintable(name string) string {
 // the numbers of each member in Members. If there are several pages of one member, because it has
 // several endpoints, Merge uses the first.
 func Merge(pages []*TopPage) *TopPage {
+	// Members of older versions send no ID, so their pages never count as duplicates.
 	known := map[string]bool{}
 	pages = slices.DeleteFunc(slices.Clone(pages), func(p *TopPage) bool {
 		isDuplicate := p.MemberID != "" && known[p.MemberID]

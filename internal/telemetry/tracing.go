@@ -144,15 +144,16 @@ func (s Sampling) WithEnvironment(getenv func(string) string) (Sampling, error) 
 	sampler, byParent := strings.CutPrefix(name, "parentbased_")
 	chosen := Sampling{IgnoreParents: !byParent}
 	switch sampler {
-	case "":
+	case "": // the variable names no sampler
 		return s, nil
 	case "always_on":
 		chosen.PerMillion = million
 	case "always_off":
+		chosen.PerMillion = 0
 	case "traceidratio":
 		argument := strings.TrimSpace(getenv(argumentVariable))
 		if argument == "" {
-			argument = "1"
+			argument = "1" // without a ratio, all requests are traced
 		}
 		ratio, err := strconv.ParseFloat(argument, 64)
 		// The negated form also refuses NaN.

@@ -168,7 +168,8 @@ func (a *appender) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) err
 
 	// The entries precede the hard state, so that a crash cannot leave a commit index without its
 	// entries. syncTracker relies on this order too.
-	newest, begin := &a.segments[len(a.segments)-1], a.encoder.offset
+	newest := &a.segments[len(a.segments)-1]
+	begin := a.encoder.offset // the position in the file at which this append begins to write
 	for _, e := range ents {
 		if err := a.encoder.encodeEntry(e); err != nil {
 			return err
@@ -200,7 +201,7 @@ func (a *appender) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) err
 		}
 		return a.sync()
 	}
-	return nil
+	return nil // only the commit index has changed
 }
 
 // writeCheckpoint writes and syncs a snapshot record for an entry that the log has. Before it,
@@ -247,7 +248,7 @@ func (a *appender) replacedAbove(index uint64) bool {
 			return true
 		}
 		if a.segments[i].first <= index {
-			return false
+			return false // etcd begins to read at this segment
 		}
 	}
 	return false
@@ -313,7 +314,7 @@ func (a *appender) cut(first uint64, s *walpb.Snapshot) error {
 
 // beginSegment begins a segment with this sequence number and first index. The file gets its name
 // only after its first records are durable. So a crash leaves either a complete beginning of the
-// segment or no segment.
+// segment or no segment. If s is not nil, this snapshot record is among the first records.
 func (a *appender) beginSegment(seq, first uint64, s *walpb.Snapshot) error {
 	spare := a.pipeline.nextSegment()
 	if spare.err != nil {

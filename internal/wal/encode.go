@@ -217,10 +217,11 @@ func (p *pageWriter) writeZerosAhead(from int64) error {
 		return nil
 	}
 
-	// The zeros begin at the next page boundary.
+	// The zeros begin at the next page boundary, and end within the allocated file. A small segment
+	// gets no more zeros than it has data.
 	at := (p.offset + pageBytes - 1) / pageBytes * pageBytes
-	n := min(zeroBytes, at, p.size-at) // a small log gets no more zeros than it has data
-	if n <= 0 {
+	n := min(zeroBytes, at, p.size-at)
+	if n <= 0 { // the records have reached the end of the allocated file
 		return nil
 	}
 

@@ -69,7 +69,8 @@ func (w *walker) examineEnd(r *reader, cause error) (logEnd, error) {
 	case r.offset%frameSize != 0: // all records are aligned
 		return corrupt("the record that ends here has a damaged length")
 	case w.copied:
-		// In a copy, a later sync is no sign of damage. Any data after the end is cut off.
+		// In a copy, a later sync is no sign of damage, so only hasData matters. Everything after
+		// the last sound record is cut off, unless the log ends cleanly and only zeros follow.
 		_, hasData, err := r.findLaterSync()
 		e.torn = hasData || !errors.Is(cause, io.EOF)
 		return e, err
@@ -96,6 +97,8 @@ func (w *walker) examineEnd(r *reader, cause error) (logEnd, error) {
 				later))
 	}
 
+	// A crash explains the end. It has left something to cut off if the record is incomplete, or if
+	// there is any data after the last sound record.
 	e.torn = torn || hasData
 	return e, nil
 }
@@ -243,6 +246,7 @@ func (r *reader) recordsAt(offset int64) (next, proof int64, err error) {
 	}
 	defer func() { r.window, r.windowStart = following.window, following.windowStart }() // they share one buffer
 
+	// Pass the records to a tracker, until it concludes that one of them was synced.
 	var s syncTracker
 	first, err := following.readBytes(h.dataOffset, h.dataSize)
 	if err != nil {
@@ -288,10 +292,11 @@ type syncTracker struct {
 
 // addRecord processes the next record, which ends at an offset.
 func (s *syncTracker) addRecord(rec record, offset int64) {
-	// If this record begins another append, the previous one was synced. Only an entry or a hard
-	// state can continue an append after an entry.
+	// Only an entry or a hard state can continue an append after an entry. If this record begins
+	// another append, the previous append was synced.
 	canFollowEntry := rec.kind == entryType || rec.kind == stateType
-	if s.ended || (s.afterEntry && !canFollowEntry) {
+	beginsAppend := s.ended || (s.afterEntry && !canFollowEntry)
+	if beginsAppend {
 		s.synced = s.pending
 	}
 	s.ended = false
@@ -300,12 +305,14 @@ func (s *syncTracker) addRecord(rec record, offset int64) {
 	case entryType:
 		s.pending = offset
 	case stateType:
+		// The term and the vote are the fields 1 and 2 of raftpb.HardState.
 		var term, vote uint64
 		_ = decodeFields(rec.data, []*uint64{1: &term, 2: &vote}, 0, nil) // no error, because the checksum is right
 
-		// A new term or vote is synced. A new commit index alone is not, so it leaves pending as it
-		// is.
-		if s.known && (term != s.term || vote != s.vote) {
+		// A hard state with a new term or vote is synced, and one with only a new commit index is
+		// not. The first hard state proves nothing, because there is no earlier one to compare.
+		changesTermOrVote := s.known && (term != s.term || vote != s.vote)
+		if changesTermOrVote {
 			s.pending, s.ended = offset, true
 		}
 

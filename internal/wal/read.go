@@ -36,8 +36,9 @@ func readNeededSegments(dir string, applied uint64, opts Options) (*logContents,
 		skippable = countReleasable(all, applied)
 	}
 
-	// The engine may be ahead of its last checkpoint, which may then be in a skippable segment. So
-	// the attempts also read 0, 1, 3, 7 ... of these segments.
+	// The engine may be ahead of its last checkpoint, and the checkpoint may then be in a skippable
+	// segment. So each attempt begins further back, until one finds the checkpoint. more is the
+	// number of skippable segments that an attempt reads nevertheless: 0, 1, 3, 7 and so on.
 	for more := 0; more < skippable; more = 2*more + 1 {
 		segments := all[skippable-more:]
 		c, err := readSegments(dir, segments, applied, opts)
@@ -362,6 +363,7 @@ func (l *LogicalLog) Term(index uint64) (uint64, bool) {
 // addEntry adds an entry, which replaces all earlier entries from its index on. It returns an error
 // if the log lacks entries before this one.
 func (l *LogicalLog) addEntry(index uint64, e entryPos) error {
+	// If the previous record was an uncommitted snapshot, this entry decides about it.
 	if p := l.pendingInstall; p != nil {
 		l.pendingInstall = nil
 		if index == p.Index+1 && e.term >= p.Term { // the entry follows the snapshot, so the snapshot was installed
@@ -369,12 +371,17 @@ func (l *LogicalLog) addEntry(index uint64, e entryPos) error {
 		}
 	}
 
-	// The log begins anew with this entry if it is empty, or if the entry replaces all others. The
-	// first entry that is read can also have any index, because older segments may be deleted.
-	beginsLog := l.first == 0 || index < l.first || (!l.begun && index != l.last+1)
+	// In three cases the log begins anew with this entry. The third one is no damage: the first
+	// entry that is read need not follow the checkpoint before it, because older segments may be
+	// deleted.
+	isFirstRecord := l.first == 0
+	replacesAll := index < l.first
+	isDetachedFirstEntry := !l.begun && index != l.last+1
+	beginsLog := isFirstRecord || replacesAll || isDetachedFirstEntry
 
-	// After a checkpoint for the last entry, an entry may continue replaced ones: see the exception
-	// at LogicalLog.
+	// l.entries still has replaced entries above l.last. Right after a checkpoint for l.last, an
+	// entry may continue these, which makes them valid again. Old versions of Dolmen have written
+	// such logs, see LogicalLog.
 	continuesReplaced := l.lastCheckpointed && index-l.first <= uint64(len(l.entries))
 	switch {
 	case index == 0:
@@ -409,12 +416,15 @@ func (l *LogicalLog) setCommit(commit uint64) {
 // record of an installed snapshot. If that is not clear yet, the next record decides.
 func (l *LogicalLog) addCheckpoint(m Checkpoint) {
 	l.checkpoints = append(l.checkpoints, m)
-	switch {
-	case m.Index+1 < l.first:
+	if m.Index+1 < l.first {
 		return // the log no longer has the entries around this checkpoint
-	case l.first == 0, m.Index+1 == l.first && !l.baseKnown:
-		// The log begins with this checkpoint: it is empty, or the checkpoint is the first one for
-		// the entry just before the oldest.
+	}
+
+	// The log begins with m if m is its first record. It also does if m is for the entry just
+	// before the oldest one, and no earlier record has given the term of that entry.
+	isFirstRecord := l.first == 0
+	givesBaseTerm := m.Index+1 == l.first && !l.baseKnown
+	if isFirstRecord || givesBaseTerm {
 		l.dropUpTo(m)
 	}
 
@@ -429,6 +439,7 @@ func (l *LogicalLog) addCheckpoint(m Checkpoint) {
 	case m.Index <= l.commit: // an installed snapshot
 		l.installSnapshot(m)
 	default:
+		// The snapshot is not committed yet, so the next record decides whether it was installed.
 		// If a crash has interrupted the installation here, the old log is still valid.
 		l.pendingInstall = &m
 	}

@@ -108,7 +108,8 @@ func (r *reader) readBytes(offset, n int64) ([]byte, error) {
 		}
 		r.window, r.windowStart = r.window[:got], offset
 
-		// A running member shortens its last segment when it begins the next one.
+		// The file can be shorter than r.size says, because a running member shortens its last
+		// segment when it begins the next one.
 		if int64(got) < want {
 			r.size = offset + int64(got)
 			n = min(n, int64(got))
@@ -137,14 +138,14 @@ func (r *reader) nextRecord() (record, error) {
 	}
 
 	size, padding := frameLength(length)
-	if size > r.size-r.offset-frameSize-padding {
+	if size > r.size-r.offset-frameSize-padding { // the file ends within the record
 		return record{}, errTorn
 	}
 	data, err := r.readBytes(r.offset+frameSize, size+padding)
 	if err != nil {
 		return record{}, err
 	}
-	if int64(len(data)) < size+padding {
+	if int64(len(data)) < size+padding { // the file has become shorter meanwhile, see readBytes
 		return record{}, errTorn
 	}
 
@@ -355,12 +356,12 @@ func (w *walker) walkSegment(i int, crc uint32, fn func(recordPos, record) error
 		at := recordPos{segment: int32(i), crc: r.crc, offset: r.offset}
 		rec, err := r.nextRecord()
 		switch {
-		case err == nil:
+		case err == nil: // the record is sound, and is processed below
 		case isReadError(err):
 			return logEnd{}, err
 		case isLastSegment:
 			return w.examineEnd(r, err)
-		case errors.Is(err, io.EOF) && !errors.Is(err, errTorn): // an older segment ends after a whole record
+		case errors.Is(err, io.EOF): // an older segment ends after a whole record
 			return logEnd{crc: r.crc}, nil
 		default:
 			return logEnd{}, w.corruptionError(i, at.offset, err)

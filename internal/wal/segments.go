@@ -160,25 +160,26 @@ func newSegmentPipeline(opts Options, dir string) *segmentPipeline {
 func (s *segmentPipeline) run(ctx context.Context) {
 	for {
 		next := s.createSegment()
-		for taken := false; !taken; {
+		for isPassedOn := false; !isPassedOn; {
 			// If an append already waits for the segment, serve it first. The second select could
 			// choose to write zeros instead.
 			select {
 			case s.made <- next:
-				taken = true
+				isPassedOn = true
 				continue
 			default:
 			}
 
 			select {
 			case s.made <- next:
-				taken = true
-			case previous := <-s.grown:
+				isPassedOn = true
+			case previous := <-s.grown: // the log has grown, so the spare segment gets more zeros
 				// Free as many cached pages of the previous segment as the zeros will take.
 				files.DropCache(previous, next.zeroed, zeroBytes)
 				if err := next.writeZeros(s.bytes); err != nil {
-					// Zeros are only an optimization, so the error is dropped. An error in creating
-					// the new segment reaches nextSegment.
+					// A failed write makes the segment unusable, so another one replaces it. The
+					// error is dropped, because zeros are only an optimization. If the replacement
+					// fails too, next carries that error to nextSegment.
 					next = s.replaceSegment(next)
 				}
 			case <-ctx.Done():
@@ -188,7 +189,7 @@ func (s *segmentPipeline) run(ctx context.Context) {
 				return
 			}
 		}
-		s.taken++
+		s.taken++ // the next spare segment gets the other temporary name
 	}
 }
 
@@ -419,7 +420,7 @@ func (p *purger) discardSegment(s segment) error {
 		return err
 	}
 	p.retained = s.seq + 1
-	files.DropCache(path, 0, files.ToEnd)
+	files.DropCache(path, 0, files.ToEnd) // the file stays for a while, but this member does not read it again
 	p.retainer.RemoveLater(path, info.Size())
 	return nil
 }

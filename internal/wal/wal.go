@@ -332,11 +332,13 @@ func (l *Log) Committed() uint64 { return l.committed.Load() }
 // next start writes everything again. With a hard state and only some of the changes, the member
 // would start in a cluster of fewer members, or alone.
 func (l *Log) appendBeforeChanges(hs *raftpb.HardState, ents []*raftpb.Entry) ([]*raftpb.Entry, error) {
-	if l.appender.state.GetTerm() == 0 { // the first write
+	if l.appender.state.GetTerm() == 0 { // the log has no hard state yet, so this is the first write
 		return ents, nil
 	}
 
 	for i := 0; i < len(ents); i++ {
+		// commit is the commit index for a hard state in front of ents[i]. It must not cover
+		// ents[i], which is written only afterwards.
 		commit := min(hs.GetCommit(), ents[i].GetIndex()-1)
 		if ents[i].GetType() == raftpb.EntryNormal || commit <= l.appender.state.GetCommit() {
 			continue // not a membership change, or the log has this commit index already

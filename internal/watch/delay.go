@@ -27,7 +27,7 @@ type eventDelay struct {
 // It does not join responses that need values from the history, because the limits of the queue do
 // not count these values.
 func (d *eventDelay) joinResponses(all []Response) []Response {
-	if d.pause == 0 {
+	if d.pause == 0 { // DelayEvents was not called
 		return all
 	}
 
@@ -36,7 +36,8 @@ func (d *eventDelay) joinResponses(all []Response) []Response {
 	for _, r := range all {
 		d.isPauseDue = d.isPauseDue || len(r.Events) > 0
 		isJoinable := len(r.Events) > 0 && !r.readsHistory()
-		if last := len(joined) - 1; lastIsJoinable && isJoinable && joined[last].WatchID == r.WatchID {
+		last := len(joined) - 1
+		if lastIsJoinable && isJoinable && joined[last].WatchID == r.WatchID {
 			// r replaces the last response, so the joined response has the newer header.
 			r.Events = append(joined[last].Events, r.Events...)
 			joined[last] = r

@@ -196,7 +196,7 @@ func (h *Hub) dispatchPublished(ctx context.Context) error {
 	for ctx.Err() == nil {
 		groups, low, high := h.ring.read(from, maxDispatchRevisions, buf[:0])
 		if from > high { // everything is dispatched
-			// Only watchers that catch up need more than keptRevisions.
+			// Free old revisions of the ring, unless a watcher is catching up and may need them.
 			if h.stats.slow.Load() == 0 {
 				h.ring.dropBelow(from - keptRevisions)
 			}
@@ -214,6 +214,8 @@ func (h *Hub) dispatchPublished(ctx context.Context) error {
 			var err error
 			groups, last, err = h.readHistory(from, low-1)
 			if errors.Is(err, ErrCompacted) {
+				// The history lacks some of the events too. Each watcher now reads for itself, and
+				// reports the compaction to its client if it has missed events.
 				h.startCatchUps(from, low-1)
 				from = low
 				continue
@@ -266,6 +268,8 @@ func (h *Hub) readHistory(from, to int64) (groups []revisionEvents, last int64, 
 
 	var events []Event // the watched events of the revision that is being read
 	bytes := 0         // the size of groups
+
+	// The range from all to all covers every key.
 	err = h.history.ReadEvents(from, to, all, all, func(e Event) bool {
 		// An event of the next revision completes the group of the previous one.
 		if n := len(events); n > 0 && events[n-1].Main != e.Main {

@@ -41,7 +41,8 @@ func (s *Stream) Next(ctx context.Context) (Response, error) {
 			return Response{}, ErrClosed
 		}
 
-		// A watcher that is catching up and the queue take turns. Each case releases Stream.mu.
+		// A watcher that is catching up and the queue take turns: s.mu.queued says that the next
+		// turn is the queue's. Each case releases Stream.mu.
 		w := s.nextLaggard()
 		queueIsNext := s.mu.queued && s.queueLen() > 0
 		switch {
@@ -62,13 +63,13 @@ func (s *Stream) Next(ctx context.Context) (Response, error) {
 			s.dequeueResponses()
 			s.mu.Unlock()
 			s.dequeued = s.delay.joinResponses(s.dequeued)
-		case s.delay.isPauseDue:
+		case s.delay.isPauseDue: // events were sent, and DelayEvents asks for a pause after them
 			s.pause(ctx)
 		default: // there is nothing to send
 			s.mu.waiting = true
-			var tick time.Duration
+			var tick time.Duration // the time until the next progress notifications
 			if len(s.mu.notify) > 0 {
-				tick = max(1, time.Until(s.mu.nextTick)) // 0 would mean that no tick is due
+				tick = max(1, time.Until(s.mu.nextTick)) // at least 1 ns, because 0 sets no timer
 			}
 			s.mu.Unlock()
 			s.turn.Unlock() // the hub may send meanwhile
@@ -131,11 +132,12 @@ func (s *Stream) nextDequeued() (Response, error) {
 // Next sleeps. It returns false if that goroutine must be woken to send the rest.
 func (s *Stream) trySendQueued() (done bool) {
 	if !s.turn.TryLock() {
-		return false
+		return false // Next is awake or in a pause, and sends the responses itself
 	}
 	defer s.turn.Unlock()
 
-	// Responses that an earlier call has left for Next must be sent before any other.
+	// The hub cannot send without a function from SetTrySend. It must also not overtake responses
+	// that an earlier call has left in s.dequeued for Next.
 	if s.trySend == nil || s.returned < len(s.dequeued) {
 		return false
 	}
@@ -162,6 +164,9 @@ func (s *Stream) trySendQueued() (done bool) {
 
 		s.dequeueResponses()
 		s.mu.Unlock()
+
+		// If a response needs the history or trySend refuses it, it stays in s.dequeued with all
+		// later ones, and Next returns them.
 		for ; s.returned < len(s.dequeued); s.returned++ {
 			if r := &s.dequeued[s.returned]; r.readsHistory() || !s.trySend(*r) {
 				return false
@@ -274,7 +279,8 @@ func (s *Stream) catchUp(w *watcher, from int64) (r Response, ok bool, err error
 	}
 
 	// Reserve memory before reading; the granted bytes limit the response. On return, the
-	// reservation is resized to the response, or released if there is none.
+	// reservation is resized to the response, or released if there is none. If the stream was
+	// closed meanwhile, storeReservation returns false, and the response is dropped.
 	reservation, bytes := s.hub.opts.Budget.GrowChunk(nil, int64(s.hub.opts.BatchBytes))
 	defer func() {
 		if ok {
@@ -288,6 +294,9 @@ func (s *Stream) catchUp(w *watcher, from int64) (r Response, ok bool, err error
 	c := collector{
 		w: w, compacted: compactedRev, revisionsLeft: s.hub.opts.BatchRevisions, bytesLeft: int(bytes),
 	}
+
+	// One call scans a limited number of revisions, so that a watch with few events does not delay
+	// the other watches of the stream.
 	to := min(current, from+scanFactor*int64(s.hub.opts.BatchRevisions)-1)
 	err = s.collectEvents(&c, from, to)
 	switch {
@@ -335,7 +344,7 @@ func (s *Stream) collectEvents(c *collector, from, to int64) error {
 	var buf [64]revisionEvents
 	for from <= to {
 		groups, _, _ := s.hub.ring.read(from, len(buf), buf[:0])
-		if len(groups) == 0 {
+		if len(groups) == 0 { // the ring does not have revision from, so the history supplies all the rest
 			key, end := c.w.span.bounds()
 			return s.hub.history.ReadEvents(from, to, key, end, func(e Event) bool { return c.add(&e) })
 		}
@@ -355,10 +364,10 @@ func (s *Stream) collectEvents(c *collector, from, to int64) error {
 }
 
 // advanceLaggard records that a watcher that is catching up has all its events below revision next.
-// If the hub has not dispatched, and is not reading, later revisions, the watcher has caught up and
-// becomes live. Otherwise it goes to the end of the list of laggards. current is the revision in
-// the header of the response, and sent says whether there is one. advanceLaggard returns false if
-// the watch was cancelled meanwhile.
+// If the watcher has caught up, it becomes live: the hub serves it from then on. Otherwise it goes
+// to the end of the list of laggards. sent says whether the client gets a response, and current is
+// the revision in that response's header. advanceLaggard returns false if the watch was cancelled
+// meanwhile.
 func (s *Stream) advanceLaggard(w *watcher, next, current int64, sent bool) bool {
 	s.hub.mu.Lock()
 	defer s.hub.mu.Unlock()
@@ -372,10 +381,13 @@ func (s *Stream) advanceLaggard(w *watcher, next, current int64, sent bool) bool
 	w.nextRevision = next
 	if sent {
 		w.sent = true
-		s.mu.floor = max(s.mu.floor, current)
+		s.mu.floor = max(s.mu.floor, current) // later progress responses must not have a lower revision
 	}
 
 	s.mu.laggards = s.mu.laggards[1:] // w is the first laggard
+
+	// The watcher has caught up only if it has all revisions up to current, and all that the hub
+	// has dispatched or is reading for its live watchers. The hub would not deliver these to it.
 	isBehind := next <= max(s.hub.mu.dispatched, s.hub.mu.reading, current)
 	if isBehind {
 		s.mu.laggards = append(s.mu.laggards, w)
@@ -403,8 +415,9 @@ func (s *Stream) endCompacted(w *watcher, rev int64) (Response, bool, error) {
 		return Response{}, false, nil
 	}
 
-	// The watcher still counts in unsynced, which suppresses responses to progress requests.
-	s.mu.laggards = s.mu.laggards[1:]
+	// s.mu.unsynced is not decremented: until the client cancels the watch, the stream answers no
+	// progress requests.
+	s.mu.laggards = s.mu.laggards[1:] // w is the first laggard
 	s.hub.stats.slow.Add(-1)
 	s.hub.stats.watchers.Add(-1)
 	w.state = compacted
@@ -440,7 +453,9 @@ func (s *Stream) answerProgress(target, dispatched int64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	// A dropped request gives back the slot that RequestProgress has acquired for its response.
+	// The request is dropped if the stream is closed, has no watch, or has a watch that is catching
+	// up or was ended by a compaction. A dropped request gives back the slot that RequestProgress
+	// has acquired for its response.
 	if s.mu.closed || len(s.mu.watchers) == 0 || s.mu.unsynced > 0 {
 		s.releaseControl()
 		return true

@@ -327,11 +327,15 @@ func (s *Stream) assignID(w *watcher) (reason string) {
 func (s *Stream) registerWatcher(w *watcher, current int64) {
 	h := s.hub
 	h.stats.watchers.Add(1)
+
+	// The confirmation has the revision current, so later progress responses must not have a lower
+	// one.
 	s.mu.floor = max(s.mu.floor, current)
 	if w.notify {
 		s.addNotify(w)
 	}
 
+	// answerProgress drops progress requests as long as a watch starts in the future.
 	if w.startRevision > current {
 		if s.mu.future == nil {
 			s.mu.future = make(map[int64]*watcher)
@@ -366,7 +370,7 @@ func (s *Stream) Ranges() (ranges []Range) {
 	for _, w := range watchers {
 		r := Range{Key: []byte(w.span.lo)}
 		if w.span.open {
-			r.End = []byte{0}
+			r.End = []byte{0} // no upper limit
 		} else if !w.span.single {
 			r.End = []byte(w.span.hi)
 		}
@@ -442,12 +446,12 @@ func (s *Stream) removeWatcher(w *watcher) {
 		s.mu.unsynced--
 		s.hub.stats.slow.Add(-1)
 		s.hub.stats.watchers.Add(-1)
-	case compacted:
+	case compacted: // endCompacted has already updated the hub's counts
 		s.mu.unsynced--
 	}
 
 	w.state = gone
-	if s.limiter != nil && s.mu.watchers[w.id] != nil {
+	if s.limiter != nil {
 		s.limiter.Release()
 	}
 	delete(s.mu.watchers, w.id)
@@ -520,7 +524,9 @@ func (s *Stream) queueEvents(w *watcher, rev int64, b *eventBatch) bool {
 	s.hub.stats.pending.Add(int64(len(b.events)))
 	s.appendResponse(queuedResponse{Response: w.newResponse(rev, b.events), bytes: b.bytes})
 
-	// The hub wakes the stream only after the whole revision is queued.
+	// Next must send the response if it sleeps, or if it pauses although the queue is half full.
+	// The hub wakes the streams of this list, or sends for them, after it has queued the whole
+	// revision. Clearing the two flags keeps the stream from being listed twice.
 	if s.mu.waiting || s.mustEndPause() {
 		s.mu.waiting, s.mu.isPausing = false, false
 		s.hub.sleepingStreams = append(s.hub.sleepingStreams, s)

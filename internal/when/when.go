@@ -57,14 +57,15 @@ func Parse(text string, now time.Time) (When, error) {
 	}
 
 	if match := revision.FindStringSubmatch(clean); match != nil {
+		// The match consists of digits, so the only possible error is a number that is too large.
 		number, err := strconv.ParseInt(match[1], 10, 64)
 		if errors.Is(err, strconv.ErrRange) || number == 0 {
 			return When{}, fmt.Errorf("%s is not a revision; revisions begin at 1 and have at most 19 digits", match[1])
 		}
-		return When{Revision: number}, err
+		return When{Revision: number}, nil
 	}
 
-	// The remaining forms are times and ages.
+	// The remaining forms are a time, a time with the name of another zone, and an age.
 	t, ok := parseTime(words, now)
 	if !ok {
 		t, ok = parseTimeInZone(words, now)
@@ -149,14 +150,15 @@ func parseTime(words []string, now time.Time) (time.Time, bool) {
 
 	// Try the text as a time of day, by putting each possible date before it.
 	text := strings.ToUpper(strings.Join(rest, " "))
-	text = strings.NewReplacer(" AM", "AM", " PM", "PM").Replace(text)
+	text = strings.NewReplacer(" AM", "AM", " PM", "PM").Replace(text) // parseDate expects "3PM", not "3 PM"
 	for _, day := range days {
 		t, ok := parseDate(now.AddDate(0, 0, day).Format("2006-01-02 ")+text, now.Location())
+		// If the text names its day, a time after now is accepted too.
 		if ok && (isNamed || !t.After(now)) {
 			return t, true
 		}
 	}
-	if isNamed {
+	if isNamed { // "today" and "yesterday" can be combined only with a time of day
 		return time.Time{}, false
 	}
 

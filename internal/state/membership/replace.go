@@ -136,8 +136,9 @@ func (r Replacement) Next(members []Member, health func(id uint64) Health) (Chan
 		return Change{}, err
 	}
 
-	// unused is the index of a learner that has never run and is down, -1 if there is none. If the
-	// lost member has no successor, this learner is removed before the new one is added.
+	// unused is the index of a learner that has never run and is down, -1 if there is none. For
+	// example, an earlier attempt may have added it with other peer URLs. If the lost member has no
+	// successor, this learner is removed before the new one is added.
 	unused := slices.IndexFunc(members, func(m Member) bool {
 		return m.IsLearner && !m.HasRun() && health(m.ID) == Down
 	})
@@ -191,10 +192,13 @@ func (r Replacement) FindSuccessor(members []Member) (Member, error) {
 		hasLostURLs := m.ID != lost.ID && lost.IsBeingReplaced() && slices.Equal(m.PeerURLs, lost.OriginalPeerURLs())
 		switch {
 		case hasLostURLs && (!urlsGiven || m.HasRun()):
-			return m, nil // m need not be a learner, because the operator may have promoted it
-		case m.IsLearner && slices.Equal(m.PeerURLs, r.PeerURLs):
+			// An earlier step has added m at the address of the lost member. If the caller now
+			// gives URLs, m keeps the place only if it has already run. m need not be a learner,
+			// because the operator may have promoted it.
 			return m, nil
-		case m.IsLearner && !urlsGiven:
+		case m.IsLearner && slices.Equal(m.PeerURLs, r.PeerURLs): // the learner at the given URLs
+			return m, nil
+		case m.IsLearner && !urlsGiven: // a learner that has joined at another address
 			learners = append(learners, m)
 		}
 	}

@@ -183,8 +183,9 @@ func (t *Table) Check(c Change) error {
 	}
 
 	m, found := t.view.Member(c.ID)
+	changesExisting := c.Promote || c.Kind == RemoveNode || c.Kind == UpdateNode
 	switch {
-	case c.Promote && !found, c.Kind == RemoveNode && !found:
+	case changesExisting && !found:
 		return ErrNotFound
 	case c.Kind == RemoveNode:
 		if !m.IsLearner && t.view.isLastVoter(c.ID) {
@@ -192,16 +193,13 @@ func (t *Table) Check(c Change) error {
 		}
 		return nil
 	case c.Kind == UpdateNode:
-		if !found {
-			return ErrNotFound
-		}
 		return t.checkPeerURLs(c.Member)
 	case c.Promote:
 		if !m.IsLearner {
 			return ErrNotLearner
 		}
 		return nil
-	case found:
+	case found: // the change adds a member under an ID that is in use
 		return ErrExists
 	}
 
@@ -257,7 +255,7 @@ func (t *Table) Apply(b *engine.Batch, c Change) error {
 		// An UpdateNode changes only the peer URLs, whatever else its context contains.
 		return t.update(b, c.ID, func(m *Member) { m.PeerURLs = slices.Clone(c.Member.PeerURLs) })
 	}
-	return t.put(b, c.Member)
+	return t.put(b, c.Member) // the change adds a member
 }
 
 // SetAttributes stores the name and client URLs that a member publishes when it starts. It ignores

@@ -88,18 +88,17 @@ func VersionsCompatible(server, cluster string) bool {
 // Error: ErrInvalidVersion if the target of a downgrade is not the next lower minor version of both
 // the cluster and its oldest member. The leader then does not change the version.
 func (v *View) NextVersion(servers []string) (string, error) {
-	oldest, known := oldestMinor(servers)
-	// A cluster without a version gets one at once. Otherwise the versions of all members must be
-	// known. The exception is a cluster whose version is still below 3.6, although no member that
-	// answers is that old. It is raised to 3.6, so that members can join; see isLeftAtV2.
+	oldest, allKnown := oldestMinor(servers)
 	switch {
-	case v.version == "" && known:
+	case v.version == "" && allKnown: // the cluster gets its first version
 		return oldest.String(), nil
-	case v.version == "":
+	case v.version == "": // the first version does not wait until all members have answered
 		return MinVersion, nil
-	case !known && v.isLeftAtV2(servers):
+	case !allKnown && v.isLeftAtV2(servers):
+		// The cluster's version is still below 3.6, although all members that answer have 3.6 or
+		// later. The version rises to 3.6, so that new members can join.
 		return firstWithoutV2.String(), nil
-	case !known:
+	case !allKnown: // any other change needs the versions of all members
 		return "", nil
 	}
 
@@ -110,7 +109,7 @@ func (v *View) NextVersion(servers []string) (string, error) {
 
 	if target := v.downgrade.TargetVersion; v.downgrade.Enabled {
 		switch {
-		case target == v.version:
+		case target == v.version: // an earlier call has already lowered the cluster's version
 			return "", nil
 		case !CanDowngrade(v.version, target):
 			return "", fmt.Errorf("%w: the cluster's version %s cannot be downgraded to %s", ErrInvalidVersion,

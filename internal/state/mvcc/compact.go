@@ -69,9 +69,9 @@ func (s *Store) Compact(main int64) error {
 	s.compacted = main
 	s.batch.Put(scheduledKey, Revision{Main: main}.EngineKey(false))
 
-	// Begin the removal now, unless one is in progress, so that its revision is main. Otherwise a
-	// later compaction could be accepted first. Both would then share one removal, and the
-	// compaction at main would get no checksum.
+	// BeginRemoval fixes the revision of the next removal at main; it does nothing while a removal
+	// is in progress. Without this call, a later compaction could be accepted before the removal
+	// begins. Both would then share one removal, and the compaction at main would get no checksum.
 	s.BeginRemoval()
 	return nil
 }
@@ -125,8 +125,11 @@ func (s *Store) RemoveCompacted(limit int, finish bool) (res RemovalResult) {
 
 	r := &s.removal
 	work := 0
-	var room [itemsPerSeek]*item // the array behind next
-	var next []*item             // the first keys from r.nextKey on, which were looked up together
+
+	// One search of the tree finds up to itemsPerSeek keys. next has those that are not examined
+	// yet, and room is its memory.
+	var room [itemsPerSeek]*item
+	var next []*item
 	for work < limit {
 		// Finish the previous key before the next one is examined.
 		if n := len(r.pending); n > 0 {
@@ -141,7 +144,7 @@ func (s *Store) RemoveCompacted(limit int, finish bool) (res RemovalResult) {
 			next = s.tree.root.seekItems(r.nextKey, room[:0])
 			prefetchVersions(next, (*item).newestVersion)
 		}
-		if len(next) == 0 {
+		if len(next) == 0 { // all keys are examined, and their compacted versions are deleted
 			r.keysDone = true
 			res.Empty = true
 			if finish {

@@ -51,10 +51,11 @@ func (s *Store) BeginCount(c Counter) {
 // remaining work raise the limit, so a count ends under any load.
 func (s *Store) ContinueCount(limit int) (done bool) {
 	c := &s.counters
-	if c.partial == nil {
+	if c.partial == nil { // no count is in progress
 		return true
 	}
 
+	// Also count as many versions as writes have added to the uncounted keys since the last call.
 	limit += c.addedAhead
 	c.addedAhead = 0
 
@@ -71,7 +72,7 @@ func (s *Store) ContinueCount(limit int) (done bool) {
 	})
 
 	if done {
-		*c = counters{complete: c.partial}
+		*c = counters{complete: c.partial} // the new Counter replaces that of the previous count
 	}
 	return done
 }

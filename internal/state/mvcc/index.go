@@ -279,7 +279,8 @@ func (l *loader) tryLoadIndexFile(s *Store) (*part, error) {
 		return nil, err
 	}
 
-	// readBlocks leaves out the versions that this compaction has removed.
+	// The engine may have been compacted since the file was written. readBlocks leaves out the
+	// versions that the engine's last complete compaction has removed.
 	x.finished = s.finished
 
 	// Decode the blocks in parallel, in at least one part. Each task decodes consecutive blocks, so
@@ -398,7 +399,7 @@ func openIndexFile(r *io.SectionReader) (*indexFile, error) {
 
 // readBlocks reads the keys of some blocks. It leaves out the versions that were compacted after
 // the file was written. The bytes field of the result is the size of the versions that were left
-// out.
+// out. tryLoadIndexFile subtracts it from the total size that the file states.
 func (l *loader) readBlocks(x *indexFile, blocks []blockHandle) (*part, error) {
 	p := &part{loader: l}
 	var buf []byte
@@ -411,7 +412,7 @@ func (l *loader) readBlocks(x *indexFile, blocks []blockHandle) (*part, error) {
 		if _, err := x.r.ReadAt(buf, b.offset); err != nil {
 			return nil, err
 		}
-		payload := buf[:len(buf)-4]
+		payload := buf[:len(buf)-4] // the last 4 bytes of a block are its checksum
 		if crc32.Checksum(payload, castagnoli) != binary.BigEndian.Uint32(buf[len(payload):]) {
 			return nil, fmt.Errorf("%w: the checksum of the block at %d is wrong", errIndexCorrupt, b.offset)
 		}

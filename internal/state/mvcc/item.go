@@ -211,7 +211,8 @@ func (v *version) summaryOf(data *byte) (s summary) {
 		return summary{create: d.CreateRevision, ver: d.Version, lease: d.LeaseID}
 	}
 
-	// Both other forms end with the summary. The cold form has the key before it.
+	// The version has the cold or the summary form. Both begin with a byte that names the form, and
+	// end with the summary. Between these, the cold form has the length of the key and the key.
 	at := 1
 	if *data == formCold {
 		n, end := uvarintAt(data, at)

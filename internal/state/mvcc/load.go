@@ -397,8 +397,9 @@ func (l *loader) joinParts(parts []*part) (*tree, []*item) {
 	// from[j] is the first item of part j that is in no stretch yet.
 	from := make([]int, len(parts))
 	for i := range stretches {
-		// The parts are divided before the first task runs, because joinItems makes the keys of
-		// older items unreadable.
+		// sources[j] gets the items of part j that belong to stretch i. This search must not be
+		// part of the task: it compares keys in all stretches, and joinItems of another task drops
+		// the key of each item that it merges into a newer one.
 		sources := make([][]*item, len(parts))
 		for j, part := range parts {
 			to := len(part.items) // the last stretch has no upper bound
@@ -516,7 +517,8 @@ func splitEvenly(n int, fn func(from, to int)) {
 	}
 }
 
-// buildLeaves builds the leaves of a tree from sorted items.
+// buildLeaves builds the leaves of a tree from sorted items. The leaves have generation 1, which is
+// that of a new tree.
 func buildLeaves(items []*item) (leaves []*node) {
 	splitEvenly(len(items), func(from, to int) {
 		n := &node{gen: 1, items: slices.Clone(items[from:to]), hints: make([]uint32, to-from)}
@@ -526,6 +528,8 @@ func buildLeaves(items []*item) (leaves []*node) {
 				n.bits |= 1 << i
 			}
 		}
+
+		// The keys are sorted, so all of them share the common prefix of the first and the last.
 		low, high := n.items[0].key(), n.items[len(n.items)-1].key()
 		n.setPrefix(string(low[:commonPrefixLen(low, high)]))
 		leaves = append(leaves, n)
@@ -550,19 +554,20 @@ func buildTree(leaves []*node) *tree {
 
 	level := leaves
 	for len(level) > 1 {
-		var up []*node
-		// between gets the separators between the new nodes, for the next level.
-		var between []string
+		// Each parent gets a group of nodes and the separators within the group. A separator
+		// between two groups moves up, and separates their parents.
+		var parents []*node
+		var parentSeps []string
 		splitEvenly(len(level), func(from, to int) {
-			n := &node{gen: 1, children: slices.Clone(level[from:to])}
+			n := &node{gen: t.gen, children: slices.Clone(level[from:to])}
 			n.setSeps(slices.Clone(seps[from : to-1]))
 			n.live = n.sumLive()
-			up = append(up, n)
+			parents = append(parents, n)
 			if to < len(level) {
-				between = append(between, seps[to-1])
+				parentSeps = append(parentSeps, seps[to-1])
 			}
 		})
-		level, seps = up, between
+		level, seps = parents, parentSeps
 	}
 	t.root = level[0]
 	return t

@@ -51,12 +51,14 @@ func (p *past) records() []byte {
 	return p.bytes()[pastHeader:p.end.Load()]
 }
 
-// append appends encoded records. It returns p, or a larger copy that replaces it.
+// append appends encoded records. It returns p, or a larger copy that replaces it. A nil p is an
+// empty past.
 func (p *past) append(records []byte) *past {
 	old := p.records()
 	end := pastHeader + len(old) + len(records)
 	if p == nil || end > p.capacity {
-		// The header and the records share one allocation, see past.
+		// Allocate bytes for the header, the records and some spare room, and use the first bytes
+		// as the header of the new past. slices.Grow rounds up to the allocator's size class.
 		grown := slices.Grow([]byte(nil), end+len(old)/pastSpareShare)
 		p = (*past)(unsafe.Pointer(unsafe.SliceData(grown)))
 		p.capacity = cap(grown)
@@ -198,6 +200,7 @@ func (it *item) packOverwritten(values *valueCache) {
 		return
 	}
 
+	// overwritten has the newest version first, but the past stores the oldest first.
 	for _, v := range slices.Backward(overwritten) {
 		it.addPast(v, values)
 	}

@@ -20,22 +20,25 @@ func (p *prefetched) forget() {
 }
 
 // Prefetch looks up keys ahead of their use. keys has the first key of each of the next
-// transactions, or nil if a transaction has none.
+// transactions, or nil if a transaction has none. Txn.get then finds the items in s.prefetched.
 func (s *Store) Prefetch(keys [][]byte) {
 	p := &s.prefetched
 	p.items, p.next, p.leaves = p.items[:0], 0, p.leaves[:0]
 
-	// First find the leaves, then the items in them, then their newest versions.
+	// Each step runs for all keys before the next step begins, so that their cache misses overlap.
+	// The first step finds the leaves. It counts levels, because asking a node whether it is a leaf
+	// would wait for the leaf's memory.
 	height := s.tree.root.height()
 	for _, key := range keys {
 		n := s.tree.root
-		for range height { // without reading the leaf
+		for range height {
 			n = n.children[n.childIndex(key)]
 		}
 		p.leaves = append(p.leaves, n)
 	}
 	prefetchLeaves(p.leaves)
 
+	// The next steps find the items in the leaves, and load their newest versions.
 	for i, key := range keys {
 		p.items = append(p.items, p.leaves[i].findByHint(key))
 	}
@@ -97,6 +100,7 @@ func (it *item) previousVersion() *version { return it.head.Load().prev.Load() }
 
 // prefetchVersions loads one version of each item into the processor's cache; which selects the
 // version. It reads the first byte of the version's data, and of a resident value also the last.
+// Items may be nil. The result only keeps the compiler from removing the reads.
 //
 //go:noinline
 func prefetchVersions(items []*item, which func(*item) *version) (sum byte) {
@@ -108,7 +112,9 @@ func prefetchVersions(items []*item, which func(*item) *version) (sum byte) {
 		if v == nil || v.size() == 0 || v.tombstone() {
 			continue
 		}
-		if data := v.data.Load(); *data != formSummary && *data != formCold {
+		data := v.data.Load()
+		isResident := *data != formSummary && *data != formCold
+		if isResident {
 			sum += *byteAt(data, int(v.size())-1)
 		}
 	}

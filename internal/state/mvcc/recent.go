@@ -323,8 +323,9 @@ func (r *adjustedRoot) count(sp span) int {
 		if !sp.contains(c.it.key()) {
 			continue
 		}
-		// Undoing a delete adds a key, as applying a creation does.
-		if c.appeared() != r.undo {
+		// A change adds a key if it is a creation that is applied, or a delete that is undone.
+		addsKey := c.appeared() != r.undo
+		if addsKey {
 			n++
 		} else {
 			n--

@@ -354,7 +354,7 @@ func (t *Txn) Put(key, value []byte, lease int64) (PreviousVersion, error) {
 	// and must always find their version.
 	v.prev.Store(old)
 	switch {
-	case it == nil:
+	case it == nil: // the index does not have the key
 		it = newItem(v)
 		s.tree.insert(it, true)
 		t.lastItem = it
@@ -370,6 +370,8 @@ func (t *Txn) Put(key, value []byte, lease int64) (PreviousVersion, error) {
 		s.retained.addChange(it, t.rev.Main, true)
 	}
 	s.counters.countVersion(key, v, old)
+
+	// The engine and the event of a put get the same bytes.
 	t.record(it, stored, stored, eventPrev(old, exists, t.rev.Main), false)
 	return prev, nil
 }
@@ -403,7 +405,7 @@ func (t *Txn) DeleteRange(key, end []byte, each func(DeletedKey) error) error {
 
 	// Collect the items first, because deleting a key changes the tree.
 	var items []*item
-	if len(end) == 0 {
+	if len(end) == 0 { // a single key
 		if it := t.get(key); it != nil && !it.head.Load().tombstone() {
 			items = append(items, it)
 		}
@@ -416,8 +418,8 @@ func (t *Txn) DeleteRange(key, end []byte, each func(DeletedKey) error) error {
 
 	for _, it := range items {
 		old := it.head.Load()
-		key := it.key()
-		if err := t.writeTombstone(it, old, key); err != nil {
+		deletedKey := it.key()
+		if err := t.writeTombstone(it, old, deletedKey); err != nil {
 			return err
 		}
 
@@ -425,7 +427,7 @@ func (t *Txn) DeleteRange(key, end []byte, each func(DeletedKey) error) error {
 			continue
 		}
 		if err := each(DeletedKey{
-			Key:             key,
+			Key:             deletedKey,
 			PreviousVersion: PreviousVersion{s, old, old.summary().lease},
 		}); err != nil {
 			return err

@@ -339,8 +339,10 @@ func (t *tree) removeAt(n *node, key []byte) *node {
 		low := n.bits & (1<<i - 1)
 		// The bits above i move down by one.
 		n.bits = low | (n.bits>>1)&^(1<<i-1)
-		if t.retainedGen > 0 { // a retained root may still refer to the item
-			t.replaced = append(t.replaced, replacedMemory{0, n.items[i].memorySize()})
+		if t.retainedGen > 0 {
+			// Roots are retained, and any of them may still refer to the item. Generation 0 says
+			// so, see replacedMemory.
+			t.replaced = append(t.replaced, replacedMemory{gen: 0, bytes: n.items[i].memorySize()})
 		}
 		n.items = slices.Delete(n.items, i, i+1)
 		n.hints = slices.Delete(n.hints, i, i+1)
@@ -361,6 +363,7 @@ func (t *tree) removeAt(n *node, key []byte) *node {
 // mergeChildren merges the children i and i+1 of n if they fit into one small node. It reports
 // whether it did.
 func (t *tree) mergeChildren(n *node, i int) bool {
+	// Both nodes are leaves, which have only items, or inner nodes, which have only children.
 	l, r := n.children[i], n.children[i+1]
 	if len(l.items)+len(r.items) > maxMergedItems || len(l.children)+len(r.children) > maxMergedItems {
 		return false
@@ -374,6 +377,7 @@ func (t *tree) mergeChildren(n *node, i int) bool {
 		l.hints = append(l.hints, r.hints...)
 		l.setPrefix(l.prefix[:commonPrefixLen([]byte(l.prefix), []byte(r.prefix))])
 	} else {
+		// The parent's separator between the two nodes moves down into the merged node.
 		l.setSeps(append(append(l.seps, n.seps[i]), r.seps...))
 		l.children = append(l.children, r.children...)
 	}

@@ -42,9 +42,9 @@ func (c *valueCache) tryReserve(n int64) bool {
 // engine must have the value. It returns the number of bytes that it evicted.
 func (c *valueCache) evictNewest(v *version) int64 {
 	data := v.data.Load()
-	kv, ok := v.residentBytes(data)
-	if !ok || len(kv) == 0 || v.tombstone() {
-		return 0
+	kv, isResident := v.residentBytes(data)
+	if !isResident || len(kv) == 0 || v.tombstone() {
+		return 0 // the value is already evicted, or the version has no value
 	}
 
 	// The swap fails if another goroutine has evicted or overwritten the version. That goroutine
@@ -81,7 +81,7 @@ func (v *View) ResidentBytes() (bytes, most int64) { return v.values.bytes.Load(
 // It must be called on the newest view and by one goroutine at a time. Readers and the applier may
 // run at the same time.
 func (v *View) EvictUnread(from []byte, limit int) (next []byte, freed int64) {
-	if v.values.stable {
+	if v.values.stable { // the engine keeps all values in memory, so evicting would free nothing
 		return nil, 0
 	}
 
@@ -96,7 +96,8 @@ func (v *View) EvictUnread(from []byte, limit int) (next []byte, freed int64) {
 		ver := it.head.Load()
 		switch {
 		case ver.main > v.current:
-			// The engine may not hold the value yet.
+			// The applier has written this version after the view was published. The value stays,
+			// because the engine may not have it yet.
 		case ver.wasRead():
 			// Clear the mark. The next visit evicts the value unless it is read again.
 			ver.state.And(^uint32(readBit))

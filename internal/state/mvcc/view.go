@@ -338,22 +338,24 @@ func (r reader) readRange(sp span, o RangeOptions, res RangeResult) (RangeResult
 	return res, nil
 }
 
-// collectKeys collects the keys of a span in g, and reserves their memory. If the reader has a
-// root, res.Count must already be set. Otherwise collectKeys counts all keys of the span in it.
-func (r reader) collectKeys(sp span, g *rangeCollector, res *RangeResult) (err error) {
-	if r.hasRoot && !g.o.Filters() { // the number of keys is known, so their list can be allocated at once
+// collectKeys adds the keys of a span to the collector, and reserves their memory. If the reader
+// has a root for its revision (see reader.root), the caller must have set res.Count. Otherwise
+// collectKeys visits all keys of the span and counts them in res.Count.
+func (r reader) collectKeys(sp span, collector *rangeCollector, res *RangeResult) (err error) {
+	// If the number of keys is known, their list can be allocated at once.
+	if r.hasRoot && !collector.o.Filters() {
 		n := res.Count
-		if g.maxKeys > 0 { // 0 is no limit
-			n = min(n, g.maxKeys)
+		if collector.maxKeys > 0 { // 0 is no limit
+			n = min(n, collector.maxKeys)
 		}
-		if err := g.grow(int(min(n, maxInitialKeys))); err != nil {
+		if err := collector.grow(int(min(n, maxInitialKeys))); err != nil {
 			return err
 		}
 	}
 
 	seen := 0
 	r.each(sp, func(it *item, v *version) bool {
-		if g.o.canceled(seen, keysPerCancelCheck) {
+		if collector.o.canceled(seen, keysPerCancelCheck) {
 			err = ErrCanceled
 			return false
 		}
@@ -362,20 +364,21 @@ func (r reader) collectKeys(sp span, g *rangeCollector, res *RangeResult) (err e
 		if !r.hasRoot {
 			res.Count++
 		}
-		if !g.o.CountOnly && !g.full() && g.o.passes(v) {
-			err = g.add(foundKey{it: it, v: v})
+		if !collector.o.CountOnly && !collector.full() && collector.o.passes(v) {
+			err = collector.add(foundKey{it: it, v: v})
 		}
 		if err != nil {
 			return false
 		}
 
-		// Without a root, the walk continues after the list is full, to count the remaining keys.
-		return !r.hasRoot || !g.full()
+		// With a root, the walk ends when the list is full. Without one, it continues in order to
+		// count the remaining keys.
+		return !r.hasRoot || !collector.full()
 	})
 	if err != nil {
 		return err
 	}
-	return g.reserve()
+	return collector.reserve()
 }
 
 // encodeResult returns the encoded key-value of the response for one key.
@@ -418,7 +421,8 @@ func (r reader) loadKV(f *foundKey) ([]byte, error) {
 	}
 
 	// Clients such as kube-apiserver list all keys once, and then follow them with a watch. So a
-	// list makes a value resident only if it was read before.
+	// range of several keys only marks a value at its first read, and keeps it in memory at the
+	// second. A read of a single key keeps the value at once.
 	f.kv = kv
 	if r.lists && !f.v.wasRead() {
 		f.v.markRead()
