@@ -174,8 +174,9 @@ func (r *remover) step() error {
 
 	start := time.Now()
 
-	// The last step records the compaction as complete. Add the checksum before that, so that the
-	// first view that shows the finished compaction also has its checksum.
+	// Once an earlier step has found nothing left to remove, one last step records the compaction
+	// as complete. Add the checksum before that, so that the first view that shows the finished
+	// compaction also has its checksum. A checksum that members cannot compare is not kept.
 	isLastStep := r.phase == removalEmpty
 	if isLastStep && r.job.HashComparable {
 		r.state.AddCompactionHash(*r.hash)
@@ -192,7 +193,8 @@ func (r *remover) step() error {
 		if result, err = r.state.RemoveCompacted(slice, isLastStep); err != nil {
 			return err
 		}
-		looked, removed = looked+slice, removed+result.Removed
+		looked += slice
+		removed += result.Removed
 		if result.Empty || result.Blocked || time.Since(start) >= maxStepTime {
 			break
 		}
@@ -225,6 +227,8 @@ func (r *remover) finishCompaction(revision int64) {
 	diskBytes, liveBytes := r.eng.Stats().DiskBytes, r.state.QuotaBytes()
 	r.metrics.observeCompaction(took, time.Now())
 
+	// The engine's files are compressed and lack the newest writes, so they can be smaller than the
+	// live data. The logged size of the database is at least the size in use.
 	r.lg.Info("finished scheduled compaction", zap.Int64("compact-revision", revision), zap.Duration("took", took),
 		zap.Int("number-of-keys-compacted", r.removedCount), zap.Uint32("hash", r.hash.Sum),
 		zap.Int64("current-db-size-bytes", max(diskBytes, liveBytes)),
@@ -313,7 +317,7 @@ func (h *hasher) computeHash(ctx context.Context, job *hashJob) (err error) {
 	// sum reads from its own snapshot of the engine, so the applier may remove revisions now.
 	job.begun <- struct{}{}
 
-	timer := time.NewTimer(0)
+	timer := time.NewTimer(0) // the first batch needs no pause
 	defer timer.Stop()
 	for {
 		select {

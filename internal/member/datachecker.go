@@ -202,6 +202,8 @@ func (c *DataChecker) findDifferences(ctx context.Context) (found []difference, 
 	}
 	peers := c.FetchPeerHashes(ctx, before.Revision)
 
+	// A follower may have applied more entries than the leader. Catch up first, so that a correct
+	// follower is not ahead of the second checksum.
 	if err := c.AwaitCommitted(ctx); err != nil {
 		return nil, err
 	}
@@ -243,6 +245,8 @@ func (c *DataChecker) findDifferences(ctx context.Context) (found []difference, 
 		if p.Compacted > after.Compacted {
 			suspect("compact revision from follower must be less than or equal to leader's", p.ID, fields...)
 		}
+
+		// Two checksums cover the same revisions only if they begin at the same compaction.
 		if p.Compacted == before.Compacted && p.Sum != before.Sum {
 			suspect("same compact revision then hashes must match", p.ID, fields...)
 		}
@@ -343,7 +347,8 @@ func (c *DataChecker) compareCompaction(ctx context.Context, own mvcc.Hash) (sto
 
 	peers := c.FetchPeerHashes(ctx, own.Revision)
 
-	// Group the members by checksum. They mismatch only if there is more than one group.
+	// Group the members by checksum. They mismatch only if there is more than one group. A checksum
+	// that begins at another compaction covers other revisions, and cannot be compared.
 	current := hashMismatch{hash: own, members: map[uint32][]uint64{own.Sum: {c.MemberID}}}
 	checked := 0
 	for _, p := range peers {
@@ -379,7 +384,9 @@ func (c *DataChecker) compareCompaction(ctx context.Context, own mvcc.Hash) (sto
 			append(fields, zap.Any("members", formatMembers(current)))...)
 		return false, nil
 	}
-	return true, c.raiseAlarms(ctx, current, len(peers)+1, fields)
+
+	clusterSize := len(peers) + 1
+	return true, c.raiseAlarms(ctx, current, clusterSize, fields)
 }
 
 // raiseAlarms logs a mismatch and raises the CORRUPT alarm for each suspect member.

@@ -193,14 +193,16 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 
 	// All writes are refused only if a full disk is among the reasons for the missing majority.
 	quorum := len(voters)/2 + 1
-	d.RefuseAll = full > 0 && writable < quorum
-	d.AwaitMembers = d.RefuseAll && len(voters)-full >= quorum
+	hasWritableMajority := writable >= quorum
+	hasMajorityAfterReconnect := len(voters)-full >= quorum
+	d.RefuseAll = full > 0 && !hasWritableMajority
+	d.AwaitMembers = d.RefuseAll && hasMajorityAfterReconnect
 	d.RefuseData = withRoom < quorum || d.RefuseAll
 
 	// With a full disk, this member leads only if the others form no majority. The cluster can then
 	// still serve reads.
 	d.Halt = own == DiskFull
-	d.MayLead = !d.Halt || writable < quorum
+	d.MayLead = !d.Halt || !hasWritableMajority
 	if d.Halt && d.MayLead {
 		d.Successors = nil // without a majority, a successor could not commit entries either
 	}

@@ -326,17 +326,19 @@ func (m *DiskMonitor) AdmitSnapshot(more, total int64) error {
 		return nil // an unknown space is no reason to refuse
 	}
 
-	// The messages below must describe the volume that lacks the room. If DataReserve is set, Free
-	// and Reserve describe the separate volume of the raft log. Unless that volume is full, the
-	// engine's volume lacks the room.
-	if space.DataReserve > 0 && !space.IsFull() {
+	// The messages below must describe the volume that lacks the room. Free and Reserve may
+	// describe a separate volume of the raft log. If that volume is not full, the snapshot was
+	// refused because of the engine's volume.
+	describesLogVolume := space.DataReserve > 0
+	if describesLogVolume && !space.IsFull() {
 		space.Free, space.Reserve = space.DataFree, space.DataReserve
 	}
 
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	firstRefusal := m.mu.snapshotUntil.IsZero()
-	m.mu.snapshotBytes, m.mu.snapshotUntil = max(m.mu.snapshotBytes, total), time.Now().Add(snapshotPatience)
+	m.mu.snapshotBytes = max(m.mu.snapshotBytes, total)
+	m.mu.snapshotUntil = time.Now().Add(snapshotPatience)
 
 	// Log only the first refusal: members of etcd and of older versions keep sending snapshots.
 	if firstRefusal {

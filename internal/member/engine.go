@@ -160,8 +160,8 @@ func (f *Flusher) awaitRoom(ctx context.Context) bool {
 	return true
 }
 
-// Flush makes the engine durable and cuts the log below that point. It must not be called while Run
-// runs.
+// Flush makes the engine durable and cuts the log below that point. While Run runs, no other
+// goroutine may call Flush.
 func (f *Flusher) Flush() error {
 	start := time.Now()
 	if err := f.eng.Flush(); err != nil {
@@ -347,12 +347,14 @@ func (k *KeyIndexWriter) isDue(now time.Time) bool {
 		return false // no file can be written while a compaction is under way
 	}
 
-	// Many new bytes since the last attempt make the file due at once, without indexPause. If the
-	// path has changed, a snapshot has replaced the store, and AddedBytes counts from there.
+	// Count the bytes that were added since the last attempt. If the path has changed, a snapshot
+	// has replaced the store since then, and AddedBytes already counts from that snapshot.
 	added := v.KV.AddedBytes()
 	if k.lastTry.path == k.path() {
 		added -= k.lastTry.addedBytes
 	}
+
+	// Many new bytes make the file due at once. All other reasons wait for indexPause.
 	if added > max(minIndexBytes, v.KV.RevisionCount()*indexBytesPerRevision) {
 		return true
 	}
@@ -360,13 +362,15 @@ func (k *KeyIndexWriter) isDue(now time.Time) bool {
 		return false
 	}
 
-	// After the pause, many new revisions make the file due. So does a compaction that has made the
-	// file of a large store useless.
+	// After the pause, many new revisions make the file due.
 	newRevisions := v.KV.CurrentRevision() - k.fileRevision()
-	isLarge := v.KV.KeyCount() > minIndexChanges || v.KV.StoredBytes() > minIndexBytes
 	if newRevisions > max(minIndexChanges, v.KV.KeyCount()/indexShare) {
 		return true
 	}
+
+	// A compaction beyond the revision of the file makes the file useless, so a start would read
+	// all revisions. That is worth a new file only in a large store.
+	isLarge := v.KV.KeyCount() > minIndexChanges || v.KV.StoredBytes() > minIndexBytes
 	return newRevisions > 0 && v.KV.CompactedRevision() > k.fileRevision() && isLarge
 }
 
@@ -383,7 +387,8 @@ func (k *KeyIndexWriter) fileRevision() int64 {
 func (k *KeyIndexWriter) Write() {
 	start := time.Now()
 
-	// The view must belong to the engine beside which the file is written.
+	// The view must belong to the engine beside which the file is written. The lock keeps a
+	// snapshot from replacing the engine between the two calls.
 	k.applier.replacing.Lock()
 	path, v := k.path(), k.applier.State.AcquireView()
 	k.applier.replacing.Unlock()

@@ -141,12 +141,12 @@ func (f *Forwarder) Run(ctx context.Context) error {
 	wasForwarding := false // the result of IsForwarding that was logged last
 
 	round := func(time.Time) {
-		next := *f.view.Load()
+		next := *f.view.Load() // a copy, because a published view is immutable
 		sound = f.findTargets(ctx, sound)
 		next.targets = slices.DeleteFunc(slices.Clone(sound), func(t target) bool { return !t.progress.CanServe })
 
-		// A member that refuses calls still shows that this one lags, and can take over its
-		// watches.
+		// Compare with all sound members, not only with the targets. A member that refuses
+		// forwarded calls can still show that this member lags, and can still serve watches.
 		var highestApplied uint64
 		for _, t := range sound {
 			highestApplied = max(highestApplied, t.progress.Applied)
@@ -154,18 +154,9 @@ func (f *Forwarder) Run(ctx context.Context) error {
 		var stuck bool // this member lags, and has applied nothing for lagRounds
 		next.lags, stuck = lag.record(f.cfg.State.AppliedIndex(), highestApplied)
 
-		// The context of Following ends when the others continue without this member. A new one
-		// begins when this member follows again.
+		// This member is left behind if it receives no changes while a sound member continues.
 		leftBehind := len(sound) > 0 && (stuck || f.cfg.Disks.IsLeftBehind())
-		wasLeftBehind := !next.abandoned.IsZero()
-		switch {
-		case leftBehind && !wasLeftBehind:
-			next.abandoned = time.Now()
-			next.abandon()
-		case !leftBehind && wasLeftBehind:
-			next.abandoned = time.Time{}
-			next.following, next.abandon = context.WithCancel(context.Background())
-		}
+		next.setLeftBehind(leftBehind)
 		f.view.Store(&next)
 
 		// A refusal matters only while this member would forward.
@@ -183,6 +174,20 @@ func (f *Forwarder) Run(ctx context.Context) error {
 	round(time.Now())
 	Every(ctx, progressInterval, round)
 	return nil
+}
+
+// setLeftBehind cancels v.following when this member is left behind, and replaces it with a new
+// context when this member follows the cluster again. v must not be published yet.
+func (v *forwardingView) setLeftBehind(leftBehind bool) {
+	wasLeftBehind := !v.abandoned.IsZero()
+	switch {
+	case leftBehind && !wasLeftBehind:
+		v.abandoned = time.Now()
+		v.abandon()
+	case !leftBehind && wasLeftBehind:
+		v.abandoned = time.Time{}
+		v.following, v.abandon = context.WithCancel(context.Background())
+	}
 }
 
 func (f *Forwarder) logChange(forwards bool) {
@@ -222,7 +227,12 @@ func (f *Forwarder) findTargets(ctx context.Context, previous []target) []target
 			progress, err := f.cfg.AskProgress(ctx, m)
 			if err == nil {
 				targets[i] = target{member: m, progress: progress}
-			} else if at := slices.IndexFunc(previous, func(t target) bool { return t.member.ID == m.ID }); at >= 0 {
+				return
+			}
+
+			// The member does not answer. If it was no target before, its element stays zero, and
+			// rankTargets removes that element.
+			if at := slices.IndexFunc(previous, func(t target) bool { return t.member.ID == m.ID }); at >= 0 {
 				targets[i] = previous[at]
 				targets[i].age++
 			}
@@ -333,6 +343,8 @@ func (f *Forwarder) Forward(
 	ctx, cancel := f.limitCall(ctx, call.MayWait)
 	defer cancel()
 
+	// Take a slot. Calls without a timeout have their own slots, so that they cannot starve the
+	// others.
 	slots := f.timed
 	if call.MayWait {
 		slots = f.waiting
@@ -355,9 +367,10 @@ func (f *Forwarder) Forward(
 			continue
 		}
 
-		// Record how far the client has now seen the log; see MissingIndex. Skip calls with a
-		// MinIndex, which are serializable reads or show no data. If serializable reads raised
-		// f.shown, they would be forwarded for as long as writes continue.
+		// Record how far the client has now seen the log. Serializable reads are forwarded until
+		// this member has applied that much; see MissingIndex. A call with a MinIndex is itself a
+		// serializable read, or returns no data. It must not raise the index, or the forwarding of
+		// such reads would last for as long as writes continue.
 		if err == nil && call.MinIndex == 0 {
 			f.raiseShown(res.Applied)
 		}

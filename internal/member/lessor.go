@@ -123,10 +123,11 @@ func (l *Lessor) Run(ctx context.Context) error {
 		case <-changed:
 		case now := <-ticker.C:
 			if term == 0 || l.isStopping() {
-				break
+				continue
 			}
 
 			// Leases are revoked only after a quorum has confirmed that this member still leads.
+			// Request that confirmation, unless one is pending. The next case receives the result.
 			if guard.Check(now) {
 				l.Consensus.ReadIndex(func(_ uint64, err error) { confirmed <- err })
 			}
@@ -189,10 +190,10 @@ func (g *RevocationGuard) Confirm(
 	usual := max(slowConfirmation, electionTimeout/4, 2*g.took)
 	g.took = now.Sub(requested)
 
-	// A failed or slow confirmation postpones revocations. It begins a new period of postponement,
-	// unless it was requested within the last one.
+	// A failed or slow confirmation postpones revocations, so that clients can retry their
+	// renewals. If it was requested during the last period of postponement, it extends that period.
 	if err != nil || g.took > usual {
-		if requested.After(g.until) {
+		if beginsPeriod := requested.After(g.until); beginsPeriod {
 			g.since = now
 		}
 		g.until = now.Add(renewalRetry)
@@ -207,7 +208,8 @@ func (g *RevocationGuard) Confirm(
 	// without a quorum, which is two election timeouts, and a retry.
 	maxDelay := 2*electionTimeout + renewalRetry
 	expired = requested.Add(-maxDelay)
-	return expired, err == nil && !expired.Before(g.since)
+	hasLastedMaxDelay := !expired.Before(g.since)
+	return expired, err == nil && hasLastedMaxDelay
 }
 
 // revokeExpired proposes to revoke the leases that had expired by the time at. It does not wait for

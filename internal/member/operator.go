@@ -91,6 +91,7 @@ func (o *Operator) readMatches(ctx context.Context) (map[uint64]uint64, error) {
 	case a := <-got:
 		return a.matches, a.err
 	case <-ctx.Done():
+		// Report the timeout as for a request that raft has taken, also if there is no leader.
 		return nil, o.Proposer.contextError(ctx, begun, true)
 	}
 }

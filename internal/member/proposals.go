@@ -148,21 +148,33 @@ func (pr *Proposer) ProposeAsLeader(req *pb.InternalRaftRequest, term uint64, dr
 	req.Header = pr.rootHeader()
 	req.Header.ID = pr.nextRequestID()
 
-	data, err := proto.Marshal(req)
+	err := pr.submitInTerm(req, term, dropped)
 	if err == nil {
-		p := consensus.Proposal{Type: raftpb.EntryNormal, Data: data, Term: term}
-		if dropped != nil {
-			p.Dropped = func(uint64, error) { dropped() }
-		}
-		err = pr.cfg.Consensus.Propose(p)
+		return
 	}
 
-	if err != nil && dropped != nil {
+	if dropped != nil {
 		dropped()
 	}
-	if err != nil && !errors.Is(err, consensus.ErrStopped) && !errors.Is(err, consensus.ErrDiskFull) {
+	isStoppedOrFull := errors.Is(err, consensus.ErrStopped) || errors.Is(err, consensus.ErrDiskFull)
+	if !isStoppedOrFull {
 		pr.cfg.Logger.Warn("could not propose to revoke or checkpoint leases; it will be retried", zap.Error(err))
 	}
+}
+
+// submitInTerm encodes a request of ProposeAsLeader and passes it to consensus. Consensus calls
+// dropped, which may be nil, if it accepts the proposal and drops it later.
+func (pr *Proposer) submitInTerm(req *pb.InternalRaftRequest, term uint64, dropped func()) error {
+	data, err := proto.Marshal(req)
+	if err != nil {
+		return err
+	}
+
+	p := consensus.Proposal{Type: raftpb.EntryNormal, Data: data, Term: term}
+	if dropped != nil {
+		p.Dropped = func(uint64, error) { dropped() }
+	}
+	return pr.cfg.Consensus.Propose(p)
 }
 
 // TryPropose proposes a request and does not wait for the result.
@@ -385,11 +397,11 @@ func timeoutCause(
 // are unknown and stay 0.
 func (pr *Proposer) WriteStages(index uint64, begun time.Time) (s request.Stages) {
 	if index == 0 {
-		waits := &s.Raft
-		if !pr.role.KnowsLeader() {
-			waits = &s.Queue
+		if pr.role.KnowsLeader() {
+			s.Raft = time.Since(begun)
+		} else {
+			s.Queue = time.Since(begun)
 		}
-		*waits = time.Since(begun)
 		return s
 	}
 
@@ -586,7 +598,7 @@ func (p *pendingCalls) removeTimedOut(now time.Time, patience time.Duration) []*
 // call keeps waiting. isLost is consensus.Node.IsLost.
 func (p *pendingCalls) removeLost(isLost func(*consensus.ProposalState) bool) []*call {
 	return p.removeIf(func(c *call) bool {
-		// An entry that the applier has received is not lost, but isLost does not know of that.
+		// isLost does not see the applier. An entry that has reached the applier is never lost.
 		if c.inApplier || !isLost(&c.proposalState) {
 			return false
 		}
@@ -594,6 +606,8 @@ func (p *pendingCalls) removeLost(isLost func(*consensus.ProposalState) bool) []
 			return true
 		}
 
+		// A caller with a signal wants even a late result. The earlier leader can still pass the
+		// write on when it comes back.
 		if signal := consensus.LostSignal(c.ctx); signal != nil {
 			signal()
 			return false

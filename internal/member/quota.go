@@ -84,6 +84,8 @@ func (q *Quota) Admit(ctx context.Context, req *pb.InternalRaftRequest) error {
 		return nil // the request adds no data
 	}
 
+	// Raising the alarm blocks. So this path admits only writes with ample room, and leaves all
+	// others to a second call that may block.
 	if !request.MayBlock(ctx) {
 		if q.Disks.RefusesData() || state.ExceedsQuota(q.State.QuotaBytes(), cost+ampleQuota, q.Limit()) {
 			return request.ErrWouldBlock
@@ -158,8 +160,9 @@ func (q *Quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 		q.mu.Unlock()
 		close(raising)
 
-		// Other callers have relied on an abandoned proposal, so wake Run to repeat it. This must
-		// follow the reset of q.mu.raising, or Run would only wait for the abandoned proposal.
+		// The waiting callers have not proposed the alarm themselves. So if this proposal was
+		// abandoned, wake Run to propose the alarm again. This must follow the reset of
+		// q.mu.raising, or Run would only wait for the abandoned proposal.
 		if abandoned {
 			q.reportExceeded()
 		}
@@ -175,6 +178,7 @@ func (q *Quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 	}})
 	switch {
 	case err == nil || errors.Is(err, consensus.ErrStopped):
+		// The alarm is raised, or the member is stopping. Neither needs a retry.
 	case ctx.Err() != nil:
 		abandoned = true
 	default:

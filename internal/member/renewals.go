@@ -42,6 +42,9 @@ func (l *Lessor) RenewLocally(ctx context.Context, ids []int64) ([]int64, error)
 	}
 
 	ttls, awaited, err := l.renewInTerm(ids, term)
+	if err != nil {
+		return nil, err
+	}
 	if awaited != 0 {
 		// Some results depend on entries that are not applied yet. Wait briefly for the applier,
 		// which usually lags by less than a sync, and renew again. A longer wait would hold up the
@@ -49,24 +52,26 @@ func (l *Lessor) RenewLocally(ctx context.Context, ids []int64) ([]int64, error)
 		waiting, cancel := context.WithTimeout(ctx, lease.RenewalRetry)
 		defer cancel()
 		if l.Reader.awaitIndex(waiting, awaited) == nil {
-			ttls, _, err = l.renewInTerm(ids, term)
+			if ttls, _, err = l.renewInTerm(ids, term); err != nil {
+				return nil, err
+			}
 		}
 	}
 
-	// lease.RenewLater and the 0 of a missing lease are no renewals.
+	// Count the renewed leases. The other results are lease.RenewLater, or 0 for a missing lease.
 	for _, ttl := range ttls {
 		if ttl > 0 {
 			l.OnRenewed()
 		}
 	}
-	return ttls, err
+	return ttls, nil
 }
 
 // renewInTerm renews leases after a quorum has confirmed that this member leads in a term. If some
 // results depend on entries that are not applied yet, awaited is the index of the last one.
 func (l *Lessor) renewInTerm(ids []int64, term uint64) (ttls []int64, awaited uint64, err error) {
-	// Read the unapplied entries first, and then check that this member still leads in the term.
-	// l.Unapplied discards its entries in a later term, so only this order proves them complete.
+	// l.Unapplied discards its entries when a later term begins. So read the entries first, and
+	// check afterwards that this member still leads in the term. Then no entry is missing.
 	isPrimary := l.primaryTerm.Load() == term
 	unapplied := l.Unapplied.Since(l.Reader.applied.Load())
 	if !isPrimary || l.Role.LeadingTerm() != term {
@@ -81,7 +86,10 @@ func (l *Lessor) renewInTerm(ids []int64, term uint64) (ttls []int64, awaited ui
 	// Clear the checkpoints (stored remaining times) that the renewals have made stale. They are
 	// cleared in this term or not at all: the next leader reads them when its own term begins.
 	l.proposeCheckpoints(stale, term)
-	return ttls, unapplied.Withhold(ids, ttls), nil
+
+	// Change the results in ttls to lease.RenewLater where an unapplied entry contradicts them.
+	awaited = unapplied.Withhold(ids, ttls)
+	return ttls, awaited, nil
 }
 
 // confirmLeadership asks the other voters whether this member still leads. A leader that was
@@ -139,7 +147,8 @@ func (f *forwards) add(to leadership, ids []int64) (r *forwardedRenewals, at int
 		r = f.waiting[n-1]
 	}
 	// Begin a new request if none waits, or if the last one is for an earlier leader or is full.
-	// Each leadership has its own channel changed, so the channel identifies it.
+	// Consensus makes a new channel at each change of the leader, so equal channels in the field
+	// changed mean the same leader.
 	if r == nil || r.to.changed != to.changed || len(r.ids)+len(ids) > maxForwarded {
 		r = &forwardedRenewals{to: to, done: make(chan struct{})}
 		f.waiting = append(f.waiting, r)
@@ -223,7 +232,8 @@ type leadership struct {
 func (l *Lessor) withLeader(
 	ctx context.Context, local func(context.Context) error, remote func(context.Context, leadership) error,
 ) error {
-	// Fast path on the leader. It saves the cost of a timeout, because local has its own.
+	// The leader makes its first attempt without the cost of the timeout below, because local
+	// limits its own time.
 	if l.Role.IsLeader() {
 		if err := local(ctx); !errors.Is(err, lease.ErrNotPrimary) {
 			return err

@@ -61,6 +61,7 @@ func (r *Replacer) Run(ctx context.Context) error {
 		// Followers call findBegun too, because it keeps r.lost and r.successor current.
 		begun := r.findBegun(r.appliedMembers())
 		if !r.Role.IsLeader() {
+			// Forget what this member has measured as the leader. Each leader counts anew.
 			r.lostSince, r.matches, r.vacantSince = nil, nil, time.Time{}
 			return
 		}
@@ -75,9 +76,12 @@ func (r *Replacer) Run(ctx context.Context) error {
 				err = nil
 			}
 		}
+		if err == nil || ctx.Err() != nil { // an error of an interrupted check is not logged either
+			return
+		}
 
-		// Log another error only if it differs from the last one, and the check was not cut short.
-		if err != nil && ctx.Err() == nil && err.Error() != r.logged {
+		// The same error may recur at every check, so log it only when it changes.
+		if err.Error() != r.logged {
 			r.logged = err.Error()
 			r.Logger.Warn("cannot replace a lost member at the moment", zap.Error(err))
 		}
@@ -92,7 +96,7 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 	// records since when voters are disconnected.
 	lost := r.findLost(now)
 	task.Lost = cmp.Or(task.Lost, lost)
-	if task.Lost == 0 { // no voter is to be replaced
+	if task.Lost == 0 { // no voter is to be replaced, so forget the state of the last replacement
 		r.matches, r.vacantSince, r.logged = nil, time.Time{}, ""
 		return nil
 	}
@@ -102,7 +106,8 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 		return err
 	}
 
-	// Read the matches after the members, so that they show which members have the latest change.
+	// The matches say up to which index each member has the log. Read them after the members, so
+	// that they show which members have the latest membership change.
 	matches, err := r.Matches(ctx)
 	if err != nil {
 		return err
@@ -118,17 +123,17 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 	for {
 		next, err := task.Next(members, func(id uint64) membership.Health { return r.health(members, id) })
 		if next.Kind != membership.AddLearnerNode {
-			// The place of the lost voter is not waiting for a learner, so reset the wait, also
-			// after an error. An operator may later remove the learner, to make room for a machine
-			// at another address. The place must then stay free for the whole vacancyTime again.
+			// vacantSince measures how long adding a learner has been the next step. Any other
+			// result of Next, even an error, resets it. So if an operator removes the learner to
+			// make room for another machine, that machine has the whole vacancyTime to join.
 			r.vacantSince = time.Time{}
 		}
 		if err != nil {
 			return err
 		}
 
-		// Leave the place free for a machine that waits to join; see vacancyTime. After that, add a
-		// learner with a new ID at the address of the lost voter.
+		// A machine that waits to join may become the learner, so give it some time. If none has
+		// joined by then, add a learner with a new ID at the address of the lost voter.
 		if next.Kind == membership.AddLearnerNode {
 			r.vacantSince = cmp.Or(r.vacantSince, now)
 			if now.Sub(r.vacantSince) < min(vacancyTime, r.After) {
@@ -161,7 +166,7 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 			return nil
 		}
 		if task = r.findBegun(r.appliedMembers()); task.Lost == 0 {
-			return nil
+			return nil // no learner is left to promote
 		}
 	}
 }
@@ -199,9 +204,15 @@ func (r *Replacer) findBegun(v *membership.View) membership.Replacement {
 func (r *Replacer) findLost(now time.Time) (lost uint64) {
 	since := map[uint64]time.Time{}
 	for _, m := range r.appliedMembers().Members() {
-		if m.IsLearner || m.ID == r.MemberID || m.IsBeingReplaced() || !r.Peers.ActiveSince(m.ID).IsZero() {
+		isOtherVoter := !m.IsLearner && m.ID != r.MemberID
+		if !isOtherVoter || m.IsBeingReplaced() {
 			continue
 		}
+		if isConnected := !r.Peers.ActiveSince(m.ID).IsZero(); isConnected {
+			continue
+		}
+
+		// Keep the time of an earlier check that has found the voter disconnected.
 		since[m.ID] = cmp.Or(r.lostSince[m.ID], now)
 		if now.Sub(since[m.ID]) >= r.After {
 			lost = m.ID
@@ -216,7 +227,9 @@ func (r *Replacer) findLost(now time.Time) (lost uint64) {
 // connection, the CORRUPT alarms, and how far the member's log matches that of this leader.
 func (r *Replacer) health(members []membership.Member, id uint64) membership.Health {
 	i := slices.IndexFunc(members, func(m membership.Member) bool { return m.ID == id })
-	leaderLast, match, connection := r.matches[r.MemberID], r.matches[id], r.Connected(id)
+	leaderLast := r.matches[r.MemberID] // the last index of this leader's log
+	match := r.matches[id]              // the index up to which the member has that log
+	connection := r.Connected(id)
 
 	switch {
 	case id == r.MemberID && !r.isCorrupt(id):

@@ -103,12 +103,13 @@ func (entries LeaseEntries) Withhold(ids, ttls []int64) (last uint64) {
 	}
 
 	for i, id := range ids {
-		index := revoked[id] // of the contradicting entry, 0 if there is none
-		if ttls[i] == 0 {
-			index = granted[id]
+		contradicting := revoked[id] // the index of the entry, 0 if there is none
+		if isMissing := ttls[i] == 0; isMissing {
+			contradicting = granted[id]
 		}
-		if index != 0 {
-			ttls[i], last = lease.RenewLater, max(last, index)
+		if contradicting != 0 {
+			ttls[i] = lease.RenewLater
+			last = max(last, contradicting)
 		}
 	}
 	return last

@@ -76,16 +76,17 @@ func NewVersionMonitor(c VersionConfig) (*VersionMonitor, error) {
 		return nil, err
 	}
 
-	vm.storageVersion.Store(new(string))
-	if vm.clusterVersion != "" {
+	if vm.clusterVersion != "" { // it is empty until the cluster has decided its version
 		vm.metric.WithLabelValues(version.Cluster(vm.clusterVersion)).Set(1)
 	}
+
 	// MinVersion only says that the versions of the members are not known yet, so it does not
 	// become the storage version.
+	storage := ""
 	if vm.clusterVersion != membership.MinVersion {
-		storage := vm.clusterVersion
-		vm.storageVersion.Store(&storage)
+		storage = vm.clusterVersion
 	}
+	vm.storageVersion.Store(&storage)
 	return vm, nil
 }
 
@@ -117,11 +118,11 @@ func (vm *VersionMonitor) Run(ctx context.Context) error {
 	ticker := time.NewTicker(VersionInterval)
 	defer ticker.Stop()
 
-	var downgrade <-chan time.Time
+	var downgrade <-chan time.Time // nil, and so never ready, if downgrades are not checked
 	if vm.DowngradeCheckInterval > 0 {
-		ticker := time.NewTicker(vm.DowngradeCheckInterval)
-		defer ticker.Stop()
-		downgrade = ticker.C
+		downgradeTicker := time.NewTicker(vm.DowngradeCheckInterval)
+		defer downgradeTicker.Stop()
+		downgrade = downgradeTicker.C
 	}
 
 	for {
@@ -213,7 +214,8 @@ func (vm *VersionMonitor) setClusterVersion(from, to string) {
 	}
 	vm.metric.WithLabelValues(version.Cluster(to)).Set(1)
 
-	// The two versions differ, so this is a downgrade if from is not older than to.
+	// VersionsCompatible reports that its first version is at least as new as its second. The
+	// caller passes different versions, so the cluster then moves to an older one.
 	isDowngrade := membership.VersionsCompatible(from, to) && from != ""
 	if isDowngrade {
 		vm.Logger.Info("Cluster version downgrade detected, forcing snapshot",

@@ -124,7 +124,7 @@ func (c *Client) ask(ctx context.Context, urls []string, q peerRequest) (r respo
 // returns an error if a member of another cluster responds.
 func (c *Client) askURL(ctx context.Context, url string, q peerRequest) (response, error) {
 	target := encodeSocketPath(url) + q.path
-	url += q.path
+	shownURL := url + q.path // for errors and the log, with a socket's path still readable
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
 
@@ -144,10 +144,10 @@ func (c *Client) askURL(ctx context.Context, url string, q peerRequest) (respons
 
 	text, err := io.ReadAll(io.LimitReader(res.Body, q.limit))
 	if err != nil {
-		return response{}, fmt.Errorf("read the answer of %s: %w", url, err)
+		return response{}, fmt.Errorf("read the answer of %s: %w", shownURL, err)
 	}
 	r := response{status: res.StatusCode, header: res.Header, body: text}
-	return r, c.checkCluster(url, r)
+	return r, c.checkCluster(shownURL, r)
 }
 
 // checkCluster returns an error if a response names another cluster than that of the client. It

@@ -65,8 +65,9 @@ func (cc *clusterChecker) logDue(subject string) bool {
 		}
 	}
 
+	// When the map is full, all further members share the empty subject, and so one log line.
 	if _, found := cc.mu.logged[subject]; !found && len(cc.mu.logged) >= maxMismatchLogs {
-		subject = "" // all further members share this one
+		subject = ""
 	}
 	if _, found := cc.mu.logged[subject]; found {
 		return false
@@ -92,9 +93,9 @@ func isRaftRequest(r *http.Request) bool {
 // raft request comes from another cluster, refuseMismatch responds with etcd's error and returns
 // true.
 //
-// Otherwise the caller must serve the request. As in etcd, other requests are served for members of
-// all clusters. refuseMismatch only counts requests for checksums from another cluster, because
-// their handler refuses them itself.
+// Otherwise the caller must serve the request. A request for a checksum from another cluster is
+// counted and logged here, but refused by its own handler. As in etcd, all remaining requests are
+// served for members of any cluster.
 func (cc *clusterChecker) refuseMismatch(w http.ResponseWriter, r *http.Request) (refused bool) {
 	// A raft request must name its cluster. A request for a checksum is checked only if it does.
 	theirs := r.Header.Get(ClusterHeader)
@@ -188,7 +189,7 @@ func (c mismatchCore) Write(e zapcore.Entry, fields []zapcore.Field) error {
 	if e.Message == versionRefused || e.Message == versionIgnored {
 		subject, advice = "version of ", versionAdvice
 	} else {
-		c.s.sent.Add(1)
+		c.s.sent.Add(1) // a request of this member has reached another cluster
 	}
 
 	for _, f := range fields {

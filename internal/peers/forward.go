@@ -235,19 +235,18 @@ func refuseCall(w http.ResponseWriter, reason error) {
 // readCall returns the call in a request, or an error if this member must not execute it. It reads
 // only the message, and leaves later heartbeats in the body for startEcho.
 func (c ForwardingConfig) readCall(w http.ResponseWriter, r *http.Request) (call *request.ForwardedCall, err error) {
-	// The body is read first. A response to an unread body would close the connection, and the
-	// sender might not learn that the call has not begun.
 	call = &request.ForwardedCall{}
 	body := r.Body
 
-	// MayWait is not among the fields in callHeader. The sender sets lengthHeader exactly for a
-	// call that may wait, because such a body continues with heartbeats and has no Content-Length
-	// (see withHeartbeats). An error of ParseInt means that the header is missing: the body is then
-	// only the message.
+	// Only a call that may wait has lengthHeader. Its body continues with heartbeats after that
+	// many bytes (see withHeartbeats). Without the header, ParseInt fails, and the whole body is
+	// the message.
 	if length, err := strconv.ParseInt(r.Header.Get(lengthHeader), 10, 64); err == nil {
 		call.MayWait, body = true, io.NopCloser(io.LimitReader(body, length))
 	}
 
+	// Read the message before any check. A response to an unread body would close the connection,
+	// and the sender might not learn that the call has not begun.
 	if call.Message, err = io.ReadAll(http.MaxBytesReader(w, body, int64(c.MaxMessageBytes()))); err != nil {
 		return nil, fmt.Errorf("read a forwarded request: %w", err)
 	}

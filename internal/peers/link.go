@@ -105,8 +105,8 @@ func (l *link) greet(hasDialed bool) error {
 // send sends messages without blocking, and does not keep the slice. It returns false if it has
 // dropped them because the queue is full.
 func (l *link) send(msgs []*raftpb.Message) bool {
-	// Write directly only if that overtakes no queued message, is quick, and needs no wait for the
-	// writer.
+	// The caller writes the messages itself if no queued message must go first, if they are small,
+	// and if no other goroutine is writing. Otherwise the messages queue for the writer goroutine.
 	l.mu.Lock()
 	if len(l.mu.queue) == 0 && entryBytes(msgs) <= maxDirectBytes && l.writing.TryLock() {
 		l.mu.Unlock()
@@ -115,11 +115,11 @@ func (l *link) send(msgs []*raftpb.Message) bool {
 		if isWritten {
 			return true
 		}
-		l.mu.Lock()
+		l.mu.Lock() // earlier data waits in the socket, so the messages queue after all
 	}
 	defer l.mu.Unlock()
 
-	l.mu.queued = time.Now()
+	l.mu.queued = time.Now() // tells pickHeartbeat that the link may have a backlog
 	if len(l.mu.queue) >= maxQueuedMessages {
 		return false
 	}
@@ -281,8 +281,9 @@ func (l *link) writeQueue(withHeartbeat bool) error {
 		msgs = append(msgs, nil) // nil becomes an empty frame
 	}
 
-	// writeSome never blocks, so wait for the kernel before each further write. This bounds the
-	// unsent data in the socket.
+	// writeSome never blocks: the socket buffers the data that the kernel does not accept. Flush
+	// waits until that buffer is empty. It runs before each write, which bounds the buffer, and
+	// once more after the last write.
 	for {
 		err := l.socket.Flush(l.limits.Write)
 		if err != nil || len(msgs) == 0 {

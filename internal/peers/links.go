@@ -271,7 +271,7 @@ func (ls *links) dial(p *linkPeer, peerURL string) (*link, error) {
 	if strings.HasSuffix(req.URL.Scheme, "s") { // https or unixs
 		connect = connectSecurely
 	}
-	conn, err := connect(p.ctx, "", req.URL.Host)
+	conn, err := connect(p.ctx, "", req.URL.Host) // dialFuncs has already fixed the network
 	if err != nil {
 		return nil, err
 	}
@@ -342,8 +342,9 @@ func (ls *links) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 
-	// A link needs the socket.Conn that LimitWrites puts below each connection. Buffered data
-	// violates the protocol, because a peer sends no frame before it has the response.
+	// A link needs the socket.Conn that the listener of LimitWrites puts below each connection. The
+	// HTTP server must not have read beyond the request, because a correct peer sends no frame
+	// before it has the response.
 	raw := socket.Find(conn)
 	if raw == nil || buffered.Reader.Buffered() > 0 {
 		_ = conn.Close() // no message was sent

@@ -142,6 +142,9 @@ type raftPools struct {
 	snapshotTimeout              time.Duration
 }
 
+// newRaftPools returns a pool for each kind of request, because each kind detects a silent peer in
+// its own way. A stream has heartbeats, so each of its reads has a timeout. A single message has a
+// timeout for its response. For a snapshot, sendSnapshot sets that timeout by the size.
 func newRaftPools(d *Dialer, dialTimeout time.Duration, t timeouts) *raftPools {
 	return &raftPools{
 		streams: newPool(d, poolConfig{dialTimeout: dialTimeout, limits: t.Limits, singleUse: true}),

@@ -469,11 +469,12 @@ func (p *pace) check(now Progress) (slow, stuck bool) {
 	sent, byConnection := now.Sent-p.since.Sent, now.ConnectionSent-p.since.ConnectionSent
 	p.since, p.checks = now, 1
 
-	// A response that waits for its connection is not slow if the connection sends enough for all
-	// of its responses together.
+	// A response that has sent too little is still not slow if it only waits for its turn on a
+	// connection that is busy with other responses.
 	awaitsBusyConnection := now.AwaitsConnection && byConnection >= least
 	if sent >= least || awaitsBusyConnection {
 		return false, false
 	}
-	return true, now.AwaitsConnection && byConnection < MinDeliveryBytes
+	stuck = now.AwaitsConnection && byConnection < MinDeliveryBytes
+	return true, stuck
 }

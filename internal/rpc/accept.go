@@ -251,6 +251,8 @@ func sniffProtocol(conn net.Conn) (net.Conn, protocol, error) {
 	for n < len(preface) {
 		m, err := conn.Read(buf[n:])
 		n += m
+		// Bytes that differ from the preface decide the protocol, even if the read has also
+		// returned an error.
 		if !bytes.HasPrefix([]byte(preface), buf[:n]) {
 			break
 		}
@@ -380,6 +382,8 @@ func (t *TLSListener) reject(conn *tls.Conn, err error) {
 		zap.String("remote-addr", conn.RemoteAddr().String()), zap.String("server-name", state.ServerName),
 	}
 
+	// Log the certificates that the other side has presented. If they have failed verification,
+	// take them from the error.
 	shown := state.PeerCertificates
 	if invalid, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
 		shown = invalid.UnverifiedCertificates

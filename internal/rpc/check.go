@@ -92,23 +92,24 @@ func (s *Server) checkMetadata(c CallMetadata, kind string, now time.Time) (need
 	s.metrics.countRequest(kind, version)
 
 	if v, _ := c.Field(rpctypes.MetadataRequireLeaderKey); v != rpctypes.MetadataHasLeader {
-		return false, nil
+		return false, nil // the client does not require a leader
 	}
-
-	// A unary call is exempt while this member forwards calls, because another member may reach a
-	// leader. A stream is exempt while this member sends its watchers to other members, because
-	// the error of the stream's handler makes the client move. Both functions may be nil.
-	isExempt := s.cfg.Forwards
-	if kind != "unary" {
-		isExempt = s.cfg.MovesWatches
-	}
-	if s.cfg.Membership.HasLeader() {
-		return true, nil
-	}
-	if isExempt != nil && isExempt() {
+	if s.cfg.Membership.HasLeader() || s.admitsWithoutLeader(kind) {
 		return true, nil
 	}
 	return true, rpctypes.ErrGRPCNoLeader
+}
+
+// admitsWithoutLeader reports whether a request that requires a leader reaches its handler although
+// this member has none. kind is "unary" or "stream".
+func (s *Server) admitsWithoutLeader(kind string) bool {
+	if kind == "unary" {
+		// The call is forwarded to another member, which may reach a leader.
+		return s.cfg.Forwards != nil && s.cfg.Forwards()
+	}
+
+	// The stream's handler returns an error that makes the client move to another member.
+	return s.cfg.MovesWatches != nil && s.cfg.MovesWatches()
 }
 
 // checkStream is the interceptor that checks streams before their handlers run. It registers the

@@ -261,8 +261,8 @@ func throttleBody(r *http.Request) *http.Request {
 	return r
 }
 
-// Read is called by one goroutine, with a buffer that has room for at least a message header. It
-// returns a header alone, or as much of a message as fits.
+// Read implements io.Reader. It returns either the prefix of a message, or as much of the message
+// as fits into p. Only one goroutine may call it, and p must have room for a prefix.
 func (b *throttledBody) Read(p []byte) (int, error) {
 	if b.remaining > 0 {
 		n, err := io.ReadFull(b.ReadCloser, p[:min(int64(len(p)), b.remaining)])
@@ -278,7 +278,7 @@ func (b *throttledBody) Read(p []byte) (int, error) {
 	}
 
 	n, err := io.ReadFull(b.ReadCloser, p[:messagePrefixSize])
-	if err == nil {
+	if err == nil { // the prefix has one byte of flags, and then the length of the message
 		b.remaining = int64(binary.BigEndian.Uint32(p[1:messagePrefixSize]))
 	}
 	return n, err

@@ -122,6 +122,8 @@ func (d *frameDelivery) Abort(closeConnection bool) {
 // so its error is not returned.
 func (c *frameConn) Read(p []byte) (int, error) {
 	for {
+		// c.reset is the unread rest of an injected frame. Such a frame must not split a frame of
+		// the client, and is returned completely before further bytes of the client.
 		if len(c.reset) == 0 && c.received.betweenFrames() {
 			c.reset = c.nextReset()
 		}
@@ -199,12 +201,13 @@ func (c *frameConn) Write(p []byte) (int, error) {
 // send. part is the next piece of the frame's payload. In a reset that Abort has caused, onWritten
 // overwrites the error code in part with ENHANCE_YOUR_CALM, which clients understand.
 func (c *frameConn) onWritten(f *frameScanner, part []byte) {
-	// A frame may come in several parts. The first one counts for the whole frame.
+	// DATA uses up the connection's flow-control window. A frame may come in several parts, so
+	// subtract its whole length at the first part.
 	if f.kind == http2.FrameData && f.offset == 0 {
 		c.window.Add(-int64(f.length))
 	}
 
-	if c.followed.Load() == 0 {
+	if c.followed.Load() == 0 { // c.mu.responses is empty, so the lock is not needed
 		return
 	}
 

@@ -137,7 +137,7 @@ func (l *LimitListener) Accept() (net.Conn, error) {
 // acquireSlot waits for a slot for an accepted connection. If all slots are taken, it evicts the
 // oldest pending connection.
 func (l *LimitListener) acquireSlot() error {
-	if l.slots == nil {
+	if l.slots == nil { // the number of connections is not limited
 		return nil
 	}
 
@@ -147,6 +147,8 @@ func (l *LimitListener) acquireSlot() error {
 	default:
 	}
 
+	// Closing the evicted connection frees its slot. If no connection is pending, oldest is nil and
+	// nothing is evicted. The select then waits until an established connection is closed.
 	l.mu.Lock()
 	oldest := l.mu.all.oldest()
 	l.markEvicted(oldest)
@@ -226,13 +228,15 @@ func (l *LimitListener) establish(c *limitedConn) bool {
 
 // removePending removes a connection from the lists. The caller must hold l.mu.
 func (l *LimitListener) removePending(c *limitedConn) {
-	if c.inAll == nil {
+	if c.inAll == nil { // the connection is no longer pending
 		return
 	}
 
+	// The connection is in one of the two lists of each queue. Remove ignores elements of other
+	// lists, so try both.
 	ofClient := l.mu.by[c.client]
 	for _, from := range []*list.List{&l.mu.all.silent, &l.mu.all.sentData} {
-		from.Remove(c.inAll) // Remove ignores elements of other lists
+		from.Remove(c.inAll)
 	}
 	for _, from := range []*list.List{&ofClient.silent, &ofClient.sentData} {
 		from.Remove(c.inBy)
@@ -301,10 +305,10 @@ func establishConn(conn net.Conn) bool {
 			if !c.established.Load() && !c.listener.establish(c) {
 				return false
 			}
-			conn = c.Conn
+			conn = c.Conn // continue, in case another LimitListener lies below this one
 		case interface{ NetConn() net.Conn }: // such as *tls.Conn
 			conn = c.NetConn()
-		default:
+		default: // the innermost connection is reached, and no listener has evicted it
 			return true
 		}
 	}

@@ -196,8 +196,8 @@ func peek(conn net.Conn) (first []byte) {
 		return nil
 	}
 
-	// Read waits and calls the function again while it returns false. After an error, first is
-	// empty.
+	// While no data has arrived, Recvfrom fails with EAGAIN and the callback returns false.
+	// raw.Read then waits for data and calls it again. After any error n is -1, and first is empty.
 	_ = raw.Read(func(fd uintptr) (done bool) {
 		buffer := make([]byte, markBytes)
 		n, _, err := unix.Recvfrom(int(fd), buffer, unix.MSG_PEEK)

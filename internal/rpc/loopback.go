@@ -86,7 +86,9 @@ func (s *Server) DialLoopback() (*grpc.ClientConn, error) {
 		return nil, fmt.Errorf("rpc: connect the process to itself: %w", err)
 	}
 
-	go func() { // only Shutdown ends it
+	// Serve with Dolmen's own transport, or with grpc-go if Config.GRPCGo is set. Only Shutdown
+	// ends the goroutine.
+	go func() {
 		if s.transport != nil {
 			_ = s.transport.Serve(ln, nil)
 		} else {

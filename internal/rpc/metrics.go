@@ -108,6 +108,8 @@ func (m *metrics) countRequest(kind, version string) {
 		version = otherVersion
 	}
 
+	// Most requests have the same labels as the previous one, and need neither the lock nor the
+	// map.
 	key := series{kind, version}
 	counter := m.latest.Load()
 	if counter == nil || counter.series != key {

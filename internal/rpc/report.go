@@ -102,7 +102,7 @@ func (s *Server) selectTargets(c CallMetadata, took time.Duration, bytes int) (t
 		(targets.level == zap.DebugLevel || s.reports.allowSlowLine(time.Now()))
 
 	if s.cfg.Top != nil {
-		if rand.Uint32()%topSampleRate == 0 {
+		if rand.Uint32()%topSampleRate == 0 { // a sampled request represents topSampleRate requests
 			targets.sampleWeight = topSampleRate
 		}
 		targets.inTop = targets.sampleWeight > 0 || s.cfg.Top.IsNotable(took, int64(bytes))
@@ -136,7 +136,8 @@ type report struct {
 func (s *Server) writeReport(r *report) {
 	req, resp, stages := r.describe()
 	d := summarize(req, resp)
-	if r.logged || r.parent != nil {
+	isTraced := r.parent != nil
+	if r.logged || isTraced { // the text is expensive, and the top table does not use it
 		d.content = redactedText(req)
 	}
 	remote := "No remote client info." // etcd's text
@@ -148,8 +149,8 @@ func (s *Server) writeReport(r *report) {
 		r.log(s.cfg.Logger, remote, &d, &stages)
 	}
 
-	if r.parent != nil {
-		service, method, _ := strings.Cut(r.method[1:], "/")
+	if isTraced {
+		service, method, _ := strings.Cut(r.method[1:], "/") // r.method is "/service/method"
 		s.cfg.Tracer.Record(r.parent, &telemetry.RequestSpan{
 			Service: service,
 			Method:  method,
@@ -443,11 +444,12 @@ func encodedSize(resp any) int {
 	return 0
 }
 
-// listStages returns the stages that a request has passed, in order, followed by "send" with the
-// rest of took, the request's total duration: encoding the response and handing it to the
-// connection.
+// listStages returns the stages that a request has passed, in order. took is the request's total
+// duration. The last stage, "send", gets the time that the other stages leave. It stands for
+// encoding the response and handing it to the connection.
 func listStages(s *request.Stages, took time.Duration) []telemetry.Stage {
 	all := make([]telemetry.Stage, 0, 7) // six stages, and "send"
+	rest := took
 	for _, one := range []telemetry.Stage{
 		{Name: "queue", Took: s.Queue},
 		{Name: "fsync", Took: s.Fsync},
@@ -458,8 +460,8 @@ func listStages(s *request.Stages, took time.Duration) []telemetry.Stage {
 	} {
 		if one.Took > 0 {
 			all = append(all, one)
-			took -= one.Took
+			rest -= one.Took
 		}
 	}
-	return append(all, telemetry.Stage{Name: "send", Took: max(took, 0)})
+	return append(all, telemetry.Stage{Name: "send", Took: max(rest, 0)})
 }
