@@ -29,13 +29,14 @@ func (s *Store) ServerConfig(checkAddress bool, protocols ...string) *tls.Config
 		base.ClientAuth = tls.RequireAndVerifyClientCert
 	}
 
-	// Each handshake gets its own configuration, with the present contents of the files.
+	// The listener uses outer only to call GetConfigForClient. That function gives each handshake
+	// its own configuration, with the present contents of the files.
 	outer := base.Clone()
 	outer.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 		have := s.checkFiles()
 		cfg := base.Clone()
 		cfg.Certificates = []tls.Certificate{*have.certificateAt(s.slots.server)}
-		if s.slots.trusted >= 0 {
+		if s.slots.trusted >= 0 { // TrustedCAFile is set
 			cfg.ClientCAs = have.states[s.slots.trusted].value.(*authorities).pool
 		}
 
@@ -86,7 +87,7 @@ func (s *Store) ClientConfig() *tls.Config {
 	cfg.InsecureSkipVerify = s.cfg.TrustAnyServer //nolint:gosec // generated certificates cannot be verified
 
 	have := s.checkFiles()
-	if s.slots.trusted >= 0 {
+	if s.slots.trusted >= 0 { // TrustedCAFile is set; without it, the system's authorities apply
 		cfg.RootCAs = have.states[s.slots.trusted].value.(*authorities).pool
 	}
 	cfg.GetClientCertificate = s.clientCertificate
@@ -168,15 +169,19 @@ type Resolver interface {
 // texts are etcd's.
 func checkAddress(ctx context.Context, r Resolver, leaf *x509.Certificate, ip string) error {
 	if len(leaf.IPAddresses) > 0 {
-		// After a mismatch of the addresses, one of the names may still match.
 		err := leaf.VerifyHostname(ip)
-		if err == nil || len(leaf.DNSNames) == 0 {
+		if err == nil {
+			return nil
+		}
+		if len(leaf.DNSNames) == 0 {
 			return err
 		}
+		// No address matches, but one of the names may still match.
 	}
 	if len(leaf.DNSNames) == 0 {
-		return nil
+		return nil // the certificate has neither addresses nor names
 	}
+
 	found, err := matchesAddress(ctx, r, ip, leaf.DNSNames[:min(len(leaf.DNSNames), maxNames)])
 	if found {
 		return nil

@@ -9,21 +9,22 @@ import (
 // AcceptsClientsOf reports whether a listener that uses s accepts certificates that were issued for
 // the clients of the store other. It is false if s has no authorities.
 //
-// shown has the certificates of one such client, and may be empty. isClient reports whether a
-// common name is that of a client. Allowed host names are assumed to belong to no client.
+// A member calls it to learn whether its peer port (s) accepts certificates that are meant for its
+// client port (other). shown is the chain that one such client has sent, the leaf first, and may be
+// empty. isClient reports whether a common name is that of a client.
 func (s *Store) AcceptsClientsOf(other *Store, shown []*x509.Certificate, isClient func(name string) bool) bool {
-	// If s allows only certain names, one of them must be that of a client.
 	if len(s.cfg.AllowedHostnames) > 0 {
-		return false
+		return false // s allows only certain host names, which are assumed to belong to no client
 	}
 	if len(s.cfg.AllowedCNs) > 0 && !slices.ContainsFunc(s.cfg.AllowedCNs, isClient) {
-		return false
+		return false // s allows only certain common names, and none is that of a client
 	}
 	if s.slots.trusted < 0 {
 		return false // s has no authorities
 	}
 
-	// A client can send any intermediate authority with its certificate, so all known ones count.
+	// ours has the authorities of s, and the intermediate authorities that descend from them. A
+	// client can send any intermediate one with its certificate, so all known chains are searched.
 	ourFiles, theirFiles := s.checkFiles(), other.checkFiles()
 	ours := ourFiles.states[s.slots.trusted].value.(*authorities).withIntermediates(slices.Concat(
 		shown,
@@ -31,10 +32,10 @@ func (s *Store) AcceptsClientsOf(other *Store, shown []*x509.Certificate, isClie
 		theirFiles.states[other.slots.server].value.(*keyPair).chain,
 	))
 	if len(shown) > 0 && ours.vouchFor(shown[0]) {
-		return true
+		return true // s would accept the certificate that the client has sent
 	}
 	if other.slots.trusted < 0 {
-		return false
+		return false // other has no authorities to compare with
 	}
 
 	// s accepts the clients if one of its authorities is, or has signed, an authority of other. It

@@ -138,6 +138,7 @@ func Open(cfg Config) (*Store, error) {
 		open:  openConns{all: map[*trackedConn]struct{}{}},
 	}
 
+	// A unit is a group of files that are loaded together. add returns the index of the new unit.
 	add := func(u unit) int {
 		s.units = append(s.units, u)
 		return len(s.units) - 1
@@ -152,6 +153,7 @@ func Open(cfg Config) (*Store, error) {
 	if cfg.CRLFile != "" {
 		s.slots.revoked = add(unit{"revocation list", []string{cfg.CRLFile}, parseRevocations})
 	}
+	// If both roles name the same file, the unit above has its lists already.
 	if cfg.OtherCRLFile != "" && cfg.OtherCRLFile != cfg.CRLFile {
 		s.slots.otherRevoked = add(unit{"revocation list", []string{cfg.OtherCRLFile}, parseRevocations})
 	}

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"math"
 	"regexp"
 	"slices"
 	"strconv"
@@ -75,8 +74,9 @@ func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
 // the whole file. The parser reads only the first document. A document ends at a line that begins
 // further left than the first setting, or at "---".
 func (f File) unreadLine() int {
-	// column is the indentation of the first setting, or -1 before that setting.
-	column, number := -1, 0
+	column := -1           // the indentation of the first setting, or -1 before that setting
+	documentEnded := false // a separator has followed the first setting
+	number := 0
 	for line := range strings.Lines(f.Text) {
 		number++
 		content := strings.TrimSpace(line)
@@ -97,17 +97,16 @@ func (f File) unreadLine() int {
 			continue
 		}
 
-		if indent < column {
+		if documentEnded || indent < column {
 			return number
 		}
-		if indent == 0 && isSeparator {
-			column = math.MaxInt // so that the next line with content counts as unread
-		}
+		documentEnded = indent == 0 && isSeparator
 	}
 	return 0
 }
 
-// noteUnknown adds a notice for each key that belongs to no option.
+// noteUnknown adds a notice for each key that belongs to no option. It skips keys without a value,
+// which YAML reads as null.
 func noteUnknown(keys map[string]json.RawMessage, options []*option, notices *Notices) {
 	var known []string
 	for _, o := range options {
@@ -173,7 +172,7 @@ func flattenSettings(content []byte) (map[string]json.RawMessage, error) {
 // a dot at its end, or empty for the whole file. The paths in flat are in lower case.
 func flattenInto(flat map[string]json.RawMessage, prefix string, raw json.RawMessage) error {
 	if string(bytes.TrimSpace(raw)) == "null" {
-		return nil
+		return nil // the section or the file is empty
 	}
 
 	var keys map[string]json.RawMessage
@@ -216,7 +215,7 @@ func (o *option) setFromFile(raw json.RawMessage) error {
 		return nil
 	}
 	if o.Name == "initial-cluster-state" && text == "" {
-		text = ClusterNew
+		text = ClusterNew // an empty value selects the default, but Set accepts only the two states
 	}
 	if o.Name == "v2-deprecation" {
 		return nil // the setting has no effect, and etcd accepts any text for it in a file
@@ -240,7 +239,7 @@ func (f form) formatValue(decoded any) (string, error) {
 			return joinWords(v)
 		}
 	case map[string]any:
-		if f == formWords {
+		if f == formWords { // such as the members of initial-cluster, or feature gates
 			return joinPairs(v)
 		}
 	default:
@@ -248,6 +247,8 @@ func (f form) formatValue(decoded any) (string, error) {
 			return text, nil
 		}
 	}
+
+	// The value does not have a shape that this form accepts.
 	if f.isList() {
 		return "", errList
 	}
@@ -307,9 +308,12 @@ func joinPairs(pairs map[string]any) (string, error) {
 }
 
 // noteUnquoted adds a notice for each unquoted text that YAML reads as a number or a boolean, and
-// thereby changes: 0123 becomes 83, and yes becomes true. The member uses the changed text, as all
-// released versions have done. Otherwise a new version could read another cluster token, and the ID
-// of a cluster depends on its token. Etcd refuses such a file.
+// thereby changes: 0123 becomes 83, and yes becomes true. raw is the value of the option o as YAML
+// has read it.
+//
+// etcd refuses such a file. Dolmen only warns and uses the changed text, as all its released
+// versions do. With the original text, an upgraded member could get another cluster token, and the
+// ID of a cluster depends on its token.
 func (f File) noteUnquoted(o *option, raw json.RawMessage, notices *Notices) {
 	decoder := json.NewDecoder(bytes.NewReader(raw))
 	decoder.UseNumber()
@@ -321,7 +325,8 @@ func (f File) noteUnquoted(o *option, raw json.RawMessage, notices *Notices) {
 		return
 	}
 
-	// note warns unless YAML has read the value as a string. The warning shows the line to write.
+	// note warns if YAML has read the value as a number or a boolean. The warning shows the line
+	// that the operator should write: linePrefix, and the value in quotes.
 	note := func(value any, linePrefix string) {
 		_, isText := value.(string)
 		if text, ok := formatScalar(value); ok && !isText {

@@ -56,8 +56,9 @@ func (t *optionTable) addMemberOptions(c *Config) {
 // 'pebble' or 'rocksdb' on disk, 'memory' in memory". It names engines together that store their
 // data in the same place.
 func engineUsage(engines engine.Descriptions) string {
-	var places, optional []string
-	names := map[string][]string{}
+	var places []string            // such as "on disk", in the order of their first engines
+	names := map[string][]string{} // the quoted names of the engines, by place
+	var buildNotes []string        // a sentence for each engine that only some builds contain
 	for _, e := range engines {
 		name := "'" + e.Name + "'"
 		if names[e.Storage] == nil {
@@ -65,14 +66,15 @@ func engineUsage(engines engine.Descriptions) string {
 		}
 		names[e.Storage] = append(names[e.Storage], name)
 		if e.BuildTag != "" {
-			optional = append(optional, name+" needs a build that includes it. ")
+			buildNotes = append(buildNotes, name+" needs a build that includes it. ")
 		}
 	}
 
-	for i, place := range places {
-		places[i] = strings.Join(names[place], " or ") + " " + place
+	var phrases []string
+	for _, place := range places {
+		phrases = append(phrases, strings.Join(names[place], " or ")+" "+place)
 	}
-	return "Where applied data is kept: " + strings.Join(places, ", ") + ". " + strings.Join(optional, "") +
+	return "Where applied data is kept: " + strings.Join(phrases, ", ") + ". " + strings.Join(buildNotes, "") +
 		"Dolmen only."
 }
 

@@ -96,12 +96,14 @@ func (c *Config) RestoredFounders(
 ) (InitialCluster, error) {
 	addresses, varies := c.JoinAddresses(ctx, resolver)
 	expect := int(c.Expect)
-	switch {
-	case expect == 0:
+	if expect == 0 {
 		return InitialCluster{}, fmt.Errorf("%w, because it has no --expect", ErrNoFounder)
-	// These are the rules for founding a cluster. If DNS supplies the addresses, two machines may
-	// see different lists. With 2*expect addresses, two separate groups could then found clusters.
-	case len(addresses) < expect, varies && len(addresses) >= 2*expect:
+	}
+
+	// varies says that DNS supplies addresses, so two machines may see different lists. With
+	// 2*expect addresses, two separate groups could then each found a cluster.
+	maySplit := varies && len(addresses) >= 2*expect
+	if len(addresses) < expect || maySplit {
 		return InitialCluster{}, fmt.Errorf("--expect is %d, but --join stands for %s; correct the names in DNS, "+
 			"or list the machines in --join", expect, strings.Join(addresses, ", "))
 	}
@@ -115,7 +117,8 @@ func (c *Config) RestoredFounders(
 	founders := machines[:expect]
 	own, err := c.findOwnAddress(ctx, resolver, founders, local)
 	if errors.Is(err, ErrNotInJoin) {
-		// Tell a machine that is listed, but no founder, from one that is not listed at all.
+		// This machine is no founder. If it is among the other machines of --join, the error is
+		// ErrNoFounder. Otherwise the error of this second search is returned.
 		if _, err = c.findOwnAddress(ctx, resolver, machines, local); err == nil {
 			err = fmt.Errorf("%w, because it is none of %s", ErrNoFounder, founders)
 		}
@@ -136,8 +139,8 @@ func (c *Config) RestoredFounders(
 func (c *Config) findOwnAddress(
 	ctx context.Context, resolver SRVResolver, machines types.URLs, local []netip.Addr,
 ) (url.URL, error) {
-	var own types.URLs
-	var unresolved error
+	var own types.URLs   // the addresses at which this member listens
+	var unresolved error // the failed lookups, which matter only if own stays empty
 	for _, u := range machines {
 		if slices.ContainsFunc(c.AdvertisePeerURLs, func(a url.URL) bool { return strings.EqualFold(a.Host, u.Host) }) {
 			return u, nil
@@ -178,13 +181,16 @@ func (c *Config) listensAt(ctx context.Context, resolver SRVResolver, u url.URL,
 			continue
 		}
 
-		// The only name that a listen URL can have is localhost.
+		// A listen URL has an IP address or the name localhost. So a host that does not parse as an
+		// address is localhost.
 		bound, err := netip.ParseAddr(listen.Hostname())
-		bindsLoopback := err != nil
+		bindsLocalhost := err != nil
 		for _, target := range targets {
 			target = target.Unmap()
 			isThisMachine := target.IsLoopback() || slices.Contains(local, target)
-			if target == bound || (bindsLoopback && target.IsLoopback()) || (bound.IsUnspecified() && isThisMachine) {
+			viaLocalhost := bindsLocalhost && target.IsLoopback()
+			viaWildcard := bound.IsUnspecified() && isThisMachine // the listener is bound to 0.0.0.0 or ::
+			if target == bound || viaLocalhost || viaWildcard {
 				return true, nil
 			}
 		}
@@ -202,7 +208,7 @@ func (c *Config) RestoredName(founders InitialCluster, former []membership.Membe
 	}
 
 	// The founders take the names in the order of their peer URLs, so each gets a different name
-	// without asking the others.
+	// without asking the others. Each founder before this one takes the next free name.
 	taken := map[string]bool{}
 	for _, m := range founders.Members {
 		if m.PeerURLs[0] < founders.Self.PeerURLs[0] {

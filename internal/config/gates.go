@@ -106,7 +106,7 @@ func (g *FeatureGates) Set(text string) error {
 		if !knownGate(name) {
 			return fmt.Errorf("unrecognized feature gate: %s", name)
 		}
-		if g.byFlag[name] {
+		if g.byFlag[name] { // a flag such as --experimental-initial-corrupt-check has set the gate
 			return errGateTwice
 		}
 		parsed[name] = on
@@ -212,6 +212,8 @@ func formerFlags() []formerFlag {
 			key:  experimental + "snapshot-catch-up-entries",
 		},
 	}
+
+	// These flags have only lost the prefix "experimental-".
 	for _, name := range []string{
 		"bootstrap-defrag-threshold-megabytes", "compact-hash-check-time", "compaction-batch-limit",
 		"compaction-sleep-interval", "corrupt-check-time",
@@ -223,6 +225,8 @@ func formerFlags() []formerFlag {
 	} {
 		all = append(all, formerFlag{name: experimental + name, flag: name})
 	}
+
+	// These flags are accepted and have no effect.
 	for _, name := range []string{
 		"discovery-proxy", "proxy-dial-timeout", "proxy-failure-wait", "proxy-read-timeout", "proxy-refresh-interval",
 		"proxy-write-timeout",

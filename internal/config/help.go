@@ -118,8 +118,8 @@ func editDistance(a, b string) int {
 		row[j] = j
 	}
 
-	// Each round adds one letter of a and updates row in place. diagonal keeps the value that
-	// row[j] had in the round before.
+	// Each round adds the letter a[i] and updates row in place. The inner loop computes the
+	// distance of a[:i+1] to b[:j+1]. diagonal is the distance of a[:i] to b[:j].
 	for i := range len(a) {
 		diagonal := row[0]
 		row[0] = i + 1
@@ -128,8 +128,9 @@ func editDistance(a, b string) int {
 			if a[i] != b[j] {
 				replaced++
 			}
-			diagonal = row[j+1]
-			row[j+1] = min(replaced, row[j]+1, diagonal+1)
+			inserted, deleted := row[j]+1, row[j+1]+1
+			diagonal = row[j+1] // for the next j, before it is overwritten
+			row[j+1] = min(replaced, inserted, deleted)
 		}
 	}
 	return row[len(b)]

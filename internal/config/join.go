@@ -27,9 +27,13 @@ type peerListValue struct{ p *[]url.URL }
 // Set replaces the list.
 func (v peerListValue) Set(text string) error {
 	entries := strings.Split(trimQuotes(text), ",")
-	if err := CheckSeparators(entries, func(part string) bool { return part != "" }); err != nil {
+
+	// An address can be a plain host name, so any word counts as an entry of its own.
+	isEntry := func(part string) bool { return part != "" }
+	if err := CheckSeparators(entries, isEntry); err != nil {
 		return err
 	}
+
 	all := types.URLs{}
 	for _, entry := range entries {
 		if entry = trimQuotes(entry); entry == "" {
@@ -55,10 +59,12 @@ func parsePeer(text string) (u url.URL, err error) {
 		u.Scheme, address = scheme, rest
 	}
 	host, port, err := net.SplitHostPort(address)
-	if err != nil { // there is no port
+	if err != nil { // there is no port, but an IPv6 address may still be in brackets
 		host, port = strings.TrimSuffix(strings.TrimPrefix(address, "["), "]"), peerPort
 	}
 
+	// Give the host its canonical spelling: ::ffff:10.0.0.1 becomes 10.0.0.1, and a name loses the
+	// dot at its end.
 	ip, ipErr := netip.ParseAddr(host)
 	if ipErr == nil {
 		host = ip.Unmap().String()
@@ -150,7 +156,8 @@ func (c *Config) completeJoin() {
 		}
 	}
 
-	// Only URLs that still have their defaults are replaced.
+	// Complete the peer URLs and the client URLs. A list is replaced only if it still has its
+	// default, which is in the field standard.
 	for _, l := range []struct {
 		listen, advertise *[]url.URL
 		standard          []url.URL

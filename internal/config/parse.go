@@ -47,10 +47,11 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 		return cfg, nil, &UsageError{t.suggestFlag(err)}
 	}
 
-	// A member takes no arguments besides flags. A space in a list, as in "a, b", leaves one.
+	// A member takes no arguments besides flags. If the argument before the first stray one ends
+	// with a comma, the operator has probably put a space into a list, as in "a, b".
 	if t.flags.NArg() > 0 {
 		advice := ""
-		if i := len(args) - t.flags.NArg(); i > 0 && strings.HasSuffix(args[i-1], ",") {
+		if stray := len(args) - t.flags.NArg(); stray > 0 && strings.HasSuffix(args[stray-1], ",") {
 			advice = "; remove the space before it"
 		}
 		return cfg, nil, fmt.Errorf("%q is not a valid flag%s", t.flags.Arg(0), advice)
@@ -76,7 +77,8 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 		return cfg, append(notices, env.notices...), err
 	}
 
-	// The defaults and notices are completed even if the environment has an error.
+	// An error in the environment is returned only at the end, because the caller uses the
+	// completed settings and the notices to report it.
 	notices = env.notices
 	given, err := t.readEnvironment(&env, &notices, func(name, value string) bool {
 		return repeatsFlag(args, engines, name, value)
@@ -170,13 +172,18 @@ func (t *optionTable) joinBooleans(args []string) []string {
 			continue // the argument already contains a value, the flag is unknown, or no argument follows
 		}
 
-		// A flag that is not boolean always takes the next argument, which is copied unread. A
-		// boolean flag takes it only if it is a boolean value.
-		if isBoolean, ok := f.Value.(interface{ IsBoolFlag() bool }); !ok || !isBoolean.IsBoolFlag() {
-			joined = append(joined, args[i+1])
+		next := args[i+1]
+		boolFlag, ok := f.Value.(interface{ IsBoolFlag() bool })
+		if isBoolean := ok && boolFlag.IsBoolFlag(); !isBoolean {
+			// The next argument is the value of the flag, even if it looks like a flag itself.
+			joined = append(joined, next)
 			i++
-		} else if _, err := parseBoolean(args[i+1]); err == nil {
-			joined[len(joined)-1] += "=" + args[i+1]
+			continue
+		}
+
+		// A boolean flag takes the next argument only if that is a boolean value.
+		if _, err := parseBoolean(next); err == nil {
+			joined[len(joined)-1] += "=" + next
 			i++
 		}
 	}
@@ -277,14 +284,16 @@ func (e *environment) cutComment(name, value string) string {
 		return value
 	}
 
-	// Only the variables of known flags are cut. A password may contain "#".
+	// Find the option of the variable: ETCD_DATA_DIR sets data-dir. The value stays whole if there
+	// is no such option, or if it may be a password, which can contain "#".
 	_, suffix, _ := strings.Cut(name, "_")
-	o := newOptionTable(Default()).find(strings.ToLower(strings.ReplaceAll(suffix, "_", "-")))
+	flagName := strings.ToLower(strings.ReplaceAll(suffix, "_", "-"))
+	o := newOptionTable(Default()).find(flagName)
 	if o == nil || holdsPassword(o.Name) {
 		return value
 	}
 
-	if !o.excludesComment(whole) {
+	if mayBelongToValue := !o.excludesComment(whole); mayBelongToValue {
 		e.notices.warn("an environment variable seems to end with a comment, which is used as a part of its value",
 			zap.String("variable-name", name))
 		return value
@@ -322,17 +331,17 @@ func CutComment(text string) string { return trailingComment.ReplaceAllLiteralSt
 // is none. It is an error if the two possible variables have different values.
 func (e *environment) lookup(flagName string) (variable, value string, err error) {
 	ours, theirs := variableNames(flagName)
-	a, b := e.values[ours], e.values[theirs]
-	if a != "" && b != "" && trimQuotes(a) != trimQuotes(b) {
+	ourValue, theirValue := e.values[ours], e.values[theirs] // an empty value counts as unset
+	if ourValue != "" && theirValue != "" && trimQuotes(ourValue) != trimQuotes(theirValue) {
 		return "", "",
 			fmt.Errorf("environment variables %s=%q and %s=%q set the same flag to different values; unset one",
-				ours, hidePassword(flagName, a), theirs, hidePassword(flagName, b))
+				ours, hidePassword(flagName, ourValue), theirs, hidePassword(flagName, theirValue))
 	}
-	if a != "" {
-		return ours, a, nil
+	if ourValue != "" {
+		return ours, ourValue, nil
 	}
-	if b != "" {
-		return theirs, b, nil
+	if theirValue != "" {
+		return theirs, theirValue, nil
 	}
 	return "", "", nil
 }
@@ -358,9 +367,11 @@ func variableNames(flagName string) (ours, theirs string) {
 func (t *optionTable) readEnvironment(
 	env *environment, notices *Notices, repeats func(name, value string) bool,
 ) (map[string]bool, error) {
-	// given has names of flags. shadowed and used have names of variables. If the command line sets
-	// a flag, its variable counts as used if it has the same value, and as shadowed otherwise.
-	given, shadowed, used := map[string]bool{}, map[string]bool{}, map[string]bool{}
+	given := map[string]bool{}    // the flags that are set
+	used := map[string]bool{}     // the variables that set a flag, or repeat its value on the command line
+	shadowed := map[string]bool{} // the variables that checkUnused refuses if they exist
+
+	// Visit the flags on the command line. Their variables may only repeat the same value.
 	t.flags.Visit(func(f *flag.Flag) {
 		given[f.Name] = true
 		ours, theirs := variableNames(f.Name)
@@ -433,10 +444,11 @@ func (e *environment) checkUnused(used, shadowed map[string]bool, notices *Notic
 	for _, name := range e.names {
 		value := e.values[name]
 		switch {
-		case used[name]:
+		case used[name]: // there is nothing to report
 		case shadowed[name]:
 			return &ShadowedError{Variable: name}
 		case name == prefixEtcd+"VERSION" || name == prefixDolmen+"VERSION":
+			// Container images set ETCD_VERSION, so readEnvironment does not take it for --version.
 			if value != "" {
 				notices.warn("cannot set special environment variable", zap.String("key", name),
 					zap.String("value", value))

@@ -29,7 +29,7 @@ func (v prefixLimitsValue) String() string { return textValue(v).String() }
 // ParsePrefixLimits parses rules of the form prefix=limit:limit, with commas or line ends between
 // them.
 func ParsePrefixLimits(text string) (*prefix.Rules, error) {
-	text = trimQuotes(strings.TrimPrefix(text, "\ufeff"))
+	text = trimQuotes(strings.TrimPrefix(text, "\ufeff")) // a text from a file may have a byte order mark
 
 	var list []prefix.Rule
 	for entry := range strings.FieldsFuncSeq(text, func(r rune) bool { return r == ',' || r == '\n' || r == '\r' }) {
@@ -45,6 +45,7 @@ func ParsePrefixLimits(text string) (*prefix.Rules, error) {
 	return prefix.NewRules(list)
 }
 
+// parsePrefixRule parses one rule, such as /a/=1GiB:500/s or /a/=unlimited.
 func parsePrefixRule(text string) (rule prefix.Rule, err error) {
 	pattern, limits, found := strings.Cut(text, "=")
 	switch {
@@ -58,7 +59,7 @@ func parsePrefixRule(text string) (rule prefix.Rule, err error) {
 		return rule, err
 	}
 	if limits = trimQuotes(limits); strings.EqualFold(limits, prefix.Unlimited) {
-		return rule, nil
+		return rule, nil // rule.Limit stays zero, which means no limit
 	}
 	for one := range strings.SplitSeq(limits, ":") {
 		if err := addPrefixLimit(&rule.Limit, one); err != nil {
@@ -79,6 +80,7 @@ func addPrefixLimit(l *prefix.Limit, text string) error {
 	// The patterns expect upper case, single spaces, and no underscores.
 	text = strings.ToUpper(strings.Join(strings.Fields(strings.ReplaceAll(text, "_", "")), " "))
 
+	// The unit says which field of l gets the number n: keys, writes per second, or else bytes.
 	var n int64
 	var err error
 	field := &l.Bytes
@@ -114,7 +116,8 @@ func parseCountLimit(number, multiplier string) (int64, error) {
 		return 0, errRange
 	}
 
-	// A dot needs a multiplier, as in 1.5K. In 100.000keys, the dot may separate thousands.
+	// The result must be a whole number. A dot is accepted only with a multiplier, as in 1.5K,
+	// because the dot in 100.000keys may be meant to separate thousands.
 	isAmbiguous := multiplier == "" && strings.Contains(number, ".")
 	n := int64(count)
 	if float64(n) != count || isAmbiguous {

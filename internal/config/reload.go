@@ -66,12 +66,13 @@ func (c Change) reducesProtection(before, after *live.Settings) bool {
 	case "audit-rules":
 		return after.Audit.LowersPrefix(before.Audit)
 	case "backup-to", "backup-recipients", "backup-s3-encryption":
-		return c.To == ""
+		return c.To == "" // the backup or its encryption is turned off
 	case "prefix-limits":
 		return after.PrefixLimits.PermitsMore(before.PrefixLimits)
 	case "backup-keep":
-		// 0 keeps all states, which is more than any duration keeps.
-		return after.Backup.Keep > 0 && (before.Backup.Keep == 0 || after.Backup.Keep < before.Backup.Keep)
+		keptAll := before.Backup.Keep == 0 // 0 keeps all states
+		expiresNow := after.Backup.Keep > 0
+		return expiresNow && (keptAll || after.Backup.Keep < before.Backup.Keep)
 	case "backup-verify-every":
 		return after.Backup.VerifyEvery == 0 // 0 turns the checks off
 	}
@@ -120,8 +121,8 @@ func (c *Config) MergeFile(file *Config) (next *Config, changed, waiting []Chang
 	if c.File.hasSettings() && !file.File.hasSettings() {
 		return nil, nil, nil, errors.New("there are no settings in it any more")
 	}
-	// unreadLine is 0 if YAML reads the whole file. A file with unread lines is refused only if the
-	// present file has none.
+	// Refuse a file that YAML does not read to its end, unless the member already runs with such a
+	// file. unreadLine is 0 if YAML reads the whole file.
 	if line := file.File.unreadLine(); line > 0 && c.File.unreadLine() == 0 {
 		return nil, nil, nil,
 			fmt.Errorf(
@@ -154,7 +155,8 @@ func (c *Config) MergeFile(file *Config) (next *Config, changed, waiting []Chang
 		changed = append(changed, change)
 	}
 
-	if err := next.validate(false); err != nil {
+	const fromFlags = false
+	if err := next.validate(fromFlags); err != nil {
 		return nil, nil, nil, fmt.Errorf(
 			"the changes that need no restart conflict with the other settings of the running member: %w", err)
 	}
@@ -248,7 +250,8 @@ func (c *Config) Complete(host func() (string, error)) Notices {
 		}
 	}
 
-	// The initial cluster is made from the advertised peer URLs, so these must be final by now.
+	// The default initial cluster has the default name, so a member with another name needs its
+	// own. That one is made from the advertised peer URLs, which must be final by now.
 	c.InitialClusterOmitted = c.InitialCluster == Default().InitialCluster
 	if c.Name != defaultName && c.InitialClusterOmitted {
 		c.InitialCluster = c.InitialClusterFromName()

@@ -14,15 +14,16 @@ var secretFlag = regexp.MustCompile(`(?i)passw|passphrase|secret|(token|pass|key
 func HideSecrets(args []string) []string {
 	shown := HidePasswords(args)
 
-	isSecret := false // the argument before is a flag that takes a secret
+	followsSecretFlag := false // the previous argument is a flag whose secret value is still to come
 	for i, arg := range shown {
 		name, value, hasValue := strings.Cut(arg, "=")
 		// An @ or a ? before the first = belongs to a URL, and not to the name of a flag.
 		isFlag := strings.HasPrefix(arg, "-") && !strings.ContainsAny(name, "@?")
 		switch {
-		case isSecret:
+		case followsSecretFlag:
 			shown[i] = hiddenPassword
 		case hasValue && secretFlag.MatchString(name):
+			// The argument is like --token=x, or is a URL with a parameter, like user@host?token=x.
 			shown[i] = hideURLSecrets(name) + "=" + hiddenPassword
 		case hasValue && isFlag:
 			shown[i] = name + "=" + hideURLSecrets(value)
@@ -32,26 +33,25 @@ func HideSecrets(args []string) []string {
 
 		// A secret may begin with a dash, so the next argument is hidden even if it looks like a
 		// flag.
-		isSecret = isFlag && !hasValue && secretFlag.MatchString(name)
+		followsSecretFlag = isFlag && !hasValue && secretFlag.MatchString(name)
 	}
 	return shown
 }
 
-// hideURLSecrets returns a text without the credentials and parameters of the URLs in it, which
-// need no scheme. A password may contain any character, so everything up to the last @ is hidden.
+// hideURLSecrets returns a text without the credentials and parameters of the URLs in it. A URL
+// need not have a scheme. A password may contain any character, so everything between the scheme
+// and the last @ is hidden, and so is everything after a ?.
 func hideURLSecrets(text string) string {
 	query := strings.IndexByte(text, '?')
 	if at := strings.LastIndexByte(text, '@'); at >= 0 {
-		start := 0
-		if scheme := urlScheme.FindString(text); scheme != "" {
-			start = len(scheme)
-		}
+		scheme := urlScheme.FindString(text) // with its "://", or empty
+
 		// An @ after a ? can end a password that contains the ?, or be a part of a parameter. The
 		// text on either side of the @ may then be secret, so only the scheme stays.
 		if query >= 0 && query < at {
-			return text[:start] + hiddenPassword
+			return scheme + hiddenPassword
 		}
-		text = text[:start] + hiddenPassword + text[at:]
+		text = scheme + hiddenPassword + text[at:]
 	}
 
 	if address, _, found := strings.Cut(text, "?"); found {

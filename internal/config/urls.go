@@ -37,7 +37,7 @@ func (v urlListValue) Set(text string) error {
 	all := types.URLs{}
 	for one := range strings.SplitSeq(text, ",") {
 		if one = trimURL(one); isAddress(one) {
-			all = append(all, url.URL{Host: one})
+			all = append(all, url.URL{Host: one}) // Config.completeURLs adds the scheme later
 			continue
 		}
 		parsed, err := types.NewURLs([]string{one})
@@ -394,6 +394,8 @@ func (c *Config) addTLSWarnings(notices *Notices) {
 			"--cipher-suites has no effect with --tls-min-version=TLS1.3, whose suites cannot be chosen; leave it out")
 	}
 
+	// The same checks apply to the peer listeners and to the client listeners. The strings are the
+	// parts in which their warnings differ.
 	for _, one := range []struct {
 		role, scheme, flag, field string
 		tls                       *TLS

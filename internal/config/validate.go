@@ -294,8 +294,9 @@ const minResponse = 2 << 20
 
 // checkBounds returns an error for a limit with which a member could not work.
 func (c *Config) checkBounds() error {
+	// For --memory-budget and --max-response-bytes, 0 is valid and selects the default.
 	switch {
-	case c.MemoryBudget < 0 || c.MemoryBudget > 0 && c.MemoryBudget < machine.MinBudget:
+	case c.MemoryBudget != 0 && c.MemoryBudget < machine.MinBudget:
 		return fmt.Errorf("--memory-budget=%s is too small to run in; the least is %s, and 0 leaves it to the machine",
 			formatBytes(c.MemoryBudget), formatBytes(machine.MinBudget))
 	case c.MaxQueuedRequests == 0:
@@ -311,7 +312,7 @@ func (c *Config) checkBounds() error {
 			maxLeaseCheck)
 	case c.ShutdownTimeout <= 0:
 		return fmt.Errorf("--shutdown-timeout must be >0 (set to %v)", c.ShutdownTimeout)
-	case c.MaxResponseBytes < 0 || c.MaxResponseBytes > 0 && c.MaxResponseBytes < minResponse:
+	case c.MaxResponseBytes != 0 && c.MaxResponseBytes < minResponse:
 		return fmt.Errorf("--max-response-bytes=%s is too small; the least is %s", formatBytes(c.MaxResponseBytes),
 			formatBytes(minResponse))
 	}
@@ -334,7 +335,7 @@ func (c *Config) CompactionRetention() (time.Duration, error) {
 	text := trimQuotes(c.AutoCompactionRetention)
 	n, err := strconv.Atoi(text)
 	switch {
-	case err != nil || n < 0: // not a plain number
+	case err != nil || n < 0: // the text is no count of hours or revisions, so try it as a duration
 		d, err := parseLooseDuration(text)
 		if err != nil {
 			err = fmt.Errorf(
@@ -393,7 +394,7 @@ func (c *Config) checkAudit() error {
 		return fmt.Errorf("--audit-level, --audit-rules: %w", err)
 	}
 	if rules.Off() || a.Path == AuditStdout {
-		return nil
+		return nil // no file is written, so its settings do not matter
 	}
 	if a.Path == "" {
 		return fmt.Errorf("--audit-log must be a file or %s", AuditStdout)

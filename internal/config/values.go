@@ -229,20 +229,22 @@ func (v secondsValue) String() string { return intValue[uint](v).String() }
 func parseUnitCount(text string, unit time.Duration) (uint64, error) {
 	n, err := parseInteger[uint64](trimQuotes(text))
 	if errors.Is(err, errNumber) { // the text is no plain number, so try it as a duration
-		var d time.Duration
-		if d, err = parseLooseDuration(trimQuotes(text)); err != nil || d < 0 || d%unit != 0 {
-			return 0, errors.New("give a whole number of " +
-				map[time.Duration]string{time.Millisecond: "milliseconds", time.Second: "seconds"}[unit] +
-				", or a duration with a unit such as 5s")
+		d, err := parseLooseDuration(trimQuotes(text))
+		if err != nil || d < 0 || d%unit != 0 {
+			unitName := map[time.Duration]string{time.Millisecond: "milliseconds", time.Second: "seconds"}[unit]
+			return 0, errors.New("give a whole number of " + unitName + ", or a duration with a unit such as 5s")
 		}
-		n = uint64(d / unit)
+		return uint64(d / unit), nil
+	}
+	if err != nil {
+		return 0, err
 	}
 
 	// The time must fit into a time.Duration.
-	if err == nil && n > math.MaxInt64/uint64(unit) {
+	if n > math.MaxInt64/uint64(unit) {
 		return 0, errRange
 	}
-	return n, err
+	return n, nil
 }
 
 // sizeValue is a size in bytes, which may be written with a unit: "1073741824", "1024M", "512Mi",

@@ -87,7 +87,11 @@ func (l *loop) checkApplierStall() {
 		// Only a leader needs successors. These would be outdated when this member leads again.
 		s.successors = nil
 	}
-	if len(s.successors) == 0 || s.ticks < s.transferAt || l.now < l.nextStallTransfer {
+
+	// A successor is a voter that has applied more than this leader during the stall.
+	isDue := len(s.successors) > 0 && s.ticks >= s.transferAt
+	transferredRecently := l.now < l.nextStallTransfer
+	if !isDue || transferredRecently {
 		return
 	}
 

@@ -119,10 +119,13 @@ func (q *applyQueue) isSnapshotNext() bool { return q.snapshot != nil && q.befor
 // change or snapshot. It returns false if there is no batch now. That is so after a conf change
 // until the applier has acknowledged it, because the ConfState of the next batch depends on it.
 func (q *applyQueue) nextBatch() (Batch, bool) {
-	if !q.awaitingConf && q.isSnapshotNext() {
+	if q.awaitingConf {
+		return Batch{}, false
+	}
+	if q.isSnapshotNext() {
 		return q.snapshotBatch(), true
 	}
-	if q.awaitingConf || len(q.msgs) == 0 {
+	if len(q.msgs) == 0 {
 		return Batch{}, false
 	}
 
@@ -130,6 +133,8 @@ func (q *applyQueue) nextBatch() (Batch, bool) {
 
 	// Collect messages until the batch ends with a conf change, or the snapshot is next.
 	for len(q.msgs) > 0 && !q.awaitingConf && !q.isSnapshotNext() {
+		// Take the entries of the first message that are in no batch yet, up to and including its
+		// first conf change. A conf change sets awaitingConf, which ends the outer loop too.
 		m := q.msgs[0]
 		ents := m.GetEntries()[q.consumed:]
 		for i, e := range ents {
@@ -155,8 +160,11 @@ func (q *applyQueue) nextBatch() (Batch, bool) {
 
 		// All entries of the message are in batches now, so the message leaves the queue.
 		b.responses = append(b.responses, m.GetResponses()...)
-		q.msgs[0], q.msgs, q.consumed = nil, q.msgs[1:], 0
-		q.beforeSnapshot = max(q.beforeSnapshot-1, 0)
+		q.msgs[0] = nil // so that the message can be freed
+		q.msgs, q.consumed = q.msgs[1:], 0
+		if q.beforeSnapshot > 0 { // a snapshot waits, now behind one message less
+			q.beforeSnapshot--
+		}
 	}
 
 	q.inFlight = append(q.inFlight, b.lastIndex())
@@ -193,8 +201,9 @@ func (q *applyQueue) ackBatch(b Batch, changes []confchange.Change) error {
 	q.inFlight = q.inFlight[1:]
 	q.applied = b.lastIndex()
 	if b.Snapshot != nil {
-		q.appliedTerm, q.conf, q.awaitingConf = b.Snapshot.GetTerm(),
-			confchange.CloneConfState(b.Snapshot.GetConfState()), false
+		// A snapshot brings its own configuration, for which the next batch has waited.
+		q.appliedTerm = b.Snapshot.GetTerm()
+		q.conf, q.awaitingConf = confchange.CloneConfState(b.Snapshot.GetConfState()), false
 		return nil
 	}
 	q.appliedTerm = b.Entries[len(b.Entries)-1].GetTerm()

@@ -208,6 +208,7 @@ func (c *core) step(m *raftpb.Message) {
 		return
 	}
 
+	// A sole voter that has just been elected could answer with an outdated commit index.
 	if m.GetType() == raftpb.MsgReadIndex && !c.answersReads() {
 		return // the sender repeats a read-index request that gets no answer
 	}
@@ -316,11 +317,14 @@ func (c *core) finishApply(b Batch, changes []confchange.Change) error {
 		if b.lastIndex() <= c.snapshotIndex {
 			continue // raft already has the configuration of a snapshot that includes this change
 		}
+
+		// NextConfState returns an error for a change on which raft would panic, so it comes first.
 		next, err := confchange.NextConfState(c.conf, cc)
 		if err != nil {
 			return fmt.Errorf("apply the conf change at index %d: %w", b.lastIndex(), err)
 		}
 
+		// If raft returns its own result, that result replaces the computed one.
 		was := c.conf
 		c.conf = next
 		if got := c.rn.ApplyConfChange(cc.ForRaft()); got != nil {
@@ -333,7 +337,8 @@ func (c *core) finishApply(b Batch, changes []confchange.Change) error {
 		}
 	}
 
-	// raft stops counting the data of applied entries, and so does c.proposed.
+	// The responses tell raft that the entries are applied. raft then subtracts their data from its
+	// count of uncommitted bytes. c.proposed.uncommitted mirrors that count.
 	for _, m := range b.responses {
 		c.step(m)
 		if m.GetType() == raftpb.MsgStorageApplyResp {
@@ -382,6 +387,7 @@ func (c *core) ready() effects {
 		for _, m := range delayVoteRequests(rd.Messages) {
 			switch m.GetTo() {
 			case raft.LocalAppendThread:
+				// If the message has a snapshot, raft has accepted it. Otherwise the index is 0.
 				c.snapshotIndex = max(c.snapshotIndex, m.GetSnapshot().GetMetadata().GetIndex())
 				c.omitResponses(m)
 				eff.write = append(eff.write, m)

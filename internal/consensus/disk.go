@@ -75,29 +75,35 @@ func (d *diskState) mayCampaign() bool { return !d.stalled && !d.yields && d.abd
 func (c *core) fitToDisk(m *raftpb.Message) *raftpb.Message {
 	switch {
 	case c.disk.abdicationTicks > 0 && (m.GetType() == raftpb.MsgHeartbeatResp || m.GetType() == raftpb.MsgAppResp):
-		return nil // raft has no call to step down, but does so when it misses a quorum
+		// This leader abdicates. raft has no call to step down, but it steps down by itself when it
+		// gets no responses from a quorum.
+		return nil
 	case !c.disk.full:
-		c.disk.matchedTerm = 0 // it is used only while the disk stays full
+		c.disk.matchedTerm = 0 // matchedTerm is valid only while the disk stays full
 		return m
 	case m.GetType() == raftpb.MsgSnap:
-		return nil
+		return nil // the full disk has no room for a snapshot
 	case m.GetType() != raftpb.MsgApp:
-		return m
+		return m // the message adds no entries to the log
 	}
 
+	// The disk is full, and m is a MsgApp. fitting has the entries that raft may still append.
 	var fitting []*raftpb.Entry
 	if c.hasEntry(m.GetIndex(), m.GetLogTerm()) {
 		// The log has the entry that precedes those of the message, so raft accepts the message.
+		// raft's answer tells the leader of this term how far the logs are equal.
 		c.disk.matchedTerm = m.GetTerm()
 
-		// The first entry of a leader's term has no data, and fits. It may replace entries of an
-		// earlier leader, and entries with data may follow it in the same message.
+		// Keep the entries before the first one with data. This lets through the empty entry with
+		// which a leader begins its term, and which may replace entries of an earlier leader.
 		fitting = m.GetEntries()
 		if at := slices.IndexFunc(fitting, func(e *raftpb.Entry) bool { return len(e.GetData()) > 0 }); at >= 0 {
 			fitting = fitting[:at:at]
 		}
 	} else if c.disk.matchedTerm == m.GetTerm() {
-		return nil // a further entry, which follows on entries that were left out here
+		// This leader has its answer already, and m follows on entries that were left out here. A
+		// leader without an answer gets raft's rejection of the empty message below.
+		return nil
 	}
 
 	return &raftpb.Message{
@@ -148,11 +154,13 @@ func (c *core) isBlockedBy(full []uint64) bool {
 		return false
 	}
 
-	// A voter lacks the first entry of this term if its last known entry is of another term, or is
-	// not in the storage.
+	// Count the full voters that lack the first entry of this term. A voter has that entry if its
+	// last known entry, at p.Match, is of this term.
 	lacking := 0
 	c.rn.WithProgress(func(id uint64, _ raft.ProgressType, p tracker.Progress) {
-		if term, err := c.storage.Term(p.Match); slices.Contains(full, id) && (err != nil || term != c.term) {
+		term, err := c.storage.Term(p.Match)
+		hasFirstEntry := err == nil && term == c.term
+		if slices.Contains(full, id) && !hasFirstEntry {
 			lacking++
 		}
 	})

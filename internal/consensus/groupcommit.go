@@ -59,17 +59,18 @@ func maxGroupWait(took time.Duration) time.Duration {
 func (w *logWriter) awaitGroup() {
 	g := &w.group
 	if g.took < minGroupWrite || g.took > hungWrite {
-		return
+		return // the last write was too fast to be worth a wait, or was held up by the disk
 	}
 	if queued := w.countQueuedEntries(); queued == 0 || queued >= g.expected {
 		return // there are no entries to write, or enough
 	}
 	if g.skip > 0 {
 		g.skip--
-		return
+		return // the writer is backing off, because a recent wait has timed out
 	}
 
 	// From here on, addMessages wakes the writer only for a complete group or an urgent message.
+	// takeQueued resets awaited at the next write.
 	w.mu.Lock()
 	w.mu.awaited = g.expected
 	w.mu.Unlock()

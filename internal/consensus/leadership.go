@@ -99,6 +99,8 @@ func (s *succession) update(now, leader, term, appliedTerm uint64) {
 	if appliedTerm != term || s.settled == term {
 		return // no entry of the current term is applied yet, or the proposals are already settled
 	}
+
+	// The grace time counts from the first turn in which an entry of the current term is applied.
 	if s.appliedTerm != term {
 		s.appliedTerm, s.appliedTermSince = term, now
 	}
@@ -141,11 +143,12 @@ const maxResignations = 3
 // that no longer exists.
 func (c *core) resignBeforeRemoval(ents []*raftpb.Entry) bool {
 	st, voters := c.rn.BasicStatus(), c.conf.GetVoters()
-	if st.RaftState != raft.StateLeader || st.LeadTransferee != raft.None || len(voters) != 2 ||
-		!slices.ContainsFunc(ents, c.removesSelf) {
+	canTransfer := st.RaftState == raft.StateLeader && st.LeadTransferee == raft.None
+	if !canTransfer || len(voters) != 2 || !slices.ContainsFunc(ents, c.removesSelf) {
 		return false
 	}
 
+	// Count the attempts of this term. After the last one, this leader proposes the removal itself.
 	if c.resigned.term != st.GetTerm() {
 		c.resigned.term, c.resigned.times = st.GetTerm(), 0
 	}

@@ -102,7 +102,8 @@ func (n *Node) Run(ctx context.Context) error {
 	// exits.
 	n.loop.stop()
 	n.writer.stop()
-	// The loop often returns the log writer's own error, which it got through setFailure.
+
+	// Add the log writer's error, unless the loop has already got it through setFailure.
 	if werr := <-written; !errors.Is(err, werr) {
 		err = errors.Join(err, werr)
 	}
@@ -262,7 +263,8 @@ func (l *loop) processArrivals(in *arrivals) error {
 	}
 	l.updateApplierStall()
 
-	// The engine is durable up to this index, so raft's storage can drop older entries.
+	// If a checkpoint has arrived, the engine is durable up to its index. So raft's storage can
+	// drop older entries.
 	if cp := in.released; cp.index > 0 {
 		l.core.storage.markFlushed(cp.index)
 		l.core.storage.compact(l.core.compactableIndex(cp.index), cp.keep)
@@ -271,6 +273,8 @@ func (l *loop) processArrivals(in *arrivals) error {
 	l.stepMessages(in.messages)
 	for _, c := range in.commands {
 		c.run(l.core)
+
+		// These two reports also change state of the loop, which run cannot reach.
 		if c.kind == reportUnreachable {
 			l.succession.loseContact(c.member)
 		}

@@ -239,7 +239,7 @@ func Open(cfg Config) (*Node, error) {
 		return nil, fmt.Errorf("open consensus: %w", err)
 	}
 
-	var seed [8]byte
+	var seed [8]byte // for the ID of the first read-index round, see newLoop below
 	if _, err := rand.Read(seed[:]); err != nil {
 		return nil, fmt.Errorf("open consensus: %w", err)
 	}
@@ -416,10 +416,13 @@ func (n *Node) Step(ctx context.Context, m *raftpb.Message) error {
 		return fmt.Errorf("step a message from member %x: %w", m.GetFrom(), err)
 	}
 
-	switch {
-	case n.cfg.ConfirmedPeers.Has(m.GetFrom()):
+	if n.cfg.ConfirmedPeers.Has(m.GetFrom()) { // a nil ConfirmedPeers has all peers
 		return n.inbox.addMessage(m)
-	case m.GetType() == raftpb.MsgSnap:
+	}
+
+	// This member began without data, and the sender has not confirmed yet that the member
+	// never ran before.
+	if m.GetType() == raftpb.MsgSnap {
 		return ErrUnconfirmed
 	}
 	return nil

@@ -42,14 +42,15 @@ func (s *ProposalState) submittedBefore(term uint64) bool {
 }
 
 // markSubmitted is called just before raft gets proposals. It marks them as submitted in this term,
-// after which their proposers cannot withdraw them. It returns them in offered, and separately
-// those that were withdrawn before. ps is copied only if there are withdrawn ones.
+// after which their proposers cannot withdraw them. offered has the marked proposals, and withdrawn
+// those that their proposers have withdrawn before. Without withdrawn ones, offered is ps itself.
 func markSubmitted(ps []waitingProposal, term uint64) (offered, withdrawn []waitingProposal) {
 	for i, p := range ps {
 		// The swap marks the proposal as submitted. It fails if the proposer has withdrawn it.
 		isWithdrawn := p.State != nil && !p.State.submitted.CompareAndSwap(proposalWaiting, term)
 
-		// offered is built only from the first withdrawn proposal on.
+		// To avoid a copy in the usual case, offered stays nil until the first withdrawn proposal.
+		// It then starts with all proposals before that one.
 		if isWithdrawn {
 			if withdrawn == nil {
 				offered = slices.Clone(ps[:i])
@@ -97,7 +98,8 @@ func (l *loop) proposeWaiting() {
 		return
 	}
 
-	taken, kept, more := l.selectProposals()
+	// raft is offered the proposals in taken. Those in kept wait for a later turn.
+	taken, kept, needsAnotherTurn := l.selectProposals()
 	if len(taken) == 0 {
 		return
 	}
@@ -121,13 +123,13 @@ func (l *loop) proposeWaiting() {
 	// Empty the queue during the call. If raft panicked, loop.stop would report the proposals in
 	// the queue as dropped, although they could be in the log.
 	l.waiting = nil
-	v, replaced, bytes := l.offerProposals(taken)
-	switch v {
-	case retry:
+	outcome, replaced, bytes := l.offerProposals(taken)
+	switch outcome {
+	case retry: // raft or the disk has no room at the moment, or the leader is lost
 		markWaiting(taken)
 		l.waiting = all // the turn after the next apply, leader change or tick offers them again
 		return
-	case refused:
+	case refused: // a leader transfer is in progress, or this member was removed
 		staying, dropped := splitRefused(taken, l.core.isTransferring())
 		markWaiting(staying)
 		l.waiting = append(staying, kept...)
@@ -136,7 +138,8 @@ func (l *loop) proposeWaiting() {
 	}
 
 	// raft has accepted the proposals. But it allows only one pending conf change, and has replaced
-	// any further ones by empty entries. Put those back at the front of the queue, in their order.
+	// any further ones by empty entries. replaced has their positions in taken. Put these conf
+	// changes back at the front of the queue, in their order. They keep their room in the inbox.
 	for i := len(replaced) - 1; i >= 0; i-- {
 		p := taken[replaced[i]]
 		bytes -= len(p.Data)
@@ -148,11 +151,11 @@ func (l *loop) proposeWaiting() {
 	l.node.counters.Proposed.Add(uint64(count))
 	l.node.inbox.releaseRoom(count, bytes, 0)
 
-	// If no proposal is kept, the next turn reuses the memory of the queue.
-	if l.waiting = kept; kept == nil {
-		l.waiting = request.Recycle(all)
+	l.waiting = kept
+	if kept == nil {
+		l.waiting = request.Recycle(all) // an empty queue that reuses the memory of the old one
 	}
-	if more {
+	if needsAnotherTurn {
 		l.node.inbox.wakeLoop()
 	}
 }
@@ -160,12 +163,14 @@ func (l *loop) proposeWaiting() {
 // offerProposals makes entries of proposals and passes them to core.proposeEntries. It returns its
 // results, and the size of the proposals' data.
 func (l *loop) offerProposals(ps []waitingProposal) (v verdict, replaced []int, bytes int) {
+	// All entries live in one array, which reuses the memory of an earlier call. raft may keep the
+	// entries, so the loop gives up spareEntries here and takes it back below only if that is safe.
 	backing := slices.Grow(l.spareEntries, len(ps))[:len(ps)]
 	l.spareEntries = nil
 	ents := make([]*raftpb.Entry, len(ps))
 	for i, p := range ps {
 		e := &backing[i]
-		if p.Type != raftpb.EntryNormal {
+		if p.Type != raftpb.EntryNormal { // a nil Type means EntryNormal, and needs no allocation
 			e.Type = p.Type.Enum()
 		}
 		e.Data = p.Data
@@ -200,7 +205,7 @@ func (l *loop) selectProposals() (taken, kept []waitingProposal, more bool) {
 
 	bytes := 0
 	for i, p := range l.waiting {
-		if p.Type != raftpb.EntryNormal {
+		if p.Type != raftpb.EntryNormal { // a conf change
 			if !mayTakeConfChange {
 				kept = append(kept, p)
 				continue
@@ -209,16 +214,17 @@ func (l *loop) selectProposals() (taken, kept []waitingProposal, more bool) {
 		}
 		bytes += len(p.Data)
 
-		// A proposal that exceeds maxTurnBytes is taken if it is the first. If only this limit
-		// stops the turn, the next turn follows at once. If raft has no room, the rest waits for an
-		// apply.
+		// maxTurnBytes does not apply to the first proposal, or a larger one would never be taken.
 		exceedsRoom := uint64(bytes) > room
 		exceedsTurn := bytes > maxTurnBytes && len(taken) > 0
 		if exceedsRoom || exceedsTurn {
 			if len(taken) == 0 {
 				return nil, nil, false // without copying kept: this may repeat for many turns
 			}
-			return taken, append(kept, l.waiting[i:]...), !exceedsRoom
+			// If raft has room left, the next turn follows at once. Otherwise the rest waits until
+			// entries are applied.
+			more = !exceedsRoom
+			return taken, append(kept, l.waiting[i:]...), more
 		}
 		taken = append(taken, p)
 	}
@@ -280,7 +286,7 @@ func (l *loop) stepMessages(msgs []*raftpb.Message) {
 	for _, m := range msgs {
 		l.succession.hear(l.now, m.GetFrom())
 		if m.GetType() == raftpb.MsgTimeoutNow && l.applier.isStalled() {
-			continue // this member would be of no use as the leader
+			continue // the leader asks this member to take over, but its applier hangs
 		}
 		if m.GetType() == raftpb.MsgProp {
 			// A leader, or a member without a leader, handles the proposal itself. A follower that
@@ -291,7 +297,7 @@ func (l *loop) stepMessages(msgs []*raftpb.Message) {
 			}
 		}
 		if m.GetType() == raftpb.MsgApp && len(m.GetEntries()) == 0 {
-			l.core.stepEmptyAppend(m)
+			l.core.stepEmptyAppend(m) // the message needs no response if it raises the commit index
 			continue
 		}
 		l.core.step(m)
@@ -362,8 +368,8 @@ func (c *core) proposeEntries(ents []*raftpb.Entry) (verdict, []int) {
 		return retry, nil // the entries wait until the disk has room, or another member leads
 	}
 
-	// raft replaces a conf change that it does not accept within the message's slice. It gets a
-	// copy of the slice, so that the comparison below finds the replacements.
+	// If raft does not accept a conf change, it overwrites that element of the message's slice with
+	// an empty entry. So raft gets a copy, and a comparison with ents below finds these elements.
 	offered := make([]*raftpb.Entry, len(ents))
 	copy(offered, ents)
 	err := c.stepProposal(&raftpb.Message{Type: raftpb.MsgProp.Enum(), From: new(c.id), Entries: offered})

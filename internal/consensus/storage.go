@@ -168,7 +168,8 @@ func (s *raftStorage) releaseFor(member uint64) { delete(s.retained, member) }
 func (s *raftStorage) compact(index, keep uint64) {
 	index = min(index, s.flushed)
 
-	// Members that are being sent a snapshot keep their entries only while the memory allows it.
+	// A member that is being sent a snapshot needs the entries after it. Lower index to keep these
+	// entries, unless the log already takes too much memory.
 	if s.bytes <= max(s.maxRetained, minRetainedBytes) {
 		for _, retained := range s.retained {
 			index = min(index, retained)
@@ -178,8 +179,10 @@ func (s *raftStorage) compact(index, keep uint64) {
 		return
 	}
 
-	lastDropped := s.prev.index // the index of the last entry to drop
-	if keep < index {
+	// lastDropped is the index of the last entry to drop. It leaves keep entries up to index. If it
+	// stays at s.prev.index, no entry is dropped.
+	lastDropped := s.prev.index
+	if keep < index { // otherwise index-keep would be 0 or wrap around
 		lastDropped = max(lastDropped, index-keep)
 	}
 

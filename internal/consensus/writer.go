@@ -187,6 +187,8 @@ func (w *logWriter) addMessages(msgs []*raftpb.Message) {
 		if m.GetTerm() != 0 {
 			w.mu.quiet = 1
 		}
+
+		// onlyMovesCommit also stores the term and the vote of m in w.mu.recorded.
 		idle := w.mu.recorded.onlyMovesCommit(m)
 		if idle && w.mu.idle {
 			// The last queued message also only moves the commit index, so m replaces it.

@@ -52,7 +52,7 @@ func (d *Directory) startProgress(log *wal.Log) error {
 			return err
 		}
 	}
-	d.condition = Condition{}
+	d.condition = Condition{} // from now on, the directory is no longer treated as a copy
 
 	w := &progressWriter{fsys: d.Files, logger: d.Logger, path: d.memberPath(progressFile), committed: log.Committed}
 	if d.WAL.UnsafeNoFsync {
@@ -63,8 +63,8 @@ func (d *Directory) startProgress(log *wal.Log) error {
 	// From here on, errors are only logged. On a full volume the member must still start, so that
 	// the operator can delete keys.
 	//
-	// Without the modification time from contentTime, the file ID marks the log as a copy. Writing
-	// the file again sets this time.
+	// The log counts as a copy while its file ID lacks the special modification time that a member
+	// gives it (see contentTime). Writing the file again sets this time.
 	idPath := filepath.Join(d.logDir, idFile)
 	if !hasContentTime(d.Files, idPath) {
 		w.logFailure(d.writeLogID(d.format.Log))
@@ -318,8 +318,8 @@ func (l Layout) ReadCondition(fsys files.System) (c Condition, err error) {
 	case !p.Running: // the member was stopped, or its file system does not store modification times
 		return Condition{Reached: p.Committed}, nil
 	case hasContentTime(fsys, path):
-		// The member has crashed. Or the directory is a copy whose files kept their times, and the
-		// log may have been copied before PROGRESS.
+		// The member has crashed, or the directory is a copy whose files kept their times. In such
+		// a copy the log can be older than PROGRESS, so only the older index p.Before is required.
 		return Condition{Reached: p.Before}, nil
 	}
 

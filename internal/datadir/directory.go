@@ -246,8 +246,8 @@ func (d *Directory) has(name string) bool { return files.Exists(d.Files, d.membe
 // interrupted restore, and for one that has lost its FORMAT file.
 //
 // FORMAT is written before all other files. When a directory is given back to etcd, it is removed
-// after all others. So Dolmen's files without FORMAT are incomplete or of unknown origin. Only an
-// etcd directory that is being taken over has an engine before it has FORMAT.
+// after all others. So Dolmen's files without FORMAT are incomplete or of unknown origin. The
+// takeover of an etcd directory imports the data before it writes FORMAT, but not into engineDir.
 func (d *Directory) checkForeign() error {
 	switch _, err := d.Files.Stat(filepath.Join(d.DataDir, "proxy")); {
 	case err == nil:
@@ -326,7 +326,7 @@ func (d *Directory) waitForLock(ctx context.Context) error {
 
 	for first := true; ; first = false {
 		if err := d.tryLock(); !errors.Is(err, files.ErrLocked) {
-			return err
+			return err // nil if this process has got the lock
 		}
 
 		if first {

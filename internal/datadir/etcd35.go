@@ -42,6 +42,8 @@ func EtcdMembers(lg *zap.Logger, fsys files.System, at Layout, file *etcdfile.Fi
 	if err != nil {
 		return nil, err
 	}
+
+	// Refuse a log that is damaged or does not fit the database, before any of its entries is used.
 	if err := wal.VerifyWith(at.WAL, applied, wal.Options{Files: fsys}); err != nil {
 		return nil, err
 	}
@@ -162,7 +164,8 @@ func readMemberChanges(fsys files.System, dir string, after, last uint64) (chang
 			return nil
 		}
 
-		// An entry replaces an earlier one with its index, and all entries after that.
+		// The log can have an index twice, if a new leader has overwritten uncommitted entries. The
+		// later record replaces all entries from its index on, so their changes are discarded.
 		for len(changes) > 0 && changes[len(changes)-1].index >= r.Entry.GetIndex() {
 			changes = changes[:len(changes)-1]
 		}
@@ -171,7 +174,8 @@ func readMemberChanges(fsys files.System, dir string, after, last uint64) (chang
 		if err != nil {
 			return fmt.Errorf("%s: %w", r, err)
 		}
-		if c.index <= last && (c.conf != nil || c.request != nil) {
+		changesMembership := c.conf != nil || c.request != nil
+		if changesMembership && c.index <= last {
 			changes = append(changes, c)
 		}
 		return nil

@@ -127,7 +127,8 @@ func (d *Directory) checkLog() error {
 		return nil
 	}
 
-	// The log must have the identity that FORMAT names. Without FORMAT, it must have none.
+	// The log must have the identity that FORMAT names. An empty format.Log or id means that FORMAT
+	// or the log has no identity.
 	id, err := readLogID(d.Files, d.logDir)
 	switch {
 	case err != nil:
@@ -138,9 +139,11 @@ func (d *Directory) checkLog() error {
 	case format.Log != "" && id != format.Log:
 		return d.logMismatchError()
 	case !isDolmen && id != "":
+		// Only Dolmen gives a log an identity, but the data is not Dolmen's.
 		return fmt.Errorf("%w; if it is this data's log, which an etcd has used since, remove its file %s",
 			d.logMismatchError(), idFile)
 	case format.Log == "" && d.hasRestoredLog():
+		// A restore has left its log in the member's directory, but --wal-dir names another one.
 		return fmt.Errorf("%w; this data was restored, and %s is its log", d.logMismatchError(), d.memberPath(walDir))
 	}
 	return nil

@@ -219,9 +219,9 @@ func newRestore(o Options, opts RestoreOptions) (r *restore, err error) {
 	}
 
 	if inside, err := filepath.Rel(member, log); err == nil && filepath.IsLocal(inside) {
-		r.relativeLogDir = inside
+		r.relativeLogDir = inside // --wal-dir lies within the member's directory
 	} else {
-		r.relativeLogDir, r.note.WAL = "", log
+		r.relativeLogDir, r.note.WAL = "", log // --wal-dir lies outside
 	}
 	return r, nil
 }
@@ -265,8 +265,8 @@ func (r *restore) buildLogDir() string {
 // the files of an interrupted restore and checks that the data directory and the directory of the
 // log are empty. Last, it writes the RESTORE file. After a success, the caller must call finish.
 func (r *restore) prepareTarget() (err error) {
-	// Refuse a directory that is in use before creating anything in it. The check is repeated under
-	// the lock.
+	// Refuse a directory that is in use before creating anything in it. If the build directory
+	// exists, another restore runs or was interrupted, and only the check under the lock decides.
 	if !files.Exists(r.Files, r.buildDir()) {
 		if err := r.checkEmpty("data-dir", r.DataDir); err != nil {
 			return err
@@ -394,9 +394,14 @@ func (r *restore) removeLog(note restoreNote) error {
 	}
 
 	// placeLog may already have moved files of the log to their final directory.
-	if id, err := readLogID(r.Files, note.WAL); err != nil || id != note.ID {
+	id, err := readLogID(r.Files, note.WAL)
+	if err != nil {
 		return err
 	}
+	if id != note.ID {
+		return nil // no file was moved yet, or the log there is not that of this restore
+	}
+
 	segments, err := wal.SegmentFiles(r.Files, note.WAL)
 	if err != nil {
 		return err
@@ -430,9 +435,11 @@ func (r *restore) buildMember(ctx context.Context, file *etcdfile.File) (*Restor
 	}
 
 	restored := &Restored{Contents: contents}
-	if r.opts.Point != "" {
+	if r.opts.Point != "" { // the data is a point of a backup archive
 		restored.Cluster = membership.PointClusterID(r.opts.Members, r.opts.Point)
 	} else {
+		// former has all members that the old cluster ever had. RestoredClusterID needs them to
+		// avoid the ID of that cluster.
 		former := slices.Concat(contents.Conf.GetVoters(), contents.Conf.GetLearners(), contents.RemovedIDs)
 		restored.Cluster = membership.RestoredClusterID(r.opts.Members, former, contents.Revision)
 	}
@@ -440,7 +447,7 @@ func (r *restore) buildMember(ctx context.Context, file *etcdfile.File) (*Restor
 	if err := errors.Join(r.createLog(d, restored.Cluster), r.writeBackupNote(), r.writeRecord(contents)); err != nil {
 		return nil, err
 	}
-	if r.opts.Founding != nil {
+	if r.opts.Founding != nil { // the member runs with --join
 		founding := r.opts.Founding(contents.MemberList)
 		if err := files.WriteJSON(r.Files, FoundingPath(r.buildDir()), founding); err != nil {
 			return nil, err

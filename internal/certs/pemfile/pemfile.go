@@ -48,8 +48,9 @@ func Decode(content []byte) ([]*pem.Block, error) {
 // normalize removes variations that encoding/pem does not accept: a byte order mark, UTF-16 as
 // PowerShell writes it, and spaces around lines.
 func normalize(content []byte) []byte {
+	// Convert UTF-16 to UTF-8. A file in UTF-16 begins with the mark 0xFEFF in its byte order.
 	for _, order := range []binary.ByteOrder{binary.LittleEndian, binary.BigEndian} {
-		if len(content) < 2 || order.Uint16(content) != 0xFEFF { // the byte order mark of UTF-16
+		if len(content) < 2 || order.Uint16(content) != 0xFEFF {
 			continue
 		}
 		units := make([]uint16, len(content)/2)
@@ -59,8 +60,9 @@ func normalize(content []byte) []byte {
 		content = []byte(string(utf16.Decode(units)))
 	}
 
-	// Decoded UTF-16 begins with the same mark as UTF-8, so this removes both.
+	// Remove the byte order mark, which a file in UTF-8 may have too.
 	content = bytes.TrimPrefix(content, []byte("\uFEFF"))
+
 	out := make([]byte, 0, len(content)+1)
 	for line := range bytes.Lines(content) {
 		out = append(append(out, bytes.TrimSpace(line)...), '\n')

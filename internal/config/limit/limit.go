@@ -43,6 +43,9 @@ func (r *RateLimiter) AllowOrDelay(client string, now time.Time, perSecond int) 
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
+	// full is the time at which the client's bucket is full again. For a new client it is zero. If
+	// there is no room for a new client, it shares the bucket of overflowClient.
 	full, known := r.mu.full[client]
 	if !known && len(r.mu.full) >= maxClients {
 		r.forgetIdle(now)
