@@ -281,10 +281,11 @@ func (c *clocks) compare(ctx context.Context) {
 // maxClockDifference. It logs a line when this changes.
 func (c *clocks) recordDifference(m membership.Member, ahead, doubt time.Duration) {
 	differs := ahead.Abs()-doubt > maxClockDifference
-	if differs == c.differ[m.ID] {
+	differed := c.differ[m.ID]
+	c.differ[m.ID] = differs
+	if differs == differed {
 		return
 	}
-	c.differ[m.ID] = differs
 
 	fields := []zap.Field{
 		zap.Stringer("remote-member-id", types.ID(m.ID)), zap.String("remote-member-name", m.Name),

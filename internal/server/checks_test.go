@@ -328,9 +328,12 @@ func TestClocks(t *testing.T) {
 	}
 	require.Equal(t, map[string]any{"remote-member-id": "a", "remote-member-name": "a", "ahead": time.Hour},
 		lines.All()[2].ContextMap())
+
+	members, ahead = append(members, membership.Member{ID: 0xb, Name: "always right"}), 0
+	c.compare(t.Context())
 	failure = errors.New("it does not answer")
 	c.compare(t.Context())
 	families, err := registry.Gather()
 	require.NoError(t, err)
-	require.Empty(t, families, "its clock is unknown")
+	require.Empty(t, families, "their clocks are unknown")
 }
