@@ -227,7 +227,7 @@ func (h *Hub) dispatchPublished(ctx context.Context) error {
 
 		h.dispatch(groups, last)
 		from = last + 1
-		clear(buf) // do not keep events alive that the ring drops
+		clear(buf[:cap(buf)]) // do not keep events alive that the ring drops
 	}
 	return nil
 }
