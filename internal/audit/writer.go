@@ -59,9 +59,9 @@ func (w *writer) run() {
 		if !w.writeBatch(b.lines) {
 			// The log is closed and cannot be written. The lines that were queued meanwhile are
 			// lost too.
-			last, _ := w.takeBatch(nil)
+			queuedMeanwhile, _ := w.takeBatch(nil)
 			w.notifyWaiters(b, ErrStuck)
-			w.notifyWaiters(last, ErrStuck)
+			w.notifyWaiters(queuedMeanwhile, ErrStuck)
 			w.closeOutput(false)
 			return
 		}
@@ -77,7 +77,7 @@ func (w *writer) run() {
 		if spare = b.lines; cap(spare) > maxQueued/8 {
 			spare = nil // release a buffer that became large under load
 		}
-		if idle == nil && w.resumed {
+		if hasWrittenLine := w.resumed; hasWrittenLine && idle == nil {
 			idle = time.Tick(idleInterval)
 		}
 		if !w.cfg.Block {
@@ -112,12 +112,13 @@ func (w *writer) writeBatch(lines []byte) bool {
 		w.resumed = true
 	}
 
-	// The output is prepared before the lines are linked, because the first line of a file gets a
-	// mark, which its hash covers.
+	// Linking adds the fields of the hash chain to each line. The output is prepared before that,
+	// because prepare may begin a new file. The first line of a file gets a mark, and the line's
+	// hash covers this mark.
 	for len(lines) > 0 {
 		chunk := lines[:wholeLinesSize(lines, maxChunk)]
-		size := len(chunk) + maxChainFields*bytes.Count(chunk, []byte{'\n'})
-		if !w.retry(lines, func() error { return w.prepare(size) }) {
+		maxLinkedSize := len(chunk) + maxChainFields*bytes.Count(chunk, []byte{'\n'})
+		if !w.retry(lines, func() error { return w.prepare(maxLinkedSize) }) {
 			return false
 		}
 

@@ -132,6 +132,7 @@ func (s *Store) hasExpired(conn *trackedConn, now time.Time) bool {
 }
 
 // checkStillTrusted returns the reason for which an open connection must end, nil if there is none.
+// have is the present content of the store's files.
 func (s *Store) checkStillTrusted(have *fileSet, conn *trackedConn, now time.Time) error {
 	if err := s.checkRevoked(have, conn.shown, conn.verified); err != nil {
 		return err
@@ -141,7 +142,8 @@ func (s *Store) checkStillTrusted(have *fileSet, conn *trackedConn, now time.Tim
 	}
 
 	// Only a connection that was verified with TrustedCAFile can lose its authority.
-	hasAuthority := s.slots.trusted >= 0 && len(conn.verified) > 0
+	hasTrustedCAFile := s.slots.trusted >= 0
+	hasAuthority := hasTrustedCAFile && len(conn.verified) > 0
 	if !s.cfg.EndsWithAuthority || !hasAuthority {
 		return nil
 	}

@@ -103,21 +103,21 @@ func (f *finding) spansToOffer() []span {
 }
 
 // explainMissing returns the error for a state that is in no restorable span. It names the nearest
-// states that can be restored instead. w is the user's request.
+// states that can be restored instead. found has at least one cluster. w is the user's request.
 func explainMissing(found []finding, until Until, w when.When) *MissingError {
 	e := &MissingError{}
-	for _, f := range found {
-		if until == (Until{}) {
-			// The user wants the newest state. The span that should have it lacks its last objects.
-			e.Reachable = f.fitting[0].To
-			e.text = fmt.Sprintf(
-				"the newest state in the archive cannot be restored, because objects are missing; the last one before it is --at=%q",
-				describePosition(e.Reachable, w))
-			return e
-		}
+	if wantsNewest := until == (Until{}); wantsNewest {
+		// The span that should have the newest state lacks its last objects.
+		e.Reachable = found[0].fitting[0].To
+		e.text = fmt.Sprintf(
+			"the newest state in the archive cannot be restored, because objects are missing; the last one before it is --at=%q",
+			describePosition(e.Reachable, w))
+		return e
+	}
 
-		// Reachable is the latest end of a span before the state, and Next the earliest beginning
-		// after it. Their index is 0 as long as no such span is found.
+	// Reachable is the latest end of a span before the state, and Next the earliest beginning after
+	// the state. Their index is 0 as long as no such span is found.
+	for _, f := range found {
 		for _, s := range f.spans {
 			endsBefore := until.compare(s.To) < 0
 			if endsBefore && (e.Reachable.Index == 0 || until.comparePositions(s.To, e.Reachable) > 0) {
@@ -204,6 +204,8 @@ func (c *Catalog) planByClocks(until Until, choice Choice, w when.When) (*Plan, 
 			return behind, nil
 		}
 	}
+
+	// The plans differ, or the time is before the archive by one of the two clocks.
 	return nil, &AmbiguousError{Candidates: candidates, text: c.explainClocks(candidates, w)}
 }
 

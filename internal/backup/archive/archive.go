@@ -330,7 +330,9 @@ func parseSegment(line, text string) (s Segment, ok bool) {
 	}
 
 	last, first, term, revision, millis, checksum, member := n[0], n[1], n[2], n[3], n[4], n[5], n[6]
-	if first == 0 || first > last || revision > math.MaxInt64 || millis > maxTime || checksum > math.MaxUint32 {
+	hasValidIndexes := 0 < first && first <= last // raft's indexes begin at 1
+	fitsFields := revision <= math.MaxInt64 && millis <= maxTime && checksum <= math.MaxUint32
+	if !hasValidIndexes || !fitsFields {
 		return s, false
 	}
 
@@ -387,7 +389,8 @@ func parseEnd(line, text string) (e End, ok bool) {
 	}, true
 }
 
-// parseOrigin parses the result of Origin.String.
+// parseOrigin parses text, the result of Origin.String for the timeline line. The text is
+// CLUSTER.RAFT, followed by the point of the branch if the timeline branches off from another one.
 func parseOrigin(line, text string) (o Origin, ok bool) {
 	cluster, rest, _ := strings.Cut(text, ".")
 	raft, from, isBranch := strings.Cut(rest, ".")
@@ -470,7 +473,9 @@ func ParsePointID(text string) (PointID, error) {
 		bump, bumpErr := strconv.ParseInt(parts[2], 10, 64)
 		p := PointID{Line: parts[0], Index: index, Bump: bump}
 		_, isLine := parseLineID(p.Line)
-		if isLine && indexErr == nil && bumpErr == nil && index > 0 && bump >= 0 && p.String() == text {
+		hasValidNumbers := indexErr == nil && bumpErr == nil && index > 0 && bump >= 0
+		// The comparison with String rejects other spellings of a number, such as 007 or +7.
+		if isLine && hasValidNumbers && p.String() == text {
 			return p, nil
 		}
 	}

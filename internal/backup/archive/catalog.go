@@ -254,6 +254,7 @@ func (l *Line) Gaps() []Range {
 		before = r.To
 	}
 
+	// Another gap follows the last range if the timeline is known to have had later entries.
 	if last, _ := l.lastKnown(); last > before.Index {
 		gaps = append(gaps, Range{From: before})
 	}
@@ -293,18 +294,19 @@ func (f *follower) next(from Position) (farthest Segment, found bool) {
 var errEnough = errors.New("the listing has what is needed")
 
 // ReadEnds lists the new objects of an archive, without listing everything. ends are the names of
-// the newest segments that the caller has seen, at most one of each timeline, in ascending order.
-// The result has:
-//   - of these timelines, the given segments and the later ones
-//   - all other timelines that began after the first of them
-//   - of the first one, the full snapshots from full on, or all of them if full is nil
-//   - if audit is set, all segments of the first one since its newest full snapshot, so that the
-//     caller can see whether one is missing
+// the newest segments that the caller has seen, in ascending order. There must be at least one, and
+// at most one of each timeline. The timeline of ends[0] is called the first timeline here. The
+// result has:
+//   - of each timeline in ends, the given segment and the later ones
+//   - all other timelines that began after the first timeline
+//   - of the first timeline, the full snapshots from full on, or all of them if full is nil
+//   - if audit is set, all segments of the first timeline since its newest full snapshot, so that
+//     the caller can see whether a segment is missing
 func ReadEnds(ctx context.Context, t Target, full *Full, ends []string, audit bool) (*Catalog, error) {
 	c := &Catalog{}
 
 	// List the full snapshots first, because an audit begins at the newest one.
-	after := ""
+	after := "" // list all of them, unless full belongs to the first timeline
 	if full != nil && lineDir(full.Name()) == lineDir(ends[0]) {
 		after = nameBefore(full.Name())
 	}

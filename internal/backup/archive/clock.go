@@ -117,24 +117,26 @@ func (c *TrustedClock) Update(
 		c.began = at
 	}
 
-	before, own := c.current.Load(), readings[0]
+	before := c.current.Load() // the last decision, nil if there was none
+	own := readings[0]
 	chosen, isDecided := findMajority(readings)
 
-	// The only member of a cluster needs the target for a majority, but reads its clock only once
-	// per targetInterval. In between, the member's clock decides if it agrees with the last
-	// decision.
+	// The only member of a cluster needs the target's clock for a majority, but reads that clock
+	// only once per targetInterval. In between, the member's own clock decides, provided that it
+	// agrees with the last decision.
 	isConfirmed := before != nil && !before.isDisputed() && at.Sub(c.targetRead) < targetInterval
 	if !isDecided && count == 1 && isConfirmed {
 		trusted := ClockReading{Ahead: before.timeAt(at).Sub(at)}
 		chosen, isDecided = own, own.agreesWith(trusted)
 	}
 
+	// Without a majority, ask the target. guess is the clock to use if that gives none either.
 	var guess ClockReading
 	var targetErr error
 	if !isDecided {
-		// The clock that is most ahead is the best guess, because a clock that was not set since
-		// its machine started is behind. The clock of the target is still better, because a server
-		// has it.
+		// Among the members, the clock that is most ahead is the best guess, because a clock that
+		// was not set since its machine started is behind. The target's clock is a better guess
+		// than any of them, because the target is a server.
 		guess = slices.MaxFunc(readings, func(a, b ClockReading) int { return cmp.Compare(a.Ahead, b.Ahead) })
 		var target ClockReading
 		if target, targetErr = readTarget(); targetErr == nil {
@@ -151,6 +153,7 @@ func (c *TrustedClock) Update(
 	case isOnlyClock:
 		c.set(at, own, []ClockReading{own})
 	case before == nil && at.Sub(c.began) >= patience:
+		// No majority has formed since the start. Guess, and record that any clock may be right.
 		c.set(at, guess, readings)
 	}
 }
@@ -255,8 +258,9 @@ func (l *Line) aheadAt(index uint64, clock chosenClock) time.Duration {
 // tell. A time is zero if it is unknown.
 type period struct{ from, to time.Time }
 
-// dateBy returns the time of a position. If no majority of clocks agreed then, it is the time of
-// the given clock, but not later than the next note and not outside of the period in.
+// dateBy returns the time of a position. That is the archived time if a majority of clocks agreed
+// on it. Otherwise it is the time that the given clock showed, limited to the period in, during
+// which the timeline was written.
 func (l *Line) dateBy(clock chosenClock, p Position, in period) time.Time {
 	i := l.findClockNote(p.Index)
 	if i < 0 || !l.Clocks[i].IsDisputed() {
@@ -264,10 +268,10 @@ func (l *Line) dateBy(clock chosenClock, p Position, in period) time.Time {
 	}
 
 	at := p.Time.Add(clock(l.Clocks[i]))
-	if i+1 < len(l.Clocks) {
+	if i+1 < len(l.Clocks) { // the entry cannot be later than the next note, which follows it
 		at = earlier(at, l.Clocks[i+1].Latest)
 	}
-	if !in.to.IsZero() {
+	if !in.to.IsZero() { // zero means that the end of the period is unknown
 		at = earlier(at, in.to)
 	}
 	return later(at, in.from)
@@ -327,21 +331,25 @@ func (l *Line) datedBy(clock chosenClock, in period) *Line {
 func (c *Catalog) datedBy(clock chosenClock) *Catalog {
 	dated := &Catalog{labels: c.labels}
 	for _, l := range c.Lines {
-		// The period begins at the branch. If the timeline before had ended by then, it begins when
-		// that timeline was last written.
+		// Find the period in which l was written. It begins at the entry at which l branches off
+		// from its parent. If the parent had stopped before l began, the period begins only when
+		// the parent was last written.
 		var in period
-		for _, before := range dated.Lines {
-			if !l.branchesOff(before) {
+		for _, parent := range dated.Lines {
+			if !l.branchesOff(parent) {
 				continue
 			}
-			in.from = before.timeBefore(l.Before().Index)
-			undated := findLine(c.Lines, before.ID) // before with its archived times, as l has them
-			if !undated.wentOnBeside(l) {
-				_, in.from = before.lastKnown()
+			in.from = parent.timeBefore(l.Before().Index)
+
+			// l still has its archived times, so compare it with the parent's archived times.
+			archivedParent := findLine(c.Lines, parent.ID)
+			if !archivedParent.wentOnBeside(l) {
+				_, in.from = parent.lastKnown()
 			}
 		}
 
-		// The period ends when the first timeline begins that has replaced l.
+		// The period ends with the earliest beginning of a timeline that has replaced l. in.to
+		// stays zero if there is none.
 		for _, next := range c.Lines {
 			began := next.beganBy(mostAhead)
 			hasReplaced := next.branchesOff(l) && !l.wentOnBeside(next)

@@ -51,11 +51,11 @@ const restoredRevision = 1e15
 
 // identifyLines returns for each timeline the ID of its cluster.
 //
-// The origin of a timeline has this ID. Early versions wrote no origins. Their timelines belong to
-// the same cluster if they have the same raft cluster ID. A restore changes that ID, but it can be
-// recognised by its high revisions.
+// The origin of a timeline has this ID. Early versions of Dolmen wrote no origins. Their timelines
+// belong to the same cluster if they have the same raft cluster ID. A restore changes the raft
+// cluster ID, so a restored timeline is recognised by its high revisions instead.
 func (c *Catalog) identifyLines() []string {
-	ids := make([]string, len(c.Lines))
+	ids := make([]string, len(c.Lines)) // "" as long as the cluster of a timeline is unknown
 	for i, l := range c.Lines {
 		if l.Origin != nil {
 			ids[i] = l.Origin.Cluster
@@ -166,17 +166,20 @@ func (c *Cluster) history(line string, onlyEnded bool) []*Line {
 	return lines
 }
 
-// findBefore returns the timeline from which l branches off, nil if there is none. If l does not
-// say it, because an early version began it, the result is the newest earlier timeline that had
-// ended by then.
+// findBefore returns the timeline from which l branches off, nil if there is none. Early versions
+// of Dolmen did not record the branch. For their timelines, the result is the newest earlier
+// timeline that had ended when l began.
 func (c *Cluster) findBefore(l *Line) *Line {
-	// The first timeline of a cluster has an empty from.Line, for which findLine returns nil.
-	isFirst := l.Origin != nil && l.Origin.Cluster == l.ID
-	if from := l.Before(); from.Line != "" || isFirst {
+	if from := l.Before(); from.Line != "" {
 		if from.Line >= l.ID {
 			return nil // the origin is wrong: a new timeline has a greater ID than all others
 		}
 		return findLine(c.Lines, from.Line)
+	}
+
+	// A cluster has the ID of its first timeline, and that one branches off from no other.
+	if isFirst := l.Origin != nil && l.Origin.Cluster == l.ID; isFirst {
+		return nil
 	}
 
 	for _, before := range slices.Backward(c.Lines[:slices.Index(c.Lines, l)]) {
@@ -277,6 +280,7 @@ func FindClusters(all []*Cluster, name string) ([]*Cluster, error) {
 		return all, nil
 	}
 
+	// Look for a whole ID or label first, and only then for the beginning of an ID.
 	found := slices.DeleteFunc(slices.Clone(all), func(c *Cluster) bool { return c.ID != name && c.Label != name })
 	if len(found) == 0 {
 		found = slices.DeleteFunc(slices.Clone(all), func(c *Cluster) bool { return !strings.HasPrefix(c.ID, name) })
@@ -339,6 +343,7 @@ func (l *Line) findShared(s Segment) uint64 {
 		return cmp.Compare(own.Index, index)
 	})
 	if found {
+		// A segment of l ends at the same index. Term and checksum tell whether the entry is equal.
 		if same := l.Segments[i]; same.Term == s.Term && same.Checksum == s.Checksum {
 			return s.Index
 		}
@@ -352,8 +357,8 @@ func (l *Line) findShared(s Segment) uint64 {
 		return 0
 	}
 
-	// No checksum can prove such a match, so the term and the raft cluster ID decide. The ID must
-	// be known, and the caller compares it.
+	// The name of s has no checksum for that entry, so the term and the raft cluster ID decide.
+	// The caller compares the IDs, which proves nothing if they are unknown (0).
 	last := l.Segments[i-1]
 	if l.raft != 0 && last.Index >= s.First && last.Term == s.Term {
 		return last.Index
@@ -425,7 +430,8 @@ func (f *finding) joinSpans() {
 func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) []string {
 	lines := c.Lines
 	if current != "" {
-		lines = c.history(current, true)
+		const onlyEnded = true
+		lines = c.history(current, onlyEnded)
 	}
 
 	// newest is the time of the newest restorable state in all timelines.
@@ -448,7 +454,7 @@ func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) [
 	}
 
 	if keep <= 0 || newest.IsZero() {
-		return nil
+		return nil // retention is off, or no state can be restored
 	}
 
 	limit := earlier(until, newest).Add(-keep) // states after it stay restorable
@@ -463,22 +469,29 @@ func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) [
 			names = l.appendAllNames(names)
 			continue
 		}
+		names = l.appendExpired(names, dated[i], limit)
+	}
+	return names
+}
 
-		// The newest full snapshot from before the limit is needed to restore the states after the
-		// limit. Older objects are not.
-		for _, f := range slices.Backward(dated[i].Fulls) {
-			if !dated[i].positionOf(f).Time.After(limit) {
-				allButNewest := l.Segments[:max(len(l.Segments)-1, 0)]
-				names = l.appendNames(names, allButNewest, f.Index)
-				break
-			}
+// appendExpired appends the names of the objects that are not needed to restore the timeline's
+// states after limit. dated is the same timeline with the times to compare, see datedBy.
+func (l *Line) appendExpired(names []string, dated *Line, limit time.Time) []string {
+	// The newest full snapshot from before the limit is needed to restore the states after the
+	// limit. Older objects are not. The newest segment stays, because members recognise their
+	// archive by it.
+	for _, f := range slices.Backward(dated.Fulls) {
+		if !dated.positionOf(f).Time.After(limit) {
+			allButNewest := l.Segments[:max(len(l.Segments)-1, 0)]
+			names = l.appendNames(names, allButNewest, f.Index)
+			break
 		}
+	}
 
-		// The newest End always stays, because it tells how far the timeline reached.
-		for k, e := range l.Ends[:max(len(l.Ends)-1, 0)] {
-			if dated[i].Ends[k].Time.Before(limit) {
-				names = append(names, e.Name())
-			}
+	// The newest End always stays, because it tells how far the timeline reached.
+	for i, e := range l.Ends[:max(len(l.Ends)-1, 0)] {
+		if dated.Ends[i].Time.Before(limit) {
+			names = append(names, e.Name())
 		}
 	}
 	return names

@@ -91,8 +91,8 @@ func Scrub(data []byte) []byte {
 // returns false for data that cannot be decoded.
 func mayHoldSecret(data []byte) bool {
 	for len(data) > 0 {
-		number, kind, n := protowire.ConsumeTag(data)
-		if n < 0 {
+		number, kind, tagBytes := protowire.ConsumeTag(data)
+		if tagBytes < 0 {
 			return false
 		}
 		switch number {
@@ -100,11 +100,11 @@ func mayHoldSecret(data []byte) bool {
 			return true
 		}
 
-		value := protowire.ConsumeFieldValue(number, kind, data[n:])
-		if value < 0 {
+		valueBytes := protowire.ConsumeFieldValue(number, kind, data[tagBytes:])
+		if valueBytes < 0 {
 			return false
 		}
-		data = data[n+value:]
+		data = data[tagBytes+valueBytes:]
 	}
 	return false
 }

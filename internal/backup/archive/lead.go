@@ -81,7 +81,7 @@ func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 func (c *Cluster) FindAbandoned(line string) *Line {
 	for _, l := range slices.Backward(c.Lines) {
 		if l.ID >= line {
-			continue
+			continue // IDs are in the order in which timelines began, so l is not an earlier one
 		}
 
 		// kept is the last entry of l that a later timeline has, 0 if none branches off from l.
@@ -91,12 +91,15 @@ func (c *Cluster) FindAbandoned(line string) *Line {
 				kept = max(kept, later.Before().Index)
 			}
 		}
+		if kept == 0 {
+			continue // without a branch, no later timeline has left l behind
+		}
 
-		// Names have revisions only for the ends of segments. So take the first segment that
-		// reaches kept and has a known revision. A higher revision in l proves that keys changed
-		// after the branch.
+		// The names of objects have revisions only for the ends of segments. So take the first
+		// segment that reaches the entry kept and has a known revision (not 0). A higher revision
+		// in l proves that keys changed after the branch.
 		i := slices.IndexFunc(l.Segments, func(s Segment) bool { return s.Index >= kept && s.Revision != 0 })
-		if kept != 0 && i >= 0 && l.Segments[i].Revision < l.HighestRevision() {
+		if i >= 0 && l.Segments[i].Revision < l.HighestRevision() {
 			return l
 		}
 	}

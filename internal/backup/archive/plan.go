@@ -97,6 +97,7 @@ func listSpans(lines []*Line) (spans []span) {
 		ranges := l.Ranges()
 		last, _ := l.lastKnown()
 		for i, r := range ranges {
+			// Objects are missing after the range if the timeline continues beyond it.
 			isCut := i+1 < len(ranges) || last > r.To.Index
 			s := span{Line: l, Range: r, unchangedUntil: r.To.Time, isCut: isCut}
 
@@ -143,7 +144,9 @@ func (c *Catalog) Plan(w when.When, choice Choice) (*Plan, error) {
 		if choice.Line != "" && choice.Line != p.Line {
 			return nil, fmt.Errorf("the point %s is not in the timeline %s", w.Point, choice.Line)
 		}
-		until, choice.Line, choice.Current = Until{Index: p.Index}, p.Line, ""
+		until = Until{Index: p.Index}
+		choice.Line = p.Line
+		choice.Current = "" // it would take precedence over Line
 	}
 
 	hasDisputedTimes := func(l *Line) bool { return slices.ContainsFunc(l.Clocks, ClockNote.IsDisputed) }
@@ -164,13 +167,14 @@ func (c *Catalog) plan(until Until, choice Choice, w when.When) (*Plan, error) {
 	if len(possible) == 0 {
 		return nil, explainMissing(findings, until, w)
 	}
+	// The user must choose if several clusters, or several timelines of one, may have the state.
 	if len(possible) > 1 || len(possible[0].fitting) > 1 {
 		return nil, newAmbiguousError(possible, until, w)
 	}
 
 	f := possible[0]
 	if len(f.spans) == 0 {
-		return nil, c.explainNothing("")
+		return nil, c.explainNothing("") // the cluster has no full snapshot
 	}
 
 	// At most one span has the state. Without one, nearest is the last span before the state.
@@ -183,6 +187,7 @@ func (c *Catalog) plan(until Until, choice Choice, w when.When) (*Plan, error) {
 		}
 	}
 
+	// The wanted state cannot be restored. If the user allows it, plan for the last state before.
 	if choice.AllowMissing && nearest != nil {
 		p := f.plan(nearest, Until{Index: nearest.To.Index})
 		p.End = nearest.To
@@ -203,15 +208,16 @@ func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 	isRestorable := false
 	for _, f := range chosen {
 		if len(f.lines) == 0 {
-			continue
+			continue // the chosen timeline is not in this cluster
 		}
 
 		f.spans = listSpans(f.lines)
 		if len(f.spans) > 0 {
 			isRestorable = true
 
-			// Spans are joined only in a search by revision or index. After a wrong clock, the
-			// times of a timeline can overlap with those of the timeline that continues it.
+			// Extend each timeline by the first segments of the timeline that continues it. A
+			// search by time must not do so, because a wrong clock can make the times of the two
+			// timelines overlap.
 			if until.Revision != 0 || until.Index != 0 {
 				f.joinSpans()
 			}
@@ -224,6 +230,8 @@ func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 		}
 
 		f.addAbandoned(until)
+
+		// Record when the cluster last ran, so that selectPossible can ignore a long dead one.
 		for _, l := range f.lines {
 			_, seen := l.lastKnown()
 			f.seen = later(f.seen, seen)
@@ -284,8 +292,9 @@ func selectPossible(all []finding, until Until) []finding {
 		}
 	}
 
-	// at is the time of the wanted state, and zero for a revision or an index. For the newest
-	// state, it is the last time at which any cluster has run.
+	// Leave out the clusters that had stopped long before the time at. That is the time of the
+	// wanted state, or for the newest state the last time at which any cluster has run. It is zero
+	// for a revision or an index, and then all clusters stay.
 	at := until.Time
 	if wantsNewest := until == (Until{}); wantsNewest {
 		for _, f := range all {
@@ -315,7 +324,9 @@ func (f *finding) selectSpans(until Until) {
 		return
 	}
 
-	// nearly has spans that ended so shortly before a time that they probably have its state.
+	// Both maps have at most one span of each timeline. The spans in fitting have the state. Those
+	// in nearly end so shortly before the wanted time that they probably have it. They count only
+	// if no span fits.
 	fitting, nearly := map[*Line]span{}, map[*Line]span{}
 	isByTime := !until.Time.IsZero()
 	for i, s := range f.spans {
@@ -341,14 +352,15 @@ func (f *finding) selectSpans(until Until) {
 	if len(fitting) == 0 {
 		fitting = nearly
 
-		// Of a timeline that had ended and the one that was restored from it, only the newer one
-		// counts. The loop needs a clone, because fitting and nearly are now the same map.
+		// Drop a timeline if another one in the map has replaced it, as after a restore. The loop
+		// needs a clone, because fitting and nearly are now the same map.
 		for next := range maps.Clone(nearly) {
 			maps.DeleteFunc(fitting, func(l *Line, _ span) bool { return next.branchesOff(l) && !l.wentOnBeside(next) })
 		}
 	}
 
-	// Iterate over the spans and not the map, to keep their order.
+	// Collect the spans of the map in their original order. Leave out a timeline that another one
+	// had already continued when the wanted state was current.
 	for _, s := range f.spans {
 		if fitting[s.Line] == s && !f.isReplaced(s.Line, until, fitting) {
 			f.fitting = append(f.fitting, s)
@@ -422,21 +434,24 @@ func (f *finding) plan(s *span, until Until) *Plan {
 		p.End = s.To
 	}
 
-	// Full snapshots are in order, so the last match wins.
+	// Take the last full snapshot of the span that is not after the wanted state.
 	for _, full := range s.Fulls {
-		if full.Index >= s.From.Index && full.Index <= s.To.Index && until.compare(s.positionOf(full)) <= 0 {
+		isInSpan := s.From.Index <= full.Index && full.Index <= s.To.Index
+		if isInSpan && !until.IsBefore(s.positionOf(full)) {
 			p.Full = full
 		}
 	}
 
-	// The first full snapshot belongs to the timeline in any case. Any other one does if a segment
-	// ends with the same entry. If the snapshot's checksum is unknown (0), the index is enough.
+	// A full snapshot may have been copied here from another timeline. The timeline's first one is
+	// trusted in any case. A later one is trusted if a segment ends with the same entry. If the
+	// snapshot's checksum is unknown (0), the same index is enough.
 	p.IsOwn = p.Full == s.Fulls[0] || slices.ContainsFunc(s.Segments, func(segment Segment) bool {
 		return segment.Index == p.Full.Index && (segment.Checksum == p.Full.Checksum || p.Full.Checksum == 0)
 	})
 
 	// Follow the segments up to the first one that passes the end. The replay stops inside it.
-	// If joinSpans has extended the span, its last segments are those of the next timeline.
+	// If the end is given by an index (not 0), a segment that ends exactly there is enough. If
+	// joinSpans has extended the span, its last segments are those of the next timeline.
 	at := p.Full.Position
 	segments := newFollower(slices.Concat(s.Segments, s.next.beginning()), at.Index)
 	for until.Index == 0 || at.Index < until.Index {
@@ -446,7 +461,7 @@ func (f *finding) plan(s *span, until Until) *Plan {
 		}
 		p.Segments = append(p.Segments, next)
 		at = at.Extend(next.Position)
-		if until.compare(at) > 0 {
+		if until.IsBefore(at) {
 			break
 		}
 	}

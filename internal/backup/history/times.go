@@ -73,12 +73,13 @@ type TimeIndex struct {
 	ended bool
 }
 
-// Add records a sample: revision is current at the time now. If Refresh was told a higher revision
-// shortly before, that one is recorded.
+// Add records a sample: revision is current at the time now. If Refresh has reported a higher
+// revision within the last MaxGap, Add records that revision instead.
 //
-// added is false if the sample was dropped, because the clock is behind the index. replaced is true
-// if later samples were removed for this one: the store has returned to an earlier revision, or the
-// clock was set back for good. It is also true if the sample begins a second span of a revision.
+// added is false if the sample was dropped, because the clock is behind the index. replaced tells a
+// TimeFile that appending a record is not enough, and that it must rewrite its file. That is so if
+// Add has removed earlier samples, because the store has returned to an earlier revision or the
+// clock was set back for good. It is also so if the sample begins a second span of a revision.
 func (ti *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 	ti.mu.Lock()
 	defer ti.mu.Unlock()
@@ -95,7 +96,7 @@ func (ti *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 		ti.spans = ti.spans[:len(ti.spans)-1]
 	}
 	replaced = len(ti.spans) < before
-	ti.ended = ti.ended || replaced
+	ti.ended = ti.ended || replaced // the revision of the span that is now last was not current throughout
 
 	// If the clock was set back by less than maxStep, date the sample just after the last one.
 	if n := len(ti.spans); n > 0 && at <= ti.spans[n-1].to && at > ti.spans[n-1].to-maxStep.Milliseconds() {
@@ -109,13 +110,8 @@ func (ti *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 			return false, replaced
 		}
 
-		// The clock counts as corrected. Cut the index off before this sample.
-		for len(ti.spans) > 0 && ti.spans[len(ti.spans)-1].from >= at {
-			ti.spans = ti.spans[:len(ti.spans)-1]
-		}
-		if n := len(ti.spans); n > 0 {
-			ti.spans[n-1].to = min(ti.spans[n-1].to, at-1)
-		}
+		// The clock counts as corrected, so the later times in the index were wrong.
+		ti.dropTimesFrom(at)
 		replaced = true
 	}
 	ti.behind = 0
@@ -142,6 +138,17 @@ func (ti *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 	return true, replaced
 }
 
+// dropTimesFrom cuts the index off just before the time at, in Unix milliseconds. The caller holds
+// mu.
+func (ti *TimeIndex) dropTimesFrom(at int64) {
+	for len(ti.spans) > 0 && ti.spans[len(ti.spans)-1].from >= at {
+		ti.spans = ti.spans[:len(ti.spans)-1]
+	}
+	if n := len(ti.spans); n > 0 {
+		ti.spans[n-1].to = min(ti.spans[n-1].to, at-1)
+	}
+}
+
 // Refresh tells the index that a revision is current, so that lookups know it before the next Add.
 // It records nothing, so it may be called any number of times.
 func (ti *TimeIndex) Refresh(now time.Time, revision int64) {
@@ -154,7 +161,7 @@ func (ti *TimeIndex) Refresh(now time.Time, revision int64) {
 		if revision < last.revision || at <= last.to-maxStep.Milliseconds() {
 			return // the store or the clock was set back, which the next Add decides
 		}
-		at = max(at, last.to)
+		at = max(at, last.to) // the clock may have been set back by less than maxStep
 	}
 
 	// A lower revision than that of latest is out of date, and is ignored.
@@ -214,6 +221,7 @@ func (ti *TimeIndex) RevisionAt(t, now time.Time) (int64, error) {
 		return 0, fmt.Errorf("%w: %s", ErrFuture, formatTime(t))
 	}
 
+	// next is the first span that begins after t. If no span precedes it, t is before all samples.
 	at := t.UnixMilli()
 	next := sort.Search(ti.length(), func(i int) bool { return ti.span(i).from > at })
 	if next == 0 {

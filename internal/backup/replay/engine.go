@@ -142,7 +142,7 @@ func (e *scratchEngine) removeRevision(key []byte) error {
 func (e *scratchEngine) reclaimSpace(ctx context.Context) error {
 	e.revisions = slices.DeleteFunc(e.revisions, func(s storedRevision) bool { return s.sub&removedBit != 0 })
 
-	if removedShare*e.removedBytes <= e.values.size() {
+	if isWorthCopying := removedShare*e.removedBytes > e.values.size(); !isWorthCopying {
 		return nil
 	}
 
@@ -162,7 +162,8 @@ func (e *scratchEngine) reclaimSpace(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if err := e.values.removeBefore(s.offset); err != nil { // values are copied in the order of their offsets
+		// Values are copied in the order of their offsets, so the files before this one are done.
+		if err := e.values.removeBefore(s.offset); err != nil {
 			return err
 		}
 		if s.offset, err = e.values.append(value); err != nil {
@@ -298,21 +299,27 @@ func (s *scratchSnapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value [
 	}
 
 	if !reverse {
-		more, err := s.scanRevisions(revisions, writeBytes, fn)
-		for i := 0; i < len(names) && more && err == nil; i++ {
-			more = fn([]byte(names[i]), s.tables[names[i]])
+		if more, err := s.scanRevisions(revisions, writeBytes, fn); err != nil || !more {
+			return err
 		}
-		return err
+		for _, name := range names {
+			if !fn([]byte(name), s.tables[name]) {
+				return nil
+			}
+		}
+		return nil
 	}
 
-	// In reverse, each value is read separately, because a valueReader only reads forward.
 	for _, name := range slices.Backward(names) {
 		if !fn([]byte(name), s.tables[name]) {
 			return nil
 		}
 	}
+
+	// In reverse, each value is read separately, because a valueReader only reads forward.
+	const noReadAhead = 0
 	for i := range slices.Backward(revisions) {
-		if more, err := s.scanRevisions(revisions[i:i+1], 0, fn); err != nil || !more {
+		if more, err := s.scanRevisions(revisions[i:i+1], noReadAhead, fn); err != nil || !more {
 			return err
 		}
 	}

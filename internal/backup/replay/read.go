@@ -51,7 +51,8 @@ func ReadKeys(ctx context.Context, o Options, r Range, fn func(*mvccpb.KeyValue)
 		v := s.AcquireView()
 		defer v.Release()
 
-		for page := (mvcc.RangeOptions{Key: r.Key, End: r.End, Limit: readKeys, MaxBytes: readBytes}); ; {
+		page := mvcc.RangeOptions{Key: r.Key, End: r.End, Limit: readKeys, MaxBytes: readBytes}
+		for {
 			res, err := v.KV.Range(page)
 			if err != nil {
 				return err
@@ -170,12 +171,15 @@ func (h *replayedHistory) passVersions(ctx context.Context, eng engine.Engine) (
 	return errors.Join(failed, err)
 }
 
-// passVersion calls fn for a revision in the engine, if its key is in the range. key and value are
-// those of the engine.
+// passVersion calls fn for a revision in the engine, if its key is in the range. key and value
+// are the record in the engine: key encodes the revision, and value has the client's key and value.
 func (h *replayedHistory) passVersion(eng engine.Engine, key, value []byte, revision int64, tombstone bool) error {
 	stored, err := mvcc.DecodeKeyValue(value)
-	if err != nil || !h.keys.contains(stored.Key) {
+	if err != nil {
 		return err
+	}
+	if !h.keys.contains(stored.Key) {
+		return nil
 	}
 
 	// A deletion has only its key and revision. A put replaces both with the stored key-value.
@@ -190,7 +194,7 @@ func (h *replayedHistory) passVersion(eng engine.Engine, key, value []byte, revi
 		}
 	}
 
-	if h.latest != nil {
+	if wantsPrevious := h.latest != nil; wantsPrevious {
 		if e.PrevKv, err = h.replaceLatest(eng, key, stored.Key, tombstone); err != nil {
 			return fmt.Errorf("read the version before revision %d: %w", revision, err)
 		}

@@ -237,6 +237,7 @@ var errFound = errors.New("the end was found")
 // Locate returns the position of the last entry of a plan. If the archive does not tell which entry
 // this is, Locate replays the plan.
 func Locate(ctx context.Context, o Options) (end archive.Position, err error) {
+	// locateEnd relies on the name of the full snapshot, so check that the object has this name.
 	if err := o.checkFull(ctx); err != nil {
 		return end, err
 	}
@@ -246,6 +247,7 @@ func Locate(ctx context.Context, o Options) (end archive.Position, err error) {
 		return end, err
 	}
 
+	// The archive lacks the revisions of the entries near the end, so only a replay can find it.
 	release, err := lockScratch(o.Files, o.Dir)
 	if err != nil {
 		return end, err
@@ -275,7 +277,8 @@ func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError)
 	// There is at most one candidate for each of the two clocks. With only one, the time is before
 	// the archive by the other clock, so it stays ambiguous.
 	first, last := e.Candidates[0], e.Candidates[len(e.Candidates)-1]
-	if len(e.Candidates) > 1 && first.Line == last.Line && first.Last.Index == last.Last.Index {
+	isSameState := first.Line == last.Line && first.Last.Index == last.Last.Index
+	if len(e.Candidates) > 1 && isSameState {
 		return last.Plan, nil
 	}
 	return nil, nil

@@ -133,8 +133,8 @@ func (r *replayer) replaySegment(ctx context.Context, s *segment) (finished bool
 		return false, err
 	}
 
-	// The header names the previous segment. If that ends at the last replayed entry, the checksums
-	// must match.
+	// The header names the previous segment. If that segment ends at the index of the last replayed
+	// entry, the checksum in its name must be that of the replayed entry.
 	previous, isSegment := archive.ParseSegment(s.header.Previous)
 	if isSegment && previous.Index == r.last.Index && r.isOther(previous.Checksum) {
 		return false, r.refuseHistory(s)
@@ -216,7 +216,7 @@ func (r *replayer) addEntry(ctx context.Context, s *segment, e *archive.Entry, r
 	if err != nil {
 		return wrapObject(s.Name(), before, err)
 	}
-	if change != nil {
+	if change != nil { // the state machine takes a membership change in place of a request
 		entry.Data, entry.Request, entry.ConfChange = nil, nil, change
 	}
 
@@ -348,9 +348,10 @@ func (r *replayer) finish(ctx context.Context) error {
 		return err
 	}
 
-	r.last.Revision, _ = r.state.Revisions()
+	r.last.Revision, _ = r.state.Revisions() // the archive may lack the revision of the last entry
 
-	// The full snapshot must belong to the timeline. One matching checksum is proof enough.
+	// The full snapshot may have been copied here from another timeline. If no name and no segment
+	// has ruled that out (isOwn), one matching checksum does.
 	isProvenOwn := r.isOwn || r.checksums > 0
 	if !isProvenOwn {
 		return r.handleDifference(r.newDifference(r.last.Revision,
@@ -369,7 +370,8 @@ func (r *replayer) removeCompacted(ctx context.Context) error {
 	}
 
 	for r.state.RemovalDue() {
-		if _, err := r.state.RemoveCompacted(removalStep, true); err != nil {
+		const finish = true // record the compaction as complete when its last revision is removed
+		if _, err := r.state.RemoveCompacted(removalStep, finish); err != nil {
 			return err
 		}
 		if err := ctx.Err(); err != nil {
@@ -401,7 +403,9 @@ func (r *replayer) point() *Point {
 // compareHere compares the replayed data with the checksums and the full snapshot that members have
 // archived at the index of the last applied entry, if there are any.
 func (r *replayer) compareHere(ctx context.Context) error {
-	before := r.checksums
+	// Consume the archived checksums up to the last entry. Those of earlier entries are skipped,
+	// because the replayed data has moved on. compareChecksum counts each match in r.checksums.
+	matchedBefore := r.checksums
 	for ; len(r.checks) > 0 && r.checks[0].Index <= r.last.Index; r.checks = r.checks[1:] {
 		if c := r.checks[0]; c.Index == r.last.Index {
 			if err := r.compareChecksum(c); err != nil {
@@ -411,8 +415,8 @@ func (r *replayer) compareHere(ctx context.Context) error {
 	}
 
 	// compareHere can be called several times at one index, but the snapshot is compared only once.
-	isFull := r.Compare != nil && r.Compare.Index == r.last.Index && !r.compared
-	if isFull {
+	isSnapshotDue := r.Compare != nil && r.Compare.Index == r.last.Index && !r.compared
+	if isSnapshotDue {
 		if err := r.compareFull(ctx); err != nil {
 			return err
 		}
@@ -420,7 +424,7 @@ func (r *replayer) compareHere(ctx context.Context) error {
 	}
 
 	// Record the last position without a difference, for the text of a later DifferenceError.
-	if isFull || r.checksums > before {
+	if isSnapshotDue || r.checksums > matchedBefore {
 		r.equal = r.last
 		r.equal.Revision, _ = r.state.Revisions()
 	}

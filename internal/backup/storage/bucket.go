@@ -57,7 +57,7 @@ type bucket struct {
 // to the server.
 func openBucket(address string, o Options) (*bucket, error) {
 	u, err := url.Parse(address)
-	if err != nil || u.User != nil || u.RawQuery != "" || u.Fragment != "" || u.Host == "" || u.Port() != "" {
+	if err != nil || !isBucketURL(u) {
 		return nil, errors.New(
 			"the address of backups in S3 must have the form s3://bucket/prefix; credentials and endpoint are settings of their own")
 	}
@@ -99,6 +99,12 @@ func openBucket(address string, o Options) (*bucket, error) {
 		return nil, fmt.Errorf("the settings for backups in S3: %w", err)
 	}
 	return b, nil
+}
+
+// isBucketURL reports whether u has a host, which names the bucket, and nothing else but a scheme
+// and a path.
+func isBucketURL(u *url.URL) bool {
+	return u.Host != "" && u.User == nil && u.Port() == "" && u.RawQuery == "" && u.Fragment == ""
 }
 
 // parseEndpoint parses the URL of an S3 server, which has only a scheme, a host and perhaps a port.
@@ -182,13 +188,13 @@ func (b *bucket) Create(ctx context.Context, name string, r io.Reader) error {
 	var first bytes.Buffer
 	_, err := io.CopyN(&first, source, partBytes)
 	switch {
-	case errors.Is(err, io.EOF):
+	case errors.Is(err, io.EOF): // the object is smaller than one part
 		err = b.uploadWhole(ctx, key, first.Bytes(), options)
 	case err == nil:
 		err = b.uploadParts(ctx, key, first.Bytes(), source, options)
 	}
 	if source.Err != nil {
-		return source.Err
+		return source.Err // reading r has failed, which is no fault of the server
 	}
 
 	// A server without conditional writes responds with NotImplemented. Set b.unconditional, so
@@ -226,8 +232,8 @@ func (b *bucket) uploadWhole(ctx context.Context, key string, content []byte, o 
 func (b *bucket) uploadParts(
 	ctx context.Context, key string, part []byte, rest io.Reader, o minio.PutObjectOptions,
 ) (err error) {
-	// The first request gets its own options, because the condition in o belongs to the last
-	// request.
+	// o may have the condition that the name must be free. That condition belongs to the request
+	// that completes the upload, so the request that begins it gets its own options.
 	begin := minio.PutObjectOptions{ServerSideEncryption: b.sse, ContentType: o.ContentType}
 	id, err := b.client.NewMultipartUpload(ctx, b.name, key, begin)
 	if err != nil {
@@ -417,6 +423,7 @@ func findCredentials(source string) (*credentials.Credentials, error) {
 	case InstanceCredentials:
 		return credentials.NewIAM(""), nil
 	case "":
+		// The credentials are in the environment or in AWS' file, see below.
 	default:
 		return nil, fmt.Errorf("the source of credentials for backups must be %q or empty", InstanceCredentials)
 	}

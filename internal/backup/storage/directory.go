@@ -71,8 +71,11 @@ func (d *directory) Create(ctx context.Context, name string, r io.Reader) error 
 	source := &archive.SourceReader{Context: ctx, Reader: r}
 	err = files.WriteAtomic(d.fsys, path, func(w io.Writer) error { _, err := io.Copy(w, source); return err },
 		checkFree)
-	if source.Err != nil || errors.Is(err, archive.ErrExists) {
-		return cmp.Or(source.Err, err)
+	if source.Err != nil {
+		return source.Err // reading r has failed, which is no fault of the target
+	}
+	if errors.Is(err, archive.ErrExists) {
+		return err
 	}
 	return d.explain("write", name, err)
 }
@@ -179,11 +182,11 @@ func (d *directory) selectEntries(dir, prefix, after string) ([]listed, error) {
 		name := dir + e.Name()
 		var isWanted bool
 		if e.IsDir() {
-			// The directory is needed if it lies within the prefix or leads to it. It must also
-			// sort behind after, or contain that name.
+			// The names of all objects in a subdirectory begin with its own name.
 			name += "/"
-			isWanted = (strings.HasPrefix(name, prefix) || strings.HasPrefix(prefix, name)) &&
-				(name > after || strings.HasPrefix(after, name))
+			mayHavePrefix := strings.HasPrefix(name, prefix) || strings.HasPrefix(prefix, name)
+			mayHaveGreaterNames := name > after || strings.HasPrefix(after, name)
+			isWanted = mayHavePrefix && mayHaveGreaterNames
 		} else {
 			isWanted = strings.HasPrefix(name, prefix) && name > after && !strings.HasSuffix(name, temporaryEnd)
 		}
@@ -231,8 +234,10 @@ func (d *directory) explain(operation, name string, err error) error {
 		kind = archive.ErrForbidden
 	}
 
-	if inPath := (*fs.PathError)(nil); errors.As(err, &inPath) {
-		err = inPath.Err // without the path, which follows
+	// The message below names the path, so drop the path from the cause.
+	var pathErr *fs.PathError
+	if errors.As(err, &pathErr) {
+		err = pathErr.Err
 	}
 	return fmt.Errorf("%s %s: %w: %w", operation, filepath.Join(d.root, name), kind, err)
 }

@@ -26,8 +26,11 @@ type regionalTransport struct {
 // RoundTrip implements http.RoundTripper. If the request is signed for another region than
 // us-east-1 but addressed to the fallback host, RoundTrip sends a copy to the host of that region.
 func (t regionalTransport) RoundTrip(request *http.Request) (*http.Response, error) {
-	signed := signedRegion.FindStringSubmatch(request.Header.Get("Authorization"))
-	if signed == nil || signed[1] == "us-east-1" || !fallbackHost.MatchString(request.URL.Host) {
+	region := "" // stays empty if the request is not signed
+	if match := signedRegion.FindStringSubmatch(request.Header.Get("Authorization")); match != nil {
+		region = match[1]
+	}
+	if region == "" || region == "us-east-1" || !fallbackHost.MatchString(request.URL.Host) {
 		return t.RoundTripper.RoundTrip(request)
 	}
 
@@ -39,7 +42,7 @@ func (t regionalTransport) RoundTrip(request *http.Request) (*http.Response, err
 		return nil, err
 	}
 
-	region, moved := signed[1], request.Clone(request.Context())
+	moved := request.Clone(request.Context())
 
 	// In the host, ${1} is the dot after a bucket's name, and ${2} is "s3." or "s3.dualstack.".
 	moved.URL.Host = fallbackHost.ReplaceAllString(request.URL.Host, "${1}${2}"+region+"."+amazonDomain(region))

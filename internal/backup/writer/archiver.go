@@ -223,12 +223,12 @@ func (a *Archiver) Run(ctx context.Context) error {
 // the status. If the round fails, the calls of TakeFull that wait for an upload to begin get the
 // error.
 func (a *Archiver) step(ctx context.Context, now time.Time) {
-	a.round.began = time.Now()
+	a.round.began = time.Now() // dateEntries measures from here how much time has passed since now
 	if a.round.started.IsZero() {
 		a.round.started = now
 	}
 
-	a.duty.led = a.Member.IsLeader()
+	a.duty.led = a.Member.IsLeader() // ArchiveRest needs this when the member stops
 
 	// Collect a finished upload even during the backoff, so that TakeFull returns.
 	a.finishFull(now)
@@ -238,7 +238,7 @@ func (a *Archiver) step(ctx context.Context, now time.Time) {
 
 	err := a.archive(ctx, now)
 	if ctx.Err() != nil {
-		return
+		return // the archiver stops, so an error says nothing about the target
 	}
 
 	a.updateStatus(err)
@@ -287,8 +287,9 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 		return nil // no round is due
 	}
 
-	// Find the missing changes and save the progress even if the survey fails. The status shows the
-	// lag during an outage, and the spool may then drop the last archived entry, see saveProgress.
+	// The survey lists the new objects of the archive. The next two steps run even if it fails.
+	// findMissing lets the status show the lag during an outage. saveProgress records where the
+	// archive ends, because the spool may drop the last archived entry during a long outage.
 	surveyErr := a.updateSurvey(ctx, now)
 	missing, err := a.findMissing(now)
 	if err = errors.Join(surveyErr, err, a.saveProgress(now)); err != nil {
@@ -374,7 +375,8 @@ func (a *Archiver) openTarget(ctx context.Context) error {
 		}
 	}
 
-	if settings.To != a.settings.To || settings.S3 != a.settings.S3 {
+	// An upload that is in progress would go to the old target.
+	if hasMoved := settings.To != a.settings.To || settings.S3 != a.settings.S3; hasMoved {
 		a.dropFull(errMoved)
 	}
 
@@ -389,7 +391,8 @@ func (a *Archiver) openTarget(ctx context.Context) error {
 	if a.known.Target == saved.Target {
 		current.Recipients, current.RenewAfter = a.known.Recipients, a.known.RenewAfter
 	}
-	a.settings, a.known.progress, a.known.saved = *settings, current, saved
+	a.settings = *settings
+	a.known.progress, a.known.saved = current, saved
 
 	// The next survey finds the timeline anew.
 	a.line, a.survey, a.duty.leaderIdle = nil, survey{}, condition{}

@@ -154,12 +154,12 @@ func (d *Driller) step(ctx context.Context, now time.Time) {
 	every := d.Settings().VerifyEvery
 	target, newest := d.Archive()
 	if every == 0 || target == "" {
-		d.skip("")
+		d.skip("") // drills are off or there is no archive, so clear any earlier obstacle
 		return
 	}
 
 	// Adopt the other members' results first, because their drills postpone the next one too.
-	others, unreachable := d.AskMembers(ctx)
+	others, askErr := d.AskMembers(ctx) // askErr names the members that do not answer
 	d.adoptResults(target, others)
 
 	// If this member leads, it leaves the drill to the first other member with the same target.
@@ -179,9 +179,9 @@ func (d *Driller) step(ctx context.Context, now time.Time) {
 		// Another member runs the drill.
 	default:
 		obstacle = d.findObstacle()
-		if obstacle == "" && unreachable != nil {
+		if obstacle == "" && askErr != nil {
 			obstacle = "another member does not answer, and two must not restore at the same time: " +
-				strings.ReplaceAll(unreachable.Error(), "\n", "; ")
+				strings.ReplaceAll(askErr.Error(), "\n", "; ")
 		}
 		mustRun = obstacle == ""
 	}
@@ -228,7 +228,7 @@ func (d *Driller) try(ctx context.Context, target, point string, began time.Time
 	start := time.Now()
 	restored, err := d.restore(ctx, target, point)
 	took := time.Since(start)
-	d.pause = pause{}
+	d.pause = pause{} // the member has survived the drill
 
 	result := DrillResult{Target: target, Ended: began.Add(took), Verified: restored}
 	var skipped skipError
@@ -245,7 +245,7 @@ func (d *Driller) try(ctx context.Context, target, point string, began time.Time
 		d.Logger.Error("the backup could not be restored, or differs from the members' data; see docs/backup.md",
 			zap.String("target", target), zap.Error(err))
 	default:
-		restored.At = result.Ended
+		result.Verified.At = result.Ended
 		d.Logger.Info("a drill has restored the backup, and it matches the members' data", zap.String("target", target),
 			zap.Int64("revision", restored.Revision), zap.Duration("took", took))
 	}

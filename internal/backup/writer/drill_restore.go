@@ -121,7 +121,7 @@ func (d *Driller) restore(ctx context.Context, target, point string) (*Restored,
 	if err := json.Unmarshal(out, &result); err != nil {
 		return nil, fmt.Errorf("read the result of 'backup verify': %w", err)
 	}
-	if result.Compared == "" {
+	if result.Compared == "" { // the command has compared the data with no full snapshot
 		return nil, skipError("the backup has a gap before its newest full snapshot, so that no other one leads to it")
 	}
 	return &Restored{Revision: result.Revision, Time: result.Time}, nil

@@ -117,9 +117,9 @@ func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Dur
 			return false, errYields
 		}
 		return false, nil
-	case a.line != nil:
+	case a.line != nil: // there is a timeline to continue
 		return isWanted || mayWrite(leads, a.wroteLast(), missing), nil
-	case leads || a.replacesLeader(ctx, now):
+	case leads || a.replacesLeader(ctx, now): // this member begins the timeline
 		return true, nil
 	}
 
@@ -132,6 +132,8 @@ func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Dur
 		return false, nil // a request keeps waiting
 	}
 
+	// The leader is overdue. If the cluster has no leader at all, this member begins the timeline
+	// for the requested snapshot. Otherwise the leader probably cannot use this member's target.
 	if isWanted && a.lacksLeader(ctx) {
 		a.duty.leaderless = true
 		return true, nil
@@ -181,8 +183,9 @@ func (a *Archiver) wroteLast() bool { return a.line != nil && a.line.end.Member 
 func (a *Archiver) mustYield(now time.Time) bool {
 	spooled := a.Spool.Extent()
 
-	// Without a timeline, the survey tells whether this member may lack the entries of one. The
-	// only member of a cluster never yields, because no other member can have the entries.
+	// With a timeline, the member lacks entries if there is a gap between the timeline and the
+	// spool. Without one, it lacks them if the survey could not compare a timeline with its log.
+	// The only member of a cluster never yields, because no other member can have the entries.
 	lacks := a.survey.mayHaveLine
 	if a.line != nil {
 		lacks = !spooled.IsEmpty() && spooled.First > a.line.end.Index+1
@@ -190,7 +193,8 @@ func (a *Archiver) mustYield(now time.Time) bool {
 	lacks = lacks && !a.Member.IsAlone()
 
 	a.duty.waits = nil
-	if until := a.duty.lacks.update(lacks, now).Add(yieldPeriod); lacks && now.Before(until) {
+	lacksSince := a.duty.lacks.update(lacks, now)
+	if until := lacksSince.Add(yieldPeriod); lacks && now.Before(until) {
 		a.duty.waits = &Wait{
 			Until:  until.UTC(),
 			Reason: "this member lacks changes that come next in the backup, and another one may have them",

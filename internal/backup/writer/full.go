@@ -78,7 +78,7 @@ func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 		return
 	}
 
-	a.measureReplay()
+	a.measureReplay() // updates a.known.Size
 	reason := decideFull(a.line.first, a.line.end.Position, a.line.full, a.known.Size, a.settings.FullEvery,
 		a.Clock.Time(now))
 
@@ -165,9 +165,9 @@ func (a *Archiver) finishFull(now time.Time) {
 		a.line.isReplayable = a.line.isReplayable || isNewerFull(&r.full, a.line.full)
 		a.line.full = &r.full
 
-		// known.Size is the size of the entries that a restore must replay. The snapshot covers
-		// those before its upload began. If known.Full has this index, measureReplay or an earlier
-		// upload has already deducted them.
+		// known.Size is the size of the entries that a restore must replay. Deduct the entries from
+		// before the upload, because the snapshot covers them. If known.Full is the snapshot's
+		// index, measureReplay or an earlier upload has already deducted them.
 		if a.known.Full != r.full.Index {
 			a.known.Full = r.full.Index
 			a.known.Size -= a.fulls.job.size
@@ -265,14 +265,15 @@ func (u *uploader) uploadFull(ctx context.Context) (full archive.Full, err error
 			Revision: data.Revision,
 			Time:     u.Clock.Time(time.Now()),
 		},
-		Compacted: max(data.Compacted, 0),
+		Compacted: max(data.Compacted, 0), // -1 means no compaction, but a name has no negative numbers
 		Member:    u.Header.Member,
 	}
 
-	// The spool has the time and the checksum of the snapshot's last entry, unless that was
-	// archived long ago.
-	u.Spool.Sync()
-	entries, err := u.Spool.Read(data.Index, 1)
+	// Take the time and the checksum of the snapshot's last entry from the spool. The spool lacks
+	// this entry if it was archived long ago.
+	u.Spool.Sync()     // the entry may still be in the spool's queue
+	const oneEntry = 1 // a limit in bytes; Read returns at least one entry
+	entries, err := u.Spool.Read(data.Index, oneEntry)
 	if err != nil {
 		return full, err
 	}

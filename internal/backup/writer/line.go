@@ -135,8 +135,9 @@ func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin,
 	case a.line != nil:
 		origin.From = a.line.point()
 	case hasSeenSegment:
-		// lostEnd is set if other members have extended the timeline to an entry that this member
-		// no longer has.
+		// This member knows a timeline, but its log does not continue it. lostEnd is the end of
+		// that timeline if other members have extended it to an entry that this member no longer
+		// has, and otherwise 0.
 		origin.From = archive.PointID{Line: last.Line, Index: max(last.Index, a.survey.lostEnd)}
 
 		// Without a lostEnd, the member's log differs from the timeline. This means that its data
@@ -145,8 +146,8 @@ func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin,
 	default:
 		// This member has seen no segment. Take the newest timeline that a removed member has
 		// written or that another member has seen.
-		cluster = ""
-		origin.From = a.survey.orphan
+		cluster = ""                  // the archive tells the cluster of that timeline, see below
+		origin.From = a.survey.orphan // the end of a removed member's timeline, or zero
 
 		// Ignore members that do not answer, because the others know the archive too.
 		others, _ := a.AskMembers(ctx)
@@ -161,8 +162,11 @@ func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin,
 	// If there is no point yet, only the note of a restore can give one.
 	if origin.From.Line == "" {
 		note, err := files.ReadJSON[archive.RestoreNote](a.Files, filepath.Join(a.Dir, archive.RestoreNoteFile))
-		if err != nil || note.Point == "" {
+		if err != nil {
 			return origin, err
+		}
+		if note.Point == "" {
+			return origin, nil // there is no note either, so a new cluster begins
 		}
 		if origin.From, err = archive.ParsePointID(note.Point); err != nil {
 			return origin, err
@@ -175,10 +179,14 @@ func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin,
 		return archive.Origin{}, err
 	}
 
-	// The archive lacks the point's timeline if the data was restored from another archive.
+	// clusterInArchive is "" if the archive lacks the point's timeline. If this member has never
+	// seen a segment here either, its data was restored from another archive.
 	if clusterInArchive == "" && !hasSeenSegment {
 		return newCluster, nil
 	}
+
+	// If neither the member nor the archive knows the cluster, the point's timeline counts as the
+	// cluster's first one, whose ID is also that of the cluster.
 	origin.Cluster = cmp.Or(cluster, clusterInArchive, origin.From.Line)
 	return origin, nil
 }
@@ -190,8 +198,10 @@ func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin,
 func (a *Archiver) inferOrigin(c *archive.Catalog, l *archive.Line) archive.Origin {
 	line, cluster := l.ID, cmp.Or(a.known.Cluster, l.ID)
 
-	// The catalog cannot read the cluster from encrypted segments.
-	if a.known.Cluster == "" && a.settings.Recipients == "" {
+	// The catalog finds the cluster in the headers of segments. It cannot read encrypted ones, so
+	// l then counts as the first timeline of its cluster.
+	isEncrypted := a.settings.Recipients != ""
+	if a.known.Cluster == "" && !isEncrypted {
 		cluster = c.ClusterOf(line).ID
 	}
 
@@ -331,8 +341,11 @@ func (a *Archiver) findHole(l *archive.Line, found *line) {
 	}
 
 	found.first = last.First
+
+	// a.known.First is the value of found.first in the previous round. If that value already shows
+	// a hole, an earlier round has reported it.
 	if lacksBase(a.known.First, found.full) {
-		return // an earlier round has found and reported the hole
+		return
 	}
 
 	a.status.addGap()

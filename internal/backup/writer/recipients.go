@@ -92,19 +92,21 @@ func (a *Archiver) checkRecipients() {
 	others, asked := a.OtherRecipients()
 	a.duty.unfit, a.duty.standsIn = "", false
 
-	// A member is clueless if an archive exists, but the member knows no earlier election and no
-	// other member answers. A clueless leader waits: it is connected to a majority, so it will soon
-	// have the answers.
+	// The election needs the answers of the others. So wait until they were asked. A leader also
+	// waits if it has nothing to go by: an archive exists, but the leader knows no earlier election
+	// and no other member answers. It is connected to a majority, so it will soon have answers.
 	anyAnswers := slices.ContainsFunc(others, func(o Recipients) bool { return !o.IsSilent })
 	allSilent := len(others) > 0 && !anyAnswers
 	hasArchive := !a.survey.newestLine.IsZero()
-	isClueless := hasArchive && a.known.Recipients == "" && allSilent
-	if !asked || (isClueless && a.Member.IsLeader()) {
+	hasNothingToGoBy := hasArchive && a.known.Recipients == "" && allSilent
+	if !asked || (hasNothingToGoBy && a.Member.IsLeader()) {
 		a.duty.unfit = reasonUnknownRecipients
 		return
 	}
 
-	// If the recipients change, all objects so far may be encrypted for the old ones.
+	// If the recipients change, all objects so far may be encrypted for the old ones. So a new full
+	// snapshot is needed after the highest index that the archive may have. a.known.Recipients is
+	// "" before the first election, which is no change.
 	elected := electRecipients(own, a.known.Recipients, others)
 	if a.known.Recipients != "" && a.known.Recipients != elected {
 		a.known.RenewAfter = max(a.Spool.Extent().Last.Index, a.known.Full)

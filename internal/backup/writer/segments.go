@@ -48,6 +48,7 @@ func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 		if err := a.beginLine(ctx, spooled.Last.Index, now); err != nil {
 			return err
 		}
+		// lostEnd is the end of the previous timeline if this member could not continue it, or 0.
 		a.reportGap(a.survey.lostEnd, spooled.Last.Index)
 	}
 
@@ -56,6 +57,7 @@ func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 		return err
 	}
 
+	// Times never run backwards in a timeline, so only a new one can have the right time again.
 	if !a.round.isShort && a.Member.IsLeader() && a.endsInFuture(now) {
 		a.Logger.Warn("the backup ends at a time in the future, because a clock was wrong; a new timeline follows",
 			zap.Stringer("target", a.target), zap.String("line", a.line.end.Line), zap.Time("end", a.line.end.Time))
@@ -70,7 +72,7 @@ func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 	if a.round.isShort {
 		a.round.examined = a.line.end.Index
 	}
-	a.recordMissing(time.Time{}, now)
+	a.recordMissing(time.Time{}, now) // the zero time means that no change is missing
 	return a.saveProgress(now)
 }
 
@@ -98,7 +100,8 @@ func (a *Archiver) extendLine(ctx context.Context, spooled Extent, now time.Time
 	}
 
 	for ; next <= spooled.Last.Index; next = a.line.end.Index + 1 {
-		if err := a.writeSegment(ctx, next, now, false); err != nil {
+		const always = false
+		if err := a.writeSegment(ctx, next, now, always); err != nil {
 			return err
 		}
 
@@ -202,8 +205,9 @@ func (a *Archiver) checkEmpty(ctx context.Context) error {
 // beginLine begins a new timeline. It stores the origin and a first segment, which begins with the
 // given entry. A full snapshot follows later.
 //
-// Members recognise their timeline by the last entry of a segment. So if the given entry is not
-// unique, beginLine appends one that is. Without a leader this is impossible.
+// Members recognise their timeline by the last entry of a segment. So if another cluster can have
+// the given entry too, beginLine first appends a unique entry to the raft log. It omits this if the
+// cluster has no leader, because no entry can be appended then.
 func (a *Archiver) beginLine(ctx context.Context, entry uint64, now time.Time) error {
 	first, err := a.readSpooled(entry)
 	if err != nil {
@@ -234,7 +238,8 @@ func (a *Archiver) beginLine(ctx context.Context, entry uint64, now time.Time) e
 	a.Logger.Info("beginning a new timeline in the backup", zap.Stringer("target", a.target), zap.String("line", id),
 		zap.String("cluster", origin.Cluster))
 	if err = a.storeMissingOrigin(ctx); err == nil {
-		err = a.writeSegment(ctx, entry, now, true)
+		const always = true // a timeline needs a first segment, even if its entries change nothing
+		err = a.writeSegment(ctx, entry, now, always)
 	}
 	if err != nil {
 		a.line = before
@@ -261,7 +266,7 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 	run = run.Before(settingsEnd).UpToUnique()
 	last := &run.Entries[len(run.Entries)-1]
 	if !always && firstChange(run.Entries) == nil && last.Index == a.Spool.Extent().Last.Index {
-		return nil
+		return nil // the run reaches the end of the spool, and none of its entries changes anything
 	}
 
 	changed, err := a.dateEntries(ctx, run.Entries, now)
@@ -350,6 +355,7 @@ func (a *Archiver) reportClock(now time.Time) {
 	a.clocks.reported = clockReport{isWrong: ahead.Abs() > archive.ClockTolerance, isDisputed: a.Clock.IsDisputed()}
 	switch {
 	case a.clocks.reported == was:
+		// Nothing has changed since the last log line.
 	case a.clocks.reported.isDisputed:
 		a.Logger.Warn(
 			"no majority of clocks agrees among the members and the backup target; times in the backup may be "+
@@ -396,7 +402,7 @@ func (c clockNoted) covers(o clockNoted) bool {
 func (a *Archiver) readClockNote(ctx context.Context) error {
 	line := a.line.end.Line
 	if a.clocks.noted.line == line && a.wroteLast() {
-		return nil
+		return nil // this member wrote the timeline's last segment, so it knows the last note
 	}
 
 	notes, err := archive.ReadClockNotes(ctx, a.target, line)
@@ -436,7 +442,9 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 	// lastUncertain is the index of the last entry with an uncertain time, 0 if there is none.
 	changed, lastUncertain := alignTimes(entries, a.line.end.Time, a.Clock.Time(present), limit)
 
-	// Decide which entries have uncertain times, and whether they need a new note.
+	// Decide which entries have uncertain times, and whether they need a new note. note would mark
+	// all entries from first on as uncertain. Its Time is the present, or the end of the timeline
+	// if that is in the future.
 	note := a.describeClocks(first-1, now)
 	needsNote := !wasDisputed // otherwise the last note already says that times are uncertain
 	switch end := a.line.end.Time; {
@@ -447,8 +455,9 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 	case wasDisputed: // a majority agrees again, but some entries still have the time of a wrong clock
 		lastUncertain = max(lastUncertain, findBehind(entries, note.Time, a.clocks.noted.latest))
 	case !end.IsZero() && note.Time.Sub(end) > archive.ClockTolerance:
-		// If alignTimes has found wrong times, the clock was set after the entries had got them.
-		// These entries were applied at some time between the end of the timeline and now.
+		// The timeline ended long ago. If alignTimes has found wrong times, the clock was set after
+		// the entries had got them. These entries were applied at some time between the end of the
+		// timeline and now. So their corrected times can be off by this distance, either way.
 		note.Earliest, note.Latest = end, note.Time.Add(note.Time.Sub(end))
 	default:
 		// The timeline is empty, or its end is at most ClockTolerance old. Corrected times then
@@ -456,10 +465,11 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 		lastUncertain = 0
 	}
 
-	// If the last note already ends an uncertain period that includes these entries, an earlier
-	// attempt to write this segment has written the notes.
+	// An earlier attempt to write this segment may have written its notes already. The last note
+	// then ends an uncertain period, and comes after all uncertain entries of this segment.
 	hasUncertain := lastUncertain > 0
-	if hasUncertain && !wasDisputed && lastUncertain < a.clocks.noted.next {
+	isAlreadyNoted := !wasDisputed && lastUncertain < a.clocks.noted.next
+	if hasUncertain && isAlreadyNoted {
 		return changed, nil
 	}
 	if hasUncertain && needsNote {
@@ -468,8 +478,9 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 		}
 	}
 
-	// End the uncertain period with a note whose three times are equal. If no entry of this segment
-	// is uncertain, the note precedes the first one.
+	// The last note, which may be the one just written, may begin an uncertain period. End that
+	// period before the first entry with a certain time, if this segment has such an entry. A note
+	// with three equal times does so.
 	firstCertain := max(lastUncertain+1, first)
 	if a.clocks.noted.isDisputed() && firstCertain <= last {
 		at := entries[firstCertain-first].Time

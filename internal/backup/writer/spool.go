@@ -148,6 +148,7 @@ func (s *Spool) Add(t Turn) {
 	}
 
 	s.queue.Lock()
+	// A queue without entries accepts a turn of any size.
 	if s.queue.bytes > 0 && s.queue.bytes+size > maxQueuedBytes {
 		s.queue.turns, s.queue.bytes = nil, 0 // the store notices the gap and logs it
 	}

@@ -94,6 +94,7 @@ func (s *store) load() error {
 		return fmt.Errorf("open the spool of the backup: %w", err)
 	}
 
+	// Find the newest file that has a valid entry, and remove the files after it.
 	for n := len(s.segments); n > 0; n-- {
 		newest := &s.segments[n-1]
 		content, err := files.ReadFile(s.Files, s.path(newest.first))
@@ -113,8 +114,8 @@ func (s *store) load() error {
 		s.segments = s.segments[:n-1]
 	}
 
-	// Remove the retired files, which retireFiles has emptied. It begins with the oldest, so all
-	// files up to the newest empty one are retired.
+	// Remove the files that were no longer needed before the restart. retireFiles empties such
+	// files, oldest first. So all files up to the newest empty one are obsolete.
 	for i, g := range slices.Backward(s.segments) {
 		if g.bytes == 0 {
 			for _, retired := range s.segments[:i+1] {
@@ -222,14 +223,15 @@ func (s *store) write(turns []Turn, selected selection) {
 // or if the older entries belong to another history, it empties the store first.
 func (s *store) appendTurns(turns []Turn) error {
 	for _, t := range turns {
-		// t.skipped is 0 unless the turn comes from Spool.Skip. s.last.Index is 0 while the store
-		// is empty, and an empty store can begin at any index.
+		// A turn from Spool.Skip says that the member got the data up to t.skipped without the
+		// entries. That leaves a gap if the store ends earlier. An empty store (s.last.Index is 0)
+		// has no gap, because it can begin at any index.
 		if s.last.Index != 0 && s.last.Index < t.skipped {
 			s.discard(fmt.Errorf("entries %d to %d are missing: another member has sent its data in their place",
 				s.last.Index+1, t.skipped))
 		}
 
-		applied := s.Clock.Time(t.Time)
+		appliedAt := s.Clock.Time(t.Time)
 		for i, e := range t.Entries {
 			index := e.GetIndex()
 			if index <= s.last.Index {
@@ -245,7 +247,7 @@ func (s *store) appendTurns(turns []Turn) error {
 				s.discard(fmt.Errorf("entries %d to %d are missing", s.last.Index+1, index-1))
 			}
 			entry := newEntry(e)
-			entry.Revision, entry.Time = t.Revisions[i], s.entryTime(&entry, applied)
+			entry.Revision, entry.Time = t.Revisions[i], s.entryTime(&entry, appliedAt)
 			if err := s.append(&entry); err != nil {
 				return err
 			}
@@ -327,8 +329,8 @@ func (s *store) writeChunks(count int) error {
 		s.failed = false // entries have reached the disk, so it works again
 	}
 
-	// Drop the chunks only after the sync. isSafe lets the raft log drop entries that have left
-	// memory.
+	// Drop the chunks only after the sync, because isSafe takes an entry for durable as soon as it
+	// has left memory. The raft log may then drop that entry.
 	s.recent.drop(count)
 	return nil
 }
@@ -336,9 +338,12 @@ func (s *store) writeChunks(count int) error {
 // writeChunk writes the records of a chunk to the newest file. When that is full, it continues in a
 // new one.
 func (s *store) writeChunk(c *chunk) error {
-	begin, end := 0, 0 // the part of the records that belongs to the newest file and is not written yet
+	// The loop assigns each record to a file, but writes only once for each file.
+	// c.records[begin:end] are the records that belong to the newest file and are not written yet.
+	begin, end := 0, 0
 	for index := c.first; index < c.end; index++ {
-		// Before a new file begins, the old one gets the records that were counted for it.
+		// If no file is open or the newest one is full, write the pending records and begin a new
+		// file.
 		if s.file == nil || s.segments[len(s.segments)-1].bytes >= s.fileBytes {
 			if err := s.writeRecords(c.records[begin:end]); err != nil {
 				return err
@@ -524,8 +529,9 @@ type retiredFiles struct {
 
 // retireFiles empties the oldest files. removeRetired removes them later.
 //
-// If all files are emptied, the next entry may have a gap before it. A crash must not bring the
-// older entries back then, so the newest file is emptied durably.
+// If all files are emptied, the next file need not continue where they ended. A crash must not
+// bring their entries back, because the spool would then have a gap. So the newest file is emptied
+// durably: load removes all files up to the newest empty one.
 func (s *store) retireFiles(count int) {
 	newest := len(s.segments) - 1
 	if count > newest { // all files are emptied, including the open one

@@ -34,13 +34,16 @@ func (s *segment) addMark(index uint64) {
 // selectPart returns the marks between which a file must be read. That part has the entry with the
 // index from, and at least maxBytes of records from there on, or else the rest of the file.
 func (s *segment) selectPart(from uint64, maxBytes int) (begin, end mark) {
+	// Start with the whole file, and narrow it down if the file has marks. next is the first mark
+	// after the wanted entry.
 	begin, end = mark{index: s.first}, mark{s.end, s.bytes}
 	next := sort.Search(len(s.marks), func(i int) bool { return s.marks[i].index > from })
 	if next > 0 {
 		begin = s.marks[next-1]
 	}
 
-	// The entry begins before the next mark. So maxBytes after that mark are enough.
+	// The wanted entry begins before the mark next. So it is enough to read up to the first mark
+	// that is at least maxBytes after that one.
 	if next < len(s.marks) {
 		limit := s.marks[next].offset + int64(maxBytes)
 		if i := sort.Search(len(s.marks), func(i int) bool { return s.marks[i].offset >= limit }); i < len(s.marks) {
@@ -148,7 +151,7 @@ func (s *store) read(b *Buffer, from uint64, maxBytes int) (Run, error) {
 	for i, g := range s.segments {
 		next := b.next(from)
 		if next < g.first || next >= g.end {
-			continue
+			continue // this file does not have the next entry
 		}
 		err := s.readSegment(b, &g, next, maxBytes-b.bytes)
 		if errors.Is(err, errDamaged) {
@@ -163,7 +166,7 @@ func (s *store) read(b *Buffer, from uint64, maxBytes int) (Run, error) {
 		}
 	}
 
-	// Allocate once for all chunks that are read.
+	// Continue with the chunks in memory. Allocate once for all of them.
 	b.content = slices.Grow(b.content, min(s.recent.bytes, maxBytes-b.bytes+s.recent.chunkBytes))
 	for i := range s.recent.chunks {
 		c := &s.recent.chunks[i]

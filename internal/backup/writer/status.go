@@ -172,9 +172,12 @@ func (b *statusBoard) setFull(r fullResult) {
 // round, nil if it succeeded.
 func (a *Archiver) updateStatus(err error) {
 	a.status.change(func(s *Status) {
-		s.Errors, s.Waiting = Errors{}, a.duty.waits
-		a.status.newest, a.status.point = a.known.Last, ""
-		s.Writer, s.UploadingFull = a.wroteLast() && err == nil, a.fulls.job != nil
+		s.Errors = Errors{} // the errors that persist are set again below and in reportError
+		s.Waiting = a.duty.waits
+		s.Writer = a.wroteLast() && err == nil
+		s.UploadingFull = a.fulls.job != nil
+		a.status.newest = a.known.Last
+		a.status.point = "" // no drill is possible, unless a point is set below
 
 		if a.line != nil {
 			s.Cluster, s.Line, s.Archived = a.line.origin.Cluster, a.line.end.Line, newPoint(a.line.end.Position)
@@ -204,18 +207,18 @@ func (a *Archiver) updateStatus(err error) {
 // reportError records in the status why nothing can be archived at present. err is nil if archiving
 // works. It logs only the first of several errors in a row, and when archiving works again.
 func (a *Archiver) reportError(err error) {
-	var before bool
+	var wasFailing bool
 	a.status.change(func(s *Status) {
 		if err != nil {
 			s.Error = err.Error()
 		}
-		before, a.status.failing = a.status.failing, err != nil
+		wasFailing, a.status.failing = a.status.failing, err != nil
 	})
 
 	switch {
-	case err != nil && !before:
+	case err != nil && !wasFailing:
 		a.Logger.Warn("the backup is stalled; retrying until it succeeds", zap.Error(err))
-	case err == nil && before:
+	case err == nil && wasFailing:
 		a.Logger.Info("the backup has resumed")
 	}
 }
@@ -281,7 +284,7 @@ func NewMetrics(status func() Status) []prometheus.Collector {
 		gauge("enabled", "Whether this member has a target for its backup (--backup-to).", func(s *Status) float64 {
 			return flag(s.Enabled)
 		}),
-		// The end of the backup is the last archived entry, see Status.Writer.
+		// The newest part of the backup is the last archived entry, see Status.Writer.
 		gauge("writer",
 			"Whether this member wrote the newest part of the backup. This is true of one member per cluster.",
 			func(s *Status) float64 { return flag(s.Writer) }),

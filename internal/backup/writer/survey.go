@@ -181,9 +181,9 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 		return found, true, err
 	}
 
-	// Each timeline is listed from its last known segment on, and ends has these segments. Full
-	// snapshots are listed from fullsFrom on, or all of them if it is nil. a.line knows the newest
-	// full snapshot and the ends of later timelines, unless it is out of date.
+	// ends has the last known segment of each timeline, at which its listing begins. Full snapshots
+	// are listed from fullsFrom on, or all of them if fullsFrom is nil. If a.line is up to date, it
+	// adds the ends of later timelines and the newest full snapshot.
 	ends := []string{a.known.Last}
 	var fullsFrom *archive.Full
 	if a.line != nil && a.line.last() == a.known.Last {
@@ -203,7 +203,7 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 	// The partial listing is enough if it has the last known segment and the cluster is known.
 	hasLast := func(l *archive.Line) bool {
 		isLast := func(s archive.Segment) bool { return s.Name() == a.known.Last }
-		knowsOrigin := l.Origin != nil || a.line != nil
+		knowsOrigin := l.Origin != nil || a.line != nil // a.line has it from an earlier survey
 		return l.ID == a.known.Line && knowsOrigin && slices.ContainsFunc(l.Segments, isLast)
 	}
 	if a.known.Cluster != "" && slices.ContainsFunc(found.Lines, hasLast) {
@@ -216,7 +216,8 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 	if found, err = archive.ReadCatalog(ctx, a.target); err != nil {
 		return nil, false, err
 	}
-	if !slices.ContainsFunc(found.Lines, func(l *archive.Line) bool { return l.ID >= a.known.Line }) {
+	isOwnOrLater := func(l *archive.Line) bool { return l.ID >= a.known.Line }
+	if !slices.ContainsFunc(found.Lines, isOwnOrLater) {
 		return nil, false, &errLost{a.target.String(), a.known.Last}
 	}
 	a.known.First = 0 // unknown: findRun finds it out from all segments
@@ -235,9 +236,9 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 
 	found, doubts, err := a.findLine(ctx, catalog)
 	if err == nil && doubts.ahead {
-		// This member may only be behind. Archived entries are always committed. So if a timeline
-		// still ends later after this member has applied all committed entries, it belongs to
-		// another cluster.
+		// A timeline ends after this member's last applied entry. The member may just be lagging,
+		// so let it catch up and compare again. Archived entries are always committed, so a
+		// timeline that is still ahead then belongs to another cluster.
 		if err = a.Member.AwaitCommitted(ctx); err == nil {
 			a.Spool.Sync()
 			found, doubts, err = a.findLine(ctx, catalog)
@@ -258,8 +259,9 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 		}
 	}
 
-	// The listing may have only the newest full snapshot. The previous survey then tells whether an
-	// older one exists.
+	// A drill can replay a timeline only if it has two full snapshots, but the listing may have
+	// only the newest one. An older one exists if the previous survey of this timeline knew of two,
+	// or if its newest one is older than the one that is listed now.
 	if before := a.line; before != nil && found != nil && before.end.Line == found.end.Line {
 		found.isReplayable = found.full != nil &&
 			(found.isReplayable || before.isReplayable || isNewerFull(found.full, before.full))
@@ -278,10 +280,13 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 		a.survey.audited = now
 		a.survey.auditPause = auditInterval * time.Duration(1+len(listed.Segments)/10_000) // see auditInterval
 	}
+
+	// The oldest full snapshot, which the status shows, is known only if all of them were listed.
 	if a.listsAllFulls(isAudit) && found.full != nil {
 		a.survey.oldest, a.survey.newestFull = listed.Fulls[0], a.known.Full
 	}
-	found.later = nameLaterEnds(catalog, found.end.Line)
+
+	found.later = nameLaterEnds(catalog, found.end.Line) // the next listing skips what precedes them
 	a.followLine()
 	a.measureReplay()
 	return nil
@@ -290,16 +295,17 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 // recordSurvey records the time of a survey, its doubts, and the newest timeline of the archive.
 // a.line must already be the result of the survey.
 func (a *Archiver) recordSurvey(catalog *archive.Catalog, d doubts, now time.Time) {
-	// If this member lacks the entries to compare a timeline with its log, it waits for a member
-	// that has them, see mustYield. A timeline that is only ahead of the entries in the spool is
-	// no reason to wait: updateSurvey has found that it belongs to another history.
+	// mayHaveLine makes this member wait for another one to continue the archive, see mustYield.
+	// It is set if the member lacks the entries to compare a timeline with its log: it has lost
+	// them, or its spool is empty. A timeline that is ahead of a spool with entries is no reason to
+	// wait, because updateSurvey has found that it belongs to another history.
 	a.survey.mayHaveLine = false
 	if a.line == nil {
 		a.survey.mayHaveLine = d.lost || (d.ahead && a.Spool.Extent().IsEmpty())
 	}
 	a.survey.at, a.survey.lostEnd = now, d.lostEnd
 	if !a.round.isShort {
-		a.round.whole = now
+		a.round.whole = now // isDue counts the time to the next ordinary round from here
 	}
 
 	a.survey.newestLine, a.survey.orphan = time.Time{}, archive.PointID{}
@@ -394,7 +400,8 @@ func (a *Archiver) compareLine(ctx context.Context, l *archive.Line) (logMatch, 
 		}
 	}
 
-	// The names of the segments have not decided it.
+	// The names of the segments have not decided it. So read the newest segment, and compare its
+	// last unique entry. If that is impossible, the answer stays unknown (matchLost).
 	if len(l.Segments) == 0 {
 		return matchLost, nil
 	}
@@ -403,7 +410,8 @@ func (a *Archiver) compareLine(ctx context.Context, l *archive.Line) (logMatch, 
 		return matchLost, nil
 	}
 	entry, err := a.readSpooled(unique.Index)
-	return compareHistory(unique, entry, false, applied), err
+	const isRecognised = false
+	return compareHistory(unique, entry, isRecognised, applied), err
 }
 
 // readSpooled returns an entry of the spool, nil if the spool does not have it.
@@ -467,6 +475,7 @@ func (a *Archiver) describeLine(c *archive.Catalog, l *archive.Line) *line {
 	case l.Origin != nil:
 		found.origin, found.hasOrigin = *l.Origin, true
 	case before != nil && before.end.Line == l.ID:
+		// The listing has no origin, but the previous survey has found or inferred one.
 		found.origin, found.hasOrigin = before.origin, before.hasOrigin
 	default:
 		found.origin = a.inferOrigin(c, l)
