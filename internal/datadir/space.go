@@ -45,8 +45,12 @@ func (o Options) Space() (files.Space, error) {
 		return files.Space{}, err
 	}
 
+	// These two values are the same in either result. flushBytes is the growth of the log after
+	// which the engine must be flushed. dataFull says that such a flush may not fit.
 	flushBytes := min(segmentBytes(size), segmentBytes(logSize))
 	dataFull := free < segmentBytes(size)/flushShare
+
+	// The engine reserves the size of one segment for its flushes.
 	data := files.Space{
 		Free:        free,
 		Reserve:     segmentBytes(size),
@@ -61,12 +65,12 @@ func (o Options) Space() (files.Space, error) {
 		DataFull:   dataFull,
 	}
 
-	// Both directories are on one volume if the sizes are equal, and either the free space or the
-	// device is equal too. The device can differ, because subvolumes of btrfs are different
-	// devices. The free space can differ, because something was written between the two
-	// measurements. Quotas can give directories of one device different sizes; they then count as
-	// two volumes.
-	if size == logSize && (free == logFree || o.onSameDevice(dataDir, logDir)) {
+	// No single value shows that both directories are on one volume. Subvolumes of btrfs are
+	// different devices, but have the same free space. A write between the two measurements changes
+	// the free space, but not the device. Directories to which quotas give different sizes count as
+	// two volumes, even on one device.
+	oneVolume := size == logSize && (free == logFree || o.onSameDevice(dataDir, logDir))
+	if oneVolume {
 		data.Free = min(free, logFree)
 		data.Reserve += log.Reserve
 		data.DataLow = data.IsLow()

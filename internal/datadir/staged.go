@@ -100,6 +100,7 @@ func (d *Directory) OpenEngine(fatal func(error)) (engine.Engine, error) {
 	if err != nil {
 		return nil, errors.Join(err, eng.Close())
 	}
+	// If FORMAT has no identity of the log yet, only the data can show that the log is foreign.
 	if err := d.checkUnidentifiedLog(eng, at.Index); err != nil {
 		return nil, errors.Join(err, eng.Close())
 	}
@@ -194,6 +195,7 @@ func (d *Directory) otherStaged() (staged []uint64, err error) {
 // The log records installed snapshots and flushes of the engine in the same way, as checkpoints.
 // The checkpoint of a flush is never above applied.
 func (d *Directory) recordedInstall(staged []uint64, applied uint64) (index uint64, found bool, err error) {
+	// The log is read only if a staged engine is ahead of the engine in use.
 	if !d.HasLog() || !slices.ContainsFunc(staged, func(i uint64) bool { return i > applied }) {
 		return 0, false, nil
 	}

@@ -65,16 +65,17 @@ func (d *Directory) takeOver(ctx context.Context) error {
 // earlier takeover, finishTakeOver first imports its newer data.
 func (d *Directory) finishTakeOver(ctx context.Context) error {
 	// Step 3 is due only if there is no engine yet: member/engine does not exist, and FORMAT names
-	// no other directory. Otherwise member/engine.import is left from an interrupted
+	// no other directory. If there is an engine, member/engine.import is left from an interrupted
 	// importNewerEtcd.
-	if d.has(importDir) && !d.has(engineDir) && d.engineDirName() == engineDir {
+	importAwaitsRename := d.has(importDir) && !d.has(engineDir) && d.engineDirName() == engineDir
+	if importAwaitsRename {
 		if err := files.RenameDurably(d.Files, d.memberPath(importDir), d.memberPath(engineDir)); err != nil {
 			return fmt.Errorf("put the imported engine in its place: %w", err)
 		}
 	}
 
 	if !d.has(etcdDatabase) {
-		return nil
+		return nil // step 4 is done, or the directory never belonged to etcd
 	}
 	if err := d.importNewerEtcd(ctx); err != nil {
 		return fmt.Errorf("take over what an etcd member has written since: %w", err)
@@ -105,19 +106,21 @@ func (d *Directory) importNewerEtcd(ctx context.Context) error {
 	case index <= at.Index && term <= at.Term: // the engine has all of the database's data
 		return nil
 	case !hasVersion && wal.Verify(d.Files, d.logDir, at.Index) == nil:
-		// The database has no version, so etcd 3.5 has built it from the log alone, and it lacks
-		// the data of a restore. Keep the engine: the log continues from the engine's index, so the
-		// member will apply all entries that etcd has added.
+		// A database without a storage version was written by etcd 3.5, which has built it from the
+		// log alone. If the cluster began with a restored snapshot, the database lacks that data.
+		// So keep the engine. Verify has shown that the log continues from the engine's index, so
+		// the member will apply all entries that etcd has added.
 		return nil
 	case index <= at.Index || term < at.Term:
-		// One side has the higher term, but not the higher index. In one history, terms never fall
-		// as the index grows.
+		// The database or the engine has the higher term, but not the higher index. That is
+		// impossible within one history, where a higher term always comes with a higher index.
 		return fmt.Errorf(
 			"%w: %s is at index %d of term %d, and the engine beside it at %d of %d, so they are of different histories: "+
 				"move the one away that is not this member's", ErrMismatch, d.memberPath(etcdDatabase), index, term,
 			at.Index, at.Term)
 	}
 
+	// The database is ahead of the engine.
 	if err := d.importEtcd(ctx); err != nil {
 		return err
 	}
@@ -200,6 +203,8 @@ func (d *Directory) importEtcd(ctx context.Context) (err error) {
 		}
 	}()
 
+	// The list of members in a database of etcd 3.5 can be wrong, so the import replaces it. For
+	// later versions, members is nil.
 	members, err := EtcdMembers(d.Logger, d.Files, NewLayout(d.Files, d.DataDir, d.WALDir), file)
 	if err != nil {
 		return err
@@ -312,6 +317,7 @@ func (d *Directory) checkEtcdLog(c *etcdfile.Contents) error {
 			d.memberPath(etcdDatabase))
 	}
 
+	// A received snapshot that is newer than the database is one that etcd has not installed yet.
 	received, err := d.receivedSnapshot()
 	if err != nil {
 		return err

@@ -93,6 +93,8 @@ func ConvertToEtcd(ctx context.Context, o Options, opts ConvertOptions) (_ *Etcd
 			ErrMismatch, d.memberDir, err)
 	}
 	d.Engine = format.Engine
+
+	// As a start of the member does, first complete the operations that a crash has interrupted.
 	if err := d.prepare(ctx); err != nil {
 		return nil, err
 	}
@@ -101,9 +103,11 @@ func ConvertToEtcd(ctx context.Context, o Options, opts ConvertOptions) (_ *Etcd
 	if err != nil {
 		return nil, err
 	}
-	// Take over only Reached, with which markLog detects a log that has lost its end. Copied stays
-	// unset, so the conversion does not repair a copy whose files do not fit together, but fails.
-	// The operator must first start Dolmen on such a copy.
+	// Only the field Reached is used. With it, markLog detects a log that has lost its end.
+	//
+	// The field Copied stays unset, because it would allow repairs of a directory that was copied
+	// from a running member. If the files of such a copy do not fit together, the conversion fails,
+	// and the operator must first start Dolmen on the copy.
 	d.condition.Reached = condition.Reached
 
 	conversion := &etcdConversion{Directory: d, opts: opts}
@@ -125,10 +129,16 @@ func ConvertToEtcd(ctx context.Context, o Options, opts ConvertOptions) (_ *Etcd
 func (d *Directory) checkConvertible() error {
 	_, err := ReadFormat(d.Files, d.memberPath(formatFile))
 	switch {
-	case err == nil, d.has(convertedFile):
+	case err == nil:
+		return nil
+	case d.has(convertedFile): // an earlier call was interrupted after it had renamed FORMAT
 		return nil
 	case !errors.Is(err, fs.ErrNotExist):
 		return err
+	}
+
+	// There is no FORMAT file. The other files only decide which error the operator gets.
+	switch {
 	case d.has(etcdDatabase) && !d.has(engineDir):
 		return fmt.Errorf("%w: %s already belongs to etcd; start etcd on it", ErrForeign, d.memberDir)
 	case d.has(engineDir) || wal.Exist(d.Files, d.logDir):
@@ -178,13 +188,13 @@ func (d *Directory) finishConversion() error {
 		return err
 	}
 	for _, e := range entries {
-		_, staged := stagedIndex(e.Name())
-		_, index := isIndex(e.Name())
+		_, isStagedEngine := stagedIndex(e.Name())
+		_, isKeyIndex := isIndex(e.Name())
 		isOurs := slices.Contains([]string{
 			engineDir, importDir, exportDir, backupDir, ReceivedDir, forcedFile, firstRunFile, progressFile, TimesFile,
 			WritersFile, restoredFile, AuditFile, foundingFile,
 		}, e.Name())
-		if staged || index || isOurs {
+		if isStagedEngine || isKeyIndex || isOurs {
 			if err := d.Files.RemoveAll(d.memberPath(e.Name())); err != nil {
 				return fmt.Errorf("remove the engine of a directory that was given back to etcd: %w", err)
 			}
@@ -221,8 +231,11 @@ func (d *Directory) removeLogID(mark string) error {
 	}
 
 	id, err := readLogID(d.Files, d.logDir)
-	if err != nil || id != back.Log {
+	if err != nil {
 		return err
+	}
+	if id != back.Log {
+		return nil
 	}
 	return errors.Join(d.Files.Remove(filepath.Join(d.logDir, idFile)), d.Files.SyncDir(d.logDir))
 }
@@ -262,7 +275,7 @@ func (e *etcdConversion) buildFiles(ctx context.Context) (data *EtcdData, err er
 	if err != nil {
 		return nil, err
 	}
-	if table.CurrentView().Sealed() {
+	if table.CurrentView().Sealed() { // "dolmen ctl cluster seal" has excluded members of etcd
 		return nil, errStaysSealed
 	}
 
@@ -284,6 +297,7 @@ func (e *etcdConversion) markLog() (ahead int, err error) {
 			ErrMismatch, e.logDir)
 	}
 
+	// Refuse a log that does not fit the engine before Open can change it.
 	if err := wal.Verify(e.Files, e.logDir, e.at.Index); err != nil {
 		return 0, err
 	}
@@ -339,9 +353,10 @@ func (e *etcdConversion) exportDatabase(
 	}
 
 	path := filepath.Join(e.buildDir(), filepath.Base(etcdDatabase))
-	writing := e.progressFunc("writing", read.bytes)
-	halved := func(bytes int64) { writing(bytes / 2) } // Export reads all records twice
-	if _, err := etcdfile.Export(ctx, &countingSnapshot{Snapshot: sn, report: halved}, path); err != nil {
+	reportWritten := e.progressFunc("writing", read.bytes)
+	// Export reads all records twice, so only half of the bytes that it reads count as progress.
+	reportRead := func(bytes int64) { reportWritten(bytes / 2) }
+	if _, err := etcdfile.Export(ctx, &countingSnapshot{Snapshot: sn, report: reportRead}, path); err != nil {
 		return nil, err
 	}
 	if err := e.saveMembers(sn); err != nil {

@@ -70,20 +70,24 @@ func FindManifestCorruption(r io.Reader) (ManifestResult, error) {
 		// Up to the first corrupt chunk, each chunk begins where the previous one ends.
 		if res.CorruptOffset < 0 {
 			if at = skipValidChunks(block); at == n {
-				continue
+				continue // the whole block is valid
 			}
 			res.CorruptOffset = int64(offset + at)
-			res.StartsWithZeros = len(bytes.Trim(block[at:min(at+headerSize, n)], "\x00")) == 0
+			header := block[at:min(at+headerSize, n)]
+			res.StartsWithZeros = len(bytes.Trim(header, "\x00")) == 0
 		}
 
 		// After the corrupt chunk, the next valid chunk may begin at any offset.
 		for at < n {
 			size := chunkSize(block, at)
-			// Byte 6 is the type. Full chunks and first chunks begin a record.
-			if size > 0 && block[at+6] <= firstChunkType {
+			if size == 0 { // no valid chunk begins here
+				at++
+				continue
+			}
+			if chunkType := block[at+6]; chunkType == fullChunkType || chunkType == firstChunkType {
 				res.RecordsAfter++
 			}
-			at += max(size, 1)
+			at += size
 		}
 	}
 }

@@ -224,6 +224,7 @@ func checkLease(key, value []byte) error {
 	if err := proto.Unmarshal(value, &l); err != nil {
 		return fmt.Errorf("holds no lease: %w", err)
 	}
+	// The ID 0 stands for "no lease", so no lease may have it.
 	if id == 0 || l.GetID() != id || l.GetTTL() > lease.MaxTTL {
 		return fmt.Errorf("holds lease %016x with a time to live of %d s", uint64(l.GetID()), l.GetTTL())
 	}
@@ -335,6 +336,8 @@ func checkMeta(key, value []byte) error {
 	case storageVersionKey:
 		return checkVersion(value)
 	case scheduledKey, finishedKey:
+		// The value is the revision of a compaction. It is encoded like the key of a revision, but
+		// never has the mark of a delete.
 		_, tombstone, err := mvcc.ParseEngineKey(value)
 		if err == nil && tombstone {
 			err = errors.New("is the revision of a delete")

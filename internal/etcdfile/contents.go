@@ -119,7 +119,8 @@ func (f *File) Scan(
 		return nil, err
 	}
 
-	// unchecked begins at its limit, so that the first record already checks ctx.
+	// The scanner checks ctx each time its count of unchecked bytes reaches checkEvery. The count
+	// begins at this limit, so that ctx is already checked at the first record.
 	s := &scanner{
 		ctx:       ctx,
 		fn:        fn,
@@ -133,7 +134,7 @@ func (f *File) Scan(
 		contents:  Contents{Size: f.used, Conf: &raftpb.ConfState{AutoLeave: new(bool)}},
 	}
 
-	if f.db == nil { // a packed file
+	if f.db == nil { // the file has Dolmen's packed format, see packed.go
 		err = s.scanPacked(f.f, f.length)
 	} else {
 		err = f.db.View(s.scanTx)
@@ -280,6 +281,7 @@ func (s *scanner) beginBucket(name []byte) (bucket, error) {
 	kind := s.missing[0]
 	s.missing = s.missing[1:]
 
+	// The checksums cover the names of buckets too, see Checksums.
 	_, _ = s.crc.Write(name)
 	_, _ = s.stateCRC.Write(name)
 	if isTable(kind.name) {
@@ -313,6 +315,7 @@ func (s *scanner) scanRecord(kind bucket, key, value []byte) error {
 		}
 	}
 
+	// A record of a newer etcd may be valid, and still have fields that this program does not know.
 	err := kind.check(key, value)
 	if err == nil && s.newer {
 		err = checkFields(kind.name, key, value)
@@ -325,6 +328,7 @@ func (s *scanner) scanRecord(kind bucket, key, value []byte) error {
 		return fmt.Errorf("%w: bucket %q: key %s %w", cause, kind.name, formatKey(key), err)
 	}
 
+	// crc covers all records. The other two checksums leave some out, see Checksums.
 	_, _ = s.crc.Write(key)
 	_, _ = s.crc.Write(value)
 	if !isPosition(kind.name, string(key)) {
@@ -341,6 +345,7 @@ func (s *scanner) scanRecord(kind bucket, key, value []byte) error {
 	if s.fn == nil {
 		return nil
 	}
+	// The file has very long names of users and roles in a shortened form. fn gets the full name.
 	return s.fn(kind.table, kind.wholeKey(key, value), value)
 }
 
@@ -465,8 +470,8 @@ func (f *File) HashKV(revision int64) (hash mvcc.Hash, err error) {
 			}
 		}
 
-		// Load itself loads no values, and a limit of 1 byte keeps the store from caching any
-		// later. So HashByRev reads all values from the file.
+		// Build a key index over the file, as a member does over its engine. The values must stay
+		// in the file, so the cache for them gets the smallest limit: 0 would mean no limit.
 		store, err := mvcc.Load(history{tx: tx}, mvcc.LoadOptions{MaxValueBytes: 1})
 		if err != nil {
 			return err

@@ -125,7 +125,9 @@ func (p *databasePages) writeMore() error {
 	}
 
 	b := p.remaining[0]
-	if p.records == nil {
+	if p.records == nil { // the bucket begins
+		// fill says how full the leaf pages get. Etcd only appends revisions, so their pages need
+		// no room for insertions.
 		fill := fillOther
 		if b.name == bucketKey {
 			fill = fillAppended
@@ -133,6 +135,7 @@ func (p *databasePages) writeMore() error {
 		p.records = newTreeWriter(&p.pageWriter, fill)
 	}
 
+	// exportBucket pauses when p.out has streamBytes. The next call then continues the bucket.
 	complete, err := p.exporter.exportBucket(b, p.add)
 	if err != nil {
 		return fmt.Errorf("bucket %q: %w", b.name, err)
@@ -172,6 +175,7 @@ var errViewChanged = errors.New("the engine's view has changed while a snapshot 
 // more. It fails if the generated pages contradict the layout in the meta pages.
 func (r *databaseReader) nextBytes() ([]byte, error) {
 	p := r.pages
+	// writeMore may generate no page in a call, so it is repeated until there are unread bytes.
 	for r.err == nil && r.read == len(p.out) {
 		if p.complete {
 			return nil, io.EOF
@@ -300,32 +304,35 @@ func (w *pageWriter) writeNode(n *node, flags uint16) (first []byte, id uint64) 
 	if !w.counting {
 		end := len(w.out) + spanned
 		w.writeHeader(id, flags, len(n.entries), spanned/pageBytes)
-		order := binary.NativeEndian
-
-		// offset is the distance from an element to its key. All keys and values follow the last
-		// element.
-		offset := elementSize * len(n.entries)
-		for _, e := range n.entries {
-			if flags == flagLeaf {
-				w.out = order.AppendUint32(w.out, e.flags)
-			}
-			w.out = order.AppendUint32(w.out, uint32(offset))
-			w.out = order.AppendUint32(w.out, uint32(e.keyBytes))
-			if flags == flagLeaf {
-				w.out = order.AppendUint32(w.out, uint32(e.valueBytes))
-			} else {
-				w.out = order.AppendUint64(w.out, e.child)
-			}
-			// The next key follows this record, and the next element is elementSize closer to it.
-			offset += e.keyBytes + e.valueBytes - elementSize
-		}
-
+		w.writeElements(n.entries, flags == flagLeaf)
 		w.out = append(w.out, n.data...)
 		w.pad(end)
 	}
 
 	n.entries, n.data, n.size = n.entries[:0], n.data[:0], pageHeader
 	return first, id
+}
+
+// writeElements writes the table that follows the header of a leaf or branch page. The table has
+// one element of elementSize bytes for each entry, which says where the entry's key is. The keys
+// and values follow the table. pages.go shows the layout.
+func (w *pageWriter) writeElements(entries []entry, isLeaf bool) {
+	order := binary.NativeEndian
+	offset := elementSize * len(entries) // the distance from an element to its key
+	for _, e := range entries {
+		if isLeaf {
+			w.out = order.AppendUint32(w.out, e.flags)
+		}
+		w.out = order.AppendUint32(w.out, uint32(offset))
+		w.out = order.AppendUint32(w.out, uint32(e.keyBytes))
+		if isLeaf {
+			w.out = order.AppendUint32(w.out, uint32(e.valueBytes))
+		} else {
+			w.out = order.AppendUint64(w.out, e.child)
+		}
+		// The next key follows this record, and the next element is elementSize closer to it.
+		offset += e.keyBytes + e.valueBytes - elementSize
+	}
 }
 
 // writeHeader writes the header of a page that spans the given number of pages.

@@ -117,20 +117,22 @@ func (e *exporter) exportTable(b bucket, fn func(key, value []byte) error) error
 
 		key := engineKey[prefixLen:]
 		switch {
-		case e.packed: // a packed file can have long keys, in any order
+		case e.packed: // only Dolmen reads a packed file, so no record has to be adapted for etcd
 			stopErr = fn(key, value)
-		case b.table == engine.TableLease:
+		case b.table == engine.TableLease: // etcd would never update a stored remaining time
 			stopErr = fn(key, withFullTTL(value))
 		case b.table == engine.TableCluster && string(key) == sealKey:
 			// The record is left out, because etcd does not know Dolmen's seal.
 		default:
-			stopErr = sorter.add(key, value) // the sorter passes the record on to fn
+			// The sorter passes the record on to fn. It shortens keys that are too long for bbolt,
+			// and holds such records back to restore their order.
+			stopErr = sorter.add(key, value)
 		}
 		if stopErr != nil {
 			return false
 		}
 
-		// Pause only while the sorter is empty, because it does not outlive exportTable.
+		// Pause only while the sorter holds no record back, because the next call has a new sorter.
 		if len(sorter.held) == 0 && e.shouldPause != nil && e.shouldPause() {
 			e.resumeKey = append(bytes.Clone(engineKey), 0) // the next possible key
 			return false
@@ -202,6 +204,7 @@ func (e *exporter) metaRecords() ([]record, error) {
 		{[]byte(storageVersionKey), []byte(version)},
 	}
 
+	// The compaction marks are copied from the engine. They are missing before a first compaction.
 	for _, key := range []string{finishedKey, scheduledKey} {
 		value, err := e.sn.Get(engine.TableKey(engine.TableMeta, []byte(key)))
 		if errors.Is(err, engine.ErrNotFound) {

@@ -89,9 +89,9 @@ const sectorSize = 512
 // lockPoll is the interval at which opening a locked file is retried.
 const lockPoll = 100 * time.Millisecond
 
-// Open opens a file. If another process has the file open for writing, Open waits until that
-// process closes the file. When ctx ends first, the error is ErrLocked. With a ctx that has already
-// ended, Open tries once.
+// Open opens a database file of etcd, or a packed file, for reading. If another process has the
+// file open for writing, Open waits until that process closes the file. When ctx ends first, the
+// error is ErrLocked. With a ctx that has already ended, Open tries once.
 func Open(ctx context.Context, path string) (_ *File, err error) {
 	defer func() { err = wrapPath(path, err) }()
 	f, err := os.Open(path)
@@ -130,14 +130,16 @@ func Open(ctx context.Context, path string) (_ *File, err error) {
 		return nil, errors.Join(err, file.db.Close())
 	}
 	file.size = info.Size()
-	// The pages fill whole sectors, so a remainder of the size of a checksum is the trailer.
+	// A snapshot ends with a trailer, the SHA-256 of its pages. The pages fill whole sectors, so a
+	// remainder of the size of a checksum is such a trailer.
 	if file.size%sectorSize == sha256.Size {
 		file.size, file.trailer = file.size-sha256.Size, sha256.Size
 	}
 	return file, nil
 }
 
-// openDB opens an existing file with bbolt, and waits for the file's lock until ctx ends.
+// openDB opens an existing file with bbolt, and waits for the file's lock until ctx ends. It sets
+// o.Timeout, so that bbolt returns regularly while it waits.
 func openDB(ctx context.Context, path string, o *bbolt.Options) (*bbolt.DB, error) {
 	o.Timeout = lockPoll
 	for {
@@ -147,7 +149,7 @@ func openDB(ctx context.Context, path string, o *bbolt.Options) (*bbolt.DB, erro
 			return db, nil
 		case errors.As(err, new(syscall.Errno)): // such as a missing permission, which is no damage
 			return nil, err
-		case !errors.Is(err, bbolterrors.ErrTimeout):
+		case !errors.Is(err, bbolterrors.ErrTimeout): // bbolt refuses the content of the file
 			return nil, fmt.Errorf("%w: %w", ErrDamaged, err)
 		case ctx.Err() != nil:
 			return nil, fmt.Errorf("%w: %w", ErrLocked, ctx.Err())

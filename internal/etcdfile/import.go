@@ -123,7 +123,7 @@ func (in *importer) skipsRecord(table byte, key, value []byte) bool {
 		return in.newCluster || replacesMembers
 	case engine.TableCluster:
 		switch string(key) {
-		case sealKey:
+		case sealKey: // the seal excludes members of etcd; a new cluster begins without it
 			return in.newCluster
 		case clusterVersionKey:
 			// A new cluster does not inherit a version with which this program could not start.
@@ -154,7 +154,7 @@ func (in *importer) commit() error {
 // for a raised revision.
 func (in *importer) finish(c *Contents, opts ImportOptions) error {
 	at := opts.Position
-	if at == nil {
+	if at == nil { // this is no restore, so the engine gets the position of the file
 		if c.Index != 0 && len(c.Conf.GetVoters()) == 0 {
 			return fmt.Errorf("%w: it has applied entries up to %d but knows no voting member", ErrDamaged, c.Index)
 		}

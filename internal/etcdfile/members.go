@@ -64,7 +64,7 @@ func newDirectory(at string) *storeNode {
 
 // set creates a key and the directories above it.
 func (s *v2Store) set(key, value string) {
-	s.CurrentIndex++
+	s.CurrentIndex++ // the index counts the changes of the store
 	parts := strings.Split(strings.Trim(key, "/"), "/")
 	at := s.Root
 	for _, name := range parts[:len(parts)-1] {

@@ -131,7 +131,7 @@ type unpacker struct {
 func (s *scanner) scanPacked(f io.ReaderAt, size int64) error {
 	z, err := zstd.NewReader(io.NewSectionReader(f, int64(packedHeader), size-int64(packedHeader)),
 		zstd.WithDecoderConcurrency(1),
-		zstd.WithDecoderMaxWindow(64<<20))
+		zstd.WithDecoderMaxWindow(64<<20)) // limits the memory that a damaged frame can claim
 	if err != nil {
 		return err
 	}
@@ -139,7 +139,7 @@ func (s *scanner) scanPacked(f io.ReaderAt, size int64) error {
 
 	u := &unpacker{r: bufio.NewReaderSize(z, packedBuffer)}
 	for {
-		name, err := u.readPart(nil, 0)
+		name, err := u.readPart(nil, 0) // each bucket begins with its name
 		if err != nil {
 			return err
 		}
@@ -190,7 +190,7 @@ func (u *unpacker) readPart(b []byte, added uint64) ([]byte, error) {
 	switch {
 	case err != nil:
 		return nil, fmt.Errorf("%w: it ends too early: %w", ErrDamaged, err)
-	case n < added:
+	case n < added: // the number 0 in place of a key is the end of the bucket
 		return nil, nil
 	case n-added > maxPackedPart:
 		return nil, fmt.Errorf("%w: a record of %d bytes", ErrDamaged, n)
@@ -205,7 +205,7 @@ func (u *unpacker) readPart(b []byte, added uint64) ([]byte, error) {
 		}
 	}
 
-	// An empty part must differ from the end of a bucket.
+	// An empty key or value must not be nil, because nil stands for the end of a bucket.
 	if b == nil {
 		b = []byte{}
 	}

@@ -108,13 +108,13 @@ func checkPages(r io.ReaderAt, size int64, pageSize int) (int64, error) {
 // pages alternately, so if one of them is damaged, the other one is valid. The layout at the
 // beginning of this file shows the offsets.
 func (p *pageChecker) readMeta() (root, freelist uint64, err error) {
-	var newest uint64
+	var newest uint64 // the highest transaction number in a valid meta page
 	found := false
-	for id := range int64(2) {
+	for id := range int64(metaPages) {
 		b := make([]byte, metaSize)
 		if _, err := p.r.ReadAt(b, id*p.pageSize+pageHeader); err != nil {
 			if errors.Is(err, io.EOF) {
-				continue
+				continue // a page that is cut off counts as damaged
 			}
 			return 0, 0, err
 		}
@@ -124,7 +124,7 @@ func (p *pageChecker) readMeta() (root, freelist uint64, err error) {
 		sum := fnv.New64a()
 		_, _ = sum.Write(b[:metaSize-8]) // all fields before the checksum
 		if magic != metaMagic || version != metaVersion || checksum != sum.Sum64() || int64(pageSize) != p.pageSize {
-			continue
+			continue // the page is damaged
 		}
 
 		if txid := n.Uint64(b[48:]); !found || txid > newest {
@@ -293,10 +293,13 @@ func elementBytes(b []byte, at int, offset, n uint32) ([]byte, bool) {
 	return b[from:to], true
 }
 
-// checkLeaf checks the records of the leaf page id, whose bytes are b. Their keys must be larger
-// than last, which checkLeaf updates. top says that all records are buckets; checkLeaf then returns
-// their root pages. A small bucket has none, because its only page is inside its record. The layout
-// at the beginning of this file shows the offsets.
+// checkLeaf checks the records of the leaf page id, whose bytes are b. The layout at the beginning
+// of this file shows the offsets. last is the largest key of the bucket so far, nil before the
+// first one. The keys of the page must be larger, and checkLeaf updates last.
+//
+// top says that the page belongs to the root bucket, whose records are buckets. checkLeaf then
+// returns their root pages, for the caller to check. A small bucket has no root page, because its
+// only page is inside its record. checkLeaf checks such a bucket itself.
 func (p *pageChecker) checkLeaf(id uint64, b []byte, top bool, last *[]byte) (roots []uint64, err error) {
 	n := binary.NativeEndian
 	count := int(n.Uint16(b[10:]))
@@ -317,11 +320,12 @@ func (p *pageChecker) checkLeaf(id uint64, b []byte, top bool, last *[]byte) (ro
 			return nil, p.pageError(id, "the value of record %d, key %q, lies outside of it", i, key)
 		}
 
-		if bytes.Compare(key, *last) <= 0 && *last != nil {
+		if isFirstKey := *last == nil; !isFirstKey && bytes.Compare(key, *last) <= 0 {
 			return nil, p.pageError(id, "record %d, key %q, is not in order", i, key)
 		}
 		*last = append((*last)[:0], key...)
 
+		// In etcd's file, the root bucket holds only buckets, and those hold only plain records.
 		if isBucket := flags&flagBucketLeaf != 0; isBucket != top {
 			return nil, p.pageError(id, "record %d, key %q, is a bucket where a record must be, or the other way round",
 				i, key)

@@ -191,6 +191,7 @@ func MkdirAllDurably(fsys System, path string) error {
 		if err := MkdirAllDurably(fsys, above); err != nil {
 			return err
 		}
+		// It is no error if the directory was created since the call of Stat.
 		if err := fsys.Mkdir(path, DirMode); err != nil && !errors.Is(err, fs.ErrExist) {
 			return err
 		}
@@ -287,10 +288,12 @@ func (f *PendingFile) Publish(name string) error {
 // Replace gives the file its final name, and replaces any other file with this name. The name is
 // durable after SyncDir.
 func (f *PendingFile) Replace(name string) error {
-	if f.unnamed == nil {
+	if f.unnamed == nil { // the file already has its temporary name
 		return f.fsys.Rename(f.temporary, name)
 	}
-	// A link cannot replace a file, but a rename can. So the file gets its temporary name first.
+
+	// An unnamed file can get a name only by a link, and a link cannot replace another file. So the
+	// file is linked under its temporary name, which must be free, and is then renamed.
 	if err := removeIfExists(f.fsys, f.temporary); err != nil {
 		return err
 	}

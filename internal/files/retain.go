@@ -167,9 +167,11 @@ func (r *Retainer) run(ctx context.Context) {
 	}
 }
 
-// removeDue removes files if it is time to do so, see removalDue. It then removes all files that
-// are older than RetainFor. If the other files take too much space, it also removes the oldest of
-// them. It must be called once for each poll.
+// removeDue removes files many at a time. It does nothing until the oldest file has reached
+// maxRetention, or the files take too much space. It then removes all files that are older than
+// RetainFor, and younger ones too for as long as the rest takes too much space.
+//
+// The caller must call it once in each retainPoll, because it also samples the rate of writes.
 func (r *Retainer) removeDue(now time.Time) {
 	r.sampleWrites()
 	paused := !now.After(r.pausedUntil)
@@ -183,8 +185,8 @@ func (r *Retainer) removeDue(now time.Time) {
 			return
 		}
 
-		// After a failure, the next polls remove nothing. Unless the order matters, this call still
-		// tries the other files.
+		// A failure pauses the following calls for retryRemoval. The current call still tries the
+		// other files, unless they must be removed in order.
 		if err := r.remove(f.path); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			r.pausedUntil = now.Add(retryRemoval)
 			r.lg.Warn("cannot remove an obsolete file; check the permissions of its directory",
@@ -193,8 +195,8 @@ func (r *Retainer) removeDue(now time.Time) {
 				return
 			}
 
-			// Move the file to the end of the queue. With the time now, it is not due again in this
-			// call.
+			// Move the file to the end of the queue, as if it had become obsolete just now. nextDue
+			// does not count such a file as due, so this loop does not try it again.
 			r.dropOldest()
 			r.addFile(f.path, f.bytes, now)
 			continue

@@ -72,8 +72,8 @@ func (k QueueKey) AwaitFirst(ctx context.Context, client *Client, prefix string)
 	}
 }
 
-// AwaitDeletes waits until no key below prefix has a create revision greater than after and at most
-// upTo. If upTo is 0, it stands for the revision at the time of the call.
+// AwaitDeletes waits until all keys below prefix whose create revision is in the range
+// (after, upTo] are deleted. If upTo is 0, it stands for the revision at the time of the call.
 func AwaitDeletes(ctx context.Context, client *Client, prefix string, after, upTo int64) error {
 	watches := NewWatches(client)
 	for {

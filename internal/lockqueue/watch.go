@@ -115,19 +115,22 @@ type Watch struct {
 }
 
 // Open opens a watch of the events from a revision on, and returns when the server has created it.
-// If the server refuses the token or does not answer in time, the error is ErrReread. Reading then
-// shows whether the caller still has access.
+// If the server refuses the token or does not answer in time, the error is ErrReread. The caller
+// then reads its keys again, which also shows whether it still has access.
 func (w *Watches) Open(ctx context.Context, key string, revision int64, opts ...clientv3.OpOption) (*Watch, error) {
+	// Etcd's client sends watches with equal metadata over one gRPC stream, so streamField selects
+	// the stream. Without WithRequireLeader, a member that is cut off from the others would not end
+	// the watch.
 	watchStream := w.nextStream()
-	// Without WithRequireLeader, a member that is cut off from the others would not end the watch.
 	streamCtx := metadata.AppendToOutgoingContext(clientv3.WithRequireLeader(ctx), streamField, watchStream.name)
 	watchCtx, cancel := context.WithCancelCause(streamCtx)
 	endWithReread := func() { cancel(ErrReread) }
 
 	// Until the watch is created, it ends after a timeout, or if another watch fails on the same
-	// stream.
+	// stream. The timeout doubles with each failure, because the server may be overloaded.
 	const maxDoublings = 8 // keeps the shifts of durations from overflowing
-	timer := time.AfterFunc(min(openTimeout<<min(w.failures, maxDoublings), maxOpenTimeout), endWithReread)
+	timeout := min(openTimeout<<min(w.failures, maxDoublings), maxOpenTimeout)
+	timer := time.AfterFunc(timeout, endWithReread)
 	ignoreStreamFailure := context.AfterFunc(watchStream.failed, endWithReread)
 	watch := &Watch{ctx: watchCtx, Stop: func() {
 		timer.Stop()
@@ -140,10 +143,11 @@ func (w *Watches) Open(ctx context.Context, key string, revision int64, opts ...
 	first, ok := <-watch.Responses
 	ignoreStreamFailure()
 
-	// On success, the same timer limits the lifetime of the watch.
 	err := watch.Check(first, ok)
 	if err == nil {
 		w.failures = 0
+		// A stream of etcd's client can go silent. So the timer now ends the open watch after a
+		// random time, which makes the caller read the store again.
 		timer.Reset(rereadInterval/2 + rand.N(rereadInterval/2))
 		return watch, nil
 	}
@@ -151,7 +155,7 @@ func (w *Watches) Open(ctx context.Context, key string, revision int64, opts ...
 	watch.Stop()
 	refused := tokenRefused(err)
 	if !refused && !errors.Is(err, ErrReread) {
-		return nil, err
+		return nil, err // for example, ctx has ended or the cluster has no leader
 	}
 
 	// After a refused token or a timeout, the stream may be stuck. Other watches must leave it.

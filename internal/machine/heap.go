@@ -79,20 +79,24 @@ type gcTuner struct {
 // small objects.
 type gcSentinel struct{ _ *gcTuner }
 
-// adjustPercent sets the percentage if it has changed enough. The Go runtime calls it after each
-// collection, because each call leaves a new gcSentinel.
+// adjustPercent computes the garbage collector's percentage (GOGC) for the current heap, and sets
+// it if it has changed enough. It arranges to be called again after the next collection.
 func (g *gcTuner) adjustPercent() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if g.mu.stopped {
 		return
 	}
+
+	// The next collection frees the unreferenced sentinel, and the runtime then calls its cleanup.
 	runtime.AddCleanup(&gcSentinel{}, (*gcTuner).adjustPercent, g)
 
 	sample := []metrics.Sample{{Name: "/gc/heap/live:bytes"}, {Name: "/gc/scan/heap:bytes"}}
 	metrics.Read(sample)
 	live, scanned := sample[0].Value.Uint64(), sample[1].Value.Uint64()
 	percent := gcPercentFor(g.least, live, scanned)
+
+	// Setting the percentage stops the program for a moment, so small changes are skipped.
 	if change := percent - g.mu.percent; max(change, -change) > g.mu.percent/minChangeShare {
 		g.mu.percent = percent
 		debug.SetGCPercent(percent)

@@ -111,6 +111,7 @@ type cgroupMount struct {
 //	          root        at                                    kind       options
 func cgroupMounts(root fs.FS) []cgroupMount {
 	var all []cgroupMount
+	// In paths, the kernel writes spaces, tabs, newlines and backslashes as octal escapes.
 	unescape := strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\134`, `\`)
 	for _, line := range readLines(root, "proc/self/mountinfo") {
 		before, after, _ := strings.Cut(line, " - ")

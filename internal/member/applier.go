@@ -128,6 +128,7 @@ func (a *Applier) Run() error {
 
 	a.remover.resumeInterrupted()
 
+	// Report the members of the loaded state. Later changes are reported as they are applied.
 	v := a.State.AcquireView()
 	err := a.updateMembers(v.Members)
 	v.Release()
@@ -137,6 +138,7 @@ func (a *Applier) Run() error {
 
 	for {
 		var pause time.Duration // the delay of the next compaction step; 0 unless a step has just run
+		// Both channels are nil while no compaction is under way.
 		snapshotTaken, hashComputed := a.remover.hashChannels()
 		select {
 		case b, ok := <-a.Consensus.Committed():
@@ -148,19 +150,19 @@ func (a *Applier) Run() error {
 			}
 			a.remover.startNext() // the batch may have had a compaction
 		case <-a.CountDue:
-			a.CountStep()
+			a.CountStep() // counts some more keys for the limits by prefix
 		case <-snapshotTaken:
-			a.remover.hashBegun()
+			a.remover.hashBegun() // the removal may begin
 		case sum := <-hashComputed:
 			a.remover.hash = &sum
 		case now := <-dropRoots.C:
-			a.State.DropOldRoots(now)
+			a.State.DropOldRoots(now) // releases data that was retained for reads at recent revisions
 		case <-nextStep:
 			nextStep = nil
 			if err := a.remover.step(); err != nil {
 				return err
 			}
-			a.Flusher.noteRemoved()
+			a.Flusher.noteRemoved() // a flush frees the memory of removed revisions
 			pause = a.remover.stepPause()
 		}
 
@@ -194,7 +196,7 @@ func (a *Applier) applyBatch(b consensus.Batch) error {
 	}
 
 	a.Flusher.noteApplied(len(entries), size)
-	a.entries = request.Recycle(entries)
+	a.entries = request.Recycle(entries) // decodeEntries reuses the memory for the next batch
 	return nil
 }
 
@@ -214,12 +216,14 @@ func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, erro
 	a.Proposer.applyStarted.Record(index, start)
 	a.Proposer.applyFinished.Record(index, now)
 
-	// TurnApplied takes raft's form of the entries. They are the last len(entries) of the batch.
+	// TurnApplied needs the entries as raft has logged them. entries is the tail of the batch, so
+	// it corresponds to the tail of b.Entries with the same length.
 	logged := b.Entries[len(b.Entries)-len(entries):]
 	a.TurnApplied(logged[:turn.AppliedEntries], turn, now, took)
 
-	// Expiry must have the changes before the applied index advances below. From then on, renewals
-	// no longer find these entries in UnappliedLeases.
+	// The renewal of a lease waits for a grant or revocation of that lease until the applied index
+	// has passed it (see UnappliedLeases). So Expiry must have these changes before the applied
+	// index advances below.
 	if len(turn.LeaseChanges) > 0 {
 		a.Expiry.ApplyChanges(turn.LeaseChanges, now)
 	}
@@ -271,6 +275,8 @@ func (a *Applier) replaceState(b consensus.Batch) error {
 	a.Expiry.ReloadLeases(a.State.LoadedLeases(), time.Now())
 	a.Hub.Publish(nil, view.KV.CurrentRevision())
 	a.Consensus.BatchApplied(b, nil)
+
+	// Wake the requests that wait for a physical compaction, and those that wait for an index.
 	a.Reader.removed.Advance(removedUpTo(a.State.FinishedCompaction()))
 	a.Reader.applied.Advance(view.Applied.Index)
 
@@ -307,8 +313,7 @@ func (a *Applier) updateMembers(v *membership.View) error {
 }
 
 // decodeEntries converts entries of the log into entries of the state, and returns the size of
-// their data. It decodes membership changes. fillRequests sets the requests that this member has
-// proposed itself, and the state decodes the others.
+// their data. The result reuses the memory of a.entries. Only membership changes are decoded here.
 func (a *Applier) decodeEntries(in []*raftpb.Entry) (out []state.Entry, size int, err error) {
 	out = slices.Grow(a.entries, len(in))[:len(in)]
 	for i, e := range in {
@@ -327,6 +332,8 @@ func (a *Applier) decodeEntries(in []*raftpb.Entry) (out []state.Entry, size int
 		}
 	}
 
+	// This member still has the requests that it has proposed itself, so they need no decoding. The
+	// state decodes the others when it applies them.
 	a.Proposer.pending.fillRequests(out)
 	return out, size, nil
 }

@@ -100,8 +100,9 @@ type checkpointWriter struct {
 // newCheckpointWriter writes the header of a checkpoint. The checkpoint holds the changes since
 // parent, or all entries if parent is zero.
 func newCheckpointWriter(w io.Writer, number uint64, parent checkpointFile) (*checkpointWriter, error) {
-	c := &checkpointWriter{w: w, block: make([]byte, blockHeader, blockSize+blockSize/8)}
+	c := &checkpointWriter{w: w, block: newBlockBuffer()}
 
+	// Each of the two crcs covers all bytes before it. Format 1 ends at the first one.
 	h := make([]byte, 0, headerSize)
 	h = append(h, checkpointMagic...)
 	h = binary.LittleEndian.AppendUint32(h, formatVersion)
@@ -115,6 +116,10 @@ func newCheckpointWriter(w io.Writer, number uint64, parent checkpointFile) (*ch
 	_, err := w.Write(h)
 	return c, err
 }
+
+// newBlockBuffer returns an empty buffer for checkpointWriter.block. Its spare capacity is for the
+// last entry of a block, which usually ends beyond blockSize.
+func newBlockBuffer() []byte { return make([]byte, blockHeader, blockSize+blockSize/8) }
 
 func (c *checkpointWriter) updateChecksum(b []byte) {
 	c.checksum = crc32.Update(c.checksum, castagnoli, b)
@@ -150,12 +155,14 @@ func (c *checkpointWriter) closeBlock(tail []byte) error {
 		return nil
 	}
 
+	// raw is the size before compression, or 0 if the block is not compressed.
 	out, raw := c.block, 0
 	if tail == nil {
 		out, raw = c.compressBlock()
 	}
 
-	// Fill in the block's header: length, raw and crc.
+	// Fill in the block's header: length, raw and crc. The crc covers the first two fields and the
+	// content. The total checksum of the file covers only the header.
 	binary.LittleEndian.PutUint32(out, uint32(len(out)-blockHeader+len(tail)))
 	binary.LittleEndian.PutUint32(out[4:], uint32(raw))
 	crc := crc32.Checksum(out[:8], castagnoli)
@@ -163,10 +170,11 @@ func (c *checkpointWriter) closeBlock(tail []byte) error {
 	binary.LittleEndian.PutUint32(out[8:], crc32.Update(crc, castagnoli, tail))
 	c.updateChecksum(out[:blockHeader])
 
+	// out may share its memory with c.block, so the buffer is emptied only after the write.
 	_, err := c.w.Write(out)
 	c.block = c.block[:blockHeader]
 	if cap(c.block) > 2*blockSize { // a large key has enlarged the buffer
-		c.block = make([]byte, blockHeader, blockSize+blockSize/8)
+		c.block = newBlockBuffer()
 	}
 	if err != nil || tail == nil {
 		return err

@@ -134,7 +134,8 @@ func (e *Engine) Commit(b *engine.Batch) error {
 	if e.readOnly {
 		return fmt.Errorf("memory: commit: %w", engine.ErrReadOnly)
 	}
-	e.dir.retainer.AddWritten(b.DataSize()) // the retainer needs to know whether writes are heavy
+	// The retainer keeps obsolete files for copies of the directory, but fewer during heavy writes.
+	e.dir.retainer.AddWritten(b.DataSize())
 
 	// Check all operations before the first one is applied.
 	for _, op := range b.Ops() {

@@ -129,8 +129,8 @@ func (e *Engine) loadAndClean() (*version, error) {
 	}
 
 	err = e.removeObsolete()
-	// In a copy, removeObsolete removes files at once. Later calls treat the directory as usual,
-	// and may retain obsolete files for programs that copy it.
+	// While e.copied is set, removeObsolete removes files at once. Only this first call needs that.
+	// Later calls may retain obsolete files for programs that copy the directory.
 	e.copied = false
 	return v, err
 }
@@ -142,7 +142,7 @@ func (e *Engine) loadNewest() (*version, error) {
 	if err != nil {
 		return nil, fmt.Errorf("list: %w", err)
 	}
-	var complete []uint64
+	var complete []uint64 // the numbers of the complete checkpoints, which begin at 1
 	for _, name := range names {
 		if n, ok := parseCheckpointName(name); ok && n > 0 {
 			complete = append(complete, n)
@@ -155,10 +155,12 @@ func (e *Engine) loadNewest() (*version, error) {
 	slices.Sort(complete)
 	e.number = complete[len(complete)-1]
 	numbers, err := e.chainNumbers(e.number)
-	// A program that copies the directory of a running member may miss a file on which the newest
-	// checkpoint builds. Then an older checkpoint is loaded.
-	for i := len(complete) - 2; err != nil && e.copied && i >= 0; i-- {
-		numbers, err = e.chainNumbers(complete[i])
+	if e.copied {
+		// A program that copies the directory of a running member may miss a file on which the
+		// newest checkpoint builds. Try the older checkpoints, until one has all its files.
+		for i := len(complete) - 2; err != nil && i >= 0; i-- {
+			numbers, err = e.chainNumbers(complete[i])
+		}
 	}
 	if err != nil {
 		return nil, err
@@ -188,6 +190,8 @@ func (e *Engine) loadNewest() (*version, error) {
 // chainNumbers returns the numbers of the files that are needed to load a checkpoint, from the full
 // checkpoint to its own.
 func (e *Engine) chainNumbers(number uint64) ([]uint64, error) {
+	// Follow the parents in the headers. numbers[0] is the file that is being opened, and
+	// numbers[1], if there is one, is the file that has named it as its parent.
 	numbers := []uint64{number}
 	for {
 		r, closeFile, err := e.openCheckpoint(number)
@@ -253,7 +257,7 @@ func (l *checkpointLoader) loadFile(number uint64) error {
 			r.parent.number), closeFile())
 	}
 
-	before := c.totalBytes()
+	earlierFilesBytes := c.totalBytes()
 	err = r.readBlocks(func(d *decodedBlock) {
 		l.addBlock(d)
 		if time.Since(l.reported) >= progressInterval {
@@ -261,7 +265,7 @@ func (l *checkpointLoader) loadFile(number uint64) error {
 			l.engine.log.Info("loading checkpoint",
 				zap.String("directory", l.engine.name),
 				zap.String("file", checkpointName(number)),
-				zap.Int64("bytes", before+r.offset),
+				zap.Int64("bytes", earlierFilesBytes+r.offset),
 				zap.Duration("took", time.Since(l.begun)))
 		}
 	})
@@ -270,7 +274,9 @@ func (l *checkpointLoader) loadFile(number uint64) error {
 	}
 
 	if len(c.files) == 0 { // this was the full checkpoint
-		c.files, c.contentBytes, c.oldFormat = []checkpointFile{r.fileRead(number)}, l.size, r.format < formatVersion
+		c.files = []checkpointFile{r.fileRead(number)}
+		c.contentBytes = l.size
+		c.oldFormat = r.format < formatVersion
 		return nil
 	}
 	c.appendFile(r.fileRead(number))

@@ -38,7 +38,9 @@ func (e *Engine) Compact() error {
 
 	v := e.current.Load()
 	if v.seq == e.durable.Load().seq && len(e.chain.files) < 2 && !e.chain.oldFormat {
-		return nil // the only file is already a full checkpoint of v
+		// All commits are durable, and there is neither a file with changes nor one in the old
+		// format. So a new checkpoint would improve nothing.
+		return nil
 	}
 	if need := e.chain.estimateFullBytes(v); !e.hasSpace(need) {
 		return fmt.Errorf("memory: compact %s: there is no room for another %d bytes", e.name, need)
@@ -248,22 +250,25 @@ func (v *version) forEachChange(old *version, fn func(key, value []byte, removed
 	now.skipEmptyLeaves()
 	before.skipEmptyLeaves()
 
-	// Merge both lists in key order. Values are immutable, so the same address and length mean that
-	// a value has not changed.
+	// Merge both lists in key order. now is the cursor in v, and before the cursor in old.
 	for !now.done() || !before.done() {
 		order := now.compare(&before)
 		var err error
 		switch {
 		case order > 0: // only old has the key
 			err = fn(before.key(), nil, true)
-		case order < 0 || now.slot().value != before.slot().value || now.slot().length != before.slot().length:
-			// Only v has the key, or its value has changed.
+		case order < 0: // only v has the key
+			err = fn(now.key(), now.slot().valueBytes(), false)
+		case now.slot().value != before.slot().value || now.slot().length != before.slot().length:
+			// Both have the key, and it was overwritten. Values are immutable, so it is enough to
+			// compare their addresses and lengths.
 			err = fn(now.key(), now.slot().valueBytes(), false)
 		}
 		if err != nil {
 			return err
 		}
 
+		// Advance each cursor that is at the key just handled.
 		if order <= 0 {
 			now.advance()
 		}

@@ -167,6 +167,8 @@ func (c *checkpointReader) fileRead(number uint64) checkpointFile {
 // is valid only if readBlocks returns nil, because the total checksum comes last. take may keep the
 // decoded data, except for the keys of operations, which are valid until take returns.
 func (c *checkpointReader) readBlocks(take func(*decodedBlock)) error {
+	// Blocks are read in rounds, and those of one round are decoded concurrently. c.round has the
+	// buffers, which all rounds reuse.
 	for range min(roundPerProcessor*runtime.GOMAXPROCS(0), maxRound) {
 		c.round = append(c.round, &block{})
 	}
@@ -379,13 +381,20 @@ func (d *decodedBlock) decodeEntries(b []byte, format uint32, whole bool) error 
 		if m <= 0 {
 			return errors.New("bad value length")
 		}
-		removed := format > formatV1 && vlen == 0
-		if format > formatV1 && !removed {
-			vlen-- // the length is stored plus 1, because 0 stands for a removed key
+
+		// Since format 2, the length of a value is stored plus 1, and 0 stands for a removed key.
+		removed := false
+		if format > formatV1 {
+			removed = vlen == 0
+			if !removed {
+				vlen--
+			}
 		}
 
 		b = b[n+m:]
-		if klen == 0 || klen > maxKeySize || klen > uint64(len(b)) || vlen > uint64(len(b))-klen {
+		validKeyLength := klen > 0 && klen <= maxKeySize
+		fitsInBlock := klen <= uint64(len(b)) && vlen <= uint64(len(b))-klen
+		if !validKeyLength || !fitsInBlock {
 			return fmt.Errorf("entry of %d and %d bytes in %d", klen, vlen, len(b))
 		}
 		key, value := b[:klen:klen], bytes.Clone(b[klen:klen+vlen])
@@ -396,7 +405,7 @@ func (d *decodedBlock) decodeEntries(b []byte, format uint32, whole bool) error 
 			return errors.New("keys out of order")
 		case !whole:
 			d.operations = append(d.operations, operation{key, value, removed})
-		case removed:
+		case removed: // a full checkpoint lists only keys that exist
 			return errors.New("a removed key, and the checkpoint changes no other")
 		default:
 			d.appendEntry(key, value)
@@ -443,6 +452,8 @@ func buildVersion(leaves []*node, count int, size int64) *version {
 		level = append(level, child{n, bytes.Clone(n.key(0))})
 	}
 
+	// Each pass groups the nodes of a level under new parents, until only the root is left. The
+	// lower bound of a parent's keys is that of its first child.
 	for len(level) > 1 {
 		var above []child
 		for len(level) > 0 {
@@ -455,7 +466,7 @@ func buildVersion(leaves []*node, count int, size int64) *version {
 		level = above
 	}
 
-	if len(level) == 1 {
+	if len(level) == 1 { // without any leaves, v keeps its empty root
 		v.root = level[0].node
 	}
 	return v

@@ -131,11 +131,12 @@ func (e *edit) insertEntry(n *node, key, value []byte) (right *node, bound []byt
 		return nil, nil
 	}
 
-	at, left := n.splitAt(i)
+	// The leaf is full. Move the entries from index at on to a new leaf on its right.
+	at, belongsLeft := n.splitAt(i)
 	right = &node{gen: e.gen, slots: make([]slot, 0, maxEntries), keys: make([]byte, 0, keyCapacity(n))}
 	right.appendFrom(n, at)
 	n.truncate(at)
-	if left {
+	if belongsLeft {
 		n.insert(i, key, value)
 	} else {
 		right.insert(i-at, key, value)
@@ -152,11 +153,12 @@ func (e *edit) insertChild(n *node, i int, c child) (right *node, bound []byte) 
 		return nil, nil
 	}
 
-	at, left := n.splitAt(i)
+	// The node is full. Move the children from index at on to a new node on its right.
+	at, belongsLeft := n.splitAt(i)
 	right = &node{gen: e.gen, children: make([]child, 0, maxEntries)}
 	right.children = append(right.children, n.children[at:]...)
 	n.truncate(at)
-	if left {
+	if belongsLeft {
 		n.children = slices.Insert(n.children, i, c)
 		n.insertHint = i + 1
 	} else {
@@ -222,7 +224,7 @@ func (e *edit) rebalanceChild(n *node, i int) {
 		return
 	}
 
-	// Try the left neighbor first, then the right one.
+	// Try the left neighbor first, then the right one. left is the first child of the pair.
 	for _, left := range []int{i - 1, i} {
 		if left < 0 || left+1 >= len(n.children) {
 			continue
@@ -414,11 +416,11 @@ func (n *node) ascend(lo, hi []byte, fn func(key, value []byte) bool) bool {
 // descend is ascend in descending order.
 func (n *node) descend(lo, hi []byte, fn func(key, value []byte) bool) bool {
 	if n.leaf() {
-		i := len(n.slots)
+		end := len(n.slots) // the index after the last entry below hi
 		if hi != nil {
-			i, _ = n.search(hi)
+			end, _ = n.search(hi)
 		}
-		for i--; i >= 0; i-- {
+		for i := end - 1; i >= 0; i-- {
 			key := n.key(i)
 			if bytes.Compare(key, lo) < 0 {
 				return true
@@ -430,11 +432,12 @@ func (n *node) descend(lo, hi []byte, fn func(key, value []byte) bool) bool {
 		return true
 	}
 
-	i := len(n.children) - 1
+	last := len(n.children) - 1
 	if hi != nil {
-		i = n.childIndex(hi)
+		last = n.childIndex(hi)
 	}
-	for first := n.childIndex(lo); i >= first; i-- {
+	first := n.childIndex(lo)
+	for i := last; i >= first; i-- {
 		if !n.children[i].node.descend(lo, hi, fn) {
 			return false
 		}

@@ -51,7 +51,7 @@ func (e *Engine) startCompaction() *compaction {
 
 	if c := e.mu.compact; c != nil {
 		select {
-		case <-c.done:
+		case <-c.done: // the previous compaction has ended, so a new one begins below
 		default:
 			return c
 		}
@@ -65,14 +65,15 @@ func (e *Engine) startCompaction() *compaction {
 		// end is above every key of the engine: the highest keys begin with the byte of a table,
 		// see engine.TableMeta. nonEmptyKey(nil) is the lowest possible key.
 		end := bytes.Repeat([]byte{0xff}, 64)
-		c.err = e.db.Compact(ctx, nonEmptyKey(nil), end, false)
+		const parallelize = false
+		c.err = e.db.Compact(ctx, nonEmptyKey(nil), end, parallelize)
 	}()
 	return c
 }
 
 // cancelCompaction prevents further compactions. It cancels the compaction that startCompaction has
-// begun, and waits for its end. It stops waiting if Pebble is stuck, or failedCloseTimeout after an
-// error has stopped the engine.
+// begun, and waits for its end. It stops waiting if a goroutine of Pebble may never end, see
+// eventHandler.stuck. If an error has stopped the engine, it waits at most failedCloseTimeout.
 func (e *Engine) cancelCompaction() {
 	e.events.scheduler.stopCompactions()
 	e.mu.Lock()

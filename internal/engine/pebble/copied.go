@@ -64,6 +64,8 @@ func (o Options) findCompleteState(fs vfs.FS, dir string) (copiedFS, error) {
 		return copiedFS{}, err
 	}
 
+	// A marker is an empty file whose name says which manifest is in use. Pebble follows the newest
+	// marker, so the view of an older manifest must hide the newer markers.
 	markers := slices.DeleteFunc(names, func(name string) bool { return !strings.HasPrefix(name, manifestMarker) })
 	slices.SortFunc(markers, func(a, b string) int {
 		numberA, _ := parseMarker(a)
@@ -71,8 +73,8 @@ func (o Options) findCompleteState(fs vfs.FS, dir string) (copiedFS, error) {
 		return cmp.Compare(numberB, numberA) // the newest comes first
 	})
 
-	// Try the manifests from the newest to the oldest, and within each the records from the last to
-	// the first.
+	// Each record of a manifest leads to a state of the engine. Try the manifests from the newest
+	// to the oldest, and within each the records from the last to the first.
 	var firstErr error // the reason why the newest state cannot be opened
 	for i, marker := range markers {
 		_, manifest := parseMarker(marker)

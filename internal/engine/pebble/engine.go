@@ -71,8 +71,8 @@ func (e *Engine) wrapError(op string, err error) error {
 	case errors.Is(err, pebble.ErrReadOnly):
 		return fmt.Errorf("pebble: %s: %w", op, engine.ErrReadOnly)
 	case pebble.IsCorruptionError(err) && !errors.Is(err, engine.ErrCorrupt):
-		// Pebble has also reported the damage as an event. The event names the file, which the
-		// error often does not.
+		// Pebble also reports damage to the event handler, which records it as the engine's
+		// failure. Prefer that error: it names the file, and err often does not.
 		if failure := e.events.failure.Err(); errors.Is(failure, engine.ErrCorrupt) {
 			return fmt.Errorf("pebble: %s: %w", op, failure)
 		}
@@ -117,7 +117,9 @@ func (e *Engine) Commit(b *engine.Batch) error {
 		return fmt.Errorf("pebble: commit: batch of %d bytes, the limit is %d", b.ByteSize(), maxBatchBytes)
 	}
 
-	e.retainer.AddWritten(b.DataSize()) // the retainer tracks whether writes are heavy
+	// The retainer keeps obsolete files for copies of the directory, but fewer during heavy writes.
+	e.retainer.AddWritten(b.DataSize())
+
 	batch := e.db.NewBatchWithSize(b.ByteSize())
 	err := fillBatch(batch, b.Ops())
 	if err == nil && !batch.Empty() {
@@ -168,7 +170,7 @@ func (e *Engine) Get(key []byte) ([]byte, error) {
 
 // getValue returns a copy of a value, because the original bytes belong to Pebble's cache.
 func (e *Engine) getValue(r pebble.Reader, key []byte) ([]byte, error) {
-	if len(key) == 0 {
+	if len(key) == 0 { // Commit refuses empty keys
 		return nil, engine.ErrNotFound
 	}
 	value, closer, err := r.Get(key)

@@ -124,6 +124,7 @@ func makeDirectory(fs vfs.FS, dir string) error {
 		return err
 	}
 
+	// The recursion ends at the root, which is its own parent, or at the working directory.
 	parent := fs.PathDir(dir)
 	if parent != dir && parent != "." {
 		if err := makeDirectory(fs, parent); err != nil {
@@ -183,7 +184,9 @@ func (e *Engine) Close() error {
 	}
 
 	select {
-	case <-e.events.stuck: // closing the database could wait for ever
+	case <-e.events.stuck:
+		// A goroutine of Pebble may never end. The database stays open, because closing it could
+		// wait for that goroutine.
 		return err
 	default:
 	}

@@ -270,9 +270,11 @@ func (h *eventHandler) newListener() pebble.EventListener {
 func (h *eventHandler) backgroundError(err error) {
 	// Pebble does not say which work has failed. It was a flush if the last flush has ended with
 	// the same error.
-	lastFlushErr := h.lastFlush.Load() // nil before the first flush
-	flushFailed := lastFlushErr != nil && errors.Is(err, *lastFlushErr) && *lastFlushErr != nil
-	if flushFailed {
+	var lastFlushErr error // nil if the last flush has succeeded, or if there was none yet
+	if result := h.lastFlush.Load(); result != nil {
+		lastFlushErr = *result
+	}
+	if lastFlushErr != nil && errors.Is(err, lastFlushErr) {
 		err = fmt.Errorf("pebble: flush: %w", err)
 		if !h.failure.IsServing() {
 			// The engine is still opening. pebble.Open waits for this flush and would never return,

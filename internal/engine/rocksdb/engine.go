@@ -175,7 +175,9 @@ func (e *Engine) Commit(b *engine.Batch) error {
 		return fmt.Errorf("rocksdb: commit: batch of %d bytes, the limit is %d", b.ByteSize(), maxBatchBytes)
 	}
 
-	e.files.addWritten(b.DataSize()) // the retainer tracks whether writes are heavy
+	// Obsolete files are retained for copies of the directory, but fewer during heavy writes.
+	e.files.addWritten(b.DataSize())
+
 	packed, err := encodeOps(e.encodedOps[:0], b.Ops())
 	if err != nil {
 		return fmt.Errorf("rocksdb: commit: %w", err)
@@ -186,7 +188,8 @@ func (e *Engine) Commit(b *engine.Batch) error {
 
 	err = e.wrapWrite("commit", C.dolmen_write(e.db, e.write, e.batch, bytesPointer(packed), C.size_t(len(packed))))
 
-	// Keep both buffers for the next commit, even after an error, unless this batch was large.
+	// The next commit reuses the memory of packed and of e.batch, even after an error. After a
+	// large batch, both are released instead.
 	e.encodedOps = packed
 	if len(packed) > maxKeptBytes {
 		e.encodedOps = nil
@@ -275,7 +278,7 @@ func (e *Engine) Compact() error {
 	// Automatic compactions continue meanwhile. Otherwise commits would have to wait for this
 	// compaction.
 	C.rocksdb_compactoptions_set_exclusive_manual_compaction(options, 0)
-	C.rocksdb_compact_range_opt(e.db, options, nil, 0, nil, 0)
+	C.rocksdb_compact_range_opt(e.db, options, nil, 0, nil, 0) // without bounds, it compacts all keys
 
 	select {
 	case <-e.closing: // Close may have ended the compaction early
@@ -294,8 +297,8 @@ func (e *Engine) Close() error {
 		return fmt.Errorf("rocksdb: close: %w", engine.ErrClosed)
 	}
 
-	// End a manual compaction first, because the gate does not drain while Compact runs. Running
-	// calls and watchFailures use the C objects, so both must end before freeObjects.
+	// Running calls and watchFailures use the C objects, so both must end before freeObjects. A
+	// call of Compact could take long, so its compaction is aborted.
 	close(e.closing)
 	C.rocksdb_disable_manual_compaction(e.db)
 	<-e.gate.Drained()
@@ -309,7 +312,8 @@ func (e *Engine) Close() error {
 	}
 
 	e.freeObjects()
-	// RocksDB creates its files by itself, so they get their owner only afterwards.
+	// If the process runs as root, the files that RocksDB has created belong to root. Give them to
+	// the owner of the directory.
 	files.InheritOwners(e.name)
 	if e.linkDir != "" {
 		err = errors.Join(err, os.RemoveAll(e.linkDir))
@@ -526,7 +530,7 @@ func encodeOps(b []byte, ops []engine.Op) ([]byte, error) {
 			if len(op.Key) == 0 {
 				return nil, errors.New("put under an empty key")
 			}
-		case engine.OpDelete:
+		case engine.OpDelete: // a delete needs no check
 		default:
 			return nil, fmt.Errorf("unknown operation kind %d", op.Kind)
 		}

@@ -51,6 +51,7 @@ func translateError(dir, op, text string) error {
 	text = strings.Replace(text, "While fsync: a directory", "While fsync: the directory "+dir, 1)
 
 	if detail, damaged := strings.CutPrefix(text, corruption); damaged {
+		// Replace the words "CURRENT file" by the path of that file.
 		detail = strings.Replace(detail, currentFile+" file", filepath.Join(dir, currentFile), 1)
 		if namesDir := strings.Contains(op+detail, dir); !namesDir {
 			op += " in " + dir
@@ -58,6 +59,7 @@ func translateError(dir, op, text string) error {
 		return engine.WithAdvice(fmt.Errorf("rocksdb: %s: %w: %s", op, engine.ErrCorrupt, detail))
 	}
 
+	// If the text ends with the message of a system error, wrap that error in place of the message.
 	for suffix, errno := range systemErrors() {
 		if rest, found := strings.CutSuffix(text, suffix); found {
 			return engine.WithAdvice(fmt.Errorf("rocksdb: %s: %s%w", op, rest, errno))
@@ -133,6 +135,7 @@ func (e *Engine) watchFailures() {
 		e.files.collectRemoved()
 		files.InheritOwners(e.name)
 
+		// RocksDB reports only the number of background errors, so a change means a new error.
 		if n := e.intProperty(propErrors); n != errorsSeen {
 			errorsSeen = n
 			// A compaction that fails for lack of space loses nothing and is retried. Every other

@@ -123,10 +123,11 @@ func openDB(dir, text string, readOnly bool, files *retainedFiles) (*C.rocksdb_t
 		return nil, translateError(dir, "options", takeErrorText(cerr))
 	}
 
-	files.attachTo(options)
+	files.attachTo(options) // files that RocksDB removes are then retained for a while
 	var db *C.rocksdb_t
 	if readOnly {
-		db = C.rocksdb_open_for_read_only(options, name, 0, &cerr)
+		const errorIfWALExists = 0
+		db = C.rocksdb_open_for_read_only(options, name, errorIfWALExists, &cerr)
 	} else {
 		db = C.rocksdb_open(options, name, &cerr)
 	}
@@ -240,7 +241,8 @@ func checkManifest(dir string) (path string, torn int64, err error) {
 // openUntorn opens a database. If a power cut has torn the last change of its manifest, it removes
 // this change first.
 func openUntorn(dir string, opts Options, files *retainedFiles) (*C.rocksdb_t, error) {
-	// Refuse damage that RocksDB might not notice. A torn change is removed only if RocksDB fails.
+	// Refuse damage that RocksDB might not notice. The offset of a torn change is not needed yet,
+	// because RocksDB may ignore such a change by itself.
 	if _, _, err := checkManifest(dir); err != nil {
 		return nil, engine.WithAdvice(fmt.Errorf("rocksdb: open %s: %w", dir, err))
 	}
@@ -331,9 +333,9 @@ func openUntornReadOnly(dir string, opts Options) (db *C.rocksdb_t, links string
 	return db, links, nil
 }
 
-// linkTruncated creates a temporary directory with links to the files in dir. Instead of a link to
-// the file path, it has a copy of this file's first end bytes. The caller must remove the directory
-// links, also after an error.
+// linkTruncated creates a temporary directory with symbolic links to the files in dir. The file at
+// path is the exception: it is copied, up to the offset end. The result links is the path of the
+// new directory, which the caller must remove, also after an error.
 func linkTruncated(dir, path string, end int64) (links string, err error) {
 	if dir, err = filepath.Abs(dir); err != nil {
 		return "", err
