@@ -141,7 +141,9 @@ func (b *DoubleBarrier) awaitRound(ctx context.Context, t *ticket) (round, error
 			return r, nil
 		}
 
-		// t counts only the waiters up to itself, so the n-th waiter to arrive opens the door.
+		// The round of t has not ended. t counts itself and the waiters that arrived before it. If
+		// these are too few, t waits until a later participant opens the door. After the wait or
+		// the write, the next iteration reads the door again.
 		participants, lastEnd := resp.Responses[1].GetResponseRange().Kvs, rounds.lastEnd()
 		if countWaiting(participants, lastEnd, t.Revision) < b.n {
 			err = watches.AwaitEvent(ctx, b.doorKey, resp.Header.Revision+1, clientv3.WithFilterDelete())
@@ -180,6 +182,7 @@ func (e *Entry) Leave(ctx context.Context) error {
 		e.hold.cancel(ErrReleased)
 		b.session.removeKey(ctx, noLateKey, e.hold.ticket.remove)
 
+		// Wait until the keys of the other participants of this round are gone too.
 		if err := lockqueue.AwaitDeletes(ctx, b.session.client, b.participantPrefix, e.round.after,
 			e.round.end); err != nil {
 			return err

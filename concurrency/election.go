@@ -78,6 +78,7 @@ func (t *Term) tryProclaim(ctx context.Context, value string) (proclaimed bool, 
 
 	latest := resp.Header.Revision // the key's modification revision if the put was applied
 	if !resp.Succeeded {
+		// Either the term is over, so that its key is gone, or the known revision was outdated.
 		kvs := resp.Responses[0].GetResponseRange().Kvs
 		if len(kvs) == 0 || kvs[0].CreateRevision != t.Token() {
 			return false, ErrNotHeld
@@ -123,7 +124,7 @@ func (e *Election) readLeader(ctx context.Context) (leader Leader, revision int6
 		if err != nil {
 			return err
 		}
-		for _, kv := range resp.Kvs {
+		for _, kv := range resp.Kvs { // at most one key: the oldest, which is the leader's
 			leader = leaderOf(kv)
 		}
 		revision = resp.Header.Revision
@@ -196,7 +197,7 @@ func (o *observation) setLeader(leader Leader) {
 // watchLeader can be called again.
 func (o *observation) watchLeader(ctx context.Context, watches *lockqueue.Watches) error {
 	key, opts := o.leader.Key, []clientv3.OpOption(nil)
-	if key == "" {
+	if key == "" { // there is no leader, so wait for a put of any candidate's key
 		key, opts = o.election.prefix, []clientv3.OpOption{clientv3.WithPrefix(), clientv3.WithFilterDelete()}
 	}
 	watch, err := watches.Open(ctx, key, o.revision+1, opts...)

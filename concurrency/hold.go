@@ -64,20 +64,21 @@ func (t *ticket) release(ctx context.Context) error {
 
 	lasting, done := s.graceContext(ctx)
 	defer done()
-	isRetry := false
+	lastAttemptFailed := false
 	found, err := lockqueue.Retry(lasting, func() (bool, error) {
 		found, err := remove(lasting)
-		if err == nil && isRetry {
-			found = true // the request that failed may have deleted the key, which is a success
+		if err == nil && lastAttemptFailed {
+			// The failed attempt may have deleted the key, so a missing key counts as released.
+			found = true
 		}
-		isRetry = err != nil
+		lastAttemptFailed = err != nil
 		return found, err
 	})
 
 	switch {
-	case err != nil && s.ctx.Err() != nil:
+	case err != nil && s.ctx.Err() != nil: // the session has ended meanwhile, and the hold with it
 		return fmt.Errorf("%w: %w", ErrNotHeld, context.Cause(s.ctx))
-	case err != nil:
+	case err != nil: // the key may still exist and block other clients
 		s.removeLater(&leftover{remove: remove, since: time.Now(), nextTry: time.Now()})
 	}
 	return removalError(found, err)
@@ -91,8 +92,9 @@ func removalError(found bool, err error) error {
 	return err
 }
 
-// acquire creates a key with value below prefix, and waits until no key below ahead is older. ahead
-// is the prefix of the keys that the caller has to wait for.
+// acquire joins a queue and waits for the caller's turn. It creates a key below prefix with the
+// given value. ahead is the prefix of the keys that the caller has to wait for: acquire returns
+// when none of them is older than the new key. If the wait fails, acquire removes the new key.
 func (s *Session) acquire(ctx context.Context, prefix, ahead, value string) (h *Hold, err error) {
 	err = s.runInSession(ctx, ahead, func(ctx context.Context) error {
 		// The same transaction reads the oldest key, so that one request is enough if there is no
@@ -102,7 +104,8 @@ func (s *Session) acquire(ctx context.Context, prefix, ahead, value string) (h *
 		if err != nil {
 			return err
 		}
-		if len(oldest.Kvs) > 0 && string(oldest.Kvs[0].Key) != t.Key {
+		mustWait := len(oldest.Kvs) > 0 && string(oldest.Kvs[0].Key) != t.Key
+		if mustWait {
 			if err := t.awaitTurn(ctx, ahead); err != nil {
 				s.removeKey(ctx, noLateKey, t.remove)
 				return err

@@ -64,8 +64,9 @@ type leftovers struct {
 	more chan struct{}
 }
 
-// createKey commits a transaction that creates a key bound to the session's lease. If ctx has ended
-// or the outcome is unknown, it returns an error and the key is removed.
+// createKey commits the transaction that txn builds, which creates key with the session's lease. If
+// ctx has ended or the outcome is unknown, createKey returns an error and deletes the key with
+// remove. A transaction whose conditions fail is no error: the caller must check Succeeded.
 func (s *Session) createKey(
 	ctx context.Context, key string, txn func(context.Context) clientv3.Txn, remove removeFunc,
 ) (*clientv3.TxnResponse, error) {
@@ -85,7 +86,8 @@ func (s *Session) createKey(
 		return resp, nil
 	}
 
-	// The key may exist, but the caller will not use it.
+	// The request has failed although it may have created the key, or it has succeeded after ctx
+	// had ended. In both cases the caller gets an error, so the key must not remain.
 	late := noLateKey
 	if !lockqueue.IsFinal(err) {
 		late = key // the servers may still apply the request
@@ -189,10 +191,9 @@ func (l *leftovers) dueKeys(now time.Time) (due []*leftover, next time.Time) {
 		}
 		kept = append(kept, k)
 
-		// A pause is half of the age (see scheduleNext), so a quarter of the age is about half of
-		// the pause.
-		age := now.Sub(k.since)
-		if !k.nextTry.After(now.Add(age / 4)) {
+		// scheduleNext pauses for half of the time since the removal began.
+		halfPause := now.Sub(k.since) / 4
+		if !k.nextTry.After(now.Add(halfPause)) {
 			due = append(due, k)
 		}
 		if next.IsZero() || k.nextTry.Before(next) {
@@ -205,9 +206,12 @@ func (l *leftovers) dueKeys(now time.Time) (due []*leftover, next time.Time) {
 	return due, next
 }
 
-// removeDue removes the keys that are due, and sets when to look for each of them again. A key that
-// may be created late is deleted only if it exists, because after an outage there can be thousands
-// that were never created. removeDue returns false if the servers do not answer.
+// removeDue removes the keys that are due, and sets when to look for each of them again. It returns
+// false if the servers do not answer.
+//
+// After an outage there can be thousands of keys whose creating request may still be applied
+// (lateKey), but which do not exist. To save a delete request for each of them, removeDue first
+// lists the keys of the session's lease, and skips the late keys that are not in the list.
 func (s *Session) removeDue(due []*leftover) (answered bool) {
 	// present is nil if the keys were not listed: no key needs the list, or the server refuses it.
 	var present map[string]bool

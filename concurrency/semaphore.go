@@ -52,13 +52,14 @@ func (s *Semaphore) Acquire(ctx context.Context) (*Hold, error) {
 	// first is only the place in the queue. The caller gets a hold for the slot instead.
 	defer first.cancel(ErrReleased)
 
+	// Move from the queue into a slot as soon as one is free. moveToSlot fills in slot.
 	waiter, slot := first.ticket, &ticket{session: s.session}
 	watches := lockqueue.NewWatches(s.session.client)
 	err = s.session.runInSession(ctx, prefixChecked, func(ctx context.Context) error {
 		err := repeatUntilTaken(ctx, slot, func() error { return s.moveToSlot(ctx, watches, waiter, slot) })
 		if err != nil {
-			// A request of moveToSlot that is still in flight has no effect once the waiter's key
-			// is gone.
+			// Leave the queue. A request of moveToSlot may still be in flight, but it cannot create
+			// a slot's key later (noLateKey), because it requires the waiter's key.
 			leave := func(ctx context.Context) (bool, error) { return s.leaveQueue(ctx, waiter) }
 			s.session.removeKey(ctx, noLateKey, leave)
 		}
@@ -104,12 +105,12 @@ func (s *Semaphore) moveToSlot(ctx context.Context, watches *lockqueue.Watches, 
 	}
 
 	slot.Key = s.freeSlot(slots)
-	if slot.Key == "" {
+	if slot.Key == "" { // all slots are taken, so wait until the key of one is deleted
 		return watches.AwaitEvent(ctx, s.slotPrefix, resp.Header.Revision+1, clientv3.WithPrefix(),
 			clientv3.WithFilterPut())
 	}
 
-	// slot.Revision is 0, so its condition is that the slot is still free.
+	// slot.Revision is still 0, so slot.ExistsCmp requires that the slot's key does not exist.
 	moved, err := client.Txn(ctx).If(t.ExistsCmp(), slot.ExistsCmp()).
 		Then(clientv3.OpPut(slot.Key, t.Key, clientv3.WithLease(s.session.Lease())), clientv3.OpDelete(t.Key)).Commit()
 	if err == nil && moved.Succeeded {
@@ -176,10 +177,11 @@ func (s *Semaphore) trySlot(ctx context.Context, slot *ticket) error {
 		return ErrLocked
 	}
 
-	// The value owner is unique, so that removeOwn never deletes the slot of another call.
+	// If the outcome of take is unknown, createKey calls removeOwn. Another call may hold the slot
+	// by then. So the slot's key gets a unique value, owner, by which removeOwn recognizes it.
 	key, owner := slot.Key, s.session.newKey(s.queuePrefix)
 	take := func(ctx context.Context) clientv3.Txn {
-		// slot.Revision is 0, so its condition is that the slot is still free.
+		// slot.Revision is still 0, so slot.ExistsCmp requires that the slot's key does not exist.
 		return s.session.client.Txn(ctx).If(idle, slot.ExistsCmp()).
 			Then(clientv3.OpPut(key, owner, clientv3.WithLease(s.session.Lease())))
 	}

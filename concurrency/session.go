@@ -154,10 +154,11 @@ func NewSession(ctx context.Context, client *clientv3.Client, ttl time.Duration)
 	s.leftovers.more = make(chan struct{}, 1)
 	s.ctx, s.cancel = context.WithCancelCause(context.Background())
 
-	// The context of inner ends when the keep-alive stops.
+	// The context of inner ends when the keep-alive stops, which Close also brings about. But Close
+	// has then set the cause ErrSessionClosed first, so the session does not count as lost.
 	context.AfterFunc(inner.Ctx(), func() {
 		s.cancel(ErrSessionLost)
-		if s.lost() { // after Close, the context has another cause
+		if s.lost() {
 			s.revokeLost()
 		}
 	})

@@ -177,11 +177,13 @@ func suggestCommand(p *command.Process, root *cobra.Command) string {
 	if p.Name == command.EtcdName {
 		return "" // etcd's commands print the same errors as in etcd
 	}
-	help, args := "", p.Args
+
+	// A leading "help" is taken off args, and is put back in a suggested command of dolmen ctl.
+	helpPrefix, args := "", p.Args
 	if args[0] == "help" && len(args) > 1 {
-		help, args = "help ", args[1:]
+		helpPrefix, args = "help ", args[1:]
 	}
-	if args[0] == online.CtlName && help == "" {
+	if args[0] == online.CtlName && helpPrefix == "" {
 		return suggestCtlSubcommand(p, root, args[1:])
 	}
 
@@ -193,6 +195,9 @@ func suggestCommand(p *command.Process, root *cobra.Command) string {
 			return "" // cobra runs the command, or prints its help or error
 		}
 		found, next = cmd, len(args)-len(rest)
+
+		// Find returns args without the names of commands. So rest is the end of args, unless a
+		// flag precedes one of the names.
 		hasFlagBetweenNames := args[next] != rest[0]
 		if hasFlagBetweenNames || rest[0] == "-h" || rest[0] == "--help" {
 			return "" // cobra handles these arguments too
@@ -204,8 +209,8 @@ func suggestCommand(p *command.Process, root *cobra.Command) string {
 	case args[next] == "restore" && (found == root || found.Name() == "backup"):
 		return suggestRestore(args[next+1:])
 	case isCtlCommand(p, words):
-		return fmt.Sprintf("%q is a command of dolmen ctl; type:\n  dolmen %s%s", strings.Join(words, " "), help,
-			ctlCommandLine(p, args))
+		return fmt.Sprintf("%q is a command of dolmen ctl; type:\n  dolmen %s%s", strings.Join(words, " "),
+			helpPrefix, ctlCommandLine(p, args))
 	case found != root && found.HasSubCommands():
 		return unknownSubcommand(found, args[next:])
 	case found != root: // found is a command, and args[next] is its argument
@@ -273,16 +278,19 @@ func suggestCtlSubcommand(p *command.Process, root *cobra.Command, args []string
 	if group == nil {
 		return ""
 	}
-	path := append(strings.Fields(group.CommandPath())[2:], rest[0]) // without "dolmen ctl"
+	groupNames := strings.Fields(group.CommandPath())[2:] // without "dolmen ctl"
+	path := append(groupNames, rest[0])
 
-	// If the words name a command of dolmen itself, the text suggests that command.
-	if own, extra, err := root.Find(path); err == nil && own.HasParent() && len(extra) == 0 {
+	// The same words may name a command outside of ctl, such as "dolmen snapshot restore".
+	own, extra, err := root.Find(path)
+	isDolmenCommand := err == nil && own.HasParent() && len(extra) == 0
+	if isDolmenCommand {
 		return fmt.Sprintf("%q is no command of dolmen ctl; type:\n  %s", strings.Join(path, " "),
 			strings.TrimSpace(own.CommandPath()+" "+command.ShellQuote(rest[1:])))
 	}
 	switch {
 	case !group.HasParent():
-		return "" // cobra reports an unknown command of dolmen ctl itself
+		return "" // the unknown word directly follows "dolmen ctl", and cobra reports that
 	case group.Name() == "user": // a password may follow, which the text must not show
 		rest = rest[:1]
 	}

@@ -37,12 +37,15 @@ func resumeChain(saved Saved, last Head) (Head, marks) {
 		// The data directory is new, and the log has outlived the old one.
 		return last, marks{}
 	case last.Chain != head.Chain:
-		// The output does not show the saved chain. After a crash, the saved head may be too old.
+		// The output has no line of the saved chain, or cannot be read back. After a crash, the
+		// saved head may be some lines too old, so sequence numbers may be used twice.
 		return head, marks{AfterCrash: !saved.Closed, MayRepeat: !saved.Closed}
 	case last.Sequence > head.Sequence:
-		// The run before has ended without a durable head for its last lines.
+		// The output has newer lines than the saved head, so the run before has crashed.
 		return last, marks{AfterCrash: true}
 	}
+	// The saved head is the last line, as usual. If it is newer than the output, continuing from it
+	// leaves a gap that shows the missing lines.
 	return head, marks{AfterCrash: !saved.Closed}
 }
 
@@ -72,7 +75,8 @@ func (h *headFile) save(s Saved) error {
 		h.file, h.size = file, int(info.Size())
 	}
 
-	// Spaces cover the end of a longer content, so that one write replaces all of it.
+	// If the old content is longer, the new one is padded with spaces. So a single write replaces
+	// all of it, and the file need not be truncated.
 	content, _ := json.Marshal(s) // strings always encode
 	content = append(content, strings.Repeat(" ", max(h.size-len(content), 0))...)
 	h.size = len(content)

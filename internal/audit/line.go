@@ -61,15 +61,16 @@ func (r *Record) appendPart(b []byte, part int, operations []Operation) (_ []byt
 		o.b = append(o.b, r.details...)
 	}
 
-	// A request without an effect gets one short line, which only counts the operations that do not
-	// fit.
+	// A request that has changed nothing gets a single short line. Operations that do not fit into
+	// it are only counted. For other requests, they continue in the next line.
 	if r.Refused || r.Anonymous {
 		omitted := o.appendOperations(operations, maxRefusedKey, start+maxRefusedEnd)
 		o.appendNumber("operations_left_out", int64(len(omitted)))
 	} else {
 		rest = o.appendOperations(operations, maxKey, start+maxOperationsEnd)
 	}
-	if part > 1 || len(rest) > 0 {
+	hasSeveralLines := part > 1 || len(rest) > 0
+	if hasSeveralLines {
 		o.appendNumber("part", int64(part))
 	}
 

@@ -299,12 +299,14 @@ func (l *Log) queueWaiter(r *Record, w Waiter, turn *request.ResponseBatch) bool
 	}
 
 	q := l.mu.queue
-	if len(q.waiters) == 0 {
+	if len(q.waiters) == 0 { // the first waiter starts the timeout for all waiters of the batch
 		q.timeout = time.AfterFunc(l.cfg.MaxWait, func() { l.notifyWaiters(q, ErrStuck) })
 	}
 	q.waiters = append(q.waiters, w)
 
-	// With a turn, the writer wakes only when the turn ends, so that its lines share one sync.
+	// turn collects the responses that the caller sends together. If there is one, it wakes the
+	// writer when it is sent, so that the lines of all these responses share one sync. One such
+	// wake-up is enough for a batch.
 	switch {
 	case turn == nil:
 		l.wakeWriter()
@@ -351,9 +353,9 @@ func (l *Log) queueLine(r *Record) bool {
 		return false
 	}
 
-	// A full queue drops the lines of requests, but not those of events. With Config.Block it drops
-	// none: AwaitRoom has admitted the request, and the line needs about as much memory as the
-	// request already holds.
+	// If the queue is full, the line of a request is dropped, but that of an event is still queued.
+	// With Config.Block, the line of a request is queued too: AwaitRoom has admitted the request,
+	// and its line needs about as much memory as the request already holds.
 	isRequest := r.event == ""
 	overflows := !l.cfg.Block && isRequest && len(q.lines) >= maxQueued
 	if l.mu.closed || overflows {

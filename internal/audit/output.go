@@ -148,7 +148,8 @@ type rotatedFile struct {
 func (f *rotatedFile) prepare(size int) (isEmpty bool, err error) {
 	info, statErr := os.Stat(f.Path)
 	exists := statErr == nil
-	if f.file != nil && (!exists || !os.SameFile(info, f.info)) {
+	isOpenFileGone := f.file != nil && (!exists || !os.SameFile(info, f.info))
+	if isOpenFileGone {
 		f.lg.Warn("the file of the audit log was removed or renamed; opening a new one", zap.String("path", f.Path))
 		_ = f.close() // its lines are out of reach anyway
 	}
@@ -162,12 +163,14 @@ func (f *rotatedFile) prepare(size int) (isEmpty bool, err error) {
 		}
 	}
 
-	if f.file == nil {
+	if f.file == nil { // the file was not open yet, or was closed above
 		if err := f.reopen(); err != nil {
 			return false, err
 		}
 		return f.info.Size() == 0, nil
 	}
+
+	// The file stays open. Another program may have emptied it.
 	return info.Size() == 0 && info.Mode().IsRegular(), nil
 }
 
@@ -267,11 +270,13 @@ func (f *rotatedFile) readLast() (last Head) {
 	}
 
 	for _, path := range paths {
-		// After a failed sync, a chunk is written again. If the run ended during that write, the
-		// last line is not the newest. So take the highest number of the last chain in the file.
+		// After a failed sync, the writer writes the same lines again. If the member stopped during
+		// that write, the file ends with an older line than its newest. So take the line with the
+		// highest sequence number among those of the file's last chain.
 		for text := range bytes.Lines(readEnd(path, 4*maxChunk)) {
 			for line := range parseText(text) {
-				if line.kind == chained && (line.Chain != last.Chain || line.Sequence > last.Sequence) {
+				isNewer := line.Chain != last.Chain || line.Sequence > last.Sequence
+				if line.kind == chained && isNewer {
 					last = line.Head
 				}
 			}

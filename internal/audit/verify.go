@@ -179,7 +179,9 @@ func (v *verifier) chooseNext(unread []*fileState) int {
 		line := f.peek()
 		switch c := v.chains[line.Chain]; {
 		case line.Sequence != lowest[line.Chain]: // another file of this chain comes first
-		case line.Sequence == 1, c != nil && line.Sequence <= c.Last+1:
+		case line.Sequence == 1: // the file begins its chain
+			return i
+		case c != nil && line.Sequence <= c.Last+1: // the file follows the lines read so far without a gap
 			return i
 		case oldest < 0 || line.time < unread[oldest].peek().time:
 			oldest = i
@@ -191,12 +193,15 @@ func (v *verifier) chooseNext(unread []*fileState) int {
 // readFile checks the rest of a file.
 func (v *verifier) readFile(f *fileState) error {
 	for line := f.skipToChain(); line != nil; line = f.skipToChain() {
-		// skipToChain has set f.stray if it has skipped lines without a chain. These are a finding
-		// only within a run of the member. Between two runs, an older version may have written to
-		// the file. Before the first line of a file, only the files read earlier can show a run.
+		// skipToChain has set f.stray if it has skipped audit lines that belong to no chain. These
+		// count as inserted only if the member was running at that point. While it was stopped, an
+		// older version, which writes no chain, may have used the file.
 		beginsRun := line.AfterCrash || line.event == Started
 		isFirstInFile := f.counts[chained] == 0
-		if beginsRun || (isFirstInFile && !v.continuesRun(line)) {
+		switch {
+		case beginsRun: // the member was not running before this line
+			f.stray = place{}
+		case isFirstInFile && !v.continuesRun(line): // no earlier file shows that it was running
 			f.stray = place{}
 		}
 		v.reportStray(f)
@@ -254,7 +259,7 @@ func (v *verifier) checkLine(line *parsedLine, at place) (isNew bool) {
 	switch {
 	case c == nil:
 		c = v.beginChain(line, at)
-	case c.hashes[line.Sequence] == line.Hash:
+	case c.hashes[line.Sequence] == line.Hash: // the same line was read before
 		return false
 	default:
 		v.checkLink(c, line, at)
@@ -306,13 +311,15 @@ func (v *verifier) checkLink(c *chainState, line *parsedLine, at place) {
 	previousHash, hasPrevious := c.hashes[line.Sequence-1]
 	switch {
 	case line.Sequence <= c.Last && line.MayRepeat:
+		// After a crash, the member has used some numbers again. The hashes of the earlier lines
+		// with these numbers are dropped, so that the new lines are not checked against them.
 		v.addNote("numbers-repeat", at, "the member has continued from its saved head; later lines prove nothing "+
 			"about the earlier lines with the sequences %d to %d", line.Sequence, c.Last)
 		maps.DeleteFunc(c.hashes, func(sequence int64, _ hash) bool { return sequence >= line.Sequence })
 	case line.Sequence <= c.Last:
 		v.addFinding("order", at, "sequence %d comes after %d; lines were reordered, inserted or changed",
 			line.Sequence, c.Last)
-	case !hasPrevious && line.AfterCrash:
+	case !hasPrevious && line.AfterCrash: // the numbers have a gap, here and in the next case
 		v.addFinding("missing", at, "%s missing before this line; a power cut does that with --audit-policy=drop",
 			describeRange(c.Last+1, line.Sequence-1))
 	case !hasPrevious:
@@ -347,9 +354,10 @@ func (v *verifier) compareWithHeads(c *chainState, line *parsedLine) {
 // finish reports the heads that the files lack, and completes the report.
 func (v *verifier) finish() {
 	for _, head := range v.Heads {
-		matches, isSeen := v.seenHeads[head]
+		// isSeen says that the files have a line with the head's chain and sequence number.
+		hashMatches, isSeen := v.seenHeads[head]
 		switch c := v.chains[head.Chain]; {
-		case matches:
+		case hashMatches: // the head is confirmed
 		case isSeen:
 			v.addFinding("changed", place{}, "the line with sequence %d of chain %s differs from the head; it was "+
 				"changed, or the chain before it was computed anew", head.Sequence, head.Chain)

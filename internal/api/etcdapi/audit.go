@@ -74,7 +74,8 @@ func (s *Services) auditUnary(
 }
 
 // auditStream is the equivalent of auditUnary for streams on which the client sends a single
-// message. It writes one line before the first response, and one when the stream ends. On other
+// message. auditedStream begins the line when that message arrives, and writes it before the first
+// response. auditStream writes the line again, with the outcome, when the stream ends. On other
 // streams each message is audited separately, by the services themselves.
 func (s *Services) auditStream(
 	srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
@@ -86,8 +87,8 @@ func (s *Services) auditStream(
 	a := &auditedStream{ServerStream: stream, services: s, method: info.FullMethod}
 	err := errAuditedFailed // for the audit line if the handler panics
 	defer func() {
-		if a.line != nil {
-			// The client cannot get an error any more, because the messages have been sent.
+		if a.line != nil { // the request has arrived, and a rule selects it
+			// An error of the audit log is ignored, because the client already has the responses.
 			_ = a.line.finish(stream.Context(), a.last, err)
 		}
 	}()
@@ -283,6 +284,7 @@ func (l *auditLine) addResponse(resp any) {
 		}
 	}
 
+	// The requests for which the server chooses an ID or a key all have a single operation.
 	if len(l.Operations) == 1 {
 		addAssigned(&l.Operations[0], resp)
 	}

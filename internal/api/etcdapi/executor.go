@@ -115,7 +115,7 @@ func (e *Executor) Execute(
 	switch {
 	case !found:
 		return fmt.Errorf("the method %.100q cannot be forwarded", call.Method)
-	case e.Refusal(isVerified) != "":
+	case e.Refusal(isVerified) != "": // this member's clients need a certificate, and the sender has none
 		return errUnverified
 	case call.CertificateIsUser && !isVerified: // only a verified sender may name the user
 		return errUnverified
@@ -135,16 +135,18 @@ func (e *Executor) Execute(
 	intercept := func(
 		ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 	) (any, error) {
-		if call.Audited && !s.isAudited(req) {
+		if call.Audited && !s.isAudited(req) { // the sender would audit the call, but this member would not
 			return nil, errNotAudited
 		}
-		// A serializable read must not be answered before the entry at MinIndex is applied.
+		// For a serializable read, the sender sets MinIndex, so that its client does not get older
+		// data than it has already seen. Wait until this member has applied that entry.
 		if err := s.member.AwaitAcknowledged(ctx, call.MinIndex); err != nil {
 			return nil, err
 		}
 		begun = true
 		if call.Method == identifyMethod {
-			// The sender serves the client's request itself, and so writes the audit line.
+			// The sender only asks for the user of a token. It serves the client's request itself,
+			// and so writes the audit line.
 			return handler(ctx, req)
 		}
 		return s.auditUnary(ctx, req, info, handler)

@@ -139,18 +139,21 @@ func (s *Services) missesLogin(ctx context.Context) bool {
 func (s *Services) identifyElsewhere(ctx context.Context, users *auth.View) (auth.Identity, error) {
 	token, _ := tokenOf(rpc.CallMetadataOf(ctx))
 
-	// After a call with MinIndex 0, the Forwarder assumes that the client has seen newer data, and
-	// forwards serializable reads until this member has caught up. This answer contains no data, so
-	// the call has MinIndex 1.
+	// A MinIndex above 0 tells the Forwarder that the call shows the client no newer data. With 0,
+	// the Forwarder would forward all serializable reads until this member has caught up.
 	call := &request.ForwardedCall{Method: identifyMethod, Token: []byte(token), MinIndex: 1}
 	reserveNothing := func(int64) error { return nil }
 	res, err := s.options.Forwarder.Forward(ctx, call, reserveNothing)
-
-	var name wrapperspb.BytesValue
-	switch {
-	case err == nil && res.Error == rpctypes.ErrorDesc(rpctypes.ErrGRPCInvalidAuthToken):
+	if err != nil {
+		return auth.Identity{}, errUnknownLogin
+	}
+	if res.Error == rpctypes.ErrorDesc(rpctypes.ErrGRPCInvalidAuthToken) {
 		return auth.Identity{}, auth.ErrInvalidToken
-	case err != nil, proto.Unmarshal(res.Message, &name) != nil, len(name.GetValue()) == 0:
+	}
+
+	// After any other error of the other member, the answer has no name.
+	var name wrapperspb.BytesValue
+	if proto.Unmarshal(res.Message, &name) != nil || len(name.GetValue()) == 0 {
 		return auth.Identity{}, errUnknownLogin
 	}
 	return users.Identity(string(name.GetValue())), nil
@@ -166,7 +169,9 @@ func (s *Services) forwardUnary(
 		return handler(ctx, req)
 	}
 
-	// A health check asks about this member, so another one must not answer it.
+	// A health check asks about this member, so another one must not answer it. A serializable
+	// check is answered from the local data. A linearizable one fails, because a member that
+	// forwards calls is not healthy.
 	if isHealthCheck(req) {
 		if local {
 			return handler(ctx, req)
@@ -229,12 +234,14 @@ func (s *Services) forward(ctx context.Context, method string, req proto.Message
 	case refusal != nil, errors.Is(err, request.ErrNotForwarded):
 		return nil, err
 	case err != nil && isLocalRead(req) && ctx.Err() == nil:
-		return nil, request.ErrNotForwarded // this member's own data is still a valid answer
+		// A serializable read has got no answer, and its client still waits. Such a read may be
+		// stale, so the caller answers it from this member's own data.
+		return nil, request.ErrNotForwarded
 	case errors.Is(err, request.ErrNoSlot):
 		return nil, rpctypes.ErrGRPCRequestTooManyRequests
-	case err != nil:
+	case err != nil: // the other member may have executed the request
 		return nil, s.reportUnknownOutcome(ctx, method, req)
-	case res.Code != uint32(codes.OK):
+	case res.Code != uint32(codes.OK): // the other member has answered with an error
 		return nil, status.Error(codes.Code(res.Code), res.Error)
 	}
 	return s.adoptResponse(res.Message, reserved.reservationHolder)
@@ -258,9 +265,9 @@ func (s *Services) describeCall(ctx context.Context, method string, req proto.Me
 	}
 	call := &request.ForwardedCall{Method: method, Message: message, MayWait: mayWait(req), Audited: s.isAudited(req)}
 	if isLocalRead(req) {
-		// MinIndex is at least 1, because the Forwarder recognizes a serializable read by that. The
-		// answer to such a read must not raise MissingIndex. Otherwise serializable reads would be
-		// forwarded for as long as writes continue.
+		// The other member must have applied the writes that the client may have seen through this
+		// member, which end at MissingIndex. MinIndex must not be 0: the Forwarder would then raise
+		// MissingIndex after the answer, and forward such reads for as long as writes continue.
 		call.MinIndex = max(s.options.Forwarder.MissingIndex(), 1)
 	}
 
@@ -310,8 +317,8 @@ func (s *Services) reportUnknownOutcome(ctx context.Context, method string, req 
 }
 
 // adoptResponse returns the response of another member with the ID of this member in its header.
-// Clients use that ID to tell which member is behind an endpoint. The result takes over memory, the
-// reservation for message.
+// Clients use that ID to tell which member is behind an endpoint. The argument memory holds the
+// reservation for message, and the result takes it over.
 func (s *Services) adoptResponse(message []byte, memory reservationHolder) (*encodedResponse, error) {
 	var header []byte
 	// The header is the first field, if there is one. Only it is decoded and replaced.
@@ -336,8 +343,9 @@ func (s *Services) adoptResponse(message []byte, memory reservationHolder) (*enc
 }
 
 // followChanges arranges for end to be called when this member stops receiving changes while
-// another member still receives them. If that is already the case, it returns the error for a new
-// watch stream. Otherwise the caller must call stop, which returns false if end was called.
+// another member still receives them. The caller must call stop, which returns false if end was
+// called. If this member has already stopped receiving changes, followChanges instead returns the
+// error with which a new watch stream is refused.
 func (s *Services) followChanges(ctx context.Context, end func()) (stop func() bool, err error) {
 	if s.options.Forwarder == nil {
 		return func() bool { return true }, nil
@@ -347,8 +355,9 @@ func (s *Services) followChanges(ctx context.Context, end func()) (stop func() b
 		return context.AfterFunc(following, end), nil
 	}
 
-	// A client whose stream has just ended may reconnect to this member. ErrGRPCNoLeader would
-	// close all its watches, although other endpoints are healthy.
+	// This member receives no changes, so it refuses the stream. If it has only just ended its
+	// streams, one of their clients may be reconnecting. That client must not get ErrGRPCNoLeader,
+	// which would close all its watches although other endpoints are healthy.
 	if s.options.Forwarder.IsMovingWatches() {
 		return nil, errNotFollowing
 	}

@@ -56,7 +56,10 @@ func tokenOf(c rpc.CallMetadata) (string, bool) {
 // must not hold a view meanwhile.
 func (s *Services) awaitToken(ctx context.Context) {
 	users := s.member.Users()
-	if !users.Enabled() || !request.MayBlock(ctx) {
+	if !users.Enabled() {
+		return
+	}
+	if !request.MayBlock(ctx) { // identifyCaller leaves a request with an unknown token to a worker
 		return
 	}
 
@@ -65,7 +68,8 @@ func (s *Services) awaitToken(ctx context.Context) {
 	if index == 0 { // the token depends on no log entry
 		return
 	}
-	if s.missesLogin(ctx) { // waiting is useless, and identifyCaller asks another member instead
+	if s.missesLogin(ctx) {
+		// This member will not apply the login soon, so identifyCaller asks another member instead.
 		return
 	}
 
@@ -178,8 +182,11 @@ func (s *Services) adminCaller(ctx context.Context) (auth.Identity, error) {
 // changed. etcd accepts such a token until it expires.
 func (s *Services) freshCaller(ctx context.Context) (auth.Identity, *auth.View, error) {
 	who, users, err := s.caller(ctx)
-	if err != nil || !users.IsAdmin(who.User) {
+	if err != nil {
 		return who, users, err
+	}
+	if !users.IsAdmin(who.User) {
+		return who, users, nil // the checks below apply only to the token of an administrator
 	}
 
 	if who.Revision > users.Revision() {
@@ -192,7 +199,7 @@ func (s *Services) freshCaller(ctx context.Context) (auth.Identity, *auth.View, 
 		}
 		users = v.Auth
 		v.Release()
-		if who.Revision > users.Revision() {
+		if who.Revision > users.Revision() { // this member is up to date, so the token predates a restore
 			return who, users, auth.ErrOldRevision
 		}
 	}

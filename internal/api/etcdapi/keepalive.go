@@ -117,12 +117,13 @@ func (k *keepAliveStream) enqueue(id int64, err error) (full bool) {
 func (k *keepAliveStream) answerAll() error {
 	err := k.answerUntilEnd()
 
-	outcome := err // for the audit log
-	if p := (*rpc.PanicError)(nil); errors.As(err, &p) {
+	// outcome is the error for the audit log, which records a panic only as an unexpected failure.
+	outcome := err
+	if panicErr := (*rpc.PanicError)(nil); errors.As(err, &panicErr) {
 		outcome = errAuditedFailed
 	}
 
-	// The keep-alives that still have a line get no answer.
+	// Write the audit lines of the keep-alives that were begun, but will get no answer now.
 	for _, lines := range k.lines {
 		for _, line := range lines {
 			if line != nil {
@@ -142,8 +143,11 @@ func (k *keepAliveStream) answerAll() error {
 func (k *keepAliveStream) answerUntilEnd() (err error) {
 	defer rpc.CatchPanic(&err)
 	ctx := k.stream.Context()
-	var renewed []lease.KeepAlive // the leases of the last renewal, until takeDue has recorded it
-	var ttls []int64              // the result for each lease in renewed
+
+	// Each iteration hands the results of the previous one to takeDue, which records them in the
+	// queue: renewed has the leases that answer has tried to renew, and ttls the result for each.
+	var renewed []lease.KeepAlive
+	var ttls []int64
 
 	for {
 		due, wait, receiveErr := k.takeDue(renewed, ttls)
@@ -212,14 +216,14 @@ func (k *keepAliveStream) takeDue(
 		return delay
 	})
 	switch {
-	case len(due) > 0:
+	case len(due) > 0: // the queue has room again, for which receive may be waiting
 		signal(k.taken)
-	case wait == lease.NothingWaits:
+	case wait == lease.NothingWaits: // all keep-alives are answered, so the stream may end now
 		err = k.mu.err
 	}
 
 	// A refusal is counted once when the client reaches the limit, and not for each keep-alive that
-	// waits.
+	// waits. k.throttled is the value that limited had in the previous call.
 	if limited && !k.throttled {
 		k.options.Clients.CountRefusal(limit.Requests, k.client)
 	}
@@ -290,14 +294,13 @@ func (k *keepAliveStream) answer(ctx context.Context, due []lease.KeepAlive) ([]
 }
 
 // forwardAll has another member renew the leases in due, one after the other, and answers their
-// keep-alives. It serves a client whose login this member lacks. The renewals of other clients go
-// to the leader in batches, even while this member forwards. The error is request.ErrNotForwarded
-// only if no keep-alive was answered.
+// keep-alives. It is used only if this member does not know the client's token, and so cannot check
+// its permissions. The error is request.ErrNotForwarded only if no keep-alive was answered.
 func (k *keepAliveStream) forwardAll(ctx context.Context, due []lease.KeepAlive) (ttls []int64, err error) {
 	for i, l := range due {
 		res, err := k.forward(ctx, pb.Lease_LeaseKeepAlive_FullMethodName, &pb.LeaseKeepAliveRequest{ID: l.ID})
-		// After ErrNotForwarded the caller would answer all of due itself, and so some keep-alives
-		// twice.
+		// After ErrNotForwarded, the caller answers all keep-alives in due itself. If some are
+		// already answered, the client would get those answers twice, so the stream ends instead.
 		if errors.Is(err, request.ErrNotForwarded) && i > 0 {
 			err = request.ErrTimeoutConnectionLost
 		}

@@ -57,6 +57,8 @@ func (s *Services) RegisterNonBlocking(server *rpc.Server) {
 					return false
 				}
 
+				// The log entry is later built around the client's message, in the same buffer. The
+				// rpc.Room above leaves the space for this before and after the message.
 				buffer, from := c.Buffer()
 				w.Services, w.call = s, c
 				w.body = request.Body{Buffer: buffer, From: from, To: from + len(c.Message())}
@@ -192,7 +194,7 @@ func (s *Services) checkTxn(ctx context.Context, r *pb.TxnRequest) error {
 		if len(branch) == 0 || isSingleOperation {
 			continue // the branch cannot write a key twice
 		}
-		if !request.MayBlock(ctx) {
+		if !request.MayBlock(ctx) { // checkConflicts is too slow for the goroutine of the connection
 			return request.ErrWouldBlock
 		}
 		if _, err := checkConflicts(branch); err != nil {

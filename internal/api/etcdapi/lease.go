@@ -71,8 +71,10 @@ func (s leaseServer) timeToLive(ctx context.Context, r *pb.LeaseTimeToLiveReques
 		return nil, err
 	default:
 		res.TTL, res.GrantedTTL = int64(t.Remaining/time.Second), t.Granted // rounded toward zero, as in etcd
+		// The largest Duration is no real time: in etcd, it marks a lease that has no expiry yet.
+		// The client then gets the granted TTL.
 		if t.Remaining > time.Duration(math.MaxInt64)-time.Second {
-			res.TTL = t.Granted // the remaining time is too long for a time.Duration
+			res.TTL = t.Granted
 		}
 	}
 
@@ -226,7 +228,8 @@ func (o *LeaseOwners) SetOwner(id int64, client string, maxLeases int) (undo fun
 		return func() {}, true
 	}
 	if maxLeases > 0 && len(o.mu.held[client]) >= maxLeases {
-		// Grants that began more than two request timeouts ago have certainly ended.
+		// The count may include leases that do not exist, so drop those before refusing. A recent
+		// grant may still create its lease, but not one that began two request timeouts ago.
 		o.removeStale(client, time.Now().Add(-2*o.requestTimeout))
 		if len(o.mu.held[client]) >= maxLeases {
 			return nil, false

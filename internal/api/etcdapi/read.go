@@ -74,12 +74,14 @@ func (s *Services) readRange(ctx context.Context, r *pb.RangeRequest, v *state.V
 		return answer, nil
 	case errors.Is(err, mvcc.ErrCanceled):
 		return nil, ctx.Err()
-	case request.MayBlock(ctx), errors.Is(err, rpctypes.ErrGRPCRequestTooManyRequests):
+	case request.MayBlock(ctx): // this is already the worker, so the error is final
+		return nil, err
+	case errors.Is(err, rpctypes.ErrGRPCRequestTooManyRequests): // other responses use up the budget
 		return nil, err
 	}
 
-	// The response is too long for the goroutine of the connection, or a value is not in memory. A
-	// worker repeats the read.
+	// The read has failed on the goroutine of the connection, typically because the response is too
+	// long or a value is not in memory. A worker repeats the read without these restrictions.
 	return nil, request.ErrWouldBlock
 }
 
@@ -105,8 +107,11 @@ func (s kvServer) rangeKeys(ctx context.Context, r *pb.RangeRequest) (any, error
 // waitingRange. If tryRange returns false, the gRPC handler rangeKeys answers the Range.
 func (s *Services) tryRange(c rpc.NonBlockingCall) bool {
 	var r pb.RangeRequest
-	if !state.DecodeRange(c.Message(), &r) || !isSmallRange(&r) ||
-		s.audit.Selects(audit.All, r.GetKey(), r.GetRangeEnd()) {
+	if !state.DecodeRange(c.Message(), &r) || !isSmallRange(&r) {
+		return false
+	}
+	// Only the gRPC handler can write the audit line of a read, or forward the read.
+	if s.audit.Selects(audit.All, r.GetKey(), r.GetRangeEnd()) {
 		return false
 	}
 	if s.mustForward(c.Call, r.GetSerializable()) {
@@ -115,8 +120,8 @@ func (s *Services) tryRange(c rpc.NonBlockingCall) bool {
 
 	v, err := s.rangeView(c.Call, &r)
 	if errors.Is(err, request.ErrWouldBlock) {
-		// The read has to wait. With auth on, it is left to the gRPC handler: one goroutine answers
-		// all waiting reads, and verifying a token can take longer than the read.
+		// The read has to wait, so TryRead queues it. A single goroutine answers all queued reads,
+		// and verifying tokens would slow it down. So with auth on, the handler serves the read.
 		if s.member.Users().Enabled() {
 			return false
 		}
@@ -253,7 +258,7 @@ func (s kvServer) txn(ctx context.Context, r *pb.TxnRequest) (any, error) {
 func (s kvServer) readTxn(ctx context.Context, r *pb.TxnRequest, v *state.View) (answer any, err error) {
 	reserved := s.newReserver(ctx)
 	defer func() {
-		if answer == nil {
+		if answer == nil { // after an error or a panic, no response takes over the reservation
 			reserved.reservation.Release()
 		}
 	}()
@@ -302,13 +307,14 @@ func (s kvServer) rangeStream(r *pb.RangeRequest, stream grpc.ServerStream) erro
 		return status.Error(codes.Unimplemented, "RangeStream does not support revision filters")
 	}
 
-	// Only the ascending order of keys can have been requested, which needs no sorting. A limit of
-	// 0 means all keys.
+	// Only the ascending order of keys can have been requested, which needs no sorting.
 	o.Order = mvcc.SortNone
 	c := chunkedRange{kvServer: s, stream: stream, reserved: s.newReserver(stream.Context()), o: o, total: o.Limit}
-	if c.total <= 0 {
+	if c.total <= 0 { // the client has set no limit
 		c.total = math.MaxInt64
 	}
+
+	// c.total keeps the client's limit for the whole stream. c.o now limits only the first chunk.
 	c.o.Limit, c.o.MaxBytes = min(firstChunkKeys, c.total), int64(s.options.Live.Load().MaxRequestBytes)
 
 	c.permit = s.permitStream(stream.Context(), o.Key, o.End)
@@ -343,13 +349,15 @@ type chunkedRange struct {
 // others read older data, at the revision of the first one.
 func (c *chunkedRange) sendChunks(linearizable bool) error {
 	for {
-		res, err := c.readChunk(linearizable && c.revision == 0)
+		isFirst := c.revision == 0 // readChunk sets the revision
+		res, err := c.readChunk(linearizable && isFirst)
 		if err != nil {
 			return err
 		}
 		c.sent += int64(len(res.KVs))
 
-		if !res.More || c.sent >= c.total {
+		isLast := !res.More || c.sent >= c.total
+		if isLast {
 			last := c.lastMessage(&res)
 			if err := c.reserved.resizeToMessage(last.size); err != nil {
 				return err
@@ -366,6 +374,7 @@ func (c *chunkedRange) sendChunks(linearizable bool) error {
 			return err
 		}
 
+		// Set the start and the number of keys for the next chunk.
 		kv, err := mvcc.DecodeKeyValue(res.KVs[len(res.KVs)-1])
 		if err != nil {
 			return err
@@ -409,12 +418,14 @@ func (c *chunkedRange) readChunk(linearizable bool) (res mvcc.RangeResult, err e
 		return res, err
 	}
 
-	// All later chunks are in key order. A chunk in another order is read again in key order,
-	// unless it is also the last chunk.
+	// The client has named another sort target, such as the version. Each later chunk continues
+	// after the last key of the previous one, which works only in key order. So if more chunks will
+	// follow, this chunk is read again in key order.
 	if o.Target != mvcc.SortByKey {
-		c.o.Target = mvcc.SortByKey
+		c.o.Target = mvcc.SortByKey // for the later chunks
 		hasAllWanted := o.Limit >= c.total && int64(len(res.KVs)) >= o.Limit
-		if res.More && !hasAllWanted {
+		moreChunksFollow := res.More && !hasAllWanted
+		if moreChunksFollow {
 			o.Target, o.Reserve = mvcc.SortByKey, nil // the first read has reserved the memory
 			if res, err = v.Range(o); err != nil {
 				return res, err

@@ -62,9 +62,10 @@ func (r *rangeResponse) AppendTo(b []byte) []byte { return appendRange(b, &r.hea
 // NextPart implements rpc.PartMarshaler. It appends as much of the response to b as fits the
 // capacity of b, and continues there in the next call.
 func (r *rangeResponse) NextPart(b []byte) []byte {
-	// headSize exceeds the size of a response header, of the tag and length of a key-value, and of
-	// the fields after the key-values.
-	const headSize = 64
+	// Only the bytes of a key-value can be divided between two parts. The tag and length before it,
+	// and the fields after the last key-value, are appended only if b has room for minRoom bytes,
+	// which is enough for either.
+	const minRoom = 64
 	if r.encoded == nil {
 		r.encoded = &encodedPart{}
 		b = appendHeader(b, &r.header, r.result.Revision)
@@ -73,8 +74,8 @@ func (r *rangeResponse) NextPart(b []byte) []byte {
 	done := r.encoded
 	for done.keys < len(r.result.KVs) {
 		kv := r.result.KVs[done.keys]
-		if done.kvOffset == 0 {
-			if cap(b)-len(b) < headSize {
+		if done.kvOffset == 0 { // the key-value begins here
+			if cap(b)-len(b) < minRoom {
 				return b
 			}
 			b = openMessage(b, fieldRangeKVs, len(kv))
@@ -90,7 +91,7 @@ func (r *rangeResponse) NextPart(b []byte) []byte {
 		done.keys, done.kvOffset = done.keys+1, 0
 	}
 
-	if cap(b)-len(b) < headSize {
+	if cap(b)-len(b) < minRoom {
 		return b
 	}
 	return appendRangeEnd(b, &r.result)
@@ -280,8 +281,9 @@ func (m *memoryCheck) check(bytes int64) error {
 			return refusal.New(refusal.ResponseSize, cause, "ask for pages (--limit)").Err()
 		}
 
-		// Only the second measurement collects garbage. spareBytes is 0 before the first one.
-		m.collected = m.spareBytes != 0
+		// The first measurement is the cheap one. Only the second one collects garbage.
+		hasMeasured := m.spareBytes != 0
+		m.collected = hasMeasured
 		free, err := m.freeMemory(m.ctx, m.collected)
 		if err != nil {
 			return err
@@ -377,6 +379,7 @@ func (r *reserver) reserveBranch(v *mvcc.View, ops []*pb.RequestOp) (err error) 
 	for i, op := range ops {
 		switch t := op.GetRequest().(type) {
 		case *pb.RequestOp_RequestRange:
+			// A range returns the current data, and also what earlier puts of the branch write.
 			if err = r.reserveRange(v, state.RangeOptions(t.RequestRange)); err == nil {
 				err = r.reservePuts(t.RequestRange, ops[:i])
 			}

@@ -57,7 +57,7 @@ func (s *Services) StandingOf(ctx context.Context, r *http.Request) Standing {
 	switch {
 	case isWrongPassword(err):
 		return WrongPassword
-	case err != nil, s.checkSignedIn(users, who) != nil:
+	case err != nil, s.checkSignedIn(users, who) != nil: // for example an invalid token, or none
 		return Anonymous
 	case users.CheckAdmin(who) != nil:
 		return User

@@ -60,8 +60,11 @@ func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 	}()
 
 	err = s.sendResponses(ctx, call, stream)
+
+	// If receiveRequests has failed, sendResponses has only reported the canceled ctx. The error of
+	// receiveRequests is the real cause, and replaces it.
 	select {
-	case err = <-failed: // receiveRequests has failed and ended ctx, so err is only the consequence
+	case err = <-failed:
 		rpc.Repanic(err)
 	default:
 	}
@@ -129,6 +132,7 @@ func (s watchServer) handleRequest(ctx context.Context, guard *watchGuard, req *
 func (s watchServer) createWatch(ctx context.Context, guard *watchGuard, r *pb.WatchCreateRequest) error {
 	var who auth.Identity
 	var users *auth.View
+	// auditUnary runs the permission check, and records its outcome in the audit log.
 	_, err := s.auditUnary(ctx, r, &watchInfo, func(ctx context.Context, _ any) (_ any, err error) {
 		who, users, err = s.authorizeWatch(ctx, r)
 		return nil, err
@@ -144,7 +148,9 @@ func (s watchServer) createWatch(ctx context.Context, guard *watchGuard, r *pb.W
 		return err
 	}
 	if users == nil {
-		return nil // the hub has refused a negative start revision, see authorizeWatch
+		// authorizeWatch returns no view if the start revision is negative. Create has refused such
+		// a watch, so there is nothing to record.
+		return nil
 	}
 
 	// The watch is recorded after its creation, so that the guard's next check includes it.
@@ -258,7 +264,8 @@ func (s watchServer) sendResponses(ctx context.Context, call grpc.ServerStream, 
 	if wrapper, ok := call.(*grpc.GenericServerStream[pb.WatchRequest, pb.WatchResponse]); ok {
 		call = wrapper.ServerStream // the stream of the transport, which TrySender needs
 	}
-	if len(metadata.ValueFromIncomingContext(ctx, rpc.LiveViewField)) > 0 {
+	isConsoleLiveView := len(metadata.ValueFromIncomingContext(ctx, rpc.LiveViewField)) > 0
+	if isConsoleLiveView {
 		stream.DelayEvents(liveViewPause)
 	} else if try := rpc.TrySender(call); try != nil {
 		// While this goroutine waits for a response, the hub itself may send responses, if that
@@ -267,7 +274,7 @@ func (s watchServer) sendResponses(ctx context.Context, call grpc.ServerStream, 
 	}
 
 	for n := 0; ; n++ {
-		if *r, err = stream.Next(ctx); err != nil {
+		if *r, err = stream.Next(ctx); err != nil { // m.response points to r
 			return err
 		}
 
@@ -325,15 +332,17 @@ func (s watchServer) trySend(try func(rpc.Marshaler) bool, m *watchMessage, next
 func (s watchServer) sendResponse(call grpc.ServerStream, m *watchMessage, resizeReservation func(bytes int)) error {
 	r := m.response
 	events := r.Events
-	if m.mustSplit(r) {
+	if m.mustSplit(r) { // the client has not allowed fragments, and may refuse so large a message
 		return s.sendRevisions(call, m, resizeReservation)
 	}
-	// A single event cannot be divided into fragments.
+	// One message is sent if the client has not allowed fragments, or if there are too few events
+	// to divide.
 	if !r.Fragment || len(events) < 2 {
 		resizeReservation(0)
 		return s.sendEvents(call, m, events, false)
 	}
 
+	// Fragments are allowed, but are used only if the response does not fit into one message.
 	m.setHeader(s.member.Header())
 	maxSize := s.options.Live.Load().MaxRequestBytes + grpcOverheadBytes
 	sizeWithoutEvents := len(m.headerBytes) + watchSize(r, nil, false)

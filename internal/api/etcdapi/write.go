@@ -91,7 +91,9 @@ func (w *write) prepareGrant(ctx context.Context, who auth.Identity, users *auth
 
 	if grant := w.req.LeaseGrant; grant.GetID() == 0 {
 		grant.ID = w.leases.NewID()
-		if w.body.Buffer != nil { // tryHandle has set the encoding of the request, which lacks the ID
+		// On the non-blocking path, the log entry is built from the bytes that the client has sent.
+		// These lack the new ID, so the request is encoded again.
+		if w.body.Buffer != nil {
 			w.body = grantBody(grant)
 		}
 	}
@@ -145,9 +147,10 @@ func (w *write) reserveResponse(ctx context.Context, who auth.Identity) error {
 	return w.reserver.reserveTxn(v.KV, txn)
 }
 
-// setResponse converts the result of a write to its response. It fails if the write failed, or if
-// gRPC cannot send the response. It stores the response in w.response. If a lease was certainly not
-// granted, it also takes the lease out of the client's count.
+// setResponse converts the result of a write to its response, and stores that in w.response. err is
+// the error of the proposal, and res.Err the rejection of a write that was applied. setResponse
+// returns either of them, or an error if the response is too long for gRPC. If a lease was
+// certainly not granted, it also takes the lease out of the client's count (see admitLease).
 func (w *write) setResponse(res request.Result, err error) error {
 	if w.undoAdmitLease != nil && hasCertainlyFailed(res, err) {
 		w.undoAdmitLease()
@@ -165,11 +168,11 @@ func (w *write) setResponse(res request.Result, err error) error {
 		return nil
 	}
 
-	var share *request.Reservation
+	var reserved *request.Reservation
 	if w.reserver != nil {
-		share = w.reserver.reservation
+		reserved = w.reserver.reservation
 	}
-	if err := w.buildResponse(&w.answer, res, share); err != nil {
+	if err := w.buildResponse(&w.answer, res, reserved); err != nil {
 		return err
 	}
 	w.response = &w.answer
@@ -244,6 +247,8 @@ func (w *earlyWrite) tryHandle() bool {
 	if errors.Is(err, request.ErrWouldBlock) {
 		return false
 	}
+	// After a successful proposal, the applier calls Done, which answers the client. A refused
+	// write is answered here.
 	if err != nil {
 		w.end(w.call, err, nil)
 	}

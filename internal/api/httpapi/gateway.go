@@ -301,7 +301,7 @@ func (g *Gateway) serveSocket(w http.ResponseWriter, r *http.Request) {
 	go func() {
 		var err error
 		defer func() { received <- err }()
-		defer cancel() // the client has closed the connection and needs no response
+		defer cancel() // receiveMessages returns when the connection is closed, which ends the stream
 		defer rpc.CatchPanic(&err)
 		receiveMessages(ctx, conn, messages)
 	}()
@@ -314,6 +314,7 @@ func (g *Gateway) serveSocket(w http.ResponseWriter, r *http.Request) {
 		rpc.Repanic(<-received)
 	}()
 
+	// Serve the stream as a POST request whose body is the pipe. This blocks until the stream ends.
 	answer := &socketWriter{ctx: ctx, conn: conn, header: http.Header{}}
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, r.URL.String(), body)
 	if err == nil {
@@ -325,6 +326,7 @@ func (g *Gateway) serveSocket(w http.ResponseWriter, r *http.Request) {
 
 	_ = messages.CloseWithError(io.EOF) // unblocks the reader of the pipe and the goroutine that writes to it
 	if ctx.Err() == nil {
+		// The stream has ended while the connection is still open, so send a close frame.
 		_ = conn.Close(websocket.StatusNormalClosure, "") // the client may have gone meanwhile
 	}
 }

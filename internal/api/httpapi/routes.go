@@ -203,9 +203,10 @@ type RevisionWriter struct {
 // parameter "of".
 func serveWriters(cfg Config) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
+		// The parser also accepts times. This path refuses them, so it passes no time for "now".
 		revisions, err := parseRevisionsOrTimes(r.URL.Query()["of"], time.Time{})
-		// The parser also accepts times, which have the revision 0. This path does not.
-		if err == nil && slices.ContainsFunc(revisions, func(m revisionOrTime) bool { return m.revision == 0 }) {
+		isTime := func(m revisionOrTime) bool { return m.revision == 0 }
+		if err == nil && slices.ContainsFunc(revisions, isTime) {
 			err = errors.New("give revisions, as in " + WritersPath + "?of=1377")
 		}
 		if err != nil {
@@ -365,7 +366,9 @@ var pseudoVersion = regexp.MustCompile(`[-.]\d{14}-([0-9a-f]{12})(\+dirty)?$`)
 // commitFromBuild returns the commit of this module in a program's build information. If only a
 // release is known, it returns the tag of the release.
 func commitFromBuild(info *debug.BuildInfo) string {
-	if info.Main.Path == modulePath { // a program that embeds a member records the commit of its own repository
+	// vcs.revision is the commit of the main module. That is another repository if the program only
+	// embeds a member.
+	if info.Main.Path == modulePath {
 		for _, setting := range info.Settings {
 			if setting.Key == "vcs.revision" {
 				return setting.Value[:min(7, len(setting.Value))] // etcd prints seven digits

@@ -145,7 +145,9 @@ func (c *localConn) NewStream(
 		defer cancel()
 		defer close(p.done)
 		p.err = c.methods.recoverPanics(path.Base(method), func() error { return handle(serverEnd{p}) })
-		if errors.Is(p.err, rpc.ErrAccessLost) { // the recipe would hide the reason from the caller
+		// The user has lost access, and the member has ended the stream. The recipe would not pass
+		// this error on, so the whole call of Lock or Election is ended with it.
+		if errors.Is(p.err, rpc.ErrAccessLost) {
 			c.endCall(p.err)
 		}
 	})

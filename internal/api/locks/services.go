@@ -139,7 +139,7 @@ func runRecipe[T any](
 		return res, nil
 	}
 
-	if lease == 0 {
+	if lease == 0 { // NewSession has granted a lease for this call
 		// Retry until Stop is called. If this does not succeed, the lease expires later.
 		_, _ = lockqueue.Retry(s.running, func() (*clientv3.LeaseRevokeResponse, error) {
 			return c.Revoke(c.Ctx(), session.Lease())

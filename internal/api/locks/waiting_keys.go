@@ -153,7 +153,7 @@ func (k *waitingKeys) dropCall(key string, p *waitingKey, ownedRevision int64) (
 	defer k.mu.Unlock()
 
 	if ownedRevision != 0 {
-		if len(k.owned) >= maxOwned {
+		if len(k.owned) >= maxOwned { // a forgotten key only costs a later call one more write
 			clear(k.owned)
 		}
 		k.owned[ownedRevision] = struct{}{}
@@ -161,14 +161,18 @@ func (k *waitingKeys) dropCall(key string, p *waitingKey, ownedRevision int64) (
 
 	p.owned = max(p.owned, ownedRevision)
 	p.calls--
-	switch {
-	case p.calls > 0: // another call needs the key
-	case p.created && p.revision > p.owned: // this member has created the key, and no caller owns it
+	if p.calls > 0 {
+		return false // another call needs the key
+	}
+
+	// This was the last call. The key must go if a call on this member has created it and no caller
+	// owns it. A caller with a lower revision has owned an earlier key of the same name.
+	isUnowned := p.revision > p.owned
+	if p.created && isUnowned {
 		p.removed = make(chan struct{})
 		return true
-	default:
-		delete(k.byKey, key)
 	}
+	delete(k.byKey, key) // only the record is dropped, and the key stays in the store
 	return false
 }
 
@@ -313,13 +317,13 @@ func (s *Services) create(
 		err  error
 	}
 
-	// signal ends lostOrEnded. Package consensus calls it if the transaction may be lost, and the
-	// goroutine below calls it when the transaction has ended.
+	// create waits for the context lostOrEnded, which signal cancels. Package consensus calls
+	// signal if the transaction may be lost, and the goroutine below when it has ended.
 	lostOrEnded, signal := context.WithCancel(context.WithoutCancel(ctx))
 	ended := make(chan outcome, 1)
 
-	// Stages are the timings for the log of slow requests. The transaction gets its own, because it
-	// may record them after the call has ended. The call copies them together with the outcome.
+	// stages has the timings for the log of slow requests. The transaction may outlive the call, so
+	// it must not write to the timings in ctx. create copies stages there with the outcome.
 	txnCtx, stages := request.WithStages(consensus.WithLostSignal(ctx, signal))
 	s.waitingKeys.addTransaction(p)
 
