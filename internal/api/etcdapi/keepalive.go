@@ -371,6 +371,9 @@ func (k *keepAliveStream) send(ctx context.Context, l lease.KeepAlive, res *gran
 			}
 		}
 		if err := k.stream.SendMsg(res); err != nil {
+			if i+1 < len(lines) {
+				k.lines[l.ID] = lines[i+1:] // answerAll ends them with the error
+			}
 			k.metrics.countFailure(ctx, sending, apiLease, err)
 			return err
 		}
