@@ -314,7 +314,9 @@ func (e *Engine) Close() error {
 	e.freeObjects()
 	// If the process runs as root, the files that RocksDB has created belong to root. Give them to
 	// the owner of the directory.
-	files.InheritOwners(e.name)
+	if !e.readOnly {
+		files.InheritOwners(e.name)
+	}
 	if e.linkDir != "" {
 		err = errors.Join(err, os.RemoveAll(e.linkDir))
 	}
