@@ -262,9 +262,13 @@ var errViewReplaced = errors.New("the state has changed")
 func (b *Backup) OpenPositioned(ctx context.Context) (*PositionedSnapshot, error) {
 	for {
 		s := &PositionedSnapshot{}
-		data, err := b.openSnapshot(ctx, func(view engine.Snapshot) error { return s.locate(b.State, view) }, func() {})
+		setPosition := func(view engine.Snapshot) error { return s.locate(b.State, view) }
+		releaseNothing := func() {} // this snapshot holds no slot
+		data, err := b.openSnapshot(ctx, setPosition, releaseNothing)
 		if errors.Is(err, errViewReplaced) && ctx.Err() == nil {
-			continue // try again: the applier publishes the state soon after it has changed the engine
+			// The engine and the published state were at different log entries. Try again, because
+			// the applier publishes the state soon after it has changed the engine.
+			continue
 		}
 		if err != nil {
 			return nil, err

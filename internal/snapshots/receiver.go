@@ -231,7 +231,8 @@ func (r *Receiver) Receive(ctx context.Context, m *raftpb.Message, path string) 
 	r.discardStale(applied)
 	index := meta.GetIndex()
 
-	// Only a new snapshot is imported. Raft also gets the message of any other one, and answers it.
+	// A snapshot that is outdated or already staged is not imported. Its message still goes to raft
+	// below, which answers the sender.
 	isNew := index > applied && r.needsSnapshot(index)
 	if isNew {
 		if r.countStaged() >= maxStaged {
@@ -342,7 +343,8 @@ func (r *Receiver) importSnapshot(meta *raftpb.SnapshotMetadata, path string) (e
 	}
 	defer func() { _ = file.Close() }() // it is only read
 
-	// The snapshot needs its size twice: for the file, and now for the engine.
+	// The engine will take about the size of the file. The file is already on the disk, so the
+	// snapshot needs twice that size in all.
 	if err := r.AdmitSnapshot(file.Size(), 2*file.Size()); err != nil {
 		return nil, err
 	}
@@ -353,6 +355,7 @@ func (r *Receiver) importSnapshot(meta *raftpb.SnapshotMetadata, path string) (e
 	if err != nil {
 		return nil, err
 	}
+	removeEngine := func() error { return errors.Join(eng.Close(), r.Disk.RemoveStaged(index)) }
 
 	lastLog := begun
 	contents, err := file.Import(r.ctx, eng, etcdfile.ImportOptions{
@@ -365,15 +368,15 @@ func (r *Receiver) importSnapshot(meta *raftpb.SnapshotMetadata, path string) (e
 			}
 		},
 	})
-
-	if err == nil {
-		err = verifyContents(meta, contents)
-	}
-	if err == nil {
-		err = r.Disk.SyncStaged(index)
-	}
 	if err != nil {
-		return nil, errors.Join(err, eng.Close(), r.Disk.RemoveStaged(index))
+		return nil, errors.Join(err, removeEngine())
+	}
+
+	if err := verifyContents(meta, contents); err != nil {
+		return nil, errors.Join(err, removeEngine())
+	}
+	if err := r.Disk.SyncStaged(index); err != nil {
+		return nil, errors.Join(err, removeEngine())
 	}
 
 	r.Logger.Info("received a snapshot of another member",

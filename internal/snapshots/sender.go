@@ -215,13 +215,15 @@ func (s *Sender) sendSnapshot(ctx context.Context, request *raftpb.Message) erro
 	receiver, _ := v.Members.Member(to) // zero if the applied log lacks the member
 	v.Release()
 
-	// A member that is being replaced has unreachable URLs. But this receiver has come back, and
-	// the majority may need it. So the transport gets its original URLs.
+	// The replacement of a lost member gives it unreachable URLs. If raft requests a snapshot for
+	// such a member, the member has come back, and the cluster may need it for a majority. So the
+	// transport gets its original URLs.
 	if receiver.IsBeingReplaced() {
 		s.Transport.UpdatePeer(to, receiver.OriginalPeerURLs())
 	}
 
-	toDolmen, err := s.runsDolmen(ctx, to)
+	// Only a member that runs Dolmen accepts long pauses in the transfer, see OpenSnapshot.
+	patient, err := s.runsDolmen(ctx, to)
 	if err != nil {
 		return err
 	}
@@ -229,7 +231,7 @@ func (s *Sender) sendSnapshot(ctx context.Context, request *raftpb.Message) erro
 	// Retain the entries before OpenSnapshot reads the data, so that no entry after the snapshot is
 	// removed.
 	s.Consensus.RetainEntries(to, s.State.AppliedIndex())
-	content, err := s.OpenSnapshot(ctx, toDolmen)
+	content, err := s.OpenSnapshot(ctx, patient)
 	if err != nil {
 		return err
 	}
@@ -297,10 +299,15 @@ func (s *Sender) runsDolmen(ctx context.Context, id uint64) (bool, error) {
 
 	m.PeerURLs = m.OriginalPeerURLs() // a member that is being replaced has unreachable URLs
 	err := s.CheckRunsDolmen(ctx, m)
-	if err != nil && members.Sealed() {
+	if err == nil {
+		return true, nil
+	}
+
+	// The member runs etcd, or has not answered.
+	if members.Sealed() {
 		return false, fmt.Errorf("the cluster is sealed: %w", err)
 	}
-	return err == nil, nil
+	return false, nil
 }
 
 // PeerSnapshot has all data in the form in which another member receives it. It must be closed.
@@ -362,9 +369,9 @@ func (s *Sender) OpenSnapshot(ctx context.Context, patient bool) (_ *PeerSnapsho
 		// The smaller format is always written to a file. The checksum is sent before the data, so
 		// without a file the data would be packed twice, which takes longer than writing it.
 		f, sum, err = s.writeSummed(ctx, view, etcdfile.Pack)
-	case patient && !s.InMemory:
+	case patient && !s.InMemory: // etcd's database file, made while it is read
 		f, sum, err = databaseWithSum(ctx, view)
-	default:
+	default: // etcd's database file, written to the disk first
 		f, sum, err = s.writeSummed(ctx, view, etcdfile.Export)
 	}
 	if err != nil {

@@ -131,7 +131,9 @@ func (t *transfer) tryRead(fd uintptr) bool {
 			return true
 		case errors.Is(err, syscall.EAGAIN):
 			return false
-		case !errors.Is(err, syscall.EINTR):
+		case errors.Is(err, syscall.EINTR):
+			continue
+		default:
 			t.err = err
 			return true
 		}
@@ -151,7 +153,8 @@ func (c *Conn) Write(p []byte) (int, error) {
 		return len(p), nil
 	}
 
-	// w.try and w.tryWrite write w.data, and leave their result in w.done and w.err.
+	// w.tryWrite writes w.data, and leaves its result in w.done and w.err. w.try is the same method
+	// as a stored function value, which raw.Write calls until it returns true.
 	w.data, w.done, w.err = p, 0, nil
 	defer func() { w.data = nil }()
 	if !c.isBuffered {
@@ -179,7 +182,9 @@ func (t *transfer) tryWrite(fd uintptr) bool {
 			t.done += n
 		case errors.Is(err, syscall.EAGAIN):
 			return false
-		case !errors.Is(err, syscall.EINTR):
+		case errors.Is(err, syscall.EINTR):
+			continue
+		default:
 			t.err = err
 			return true
 		}

@@ -221,6 +221,7 @@ func (s *State) applyRequest(req *pb.InternalRaftRequest) (request.Result, error
 	case req.Alarm != nil:
 		return s.applyAlarm(req.Alarm)
 	case req.Range != nil:
+		// Dolmen proposes no ranges, but an entry in etcd's format can have one.
 		s.step.ranges++ // counts the read for Metrics
 		s.metrics.addStep(&s.step)
 		res, err := s.store.BeginTxn().Range(RangeOptions(req.Range))
@@ -247,18 +248,19 @@ func (s *State) applyCluster(req *pb.InternalRaftRequest) (request.Result, error
 		return res, markFatal(s.members.SetAttributes(&s.batch, set.GetMember_ID(),
 			set.GetMemberAttributes().GetName(), set.GetMemberAttributes().GetClientUrls()))
 	case req.DowngradeInfoSet != nil:
-		var d membership.Downgrade
+		set := req.DowngradeInfoSet
 		switch {
-		case req.DowngradeInfoSet.GetEnabled():
-			d = membership.Downgrade{Enabled: true, TargetVersion: req.DowngradeInfoSet.GetVer()}
-		case req.DowngradeInfoSet.GetVer() == membership.SealMark:
+		case set.GetEnabled(): // a downgrade begins
+			d := membership.Downgrade{Enabled: true, TargetVersion: set.GetVer()}
+			return res, markFatal(s.members.SetDowngrade(&s.batch, d))
+		case set.GetVer() == membership.SealMark:
 			// Sealing the cluster has no request of its own. The log has it as the end of a
 			// downgrade, with SealMark in the place of the version.
 			s.members.Seal(&s.batch)
 			return res, nil
+		default: // a downgrade ends
+			return res, markFatal(s.members.SetDowngrade(&s.batch, membership.Downgrade{}))
 		}
-		// d is still the zero value if the request ends a downgrade.
-		return res, markFatal(s.members.SetDowngrade(&s.batch, d))
 	case req.DowngradeVersionTest != nil:
 		return res, nil // etcd's tests put these into a log; they mean nothing
 	}
@@ -322,20 +324,21 @@ func (s *State) applyLeaseCheckpoint(req *pb.LeaseCheckpointRequest) (request.Re
 // changed.
 func (s *State) applyAlarm(req *pb.AlarmRequest) (request.Result, error) {
 	kind := alarm.Type(req.GetAlarm())
-	changed := []alarm.Alarm{{Member: req.GetMemberID(), Type: kind}}
+	requested := []alarm.Alarm{{Member: req.GetMemberID(), Type: kind}}
 	res := AlarmResponse{}
 
 	switch req.GetAction() {
 	case pb.AlarmRequest_GET:
 		res.Alarms = s.alarms.CurrentView().ByType(kind)
 	case pb.AlarmRequest_ACTIVATE:
+		// None is no alarm. Any other alarm is in the response, even if it was raised before.
 		if kind != alarm.None {
 			s.alarms.Activate(&s.batch, req.GetMemberID(), kind)
-			res.Alarms = changed
+			res.Alarms = requested
 		}
 	case pb.AlarmRequest_DEACTIVATE:
-		if s.alarms.Deactivate(&s.batch, req.GetMemberID(), kind) {
-			res.Alarms = changed
+		if wasRaised := s.alarms.Deactivate(&s.batch, req.GetMemberID(), kind); wasRaised {
+			res.Alarms = requested
 		}
 	default:
 		return request.Result{}, ErrUnknownAction

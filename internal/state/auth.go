@@ -179,8 +179,10 @@ func (s *State) applyAuth(req *pb.InternalRaftRequest, index uint64) (res reques
 	case req.AuthDisable != nil:
 		s.users.Disable(&s.batch)
 	default:
-		// These two functions set res.Response for the requests that have one.
-		if known, err = s.applyUsers(req, &res); !known {
+		// The request is about users, about roles, or about neither. The function that knows the
+		// request also sets res.Response, if the request has a response.
+		known, err = s.applyUsers(req, &res)
+		if !known {
 			known, err = s.applyRoles(req, &res)
 		}
 		return res, known, classifyError(err)

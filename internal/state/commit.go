@@ -89,7 +89,9 @@ func (s *State) discardPartialEntry() error {
 			return err
 		}
 
-		if next == nil { // this is the last batch
+		if next == nil {
+			// This is the last batch. s.applied has no PartialRevision, so storing it clears the
+			// one in the engine.
 			s.batch.Put(appliedKey, s.applied.encode(s.encodedConfState))
 		}
 		if err := s.eng.Commit(&s.batch); err != nil {
@@ -105,7 +107,7 @@ func (s *State) discardPartialEntry() error {
 // changes of the current entry stay in the turn's batch.
 func (s *State) commitPart(txn *mvcc.Txn) error {
 	entryBytes := s.batch.ByteSize() - s.entry.startBytes
-	if entryBytes < s.cfg.BatchBytes || !txn.Changed() {
+	if entryBytes < s.cfg.BatchBytes || !txn.Changed() { // too small, or without new revisions
 		return nil
 	}
 
@@ -130,6 +132,9 @@ func (s *State) commitPart(txn *mvcc.Txn) error {
 	}
 
 	s.store.EvictWritten() // the engine has the values now
+
+	// The batch has no operations of earlier entries any more. The next part is measured from the
+	// size that is left.
 	s.entry.priorOps, s.entry.startBytes = 0, s.batch.ByteSize()
 	return nil
 }
@@ -310,12 +315,13 @@ func (s *State) RemoveCompacted(limit int, finish bool) (RemovalResult, error) {
 	if !due {
 		return RemovalResult{}, nil
 	}
-	// A reader of an older view may still request the revisions.
+	// The removal affects the revisions before below. It must wait while a reader of an older view
+	// may still request them.
 	if s.views.oldestReadable() < below {
 		return RemovalResult{Blocked: true}, nil
 	}
 
-	if err := s.beginTurn(0); err != nil {
+	if err := s.beginTurn(0); err != nil { // a removal has no events
 		return RemovalResult{}, err
 	}
 	res := s.store.RemoveCompacted(limit, finish)

@@ -63,14 +63,16 @@ func (f *fieldReader) next(repeated, optional uint16) (field, bool) {
 	}
 	f.rest, f.last = f.rest[1+n:], got.number
 
-	if !got.bytes {
-		f.bad, got.value = false, v
-		return got, true
+	if got.bytes {
+		if v > uint64(len(f.rest)) { // the message ends within the field
+			return field{}, false
+		}
+		got.data, f.rest = f.rest[:v:v], f.rest[v:]
+	} else {
+		got.value = v
 	}
-	if v > uint64(len(f.rest)) {
-		return field{}, false
-	}
-	got.data, f.rest, f.bad = f.rest[:v:v], f.rest[v:], false
+
+	f.bad = false
 	return got, true
 }
 
@@ -219,7 +221,7 @@ func DecodeTxn(b []byte, t *DecodedTxn) bool {
 			return decodeCompare(f.data, c)
 		}
 
-		op := t.decodeOp(f.data)
+		op := t.decodeOp(f.data) // nil if protobuf must decode it; the result is then false
 		switch f.number {
 		case fieldSuccess:
 			if r.Success == nil {
@@ -239,41 +241,46 @@ func DecodeTxn(b []byte, t *DecodedTxn) bool {
 }
 
 // decodeCompare decodes a Compare of one key into c. It returns false if protobuf must decode the
-// message, for example because it compares a range. The fields 4 to 8 are the value to compare
-// with. A message has one of them, and protobuf encodes it even if it is 0.
+// message, for example because it compares a range.
 func decodeCompare(b []byte, c *pb.Compare) bool {
-	const operands = 1<<4 | 1<<5 | 1<<6 | 1<<7 | 1<<8
+	const fieldResult, fieldTarget, fieldKey = 1, 2, 3
+
+	// The operand is the value to compare with. A message has one of these five fields, and
+	// protobuf encodes it even if it is 0.
+	const fieldVersion, fieldCreate, fieldMod, fieldValue, fieldLease = 4, 5, 6, 7, 8
+	const operands = 1<<fieldVersion | 1<<fieldCreate | 1<<fieldMod | 1<<fieldValue | 1<<fieldLease
+
 	return decodeFields(b, 0, operands, func(f field) bool {
-		if f.number >= 4 && c.TargetUnion != nil {
-			return false // a second value to compare with
+		if f.number >= fieldVersion && c.TargetUnion != nil {
+			return false // a second operand, or an unknown field
 		}
 
 		// The results below say whether the field has the right wire type and a known value.
 		switch f.number {
-		case 1:
+		case fieldResult:
 			c.Result = pb.Compare_CompareResult(f.value)
 			return !f.bytes && f.value <= uint64(pb.Compare_NOT_EQUAL)
-		case 2:
+		case fieldTarget:
 			c.Target = pb.Compare_CompareTarget(f.value)
 			return !f.bytes && f.value <= uint64(pb.Compare_LEASE)
-		case 3:
+		case fieldKey:
 			c.Key = f.data
 			return f.bytes
-		case 4:
+		case fieldVersion:
 			c.TargetUnion = &pb.Compare_Version{Version: int64(f.value)}
-		case 5:
+		case fieldCreate:
 			c.TargetUnion = &pb.Compare_CreateRevision{CreateRevision: int64(f.value)}
-		case 6:
+		case fieldMod:
 			c.TargetUnion = &pb.Compare_ModRevision{ModRevision: int64(f.value)}
-		case 7:
+		case fieldValue:
 			c.TargetUnion = &pb.Compare_Value{Value: f.data}
 			return f.bytes
-		case 8:
+		case fieldLease:
 			c.TargetUnion = &pb.Compare_Lease{Lease: int64(f.value)}
 		default:
 			return false
 		}
-		return !f.bytes // the fields 4, 5, 6 and 8 are numbers
+		return !f.bytes // all operands except the value are numbers
 	})
 }
 

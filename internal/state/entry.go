@@ -120,7 +120,8 @@ func EntryID(b []byte) uint64 {
 		}
 		b = b[n:]
 
-		if num != fieldHeader || typ != protowire.BytesType {
+		isHeader := num == fieldHeader && typ == protowire.BytesType
+		if !isHeader { // skip the field
 			if n = protowire.ConsumeFieldValue(num, typ, b); n < 0 {
 				return 0
 			}
@@ -284,8 +285,11 @@ func DecodeV2Request(data []byte) (*pb.InternalRaftRequest, error) {
 	}
 
 	req := &pb.InternalRaftRequest{Header: &pb.RequestHeader{ID: id}}
-	member, isMember := strings.CutPrefix(path, v2MembersPath)
-	member, isAttributes := strings.CutSuffix(member, v2AttributesSuffix)
+
+	// The attributes of a member have the path /0/members/ID/attributes, with the ID in hex.
+	hexID, hasPrefix := strings.CutPrefix(path, v2MembersPath)
+	hexID, hasSuffix := strings.CutSuffix(hexID, v2AttributesSuffix)
+	isAttributesPath := hasPrefix && hasSuffix
 	switch {
 	case method == "": // each request of the v2 store has a method
 		return nil, errNotV2Request
@@ -294,11 +298,11 @@ func DecodeV2Request(data []byte) (*pb.InternalRaftRequest, error) {
 	case path == v2VersionPath:
 		req.ClusterVersionSet = &membershippb.ClusterVersionSetRequest{Ver: value}
 		return req, nil
-	case !isMember || !isAttributes:
+	case !isAttributesPath:
 		return nil, fmt.Errorf("%w: a write to %q", ErrV2Client, path)
 	}
 
-	memberID, err := strconv.ParseUint(member, 16, 64)
+	memberID, err := strconv.ParseUint(hexID, 16, 64)
 	if err != nil {
 		return nil, fmt.Errorf("%w: a write to %q", ErrV2Client, path)
 	}
@@ -307,7 +311,7 @@ func DecodeV2Request(data []byte) (*pb.InternalRaftRequest, error) {
 		ClientURLs []string `json:"clientURLs"`
 	}
 	if err := json.Unmarshal([]byte(value), &attributes); err != nil {
-		return nil, fmt.Errorf("%w: attributes of member %s: %w", errNotV2Request, member, err)
+		return nil, fmt.Errorf("%w: attributes of member %s: %w", errNotV2Request, hexID, err)
 	}
 
 	req.ClusterMemberAttrSet = &membershippb.ClusterMemberAttrSetRequest{
@@ -374,13 +378,17 @@ type LoggedMembers struct {
 }
 
 // ReadLoggedMembers finds the members that have published their client URLs in the given entries of
-// the log. It ignores entries up to the index committed: Members reads those from the state.
+// the log. It ignores entries up to the index committed, because LoggedMembers.Members finds their
+// effect in the state.
 func ReadLoggedMembers(committed uint64, entries []*raftpb.Entry) LoggedMembers {
 	l := LoggedMembers{committed: committed, published: map[uint64]*pb.InternalRaftRequest{}}
 	for _, e := range entries {
-		// A frequent request publishes nothing, and is faster to recognize than to decode with
-		// protobuf.
-		if e.GetIndex() <= committed || e.GetType() != raftpb.EntryNormal || DecodeFrequent(e.GetData()) != nil {
+		if e.GetIndex() <= committed || e.GetType() != raftpb.EntryNormal {
+			continue
+		}
+		// Most entries are puts, deletes, transactions or lease grants, which publish no URLs.
+		// DecodeFrequent recognizes them faster than protobuf can decode them.
+		if DecodeFrequent(e.GetData()) != nil {
 			continue
 		}
 

@@ -161,7 +161,11 @@ func (in intent) relationOf(running runningCluster) clusterRelation {
 		return sameCluster
 	}
 
-	if in.joins || in.Token == config.Default().InitialClusterToken {
+	if in.joins {
+		// A joining member gets its IDs from the running cluster, so its token says nothing.
+		return sameToken
+	}
+	if in.Token == config.Default().InitialClusterToken {
 		return sameToken // the operator has not chosen a token to tell clusters apart
 	}
 	if running.isCaller && running.calledAs == in.Self.ID {
@@ -169,9 +173,11 @@ func (in intent) relationOf(running runningCluster) clusterRelation {
 		// that ID is derived from the token too.
 		return sameToken
 	}
-	if slices.ContainsFunc(running.members, func(m membership.Member) bool {
+
+	hasIDFromToken := func(m membership.Member) bool {
 		return membership.NewMember("", m.PeerURLs, in.Token, false, nil).ID == m.ID
-	}) {
+	}
+	if slices.ContainsFunc(running.members, hasIDFromToken) {
 		return sameToken
 	}
 	return otherToken

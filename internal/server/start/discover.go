@@ -178,8 +178,9 @@ func (q srvQuery) findMembers(ctx context.Context, r config.SRVResolver, lg *zap
 		return "", err
 	}
 
-	// services has the records for https, and then those for http. One of the two look-ups may
-	// fail, so their errors are reported only if the records do not suffice.
+	// services has the records for https, and then those for http. A domain may have only one of
+	// the two services. So most errors of the look-ups are collected in failures, and reported only
+	// if this member is not found.
 	var services [2][]srvRecord
 	var failures []error
 	for i, s := range []struct{ scheme, service string }{{"https", "etcd-server-ssl"}, {"http", "etcd-server"}} {
@@ -192,26 +193,26 @@ func (q srvQuery) findMembers(ctx context.Context, r config.SRVResolver, lg *zap
 			zap.String("server-name", q.Name), zap.String("discovery-srv", q.Domain),
 			zap.Stringers("found-cluster", services[i]), zap.Error(err))
 		if errors.Is(err, errUnresolved) {
-			return "", err
+			return "", err // without one of its members, the cluster would get another ID
 		}
 		failures = append(failures, err)
 	}
 
-	members, seen := q.nameMembers(groupRecords(services[0], services[1]))
+	members, listedOwnURLs := q.nameMembers(groupRecords(services[0], services[1]))
 
 	// The records must list each advertised URL of this member.
 	cluster := strings.Join(members, ",")
 	switch {
-	case len(members) == 0:
+	case len(members) == 0: // neither service has a usable record
 		return "", errors.Join(failures...)
-	case len(seen) == 0:
+	case len(listedOwnURLs) == 0: // the records list only other members
 		return "", fmt.Errorf(
 			"%w %q in SRV records: %s has %s, and none of them is at the addresses of --initial-advertise-peer-urls=%s; "+
 				"correct the records or the URLs: %w",
 			ErrNotListed, q.Name, q.Domain, cluster, joinURLs(q.Advertised), errors.Join(failures...))
 	}
 	for _, u := range q.Advertised {
-		if !seen[u.String()] {
+		if !listedOwnURLs[u.String()] {
 			return "", fmt.Errorf(
 				"--initial-advertise-peer-urls has %s but missing from --initial-cluster=%s, which the SRV records of %s make; "+
 					"correct the records or the URLs", u.String(), cluster, q.Domain)
@@ -283,10 +284,12 @@ func resolve(ctx context.Context, r config.SRVResolver, host, port string) (all 
 		return nil, fmt.Errorf("port %q: %w", port, err)
 	}
 
-	ip, err := netip.ParseAddr(host)
-	addrs := []netip.Addr{ip}
-	if err != nil { // host is a name
-		if addrs, err = r.LookupNetIP(ctx, "ip", host); err != nil {
+	var addrs []netip.Addr
+	if ip, parseErr := netip.ParseAddr(host); parseErr == nil {
+		addrs = []netip.Addr{ip}
+	} else { // host is a name
+		addrs, err = r.LookupNetIP(ctx, "ip", host)
+		if err != nil {
 			return nil, err
 		}
 	}
@@ -385,10 +388,14 @@ func groupRecords(secure, plain []srvRecord) [][]srvRecord {
 		return len(records) == 2 && records[0].isAdvertised() != records[1].isAdvertised()
 	})
 
-	// If a member can have only one of its two records, it keeps the scheme that this member uses.
+	// A member with two records gets only one URL if this member uses only one of its own two, or
+	// if both records lead to the same port. The record with the scheme of this member is kept.
 	for i, records := range members {
-		hasSurplus := len(records) == 2 && (hasUnusedRecord || records[0].sharesPort(records[1]))
-		if !hasSurplus {
+		if len(records) != 2 {
+			continue
+		}
+		hasOneURL := hasUnusedRecord || records[0].sharesPort(records[1])
+		if !hasOneURL {
 			continue
 		}
 		if usesSecure {

@@ -114,9 +114,11 @@ func (f *FirstRun) Run(ctx context.Context) error {
 					a.err, f.starter.Config.DataDir)
 			}
 
+			// The other member has confirmed that this one never ran. Once enough members have done
+			// so, Add returns their IDs, and consensus may exchange messages with them.
 			members = a.members
 			confirmed := confirmations.Add(a.from, members)
-			f.ran.Store(new(confirmations.Ran()))
+			f.ran.Store(new(confirmations.Ran())) // for CompleteRuns
 			for _, id := range confirmed {
 				f.confirmed.Add(id)
 			}
@@ -155,6 +157,7 @@ func (f *FirstRun) askRepeatedly(ctx context.Context, m membership.Member, answe
 
 	for {
 		if a, decided := q.ask(ctx); decided {
+			// From now on, m is asked less often, to learn of members that are added.
 			ticker.Reset(membersInterval)
 			select {
 			case answers <- a:
@@ -202,7 +205,8 @@ func (q *question) ask(ctx context.Context) (a answer, decided bool) {
 	// The log of the other member may have the record of an earlier run of this one, so it must be
 	// applied first. Some members never report that they have applied their log, see settleTime.
 	hasApplied := running.logApplied || time.Since(q.respondingSince) >= settleTime
-	if hasApplied && len(running.members) > 0 {
+	knowsMembers := len(running.members) > 0 // older versions send an empty list while they start
+	if hasApplied && knowsMembers {
 		running.listComplete = true
 	}
 
@@ -387,12 +391,24 @@ func (l PeerListener) awaitCallers(ctx context.Context, d time.Duration, t inten
 	}
 	clearDeadline := func() error { return withDeadline.SetDeadline(time.Time{}) }
 
-	// The loop normally ends when Accept fails at the deadline.
-	err := withDeadline.SetDeadline(time.Now().Add(d))
-	for err == nil && ctx.Err() == nil {
-		var conn net.Conn
-		if conn, err = l.Accept(); err != nil {
-			break
+	// finish clears the deadline, and returns the result for the error that has ended the wait.
+	finish := func(err error) error {
+		if errors.Is(err, os.ErrDeadlineExceeded) {
+			err = nil // the duration d has passed, which is the normal end
+		}
+		if err := errors.Join(err, clearDeadline()); err != nil {
+			return fmt.Errorf("listen for members that know this one: %w", err)
+		}
+		return nil
+	}
+
+	if err := withDeadline.SetDeadline(time.Now().Add(d)); err != nil {
+		return finish(err)
+	}
+	for ctx.Err() == nil {
+		conn, err := l.Accept()
+		if err != nil {
+			return finish(err)
 		}
 		if l.TLS != nil {
 			conn = tls.Server(conn, l.TLS)
@@ -406,14 +422,7 @@ func (l PeerListener) awaitCallers(ctx context.Context, d time.Duration, t inten
 			return errors.Join(reason, clearDeadline())
 		}
 	}
-
-	if errors.Is(err, os.ErrDeadlineExceeded) {
-		err = nil
-	}
-	if err := errors.Join(err, clearDeadline()); err != nil {
-		return fmt.Errorf("listen for members that know this one: %w", err)
-	}
-	return nil
+	return finish(nil)
 }
 
 // readCaller reads an HTTP request from a connection, and responds that the sender should try again

@@ -49,8 +49,9 @@ func (s Starter) ForceOnce(
 	hasRecord, interrupted := record != "", record.Interrupted()
 	switch {
 	case !s.Config.ForceNewCluster && interrupted:
-		// The member cannot run until the forced start is finished. The record may be
-		// ForceSuspended, which refuses the flag. ForceBegun lets the next start try again.
+		// A crash has interrupted a forced start, and the operator has removed the flag since. The
+		// member cannot run until that start is finished. The record becomes ForceBegun, because
+		// with ForceSuspended the next start with the flag would be refused below.
 		if err := s.recordForce(datadir.ForceBegun); err != nil {
 			return false, err
 		}
@@ -58,13 +59,13 @@ func (s Starter) ForceOnce(
 	case !s.Config.ForceNewCluster && hasRecord:
 		// This start without the flag allows the next forced start.
 		return false, datadir.RemoveForceRecord(s.Disk.FileSystem(), s.memberDir())
-	case !s.Config.ForceNewCluster:
+	case !s.Config.ForceNewCluster: // an ordinary start
 		return false, nil
 	case record == datadir.ForceSuspended: // an interrupted start was tried again, but another member was running
 		return false, fmt.Errorf(
 			"%w, of which one was running; replace this member: remove it from the cluster, remove its data, and add it again; or %s",
 			ErrForceInterrupted, forceAgainAdvice)
-	case hasRecord && !interrupted:
+	case hasRecord && !interrupted: // an earlier start has obeyed or refused the flag
 		s.Logger.Warn("--force-new-cluster is ignored, because an earlier start already used it; remove the flag. To "+
 			"force the member again, start it once without the flag and then with it",
 			zap.String("path", datadir.ForceRecordPath(s.memberDir())))
@@ -146,16 +147,19 @@ func (s Starter) requireOthersDown(ctx context.Context, eng engine.Engine, from 
 	for _, other := range others {
 		for _, url := range other.PeerURLs {
 			err := s.requireDown(ctx, url, from.Cluster)
-			switch {
-			case err == nil:
+			if err == nil {
 				continue
-			case ctx.Err() != nil:
+			}
+			if ctx.Err() != nil { // the start was canceled, so err says nothing about the member
 				return fmt.Errorf("--force-new-cluster: ask the other members: %w", ctx.Err())
 			}
 
-			// requireDown has found a member that runs or may run.
-			record, advice := datadir.ForceRefused,
-				"the member was not changed, and later starts with the flag go on as without it; "+forceAgainAdvice
+			// requireDown has found a member that runs or may run. Normally this member can go on
+			// in its old cluster. After an interrupted attempt it cannot, because its log may
+			// already have forced entries.
+			record := datadir.ForceRefused
+			advice := "the member was not changed, and later starts with the flag go on as without it; " +
+				forceAgainAdvice
 			if interrupted {
 				record, advice = datadir.ForceSuspended, ErrForceInterrupted.Error()+"; "+finishForceAdvice
 			}
@@ -207,13 +211,15 @@ func (f *forcing) makeSoleMember(c consensus.Config) (consensus.Config, error) {
 		return c, err
 	}
 
+	// After a crash, the commit index in the log can be lower than the applied index.
 	commit := max(c.HardState.GetCommit(), c.Applied)
 	if logEnd := max(c.PrevEntry.Index, consensus.LastIndex(c.Entries)); logEnd < commit {
 		return c, fmt.Errorf("%w: the raft log ends at index %d, but up to %d was committed: it has lost its end; "+
 			"restore the member from a backup", datadir.ErrMismatch, logEnd, commit)
 	}
 
-	// Keep the longest possible prefix of the log as it is. countKept may advance commit.
+	// c.Entries[:kept] stay as they are, and end at the index lastKept. countKept may advance
+	// commit, and applies the membership changes in these entries to replayed.
 	commitBefore := commit
 	kept, err := replayed.countKept(c.Entries, c.Applied, &commit)
 	if err != nil {
@@ -227,8 +233,8 @@ func (f *forcing) makeSoleMember(c consensus.Config) (consensus.Config, error) {
 	}
 	newTerm := highestTerm + 1
 
-	// forced has the entries to write in the new term: first those after the prefix, and then the
-	// membership changes.
+	// forced has the entries to write in the new term. It begins with copies of the entries after
+	// lastKept, of which renumberEntries discards some. The membership changes follow below.
 	forced, err := replayed.renumberEntries(c.Entries[kept:], lastKept, newTerm)
 	if err != nil {
 		return c, err
@@ -244,6 +250,7 @@ func (f *forcing) makeSoleMember(c consensus.Config) (consensus.Config, error) {
 	}
 	forced = append(forced, changes...)
 
+	// Consensus must not write the initial members of the old cluster again.
 	c.Bootstrap = nil
 	c.Entries = append(c.Entries[:kept:kept], forced...) // leaves the caller's entries unchanged
 
@@ -371,14 +378,15 @@ func (s Starter) requireDown(ctx context.Context, peerURL string, cluster uint64
 		return fmt.Errorf("may run, since this machine cannot reach its network: %w", err)
 	}
 
-	// A machine that reports the cluster ID 0 has lost its data, and waits for a cluster by --join.
+	// Something listens at the address. It may be a machine that has lost its data and looks for a
+	// cluster by --join. Such a machine reports the cluster ID 0, and its member counts as down.
+	// Only the cluster ID of the answer is needed. After an error, askCluster below decides.
 	itsCluster, err := s.Client.WithTimeout(downTimeout).Candidate(ctx, peerURL, &Candidate{})
 	if err == nil && itsCluster == 0 {
 		return nil
 	}
 
-	// Something listens at the address. The member counts as down only if the answer names another
-	// cluster.
+	// Otherwise the member counts as down only if the answer names another cluster.
 	running, err := s.askCluster(ctx, peerURL, downTimeout)
 	switch {
 	case err != nil:
@@ -402,6 +410,7 @@ func isDownError(err error) bool {
 	if !errors.As(err, &dialErr) {
 		return false
 	}
+	// ENOENT is the error for a Unix socket that does not exist.
 	for _, down := range []error{syscall.ECONNREFUSED, syscall.EHOSTUNREACH, syscall.EHOSTDOWN, syscall.ENOENT} {
 		if errors.Is(err, down) {
 			return true

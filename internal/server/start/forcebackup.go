@@ -30,21 +30,24 @@ func (s Starter) requireNotBehind(ctx context.Context, revision int64, from *Res
 	}
 
 	catalog, address, err := s.readBackup(ctx)
-	if ctx.Err() != nil {
+	if ctx.Err() != nil { // the start was canceled
 		return fmt.Errorf("--force-new-cluster: compare with the backup: %w", ctx.Err())
 	}
-
-	// lead is how far the archive is ahead of the member. An error of readBackup is handled like
-	// one of the comparison.
-	var lead archive.Lead
-	if err == nil {
-		lead, err = catalog.Compare(describeLog(revision, from))
-	}
-	switch {
-	case err != nil:
+	warnNotCompared := func(err error) {
 		s.Logger.Warn("--force-new-cluster cannot compare this member with the backup, and continues; the backup may "+
 			"have newer writes",
 			zap.String("target", address), zap.Error(err))
+	}
+	if err != nil {
+		warnNotCompared(err)
+		return nil
+	}
+
+	// lead is how far the archive is ahead of the member.
+	lead, err := catalog.Compare(describeLog(revision, from))
+	switch {
+	case err != nil:
+		warnNotCompared(err)
 		return nil
 	case lead.Line == "": // the archive has no entries that the member lacks
 		return nil

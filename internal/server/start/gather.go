@@ -76,7 +76,7 @@ func (s Starter) gather(ctx context.Context) (config.InitialCluster, error) {
 	if g.candidate, err = ReadCandidate(s.Disk.FileSystem(), s.memberDir()); err != nil {
 		return config.InitialCluster{}, err
 	}
-	if g.candidate.Committed {
+	if g.candidate.Committed { // an earlier start has founded the cluster, but has created no log
 		return s.resumeGathered(g.candidate)
 	}
 
@@ -94,6 +94,8 @@ func (s Starter) gather(ctx context.Context) (config.InitialCluster, error) {
 		return config.InitialCluster{}, err
 	}
 
+	// While this machine asks the others, it also answers them, and records in g.calls which
+	// members of a running cluster call it.
 	g.calls.ignored, g.calls.quietSince = s.Config.IgnoreCluster, time.Now()
 	stop := g.serve()
 	found, err := g.run(ctx)
@@ -116,15 +118,20 @@ func (g *gathering) save(next Candidate) error {
 // its initial members. Each round takes one Candidate.Step, writes the new state to the disk, and
 // then does what the Outlook of that step says: it joins a running cluster, or waits.
 func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
-	for interval := askInterval; ; {
+	// interval is the pause between two rounds. It grows to joinInterval once this machine waits
+	// for a running cluster or for the restore of a backup.
+	interval := askInterval
+	for {
+		// Collect the input of the step: the answers of the other machines, and the callers. These
+		// are members of a running cluster that have tried to connect to this machine.
 		var v View
 		var failures map[string]error
 		v.Join, v.Varies = g.Config.JoinAddresses(ctx, g.Resolver)
 		asked := g.candidate.Addresses(v.Join)
 		v.Answers, failures = g.askMachines(ctx, asked)
-
 		next := g.candidate
 		next.Callers, v.Listening = g.calls.drain(next.Callers, v.Answers)
+
 		next, outlook := next.Step(v, newToken)
 		if err := ctx.Err(); err != nil { // the answers are incomplete
 			return config.InitialCluster{}, err
@@ -132,7 +139,7 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 
 		// A new cluster must not take the place of one that has a backup. If there is a backup, or
 		// the check fails, the step is discarded: next is reset to the current state.
-		if len(outlook.Founders) > 0 {
+		if isReadyToFound := len(outlook.Founders) > 0; isReadyToFound {
 			hasBackup, err := g.HasBackup(ctx)
 			switch {
 			case err != nil:
@@ -158,8 +165,9 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 
 		var cause error // the error behind the reason to wait, if there is one
 		if outlook.Join != "" {
+			// A member of a running cluster is at the address outlook.Join.
 			found, wait, err := g.joinRunning(ctx, outlook.Join, v)
-			if err != nil || wait == "" { // without a reason to wait, this machine has its place
+			if hasJoined := wait == ""; err != nil || hasJoined {
 				return found, err
 			}
 			outlook.Wait, interval = wait, joinInterval
@@ -167,8 +175,8 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 			outlook.Wait, cause = explainFailures(outlook.Wait, failures)
 		}
 
-		// The reason to wait may be wrong until all callers have been asked, so it is not logged in
-		// a round with a new caller.
+		// A caller that is new in this round is asked only in the next one. Until then the reason
+		// to wait may be wrong, so it is not logged.
 		isNewCaller := func(c Caller) bool { return !slices.Contains(asked, c.URL) }
 		if !slices.ContainsFunc(next.Callers, isNewCaller) {
 			g.logWait(outlook.Wait, cause)
@@ -185,6 +193,8 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 // has the initial members. If c has joined a running cluster, the result is empty, and
 // InitialClusterState becomes "existing".
 func (s Starter) resumeGathered(c Candidate) (found config.InitialCluster, err error) {
+	// host replaces 0.0.0.0 and [::] in the advertised URLs. Once the machine has a cluster, host
+	// comes from the peer URL by which that cluster knows the machine.
 	host := s.localHost()
 	hasCluster := c.Place.URL != ""
 	if hasCluster {
@@ -267,7 +277,7 @@ func (g *gathering) joinRunning(
 ) (found config.InitialCluster, wait string, err error) {
 	own := g.ownURL(v)
 	running, err := g.askCluster(ctx, address, newClusterTimeout)
-	if err != nil || len(running.members) == 0 {
+	if err != nil || len(running.members) == 0 { // the member is probably still starting
 		return found, address + " to read its raft log", nil
 	}
 
@@ -280,22 +290,7 @@ func (g *gathering) joinRunning(
 		if m.HasRun() {
 			return found, g.explainLostMember(ctx, running, m, own), nil
 		}
-		// A failed check is only a reason to wait, because a new cluster decides its version soon.
-		if err := g.checkVersions(ctx, running.members, m.ID); err != nil {
-			return found, err.Error(), nil
-		}
-
-		next := g.candidate
-		next.Place = Place{freeName(g.Config.Name, running.members, m.ID), own}
-		if err := g.save(next); err != nil {
-			return found, "", err
-		}
-
-		g.Logger.Info("joining a cluster", zap.Stringer("cluster-id", types.ID(running.id)),
-			zap.String("member", address), zap.String("peer-url", own))
-		_, err := g.resumeGathered(next) // sets the name and the advertised URLs in g.Config
-		running.members[i].Name = g.Config.Name
-		return config.InitialCluster{Members: running.members, Self: running.members[i]}, "", err
+		return g.takePlace(ctx, running, i, own)
 	}
 
 	// The cluster does not list this machine. The machine asks to be added only if --join names the
@@ -304,6 +299,8 @@ func (g *gathering) joinRunning(
 		return found, explainForeignCaller(Caller{URL: address, Cluster: running.id}), nil
 	}
 
+	// A silent member with the name of this machine may be lost, and this machine may be meant to
+	// replace it. The operator has to decide that.
 	isNamesake := func(m membership.Member) bool { return m.Name == g.Config.Name }
 	if lost := g.findSilent(ctx, running.members, isNamesake); lost != nil {
 		return found, fmt.Sprintf("%s at %s, which has the same name and does not answer. If this machine takes its "+
@@ -324,12 +321,39 @@ func (g *gathering) joinRunning(
 			address)
 	}
 
+	// The cluster adds this machine as a learner. The stored Joins makes the member ask for its
+	// promotion later.
 	next := g.candidate
 	next.Joins = true
 	if err := g.save(next); err != nil {
 		return found, "", err
 	}
 	return found, g.askForPlace(ctx, running, own), nil
+}
+
+// takePlace makes this machine the member running.members[i], which has never run. own is the peer
+// URL of this machine. The results are those of joinRunning.
+func (g *gathering) takePlace(
+	ctx context.Context, running runningCluster, i int, own string,
+) (found config.InitialCluster, wait string, err error) {
+	id := running.members[i].ID
+
+	// A failed check is only a reason to wait, because a new cluster decides its version soon.
+	if err := g.checkVersions(ctx, running.members, id); err != nil {
+		return found, err.Error(), nil
+	}
+
+	next := g.candidate
+	next.Place = Place{freeName(g.Config.Name, running.members, id), own}
+	if err := g.save(next); err != nil {
+		return found, "", err
+	}
+
+	g.Logger.Info("joining a cluster", zap.Stringer("cluster-id", types.ID(running.id)),
+		zap.String("member", running.url), zap.String("peer-url", own))
+	_, err = g.resumeGathered(next) // sets the name and the advertised URLs in g.Config
+	running.members[i].Name = g.Config.Name
+	return config.InitialCluster{Members: running.members, Self: running.members[i]}, "", err
 }
 
 // ignoreAdvice returns the end of a message that says how to found a cluster instead of joining the
@@ -404,27 +428,33 @@ func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own
 		return running.url + " to add this machine"
 	}
 
+	// The cluster has not added this machine. The rest of the function looks for probable causes,
+	// and replaces or extends wait with advice for the operator.
 	wait = fmt.Sprintf("%s to add it: %v", running.url, err)
 	if _, failed := errors.AsType[peers.CallBackError](err); failed {
-		return wait // no change of the cluster would help
+		// This machine has failed the check of its peer URL. No change of the cluster would help.
+		return wait
 	}
 	if errors.Is(err, peers.ErrJoinNeedsAdmin) {
-		running.hasUsers = true // older versions reveal only by this error that the cluster has users
-		add := running.contact(0).Command(g.Config, "ctl", "member", "add", g.Config.Name, "--learner",
-			"--peer-urls="+own)
+		// Older versions reveal only by this error that the cluster has users.
+		running.hasUsers = true
+		contact := running.contact(0) // 0 excludes no member
+		add := contact.Command(g.Config, "ctl", "member", "add", g.Config.Name, "--learner", "--peer-urls="+own)
 		wait = fmt.Sprintf("an administrator to add it, because %v: run %s. If it fails with \"unhealthy cluster\", "+
 			"repeat it after five seconds. If it fails with \"too many learner members\", first follow the log of the "+
 			"machine that was added before", err, add)
 	}
 
+	// A voter that does not answer may be lost, and this machine may be meant to replace it.
 	lost := g.findSilent(ctx, running.members, func(m membership.Member) bool { return !m.IsLearner })
 	if lost != nil {
 		wait += fmt.Sprintf(". If this machine takes the place of %s, which does not answer, run %s",
 			lost.Label(), g.replaceCommand(running, *lost, own))
 	}
 
-	// The cluster may have refused because it has enough learners. The learners get the request
-	// too, because they may wait for another machine before they ask to become voters.
+	// The cluster may have refused because it has enough learners. A learner can postpone its
+	// promotion until another machine wants to join. So each learner gets the request too, which
+	// tells it that this machine waits.
 	isReplacing := lost != nil && lost.IsBeingReplaced()
 	for _, m := range running.members {
 		if !m.IsLearner {
@@ -541,8 +571,8 @@ func (g *gathering) serve() (stop func() error) {
 		if l.TLS != nil {
 			ln = tls.NewListener(ln, l.TLS)
 		}
-		// Serve ends with http.ErrServerClosed. If it fails earlier, this machine does not see
-		// itself and waits.
+		// Serve normally ends with http.ErrServerClosed. If it fails earlier, this machine gets no
+		// answer at its own address, and the search keeps waiting.
 		serving.Go(func() { _ = server.Serve(ln) })
 	}
 

@@ -114,7 +114,9 @@ func (s Starter) askAny(ctx context.Context, urls []string) (running runningClus
 			return running, nil, false
 		case err == nil: // older versions answer with an empty list while they start
 			err = fmt.Errorf("%w: %s knows no member yet", peers.ErrStarting, url)
-		case ctx.Err() == nil && !errors.Is(err, peers.ErrStarting):
+		case ctx.Err() != nil, errors.Is(err, peers.ErrStarting):
+			// This start was canceled, or the other member is starting. Neither needs a warning.
+		default:
 			s.Logger.Warn("failed to get cluster response", zap.String("address", url+"/members"), zap.Error(err))
 		}
 		starting = starting || errors.Is(err, peers.ErrStarting)
@@ -140,25 +142,31 @@ func (s Starter) matchMembers(
 			running.url, len(running.members), len(flags.Members), running.describeDifference(flags))
 	}
 
-	// removeMatches removes each pair of members with the same peer URLs from the two lists below.
-	// It sets self when it finds this member.
+	// onlyRunning and onlyInFlags have the members that have no match in the other list yet.
 	onlyRunning, onlyInFlags := slices.Clone(running.members), slices.Clone(flags.Members)
-	resolverErrs := map[uint64]error{} // by the ID of the running member
+	resolverErrs := map[uint64]error{} // the last error for each ID in onlyRunning
+
+	// removeMatches removes each pair of members with the same peer URLs from the two lists. It
+	// sets self when it finds this member.
 	removeMatches := func(ctx context.Context) {
-		onlyRunning = slices.DeleteFunc(onlyRunning, func(m membership.Member) bool {
-			at := slices.IndexFunc(onlyInFlags, func(l membership.Member) (same bool) {
-				same, resolverErrs[m.ID] = netutil.URLStringsEqual(ctx, s.Logger, sortedURLs(m.PeerURLs), l.PeerURLs)
+		var unmatched []membership.Member
+		for _, m := range onlyRunning {
+			at := slices.IndexFunc(onlyInFlags, func(listed membership.Member) bool {
+				same, err := netutil.URLStringsEqual(ctx, s.Logger, sortedURLs(m.PeerURLs), listed.PeerURLs)
+				resolverErrs[m.ID] = err
 				return same
 			})
 			if at < 0 {
-				return false
+				unmatched = append(unmatched, m)
+				continue
 			}
+
 			if onlyInFlags[at].Name == flags.Self.Name {
 				self = m
 			}
 			onlyInFlags = slices.Delete(onlyInFlags, at, at+1)
-			return true
-		})
+		}
+		onlyRunning = unmatched
 	}
 
 	// The first pass compares the URLs as text, and the second one resolves host names. So the name
@@ -196,8 +204,8 @@ func sortedURLs(urls []string) []string {
 // asks all members except self. At least one of them must report a version of the cluster, and all
 // reported versions must be supported.
 func (s Starter) checkVersions(ctx context.Context, members []membership.Member, self uint64) error {
-	var reasons []error
-	known := false
+	var reasons []error // why members have reported no version of the cluster
+	foundSupported := false
 	for _, m := range members {
 		if m.ID == self {
 			continue
@@ -227,10 +235,10 @@ func (s Starter) checkVersions(ctx context.Context, members []membership.Member,
 					"use a program of that version, or downgrade the cluster first", describeMember(m), cluster,
 				version.Version)
 		}
-		known = true
+		foundSupported = true
 	}
 
-	if known {
+	if foundSupported {
 		return nil
 	}
 	return fmt.Errorf(
@@ -367,11 +375,16 @@ func (s Starter) CheckRestartFlags(id uint64, v *membership.View) error {
 			"reaches them, they found a second cluster; list all members in --join, and remove --expect")
 	}
 
-	// The default URL usually means that the flag was not given, so it causes no warning.
 	self, known := v.Member(id)
+	if !known { // the state lacks this member, so there are no URLs to compare
+		return nil
+	}
 	advertised := sortedURLs(types.URLs(s.Config.AdvertisePeerURLs).StringSlice())
-	if !known || slices.Equal(sortedURLs(self.PeerURLs), advertised) ||
-		slices.Equal(advertised, types.URLs(config.Default().AdvertisePeerURLs).StringSlice()) {
+	if slices.Equal(sortedURLs(self.PeerURLs), advertised) {
+		return nil
+	}
+	// The default URL usually means that the flag was not given, so it causes no warning.
+	if slices.Equal(advertised, types.URLs(config.Default().AdvertisePeerURLs).StringSlice()) {
 		return nil
 	}
 	s.Logger.Warn(

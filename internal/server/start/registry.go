@@ -344,7 +344,9 @@ func (r registeredCluster) values() []string {
 // malformed, or if two members have the same name or URL.
 func (r registeredCluster) initialCluster() (string, error) {
 	r.members = r.members[:r.size]
-	keyByName, keyByURL := map[string]string{}, map[string]string{} // the keys of the registrations so far
+
+	// keyByName and keyByURL map each name and URL seen so far to the key of its registration.
+	keyByName, keyByURL := map[string]string{}, map[string]string{}
 	for _, m := range r.members {
 		parsed, err := types.NewURLsMap(m.value)
 		if err != nil {
@@ -358,6 +360,7 @@ func (r registeredCluster) initialCluster() (string, error) {
 			}
 			keyByName[name] = m.key
 			for _, u := range list {
+				// A URL that one registration lists twice is no conflict between members.
 				if other, found := keyByURL[u.String()]; found && other != m.key {
 					return "", fmt.Errorf("%w: %s and %s are both at %s; begin with a new token",
 						ErrDuplicateMember, other, m.key, u.String())

@@ -68,17 +68,22 @@ func (m *replayedMembership) countKept(entries []*raftpb.Entry, applied uint64, 
 	for n = 0; n < len(entries); n++ {
 		e := entries[n]
 		if e.GetIndex() > *commit {
+			followsCommitted := e.GetIndex() == *commit+1
 			switch {
-			case m.isSoleVoter() && e.GetIndex() == *commit+1:
-				*commit = e.GetIndex() // kept, and committed without other voters
-			case e.GetType() == raftpb.EntryNormal: // kept
-			case e.GetType() == raftpb.EntryConfChange && !m.removesSelf(e): // kept
+			case m.isSoleVoter() && followsCommitted:
+				// The only voter needs no acknowledgement, so the entry is committed too.
+				*commit = e.GetIndex()
+			case e.GetType() == raftpb.EntryNormal:
+				// A request is kept, because a majority may have acknowledged it.
+			case e.GetType() == raftpb.EntryConfChange && !m.removesSelf(e):
+				// A membership change is kept for the same reason.
 			default:
+				// The entry removes this member, or has an unexpected type.
 				return n, nil
 			}
 		}
 
-		// m already has the changes up to the index applied.
+		// m was loaded from the engine, so it lacks only the changes in entries after applied.
 		if e.GetIndex() > applied && e.GetType() == raftpb.EntryConfChange {
 			if err := m.replayChange(e); err != nil {
 				return 0, err
@@ -195,7 +200,8 @@ func CommittedRemovals(
 		}
 		cc := &raftpb.ConfChange{}
 		if proto.Unmarshal(e.GetData(), cc) != nil {
-			continue // if the entry were not applied yet, replayRange would have failed at it
+			// replayRange has decoded all changes after c.Applied, so this one is applied already.
+			continue
 		}
 		if cc.GetType() == raftpb.ConfChangeRemoveNode && replayed.table.CurrentView().Removed(cc.GetNodeId()) {
 			removed = append(removed, cc.GetNodeId())

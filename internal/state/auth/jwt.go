@@ -266,7 +266,7 @@ func (v *verifiedTokens) add(token string, who Identity, ends *jwt.NumericDate) 
 
 	v.Lock()
 	defer v.Unlock()
-	if v.all == nil || len(v.all) >= maxVerified {
+	if v.all == nil || len(v.all) >= maxVerified { // a full cache is emptied
 		v.all = make(map[string]verifiedToken)
 	}
 	v.all[strings.Clone(token)] = t

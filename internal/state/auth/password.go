@@ -214,12 +214,18 @@ func (p *Passwords) Verify(ctx context.Context, c Client, user string, stored []
 			p.remember(&p.mu.logins, login)
 			return nil
 		}
+		if !shared {
+			return err // the error is about this call, and not about another caller's check
+		}
+
+		// The error comes from another caller's check of the same password. It applies to this
+		// call only if that check has run.
 		checkRan := errors.Is(err, ErrInvalidCredentials) || errors.Is(err, errCheckPanicked)
-		if checkRan || !shared {
+		if checkRan {
 			return err
 		}
-		// The shared check belonged to another caller, which got no turn or gave up. The password
-		// is still unchecked, so this call retries.
+		// The other caller got no turn or gave up. The password is still unchecked, so this call
+		// retries.
 	}
 }
 
@@ -459,6 +465,8 @@ func (q *fairQueue) add(name string, c caller, most int) error {
 	}
 
 	if q.length >= most {
+		// The client with the most callers gives up one place, but only if it then still has as
+		// many callers as the client of the new caller.
 		longest := slices.MaxFunc(q.clients, func(a, b *clientQueue) int { return len(a.callers) - len(b.callers) })
 		if len(longest.callers) < ownCallers+2 {
 			return ErrTooManyChecks

@@ -130,7 +130,8 @@ func (t *Table) UserAdd(b *engine.Batch, name, password string, noPassword bool)
 		return ErrUserExists
 	}
 
-	// The user exists from the next revision on, which commit gives the view.
+	// The two revisions distinguish this user's tokens from those of a deleted user with the same
+	// name. t.commit below raises the revision by 1, so the user exists from revision + 1 on.
 	u := &user{
 		name:                name,
 		noPassword:          noPassword,
@@ -182,8 +183,7 @@ func (t *Table) UserDelete(b *engine.Batch, name string) error {
 	b.Delete(t.view.users[i].key())
 	next := *t.view
 	next.users = slices.Delete(slices.Clone(next.users), i, i+1)
-	// This is the revision that commit gives the view.
-	next.lastDeletion = next.revision + 1
+	next.lastDeletion = next.revision + 1 // t.commit raises the revision to this value
 	t.commit(b, &next)
 
 	t.credentialsChanged(name)
@@ -361,9 +361,10 @@ func (t *Table) RoleGrantPermission(b *engine.Batch, name string, p *Permission)
 
 	return t.updateRole(b, name, func(r *role) error {
 		r.permissions = slices.Clone(r.permissions)
-		// As in etcd, only the first of several permissions with the same key is compared, and the
-		// sort is not stable. All members must get the same order, because it decides which
-		// permission the next change replaces.
+
+		// A role can have several permissions with the same key and different ends. As in etcd,
+		// only the first of them can be replaced. Otherwise p is added, even if a later one has the
+		// same range.
 		i := sort.Search(len(r.permissions), func(i int) bool {
 			return bytes.Compare(r.permissions[i].Key, p.Key) >= 0
 		})
@@ -373,6 +374,8 @@ func (t *Table) RoleGrantPermission(b *engine.Batch, name string, p *Permission)
 			return nil
 		}
 
+		// The order of equal keys decides which permission the next grant replaces, so it must be
+		// the same on all members. That needs etcd's sort, which is not stable.
 		r.permissions = append(r.permissions, *p)
 		sort.Sort(byKey(r.permissions))
 		return nil

@@ -98,10 +98,10 @@ func (v *View) CheckAccess(who Identity, key, end []byte, access Access) error {
 	if !v.enabled {
 		return nil
 	}
-	if who.Revision == 0 {
+	if who.Revision == 0 { // the request is not authenticated
 		return ErrUserEmpty
 	}
-	if who.Revision < v.revision {
+	if who.Revision < v.revision { // users or roles have changed since the authentication
 		return ErrOldRevision
 	}
 
@@ -398,21 +398,21 @@ func merge(all []span) spans {
 // a range.
 func (ss spans) covers(key, end []byte) bool {
 	// Only the last span that begins at or before key can contain the range. After this binary
-	// search, lo is the index of the first span that begins after key.
-	lo, hi := 0, len(ss)
-	for lo < hi {
-		mid := int(uint(lo+hi) >> 1)
+	// search, left is the index of the first span that begins after key.
+	left, right := 0, len(ss)
+	for left < right {
+		mid := int(uint(left+right) >> 1)
 		if bytes.Compare(ss[mid].lo, key) <= 0 {
-			lo = mid + 1
+			left = mid + 1
 		} else {
-			hi = mid
+			right = mid
 		}
 	}
 
-	if lo == 0 {
+	if left == 0 { // all spans begin after key
 		return false
 	}
-	s := &ss[lo-1]
+	s := &ss[left-1]
 	switch {
 	case s.open:
 		return true
@@ -448,13 +448,15 @@ func (t *intervalTrees) buildTrees() {
 	t.read, t.write = adt.NewIntervalTree(), adt.NewIntervalTree()
 	for _, r := range t.roles {
 		for _, p := range r.permissions {
-			end := p.End
-			if request.IsOpenEnd(end) {
-				end = nil // for the tree, an interval without an end has no upper limit
-			}
-			i := adt.NewBytesAffineInterval(p.Key, end)
-			if len(p.End) == 0 {
+			var i adt.Interval
+			switch {
+			case len(p.End) == 0: // one key
 				i = adt.NewBytesAffinePoint(p.Key)
+			case request.IsOpenEnd(p.End):
+				// For the tree, an interval without an end has no upper limit.
+				i = adt.NewBytesAffineInterval(p.Key, nil)
+			default:
+				i = adt.NewBytesAffineInterval(p.Key, p.End)
 			}
 
 			if p.Access == Read || p.Access == ReadWrite {

@@ -85,7 +85,8 @@ func (e *Expiry) dropQueues() {
 // itemTime converts a time to the time since base, as items store it.
 func (e *Expiry) itemTime(now time.Time) time.Duration { return now.Sub(e.base) }
 
-// ApplyChanges applies the changes that a turn has made to the Table.
+// ApplyChanges applies the changes that a turn has made to the Table. Every member records the
+// leases. Only the leader (e.mu.primary) also schedules their expiries and checkpoints.
 func (e *Expiry) ApplyChanges(changes []Change, now time.Time) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -107,7 +108,7 @@ func (e *Expiry) ApplyChanges(changes []Change, now time.Time) {
 		case Checkpointed:
 			if p, it := e.findLease(c.Lease.ID); it != nil {
 				it.RemainingTTL = c.Lease.RemainingTTL
-				it.checkpointEnded(it.RemainingTTL)
+				it.checkpointEnded(it.RemainingTTL) // the checkpoint is no longer in flight
 				if e.mu.primary {
 					e.scheduleCheckpoint(p, at)
 				}
@@ -268,15 +269,15 @@ const (
 
 // RenewAll renews several leases, see Renew. For each lease it returns the time to live in seconds,
 // 0 if the lease does not exist, or RenewLater. RenewLater means that the lease is being revoked,
-// or that an older checkpoint must be cleared first. stale has the checkpoints of 0 seconds that
+// or that an older checkpoint must be cleared first. clearing has the checkpoints of 0 seconds that
 // clear the older ones, and the caller must propose them. Error: ErrNotPrimary.
-func (e *Expiry) RenewAll(ids []int64, now time.Time) (ttls []int64, stale []Checkpoint, err error) {
+func (e *Expiry) RenewAll(ids []int64, now time.Time) (ttls []int64, clearing []Checkpoint, err error) {
 	ttls = make([]int64, len(ids))
 	for i, id := range ids {
 		r, err := e.Renew(id, now)
 		switch {
 		case err == nil && r.ClearCheckpoint:
-			stale = append(stale, Checkpoint{ID: id})
+			clearing = append(clearing, Checkpoint{ID: id})
 			ttls[i] = RenewLater
 		case err == nil:
 			ttls[i] = r.TTL
@@ -288,7 +289,7 @@ func (e *Expiry) RenewAll(ids []int64, now time.Time) (ttls []int64, stale []Che
 			return nil, nil, err
 		}
 	}
-	return ttls, stale, nil
+	return ttls, clearing, nil
 }
 
 // Renewal is the result of a keep-alive.

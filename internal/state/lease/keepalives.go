@@ -101,10 +101,13 @@ func (a *KeepAlives) leaseEntry(id int64, now time.Time) *streamLease {
 	if a.leases == nil {
 		a.leases = map[int64]*streamLease{}
 	}
+
+	// If the map is large, sweep it: remove the leases that have no waiting keep-alives and may
+	// have expired.
 	if len(a.leases) >= max(a.sweepAt, maxWaitingKeepAlives) {
-		for id, l := range a.leases {
-			if l.queued == 0 && l.expires.Before(now) {
-				delete(a.leases, id)
+		for oldID, old := range a.leases {
+			if old.queued == 0 && old.expires.Before(now) {
+				delete(a.leases, oldID)
 			}
 		}
 		// The next sweep waits until the map has doubled, so sweeps cost little for each entry.
@@ -130,12 +133,16 @@ func (a *KeepAlives) Take(now time.Time, delay func() time.Duration) (due []Keep
 	rateDelay := time.Duration(0) // the last result of delay; above 0 once the rate is exhausted
 	kept := a.waiting[:0]
 	for _, l := range a.waiting {
-		// left is the time for which this lease has to wait. First it waits for its retry.
+		// left is how long this lease still has to wait. After Retry, it waits until retryAt.
 		left := l.retryAt.Sub(now)
-		mayRenew := left <= 0
+		awaitsRetry := left > 0
 
-		// Then the lease waits for the rate, but not beyond its due time.
-		if untilDue := l.due.Sub(now); mayRenew && untilDue > 0 && !a.full {
+		// Otherwise the lease waits until the client's rate allows a keep-alive, but not beyond its
+		// due time. A full queue does not wait for the rate.
+		untilDue := l.due.Sub(now)
+		canWaitForRate := untilDue > 0 && !a.full
+		if !awaitsRetry && canWaitForRate {
+			// Once the rate is exhausted, the same delay holds for all further leases.
 			if rateDelay == 0 {
 				rateDelay = delay()
 			}

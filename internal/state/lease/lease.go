@@ -157,7 +157,7 @@ func Load(s engine.Snapshot, minTTL int64) (*Table, error) {
 			return false
 		}
 
-		l.TTL = max(l.TTL, minTTL)
+		l.TTL = max(l.TTL, minTTL) // as in etcd, the minimum also applies to stored leases
 		t.mu.leases[l.ID] = leaseEntry{ttl: l.TTL, remainingTTL: l.RemainingTTL, size: len(k) + len(v)}
 		t.bytes += int64(len(k) + len(v))
 		t.changes = append(t.changes, Change{Granted, l})
@@ -336,7 +336,7 @@ func putLease(b *engine.Batch, l Lease) (size int) {
 
 // decodeLease decodes and checks a stored lease. k and v are its key and value in the engine.
 func decodeLease(k, v []byte) (Lease, error) {
-	if len(k) != 9 {
+	if len(k) != keySize {
 		return Lease{}, fmt.Errorf("%w: key %x is not 9 bytes long", ErrCorrupt, k)
 	}
 	id := int64(binary.BigEndian.Uint64(k[1:]))
@@ -345,6 +345,7 @@ func decodeLease(k, v []byte) (Lease, error) {
 	if err := proto.Unmarshal(v, &p); err != nil {
 		return Lease{}, fmt.Errorf("%w: lease %016x: %w", ErrCorrupt, uint64(id), err)
 	}
+	// The value must repeat the ID of the key. Grant never stores the ID 0 or a TTL above MaxTTL.
 	if p.ID != id || id == 0 || p.TTL > MaxTTL {
 		return Lease{}, fmt.Errorf("%w: lease %016x holds ID %016x and time to live %d s",
 			ErrCorrupt, uint64(id), uint64(p.ID), p.TTL)

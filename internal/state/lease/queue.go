@@ -145,27 +145,33 @@ func (q *queue) placeItem(p itemIndex, i int) {
 func (q *queue) fix(i int) {
 	p := q.items[i]
 	it := q.arena.itemAt(p)
+	itemInHeap := func(pos int) *item { return q.arena.itemAt(q.items[pos]) }
 
-	// Move up while the item is due before its parent.
-	for i > 0 && q.less(it, q.arena.itemAt(q.items[(i-1)/2])) {
-		q.placeItem(q.items[(i-1)/2], i)
-		i = (i - 1) / 2
+	// Move up while the item is due before its parent. The loops move only the other items. The
+	// item itself is stored once, at its final position.
+	for i > 0 {
+		parent := (i - 1) / 2
+		if !q.less(it, itemInHeap(parent)) {
+			break
+		}
+		q.placeItem(q.items[parent], i)
+		i = parent
 	}
 
-	// Move down while a child is due before the item.
+	// Move down while the earlier of the two children is due before the item.
 	for {
-		c := 2*i + 1
-		if c >= len(q.items) {
+		child := 2*i + 1
+		if child >= len(q.items) {
 			break
 		}
-		if c+1 < len(q.items) && q.less(q.arena.itemAt(q.items[c+1]), q.arena.itemAt(q.items[c])) {
-			c++
+		if right := child + 1; right < len(q.items) && q.less(itemInHeap(right), itemInHeap(child)) {
+			child = right
 		}
-		if !q.less(q.arena.itemAt(q.items[c]), it) {
+		if !q.less(itemInHeap(child), it) {
 			break
 		}
-		q.placeItem(q.items[c], i)
-		i = c
+		q.placeItem(q.items[child], i)
+		i = child
 	}
 
 	q.placeItem(p, i)

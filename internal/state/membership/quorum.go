@@ -71,18 +71,23 @@ func quorum(voters int) int { return voters/2 + 1 }
 func (v *View) CheckAdd(isLearner bool, self uint64, ask func(id uint64) ConnectionState) error {
 	voters, started := v.countVoters(0) // 0 excludes no voter
 
+	// The learner of a replacement needs a connected majority. With two voters, one of which is
+	// lost, there can be no majority, so all voters but one are enough.
 	isForReplacement := isLearner && slices.ContainsFunc(v.members, Member.IsBeingReplaced)
-	if isForReplacement && v.countConnected(self, ask) >= min(voters-1, quorum(voters)) {
+	enoughForReplacement := min(voters-1, quorum(voters))
+	if isForReplacement && v.countConnected(self, ask) >= enoughForReplacement {
 		return nil
 	}
 
-	// The present voters alone must reach the quorum of a cluster with one more voter.
+	// The present voters alone must reach the quorum of a cluster with one more voter. A single
+	// voter never can, so it is exempt. Otherwise its cluster could not grow.
 	newQuorum := quorum(voters + 1)
-	addsSecondMember := voters == 1 && started == 1
-	if !isLearner && !addsSecondMember && started < newQuorum {
+	hasSingleVoter := voters == 1
+	enoughStarted := started >= newQuorum || (hasSingleVoter && started == 1)
+	if !isLearner && !enoughStarted {
 		return ErrNotEnoughStarted
 	}
-	if voters != 1 && v.countConnected(self, ask) < newQuorum {
+	if !hasSingleVoter && v.countConnected(self, ask) < newQuorum {
 		return ErrUnhealthy
 	}
 	return nil
