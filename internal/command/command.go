@@ -300,9 +300,11 @@ func findOwningFlag(args []string, i int) (flag, value string) {
 		return "", args[i]
 	}
 
+	// The argument may be the value of a flag before it, unless that is written as --flag=value.
 	previous := args[i-1]
 	isFlag := strings.HasPrefix(previous, "-") && previous != "--"
-	if !isFlag || strings.Contains(previous, "=") {
+	hasOwnValue := strings.Contains(previous, "=")
+	if !isFlag || hasOwnValue {
 		return "", args[i]
 	}
 	return previous, args[i]

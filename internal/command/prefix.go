@@ -72,7 +72,9 @@ func markBarePrefix(root *cobra.Command, args []string) []string {
 	cmd.InitDefaultHelpFlag() // so that findFlag knows --help, which cobra would define only later
 
 	args = slices.Clone(args)
-	commandNames := strings.Count(cmd.CommandPath(), " ") // the positional arguments before the key
+	// The first positional arguments are the names of the command and of its parents, except the
+	// program. The key follows them.
+	commandNames := strings.Count(cmd.CommandPath(), " ")
 	positionals := 0
 	for i := 0; i < len(args) && args[i] != "--"; i++ {
 		f, hasValue := findFlag(cmd.Flags(), args[i])
@@ -81,7 +83,8 @@ func markBarePrefix(root *cobra.Command, args []string) []string {
 		case f == nil && !strings.HasPrefix(args[i], "-"):
 			positionals++
 		case f == nil || hasValue || f.NoOptDefVal != "":
-			// The flag is unknown, or does not take the next argument as its value.
+			// The next argument is no value of this flag: the flag is unknown, is written as
+			// --flag=value, or is a switch (NoOptDefVal).
 		case f.Name == prefixFlag && (isAfterKey || endsFlag(cmd.Flags(), args[i+1:])):
 			args[i] += "=" + barePrefix
 		default:
@@ -93,7 +96,8 @@ func markBarePrefix(root *cobra.Command, args []string) []string {
 
 // endsFlag reports whether the arguments after a flag cannot begin with its value.
 func endsFlag(flags *pflag.FlagSet, rest []string) bool {
-	if len(rest) == 0 || rest[0] == "--" && len(rest) == 2 {
+	onlyKeyFollows := len(rest) == 2 && rest[0] == "--" // as in: --prefix -- KEY
+	if len(rest) == 0 || onlyKeyFollows {
 		return true
 	}
 	f, _ := findFlag(flags, rest[0])

@@ -206,9 +206,12 @@ func (a *Archive) replayState(
 			return nil
 		}
 
-		// Only a damaged full snapshot can be replaced. Each attempt drops one, so the loop ends.
-		isFullDamaged := errors.As(err, &damaged) && damaged.Full
-		if !isFullDamaged || !a.dropFull(plan.Line, damaged.Name) {
+		// Another attempt can help only if the damaged object is a full snapshot.
+		if isFullDamaged := errors.As(err, &damaged) && damaged.Full; !isFullDamaged {
+			return a.explainDamage(plan.Line, err)
+		}
+		// Each attempt must remove a snapshot from the catalog, or the loop would never end.
+		if dropped := a.dropFull(plan.Line, damaged.Name); !dropped {
 			return a.explainDamage(plan.Line, err)
 		}
 		a.damaged = damaged

@@ -173,7 +173,7 @@ func verifyCommand(p *command.Process) *cobra.Command {
 				if err != nil {
 					return fmt.Errorf("--scratch-dir: %w", err)
 				}
-				point, restored, next, err := source.verify(ctx, p, args[0], form, dir)
+				point, restored, comparedFull, err := source.verify(ctx, p, args[0], form, dir)
 				if err = errors.Join(err, os.RemoveAll(dir)); err != nil {
 					return markForDrill(p, err)
 				}
@@ -181,12 +181,12 @@ func verifyCommand(p *command.Process) *cobra.Command {
 				record := newPointRecord(point, restored)
 				record.Checksums = &restored.Checksums
 				if restored.Compared {
-					record.Compared = next.Name()
+					record.Compared = comparedFull.Name()
 				}
 				for _, l := range point.Cluster.Lines {
 					record.Gaps = append(record.Gaps, listGaps(l)...)
 				}
-				text := describeVerified(source.repeatTarget(args[0]), point, restored, next, record.Gaps)
+				text := describeVerified(source.repeatTarget(args[0]), point, restored, comparedFull, record.Gaps)
 				return form.Print(p.Stdout, record, text)
 			})
 		},

@@ -162,7 +162,8 @@ func (a *Archive) prune(
 
 	names := []string{} // a list in JSON, also if it is empty
 	for _, c := range clusters {
-		names = append(names, c.Expired(keep, now, "")...)
+		const allTimelines = ""
+		names = append(names, c.Expired(keep, now, allTimelines)...)
 	}
 	if dryRun {
 		return names, nil

@@ -88,7 +88,9 @@ func (a *Archive) WarnOfUsedRevisions(p *Point, isGiven bool, now time.Time) {
 		return
 	}
 
-	// Later reasons replace earlier ones. The strongest one is a timeline that began at this point.
+	// The warning gives only one reason. From the weakest to the strongest, they are: the point ID
+	// is old, a timeline has reached the revision first, or a timeline branches off at this very
+	// point ID. A stronger reason overwrites a weaker one.
 	var reason string
 	if !IsFresh(first, now) {
 		reason = "this point ID is old, and may have been restored before"

@@ -148,27 +148,15 @@ func (s *Source) writeExactTime(args []string, now time.Time) []string {
 // openTarget opens the target at url with the settings of the command's flags. A flag that was not
 // given takes its value from the environment. The target's calls time out, see boundTarget.
 func (s *Source) openTarget(p *command.Process, url string) (archive.Target, error) {
-	var failed error
-	s.flags.VisitAll(func(f *pflag.Flag) {
-		if f.Changed || !strings.HasPrefix(f.Name, flagPrefix) {
-			return
-		}
-		variable, value, err := config.LookupVariable(p.Environ, f.Name)
-		if err != nil {
-			failed = err
-		} else if value != "" {
-			if err := f.Value.Set(value); err != nil {
-				failed = fmt.Errorf("%s: %w", variable, err)
-			}
-		}
-	})
+	if err := s.setFlagsFromVariables(p.Environ); err != nil {
+		return nil, err
+	}
 
-	switch {
-	case failed != nil:
-		return nil, failed
-	case s.credentials == storage.InstanceCredentials:
+	switch s.credentials {
+	case "files": // the default, for which options.Credentials stays empty
+	case storage.InstanceCredentials:
 		s.options.Credentials = s.credentials
-	case s.credentials != "files": // for "files", options.Credentials stays empty
+	default:
 		return nil, fmt.Errorf("--%scredentials=%s is unknown; give files or instance", flagPrefix, s.credentials)
 	}
 
@@ -177,6 +165,25 @@ func (s *Source) openTarget(p *command.Process, url string) (archive.Target, err
 		return nil, err
 	}
 	return boundTarget(t, p.Stderr), nil
+}
+
+// setFlagsFromVariables sets each flag for S3 that was not given to the value of the member's
+// environment variable, if that is set. If several variables are wrong, it returns the last error.
+func (s *Source) setFlagsFromVariables(environ []string) (failed error) {
+	s.flags.VisitAll(func(f *pflag.Flag) {
+		if f.Changed || !strings.HasPrefix(f.Name, flagPrefix) {
+			return
+		}
+		variable, value, err := config.LookupVariable(environ, f.Name)
+		if err != nil {
+			failed = err
+		} else if value != "" {
+			if err := f.Value.Set(value); err != nil {
+				failed = fmt.Errorf("%s: %w", variable, err)
+			}
+		}
+	})
+	return failed
 }
 
 // parallelCalls limits the concurrent calls to the target. No command makes so many.
@@ -280,12 +287,14 @@ func (a *Archive) explainPlan(ctx context.Context, err error, at when.When, choi
 func (a *Archive) explainClocks(e *archive.AmbiguousError) string {
 	// Keep only the first line of the error. The list below replaces the others.
 	text, _, _ := strings.Cut(e.Error(), "\n")
+	// There is one candidate for the clock that was most ahead, and one for the clock that was most
+	// behind. If only one of these clocks leads to a state, first and last are the same.
 	first, last := e.Candidates[0], e.Candidates[len(e.Candidates)-1]
 	for _, c := range e.Candidates {
 		text += fmt.Sprintf("\nIf %s was right, the last change is %s in the archive", c.Clock,
 			DescribeState(c.Last.Revision, c.Last.Time))
-		// The cluster is named only if the candidates belong to several.
-		if c.Cluster.ID != first.Cluster.ID || c.Cluster.ID != last.Cluster.ID {
+		// The cluster is named only if the candidates belong to different ones.
+		if first.Cluster.ID != last.Cluster.ID {
 			text += ", of cluster " + DescribeCluster(c.Cluster)
 		}
 		id := archive.PointID{Line: c.Line, Index: c.Last.Index, Bump: a.chooseBump(c.Last.Revision, time.Now())}
@@ -293,9 +302,13 @@ func (a *Archive) explainClocks(e *archive.AmbiguousError) string {
 		text += "\n  dolmen " + command.ShellQuote(SetFlag(a.Args, flag, value))
 	}
 
+	// Revisions can lie only between two states of the same timeline.
+	if len(e.Candidates) == 1 || first.Line != last.Line {
+		return text
+	}
+
 	// between is -1 if both states have the same revision, and 0 if their revisions are adjacent.
 	switch between := last.Last.Revision - first.Last.Revision - 1; {
-	case len(e.Candidates) == 1 || first.Line != last.Line: // no revisions lie between
 	case between < 0:
 		text += "\nThe keys are the same in both; leases, users or members may differ."
 	case between > 0:

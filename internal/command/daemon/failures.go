@@ -128,7 +128,8 @@ func (p *program) logStartError(lg *zap.Logger, cfg *config.Config, err error) {
 
 	what := summarizeFailure(err)
 	if p.Name == command.EtcdName && what != discoveryFailed {
-		lg.WithOptions(zap.AddStacktrace(zapcore.InvalidLevel)).Error(what, zap.Error(err))
+		withoutStackTrace := zap.AddStacktrace(zapcore.InvalidLevel)
+		lg.WithOptions(withoutStackTrace).Error(what, zap.Error(err))
 		what = discoveryFailed
 	}
 	logFatal(lg, what, zap.Error(err))

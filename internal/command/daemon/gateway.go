@@ -131,7 +131,12 @@ func (f *gatewayFlags) forwardTargets(
 	if len(all) > 0 {
 		return all, nil
 	}
+	return f.parseEndpoints()
+}
 
+// parseEndpoints returns the addresses of --endpoints in the form of SRV records, which the proxy
+// takes. An empty list is an error.
+func (f *gatewayFlags) parseEndpoints() (all []*net.SRV, err error) {
 	for _, endpoint := range f.endpoints {
 		host, port, err := net.SplitHostPort(trimScheme(endpoint))
 		if err != nil {
@@ -160,8 +165,12 @@ func (f *gatewayFlags) isListenAddress(ctx context.Context, own *net.TCPAddr, t 
 		return false // the name may be known later, when a connection needs it
 	}
 	for _, a := range addrs {
+		ip := net.IP(a.Unmap().AsSlice())
+		if ip.Equal(own.IP) {
+			return true
+		}
 		// A listener at 0.0.0.0 or :: also accepts connections to a loopback address.
-		if ip := net.IP(a.Unmap().AsSlice()); ip.Equal(own.IP) || own.IP.IsUnspecified() && ip.IsLoopback() {
+		if own.IP.IsUnspecified() && ip.IsLoopback() {
 			return true
 		}
 	}

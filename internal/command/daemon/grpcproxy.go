@@ -341,11 +341,13 @@ func (t *clientTLSFlags) validateFlags() (err error) {
 		return fmt.Errorf("--tls-max-version: %w", err)
 	}
 
-	switch {
-	case t.certs.MaxVersion != 0 && t.certs.MinVersion > t.certs.MaxVersion:
+	hasMaxVersion := t.certs.MaxVersion != 0
+	if hasMaxVersion && t.certs.MinVersion > t.certs.MaxVersion {
 		return fmt.Errorf("--tls-min-version=%s is above --tls-max-version=%s", t.minVersion, t.maxVersion)
-	case len(t.cipherSuites) == 0:
-		return nil
+	}
+
+	if len(t.cipherSuites) == 0 {
+		return nil // Go's default applies
 	}
 	if t.certs.CipherSuites, err = tlsutil.GetCipherSuites(t.cipherSuites); err != nil {
 		return fmt.Errorf("--listen-cipher-suites: %w", err)

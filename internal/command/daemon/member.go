@@ -149,8 +149,9 @@ func (p *program) runMember(
 	// Complete adds.
 	asRead := *cfg
 
-	// newTriggers catches SIGHUP. But on a terminal and without a configuration file, SIGHUP has to
-	// end the member, as in etcd.
+	// SIGHUP normally triggers a reload, so newTriggers installs a handler for it. But on a
+	// terminal and without a configuration file, SIGHUP has to end the member, as in etcd. The
+	// triggers then stay nil channels, which never fire.
 	var triggers reloadTriggers
 	endsOnHangup := cfg.File.Path == "" && p.Terminal
 	if !endsOnHangup {
@@ -163,6 +164,7 @@ func (p *program) runMember(
 		return command.Outcome{Status: p.setupFailureStatus(err)}
 	}
 
+	// Opening may take long, so a signal cancels it. sig is 0 if no signal has arrived.
 	var m runningMember
 	sig, err := p.RunUntilSignal(context.Background(), func(sig os.Signal) { logSignal(lg, sig) },
 		func(ctx context.Context) (err error) {

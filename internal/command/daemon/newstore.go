@@ -48,9 +48,12 @@ func checkDefaultDataDir(given *config.Config, dir string) error {
 // formerDataDirs returns the directories that this member may have used before its settings changed
 // or got lost.
 func formerDataDirs(given *config.Config) (dirs []string) {
+	// A configuration file replaces all flags and variables, including --data-dir.
 	if given.IgnoredDataDir != "" {
 		dirs = append(dirs, given.IgnoredDataDir)
 	}
+
+	// This working directory suggests that the systemd unit or the container image runs the member.
 	if wd, err := os.Getwd(); err == nil && wd == filepath.Dir(packagedDataDir) {
 		dirs = append(dirs, packagedDataDir)
 	}
@@ -61,10 +64,11 @@ func formerDataDirs(given *config.Config) (dirs []string) {
 		dirs = append(dirs, name+".etcd")
 	}
 
-	// A member without a name of its own may have had another name before. With --join it takes the
-	// host's name, which changes with each container. A configuration file may have lost its line
-	// with the name. Then each entry of the working directory is a candidate. This does not hold if
-	// the operator has named the member, because other members may share its working directory.
+	// The default directory is named after the member, and an unnamed member may have had another
+	// name before. With --join it takes the host's name, which changes with each container. Or its
+	// configuration file may have lost the line with the name. In both cases, each entry of the
+	// working directory is a candidate. For a member that the operator has named, these entries are
+	// no candidates, because they may belong to other members.
 	isUnnamed := given.Name == config.Default().Name
 	if isUnnamed && (len(given.Join) > 0 || given.File.Path != "") {
 		entries, _ := os.ReadDir(".") // the member needs no right to list its working directory

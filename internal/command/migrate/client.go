@@ -219,7 +219,8 @@ func (c *Client) ReadCluster(ctx context.Context) (*Cluster, error) {
 	}
 	seen.Leader = leaderOf(seen.Members)
 
-	// A server at the peer URL of a planned member that is not in the cluster is a stray.
+	// Record the planned members that are not in the cluster, although a server already listens at
+	// their peer URLs. Task.addStep refuses to add them.
 	for _, m := range c.plan.allMembers() {
 		if seen.findMember(m) == nil && c.anyListens(ctx, m.PeerURLs) {
 			seen.StrayServers = append(seen.StrayServers, m.Name)
@@ -269,7 +270,7 @@ func (c *Client) queryMember(ctx context.Context, s *MemberState) *clientv3.Stat
 		return says
 	}
 
-	// A member that listens for peers but serves no clients may still receive its data.
+	// A member that listens for peers but serves no clients may still be receiving its data.
 	if s.Listens {
 		c.queryJoining(ctx, s)
 	}
@@ -317,7 +318,7 @@ func (c *Client) detectKind(ctx context.Context, u string) (kind Kind, sealed bo
 		var says struct{ Sealed bool }
 		err := json.NewDecoder(io.LimitReader(resp.Body, maxResponse)).Decode(&says)
 		return Dolmen, err == nil && says.Sealed
-	case http.StatusNotFound:
+	case http.StatusNotFound: // only Dolmen serves versionPath
 		return Etcd, false
 	}
 	return Unknown, false
@@ -333,27 +334,24 @@ func (c *Client) queryJoining(ctx context.Context, s *MemberState) {
 	}
 	defer func() { _ = resp.Body.Close() }() // it was read, or is not needed
 
+	if resp.StatusCode != http.StatusOK {
+		return
+	}
 	var says struct {
 		Received int64
 		Applied  uint64
 	}
-	if resp.StatusCode == http.StatusOK &&
-		json.NewDecoder(io.LimitReader(resp.Body, maxResponse)).Decode(&says) == nil {
-		s.Kind, s.Received, s.Applied = Dolmen, says.Received, says.Applied
+	if err := json.NewDecoder(io.LimitReader(resp.Body, maxResponse)).Decode(&says); err != nil {
+		return
 	}
+	s.Kind = Dolmen // only Dolmen serves joiningPath
+	s.Received, s.Applied = says.Received, says.Applied
 }
 
 // compareHashes compares the checksums of all voters that answer, at a revision that all of them
 // have. If voters are compacted to different revisions, it returns an error, and a later call may
 // succeed. Different checksums are a final *BlockedError.
 func (c *Client) compareHashes(ctx context.Context, seen *Cluster) error {
-	type sum struct {
-		hash    uint32
-		compact int64
-	}
-	var first sum // that of firstMember, with which the others are compared
-	var firstMember *MemberState
-
 	var voters []*MemberState // those that answer
 	for i := range seen.Members {
 		if m := &seen.Members[i]; m.Answers && !m.Learner {
@@ -369,6 +367,12 @@ func (c *Client) compareHashes(ctx context.Context, seen *Cluster) error {
 		}
 	}
 
+	type sum struct {
+		hash    uint32
+		compact int64
+	}
+	var first sum // that of firstMember, with which the others are compared
+	var firstMember *MemberState
 	for _, m := range voters {
 		says, err := c.etcd.HashKV(ctx, m.AnswerURL, revision)
 		if err != nil {

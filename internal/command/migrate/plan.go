@@ -125,6 +125,7 @@ func parsePlan(text []byte) (*Plan, error) {
 		errs = append(errs, errors.New("members: none is named"))
 	}
 
+	// validate collects the names and peer URLs in these maps, to find those that are used twice.
 	names, peers := map[string]string{}, map[string]string{}
 	for i := range p.Members {
 		r := &p.Members[i]
@@ -156,25 +157,24 @@ func (m *PlannedMember) validate(place string, names, peers map[string]string) (
 	}
 	names[m.Name] = place
 
-	for _, f := range []struct {
-		field  string
-		urls   []string
-		listen *[]string
-	}{{"peer-urls", m.PeerURLs, &m.ListenPeerURLs}, {"client-urls", m.ClientURLs, &m.ListenClientURLs}} {
-		if _, err := types.NewURLs(f.urls); err != nil {
-			wrong(f.field, "%v", err)
-			continue
+	// checkURLs checks the advertised URLs in a field, and returns the URLs to listen at.
+	checkURLs := func(field string, advertised, listen []string) []string {
+		if _, err := types.NewURLs(advertised); err != nil {
+			wrong(field, "%v", err)
+			return listen
 		}
-		if len(*f.listen) > 0 {
-			continue
+		if len(listen) > 0 {
+			return listen
 		}
 		// By default the member listens at its advertised URLs. That fails with host names.
-		*f.listen = f.urls
-		if slices.ContainsFunc(f.urls, namesHost) {
-			wrong("listen-"+f.field,
+		if slices.ContainsFunc(advertised, namesHost) {
+			wrong("listen-"+field,
 				"is missing; a member listens at an address and not at a name: try http://0.0.0.0:PORT")
 		}
+		return advertised
 	}
+	m.ListenPeerURLs = checkURLs("peer-urls", m.PeerURLs, m.ListenPeerURLs)
+	m.ListenClientURLs = checkURLs("client-urls", m.ClientURLs, m.ListenClientURLs)
 
 	for _, u := range m.PeerURLs {
 		if other := peers[u]; other != "" {

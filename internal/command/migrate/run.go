@@ -122,6 +122,8 @@ func (r *Runner) runStep(ctx context.Context) (Step, error) {
 	}
 
 	r.waits.since = time.Time{} // the run is not waiting
+
+	// A step that is retried after an error is printed only once.
 	if line := s.String(); line != r.lastLine && s.Action != Done {
 		r.lastLine = line
 		r.Print(line)
@@ -148,6 +150,8 @@ func (r *Runner) compareVoters(ctx context.Context, seen *Cluster) (compared boo
 		return true, err
 	}
 
+	// compareHashes has covered exactly the voters that answer. A voter that was compared earlier
+	// and is silent now has to be compared again when it is back.
 	for _, m := range seen.Members {
 		r.compared[m.ID] = !m.Learner && m.Answers
 	}

@@ -96,9 +96,12 @@ func (t *Task) RecordStep(s Step) {
 	case Stop:
 		t.stopped[s.Member.Name] = true
 	case Remove:
-		delete(t.started, s.Member.Name)
+		delete(t.started, s.Member.Name) // if the member joins again, it needs another start
 		if slices.Contains(t.Lost, s.Member.Name) {
 			t.stopped[s.Member.Name] = true // a lost member does not have to be stopped
+
+			// The name leaves Lost, or the member would be removed again if it joins anew. The
+			// slice is cloned because Forecast's copy of the task shares it.
 			t.Lost = slices.DeleteFunc(slices.Clone(t.Lost), func(name string) bool { return name == s.Member.Name })
 		}
 	}
@@ -132,7 +135,7 @@ func (t *Task) LastOfEtcd36(c *Cluster, steps []Step) (last string) {
 	// left has the members of etcd 3.6 that no step has removed yet.
 	left := map[uint64]bool{}
 	for i := range c.Members {
-		if m := &c.Members[i]; m.Version != "" && !membership.VersionsCompatible(m.Version, withoutEtcd36) {
+		if m := &c.Members[i]; m.isOlderThan(withoutEtcd36) {
 			left[m.ID] = true
 		}
 	}
@@ -148,6 +151,12 @@ func (t *Task) LastOfEtcd36(c *Cluster, steps []Step) (last string) {
 		return ""
 	}
 	return last
+}
+
+// isOlderThan reports whether the member has reported a version, and that version is too old for a
+// cluster with the given version.
+func (m *MemberState) isOlderThan(version string) bool {
+	return m.Version != "" && !membership.VersionsCompatible(m.Version, version)
 }
 
 // NextStep returns the next step for a cluster in this state. Its error is a *BlockedError. The
@@ -247,7 +256,7 @@ func (t *Task) checkCluster(c *Cluster) error {
 
 	for i := range c.Members {
 		m := &c.Members[i]
-		planned := findMemberAt(t.plannedMembers(), m.PeerURLs)
+		planned := findMemberAt(t.plannedMembers(), m.PeerURLs) // nil if the plan does not name m
 		switch {
 		case planned == nil && m.Learner:
 			return blockedf("promote it or remove it with `dolmen ctl member`",
@@ -264,11 +273,10 @@ func (t *Task) checkCluster(c *Cluster) error {
 		case m.Sealed && t.WantedKind == Etcd:
 			return blockedf("restore a snapshot with `etcdutl snapshot restore` instead",
 				"the cluster is sealed, and sends its data to no member of etcd")
-		case m.Answers && t.WantedKind == Dolmen && m.Version != "" &&
-			!membership.VersionsCompatible(m.Version, oldestVersion):
+		case m.Answers && t.WantedKind == Dolmen && m.isOlderThan(oldestVersion):
 			return blockedf("bring all members to etcd 3.6 first, or copy the data with `dolmen mirror`",
 				"%s runs etcd %s", m.Name, m.Version)
-		case m.Answers && !m.Learner && c.describeLag(m) != "": // it may catch up
+		case m.Answers && !m.Learner && c.describeLag(m) != "": // a voter does not follow the leader
 			return t.lagError(c, m, planned)
 		case m.Answers: // the remaining cases are for members that do not answer
 		case planned == nil:
@@ -338,18 +346,19 @@ const maxPromotionLag = 1000
 // voter that does not answer.
 func (t *Task) promotionStep(c *Cluster, m *PlannedMember, seen *MemberState) (Step, error) {
 	s := Step{Member: *m, ID: seen.ID}
+	isDown := !seen.Answers && !seen.Listens
 	isKindKnown := seen.Kind == Etcd || seen.Kind == Dolmen
 	switch {
-	case !seen.Answers && !seen.Listens && !t.started[m.Name]:
+	case isDown && !t.started[m.Name]: // this run has not started the member yet
 		s.Action = Start
-	case !seen.Answers:
+	case !seen.Answers: // the member is starting, or is still receiving its data
 		s.Action = Await
-	case isKindKnown && t.WantedKind != "" && seen.Kind != t.WantedKind:
+	case isKindKnown && t.WantedKind != "" && seen.Kind != t.WantedKind: // the wrong program was started
 		return s, blockedf(fmt.Sprintf(
 			"correct its start command, stop it, put its data directory aside, and run `%s --lost %s`",
 			t.Command, m.Name),
 			"%s runs %s and not %s", m.Name, seen.Kind, t.WantedKind)
-	case seen.Applied+maxPromotionLag < c.leaderIndex():
+	case seen.Applied+maxPromotionLag < c.leaderIndex(): // the learner has not caught up yet
 		s.Action = Await
 	default:
 		s.Action = Promote
@@ -396,9 +405,10 @@ func (t *Task) addStep(c *Cluster, m *PlannedMember) (Step, error) {
 	return Step{Action: Add, Member: *m}, nil
 }
 
-// removalStep returns the step that removes a member whose replacement is a voter. There must be
-// one, because the cluster has more voters than it needs. If the only such member is the leader,
-// the step hands the leadership over first.
+// removalStep returns the step that removes a member whose replacement is in the cluster. The
+// caller has found more voters than the cluster needs, so it is an error if there is no such
+// member. If the only such member is the leader, the step hands the leadership to its replacement
+// instead, and a later call removes the member.
 func (t *Task) removalStep(c *Cluster) (Step, error) {
 	var handOver Step
 	for _, m := range t.Moves {

@@ -281,7 +281,7 @@ func (l *leaseMatcher) matchIfDue(ctx context.Context) (err error) {
 // It revokes only leases that this mirror has seen in the old cluster. Any other lease may belong
 // to a client of the new cluster, for example if --from and --to were swapped. The mirror does not
 // renew such a lease, so it expires unless a client keeps it alive.
-func (l *leaseMatcher) match(ctx context.Context) (left int, err error) {
+func (l *leaseMatcher) match(ctx context.Context) (differing int, err error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 
@@ -302,7 +302,7 @@ func (l *leaseMatcher) match(ctx context.Context) (left int, err error) {
 
 	l.foreign.intersect(inNew) // forget the foreign leases that have ended
 	l.known = maps.Clone(inNew)
-	changes := 0
+	changes := 0 // the leases to grant or to end so far, including those beyond maxLeaseChanges
 
 	// Grant the leases that only the old cluster has. Changes beyond maxLeaseChanges wait for the
 	// next call. A lease that both clusters have is not foreign.
@@ -314,10 +314,11 @@ func (l *leaseMatcher) match(ctx context.Context) (left int, err error) {
 		}
 		changes++
 		if changes > maxLeaseChanges {
-			left++
+			differing++
 			continue
 		}
-		if err := l.grant(ctx, id, false); err != nil {
+		const needed = false // the lease is skipped if it has ended since it was listed
+		if err := l.grant(ctx, id, needed); err != nil {
 			return 0, err
 		}
 	}
@@ -333,7 +334,7 @@ func (l *leaseMatcher) match(ctx context.Context) (left int, err error) {
 		}
 		changes++
 		if changes > maxLeaseChanges {
-			left++
+			differing++
 			continue
 		}
 		kept, err := l.endEmpty(ctx, id)
@@ -341,13 +342,13 @@ func (l *leaseMatcher) match(ctx context.Context) (left int, err error) {
 			return 0, err
 		}
 		if kept {
-			left++
+			differing++
 		}
 	}
 
 	// Forget the leases that have ended in both clusters.
 	maps.DeleteFunc(l.seen, func(id int64, _ bool) bool { return !inOld[id] && !inNew[id] })
-	return left, nil
+	return differing, nil
 }
 
 // grant grants a lease in the new cluster with its ID and TTL from the old one. If the lease has
@@ -441,7 +442,8 @@ func (m *mirror) grantLeasesFor(ctx context.Context, r revision) error {
 			continue
 		}
 		asked[id] = true
-		if err := m.leases.grant(ctx, id, true); err != nil {
+		const needed = true // the revision needs the lease even if it has ended in the old cluster
+		if err := m.leases.grant(ctx, id, needed); err != nil {
 			if errors.Is(err, errFenced) {
 				return err
 			}
@@ -498,6 +500,7 @@ func (m *memberConn) listLeases(ctx context.Context) (ids map[int64]bool, err er
 
 	readCtx, cancel := context.WithTimeout(ctx, revisionTimeout)
 	defer cancel()
+	// This is the linearizable read. Its key and its result do not matter.
 	if _, err := pb.NewKVClient(conn).Range(readCtx,
 		&pb.RangeRequest{Key: []byte("revision"), CountOnly: true}); err != nil {
 		return nil, err

@@ -188,11 +188,14 @@ func newMirror(o Options, from, to *clientv3.Client) *mirror {
 // CutOver it returns after the cut-over, otherwise when ctx ends.
 func (m *mirror) run(ctx context.Context) error {
 	err := m.checkCopy(ctx)
-	if err == nil && m.CutOver {
+	switch {
+	case err != nil: // handled below, like the errors of the other cases
+	case m.CutOver:
 		err = m.runCutOver(ctx)
-	} else if err == nil {
+	default:
 		m.step = "following"
-		err = m.followChanges(ctx, func() bool { return false })
+		neverEnough := func() bool { return false }
+		err = m.followChanges(ctx, neverEnough)
 	}
 
 	// Without a cut-over, the end of ctx is the normal way to stop.
@@ -267,7 +270,9 @@ func (m *mirror) awaitRevision(ctx context.Context, client *clientv3.Client, nam
 			return revision, nil
 		case isFinal(err):
 			return 0, fmt.Errorf("%s: %w", name, err)
-		case ctx.Err() != nil && m.lastError != nil: // pauseAfter has recorded the previous error
+		case ctx.Err() != nil && m.lastError != nil:
+			// The wait is over. pauseAfter has recorded the error of the previous attempt. If there
+			// was no such attempt, the loop runs once more.
 			return 0, m.lastError
 		}
 		m.pauseAfter(ctx, fmt.Errorf("%s at %v does not answer: %w", name, client.Endpoints(), err))
@@ -362,7 +367,9 @@ func (m *mirror) writeRevisions(ctx context.Context, batch watchBatch) error {
 		if err != nil {
 			return err
 		}
-		m.revision, m.unverified, m.lastError = rest[written-1].number, false, nil
+		m.revision = rest[written-1].number
+		m.unverified = false // the first revision of the watch was verified or written
+		m.lastError = nil
 		rest = rest[written:]
 	}
 
@@ -432,6 +439,7 @@ func (m *mirror) pollClusters(ctx context.Context) error {
 		return nil
 	}
 
+	// The old cluster is ahead, so the watch should be sending its changes.
 	m.quietPolls = 0
 	if time.Since(m.lastHeard) > watchTimeout {
 		m.lastError = errSilent

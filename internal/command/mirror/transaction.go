@@ -112,7 +112,10 @@ func shortTransaction(r revision, count countFunc) (*pb.TxnRequest, error) {
 
 	var ops []*pb.RequestOp
 	for rest := r.events; len(rest) > 0; {
-		n, err := countAdjacent(rest[:countAscending(rest)], puts, count)
+		// Of the deletions at the beginning of rest, the first n can become one deletion of a
+		// range. deletions is empty if rest begins with a put.
+		deletions := rest[:countAscending(rest)]
+		n, err := countAdjacent(deletions, puts, count)
 		if err != nil {
 			return nil, err
 		}
@@ -161,11 +164,11 @@ func countAdjacent(deletions []*mvccpb.Event, puts [][]byte, count countFunc) (i
 		return err == nil && keys == int64(n)
 	}
 
-	// The result is at least known, and less than tooMany. Narrow these bounds by doubling n
-	// first, because most ranges are very short or cover all deletions. The last n to be tried is
-	// len(deletions); the step to n+1 then ends the loop.
+	// The result is at least known, and less than tooMany. Narrow these bounds by doubling known
+	// first, because most ranges are very short or cover all deletions.
 	known, tooMany := min(1, len(deletions)), len(deletions)+1
-	for n := 2; n < tooMany; n = min(2*n, max(n+1, len(deletions))) {
+	for known < len(deletions) {
+		n := min(2*known, len(deletions))
 		if !isAlone(n) {
 			tooMany = n
 			break
@@ -213,10 +216,11 @@ func (p *pipeline) connect(ctx context.Context) error {
 	cfg.Username, cfg.Password = "", ""
 	if p.cfg.Username != "" {
 		login, err := p.to.Authenticate(ctx, p.cfg.Username, p.cfg.Password)
-		if err != nil && !errors.Is(err, rpctypes.ErrAuthNotEnabled) {
+		switch {
+		case errors.Is(err, rpctypes.ErrAuthNotEnabled): // the cluster needs no token
+		case err != nil:
 			return err
-		}
-		if err == nil {
+		default:
 			cfg.Token = login.Token
 		}
 	}
@@ -242,7 +246,7 @@ func (p *pipeline) close() {
 // revision. After a deletion, the key is missing.
 func pipelineTransactions(revisions []revision) []*pb.TxnRequest {
 	var all []*pb.TxnRequest
-	written := map[string]bool{} // the keys that earlier transactions of the chain change
+	written := map[string]bool{} // the keys that the chain changes before the previous revision
 	for i, r := range revisions {
 		t := newTransaction(r)
 		// A large revision ends the chain. The caller writes it by itself.
@@ -251,10 +255,12 @@ func pipelineTransactions(revisions []revision) []*pb.TxnRequest {
 		}
 
 		if i > 0 {
+			// The previous revision has exactly one event, or the chain would have ended with it.
 			previous := revisions[i-1].events[0]
 			key := string(previous.GetKv().GetKey())
-			// If an earlier transaction of the chain changes the deleted key too, the key may be
-			// missing although the deletion was not applied. So the chain ends here.
+			// The previous revision may delete a key that the chain has changed before. That key
+			// can be missing although the deletion was not applied, for example because its put was
+			// not applied either. The condition would prove nothing, so the chain ends here.
 			if previous.GetType() == mvccpb.Event_DELETE && written[key] {
 				break
 			}
@@ -332,7 +338,7 @@ func (m *mirror) writePipelined(ctx context.Context, revisions []revision) (writ
 	}
 
 	if broken {
-		p.close()
+		p.close() // the next call connects to the next member
 	}
 
 	// The window doubles after a full success, and otherwise shrinks to what was written.

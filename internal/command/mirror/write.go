@@ -49,11 +49,14 @@ func (m *mirror) writeRevision(ctx context.Context, r revision) error {
 		clusterRevision, wrote, err := forms[0](requestCtx, r)
 		cancel()
 
+		// hasRevision says that the cluster has reached r, but no revision that the mirror has not
+		// sent. It is meaningful only without an error.
+		hasRevision := r.number <= clusterRevision && clusterRevision <= m.sentRevision
 		switch {
-		case err == nil && clusterRevision == r.number && wrote:
+		case err == nil && wrote && clusterRevision == r.number: // the usual case
 			m.sentRevision = max(m.sentRevision, r.number)
 			return nil
-		case err == nil && !wrote && r.number <= clusterRevision && clusterRevision <= m.sentRevision:
+		case err == nil && !wrote && hasRevision:
 			// The cluster has the revision already, from an earlier copy of the request.
 			return m.verifyRevision(ctx, r)
 		case err == nil && clusterRevision == r.number-1:
@@ -64,6 +67,7 @@ func (m *mirror) writeRevision(ctx context.Context, r revision) error {
 		case ctx.Err() != nil:
 			return ctx.Err()
 		case errors.Is(rpctypes.Error(err), rpctypes.ErrLeaseNotFound):
+			// The revision attaches a key to a lease that the new cluster lacks. Grant it first.
 			if err := m.grantLeasesFor(ctx, r); err != nil {
 				return err
 			}
@@ -311,6 +315,8 @@ func (m *mirror) writeRevoke(ctx context.Context, r revision) (int64, bool, erro
 	if err != nil {
 		return 0, false, err
 	}
+
+	// The lease must have exactly the keys that the revision deletes.
 	slices.SortFunc(lease.Keys, bytes.Compare)
 	if !slices.EqualFunc(lease.Keys, r.events, func(key []byte, e *mvccpb.Event) bool {
 		return bytes.Equal(key, e.GetKv().GetKey())

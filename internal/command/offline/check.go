@@ -151,7 +151,7 @@ func (r *Report) detectKind(at datadir.Layout) error {
 	case fileExists(at.Format): // only Dolmen writes this file
 	case fileExists(at.EtcdDatabase):
 		r.Kind = "etcd"
-	case wal.Exist(files.OS(), at.WAL) || fileExists(at.Engine):
+	case wal.Exist(files.OS(), at.WAL) || fileExists(at.Engine): // counts as Dolmen's, with a lost FORMAT file
 		r.addFinding("FORMAT", "Restore the file, or the member from a backup: without it no member starts here.",
 			"%s is missing, though there is a raft log or an engine that it belongs to", at.Format)
 	default:
@@ -207,18 +207,16 @@ func shareLock(path string) (io.Closer, error) {
 // checkDolmen checks the parts of a Dolmen member's directory, and whether they fit together.
 // Damage becomes a finding. An error means that the directory could not be checked.
 func (r *Report) checkDolmen(at datadir.Layout) error {
-	options := datadir.Options{Files: files.OS(), DataDir: r.DataDir, WALDir: at.WAL}
-
-	// A missing or damaged FORMAT file is a finding by itself. Later steps read the file too, so
-	// their errors count only if hasFormat is true.
+	// A missing or damaged FORMAT file is a finding, and the check goes on with hasFormat false.
+	// Later steps read that file too, so their errors are then ignored as mere consequences.
 	format, err := datadir.ReadFormat(files.OS(), at.Format)
 	hasFormat := format.Product != ""
 	switch {
 	case errors.Is(err, fs.ErrNotExist): // detectKind has reported it
-	case errors.Is(err, datadir.ErrForeign) && !hasFormat:
+	case errors.Is(err, datadir.ErrForeign) && !hasFormat: // the file is damaged, or of another program
 		r.addFinding("FORMAT", "Restore the file, or the member from a backup: without it no member starts here.", "%v",
 			err)
-	case err != nil:
+	case err != nil: // the file cannot be read, or a newer version of Dolmen wrote it
 		return err
 	}
 
@@ -233,10 +231,11 @@ func (r *Report) checkDolmen(at datadir.Layout) error {
 
 	// The PROGRESS file shows whether the directory is a copy. ErrForeign means an incomplete copy.
 	condition, err := at.ReadCondition(files.OS())
-	if errors.Is(err, datadir.ErrForeign) && hasFormat {
+	if err != nil && hasFormat {
+		if !errors.Is(err, datadir.ErrForeign) {
+			return err
+		}
 		r.addFinding("PROGRESS", "Copy the directory again, or restore the member from a backup.", "%v", err)
-	} else if err != nil && hasFormat {
-		return err
 	}
 	if condition.Copied {
 		r.addNote(
@@ -254,25 +253,41 @@ func (r *Report) checkDolmen(at datadir.Layout) error {
 		}
 	}
 
-	if wal.Exist(files.OS(), at.WAL) {
-		if err := r.checkLog(at.WAL, condition); err != nil {
-			return err
-		}
-		// r.checkLog has checked the records. options.CheckLog compares the identity of the log
-		// with the one in the FORMAT file.
-		if err := options.CheckLog(); errors.Is(err, datadir.ErrMismatch) {
-			r.addFinding("raft log", "Name the --wal-dir that belongs to the --data-dir.", "%v", err)
-		} else if err != nil && hasFormat {
-			return err
-		}
-	} else if r.Engine != nil && r.Engine.Applied > 0 {
-		r.addFinding("raft log", "Name the --wal-dir that the member had, or restore the member from a backup.",
-			"there is none in %s, though the engine has applied index %d", at.WAL, r.Engine.Applied)
+	if err := r.checkDolmenLog(at, condition, hasFormat); err != nil {
+		return err
 	}
 
 	r.checkMember()
-	if !condition.Copied {
+	if !condition.Copied { // a copy has got its own note above
 		r.noteUnapplied()
+	}
+	return nil
+}
+
+// checkDolmenLog checks the raft log of a Dolmen member, and that it belongs to the data directory.
+// checkEngine must have run before. hasFormat is false if the FORMAT file was already reported as
+// missing or damaged. An error means that the log could not be checked.
+func (r *Report) checkDolmenLog(at datadir.Layout, condition datadir.Condition, hasFormat bool) error {
+	if !wal.Exist(files.OS(), at.WAL) {
+		// A missing log is damage only if the engine has applied entries of one.
+		if r.Engine != nil && r.Engine.Applied > 0 {
+			r.addFinding("raft log", "Name the --wal-dir that the member had, or restore the member from a backup.",
+				"there is none in %s, though the engine has applied index %d", at.WAL, r.Engine.Applied)
+		}
+		return nil
+	}
+
+	if err := r.checkLog(at.WAL, condition); err != nil {
+		return err
+	}
+
+	// r.checkLog has checked the records. options.CheckLog compares the identity of the log with
+	// the one in the FORMAT file, so its other errors count only if that file is intact.
+	options := datadir.Options{Files: files.OS(), DataDir: r.DataDir, WALDir: at.WAL}
+	if err := options.CheckLog(); errors.Is(err, datadir.ErrMismatch) {
+		r.addFinding("raft log", "Name the --wal-dir that belongs to the --data-dir.", "%v", err)
+	} else if err != nil && hasFormat {
+		return err
 	}
 	return nil
 }
@@ -321,6 +336,7 @@ func (r *Report) checkEngine(dir, name string, copied bool) error {
 	case errors.Is(err, fs.ErrPermission), errors.Is(err, engines.ErrUnavailable):
 		return fmt.Errorf("check %s: %w", filepath.Dir(dir), err)
 	case errors.Is(err, fs.ErrNotExist) && !errors.Is(err, engine.ErrCorrupt):
+		// There is no engine yet. If an existing engine lacks a file, the error is also ErrCorrupt.
 		r.addNote("the engine has not been flushed yet: everything is in the raft log")
 		r.Engine = &Engine{Name: name}
 		return nil
@@ -386,7 +402,10 @@ func countRevisions(eng engine.Engine) (n int64, err error) {
 	if err != nil {
 		return 0, err
 	}
-	err = sn.Scan(nil, end, false, func(_, _ []byte) bool {
+
+	// Revisions have the lowest keys in an engine, so all keys before end are revisions.
+	const reverse = false
+	err = sn.Scan(nil, end, reverse, func(_, _ []byte) bool {
 		n++
 		return true
 	})

@@ -195,14 +195,16 @@ func databaseDataDir(path string) (dir string, ours bool) {
 // Errors: ErrInUse, mvcc.ErrCompacted, mvcc.ErrFuture, those of package etcdfile and of the file
 // system.
 func HashKV(ctx context.Context, path string, revision int64) (hash mvcc.Hash, err error) {
-	if err := CheckDatabase(path); errors.Is(err, ErrNoDatabase) {
+	err = CheckDatabase(path)
+	if errors.Is(err, ErrNoDatabase) {
 		// The path is in the directory of a Dolmen member, so it stands for the engine.
 		dir, _ := databaseDataDir(path)
 		if err := datadir.CheckAccess(files.OS(), dir, ""); err != nil {
 			return hash, err
 		}
 		return hashEngine(datadir.NewLayout(files.OS(), dir, ""), revision)
-	} else if err != nil {
+	}
+	if err != nil {
 		return hash, err
 	}
 

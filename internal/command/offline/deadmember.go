@@ -126,11 +126,11 @@ func applyLog(ctx context.Context, d *datadir.Directory, eng engine.Engine) erro
 		if i := slices.IndexFunc(rest, func(e state.Entry) bool { return e.ConfChange != nil }); i >= 0 {
 			end = i + 1
 		}
-		turn, err := st.Apply(rest[:end])
+		result, err := st.Apply(rest[:end])
 		if err != nil {
 			return err
 		}
-		rest = rest[turn.AppliedEntries:]
+		rest = rest[result.AppliedEntries:] // Apply stops early if its batch becomes too large
 	}
 	return ctx.Err()
 }

@@ -172,7 +172,8 @@ The items in the lists are hash, revision, total keys, total size.
 				return err
 			}
 			return e.RunInterruptible(ctx, func(ctx context.Context) error {
-				c, err := scanSnapshot(ctx, e.Process, args[0], false)
+				const verifyChecksum = false
+				c, err := scanSnapshot(ctx, e.Process, args[0], verifyChecksum)
 				if err != nil {
 					return err
 				}
@@ -295,7 +296,7 @@ func (e *etcdutlCall) defragment(ctx context.Context, dir string) error {
 func (e *etcdutlCall) migrateCommand() *cobra.Command {
 	var (
 		dir, target string
-		force       bool
+		force       bool // has no effect; accepted because etcdutl has the flag
 	)
 	cmd := &cobra.Command{
 		Use:   "migrate",

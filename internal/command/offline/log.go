@@ -197,11 +197,12 @@ func (r *Report) checkLog(dir string, condition datadir.Condition) error {
 		return fmt.Errorf("read the raft log: %w", scanErr)
 	}
 
-	if first, last := c.history.FirstIndex(), c.history.LastIndex(); first <= last {
+	if first, last := c.history.FirstIndex(), c.history.LastIndex(); first <= last { // the log has entries
 		c.log.First, c.log.Last, c.log.Entries = first, last, int(last+1-first)
 	}
 
-	// The commit index in the log may be old, because a new commit index alone causes no sync.
+	// The commit index in the log may be old, because a new commit index alone causes no sync. The
+	// entries that the store has applied are committed in any case.
 	c.log.Term, c.log.Commit = c.hardState.GetTerm(), max(c.hardState.GetCommit(), c.applied)
 
 	switch {
@@ -211,7 +212,8 @@ func (r *Report) checkLog(dir string, condition datadir.Condition) error {
 		c.compareCopy(condition.Reached)
 	default:
 		c.compareWithStore()
-		// The member has recorded an index that the log or the store must reach.
+		// The member has recorded condition.Reached in its PROGRESS file. If neither the log nor
+		// the store reaches this index, writes are missing.
 		if last := max(c.history.LastIndex(), c.applied); last < condition.Reached {
 			c.addProblem("it ends at index %d but had entries up to %d that were committed: it has lost its end", last,
 				condition.Reached)

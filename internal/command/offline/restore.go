@@ -86,6 +86,9 @@ func (f *restoreFlags) run(ctx context.Context, p *command.Process, from string)
 		if err != nil {
 			return err
 		}
+
+		// --as-member may have found no setting that names the cluster. m.restore then checks that
+		// the member was the only one of its former cluster.
 		namesCluster := f.cluster != "" || !cfg.InitialClusterOmitted || len(cfg.Join) > 0
 		m.lacksSettings = f.asMember && !namesCluster
 
@@ -102,7 +105,8 @@ func (f *restoreFlags) run(ctx context.Context, p *command.Process, from string)
 				"--join and --expect.")
 		}
 
-		// Temporary files are in the data directory. A failed restore leaves no trace of them.
+		// The restore may write a temporary snapshot file into the data directory, and removes it
+		// at the end. A failed restore also removes the data directory if it has created it.
 		isNew := !fileExists(m.cfg.DataDir)
 		defer func() {
 			file := datadir.RestoreScratchPath(m.cfg.DataDir) + datadir.SnapshotSuffix
@@ -114,7 +118,7 @@ func (f *restoreFlags) run(ctx context.Context, p *command.Process, from string)
 			}
 		}()
 
-		if f.source.HasPoint() && !isFile(from) {
+		if isArchive := f.source.HasPoint() && !isFile(from); isArchive {
 			return f.restorePoint(ctx, p, m, from)
 		}
 		return f.restoreFile(ctx, p, m, from)

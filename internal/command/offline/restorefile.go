@@ -105,7 +105,8 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 func (f *restoreFlags) findFilePoint(
 	ctx context.Context, p *command.Process, m newMember, file string,
 ) (filePoint, error) {
-	c, err := scanSnapshot(ctx, p, file, false)
+	const verifyChecksum = false // the restore itself verifies it, unless --skip-hash-check is set
+	c, err := scanSnapshot(ctx, p, file, verifyChecksum)
 	if err != nil {
 		return filePoint{}, err
 	}
