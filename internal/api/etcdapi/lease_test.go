@@ -166,6 +166,7 @@ type keepAliveClient struct {
 	requests chan int64 // closed when the client ends the stream
 	answers  chan *grantResponse
 	ended    chan error // has the handler's result
+	broken   error      // the result of SendMsg
 }
 
 func (c *keepAliveClient) Context() context.Context { return c.ctx }
@@ -185,7 +186,7 @@ func (c *keepAliveClient) RecvMsg(v any) error {
 
 func (c *keepAliveClient) SendMsg(v any) error {
 	c.answers <- v.(*grantResponse)
-	return nil
+	return c.broken
 }
 
 // send sends keep-alives and waits until the server has queued them.
@@ -286,6 +287,23 @@ func TestKeepAlivesFail(t *testing.T) {
 		(<-calls).ttls <- nil // fails
 		require.Equal(t, rpctypes.ErrGRPCTimeout, <-c.ended)
 		require.Equal(t, 1, strings.Count(lines(), `"code":"Unavailable"`))
+	})
+}
+
+// TestKeepAlivesOfALostClient: if a response cannot be sent, the other keep-alives of its lease
+// still get their audit lines.
+func TestKeepAlivesOfALostClient(t *testing.T) {
+	withKeepAlives(t, 0, func(t *testing.T, c *keepAliveClient, calls chan renewals, lines func() string) {
+		c.send(1)
+		first := <-calls
+		c.send(2, 2, 2)
+		first.ttls <- []int64{10}
+		second := <-calls
+
+		c.broken = status.Error(codes.Unavailable, "the connection is lost")
+		second.ttls <- []int64{10}
+		require.Error(t, <-c.ended)
+		require.Equal(t, 4, strings.Count(lines(), "\n"))
 	})
 }
 
