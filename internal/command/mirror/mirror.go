@@ -19,15 +19,12 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"slices"
 	"sync"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
@@ -67,6 +64,9 @@ type Options struct {
 	OnWarning  func(string)
 	OnCutOver  func(Result)
 }
+
+// stepStarting is the first value of Progress.Step.
+const stepStarting = "starting"
 
 // Progress is the state of a running mirror.
 type Progress struct {
@@ -116,21 +116,16 @@ type mirror struct {
 // ctx ends before. Otherwise it runs until ctx ends, which is no error. At any time the new cluster
 // is a copy of the old one at the new cluster's revision, so the next Run continues there.
 func Run(ctx context.Context, o Options) error {
-	// By default gRPC waits up to two minutes before it reconnects to a member. Leases would expire
-	// meanwhile.
-	reconnectSoon := grpc.WithConnectParams(grpc.ConnectParams{MinConnectTimeout: revisionTimeout,
-		Backoff: backoff.Config{BaseDelay: retryPause / 2, Multiplier: 1.5, MaxDelay: 2 * retryPause}})
-	o.From.DialOptions = append(slices.Clone(o.From.DialOptions), reconnectSoon)
-	o.To.DialOptions = append(slices.Clone(o.To.DialOptions), reconnectSoon)
-
-	from, err := clientv3.New(o.From)
+	o.From, o.To = reconnectSoon(o.From), reconnectSoon(o.To)
+	from, err := connect(ctx, o.From, "the old cluster", o.OnProgress)
 	if err != nil {
-		return fmt.Errorf("the old cluster: %w", err)
+		return o.unlessStopped(ctx, err)
 	}
 	defer func() { _ = from.Close() }() // nothing of it is needed any more
-	to, err := clientv3.New(o.To)
+
+	to, err := connect(ctx, o.To, "the new cluster", o.OnProgress)
 	if err != nil {
-		return fmt.Errorf("the new cluster: %w", err)
+		return o.unlessStopped(ctx, err)
 	}
 	defer func() { _ = to.Close() }()
 
@@ -163,6 +158,15 @@ func Run(ctx context.Context, o Options) error {
 	return fmt.Errorf("renew the leases of the new cluster for the last time: %w", renewErr)
 }
 
+// unlessStopped returns err, or nil if the mirror was stopped in the normal way: without a
+// cut-over, that is the end of ctx.
+func (o *Options) unlessStopped(ctx context.Context, err error) error {
+	if ctx.Err() != nil && !o.CutOver {
+		return nil
+	}
+	return err
+}
+
 func newMirror(o Options, from, to *clientv3.Client) *mirror {
 	m := &mirror{
 		Options:    o,
@@ -171,7 +175,7 @@ func newMirror(o Options, from, to *clientv3.Client) *mirror {
 		fence:      fence{cluster: from},
 		pipeline:   &pipeline{to: to, cfg: o.To, window: maxPipeline},
 		unverified: true,
-		step:       "starting",
+		step:       stepStarting,
 	}
 	m.leases = leaseMatcher{
 		from:    memberConn{client: from},
@@ -197,12 +201,7 @@ func (m *mirror) run(ctx context.Context) error {
 		neverEnough := func() bool { return false }
 		err = m.followChanges(ctx, neverEnough)
 	}
-
-	// Without a cut-over, the end of ctx is the normal way to stop.
-	if ctx.Err() != nil && !m.CutOver {
-		return nil
-	}
-	return m.addAdvice(context.WithoutCancel(ctx), err)
+	return m.addAdvice(context.WithoutCancel(ctx), m.unlessStopped(ctx, err))
 }
 
 // checkCopy reads the revision of the new cluster, from which the mirror continues, and checks that

@@ -52,6 +52,12 @@ func startCluster(t *testing.T, flags ...string) *cluster {
 func (c *cluster) restart() {
 	c.t.Helper()
 	require.NoError(c.t, c.member.Close(testContext(c.t)))
+	c.startAgain()
+}
+
+// startAgain starts a member that was stopped, at its address.
+func (c *cluster) startAgain() {
+	c.t.Helper()
 	c.start.ListenClientURLs = c.cfg.Endpoints
 	m, err := embed.Start(testContext(c.t), c.start)
 	require.NoError(c.t, err)
@@ -470,6 +476,26 @@ func TestRestarts(t *testing.T) {
 	require.NoError(t, <-written)
 	from.restart()
 	require.NoError(t, write(10))
+	awaitCopy(t, from, to)
+}
+
+// TestLoginWaitsForTheNewCluster: a mirror with a user may be started before the new cluster.
+func TestLoginWaitsForTheNewCluster(t *testing.T) {
+	t.Parallel()
+	from, to := startCluster(t), startCluster(t, "--listen-client-urls=http://"+servertest.Address(t))
+	require.NoError(t, to.member.Close(testContext(t)))
+	from.put("a", "1")
+
+	m := mirrorOf(t, from, to, func(o *Options) {
+		o.To.Username, o.To.Password, o.To.DialTimeout = "root", "secret", 200*time.Millisecond
+	})
+	require.Eventually(t, func() bool {
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		return m.trouble != nil
+	}, testTimeout, 10*time.Millisecond)
+
+	to.startAgain()
 	awaitCopy(t, from, to)
 }
 

@@ -1,0 +1,47 @@
+package mirror
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+
+	"github.com/dolmen-io/dolmen/internal/command"
+	"github.com/dolmen-io/dolmen/internal/lockqueue"
+)
+
+// reconnectSoon returns cfg with short pauses between attempts to connect. By default gRPC waits up
+// to two minutes before it reconnects to a member. Leases would expire meanwhile.
+func reconnectSoon(cfg clientv3.Config) clientv3.Config {
+	pauses := backoff.Config{BaseDelay: retryPause / 2, Multiplier: 1.5, MaxDelay: 2 * retryPause}
+	option := grpc.WithConnectParams(grpc.ConnectParams{MinConnectTimeout: revisionTimeout, Backoff: pauses})
+	cfg.DialOptions = append(slices.Clone(cfg.DialOptions), option)
+	return cfg
+}
+
+// connect returns a client of a cluster, which name describes in errors. A client with a user logs
+// in at once, so connect waits up to startTimeout for a cluster that does not run yet.
+func connect(ctx context.Context, cfg clientv3.Config, name string, report func(Progress)) (*clientv3.Client, error) {
+	deadline := time.Now().Add(startTimeout)
+	for {
+		client, err := clientv3.New(cfg)
+		if err == nil {
+			return client, nil
+		}
+		if !errors.Is(err, context.DeadlineExceeded) && !lockqueue.IsTemporary(err) {
+			return nil, fmt.Errorf("%s: %w", name, err)
+		}
+
+		err = fmt.Errorf("%s at %v does not answer the login: %w", name, cfg.Endpoints, err)
+		report(Progress{Step: stepStarting, Err: err})
+		command.Sleep(ctx, retryPause)
+		if ctx.Err() != nil || time.Now().After(deadline) {
+			return nil, err
+		}
+	}
+}
