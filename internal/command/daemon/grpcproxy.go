@@ -55,8 +55,8 @@ func GRPCCommand(p *command.Process) *cobra.Command {
 	var f proxyFlags
 	start := &cobra.Command{
 		Short: "Start the proxy",
-		Long: `Serves clients on behalf of a cluster's members and forwards each call to one of them, over one
-connection to each member. Clients keep their tokens and permissions. The proxy caches nothing, so it is never
+		Long: `Serves clients on behalf of a cluster's members and forwards each call to one of them, over a few
+shared connections. Clients keep their tokens and permissions. The proxy caches nothing, so it is never
 behind the members.
 
 It runs until a signal stops it. --metrics-addr and --listen-addr also serve /health and /metrics of the members, and
