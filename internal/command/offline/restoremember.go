@@ -191,9 +191,12 @@ func (m newMember) checkWasAlone(former []membership.Member) error {
 }
 
 // describeCluster returns advice on the cluster of a restored member: how to clear its alarms, and
-// how to restore its other members. others says from what and with which flags.
+// how to restore its other members. others ends the sentence "restore each other member ...": it
+// names the source and the flags for these restores.
 func (m newMember) describeCluster(r *datadir.Restored, others string) (text string) {
 	text = describeAlarms(r.AlarmTypes)
+
+	// r.MemberList has the members in the backup, while r.Members counts those of the new cluster.
 	before, now := listPeerURLs(r.MemberList), listPeerURLs(m.cluster.Members)
 	if len(r.MemberList) > 1 && before != now {
 		text += fmt.Sprintf("The backup had members at %s. The new cluster begins with %s, "+

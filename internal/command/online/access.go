@@ -247,6 +247,7 @@ type memberClient struct {
 }
 
 // newMemberClient returns a client for the members at the endpoints. It logs in if there is a user.
+// If the login fails, it returns a client without a token together with the error.
 func newMemberClient(a *access, in io.Reader, out io.Writer) (*memberClient, error) {
 	cfg, err := a.tlsConfig()
 	if err != nil {
@@ -282,9 +283,13 @@ func newMemberClient(a *access, in io.Reader, out io.Writer) (*memberClient, err
 		return m, nil
 	}
 	name, password, err := a.credentials(in, out)
-	if err != nil || name == "" {
+	if err != nil {
 		return m, err
 	}
+	if name == "" {
+		return m, nil
+	}
+
 	m.token, err = a.logIn(name, password)
 	// logIn uses gRPC. These codes may mean that the endpoint serves only HTTP.
 	if code := status.Code(err); code == codes.Unavailable || code == codes.Unimplemented {

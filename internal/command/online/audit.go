@@ -236,17 +236,21 @@ func (a *auditFiles) add(path string) error {
 	if err != nil {
 		return err
 	}
-	a.files = append(a.files, file)
+	a.files = append(a.files, file) // a.close closes it, even if it does not become a source
 
 	info, err := file.Stat()
-	switch {
-	case err != nil:
+	if err != nil {
 		return err
-	case info.IsDir():
+	}
+	if info.IsDir() {
 		return fmt.Errorf("%s is a directory; give its files, as in: dolmen audit verify %s/*",
 			path, command.Quote(strings.TrimSuffix(path, "/")))
-	case !slices.ContainsFunc(a.infos, func(other os.FileInfo) bool { return os.SameFile(info, other) }):
-		a.sources, a.infos = append(a.sources, audit.Source{Name: path, Reader: file}), append(a.infos, info)
+	}
+
+	isAdded := slices.ContainsFunc(a.infos, func(other os.FileInfo) bool { return os.SameFile(info, other) })
+	if !isAdded {
+		a.sources = append(a.sources, audit.Source{Name: path, Reader: file})
+		a.infos = append(a.infos, info)
 	}
 	return nil
 }

@@ -131,6 +131,7 @@ func describeBackupStatus(s *writer.Status, address string) string {
 	}
 	line("member", "%s", address)
 	line("target", "%s", s.Target)
+
 	isKnown := s.Archived != nil // whether the member has looked at the target
 	if isKnown {
 		if s.Cluster != "" { // an older version does not tell it
@@ -144,12 +145,15 @@ func describeBackupStatus(s *writer.Status, address string) string {
 	} else {
 		line("archived up to", "not known yet to this member; another one may be archiving")
 	}
+	// A member that has not seen the target still shows its lag if archiving has failed.
 	if isKnown || s.Error != "" {
 		line("behind by", "%v", time.Duration(s.LagSeconds*float64(time.Second)).Round(100*time.Millisecond))
 	}
 	if isKnown || s.LastFull != nil {
 		line("full snapshot", "%s", point(s.LastFull))
 	}
+
+	// In a drill, a member restores the archive to test it.
 	verified := "never"
 	if v := s.Drill.Verified; v != nil {
 		verified = fmt.Sprintf("%s, restored at %s", backup.DescribeState(v.Revision, v.Time),
@@ -159,12 +163,16 @@ func describeBackupStatus(s *writer.Status, address string) string {
 	if s.Drill.Skipped != "" {
 		line("not verified", "%s", s.Drill.Skipped)
 	}
-	if c := s.Clock; c != nil && c.Disputed {
+
+	switch clock := s.Clock; {
+	case clock == nil: // the member has not compared its clock with others
+	case clock.Disputed:
 		line("times", "may be wrong: no majority of clocks agrees, those of the members and of the target")
-	} else if c != nil && math.Abs(c.AheadSeconds) > archive.ClockTolerance.Seconds() {
+	case math.Abs(clock.AheadSeconds) > archive.ClockTolerance.Seconds():
 		line("clock of member", "wrong by %v; the backup has the time of the other clocks",
-			time.Duration(c.AheadSeconds)*time.Second)
+			time.Duration(clock.AheadSeconds)*time.Second)
 	}
+
 	switch {
 	case s.Waiting == nil: // the member has no reason to leave the archive to others
 	case s.Waiting.Until.IsZero(): // only a change of settings ends the wait

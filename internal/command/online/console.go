@@ -85,11 +85,15 @@ func (c *consoleCall) serve(ctx context.Context) error {
 	if err != nil {
 		return errors.Join(err, listener.Close())
 	}
-	var first string // the address with the first key
+
+	// Each browser needs a one-time key to enter the console. console.New calls printKey with the
+	// first key before it returns, which sets firstLink.
+	var firstLink string
 	printKey := func(key string, isFirst bool) {
 		text := "For another browser:"
 		if isFirst {
-			text, first = "Open this address in a browser:", address.String()+"?key="+key
+			text = "Open this address in a browser:"
+			firstLink = address.String() + "?key=" + key
 		}
 		fmt.Fprintf(c.Stdout, "%s\n  %v?key=%s\n", text, address, key)
 	}
@@ -98,9 +102,10 @@ func (c *consoleCall) serve(ctx context.Context) error {
 		IsReadOnly: c.isReadOnly, Survey: c.survey,
 	})
 	defer handler.Close()
-	removeBrowserFile := c.leadToConsole(address, first) // console.New has set first
+	removeBrowserFile := c.leadToConsole(address, firstLink)
 	defer removeBrowserFile()
 
+	// The endpoints are checked in the background. On return, cancel ends the check before Wait.
 	var checking sync.WaitGroup
 	defer checking.Wait()
 	ctx, cancel := context.WithCancel(ctx)
@@ -108,7 +113,8 @@ func (c *consoleCall) serve(ctx context.Context) error {
 	checking.Go(func() { c.warnOfAccess(ctx) })
 
 	server := &http.Server{Handler: handler, ReadHeaderTimeout: headerTimeout}
-	defer context.AfterFunc(ctx, func() { _ = server.Close() })()
+	stopWatching := context.AfterFunc(ctx, func() { _ = server.Close() })
+	defer stopWatching()
 	if err := server.Serve(listener); !errors.Is(err, http.ErrServerClosed) {
 		return err
 	}
@@ -140,18 +146,20 @@ func (c *consoleCall) findURL(listening net.Addr) (*neturl.URL, error) {
 		u.Path = strings.TrimSuffix(u.Path, "/") + "/"
 		return u, nil
 	}
+
 	name, _, err := net.SplitHostPort(c.listen)
 	if err != nil {
 		return nil, err
 	}
 	if ip := net.ParseIP(name); ip != nil && ip.IsUnspecified() {
-		name = ""
+		name = "" // the console listens on all addresses, so the URL gets localhost below
 	}
-	ip, port, err := net.SplitHostPort(listening.String()) // --listen may have port 0
-	// The name localhost has two addresses. On the other one, another user of the machine could
-	// receive the key.
+	boundIP, port, err := net.SplitHostPort(listening.String()) // --listen may have port 0
+
+	// With --listen=localhost, the console has only one of the addresses 127.0.0.1 and ::1. Another
+	// user of the machine could listen on the other one, and receive the browser's one-time key.
 	if name == "localhost" {
-		name = ip
+		name = boundIP
 	}
 	return &neturl.URL{Scheme: "http", Host: net.JoinHostPort(cmp.Or(name, "localhost"), port), Path: "/"}, err
 }
@@ -168,7 +176,7 @@ func (c *consoleCall) connect(_ *host.Browser, name, password string) (console.C
 		}
 	}
 	client, err := newPastClient(&a, nil, nil)
-	if name == "" && errors.Is(err, rpctypes.ErrAuthFailed) {
+	if name == "" && errors.Is(err, rpctypes.ErrAuthFailed) { // the password in the flags is wrong
 		return nil, &console.EndpointError{Endpoints: strings.Join(a.endpoints, ","), RefusedUser: a.user}
 	}
 	if err != nil {
@@ -177,7 +185,8 @@ func (c *consoleCall) connect(_ *host.Browser, name, password string) (console.C
 	return &consoleCluster{pastClient: client, tlsFlags: c.tlsFlags, archive: &c.archive}, nil
 }
 
-// survey implements console.Config.Survey.
+// survey implements console.Config.Survey: it asks all members for their health, as "status" does.
+// Its client does not log in, because a login needs a majority.
 func (c *consoleCall) survey(ctx context.Context) (*console.Status, error) {
 	a := *c.access
 	a.timeout = statusLoginTimeout
@@ -191,5 +200,6 @@ func (c *consoleCall) survey(ctx context.Context) (*console.Status, error) {
 	if a.user != "" {
 		s.flags += repeatUserFlag(a.user)
 	}
-	return s.surveyForConsole(ctx, true), nil
+	const withSamples = true
+	return s.surveyForConsole(ctx, withSamples), nil
 }

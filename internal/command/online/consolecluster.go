@@ -45,9 +45,11 @@ func (c *consoleCluster) openMembers() (*memberClient, error) {
 	if time.Since(c.loggedIn) > tokenLifetime {
 		m, err := newMemberClient(c.userAccess(), nil, nil)
 		if err != nil {
-			// Members verify a password without a majority. But a member's console (which has a
-			// browser) sends no password, so it needs its last token.
-			if m != nil && c.administrator != nil && c.access.browser != nil {
+			// "dolmen console" needs no token for the status page: it sends the password, which
+			// members verify even without a majority. The console that a member serves does not
+			// send the password there, so it reuses the token of its last login.
+			isMemberConsole, hasLastToken := c.access.browser != nil, c.administrator != nil
+			if m != nil && isMemberConsole && hasLastToken {
 				m.token = c.administrator.token
 			}
 			return m, err
@@ -157,9 +159,10 @@ func (c *consoleCluster) ReadBackup(ctx context.Context) (*console.Backup, error
 		return nil, classifyRefusal(err)
 	}
 
-	found.List, found.Fetch = "dolmen backup list "+c.Quote(found.Target), "dolmen backup fetch "+c.Quote(found.Target)+
-		" -o state.db"
-	if found.Line != "" { // the archive may have other clusters
+	// The page shows the commands that list the archive and fetch a state from it.
+	found.List = "dolmen backup list " + c.Quote(found.Target)
+	found.Fetch = "dolmen backup fetch " + c.Quote(found.Target) + " -o state.db"
+	if found.Line != "" { // name this cluster's timeline, because the archive may have other clusters
 		found.Fetch += " --line=" + c.Quote(found.Line)
 	}
 	return found, nil
@@ -200,18 +203,21 @@ func (c *consoleCluster) flags() string {
 // (MAX_ARG_STRLEN).
 const maxArgument = 128 << 10
 
-// Command implements console.Cluster.
+// Command implements console.Cluster. It returns the command line that runs "dolmen" with words and
+// arguments against this cluster, or "" if no command line can carry these arguments.
 func (c *consoleCluster) Command(words string, arguments ...string) string {
 	text := c.access.commandLine(words, c.flags())
+
+	// An argument that looks like a flag must follow "--".
 	if slices.ContainsFunc(arguments, func(a string) bool { return strings.HasPrefix(a, "-") }) {
-		if strings.HasPrefix(words, "ctl watch") { // it runs the words after -- as a command
+		if strings.HasPrefix(words, "ctl watch") { // watch would run the words after -- as a program
 			return ""
 		}
 		text += " --"
 	}
 
 	for _, a := range arguments {
-		if strings.Contains(a, "\x00") || len(a) >= maxArgument {
+		if strings.Contains(a, "\x00") || len(a) >= maxArgument { // the system cannot pass it to a program
 			return ""
 		}
 		text += " " + c.Quote(a)

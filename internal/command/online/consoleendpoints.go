@@ -38,9 +38,12 @@ func (c *consoleCall) warnOfAccess(ctx context.Context) {
 			isReachable = true
 		}
 	}
-	if !isReachable || c.access.user == "" || ctx.Err() != nil {
+
+	canTryLogin := isReachable && c.access.user != ""
+	if !canTryLogin || ctx.Err() != nil {
 		return
 	}
+	// This connection only tests the password. With an empty name, connect uses the flags' user.
 	cluster, err := c.connect(nil, "", "")
 	if err != nil {
 		warn(err)
@@ -91,7 +94,7 @@ func (a *access) checkConnection(ctx context.Context, conn *grpc.ClientConn) err
 	if err != nil {
 		return err
 	}
-	if conn.GetState() == connectivity.Ready {
+	if conn.GetState() == connectivity.Ready { // conn has reconnected while the causes were sought
 		return nil
 	}
 	// A member that has answered over HTTP may have just started, so gRPC gets more time.
@@ -124,9 +127,12 @@ func (a *access) explainEndpoints(ctx context.Context) (causes []string, isAnswe
 		return nil, false, err
 	}
 	defer members.client.CloseIdleConnections()
+
+	// urls has one URL for each of a.endpoints, in the same order. Only well-formed ones are asked.
 	urls := members.urls
 	members.urls = slices.DeleteFunc(slices.Clone(urls), func(url string) bool { return explainMalformed(url) != "" })
-	found := (&statusCall{access: a, client: members, timeout: surveyTimeout}).survey(ctx).Members
+	call := &statusCall{access: a, client: members, timeout: surveyTimeout}
+	found := call.survey(ctx).Members
 
 	// An endpoint without a cause has answered over HTTP, although gRPC cannot connect to it.
 	for i, url := range urls {

@@ -15,18 +15,20 @@ const memberDialTimeout, memberRequestTimeout = 2 * time.Second, 5 * time.Second
 func NewMemberConsole(m *host.Member) host.Console {
 	connect := func(b *host.Browser, name, password string) (console.Cluster, error) {
 		client, err := newPastClient(&access{
-			endpoints:   m.URLs[:1],
+			endpoints:   m.URLs[:1], // Browser.Configure expects one endpoint, and connects to it in memory
 			user:        name,
 			password:    password,
 			dialTimeout: memberDialTimeout,
 			timeout:     memberRequestTimeout,
 			browser:     b,
-		}, nil, nil)
+		}, nil, nil) // there is no terminal on which to ask for a password
 		if err != nil {
 			return nil, explainLogin(err)
 		}
 		if name == "" {
-			client.Username = b.User() // for the pages. Without a password, the client never logs in
+			// No user has signed in, but the browser's certificate may name one. The name is only
+			// for the pages: a client without a password never logs in.
+			client.Username = b.User()
 		}
 		return &consoleCluster{pastClient: client}, nil
 	}

@@ -52,9 +52,11 @@ func (a *consoleArchive) repeatFlags() string {
 	return text.String()
 }
 
-// FindState implements console.Cluster.
+// FindState implements console.Cluster. It looks for the state in the cluster, and then in the
+// archive that --backup names.
 func (c *consoleCluster) FindState(ctx context.Context, k revert.Keys, at when.When) (*console.State, error) {
-	// An archive has no rights for single keys. This read proves that the user may read these.
+	// An archive does not check permissions. So a read at the cluster's current revision (0) first
+	// proves that the user may read the keys.
 	now, err := c.ReadHeader(ctx, k, 0)
 	if err != nil {
 		return nil, err
@@ -63,7 +65,8 @@ func (c *consoleCluster) FindState(ctx context.Context, k revert.Keys, at when.W
 		return nil, rpctypes.ErrFutureRev
 	}
 
-	// Pages of one session may run at once, so each has its own client.
+	// Pages of one session may run at once, so each has its own pastClient. Its archive is empty,
+	// so findState looks only in the cluster.
 	past := &pastClient{
 		Client: c.Client, access: c.access, members: c.members, archive: &pastArchive{}, current: now.Revision,
 	}
@@ -85,12 +88,15 @@ func (c *consoleCluster) FindState(ctx context.Context, k revert.Keys, at when.W
 		return nil, &console.MissingStateError{Archive: status.Target}
 	}
 
+	// Only one page at a time reads the archive, because that needs as much memory as a member.
 	select {
 	case c.archive.reading <- struct{}{}:
 		defer func() { <-c.archive.reading }()
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
+
+	// The archive may have several clusters and timelines. Read those of the running cluster.
 	archive := c.archive.pastArchive // a copy, because all pages share c.archive
 	archive.cluster = now.ClusterId
 	archive.source.Follow(status.Cluster, status.Line)

@@ -275,15 +275,19 @@ The command fails if any member runs etcd or does not respond.`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			cmd.SilenceUsage = true
+
+			// As in etcdctl, the format comes from the flag, else from its variable, else from the
+			// flag's default.
 			out := cmd.Flags().Lookup("write-out")
 			form := command.Format(out.Value.String())
 			if !out.Changed {
 				form = cmp.Or(command.Format(command.Getenv(p.Environ, "ETCDCTL_WRITE_OUT")), form)
 			}
+
 			if !yes {
-				people := form.Messages(p)
-				fmt.Fprintln(people, "No member of etcd can be in the cluster after this, and it cannot be taken back.")
-				if err := askConfirmation(people, cmd.InOrStdin()); err != nil {
+				prompt := form.Messages(p)
+				fmt.Fprintln(prompt, "No member of etcd can be in the cluster after this, and it cannot be taken back.")
+				if err := askConfirmation(prompt, cmd.InOrStdin()); err != nil {
 					return err
 				}
 			}

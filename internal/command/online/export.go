@@ -74,7 +74,9 @@ func (f *exportFlags) export(ctx context.Context, c *pastClient, k revert.Keys) 
 	if f.revision > c.current {
 		return fmt.Errorf("the cluster is only at revision %d; give an earlier --rev, or leave it out", c.current)
 	}
-	// A single key that does not exist is an error if it is the prefix of other keys.
+
+	// If the named key does not exist but longer keys begin with it, the user has probably
+	// forgotten --prefix. The export then fails with a hint, instead of writing an empty file.
 	exported := &pastState{revisionTime: revisionTime{Revision: f.revision}}
 	if hint := c.suggestPrefix(ctx, k, exported); hint != "" {
 		return errors.New(strings.TrimSpace(hint))

@@ -257,23 +257,25 @@ func (l *versionList) flush(ctx context.Context) error {
 
 // complete asks members for the times and the users of the pending versions that lack them.
 func (l *versionList) complete(ctx context.Context) {
-	var undated, unnamed []int64
+	var withoutTime, withoutWriter []int64 // revisions
 	for _, v := range l.pending {
 		if v.Written.IsZero() {
-			undated = append(undated, v.Kv.ModRevision)
+			withoutTime = append(withoutTime, v.Kv.ModRevision)
 		}
 		if v.Writer == nil {
-			unnamed = append(unnamed, v.Kv.ModRevision)
+			withoutWriter = append(withoutWriter, v.Kv.ModRevision)
 		}
 	}
-	times, users := l.client.members.findTimes(ctx, undated), l.client.findWriters(ctx, unnamed)
+
+	times := l.client.members.findTimes(ctx, withoutTime)
+	writers := l.client.findWriters(ctx, withoutWriter)
 	for i := range l.pending {
 		v := &l.pending[i]
 		if v.Written.IsZero() {
 			v.Written = times[v.Kv.ModRevision]
 		}
 		if v.Writer == nil {
-			v.Writer = users[v.Kv.ModRevision]
+			v.Writer = writers[v.Kv.ModRevision]
 		}
 	}
 }

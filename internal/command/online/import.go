@@ -91,13 +91,16 @@ func (c *importCall) run(cmd *cobra.Command, name string) (err error) {
 		return c.access.explainFailure(cmd.Context(), err)
 	}
 	defer func() { err = errors.Join(err, c.Close(), client.Close()) }()
-	c.Client, c.Keys, c.flags = client.Client, revert.WithPrefix(c.prefix), repeatTLSFlags(cmd.Flags())
+	c.Client, c.Keys = client.Client, revert.WithPrefix(c.prefix)
+
+	// printResult needs these flags for the command that takes the import back.
+	c.flags = repeatTLSFlags(cmd.Flags())
 	if cmd.Flags().Changed("user") {
 		c.flags += repeatUserFlag(client.Username)
 	}
 
-	people := c.format.Messages(c.Process)
-	preview, err := c.printPreview(cmd.Context(), people, file)
+	messages := c.format.Messages(c.Process)
+	preview, err := c.printPreview(cmd.Context(), messages, file)
 	var mistake *transfer.FileError
 	switch {
 	case errors.As(err, &mistake):
@@ -105,23 +108,25 @@ func (c *importCall) run(cmd *cobra.Command, name string) (err error) {
 	case err != nil:
 		return c.access.explainFailure(cmd.Context(), err)
 	case preview.Created+preview.Changed == 0:
-		fmt.Fprintln(people, "There is nothing to write.")
+		fmt.Fprintln(messages, "There is nothing to write.")
 		return c.printResult(preview, revert.Result{Skipped: preview.Skipped})
 	case c.dryRun:
-		fmt.Fprintln(people, dryRunNote)
+		fmt.Fprintln(messages, dryRunNote)
 		planned := revert.Result{Restored: preview.Created + preview.Changed, Skipped: preview.Skipped}
 		return c.printResult(preview, planned)
 	case !c.yes:
-		if err := askConfirmation(people, cmd.InOrStdin()); err != nil {
+		if err := askConfirmation(messages, cmd.InOrStdin()); err != nil {
 			return err
 		}
 	}
-	return c.RunInterruptible(cmd.Context(), func(ctx context.Context) error { return c.write(ctx, people, preview) })
+	return c.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
+		return c.write(ctx, messages, preview)
+	})
 }
 
 // printPreview prints the changes, and says how to write the keys that are left alone.
-func (c *importCall) printPreview(ctx context.Context, people io.Writer, file io.Reader) (transfer.Preview, error) {
-	list := &changeList{out: people, values: c.values}
+func (c *importCall) printPreview(ctx context.Context, messages io.Writer, file io.Reader) (transfer.Preview, error) {
+	list := &changeList{out: messages, values: c.values}
 	left := map[string]int{} // the number of keys that are left alone, by the reason
 	preview, err := c.Steps(ctx, file, func(s revert.Step) error {
 		left[s.Skipped]++
@@ -135,7 +140,7 @@ func (c *importCall) printPreview(ctx context.Context, people io.Writer, file io
 		return preview, err
 	}
 
-	fmt.Fprintf(people, "%d created, %d changed, %d unchanged, %d skipped\n", preview.Created, preview.Changed,
+	fmt.Fprintf(messages, "%d created, %d changed, %d unchanged, %d skipped\n", preview.Created, preview.Changed,
 		preview.Same, preview.Skipped)
 	for _, hint := range []struct {
 		keys int
@@ -149,18 +154,18 @@ func (c *importCall) printPreview(ctx context.Context, people io.Writer, file io
 			"keys that never expire, add --without-lease.\n"},
 	} {
 		if hint.keys > 0 {
-			fmt.Fprintf(people, hint.text, hint.keys)
+			fmt.Fprintf(messages, hint.text, hint.keys)
 		}
 	}
 	return preview, nil
 }
 
 // write writes the keys of the preview. It prints its result also if it stops halfway.
-func (c *importCall) write(ctx context.Context, people io.Writer, preview transfer.Preview) error {
-	left := map[string]int{}
+func (c *importCall) write(ctx context.Context, messages io.Writer, preview transfer.Preview) error {
+	left := map[string]int{} // counts the keys that Write leaves alone after all, by the reason
 	result, err := c.Write(ctx, func(s revert.Step) {
 		left[s.Skipped]++
-		fmt.Fprintf(people, "! %s  skipped: %s\n", quoteKey(s.Key()), s.Skipped)
+		fmt.Fprintf(messages, "! %s  skipped: %s\n", quoteKey(s.Key()), s.Skipped)
 	})
 	if err != nil {
 		err = fmt.Errorf("the import has stopped after %d of %s: %w\n%s", result.Restored,
@@ -195,7 +200,8 @@ func (c *importCall) printResult(preview transfer.Preview, r revert.Result) erro
 		}
 		text = fmt.Sprintf("Wrote %s, the last at revision %d. To take that back, type:\n  %s\n",
 			countKeys(r.Restored), r.Revision, c.access.commandLine(undo, c.flags))
-		// Each transaction of the import accounts for one revision.
+		// Each transaction of the import has raised the revision by one. Any further revisions
+		// since r.Previous, the one before the import, are from other clients.
 		if r.Revision-r.Previous > int64(r.Transactions) {
 			text += "Other clients have written between these revisions. That command also takes back their changes " +
 				"below the prefix, so read its list.\n"

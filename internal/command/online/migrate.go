@@ -213,9 +213,11 @@ func (f *migrateFlags) completeAccess(p *migrate.Plan) (password string, err err
 // completeUser sets the user of a plan, and returns the password. It asks for a missing one.
 func (f *migrateFlags) completeUser(p *migrate.Plan, a *access) (password string, err error) {
 	name, password := a.user, a.password
-	if password == "" {
+	if password == "" { // the user may be given as name:password
 		name, password, _ = strings.Cut(a.user, ":")
 	}
+
+	// --user takes precedence over the plan, and the plan over ETCDCTL_USER.
 	switch {
 	case f.cmd.Flags().Changed("user"), p.User == "":
 		p.User = name
@@ -223,7 +225,9 @@ func (f *migrateFlags) completeUser(p *migrate.Plan, a *access) (password string
 		// The password is part of ETCDCTL_USER, which names another user than the plan does.
 		password = ""
 	}
-	if p.User == "" || password != "" {
+
+	lacksPassword := p.User != "" && password == ""
+	if !lacksPassword {
 		return password, nil
 	}
 	if password, err = askPassword(f.cmd.InOrStdin(), f.cmd.ErrOrStderr()); err != nil {
@@ -324,7 +328,7 @@ func (f *migrateFlags) replaceMembers(ctx context.Context, r *migrate.Runner) er
 	}
 	if progress := bar.ProgressFunc(); progress != nil {
 		r.Progress = func(p migrate.Progress) {
-			bar.Entries = !p.Bytes
+			bar.Entries = !p.Bytes // the progress counts either log entries or bytes
 			progress(p.Name, p.Done, p.Total)
 		}
 	}

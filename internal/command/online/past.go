@@ -121,6 +121,9 @@ func (f *pastFlags) runPast(cmd *cobra.Command, k revert.Keys, run func(*pastCli
 		// read, unless the user has chosen others.
 		running := c.backupStatus(cmd.Context())
 		f.archive.source.Follow(running.Cluster, running.Line)
+
+		// If the user's choice may differ from the running timeline, the cluster's own revisions
+		// may not belong to it. findState then reads earlier states only from the archive.
 		f.archive.isOther = f.archive.source.HasChoice() && !f.archive.source.NamesTimeline(running.Line)
 	}
 
@@ -168,7 +171,7 @@ func (c *pastClient) explainAbsence(ctx context.Context, k revert.Keys, states .
 		return hint
 	}
 	live := slices.IndexFunc(states, func(s *pastState) bool { return s.saved == nil })
-	if live < 0 {
+	if live < 0 { // all states are from an archive, so the cluster cannot be asked about them
 		return ""
 	}
 	request, cancel := context.WithTimeout(ctx, c.Timeout)
@@ -210,6 +213,8 @@ func (m *memberClient) findRevisions(ctx context.Context, at []string) (found []
 			failed = append(failed, fmt.Errorf("%s/revision returned %d results for %d", member, len(answer), len(at)))
 			continue
 		}
+
+		// The first answer is the base. Later answers replace the elements that are still unknown.
 		if found == nil {
 			found = answer
 		}

@@ -67,22 +67,25 @@ func (a *pastArchive) use(ctx context.Context, read func(context.Context, *opene
 	if err != nil {
 		return fmt.Errorf("--scratch-dir: %w", err)
 	}
+	// RunInterruptible catches signals, and they stay caught after it returns. So their default
+	// action is restored here, except in a process that handles them itself, such as the console.
 	if !a.leavesSignals {
 		defer signal.Reset(os.Interrupt, syscall.SIGTERM)
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(scratch)) }()
 	return a.process.RunInterruptible(ctx, func(ctx context.Context) error {
-		opened, end, err := a.source.OpenForRestore(ctx, a.process, a.url, *a.format)
+		opened, eraseProgress, err := a.source.OpenForRestore(ctx, a.process, a.url, *a.format)
 		if err != nil {
 			return err
 		}
-		opened.Args = a.writeExactTimes(a.process.Args)
+		opened.Args = a.writeExactTimes(a.process.Args) // for the command lines that errors suggest
+
 		// Once the progress bar is erased, it must not be drawn again between lines of the result.
 		isEnded, progress := false, opened.Progress
 		endProgress := func() {
 			if !isEnded {
 				isEnded = true
-				end()
+				eraseProgress()
 			}
 		}
 		defer endProgress()
@@ -91,6 +94,7 @@ func (a *pastArchive) use(ctx context.Context, read func(context.Context, *opene
 				progress(step, done, total)
 			}
 		}
+
 		// A restore removes its directory and creates it again. So it gets a subdirectory of the
 		// private directory scratch, where no other user can take the name meanwhile.
 		return read(ctx, &openedArchive{opened, filepath.Join(scratch, "restore"), endProgress})
@@ -103,8 +107,9 @@ func (a *pastArchive) readState(ctx context.Context, f stateFlag, k revert.Keys)
 	var point *backup.Point
 	saved := revert.NewSavedKeys(a.scratch)
 	err := a.use(ctx, func(ctx context.Context, opened *openedArchive) (err error) {
-		// An error may suggest a command line with another state. That line must name the state
-		// with the flag f, and keep the rest of the flag's value.
+		// An error may suggest a command line with another state. NameState returns the flag and
+		// the value for that line. If the flag names two states, as --changed-between does,
+		// f.before or f.after has the one that stays.
 		opened.NameState = func(state string) (string, string) { return f.name, f.before + state + f.after }
 		if point, err = a.source.FindState(ctx, opened.Archive, f.when, opened.scratch); err != nil {
 			return err

@@ -164,23 +164,32 @@ func isMissing(err error) bool {
 // archive.
 func (c *pastClient) listDeleted(ctx context.Context, k revert.Keys, after *pastState, fn func(key []byte)) error {
 	compacted, err := c.ListDeleted(ctx, k, after.Revision, c.current, fn)
-	if err != nil || compacted == 0 {
+	if err != nil {
 		return err
 	}
+	if compacted == 0 { // the cluster had all deletions
+		return nil
+	}
 
-	// The cluster has compacted the first deletions. Its remaining ones are read before the
-	// archive, which may take so long that the next compaction removes them. ListDeleted returns 0
-	// when it has listed them, and otherwise the revision of a newer compaction.
-	for next := compacted; next != 0; {
-		compacted = next
-		if next, err = c.ListDeleted(ctx, k, compacted, c.current, fn); err != nil {
+	// The cluster has compacted the first deletions. List the later ones now, because reading the
+	// archive may take so long that the next compaction removes them too.
+	for {
+		newerCompaction, err := c.ListDeleted(ctx, k, compacted, c.current, fn)
+		if err != nil {
 			return err
 		}
+		if newerCompaction == 0 {
+			break
+		}
+		compacted = newerCompaction
 	}
+
 	if after.saved == nil { // the state was found in the cluster, so the compaction came later
 		return fmt.Errorf("the history was compacted while it was read: %w",
 			&revert.CompactedError{Revision: after.Revision, First: compacted})
 	}
+
+	// The archive must supply all deletions from the state up to the compaction.
 	versions := backup.Versions{Range: newReplayRange(k), Since: when.When{Revision: after.Revision}}
 	found, err := c.archive.readVersions(ctx, compacted, versions, func(v replay.Version) error {
 		if v.Type == mvccpb.Event_DELETE && v.Kv.ModRevision > after.Revision {
@@ -210,11 +219,13 @@ func (c *pastClient) find(ctx context.Context, f stateFlag, k revert.Keys) (*pas
 // findState looks for a state in the cluster, and then in the archive. If the user has chosen
 // another history than that of the running cluster, it looks only in the archive.
 func (c *pastClient) findState(ctx context.Context, f stateFlag, k revert.Keys) (*pastState, error) {
-	// "now" always means the running cluster. "latest", the zero When, means the end of the history
-	// that the user has chosen.
-	isNow := f.isCurrent && f.when != when.When{}
-	mayBeInCluster := f.when.Point == "" && (isNow || !c.archive.isOther) // only archives have points
-	if mayBeInCluster {
+	// Both "now" and "latest" set f.isCurrent. "now" always means the running cluster, while
+	// "latest" means the end of the history that the user has chosen.
+	isLatest := f.when == when.When{}
+	isNow := f.isCurrent && !isLatest
+	isOfOtherHistory := c.archive.isOther && !isNow
+	isPointID := f.when.Point != "" // only archives have point IDs
+	if !isPointID && !isOfOtherHistory {
 		live, err := c.resolve(ctx, f)
 		if err == nil && live.Revision != c.current {
 			_, err = c.ReadHeader(ctx, k, live.Revision) // fails if the revision is compacted
@@ -222,16 +233,19 @@ func (c *pastClient) findState(ctx context.Context, f stateFlag, k revert.Keys) 
 		if err == nil {
 			return &pastState{revisionTime: live}, nil
 		}
-		if c.archive.url == "" || !isMissing(err) {
+		mayBeArchived := c.archive.url != "" && isMissing(err)
+		if !mayBeArchived {
 			return nil, err
 		}
 	}
+
 	s, err := c.archive.readState(ctx, f, k)
 	if err != nil {
 		return nil, err
 	}
-	// Reading the archive may have taken minutes, in which the cluster has changed and compacted
-	// its keys.
+
+	// Reading the archive may have taken minutes. The revision c.current may be compacted by now,
+	// so it is replaced by the cluster's present one.
 	now, err := c.ReadHeader(ctx, k, 0)
 	if err != nil {
 		return nil, errors.Join(err, s.close())

@@ -41,6 +41,8 @@ replacement, a peer URL then stands for both the lost member and the new one at 
 		Args:    cobra.MinimumNArgs(1),
 		RunE: func(cmd *cobra.Command, names []string) error {
 			const none = "There is no such member\n"
+
+			// With --if-needed, the check comes before the login, which needs a healthy cluster.
 			ifNeeded = ifNeeded || command.Getenv(p.Environ, ifNeededVariable) == "true"
 			if ifNeeded {
 				needed, err := needsRemoval(cmd.Context(), p, cmd, names)
@@ -149,20 +151,29 @@ func removeMembers(
 
 	for _, r := range leaving {
 		remove := func(ctx context.Context) error { _, err := client.MemberRemove(ctx, r.id); return err }
-		err := request(remove)
-		// The cluster may refuse at first, so the request is repeated each second for a while.
-		for began := time.Now(); err != nil && time.Since(began) < removePatience && command.Sleep(ctx, time.Second); {
-			// If the member is gone, an earlier attempt has succeeded and its response was lost.
-			if err = request(remove); errors.Is(err, rpctypes.ErrMemberNotFound) {
-				err = nil
-			}
-		}
-		if err != nil {
+		if err := retryRemoval(ctx, func() error { return request(remove) }); err != nil {
 			return removed, fmt.Errorf("remove member %s: %w", r.name, err)
 		}
 		removed = append(removed, r.name)
 	}
 	return removed, nil
+}
+
+// retryRemoval calls remove, which asks the cluster to remove a member. The cluster may refuse at
+// first, so a failed call is repeated each second, until removePatience is over or ctx ends.
+func retryRemoval(ctx context.Context, remove func() error) error {
+	err := remove()
+	began := time.Now()
+	for err != nil && time.Since(began) < removePatience {
+		if !command.Sleep(ctx, time.Second) {
+			break
+		}
+		err = remove()
+		if errors.Is(err, rpctypes.ErrMemberNotFound) {
+			return nil // an earlier attempt has succeeded, and its response was lost
+		}
+	}
+	return err
 }
 
 // removal is a member to remove. If it has no name yet, name is the argument that has named it.
@@ -172,22 +183,24 @@ type removal struct {
 }
 
 // chooseMembers returns the members that names stand for, each once. It is an error if a name fits
-// several members. With ifNeeded, a peer URL may fit a lost member and its successor: the Helm
-// chart is about to stop the pod of both.
+// several members, with one exception. During a replacement, the lost member and its successor
+// can have the same peer URL. With ifNeeded, that URL chooses both, because the Helm chart is about
+// to stop their pod.
 func chooseMembers(members []membership.Member, names []string, ifNeeded bool) (chosen []removal, err error) {
 	for _, text := range names {
 		found := slices.DeleteFunc(slices.Clone(members), func(m membership.Member) bool { return !isNamed(m, text) })
-		isElsewhere := func(m membership.Member) bool {
+		hasOtherPeerURL := func(m membership.Member) bool {
 			return !slices.Contains(m.OriginalPeerURLs(), strings.TrimSuffix(text, "/"))
 		}
 		if len(found) > 1 {
-			isSharedPeerURL := ifNeeded && !slices.ContainsFunc(found, isElsewhere)
-			if !isSharedPeerURL {
+			isSharedPeerURL := !slices.ContainsFunc(found, hasOtherPeerURL) // text is a peer URL of all
+			if !ifNeeded || !isSharedPeerURL {
 				return nil, newAmbiguityError(text, found)
 			}
 		}
 
-		// The lost member goes first. Otherwise its replacement could add another successor.
+		// The lost member is removed before its successor. Otherwise the replacement that is under
+		// way could add another successor.
 		if lost := slices.IndexFunc(found, membership.Member.IsBeingReplaced); lost > 0 {
 			found[0], found[lost] = found[lost], found[0]
 		}

@@ -140,9 +140,11 @@ func (c *replaceCall) look(ctx context.Context) (*clusterView, error) {
 		return r.GetMembers(), err
 	}
 	err := c.request(ctx, v, list)
-	// A named user logs in after an error, because the token may have expired. The user also logs
-	// in if there is no token yet, because the list may have succeeded with a client certificate.
-	if c.access.user != "" && (err != nil || c.client.token == "") {
+
+	// With --user, the changes need a token of that user. After an error, the token may have
+	// expired. After a success there may still be none, if a client certificate was enough.
+	needsToken := err != nil || c.client.token == ""
+	if c.access.user != "" && needsToken {
 		if err = c.logIn(v.contact.Address); err == nil {
 			err = c.request(ctx, v, list)
 		}
@@ -163,6 +165,7 @@ func (c *replaceCall) logIn(url string) (err error) {
 func (c *replaceCall) request(
 	ctx context.Context, v *clusterView, send func(context.Context, pb.ClusterClient) ([]*pb.Member, error),
 ) error {
+	// The client has no user, so that it does not log in again. It uses the token that look got.
 	a := *c.access
 	a.endpoints, a.user, a.token = []string{v.contact.Address}, "", c.client.token
 	client, err := a.connect(nil, nil)
@@ -234,15 +237,15 @@ func (c *replaceCall) run(ctx context.Context, name string) error {
 		case time.Since(lastNormal) < replacePatience: // the error may pass
 		case c.begun:
 			c.tell(replaceEvent{Step: "wait", Text: "Waiting: " + err.Error()})
-		default:
+		default: // give up; if no endpoint is reachable, that is reported instead of err
 			return cmp.Or(c.access.checkReachable(ctx), err)
 		}
 		command.Sleep(ctx, replaceInterval)
 	}
 }
 
-// advance makes all changes that are possible now. The error says why it cannot make the next one.
-// It is never nil.
+// advance makes all membership changes that are possible now. It always returns an error, which
+// says why it cannot make the next change: membership.ErrReplaced if the replacement is complete.
 func (c *replaceCall) advance(ctx context.Context, name string) error {
 	v, err := c.look(ctx)
 	if err != nil {
@@ -378,10 +381,13 @@ func (c *replaceCall) showProgress(ctx context.Context, v *clusterView) {
 	var joining peers.JoinProgress
 	committed := int64(v.contact.Metrics.Value("etcd_server_proposals_committed_total"))
 	for _, u := range c.successor.PeerURLs {
-		if c.client.getJSON(ctx, u+peers.JoinProgressPath, &joining) == nil && joining.Received > 0 {
+		// An error is not reported, because the new member may not run yet.
+		err := c.client.getJSON(ctx, u+peers.JoinProgressPath, &joining)
+		switch {
+		case err == nil && joining.Received > 0: // it receives a snapshot of about the contact's size
 			c.bar.Entries = false
 			show("new member", joining.Received, int64(v.contact.Metrics.Value("etcd_mvcc_db_total_size_in_bytes")))
-		} else if joining.Applied > 0 {
+		case joining.Applied > 0: // it catches up with the log
 			c.bar.Entries = true
 			show("new member", int64(joining.Applied), committed)
 		}
@@ -391,6 +397,7 @@ func (c *replaceCall) showProgress(ctx context.Context, v *clusterView) {
 // choose finds the member that the operator has named, and the address of the new one. It sets
 // c.lost, c.target and c.begun, and returns an error if the replacement must not begin.
 func (c *replaceCall) choose(v *clusterView, name string) error {
+	// An operator has asked for this replacement, so a healthy majority is enough for it.
 	c.target.OthersMayBeDown = true
 	m, err := findMember(v.members, name)
 	if err != nil {
@@ -409,7 +416,10 @@ func (c *replaceCall) choose(v *clusterView, name string) error {
 	}
 
 	c.lost, c.target.Lost = m, m.ID
-	c.begun = m.IsBeingReplaced() // by an earlier call; the next two checks are then skipped
+
+	// If an earlier call has begun to replace m, this call continues that. A new replacement must
+	// not begin while another one is under way, or while m still answers.
+	c.begun = m.IsBeingReplaced()
 	if at := slices.IndexFunc(v.members, membership.Member.IsBeingReplaced); at >= 0 && !c.begun {
 		first := v.members[at].Label()
 		return fmt.Errorf("members are replaced one after the other; first complete the replacement of %s with `%s`",
@@ -422,12 +432,13 @@ func (c *replaceCall) choose(v *clusterView, name string) error {
 			m.Label(), seen.Address)
 	}
 
-	if c.address == "" {
+	if c.address == "" { // by default, the new member has the address of the lost one
 		return nil
 	}
 	if c.target.PeerURLs, err = completeAddress(c.address, m.OriginalPeerURLs()); err != nil {
 		return err
 	}
+	// The address must not be that of another voter. A learner there can become the successor.
 	for _, other := range v.members {
 		if other.ID != m.ID && !other.IsLearner && slices.Equal(other.PeerURLs, c.target.PeerURLs) {
 			return fmt.Errorf("--address=%s is the address of member %s", c.address, other.Label())

@@ -63,28 +63,29 @@ func (c *replaceCall) startSettings(v *clusterView) (all []diagnosis.Setting, is
 	}
 	peerScheme, clientScheme := schemeBy("peer-cert-file", "peer-auto-tls"), schemeBy("cert-file", "auto-tls")
 
-	// --join lists all members, and the new member finds its own address there. It needs
-	// --listen-peer-urls only if it has an unusual scheme, or if the members' ports differ.
+	// --join lists all members except the lost one, and the new member finds its own address there.
+	// That is enough to listen if it uses peerScheme, and all members have the same peer port.
+	// Otherwise it also needs --listen-peer-urls.
 	own, _ := neturl.Parse(c.successor.PeerURLs[0]) // the cluster has checked the URLs
 	var addresses []string
-	isUsual := own.Scheme == peerScheme
+	joinIsEnough := own.Scheme == peerScheme
 	for _, m := range v.members {
 		u, err := neturl.Parse(m.PeerURLs[0])
 		if err != nil || m.IsBeingReplaced() {
 			continue
 		}
-		address := strings.TrimSuffix(u.Host, ":2380")
+		address := strings.TrimSuffix(u.Host, ":2380") // the default port and scheme are left out
 		if u.Scheme != peerScheme {
 			address = u.Scheme + "://" + address
 		}
 		addresses = append(addresses, address)
-		isUsual = isUsual && u.Port() == own.Port()
+		joinIsEnough = joinIsEnough && u.Port() == own.Port()
 	}
 
 	all = []diagnosis.Setting{
 		diagnosis.NewSetting("name", name), diagnosis.NewSetting("join", strings.Join(addresses, ",")),
 	}
-	if !isUsual {
+	if !joinIsEnough {
 		all = append(all, diagnosis.NewSetting("listen-peer-urls", listenURL(*own)))
 	}
 
@@ -97,11 +98,12 @@ func (c *replaceCall) startSettings(v *clusterView) (all []diagnosis.Setting, is
 	}
 
 	if v.ServesClientsWithTLS() {
-		// If the new member lacks certificates, it then refuses to start instead of serving
-		// clients without TLS.
+		// With an https URL, a new member that lacks certificates refuses to start. It does not
+		// serve clients without TLS by mistake.
 		client.Scheme = "https"
 	}
-	if client.Port() != "2379" || client.Scheme != clientScheme {
+	isDefaultClientURL := client.Port() == "2379" && client.Scheme == clientScheme
+	if !isDefaultClientURL {
 		all = append(all, diagnosis.NewSetting("listen-client-urls", listenURL(client)))
 	}
 	return append(all, shared...), isComplete

@@ -268,20 +268,24 @@ func (c *statusCall) report(cluster *diagnosis.Cluster) []reportedProblem {
 func (c *statusCall) placeholders(
 	cluster *diagnosis.Cluster, m *diagnosis.Member, quote func(string) string,
 ) *strings.Replacer {
-	client, user := "", ""
+	busiestClient := ""
 	if m.Top != nil && len(m.Top.Clients) > 0 {
-		client = m.Top.Clients[0].Name
-	}
-	if c.access.user == "" && cluster.NeedsUser() {
-		user = repeatUserFlag("root")
-	}
-	flags := c.flags
-	if c.access.user != "" && c.loginErr == nil && cluster.NeedsUser() { // the user is no administrator
-		flags = strings.TrimSuffix(flags, repeatUserFlag(c.access.user)) + repeatUserFlag("root")
+		busiestClient = m.Top.Clients[0].Name
 	}
 
-	// Commands need an address that serves gRPC. The contact has sent metrics, but its URL may
-	// serve only HTTP pages.
+	// If members have withheld something from the operator, the commands name the user root.
+	flags, addedUserFlag := c.flags, ""
+	if cluster.NeedsUser() {
+		switch {
+		case c.access.user == "":
+			addedUserFlag = repeatUserFlag("root")
+		case c.loginErr == nil: // the given user is valid, but is no administrator
+			flags = strings.TrimSuffix(flags, repeatUserFlag(c.access.user)) + repeatUserFlag("root")
+		}
+	}
+
+	// Commands need an address that serves gRPC. They usually go to the contact, but its URL may
+	// serve only HTTP pages. Then they go to a member of the same cluster that has served a read.
 	contact := cmp.Or(cluster.Contact(), &diagnosis.Member{})
 	address := contact.Address
 	if !contact.Serves {
@@ -291,7 +295,7 @@ func (c *statusCall) placeholders(
 			}
 		}
 	}
-	access := "--endpoints=" + quote(address) + flags + user
+	access := "--endpoints=" + quote(address) + flags + addedUserFlag
 
 	return strings.NewReplacer(
 		"{member}", "member "+quote(cmp.Or(m.Name, m.ID, m.Address)),
@@ -305,12 +309,12 @@ func (c *statusCall) placeholders(
 		"{settings}", describeCorrections(cluster.Corrections(m)),
 		"{file}", quote(cmp.Or(m.CertificateFile, "the file of its --cert-file")),
 		"{left}", countDays(m.CertificateDays),
-		"{client}", "client "+quote(client),
+		"{client}", "client "+quote(busiestClient),
 		"{revision}", fmt.Sprintf("%.0f", contact.Metrics.Value("etcd_debugging_mvcc_current_revision")),
 		"{access}", access,
 		"{ctl}", "dolmen ctl "+access,
 		"{flags}", flags,
-		"{user}", user,
+		"{user}", addedUserFlag,
 	)
 }
 
@@ -462,16 +466,17 @@ func writeMembers(out io.Writer, members []*diagnosis.Member) {
 	// Each column is as wide as its widest cell, and two spaces follow it. Only the address is cut
 	// to fit the table into statusWidth.
 	const address = 1
-	widths, others := make([]int, len(rows[0])), 0
+	widths := make([]int, len(rows[0]))
+	otherColumnsWidth := 0
 	for column := range widths {
 		for _, row := range rows {
 			widths[column] = max(widths[column], utf8.RuneCountInString(row[column]))
 		}
 		if column != address {
-			others += widths[column] + 2
+			otherColumnsWidth += widths[column] + 2
 		}
 	}
-	widths[address] = min(widths[address], max(statusWidth-others-2, minName))
+	widths[address] = min(widths[address], max(statusWidth-otherColumnsWidth-2, minName))
 
 	for _, row := range rows {
 		row[address] = cutText(row[address], widths[address])

@@ -72,8 +72,9 @@ func (c *statusCall) runSecurity(ctx context.Context) (int, error) {
 		return statusUnchecked, err
 	}
 
-	// No member is probed if the members withhold their settings because the operator is no
-	// administrator.
+	// A member of this cluster that does not report its security settings is probed from outside.
+	// The exception is a call without an administrator: the members then withhold these
+	// settings on purpose, and none is probed.
 	var probes sync.WaitGroup
 	for _, m := range cluster.Members {
 		if !m.TellsSecurity() && !m.IsForeign && !cluster.WithholdsSecurity() {
@@ -101,7 +102,7 @@ func (c *statusCall) probe(ctx context.Context, m *diagnosis.Member) (p diagnosi
 	hasCertificate := err == nil && c.access.cert != ""
 	for _, url := range m.Listed.GetPeerURLs() {
 		switch {
-		case !strings.HasPrefix(url, "https:"):
+		case !strings.HasPrefix(url, "https:"): // without TLS, there are no certificates to probe
 		case c.peerPortAnswers(ctx, url, &tls.Config{}):
 			p.PeersNeedNoCertificate = true
 		case hasCertificate && c.peerPortAnswers(ctx, url, withCertificate):
@@ -117,7 +118,8 @@ func (c *statusCall) probe(ctx context.Context, m *diagnosis.Member) (p diagnosi
 // is not used, because it adds an entry to the raft log.
 func (c *statusCall) probeAuthentication(ctx context.Context, url string) diagnosis.Exposure {
 	one := c.access.withoutUser()
-	one.endpoints, one.token = []string{url}, diagnosis.StatusMark
+	one.endpoints = []string{url}
+	one.token = diagnosis.StatusMark // a fixed text that is no valid token
 	client, err := one.connect(nil, nil)
 	if err != nil {
 		return diagnosis.Unknown

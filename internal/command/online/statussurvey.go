@@ -65,9 +65,11 @@ func (c *statusCall) survey(ctx context.Context) *diagnosis.Cluster {
 	s.start(ctx, c.client.urls)
 	s.requests.Wait()
 
-	// All requests have ended, so s.mu needs no lock. A member that lags may not know the newest
-	// password. So the password is wrong only if no member has accepted it.
+	// All requests have ended, so s.mu needs no lock.
 	c.loginErr = s.mu.loginErr
+
+	// A member that lags may not know the newest password. So the password is wrong only if no
+	// member that serves reads has accepted it. A page lists the members only for a valid user.
 	isRefused := func(a diagnosis.Answer) bool { return a.Page != nil && a.Page.WrongPassword }
 	isAccepted := func(a diagnosis.Answer) bool { return a.Page != nil && a.Page.Members != nil && a.Serves }
 	if slices.ContainsFunc(s.mu.answers, isRefused) && !slices.ContainsFunc(s.mu.answers, isAccepted) {
@@ -231,7 +233,8 @@ func (s *survey) askMetrics(ctx context.Context, conn *grpc.ClientConn, a *diagn
 	}
 
 	reason := explainSilence(failure)
-	if err := s.askOverGRPC(ctx, conn, a, true); err == nil || isRefusal(err) {
+	const lacksMetrics = true
+	if err := s.askOverGRPC(ctx, conn, a, lacksMetrics); err == nil || isRefusal(err) {
 		a.Unread = reason // the member answers, but this URL serves gRPC without HTTP pages
 		return false
 	}
@@ -254,7 +257,9 @@ func (s *survey) askPages(ctx context.Context, conn *grpc.ClientConn, a *diagnos
 
 	switch {
 	case errors.Is(err, errNoPage):
-		_ = s.askOverGRPC(ctx, conn, a, false) // returns nil for a member that has metrics
+		// The member runs etcd or an older version, so its list of members must come over gRPC.
+		const lacksMetrics = false
+		_ = s.askOverGRPC(ctx, conn, a, lacksMetrics) // it fails only if lacksMetrics is set
 	case err != nil:
 		a.Unread = explainSilence(err)
 	}
@@ -263,17 +268,19 @@ func (s *survey) askPages(ctx context.Context, conn *grpc.ClientConn, a *diagnos
 // readStatusPage adds the status page of a member, and the members that it lists, to the answer.
 // The error is errNoPage if the member has no such page.
 func (s *survey) readStatusPage(ctx context.Context, a *diagnosis.Answer) error {
-	// The password is preferred to a login, which is a write and needs a majority. Basic
-	// authentication cannot carry a user name with a colon.
+	// The password is preferred to a login, which is a write and needs a majority. But the console
+	// that a member serves uses only tokens, and basic authentication cannot carry a user name with
+	// a colon. client.token becomes the Authorization header in either case.
 	client, url := *s.anonymous, a.Address
-	usesPassword := s.access.user != "" && s.access.token == "" && s.access.browser == nil
+	isMemberConsole := s.access.browser != nil
+	usesPassword := s.access.user != "" && s.access.token == "" && !isMemberConsole
 	switch {
 	case !s.mayGetCredentials(url): // the request stays anonymous
 	case s.prefersToken && s.client.token != "":
 		client.token = s.client.token
 	case usesPassword && !strings.Contains(s.access.user, ":"):
 		client.token = "Basic " + base64.StdEncoding.EncodeToString([]byte(s.access.user+":"+s.access.password))
-	default:
+	default: // the existing token, that of a new login, or "" without a user
 		client.token = s.logIn()
 	}
 

@@ -84,13 +84,15 @@ func (f *topFlags) showTop(p *command.Process, m *memberClient) error {
 				if err != nil {
 					return "", err
 				}
+				fitted := truncateLists(page, distributeLines(page, height))
+				nameWidth := max(width-numbersWidth, minName)
 				var text bytes.Buffer
-				err = writeTop(&text, truncateLists(page, distributeLines(page, height)),
-					max(width-numbersWidth, minName))
+				err = writeTop(&text, fitted, nameWidth)
 				return text.String(), err
 			})
 		})
 	}
+
 	page, err := m.fetchTop(context.Background())
 	if err != nil {
 		return err
@@ -98,7 +100,8 @@ func (f *topFlags) showTop(p *command.Process, m *memberClient) error {
 	if f.format == command.FormatJSON {
 		return json.NewEncoder(p.Stdout).Encode(page)
 	}
-	return writeTop(p.Stdout, truncateLists(page, func(length int) int { return min(length, topRows) }), math.MaxInt)
+	shortened := truncateLists(page, func(length int) int { return min(length, topRows) })
+	return writeTop(p.Stdout, shortened, math.MaxInt) // without a window, names are not cut
 }
 
 // minInterval is the shortest refresh interval. It keeps "top" itself from loading the member.

@@ -156,7 +156,7 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 		Leased:       f.leased,
 		Dir:          f.archive.scratch,
 	}
-	if goal.end != nil {
+	if goal.end != nil { // --changed-between
 		u.Window = &revert.Window{
 			End: goal.end.state(),
 			ListDeleted: func(ctx context.Context, fn func(key []byte)) error {
@@ -171,8 +171,8 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 	if err != nil {
 		return err
 	}
-	if list.created+list.changed+list.deleted == 0 {
-		if list.isEmpty() {
+	if list.created+list.changed+list.deleted == 0 { // there is nothing to write
+		if list.isEmpty() { // no key was skipped either, so the user may have named the wrong keys
 			now := &pastState{revisionTime: revisionTime{Revision: c.current}}
 			fmt.Fprint(messages, c.explainAbsence(cmd.Context(), k, goal.to, now))
 		}
@@ -189,11 +189,18 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 		}
 	}
 	err = f.RunInterruptible(cmd.Context(), func(ctx context.Context) error { return f.write(ctx, u, goal) })
+	return f.adviseOnNoRoom(err, cmd, c, u)
+}
 
-	// The usual remedy for a lack of room is a compaction, which would remove the target, unless
-	// that was saved from an archive. A NoRoomError, for a prefix, already warns of it.
-	isPrefixFull := errors.As(err, new(*revert.NoRoomError))
-	isQuotaFull := errors.Is(err, rpctypes.ErrNoSpace) && u.Target.Saved == nil
+// adviseOnNoRoom adds advice to the error of an undo that has exceeded the quota or the limit of a
+// prefix. It returns other errors, and nil, unchanged.
+//
+// The usual remedy for a lack of room is a compaction, but that would remove the values to restore.
+// So the advice is to export them first. Values that were read from an archive are not at risk.
+func (f *undoFlags) adviseOnNoRoom(err error, cmd *cobra.Command, c *pastClient, u *revert.Undo) error {
+	isFromArchive := u.Target.Saved != nil
+	isPrefixFull := errors.As(err, new(*revert.NoRoomError)) // its text already warns against a compaction
+	isQuotaFull := errors.Is(err, rpctypes.ErrNoSpace) && !isFromArchive
 	if !isPrefixFull && !isQuotaFull {
 		return err
 	}
@@ -202,17 +209,17 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 			"or first save the keys", err)
 	}
 	return fmt.Errorf("%w\nThis command saves the keys. After a compaction, \"dolmen import\" writes them back:\n  %s",
-		err, f.exportCommand(cmd, c, k, u.Target.Revision))
+		err, f.exportCommand(cmd, c, u.Keys, u.Target.Revision))
 }
 
 // exportCommand returns the command that saves the keys as they were at a revision.
 func (f *undoFlags) exportCommand(cmd *cobra.Command, c *pastClient, k revert.Keys, revision int64) string {
 	keys := command.Quote(k.Start)
-	if k.End != "" {
+	if k.End != "" { // the keys were named with --prefix
 		keys = "--prefix=" + command.Quote(prefixAsArgument(k.Start))
 	}
 	export := fmt.Sprintf("export %s --rev=%d -o revision-%[2]d.json", keys, revision)
-	if f.leased || f.withoutLease {
+	if f.leased || f.withoutLease { // the undo restores keys that had a lease, so the file needs them
 		export += " --include-leased"
 	}
 

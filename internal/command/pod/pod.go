@@ -80,9 +80,10 @@ func Prepare(ctx context.Context, cfg *config.Config, lg *zap.Logger, environ []
 				"configmap %s` and `kubectl delete pod --selector app=%s`", recordName(p.release()), p.release())))
 	}
 
-	// The volume is empty, so the data that the member now gets is newer than the record, which
-	// names cfg.Pod.Cluster. Note this, so that checkCluster accepts the data at later starts.
-	if v.note.NewerThan == cfg.Pod.Cluster {
+	// cfg.Pod.Cluster is the cluster that the record, a ConfigMap of the release, names at present.
+	// The volume is empty, so the data that the member now gets is newer than that record. The
+	// volume's note stores this fact, so that checkCluster accepts the data at later starts.
+	if v.note.NewerThan == cfg.Pod.Cluster { // an earlier start has stored it
 		return p, nil
 	}
 	return p, v.update(func(n *note) { n.NewerThan = cfg.Pod.Cluster })
@@ -93,16 +94,17 @@ func (p *Pod) release() string {
 	return cmp.Or(p.cfg.Pod.Release, strings.TrimSuffix(strings.TrimRight(p.cfg.Name, "0123456789"), "-"))
 }
 
-// checkCluster returns an error if the record names another cluster than the data, and the data is
-// older than the record. Such volumes have missed a restore, and could be a majority of their old
-// cluster. A record for another data directory does not count, because the operator has chosen this
-// one.
+// checkCluster returns an error if the volume has missed a restore: the release's record (a
+// ConfigMap) names another cluster than the data, and the data is older than the record. Such
+// volumes could form a majority of their old cluster.
 func (p *Pod) checkCluster() error {
 	recorded := p.cfg.Pod.Cluster
 	recordedDir, _, _ := strings.Cut(recorded, ":") // the form is DIRECTORY:ID
-	isDataNewer := recorded == p.volume.note.NewerThan
-	if recordedDir != filepath.Base(p.volume.dir) || isDataNewer {
-		return nil
+	if recordedDir != filepath.Base(p.volume.dir) {
+		return nil // there is no record, or the operator has chosen another data directory since
+	}
+	if recorded == p.volume.note.NewerThan {
+		return nil // the volume got its data when the record already named that cluster
 	}
 
 	id := p.volume.readCluster()
@@ -158,9 +160,10 @@ func (p *Pod) checkScheme() error {
 		return nil
 	}
 
-	// A single member has no peers, so it can run with the other scheme. Older programs allowed
-	// that, and a member that already runs so keeps running. A new switch is refused, because
-	// members that join later would get the old URL.
+	// TLS was switched on or off. A single member has no peers, so it would still work, and older
+	// versions allowed the switch. A single member therefore keeps running if its last recorded
+	// scheme already differs from its stored URL. A new switch is refused, because members that
+	// join later would get the old URL.
 	wasSwitchedEarlier := p.volume.note.Scheme != storedURL.Scheme
 	if len(p.cfg.Join) == 1 && wasSwitchedEarlier {
 		return nil
@@ -173,9 +176,9 @@ func (p *Pod) checkScheme() error {
 // claim returns the name of this pod's PersistentVolumeClaim.
 func (p *Pod) claim() string { return "data-" + p.cfg.Name }
 
-// Attend writes the record when the member serves, and notes on the volume if the member is
-// removed. It returns when the member has stopped. The caller must end ctx before it stops the
-// member.
+// Attend writes the record, a ConfigMap which says that the cluster exists, when the member serves.
+// It notes on the volume if the member is removed, and returns when the member has stopped. The
+// caller must end ctx before it stops the member.
 func (p *Pod) Attend(ctx context.Context, m Member) error {
 	select {
 	case <-m.Done():
@@ -193,7 +196,8 @@ func (p *Pod) Attend(ctx context.Context, m Member) error {
 	}
 
 	// A member that has stopped without an error and without being asked to was removed.
-	if ctx.Err() != nil || m.Err() != nil {
+	wasRemoved := ctx.Err() == nil && m.Err() == nil
+	if !wasRemoved {
 		return nil
 	}
 	return p.volume.update(func(n *note) { n.Removed = true })

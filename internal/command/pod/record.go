@@ -47,7 +47,7 @@ func (p *Pod) recordedPoints() []string {
 
 // keepRecord tries to write the record until it succeeds, ctx ends or done is closed.
 func (p *Pod) keepRecord(ctx context.Context, done <-chan struct{}) {
-	if p.cfg.Pod.Release == "" {
+	if p.cfg.Pod.Release == "" { // this pod is configured to write no record
 		return
 	}
 
@@ -75,8 +75,9 @@ func (p *Pod) keepRecord(ctx context.Context, done <-chan struct{}) {
 // object is a JSON object.
 type object = map[string]any
 
-// writeRecord records that the cluster of the member exists and which one it is. It also adds the
-// points that only this volume knows.
+// writeRecord writes to the release's ConfigMap that the cluster of the member exists, and which
+// one it is. The ConfigMap also lists the backup points that must not be restored again.
+// writeRecord adds those that only this volume knows.
 func (p *Pod) writeRecord(ctx context.Context) error {
 	cluster := p.volume.readCluster()
 	if cluster == 0 {
@@ -159,8 +160,8 @@ func (p *Pod) connect() (*apiClient, error) {
 	}, nil
 }
 
-// call sends a request, and decodes the response into result. patch is nil, or is applied by
-// the server.
+// call sends a request, and decodes the response into result. patch is the object for a server-side
+// apply, or nil for a request without a body.
 func (c *apiClient) call(ctx context.Context, method, path string, patch object, result any) (err error) {
 	var body []byte
 	if patch != nil {

@@ -87,6 +87,8 @@ func (p *Pod) restoreOnce(ctx context.Context) (err error) {
 // plan sets r.founders and r.hasStaged, and returns what the flags and the volume say about the
 // restore.
 func (r *restore) plan() (s situation, err error) {
+	// The record is the ConfigMap of the release. It lists the points that were already restored,
+	// and names the cluster that runs (r.cfg.Pod.Cluster).
 	point := r.point.String()
 	isRecorded := slices.Contains(r.recordedPoints(), point)
 	s.dataCluster = r.volume.readCluster()
@@ -94,8 +96,9 @@ func (r *restore) plan() (s situation, err error) {
 	s.isCurrent = isRecorded && r.volume.nameCluster(s.dataCluster) == r.cfg.Pod.Cluster
 	r.hasStaged.Store(files.Exists(r.volume.fsys, datadir.MemberDir(r.volume.stagedDir(point))))
 
-	// The cluster may have been restored with fewer members, and have grown since. So each prefix
-	// of --join gives a possible cluster ID. The last iteration leaves all founders in r.founders.
+	// A cluster's ID depends on its initial members. The cluster may have been restored with fewer
+	// pods, and have grown since. So the loop computes the ID for the first pod of --join, then for
+	// the first two, and so on. The last iteration leaves all founders in r.founders.
 	urls := types.URLsMap{}
 	for _, u := range r.cfg.Join {
 		urls[u.Host] = types.URLs{u}
@@ -129,13 +132,14 @@ func (r *restore) awaitVerdict(ctx context.Context, client *peers.Client, s situ
 		}
 
 		switch v, awaited := s.decide(); {
-		case v != wait && v != stage:
+		case v != wait && v != stage: // all other verdicts are final
 			return v, nil
 		case v == wait && !slices.Equal(awaited, logged):
 			logged = awaited
 			r.lg.Info("this pod is prepared for the restore, and waits for others", zap.Strings("for", awaited))
 		case v == stage && time.Now().After(nextAttempt):
-			// The next call of decide sees the result. errUsed is a finding, not a failure.
+			// The next call of decide sees the result. errUsed is no failure: it says that a
+			// cluster has already run from the point, which decide must know.
 			err := r.stage(ctx)
 			s.wasUsed = errors.Is(err, errUsed)
 			r.hasStaged.Store(err == nil)
@@ -161,11 +165,12 @@ func (r *restore) askFounders(ctx context.Context, client *peers.Client, cluster
 		cluster, err := client.Candidate(ctx, f.url, &answer)
 		f.hasStaged = err == nil && answer.Point == r.point.String()
 
-		// Only the list of a member that has applied its log shows which members have run.
-		if slices.Contains(clusters, cluster) {
+		// cluster is 0 if the pod does not answer, or belongs to no cluster yet.
+		if slices.Contains(clusters, cluster) { // the pod runs a member of the restored cluster
 			f.cluster = cluster
-			if known, err := client.Members(ctx, f.url); err == nil && known.ID == cluster && known.LogApplied {
-				f.members = known.Members
+			// Its list shows which members have run only after it has applied its log.
+			if list, err := client.Members(ctx, f.url); err == nil && list.ID == cluster && list.LogApplied {
+				f.members = list.Members
 			}
 		}
 		all = append(all, f)

@@ -127,9 +127,11 @@ func (v *volume) moveRemoved() error {
 // commits this: if a crash follows, openVolume moves the directories. recorded is the cluster that
 // the record names.
 func (v *volume) settle(point string, by verdict, recorded string) error {
-	// A staged directory of a settled point replaces the data directory. So it must have its final
-	// content before the note is written: the point, nothing for startEmpty, or no directory at all
-	// if the data stays.
+	// Once the note lists the point, its staged directory replaces the data directory. So the
+	// staged directory gets its final form first:
+	//   - takeStaged: it stays as it is, with the restored data.
+	//   - startEmpty: it becomes empty.
+	//   - keepData and skipPoint: it is removed, so that the present data stays.
 	staged := v.stagedDir(point)
 	if by != takeStaged {
 		if err := errors.Join(v.fsys.RemoveAll(staged), files.SyncParent(v.fsys, staged)); err != nil {
@@ -143,7 +145,7 @@ func (v *volume) settle(point string, by verdict, recorded string) error {
 	}
 
 	switch by {
-	case skipPoint:
+	case skipPoint: // the point is not added to n.Points, so the next start decides again
 		return v.update(func(n *note) { n.Used = union(n.Used, []string{point}) })
 	case keepData:
 		return v.update(func(n *note) { n.Points = append(n.Points, point) })

@@ -85,6 +85,8 @@ func newRewrite[Q, S proto.Message](toMember func(Q), toClient func(S)) rewrite 
 // forwardingDesc returns a copy of a member's service description whose handlers forward to
 // members.
 func (f *forwarder) forwardingDesc(member *grpc.ServiceDesc) (*grpc.ServiceDesc, error) {
+	// The handlers do not call the registered server, so HandlerType is an interface that any value
+	// implements.
 	own := &grpc.ServiceDesc{ServiceName: member.ServiceName, HandlerType: (*any)(nil), Metadata: member.Metadata}
 	for _, m := range member.Methods {
 		change, err := f.rewriteOf(member.ServiceName, m.MethodName)
@@ -402,7 +404,8 @@ func makeLinearizable(req proto.Message) bool {
 	case *pb.TxnRequest:
 		for _, ops := range [][]*pb.RequestOp{r.Success, r.Failure} {
 			for _, op := range ops {
-				reads = append(reads, op.GetRequestRange()) // nil for other operations, which is not serializable
+				// An operation that is no range adds nil, which fails the check below.
+				reads = append(reads, op.GetRequestRange())
 			}
 		}
 	}

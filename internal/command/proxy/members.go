@@ -70,7 +70,7 @@ func (g *GRPCProxy) clientForItself(ctx context.Context) (*clientv3.Client, erro
 	}
 
 	useNamespace(client, g.cfg.Namespace)
-	client.SetEndpoints(g.client.Endpoints()...)
+	client.SetEndpoints(g.client.Endpoints()...) // cfg has only the endpoints from the proxy's start
 	o.client = client
 	return client, nil
 }
