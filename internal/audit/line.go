@@ -61,7 +61,7 @@ func (r *Record) appendPart(b []byte, part int, operations []Operation) (_ []byt
 		o.b = append(o.b, r.details...)
 	}
 
-	// A request that has changed nothing gets a single short line. Operations that do not fit into
+	// A refused or anonymous request gets a single short line. Operations that do not fit into
 	// it are only counted. For other requests, they continue in the next line.
 	if r.Refused || r.Anonymous {
 		omitted := o.appendOperations(operations, maxRefusedKey, start+maxRefusedEnd)
