@@ -92,8 +92,9 @@ func (r *reader) newUndo(ctx context.Context, s selection, target revert.State, 
 	}, r.badNumber
 }
 
-// newRestore is newUndo with the further parameters of "What changed?". The parameter only limits
-// the undo to deleted keys, and until limits it to the changes up to that revision.
+// newRestore is newUndo with the further parameters of "What changed?". With the parameter "only",
+// the undo restores only deleted keys. With "until", it takes back only the changes up to that
+// revision.
 func (r *reader) newRestore(
 	ctx context.Context, s selection, target revert.State, preview int64,
 ) (*revert.Undo, error) {
@@ -113,7 +114,7 @@ func (r *reader) newRestore(
 		}
 		u.Window = &revert.Window{End: revert.State{Revision: until}, ListDeleted: listDeleted}
 	}
-	return u, r.badNumber
+	return u, r.badNumber // set if a number in the address is malformed
 }
 
 // discard closes the owner of a temporary file. An error does not matter, because the file has no
@@ -141,15 +142,17 @@ func (r *reader) readChanges(ctx context.Context) (page, error) {
 	for _, c := range [][2]string{{"10m", r.say("10 minutes")}, {"1h", r.say("1 hour")}, {"24h", r.say("1 day")}} {
 		body.Choices = append(body.Choices, link{c[1], r.addressOf(s, "changed", "since", c[0]), c[0] == body.Since})
 	}
-	p.Retry = body
+	p.Retry = body // after an error, the page still offers to choose another time
 
 	since, exact, err := r.parseSince()
 	if err != nil {
 		return p, err
 	}
-	p.Command = r.undoCommand(s, exact, "")
+	p.Command = r.undoCommand(s, exact, "") // shown if the state cannot be found
 	body.State, err = r.cluster.FindState(ctx, s.keys(), since)
 	if missing := new(MissingStateError); errors.As(err, &missing) {
+		// The cluster lacks the requested state. Show its oldest state instead, and the command
+		// that reads the requested one from the archive.
 		body.State, err = r.findOldest(ctx, s)
 		body.Missing = &missingState{IsKnown: missing.Archive != ""}
 		body.Missing.Command = r.undoCommand(s, exact,
@@ -211,16 +214,20 @@ func (r *reader) offerRestore(ctx context.Context, body *changesPage, exact stri
 	if len(body.Rows) == 1 {
 		body.Rows[0].IsOpen = true
 	}
-	if body.Missing != nil { // the user has not asked for this state
+
+	// If the page shows the oldest state instead of the requested one, it has no form. It only
+	// links to the page that restores the oldest state.
+	if body.Missing != nil {
 		body.Missing.Oldest = r.addressOf(s, "changed", "since", exact)
 		return
 	}
 
 	hasDeletedAndOthers := body.Deleted > 0 && body.Created+body.Changed > 0
-	if hasDeletedAndOthers || r.isOn("only") {
+	if hasDeletedAndOthers || r.isOn("only") { // a chosen option stays, so that it can be turned off
 		body.Options = append(body.Options, r.newOption("changed", "only", r.say("Only deleted keys")))
 	}
 	r.offerLeaseOptions(body.plan, "changed")
+	// An undo gets no form if it would also take back other clients' writes (HasForeign).
 	if body.Writes == 0 || body.HasForeign() || !r.mayWriteRange(ctx, s.keyRange()) {
 		return
 	}

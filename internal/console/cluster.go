@@ -298,7 +298,8 @@ func (r *reader) readUsers(ctx context.Context) (page, error) {
 	if status, err := c.AuthStatus(ctx); err == nil { // users without the role root may not be allowed to ask
 		body.IsOff = !status.Enabled
 	}
-	users, roles := []string{c.Username}, []string(nil)
+
+	var users, roles []string
 	all, err := c.UserList(ctx)
 	switch {
 	case err == nil:
@@ -308,7 +309,9 @@ func (r *reader) readUsers(ctx context.Context) (page, error) {
 		}
 		users, roles = all.Users, list.Roles
 	case c.Username != "" && isDenied(err):
+		// Show only the signed-in user. The next loop finds the roles of this user.
 		body.IsLimited = true
+		users = []string{c.Username}
 		p.Command = r.cluster.Command("ctl user get", c.Username)
 	default:
 		return p, err

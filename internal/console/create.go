@@ -89,7 +89,8 @@ func (g *registryGuard) findReason(ctx context.Context, c revert.Change) string 
 	return ""
 }
 
-// isInRegistry reports whether checkCreatable refuses a key.
+// isInRegistry reports whether checkCreatable refuses a key. It caches the answer for the key's
+// folder. If the cluster cannot be asked, it returns false and records the error in g.err.
 func (g *registryGuard) isInRegistry(ctx context.Context, key string) bool {
 	end := 0 // key[:end] ends with a registry folder, or is empty if the key is in none
 	for _, folder := range registryFolders {

@@ -67,7 +67,9 @@ func (r *reader) newEditPage(key string, current *mvccpb.KeyValue, value string)
 	if current.Lease != 0 {
 		put += " --ignore-lease"
 	}
-	if len(value) <= maxCommandValue && !r.inspect(key, []byte(value)).IsSecret {
+	// A long or secret value stays out of the command line. The command then reads its input.
+	isValueInCommand := len(value) <= maxCommandValue && !r.inspect(key, []byte(value)).IsSecret
+	if isValueInCommand {
 		arguments = append(arguments, value)
 	}
 	p := r.newKeyPage(key, r.cluster.Command(put, arguments...))
@@ -78,9 +80,10 @@ func (r *reader) newEditPage(key string, current *mvccpb.KeyValue, value string)
 		Revision:   current.ModRevision,
 		IsRevealed: r.isRevealed,
 		IsSecret:   r.isRevealed || isSecretKey(key),
-		ReadsInput: len(arguments) == 1 && p.Command != "",
+		ReadsInput: !isValueInCommand && p.Command != "", // some keys fit in no command line
 	}
-	if current.ModRevision > 0 && r.isHidden(r.inspect(key, current.Value)) {
+	exists := current.ModRevision > 0
+	if exists && r.isHidden(r.inspect(key, current.Value)) {
 		body.Reveal = body.Address
 	}
 	p.Body = body
@@ -90,31 +93,50 @@ func (r *reader) newEditPage(key string, current *mvccpb.KeyValue, value string)
 // readEdit returns the form with the current value, or with that of an earlier revision.
 func (r *reader) readEdit(ctx context.Context) (page, error) {
 	key, revision := r.query.Get("key"), r.number("revision")
-	current, err := r.readEditable(ctx, key, 0)
-	shown := current // the version whose value the form has
-	if err == nil && revision > 0 {
-		shown, err = r.readEditable(ctx, key, revision)
-		if err == nil && shown.ModRevision == 0 {
-			err = refusal{http.StatusNotFound, errors.New("the key did not exist at this revision")}
-		}
-	}
-	if err == nil && !r.mayWrite(ctx, key) {
-		err = errWriteDenied
-	}
-	if err == nil && current.ModRevision == 0 {
-		err = r.checkCreatable(ctx, key)
-	}
+	current, shown, err := r.readEditVersions(ctx, key, revision)
 	if err != nil {
 		return r.newKeyPage(key, ""), err
 	}
 	p, body := r.newEditPage(key, current, string(shown.Value))
-	if shown.ModRevision > 0 && r.isHidden(r.inspect(key, shown.Value)) {
+	hasValue := shown.ModRevision > 0
+	if hasValue && r.isHidden(r.inspect(key, shown.Value)) {
+		// The page has a button that reveals the secret value, instead of the value.
 		body.Value, body.Reveal = "", r.address("edit", "key", key, "revision", formatNumber(revision))
 	}
 	if revision > 0 {
 		body.Restored = shown.ModRevision
 	}
 	return p, nil
+}
+
+// readEditVersions returns the current version of a key, and the version whose value the form
+// shows: the one at a revision, or for revision 0, the current one. It returns an error if the user
+// cannot change or create the key in the console.
+func (r *reader) readEditVersions(
+	ctx context.Context, key string, revision int64,
+) (current, shown *mvccpb.KeyValue, err error) {
+	if current, err = r.readEditable(ctx, key, 0); err != nil {
+		return nil, nil, err
+	}
+	shown = current
+	if revision > 0 {
+		if shown, err = r.readEditable(ctx, key, revision); err != nil {
+			return nil, nil, err
+		}
+		if shown.ModRevision == 0 {
+			return nil, nil, refusal{http.StatusNotFound, errors.New("the key did not exist at this revision")}
+		}
+	}
+
+	if !r.mayWrite(ctx, key) {
+		return nil, nil, errWriteDenied
+	}
+	if current.ModRevision == 0 { // the form would create the key
+		if err := r.checkCreatable(ctx, key); err != nil {
+			return nil, nil, err
+		}
+	}
+	return current, shown, nil
 }
 
 // mayWrite reports whether pages offer to change a key. If the roles of the user are unknown, they
@@ -126,7 +148,8 @@ func (r *reader) mayWrite(ctx context.Context, key string) bool {
 	return r.mayWriteRange(ctx, parseRange(key, ""))
 }
 
-// mayWriteRange is mayWrite for all keys of a range.
+// mayWriteRange is mayWrite for all keys of a range. If the roles of the user cannot be read, it
+// returns true, and the cluster decides on the write.
 func (r *reader) mayWriteRange(ctx context.Context, wanted keyRange) bool {
 	if r.isReadOnly || r.isStale {
 		return false
@@ -141,8 +164,8 @@ func (r *reader) mayWriteRange(ctx context.Context, wanted keyRange) bool {
 		return true
 	}
 
-	// The roles forbid the write, but they apply only while authentication is on. Only then can
-	// the request for its status be denied.
+	// The roles forbid the write, but they apply only while authentication is on. A denied
+	// AuthStatus also proves that authentication is on.
 	status, err := c.AuthStatus(ctx)
 	isEnforced := isDenied(err) || err == nil && status.Enabled
 	return !isEnforced
@@ -207,7 +230,7 @@ func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 		return p, 0, err
 	}
 	current, err := r.readEditable(ctx, key, 0)
-	if err == nil && current.ModRevision == 0 {
+	if err == nil && current.ModRevision == 0 { // the write would create the key
 		err = r.checkCreatable(ctx, key)
 	}
 	if err != nil {
@@ -230,7 +253,9 @@ func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 
 	p, body := r.newEditPage(key, current, value)
 	body.Begun, body.IsUnsent = shown, true
-	if r.query.Has("again") { // the button that leads back to the text
+	if r.query.Has("again") {
+		// The user has pressed "Change the text", which leads back to the first form. The value of
+		// this button is the revision on which the text is based.
 		body.Revision, body.Reveal = r.number("again"), ""
 		return p, 0, r.badNumber
 	}
@@ -238,7 +263,7 @@ func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 	// An equal value is no conflict: the form may be sent again because the response was lost.
 	body.IsSame = current.ModRevision > 0 && value == string(current.Value)
 	switch {
-	case current.ModRevision == shown || body.IsSame:
+	case current.ModRevision == shown || body.IsSame: // there is no conflict
 	case current.ModRevision == 0:
 		p.Error = "The key was deleted meanwhile. Nothing was written."
 	case shown == 0:
@@ -268,7 +293,7 @@ func (r *reader) undo(ctx context.Context) error {
 		return errUndoConflict
 	}
 	write := clientv3.OpDelete(key)
-	if current.Version > 1 {
+	if current.Version > 1 { // the key existed before the write
 		before, err := r.readEditable(ctx, key, revision-1)
 		if err != nil {
 			return err
@@ -276,7 +301,7 @@ func (r *reader) undo(ctx context.Context) error {
 		write = clientv3.OpPut(key, string(before.Value), clientv3.WithIgnoreLease())
 	}
 	written, err := r.writeIfAt(ctx, key, revision, write)
-	if err == nil && written == 0 {
+	if err == nil && written == 0 { // another client has just changed the key
 		return errUndoConflict
 	}
 	return err
@@ -286,12 +311,17 @@ func (r *reader) undo(ctx context.Context) error {
 // key, which offer to undo it.
 func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *session) {
 	rd, signedIn, err := s.openReader(r, current)
-	// A form with only the field reveal asks for the secret value in the editor.
-	if err == nil && rd.isRevealed && len(r.PostForm) == 1 {
+	// A form with only the field "reveal" changes nothing. It asks for the editor with the secret
+	// value.
+	onlyReveals := rd.isRevealed && len(r.PostForm) == 1
+	if err == nil && onlyReveals {
 		s.servePage(w, r, current, "edit")
 		return
 	}
-	p, written := page{}, int64(0)
+
+	// Errors from here on, and that of openReader, all lead to the failure page below.
+	var p page
+	var written int64 // the revision of an edit's write, 0 without one
 	isUndo := rd.query.Has("undo")
 	if err == nil {
 		ctx, cancel := context.WithTimeout(r.Context(), pageTimeout)
@@ -314,7 +344,7 @@ func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *sess
 	case written > 0 || isUndo:
 		redirect(w, rd.address("versions", "key", rd.query.Get("key"), "written", formatNumber(written), "undone",
 			formatNumber(rd.number("undo"))))
-	case rd.query.Has("again"):
+	case rd.query.Has("again"): // the user goes back from the difference to the text
 		writePage(w, r, http.StatusOK, "edit", p)
 	default:
 		writePage(w, r, http.StatusOK, "difference", p)

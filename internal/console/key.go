@@ -33,6 +33,7 @@ type keyPage struct {
 	Longer       string // the address of the keys that begin with this name
 }
 
+// readKey returns the page with a key and its value at the parameter "revision", 0 for now.
 func (r *reader) readKey(ctx context.Context) (page, error) {
 	key, revision := r.query.Get("key"), r.number("revision")
 	get := "ctl get"
@@ -55,19 +56,23 @@ func (r *reader) readKey(ctx context.Context) (page, error) {
 		body.Key = res.Kvs[0]
 		body.Value = r.inspect(key, body.Key.Value)
 	}
-	if revision == 0 {
+	isCurrent := revision == 0
+	if isCurrent {
 		r.offerKeyActions(ctx, body, key)
 	}
 	if body.Key == nil {
 		return p, nil
 	}
-	if body.Key.Lease != 0 && revision == 0 && !r.isStale { // only the leader knows the time
+
+	// Only the leader knows the remaining time of a lease, so a stale page does not ask for it.
+	if body.Key.Lease != 0 && isCurrent && !r.isStale {
 		body.Remaining = r.readRemaining(ctx, clientv3.LeaseID(body.Key.Lease))
 	}
 	address := func(view string) string {
 		return r.address("key", "key", key, "revision", formatNumber(revision), "as", view)
 	}
 	if r.isHidden(body.Value) {
+		// Neither the page nor its command shows a secret value. A button reveals it.
 		body.Reveal, body.Views = address(r.query.Get("as")), []link{
 			{Text: r.say("Value"), Address: address(""), IsCurrent: true},
 		}
@@ -158,18 +163,17 @@ func (r *reader) readVersions(ctx context.Context) (page, error) {
 	body := &versionsPage{IsFirstPage: at == 0, Now: r.address("key", "key", key)}
 	body.Changed = r.address("changed", "key", key, "since", "24h")
 	var deletions []int64
-	var err error
-	if r.query.Has("deleted") {
-		deletions, err = r.findDeletions(ctx, body, key, at)
+	if r.query.Has("deleted") { // the user has asked for the search for deletions
+		var err error
+		if deletions, err = r.findDeletions(ctx, body, key, at); err != nil {
+			return p, err
+		}
 	}
-	if err == nil {
-		err = r.walkVersions(ctx, body, key, at, deletions)
-	}
-	if err != nil {
+	if err := r.walkVersions(ctx, body, key, at, deletions); err != nil {
 		return p, err
 	}
 	r.describeVersions(ctx, body, key)
-	if body.Reveal != "" {
+	if body.Reveal != "" { // the page hides secret values, so its command omits --diff
 		p.Command = r.cluster.Command("history", key)
 	}
 	r.offerChanges(ctx, body, key)
@@ -190,7 +194,8 @@ func (r *reader) readVersions(ctx context.Context) (page, error) {
 func (r *reader) findDeletions(
 	ctx context.Context, body *versionsPage, key string, last int64,
 ) (revisions []int64, err error) {
-	// The request checks the permission, and renews an expired token. A watch does not.
+	// Get returns the current revision. Unlike the watch below, it also checks the permission and
+	// renews an expired token.
 	now, err := r.cluster.API().Get(ctx, key, clientv3.WithCountOnly())
 	if err != nil {
 		return nil, err
@@ -200,7 +205,8 @@ func (r *reader) findDeletions(
 	found := 0
 	last = min(cmp.Or(last, now.Header.Revision), now.Header.Revision) // the watch would wait for a future revision
 	compacted, err := r.cluster.ListDeletions(reading, key, last, func(revision int64) error {
-		revisions = append(revisions[max(len(revisions)-pageVersions, 0):], revision) // enough for a page
+		// Keep only the newest deletions: those that fill a page, and one more.
+		revisions = append(revisions[max(len(revisions)-pageVersions, 0):], revision)
 		if found++; found == maxDeletions {
 			cancel()
 		}
@@ -218,9 +224,12 @@ func (r *reader) findDeletions(
 }
 
 // walkVersions adds the rows of a page, beginning with the version that was current at a revision,
-// 0 for now. Where the key did not exist, it goes on with the last of the deletions before.
+// 0 for now. deletions has revisions that have deleted the key, in ascending order. At a revision
+// at which the key did not exist, the walk continues with the preceding deletion, if it is known.
 func (r *reader) walkVersions(ctx context.Context, body *versionsPage, key string, at int64, deletions []int64) error {
-	next := func(deleted string) string {
+	// nextPage returns the address of the page that begins where the walk is at the time of the
+	// call. If deleted is not empty, that page searches for deletions.
+	nextPage := func(deleted string) string {
 		return r.address("versions", "key", key, "at", formatNumber(at), "deleted", deleted)
 	}
 	size, until := 0, time.Now().Add(listTime)
@@ -228,7 +237,7 @@ func (r *reader) walkVersions(ctx context.Context, body *versionsPage, key strin
 		res, err := r.keys().Get(ctx, key, clientv3.WithRev(at))
 		if errors.Is(rpctypes.Error(err), rpctypes.ErrCompacted) {
 			body.IsCompacted = true
-			r.compareLast(body, &versionRow{})
+			r.compareLast(body, &versionRow{}) // the last row has no older version to compare with
 			return nil
 		}
 		if err != nil {
@@ -251,9 +260,9 @@ func (r *reader) walkVersions(ctx context.Context, body *versionsPage, key strin
 				// Offer the search for deletions, unless it has run or the history begins here.
 				if !r.query.Has("deleted") && at > 1 {
 					if body.IsFirstPage && len(body.Rows) == 0 {
-						at = 0 // the next page has the first version, if there is one
+						at = 0 // the key is missing now, so the search is again a first page
 					}
-					body.Deleted = next("yes")
+					body.Deleted = nextPage("yes")
 				}
 				return nil
 			}
@@ -265,10 +274,12 @@ func (r *reader) walkVersions(ctx context.Context, body *versionsPage, key strin
 		isLarge := len(body.Rows) > 0 && size > versionBytes
 		isLate := len(body.Rows) >= minVersions && time.Now().After(until)
 		if isFull || isLarge || isLate {
-			body.Older, body.IsCompacted = next(r.query.Get("deleted")), false
+			body.Older = nextPage(r.query.Get("deleted"))
+			body.IsCompacted = false // findDeletions may have set it, but older versions still follow
 			return nil
 		}
-		body.Rows, at = append(body.Rows, row), row.Revision-1
+		body.Rows = append(body.Rows, row)
+		at = row.Revision - 1
 	}
 }
 
@@ -296,7 +307,7 @@ func (r *reader) describeVersions(ctx context.Context, body *versionsPage, key s
 		revisions = append(revisions, row.Revision)
 	}
 	var origins map[int64]Origin
-	if !r.isStale { // members would wait for the majority
+	if !r.isStale { // on a stale page, FindOrigins would wait for the missing majority
 		origins = r.cluster.FindOrigins(ctx, revisions)
 	}
 	for _, row := range body.Rows {
@@ -314,16 +325,18 @@ func (r *reader) describeVersions(ctx context.Context, body *versionsPage, key s
 // if the user may write the key.
 func (r *reader) offerChanges(ctx context.Context, body *versionsPage, key string) {
 	mayWrite := sync.OnceValue(func() bool { return r.mayWrite(ctx, key) })
-	// The editor would damage some values, and creates no key among the objects of Kubernetes.
-	// Such versions are restored by "What changed?", which writes the stored bytes.
-	isRefused := sync.OnceValue(func() bool { return r.checkCreatable(ctx, key) != nil })
+	isCreatable := sync.OnceValue(func() bool { return r.checkCreatable(ctx, key) == nil })
 	for i, row := range body.Rows {
-		switch isNewest := i == 0 && body.IsFirstPage; {
-		case isNewest && row.Revision == r.number("written") && mayWrite():
+		isNewest := i == 0 && body.IsFirstPage
+		isEarlierValue := !isNewest && !row.IsDeleted
+		switch {
+		case isNewest && row.Revision == r.number("written") && mayWrite(): // the user has just written it
 			body.Undo = r.address("edit", "key", key)
-		case !isNewest && !row.IsDeleted && row.Value.checkEditable() == nil && mayWrite() && !isRefused():
+		case isEarlierValue && row.Value.checkEditable() == nil && mayWrite() && isCreatable():
 			row.Restore = r.address("edit", "key", key, "revision", formatNumber(row.readAt))
-		case !isNewest && !row.IsDeleted && mayWrite():
+		case isEarlierValue && mayWrite():
+			// The editor would damage this value, or may not create the key. So "What changed?"
+			// restores the version, because it writes the stored bytes.
 			row.Restore = r.address("changed", "key", key, "since", formatNumber(row.readAt))
 		}
 	}

@@ -113,6 +113,8 @@ type keyRow struct {
 func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *session) {
 	c, _, err := current.connection(s.Connect)
 	rd, prefix := newReader(c, r.URL.Query(), chooseLanguage(r)), r.URL.Query().Get("prefix")
+
+	// The first error of the following steps is answered once, below.
 	var t *tree
 	var now int64 // the current revision
 	if err == nil {
@@ -133,9 +135,11 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 
 	w.Header().Set("Content-Type", "text/event-stream")
 	w.Header().Set("X-Accel-Buffering", "no") // nginx would keep the changes until its buffer is full
+
+	earliest := now - maxReplay // no watch goes further back
 	changes := &liveChanges{
 		reader: rd, filter: strings.ToLower(rd.query.Get("filter")), now: now, replayBytes: maxReplayBytes,
-		isCut: from < now-maxReplay, views: &s.liveViews,
+		isCut: from < earliest, views: &s.liveViews,
 	}
 	var watches sync.WaitGroup
 	defer watches.Wait()
@@ -154,7 +158,7 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 			return c.API().Watch(ctx, keys.Start, clientv3.WithRange(cmp.Or(keys.End, firstKey)),
 				clientv3.WithRev(from))
 		}
-		watches.Go(func() { changes.collect(ctx, max(from, now-maxReplay), watch) })
+		watches.Go(func() { changes.collect(ctx, max(from, earliest), watch) })
 		<-begun
 	}
 	rd.streamEvents(w, changes)
@@ -194,6 +198,8 @@ func (c *liveChanges) collect(ctx context.Context, from int64, watch watchFunc) 
 		}
 	})
 
+	// If read gives up earlier changes, it returns the revision at which a new watch continues.
+	// The next message then tells the browser that changes are missing.
 	next, err := c.read(ctx, from, watch, backlog)
 	for next > 0 {
 		c.mu.Lock()
@@ -217,8 +223,10 @@ func (c *liveChanges) read(
 ) (next int64, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	var received int64 // bytes
+	var received int64 // the bytes of all events of this watch
 	for res := range watch(ctx, from) {
+		// If the start of the watch is compacted, begin at the compaction instead. A compaction
+		// that overtakes a watch after its first events is an error.
 		if res.CompactRevision > from && received == 0 {
 			return res.CompactRevision, nil
 		}
@@ -234,7 +242,7 @@ func (c *liveChanges) read(
 		received += batch.bytes
 		isReplaying := res.Events[len(res.Events)-1].Kv.ModRevision < c.now
 		if isReplaying && received > c.replayBytes {
-			return c.now + 1, nil
+			return c.now + 1, nil // skip the remaining changes from before the stream began
 		}
 	}
 	return 0, err
@@ -246,13 +254,14 @@ func (c *liveChanges) add(events []*mvccpb.Event) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, e := range events {
+		// A message has room for liveEvents without a filter, and for filteredEvents with one.
 		if c.filter == "" && len(c.events) == liveEvents {
 			c.more++
 			continue
 		}
 
 		switch row := c.reader.describeEvent(e); {
-		case !strings.Contains(strings.ToLower(c.reader.formatRow(row)), c.filter): // it is left out
+		case !strings.Contains(strings.ToLower(c.reader.formatRow(row)), c.filter): // the filter drops it
 		case len(c.events) == filteredEvents:
 			c.more++
 		default:
@@ -266,9 +275,10 @@ func (c *liveChanges) take() liveMessage {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	message := liveMessage{Events: c.events, More: c.more, IsCut: c.isCut}
-	if skipped := int(c.skipped.Swap(0)); c.filter == "" {
+	skipped := int(c.skipped.Swap(0)) // events for which the backlog had no room
+	if c.filter == "" {
 		message.More += skipped
-	} else if skipped > 0 { // it is unknown how many of them pass the filter
+	} else if skipped > 0 { // the filter has not seen these events, so they cannot be counted
 		message.IsCut = true
 	}
 	if c.ended != nil {
@@ -315,7 +325,7 @@ func (r *reader) describeEvent(e *mvccpb.Event) keyRow {
 			row.Value.After += "…"
 		}
 	}
-	row.Value.bytes = nil // the row waits for the next message
+	row.Value.bytes = nil // the row is kept until the next message, and must not retain the value
 	return row
 }
 

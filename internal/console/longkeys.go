@@ -46,8 +46,9 @@ func abbreviateKey(key string) (beginning, sum string) {
 	return key[:maxWholeKey], hex.EncodeToString(hash[:])
 }
 
-// expandKey replaces the parameters of abbreviateKey by the whole key. It fails unless that key
-// exists. No page may use the parameter "key" before.
+// expandKey reverses abbreviateKey. If the address has only the beginning of a long key and its
+// checksum, expandKey finds the whole key in the cluster, and stores it in the parameter "key". It
+// fails unless that key exists. A page must call it before it reads this parameter.
 func (r *reader) expandKey(ctx context.Context) error {
 	sum := r.query.Get("sum")
 	if sum == "" {
@@ -59,7 +60,7 @@ func (r *reader) expandKey(ctx context.Context) error {
 		return err
 	}
 	for _, kv := range res.Kvs {
-		if _, has := abbreviateKey(string(kv.Key)); has == sum {
+		if _, keySum := abbreviateKey(string(kv.Key)); keySum == sum {
 			r.query.Set("key", string(kv.Key))
 			return nil
 		}

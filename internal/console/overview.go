@@ -77,8 +77,9 @@ func (r *reader) readOverview(ctx context.Context) (page, error) {
 		return page{Section: firstPage}, err
 	}
 
-	// If members withhold details from a browser without a user, a read finds out whether it must
-	// sign in. That needs a majority. Without one, the page shows what members tell all clients.
+	// Members may withhold details from a browser without a user. A trial read then finds out
+	// whether the cluster demands a sign-in. Signing in needs a majority, so without one, the page
+	// shows what members tell all clients.
 	contact := status.Cluster.Contact()
 	canSignIn := contact != nil && contact.Serves
 	if status.Cluster.NeedsUser() && r.cluster.API().Username == "" && canSignIn {
@@ -237,28 +238,30 @@ func describeData(m *diagnosis.Member, problems []Problem) *dataCard {
 func (r *reader) describeBackup(status *Status, now time.Time) backupCard {
 	card := backupCard{State: r.say("Unknown")}
 	var lag time.Duration
-	var full, verified time.Duration // the Unix times of the last full snapshot and tested restore
+	var full, verified time.Duration // when the last full snapshot and tested restore were, since 1970
 	seconds := func(n diagnosis.Number) time.Duration {
 		if n > 0 {
 			return time.Duration(n) * time.Second
 		}
-		return 0
+		return 0 // also for an unknown value, which is NaN
 	}
+	hasBackup := false // at least one member reports a backup
 	for _, m := range status.Cluster.Members {
 		if !m.IsForeign && m.BackupLag.IsKnown() {
-			card.Level, lag = levelGood, max(lag, seconds(m.BackupLag))
+			hasBackup = true
+			lag = max(lag, seconds(m.BackupLag))
 			full = max(full, seconds(m.Metrics.Value("dolmen_backup_last_full_timestamp_seconds")))
 			verified = max(verified, seconds(m.Metrics.Value("dolmen_backup_last_verified_timestamp_seconds")))
 		}
 	}
-	if card.Level == "" { // no member reports a backup
+	if !hasBackup {
 		if len(filterProblems(status.Problems, "no-backup")) > 0 {
 			card.State, card.Details = r.say("None"), []string{r.say("Set --backup-to on all members.")}
 		}
 		return card
 	}
 
-	card.State = r.say("Up to date")
+	card.Level, card.State = levelGood, r.say("Up to date")
 	if lag > 0 {
 		card.State = r.say("%s behind", r.formatAge(lag))
 	}

@@ -89,7 +89,8 @@ func writePage(w http.ResponseWriter, r *http.Request, status int, name string, 
 // answers with the form to sign in instead.
 func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *session, name string) {
 	read := pageReaders[name]
-	rd, signedIn, err := s.openReader(r, current) // a login has a timeout of its own
+	// openReader may log in, which has its own timeout. So the page's timeout begins after it.
+	rd, signedIn, err := s.openReader(r, current)
 	ctx, end := s.beginRequest(r.Context(), name)
 	defer end()
 	if err == nil && needsConnection(name) {
@@ -103,6 +104,8 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 		}
 		p.User, p.IsStale = rd.cluster.API().Username, rd.isStale
 	} else if name == firstPage {
+		// The session has no connection, as when the login lacks a majority. The overview can still
+		// ask the members without a login.
 		p, err = s.surveyInstead(ctx, rd, err)
 	}
 	p.CanSignIn, p.Separator = !signedIn, rd.separator
@@ -273,7 +276,8 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 	var entries []entry
 	var next string
 	t, err := r.readTree(ctx, func(t *tree) (err error) {
-		// The previous page has guessed how many bytes of from the keys of this page share.
+		// The parameter "shared" is the previous page's guess: the keys of this page begin with so
+		// many bytes of from. The list asks for these keys first, so that members count fewer keys.
 		t.split = withPrefix(from[:min(r.number("shared"), int64(len(from)))]).End
 		entries, next, err = t.listPage(ctx, prefix, from)
 		return err
@@ -293,12 +297,14 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 		body.Next = r.address("keys", "prefix", prefix, "from", next, "shared",
 			formatNumber(int64(guessShared(prefix, entries[0].Key, next))))
 	}
-	folder := 0 // the length of the folder's name. The prefix may go on with the beginning of a key
+
+	// Rows are named relative to their folder, which is the prefix up to its last separator.
+	folderLength := 0
 	if at := strings.LastIndex(prefix, r.separator); at >= 0 && r.separator != "" {
-		folder = at + len(r.separator)
+		folderLength = at + len(r.separator)
 	}
 	for _, e := range entries {
-		one := row{entry: e, Name: e.Key[folder:], Address: r.address("key", "key", e.Key)}
+		one := row{entry: e, Name: e.Key[folderLength:], Address: r.address("key", "key", e.Key)}
 		if e.IsFolder {
 			one.Address, one.Size = r.address("keys", "prefix", e.Key), r.address("size", "prefix", e.Key)
 		}
@@ -312,8 +318,8 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 }
 
 // offerFolderActions adds the addresses of the pages that read or change all keys with a prefix.
-// Reading roles goes through the cluster's log. So a list asks for the right to write only if it
-// had to read the roles anyway. Otherwise the next page asks.
+// Reading roles goes through the cluster's log. So it checks the permission to write only if the
+// list had to read the roles anyway (t.isLimited). Otherwise the linked page does the check.
 func (r *reader) offerFolderActions(ctx context.Context, body *keysPage, t *tree, prefix string) {
 	prefix = t.narrowPrefix(prefix)
 	body.Changed, body.Export = r.address("changed", "prefix", prefix), r.address("export", "prefix", prefix)

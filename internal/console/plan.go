@@ -184,6 +184,8 @@ func (r *reader) addStep(p *plan, s revert.Step) error {
 		row.Class, row.Kind, row.IsOpen = "changed", changed, true
 		p.Changed++
 	}
+	// A row that announces a write says so if the write is skipped. A row about the past keeps its
+	// kind, because that change has happened in any case.
 	if s.Skipped != "" && !p.isPast {
 		row.Class, row.Kind = "", r.say("stays")
 	}
@@ -343,7 +345,8 @@ func (s *Server) serveForm(
 	w http.ResponseWriter, r *http.Request, current *session, name string,
 	submit func(*reader, context.Context) (string, error),
 ) {
-	// A browser that stalls in its form must not have a turn yet.
+	// openReader reads the form. It comes before beginRequest, so that a browser that sends its
+	// form slowly does not occupy one of the few turns for bulk requests.
 	rd, signedIn, err := s.openReader(r, current)
 	ctx, end := s.beginRequest(r.Context(), name)
 	defer end()

@@ -17,7 +17,8 @@ type prefixRow struct {
 	Keys        int64
 }
 
-// describePrefixes returns the largest prefixes of a page, which may be nil.
+// describePrefixes returns rows for the largest prefixes, and for those that are near their limits.
+// page may be nil.
 func (r *reader) describePrefixes(page *diagnosis.PrefixPage) (rows []prefixRow) {
 	if page == nil {
 		return nil
@@ -32,16 +33,17 @@ func (r *reader) describePrefixes(page *diagnosis.PrefixPage) (rows []prefixRow)
 			Name: link{Text: u.Label()}, Bar: formatPercent(u.Bytes, page.Prefixes[0].Bytes),
 			Size: formatSize(u.Bytes), Keys: u.Keys,
 		}
-		if !u.Shared && u.Prefix != "" {
+		isSinglePrefix := !u.Shared && u.Prefix != "" // and not a sum of prefixes, or "other keys"
+		if isSinglePrefix {
 			row.Name.Address = r.address("keys", "prefix", prefix.Unescape(u.Prefix))
 		}
 		if u.Limit != nil {
 			row.Limit = u.Limit.String()
+			if u.Limit.Bytes > 0 || u.Limit.Keys > 0 { // only these limits have a share
+				row.Limit = r.say("%d%% of %s", int(100*u.Share()), row.Limit)
+			}
 		}
 
-		if u.Limit != nil && (u.Limit.Bytes > 0 || u.Limit.Keys > 0) {
-			row.Limit = r.say("%d%% of %s", int(100*u.Share()), row.Limit)
-		}
 		if u.Full {
 			row.Level = levelFull
 		} else if isNearLimit {

@@ -73,6 +73,8 @@ func (s *scan) run(ctx context.Context, t *tree, prefix string) (isDone bool, er
 			if s.endsPage() {
 				return false, nil
 			}
+
+			// The window has the keys that begin with the first s.shared bytes of from.
 			from := max(s.from, keys.Start)
 			window := keys.intersect(withPrefix(from[:min(s.shared, len(from))]))
 			s.pause()
@@ -81,12 +83,14 @@ func (s *scan) run(ctx context.Context, t *tree, prefix string) (isDone bool, er
 				return false, err
 			}
 			if s.seen == 0 {
-				s.counted = res.Count
+				s.counted = res.Count // continueScan may take this as the total
 			}
 			s.from = from
-			if res.More {
+			if res.More { // the window has more keys than one request lists
 				s.shared, widen = narrowWindow(s.shared, res), 1
 			}
+
+			// visitNames advances s.from. If it leaves keys unvisited, the page has ended.
 			if rest, err := s.visitNames(ctx, t.client, res.Kvs); err != nil || len(rest) > 0 {
 				return false, err
 			}
@@ -95,7 +99,7 @@ func (s *scan) run(ctx context.Context, t *tree, prefix string) (isDone bool, er
 			}
 
 			// The window has no further keys, so the next one begins at its end.
-			if window.End == keys.End {
+			if window.End == keys.End { // this range is done
 				break
 			}
 			s.from = window.End
@@ -124,6 +128,8 @@ func (s *scan) visitNames(
 	ctx context.Context, c clientv3.KV, names []*mvccpb.KeyValue,
 ) (rest []*mvccpb.KeyValue, err error) {
 	for len(names) > 0 && !s.endsPage() {
+		// part has the keys to visit now, and end is the first key after them. A scan with values
+		// visits only as many keys at a time as one request reads.
 		part, end := names, string(names[len(names)-1].Key)+"\x00"
 		if s.withValues {
 			if part, end, err = s.readValues(ctx, c, names); err != nil {
@@ -149,7 +155,8 @@ func (s *scan) visitNames(
 	return names, nil
 }
 
-// readValues reads the first of the listed keys with their values. It has read all keys before end.
+// readValues reads the first few of the listed keys with their values. part has all keys from
+// s.from on that are before end. It adapts s.values, so that responses have about scanBytes.
 func (s *scan) readValues(
 	ctx context.Context, c clientv3.KV, names []*mvccpb.KeyValue,
 ) (part []*mvccpb.KeyValue, end string, err error) {
@@ -160,7 +167,7 @@ func (s *scan) readValues(
 	if err != nil {
 		return nil, "", err
 	}
-	if res.More {
+	if res.More { // keys were created in the range since it was listed
 		end = string(res.Kvs[len(res.Kvs)-1].Key) + "\x00"
 	}
 	size := 0
@@ -299,7 +306,7 @@ func (r *reader) match(kv *mvccpb.KeyValue, wanted []byte, inName bool) (row key
 	if !inName {
 		v, text = r.inspect(key, kv.Value), kv.Value
 	}
-	at := -1
+	at := -1 // the position of the match in text
 	if v.Object != "" {
 		decoded := r.splitFields(v)
 		if at = bytes.Index(lowerASCII(decoded), wanted); at >= 0 {

@@ -17,6 +17,7 @@ func (s *Server) admit(w http.ResponseWriter, r *http.Request, name string) *ses
 	if s.Member != nil {
 		return s.admitAtMember(w, r, name)
 	}
+	// The console's root address with a one-time key opens a session.
 	if key := r.URL.Query().Get("key"); name == "" && key != "" && r.Method == http.MethodGet {
 		s.redeemKey(w, r, key)
 		return nil
@@ -25,6 +26,7 @@ func (s *Server) admit(w http.ResponseWriter, r *http.Request, name string) *ses
 	if current == nil {
 		p := page{Title: "This browser has no session", Body: ownAddress(r)}
 		r.Body = http.MaxBytesReader(w, r.Body, maxForm)
+		// If the session has ended during an edit, the page keeps the text that the user has sent.
 		if r.Method == http.MethodPost && name == "edit" && parseForm(r) == nil {
 			p.Unsent = newReader(nil, r.Form, english).keepUnsent()
 		}
@@ -64,14 +66,18 @@ func (s *Server) findSession(r *http.Request, name string) *session {
 	}
 	key := sessionKey{id: cookie.Value, certificate: host.CertificateOf(r)}
 
-	// A live view and the overview repeat their requests by themselves, so these are no sign of a
-	// user. The overview still keeps a session that has no password, as for a screen on a wall.
-	found := s.sessions.find(key, false)
+	found := s.sessions.find(key, false) // this leaves the idle time running
 	if found == nil {
 		return nil
 	}
+
+	// A live view and the overview repeat their requests by themselves, so these requests do not
+	// restart the idle time. The exception is the overview in a session that began without a user,
+	// so that it can stay on a screen on a wall.
+	isLiveView := name == "events"
 	isRenewal := name == firstPage && r.URL.Query().Has("renew")
-	if name == "events" || (isRenewal && found.owner != "") {
+	hasUser := found.owner != ""
+	if isLiveView || (isRenewal && hasUser) {
 		return found
 	}
 	return s.sessions.find(key, true) // this restarts the idle time

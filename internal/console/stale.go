@@ -64,13 +64,14 @@ type staleKV struct {
 // keys returns the client with which the page reads keys.
 func (r *reader) keys() clientv3.KV { return staleKV{r.cluster.API(), r} }
 
-// Get implements clientv3.KV.
+// Get implements clientv3.KV. It tries a linearizable read first. If that times out or finds no
+// leader, Get marks the page as stale. This read and all further ones are then serializable.
 func (kv staleKV) Get(ctx context.Context, key string, options ...clientv3.OpOption) (*clientv3.GetResponse, error) {
 	if r := kv.reader; !r.isStale {
 		confirming, cancel := context.WithTimeout(ctx, r.outage.chooseTimeout())
 		defer cancel()
 		res, err := kv.KV.Get(confirming, key, options...)
-		if ctx.Err() != nil {
+		if ctx.Err() != nil { // the page itself has ended, which says nothing about the majority
 			return res, err
 		}
 

@@ -35,6 +35,7 @@ func (r *reader) readExport(ctx context.Context) (page, error) {
 	p.Title = "Export"
 	body := exportPage{Cancel: r.showAddress(s)}
 
+	// The preview runs an export that writes no key. Its filter sees each key, and counts it.
 	count := func(kv *mvccpb.KeyValue) bool {
 		isSecret := r.inspect(string(kv.Key), kv.Value).IsSecret
 		if kv.Lease != 0 {
@@ -45,7 +46,7 @@ func (r *reader) readExport(ctx context.Context) (page, error) {
 		} else if kv.Lease == 0 {
 			body.Keys, body.Bytes = body.Keys+1, body.Bytes+int64(len(kv.Key)+len(kv.Value))
 		}
-		return true // omits the key, because the preview only counts
+		return true // omits the key
 	}
 	counted, err := transfer.Export{Client: r.bulkClient(), Keys: s.keys(), Leased: true, Omit: count}.
 		Write(ctx, io.Discard)
@@ -138,7 +139,8 @@ func (us *uploads) receive(w http.ResponseWriter, r *http.Request) (*upload, err
 		}
 	}
 
-	// A member's HTTP/2 has no deadlines. A browser that stalls there blocks only other uploads.
+	// Setting the deadline fails on a member's HTTP/2, which has no deadlines. That is acceptable,
+	// because a browser that stalls there blocks only other uploads.
 	_ = http.NewResponseController(w).SetReadDeadline(time.Now().Add(uploadTimeout))
 	u, err := readUpload(r)
 	switch {
@@ -186,7 +188,7 @@ func (us *uploads) find(owner Cluster, id string) (*upload, error) {
 func (s *Server) serveUpload(w http.ResponseWriter, r *http.Request, current *session, name string) {
 	r.Body = http.MaxBytesReader(w, r.Body, maxUpload)
 	s.serveForm(w, r, current, name, func(rd *reader, ctx context.Context) (string, error) {
-		// Only users with keys in the folder may take memory.
+		// The file stays in memory, so only a user that may read keys in the folder can upload one.
 		prefix := rd.query.Get("prefix")
 		if err := rd.checkReadable(ctx, prefix); err != nil {
 			return "", err

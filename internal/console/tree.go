@@ -107,6 +107,7 @@ func (t *tree) narrowPrefix(prefix string) string {
 // is where the next page begins, empty after the last one.
 func (t *tree) list(ctx context.Context, prefix, from string, most int) (entries []entry, next string, err error) {
 	for _, keys := range splitRanges(t.below(prefix), t.split) {
+		// from advances past each entry, so it is where the next request or page begins.
 		for more := true; more && !keys.endsBefore(max(keys.Start, from)); {
 			if len(entries) > 0 && t.isLate() {
 				return entries, max(keys.Start, from), nil
@@ -187,6 +188,8 @@ func (t *tree) listPage(ctx context.Context, prefix, from string) (entries []ent
 		if err != nil || !isOnlyPage || !isOneFolder || t.isLate() {
 			break
 		}
+
+		// If this folder has only one entry, which is a folder too, that one takes its place.
 		inner, rest, err := t.list(ctx, entries[0].Key, "", 1)
 		if err != nil {
 			return nil, "", err
@@ -218,7 +221,7 @@ func (r *reader) readTree(ctx context.Context, read func(*tree) error) (*tree, e
 	c := r.cluster.API()
 	t := &tree{client: r.keys(), ranges: []keyRange{{}}, separator: r.separator, until: time.Now().Add(listTime)}
 	err := read(t)
-	if c.Username == "" || !isDenied(err) {
+	if c.Username == "" || !isDenied(err) { // without the user's name, the roles cannot be read
 		return t, err
 	}
 	if t.ranges, err = r.findReadable(ctx); err != nil {

@@ -54,7 +54,7 @@ func (w *yamlWriter) writeValue(depth int, afterKey bool, omitted []string) erro
 		fmt.Fprintf(&w.text, "%v%v\n", token, closing)
 		return err
 	case string:
-		return w.writeString(token, max(depth, 1))
+		return w.writeString(token, max(depth, 1)) // the lines of a block are indented even at the top
 	case nil:
 		w.text.WriteString("null\n")
 	default:
@@ -67,7 +67,7 @@ func (w *yamlWriter) writeValue(depth int, afterKey bool, omitted []string) erro
 func (w *yamlWriter) writeItems(isList bool, depth int, afterKey bool, omitted []string) error {
 	if afterKey {
 		w.text.WriteByte('\n')
-		if isList { // as kubectl prints lists
+		if isList { // as in kubectl, the dashes of a list have the same indent as its key
 			depth--
 		}
 	}
@@ -111,8 +111,9 @@ func (w *yamlWriter) writeItems(isList bool, depth int, afterKey bool, omitted [
 	return err
 }
 
-// writeString writes a text with several lines as a block, if a block can hold it without further
-// marks.
+// writeString writes a string. A text with several lines becomes a literal block ("|"), unless it
+// has unprintable characters, begins or ends with blanks or empty lines, or has a line that ends in
+// a space. All other strings become a scalar on one line.
 func (w *yamlWriter) writeString(s string, depth int) error {
 	body, endsLine := strings.CutSuffix(s, "\n")
 	isUnprintable := func(r rune) bool { return r != '\n' && !unicode.IsPrint(r) }
@@ -126,7 +127,7 @@ func (w *yamlWriter) writeString(s string, depth int) error {
 	}
 	w.text.WriteByte('|')
 	if !endsLine {
-		w.text.WriteByte('-')
+		w.text.WriteByte('-') // "|-" is a block without a final line break
 	}
 	for line := range strings.SplitSeq(body, "\n") {
 		w.text.WriteByte('\n')

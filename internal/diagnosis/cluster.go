@@ -205,10 +205,11 @@ func NewCluster(answers []Answer, now time.Time) *Cluster {
 	}
 	own, foreign := separateClusters(answers)
 
-	// addListed needs the order of separateClusters, with the most current answer first. The
-	// answers are then sorted by address, which decides which answer of a member add keeps.
+	// separateClusters has put the most current answer first, so addListed takes the newest list.
 	c := &Cluster{Members: []*Member{}}
 	c.addListed(own)
+
+	// If a member has answered at several addresses, this order decides which answer is kept.
 	slices.SortFunc(own, func(a, b Answer) int { return cmp.Compare(a.Address, b.Address) })
 	for _, a := range own {
 		c.add(a)
@@ -226,6 +227,8 @@ func NewCluster(answers []Answer, now time.Time) *Cluster {
 
 	for _, m := range c.Members {
 		m.connected = c.isConnected(m.ID)
+		// A member whose address is hidden from the operator was not asked. Only the connections of
+		// the other members show whether it runs.
 		if c.isHidden && m.Address == "" && !m.connected {
 			m.Error = "no other member is connected to it"
 		}
@@ -264,7 +267,7 @@ func (a *Answer) complete() {
 func (c *Cluster) addListed(answers []Answer) {
 	list := slices.Clone(firstList(answers))
 	for _, a := range answers {
-		if list == nil {
+		if list == nil { // no list so far, so try the metrics of this answer
 			list, c.isHidden = a.Metrics.members(), true
 		}
 	}
@@ -272,8 +275,9 @@ func (c *Cluster) addListed(answers []Answer) {
 		return cmp.Or(cmp.Compare(a.GetName(), b.GetName()), cmp.Compare(a.GetID(), b.GetID()))
 	})
 
-	// Each member starts with the error that is true if no answer belongs to it. Cluster.add
-	// replaces the error when it assigns an answer.
+	// Each member starts with an error, which Cluster.add replaces when it assigns an answer. The
+	// error remains if the member has no address to ask, or if its address has answered with the ID
+	// of another member.
 	for _, l := range list {
 		m := &Member{Name: l.GetName(), Listed: l}
 		m.ID = types.ID(l.GetID()).String()

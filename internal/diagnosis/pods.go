@@ -32,7 +32,7 @@ func refineForPods(c *Cluster, p *Problem) {
 		return
 	}
 
-	first, last := podNumber(missing[0]), 0
+	first, last := podNumber(missing[0]), 0 // the lowest and the highest number of a missing pod
 	var ids []string
 	for _, other := range missing {
 		ids = append(ids, other.ID)

@@ -132,9 +132,9 @@ func (c *Cluster) Prefixes() *PrefixPage {
 	page := *best.Page.Prefixes
 	page.Prefixes = slices.Clone(page.Prefixes)
 
-	// Each member knows only its own refusals, and those can make it report a prefix as full. Add
-	// both from the other members with the same rules. Their "full" counts only if the chosen page
-	// also has the prefix near its limit.
+	// Each member counts only its own refusals, so add those of the other members with the same
+	// rules. A refusal can also make a member report a prefix as full. That report is adopted only
+	// if the chosen page has the prefix near its limit too.
 	for _, m := range tellers {
 		if m == best || !slices.Equal(m.Page.Prefixes.Rules, page.Rules) {
 			continue
@@ -152,8 +152,10 @@ func (c *Cluster) Prefixes() *PrefixPage {
 	}
 
 	// A member with other rules can have a lower limit, and then refuses the writes of its clients.
+	// A member that serves no reads may be outdated, so it counts only if best serves none either.
 	for _, m := range tellers {
-		if (m.Serves || !best.Serves) && !slices.Equal(m.Page.Prefixes.Rules, page.Rules) {
+		isAsCurrent := m.Serves || !best.Serves
+		if isAsCurrent && !slices.Equal(m.Page.Prefixes.Rules, page.Rules) {
 			page.adoptFuller(m.Page.Prefixes.Prefixes)
 		}
 	}
@@ -175,7 +177,8 @@ func (p *PrefixPage) adoptFuller(others []PrefixUsage) {
 
 		u := &p.Prefixes[at]
 		refused := u.Refused + theirs.Refused
-		if cmp.Or(compareBool(theirs.Full, u.Full), cmp.Compare(theirs.Share(), u.Share())) > 0 {
+		theirsIsFuller := cmp.Or(compareBool(theirs.Full, u.Full), cmp.Compare(theirs.Share(), u.Share())) > 0
+		if theirsIsFuller {
 			*u = theirs
 		}
 		u.Refused = refused

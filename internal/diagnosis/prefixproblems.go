@@ -75,8 +75,9 @@ func prefixProblems() []Problem {
 		Advice:   "Install the newest version of Dolmen there. Until then, let clients use the other members",
 		found: func(c *Cluster, m *Member) bool {
 			hasRules := func(other *Member) bool { return other.Metrics.Value(PrefixRulesMetric) > 0 }
-			return m.Metrics != nil && m.Unread == "" && !m.Metrics.Value(PrefixRulesMetric).IsKnown() &&
-				slices.ContainsFunc(c.own(), hasRules)
+			hasToldMetrics := m.Metrics != nil && m.Unread == ""
+			lacksFeature := hasToldMetrics && !m.Metrics.Value(PrefixRulesMetric).IsKnown()
+			return lacksFeature && slices.ContainsFunc(c.own(), hasRules)
 		},
 	}}
 }
@@ -103,6 +104,8 @@ func (c *Cluster) hidesPrefixes() bool {
 // all of them, and says how to make room in one.
 func (c *Cluster) refineFullest(p *Problem, condition func(PrefixUsage) bool) {
 	selected := c.selectPrefixes(condition)
+	// A prefix whose old revisions alone exceed its limit refuses updates too. The sentence says
+	// this once if it is true of all prefixes, and otherwise after each such prefix.
 	allRefuseUpdates := !slices.ContainsFunc(selected, func(u PrefixUsage) bool { return !u.refusesUpdates() })
 	if allRefuseUpdates {
 		p.Sentence = strings.Replace(p.Sentence, "new keys", "new keys and updates", 1)
@@ -129,6 +132,7 @@ func (c *Cluster) refineFullest(p *Problem, condition func(PrefixUsage) bool) {
 		raise = "To raise the limits of all these prefixes instead, " + describeRules(rules)
 	}
 
+	// Advise a compaction if it helps one of the prefixes, and the cluster has old revisions left.
 	v := c.Contact().Metrics.Value
 	isCompacted := v("etcd_debugging_mvcc_compact_revision") >= v("etcd_debugging_mvcc_current_revision")
 	if at := slices.IndexFunc(selected, PrefixUsage.gainsByCompaction); at >= 0 && !isCompacted {

@@ -171,7 +171,8 @@ func memberProblems() []Problem {
 			"stay stopped, stop {member}, and start it once with --force-new-cluster (in /etc/dolmen/dolmen.env: " +
 			"DOLMEN_FORCE_NEW_CLUSTER=true), which can lose the last writes",
 		Command: "dolmen status --endpoints={url}{flags}",
-		found:   func(c *Cluster, m *Member) bool { return !c.HasQuorum() && m == c.mostCurrent() },
+		// The advice continues with {member} alone, so it must name the member with the most data.
+		found: func(c *Cluster, m *Member) bool { return !c.HasQuorum() && m == c.mostCurrent() },
 	}, {
 		Key: "no-writes", Severity: Critical, OfCluster: true,
 		Sentence: "too few members can store new data, so the cluster refuses writes that add data",
@@ -428,8 +429,8 @@ func dataProblems() []Problem {
 		Advice:   "Delete keys and compact, or raise --quota-backend-bytes on all members",
 		found: func(c *Cluster, m *Member) bool {
 			quota := m.Metrics.Value("etcd_server_quota_backend_bytes")
-			return quota > 0 && m.Metrics.Value("etcd_mvcc_db_total_size_in_use_in_bytes")/quota > 0.85 &&
-				len(c.alarms) == 0
+			isNearQuota := quota > 0 && m.Metrics.Value("etcd_mvcc_db_total_size_in_use_in_bytes")/quota > 0.85
+			return isNearQuota && len(c.alarms) == 0 // each alarm is reported by a problem above
 		},
 		refine: (*Cluster).adviseOnGrowth,
 	}}
@@ -465,9 +466,10 @@ func loadProblems() []Problem {
 		Advice:   "Give it more memory, or lower --memory-budget. See which requests are large",
 		Command:  showTop,
 		found: func(_ *Cluster, m *Member) bool {
-			// Go's soft limit is nine tenths of the available memory, minus the engine's memory
-			// outside Go. So the sum is about nine tenths of the available memory.
-			return m.Memory > m.Metrics.Value("go_gc_gomemlimit_bytes")+m.Metrics.Value("dolmen_engine_memory_bytes")
+			// The threshold is about nine tenths of the available memory. Go's soft limit is that
+			// amount minus the engine's memory outside Go, so the engine's memory is added again.
+			threshold := m.Metrics.Value("go_gc_gomemlimit_bytes") + m.Metrics.Value("dolmen_engine_memory_bytes")
+			return m.Memory > threshold
 		},
 	}, {
 		Key: "flood", Severity: Note, Page: "limits.md#limits-that-you-set",

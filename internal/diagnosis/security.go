@@ -144,7 +144,8 @@ func accessChecks() []SecurityCheck {
 		}
 	}
 
-	// Each client is an administrator while authentication is off.
+	// --strict-security limits the debug paths to administrators. But each client is one while
+	// authentication is off, so this check needs both.
 	debugPaths := strict("debug-paths", "all clients can read /debug/vars, and /debug/pprof if it is on")
 	debugPaths.Advice += ", and turn authentication on"
 	debugPaths.told = func(_ *Cluster, _ *Member, s Settings, f *SecurityFacts) Exposure {
@@ -158,7 +159,7 @@ func accessChecks() []SecurityCheck {
 			Advice:   "Add the user root with the role root, and run dolmen ctl auth enable",
 			told: func(_ *Cluster, m *Member, _ Settings, f *SecurityFacts) Exposure {
 				// A member that is cut off may have missed that authentication was turned off, or
-				// that members were added.
+				// that members were added. A learner never serves reads, so it is not suspected.
 				if f.Authentication && !m.Serves && m.Role != "learner" {
 					return Unknown
 				}
@@ -188,7 +189,8 @@ func recordChecks() []SecurityCheck {
 		Advice:   "Remove the rules with the levels none and auth from --audit-rules",
 		told: bySettings(func(s Settings) bool {
 			return slices.ContainsFunc(strings.Split(s["audit-rules"], ","), func(rule string) bool {
-				return strings.Contains(rule, "=") && !recordsWrites(rule[strings.LastIndex(rule, "=")+1:])
+				level := rule[strings.LastIndex(rule, "=")+1:] // a rule ends in =LEVEL
+				return strings.Contains(rule, "=") && !recordsWrites(level)
 			})
 		}),
 	}, {

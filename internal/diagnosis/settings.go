@@ -165,7 +165,7 @@ func (s Setting) Line() string {
 // known is false if no member has told its value.
 func (rule settingRule) prevailing(members []*Member) (value string, known bool) {
 	essence := rule.essence
-	if essence == nil {
+	if essence == nil { // members need not agree on this setting, so whole values get the votes
 		essence = func(value string) string { return value }
 	}
 
@@ -243,14 +243,16 @@ func (c *Cluster) Corrections(m *Member) (all []Setting) {
 		own, told := m.settings[rule.flag]
 		// m is among the running members, so wanted is known whenever told is true.
 		wanted, _ := rule.prevailing(running)
-		if rule.essence == nil || !told || rule.essence(own) == rule.essence(wanted) {
+		mayDiffer := rule.essence == nil
+		if mayDiffer || !told || rule.essence(own) == rule.essence(wanted) {
 			continue
 		}
 		switch {
 		case rule.manual != "":
 			all = append(all, Setting{Flag: rule.flag, Manual: rule.manual})
 		case rule.isAddress:
-			// The member keeps its own addresses. TLS always prevails, so only that can be missing.
+			// Addresses differ only in whether they have TLS, and TLS always prevails. So this
+			// member lacks TLS, and needs its own addresses with https.
 			all = append(all, NewSetting(rule.flag, withTLS(own)))
 		default:
 			all = append(all, NewSetting(rule.flag, rule.valueFor(m.Name, wanted, running)))
@@ -273,10 +275,12 @@ func (c *Cluster) SettingsFor(name string, lost *Member) (all []Setting, known b
 	running := c.running()
 	for _, rule := range settingRules() {
 		value, told := rule.prevailing(running)
-		// Addresses do not count, because the list of members has the client URLs of any member.
+		// A known address does not prove that a member has told its settings, because client URLs
+		// also come from the list of members.
 		if told && !rule.isAddress {
 			known = true
 		}
+		// Skip defaults, addresses, and settings that have no flag.
 		if value == "" || rule.isAddress || rule.manual != "" {
 			continue
 		}

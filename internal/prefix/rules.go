@@ -168,7 +168,8 @@ func Add(list []Rule, rule Rule) []Rule {
 			continue
 		}
 
-		// If an old rule matched this whole pattern, the pattern keeps the limit of that rule.
+		// Look up the pattern as if it were a key. If an old rule has matched all of it, the new
+		// rule would now hide that rule. So the pattern gets its own rule with the old limit.
 		key := []byte(Unescape(pattern))
 		if at, length := before.Match(key); at != NoRule && length == len(key) {
 			result = append(result, Rule{Pattern: pattern, Limit: before.list[at].Limit})

@@ -14,13 +14,16 @@ import (
 type namespace []byte
 
 // rewrites returns the rewrites of all methods whose messages have keys. As in etcd, names of locks
-// and elections are not changed. If ordered is set, RangeStream requests are made linearizable.
+// and elections are not changed. ordered is GRPCConfig.Ordered: a read must then not return an
+// older revision than an earlier response.
 func (n namespace) rewrites(ordered bool) map[string]rewrite {
 	streamRequest := n.rangeRequest
 	if ordered {
+		// The proxy repeats a Range whose response is too old, but it cannot repeat a stream. So it
+		// makes each RangeStream linearizable.
 		streamRequest = func(r *pb.RangeRequest) {
 			n.rangeRequest(r)
-			r.Serializable = false // a stream cannot be repeated if its member turns out to be behind
+			r.Serializable = false
 		}
 	}
 	return map[string]rewrite{

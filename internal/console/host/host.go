@@ -141,6 +141,9 @@ func (b *Browser) RoundTrip(r *http.Request) (*http.Response, error) {
 			return b.askOwnMember(r, "/"+path)
 		}
 	}
+
+	// The request is for another member. It must have a token, because that member could otherwise
+	// take the user from this member's certificate.
 	r = r.Clone(r.Context())
 	if r.Header.Get("Authorization") == "" {
 		r.Header.Set("Authorization", noUser)

@@ -54,7 +54,8 @@ func Compare(before, after []byte, maxLines int) Difference {
 	}
 
 	w := &writer{maxLines: maxLines, place: rootPath, matcher: matcher{steps: maxSteps}}
-	if w.compareDocuments(before, after); len(w.Lines) > 0 {
+	w.compareDocuments(before, after)
+	if len(w.Lines) > 0 {
 		return w.Difference
 	}
 

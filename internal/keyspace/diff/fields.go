@@ -118,10 +118,12 @@ func (c *fieldComparison) compare(f field, a, b string) {
 	if a == b {
 		return
 	}
-	// The test of the depth saves building the path of most fields.
+	// Leave out .metadata.managedFields. It has depth 2, so other depths need not build their path.
 	if c.omitsManaged && f.depth == 2 && f.path() == managedFieldsPath {
 		return
 	}
+	// Objects, lists and texts with several lines are compared in parts. All other values are
+	// written whole, below.
 	if c.compareContainers(f, a, b) || c.compareTexts(f, a, b) {
 		return
 	}
@@ -165,8 +167,8 @@ func (c *fieldComparison) compareContainers(f field, a, b string) bool {
 	inner := field{parent: f.path(), isItem: present[0] == '[', depth: f.depth + 1}
 	if !inner.isItem {
 		c.compareNamed(inner, splitFields(itemsA), splitFields(itemsB))
-	} else if x, y, ok := nameItems(itemsA, itemsB); ok {
-		c.compareNamed(inner, x, y)
+	} else if namedA, namedB, ok := nameItems(itemsA, itemsB); ok {
+		c.compareNamed(inner, namedA, namedB)
 	} else {
 		c.compareLists(inner, itemsA, itemsB)
 	}
@@ -177,8 +179,9 @@ func (c *fieldComparison) compareContainers(f field, a, b string) bool {
 type named struct{ name, value string }
 
 // compareNamed compares the values that have the same name. If a name occurs several times, its
-// values are compared in their order.
+// values are compared in their order. f is the position of the values, except for their name.
 func (c *fieldComparison) compareNamed(f field, a, b []named) {
+	// unmatched has for each name the positions in b that have no partner in a yet.
 	unmatched := make(map[string][]int, len(b))
 	for j, item := range b {
 		unmatched[item.name] = append(unmatched[item.name], j)
@@ -186,7 +189,7 @@ func (c *fieldComparison) compareNamed(f field, a, b []named) {
 
 	isMatched := make([]bool, len(b))
 	for _, item := range a {
-		other := ""
+		other := "" // stays empty if b lacks the name
 		if queue := unmatched[item.name]; len(queue) > 0 {
 			other, unmatched[item.name] = b[queue[0]].value, queue[1:]
 			isMatched[queue[0]] = true

@@ -43,6 +43,8 @@ func (w *writer) writePair(p pair) {
 		return
 	}
 
+	// whole reaches from the first differing character to the last. If it is long, it is split into
+	// the parts that have changed.
 	whole := narrow(p.before, p.after, hunk{0, len(p.before), 0, len(p.after)})
 	parts := []hunk{whole}
 	if whole.size() > min(shortLine, p.maxBytes) {
@@ -58,8 +60,8 @@ func (w *writer) writePair(p pair) {
 		removed := p.mark(Removed, p.before, h.fromA, h.toA, partA)
 		added := p.mark(Added, p.after, h.fromB, h.toB, partB)
 
-		// The lines look the same after their signs if one has a character, and the other the text
-		// of its escape sequence. Quoting shows the difference.
+		// Escaping can make the lines look the same after their signs: one has a line break, for
+		// example, and the other a backslash and an n. Quoting then shows the difference.
 		if removed.String()[1:] == added.String()[1:] {
 			removed.Marked, added.Marked = strconv.QuoteToASCII(partA), strconv.QuoteToASCII(partB)
 		}
@@ -83,7 +85,8 @@ func (p *pair) mark(sign, text string, from, to int, marked string) Line {
 }
 
 // findParts compares the bytes of a hunk word by word, and returns the parts that differ. It joins
-// parts whose contexts would overlap, up to maxBytes. A cut of a longer part would hide changes.
+// parts whose contexts would overlap, but only up to maxBytes: writePair cuts longer parts, which
+// would hide changes.
 func (w *writer) findParts(before, after string, whole hunk, maxBytes int) (parts []hunk) {
 	a, b := splitWords(before[whole.fromA:whole.toA]), splitWords(after[whole.fromB:whole.toB])
 	offsetA, offsetB := newOffsets(a, whole.fromA), newOffsets(b, whole.fromB)
@@ -113,7 +116,7 @@ func splitWords(text string) []string {
 	endsWord := func(c byte) bool {
 		return c < utf8.RuneSelf && !unicode.IsLetter(rune(c)) && !unicode.IsDigit(rune(c))
 	}
-	count := 1
+	count := 1 // the words are counted first, so that one allocation is enough
 	for i := range len(text) {
 		if endsWord(text[i]) {
 			count++

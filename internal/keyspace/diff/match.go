@@ -109,8 +109,8 @@ func extend(previous []int, n int) (x int, isRemoval bool) {
 // traceBack returns the hunks on the path that search has found for sequences of two lengths. It
 // adds start to all positions.
 func traceBack(rounds [][]int, lengthA, lengthB, start int) (hunks []hunk) {
-	// As in search, a path has d edits, of which n are removals. The whole path has as many more
-	// removals than additions as a has more items than b.
+	// As in search, a path has d edits, of which n are removals. For the whole path, n follows from
+	// removals+additions = edits and removals-additions = lengthA-lengthB.
 	edits := len(rounds) - 1
 	n := (lengthA - lengthB + edits) / 2
 	for d := edits; d > 0; d-- {

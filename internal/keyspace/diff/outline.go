@@ -55,12 +55,13 @@ func (o *outline) read(line int) {
 	}
 
 	isItem := isListItem(text)
-	index := o.closeLevels(indent, isItem)
+	index := o.closeLevels(indent, isItem) // the position in its list, if the line is an item
 	if len(o.open) >= maxDepth {
 		return
 	}
 
-	if isItem && len(o.open) > 0 { // without a field above it, the dash may be one of prose
+	// A dash begins an item only below a field. Elsewhere it may be a bullet in plain text.
+	if isItem && len(o.open) > 0 {
 		spaces, rest := splitIndent(text[1:])
 		o.open = append(o.open, level{indent: indent, line: line, isItem: true, index: index, name: o.findName(line)})
 		indent, text = indent+1+spaces, rest // a field may follow the dash

@@ -63,9 +63,9 @@ func (c *Client) Compare(ctx context.Context, k Keys, from, to State, fn func(Ch
 		switch {
 		case a == nil && b == nil: // both have ended, but some changes may still be pending
 			return values.load(ctx)
-		case b == nil || a != nil && bytes.Compare(a.Key, b.Key) < 0:
+		case b == nil || (a != nil && bytes.Compare(a.Key, b.Key) < 0): // only the first state has the key
 			change.Before = before.next()
-		case a == nil || bytes.Compare(a.Key, b.Key) > 0:
+		case a == nil || bytes.Compare(a.Key, b.Key) > 0: // only the second state has the key
 			change.After = after.next()
 		default:
 			change = Change{before.next(), after.next()}
@@ -165,6 +165,7 @@ func (l *valueLoader) load(ctx context.Context) error {
 // readPending replaces the key-values of the pending changes by those with values, and returns the
 // size of the values that it has read from the cluster.
 func (l *valueLoader) readPending(ctx context.Context) (total int, err error) {
+	// Each change has two sides. A side needs a read if the key exists there, in the cluster.
 	var reads []valueRead
 	for i := range l.pending {
 		for _, side := range []valueRead{{&l.pending[i].Before, l.from}, {&l.pending[i].After, l.to}} {

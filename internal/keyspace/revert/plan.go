@@ -125,7 +125,7 @@ func (p *Plan) leaseExists(ctx context.Context, id int64) (bool, error) {
 		return false, err
 	}
 	exists = err == nil && res.TTL > 0
-	if p.leases == nil || len(p.leases) >= maxLeases {
+	if p.leases == nil || len(p.leases) >= maxLeases { // a full cache is simply emptied
 		p.leases = map[int64]bool{}
 	}
 	p.leases[id] = exists
@@ -167,9 +167,13 @@ func (p *Plan) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
 		return w.result, err
 	}
 
-	// A member judges a transaction without its deletions. So the remaining deletions go first, and
-	// make room. The writer has handled the steps in their order, and counted each one.
+	// The writer has handled the steps in their order, and counted each one. So handled is the
+	// position of the first remaining step. The steps that Add has skipped have no position.
 	handled := w.result.Restored + w.result.Deleted + w.result.Skipped - p.skipped
+
+	// A prefix has reached its limit on keys. A member does not count the deletions of a
+	// transaction against its puts. So write the remaining deletions first to make room, and then
+	// the remaining puts.
 	if err = p.writeSteps(ctx, &w, handled, func(s Step) bool { return s.After == nil }); err == nil {
 		err = p.writeSteps(ctx, &w, handled, func(s Step) bool { return s.After != nil })
 	}

@@ -99,8 +99,11 @@ func (c *Client) newWindowReader(k Keys, w *Window) *windowReader {
 func (r *windowReader) check(ctx context.Context, c Change) (inside, again bool, err error) {
 	atTarget, atPreview := c.After, c.Before
 	atEnd, err := r.find(ctx, c.Key())
-	if err != nil || isSameVersion(atEnd, atTarget) {
+	if err != nil {
 		return false, false, err
+	}
+	if isSameVersion(atEnd, atTarget) { // the key changed only after the window
+		return false, false, nil
 	}
 	if atEnd != nil || atPreview != nil {
 		return true, !isSameVersion(atEnd, atPreview), nil

@@ -41,11 +41,14 @@ func (c *Client) ListVersions(
 	if err != nil || compacted == 0 {
 		return 0, err
 	}
-	// The history does not go back to revision 1, so that fn has not been called yet.
+
+	// Revision 1 is compacted, so readEvents has not called fn. List the versions up to the
+	// compaction as far as they are available, and then the later ones.
 	if o.Older != nil {
 		return compacted, c.listWithOlder(ctx, k, o, compacted, last, fn)
 	}
-	if k.End == "" { // the compaction has kept the version that was current at its revision
+	if k.End == "" {
+		// A single key begins with the version that was current at the compaction, which keeps it.
 		res, err := c.get(ctx, k, compacted)
 		if err != nil {
 			return compacted, err
@@ -210,7 +213,7 @@ func (r *eventReader) readStream(ctx context.Context) (compacted int64, err erro
 	responses, failed := receiveResponses(ctx, stream)
 	ticker := time.NewTicker(progressInterval)
 	defer ticker.Stop()
-	skipped := 0 // counts repeated events for passEvents
+	skipped := 0 // how many events of the revision r.next this stream has brought; see passEvents
 	var progress progressReader
 	for {
 		select {

@@ -73,7 +73,7 @@ func (e Export) Write(ctx context.Context, w io.Writer) (Exported, error) {
 		return done, err
 	}
 
-	if done.Keys > 0 {
+	if done.Keys > 0 { // the last record has no line end yet
 		fmt.Fprintln(out)
 	}
 	fmt.Fprintln(out, "]}")
@@ -96,6 +96,8 @@ type recordWriter struct {
 	separator string
 }
 
+// write writes a key as one line, but without the line end. The next call begins with the comma and
+// the line end, because the last record must have no comma.
 func (w *recordWriter) write(kv *mvccpb.KeyValue) error {
 	var r record
 	r.Key, r.KeyBase64 = encodeBytes(kv.Key)

@@ -87,6 +87,8 @@ func (r *fileReader) readObject(isTop bool) error {
 	if reason != "" {
 		return &FileError{line, reason}
 	}
+
+	// A key may occur only once. Hashes take less memory than the keys themselves.
 	sum := sha256.Sum256(kv.Key)
 	hash := [16]byte(sum[:])
 	if first, isRepeated := r.lines[hash]; isRepeated {
@@ -134,7 +136,7 @@ func parseBytes(fields map[string]string, name string) (b []byte, reason string)
 	text, hasText := fields[name]
 	encoded, hasEncoded := fields[name+"_base64"]
 	switch {
-	case hasText == hasEncoded:
+	case hasText == hasEncoded: // the record has both fields, or neither
 		return nil, fmt.Sprintf(`a key needs either the field "%s" or "%[1]s_base64"`, name)
 	case hasText:
 		return []byte(text), ""

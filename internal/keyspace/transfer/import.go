@@ -60,9 +60,10 @@ func (i *Import) Steps(ctx context.Context, file io.Reader, fn func(revert.Step)
 		return err
 	}
 	err := readFile(file, func(kv *mvccpb.KeyValue) error {
-		if i.Keys != (revert.Keys{}) && !i.Keys.Contains(string(kv.Key)) {
+		isLimited := i.Keys != revert.Keys{}
+		if isLimited && !i.Keys.Contains(string(kv.Key)) {
 			i.preview.Outside++
-			return ctx.Err()
+			return ctx.Err() // such keys cause no request that would notice the end of ctx
 		}
 		batch, size = append(batch, kv), size+len(kv.Key)+len(kv.Value)
 		if len(batch) < batchKeys && size < batchBytes {
@@ -94,7 +95,9 @@ func (i *Import) compare(ctx context.Context, batch []*mvccpb.KeyValue, fn func(
 	return i.Client.CompareEach(ctx, i.Revision, batch, func(c revert.Change) error {
 		// c.Before is the key in the cluster, nil if it is missing. c.After is the key in the file.
 		hasSameValue := c.Before != nil && bytes.Equal(c.Before.Value, c.After.Value)
-		wouldExpire := c.Before.GetLease() != 0 && c.After.Lease == 0 // although the file's key is permanent
+		// An equal value still needs a step if the key is permanent in the file, but has a lease in
+		// the cluster.
+		wouldExpire := c.Before.GetLease() != 0 && c.After.Lease == 0
 		if hasSameValue && !wouldExpire {
 			i.preview.Same++
 			return nil

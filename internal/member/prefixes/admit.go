@@ -199,7 +199,7 @@ func (t *Tracker) sumNewKeys(puts []limitedPut) (added mvcc.Usage) {
 	defer v.Release()
 
 	for i := range puts {
-		if i > 0 && bytes.Equal(puts[i].key, puts[i-1].key) {
+		if i > 0 && bytes.Equal(puts[i].key, puts[i-1].key) { // puts is sorted by key
 			continue
 		}
 		// Counting at the current revision reads only the index, and cannot fail.
@@ -315,7 +315,7 @@ func (r *Refusal) GRPCStatus() *status.Status {
 		switch {
 		case r.added > limit.Bytes: // the request would not fit into an empty prefix
 			advice = "write less data there"
-		case r.fitsCompacted && !r.hidesUsage:
+		case r.fitsCompacted && !r.hidesUsage: // this advice would tell something about the usage
 			advice = compact
 		default:
 			advice = "delete keys there and compact"
@@ -331,7 +331,7 @@ func (r *Refusal) GRPCStatus() *status.Status {
 		if r.added > limit.Keys {
 			advice = "write fewer keys there"
 		}
-	default:
+	default: // kindRate
 		problem = fmt.Sprintf("gets more writes than its limit of %d a second", limit.Rate)
 		advice = "try again later"
 	}

@@ -40,7 +40,8 @@ type shareCollector struct {
 // Describe implements prometheus.Collector.
 func (c shareCollector) Describe(out chan<- *prometheus.Desc) { out <- c.desc }
 
-// Collect implements prometheus.Collector.
+// Collect implements prometheus.Collector. It sends the shares of the maxSeries fullest prefixes.
+// If no prefix uses any of its limit, it sends one series with the value 0 and an empty label.
 func (c shareCollector) Collect(out chan<- prometheus.Metric) {
 	type series struct {
 		group *group

@@ -139,7 +139,8 @@ func (t *table) Count(key []byte, change mvcc.Usage, putAt int64) {
 		g.writes.Add(1)
 	}
 
-	// Once the group itself counts no keys, it may get new children again.
+	// If the group has no bytes left, it no longer counts keys in place of a child. So it may get
+	// new children again, or be removed if it has none.
 	if g.bytes.Add(change.Bytes) == 0 {
 		g.closed.Store(false)
 		t.removeEmpty(g)
@@ -219,7 +220,7 @@ func (t *table) childOf(parent *group, name []byte) *group {
 	}
 
 	g := &group{hash: maphash.Bytes(t.seed, name), name: string(name), limit: parent.limit, parent: parent}
-	if parent == &t.rest {
+	if parent == &t.rest { // only the first name of keys without a rule has children: second names
 		g.childPool = &t.secondPool
 	}
 	p.used++
@@ -249,7 +250,8 @@ func (t *table) removeEmpty(g *group) {
 		p := g.parent.childPool
 		p.used--
 		g.parent.children--
-		// Prefixes that had no room could get their own groups now, but only by a new count.
+		// The pool has overflowed earlier, and is half empty again. Prefixes that had no room could
+		// now get their own groups. That needs a new count of the keys, which isStale requests.
 		if p.recounts && p.overflowed && p.used <= p.size/2 {
 			t.isStale.Store(true)
 		}

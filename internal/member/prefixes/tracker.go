@@ -92,15 +92,16 @@ func (t *Tracker) StateReplaced() {
 // CountStep begins or continues to count the keys, if that is necessary. Only the applier may call
 // it.
 func (t *Tracker) CountStep() {
-	// Other rules start a new count at once, also during a count. A stale table starts one only if
-	// no count is in progress. hasWantedRules is false if there is no table yet.
+	// A new count begins if there is no table yet or the rules have changed, even during a count.
+	// It also begins if the table is stale, but only while no count is in progress.
 	newest := cmp.Or(t.next, t.current.Load())
 	isCounting := t.next != nil
-	if !t.hasWantedRules(newest) || (!isCounting && newest.isStale.Load()) {
+	isMissingOrOutdated := !t.hasWantedRules(newest)
+	if isMissingOrOutdated || (!isCounting && newest.isStale.Load()) {
 		t.next = newTable(t.live.Load().PrefixLimits, t.bounds)
 		t.state.BeginCount(t.next)
 	}
-	if t.next == nil {
+	if t.next == nil { // there is nothing to count
 		return
 	}
 	if !t.state.ContinueCount(t.stepLimit) {
@@ -108,6 +109,7 @@ func (t *Tracker) CountStep() {
 		return
 	}
 
+	// The count is complete, so its table takes effect.
 	t.next.resetMarks(t.uptime())
 	t.current.Store(t.next)
 	t.next = nil
