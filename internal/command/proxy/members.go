@@ -66,6 +66,9 @@ func (g *GRPCProxy) clientForItself(ctx context.Context) (*clientv3.Client, erro
 	wasCanceled := !detach() // ctx has ended during the login
 	if wasCanceled || err != nil {
 		cancel()
+		if client != nil {
+			_ = client.Close() // it reports only the cancellation
+		}
 		return nil, errors.Join(err, ctx.Err())
 	}
 
