@@ -195,6 +195,7 @@ func (c *consoleCall) survey(ctx context.Context) (*console.Status, error) {
 		return nil, err
 	}
 	defer members.client.CloseIdleConnections()
+	members.token = a.token // a token from the flags needs no login
 
 	s := &statusCall{access: &a, client: members, timeout: surveyTimeout, flags: c.tlsFlags}
 	if a.user != "" {
