@@ -378,7 +378,13 @@ func ReadCluster(ctx context.Context, t Target, line string) (id string, err err
 
 // HasLine reports whether a target has a timeline of any cluster.
 func HasLine(ctx context.Context, t Target) (found bool, err error) {
-	err = t.List(ctx, linesDir, "", func(Object) error { found = true; return errEnough })
+	err = t.List(ctx, linesDir, "", func(o Object) error {
+		id, _, _ := strings.Cut(strings.TrimPrefix(o.Name, linesDir), "/")
+		if _, found = parseLineID(id); found {
+			return errEnough
+		}
+		return nil // a stray file
+	})
 	return found, ignoreEnd(err)
 }
 

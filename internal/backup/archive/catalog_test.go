@@ -295,6 +295,18 @@ func TestForeignFilesAreIgnored(t *testing.T) {
 	require.Empty(t, c.Clusters()[0].Expired(1, now, ""))
 }
 
+func TestStrayFileIsNoTimeline(t *testing.T) {
+	names := []string{"lines/.DS_Store", "lines/notes/a"}
+	found, err := HasLine(t.Context(), listing{names: names})
+	require.NoError(t, err)
+	require.False(t, found)
+
+	f := Full{Line: NewLineID(now, 1), Position: Position{Index: 1, Time: now}}
+	found, err = HasLine(t.Context(), listing{names: append(names, f.Name())})
+	require.NoError(t, err)
+	require.True(t, found)
+}
+
 // TestReadEnds reads the end of an archive of three lines, of which a caller has seen two.
 func TestReadEnds(t *testing.T) {
 	nameSegment := func(line, last int) string {
