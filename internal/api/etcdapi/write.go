@@ -208,12 +208,27 @@ func (w *write) handle(ctx context.Context) (any, error) {
 // the applier calls Done, which sends the response.
 type earlyWrite struct {
 	write
+	memory   interface{ release() } // the writeMemory that contains this write
 	call     rpc.NonBlockingCall
 	proposed bool       // the write was passed to TryPropose and not refused
 	index    uint64     // the index of the log entry, once it is applied
 	line     *auditLine // nil if the write needs none
 	err      error      // the error for the client, while the write waits for its line
 }
+
+// writeMemory holds an earlyWrite and its request in one allocation.
+//
+// A writeDecoder takes it from a pool. earlyWrite.respond returns it to the pool when the entry is
+// applied and answered: then neither the member nor the transport refers to the write. A write that
+// ends in any other way is left to the garbage collector, because the applier may still read the
+// request, or a report about it may still be written.
+type writeMemory[R any] struct {
+	earlyWrite
+	request R
+	pool    *request.Pool[writeMemory[R]]
+}
+
+func (m *writeMemory[R]) release() { m.pool.Release(m) }
 
 // maxNonBlockingWrite is the largest request in bytes for which tryHandle is called. Decoding and
 // copying a larger one would delay the other requests of the connection.
@@ -255,7 +270,7 @@ func (w *earlyWrite) tryHandle() bool {
 	return true
 }
 
-// tryPropose proposes the write. If it returns nil, Done may have been called already.
+// tryPropose proposes the write. If it returns nil, Done may have released the write already.
 func (w *earlyWrite) tryPropose() error {
 	deadline, _ := w.call.Deadline()
 	w.proposed = true // set before the call, because Done may be called before TryPropose returns
@@ -285,7 +300,7 @@ func (w *earlyWrite) end(c rpc.NonBlockingCall, err error, in *request.ResponseB
 		return
 	}
 
-	// WriteThen may pass the write to another goroutine, so w must not be used after it.
+	// WriteThen may answer and release the write at once, so w must not be used after it.
 	s, line := w.Services, w.line
 	w.line, w.err = nil, err
 	line.complete(c.Call, w.response, err)
@@ -304,13 +319,15 @@ func (w *earlyWrite) LineWritten(err error, in *request.ResponseBatch) {
 	w.respond(c, w.err)
 }
 
-// respond sends the response, or err if it is not nil.
+// respond sends the response, or err if it is not nil. The write must not be used afterwards.
 func (w *earlyWrite) respond(c rpc.NonBlockingCall, err error) {
 	if err != nil {
 		c.Fail(toStatus(err), w)
 		return
 	}
-	c.Respond(w.response, w)
+	if c.Respond(w.response, w) {
+		w.memory.release()
+	}
 }
 
 // Stages implements rpc.CallDescriber. A write that was refused before its proposal has no stages.
@@ -381,13 +398,13 @@ func writeDecoders() map[string]func(message []byte) *earlyWrite {
 func writeDecoder[R any](
 	decode func(message []byte, r *R) bool, set func(w *write, r *R),
 ) func(message []byte) *earlyWrite {
+	pool := new(request.Pool[writeMemory[R]])
 	return func(message []byte) *earlyWrite {
-		m := new(struct { // one allocation for both
-			earlyWrite
-			request R
-		})
+		m := pool.Acquire()
+		m.memory, m.pool = m, pool
 		set(&m.write, &m.request)
 		if !decode(message, &m.request) {
+			m.release()
 			return nil
 		}
 		return &m.earlyWrite
