@@ -217,7 +217,7 @@ type watchMessage struct {
 	fragment bool          // another message with further events of response follows
 	size     int
 
-	// splits says that the client may have gRPC's default limit for messages, see sendRevisions.
+	// splits says that the client may have gRPC's default limit for messages, see maxEventBytes.
 	splits bool
 
 	// batch collects the messages that the hub sends itself; nil if the goroutine of the stream
@@ -302,7 +302,7 @@ const fragmentFlagSize = 2
 // rpc.TrySender.
 func (s watchServer) trySend(try func(rpc.Marshaler) bool, m *watchMessage, next watch.Response) (sent bool) {
 	mayNeedFragments := next.Fragment && len(next.Events) > 1
-	if mayNeedFragments || m.mustSplit(&next) {
+	if mayNeedFragments || s.mustSplit(m, &next) {
 		return false // only sendResponse can send several messages
 	}
 
@@ -332,7 +332,7 @@ func (s watchServer) trySend(try func(rpc.Marshaler) bool, m *watchMessage, next
 func (s watchServer) sendResponse(call grpc.ServerStream, m *watchMessage, resizeReservation func(bytes int)) error {
 	r := m.response
 	events := r.Events
-	if m.mustSplit(r) { // the client has not allowed fragments, and may refuse so large a message
+	if s.mustSplit(m, r) { // the client has not allowed fragments, and one message would be too long
 		return s.sendRevisions(call, m, resizeReservation)
 	}
 	// One message is sent if the client has not allowed fragments, or if there are too few events
@@ -344,7 +344,7 @@ func (s watchServer) sendResponse(call grpc.ServerStream, m *watchMessage, resiz
 
 	// Fragments are allowed, but are used only if the response does not fit into one message.
 	m.setHeader(s.member.Header())
-	maxSize := s.options.Live.Load().MaxRequestBytes + grpcOverheadBytes
+	maxSize := min(s.options.Live.Load().MaxRequestBytes+grpcOverheadBytes, int(s.maxResponseBytes()))
 	sizeWithoutEvents := len(m.headerBytes) + watchSize(r, nil, false)
 	if sizeWithoutEvents+eventsSize(events, r.PrevKV) < maxSize {
 		resizeReservation(0)
@@ -372,25 +372,38 @@ func (s watchServer) sendResponse(call grpc.ServerStream, m *watchMessage, resiz
 	}
 }
 
-// maxSplitEventBytes is the size of the events in one message of sendRevisions. gRPC clients refuse
-// messages above 4 MiB by default. The rest is for the other fields, which take less than 100
-// bytes.
-const maxSplitEventBytes = 4<<20 - 256
+const (
+	// defaultClientLimit is the longest message that gRPC clients accept by default. clientv3 has no
+	// such limit.
+	defaultClientLimit = 4 << 20
+	// otherFieldsBytes is the room in a message for the fields besides its events, which take less
+	// than 100 bytes.
+	otherFieldsBytes = 256
+)
 
-// mustSplit reports whether a response has to be sent with sendRevisions.
-func (m *watchMessage) mustSplit(r *watch.Response) bool {
-	return m.splits && !r.Fragment && len(r.Events) > 1 && eventsSize(r.Events, r.PrevKV) > maxSplitEventBytes
+// maxEventBytes returns the size of the events in one message of sendRevisions. It follows from
+// --max-response-bytes and from the limit that the client may have.
+func (s watchServer) maxEventBytes(m *watchMessage) int {
+	limit := s.maxResponseBytes()
+	if m.splits {
+		limit = min(limit, defaultClientLimit)
+	}
+	return int(limit) - otherFieldsBytes
 }
 
-// sendRevisions sends the response in m as several complete responses, which a gRPC client with
-// default limits accepts. It never divides a revision, even one that is too large, because clients
-// rely on getting all its events together. clientv3 has no such limit, and gets one message as from
-// etcd. The arguments are those of sendResponse.
+// mustSplit reports whether a response has to be sent with sendRevisions.
+func (s watchServer) mustSplit(m *watchMessage, r *watch.Response) bool {
+	return !r.Fragment && len(r.Events) > 1 && eventsSize(r.Events, r.PrevKV) > s.maxEventBytes(m)
+}
+
+// sendRevisions sends the response in m as several complete responses, each within maxEventBytes.
+// It never divides a revision, even one that is too large, because clients rely on getting all its
+// events together. The arguments are those of sendResponse.
 func (s watchServer) sendRevisions(call grpc.ServerStream, m *watchMessage, resizeReservation func(bytes int)) error {
 	events, prevKV := m.response.Events, m.response.PrevKV
 	unsent := eventsSize(events, prevKV)
 	for len(events) > 0 {
-		n := countWholeRevisions(events, prevKV)
+		n := countWholeRevisions(events, prevKV, s.maxEventBytes(m))
 		unsent -= eventsSize(events[:n], prevKV)
 		resizeReservation(unsent)
 		if err := s.sendEvents(call, m, events[:n], false); err != nil {
@@ -402,12 +415,12 @@ func (s watchServer) sendRevisions(call grpc.ServerStream, m *watchMessage, resi
 }
 
 // countWholeRevisions returns the number of events in the first revisions that together fit into
-// maxSplitEventBytes. The first revision always counts.
-func countWholeRevisions(events []watch.Event, prevKV bool) (n int) {
+// maxBytes. The first revision always counts.
+func countWholeRevisions(events []watch.Event, prevKV bool, maxBytes int) (n int) {
 	size := 0
 	for i := range events {
 		size += eventsSize(events[i:i+1], prevKV)
-		if size > maxSplitEventBytes && n > 0 {
+		if size > maxBytes && n > 0 {
 			break
 		}
 		if i+1 == len(events) || events[i+1].Main != events[i].Main {

@@ -261,6 +261,30 @@ func TestFragments(t *testing.T) {
 	}
 }
 
+// TestEventsKeepTheLimitOfResponses: a watch that catches up gets its events in messages within
+// --max-response-bytes, with and without fragments.
+func TestEventsKeepTheLimitOfResponses(t *testing.T) {
+	f := newFixture(t)
+	const limit = 10_000
+	f.services.options.Live.Store(&live.Settings{MaxRequestBytes: 1000, MaxResponseBytes: limit})
+
+	for _, fragment := range []bool{false, true} {
+		r := newRandom(1)
+		res, whole := &watch.Response{Revision: 50, Fragment: fragment}, &pb.WatchResponse{}
+		for i := range 50 {
+			r.addEvent(res, whole, 1000)
+			res.Events[i].Main = int64(i + 1)
+		}
+
+		got := &pb.WatchResponse{}
+		for _, piece := range f.pieces(res) {
+			require.LessOrEqual(t, proto.Size(piece), limit)
+			got.Events = append(got.Events, piece.Events...)
+		}
+		requireEqual(t, whole, got)
+	}
+}
+
 // addEvent adds a put with a value of the given size to a response and to the equivalent protobuf
 // message.
 func (r random) addEvent(res *watch.Response, whole *pb.WatchResponse, size int) {
