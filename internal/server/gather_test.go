@@ -75,6 +75,25 @@ func TestJoinFounds(t *testing.T) {
 	f.require("k", "w")
 }
 
+// TestJoinAfterMemberUpdate: a member that has found its cluster by --join does not warn about its
+// peer URL after "member update", because no flag could end the warning.
+func TestJoinAfterMemberUpdate(t *testing.T) {
+	t.Parallel()
+	f := newFounders(t, 1)
+	f.openTogether(nil)
+
+	self := f.members[0].appliedMembers()[0]
+	self.PeerURLs = []string{"http://" + servertest.Address(t)}
+	_, err := f.members[0].serving.operator.Reconfigure(t.Context(),
+		membership.Change{Kind: membership.UpdateNode, ID: self.ID, Member: self})
+	require.NoError(t, err)
+
+	f.stopClean(0)
+	f.open(0)
+	f.awaitReady(0)
+	require.Empty(t, f.lines[0].FilterMessageSnippet("by other URLs").All())
+}
+
 // TestJoinLater: a machine joins a running cluster by the address of one member. It is a learner
 // until a third one comes, because two voters survive no more losses than one. Both then get votes.
 func TestJoinLater(t *testing.T) {

@@ -387,6 +387,13 @@ func (s Starter) CheckRestartFlags(id uint64, v *membership.View) error {
 	if slices.Equal(advertised, types.URLs(config.Default().AdvertisePeerURLs).StringSlice()) {
 		return nil
 	}
+	// A member that has found its cluster by --join takes its URL from that time, and not from the
+	// flag. A later "member update" is no mistake of the operator.
+	if len(s.Config.Join) > 0 {
+		if c, err := ReadCandidate(s.Disk.FileSystem(), s.memberDir()); err != nil || c.Place.URL != "" {
+			return err
+		}
+	}
 	s.Logger.Warn(
 		"other members know this one by other URLs than --initial-advertise-peer-urls, which applies only to a new member; "+
 			`change them with "member update", or give the --data-dir of this member`,
