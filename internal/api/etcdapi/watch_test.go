@@ -265,14 +265,14 @@ func TestFragments(t *testing.T) {
 // --max-response-bytes, with and without fragments.
 func TestEventsKeepTheLimitOfResponses(t *testing.T) {
 	f := newFixture(t)
-	const limit = 10_000
+	const limit = 200_000
 	f.services.options.Live.Store(&live.Settings{MaxRequestBytes: 1000, MaxResponseBytes: limit})
 
 	for _, fragment := range []bool{false, true} {
 		r := newRandom(1)
 		res, whole := &watch.Response{Revision: 50, Fragment: fragment}, &pb.WatchResponse{}
 		for i := range 50 {
-			r.addEvent(res, whole, 1000)
+			r.addEvent(res, whole, 20_000)
 			res.Events[i].Main = int64(i + 1)
 		}
 
