@@ -27,16 +27,19 @@ const domain = "dolmen"
 // adviceSeparator stands between the cause and the advice in a message.
 const adviceSeparator = "; "
 
-// New returns the status of a refusal. cause says what exceeds which limit. advice says what the
+// New returns the gRPC error of a refusal. cause says what exceeds which limit. advice says what the
 // user can do, and must not contain a semicolon.
-func New(reason Reason, cause, advice string) *status.Status {
-	plain := status.New(codes.ResourceExhausted, cause+adviceSeparator+advice)
+func New(reason Reason, cause, advice string) error {
+	plain := status.New(codes.ResourceExhausted, Message(cause, advice))
 	detailed, err := plain.WithDetails(&errdetails.ErrorInfo{Domain: domain, Reason: string(reason)})
 	if err != nil {
-		return plain
+		return plain.Err()
 	}
-	return detailed
+	return detailed.Err()
 }
+
+// Message returns the text of a refusal. The arguments are those of New.
+func Message(cause, advice string) string { return cause + adviceSeparator + advice }
 
 // ReasonOf returns the reason of a refusal, and "" for other errors.
 func ReasonOf(err error) Reason {

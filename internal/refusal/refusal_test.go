@@ -14,7 +14,7 @@ import (
 )
 
 func TestReasonIgnoresTheMessage(t *testing.T) {
-	err := refusal.New(refusal.PrefixKeys, "prefix /a; b/ is full", "ask for pages (--limit)").Err()
+	err := refusal.New(refusal.PrefixKeys, "prefix /a; b/ is full", "ask for pages (--limit)")
 
 	require.Equal(t, refusal.PrefixKeys, refusal.ReasonOf(err))
 	require.Equal(t, refusal.PrefixKeys, refusal.ReasonOf(fmt.Errorf("write: %w", err)))
@@ -44,11 +44,18 @@ func TestMessagesOfEarlierReleases(t *testing.T) {
 			"the answer is longer than 10 bytes: 20; ask for pages (--max-response-bytes)",
 			"the answer needs 9 MiB of memory or more, and this member has 1 MiB left; ask for pages (--limit)",
 		},
-		refusal.PrefixKeys:  {full + "2 keys; delete keys there" + raise, full + "2 keys; write fewer keys there" + raise},
-		refusal.PrefixBytes: {full + "2MiB; delete keys there and compact" + raise, full + "2MiB; write less data there" + raise},
+		refusal.PrefixKeys: {
+			full + "2 keys; delete keys there" + raise,
+			full + "2 keys; write fewer keys there" + raise,
+		},
+		refusal.PrefixBytes: {
+			full + "2MiB; delete keys there and compact" + raise,
+			full + "2MiB; write less data there" + raise,
+		},
 	} {
 		for _, message := range messages {
-			require.Equal(t, reason, refusal.ReasonOf(status.Error(codes.ResourceExhausted, "dolmen: "+message)), message)
+			err := status.Error(codes.ResourceExhausted, "dolmen: "+message)
+			require.Equal(t, reason, refusal.ReasonOf(err), message)
 		}
 	}
 }

@@ -46,7 +46,7 @@ func (s *Server) admitRequest(c CallMetadata, now time.Time) error {
 }
 
 func rateLimitError(most int) error {
-	return refusal.New(refusal.Rate, describeExcess(most, "a second from one client"), "--max-client-requests").Err()
+	return refusal.New(refusal.Rate, describeExcess(most, "a second from one client"), "--max-client-requests")
 }
 
 // ClientID returns the identity that limits apply to: the user of the request or, without one, the

@@ -229,7 +229,7 @@ func checkSize(n, limit int64) error {
 	}
 	if limit < maxResponseSize {
 		cause := fmt.Sprintf("dolmen: the answer is longer than %d bytes: %d", limit, n)
-		return refusal.New(refusal.ResponseSize, cause, "ask for pages (--max-response-bytes)").Err()
+		return refusal.New(refusal.ResponseSize, cause, "ask for pages (--max-response-bytes)")
 	}
 	return status.Errorf(codes.ResourceExhausted, "grpc: trying to send message larger than max (%d vs. %d)", n, limit)
 }
@@ -278,7 +278,7 @@ func (m *memoryCheck) check(bytes int64) error {
 		if m.collected { // even a garbage collection has not freed enough
 			cause := fmt.Sprintf("dolmen: the answer needs %d MiB of memory or more, and this member has %d MiB left",
 				needed>>20, m.spareBytes>>20)
-			return refusal.New(refusal.ResponseSize, cause, "ask for pages (--limit)").Err()
+			return refusal.New(refusal.ResponseSize, cause, "ask for pages (--limit)")
 		}
 
 		// The first measurement is the cheap one. Only the second one collects garbage.

@@ -103,7 +103,7 @@ type Options struct {
 	// LeaseOwners records the owners of leases; nil means that leases are not limited.
 	LeaseOwners *LeaseOwners
 
-	// AdmitPuts is prefixes.Tracker.Admit, whose errors have a gRPC status. nil means that prefixes
+	// AdmitPuts is prefixes.Tracker.Admit, whose errors wrap a gRPC status. nil means that prefixes
 	// are not limited.
 	AdmitPuts func(req *pb.InternalRaftRequest, who auth.Identity, users *auth.View) error
 

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/grpc/status"
 
 	"github.com/dolmen-io/dolmen/internal/prefix"
 	"github.com/dolmen-io/dolmen/internal/refusal"
@@ -293,11 +292,17 @@ func (r *Refusal) isVisibleTo(who auth.Identity, users *auth.View) bool {
 }
 
 // Error implements error.
-func (r *Refusal) Error() string { return r.GRPCStatus().Message() }
+func (r *Refusal) Error() string { return refusal.Message(r.explain()) }
 
-// GRPCStatus returns what the client gets. The text avoids the words of etcd's error for the quota,
-// which would send operators to defragment.
-func (r *Refusal) GRPCStatus() *status.Status {
+// Unwrap returns the error for the client, which has the reason.
+func (r *Refusal) Unwrap() error {
+	cause, advice := r.explain()
+	return refusal.New(r.kind.reason(), cause, advice)
+}
+
+// explain returns the cause of the refusal, and what the user can do. They avoid the words of
+// etcd's error for the quota, which would send operators to defragment.
+func (r *Refusal) explain() (cause, advice string) {
 	subject := "prefix " + prefix.Escape(r.name)
 	if r.name == "" {
 		subject = "the group of further prefixes " + r.rule.Pattern
@@ -306,7 +311,7 @@ func (r *Refusal) GRPCStatus() *status.Status {
 	maxBytes := prefix.Limit{Bytes: limit.Bytes}
 
 	const compact = "compact to remove all old revisions"
-	var problem, usage, advice string
+	var problem, usage string
 	switch r.kind {
 	case kindBytes:
 		problem = fmt.Sprintf("has no room for new keys within its limit of %s", maxBytes)
@@ -339,6 +344,5 @@ func (r *Refusal) GRPCStatus() *status.Status {
 	if r.hidesUsage {
 		usage = ""
 	}
-	cause := fmt.Sprintf("dolmen: %s %s%s", subject, problem, usage)
-	return refusal.New(r.kind.reason(), cause, advice+", or raise --prefix-limits")
+	return fmt.Sprintf("dolmen: %s %s%s", subject, problem, usage), advice + ", or raise --prefix-limits"
 }
