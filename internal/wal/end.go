@@ -316,8 +316,11 @@ func (s *syncTracker) addRecord(rec record, offset int64) {
 			s.pending, s.ended = offset, true
 		}
 
-		// A hard state after entries ends their append.
-		s.ended = s.ended || s.afterEntry
+		// A hard state after entries ends their append, or is an append of its own: the log does not
+		// show which. In the second case it may not be synced, so it does not advance pending.
+		if s.afterEntry {
+			s.ended = true
+		}
 		s.known, s.term, s.vote = true, term, vote
 	default: // a checkpoint, or the beginning of a segment
 		s.pending, s.ended = offset, true

@@ -181,9 +181,9 @@ type round struct {
 	began   time.Time // when the current round began, by the clock of this machine
 	isShort bool      // the current round is a short one
 
-	whole    time.Time // when the last ordinary round began
-	examined uint64    // up to this index, all changes are archived
-	started  time.Time // when the first round began
+	lastOrdinary time.Time // when the last ordinary round began
+	examined     uint64    // up to this index, all changes are archived
+	started      time.Time // when the first round began
 
 	retryAt time.Time     // after a failure, when the next round may begin
 	pause   time.Duration // how long to wait after the last failure, 0 if the last round succeeded
@@ -422,6 +422,6 @@ func (a *Archiver) isDue(now time.Time) bool {
 	}
 
 	// A member that writes also runs a round soon after new entries.
-	return now.Sub(a.round.whole) >= segmentInterval && (a.wroteLast() || a.leads()) &&
+	return now.Sub(a.round.lastOrdinary) >= segmentInterval && (a.wroteLast() || a.leads()) &&
 		a.Spool.Extent().Last.Index > a.round.examined
 }

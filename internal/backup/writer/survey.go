@@ -293,19 +293,21 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 }
 
 // recordSurvey records the time of a survey, its doubts, and the newest timeline of the archive.
-// a.line must already be the result of the survey.
+// In an ordinary round, it also records the time of that round. a.line must already be the result
+// of the survey.
 func (a *Archiver) recordSurvey(catalog *archive.Catalog, d doubts, now time.Time) {
-	// mayHaveLine makes this member wait for another one to continue the archive, see mustYield.
-	// It is set if the member lacks the entries to compare a timeline with its log: it has lost
-	// them, or its spool is empty. A timeline that is ahead of a spool with entries is no reason to
-	// wait, because updateSurvey has found that it belongs to another history.
+	// If no timeline matches this member's log, one may still be its own: the member cannot tell if
+	// it lacks the entries to compare. It then lets another member write first, see mustYield.
 	a.survey.mayHaveLine = false
 	if a.line == nil {
-		a.survey.mayHaveLine = d.lost || (d.ahead && a.Spool.Extent().IsEmpty())
+		lostLastEntry := d.lost
+		hasNothingToCompare := d.ahead && a.Spool.Extent().IsEmpty()
+		a.survey.mayHaveLine = lostLastEntry || hasNothingToCompare
 	}
+
 	a.survey.at, a.survey.lostEnd = now, d.lostEnd
 	if !a.round.isShort {
-		a.round.whole = now // isDue counts the time to the next ordinary round from here
+		a.round.lastOrdinary = now // isDue counts the time to the next ordinary round from here
 	}
 
 	a.survey.newestLine, a.survey.orphan = time.Time{}, archive.PointID{}

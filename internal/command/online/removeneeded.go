@@ -28,26 +28,37 @@ const ifNeededVariable = "ETCDCTL_IF_NEEDED"
 func needsRemoval(ctx context.Context, p *command.Process, cmd *cobra.Command, names []string) (bool, error) {
 	var members []*diagnosis.Member
 	status := &statusCall{Process: p}
-	whyNoMembers := status.connect(cmd) // is reported only if members stays empty
-	if whyNoMembers == nil {
+	connectErr := status.connect(cmd)
+	if connectErr == nil {
 		isUnlisted := func(m *diagnosis.Member) bool { return m.Listed == nil }
 		members = slices.DeleteFunc(status.survey(ctx).Members, isUnlisted)
-		whyNoMembers = errors.New("no member answers at " + strings.Join(status.access.endpoints, ","))
+	}
+	if len(members) > 0 {
+		isMember := func(name string) bool {
+			return slices.ContainsFunc(members, func(m *diagnosis.Member) bool { return mayBeNamed(m, name) })
+		}
+		return slices.ContainsFunc(names, isMember), nil
 	}
 
+	// Without a list of members, only a name whose host does not exist is certainly no member.
 	for _, name := range names {
-		if len(members) == 0 && mayExist(ctx, name) {
-			if status.client != nil { // connect has created a client, so the endpoints can be tried
-				whyNoMembers = cmp.Or(status.access.checkReachable(ctx), whyNoMembers)
-			}
+		if mayExist(ctx, name) {
+			cause := status.explainNoMembers(ctx, connectErr)
 			return false, fmt.Errorf("nothing is removed, because %s may be a member, and the cluster cannot be "+
-				"asked; repair the cluster before you make it smaller: %w", name, whyNoMembers)
-		}
-		if slices.ContainsFunc(members, func(m *diagnosis.Member) bool { return mayBeNamed(m, name) }) {
-			return true, nil
+				"asked; repair the cluster before you make it smaller: %w", name, cause)
 		}
 	}
 	return false, nil
+}
+
+// explainNoMembers returns the most exact reason why no member has answered. connectErr is the
+// result of connect.
+func (c *statusCall) explainNoMembers(ctx context.Context, connectErr error) error {
+	if c.client == nil { // the flags were refused, so there is no endpoint to try
+		return connectErr
+	}
+	noAnswer := errors.New("no member answers at " + strings.Join(c.access.endpoints, ","))
+	return cmp.Or(c.access.checkReachable(ctx), connectErr, noAnswer)
 }
 
 // mayExist returns false only for a URL whose host name is known not to exist.

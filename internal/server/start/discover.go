@@ -375,21 +375,22 @@ func (q srvQuery) lookUpService(
 // groupRecords returns the records of each member, given the records of the services for https and
 // http. All members must come to the same result, because the IDs follow from the URLs.
 //
-// The records do not say whether a member that is in both services advertises both URLs. If this
-// member advertises only one of its two, the others are assumed to do the same. One port never has
-// both schemes.
+// DNS may list a member under both schemes, but does not say whether it advertises both URLs. The
+// member keeps both records, except in two cases:
+//   - The local member has two records and advertises only one. The others are assumed to do the
+//     same.
+//   - Both records lead to the same port, which can serve only one scheme.
 func groupRecords(secure, plain []srvRecord) [][]srvRecord {
 	usesSecure := slices.ContainsFunc(secure, srvRecord.isAdvertised)
 	usesPlain := slices.ContainsFunc(plain, srvRecord.isAdvertised)
 	members := pairRecords(secure, plain, usesSecure && usesPlain)
 
-	// hasUnusedRecord says that this member has two records, but advertises only one.
+	// hasUnusedRecord says that the local member has two records, but advertises only one.
 	hasUnusedRecord := slices.ContainsFunc(members, func(records []srvRecord) bool {
 		return len(records) == 2 && records[0].isAdvertised() != records[1].isAdvertised()
 	})
 
-	// A member with two records gets only one URL if this member uses only one of its own two, or
-	// if both records lead to the same port. The record with the scheme of this member is kept.
+	// In the two cases, a member keeps the record with the scheme of the local member.
 	for i, records := range members {
 		if len(records) != 2 {
 			continue
