@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs long suites one after the other, each at its size for a release. It goes on after a failure, and ends with a table.
+# Runs long suites, each at its size for a release. It goes on after a failure, and ends with a table.
 #
 #     tools/suites.sh LOG-DIRECTORY [SUITE...]
 #
@@ -35,25 +35,55 @@ size() {
 	esac
 }
 
+# mostly_waits tells whether a suite leaves most of the CPU time idle. Such a suite runs beside one of the others.
+mostly_waits() {
+	case ${1#test-} in
+	robustness | troubles | leases | locks | formation | operator | audit | backup | s3) ;;
+	compat-cluster | migrate | replace36 | chart | runaway | console) ;;
+	*) return 1 ;;
+	esac
+}
+
+# run runs suites one after the other. It leaves the result and the seconds of each in a file SUITE.result.
+run() {
+	for suite; do
+		size "$suite"
+		echo "make $suite ${variables[*]}"
+
+		began=$SECONDS result=passed
+		if ! "${MAKE:-make}" "$suite" "${variables[@]}" </dev/null >"$logs/$suite.log" 2>&1; then
+			result=FAILED
+			echo "$suite has failed; see $logs/$suite.log"
+		fi
+		echo "$result $((SECONDS - began))" >"$logs/$suite.result"
+	done
+}
+
 suites=("$@")
 if [ $# = 0 ]; then
 	mapfile -t suites < <(sed -n 's/^\(test-[a-z0-9-]*\):.*##.*/\1/p' Makefile | grep -vx -e test-rest -e test-chart-short -e test-release)
 fi
 
 mkdir -p "$logs"
+waiting=() computing=()
+for suite in "${suites[@]}"; do
+	rm -f "$logs/$suite.result"
+	if mostly_waits "$suite"; then waiting+=("$suite"); else computing+=("$suite"); fi
+done
+
+# Unlike a job in the background, both sides of a pipe end at Ctrl-C.
+{ run "${waiting[@]}" >&3 | run "${computing[@]}"; } 3>&1
+
 row='%-21s %-7s %7s  %s\n'
 table=()
 failed=0
 for suite in "${suites[@]}"; do
-	size "$suite"
-	echo "make $suite ${variables[*]}"
-
-	began=$SECONDS result=passed log=
-	if ! "${MAKE:-make}" "$suite" "${variables[@]}" </dev/null >"$logs/$suite.log" 2>&1; then
-		result=FAILED log=$logs/$suite.log failed=$((failed + 1))
-		echo "failed; see $log"
+	result=FAILED seconds=- log=
+	read -r result seconds <"$logs/$suite.result"
+	if [ "$result" != passed ]; then
+		log=$logs/$suite.log failed=$((failed + 1))
 	fi
-	table+=("$suite" "$result" "$((SECONDS - began))" "$log")
+	table+=("$suite" "$result" "$seconds" "$log")
 done
 
 echo
