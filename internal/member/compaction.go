@@ -29,8 +29,9 @@ const (
 	// delay is small compared with a sync of the log.
 	maxStepTime = 500 * time.Microsecond
 
-	// removalShare limits removal to 1/removalShare of the applier's time. If steps take long,
-	// because the processors or the engine are busy, the pauses grow with them.
+	// removalShare limits removal to 1/removalShare of the applier's time, and the checksum to the
+	// same share of the hasher's. If steps take long, because the processors or the engine are busy,
+	// the pauses grow with them.
 	removalShare = 5
 )
 
@@ -245,7 +246,7 @@ func (r *remover) finishCompaction(revision int64) {
 }
 
 // hasher computes the checksum of a compaction from an engine snapshot while the applier removes
-// revisions. It reads the same data as etcd's compaction, at the same pace, and delays no request.
+// revisions. It reads the same data as etcd's compaction, and pauses like the remover.
 type hasher struct {
 	state *state.State
 	pace  CompactionPace
@@ -329,7 +330,8 @@ func (h *hasher) computeHash(ctx context.Context, job *hashJob) (err error) {
 			return nil
 		}
 
-		done, err := sum.AddRevisions(h.pace.Batch)
+		began := time.Now()
+		added, done, err := sum.AddRevisions(h.pace.Batch)
 		if err != nil {
 			return err
 		}
@@ -337,7 +339,7 @@ func (h *hasher) computeHash(ctx context.Context, job *hashJob) (err error) {
 			job.done <- sum.Sum()
 			return nil
 		}
-		timer.Reset(h.pace.Pause)
+		timer.Reset(h.pace.pauseAfter(added, time.Since(began)))
 	}
 }
 

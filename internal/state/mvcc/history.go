@@ -367,32 +367,32 @@ func (v *View) NewCompactionHash(c Compaction) (*CompactionHash, error) {
 	return &CompactionHash{h: h, sn: sn}, nil
 }
 
-// hashStepBytes limits a step of a checksum if values are large. A disk reads this amount in about
-// 10 ms.
-const hashStepBytes = 4 << 20
+// hashStepBytes limits a step of a checksum if values are large. Reading and decompressing this
+// amount takes a few milliseconds.
+const hashStepBytes = 512 << 10
 
-// AddRevisions adds up to limit revisions to the checksum, or fewer if they are large. done reports
-// whether the checksum is complete.
-func (c *CompactionHash) AddRevisions(limit int) (done bool, err error) {
+// AddRevisions adds up to limit revisions to the checksum, or fewer if they are large. It returns
+// their number, and whether the checksum is complete.
+func (c *CompactionHash) AddRevisions(limit int) (added int, done bool, err error) {
 	var failed error
-	n, size := 0, 0 // the number and the bytes of the revisions that this call has added
+	size := 0 // of the revisions that this call has added, in bytes
 	done = true
 	err = c.sn.Scan(c.next, engine.RevisionsEnd, false, func(key, value []byte) bool {
-		if n >= limit || size >= hashStepBytes {
+		if added >= limit || size >= hashStepBytes {
 			c.next, done = bytes.Clone(key), false // the next call continues here
 			return false
 		}
 
-		n++
+		added++
 		size += len(key) + len(value)
 		var more bool
 		more, failed = c.h.add(key, value)
 		return more && failed == nil
 	})
 	if err = errors.Join(err, failed); err != nil {
-		return false, fmt.Errorf("mvcc: hash compaction %d: %w", c.h.last, err)
+		return 0, false, fmt.Errorf("mvcc: hash compaction %d: %w", c.h.last, err)
 	}
-	return done, nil
+	return added, done, nil
 }
 
 // Sum returns the checksum of the revisions that were added so far.

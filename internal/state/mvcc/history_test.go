@@ -187,7 +187,7 @@ func TestCompactionHash(t *testing.T) {
 			for hashed, removed := false, false; !hashed || !removed; {
 				switch w.rng.IntN(3) {
 				case 0:
-					if hashed, err = h.AddRevisions(1 + w.rng.IntN(20)); err != nil {
+					if _, hashed, err = h.AddRevisions(1 + w.rng.IntN(20)); err != nil {
 						t.Fatal(err)
 					}
 				case 1:
@@ -277,7 +277,7 @@ func TestCompactionHashErrors(t *testing.T) {
 	defer h.Close()
 	h.h.last = 1 << 60 // so that it comes to the end of the table
 	for done := false; err == nil && !done; {
-		done, err = h.AddRevisions(3)
+		_, done, err = h.AddRevisions(3)
 	}
 	require.ErrorContains(t, err, "revision key")
 }

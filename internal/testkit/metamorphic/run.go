@@ -210,7 +210,7 @@ func hashCompaction(v *mvcc.View, c mvcc.Compaction, step int) (uint32, error) {
 		return 0, err
 	}
 	for done := false; !done && err == nil; {
-		done, err = h.AddRevisions(step)
+		_, done, err = h.AddRevisions(step)
 	}
 	return h.Sum().Sum, errors.Join(err, h.Close())
 }
