@@ -98,9 +98,13 @@ func (r *randomMember) step() error {
 		return r.append()
 	case 0: // an election
 		next := r.now
-		next.term, next.vote = next.term+1, r.rng.Uint64N(3)
+		if next.term > 0 && next.vote == 0 { // the member has learned of the term before it votes
+			next.vote = 1 + r.rng.Uint64N(2)
+		} else {
+			next.term, next.vote = next.term+1, r.rng.Uint64N(3)
+		}
 		r.may = append(r.may, next)
-		r.note("term %d", next.term)
+		r.note("term %d, vote %d", next.term, next.vote)
 		if err := r.log.Append(hardState(next.term, next.vote, r.commit), nil); err != nil {
 			return err
 		}
@@ -268,6 +272,7 @@ func (r *randomMember) reopen() {
 	}
 	fits := func(m logical) bool {
 		if got.HardState.GetTerm() != m.term && (m.term != 0 || got.HardState != nil) ||
+			got.HardState.GetVote() != m.vote ||
 			got.Checkpoint.Index < m.base.Index ||
 			got.Checkpoint.Index+uint64(len(got.Entries)) != m.last() ||
 			m.termOf(got.Checkpoint.Index) != got.Checkpoint.Term {
@@ -283,7 +288,6 @@ func (r *randomMember) reopen() {
 			got.HardState.GetTerm(), r.now)
 	}
 	r.now = r.may[i]
-	r.now.vote = got.HardState.GetVote()
 	r.note("opened at %d: %v, %s", applied, got.Checkpoint, indexes(got.Entries))
 }
 
