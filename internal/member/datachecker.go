@@ -307,9 +307,9 @@ func (c *DataChecker) CompactHashCheck(ctx context.Context) error {
 
 	c.Logger.Info("starting compact hash check", zap.String("local-member-id", hexID(c.MemberID)))
 	hashes := c.uncheckedHashes()
-	n := 0
+	checked := 0
 	for _, h := range hashes {
-		n++
+		checked++
 		stop, err := c.compareCompaction(ctx, h)
 		if err != nil {
 			return err
@@ -319,7 +319,7 @@ func (c *DataChecker) CompactHashCheck(ctx context.Context) error {
 		}
 	}
 
-	c.Logger.Info("finished compaction hash check", zap.Int("number-of-hashes-checked", n))
+	c.Logger.Info("finished compaction hash check", zap.Int("number-of-hashes-checked", checked))
 	return nil
 }
 

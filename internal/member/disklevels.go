@@ -191,7 +191,8 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 		return DiskDecision{RefuseData: withRoom == 0, MayLead: true}
 	}
 
-	// All writes are refused only if a full disk is among the reasons for the missing majority.
+	// All writes are refused if the writable voters are no majority and at least one disk is full.
+	// If no disk is full, the missing voters are merely disconnected.
 	quorum := len(voters)/2 + 1
 	hasWritableMajority := writable >= quorum
 	hasMajorityAfterReconnect := len(voters)-full >= quorum
@@ -199,12 +200,17 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 	d.AwaitMembers = d.RefuseAll && hasMajorityAfterReconnect
 	d.RefuseData = withRoom < quorum || d.RefuseAll
 
-	// With a full disk, this member leads only if the others form no majority. The cluster can then
-	// still serve reads.
+	// A member with a full disk must leave the leadership to a writable majority. If there is no
+	// such majority, a successor could not commit entries either. The member may then lead, so that
+	// the cluster can still serve reads.
 	d.Halt = own == DiskFull
-	d.MayLead = !d.Halt || !hasWritableMajority
-	if d.Halt && d.MayLead {
-		d.Successors = nil // without a majority, a successor could not commit entries either
+	d.MayLead = true
+	if d.Halt {
+		if hasWritableMajority {
+			d.MayLead = false
+		} else {
+			d.Successors = nil
+		}
 	}
 	return d
 }

@@ -78,7 +78,7 @@ type DiskMonitor struct {
 	// free and reserve are from the last check, in bytes.
 	free, reserve atomic.Int64
 
-	// nextHandOver is when leadership may be handed over again. Only update uses it.
+	// nextHandOver is when leadership may be handed over again. Only update and its helpers use it.
 	nextHandOver time.Time
 
 	mu struct {
@@ -142,18 +142,27 @@ func (m *DiskMonitor) update(now time.Time) {
 		m.logRefusal(d.RefuseData)
 	}
 
-	// A leader hands over to a voter with more room, with a pause between two attempts.
-	isLeader, pauseOver := st.Lead == st.ID, !now.Before(m.nextHandOver)
-	if isLeader && len(d.Successors) > 0 && pauseOver {
-		pause := handOverPause
-		if d.Halt {
-			pause = fullHandOverPause
-		}
-		m.nextHandOver = now.Add(time.Duration(pause) * m.cfg.ElectionTimeout)
-		m.cfg.Logger.Warn("transferring leadership because the disk is nearly full",
-			zap.Int64("free-bytes", m.free.Load()), zap.Int64("reserve-bytes", m.reserve.Load()))
-		m.cfg.Consensus.HandOver(d.Successors)
+	if isLeader := st.Lead == st.ID; isLeader {
+		m.handOverIfDue(d, now)
 	}
+}
+
+// handOverIfDue transfers leadership from this member to a voter with more room, if the decision
+// names one and the pause after the last attempt is over.
+func (m *DiskMonitor) handOverIfDue(d DiskDecision, now time.Time) {
+	if len(d.Successors) == 0 || now.Before(m.nextHandOver) {
+		return
+	}
+
+	pause := handOverPause
+	if d.Halt {
+		pause = fullHandOverPause
+	}
+	m.nextHandOver = now.Add(time.Duration(pause) * m.cfg.ElectionTimeout)
+
+	m.cfg.Logger.Warn("transferring leadership because the disk is nearly full",
+		zap.Int64("free-bytes", m.free.Load()), zap.Int64("reserve-bytes", m.reserve.Load()))
+	m.cfg.Consensus.HandOver(d.Successors)
 }
 
 // reportChange logs a new level of this member's disk, and wakes RunReports. If the disk has become
@@ -316,22 +325,24 @@ const (
 	snapshotStep = 4 << 20
 )
 
-// AdmitSnapshot is called before more bytes of another member's snapshot are written. It returns
-// files.ErrNoRoom if they would fill the disk. total is the space that the snapshot needs, as far
-// as it is known. After a refusal, this member counts as full until total bytes fit, but at most
-// for snapshotPatience. Meanwhile the leader sends no other snapshot.
+// AdmitSnapshot returns files.ErrNoRoom if the next part of another member's snapshot would fill
+// the disk. more is the size of that part, and total the space that the whole snapshot needs as far
+// as it is known, both in bytes.
+//
+// After a refusal, this member counts as full until total bytes fit, but at most for
+// snapshotPatience. Meanwhile the leader sends no other snapshot.
 func (m *DiskMonitor) AdmitSnapshot(more, total int64) error {
 	space, err := m.cfg.ReadSpace()
 	if err != nil || space.FitsData(more) {
 		return nil // an unknown space is no reason to refuse
 	}
 
-	// The messages below must describe the volume that lacks the room. Free and Reserve may
-	// describe a separate volume of the raft log. If that volume is not full, the snapshot was
-	// refused because of the engine's volume.
-	describesLogVolume := space.DataReserve > 0
-	if describesLogVolume && !space.IsFull() {
-		space.Free, space.Reserve = space.DataFree, space.DataReserve
+	// Choose the numbers for the warning and the error. The raft log may have its own volume, and
+	// space.Free may refer to that volume although the engine's volume has caused the refusal.
+	free, reserve := space.Free, space.Reserve
+	refersToLogVolume := space.DataReserve > 0
+	if refersToLogVolume && !space.IsFull() {
+		free, reserve = space.DataFree, space.DataReserve
 	}
 
 	m.mu.Lock()
@@ -344,10 +355,10 @@ func (m *DiskMonitor) AdmitSnapshot(more, total int64) error {
 	if firstRefusal {
 		m.cfg.Logger.Warn(
 			"refused a snapshot from another member, because the disk has no room for it; free some space",
-			zap.Int64("free-bytes", space.Free), zap.Int64("reserve-bytes", space.Reserve))
+			zap.Int64("free-bytes", free), zap.Int64("reserve-bytes", reserve))
 	}
 	return fmt.Errorf("%w of another member: %d bytes are free, and %d should be; free some space", files.ErrNoRoom,
-		space.Free, space.Reserve)
+		free, reserve)
 }
 
 // snapshotLacksSpaceLocked reports whether there is still no room for a snapshot that was refused.

@@ -141,27 +141,14 @@ func (f *Forwarder) Run(ctx context.Context) error {
 	wasForwarding := false // the result of IsForwarding that was logged last
 
 	round := func(time.Time) {
-		next := *f.view.Load() // a copy, because a published view is immutable
+		previous := f.view.Load()
 		sound = f.findTargets(ctx, sound)
-		next.targets = slices.DeleteFunc(slices.Clone(sound), func(t target) bool { return !t.progress.CanServe })
+		view := f.nextView(previous, sound, &lag)
+		f.view.Store(view)
 
-		// Compare with all sound members, not only with the targets. A member that refuses
-		// forwarded calls can still show that this member lags, and can still serve watches.
-		var highestApplied uint64
+		// Log the members that refuse calls, but only while this member has a reason to forward.
 		for _, t := range sound {
-			highestApplied = max(highestApplied, t.progress.Applied)
-		}
-		var stuck bool // this member lags, and has applied nothing for lagRounds
-		next.lags, stuck = lag.record(f.cfg.State.AppliedIndex(), highestApplied)
-
-		// This member is left behind if it receives no changes while a sound member continues.
-		leftBehind := len(sound) > 0 && (stuck || f.cfg.Disks.IsLeftBehind())
-		next.setLeftBehind(leftBehind)
-		f.view.Store(&next)
-
-		// A refusal matters only while this member would forward.
-		for _, t := range sound {
-			if t.progress.Refusal != "" && f.isTroubled(&next) {
+			if t.progress.Refusal != "" && f.isTroubled(view) {
 				f.logRefusal(t.member, t.progress.Refusal)
 			}
 		}
@@ -174,6 +161,27 @@ func (f *Forwarder) Run(ctx context.Context) error {
 	round(time.Now())
 	Every(ctx, progressInterval, round)
 	return nil
+}
+
+// nextView returns the view that succeeds previous, given the sound members of this round. It
+// records the round in lag, and cancels the context of Following if this member is left behind.
+func (f *Forwarder) nextView(previous *forwardingView, sound []target, lag *lagDetector) *forwardingView {
+	next := *previous // a copy, because a published view is immutable
+	next.targets = slices.DeleteFunc(slices.Clone(sound), func(t target) bool { return !t.progress.CanServe })
+
+	// Compare with all sound members, not only with the targets. A member that refuses forwarded
+	// calls can still show that this member lags, and can still serve watches.
+	var highestApplied uint64
+	for _, t := range sound {
+		highestApplied = max(highestApplied, t.progress.Applied)
+	}
+	lags, isStuck := lag.record(f.cfg.State.AppliedIndex(), highestApplied)
+	next.lags = lags
+
+	// This member is left behind if it receives no changes while a sound member continues.
+	leftBehind := len(sound) > 0 && (isStuck || f.cfg.Disks.IsLeftBehind())
+	next.setLeftBehind(leftBehind)
+	return &next
 }
 
 // setLeftBehind cancels v.following when this member is left behind, and replaces it with a new
@@ -367,11 +375,13 @@ func (f *Forwarder) Forward(
 			continue
 		}
 
-		// Record how far the client has now seen the log. Serializable reads are forwarded until
-		// this member has applied that much; see MissingIndex. A call with a MinIndex is itself a
-		// serializable read, or returns no data. It must not raise the index, or the forwarding of
-		// such reads would last for as long as writes continue.
-		if err == nil && call.MinIndex == 0 {
+		// The response may show the client entries that this member has not applied. Record their
+		// index, so that serializable reads are forwarded until this member has caught up.
+		//
+		// The forwarded serializable reads themselves are exempt, or they would keep raising the
+		// index for as long as writes continue. A MinIndex marks them, and calls without data.
+		isExempt := call.MinIndex != 0
+		if err == nil && !isExempt {
 			f.raiseShown(res.Applied)
 		}
 		return res, err

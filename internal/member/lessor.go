@@ -184,15 +184,15 @@ func (g *RevocationGuard) Confirm(
 	requested := g.requested
 	g.requested = time.Time{}
 
-	// usual is the longest duration that does not count as slow. It grows with the election
-	// timeout, because a long one is for networks with long round trips. It also grows with the
-	// last duration, because all confirmations are slow under overload.
-	usual := max(slowConfirmation, electionTimeout/4, 2*g.took)
+	// The limit for a slow confirmation grows with the election timeout, because a long timeout is
+	// for networks with long round trips. It also grows with the duration of the previous
+	// confirmation, because all confirmations take long under overload.
+	slowAfter := max(slowConfirmation, electionTimeout/4, 2*g.took)
 	g.took = now.Sub(requested)
 
 	// A failed or slow confirmation postpones revocations, so that clients can retry their
-	// renewals. If it was requested during the last period of postponement, it extends that period.
-	if err != nil || g.took > usual {
+	// renewals. It begins a new postponement, or extends the one during which it was requested.
+	if err != nil || g.took > slowAfter {
 		if beginsPeriod := requested.After(g.until); beginsPeriod {
 			g.since = now
 		}
@@ -202,14 +202,13 @@ func (g *RevocationGuard) Confirm(
 		return requested, true
 	}
 
-	// Slow confirmations may recur for as long as a cluster is overloaded, but abandoned leases
-	// must still end. So once the postponement has lasted for maxDelay, leases that expired at
-	// least that long ago are revoked. maxDelay covers the longest time for which a member leads
-	// without a quorum, which is two election timeouts, and a retry.
+	// Revocations are postponed. That may last for as long as the cluster is overloaded, but
+	// abandoned leases must still end. So after maxDelay of postponement, a successful confirmation
+	// allows revoking the leases that expired at least maxDelay ago. maxDelay covers a client's
+	// retry, and the two election timeouts for which a member can lead without a quorum.
 	maxDelay := 2*electionTimeout + renewalRetry
-	expired = requested.Add(-maxDelay)
-	hasLastedMaxDelay := !expired.Before(g.since)
-	return expired, err == nil && hasLastedMaxDelay
+	postponedFor := requested.Sub(g.since)
+	return requested.Add(-maxDelay), err == nil && postponedFor >= maxDelay
 }
 
 // revokeExpired proposes to revoke the leases that had expired by the time at. It does not wait for
@@ -295,10 +294,13 @@ func (l *Lessor) CheckKeys(users *auth.View, who auth.Identity, id int64, kind a
 // member stops.
 const updateAllDolmenTimeout = time.Second
 
-// UpdateAllDolmen checks, on a leader, whether all members run Dolmen. If one runs etcd, no
-// remaining times are checkpointed and existing checkpoints are cleared. By default etcd neither
-// writes nor clears checkpoints: as leader it would give a lease only the checkpointed time at each
-// renewal, not its whole time to live. If a member does not answer, the previous result is kept.
+// UpdateAllDolmen asks the other members whether they run Dolmen, and records the result for
+// AllDolmen. The leader calls it. If a member does not answer within patience, and none runs etcd,
+// the previous result is kept.
+//
+// If a member runs etcd, UpdateAllDolmen also proposes to clear existing checkpoints (the stored
+// remaining times of leases). By default etcd never clears a checkpoint. As the leader, it would
+// renew a lease only for the checkpointed time, instead of its whole time to live.
 func (l *Lessor) UpdateAllDolmen(ctx context.Context, patience time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()

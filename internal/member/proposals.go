@@ -348,43 +348,39 @@ func (pr *Proposer) proposalTimeoutError(begun time.Time, taken bool) error {
 	return timeoutCause(begun, &st, pr.cfg.ElectionTimeout, v.Members.Members(), pr.cfg.Peers.ActiveSince)
 }
 
-// timeoutCause returns the error for the likely cause of a timeout, by etcd's rules.
-//
-// ErrTimeoutLeaderFail means that the request began less than two election timeouts before the
-// current leader was elected.
-//
-// ErrTimeoutConnectionLost means that a connection has not been up for the whole request. On a
-// follower, this is the connection to the leader. On the leader, so many connections are affected
-// that the remaining members and the leader are no majority of all members.
+// timeoutCause returns the error for the likely cause of a timeout, by etcd's rules. begun is the
+// start of the request, and election the election timeout. activeSince returns the time since which
+// a member has been connected, or zero.
 func timeoutCause(
 	begun time.Time, st *consensus.Status, election time.Duration, members []membership.Member,
 	activeSince func(id uint64) time.Time,
 ) error {
-	if begun.After(st.LeaderSince.Add(-2*election)) && begun.Before(st.LeaderSince) {
+	beganShortlyBeforeLeader := begun.After(st.LeaderSince.Add(-2*election)) && begun.Before(st.LeaderSince)
+	if beganShortlyBeforeLeader {
 		return request.ErrTimeoutLeaderFail
 	}
 
+	// A connection is to blame if it has not been up for the whole request.
 	stayedConnected := func(id uint64) bool {
 		since := activeSince(id)
 		return !since.IsZero() && since.Before(begun)
 	}
-	connected := true
 	switch st.Lead {
 	case 0: // without a leader, no connection is to blame
-	case st.ID:
-		n := 0
+	case st.ID: // the leader needs a majority of all members, itself included
+		reachable := 0
 		for _, m := range members {
 			if m.ID == st.ID || stayedConnected(m.ID) {
-				n++
+				reachable++
 			}
 		}
-		connected = n > len(members)/2
-	default:
-		connected = stayedConnected(st.Lead)
-	}
-
-	if !connected {
-		return request.ErrTimeoutConnectionLost
+		if reachable <= len(members)/2 {
+			return request.ErrTimeoutConnectionLost
+		}
+	default: // a follower needs only the leader
+		if !stayedConnected(st.Lead) {
+			return request.ErrTimeoutConnectionLost
+		}
 	}
 	return request.ErrTimeout
 }
@@ -598,7 +594,8 @@ func (p *pendingCalls) removeTimedOut(now time.Time, patience time.Duration) []*
 // call keeps waiting. isLost is consensus.Node.IsLost.
 func (p *pendingCalls) removeLost(isLost func(*consensus.ProposalState) bool) []*call {
 	return p.removeIf(func(c *call) bool {
-		// isLost does not see the applier. An entry that has reached the applier is never lost.
+		// An entry that has reached the applier is committed, and so not lost. isLost does not know
+		// which entries these are.
 		if c.inApplier || !isLost(&c.proposalState) {
 			return false
 		}
@@ -606,8 +603,8 @@ func (p *pendingCalls) removeLost(isLost func(*consensus.ProposalState) bool) []
 			return true
 		}
 
-		// A caller with a signal wants even a late result. The earlier leader can still pass the
-		// write on when it comes back.
+		// The write may still be applied, if the earlier leader comes back and passes it on. A
+		// caller that has set a signal wants that late result, so its call stays.
 		if signal := consensus.LostSignal(c.ctx); signal != nil {
 			signal()
 			return false

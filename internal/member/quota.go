@@ -152,17 +152,15 @@ func (q *Quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 		return
 	}
 
-	// abandoned says that the caller's context ended before the proposal had a result.
-	abandoned := false
+	var abandoned bool // the result of proposeAlarm
 	defer func() {
 		q.mu.Lock()
 		q.mu.raising = nil
 		q.mu.Unlock()
 		close(raising)
 
-		// The waiting callers have not proposed the alarm themselves. So if this proposal was
-		// abandoned, wake Run to propose the alarm again. This must follow the reset of
-		// q.mu.raising, or Run would only wait for the abandoned proposal.
+		// The waiting callers have relied on this proposal, so Run must repeat it if it was
+		// abandoned. Wake Run only after the reset above, or it would just wait for this proposal.
 		if abandoned {
 			q.reportExceeded()
 		}
@@ -170,7 +168,12 @@ func (q *Quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 	if isRaised() { // another goroutine may have raised the alarm before this one took the lock
 		return
 	}
+	abandoned = q.proposeAlarm(ctx)
+}
 
+// proposeAlarm proposes this member's NOSPACE alarm and waits until it is applied. abandoned is
+// true if ctx has ended before the proposal had a result.
+func (q *Quota) proposeAlarm(ctx context.Context) (abandoned bool) {
 	q.Logger.Warn("message exceeded backend quota; raising alarm",
 		zap.Int64("quota-size-bytes", q.Limit()), zap.Int64("live-bytes", q.State.QuotaBytes()))
 	err := q.propose(ctx, &pb.InternalRaftRequest{Alarm: &pb.AlarmRequest{
@@ -180,9 +183,10 @@ func (q *Quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 	case err == nil || errors.Is(err, consensus.ErrStopped):
 		// The alarm is raised, or the member is stopping. Neither needs a retry.
 	case ctx.Err() != nil:
-		abandoned = true
+		return true
 	default:
 		q.Logger.Warn("could not raise the NOSPACE alarm; the next write that exceeds the quota retries it",
 			zap.Error(err))
 	}
+	return false
 }

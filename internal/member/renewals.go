@@ -70,11 +70,13 @@ func (l *Lessor) RenewLocally(ctx context.Context, ids []int64) ([]int64, error)
 // renewInTerm renews leases after a quorum has confirmed that this member leads in a term. If some
 // results depend on entries that are not applied yet, awaited is the index of the last one.
 func (l *Lessor) renewInTerm(ids []int64, term uint64) (ttls []int64, awaited uint64, err error) {
-	// l.Unapplied discards its entries when a later term begins. So read the entries first, and
-	// check afterwards that this member still leads in the term. Then no entry is missing.
-	isPrimary := l.primaryTerm.Load() == term
+	keepsExpiryTimes := l.primaryTerm.Load() == term
+
+	// Get the grants and revocations that are in the log, but not applied yet. l.Unapplied discards
+	// them when a later term begins. So check only afterwards that this member still leads in the
+	// term, which proves that the list is complete.
 	unapplied := l.Unapplied.Since(l.Reader.applied.Load())
-	if !isPrimary || l.Role.LeadingTerm() != term {
+	if !keepsExpiryTimes || l.Role.LeadingTerm() != term {
 		return nil, 0, lease.ErrNotPrimary
 	}
 
@@ -83,8 +85,8 @@ func (l *Lessor) renewInTerm(ids []int64, term uint64) (ttls []int64, awaited ui
 		return nil, 0, err
 	}
 
-	// Clear the checkpoints (stored remaining times) that the renewals have made stale. They are
-	// cleared in this term or not at all: the next leader reads them when its own term begins.
+	// A renewal makes the checkpoint (the stored remaining time) of its lease stale, so propose to
+	// clear it. Consensus drops the proposal if the term ends first.
 	l.proposeCheckpoints(stale, term)
 
 	// Change the results in ttls to lease.RenewLater where an unapplied entry contradicts them.
@@ -143,13 +145,16 @@ func (f *forwards) add(to leadership, ids []int64) (r *forwardedRenewals, at int
 	f.Lock()
 	defer f.Unlock()
 
+	// The renewals join the last waiting request if it is for the same leader and has room. Each
+	// leadership has its own channel changed, so that channel identifies the leader.
 	if n := len(f.waiting); n > 0 {
-		r = f.waiting[n-1]
+		last := f.waiting[n-1]
+		isSameLeader := last.to.changed == to.changed
+		if isSameLeader && len(last.ids)+len(ids) <= maxForwarded {
+			r = last
+		}
 	}
-	// Begin a new request if none waits, or if the last one is for an earlier leader or is full.
-	// Consensus makes a new channel at each change of the leader, so equal channels in the field
-	// changed mean the same leader.
-	if r == nil || r.to.changed != to.changed || len(r.ids)+len(ids) > maxForwarded {
+	if r == nil {
 		r = &forwardedRenewals{to: to, done: make(chan struct{})}
 		f.waiting = append(f.waiting, r)
 	}

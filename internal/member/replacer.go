@@ -70,13 +70,10 @@ func (r *Replacer) Run(ctx context.Context) error {
 		defer cancel()
 		err := r.check(ctx, time.Now(), begun) // the tick may be old after a slow check
 
-		// These errors are normal during a replacement, and are not logged.
-		for _, usual := range []error{membership.ErrReplaced, membership.ErrLearnerNotReady, membership.ErrNotLost} {
-			if errors.Is(err, usual) {
-				err = nil
-			}
+		if err == nil || isUsualDuringReplacement(err) {
+			return
 		}
-		if err == nil || ctx.Err() != nil { // an error of an interrupted check is not logged either
+		if ctx.Err() != nil { // the check was interrupted
 			return
 		}
 
@@ -87,6 +84,14 @@ func (r *Replacer) Run(ctx context.Context) error {
 		}
 	})
 	return nil
+}
+
+// isUsualDuringReplacement reports whether an error of check is a normal part of a replacement, and
+// so not worth a log line.
+func isUsualDuringReplacement(err error) bool {
+	return errors.Is(err, membership.ErrReplaced) ||
+		errors.Is(err, membership.ErrLearnerNotReady) ||
+		errors.Is(err, membership.ErrNotLost)
 }
 
 // check makes the membership changes that are due. task is the result of findBegun. The error says
@@ -113,19 +118,27 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 		return err
 	}
 
-	r.earlier, r.matches = r.matches, matches
 	// health compares the matches of two checks, so the first check only records them.
-	if r.earlier == nil || r.matches == nil { // r.matches is nil if this member no longer leads
+	r.earlier, r.matches = r.matches, matches
+	isFirstCheck, hasLostLeadership := r.earlier == nil, matches == nil
+	if isFirstCheck || hasLostLeadership {
 		return nil
 	}
+	return r.changeMembers(ctx, now, task, members)
+}
 
-	// Each iteration makes one membership change. Only a removal is followed by another iteration.
+// changeMembers makes the next membership change of a replacement, if it is due. If that change
+// removes the lost voter, changeMembers goes on to promote the learner. members are the current
+// members. The error says why the next change is not possible.
+func (r *Replacer) changeMembers(
+	ctx context.Context, now time.Time, task membership.Replacement, members []membership.Member,
+) error {
 	for {
 		next, err := task.Next(members, func(id uint64) membership.Health { return r.health(members, id) })
 		if next.Kind != membership.AddLearnerNode {
-			// vacantSince measures how long adding a learner has been the next step. Any other
-			// result of Next, even an error, resets it. So if an operator removes the learner to
-			// make room for another machine, that machine has the whole vacancyTime to join.
+			// The place of the lost voter is vacant only while the next step is to add a learner.
+			// Reset its timer otherwise, also after an error. If an operator later removes the
+			// learner in favor of another machine, that machine has the whole vacancyTime to join.
 			r.vacantSince = time.Time{}
 		}
 		if err != nil {
@@ -135,7 +148,7 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 		// A machine that waits to join may become the learner, so give it some time. If none has
 		// joined by then, add a learner with a new ID at the address of the lost voter.
 		if next.Kind == membership.AddLearnerNode {
-			r.vacantSince = cmp.Or(r.vacantSince, now)
+			r.vacantSince = cmp.Or(r.vacantSince, now) // start the timer, unless it runs
 			if now.Sub(r.vacantSince) < min(vacancyTime, r.After) {
 				return nil
 			}

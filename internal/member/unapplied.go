@@ -41,7 +41,8 @@ type leaseEntry struct {
 	revokes bool // otherwise the entry grants the lease
 }
 
-// Record takes the entries that this member appends as the leader. It is the value of
+// Record records the grants and revocations among the entries that this member appends as the
+// leader. It also forgets the recorded ones up to the index applied. Consensus calls it as
 // consensus.Config.OnLeaderAppend.
 func (u *UnappliedLeases) Record(entries []*raftpb.Entry, applied uint64) {
 	u.mu.Lock()
@@ -50,8 +51,8 @@ func (u *UnappliedLeases) Record(entries []*raftpb.Entry, applied uint64) {
 	u.mu.entries = u.mu.entries.after(applied)
 	for _, e := range entries {
 		if e.GetTerm() != u.mu.term {
-			// Forget the entries of earlier terms. Another leader has overwritten them, or this
-			// member applies them before it renews a lease in the new term.
+			// A new term begins, and no renewal in it depends on the recorded entries. Either
+			// another leader has overwritten them, or this member applies them before it renews.
 			u.mu.term, u.mu.entries = e.GetTerm(), nil
 		}
 

@@ -214,9 +214,9 @@ func (vm *VersionMonitor) setClusterVersion(from, to string) {
 	}
 	vm.metric.WithLabelValues(version.Cluster(to)).Set(1)
 
-	// VersionsCompatible reports that its first version is at least as new as its second. The
-	// caller passes different versions, so the cluster then moves to an older one.
-	isDowngrade := membership.VersionsCompatible(from, to) && from != ""
+	// The versions differ, so the change is a downgrade if from is at least as new as to.
+	fromIsAtLeastTo := membership.VersionsCompatible(from, to)
+	isDowngrade := from != "" && fromIsAtLeastTo
 	if isDowngrade {
 		vm.Logger.Info("Cluster version downgrade detected, forcing snapshot",
 			zap.String("prev-cluster-version", from), zap.String("new-cluster-version", to))

@@ -105,11 +105,12 @@ func (l *link) greet(hasDialed bool) error {
 // send sends messages without blocking, and does not keep the slice. It returns false if it has
 // dropped them because the queue is full.
 func (l *link) send(msgs []*raftpb.Message) bool {
-	// The caller writes the messages itself if no queued message must go first, if they are small,
-	// and if no other goroutine is writing. Otherwise the messages queue for the writer goroutine.
+	// Write on the caller's goroutine if no queued message must go first, if the messages are
+	// small, and if no other goroutine is writing.
 	l.mu.Lock()
-	if len(l.mu.queue) == 0 && entryBytes(msgs) <= maxDirectBytes && l.writing.TryLock() {
-		l.mu.Unlock()
+	mayBypassQueue := len(l.mu.queue) == 0 && entryBytes(msgs) <= maxDirectBytes
+	if mayBypassQueue && l.writing.TryLock() {
+		l.mu.Unlock() // a failed write closes the link, which takes l.mu
 		isWritten := l.writeDirectly(msgs)
 		l.writing.Unlock()
 		if isWritten {
@@ -119,6 +120,7 @@ func (l *link) send(msgs []*raftpb.Message) bool {
 	}
 	defer l.mu.Unlock()
 
+	// Queue the messages for the writer goroutine. Both paths to this point hold l.mu.
 	l.mu.queued = time.Now() // tells pickHeartbeat that the link may have a backlog
 	if len(l.mu.queue) >= maxQueuedMessages {
 		return false
@@ -153,9 +155,9 @@ func (l *link) pickHeartbeat(msgs []*raftpb.Message) *raftpb.Message {
 	return msgs[at]
 }
 
-// writeDirectly writes messages for send, unless earlier data still waits in the socket. The caller
-// holds l.writing. It returns false only if such data waits. A failed write closes the link and
-// still returns true, because raft tolerates lost messages.
+// writeDirectly writes messages on the goroutine of send. If earlier data still waits in the
+// socket, it writes nothing and returns false. Otherwise it returns true, even if the write fails:
+// it then closes the link, and raft tolerates the lost messages. The caller holds l.writing.
 func (l *link) writeDirectly(msgs []*raftpb.Message) bool {
 	if l.socket.HasUnsent() {
 		return false
@@ -164,9 +166,12 @@ func (l *link) writeDirectly(msgs []*raftpb.Message) bool {
 	for len(msgs) > 0 {
 		var err error
 		if msgs, err = l.writeSome(msgs); err != nil {
-			l.close(err) // writeSome has returned no messages, so the loop ends
+			l.close(err)
+			break
 		}
 	}
+
+	// The writer goroutine sends the data that the kernel has not accepted.
 	if l.socket.HasUnsent() {
 		l.wakeWriter()
 	}
@@ -248,26 +253,27 @@ func (l *link) readFrames(receive func(*raftpb.Message)) error {
 func (l *link) runWriter(ended <-chan struct{}) error {
 	// The read timeout of the other member may be lower than that of this member, but not lower
 	// than the default. Send three empty frames within that time, so that one may be late.
-	heartbeats := time.NewTicker(min(l.limits.Read, rafthttp.DefaultConnReadTimeout) / 3)
-	defer heartbeats.Stop()
+	emptyFrames := time.NewTicker(min(l.limits.Read, rafthttp.DefaultConnReadTimeout) / 3)
+	defer emptyFrames.Stop()
 
 	for {
-		isHeartbeatDue := false
+		isEmptyFrameDue := false
 		select {
 		case <-ended:
 			return net.ErrClosed
-		case <-heartbeats.C:
-			isHeartbeatDue = true
+		case <-emptyFrames.C:
+			isEmptyFrameDue = true
 		case <-l.wake:
 		}
-		if err := l.writeQueue(isHeartbeatDue); err != nil {
+		if err := l.writeQueue(isEmptyFrameDue); err != nil {
 			return err
 		}
 	}
 }
 
-// writeQueue blocks until the kernel has the socket's unsent data and the queued messages.
-func (l *link) writeQueue(withHeartbeat bool) error {
+// writeQueue blocks until the kernel has the socket's unsent data and the queued messages. If
+// withEmptyFrame is true, an empty frame follows the messages.
+func (l *link) writeQueue(withEmptyFrame bool) error {
 	// Lock l.writing before the queue is emptied. Otherwise send could find the queue empty, and
 	// write newer messages before those that were taken from the queue.
 	l.writing.Lock()
@@ -277,7 +283,7 @@ func (l *link) writeQueue(withHeartbeat bool) error {
 	msgs := l.mu.queue
 	l.mu.queue = nil
 	l.mu.Unlock()
-	if withHeartbeat {
+	if withEmptyFrame {
 		msgs = append(msgs, nil) // nil becomes an empty frame
 	}
 

@@ -217,10 +217,13 @@ func (ls *links) keepLinked(p *linkPeer) {
 	ticker := time.NewTicker(minLinkPause)
 	defer ticker.Stop()
 
-	var activeSince time.Time // when rafthttp has reached the peer; zero while it is not connected
-	var nextAttempt time.Time // the earliest time of the next attempt
-	pause := minLinkPause
-	for attempt := 0; ; {
+	var (
+		activeSince time.Time      // when rafthttp has reached the peer; zero while it is not connected
+		nextAttempt time.Time      // the earliest time of the next attempt
+		pause       = minLinkPause // the backoff after the next failed attempt
+		failures    int            // the number of failed attempts
+	)
+	for {
 		select {
 		case <-p.ctx.Done():
 			return
@@ -238,18 +241,20 @@ func (ls *links) keepLinked(p *linkPeer) {
 
 		// Each failed attempt moves on to the next URL. run blocks for as long as the link works.
 		urls := *p.urls.Load()
-		l, err := ls.dial(p, urls[attempt%len(urls)])
+		l, err := ls.dial(p, urls[failures%len(urls)])
 		if err == nil {
 			err = ls.run(p, l, true)
 		}
-		if err != nil {
-			ls.cfg.Logger.Debug("cannot open a link to another member", zap.Stringer("remote-peer-id", p.id),
-				zap.Error(err))
-			attempt++
-			nextAttempt, pause = time.Now().Add(pause), min(2*pause, maxLinkPause)
+		if err == nil { // the link has worked, and has now ended
+			pause = minLinkPause
 			continue
 		}
-		pause = minLinkPause
+
+		ls.cfg.Logger.Debug("cannot open a link to another member", zap.Stringer("remote-peer-id", p.id),
+			zap.Error(err))
+		failures++
+		nextAttempt = time.Now().Add(pause)
+		pause = min(2*pause, maxLinkPause)
 	}
 }
 

@@ -211,22 +211,22 @@ func (c *frameConn) onWritten(f *frameScanner, part []byte) {
 		return
 	}
 
-	// The flag END_STREAM has the same bit in DATA and in HEADERS.
-	hasEndFlag := (f.kind == http2.FrameData || f.kind == http2.FrameHeaders) && f.flags.Has(http2.FlagDataEndStream)
-	endsStream := hasEndFlag || f.kind == http2.FrameRSTStream
-
 	c.mu.Lock()
 	if d := c.mu.responses[f.stream]; d != nil {
 		if f.kind == http2.FrameData {
 			d.sent += int64(len(part))
 		}
 		if f.kind == http2.FrameRSTStream && d.aborted {
-			reason := binary.BigEndian.AppendUint32(nil, uint32(http2.ErrCodeEnhanceYourCalm))
-			copy(part, reason[f.offset:])
+			// The payload of RST_STREAM is the error code, and part begins at f.offset in it.
+			code := binary.BigEndian.AppendUint32(nil, uint32(http2.ErrCodeEnhanceYourCalm))
+			copy(part, code[f.offset:])
 		}
 	}
 	c.mu.Unlock()
 
+	// Forget the response after its last frame. END_STREAM has the same bit in DATA and HEADERS.
+	hasEndFlag := (f.kind == http2.FrameData || f.kind == http2.FrameHeaders) && f.flags.Has(http2.FlagDataEndStream)
+	endsStream := hasEndFlag || f.kind == http2.FrameRSTStream
 	isLastPart := f.offset+len(part) == f.length
 	if endsStream && isLastPart {
 		c.forget(f.stream)
@@ -269,35 +269,43 @@ func (f *frameScanner) betweenFrames() bool {
 // scan scans further bytes of the connection. It calls visit for each part of a payload, and once
 // for a frame without one.
 func (f *frameScanner) scan(p []byte, visit func(f *frameScanner, part []byte)) {
+	// Skip the client's preface, which is no frame.
 	skipped := min(f.preface, len(p))
 	f.preface -= skipped
+	p = p[skipped:]
 
-	for p = p[skipped:]; len(p) > 0; {
-		// Collect the header, which may be split over several calls.
-		if f.have < frameHeaderSize {
-			n := copy(f.header[f.have:], p)
-			p = p[n:]
-			f.have += n
-			if f.have < frameHeaderSize {
-				return
-			}
-			f.beginFrame()
-
-			// The loop checks whether p has bytes of the payload. A frame without a payload is
-			// visited at once, even if p is empty now.
-			if f.length > 0 {
-				continue
-			}
+	for len(p) > 0 {
+		if hasHeader := f.have == frameHeaderSize; hasHeader {
+			p = f.scanPayload(p, visit)
+			continue
 		}
 
-		part := p[:min(len(p), f.length-f.offset)]
-		visit(f, part)
-		p = p[len(part):]
-		f.offset += len(part)
-		if f.offset == f.length {
-			f.have = 0 // the frame is complete, and the next header follows
+		// Collect the header, which may be split over several calls.
+		n := copy(f.header[f.have:], p)
+		p = p[n:]
+		f.have += n
+		if f.have < frameHeaderSize {
+			return
+		}
+		f.beginFrame()
+
+		// A frame without a payload is already complete. Visit it now, because p may be empty.
+		if f.length == 0 {
+			p = f.scanPayload(p, visit)
 		}
 	}
+}
+
+// scanPayload calls visit with the bytes of p that belong to the payload of the current frame, and
+// returns the rest of p.
+func (f *frameScanner) scanPayload(p []byte, visit func(f *frameScanner, part []byte)) (rest []byte) {
+	part := p[:min(len(p), f.length-f.offset)]
+	visit(f, part)
+	f.offset += len(part)
+	if f.offset == f.length {
+		f.have = 0 // the frame is complete, and the next header follows
+	}
+	return p[len(part):]
 }
 
 // beginFrame decodes the header of a frame (RFC 9113, 4.1).

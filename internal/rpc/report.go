@@ -94,12 +94,13 @@ type reportTargets struct {
 func (s *Server) selectTargets(c CallMetadata, took time.Duration, bytes int) (targets reportTargets) {
 	// A request is logged at the debug level, or as a warning if it is slow. Only the warnings are
 	// limited in rate.
-	targets.level = zap.DebugLevel
-	if took > s.cfg.Live.Load().SlowRequest {
+	if isSlow := took > s.cfg.Live.Load().SlowRequest; isSlow {
 		targets.level = zap.WarnLevel
+		targets.logged = s.cfg.Logger.Core().Enabled(zap.WarnLevel) && s.reports.allowSlowLine(time.Now())
+	} else {
+		targets.level = zap.DebugLevel
+		targets.logged = s.cfg.Logger.Core().Enabled(zap.DebugLevel)
 	}
-	targets.logged = s.cfg.Logger.Core().Enabled(targets.level) &&
-		(targets.level == zap.DebugLevel || s.reports.allowSlowLine(time.Now()))
 
 	if s.cfg.Top != nil {
 		if rand.Uint32()%topSampleRate == 0 { // a sampled request represents topSampleRate requests
@@ -109,9 +110,9 @@ func (s *Server) selectTargets(c CallMetadata, took time.Duration, bytes int) (t
 	}
 
 	if s.cfg.Tracer != nil {
-		parent, _ := c.Field("traceparent")
-		state, _ := c.Field("tracestate")
-		targets.parent = s.cfg.Tracer.Sample(parent, state)
+		traceParent, _ := c.Field("traceparent")
+		traceState, _ := c.Field("tracestate")
+		targets.parent = s.cfg.Tracer.Sample(traceParent, traceState) // nil if the request is not traced
 	}
 	return targets
 }
