@@ -80,23 +80,20 @@ func (s *Session) createKey(
 	done()
 
 	switch {
-	case lockqueue.IsRefused(err), err == nil && !resp.Succeeded: // the key was certainly not created
+	case lockqueue.IsRefused(err): // the key was certainly not created
 		return resp, err
-	case err == nil && ctx.Err() == nil: // the key was created, and the caller will use it
-		return resp, nil
+	case err != nil: // the request may have created the key in spite of the error
+		late := noLateKey
+		if !lockqueue.IsFinal(err) {
+			late = key // the servers may still apply the request
+		}
+		s.removeKey(ctx, late, remove)
+		return nil, err
+	case resp.Succeeded && ctx.Err() != nil: // the key was created, but the caller has given up
+		s.removeKey(ctx, noLateKey, remove)
+		return nil, ctx.Err()
 	}
-
-	// The request has failed although it may have created the key, or it has succeeded after ctx
-	// had ended. In both cases the caller gets an error, so the key must not remain.
-	late := noLateKey
-	if !lockqueue.IsFinal(err) {
-		late = key // the servers may still apply the request
-	}
-	s.removeKey(ctx, late, remove)
-	if err == nil {
-		err = ctx.Err()
-	}
-	return nil, err
+	return resp, nil
 }
 
 // graceContext returns a context that ends with the session, or gracePeriod after ctx has ended.
@@ -176,10 +173,11 @@ func (s *Session) removeLeftovers() {
 	}
 }
 
-// dueKeys drops the keys that are done, and returns the keys to look for now and the time at which
-// the next key is due. That time is zero if no keys remain, and the goroutine must then end. To
-// look for many keys with one request, dueKeys also returns keys for which about half of the pause
-// is over.
+// dueKeys drops the keys that are certainly gone, and returns the keys to look for now. A key is
+// returned up to about half of its pause early, so that one request can look for many keys.
+//
+// next is the earliest nextTry of all remaining keys. It is zero if no keys remain, and the
+// goroutine of removeLeftovers must then end.
 func (l *leftovers) dueKeys(now time.Time) (due []*leftover, next time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -191,9 +189,10 @@ func (l *leftovers) dueKeys(now time.Time) (due []*leftover, next time.Time) {
 		}
 		kept = append(kept, k)
 
-		// scheduleNext pauses for half of the time since the removal began.
-		halfPause := now.Sub(k.since) / 4
-		if !k.nextTry.After(now.Add(halfPause)) {
+		// scheduleNext sets the pause to half of the key's age.
+		age := now.Sub(k.since)
+		halfPause := age / 4
+		if k.nextTry.Sub(now) <= halfPause {
 			due = append(due, k)
 		}
 		if next.IsZero() || k.nextTry.Before(next) {

@@ -188,20 +188,9 @@ func suggestCommand(p *command.Process, root *cobra.Command) string {
 	}
 
 	// found is the deepest known command or group, and args[next] is the first word after its name.
-	found, next := root, 0
-	if isKnownCommand(root, args[0]) {
-		cmd, rest, err := root.Find(args)
-		if err != nil || len(rest) == 0 {
-			return "" // cobra runs the command, or prints its help or error
-		}
-		found, next = cmd, len(args)-len(rest)
-
-		// Find returns args without the names of commands. So rest is the end of args, unless a
-		// flag precedes one of the names.
-		hasFlagBetweenNames := args[next] != rest[0]
-		if hasFlagBetweenNames || rest[0] == "-h" || rest[0] == "--help" {
-			return "" // cobra handles these arguments too
-		}
+	found, next, ok := findDeepestCommand(root, args)
+	if !ok {
+		return "" // cobra runs the command, or prints its help or error
 	}
 
 	words := args[:next+1] // the arguments that may be meant as the name of a command
@@ -211,7 +200,7 @@ func suggestCommand(p *command.Process, root *cobra.Command) string {
 	case isCtlCommand(p, words):
 		return fmt.Sprintf("%q is a command of dolmen ctl; type:\n  dolmen %s%s", strings.Join(words, " "),
 			helpPrefix, ctlCommandLine(p, args))
-	case found != root && found.HasSubCommands():
+	case found != root && found.HasSubCommands(): // found is a group that lacks the command args[next]
 		return unknownSubcommand(found, args[next:])
 	case found != root: // found is a command, and args[next] is its argument
 		return ""
@@ -220,6 +209,30 @@ func suggestCommand(p *command.Process, root *cobra.Command) string {
 			strings.TrimSpace("dolmen "+command.ShellQuote(args[1:])))
 	}
 	return unknownCommand(root, args[0])
+}
+
+// findDeepestCommand returns the command or group that the first arguments name, and the index of
+// the argument after its name. If args[0] is unknown, the results are root and 0.
+//
+// ok is false if there is no such argument to examine: cobra reports an error, nothing follows the
+// name, a help flag follows it, or a flag stands between the words of the name.
+func findDeepestCommand(root *cobra.Command, args []string) (found *cobra.Command, next int, ok bool) {
+	if !isKnownCommand(root, args[0]) {
+		return root, 0, true
+	}
+	found, rest, err := root.Find(args)
+	if err != nil || len(rest) == 0 {
+		return nil, 0, false
+	}
+
+	// rest is args without the names of commands. So it is the end of args, unless a flag precedes
+	// one of the names.
+	next = len(args) - len(rest)
+	hasFlagBetweenNames := args[next] != rest[0]
+	if hasFlagBetweenNames || rest[0] == "-h" || rest[0] == "--help" {
+		return nil, 0, false
+	}
+	return found, next, true
 }
 
 // suggestRestore returns the error text for "dolmen restore", which may mean one of three commands.

@@ -138,7 +138,8 @@ const lineStart = `{"time":"`
 
 // parseText returns the audit lines in one line of text. It skips a prefix, such as a byte order
 // mark or the timestamp of a log collector. A line that a crash has cut off may be followed by the
-// next without a line break.
+// next without a line break. Text without any audit line yields one foreign line, unless it is
+// blank.
 func parseText(text []byte) iter.Seq[parsedLine] {
 	return func(yield func(parsedLine) bool) {
 		text = bytes.TrimRight(text, " \t\r\n\x00")
@@ -150,6 +151,8 @@ func parseText(text []byte) iter.Seq[parsedLine] {
 			return
 		}
 
+		// An audit line ends at the next lineStart, or at the end of the text. rest itself begins
+		// with lineStart, so the search for the next one skips a byte.
 		for rest := text[start:]; len(rest) > 0; {
 			end := len(rest)
 			if next := bytes.Index(rest[1:], []byte(lineStart)); next >= 0 {

@@ -193,19 +193,14 @@ func (v *verifier) chooseNext(unread []*fileState) int {
 // readFile checks the rest of a file.
 func (v *verifier) readFile(f *fileState) error {
 	for line := f.skipToChain(); line != nil; line = f.skipToChain() {
-		// skipToChain has set f.stray if it has skipped audit lines that belong to no chain. These
-		// count as inserted only if the member was running at that point. While it was stopped, an
-		// older version, which writes no chain, may have used the file.
-		beginsRun := line.AfterCrash || line.event == Started
-		isFirstInFile := f.counts[chained] == 0
-		switch {
-		case beginsRun: // the member was not running before this line
-			f.stray = place{}
-		case isFirstInFile && !v.continuesRun(line): // no earlier file shows that it was running
+		// skipToChain has set f.stray if it has skipped audit lines that belong to no chain. Such
+		// lines are no finding if the member may have been stopped at that point, because an older
+		// version, which writes no chain, may have used the file meanwhile.
+		if v.mayFollowStop(f, line) {
 			f.stray = place{}
 		}
 		v.reportStray(f)
-		f.stopped = line.event == Stopped
+		f.stopped = line.event == Stopped // skipToChain ignores stray lines after a stop
 
 		f.counts[chained]++
 		if isNew := v.checkLine(line, f.place()); !isNew {
@@ -213,8 +208,19 @@ func (v *verifier) readFile(f *fileState) error {
 		}
 		f.advance()
 	}
-	v.reportStray(f)
+	v.reportStray(f) // for stray lines at the end of the file
 	return v.finishFile(f)
+}
+
+// mayFollowStop reports whether the member may have been stopped just before line, which is the
+// next line of a chain in f.
+func (v *verifier) mayFollowStop(f *fileState, line *parsedLine) bool {
+	if beginsRun := line.AfterCrash || line.event == Started; beginsRun {
+		return true
+	}
+	// At the beginning of a file, only an earlier file can show that the member was running.
+	isFirstInFile := f.counts[chained] == 0
+	return isFirstInFile && !v.continuesRun(line)
 }
 
 // continuesRun reports whether a line comes after those of a run that has not stopped.

@@ -134,14 +134,18 @@ func (s *Services) missesLogin(ctx context.Context) bool {
 	return s.options.Forwarder != nil && s.options.Forwarder.Lacks(s.credentials.Tokens.RequiredIndex(token))
 }
 
+// lowestMinIndex is the smallest MinIndex of a serializable read or an identification. Any log has
+// this index, so it demands nothing of the other member. It only keeps MinIndex above 0.
+//
+// After a call with the MinIndex 0, the Forwarder assumes that the client has seen the other
+// member's newest data. It then forwards all serializable reads until this member has caught up.
+const lowestMinIndex = 1
+
 // identifyElsewhere asks another member for the user of a call's token. Errors:
 // auth.ErrInvalidToken, errUnknownLogin.
 func (s *Services) identifyElsewhere(ctx context.Context, users *auth.View) (auth.Identity, error) {
 	token, _ := tokenOf(rpc.CallMetadataOf(ctx))
-
-	// A MinIndex above 0 tells the Forwarder that the call shows the client no newer data. With 0,
-	// the Forwarder would forward all serializable reads until this member has caught up.
-	call := &request.ForwardedCall{Method: identifyMethod, Token: []byte(token), MinIndex: 1}
+	call := &request.ForwardedCall{Method: identifyMethod, Token: []byte(token), MinIndex: lowestMinIndex}
 	reserveNothing := func(int64) error { return nil }
 	res, err := s.options.Forwarder.Forward(ctx, call, reserveNothing)
 	if err != nil {
@@ -231,7 +235,9 @@ func (s *Services) forward(ctx context.Context, method string, req proto.Message
 	})
 
 	switch {
-	case refusal != nil, errors.Is(err, request.ErrNotForwarded):
+	case refusal != nil: // the client gets the error of the reservation
+		return nil, err
+	case errors.Is(err, request.ErrNotForwarded): // no other member has accepted the call
 		return nil, err
 	case err != nil && isLocalRead(req) && ctx.Err() == nil:
 		// A serializable read has got no answer, and its client still waits. Such a read may be
@@ -257,7 +263,8 @@ func reserveForwarded(r *reserver, req any, bytes int64) error {
 	return r.resizeToMessage(int(bytes))
 }
 
-// describeCall returns a request and its client, for the member that executes it.
+// describeCall returns the call that is sent to the executing member. The call has the encoded
+// request, and the address and credentials of its client.
 func (s *Services) describeCall(ctx context.Context, method string, req proto.Message) (*request.ForwardedCall, error) {
 	message, err := proto.Marshal(req)
 	if err != nil {
@@ -265,10 +272,9 @@ func (s *Services) describeCall(ctx context.Context, method string, req proto.Me
 	}
 	call := &request.ForwardedCall{Method: method, Message: message, MayWait: mayWait(req), Audited: s.isAudited(req)}
 	if isLocalRead(req) {
-		// The other member must have applied the writes that the client may have seen through this
-		// member, which end at MissingIndex. MinIndex must not be 0: the Forwarder would then raise
-		// MissingIndex after the answer, and forward such reads for as long as writes continue.
-		call.MinIndex = max(s.options.Forwarder.MissingIndex(), 1)
+		// The client must not get older data than it has already seen through this member. So the
+		// other member must first apply the log up to MissingIndex.
+		call.MinIndex = max(s.options.Forwarder.MissingIndex(), lowestMinIndex)
 	}
 
 	c := rpc.CallMetadataOf(ctx)
@@ -277,6 +283,9 @@ func (s *Services) describeCall(ctx context.Context, method string, req proto.Me
 		// A password that may have arrived over TLS must not be passed on in clear text.
 		call.IsSecret = s.mayUseTLS(c.Peer())
 	}
+
+	// The certificate is always sent, for the audit log. It can identify the user only if the
+	// client has sent no token.
 	call.Certificate = auditedCertificate(c)
 	if token, given := tokenOf(c); given {
 		call.Token = append([]byte{}, token...) // an empty token is invalid, and differs from none

@@ -188,31 +188,23 @@ func (k *keepAliveStream) await(ctx context.Context, wait time.Duration) error {
 	return nil
 }
 
-// takeDue first records the results of the last renewals: ttls has a result for each lease in
-// renewed, and leases that could not be renewed yet are queued again. Then takeDue returns the
-// leases that are due to be renewed. If there are none, wait is the time until one is due. If no
-// keep-alive waits at all, err is the error of receive.
+// takeDue returns the leases that are due to be renewed. If there are none, wait is the time until
+// one is due. If no keep-alive waits at all, err is the error of receive.
+//
+// takeDue first passes renewed and ttls, the results of the last renewals, to recordRenewals.
 func (k *keepAliveStream) takeDue(
 	renewed []lease.KeepAlive, ttls []int64,
 ) (due []lease.KeepAlive, wait time.Duration, err error) {
-	limited := false // the client has reached the limit of its rate
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	now := time.Now()
-
-	for i, ttl := range ttls {
-		if ttl == lease.RenewLater {
-			k.mu.waiting.Retry(renewed[i], now.Add(lease.RenewalRetry), now)
-			continue
-		}
-		hasRateLimit := k.maxMessages() > 0
-		k.mu.waiting.Renewed(renewed[i].ID, time.Duration(ttl)*time.Second, now, hasRateLimit)
-	}
+	k.recordRenewals(renewed, ttls, now)
 
 	// Take calls the function to ask how long the client's rate limit delays a keep-alive.
+	isThrottled := false // the limit has delayed a keep-alive in this call
 	due, wait = k.mu.waiting.Take(now, func() time.Duration {
 		delay := k.countMessage(now)
-		limited = limited || delay > 0
+		isThrottled = isThrottled || delay > 0
 		return delay
 	})
 	switch {
@@ -223,12 +215,26 @@ func (k *keepAliveStream) takeDue(
 	}
 
 	// A refusal is counted once when the client reaches the limit, and not for each keep-alive that
-	// waits. k.throttled is the value that limited had in the previous call.
-	if limited && !k.throttled {
+	// waits.
+	wasThrottled := k.throttled
+	if isThrottled && !wasThrottled {
 		k.options.Clients.CountRefusal(limit.Requests, k.client)
 	}
-	k.throttled = limited
+	k.throttled = isThrottled
 	return due, wait, err
+}
+
+// recordRenewals records the results of renewals in the queue. ttls has a result for each lease in
+// renewed. A lease that could not be renewed yet is queued again. The caller must hold k.mu.
+func (k *keepAliveStream) recordRenewals(renewed []lease.KeepAlive, ttls []int64, now time.Time) {
+	for i, ttl := range ttls {
+		if ttl == lease.RenewLater {
+			k.mu.waiting.Retry(renewed[i], now.Add(lease.RenewalRetry), now)
+			continue
+		}
+		hasRateLimit := k.maxMessages() > 0
+		k.mu.waiting.Renewed(renewed[i].ID, time.Duration(ttl)*time.Second, now, hasRateLimit)
+	}
 }
 
 // maxMessages returns how many keep-alives the client may send in a second, 0 if there is no limit.

@@ -71,9 +71,10 @@ func (s leaseServer) timeToLive(ctx context.Context, r *pb.LeaseTimeToLiveReques
 		return nil, err
 	default:
 		res.TTL, res.GrantedTTL = int64(t.Remaining/time.Second), t.Granted // rounded toward zero, as in etcd
-		// The largest Duration is no real time: in etcd, it marks a lease that has no expiry yet.
-		// The client then gets the granted TTL.
-		if t.Remaining > time.Duration(math.MaxInt64)-time.Second {
+		// In etcd, the largest Duration marks a lease that has no expiry yet. Another member
+		// reports it in whole seconds, so it may arrive up to a second shorter.
+		hasNoExpiry := t.Remaining > time.Duration(math.MaxInt64)-time.Second
+		if hasNoExpiry {
 			res.TTL = t.Granted
 		}
 	}

@@ -410,7 +410,7 @@ func (c *chunkedRange) readChunk(linearizable bool) (res mvcc.RangeResult, err e
 	// Only the first chunk reserves memory here, and so may be refused. growChunks reserves for the
 	// others.
 	isFirst := c.revision == 0
-	o := c.o
+	o := c.o // the options for this chunk only; changes of c.o apply to the later chunks
 	if isFirst {
 		o.Reserve = c.reserved
 	}
@@ -418,25 +418,25 @@ func (c *chunkedRange) readChunk(linearizable bool) (res mvcc.RangeResult, err e
 		return res, err
 	}
 
-	// The client has named another sort target, such as the version. Each later chunk continues
-	// after the last key of the previous one, which works only in key order. So if more chunks will
-	// follow, this chunk is read again in key order.
+	// The client may have named another sort target than the key, such as the version. But each
+	// later chunk continues after the last key of the previous one, which works only in key order.
+	// So if more chunks will follow, this chunk is read again in key order.
 	if o.Target != mvcc.SortByKey {
-		c.o.Target = mvcc.SortByKey // for the later chunks
-		hasAllWanted := o.Limit >= c.total && int64(len(res.KVs)) >= o.Limit
-		moreChunksFollow := res.More && !hasAllWanted
+		c.o.Target = mvcc.SortByKey // the later chunks are read in key order at once
+		reachesClientLimit := o.Limit >= c.total && int64(len(res.KVs)) >= o.Limit
+		moreChunksFollow := res.More && !reachesClientLimit
 		if moreChunksFollow {
-			o.Target, o.Reserve = mvcc.SortByKey, nil // the first read has reserved the memory
+			o.Target, o.Reserve = mvcc.SortByKey, nil // the read above has reserved the memory
 			if res, err = v.Range(o); err != nil {
 				return res, err
 			}
 		}
 	}
 
-	// The first chunk fixes the revision of the later ones, unless the client has named a revision.
+	// The later chunks are read at the same revision as the first one.
 	if isFirst {
 		c.revision = res.Revision
-		if c.o.Revision <= 0 {
+		if c.o.Revision <= 0 { // the client has named no revision
 			c.o.Revision = c.revision
 		}
 	}

@@ -272,24 +272,38 @@ func (s *Services) newMemoryCheck(ctx context.Context, inParts bool) *memoryChec
 // check returns an error if the process has too little memory for a response of the given size. It
 // first measures the free memory. If that is too little, it measures once more after a garbage
 // collection, which takes time. If the request ends meanwhile, check returns the context's error.
+//
+// check is called again while the response grows. Each of the two measurements is made only once.
 func (m *memoryCheck) check(bytes int64) error {
 	needed := m.copies * bytes
-	for needed > m.spareBytes {
-		if m.collected { // even a garbage collection has not freed enough
-			cause := fmt.Sprintf("dolmen: the answer needs %d MiB of memory or more, and this member has %d MiB left",
-				needed>>20, m.spareBytes>>20)
-			return refusal.New(refusal.ResponseSize, cause, "ask for pages (--limit)")
-		}
-
-		// The first measurement is the cheap one. Only the second one collects garbage.
-		hasMeasured := m.spareBytes != 0
-		m.collected = hasMeasured
-		free, err := m.freeMemory(m.ctx, m.collected)
-		if err != nil {
+	hasMeasured := m.spareBytes != 0
+	if needed > m.spareBytes && !hasMeasured {
+		if err := m.measure(false); err != nil {
 			return err
 		}
-		m.spareBytes = max(free, 1) // at least 1, because 0 means that there was no measurement
 	}
+	if needed > m.spareBytes && !m.collected {
+		if err := m.measure(true); err != nil {
+			return err
+		}
+	}
+
+	if needed > m.spareBytes { // even a garbage collection has not freed enough
+		cause := fmt.Sprintf("dolmen: the answer needs %d MiB of memory or more, and this member has %d MiB left",
+			needed>>20, m.spareBytes>>20)
+		return refusal.New(refusal.ResponseSize, cause, "ask for pages (--limit)")
+	}
+	return nil
+}
+
+// measure sets spareBytes to the free memory. If collect is true, it first collects garbage.
+func (m *memoryCheck) measure(collect bool) error {
+	m.collected = collect
+	free, err := m.freeMemory(m.ctx, collect)
+	if err != nil {
+		return err
+	}
+	m.spareBytes = max(free, 1) // at least 1, because 0 means that there was no measurement
 	return nil
 }
 
@@ -440,24 +454,31 @@ func countReturned(t *pb.TxnRequest) int {
 // countReturnedBy is countReturned for the operations of one branch.
 func countReturnedBy(ops []*pb.RequestOp) (n int) {
 	for _, op := range ops {
-		var returns bool
-		var end []byte
 		switch t := op.GetRequest().(type) {
 		case *pb.RequestOp_RequestRange:
-			returns, end = !t.RequestRange.GetCountOnly(), t.RequestRange.GetRangeEnd()
+			if !t.RequestRange.GetCountOnly() {
+				n += countForRange(t.RequestRange.GetRangeEnd())
+			}
 		case *pb.RequestOp_RequestPut:
-			returns = t.RequestPut.GetPrevKv()
+			if t.RequestPut.GetPrevKv() {
+				n++
+			}
 		case *pb.RequestOp_RequestDeleteRange:
-			returns, end = t.RequestDeleteRange.GetPrevKv(), t.RequestDeleteRange.GetRangeEnd()
+			if t.RequestDeleteRange.GetPrevKv() {
+				n += countForRange(t.RequestDeleteRange.GetRangeEnd())
+			}
 		case *pb.RequestOp_RequestTxn:
 			n += countReturned(t.RequestTxn)
 		}
-		if returns {
-			n++
-		}
-		if returns && len(end) > 0 { // a range of several keys
-			n++
-		}
 	}
 	return n
+}
+
+// countForRange returns countReturned's estimate for a range with the given end: 1 for a single
+// key, which has no end, and otherwise 2.
+func countForRange(end []byte) int {
+	if len(end) == 0 {
+		return 1
+	}
+	return 2
 }

@@ -371,10 +371,11 @@ func toStatus(err error) error {
 	}
 
 	// FromContextError gives the errors of a context their gRPC codes, and all others the code
-	// Unknown. An error that has a gRPC status already keeps it, unless it wraps a context's error.
+	// Unknown.
 	converted := status.FromContextError(err)
-	if _, hasStatus := status.FromError(err); hasStatus && converted.Code() == codes.Unknown {
-		return err
+	isContextError := converted.Code() != codes.Unknown
+	if _, hasStatus := status.FromError(err); hasStatus && !isContextError {
+		return err // the error keeps its own status
 	}
 	return converted.Err()
 }

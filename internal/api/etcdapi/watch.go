@@ -326,9 +326,9 @@ func (s watchServer) trySend(try func(rpc.Marshaler) bool, m *watchMessage, next
 // sendResponse sends the response in m. If the response is too large for one message, and the watch
 // allows fragments, sendResponse sends its events in several messages.
 //
-// The hub has reserved memory for the whole response, and each message has a reservation of its
-// own. So before each message, sendResponse calls resizeReservation with the size of the events
-// that are not sent yet, which lowers the hub's reservation to them.
+// The hub has reserved memory for the whole response, but each message also reserves its own. To
+// avoid counting events twice, sendResponse calls resizeReservation before each message. This
+// lowers the hub's reservation to the size of the events that remain for later messages.
 func (s watchServer) sendResponse(call grpc.ServerStream, m *watchMessage, resizeReservation func(bytes int)) error {
 	r := m.response
 	events := r.Events
@@ -352,24 +352,34 @@ func (s watchServer) sendResponse(call grpc.ServerStream, m *watchMessage, resiz
 	}
 
 	for {
-		// Find the number n of events that fit into the next message, at least one. As in etcd, the
-		// size of the fragment flag counts also for the last message, which does not have it.
-		n, size := 1, sizeWithoutEvents+fragmentFlagSize+eventsSize(events[:1], r.PrevKV)
-		for n < len(events) {
-			size += eventsSize(events[n:n+1], r.PrevKV)
-			if size >= maxSize {
-				break
-			}
-			n++
-		}
+		// As in etcd, the size of the fragment flag counts also for the last message, which does
+		// not have the flag.
+		n := countFittingEvents(events, r.PrevKV, maxSize-sizeWithoutEvents-fragmentFlagSize)
+		current, later := events[:n], events[n:]
+		moreFollow := len(later) > 0
 
-		isLast := n == len(events)
-		resizeReservation(eventsSize(events[n:], r.PrevKV))
-		if err := s.sendEvents(call, m, events[:n], !isLast); err != nil || isLast {
+		resizeReservation(eventsSize(later, r.PrevKV))
+		if err := s.sendEvents(call, m, current, moreFollow); err != nil {
 			return err
 		}
-		events = events[n:]
+		if !moreFollow {
+			return nil
+		}
+		events = later
 	}
+}
+
+// countFittingEvents returns how many of the first events together take less than room bytes. The
+// first event always counts, so events must not be empty.
+func countFittingEvents(events []watch.Event, prevKV bool, room int) int {
+	size := eventsSize(events[:1], prevKV)
+	for n := 1; n < len(events); n++ {
+		size += eventsSize(events[n:n+1], prevKV)
+		if size >= room {
+			return n
+		}
+	}
+	return len(events)
 }
 
 const (

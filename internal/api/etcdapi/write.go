@@ -393,15 +393,16 @@ func writeDecoders() map[string]func(message []byte) *earlyWrite {
 	}
 }
 
-// writeDecoder returns the decoder for requests of the type R. decode decodes a message, and set
-// stores the request in a write.
+// writeDecoder returns the decoder for requests of the type R. decode decodes a message into a
+// request, and set stores the pointer to that request in a write. The decoder takes the write and
+// its request from a pool, and returns nil if decode fails.
 func writeDecoder[R any](
 	decode func(message []byte, r *R) bool, set func(w *write, r *R),
 ) func(message []byte) *earlyWrite {
 	pool := new(request.Pool[writeMemory[R]])
 	return func(message []byte) *earlyWrite {
 		m := pool.Acquire()
-		m.memory, m.pool = m, pool
+		m.memory, m.pool = m, pool // with these, earlyWrite.respond returns m to the pool
 		set(&m.write, &m.request)
 		if !decode(message, &m.request) {
 			m.release()

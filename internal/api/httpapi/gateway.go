@@ -314,21 +314,29 @@ func (g *Gateway) serveSocket(w http.ResponseWriter, r *http.Request) {
 		rpc.Repanic(<-received)
 	}()
 
-	// Serve the stream as a POST request whose body is the pipe. This blocks until the stream ends.
-	answer := &socketWriter{ctx: ctx, conn: conn, header: http.Header{}}
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, r.URL.String(), body)
-	if err == nil {
-		req.RemoteAddr, req.TLS = r.RemoteAddr, r.TLS
-		forwardHeaders(req.Header, r)
-		g.serveRequest(answer, req)
-		answer.finish()
-	}
+	g.serveSocketStream(ctx, conn, r, body) // blocks until the stream ends
 
 	_ = messages.CloseWithError(io.EOF) // unblocks the reader of the pipe and the goroutine that writes to it
 	if ctx.Err() == nil {
 		// The stream has ended while the connection is still open, so send a close frame.
 		_ = conn.Close(websocket.StatusNormalClosure, "") // the client may have gone meanwhile
 	}
+}
+
+// serveSocketStream serves the stream of a websocket as a POST request with the given body, and
+// sends the response over conn. r is the request that has opened the websocket. If the POST request
+// cannot be built, the stream ends without a response.
+func (g *Gateway) serveSocketStream(ctx context.Context, conn *websocket.Conn, r *http.Request, body io.Reader) {
+	post, err := http.NewRequestWithContext(ctx, http.MethodPost, r.URL.String(), body)
+	if err != nil {
+		return
+	}
+	post.RemoteAddr, post.TLS = r.RemoteAddr, r.TLS
+	forwardHeaders(post.Header, r)
+
+	answer := &socketWriter{ctx: ctx, conn: conn, header: http.Header{}}
+	g.serveRequest(answer, post)
+	answer.finish()
 }
 
 // receiveMessages writes each message of the client as a line to the request body of the handler.

@@ -276,31 +276,46 @@ func (s *Services) createAndWait(ctx context.Context, r waitRequest, p *waitingK
 	if !resp.Succeeded {
 		existing := resp.Responses[0].GetResponseRange().Kvs[0]
 		t.Revision = existing.CreateRevision
-		retained, err := s.retainKey(ctx, client, p, t.QueueKey)
+		stillExists, err := s.shareKey(ctx, r, p, t.QueueKey, existing)
 		if err != nil {
 			return acquiredKey{}, err
 		}
-		if !retained { // the key was removed meanwhile
+		if !stillExists { // the key was removed meanwhile, so this call begins again
 			return s.createAndWait(ctx, r, p, key)
-		}
-
-		if r.onExisting != nil {
-			wrote, err := r.onExisting(ctx, existing)
-			if err != nil {
-				return acquiredKey{}, err
-			}
-			if wrote {
-				s.waitingKeys.recordWrite(p, t.Revision, false)
-			}
 		}
 	}
 
 	// The second response has the oldest key below the name. If this is another key, the caller has
 	// to wait.
-	if first := resp.Responses[1].GetResponseRange().Kvs; len(first) > 0 && first[0].CreateRevision != t.Revision {
-		t.acquireHeader, err = t.AwaitFirst(ctx, lockqueue.NewClient(client), prefix)
+	first := resp.Responses[1].GetResponseRange().Kvs
+	if len(first) == 0 || first[0].CreateRevision == t.Revision {
+		return t, nil
 	}
+	t.acquireHeader, err = t.AwaitFirst(ctx, lockqueue.NewClient(client), prefix)
 	return t, err
+}
+
+// shareKey lets the call r use found, a key that an earlier call has created. kv is the content of
+// that key. shareKey protects the key from removal by another member, and then calls r.onExisting.
+func (s *Services) shareKey(
+	ctx context.Context, r waitRequest, p *waitingKey, found lockqueue.QueueKey, kv *mvccpb.KeyValue,
+) (stillExists bool, err error) {
+	retained, err := s.retainKey(ctx, r.session.Client(), p, found)
+	if err != nil || !retained {
+		return false, err
+	}
+	if r.onExisting == nil {
+		return true, nil
+	}
+
+	wrote, err := r.onExisting(ctx, kv)
+	if err != nil {
+		return false, err
+	}
+	if wrote {
+		s.waitingKeys.recordWrite(p, found.Revision, false)
+	}
+	return true, nil
 }
 
 // create runs commit, the transaction that creates a key, and returns its result.
@@ -317,13 +332,13 @@ func (s *Services) create(
 		err  error
 	}
 
-	// create waits for the context lostOrEnded, which signal cancels. Package consensus calls
-	// signal if the transaction may be lost, and the goroutine below when it has ended.
+	// create waits until signal is called, which happens in two cases. Package consensus calls it
+	// if the transaction may be lost. The goroutine below calls it when the transaction has ended.
 	lostOrEnded, signal := context.WithCancel(context.WithoutCancel(ctx))
 	ended := make(chan outcome, 1)
 
-	// stages has the timings for the log of slow requests. The transaction may outlive the call, so
-	// it must not write to the timings in ctx. create copies stages there with the outcome.
+	// The transaction records its timings for the log of slow requests. It may outlive the call, so
+	// it gets timings of its own, stages. They are copied to ctx if the transaction ends in time.
 	txnCtx, stages := request.WithStages(consensus.WithLostSignal(ctx, signal))
 	s.waitingKeys.addTransaction(p)
 
