@@ -64,9 +64,13 @@ func newAppender(lg *zap.Logger, dir string, metadata []byte, last uint64, opts 
 func (a *appender) resume(newest files.File, c *logContents, checkpoint uint64) error {
 	a.state = c.state
 
-	// A restart needs the last segment that begins at or below the checkpoint, and all later ones.
+	// A restart reads the entries from checkpoint+1 on. It needs the last segment that begins below
+	// this index, and all later ones.
 	all := c.walker.segments
-	a.segments = all[countReleasable(all, checkpoint+1):]
+	firstNeeded := countReleasable(all, checkpoint+1)
+	a.segments = all[firstNeeded:]
+
+	// Lock them, except for the newest one, which is already locked.
 	for _, s := range a.segments[:len(a.segments)-1] {
 		f, err := lockSegment(a.fsys, filepath.Join(a.dir, s.name))
 		if err != nil {

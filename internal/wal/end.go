@@ -56,8 +56,9 @@ func (w *walker) examineEnd(r *reader, cause error) (logEnd, error) {
 		return logEnd{}, w.corruptionError(last, r.offset, errors.New(text))
 	}
 
-	torn := errors.Is(cause, errTorn)
-	crashCanExplain := torn || errors.Is(cause, io.EOF)
+	isIncomplete := errors.Is(cause, errTorn)
+	endsAfterRecord := errors.Is(cause, io.EOF) // the file ends, or the next length is zero
+	crashCanExplain := isIncomplete || endsAfterRecord
 	switch {
 	case !crashCanExplain && !w.copied: // such as a wrong checksum, without a lost sector
 		return logEnd{}, w.corruptionError(last, r.offset, cause)
@@ -69,13 +70,14 @@ func (w *walker) examineEnd(r *reader, cause error) (logEnd, error) {
 	case r.offset%frameSize != 0: // all records are aligned
 		return corrupt("the record that ends here has a damaged length")
 	case w.copied:
-		// In a copy, a later sync is no sign of damage, so only hasData matters. Everything after
-		// the last sound record is cut off, unless the log ends cleanly and only zeros follow.
+		// A copy is not searched for the two kinds of damage: its log ends here in any case. Any
+		// unsound record or other data that follows must be cut off.
 		_, hasData, err := r.findLaterSync()
-		e.torn = hasData || !errors.Is(cause, io.EOF)
+		e.torn = hasData || !endsAfterRecord
 		return e, err
 	}
 
+	// Rule out the first kind of damage: a flipped bit in the length.
 	damaged, err := r.lengthDamaged()
 	if err != nil {
 		return logEnd{}, err
@@ -84,13 +86,14 @@ func (w *walker) examineEnd(r *reader, cause error) (logEnd, error) {
 		return corrupt("the record has a damaged length")
 	}
 
+	// Rule out the second kind: a lost page that was synced. If the log was written without
+	// syncing, a crash can leave holes anywhere, so later records prove nothing.
 	later, hasData, err := r.findLaterSync()
 	if err != nil {
 		return logEnd{}, err
 	}
-	// later is 0 if nothing proves a sync. A log that was written without syncing can have holes
-	// anywhere.
-	if later > 0 && !w.unsynced {
+	hasProofOfSync := later > 0
+	if hasProofOfSync && !w.unsynced {
 		return corrupt(
 			fmt.Sprintf(
 				"the record is lost although it was on disk: the records at offset %d were written after it was synced",
@@ -99,7 +102,7 @@ func (w *walker) examineEnd(r *reader, cause error) (logEnd, error) {
 
 	// A crash explains the end. It has left something to cut off if the record is incomplete, or if
 	// there is any data after the last sound record.
-	e.torn = torn || hasData
+	e.torn = isIncomplete || hasData
 	return e, nil
 }
 
@@ -120,16 +123,23 @@ func (r *reader) lengthDamaged() (bool, error) {
 	// Read the record by the size in its own head, without the length field. It is complete if it
 	// has data and the checksum of that data is right.
 	h, ok, err := r.headAt(r.offset + frameSize)
-	if err != nil || !ok || h.dataSize == 0 {
+	if err != nil {
 		return false, err
+	}
+	if !ok || h.dataSize == 0 {
+		return false, nil
 	}
 	data, err := r.readBytes(h.dataOffset, h.dataSize)
-	if err != nil || int64(len(data)) < h.dataSize || crc32.Update(r.crc, castagnoli, data) != h.crc {
+	if err != nil {
 		return false, err
 	}
+	isComplete := int64(len(data)) >= h.dataSize && crc32.Update(r.crc, castagnoli, data) == h.crc
+	if !isComplete {
+		return false, nil
+	}
 
-	// The upper byte of the length field describes the padding and is not compared. A record that
-	// lacks only its padding is torn, not damaged.
+	// Compare the sizes without the padding. If they agree, the record may still lack its padding,
+	// but a crash can cause that.
 	statedSize, _ := frameLength(length)
 	actualSize := h.dataOffset + h.dataSize - (r.offset + frameSize)
 	return actualSize != statedSize, nil
@@ -210,67 +220,81 @@ func (r *reader) findLaterSync() (later int64, hasData bool, err error) {
 	return 0, hasData, nil
 }
 
-// recordsAt reads consecutive records that begin at an offset, if there are any. next is the offset
-// after the last one, 0 if there are fewer than two. proof is the offset of the first record that
-// was written after an earlier one of them had been synced, 0 if there is none.
-func (r *reader) recordsAt(offset int64) (next, proof int64, err error) {
-	// A record can begin here only if its length field is well formed and agrees with its head.
+// probeRecord returns the head of the record that begins at an offset, and the offset after the
+// record. ok is false unless the length field is well formed and agrees with the head. The
+// checksum is not verified.
+func (r *reader) probeRecord(offset int64) (h recordHead, end int64, ok bool, err error) {
 	frame, err := r.readBytes(offset, frameSize)
 	if err != nil || len(frame) < frameSize {
-		return 0, 0, err
+		return recordHead{}, 0, false, err
 	}
 	field := binary.LittleEndian.Uint64(frame)
 	size, padding := frameLength(field)
+
 	// The upper byte of the field is 0, or 0x80 plus the padding; see appendRecordHead.
 	upperByte := field >> 56
 	hasValidUpperByte := upperByte == 0 || upperByte == uint64(0x80|padding)
 	isAligned := (size+padding)%frameSize == 0
 	fitsInFile := size+padding <= r.size-offset-frameSize
 	if field == 0 || !hasValidUpperByte || !isAligned || !fitsInFile {
-		return 0, 0, nil
+		return recordHead{}, 0, false, nil
 	}
-	h, ok, err := r.headAt(offset + frameSize)
-	if err != nil || !ok || h.dataOffset+h.dataSize != offset+frameSize+size {
+
+	h, ok, err = r.headAt(offset + frameSize)
+	if err != nil || !ok {
+		return recordHead{}, 0, false, err
+	}
+	dataEnd := offset + frameSize + size // according to the length field
+	return h, dataEnd + padding, h.dataOffset+h.dataSize == dataEnd, nil
+}
+
+// recordsAt reads consecutive records that begin at an offset, if there are any, and searches them
+// for proof of a sync. next is the offset after the last record that it has read, 0 if there are
+// fewer than two. proof is the offset of the first record that was written after an earlier one of
+// them had been synced, 0 if there is none.
+func (r *reader) recordsAt(offset int64) (next, proof int64, err error) {
+	first, firstEnd, ok, err := r.probeRecord(offset)
+	if err != nil || !ok {
 		return 0, 0, err
 	}
 
-	// The checksum of the first record cannot be checked, because the record before it is unknown.
-	// following reads the records after it.
+	// The checksum of the first record cannot be verified, because the record before it is unknown.
+	// A second reader takes this checksum as given, and verifies the following records with it. It
+	// borrows the buffer of r until recordsAt returns.
 	following := &reader{
 		file:        r.file,
 		size:        r.size,
-		offset:      offset + frameSize + size + padding,
-		crc:         h.crc,
+		offset:      firstEnd,
+		crc:         first.crc,
 		window:      r.window,
 		windowStart: r.windowStart,
 	}
-	defer func() { r.window, r.windowStart = following.window, following.windowStart }() // they share one buffer
+	defer func() { r.window, r.windowStart = following.window, following.windowStart }()
 
 	// Pass the records to a tracker, until it concludes that one of them was synced.
-	var s syncTracker
-	first, err := following.readBytes(h.dataOffset, h.dataSize)
+	var tracker syncTracker
+	firstData, err := following.readBytes(first.dataOffset, first.dataSize)
 	if err != nil {
 		return 0, 0, err
 	}
-	s.addRecord(record{kind: h.kind, data: first}, following.offset)
+	tracker.addRecord(record{kind: first.kind, data: firstData}, firstEnd)
 
 	for {
-		at := following.offset
+		begin := following.offset
 		rec, err := following.nextRecord()
-		// Only an error of the file system is returned. Any other error ends the run of records.
 		if isReadError(err) {
 			return 0, 0, err
 		}
-		if err != nil {
-			break
+		if err != nil { // no sound record follows, which is no failure of the search
+			return next, 0, nil
 		}
+
 		next = following.offset
-		s.addRecord(rec, following.offset)
-		if s.synced > 0 { // this record begins a later append, so an earlier one was synced
-			return next, at, nil
+		tracker.addRecord(rec, next)
+		if tracker.synced > 0 { // this record begins a later append, so an earlier one was synced
+			return next, begin, nil
 		}
 	}
-	return next, 0, nil
 }
 
 // syncTracker computes from the order of records which part of a file was certainly synced. The log
@@ -316,8 +340,8 @@ func (s *syncTracker) addRecord(rec record, offset int64) {
 			s.pending, s.ended = offset, true
 		}
 
-		// A hard state after entries ends their append, or is an append of its own: the log does not
-		// show which. In the second case it may not be synced, so it does not advance pending.
+		// A hard state after entries ends their append, or is an append of its own: the log does
+		// not show which. In the second case it may not be synced, so it does not advance pending.
 		if s.afterEntry {
 			s.ended = true
 		}

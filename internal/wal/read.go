@@ -37,17 +37,24 @@ func readNeededSegments(dir string, applied uint64, opts Options) (*logContents,
 	}
 
 	// The engine may be ahead of its last checkpoint, and the checkpoint may then be in a skippable
-	// segment. So each attempt begins further back, until one finds the checkpoint. more is the
+	// segment. So each attempt begins further back, until one finds the checkpoint. extra is the
 	// number of skippable segments that an attempt reads nevertheless: 0, 1, 3, 7 and so on.
-	for more := 0; more < skippable; more = 2*more + 1 {
-		segments := all[skippable-more:]
+	for extra := 0; extra < skippable; extra = 2*extra + 1 {
+		segments := all[skippable-extra:]
 		c, err := readSegments(dir, segments, applied, opts)
-		if err != nil || c.checkReached(applied, opts.Reached) != nil {
-			break // the log is damaged, and reading all of it gives a better error
+		isDamaged := err != nil || c.checkReached(applied, opts.Reached) != nil
+		if isDamaged {
+			break // reading the whole log below gives a better error
 		}
-		// The checkpoint's own entry must be in these segments. Without that entry, LogicalLog
+
+		checkpoint, err := c.chooseCheckpoint(applied)
+		if err != nil {
+			continue // these segments have no checkpoint for the engine
+		}
+
+		// The checkpoint's own entry must be in these segments too. Without that entry, LogicalLog
 		// cannot tell a checkpoint from an installed snapshot.
-		if checkpoint, err := c.chooseCheckpoint(applied); err == nil && checkpoint.Index >= segments[0].first {
+		if checkpoint.Index >= segments[0].first {
 			return c, checkpoint, nil
 		}
 	}
@@ -181,34 +188,35 @@ func (c *logContents) entriesAfter(index uint64) (ents []*raftpb.Entry, err erro
 	wanted := log.entries[index+1-log.first : log.last+1-log.first]
 	ents = make([]*raftpb.Entry, 0, len(wanted))
 
-	var r *reader     // of the open segment, nil if none is open
-	open := int32(-1) // the position of that segment in walker.segments
-	defer func() {
-		if r != nil {
-			err = errors.Join(err, r.file.Close())
+	for len(wanted) > 0 {
+		n := 1 // the number of consecutive entries that are in the same segment
+		for n < len(wanted) && wanted[n].segment == wanted[0].segment {
+			n++
 		}
-	}()
-
-	for _, at := range wanted {
-		if at.segment != open {
-			if r != nil {
-				previous := r.file
-				r = nil // so that the deferred function does not close the file again
-				if err := previous.Close(); err != nil {
-					return nil, err
-				}
-			}
-			f, err := files.Open(c.walker.fsys, c.walker.segmentPath(int(at.segment)))
-			if err != nil {
-				return nil, err
-			}
-			if r, err = newReader(f, 0); err != nil {
-				return nil, errors.Join(err, f.Close())
-			}
-			open = at.segment
+		if ents, err = c.appendFromSegment(ents, wanted[:n]); err != nil {
+			return nil, err
 		}
+		wanted = wanted[n:]
+	}
+	return ents, nil
+}
 
-		// A record's checksum continues that of the log before it, so the reader needs both.
+// appendFromSegment reads the entries at the given positions, and appends them to ents. There must
+// be at least one position, and all must be in the same segment.
+func (c *logContents) appendFromSegment(ents []*raftpb.Entry, positions []entryPos) (_ []*raftpb.Entry, err error) {
+	f, err := files.Open(c.walker.fsys, c.walker.segmentPath(int(positions[0].segment)))
+	if err != nil {
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, f.Close()) }()
+	r, err := newReader(f, 0)
+	if err != nil {
+		return nil, err
+	}
+
+	for _, at := range positions {
+		// Move the reader to the record. It needs the checksum of the log before the record too,
+		// because the record's checksum continues it.
 		r.offset, r.crc = at.offset, at.crc
 		rec, err := r.nextRecord()
 		if err != nil {
@@ -371,27 +379,31 @@ func (l *LogicalLog) addEntry(index uint64, e entryPos) error {
 		}
 	}
 
-	// In three cases the log begins anew with this entry. The third one is no damage: the first
-	// entry that is read need not follow the checkpoint before it, because older segments may be
-	// deleted.
+	if index == 0 {
+		return errors.New("there is no entry 0")
+	}
+
+	// The log begins anew with this entry if it is the first record, or if it replaces all entries.
+	// It also does if this is the first entry that is read, and does not follow the checkpoint
+	// before it. That is no damage, because older segments may be deleted.
 	isFirstRecord := l.first == 0
 	replacesAll := index < l.first
 	isDetachedFirstEntry := !l.begun && index != l.last+1
-	beginsLog := isFirstRecord || replacesAll || isDetachedFirstEntry
 
-	// l.entries still has replaced entries above l.last. Right after a checkpoint for l.last, an
-	// entry may continue these, which makes them valid again. Old versions of Dolmen have written
-	// such logs, see LogicalLog.
-	continuesReplaced := l.lastCheckpointed && index-l.first <= uint64(len(l.entries))
 	switch {
-	case index == 0:
-		return errors.New("there is no entry 0")
-	case beginsLog:
+	case isFirstRecord || replacesAll || isDetachedFirstEntry:
 		l.first, l.entries, l.baseTerm, l.baseKnown = index, nil, 0, false
-	case index > l.last+1 && !continuesReplaced:
-		return fmt.Errorf("entries %d to %d are missing before it", l.last+1, index-1)
+	case index > l.last+1:
+		// The entry leaves a gap. That is valid only right after a checkpoint for l.last, and only
+		// if the replaced entries that l.entries still has above l.last fill the gap. Old versions
+		// of Dolmen have written such logs, see LogicalLog.
+		isGapFilled := l.lastCheckpointed && index-l.first <= uint64(len(l.entries))
+		if !isGapFilled {
+			return fmt.Errorf("entries %d to %d are missing before it", l.last+1, index-1)
+		}
 	}
 
+	// Store the entry. Any elements above it stay in l.entries, but count as replaced from now on.
 	if at := index - l.first; at == uint64(len(l.entries)) {
 		l.entries = append(l.entries, e)
 	} else {
@@ -425,10 +437,12 @@ func (l *LogicalLog) addCheckpoint(m Checkpoint) {
 	isFirstRecord := l.first == 0
 	givesBaseTerm := m.Index+1 == l.first && !l.baseKnown
 	if isFirstRecord || givesBaseTerm {
-		l.dropUpTo(m)
+		l.dropUpTo(m) // the log now begins after m, and Term knows the term at m.Index
 	}
 
+	// An earlier snapshot record that is still undecided does not count as installed.
 	l.pendingInstall = nil
+
 	term, found := l.Term(m.Index)
 	switch {
 	case found && term == m.Term: // the log has the entry, so this is a checkpoint

@@ -149,15 +149,9 @@ func (r *reader) nextRecord() (record, error) {
 		return record{}, errTorn
 	}
 
-	// An invalid record counts as torn if one of its sectors is zero, and otherwise as damaged.
-	rec, err := decodeRawRecord(data[:size])
-	crc := r.crc
-	if err == nil && rec.kind != crcType { // a checksum record has no data; walkSegment compares its checksum
-		if crc = crc32.Update(crc, castagnoli, rec.data); crc != rec.crc {
-			err = errChecksum
-		}
-	}
+	rec, crc, err := decodeAndVerify(data[:size], r.crc)
 	if err != nil {
+		// An invalid record counts as torn if one of its sectors is zero, and otherwise as damaged.
 		if hasZeroSector(data, r.offset+frameSize) {
 			return record{}, errTorn
 		}
@@ -167,6 +161,24 @@ func (r *reader) nextRecord() (record, error) {
 	rec.size = frameSize + size + padding
 	r.offset, r.crc = r.offset+rec.size, crc
 	return rec, nil
+}
+
+// decodeAndVerify decodes a record and verifies its checksum. crcBefore is the checksum over the
+// data of all earlier records in the log, and crcAfter includes this record.
+func decodeAndVerify(b []byte, crcBefore uint32) (rec record, crcAfter uint32, err error) {
+	rec, err = decodeRawRecord(b)
+	if err != nil {
+		return record{}, 0, err
+	}
+	if rec.kind == crcType { // a checksum record has no data; walkSegment compares its checksum
+		return rec, crcBefore, nil
+	}
+
+	crcAfter = crc32.Update(crcBefore, castagnoli, rec.data)
+	if crcAfter != rec.crc {
+		return record{}, 0, errChecksum
+	}
+	return rec, crcAfter, nil
 }
 
 // frameLength returns the size of a record and of its padding, which the length field in front of

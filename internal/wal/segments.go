@@ -155,41 +155,46 @@ func newSegmentPipeline(opts Options, dir string) *segmentPipeline {
 	return s
 }
 
-// run keeps one spare segment ready until ctx ends. It passes the segment to nextSegment when an
-// append needs it, and fills it with zeros until then.
+// run keeps one spare segment ready until ctx ends.
 func (s *segmentPipeline) run(ctx context.Context) {
 	for {
-		next := s.createSegment()
-		for isPassedOn := false; !isPassedOn; {
-			// If an append already waits for the segment, serve it first. The second select could
-			// choose to write zeros instead.
-			select {
-			case s.made <- next:
-				isPassedOn = true
-				continue
-			default:
-			}
-
-			select {
-			case s.made <- next:
-				isPassedOn = true
-			case previous := <-s.grown: // the log has grown, so the spare segment gets more zeros
-				// Free as many cached pages of the previous segment as the zeros will take.
-				files.DropCache(previous, next.zeroed, zeroBytes)
-				if err := next.writeZeros(s.bytes); err != nil {
-					// A failed write makes the segment unusable, so another one replaces it. The
-					// error is dropped, because zeros are only an optimization. If the replacement
-					// fails too, next carries that error to nextSegment.
-					next = s.replaceSegment(next)
-				}
-			case <-ctx.Done():
-				if next.err == nil {
-					_ = next.file.Discard() // if this fails, the next spare segment with this name replaces the file
-				}
-				return
-			}
+		if isTaken := s.offerSegment(ctx, s.createSegment()); !isTaken {
+			return
 		}
 		s.taken++ // the next spare segment gets the other temporary name
+	}
+}
+
+// offerSegment waits until nextSegment takes the spare segment, and fills the segment with zeros
+// meanwhile. If ctx ends first, offerSegment discards the segment and returns false.
+func (s *segmentPipeline) offerSegment(ctx context.Context, next spareSegment) (isTaken bool) {
+	for {
+		// If an append already waits for the segment, serve it first. The second select could
+		// choose to write zeros instead.
+		select {
+		case s.made <- next:
+			return true
+		default:
+		}
+
+		select {
+		case s.made <- next:
+			return true
+		case previous := <-s.grown: // the log has grown, so the spare segment gets more zeros
+			// Free as many cached pages of the previous segment as the zeros will take.
+			files.DropCache(previous, next.zeroed, zeroBytes)
+			if err := next.writeZeros(s.bytes); err != nil {
+				// A failed write makes the segment unusable, so another one replaces it. The error
+				// is dropped, because zeros are only an optimization. If the replacement fails too,
+				// next carries that error to nextSegment.
+				next = s.replaceSegment(next)
+			}
+		case <-ctx.Done():
+			if next.err == nil {
+				_ = next.file.Discard() // if this fails, the next spare segment with this name replaces the file
+			}
+			return false
+		}
 	}
 }
 

@@ -336,22 +336,26 @@ func (l *Log) appendBeforeChanges(hs *raftpb.HardState, ents []*raftpb.Entry) ([
 		return ents, nil
 	}
 
-	for i := 0; i < len(ents); i++ {
-		// commit is the commit index for a hard state in front of ents[i]. It must not cover
-		// ents[i], which is written only afterwards.
-		commit := min(hs.GetCommit(), ents[i].GetIndex()-1)
-		if ents[i].GetType() == raftpb.EntryNormal || commit <= l.appender.state.GetCommit() {
-			continue // not a membership change, or the log has this commit index already
-		}
-		before := &raftpb.HardState{Term: new(hs.GetTerm()), Vote: new(hs.GetVote()), Commit: new(commit)}
-		if err := l.appender.appendEntries(before, ents[:i]); err != nil {
-			return nil, err
+	written := 0 // ents[:written] are in the log
+	for i, e := range ents {
+		if e.GetType() == raftpb.EntryNormal { // not a membership change
+			continue
 		}
 
-		// The change is now the first entry, and the loop continues after it.
-		ents, i = ents[i:], 0
+		// The hard state in front of the change must not commit the change itself, which is written
+		// only afterwards. No split is needed if the log already has that commit index.
+		commit := min(hs.GetCommit(), e.GetIndex()-1)
+		if commit <= l.appender.state.GetCommit() {
+			continue
+		}
+
+		before := &raftpb.HardState{Term: new(hs.GetTerm()), Vote: new(hs.GetVote()), Commit: new(commit)}
+		if err := l.appender.appendEntries(before, ents[written:i]); err != nil {
+			return nil, err
+		}
+		written = i
 	}
-	return ents, nil
+	return ents[written:], nil
 }
 
 // Sync makes everything durable that was appended, including a commit index that Append has not

@@ -203,33 +203,43 @@ func (h *Hub) dispatchPublished(ctx context.Context) error {
 			return nil
 		}
 
-		var last int64 // the revision up to which groups has all events
-		switch {
-		case from >= low: // the ring has the next events
-			last = groups[len(groups)-1].rev
-		case h.skipUnwatched(low - 1): // the ring has dropped them, but no watcher is live
-			from = low
-			continue
-		default: // the ring has dropped them, and there are live watchers
-			var err error
-			groups, last, err = h.readHistory(from, low-1)
-			if errors.Is(err, ErrCompacted) {
-				// The history lacks some of the events too. Each watcher now reads for itself, and
-				// reports the compaction to its client if it has missed events.
-				h.startCatchUps(from, low-1)
-				from = low
-				continue
-			}
+		if from < low { // the ring has dropped the next events
+			last, err := h.dispatchDropped(from, low-1)
 			if err != nil {
 				return err
 			}
+			from = last + 1
+			continue
 		}
 
+		last := groups[len(groups)-1].rev
 		h.dispatch(groups, last)
 		from = last + 1
 		clear(buf[:cap(buf)]) // do not keep events alive that the ring drops
 	}
 	return nil
+}
+
+// dispatchDropped dispatches the revisions [from, to], which the ring no longer has. It may stop
+// early, see readHistory. last is the revision up to which the events now count as dispatched.
+func (h *Hub) dispatchDropped(from, to int64) (last int64, err error) {
+	if skipped := h.skipUnwatched(to); skipped {
+		return to, nil
+	}
+
+	groups, last, err := h.readHistory(from, to)
+	if errors.Is(err, ErrCompacted) {
+		// The history lacks some of the events too. Each watcher now reads for itself, and reports
+		// the compaction to its client if it has missed events.
+		h.startCatchUps(from, to)
+		return to, nil
+	}
+	if err != nil {
+		return 0, err
+	}
+
+	h.dispatch(groups, last)
+	return last, nil
 }
 
 // skipUnwatched marks all events up to a revision as dispatched if no watcher is live, and reports
@@ -260,8 +270,9 @@ func (h *Hub) readHistory(from, to int64) (groups []revisionEvents, last int64, 
 	to = min(to, from+int64(h.opts.BatchRevisions)-1)
 	last = to
 
-	// h.mu.reading must be set before the events are filtered. Otherwise a watcher could become
-	// live after its events were skipped as unwatched.
+	// The filter below drops the events that no live watcher wants. A watcher that became live
+	// during the read would miss them. Setting h.mu.reading first prevents that: a watcher must now
+	// catch up to this revision by itself before it becomes live.
 	h.mu.Lock()
 	h.mu.reading = to
 	h.mu.Unlock()
@@ -269,13 +280,14 @@ func (h *Hub) readHistory(from, to int64) (groups []revisionEvents, last int64, 
 	var events []Event // the watched events of the revision that is being read
 	bytes := 0         // the size of groups
 
-	// The range from all to all covers every key.
-	err = h.history.ReadEvents(from, to, all, all, func(e Event) bool {
+	key, end := all, all // the range of all keys
+	err = h.history.ReadEvents(from, to, key, end, func(e Event) bool {
 		// An event of the next revision completes the group of the previous one.
 		if n := len(events); n > 0 && events[n-1].Main != e.Main {
 			g := revisionEvents{rev: events[0].Main, bytes: eventBytes(events), events: events}
 			groups, events = append(groups, g), nil
-			if bytes += g.bytes; bytes > h.opts.BatchBytes {
+			bytes += g.bytes
+			if bytes > h.opts.BatchBytes { // stop early; the next call reads e again
 				last = g.rev
 				return false
 			}
@@ -285,7 +297,7 @@ func (h *Hub) readHistory(from, to int64) (groups []revisionEvents, last int64, 
 		}
 		return true
 	})
-	if len(events) > 0 {
+	if len(events) > 0 { // no later event has completed the last group
 		groups = append(groups, revisionEvents{rev: events[0].Main, bytes: eventBytes(events), events: events})
 	}
 	return groups, last, err

@@ -30,7 +30,9 @@ func (s *Stream) Next(ctx context.Context) (Response, error) {
 		s.mu.Lock()
 		s.releaseReservation()
 		s.hasReservation = false
-		if len(s.mu.notify) > 0 || len(s.mu.due) > 0 {
+
+		mayNeedProgress := len(s.mu.notify) > 0 || len(s.mu.due) > 0
+		if mayNeedProgress {
 			// queueProgress takes Hub.mu, which precedes Stream.mu in the lock order.
 			s.mu.Unlock()
 			s.queueProgress(time.Now())
@@ -41,42 +43,50 @@ func (s *Stream) Next(ctx context.Context) (Response, error) {
 			return Response{}, ErrClosed
 		}
 
-		// A watcher that is catching up and the queue take turns: s.mu.queued says that the next
-		// turn is the queue's. Each case releases Stream.mu.
-		w := s.nextLaggard()
+		// The laggards (watchers that are catching up) and the queue take turns. Each case releases
+		// Stream.mu.
+		laggard := s.nextLaggard()
 		queueIsNext := s.mu.queued && s.queueLen() > 0
 		switch {
-		case w != nil && !queueIsNext:
-			s.mu.queued = true
-			from := w.nextRevision
+		case laggard != nil && !queueIsNext:
+			s.mu.queued = true // the queue has the next turn
+			from := laggard.nextRevision
 			s.mu.Unlock()
-			r, ok, err := s.catchUp(w, from)
+			r, hasResponse, err := s.catchUp(laggard, from)
 			if err != nil {
 				return Response{}, err
 			}
-			if ok {
+			if hasResponse {
 				s.hub.stats.events.Add(int64(len(r.Events)))
 				return s.loadPrevValues(r)
 			}
 		case s.queueLen() > 0:
-			s.mu.queued = false
+			s.mu.queued = false // a laggard has the next turn
 			s.dequeueResponses()
 			s.mu.Unlock()
-			s.dequeued = s.delay.joinResponses(s.dequeued)
+			s.dequeued = s.delay.joinResponses(s.dequeued) // the next iteration returns the first one
 		case s.delay.isPauseDue: // events were sent, and DelayEvents asks for a pause after them
 			s.pause(ctx)
 		default: // there is nothing to send
-			s.mu.waiting = true
-			var tick time.Duration // the time until the next progress notifications
-			if len(s.mu.notify) > 0 {
-				tick = max(1, time.Until(s.mu.nextTick)) // at least 1 ns, because 0 sets no timer
-			}
-			s.mu.Unlock()
-			s.turn.Unlock() // the hub may send meanwhile
-			s.awaitWake(ctx, tick)
-			s.turn.Lock()
+			s.sleep(ctx)
 		}
 	}
+}
+
+// sleep blocks until the stream is woken or closed, ctx ends, or progress notifications are due.
+// Stream.mu is held, and sleep unlocks it. Stream.turn is free during the sleep, so that the hub
+// can send in place of Next.
+func (s *Stream) sleep(ctx context.Context) {
+	s.mu.waiting = true
+	var tick time.Duration // the time until the next progress notifications
+	if len(s.mu.notify) > 0 {
+		tick = max(1, time.Until(s.mu.nextTick)) // at least 1 ns, because 0 sets no timer
+	}
+	s.mu.Unlock()
+
+	s.turn.Unlock()
+	s.awaitWake(ctx, tick)
+	s.turn.Lock()
 }
 
 // maxDequeuedResponses and maxDequeuedBytes bound how much Next takes from the queue at once, not
@@ -97,15 +107,20 @@ func (s *Stream) dequeueResponses() {
 		e := s.popResponse()
 		events += len(e.Events)
 		bytes += e.bytes
-		// While a watch catches up, Next alternates between that watch and the queue. More is then
-		// false, which ends this loop after one response.
-		e.More = s.queueLen() > 0 && len(s.mu.laggards) == 0
-		s.dequeued = append(s.dequeued, e.Response)
 
-		if !e.More || e.control || len(s.dequeued) == maxDequeuedResponses {
+		// While a watch catches up, Next alternates between that watch and the queue. So the queue
+		// may then supply only one response.
+		canTakeMore := s.queueLen() > 0 && len(s.mu.laggards) == 0
+		e.More = canTakeMore
+		s.dequeued = append(s.dequeued, e.Response)
+		if !canTakeMore {
 			break
 		}
-		if next := &s.mu.queue[s.mu.head]; next.control || bytes+next.bytes > maxDequeuedBytes {
+
+		// A control response is always dequeued alone.
+		next := &s.mu.queue[s.mu.head]
+		isFull := len(s.dequeued) == maxDequeuedResponses || bytes+next.bytes > maxDequeuedBytes
+		if e.control || next.control || isFull {
 			break
 		}
 	}
@@ -142,6 +157,7 @@ func (s *Stream) trySendQueued() (done bool) {
 		return false
 	}
 
+	// trySend may only buffer the responses. The hub flushes them later, see Hub.flushSent.
 	s.hub.flushes = append(s.hub.flushes, s.flush)
 	defer func() {
 		if recover() != nil {
@@ -154,12 +170,16 @@ func (s *Stream) trySendQueued() (done bool) {
 	for {
 		s.mu.Lock()
 		// The hub leaves catch-ups, progress notifications and the end of the stream to Next.
-		onlyQueued := !s.mu.closed && len(s.mu.laggards) == 0 && len(s.mu.notify) == 0 && len(s.mu.due) == 0
-		if !onlyQueued || s.queueLen() == 0 {
-			// If all is sent, Next continues to sleep. Otherwise the caller wakes it.
-			s.mu.waiting = onlyQueued
+		needsNext := s.mu.closed || len(s.mu.laggards) > 0 || len(s.mu.notify) > 0 || len(s.mu.due) > 0
+		if needsNext {
+			s.mu.waiting = false // the caller wakes Next
 			s.mu.Unlock()
-			return onlyQueued
+			return false
+		}
+		if s.queueLen() == 0 {
+			s.mu.waiting = true // everything is sent, so Next continues to sleep
+			s.mu.Unlock()
+			return true
 		}
 
 		s.dequeueResponses()
@@ -278,38 +298,45 @@ func (s *Stream) catchUp(w *watcher, from int64) (r Response, ok bool, err error
 		return s.endCompacted(w, compactedRev)
 	}
 
-	// Reserve memory before reading; the granted bytes limit the response. On return, the
-	// reservation is resized to the response, or released if there is none. If the stream was
-	// closed meanwhile, storeReservation returns false, and the response is dropped.
-	reservation, bytes := s.hub.opts.Budget.GrowChunk(nil, int64(s.hub.opts.BatchBytes))
+	// Reserve memory before reading. The granted bytes limit the response.
+	budget := s.hub.opts.Budget
+	reservation, granted := budget.GrowChunk(nil, int64(s.hub.opts.BatchBytes))
 	defer func() {
-		if ok {
-			ok = s.storeReservation(s.hub.opts.Budget.ResizeChunk(reservation,
-				int64(eventBytes(r.Events)+r.prevBytes())))
-		} else {
+		if !ok {
 			reservation.Release()
+			return
 		}
+
+		// The stream keeps a reservation of the response's real size until the response is sent. If
+		// the stream was closed meanwhile, ok becomes false, which drops the response.
+		size := int64(eventBytes(r.Events) + r.prevBytes())
+		ok = s.storeReservation(budget.ResizeChunk(reservation, size))
 	}()
 
 	c := collector{
-		w: w, compacted: compactedRev, revisionsLeft: s.hub.opts.BatchRevisions, bytesLeft: int(bytes),
+		w: w, compacted: compactedRev, revisionsLeft: s.hub.opts.BatchRevisions, bytesLeft: int(granted),
 	}
+	return s.collectResponse(&c, from, current)
+}
 
+// collectResponse fills c with the events of its watcher from revision from on, and advances the
+// watcher beyond them. current is the newest revision. The results are those of catchUp.
+func (s *Stream) collectResponse(c *collector, from, current int64) (r Response, ok bool, err error) {
 	// One call scans a limited number of revisions, so that a watch with few events does not delay
 	// the other watches of the stream.
 	to := min(current, from+scanFactor*int64(s.hub.opts.BatchRevisions)-1)
-	err = s.collectEvents(&c, from, to)
-	switch {
-	case errors.Is(err, ErrCompacted):
-		// A compaction has removed events since the first call of Revisions. If Revisions does not
-		// report it now, the data is damaged.
-		if _, now := s.hub.history.Revisions(); from < now {
-			return s.endCompacted(w, now)
+	err = s.collectEvents(c, from, to)
+	if errors.Is(err, ErrCompacted) {
+		// A compaction may have removed the events after catchUp checked for one. If the history
+		// reports no such compaction, the data is damaged, and the error is returned below.
+		if _, compactedRev := s.hub.history.Revisions(); from < compactedRev {
+			return s.endCompacted(c.w, compactedRev)
 		}
+	}
+	if err != nil {
 		return Response{}, false, fmt.Errorf("watch: read events from revision %d: %w", from, err)
-	case err != nil:
-		return Response{}, false, fmt.Errorf("watch: read events from revision %d: %w", from, err)
-	case c.aborted:
+	}
+	if c.aborted {
 		return Response{}, false, ErrClosed
 	}
 
@@ -317,12 +344,14 @@ func (s *Stream) catchUp(w *watcher, from int64) (r Response, ok bool, err error
 	if c.nextRevision != 0 { // the response was full before revision to
 		next = c.nextRevision
 	}
+	next = max(next, from) // the watcher never moves back, even if from is beyond current
+
 	hasEvents := len(c.events) > 0
-	isOpen := s.advanceLaggard(w, max(next, from), current, hasEvents)
+	isOpen := s.advanceLaggard(c.w, next, current, hasEvents)
 	if !isOpen || !hasEvents {
 		return Response{}, false, nil
 	}
-	return w.newResponse(current, c.events), true, nil
+	return c.w.newResponse(current, c.events), true, nil
 }
 
 // storeReservation keeps the memory reservation of a response until the response is sent. If the
@@ -494,22 +523,31 @@ func (s *Stream) addNotify(w *watcher) {
 	s.mu.notify[w.id] = w
 }
 
+// listDueWatchers handles a progress tick that is due at the time now. It sets Stream.mu.due to the
+// watchers that want notifications and had no events since the previous tick, and schedules the
+// next tick. Stream.mu is held.
+func (s *Stream) listDueWatchers(now time.Time) {
+	// Several ticks may have passed, so nextTick moves beyond now by whole intervals.
+	late := now.Sub(s.mu.nextTick)
+	s.mu.nextTick = s.mu.nextTick.Add(late - late%s.interval + s.interval)
+
+	s.mu.due = s.mu.due[:0]
+	for _, w := range s.mu.notify {
+		if !w.sent {
+			s.mu.due = append(s.mu.due, w)
+		}
+		w.sent = false // a new interval begins
+	}
+	slices.SortFunc(s.mu.due, func(a, b *watcher) int { return cmp.Compare(a.id, b.id) })
+}
+
 // queueProgress queues progress notifications if they are due: for each watch that has asked for
 // them and had no events since the last ones. If the queue is full, later calls queue the rest.
 func (s *Stream) queueProgress(now time.Time) {
 	s.mu.Lock()
-	if len(s.mu.notify) > 0 && !now.Before(s.mu.nextTick) {
-		// A tick is due. Move nextTick beyond now by whole intervals, and list the idle watches.
-		late := now.Sub(s.mu.nextTick)
-		s.mu.nextTick = s.mu.nextTick.Add(late - late%s.interval + s.interval)
-		s.mu.due = s.mu.due[:0]
-		for _, w := range s.mu.notify {
-			if !w.sent {
-				s.mu.due = append(s.mu.due, w)
-			}
-			w.sent = false
-		}
-		slices.SortFunc(s.mu.due, func(a, b *watcher) int { return cmp.Compare(a.id, b.id) })
+	isTickDue := len(s.mu.notify) > 0 && !now.Before(s.mu.nextTick)
+	if isTickDue {
+		s.listDueWatchers(now)
 	}
 	canQueue := len(s.mu.due) > 0 && s.mu.responses < s.hub.opts.QueueResponses
 	s.mu.Unlock()
@@ -524,17 +562,18 @@ func (s *Stream) queueProgress(now time.Time) {
 	defer s.mu.Unlock()
 
 	rev := s.hub.mu.dispatched
-	n := 0
-	for ; n < len(s.mu.due) && s.mu.responses < s.hub.opts.QueueResponses; n++ {
-		w := s.mu.due[n]
-		// A notification says that the client has all events of the watch up to rev. So the watch
-		// must be live and have begun, and the client must not have received a higher revision. A
-		// watch that had events meanwhile needs no notification.
-		if w.state != live || w.sent || rev < max(w.startRevision, s.mu.floor) {
-			continue
+	for len(s.mu.due) > 0 && s.mu.responses < s.hub.opts.QueueResponses {
+		w := s.mu.due[0]
+		s.mu.due = s.mu.due[1:]
+		if w.sent {
+			continue // the watch had events since the tick, so it needs no notification
 		}
-		s.mu.responses++
-		s.pushResponse(queuedResponse{Response: Response{WatchID: w.id, Revision: rev}})
+
+		// A notification says that the client has all events of the watch up to rev. So the watch
+		// must be live and have begun, and the client must not have received a higher revision.
+		if w.state == live && rev >= w.startRevision && rev >= s.mu.floor {
+			s.mu.responses++
+			s.pushResponse(queuedResponse{Response: Response{WatchID: w.id, Revision: rev}})
+		}
 	}
-	s.mu.due = s.mu.due[n:]
 }

@@ -127,39 +127,44 @@ func (w When) String() string {
 	return "latest"
 }
 
-// parseTime parses a time of day with or without a date, or with "today" or "yesterday". The words
-// are in lower case.
-func parseTime(words []string, now time.Time) (time.Time, bool) {
-	// days are offsets from today. Without a date, the result is on the latest of these days on
-	// which the time is not after now. Tomorrow is possible if the text has another time zone, in
-	// which the next day has already begun.
-	days := []int{1, 0, -1}
-	isNamed := false // the text contains "today" or "yesterday"
-	var rest []string
+// cutDayWords returns the words without "today", "yesterday" and "at". isNamed says that they name
+// a day. day is then its offset from today.
+func cutDayWords(words []string) (rest []string, day int, isNamed bool) {
 	for _, word := range words {
 		switch word {
 		case "at": // as in "yesterday at 14:03"
 		case "today":
-			days, isNamed = []int{0}, true
+			day, isNamed = 0, true
 		case "yesterday":
-			days, isNamed = []int{-1}, true
+			day, isNamed = -1, true
 		default:
 			rest = append(rest, word)
 		}
 	}
+	return rest, day, isNamed
+}
 
-	// Try the text as a time of day, by putting each possible date before it.
+// parseTime parses a time of day with or without a date, or with "today" or "yesterday". The words
+// are in lower case.
+func parseTime(words []string, now time.Time) (time.Time, bool) {
+	rest, namedDay, isNamed := cutDayWords(words)
 	text := strings.ToUpper(strings.Join(rest, " "))
 	text = strings.NewReplacer(" AM", "AM", " PM", "PM").Replace(text) // parseDate expects "3PM", not "3 PM"
-	for _, day := range days {
-		t, ok := parseDate(now.AddDate(0, 0, day).Format("2006-01-02 ")+text, now.Location())
-		// If the text names its day, a time after now is accepted too.
-		if ok && (isNamed || !t.After(now)) {
+
+	// parseOnDay parses the text as a time of day. day is the offset of its date from today.
+	parseOnDay := func(day int) (time.Time, bool) {
+		return parseDate(now.AddDate(0, 0, day).Format("2006-01-02 ")+text, now.Location())
+	}
+	if isNamed {
+		return parseOnDay(namedDay)
+	}
+
+	// A time of day alone means the latest such time that is not after now. Its date can be
+	// tomorrow's if the text has another time zone, in which the next day has already begun.
+	for _, day := range []int{1, 0, -1} {
+		if t, ok := parseOnDay(day); ok && !t.After(now) {
 			return t, true
 		}
-	}
-	if isNamed { // "today" and "yesterday" can be combined only with a time of day
-		return time.Time{}, false
 	}
 
 	// Otherwise the text must have its own date.

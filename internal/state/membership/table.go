@@ -154,21 +154,22 @@ func get(s engine.Snapshot, key string) ([]byte, error) {
 
 // scan calls fn for each record of a table of member IDs. The value is valid only within the call.
 func scan(s engine.Snapshot, table byte, fn func(id uint64, value []byte) error) error {
-	var bad error
+	var recordErr error // the error with which a record has ended the scan
 	lo, hi := engine.TableRange(table)
-	err := s.Scan(lo, hi, false, func(k, v []byte) bool {
-		var id uint64
-		if id, bad = strconv.ParseUint(string(k[1:]), 16, 64); bad != nil {
-			bad = fmt.Errorf("%w: key %q is not a member's ID: %w", ErrCorrupt, k[1:], bad)
+	err := s.Scan(lo, hi, false, func(key, value []byte) bool {
+		hexID := key[1:] // the first byte names the table, see memberKey
+		id, err := strconv.ParseUint(string(hexID), 16, 64)
+		if err != nil {
+			recordErr = fmt.Errorf("%w: key %q is not a member's ID: %w", ErrCorrupt, hexID, err)
 			return false
 		}
-		bad = fn(id, v)
-		return bad == nil
+		recordErr = fn(id, value)
+		return recordErr == nil
 	})
 	if err != nil {
 		return fmt.Errorf("membership: load: %w", err)
 	}
-	return bad
+	return recordErr
 }
 
 // CurrentView returns the current view of the table.

@@ -124,27 +124,27 @@ func (s *Store) RemoveCompacted(limit int, finish bool) (res RemovalResult) {
 	}
 
 	r := &s.removal
-	work := 0
 
-	// One search of the tree finds up to itemsPerSeek keys. next has those that are not examined
-	// yet, and room is its memory.
+	// One search of the tree finds up to itemsPerSeek keys. unexamined has the rest of the last
+	// search's result, and room is its memory.
 	var room [itemsPerSeek]*item
-	var next []*item
-	for work < limit {
-		// Finish the previous key before the next one is examined.
+	var unexamined []*item
+
+	// Each iteration either deletes one version from the engine, or examines one key.
+	for range limit {
+		// The versions that were cut from the previous key are deleted first.
 		if n := len(r.pending); n > 0 {
 			s.deleteVersion(r.pending[n-1])
 			r.pending = r.pending[:n-1]
 			res.Removed++
-			work++
 			continue
 		}
 
-		if len(next) == 0 && !r.keysDone {
-			next = s.tree.root.seekItems(r.nextKey, room[:0])
-			prefetchVersions(next, (*item).newestVersion)
+		if len(unexamined) == 0 && !r.keysDone {
+			unexamined = s.tree.root.seekItems(r.nextKey, room[:0])
+			prefetchVersions(unexamined, (*item).newestVersion)
 		}
-		if len(next) == 0 { // all keys are examined, and their compacted versions are deleted
+		if len(unexamined) == 0 { // all keys are examined, and their compacted versions are deleted
 			r.keysDone = true
 			res.Empty = true
 			if finish {
@@ -153,20 +153,24 @@ func (s *Store) RemoveCompacted(limit int, finish bool) (res RemovalResult) {
 			return res
 		}
 
-		// Cut the next key in the index. The following iterations delete its versions from the
-		// engine.
-		it := next[0]
-		next = next[1:]
-		r.nextKey = append(append(r.nextKey[:0], it.key()...), 0) // the smallest key after this one
-		var gone bool
-		r.pending, gone = it.cutCompacted(r.Revision, r.pending[:0])
-		s.counters.countRemoved(it, r.pending)
-		if gone {
-			s.tree.remove(it.key())
-		}
-		work++
+		s.cutKey(unexamined[0])
+		unexamined = unexamined[1:]
 	}
 	return res
+}
+
+// cutKey examines one key for the removal in progress, and advances removal.nextKey beyond it. It
+// moves the key's compacted versions from the index to removal.pending, which must be empty.
+func (s *Store) cutKey(it *item) {
+	r := &s.removal
+	r.nextKey = append(append(r.nextKey[:0], it.key()...), 0) // the smallest key after this one
+
+	var gone bool
+	r.pending, gone = it.cutCompacted(r.Revision, r.pending[:0])
+	s.counters.countRemoved(it, r.pending)
+	if gone {
+		s.tree.remove(it.key())
+	}
 }
 
 // finishRemoval records that the compaction in progress is complete.

@@ -371,6 +371,15 @@ func openIndexFile(r *io.SectionReader) (*indexFile, error) {
 	}
 
 	x := &indexFile{r: r}
+	if ok := x.decodeFooter(footer, end); !ok {
+		return nil, damaged("its footer is wrong")
+	}
+	return x, nil
+}
+
+// decodeFooter sets the fields of x from the footer, which ends at the offset end of the file. It
+// reports whether the footer is valid. The format is described at indexMagic.
+func (x *indexFile) decodeFooter(footer []byte, end int64) (ok bool) {
 	d := decoder{b: footer}
 	x.revision = int64(d.uvarint())
 	x.compacted = d.varint()
@@ -380,21 +389,20 @@ func openIndexFile(r *io.SectionReader) (*indexFile, error) {
 	// If the footer is too short, next returns nil, and the zeros prevent a panic.
 	x.fingerprint.sum = binary.BigEndian.Uint32(append(d.next(4), 0, 0, 0, 0))
 
-	// The blocks must fill the file exactly up to the footer.
-	at := int64(0)
-	for n := d.uvarint(); n > 0 && !d.bad; n-- {
-		b := blockHandle{at, int64(d.uvarint())}
-		at += b.length
+	blocksEnd := int64(0)
+	for left := d.uvarint(); left > 0 && !d.bad; left-- {
+		b := blockHandle{offset: blocksEnd, length: int64(d.uvarint())}
+		blocksEnd += b.length
 		// A block has at least its checksum of 4 bytes, and lies within the file.
-		if b.length < 4 || b.length > end || at > end {
-			return nil, damaged("its footer is wrong")
+		if b.length < 4 || b.length > end || blocksEnd > end {
+			return false
 		}
 		x.blocks = append(x.blocks, b)
 	}
-	if d.bad || len(d.b) > 0 || at != end-length {
-		return nil, damaged("its footer is wrong")
-	}
-	return x, nil
+
+	// The footer must have no further bytes, and the blocks must fill the file up to the footer.
+	footerBegin := end - int64(len(footer))
+	return !d.bad && len(d.b) == 0 && blocksEnd == footerBegin
 }
 
 // readBlocks reads the keys of some blocks. It leaves out the versions that were compacted after

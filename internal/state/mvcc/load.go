@@ -253,24 +253,27 @@ func splitHistory(sn engine.Snapshot, lo, hi []byte, n int) (bounds [][]byte, re
 // findHistoryEnds returns the oldest and the newest revision in [lo, hi). found is false if there
 // is no revision.
 func findHistoryEnds(sn engine.Snapshot, lo, hi []byte) (oldest, newest Revision, found bool, err error) {
-	readFirst := func(newestFirst bool, rev *Revision) error {
-		var failed error
-		err := sn.Scan(lo, hi, newestFirst, func(key, _ []byte) bool {
-			found = true
-			var err error
-			if *rev, _, err = ParseEngineKey(key); err != nil {
-				failed = fmt.Errorf("%w: %w", ErrCorrupt, err)
-			}
-			return false
-		})
-		return errors.Join(err, failed)
-	}
-
-	if err := readFirst(false, &oldest); err != nil {
+	oldest, _, err = readFirstRevision(sn, lo, hi, false)
+	if err != nil {
 		return Revision{}, Revision{}, false, err
 	}
-	err = readFirst(true, &newest)
+	newest, found, err = readFirstRevision(sn, lo, hi, true)
 	return oldest, newest, found, err
+}
+
+// readFirstRevision returns the oldest revision in [lo, hi), or the newest one if reverse is set.
+// found is false if there is no revision.
+func readFirstRevision(sn engine.Snapshot, lo, hi []byte, reverse bool) (rev Revision, found bool, err error) {
+	var parseErr error
+	err = sn.Scan(lo, hi, reverse, func(key, _ []byte) bool {
+		found = true
+		rev, _, parseErr = ParseEngineKey(key)
+		return false
+	})
+	if parseErr != nil {
+		parseErr = fmt.Errorf("%w: %w", ErrCorrupt, parseErr)
+	}
+	return rev, found, errors.Join(err, parseErr)
 }
 
 // read reads the revisions of [lo, hi), oldest first.
@@ -378,42 +381,31 @@ const bulkNodeItems = 48
 // returns the items of the existing keys with a lease, in order. It divides the key space into key
 // ranges (stretches), and joins the stretches in parallel.
 func (l *loader) joinParts(parts []*part) (*tree, []*item) {
-	leases := slices.ContainsFunc(parts, func(p *part) bool { return p.leases })
+	anyLease := slices.ContainsFunc(parts, func(p *part) bool { return p.leases })
+
 	// A single part already has the whole tree.
 	if len(parts) == 1 {
 		t := parts[0].tree
-		return t, leasedItems(leases, func(yield func(*item) bool) { t.root.ascend(span{open: true}, true, yield) })
+		existing := func(yield func(*item) bool) { t.root.ascend(span{open: true}, true, yield) }
+		return t, leasedItems(anyLease, existing)
 	}
 
+	// All items are divided among the stretches before the first stretch is joined. Dividing
+	// compares the keys of all items, and joinItems drops the key of each item that it merges.
 	l.run(partTasks(parts, (*part).flattenTree))
-	bounds := keyBounds(parts)
+	sourcesByStretch := divideItems(parts, keyBounds(parts))
 
 	type stretch struct {
 		leaves []*node
 		leased []*item
 	}
-	stretches := make([]stretch, len(bounds)+1)
+	stretches := make([]stretch, len(sourcesByStretch))
 	tasks := make([]func(), len(stretches))
-	// from[j] is the first item of part j that is in no stretch yet.
-	from := make([]int, len(parts))
-	for i := range stretches {
-		// sources[j] gets the items of part j that belong to stretch i. This search must not be
-		// part of the task: it compares keys in all stretches, and joinItems of another task drops
-		// the key of each item that it merges into a newer one.
-		sources := make([][]*item, len(parts))
-		for j, part := range parts {
-			to := len(part.items) // the last stretch has no upper bound
-			if i < len(bounds) {
-				to = part.countBelow(bounds[i])
-			}
-			to = max(to, from[j])
-			sources[j] = part.items[from[j]:to]
-			from[j] = to
-		}
+	for i, sources := range sourcesByStretch {
 		tasks[i] = func() {
 			items := joinItems(sources, l.values)
 			stretches[i].leaves = buildLeaves(items)
-			stretches[i].leased = leasedItems(leases, slices.Values(items))
+			stretches[i].leased = leasedItems(anyLease, slices.Values(items))
 		}
 	}
 	l.run(tasks)
@@ -425,6 +417,25 @@ func (l *loader) joinParts(parts []*part) (*tree, []*item) {
 		leased = append(leased, s.leased...)
 	}
 	return buildTree(leaves), leased
+}
+
+// divideItems divides the items of each part at the given keys, into len(bounds)+1 stretches.
+// sources[i][j] has the items of part j that belong to stretch i.
+func divideItems(parts []*part, bounds [][]byte) (sources [][][]*item) {
+	sources = make([][][]*item, len(bounds)+1)
+	from := make([]int, len(parts)) // from[j] is the first item of part j that is in no stretch yet
+	for i := range sources {
+		sources[i] = make([][]*item, len(parts))
+		for j, p := range parts {
+			to := len(p.items) // the last stretch has no upper bound
+			if i < len(bounds) {
+				to = max(from[j], p.countBelow(bounds[i]))
+			}
+			sources[i][j] = p.items[from[j]:to]
+			from[j] = to
+		}
+	}
+	return sources
 }
 
 // partTasks returns a task for each part, which calls do with the part.

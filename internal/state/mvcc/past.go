@@ -77,14 +77,16 @@ func newPast(records []byte) *past {
 		return nil
 	}
 
-	// append allocates the memory and sets its end. The loop then overwrites the records in place,
-	// in reverse order: sorted shares the memory of p.
+	// Appending to a nil past allocates one of the right size, but with the records in the wrong
+	// order: a past stores the oldest first.
 	p := (*past)(nil).append(records)
-	sorted := p.records()[:0]
+
+	// Overwrite them in reverse order. oldestFirst is a slice of p's own memory.
+	oldestFirst := p.records()[:0]
 	for end := len(records); end > 0; {
-		from := end - int(records[end-1]) // the last byte of a record is its length
-		sorted = append(sorted, records[from:end]...)
-		end = from
+		begin := end - int(records[end-1]) // the last byte of a record is its length
+		oldestFirst = append(oldestFirst, records[begin:end]...)
+		end = begin
 	}
 	return p
 }

@@ -140,26 +140,29 @@ func (r *retainedRoots) addReplaced(replaced []replacedMemory) {
 // key was created or deleted since the last retained root, the new root replaces the last one.
 // addRoot then drops or merges roots until they are within the limits.
 func (r *retainedRoots) addRoot(main int64, root *node, gen uint64) {
-	last := len(r.roots) - 1 // -1 if there is no root yet
-	sameKeys := last >= 0 && len(r.openChanges) == 0
-	if sameKeys {
-		main = r.roots[last].main // the new root also serves the revisions of the root that it replaces
+	hasPrevious := len(r.roots) > 0
+	previous := len(r.roots) - 1 // the position of the root before the new one, if hasPrevious
+	replacesPrevious := hasPrevious && len(r.openChanges) == 0
+	if replacesPrevious {
+		main = r.roots[previous].main // the new root also serves the revisions of the previous one
 	}
 
-	roots := append(make([]retainedRoot, 0, len(r.roots)+1), r.roots...) // a copy, because views share the list
-	if last >= 0 {
-		roots[last].changes = r.openChanges
+	// Append the root to a copy of the list, because views share the list. The open changes lead
+	// from the previous root to the new one, so the previous root gets them.
+	roots := append(make([]retainedRoot, 0, len(r.roots)+1), r.roots...)
+	if hasPrevious {
+		roots[previous].changes = r.openChanges
 	}
 	r.roots = append(roots, retainedRoot{main: main, root: root})
 	r.openChanges = nil
 	r.states = append(r.states, rootState{gen: gen})
 
-	// If the keys are the same, the previous root is no longer needed.
-	switch {
-	case sameKeys && last == 0: // mergeRoot cannot remove the first root
-		r.dropOldest(1)
-	case sameKeys:
-		r.mergeRoot(last)
+	if replacesPrevious {
+		if previous == 0 { // mergeRoot cannot remove the first root
+			r.dropOldest(1)
+		} else {
+			r.mergeRoot(previous)
+		}
 	}
 
 	for len(r.roots) > 1 && (len(r.roots) > r.limits.maxRoots || r.bytes > r.limits.maxBytes) {

@@ -195,6 +195,8 @@ func (t *tree) insertAt(n *node, key []byte, it *item, exists bool) (_, right *n
 		i, _ := n.find(key)
 		target := n
 		if len(n.items) == maxItems {
+			// The leaf is full, so split it first. If the key belongs to the right half, its
+			// position there is lower by the number of items that have stayed in n.
 			right, sep = t.splitLeaf(n, i)
 			if string(key) >= sep {
 				target, i = right, i-len(n.items)
@@ -336,14 +338,17 @@ func (t *tree) removeAt(n *node, key []byte) *node {
 	n = t.mutableNode(n)
 	if n.leaf() {
 		i, _ := n.find(key)
-		low := n.bits & (1<<i - 1)
-		// The bits above i move down by one.
-		n.bits = low | (n.bits>>1)&^(1<<i-1)
-		if t.retainedGen > 0 {
-			// Roots are retained, and any of them may still refer to the item. Generation 0 says
-			// so, see replacedMemory.
+
+		// Remove bit i: the bits below it stay, and the bits above it move down by one.
+		belowMask := uint64(1)<<i - 1
+		n.bits = (n.bits & belowMask) | ((n.bits >> 1) &^ belowMask)
+
+		// A retained root may still refer to the item, so the item's memory counts for the retained
+		// roots. The generation 0 stands for any of them, see replacedMemory.
+		if hasRetainedRoots := t.retainedGen > 0; hasRetainedRoots {
 			t.replaced = append(t.replaced, replacedMemory{gen: 0, bytes: n.items[i].memorySize()})
 		}
+
 		n.items = slices.Delete(n.items, i, i+1)
 		n.hints = slices.Delete(n.hints, i, i+1)
 		return n
