@@ -45,12 +45,13 @@ func (o Options) Space() (files.Space, error) {
 		return files.Space{}, err
 	}
 
-	// These two values are the same in either result. flushBytes is the growth of the log after
-	// which the engine must be flushed. dataFull says that such a flush may not fit.
+	// The engine must be flushed each time the log has grown by flushBytes. dataFull says that the
+	// engine's volume may have no room for such a flush.
 	flushBytes := min(segmentBytes(size), segmentBytes(logSize))
 	dataFull := free < segmentBytes(size)/flushShare
 
-	// The engine reserves the size of one segment for its flushes.
+	// Describe the two directories separately. The engine reserves the size of one segment for its
+	// flushes.
 	data := files.Space{
 		Free:        free,
 		Reserve:     segmentBytes(size),
@@ -65,10 +66,10 @@ func (o Options) Space() (files.Space, error) {
 		DataFull:   dataFull,
 	}
 
-	// No single value shows that both directories are on one volume. Subvolumes of btrfs are
-	// different devices, but have the same free space. A write between the two measurements changes
-	// the free space, but not the device. Directories to which quotas give different sizes count as
-	// two volumes, even on one device.
+	// The directories share a volume if they report the same size, and also the same free space or
+	// the same device. The last two tests complement each other: subvolumes of btrfs share their
+	// free space but are different devices, and on one device a write can change the free space
+	// between the two measurements. If quotas make the sizes differ, there are two volumes.
 	oneVolume := size == logSize && (free == logFree || o.onSameDevice(dataDir, logDir))
 	if oneVolume {
 		data.Free = min(free, logFree)
@@ -81,7 +82,8 @@ func (o Options) Space() (files.Space, error) {
 	data.DataLow = data.IsLow()
 	log.DataLow = data.DataLow
 
-	// Files that are being sent are temporary, so their space counts as free in the comparison.
+	// Return the volume with less room above its reserve. Exports (files that are being sent to
+	// members or clients) will soon be removed, so their space counts as free.
 	logAboveReserve := log.Free - log.Reserve
 	dataAboveReserve := data.Free + data.ExportBytes - data.Reserve
 	if logAboveReserve < dataAboveReserve {

@@ -100,7 +100,9 @@ func (d *Directory) OpenEngine(fatal func(error)) (engine.Engine, error) {
 	if err != nil {
 		return nil, errors.Join(err, eng.Close())
 	}
-	// If FORMAT has no identity of the log yet, only the data can show that the log is foreign.
+
+	// The raft log must belong to this engine. Usually an ID in FORMAT has shown that already. If
+	// FORMAT has no such ID yet, compare the log with the engine's data.
 	if err := d.checkUnidentifiedLog(eng, at.Index); err != nil {
 		return nil, errors.Join(err, eng.Close())
 	}
@@ -192,8 +194,8 @@ func (d *Directory) otherStaged() (staged []uint64, err error) {
 // newest one whose snapshot the raft log has recorded. staged has the indexes of all staged
 // engines. applied is the index that the engine in use has applied.
 //
-// The log records installed snapshots and flushes of the engine in the same way, as checkpoints.
-// The checkpoint of a flush is never above applied.
+// The log records a snapshot as a checkpoint. Flushes of the engine write checkpoints too, but
+// never above applied. So a checkpoint above applied is that of a snapshot.
 func (d *Directory) recordedInstall(staged []uint64, applied uint64) (index uint64, found bool, err error) {
 	// The log is read only if a staged engine is ahead of the engine in use.
 	if !d.HasLog() || !slices.ContainsFunc(staged, func(i uint64) bool { return i > applied }) {
@@ -205,8 +207,9 @@ func (d *Directory) recordedInstall(staged []uint64, applied uint64) (index uint
 		return 0, false, err
 	}
 	for _, c := range checkpoints {
-		if c.Index > applied && c.Index > index && slices.Contains(staged, c.Index) {
-			index, found = c.Index, true
+		isSnapshot := c.Index > applied
+		if isSnapshot && slices.Contains(staged, c.Index) {
+			index, found = max(index, c.Index), true
 		}
 	}
 	return index, found, nil

@@ -100,27 +100,33 @@ func (d *Directory) importNewerEtcd(ctx context.Context) error {
 	}
 
 	index, term, hasVersion, err := d.etcdPosition(ctx)
-	switch {
-	case err != nil:
+	if err != nil {
 		return err
-	case index <= at.Index && term <= at.Term: // the engine has all of the database's data
+	}
+
+	engineHasAll := index <= at.Index && term <= at.Term
+	if engineHasAll {
 		return nil
-	case !hasVersion && wal.Verify(d.Files, d.logDir, at.Index) == nil:
-		// A database without a storage version was written by etcd 3.5, which has built it from the
-		// log alone. If the cluster began with a restored snapshot, the database lacks that data.
-		// So keep the engine. Verify has shown that the log continues from the engine's index, so
-		// the member will apply all entries that etcd has added.
+	}
+
+	// Etcd 3.5, which writes no storage version, has built its database from the log alone. If the
+	// cluster began with a restored snapshot, that database lacks the snapshot's data. So keep the
+	// engine if the log continues from the engine's index. The member then applies all entries that
+	// etcd has added.
+	fromEtcd35 := !hasVersion
+	if fromEtcd35 && wal.Verify(d.Files, d.logDir, at.Index) == nil {
 		return nil
-	case index <= at.Index || term < at.Term:
-		// The database or the engine has the higher term, but not the higher index. That is
-		// impossible within one history, where a higher term always comes with a higher index.
+	}
+
+	// Within one history, a later entry has a higher index and at least the same term.
+	databaseIsAhead := index > at.Index && term >= at.Term
+	if !databaseIsAhead {
 		return fmt.Errorf(
 			"%w: %s is at index %d of term %d, and the engine beside it at %d of %d, so they are of different histories: "+
 				"move the one away that is not this member's", ErrMismatch, d.memberPath(etcdDatabase), index, term,
 			at.Index, at.Term)
 	}
 
-	// The database is ahead of the engine.
 	if err := d.importEtcd(ctx); err != nil {
 		return err
 	}

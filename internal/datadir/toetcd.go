@@ -99,15 +99,16 @@ func ConvertToEtcd(ctx context.Context, o Options, opts ConvertOptions) (_ *Etcd
 		return nil, err
 	}
 
+	// The conversion takes only one field of the directory's condition:
+	//
+	//   - Reached is an index that the log or the engine must have. With it, markLog detects a log
+	//     that has lost its end.
+	//   - Copied stays unset, so a directory that was copied from a running member is not repaired.
+	//     If it needs repairs, the conversion fails. The operator must first start Dolmen on it.
 	condition, err := NewLayout(o.Files, o.DataDir, o.WALDir).ReadCondition(o.Files)
 	if err != nil {
 		return nil, err
 	}
-	// Only the field Reached is used. With it, markLog detects a log that has lost its end.
-	//
-	// The field Copied stays unset, because it would allow repairs of a directory that was copied
-	// from a running member. If the files of such a copy do not fit together, the conversion fails,
-	// and the operator must first start Dolmen on the copy.
 	d.condition.Reached = condition.Reached
 
 	conversion := &etcdConversion{Directory: d, opts: opts}

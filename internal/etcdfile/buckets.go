@@ -195,18 +195,29 @@ func checkRevision(key, value []byte) error {
 	}
 
 	kv, err := mvcc.DecodeKeyValue(value)
-	switch {
-	case err != nil:
+	if err != nil {
 		return err
-	case tombstone && len(kv.Key) == 0:
-		return errors.New("is a delete of no key")
-	case tombstone:
+	}
+
+	// A delete needs only the key that it deletes.
+	if tombstone {
+		if len(kv.Key) == 0 {
+			return errors.New("is a delete of no key")
+		}
 		return nil
-	case len(value) == 0: // "snapshot restore --bump-revision" adds such a record, to raise the revision
+	}
+
+	// "snapshot restore --bump-revision" adds a record without a value, to raise the revision.
+	if len(value) == 0 {
 		return nil
-	case len(kv.Key) == 0:
+	}
+
+	// All other records are puts.
+	if len(kv.Key) == 0 {
 		return errors.New("holds no key")
-	case kv.ModRevision != rev.Main || kv.Version <= 0 || kv.CreateRevision <= 0 || kv.CreateRevision > kv.ModRevision:
+	}
+	validCreateRevision := kv.CreateRevision > 0 && kv.CreateRevision <= kv.ModRevision
+	if kv.ModRevision != rev.Main || kv.Version <= 0 || !validCreateRevision {
 		return fmt.Errorf("holds key %q modified at %d, created at %d, version %d", kv.Key, kv.ModRevision,
 			kv.CreateRevision, kv.Version)
 	}

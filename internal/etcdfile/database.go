@@ -74,16 +74,20 @@ func (d *Database) Reader() io.Reader {
 	return &databaseReader{pages: p, layout: d.layout}
 }
 
-// writeMeta writes a meta page, whose layout is in pages.go. A file has two of them, and the one
-// with the higher transaction number is valid. Here the page ID serves as transaction number.
+// writeMeta writes the meta page with the ID 0 or 1. pages.go shows its layout.
 func (w *pageWriter) writeMeta(id uint64, layout fileLayout) {
-	w.writeHeader(id, flagMeta, 0, 1)
-	begin, order := len(w.out), binary.NativeEndian
+	const noElements, onePage = 0, 1
+	w.writeHeader(id, flagMeta, noElements, onePage)
+
+	// bbolt uses the meta page with the higher transaction number. Both pages describe the same
+	// data here, so the page ID can serve as this number.
+	transaction := id
 	const metaFlags, rootSequence = 0, 0
+	begin, order := len(w.out), binary.NativeEndian
 	for _, n := range []uint32{metaMagic, metaVersion, pageBytes, metaFlags} {
 		w.out = order.AppendUint32(w.out, n)
 	}
-	for _, n := range []uint64{layout.root, rootSequence, freelistPage, layout.pages, id} {
+	for _, n := range []uint64{layout.root, rootSequence, freelistPage, layout.pages, transaction} {
 		w.out = order.AppendUint64(w.out, n)
 	}
 
@@ -318,8 +322,11 @@ func (w *pageWriter) writeNode(n *node, flags uint16) (first []byte, id uint64) 
 // and values follow the table. pages.go shows the layout.
 func (w *pageWriter) writeElements(entries []entry, isLeaf bool) {
 	order := binary.NativeEndian
-	offset := elementSize * len(entries) // the distance from an element to its key
-	for _, e := range entries {
+	keyAt := elementSize * len(entries) // the position of the next key, from the start of the table
+	for i, e := range entries {
+		offset := keyAt - i*elementSize // an element stores the distance from itself to its key
+		keyAt += e.keyBytes + e.valueBytes
+
 		if isLeaf {
 			w.out = order.AppendUint32(w.out, e.flags)
 		}
@@ -330,8 +337,6 @@ func (w *pageWriter) writeElements(entries []entry, isLeaf bool) {
 		} else {
 			w.out = order.AppendUint64(w.out, e.child)
 		}
-		// The next key follows this record, and the next element is elementSize closer to it.
-		offset += e.keyBytes + e.valueBytes - elementSize
 	}
 }
 

@@ -104,8 +104,10 @@ func (e *exporter) exportTable(b bucket, fn func(key, value []byte) error) error
 		lo, e.resumeKey = e.resumeKey, nil
 	}
 
-	var stopErr error // the error of ctx or fn that has ended the scan
+	// The sorter shortens keys that are too long for bbolt. It holds such records back to restore
+	// their order, and passes all records on to fn.
 	sorter := fileSorter{fn: fn}
+	var stopErr error // the error of ctx or fn that has ended the scan
 	err := e.sn.Scan(lo, hi, false, func(engineKey, value []byte) bool {
 		e.unchecked += recordCost + len(engineKey) + len(value)
 		if e.unchecked >= checkEvery {
@@ -115,20 +117,7 @@ func (e *exporter) exportTable(b bucket, fn func(key, value []byte) error) error
 			}
 		}
 
-		key := engineKey[prefixLen:]
-		switch {
-		case e.packed: // only Dolmen reads a packed file, so no record has to be adapted for etcd
-			stopErr = fn(key, value)
-		case b.table == engine.TableLease: // etcd would never update a stored remaining time
-			stopErr = fn(key, withFullTTL(value))
-		case b.table == engine.TableCluster && string(key) == sealKey:
-			// The record is left out, because etcd does not know Dolmen's seal.
-		default:
-			// The sorter passes the record on to fn. It shortens keys that are too long for bbolt,
-			// and holds such records back to restore their order.
-			stopErr = sorter.add(key, value)
-		}
-		if stopErr != nil {
+		if stopErr = e.exportRecord(b, engineKey[prefixLen:], value, &sorter); stopErr != nil {
 			return false
 		}
 
@@ -144,6 +133,20 @@ func (e *exporter) exportTable(b bucket, fn func(key, value []byte) error) error
 		return err
 	}
 	return sorter.flush()
+}
+
+// exportRecord adapts a record of the bucket b for etcd, and passes it on: through the sorter if
+// its key may be too long, otherwise directly to the sorter's function.
+func (e *exporter) exportRecord(b bucket, key, value []byte, sorter *fileSorter) error {
+	switch {
+	case e.packed: // only Dolmen reads a packed file, so no record has to be adapted
+		return sorter.fn(key, value)
+	case b.table == engine.TableLease: // etcd would never update a stored remaining time
+		return sorter.fn(key, withFullTTL(value))
+	case b.table == engine.TableCluster && string(key) == sealKey:
+		return nil // the record is left out, because etcd does not know Dolmen's seal
+	}
+	return sorter.add(key, value)
 }
 
 // withFullTTL returns an encoded lease without its remaining time to live. By default etcd does not

@@ -165,19 +165,11 @@ func DecodeMembers(snapshot *raftpb.Snapshot) (*membership.Table, error) {
 	var members []membership.Member
 	var removed []uint64
 	for name, node := range s.children("members") {
-		// An invalid ID is reported below, together with errors of the attributes.
-		id, err := types.IDFromString(name)
-		m := membership.Member{}
-		for _, attributes := range []string{"raftAttributes", "attributes"} {
-			if at := node.Children[attributes]; at != nil {
-				err = errors.Join(err, json.Unmarshal([]byte(at.Value), &m))
-			}
-		}
+		m, err := decodeStoreMember(name, node)
 		if err != nil {
 			return nil, fmt.Errorf("%w: member %q: %w", ErrDamagedMessage, name, err)
 		}
 
-		m.ID = uint64(id)
 		// Raft's configuration decides whether the member is a learner, because the store can be
 		// wrong. Before etcd 3.5.36, "member update" turned a learner into a voter in the store,
 		// but not in raft.
@@ -198,6 +190,22 @@ func DecodeMembers(snapshot *raftpb.Snapshot) (*membership.Table, error) {
 		version = node.Value
 	}
 	return membership.NewTable(etcd35MaxLearners, members, removed, version)
+}
+
+// decodeStoreMember decodes the directory of a member in a v2 store. The directory's name is the
+// member's ID. The error lists everything that is invalid.
+func decodeStoreMember(name string, dir *storeNode) (membership.Member, error) {
+	id, err := types.IDFromString(name)
+
+	// Each of the two keys has some fields of the member, as JSON.
+	var m membership.Member
+	for _, key := range []string{"raftAttributes", "attributes"} {
+		if node := dir.Children[key]; node != nil {
+			err = errors.Join(err, json.Unmarshal([]byte(node.Value), &m))
+		}
+	}
+	m.ID = uint64(id)
+	return m, err
 }
 
 // decodeV2Store returns the v2 store in the data of a raft snapshot, or an empty store if snapshot

@@ -181,25 +181,30 @@ func (u *unpacker) readRecords(fn func(key, value []byte) error) (err error) {
 	}
 }
 
-// readPart reads the output of writePart: a number and then bytes. added is the difference between
-// the number and the length of the bytes: 1 for a key, otherwise 0. With added 1, the number 0
-// marks the end of a bucket, and readPart returns nil. The result reuses the memory of b if that is
-// large enough.
+// readPart reads a name, a key or a value, which writePart has written as a length and then bytes.
+// The result reuses the memory of b if that is large enough.
+//
+// added is the number that the writer has added to the length. It is 1 for a key, so that a stored
+// 0 can mark the end of a bucket; readPart then returns nil. It is 0 for a name or a value.
 func (u *unpacker) readPart(b []byte, added uint64) ([]byte, error) {
-	n, err := binary.ReadUvarint(u.r)
-	switch {
-	case err != nil:
+	stored, err := binary.ReadUvarint(u.r)
+	if err != nil {
 		return nil, fmt.Errorf("%w: it ends too early: %w", ErrDamaged, err)
-	case n < added: // the number 0 in place of a key is the end of the bucket
+	}
+	if endOfBucket := stored < added; endOfBucket {
 		return nil, nil
-	case n-added > maxPackedPart:
-		return nil, fmt.Errorf("%w: a record of %d bytes", ErrDamaged, n)
+	}
+	length := stored - added
+	if length > maxPackedPart {
+		return nil, fmt.Errorf("%w: a record of %d bytes", ErrDamaged, stored)
 	}
 
-	n -= added
-	for b = b[:0]; uint64(len(b)) < n; { // read in portions, so that a damaged length cannot allocate much memory
+	// Read in portions, so that a damaged length cannot allocate much memory.
+	b = b[:0]
+	for uint64(len(b)) < length {
 		begin := len(b)
-		b = append(b, make([]byte, min(n-uint64(begin), packedBuffer))...)
+		portion := min(length-uint64(begin), packedBuffer)
+		b = append(b, make([]byte, portion)...)
 		if _, err := io.ReadFull(u.r, b[begin:]); err != nil {
 			return nil, fmt.Errorf("%w: it ends too early: %w", ErrDamaged, err)
 		}

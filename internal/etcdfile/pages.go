@@ -104,9 +104,9 @@ func checkPages(r io.ReaderAt, size int64, pageSize int) (int64, error) {
 	return used, p.checkTree(root, 0, inRootBucket, &lastKey)
 }
 
-// readMeta returns the references in the newer meta page, and sets p.end. bbolt writes the two meta
-// pages alternately, so if one of them is damaged, the other one is valid. The layout at the
-// beginning of this file shows the offsets.
+// readMeta reads the two meta pages and uses the newest valid one. It returns the IDs of the root
+// page and of the list of free pages, and sets p.end. One damaged meta page is no error, because
+// bbolt writes the two alternately.
 func (p *pageChecker) readMeta() (root, freelist uint64, err error) {
 	var newest uint64 // the highest transaction number in a valid meta page
 	found := false
@@ -119,17 +119,13 @@ func (p *pageChecker) readMeta() (root, freelist uint64, err error) {
 			return 0, 0, err
 		}
 
-		n := binary.NativeEndian
-		magic, version, pageSize, checksum := n.Uint32(b), n.Uint32(b[4:]), n.Uint32(b[8:]), n.Uint64(b[56:])
-		sum := fnv.New64a()
-		_, _ = sum.Write(b[:metaSize-8]) // all fields before the checksum
-		if magic != metaMagic || version != metaVersion || checksum != sum.Sum64() || int64(pageSize) != p.pageSize {
-			continue // the page is damaged
+		meta, valid := decodeMetaPage(b, p.pageSize)
+		if !valid {
+			continue
 		}
-
-		if txid := n.Uint64(b[48:]); !found || txid > newest {
-			found, newest = true, txid
-			root, freelist, p.end = n.Uint64(b[16:]), n.Uint64(b[32:]), n.Uint64(b[40:])
+		if !found || meta.transaction > newest {
+			found, newest = true, meta.transaction
+			root, freelist, p.end = meta.root, meta.freelist, meta.pages
 		}
 	}
 
@@ -141,6 +137,34 @@ func (p *pageChecker) readMeta() (root, freelist uint64, err error) {
 		return 0, 0, fmt.Errorf("%w: it claims to have %d pages", ErrDamaged, p.end)
 	}
 	return root, freelist, nil
+}
+
+// metaPage has the fields of a meta page that pageChecker needs.
+type metaPage struct {
+	root, freelist uint64 // IDs of pages
+	pages          uint64 // the number of pages in use
+	transaction    uint64
+}
+
+// decodeMetaPage decodes the metaSize bytes after the header of a meta page. valid is false if they
+// are damaged or state another page size. The layout at the beginning of this file shows the
+// offsets.
+func decodeMetaPage(b []byte, pageSize int64) (meta metaPage, valid bool) {
+	order := binary.NativeEndian
+	magic := order.Uint32(b)
+	version := order.Uint32(b[4:])
+	statedPageSize := int64(order.Uint32(b[8:]))
+	meta = metaPage{
+		root:        order.Uint64(b[16:]),
+		freelist:    order.Uint64(b[32:]),
+		pages:       order.Uint64(b[40:]),
+		transaction: order.Uint64(b[48:]),
+	}
+	checksum := order.Uint64(b[56:])
+
+	sum := fnv.New64a()
+	_, _ = sum.Write(b[:metaSize-8]) // all fields before the checksum
+	return meta, magic == metaMagic && version == metaVersion && statedPageSize == pageSize && checksum == sum.Sum64()
 }
 
 // maxFileBytes limits the size of a file, so that offsets cannot overflow. bbolt's own limit is
@@ -220,10 +244,10 @@ func (p *pageChecker) checkFreelist(id uint64) error {
 	return nil
 }
 
-// checkTree checks a page and its subtree, and all buckets below it. top says that the page belongs
-// to the root bucket, in which all values are buckets. last is the largest key found in the bucket
-// so far, nil before the first one; checkTree updates it.
-func (p *pageChecker) checkTree(id uint64, depth int, top bool, last *[]byte) error {
+// checkTree checks a page and its subtree, and all buckets below it. inRootBucket says that the
+// page belongs to the root bucket, in which all values are buckets. lastKey is the largest key
+// found in the bucket so far, nil before the first one; checkTree updates it.
+func (p *pageChecker) checkTree(id uint64, depth int, inRootBucket bool, lastKey *[]byte) error {
 	if depth > maxDepth {
 		return p.pageError(id, "it is %d levels deep", depth)
 	}
@@ -239,19 +263,21 @@ func (p *pageChecker) checkTree(id uint64, depth int, top bool, last *[]byte) er
 			return err
 		}
 		for _, child := range children {
-			if err := p.checkTree(child, depth+1, top, last); err != nil {
+			if err := p.checkTree(child, depth+1, inRootBucket, lastKey); err != nil {
 				return err
 			}
 		}
 		return nil
 	case flagLeaf:
-		roots, err := p.checkLeaf(id, b, top, last)
+		bucketRoots, err := p.checkLeaf(id, b, inRootBucket, lastKey)
 		if err != nil {
 			return err
 		}
-		// Each bucket orders its own keys, and is not the root bucket.
-		for _, root := range roots {
-			if err := p.checkTree(root, depth+1, false, new([]byte)); err != nil {
+		// A leaf of the root bucket refers to the trees of other buckets. The order of keys begins
+		// anew in each of them.
+		for _, root := range bucketRoots {
+			var lastKeyOfBucket []byte
+			if err := p.checkTree(root, depth+1, false, &lastKeyOfBucket); err != nil {
 				return err
 			}
 		}
@@ -294,13 +320,13 @@ func elementBytes(b []byte, at int, offset, n uint32) ([]byte, bool) {
 }
 
 // checkLeaf checks the records of the leaf page id, whose bytes are b. The layout at the beginning
-// of this file shows the offsets. last is the largest key of the bucket so far, nil before the
-// first one. The keys of the page must be larger, and checkLeaf updates last.
+// of this file shows the offsets. lastKey is the largest key of the bucket so far, nil before the
+// first one. The keys of the page must be larger, and checkLeaf updates lastKey.
 //
-// top says that the page belongs to the root bucket, whose records are buckets. checkLeaf then
-// returns their root pages, for the caller to check. A small bucket has no root page, because its
-// only page is inside its record. checkLeaf checks such a bucket itself.
-func (p *pageChecker) checkLeaf(id uint64, b []byte, top bool, last *[]byte) (roots []uint64, err error) {
+// The records of the root bucket are buckets. If inRootBucket is set, checkLeaf returns their root
+// pages, for the caller to check. A small bucket has no root page, because its only page is inside
+// its record. checkLeaf checks such a bucket itself.
+func (p *pageChecker) checkLeaf(id uint64, b []byte, inRootBucket bool, lastKey *[]byte) (roots []uint64, err error) {
 	n := binary.NativeEndian
 	count := int(n.Uint16(b[10:]))
 	if pageHeader+count*elementSize > len(b) {
@@ -320,17 +346,17 @@ func (p *pageChecker) checkLeaf(id uint64, b []byte, top bool, last *[]byte) (ro
 			return nil, p.pageError(id, "the value of record %d, key %q, lies outside of it", i, key)
 		}
 
-		if isFirstKey := *last == nil; !isFirstKey && bytes.Compare(key, *last) <= 0 {
+		if isFirstKey := *lastKey == nil; !isFirstKey && bytes.Compare(key, *lastKey) <= 0 {
 			return nil, p.pageError(id, "record %d, key %q, is not in order", i, key)
 		}
-		*last = append((*last)[:0], key...)
+		*lastKey = append((*lastKey)[:0], key...)
 
 		// In etcd's file, the root bucket holds only buckets, and those hold only plain records.
-		if isBucket := flags&flagBucketLeaf != 0; isBucket != top {
+		if isBucket := flags&flagBucketLeaf != 0; isBucket != inRootBucket {
 			return nil, p.pageError(id, "record %d, key %q, is a bucket where a record must be, or the other way round",
 				i, key)
 		}
-		if !top {
+		if !inRootBucket {
 			continue
 		}
 

@@ -219,27 +219,36 @@ func ExplainAccess(err error) error {
 		return err
 	}
 
-	// Find the file, or the nearest directory above it that exists.
-	for path := refused.Path; ; path = filepath.Dir(path) {
-		info, statErr := os.Stat(path)
-		if statErr != nil {
-			if path == filepath.Dir(path) { // there is no directory above
-				return err
-			}
-			continue // the file does not exist, or its directory cannot be read, so the owner of the directory matters
-		}
+	// If the file does not exist or cannot be reached, the owner of a directory above it matters.
+	path, info, found := statNearest(refused.Path)
+	if !found {
+		return err
+	}
+	stat, ownerKnown := info.Sys().(*syscall.Stat_t)
+	if !ownerKnown || int(stat.Uid) == os.Geteuid() {
+		return err
+	}
 
-		stat, known := info.Sys().(*syscall.Stat_t)
-		if !known || int(stat.Uid) == os.Geteuid() {
-			return err
-		}
+	owner, self := userName(int(stat.Uid)), userName(os.Geteuid())
+	return explainedError{
+		fmt.Errorf(
+			"%w; %s belongs to %s, and this process runs as %s: start it as %s, or give %s what it needs with chown",
+			err, path, owner, self, owner, self),
+	}
+}
 
-		owner, self := userName(int(stat.Uid)), userName(os.Geteuid())
-		return explainedError{
-			fmt.Errorf(
-				"%w; %s belongs to %s, and this process runs as %s: start it as %s, or give %s what it needs with chown",
-				err, path, owner, self, owner, self),
+// statNearest returns the path and the attributes of a file. If Stat fails for the file, it returns
+// those of the nearest directory above it for which Stat succeeds, and false if there is none.
+func statNearest(path string) (string, fs.FileInfo, bool) {
+	for {
+		if info, err := os.Stat(path); err == nil {
+			return path, info, true
 		}
+		parent := filepath.Dir(path)
+		if parent == path {
+			return "", nil, false
+		}
+		path = parent
 	}
 }
 

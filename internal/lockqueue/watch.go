@@ -33,6 +33,8 @@ const (
 	// failure, up to maxOpenTimeout, because the server may be overloaded.
 	openTimeout    = 2 * time.Second
 	maxOpenTimeout = time.Minute
+	// maxDoublings limits how often a timeout or a pause is doubled, so that it cannot overflow.
+	maxDoublings = 8
 	// rereadInterval is the longest time that a waiter waits for an event. Each wait takes a random
 	// time of at least half of it. So 10,000 waiters read about 110 keys a second.
 	rereadInterval = 2 * time.Minute
@@ -126,12 +128,11 @@ func (w *Watches) Open(ctx context.Context, key string, revision int64, opts ...
 	watchCtx, cancel := context.WithCancelCause(streamCtx)
 	endWithReread := func() { cancel(ErrReread) }
 
-	// Until the watch is created, it ends after a timeout, or if another watch fails on the same
-	// stream. The timeout doubles with each failure, because the server may be overloaded.
-	const maxDoublings = 8 // keeps the shifts of durations from overflowing
+	// Two things end the wait for the server: a timeout, and the failure of another watch on the
+	// same stream. The timeout doubles with each failure, because the server may be overloaded.
 	timeout := min(openTimeout<<min(w.failures, maxDoublings), maxOpenTimeout)
 	timer := time.AfterFunc(timeout, endWithReread)
-	ignoreStreamFailure := context.AfterFunc(watchStream.failed, endWithReread)
+	stopObservingStream := context.AfterFunc(watchStream.failed, endWithReread)
 	watch := &Watch{ctx: watchCtx, Stop: func() {
 		timer.Stop()
 		cancel(nil)
@@ -141,24 +142,29 @@ func (w *Watches) Open(ctx context.Context, key string, revision int64, opts ...
 	watch.Responses = w.client.Watch(watchCtx, key,
 		slices.Concat(opts, []clientv3.OpOption{clientv3.WithRev(revision), clientv3.WithCreatedNotify()})...)
 	first, ok := <-watch.Responses
-	ignoreStreamFailure()
-
-	err := watch.Check(first, ok)
-	if err == nil {
-		w.failures = 0
-		// A stream of etcd's client can go silent. So the timer now ends the open watch after a
-		// random time, which makes the caller read the store again.
-		timer.Reset(rereadInterval/2 + rand.N(rereadInterval/2))
-		return watch, nil
+	stopObservingStream()
+	if err := watch.Check(first, ok); err != nil {
+		watch.Stop()
+		return nil, w.handleOpenError(ctx, watchStream, err)
 	}
+	w.failures = 0
 
-	watch.Stop()
+	// A stream of etcd's client can go silent. So the timer now ends the open watch after a random
+	// time, which makes the caller read the store again.
+	timer.Reset(rereadInterval/2 + rand.N(rereadInterval/2))
+	return watch, nil
+}
+
+// handleOpenError returns the error of Open for a watch that the server has not created. After a
+// refused token or a timeout, it gives up the watch's stream and returns ErrReread. It returns
+// other errors unchanged.
+func (w *Watches) handleOpenError(ctx context.Context, watchStream *stream, err error) error {
 	refused := tokenRefused(err)
 	if !refused && !errors.Is(err, ErrReread) {
-		return nil, err // for example, ctx has ended or the cluster has no leader
+		return err // for example, ctx has ended or the cluster has no leader
 	}
 
-	// After a refused token or a timeout, the stream may be stuck. Other watches must leave it.
+	// The stream may be stuck, so other watches must leave it too.
 	watchStream.fail()
 	w.ownStreams = true
 	w.failures++
@@ -166,7 +172,7 @@ func (w *Watches) Open(ctx context.Context, key string, revision int64, opts ...
 		// Back off before the caller tries again. If ctx ends meanwhile, the caller's read fails.
 		_ = sleep(ctx, min(minBackoff<<min(w.failures, maxDoublings), maxBackoff))
 	}
-	return nil, ErrReread
+	return ErrReread
 }
 
 // nextStream returns the stream for the next watch. Once a watch of the waiter has failed, each

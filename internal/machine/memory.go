@@ -191,15 +191,7 @@ type memoryGroup struct {
 func memoryGroups(root fs.FS) (all []memoryGroup) {
 	groups := processCgroups(root)
 	for _, mount := range cgroupMounts(root) {
-		// Version 2 has one hierarchy, which processCgroups names "". Version 1 has several, and
-		// only the hierarchy of the memory controller limits memory.
-		files := memoryFiles2
-		group, found := groups[""]
-		if mount.kind == "cgroup" { // version 1
-			files = memoryFiles1
-			group, found = groups["memory"]
-			found = found && mount.hasController("memory")
-		}
+		group, files, found := mount.findMemoryGroup(groups)
 		if !found {
 			continue
 		}
@@ -212,6 +204,21 @@ func memoryGroups(root fs.FS) (all []memoryGroup) {
 		all = append(all, memoryGroup{mount.at, files})
 	}
 	return all
+}
+
+// findMemoryGroup returns the group of the process in the mounted hierarchy, and the names of the
+// group's files. groups is the result of processCgroups. found is false if the hierarchy does not
+// limit the memory of the process.
+func (m cgroupMount) findMemoryGroup(groups map[string]string) (group string, files memoryFiles, found bool) {
+	// Version 1 has several hierarchies, and only that of the memory controller limits memory.
+	if m.kind == "cgroup" {
+		group, found = groups["memory"]
+		return group, memoryFiles1, found && m.hasController("memory")
+	}
+
+	// Version 2 has one hierarchy, which processCgroups names "".
+	group, found = groups[""]
+	return group, memoryFiles2, found
 }
 
 // readLimit returns the lowest limit of the group, math.MaxInt64 if it has none.

@@ -115,10 +115,12 @@ const dropRootsInterval = 5 * time.Second
 
 // Run applies committed entries until consensus closes the queue.
 //
-// Run also carries out compactions. Between batches, it removes the revisions that a compaction has
-// made unreadable, a few in each step. The hasher needs the same revisions for the compaction's
-// checksum, by which members compare their data. So removal begins only when the hasher has taken a
-// snapshot of them. The compaction is complete when they are removed and the checksum has arrived.
+// Between batches, Run also carries out compactions. Each one has three phases:
+//
+//  1. The hasher takes a snapshot of the compacted revisions. From the snapshot it computes the
+//     checksum by which members compare their data.
+//  2. The remover deletes these revisions in small steps, with pauses in between.
+//  3. When all are deleted and the checksum has arrived, a last step completes the compaction.
 func (a *Applier) Run() error {
 	dropRoots := time.NewTicker(dropRootsInterval)
 	defer dropRoots.Stop()
@@ -154,7 +156,7 @@ func (a *Applier) Run() error {
 		case <-snapshotTaken:
 			a.remover.hashBegun() // the removal may begin
 		case sum := <-hashComputed:
-			a.remover.hash = &sum
+			a.remover.hash = &sum // the last step of the compaction waits for it
 		case now := <-dropRoots.C:
 			a.State.DropOldRoots(now) // releases data that was retained for reads at recent revisions
 		case <-nextStep:
@@ -221,9 +223,8 @@ func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, erro
 	logged := b.Entries[len(b.Entries)-len(entries):]
 	a.TurnApplied(logged[:turn.AppliedEntries], turn, now, took)
 
-	// The renewal of a lease waits for a grant or revocation of that lease until the applied index
-	// has passed it (see UnappliedLeases). So Expiry must have these changes before the applied
-	// index advances below.
+	// Expiry must learn of granted and revoked leases before the applied index advances below. The
+	// new index wakes the renewals that wait for these changes (see UnappliedLeases).
 	if len(turn.LeaseChanges) > 0 {
 		a.Expiry.ApplyChanges(turn.LeaseChanges, now)
 	}

@@ -190,15 +190,15 @@ func (e *Engine) loadNewest() (*version, error) {
 // chainNumbers returns the numbers of the files that are needed to load a checkpoint, from the full
 // checkpoint to its own.
 func (e *Engine) chainNumbers(number uint64) ([]uint64, error) {
-	// Follow the parents in the headers. numbers[0] is the file that is being opened, and
-	// numbers[1], if there is one, is the file that has named it as its parent.
-	numbers := []uint64{number}
+	// The header of each file names its parent, the file whose entries it changes. Follow the
+	// parents back to the full checkpoint, whose parent is 0.
+	var numbers []uint64 // the files that were read so far, the oldest first
 	for {
 		r, closeFile, err := e.openCheckpoint(number)
 		if err != nil {
-			if errors.Is(err, fs.ErrNotExist) && len(numbers) > 1 {
-				err = fmt.Errorf("%w: it is missing, and checkpoint file %s changes it", engine.ErrCorrupt,
-					checkpointName(numbers[1]))
+			if isParent := len(numbers) > 0; isParent && errors.Is(err, fs.ErrNotExist) {
+				childName := checkpointName(numbers[0])
+				err = fmt.Errorf("%w: it is missing, and checkpoint file %s changes it", engine.ErrCorrupt, childName)
 			}
 			return nil, fmt.Errorf("checkpoint file %s: %w", checkpointName(number), err)
 		}
@@ -206,10 +206,11 @@ func (e *Engine) chainNumbers(number uint64) ([]uint64, error) {
 			return nil, fmt.Errorf("checkpoint file %s: %w", checkpointName(number), err)
 		}
 
-		if number = r.parent.number; number == 0 { // a full checkpoint has no parent
+		numbers = slices.Insert(numbers, 0, number)
+		if r.parent.number == 0 {
 			return numbers, nil
 		}
-		numbers = append([]uint64{number}, numbers...)
+		number = r.parent.number
 	}
 }
 
@@ -315,26 +316,24 @@ func (l *checkpointLoader) currentVersion() *version {
 }
 
 // removeObsolete removes unfinished checkpoints, and those that are not in the chain.
+//
+// Usually the files are retained for a while. While a copied directory is opened, they are removed
+// at once and durably. A copy can have a checkpoint that is newer than the loaded one, but lacks a
+// file on which it builds. The next start does not know that the directory was a copy, and would
+// fail on that checkpoint.
 func (e *Engine) removeObsolete() error {
 	names, err := e.dir.List()
 	if err != nil {
 		return fmt.Errorf("list: %w", err)
 	}
 
+	remove := e.dir.Remove
+	if e.copied {
+		remove = e.dir.RemoveNow
+	}
 	for _, name := range names {
-		number, complete := parseCheckpointName(name)
-		inChain := complete && e.chain.containsFile(number)
-		_, isCheckpoint := parseCheckpointName(strings.TrimSuffix(name, unfinishedSuffix)) // complete or not
-		if !isCheckpoint || inChain {
+		if !e.isObsolete(name) {
 			continue
-		}
-
-		remove := e.dir.Remove
-		// A copy can have a checkpoint that is newer than the loaded one, but lacks a file on which
-		// it builds. Remove files at once: the next start does not know that this was a copy, and
-		// would fail on that checkpoint.
-		if e.copied {
-			remove = e.dir.RemoveNow
 		}
 		if err := remove(name); err != nil {
 			return fmt.Errorf("remove %s: %w", name, err)
@@ -342,10 +341,20 @@ func (e *Engine) removeObsolete() error {
 	}
 
 	if e.copied {
-		// For the same reason, a crash must not bring the removed files back.
 		return e.dir.Sync()
 	}
 	return nil
+}
+
+// isObsolete reports whether a file is an unfinished checkpoint, or a complete one outside the
+// chain.
+func (e *Engine) isObsolete(name string) bool {
+	finalName, unfinished := strings.CutSuffix(name, unfinishedSuffix)
+	number, isCheckpoint := parseCheckpointName(finalName)
+	if !isCheckpoint {
+		return false
+	}
+	return unfinished || !e.chain.containsFile(number)
 }
 
 // lockName is the file whose lock keeps a second process out.

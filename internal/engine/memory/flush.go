@@ -170,10 +170,10 @@ func (e *Engine) writeFile(v, old *version) (_ checkpointFile, err error) {
 	return checkpointFile{number: e.number, checksum: total, size: out.written}, nil
 }
 
-// encodeCheckpoint writes the content of a checkpoint file to out and syncs it, see writeFile. It
-// returns the checksum of the whole file.
+// encodeCheckpoint writes the content of a checkpoint file to out and syncs it. The content is the
+// changes in v since old, or all of v if old is nil. It returns the checksum of the whole file.
 func (e *Engine) encodeCheckpoint(out *meteredFile, v, old *version) (total uint32, err error) {
-	var parent checkpointFile
+	var parent checkpointFile // the file on which the changes build; zero for a full checkpoint
 	if old != nil {
 		parent = e.chain.lastFile()
 	}
@@ -183,6 +183,7 @@ func (e *Engine) encodeCheckpoint(out *meteredFile, v, old *version) (total uint
 		return 0, fmt.Errorf("write: %w", err)
 	}
 
+	// add writes one entry, and logs the progress every progressInterval.
 	begun := time.Now()
 	reported := begun
 	add := func(key, value []byte, removed bool) error {

@@ -227,11 +227,12 @@ func (e *Engine) Flush() error {
 	return e.flushMemtables(nil)
 }
 
-// flushMemtables flushes all memtables. It starts the flush on a separate goroutine, because
-// AsyncFlush blocks while too many memtables wait for a flush or too many tables for a compaction.
-// If that work fails, AsyncFlush may block for ever. So flushMemtables stops waiting for AsyncFlush
-// if the engine has failed, or when compactionFailed is closed. compactionFailed may be nil.
+// flushMemtables flushes all memtables and waits until they are durable. It returns an error as
+// soon as the engine fails. It also gives up if compactionFailed, which may be nil, is closed
+// before the flush has begun.
 func (e *Engine) flushMemtables(compactionFailed <-chan struct{}) error {
+	// AsyncFlush blocks while too many memtables wait for a flush, or too many tables for a
+	// compaction. If that work fails, it may block for ever. So it runs on a separate goroutine.
 	type result struct {
 		flushed <-chan struct{}
 		err     error
@@ -242,6 +243,7 @@ func (e *Engine) flushMemtables(compactionFailed <-chan struct{}) error {
 		begun <- result{flushed, err}
 	}()
 
+	// Wait until the flush has begun.
 	var flushed <-chan struct{}
 	select {
 	case r := <-begun:
@@ -257,6 +259,7 @@ func (e *Engine) flushMemtables(compactionFailed <-chan struct{}) error {
 		return fmt.Errorf("pebble: flush: the engine has stopped: %w", e.events.failure.Err())
 	}
 
+	// Wait until the flush is complete.
 	select {
 	case <-flushed:
 		return nil

@@ -165,36 +165,43 @@ func (e *Engine) Close() error {
 	case <-e.events.failure.Failed():
 	}
 
-	var err error
+	var result error // the error of the flush, or the failure of the engine
 	if e.events.failure.Err() == nil && !e.readOnly {
 		// Flush before cancelCompaction, because a flush may have to wait for compactions.
-		err = e.flushMemtables(e.events.compactionFailed())
+		result = e.flushMemtables(e.events.compactionFailed())
 	}
 	e.cancelCompaction()
 
 	if failure := e.events.failure.Err(); failure != nil {
-		err = fmt.Errorf("pebble: close: the engine has stopped: %w", failure)
-		select {
-		case <-e.gate.Drained():
-		case <-time.After(failedCloseTimeout):
-			// A call may block for ever, such as a commit that waits for a flush. The database must
-			// stay open for it.
-			return err
+		result = fmt.Errorf("pebble: close: the engine has stopped: %w", failure)
+		// After a failure, a call may block for ever, such as a commit that waits for a flush. The
+		// database must stay open for such a call.
+		if !e.callsEndWithin(failedCloseTimeout) {
+			return result
 		}
 	}
 
-	select {
-	case <-e.events.stuck:
-		// A goroutine of Pebble may never end. The database stays open, because closing it could
-		// wait for that goroutine.
-		return err
-	default:
+	// The database also stays open if a goroutine of Pebble may never end, because closing could
+	// wait for that goroutine.
+	if e.events.isStuck() {
+		return result
 	}
 
 	// From now on, a failed sync of the directory must not end the goroutine that closes the
 	// database, see stoppingDir.Sync.
 	e.events.closing.Store(true)
-	return errors.Join(err, e.closeDB())
+	return errors.Join(result, e.closeDB())
+}
+
+// callsEndWithin waits for the running calls of a closed engine, and reports whether they have
+// ended before the timeout.
+func (e *Engine) callsEndWithin(timeout time.Duration) bool {
+	select {
+	case <-e.gate.Drained():
+		return true
+	case <-time.After(timeout):
+		return false
+	}
 }
 
 // closeDB closes the database on a separate goroutine, because Pebble waits for running

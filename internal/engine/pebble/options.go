@@ -353,3 +353,13 @@ func (h *eventHandler) giveUp(err error) {
 }
 
 func (h *eventHandler) markStuck() { h.stuckOnce.Do(func() { close(h.stuck) }) }
+
+// isStuck reports whether markStuck was called.
+func (h *eventHandler) isStuck() bool {
+	select {
+	case <-h.stuck:
+		return true
+	default:
+		return false
+	}
+}

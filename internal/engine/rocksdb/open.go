@@ -137,9 +137,8 @@ func openDB(dir, text string, readOnly bool, files *retainedFiles) (*C.rocksdb_t
 	return db, nil
 }
 
-// translateOpenError is translateError for errors of opening a database. RocksDB does not report a
-// missing manifest as corruption, but translateOpenError does. The directory exists, so no other
-// file can be missing.
+// translateOpenError is translateError for errors of opening a database. It recognizes a locked
+// directory, and corrects two misleading reports of RocksDB.
 func translateOpenError(dir, text string) error {
 	switch {
 	case strings.Contains(text, "While lock file") && strings.Contains(text, "Permission denied"):
@@ -152,7 +151,9 @@ func translateOpenError(dir, text string) error {
 		return engine.WithAdvice(fmt.Errorf("rocksdb: open %s: open the file %s at first: %w", dir,
 			currentFile, syscall.EIO))
 	case strings.HasPrefix(text, "IO error: No such file"):
-		text = corruption + text // with this prefix, translateError wraps engine.ErrCorrupt
+		// The directory exists, so the missing file is the manifest. That is damage, but RocksDB
+		// does not report it as such. With this prefix, translateError wraps engine.ErrCorrupt.
+		text = corruption + text
 	}
 	return translateError(dir, "open "+dir, text)
 }
@@ -241,8 +242,8 @@ func checkManifest(dir string) (path string, torn int64, err error) {
 // openUntorn opens a database. If a power cut has torn the last change of its manifest, it removes
 // this change first.
 func openUntorn(dir string, opts Options, files *retainedFiles) (*C.rocksdb_t, error) {
-	// Refuse damage that RocksDB might not notice. The offset of a torn change is not needed yet,
-	// because RocksDB may ignore such a change by itself.
+	// Refuse a manifest with damage that RocksDB might not notice. A torn change passes this check.
+	// RocksDB may ignore it by itself, so the first attempt uses the manifest as it is.
 	if _, _, err := checkManifest(dir); err != nil {
 		return nil, engine.WithAdvice(fmt.Errorf("rocksdb: open %s: %w", dir, err))
 	}
@@ -252,11 +253,11 @@ func openUntorn(dir string, opts Options, files *retainedFiles) (*C.rocksdb_t, e
 		return db, err
 	}
 
-	// RocksDB has reported damage. It locks the directory before it reads the manifest, so no other
-	// process uses the directory, and the manifest may be changed.
+	// RocksDB has reported damage. If the last change is torn, cut it off and try again. RocksDB
+	// locks the directory before it reads the manifest, so its report also shows that no other
+	// process uses the manifest.
 	path, torn, _ := checkManifest(dir) // after an error, torn is notTorn
-	// A manifest that is torn at offset 0 has no earlier state to return to.
-	if torn == notTorn || torn == 0 {
+	if !hasEarlierState(torn) {
 		return nil, err
 	}
 	tail, truncateErr := truncateFile(path, torn)
@@ -277,6 +278,10 @@ func openUntorn(dir string, opts Options, files *retainedFiles) (*C.rocksdb_t, e
 	}
 	return db, nil
 }
+
+// hasEarlierState reports whether a manifest is torn and has records before the torn change. torn
+// is the offset that checkManifest has returned.
+func hasEarlierState(torn int64) bool { return torn != notTorn && torn != 0 }
 
 // truncateFile truncates a file at an offset and returns the bytes that it has removed.
 func truncateFile(path string, at int64) (tail []byte, err error) {
@@ -317,8 +322,7 @@ func openUntornReadOnly(dir string, opts Options) (db *C.rocksdb_t, links string
 	if !errors.Is(err, engine.ErrCorrupt) {
 		return db, "", err
 	}
-	// A manifest that is torn at offset 0 has no earlier state to return to.
-	if torn == notTorn || torn == 0 {
+	if !hasEarlierState(torn) {
 		return nil, "", err
 	}
 
