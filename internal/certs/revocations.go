@@ -12,19 +12,12 @@ import (
 type revocations map[string][]*x509.RevocationList
 
 // parseRevocations parses a file with a single revocation list in DER, the only form that etcd
-// accepts, or with any number of lists in PEM. It returns revocations.
+// accepts, or with any number of lists in PEM. contents has one element, the bytes of this file.
+// The result has the type revocations.
 func parseRevocations(_ []string, contents [][]byte) (any, error) {
-	// Without a PEM block, the whole file is one list in DER.
-	lists := contents
-	if pemfile.HasBlock(contents[0]) {
-		blocks, err := pemfile.Decode(contents[0])
-		if err != nil {
-			return nil, err
-		}
-		lists = nil
-		for _, block := range blocks {
-			lists = append(lists, block.Bytes)
-		}
+	lists, err := splitRevocationLists(contents[0])
+	if err != nil {
+		return nil, err
 	}
 
 	out := revocations{}
@@ -37,9 +30,28 @@ func parseRevocations(_ []string, contents [][]byte) (any, error) {
 			serial := string(entry.SerialNumber.Bytes())
 			out[serial] = append(out[serial], list)
 		}
+
+		// out now has the serial numbers, and keeps the list only for its issuer and signature.
 		list.RevokedCertificateEntries, list.RevokedCertificates = nil, nil //nolint:staticcheck // frees their memory
 	}
 	return out, nil
+}
+
+// splitRevocationLists returns the DER encoding of each revocation list in a file.
+func splitRevocationLists(content []byte) ([][]byte, error) {
+	if !pemfile.HasBlock(content) {
+		return [][]byte{content}, nil // the whole file is one list in DER
+	}
+
+	blocks, err := pemfile.Decode(content)
+	if err != nil {
+		return nil, err
+	}
+	var lists [][]byte
+	for _, block := range blocks {
+		lists = append(lists, block.Bytes)
+	}
+	return lists, nil
 }
 
 // checkSerials refuses certificates if one has a revoked serial number. As in etcd, a number

@@ -100,8 +100,8 @@ func (c *Config) RestoredFounders(
 		return InitialCluster{}, fmt.Errorf("%w, because it has no --expect", ErrNoFounder)
 	}
 
-	// varies says that DNS supplies addresses, so two machines may see different lists. With
-	// 2*expect addresses, two separate groups could then each found a cluster.
+	// If DNS supplies addresses (varies), two machines may see different parts of the list. If the
+	// list has room for two groups of expect machines, each group could then found its own cluster.
 	maySplit := varies && len(addresses) >= 2*expect
 	if len(addresses) < expect || maySplit {
 		return InitialCluster{}, fmt.Errorf("--expect is %d, but --join stands for %s; correct the names in DNS, "+
@@ -117,11 +117,12 @@ func (c *Config) RestoredFounders(
 	founders := machines[:expect]
 	own, err := c.findOwnAddress(ctx, resolver, founders, local)
 	if errors.Is(err, ErrNotInJoin) {
-		// This machine is no founder. If it is among the other machines of --join, the error is
-		// ErrNoFounder. Otherwise the error of this second search is returned.
-		if _, err = c.findOwnAddress(ctx, resolver, machines, local); err == nil {
-			err = fmt.Errorf("%w, because it is none of %s", ErrNoFounder, founders)
+		// This machine is not among the founders. A search among all machines shows whether it is
+		// one that joins later, or is missing from --join.
+		if _, err := c.findOwnAddress(ctx, resolver, machines, local); err != nil {
+			return InitialCluster{}, err
 		}
+		return InitialCluster{}, fmt.Errorf("%w, because it is none of %s", ErrNoFounder, founders)
 	}
 	if err != nil {
 		return InitialCluster{}, err
@@ -135,7 +136,8 @@ func (c *Config) RestoredFounders(
 }
 
 // findOwnAddress returns the address among machines at which this member is reached: the one that
-// it advertises, or else the one at which it listens.
+// it advertises, or else the one at which it listens. If there is none although all names were
+// resolved, the error wraps ErrNotInJoin.
 func (c *Config) findOwnAddress(
 	ctx context.Context, resolver SRVResolver, machines types.URLs, local []netip.Addr,
 ) (url.URL, error) {

@@ -278,11 +278,12 @@ func (v formerValue) IsBoolFlag() bool {
 	return v.boolean || v.gate != "" || ok && boolean.IsBoolFlag()
 }
 
-// Set sets the flag or the gate that has replaced the former flag. If there is none, Set returns
-// the refusal, unless the value turns the function off. A flag without a refusal accepts any value.
+// Set sets the flag or the gate that has replaced the former flag. A former flag without a
+// replacement either has no effect and accepts any value, or turns on a function that was removed.
+// In the second case, Set returns v.refusal as an error unless the value leaves the function off.
 func (v formerValue) Set(text string) error {
 	switch {
-	case v.by != nil:
+	case v.by != nil: // another flag has replaced this one
 		return v.by.Set(text)
 	case v.gate != "":
 		on, err := parseBoolean(text)
@@ -291,7 +292,7 @@ func (v formerValue) Set(text string) error {
 		}
 		return v.gates.setByFlag(v.gate, on)
 	case v.refusal == "":
-		return nil
+		return nil // the flag has no effect
 	}
 
 	// An empty or false value leaves the removed function off. Any other value is refused.

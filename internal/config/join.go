@@ -144,34 +144,30 @@ func (c *Config) completeJoin() {
 		c.Name = host
 	}
 
-	// If all addresses of --join have the same port, the member uses it too. Otherwise it uses the
-	// default port.
-	host, port := "localhost", c.Join[0].Port()
-	for _, u := range c.Join {
-		if !IsLoopback(u.Hostname()) {
-			host = "0.0.0.0"
-		}
-		if u.Port() != port {
-			port = peerPort
-		}
+	listenHost := "localhost"
+	if slices.ContainsFunc(c.Join, func(u url.URL) bool { return !IsLoopback(u.Hostname()) }) {
+		listenHost = "0.0.0.0"
 	}
 
-	// Complete the peer URLs and the client URLs. A list is replaced only if it still has its
-	// default, which is in the field standard.
-	for _, l := range []struct {
-		listen, advertise *[]url.URL
-		standard          []url.URL
-		scheme, port      string
-	}{
-		{&c.ListenPeerURLs, &c.AdvertisePeerURLs, localURL(peerPort), c.PeerTLS.urlScheme(), port},
-		{&c.ListenClientURLs, &c.AdvertiseClientURLs, localURL(clientPort), c.ClientTLS.urlScheme(), clientPort},
-	} {
-		if slices.Equal(*l.listen, l.standard) {
-			*l.listen = []url.URL{{Scheme: l.scheme, Host: host + ":" + l.port}}
-		}
-		if slices.Equal(*l.advertise, l.standard) {
-			*l.advertise = *l.listen
-		}
+	// If all addresses of --join have the same port, the member uses it too. Otherwise it uses the
+	// default port.
+	port := c.Join[0].Port()
+	if slices.ContainsFunc(c.Join, func(u url.URL) bool { return u.Port() != c.Join[0].Port() }) {
+		port = peerPort
+	}
+
+	// A list of URLs is replaced only if it still has its default.
+	if slices.Equal(c.ListenPeerURLs, localURL(peerPort)) {
+		c.ListenPeerURLs = []url.URL{{Scheme: c.PeerTLS.urlScheme(), Host: listenHost + ":" + port}}
+	}
+	if slices.Equal(c.AdvertisePeerURLs, localURL(peerPort)) {
+		c.AdvertisePeerURLs = c.ListenPeerURLs
+	}
+	if slices.Equal(c.ListenClientURLs, localURL(clientPort)) {
+		c.ListenClientURLs = []url.URL{{Scheme: c.ClientTLS.urlScheme(), Host: listenHost + ":" + clientPort}}
+	}
+	if slices.Equal(c.AdvertiseClientURLs, localURL(clientPort)) {
+		c.AdvertiseClientURLs = c.ListenClientURLs
 	}
 }
 

@@ -36,7 +36,6 @@ import (
 // program reports any other error as "failed to verify flags" with exit status 1. The caller logs
 // the notices, also after an error.
 func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notices, error) {
-	var notices Notices
 	cfg := defaultWith(engines)
 	t := newOptionTable(cfg)
 	args = t.joinBooleans(args)
@@ -47,14 +46,8 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 		return cfg, nil, &UsageError{t.suggestFlag(err)}
 	}
 
-	// A member takes no arguments besides flags. If the argument before the first stray one ends
-	// with a comma, the operator has probably put a space into a list, as in "a, b".
-	if t.flags.NArg() > 0 {
-		advice := ""
-		if stray := len(args) - t.flags.NArg(); stray > 0 && strings.HasSuffix(args[stray-1], ",") {
-			advice = "; remove the space before it"
-		}
-		return cfg, nil, fmt.Errorf("%q is not a valid flag%s", t.flags.Arg(0), advice)
+	if t.flags.NArg() > 0 { // a member takes no arguments besides flags
+		return cfg, nil, t.strayArgumentError(args)
 	}
 	if t.version {
 		return cfg, nil, ErrVersion
@@ -69,32 +62,46 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 
 	if path != "" {
 		// The file replaces all flags and variables. Only the data directory that they name is
-		// kept, as IgnoredDataDir. The variables have no effect, so a conflict is no error here.
+		// kept, as IgnoredDataDir. lookup fails if the two variables for it differ. That error is
+		// ignored, because neither variable has an effect.
 		_, envDataDir, _ := env.lookup("data-dir")
-		ignoredDataDir := cmp.Or(cfg.DataDir, trimQuotes(envDataDir))
-		cfg, notices, err = parseFile(path, engines)
-		cfg.IgnoredDataDir = ignoredDataDir
-		return cfg, append(notices, env.notices...), err
+		fileCfg, fileNotices, err := parseFile(path, engines)
+		fileCfg.IgnoredDataDir = cmp.Or(cfg.DataDir, trimQuotes(envDataDir))
+		return fileCfg, append(fileNotices, env.notices...), err
 	}
 
-	// An error in the environment is returned only at the end, because the caller uses the
-	// completed settings and the notices to report it.
-	notices = env.notices
-	given, err := t.readEnvironment(&env, &notices, func(name, value string) bool {
+	notices := env.notices
+	given, envErr := t.readEnvironment(&env, &notices, func(name, value string) bool {
 		return repeatsFlag(args, engines, name, value)
 	})
+
+	// The settings are completed even after an error in the environment, because the caller uses
+	// them and the notices to report that error.
 	cfg.normalizeFlags(given, &notices)
 	cfg.setDurationDefaults()
 	cfg.completeURLs()
 	noteIneffective(given, &notices)
+	if envErr != nil {
+		return cfg, notices, envErr
+	}
 
-	if err == nil {
-		err = cfg.Validate()
+	if err := cfg.Validate(); err != nil {
+		return cfg, notices, err
 	}
-	if err == nil {
-		cfg.addWarnings(&notices)
+	cfg.addWarnings(&notices)
+	return cfg, notices, nil
+}
+
+// strayArgumentError returns the error for the first argument that is left after the flags in args
+// have been parsed.
+func (t *optionTable) strayArgumentError(args []string) error {
+	// If the preceding argument ends with a comma, the operator has probably put a space into a
+	// list, as in "a, b".
+	advice := ""
+	if stray := len(args) - t.flags.NArg(); stray > 0 && strings.HasSuffix(args[stray-1], ",") {
+		advice = "; remove the space before it"
 	}
-	return cfg, notices, err
+	return fmt.Errorf("%q is not a valid flag%s", t.flags.Arg(0), advice)
 }
 
 // parseFile is Parse for a configuration file.
@@ -362,16 +369,20 @@ func variableNames(flagName string) (ours, theirs string) {
 }
 
 // readEnvironment sets the options that the environment sets and the command line does not. It
-// returns the names of all flags that were set in either way. repeats reports whether a value is
-// the one that the command line gives a flag.
+// returns the names of all flags that were set in either way.
+//
+// If a flag is on the command line, its variables may only repeat its value. repeats reports
+// whether value is the same as the one that the command line gives the flag name.
 func (t *optionTable) readEnvironment(
 	env *environment, notices *Notices, repeats func(name, value string) bool,
 ) (map[string]bool, error) {
-	given := map[string]bool{}    // the flags that are set
-	used := map[string]bool{}     // the variables that set a flag, or repeat its value on the command line
-	shadowed := map[string]bool{} // the variables that checkUnused refuses if they exist
+	given := map[string]bool{} // by the name of the flag
 
-	// Visit the flags on the command line. Their variables may only repeat the same value.
+	// used and shadowed have names of variables, for checkUnused. A used variable is accepted. A
+	// shadowed one belongs to a flag on the command line, and is an error if it is set.
+	used, shadowed := map[string]bool{}, map[string]bool{}
+
+	// Visit only sees the flags on the command line.
 	t.flags.Visit(func(f *flag.Flag) {
 		given[f.Name] = true
 		ours, theirs := variableNames(f.Name)
@@ -385,30 +396,31 @@ func (t *optionTable) readEnvironment(
 	})
 
 	// Set the other flags from their variables. An error does not end the visit, so that the
-	// notices are complete. failed is the last error.
-	var failed error
+	// notices are complete.
+	var lastErr error
 	t.flags.VisitAll(func(f *flag.Flag) {
-		// Container images set ETCD_VERSION to the version of etcd in them. It does not stand for
-		// the flag --version.
-		if given[f.Name] || f.Name == "version" {
+		if given[f.Name] {
 			return
 		}
+		if f.Name == "version" {
+			return // container images set ETCD_VERSION to their version of etcd, not to mean --version
+		}
 
-		variable, value, err := env.lookup(f.Name)
-		if err == nil && variable == "" {
+		variable, value, conflict := env.lookup(f.Name)
+		if conflict == nil && variable == "" {
 			return // no variable sets this flag
 		}
 
 		// Mark both names, so that checkUnused reports neither as unrecognized.
 		ours, theirs := variableNames(f.Name)
 		used[ours], used[theirs] = true, true
-		if err != nil {
-			failed = err
+		if conflict != nil {
+			lastErr = conflict
 			return
 		}
 
 		if err := t.flags.Set(f.Name, value); err != nil {
-			failed = fmt.Errorf("invalid value %q for %s: %w", value, variable, err)
+			lastErr = fmt.Errorf("invalid value %q for %s: %w", value, variable, err)
 			return
 		}
 		given[f.Name] = true
@@ -419,10 +431,10 @@ func (t *optionTable) readEnvironment(
 	if err := env.checkUnused(used, shadowed, notices); err != nil {
 		return given, err
 	}
-	if failed == nil {
-		failed = replaceFormer(given)
+	if lastErr != nil {
+		return given, lastErr
 	}
-	return given, failed
+	return given, replaceFormer(given)
 }
 
 // repeatsFlag reports whether setting a flag to value, after the valid command line args, changes

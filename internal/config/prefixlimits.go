@@ -80,24 +80,29 @@ func addPrefixLimit(l *prefix.Limit, text string) error {
 	// The patterns expect upper case, single spaces, and no underscores.
 	text = strings.ToUpper(strings.Join(strings.Fields(strings.ReplaceAll(text, "_", "")), " "))
 
-	// The unit says which field of l gets the number n: keys, writes per second, or else bytes.
-	var n int64
-	var err error
-	field := &l.Bytes
-	if parts := countWithUnit.FindStringSubmatch(text); parts != nil {
-		number, multiplier, keysUnit := parts[1], parts[2], parts[3]
-		field = &l.Rate
-		if keysUnit != "" {
-			field = &l.Keys
+	parts := countWithUnit.FindStringSubmatch(text)
+	if parts == nil { // the limit is neither on keys nor on writes, so it must be a size
+		size, err := parseSizeLimit(text)
+		if err != nil {
+			return err
 		}
-		n, err = parseCountLimit(number, multiplier)
-	} else {
-		n, err = parseSizeLimit(text)
+		return setLimitOnce(&l.Bytes, size)
 	}
+
+	number, multiplier, keysUnit := parts[1], parts[2], parts[3]
+	count, err := parseCountLimit(number, multiplier)
 	if err != nil {
 		return err
 	}
+	if keysUnit != "" {
+		return setLimitOnce(&l.Keys, count)
+	}
+	return setLimitOnce(&l.Rate, count)
+}
 
+// setLimitOnce sets a field of a prefix.Limit to n. It fails if n is 0, which would mean no limit,
+// or if the field is already set.
+func setLimitOnce(field *int64, n int64) error {
 	switch {
 	case n == 0:
 		return errors.New("the least is 1; for no limit, leave it out or write unlimited")

@@ -114,9 +114,11 @@ func quoteEmpty(value string) string {
 // member uses from now on: c with those changes that need no restart. changed lists these changes,
 // and waiting lists the changes that need a restart.
 //
-// MergeFile returns an error if next is invalid, because changes that need no restart conflict with
-// present settings. It also returns an error if the file has lost settings because it was emptied,
-// or because YAML would not read it to its end.
+// MergeFile returns an error in three cases:
+//
+//   - The file has been emptied.
+//   - YAML would no longer read the file to its end.
+//   - next is invalid, because the changes that need no restart conflict with the other settings.
 func (c *Config) MergeFile(file *Config) (next *Config, changed, waiting []Change, err error) {
 	if c.File.hasSettings() && !file.File.hasSettings() {
 		return nil, nil, nil, errors.New("there are no settings in it any more")
@@ -129,15 +131,16 @@ func (c *Config) MergeFile(file *Config) (next *Config, changed, waiting []Chang
 				"it would be read up to line %d only; begin all settings in the same column, and have no --- between them", line-1)
 	}
 
-	running := *c
-	next = &running
+	merged := *c
+	next = &merged
 	next.File = file.File
 
-	// The options in have are bound to the fields of next, so that setting an option changes next.
-	// Both lists have the same order.
-	have := append(newOptionTable(next).options, fileOnlyOptions(next)...)
-	for i, want := range append(newOptionTable(file).options, fileOnlyOptions(file)...) {
-		from, to := have[i].Value.String(), want.Value.String()
+	// Both lists have the same options in the same order. Those in nextOptions are bound to the
+	// fields of next, so setting one of them changes next.
+	nextOptions := append(newOptionTable(next).options, fileOnlyOptions(next)...)
+	wantedOptions := append(newOptionTable(file).options, fileOnlyOptions(file)...)
+	for i, want := range wantedOptions {
+		from, to := nextOptions[i].Value.String(), want.Value.String()
 		if from == to {
 			continue
 		}
@@ -149,7 +152,7 @@ func (c *Config) MergeFile(file *Config) (next *Config, changed, waiting []Chang
 			waiting = append(waiting, change)
 			continue
 		}
-		if err := have[i].Value.Set(to); err != nil {
+		if err := nextOptions[i].Value.Set(to); err != nil {
 			return nil, nil, nil, fmt.Errorf("%s: %w", want.key, err)
 		}
 		changed = append(changed, change)
@@ -160,7 +163,9 @@ func (c *Config) MergeFile(file *Config) (next *Config, changed, waiting []Chang
 		return nil, nil, nil, fmt.Errorf(
 			"the changes that need no restart conflict with the other settings of the running member: %w", err)
 	}
-	return next, changed, waiting, c.markReducedProtection(next, changed)
+
+	err = c.markReducedProtection(next, changed) // sets a field in the elements of changed
+	return next, changed, waiting, err
 }
 
 // LiveChanges returns the settings that differ in next and need no restart, without passwords.

@@ -328,27 +328,29 @@ func (c *Config) checkBounds() error {
 // maxRetentionHours is the largest number of hours in a time.Duration.
 const maxRetentionHours = int(math.MaxInt64 / time.Hour)
 
-// CompactionRetention returns the parsed --auto-compaction-retention. In periodic mode it is a
-// duration. In revision mode it is the number of revisions to keep, as a number of nanoseconds,
-// like in etcd. 0 means no automatic compaction.
+// CompactionRetention returns the parsed --auto-compaction-retention. In periodic mode the result
+// is a duration. In revision mode it is the number of revisions to keep, converted to the type
+// time.Duration as in etcd. 0 means no automatic compaction.
 func (c *Config) CompactionRetention() (time.Duration, error) {
 	text := trimQuotes(c.AutoCompactionRetention)
-	n, err := strconv.Atoi(text)
-	switch {
-	case err != nil || n < 0: // the text is no count of hours or revisions, so try it as a duration
-		d, err := parseLooseDuration(text)
-		if err != nil {
-			err = fmt.Errorf(
-				"%q: give a duration such as 30m, a number of hours, or with --auto-compaction-mode=revision one of revisions", text)
+
+	// A number without a unit counts revisions or hours, depending on the mode.
+	if n, err := strconv.Atoi(text); err == nil && n >= 0 {
+		if c.AutoCompactionMode == CompactionRevision {
+			return time.Duration(n), nil
 		}
-		return d, err
-	case c.AutoCompactionMode == CompactionRevision:
-		return time.Duration(n), nil
-	case n > maxRetentionHours:
-		return 0, fmt.Errorf("%q: the most is %d hours; 0 keeps all history", text, maxRetentionHours)
-	default:
+		if n > maxRetentionHours {
+			return 0, fmt.Errorf("%q: the most is %d hours; 0 keeps all history", text, maxRetentionHours)
+		}
 		return time.Duration(n) * time.Hour, nil
 	}
+
+	d, err := parseLooseDuration(text)
+	if err != nil {
+		return 0, fmt.Errorf("%q: give a duration such as 30m, a number of hours, "+
+			"or with --auto-compaction-mode=revision one of revisions", text)
+	}
+	return d, nil
 }
 
 // checkGates checks the feature gates and the settings of tracing.

@@ -2,6 +2,7 @@ package consensus
 
 import (
 	"fmt"
+	"slices"
 
 	"go.etcd.io/raft/v3/raftpb"
 
@@ -131,19 +132,14 @@ func (q *applyQueue) nextBatch() (Batch, bool) {
 
 	b := Batch{ConfState: q.conf}
 
-	// Collect messages until the batch ends with a conf change, or the snapshot is next.
+	// Collect entries until the batch ends with a conf change, or the snapshot is next.
 	for len(q.msgs) > 0 && !q.awaitingConf && !q.isSnapshotNext() {
-		// Take the entries of the first message that are in no batch yet, up to and including its
-		// first conf change. A conf change sets awaitingConf, which ends the outer loop too.
 		m := q.msgs[0]
 		ents := m.GetEntries()[q.consumed:]
-		for i, e := range ents {
-			if isConfChange(e) {
-				ents, q.awaitingConf = ents[:i+1], true
-				break
-			}
+		if i := slices.IndexFunc(ents, isConfChange); i >= 0 {
+			ents = ents[:i+1]
+			q.awaitingConf = true // this is the last round of the loop
 		}
-		q.consumed += len(ents)
 
 		if b.Entries == nil {
 			// The slice belongs to raft. Without spare capacity, a later append copies it.
@@ -152,23 +148,26 @@ func (q *applyQueue) nextBatch() (Batch, bool) {
 			b.Entries = append(b.Entries, ents...)
 		}
 
-		if q.consumed < len(m.GetEntries()) {
-			// The batch ends at a conf change inside the message. The responses belong to the batch
-			// with the message's last entry.
-			break
-		}
-
-		// All entries of the message are in batches now, so the message leaves the queue.
-		b.responses = append(b.responses, m.GetResponses()...)
-		q.msgs[0] = nil // so that the message can be freed
-		q.msgs, q.consumed = q.msgs[1:], 0
-		if q.beforeSnapshot > 0 { // a snapshot waits, now behind one message less
-			q.beforeSnapshot--
+		// The responses of a message belong to the batch with its last entry. A message with
+		// entries after a conf change stays in the queue for the next batch.
+		q.consumed += len(ents)
+		if q.consumed == len(m.GetEntries()) {
+			b.responses = append(b.responses, m.GetResponses()...)
+			q.removeFirstMessage()
 		}
 	}
 
 	q.inFlight = append(q.inFlight, b.lastIndex())
 	return b, true
+}
+
+// removeFirstMessage removes msgs[0], all of whose entries are in batches.
+func (q *applyQueue) removeFirstMessage() {
+	q.msgs[0] = nil // so that the message can be freed
+	q.msgs, q.consumed = q.msgs[1:], 0
+	if q.beforeSnapshot > 0 { // a snapshot waits, now behind one message less
+		q.beforeSnapshot--
+	}
 }
 
 // ackBatch records that the applier has applied a batch. changes holds the applier's decision on

@@ -50,7 +50,7 @@ type diskState struct {
 	yields  bool // the disk is full, and other members can lead
 
 	// matchedTerm is the term of the leader that knows up to which index this log equals its own;
-	// see core.fitToDisk.
+	// see core.trimAppend.
 	matchedTerm uint64
 
 	// blockedTicks is how long full disks have kept this leader from committing its first entry.
@@ -63,36 +63,50 @@ type diskState struct {
 // mayCampaign reports whether the disk would let this member lead.
 func (d *diskState) mayCampaign() bool { return !d.stalled && !d.yields && d.abdicationTicks == 0 }
 
-// fitToDisk returns the part of a message that raft may see, or nil. Unless a disk is full, that is
-// the whole message. While this leader abdicates, raft gets no acknowledgements of followers; see
-// loop.abdicateIfBlocked.
-//
-// On a full disk, raft gets a MsgApp without the entries that have data. raft's answer tells the
-// leader up to which index this log equals the leader's. Without this answer, the leader would send
-// the same megabyte of entries again with each heartbeat and each read. A leader that has the
-// answer sends each further entry once. fitToDisk drops these further messages, because raft would
-// reject them, and the leader would then begin again.
+// fitToDisk returns the part of a message that raft may see, or nil if the message is dropped. It
+// returns the whole message unless this member's disk is full, or this leader abdicates because the
+// disks of others are (see loop.abdicateIfBlocked).
 func (c *core) fitToDisk(m *raftpb.Message) *raftpb.Message {
-	switch {
-	case c.disk.abdicationTicks > 0 && (m.GetType() == raftpb.MsgHeartbeatResp || m.GetType() == raftpb.MsgAppResp):
+	isAcknowledgement := m.GetType() == raftpb.MsgHeartbeatResp || m.GetType() == raftpb.MsgAppResp
+	if c.disk.abdicationTicks > 0 && isAcknowledgement {
 		// This leader abdicates. raft has no call to step down, but it steps down by itself when it
 		// gets no responses from a quorum.
 		return nil
-	case !c.disk.full:
+	}
+	if !c.disk.full {
 		c.disk.matchedTerm = 0 // matchedTerm is valid only while the disk stays full
 		return m
-	case m.GetType() == raftpb.MsgSnap:
-		return nil // the full disk has no room for a snapshot
-	case m.GetType() != raftpb.MsgApp:
-		return m // the message adds no entries to the log
 	}
 
-	// The disk is full, and m is a MsgApp. fitting has the entries that raft may still append.
+	switch m.GetType() {
+	case raftpb.MsgSnap:
+		return nil // the full disk has no room for a snapshot
+	case raftpb.MsgApp:
+		return c.trimAppend(m)
+	default:
+		return m // the message adds no entries to the log
+	}
+}
+
+// trimAppend returns a copy of a MsgApp without the entries for which a full disk has no room, or
+// nil if the message is dropped.
+//
+// raft must accept one MsgApp of each leader, so that its answer tells the leader up to which index
+// the two logs are equal. Until then, the leader sends the same megabyte of entries with each
+// heartbeat and each read. Afterwards, the leader sends each further entry only once.
+func (c *core) trimAppend(m *raftpb.Message) *raftpb.Message {
+	continuesLog := c.hasEntry(m.GetIndex(), m.GetLogTerm()) // the log has the entry before those of m
+	leaderHasAnswer := c.disk.matchedTerm == m.GetTerm()
+	if !continuesLog && leaderHasAnswer {
+		// m follows on entries that were left out here. raft would reject it, and the leader would
+		// then send those entries again.
+		return nil
+	}
+
+	// If m does not continue the log, fitting stays empty, and the leader gets raft's rejection.
 	var fitting []*raftpb.Entry
-	if c.hasEntry(m.GetIndex(), m.GetLogTerm()) {
-		// The log has the entry that precedes those of the message, so raft accepts the message.
-		// raft's answer tells the leader of this term how far the logs are equal.
-		c.disk.matchedTerm = m.GetTerm()
+	if continuesLog {
+		c.disk.matchedTerm = m.GetTerm() // raft will accept the message and answer this leader
 
 		// Keep the entries before the first one with data. This lets through the empty entry with
 		// which a leader begins its term, and which may replace entries of an earlier leader.
@@ -100,10 +114,6 @@ func (c *core) fitToDisk(m *raftpb.Message) *raftpb.Message {
 		if at := slices.IndexFunc(fitting, func(e *raftpb.Entry) bool { return len(e.GetData()) > 0 }); at >= 0 {
 			fitting = fitting[:at:at]
 		}
-	} else if c.disk.matchedTerm == m.GetTerm() {
-		// This leader has its answer already, and m follows on entries that were left out here. A
-		// leader without an answer gets raft's rejection of the empty message below.
-		return nil
 	}
 
 	return &raftpb.Message{

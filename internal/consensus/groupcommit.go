@@ -105,9 +105,9 @@ func (w *logWriter) recordWrite(ents []*raftpb.Entry) {
 		return
 	}
 
-	// After a fast write the next one does not wait, so expected is not needed.
-	if g.took = time.Since(g.began); g.took < minGroupWrite {
-		return
+	g.took = time.Since(g.began)
+	if g.took < minGroupWrite {
+		return // after a fast write the next one does not wait, so expected is not needed
 	}
 	if payloadSize(ents) >= maxGroupBytes {
 		g.took = 0 // the data took the time, not the sync: the next write does not wait
@@ -117,11 +117,12 @@ func (w *logWriter) recordWrite(ents []*raftpb.Entry) {
 	g.expected = len(ents)
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	lastWritten := ents[len(ents)-1].GetIndex()
 	for _, m := range w.mu.msgs {
-		if m.GetCommit() >= ents[len(ents)-1].GetIndex() {
-			// A majority of other members was faster and has committed ents. So the entries that
-			// are queued from here on are the next requests of the same clients, which expected
-			// already counts.
+		if m.GetCommit() >= lastWritten {
+			// Other members were faster and have committed ents, so the clients of ents may have
+			// their responses already. The entries in m and in later messages are taken for the
+			// next requests of these clients, which len(ents) has counted above.
 			return
 		}
 		g.expected += len(m.GetEntries())

@@ -43,27 +43,33 @@ func (s *ProposalState) submittedBefore(term uint64) bool {
 
 // markSubmitted is called just before raft gets proposals. It marks them as submitted in this term,
 // after which their proposers cannot withdraw them. offered has the marked proposals, and withdrawn
-// those that their proposers have withdrawn before. Without withdrawn ones, offered is ps itself.
+// those that their proposers had already withdrawn.
 func markSubmitted(ps []waitingProposal, term uint64) (offered, withdrawn []waitingProposal) {
-	for i, p := range ps {
-		// The swap marks the proposal as submitted. It fails if the proposer has withdrawn it.
-		isWithdrawn := p.State != nil && !p.State.submitted.CompareAndSwap(proposalWaiting, term)
+	marked := 0
+	for marked < len(ps) && ps[marked].State.trySubmit(term) {
+		marked++
+	}
+	if marked == len(ps) {
+		return ps, nil // no proposal is withdrawn, which is the usual case and needs no copy
+	}
 
-		// To avoid a copy in the usual case, offered stays nil until the first withdrawn proposal.
-		// It then starts with all proposals before that one.
-		if isWithdrawn {
-			if withdrawn == nil {
-				offered = slices.Clone(ps[:i])
-			}
-			withdrawn = append(withdrawn, p)
-		} else if withdrawn != nil {
+	// ps[marked] is the first withdrawn proposal.
+	offered = slices.Clone(ps[:marked])
+	withdrawn = []waitingProposal{ps[marked]}
+	for _, p := range ps[marked+1:] {
+		if p.State.trySubmit(term) {
 			offered = append(offered, p)
+		} else {
+			withdrawn = append(withdrawn, p)
 		}
 	}
-	if withdrawn == nil {
-		return ps, nil
-	}
 	return offered, withdrawn
+}
+
+// trySubmit marks the proposal as submitted in this term. It returns false if the proposer has
+// withdrawn the proposal. s is nil for a proposal that cannot be withdrawn.
+func (s *ProposalState) trySubmit(term uint64) bool {
+	return s == nil || s.submitted.CompareAndSwap(proposalWaiting, term)
 }
 
 // markWaiting marks proposals that raft did not accept as waiting: they can be withdrawn or
@@ -104,60 +110,67 @@ func (l *loop) proposeWaiting() {
 		return
 	}
 
-	// all has the proposals of both taken and kept. It becomes the queue again if raft cannot
-	// accept proposals now.
-	all := l.waiting
-
 	// Proposals are marked before raft gets them, so that Withdraw cannot succeed for a proposal
 	// that raft has.
-	if offered, withdrawn := markSubmitted(taken, l.core.rn.BasicStatus().GetTerm()); len(withdrawn) > 0 {
+	offered, withdrawn := markSubmitted(taken, l.core.rn.BasicStatus().GetTerm())
+	if len(withdrawn) > 0 {
 		l.dropProposals(withdrawn, ErrTimeout)
-		taken, all = offered, append(slices.Clone(offered), kept...)
-		if len(taken) == 0 {
+		if len(offered) == 0 {
 			l.waiting = kept
 			l.node.inbox.wakeLoop() // for the proposals in kept
 			return
 		}
+		l.waiting = append(slices.Clone(offered), kept...) // the queue without the withdrawn proposals
 	}
 
 	// Empty the queue during the call. If raft panicked, loop.stop would report the proposals in
 	// the queue as dropped, although they could be in the log.
+	oldQueue := l.waiting
 	l.waiting = nil
-	outcome, replaced, bytes := l.offerProposals(taken)
+	outcome, replaced, bytes := l.offerProposals(offered)
+
 	switch outcome {
 	case retry: // raft or the disk has no room at the moment, or the leader is lost
-		markWaiting(taken)
-		l.waiting = all // the turn after the next apply, leader change or tick offers them again
-		return
+		markWaiting(offered)
+		l.waiting = oldQueue // the turn after the next apply, leader change or tick offers them again
 	case refused: // a leader transfer is in progress, or this member was removed
-		staying, dropped := splitRefused(taken, l.core.isTransferring())
+		staying, dropped := splitRefused(offered, l.core.isTransferring())
 		markWaiting(staying)
 		l.waiting = append(staying, kept...)
 		l.dropProposals(dropped, raft.ErrProposalDropped)
-		return
+	case accepted:
+		requeued := l.finishAccepted(offered, replaced, bytes)
+		switch {
+		case len(requeued) > 0:
+			l.waiting = append(requeued, kept...)
+		case len(kept) > 0:
+			l.waiting = kept
+		default:
+			l.waiting = request.Recycle(oldQueue) // an empty queue that reuses the memory of the old one
+		}
+		if needsAnotherTurn {
+			l.node.inbox.wakeLoop()
+		}
 	}
+}
 
-	// raft has accepted the proposals. But it allows only one pending conf change, and has replaced
-	// any further ones by empty entries. replaced has their positions in taken. Put these conf
-	// changes back at the front of the queue, in their order. They keep their room in the inbox.
-	for i := len(replaced) - 1; i >= 0; i-- {
-		p := taken[replaced[i]]
-		bytes -= len(p.Data)
-		markWaiting([]waitingProposal{p})
-		kept = append([]waitingProposal{p}, kept...)
+// finishAccepted counts the proposals that raft has accepted, and releases their room in the inbox.
+// bytes is the size of the data in offered.
+//
+// raft allows only one pending conf change, and replaces further ones by empty entries. replaced
+// has their positions in offered. These conf changes keep their room, and finishAccepted returns
+// them for the caller to queue again.
+func (l *loop) finishAccepted(offered []waitingProposal, replaced []int, bytes int) (requeued []waitingProposal) {
+	for _, i := range replaced {
+		requeued = append(requeued, offered[i])
+		bytes -= len(offered[i].Data)
 	}
+	markWaiting(requeued)
 
-	count := len(taken) - len(replaced)
+	count := len(offered) - len(requeued)
 	l.node.counters.Proposed.Add(uint64(count))
 	l.node.inbox.releaseRoom(count, bytes, 0)
-
-	l.waiting = kept
-	if kept == nil {
-		l.waiting = request.Recycle(all) // an empty queue that reuses the memory of the old one
-	}
-	if needsAnotherTurn {
-		l.node.inbox.wakeLoop()
-	}
+	return requeued
 }
 
 // offerProposals makes entries of proposals and passes them to core.proposeEntries. It returns its

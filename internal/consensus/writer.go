@@ -182,28 +182,31 @@ func (w *logWriter) addMessages(msgs []*raftpb.Message) {
 
 	needsWrite := false // at least one message does more than move the commit index
 	for _, m := range msgs {
-		// Only a message with a hard state has a term. It restarts the count of quiet ticks, after
-		// which the commit index is synced; see tick.
+		// Only a message with a hard state has a term. The writer syncs its commit index if no
+		// further hard state arrives for quietTicks, see tick.
 		if m.GetTerm() != 0 {
-			w.mu.quiet = 1
+			w.mu.quiet = 1 // starts the count of ticks; 0 would mean that no sync is pending
 		}
 
 		// onlyMovesCommit also stores the term and the vote of m in w.mu.recorded.
-		idle := w.mu.recorded.onlyMovesCommit(m)
-		if idle && w.mu.idle {
-			// The last queued message also only moves the commit index, so m replaces it.
-			w.mu.msgs[len(w.mu.msgs)-1] = m
+		commitOnly := w.mu.recorded.onlyMovesCommit(m)
+		lastIsCommitOnly := w.mu.idle
+		if commitOnly && lastIsCommitOnly {
+			w.mu.msgs[len(w.mu.msgs)-1] = m // the newer commit index replaces the queued one
 			continue
 		}
 		w.mu.msgs = append(w.mu.msgs, m)
-		w.mu.idle = idle
-		needsWrite = needsWrite || !idle
+		w.mu.idle = commitOnly
+		needsWrite = needsWrite || !commitOnly
+	}
+	if !needsWrite {
+		return
 	}
 
-	// While the writer waits for a group, it is woken only for a complete group or an urgent
-	// message; see awaitGroup.
+	// While the writer waits for a group (see awaitGroup), it is woken only when the group is
+	// complete. An urgent message wakes it too, because countEntriesLocked then returns MaxInt.
 	waitsForGroup := w.mu.awaited != 0
-	if needsWrite && (!waitsForGroup || w.countEntriesLocked() >= w.mu.awaited) {
+	if !waitsForGroup || w.countEntriesLocked() >= w.mu.awaited {
 		w.wakeWriter()
 	}
 }

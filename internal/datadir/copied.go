@@ -62,23 +62,26 @@ func (d *Directory) startProgress(log *wal.Log) error {
 
 	// From here on, errors are only logged. On a full volume the member must still start, so that
 	// the operator can delete keys.
-	//
-	// The log counts as a copy while its file ID lacks the special modification time that a member
-	// gives it (see contentTime). Writing the file again sets this time.
+
+	// The log's directory has a file named ID. A later start takes the log for a copy if this file
+	// lacks the modification time that a member gives it (see contentTime). Writing the file again
+	// sets this time.
 	idPath := filepath.Join(d.logDir, idFile)
 	if !hasContentTime(d.Files, idPath) {
 		w.logFailure(d.writeLogID(d.format.Log))
 	}
 
-	// hasContentTime is still false if the file system does not store modification times.
-	w.start(hasContentTime(d.Files, idPath))
+	// The time is still missing if the file system does not store modification times.
+	keepsTimes := hasContentTime(d.Files, idPath)
+	w.start(keepsTimes)
 	d.progress = w
 
-	// With Format.Progress set, a start refuses a directory without PROGRESS. So set the field only
-	// if the file was written.
-	if f := d.format; !f.Progress && d.has(progressFile) {
-		f.Progress = true
-		w.logFailure(d.writeFormat(f))
+	// Record in FORMAT that the directory has PROGRESS, but only if that file was really written:
+	// from then on, a start refuses the directory without it.
+	if !d.format.Progress && d.has(progressFile) {
+		format := d.format
+		format.Progress = true
+		w.logFailure(d.writeFormat(format))
 	}
 	return nil
 }

@@ -91,14 +91,39 @@ func EtcdMembers(lg *zap.Logger, fsys files.System, at Layout, file *etcdfile.Fi
 // serve without them. So stopEtcd35 copies the newest of etcd's files *.snap back to member/snap.
 // etcd 3.5 then notices the checkpoint, and refuses to start too.
 func (d *Directory) stopEtcd35(ctx context.Context) error {
-	entries, err := d.Files.ReadDir(d.memberDir)
+	dir, newest, err := d.findNewestSnapFile()
 	if err != nil {
 		return err
 	}
+	if newest == "" || dir == snapDir {
+		return nil // there is no such file, or it is in place already
+	}
+	if database := filepath.Join(d.memberPath(dir), filepath.Base(etcdDatabase)); isAfter35(ctx, database) {
+		return nil // etcd 3.5 refuses the data of a later version anyway
+	}
 
-	// Find the newest file *.snap in member/snap and in the directories that takeovers have put
-	// aside.
-	var dir, newest string
+	content, err := files.ReadFile(d.Files, filepath.Join(d.memberPath(dir), newest))
+	if err != nil {
+		return err
+	}
+	if err := files.MkdirAllDurably(d.Files, d.memberPath(snapDir)); err != nil {
+		return err
+	}
+	return files.WriteAtomic(d.Files, filepath.Join(d.memberPath(snapDir), newest), func(w io.Writer) error {
+		_, err := w.Write(content)
+		return err
+	}, nil)
+}
+
+// findNewestSnapFile returns the name of etcd's newest file *.snap, and that of its directory below
+// the member's directory. Both are empty if there is no such file. It searches member/snap, and the
+// directories to which takeovers have moved etcd's files.
+func (d *Directory) findNewestSnapFile() (dir, newest string, err error) {
+	entries, err := d.Files.ReadDir(d.memberDir)
+	if err != nil {
+		return "", "", err
+	}
+
 	for _, e := range entries {
 		if e.Name() != snapDir && !strings.HasPrefix(e.Name(), takenOverName) {
 			continue
@@ -115,24 +140,7 @@ func (d *Directory) stopEtcd35(ctx context.Context) error {
 			}
 		}
 	}
-
-	// No copy is needed if there is no such file, if it is in place already, or if the data is of a
-	// later etcd.
-	if newest == "" || dir == snapDir || isAfter35(ctx, filepath.Join(d.memberPath(dir), filepath.Base(etcdDatabase))) {
-		return nil
-	}
-
-	content, err := files.ReadFile(d.Files, filepath.Join(d.memberPath(dir), newest))
-	if err != nil {
-		return err
-	}
-	if err := files.MkdirAllDurably(d.Files, d.memberPath(snapDir)); err != nil {
-		return err
-	}
-	return files.WriteAtomic(d.Files, filepath.Join(d.memberPath(snapDir), newest), func(w io.Writer) error {
-		_, err := w.Write(content)
-		return err
-	}, nil)
+	return dir, newest, nil
 }
 
 // isAfter35 reports whether a database is known to be of etcd 3.6 or later. etcd 3.5 stops at the

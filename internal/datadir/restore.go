@@ -114,8 +114,8 @@ const (
 //
 // Each member of the new cluster is restored separately, by Dolmen or by etcdutl. Both programs
 // give the data the same raft index, which is the number of initial members. So members that were
-// restored by either program form one cluster, unless the new cluster has the members of the old
-// one: see membership.RestoredClusterID.
+// restored by either program form one cluster. But if a member has an ID that the old cluster also
+// had, Dolmen chooses another cluster ID than etcdutl: see membership.RestoredClusterID.
 func Restore(ctx context.Context, o Options, opts RestoreOptions) (_ *Restored, err error) {
 	file, err := etcdfile.Open(ctx, opts.Snapshot)
 	if err != nil {
@@ -126,12 +126,13 @@ func Restore(ctx context.Context, o Options, opts RestoreOptions) (_ *Restored, 
 	if err := file.CheckLength(); err != nil {
 		return nil, err
 	}
-	if !opts.SkipHashCheck && !file.HasTrailer() {
-		return nil, fmt.Errorf(
-			"%s: snapshot missing hash but --skip-hash-check=false: only what was saved as a snapshot has one, "+
-				"a copy of a member's own file has not; if this is such a copy, give --skip-hash-check", opts.Snapshot)
-	}
 	if !opts.SkipHashCheck {
+		if !file.HasTrailer() { // the trailer has the checksum
+			return nil, fmt.Errorf(
+				"%s: snapshot missing hash but --skip-hash-check=false: only what was saved as a snapshot has one, "+
+					"a copy of a member's own file has not; if this is such a copy, give --skip-hash-check",
+				opts.Snapshot)
+		}
 		if err := file.VerifyTrailer(ctx, opts.progressFunc("checking", file.Size())); err != nil {
 			return nil, err
 		}
@@ -145,20 +146,29 @@ func Restore(ctx context.Context, o Options, opts RestoreOptions) (_ *Restored, 
 		return nil, err
 	}
 
-	// From here on, an error skips the remaining steps but not finish, which unlocks the build
-	// directory and removes the files of a failed restore.
-	restored, err := r.buildMember(ctx, file)
-	if err == nil && opts.CheckFormer != nil {
-		err = opts.CheckFormer(restored.MemberList)
-	}
-	if err == nil {
-		err = r.commit()
-	}
+	// finish runs also after an error. It unlocks the build directory, and removes the files of a
+	// failed restore.
+	restored, err := r.buildAndCommit(ctx, file)
 	failed := err != nil
 	if err = errors.Join(err, r.finish(failed)); err != nil {
 		return nil, err
 	}
 	return restored, nil
+}
+
+// buildAndCommit builds the member and moves it to its final place, unless
+// RestoreOptions.CheckFormer refuses the members in the snapshot.
+func (r *restore) buildAndCommit(ctx context.Context, file *etcdfile.File) (*Restored, error) {
+	restored, err := r.buildMember(ctx, file)
+	if err != nil {
+		return nil, err
+	}
+	if r.opts.CheckFormer != nil {
+		if err := r.opts.CheckFormer(restored.MemberList); err != nil {
+			return nil, err
+		}
+	}
+	return restored, r.commit()
 }
 
 // progressFunc returns a function that reports the progress of one step, nil if there is no
@@ -319,9 +329,9 @@ func (r *restore) makeDir(path string) error {
 	return files.MkdirAllDurably(r.Files, path)
 }
 
-// checkEmpty returns an error if a directory is not empty. It accepts a missing directory, and
-// ignores lost+found, the files of a restore, and a directory that contains the directory of the
-// log. flag is the name of the command's flag for this directory.
+// checkEmpty returns an error if dir exists and is not empty. flag is the name of the command's
+// flag for dir. These entries do not count: lost+found, the files of a restore, and a subdirectory
+// that leads to the directory of the log.
 func (r *restore) checkEmpty(flag, dir string) error {
 	entries, err := r.Files.ReadDir(dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -334,10 +344,7 @@ func (r *restore) checkEmpty(flag, dir string) error {
 	}
 
 	for _, e := range entries {
-		// holdsLog says that the directory of the log is e or lies below e. The separators make the
-		// comparison match only whole names.
-		entryPrefix := filepath.Join(absolute, e.Name()) + string(filepath.Separator)
-		holdsLog := strings.HasPrefix(r.note.WAL+string(filepath.Separator), entryPrefix)
+		holdsLog := isSameOrBelow(r.note.WAL, filepath.Join(absolute, e.Name()))
 		isOfRestore := e.Name() == restoringDir || strings.HasPrefix(e.Name(), buildPrefix)
 		ignored := holdsLog || isOfRestore || e.Name() == lostAndFound
 		if !ignored {
@@ -347,6 +354,12 @@ func (r *restore) checkEmpty(flag, dir string) error {
 		}
 	}
 	return nil
+}
+
+// isSameOrBelow reports whether path is the directory dir or lies below it. dir is absolute and
+// clean, and so is path unless it is empty.
+func isSameOrBelow(path, dir string) bool {
+	return path == dir || strings.HasPrefix(path, dir+string(filepath.Separator))
 }
 
 // removeInterrupted removes the files of an interrupted restore: its log, and everything in the
@@ -484,8 +497,10 @@ func (r *restore) writeBackupNote() error {
 }
 
 // importSnapshot copies the data of the snapshot into the engine, and adds the initial members
-// instead of the old ones. It flushes the engine. In the result, the numbers of members are those
-// of the new cluster, but the lists are those of the snapshot.
+// instead of the old ones. It flushes the engine.
+//
+// In the result, the counts Members and Removed describe the new cluster. MemberList, RemovedIDs
+// and Conf still describe the cluster in which the snapshot was made.
 func (r *restore) importSnapshot(
 	ctx context.Context, file *etcdfile.File, eng engine.Engine,
 ) (*etcdfile.Contents, error) {
