@@ -94,39 +94,49 @@ type protocolServer struct {
 // connections with TLS, and without TLS those of gRPC and of other HTTP clients. web is the
 // endpoint's HTTP server, nil if the endpoint has only gRPC.
 func (s *Server) protocolServers(ep Endpoint, web *http.Server) (all []protocolServer) {
-	overGRPC := func(ln net.Listener) error { return s.serveGRPC(ln, ep.Handler) }
 	if ep.TLS != nil {
-		all = append(all, protocolServer{protocols: []protocol{protocolTLS}, serve: func(ln net.Listener) error {
-			ln = NewTLSListener(ln, ep.TLS, s.cfg.Certificates, s.cfg.Logger, "client")
-			switch {
-			case web == nil: // only gRPC
-				return s.serveGRPC(ln, nil)
-			case s.transport != nil && ep.GRPC: // gRPC and HTTP, with Dolmen's own transport
-				return s.serveALPN(ln, web, ep.Handler)
-			}
-			// The endpoint has only HTTP, or grpc-go is in use. In the second case, web passes the
-			// gRPC requests on to grpc-go; see withGRPC.
-			return web.Serve(ln)
-		}})
+		overTLS := func(ln net.Listener) error { return s.serveTLS(ln, ep, web) }
+		all = append(all, protocolServer{protocols: []protocol{protocolTLS}, serve: overTLS})
+	}
+	if !ep.Plain {
+		return all
 	}
 
+	overGRPC := func(ln net.Listener) error { return s.serveGRPC(ln, ep.Handler) }
+	if web == nil { // only gRPC
+		return append(all, protocolServer{protocols: []protocol{protocolOther, protocolHTTP2}, serve: overGRPC})
+	}
+
+	// A plain HTTP/2 connection is for gRPC if the endpoint has gRPC, and otherwise for web.
+	webProtocols := []protocol{protocolOther}
+	if ep.GRPC {
+		all = append(all, protocolServer{protocols: []protocol{protocolHTTP2}, serve: overGRPC})
+	} else {
+		webProtocols = append(webProtocols, protocolHTTP2)
+	}
+
+	// On a port without TLS, web also gets the TLS clients. Its HTTP response tells them that the
+	// port does not use TLS.
+	if ep.TLS == nil {
+		webProtocols = append(webProtocols, protocolTLS)
+	}
+	return append(all, protocolServer{protocols: webProtocols, serve: web.Serve})
+}
+
+// serveTLS makes the TLS handshakes with the connections of ln, and serves the endpoint's services
+// on them. web is the endpoint's HTTP server, nil if the endpoint has only gRPC.
+func (s *Server) serveTLS(ln net.Listener, ep Endpoint, web *http.Server) error {
+	ln = NewTLSListener(ln, ep.TLS, s.cfg.Certificates, s.cfg.Logger, "client")
 	switch {
-	case !ep.Plain: // only TLS, whose server was added above
 	case web == nil: // only gRPC
-		all = append(all, protocolServer{protocols: []protocol{protocolOther, protocolHTTP2}, serve: overGRPC})
-	case !ep.GRPC: // only HTTP
-		all = append(all, protocolServer{protocols: []protocol{protocolOther, protocolHTTP2}, serve: web.Serve})
-	default: // gRPC and HTTP
-		all = append(all, protocolServer{protocols: []protocol{protocolHTTP2}, serve: overGRPC},
-			protocolServer{protocols: []protocol{protocolOther}, serve: web.Serve})
+		return s.serveGRPC(ln, nil)
+	case s.transport != nil && ep.GRPC: // gRPC and HTTP, with Dolmen's own transport
+		return s.serveALPN(ln, web, ep.Handler)
 	}
 
-	if ep.TLS == nil && web != nil {
-		// A TLS client on a plain port gets an HTTP response from net/http, by which it can tell
-		// that the port does not use TLS. The last server in all is that of web.
-		all[len(all)-1].protocols = append(all[len(all)-1].protocols, protocolTLS)
-	}
-	return all
+	// The endpoint has only HTTP, or grpc-go is in use. In the second case, web passes the gRPC
+	// requests on to grpc-go; see withGRPC.
+	return web.Serve(ln)
 }
 
 // serveSplit runs the servers on the branches of split until the listener or one of the servers

@@ -221,24 +221,25 @@ func (a *archiving) record(entries []*raftpb.Entry, t *state.ApplyResult, now ti
 
 	turn := writer.Turn{Entries: entries, Revisions: make([]int64, len(entries)), Time: now}
 
-	// Outcomes are in the order of the entries, but some entries have none. a.revision carries the
-	// revision from one entry to the next, also across turns.
+	// Match the outcomes to the entries: both are in the same order, but some entries have no
+	// outcome. a.revision carries the revision from one entry to the next, also across turns.
 	outcomes := t.Outcomes
 	for i, e := range entries {
+		hasOutcome := len(outcomes) > 0 && outcomes[0].Result.Index == e.GetIndex()
 		switch {
-		case len(outcomes) > 0 && outcomes[0].Result.Index == e.GetIndex():
+		case hasOutcome:
 			a.revision, outcomes = outcomes[0].Result.Revision, outcomes[1:]
 		case len(e.GetData()) > 0:
-			// The entry has data but no outcome, so its revision is unknown, which 0 stands for.
-			// Requests without an ID, which old versions of etcd wrote, have no outcome. The entry
-			// may also be a membership change. That ends its turn, and gets its revision below.
-			a.revision = 0
+			// The entry is a request without an ID, as old versions of etcd wrote them, or a
+			// membership change. Only an outcome would tell its revision.
+			a.revision = 0 // unknown
 		default: // an empty entry, which raft appends for a new leader, keeps the revision
 		}
 		turn.Revisions[i] = a.revision
 	}
 
-	// The revision after the last entry is always known, because it is that of the new view.
+	// The revision after the last entry is always known, because it is that of the new view. This
+	// covers a membership change, which is always the last entry of its turn.
 	a.revision = t.View.KV.CurrentRevision()
 	turn.Revisions[len(entries)-1] = a.revision
 	c.spool.Add(turn)

@@ -180,8 +180,8 @@ func (m *Member) auditReload(cfg *config.Config, rules *audit.Rules) error {
 	return nil
 }
 
-// auditMemberChanges records the membership changes among the entries of a turn. The member that
-// has received a request for one also writes the line of that request.
+// auditMemberChanges records the accepted membership changes among the entries of a turn. Every
+// member records them. The request for a change is a separate line, on the member that received it.
 func (m *Member) auditMemberChanges(entries []*raftpb.Entry, changes []confchange.Change) {
 	if m.frontend.audit.Off() {
 		return
@@ -196,8 +196,8 @@ func (m *Member) auditMemberChanges(entries []*raftpb.Entry, changes []confchang
 		cc := changes[0]
 		changes = changes[1:]
 
+		// Only a rejected change can fail to parse, because the state has parsed the same bytes.
 		change, err := membership.ParseChange(membership.ChangeKind(cc.GetType()), cc.GetNodeId(), cc.GetContext())
-		// The state has parsed the same bytes before, so an accepted change causes no error here.
 		if err == nil && !cc.Rejected {
 			m.frontend.audit.Append(memberEvent(change, e.GetIndex()))
 		}

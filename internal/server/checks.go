@@ -259,15 +259,16 @@ func (c *clocks) compare(ctx context.Context) {
 		c.recordDifference(m, ahead, doubt)
 	}
 
+	// Remove the outdated metrics. c.differ has a key for each member that has ever answered.
 	for id := range c.differ {
 		if !answered[id] {
 			c.metric.DeleteLabelValues(types.ID(id).String())
 		}
 	}
 
-	// Update the clock for the backup only if the readings are reliable. If the clock of this
-	// machine was set meanwhile, they contradict each other. Without a leader, most members may not
-	// have answered.
+	// Update the clock for the backup only if the readings are reliable. Readings from before and
+	// after a setting of this machine's clock contradict each other. And without a leader, most
+	// members may not have answered.
 	if now := time.Now(); !wasSet(began, now) && c.cfg.HasLeader() {
 		c.cfg.Backup.Update(now, readings, len(members)+1, func() (archive.ClockReading, error) {
 			ctx, cancel := context.WithTimeout(ctx, clockTimeout)

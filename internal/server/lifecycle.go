@@ -168,56 +168,24 @@ func (g *group) stopWithin(timeout time.Duration) bool {
 // requestTimeout, and the goroutines have no timeout.
 const failedStopTimeout = time.Second
 
-// shutdown stops the member. If failed is false, it works in these phases:
-//
-//   - It records the remaining times of the leases, and transfers leadership. This comes first:
-//     clients that do not end their requests would otherwise leave the cluster with a leader that
-//     is stopping.
-//   - It refuses new requests, and waits for those in flight.
-//   - It stops the goroutines, and writes everything that is only in memory.
-//   - It disconnects from the other members, and closes the files.
-//
-// If failed is true, a part of the member has failed, and its state may be wrong. Then shutdown
-// writes nothing and waits only for a short time.
+// shutdown stops the member. failed says that a part of the member has failed.
 func (m *Member) shutdown(failed bool) {
 	m.lg.Info("closing etcd server", zap.String("name", m.cfg.Name), zap.String("data-dir", m.cfg.DataDir))
 
-	timeout := m.settings.requestTimeout
+	allEnded := true
 	if failed {
-		timeout = failedStopTimeout
-		m.requests.halt() // ends all waiting requests
+		allEnded = m.stopAfterFailure()
 	} else {
-		m.lessor.CheckpointAll()
-		m.serving.operator.ResignLeadership()
+		m.stopInOrder()
 	}
-
-	ctx, cancel := context.WithTimeout(context.Background(), timeout)
-	defer cancel()
-	if err := m.frontend.shutdownClients(ctx); err != nil {
-		m.lg.Warn("some requests were cut off", zap.Error(err))
-	}
-
-	if !failed {
-		if m.requests.role.IsLeader() {
-			m.serving.operator.ResignLeadership() // the first attempt has failed, or this member was elected again
-		}
-		m.requests.halt() // after a failure, this was done above
-	}
-
-	// The background parts stop first, because they use consensus and the applier.
-	if failed {
-		allEnded := m.life.background.stopWithin(failedStopTimeout) && m.life.core.stopWithin(failedStopTimeout)
-		if !allEnded {
-			m.lg.Error(
-				"a part of the member does not stop; the files of the member stay open until it stops or the process ends",
-				zap.String("data-dir", m.cfg.DataDir))
-			m.life.lateClose.Go(m.closeLate) // closes the files when the goroutines have ended
-			m.disconnectPeers()
-			m.closeAudit(failed)
-			return
-		}
-	} else {
-		m.stopPartsAndSave()
+	if !allEnded {
+		m.lg.Error(
+			"a part of the member does not stop; the files of the member stay open until it stops or the process ends",
+			zap.String("data-dir", m.cfg.DataDir))
+		m.life.lateClose.Go(m.closeLate) // closes the files when the goroutines have ended
+		m.disconnectPeers()
+		m.closeAudit(failed)
+		return
 	}
 
 	m.disconnectPeers()
@@ -226,6 +194,44 @@ func (m *Member) shutdown(failed bool) {
 		m.life.fail(err)
 	}
 	m.lg.Info("closed etcd server", zap.String("name", m.cfg.Name), zap.String("data-dir", m.cfg.DataDir))
+}
+
+// stopInOrder ends the requests and the goroutines of a member that has not failed, and writes
+// everything that is only in memory.
+func (m *Member) stopInOrder() {
+	// Record the remaining times of the leases and transfer leadership first. Clients that do not
+	// end their requests would otherwise leave the cluster with a leader that is stopping.
+	m.lessor.CheckpointAll()
+	m.serving.operator.ResignLeadership()
+
+	m.drainClients(m.settings.requestTimeout)
+	if m.requests.role.IsLeader() {
+		m.serving.operator.ResignLeadership() // the first attempt has failed, or this member was elected again
+	}
+
+	m.requests.halt() // ends all waiting requests
+	m.stopPartsAndSave()
+}
+
+// stopAfterFailure ends the requests and the goroutines of a member that has failed. The member's
+// state may be wrong, so stopAfterFailure writes nothing and waits only for a short time. It
+// reports whether all goroutines have ended.
+func (m *Member) stopAfterFailure() (allEnded bool) {
+	m.requests.halt() // ends all waiting requests
+	m.drainClients(failedStopTimeout)
+
+	// The background parts stop first, because they use consensus and the applier.
+	return m.life.background.stopWithin(failedStopTimeout) && m.life.core.stopWithin(failedStopTimeout)
+}
+
+// drainClients refuses new requests of clients, and waits for those in flight. It cuts them off
+// after timeout.
+func (m *Member) drainClients(timeout time.Duration) {
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
+	defer cancel()
+	if err := m.frontend.shutdownClients(ctx); err != nil {
+		m.lg.Warn("some requests were cut off", zap.Error(err))
+	}
 }
 
 // stopPartsAndSave stops the goroutines of a member that has not failed, and writes everything that

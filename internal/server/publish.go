@@ -58,8 +58,9 @@ func (m *Member) publishAttributes(ctx context.Context) error {
 
 	becomeReady := sync.OnceFunc(func() { close(m.life.ready) })
 
-	// The attributes are proposed even if the state already has them. After a restart, the log may
-	// have later entries with other attributes, which are not applied yet.
+	// Propose the attributes until a proposal has succeeded. It is not enough that the state has
+	// them from an earlier run: the log may have later entries with other attributes, which are not
+	// applied yet.
 	for {
 		res, err := m.requests.proposer.Propose(ctx, request())
 		if err == nil && res.Err == nil && published() {
@@ -114,8 +115,9 @@ func (m *Member) awaitMembership(ctx context.Context) bool {
 // no record of an earlier run of this member. This must happen before publishAttributes writes the
 // attributes, because the attributes are that record.
 //
-// ended is false if the member stops first, or if it has run before and must not run without its
-// data. In the second case err says so. task names the caller's purpose in log lines.
+// ended is true if the caller may go on. Otherwise err is nil if the member is stopping, or it is
+// the error of FirstRun.End, usually that the member has run before and has lost its data. task
+// names the caller's purpose in log lines.
 func (m *Member) endFirstRun(ctx context.Context, task string) (ended bool, err error) {
 	if m.origin.firstRun == nil {
 		return true, nil

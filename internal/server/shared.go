@@ -157,16 +157,17 @@ func (s *sharedSettings) ask(ctx context.Context, other membership.Member, befor
 	return told
 }
 
-// recipients returns the backup recipients that the other members have reported, for those that
-// have the same backup target as this member. A member that does not answer is always included,
-// with its last known recipients. asked is false until all other members were asked.
+// recipients returns the --backup-recipients of the other members that may write to the same backup
+// target as this member: those that report this target, and those that do not answer. The latter
+// have their last known recipients. asked is false until all other members were asked.
 func (s *sharedSettings) recipients() (others []writer.Recipients, asked bool) {
 	told := s.told()
 	ownTarget := (*s.flags.Load())["backup-to"]
+
 	for _, other := range s.member.otherMembers() {
-		// The result is incomplete while compare has not asked some member. But tests without a
-		// network never ask any member, and all members count as silent.
 		report, wasAsked := told[other.ID]
+
+		// Only tests have no network. They never ask the other members, so these count as silent.
 		if !wasAsked && s.member.peering.network != nil {
 			return nil, false
 		}

@@ -338,15 +338,18 @@ func (c *conn) writeFrames() {
 		c.mu.Lock()
 		c.fillOutput()
 		b := c.mu.out.takeFrames()
+
+		// A client may ping again after each response that it receives. Renew that permission now
+		// that the response leaves, because a ping may have used it up while the response waited.
 		if c.mu.hasResponse {
-			// A client may ping again after each response that it receives. responseReady has set
-			// respondedSincePing, but a ping may have cleared it while the response waited.
 			c.mu.respondedSincePing, c.mu.hasResponse = true, false
 		}
+
 		if n := c.mu.out.messageBytes; n > 0 {
 			c.srv.cfg.OnSent(n)
 			c.mu.out.messageBytes = 0
 		}
+
 		ended := c.mu.failed != nil || (c.mu.finalGoAwaySent && c.idleLocked()) // failed or drained
 		c.renewWriteDeadline()
 		c.mu.Unlock()

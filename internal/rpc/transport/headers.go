@@ -85,7 +85,8 @@ func (d *headerDecoder) decode(fragment []byte, last bool) error {
 
 	h.incomplete = !last
 	h.fragments++
-	if h.bytes += len(fragment); h.bytes > maxHeaderBlock || h.fragments > 1+maxContinuations {
+	h.bytes += len(fragment)
+	if h.bytes > maxHeaderBlock || h.fragments > 1+maxContinuations {
 		return errFlood
 	}
 
@@ -104,6 +105,9 @@ func (d *headerDecoder) decode(fragment []byte, last bool) error {
 		h.req = &requestHeader{contentLength: -1} // the block has no fields
 	}
 	h.req.checkBinary()
+
+	// The cache must see even a block that it cannot keep. Such a block may have changed the HPACK
+	// table, and store then clears the cache.
 	d.cache.store(fragment, h)
 	return nil
 }

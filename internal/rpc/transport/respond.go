@@ -191,9 +191,9 @@ func (st *stream) respondInPlace(raw Marshaler, n int) bool {
 		return false
 	}
 
-	// early.unused allows Call.Release to recycle the stream. That is unsafe if the stream is in
-	// the send queue or in the queue for grants, because a closed stream stays there for some time.
-	// Check this before finish closes the stream, which clears waitsForGrant.
+	// finish closes the stream. Call.Release may then recycle it (early.unused), unless the send
+	// queue or the queue for grants still refers to it: closed streams leave these queues only
+	// later. The queues are checked first, because closing the stream clears waitsForGrant.
 	inQueue := st.outbox.queued || st.inbox.waitsForGrant
 	st.finish(nil)
 	st.early.unused = !inQueue
@@ -204,10 +204,8 @@ func (st *stream) respondInPlace(raw Marshaler, n int) bool {
 // the message: the stream is closed, its quota is used up, or the message is large or must be
 // compressed.
 //
-// It usually encodes the message directly in the output buffer. It queues the message on the stream
-// if flow control does not allow sending it at once. It also queues the message if frames of other
-// streams follow the stream's last frame in the buffer. The message then shares a frame with later
-// ones, because some clients end a connection that has many small frames.
+// It usually encodes the message directly in the output buffer, and otherwise queues it on the
+// stream.
 func (st *stream) sendInPlace(raw Marshaler) bool {
 	n := raw.Size()
 	if n > maxFrame-prefixSize || st.compressor != nil {
@@ -220,16 +218,17 @@ func (st *stream) sendInPlace(raw Marshaler) bool {
 		return false
 	}
 
+	// The message is interleaved if the stream's previous message is still in the output buffer,
+	// with other frames behind it. It would then need a frame of its own, and some clients end a
+	// connection that has many small frames. So it is queued, to share a frame with later messages.
 	o := &st.c.mu.out
-
-	// currentBuffer numbers the output buffer that is being filled. If the stream's previous
-	// message is still in that buffer, with other frames behind it, the new message cannot share a
-	// frame with it.
-	currentBuffer := o.takeCount + 1
+	currentBuffer := o.takeCount + 1 // the number of the output buffer that is being filled
 	interleaved := st.outbox.lastInPlace == currentBuffer && !o.lastData.endsBuffer(st.id, len(o.buf))
-	if !interleaved && st.encodeInPlace(raw, n) {
+
+	encoded := !interleaved && st.encodeInPlace(raw, n)
+	if encoded {
 		st.outbox.lastInPlace = currentBuffer
-	} else if !st.queueSmall(raw, n) {
+	} else if queued := st.queueSmall(raw, n); !queued {
 		return false // the stream's quota is used up
 	}
 

@@ -54,47 +54,19 @@ func (c *conn) framesReady() {
 }
 
 // fillOutput moves data from the waiting streams to the output buffer, one frame per stream and
-// turn, as far as the flow-control windows and maxReady allow. A stream whose own window is used up
-// leaves the queue.
-//
-// While the connection's window is used up, fillOutput scans the queue only if half of its streams
-// are closed. Otherwise a client that keeps its windows shut could make the server scan the queue
-// again and again. Called with the lock.
+// turn, as far as the flow-control windows and maxReady allow. Called with the lock.
 func (c *conn) fillOutput() {
 	o := &c.mu.out
 	for len(o.queue.streams) > 0 && len(o.buf) < maxReady {
-		onlyRemove := o.window <= 0 // nothing can be sent: this pass only removes closed streams
+		// Without a connection window, a pass sends no data, but it still removes closed streams.
+		// Such a pass waits until half of the streams are closed. Otherwise a client that keeps its
+		// windows shut could make the server scan the queue again and again.
 		manyClosed := 2*o.queue.closed >= len(o.queue.streams)
-		if onlyRemove && !manyClosed {
+		if o.window <= 0 && !manyClosed {
 			break
 		}
 
-		// In one pass, each stream gets at most one turn.
-		progress := false // a stream has sent something or left the queue
-		for range len(o.queue.streams) {
-			usedUpWindow := !onlyRemove && o.window <= 0 // this pass has used up the window
-			if len(o.buf) >= maxReady || usedUpWindow {
-				break
-			}
-
-			st := o.queue.pop()
-			staysQueued, sent := st.sendFrame()
-			if sent || !staysQueued {
-				progress = true
-			}
-			if staysQueued {
-				// Requeue at the end, so that the other streams come first, also in the next call.
-				o.queue.streams = append(o.queue.streams, st)
-				continue
-			}
-
-			st.outbox.queued = false
-			if st.closed != nil {
-				o.queue.closed--
-			}
-		}
-
-		if !progress {
+		if progress := o.passOverQueue(); !progress {
 			return // nothing can be sent until a window grows
 		}
 	}
@@ -104,56 +76,92 @@ func (c *conn) fillOutput() {
 	}
 }
 
+// passOverQueue gives each stream in the send queue one turn to send a frame. It stops early when
+// it has filled the buffer or used up the connection's window. It reports whether a stream has sent
+// something or left the queue. Called with the lock.
+func (o *output) passOverQueue() (progress bool) {
+	hadWindow := o.window > 0
+	for range len(o.queue.streams) {
+		usedUpWindow := hadWindow && o.window <= 0
+		if len(o.buf) >= maxReady || usedUpWindow {
+			break
+		}
+
+		st := o.queue.pop()
+		staysQueued, sent := st.sendFrame()
+		if sent || !staysQueued {
+			progress = true
+		}
+		if staysQueued {
+			// Requeue at the end, so that the other streams come first, also in the next pass.
+			o.queue.streams = append(o.queue.streams, st)
+			continue
+		}
+
+		st.outbox.queued = false
+		if st.closed != nil {
+			o.queue.closed--
+		}
+	}
+	return progress
+}
+
 // sendFrame writes one DATA frame of the stream to the output buffer, as large as the flow-control
 // windows allow. After the last data of a finished response, it also writes the end of the stream.
-// more is true if the stream has further data and stays in the queue. sent is true if it wrote
-// something. Called with the lock.
-func (st *stream) sendFrame() (more, sent bool) {
-	o, s := &st.c.mu.out, &st.outbox
-	awaitsStreamWindow := s.pendingBytes > 0 && s.window <= 0
-	if st.closed != nil || awaitsStreamWindow {
-		return false, false // requeue queues the stream again when its window grows
+// staysQueued is true if the stream needs another turn in the send queue. sent is false if the
+// stream is closed or waits for a window. Called with the lock.
+func (st *stream) sendFrame() (staysQueued, sent bool) {
+	o, box := &st.c.mu.out, &st.outbox
+	if st.closed != nil {
+		return false, false
 	}
 
-	if s.pendingBytes > 0 {
-		n := min(s.pendingBytes, s.window, o.window, int64(o.peerMaxFrame))
-
-		// The window of the connection is used up.
+	if box.pendingBytes > 0 {
+		if box.window <= 0 {
+			return false, false // requeue queues the stream again when its own window grows
+		}
+		n := min(box.pendingBytes, box.window, o.window, int64(o.peerMaxFrame))
 		if n <= 0 {
-			return true, false
+			return true, false // the stream waits in the queue for the connection's window
 		}
 
-		st.openResponse()
-		o.grow(frameHeader + int(n))
-		at := o.beginData(st.id, int(n))
-		endsPiece := s.moveTo(o, int(n))
-		o.endData(at)
-
-		s.window -= n
-		o.window -= n
-
-		// The client may reply to data with frames such as window updates, which then do not count
-		// as a flood. A small frame that a window has cut short allows no replies. Otherwise a
-		// client could send tiny window updates without end.
-		cutShort := n < smallPiece && !endsPiece
-		if !cutShort {
-			st.c.flood.earned.Add(repliesToData + n/bytesPerReply)
+		st.writeDataFrame(n)
+		if box.pendingBytes > 0 {
+			return true, true
 		}
-		st.c.mu.respondedSincePing = true // the client may ping again
-		st.dequeueBytes(n)
-		sent = true
-	}
-
-	if s.pendingBytes > 0 {
-		return true, sent
 	}
 
 	// All queued data is written, so the stream leaves the queue.
-	s.pending = nil
-	if s.finished {
+	box.pending = nil
+	if box.finished {
 		st.writeStreamEnd()
 	}
 	return false, true
+}
+
+// writeDataFrame moves n pending bytes to a DATA frame in the output buffer, and deducts them from
+// the windows of the stream and of the connection. Called with the lock.
+func (st *stream) writeDataFrame(n int64) {
+	o, box := &st.c.mu.out, &st.outbox
+	st.openResponse()
+	o.grow(frameHeader + int(n))
+	at := o.beginData(st.id, int(n))
+	endsPiece := box.moveTo(o, int(n))
+	o.endData(at)
+
+	box.window -= n
+	o.window -= n
+
+	// The client may reply to data with frames such as window updates, which then do not count as a
+	// flood. A small frame that a window has cut short allows no replies. Otherwise a client could
+	// send tiny window updates without end.
+	cutShort := n < smallPiece && !endsPiece
+	if !cutShort {
+		st.c.flood.earned.Add(repliesToData + n/bytesPerReply)
+	}
+
+	st.c.mu.respondedSincePing = true // the client may ping again
+	st.dequeueBytes(n)
 }
 
 // moveTo moves n bytes from pending to the output buffer. When pending is empty, it encodes the

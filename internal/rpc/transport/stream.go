@@ -269,9 +269,13 @@ func (st *stream) releaseGrant() {
 		l.bodies -= st.inbox.largeGrant
 	}
 	st.inbox.largeGrant = 0
+	l.grantWaiting()
+}
 
-	// Take the waiting streams from the queue in arrival order, and extend their windows. Stop at
-	// the first stream whose message does not fit maxLarge.
+// grantWaiting extends the windows of the streams that wait for a grant, in arrival order, and
+// removes these streams from the queue. It stops at the first stream whose message does not fit
+// maxLarge. Called with the lock.
+func (l *largeMessages) grantWaiting() {
 	for len(l.waiting) > 0 {
 		next := l.waiting[0]
 		switch {
@@ -310,9 +314,8 @@ func (st *stream) extendWindow() {
 	}
 }
 
-// tryExtendWindow extends the window to cover the rest of the incomplete message, if maxLarge
-// allows it, and reports whether the window now covers the message. If no message has a grant yet,
-// it succeeds even for a message that exceeds maxLarge.
+// tryExtendWindow extends the window to cover the rest of the incomplete message, if the limit
+// maxLarge allows it. It reports whether the window now covers the message.
 func (st *stream) tryExtendWindow() bool {
 	in, l := &st.inbox, &st.c.mu.large
 	rest := int64(in.incoming.missing()) - in.window
@@ -320,9 +323,10 @@ func (st *stream) tryExtendWindow() bool {
 		return true
 	}
 
-	// l.granted is the sum of the grants for gRPC messages and for HTTP bodies.
-	grantedToMessages := l.granted - l.bodies
-	if grantedToMessages > 0 && l.granted+rest > maxLarge {
+	// The limit does not apply if no other gRPC message has a grant, so that even a message above
+	// the limit can be completed. l.granted includes the grants for HTTP bodies.
+	anyMessageHasGrant := l.granted-l.bodies > 0
+	if anyMessageHasGrant && l.granted+rest > maxLarge {
 		return false // releaseGrant tries again when another message is complete
 	}
 
@@ -399,38 +403,22 @@ func (st *stream) nextMessage(ctx context.Context) (message, error) {
 
 		// Queued messages come before any error, and before the end of the request.
 		if len(in.messages) > 0 {
-			m := in.messages[0]
-			in.messages[0] = message{}
-			if in.messages = in.messages[1:]; len(in.messages) == 0 {
-				in.messages = nil
-			}
-			in.queued -= int64(len(m.data))
-			if !st.web { // a gRPC message was counted with its prefix
-				in.queued -= prefixSize
-			}
-			st.returnWindow()
+			m := st.takeMessage()
 			c.mu.Unlock()
 			return m, nil
 		}
 
-		// err stays nil if a further message may arrive.
-		var err error
-		switch {
-		case in.err != nil:
-			err = in.err
-		case in.ended:
-			err = io.EOF
-		case st.closed != nil:
-			err = st.closed
-		case in.ready == nil:
-			// Create the channel under the lock, so that no signal is missed.
+		if err := st.inputEnd(); err != nil {
+			c.mu.Unlock()
+			return message{}, err
+		}
+
+		// A further message may arrive. Create the channel under the lock, so that no signal is
+		// missed.
+		if in.ready == nil {
 			in.ready = make(chan struct{}, 1)
 		}
 		c.mu.Unlock()
-
-		if err != nil {
-			return message{}, err
-		}
 
 		select {
 		case <-in.ready:
@@ -438,6 +426,36 @@ func (st *stream) nextMessage(ctx context.Context) (message, error) {
 			return message{}, status.FromContextError(ctx.Err()).Err()
 		}
 	}
+}
+
+// takeMessage removes the oldest message from the inbox, which must have one, and returns it. The
+// freed room may extend the client's window. Called with the lock.
+func (st *stream) takeMessage() message {
+	in := &st.inbox
+	m := in.messages[0]
+	in.messages[0] = message{}
+	if in.messages = in.messages[1:]; len(in.messages) == 0 {
+		in.messages = nil
+	}
+
+	in.queued -= int64(len(m.data))
+	if !st.web { // a gRPC message was counted with its prefix
+		in.queued -= prefixSize
+	}
+	st.returnWindow()
+	return m
+}
+
+// inputEnd returns the reason why no further message arrives: io.EOF for the regular end of the
+// request, or another error. It returns nil if a message may still arrive. Called with the lock.
+func (st *stream) inputEnd() error {
+	switch {
+	case st.inbox.err != nil:
+		return st.inbox.err
+	case st.inbox.ended:
+		return io.EOF
+	}
+	return st.closed
 }
 
 // newStream creates the stream of a request's header. endStream says that the header is the whole

@@ -156,7 +156,7 @@ func (rec *Recorder) RecordTurn(outcomes []state.Outcome, entries int, took, slo
 		}
 
 		err := o.Result.Err
-		countsAsSuccess := err == nil || errors.Is(err, mvcc.ErrCompacted)
+		countsAsSuccess := err == nil || errors.Is(err, mvcc.ErrCompacted) // as in etcd's metric
 		rec.applied.observe(state.RequestKind(o.Request), countsAsSuccess, took)
 
 		if err != nil {

@@ -49,59 +49,89 @@ func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 		return err
 	}
 
-	// unplanned says that a first start without --join has founded the cluster, maybe by mistake.
-	unplanned := origin == plainStart
-
 	// flagURLs has the peer URLs of --initial-cluster, and those of --join both as resolved and as
-	// written. If one of them is this member's own, the operator may plan to grow this cluster into
-	// the one that the flags describe.
+	// written.
 	join, _ := s.Config.JoinAddresses(ctx, s.Resolver) // the second result is no error
 	flagURLs := slices.Concat(listed, join, types.URLs(s.Config.Join).StringSlice())
-	isListed := slices.ContainsFunc(self.PeerURLs, func(u string) bool { return slices.Contains(flagURLs, u) })
-
-	// For the messages: the flag that names the machines, and how to start in spite of a conflict.
-	flag, override := "--join", "start it without --join and --expect"
-	if !hasJoin {
-		flag, override = "--initial-cluster", "start it without --initial-cluster"
+	lone := loneMember{
+		peerURLs: self.PeerURLs,
+		origin:   origin,
+		isListed: slices.ContainsFunc(self.PeerURLs, func(u string) bool { return slices.Contains(flagURLs, u) }),
 	}
 
-	// These conflicts show in the flags alone, without asking other machines.
+	if err := s.checkLoneFlags(lone); err != nil {
+		return err
+	}
+	return s.checkLoneAnswers(ctx, lone, from.Cluster, slices.Concat(join, listed))
+}
+
+// loneMember describes this member, whose cluster has never had another one.
+type loneMember struct {
+	peerURLs []string
+	origin   loneOrigin
+
+	// isListed says that --join or --initial-cluster has one of peerURLs. The operator may then
+	// plan to grow this cluster into the one that the flags describe.
+	isListed bool
+}
+
+// checkLoneFlags is the part of CheckAlone that finds conflicts in the flags alone, without asking
+// other machines.
+func (s Starter) checkLoneFlags(lone loneMember) error {
+	hasJoin := len(s.Config.Join) > 0
 	switch {
-	case unplanned && s.Config.Expect > 1:
+	case lone.origin == plainStart && s.Config.Expect > 1:
 		// The operator wants the machines to found a cluster together, but this machine has
 		// already founded one of its own.
 		return s.explainAlone(fmt.Sprintf("--expect=%d asks for a larger one", s.Config.Expect),
 			"start it with --expect=1")
-	case origin == plainRestore && s.Config.Expect > 1 && !isListed:
+	case lone.origin == plainRestore && s.Config.Expect > 1 && !lone.isListed:
 		// The operator has restored without --join, and the member got an address that --join
 		// lacks. The other machines of the larger cluster would not find the member there.
 		return fmt.Errorf("%w: %s was restored as a cluster of only this member, at %s, but --join lacks that address "+
 			"and --expect=%d asks for a larger cluster. On each machine, move the data directory away and restore again "+
 			"with the member's --join and --expect. To keep it as a cluster of its own, start it with --expect=1",
-			datadir.ErrMismatch, s.Config.DataDir, strings.Join(self.PeerURLs, ","), s.Config.Expect)
-	case unplanned && !hasJoin && !isListed:
+			datadir.ErrMismatch, s.Config.DataDir, strings.Join(lone.peerURLs, ","), s.Config.Expect)
+	case lone.origin == plainStart && !hasJoin && !lone.isListed:
 		// The operator has added --initial-cluster after a start with the default address.
+		_, override := s.machinesFlag()
 		return s.explainAlone("--initial-cluster describes another one", override)
 	}
+	return nil
+}
 
-	// The remaining conflicts show only in the answers of the machines in the flags.
-	other, foundSelf, err := s.findOtherCluster(ctx, from.Cluster, slices.Concat(join, listed))
+// checkLoneAnswers is the part of CheckAlone that asks the machines in the flags, at addresses.
+// cluster is the ID of this member's cluster. A conflict is an error only if a first start without
+// --join has founded the cluster, which may have been a mistake.
+func (s Starter) checkLoneAnswers(ctx context.Context, lone loneMember, cluster uint64, addresses []string) error {
+	other, foundSelf, err := s.findOtherCluster(ctx, cluster, addresses)
 	if err != nil {
 		return err
 	}
+
+	flag, override := s.machinesFlag()
 	foundOtherCluster := other != ""
-	flagsLeadHere := isListed || foundSelf
+	flagsLeadHere := lone.isListed || foundSelf
 	switch {
-	case foundOtherCluster && unplanned:
+	case foundOtherCluster && lone.origin == plainStart:
 		return s.explainAlone(other+" of "+flag+" belongs to another one", override)
 	case foundOtherCluster: // as after a restore, while a member of the old cluster still runs
 		s.Logger.Warn("this member is a cluster of its own, but a machine in its flags belongs to another cluster; "+
 			"if that is the old one, stop the member there", zap.String("peer-url", other), zap.String("flag", flag))
-	case unplanned && s.Config.Expect == 0 && !flagsLeadHere:
+	case lone.origin == plainStart && s.Config.Expect == 0 && !flagsLeadHere:
 		// Without --expect, the operator wants this machine to join a cluster of other machines.
 		return s.explainAlone("--join has only other machines", override)
 	}
 	return nil
+}
+
+// machinesFlag returns two texts for messages: the flag that names the other machines, and the
+// advice how to start the member in spite of a conflict with that flag.
+func (s Starter) machinesFlag() (flag, override string) {
+	if len(s.Config.Join) > 0 {
+		return "--join", "start it without --join and --expect"
+	}
+	return "--initial-cluster", "start it without --initial-cluster"
 }
 
 // listedMembers returns the peer URLs in --initial-cluster if that flag names several members.
@@ -161,14 +191,14 @@ func (s Starter) findOrigin() (loneOrigin, error) {
 	// adds one at index 1. If the log no longer has its beginning, the origin is unknown.
 	hasLogStart, wasRestored := hasIndex(0), hasIndex(1)
 
-	// A restore with --join stores a Candidate, so only a restore without one is a plainRestore.
-	// Without a restore, the Candidate does not matter. It is not committed, so the start with
-	// --join that stored it has not founded this cluster.
+	// A restore stores a Candidate if it has --join, and none otherwise.
 	hasCandidate := candidate.ID != 0
 	switch {
 	case wasRestored && !hasCandidate:
 		return plainRestore, nil
 	case hasLogStart && !wasRestored:
+		// This holds even with a Candidate. That Candidate is not committed, so it is left from a
+		// start with --join that founded no cluster.
 		return plainStart, nil
 	}
 	return otherOrigin, nil

@@ -197,8 +197,8 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 	// A machine that holds a proposal makes and adopts no other one, so it only waits. If the
 	// proposal is committed, the machine starts as a founder instead, and the outlook is not used.
 	if c.Proposal != nil {
-		// c.Callers has the members that have called this machine. A member of the proposed cluster
-		// itself is no reason to wait.
+		// The outlook names the reason for the wait. A member that has called this machine is such
+		// a reason, unless it belongs to the proposed cluster itself.
 		calledByOtherCluster := len(c.Callers) > 0 && c.Callers[0].Cluster != c.Proposal.clusterID()
 		if calledByOtherCluster {
 			return c, Outlook{Wait: explainSilentCaller(c.Callers[0])}
@@ -226,29 +226,26 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 		return c, Outlook{Wait: "a few seconds, in which members of an existing cluster can call it"}
 	}
 
-	// Only the first machine proposes. The others adopt its proposal if it lists the machines that
-	// they see.
-	first, founders := machines[0], machines[:c.Expect]
-	if first.ID != c.ID {
-		p := answers[first.URL].Proposal
-		switch {
-		case p == nil || p.Proposer != first.ID: // the first machine has not proposed yet
-			return c, Outlook{Founders: founders, Wait: first.URL + " to found the cluster"}
-		case len(p.Founders) != c.Expect || !p.hasMachines(machines):
-			return c, Outlook{Wait: "the same --join on all machines: " + first.URL + " has another one"}
-		}
-		c.Proposal = p
-		return c, Outlook{Founders: founders, Wait: c.explainOpenProposal(answers)}
+	// Only the first machine proposes.
+	if machines[0].ID == c.ID {
+		return c.makeProposal(machines, answers, newToken)
 	}
+	return c.adoptProposal(machines, answers)
+}
 
-	// This machine is the proposer. The others can adopt a new proposal only after they have
-	// dropped the previous one.
+// makeProposal is the end of Step for the first of the machines of --join. It proposes a cluster of
+// the first c.Expect machines.
+func (c Candidate) makeProposal(
+	machines []Founder, answers map[string]Answer, newToken func() string,
+) (next Candidate, outlook Outlook) {
+	// The others can adopt a new proposal only after they have dropped the previous one.
 	for _, m := range machines {
 		if m.ID != c.ID && answers[m.URL].Proposal != nil {
 			return c, Outlook{Wait: m.URL + " to drop an earlier proposal"}
 		}
 	}
 
+	founders := machines[:c.Expect]
 	c.Round++
 	c.Proposal = &Proposal{
 		Proposer: c.ID,
@@ -257,6 +254,22 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 		Founders: founders,
 		Others:   machines[c.Expect:],
 	}
+	return c, Outlook{Founders: founders, Wait: c.explainOpenProposal(answers)}
+}
+
+// adoptProposal is the end of Step for all machines of --join except the first. It adopts the
+// proposal of the first machine if that proposal lists the same machines and founders.
+func (c Candidate) adoptProposal(machines []Founder, answers map[string]Answer) (next Candidate, outlook Outlook) {
+	first, founders := machines[0], machines[:c.Expect]
+	p := answers[first.URL].Proposal
+	switch {
+	case p == nil || p.Proposer != first.ID: // the first machine has not proposed yet
+		return c, Outlook{Founders: founders, Wait: first.URL + " to found the cluster"}
+	case len(p.Founders) != c.Expect || !p.hasMachines(machines):
+		return c, Outlook{Wait: "the same --join on all machines: " + first.URL + " has another one"}
+	}
+
+	c.Proposal = p
 	return c, Outlook{Founders: founders, Wait: c.explainOpenProposal(answers)}
 }
 
@@ -314,28 +327,39 @@ func (c Candidate) learnOutcome(v View) Candidate {
 // isAbandoned reports whether the proposer has withdrawn the proposal, or has lost its disk. The
 // caller must have checked that no answer in v shows a commit.
 func (p *Proposal) isAbandoned(v View) bool {
-	proposerLostDisk, allAnswered := false, true
+	if p.isWithdrawn(v) {
+		return true
+	}
+
+	// A proposer that has lost its disk may have committed before. So all founders must answer, and
+	// thereby show that they know of no commit.
+	proposerLostDisk := false
 	for _, f := range p.Founders {
 		a, answered := v.Answers[f.URL]
 		if !answered {
-			allAnswered = false
+			return false
 		}
-		if answered && f.ID == p.Proposer && a.ID != f.ID { // a machine without its disk has a new ID
+		if f.ID == p.Proposer && a.ID != f.ID { // a machine without its disk has a new ID
 			proposerLostDisk = true
-		}
-
-		// An answer with a lower round is from before the proposal, and says nothing about it.
-		isWithdrawn := a.ID == p.Proposer && a.Round >= p.Round && !a.holds(p)
-		if isWithdrawn {
-			return true
 		}
 	}
 
-	// The proposal is abandoned if the proposer has lost its disk, and all founders answer without
-	// knowing of a commit. News of an earlier commit may still be in flight to a founder. This
-	// machine then finds the new cluster later, by --join. That could fail if --join can resolve to
-	// other machines by then (v.Varies), so in that case the machine keeps the proposal.
-	return proposerLostDisk && allAnswered && !v.Varies
+	// Even so, news of a commit may still be in flight to a founder. A machine that has dropped the
+	// proposal then finds the new cluster by --join. That is certain only if --join keeps resolving
+	// to the same machines, so with v.Varies the machine keeps the proposal.
+	return proposerLostDisk && !v.Varies
+}
+
+// isWithdrawn reports whether an answer in v shows that the proposer no longer holds the proposal.
+func (p *Proposal) isWithdrawn(v View) bool {
+	for _, f := range p.Founders {
+		// An answer with a lower round is from before the proposal, and says nothing about it.
+		a := v.Answers[f.URL]
+		if a.ID == p.Proposer && a.Round >= p.Round && !a.holds(p) {
+			return true
+		}
+	}
+	return false
 }
 
 // decide settles the proposal that c has made. It commits the proposal if all machines have agreed.
@@ -355,21 +379,15 @@ func (c Candidate) decide(v View) Candidate {
 		}
 	}
 
-	p := c.Proposal
-	machines := p.machines()
-	agreed := 1 // the proposer itself
-	for i, m := range machines {
-		a, answered := v.Answers[m.URL]
+	if c.hasOutdatedProposal(v) {
+		c.Proposal = nil
+		return c
+	}
 
-		// The proposal is outdated if --expect or the addresses of --join have changed since it was
-		// made. machines and v.Join are both sorted by address.
-		flagsChanged := len(p.Founders) != c.Expect || len(machines) != len(v.Join) || v.Join[i] != m.URL
-		isReplaced := answered && a.ID != m.ID // another machine or disk is at the address now
-		switch {
-		case flagsChanged || isReplaced:
-			c.Proposal = nil
-			return c
-		case m.ID != c.ID && a.agreesTo(p):
+	machines := c.Proposal.machines()
+	agreed := 1 // the proposer itself
+	for _, m := range machines {
+		if m.ID != c.ID && v.Answers[m.URL].agreesTo(c.Proposal) {
 			agreed++
 		}
 	}
@@ -379,6 +397,23 @@ func (c Candidate) decide(v View) Candidate {
 		return c.commit()
 	}
 	return c
+}
+
+// hasOutdatedProposal reports whether the flags or the machines have changed since c has made its
+// proposal.
+func (c Candidate) hasOutdatedProposal(v View) bool {
+	machines := c.Proposal.machines()
+	for i, m := range machines {
+		expectChanged := len(c.Proposal.Founders) != c.Expect
+		joinChanged := len(machines) != len(v.Join) || v.Join[i] != m.URL // both are sorted by address
+
+		a, answered := v.Answers[m.URL]
+		isReplaced := answered && a.ID != m.ID // another machine or disk is at the address now
+		if expectChanged || joinChanged || isReplaced {
+			return true
+		}
+	}
+	return false
 }
 
 // commit returns the state of c after its proposal is committed. A machine that is not a founder
