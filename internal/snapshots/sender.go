@@ -215,9 +215,9 @@ func (s *Sender) sendSnapshot(ctx context.Context, request *raftpb.Message) erro
 	receiver, _ := v.Members.Member(to) // zero if the applied log lacks the member
 	v.Release()
 
-	// The replacement of a lost member gives it unreachable URLs. If raft requests a snapshot for
-	// such a member, the member has come back, and the cluster may need it for a majority. So the
-	// transport gets its original URLs.
+	// While a lost member is being replaced, the member list has unreachable URLs for it. But raft
+	// requests snapshots only for members that answer. So the lost member has come back, and the
+	// cluster may need it for a majority. The transport gets its original URLs to reach it.
 	if receiver.IsBeingReplaced() {
 		s.Transport.UpdatePeer(to, receiver.OriginalPeerURLs())
 	}

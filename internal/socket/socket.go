@@ -225,27 +225,29 @@ func (c *Conn) HasUnsent() bool {
 // Flush blocks until the kernel has all data of earlier writes. It fails if the other side accepts
 // no data for the time of limit. It may run concurrently with Write, but not with another Flush.
 func (c *Conn) Flush(limit time.Duration) error {
-	sent := 0 // the bytes that the previous round has written
-	for {
-		// Data stays in unsent until the kernel has it, so that a concurrent Write appends to
-		// unsent and does not overtake it.
-		c.writer.Lock()
-		c.unsent = c.unsent[sent:]
-		if len(c.unsent) == 0 {
-			c.unsent = nil // frees the buffer
-		}
-		rest := c.unsent
-		c.writer.Unlock()
-		if rest == nil {
-			return nil
-		}
-
+	// Data stays in c.unsent until the kernel has it, so that a concurrent Write appends to
+	// c.unsent and does not overtake it.
+	rest := c.dropSent(0)
+	for len(rest) > 0 {
 		// This write may block, so it uses the wrapped connection and does not hold the lock.
-		var err error
-		if sent, err = (deadline.Limits{Write: limit}).Apply(c.Conn).Write(rest); err != nil {
+		sent, err := (deadline.Limits{Write: limit}).Apply(c.Conn).Write(rest)
+		if err != nil {
 			return err
 		}
+		rest = c.dropSent(sent)
 	}
+	return nil
+}
+
+// dropSent removes the first n bytes from c.unsent, and returns the data that is still unsent.
+func (c *Conn) dropSent(n int) []byte {
+	c.writer.Lock()
+	defer c.writer.Unlock()
+	c.unsent = c.unsent[n:]
+	if len(c.unsent) == 0 {
+		c.unsent = nil // frees the buffer
+	}
+	return c.unsent
 }
 
 // CloseWrite shuts down the write side, as that of a *net.TCPConn does.

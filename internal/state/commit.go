@@ -66,26 +66,8 @@ func (s *State) discardPartialEntry() error {
 	// next is the engine key at which the next batch begins, nil if nothing is left to delete.
 	next := mvcc.Revision{Main: s.partialRevision}.EngineKey(false)
 	for next != nil {
-		sn, err := s.eng.Snapshot()
-		if err != nil {
-			return err
-		}
-
-		// Fill one batch with deletes. next remains nil unless revisions are left over.
-		from := next
-		next = nil
-		err = sn.Scan(from, engine.RevisionsEnd, false, func(key, _ []byte) bool {
-			if s.batch.ByteSize() >= s.cfg.BatchBytes {
-				next = bytes.Clone(key)
-				return false
-			}
-			s.batch.Delete(bytes.Clone(key))
-			return true
-		})
-		if cerr := sn.Close(); err == nil {
-			err = cerr
-		}
-		if err != nil {
+		var err error
+		if next, err = s.queueRevisionDeletes(next); err != nil {
 			return err
 		}
 
@@ -100,6 +82,29 @@ func (s *State) discardPartialEntry() error {
 		s.batch.Reset()
 	}
 	return nil
+}
+
+// queueRevisionDeletes fills s.batch with deletes of revisions, beginning at the engine key from.
+// next is the key of the first revision that did not fit into the batch, nil if all did.
+func (s *State) queueRevisionDeletes(from []byte) (next []byte, err error) {
+	sn, err := s.eng.Snapshot()
+	if err != nil {
+		return nil, err
+	}
+
+	scanErr := sn.Scan(from, engine.RevisionsEnd, false, func(key, _ []byte) bool {
+		if s.batch.ByteSize() >= s.cfg.BatchBytes {
+			next = bytes.Clone(key)
+			return false
+		}
+		s.batch.Delete(bytes.Clone(key))
+		return true
+	})
+	closeErr := sn.Close()
+	if scanErr != nil {
+		return nil, scanErr
+	}
+	return next, closeErr
 }
 
 // commitPart commits the revisions that the current entry has created so far, if they have reached

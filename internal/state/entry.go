@@ -211,10 +211,11 @@ func DecodeFrequent(data []byte) *pb.InternalRaftRequest {
 // decodeEntry is DecodeFrequent for data that is not empty. ok is false if protobuf must decode the
 // entry.
 func decodeEntry(b []byte) (req *pb.InternalRaftRequest, ok bool) {
-	// The request is the first field, and may be an empty message. The header follows it.
+	// The request is the first field. The header follows it, and remains in f.rest.
+	const mayBeEmpty = 1<<fieldPut | 1<<fieldDelete | 1<<fieldTxn | 1<<fieldGrant
 	f := fieldReader{rest: b}
-	body, read := f.next(0, 1<<fieldPut|1<<fieldDelete|1<<fieldTxn|1<<fieldGrant)
-	if !read || !body.bytes {
+	body, isCanonical := f.next(0, mayBeEmpty)
+	if !isCanonical || !body.bytes {
 		return nil, false
 	}
 

@@ -89,24 +89,20 @@ func compareHolds(r rangeReader, c *pb.Compare) (bool, error) {
 		return compareKV(c, &kv), nil
 	}
 
-	o := mvcc.RangeOptions{Key: c.GetKey(), End: c.GetRangeEnd(), Limit: comparePageKeys, MaxBytes: comparePageBytes}
+	page := mvcc.RangeOptions{Key: c.GetKey(), End: c.GetRangeEnd(), Limit: comparePageKeys, MaxBytes: comparePageBytes}
 	if !needsValue {
-		o.Cold = mvcc.ColdOmit // do not read values from the engine
+		page.Cold = mvcc.ColdOmit // do not read values from the engine
+	}
+	res, err := r.Range(page)
+	if err != nil {
+		return false, err
+	}
+	if len(res.KVs) == 0 { // the range has no keys
+		return !needsValue && compareKV(c, &mvcc.KeyValue{}), nil
 	}
 
-	for first := true; ; first = false {
-		res, err := r.Range(o)
-		if err != nil {
-			return false, err
-		}
-		if len(res.KVs) == 0 {
-			if !first {
-				return true, nil // the compare held for all keys of the earlier pages
-			}
-			// The range has no keys.
-			return !needsValue && compareKV(c, &mvcc.KeyValue{}), nil
-		}
-
+	// Compare the keys of one page after the other.
+	for len(res.KVs) > 0 {
 		var kv mvcc.KeyValue
 		for _, b := range res.KVs {
 			if kv, err = mvcc.DecodeKeyValue(b); err != nil {
@@ -116,12 +112,16 @@ func compareHolds(r rangeReader, c *pb.Compare) (bool, error) {
 				return false, nil
 			}
 		}
-
 		if !res.More {
-			return true, nil
+			break
 		}
-		o.Key = append(bytes.Clone(kv.Key), 0) // the next page begins after the last key
+
+		page.Key = append(bytes.Clone(kv.Key), 0) // the smallest key after the last one of this page
+		if res, err = r.Range(page); err != nil {
+			return false, err
+		}
 	}
+	return true, nil
 }
 
 // compareKV reports whether a compare holds for one key-value. Invalid compares are treated as in

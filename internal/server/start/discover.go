@@ -222,32 +222,39 @@ func (q srvQuery) findMembers(ctx context.Context, r config.SRVResolver, lg *zap
 }
 
 // nameMembers returns the elements of --initial-cluster, as NAME=URL. groups has the records of
-// each member. This member gets its own name, and the others get numbers. seen has the advertised
-// URLs of this member that the records list.
-func (q srvQuery) nameMembers(groups [][]srvRecord) (members []string, seen map[string]bool) {
-	seen = map[string]bool{}
-	number := 0 // the name of the next other member
+// each member. The local member gets its name from the flags, and the others get numbers as names.
+// listedOwnURLs has the advertised URLs of the local member that the records list.
+func (q srvQuery) nameMembers(groups [][]srvRecord) (members []string, listedOwnURLs map[string]bool) {
+	number := 0
+	nextNumberName := func() string {
+		if strconv.Itoa(number) == q.Name { // skip a number that is the name of the local member
+			number++
+		}
+		name := strconv.Itoa(number)
+		number++
+		return name
+	}
+
+	listedOwnURLs = map[string]bool{}
 	for _, records := range groups {
 		name := q.Name
-		if !slices.ContainsFunc(records, srvRecord.isOwn) {
-			if strconv.Itoa(number) == q.Name { // this member already has the number as its name
-				number++
-			}
-			name = strconv.Itoa(number)
-			number++
+		if isLocal := slices.ContainsFunc(records, srvRecord.isOwn); !isLocal {
+			name = nextNumberName()
 		}
 
 		for _, rec := range records {
-			if rec.isOwn() {
-				if !rec.isAdvertised() {
-					continue // the record has the wrong scheme, which lookUpService has reported
-				}
-				seen[rec.own.String()] = true
+			switch {
+			case rec.isAdvertised():
+				listedOwnURLs[rec.own.String()] = true
+			case rec.isOwn():
+				// The record has the local address with the wrong scheme. lookUpService has
+				// reported this.
+				continue
 			}
 			members = append(members, name+"="+rec.String())
 		}
 	}
-	return members, seen
+	return members, listedOwnURLs
 }
 
 func joinURLs(urls []url.URL) string {
@@ -380,23 +387,24 @@ func (q srvQuery) lookUpService(
 //   - The local member has two records and advertises only one. The others are assumed to do the
 //     same.
 //   - Both records lead to the same port, which can serve only one scheme.
+//
+// In these cases the member keeps its https record if the local member advertises an https URL, and
+// otherwise its http record.
 func groupRecords(secure, plain []srvRecord) [][]srvRecord {
 	usesSecure := slices.ContainsFunc(secure, srvRecord.isAdvertised)
 	usesPlain := slices.ContainsFunc(plain, srvRecord.isAdvertised)
 	members := pairRecords(secure, plain, usesSecure && usesPlain)
 
-	// hasUnusedRecord says that the local member has two records, but advertises only one.
-	hasUnusedRecord := slices.ContainsFunc(members, func(records []srvRecord) bool {
+	localAdvertisesOneOfTwo := slices.ContainsFunc(members, func(records []srvRecord) bool {
 		return len(records) == 2 && records[0].isAdvertised() != records[1].isAdvertised()
 	})
 
-	// In the two cases, a member keeps the record with the scheme of the local member.
 	for i, records := range members {
 		if len(records) != 2 {
 			continue
 		}
-		hasOneURL := hasUnusedRecord || records[0].sharesPort(records[1])
-		if !hasOneURL {
+		keepsOneRecord := localAdvertisesOneOfTwo || records[0].sharesPort(records[1])
+		if !keepsOneRecord {
 			continue
 		}
 		if usesSecure {
@@ -408,15 +416,16 @@ func groupRecords(secure, plain []srvRecord) [][]srvRecord {
 	return members
 }
 
-// pairRecords returns the records of each member: one record, or two with the https record first.
-// usesBoth says that this member advertises a URL of each service.
+// pairRecords finds the https and http records that belong to the same member, which DNS does not
+// say. It returns the records of each member: one record, or two with the https record first.
+// usesBoth says that the local member advertises a URL of each scheme.
 func pairRecords(secure, plain []srvRecord, usesBoth bool) (members [][]srvRecord) {
 	for _, rec := range secure {
 		members = append(members, []srvRecord{rec})
 	}
 
-	// pair gives each member that has only its https record the first unpaired http record that
-	// matches it.
+	// pair looks for an http record for each member that has only its https record. It moves the
+	// first record that matches from unpaired to that member.
 	unpaired := slices.Clone(plain)
 	pair := func(matches func(a, b srvRecord) bool) {
 		for i, records := range members {
@@ -428,23 +437,28 @@ func pairRecords(secure, plain []srvRecord, usesBoth bool) (members [][]srvRecor
 		}
 	}
 
-	// The most reliable criteria come first. A record that is paired is not considered again.
+	// The most reliable criteria come first: two records lead to the same port, or the local member
+	// advertises both.
 	pair(srvRecord.sharesPort)
 	pair(func(a, b srvRecord) bool { return a.isAdvertised() && b.isAdvertised() })
 
-	// Two records of one machine are taken for one member. But if all records are of one machine,
-	// they may be different members, so they are paired only if this member uses both schemes.
+	// If the cluster spans several machines, two records of one machine are taken for one member.
+	// If the whole cluster runs on one machine, they may be two members. They are then paired only
+	// if the local member has two URLs too.
 	all := slices.Concat(secure, plain)
 	onOtherMachine := func(rec srvRecord) bool { return !rec.sharesMachine(all[0]) }
 	if usesBoth || slices.ContainsFunc(all, onOtherMachine) {
 		pair(srvRecord.sharesMachine)
 	}
 
-	// Each scheme may have a network of its own. Then the order of the hosts pairs the records.
+	// Each scheme may have a network of its own, so that the records of a member share no address.
+	// The remaining records are then paired in their order: the first https record with the first
+	// http record, and so on.
 	if usesBoth && len(secure) == len(plain) {
 		pair(func(_, _ srvRecord) bool { return true })
 	}
 
+	// Each remaining http record is a member of its own.
 	for _, rec := range unpaired {
 		members = append(members, []srvRecord{rec})
 	}

@@ -334,8 +334,8 @@ type PeerListener struct {
 // have to wait for them. This saves time in tests that start many members.
 //
 // Other members cannot know the address in three cases: the member listens at the default address,
-// it listens at a port that the system has chosen, or its peer URLs in the flags all point to ports
-// of this machine at which it does not listen.
+// it listens at a port that the system has chosen, or its peer URLs in the flags are all loopback
+// ports at which it does not listen.
 func mayBeCalled(cfg *config.Config, self membership.Member) bool {
 	defaults := config.Default().ListenPeerURLs
 	if slices.Equal(types.URLs(cfg.ListenPeerURLs).StringSlice(), types.URLs(defaults).StringSlice()) {
@@ -353,14 +353,16 @@ func mayBeCalled(cfg *config.Config, self membership.Member) bool {
 	if cfg.InitialClusterOmitted {
 		return true // the peer URLs of self may be defaults, which do not say where other members reach it
 	}
-	return slices.ContainsFunc(self.PeerURLs, func(text string) bool {
+	for _, text := range self.PeerURLs {
 		u, err := url.Parse(text)
 		if err != nil {
 			return true
 		}
-		isUnusedLocalPort := config.IsLoopback(u.Hostname()) && !listenPorts[u.Port()]
-		return !isUnusedLocalPort
-	})
+		if !config.IsLoopback(u.Hostname()) || listenPorts[u.Port()] {
+			return true // calls to this URL may arrive at this member
+		}
+	}
+	return false // all peer URLs are loopback ports at which this member does not listen
 }
 
 // checkCallers listens briefly at the peer URLs, before this member founds a cluster of one member.

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"slices"
 	"syscall"
 	"time"
 
@@ -212,43 +213,41 @@ func (f *forcing) makeSoleMember(c consensus.Config) (consensus.Config, error) {
 	}
 
 	// After a crash, the commit index in the log can be lower than the applied index.
-	commit := max(c.HardState.GetCommit(), c.Applied)
-	if logEnd := max(c.PrevEntry.Index, consensus.LastIndex(c.Entries)); logEnd < commit {
+	knownCommit := max(c.HardState.GetCommit(), c.Applied)
+	if logEnd := max(c.PrevEntry.Index, consensus.LastIndex(c.Entries)); logEnd < knownCommit {
 		return c, fmt.Errorf("%w: the raft log ends at index %d, but up to %d was committed: it has lost its end; "+
-			"restore the member from a backup", datadir.ErrMismatch, logEnd, commit)
+			"restore the member from a backup", datadir.ErrMismatch, logEnd, knownCommit)
 	}
 
-	// c.Entries[:kept] stay as they are, and end at the index lastKept. countKept may advance
-	// commit, and applies the membership changes in these entries to replayed.
-	commitBefore := commit
+	// Find the entries that stay as they are: c.Entries[:kept], which end at the index lastKept.
+	// countKept applies their membership changes to replayed. It also raises commit if this member
+	// was the only voter, which commits entries by writing them.
+	commit := knownCommit
 	kept, err := replayed.countKept(c.Entries, c.Applied, &commit)
 	if err != nil {
 		return c, err
 	}
 	lastKept := max(commit, consensus.LastIndex(c.Entries[:kept]))
 
-	highestTerm := max(c.HardState.GetTerm(), c.PrevEntry.Term)
-	for _, e := range c.Entries {
-		highestTerm = max(highestTerm, e.GetTerm())
-	}
-	newTerm := highestTerm + 1
-
-	// forced has the entries to write in the new term. It begins with copies of the entries after
-	// lastKept, of which renumberEntries discards some. The membership changes follow below.
-	forced, err := replayed.renumberEntries(c.Entries[kept:], lastKept, newTerm)
+	// The entries after lastKept are written again in a new term, except those that
+	// renumberEntries discards.
+	newTerm := highestLoggedTerm(c) + 1
+	rewritten, err := replayed.renumberEntries(c.Entries[kept:], lastKept, newTerm)
 	if err != nil {
 		return c, err
 	}
-	if discarded := len(c.Entries) - kept - len(forced); discarded > 0 {
+	if discarded := len(c.Entries[kept:]) - len(rewritten); discarded > 0 {
 		f.Logger.Info("discarding uncommitted WAL entries", zap.Uint64("entry-index", lastKept+1),
 			zap.Uint64("commit-index-from-wal", commit), zap.Int("number-of-discarded-entries", discarded))
 	}
 
-	changes, dropped, err := f.confChangeEntries(replayed, lastKept+uint64(len(forced)), newTerm)
+	// The membership changes that make this member the only one follow the rewritten entries.
+	lastRewritten := lastKept + uint64(len(rewritten))
+	changes, dropped, err := f.confChangeEntries(replayed, lastRewritten, newTerm)
 	if err != nil {
 		return c, err
 	}
-	forced = append(forced, changes...)
+	forced := slices.Concat(rewritten, changes)
 
 	// Consensus must not write the initial members of the old cluster again.
 	c.Bootstrap = nil
@@ -263,9 +262,18 @@ func (f *forcing) makeSoleMember(c consensus.Config) (consensus.Config, error) {
 	}
 
 	f.Logger.Info("forcing restart member", zap.Stringer("cluster-id", types.ID(f.ClusterID)),
-		zap.Stringer("local-member-id", types.ID(f.MemberID)), zap.Uint64("wal-commit-index", commitBefore),
+		zap.Stringer("local-member-id", types.ID(f.MemberID)), zap.Uint64("wal-commit-index", knownCommit),
 		zap.Uint64("commit-index", c.HardState.GetCommit()), zap.Stringers("dropped-members", memberIDs(dropped)))
 	return c, nil
+}
+
+// highestLoggedTerm returns the highest term in the hard state and in the entries of a log.
+func highestLoggedTerm(c consensus.Config) uint64 {
+	term := max(c.HardState.GetTerm(), c.PrevEntry.Term)
+	for _, e := range c.Entries {
+		term = max(term, e.GetTerm())
+	}
+	return term
 }
 
 func memberIDs(ids []uint64) []types.ID {

@@ -115,77 +115,104 @@ func (g *gathering) save(next Candidate) error {
 }
 
 // run asks the other machines for their states until the cluster is founded or found, and returns
-// its initial members. Each round takes one Candidate.Step, writes the new state to the disk, and
-// then does what the Outlook of that step says: it joins a running cluster, or waits.
+// its initial members. In each round it computes the next state of this machine, and writes that
+// state to the disk. Then it founds a cluster, joins a running one, or waits.
 func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 	// interval is the pause between two rounds. It grows to joinInterval once this machine waits
 	// for a running cluster or for the restore of a backup.
 	interval := askInterval
 	for {
-		// Collect the input of the step: the answers of the other machines, and the callers. These
-		// are members of a running cluster that have tried to connect to this machine.
-		var v View
-		var failures map[string]error
-		v.Join, v.Varies = g.Config.JoinAddresses(ctx, g.Resolver)
-		asked := g.candidate.Addresses(v.Join)
-		v.Answers, failures = g.askMachines(ctx, asked)
-		next := g.candidate
-		next.Callers, v.Listening = g.calls.drain(next.Callers, v.Answers)
-
-		next, outlook := next.Step(v, newToken)
-		if err := ctx.Err(); err != nil { // the answers are incomplete
+		plan, err := g.planRound(ctx)
+		if err != nil {
 			return config.InitialCluster{}, err
 		}
-
-		// A new cluster must not take the place of one that has a backup. If there is a backup, or
-		// the check fails, the step is discarded: next is reset to the current state.
-		if isReadyToFound := len(outlook.Founders) > 0; isReadyToFound {
-			hasBackup, err := g.HasBackup(ctx)
-			switch {
-			case err != nil:
-				next = g.candidate
-				outlook = Outlook{Wait: "the backup, which can have the data of an earlier cluster: " + err.Error()}
-			case hasBackup:
-				next = g.candidate
-				outlook = Outlook{Wait: g.explainBackup(outlook.Founders)}
-				interval = joinInterval
-			}
+		if plan.awaitsRestore {
+			interval = joinInterval
 		}
 
 		// The state must be durable before this machine acts on it.
-		if err := g.save(next); err != nil {
+		if err := g.save(plan.next); err != nil {
 			return config.InitialCluster{}, err
 		}
 
-		if next.Committed {
-			g.Logger.Info("founding a cluster", zap.Any("members", next.Proposal.Founders),
-				zap.String("initial-cluster-token", next.Proposal.Token))
-			return g.resumeGathered(next)
+		if plan.next.Committed {
+			g.Logger.Info("founding a cluster", zap.Any("members", plan.next.Proposal.Founders),
+				zap.String("initial-cluster-token", plan.next.Proposal.Token))
+			return g.resumeGathered(plan.next)
 		}
 
-		var cause error // the error behind the reason to wait, if there is one
-		if outlook.Join != "" {
-			// A member of a running cluster is at the address outlook.Join.
-			found, wait, err := g.joinRunning(ctx, outlook.Join, v)
+		var wait string                                  // the reason to wait
+		var cause error                                  // the error behind that reason, if there is one
+		if address := plan.outlook.Join; address != "" { // a member of a running cluster is at address
+			var found config.InitialCluster
+			found, wait, err = g.joinRunning(ctx, address, plan.view)
 			if hasJoined := wait == ""; err != nil || hasJoined {
 				return found, err
 			}
-			outlook.Wait, interval = wait, joinInterval
+			interval = joinInterval
 		} else {
-			outlook.Wait, cause = explainFailures(outlook.Wait, failures)
+			wait, cause = explainFailures(plan.outlook.Wait, plan.failures)
 		}
 
-		// A caller that is new in this round is asked only in the next one. Until then the reason
-		// to wait may be wrong, so it is not logged.
-		isNewCaller := func(c Caller) bool { return !slices.Contains(asked, c.URL) }
-		if !slices.ContainsFunc(next.Callers, isNewCaller) {
-			g.logWait(outlook.Wait, cause)
+		// A member that has called for the first time in this round is asked only in the next one.
+		// Until then the reason to wait may be wrong, so it is not logged.
+		isNewCaller := func(c Caller) bool { return !slices.Contains(plan.asked, c.URL) }
+		if !slices.ContainsFunc(plan.next.Callers, isNewCaller) {
+			g.logWait(wait, cause)
 		}
 
 		if err := sleep(ctx, interval); err != nil {
 			return config.InitialCluster{}, err
 		}
 	}
+}
+
+// roundPlan is what one round of gathering.run has learned from the other machines and decided.
+type roundPlan struct {
+	asked    []string         // the addresses of the machines that were asked
+	failures map[string]error // the errors of the machines that have not answered, by address
+	view     View             // the input of Candidate.Step
+
+	next    Candidate // the next state of this machine, which is not saved yet
+	outlook Outlook   // what this machine does after it has saved next
+
+	// awaitsRestore says that the machines could found a cluster, but an earlier one has a backup.
+	awaitsRestore bool
+}
+
+// planRound asks the other machines for their states, and computes the next state of this machine
+// with Candidate.Step. It does not save that state. The error is that of ctx.
+func (g *gathering) planRound(ctx context.Context) (plan roundPlan, err error) {
+	plan.view.Join, plan.view.Varies = g.Config.JoinAddresses(ctx, g.Resolver)
+	plan.asked = g.candidate.Addresses(plan.view.Join)
+	plan.view.Answers, plan.failures = g.askMachines(ctx, plan.asked)
+
+	// Callers are members of a running cluster that have tried to connect to this machine.
+	current := g.candidate
+	current.Callers, plan.view.Listening = g.calls.drain(current.Callers, plan.view.Answers)
+
+	plan.next, plan.outlook = current.Step(plan.view, newToken)
+	if err := ctx.Err(); err != nil { // the answers are incomplete
+		return roundPlan{}, err
+	}
+	founders := plan.outlook.Founders
+	if len(founders) == 0 { // the machines are not ready to found a cluster
+		return plan, nil
+	}
+
+	// A new cluster must not take the place of one that has a backup. If there is a backup, or the
+	// check fails, this machine keeps its state and waits.
+	hasBackup, err := g.HasBackup(ctx)
+	switch {
+	case err != nil:
+		plan.next = g.candidate
+		plan.outlook = Outlook{Wait: "the backup, which can have the data of an earlier cluster: " + err.Error()}
+	case hasBackup:
+		plan.next = g.candidate
+		plan.outlook = Outlook{Wait: g.explainBackup(founders)}
+		plan.awaitsRestore = true
+	}
+	return plan, nil
 }
 
 // resumeGathered applies the outcome of a search by --join to s.Config: it sets the name and the
@@ -351,7 +378,10 @@ func (g *gathering) takePlace(
 
 	g.Logger.Info("joining a cluster", zap.Stringer("cluster-id", types.ID(running.id)),
 		zap.String("member", running.url), zap.String("peer-url", own))
-	_, err = g.resumeGathered(next) // sets the name and the advertised URLs in g.Config
+
+	// resumeGathered sets the final name and the advertised URLs in g.Config. It returns no members
+	// for a machine that joins, so they come from the running cluster.
+	_, err = g.resumeGathered(next)
 	running.members[i].Name = g.Config.Name
 	return config.InitialCluster{Members: running.members, Self: running.members[i]}, "", err
 }
@@ -428,21 +458,17 @@ func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own
 		return running.url + " to add this machine"
 	}
 
-	// The cluster has not added this machine. The rest of the function looks for probable causes,
-	// and replaces or extends wait with advice for the operator.
+	// The cluster has not added this machine. Find the most useful advice for the operator.
 	wait = fmt.Sprintf("%s to add it: %v", running.url, err)
 	if _, failed := errors.AsType[peers.CallBackError](err); failed {
 		// This machine has failed the check of its peer URL. No change of the cluster would help.
 		return wait
 	}
 	if errors.Is(err, peers.ErrJoinNeedsAdmin) {
-		// Older versions reveal only by this error that the cluster has users.
+		// The commands in the advice depend on whether the cluster has users. Older versions reveal
+		// that only by this error.
 		running.hasUsers = true
-		contact := running.contact(0) // 0 excludes no member
-		add := contact.Command(g.Config, "ctl", "member", "add", g.Config.Name, "--learner", "--peer-urls="+own)
-		wait = fmt.Sprintf("an administrator to add it, because %v: run %s. If it fails with \"unhealthy cluster\", "+
-			"repeat it after five seconds. If it fails with \"too many learner members\", first follow the log of the "+
-			"machine that was added before", err, add)
+		wait = g.explainAdminNeeded(running, own, err)
 	}
 
 	// A voter that does not answer may be lost, and this machine may be meant to replace it.
@@ -452,24 +478,43 @@ func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own
 			lost.Label(), g.replaceCommand(running, *lost, own))
 	}
 
-	// The cluster may have refused because it has enough learners. A learner can postpone its
-	// promotion until another machine wants to join. So each learner gets the request too, which
-	// tells it that this machine waits.
+	// The cluster may have refused because it has enough learners. This machine then waits for
+	// their promotion, and that reason replaces the advice above. A learner can postpone its
+	// promotion until another machine wants to join, so each learner gets the request to join too.
+	for _, learner := range learnersAhead(running.members, lost) {
+		_ = client.Join(ctx, learner.PeerURLs, own) // the next attempt shows whether it has helped
+		wait = fmt.Sprintf("its turn to join, after %s. If that is lost, run %s", describeMember(learner),
+			running.contact(learner.ID).Command(g.Config, "ctl", "member", "remove", types.ID(learner.ID).String()))
+	}
+	return wait
+}
+
+// explainAdminNeeded says how an administrator adds this machine, which has the peer URL own.
+// refusal is the error with which the cluster has refused the machine's own request.
+func (g *gathering) explainAdminNeeded(running runningCluster, own string, refusal error) string {
+	contact := running.contact(0) // 0 excludes no member
+	add := contact.Command(g.Config, "ctl", "member", "add", g.Config.Name, "--learner", "--peer-urls="+own)
+	return fmt.Sprintf("an administrator to add it, because %v: run %s. If it fails with \"unhealthy cluster\", "+
+		"repeat it after five seconds. If it fails with \"too many learner members\", first follow the log of the "+
+		"machine that was added before", refusal, add)
+}
+
+// learnersAhead returns the learners for whose promotion a joining machine may have to wait. lost
+// is a voter that does not answer, or nil.
+//
+// While lost is being replaced, a learner that has never run only reserves its place. That learner
+// is left out, because `dolmen cluster replace` removes it if necessary.
+func learnersAhead(members []membership.Member, lost *membership.Member) (learners []membership.Member) {
 	isReplacing := lost != nil && lost.IsBeingReplaced()
-	for _, m := range running.members {
+	for _, m := range members {
 		if !m.IsLearner {
 			continue
 		}
-		if isReplacing && !m.HasRun() {
-			// This learner only reserves the place of the lost member. The replace command above
-			// removes it if necessary, so this machine does not have to wait for it.
-			continue
+		if onlyReservesPlace := isReplacing && !m.HasRun(); !onlyReservesPlace {
+			learners = append(learners, m)
 		}
-		_ = client.Join(ctx, m.PeerURLs, own) // the next attempt shows whether it has helped
-		wait = fmt.Sprintf("its turn to join, after %s. If that is lost, run %s", describeMember(m),
-			running.contact(m.ID).Command(g.Config, "ctl", "member", "remove", types.ID(m.ID).String()))
 	}
-	return wait
+	return learners
 }
 
 func newToken() string {

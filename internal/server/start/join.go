@@ -142,31 +142,12 @@ func (s Starter) matchMembers(
 			running.url, len(running.members), len(flags.Members), running.describeDifference(flags))
 	}
 
-	// onlyRunning and onlyInFlags have the members that have no match in the other list yet.
-	onlyRunning, onlyInFlags := slices.Clone(running.members), slices.Clone(flags.Members)
-	resolverErrs := map[uint64]error{} // the last error for each ID in onlyRunning
-
-	// removeMatches removes each pair of members with the same peer URLs from the two lists. It
-	// sets self when it finds this member.
-	removeMatches := func(ctx context.Context) {
-		var unmatched []membership.Member
-		for _, m := range onlyRunning {
-			at := slices.IndexFunc(onlyInFlags, func(listed membership.Member) bool {
-				same, err := netutil.URLStringsEqual(ctx, s.Logger, sortedURLs(m.PeerURLs), listed.PeerURLs)
-				resolverErrs[m.ID] = err
-				return same
-			})
-			if at < 0 {
-				unmatched = append(unmatched, m)
-				continue
-			}
-
-			if onlyInFlags[at].Name == flags.Self.Name {
-				self = m
-			}
-			onlyInFlags = slices.Delete(onlyInFlags, at, at+1)
-		}
-		onlyRunning = unmatched
+	match := memberMatch{
+		logger:       s.Logger,
+		selfName:     flags.Self.Name,
+		onlyRunning:  slices.Clone(running.members),
+		onlyInFlags:  slices.Clone(flags.Members),
+		resolverErrs: map[uint64]error{},
 	}
 
 	// The first pass compares the URLs as text, and the second one resolves host names. So the name
@@ -174,16 +155,17 @@ func (s Starter) matchMembers(
 	// different URLs for that member.
 	ended, cancel := context.WithCancel(ctx)
 	cancel() // with an ended context, URLStringsEqual asks no resolver
-	removeMatches(ended)
+	match.removePairs(ended)
 	resolving, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()
-	removeMatches(resolving)
+	match.removePairs(resolving)
 
-	if len(onlyRunning) > 0 {
-		m := onlyRunning[0]
+	self = match.self
+	if len(match.onlyRunning) > 0 {
+		m := match.onlyRunning[0]
 		return self,
 			fmt.Errorf("unmatched member while checking PeerURLs: no match found for existing member (%s, %v), "+
-				"last resolver error (%v), as %s tells: %s", types.ID(m.ID), m.PeerURLs, resolverErrs[m.ID],
+				"last resolver error (%v), as %s tells: %s", types.ID(m.ID), m.PeerURLs, match.resolverErrs[m.ID],
 				running.url, running.describeDifference(flags))
 	}
 	if self.ID == 0 { // this member was in none of the pairs
@@ -192,6 +174,44 @@ func (s Starter) matchMembers(
 				running.url, flags.Self.Name, strings.Join(flags.Self.PeerURLs, ","), running.describeDifference(flags))
 	}
 	return self, nil
+}
+
+// memberMatch pairs the members of a running cluster with those of --initial-cluster.
+type memberMatch struct {
+	logger   *zap.Logger
+	selfName string // the name of this member in --initial-cluster
+
+	// onlyRunning and onlyInFlags have the members that have no match in the other list yet.
+	onlyRunning, onlyInFlags []membership.Member
+
+	// resolverErrs has the error of the last comparison for each member in onlyRunning, by ID.
+	resolverErrs map[uint64]error
+
+	// self is this member as the running cluster knows it. It is zero until this member is paired.
+	self membership.Member
+}
+
+// removePairs removes each pair of members with the same peer URLs from the two lists, and sets
+// mm.self if one pair is this member. It resolves host names until ctx ends.
+func (mm *memberMatch) removePairs(ctx context.Context) {
+	var unmatched []membership.Member
+	for _, m := range mm.onlyRunning {
+		at := slices.IndexFunc(mm.onlyInFlags, func(listed membership.Member) bool {
+			same, err := netutil.URLStringsEqual(ctx, mm.logger, sortedURLs(m.PeerURLs), listed.PeerURLs)
+			mm.resolverErrs[m.ID] = err
+			return same
+		})
+		if at < 0 {
+			unmatched = append(unmatched, m)
+			continue
+		}
+
+		if mm.onlyInFlags[at].Name == mm.selfName {
+			mm.self = m
+		}
+		mm.onlyInFlags = slices.Delete(mm.onlyInFlags, at, at+1)
+	}
+	mm.onlyRunning = unmatched
 }
 
 func sortedURLs(urls []string) []string {
@@ -387,11 +407,15 @@ func (s Starter) CheckRestartFlags(id uint64, v *membership.View) error {
 	if slices.Equal(advertised, types.URLs(config.Default().AdvertisePeerURLs).StringSlice()) {
 		return nil
 	}
-	// A member that has found its cluster by --join takes its URL from that time, and not from the
-	// flag. A later "member update" is no mistake of the operator.
+	// If --join has found the cluster, the advertised URL is the one that the search has stored in
+	// c.Place. It does not come from the flag, so a later "member update" needs no warning.
 	if len(s.Config.Join) > 0 {
-		if c, err := ReadCandidate(s.Disk.FileSystem(), s.memberDir()); err != nil || c.Place.URL != "" {
+		c, err := ReadCandidate(s.Disk.FileSystem(), s.memberDir())
+		if err != nil {
 			return err
+		}
+		if hasStoredURL := c.Place.URL != ""; hasStoredURL {
+			return nil
 		}
 	}
 	s.Logger.Warn(

@@ -93,26 +93,27 @@ func (m *replayedMembership) countKept(entries []*raftpb.Entry, applied uint64, 
 	return n, nil
 }
 
-// renumberEntries returns copies of the entries that countKept has not counted, with a new term and
-// with indexes after last. It leaves out removals of this member and entries without content. The
-// remaining entries close the gaps. It also applies the membership changes among them to m.
+// renumberEntries returns copies of the requests and membership changes among the entries, with the
+// given term and with consecutive indexes after last. It leaves out empty entries and removals of
+// this member. It also applies the copied membership changes to m.
 func (m *replayedMembership) renumberEntries(
 	entries []*raftpb.Entry, last, term uint64,
 ) (renumbered []*raftpb.Entry, err error) {
 	for _, e := range entries {
-		switch {
-		case e.GetType() == raftpb.EntryNormal && len(e.GetData()) > 0: // copied below
-		case e.GetType() == raftpb.EntryConfChange && !m.removesSelf(e):
+		isRequest := e.GetType() == raftpb.EntryNormal && len(e.GetData()) > 0
+		isKeptChange := e.GetType() == raftpb.EntryConfChange && !m.removesSelf(e)
+		if !isRequest && !isKeptChange {
+			continue
+		}
+
+		if isKeptChange {
 			if err := m.replayChange(e); err != nil {
 				return nil, err
 			}
-		default:
-			continue // left out
 		}
-
-		last++
+		index := last + 1 + uint64(len(renumbered))
 		renumbered = append(renumbered,
-			&raftpb.Entry{Type: e.GetType().Enum(), Term: &term, Index: new(last), Data: e.GetData()})
+			&raftpb.Entry{Type: e.GetType().Enum(), Term: &term, Index: &index, Data: e.GetData()})
 	}
 	return renumbered, nil
 }
@@ -178,8 +179,9 @@ func LoggedMembers(
 }
 
 // CommittedRemovals returns the members whose removal is committed in the raft log of a starting
-// member, but not applied to the state yet. The member must refuse their messages from the start:
-// if --force-new-cluster has removed them, they may still run and have other entries in their log.
+// member, even if the state has not applied it yet. The starting member must refuse their messages
+// at once: if --force-new-cluster has removed them, they may still run and have other entries in
+// their logs.
 func CommittedRemovals(
 	eng engine.Engine, maxLearners int, self uint64, c consensus.Config,
 ) (removed []uint64, err error) {
@@ -200,7 +202,8 @@ func CommittedRemovals(
 		}
 		cc := &raftpb.ConfChange{}
 		if proto.Unmarshal(e.GetData(), cc) != nil {
-			// replayRange has decoded all changes after c.Applied, so this one is applied already.
+			// replayRange would have failed if this entry were after c.Applied. So the entry is
+			// applied, and the state already has any removal in it.
 			continue
 		}
 		if cc.GetType() == raftpb.ConfChangeRemoveNode && replayed.table.CurrentView().Removed(cc.GetNodeId()) {

@@ -322,34 +322,38 @@ var errCheckPanicked = errors.New("auth: the password could not be checked becau
 // errCheckPanicked; the context's.
 func (s *sharedChecks) do(ctx context.Context, id checkID, f func() error) (shared bool, err error) {
 	s.mu.Lock()
-	other := s.running[id]
-	if other == nil {
-		own := &check{done: make(chan struct{}), err: errCheckPanicked} // the error stays if f panics
-		if s.running == nil {
-			s.running = make(map[checkID]*check)
-		}
-		s.running[id] = own
-		s.mu.Unlock()
-
-		defer func() {
-			s.mu.Lock()
-			delete(s.running, id)
+	if other := s.running[id]; other != nil {
+		if s.waiting >= maxSharing {
 			s.mu.Unlock()
-			close(own.done)
-		}()
-
-		own.err = f()
-		return false, own.err
-	}
-
-	// Another caller runs the same check. Wait for its result.
-	if s.waiting >= maxSharing {
+			return false, ErrTooManyChecks
+		}
+		s.waiting++
 		s.mu.Unlock()
-		return false, ErrTooManyChecks
+		return s.awaitResult(ctx, other)
 	}
-	s.waiting++
+
+	// Register this call's check, so that later callers with the same ID wait for it.
+	own := &check{done: make(chan struct{}), err: errCheckPanicked} // the error stays if f panics
+	if s.running == nil {
+		s.running = make(map[checkID]*check)
+	}
+	s.running[id] = own
 	s.mu.Unlock()
 
+	defer func() {
+		s.mu.Lock()
+		delete(s.running, id)
+		s.mu.Unlock()
+		close(own.done)
+	}()
+
+	own.err = f()
+	return false, own.err
+}
+
+// awaitResult waits until another caller's check or ctx ends, and returns the results of do. The
+// caller has incremented s.waiting, and awaitResult decrements it.
+func (s *sharedChecks) awaitResult(ctx context.Context, other *check) (shared bool, err error) {
 	defer func() {
 		s.mu.Lock()
 		s.waiting--

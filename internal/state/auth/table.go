@@ -130,13 +130,13 @@ func (t *Table) UserAdd(b *engine.Batch, name, password string, noPassword bool)
 		return ErrUserExists
 	}
 
-	// The two revisions distinguish this user's tokens from those of a deleted user with the same
-	// name. t.commit below raises the revision by 1, so the user exists from revision + 1 on.
+	// A deleted user may have had the same name. earlierDeletion and credentialsRevision let
+	// View.WasDeleted and View.CheckToken recognize the tokens of that user.
 	u := &user{
 		name:                name,
 		noPassword:          noPassword,
 		earlierDeletion:     t.view.lastDeletion,
-		credentialsRevision: t.view.revision + 1,
+		credentialsRevision: t.view.revision + 1, // t.commit raises the revision to this value
 	}
 	if err := u.setPassword(password); err != nil {
 		return err
@@ -362,14 +362,14 @@ func (t *Table) RoleGrantPermission(b *engine.Batch, name string, p *Permission)
 	return t.updateRole(b, name, func(r *role) error {
 		r.permissions = slices.Clone(r.permissions)
 
-		// A role can have several permissions with the same key and different ends. As in etcd,
-		// only the first of them can be replaced. Otherwise p is added, even if a later one has the
-		// same range.
+		// A role can have several permissions with the same key and different ends. As in etcd, p
+		// is compared only with the first of them, which is at i. If a later one has the range of
+		// p, the role gets a second permission for that range.
 		i := sort.Search(len(r.permissions), func(i int) bool {
 			return bytes.Compare(r.permissions[i].Key, p.Key) >= 0
 		})
-		if i < len(r.permissions) && bytes.Equal(r.permissions[i].Key, p.Key) &&
-			bytes.Equal(r.permissions[i].End, p.End) {
+		hasKey := i < len(r.permissions) && bytes.Equal(r.permissions[i].Key, p.Key)
+		if hasKey && bytes.Equal(r.permissions[i].End, p.End) {
 			r.permissions[i].Access = p.Access
 			return nil
 		}

@@ -75,9 +75,9 @@ func (a *KeepAlives) Add(id int64, now time.Time) (full bool) {
 		a.insert(l, now.Add(left/2))
 	}
 
-	// The limit on leases applies only to a keep-alive that adds a lease, because a repeated one
-	// takes no memory. So repetitions do not keep the caller from reading on in the stream, where
-	// the next keep-alive may be for a lease that is about to expire.
+	// The caller stops reading the stream while the queue is full, although the next keep-alive may
+	// be for a lease that is about to expire. A repeated keep-alive takes no memory, so only the
+	// first one of a lease is checked against the limit on leases.
 	tooManyLeases := isFirst && len(a.waiting) >= maxWaitingKeepAlives
 	tooManyRepeats := l.queued >= maxWaitingKeepAlives
 	a.full = tooManyLeases || tooManyRepeats
@@ -129,24 +129,28 @@ func (a *KeepAlives) leaseEntry(id int64, now time.Time) *streamLease {
 // so that the caller can read the next keep-alive of the stream. It may be for a lease that is
 // about to expire.
 func (a *KeepAlives) Take(now time.Time, delay func() time.Duration) (due []KeepAlive, wait time.Duration) {
+	// askRate calls delay until the client's rate is exhausted. From then on, the same delay holds
+	// for all further leases.
+	var rateDelay time.Duration
+	askRate := func() time.Duration {
+		if rateDelay == 0 {
+			rateDelay = delay()
+		}
+		return rateDelay
+	}
+
 	wait = NothingWaits
-	rateDelay := time.Duration(0) // the last result of delay; above 0 once the rate is exhausted
 	kept := a.waiting[:0]
 	for _, l := range a.waiting {
-		// left is how long this lease still has to wait. After Retry, it waits until retryAt.
-		left := l.retryAt.Sub(now)
-		awaitsRetry := left > 0
-
-		// Otherwise the lease waits until the client's rate allows a keep-alive, but not beyond its
-		// due time. A full queue does not wait for the rate.
-		untilDue := l.due.Sub(now)
-		canWaitForRate := untilDue > 0 && !a.full
-		if !awaitsRetry && canWaitForRate {
-			// Once the rate is exhausted, the same delay holds for all further leases.
-			if rateDelay == 0 {
-				rateDelay = delay()
-			}
-			left = min(untilDue, rateDelay)
+		var left time.Duration // how long this lease still has to wait
+		untilRetry, untilDue := l.retryAt.Sub(now), l.due.Sub(now)
+		switch {
+		case untilRetry > 0: // Retry has postponed the lease
+			left = untilRetry
+		case untilDue <= 0, a.full:
+			// The lease is renewed now, without regard to the rate.
+		default: // the lease waits until the rate allows a keep-alive, but not beyond its due time
+			left = min(untilDue, askRate())
 		}
 
 		if left > 0 {
