@@ -141,9 +141,10 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 			return g.resumeGathered(plan.next)
 		}
 
-		var wait string                                  // the reason to wait
-		var cause error                                  // the error behind that reason, if there is one
-		if address := plan.outlook.Join; address != "" { // a member of a running cluster is at address
+		var wait string // the reason to wait
+		var cause error // the error behind that reason, if there is one
+		if address := plan.outlook.Join; address != "" {
+			// A member of a running cluster is at this address.
 			var found config.InitialCluster
 			found, wait, err = g.joinRunning(ctx, address, plan.view)
 			if hasJoined := wait == ""; err != nil || hasJoined {
