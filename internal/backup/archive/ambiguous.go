@@ -167,46 +167,62 @@ func (c *Catalog) planByClocks(until Until, choice Choice, w when.When) (*Plan, 
 		return c.plan(until, choice, w) // a revision or an index does not depend on clocks
 	}
 
-	var candidates []Candidate
-	var missing []error // an error for each clock by which the state cannot be restored
-	for _, clock := range []struct {
-		chosen chosenClock
-		name   string
-	}{{mostAhead, "the clock that was most ahead"}, {mostBehind, "the clock that was most behind"}} {
-		p, err := c.planBy(clock.chosen, until, choice, w)
-		if errors.As(err, new(*MissingError)) {
-			missing = append(missing, err)
-
-			// The other clock may still have a plan. The user then needs an alternative for this
-			// clock, which is the nearest earlier state.
-			nearest := choice
-			nearest.AllowMissing = true
-			if p, err = c.planBy(clock.chosen, until, nearest, w); errors.As(err, new(*MissingError)) {
-				continue // by this clock, the archive began later
-			}
-		}
-
-		if err != nil {
-			return nil, err
-		}
-		candidates = append(candidates,
-			Candidate{Clock: clock.name, Plan: p, Cluster: p.Cluster, Line: p.Line, Last: p.lastBefore()})
+	ahead, err := c.planNearestBy(mostAhead, until, choice, w)
+	if err != nil {
+		return nil, err
 	}
-
-	if len(missing) == 2 {
-		return nil, missing[0] // the state is missing by both clocks
+	behind, err := c.planNearestBy(mostBehind, until, choice, w)
+	if err != nil {
+		return nil, err
+	}
+	if ahead.missing != nil && behind.missing != nil {
+		return nil, ahead.missing
 	}
 
 	// The time is not ambiguous if both clocks have a plan and the plans agree.
-	if len(candidates) == 2 {
-		ahead, behind := candidates[0].Plan, candidates[1].Plan
-		if ahead.Line == behind.Line && ahead.Until == behind.Until {
-			return behind, nil
-		}
+	bothHavePlans := ahead.plan != nil && behind.plan != nil
+	if bothHavePlans && ahead.plan.Line == behind.plan.Line && ahead.plan.Until == behind.plan.Until {
+		return behind.plan, nil
 	}
 
 	// The plans differ, or the time is before the archive by one of the two clocks.
+	candidates := appendCandidate(nil, ahead.plan, "the clock that was most ahead")
+	candidates = appendCandidate(candidates, behind.plan, "the clock that was most behind")
 	return nil, &AmbiguousError{Candidates: candidates, text: c.explainClocks(candidates, w)}
+}
+
+// clockPlan is the result of planning for a time by one of the clocks that contradicted each other.
+type clockPlan struct {
+	// missing is a MissingError if the wanted state cannot be restored, and otherwise nil.
+	missing error
+
+	// plan leads to the wanted state, or to the nearest earlier one if the wanted state is missing.
+	// It is nil if the archive has no earlier state either.
+	plan *Plan
+}
+
+// planNearestBy is like planBy, but a missing state is no error. It then plans for the nearest
+// earlier state, which the user can choose as an alternative to the state by the other clock.
+func (c *Catalog) planNearestBy(clock chosenClock, until Until, choice Choice, w when.When) (clockPlan, error) {
+	p, err := c.planBy(clock, until, choice, w)
+	if !errors.As(err, new(*MissingError)) {
+		return clockPlan{plan: p}, err
+	}
+
+	choice.AllowMissing = true
+	nearest, nearestErr := c.planBy(clock, until, choice, w)
+	if errors.As(nearestErr, new(*MissingError)) {
+		return clockPlan{missing: err}, nil // by this clock, the archive began later
+	}
+	return clockPlan{missing: err, plan: nearest}, nearestErr
+}
+
+// appendCandidate appends a candidate for the plan of a clock, unless the plan is nil.
+func appendCandidate(candidates []Candidate, p *Plan, clock string) []Candidate {
+	if p == nil {
+		return candidates
+	}
+	return append(candidates, Candidate{Clock: clock, Plan: p, Cluster: p.Cluster, Line: p.Line, Last: p.lastBefore()})
 }
 
 // planBy plans for a time by one of the clocks that contradicted each other. The first plan, with

@@ -356,24 +356,33 @@ func (c *Catalog) nameSinceFull() string {
 // says it. Without an origin the result is the ID of the timeline itself, and "" if the archive
 // does not have the timeline.
 func ReadCluster(ctx context.Context, t Target, line string) (id string, err error) {
-	dir := lineDir(line)
+	// Look for an origin first. Without one, any other object proves that the timeline exists.
+	originPrefix := lineDir(line) + originDir + "/"
+	name, err := readFirstName(ctx, t, originPrefix)
+	if err == nil && name == "" {
+		name, err = readFirstName(ctx, t, lineDir(line))
+	}
+	if err != nil || name == "" {
+		return "", err
+	}
 
-	// takeFirst sets id from the first object of a listing, and ends the listing. Any object proves
-	// that the timeline exists, but only an origin names its cluster.
-	takeFirst := func(o Object) error {
-		id = line
-		if origin, ok := parseOrigin(line, strings.TrimPrefix(o.Name, dir+originDir+"/")); ok {
-			id = origin.Cluster
-		}
+	if origin, ok := parseOrigin(line, strings.TrimPrefix(name, originPrefix)); ok {
+		return origin.Cluster, nil
+	}
+	return line, nil
+}
+
+// readFirstName returns the name of the first object with a prefix, "" if there is none.
+func readFirstName(ctx context.Context, t Target, prefix string) (string, error) {
+	var name string
+	err := t.List(ctx, prefix, "", func(o Object) error {
+		name = o.Name
 		return errEnough
+	})
+	if err := ignoreEnd(err); err != nil {
+		return "", err
 	}
-
-	for _, prefix := range []string{dir + originDir + "/", dir} { // the origin, or else any object
-		if err := ignoreEnd(t.List(ctx, prefix, "", takeFirst)); id != "" || err != nil {
-			return id, err
-		}
-	}
-	return "", nil
+	return name, nil
 }
 
 // HasLine reports whether a target has a timeline of any cluster.

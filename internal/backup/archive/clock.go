@@ -117,46 +117,62 @@ func (c *TrustedClock) Update(
 		c.began = at
 	}
 
-	before := c.current.Load() // the last decision, nil if there was none
-	own := readings[0]
-	chosen, isDecided := findMajority(readings)
+	if chosen, found := findMajority(readings); found {
+		c.setAgreed(at, chosen)
+		return
+	}
 
 	// The only member of a cluster needs the target's clock for a majority, but reads that clock
-	// only once per targetInterval. In between, the member's own clock decides, provided that it
-	// agrees with the last decision.
-	isConfirmed := before != nil && !before.isDisputed() && at.Sub(c.targetRead) < targetInterval
-	if !isDecided && count == 1 && isConfirmed {
-		trusted := ClockReading{Ahead: before.timeAt(at).Sub(at)}
-		chosen, isDecided = own, own.agreesWith(trusted)
+	// only once per targetInterval. In between, the member's own clock decides.
+	own, isAlone := readings[0], count == 1
+	if isAlone && c.isConfirmed(own, at) {
+		c.setAgreed(at, own)
+		return
 	}
 
-	// Without a majority, ask the target. guess is the clock to use if that gives none either.
-	var guess ClockReading
-	var targetErr error
-	if !isDecided {
-		// Among the members, the clock that is most ahead is the best guess, because a clock that
-		// was not set since its machine started is behind. The target's clock is a better guess
-		// than any of them, because the target is a server.
-		guess = slices.MaxFunc(readings, func(a, b ClockReading) int { return cmp.Compare(a.Ahead, b.Ahead) })
-		var target ClockReading
-		if target, targetErr = readTarget(); targetErr == nil {
-			c.targetRead, guess = at, target
-			readings = append(readings, target)
-			chosen, isDecided = findMajority(readings)
+	target, targetErr := readTarget()
+	if targetErr == nil {
+		c.targetRead = at
+		readings = append(readings, target)
+		if chosen, found := findMajority(readings); found {
+			c.setAgreed(at, chosen)
+			return
 		}
 	}
-
-	isOnlyClock := count == 1 && errors.Is(targetErr, errors.ErrUnsupported)
-	switch {
-	case isDecided:
-		c.set(at, chosen, []ClockReading{chosen})
-	case isOnlyClock:
-		c.set(at, own, []ClockReading{own})
-	case before == nil && at.Sub(c.began) >= patience:
-		// No majority has formed since the start. Guess, and record that any clock may be right.
-		c.set(at, guess, readings)
+	if isAlone && errors.Is(targetErr, errors.ErrUnsupported) {
+		c.setAgreed(at, own) // there is no other clock
+		return
 	}
+
+	// There is no majority. Keep the last decision, or wait a while for the first one.
+	if c.IsKnown() || at.Sub(c.began) < patience {
+		return
+	}
+
+	// Guess, and record that any clock may be right. The target's clock is the best guess, because
+	// the target is a server. Without it, take the clock that is most ahead, because a clock that
+	// was not set since its machine started is behind.
+	guess := target
+	if targetErr != nil {
+		guess = slices.MaxFunc(readings, func(a, b ClockReading) int { return cmp.Compare(a.Ahead, b.Ahead) })
+	}
+	c.set(at, guess, readings)
 }
+
+// isConfirmed reports whether own, the clock of this machine, can be trusted without reading the
+// target's clock again. That clock must have been read within targetInterval, and own must agree
+// with the last decision, which must be undisputed.
+func (c *TrustedClock) isConfirmed(own ClockReading, at time.Time) bool {
+	last := c.current.Load()
+	if last == nil || last.isDisputed() || at.Sub(c.targetRead) >= targetInterval {
+		return false
+	}
+	trusted := ClockReading{Ahead: last.timeAt(at).Sub(at)}
+	return own.agreesWith(trusted)
+}
+
+// setAgreed decides that the clock of the reading r is right, and that the time is not disputed.
+func (c *TrustedClock) setAgreed(at time.Time, r ClockReading) { c.set(at, r, []ClockReading{r}) }
 
 // set decides that the clock of the reading r is right, and records how far the clocks of possible
 // are from it. These are the clocks that may be right.

@@ -434,8 +434,10 @@ func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) [
 		lines = c.history(current, onlyEnded)
 	}
 
-	// newest is the time of the newest restorable state in all timelines.
-	var newest time.Time
+	newest := findNewestRestorable(lines)
+	if keep <= 0 || newest.IsZero() {
+		return nil // retention is off, or no state can be restored
+	}
 
 	// begins has the time of the first restorable state of each timeline, zero if there is none.
 	begins := make([]time.Time, len(lines))
@@ -448,13 +450,6 @@ func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) [
 		if len(l.Fulls) > 0 {
 			begins[i] = dated[i].positionOf(dated[i].Fulls[0]).Time
 		}
-		for _, r := range l.Ranges() {
-			newest = later(newest, r.To.Time)
-		}
-	}
-
-	if keep <= 0 || newest.IsZero() {
-		return nil // retention is off, or no state can be restored
 	}
 
 	limit := earlier(until, newest).Add(-keep) // states after it stay restorable
@@ -472,6 +467,17 @@ func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) [
 		names = l.appendExpired(names, dated[i], limit)
 	}
 	return names
+}
+
+// findNewestRestorable returns the time of the newest restorable state in all timelines, zero if
+// there is none.
+func findNewestRestorable(lines []*Line) (newest time.Time) {
+	for _, l := range lines {
+		for _, r := range l.Ranges() {
+			newest = later(newest, r.To.Time)
+		}
+	}
+	return newest
 }
 
 // appendExpired appends the names of the objects that are not needed to restore the timeline's

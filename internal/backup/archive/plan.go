@@ -292,19 +292,25 @@ func selectPossible(all []finding, until Until) []finding {
 		}
 	}
 
-	// Leave out the clusters that had stopped long before the time at. That is the time of the
-	// wanted state, or for the newest state the last time at which any cluster has run. It is zero
-	// for a revision or an index, and then all clusters stay.
-	at := until.Time
-	if wantsNewest := until == (Until{}); wantsNewest {
-		for _, f := range all {
-			at = later(at, f.seen)
-		}
-	}
+	at := findWantedTime(all, until)
 	if len(possible) > 1 && !at.IsZero() {
-		possible = slices.DeleteFunc(possible, func(f finding) bool { return at.Sub(f.seen) > abandonedAfter })
+		hadStoppedLongBefore := func(f finding) bool { return at.Sub(f.seen) > abandonedAfter }
+		possible = slices.DeleteFunc(possible, hadStoppedLongBefore)
 	}
 	return possible
+}
+
+// findWantedTime returns the time of the wanted state, zero if the state is given by a revision or
+// an index. For the newest state, it is the last time at which any of the clusters has run.
+func findWantedTime(all []finding, until Until) time.Time {
+	if wantsNewest := until == (Until{}); !wantsNewest {
+		return until.Time
+	}
+	var at time.Time
+	for _, f := range all {
+		at = later(at, f.seen)
+	}
+	return at
 }
 
 // highest returns a position with the highest revision in the names of objects.
@@ -350,13 +356,7 @@ func (f *finding) selectSpans(until Until) {
 	}
 
 	if len(fitting) == 0 {
-		fitting = nearly
-
-		// Drop a timeline if another one in the map has replaced it, as after a restore. The loop
-		// needs a clone, because fitting and nearly are now the same map.
-		for next := range maps.Clone(nearly) {
-			maps.DeleteFunc(fitting, func(l *Line, _ span) bool { return next.branchesOff(l) && !l.wentOnBeside(next) })
-		}
+		fitting = withoutReplaced(nearly)
 	}
 
 	// Collect the spans of the map in their original order. Leave out a timeline that another one
@@ -366,6 +366,16 @@ func (f *finding) selectSpans(until Until) {
 			f.fitting = append(f.fitting, s)
 		}
 	}
+}
+
+// withoutReplaced returns a copy of spans without the timelines that another timeline in spans has
+// replaced, as it does after a restore.
+func withoutReplaced(spans map[*Line]span) map[*Line]span {
+	kept := maps.Clone(spans)
+	for next := range spans {
+		maps.DeleteFunc(kept, func(l *Line, _ span) bool { return next.branchesOff(l) && !l.wentOnBeside(next) })
+	}
+	return kept
 }
 
 // addAbandoned adds spans of timelines that are not in the history of the running cluster. It does
@@ -426,52 +436,77 @@ func (f *finding) selectLatest() {
 func (f *finding) plan(s *span, until Until) *Plan {
 	p := &Plan{Cluster: f.Cluster, Line: s.ID, Until: until}
 
-	// Entries that are missing after the span may belong to the state too: they can have an earlier
-	// time than the wanted one, or the same revision. Only an index names the last entry exactly.
-	isAfterKnownEnd := until.Time.After(s.unchangedUntil)
-	isAtCut := s.isCut && until.Index == 0 && until.compare(s.To) == 0
-	if isAfterKnownEnd || isAtCut {
+	if s.mayLackChanges(until) {
 		p.End = s.To
 	}
 
-	// Take the last full snapshot of the span that is not after the wanted state.
+	p.Full = s.selectFull(until)
+	p.IsOwn = s.isOwnFull(p.Full)
+
+	var lastIndex uint64
+	p.Segments, lastIndex = s.followSegments(p.Full.Position, until)
+
+	for _, check := range s.Checks {
+		if p.Full.Index <= check.Index && check.Index <= lastIndex {
+			p.Checks = append(p.Checks, check)
+		}
+	}
+	return p
+}
+
+// mayLackChanges reports whether entries after the span may belong to the wanted state. They can
+// have an earlier time than the wanted one, or the same revision. Only an index names the last
+// entry exactly.
+func (s *span) mayLackChanges(until Until) bool {
+	isAfterKnownEnd := until.Time.After(s.unchangedUntil)
+	isByIndex := until.Index != 0
+	isAtCut := s.isCut && !isByIndex && until.compare(s.To) == 0
+	return isAfterKnownEnd || isAtCut
+}
+
+// selectFull returns the last full snapshot of the span that is not after the wanted state.
+func (s *span) selectFull(until Until) (selected Full) {
 	for _, full := range s.Fulls {
 		isInSpan := s.From.Index <= full.Index && full.Index <= s.To.Index
 		if isInSpan && !until.IsBefore(s.positionOf(full)) {
-			p.Full = full
+			selected = full
 		}
 	}
+	return selected
+}
 
-	// A full snapshot may have been copied here from another timeline. The timeline's first one is
-	// trusted in any case. A later one is trusted if a segment ends with the same entry. If the
-	// snapshot's checksum is unknown (0), the same index is enough.
-	p.IsOwn = p.Full == s.Fulls[0] || slices.ContainsFunc(s.Segments, func(segment Segment) bool {
-		return segment.Index == p.Full.Index && (segment.Checksum == p.Full.Checksum || p.Full.Checksum == 0)
+// isOwnFull reports whether a full snapshot is known to belong to the timeline, and was not copied
+// here from another one. The timeline's first snapshot is trusted in any case. A later one is
+// trusted if a segment ends with the same entry.
+func (l *Line) isOwnFull(full Full) bool {
+	hasNoChecksum := full.Checksum == 0 // the same index is then enough
+	return full == l.Fulls[0] || slices.ContainsFunc(l.Segments, func(segment Segment) bool {
+		return segment.Index == full.Index && (hasNoChecksum || segment.Checksum == full.Checksum)
 	})
+}
 
-	// Follow the segments up to the first one that passes the end. The replay stops inside it.
-	// If the end is given by an index (not 0), a segment that ends exactly there is enough. If
-	// joinSpans has extended the span, its last segments are those of the next timeline.
-	at := p.Full.Position
-	segments := newFollower(slices.Concat(s.Segments, s.next.beginning()), at.Index)
-	for until.Index == 0 || at.Index < until.Index {
+// followSegments returns the segments that a replay needs to get from a position to the wanted
+// state, and the last index that they reach. The last segment may pass the state, and the replay
+// then stops inside it.
+func (s *span) followSegments(from Position, until Until) (needed []Segment, lastIndex uint64) {
+	// If joinSpans has extended the span, its last segments are those of the next timeline.
+	segments := newFollower(slices.Concat(s.Segments, s.next.beginning()), from.Index)
+
+	// If the state is given by an index, a segment that ends exactly there is enough.
+	isByIndex := until.Index != 0
+	at := from
+	for !isByIndex || at.Index < until.Index {
 		next, found := segments.next(at)
 		if !found {
 			break
 		}
-		p.Segments = append(p.Segments, next)
+		needed = append(needed, next)
 		at = at.Extend(next.Position)
 		if until.IsBefore(at) {
 			break
 		}
 	}
-
-	for _, check := range s.Checks {
-		if check.Index >= p.Full.Index && check.Index <= at.Index {
-			p.Checks = append(p.Checks, check)
-		}
-	}
-	return p
+	return needed, at.Index
 }
 
 // lastBefore returns the last position before a state that the names of objects tell, or zero if

@@ -90,52 +90,62 @@ func (ti *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 	}
 	ti.latest = timeSpan{}
 
-	// The store may have returned to an earlier revision. Then drop the spans of later ones.
-	before := len(ti.spans)
-	for len(ti.spans) > 0 && ti.spans[len(ti.spans)-1].revision > revision {
-		ti.spans = ti.spans[:len(ti.spans)-1]
-	}
-	replaced = len(ti.spans) < before
-	ti.ended = ti.ended || replaced // the revision of the span that is now last was not current throughout
+	replaced = ti.dropRevisionsAbove(revision)
 
-	// If the clock was set back by less than maxStep, date the sample just after the last one.
-	if n := len(ti.spans); n > 0 && at <= ti.spans[n-1].to && at > ti.spans[n-1].to-maxStep.Milliseconds() {
-		at = ti.spans[n-1].to + 1
-	}
-
-	// If the clock was set back further, drop samples until it counts as corrected, see resetAfter.
+	// A sample that is not after the last one shows that the clock was set back.
 	if n := len(ti.spans); n > 0 && at <= ti.spans[n-1].to {
-		ti.behind++
-		if ti.behind < resetAfter {
-			return false, replaced
+		lastAt := ti.spans[n-1].to
+		if isSmallStep := at > lastAt-maxStep.Milliseconds(); isSmallStep {
+			at = lastAt + 1
+		} else {
+			// Drop samples until the clock counts as corrected, see resetAfter. From then on, the
+			// later times in the index count as wrong.
+			ti.behind++
+			if ti.behind < resetAfter {
+				return false, replaced
+			}
+			ti.dropTimesFrom(at)
+			replaced = true
 		}
-
-		// The clock counts as corrected, so the later times in the index were wrong.
-		ti.dropTimesFrom(at)
-		replaced = true
 	}
 	ti.behind = 0
 
-	// Extend the last span if it has the same revision and has not ended. Otherwise begin a new
-	// one.
-	ended := ti.ended
-	ti.ended = false
-	if n := len(ti.spans); n > 0 && ti.spans[n-1].revision == revision {
-		if !ended {
-			ti.spans[n-1].to = at
-			return true, replaced
-		}
+	// Only a rewrite of a TimeFile writes the record that separates two spans of one revision.
+	isSecondSpan := ti.extendOrBegin(at, revision)
+	return true, replaced || isSecondSpan
+}
 
-		// A second span of the same revision begins. Report it as a replacement, because only a
-		// rewrite of a TimeFile writes the record that separates the two spans.
-		replaced = true
+// dropRevisionsAbove drops the spans of higher revisions, and reports whether there were any. They
+// exist if the store has returned to an earlier revision. The caller holds mu.
+func (ti *TimeIndex) dropRevisionsAbove(revision int64) (dropped bool) {
+	for len(ti.spans) > 0 && ti.spans[len(ti.spans)-1].revision > revision {
+		ti.spans = ti.spans[:len(ti.spans)-1]
+		dropped = true
+	}
+	if dropped {
+		// The span that is now last must not be extended over the time of the dropped ones.
+		ti.ended = true
+	}
+	return dropped
+}
+
+// extendOrBegin stores a sample that is later than all others. It extends the last span if that has
+// the same revision and has not ended. Otherwise it begins a new span. isSecondSpan says that the
+// new span has the same revision as the one before. The caller holds mu.
+func (ti *TimeIndex) extendOrBegin(at, revision int64) (isSecondSpan bool) {
+	n := len(ti.spans)
+	hasSameRevision := n > 0 && ti.spans[n-1].revision == revision
+	if hasSameRevision && !ti.ended {
+		ti.spans[n-1].to = at
+		return false
 	}
 
-	if len(ti.spans) >= maxSpans {
+	if n >= maxSpans {
 		ti.spans = slices.Delete(ti.spans, 0, maxSpans/4)
 	}
 	ti.spans = append(ti.spans, timeSpan{at, at, revision})
-	return true, replaced
+	ti.ended = false
+	return hasSameRevision
 }
 
 // dropTimesFrom cuts the index off just before the time at, in Unix milliseconds. The caller holds

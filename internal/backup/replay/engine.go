@@ -198,9 +198,8 @@ func (e *scratchEngine) findRevision(key []byte) (i int, found bool, err error) 
 }
 
 // seekRevision returns the position of the first element of e.revisions that is not below rev. It
-// is a binary search with a good first guess. Most transactions change one key, so the difference
-// to the last main revision is usually the distance in the slice. From the guess, the steps double
-// until the position is between from and to.
+// guesses the position, finds a window near the guess that contains it, and makes a binary search
+// in this window.
 func (e *scratchEngine) seekRevision(rev mvcc.Revision) int {
 	n := len(e.revisions)
 	if n == 0 {
@@ -208,18 +207,23 @@ func (e *scratchEngine) seekRevision(rev mvcc.Revision) int {
 	}
 
 	isBelow := func(i int) bool { return compareRevisions(e.revisions[i].revision(), rev) < 0 }
-	distance := min(max(e.revisions[n-1].main-rev.Main, 0), int64(n-1)) // from the last element
+
+	// Most transactions change one key. So the difference to the last main revision is usually the
+	// distance from the last element.
+	distance := min(max(e.revisions[n-1].main-rev.Main, 0), int64(n-1))
 	guess := n - 1 - int(distance)
 
-	// Move the window from..to away from the guess, up or down, until it contains the position.
-	from, to, step := guess, guess, 1
+	// Move the window away from the guess in doubling steps, until from <= position <= to.
+	from, to := guess, guess
 	if isBelow(guess) {
-		for to < n && isBelow(to) {
-			from, to, step = to+1, to+step, 2*step
+		for step := 1; to < n && isBelow(to); step *= 2 {
+			from = to + 1 // the position is after the old window
+			to += step
 		}
 	} else {
-		for from > 0 && !isBelow(from-1) {
-			from, to, step = from-step, from-1, 2*step
+		for step := 1; from > 0 && !isBelow(from-1); step *= 2 {
+			to = from - 1 // the position is before the old window
+			from -= step
 		}
 	}
 

@@ -91,20 +91,19 @@ func (r *replayer) replayAll(ctx context.Context) error {
 
 	segments := newSegmentReader(ctx, r.Target, all)
 	defer segments.close()
-	for finished := false; !finished; {
-		s := segments.next()
-		if s == nil {
-			break
-		}
+	for s := segments.next(); s != nil; s = segments.next() {
 		if s.err != nil {
 			return wrapObject(s.Name(), r.last, s.err)
 		}
-		var err error
-		if finished, err = r.replaySegment(ctx, s); err != nil {
+		finished, err := r.replaySegment(ctx, s)
+		if err != nil {
 			return err
 		}
 		done += s.Size
 		r.reportProgress("replaying", done, total)
+		if finished {
+			break
+		}
 	}
 	return r.finish(ctx)
 }

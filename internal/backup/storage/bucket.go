@@ -419,23 +419,22 @@ func readRoots(file string) (*x509.CertPool, error) {
 // exist, but not for InstanceCredentials: the metadata service of the machine is asked only with
 // the first request.
 func findCredentials(source string) (*credentials.Credentials, error) {
-	switch source {
-	case InstanceCredentials:
+	if source == InstanceCredentials {
 		return credentials.NewIAM(""), nil
-	case "":
-		// The credentials are in the environment or in AWS' file, see below.
-	default:
+	}
+	if source != "" {
 		return nil, fmt.Errorf("the source of credentials for backups must be %q or empty", InstanceCredentials)
 	}
 
-	// Try the environment first, and then the file. Only the error of the file is reported.
-	var err error
-	for _, found := range []*credentials.Credentials{credentials.NewEnvAWS(), credentials.New(&credentialsFile{})} {
-		var value credentials.Value
-		value, err = found.GetWithContext(&credentials.CredContext{Client: http.DefaultClient})
-		if err == nil && value.AccessKeyID != "" && value.SecretAccessKey != "" {
-			return found, nil
-		}
+	// Try the environment first, and then AWS' file. Only the error of the file is reported.
+	fromEnvironment := credentials.NewEnvAWS()
+	if found, _ := hasKeys(fromEnvironment); found {
+		return fromEnvironment, nil
+	}
+	fromFile := credentials.New(&credentialsFile{})
+	found, err := hasKeys(fromFile)
+	if found {
+		return fromFile, nil
 	}
 
 	const advice = "there are no credentials for S3; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or write them into ~/.aws/credentials; " +
@@ -444,6 +443,15 @@ func findCredentials(source string) (*credentials.Credentials, error) {
 		return nil, fmt.Errorf("%s: %w", advice, err)
 	}
 	return nil, errors.New(advice)
+}
+
+// hasKeys retrieves credentials, and reports whether they have both an access key and a secret key.
+func hasKeys(c *credentials.Credentials) (bool, error) {
+	value, err := c.GetWithContext(&credentials.CredContext{Client: http.DefaultClient})
+	if err != nil {
+		return false, err
+	}
+	return value.AccessKeyID != "" && value.SecretAccessKey != "", nil
 }
 
 // credentialsFile reads AWS' file of credentials. Its errors do not quote the file, because that

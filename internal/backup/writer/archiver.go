@@ -223,7 +223,9 @@ func (a *Archiver) Run(ctx context.Context) error {
 // the status. If the round fails, the calls of TakeFull that wait for an upload to begin get the
 // error.
 func (a *Archiver) step(ctx context.Context, now time.Time) {
-	a.round.began = time.Now() // dateEntries measures from here how much time has passed since now
+	// The whole round works with the time in the argument now. dateEntries needs the present time,
+	// so it adds the time that has passed since round.began.
+	a.round.began = time.Now()
 	if a.round.started.IsZero() {
 		a.round.started = now
 	}

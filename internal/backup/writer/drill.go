@@ -162,34 +162,46 @@ func (d *Driller) step(ctx context.Context, now time.Time) {
 	others, askErr := d.AskMembers(ctx) // askErr names the members that do not answer
 	d.adoptResults(target, others)
 
-	// If this member leads, it leaves the drill to the first other member with the same target.
-	follower := slices.IndexFunc(others, func(r DrillReport) bool { return r.Target == target })
-
-	// obstacle says why a drill that is due does not take place. mustRun says that this member has
-	// to run the drill.
-	obstacle, mustRun := "", false
-	switch {
-	case newest == "" || now.Before(d.dueAt(every)):
-		// The archive allows no drill yet, or none is due.
-	case now.Before(d.pause.RetryAt):
-		obstacle = d.pause.Reason
-	case follower >= 0 && d.IsLeader():
-		obstacle = others[follower].Drill.Skipped // the leader shows the follower's obstacle
-	case slices.ContainsFunc(others, func(r DrillReport) bool { return r.Drill.Running }):
-		// Another member runs the drill.
-	default:
-		obstacle = d.findObstacle()
-		if obstacle == "" && askErr != nil {
-			obstacle = "another member does not answer, and two must not restore at the same time: " +
-				strings.ReplaceAll(askErr.Error(), "\n", "; ")
-		}
-		mustRun = obstacle == ""
+	if newest == "" || now.Before(d.dueAt(every)) {
+		d.skip("") // the archive allows no drill yet, or none is due
+		return
 	}
-	d.skip(obstacle)
 
+	mustRun, obstacle := d.decideDrill(target, others, askErr, now)
+	d.skip(obstacle)
 	if mustRun && d.claim(ctx) {
 		d.try(ctx, target, newest, now)
 	}
+}
+
+// decideDrill decides whether this member has to run a drill that is due. obstacle says why the
+// drill does not take place. It is empty if this member or another one can run the drill. others
+// and askErr are the results of AskMembers.
+func (d *Driller) decideDrill(
+	target string, others []DrillReport, askErr error, now time.Time,
+) (mustRun bool, obstacle string) {
+	if now.Before(d.pause.RetryAt) {
+		return false, d.pause.Reason
+	}
+
+	// The leader leaves the drill to the first other member with the same target, and shows the
+	// obstacle of that follower.
+	follower := slices.IndexFunc(others, func(r DrillReport) bool { return r.Target == target })
+	if follower >= 0 && d.IsLeader() {
+		return false, others[follower].Drill.Skipped
+	}
+	if slices.ContainsFunc(others, func(r DrillReport) bool { return r.Drill.Running }) {
+		return false, "" // another member runs the drill
+	}
+
+	if own := d.findObstacle(); own != "" {
+		return false, own
+	}
+	if askErr != nil {
+		return false, "another member does not answer, and two must not restore at the same time: " +
+			strings.ReplaceAll(askErr.Error(), "\n", "; ")
+	}
+	return true, ""
 }
 
 // dueAt returns when the next drill is due. every is the interval between successful drills.

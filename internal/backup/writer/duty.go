@@ -101,7 +101,10 @@ func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Dur
 	a.checkRecipients()
 	leads := a.leads()
 	isWanted := len(a.fulls.waiting) > 0 // an administrator has requested a full snapshot
-	wantedSince := a.duty.wanted.update(isWanted && a.line == nil, now)
+
+	// If there is no timeline, decideIfOverdue needs to know how long the request has waited. Only
+	// that function sets leaderless again.
+	a.duty.wanted.update(isWanted && a.line == nil, now)
 	a.duty.leaderless = false
 
 	switch {
@@ -122,14 +125,23 @@ func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Dur
 	case leads || a.replacesLeader(ctx, now): // this member begins the timeline
 		return true, nil
 	}
+	return a.decideIfOverdue(ctx, now, missing, isWanted)
+}
 
-	// There is no timeline, and another member should begin one. If the leader has no target, the
-	// members take turns, see replacesLeader. Otherwise the leader has takeoverAfter to begin.
-	membersTakeTurns := !a.duty.leaderIdle.since.IsZero()
-	isRequestOverdue := isWanted && now.Sub(wantedSince) >= takeoverAfter
+// decideIfOverdue is isWriter for an archive without a timeline, which another member should begin.
+// This member waits until the leader is overdue: until a change or a request for a full snapshot
+// has waited for takeoverAfter. isWanted says that there is such a request.
+func (a *Archiver) decideIfOverdue(
+	ctx context.Context, now time.Time, missing time.Duration, isWanted bool,
+) (writes bool, err error) {
+	if leaderHasNoTarget := !a.duty.leaderIdle.since.IsZero(); leaderHasNoTarget {
+		return false, nil // this member waits for its turn, see replacesLeader
+	}
+
+	isRequestOverdue := isWanted && now.Sub(a.duty.wanted.since) >= takeoverAfter
 	isLeaderOverdue := missing >= takeoverAfter || isRequestOverdue
-	if membersTakeTurns || !isLeaderOverdue {
-		return false, nil // a request keeps waiting
+	if !isLeaderOverdue {
+		return false, nil
 	}
 
 	// The leader is overdue. If the cluster has no leader at all, this member begins the timeline
@@ -181,26 +193,29 @@ func (a *Archiver) wroteLast() bool { return a.line != nil && a.line.end.Member 
 // members that have the missing entries would drop them. mustYield sets duty.waits to the reason.
 // After yieldPeriod it returns false, because no other member seems to have the entries.
 func (a *Archiver) mustYield(now time.Time) bool {
-	spooled := a.Spool.Extent()
-
-	// With a timeline, the member lacks entries if there is a gap between the timeline and the
-	// spool. Without one, it lacks them if the survey could not compare a timeline with its log.
 	// The only member of a cluster never yields, because no other member can have the entries.
-	lacks := a.survey.mayHaveLine
-	if a.line != nil {
-		lacks = !spooled.IsEmpty() && spooled.First > a.line.end.Index+1
+	shouldYield := a.lacksNextEntries() && !a.Member.IsAlone()
+	until := a.duty.lacks.update(shouldYield, now).Add(yieldPeriod)
+	if !shouldYield || !now.Before(until) {
+		a.duty.waits = nil
+		return false
 	}
-	lacks = lacks && !a.Member.IsAlone()
 
-	a.duty.waits = nil
-	lacksSince := a.duty.lacks.update(lacks, now)
-	if until := lacksSince.Add(yieldPeriod); lacks && now.Before(until) {
-		a.duty.waits = &Wait{
-			Until:  until.UTC(),
-			Reason: "this member lacks changes that come next in the backup, and another one may have them",
-		}
+	a.duty.waits = &Wait{
+		Until:  until.UTC(),
+		Reason: "this member lacks changes that come next in the backup, and another one may have them",
 	}
-	return a.duty.waits != nil
+	return true
+}
+
+// lacksNextEntries reports whether there is a gap between the timeline and the spool. Without a
+// timeline, it reports whether the survey lacked the entries to compare one with this member's log.
+func (a *Archiver) lacksNextEntries() bool {
+	if a.line == nil {
+		return a.survey.mayHaveLine
+	}
+	spooled := a.Spool.Extent()
+	return !spooled.IsEmpty() && spooled.First > a.line.end.Index+1
 }
 
 // findMissing returns how long the oldest change has been missing in the archive, 0 if nothing is

@@ -248,8 +248,7 @@ func (u *uploader) recoverPanic(f func() error) (err error) {
 	return f()
 }
 
-// uploadFull uploads a full snapshot of the member's data. A goroutine compresses the data and
-// writes it into a pipe, from which the upload reads, so the snapshot needs no disk space.
+// uploadFull uploads a full snapshot of the member's data.
 func (u *uploader) uploadFull(ctx context.Context) (full archive.Full, err error) {
 	data, err := u.Member.Snapshot(ctx)
 	if err != nil {
@@ -257,7 +256,23 @@ func (u *uploader) uploadFull(ctx context.Context) (full archive.Full, err error
 	}
 	defer func() { err = errors.Join(err, data.Close()) }()
 
-	full = archive.Full{
+	if full, err = u.newFull(data); err != nil {
+		return full, err
+	}
+
+	size, err := u.uploadCompressed(ctx, full.Name(), data)
+	u.status.addUpload(size)
+
+	// If the object exists, the archive already has a full snapshot of this state.
+	if err != nil && !errors.Is(err, archive.ErrExists) {
+		return full, fmt.Errorf("upload %s: %w", full.Name(), err)
+	}
+	return full, nil
+}
+
+// newFull returns the description of a snapshot, from which its name in the archive follows.
+func (u *uploader) newFull(data *Snapshot) (archive.Full, error) {
+	full := archive.Full{
 		Line: u.end.Line,
 		Position: archive.Position{
 			Index:    data.Index,
@@ -285,7 +300,13 @@ func (u *uploader) uploadFull(ctx context.Context) (full archive.Full, err error
 	if full.Time.Before(u.end.Time) {
 		full.Time = u.end.Time
 	}
+	return full, nil
+}
 
+// uploadCompressed stores data as the full snapshot with a name, and returns the number of
+// compressed bytes. A goroutine compresses the data and writes it into a pipe, from which the
+// upload reads, so the snapshot needs no disk space.
+func (u *uploader) uploadCompressed(ctx context.Context, name string, data io.Reader) (int64, error) {
 	r, w := io.Pipe()
 	var size byteCount
 	compressed := make(chan struct{})
@@ -294,31 +315,23 @@ func (u *uploader) uploadFull(ctx context.Context) (full archive.Full, err error
 
 		// CloseWithError never fails.
 		_ = w.CloseWithError(u.recoverPanic(func() error {
-			return archive.WriteFull(io.MultiWriter(w, &size), full.Name(), data)
+			return archive.WriteFull(io.MultiWriter(w, &size), name, data)
 		}))
 	}()
 
-	// The goroutine reads data, so it must end before data is closed, even if the upload panics.
+	// Stop the goroutine even if the upload panics, because the caller then closes data.
 	defer func() {
 		_ = r.Close()
 		<-compressed
 	}()
 
-	err = u.target.Create(ctx, full.Name(), r)
+	err := u.target.Create(ctx, name, r)
 
 	// Closing the pipe unblocks the goroutine if the upload ended early. size may be read only
 	// after the goroutine has ended. CloseWithError never fails.
 	_ = r.CloseWithError(errors.Join(errors.New("the upload has ended"), err))
 	<-compressed
-
-	if errors.Is(err, archive.ErrExists) {
-		err = nil // the archive already has a full snapshot of this state
-	}
-	u.status.addUpload(int64(size))
-	if err != nil {
-		return full, fmt.Errorf("upload %s: %w", full.Name(), err)
-	}
-	return full, nil
+	return int64(size), err
 }
 
 // byteCount counts the bytes that are written to it.

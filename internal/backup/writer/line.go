@@ -117,78 +117,99 @@ func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found
 }
 
 // findOrigin returns the origin of a new timeline: its cluster, and the point from which it
-// branches off. The first of these sources that exists gives the point:
-//   - the timeline that this member's log continues
-//   - the last segment that this member has seen
-//   - the last segment that another member has seen, or that a removed member has written
-//   - the note that a restore has left
-//
-// If there is none, a new cluster begins. The raft cluster ID cannot identify the cluster, because
-// clusters with the same URLs and token have the same one.
+// branches off. If there is no such point, a new cluster begins. The raft cluster ID cannot
+// identify the cluster, because clusters with the same URLs and token have the same one.
 func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin, error) {
 	newCluster := archive.Origin{Line: line, Cluster: line, Raft: a.Header.Cluster}
-	origin := newCluster
-	last, hasSeenSegment := archive.ParseSegment(a.known.Last)
-	cluster := a.known.Cluster // "" if it is unknown
-
-	switch {
-	case a.line != nil:
-		origin.From = a.line.point()
-	case hasSeenSegment:
-		// This member knows a timeline, but its log does not continue it. lostEnd is the end of
-		// that timeline if other members have extended it to an entry that this member no longer
-		// has, and otherwise 0.
-		origin.From = archive.PointID{Line: last.Line, Index: max(last.Index, a.survey.lostEnd)}
-
-		// Without a lostEnd, the member's log differs from the timeline. This means that its data
-		// was restored to an earlier state.
-		origin.IsRestored = a.survey.lostEnd == 0
-	default:
-		// This member has seen no segment. Take the newest timeline that a removed member has
-		// written or that another member has seen.
-		cluster = ""                  // the archive tells the cluster of that timeline, see below
-		origin.From = a.survey.orphan // the end of a removed member's timeline, or zero
-
-		// Ignore members that do not answer, because the others know the archive too.
-		others, _ := a.AskMembers(ctx)
-		for _, o := range others {
-			s, ok := archive.ParseSegment(o.Newest)
-			if ok && o.Target == a.target.String() && s.Line >= origin.From.Line {
-				origin.From = archive.PointID{Line: s.Line, Index: s.Index}
-			}
-		}
+	branch, err := a.findBranchPoint(ctx)
+	if err != nil {
+		return archive.Origin{}, err
+	}
+	if branch.from.Line == "" {
+		return newCluster, nil
 	}
 
-	// If there is no point yet, only the note of a restore can give one.
-	if origin.From.Line == "" {
-		note, err := files.ReadJSON[archive.RestoreNote](a.Files, filepath.Join(a.Dir, archive.RestoreNoteFile))
-		if err != nil {
-			return origin, err
-		}
-		if note.Point == "" {
-			return origin, nil // there is no note either, so a new cluster begins
-		}
-		if origin.From, err = archive.ParsePointID(note.Point); err != nil {
-			return origin, err
-		}
-		cluster, origin.IsRestored = note.Cluster, true
-	}
-
-	clusterInArchive, err := archive.ReadCluster(ctx, a.target, origin.From.Line)
+	clusterInArchive, err := archive.ReadCluster(ctx, a.target, branch.from.Line)
 	if err != nil {
 		return archive.Origin{}, err
 	}
 
 	// clusterInArchive is "" if the archive lacks the point's timeline. If this member has never
 	// seen a segment here either, its data was restored from another archive.
+	_, hasSeenSegment := archive.ParseSegment(a.known.Last)
 	if clusterInArchive == "" && !hasSeenSegment {
 		return newCluster, nil
 	}
 
 	// If neither the member nor the archive knows the cluster, the point's timeline counts as the
 	// cluster's first one, whose ID is also that of the cluster.
-	origin.Cluster = cmp.Or(cluster, clusterInArchive, origin.From.Line)
-	return origin, nil
+	cluster := cmp.Or(branch.cluster, clusterInArchive, branch.from.Line)
+	return archive.Origin{
+		Line: line, Cluster: cluster, Raft: a.Header.Cluster, From: branch.from, IsRestored: branch.isRestored,
+	}, nil
+}
+
+// branchPoint is the point from which a new timeline branches off.
+type branchPoint struct {
+	from       archive.PointID // zero if there is no such point
+	isRestored bool            // see archive.Origin.IsRestored
+	cluster    string          // the cluster of from, "" if this member does not know it
+}
+
+// findBranchPoint returns the point from which a new timeline branches off. The first of these
+// sources that exists gives the point:
+//   - the timeline that this member's log continues
+//   - the last segment that this member has seen
+//   - the last segment that another member has seen, or that a removed member has written
+//   - the note that a restore has left
+func (a *Archiver) findBranchPoint(ctx context.Context) (branchPoint, error) {
+	if a.line != nil {
+		return branchPoint{from: a.line.point(), cluster: a.known.Cluster}, nil
+	}
+
+	if last, ok := archive.ParseSegment(a.known.Last); ok {
+		// This member knows a timeline, but its log does not continue it. Either other members have
+		// extended the timeline to the entry lostEnd, which this member no longer has. Or lostEnd
+		// is 0, and the log differs because the member's data was restored to an earlier state.
+		return branchPoint{
+			from:       archive.PointID{Line: last.Line, Index: max(last.Index, a.survey.lostEnd)},
+			isRestored: a.survey.lostEnd == 0,
+			cluster:    a.known.Cluster,
+		}, nil
+	}
+
+	if end := a.findEndKnownToOthers(ctx); end.Line != "" {
+		return branchPoint{from: end}, nil
+	}
+
+	note, err := files.ReadJSON[archive.RestoreNote](a.Files, filepath.Join(a.Dir, archive.RestoreNoteFile))
+	if err != nil {
+		return branchPoint{}, err
+	}
+	if note.Point == "" {
+		return branchPoint{}, nil // there is no note
+	}
+	restored, err := archive.ParsePointID(note.Point)
+	if err != nil {
+		return branchPoint{}, err
+	}
+	return branchPoint{from: restored, isRestored: true, cluster: note.Cluster}, nil
+}
+
+// findEndKnownToOthers returns the end of the newest timeline that another member has seen or that
+// a removed member has written, zero if there is none.
+func (a *Archiver) findEndKnownToOthers(ctx context.Context) archive.PointID {
+	end := a.survey.orphan // the end of a removed member's timeline, or zero
+
+	// Ignore members that do not answer, because the others know the archive too.
+	others, _ := a.AskMembers(ctx)
+	for _, o := range others {
+		s, ok := archive.ParseSegment(o.Newest)
+		if ok && o.Target == a.target.String() && s.Line >= end.Line {
+			end = archive.PointID{Line: s.Line, Index: s.Index}
+		}
+	}
+	return end
 }
 
 // inferOrigin returns an origin for the timeline l, which has none because an early version of

@@ -120,25 +120,33 @@ func (a *Archiver) checkRecipients() {
 		return
 	}
 
-	// If the leader lacks the recipients, the member with the lowest ID that has them stands in.
+	a.duty.standsIn = mustStandIn(a.Header.Member, elected, others)
+
+	// A member that lacks the recipients may have written the last segment before it learned of the
+	// change. That segment may be encrypted for other recipients.
+	for _, o := range others {
+		wroteLast := a.line != nil && a.line.end.Member == o.Member
+		if wroteLast && !o.IsSilent && !hasRecipients(o.Keys, elected) {
+			a.known.RenewAfter = max(a.known.RenewAfter, a.line.end.Index)
+		}
+	}
+}
+
+// mustStandIn reports whether a member that has the elected recipients writes in place of the
+// leader. It does if the leader lacks them, and no answering member with a lower ID has them.
+func mustStandIn(member uint64, elected string, others []Recipients) bool {
 	hasLowestID, leaderLacksThem := true, false
 	for _, o := range others {
 		if o.IsSilent {
 			continue
 		}
 		if hasRecipients(o.Keys, elected) {
-			hasLowestID = hasLowestID && a.Header.Member < o.Member
-			continue
-		}
-		leaderLacksThem = leaderLacksThem || o.Leads
-
-		// The member o lacks the recipients. If it wrote the last segment, it may have done so
-		// before it learned of the change, and for other recipients.
-		if a.line != nil && a.line.end.Member == o.Member {
-			a.known.RenewAfter = max(a.known.RenewAfter, a.line.end.Index)
+			hasLowestID = hasLowestID && member < o.Member
+		} else if o.Leads {
+			leaderLacksThem = true
 		}
 	}
-	a.duty.standsIn = leaderLacksThem && hasLowestID
+	return leaderLacksThem && hasLowestID
 }
 
 // needsRenewal reports whether the newest state cannot be restored with the present key alone,

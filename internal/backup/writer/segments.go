@@ -265,8 +265,9 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 	settings, settingsEnd := a.Spool.SettingsOf(first)
 	run = run.Before(settingsEnd).UpToUnique()
 	last := &run.Entries[len(run.Entries)-1]
-	if !always && firstChange(run.Entries) == nil && last.Index == a.Spool.Extent().Last.Index {
-		return nil // the run reaches the end of the spool, and none of its entries changes anything
+	changesNothing := firstChange(run.Entries) == nil
+	if !always && changesNothing && last.Index == a.Spool.Extent().Last.Index {
+		return nil // the run reaches the end of the spool, so no later entry changes anything either
 	}
 
 	changed, err := a.dateEntries(ctx, run.Entries, now)
@@ -281,30 +282,18 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 		Line: a.line.end.Line, First: first, Position: last.Position(),
 		Checksum: archive.EntryChecksum(last), Member: a.Header.Member,
 	}
-	h := a.Header
-	h.Line, h.First, h.Last = s.Line, s.First, s.Index
-	h.Previous, h.Origin = a.line.last(), a.line.origin.String()
-	h.MinTTL, h.MaxLearners = settings.MinTTL, settings.MaxLearners
-
-	content := &a.memory.content
-	content.Reset()
-	a.memory.writer.Stored = a.load.isBusy // a busy member does not compress
-	if a.load.isBusy {
-		// The size is known without compression. The extra bytes are for the headers of the segment
-		// and its blocks.
-		content.Grow(len(run.Records) + len(run.Records)/1000 + 1000)
-	}
-	if err := a.memory.writer.Write(content, h, run.Records); err != nil {
+	content, err := a.encodeSegment(s, settings, run.Records)
+	if err != nil {
 		return err
 	}
-	size := content.Len()
+	size := len(content)
 
 	ctx, cancel := context.WithTimeoutCause(ctx, segmentTimeout, storage.ErrStalled)
 	defer cancel()
 
 	// If the object exists, an earlier attempt has stored it without getting an answer. Its name
 	// says that it has the same entries.
-	err = a.target.Create(ctx, s.Name(), bytes.NewReader(content.Bytes()))
+	err = a.target.Create(ctx, s.Name(), bytes.NewReader(content))
 	if err != nil && !errors.Is(err, archive.ErrExists) {
 		a.memory = segmentMemory{} // a call that hangs may still read the old memory
 		return err
@@ -324,6 +313,28 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 	a.line.end = s
 	a.followLine()
 	return nil
+}
+
+// encodeSegment returns the content of s, the next segment of the timeline. records has its
+// entries, which were applied with the given settings. The result is valid until the next call.
+func (a *Archiver) encodeSegment(s archive.Segment, settings SpoolSettings, records []byte) ([]byte, error) {
+	h := a.Header
+	h.Line, h.First, h.Last = s.Line, s.First, s.Index
+	h.Previous, h.Origin = a.line.last(), a.line.origin.String()
+	h.MinTTL, h.MaxLearners = settings.MinTTL, settings.MaxLearners
+
+	content := &a.memory.content
+	content.Reset()
+	a.memory.writer.Stored = a.load.isBusy // a busy member does not compress
+	if a.load.isBusy {
+		// The size is known without compression. The extra bytes are for the headers of the segment
+		// and its blocks.
+		content.Grow(len(records) + len(records)/1000 + 1000)
+	}
+	if err := a.memory.writer.Write(content, h, records); err != nil {
+		return nil, err
+	}
+	return content.Bytes(), nil
 }
 
 // reportGap logs and counts a gap in the archive, if entries are missing between two archived ones:
@@ -426,8 +437,6 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 		return false, err
 	}
 
-	first, last := entries[0].Index, entries[len(entries)-1].Index
-
 	// While the last note says that times are uncertain, even the smallest correction of a time
 	// counts as uncertain.
 	wasDisputed, limit := a.clocks.noted.isDisputed(), archive.ClockTolerance
@@ -435,64 +444,87 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 		limit = 0
 	}
 
-	// now is when the round began. The last entries may have been applied since then, and their
-	// times must not count as future ones.
+	// The argument now is the beginning of the round. The last entries may have been applied since
+	// then, and their times must not count as future ones.
 	present := now.Add(time.Since(a.round.began))
+	changed, lastWrong := alignTimes(entries, a.line.end.Time, a.Clock.Time(present), limit)
 
-	// lastUncertain is the index of the last entry with an uncertain time, 0 if there is none.
-	changed, lastUncertain := alignTimes(entries, a.line.end.Time, a.Clock.Time(present), limit)
+	uncertain := a.findUncertainty(entries, lastWrong, now)
+	if uncertain.last > 0 {
+		// An earlier attempt to write this segment may have written its notes already. The last
+		// note then ends an uncertain period, and comes after all uncertain entries of the segment.
+		isAlreadyNoted := !wasDisputed && uncertain.last < a.clocks.noted.next
+		if isAlreadyNoted {
+			return changed, nil
+		}
+		if uncertain.needsNote {
+			if err := a.writeClockNote(ctx, uncertain.note); err != nil {
+				return false, err
+			}
+		}
+	}
+	return changed, a.endUncertainPeriod(ctx, entries, uncertain.last)
+}
 
-	// Decide which entries have uncertain times, and whether they need a new note. note would mark
-	// all entries from first on as uncertain. Its Time is the present, or the end of the timeline
-	// if that is in the future.
+// uncertainty says that the first entries of a segment have uncertain times.
+type uncertainty struct {
+	last      uint64            // the index of the last such entry, 0 if there is none
+	needsNote bool              // the last note of the timeline does not describe their uncertainty
+	note      archive.ClockNote // the note to write before the entries, if needsNote is set
+}
+
+// findUncertainty decides which entries of the next segment have uncertain times. lastWrong is the
+// index of the last entry whose time alignTimes has found wrong, 0 if there is none.
+func (a *Archiver) findUncertainty(entries []archive.Entry, lastWrong uint64, now time.Time) uncertainty {
+	first, last := entries[0].Index, entries[len(entries)-1].Index
+	noted, lineEnd := a.clocks.noted, a.line.end.Time
+
+	// note.Time is the time of the round, or the end of the timeline if that is in the future.
 	note := a.describeClocks(first-1, now)
-	needsNote := !wasDisputed // otherwise the last note already says that times are uncertain
-	switch end := a.line.end.Time; {
+
+	switch {
 	case a.Clock.IsDisputed():
 		// All times are uncertain. The last note is enough if it covers the present disagreement.
-		lastUncertain = last
-		needsNote = !a.clocks.noted.covers(newClockNoted(note))
-	case wasDisputed: // a majority agrees again, but some entries still have the time of a wrong clock
-		lastUncertain = max(lastUncertain, findBehind(entries, note.Time, a.clocks.noted.latest))
-	case !end.IsZero() && note.Time.Sub(end) > archive.ClockTolerance:
+		return uncertainty{last: last, needsNote: !noted.covers(newClockNoted(note)), note: note}
+
+	case noted.isDisputed():
+		// A majority agrees again, but some entries may still have the time of a wrong clock. The
+		// last note applies to these entries too.
+		return uncertainty{last: max(lastWrong, findBehind(entries, note.Time, noted.latest))}
+
+	case !lineEnd.IsZero() && note.Time.Sub(lineEnd) > archive.ClockTolerance:
 		// The timeline ended long ago. If alignTimes has found wrong times, the clock was set after
 		// the entries had got them. These entries were applied at some time between the end of the
 		// timeline and now. So their corrected times can be off by this distance, either way.
-		note.Earliest, note.Latest = end, note.Time.Add(note.Time.Sub(end))
-	default:
-		// The timeline is empty, or its end is at most ClockTolerance old. Corrected times then
-		// need no note.
-		lastUncertain = 0
+		distance := note.Time.Sub(lineEnd)
+		note.Earliest, note.Latest = lineEnd, note.Time.Add(distance)
+		return uncertainty{last: lastWrong, needsNote: true, note: note}
 	}
 
-	// An earlier attempt to write this segment may have written its notes already. The last note
-	// then ends an uncertain period, and comes after all uncertain entries of this segment.
-	hasUncertain := lastUncertain > 0
-	isAlreadyNoted := !wasDisputed && lastUncertain < a.clocks.noted.next
-	if hasUncertain && isAlreadyNoted {
-		return changed, nil
-	}
-	if hasUncertain && needsNote {
-		if err := a.writeClockNote(ctx, note); err != nil {
-			return false, err
-		}
-	}
+	// The timeline is empty, or its end is at most ClockTolerance old. Corrected times then count
+	// as certain.
+	return uncertainty{}
+}
 
-	// The last note, which may be the one just written, may begin an uncertain period. End that
-	// period before the first entry with a certain time, if this segment has such an entry. A note
-	// with three equal times does so.
+// endUncertainPeriod writes a note that times are certain again after the entry lastUncertain,
+// which is 0 if all entries have certain times. It writes nothing if the last note of the timeline
+// already says so, or if none of the entries has a certain time.
+func (a *Archiver) endUncertainPeriod(ctx context.Context, entries []archive.Entry, lastUncertain uint64) error {
+	first, last := entries[0].Index, entries[len(entries)-1].Index
 	firstCertain := max(lastUncertain+1, first)
-	if a.clocks.noted.isDisputed() && firstCertain <= last {
-		at := entries[firstCertain-first].Time
-		err = a.writeClockNote(ctx, archive.ClockNote{
-			Line:     note.Line,
-			Index:    firstCertain - 1,
-			Time:     at,
-			Earliest: at,
-			Latest:   at,
-		})
+	if !a.clocks.noted.isDisputed() || firstCertain > last {
+		return nil
 	}
-	return changed, err
+
+	// Equal times in a note mean that the clocks agree.
+	at := entries[firstCertain-first].Time
+	return a.writeClockNote(ctx, archive.ClockNote{
+		Line:     a.line.end.Line,
+		Index:    firstCertain - 1,
+		Time:     at,
+		Earliest: at,
+		Latest:   at,
+	})
 }
 
 // findBehind returns the index of the last entry that got its time from a clock that was behind, 0

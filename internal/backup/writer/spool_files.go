@@ -94,38 +94,52 @@ func (s *store) load() error {
 		return fmt.Errorf("open the spool of the backup: %w", err)
 	}
 
-	// Find the newest file that has a valid entry, and remove the files after it.
+	if err := s.loadNewest(); err != nil {
+		return err
+	}
+	s.removeEmptied()
+	return nil
+}
+
+// loadNewest finds the newest file that has a valid entry, and removes the files after it. It
+// records the last entry of that file as the end of the store, and makes the file durable.
+func (s *store) loadNewest() error {
 	for n := len(s.segments); n > 0; n-- {
 		newest := &s.segments[n-1]
 		content, err := files.ReadFile(s.Files, s.path(newest.first))
 		if err != nil {
 			return fmt.Errorf("read the spool of the backup: %w", err)
 		}
-		if entries := decodeAll(content, newest.first); len(entries) > 0 {
-			last := &entries[len(entries)-1]
-			newest.end, s.last = last.Index+1, last.Position()
-			s.resumed = resumed{last.Index, archive.EntryChecksum(last)}
-			if err := s.syncOpened(newest.first); err != nil {
-				return fmt.Errorf("make the spool of the backup durable: %w", err)
-			}
-			break
+		entries := decodeAll(content, newest.first)
+		if len(entries) == 0 {
+			s.remove(*newest)
+			s.segments = s.segments[:n-1]
+			continue
 		}
-		s.remove(*newest) // it has no valid entry, so the file before is the newest
-		s.segments = s.segments[:n-1]
-	}
 
-	// Remove the files that were no longer needed before the restart. retireFiles empties such
-	// files, oldest first. So all files up to the newest empty one are obsolete.
+		last := &entries[len(entries)-1]
+		newest.end, s.last = last.Index+1, last.Position()
+		s.resumed = resumed{last.Index, archive.EntryChecksum(last)}
+		if err := s.syncOpened(newest.first); err != nil {
+			return fmt.Errorf("make the spool of the backup durable: %w", err)
+		}
+		return nil
+	}
+	return nil
+}
+
+// removeEmptied removes the files that were no longer needed before the restart. retireFiles
+// empties such files, oldest first. So all files up to the newest empty one are obsolete.
+func (s *store) removeEmptied() {
 	for i, g := range slices.Backward(s.segments) {
 		if g.bytes == 0 {
 			for _, retired := range s.segments[:i+1] {
 				s.remove(retired)
 			}
 			s.segments = s.segments[i+1:]
-			break
+			return
 		}
 	}
-	return nil
 }
 
 // syncOpened makes an existing file durable, because a member that was killed may not have done so.
@@ -533,29 +547,33 @@ type retiredFiles struct {
 // bring their entries back, because the spool would then have a gap. So the newest file is emptied
 // durably: load removes all files up to the newest empty one.
 func (s *store) retireFiles(count int) {
-	newest := len(s.segments) - 1
-	if count > newest { // all files are emptied, including the open one
+	if retiresAll := count >= len(s.segments); retiresAll {
 		_ = s.closeFile() // the bytes that it may fail to write are not needed
 		s.unsynced = false
 	}
 
 	for i, g := range s.segments[:count] {
-		f, err := s.Files.OpenFile(s.path(g.first), os.O_WRONLY|os.O_TRUNC, 0)
-		if err == nil && i == newest {
-			err = f.SyncData()
-		}
-		if f != nil {
-			err = errors.Join(err, f.Close())
-		}
-		if err != nil {
-			// The file cannot be emptied, so it is removed at once.
-			s.remove(g)
+		isNewest := i == len(s.segments)-1
+		if err := s.emptyFile(g, isNewest); err != nil {
+			s.remove(g) // the file cannot be emptied, so it is removed at once
 			continue
 		}
 		s.retired.recent = append(s.retired.recent, g.first)
 	}
 
 	s.segments = s.segments[count:]
+}
+
+// emptyFile truncates a file to zero bytes. If durably is set, it also syncs the file.
+func (s *store) emptyFile(g segment, durably bool) error {
+	f, err := s.Files.OpenFile(s.path(g.first), os.O_WRONLY|os.O_TRUNC, 0)
+	if err != nil {
+		return err
+	}
+	if durably {
+		return errors.Join(f.SyncData(), f.Close())
+	}
+	return f.Close()
 }
 
 // removeRetired removes the files that were emptied before its last call. It is called once in

@@ -187,18 +187,12 @@ func (s *store) read(b *Buffer, from uint64, maxBytes int) (Run, error) {
 func (s *store) readSegment(b *Buffer, g *segment, from uint64, maxBytes int) error {
 	begin, end := g.selectPart(from, maxBytes)
 	records := b.grow(int(end.offset - begin.offset))
-	f, err := files.Open(s.Files, s.path(g.first))
-	if err == nil {
-		var n int
-		n, err = f.ReadAt(records, begin.offset)
-		// If the file is too short, decode must not find the records of an earlier read.
-		clear(records[n:])
-		err = errors.Join(err, f.Close())
-	}
 
-	switch {
+	// A missing file and a short file are damage. They leave zeros in records, so that decode
+	// reports the first missing entry.
+	switch err := s.readPart(g, records, begin.offset); {
 	case errors.Is(err, fs.ErrNotExist):
-		clear(records) // decode then finds that the entries are missing
+		clear(records)
 	case err != nil && !errors.Is(err, io.EOF):
 		return fmt.Errorf("read the spool of the backup: %w", err)
 	}
@@ -207,6 +201,18 @@ func (s *store) readSegment(b *Buffer, g *segment, from uint64, maxBytes int) er
 		return fmt.Errorf("%w: %s lacks entry %d", errDamaged, s.path(g.first), missing)
 	}
 	return nil
+}
+
+// readPart fills records with the bytes of a file from an offset on. If the file is too short, the
+// error is io.EOF, and the rest of records is zeroed, because it may hold those of an earlier read.
+func (s *store) readPart(g *segment, records []byte, offset int64) error {
+	f, err := files.Open(s.Files, s.path(g.first))
+	if err != nil {
+		return err
+	}
+	n, err := f.ReadAt(records, offset)
+	clear(records[n:])
+	return errors.Join(err, f.Close())
 }
 
 // recent has the newest entries, which are in memory and not in files yet. Under high load, most of
@@ -234,20 +240,23 @@ func (c *chunk) selectPart(from uint64, maxBytes int) (records []byte, end uint6
 		return c.records, c.end
 	}
 
-	// Walk through the records. at is the offset of the record with the index end, and begin is
-	// the offset of the first wanted one.
-	begin, at := 0, 0
-	for end = c.first; end < c.end; end++ {
-		if end > from && at-begin >= maxBytes {
-			break
-		}
-		if end == from {
-			begin = at
-		}
-		_, size := archive.SplitRecord(c.records[at:])
-		at += size
+	// Skip the records before the first wanted one.
+	rest := c.records
+	for index := c.first; index < from; index++ {
+		_, size := archive.SplitRecord(rest)
+		rest = rest[size:]
 	}
-	return c.records[begin:at], end
+
+	// Take records until they are large enough.
+	taken := 0 // in bytes
+	for index := from; index < c.end; index++ {
+		_, size := archive.SplitRecord(rest[taken:])
+		taken += size
+		if taken >= maxBytes {
+			return rest[:taken], index + 1
+		}
+	}
+	return rest[:taken], c.end
 }
 
 // maxSpare limits how many dropped chunks leave their memory for new ones.

@@ -234,16 +234,7 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 		return err
 	}
 
-	found, doubts, err := a.findLine(ctx, catalog)
-	if err == nil && doubts.ahead {
-		// A timeline ends after this member's last applied entry. The member may just be lagging,
-		// so let it catch up and compare again. Archived entries are always committed, so a
-		// timeline that is still ahead then belongs to another cluster.
-		if err = a.Member.AwaitCommitted(ctx); err == nil {
-			a.Spool.Sync()
-			found, doubts, err = a.findLine(ctx, catalog)
-		}
-	}
+	found, doubts, err := a.findLineCaughtUp(ctx, catalog)
 	if err != nil {
 		return err
 	}
@@ -257,14 +248,7 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 			}
 			return err
 		}
-	}
-
-	// A drill can replay a timeline only if it has two full snapshots, but the listing may have
-	// only the newest one. An older one exists if the previous survey of this timeline knew of two,
-	// or if its newest one is older than the one that is listed now.
-	if before := a.line; before != nil && found != nil && before.end.Line == found.end.Line {
-		found.isReplayable = found.full != nil &&
-			(found.isReplayable || before.isReplayable || isNewerFull(found.full, before.full))
+		found.inheritReplayable(a.line)
 	}
 
 	a.line = found
@@ -292,12 +276,39 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 	return nil
 }
 
+// findLineCaughtUp is like findLine. But if a timeline ends after this member's last applied entry,
+// the member may just be lagging. So it lets the member catch up, and compares again. Archived
+// entries are always committed, so a timeline that is still ahead then belongs to another cluster.
+func (a *Archiver) findLineCaughtUp(ctx context.Context, c *archive.Catalog) (*line, doubts, error) {
+	found, d, err := a.findLine(ctx, c)
+	if err != nil || !d.ahead {
+		return found, d, err
+	}
+
+	if err := a.Member.AwaitCommitted(ctx); err != nil {
+		return nil, d, err
+	}
+	a.Spool.Sync()
+	return a.findLine(ctx, c)
+}
+
+// inheritReplayable updates l.isReplayable from before, the timeline that the previous survey has
+// found, which may be nil. A drill needs two full snapshots, but a listing may have only the newest
+// one. An older one exists if the previous survey knew of two, or of an older one than l.full.
+func (l *line) inheritReplayable(before *line) {
+	if before == nil || before.end.Line != l.end.Line {
+		return
+	}
+	hasOlderFull := l.isReplayable || before.isReplayable || isNewerFull(l.full, before.full)
+	l.isReplayable = l.full != nil && hasOlderFull
+}
+
 // recordSurvey records the time of a survey, its doubts, and the newest timeline of the archive.
 // In an ordinary round, it also records the time of that round. a.line must already be the result
 // of the survey.
 func (a *Archiver) recordSurvey(catalog *archive.Catalog, d doubts, now time.Time) {
-	// If no timeline matches this member's log, one may still be its own: the member cannot tell if
-	// it lacks the entries to compare. It then lets another member write first, see mustYield.
+	// Even if no timeline matches this member's log, one may be its own, because the member may
+	// lack the entries for the comparison. It then lets another member write first, see mustYield.
 	a.survey.mayHaveLine = false
 	if a.line == nil {
 		lostLastEntry := d.lost
@@ -392,22 +403,28 @@ func (a *Archiver) compareLine(ctx context.Context, l *archive.Line) (logMatch, 
 		isRecognised, isNewest := a.isRecognised(end), i == len(l.Segments)-1
 		match := compareHistory(end, entry, isRecognised, applied)
 
-		switch {
-		case match == matchYes && !isRecognised && !entry.IsUnique():
-			// Another cluster can have the same entry, so compare the previous segment too.
-		case match == matchLost && !isNewest:
-			// The newer segments have matched, so the loss of this older entry decides nothing.
-		default:
+		// Two results decide nothing, so the loop continues with the previous segment. One is a
+		// match of an entry that another cluster can have too. The other is the loss of an older
+		// entry, after the newest segment has matched.
+		isWeakMatch := match == matchYes && !isRecognised && !entry.IsUnique()
+		isOlderEntryLost := match == matchLost && !isNewest
+		if !isWeakMatch && !isOlderEntryLost {
 			return match, nil
 		}
 	}
 
-	// The names of the segments have not decided it. So read the newest segment, and compare its
-	// last unique entry. If that is impossible, the answer stays unknown (matchLost).
+	// The names of the segments have not decided it. Only the content of the newest one can.
 	if len(l.Segments) == 0 {
 		return matchLost, nil
 	}
-	unique, ok := a.readUnique(ctx, l.Segments[len(l.Segments)-1])
+	return a.compareUnique(ctx, l.Segments[len(l.Segments)-1], applied)
+}
+
+// compareUnique reads a segment, and compares its last unique entry with the member's own entry.
+// applied is the index of the member's last entry. The result is matchLost, which means unknown, if
+// the segment cannot be read or has no unique entry.
+func (a *Archiver) compareUnique(ctx context.Context, s archive.Segment, applied uint64) (logMatch, error) {
+	unique, ok := a.readUnique(ctx, s)
 	if !ok {
 		return matchLost, nil
 	}
