@@ -92,21 +92,28 @@ func (g *registryGuard) findReason(ctx context.Context, c revert.Change) string 
 // isInRegistry reports whether checkCreatable refuses a key. It caches the answer for the key's
 // folder. If the cluster cannot be asked, it returns false and records the error in g.err.
 func (g *registryGuard) isInRegistry(ctx context.Context, key string) bool {
-	end := 0 // key[:end] ends with a registry folder, or is empty if the key is in none
+	folder := findRegistryFolder(key)
+	if isRegistry, isKnown := g.isRegistry[folder]; isKnown {
+		return isRegistry
+	}
+
+	err := g.reader.checkCreatable(ctx, folder)
+	isRegistry := errors.Is(err, errRegistry)
+	if !isRegistry { // err is nil, or the request has failed
+		g.err = cmp.Or(g.err, err)
+	}
+	g.isRegistry[folder] = isRegistry
+	return isRegistry
+}
+
+// findRegistryFolder returns the shortest prefix of a key that contains the same registryFolders as
+// the whole key: /a/registry/ for /a/registry/pods/b. It returns "" if the key contains none.
+func findRegistryFolder(key string) string {
+	end := 0
 	for _, folder := range registryFolders {
 		if at := strings.Index(key, folder); at >= 0 {
 			end = max(end, at+len(folder))
 		}
 	}
-
-	found, isKnown := g.isRegistry[key[:end]]
-	if !isKnown {
-		err := g.reader.checkCreatable(ctx, key[:end])
-		found = errors.Is(err, errRegistry)
-		if !found {
-			g.err = cmp.Or(g.err, err)
-		}
-		g.isRegistry[key[:end]] = found
-	}
-	return found
+	return key[:end]
 }

@@ -215,34 +215,36 @@ func (r *reader) keepUnsent() *editPage {
 	}
 }
 
-// edit handles the two forms. The first one leads to the difference between the new value and the
-// current one. The second one writes, but only if the current version is still the one of this
-// difference. Otherwise the difference is shown again. written is the revision of the write, 0
-// without one.
+// edit handles the two forms that change a value. The editor's form leads to a page with the
+// difference between the user's text and the current value. The form on that page has the button
+// "write". It writes only if the key has not changed since; otherwise edit returns the new
+// difference. written is the revision of the write, 0 without one.
 func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 	key, value := r.query.Get("key"), r.readText()
 	p = r.newKeyPage(key, "")
 	if r.query.Get("revision") == "" || !r.query.Has("value") {
 		return p, 0, errIncompleteForm
 	}
-	shown := r.number("revision") // of the version that the user has seen, 0 for a new key
+	seenRevision := r.number("revision") // of the version that the user has seen, 0 for a new key
 	if err := cmp.Or(r.badNumber, r.inspect(key, []byte(value)).checkEditable()); err != nil {
 		return p, 0, err
 	}
 	current, err := r.readEditable(ctx, key, 0)
-	if err == nil && current.ModRevision == 0 { // the write would create the key
-		err = r.checkCreatable(ctx, key)
-	}
 	if err != nil {
 		return p, 0, err
 	}
+	if current.ModRevision == 0 { // the write would create the key
+		if err := r.checkCreatable(ctx, key); err != nil {
+			return p, 0, err
+		}
+	}
 
-	if r.query.Has("write") && current.ModRevision == shown {
+	if r.query.Has("write") && current.ModRevision == seenRevision {
 		write := clientv3.OpPut(key, value)
-		if shown > 0 {
+		if seenRevision > 0 {
 			write = clientv3.OpPut(key, value, clientv3.WithIgnoreLease()) // the key keeps its lease
 		}
-		if written, err := r.writeIfAt(ctx, key, shown, write); err != nil || written > 0 {
+		if written, err := r.writeIfAt(ctx, key, seenRevision, write); err != nil || written > 0 {
 			return p, written, err
 		}
 		// Another client has just changed the key, so the difference needs its new version.
@@ -251,31 +253,41 @@ func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 		}
 	}
 
+	p, err = r.newUnsentPage(key, current, value, seenRevision)
+	return p, 0, err
+}
+
+// newUnsentPage returns the page for a text of the user that has not been written. The page shows
+// the difference to the current version of the key, or the editor if the user goes back to it.
+// seenRevision is the revision of the version that the user has seen, 0 for a new key.
+func (r *reader) newUnsentPage(key string, current *mvccpb.KeyValue, value string, seenRevision int64) (page, error) {
 	p, body := r.newEditPage(key, current, value)
-	body.Begun, body.IsUnsent = shown, true
+	body.Begun, body.IsUnsent = seenRevision, true
 	if r.query.Has("again") {
-		// The user has pressed "Change the text", which leads back to the first form. The value of
-		// this button is the revision on which the text is based.
-		body.Revision, body.Reveal = r.number("again"), ""
-		return p, 0, r.badNumber
+		// The user has pressed "Change the text", which leads back to the editor. The value of this
+		// button is the revision on which the text is based.
+		body.Revision = r.number("again")
+		body.Reveal = "" // the editor has only the user's own text, so it hides nothing
+		return p, r.badNumber
 	}
 
 	// An equal value is no conflict: the form may be sent again because the response was lost.
 	body.IsSame = current.ModRevision > 0 && value == string(current.Value)
 	switch {
-	case current.ModRevision == shown || body.IsSame: // there is no conflict
+	case current.ModRevision == seenRevision || body.IsSame: // there is no conflict
 	case current.ModRevision == 0:
 		p.Error = "The key was deleted meanwhile. Nothing was written."
-	case shown == 0:
+	case seenRevision == 0:
 		p.Error = "The key exists already. Nothing was written. This is the difference to its value."
 	default:
 		p.Error = "The key has changed meanwhile. Nothing was written. This is the difference to its new value."
 	}
-	if body.Reveal == "" { // the current value is no hidden secret
+
+	if isCurrentHidden := body.Reveal != ""; !isCurrentHidden {
 		body.Changes = diff.Compare(current.Value, []byte(value), maxEditChanges)
 		body.BreaksJSON = isJSON(current.Value) && !json.Valid([]byte(value))
 	}
-	return p, 0, nil
+	return p, nil
 }
 
 // undo takes back the write of a revision, if that is still the last change of the key. It writes
@@ -307,6 +319,18 @@ func (r *reader) undo(ctx context.Context) error {
 	return err
 }
 
+// editOrUndo calls undo if the form has the field "undo", and otherwise edit. written is the
+// revision that edit has written, 0 in all other cases.
+func (r *reader) editOrUndo(ctx context.Context) (p page, written int64, err error) {
+	if err := r.expandKey(ctx); err != nil {
+		return page{}, 0, err
+	}
+	if r.query.Has("undo") {
+		return r.newKeyPage(r.query.Get("key"), ""), 0, r.undo(ctx)
+	}
+	return r.edit(ctx)
+}
+
 // serveEdit answers the forms that change a value. After a write, it leads to the versions of the
 // key, which offer to undo it.
 func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *session) {
@@ -319,29 +343,22 @@ func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *sess
 		return
 	}
 
-	// Errors from here on, and that of openReader, all lead to the failure page below.
 	var p page
-	var written int64 // the revision of an edit's write, 0 without one
-	isUndo := rd.query.Has("undo")
+	var written int64
 	if err == nil {
 		ctx, cancel := context.WithTimeout(r.Context(), pageTimeout)
 		defer cancel()
-		switch err = rd.expandKey(ctx); {
-		case err != nil:
-		case isUndo:
-			p, err = rd.newKeyPage(rd.query.Get("key"), ""), rd.undo(ctx)
-		default:
-			p, written, err = rd.edit(ctx)
-		}
+		p, written, err = rd.editOrUndo(ctx)
 		p.User = rd.cluster.API().Username
 	}
 	p.CanSignIn, p.Separator = !signedIn, rd.separator
+
 	switch {
-	case err != nil:
+	case err != nil: // of openReader or editOrUndo
 		p.Title = "The change has failed"
 		p.Unsent = rd.keepUnsent()
 		writeFailure(w, r, p, err)
-	case written > 0 || isUndo:
+	case written > 0 || rd.query.Has("undo"): // the key has been changed
 		redirect(w, rd.address("versions", "key", rd.query.Get("key"), "written", formatNumber(written), "undone",
 			formatNumber(rd.number("undo"))))
 	case rd.query.Has("again"): // the user goes back from the difference to the text

@@ -223,16 +223,12 @@ func (r *reader) findDeletions(
 	return revisions, err
 }
 
-// walkVersions adds the rows of a page, beginning with the version that was current at a revision,
-// 0 for now. deletions has revisions that have deleted the key, in ascending order. At a revision
-// at which the key did not exist, the walk continues with the preceding deletion, if it is known.
+// walkVersions adds rows to a page, from newer versions to older ones. It begins with the version
+// that was current at the revision at, 0 for now. deletions has the known revisions that have
+// deleted the key, in ascending order. The walk ends when the page is full, at a compaction, or at
+// a revision at which the key did not exist and no earlier deletion is known.
 func (r *reader) walkVersions(ctx context.Context, body *versionsPage, key string, at int64, deletions []int64) error {
-	// nextPage returns the address of the page that begins where the walk is at the time of the
-	// call. If deleted is not empty, that page searches for deletions.
-	nextPage := func(deleted string) string {
-		return r.address("versions", "key", key, "at", formatNumber(at), "deleted", deleted)
-	}
-	size, until := 0, time.Now().Add(listTime)
+	valueBytes, deadline := 0, time.Now().Add(listTime)
 	for {
 		res, err := r.keys().Get(ctx, key, clientv3.WithRev(at))
 		if errors.Is(rpctypes.Error(err), rpctypes.ErrCompacted) {
@@ -243,44 +239,62 @@ func (r *reader) walkVersions(ctx context.Context, body *versionsPage, key strin
 		if err != nil {
 			return err
 		}
-		at = cmp.Or(at, res.Header.Revision)
+		at = cmp.Or(at, res.Header.Revision) // replaces 0 by the current revision
+
 		row := &versionRow{IsDeleted: len(res.Kvs) == 0, readAt: at}
 		if !row.IsDeleted {
-			row.Revision, row.Lease, row.Value = res.Kvs[0].ModRevision, res.Kvs[0].Lease,
-				r.inspect(key, res.Kvs[0].Value)
+			kv := res.Kvs[0]
+			row.Revision, row.Lease, row.Value = kv.ModRevision, kv.Lease, r.inspect(key, kv.Value)
 		}
+		// The last row of the page shows its changes since this version, even if the page ends
+		// without a row for this version.
 		r.compareLast(body, row)
 
-		// The key did not exist at this revision. The row is the last deletion up to it.
+		// If the key did not exist at this revision, the row stands for the preceding deletion.
 		if row.IsDeleted {
-			for len(deletions) > 0 && deletions[len(deletions)-1] > at {
-				deletions = deletions[:len(deletions)-1]
-			}
-			if len(deletions) == 0 {
-				// Offer the search for deletions, unless it has run or the history begins here.
-				if !r.query.Has("deleted") && at > 1 {
-					if body.IsFirstPage && len(body.Rows) == 0 {
-						at = 0 // the key is missing now, so the search is again a first page
-					}
-					body.Deleted = nextPage("yes")
-				}
+			deletedAt, isKnown := findLastDeletion(deletions, at)
+			if !isKnown {
+				r.offerDeletionSearch(body, key, at)
 				return nil
 			}
-			row.Revision = deletions[len(deletions)-1]
+			row.Revision = deletedAt
 		}
 
-		size += row.Value.Size()
+		valueBytes += row.Value.Size()
 		isFull := len(body.Rows) == pageVersions
-		isLarge := len(body.Rows) > 0 && size > versionBytes
-		isLate := len(body.Rows) >= minVersions && time.Now().After(until)
-		if isFull || isLarge || isLate {
-			body.Older = nextPage(r.query.Get("deleted"))
+		isLarge := len(body.Rows) > 0 && valueBytes > versionBytes
+		isLate := len(body.Rows) >= minVersions && time.Now().After(deadline)
+		if isFull || isLarge || isLate { // the next page begins with this row
+			body.Older = r.address("versions", "key", key, "at", formatNumber(at), "deleted", r.query.Get("deleted"))
 			body.IsCompacted = false // findDeletions may have set it, but older versions still follow
 			return nil
 		}
 		body.Rows = append(body.Rows, row)
 		at = row.Revision - 1
 	}
+}
+
+// findLastDeletion returns the last of the ascending revisions in deletions that is not after at.
+func findLastDeletion(deletions []int64, at int64) (revision int64, found bool) {
+	for i := len(deletions) - 1; i >= 0; i-- {
+		if deletions[i] <= at {
+			return deletions[i], true
+		}
+	}
+	return 0, false
+}
+
+// offerDeletionSearch adds the address of the page that searches for deletions of a key, which did
+// not exist at the revision at. It adds nothing if this page has searched already, or if the
+// history begins at that revision.
+func (r *reader) offerDeletionSearch(body *versionsPage, key string, at int64) {
+	if r.query.Has("deleted") || at <= 1 {
+		return
+	}
+	if isMissingNow := body.IsFirstPage && len(body.Rows) == 0; isMissingNow {
+		at = 0 // the page with the search is a first page too, so it begins at the current revision
+	}
+	body.Deleted = r.address("versions", "key", key, "at", formatNumber(at), "deleted", "yes")
 }
 
 // compareLast sets the changes of the last row of a page, which follows an older version. older is

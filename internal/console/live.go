@@ -111,24 +111,28 @@ type keyRow struct {
 // rows have this text. With from, it begins at this revision, so a new filter also finds the
 // changes that the page has only counted.
 func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *session) {
+	refuse := func(err error) { http.Error(w, explain(err), chooseStatus(err)) }
 	c, _, err := current.connection(s.Connect)
+	if err != nil {
+		refuse(err)
+		return
+	}
 	rd, prefix := newReader(c, r.URL.Query(), chooseLanguage(r)), r.URL.Query().Get("prefix")
 
-	// The first error of the following steps is answered once, below.
-	var t *tree
-	var now int64 // the current revision
-	if err == nil {
-		ctx, cancel := context.WithTimeout(r.Context(), pageTimeout)
-		t, now, err = rd.findWatchable(ctx, prefix)
-		cancel()
-	}
-	from := cmp.Or(rd.number("from"), now+1)
-	err = cmp.Or(err, rd.badNumber)
-	if err == nil && !reserve(&s.liveViews.streams, 1, maxLiveViews) {
-		err = errManyLiveViews
-	}
+	findCtx, cancelFind := context.WithTimeout(r.Context(), pageTimeout)
+	watchable, currentRevision, err := rd.findWatchable(findCtx, prefix)
+	cancelFind()
 	if err != nil {
-		http.Error(w, explain(err), chooseStatus(err))
+		refuse(err)
+		return
+	}
+	from := cmp.Or(rd.number("from"), currentRevision+1)
+	if rd.badNumber != nil {
+		refuse(rd.badNumber)
+		return
+	}
+	if !reserve(&s.liveViews.streams, 1, maxLiveViews) {
+		refuse(errManyLiveViews)
 		return
 	}
 	defer s.liveViews.streams.Add(-1)
@@ -136,25 +140,26 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 	w.Header().Set("Content-Type", "text/event-stream")
 	w.Header().Set("X-Accel-Buffering", "no") // nginx would keep the changes until its buffer is full
 
-	earliest := now - maxReplay // no watch goes further back
+	earliest := currentRevision - maxReplay // no watch goes further back
 	changes := &liveChanges{
-		reader: rd, filter: strings.ToLower(rd.query.Get("filter")), now: now, replayBytes: maxReplayBytes,
-		isCut: from < earliest, views: &s.liveViews,
+		reader: rd, filter: strings.ToLower(rd.query.Get("filter")), now: currentRevision,
+		replayBytes: maxReplayBytes, isCut: from < earliest, views: &s.liveViews,
 	}
 	var watches sync.WaitGroup
-	defer watches.Wait()
+	defer watches.Wait() // runs after the deferred cancel below, which ends the watches
 
 	// The watches of a client share a stream if they have the same metadata, and a stream keeps its
 	// first token, which may have expired by now. A random field gives this view its own stream.
 	ctx, cancel := context.WithCancel(metadata.AppendToOutgoingContext(clientv3.WithRequireLeader(r.Context()),
 		rpc.LiveViewField, rand.Text()))
 	defer cancel()
-	for _, keys := range t.below(prefix) {
-		// Wait for each watch, because the first message tells the browser that all have begun.
+
+	// The first message tells the browser that all watches have begun, so the loop waits for each.
+	for _, keys := range watchable.below(prefix) {
 		begun := make(chan struct{})
-		begin := sync.OnceFunc(func() { close(begun) })
+		signalBegun := sync.OnceFunc(func() { close(begun) }) // collect may call watch several times
 		watch := func(ctx context.Context, from int64) clientv3.WatchChan {
-			defer begin()
+			defer signalBegun()
 			return c.API().Watch(ctx, keys.Start, clientv3.WithRange(cmp.Or(keys.End, firstKey)),
 				clientv3.WithRev(from))
 		}
@@ -309,6 +314,8 @@ func (r *reader) streamEvents(w http.ResponseWriter, changes *liveChanges) {
 	}
 }
 
+// describeEvent returns the row for an event. The row shows the first previewBytes of the value,
+// unless the value is secret, encrypted or an object of Kubernetes.
 func (r *reader) describeEvent(e *mvccpb.Event) keyRow {
 	key := string(e.Kv.Key)
 	row := keyRow{
@@ -320,6 +327,7 @@ func (r *reader) describeEvent(e *mvccpb.Event) keyRow {
 	v := r.inspect(key, e.Kv.Value)
 	row.Value = r.newPreview(key, row.Revision, v)
 	if !v.IsSecret && v.Object == "" && v.Encryption == "" {
+		// An event has no match to highlight, so Before and Match stay empty.
 		row.Value.After = flatten(v.bytes, 0, previewBytes)
 		if v.Size() > previewBytes {
 			row.Value.After += "…"

@@ -234,26 +234,31 @@ func describeData(m *diagnosis.Member, problems []Problem) *dataCard {
 	return data
 }
 
-// describeBackup returns the age of the continuous backup.
+// describeBackup returns the card for the continuous backup: its lag, and the ages of its last full
+// snapshot and its last tested restore.
 func (r *reader) describeBackup(status *Status, now time.Time) backupCard {
-	card := backupCard{State: r.say("Unknown")}
-	var lag time.Duration
-	var full, verified time.Duration // when the last full snapshot and tested restore were, since 1970
 	seconds := func(n diagnosis.Number) time.Duration {
 		if n > 0 {
 			return time.Duration(n) * time.Second
 		}
 		return 0 // also for an unknown value, which is NaN
 	}
-	hasBackup := false // at least one member reports a backup
+
+	// Take the highest lag and the latest times that any member reports. The times count from the
+	// Unix epoch, and stay 0 if no member reports one.
+	var lag, lastFull, lastVerified time.Duration
+	hasBackup := false
 	for _, m := range status.Cluster.Members {
-		if !m.IsForeign && m.BackupLag.IsKnown() {
-			hasBackup = true
-			lag = max(lag, seconds(m.BackupLag))
-			full = max(full, seconds(m.Metrics.Value("dolmen_backup_last_full_timestamp_seconds")))
-			verified = max(verified, seconds(m.Metrics.Value("dolmen_backup_last_verified_timestamp_seconds")))
+		if m.IsForeign || !m.BackupLag.IsKnown() {
+			continue
 		}
+		hasBackup = true
+		lag = max(lag, seconds(m.BackupLag))
+		lastFull = max(lastFull, seconds(m.Metrics.Value("dolmen_backup_last_full_timestamp_seconds")))
+		lastVerified = max(lastVerified, seconds(m.Metrics.Value("dolmen_backup_last_verified_timestamp_seconds")))
 	}
+
+	card := backupCard{State: r.say("Unknown")}
 	if !hasBackup {
 		if len(filterProblems(status.Problems, "no-backup")) > 0 {
 			card.State, card.Details = r.say("None"), []string{r.say("Set --backup-to on all members.")}
@@ -265,14 +270,14 @@ func (r *reader) describeBackup(status *Status, now time.Time) backupCard {
 	if lag > 0 {
 		card.State = r.say("%s behind", r.formatAge(lag))
 	}
-	if full > 0 {
-		card.Details = append(card.Details,
-			r.say("Last full snapshot: %s ago", r.formatAge(now.Sub(time.Unix(0, int64(full))))))
+	age := func(sinceEpoch time.Duration) string { return r.formatAge(now.Sub(time.Unix(0, 0).Add(sinceEpoch))) }
+	if lastFull > 0 {
+		card.Details = append(card.Details, r.say("Last full snapshot: %s ago", age(lastFull)))
 	}
-	if verified > 0 {
-		card.Details = append(card.Details,
-			r.say("Last tested restore: %s ago", r.formatAge(now.Sub(time.Unix(0, int64(verified))))))
+	if lastVerified > 0 {
+		card.Details = append(card.Details, r.say("Last tested restore: %s ago", age(lastVerified)))
 	}
+
 	if len(filterProblems(status.Problems, "backup-lags")) > 0 {
 		card.Level = levelWarning
 	}

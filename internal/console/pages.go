@@ -88,7 +88,6 @@ func writePage(w http.ResponseWriter, r *http.Request, status int, name string, 
 // servePage answers with a page about the cluster. If the cluster wants to know the user, it
 // answers with the form to sign in instead.
 func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *session, name string) {
-	read := pageReaders[name]
 	// openReader may log in, which has its own timeout. So the page's timeout begins after it.
 	rd, signedIn, err := s.openReader(r, current)
 	ctx, end := s.beginRequest(r.Context(), name)
@@ -96,19 +95,19 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 	if err == nil && needsConnection(name) {
 		err = rd.cluster.CheckConnection(ctx)
 	}
+
 	var p page
-	if err == nil {
-		if err = rd.expandKey(ctx); err == nil {
-			p, err = read(rd, ctx)
-			err = cmp.Or(rd.badNumber, err) // a malformed number may have caused err
-		}
+	switch isConnected := err == nil; {
+	case isConnected:
+		p, err = rd.readPage(ctx, name)
 		p.User, p.IsStale = rd.cluster.API().Username, rd.isStale
-	} else if name == firstPage {
+	case name == firstPage:
 		// The session has no connection, as when the login lacks a majority. The overview can still
 		// ask the members without a login.
 		p, err = s.surveyInstead(ctx, rd, err)
 	}
 	p.CanSignIn, p.Separator = !signedIn, rd.separator
+
 	switch {
 	case needsSignIn(err):
 		writePage(w, r, http.StatusForbidden, "sign-in", page{Title: "Sign in", Body: ownAddress(r)})
@@ -146,6 +145,15 @@ func (s *Server) openReader(r *http.Request, current *session) (rd *reader, sign
 	// bookmarked or linked from another site.
 	rd.isRevealed = r.PostForm.Has("reveal")
 	return rd, signedIn, cmp.Or(err, malformed)
+}
+
+// readPage returns the page of that name.
+func (r *reader) readPage(ctx context.Context, name string) (page, error) {
+	if err := r.expandKey(ctx); err != nil {
+		return page{}, err
+	}
+	p, err := pageReaders[name](r, ctx)
+	return p, cmp.Or(r.badNumber, err) // a malformed number comes first, because it may have caused err
 }
 
 // parseForm parses the address and the form of a request. Its error is a refusal.
@@ -269,6 +277,8 @@ type row struct {
 	Size          string // the address of the page with the number and size of a folder's keys
 }
 
+// readKeys returns the page that lists the keys and folders with the parameter "prefix". The list
+// begins at the parameter "from", which is empty on the first page.
 func (r *reader) readKeys(ctx context.Context) (page, error) {
 	prefix, from := r.query.Get("prefix"), r.query.Get("from")
 	p := r.newKeyPage(prefix, "")
@@ -276,9 +286,11 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 	var entries []entry
 	var next string
 	t, err := r.readTree(ctx, func(t *tree) (err error) {
-		// The parameter "shared" is the previous page's guess: the keys of this page begin with so
-		// many bytes of from. The list asks for these keys first, so that members count fewer keys.
-		t.split = withPrefix(from[:min(r.number("shared"), int64(len(from)))]).End
+		// The previous page has guessed a prefix that all keys of this page have, and passed its
+		// length as "shared". A member of etcd counts all keys up to the end of a requested range,
+		// so the first requests end with this prefix.
+		guessedPrefix := from[:min(r.number("shared"), int64(len(from)))]
+		t.split = withPrefix(guessedPrefix).End
 		entries, next, err = t.listPage(ctx, prefix, from)
 		return err
 	})

@@ -241,8 +241,8 @@ type bulkWriter interface {
 	Write(ctx context.Context, onSkip func(revert.Step)) (revert.Result, error)
 }
 
-// writePlan writes keys, and returns the address of the page with the result. It goes on if the
-// browser leaves, so that a reload does not stop it halfway.
+// writePlan writes the steps of w, and returns the address of the page with the result. It goes on
+// if the browser leaves, so that a reload does not stop it halfway.
 func (r *reader) writePlan(ctx context.Context, w bulkWriter, s selection) (string, error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), bulkTimeout)
 	defer cancel()
@@ -260,14 +260,14 @@ func (r *reader) writePlan(ctx context.Context, w bulkWriter, s selection) (stri
 			r.say(explain(err)), result.Restored+result.Deleted))
 	}
 
-	// An undo covers all revisions from the first transaction to the last one. If there are more
-	// revisions than transactions, other clients wrote in between. The preview of the undo then
-	// needs the number of keys that this write has changed.
-	var own int64
-	if result.Revision-result.Previous > int64(result.Transactions) {
-		own = int64(result.Restored + result.Deleted)
+	// The result page offers an undo of all revisions from the first transaction to the last one.
+	// If other clients wrote in between, the undo may take back their changes too. Its preview
+	// notices that if it finds more keys than this write has changed, so it gets that number.
+	var ownKeys int64 // stays 0 if all these revisions belong to this write
+	if othersHaveWritten := result.Revision-result.Previous > int64(result.Transactions); othersHaveWritten {
+		ownKeys = int64(result.Restored + result.Deleted)
 	}
-	return r.addressOf(s, "done", "own", formatNumber(own), "written", formatNumber(int64(result.Restored)),
+	return r.addressOf(s, "done", "own", formatNumber(ownKeys), "written", formatNumber(int64(result.Restored)),
 		"deleted", formatNumber(int64(result.Deleted)), "late", formatNumber(late),
 		"since", formatNumber(result.Previous), "until", formatNumber(result.Revision),
 		"leased", r.query.Get("leased")), nil

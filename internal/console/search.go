@@ -67,45 +67,56 @@ func (s *scan) endsPage() bool {
 func (s *scan) run(ctx context.Context, t *tree, prefix string) (isDone bool, err error) {
 	s.until = time.Now().Add(scanTime)
 	for _, keys := range t.below(prefix) {
-		// widen is by how many bytes a window that was too narrow shortens its prefix. It doubles
-		// each time, so that the scan crosses sparse keys quickly.
-		for widen := 1; !keys.endsBefore(s.from); {
-			if s.endsPage() {
-				return false, nil
-			}
+		if isRangeDone, err := s.runRange(ctx, t.client, keys); err != nil || !isRangeDone {
+			return false, err
+		}
+	}
+	return true, nil
+}
 
-			// The window has the keys that begin with the first s.shared bytes of from.
-			from := max(s.from, keys.Start)
-			window := keys.intersect(withPrefix(from[:min(s.shared, len(from))]))
-			s.pause()
-			res, err := window.get(ctx, t.client, from, clientv3.WithKeysOnly(), clientv3.WithLimit(scanNames))
-			if err != nil {
-				return false, err
-			}
-			if s.seen == 0 {
-				s.counted = res.Count // continueScan may take this as the total
-			}
-			s.from = from
-			if res.More { // the window has more keys than one request lists
-				s.shared, widen = narrowWindow(s.shared, res), 1
-			}
+// runRange visits the keys of a range from s.from on, one window after the other. It reports
+// whether it has reached the end of the range before the end of the page.
+func (s *scan) runRange(ctx context.Context, c clientv3.KV, keys keyRange) (isDone bool, err error) {
+	// A window with few keys makes the prefix of the next window shorter by shortenBy bytes. This
+	// number doubles each time, so that the scan crosses sparse keys quickly.
+	shortenBy := 1
+	for !keys.endsBefore(s.from) {
+		if s.endsPage() {
+			return false, nil
+		}
 
-			// visitNames advances s.from. If it leaves keys unvisited, the page has ended.
-			if rest, err := s.visitNames(ctx, t.client, res.Kvs); err != nil || len(rest) > 0 {
-				return false, err
-			}
-			if res.More {
-				continue
-			}
+		from := max(s.from, keys.Start)
+		windowPrefix := from[:min(s.shared, len(from))]
+		window := keys.intersect(withPrefix(windowPrefix))
+		s.pause()
+		res, err := window.get(ctx, c, from, clientv3.WithKeysOnly(), clientv3.WithLimit(scanNames))
+		if err != nil {
+			return false, err
+		}
+		if s.seen == 0 {
+			s.counted = res.Count // continueScan may take this as the total
+		}
+		if res.More { // the window has more keys than one request lists, so the next one is narrower
+			s.shared, shortenBy = narrowWindow(s.shared, res), 1
+		}
 
-			// The window has no further keys, so the next one begins at its end.
-			if window.End == keys.End { // this range is done
-				break
-			}
-			s.from = window.End
-			if len(res.Kvs) < scanNames/8 { // the window was too narrow
-				s.shared, widen = max(min(s.shared, len(from))-widen, 0), 2*widen
-			}
+		// visitNames advances s.from. If it leaves keys unvisited, the page has ended.
+		s.from = from
+		if unvisited, err := s.visitNames(ctx, c, res.Kvs); err != nil || len(unvisited) > 0 {
+			return false, err
+		}
+		if res.More {
+			continue
+		}
+
+		// All keys of the window have been visited, so the next window begins at its end.
+		if window.End == keys.End {
+			return true, nil
+		}
+		s.from = window.End
+		if hasFewKeys := len(res.Kvs) < scanNames/8; hasFewKeys {
+			s.shared = max(len(windowPrefix)-shortenBy, 0)
+			shortenBy *= 2
 		}
 	}
 	return true, nil
@@ -298,33 +309,44 @@ func (r *reader) readSearch(ctx context.Context) (page, error) {
 	return p, nil
 }
 
-// match returns the row of a key if its name or value contains a text in lower case. An object of
-// Kubernetes is searched as the page of its key shows it, and then as it is stored.
+// match returns the row of a key if its value contains wanted, or with inName, if its name does.
+// wanted must be in lower case.
 func (r *reader) match(kv *mvccpb.KeyValue, wanted []byte, inName bool) (row keyRow, isMatch bool) {
-	key, text := string(kv.Key), kv.Key
-	var v storedValue
-	if !inName {
-		v, text = r.inspect(key, kv.Value), kv.Value
-	}
-	at := -1 // the position of the match in text
-	if v.Object != "" {
-		decoded := r.splitFields(v)
-		if at = bytes.Index(lowerASCII(decoded), wanted); at >= 0 {
-			text = decoded
-		}
+	key := string(kv.Key)
+	var v storedValue // stays empty in a search of names, which reads no values
+	var text []byte
+	var at int // the position of the match in text
+	if inName {
+		text, at = kv.Key, bytes.Index(lowerASCII(kv.Key), wanted)
+	} else {
+		v = r.inspect(key, kv.Value)
+		text, at = r.findInValue(v, wanted)
 	}
 	if at < 0 {
-		if at = bytes.Index(lowerASCII(text), wanted); at < 0 {
-			return row, false
-		}
+		return keyRow{}, false
 	}
+
 	row = keyRow{Key: key, Address: r.address("key", "key", key), Revision: kv.ModRevision}
 	row.Value = r.newPreview(key, 0, v)
-	if end := at + len(wanted); !inName && !v.IsSecret {
-		row.Value.Before, row.Value.Match, row.Value.After = flatten(text, at-previewBytes/3, at),
-			flatten(text, at, end), flatten(text, end, end+previewBytes/3)
+	if !inName && !v.IsSecret { // show the match with the text around it
+		end := at + len(wanted)
+		row.Value.Before = flatten(text, at-previewBytes/3, at)
+		row.Value.Match = flatten(text, at, end)
+		row.Value.After = flatten(text, end, end+previewBytes/3)
 	}
 	return row, true
+}
+
+// findInValue returns the text of a value and the position of wanted in it, -1 without a match. An
+// object of Kubernetes is searched as the page of its key shows it, and then as it is stored.
+func (r *reader) findInValue(v storedValue, wanted []byte) (text []byte, at int) {
+	if v.Object != "" {
+		decoded := r.splitFields(v)
+		if at := bytes.Index(lowerASCII(decoded), wanted); at >= 0 {
+			return decoded, at
+		}
+	}
+	return v.bytes, bytes.Index(lowerASCII(v.bytes), wanted)
 }
 
 // lowerASCII returns a text with the letters of ASCII in lower case. Unlike bytes.ToLower, it keeps

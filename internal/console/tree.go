@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"go.etcd.io/etcd/api/v3/authpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
@@ -118,30 +119,37 @@ func (t *tree) list(ctx context.Context, prefix, from string, most int) (entries
 				return nil, "", err
 			}
 			t.slowest = max(t.slowest, time.Since(began))
+
 			for _, kv := range res.Kvs {
-				key := string(kv.Key)
-				if key < from { // the key is in the folder that was just listed
+				if string(kv.Key) < from { // the key is in the folder that was just listed
 					continue
 				}
 				if len(entries) == most {
-					return entries, key, nil
+					return entries, string(kv.Key), nil
 				}
-				name, _, isFolder := strings.Cut(key[len(prefix):], t.separator)
-				if !isFolder || t.separator == "" {
-					entries = append(entries, entry{Key: key, Revision: kv.ModRevision, Lease: kv.Lease})
-					from = key + "\x00"
-					continue
-				}
-				folder := prefix + name + t.separator
-				entries = append(entries, entry{Key: folder, IsFolder: true})
-				if from = withPrefix(folder).End; from == "" { // no key can follow
+				e, after := t.newEntry(prefix, kv)
+				entries = append(entries, e)
+				if after == "" { // no key can follow
 					return entries, "", nil
 				}
+				from = after
 			}
 			more = res.More
 		}
 	}
 	return entries, "", nil
+}
+
+// newEntry returns the entry for a key in the list of a prefix: the key itself, or the folder that
+// contains it. after is the lowest key behind the entry, empty if there can be none.
+func (t *tree) newEntry(prefix string, kv *mvccpb.KeyValue) (e entry, after string) {
+	key := string(kv.Key)
+	name, _, isInFolder := strings.Cut(key[len(prefix):], t.separator)
+	if !isInFolder || t.separator == "" {
+		return entry{Key: key, Revision: kv.ModRevision, Lease: kv.Lease}, key + "\x00"
+	}
+	folder := prefix + name + t.separator
+	return entry{Key: folder, IsFolder: true}, withPrefix(folder).End
 }
 
 // splitRanges splits ranges at a key, unless it is empty. Some parts of the result are empty.
@@ -178,28 +186,33 @@ func commonPrefixLen(a, b string) (n int) {
 // maxJoined is how many folders are joined to one entry.
 const maxJoined = 8
 
-// listPage returns a page of entries. If there is only one folder, which has only one folder, and
-// so on, these are joined to one entry.
+// listPage returns a page of entries. If the whole list is a single folder, listPage joins it with
+// the single folders inside it: it shows /a/b/c/ instead of /a/ if all keys are in /a/b/c/.
 func (t *tree) listPage(ctx context.Context, prefix, from string) (entries []entry, next string, err error) {
 	entries, next, err = t.list(ctx, prefix, from, pageEntries)
-	for range maxJoined {
-		isOnlyPage := from == "" && next == ""
-		isOneFolder := len(entries) == 1 && entries[0].IsFolder
-		if err != nil || !isOnlyPage || !isOneFolder || t.isLate() {
-			break
-		}
+	if err != nil {
+		return nil, "", err
+	}
+	if from != "" || !isSingleFolder(entries, next) {
+		return entries, next, nil
+	}
 
-		// If this folder has only one entry, which is a folder too, that one takes its place.
-		inner, rest, err := t.list(ctx, entries[0].Key, "", 1)
+	for joined := 0; joined < maxJoined && !t.isLate(); joined++ {
+		inner, innerNext, err := t.list(ctx, entries[0].Key, "", 1)
 		if err != nil {
 			return nil, "", err
 		}
-		if rest != "" || len(inner) != 1 || !inner[0].IsFolder {
+		if !isSingleFolder(inner, innerNext) {
 			break
 		}
 		entries = inner
 	}
-	return entries, next, err
+	return entries, "", nil
+}
+
+// isSingleFolder reports whether a result of tree.list has only one folder, and no next page.
+func isSingleFolder(entries []entry, next string) bool {
+	return next == "" && len(entries) == 1 && entries[0].IsFolder
 }
 
 // count returns the number of keys that begin with a prefix.

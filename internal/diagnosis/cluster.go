@@ -262,13 +262,16 @@ func (a *Answer) complete() {
 	}
 }
 
-// addListed adds a member for each one in the list of the first answer that has a list. If the
-// operator may not see any list, the metrics still tell the IDs and names.
+// addListed adds the members from the first answer that has a list of members. If no answer has a
+// list, it sets c.isHidden, and takes the IDs and names from the first metrics that have them.
 func (c *Cluster) addListed(answers []Answer) {
 	list := slices.Clone(firstList(answers))
-	for _, a := range answers {
-		if list == nil { // no list so far, so try the metrics of this answer
-			list, c.isHidden = a.Metrics.members(), true
+	if list == nil && len(answers) > 0 {
+		c.isHidden = true
+		for _, a := range answers {
+			if list = a.Metrics.members(); list != nil {
+				break
+			}
 		}
 	}
 	slices.SortFunc(list, func(a, b *pb.Member) int {
@@ -335,7 +338,7 @@ func (c *Cluster) add(a Answer) {
 	m.identified = m.identified || a.ID != ""
 
 	a.ID = m.ID // a may replace m.Answer below, and the member must keep its ID
-	serves := m.Serves || a.Serves
+	servesAtAnyAddress := m.Serves || a.Serves
 	switch {
 	case m.Error != "": // the member has no successful answer yet
 		m.Answer = a
@@ -348,8 +351,8 @@ func (c *Cluster) add(a Answer) {
 		m.Address = a.Address
 	}
 
-	// The member serves if a read has succeeded at any of its addresses.
-	if m.Serves = serves; serves {
+	m.Serves = servesAtAnyAddress
+	if m.Serves {
 		m.ReadError = ""
 	}
 }

@@ -32,23 +32,29 @@ func refineForPods(c *Cluster, p *Problem) {
 		return
 	}
 
-	first, last := podNumber(missing[0]), 0 // the lowest and the highest number of a missing pod
+	// These are the numbers of pods. firstMissing becomes -1 if a missing member is in no pod.
+	firstMissing, lastMissing := podNumber(missing[0]), 0
 	var ids []string
-	for _, other := range missing {
-		ids = append(ids, other.ID)
-		first, last = min(first, podNumber(other)), max(last, podNumber(other))
+	for _, m := range missing {
+		ids = append(ids, m.ID)
+		firstMissing, lastMissing = min(firstMissing, podNumber(m)), max(lastMissing, podNumber(m))
 	}
 
-	// The chart has an odd number of pods, numbered from 0. So after a reduction, the first missing
-	// number is odd, and no pod above it runs. first is -1 if a missing member is in no pod.
-	isAbove := func(other *Member) bool { return other.runs() && podNumber(other) > first }
-	if first%2 != 1 || slices.ContainsFunc(c.own(), isAbove) {
+	// Pods are numbered from 0, so after a reduction, firstMissing is the number of replicas. The
+	// chart has only odd numbers of replicas, and runs no later pod.
+	isOddCount := firstMissing > 0 && firstMissing%2 == 1
+	runsLaterPod := func(m *Member) bool { return m.runs() && podNumber(m) > firstMissing }
+	if !isOddCount || slices.ContainsFunc(c.own(), runsLaterPod) {
 		return
 	}
 
-	// (last+1)|1 is the smallest odd number of replicas that includes the last missing pod.
+	formerReplicas := lastMissing + 1
+	if formerReplicas%2 == 0 { // round up to an odd number
+		formerReplicas++
+	}
 	p.Page = "kubernetes.md#scaling"
-	restore := fmt.Sprintf("If replicas was reduced, set it back to %d: the volumes still have all data", (last+1)|1)
+	restore := fmt.Sprintf("If replicas was reduced, set it back to %d: the volumes still have all data",
+		formerReplicas)
 	if !c.HasQuorum() {
 		p.Advice = restore + ". Delete no volume. Otherwise, see why the pods do not run. " +
 			"Only if their volumes are lost, restore a backup"

@@ -95,8 +95,7 @@ func countRequests(registry prometheus.Gatherer, now time.Time) requestCounts {
 	return counts
 }
 
-// newSample returns the sample for the time between two counts. Like Prometheus, it interpolates
-// the percentile within its bucket, and takes the last bound for slower requests.
+// newSample returns the sample for the time between two counts.
 func newSample(before, now requestCounts, size int64) Sample {
 	sample := Sample{Time: now.at.Round(SampleInterval).Unix(), Bytes: size}
 	requests := float64(now.total - before.total)
@@ -104,20 +103,24 @@ func newSample(before, now requestCounts, size int64) Sample {
 		return sample
 	}
 	sample.Requests = float32(requests / max(now.at.Sub(before.at).Seconds(), 1))
+	sample.Latency = float32(estimateDuration(before, now, 0.99*requests))
+	return sample
+}
 
-	// The buckets are cumulative, so the percentile is in the first one whose count reaches rank.
-	// Until then, latency and faster are the bound and the count of the previous bucket.
-	rank, latency, faster := 0.99*requests, 0.0, 0.0
+// estimateDuration returns the time in seconds within which the fastest rank requests between two
+// counts were answered. Like Prometheus, it interpolates linearly within a bucket. If the time is
+// above all buckets, it returns the highest bound.
+func estimateDuration(before, now requestCounts, rank float64) float64 {
+	// The buckets are cumulative, so the result is in the first one whose count reaches rank.
+	var previousBound, previousCount float64
 	for _, bound := range slices.Sorted(maps.Keys(now.upTo)) {
 		count := float64(now.upTo[bound] - before.upTo[bound])
 		if count >= rank {
-			latency += (bound - latency) * (rank - faster) / (count - faster)
-			break
+			return previousBound + (bound-previousBound)*(rank-previousCount)/(count-previousCount)
 		}
-		latency, faster = bound, count
+		previousBound, previousCount = bound, count
 	}
-	sample.Latency = float32(latency)
-	return sample
+	return previousBound
 }
 
 // MergeSamples returns the samples of a cluster, the oldest first. Each has the requests of all

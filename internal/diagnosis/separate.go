@@ -9,38 +9,21 @@ import (
 )
 
 // separateClusters divides answers into those of the cluster that the operator means, and those of
-// other clusters. Of the clusters that answer at an endpoint, the operator means the one with the
-// most answering members. An address without an answer belongs to that cluster if the address is an
-// endpoint or in the cluster's list of members. In own, the most current answers come first. The
-// function reorders answers.
+// other clusters. In own, the most current answers come first. The function reorders answers.
 func separateClusters(answers []Answer) (own, foreign []Answer) {
+	// The most current answers are from members that serve reads and have applied the most entries.
 	slices.SortStableFunc(answers, func(a, b Answer) int {
 		const applied = "etcd_server_proposals_applied_total"
 		return cmp.Or(compareBool(b.Serves, a.Serves), cmp.Compare(b.Metrics.Value(applied), a.Metrics.Value(applied)),
 			cmp.Compare(a.Address, b.Address))
 	})
-
-	// An answer joins the first cluster in which it contradicts no other answer. Answers without an
-	// ID are set aside as silent.
-	var clusters [][]Answer
-	var silent []Answer
-	for _, a := range answers {
-		at := slices.IndexFunc(clusters, func(others []Answer) bool {
-			return !slices.ContainsFunc(others, func(other Answer) bool { return a.contradicts(&other) })
-		})
-		switch {
-		case a.ID == "":
-			silent = append(silent, a)
-		case at < 0:
-			clusters = append(clusters, []Answer{a})
-		default:
-			clusters[at] = append(clusters[at], a)
-		}
-	}
+	clusters, silent := groupByCluster(answers)
 	if len(clusters) == 0 {
 		return silent, nil
 	}
 
+	// The operator means a cluster that answers at one of the named endpoints. Among several, the
+	// cluster with the most answering members is chosen.
 	hasEndpoint := func(cluster []Answer) bool {
 		return slices.ContainsFunc(cluster, func(a Answer) bool { return a.IsEndpoint })
 	}
@@ -61,6 +44,27 @@ func separateClusters(answers []Answer) (own, foreign []Answer) {
 		}
 	}
 	return own, foreign
+}
+
+// groupByCluster puts each answer into the first group in which it contradicts no other answer, or
+// else into a new group. Answers without a member's ID, such as those of addresses at which no
+// member runs, are returned as silent.
+func groupByCluster(answers []Answer) (clusters [][]Answer, silent []Answer) {
+	for _, a := range answers {
+		if a.ID == "" {
+			silent = append(silent, a)
+			continue
+		}
+
+		contradicts := func(other Answer) bool { return a.contradicts(&other) }
+		fits := func(cluster []Answer) bool { return !slices.ContainsFunc(cluster, contradicts) }
+		if at := slices.IndexFunc(clusters, fits); at >= 0 {
+			clusters[at] = append(clusters[at], a)
+		} else {
+			clusters = append(clusters, []Answer{a})
+		}
+	}
+	return clusters, silent
 }
 
 // firstList returns the list of members in the first answer that has one, or nil.

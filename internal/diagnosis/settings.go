@@ -274,24 +274,24 @@ func withTLS(urls string) string {
 func (c *Cluster) SettingsFor(name string, lost *Member) (all []Setting, known bool) {
 	running := c.running()
 	for _, rule := range settingRules() {
-		value, told := rule.prevailing(running)
-		// A known address does not prove that a member has told its settings, because client URLs
-		// also come from the list of members.
-		if told && !rule.isAddress {
-			known = true
+		// Addresses are left out. They also do not count for known, because client URLs can come
+		// from the list of members instead of a member's settings.
+		if rule.isAddress {
+			continue
 		}
-		// Skip defaults, addresses, and settings that have no flag.
-		if value == "" || rule.isAddress || rule.manual != "" {
+		prevailing, told := rule.prevailing(running)
+		known = known || told
+		isDefault, hasFlag := prevailing == "", rule.manual == ""
+		if isDefault || !hasFlag {
 			continue
 		}
 
-		// If the running members have different paths for a file, the path of the lost member is a
-		// better choice than one that is derived from another member's.
-		value = rule.valueFor(name, value, running)
-		isUniform := !slices.ContainsFunc(running, func(m *Member) bool {
-			return m.settings[rule.flag] != "" && m.settings[rule.flag] != value
-		})
-		if !isUniform && lost != nil && strings.HasSuffix(rule.flag, "-file") {
+		// If a running member has another path for a file, the members do not share one path. The
+		// path of the lost member is then a better choice than one derived from another member's.
+		value := rule.valueFor(name, prevailing, running)
+		hasOtherPath := func(m *Member) bool { return m.settings[rule.flag] != "" && m.settings[rule.flag] != value }
+		isFile := strings.HasSuffix(rule.flag, "-file")
+		if isFile && lost != nil && slices.ContainsFunc(running, hasOtherPath) {
 			value = cmp.Or(lost.settings[rule.flag], value)
 		}
 		all = append(all, NewSetting(rule.flag, value))

@@ -148,20 +148,32 @@ func newOffsets(words []string, offset int) func(word int) int {
 // removes only whole characters.
 func narrow(a, b string, h hunk) hunk {
 	for h.fromA < h.toA && h.fromB < h.toB {
-		_, n := utf8.DecodeRuneInString(a[h.fromA:h.toA])
-		if _, m := utf8.DecodeRuneInString(b[h.fromB:h.toB]); a[h.fromA:h.fromA+n] != b[h.fromB:h.fromB+m] {
+		char := firstChar(a[h.fromA:h.toA])
+		if char != firstChar(b[h.fromB:h.toB]) {
 			break
 		}
-		h.fromA, h.fromB = h.fromA+n, h.fromB+n
+		h.fromA, h.fromB = h.fromA+len(char), h.fromB+len(char)
 	}
 	for h.fromA < h.toA && h.fromB < h.toB {
-		_, n := utf8.DecodeLastRuneInString(a[h.fromA:h.toA])
-		if _, m := utf8.DecodeLastRuneInString(b[h.fromB:h.toB]); a[h.toA-n:h.toA] != b[h.toB-m:h.toB] {
+		char := lastChar(a[h.fromA:h.toA])
+		if char != lastChar(b[h.fromB:h.toB]) {
 			break
 		}
-		h.toA, h.toB = h.toA-n, h.toB-n
+		h.toA, h.toB = h.toA-len(char), h.toB-len(char)
 	}
 	return h
+}
+
+// firstChar returns the first character of a text, or its first byte if that is invalid UTF-8.
+func firstChar(text string) string {
+	_, size := utf8.DecodeRuneInString(text)
+	return text[:size]
+}
+
+// lastChar returns the last character of a text, or its last byte if that is invalid UTF-8.
+func lastChar(text string) string {
+	_, size := utf8.DecodeLastRuneInString(text)
+	return text[len(text)-size:]
 }
 
 // cutEnd returns at most the first bytes of a text, in whole characters.

@@ -107,24 +107,35 @@ const nameDistance = 50
 
 // findName returns the field "name" of the item that begins at a line, "" if it has none.
 func (o *outline) findName(line int) string {
-	dashIndent, text := splitIndent(o.lines[line])
-	spaces, text := splitIndent(text[1:])
-	fieldIndent := dashIndent + 1 + spaces // of the item's own fields
+	// The first field of the item follows the dash.
+	dashIndent, item := splitIndent(o.lines[line])
+	spaces, firstField := splitIndent(item[1:])
+	if name, isName := parseNameField(firstField); isName {
+		return name
+	}
 
-	// indent and text describe one line after the other, beginning with the rest after the dash.
-	indent := fieldIndent
-	for next := line + 1; ; next++ {
-		if name, isName := strings.CutPrefix(text, "name: "); isName && indent == fieldIndent {
-			return strings.Trim(name, `"' `)
-		}
-		if next == len(o.lines) || next > line+nameDistance {
-			return ""
-		}
-		indent, text = splitIndent(o.lines[next])
+	// Its other fields begin in the same column. Lines with a larger indent are nested in them.
+	fieldIndent := dashIndent + 1 + spaces
+	following := o.lines[line+1:]
+	for _, next := range following[:min(len(following), nameDistance)] {
+		indent, text := splitIndent(next)
 		if text != "" && indent <= dashIndent { // the item has ended
-			return ""
+			break
+		}
+		if name, isName := parseNameField(text); isName && indent == fieldIndent {
+			return name
 		}
 	}
+	return ""
+}
+
+// parseNameField returns the value without its quotes if a text has the form "name: value".
+func parseNameField(text string) (name string, isName bool) {
+	value, isName := strings.CutPrefix(text, "name: ")
+	if !isName {
+		return "", false
+	}
+	return strings.Trim(value, `"' `), true
 }
 
 func isListItem(text string) bool { return text == "-" || strings.HasPrefix(text, "- ") }

@@ -246,13 +246,19 @@ func (w *stepWriter) commit(ctx context.Context, steps []Step) error {
 	if len(steps) == 1 && IsTooLarge(err) {
 		revision, written, err = w.writeAlone(ctx, steps[0])
 	}
-	leaseEnded := errors.Is(err, rpctypes.ErrLeaseNotFound)
-	keyChanged := err == nil && !written // the condition on one of the keys did not hold
-	switch {
-	case written: // err may be set, because writeAlone can fail after its write
+	if written {
 		w.count(steps, revision)
+		return err // writeAlone can fail after its write
+	}
+
+	// Nothing was written. Only these three causes can be traced to single steps.
+	keyChanged := err == nil // the condition on one of the keys did not hold
+	leaseEnded := errors.Is(err, rpctypes.ErrLeaseNotFound)
+	if !keyChanged && !leaseEnded && !IsTooLarge(err) {
 		return err
-	case len(steps) > 1 && (keyChanged || leaseEnded || IsTooLarge(err)):
+	}
+
+	if len(steps) > 1 {
 		half := len(steps) / 2
 		if errors.Is(err, rpctypes.ErrTooManyOps) { // the cluster accepts fewer operations than by default
 			w.batchSize = min(w.batchSize, half)
@@ -261,17 +267,18 @@ func (w *stepWriter) commit(ctx context.Context, steps []Step) error {
 			return err
 		}
 		return w.commit(ctx, steps[half:])
-	case keyChanged: // here and in the next three cases, there is only one step
-		w.skip(steps[0], Changed)
-	case leaseEnded && w.withoutLease && steps[0].After.GetLease() != 0:
+	}
+
+	switch step := steps[0]; {
+	case keyChanged:
+		w.skip(step, Changed)
+	case leaseEnded && w.withoutLease && step.After.GetLease() != 0:
 		steps[0].After.Lease = 0 // try again without the lease
 		return w.commit(ctx, steps)
 	case leaseEnded:
-		w.skip(steps[0], LeaseEndedLate)
-	case IsTooLarge(err):
-		w.skip(steps[0], TooLarge)
+		w.skip(step, LeaseEndedLate)
 	default:
-		return err
+		w.skip(step, TooLarge)
 	}
 	return nil
 }

@@ -213,7 +213,7 @@ func (r *eventReader) readStream(ctx context.Context) (compacted int64, err erro
 	responses, failed := receiveResponses(ctx, stream)
 	ticker := time.NewTicker(progressInterval)
 	defer ticker.Stop()
-	skipped := 0 // how many events of the revision r.next this stream has brought; see passEvents
+	arrived := 0 // how many events of the revision r.next this stream has brought; see passEvents
 	var progress progressReader
 	for {
 		select {
@@ -224,7 +224,7 @@ func (r *eventReader) readStream(ctx context.Context) (compacted int64, err erro
 			if res.Canceled {
 				return 0, errors.New(res.CancelReason)
 			}
-			if finished, err := r.passEvents(res.Events, &skipped); finished || err != nil {
+			if finished, err := r.passEvents(res.Events, &arrived); finished || err != nil {
 				return 0, err
 			}
 			if progress.read(res) >= r.until {
@@ -333,25 +333,27 @@ func receiveResponses(
 // passEvents calls fn for the events of a response. finished says that an event after the last
 // wanted revision has arrived.
 //
-// A stream that continues another one sends the events of the revision r.next again. passEvents
-// leaves out the first r.done of them, for which fn was already called. skipped counts them.
-func (r *eventReader) passEvents(events []*mvccpb.Event, skipped *int) (finished bool, err error) {
+// A stream that continues another one sends the events of the revision r.next again, although fn
+// has got the first r.done of them. To leave those out, passEvents counts in arrived how many
+// events of r.next the current stream has brought.
+func (r *eventReader) passEvents(events []*mvccpb.Event, arrived *int) (finished bool, err error) {
 	for _, e := range events {
 		revision := e.Kv.ModRevision
-		switch {
-		case revision > r.until:
+		if revision > r.until {
 			return true, nil
-		case revision > r.next:
-			r.next, r.done = revision, 0
-		case *skipped < r.done:
-			*skipped++
+		}
+		if revision > r.next { // a new revision begins
+			r.next, r.done, *arrived = revision, 0, 0
+		}
+
+		*arrived++
+		if *arrived <= r.done { // an earlier stream has passed this event to fn
 			continue
 		}
 		if err := r.fn(e); err != nil {
 			return false, err
 		}
 		r.done++
-		*skipped = r.done // the following events of this stream are new, and must not be skipped
 	}
 	return false, nil
 }

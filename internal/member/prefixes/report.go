@@ -132,13 +132,7 @@ func (t *Tracker) Page() *diagnosis.PrefixPage {
 			continue
 		}
 
-		// Keys without a rule are grouped by two names, as in /a/b/. If the parent /a/ had no room
-		// for some of its children, all children are added to the row of the parent.
-		shown := g
-		hasTwoNames := g.parent != nil && g.parent.parent != nil
-		if hasTwoNames && g.parent.closed.Load() {
-			shown = g.parent
-		}
+		shown := g.shownAs()
 		if _, known := rows[shown]; !known {
 			rows[shown] = len(page.Prefixes)
 			isRootOfRule := shown.parent == nil && shown.limit != nil
@@ -154,7 +148,7 @@ func (t *Tracker) Page() *diagnosis.PrefixPage {
 		u.GrownBytes += has.Bytes - g.marks.bytes[0]
 		u.WritesPerSecond += float64(g.writes.Load()-g.marks.writes[0]) / seconds
 		u.Refused += g.refused.Load()
-		u.Full = g.isFull(u.Share())
+		u.Full = g.isFull(u.Share()) // a group with a limit is the only one in its row
 	}
 
 	slices.SortFunc(page.Prefixes, func(a, b diagnosis.PrefixUsage) int {
@@ -165,6 +159,17 @@ func (t *Tracker) Page() *diagnosis.PrefixPage {
 		page.Unmatched = tab.unmatchedPatterns()
 	}
 	return page
+}
+
+// shownAs returns the group whose row in a page includes the usage of g. That is usually g itself.
+// But keys without a rule are grouped by two names, as in /a/b/. If the parent /a/ had no room for
+// some of its children, all its children are added to the row of the parent.
+func (g *group) shownAs() *group {
+	hasTwoNames := g.parent != nil && g.parent.parent != nil
+	if hasTwoNames && g.parent.closed.Load() {
+		return g.parent
+	}
+	return g
 }
 
 // unmatchedPatterns returns the patterns of the rules that apply to no stored key.
