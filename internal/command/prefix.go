@@ -33,14 +33,14 @@ func (k *KeyArguments) AddFlag(flags *pflag.FlagSet) {
 // Parse returns the key or the prefix that a command was given.
 func (k *KeyArguments) Parse(cmd *cobra.Command, args []string) (key string, isPrefix bool, err error) {
 	isPrefix = cmd.Flags().Changed(prefixFlag)
-	hasValue := isPrefix && k.prefix != barePrefix
 
-	// In etcdctl's form "KEY --prefix=true", the value is a switch and not a prefix. A time of day
-	// does not count as KEY, because it is the rest of a time that lacks quotes.
-	if on, err := strconv.ParseBool(k.prefix); err == nil && len(args) == 1 && !IsClockTime(args[0]) {
-		isPrefix, hasValue = on, false
-	}
-	if hasValue { // from here on, the prefix is treated like a key argument
+	// A time of day does not count as a key, because it is the rest of a time that lacks quotes.
+	hasOneKey := len(args) == 1 && !IsClockTime(args[0])
+	switchValue, switchErr := strconv.ParseBool(k.prefix)
+	switch {
+	case hasOneKey && switchErr == nil: // etcdctl's form: KEY --prefix=true, or KEY --prefix=false
+		isPrefix = switchValue
+	case isPrefix && k.prefix != barePrefix: // --prefix KEYS/: the value is checked like a key argument
 		args = append([]string{k.prefix}, args...)
 	}
 

@@ -189,12 +189,12 @@ func (a *Archive) replayPoint(
 func (a *Archive) replayState(
 	ctx context.Context, at when.When, choice archive.Choice, run func(*archive.Plan) error,
 ) error {
-	var damaged *replay.ObjectError // the error of the previous attempt; nil during the first one
+	var lastDamaged *replay.ObjectError // the error of the previous attempt; nil during the first one
 	for {
 		plan, err := a.plan(ctx, at, choice)
-		if err != nil && damaged != nil {
+		if err != nil && lastDamaged != nil {
 			return a.explainDamage(choice.Line,
-				fmt.Errorf("%w; no other full snapshot leads to this state: %w", damaged, err))
+				fmt.Errorf("%w; no other full snapshot leads to this state: %w", lastDamaged, err))
 		}
 		if err != nil {
 			return a.explainPlan(ctx, err, at, choice)
@@ -207,14 +207,15 @@ func (a *Archive) replayState(
 		}
 
 		// Another attempt can help only if the damaged object is a full snapshot.
-		if isFullDamaged := errors.As(err, &damaged) && damaged.Full; !isFullDamaged {
+		var damaged *replay.ObjectError
+		if !errors.As(err, &damaged) || !damaged.Full {
 			return a.explainDamage(plan.Line, err)
 		}
 		// Each attempt must remove a snapshot from the catalog, or the loop would never end.
 		if dropped := a.dropFull(plan.Line, damaged.Name); !dropped {
 			return a.explainDamage(plan.Line, err)
 		}
-		a.damaged = damaged
+		lastDamaged, a.damaged = damaged, damaged
 		fmt.Fprintf(a.Warnings, "Warning: %v; trying the full snapshot before it\n", damaged)
 	}
 }

@@ -2,6 +2,7 @@ package backup
 
 import (
 	"fmt"
+	"slices"
 	"time"
 )
 
@@ -80,7 +81,6 @@ func IsFresh(first int64, now time.Time) bool {
 // the others already run and archive. isGiven says that the operator has supplied the point ID.
 // Such an ID gets UseOnceNote if there is nothing to warn of.
 func (a *Archive) WarnOfUsedRevisions(p *Point, isGiven bool, now time.Time) {
-	first := p.Revision + p.ID.Bump // the revision at which the restored cluster begins
 	freshID := p.ID
 	freshID.Bump = a.chooseBump(p.Revision, now)
 	if p.ID.Bump == 0 { // the restore does not raise the revisions
@@ -88,23 +88,7 @@ func (a *Archive) WarnOfUsedRevisions(p *Point, isGiven bool, now time.Time) {
 		return
 	}
 
-	// The warning gives only one reason. From the weakest to the strongest, they are: the point ID
-	// is old, a timeline has reached the revision first, or a timeline branches off at this very
-	// point ID. A stronger reason overwrites a weaker one.
-	var reason string
-	if !IsFresh(first, now) {
-		reason = "this point ID is old, and may have been restored before"
-	}
-	for _, l := range p.Cluster.Lines {
-		if l.Before() == p.ID {
-			reason = "this point was restored before, as timeline " + l.ID
-			break
-		}
-		if highest := l.HighestRevision(); highest >= first {
-			reason = fmt.Sprintf("timeline %s has reached revision %d since this point ID was chosen", l.ID, highest)
-		}
-	}
-
+	reason := explainUsedRevisions(p, now)
 	switch {
 	case reason != "":
 		fmt.Fprintf(a.Warnings, "Warning: %s. Unless this machine completes that restore, it %s. "+
@@ -112,4 +96,26 @@ func (a *Archive) WarnOfUsedRevisions(p *Point, isGiven bool, now time.Time) {
 	case isGiven:
 		fmt.Fprintln(a.Warnings, UseOnceNote)
 	}
+}
+
+// explainUsedRevisions returns the strongest reason to believe that a cluster which is restored
+// from a point would repeat revisions, or "" if there is none.
+func explainUsedRevisions(p *Point, now time.Time) string {
+	for _, l := range p.Cluster.Lines {
+		if branchPoint := l.Before(); branchPoint == p.ID {
+			return "this point was restored before, as timeline " + l.ID
+		}
+	}
+
+	firstRevision := p.Revision + p.ID.Bump // of the restored cluster
+	for _, l := range slices.Backward(p.Cluster.Lines) {
+		if highest := l.HighestRevision(); highest >= firstRevision {
+			return fmt.Sprintf("timeline %s has reached revision %d since this point ID was chosen", l.ID, highest)
+		}
+	}
+
+	if !IsFresh(firstRevision, now) {
+		return "this point ID is old, and may have been restored before"
+	}
+	return ""
 }

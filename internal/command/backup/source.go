@@ -253,32 +253,40 @@ func (s *Source) choiceFor(a *Archive) archive.Choice {
 // that choose a state. If the state is ambiguous, the process ends with StatusAmbiguous.
 func (a *Archive) explainPlan(ctx context.Context, err error, at when.When, choice archive.Choice) error {
 	var ambiguous *archive.AmbiguousError
-	var missing *archive.MissingError
-	switch {
-	case errors.As(err, &ambiguous) && ambiguous.Candidates[0].Plan != nil: // clocks contradicted each other
-		return command.NewExitError(command.StatusAmbiguous, errors.New(a.explainClocks(ambiguous)))
-	case errors.As(err, &ambiguous):
-		// Keep only the first line of the error. The others list flags, which whole command lines
-		// replace here.
-		text, _, _ := strings.Cut(ambiguous.Error(), "\n")
-		for _, c := range ambiguous.Candidates {
-			flag := "--line=" + c.Line
-			if c.Choice.Cluster != "" {
-				flag = "--cluster=" + c.Choice.Cluster
-			}
-			text += fmt.Sprintf("\n%s: the last change is %s\n  %s", a.describeCandidate(ctx, c),
-				DescribeState(c.Last.Revision, c.Last.Time), a.commandWith(flag))
+	if errors.As(err, &ambiguous) {
+		// Candidates have a plan only if the clocks of members contradicted each other.
+		if ambiguous.Candidates[0].Plan != nil {
+			return command.NewExitError(command.StatusAmbiguous, errors.New(a.explainClocks(ambiguous)))
 		}
-		return command.NewExitError(command.StatusAmbiguous, errors.New(text))
-	case errors.As(err, &missing) && !choice.AllowMissing:
+		return command.NewExitError(command.StatusAmbiguous, errors.New(a.explainHistories(ctx, ambiguous)))
+	}
+
+	var missing *archive.MissingError
+	if errors.As(err, &missing) && !choice.AllowMissing {
 		// Suggest --allow-missing only if it would lead to a plan.
 		choice.AllowMissing = true
-		if _, failed := a.Catalog.Plan(at, choice); failed == nil {
+		if _, planErr := a.Catalog.Plan(at, choice); planErr == nil {
 			return fmt.Errorf("%w\nTo take the last state before it nevertheless, type:\n  %s", err,
 				a.commandWith("--allow-missing"))
 		}
 	}
 	return err
+}
+
+// explainHistories returns the text for a state that several clusters or timelines have. It lists
+// each of them with the complete command line that chooses it.
+func (a *Archive) explainHistories(ctx context.Context, e *archive.AmbiguousError) string {
+	// Keep only the first line of the error. The list below replaces the others.
+	text, _, _ := strings.Cut(e.Error(), "\n")
+	for _, c := range e.Candidates {
+		flag := "--line=" + c.Line
+		if c.Choice.Cluster != "" {
+			flag = "--cluster=" + c.Choice.Cluster
+		}
+		text += fmt.Sprintf("\n%s: the last change is %s\n  %s", a.describeCandidate(ctx, c),
+			DescribeState(c.Last.Revision, c.Last.Time), a.commandWith(flag))
+	}
+	return text
 }
 
 // explainClocks returns the text for a time that may mean several states, because clocks
@@ -306,16 +314,22 @@ func (a *Archive) explainClocks(e *archive.AmbiguousError) string {
 	if len(e.Candidates) == 1 || first.Line != last.Line {
 		return text
 	}
+	return text + a.describeBetween(first.Last.Revision, last.Last.Revision)
+}
 
-	// between is -1 if both states have the same revision, and 0 if their revisions are adjacent.
-	switch between := last.Last.Revision - first.Last.Revision - 1; {
-	case between < 0:
-		text += "\nThe keys are the same in both; leases, users or members may differ."
-	case between > 0:
-		flag, value := a.nameState(fmt.Sprint(first.Last.Revision + 1))
-		text += fmt.Sprintf("\nThe %d revisions between them can be taken too, as in --%s=%s", between, flag, value)
+// describeBetween returns a line on the revisions between two states of a timeline, which have the
+// revisions older and newer. The line begins with a line feed. The result is "" if the two
+// revisions are adjacent.
+func (a *Archive) describeBetween(older, newer int64) string {
+	if newer <= older {
+		return "\nThe keys are the same in both; leases, users or members may differ."
 	}
-	return text
+	between := newer - older - 1
+	if between == 0 {
+		return ""
+	}
+	flag, value := a.nameState(fmt.Sprint(older + 1))
+	return fmt.Sprintf("\nThe %d revisions between them can be taken too, as in --%s=%s", between, flag, value)
 }
 
 // nameState returns the flag that names a state in the call, and its value.

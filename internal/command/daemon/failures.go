@@ -144,34 +144,31 @@ func inspectDataDir(dir string, lg *zap.Logger) error {
 		return files.ExplainAccess(err)
 	}
 
-	kind := "empty"
+	var hasMember, hasProxy bool
 	for _, entry := range entries {
 		switch entry.Name() {
 		case "member":
-			if kind == "proxy" {
-				return errors.New("invalid datadir; both member and proxy directories exist")
-			}
-			kind = "member"
+			hasMember = true
 		case "proxy":
-			if kind == "member" {
-				return errors.New("invalid datadir; both member and proxy directories exist")
-			}
-			kind = "proxy"
+			hasProxy = true
 		case "fixtures": // generated certificates
 		default:
 			lg.Warn("found invalid file under data directory",
 				zap.String("filename", entry.Name()), zap.String("data-dir", dir))
 		}
+		if hasMember && hasProxy {
+			return errors.New("invalid datadir; both member and proxy directories exist")
+		}
 	}
 
-	switch kind {
-	case "proxy":
+	switch {
+	case hasProxy:
 		return fmt.Errorf("v2 http proxy has already been deprecated in 3.6; %s is its data, choose another --data-dir",
 			filepath.Join(dir, "proxy"))
-	case "member":
-		lg.Info("server has already been initialized", zap.String("data-dir", dir), zap.String("dir-type", kind))
+	case hasMember:
+		lg.Info("server has already been initialized", zap.String("data-dir", dir), zap.String("dir-type", "member"))
 	default:
-		lg.Info("Initialize and start etcd server", zap.String("data-dir", dir), zap.String("dir-type", kind))
+		lg.Info("Initialize and start etcd server", zap.String("data-dir", dir), zap.String("dir-type", "empty"))
 	}
 	return nil
 }

@@ -168,12 +168,11 @@ func (f *proxyFlags) run(ctx context.Context, lg *zap.Logger, hasEndpoints bool)
 	if err != nil {
 		return err
 	}
-	// Members that DNS lists replace --endpoints.
-	if len(found) > 0 {
-		f.endpoints = nil
-	}
-	for _, e := range found {
-		f.endpoints = append(f.endpoints, e.URL())
+	if len(found) > 0 { // members that DNS lists replace --endpoints
+		f.endpoints = make([]string, len(found))
+		for i, e := range found {
+			f.endpoints[i] = e.URL()
+		}
 	}
 
 	if f.proxy.Members, err = f.members.clientConfig(lg); err != nil {
@@ -184,28 +183,15 @@ func (f *proxyFlags) run(ctx context.Context, lg *zap.Logger, hasEndpoints bool)
 	if f.proxy.Certificates, err = f.clients.openCertificates(f.listen, lg); err != nil {
 		return err
 	}
-	var secure *tls.Config
+	var secure *tls.Config // stays nil if the proxy serves without TLS
 	if f.proxy.Certificates != nil {
 		const checkAddress = false // a client's certificate need not match the client's address
 		secure = f.proxy.Certificates.ServerConfig(checkAddress, "h2", "http/1.1")
 	}
 
-	ln, err := listenTCP(ctx, "listen-addr", f.listen)
+	ln, serving, err := f.openListeners(ctx, secure)
 	if err != nil {
 		return err
-	}
-	// Each of these functions serves one listener.
-	serving := []func(*proxy.GRPCProxy) error{func(p *proxy.GRPCProxy) error { return p.Serve(ln, secure) }}
-	if f.metrics != "" {
-		metrics, err := listenTCP(ctx, "metrics-addr", f.metrics)
-		if err != nil {
-			return errors.Join(err, ln.Close())
-		}
-		metricsTLS := secure
-		if !strings.HasPrefix(f.metrics, "https://") {
-			metricsTLS = nil
-		}
-		serving = append(serving, func(p *proxy.GRPCProxy) error { return p.ServeMetrics(metrics, metricsTLS) })
 	}
 
 	f.proxy.Logger = lg
@@ -216,6 +202,33 @@ func (f *proxyFlags) run(ctx context.Context, lg *zap.Logger, hasEndpoints bool)
 	lg.Info("started gRPC proxy", zap.Stringer("address", ln.Addr()), zap.Strings("endpoints", f.endpoints))
 	notifyReady(lg)
 	return serveUntil(ctx, grpcProxy, serving)
+}
+
+// openListeners listens at --listen-addr, and at --metrics-addr if that is set. It returns the
+// listener for clients, and for each listener a function that serves it. secure is the TLS
+// configuration for clients. The metrics use it only if their URL has the scheme https.
+func (f *proxyFlags) openListeners(
+	ctx context.Context, secure *tls.Config,
+) (clients net.Listener, serving []func(*proxy.GRPCProxy) error, err error) {
+	ln, err := listenTCP(ctx, "listen-addr", f.listen)
+	if err != nil {
+		return nil, nil, err
+	}
+	serving = append(serving, func(p *proxy.GRPCProxy) error { return p.Serve(ln, secure) })
+	if f.metrics == "" {
+		return ln, serving, nil
+	}
+
+	metrics, err := listenTCP(ctx, "metrics-addr", f.metrics)
+	if err != nil {
+		return nil, nil, errors.Join(err, ln.Close())
+	}
+	var metricsTLS *tls.Config
+	if strings.HasPrefix(f.metrics, "https://") {
+		metricsTLS = secure
+	}
+	serving = append(serving, func(p *proxy.GRPCProxy) error { return p.ServeMetrics(metrics, metricsTLS) })
+	return ln, serving, nil
 }
 
 // serveUntil runs the functions in serving, which serve one listener each, until ctx ends or one of

@@ -131,7 +131,7 @@ func (p *program) handleParseError(err error) (status int, done bool) {
 }
 
 // runMember checks the configuration, opens a member and runs it until it ends. parseErr is the
-// error of reading the settings, if there was one. Then runMember only logs it.
+// error of reading the settings. If parseErr is not nil, runMember logs it and opens no member.
 func (p *program) runMember(
 	cfg *config.Config, notices config.Notices, parseErr error, log *telemetry.Logger,
 ) command.Outcome {
@@ -145,8 +145,8 @@ func (p *program) runMember(
 		return command.Outcome{Status: p.setupFailureStatus(parseErr)}
 	}
 
-	// The reloader compares the file with the settings as they were read, without those that
-	// Complete adds.
+	// cfg.Complete below adds defaults to cfg. The reloader and checkDefaultDataDir need the
+	// settings as they were read, without these defaults.
 	asRead := *cfg
 
 	// SIGHUP normally triggers a reload, so newTriggers installs a handler for it. But on a
@@ -163,6 +163,16 @@ func (p *program) runMember(
 		logFatal(lg, dataDirUnusable, zap.String("data-dir", cfg.DataDir), zap.Error(err))
 		return command.Outcome{Status: p.setupFailureStatus(err)}
 	}
+	return p.openAndSupervise(cfg, &asRead, triggers, log)
+}
+
+// openAndSupervise opens a member with the completed configuration cfg, and runs it until it ends.
+// Meanwhile a reloader looks at the configuration file whenever one of the triggers fires, and
+// compares the file with asRead, the settings as they were read.
+func (p *program) openAndSupervise(
+	cfg, asRead *config.Config, triggers reloadTriggers, log *telemetry.Logger,
+) command.Outcome {
+	lg := log.Logger
 
 	// Opening may take long, so a signal cancels it. sig is 0 if no signal has arrived.
 	var m runningMember
@@ -184,7 +194,7 @@ func (p *program) runMember(
 
 	// The trimmer and the reloader start now, and end when this function returns.
 	defer startTrimmer()()
-	defer startReloader(&reloader{lg: log, member: m, running: &asRead}, triggers)()
+	defer startReloader(&reloader{lg: log, member: m, running: asRead}, triggers)()
 	return p.superviseMember(m, cfg.ShutdownTimeout, lg)
 }
 

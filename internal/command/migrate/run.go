@@ -69,25 +69,38 @@ func (r *Runner) Run(ctx context.Context) error {
 	r.compared, r.cleared = map[uint64]bool{}, map[string]bool{}
 	for {
 		s, err := r.runStep(ctx)
-		switch {
-		case ctx.Err() != nil:
+		if ctx.Err() != nil {
 			return fmt.Errorf("interrupted; `%s` goes on from here", r.Task.Command)
-		case isFinal(err):
-			return err
-		case err == nil && s.Action == Done:
-			return nil
-		case err == nil:
-			r.failingSince = time.Time{}
-		case r.failingSince.IsZero(): // the first error of a series; retry until ErrorTimeout
-			r.failingSince = time.Now()
-		case time.Since(r.failingSince) > r.ErrorTimeout:
-			return err
+		}
+		if err != nil {
+			if isFinal(err) {
+				return err
+			}
+			if timedOut := r.recordFailure(); timedOut {
+				return err
+			}
+			command.Sleep(ctx, pollInterval)
+			continue
 		}
 
-		if err != nil || s.Action == Await {
+		if s.Action == Done {
+			return nil
+		}
+		r.failingSince = time.Time{} // a success ends the series of errors
+		if s.Action == Await {
 			command.Sleep(ctx, pollInterval)
 		}
 	}
+}
+
+// recordFailure records that a step has failed. It reports whether the present series of errors has
+// lasted longer than ErrorTimeout.
+func (r *Runner) recordFailure() (timedOut bool) {
+	if r.failingSince.IsZero() {
+		r.failingSince = time.Now()
+		return false
+	}
+	return time.Since(r.failingSince) > r.ErrorTimeout
 }
 
 // isFinal reports whether a retry cannot help.

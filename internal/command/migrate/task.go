@@ -181,10 +181,11 @@ func (t *Task) NextStep(c *Cluster) (Step, error) {
 			return Step{Action: Stop, Member: m.Leaves}, nil
 		case leaves != nil && leaves.Learner: // the direction of the migration was reversed
 			return Step{Action: Remove, Member: m.Leaves, ID: leaves.ID}, nil
-		case joins == nil: // the replacement has not been added yet
-		case joins.Learner && !hasExtraVoter: // the replacement needs a start, its data or its vote
+		case joins == nil: // the replacement has not been added yet, see nextToJoin below
+		case joins.Learner && hasExtraVoter: // the promotion has to wait for removalStep below
+		case joins.Learner: // the replacement needs a start, its data or its vote
 			return t.promotionStep(c, &m.Joins, joins)
-		case !joins.Learner && !joins.Answers: // the replacement is a voter, but is down
+		case !joins.Answers: // the replacement is a voter, but is down
 			return t.promotionStep(c, &m.Joins, joins)
 		}
 	}
@@ -255,41 +256,59 @@ func (t *Task) checkCluster(c *Cluster) error {
 	}
 
 	for i := range c.Members {
-		m := &c.Members[i]
-		planned := findMemberAt(t.plannedMembers(), m.PeerURLs) // nil if the plan does not name m
-		switch {
-		case planned == nil && m.Learner:
-			return blockedf("promote it or remove it with `dolmen ctl member`",
-				"member %x %s is a learner that the plan does not name, and most clusters allow one", m.ID, m.Name)
-		case m.OtherMemberAnswers && planned != nil && !t.isLeaving(planned.Name):
-			// The joining member answers with another ID, so it runs on an old data directory.
-			return blockedf(fmt.Sprintf("stop it, put its data directory aside, and run `%s --lost %s`", t.Command,
-				planned.Name),
-				"%s has started on the data of a member that was removed", planned.Name)
-		case m.OtherMemberAnswers:
-			return blockedf("give each member client URLs of its own with --advertise-client-urls",
-				"at the client URLs of member %x %s, %s, another one answers", m.ID, m.Name,
-				strings.Join(m.ClientURLs, " "))
-		case m.Sealed && t.WantedKind == Etcd:
-			return blockedf("restore a snapshot with `etcdutl snapshot restore` instead",
-				"the cluster is sealed, and sends its data to no member of etcd")
-		case m.Answers && t.WantedKind == Dolmen && m.isOlderThan(oldestVersion):
-			return blockedf("bring all members to etcd 3.6 first, or copy the data with `dolmen mirror`",
-				"%s runs etcd %s", m.Name, m.Version)
-		case m.Answers && !m.Learner && c.describeLag(m) != "": // a voter does not follow the leader
-			return t.lagError(c, m, planned)
-		case m.Answers: // the remaining cases are for members that do not answer
-		case planned == nil:
-			return blockedf("start it, or remove it with `dolmen ctl member remove`", "member %x %s %s", m.ID, m.Name,
-				m.describeSilence())
-		case !m.Learner && t.isLeaving(planned.Name):
-			return blockedf(
-				fmt.Sprintf("start it again; if it is lost for good, run `%s --lost %s`, which replaces it first",
-					t.Command, planned.Name),
-				"%s %s", planned.Name, m.describeSilence())
+		if err := t.checkMember(c, &c.Members[i]); err != nil {
+			return err
 		}
 	}
 	return t.checkPlan(c)
+}
+
+// checkMember returns an error if the state of one member does not allow a change of the cluster.
+func (t *Task) checkMember(c *Cluster, m *MemberState) error {
+	planned := findMemberAt(t.plannedMembers(), m.PeerURLs) // nil if the plan does not name m
+	isJoining := planned != nil && !t.isLeaving(planned.Name)
+	switch {
+	case planned == nil && m.Learner:
+		return blockedf("promote it or remove it with `dolmen ctl member`",
+			"member %x %s is a learner that the plan does not name, and most clusters allow one", m.ID, m.Name)
+	case m.OtherMemberAnswers && isJoining:
+		// The joining member answers with another ID, so it runs on an old data directory.
+		return blockedf(fmt.Sprintf("stop it, put its data directory aside, and run `%s --lost %s`", t.Command,
+			planned.Name),
+			"%s has started on the data of a member that was removed", planned.Name)
+	case m.OtherMemberAnswers:
+		return blockedf("give each member client URLs of its own with --advertise-client-urls",
+			"at the client URLs of member %x %s, %s, another one answers", m.ID, m.Name,
+			strings.Join(m.ClientURLs, " "))
+	case m.Sealed && t.WantedKind == Etcd:
+		return blockedf("restore a snapshot with `etcdutl snapshot restore` instead",
+			"the cluster is sealed, and sends its data to no member of etcd")
+	case m.Answers && t.WantedKind == Dolmen && m.isOlderThan(oldestVersion):
+		return blockedf("bring all members to etcd 3.6 first, or copy the data with `dolmen mirror`",
+			"%s runs etcd %s", m.Name, m.Version)
+	case m.Answers && !m.Learner && c.describeLag(m) != "": // a voter does not follow the leader
+		return t.lagError(c, m, planned)
+	case !m.Answers:
+		return t.checkSilentMember(m, planned)
+	}
+	return nil
+}
+
+// checkSilentMember returns an error if a member that does not answer blocks the task. planned is
+// nil if the plan does not name the member. A joining member does not block the task, because a
+// later step starts it. Nor does a leaving learner, because a later step removes it.
+func (t *Task) checkSilentMember(m *MemberState, planned *PlannedMember) error {
+	switch {
+	case planned == nil:
+		return blockedf("start it, or remove it with `dolmen ctl member remove`", "member %x %s %s", m.ID, m.Name,
+			m.describeSilence())
+	case !m.Learner && t.isLeaving(planned.Name):
+		return blockedf(
+			fmt.Sprintf("start it again; if it is lost for good, run `%s --lost %s`, which replaces it first",
+				t.Command, planned.Name),
+			"%s %s", planned.Name, m.describeSilence())
+	}
+	return nil
 }
 
 // lagError returns the error for a voter that answers but does not follow the others. planned is
@@ -305,8 +324,9 @@ func (t *Task) lagError(c *Cluster, m *MemberState, planned *PlannedMember) erro
 		"%s %s", planned.Name, c.describeLag(m))
 }
 
-// checkPlan returns an error if the plan does not fit the cluster. A member is missing if neither
-// it nor its replacement is in the cluster. That is usually no error: the member counts as lost.
+// checkPlan returns an error if the plan does not fit the cluster. It looks for missing members: a
+// member of the plan is missing if neither it nor its replacement is in the cluster. A missing
+// member counts as lost and is replaced, unless a mistake in the plan could explain its absence.
 func (t *Task) checkPlan(c *Cluster) error {
 	unplanned := t.unplannedMembers(c)
 	missing := 0
@@ -319,9 +339,9 @@ func (t *Task) checkPlan(c *Cluster) error {
 		}
 		missing++
 
-		// A member that the plan does not name may be the missing one, at other peer URLs. If all
-		// members of the plan are missing, the plan is for another cluster.
-		if len(unplanned) > 0 || missing == len(t.Moves) {
+		mayHaveOtherURLs := len(unplanned) > 0 // an unplanned member may be the missing one
+		isForOtherCluster := missing == len(t.Moves)
+		if mayHaveOtherURLs || isForOtherCluster {
 			return blockedf(fmt.Sprintf("correct its peer-urls in the plan, or, if it was removed, run `%s --lost %s`",
 				t.Command, m.Leaves.Name),
 				"neither %s nor %s is a member of the cluster", m.Leaves.Name, m.Joins.Name)

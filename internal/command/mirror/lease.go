@@ -302,53 +302,70 @@ func (l *leaseMatcher) match(ctx context.Context) (differing int, err error) {
 
 	l.foreign.intersect(inNew) // forget the foreign leases that have ended
 	l.known = maps.Clone(inNew)
-	changes := 0 // the leases to grant or to end so far, including those beyond maxLeaseChanges
 
-	// Grant the leases that only the old cluster has. Changes beyond maxLeaseChanges wait for the
-	// next call. A lease that both clusters have is not foreign.
-	for id := range inOld {
-		l.seen[id] = true
-		if inNew[id] {
-			l.foreign.set(id, false)
-			continue
-		}
-		changes++
-		if changes > maxLeaseChanges {
-			differing++
-			continue
-		}
-		const needed = false // the lease is skipped if it has ended since it was listed
-		if err := l.grant(ctx, id, needed); err != nil {
-			return 0, err
-		}
+	round := matchRound{inOld: inOld, inNew: inNew}
+	if err := l.grantOnlyInOld(ctx, &round); err != nil {
+		return 0, err
 	}
-
-	// End the leases that only the new cluster has.
-	for id := range inNew {
-		if inOld[id] {
-			continue
-		}
-		if l.foreign.has(id) {
-			delete(l.known, id) // l.known excludes foreign leases
-			continue
-		}
-		changes++
-		if changes > maxLeaseChanges {
-			differing++
-			continue
-		}
-		kept, err := l.endEmpty(ctx, id)
-		if err != nil {
-			return 0, err
-		}
-		if kept {
-			differing++
-		}
+	if err := l.endOnlyInNew(ctx, &round); err != nil {
+		return 0, err
 	}
 
 	// Forget the leases that have ended in both clusters.
 	maps.DeleteFunc(l.seen, func(id int64, _ bool) bool { return !inOld[id] && !inNew[id] })
-	return differing, nil
+	return round.differing, nil
+}
+
+// matchRound is the state of one call of leaseMatcher.match.
+type matchRound struct {
+	inOld, inNew map[int64]bool // the leases that the old and the new cluster have listed
+	changes      int            // how many leases this call has tried to grant or to end
+	differing    int            // how many leases are left for a later call
+}
+
+// grantOnlyInOld grants the leases that only the old cluster has, within the limit maxLeaseChanges.
+// It also records all leases of the old cluster in l.seen.
+func (l *leaseMatcher) grantOnlyInOld(ctx context.Context, round *matchRound) error {
+	for id := range round.inOld {
+		l.seen[id] = true
+		switch {
+		case round.inNew[id]:
+			l.foreign.set(id, false) // a lease that both clusters have is not foreign
+		case round.changes >= maxLeaseChanges:
+			round.differing++
+		default:
+			round.changes++
+			const needed = false // the lease is skipped if it has ended since it was listed
+			if err := l.grant(ctx, id, needed); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// endOnlyInNew calls endEmpty for the leases that only the new cluster has, within the limit
+// maxLeaseChanges. It skips foreign leases.
+func (l *leaseMatcher) endOnlyInNew(ctx context.Context, round *matchRound) error {
+	for id := range round.inNew {
+		switch {
+		case round.inOld[id]: // both clusters have the lease
+		case l.foreign.has(id):
+			delete(l.known, id) // l.known excludes foreign leases
+		case round.changes >= maxLeaseChanges:
+			round.differing++
+		default:
+			round.changes++
+			kept, err := l.endEmpty(ctx, id)
+			if err != nil {
+				return err
+			}
+			if kept {
+				round.differing++
+			}
+		}
+	}
+	return nil
 }
 
 // grant grants a lease in the new cluster with its ID and TTL from the old one. If the lease has
@@ -443,13 +460,13 @@ func (m *mirror) grantLeasesFor(ctx context.Context, r revision) error {
 		}
 		asked[id] = true
 		const needed = true // the revision needs the lease even if it has ended in the old cluster
-		if err := m.leases.grant(ctx, id, needed); err != nil {
-			if errors.Is(err, errFenced) {
-				return err
-			}
-			if isFinal(err) || isRefused(err) {
-				return m.explainRefusal(r, err)
-			}
+		switch err := m.leases.grant(ctx, id, needed); {
+		case err == nil:
+		case errors.Is(err, errFenced): // the new cluster has refused nothing, so this needs no explanation
+			return err
+		case isFinal(err) || isRefused(err):
+			return m.explainRefusal(r, err)
+		default: // a temporary error
 			m.lastError = err
 			command.Sleep(ctx, retryPause)
 		}

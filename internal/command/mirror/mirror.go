@@ -269,9 +269,11 @@ func (m *mirror) awaitRevision(ctx context.Context, client *clientv3.Client, nam
 			return revision, nil
 		case isFinal(err):
 			return 0, fmt.Errorf("%s: %w", name, err)
-		case ctx.Err() != nil && m.lastError != nil:
-			// The wait is over. pauseAfter has recorded the error of the previous attempt. If there
-			// was no such attempt, the loop runs once more.
+		}
+
+		// After the timeout, return the last error that pauseAfter has recorded. If the very first
+		// attempt has used up the timeout, there is no such error yet, and the loop runs once more.
+		if ctx.Err() != nil && m.lastError != nil {
 			return 0, m.lastError
 		}
 		m.pauseAfter(ctx, fmt.Errorf("%s at %v does not answer: %w", name, client.Endpoints(), err))
@@ -401,29 +403,7 @@ func (m *mirror) writeFirstRevisions(ctx context.Context, revisions []revision) 
 func (m *mirror) pollClusters(ctx context.Context) error {
 	defer m.reportProgress()
 
-	oldRevision, oldErr := revisionOf(ctx, m.from)
-	if oldErr == nil {
-		m.lag.addSample(oldRevision, time.Now())
-		if oldRevision < m.revision {
-			return divergedError("the old one went back to revision %d from %d or more, as after a backup was restored",
-				oldRevision, m.revision)
-		}
-	}
-
-	// The new cluster is asked even if the old one does not answer. After a cut-over, the old one
-	// may be gone and clients write to the new one. The mirror then has to end, so that it does not
-	// keep their leases alive for ever.
-	newRevision, newErr := revisionOf(ctx, m.to)
-	// The new cluster must have all confirmed revisions, and none that the mirror has not sent.
-	isExpected := m.revision <= newRevision && newRevision <= m.sentRevision
-	if newErr == nil && !isExpected {
-		return revisionError(newRevision, m.revision)
-	}
-
-	err := cmp.Or(oldErr, newErr)
-	if err == nil {
-		err = m.leases.matchIfDue(ctx)
-	}
+	oldRevision, err := m.compareClusters(ctx)
 	if isFinal(err) {
 		return err
 	}
@@ -445,6 +425,35 @@ func (m *mirror) pollClusters(ctx context.Context) error {
 		return errSilent
 	}
 	return nil
+}
+
+// compareClusters checks the revisions of both clusters, and matches their leases if that is due.
+// It returns the revision of the old cluster. An impossible revision is a final ErrDiverged.
+func (m *mirror) compareClusters(ctx context.Context) (int64, error) {
+	oldRevision, oldErr := revisionOf(ctx, m.from)
+	if oldErr == nil {
+		m.lag.addSample(oldRevision, time.Now())
+		if oldRevision < m.revision {
+			return 0, divergedError(
+				"the old one went back to revision %d from %d or more, as after a backup was restored",
+				oldRevision, m.revision)
+		}
+	}
+
+	// The new cluster is asked even if the old one does not answer. After a cut-over, the old one
+	// may be gone and clients write to the new one. The mirror then has to end, so that it does not
+	// keep their leases alive for ever.
+	newRevision, newErr := revisionOf(ctx, m.to)
+	// The new cluster must have all confirmed revisions, and none that the mirror has not sent.
+	isExpected := m.revision <= newRevision && newRevision <= m.sentRevision
+	if newErr == nil && !isExpected {
+		return 0, revisionError(newRevision, m.revision)
+	}
+
+	if err := cmp.Or(oldErr, newErr); err != nil {
+		return 0, err
+	}
+	return oldRevision, m.leases.matchIfDue(ctx)
 }
 
 func (m *mirror) reportProgress() {

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"sort"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -164,22 +163,28 @@ func countAdjacent(deletions []*mvccpb.Event, puts [][]byte, count countFunc) (i
 		return err == nil && keys == int64(n)
 	}
 
-	// The result is at least known, and less than tooMany. Narrow these bounds by doubling known
-	// first, because most ranges are very short or cover all deletions.
-	known, tooMany := min(1, len(deletions)), len(deletions)+1
-	for known < len(deletions) {
-		n := min(2*known, len(deletions))
+	// The result is at least fit, and less than tooMany. Narrow these bounds by doubling fit first,
+	// because most ranges are very short or cover all deletions.
+	fit, tooMany := min(1, len(deletions)), len(deletions)+1
+	for fit < len(deletions) {
+		n := min(2*fit, len(deletions))
 		if !isAlone(n) {
 			tooMany = n
 			break
 		}
-		known = n
+		fit = n
 	}
 
 	// A binary search between the bounds works because a longer range contains all keys of a
 	// shorter one.
-	more := sort.Search(tooMany-known-1, func(i int) bool { return !isAlone(known + i + 1) })
-	return known + more, countErr
+	for fit+1 < tooMany {
+		if middle := (fit + tooMany + 1) / 2; isAlone(middle) {
+			fit = middle
+		} else {
+			tooMany = middle
+		}
+	}
+	return fit, countErr
 }
 
 const (
@@ -246,7 +251,7 @@ func (p *pipeline) close() {
 // revision. After a deletion, the key is missing.
 func pipelineTransactions(revisions []revision) []*pb.TxnRequest {
 	var all []*pb.TxnRequest
-	written := map[string]bool{} // the keys that the chain changes before the previous revision
+	testedKeys := map[string]bool{} // the keys of the conditions that link the chain so far
 	for i, r := range revisions {
 		t := newTransaction(r)
 		// A large revision ends the chain. The caller writes it by itself.
@@ -258,13 +263,14 @@ func pipelineTransactions(revisions []revision) []*pb.TxnRequest {
 			// The previous revision has exactly one event, or the chain would have ended with it.
 			previous := revisions[i-1].events[0]
 			key := string(previous.GetKv().GetKey())
-			// The previous revision may delete a key that the chain has changed before. That key
-			// can be missing although the deletion was not applied, for example because its put was
-			// not applied either. The condition would prove nothing, so the chain ends here.
-			if previous.GetType() == mvccpb.Event_DELETE && written[key] {
+
+			// Suppose that the chain puts a key and then deletes it. The key is missing after both
+			// transactions, but also if neither was applied. So a condition on that deletion would
+			// prove nothing, and the chain ends here.
+			if previous.GetType() == mvccpb.Event_DELETE && testedKeys[key] {
 				break
 			}
-			written[key] = true
+			testedKeys[key] = true
 			t.Compare = append(t.Compare, appliedCondition(previous))
 		}
 
@@ -308,11 +314,30 @@ func (m *mirror) writePipelined(ctx context.Context, revisions []revision) (writ
 		return 0 // the caller's next request reports what is wrong
 	}
 
+	streams := m.sendPipelined(ctx, all, revisions)
+	written, anyFailed := readPipelined(streams, revisions)
+	if anyFailed || len(streams) < len(all) {
+		p.close() // the next call connects to the next member
+	}
+
+	// The window doubles after a full success, and otherwise shrinks to what was written.
+	if written == len(all) {
+		p.window = min(2*p.window, maxPipeline)
+	} else {
+		p.window = max(written, 1)
+	}
+	return written
+}
+
+// sendPipelined sends transactions without waiting for responses, and raises m.sentRevision.
+// txns[i] writes revisions[i]. It stops at the first error, and returns the calls that it has
+// opened, one stream for each transaction.
+func (m *mirror) sendPipelined(ctx context.Context, txns []*pb.TxnRequest, revisions []revision) []grpc.ClientStream {
 	var streams []grpc.ClientStream
-	for i, t := range all {
+	for i, t := range txns {
 		// The unary call is opened as a stream, so that its message is sent now and in this order.
-		stream, err := p.client.ActiveConnection().NewStream(ctx, &grpc.StreamDesc{}, pb.KV_Txn_FullMethodName,
-			grpc.WaitForReady(true))
+		stream, err := m.pipeline.client.ActiveConnection().NewStream(ctx, &grpc.StreamDesc{},
+			pb.KV_Txn_FullMethodName, grpc.WaitForReady(true))
 		if err != nil {
 			break
 		}
@@ -322,29 +347,24 @@ func (m *mirror) writePipelined(ctx context.Context, revisions []revision) (writ
 			break
 		}
 	}
+	return streams
+}
 
-	// Read all responses, also after a failure, so that no transaction stays in flight. Only the
-	// successes before the first failure count.
-	broken := len(streams) < len(all) // whether a call has returned an error
+// readPipelined reads the responses to the calls of sendPipelined. It reads all of them, also after
+// a failure, so that no transaction stays in flight. written counts the transactions before the
+// first one that was not applied. anyFailed says that a call has returned an error.
+func readPipelined(streams []grpc.ClientStream, revisions []revision) (written int, anyFailed bool) {
 	for i, stream := range streams {
 		var res pb.TxnResponse
-		err := stream.RecvMsg(&res)
-		broken = broken || err != nil
-		applied := err == nil && res.GetSucceeded() && res.GetHeader().GetRevision() == revisions[i].number
+		if err := stream.RecvMsg(&res); err != nil {
+			anyFailed = true
+			continue
+		}
+		applied := res.GetSucceeded() && res.GetHeader().GetRevision() == revisions[i].number
 		allEarlierApplied := written == i
 		if applied && allEarlierApplied {
 			written++
 		}
 	}
-
-	if broken {
-		p.close() // the next call connects to the next member
-	}
-
-	// The window doubles after a full success, and otherwise shrinks to what was written.
-	p.window = min(2*p.window, maxPipeline)
-	if written < len(all) {
-		p.window = max(written, 1)
-	}
-	return written
+	return written, anyFailed
 }

@@ -49,21 +49,9 @@ func (m *mirror) writeRevision(ctx context.Context, r revision) error {
 		clusterRevision, wrote, err := forms[0](requestCtx, r)
 		cancel()
 
-		// hasRevision says that the cluster has reached r, but no revision that the mirror has not
-		// sent. It is meaningful only without an error.
-		hasRevision := r.number <= clusterRevision && clusterRevision <= m.sentRevision
 		switch {
-		case err == nil && wrote && clusterRevision == r.number: // the usual case
-			m.sentRevision = max(m.sentRevision, r.number)
-			return nil
-		case err == nil && !wrote && hasRevision:
-			// The cluster has the revision already, from an earlier copy of the request.
-			return m.verifyRevision(ctx, r)
-		case err == nil && clusterRevision == r.number-1:
-			// Nothing was written, because a condition did not hold.
-			return m.findDifference(ctx, r)
-		case err == nil: // another client has written to the new cluster
-			return revisionError(clusterRevision, r.number)
+		case err == nil:
+			return m.checkResponse(ctx, r, clusterRevision, wrote)
 		case ctx.Err() != nil:
 			return ctx.Err()
 		case errors.Is(rpctypes.Error(err), rpctypes.ErrLeaseNotFound):
@@ -83,6 +71,29 @@ func (m *mirror) writeRevision(ctx context.Context, r revision) error {
 			}
 		}
 	}
+}
+
+// checkResponse returns nil if the response to a write shows that the new cluster has the revision
+// r. clusterRevision and wrote are the results of the writeFunc.
+func (m *mirror) checkResponse(ctx context.Context, r revision, clusterRevision int64, wrote bool) error {
+	switch {
+	case wrote && clusterRevision == r.number: // the usual case
+		m.sentRevision = max(m.sentRevision, r.number)
+		return nil
+	case !wrote && m.coversRevision(clusterRevision, r):
+		// The cluster has the revision already, from an earlier copy of the request.
+		return m.verifyRevision(ctx, r)
+	case clusterRevision == r.number-1:
+		// Nothing was written, because a condition did not hold.
+		return m.findDifference(ctx, r)
+	}
+	return revisionError(clusterRevision, r.number) // another client has written to the new cluster
+}
+
+// coversRevision reports whether the new cluster, which is at clusterRevision, has reached r, but
+// no revision that the mirror has not sent.
+func (m *mirror) coversRevision(clusterRevision int64, r revision) bool {
+	return r.number <= clusterRevision && clusterRevision <= m.sentRevision
 }
 
 // awaitUnfenced returns nil when the old cluster has answered that it is not fenced, and errFenced
@@ -192,21 +203,16 @@ func (m *mirror) explainRefusal(r revision, err error) error {
 func (m *mirror) awaitOutcome(ctx context.Context, r revision) (applied bool, err error) {
 	for ctx.Err() == nil {
 		command.Sleep(ctx, retryPause)
-		var clusterRevision int64
-		err := m.awaitApplied(ctx)
-		if err == nil {
-			clusterRevision, err = revisionOf(ctx, m.to)
-		}
-
+		clusterRevision, err := m.readSettledRevision(ctx)
 		switch {
 		case err != nil && isRefused(err):
 			return false, m.explainRefusal(r, err)
 		case err != nil && isFinal(err):
 			return false, err
-		case err != nil:
+		case err != nil: // a temporary error; ask again
 			m.lastError = err
 			m.reportProgress()
-		case clusterRevision >= r.number && clusterRevision <= m.sentRevision: // the cluster has the revision
+		case m.coversRevision(clusterRevision, r): // the request was applied
 			return true, m.verifyRevision(ctx, r)
 		case clusterRevision == r.number-1: // the request was not applied
 			return false, nil
@@ -215,6 +221,14 @@ func (m *mirror) awaitOutcome(ctx context.Context, r revision) (applied bool, er
 		}
 	}
 	return false, ctx.Err()
+}
+
+// readSettledRevision waits until the new cluster has applied its log, and returns its revision.
+func (m *mirror) readSettledRevision(ctx context.Context) (int64, error) {
+	if err := m.awaitApplied(ctx); err != nil {
+		return 0, err
+	}
+	return revisionOf(ctx, m.to)
 }
 
 // awaitApplied commits entries in the new cluster that change no revision: it grants and revokes a

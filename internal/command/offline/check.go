@@ -207,19 +207,10 @@ func shareLock(path string) (io.Closer, error) {
 // checkDolmen checks the parts of a Dolmen member's directory, and whether they fit together.
 // Damage becomes a finding. An error means that the directory could not be checked.
 func (r *Report) checkDolmen(at datadir.Layout) error {
-	// A missing or damaged FORMAT file is a finding, and the check goes on with hasFormat false.
-	// Later steps read that file too, so their errors are then ignored as mere consequences.
-	format, err := datadir.ReadFormat(files.OS(), at.Format)
-	hasFormat := format.Product != ""
-	switch {
-	case errors.Is(err, fs.ErrNotExist): // detectKind has reported it
-	case errors.Is(err, datadir.ErrForeign) && !hasFormat: // the file is damaged, or of another program
-		r.addFinding("FORMAT", "Restore the file, or the member from a backup: without it no member starts here.", "%v",
-			err)
-	case err != nil: // the file cannot be read, or a newer version of Dolmen wrote it
+	format, hasFormat, err := r.checkFormatFile(at)
+	if err != nil {
 		return err
 	}
-
 	r.Format = format.Format
 
 	// The Imported directory has the engine until the takeover of an etcd member is complete.
@@ -229,13 +220,15 @@ func (r *Report) checkDolmen(at datadir.Layout) error {
 		r.addNote("taking over the directory of an etcd member was interrupted; the next start completes it")
 	}
 
-	// The PROGRESS file shows whether the directory is a copy. ErrForeign means an incomplete copy.
+	// The PROGRESS file shows whether the directory is a copy.
 	condition, err := at.ReadCondition(files.OS())
-	if err != nil && hasFormat {
-		if !errors.Is(err, datadir.ErrForeign) {
-			return err
-		}
+	switch {
+	case err == nil:
+	case !hasFormat: // ReadCondition reads FORMAT too, so its error may only repeat that finding
+	case errors.Is(err, datadir.ErrForeign): // the directory is an incomplete copy
 		r.addFinding("PROGRESS", "Copy the directory again, or restore the member from a backup.", "%v", err)
+	default:
+		return err
 	}
 	if condition.Copied {
 		r.addNote(
@@ -262,6 +255,22 @@ func (r *Report) checkDolmen(at datadir.Layout) error {
 		r.noteUnapplied()
 	}
 	return nil
+}
+
+// checkFormatFile reads the FORMAT file. A file that is missing or damaged is a finding and no
+// error: format is then zero, and hasFormat is false.
+func (r *Report) checkFormatFile(at datadir.Layout) (format datadir.Format, hasFormat bool, err error) {
+	format, err = datadir.ReadFormat(files.OS(), at.Format)
+	hasFormat = format.Product != "" // ReadFormat returns the content only if Dolmen wrote the file
+	switch {
+	case errors.Is(err, fs.ErrNotExist): // detectKind has reported it
+	case errors.Is(err, datadir.ErrForeign) && !hasFormat: // the file is damaged, or of another program
+		r.addFinding("FORMAT", "Restore the file, or the member from a backup: without it no member starts here.", "%v",
+			err)
+	case err != nil: // the file cannot be read, or a newer version of Dolmen wrote it
+		return datadir.Format{}, false, err
+	}
+	return format, hasFormat, nil
 }
 
 // checkDolmenLog checks the raft log of a Dolmen member, and that it belongs to the data directory.

@@ -75,41 +75,47 @@ func isID(name protoreflect.Name) bool {
 // decodeRequest decodes the request of an entry. values says whether the result has the values of
 // keys, or only their sizes.
 func decodeRequest(e *raftpb.Entry, values bool) Request {
-	var m proto.Message
-	kind := "" // stays empty for a normal entry, whose kind addRequest finds
+	f := formatter{values: values}
 	switch e.GetType() {
 	case raftpb.EntryConfChange:
-		m, kind = &raftpb.ConfChange{}, "conf_change"
+		return f.decodeConfChange("conf_change", e.GetData(), &raftpb.ConfChange{})
 	case raftpb.EntryConfChangeV2:
-		m, kind = &raftpb.ConfChangeV2{}, "conf_change_v2"
-	default:
-		if len(e.GetData()) == 0 {
-			return Request{Kind: "empty"}
-		}
-		m = &pb.InternalRaftRequest{}
+		return f.decodeConfChange("conf_change_v2", e.GetData(), &raftpb.ConfChangeV2{})
 	}
-	isConfChange := kind != ""
+	return f.decodeNormalEntry(e.GetData())
+}
 
-	if err := proto.Unmarshal(e.GetData(), m); err != nil {
-		// A normal entry may still have a request of etcd's API v2.
-		old, oldErr := state.DecodeV2Request(e.GetData())
-		if isConfChange || oldErr != nil {
+// decodeConfChange decodes a membership change into the empty message m, and returns it as a
+// request of the given kind.
+func (f formatter) decodeConfChange(kind string, data []byte, m proto.Message) Request {
+	if err := proto.Unmarshal(data, m); err != nil {
+		return Request{Kind: "unreadable", Err: err}
+	}
+	return Request{Kind: kind, fields: f.formatMessage(m.ProtoReflect())}
+}
+
+// decodeNormalEntry decodes the data of an entry that is no membership change.
+func (f formatter) decodeNormalEntry(data []byte) Request {
+	if len(data) == 0 {
+		return Request{Kind: "empty"}
+	}
+
+	m := &pb.InternalRaftRequest{}
+	if err := proto.Unmarshal(data, m); err != nil {
+		// The entry may still have a request of etcd's API v2.
+		translated, v2Err := state.DecodeV2Request(data)
+		if v2Err != nil {
 			return Request{Kind: "unreadable", Err: err}
 		}
-		m = old
+		m = translated
 	}
 
-	r := Request{Kind: kind}
-	f := formatter{values: values}
-	if isConfChange {
-		r.fields = f.formatMessage(m.ProtoReflect())
-		return r
-	}
+	var r Request
 	f.addRequest(&r, m.ProtoReflect())
-	if r.Kind == "" {
+	if r.Kind == "" { // addRequest has found no field with a request
 		return Request{
 			Kind: "unreadable",
-			Err:  fmt.Errorf("%d bytes hold no request that this version knows", len(e.GetData())),
+			Err:  fmt.Errorf("%d bytes hold no request that this version knows", len(data)),
 		}
 	}
 	return r
@@ -125,7 +131,7 @@ type formatter struct{ values bool }
 func (f formatter) addRequest(r *Request, m protoreflect.Message) {
 	m.Range(func(d protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 		switch {
-		case d.Message() == nil: // the request's ID is the only field that is no message
+		case d.Message() == nil: // the field ID, which is the only one that is no message
 			r.fields = append(r.fields, field{"request_id", rawText(v.String())})
 		case d.Name() == "header":
 			header, ok := v.Message().Interface().(*pb.RequestHeader)
@@ -137,7 +143,7 @@ func (f formatter) addRequest(r *Request, m protoreflect.Message) {
 				r.fields = append(r.fields, field{"by", quotedText(header.GetUsername())},
 					field{"auth_revision", rawText(strconv.FormatUint(header.GetAuthRevision(), 10))})
 			}
-		default:
+		default: // the request itself, whose fields go before those that were added so far
 			r.Kind = string(d.Name())
 			r.fields = append(f.formatMessage(v.Message()), r.fields...)
 		}

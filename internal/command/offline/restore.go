@@ -81,48 +81,55 @@ func (f *restoreFlags) run(ctx context.Context, p *command.Process, from string)
 		return err
 	}
 
-	return p.RunInterruptible(ctx, func(ctx context.Context) (err error) {
-		m, err := planMember(ctx, cfg)
-		if err != nil {
-			return err
+	return p.RunInterruptible(ctx, func(ctx context.Context) error { return f.restoreMember(ctx, p, cfg, from) })
+}
+
+// restoreMember does the work of run for the member with the configuration cfg.
+func (f *restoreFlags) restoreMember(ctx context.Context, p *command.Process, cfg *config.Config, from string) error {
+	m, err := planMember(ctx, cfg)
+	if err != nil {
+		return err
+	}
+
+	// --as-member may have found no setting that names the cluster. m.restore then checks that the
+	// member was the only one of its former cluster.
+	settingsNameCluster := !cfg.InitialClusterOmitted || len(cfg.Join) > 0
+	m.lacksSettings = f.asMember && f.cluster == "" && !settingsNameCluster
+
+	// Only the founders, the initial members of the new cluster, get data. Any other machine stops
+	// here, unless it can still work out the point ID and print it for the founders.
+	isFounder, choosesPoint := m.noFounder == nil, f.choosesPoint(from)
+	if !isFounder && !choosesPoint {
+		return f.skipMember(p, m)
+	}
+
+	if f.cluster == "" && !f.usesSettings(p.Environ) {
+		fmt.Fprintln(p.Stderr, "Warning: --initial-cluster is empty, so this member becomes a cluster of its own. "+
+			"If the cluster has several members, restore each with the same --initial-cluster, or the same "+
+			"--join and --expect.")
+	}
+	return f.restoreAndClean(ctx, p, m, from)
+}
+
+// restoreAndClean restores a member from an archive or a file. Afterwards it removes the temporary
+// snapshot file that the restore may have written into the data directory. After an error it also
+// removes the data directory, if the restore has created it.
+func (f *restoreFlags) restoreAndClean(ctx context.Context, p *command.Process, m newMember, from string) (err error) {
+	isNewDir := !fileExists(m.cfg.DataDir)
+	defer func() {
+		file := datadir.RestoreScratchPath(m.cfg.DataDir) + datadir.SnapshotSuffix
+		if f.wroteScratch && fileExists(file) {
+			err = errors.Join(err, os.Remove(file))
 		}
-
-		// --as-member may have found no setting that names the cluster. m.restore then checks that
-		// the member was the only one of its former cluster.
-		namesCluster := f.cluster != "" || !cfg.InitialClusterOmitted || len(cfg.Join) > 0
-		m.lacksSettings = f.asMember && !namesCluster
-
-		// Only the founders, the initial members of the new cluster, get data. Any other machine
-		// stops here, unless it can still work out the point ID and print it for the founders.
-		choosesPoint := f.choosesPoint(from)
-		if m.noFounder != nil && !choosesPoint {
-			return f.skipMember(p, m)
+		if err != nil && isNewDir {
+			_ = os.Remove(m.cfg.DataDir) // this fails if the directory is not empty, which is intended
 		}
+	}()
 
-		if f.cluster == "" && !f.usesSettings(p.Environ) {
-			fmt.Fprintln(p.Stderr, "Warning: --initial-cluster is empty, so this member becomes a cluster of its own. "+
-				"If the cluster has several members, restore each with the same --initial-cluster, or the same "+
-				"--join and --expect.")
-		}
-
-		// The restore may write a temporary snapshot file into the data directory, and removes it
-		// at the end. A failed restore also removes the data directory if it has created it.
-		isNew := !fileExists(m.cfg.DataDir)
-		defer func() {
-			file := datadir.RestoreScratchPath(m.cfg.DataDir) + datadir.SnapshotSuffix
-			if f.wroteScratch && fileExists(file) {
-				err = errors.Join(err, os.Remove(file))
-			}
-			if err != nil && isNew {
-				_ = os.Remove(m.cfg.DataDir) // this fails if the directory is not empty, which is intended
-			}
-		}()
-
-		if isArchive := f.source.HasPoint() && !isFile(from); isArchive {
-			return f.restorePoint(ctx, p, m, from)
-		}
-		return f.restoreFile(ctx, p, m, from)
-	})
+	if isArchive := f.source.HasPoint() && !isFile(from); isArchive {
+		return f.restorePoint(ctx, p, m, from)
+	}
+	return f.restoreFile(ctx, p, m, from)
 }
 
 // choosesPoint reports whether the restore still has to resolve --at to a point ID.

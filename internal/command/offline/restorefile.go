@@ -122,18 +122,18 @@ func (f *restoreFlags) findFilePoint(
 		return id, demandPointID(p, fmt.Sprintf("revision %d", id.revision), id)
 	}
 
-	// Nothing records earlier restores of a file. So the bump raises the revision to a number that
-	// grows with the time, and a later restore gets higher revisions. That is not certain if the
-	// file's revision is already near that number or above it, or if the point ID is old.
+	// Nothing records earlier restores of a file. Only the clock keeps two restores from using the
+	// same revisions: the later a point ID is chosen, the higher its first revision. Warn where
+	// the clock does not guarantee unused revisions.
 	switch {
 	case backup.IsAheadOfClock(id.revision, now):
 		fmt.Fprintf(p.Stderr,
 			"Warning: the revision of this file is too close to the time to tell two restores apart. "+
 				"If the file was restored before, this restore %s.\n", backup.RepeatsRevisions)
-	case !backup.IsFresh(id.revision+id.bump, now):
+	case !backup.IsFresh(id.revision+id.bump, now): // the point ID was chosen long ago
 		fmt.Fprintf(p.Stderr, "Warning: if a cluster has already run from this ID or a later one, this restore %s. "+
 			"For a new restore, get a fresh ID with --at=latest.\n", backup.RepeatsRevisions)
-	case !isLatest(f.source.At()):
+	case !isLatest(f.source.At()): // the operator has given a point ID that was chosen recently
 		fmt.Fprintln(p.Stderr, backup.UseOnceNote)
 	}
 	return id, nil

@@ -109,15 +109,15 @@ func (f *restoreFlags) config(environ []string) (cfg *config.Config, err error) 
 		return nil, err
 	}
 
-	// config.Parse empties the initial cluster if the settings have --join or use discovery.
-	usesDiscovery := usesSettings && cfg.InitialCluster == "" && len(cfg.Join) == 0
-	switch {
-	case usesDiscovery:
-		return nil, errors.New("the member finds the others by discovery, which a restore does not ask; " +
-			"list all members with --initial-cluster=NAME=URL,NAME=URL")
-	case usesSettings:
+	if usesSettings {
+		// config.Parse drops the default initial cluster if the settings have --join or use
+		// discovery. So without --join, an empty initial cluster means discovery.
+		if cfg.InitialCluster == "" && len(cfg.Join) == 0 {
+			return nil, errors.New("the member finds the others by discovery, which a restore does not ask; " +
+				"list all members with --initial-cluster=NAME=URL,NAME=URL")
+		}
 		cfg.Complete(netutil.GetDefaultHost)
-	case f.cluster == "": // the member becomes a cluster of its own
+	} else if f.cluster == "" { // the member becomes a cluster of its own
 		cfg.InitialCluster = cfg.InitialClusterFromName()
 	}
 	cfg.DataDir = cmp.Or(cfg.DataDir, cfg.Name+".etcd")
