@@ -144,33 +144,25 @@ func (r *reader) readChanges(ctx context.Context) (page, error) {
 	}
 	p.Retry = body // after an error, the page still offers to choose another time
 
-	since, exact, err := r.parseSince()
+	since, exactSince, err := r.parseSince()
 	if err != nil {
 		return p, err
 	}
-	p.Command = r.undoCommand(s, exact, "") // shown if the state cannot be found
-	body.State, err = r.cluster.FindState(ctx, s.keys(), since)
-	if missing := new(MissingStateError); errors.As(err, &missing) {
-		// The cluster lacks the requested state. Show its oldest state instead, and the command
-		// that reads the requested one from the archive.
-		body.State, err = r.findOldest(ctx, s)
-		body.Missing = &missingState{IsKnown: missing.Archive != ""}
-		body.Missing.Command = r.undoCommand(s, exact,
-			" --backup="+r.cluster.Quote(cmp.Or(missing.Archive, "s3://BUCKET/PREFIX")))
-	}
-	if err != nil {
+	p.Command = r.undoCommand(s, exactSince, "") // shown if the state cannot be found
+	if body.State, body.Missing, err = r.findStateOrOldest(ctx, s, since, exactSince); err != nil {
 		return p, err
 	}
 	defer discard(body.State)
 
-	// A state of the cluster is named by its revision from here on. A state of the archive keeps
-	// the user's time, because an archive may have a revision twice after a restore.
-	if body.State.Saved == nil {
-		exact = formatNumber(body.State.Revision)
+	// The command and the links name a state of the cluster by its revision. A state of the archive
+	// keeps the user's time, because an archive may have a revision twice after a restore.
+	stateName := exactSince
+	if isInCluster := body.State.Saved == nil; isInCluster {
+		stateName = formatNumber(body.State.Revision)
 	}
-	p.Command = r.undoCommand(s, exact, body.State.Flags)
+	p.Command = r.undoCommand(s, stateName, body.State.Flags)
 
-	u, err := r.newRestore(ctx, s, body.State.State, 0)
+	u, err := r.newRestore(ctx, s, body.State.State, 0) // 0 compares with the current revision
 	if err != nil {
 		return p, err
 	}
@@ -179,9 +171,28 @@ func (r *reader) readChanges(ctx context.Context) (page, error) {
 		return p, err
 	}
 	r.addOrigins(ctx, body.Rows)
-	r.offerRestore(ctx, body, exact, u.Preview)
+	r.offerRestore(ctx, body, stateName, u.Preview)
 	p.Body = body
 	return p, nil
+}
+
+// findStateOrOldest returns the state that since names. If the cluster lacks that state and the
+// console reads no archive, it returns the cluster's oldest state instead. The missingState then
+// has the command that reads the requested one from the archive; otherwise it is nil. exactSince is
+// the text of since for that command.
+func (r *reader) findStateOrOldest(
+	ctx context.Context, s selection, since when.When, exactSince string,
+) (*State, *missingState, error) {
+	state, err := r.cluster.FindState(ctx, s.keys(), since)
+	var missing *MissingStateError
+	if !errors.As(err, &missing) {
+		return state, nil, err
+	}
+
+	oldest, err := r.findOldest(ctx, s)
+	backupFlag := " --backup=" + r.cluster.Quote(cmp.Or(missing.Archive, "s3://BUCKET/PREFIX"))
+	advice := &missingState{Command: r.undoCommand(s, exactSince, backupFlag), IsKnown: missing.Archive != ""}
+	return oldest, advice, err
 }
 
 // findOldest returns the oldest state that the cluster has.
@@ -208,7 +219,8 @@ func (r *reader) addOrigins(ctx context.Context, rows []*planRow) {
 	}
 }
 
-// offerRestore adds the options and the form that restore a state. exact names the state.
+// offerRestore adds the options and the form that restore body.State. exact names that state in
+// addresses. preview is the revision with which the page has compared it.
 func (r *reader) offerRestore(ctx context.Context, body *changesPage, exact string, preview int64) {
 	s := body.Selection
 	if len(body.Rows) == 1 {
@@ -227,7 +239,9 @@ func (r *reader) offerRestore(ctx context.Context, body *changesPage, exact stri
 		body.Options = append(body.Options, r.newOption("changed", "only", r.say("Only deleted keys")))
 	}
 	r.offerLeaseOptions(body.plan, "changed")
-	// An undo gets no form if it would also take back other clients' writes (HasForeign).
+
+	// There is no form if nothing is to be written, if the undo would also take back writes of
+	// other clients, or if the user may not write the keys.
 	if body.Writes == 0 || body.HasForeign() || !r.mayWriteRange(ctx, s.keyRange()) {
 		return
 	}
@@ -236,6 +250,8 @@ func (r *reader) offerRestore(ctx context.Context, body *changesPage, exact stri
 	body.Submit = r.addressOf(s, "changed", "since", exact, "found", formatNumber(body.State.Revision),
 		"preview", formatNumber(preview), "until", formatNumber(body.Until), "only", r.query.Get("only"),
 		"leased", r.query.Get("leased"), "unleased", r.query.Get("unleased"))
+
+	// If there are several keys, each one that can be restored links to a page for it alone.
 	for _, row := range body.Rows {
 		if len(body.Rows) > 1 && row.Skipped == "" {
 			row.Restore = r.address("changed", "key", row.Key, "since", exact)

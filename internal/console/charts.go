@@ -30,12 +30,7 @@ func (r *reader) drawCharts(samples []diagnosis.Sample) (charts []chart, minutes
 		return nil, 0
 	}
 	end := samples[len(samples)-1].Time
-	// Choose the shortest span that has all samples, or else the longest span.
-	for _, minutes = range []int{2, 5, 15, 30, int(diagnosis.SampleAge.Minutes())} {
-		if end-samples[0].Time <= int64(60*minutes) {
-			break
-		}
-	}
+	minutes = chooseSpan(end - samples[0].Time)
 	begin := end - int64(60*minutes)
 	samples = slices.DeleteFunc(samples, func(s diagnosis.Sample) bool { return s.Time < begin })
 
@@ -46,6 +41,7 @@ func (r *reader) drawCharts(samples []diagnosis.Sample) (charts []chart, minutes
 		}
 		top = roundUp(top)
 		c := chart{Title: title, Last: format(value(samples[len(samples)-1])), Top: format(top)}
+		// In SVG, y grows downwards. So the value top is at y = 0, and the value 0 at chartHeight.
 		c.Line, c.Area = drawPaths(samples, func(s diagnosis.Sample) (x, y float64) {
 			return chartWidth * float64(s.Time-begin) / float64(end-begin), chartHeight * (1 - value(s)/top)
 		})
@@ -59,8 +55,19 @@ func (r *reader) drawCharts(samples []diagnosis.Sample) (charts []chart, minutes
 	return charts, minutes
 }
 
-// drawPaths returns the line through samples, and the area below it. Both have a gap where samples
-// are missing.
+// chooseSpan returns how many minutes a chart covers if its samples are spread over this many
+// seconds. That is the shortest span that has all samples, or else the longest span.
+func chooseSpan(seconds int64) (minutes int) {
+	for _, span := range []int{2, 5, 15, 30} {
+		if seconds <= int64(60*span) {
+			return span
+		}
+	}
+	return int(diagnosis.SampleAge.Minutes())
+}
+
+// drawPaths returns the line through samples, and the area below it, as paths of SVG. Both have a
+// gap where samples are missing. place returns the coordinates of a sample.
 func drawPaths(samples []diagnosis.Sample, place func(diagnosis.Sample) (x, y float64)) (line, area string) {
 	const interval = int64(diagnosis.SampleInterval / time.Second)
 	for len(samples) > 0 {
@@ -74,8 +81,13 @@ func drawPaths(samples []diagnosis.Sample, place func(diagnosis.Sample) (x, y fl
 			x, y := place(s)
 			fmt.Fprintf(&points, " %.1f,%.1f", x, y)
 		}
+		// M starts a line through the points that follow it. h0 adds a step of length 0, so that a
+		// single sample is drawn as a dot.
+		line += "M" + points.String() + " h0"
+
+		// The area starts at the bottom edge below the first point, follows the points, drops to
+		// the bottom edge again (V), and is closed (z).
 		left, _ := place(samples[0])
-		line += "M" + points.String() + " h0" // so that a single sample is a dot
 		area += fmt.Sprintf("M %.1f,%d%s V%[2]d z", left, chartHeight, points.String())
 		samples = samples[n:]
 	}

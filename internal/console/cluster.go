@@ -317,8 +317,9 @@ func (r *reader) readUsers(ctx context.Context) (page, error) {
 		return p, err
 	}
 
-	body.MoreUsers = max(len(users)-maxUsers, 0)
-	for _, name := range users[:len(users)-body.MoreUsers] {
+	shownUsers := users[:min(len(users), maxUsers)]
+	body.MoreUsers = len(users) - len(shownUsers)
+	for _, name := range shownUsers {
 		user, err := c.UserGet(ctx, name)
 		if err != nil {
 			return p, err
@@ -329,8 +330,9 @@ func (r *reader) readUsers(ctx context.Context) (page, error) {
 		}
 	}
 
-	body.MoreRoles = max(len(roles)-maxRoles, 0)
-	for _, name := range roles[:len(roles)-body.MoreRoles] {
+	shownRoles := roles[:min(len(roles), maxRoles)]
+	body.MoreRoles = len(roles) - len(shownRoles)
+	for _, name := range shownRoles {
 		role, err := c.RoleGet(ctx, name)
 		if err != nil {
 			return p, err
@@ -338,9 +340,10 @@ func (r *reader) readUsers(ctx context.Context) (page, error) {
 		body.addRole(roleRow{name, r.describePermissions(name, role.Perm)})
 	}
 
-	// Users can have the role root although it was never added, and is therefore not listed.
+	// Users can have the role root although it was never added to the cluster. The list of roles
+	// then lacks it, but the page still shows it.
 	hasRoot := func(user userRow) bool { return slices.Contains(user.Roles, rootRole) }
-	if !slices.Contains(roles[:len(body.Roles)], rootRole) && slices.ContainsFunc(body.Users, hasRoot) {
+	if !slices.Contains(shownRoles, rootRole) && slices.ContainsFunc(body.Users, hasRoot) {
 		body.addRole(roleRow{rootRole, r.describePermissions(rootRole, nil)})
 	}
 	p.Body = body

@@ -56,6 +56,13 @@ func accessFlags() []string {
 	}
 }
 
+// accessFlagsWithoutTimeouts returns accessFlags without --dial-timeout and --command-timeout.
+func accessFlagsWithoutTimeouts() []string {
+	return slices.DeleteFunc(accessFlags(), func(name string) bool {
+		return name == "dial-timeout" || name == "command-timeout"
+	})
+}
+
 // addAccessFlags gives a tool some of etcdctl's global flags, with their names, defaults and texts.
 func addAccessFlags(flags *pflag.FlagSet, names ...string) {
 	etcdctl := &cobra.Command{}

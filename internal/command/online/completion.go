@@ -132,18 +132,20 @@ func IsMemberCompletion(args []string) bool {
 // member.
 func CompleteMemberFlags(out io.Writer, args []string) {
 	// A member's flags may have one dash or two, but cobra completes only those with two.
-	long := make([]string, 0, len(args))
-	oneDash := false // whether the last argument has one dash, which the proposals must have too
+	hasOneDash := func(arg string) bool { return len(arg) > 1 && arg[0] == '-' && arg[1] != '-' }
+	withTwoDashes := make([]string, 0, len(args))
 	for _, arg := range args {
-		oneDash = len(arg) > 1 && arg[0] == '-' && arg[1] != '-'
-		if oneDash {
+		if hasOneDash(arg) {
 			arg = "-" + arg
 		}
-		long = append(long, arg)
+		withTwoDashes = append(withTwoDashes, arg)
 	}
-	proposals, directive := completeArgs(memberCommand(), long)
+	proposals, directive := completeArgs(memberCommand(), withTwoDashes)
+
+	// The proposals replace the last argument, so they need as many dashes as the user has typed.
+	lastHasOneDash := len(args) > 0 && hasOneDash(args[len(args)-1])
 	for _, proposal := range proposals {
-		if oneDash {
+		if lastHasOneDash {
 			proposal = strings.TrimPrefix(proposal, "-")
 		}
 		fmt.Fprintln(out, proposal)

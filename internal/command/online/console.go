@@ -1,7 +1,6 @@
 package online
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -151,17 +150,22 @@ func (c *consoleCall) findURL(listening net.Addr) (*neturl.URL, error) {
 	if err != nil {
 		return nil, err
 	}
-	if ip := net.ParseIP(name); ip != nil && ip.IsUnspecified() {
-		name = "" // the console listens on all addresses, so the URL gets localhost below
+	// The port comes from the listener, because --listen may have port 0.
+	boundIP, port, err := net.SplitHostPort(listening.String())
+	if err != nil {
+		return nil, err
 	}
-	boundIP, port, err := net.SplitHostPort(listening.String()) // --listen may have port 0
 
-	// With --listen=localhost, the console has only one of the addresses 127.0.0.1 and ::1. Another
-	// user of the machine could listen on the other one, and receive the browser's one-time key.
-	if name == "localhost" {
-		name = boundIP
+	urlHost := name
+	switch {
+	case name == "" || net.ParseIP(name).IsUnspecified(): // the console listens on all addresses
+		urlHost = "localhost"
+	case name == "localhost":
+		// The console listens on only one of the addresses 127.0.0.1 and ::1. Another user of the
+		// machine could listen on the other one, and receive the browser's one-time key.
+		urlHost = boundIP
 	}
-	return &neturl.URL{Scheme: "http", Host: net.JoinHostPort(cmp.Or(name, "localhost"), port), Path: "/"}, err
+	return &neturl.URL{Scheme: "http", Host: net.JoinHostPort(urlHost, port), Path: "/"}, nil
 }
 
 // connect connects to the cluster as a user, or as the flags say if the name is empty.

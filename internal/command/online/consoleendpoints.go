@@ -1,7 +1,6 @@
 package online
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -17,7 +16,6 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/console"
-	"github.com/dolmen-io/dolmen/internal/diagnosis"
 )
 
 // warnOfAccess prints each endpoint at which no member answers, and a password that the cluster
@@ -128,21 +126,28 @@ func (a *access) explainEndpoints(ctx context.Context) (causes []string, isAnswe
 	}
 	defer members.client.CloseIdleConnections()
 
-	// urls has one URL for each of a.endpoints, in the same order. Only well-formed ones are asked.
-	urls := members.urls
-	members.urls = slices.DeleteFunc(slices.Clone(urls), func(url string) bool { return explainMalformed(url) != "" })
+	// The survey asks the URLs in members.urls, so the malformed ones are removed from that list.
+	allURLs := members.urls // one for each of a.endpoints, in the same order
+	isMalformed := func(url string) bool { return explainMalformed(url) != "" }
+	members.urls = slices.DeleteFunc(slices.Clone(allURLs), isMalformed)
 	call := &statusCall{access: a, client: members, timeout: surveyTimeout}
-	found := call.survey(ctx).Members
+	surveyed := call.survey(ctx).Members
 
-	// An endpoint without a cause has answered over HTTP, although gRPC cannot connect to it.
-	for i, url := range urls {
-		cause := explainMalformed(url)
-		if at := slices.IndexFunc(found, func(m *diagnosis.Member) bool { return m.Address == url }); at >= 0 {
-			cause = found[at].Error
+	findFault := func(url string) string {
+		for _, m := range surveyed {
+			if m.Address == url {
+				return m.Error
+			}
 		}
-		isAnswered = isAnswered || cause == ""
-		causes = append(causes, fmt.Sprintf("%s (%s)", a.endpoints[i],
-			cmp.Or(cause, "it serves only HTTP: give one of the member's --listen-client-urls")))
+		return explainMalformed(url)
+	}
+	for i, url := range allURLs {
+		cause := findFault(url)
+		if cause == "" { // a member has answered over HTTP, although gRPC cannot connect to it
+			isAnswered = true
+			cause = "it serves only HTTP: give one of the member's --listen-client-urls"
+		}
+		causes = append(causes, fmt.Sprintf("%s (%s)", a.endpoints[i], cause))
 	}
 	return causes, isAnswered, nil
 }

@@ -70,14 +70,17 @@ func checkCurrent(a *access) error {
 		CountOnly:    true,
 		Serializable: true,
 	})
-	if err != nil && !isRefusal(err) {
-		return nil // the member does not answer; a refusal because of the user would be an answer
+	answers := err == nil || isRefusal(err) // a refusal because of the user is an answer too
+	if !answers {
+		return nil
 	}
 
+	// Unlike the first read, that of tryRead is linearizable.
 	ctx, cancel = context.WithTimeout(context.Background(), statusTimeout)
 	defer cancel()
-	if err := tryRead(ctx, conn); !errors.Is(err, rpctypes.ErrGRPCNotSupportedForLearner) {
-		return err
+	err = tryRead(ctx, conn)
+	if errors.Is(err, rpctypes.ErrGRPCNotSupportedForLearner) {
+		return nil
 	}
-	return nil
+	return err
 }

@@ -277,18 +277,20 @@ func (c *pastClient) openAdministrator() (*memberClient, error) {
 
 // findWriters returns which users have written revisions, as far as members know that and tell it
 // to this user. Each member is asked for the revisions that the members before it do not know.
+// findWriters records in c.silent, c.tellsWriters and c.withholdsWriters how the members answered.
 func (c *pastClient) findWriters(ctx context.Context, revisions []int64) map[int64]*history.Writer {
 	m, err := c.openAdministrator()
 	if err != nil {
 		return nil
 	}
 	found := map[int64]*history.Writer{}
+	remaining := revisions // those whose writers are still unknown
 	for _, member := range m.urls {
-		if len(revisions) == 0 || c.silent[member] {
+		if len(remaining) == 0 || c.silent[member] {
 			continue
 		}
 		var answer []httpapi.RevisionWriter
-		query := url.Values{"of": formatRevisions(revisions)}.Encode()
+		query := url.Values{"of": formatRevisions(remaining)}.Encode()
 		if err := m.getJSON(ctx, member+httpapi.WritersPath+"?"+query, &answer); err != nil {
 			// The member runs etcd or an older version, or the user is no administrator.
 			c.silent[member] = true
@@ -299,14 +301,15 @@ func (c *pastClient) findWriters(ctx context.Context, revisions []int64) map[int
 		}
 		c.tellsWriters = true
 
-		revisions = nil // from here on, the revisions for the next member
+		var unknown []int64
 		for _, r := range answer {
 			if r.Unknown {
-				revisions = append(revisions, r.Revision)
+				unknown = append(unknown, r.Revision)
 			} else {
 				found[r.Revision] = &r.Writer
 			}
 		}
+		remaining = unknown
 	}
 	return found
 }

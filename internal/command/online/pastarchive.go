@@ -79,26 +79,32 @@ func (a *pastArchive) use(ctx context.Context, read func(context.Context, *opene
 			return err
 		}
 		opened.Args = a.writeExactTimes(a.process.Args) // for the command lines that errors suggest
-
-		// Once the progress bar is erased, it must not be drawn again between lines of the result.
-		isEnded, progress := false, opened.Progress
-		endProgress := func() {
-			if !isEnded {
-				isEnded = true
-				eraseProgress()
-			}
-		}
+		endProgress := makeProgressEndable(opened, eraseProgress)
 		defer endProgress()
-		opened.Progress = func(step string, done, total int64) {
-			if !isEnded && progress != nil {
-				progress(step, done, total)
-			}
-		}
 
 		// A restore removes its directory and creates it again. So it gets a subdirectory of the
 		// private directory scratch, where no other user can take the name meanwhile.
 		return read(ctx, &openedArchive{opened, filepath.Join(scratch, "restore"), endProgress})
 	})
+}
+
+// makeProgressEndable returns a function that erases the progress bar of an archive. It replaces
+// opened.Progress by a function that does nothing from then on, so that the bar is not drawn again
+// between the lines of the result.
+func makeProgressEndable(opened *backup.Archive, erase func()) (end func()) {
+	isEnded := false
+	draw := opened.Progress // nil if no progress is shown
+	opened.Progress = func(step string, done, total int64) {
+		if !isEnded && draw != nil {
+			draw(step, done, total)
+		}
+	}
+	return func() {
+		if !isEnded {
+			isEnded = true
+			erase()
+		}
+	}
 }
 
 // readState finds the archived state that a flag names, and reads the keys k of it. The caller must
@@ -246,21 +252,28 @@ func (c *pastClient) backupStatus(ctx context.Context) (known writer.Status) {
 	if err != nil {
 		return known
 	}
-	urls := slices.Clone(m.urls)
-	for i := 0; i < len(urls); i++ {
-		var s writer.Status
-		if err := m.getJSON(ctx, urls[i]+httpapi.BackupStatusPath, &s); err == nil {
+
+	// ask asks the members at urls until one knows the timeline, and reports whether one does. It
+	// keeps the best status so far in known.
+	ask := func(urls []string) bool {
+		for _, url := range urls {
+			var s writer.Status
+			if err := m.getJSON(ctx, url+httpapi.BackupStatusPath, &s); err != nil {
+				continue
+			}
 			if s.Line != "" { // the member knows the timeline
-				return s
+				known = s
+				return true
 			}
 			addsCluster := known.Cluster == "" && s.Cluster != ""
 			if known.Target == "" || addsCluster {
 				known = s
 			}
 		}
-		if i == len(m.urls)-1 { // after the last endpoint, the loop continues with the other members
-			urls = append(urls, c.listOtherURLs(ctx, urls)...)
-		}
+		return false
+	}
+	if hasTimeline := ask(m.urls); !hasTimeline {
+		ask(c.listOtherURLs(ctx, m.urls))
 	}
 	return known
 }

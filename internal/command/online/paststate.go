@@ -59,7 +59,8 @@ func (a *pastArchive) parseStates(name, text string) ([]stateFlag, error) {
 		return nil, err
 	}
 
-	// A revision cannot be compared with a time here, so such a pair passes.
+	// Only two revisions or two times can be out of order. A mixed pair passes both tests, because
+	// the unused field of a When is zero.
 	first, last := begin.when, end.when
 	revisionsOutOfOrder := last.Revision > 0 && first.Revision >= last.Revision
 	timesOutOfOrder := !last.Time.IsZero() && !first.Time.Before(last.Time)
@@ -225,13 +226,11 @@ func (c *pastClient) findState(ctx context.Context, f stateFlag, k revert.Keys) 
 	isNow := f.isCurrent && !isLatest
 	isOfOtherHistory := c.archive.isOther && !isNow
 	isPointID := f.when.Point != "" // only archives have point IDs
-	if !isPointID && !isOfOtherHistory {
-		live, err := c.resolve(ctx, f)
-		if err == nil && live.Revision != c.current {
-			_, err = c.ReadHeader(ctx, k, live.Revision) // fails if the revision is compacted
-		}
+	mayBeInCluster := !isPointID && !isOfOtherHistory
+	if mayBeInCluster {
+		live, err := c.findLiveState(ctx, f, k)
 		if err == nil {
-			return &pastState{revisionTime: live}, nil
+			return live, nil
 		}
 		mayBeArchived := c.archive.url != "" && isMissing(err)
 		if !mayBeArchived {
@@ -252,6 +251,21 @@ func (c *pastClient) findState(ctx context.Context, f stateFlag, k revert.Keys) 
 	}
 	c.current = now.Revision
 	return s, nil
+}
+
+// findLiveState returns the state that a flag names, if the running cluster still has it.
+func (c *pastClient) findLiveState(ctx context.Context, f stateFlag, k revert.Keys) (*pastState, error) {
+	resolved, err := c.resolve(ctx, f)
+	if err != nil {
+		return nil, err
+	}
+	// An earlier revision may be compacted. A read at that revision then fails.
+	if resolved.Revision != c.current {
+		if _, err := c.ReadHeader(ctx, k, resolved.Revision); err != nil {
+			return nil, err
+		}
+	}
+	return &pastState{revisionTime: resolved}, nil
 }
 
 // resolve returns the revision of the cluster that a flag names. It asks members for the revision

@@ -125,28 +125,19 @@ func removeMembers(
 		if m.IsLearner || slices.ContainsFunc(leaving, func(r removal) bool { return r.id == m.ID }) {
 			continue
 		}
-		// One URL that answers is enough. A member without client URLs keeps the initial error.
-		err := errors.New("it has never run")
-		for _, url := range m.ClientURLs {
-			if err = request(func(ctx context.Context) error {
-				_, err := client.Status(ctx, url)
-				return err
-			}); err == nil {
-				staying = append(staying, url)
-				break
-			}
-		}
+		url, err := findAnsweringURL(ctx, client, timeout, m)
 		if err != nil {
 			return nil, fmt.Errorf(
 				"nothing is removed, because member %s does not answer; start or replace it first: %w", m.Name, err)
 		}
+		staying = append(staying, url)
 	}
-
 	if len(staying) == 0 {
 		return nil, errors.New("a cluster needs at least one voter, so leave out one of the members")
 	}
 
-	// A removed member stops, so it cannot take the next requests. It may be the only endpoint.
+	// The requests go to the voters that stay. The present endpoints may all belong to members that
+	// leave, and a removed member stops.
 	client.SetEndpoints(preferTLS(staying)...)
 
 	for _, r := range leaving {
@@ -157,6 +148,26 @@ func removeMembers(
 		removed = append(removed, r.name)
 	}
 	return removed, nil
+}
+
+// findAnsweringURL returns the first client URL at which a member answers within timeout. If there
+// is none, the error is that of the last URL.
+func findAnsweringURL(
+	ctx context.Context, client *clientv3.Client, timeout time.Duration, m membership.Member,
+) (string, error) {
+	if len(m.ClientURLs) == 0 {
+		return "", errors.New("it has never run")
+	}
+	var err error
+	for _, url := range m.ClientURLs {
+		attempt, cancel := context.WithTimeout(ctx, timeout)
+		_, err = client.Status(attempt, url)
+		cancel()
+		if err == nil {
+			return url, nil
+		}
+	}
+	return "", err
 }
 
 // retryRemoval calls remove, which asks the cluster to remove a member. The cluster may refuse at
@@ -189,12 +200,9 @@ type removal struct {
 func chooseMembers(members []membership.Member, names []string, ifNeeded bool) (chosen []removal, err error) {
 	for _, text := range names {
 		found := slices.DeleteFunc(slices.Clone(members), func(m membership.Member) bool { return !isNamed(m, text) })
-		hasOtherPeerURL := func(m membership.Member) bool {
-			return !slices.Contains(m.OriginalPeerURLs(), strings.TrimSuffix(text, "/"))
-		}
 		if len(found) > 1 {
-			isSharedPeerURL := !slices.ContainsFunc(found, hasOtherPeerURL) // text is a peer URL of all
-			if !ifNeeded || !isSharedPeerURL {
+			choosesAll := ifNeeded && isPeerURLOfAll(text, found)
+			if !choosesAll {
 				return nil, newAmbiguityError(text, found)
 			}
 		}
@@ -211,6 +219,16 @@ func chooseMembers(members []membership.Member, names []string, ifNeeded bool) (
 		}
 	}
 	return chosen, nil
+}
+
+// isPeerURLOfAll reports whether text is a peer URL of each of the members.
+func isPeerURLOfAll(text string, members []membership.Member) bool {
+	for _, m := range members {
+		if !slices.Contains(m.OriginalPeerURLs(), strings.TrimSuffix(text, "/")) {
+			return false
+		}
+	}
+	return true
 }
 
 // preferTLS returns those of the URLs that have TLS, or all if none has it. A client uses the same

@@ -82,8 +82,7 @@ You can interrupt the command. The same command continues from there.`,
 		},
 	}
 	// The flags for timeouts are left out, because the command has its own.
-	names := accessFlags()
-	addAccessFlags(cmd.Flags(), names[:slices.Index(names, "dial-timeout")]...)
+	addAccessFlags(cmd.Flags(), accessFlagsWithoutTimeouts()...)
 	c.form.AddFlags(cmd, command.FormatSimple, command.FormatJSON)
 	cmd.Flags().StringVar(&c.address, "address", "", "peer address of the new member, if it differs")
 	return cmd
@@ -324,7 +323,6 @@ func (c *replaceCall) tell(e replaceEvent) {
 // explain tells the operator why there is no next change. The error is that of
 // membership.Replacement.Next. explain returns it in the words of this command.
 func (c *replaceCall) explain(ctx context.Context, v *clusterView, err error) error {
-	lost := c.lost.Label()
 	switch {
 	case errors.Is(err, membership.ErrReplaced):
 		c.tell(replaceEvent{
@@ -348,9 +346,16 @@ func (c *replaceCall) explain(ctx context.Context, v *clusterView, err error) er
 		return finalError{
 			errors.New("there are several learners; name the address of the one that takes the place with --address"),
 		}
-	case !errors.Is(err, membership.ErrNotLost):
-		return err
-	// The remaining cases are for ErrNotLost: the member to replace runs.
+	case errors.Is(err, membership.ErrNotLost):
+		return c.explainNotLost(v)
+	}
+	return err
+}
+
+// explainNotLost returns the error for the case that the member to replace runs.
+func (c *replaceCall) explainNotLost(v *clusterView) error {
+	lost := c.lost.Label()
+	switch {
 	case slices.ContainsFunc(v.members, membership.Member.IsBeingReplaced):
 		return fmt.Errorf("member %s runs again, and so does the new member at its address; stop one of them", lost)
 	case c.begun:
@@ -513,10 +518,13 @@ func isNamed(m membership.Member, text string) bool {
 }
 
 // completeAddress returns the peer URL for an address that may lack the scheme and the port. They
-// are then those of the lost member.
+// are then taken from lost, the peer URLs of the lost member.
 func completeAddress(address string, lost []string) ([]string, error) {
-	// The lost member's first URL is the model. Without one, it is http and the default peer port.
-	like, err := neturl.Parse(slices.Concat(lost, []string{"http://:2380"})[0])
+	modelURL := "http://:2380" // the default scheme and peer port
+	if len(lost) > 0 {
+		modelURL = lost[0]
+	}
+	model, err := neturl.Parse(modelURL)
 	if err != nil {
 		return nil, err
 	}
@@ -524,10 +532,10 @@ func completeAddress(address string, lost []string) ([]string, error) {
 	trimmed := strings.TrimSuffix(strings.TrimSpace(address), "/")
 	scheme, host, found := strings.Cut(trimmed, "://")
 	if !found {
-		scheme, host = like.Scheme, trimmed
+		scheme, host = model.Scheme, trimmed
 	}
 	if _, _, err := net.SplitHostPort(host); err != nil { // the address has no port
-		host = net.JoinHostPort(strings.Trim(host, "[]"), like.Port())
+		host = net.JoinHostPort(strings.Trim(host, "[]"), model.Port())
 	}
 	urls, err := types.NewURLs([]string{scheme + "://" + host})
 	if err != nil {

@@ -63,25 +63,11 @@ func (c *replaceCall) startSettings(v *clusterView) (all []diagnosis.Setting, is
 	}
 	peerScheme, clientScheme := schemeBy("peer-cert-file", "peer-auto-tls"), schemeBy("cert-file", "auto-tls")
 
-	// --join lists all members except the lost one, and the new member finds its own address there.
-	// That is enough to listen if it uses peerScheme, and all members have the same peer port.
-	// Otherwise it also needs --listen-peer-urls.
+	// The new member finds its own address in --join, and listens there. That works if it uses
+	// peerScheme, and all members have its peer port. Otherwise it also needs --listen-peer-urls.
 	own, _ := neturl.Parse(c.successor.PeerURLs[0]) // the cluster has checked the URLs
-	var addresses []string
-	joinIsEnough := own.Scheme == peerScheme
-	for _, m := range v.members {
-		u, err := neturl.Parse(m.PeerURLs[0])
-		if err != nil || m.IsBeingReplaced() {
-			continue
-		}
-		address := strings.TrimSuffix(u.Host, ":2380") // the default port and scheme are left out
-		if u.Scheme != peerScheme {
-			address = u.Scheme + "://" + address
-		}
-		addresses = append(addresses, address)
-		joinIsEnough = joinIsEnough && u.Port() == own.Port()
-	}
-
+	addresses, haveOwnPort := joinAddresses(v.members, peerScheme, own.Port())
+	joinIsEnough := own.Scheme == peerScheme && haveOwnPort
 	all = []diagnosis.Setting{
 		diagnosis.NewSetting("name", name), diagnosis.NewSetting("join", strings.Join(addresses, ",")),
 	}
@@ -89,24 +75,51 @@ func (c *replaceCall) startSettings(v *clusterView) (all []diagnosis.Setting, is
 		all = append(all, diagnosis.NewSetting("listen-peer-urls", listenURL(*own)))
 	}
 
-	// Clients reach the new member at its own host, with the scheme and port of the lost member.
-	client := neturl.URL{Scheme: clientScheme, Host: net.JoinHostPort(own.Hostname(), "2379")}
-	if len(c.lost.ClientURLs) > 0 {
-		if old, err := neturl.Parse(c.lost.ClientURLs[0]); err == nil {
-			client = neturl.URL{Scheme: old.Scheme, Host: net.JoinHostPort(own.Hostname(), old.Port())}
-		}
-	}
-
-	if v.ServesClientsWithTLS() {
-		// With an https URL, a new member that lacks certificates refuses to start. It does not
-		// serve clients without TLS by mistake.
-		client.Scheme = "https"
-	}
+	client := c.successorClientURL(v, own.Hostname(), clientScheme)
 	isDefaultClientURL := client.Port() == "2379" && client.Scheme == clientScheme
 	if !isDefaultClientURL {
 		all = append(all, diagnosis.NewSetting("listen-client-urls", listenURL(client)))
 	}
 	return append(all, shared...), isComplete
+}
+
+// joinAddresses returns the addresses for --join: those of all members except the lost one. An
+// address leaves out defaultScheme and the default port. havePort says that all these members have
+// the given peer port.
+func joinAddresses(members []membership.Member, defaultScheme, port string) (addresses []string, havePort bool) {
+	havePort = true
+	for _, m := range members {
+		u, err := neturl.Parse(m.PeerURLs[0])
+		if err != nil || m.IsBeingReplaced() {
+			continue
+		}
+		address := strings.TrimSuffix(u.Host, ":2380")
+		if u.Scheme != defaultScheme {
+			address = u.Scheme + "://" + address
+		}
+		addresses = append(addresses, address)
+		if u.Port() != port {
+			havePort = false
+		}
+	}
+	return addresses, havePort
+}
+
+// successorClientURL returns the URL at which clients reach the new member on its host. The scheme
+// and the port are those of the lost member if they are known, and otherwise the defaults.
+func (c *replaceCall) successorClientURL(v *clusterView, hostname, defaultScheme string) neturl.URL {
+	scheme, port := defaultScheme, "2379"
+	if len(c.lost.ClientURLs) > 0 {
+		if old, err := neturl.Parse(c.lost.ClientURLs[0]); err == nil {
+			scheme, port = old.Scheme, old.Port()
+		}
+	}
+	if v.ServesClientsWithTLS() {
+		// With an https URL, a new member that lacks certificates refuses to start. It does not
+		// serve clients without TLS by mistake.
+		scheme = "https"
+	}
+	return neturl.URL{Scheme: scheme, Host: net.JoinHostPort(hostname, port)}
 }
 
 // listenURL returns the URL at which a member listens that others reach at u. A member can listen

@@ -89,8 +89,7 @@ func StatusCommand(p *command.Process) *cobra.Command {
 
 	// The command has timeouts of its own. It ignores etcdctl's variables for them, which may be
 	// set to minutes for a defragmentation.
-	names := accessFlags()
-	addAccessFlags(cmd.Flags(), names[:slices.Index(names, "dial-timeout")]...)
+	addAccessFlags(cmd.Flags(), accessFlagsWithoutTimeouts()...)
 	cmd.Flags().DurationVar(&c.dialTimeout, "dial-timeout", 0, "time for each member to answer (default 2.5s)")
 	cmd.Flags().DurationVar(&c.commandTimeout, "command-timeout", 0, "the same; if both are given, their sum counts")
 	command.SetSection(cmd.Flags(), command.ConnectionFlags, "dial-timeout", "command-timeout")
@@ -273,29 +272,9 @@ func (c *statusCall) placeholders(
 		busiestClient = m.Top.Clients[0].Name
 	}
 
-	// If members have withheld something from the operator, the commands name the user root.
-	flags, addedUserFlag := c.flags, ""
-	if cluster.NeedsUser() {
-		switch {
-		case c.access.user == "":
-			addedUserFlag = repeatUserFlag("root")
-		case c.loginErr == nil: // the given user is valid, but is no administrator
-			flags = strings.TrimSuffix(flags, repeatUserFlag(c.access.user)) + repeatUserFlag("root")
-		}
-	}
-
-	// Commands need an address that serves gRPC. They usually go to the contact, but its URL may
-	// serve only HTTP pages. Then they go to a member of the same cluster that has served a read.
-	contact := cmp.Or(cluster.Contact(), &diagnosis.Member{})
-	address := contact.Address
-	if !contact.Serves {
-		for _, other := range cluster.Members {
-			if other.Serves && !other.IsForeign {
-				address = other.Address
-			}
-		}
-	}
-	access := "--endpoints=" + quote(address) + flags + addedUserFlag
+	flags, addedUserFlag := c.flagsForCommands(cluster)
+	contact := cmp.Or(cluster.Contact(), &diagnosis.Member{}) // an empty member if none answers
+	access := "--endpoints=" + quote(chooseGRPCAddress(cluster, contact)) + flags + addedUserFlag
 
 	return strings.NewReplacer(
 		"{member}", "member "+quote(cmp.Or(m.Name, m.ID, m.Address)),
@@ -316,6 +295,38 @@ func (c *statusCall) placeholders(
 		"{flags}", flags,
 		"{user}", addedUserFlag,
 	)
+}
+
+// flagsForCommands returns the access flags for the commands that the report suggests. If members
+// have withheld something from the operator, these commands name the user root: in addedUserFlag if
+// the operator has named no user, and otherwise in flags, in place of the operator's user.
+func (c *statusCall) flagsForCommands(cluster *diagnosis.Cluster) (flags, addedUserFlag string) {
+	switch {
+	case !cluster.NeedsUser():
+		return c.flags, ""
+	case c.access.user == "":
+		return c.flags, repeatUserFlag("root")
+	case c.loginErr != nil: // the login has failed, so the user may still be an administrator
+		return c.flags, ""
+	}
+	// The user is valid, but is no administrator. If c.flags has the user, it is the last flag.
+	withoutUser := strings.TrimSuffix(c.flags, repeatUserFlag(c.access.user))
+	return withoutUser + repeatUserFlag("root"), ""
+}
+
+// chooseGRPCAddress returns the address for commands that need gRPC. That is usually the address
+// of contact. If contact has served no read, its URL may serve only HTTP pages, so a member of the
+// same cluster that has served one is preferred.
+func chooseGRPCAddress(cluster *diagnosis.Cluster, contact *diagnosis.Member) string {
+	if contact.Serves {
+		return contact.Address
+	}
+	for _, other := range slices.Backward(cluster.Members) {
+		if other.Serves && !other.IsForeign {
+			return other.Address
+		}
+	}
+	return contact.Address
 }
 
 // nameMembers returns the names of members for a sentence, as in "members b, c".

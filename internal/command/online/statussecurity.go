@@ -83,10 +83,15 @@ func (c *statusCall) runSecurity(ctx context.Context) (int, error) {
 	}
 	probes.Wait()
 
-	// The state Closed is not in the map, and so gives the status 0.
 	report := newSecurityReport(cluster, c.accepted)
-	statuses := map[diagnosis.Exposure]int{diagnosis.Open: command.StatusFailed, diagnosis.Unknown: statusUnchecked}
-	return statuses[report.State], c.form.Print(c.Stdout, report, report.describe())
+	exit := command.StatusOK
+	switch report.State {
+	case diagnosis.Open:
+		exit = command.StatusFailed
+	case diagnosis.Unknown:
+		exit = statusUnchecked
+	}
+	return exit, c.form.Print(c.Stdout, report, report.describe())
 }
 
 // probe finds out from outside what a member does not tell. Its requests change nothing.

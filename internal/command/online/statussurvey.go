@@ -232,9 +232,10 @@ func (s *survey) askMetrics(ctx context.Context, conn *grpc.ClientConn, a *diagn
 		return true
 	}
 
+	// The member may still answer over gRPC. Its status then stands in for the metrics.
 	reason := explainSilence(failure)
-	const lacksMetrics = true
-	if err := s.askOverGRPC(ctx, conn, a, lacksMetrics); err == nil || isRefusal(err) {
+	token := s.askMemberList(ctx, conn, a)
+	if err := readStatus(attachToken(ctx, token), conn, a); err == nil || isRefusal(err) {
 		a.Unread = reason // the member answers, but this URL serves gRPC without HTTP pages
 		return false
 	}
@@ -258,8 +259,8 @@ func (s *survey) askPages(ctx context.Context, conn *grpc.ClientConn, a *diagnos
 	switch {
 	case errors.Is(err, errNoPage):
 		// The member runs etcd or an older version, so its list of members must come over gRPC.
-		const lacksMetrics = false
-		_ = s.askOverGRPC(ctx, conn, a, lacksMetrics) // it fails only if lacksMetrics is set
+		token := s.askMemberList(ctx, conn, a)
+		s.askTop(ctx, token, a)
 	case err != nil:
 		a.Unread = explainSilence(err)
 	}
@@ -296,36 +297,43 @@ func (s *survey) readStatusPage(ctx context.Context, a *diagnosis.Answer) error 
 	return nil
 }
 
-// askOverGRPC asks a member without a status page for the list of members. If lacksMetrics is set,
-// it then calls readStatus in place of the metrics, and returns the error of that call. Otherwise
-// it asks for the member's busiest clients, and returns nil.
-func (s *survey) askOverGRPC(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer, lacksMetrics bool) error {
+// askMemberList asks a member without a status page for the list of members over gRPC, and adds it
+// to the answer if it gets one. It returns the user's token if the member has demanded a login, and
+// otherwise "".
+func (s *survey) askMemberList(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer) (token string) {
 	cluster := pb.NewClusterClient(conn)
 	list, err := cluster.MemberList(ctx, &pb.MemberListRequest{})
 
 	// The user logs in only if the member has refused the request. After other errors, a login
 	// would not help.
-	token := ""
 	if isRefusal(err) && s.mayGetCredentials(a.Address) {
 		token = s.logIn()
 	}
 	if token != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, token)
-		list, _ = cluster.MemberList(ctx, &pb.MemberListRequest{}) // nil after an error
+		list, _ = cluster.MemberList(attachToken(ctx, token), &pb.MemberListRequest{}) // nil after an error
 	}
 	if list != nil {
 		a.List, a.Cluster = list.GetMembers(), types.ID(list.GetHeader().GetClusterId()).String()
 	}
-	if lacksMetrics {
-		return readStatus(ctx, conn, a)
-	}
+	return token
+}
 
+// attachToken returns a context whose gRPC calls carry a token. It returns ctx if token is empty.
+func attachToken(ctx context.Context, token string) context.Context {
+	if token == "" {
+		return ctx
+	}
+	return metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, token)
+}
+
+// askTop adds the busiest clients of a member to its answer. A failure is ignored, because only
+// administrators may see them.
+func (s *survey) askTop(ctx context.Context, token string, a *diagnosis.Answer) {
 	top := &telemetry.TopPage{}
 	withToken := &memberClient{client: s.client.client, token: token}
 	if withToken.getJSON(ctx, a.Address+"/debug/top", top) == nil {
-		a.Top = top // only administrators see it
+		a.Top = top
 	}
-	return nil
 }
 
 // isRefusal reports whether a member has refused a request because of its user.

@@ -207,20 +207,16 @@ func truncateLists(p *telemetry.TopPage, rows func(length int) int) *telemetry.T
 // turn gets one more row while there is room. The returned function is for truncateLists, which
 // calls it once for each list, in the same order.
 func distributeLines(p *telemetry.TopPage, height int) func(int) int {
-	// This call of truncateLists cuts nothing. It only collects the lengths of the lists in order.
-	var lengths, rows []int // for each list: the rows that it has, and the rows that it may show
-	truncateLists(p, func(length int) int {
-		lengths, rows = append(lengths, length), append(rows, 0)
-		return length
-	})
+	lengths := listLengths(p)
+	rows := make([]int, len(lengths)) // how many rows of each list are shown
 
 	freeLines := height - 1 // without the first line, which describes the members
 	for addedRow := true; addedRow; {
 		addedRow = false
 		for i, length := range lengths {
-			lines := 1
+			lines := 1 // that the next row of this list takes
 			if rows[i] == 0 {
-				lines = 3 // with an empty line and the heads of the columns
+				lines = 3 // the first row also needs an empty line and the heads of the columns
 			}
 			if rows[i] < length && lines <= freeLines {
 				rows[i]++
@@ -230,11 +226,22 @@ func distributeLines(p *telemetry.TopPage, height int) func(int) int {
 		}
 	}
 
-	calls := 0
+	nextList := 0
 	return func(int) int {
-		calls++
-		return rows[calls-1]
+		shown := rows[nextList]
+		nextList++
+		return shown
 	}
+}
+
+// listLengths returns the length of each list of a page, in the order of truncateLists.
+func listLengths(p *telemetry.TopPage) (lengths []int) {
+	// truncateLists serves only to visit the lists. It does not change p.
+	truncateLists(p, func(length int) int {
+		lengths = append(lengths, length)
+		return length
+	})
+	return lengths
 }
 
 // writeTop writes a page as text. nameWidth is the width of the names in characters.

@@ -68,26 +68,38 @@ func (s situation) decide() (_ verdict, awaited []string) {
 	// restoredRuns says that another founder is already a member of the restored cluster.
 	restoredRuns := slices.ContainsFunc(s.others, func(f founder) bool { return f.cluster != 0 })
 	canFound := isFounder && s.hasStaged
+	hasRestoredData := s.isCurrent || slices.Contains(s.clusters, s.dataCluster)
 	switch {
-	case s.isCurrent || slices.Contains(s.clusters, s.dataCluster):
+	case hasRestoredData: // the data is of the restored cluster, or of a later one
 		return keepData, nil
-	case restoredRuns && !canFound:
+	case restoredRuns && !canFound: // this pod can only join the restored cluster
 		return startEmpty, nil
-	case !s.hasStaged && s.wasUsed: // the restored cluster may only be out of reach
+	case !s.hasStaged && s.wasUsed:
+		// A cluster has run from the point, so the point must not be restored again. That cluster
+		// may only be out of reach, so the verdict holds for this start alone.
 		return skipPoint, nil
 	case !s.hasStaged:
 		return stage, nil
 	}
+	return s.decideStaged()
+}
 
-	// The point is staged. Each other founder has to confirm that this member has never run: by its
-	// list of members, or by being still staged itself. A pod that is no founder waits until the
-	// restored cluster runs.
-	isNew := func(m membership.Member) bool { return m.ID == s.self && !m.HasRun() }
+// decideStaged is decide for a pod that has staged the point.
+//
+// A founder may start from its staged directory only if each other founder confirms that this
+// pod's member has never run. A founder that runs confirms that with its list of members. A founder
+// that does not run yet confirms it by reporting that it has staged the point too.
+//
+// A pod that is no founder waits until the restored cluster runs.
+func (s situation) decideStaged() (_ verdict, awaited []string) {
+	isFounder := s.self != 0
+	isSelfBeforeFirstRun := func(m membership.Member) bool { return m.ID == s.self && !m.HasRun() }
 	for _, f := range s.others {
 		hasList := f.members != nil
 		confirms := hasList || f.hasStaged
 		switch {
-		case hasList && !slices.ContainsFunc(f.members, isNew): // this member has run, or is not listed
+		case hasList && !slices.ContainsFunc(f.members, isSelfBeforeFirstRun):
+			// This pod's member has already run, or is not listed. The staged data is of no use.
 			return startEmpty, nil
 		case !isFounder || !confirms:
 			awaited = append(awaited, f.url)

@@ -160,12 +160,13 @@ func (p *Pod) checkScheme() error {
 		return nil
 	}
 
-	// TLS was switched on or off. A single member has no peers, so it would still work, and older
-	// versions allowed the switch. A single member therefore keeps running if its last recorded
-	// scheme already differs from its stored URL. A new switch is refused, because members that
-	// join later would get the old URL.
-	wasSwitchedEarlier := p.volume.note.Scheme != storedURL.Scheme
-	if len(p.cfg.Join) == 1 && wasSwitchedEarlier {
+	// TLS was switched on or off. Older versions allowed that for a single member, which has no
+	// peers to call, and such a member must keep running. A new switch is refused even for a single
+	// member, because members that join later would get the old URL. The switch is new if the
+	// member still had the stored URL's scheme when it last served.
+	isSingleMember := len(p.cfg.Join) == 1
+	isNewSwitch := p.volume.note.Scheme == storedURL.Scheme
+	if isSingleMember && !isNewSwitch {
 		return nil
 	}
 	return fmt.Errorf("%w: the volume %s has a member at %s, but TLS was switched on or off since. To keep the data, "+

@@ -96,21 +96,10 @@ func (r *restore) plan() (s situation, err error) {
 	s.isCurrent = isRecorded && r.volume.nameCluster(s.dataCluster) == r.cfg.Pod.Cluster
 	r.hasStaged.Store(files.Exists(r.volume.fsys, datadir.MemberDir(r.volume.stagedDir(point))))
 
-	// A cluster's ID depends on its initial members. The cluster may have been restored with fewer
-	// pods, and have grown since. So the loop computes the ID for the first pod of --join, then for
-	// the first two, and so on. The last iteration leaves all founders in r.founders.
-	urls := types.URLsMap{}
-	for _, u := range r.cfg.Join {
-		urls[u.Host] = types.URLs{u}
-		if r.founders, err = config.NewInitialCluster(u.Host, urls, r.cfg.InitialClusterToken); err != nil {
-			return s, err
-		}
-		s.clusters = append(s.clusters, membership.PointClusterID(r.founders.Members, point))
+	if r.founders, s.clusters, err = r.findFounders(point); err != nil {
+		return s, err
 	}
-
-	// The loop has left the last pod of --join in Self. Replace it by this pod's member, or by zero
-	// if this pod is no founder.
-	r.founders.Self = membership.Member{}
+	// If this pod is no founder, r.founders.Self and s.self stay zero.
 	for _, m := range r.founders.Members {
 		if m.PeerURLs[0] == r.cfg.AdvertisePeerURLs[0].String() {
 			r.founders.Self, s.self = m, m.ID
@@ -119,11 +108,30 @@ func (r *restore) plan() (s situation, err error) {
 	return s, nil
 }
 
+// findFounders returns the initial cluster of all pods of --join, with a zero Self, and the IDs
+// that a cluster restored from point can have.
+//
+// A cluster's ID depends on its initial members, and the cluster may have been restored with fewer
+// pods and have grown since. So there is an ID for the first pod, for the first two, and so on.
+func (r *restore) findFounders(point string) (founders config.InitialCluster, clusterIDs []uint64, err error) {
+	urls := types.URLsMap{}
+	for _, u := range r.cfg.Join {
+		urls[u.Host] = types.URLs{u}
+		// NewInitialCluster needs the name of one member for Self. Any name will do here.
+		if founders, err = config.NewInitialCluster(u.Host, urls, r.cfg.InitialClusterToken); err != nil {
+			return founders, clusterIDs, err
+		}
+		clusterIDs = append(clusterIDs, membership.PointClusterID(founders.Members, point))
+	}
+	founders.Self = membership.Member{}
+	return founders, clusterIDs, nil
+}
+
 // awaitVerdict stages the point if that is needed, and returns the verdict with which the member
 // starts. The only error is that of ctx.
 func (r *restore) awaitVerdict(ctx context.Context, client *peers.Client, s situation) (verdict, error) {
 	var logged []string       // the awaited pods that the log has named last
-	var nextAttempt time.Time // to stage the point
+	var nextAttempt time.Time // the earliest time for the next call of tryStage
 	for {
 		s.others = r.askFounders(ctx, client, s.clusters)
 		s.hasStaged = r.hasStaged.Load()
@@ -138,19 +146,26 @@ func (r *restore) awaitVerdict(ctx context.Context, client *peers.Client, s situ
 			logged = awaited
 			r.lg.Info("this pod is prepared for the restore, and waits for others", zap.Strings("for", awaited))
 		case v == stage && time.Now().After(nextAttempt):
-			// The next call of decide sees the result. errUsed is no failure: it says that a
-			// cluster has already run from the point, which decide must know.
-			err := r.stage(ctx)
-			s.wasUsed = errors.Is(err, errUsed)
-			r.hasStaged.Store(err == nil)
-			if err != nil && !s.wasUsed && ctx.Err() == nil {
-				r.lg.Warn("failed to read the point from the backup; trying again. The data of this pod is unchanged",
-					zap.Stringer("point-id", r.point), zap.Error(err))
-			}
+			s.wasUsed = r.tryStage(ctx) // the next round decides again, with the result
 			nextAttempt = time.Now().Add(stageInterval)
 		}
 		command.Sleep(ctx, askInterval)
 	}
+}
+
+// tryStage makes one attempt to stage the point, and sets r.hasStaged. It logs a failure. wasUsed
+// says that the point was not staged because a cluster has already run from it.
+func (r *restore) tryStage(ctx context.Context) (wasUsed bool) {
+	err := r.stage(ctx)
+	r.hasStaged.Store(err == nil)
+	if errors.Is(err, errUsed) {
+		return true
+	}
+	if err != nil && ctx.Err() == nil {
+		r.lg.Warn("failed to read the point from the backup; trying again. The data of this pod is unchanged",
+			zap.Stringer("point-id", r.point), zap.Error(err))
+	}
+	return false
 }
 
 // askFounders asks the other pods of --join. clusters has the IDs that the restored cluster can

@@ -129,32 +129,39 @@ func (t *TCPProxy) forwardConn(ctx context.Context, client net.Conn) {
 	back.Wait()
 }
 
-// copyAndClose copies data from one connection to the other, and then closes the write side of the
-// target, so that the target sees the end of the data. After an error it closes both connections.
-// One call runs for each direction. When one direction has ended, the other may be silent for
-// halfClosedTimeout.
-func copyAndClose(to, from net.Conn) {
-	// The call for the other direction sets a read deadline on from when it ends. If data has
-	// arrived before the deadline, from is slow but not silent, and gets more time.
-	n, err := io.Copy(to, from)
+// copyAndClose copies data from src to dst, and then closes the write side of dst, so that its peer
+// sees the end of the data. After an error it closes both connections.
+//
+// One call runs for each direction. The call that ends first sets a read deadline for the other
+// one, which may then be silent for halfClosedTimeout.
+func copyAndClose(dst, src net.Conn) {
+	closeBoth := func() { _, _ = dst.Close(), src.Close() }
+	if err := copyUntilSilent(dst, src); err != nil {
+		closeBoth()
+		return
+	}
+
+	// The call for the other direction reads from dst.
+	_ = dst.SetReadDeadline(time.Now().Add(halfClosedTimeout))
+
+	closeWrite := dst.Close
+	if half, ok := dst.(interface{ CloseWrite() error }); ok {
+		closeWrite = half.CloseWrite
+	}
+	if err := closeWrite(); err != nil {
+		closeBoth()
+	}
+}
+
+// copyUntilSilent is io.Copy for a source that may get a read deadline meanwhile. If data has
+// arrived before the deadline, src is slow but not silent, and gets another halfClosedTimeout.
+func copyUntilSilent(dst, src net.Conn) error {
+	n, err := io.Copy(dst, src)
 	for n > 0 && errors.Is(err, os.ErrDeadlineExceeded) {
-		_ = from.SetReadDeadline(time.Now().Add(halfClosedTimeout)) // on a closed connection, Copy fails too
-		n, err = io.Copy(to, from)
+		_ = src.SetReadDeadline(time.Now().Add(halfClosedTimeout)) // on a closed connection, Copy fails too
+		n, err = io.Copy(dst, src)
 	}
-
-	if err == nil {
-		// This deadline is for the other direction, which reads from to.
-		_ = to.SetReadDeadline(time.Now().Add(halfClosedTimeout))
-
-		closeWrite := to.Close
-		if half, ok := to.(interface{ CloseWrite() error }); ok {
-			closeWrite = half.CloseWrite
-		}
-		err = closeWrite()
-	}
-	if err != nil {
-		_, _ = to.Close(), from.Close()
-	}
+	return err
 }
 
 // connectMember returns a connection to a member, nil if no member can be reached.
@@ -217,26 +224,28 @@ func (t *TCPProxy) orderEndpoints() []*endpoint {
 		weighted[e.priority] = weighted[e.priority] || e.weight > 0
 	}
 
-	// Endpoints without weights take turns. The others are drawn by weight: each gets an
-	// exponentially distributed key with its weight as the rate, and the probability of having the
-	// smallest key is proportional to the rate.
-	keys := make(map[*endpoint]float64, len(all))
+	// Among endpoints of the same priority, the one with the lowest rank comes first.
+	ranks := make(map[*endpoint]float64, len(all))
 	for i, e := range all {
-		keys[e] = float64((i + t.mu.turn) % len(all))
 		if weighted[e.priority] {
-			keys[e] = rand.ExpFloat64() / max(float64(e.weight), zeroWeight)
+			// The rank is random, and exponentially distributed with the weight as the rate. So
+			// the chance of having the lowest rank is proportional to the weight.
+			ranks[e] = rand.ExpFloat64() / max(float64(e.weight), zeroWeight)
+		} else { // endpoints without weights take turns
+			ranks[e] = float64((i + t.mu.turn) % len(all))
 		}
 	}
-	t.mu.turn = (t.mu.turn + len(all) - 1) % len(all) // the next call begins one endpoint further on
+	// turn counts down, modulo len(all), so that the next call gives rank 0 to the next endpoint.
+	t.mu.turn = (t.mu.turn + len(all) - 1) % len(all)
 
 	slices.SortFunc(all, func(a, b *endpoint) int {
 		switch {
-		case a.down != b.down && a.down:
+		case a.down && !b.down:
 			return 1
-		case a.down != b.down:
+		case b.down && !a.down:
 			return -1
 		}
-		return cmp.Or(cmp.Compare(a.priority, b.priority), cmp.Compare(keys[a], keys[b]))
+		return cmp.Or(cmp.Compare(a.priority, b.priority), cmp.Compare(ranks[a], ranks[b]))
 	})
 	return all
 }
