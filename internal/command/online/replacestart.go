@@ -12,6 +12,7 @@ import (
 
 	"github.com/dolmen-io/dolmen/internal/command"
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
+	"github.com/dolmen-io/dolmen/internal/state/membership"
 )
 
 // tellStart prints how to start the new member, unless that member has already run.
