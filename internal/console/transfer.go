@@ -229,13 +229,14 @@ type importPage struct {
 // IsPreview reports whether a file was chosen.
 func (p *importPage) IsPreview() bool { return p.plan != nil }
 
-// planImport reads the file that the parameters name, and calls fn for each key that it would
-// change. preview is 0 for now. The caller must close the import, also after an error.
+// planImport compares an uploaded file with the cluster at a revision, and calls fn for each key
+// that the import would write or has to skip. Revision 0 means the current one. The query gives the
+// prefix and the options. The caller must close the import, also after an error.
 func (r *reader) planImport(
-	ctx context.Context, file *upload, preview int64, fn func(revert.Step) error,
+	ctx context.Context, file *upload, revision int64, fn func(revert.Step) error,
 ) (*transfer.Import, transfer.Preview, error) {
 	i := &transfer.Import{
-		Client: r.bulkClient(), Keys: revert.WithPrefix(r.query.Get("prefix")), Revision: preview,
+		Client: r.bulkClient(), Keys: revert.WithPrefix(r.query.Get("prefix")), Revision: revision,
 		Overwrite: r.isOn("overwrite"), Leased: r.isOn("leased"), WithoutLease: r.isOn("unleased"),
 	}
 	guard := registryGuard{reader: r, isRegistry: map[string]bool{}}

@@ -107,7 +107,8 @@ func (f *finding) spansToOffer() []span {
 func explainMissing(found []finding, until Until, w when.When) *MissingError {
 	e := &MissingError{}
 	if wantsNewest := until == (Until{}); wantsNewest {
-		// The span that should have the newest state lacks its last objects.
+		// For the newest state, the caller passes exactly one cluster, and its last span as the
+		// fitting one. Objects after that span are missing, so its end is the last restorable state.
 		e.Reachable = found[0].fitting[0].To
 		e.text = fmt.Sprintf(
 			"the newest state in the archive cannot be restored, because objects are missing; the last one before it is --at=%q",

@@ -447,8 +447,8 @@ func (m *mirror) grantMissingLeases(ctx context.Context, revisions []revision) {
 }
 
 // grantLeasesFor grants the leases to which a revision attaches keys, unless the new cluster has
-// them. A temporary error is only recorded: if a lease is still missing, the write of the revision
-// fails and calls grantLeasesFor again.
+// them. After a temporary error, it pauses and continues with the next lease. If a lease is still
+// missing, the write of the revision fails and calls grantLeasesFor again.
 func (m *mirror) grantLeasesFor(ctx context.Context, r revision) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
@@ -466,7 +466,8 @@ func (m *mirror) grantLeasesFor(ctx context.Context, r revision) error {
 			return err
 		case isFinal(err) || isRefused(err):
 			return m.explainRefusal(r, err)
-		default: // a temporary error
+		default:
+			// The error is temporary. Pause here, because writeRevision retries at once.
 			m.lastError = err
 			command.Sleep(ctx, retryPause)
 		}
