@@ -122,8 +122,8 @@ func (s *Session) removeKey(ctx context.Context, late string, remove removeFunc)
 	}
 }
 
-// removeLater removes a key in the background. It stops when the session ends, because the key is
-// then removed with the lease.
+// removeLater queues a key for removal in the background. The attempts stop when the session ends,
+// because the key is then removed with the lease.
 func (s *Session) removeLater(l *leftover) {
 	if s.ctx.Err() != nil {
 		return
@@ -133,7 +133,8 @@ func (s *Session) removeLater(l *leftover) {
 	defer s.leftovers.mu.Unlock()
 	s.leftovers.keys = append(s.leftovers.keys, l)
 
-	// The goroutine runs only while there are keys, so the first key starts it.
+	// The goroutine of removeLeftovers runs only while there are keys, so the first key starts it.
+	// A further key wakes it through the channel more, unless a wake-up is already pending.
 	if len(s.leftovers.keys) == 1 {
 		go s.removeLeftovers()
 		return

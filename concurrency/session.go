@@ -154,8 +154,9 @@ func NewSession(ctx context.Context, client *clientv3.Client, ttl time.Duration)
 	s.leftovers.more = make(chan struct{}, 1)
 	s.ctx, s.cancel = context.WithCancelCause(context.Background())
 
-	// The context of inner ends when the keep-alive stops, which Close also brings about. But Close
-	// has then set the cause ErrSessionClosed first, so the session does not count as lost.
+	// The context of inner ends when the keep-alive stops. The session is then lost, unless Close
+	// has stopped the keep-alive. Close cancels s.ctx with ErrSessionClosed first, and the first
+	// cause stays. The lease of a lost session is revoked, because the servers may still have it.
 	context.AfterFunc(inner.Ctx(), func() {
 		s.cancel(ErrSessionLost)
 		if s.lost() {

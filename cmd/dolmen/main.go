@@ -134,7 +134,8 @@ func isCommand(p *command.Process) bool {
 }
 
 // runCommand runs the command that the arguments name. If they name none, it prints an error with a
-// suggestion.
+// suggestion. It also answers a shell's request to complete the flags of a member. The caller has
+// checked that there is at least one argument.
 func runCommand(p *command.Process) command.Outcome {
 	root := newRootCommand(p)
 	args := p.Args

@@ -44,8 +44,9 @@ func resumeChain(saved Saved, last Head) (Head, marks) {
 		// The output has newer lines than the saved head, so the run before has crashed.
 		return last, marks{AfterCrash: true}
 	}
-	// The saved head is the last line, as usual. If it is newer than the output, continuing from it
-	// leaves a gap that shows the missing lines.
+
+	// Usually the saved head is the last line of the output. Otherwise the output has lost its last
+	// lines. Continuing from the saved head then leaves a gap in the numbers, which shows the loss.
 	return head, marks{AfterCrash: !saved.Closed}
 }
 

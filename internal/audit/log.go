@@ -304,9 +304,9 @@ func (l *Log) queueWaiter(r *Record, w Waiter, turn *request.ResponseBatch) bool
 	}
 	q.waiters = append(q.waiters, w)
 
-	// turn collects the responses that the caller sends together. If there is one, it wakes the
-	// writer when it is sent, so that the lines of all these responses share one sync. One such
-	// wake-up is enough for a batch.
+	// turn collects the responses that the caller sends together. Without a turn, the writer is
+	// woken at once. With a turn, the wake-up is deferred until the caller sends the turn, so that
+	// the lines of all its responses share one sync. The queue q needs only one deferred wake-up.
 	switch {
 	case turn == nil:
 		l.wakeWriter()
@@ -372,10 +372,11 @@ func (l *Log) queueLine(r *Record) bool {
 	return true
 }
 
-// takeBatch returns the queued lines for the next write, and replaces the queue by an empty one,
-// which reuses the memory of spare. If they are due, it adds a line with the number of dropped
-// lines, and a summary of the requests that were only counted. It also records that a write begins.
-// isLast says that Close was called.
+// takeBatch returns the queued lines for the next write, and records that this write begins. The
+// new, empty queue reuses the memory of spare. isLast says that Close was called.
+//
+// If lines were dropped, the batch gets a line with their number. It also gets the summary of the
+// requests that were counted instead of logged, if that summary is due.
 func (l *Log) takeBatch(spare []byte) (b *batch, isLast bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -68,8 +68,9 @@ func (a *txnAudit) addTxn(t *pb.TxnRequest, res *state.TxnResponse, mark, inFail
 	a.addBranch(t.GetFailure(), res, res != nil && !res.Succeeded, true)
 }
 
-// addBranch adds the operations of a branch. res is the result of its transaction. executed says
-// whether the branch was executed, and inFailure whether it is a failure branch or in one.
+// addBranch adds the operations of a branch. res is the result of the transaction that has the
+// branch. executed says that the branch was executed, and res is then not nil. inFailure says that
+// the branch is a failure branch, or is nested in a failure branch.
 func (a *txnAudit) addBranch(ops []*pb.RequestOp, res *state.TxnResponse, executed, inFailure bool) {
 	mark := a.failureMark(executed, inFailure)
 	for i, o := range ops {

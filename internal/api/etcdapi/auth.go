@@ -26,8 +26,9 @@ type authServer struct {
 // administrators can change them, so they rarely change more than once during a login.
 const loginAttempts = 10
 
-// Authenticate implements pb.AuthServer. It verifies the password of a user and returns a token.
-// Only the login enters the log, and not the password.
+// Authenticate implements pb.AuthServer. It verifies the password of a user against the current
+// users, writes the login to the raft log without the password, and returns a token. If users or
+// roles change meanwhile, it tries again, up to loginAttempts times in all.
 func (s authServer) Authenticate(ctx context.Context, r *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
 	v, err := s.member.Read(ctx, true)
 	if err != nil {

@@ -227,7 +227,8 @@ func (s *Services) forward(ctx context.Context, method string, req proto.Message
 		}
 	}()
 
-	// refusal is set if Forward fails because this member cannot reserve memory for the response.
+	// Forward calls the function to reserve memory before it reads the response. If that fails,
+	// Forward returns the same error. The variable refusal tells this error from other ones.
 	var refusal error
 	res, err := s.options.Forwarder.Forward(ctx, call, func(bytes int64) error {
 		refusal = reserveForwarded(reserved, req, bytes)

@@ -47,9 +47,8 @@ func tokenOf(c rpc.CallMetadata) (string, bool) {
 }
 
 // awaitToken waits until this member knows the token of a request. If another member has issued the
-// token, this member knows it only after it has applied the log entry of the login. A token from
-// before a restore can name an entry that the log does not have. It must be refused at once,
-// because a client logs in again only after a refusal, and not after a timeout.
+// token, this member knows it only after it has applied the log entry of the login. awaitToken
+// refuses no token: identifyCaller does that later.
 //
 // awaitToken must be called before the caller takes a view, for two reasons. The view must be new
 // enough to have the user. And a request with a forged token, which may wait until it times out,
@@ -73,7 +72,9 @@ func (s *Services) awaitToken(ctx context.Context) {
 		return
 	}
 
-	// A token that this member already knows needs no wait.
+	// Wait only if this member does not know the token yet. A token from before a restore can name
+	// an entry that the log does not have. AwaitAcknowledged does not wait for such an entry. This
+	// matters because a client logs in again after a refusal, but not after a timeout.
 	if _, err := s.credentials.Tokens.Identify(text, users.Revision(), time.Now()); err != nil {
 		_ = s.member.AwaitAcknowledged(ctx, index) // an unknown token is refused later
 	}

@@ -205,8 +205,9 @@ func (s *Services) checkTxn(ctx context.Context, r *pb.TxnRequest) error {
 }
 
 // checkOperations checks the comparisons and operations of a transaction, and their number. As in
-// etcd, the longest of the three lists counts. It must not have more than maxOps elements. Nested
-// transactions may only have as many operations as are left.
+// etcd, the size of a transaction is the length of its longest list: comparisons, success branch or
+// failure branch. The size must not exceed maxOps. The limit for each nested transaction is maxOps
+// minus this size.
 func checkOperations(r *pb.TxnRequest, maxOps int) error {
 	ops := max(len(r.GetCompare()), len(r.GetSuccess()), len(r.GetFailure()))
 	if ops > maxOps {

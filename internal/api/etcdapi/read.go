@@ -291,8 +291,9 @@ const (
 	chunksInFlight = 2
 )
 
-// rangeStream is the handler of RangeStream, which sends a range in several messages. It supports
-// only ranges in the order of their keys, without revision filters.
+// rangeStream is the handler of RangeStream, which sends a range in several messages. It refuses
+// revision filters, and any explicit sort order except ascending by key. A sort target without a
+// sort order is accepted, see readChunk.
 func (s kvServer) rangeStream(r *pb.RangeRequest, stream grpc.ServerStream) error {
 	if err := checkRange(r); err != nil {
 		return err
@@ -307,7 +308,7 @@ func (s kvServer) rangeStream(r *pb.RangeRequest, stream grpc.ServerStream) erro
 		return status.Error(codes.Unimplemented, "RangeStream does not support revision filters")
 	}
 
-	// Only the ascending order of keys can have been requested, which needs no sorting.
+	// If the client has set a sort order, it is ascending by key, which needs no sorting.
 	o.Order = mvcc.SortNone
 	c := chunkedRange{kvServer: s, stream: stream, reserved: s.newReserver(stream.Context()), o: o, total: o.Limit}
 	if c.total <= 0 { // the client has set no limit
@@ -394,9 +395,9 @@ func (c *chunkedRange) growChunks(size int64) {
 	c.o.MaxBytes = granted / chunksInFlight
 }
 
-// readChunk reads the next chunk. The first chunk is read in the order that the client asks for. If
-// it does not have the whole range, it is read again in the order of keys, which all later chunks
-// have too.
+// readChunk checks the permission and reads the next chunk. If the first chunk is the whole
+// response, it is sorted by the client's sort target. A response of several chunks is always in key
+// order.
 func (c *chunkedRange) readChunk(linearizable bool) (res mvcc.RangeResult, err error) {
 	v, err := c.readView(c.stream.Context(), linearizable)
 	if err != nil {

@@ -137,8 +137,9 @@ func (h *health) serveHealth(w http.ResponseWriter, r *http.Request) {
 	_, _ = w.Write(body) // it fails only if the client has gone
 }
 
-// unhealthyReason returns the reason why /health fails, or "" if the member is healthy. The texts
-// of etcd's checks are etcd's. The query parameters exclude and serializable leave out some checks.
+// unhealthyReason returns the reason why /health fails, or "" if the member is healthy. For the
+// checks that etcd also has, the reason is the same text as in etcd. The query parameter exclude
+// names alarms and checks to ignore.
 func (h *health) unhealthyReason(r *http.Request) string {
 	query := r.URL.Query()
 	for _, a := range h.cfg.Alarms() {

@@ -203,7 +203,8 @@ type RevisionWriter struct {
 // parameter "of".
 func serveWriters(cfg Config) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		// The parser also accepts times. This path refuses them, so it passes no time for "now".
+		// The parser also accepts times, including the word "now", and gives them the revision 0.
+		// This path refuses all times, so the current time that the parser gets does not matter.
 		revisions, err := parseRevisionsOrTimes(r.URL.Query()["of"], time.Time{})
 		isTime := func(m revisionOrTime) bool { return m.revision == 0 }
 		if err == nil && slices.ContainsFunc(revisions, isTime) {

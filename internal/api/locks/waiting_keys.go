@@ -285,8 +285,8 @@ func (s *Services) createAndWait(ctx context.Context, r waitRequest, p *waitingK
 		}
 	}
 
-	// The second response has the oldest key below the name. If this is another key, the caller has
-	// to wait.
+	// The second response has the oldest key below the name. The caller needs no wait if that is
+	// its own key, or if there is no key. Otherwise it waits until the older keys are gone.
 	first := resp.Responses[1].GetResponseRange().Kvs
 	if len(first) == 0 || first[0].CreateRevision == t.Revision {
 		return t, nil

@@ -108,8 +108,11 @@ func (c *TrustedClock) Range(at time.Time) (earliest, latest time.Time) {
 // If more than half of the readings agree, and at least two, they decide. Otherwise Update calls
 // readTarget, and the clock of the target counts as one more. readTarget returns
 // errors.ErrUnsupported if the target has no clock. If there is still no majority, the last
-// decision stays. If there was none for the duration of patience, Update guesses. So it must not be
-// called while the cluster has no quorum, because then most members do not answer.
+// decision stays. If there is no decision yet, and the first call is at least patience ago, Update
+// guesses.
+//
+// Update must not be called while the cluster has no quorum. Most members do not answer then, so it
+// could guess for lack of readings.
 func (c *TrustedClock) Update(
 	at time.Time, readings []ClockReading, count int, readTarget func() (ClockReading, error),
 ) {
@@ -342,8 +345,9 @@ func (l *Line) datedBy(clock chosenClock, in period) *Line {
 }
 
 // datedBy returns a copy of the catalog in which uncertain times are replaced by those of one
-// clock. See Line.datedBy. A timeline is dated after the one from which it branches off, and before
-// the one that follows it.
+// clock. See Line.datedBy. The new times of a timeline are limited to the period in which it can
+// have been written: after it branched off from its parent, and before another timeline replaced
+// it.
 func (c *Catalog) datedBy(clock chosenClock) *Catalog {
 	dated := &Catalog{labels: c.labels}
 	for _, l := range c.Lines {

@@ -315,9 +315,10 @@ func (l *Line) branch() (from PointID, isRestored bool) {
 // Before returns the point from which the timeline branches off, zero if none is known.
 func (l *Line) Before() PointID { from, _ := l.branch(); return from }
 
-// findContinued finds out which timeline without an origin continues another one. When a wrong
-// clock had put the end of a timeline into the future, early versions began a new timeline and
-// wrote no origin. Its first segment has the last entry of the old timeline.
+// findContinued sets Line.continued for each timeline that continues an earlier one, but has no
+// origin that says so. Early versions began such a timeline when a wrong clock had put the end of
+// the old timeline into the future. The first segment of the new timeline then has the last entry
+// of the old one, which is how findContinued recognizes the pair.
 func (c *Catalog) findContinued() {
 	for i, l := range c.Lines {
 		isFirst := l.Origin != nil && l.Origin.Cluster == l.ID

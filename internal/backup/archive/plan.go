@@ -269,9 +269,9 @@ func (c *Catalog) explainNothing(line string) error {
 	return fmt.Errorf("the archive has no restorable timeline %s; it has %s", line, strings.Join(names, ", "))
 }
 
-// selectPossible returns the clusters whose state the user can mean: those of which the archive has
-// the state, and those that were in this state although the archive does not have it. It leaves out
-// clusters that were abandoned long before, if there is another one.
+// selectPossible returns the clusters that the user can mean. A cluster qualifies if one of its
+// spans has the wanted state, or if the cluster has had that state although the archive lacks it.
+// If several qualify, those that had stopped long before the wanted time are left out.
 func selectPossible(all []finding, until Until) []finding {
 	var possible []finding
 	for _, f := range all {
@@ -283,7 +283,7 @@ func selectPossible(all []finding, until Until) []finding {
 		}
 
 		// A cluster has had the state if it existed at the wanted time, or has reached the wanted
-		// revision. The only cluster counts even if its archived revisions are lower.
+		// revision. If only one cluster was searched, it need not have reached the revision.
 		existed := until.Time.IsZero() || !began.After(until.Time)
 		hasReached := until.Revision == 0 || until.compare(f.highest()) >= 0
 		hadState := existed && (len(all) == 1 || hasReached)

@@ -92,14 +92,15 @@ func (ti *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 
 	replaced = ti.dropRevisionsAbove(revision)
 
-	// A sample that is not after the last one shows that the clock was set back.
+	// A sample that is not after the last one shows that the clock was set back. After a small
+	// step, the sample is moved to just after the last one.
 	if n := len(ti.spans); n > 0 && at <= ti.spans[n-1].to {
 		lastAt := ti.spans[n-1].to
 		if isSmallStep := at > lastAt-maxStep.Milliseconds(); isSmallStep {
 			at = lastAt + 1
 		} else {
-			// Drop samples until the clock counts as corrected, see resetAfter. From then on, the
-			// later times in the index count as wrong.
+			// After a large step, new samples are dropped. If that happens resetAfter times in a
+			// row, the clock counts as right, and the later times in the index are removed.
 			ti.behind++
 			if ti.behind < resetAfter {
 				return false, replaced
@@ -160,7 +161,7 @@ func (ti *TimeIndex) dropTimesFrom(at int64) {
 }
 
 // Refresh tells the index that a revision is current, so that lookups know it before the next Add.
-// It records nothing, so it may be called any number of times.
+// It updates ti.latest and adds no sample to the spans, so it may be called any number of times.
 func (ti *TimeIndex) Refresh(now time.Time, revision int64) {
 	ti.mu.Lock()
 	defer ti.mu.Unlock()

@@ -522,7 +522,8 @@ type valueReader struct {
 	begin  int64  // the offset of window in the log
 }
 
-// read returns the value at an offset. It is valid until the next call.
+// read returns the value at an offset. The result is valid until the next call. The offset must not
+// be lower than that of the previous call, because the window moves only forward.
 func (r *valueReader) read(offset, size int64) ([]byte, error) {
 	// Move the window if the value ends after it. One read must not cross the end of a file.
 	if offset+size > r.begin+int64(len(r.window)) {

@@ -252,7 +252,8 @@ func newSegmentReader(ctx context.Context, target archive.Target, segments []arc
 }
 
 // readAhead starts a goroutine for each further segment, until segmentsAhead segments are pending.
-// A segment is pending until the method next returns it.
+// A segment is pending until segmentReader.next returns it. Its goroutine downloads it at once, but
+// decodes its requests only when it is the next to replay, because they take much memory.
 func (r *segmentReader) readAhead() {
 	for len(r.remaining) > 0 && len(r.pending) < segmentsAhead {
 		s := r.remaining[0]

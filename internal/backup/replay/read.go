@@ -145,8 +145,8 @@ func (h *replayedHistory) addEntry(e *archive.Entry, request *pb.InternalRaftReq
 	h.writers.Add(e.Revision, history.WriterOf(request))
 }
 
-// passVersions calls fn for the versions that were written since the last call. It then drops their
-// writers to free memory.
+// passVersions calls h.fn for the versions of the wanted keys that were written since the last
+// call. It then clears h.writers, the record of which users wrote them, to free memory.
 func (h *replayedHistory) passVersions(ctx context.Context, eng engine.Engine) (err error) {
 	defer h.writers.Forget()
 	sn, err := eng.Snapshot()
@@ -171,8 +171,8 @@ func (h *replayedHistory) passVersions(ctx context.Context, eng engine.Engine) (
 	return errors.Join(failed, err)
 }
 
-// passVersion calls fn for a revision in the engine, if its key is in the range. key and value
-// are the record in the engine: key encodes the revision, and value has the client's key and value.
+// passVersion calls h.fn for one record of the engine, if the client's key in it is among h.keys.
+// key is the engine's key, which encodes the revision. value has the client's key and value.
 func (h *replayedHistory) passVersion(eng engine.Engine, key, value []byte, revision int64, tombstone bool) error {
 	stored, err := mvcc.DecodeKeyValue(value)
 	if err != nil {
@@ -182,7 +182,8 @@ func (h *replayedHistory) passVersion(eng engine.Engine, key, value []byte, revi
 		return nil
 	}
 
-	// A deletion has only its key and revision. A put replaces both with the stored key-value.
+	// The event begins as a deletion, which has only the key and the revision. For a put, the type
+	// is changed, and e.Kv is overwritten with the whole stored key-value.
 	e := &mvccpb.Event{
 		Type: mvccpb.Event_DELETE,
 		Kv:   &mvccpb.KeyValue{Key: bytes.Clone(stored.Key), ModRevision: revision},
