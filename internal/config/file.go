@@ -17,7 +17,8 @@ import (
 
 // readFile sets the fields of c from the YAML or JSON in c.File. It returns the names of the
 // options that the file sets. Like etcd, it ignores unknown keys, because etcd's sample file
-// contains some. It adds a notice for each of them.
+// contains some. It adds notices for these keys, for lines that YAML does not read, and for values
+// that may be read differently than the operator means them.
 func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
 	path := c.File.Path
 	keys, err := flattenSettings([]byte(c.File.Text))

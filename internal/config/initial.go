@@ -49,6 +49,8 @@ func ReadInitialCluster(cfg *Config) (InitialCluster, error) {
 func NewInitialCluster(name string, urls types.URLsMap, token string) (c InitialCluster, err error) {
 	c.Token = token
 	for memberName, peerURLs := range urls {
+		// The member is no learner (false). Its ID depends on no time (nil), so that all members
+		// compute the same ID.
 		m := membership.NewMember(memberName, peerURLs.StringSlice(), token, false, nil)
 		c.Members = append(c.Members, m)
 		if memberName == name {

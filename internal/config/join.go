@@ -136,9 +136,11 @@ func (c *Config) checkJoin() error {
 	return nil
 }
 
-// completeJoin sets the defaults of a member that finds its cluster by --join. The member listens
-// on localhost if --join has only loopback addresses, and otherwise on 0.0.0.0. Package start
-// replaces 0.0.0.0 in advertised URLs by the address at which other members reach this member.
+// completeJoin sets the name and the URLs of a member that finds its cluster by --join, if they
+// still have their defaults. c.Join must not be empty. The member is named after its host. It
+// listens on localhost if --join has only loopback addresses, and otherwise on 0.0.0.0. Package
+// start replaces 0.0.0.0 in advertised URLs by the address at which other members reach this
+// member.
 func (c *Config) completeJoin() {
 	if host, err := os.Hostname(); c.Name == defaultName && err == nil {
 		c.Name = host

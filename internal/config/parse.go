@@ -265,9 +265,9 @@ func (e *environment) load(environ []string) {
 		}
 		value = e.cutComment(name, value)
 
-		// The value can consist of two quotes, from a line NAME="" in a file of variables. It then
-		// counts as unset. An exception is INITIAL_CLUSTER: if it counted as unset, the member
-		// would found a cluster of its own.
+		// A line NAME="" in a file of variables can leave two quotes as the value. Replace them by
+		// the empty value, which counts as unset. INITIAL_CLUSTER keeps its quotes: if it counted
+		// as unset, its default would apply, and the member would found a cluster of its own.
 		if trimQuotes(value) == "" && !strings.HasSuffix(name, "_INITIAL_CLUSTER") {
 			value = ""
 		}
@@ -280,9 +280,10 @@ func (e *environment) load(environ []string) {
 // the value. If the value is in quotes, systemd drops the spaces before the comment.
 var trailingComment = regexp.MustCompile(`\s+#.*|#\s.*`)
 
-// cutComment returns the value of a variable without a comment at its end, and adds a warning. If
-// the comment could be a valid part of the value, cutComment keeps it: etcd and older versions of
-// Dolmen do not cut comments, so an existing member may depend on the whole value.
+// cutComment returns the value of a variable without a comment at its end. If the comment could be
+// a valid part of the value, cutComment keeps it: etcd and older versions of Dolmen do not cut
+// comments, so an existing member may depend on the whole value. It warns of a comment in
+// e.notices, unless the variable is unknown or may hold a password.
 func (e *environment) cutComment(name, value string) string {
 	whole := strings.TrimSpace(value)
 	comment := trailingComment.FindStringIndex(whole)
@@ -371,8 +372,9 @@ func variableNames(flagName string) (ours, theirs string) {
 // readEnvironment sets the options that the environment sets and the command line does not. It
 // returns the names of all flags that were set in either way.
 //
-// If a flag is on the command line, its variables may only repeat its value. repeats reports
-// whether value is the same as the one that the command line gives the flag name.
+// If a flag is on the command line, a variable for it must have the same value. Otherwise the error
+// is a ShadowedError. The function repeats makes this comparison: it gets the name of the flag and
+// the value of the variable.
 func (t *optionTable) readEnvironment(
 	env *environment, notices *Notices, repeats func(name, value string) bool,
 ) (map[string]bool, error) {

@@ -236,8 +236,9 @@ func (c *Config) checkBootstrap() error {
 	return nil
 }
 
-// checkTiming checks the heartbeat interval and the election timeout. It also checks the advertised
-// client URLs, because etcd does so at this point, and the first error must be the same.
+// checkTiming checks the heartbeat interval, the election timeout and --replace-after. It also
+// checks that client URLs are advertised. etcd makes that check at this point, and Dolmen must
+// report the same error as etcd if several settings are invalid.
 func (c *Config) checkTiming() error {
 	beat, election := c.HeartbeatInterval.Milliseconds(), c.ElectionTimeout.Milliseconds()
 	switch {

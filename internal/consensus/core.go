@@ -199,8 +199,9 @@ func (c *core) maybeCampaign() error {
 	return nil
 }
 
-// step passes raft a message from another member or from this one. It ignores raft's errors: they
-// only say that the message came too late or from an unknown member. A proposal that cannot be
+// step passes raft a message from another member or from this one. It drops or shortens messages
+// that this member must not act on at present, for the reasons below. It ignores raft's errors,
+// which mean that the message came too late or from an unknown member. A proposal that cannot be
 // forwarded is lost, and its client times out.
 func (c *core) step(m *raftpb.Message) {
 	if m.GetType() == raftpb.MsgProp {
@@ -274,9 +275,10 @@ func (c *core) compactableIndex(durable uint64) uint64 {
 	return min(durable, c.rn.BasicStatus().Applied)
 }
 
-// finishAppend processes a MsgStorageAppend when its entries, hard state and snapshot are durable:
-// the storage gets the entries, and raft gets the responses. A snapshot is queued for the applier.
-// The log writer sends the responses to other members.
+// finishAppend processes a MsgStorageAppend when its entries, hard state and snapshot are durable.
+// It queues the snapshot for the applier, adds the entries to the storage, and passes raft the
+// responses that are addressed to this member. The log writer itself sends those that are addressed
+// to other members.
 func (c *core) finishAppend(m *raftpb.Message) error {
 	if meta := m.GetSnapshot().GetMetadata(); meta.GetIndex() > 0 {
 		c.installSnapshot(meta)
@@ -389,7 +391,7 @@ func (c *core) ready() effects {
 			case raft.LocalAppendThread:
 				// If the message has a snapshot, raft has accepted it. Otherwise the index is 0.
 				c.snapshotIndex = max(c.snapshotIndex, m.GetSnapshot().GetMetadata().GetIndex())
-				c.omitResponses(m)
+				c.omitResponses(m) // drops needless responses to the leader, see stepEmptyAppend
 				eff.write = append(eff.write, m)
 			case raft.LocalApplyThread:
 				c.applied.addCommitted(m)

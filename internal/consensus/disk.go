@@ -91,9 +91,10 @@ func (c *core) fitToDisk(m *raftpb.Message) *raftpb.Message {
 // trimAppend returns a copy of a MsgApp without the entries for which a full disk has no room, or
 // nil if the message is dropped.
 //
-// raft must accept one MsgApp of each leader, so that its answer tells the leader up to which index
-// the two logs are equal. Until then, the leader sends the same megabyte of entries with each
-// heartbeat and each read. Afterwards, the leader sends each further entry only once.
+// trimAppend cannot drop every MsgApp. raft must accept one from each leader, because its response
+// tells the leader up to which index the two logs are equal. Without that response, the leader
+// sends the same megabyte of entries with each heartbeat and each read. Afterwards, it sends each
+// further entry only once.
 func (c *core) trimAppend(m *raftpb.Message) *raftpb.Message {
 	continuesLog := c.hasEntry(m.GetIndex(), m.GetLogTerm()) // the log has the entry before those of m
 	leaderHasAnswer := c.disk.matchedTerm == m.GetTerm()

@@ -55,7 +55,7 @@ func maxGroupWait(took time.Duration) time.Duration {
 
 // awaitGroup delays the next write until the expected entries are queued, so that one sync covers
 // them all. It waits at most for maxGroupWait. After a timeout it backs off and skips some of the
-// following waits. The timer wakes the writer, as new entries do.
+// following waits.
 func (w *logWriter) awaitGroup() {
 	g := &w.group
 	if g.took < minGroupWrite || g.took > hungWrite {
@@ -89,7 +89,7 @@ func (w *logWriter) awaitGroup() {
 			g.skip = g.skipped
 			return
 		}
-		<-w.wake
+		<-w.wake // signaled when the group is complete, and by the timer at the limit
 	}
 	g.skipped = 0 // the wait has ended in time, so the backoff starts anew
 }
@@ -98,7 +98,8 @@ func (w *logWriter) awaitGroup() {
 // for. It expects one entry for each written one, because those clients send their next requests.
 // It adds the entries that other clients have queued meanwhile.
 //
-// It must be called before raft or another member learns of the write.
+// The caller must call recordWrite before raft or another member learns of the write. Afterwards,
+// the queue could have the next requests of the same clients, which would be counted twice.
 func (w *logWriter) recordWrite(ents []*raftpb.Entry) {
 	g := &w.group
 	if len(ents) == 0 || g.began.IsZero() { // began is zero with a Stepper, which reads no clock

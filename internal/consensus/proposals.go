@@ -97,7 +97,8 @@ type waitingProposal struct {
 func (l *loop) proposeWaiting() {
 	l.dropStaleProposals()
 	if l.core.disk.full {
-		// Drop this member's own proposals. Those of other members wait for the next leader.
+		// Drop the proposals that were made on this member. Those that other members have forwarded
+		// keep waiting, because their proposers would not learn that they were dropped.
 		l.dropIf(func(p waitingProposal) bool { return !p.forwarded }, ErrDiskFull)
 	}
 	if len(l.waiting) == 0 || !l.core.hasLeader() || l.succession.isSilent(l.now) {
@@ -123,8 +124,9 @@ func (l *loop) proposeWaiting() {
 		l.waiting = append(slices.Clone(offered), kept...) // the queue without the withdrawn proposals
 	}
 
-	// Empty the queue during the call. If raft panicked, loop.stop would report the proposals in
-	// the queue as dropped, although they could be in the log.
+	// l.waiting stays empty while raft gets the proposals. Otherwise, after a panic of raft,
+	// loop.stop would report them as dropped, although they could be in the log. Each case below
+	// sets l.waiting again.
 	oldQueue := l.waiting
 	l.waiting = nil
 	outcome, replaced, bytes := l.offerProposals(offered)
@@ -173,8 +175,8 @@ func (l *loop) finishAccepted(offered []waitingProposal, replaced []int, bytes i
 	return requeued
 }
 
-// offerProposals makes entries of proposals and passes them to core.proposeEntries. It returns its
-// results, and the size of the proposals' data.
+// offerProposals makes entries of proposals and passes them to core.proposeEntries. v and replaced
+// are the results of that call. bytes is the size of the proposals' data.
 func (l *loop) offerProposals(ps []waitingProposal) (v verdict, replaced []int, bytes int) {
 	// All entries live in one array, which reuses the memory of an earlier call. raft may keep the
 	// entries, so the loop gives up spareEntries here and takes it back below only if that is safe.

@@ -328,6 +328,7 @@ func (w *logWriter) writeMessages(msgs []*raftpb.Message) error {
 		}
 
 		if len(ents) == 0 {
+			// next belongs to raft. Without spare capacity, a later append copies it.
 			ents = next[:len(next):len(next)]
 		} else {
 			ents = append(ents, next...)

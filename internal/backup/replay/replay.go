@@ -237,7 +237,8 @@ var errFound = errors.New("the end was found")
 // Locate returns the position of the last entry of a plan. If the archive does not tell which entry
 // this is, Locate replays the plan.
 func Locate(ctx context.Context, o Options) (end archive.Position, err error) {
-	// locateEnd relies on the name of the full snapshot, so check that the object has this name.
+	// locateEnd takes the position of the full snapshot from its name in the archive. The
+	// snapshot's content repeats that name, so check first that the two agree.
 	if err := o.checkFull(ctx); err != nil {
 		return end, err
 	}
@@ -256,10 +257,10 @@ func Locate(ctx context.Context, o Options) (end archive.Position, err error) {
 	return end, errors.Join(err, release())
 }
 
-// LocateCandidates reads the archive to find the exact position of each candidate that a time may
-// mean, because clocks contradicted each other. It sets Candidate.Last. If all candidates are the
-// same state, it returns a plan for it, otherwise nil. It uses only Target and Files of the
-// options.
+// LocateCandidates tries to resolve the error e for a time that is ambiguous because clocks
+// contradicted each other. It reads the archive to find the last entry of each candidate, and
+// stores its position in Candidate.Last. If both clocks lead to the same entry, it returns a plan
+// for that state, otherwise nil. It uses only Target and Files of the options.
 func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError) (same *archive.Plan, err error) {
 	for i := range e.Candidates {
 		c := &e.Candidates[i]
@@ -274,8 +275,8 @@ func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError)
 		}
 	}
 
-	// There is at most one candidate for each of the two clocks. With only one, the time is before
-	// the archive by the other clock, so it stays ambiguous.
+	// There are one or two candidates: one for each clock, unless the time is before the beginning
+	// of the archive by that clock. So a single candidate means that the clocks disagree too.
 	first, last := e.Candidates[0], e.Candidates[len(e.Candidates)-1]
 	isSameState := first.Line == last.Line && first.Last.Index == last.Last.Index
 	if len(e.Candidates) > 1 && isSameState {

@@ -127,7 +127,8 @@ func (r *replayer) replaySegment(ctx context.Context, s *segment) (finished bool
 		return false, err
 	}
 
-	// Before the first segment, this compares the full snapshot with checksums at its position.
+	// If s is the first segment, the data is still that of the full snapshot. Compare it with the
+	// checksums at that position. addEntry makes the comparisons at all later positions.
 	if err := r.compareHere(ctx); err != nil {
 		return false, err
 	}
@@ -295,8 +296,9 @@ func (r *replayer) configure(ctx context.Context, s *segment) error {
 	return r.openState(s.header.MinTTL, s.header.MaxLearners)
 }
 
-// openState opens the state machine on the engine, and closes the previous one. The first one must
-// have the revision in the full snapshot's name.
+// openState opens the state machine on the engine, and closes the previous one. At the first call,
+// the engine has only the full snapshot. openState then also checks that the data has the revision
+// that the snapshot's name says.
 func (r *replayer) openState(minTTL int64, maxLearners int) (err error) {
 	isFirst := r.state == nil
 	if !isFirst {
@@ -349,8 +351,9 @@ func (r *replayer) finish(ctx context.Context) error {
 
 	r.last.Revision, _ = r.state.Revisions() // the archive may lack the revision of the last entry
 
-	// The full snapshot may have been copied here from another timeline. If no name and no segment
-	// has ruled that out (isOwn), one matching checksum does.
+	// The full snapshot may have been copied here from another timeline. Either of two things rules
+	// that out: isOwn, which object names or a continuing segment have set, or a checksum of this
+	// timeline that the replayed data has matched.
 	isProvenOwn := r.isOwn || r.checksums > 0
 	if !isProvenOwn {
 		return r.handleDifference(r.newDifference(r.last.Revision,

@@ -226,9 +226,9 @@ func (b *bucket) uploadWhole(ctx context.Context, key string, content []byte, o 
 	return err
 }
 
-// uploadParts uploads a large object in parts. part is the first one, of partBytes, and rest has
-// the others. They use the same memory one after the other. After an error, uploadParts aborts the
-// upload.
+// uploadParts uploads a large object in parts. part is the first part, and has the length
+// partBytes. uploadParts reads each further part from rest, and overwrites part with it. After an
+// error, it aborts the upload.
 func (b *bucket) uploadParts(
 	ctx context.Context, key string, part []byte, rest io.Reader, o minio.PutObjectOptions,
 ) (err error) {
@@ -264,7 +264,8 @@ func (b *bucket) uploadParts(
 		}
 		parts = append(parts, minio.CompletePart{PartNumber: number, ETag: sent.ETag})
 
-		// A short read is the last part. An empty one ends the loop.
+		// Read the next part. At the end of rest, ReadFull returns ErrUnexpectedEOF with a shorter
+		// last part, or EOF with an empty part, which ends the loop.
 		n, err := io.ReadFull(rest, part[:partBytes])
 		if err != nil && !errors.Is(err, io.EOF) && !errors.Is(err, io.ErrUnexpectedEOF) {
 			return err

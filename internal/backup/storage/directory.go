@@ -103,8 +103,9 @@ func (d *directory) Remove(_ context.Context, name string) error {
 		return d.explain("remove", name, err)
 	}
 
-	// Remove the parent directories until a removal fails, as it does for one that is not empty.
-	// With the separator behind the name, it also fails for a symbolic link to a directory.
+	// Remove the parent directories until a removal fails, as it does for one that is not empty. A
+	// parent may be a symbolic link, which must stay. The trailing separator makes the removal of a
+	// link fail too.
 	for dir := filepath.Dir(path); dir != d.root; dir = filepath.Dir(dir) {
 		if d.fsys.Remove(dir+string(filepath.Separator)) != nil {
 			break
@@ -225,7 +226,8 @@ func (d *directory) explain(operation, name string, err error) error {
 	kind := archive.ErrUnavailable
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		// If the root is missing too, the object may only be unmounted.
+		// If the root is missing too, the share is probably not mounted, and the object may still
+		// exist there.
 		if err := d.checkRoot(); err != nil {
 			return err
 		}

@@ -216,8 +216,8 @@ func (s *sealed) Create(ctx context.Context, name string, r io.Reader) error {
 // Open implements archive.Target. An object may be stored encrypted or not. The more likely name is
 // tried first.
 func (s *sealed) Open(ctx context.Context, name string) (io.ReadCloser, error) {
-	// Without any key, the object is probably not encrypted. The second attempt then serves to
-	// report that a key is needed.
+	// Without any key, the object is probably not encrypted, so try the plain name first. If only
+	// the encrypted object exists, openEncrypted fails with an error that asks for the key.
 	if len(s.recipients) == 0 && len(s.identities) == 0 {
 		content, err := s.Target.Open(ctx, name)
 		if !errors.Is(err, archive.ErrNotFound) {
@@ -226,6 +226,7 @@ func (s *sealed) Open(ctx context.Context, name string) (io.ReadCloser, error) {
 		return s.openEncrypted(ctx, name, err)
 	}
 
+	// With keys, try the encrypted name first.
 	content, err := s.openEncrypted(ctx, name, nil)
 	if errors.Is(err, archive.ErrNotFound) {
 		return s.Target.Open(ctx, name)

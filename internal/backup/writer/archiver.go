@@ -279,12 +279,14 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 	}
 	a.reportClock(now)
 
-	// Run has set isShort if the spool has enough entries for a full segment.
+	// Choose the kind of round. Run has set isShort if the spool has enough entries for a segment
+	// of the maximum size.
 	switch {
 	case a.isDue(now):
-		a.round.isShort = false // an ordinary round archives the full segment too
+		a.round.isShort = false // an ordinary round is due, which archives those entries too
 	case a.round.isShort && a.leads():
-		// Only a member with the leader's duty runs a short round.
+		// Run a short round. This is the task of the leader, or of the member that stands in for
+		// it.
 	default:
 		return nil // no round is due
 	}
@@ -369,8 +371,8 @@ func (a *Archiver) openTarget(ctx context.Context) error {
 	}
 	a.status.change(func(s *Status) { s.Cluster = saved.Cluster }) // the first round adds the timeline
 
-	// Create the target only if this member has never seen an archive there. Otherwise a missing
-	// directory may only be unmounted.
+	// saved.Last is the newest segment that this member has seen in the target. If there is one, a
+	// missing directory may be a share that is not mounted, and must not be created.
 	if saved.Last == "" {
 		if err := a.opening.Await(ctx, func(context.Context) error { return a.CreateTarget(settings) }); err != nil {
 			return err

@@ -102,15 +102,15 @@ func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Dur
 	leads := a.leads()
 	isWanted := len(a.fulls.waiting) > 0 // an administrator has requested a full snapshot
 
-	// If there is no timeline, decideIfOverdue needs to know how long the request has waited. Only
-	// that function sets leaderless again.
+	// Record since when a request has waited without a timeline, for decideIfOverdue.
 	a.duty.wanted.update(isWanted && a.line == nil, now)
-	a.duty.leaderless = false
+	a.duty.leaderless = false // decideIfOverdue sets it if the cluster has no leader
 
 	switch {
 	case a.duty.unfit != "": // checkRecipients has found that this member must not write
 		a.duty.waits = &Wait{Reason: a.duty.unfit}
-		// While the others' recipients are only unknown, a request waits instead of failing.
+		// A request fails if this member has the wrong recipients. If it does not know those of the
+		// other members yet, the request keeps waiting.
 		if isWanted && a.duty.unfit == reasonOtherRecipients {
 			return false, errors.New(a.duty.unfit)
 		}
@@ -187,11 +187,13 @@ func (a *Archiver) replacesLeader(ctx context.Context, now time.Time) bool {
 // wroteLast reports whether this member has archived the last entry.
 func (a *Archiver) wroteLast() bool { return a.line != nil && a.line.end.Member == a.Header.Member }
 
-// mustYield reports whether this member must leave writing to others for now, because it lacks
+// mustYield reports whether this member must wait for another member to write, because it lacks
 // entries that the archive needs next. This happens if it got a snapshot from another member
 // instead of the entries. If it wrote a later segment, the archive would have a gap, and the
-// members that have the missing entries would drop them. mustYield sets duty.waits to the reason.
-// After yieldPeriod it returns false, because no other member seems to have the entries.
+// members that have the missing entries would drop them.
+//
+// After yieldPeriod, mustYield returns false, because no other member seems to have the entries. It
+// sets duty.waits to the reason and the end of the wait, or to nil if there is no wait.
 func (a *Archiver) mustYield(now time.Time) bool {
 	// The only member of a cluster never yields, because no other member can have the entries.
 	shouldYield := a.lacksNextEntries() && !a.Member.IsAlone()

@@ -72,9 +72,11 @@ func (a *Archiver) storeOrigin(ctx context.Context, o archive.Origin) error {
 // not see the timeline of the old one, and begins another.
 //
 // joinBeginnings gives the newer timeline a second origin, which says that it continues the older
-// one. Readers use the first origin in the listing. That is the new one, because its name has the
-// older cluster. found is the newest timeline that this member's log continues. Its origin is
-// updated too.
+// timeline. Readers use the first origin in the listing. The second origin is listed first, because
+// its name has the ID of the older cluster.
+//
+// found is the newest timeline that this member's log continues, and must be in c. If it gets a
+// second origin, joinBeginnings also updates found.origin.
 func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found *line) error {
 	// No repair is needed if found is the oldest timeline.
 	if c.Lines[0].ID == found.end.Line {
@@ -344,10 +346,12 @@ func (a *Archiver) confirmEnd(ctx context.Context) (bool, error) {
 }
 
 // findHole looks for segments that are missing between the newest full snapshot and the end of the
-// timeline. Changes behind such a hole cannot be restored. If there is a hole, findHole moves
-// found.first to the beginning of the last segment, so that decideFull requires a new full
-// snapshot. l is the listing of the timeline found, with all segments since its newest full
-// snapshot.
+// timeline. Changes behind such a hole cannot be restored. found is this member's timeline. l is
+// its listing, which has at least one segment, and all segments since the newest full snapshot.
+//
+// findHole corrects found.first, the index from which on the segments have no gap. If there is a
+// hole, it moves that index to the beginning of the last segment, so that decideFull requires a new
+// full snapshot. It also logs and counts a new hole.
 func (a *Archiver) findHole(l *archive.Line, found *line) {
 	last, ranges := l.Segments[len(l.Segments)-1], l.Ranges()
 	if len(ranges) == 0 || found.full == nil {

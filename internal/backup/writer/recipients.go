@@ -36,9 +36,10 @@ const unencrypted = "none"
 // it even while the settings of members differ. own has the keys of this member, and before is the
 // result of the last election, "" if there was none. The result is unencrypted or a list of keys.
 //
-// The keys of most members win. Members that do not answer count for the last result, which also
-// wins a tie. Members without keys count only if no answering member has any: a member that has
-// lost its flag must not reveal the data.
+// Each member votes for its keys, and the most votes win. Members that do not answer vote for the
+// last result, if that was a list of keys. The last result also wins a tie. Members without keys
+// count only if no answering member has any: a member that has lost its flag must not reveal the
+// data.
 func electRecipients(own, before string, others []Recipients) string {
 	votes, silent := map[string]int{cmp.Or(own, unencrypted): 1}, 0
 	for _, o := range others {
@@ -49,7 +50,8 @@ func electRecipients(own, before string, others []Recipients) string {
 		}
 	}
 
-	// With two or more candidates, at least one answering member has keys.
+	// With two or more candidates, at least one answering member has keys. The members without keys
+	// then lose their votes.
 	if len(votes) > 1 {
 		delete(votes, unencrypted)
 	}

@@ -57,7 +57,8 @@ func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 		return err
 	}
 
-	// Times never run backwards in a timeline, so only a new one can have the right time again.
+	// If the timeline ends in the future, its further entries would get that wrong time too,
+	// because times never run backwards in a timeline. So the leader begins a new timeline.
 	if !a.round.isShort && a.Member.IsLeader() && a.endsInFuture(now) {
 		a.Logger.Warn("the backup ends at a time in the future, because a clock was wrong; a new timeline follows",
 			zap.Stringer("target", a.target), zap.String("line", a.line.end.Line), zap.Time("end", a.line.end.Time))
@@ -437,8 +438,8 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 		return false, err
 	}
 
-	// While the last note says that times are uncertain, even the smallest correction of a time
-	// counts as uncertain.
+	// A time counts as wrong if alignTimes has to change it by more than limit. While the last note
+	// says that times are uncertain, any change is enough.
 	wasDisputed, limit := a.clocks.noted.isDisputed(), archive.ClockTolerance
 	if wasDisputed {
 		limit = 0
@@ -451,8 +452,9 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 
 	uncertain := a.findUncertainty(entries, lastWrong, now)
 	if uncertain.last > 0 {
-		// An earlier attempt to write this segment may have written its notes already. The last
-		// note then ends an uncertain period, and comes after all uncertain entries of the segment.
+		// An earlier attempt to write this segment may have written both notes already. The
+		// timeline's last note then says that times are certain again, and its index is not below
+		// uncertain.last. noted.next is that index plus one.
 		isAlreadyNoted := !wasDisputed && uncertain.last < a.clocks.noted.next
 		if isAlreadyNoted {
 			return changed, nil

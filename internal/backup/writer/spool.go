@@ -194,8 +194,9 @@ func (s *Spool) Run(ctx context.Context) error {
 		case <-s.wake:
 			s.write(noEntries) // only moves the queued turns into the store's memory
 		case <-ticker.C:
-			// Entries would get a wrong time while the clock is unknown. So they stay in the queue
-			// until it reaches wakeBytes.
+			// Entries get their time when they leave the queue. So they stay there while the
+			// trusted time is unknown. If the queue reaches wakeBytes meanwhile, the case above
+			// takes them nevertheless.
 			if s.store.Clock.IsKnown() {
 				s.write(agedEntries)
 			}

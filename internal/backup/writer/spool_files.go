@@ -541,11 +541,12 @@ type retiredFiles struct {
 	old    []uint64 // emptied before
 }
 
-// retireFiles empties the oldest files. removeRetired removes them later.
+// retireFiles drops the count oldest files from the store, and empties them. removeRetired removes
+// them later.
 //
-// If all files are emptied, the next file need not continue where they ended. A crash must not
-// bring their entries back, because the spool would then have a gap. So the newest file is emptied
-// durably: load removes all files up to the newest empty one.
+// If retireFiles empties all files, the next file may begin after a gap. Their entries must then
+// not come back after a crash. So retireFiles syncs the newest file after emptying it. One sync is
+// enough, because load removes all files up to the newest empty one.
 func (s *store) retireFiles(count int) {
 	if retiresAll := count >= len(s.segments); retiresAll {
 		_ = s.closeFile() // the bytes that it may fail to write are not needed

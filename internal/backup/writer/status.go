@@ -188,7 +188,7 @@ func (a *Archiver) updateStatus(err error) {
 
 			// Offer the last entry to drills, see Replayable. A drill replays up to that entry, and
 			// compares its data with the newest full snapshot on the way. So the snapshot must not
-			// be newer than the entry.
+			// be newer than the entry. isReplayable implies that a.line.full is not nil.
 			if a.line.isReplayable && a.line.full.Index <= a.line.end.Index {
 				a.status.point = a.line.point().String()
 			}

@@ -182,8 +182,9 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 	}
 
 	// ends has the last known segment of each timeline, at which its listing begins. Full snapshots
-	// are listed from fullsFrom on, or all of them if fullsFrom is nil. If a.line is up to date, it
-	// adds the ends of later timelines and the newest full snapshot.
+	// are listed from fullsFrom on, or all of them if fullsFrom is nil. If a.line ends with the
+	// last known segment, the listing can skip more: a.line has the ends of later timelines, and
+	// the newest full snapshot.
 	ends := []string{a.known.Last}
 	var fullsFrom *archive.Full
 	if a.line != nil && a.line.last() == a.known.Last {
@@ -210,9 +211,9 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 		return found, isAudit, nil
 	}
 
-	// The last segment is lost, or retention has removed it while this member was down. Or the
-	// timeline has no origin, because an earlier version began it: then only the whole archive
-	// tells to which cluster it belongs.
+	// Otherwise, list the whole archive. Either the last known segment is gone, because it is lost
+	// or has expired while this member was down. Or the cluster of the timeline is unknown, because
+	// an earlier version began it without an origin. Only the whole archive tells the cluster then.
 	if found, err = archive.ReadCatalog(ctx, a.target); err != nil {
 		return nil, false, err
 	}
@@ -257,6 +258,7 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 		return nil
 	}
 
+	// listed is the catalog's listing of the timeline. It exists, because found comes from there.
 	i := slices.IndexFunc(catalog.Lines, func(l *archive.Line) bool { return l.ID == found.end.Line })
 	listed := catalog.Lines[i]
 	if isAudit {
@@ -405,7 +407,8 @@ func (a *Archiver) compareLine(ctx context.Context, l *archive.Line) (logMatch, 
 
 		// Two results decide nothing, so the loop continues with the previous segment. One is a
 		// match of an entry that another cluster can have too. The other is the loss of an older
-		// entry, after the newest segment has matched.
+		// entry, after the newest segment has matched. entry is not nil in isWeakMatch, because
+		// only a recognised segment matches without an entry.
 		isWeakMatch := match == matchYes && !isRecognised && !entry.IsUnique()
 		isOlderEntryLost := match == matchLost && !isNewest
 		if !isWeakMatch && !isOlderEntryLost {
