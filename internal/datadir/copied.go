@@ -288,9 +288,10 @@ func hasContentTime(fsys files.System, path string) bool {
 	return err == nil && info.ModTime().Equal(contentTime(content))
 }
 
-// ReadCondition reads the condition of the directory. It fails with ErrForeign if a part of the
-// directory is missing. To start the member anyway and accept missing writes, the operator replaces
-// the content of PROGRESS with {}.
+// ReadCondition derives the condition of the directory from its file PROGRESS. If that file is
+// damaged, or is missing although FORMAT says that it was written, the directory is taken for an
+// incomplete copy, and the error is ErrForeign. To start the member anyway and accept missing
+// writes, the operator replaces the content of PROGRESS with {}.
 func (l Layout) ReadCondition(fsys files.System) (c Condition, err error) {
 	format, err := ReadFormat(fsys, l.Format)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {

@@ -245,9 +245,10 @@ func (d *Directory) has(name string) bool { return files.Exists(d.Files, d.membe
 // checkForeign returns ErrForeign for the directory of an etcd proxy, for a directory with an
 // interrupted restore, and for one that has lost its FORMAT file.
 //
-// FORMAT is written before all other files. When a directory is given back to etcd, it is removed
-// after all others. So Dolmen's files without FORMAT are incomplete or of unknown origin. The
-// takeover of an etcd directory imports the data before it writes FORMAT, but not into engineDir.
+// Dolmen writes FORMAT before its engine and its raft log. When it gives a directory back to etcd,
+// it keeps the file, as FORMAT.back, until its other files are removed. So without either name, a
+// directory with engineDir is incomplete or of unknown origin. This also holds during the takeover
+// of an etcd directory: the imported engine is renamed to engineDir only after FORMAT is written.
 func (d *Directory) checkForeign() error {
 	switch _, err := d.Files.Stat(filepath.Join(d.DataDir, "proxy")); {
 	case err == nil:
@@ -388,7 +389,8 @@ func CheckAccess(fsys files.System, dataDir, log string) error {
 }
 
 // checkReadable returns the permission error of the first file in a directory, or below it, that
-// cannot be read. Other errors are left to the code that needs the file.
+// cannot be read. It assumes that the files of this process's user are readable, and opens only
+// those of other users. Other errors are left to the code that needs the file.
 func checkReadable(fsys files.System, dir string) error {
 	entries, err := fsys.ReadDir(dir)
 	if errors.Is(err, fs.ErrPermission) {

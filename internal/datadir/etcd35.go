@@ -163,9 +163,9 @@ type memberChange struct {
 	request *pb.InternalRaftRequest // sets the cluster version, or the name and client URLs of a member
 }
 
-// readMemberChanges returns the membership changes in the log entries with an index above after and
-// at most last. The error is etcdfile.ErrV2Keys if any entry above after is a client's request of
-// the v2 API.
+// readMemberChanges returns the membership changes in the log entries whose index is in the range
+// (after, last]. It reads the log to its end, and fails with etcdfile.ErrV2Keys at a client's
+// request of the v2 API, even if that entry lies beyond the range.
 func readMemberChanges(fsys files.System, dir string, after, last uint64) (changes []memberChange, err error) {
 	_, err = wal.Scan(dir, wal.Options{Files: fsys}, func(r wal.Record) error {
 		if r.Entry == nil || r.Entry.GetIndex() <= after {

@@ -96,8 +96,8 @@ func newLogID() (string, error) {
 // is missing. It writes nothing.
 func (o Options) CheckLog() error { return newDirectory(o).checkLog() }
 
-// checkLog implements Options.CheckLog. It compares the identity in the FORMAT file (format.Log)
-// with that of the log.
+// checkLog returns ErrMismatch if the raft log belongs to other data, or if the data had a log that
+// is now missing. It compares the identity in the FORMAT file (format.Log) with that of the log.
 func (d *Directory) checkLog() error {
 	format, err := ReadFormat(d.Files, d.memberPath(formatFile))
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {

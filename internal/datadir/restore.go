@@ -217,8 +217,8 @@ func newRestore(o Options, opts RestoreOptions) (r *restore, err error) {
 		return r, nil // the log has its default place within the member's directory
 	}
 
-	// The paths in the note are absolute, because the next call may be made from another working
-	// directory.
+	// r.note becomes the RESTORE file, from which a later restore learns where an interrupted one
+	// has left its log. The path must be absolute, because the working directory may differ then.
 	log, err := filepath.Abs(o.WALDir)
 	if err != nil {
 		return nil, err

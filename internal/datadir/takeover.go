@@ -60,9 +60,10 @@ func (d *Directory) takeOver(ctx context.Context) error {
 	return d.loadFormat() // writes the FORMAT file, because there is none yet
 }
 
-// finishTakeOver renames the imported engine and then the directory of etcd's files (steps 3 and
-// 4), unless an earlier start has done it. If an etcd member has run on the directory after an
-// earlier takeover, finishTakeOver first imports its newer data.
+// finishTakeOver renames the imported engine and then the directory of etcd's files, unless an
+// earlier start has done it. These are steps 3 and 4 of the list at the top of this file. If an
+// etcd member has run on the directory after an earlier takeover, finishTakeOver imports its newer
+// data before step 4.
 func (d *Directory) finishTakeOver(ctx context.Context) error {
 	// Step 3 is due only if there is no engine yet: member/engine does not exist, and FORMAT names
 	// no other directory. If there is an engine, member/engine.import is left from an interrupted
@@ -91,8 +92,9 @@ func (d *Directory) finishTakeOver(ctx context.Context) error {
 }
 
 // importNewerEtcd replaces the engine with etcd's database if the database has applied a later raft
-// entry. This happens if an etcd member has run on the directory after Dolmen took it over. It
-// returns ErrMismatch if the two have different histories.
+// entry. This happens if an etcd member has run on the directory after Dolmen took it over. A
+// database of etcd 3.5 is imported only if the engine cannot catch up from the raft log. The error
+// is ErrMismatch if engine and database have different histories.
 func (d *Directory) importNewerEtcd(ctx context.Context) error {
 	at, err := d.enginePosition()
 	if err != nil {

@@ -150,7 +150,8 @@ func WithAdvice(err error) error {
 	return err
 }
 
-// addAdvice is WithAdvice for an error without advice.
+// addAdvice wraps err with advice for the operator, or returns err unchanged if there is no advice
+// for its kind. Unlike WithAdvice, it does not check whether err has advice already.
 func addAdvice(err error) error {
 	switch {
 	case errors.Is(err, ErrCorrupt):

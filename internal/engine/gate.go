@@ -133,9 +133,9 @@ type timedStats struct {
 	taken time.Time
 }
 
-// Get returns stats that are at most statsAge old. If the cached ones are older, Get calls measure
-// for new ones. It first calls enter, which must enter the gate. If enter returns an error, because
-// the engine is closed or has stopped, Get returns the last stats.
+// Get returns the cached stats if they are younger than statsAge. Otherwise it calls enter, which
+// must enter the gate g, gets new stats from measure, and leaves g. If enter returns an error,
+// because the engine is closed or has stopped, Get returns the cached stats however old they are.
 func (c *StatsCache) Get(g *Gate, enter func(op string) error, measure func() Stats) Stats {
 	last := c.newest.Load()
 	if last != nil && time.Since(last.taken) < statsAge {

@@ -269,6 +269,8 @@ func hashBuckets(ctx context.Context, sn engine.Snapshot, buckets []bucket) (uin
 	h := crc32.New(crc32.MakeTable(crc32.Castagnoli))
 	for _, b := range buckets {
 		_, _ = h.Write([]byte(b.name))
+
+		// e has no shouldPause, so one call exports the whole bucket.
 		_, err := e.exportBucket(b, func(key, value []byte) error {
 			if isPosition(b.name, string(key)) {
 				return nil

@@ -79,8 +79,9 @@ func (p *pageChecker) readLayout() (root, freelist uint64, used int64, err error
 	return root, freelist, used, nil
 }
 
-// checkPages checks all pages that are in use, beginning at the root page, and returns their total
-// size in bytes. The caller must call it before bbolt reads the file.
+// checkPages checks the list of free pages, and all pages that can be reached from the root page.
+// It returns the size of the database in bytes according to the meta page, which includes free
+// pages. The caller must call it before bbolt reads the file.
 func checkPages(r io.ReaderAt, size int64, pageSize int) (int64, error) {
 	p := &pageChecker{r: r, size: size, pageSize: int64(pageSize)}
 	root, freelist, used, err := p.readLayout()

@@ -10,7 +10,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// CreateUnnamed implements unnamer.
+// CreateUnnamed implements unnamer. Opening a directory with O_TMPFILE creates a file without a
+// name on its volume. So TryLockFile locks and returns that new file, not dir.
 func (osSystem) CreateUnnamed(dir string) (File, error) {
 	if _, err := os.Lstat(openFiles); err != nil { // Link needs this directory
 		return nil, errors.ErrUnsupported

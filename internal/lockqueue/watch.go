@@ -119,6 +119,8 @@ type Watch struct {
 // Open opens a watch of the events from a revision on, and returns when the server has created it.
 // If the server refuses the token or does not answer in time, the error is ErrReread. The caller
 // then reads its keys again, which also shows whether it still has access.
+//
+// The returned watch lasts at most rereadInterval. After that, Watch.Check returns ErrReread too.
 func (w *Watches) Open(ctx context.Context, key string, revision int64, opts ...clientv3.OpOption) (*Watch, error) {
 	// Etcd's client sends watches with equal metadata over one gRPC stream, so streamField selects
 	// the stream. Without WithRequireLeader, a member that is cut off from the others would not end
@@ -149,8 +151,8 @@ func (w *Watches) Open(ctx context.Context, key string, revision int64, opts ...
 	}
 	w.failures = 0
 
-	// A stream of etcd's client can go silent. So the timer now ends the open watch after a random
-	// time, which makes the caller read the store again.
+	// A stream of etcd's client can go silent. So reuse the timer to end the open watch after a
+	// random time, which makes the caller read its keys again.
 	timer.Reset(rereadInterval/2 + rand.N(rereadInterval/2))
 	return watch, nil
 }

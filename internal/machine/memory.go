@@ -345,7 +345,8 @@ func (c *collector) collect(ctx context.Context) error {
 		return ctx.Err()
 	}
 
-	// The pause after a collection is nine times its duration; see collectorShare.
+	// Run the collection, and set the earliest time for the next one. The pause between them is
+	// nine times the duration of this one (see collectorShare), but at most maxCollectorPause.
 	c.begun.Add(1)
 	begin := time.Now()
 	c.run()

@@ -304,8 +304,9 @@ func (h *hasher) run(ctx context.Context) error {
 	}
 }
 
-// computeHash computes the checksum of a job in batches, with pauses. It signals job.begun as soon
-// as it no longer needs the revisions that the applier removes.
+// computeHash computes the checksum of a job in batches, with pauses, and sends it to job.done. It
+// signals job.begun as soon as it no longer needs the revisions that the applier removes. If ctx
+// ends or the job is abandoned, it returns nil without sending a checksum.
 func (h *hasher) computeHash(ctx context.Context, job *hashJob) (err error) {
 	v := h.state.AcquireView()
 	sum, err := v.KV.NewCompactionHash(job.Compaction)

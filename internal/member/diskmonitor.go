@@ -337,8 +337,9 @@ func (m *DiskMonitor) AdmitSnapshot(more, total int64) error {
 		return nil // an unknown space is no reason to refuse
 	}
 
-	// Choose the numbers for the warning and the error. The raft log may have its own volume, and
-	// space.Free may refer to that volume although the engine's volume has caused the refusal.
+	// The warning and the error must describe the volume that has caused the refusal. If the raft
+	// log has its own volume, Free and Reserve may describe that one. Unless it is full, the cause
+	// is then the engine's volume, which DataFree and DataReserve describe.
 	free, reserve := space.Free, space.Reserve
 	refersToLogVolume := space.DataReserve > 0
 	if refersToLogVolume && !space.IsFull() {

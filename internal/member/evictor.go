@@ -73,9 +73,10 @@ func (e *Evictor) Run(ctx context.Context) error {
 	return nil
 }
 
-// advance moves the hand by the number of keys that is due in an interval. If memory is low, it
-// evicts unread values until there is room, or until it has scanned maxScannedKeys. The hand rests
-// while the values take little memory; see restBytes.
+// advance does the work of one evictInterval: it moves the hand of the clock algorithm (e.nextKey)
+// over some keys, and evicts those of their values that were not read. If memory is low, it
+// continues until there is room, or until it has scanned maxScannedKeys. It does nothing while
+// memory is not low and all values together take little of it; see restBytes.
 func (e *Evictor) advance() {
 	v := e.state.AcquireView()
 	defer v.Release()

@@ -137,7 +137,7 @@ func NewForwarder(c ForwarderConfig) *Forwarder {
 // forwardingView, and logs when forwarding begins or ends.
 func (f *Forwarder) Run(ctx context.Context) error {
 	var lag lagDetector
-	var sound []target     // the members that can serve, or only refuse the calls of this one
+	var sound []target     // the result of findTargets in the latest round
 	wasForwarding := false // the result of IsForwarding that was logged last
 
 	round := func(time.Time) {
@@ -220,9 +220,10 @@ func (f *Forwarder) logRefusal(m membership.Member, reason request.Refusal) {
 	f.cfg.Logger.Warn("cannot forward requests to another member", zap.String("member", m.Name), zap.Error(reason))
 }
 
-// findTargets asks all other members for their progress, and returns the sound ones: those that can
-// serve, or only refuse the calls of this member. A previous target that does not answer stays a
-// target until its progress is lagRounds old.
+// findTargets asks all other members for their progress, and returns the sound ones, best first. A
+// member is sound if it can serve forwarded calls, or if the only obstacle is that it refuses the
+// calls of the local member (Progress.Refusal). previous is the result of the last round. A member
+// in previous that does not answer is kept until its progress is lagRounds rounds old.
 func (f *Forwarder) findTargets(ctx context.Context, previous []target) []target {
 	ctx, cancel := context.WithTimeout(ctx, progressInterval)
 	defer cancel()
@@ -378,8 +379,9 @@ func (f *Forwarder) Forward(
 		// The response may show the client entries that this member has not applied. Record their
 		// index, so that serializable reads are forwarded until this member has caught up.
 		//
-		// The forwarded serializable reads themselves are exempt, or they would keep raising the
-		// index for as long as writes continue. A MinIndex marks them, and calls without data.
+		// Two kinds of calls are exempt, and only they have a MinIndex. Serializable reads would
+		// keep raising the index for as long as writes continue. A call that asks for the user of a
+		// token shows the client no data.
 		isExempt := call.MinIndex != 0
 		if err == nil && !isExempt {
 			f.raiseShown(res.Applied)
@@ -393,7 +395,8 @@ func (f *Forwarder) Forward(
 // when this member begins to stop.
 func (f *Forwarder) limitCall(ctx context.Context, mayWait bool) (context.Context, context.CancelFunc) {
 	if !mayWait {
-		// The executing member times out first, and its error names the cause.
+		// Wait longer than the executing member does, so that its timeout comes first. The error of
+		// that member names the cause.
 		return context.WithTimeout(ctx, f.cfg.RequestTimeout+2*f.cfg.ElectionTimeout)
 	}
 

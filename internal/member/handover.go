@@ -47,6 +47,8 @@ func (f *SuccessorFinder) askVoters(ctx context.Context) {
 		}
 		asking.Go(func() {
 			if f.AwaitCaughtUp(ctx, m) == nil {
+				// st.Applied is the leader's own index from before the wait, not the voter's.
+				// Consensus ignores the report if the leader has applied more since.
 				f.Consensus.ReportCaughtUp(m.ID, st.Applied)
 			}
 		})

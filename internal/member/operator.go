@@ -91,7 +91,8 @@ func (o *Operator) readMatches(ctx context.Context) (map[uint64]uint64, error) {
 	case a := <-got:
 		return a.matches, a.err
 	case <-ctx.Done():
-		// Report the timeout as for a request that raft has taken, also if there is no leader.
+		// With true, a timeout gets the error for its likely cause even if there is no leader, and
+		// not context.DeadlineExceeded. See proposalTimeoutError.
 		return nil, o.Proposer.contextError(ctx, begun, true)
 	}
 }

@@ -162,7 +162,7 @@ func (c *checkpointWriter) closeBlock(tail []byte) error {
 	}
 
 	// Fill in the block's header: length, raw and crc. The crc covers the first two fields and the
-	// content. The total checksum of the file covers only the header.
+	// content. The total checksum of the file then gets the block's header, but not its content.
 	binary.LittleEndian.PutUint32(out, uint32(len(out)-blockHeader+len(tail)))
 	binary.LittleEndian.PutUint32(out[4:], uint32(raw))
 	crc := crc32.Checksum(out[:8], castagnoli)

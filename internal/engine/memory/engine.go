@@ -134,7 +134,8 @@ func (e *Engine) Commit(b *engine.Batch) error {
 	if e.readOnly {
 		return fmt.Errorf("memory: commit: %w", engine.ErrReadOnly)
 	}
-	// The retainer keeps obsolete files for copies of the directory, but fewer during heavy writes.
+	// Report the size to the retainer, which keeps obsolete files for programs that copy the
+	// directory. It keeps fewer of them while writes are heavy.
 	e.dir.retainer.AddWritten(b.DataSize())
 
 	// Check all operations before the first one is applied.

@@ -135,8 +135,10 @@ func (e *Engine) loadAndClean() (*version, error) {
 	return v, err
 }
 
-// loadNewest loads the newest checkpoint and the checkpoints that it builds on. It returns an empty
-// version if there is none. It also sets the engine's number, chain and sizes.
+// loadNewest loads the newest checkpoint and the checkpoints that it builds on. In a copied
+// directory, it loads the newest one that has all its files. It returns an empty version if there
+// is no checkpoint. It also sets the engine's chain and sizes, and sets e.number to the highest
+// number of a checkpoint, even if it loads an older one.
 func (e *Engine) loadNewest() (*version, error) {
 	names, err := e.dir.List()
 	if err != nil {

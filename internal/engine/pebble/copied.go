@@ -74,7 +74,7 @@ func (o Options) findCompleteState(fs vfs.FS, dir string) (copiedFS, error) {
 	})
 
 	// Each record of a manifest leads to a state of the engine. Try the manifests from the newest
-	// to the oldest, and within each the records from the last to the first.
+	// to the oldest. Within each, try at most maxCopyAttempts records, from the last one backwards.
 	var firstErr error // the reason why the newest state cannot be opened
 	for i, marker := range markers {
 		_, manifest := parseMarker(marker)
@@ -233,11 +233,13 @@ func checkFiles(fs vfs.FS, dir string) error {
 	return checkOptions(fs, dir, desc.OptionsFilename)
 }
 
-// checkMissingMarker refuses a directory that has tables but no marker, the file whose name tells
-// which manifest is in use. Pebble would create a new database there and remove the tables (v2.1.7,
-// version_set.go: findCurrentManifest, and open.go: Open). The marker is an empty file, which some
-// copying programs leave out. A crash cannot be the reason, because the first marker is durable
-// before the first table is written.
+// checkMissingMarker is for a directory in which pebble.Peek has found no database. It returns
+// engine.ErrCorrupt if there are tables nevertheless: the directory has then lost its marker, the
+// file whose name tells which manifest is in use. Pebble would create a new database there and
+// remove the tables (v2.1.7, version_set.go: findCurrentManifest, and open.go: Open).
+//
+// The marker is an empty file, which some copying programs leave out. A crash cannot be the reason,
+// because the first marker is durable before the first table is written.
 func checkMissingMarker(fs vfs.FS, dir string) error {
 	names, err := fs.List(dir)
 	if errors.Is(err, os.ErrNotExist) {

@@ -117,7 +117,8 @@ func (e *Engine) Commit(b *engine.Batch) error {
 		return fmt.Errorf("pebble: commit: batch of %d bytes, the limit is %d", b.ByteSize(), maxBatchBytes)
 	}
 
-	// The retainer keeps obsolete files for copies of the directory, but fewer during heavy writes.
+	// Report the size to the retainer, which keeps obsolete files for programs that copy the
+	// directory. It keeps fewer of them while writes are heavy.
 	e.retainer.AddWritten(b.DataSize())
 
 	batch := e.db.NewBatchWithSize(b.ByteSize())

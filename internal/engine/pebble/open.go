@@ -28,8 +28,8 @@ func Open(dir string, opts Options) (*Engine, error) {
 		return nil, engine.WithAdvice(fmt.Errorf("pebble: create %s: %w", dir, err))
 	}
 
-	// EAGAIN means that the lock is held. Other errors of the operating system have another cause,
-	// such as a missing permission, and get their own message.
+	// An error of the operating system other than EAGAIN, such as a missing permission, is returned
+	// with advice. All remaining errors are taken to mean that the lock is held.
 	lock, err := pebble.LockDirectory(dir, fs)
 	if errno, ok := errors.AsType[syscall.Errno](err); ok && errno != syscall.EAGAIN {
 		return nil, fmt.Errorf("pebble: lock %s: %w", dir, engine.WithAdvice(err))

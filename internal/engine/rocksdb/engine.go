@@ -175,7 +175,8 @@ func (e *Engine) Commit(b *engine.Batch) error {
 		return fmt.Errorf("rocksdb: commit: batch of %d bytes, the limit is %d", b.ByteSize(), maxBatchBytes)
 	}
 
-	// Obsolete files are retained for copies of the directory, but fewer during heavy writes.
+	// Report the size to the retainer, which keeps obsolete files for programs that copy the
+	// directory. It keeps fewer of them while writes are heavy.
 	e.files.addWritten(b.DataSize())
 
 	packed, err := encodeOps(e.encodedOps[:0], b.Ops())
