@@ -290,8 +290,8 @@ func ShellQuote(args []string) string {
 	return telemetry.ShellLine(shown...)
 }
 
-// findOwningFlag returns the flag whose value args[i] has or may be, and that value. flag is empty
-// for an argument that cannot belong to a flag.
+// findOwningFlag returns the flag to which args[i] may belong, and the value for that flag. args[i]
+// is either a whole "--flag=value", or a value that follows "--flag". Otherwise flag is empty.
 func findOwningFlag(args []string, i int) (flag, value string) {
 	if flag, value, hasValue := strings.Cut(args[i], "="); hasValue && strings.HasPrefix(flag, "-") {
 		return flag, value

@@ -57,10 +57,12 @@ func (k *KeyArguments) Parse(cmd *cobra.Command, args []string) (key string, isP
 	return args[0], isPrefix, nil
 }
 
-// markBarePrefix returns the arguments of the program, in which each --prefix without a value has
-// got the value barePrefix. The flag has no value if it comes after the key, before another flag,
-// or last. This is necessary because pflag cannot parse an optional value that follows as an
-// argument of its own. Only commands that use KeyArguments are affected.
+// markBarePrefix returns the arguments of the program, with "=" and barePrefix appended to each
+// --prefix that has no value. This is necessary because pflag cannot parse an optional value that
+// follows as an argument of its own. Only commands that use KeyArguments are affected.
+//
+// --prefix has no value in each of these cases: it comes after the key, another flag follows it,
+// only "-- KEY" follows it, or it is the last argument.
 func markBarePrefix(root *cobra.Command, args []string) []string {
 	cmd, _, err := root.Find(args)
 	if err != nil || cmd.Flags().Lookup(prefixFlag) == nil {

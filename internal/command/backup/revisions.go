@@ -78,8 +78,11 @@ func IsFresh(first int64, now time.Time) bool {
 
 // WarnOfUsedRevisions warns if a cluster that is restored from a point would repeat revisions, and
 // names a fresh ID of the same state. It does not refuse, because a machine may be restored while
-// the others already run and archive. isGiven says that the operator has supplied the point ID.
-// Such an ID gets UseOnceNote if there is nothing to warn of.
+// the others already run and archive. If the point does not raise the revisions at all, it only
+// prints a note.
+//
+// isGiven says that the operator has supplied the point ID. In that case, UseOnceNote is printed if
+// there is no reason for a warning.
 func (a *Archive) WarnOfUsedRevisions(p *Point, isGiven bool, now time.Time) {
 	freshID := p.ID
 	freshID.Bump = a.chooseBump(p.Revision, now)

@@ -180,9 +180,10 @@ func (f *gatewayFlags) isListenAddress(ctx context.Context, own *net.TCPAddr, t 
 // verifyTimeout limits the request for the certificate of one server.
 const verifyTimeout = 5 * time.Second
 
-// filterVerified removes the members whose certificate was signed by none of the authorities.
-// authorities is the path of --trusted-ca-file; without it, all members stay. A member without TLS
-// stays, and so does one that does not answer, since it may come back.
+// filterVerified removes the members whose certificate was signed by none of the authorities, and
+// returns an error if that removes all members. authorities is the path of --trusted-ca-file;
+// without it, all members stay. A member without TLS stays, and so does one that does not answer,
+// since it may come back. domain is used only in the error.
 func filterVerified(
 	ctx context.Context, lg *zap.Logger, found []config.SRVEndpoint, domain, authorities string,
 ) (kept []config.SRVEndpoint, err error) {

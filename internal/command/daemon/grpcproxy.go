@@ -126,8 +126,8 @@ func (f *proxyFlags) addFlags(flags *pflag.FlagSet) {
 	flags.BoolVar(&f.debug, "debug", false, "log at level debug")
 }
 
-// validateFlags refuses flags that contradict each other. It also reads --user, and replaces size
-// limits of 0 by their defaults.
+// validateFlags refuses flags that contradict each other. It also splits --user into name and
+// password, and replaces size limits of 0 or less by the limits of etcd's client.
 func (f *proxyFlags) validateFlags() error {
 	r := f.proxy.Registration
 	switch {
@@ -368,9 +368,9 @@ func (t *clientTLSFlags) validateFlags() (err error) {
 	return nil
 }
 
-// openCertificates returns the certificates for clients at an address, or nil if the proxy serves
-// without TLS. With --auto-tls, it generates a certificate for the address unless the flags name
-// one.
+// openCertificates returns the certificates with which the proxy serves clients, or nil if it
+// serves without TLS. --auto-tls counts only if the flags name no certificate, key or CA file. It
+// then generates a certificate for address, at which the proxy listens.
 func (t *clientTLSFlags) openCertificates(address string, lg *zap.Logger) (*certs.Store, error) {
 	c := t.certs
 	if c.CertFile == "" && c.KeyFile == "" && c.TrustedCAFile == "" {

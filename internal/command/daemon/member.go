@@ -79,7 +79,8 @@ func (p *program) run() command.Outcome {
 	// instead of ending the process.
 	p.StopSignals()
 
-	// runMember reports settingsErr when the log is open.
+	// Even after an error, cfg has the settings that were read so far, so the log can be opened.
+	// handleParseError handles some errors at once, and runMember logs the others.
 	cfg, notices, settingsErr := config.Parse(p.Args, p.Environ, engines.DescribeAll())
 	if status, done := p.handleParseError(settingsErr); done {
 		return command.Outcome{Status: status}

@@ -66,8 +66,9 @@ func readContent(path string) content {
 }
 
 // startReloader starts a goroutine that applies changes of the configuration file to a member. The
-// returned function ends it.
+// returned function ends the goroutine, and waits at most reloadStopTimeout for it.
 func startReloader(r *reloader, when reloadTriggers) (end func()) {
+	// The member has started with this text, so only a different text needs a reload.
 	r.lastTried = content{text: r.running.File.Text}
 	r.lastSeen = r.lastTried
 

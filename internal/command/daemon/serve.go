@@ -67,10 +67,12 @@ func openLog(p *command.Process, cfg *config.Config) (*telemetry.Logger, error) 
 	return telemetry.NewLogger(o)
 }
 
-// redirectGlobalLogs sends to lg what libraries write to the global loggers of Go and gRPC, so that
-// every line of the process has the same form. With GODEBUG=http2debug, Go's logger stays as it is:
-// etcd prints this trace in Go's own form, which its readers expect. undo restores the global
-// loggers.
+// redirectGlobalLogs sends to lg what libraries write to the global loggers of gRPC, zap and Go's
+// package log, so that every line of the process has the same form. undo restores the loggers of
+// zap and Go, but not that of gRPC.
+//
+// With GODEBUG=http2debug, Go's logger is not redirected. etcd prints the HTTP/2 trace in Go's own
+// form, and readers of the trace expect that form.
 func redirectGlobalLogs(cfg *config.Config, lg *zap.Logger, environ []string) (undo func()) {
 	grpcLogger := lg
 	// gRPC's lines below the level warn are logged only for debugging.

@@ -189,9 +189,9 @@ func (c *Client) ReadCluster(ctx context.Context) (*Cluster, error) {
 	}
 	slices.SortFunc(list.Members, func(a, b *pb.Member) int { return strings.Compare(a.GetName(), b.GetName()) })
 
-	// The log grows while the members are asked one after the other, so the members that are asked
-	// first would seem to lag. To prevent that, the loop caps each member's index at the one in
-	// this first status.
+	// A member's lag is measured against the highest log index of all members. The log grows while
+	// the members are asked one after the other, so those that are asked first would seem to lag.
+	// To prevent that, read an index before the loop, and cap each member's index at it.
 	firstStatus, err := c.requestStatus(ctx, c.etcd.Endpoints()[0])
 	if err != nil {
 		return nil, fmt.Errorf("ask %s how it is: %w", c.etcd.Endpoints()[0], err)
@@ -324,9 +324,10 @@ func (c *Client) detectKind(ctx context.Context, u string) (kind Kind, sealed bo
 	return Unknown, false
 }
 
-// queryJoining asks a member that does not serve clients yet how much data it has received. The
-// progress stays unknown if the member does not answer, as with etcd, or with peers that refuse the
-// certificate of a client.
+// queryJoining asks a member that does not serve clients yet how much data it has received, and
+// records the answer in s. The member must have a peer URL. s stays unchanged if the request fails,
+// for example because the member runs etcd, or because its peer port refuses a client's
+// certificate.
 func (c *Client) queryJoining(ctx context.Context, s *MemberState) {
 	resp, err := c.httpGet(ctx, strings.TrimSuffix(s.PeerURLs[0], "/")+joiningPath)
 	if err != nil {

@@ -190,7 +190,7 @@ func (c *Cluster) SpareVoters() int {
 func (c *Cluster) afterStep(s Step) *Cluster {
 	next := *c
 	next.Members = slices.Clone(c.Members)
-	m := next.findMember(&s.Member)
+	m := next.findMember(&s.Member) // nil only for Add and Stop, whose member is not in the cluster
 	switch s.Action {
 	case Add:
 		next.Members = append(next.Members,

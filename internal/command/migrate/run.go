@@ -176,9 +176,10 @@ func (r *Runner) compareVoters(ctx context.Context, seen *Cluster) (compared boo
 // long, because a member shows no progress while it receives a snapshot. If this machine can reach
 // only the client URLs, the member shows none until it serves.
 func (r *Runner) trackProgress(seen *Cluster, s Step) error {
-	m := seen.findMember(&s.Member)
+	m := seen.findMember(&s.Member) // not nil: only a member of the cluster is awaited
 	progress := progressOf(seen, s.Member.Name, m)
-	// Done is 0 before the member starts, and while it installs a snapshot.
+	// progress.Done counts bytes or entries. It is 0 before the member starts, and while the member
+	// installs a snapshot.
 	if r.Progress != nil && progress.Done > 0 {
 		r.Progress(progress)
 	}

@@ -324,9 +324,10 @@ func (t *Task) lagError(c *Cluster, m *MemberState, planned *PlannedMember) erro
 		"%s %s", planned.Name, c.describeLag(m))
 }
 
-// checkPlan returns an error if the plan does not fit the cluster. It looks for missing members: a
-// member of the plan is missing if neither it nor its replacement is in the cluster. A missing
-// member counts as lost and is replaced, unless a mistake in the plan could explain its absence.
+// checkPlan returns an error if the plan does not fit the cluster. A member of the plan is missing
+// if neither it nor its replacement is in the cluster. That is an error only if a mistake in the
+// plan could explain it: the cluster has a member that the plan does not name, or all members of
+// the plan are missing. Otherwise the task continues, and adds the replacement.
 func (t *Task) checkPlan(c *Cluster) error {
 	unplanned := t.unplannedMembers(c)
 	missing := 0
@@ -362,8 +363,9 @@ func (t *Task) isLeaving(name string) bool {
 // towards the majority.
 const maxPromotionLag = 1000
 
-// promotionStep returns the next step for a learner on its way to become a voter, or for a new
-// voter that does not answer.
+// promotionStep returns the next step for a joining member: Start, Await or Promote. m is the
+// member in the plan, and seen is its state in the cluster. The member is either a learner, or a
+// voter that does not answer. Such a voter gets only Start or Await, from the first two cases.
 func (t *Task) promotionStep(c *Cluster, m *PlannedMember, seen *MemberState) (Step, error) {
 	s := Step{Member: *m, ID: seen.ID}
 	isDown := !seen.Answers && !seen.Listens

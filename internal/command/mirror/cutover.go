@@ -46,9 +46,10 @@ func (m *mirror) runCutOver(ctx context.Context) error {
 	return nil
 }
 
-// fenceAndCompare does the cut-over: it fences the old cluster, so that clients cannot write there,
-// waits until the new cluster has everything, and compares both. After an error it lifts the fence
-// again.
+// fenceAndCompare does the cut-over. It waits until the new cluster has nearly caught up, and
+// fences the old one unless NoFence is set, so that clients cannot write there. Then it waits until
+// the new cluster has everything, compares both, and renews the leases of the new one. After an
+// error it lifts its fence again.
 func (m *mirror) fenceAndCompare(ctx context.Context) (res *Result, err error) {
 	m.step = "following before the cut-over"
 	isCloseEnough := func() bool {

@@ -144,8 +144,9 @@ func (k *leaseKeeper) renew(ctx context.Context, all bool) error {
 	return nil
 }
 
-// dueLeases lists the leases of the new cluster and returns those that are due at now, or every
-// lease if all is set. A lease that the keeper has not renewed yet is due at once.
+// dueLeases lists the leases of the new cluster, updates k.due to that list, and returns the leases
+// that are due at now. If all is set, every lease counts as due. Foreign leases are always left
+// out, because the keeper does not renew them.
 func (k *leaseKeeper) dueLeases(ctx context.Context, now time.Time, all bool) (batch []int64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, k.responseTimeout)
 	defer cancel()
@@ -154,7 +155,8 @@ func (k *leaseKeeper) dueLeases(ctx context.Context, now time.Time, all bool) (b
 		return nil, err
 	}
 
-	// The new map omits the leases that have ended. A new lease gets the zero time.
+	// Rebuild k.due, so that it omits the leases that have ended. A lease that was not renewed yet
+	// gets the zero time, and so is due at once.
 	old := k.due
 	k.due = make(map[int64]time.Time, len(ids))
 	for id := range ids {
@@ -191,8 +193,9 @@ func (k *leaseKeeper) sendRenewals(batch []int64, now time.Time, all bool) error
 	return nil
 }
 
-// openStream opens the keep-alive stream unless it is open. It fails if the member does not respond
-// within k.responseTimeout.
+// openStream opens the keep-alive stream unless it is open. It uses k.conn, which the preceding
+// call of dueLeases has connected. It fails if the member does not respond within
+// k.responseTimeout.
 func (k *leaseKeeper) openStream() (err error) {
 	if k.stream != nil {
 		return nil
@@ -398,10 +401,11 @@ func (l *leaseMatcher) grant(ctx context.Context, id int64, needed bool) error {
 	return nil
 }
 
-// endEmpty revokes a lease of the new cluster that was missing from the old cluster's list. If this
-// mirror has never seen the lease in the old cluster, endEmpty marks it as foreign instead. kept is
-// true if the lease has to stay for now, because it still has keys in the new cluster or has not
-// ended in the old one after all.
+// endEmpty handles a lease of the new cluster that was missing from the old cluster's list. If the
+// lease exists in the old cluster after all, or still has keys in the new one, endEmpty changes
+// nothing and returns kept = true. Otherwise it revokes the lease, provided that this mirror has
+// seen it in the old cluster. A lease that the mirror has never seen there is marked as foreign
+// instead.
 func (l *leaseMatcher) endEmpty(ctx context.Context, id int64) (kept bool, err error) {
 	// If several members share an address, the list may have come from one that lags. The leader
 	// answers TimeToLive, and a positive TTL means that the lease still exists.

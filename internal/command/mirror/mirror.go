@@ -247,8 +247,9 @@ func (m *mirror) checkCopy(ctx context.Context) error {
 		return err
 	}
 
-	// writeRevisions will verify only the keys that m.revision has changed. Compare the first page
-	// of all keys too, which may reveal other differences right at the start.
+	// The first revision that the watch sends is m.revision, and verifyRevision compares only keys
+	// that this revision has changed. So compare one page of all keys here, which may reveal other
+	// differences right at the start.
 	if _, err := m.compareKeys(ctx, m.revision, 1); err != nil {
 		return err
 	}

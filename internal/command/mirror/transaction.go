@@ -295,9 +295,9 @@ func appliedCondition(e *mvccpb.Event) *pb.Compare {
 		TargetUnion: &pb.Compare_ModRevision{ModRevision: revision}}
 }
 
-// writePipelined writes the first of the revisions without waiting for each response. It returns
-// how many revisions it has written. This may be none, for example if only one revision is due: the
-// caller then writes one by itself.
+// writePipelined writes a prefix of revisions, without waiting for each response. It returns how
+// many revisions it has written. The result may be 0, for example if revisions has only one
+// element. The caller then writes the first revision without the pipeline.
 func (m *mirror) writePipelined(ctx context.Context, revisions []revision) (written int) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()

@@ -151,10 +151,10 @@ func (m *mirror) readKey(ctx context.Context, key []byte, revision int64) (*mvcc
 }
 
 // findDifference returns an ErrDiverged for a revision that was not written because the conditions
-// of its transaction did not hold. The error names a key that had another version in the old
-// cluster before the revision.
+// of its transaction did not hold. It looks for a key that the revision puts, and whose version
+// differs between the clusters before the revision. If it finds one, the error names that key.
 func (m *mirror) findDifference(ctx context.Context, r revision) error {
-	// Only the first keys have a condition, see newTransaction.
+	// The keys that have a condition are among the first fanOut ones, see newTransaction.
 	for _, e := range r.events[:min(len(r.events), fanOut)] {
 		kv := e.GetKv()
 		got, err := m.readKey(ctx, kv.GetKey(), 0) // at the current revision

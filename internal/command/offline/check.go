@@ -141,8 +141,9 @@ func (r *Report) addFinding(where, do, format string, args ...any) {
 
 func fileExists(path string) bool { return files.Exists(files.OS(), path) }
 
-// detectKind changes r.Kind from "dolmen" to "etcd" if etcd wrote the directory. It returns
-// ErrNoData if neither program did.
+// detectKind changes r.Kind from "dolmen" to "etcd" if etcd wrote the directory. It adds a finding
+// if a directory of Dolmen has lost its FORMAT file. It returns ErrNoData if neither program wrote
+// the directory.
 func (r *Report) detectKind(at datadir.Layout) error {
 	if _, err := os.Stat(r.DataDir); err != nil {
 		return fmt.Errorf("%w: %w", ErrNoData, err)
@@ -171,16 +172,18 @@ func lockAll(at datadir.Layout) (unlock func(), err error) {
 		}
 	}
 
+	// Dolmen locks at.Lock, and etcd locks the last segment of its raft log. If the segments cannot
+	// be listed, only at.Lock is locked.
 	paths := []string{at.Lock}
 	segments, err := wal.SegmentFiles(files.OS(), at.WAL)
 	if err == nil && len(segments) > 0 {
-		paths = append(paths, segments[len(segments)-1].Path) // the file that etcd locks
+		paths = append(paths, segments[len(segments)-1].Path)
 	}
 
 	for _, path := range paths {
 		h, err := shareLock(path)
 		if errors.Is(err, fs.ErrNotExist) {
-			continue // no member has ever run here
+			continue // a running member would have created the file
 		}
 		if err != nil {
 			unlock()

@@ -100,8 +100,8 @@ func (c *logCheck) addProblem(format string, args ...any) {
 }
 
 // compareWithStore checks that log and store fit together, by the rules that a member applies at
-// its start. It also reports how many more requests cannot be decoded. It is called after the last
-// record.
+// its start. It is called after the last record. checkEntry has described only the first request
+// that cannot be decoded, so compareWithStore also reports the number of the others.
 func (c *logCheck) compareWithStore() {
 	if c.unreadable > 1 {
 		c.addProblem("the requests in %d more entries cannot be decoded either", c.unreadable-1)
@@ -124,7 +124,7 @@ func (c *logCheck) compareWithStore() {
 	case checkpoint == nil:
 		c.addProblem("it has no snapshot record for its entries, which begin at %d: those before are missing",
 			c.history.FirstIndex())
-	case c.hardState != nil:
+	case c.hardState != nil: // without a hard state, nothing is committed or applied yet
 		c.checkRange(checkpoint)
 	}
 }

@@ -96,8 +96,10 @@ func (f *restoreFlags) restoreMember(ctx context.Context, p *command.Process, cf
 	settingsNameCluster := !cfg.InitialClusterOmitted || len(cfg.Join) > 0
 	m.lacksSettings = f.asMember && f.cluster == "" && !settingsNameCluster
 
-	// Only the founders, the initial members of the new cluster, get data. Any other machine stops
-	// here, unless it can still work out the point ID and print it for the founders.
+	// Only the founders, the initial members of the new cluster, get data. m.noFounder is the
+	// reason why this machine is none. Such a machine stops here, unless --at still has to be
+	// resolved to a point ID. In that case it continues up to demandPointID, whose error names the
+	// ID with which to restore the founders.
 	isFounder, choosesPoint := m.noFounder == nil, f.choosesPoint(from)
 	if !isFounder && !choosesPoint {
 		return f.skipMember(p, m)
@@ -332,7 +334,9 @@ func (f *restoreFlags) checkPointFlags(from string) error {
 }
 
 // restorePoint restores a state from the archive at a URL. It writes the state to a temporary
-// snapshot file in the data directory, and restores the member from that file.
+// snapshot file in the data directory, and restores the member from that file. If other machines
+// need the same state and --at is no point ID, it restores nothing, and returns an error that names
+// the point ID to use.
 func (f *restoreFlags) restorePoint(ctx context.Context, p *command.Process, m newMember, url string) error {
 	scratch, file, err := f.prepareScratch(m)
 	if err != nil {

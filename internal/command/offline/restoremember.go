@@ -161,8 +161,9 @@ func (m newMember) dirOptions() datadir.Options {
 func (m newMember) restore(ctx context.Context, o datadir.RestoreOptions) (*datadir.Restored, error) {
 	o.Members, o.Self, o.MaxLearners = m.cluster.Members, m.cluster.Self, m.cfg.MaxLearners
 
-	// A member with --join keeps its ID, name and peer URL in the FOUNDING file. former has the
-	// members in the snapshot.
+	// A member with --join needs a FOUNDING file, as if it had founded the cluster itself. f.Name
+	// is its --name. f.Place has its name and peer URL in the cluster, where the name gets a number
+	// if several machines have the same --name. former has the members in the snapshot.
 	if len(m.cfg.Join) > 0 {
 		o.Founding = func(former []membership.Member) datadir.Founding {
 			f := datadir.Founding{ID: o.Self.ID, Name: m.cfg.Name, Expect: len(o.Members)}
