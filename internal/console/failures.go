@@ -131,7 +131,7 @@ type failedPage struct {
 
 // writeFailure answers with an error instead of the page p.
 func writeFailure(w http.ResponseWriter, r *http.Request, p page, err error) {
-	isAboutKeys := p.Parents != nil
+	isAboutKeys := p.Parents != nil // only newKeyPage sets Parents
 	body := failedPage{IsReadDenied: isDenied(err) && isAboutKeys}
 	body.NeedsSignIn = needsSignIn(err) || errors.Is(err, errSessionEnded)
 	body.IsClusterFault = chooseStatus(err) == http.StatusBadGateway && p.Section != "cluster"

@@ -33,7 +33,8 @@ type keyPage struct {
 	Longer       string // the address of the keys that begin with this name
 }
 
-// readKey returns the page with a key and its value at the parameter "revision", 0 for now.
+// readKey returns the page with a key and its value. The parameter "revision" chooses the revision
+// at which the key is read. If it is missing or 0, the page shows the current value.
 func (r *reader) readKey(ctx context.Context) (page, error) {
 	key, revision := r.query.Get("key"), r.number("revision")
 	get := "ctl get"
@@ -154,9 +155,12 @@ const (
 	deletionsTimeout, maxDeletions = 6 * time.Second, 100_000
 )
 
-// readVersions reads the versions of a key from a revision backwards, with one request for each.
-// These requests do not depend on the length of the history. Only a deletion has to be searched
-// with a watch, for which a member may read its whole history. The page does that on request.
+// readVersions returns the page with the versions of a key, newest first. It begins at the revision
+// in the parameter "at", or at the current one if that is 0.
+//
+// Each version takes one read, whose cost does not depend on the length of the history. But reads
+// cannot find the revision of a deletion. That takes a watch, for which a member may read its whole
+// history. So the page searches for deletions only if the user asks for it.
 func (r *reader) readVersions(ctx context.Context) (page, error) {
 	key, at := r.query.Get("key"), r.number("at")
 	p := r.newKeyPage(key, r.cluster.Command("history --diff", key))
@@ -189,8 +193,9 @@ func (r *reader) readVersions(ctx context.Context) (page, error) {
 	return p, nil
 }
 
-// findDeletions returns the last revisions that have deleted a key, up to the revision last, and in
-// ascending order.
+// findDeletions returns the newest revisions that have deleted a key, in ascending order. The
+// search ends at the revision last, or at the current revision if last is 0. findDeletions also
+// sets body.IsCompacted and body.IsIncomplete.
 func (r *reader) findDeletions(
 	ctx context.Context, body *versionsPage, key string, last int64,
 ) (revisions []int64, err error) {
@@ -224,9 +229,9 @@ func (r *reader) findDeletions(
 }
 
 // walkVersions adds rows to a page, from newer versions to older ones. It begins with the version
-// that was current at the revision at, 0 for now. deletions has the known revisions that have
-// deleted the key, in ascending order. The walk ends when the page is full, at a compaction, or at
-// a revision at which the key did not exist and no earlier deletion is known.
+// that the key had at the revision at, where 0 means the current revision. deletions has the known
+// revisions that have deleted the key, in ascending order. The walk ends when the page is full, at
+// a compaction, or at a revision at which the key did not exist and no earlier deletion is known.
 func (r *reader) walkVersions(ctx context.Context, body *versionsPage, key string, at int64, deletions []int64) error {
 	valueBytes, deadline := 0, time.Now().Add(listTime)
 	for {
@@ -349,8 +354,8 @@ func (r *reader) offerChanges(ctx context.Context, body *versionsPage, key strin
 		case isEarlierValue && row.Value.checkEditable() == nil && mayWrite() && isCreatable():
 			row.Restore = r.address("edit", "key", key, "revision", formatNumber(row.readAt))
 		case isEarlierValue && mayWrite():
-			// The editor would damage this value, or may not create the key. So "What changed?"
-			// restores the version, because it writes the stored bytes.
+			// The editor cannot write this value, or may not create the key. So the link leads to
+			// the page "What changed?" instead, which restores the stored bytes.
 			row.Restore = r.address("changed", "key", key, "since", formatNumber(row.readAt))
 		}
 	}

@@ -28,6 +28,8 @@ type livePage struct {
 	Ranges []link // the readable keys; nil if the user may read all keys with the prefix
 }
 
+// readLive returns the page that shows the changes below a prefix as they happen. The page has no
+// changes yet: its script gets them from serveEvents.
 func (r *reader) readLive(ctx context.Context) (page, error) {
 	prefix := r.query.Get("prefix")
 	p := r.newKeyPage(prefix, "")
@@ -38,7 +40,8 @@ func (r *reader) readLive(ctx context.Context) (page, error) {
 	}
 
 	p.Command = r.cluster.Command("ctl watch --prefix", t.narrowPrefix(prefix))
-	// A browser does not tell the script why a stream was refused, so the page says it.
+	// serveEvents enforces this limit, but a browser does not tell the script why a stream was
+	// refused. So the limit is also checked here, where the user sees the error.
 	if r.liveViews.streams.Load() >= maxLiveViews {
 		return p, errManyLiveViews
 	}
@@ -106,10 +109,10 @@ type keyRow struct {
 	Value        preview
 }
 
-// serveEvents sends the changes of the keys with a prefix until the browser leaves, as server-sent
-// events. It ends with the session, too. With the parameter filter, it sends only the changes whose
-// rows have this text. With from, it begins at this revision, so a new filter also finds the
-// changes that the page has only counted.
+// serveEvents sends the changes of the keys with a prefix as server-sent events, until the browser
+// leaves or the session ends. With the parameter "filter", it sends only the changes whose rows
+// contain that text. With the parameter "from", it first replays the changes since that revision.
+// The page uses this when the user sets a filter, so that earlier changes are searched too.
 func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *session) {
 	refuse := func(err error) { http.Error(w, explain(err), chooseStatus(err)) }
 	c, _, err := current.connection(s.Connect)
@@ -220,9 +223,11 @@ func (c *liveChanges) collect(ctx context.Context, from int64, watch watchFunc) 
 	c.ended = cmp.Or(c.ended, err, errors.New("the stream has ended"))
 }
 
-// read reads one watch into a backlog, and skips the events for which that has no room. If the
-// earlier changes are compacted or too large, it returns the revision at which the next watch
-// begins. Otherwise it returns 0 and the error of the watch.
+// read opens a watch at the revision from, and puts its events into backlog. It skips and counts
+// the events for which backlog has no room. When the watch ends, read returns 0 and its error.
+//
+// read abandons the watch if from is compacted, or if the events from before the stream began
+// exceed c.replayBytes. It then returns the revision at which the caller must open the next watch.
 func (c *liveChanges) read(
 	ctx context.Context, from int64, watch watchFunc, backlog chan<- *eventBatch,
 ) (next int64, err error) {

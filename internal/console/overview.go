@@ -71,15 +71,17 @@ type backupCard struct {
 	Details      []string
 }
 
+// readOverview returns the overview of the cluster, with charts of the members' samples.
 func (r *reader) readOverview(ctx context.Context) (page, error) {
 	status, err := r.cluster.ReadStatus(ctx, true)
 	if err != nil {
 		return page{Section: firstPage}, err
 	}
 
-	// Members may withhold details from a browser without a user. A trial read then finds out
-	// whether the cluster demands a sign-in. Signing in needs a majority, so without one, the page
-	// shows what members tell all clients.
+	// Members may withhold details from a browser that has no user. A trial read then shows whether
+	// the cluster demands a sign-in, and its error makes servePage show the form for that. Signing
+	// in needs a majority. So if no member serves reads, there is no trial read, and the page shows
+	// the details that members give to all clients.
 	contact := status.Cluster.Contact()
 	canSignIn := contact != nil && contact.Serves
 	if status.Cluster.NeedsUser() && r.cluster.API().Username == "" && canSignIn {

@@ -219,7 +219,8 @@ func (r *reader) newKeyPage(name, command string) page {
 }
 
 // address returns the relative address of a page with parameters, which come in pairs of name and
-// value. It leaves out empty ones.
+// value. It leaves out those with an empty value, and abbreviates a long key (see expandKey). It
+// adds the separator of folders, unless that is the default.
 func (r *reader) address(page string, pairs ...string) string {
 	values := url.Values{}
 	for i := 0; i < len(pairs); i += 2 {
@@ -286,9 +287,9 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 	var entries []entry
 	var next string
 	t, err := r.readTree(ctx, func(t *tree) (err error) {
-		// The previous page has guessed a prefix that all keys of this page have, and passed its
-		// length as "shared". A member of etcd counts all keys up to the end of a requested range,
-		// so the first requests end with this prefix.
+		// A member of etcd counts all keys up to the end of a requested range, so a short range is
+		// faster. The previous page has therefore guessed that all keys of this page begin with the
+		// first "shared" bytes of from. t.split makes the list request those keys first.
 		guessedPrefix := from[:min(r.number("shared"), int64(len(from)))]
 		t.split = withPrefix(guessedPrefix).End
 		entries, next, err = t.listPage(ctx, prefix, from)
@@ -305,7 +306,7 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 		Versions: r.address("versions", "key", prefix), Ranges: r.describeLimits(t), IsContinued: from != "",
 	}
 	r.offerFolderActions(ctx, &body, t, prefix)
-	if next != "" {
+	if next != "" { // a page that has a next one has at least one entry
 		body.Next = r.address("keys", "prefix", prefix, "from", next, "shared",
 			formatNumber(int64(guessShared(prefix, entries[0].Key, next))))
 	}

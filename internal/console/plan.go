@@ -260,9 +260,10 @@ func (r *reader) writePlan(ctx context.Context, w bulkWriter, s selection) (stri
 			r.say(explain(err)), result.Restored+result.Deleted))
 	}
 
-	// The result page offers an undo of all revisions from the first transaction to the last one.
-	// If other clients wrote in between, the undo may take back their changes too. Its preview
-	// notices that if it finds more keys than this write has changed, so it gets that number.
+	// The result page offers to undo all revisions from the first transaction to the last one. If
+	// other clients wrote in between, that undo may take back their changes too. The parameter
+	// "own" is then the number of keys that this write has changed, so that the preview of the undo
+	// notices if it finds more.
 	var ownKeys int64 // stays 0 if all these revisions belong to this write
 	if othersHaveWritten := result.Revision-result.Previous > int64(result.Transactions); othersHaveWritten {
 		ownKeys = int64(result.Restored + result.Deleted)
@@ -280,6 +281,9 @@ type donePage struct {
 	Undo, Show             string // addresses
 }
 
+// readDone returns the page with the result of writePlan, which has put the numbers into the
+// address. If keys were written, "since" and "until" enclose their revisions, and the page offers
+// to undo them.
 func (r *reader) readDone(context.Context) (page, error) {
 	s := r.selectKeys()
 	p := r.newKeyPage(s.Name, "")

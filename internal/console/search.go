@@ -166,8 +166,9 @@ func (s *scan) visitNames(
 	return names, nil
 }
 
-// readValues reads the first few of the listed keys with their values. part has all keys from
-// s.from on that are before end. It adapts s.values, so that responses have about scanBytes.
+// readValues reads the values for the first s.values keys in names, which has at least one key. It
+// reads them as the range from s.from to end, so part has the keys that are in this range now.
+// readValues then adapts s.values, so that responses have about scanBytes.
 func (s *scan) readValues(
 	ctx context.Context, c clientv3.KV, names []*mvccpb.KeyValue,
 ) (part []*mvccpb.KeyValue, end string, err error) {
@@ -207,8 +208,9 @@ type progress struct {
 // may have been added since they were counted.
 func (p progress) Percent() int64 { return min(100*p.Seen/max(p.Total, 1), 99) }
 
-// continueScan runs the scan of a page. It counts the keys if the first page does not reach their
-// end.
+// continueScan runs a scan for one page, from the position that linkNext has put into the page's
+// address. If further pages follow, the progress also has the total number of keys, which the first
+// page counts.
 func (r *reader) continueScan(ctx context.Context, s *scan) (p progress, err error) {
 	prefix := r.query.Get("prefix")
 	s.from, s.shared, p.Total = r.query.Get("from"), int(min(r.number("shared"), math.MaxInt32)), r.number("total")
@@ -217,9 +219,9 @@ func (r *reader) continueScan(ctx context.Context, s *scan) (p progress, err err
 		switch {
 		case err != nil || p.IsDone: // no total is needed
 		case p.Total > 0: // an earlier page has counted the keys
-		case t.isLimited:
+		case t.isLimited: // the keys may be in several ranges
 			p.Total, err = t.count(ctx, prefix)
-		default: // the first window had all keys
+		default: // the first request of the first page has covered the whole prefix, and counted it
 			p.Total = s.counted
 		}
 		return err

@@ -106,8 +106,8 @@ func (ss *sessions) find(key sessionKey, isUsed bool) *session {
 	return found
 }
 
-// add adds a new session and returns it. If there is one with the same key, add returns that
-// instead. After close, the new session has ended.
+// add adds the session s and returns it. If there is one with the same key, add returns that
+// instead. Above maxSessions, add evicts a session. If ss is closed, add ends s and returns it.
 func (ss *sessions) add(s *session) *session {
 	ss.mu.Lock()
 	if ss.isClosed {

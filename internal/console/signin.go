@@ -39,9 +39,10 @@ func (s *Server) admit(w http.ResponseWriter, r *http.Request, name string) *ses
 // that have not signed in get no cookie. They share a session if they have the same address and
 // certificate, because they then have the same rights.
 func (s *Server) admitAtMember(w http.ResponseWriter, r *http.Request, name string) *session {
-	// A browser sends its certificate with requests of other sites too, but not its cookie. Such a
-	// request reads nothing. If the user has followed a link, the response loads the page again,
-	// now from the console's own site.
+	// A browser also sends its certificate with a request that another site has caused. Such a
+	// request must not read from the cluster. "same-site" is foreign too: it means another origin
+	// in the same domain. If the user has followed a link, the response makes the browser load the
+	// page again, now from the console's own origin.
 	if site := r.Header.Get("Sec-Fetch-Site"); site == "cross-site" || site == "same-site" {
 		// Without "./", a browser would take the text before a colon for a scheme.
 		writePage(w, r, http.StatusOK, "opened", page{Title: "Dolmen", Body: "./" + ownAddress(r)})
@@ -166,7 +167,8 @@ func (s *Server) logIn(ctx context.Context, b *host.Browser, name, password stri
 	}
 	ctx, cancel := context.WithTimeout(ctx, pageTimeout)
 	defer cancel()
-	// While authentication is off, etcd's client accepts any password.
+	// While authentication is off, Connect succeeds with any password, so that case is refused
+	// here. An error of AuthStatus does not fail the login.
 	if status, err := c.API().AuthStatus(ctx); err == nil && !status.Enabled {
 		_ = c.Close() // it has no request in flight
 		return nil, errors.New("authentication is off, so all pages are open without a user")

@@ -29,6 +29,8 @@ type exportPage struct {
 	Submit, Cancel  string
 }
 
+// readExport returns the preview of an export, which counts the keys with a prefix. Its form names
+// the revision of this count, so that serveExport sends the same keys.
 func (r *reader) readExport(ctx context.Context) (page, error) {
 	s := selection{Name: r.query.Get("prefix")}
 	p := r.newKeyPage(s.Name, r.commandOf(s, "export"))
@@ -55,8 +57,9 @@ func (r *reader) readExport(ctx context.Context) (page, error) {
 	return p, err
 }
 
-// serveExport sends the file that readExport has described. It has secret values only if the form
-// asks for them.
+// serveExport sends the file that readExport has described. The file has the keys with secret
+// values only if the form asks for them. The response is the file itself, so serveForm gets no
+// address to lead to.
 func (s *Server) serveExport(w http.ResponseWriter, r *http.Request, current *session, name string) {
 	r.Body = http.MaxBytesReader(w, r.Body, maxSmallForm)
 	s.serveForm(w, r, current, name, func(rd *reader, ctx context.Context) (string, error) {
@@ -309,6 +312,8 @@ func (r *reader) importFile(ctx context.Context) (string, error) {
 		return "", err
 	}
 
+	// The steps of the preview were not kept, so find them again at its revision. The empty plan
+	// serves only to refuse an import that is too large.
 	i, found, err := r.planImport(ctx, file, preview, new(plan).count)
 	defer discard(i)
 	if err != nil {

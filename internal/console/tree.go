@@ -103,9 +103,10 @@ func (t *tree) narrowPrefix(prefix string) string {
 	return prefix
 }
 
-// list returns up to most entries for the keys that begin with a prefix, from a key on. After each
-// folder it continues behind the folder's last key, so the size of the folder does not matter. next
-// is where the next page begins, empty after the last one.
+// list returns the entries for the keys that begin with prefix, starting at the key from. The
+// argument most limits their number. Once it has an entry, list also stops if the time of the page
+// is used up. next is where the next page begins, empty after the last one. After a folder, list
+// continues behind the folder's last key, so it need not read all keys of the folder.
 func (t *tree) list(ctx context.Context, prefix, from string, most int) (entries []entry, next string, err error) {
 	for _, keys := range splitRanges(t.below(prefix), t.split) {
 		// from advances past each entry, so it is where the next request or page begins.
@@ -227,9 +228,10 @@ func (t *tree) count(ctx context.Context, prefix string) (n int64, err error) {
 	return n, nil
 }
 
-// readTree calls read with the tree of all keys. If the user may not read the keys that it asks
-// for, readTree calls it again, with a tree that is limited to the allowed ranges. It returns the
-// tree of the last call. It is an error if the user may read no key with the prefix of the page.
+// readTree calls read with the tree of all keys. If read fails with "permission denied" and the
+// user's name is known, readTree calls read again, with a tree that is limited to the ranges that
+// the user may read. It returns the tree of the last call. It fails without a second call if the
+// page has a prefix below which the user may read no key.
 func (r *reader) readTree(ctx context.Context, read func(*tree) error) (*tree, error) {
 	c := r.cluster.API()
 	t := &tree{client: r.keys(), ranges: []keyRange{{}}, separator: r.separator, until: time.Now().Add(listTime)}

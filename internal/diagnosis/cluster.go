@@ -434,8 +434,9 @@ func (c *Cluster) readAlarms() {
 	}
 }
 
-// describe sets the fields that follow from the metrics of all members. newest is the index of the
-// cluster's last committed entry.
+// describe sets the fields of m that follow from its metrics, from the alarms of c, and from the
+// other members' measurements of its clock. newest is the index of the cluster's last committed
+// entry. A number that is computed from an unknown one, NaN, is unknown too.
 func (m *Member) describe(c *Cluster, newest Number, now time.Time) {
 	v := m.Metrics.Value
 	m.Name = cmp.Or(m.Name, m.Metrics.nameOf(m.ID))

@@ -100,8 +100,9 @@ func (c *Cluster) hidesPrefixes() bool {
 	})
 }
 
-// refineFullest names the fullest prefixes that meet a condition. Its advice raises the limits of
-// all of them, and says how to make room in one.
+// refineFullest adds the fullest prefixes that meet a condition to the sentence of p. It replaces
+// the advice by one that says how to make room in one of these prefixes, and how to raise the
+// limits of all. At least one prefix must meet the condition, and each that does must have a limit.
 func (c *Cluster) refineFullest(p *Problem, condition func(PrefixUsage) bool) {
 	selected := c.selectPrefixes(condition)
 	// A prefix whose old revisions alone exceed its limit refuses updates too. The sentence says
@@ -254,8 +255,8 @@ func namePrefix(u PrefixUsage) string {
 }
 
 // stoppingRule returns a rule that refuses the writes by which a prefix has grown: new keys, or
-// updates if it has mostly old revisions. There is none if the prefix must not be limited, or if
-// its limit is as low already.
+// also updates if the prefix has mostly old revisions. found is false if the prefix must not be
+// limited, or if its limit is already at most that of the new rule.
 func (u PrefixUsage) stoppingRule(quota int64) (rule prefix.Rule, found bool) {
 	isOtherKeys := u.Prefix == ""
 	isExempt := u.Limit != nil && *u.Limit == (prefix.Limit{}) // its rule says "unlimited"
@@ -263,8 +264,9 @@ func (u PrefixUsage) stoppingRule(quota int64) (rule prefix.Rule, found bool) {
 		return rule, false
 	}
 
-	// To refuse writes, the limit must be below the old revisions or the current ones, whichever
-	// take more. It is at most a quarter of the quota, well below the warning about high limits.
+	// A limit below the size of the current revisions refuses new keys, and one below that of the
+	// old revisions refuses updates too. So choose a limit below the larger of the two. Keep it
+	// within a quarter of the quota, because "prefix-limit-high" warns from half of it on.
 	largerPart := max(u.OldBytes, u.Bytes-u.OldBytes)
 	most := max(min(largerPart-1, quota/4), 1)
 	lowered := int64(1) << (bits.Len64(uint64(most)) - 1) // rounded down to a power of two

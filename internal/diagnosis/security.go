@@ -261,7 +261,8 @@ type SecurityResult struct {
 // Label returns the name of the member, or else its ID or its address.
 func (m *Member) Label() string { return cmp.Or(m.Name, m.ID, m.Address) }
 
-// CheckSecurity returns the results of all checks. Only a member's own answer can close a check.
+// CheckSecurity runs each check on each member, and returns one result for each check. A check is
+// Open if it is open on any member, Closed if it is closed on all, and otherwise Unknown.
 func (c *Cluster) CheckSecurity() (results []SecurityResult) {
 	for _, check := range SecurityChecks() {
 		r := SecurityResult{

@@ -32,8 +32,9 @@ func separateClusters(answers []Answer) (own, foreign []Answer) {
 	})
 	own, foreign = clusters[0], slices.Concat(clusters[1:]...)
 
-	// Keep the silent addresses that the operator has named, or that the chosen cluster lists. The
-	// remaining ones are from the lists of other clusters, and are dropped.
+	// The silent answers have no member ID, so they belong to no cluster yet. Add one to own if the
+	// operator has named its address, or if the chosen cluster lists that address. The remaining
+	// addresses are from the lists of other clusters, and are dropped.
 	list := firstList(own)
 	for _, a := range silent {
 		isListed := slices.ContainsFunc(list, func(l *pb.Member) bool {

@@ -64,6 +64,7 @@ func settingRules() (rules []settingRule) {
 		essence: presenceOf, protects: true,
 		manual: "give it the client-transport-security.allowed-cn of the others' configuration files",
 	}, "client-cert-allowed-cn")
+	// These settings have no essence, so members may differ in them.
 	add(settingRule{},
 		"client-cert-file", "client-key-file", "peer-client-cert-file", "peer-client-key-file", "cipher-suites",
 		"tls-max-version", "cors", "host-whitelist", "auth-token-ttl", "bcrypt-cost", "audit-log", "audit-policy",
@@ -160,9 +161,10 @@ func (s Setting) Line() string {
 	return s.Variable + "=" + value
 }
 
-// prevailing returns the value of a setting that the members should have: that of most members.
-// If two values are equally frequent, it prefers one that is not the default, and then the first.
-// known is false if no member has told its value.
+// prevailing returns the value of a setting that the members should have. That is the value of most
+// members, except that a protection prevails even if most members lack it. Of equally frequent
+// values, it prefers one that is not the default, and then the first. known is false if no member
+// has told its value.
 func (rule settingRule) prevailing(members []*Member) (value string, known bool) {
 	essence := rule.essence
 	if essence == nil { // members need not agree on this setting, so whole values get the votes

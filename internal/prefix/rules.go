@@ -168,8 +168,9 @@ func Add(list []Rule, rule Rule) []Rule {
 			continue
 		}
 
-		// Look up the pattern as if it were a key. If an old rule has matched all of it, the new
-		// rule would now hide that rule. So the pattern gets its own rule with the old limit.
+		// Look up the pattern in the old rules, as if it were a key. If an old rule matches its
+		// whole length, that prefix has had its own limit, which the new rule would hide. So the
+		// pattern gets a rule with the old limit.
 		key := []byte(Unescape(pattern))
 		if at, length := before.Match(key); at != NoRule && length == len(key) {
 			result = append(result, Rule{Pattern: pattern, Limit: before.list[at].Limit})

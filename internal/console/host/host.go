@@ -154,8 +154,9 @@ func (b *Browser) RoundTrip(r *http.Request) (*http.Response, error) {
 // askOwnMember calls the member's handler as if the browser had requested the path.
 func (b *Browser) askOwnMember(r *http.Request, path string) (_ *http.Response, err error) {
 	defer rpc.CatchPanic(&err) // the caller may be a goroutine of its own, whose panic would end the member
-	// The values of r's context belong to the browser's request for a page. The handler must not
-	// take a token or a peer from them.
+	// The values of r's context belong to the browser's request for a page, and the handler must
+	// not take a token or a peer from them. So the handler gets a new context without values, which
+	// is canceled together with r's.
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	defer context.AfterFunc(r.Context(), cancel)()

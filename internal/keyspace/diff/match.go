@@ -60,9 +60,10 @@ func (m *matcher) findHunks(a, b []string) []hunk {
 	return []hunk{{start, len(a), start, len(b)}}
 }
 
-// search is the greedy algorithm of Myers (An O(ND) Difference Algorithm and Its Variations, 1986).
-// rounds[d][n] is how many items of a can be consumed with d edits, of which n are removals. search
-// returns nil if it reaches a bound.
+// search finds the fewest edits that turn a into b, with the greedy algorithm of Myers (An O(ND)
+// Difference Algorithm and Its Variations, 1986). An edit removes an item of a or adds one of b.
+// rounds[d][n] is the furthest position in a that a path reaches with d edits, of which n are
+// removals. search returns nil if it needs more than maxEdits edits, or has used up m.steps.
 func (m *matcher) search(a, b []string) (rounds [][]int) {
 	for d := 0; d <= maxEdits; d++ {
 		round := make([]int, d+1)

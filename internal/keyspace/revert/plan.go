@@ -47,8 +47,9 @@ const (
 	TooLarge       = "it is larger than the cluster accepts (--max-request-bytes)"
 )
 
-// Add applies the rules for leases to a step, keeps it for Write, and calls fn with it. It drops a
-// step that these rules leave without an effect. Each key may have only one step.
+// Add applies the rules for leases to a step, and calls fn with it. Unless the step is skipped, Add
+// also keeps it for Write. If the rules leave the step without an effect, Add drops it and does not
+// call fn. Each key may have only one step.
 func (p *Plan) Add(ctx context.Context, s Step, fn func(Step) error) error {
 	hasLease := s.Before.GetLease() != 0 || s.After.GetLease() != 0
 	if s.Skipped == "" && hasLease {
@@ -151,9 +152,10 @@ const (
 	maxStepBytes = 1 << 20
 )
 
-// Write changes the keys of the steps, and calls onSkip for each key that it has to leave
-// alone after all. Many keys take several transactions, so clients may see some of the changes
-// before the others. After an error the result counts what was written.
+// Write changes the keys of the steps, and calls onSkip for each key that it has to leave alone
+// after all. Many keys take several transactions, so clients may see some of the changes before the
+// others. The steps are written in their order, unless a prefix reaches its limit on keys: then the
+// remaining deletions come first. After an error the result counts what was written.
 func (p *Plan) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
 	w := stepWriter{
 		client:       p.Client,
@@ -167,8 +169,9 @@ func (p *Plan) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
 		return w.result, err
 	}
 
-	// The writer has handled the steps in their order, and counted each one. So handled is the
-	// position of the first remaining step. The steps that Add has skipped have no position.
+	// w has written or skipped the first steps of p.kept, so their number is the position of the
+	// first remaining step. w.result.Skipped also includes the steps that Add has skipped, which
+	// are not in p.kept.
 	handled := w.result.Restored + w.result.Deleted + w.result.Skipped - p.skipped
 
 	// A prefix has reached its limit on keys. A member does not count the deletions of a

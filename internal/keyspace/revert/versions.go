@@ -179,8 +179,9 @@ func (c *Client) readDeletions(
 	return r.read(ctx)
 }
 
-// read reads all events. If a stream fails after it has brought some events, another stream
-// continues.
+// read calls r.fn for the events up to the revision r.until. If a stream fails after it has brought
+// new events, another stream continues. If the events are compacted, read returns the revision of
+// the compaction, or errCompactedMeanwhile if r.fn has already got some of them.
 func (r *eventReader) read(ctx context.Context) (compacted int64, err error) {
 	for {
 		next, done := r.next, r.done

@@ -31,7 +31,8 @@ type scanner struct {
 	line int
 }
 
-// newScanner skips a byte order mark, and refuses files that are clearly no UTF-8.
+// newScanner returns a scanner for a file, and skips a byte order mark of UTF-8. It returns a
+// FileError if the first bytes show that the file is compressed with gzip or is in UTF-16.
 func newScanner(file io.Reader) (*scanner, error) {
 	s := &scanner{in: bufio.NewReaderSize(file, 64<<10), line: 1}
 	start, err := s.in.Peek(3)

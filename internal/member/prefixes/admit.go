@@ -106,8 +106,9 @@ func (t *table) appendTxn(puts []limitedPut, r *pb.TxnRequest) []limitedPut {
 	return puts
 }
 
-// judge checks the puts of a request against the limits of their prefixes. It checks the rates
-// last, so that a request that is too large does not count for them.
+// judge checks the puts of a request against the limits of their prefixes, and returns nil if they
+// pass. It sorts puts. It checks the rates last, so that a request that is refused for its size
+// uses up no rate.
 func (t *Tracker) judge(tab *table, puts []limitedPut) *Refusal {
 	if len(puts) > 1 {
 		// Sort by prefix and then by key. Of several puts of one key, the largest comes first,
@@ -125,7 +126,8 @@ func (t *Tracker) judge(tab *table, puts []limitedPut) *Refusal {
 		from = to
 	}
 
-	// The request takes one token from each of its prefixes that has data and a rate.
+	// The request takes one token from each of its prefixes that has a limit on the rate. The
+	// tokens are kept in the group, so a prefix that has no group yet is not limited.
 	for from := 0; from < len(puts); from = prefixEnd(puts, from) {
 		if g := puts[from].group; g != nil && g.limit.Rate > 0 && !g.takeToken(t.uptime()) {
 			returnTokens(puts[:from])

@@ -203,8 +203,9 @@ func (g *group) takesKeysOf(name []byte) bool {
 	return g.closed.Load() || len(name) > g.childPool.maxName
 }
 
-// childOf returns the child of a group, and adds it if necessary. If there is no room for it,
-// childOf returns the parent.
+// childOf returns the child of parent with a name, and adds it if necessary. It returns parent
+// instead if the name is too long, if parent is closed, or if there is no room for the child. In
+// the last case it closes parent, which then counts the keys of all further children itself.
 func (t *table) childOf(parent *group, name []byte) *group {
 	if g := t.find(name); g != nil {
 		return g
