@@ -191,8 +191,9 @@ func (l *Logger) openOutputs(o LogOptions) (zapcore.WriteSyncer, error) {
 	return zapcore.NewMultiWriteSyncer(sinks...), nil
 }
 
-// openFile opens a log file for appending. If a file with rotation cannot be opened, openFile only
-// writes a warning to stderr. It creates a missing file, and adds the file to l.files.
+// openFile opens or creates a log file for appending, and adds it to l.files. Without rotation, it
+// returns an error if the file cannot be opened. With rotation, it writes a warning to stderr
+// instead.
 func (l *Logger) openFile(path string, rotation *Rotation, stderr io.Writer) (zapcore.WriteSyncer, error) {
 	if rotation != nil {
 		file := &lumberjack.Logger{

@@ -58,9 +58,10 @@ func newAppender(lg *zap.Logger, dir string, metadata []byte, last uint64, opts 
 	}
 }
 
-// resume continues an existing log with the contents c. newest is its newest segment, which is
-// already locked. checkpoint is the index from which a restart reads the log. resume also locks all
-// other segments that a restart needs. It makes the log's end durable, see rewriteUnsynced.
+// resume continues an existing log with the contents c. newest is the log's newest segment, which
+// the caller has locked. checkpoint is the index of the checkpoint at which a restart begins.
+// resume locks the other segments that a restart needs, and makes the log's end durable, see
+// rewriteUnsynced.
 func (a *appender) resume(newest files.File, c *logContents, checkpoint uint64) error {
 	a.state = c.state
 
@@ -208,12 +209,14 @@ func (a *appender) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) err
 	return nil // only the commit index has changed
 }
 
-// writeCheckpoint writes and syncs a snapshot record for an entry that the log has. Before it,
-// writeCheckpoint writes the hard state hs if the log does not have its commit index yet.
+// writeCheckpoint writes and syncs the snapshot record s for an entry that the log has. If the log
+// does not have the commit index of hs yet, hs is written first. The record usually goes into the
+// current segment, but in a rare case it begins a new one, see replacedAbove.
 func (a *appender) writeCheckpoint(hs *raftpb.HardState, s *walpb.Snapshot) error {
 	if a.replacedAbove(s.GetIndex()) {
-		// Etcd would read replaced entries from the current segments. installSnapshot writes the
-		// record to a new segment, where etcd then begins to read.
+		// With the record in the current segment, etcd would take replaced entries for valid ones.
+		// So write it to a new segment, where etcd then begins to read. installSnapshot does that.
+		// It loses no valid entry after the checkpoint, because the log ends there.
 		return a.installSnapshot(hs, s)
 	}
 	if err := walpb.ValidateSnapshotForWrite(s); err != nil {
@@ -232,13 +235,13 @@ func (a *appender) writeCheckpoint(hs *raftpb.HardState, s *walpb.Snapshot) erro
 	return a.sync()
 }
 
-// replacedAbove reports whether etcd would read entries from the log that were replaced, if it
-// started at a snapshot record for this index.
+// replacedAbove reports whether etcd would take replaced entries for valid ones, if it started at a
+// snapshot record for index. index must not be above the last entry.
 //
 // Etcd begins to read at the newest segment whose name has no higher index (searchIndex in
-// storage/wal/util.go, v3.7.3). It ignores entries up to the snapshot's index, even if they have
-// replaced later ones. If the log has no entry after this index, the replaced entries would come
-// back.
+// storage/wal/util.go, v3.7.3), and ignores all entries up to index. For example, a log has the
+// entries 1 to 10, and then a new entry 8, which replaces 8 to 10. With index 8, etcd ignores the
+// new entry, and so keeps the old entries 9 and 10.
 func (a *appender) replacedAbove(index uint64) bool {
 	if index < a.last {
 		// Etcd reads the entry after index, which replaces all entries from its index on.

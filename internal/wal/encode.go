@@ -207,9 +207,9 @@ var zeros [zeroBytes]byte
 // XFS change their metadata. Each sync then waits for the file system's journal, and for changes of
 // other files in it. With zeros written ahead, only one sync for each MiB waits for the journal.
 //
-// File systems that never write in place gain nothing from this. Neither does an append that is
-// larger than the zeros. So no zeros follow such an append. from is the offset at which the append
-// began.
+// from is the offset at which the last append began. No zeros follow an append of zeroBytes or
+// more, because appends of that size gain nothing from them. On file systems that never write in
+// place, the zeros are written but have no benefit.
 func (p *pageWriter) writeZerosAhead(from int64) error {
 	hasZerosLeft := p.offset <= p.zeroed
 	isLargeAppend := p.offset-from >= zeroBytes
@@ -217,8 +217,8 @@ func (p *pageWriter) writeZerosAhead(from int64) error {
 		return nil
 	}
 
-	// The zeros begin at the next page boundary, and end within the allocated file. A small segment
-	// gets no more zeros than it has data.
+	// The zeros begin at the next page boundary, and end within the allocated file. Their number is
+	// also limited to at, so that a segment with few records gets few zeros.
 	at := (p.offset + pageBytes - 1) / pageBytes * pageBytes
 	n := min(zeroBytes, at, p.size-at)
 	if n <= 0 { // the records have reached the end of the allocated file

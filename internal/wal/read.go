@@ -77,7 +77,8 @@ func readLog(dir string, applied uint64, opts Options) (*logContents, error) {
 	return readSegments(dir, all, applied, opts)
 }
 
-// readSegments reads some segments of a log, which must be consecutive.
+// readSegments reads the given segments of a log, which must be consecutive. applied is the applied
+// index of the engine: the result omits the entries up to a checkpoint that the engine has reached.
 func readSegments(dir string, all []segment, applied uint64, opts Options) (*logContents, error) {
 	c := &logContents{walker: newWalker(dir, all, opts), log: &LogicalLog{applied: applied}}
 	var state []byte // the newest hard state, decoded only after the walk
@@ -147,6 +148,7 @@ func (c *logContents) addRecord(at recordPos, rec record) error {
 // The engine needs only the entries after this checkpoint. It returns ErrNoCheckpoint if the log
 // has deleted entries that the engine still needs.
 func (c *logContents) chooseCheckpoint(applied uint64) (Checkpoint, error) {
+	// c.log.checkpoints has all snapshot records. Checkpoints, below, returns the usable ones.
 	if len(c.log.checkpoints) == 0 {
 		return Checkpoint{}, fmt.Errorf("%w: it has no checkpoint, with which every log begins", ErrCorrupt)
 	}
@@ -178,8 +180,9 @@ func (c *logContents) checkReached(applied, reached uint64) error {
 			"to start without these writes replace the content of member/PROGRESS by {}", ErrCorrupt, last, reached)
 }
 
-// entriesAfter reads the entries after an index from the segments, with their data. It opens one
-// segment at a time.
+// entriesAfter reads the entries after an index from the segments, with their data. index must be
+// that of a checkpoint from chooseCheckpoint, so that c.log has the positions of all later entries.
+// entriesAfter opens one segment at a time.
 func (c *logContents) entriesAfter(index uint64) (ents []*raftpb.Entry, err error) {
 	log := c.log
 	if index >= log.last {
@@ -371,7 +374,8 @@ func (l *LogicalLog) Term(index uint64) (uint64, bool) {
 // addEntry adds an entry, which replaces all earlier entries from its index on. It returns an error
 // if the log lacks entries before this one.
 func (l *LogicalLog) addEntry(index uint64, e entryPos) error {
-	// If the previous record was an uncommitted snapshot, this entry decides about it.
+	// If the previous record was an uncommitted snapshot, this entry shows whether the snapshot was
+	// installed.
 	if p := l.pendingInstall; p != nil {
 		l.pendingInstall = nil
 		if index == p.Index+1 && e.term >= p.Term { // the entry follows the snapshot, so the snapshot was installed
@@ -383,9 +387,9 @@ func (l *LogicalLog) addEntry(index uint64, e entryPos) error {
 		return errors.New("there is no entry 0")
 	}
 
-	// The log begins anew with this entry if it is the first record, or if it replaces all entries.
-	// It also does if this is the first entry that is read, and does not follow the checkpoint
-	// before it. That is no damage, because older segments may be deleted.
+	// The log begins anew with this entry in the three cases below. A detached first entry comes
+	// after a snapshot record, but its index does not follow that of the snapshot. This is no
+	// damage, because older segments may have been deleted.
 	isFirstRecord := l.first == 0
 	replacesAll := index < l.first
 	isDetachedFirstEntry := !l.begun && index != l.last+1

@@ -316,16 +316,18 @@ func (l *Log) Append(hs *raftpb.HardState, ents []*raftpb.Entry) error {
 // the log or in an installed snapshot. Any goroutine may call it.
 func (l *Log) Committed() uint64 { return l.committed.Load() }
 
-// appendBeforeChanges splits an append at its membership changes. For each change it writes the
-// entries in front of the change, with a hard state that has the commit index up to there. It
-// returns the entries from the last change on, which the caller writes. Raft proposes a change only
-// after it has applied the previous one. So wherever a crash cuts off the log, at most one change
-// is above the log's commit index.
+// appendBeforeChanges splits an append at its membership changes. In front of a change, it writes
+// the entries so far and a hard state with the commit index up to there. It returns the entries
+// that it has not written, and the caller appends them.
 //
-// A member with two such changes in its log would start with a configuration that is two changes
-// old, and raft refuses to campaign only if a change is committed and not applied (raft.go of
-// v3.7.0: hasUnappliedConfChanges). Majorities of configurations that are two changes apart need
-// not overlap, so two leaders could acknowledge writes.
+// The purpose is that at most one change is above the log's commit index, wherever a crash cuts off
+// the log. Raft proposes a change only after it has applied the previous one, so the hard state in
+// front of a change commits the previous change.
+//
+// With two changes above the commit index, a member would restart with a configuration that is two
+// changes old. It could campaign with it, because raft refuses that only if a change is committed
+// and not applied (raft.go of v3.7.0: hasUnappliedConfChanges). Majorities of configurations that
+// are two changes apart need not overlap, so two leaders could acknowledge writes.
 //
 // The first write of a new cluster is not split. It has a membership change for each initial
 // member, and its hard state comes last. If a crash cuts it off, the log has no hard state, and the

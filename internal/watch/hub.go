@@ -476,9 +476,9 @@ type eventBatch struct {
 	bytes  int
 }
 
-// selectEvents returns the events of a group that pass a filter. matched has their indexes in the
-// group. If there is no filter and the events are adjacent in the group, the result shares the
-// group's memory.
+// selectEvents returns those of the matched events that pass a filter. matched has indexes into
+// g.events, in ascending order, and is not empty. If there is no filter and the matched events are
+// adjacent, the result shares the memory of g.events.
 func selectEvents(g *revisionEvents, matched []int32, f filter) eventBatch {
 	if f == 0 { // no filter
 		if len(matched) == len(g.events) {

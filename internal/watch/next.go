@@ -327,8 +327,8 @@ func (s *Stream) collectResponse(c *collector, from, current int64) (r Response,
 	to := min(current, from+scanFactor*int64(s.hub.opts.BatchRevisions)-1)
 	err = s.collectEvents(c, from, to)
 	if errors.Is(err, ErrCompacted) {
-		// A compaction may have removed the events after catchUp checked for one. If the history
-		// reports no such compaction, the data is damaged, and the error is returned below.
+		// A compaction may have run since the check in catchUp, and removed the events. If the
+		// history reports no such compaction, the data is damaged, and the error is returned below.
 		if _, compactedRev := s.hub.history.Revisions(); from < compactedRev {
 			return s.endCompacted(c.w, compactedRev)
 		}
@@ -415,8 +415,8 @@ func (s *Stream) advanceLaggard(w *watcher, next, current int64, sent bool) bool
 
 	s.mu.laggards = s.mu.laggards[1:] // w is the first laggard
 
-	// The watcher has caught up only if it has all revisions up to current, and all that the hub
-	// has dispatched or is reading for its live watchers. The hub would not deliver these to it.
+	// The hub gives a live watcher no revision that it has already dispatched or is reading from
+	// the history. So the watcher must catch up beyond these revisions, and beyond current.
 	isBehind := next <= max(s.hub.mu.dispatched, s.hub.mu.reading, current)
 	if isBehind {
 		s.mu.laggards = append(s.mu.laggards, w)
@@ -474,10 +474,10 @@ func (s *Stream) RequestProgress(ctx context.Context) error {
 	return nil
 }
 
-// answerProgress answers a progress request, or drops it if RequestProgress allows no response.
-// target was the current revision at the time of the request. If the hub has not dispatched all
-// events up to target, answerProgress returns false, and the hub calls it again later. Hub.mu is
-// held.
+// answerProgress answers a progress request, or drops it in the cases that RequestProgress lists.
+// It returns true for both. target was the current revision at the time of the request. If the
+// answer must wait until the hub has dispatched more revisions, answerProgress returns false, and
+// the hub calls it again later. Hub.mu is held.
 func (s *Stream) answerProgress(target, dispatched int64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()

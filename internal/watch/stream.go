@@ -238,9 +238,10 @@ func (s *Stream) ResizeReservation(bytes int) {
 }
 
 // Create adds a watch, or refuses it with a response that has the reason. The response to Create
-// precedes the events of the watch, and responses are in the order of the requests. The caller must
-// check the user's permissions for the range before. If StartRevision is negative, it must call
-// Create without this check, because etcd refuses such a request first.
+// precedes the events of the watch, and responses are in the order of the requests.
+//
+// The caller must first check the user's permissions for the range, unless StartRevision is
+// negative. Like etcd, Create refuses such a request as compacted, whatever the permissions are.
 //
 // Errors: ErrClosed, or the context's error.
 func (s *Stream) Create(ctx context.Context, req CreateRequest) error {
@@ -524,9 +525,9 @@ func (s *Stream) queueEvents(w *watcher, rev int64, b *eventBatch) bool {
 	s.hub.stats.pending.Add(int64(len(b.events)))
 	s.appendResponse(queuedResponse{Response: w.newResponse(rev, b.events), bytes: b.bytes})
 
-	// Next must send the response if it sleeps, or if it pauses although the queue is half full.
-	// The hub wakes the streams of this list, or sends for them, after it has queued the whole
-	// revision. Clearing the two flags keeps the stream from being listed twice.
+	// The response would wait in the queue if Next sleeps, or if Next pauses and the pause must
+	// end. So list the stream for Hub.dispatch, which wakes Next or sends in its place once all
+	// events are queued. Clearing the two flags keeps the stream from being listed twice.
 	if s.mu.waiting || s.mustEndPause() {
 		s.mu.waiting, s.mu.isPausing = false, false
 		s.hub.sleepingStreams = append(s.hub.sleepingStreams, s)
@@ -535,8 +536,8 @@ func (s *Stream) queueEvents(w *watcher, rev int64, b *eventBatch) bool {
 }
 
 // startCatchUp makes a watcher read its events from the history, from the revision next on, until
-// it has caught up with the hub. The locks of the hub and of the stream are held. The watcher must
-// not be in the index, or the caller must remove it.
+// it has caught up with the hub. If the watcher is in the hub's index, the caller must remove it
+// from there. The locks of the hub and of the stream are held.
 func (s *Stream) startCatchUp(w *watcher, next int64) {
 	w.state = lagging
 	w.nextRevision = next

@@ -69,9 +69,9 @@ func (s *Store) Compact(main int64) error {
 	s.compacted = main
 	s.batch.Put(scheduledKey, Revision{Main: main}.EngineKey(false))
 
-	// BeginRemoval fixes the revision of the next removal at main; it does nothing while a removal
-	// is in progress. Without this call, a later compaction could be accepted before the removal
-	// begins. Both would then share one removal, and the compaction at main would get no checksum.
+	// Begin the removal for main at once, so that a later compaction cannot be accepted first. The
+	// two compactions would then share one removal, and the one at main would get no checksum. The
+	// call does nothing while another removal is in progress.
 	s.BeginRemoval()
 	return nil
 }

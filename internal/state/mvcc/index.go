@@ -44,10 +44,11 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 var ErrCompacting = errors.New("mvcc: a compaction is under way")
 
 // WriteIndex writes the key index to w, as a file that makes the next start faster, see
-// LoadOptions.IndexFile. The caller must flush the engine before it uses the file: after a crash,
-// the engine might otherwise lack revisions that the index has. WriteIndex returns ErrCompacting if
-// the view's last compaction is not complete. While it runs, no compaction removes the data that it
-// reads, see Store.RemovalDue.
+// LoadOptions.IndexFile. It returns ErrCompacting if the view's last compaction is not complete.
+//
+// The caller must flush the engine before it puts the file where a start finds it. After a crash,
+// the engine might otherwise lack revisions that the file has. A later compaction does not disturb
+// WriteIndex, because its removal waits while the view is in use, see Store.RemovalDue.
 func (v *View) WriteIndex(w io.Writer) (err error) {
 	if v.finished != v.compacted {
 		return ErrCompacting
@@ -314,8 +315,14 @@ func (l *loader) tryLoadIndexFile(s *Store) (*part, error) {
 	return whole, nil
 }
 
-// checkIndexFits returns an error unless the index file fits the engine, by the rules that
-// loadIndexFile describes. It reads no block of the file.
+// checkIndexFits returns an error unless the index file x fits the engine. The file fits if all of
+// these hold, in the order of the checks:
+//
+//   - The engine has no compaction in progress.
+//   - The file is not compacted further than the engine.
+//   - The engine is not compacted beyond the revision of the file.
+//   - The file has none of the revisions that LoadOptions.BeforeRevision leaves out.
+//   - The file and the engine have the same history up to the revision of the file.
 func (l *loader) checkIndexFits(x *indexFile, s *Store) error {
 	if s.compacted != s.finished {
 		return fmt.Errorf("of no use before the compaction at %d is complete", s.compacted)
@@ -485,15 +492,16 @@ func (p *part) addIndexed(d *decoder, slab *slab, finished int64) {
 	p.addCompactedItem(it, finished)
 }
 
-// makeNewest returns the newest version of a key, without its value.
+// makeNewest allocates a version in the form that the newest version of a key has while its value
+// is not in memory. size is the length of the version's bytes in the engine.
 func (s *slab) makeNewest(key []byte, rev Revision, size int64, tombstone bool, about summary) *version {
 	v := s.allocVersion()
 	v.main, v.sub = rev.Main, uint32(rev.Sub)
 	v.state.Store(uint32(size))
 
-	// The data of a tombstone is its encoded key. Another version gets the cold form: its key and
-	// summary. A version of size 0 gets no data: a restore has written it only to raise the current
-	// revision, see version.summaryOf.
+	// The data of a tombstone is its encoded key. The data of a put is the cold form, which has the
+	// key and the summary. A version of size 0 gets no data: a restore has written it only to raise
+	// the current revision, see version.summaryOf.
 	var data []byte
 	switch {
 	case tombstone:

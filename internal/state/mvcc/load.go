@@ -79,8 +79,8 @@ func (o *LoadOptions) run(tasks []func()) {
 	}
 }
 
-// Load builds a store from the revisions in the engine. It keeps none of their values in memory. If
-// a compaction had been accepted but was not complete, RemoveCompacted continues it.
+// Load builds a store from the revisions in the engine. It copies none of their values into memory.
+// If a compaction was accepted but is not complete, later calls of RemoveCompacted continue it.
 func Load(eng engine.Engine, o LoadOptions) (_ *Store, err error) {
 	sn, err := eng.Snapshot()
 	if err != nil {
@@ -299,7 +299,8 @@ func (p *part) flattenTree() {
 	p.tree = nil
 }
 
-// add adds a revision, which must be newer than all earlier ones.
+// add checks a stored revision and adds it to the part, as the newest version of its key. key and
+// value are the revision's record in the engine. Revisions must be added oldest first.
 func (p *part) add(key, value []byte) error {
 	rev, tombstone, err := ParseEngineKey(key)
 	if err != nil {

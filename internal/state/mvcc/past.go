@@ -167,12 +167,13 @@ func (p *past) newest(n int) *past {
 	return (*past)(nil).append(p.bytes()[from:end])
 }
 
-// addPast appends a version to the past of the item, and replaces the bytes of the version by a
-// summary. The engine must have them. Only the owner of the item may call addPast.
+// addPast appends a record for v to the past of the item. It then frees the value of v: it replaces
+// v.data by the summary form, so the engine must already have the value. Only the owner of the item
+// may call addPast.
 //
-// The summary is a small allocation of its own, because the version may share a slab with versions
-// that remain in use for long. A pointer into the past would then retain this past after a larger
-// one has replaced it.
+// The new record contains the summary form too, but v.data gets a separate copy. v may stay in
+// memory for long, because it can share a slab with versions in use. If v pointed into the past, it
+// would retain that allocation even after a larger past has replaced it.
 func (it *item) addPast(v *version, values *valueCache) {
 	var room [maxRecord]byte
 	s := v.summary()

@@ -98,9 +98,9 @@ func (it *item) newestVersion() *version { return it.head.Load() }
 // previousVersion returns the version that the current turn has replaced, nil if there is none.
 func (it *item) previousVersion() *version { return it.head.Load().prev.Load() }
 
-// prefetchVersions loads one version of each item into the processor's cache; which selects the
-// version. It reads the first byte of the version's data, and of a resident value also the last.
-// Items may be nil. The result only keeps the compiler from removing the reads.
+// prefetchVersions loads the version which(it) of each item into the processor's cache. It reads
+// the first byte of the version's data, and of a resident value also the last. Items may be nil.
+// The result has no meaning: it keeps the compiler from removing the reads.
 //
 //go:noinline
 func prefetchVersions(items []*item, which func(*item) *version) (sum byte) {

@@ -158,6 +158,7 @@ func (r *retainedRoots) addRoot(main int64, root *node, gen uint64) {
 	r.states = append(r.states, rootState{gen: gen})
 
 	if replacesPrevious {
+		// The new root takes the place of the previous one, so remove the previous one.
 		if previous == 0 { // mergeRoot cannot remove the first root
 			r.dropOldest(1)
 		} else {
