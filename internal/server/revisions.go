@@ -99,9 +99,8 @@ func (r *revisionHistory) run(ctx context.Context) error {
 	save := time.NewTicker(writersInterval)
 	defer save.Stop()
 
-	// Take the first sample at once, because the times of writes before it are unknown. With an
-	// idle time of 0, sample does not skip it as a repetition. The sample needs a leader, but so
-	// do the first writes.
+	// Take the first sample at once, because the times of earlier writes cannot be looked up. The
+	// argument 0 makes sample record the revision even if it equals that of the last sample.
 	r.sample(ctx, 0)
 	for {
 		select {

@@ -167,7 +167,8 @@ func (s *sharedSettings) recipients() (others []writer.Recipients, asked bool) {
 	for _, other := range s.member.otherMembers() {
 		report, wasAsked := told[other.ID]
 
-		// Only tests have no network. They never ask the other members, so these count as silent.
+		// The result is incomplete until compare has asked this other member. The exception is a
+		// test without a network: compare never runs there, and the other members count as silent.
 		if !wasAsked && s.member.peering.network != nil {
 			return nil, false
 		}

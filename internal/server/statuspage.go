@@ -15,9 +15,10 @@ import (
 // statusPage returns the parts of the status page that the sender of a request may see. run is a
 // random text that identifies this start of the member.
 //
-// Any sender gets the IDs and the flags for problems. A user also gets the members, the head of the
-// audit log, and on request the samples for the console's charts. An administrator also gets the
-// settings, the top requests and the security facts.
+// Any sender gets the IDs and the flags for problems. A user also gets the members and the head of
+// the audit log. If the query asks for the samples of the console's charts, a user gets them too,
+// with the name of the cluster. An administrator also gets the settings, the top requests, the
+// security facts and the summary of the key prefixes.
 func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run string) *diagnosis.StatusPage {
 	standing := services.StandingOf(httpapi.WithPeer(r), r)
 	page := &diagnosis.StatusPage{
@@ -46,7 +47,7 @@ func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run str
 
 	if standing >= etcdapi.User && r.URL.Query().Has(diagnosis.SamplesParameter) {
 		page.Samples = m.metrics.Sampler.Samples()
-		// A token that the operator has chosen serves as the name of the cluster.
+		// --initial-cluster-token serves as the name of the cluster, unless it is the default.
 		if m.cfg.InitialClusterToken != config.Default().InitialClusterToken {
 			page.Name = m.cfg.InitialClusterToken
 		}

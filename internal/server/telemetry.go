@@ -119,7 +119,8 @@ func (m *Member) logStart(applied state.Applied) {
 		zap.Uint64("applied-index", applied.Index),
 	)
 
-	// etcd may defragment at its start if this threshold is set. The threshold is in MiB.
+	// With this threshold, which is in MiB, the operator asks for a defragmentation at the start.
+	// Dolmen needs none, and logs that it skips this step.
 	if threshold := cfg.Backend.DefragThreshold; threshold > 0 {
 		size, inUse := m.storage.databaseSizes()
 		m.lg.Info("Skipping defragmentation", zap.String("reason", "the engine frees space by itself"),

@@ -187,9 +187,10 @@ func (b *Backup) openSnapshot(
 	return &DatabaseFile{ReadCloser: data, Size: f.size, Version: version}, nil
 }
 
-// databaseFile returns etcd's database file for a view. The file is generated while it is read. If
-// the engine is in memory, databaseFile writes the file to disk first instead. Otherwise the engine
-// would keep removed data in memory for as long as a slow client reads.
+// databaseFile returns etcd's database file for a view. With an engine on disk, the file is
+// generated while it is read. With an engine in memory, databaseFile writes the whole file to disk
+// first, so that the view can be closed. An open view would keep removed data in memory for as long
+// as a slow client reads.
 func (b *Backup) databaseFile(ctx context.Context, view engine.Snapshot) (*snapshotFile, error) {
 	if b.InMemory {
 		if err := b.checkRoomForCopy(); err != nil {

@@ -129,8 +129,8 @@ func (s *State) applyEntry(t *ApplyResult, e *Entry, req *pb.InternalRaftRequest
 		}
 	}
 
-	// The quota is checked before the write. ExceedsQuota adds the estimated cost to the size, so
-	// afterwards the write would count twice.
+	// Compare with the quota before the request is applied. ExceedsQuota adds the estimated cost to
+	// the size of the store, and after applyRequest that size would already include the write.
 	overQuota := s.cfg.Quota != nil && ExceedsQuota(s.quotaBytes(), EstimateCost(req), s.cfg.Quota())
 	res, err := s.applyRequest(req)
 	if err != nil {
@@ -236,8 +236,8 @@ func (s *State) applyRequest(req *pb.InternalRaftRequest) (request.Result, error
 }
 
 // applyCluster executes requests about the cluster's version, the attributes of members, downgrades
-// and the seal. It is called for requests of no other kind, so any other request is unknown to this
-// version, and the member must stop.
+// and the seal. applyRequest calls it last, after it has ruled out all other known kinds of
+// requests. So if applyCluster does not know the request either, the member must stop.
 func (s *State) applyCluster(req *pb.InternalRaftRequest) (request.Result, error) {
 	res := request.Result{Revision: s.store.CurrentRevision()}
 	switch {
@@ -331,7 +331,8 @@ func (s *State) applyAlarm(req *pb.AlarmRequest) (request.Result, error) {
 	case pb.AlarmRequest_GET:
 		res.Alarms = s.alarms.CurrentView().ByType(kind)
 	case pb.AlarmRequest_ACTIVATE:
-		// None is no alarm. Any other alarm is in the response, even if it was raised before.
+		// The type None cannot be raised, and gets an empty response. An alarm of any other type is
+		// in the response, even if it was raised before.
 		if kind != alarm.None {
 			s.alarms.Activate(&s.batch, req.GetMemberID(), kind)
 			res.Alarms = requested

@@ -110,8 +110,9 @@ func appendVarintField(b []byte, field protowire.Number, v uint64) []byte {
 	return protowire.AppendVarint(protowire.AppendTag(b, field, protowire.VarintType), v)
 }
 
-// EntryID returns the ID in the header of an encoded request, 0 if there is none. It does not
-// decode the rest: a member looks for its own requests among all entries.
+// EntryID returns the ID in the header of an encoded request, 0 if there is none or the encoding is
+// invalid. It skips all other fields without decoding them. That saves time, because a member calls
+// it for each entry to find its own requests.
 func EntryID(b []byte) uint64 {
 	for len(b) > 0 {
 		num, typ, n := protowire.ConsumeTag(b)

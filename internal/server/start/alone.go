@@ -26,8 +26,10 @@ import (
 // settings. Each such machine would serve a cluster of its own.
 //
 // A cluster that ever had another member passes: it was shrunk or forced, and has kept its flags.
-// CheckAlone also asks the machines in the flags, and only warns if a restored member finds another
-// cluster there.
+//
+// CheckAlone first looks for a conflict in the flags themselves. It then asks the machines that the
+// flags name. If one of them belongs to another cluster, that is an error after a first start
+// without --join. After any other origin, such as a restore, it is logged as a warning.
 func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result) error {
 	listed := s.listedMembers()
 
@@ -51,7 +53,7 @@ func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 
 	// flagURLs has the peer URLs of --initial-cluster, and those of --join both as resolved and as
 	// written.
-	join, _ := s.Config.JoinAddresses(ctx, s.Resolver) // the second result is no error
+	join, _ := s.Config.JoinAddresses(ctx, s.Resolver)
 	flagURLs := slices.Concat(listed, join, types.URLs(s.Config.Join).StringSlice())
 	lone := loneMember{
 		peerURLs: self.PeerURLs,
@@ -119,7 +121,8 @@ func (s Starter) checkLoneAnswers(ctx context.Context, lone loneMember, cluster 
 		s.Logger.Warn("this member is a cluster of its own, but a machine in its flags belongs to another cluster; "+
 			"if that is the old one, stop the member there", zap.String("peer-url", other), zap.String("flag", flag))
 	case lone.origin == plainStart && s.Config.Expect == 0 && !flagsLeadHere:
-		// Without --expect, the operator wants this machine to join a cluster of other machines.
+		// The operator has set --join without --expect, and so wants this machine to join a cluster
+		// of other machines. Without --join, checkLoneFlags has already refused this case.
 		return s.explainAlone("--join has only other machines", override)
 	}
 	return nil

@@ -77,10 +77,13 @@ func (l *callLog) record(r *http.Request) {
 	}
 }
 
-// drain returns the known callers and those that have called since the last drain. answers has the
-// states that machines have just reported, by URL. drain drops a caller that reports no cluster,
-// because it has lost its data too. listening says that the machine must still wait for calls: it
-// has not yet listened for listenTime without getting one.
+// drain returns the callers in known together with those that have called since the last drain, and
+// empties the log. answers has the states that machines have just reported, by URL. If a caller has
+// answered, the cluster in its answer replaces that of its call. drain drops the callers of the
+// ignored cluster, and those that report no cluster because they have lost their data too.
+//
+// listening says that the machine must still wait for calls: less than listenTime has passed since
+// the last call, or since the machine began to listen.
 func (l *callLog) drain(known []Caller, answers map[string]Answer) (callers []Caller, listening bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -234,7 +234,8 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 }
 
 // makeProposal is the end of Step for the first of the machines of --join. It proposes a cluster of
-// the first c.Expect machines.
+// the first c.Expect machines, or waits while another machine still holds an earlier proposal.
+// machines comes from findMachines, which has checked that there are at least c.Expect.
 func (c Candidate) makeProposal(
 	machines []Founder, answers map[string]Answer, newToken func() string,
 ) (next Candidate, outlook Outlook) {

@@ -118,7 +118,7 @@ func rules() []rule {
 		{false, otherToken, unclear, askAgain, nil},
 		{false, otherToken, anyStatus, ignore, intent.explainOtherCluster},
 
-		// The flags ask to join an existing cluster.
+		// The flags ask to join an existing cluster. relationOf never returns otherToken then.
 		{true, sameCluster, ran, refuse, intent.explainLostData},
 		{true, sameCluster, listed, takePart, nil},
 		{true, sameCluster, anyStatus, askAgain, nil},

@@ -136,9 +136,10 @@ func (s Starter) recordForce(record datadir.ForceRecord) error {
 // requireOthersDown returns an error unless all other members of the cluster are down. If they were
 // running, there would be two clusters after --force-new-cluster, each with a part of the writes.
 //
-// requireOthersDown also records the refusal, so that later starts do not obey the flag. Otherwise
-// the next restart could come while the other members run but cannot be reached. interrupted says
-// that an earlier forced start was interrupted by a crash.
+// If another member may run, requireOthersDown also records the refusal on disk, so that later
+// starts do not obey the flag. Without that record, a flag that stays set could force this member
+// at a later restart, when the other members run but cannot be reached. interrupted says that a
+// crash has interrupted an earlier forced start.
 func (s Starter) requireOthersDown(ctx context.Context, eng engine.Engine, from *Result, interrupted bool) error {
 	others, err := LoggedMembers(eng, s.Config.MaxLearners, from.Member, from.Consensus)
 	if err != nil {

@@ -67,9 +67,10 @@ func ReadCandidate(fsys files.System, memberDir string) (Candidate, error) {
 	return c, nil
 }
 
-// gather finds the cluster of a member without data by --join. It blocks until the machines have
-// founded one, or until one of them belongs to one. Then it sets the settings in s.Config that the
-// flags have left open.
+// gather finds the cluster of a member without data by --join, and returns the members of that
+// cluster. It blocks until the machines of --join have founded a cluster, or until a running
+// cluster lists this machine. It also sets the settings in s.Config that the flags have left open,
+// see resumeGathered.
 func (s Starter) gather(ctx context.Context) (config.InitialCluster, error) {
 	g := &gathering{Starter: s}
 	var err error
@@ -294,10 +295,13 @@ func freeName(name string, members []membership.Member, id uint64) string {
 	return config.UniqueName(name, taken)
 }
 
-// joinRunning makes one attempt to join the cluster of the member at an address. If that cluster
-// lists this machine, found has its members, and this one as the cluster knows it. Otherwise
-// joinRunning asks the cluster to add this machine, provided that the address is in --join. It
-// records the Place of this machine, or the fact that it has asked, in the stored Candidate.
+// joinRunning makes one attempt to join the cluster of the member at an address. The attempt
+// succeeds if that cluster already lists the peer URL of this machine for a member that has never
+// run. found then has the members of the cluster, and found.Self is this machine.
+//
+// If the cluster does not list the URL, joinRunning asks it to add this machine, provided that the
+// address is in --join. A later attempt can then succeed. joinRunning records the Place of this
+// machine, or the fact that it has asked, in the stored Candidate.
 //
 // If wait is not empty, the caller must try again. The text completes "this machine waits for".
 func (g *gathering) joinRunning(
@@ -397,8 +401,9 @@ func (g *gathering) ignoreAdvice(running runningCluster) string {
 	return ". To found a second cluster instead, add --ignore-cluster=" + types.ID(running.id).String()
 }
 
-// explainLostMember says how this machine can return to its cluster after it has lost its data.
-// lost is the member that it was, and own is the peer URL of this machine.
+// explainLostMember returns the reason to wait for a machine that has lost its data. The text says
+// how the machine can return to its cluster, which depends on whether a majority of the voters
+// answers. lost is the member that this machine was, and own is the peer URL of this machine.
 func (g *gathering) explainLostMember(
 	ctx context.Context, running runningCluster, lost membership.Member, own string,
 ) string {
@@ -451,7 +456,8 @@ func (g *gathering) findSilent(
 }
 
 // askForPlace asks the cluster to add this machine as a learner, and returns the reason to wait.
-// own is the peer URL of this machine.
+// The machine waits even if the request succeeds: it takes its place in a later round, when it
+// finds itself in the member list. own is the peer URL of this machine.
 func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own string) (wait string) {
 	client := g.Client.WithTimeout(joinTimeout)
 	err := client.Join(ctx, []string{running.url}, own)

@@ -129,8 +129,8 @@ func (s Starter) askAny(ctx context.Context, urls []string) (running runningClus
 // peer URLs. It returns this member as the running cluster knows it. Like etcd, it resolves host
 // names, so that different URLs can match.
 //
-// --initial-cluster may lack a member that is being replaced. This lets a member start with the
-// flags of the one that it replaces.
+// A member that is being replaced is left out of both lists. So its successor can start with the
+// old --initial-cluster, which has only one entry for the two of them.
 func (s Starter) matchMembers(
 	ctx context.Context, flags config.InitialCluster, running runningCluster,
 ) (self membership.Member, err error) {
@@ -378,9 +378,11 @@ func (c runningCluster) member(id uint64) (membership.Member, bool) {
 
 // CheckRestartFlags compares the flags of a restarted member with v, the membership in its state.
 // id is the ID of the member. It returns an error if the cluster has more learners than
-// --max-learners allows. It logs a warning if the cluster has outgrown --join. It also only warns
-// if the peer URLs differ, because --initial-advertise-peer-urls has no effect on a member that has
-// a log.
+// --max-learners allows.
+//
+// It logs a warning if the cluster has outgrown --join, and another if the member's peer URLs in v
+// differ from --initial-advertise-peer-urls. Different URLs are no error, because that flag has no
+// effect on a member that has a log.
 func (s Starter) CheckRestartFlags(id uint64, v *membership.View) error {
 	if learners := (runningCluster{members: v.Members()}).learners(); learners > s.Config.MaxLearners {
 		return tooManyLearnersError(learners, s.Config.MaxLearners)

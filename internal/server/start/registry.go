@@ -340,8 +340,8 @@ func (r registeredCluster) values() []string {
 }
 
 // initialCluster returns the members of the new cluster in the form of --initial-cluster: the
-// oldest registrations, as many as the cluster needs. It returns an error if a registration is
-// malformed, or if two members have the same name or URL.
+// oldest r.size registrations. The caller must have checked that there are so many. It returns an
+// error if a registration is malformed, or if two members have the same name or URL.
 func (r registeredCluster) initialCluster() (string, error) {
 	r.members = r.members[:r.size]
 

@@ -108,8 +108,8 @@ func (r *recentSet) add(f fingerprint) {
 		return
 	}
 
-	// Evict the oldest fingerprint. While the ring is not full, its slot is still zero, and nothing
-	// is deleted.
+	// Evict the oldest fingerprint, which is at r.next. While the ring is not full, that slot still
+	// has the zero fingerprint, and the delete has no effect.
 	delete(r.known, r.order[r.next])
 	r.known[f] = struct{}{}
 	r.order[r.next] = f

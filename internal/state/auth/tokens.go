@@ -339,8 +339,8 @@ func (s *simpleTokens) ApplyChanges(changes []Change, now time.Time) {
 
 // addToken stores the token of a login. The caller holds the lock.
 func (s *simpleTokens) addToken(l Login, now time.Time) {
-	// The member that has proposed this login issues signed tokens, and has therefore chosen no
-	// random prefix. A simple token without one could be guessed.
+	// A login has no random prefix if the member that has proposed it issues signed tokens. Such a
+	// login gets no simple token, because the token could be guessed.
 	if l.Prefix == "" {
 		return
 	}

@@ -75,9 +75,9 @@ func (a *KeepAlives) Add(id int64, now time.Time) (full bool) {
 		a.insert(l, now.Add(left/2))
 	}
 
-	// The caller stops reading the stream while the queue is full, although the next keep-alive may
-	// be for a lease that is about to expire. A repeated keep-alive takes no memory, so only the
-	// first one of a lease is checked against the limit on leases.
+	// A full queue makes the caller stop reading the stream, which can delay the keep-alive of a
+	// lease that is about to expire. So the limit on leases applies only if this call has added a
+	// lease to the queue. A repeated keep-alive takes no memory, and has a limit of its own.
 	tooManyLeases := isFirst && len(a.waiting) >= maxWaitingKeepAlives
 	tooManyRepeats := l.queued >= maxWaitingKeepAlives
 	a.full = tooManyLeases || tooManyRepeats

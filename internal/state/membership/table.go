@@ -208,6 +208,7 @@ func (t *Table) Check(c Change) error {
 	if err := t.checkPeerURLs(c.Member); err != nil {
 		return err
 	}
+	// As in etcd, the limit applies only if both the kind of the change and its member say learner.
 	if c.Kind == AddLearnerNode && c.Member.IsLearner && t.view.countLearners() >= t.maxLearners {
 		return ErrTooManyLearners
 	}
