@@ -130,14 +130,16 @@ func (pr *Proposer) proposeInTerm(
 	return pr.proposeEntry(ctx, id, req, consensus.Proposal{Type: raftpb.EntryNormal, Data: data, Term: term})
 }
 
-// ProposeAsLeader proposes a request as the leader of a term and does not wait for its result. The
-// request is made in the name of root, because permissions must not stop the work of the member
-// itself. The proposal is dropped if leadership moves before it is in the log, because it depends
-// on the expiry times that this member keeps. dropped, if not nil, is called if the entry never
-// gets into the log.
+// ProposeAsLeader proposes to revoke or checkpoint leases, as the leader of a term. It does not
+// wait for the result. The request is made in the name of root, because permissions must not stop
+// the work of the member itself.
+//
+// The request is based on the expiry times of leases, which only the leader keeps. So the proposal
+// is dropped if the term ends before it is in the log. dropped, if not nil, is called if the entry
+// never gets into the log.
 func (pr *Proposer) ProposeAsLeader(req *pb.InternalRaftRequest, term uint64, dropped func()) {
-	// The term is 0 if this member no longer leads. Consensus would forward such a proposal to any
-	// leader.
+	// The caller passes term 0 if this member no longer leads. Drop the proposal here, because for
+	// consensus term 0 means that it may be forwarded to any leader.
 	if term == 0 {
 		if dropped != nil {
 			dropped()
@@ -389,8 +391,8 @@ func timeoutCause(
 // index is the index of its entry.
 //
 // An index of 0 means that the request has no result yet. All its time is then attributed to the
-// queue if there is no leader, and to raft otherwise. Stages that were passed too many turns ago
-// are unknown and stay 0.
+// queue if there is no leader, and to raft otherwise. The end times of stages are kept only for
+// recent entries. A stage whose end time is no longer known stays 0.
 func (pr *Proposer) WriteStages(index uint64, begun time.Time) (s request.Stages) {
 	if index == 0 {
 		if pr.role.KnowsLeader() {
@@ -412,8 +414,8 @@ func (pr *Proposer) WriteStages(index uint64, begun time.Time) (s request.Stages
 		{pr.applyStarted.TimeOf, &s.Raft},
 		{pr.applyFinished.TimeOf, &s.Apply},
 	} {
-		// Skip a stage that did not end after the previous one. An entry that another member
-		// proposed does not pass the stages of this member's log in this order.
+		// The recorded times need not be in the order of this list. A stage that has not ended
+		// after the previous one stays 0, so that no duration is negative.
 		if end, known := stage.endOf(index); known && end.After(previousEnd) {
 			*stage.took, previousEnd = end.Sub(previousEnd), end
 		}
@@ -518,8 +520,9 @@ func (p *pendingCalls) remove(id uint64) *call {
 	return c
 }
 
-// fillRequests finds the calls of entries that this member has proposed, and sets the decoded
-// requests of these entries. Only the applier may call fillRequests and answerApplied.
+// fillRequests finds the entries that belong to pending calls. It gives each such entry the decoded
+// request of its call, and marks the call as inApplier. Only the applier may call fillRequests and
+// answerApplied.
 func (p *pendingCalls) fillRequests(entries []state.Entry) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -67,9 +67,11 @@ func (l *Lessor) RenewLocally(ctx context.Context, ids []int64) ([]int64, error)
 	return ttls, nil
 }
 
-// renewInTerm renews leases after a quorum has confirmed that this member leads in a term. If some
-// results depend on entries that are not applied yet, awaited is the index of the last one.
+// renewInTerm renews leases as the leader of a term. The caller must have had a quorum confirm this
+// leadership. A result in ttls is lease.RenewLater if it depends on an entry that is not applied
+// yet. awaited is the index of the last such entry, or 0 if there is none.
 func (l *Lessor) renewInTerm(ids []int64, term uint64) (ttls []int64, awaited uint64, err error) {
+	// A new leader sets primaryTerm only after it has applied the entries of earlier terms.
 	keepsExpiryTimes := l.primaryTerm.Load() == term
 
 	// Get the grants and revocations that are in the log, but not applied yet. l.Unapplied discards

@@ -156,8 +156,9 @@ func (r *Replacer) changeMembers(
 			next.ID = next.Member.ID
 		}
 
-		// No voter is replaced while the cluster has members of etcd. The lost voter and members
-		// that have never run cannot be asked.
+		// No voter is replaced while the cluster has members of etcd, so ask the members which
+		// program they run. Leave out the lost voter and members that have never run, because they
+		// cannot answer.
 		others := slices.DeleteFunc(slices.Clone(members), func(m membership.Member) bool {
 			return m.ID == task.Lost || !m.HasRun()
 		})
@@ -173,7 +174,8 @@ func (r *Replacer) changeMembers(
 		}
 		r.vacantSince = time.Time{}
 
-		// After a removal, the promotion follows at once. All other changes need new matches first.
+		// After a removal, the loop goes on to promote the learner. After any other change, forget
+		// the matches, so that a later check judges the members' health by new ones.
 		if next.Kind != membership.RemoveNode {
 			r.matches = nil
 			return nil
@@ -198,7 +200,9 @@ func (r *Replacer) findBegun(v *membership.View) membership.Replacement {
 	members := v.Members()
 	if i := slices.IndexFunc(members, membership.Member.IsBeingReplaced); i >= 0 {
 		begun := membership.Replacement{Lost: members[i].ID}
-		successor, _ := begun.FindSuccessor(members) // Replacement.Next returns the error
+
+		// The error can be ignored here: Replacement.Next makes the same call, and reports it.
+		successor, _ := begun.FindSuccessor(members)
 		r.lost, r.successor = begun.Lost, successor.ID
 		return begun
 	}

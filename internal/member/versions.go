@@ -195,9 +195,9 @@ func (vm *VersionMonitor) applyClusterVersion() error {
 	return nil
 }
 
-// setClusterVersion logs a change of the cluster version and updates the metric, as etcd does.
-// After a downgrade it asks for a flush of the engine, in place of etcd's snapshot. from is empty
-// for the first version.
+// setClusterVersion records that the cluster version has changed from one value to another. from is
+// empty for the first version. As etcd does, it logs the change and updates the metric. After a
+// downgrade it asks for a flush of the engine, where etcd takes a snapshot.
 func (vm *VersionMonitor) setClusterVersion(from, to string) {
 	vm.clusterVersion = to
 	ids := []zap.Field{

@@ -97,7 +97,8 @@ func isRaftRequest(r *http.Request) bool {
 // counted and logged here, but refused by its own handler. As in etcd, all remaining requests are
 // served for members of any cluster.
 func (cc *clusterChecker) refuseMismatch(w http.ResponseWriter, r *http.Request) (refused bool) {
-	// A raft request must name its cluster. A request for a checksum is checked only if it does.
+	// A raft request without a cluster ID counts as a mismatch. A request for a checksum may omit
+	// the ID, and is then not checked.
 	theirs := r.Header.Get(ClusterHeader)
 	isHashRequest := r.URL.Path == hashPath && r.Method == http.MethodGet && theirs != ""
 	mustMatch := isRaftRequest(r) || isHashRequest

@@ -105,9 +105,9 @@ type Reservation struct {
 // rpctypes.ErrGRPCRequestTooManyRequests.
 func (b *Budget) Reserve(n int64) (*Reservation, error) { return b.Grow(nil, n) }
 
-// Grow grows a reservation to n bytes and returns it. A nil reservation has reserved nothing yet.
-// If the reservation is already larger, it stays. Grow returns the same error as Reserve, and then
-// the reservation is unchanged.
+// Grow grows the reservation s to n bytes and returns it. s is nil if nothing is reserved yet. Grow
+// returns s unchanged if s already has n bytes, or if n is at most SmallResponse. If the response
+// does not fit into the budget, Grow returns s unchanged with the error of Reserve.
 func (b *Budget) Grow(s *Reservation, n int64) (*Reservation, error) {
 	before := s.Bytes()
 	if n <= before || n <= SmallResponse {

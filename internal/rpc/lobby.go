@@ -121,7 +121,8 @@ func (l *Lobby) deliverIfMarked(conn net.Conn) {
 		return
 	}
 
-	// A connection of a kind that the port does not accept keeps waiting.
+	// The connection keeps waiting if it has TLS on a port without TLS, or the reverse. first is
+	// not empty, because it contains the mark.
 	hasTLS := first[0] == handshakeRecord
 	isAllowed := l.plain
 	if hasTLS {

@@ -53,6 +53,8 @@ type requestCounter struct {
 	prometheus.Counter
 }
 
+// newMetrics creates the metrics and registers them. extensive adds a histogram of the latency of
+// each method.
 func newMetrics(registry prometheus.Registerer, extensive bool) (*metrics, error) {
 	m := &metrics{
 		grpc: newCallMetrics(extensive),

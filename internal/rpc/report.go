@@ -300,7 +300,8 @@ func (q *reportQueue) enqueue(r *report) {
 
 // writeReports writes the reports of finished requests from the queue to the log, the tracer and
 // the top table, until the server has stopped. At intervals it also logs how many slow requests
-// were not logged, and which limits on clients have refused requests.
+// were not logged, and which limits on clients have refused requests. At the same intervals it
+// calls Rotate, which the top table needs every few seconds.
 func (s *Server) writeReports() {
 	defer close(s.reports.drained)
 	ticker := time.NewTicker(summaryInterval)

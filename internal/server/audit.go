@@ -30,9 +30,11 @@ import (
 // stops.
 const auditCloseTimeout = 2 * time.Second
 
-// openAudit opens the audit log and records the start. It does not create the file if the rules
-// select no requests. It does not wait for the lines either: a member with a full disk can still
-// vote.
+// openAudit opens the audit log and records the start. Before the start, it records a restore or a
+// --force-new-cluster, if there was one. If auditing is off, openAudit does not create the file.
+//
+// openAudit only queues these lines and does not wait until they are written. A member with a full
+// disk must still start, because it can vote.
 func (m *Member) openAudit() error {
 	cfg := &m.cfg.Audit
 	file := audit.File{

@@ -266,9 +266,10 @@ func (c *clocks) compare(ctx context.Context) {
 		}
 	}
 
-	// Update the clock for the backup only if the readings are reliable. Readings from before and
-	// after a setting of this machine's clock contradict each other. And without a leader, most
-	// members may not have answered.
+	// Update the clock for the backup only if the readings are reliable. They contradict each other
+	// if this machine's clock was set while they were taken. And without a leader, most members may
+	// not have answered. Update calls the function to read the clock of the backup's target if the
+	// members' clocks have no majority.
 	if now := time.Now(); !wasSet(began, now) && c.cfg.HasLeader() {
 		c.cfg.Backup.Update(now, readings, len(members)+1, func() (archive.ClockReading, error) {
 			ctx, cancel := context.WithTimeout(ctx, clockTimeout)

@@ -53,7 +53,7 @@ func (f *frontend) answerStatusUntilReady(m *Member, l *listener) net.Listener {
 	case <-m.life.stopping:
 	}
 
-	// Requests in flight get a moment to finish.
+	// Stop the lobby from accepting, and then the server. Its requests get a second to finish.
 	cancel()
 	grace, endGrace := context.WithTimeout(context.Background(), time.Second)
 	defer endGrace()

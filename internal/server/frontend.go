@@ -186,8 +186,9 @@ func (f *frontend) servePeers(m *Member) {
 func (f *frontend) serveClients(m *Member) {
 	f.serveConsole(m)
 	for _, l := range f.Metrics {
-		// As in etcd, only the listeners for metrics compare the address of a client with its
-		// certificate. The listeners below pass false to ClientTLSConfig.
+		// As in etcd, a listener for metrics checks that a client's address matches its
+		// certificate, unless a flag turns that off. The listeners for clients never check it, so
+		// the next two loops pass false to ClientTLSConfig.
 		ep := rpc.Endpoint{
 			Listener:  l,
 			Plain:     l.Plain,
@@ -403,7 +404,7 @@ func (m *Member) metricSources(services *etcdapi.Services) metrics.Sources {
 			writer.NewMetrics(m.archiving.status),
 		),
 	}
-	if m.peering.network != nil {
+	if m.peering.network != nil { // it is nil only in tests
 		s.Transport, s.SnapshotReceiver = m.peering.network.transport, m.peering.network.receiver
 	}
 	return s

@@ -273,8 +273,8 @@ func (m *Member) disconnectPeers() {
 	}
 }
 
-// close closes the engine, the raft log and the data directory. It skips parts that were never
-// opened, because Open calls it after an error.
+// close closes the raft log, the engine, the spool of the backup and the data directory. It also
+// runs after Open has failed halfway, so it skips the parts that were never opened.
 func (m *Member) close() error {
 	var errs []error
 	if m.log != nil { // nil once consensus runs, which closes the log itself

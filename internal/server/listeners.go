@@ -223,9 +223,9 @@ func hostsOf(lists ...[]url.URL) (hosts []string) {
 	return hosts
 }
 
-// openCertificates opens the certificates for a role, "client" or "peer". If none are configured,
-// it generates a self-signed one for hosts. It writes that certificate to the data directory, and
-// registers the metrics of the store.
+// openCertificates opens the certificate store for a role, "client" or "peer", and registers its
+// metrics. t has the TLS flags of that role. If they name no certificate, openCertificates
+// generates a self-signed one for hosts in the data directory, and ignores the rest of t.
 func (l *listeners) openCertificates(
 	cfg *config.Config, role string, t config.TLS, hosts []string,
 ) (*certs.Store, error) {

@@ -156,6 +156,8 @@ type connShared struct {
 	hasResponse bool
 }
 
+// newConn returns a connection for serve to run. state is nil without TLS. web handles the requests
+// that are not gRPC, and may be nil.
 func newConn(s *Server, nc net.Conn, state *tls.ConnectionState, web http.Handler) *conn {
 	c := &conn{
 		srv:  s,
@@ -221,8 +223,9 @@ func (c *conn) serve(refused string) {
 	c.mu.Unlock()
 	<-written
 
-	// On a socket that is still open, the client may still send. Closing the socket with unread
-	// data could make the client lose the last frames.
+	// Unless the client or the writer has closed the socket, the client may still send. Discard
+	// that data, because closing a socket with unread data could make the client lose the last
+	// frames.
 	socketClosed := errors.Is(err, io.EOF) || errors.Is(err, net.ErrClosed)
 	if !socketClosed {
 		c.nc.discardInput()

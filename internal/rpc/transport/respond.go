@@ -191,9 +191,10 @@ func (st *stream) respondInPlace(raw Marshaler, n int) bool {
 		return false
 	}
 
-	// finish closes the stream. Call.Release may then recycle it (early.unused), unless the send
-	// queue or the queue for grants still refers to it: closed streams leave these queues only
-	// later. The queues are checked first, because closing the stream clears waitsForGrant.
+	// finish closes the stream, and early.unused then allows Call.Release to reuse its memory. That
+	// is unsafe while the send queue or largeMessages.waiting refers to the stream, because a
+	// closed stream leaves these queues only later. Compute inQueue before finish, which clears
+	// waitsForGrant.
 	inQueue := st.outbox.queued || st.inbox.waitsForGrant
 	st.finish(nil)
 	st.early.unused = !inQueue

@@ -58,9 +58,10 @@ func (c *conn) framesReady() {
 func (c *conn) fillOutput() {
 	o := &c.mu.out
 	for len(o.queue.streams) > 0 && len(o.buf) < maxReady {
-		// Without a connection window, a pass sends no data, but it still removes closed streams.
-		// Such a pass waits until half of the streams are closed. Otherwise a client that keeps its
-		// windows shut could make the server scan the queue again and again.
+		// While the connection's window is used up, a pass over the queue can send no data. It can
+		// only remove closed streams. So make such a pass only if at least half of the queued
+		// streams are closed. Otherwise a client that keeps its windows shut could make the server
+		// scan the queue again and again.
 		manyClosed := 2*o.queue.closed >= len(o.queue.streams)
 		if o.window <= 0 && !manyClosed {
 			break
@@ -80,6 +81,8 @@ func (c *conn) fillOutput() {
 // it has filled the buffer or used up the connection's window. It reports whether a stream has sent
 // something or left the queue. Called with the lock.
 func (o *output) passOverQueue() (progress bool) {
+	// If the connection's window is used up from the start, the purpose of the pass is to remove
+	// closed streams. The lack of window must then not stop it.
 	hadWindow := o.window > 0
 	for range len(o.queue.streams) {
 		usedUpWindow := hadWindow && o.window <= 0
@@ -334,7 +337,7 @@ func (st *stream) writeTrailer() {
 // plain text if the request is for the HTTP handler (st.web), and otherwise a gRPC status. Called
 // with the lock.
 func (st *stream) respondEarly(e *earlyResponse) {
-	if e.http == http.StatusOK { // an ordinary gRPC error
+	if e.http == http.StatusOK { // gRPC sends ordinary errors in the trailer, with HTTP status 200
 		st.finish(e.grpc)
 		return
 	}

@@ -218,7 +218,7 @@ func (st *stream) assembleMessages(data []byte) {
 
 		n := min(m.missing(), len(data))
 		m.data = append(m.data, data[:n]...)
-		st.c.mu.large.partial += int64(n)
+		st.c.mu.large.partial += int64(n) // counts against maxPartial until the message is complete
 		data = data[n:]
 		if m.missing() == 0 {
 			st.completeMessage()
@@ -231,8 +231,9 @@ func (st *stream) assembleMessages(data []byte) {
 func (st *stream) allocateMessage(arrived int) {
 	in, length := &st.inbox, st.inbox.incoming.length
 
-	// A method may ask for free space around its message (Room). Only a message that is complete in
-	// this frame gets it. data begins empty after the headroom, and assembleMessages fills it.
+	// A method may ask for free space before and after its message (Room). A message gets that
+	// space only if the current frame has all of it. incoming.data is then an empty slice of
+	// roomBuffer that begins after the headroom, so assembleMessages appends the message there.
 	if m := st.method; m != nil && m.room.Headroom > 0 && arrived >= length {
 		size := m.room.Headroom + length
 		in.roomBuffer = make([]byte, size, size+m.room.Tailroom)
@@ -240,8 +241,8 @@ func (st *stream) allocateMessage(arrived int) {
 		return
 	}
 
-	// The client only claims the length, so allocate in proportion to the data that has arrived. A
-	// message that has arrived in full is still copied only once.
+	// A client may announce a length that it never sends, so allocate in proportion to the data
+	// that has arrived. If the whole message has arrived, the buffer has exactly its length.
 	in.roomBuffer, in.incoming.data = nil, make([]byte, 0, min(length, max(2*arrived, firstPartial)))
 }
 
