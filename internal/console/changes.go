@@ -43,7 +43,7 @@ type changesPage struct {
 	Since     string // as the user has typed it
 	Choices   []link // other times
 	State     *State
-	Until     int64 // the end of the changes that an undo takes back, 0 for now
+	Until     int64 // the end of the changes that an undo takes back; 0 means the current revision
 	// Own is how many keys the write has changed that an undo takes back. It is 0 unless other
 	// clients wrote between the transactions of that write.
 	Own int64
@@ -78,8 +78,9 @@ func (r *reader) parseSince() (w when.When, exact string, err error) {
 	return w, w.String(), nil
 }
 
-// newUndo returns the undo that brings keys to the state target. preview is 0 for now. The caller
-// must close the undo.
+// newUndo returns the undo that brings the selected keys from their state at the revision preview
+// to the state target. If preview is 0, it uses the current revision. The caller must close the
+// undo.
 func (r *reader) newUndo(ctx context.Context, s selection, target revert.State, preview int64) (*revert.Undo, error) {
 	c := r.bulkClient()
 	header, err := c.ReadHeader(ctx, s.keys(), preview)
@@ -92,9 +93,9 @@ func (r *reader) newUndo(ctx context.Context, s selection, target revert.State, 
 	}, r.badNumber
 }
 
-// newRestore is newUndo with the further parameters of "What changed?". With the parameter "only",
-// the undo restores only deleted keys. With "until", it takes back only the changes up to that
-// revision.
+// newRestore is newUndo for the page "What changed?", whose address has two more parameters. With
+// "only", the undo restores only deleted keys. With "until", it takes back only the changes up to
+// that revision.
 func (r *reader) newRestore(
 	ctx context.Context, s selection, target revert.State, preview int64,
 ) (*revert.Undo, error) {
@@ -105,6 +106,8 @@ func (r *reader) newRestore(
 
 	u.DeletedOnly = r.isOn("only")
 	if until := r.number("until"); until > 0 {
+		// Keys that have changed again after until are left alone. To find those that were deleted
+		// since, the undo needs the complete history from until on.
 		listDeleted := func(ctx context.Context, fn func(key []byte)) error {
 			compacted, err := u.Client.ListDeleted(ctx, u.Keys, until, u.Preview, fn)
 			if err == nil && compacted > 0 {
@@ -271,8 +274,8 @@ func (r *reader) undoCommand(s selection, since, flags string) string {
 	return r.commandOf(s, command+r.leaseFlags()+flags)
 }
 
-// restore writes the changes that readChanges has shown. Keys that have changed since are left
-// alone.
+// restore takes back the changes that readChanges has shown, and returns the address of the page
+// with the result. Keys that have changed since the preview are left alone.
 func (r *reader) restore(ctx context.Context) (string, error) {
 	s := r.selectKeys()
 	preview, err := r.previewed()
@@ -289,7 +292,9 @@ func (r *reader) restore(ctx context.Context) (string, error) {
 		return "", err
 	}
 	defer discard(state)
-	// The parameter found has the revision of the state that the preview has shown.
+
+	// The state must be the one that the preview has shown, whose revision is in the parameter
+	// "found".
 	if state.Revision != r.number("found") {
 		return "", refusal{http.StatusConflict, errors.New("the preview is outdated; open it again")}
 	}
@@ -352,7 +357,8 @@ func (r *reader) readDelete(ctx context.Context) (page, error) {
 	return p, nil
 }
 
-// delete deletes the keys that readDelete has shown, unless they have changed since.
+// delete deletes the keys that readDelete has shown, unless they have changed since. It returns the
+// address of the page with the result.
 func (r *reader) delete(ctx context.Context) (string, error) {
 	s := r.selectKeys()
 	if s.Name == "" {

@@ -22,9 +22,9 @@ type chart struct {
 // chartWidth and chartHeight are the size of the viewBox in overview.html.
 const chartWidth, chartHeight = 360, 100
 
-// drawCharts returns the charts of a cluster's samples, and how many minutes they cover. The charts
-// of members that have just started cover less than an hour, so that their lines are not too short
-// to read.
+// drawCharts returns the charts of a cluster's samples, and how many minutes they cover. The
+// samples must be in the order of time. The charts end at the newest one, and chooseSpan sets their
+// length. drawCharts removes older samples from the caller's slice.
 func (r *reader) drawCharts(samples []diagnosis.Sample) (charts []chart, minutes int) {
 	if len(samples) == 0 {
 		return nil, 0

@@ -90,6 +90,8 @@ func (r *reader) describeRequests(all []telemetry.RequestStats) (rows []notableR
 // loadRows is how many rows each table of a loadPage has.
 const loadRows = 10
 
+// readLoad returns the page with the busiest names and the slowest and largest requests, as "dolmen
+// top" shows them.
 func (r *reader) readLoad(ctx context.Context) (page, error) {
 	p := page{Title: "Load", Section: "cluster", Command: r.cluster.Command("top")}
 	top, err := r.cluster.ReadTop(ctx)
@@ -173,6 +175,8 @@ type leaseRow struct {
 	Remaining, Address string
 }
 
+// readLeases returns a page with up to pageLeases leases. The parameter "from" is the position of
+// its first lease in the list of all leases.
 func (r *reader) readLeases(ctx context.Context) (page, error) {
 	p := page{Title: "Leases", Section: "leases", Command: r.cluster.Command("ctl lease list")}
 	all, err := r.cluster.API().Leases(ctx)
@@ -360,7 +364,8 @@ func (p *usersPage) addRole(role roleRow) {
 	}
 }
 
-// describePermissions returns the permissions of a role, in the order of keys.
+// describePermissions returns the permissions of a role as the page shows them. all has those that
+// the cluster lists for the role. The role root may read and write all keys, whatever all has.
 func (r *reader) describePermissions(role string, all []*authpb.Permission) (described []permission) {
 	access := map[authpb.Permission_Type]string{
 		authpb.READ:      r.say("read"),

@@ -100,7 +100,8 @@ var securityHeaders = map[string]string{
 //go:embed style.css script.js
 var assets embed.FS
 
-// ServeHTTP implements [http.Handler].
+// ServeHTTP implements [http.Handler]. It refuses unknown host names, requests from other sites and
+// unsupported methods. It serves assets without a session, and all other paths only with one.
 func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	for name, value := range securityHeaders {
 		w.Header().Set(name, value)
@@ -122,6 +123,8 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "The console answers only GET, HEAD and POST.", http.StatusMethodNotAllowed)
 		return
 	}
+
+	// The last segment of the path names the asset, page or form.
 	name := r.URL.Path[strings.LastIndex(r.URL.Path, "/")+1:]
 	if slices.Contains(assetNames, name) {
 		http.ServeFileFS(w, r, assets, name)
@@ -135,8 +138,9 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "This console changes no values. "+flag, http.StatusForbidden)
 		return
 	}
+
 	current := s.admit(w, r, name)
-	if current == nil {
+	if current == nil { // the request has no session, and admit has answered it
 		return
 	}
 	switch serve := findHandler(r.Method, name); {

@@ -39,9 +39,10 @@ var errRegistry = refusal{
 	errors.New("the console creates no keys among the objects of Kubernetes; use kubectl, or restore a deleted object from its versions"),
 }
 
-// checkCreatable returns errRegistry if a key or prefix is in a folder of Kubernetes. Other
-// programs use such names too, so the first keys of the folder decide. If the user sees none, only
-// a folder at the beginning of the name counts.
+// checkCreatable returns errRegistry if a key or prefix is in a folder where Kubernetes keeps its
+// objects. Other programs may use the names in registryFolders too. So a folder belongs to
+// Kubernetes only if one of its first keys has such an object. If the folder is empty or the user
+// may not read it, it belongs to Kubernetes only if name begins with one of registryFolders.
 func (r *reader) checkCreatable(ctx context.Context, name string) error {
 	const inspected = 5
 	for _, folder := range registryFolders {
@@ -55,7 +56,7 @@ func (r *reader) checkCreatable(ctx context.Context, name string) error {
 			return err
 		}
 		isObject := func(kv *mvccpb.KeyValue) bool { return r.inspect(string(kv.Key), kv.Value).isOfKubernetes() }
-		isRegistry := before == "" // unless the user sees keys in the folder
+		isRegistry := before == "" // the guess for a folder in which the user sees no keys
 		if err == nil && len(res.Kvs) > 0 {
 			isRegistry = slices.ContainsFunc(res.Kvs, isObject)
 		}

@@ -44,8 +44,9 @@ type editPage struct {
 // because browsers send CR LF in any case.
 func (p *editPage) HasCRLF() bool { return strings.Contains(p.Value, crlf) }
 
-// readEditable returns the version of a key at a revision, 0 for now. If the key does not exist,
-// the version is empty. It is an error if the console does not change such a value.
+// readEditable returns the version of a key at a revision, where 0 means the current one. If the
+// key does not exist, the version is empty. It is an error if the console does not change such a
+// value.
 func (r *reader) readEditable(ctx context.Context, key string, revision int64) (*mvccpb.KeyValue, error) {
 	res, err := r.cluster.API().Get(ctx, key, clientv3.WithRev(revision))
 	if err != nil || len(res.Kvs) == 0 {
@@ -61,7 +62,8 @@ const maxEditChanges = 10_000
 // command reads it from its input.
 const maxCommandValue = 1000
 
-// newEditPage returns a page that changes the current version of a key to a value.
+// newEditPage returns a page that changes the current version of a key to a value, and the body of
+// that page, for the caller to complete. current is empty if the key does not exist.
 func (r *reader) newEditPage(key string, current *mvccpb.KeyValue, value string) (page, *editPage) {
 	put, arguments := "ctl put", []string{key}
 	if current.Lease != 0 {
@@ -82,6 +84,8 @@ func (r *reader) newEditPage(key string, current *mvccpb.KeyValue, value string)
 		IsSecret:   r.isRevealed || isSecretKey(key),
 		ReadsInput: !isValueInCommand && p.Command != "", // some keys fit in no command line
 	}
+
+	// If the current value is a hidden secret, the page gets a button that reveals it.
 	exists := current.ModRevision > 0
 	if exists && r.isHidden(r.inspect(key, current.Value)) {
 		body.Reveal = body.Address
@@ -148,8 +152,10 @@ func (r *reader) mayWrite(ctx context.Context, key string) bool {
 	return r.mayWriteRange(ctx, parseRange(key, ""))
 }
 
-// mayWriteRange is mayWrite for all keys of a range. If the roles of the user cannot be read, it
-// returns true, and the cluster decides on the write.
+// mayWriteRange reports whether pages offer to change all keys of a range. They offer no changes in
+// a read-only console, or on a stale page, which was read while the cluster did not confirm reads.
+// If the roles of the user are unknown, mayWriteRange returns true, and the cluster decides on the
+// write.
 func (r *reader) mayWriteRange(ctx context.Context, wanted keyRange) bool {
 	if r.isReadOnly || r.isStale {
 		return false
@@ -171,8 +177,9 @@ func (r *reader) mayWriteRange(ctx context.Context, wanted keyRange) bool {
 	return !isEnforced
 }
 
-// writeIfAt writes a key if its last change has a revision, or with revision 0, if it does not
-// exist. It returns the revision of the write, 0 if the key has changed meanwhile.
+// writeIfAt runs the operation write if the key's ModRevision equals revision. So revision 0
+// requires that the key does not exist. It returns the revision of the write, or 0 if the key has
+// changed meanwhile.
 func (r *reader) writeIfAt(ctx context.Context, key string, revision int64, write clientv3.Op) (int64, error) {
 	res, err := r.cluster.API().Txn(ctx).If(clientv3.Compare(clientv3.ModRevision(key), "=", revision)).
 		Then(write).Commit()
@@ -334,7 +341,9 @@ func (r *reader) editOrUndo(ctx context.Context) (p page, written int64, err err
 // serveEdit answers the forms that change a value. After a write, it leads to the versions of the
 // key, which offer to undo it.
 func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *session) {
+	// rd is usable even after an error, so that the page with the failure can keep the user's text.
 	rd, signedIn, err := s.openReader(r, current)
+
 	// A form with only the field "reveal" changes nothing. It asks for the editor with the secret
 	// value.
 	onlyReveals := rd.isRevealed && len(r.PostForm) == 1

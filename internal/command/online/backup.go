@@ -93,8 +93,11 @@ func backupStatusCommand(p *command.Process) *cobra.Command {
 				}
 				text := ""
 				if s.Enabled {
+					// requestJSON has moved the URL that has answered to the front.
 					text = describeBackupStatus(&s, m.urls[0])
 				}
+
+				// The status is printed in any case. A fault in it then makes the command fail.
 				switch err := c.form.Print(p.Stdout, s, text); {
 				case err != nil:
 					return err

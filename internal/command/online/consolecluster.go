@@ -36,18 +36,19 @@ const tokenLifetime = time.Minute
 // API implements console.Cluster.
 func (c *consoleCluster) API() *clientv3.Client { return c.Client.Client }
 
-// openMembers returns a client for the HTTP pages of members, with the rights of the user. Each
-// caller gets its own copy. If the login fails, as without a majority, openMembers returns a client
-// with the last token, or with none, beside the error.
+// openMembers returns a client for the HTTP pages of members, with the rights of the user. It logs
+// in at the first call, and again after tokenLifetime. Each caller gets its own copy of the client.
+// If the login fails, as it does without a majority, openMembers returns the error together with a
+// client that can still ask for status pages.
 func (c *consoleCluster) openMembers() (*memberClient, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if time.Since(c.loggedIn) > tokenLifetime {
 		m, err := newMemberClient(c.userAccess(), nil, nil)
 		if err != nil {
-			// "dolmen console" needs no token for the status page: it sends the password, which
-			// members verify even without a majority. The console that a member serves does not
-			// send the password there, so it reuses the token of its last login.
+			// The console that a member serves can identify the user only by a token, so it reuses
+			// that of its last login. "dolmen console" needs no token: it sends the password with
+			// its request for a status page, and members verify that even without a majority.
 			isMemberConsole, hasLastToken := c.access.browser != nil, c.administrator != nil
 			if m != nil && isMemberConsole && hasLastToken {
 				m.token = c.administrator.token
@@ -68,20 +69,24 @@ func (c *consoleCluster) userAccess() *access {
 	return &a
 }
 
-// FindOrigins implements console.Cluster.
+// FindOrigins implements console.Cluster. It returns when and by which user each revision was
+// written, as far as members tell that. It returns nil if no member tells times.
 func (c *consoleCluster) FindOrigins(ctx context.Context, revisions []int64) map[int64]console.Origin {
 	times := c.members.findTimes(ctx, revisions)
-	if times == nil { // members of etcd know no users either, so no login is needed
+	if times == nil { // as with members of etcd, which do not record the writers either
 		return nil
 	}
 
 	var writers map[int64]*history.Writer
 	isWithheld := false
-	// The users are optional: after a failed login the result has only the times.
+	// openMembers renews the login in c.administrator, which findWriters uses. If the login fails,
+	// the result has only the times.
 	if _, err := c.openMembers(); err == nil {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		// findWriters remembers the members that were silent or have refused. Each page asks anew.
+
+		// findWriters remembers which members were silent or have refused. That is reset, so that
+		// each page of the console asks all members again.
 		clear(c.silent)
 		c.withholdsWriters = false
 		writers = c.findWriters(ctx, revisions)
@@ -119,7 +124,8 @@ func (c *consoleCluster) ReadStatus(ctx context.Context, withSamples bool) (*con
 	return s.surveyForConsole(ctx, withSamples), nil
 }
 
-// surveyForConsole asks the members, and returns the findings that the command would print.
+// surveyForConsole asks the members, and returns the table and the problems that "dolmen status"
+// would print. With withSamples, it also requests the samples for the console's charts.
 func (c *statusCall) surveyForConsole(ctx context.Context, withSamples bool) *console.Status {
 	if withSamples {
 		c.query = "?" + diagnosis.SamplesParameter

@@ -77,6 +77,7 @@ func (f *exportFlags) export(ctx context.Context, c *pastClient, k revert.Keys) 
 
 	// If the named key does not exist but longer keys begin with it, the user has probably
 	// forgotten --prefix. The export then fails with a hint, instead of writing an empty file.
+	// Without --rev, f.revision is 0, which means the current revision.
 	exported := &pastState{revisionTime: revisionTime{Revision: f.revision}}
 	if hint := c.suggestPrefix(ctx, k, exported); hint != "" {
 		return errors.New(strings.TrimSpace(hint))

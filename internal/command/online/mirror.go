@@ -44,12 +44,14 @@ func (f *clusterFlags) addFlags(cmd *cobra.Command, name, cluster string, enviro
 }
 
 // useEnvironment takes the endpoints, and all settings that the flags lack, from etcdctl's
-// environment. It does nothing if the flags name endpoints, because the environment may then
-// describe another cluster.
+// environment. It does so only if ETCDCTL_ENDPOINTS is set and the flags name no endpoints.
+// Otherwise the environment may describe another cluster.
 func (f *clusterFlags) useEnvironment(environ []string) error {
 	if len(f.endpoints) > 0 || command.Getenv(environ, "ETCDCTL_ENDPOINTS") == "" {
 		return nil
 	}
+
+	// None of these flags is set, so readAccess takes all their values from the environment.
 	flags := pflag.NewFlagSet("", pflag.ContinueOnError)
 	addAccessFlags(flags, "endpoints", "cacert", "cert", "key", "user", "password")
 	a, err := readAccess(flags, environ)

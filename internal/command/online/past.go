@@ -163,20 +163,24 @@ func (c *pastClient) suggestPrefix(ctx context.Context, k revert.Keys, states ..
 	return describePrefix(k.Start)
 }
 
-// explainAbsence explains why a comparison of states has found no difference: if the states have
-// none of the keys, the time or the prefix may be wrong. It returns "" if they have some of the
-// keys, or if all states are from an archive.
+// explainAbsence returns a hint for a comparison of states that has found no difference. The user
+// may have forgotten --prefix, or may have named keys that none of the states has. It returns "" if
+// it finds neither mistake.
 func (c *pastClient) explainAbsence(ctx context.Context, k revert.Keys, states ...*pastState) string {
 	if hint := c.suggestPrefix(ctx, k, states...); hint != "" {
 		return hint
 	}
+
+	// live is the index of a state that is from the cluster, and not from an archive.
 	live := slices.IndexFunc(states, func(s *pastState) bool { return s.saved == nil })
 	if live < 0 { // all states are from an archive, so the cluster cannot be asked about them
 		return ""
 	}
+
+	// Ask whether that state has any of the keys. The states are equal, so the answer holds for all
+	// of them.
 	request, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
-	// The states are equal, so it is enough to look at one of them.
 	res, err := c.Get(request, k.Start, clientv3.WithRange(k.End), clientv3.WithRev(states[live].Revision),
 		clientv3.WithKeysOnly(), clientv3.WithLimit(1))
 	name := command.Quote(k.Start)

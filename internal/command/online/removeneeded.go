@@ -23,9 +23,12 @@ import (
 const ifNeededVariable = "ETCDCTL_IF_NEEDED"
 
 // needsRemoval reports whether a cluster may have one of the named members. It needs neither a
-// majority nor a user. If no member answers, it returns an error unless all names are URLs whose
-// hosts are unknown. So a hook can call it before each change, also before the first installation.
+// majority nor a user. If no member answers, it returns an error, unless each name is a URL whose
+// host does not exist. That exception lets a hook of the Helm chart run before the first
+// installation, when there are no pods yet.
 func needsRemoval(ctx context.Context, p *command.Process, cmd *cobra.Command, names []string) (bool, error) {
+	// Get the cluster's list of members. The survey also returns endpoints that are not in that
+	// list; they are left out. A failure to connect is reported below, if it matters.
 	var members []*diagnosis.Member
 	status := &statusCall{Process: p}
 	connectErr := status.connect(cmd)

@@ -320,8 +320,10 @@ func (c *replaceCall) tell(e replaceEvent) {
 	_ = c.form.Print(c.Stdout, e, text) // a closed output must not end the replacement
 }
 
-// explain tells the operator why there is no next change. The error is that of
-// membership.Replacement.Next. explain returns it in the words of this command.
+// explain handles an error of membership.Replacement.Next, which says why there is no next change.
+// If the replacement is complete or waits for the new member to start or catch up, explain prints
+// that and returns err unchanged. For a fault that the operator can correct, it returns an error
+// with advice.
 func (c *replaceCall) explain(ctx context.Context, v *clusterView, err error) error {
 	switch {
 	case errors.Is(err, membership.ErrReplaced):
@@ -456,9 +458,10 @@ func (c *replaceCall) choose(v *clusterView, name string) error {
 // several do.
 func findMember(members []membership.Member, text string) (membership.Member, error) {
 	text = strings.TrimSpace(text)
-	// The first test that fits a member decides.
+	// The tests run from the most exact to the widest. The first one that fits any member decides.
 	for _, fits := range []func(m membership.Member) bool{
-		// The new member can have the same name as the one that it replaces.
+		// A member that is being replaced is preferred, because its successor can have the same
+		// name.
 		func(m membership.Member) bool { return m.IsBeingReplaced() && isNamed(m, text) },
 		func(m membership.Member) bool { return m.Name == text },
 		func(m membership.Member) bool { return isNamed(m, text) },
@@ -473,6 +476,7 @@ func findMember(members []membership.Member, text string) (membership.Member, er
 		return membership.Member{}, newAmbiguityError(text, found)
 	}
 
+	// No member fits, so the error lists all of them.
 	var names []string
 	hint := ""
 	for _, m := range members {

@@ -164,14 +164,15 @@ func (s *survey) ask(whole context.Context, url string) (a diagnosis.Answer) {
 	defer func() { _ = client.Close() }() // no request is in flight
 	conn := client.ActiveConnection()
 
-	// The read runs while the pages are fetched.
+	// The read runs while the pages are fetched. That can take longer than the timeout of ctx, so
+	// the read does not use ctx. awaitRead applies the timeout after the pages have arrived.
 	reading, endRead := context.WithCancel(whole)
 	defer endRead()
 	read := make(chan error, 1)
 	s.requests.Go(func() { read <- tryRead(reading, conn) })
 
-	// A member that has sent its metrics is not dead. So askPages starts a new timeout for the
-	// other pages, and needs the context of the whole survey.
+	// A member that has sent its metrics is alive. So askPages gives it a new timeout, which it
+	// derives from the context of the whole survey.
 	servesHTTP := s.askMetrics(ctx, conn, &a)
 	if servesHTTP {
 		s.askPages(whole, conn, &a)
@@ -216,8 +217,8 @@ func awaitRead(ctx context.Context, read <-chan error) error {
 // askMetrics adds the metrics of a member to its answer, or why they are missing. It reports
 // whether the address serves HTTP pages. If it does not, askMetrics asks over gRPC instead.
 func (s *survey) askMetrics(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer) bool {
-	// The trace tells a member that hangs, which accepts the connection, from one that cannot be
-	// reached.
+	// The trace records whether a connection was established. A member that hangs accepts the
+	// connection, unlike a member that cannot be reached.
 	var connected atomic.Bool
 	traced := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
 		ConnectDone: func(_, _ string, err error) {
@@ -232,7 +233,8 @@ func (s *survey) askMetrics(ctx context.Context, conn *grpc.ClientConn, a *diagn
 		return true
 	}
 
-	// The member may still answer over gRPC. Its status then stands in for the metrics.
+	// The member may still answer over gRPC. askMemberList adds its list of members to a, and
+	// readStatus adds values that stand in for the metrics.
 	reason := explainSilence(failure)
 	token := s.askMemberList(ctx, conn, a)
 	if err := readStatus(attachToken(ctx, token), conn, a); err == nil || isRefusal(err) {
@@ -244,7 +246,9 @@ func (s *survey) askMetrics(ctx context.Context, conn *grpc.ClientConn, a *diagn
 	return false
 }
 
-// askPages adds the version and the status page of a member to its answer. etcd has neither.
+// askPages adds the version and the status page of a member to its answer. If the member lacks one
+// of these pages, askPages adds its list of members and its busiest clients instead. Any other
+// failure is recorded in a.Unread.
 func (s *survey) askPages(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer) {
 	ctx, cancel := context.WithTimeout(ctx, s.timeout)
 	defer cancel()

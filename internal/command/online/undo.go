@@ -134,8 +134,9 @@ func (g undoGoal) close() error {
 // undo shows the changes, asks, and writes them. A signal ends the process at once, as usual,
 // except while an archive is read and while keys are written.
 func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, states []stateFlag) (err error) {
-	// A state from an archive must be of the running cluster, unless the user has chosen a history
-	// with a point ID, --cluster or --line.
+	// Require that a state from an archive belongs to the running cluster. The exception is a
+	// history that the user has chosen with a point ID, --cluster or --line. c.archive points to
+	// f.archive.
 	namesPoint := states[0].when.Point != ""
 	if c.archive.url != "" && !namesPoint && !f.archive.source.HasChoice() {
 		c.archive.cluster = c.clusterID
@@ -178,6 +179,7 @@ func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, state
 		}
 		return f.printResult(revert.Result{Skipped: list.skipped})
 	}
+
 	if f.dryRun {
 		fmt.Fprintln(messages, dryRunNote)
 		return f.printResult(

@@ -62,15 +62,16 @@ type situation struct {
 	others    []founder
 }
 
-// decide returns the verdict. If that is wait, awaited has the peer URLs of the pods that it needs.
+// decide returns what this pod does next. If the verdict is wait, awaited has the peer URLs of the
+// founders that the pod waits for.
 func (s situation) decide() (_ verdict, awaited []string) {
 	isFounder := s.self != 0
 	// restoredRuns says that another founder is already a member of the restored cluster.
 	restoredRuns := slices.ContainsFunc(s.others, func(f founder) bool { return f.cluster != 0 })
-	canFound := isFounder && s.hasStaged
+	canFound := isFounder && s.hasStaged // this pod may become an initial member of that cluster
 	hasRestoredData := s.isCurrent || slices.Contains(s.clusters, s.dataCluster)
 	switch {
-	case hasRestoredData: // the data is of the restored cluster, or of a later one
+	case hasRestoredData: // the volume's data is of the restored cluster, or of a later one
 		return keepData, nil
 	case restoredRuns && !canFound: // this pod can only join the restored cluster
 		return startEmpty, nil

@@ -48,9 +48,10 @@ type Member interface {
 	Err() error
 }
 
-// Prepare makes the volume fit for the member that cfg describes, and may change cfg. It moves the
-// data of a removed member away, restores the point that cfg names, and refuses data that does not
-// fit. It blocks while the member must not start.
+// Prepare makes the volume ready for the member that cfg describes. It moves the data of a removed
+// member away, restores the point that cfg names, and refuses data of another cluster or of the
+// other setting for TLS. If cfg names a point, Prepare sets cfg.InitialClusterState to existing. It
+// blocks while the member must not start.
 func Prepare(ctx context.Context, cfg *config.Config, lg *zap.Logger, environ []string) (*Pod, error) {
 	v, err := openVolume(cfg)
 	if err != nil {
@@ -148,7 +149,7 @@ func (p *Pod) checkScheme() error {
 	if err != nil {
 		return err
 	}
-	if c.Place.URL == "" { // the member has not found a cluster with --join, so no URL is stored
+	if c.Place.URL == "" { // a URL is stored only if the member has entered its cluster with --join
 		return nil
 	}
 
@@ -156,7 +157,7 @@ func (p *Pod) checkScheme() error {
 	if err != nil {
 		return err
 	}
-	if config.UsesTLS(*storedURL) == config.UsesTLS(p.cfg.Join[0]) {
+	if config.UsesTLS(*storedURL) == config.UsesTLS(p.cfg.Join[0]) { // a pod always has --join
 		return nil
 	}
 

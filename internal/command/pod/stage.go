@@ -74,6 +74,8 @@ func (r *restore) stage(ctx context.Context) error {
 
 // newSource returns the source that chooses the point, with the member's settings for S3.
 func (r *restore) newSource() (*backup.Source, error) {
+	// A backup.Source takes its settings only from flags. So they are defined and set here, as if
+	// they came from a command line.
 	source, flags := &backup.Source{}, pflag.NewFlagSet("restore", pflag.ContinueOnError)
 	source.AddFlags(flags)
 	source.AddPointFlags(flags, r.point.String())

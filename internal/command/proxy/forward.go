@@ -179,9 +179,10 @@ func (f *forwarder) forwardCall(
 	return resp, nil
 }
 
-// streamHandler returns the handler of a streaming method. Each stream of a client has its own
-// stream to a member, and both end together. No event is lost, because a client that resumes a
-// watch on another stream sends the revision to start from.
+// streamHandler returns the handler of a streaming method. clientStreams says that the client may
+// send more than one request. Each stream of a client has its own stream to a member. If the
+// member's stream ends, the handler ends the client's too, and does not reconnect: the client
+// itself resumes its watches, from the revisions that it has reached.
 func (f *forwarder) streamHandler(method string, clientStreams bool, change *rewrite) grpc.StreamHandler {
 	return func(_ any, client grpc.ServerStream) error {
 		ctx, cancel := context.WithCancelCause(outgoingContext(client.Context()))
@@ -361,10 +362,10 @@ func (l *longLivedConn) Invoke(ctx context.Context, method string, req, resp any
 // responses did, even if another member serves them.
 type revisionOrder struct{ newest atomic.Int64 }
 
-// ensureFresh returns resp, or the response of a repeated request. It repeats a serializable read
-// as a linearizable one if the member was behind a revision that the proxy has already returned.
-// The first read is always repeated, since clients may have seen a newer revision through an
-// earlier proxy.
+// ensureFresh returns resp, unless req is a serializable read and resp is older than a response
+// that the proxy has already returned. It then changes req to a linearizable read, and returns the
+// result of repeat, which sends req again. Until the proxy has seen a revision, every such read is
+// repeated, because clients may have seen a newer revision through another proxy.
 func (o *revisionOrder) ensureFresh(
 	req, resp proto.Message, repeat func() (proto.Message, error),
 ) (proto.Message, error) {
@@ -394,8 +395,9 @@ func headerRevision(resp proto.Message) int64 {
 	return 0
 }
 
-// makeLinearizable makes a serializable read linearizable. It returns false for other requests,
-// which must not be repeated because they may write.
+// makeLinearizable makes req linearizable if it is a serializable range, or a transaction that
+// consists only of such ranges. It reports whether it has changed req. Any other request must not
+// be repeated: it is linearizable already, or it may write.
 func makeLinearizable(req proto.Message) bool {
 	var reads []*pb.RangeRequest
 	switch r := req.(type) {
@@ -409,6 +411,7 @@ func makeLinearizable(req proto.Message) bool {
 			}
 		}
 	}
+
 	// A member serves a transaction from its own data if every operation is a serializable read.
 	for _, r := range reads {
 		if !r.GetSerializable() {
@@ -418,5 +421,5 @@ func makeLinearizable(req proto.Message) bool {
 	for _, r := range reads {
 		r.Serializable = false
 	}
-	return len(reads) > 0
+	return len(reads) > 0 // reads is empty for other types of requests, and for an empty transaction
 }

@@ -165,8 +165,9 @@ func NewGRPC(cfg GRPCConfig) (*GRPCProxy, error) {
 		return nil, errors.Join(fmt.Errorf("connect to the members: %w", err), client.Close())
 	}
 
-	// This affects only the proxy's own requests. Forwarded calls use the client's connection
-	// directly, and get the namespace from their rewrites.
+	// The proxy also calls the methods of client itself, as in health checks, and useNamespace
+	// affects only these calls. Forwarded calls go directly to the gRPC connection, and get the
+	// namespace from their rewrites.
 	useNamespace(client, cfg.Namespace)
 
 	ctx, cancel := context.WithCancel(context.Background())

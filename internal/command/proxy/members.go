@@ -183,8 +183,9 @@ func (g *GRPCProxy) listProxies(ctx context.Context) *pb.MemberListResponse {
 	return &pb.MemberListResponse{Header: &pb.ResponseHeader{}, Members: members}
 }
 
-// registeredProxies returns the registered proxies that the caller has permission to read, in the
-// form of members. It returns nil if proxies do not register or the list cannot be read.
+// registeredProxies returns the registered proxies in the form of members. ctx has the token of the
+// client that has asked for the member list, so that client's permissions apply. It returns nil if
+// proxies do not register or the list cannot be read.
 func (g *GRPCProxy) registeredProxies(ctx context.Context) []*pb.Member {
 	if g.cfg.Registration.Prefix == "" {
 		return nil
@@ -250,6 +251,9 @@ func (g *GRPCProxy) registerOnce(ctx context.Context) (*concurrency.Session, err
 	if err != nil {
 		return nil, fmt.Errorf("log in: %w", err)
 	}
+
+	// The lease is granted here and not by NewSession, so that ctx can end the request. The session
+	// does not get ctx, because it must revoke the lease after ctx has ended.
 	lease, err := client.Grant(ctx, int64(g.cfg.Registration.TTL))
 	if err != nil {
 		return nil, fmt.Errorf("grant a lease: %w", err)
