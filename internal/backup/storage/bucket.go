@@ -230,7 +230,7 @@ func (b *bucket) uploadWhole(ctx context.Context, key string, content []byte, o 
 // partBytes. uploadParts reads each further part from rest, and overwrites part with it. After an
 // error, it aborts the upload.
 func (b *bucket) uploadParts(
-	ctx context.Context, key string, part []byte, rest io.Reader, o minio.PutObjectOptions,
+	ctx context.Context, key string, part []byte, rest *archive.SourceReader, o minio.PutObjectOptions,
 ) (err error) {
 	// o may have the condition that the name must be free. That condition belongs to the request
 	// that completes the upload, so the request that begins it gets its own options.
@@ -265,10 +265,11 @@ func (b *bucket) uploadParts(
 		parts = append(parts, minio.CompletePart{PartNumber: number, ETag: sent.ETag})
 
 		// Read the next part. At the end of rest, ReadFull returns ErrUnexpectedEOF with a shorter
-		// last part, or EOF with an empty part, which ends the loop.
-		n, err := io.ReadFull(rest, part[:partBytes])
-		if err != nil && !errors.Is(err, io.EOF) && !errors.Is(err, io.ErrUnexpectedEOF) {
-			return err
+		// last part, or EOF with an empty part, which ends the loop. A source that fails can return
+		// ErrUnexpectedEOF too, so only rest.Err tells a failure from the end.
+		n, _ := io.ReadFull(rest, part[:partBytes])
+		if rest.Err != nil {
+			return rest.Err
 		}
 		part = part[:n]
 	}
