@@ -170,7 +170,8 @@ func (a *Archiver) finishFull(now time.Time) {
 		// index, measureReplay or an earlier upload has already deducted them.
 		if a.known.Full != r.full.Index {
 			a.known.Full = r.full.Index
-			a.known.Size -= a.fulls.job.size
+			// The snapshot of another member may have reset known.Size during the upload.
+			a.known.Size = max(a.known.Size-a.fulls.job.size, 0)
 		}
 		a.recordMissing(time.Time{}, now) // nothing is missing now, unless the next round finds newer changes
 	}
