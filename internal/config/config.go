@@ -319,6 +319,18 @@ const (
 	logJournal = "systemd/journal"
 )
 
+// CountFiles returns the number of outputs that are files.
+func (l *Log) CountFiles() (files int) {
+	for _, output := range l.Outputs {
+		switch output {
+		case logDefault, logStderr, logStdout, logJournal:
+		default:
+			files++
+		}
+	}
+	return files
+}
+
 // Audit configures the audit log: which requests it records, and where. etcd has no such log.
 type Audit struct {
 	// Level is none, auth, write or all. Rules are levels for keys with a prefix, as

@@ -104,15 +104,7 @@ func (l *Log) validate() error {
 	}
 
 	// Rotation needs exactly one output that is a file.
-	files := 0
-	for _, output := range l.Outputs {
-		switch output {
-		case logDefault, logStderr, logStdout, logJournal:
-		default:
-			files++
-		}
-	}
-	if files != 1 {
+	if l.CountFiles() != 1 {
 		return errRotationOutput
 	}
 	_, err := telemetry.ParseRotation(l.RotationJSON)

@@ -307,6 +307,7 @@ func TestLogFormat(t *testing.T) {
 	}{
 		{"dolmen", true, nil, false},
 		{"dolmen", false, nil, true},
+		{"dolmen", true, []string{"--log-outputs=stderr," + filepath.Join(t.TempDir(), "log")}, true},
 		{"dolmen", true, []string{"--log-format=json"}, true},
 		{"dolmen", false, []string{"--log-format=console"}, false},
 		{"etcd", true, nil, true},

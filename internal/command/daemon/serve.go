@@ -55,7 +55,7 @@ func openLog(p *command.Process, cfg *config.Config) (*telemetry.Logger, error) 
 		Stderr:  p.Stderr,
 	}
 	if cfg.Log.Format == config.FormatAuto {
-		o.Console = p.Terminal && p.Name != command.EtcdName
+		o.Console = p.Terminal && cfg.Log.CountFiles() == 0 && p.Name != command.EtcdName
 	}
 	if cfg.Log.Rotate {
 		rotation, err := telemetry.ParseRotation(cfg.Log.RotationJSON)
