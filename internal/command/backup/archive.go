@@ -173,14 +173,19 @@ func (a *Archive) replayPoint(
 		return nil, err
 	}
 
-	// Keep the time that findPoint has located. restored.Time may be wrong, because the replay may
-	// have begun at a full snapshot of a member whose clock is ahead.
+	p.setReplayed(restored.Position)
+	return restored, nil
+}
+
+// setReplayed sets the position of the point to the one that a replay has reached. It keeps a time
+// that findPoint has located, because the replay may have begun at a full snapshot of a member
+// whose clock is ahead.
+func (p *Point) setReplayed(reached archive.Position) {
 	located := p.Time
-	p.Position = restored.Position
+	p.Position = reached
 	if !located.IsZero() {
 		p.Time = located
 	}
-	return restored, nil
 }
 
 // replayState calls run with a plan for a state. If the full snapshot is damaged, it calls run

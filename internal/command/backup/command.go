@@ -280,7 +280,7 @@ func (s *Source) verify(ctx context.Context, p *command.Process, url string, for
 		return nil, nil, nil, a.explainDamage(plan.Line, err)
 	}
 
-	point.Position = restored.Position
+	point.setReplayed(restored.Position)
 	return point, restored, next, nil
 }
 
