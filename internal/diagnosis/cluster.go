@@ -190,7 +190,8 @@ func (m *Member) isBeingReplaced() bool {
 type Cluster struct {
 	Members []*Member `json:"members"`
 	alarms  []alarmOf
-	// isHidden says that the list of members is from metrics, and so has no addresses.
+	// isHidden says that no answer had the list of members. The list is then taken from the metrics,
+	// without addresses, and stays unknown if they have none either.
 	isHidden bool
 }
 

@@ -252,7 +252,9 @@ func memberProblems() []Problem {
 		Command:  showAsUser,
 		found:    func(c *Cluster, _ *Member) bool { return c.isHidden && c.HasQuorum() },
 		refine: func(c *Cluster, _ *Member, p *Problem) {
-			if c.isListed() { // each member was checked, or has a problem of its own
+			// The list is hidden, but the metrics may still name the members. Then each member was
+			// checked, or has a problem of its own.
+			if c.isListed() {
 				p.Severity = Note
 			}
 		},

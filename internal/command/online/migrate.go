@@ -195,7 +195,9 @@ func (f *migrateFlags) completeAccess(p *migrate.Plan) (password string, err err
 		return "", err
 	}
 
-	// The environment supplies certificates only to a draft, or to a plan whose URLs use TLS.
+	// A plan without https URLs ignores the certificates of the environment, which would turn on TLS
+	// for endpoints without a scheme. Without a file, the command drafts a plan. That has only
+	// --endpoints so far, which may lack a scheme, so the environment always applies.
 	isDraft := f.file == ""
 	usesEnvironment := isDraft || p.UsesTLS()
 	for _, setting := range []struct {

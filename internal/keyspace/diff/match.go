@@ -115,7 +115,9 @@ func traceBack(rounds [][]int, lengthA, lengthB, start int) (hunks []hunk) {
 	edits := len(rounds) - 1
 	n := (lengthA - lengthB + edits) / 2
 	for d := edits; d > 0; d-- {
-		// x and y are the positions in a and b directly after edit d.
+		// x and y are the positions in a and b directly after edit d. Of the x items of a, n were
+		// removed, and the other x-n are in b too. Besides these, b has d-n added items. The common
+		// prefix is in both sequences, so y gets start through x.
 		x, isRemoval := extend(rounds[d-1], n)
 		x += start
 		y := x - n + (d - n)
