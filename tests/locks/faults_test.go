@@ -20,7 +20,9 @@ type cluster struct {
 }
 
 func startCluster(t *testing.T, kind harness.Kind) *cluster {
-	return &cluster{harness.StartCluster(t, kind, 3, harness.ClusterOptions{}), t}
+	// etcd's other checks take a stack trace for each lock, and so delay requests by seconds.
+	options := harness.ClusterOptions{Options: harness.Options{Env: []string{"ETCD_VERIFY=storage_wal"}}}
+	return &cluster{harness.StartCluster(t, kind, 3, options), t}
 }
 
 // dial returns a client of all members.

@@ -129,15 +129,23 @@ func TestGivenUp(t *testing.T) {
 // runWorkers runs workers of each kind, which give up calls, while faults are injected. session
 // returns the session for worker i of a kind.
 func (c *cluster) runWorkers(faults []fault, kinds []kind, session func(i int) *concurrency.Session) {
+	// The sessions are opened before any worker runs. A session is lost if its first keep-alive takes
+	// five seconds, as it can while the workers overload the cluster.
+	sessions := make([][]*concurrency.Session, len(kinds))
+	for k := range kinds {
+		for i := range *workers {
+			sessions[k] = append(sessions[k], session(i))
+		}
+	}
+
 	var running sync.WaitGroup
 	var loads []*load
 	working, stop := context.WithCancel(c.t.Context())
 	defer stop()
-	for _, k := range kinds {
-		l := &load{t: c.t, kind: k}
+	for k, kind := range kinds {
+		l := &load{t: c.t, kind: kind}
 		loads = append(loads, l)
-		for i := range *workers {
-			s := session(i)
+		for _, s := range sessions[k] {
 			running.Go(func() { l.callRepeatedly(working, s) })
 		}
 	}
