@@ -83,5 +83,7 @@ func TestLostCluster(t *testing.T) {
 		b := startConsole(t, "--endpoints="+servertest.Address(t), "--user="+user)
 		b.open("")
 		require.NotContains(t, b.awaitHealth("lost", "No member answers"), "secret")
+		require.Contains(t, b.post(http.StatusBadGateway, "sign-in", "name", "alice", "password", "x"),
+			"no member answers")
 	}
 }

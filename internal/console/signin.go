@@ -140,7 +140,7 @@ func (s *Server) serveSignIn(w http.ResponseWriter, r *http.Request, current *se
 	}
 	var err error
 	opened.cluster, err = s.logIn(r.Context(), opened.browser, opened.owner, r.PostFormValue("password"))
-	if errors.Is(err, ErrLoginTimeout) {
+	if errors.Is(err, ErrLoginTimeout) || errors.As(err, new(*EndpointError)) {
 		refuse(http.StatusBadGateway, err)
 		return
 	}
