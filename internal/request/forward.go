@@ -57,6 +57,9 @@ type ForwardedResult struct {
 	Error   string `json:"error,omitempty"`
 	Message []byte `json:"-"`
 
+	// Reason is the refusal.Reason of the error, if it has one.
+	Reason string `json:"reason,omitempty"`
+
 	// Applied is the last log entry that the executing member had applied after the call.
 	Applied uint64 `json:"applied"`
 }

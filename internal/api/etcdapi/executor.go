@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/dolmen-io/dolmen/internal/refusal"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/state"
@@ -165,6 +166,7 @@ func (e *Executor) Execute(
 
 	st := status.Convert(toStatus(err))
 	result.Code, result.Error = uint32(st.Code()), st.Message()
+	result.Reason = string(refusal.ReasonOf(st.Err()))
 	respond(result)
 	return nil
 }

@@ -19,6 +19,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"github.com/dolmen-io/dolmen/internal/refusal"
 	"github.com/dolmen-io/dolmen/internal/request"
 	"github.com/dolmen-io/dolmen/internal/rpc"
 	"github.com/dolmen-io/dolmen/internal/state/auth"
@@ -228,15 +229,15 @@ func (s *Services) forward(ctx context.Context, method string, req proto.Message
 	}()
 
 	// Forward calls the function to reserve memory before it reads the response. If that fails,
-	// Forward returns the same error. The variable refusal tells this error from other ones.
-	var refusal error
+	// Forward returns the same error. reserveErr tells this error from other ones.
+	var reserveErr error
 	res, err := s.options.Forwarder.Forward(ctx, call, func(bytes int64) error {
-		refusal = reserveForwarded(reserved, req, bytes)
-		return refusal
+		reserveErr = reserveForwarded(reserved, req, bytes)
+		return reserveErr
 	})
 
 	switch {
-	case refusal != nil: // the client gets the error of the reservation
+	case reserveErr != nil: // the client gets the error of the reservation
 		return nil, err
 	case errors.Is(err, request.ErrNotForwarded): // no other member has accepted the call
 		return nil, err
@@ -248,7 +249,9 @@ func (s *Services) forward(ctx context.Context, method string, req proto.Message
 		return nil, rpctypes.ErrGRPCRequestTooManyRequests
 	case err != nil: // the other member may have executed the request
 		return nil, s.reportUnknownOutcome(ctx, method, req)
-	case res.Code != uint32(codes.OK): // the other member has answered with an error
+	case res.Reason != "": // the other member has refused the request because of a limit
+		return nil, refusal.FromMessage(refusal.Reason(res.Reason), res.Error)
+	case res.Code != uint32(codes.OK): // the other member has answered with another error
 		return nil, status.Error(codes.Code(res.Code), res.Error)
 	}
 	return s.adoptResponse(res.Message, reserved.reservationHolder)
