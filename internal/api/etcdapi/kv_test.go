@@ -243,6 +243,23 @@ func TestRangeStreamEqualsRange(t *testing.T) {
 	}
 }
 
+// TestRangeStreamKeepsTheLimitOfResponses: that limit holds also if requests may be larger.
+func TestRangeStreamKeepsTheLimitOfResponses(t *testing.T) {
+	f := newFixture(t)
+	f.fill(200, 1000)
+	const limit = 20_000
+	f.services.options.Live.Store(&live.Settings{MaxRequestBytes: 1 << 20, MaxResponseBytes: limit})
+
+	pieces, err := f.stream(parse(t, &pb.RangeRequest{}, `key:"k" range_end:"l"`))
+	require.NoError(t, err)
+	keys := 0
+	for _, p := range pieces {
+		require.LessOrEqual(t, proto.Size(p), limit)
+		keys += len(p.GetKvs())
+	}
+	require.Equal(t, 200, keys)
+}
+
 // TestRangeStreamSorts: a range that fits into one piece is sorted as requested. A longer one is
 // complete, in the order of its keys.
 func TestRangeStreamSorts(t *testing.T) {

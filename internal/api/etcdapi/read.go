@@ -316,7 +316,7 @@ func (s kvServer) rangeStream(r *pb.RangeRequest, stream grpc.ServerStream) erro
 	}
 
 	// c.total keeps the client's limit for the whole stream. c.o now limits only the first chunk.
-	c.o.Limit, c.o.MaxBytes = min(firstChunkKeys, c.total), int64(s.options.Live.Load().MaxRequestBytes)
+	c.o.Limit, c.o.MaxBytes = min(firstChunkKeys, c.total), s.maxChunkBytes()
 
 	c.permit = s.permitStream(stream.Context(), o.Key, o.End)
 	// After success there is nothing to release, because sendChunks has given the reservation to
@@ -385,11 +385,16 @@ func (c *chunkedRange) sendChunks(linearizable bool) error {
 	}
 }
 
+// maxChunkBytes returns the largest size of the key-values in one chunk. As in etcd, that is the
+// limit of requests. It is at most half the limit of responses, which also counts the other fields.
+func (s *Services) maxChunkBytes() int64 {
+	return min(int64(s.options.Live.Load().MaxRequestBytes), s.maxResponseBytes()/2)
+}
+
 // growChunks sets the maximum size of the next chunk. It is up to four times the size of the last
 // chunk, as far as the budget has room.
 func (c *chunkedRange) growChunks(size int64) {
-	want := chunksInFlight * min(int64(c.options.Live.Load().MaxRequestBytes),
-		max(4*size, request.MinStreamChunk/chunksInFlight))
+	want := chunksInFlight * min(c.maxChunkBytes(), max(4*size, request.MinStreamChunk/chunksInFlight))
 	var granted int64
 	c.reserved.reservation, granted = c.reserved.budget.GrowChunk(c.reserved.reservation, want)
 	c.o.MaxBytes = granted / chunksInFlight
