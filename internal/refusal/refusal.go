@@ -29,7 +29,9 @@ const adviceSeparator = "; "
 
 // New returns the gRPC error of a refusal. cause says what exceeds which limit. advice says what the
 // user can do, and must not contain a semicolon.
-func New(reason Reason, cause, advice string) error { return FromMessage(reason, Message(cause, advice)) }
+func New(reason Reason, cause, advice string) error {
+	return FromMessage(reason, Message(cause, advice))
+}
 
 // FromMessage returns the gRPC error of a refusal whose message is complete.
 func FromMessage(reason Reason, message string) error {
