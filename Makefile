@@ -60,6 +60,11 @@ CLUSTER_SEEDS ?= 10
 # A pattern for the tests that `make test-integration` runs.
 INTEGRATION_TESTS ?= .
 
+# What `make test-race` runs in each of the three modules: packages, and flags of go test.
+RACE_PRODUCT ?= ./...
+RACE_PROCESSES ?= ./integration ./interchange ./recovery ./robustness
+RACE_BENCH ?= ./...
+
 # How many keys `make test-interchange` moves.
 INTERCHANGE_KEYS ?= 100000
 
@@ -265,10 +270,10 @@ test-long: ## other engines, moves from etcd and back, killed and stalled member
 		DOLMEN_TEST_ENGINE=$$engine $(GO) test -short -tags "$$tags" -timeout 15m ./compat -run $(COMPAT_PART) -args -seeds 1 -steps 300; \
 		cd ..; done
 
-test-race: ## the short tests of the product and those with clients and clusters of processes under the race detector; about 15 minutes
-	$(GO) test -race -tags overwrite -short -p 3 -timeout 30m ./...
-	cd tests && $(GO) test -race -short -tags "$$(../.ci/rocksdb)" -timeout 30m ./integration ./interchange ./recovery ./robustness
-	cd bench && $(GO) test -race -timeout 15m ./...
+test-race: ## the short tests of the product and those with clients and clusters of processes under the race detector; about an hour
+	$(GO) test -race -tags overwrite -short -p 3 -timeout 30m $(RACE_PRODUCT)
+	cd tests && $(GO) test -race -short -tags "$$(../.ci/rocksdb)" -timeout 30m $(RACE_PROCESSES)
+	cd bench && $(GO) test -race -timeout 15m $(RACE_BENCH)
 
 test-asan: ## the rocksdb engine under the address sanitizer, which also finds what is never freed
 	@tags=$$(.ci/rocksdb); [ -z "$$tags" ] || { set -x; $(GO) test -asan -tags $$tags -timeout 15m ./internal/engine/rocksdb; }
