@@ -206,7 +206,7 @@ func computeHash(sum *mvcc.CompactionHash) error {
 	pause := time.NewTicker(removePause)
 	defer pause.Stop()
 	for {
-		if done, err := sum.AddRevisions(removeBatch); done || err != nil {
+		if _, done, err := sum.AddRevisions(removeBatch); done || err != nil {
 			return err
 		}
 		<-pause.C
