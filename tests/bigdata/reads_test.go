@@ -14,6 +14,8 @@ import (
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/dolmen-io/dolmen/internal/refusal"
 )
 
 // watchHistory reads the whole history.
@@ -62,11 +64,16 @@ func (mt *memberTest) streamAll(ctx context.Context) error {
 	}
 }
 
-// readAll asks for all at once, which is refused if it is more than a message can be.
+// readAll asks for all at once, which is refused if it is more than a message can be. It may also
+// be refused if it needs more than a quarter of the member's memory.
 func (mt *memberTest) readAll(ctx context.Context) error {
 	prefix, end := keyRange()
 	res, err := mt.rawKV().Range(ctx, &pb.RangeRequest{Key: []byte(prefix), RangeEnd: []byte(end)})
-	if int64(mt.keys)*valueBytes < math.MaxInt32 {
+	size := int64(mt.keys) * valueBytes
+	if size > mt.limit/4 && refusal.ReasonOf(err) == refusal.ResponseSize {
+		return nil
+	}
+	if size < math.MaxInt32 {
 		if err == nil && len(res.GetKvs()) != mt.keys {
 			err = fmt.Errorf("%d keys", len(res.GetKvs()))
 		}
