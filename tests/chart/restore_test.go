@@ -47,8 +47,12 @@ func restoreRunningCluster(r *release) {
 	}
 
 	r.awaitRecord("DOLMEN_POD_RESTORED", point)
-	refuses := r.expectLog("dolmen-0", "the point is not restored, because a cluster has already run")
 	r.loseAllVolumes()
+
+	// A new pod may have met an old one that was still stopping, and chosen to join it. Now no member
+	// runs, so the record alone decides.
+	refuses := r.expectLog("dolmen-0", "the point is not restored, because a cluster has already run")
+	r.run("kubectl delete persistentvolumeclaim/data-dolmen-0 pod/dolmen-0")
 	refuses()
 
 	// No member can say whether the last pods have a vote.
