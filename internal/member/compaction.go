@@ -29,17 +29,17 @@ const (
 	// delay is small compared with a sync of the log.
 	maxStepTime = 500 * time.Microsecond
 
-	// removalShare limits removal to 1/removalShare of the applier's time, and the checksum to the
-	// same share of the hasher's. If steps take long, because the processors or the engine are busy,
-	// the pauses grow with them.
-	removalShare = 5
+	// pausePerWork is the shortest pause after a step, as a multiple of the step's duration. So removal
+	// takes at most a fifth of the applier's time, and the checksum a fifth of the hasher's. If steps
+	// take long, because the processors or the engine are busy, the pauses grow with them.
+	pausePerWork = 4
 )
 
 // pauseAfter returns the pause after a step. looked is the number of revisions that the step has
 // examined, and took is its duration.
 func (p CompactionPace) pauseAfter(looked int, took time.Duration) time.Duration {
 	part := time.Duration(float64(p.Pause) * float64(looked) / float64(p.Batch))
-	return max(part, (removalShare-1)*took)
+	return max(part, pausePerWork*took)
 }
 
 // defaultBatch and defaultPause are etcd's defaults.
