@@ -322,9 +322,9 @@ const (
 	// collector would run all the time.
 	minMemoryLimit = 64 << 20
 	// garbageShare is the part of the memory budget that may always be garbage: an eighth, but at
-	// most maxGarbage bytes. With 100,000 keys the collector then runs once in 45,000 puts.
+	// most maxGarbage bytes. With 100,000 keys the collector then runs once in 37,000 puts.
 	garbageShare = 8
-	maxGarbage   = 48 << 20
+	maxGarbage   = 40 << 20
 )
 
 // memoryLimit returns the limit for Go's heap in bytes: the memory of the process without the part
