@@ -147,7 +147,8 @@ func (s Starter) requireOthersDown(ctx context.Context, eng engine.Engine, from 
 	}
 
 	for _, other := range others {
-		for _, url := range other.PeerURLs {
+		// A member that is being replaced has unreachable URLs, but may still run at its original ones.
+		for _, url := range other.OriginalPeerURLs() {
 			err := s.requireDown(ctx, url, from.Cluster)
 			if err == nil {
 				continue

@@ -21,9 +21,11 @@ import (
 	"go.uber.org/zap/zaptest/observer"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/consensus"
 	"github.com/dolmen-io/dolmen/internal/engine"
 	"github.com/dolmen-io/dolmen/internal/engine/memory"
+	"github.com/dolmen-io/dolmen/internal/files"
 	"github.com/dolmen-io/dolmen/internal/peers"
 	"github.com/dolmen-io/dolmen/internal/state/membership"
 	"github.com/dolmen-io/dolmen/internal/testkit/crashfs"
@@ -323,6 +325,31 @@ func TestForceRequiresThatOthersAreDown(t *testing.T) {
 	require.ErrorContains(t, n.requireDown(t.Context(), strings.Replace(server.URL, "http", "https", 1), 1),
 		"accepts connections")
 	require.NoError(t, n.requireDown(t.Context(), "http://"+closedAddress(t), 1))
+}
+
+// filesOnly is a disk without a log.
+type filesOnly struct{ Disk }
+
+func (filesOnly) FileSystem() files.System { return files.OS() }
+
+// TestForceAsksMemberThatIsBeingReplaced: such a member may have come back at its original URL.
+func TestForceAsksMemberThatIsBeingReplaced(t *testing.T) {
+	server := httptest.NewServer(http.NotFoundHandler())
+	defer server.Close()
+	replaced := membership.Member{ID: 2, PeerURLs: []string{"http://127.0.0.1:0", "http://127.0.0.1:0?" + server.URL}}
+	require.True(t, replaced.IsBeingReplaced())
+	eng := engineOf(t, []membership.Member{{ID: 1, PeerURLs: []string{"http://h:1"}}, replaced}, nil)
+	from := &Result{Identity: Identity{Cluster: 1, Member: 1}, Consensus: consensus.Config{Restored: consensus.Restored{
+		HardState: &raftpb.HardState{}, ConfState: &raftpb.ConfState{Voters: []uint64{1, 2}},
+	}}}
+
+	s := Starter{
+		Config: &config.Config{DataDir: t.TempDir(), MaxLearners: 1},
+		Disk:   filesOnly{},
+		Client: peers.NewClient(zap.NewNop(), time.Minute, nil),
+	}
+	require.NoError(t, os.Mkdir(s.memberDir(), 0o700))
+	require.ErrorContains(t, s.requireOthersDown(t.Context(), eng, from, false), server.URL+" accepts connections")
 }
 
 // TestMembersOfTheLog: the state has members 1 and 2; the log adds 3, removes 2, and may have
