@@ -293,7 +293,15 @@ func parseUnit(name string) time.Duration {
 
 // zoneName matches the name of a time zone, which is an abbreviation like "cet" or a region like
 // "europe/berlin".
-var zoneName = regexp.MustCompile(`^(?:[a-z]{3,4}|[a-z]+(?:/[a-z_-]+)+)$`)
+var zoneName = regexp.MustCompile(`^(?:[a-z]{3,4}|[a-z]+(?:/[a-z0-9_+-]+)+)$`)
+
+// zoneWord matches one word in the name of a region.
+var zoneWord = regexp.MustCompile(`[a-z]+`)
+
+// irregularZoneWords are the words of the time zone database that do not consist of a capital letter
+// and small ones.
+var irregularZoneWords = strings.Fields(`ACT GMT IN LHI NSW UCT US UTC au es of
+	BajaNorte BajaSur ComodRivadavia DeNoronha DumontDUrville EasterIsland McMurdo`)
 
 // writeZone returns the name of a zone in the spelling of the time zone database: "CET",
 // "Europe/Berlin".
@@ -301,13 +309,14 @@ func writeZone(word string) string {
 	if !strings.Contains(word, "/") {
 		return strings.ToUpper(word)
 	}
-	name := []byte(word)
-	for i := range name {
-		if i == 0 || strings.IndexByte("/_-", name[i-1]) >= 0 {
-			name[i] = strings.ToUpper(word[i : i+1])[0]
+	return zoneWord.ReplaceAllStringFunc(word, func(part string) string {
+		for _, irregular := range irregularZoneWords {
+			if strings.EqualFold(part, irregular) {
+				return irregular
+			}
 		}
-	}
-	return string(name)
+		return strings.ToUpper(part[:1]) + part[1:]
+	})
 }
 
 // findZone returns the time zone with this name, nil if the word is no name of a zone or this

@@ -93,6 +93,11 @@ func TestParseZones(t *testing.T) {
 			"2026-07-01 14:03 Europe/Berlin":  "2026-07-01T12:03:00Z",
 			"14:03 america/new_york":          "2026-12-19T19:03:00Z",
 			"2026-07-01 2:03 PM Asia/Kolkata": "2026-07-01T08:33:00Z",
+			"14:03 Etc/UTC":                   "2026-12-19T14:03:00Z",
+			"14:03 etc/gmt+2":                 "2026-12-19T16:03:00Z",
+			"14:03 Europe/Isle_of_Man":        "2026-12-19T14:03:00Z",
+			"14:03 America/Port-au-Prince":    "2026-12-19T19:03:00Z",
+			"14:03 Antarctica/McMurdo":        "2026-12-20T01:03:00Z",
 		} {
 			got, err := Parse(text, now)
 			require.NoError(t, err, text)
