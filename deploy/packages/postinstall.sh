@@ -11,10 +11,19 @@ if [ -d /run/systemd/system ]; then
 	! systemctl --quiet is-active dolmen || running=yes
 fi
 
+# settings prints the unit, its drop-ins and the files of variables that they name.
+settings() {
+	systemctl cat dolmen
+	systemctl cat dolmen | sed -n 's/^[[:space:]]*EnvironmentFile[[:space:]]*=[[:space:]]*-\{0,1\}//p' | while read -r pattern; do
+		# shellcheck disable=SC2086 # systemd expands wildcards in these names too
+		[ -z "$pattern" ] || cat $pattern 2>/dev/null || true
+	done
+}
+
 # names_others reports whether the settings name other members or a configuration file. Such a member is not restarted here, because an upgrade of
 # several machines at the same time would stop the whole cluster.
 names_others() {
-	{ systemctl cat dolmen; cat /etc/dolmen/dolmen.env; } | grep -qiE '^[^#]*(config.file|discovery|initial|join)'
+	settings | grep -qiE '^[^#]*(config.file|discovery|initial|join)'
 }
 
 if [ -z "$running" ]; then

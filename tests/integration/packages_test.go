@@ -29,7 +29,7 @@ const fakeSystemctl = `#!/bin/sh
 echo "$*" >>/calls
 case "$*" in
 *is-active*) [ -e /active ] ;;
-"cat dolmen") cat /usr/lib/systemd/system/dolmen.service ;;
+"cat dolmen") cat /usr/lib/systemd/system/dolmen.service /etc/systemd/system/dolmen.service.d/*.conf 2>/dev/null ;;
 esac
 `
 
@@ -113,9 +113,14 @@ func TestPackages(t *testing.T) {
 			require.Contains(t, run("dolmen; cat /etc/dolmen/dolmen.env"), "DOLMEN_MAX_WALS=7\n")
 
 			// The administrator restarts members that have others.
-			run("echo DOLMEN_INITIAL_CLUSTER=a=http://10.0.0.1:2380,b=http://10.0.0.2:2380 >>/etc/dolmen/dolmen.env")
-			require.Contains(t, install("v1.0.0"),
-				"dolmen: the member still runs the old version. Restart one member after the other")
+			const others = "echo DOLMEN_INITIAL_CLUSTER=a=http://10.0.0.1:2380,b=http://10.0.0.2:2380"
+			const waits = "dolmen: the member still runs the old version. Restart one member after the other"
+			const dropIns = "/etc/systemd/system/dolmen.service.d"
+			run(others + " >/etc/default/etcd; mkdir -p " + dropIns +
+				"; printf '[Service]\\nEnvironmentFile=-/etc/default/etcd\\n' >" + dropIns + "/etcd.conf")
+			require.Contains(t, install("v1.0.0"), waits)
+			run("rm -r " + dropIns + "; " + others + " >>/etc/dolmen/dolmen.env")
+			require.Contains(t, install("v1.1.0"), waits)
 			require.NotContains(t, m.takeCalls(), "restart")
 
 			const kept = "dolmen: the member's data is still in /var/lib/dolmen."
