@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
+	"github.com/dolmen-io/dolmen/internal/backup/archive"
 	"github.com/dolmen-io/dolmen/internal/backup/history"
 	"github.com/dolmen-io/dolmen/internal/backup/replay"
 	"github.com/dolmen-io/dolmen/internal/command"
@@ -182,9 +183,17 @@ func (l *versionList) addArchived(ctx context.Context, compacted int64) error {
 	found, err := l.client.archive.readVersions(ctx, compacted, versions, func(v replay.Version) error {
 		return l.add(ctx, v)
 	})
+	if missing, ok := errors.AsType[*archive.MissingError](err); ok && missing.Next.Revision > compacted {
+		// The backup was turned on after the compaction. The cluster still has the later versions.
+		l.notes = append(l.notes, fmt.Sprintf(
+			"The history before revision %d has been compacted, and the archive begins later, at revision %d.",
+			compacted, missing.Next.Revision))
+		return revert.ErrNoOlder
+	}
 	if err != nil {
 		return err
 	}
+
 	if found.end.Revision < compacted {
 		l.notes = append(l.notes,
 			fmt.Sprintf("The archive ends at %v. Versions between that and revision %d are missing.",

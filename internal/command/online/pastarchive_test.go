@@ -206,6 +206,27 @@ func TestCompactionWhileArchiveIsRead(t *testing.T) {
 	require.ElementsMatch(t, []string{"a/1", "a/2"}, deleted)
 }
 
+// TestArchiveBeginsAfterCompaction: the backup was turned on after the last compaction. The history
+// still has all versions that the cluster has.
+func TestArchiveBeginsAfterCompaction(t *testing.T) {
+	dir := t.TempDir()
+	r := commandtest.NewDirRecorder(t, dir, 1)
+	m, client := startMember(t)
+	r.Apply("member add 1")
+	for _, value := range []string{"2", "3", "4", "5"} { // each at the revision of its value
+		r.Apply(`put:{key:"a" value:"` + value + `"}`)
+		_, err := client.Put(t.Context(), "a", value)
+		require.NoError(t, err)
+	}
+	r.ArchiveFull()
+	_, err := client.Compact(t.Context(), 3)
+	require.NoError(t, err)
+
+	out, errs := run(t, m.Endpoints()[0], command.StatusOK, "history", "a", "--backup", dir)
+	require.Regexp(t, `^.*\n3 .*\n4 .*\n5 .*\n$`, out)
+	require.Contains(t, errs, "the archive begins later, at revision 5")
+}
+
 // TestOwnHistory: a target may have several clusters. Commands that talk to a running one take its
 // history.
 func TestOwnHistory(t *testing.T) {

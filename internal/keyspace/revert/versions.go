@@ -20,10 +20,14 @@ type VersionOptions struct {
 	// Older lists the versions up to a compaction, which the cluster does not have any more. It is
 	// called once, before the later versions are passed on. Without it, a single key begins with
 	// the version that was current at the compaction, and of a range only later changes are listed.
+	// The same holds if Older returns ErrNoOlder.
 	Older func(compacted int64) error
 	// Dir is the directory for a temporary file, as in Undo. It is used only with Older.
 	Dir string
 }
+
+// ErrNoOlder is the error of VersionOptions.Older if it has no version up to the compaction.
+var ErrNoOlder = errors.New("there are no older versions")
 
 var errCompactedMeanwhile = errors.New("the history was compacted while it was read; run the command again")
 
@@ -47,19 +51,28 @@ func (c *Client) ListVersions(
 	if o.Older != nil {
 		return compacted, c.listWithOlder(ctx, k, o, compacted, last, fn)
 	}
-	if k.End == "" {
-		// A single key begins with the version that was current at the compaction, which keeps it.
-		res, err := c.get(ctx, k, compacted)
-		if err != nil {
-			return compacted, err
-		}
-		for _, kv := range res.Kvs {
-			if err := fn(&mvccpb.Event{Type: mvccpb.Event_PUT, Kv: kv}); err != nil {
-				return compacted, err
-			}
-		}
+	if err := c.listKept(ctx, k, compacted, fn); err != nil {
+		return compacted, err
 	}
 	return compacted, c.readRest(ctx, k, o, compacted, last, fn)
+}
+
+// listKept calls fn for the version of a single key that was current at the compaction, which keeps
+// it. It lists nothing for a range.
+func (c *Client) listKept(ctx context.Context, k Keys, compacted int64, fn func(*mvccpb.Event) error) error {
+	if k.End != "" {
+		return nil
+	}
+	res, err := c.get(ctx, k, compacted)
+	if err != nil {
+		return err
+	}
+	for _, kv := range res.Kvs {
+		if err := fn(&mvccpb.Event{Type: mvccpb.Event_PUT, Kv: kv}); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // readRest calls fn for the events after the compaction at revision compacted, up to the revision
@@ -88,9 +101,15 @@ func (c *Client) listWithOlder(
 	if err := c.readRest(ctx, k, o, compacted, last, func(e *mvccpb.Event) error { return later.add(e) }); err != nil {
 		return err
 	}
-	if err := o.Older(compacted); err != nil {
+
+	err = o.Older(compacted)
+	if errors.Is(err, ErrNoOlder) {
+		err = c.listKept(ctx, k, compacted, fn)
+	}
+	if err != nil {
 		return err
 	}
+
 	for events := later.read(); ; {
 		e := &mvccpb.Event{}
 		more, err := events.next(e)
