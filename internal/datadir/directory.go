@@ -222,8 +222,8 @@ func (d *Directory) prepare(ctx context.Context) error {
 	if err := d.finishTakeOver(ctx); err != nil {
 		return err
 	}
-	if err := d.stopEtcd35(ctx); err != nil {
-		return fmt.Errorf("protect the directory from a start of etcd 3.5: %w", err)
+	if err := d.stopOlderEtcd(); err != nil {
+		return fmt.Errorf("protect the directory from a start of etcd 3.5 or 3.6: %w", err)
 	}
 
 	return d.removeExports()

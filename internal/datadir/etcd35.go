@@ -1,12 +1,9 @@
 package datadir
 
 import (
-	"context"
 	"errors"
 	"fmt"
-	"io"
 	"path/filepath"
-	"strings"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/snap"
@@ -81,78 +78,6 @@ func EtcdMembers(lg *zap.Logger, fsys files.System, at Layout, file *etcdfile.Fi
 		}
 	}
 	return table.CurrentView(), nil
-}
-
-// stopEtcd35 makes sure that etcd 3.5 does not start on a directory that was taken over from it.
-//
-// Later versions of etcd refuse to start, because the raft log has a checkpoint for which they find
-// no database. But etcd 3.5 ignores a checkpoint without a file *.snap, and builds a new database
-// from the log. If the cluster was once restored, the log lacks the restored keys, and etcd would
-// serve without them. So stopEtcd35 copies the newest of etcd's files *.snap back to member/snap.
-// etcd 3.5 then notices the checkpoint, and refuses to start too.
-func (d *Directory) stopEtcd35(ctx context.Context) error {
-	dir, newest, err := d.findNewestSnapFile()
-	if err != nil {
-		return err
-	}
-	if newest == "" || dir == snapDir {
-		return nil // there is no such file, or it is in place already
-	}
-	if database := filepath.Join(d.memberPath(dir), filepath.Base(etcdDatabase)); isAfter35(ctx, database) {
-		return nil // etcd 3.5 refuses the data of a later version anyway
-	}
-
-	content, err := files.ReadFile(d.Files, filepath.Join(d.memberPath(dir), newest))
-	if err != nil {
-		return err
-	}
-	if err := files.MkdirAllDurably(d.Files, d.memberPath(snapDir)); err != nil {
-		return err
-	}
-	return files.WriteAtomic(d.Files, filepath.Join(d.memberPath(snapDir), newest), func(w io.Writer) error {
-		_, err := w.Write(content)
-		return err
-	}, nil)
-}
-
-// findNewestSnapFile returns the name of etcd's newest file *.snap, and that of its directory below
-// the member's directory. Both are empty if there is no such file. It searches member/snap, and the
-// directories to which takeovers have moved etcd's files.
-func (d *Directory) findNewestSnapFile() (dir, newest string, err error) {
-	entries, err := d.Files.ReadDir(d.memberDir)
-	if err != nil {
-		return "", "", err
-	}
-
-	for _, e := range entries {
-		if e.Name() != snapDir && !strings.HasPrefix(e.Name(), takenOverName) {
-			continue
-		}
-
-		// The error is ignored, because e may be a file with such a name, for example an archive
-		// that the operator has made of snap.etcd.
-		snapshots, _ := d.Files.ReadDir(d.memberPath(e.Name()))
-		for _, s := range snapshots {
-			// The names begin with term and index, so the greatest name is the newest file. If two
-			// directories have the same file, the one in member/snap is found first.
-			if strings.HasSuffix(s.Name(), ".snap") && s.Name() > newest {
-				dir, newest = e.Name(), s.Name()
-			}
-		}
-	}
-	return dir, newest, nil
-}
-
-// isAfter35 reports whether a database is known to be of etcd 3.6 or later. etcd 3.5 stops at the
-// version of such a cluster.
-func isAfter35(ctx context.Context, path string) bool {
-	file, err := etcdfile.Open(ctx, path)
-	if err != nil {
-		return false
-	}
-	defer func() { _ = file.Close() }() // it was only read
-	found, err := file.HasVersion()
-	return err == nil && found
 }
 
 // memberChange is an entry of the raft log that changes the membership. Exactly one of the pointers

@@ -33,7 +33,7 @@ import (
 //  2. FORMAT is written. From here on the directory belongs to Dolmen.
 //  3. member/engine.import is renamed to member/engine.
 //  4. member/snap is renamed to member/snap.etcd. The operator may remove it.
-//  5. For etcd 3.5, the newest file *.snap is copied back to member/snap, see stopEtcd35.
+//  5. The newest file *.snap is copied back to member/snap, see stopOlderEtcd.
 //
 // The log stays where it is. When the member opens it, it applies the entries that are newer than
 // db.

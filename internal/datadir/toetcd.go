@@ -438,8 +438,8 @@ func (e *etcdConversion) commit() error {
 func (e *etcdConversion) placeFiles() error {
 	target := e.memberPath(snapDir)
 	if e.has(snapDir) {
-		// It is left from a takeover (stopEtcd35), or from an etcd that has tried to start. There
-		// is no database in it, because prepare renames member/snap if it has one.
+		// It is left from a takeover (stopOlderEtcd), or from an etcd that has tried to start.
+		// There is no database in it, because prepare renames member/snap if it has one.
 		if _, err := e.renameEtcdFiles(); err != nil {
 			return err
 		}

@@ -136,7 +136,7 @@ func TestGiveBackAfterCrash(t *testing.T) {
 		killEach(t, config.EngineMemory, writtenMember, give, func(t *testing.T, cfg *config.Config) {
 			requireServes(t, cfg)
 			requireServes(t, cfg)
-			require.NoDirExists(t, filepath.Join(memberDirectory(cfg), snapDir))
+			require.NoFileExists(t, databaseOf(cfg))
 			require.NoFileExists(t, filepath.Join(memberDirectory(cfg), givenBackFile))
 		})
 	})

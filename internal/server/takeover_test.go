@@ -70,6 +70,8 @@ func requireTakenOver(t *testing.T, cfg *config.Config, lg *zap.Logger) {
 		require.NoDirExists(t, filepath.Join(member, importDir))
 		require.FileExists(t, filepath.Join(member, takenOverName, "db"))
 		require.FileExists(t, filepath.Join(member, takenOverName, "0000000000000002-0000000000000004.snap"))
+		require.FileExists(t, filepath.Join(member, snapDir, "0000000000000002-0000000000000004.snap"),
+			"without this file, etcd 3.6 would start and build its database from the log alone")
 	}
 }
 
