@@ -54,7 +54,7 @@ func (s *Server) checkUnary(
 	if s.cfg.Membership.IsLearner() && !allowedOnLearner(info.FullMethod, req) {
 		return nil, rpctypes.ErrGRPCNotSupportedForLearner
 	}
-	if _, err := s.checkMetadata(CallMetadataOf(ctx), "unary", time.Now()); err != nil {
+	if _, err := s.checkMetadata(CallMetadataOf(ctx), unaryCall, time.Now()); err != nil {
 		return nil, err
 	}
 	return handler(ctx, req)
@@ -73,11 +73,30 @@ func allowedOnLearner(method string, req any) bool {
 	return false
 }
 
+// callKind distinguishes the calls that are treated differently while this member has no leader.
+type callKind int
+
+const (
+	unaryCall callKind = iota
+	// renewalStream renews leases. Clients of etcd always require a leader for it, but it needs no
+	// changes on this member.
+	renewalStream
+	otherStream
+)
+
+// label returns the name of the kind in metrics.
+func (k callKind) label() string {
+	if k == unaryCall {
+		return "unary"
+	}
+	return "stream"
+}
+
 // checkMetadata applies all checks that need only the request's metadata, and counts the request.
 // needsLeader reports whether the client requires a leader for as long as the request runs. Such a
 // request is refused while there is no leader, unless Config.Forwards or Config.MovesWatches
-// exempts it. kind is "unary" or "stream".
-func (s *Server) checkMetadata(c CallMetadata, kind string, now time.Time) (needsLeader bool, err error) {
+// exempts it.
+func (s *Server) checkMetadata(c CallMetadata, kind callKind, now time.Time) (needsLeader bool, err error) {
 	if err := s.admitRequest(c, now); err != nil {
 		return false, err
 	}
@@ -89,7 +108,7 @@ func (s *Server) checkMetadata(c CallMetadata, kind string, now time.Time) (need
 	if !utf8.ValidString(version) {
 		return false, rpctypes.ErrGRPCInvalidClientAPIVersion
 	}
-	s.metrics.countRequest(kind, version)
+	s.metrics.countRequest(kind.label(), version)
 
 	if v, _ := c.Field(rpctypes.MetadataRequireLeaderKey); v != rpctypes.MetadataHasLeader {
 		return false, nil // the client does not require a leader
@@ -101,10 +120,10 @@ func (s *Server) checkMetadata(c CallMetadata, kind string, now time.Time) (need
 }
 
 // admitsWithoutLeader reports whether a request that requires a leader reaches its handler although
-// this member has none. kind is "unary" or "stream".
-func (s *Server) admitsWithoutLeader(kind string) bool {
-	if kind == "unary" {
-		// The call is forwarded to another member, which may reach a leader.
+// this member has none.
+func (s *Server) admitsWithoutLeader(kind callKind) bool {
+	if kind != otherStream {
+		// The call or the renewals are sent to another member, which may reach a leader.
 		return s.cfg.Forwards != nil && s.cfg.Forwards()
 	}
 
@@ -120,7 +139,12 @@ func (s *Server) checkStream(
 	if s.cfg.Membership.IsLearner() && info.FullMethod != methodSnapshot {
 		return rpctypes.ErrGRPCNotSupportedForLearner
 	}
-	needsLeader, err := s.checkMetadata(CallMetadataOf(ss.Context()), "stream", time.Now())
+
+	kind := otherStream
+	if info.FullMethod == methodKeepAlive {
+		kind = renewalStream
+	}
+	needsLeader, err := s.checkMetadata(CallMetadataOf(ss.Context()), kind, time.Now())
 	if err != nil {
 		return err
 	}
@@ -132,7 +156,7 @@ func (s *Server) checkStream(
 		return handler(srv, ss)
 	}
 
-	st, err := s.streams.register(ss, needsLeader, isEndless(info))
+	st, err := s.streams.register(ss, kind, needsLeader, isEndless(info))
 	if err != nil {
 		return err
 	}
@@ -190,6 +214,7 @@ type cancelableStream struct {
 	grpc.ServerStream
 	ctx         context.Context
 	cancel      context.CancelCauseFunc
+	kind        callKind
 	needsLeader bool
 	endless     bool
 }
@@ -240,9 +265,13 @@ func newStreamSet() *streamSet {
 
 // register adds a stream and returns it with a context that the server can cancel. After endEndless
 // it refuses endless streams.
-func (s *streamSet) register(ss grpc.ServerStream, needsLeader, endless bool) (*cancelableStream, error) {
+func (s *streamSet) register(
+	ss grpc.ServerStream, kind callKind, needsLeader, endless bool,
+) (*cancelableStream, error) {
 	ctx, cancel := context.WithCancelCause(ss.Context())
-	st := &cancelableStream{ServerStream: ss, ctx: ctx, cancel: cancel, needsLeader: needsLeader, endless: endless}
+	st := &cancelableStream{
+		ServerStream: ss, ctx: ctx, cancel: cancel, kind: kind, needsLeader: needsLeader, endless: endless,
+	}
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -273,12 +302,14 @@ func (s *streamSet) endEndless(reason error) {
 	}
 }
 
-// endLeaderless ends the streams that require a leader.
-func (s *streamSet) endLeaderless() {
+// endLeaderless ends the streams that require a leader. With keepsRenewals, it leaves those that
+// renew leases.
+func (s *streamSet) endLeaderless(keepsRenewals bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for st := range s.mu.open {
-		if st.needsLeader {
+		isKept := keepsRenewals && st.kind == renewalStream
+		if st.needsLeader && !isKept {
 			st.cancel(rpctypes.ErrGRPCNoLeader)
 		}
 	}
@@ -303,7 +334,7 @@ func (s *Server) watchLeader() {
 			continue
 		}
 		if leaderless++; leaderless >= leaderlessTicks {
-			s.streams.endLeaderless()
+			s.streams.endLeaderless(s.admitsWithoutLeader(renewalStream))
 		}
 	}
 }

@@ -87,7 +87,8 @@ type Config struct {
 	// be nil without Reports.Top.
 	User func(CallMetadata) string
 
-	// Forwards reports whether unary calls reach a leader through another member. It may be nil.
+	// Forwards reports whether unary calls and renewals of leases reach a leader through another
+	// member. It may be nil.
 	Forwards func() bool
 
 	// MovesWatches reports whether the member is sending its watchers to other members. Streams

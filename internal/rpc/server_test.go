@@ -44,6 +44,7 @@ func (m *member) IsLearner() bool { return m.learner.Load() }
 type services struct {
 	pb.UnimplementedKVServer
 	pb.UnimplementedWatchServer
+	pb.UnimplementedLeaseServer
 	entered chan struct{} // receives an element from each handler that begins to wait
 	leave   chan struct{} // close it to let waiting handlers return
 }
@@ -74,6 +75,17 @@ func (s *services) Watch(ws grpc.BidiStreamingServer[pb.WatchRequest, pb.WatchRe
 	}
 	<-ws.Context().Done()
 	return ws.Context().Err()
+}
+
+// LeaseKeepAlive answers each request until its context ends.
+func (s *services) LeaseKeepAlive(ls pb.Lease_LeaseKeepAliveServer) error {
+	go func() {
+		for _, err := ls.Recv(); err == nil; _, err = ls.Recv() {
+			_ = ls.Send(&pb.LeaseKeepAliveResponse{TTL: 1}) // the client notices a failure
+		}
+	}()
+	<-ls.Context().Done()
+	return ls.Context().Err()
 }
 
 // fixture is a server of services on one listener.
@@ -124,6 +136,7 @@ func start(t *testing.T, ln net.Listener, change func(*Config), serve func(*Serv
 	require.NoError(t, err)
 	pb.RegisterKVServer(f.server, f.services)
 	pb.RegisterWatchServer(f.server, f.services)
+	pb.RegisterLeaseServer(f.server, f.services)
 	f.server.RegisterService(&rawService, f.services)
 	go func() { f.served <- serve(f.server, ln) }()
 	target := f.addr
@@ -343,7 +356,7 @@ func TestClientVersion(t *testing.T) {
 
 	// grpc-go's client refuses to send such metadata, so the test calls the check directly.
 	bad := metadata.NewIncomingContext(t.Context(), metadata.Pairs(rpctypes.MetadataClientAPIVersionKey, "\xff"))
-	_, err := f.server.checkMetadata(CallMetadataOf(bad), "unary", time.Now())
+	_, err := f.server.checkMetadata(CallMetadataOf(bad), unaryCall, time.Now())
 	require.Equal(t, rpctypes.ErrGRPCInvalidClientAPIVersion, err)
 
 	// Clients cannot create an unlimited number of series.
@@ -377,6 +390,37 @@ func TestRequireLeader(t *testing.T) {
 	// The other stream is still open and ends when its client ends it.
 	require.NoError(t, can.Context().Err())
 	require.NoError(t, f.put(t.Context()))
+}
+
+// TestRenewalsOfMemberThatForwards: clientv3 requires a leader for its renewals. A member that
+// receives no changes serves them as long as it reaches the leader, although it ends watches.
+func TestRenewalsOfMemberThatForwards(t *testing.T) {
+	var forwards atomic.Bool
+	forwards.Store(true)
+	f := startBoth(t, func(c *Config) { c.Forwards = forwards.Load })
+	open := func() pb.Lease_LeaseKeepAliveClient {
+		stream, err := pb.NewLeaseClient(f.conn).LeaseKeepAlive(requireLeader(t.Context()))
+		require.NoError(t, err)
+		return stream
+	}
+	renew := func(stream pb.Lease_LeaseKeepAliveClient) error {
+		_ = stream.Send(&pb.LeaseKeepAliveRequest{ID: 1}) // Recv returns the reason of a failure
+		_, err := stream.Recv()
+		return err
+	}
+	early, watch := open(), f.watch(t, requireLeader(t.Context()))
+	require.NoError(t, renew(early))
+
+	f.member.leaderless.Store(true)
+	_, err := watch.Recv()
+	require.EqualError(t, err, rpctypes.ErrGRPCNoLeader.Error())
+	require.NoError(t, renew(early))
+	require.NoError(t, renew(open()))
+
+	forwards.Store(false)
+	_, err = early.Recv()
+	require.EqualError(t, err, rpctypes.ErrGRPCNoLeader.Error())
+	require.EqualError(t, renew(open()), rpctypes.ErrGRPCNoLeader.Error())
 }
 
 func TestPanic(t *testing.T) {
@@ -465,7 +509,7 @@ func TestShutdownDrains(t *testing.T) {
 			require.Fail(t, "did not wait")
 		default:
 		}
-		_, err = f.server.streams.register(serverStream{ctx: t.Context()}, false, true)
+		_, err = f.server.streams.register(serverStream{ctx: t.Context()}, otherStream, false, true)
 		require.Equal(t, rpctypes.ErrGRPCStopped, err)
 		close(f.leave)
 		require.NoError(t, <-done)

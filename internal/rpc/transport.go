@@ -143,7 +143,7 @@ func (s *Server) HandleNonBlocking(full string, room Room, serve NonBlockingHand
 		taken = true //nolint:wastedassign // returned after a panic
 		defer call.RecoverPanic()
 
-		if _, err := s.checkMetadata(c, "unary", call.start); err != nil {
+		if _, err := s.checkMetadata(c, unaryCall, call.start); err != nil {
 			call.Fail(err, unknownRequest{})
 			return true
 		}

@@ -209,7 +209,8 @@ func troubleColumns(lease clientv3.LeaseID) []troubleColumn {
 			return err
 		}},
 		{"renewal", func(ctx context.Context, c *clientv3.Client) error {
-			_, err := c.KeepAliveOnce(ctx, lease)
+			// The stream of KeepAlive requires a leader too.
+			_, err := c.KeepAliveOnce(clientv3.WithRequireLeader(ctx), lease)
 			return err
 		}},
 		{"watch", func(ctx context.Context, c *clientv3.Client) error {
