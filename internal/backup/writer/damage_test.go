@@ -169,6 +169,24 @@ func (s *smallTarget) Create(ctx context.Context, name string, r io.Reader) erro
 	return s.memoryTarget.Create(ctx, name, r)
 }
 
+// TestLinesOfOneSecond: the ID of a new line sorts last, even if another one has just begun.
+func TestLinesOfOneSecond(t *testing.T) {
+	first, second := newCluster(t), newCluster(t)
+	first.addMember(false)
+	first.addMember(true) // its IDs get higher random bits than those of the second cluster
+	first.write(3)
+	first.pass(time.Minute)
+	older := first.catalog().Lines[0].ID
+
+	second.target, second.now = first.target, second.now.Add(100*time.Millisecond)
+	second.addMember(true)
+	second.write(3)
+	second.pass(time.Minute)
+	lines := second.catalog().Lines
+	require.Len(t, lines, 2)
+	require.Equal(t, older, lines[0].ID)
+}
+
 // TestTwoClusters: a test cluster has the same target as production, which is quiet. Neither writes
 // into the history of the other or removes any of it, and a restore asks.
 func TestTwoClusters(t *testing.T) {

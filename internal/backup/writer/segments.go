@@ -220,8 +220,8 @@ func (a *Archiver) beginLine(ctx context.Context, entry uint64, now time.Time) e
 		}
 	}
 
-	// Members find a new timeline only if its name sorts after all others.
-	began := a.Clock.Time(now)
+	// Members find a new timeline only if its name sorts after all others. A name has whole seconds.
+	began := a.Clock.Time(now).Truncate(time.Second)
 	if !began.After(a.survey.newestLine) {
 		began = a.survey.newestLine.Add(time.Second)
 	}
