@@ -97,6 +97,8 @@ func ReadVersions(ctx context.Context, o Options, r Range, previous bool, fn fun
 	plan.Checks = nil // if the data differs from that of a member, its versions are still wanted
 	o.Plan, o.Compare, o.history = &plan, nil, &replayedHistory{keys: r, fn: fn}
 
+	// Entries that write nothing repeat the last revision of the snapshot, and must not date it.
+	o.history.last = plan.Full.Revision
 	o.history.writers.Skip(plan.Full.Revision)
 	if previous {
 		o.history.latest = map[string][]byte{}

@@ -20,6 +20,7 @@ func TestReadVersions(t *testing.T) {
 	r.Apply(`put:{key:"a" value:"0"}`) // revision 2
 	r.ArchiveFull()
 	for _, request := range []string{
+		`lease_grant:{ID:7 TTL:100}`, // its time is not that of revision 2
 		`put:{key:"a" value:"1"}`, `put:{key:"ab" value:"2"}`, `delete_range:{key:"a"}`, `put:{key:"b" value:"3"}`,
 		`put:{key:"a" value:"4"}`,
 		`compaction:{revision:7}`,
@@ -44,7 +45,7 @@ func TestReadVersions(t *testing.T) {
 			found = append(found, text)
 			want := time.Time{}
 			for _, truth := range r.Truths {
-				if truth.Revision == e.Kv.ModRevision && truth.Index > r.Fulls[0].Index && want.IsZero() {
+				if truth.Revision == e.Kv.ModRevision && truth.Revision > r.Fulls[0].Revision && want.IsZero() {
 					want = truth.Time
 				}
 			}
