@@ -107,7 +107,7 @@ func portChecks() []SecurityCheck {
 		seen:     func(m *Member) Exposure { return seenOpenIf(hasPlainURL(m.Listed.GetPeerURLs()...)) },
 	}, {
 		Key: "metrics-tls", Page: "monitoring.md",
-		Sentence: "metrics and health checks are served without TLS",
+		Sentence: "--listen-metrics-urls serves metrics and health checks without TLS",
 		Advice:   "Remove --listen-metrics-urls, or give it only https URLs",
 		told: func(_ *Cluster, _ *Member, _ Settings, f *SecurityFacts) Exposure {
 			return openIf(hasPlainURL(f.MetricsURLs...))
