@@ -323,7 +323,7 @@ func sealCluster(p *command.Process, cmd *cobra.Command) error {
 		err = errors.New("the member at this endpoint runs etcd, which cannot be sealed")
 	}
 	if err = errors.Join(a.explainFailure(cmd.Context(), err), client.Close()); err != nil {
-		return errors.New(status.Convert(err).Message())
+		return errors.New(trimRPCPrefix(err))
 	}
 	return nil
 }

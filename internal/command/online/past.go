@@ -171,22 +171,22 @@ func (c *pastClient) explainAbsence(ctx context.Context, k revert.Keys, states .
 		return hint
 	}
 
-	// live is the index of a state that is from the cluster, and not from an archive.
-	live := slices.IndexFunc(states, func(s *pastState) bool { return s.saved == nil })
-	if live < 0 { // all states are from an archive, so the cluster cannot be asked about them
+	// Only states of the cluster can be asked about, not those of an archive. Each one is asked,
+	// because an undo that selects some changes may find nothing between states that differ.
+	request, cancel := context.WithTimeout(ctx, c.Timeout)
+	defer cancel()
+	live := slices.DeleteFunc(slices.Clone(states), func(s *pastState) bool { return s.saved != nil })
+	mayHaveKeys := func(s *pastState) bool {
+		res, err := c.Get(request, k.Start, clientv3.WithRange(k.End), clientv3.WithRev(s.Revision),
+			clientv3.WithKeysOnly(), clientv3.WithLimit(1))
+		return err != nil || len(res.Kvs) > 0 // the hint is optional, so an error is ignored
+	}
+	if len(live) == 0 || slices.ContainsFunc(live, mayHaveKeys) {
 		return ""
 	}
 
-	// Ask whether that state has any of the keys. The states are equal, so the answer holds for all
-	// of them.
-	request, cancel := context.WithTimeout(ctx, c.Timeout)
-	defer cancel()
-	res, err := c.Get(request, k.Start, clientv3.WithRange(k.End), clientv3.WithRev(states[live].Revision),
-		clientv3.WithKeysOnly(), clientv3.WithLimit(1))
 	name := command.Quote(k.Start)
 	switch {
-	case err != nil || len(res.Kvs) > 0: // the hint is optional, so an error is ignored
-		return ""
 	case k == revert.WithPrefix(""):
 		return "There is no key at all in either state.\n"
 	case k.End == "": // a single key was named

@@ -68,6 +68,15 @@ func pod(namespace, name string) string {
 		string(append(field(1, field(1, []byte("v1")), field(2, []byte("Pod"))), field(2, version, metadata)...))
 }
 
+// TestUndoOfNewKeys: if there is nothing to undo because the keys are new, no hint denies them.
+func TestUndoOfNewKeys(t *testing.T) {
+	m, client := startMember(t)
+	_, err := client.Put(t.Context(), "app/new", "1")
+	require.NoError(t, err)
+	out, _ := run(t, m.Endpoints()[0], command.StatusOK, "undo", "--prefix", "app/", "--to", "1", "--deleted-only")
+	require.True(t, strings.HasSuffix(out, "There is nothing to write.\n"), out)
+}
+
 // TestPast follows a key through history, diff and undo.
 func TestPast(t *testing.T) {
 	m, client := startMember(t)
