@@ -111,7 +111,7 @@ func newEngine(dir string, db *C.rocksdb_t, opts Options) *Engine {
 	C.rocksdb_writeoptions_disable_WAL(e.test, 1)
 
 	// The empty commit of checkStopped must not wait while commits are throttled or stalled. With
-	// this option it fails with "Incomplete" instead.
+	// this option it fails with "Result incomplete" instead.
 	C.rocksdb_writeoptions_set_no_slowdown(e.test, 1)
 
 	// GetDurable must not see memtables, which a crash loses.

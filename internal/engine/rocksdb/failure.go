@@ -99,7 +99,7 @@ func (e *Engine) wrapWrite(op string, cerr *C.char) error {
 func (e *Engine) checkStopped(op string) error {
 	var cerr *C.char
 	C.rocksdb_write(e.db, e.test, e.emptyBatch, &cerr)
-	if cerr != nil && strings.HasPrefix(C.GoString(cerr), "Incomplete: ") {
+	if cerr != nil && strings.HasPrefix(C.GoString(cerr), "Result incomplete: ") {
 		C.rocksdb_free(unsafe.Pointer(cerr)) // a commit would have to wait for flushes, but RocksDB would accept it
 		return nil
 	}
