@@ -125,7 +125,10 @@ func (p *Plan) leaseExists(ctx context.Context, id int64) (bool, error) {
 	if err != nil && !errors.Is(err, rpctypes.ErrLeaseNotFound) {
 		return false, err
 	}
-	exists = err == nil && res.TTL > 0
+
+	// A member reports a missing lease by ErrLeaseNotFound or by the TTL -1. The TTL is in whole
+	// seconds, so it is 0 for a lease with less than a second left.
+	exists = err == nil && res.TTL >= 0
 	if p.leases == nil || len(p.leases) >= maxLeases { // a full cache is simply emptied
 		p.leases = map[int64]bool{}
 	}

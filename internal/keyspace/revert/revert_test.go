@@ -376,6 +376,32 @@ func TestUndoLeaseEnds(t *testing.T) {
 	}
 }
 
+// lastSecond says of each lease that it has less than a second left.
+type lastSecond struct{ clientv3.Lease }
+
+func (lastSecond) TimeToLive(
+	_ context.Context, id clientv3.LeaseID, _ ...clientv3.LeaseOption,
+) (*clientv3.LeaseTimeToLiveResponse, error) {
+	return &clientv3.LeaseTimeToLiveResponse{ID: id, TTL: 0, GrantedTTL: 600}, nil
+}
+
+// TestUndoInLastSecondOfLease: the owner can still renew such a lease, so its key is not made permanent.
+func TestUndoInLastSecondOfLease(t *testing.T) {
+	c := newClient(t)
+	lease, err := c.Grant(t.Context(), 600)
+	require.NoError(t, err)
+	target := put(t, c, "lock", "held", clientv3.WithLease(lease.ID))
+	preview := remove(t, c, "lock")
+
+	c.Lease = lastSecond{c.Lease}
+	result, skipped := undo(t, &revert.Undo{
+		Client: c, Keys: revert.WithPrefix(""), Preview: preview, Target: revert.State{Revision: target},
+		WithoutLease: true,
+	})
+	require.Zero(t, result.Restored)
+	require.Len(t, skipped, 1)
+}
+
 // TestUndoAfterCompaction: the old values may be gone from the cluster when they are written. Many
 // are in a file, of which nothing is left.
 func TestUndoAfterCompaction(t *testing.T) {
