@@ -207,7 +207,7 @@ func (m *metricSet) addDisk(s *Sources) {
 		"Leadership transfers that this member started because its disk stalled.",
 		func() float64 { return float64(c.StallTransfers.Load()) })
 	m.addGaugeFunc("dolmen_disk_slowest_write_seconds",
-		"Duration of the slowest raft log write in the last ten seconds, including its sync.",
+		"Duration of the slowest raft log write in the last 5 to 15 seconds, including its sync.",
 		func() float64 { return c.SlowestWrite.Add(time.Now(), 0).Seconds() }) // adding 0 only reads the maximum
 	m.addGaugeFunc("dolmen_disk_full", "Whether less than dolmen_disk_reserve_bytes is free on the disk.",
 		func() float64 { return boolValue(s.Disks.Usage().Low) })
