@@ -359,9 +359,10 @@ func (l *Line) findShared(s Segment) uint64 {
 	}
 
 	// The name of s has no checksum for that entry, so the term and the raft cluster ID decide.
-	// The caller compares the IDs, which proves nothing if they are unknown (0).
+	// The caller compares the IDs, which proves nothing if they are unknown (0). s may end in a later
+	// term, because a member began such a timeline right after it had become the leader.
 	last := l.Segments[i-1]
-	if l.raft != 0 && last.Index >= s.First && last.Term == s.Term {
+	if l.raft != 0 && last.Index >= s.First && last.Term <= s.Term {
 		return last.Index
 	}
 	return 0
