@@ -134,9 +134,10 @@ func (g *guarded) prepare(t *testing.T, beforeDeletion func()) map[string]string
 	// it may be there
 	_ = as(t, m, "root", &pb.InternalRaftRequest{LeaseGrant: &pb.LeaseGrantRequest{ID: guardedLease, TTL: 600}})
 	for key, value := range map[string]string{
-		"a/key":      "",
-		"a/long":     strings.Repeat("x", 2000),
-		"a/treasure": "emeralds",
+		"a/key":  "",
+		"a/long": strings.Repeat("x", 2000),
+		// The console shows the value of a version only if it differs from the one before.
+		"a/treasure": fmt.Sprint("emeralds ", time.Now().UnixNano()),
 	} {
 		propose(&pb.InternalRaftRequest{
 			Put: &pb.PutRequest{Key: []byte(key), Value: []byte(value), Lease: guardedLease},
