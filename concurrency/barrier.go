@@ -148,7 +148,10 @@ func (b *DoubleBarrier) awaitRound(ctx context.Context, t *ticket) (round, error
 		if countWaiting(participants, lastEnd, t.Revision) < b.n {
 			err = watches.AwaitEvent(ctx, b.doorKey, resp.Header.Revision+1, clientv3.WithFilterDelete())
 		} else {
-			// Open the door only if no other participant has opened it meanwhile.
+			// Open the door, unless t's key is gone or another participant has opened the door
+			// since the read. lastEnd is the door's modification revision at that read, or 0 if
+			// there was no door. The revision of the put becomes the end of t's round. The value
+			// keeps the earlier ends that are still needed.
 			isUnchanged := clientv3.Compare(clientv3.ModRevision(b.doorKey), "=", lastEnd)
 			_, err = lockqueue.Retry(ctx, func() (*clientv3.TxnResponse, error) {
 				return client.Txn(ctx).If(t.ExistsCmp(), isUnchanged).
@@ -179,6 +182,8 @@ func countWaiting(in []*mvccpb.KeyValue, ended, last int64) (n int) {
 func (e *Entry) Leave(ctx context.Context) error {
 	b := e.barrier
 	err := b.session.runInSession(ctx, prefixChecked, func(ctx context.Context) error {
+		// End the entry's context, and then remove the caller's key, for which the other
+		// participants wait. If the removal fails, the session repeats it in the background.
 		e.hold.cancel(ErrReleased)
 		b.session.removeKey(ctx, noLateKey, e.hold.ticket.remove)
 

@@ -93,17 +93,23 @@ func removalError(found bool, err error) error {
 }
 
 // acquire joins a queue and waits for the caller's turn. It creates a key below prefix with the
-// given value. ahead is the prefix of the keys that the caller has to wait for: acquire returns
-// when none of them is older than the new key. If the wait fails, acquire removes the new key.
+// given value, and returns when no key below the prefix ahead is older than the new key. If the
+// wait fails, acquire removes the new key.
+//
+// The two prefixes differ only for an RWMutex: a reader waits for writers, and a writer for both
+// kinds of keys.
 func (s *Session) acquire(ctx context.Context, prefix, ahead, value string) (h *Hold, err error) {
 	err = s.runInSession(ctx, ahead, func(ctx context.Context) error {
-		// The same transaction reads the oldest key, so that one request is enough if there is no
-		// contention.
+		// The transaction that creates the key also reads the oldest key below ahead, so that one
+		// request is enough if there is no contention.
 		t, oldest, err := s.createTicket(ctx, prefix, value, nil,
 			clientv3.OpGet(ahead, append(clientv3.WithFirstCreate(), clientv3.WithKeysOnly())...))
 		if err != nil {
 			return err
 		}
+
+		// The caller's turn has come if its own key is the oldest, or if there is no key below
+		// ahead. The second case occurs for a reader, whose own key is not below ahead.
 		mustWait := len(oldest.Kvs) > 0 && string(oldest.Kvs[0].Key) != t.Key
 		if mustWait {
 			if err := t.awaitTurn(ctx, ahead); err != nil {
@@ -148,9 +154,11 @@ func (s *Session) newKey(prefix string) string {
 }
 
 // createTicket creates a key below prefix if the conditions are true. Otherwise the error is
-// ErrLocked. The same transaction executes read, and createTicket returns its response. If a
-// request is not answered, createTicket retries it with another key. cleanup becomes
-// ticket.cleanup.
+// ErrLocked. The same transaction then executes the operation read, whose response is the second
+// result. cleanup becomes ticket.cleanup, and may be nil.
+//
+// After a temporary error, createTicket retries with a new key. The failed request may still create
+// the old key, which the session then removes (see createKey).
 func (s *Session) createTicket(
 	ctx context.Context, prefix, value string, cleanup removeFunc, read clientv3.Op, conditions ...clientv3.Cmp,
 ) (*ticket, *clientv3.GetResponse, error) {
@@ -171,6 +179,8 @@ func (s *Session) createTicket(
 		return nil, nil, ErrLocked
 	}
 
+	// The revision of the transaction is the key's create revision. Responses[0] belongs to put,
+	// and Responses[1] to read.
 	created.Revision = resp.Header.Revision
 	return created, (*clientv3.GetResponse)(resp.Responses[1].GetResponseRange()), nil
 }

@@ -108,10 +108,10 @@ func (s *Session) graceContext(ctx context.Context) (context.Context, context.Ca
 	}
 }
 
-// removeKey removes the key that a failed call has left. late is that key if the request that
-// creates it may still be applied, else "". removeKey returns when the key is removed, or
-// gracePeriod after ctx has ended. If the key may still exist or appear, the session continues to
-// remove it in the background.
+// removeKey calls remove to delete a key that is no longer needed, such as that of a failed call.
+// late is that key if the request that creates it may still be applied, else noLateKey. removeKey
+// returns when the key is removed, or gracePeriod after ctx has ended. If the key may still exist
+// or appear, the session continues to remove it in the background.
 func (s *Session) removeKey(ctx context.Context, late string, remove removeFunc) {
 	since := time.Now()
 	lasting, done := s.graceContext(ctx)
@@ -175,7 +175,7 @@ func (s *Session) removeLeftovers() {
 }
 
 // dueKeys drops the keys that are certainly gone, and returns the keys to look for now. A key is
-// returned up to about half of its pause early, so that one request can look for many keys.
+// due a little before its nextTry, so that one request can look for keys with similar times.
 //
 // next is the earliest nextTry of all remaining keys. It is zero if no keys remain, and the
 // goroutine of removeLeftovers must then end.
@@ -190,7 +190,8 @@ func (l *leftovers) dueKeys(now time.Time) (due []*leftover, next time.Time) {
 		}
 		kept = append(kept, k)
 
-		// scheduleNext sets the pause to half of the key's age.
+		// A key is due when about half of the pause between two attempts is left. scheduleNext sets
+		// that pause to half of the key's age, so half of the pause is a quarter of the age.
 		age := now.Sub(k.since)
 		halfPause := age / 4
 		if k.nextTry.Sub(now) <= halfPause {

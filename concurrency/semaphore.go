@@ -58,8 +58,9 @@ func (s *Semaphore) Acquire(ctx context.Context) (*Hold, error) {
 	err = s.session.runInSession(ctx, prefixChecked, func(ctx context.Context) error {
 		err := repeatUntilTaken(ctx, slot, func() error { return s.moveToSlot(ctx, watches, waiter, slot) })
 		if err != nil {
-			// Leave the queue. A request of moveToSlot may still be in flight, but it cannot create
-			// a slot's key later (noLateKey), because it requires the waiter's key.
+			// Leave the queue. A request of moveToSlot may still be in flight, but it creates a
+			// slot's key only while the waiter's key exists. leaveQueue deletes the waiter's key,
+			// so no key can appear afterwards (noLateKey).
 			leave := func(ctx context.Context) (bool, error) { return s.leaveQueue(ctx, waiter) }
 			s.session.removeKey(ctx, noLateKey, leave)
 		}
@@ -82,12 +83,17 @@ func repeatUntilTaken(ctx context.Context, slot *ticket, attempt func() error) e
 	return nil
 }
 
-// moveToSlot moves t, the first waiter of the queue, into a free slot, and sets slot to it. If no
-// slot is free, moveToSlot waits until one is released. It then leaves slot.Revision at 0, and the
-// caller tries again. The caller may also retry after an error: the waiter is then still in the
-// queue, or already in its slot.
+// moveToSlot makes one attempt to move t, the first waiter of the queue, into a free slot. On
+// success, slot has the key and the create revision of that slot.
+//
+// If slot.Revision is still 0 and the error is nil, the caller must try again: either all slots
+// were taken and moveToSlot has waited until one was released, or the keys have changed between the
+// read and the move. The caller may also retry after an error: the waiter is then still in the
+// queue, or already in its slot. The error is ErrNotHeld if the waiter is in neither.
 func (s *Semaphore) moveToSlot(ctx context.Context, watches *lockqueue.Watches, t, slot *ticket) error {
 	client := s.session.client
+
+	// Both branches read the keys of the taken slots. The second one also reads their values.
 	resp, err := client.Txn(ctx).If(t.ExistsCmp()).Then(s.takenSlotsOp()).Else(s.slotOwnersOp()).Commit()
 	if err != nil {
 		return err
@@ -110,7 +116,9 @@ func (s *Semaphore) moveToSlot(ctx context.Context, watches *lockqueue.Watches, 
 			clientv3.WithFilterPut())
 	}
 
-	// slot.Revision is still 0, so slot.ExistsCmp requires that the slot's key does not exist.
+	// Create the slot's key and delete the waiter's key in one transaction. slot.Revision is still
+	// 0, so slot.ExistsCmp requires that the slot's key does not exist. The value is t.Key, by
+	// which slotOf finds the slot if the response is lost.
 	moved, err := client.Txn(ctx).If(t.ExistsCmp(), slot.ExistsCmp()).
 		Then(clientv3.OpPut(slot.Key, t.Key, clientv3.WithLease(s.session.Lease())), clientv3.OpDelete(t.Key)).Commit()
 	if err == nil && moved.Succeeded {

@@ -106,6 +106,7 @@ func Start(ctx context.Context, cfg *Config) (*Member, error) {
 		lg = zap.NewNop()
 	}
 
+	// Parse gets no environment (nil), because this package reads no environment variables.
 	cfg = cfg.withDefaults()
 	settings, notices, err := config.Parse(cfg.args(), nil, engines.DescribeAll())
 	notices.Log(lg)
@@ -118,6 +119,8 @@ func Start(ctx context.Context, cfg *Config) (*Member, error) {
 	if settings.InitialCluster == cfg.soloCluster() {
 		settings.InitialCluster = settings.InitialClusterFromName()
 	}
+
+	// Complete fills in the defaults that depend on other settings, and returns notices about them.
 	settings.Complete(noHost).Log(lg)
 
 	m, err := server.Open(ctx, settings, lg)

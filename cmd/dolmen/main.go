@@ -63,13 +63,18 @@ func exitProcess(o command.Outcome, signals chan os.Signal) {
 	if os.Getpid() == 1 {
 		os.Exit(0)
 	}
+
+	// Restore the default action of the signal, and send the signal to this process. If that does
+	// not end the process, exit with 128 plus the signal's number. Shells report this status for a
+	// process that a signal has ended.
 	signal.Stop(signals)
 	signal.Reset(o.Signal)
 	if err := syscall.Kill(os.Getpid(), o.Signal); err != nil {
 		os.Exit(128 + int(o.Signal))
 	}
-	// The signal does not end the process if it was started with this signal ignored. A shell
-	// without job control starts background processes in this way.
+
+	// Wait for the signal to arrive. It has no effect if the process was started with this signal
+	// ignored. A shell without job control starts background processes in this way.
 	time.Sleep(signalTimeout)
 	os.Exit(128 + int(o.Signal))
 }
@@ -147,6 +152,9 @@ func runCommand(p *command.Process) command.Outcome {
 		fmt.Fprintf(p.Stderr, "Error: %s\n", suggestion)
 		return command.Outcome{Status: command.StatusUsage}
 	}
+
+	// cobra does not know the flags of a member, so it cannot complete them. In a request for
+	// completion, args[0] is cobra's hidden command, and the rest is what the user has typed.
 	if online.IsMemberCompletion(args) {
 		online.CompleteMemberFlags(p.Stdout, args[1:])
 		return command.Outcome{}
@@ -194,7 +202,9 @@ func suggestCommand(p *command.Process, root *cobra.Command) string {
 		return "" // cobra runs the command, or prints its help or error
 	}
 
-	words := args[:next+1] // the arguments that may be meant as the name of a command
+	// args[next] is no command at its position. It may still be a command elsewhere, a typing
+	// error, or an argument of found. words is the name that the user may have meant.
+	words := args[:next+1]
 	switch {
 	case args[next] == "restore" && (found == root || found.Name() == "backup"):
 		return suggestRestore(args[next+1:])
@@ -209,6 +219,7 @@ func suggestCommand(p *command.Process, root *cobra.Command) string {
 		return fmt.Sprintf("a member needs no command; type:\n  %s",
 			strings.TrimSpace("dolmen "+command.ShellQuote(args[1:])))
 	}
+	// found is root, so already the first word is unknown.
 	return unknownCommand(root, args[0])
 }
 
@@ -303,8 +314,8 @@ func suggestCtlSubcommand(p *command.Process, root *cobra.Command, args []string
 			strings.TrimSpace(own.CommandPath()+" "+command.ShellQuote(rest[1:])))
 	}
 	switch {
-	case !group.HasParent():
-		return "" // the unknown word directly follows "dolmen ctl", and cobra reports that
+	case !group.HasParent(): // the group is "dolmen ctl" itself, which is the root of its own tree
+		return "" // cobra reports an unknown word after a root
 	case group.Name() == "user": // a password may follow, which the text must not show
 		rest = rest[:1]
 	}

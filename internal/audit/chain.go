@@ -142,6 +142,7 @@ const lineStart = `{"time":"`
 // blank.
 func parseText(text []byte) iter.Seq[parsedLine] {
 	return func(yield func(parsedLine) bool) {
+		// White space and zero bytes at the end are no part of a line, and must not enter its hash.
 		text = bytes.TrimRight(text, " \t\r\n\x00")
 		start := bytes.Index(text, []byte(lineStart))
 		if start < 0 {

@@ -128,7 +128,8 @@ func (r *Rules) LevelOf(key, end []byte) Level {
 	}
 
 	// level is that of the longest prefix that covers the whole range. within is the highest level
-	// of the prefixes that cover only a part of it.
+	// of the prefixes that cover only a part of it. No prefix counts as covering the whole of a
+	// range with an open end. A single key, whose end is empty, cannot be covered in part.
 	open := request.IsOpenEnd(end)
 	level, within := r.general, None
 	for i := range r.prefixes {

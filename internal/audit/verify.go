@@ -333,8 +333,9 @@ func (v *verifier) checkLink(c *chainState, line *parsedLine, at place) {
 	}
 
 	if hasPrevious && previousHash != line.previous {
-		// The finding should point at the previous line, but only the place of the chain's last
-		// line is known. In other cases it points at this line.
+		// The finding points at the line with the previous sequence number if that line was the
+		// last one read of the chain. The places of earlier lines are not kept, so the finding
+		// otherwise points at the present line.
 		changed := at
 		if c.Last == line.Sequence-1 {
 			changed = c.lastPlace

@@ -177,8 +177,8 @@ type pendingWrite struct {
 // only in part, for example because the disk was full, commit ends that line and writes it again.
 func (w *writer) commit(p *pendingWrite) error {
 	if p.isRetry {
-		// An operator may have moved the file away to make room. The new, empty file then gets the
-		// whole chunk.
+		// An operator may have moved the file away to make room. With a size of 0, prepare then
+		// opens a new file, but never rotates. The new, empty file gets the whole chunk.
 		isEmpty, err := w.out.prepare(0)
 		if err != nil {
 			return err

@@ -80,6 +80,7 @@ func (u unit) loadState(last *unitState, now func() time.Time) *unitState {
 	for _, path := range u.paths {
 		content, s, err := readFile(path, now)
 		if err != nil {
+			// The new state has no stamp for this file, so the following check reads it again.
 			next.failure = err.Error()
 			return next
 		}
@@ -89,8 +90,8 @@ func (u unit) loadState(last *unitState, now func() time.Time) *unitState {
 	// Parse the contents only if they differ from those at the last check (seen) and from the
 	// newest valid ones (good).
 	next.seen = digest(contents)
-	if last != nil && next.seen == last.seen { // only the time of a file has changed, so the result is the same
-		next.failure = last.failure
+	if last != nil && next.seen == last.seen {
+		next.failure = last.failure // the same contents would give the same error, or again none
 		return next
 	}
 	if next.value != nil && next.seen == next.good {
@@ -133,8 +134,11 @@ func readFile(path string, now func() time.Time) ([]byte, fileStamp, error) {
 		return nil, fileStamp{}, err
 	}
 
-	// One byte more than the limit is read, to tell a file at the limit from a larger one.
+	// The file's age is measured before the read. If it exceeds minMtimeAge, any change during or
+	// after the read gives the file another modification time.
 	begin := now()
+
+	// One byte more than the limit is read, to tell a file at the limit from a larger one.
 	content, err := io.ReadAll(io.LimitReader(f, maxFileSize+1))
 	if err != nil {
 		return nil, fileStamp{}, err

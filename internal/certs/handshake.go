@@ -77,10 +77,12 @@ func (s *Store) baseConfig() *tls.Config {
 
 func (s *Store) requiresClientCert() bool { return s.cfg.TrustedCAFile != "" || s.cfg.ClientCertAuth }
 
-// ClientConfig returns the TLS configuration for connections to servers of this role. It keeps the
-// authorities and revocations that the files contain now. So the caller needs a new configuration
-// for each connection, or whenever Generation changes. The client certificate is always the newest
-// one. The caller must set ServerName if its dialer does not.
+// ClientConfig returns the TLS configuration for outgoing connections. The caller must set
+// ServerName if its dialer does not.
+//
+// The configuration has the authorities and revocations that the files contain now, and does not
+// follow later changes of them. So the caller needs a new configuration for each connection, or
+// whenever Generation changes. Only the client certificate is looked up at each handshake.
 func (s *Store) ClientConfig() *tls.Config {
 	cfg := s.baseConfig()
 	cfg.ServerName = s.cfg.ServerName

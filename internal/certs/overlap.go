@@ -23,8 +23,9 @@ func (s *Store) AcceptsClientsOf(other *Store, shown []*x509.Certificate, isClie
 		return false // s has no authorities
 	}
 
-	// ours has the authorities of s, and the intermediate authorities that descend from them. A
-	// client can send any intermediate one with its certificate, so all known chains are searched.
+	// ours has the authorities of s, and the intermediate authorities that descend from them. These
+	// count because a client can send any of them with its certificate. They are looked for in all
+	// chains that are known here: that of the client, and the server chains of both stores.
 	ourFiles, theirFiles := s.checkFiles(), other.checkFiles()
 	ours := ourFiles.states[s.slots.trusted].value.(*authorities).withIntermediates(slices.Concat(
 		shown,
@@ -38,8 +39,8 @@ func (s *Store) AcceptsClientsOf(other *Store, shown []*x509.Certificate, isClie
 		return false // other has no authorities to compare with
 	}
 
-	// s accepts the clients if one of its authorities is, or has signed, an authority of other. It
-	// also does if both stores have an authority with the same key.
+	// s accepts clients of other in two cases: an authority in theirs is in ours or was signed by
+	// one in ours (vouchFor), or ours and theirs have an authority with the same key (haveKeyOf).
 	theirs := theirFiles.states[other.slots.trusted].value.(*authorities)
 	return slices.ContainsFunc(theirs.certs, ours.vouchFor) || slices.ContainsFunc(ours.certs, theirs.haveKeyOf)
 }

@@ -66,13 +66,14 @@ func (r revocations) checkSerials(shown []*x509.Certificate) error {
 	return nil
 }
 
-// checkIssued refuses verified chains if a certificate is in a list that its own issuer has signed.
-// Two authorities may use the same serial numbers, and even the same name.
+// checkIssued returns an error if a certificate of the verified chains is in a list that the
+// certificate's issuer has signed. It checks the signature of the list, because two authorities may
+// use the same serial numbers, and even the same name.
 func (r revocations) checkIssued(verified [][]*x509.Certificate) error {
 	for _, chain := range verified {
 		for i, cert := range chain {
-			// The issuer is the next certificate of the chain. The last one counts as its own
-			// issuer.
+			// The issuer is the next certificate of the chain. The chain ends with a trusted
+			// authority, which is treated as self-signed.
 			issuer := chain[min(i+1, len(chain)-1)]
 			for _, list := range r[string(cert.SerialNumber.Bytes())] {
 				if bytes.Equal(list.RawIssuer, cert.RawIssuer) &&

@@ -338,6 +338,8 @@ func (s *Store) Describe(out chan<- *prometheus.Desc) {
 // certificates and whether each file can be loaded.
 func (s *Store) Collect(out chan<- prometheus.Metric) {
 	have := s.checkFiles()
+
+	// Prometheus refuses two series with the same labels, and labels that are not valid UTF-8.
 	seen := map[[3]string]bool{}
 	for i, u := range s.units {
 		file := strings.ToValidUTF8(u.paths[0], "?")
@@ -354,8 +356,9 @@ func (s *Store) Collect(out chan<- prometheus.Metric) {
 	s.collectOutdated(have, out)
 }
 
-// collectOutdated sends a metric for each file, which is 1 if the file cannot be loaded. A file can
-// belong to several units; one failure is enough.
+// collectOutdated sends one metric for each file: 1 if a unit with this file cannot be loaded,
+// otherwise 0. A file can belong to several units, and a valid unit must not reset the 1 of a
+// failed one.
 func (s *Store) collectOutdated(have *fileSet, out chan<- prometheus.Metric) {
 	files := map[string]float64{}
 	for i, u := range s.units {

@@ -227,14 +227,15 @@ func suggestFlag(cmd *cobra.Command, err error) error {
 }
 
 // OnlyFlags refuses positional arguments. The error suggests a corrected command line, in which the
-// first argument is the value of flags[0], the second that of flags[1], and so on.
+// first argument is the value of flags[0], the second that of flags[1], and so on. The first
+// argument "help" is instead taken for a mistyped --help.
 func OnlyFlags(flags ...string) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		if len(args) == 0 {
 			return nil
 		}
 		if args[0] == "help" {
-			return errors.New("help is a flag here")
+			return errors.New("help is a flag here") // Run adds the advice to type --help
 		}
 		call := cmd.CommandPath()
 		for i, flag := range flags[:min(len(flags), len(args))] {

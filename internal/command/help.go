@@ -43,6 +43,7 @@ func printUsage(cmd *cobra.Command) error {
 	if cmd.HasAvailableSubCommands() {
 		writeCommands(&text, cmd)
 	}
+	// The root's flags are those of a member. cobra does not know them; "dolmen --help" lists them.
 	if cmd.HasParent() {
 		writeFlags(&text, cmd.LocalFlags())
 	}
@@ -61,7 +62,9 @@ func writeCommands(out io.Writer, parent *cobra.Command) {
 		commands := slices.DeleteFunc(slices.Clone(parent.Commands()), func(cmd *cobra.Command) bool {
 			return cmd.GroupID != group.ID || !isListed(cmd)
 		})
+
 		// AddGroup has stored the names of the group's commands in this annotation, in their order.
+		// Commands without a group have no such list, so the stable sort keeps cobra's order.
 		order := strings.Fields(parent.Annotations[group.ID])
 		slices.SortStableFunc(commands, func(a, b *cobra.Command) int {
 			return slices.Index(order, a.Name()) - slices.Index(order, b.Name())

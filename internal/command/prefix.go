@@ -30,11 +30,17 @@ func (k *KeyArguments) AddFlag(flags *pflag.FlagSet) {
 	flags.Lookup(prefixFlag).Annotations = map[string][]string{prefixAnnotation: nil}
 }
 
-// Parse returns the key or the prefix that a command was given.
+// Parse returns the key or the prefix that a command was given. It accepts these forms:
+//
+//	KEY                    a single key
+//	--prefix KEYS/         a prefix, as the value of the flag
+//	KEYS/ --prefix         a prefix, as the argument; the flag then has the value barePrefix
+//	KEY --prefix=BOOLEAN   a prefix if true, and a single key if false, as in etcdctl
 func (k *KeyArguments) Parse(cmd *cobra.Command, args []string) (key string, isPrefix bool, err error) {
 	isPrefix = cmd.Flags().Changed(prefixFlag)
 
-	// A time of day does not count as a key, because it is the rest of a time that lacks quotes.
+	// The value of --prefix is a boolean only if there is a key besides it. An argument such as
+	// 14:30 does not count as that key: it is probably the second word of an unquoted time.
 	hasOneKey := len(args) == 1 && !IsClockTime(args[0])
 	switchValue, switchErr := strconv.ParseBool(k.prefix)
 	switch {

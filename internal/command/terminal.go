@@ -65,9 +65,12 @@ const (
 	ctrlZ = 0x1a
 )
 
-// QuitByKey calls quit when q, Ctrl-C or Ctrl-D is pressed. It puts the terminal into raw mode, in
-// which keys arrive without Enter, and restore restores the previous mode. If the file in is no
-// terminal, QuitByKey does nothing.
+// QuitByKey starts a goroutine that reads keys from a terminal, and calls quit when q, Ctrl-C or
+// Ctrl-D is pressed. Ctrl-Z suspends the program. If the file is no terminal, QuitByKey does
+// nothing.
+//
+// QuitByKey puts the terminal into raw mode, in which keys arrive without Enter. The caller must
+// call restore to return to the previous mode.
 func QuitByKey(in *os.File, quit context.CancelFunc) (restore func(), err error) {
 	fd := int(in.Fd())
 	if !term.IsTerminal(fd) {

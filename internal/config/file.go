@@ -308,9 +308,10 @@ func joinPairs(pairs map[string]any) (string, error) {
 	return joinWords(words)
 }
 
-// noteUnquoted adds a notice for each unquoted text that YAML reads as a number or a boolean, and
-// thereby changes: 0123 becomes 83, and yes becomes true. raw is the value of the option o as YAML
-// has read it.
+// noteUnquoted adds a notice if the option o takes text, but YAML has read an unquoted value as a
+// number or a boolean. That can change the text: 0123 becomes 83, and yes becomes true. A single
+// value gets a notice only if its text has changed. In a list, each number and each boolean gets
+// one. raw is the option's value as YAML has read it.
 //
 // etcd refuses such a file. Dolmen only warns and uses the changed text, as all its released
 // versions do. With the original text, an upgraded member could get another cluster token, and the

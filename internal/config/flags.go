@@ -420,8 +420,8 @@ func (t *optionTable) addFeatureOptions(c *Config) {
 		"Number of raft log entries kept after a snapshot, so that slow members can catch up.")
 }
 
-// addOtherOptions adds unsafe options, those that are no settings of the member, and flags of old
-// versions of etcd, which are accepted and ignored.
+// addOtherOptions adds the unsafe options, --config-file and --version. It also adds hidden flags
+// of old versions of etcd, which are accepted and ignored.
 func (t *optionTable) addOtherOptions(c *Config) {
 	t.group = "Unsafe"
 	t.bool(&c.ForceNewCluster, "force-new-cluster", "Start as a cluster of one, dropping the other members.")

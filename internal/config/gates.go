@@ -30,7 +30,7 @@ type FeatureGate struct {
 	InertReason string
 }
 
-// KnownGates returns the feature gates of etcd 3.7, by name. CompactHashCheck and
+// KnownGates returns the feature gates of etcd 3.7, sorted by name. CompactHashCheck and
 // InitialCorruptCheck are on by default, unlike in etcd, because these checks cost very little in
 // Dolmen.
 func KnownGates() []FeatureGate {
@@ -90,6 +90,7 @@ func StageGateName(stage string) string {
 // gate. After an error nothing has changed.
 func (g *FeatureGates) Set(text string) error {
 	parsed := map[string]bool{}
+	// Quotes that no shell has removed may enclose the whole text, or each pair.
 	for pair := range strings.SplitSeq(trimQuotes(text), ",") {
 		if pair = trimQuotes(pair); pair == "" {
 			continue
@@ -178,8 +179,9 @@ type formerFlag struct {
 	flag, gate string
 	// key is the key in the configuration file, "" if that is the name.
 	key string
-	// refusal is the error for a flag that turns on a removed function. off is a value of the flag
-	// that leaves the function off, and so is accepted.
+	// refusal is the error for a flag that turns on a removed function. off is the flag's usual
+	// value for leaving the function off. Only tests and the generated reference of flags use off:
+	// formerValue.Set accepts any empty or false value.
 	refusal, off string
 	// boolean says that the command line may have the flag without a value.
 	boolean bool
@@ -188,7 +190,8 @@ type formerFlag struct {
 // experimental is the prefix of many former flags.
 const experimental = "experimental-"
 
-// formerFlags returns all former flags. Those without any of flag, gate and refusal have no effect.
+// formerFlags returns the flags of etcd 3.5 and 3.6 that etcd 3.7 has removed or renamed. Each one
+// is replaced by a flag or a feature gate, refuses to turn on a removed function, or has no effect.
 func formerFlags() []formerFlag {
 	const (
 		noV2        = "etcd's API v2 was removed; move the clients to v3, and leave this flag out"

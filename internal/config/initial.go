@@ -207,7 +207,9 @@ func LookUpSRV(ctx context.Context, r SRVResolver, domain, suffix string) (all [
 		}
 	}
 
-	// A domain needs only one of the services, so a failed lookup matters only without any record.
+	// A domain needs only one of the services, so a failed lookup matters only if no record was
+	// found. In that case failures is not empty: net.Resolver returns an error for a service
+	// without records.
 	if len(all) == 0 {
 		return nil, errors.Join(failures...)
 	}

@@ -23,9 +23,9 @@ import (
 // and environ consists of "NAME=value" texts.
 //
 // A setting comes from its flag. Without the flag, it comes from the variable DOLMEN_NAME or
-// ETCD_NAME, in which dashes become underscores. An empty variable counts as unset. If the flags or
-// variables name a configuration file, Parse reads only this file and ignores all other flags and
-// variables.
+// ETCD_NAME, in which dashes become underscores. An empty variable sets nothing. A variable must
+// not differ from its flag on the command line, see readEnvironment. If the flags or variables name
+// a configuration file, Parse reads only this file and ignores all other flags and variables.
 //
 // The result is valid, see [Config.Validate]. After an error, it has the settings that were read
 // before the error, so that the caller can report the error according to the Log settings.
@@ -61,9 +61,10 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 	}
 
 	if path != "" {
-		// The file replaces all flags and variables. Only the data directory that they name is
-		// kept, as IgnoredDataDir. lookup fails if the two variables for it differ. That error is
-		// ignored, because neither variable has an effect.
+		// The file replaces all flags and variables. The data directory that they name is recorded
+		// as IgnoredDataDir, so that a member without data can look there for its former data.
+		// lookup fails if DOLMEN_DATA_DIR and ETCD_DATA_DIR differ. That error is ignored, because
+		// neither variable sets the directory.
 		_, envDataDir, _ := env.lookup("data-dir")
 		fileCfg, fileNotices, err := parseFile(path, engines)
 		fileCfg.IgnoredDataDir = cmp.Or(cfg.DataDir, trimQuotes(envDataDir))
@@ -170,13 +171,15 @@ func (t *optionTable) joinBooleans(args []string) []string {
 	for i := 0; i < len(args); i++ {
 		arg := args[i]
 		joined = append(joined, arg)
-		if len(arg) < 2 || arg[0] != '-' || arg == "--" { // the end of the flags
+		if len(arg) < 2 || arg[0] != '-' || arg == "--" { // package flag stops parsing here
 			return append(joined, args[i+1:]...)
 		}
 
+		// A flag begins with one dash or two. f is nil for an unknown flag, and also for
+		// "--name=value", because the text that is looked up then includes the value.
 		f := t.flags.Lookup(strings.TrimPrefix(arg[1:], "-"))
 		if f == nil || i+1 == len(args) {
-			continue // the argument already contains a value, the flag is unknown, or no argument follows
+			continue // there is nothing to join
 		}
 
 		next := args[i+1]
@@ -282,8 +285,8 @@ var trailingComment = regexp.MustCompile(`\s+#.*|#\s.*`)
 
 // cutComment returns the value of a variable without a comment at its end. If the comment could be
 // a valid part of the value, cutComment keeps it: etcd and older versions of Dolmen do not cut
-// comments, so an existing member may depend on the whole value. It warns of a comment in
-// e.notices, unless the variable is unknown or may hold a password.
+// comments, so an existing member may depend on the whole value. In both cases it adds a warning to
+// e.notices. A variable that is unknown or may hold a password stays whole, without a warning.
 func (e *environment) cutComment(name, value string) string {
 	whole := strings.TrimSpace(value)
 	comment := trailingComment.FindStringIndex(whole)
@@ -380,8 +383,9 @@ func (t *optionTable) readEnvironment(
 ) (map[string]bool, error) {
 	given := map[string]bool{} // by the name of the flag
 
-	// used and shadowed have names of variables, for checkUnused. A used variable is accepted. A
-	// shadowed one belongs to a flag on the command line, and is an error if it is set.
+	// used and shadowed are sets of variable names, for checkUnused. used has the variables that
+	// need no report. shadowed has the names that belong to a flag on the command line and do not
+	// repeat its value. It is an error if the environment has a variable with such a name.
 	used, shadowed := map[string]bool{}, map[string]bool{}
 
 	// Visit only sees the flags on the command line.
@@ -436,6 +440,9 @@ func (t *optionTable) readEnvironment(
 	if lastErr != nil {
 		return given, lastErr
 	}
+
+	// If a flag of an older etcd is given, the flag that has replaced it counts as given too.
+	// replaceFormer adds those names to given, and fails if both flags were set.
 	return given, replaceFormer(given)
 }
 
@@ -451,9 +458,10 @@ func repeatsFlag(args []string, engines engine.Descriptions, name, value string)
 	return err == nil && reflect.DeepEqual(with, without)
 }
 
-// checkUnused adds a notice for each variable that has set no flag, because it is unknown. If a
-// flag is given on the command line and with another value as a variable, checkUnused returns a
-// ShadowedError, as etcd does. used and shadowed are names of variables.
+// checkUnused reports the variables whose names are not in used. If such a name is in shadowed, the
+// variable contradicts its flag on the command line, and checkUnused returns a ShadowedError, as
+// etcd does. The other variables are unknown or empty, or are named VERSION after their prefix.
+// checkUnused adds a warning for each of them, except for an empty VERSION.
 func (e *environment) checkUnused(used, shadowed map[string]bool, notices *Notices) error {
 	for _, name := range e.names {
 		value := e.values[name]
@@ -529,15 +537,17 @@ func hideVariable(name, value string) string {
 }
 
 // HidePasswords returns the command-line arguments of a member or of a tool without the passwords
-// in them. The program shows the result to the operator, in logs and messages. Clients get that of
-// HideSecrets.
+// and age private keys in them. The result is for the operator, in logs and messages. Arguments
+// that are shown to clients need HideSecrets, which hides more.
 func HidePasswords(args []string) []string {
 	shown := make([]string, len(args))
 	openFlag := "" // the name of the previous argument, if that is a flag without "="
 	for i, arg := range args {
 		name, value, hasValue := strings.Cut(strings.TrimPrefix(strings.TrimPrefix(arg, "-"), "-"), "=")
 		isFlag := strings.HasPrefix(arg, "-")
-		// A password may begin with a dash, so it counts as a value even if it looks like a flag.
+
+		// arg is the value of openFlag unless it looks like a flag itself. But a password may begin
+		// with a dash, so the argument after a flag for a password always counts as its value.
 		isValue := openFlag != "" && (!isFlag || holdsPassword(openFlag))
 		switch {
 		case isValue:

@@ -77,7 +77,8 @@ var errPrefixLimit = errors.New("give a size (1GiB), keys (100000keys) or writes
 
 // addPrefixLimit parses one limit of a rule, and sets its field in l.
 func addPrefixLimit(l *prefix.Limit, text string) error {
-	// The patterns expect upper case, single spaces, and no underscores.
+	// countWithUnit and parseSizeLimit expect upper case, single spaces, and no underscores (as in
+	// 100_000keys).
 	text = strings.ToUpper(strings.Join(strings.Fields(strings.ReplaceAll(text, "_", "")), " "))
 
 	parts := countWithUnit.FindStringSubmatch(text)
@@ -115,6 +116,8 @@ func setLimitOnce(field *int64, n int64) error {
 
 // parseCountLimit parses a whole number of keys or writes. multiplier is "K", "M" or empty.
 func parseCountLimit(number, multiplier string) (int64, error) {
+	// The multiplier becomes a decimal exponent: 1.5K is parsed as 1.5e3. Unlike a multiplication
+	// after parsing, this adds no rounding error to a whole number.
 	exponent := map[string]string{"K": "e3", "M": "e6"}[multiplier]
 	count, err := strconv.ParseFloat(number+exponent, 64)
 	if err != nil || count > math.MaxUint32 {

@@ -30,6 +30,9 @@ func (c *Config) LiveSettings() (live.Settings, error) {
 	if err != nil {
 		return live.Settings{}, fmt.Errorf("--prefix-limits: %w", err)
 	}
+
+	// MaxRequestBytes and MaxTxnOps are uint in Config. They are capped, so that a huge value does
+	// not become a negative int.
 	s := live.Settings{
 		PrefixLimits:     prefixLimits,
 		MaxRequestBytes:  int(min(c.MaxRequestBytes, math.MaxInt32)),
@@ -255,8 +258,9 @@ func (c *Config) Complete(host func() (string, error)) Notices {
 		}
 	}
 
-	// The default initial cluster has the default name, so a member with another name needs its
-	// own. That one is made from the advertised peer URLs, which must be final by now.
+	// The default initial cluster lists one member, with the default name. If this member has
+	// another name, the list is made anew from that name and the advertised peer URLs. So this step
+	// must follow those above, which can change both.
 	c.InitialClusterOmitted = c.InitialCluster == Default().InitialCluster
 	if c.Name != defaultName && c.InitialClusterOmitted {
 		c.InitialCluster = c.InitialClusterFromName()

@@ -26,6 +26,8 @@ func HideSecrets(args []string) []string {
 			// The argument is like --token=x, or is a URL with a parameter, like user@host?token=x.
 			shown[i] = hideURLSecrets(name) + "=" + hiddenPassword
 		case hasValue && isFlag:
+			// Pass only the value: hideURLSecrets would hide the flag's name as a part of the
+			// credentials before an @.
 			shown[i] = name + "=" + hideURLSecrets(value)
 		default:
 			shown[i] = hideURLSecrets(arg)

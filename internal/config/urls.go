@@ -193,6 +193,8 @@ func (v originListValue) Set(text string) error {
 	if err != nil {
 		return err
 	}
+
+	// NewURLs has sorted the origins, so Compact removes all repetitions.
 	*v.p = slices.Compact(parsed.StringSlice())
 	return nil
 }

@@ -121,8 +121,9 @@ func (c *Config) checkEngine() error {
 	return c.engines.CheckAvailable(c.StorageEngine)
 }
 
-// checkListen returns an error if a listen URL is invalid, or if gRPC and HTTP are to use the same
-// address although they have separate URLs.
+// checkListen returns an error if a listen URL is invalid, or if --listen-client-urls and
+// --listen-client-http-urls have an address in common. If both are given, the first flag is only
+// for gRPC and the second only for HTTP, so each needs its own listeners.
 func (c *Config) checkListen() error {
 	for _, list := range [][]url.URL{
 		c.ListenPeerURLs, c.ListenClientURLs, c.ListenClientHTTPURLs, c.ListenMetricsURLs,
@@ -338,6 +339,9 @@ func (c *Config) CompactionRetention() (time.Duration, error) {
 		return time.Duration(n) * time.Hour, nil
 	}
 
+	// Any other text must be a duration with a unit. The mode is not checked here: in revision
+	// mode, the nanoseconds of the duration count as revisions. A negative duration is returned
+	// too, and checkCompaction refuses it.
 	d, err := parseLooseDuration(text)
 	if err != nil {
 		return 0, fmt.Errorf("%q: give a duration such as 30m, a number of hours, "+
@@ -404,7 +408,8 @@ func (c *Config) checkAudit() error {
 const minBacklog = 64 << 20
 
 // minFullEvery and minVerifyEvery leave time between two full snapshots and between two drills,
-// because each of them reads all data.
+// because each of them reads all data. A drill restores the archive as a test, and compares the
+// result with the members' data.
 const (
 	minFullEvery   = time.Minute
 	minVerifyEvery = time.Minute

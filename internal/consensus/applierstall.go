@@ -76,19 +76,22 @@ func (l *loop) updateApplierStall() {
 	l.applier.update(l.core.applied.applied, len(l.core.applied.inFlight) > 0)
 }
 
-// checkApplierStall counts a tick of the applier. It starts a leader transfer if the applier is
-// stalled and another voter can take over.
+// checkApplierStall is called at each tick, and counts the ticks in which the applier has work but
+// completes none. It starts a leader transfer if the applier is stalled and another voter can take
+// over.
 func (l *loop) checkApplierStall() {
 	s := &l.applier
 	s.ticks++
 	l.updateApplierStall() // resets s if the applier is idle or has made progress
 
 	if l.core.soft.RaftState != raft.StateLeader {
-		// Only a leader needs successors. These would be outdated when this member leads again.
+		// Successors are the voters that have applied more than this leader during the stall. The
+		// list would be outdated by the time this member leads again.
 		s.successors = nil
 	}
 
-	// A successor is a voter that has applied more than this leader during the stall.
+	// Node.ReportCaughtUp adds successors only during a stall. With the first one, it sets
+	// transferAt to twice the ticks that the stall had lasted by then.
 	isDue := len(s.successors) > 0 && s.ticks >= s.transferAt
 	transferredRecently := l.now < l.nextStallTransfer
 	if !isDue || transferredRecently {

@@ -142,7 +142,8 @@ func (q *applyQueue) nextBatch() (Batch, bool) {
 		}
 
 		if b.Entries == nil {
-			// The slice belongs to raft. Without spare capacity, a later append copies it.
+			// Share raft's slice to save a copy. Its capacity is cut to its length, so that the
+			// append in a later round copies the entries and does not write into raft's array.
 			b.Entries = ents[:len(ents):len(ents)]
 		} else {
 			b.Entries = append(b.Entries, ents...)

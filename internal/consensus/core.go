@@ -112,9 +112,10 @@ type effects struct {
 	reads         []raft.ReadState
 }
 
-// newCore creates raft from the state that a member had at its last stop, which is in storage.
-// cfg.Bootstrap must be empty unless the log has no hard state. raft panics if the state
-// contradicts itself; newCore returns an error instead.
+// newCore creates raft from the state that a member had at its last stop, which is in storage. If
+// cfg.Bootstrap lists members, newCore begins the log of a new cluster with them. The caller may
+// set cfg.Bootstrap only for a log without a hard state. raft panics if the state contradicts
+// itself; newCore returns an error instead.
 func newCore(cfg Config, storage *raftStorage) (c *core, err error) {
 	defer func() {
 		if r := recover(); r != nil {
@@ -200,16 +201,19 @@ func (c *core) maybeCampaign() error {
 }
 
 // step passes raft a message from another member or from this one. It drops or shortens messages
-// that this member must not act on at present, for the reasons below. It ignores raft's errors,
-// which mean that the message came too late or from an unknown member. A proposal that cannot be
-// forwarded is lost, and its client times out.
+// that this member must not act on at present, for the reasons below.
+//
+// step ignores raft's errors. For a proposal, an error means that this member can neither append it
+// nor forward it to a leader. The proposal is then lost, and its client times out. For other
+// messages, an error means that they came too late or from an unknown member.
 func (c *core) step(m *raftpb.Message) {
 	if m.GetType() == raftpb.MsgProp {
 		_ = c.stepProposal(m)
 		return
 	}
 
-	// A sole voter that has just been elected could answer with an outdated commit index.
+	// A leader that is the only voter answers a read-index request at once. Until it has committed
+	// an entry of its term, its commit index may be outdated, so raft must not see the request.
 	if m.GetType() == raftpb.MsgReadIndex && !c.answersReads() {
 		return // the sender repeats a read-index request that gets no answer
 	}
@@ -313,6 +317,9 @@ func (c *core) finishApply(b Batch, changes []confchange.Change) error {
 	if err := c.applied.ackBatch(b, changes); err != nil {
 		return err
 	}
+
+	// If raft asks for a snapshot for another member, the storage offers the state after this
+	// batch.
 	c.storage.setSnapshotMeta(c.applied.applied, c.applied.conf)
 
 	for _, cc := range changes {
@@ -326,7 +333,8 @@ func (c *core) finishApply(b Batch, changes []confchange.Change) error {
 			return fmt.Errorf("apply the conf change at index %d: %w", b.lastIndex(), err)
 		}
 
-		// If raft returns its own result, that result replaces the computed one.
+		// Now raft applies the change. It returns its new configuration, which equals next. raft
+		// v3.7.0 never returns nil here, so next is only a fallback.
 		was := c.conf
 		c.conf = next
 		if got := c.rn.ApplyConfChange(cc.ForRaft()); got != nil {
@@ -363,6 +371,9 @@ func (c *core) leadsIn(term uint64) bool {
 // copies from raft, such as the leader. It is called at the end of a turn.
 func (c *core) ready() effects {
 	var eff effects
+
+	// With AsyncStorageWrites, a Ready needs no call of Advance. Its work for the log writer and
+	// the applier comes as messages to LocalAppendThread and LocalApplyThread.
 	for c.rn.HasReady() {
 		rd := c.rn.Ready()
 
@@ -389,7 +400,8 @@ func (c *core) ready() effects {
 		for _, m := range delayVoteRequests(rd.Messages) {
 			switch m.GetTo() {
 			case raft.LocalAppendThread:
-				// If the message has a snapshot, raft has accepted it. Otherwise the index is 0.
+				// raft asks to store a snapshot only after it has accepted it. A message without a
+				// snapshot yields index 0, which leaves snapshotIndex unchanged.
 				c.snapshotIndex = max(c.snapshotIndex, m.GetSnapshot().GetMetadata().GetIndex())
 				c.omitResponses(m) // drops needless responses to the leader, see stepEmptyAppend
 				eff.write = append(eff.write, m)

@@ -92,9 +92,10 @@ func (c *core) fitToDisk(m *raftpb.Message) *raftpb.Message {
 // nil if the message is dropped.
 //
 // trimAppend cannot drop every MsgApp. raft must accept one from each leader, because its response
-// tells the leader up to which index the two logs are equal. Without that response, the leader
-// sends the same megabyte of entries with each heartbeat and each read. Afterwards, it sends each
-// further entry only once.
+// tells the leader up to which index the two logs are equal. Until the leader has that response, it
+// sends the same megabyte of entries with each heartbeat and each read. Once it has the response,
+// it sends each further entry only once. disk.matchedTerm is the term of the leader that was last
+// answered in this way.
 func (c *core) trimAppend(m *raftpb.Message) *raftpb.Message {
 	continuesLog := c.hasEntry(m.GetIndex(), m.GetLogTerm()) // the log has the entry before those of m
 	leaderHasAnswer := c.disk.matchedTerm == m.GetTerm()
@@ -104,7 +105,9 @@ func (c *core) trimAppend(m *raftpb.Message) *raftpb.Message {
 		return nil
 	}
 
-	// If m does not continue the log, fitting stays empty, and the leader gets raft's rejection.
+	// If m does not continue the log, the leader is still searching for the index up to which the
+	// logs are equal. fitting then stays empty, and raft's rejection of m makes the leader try an
+	// earlier index.
 	var fitting []*raftpb.Entry
 	if continuesLog {
 		c.disk.matchedTerm = m.GetTerm() // raft will accept the message and answer this leader

@@ -94,9 +94,10 @@ func (w *logWriter) awaitGroup() {
 	g.skipped = 0 // the wait has ended in time, so the backoff starts anew
 }
 
-// recordWrite records the duration of a write, and computes how many entries the next write waits
-// for. It expects one entry for each written one, because those clients send their next requests.
-// It adds the entries that other clients have queued meanwhile.
+// recordWrite records how long the write of ents took, and computes how many entries the next write
+// waits for. It expects one new entry for each of ents, because the clients that sent ents will get
+// their responses and send their next requests. It adds the entries that other clients have queued
+// during the write.
 //
 // The caller must call recordWrite before raft or another member learns of the write. Afterwards,
 // the queue could have the next requests of the same clients, which would be counted twice.
@@ -116,14 +117,17 @@ func (w *logWriter) recordWrite(ents []*raftpb.Entry) {
 	}
 
 	g.expected = len(ents)
+
+	// Add the entries of other clients, which have been queued during the write.
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	lastWritten := ents[len(ents)-1].GetIndex()
 	for _, m := range w.mu.msgs {
 		if m.GetCommit() >= lastWritten {
-			// Other members were faster and have committed ents, so the clients of ents may have
-			// their responses already. The entries in m and in later messages are taken for the
-			// next requests of these clients, which len(ents) has counted above.
+			// m carries a commit index that covers ents: other members were faster, and have
+			// committed ents without this write. So the clients of ents may have their responses
+			// already. The entries in m and in later messages are assumed to be the next requests
+			// of these clients, which len(ents) has counted above.
 			return
 		}
 		g.expected += len(m.GetEntries())

@@ -82,15 +82,19 @@ func (s *succession) leaderlessFor(now uint64) uint64 {
 	return now - s.heard
 }
 
-// update is called at the end of each turn with the leader, the current term, and the term of the
-// newest applied entry. It records a change of the leader, and decides whether the proposals of
-// earlier terms are settled (see succession). They are settled as soon as an entry of the current
-// term is applied, or a grace time later if the previous leader was alive to the end.
+// update records a change of the leader, and decides whether the proposals of earlier terms are
+// settled, that is, either applied or lost (see succession). They are settled as soon as an entry
+// of the current term is applied. If the previous leader was another member and had not fallen
+// silent, they are settled s.grace ticks later.
+//
+// The loop calls update at the end of each turn. appliedTerm is the term of the newest applied
+// entry.
 func (s *succession) update(now, leader, term, appliedTerm uint64) {
 	if leader != s.leader {
 		if s.leader != raft.None {
-			// s.leader is still the previous leader. If that is another member and was alive to
-			// the end, it may still pass on proposals.
+			// s.leader is still the previous leader. Unless it has fallen silent, it may yet
+			// forward proposals that it did not append. If it is this member, there are none: as
+			// the leader, it appended each proposal that raft accepted.
 			s.handsOver = s.leader != s.self && !s.isSilent(now)
 		}
 		s.leader, s.heard, s.unreachable = leader, now, false

@@ -248,7 +248,7 @@ func (l *loop) processArrivals(in *arrivals) error {
 
 	if len(in.written) > 0 {
 		l.disk.completeWrites(l.now, in.written)
-		l.checkDiskStall()
+		l.checkDiskStall() // the finished writes may end a stall
 	}
 	for _, m := range in.written {
 		if err := l.core.finishAppend(m); err != nil {
@@ -263,8 +263,8 @@ func (l *loop) processArrivals(in *arrivals) error {
 	}
 	l.updateApplierStall()
 
-	// If a checkpoint has arrived, the engine is durable up to its index. So raft's storage can
-	// drop older entries.
+	// in.released says up to which index the engine is durable, so that raft's storage can drop
+	// older entries. Its index is 0 if no such report has arrived.
 	if cp := in.released; cp.index > 0 {
 		l.core.storage.markFlushed(cp.index)
 		l.core.storage.compact(l.core.compactableIndex(cp.index), cp.keep)
@@ -274,7 +274,7 @@ func (l *loop) processArrivals(in *arrivals) error {
 	for _, c := range in.commands {
 		c.run(l.core)
 
-		// These two reports also change state of the loop, which run cannot reach.
+		// c.run reaches only the core. These two reports change state that the loop itself keeps.
 		if c.kind == reportUnreachable {
 			l.succession.loseContact(c.member)
 		}

@@ -420,8 +420,9 @@ func (n *Node) Step(ctx context.Context, m *raftpb.Message) error {
 		return n.inbox.addMessage(m)
 	}
 
-	// This member began without data, and the sender has not confirmed yet that the member
-	// never ran before.
+	// This member began without data, and the sender has not confirmed yet that the member never
+	// ran before. So the message is dropped, which raft tolerates. For a snapshot the caller gets
+	// an error, so that it discards the data that it has stored.
 	if m.GetType() == raftpb.MsgSnap {
 		return ErrUnconfirmed
 	}

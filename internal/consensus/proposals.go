@@ -115,6 +115,7 @@ func (l *loop) proposeWaiting() {
 	// that raft has.
 	offered, withdrawn := markSubmitted(taken, l.core.rn.BasicStatus().GetTerm())
 	if len(withdrawn) > 0 {
+		// This frees their room in the inbox. Their proposers have already stopped waiting.
 		l.dropProposals(withdrawn, ErrTimeout)
 		if len(offered) == 0 {
 			l.waiting = kept
@@ -372,12 +373,15 @@ const (
 	refused                 // not accepted: a leader transfer is in progress, or this member was removed
 )
 
-// proposeEntries offers entries to raft in one message. It returns the verdict on all of them, and
-// the positions of those accepted ones that raft turned into empty entries because another conf
-// change is pending; these may be offered again when hasPendingConfChange returns false.
+// proposeEntries offers entries to raft in one message, and returns one verdict for all of them.
+//
+// If the verdict is accepted, it also returns the positions in ents of the conf changes that raft
+// has replaced by empty entries, because another conf change is pending. The caller may offer these
+// again when hasPendingConfChange returns false.
 func (c *core) proposeEntries(ents []*raftpb.Entry) (verdict, []int) {
+	// A leader of two voters transfers leadership before it proposes its own removal.
 	if c.resignBeforeRemoval(ents) {
-		return refused, nil
+		return refused, nil // the transfer has just begun
 	}
 	if c.disk.full && c.rn.BasicStatus().RaftState == raft.StateLeader {
 		return retry, nil // the entries wait until the disk has room, or another member leads
@@ -389,9 +393,9 @@ func (c *core) proposeEntries(ents []*raftpb.Entry) (verdict, []int) {
 	copy(offered, ents)
 	err := c.stepProposal(&raftpb.Message{Type: raftpb.MsgProp.Enum(), From: new(c.id), Entries: offered})
 	if err != nil {
-		// raft returns ErrProposalDropped for several reasons. A leader refuses proposals while it
-		// transfers leadership, or after its removal. The other reasons, a lack of room or of a
-		// leader, are temporary, so the proposals may be offered again.
+		// raft returns ErrProposalDropped for four reasons. A leader transfer and the removal of
+		// this leader are refusals. A lack of room or of a leader is temporary, so the proposals
+		// may be offered again. Any other error counts as a refusal too.
 		st := c.rn.BasicStatus()
 		isRemovedLeader := st.Lead == c.id && !isMember(c.conf, c.id)
 		if !errors.Is(err, raft.ErrProposalDropped) || c.isTransferring() || isRemovedLeader {

@@ -71,8 +71,9 @@ type Counters struct {
 	SlowestWrite     RecentMax     // of the log, its sync included
 }
 
-// RecentMax is the longest of the durations that were added in the last ten seconds. The zero value
-// is ready to use.
+// RecentMax is the longest of the durations that were added in about the last ten seconds. It keeps
+// only the maxima of two windows, so a duration counts for at least 5 and at most 15 seconds. The
+// zero value is ready to use.
 type RecentMax struct {
 	mu sync.Mutex
 
@@ -91,7 +92,7 @@ func (m *RecentMax) Add(at time.Time, took time.Duration) time.Duration {
 	const window = 5 * time.Second
 	if since := at.Sub(m.begun); since >= window {
 		m.previous = m.current
-		if since >= 2*window { // the window that ends here is too old to count
+		if since >= 2*window { // all durations of the ending window are more than 5 seconds old
 			m.previous = 0
 		}
 		m.begun, m.current = at, 0

@@ -216,7 +216,9 @@ func (s *raftStorage) InitialState() (*raftpb.HardState, *raftpb.ConfState, erro
 	return s.hardState, s.conf, nil
 }
 
-// Entries implements raft.Storage.
+// Entries implements raft.Storage. It returns the entries from lo up to but excluding hi, as far as
+// they fit in maxSize bytes. The result shares its array with s.entries. It has no spare capacity,
+// so that raft cannot overwrite later entries by appending to it.
 func (s *raftStorage) Entries(lo, hi, maxSize uint64) ([]*raftpb.Entry, error) {
 	if lo <= s.prev.index {
 		return nil, raft.ErrCompacted

@@ -203,8 +203,9 @@ func (w *logWriter) addMessages(msgs []*raftpb.Message) {
 		return
 	}
 
-	// While the writer waits for a group (see awaitGroup), it is woken only when the group is
-	// complete. An urgent message wakes it too, because countEntriesLocked then returns MaxInt.
+	// The writer may be waiting for a group of entries, to sync them together (see awaitGroup). It
+	// is then woken only when the group is complete. A message that must not wait, such as a vote
+	// (see isUrgent), wakes it too, because countEntriesLocked then returns MaxInt.
 	waitsForGroup := w.mu.awaited != 0
 	if !waitsForGroup || w.countEntriesLocked() >= w.mu.awaited {
 		w.wakeWriter()

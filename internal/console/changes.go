@@ -222,8 +222,9 @@ func (r *reader) addOrigins(ctx context.Context, rows []*planRow) {
 	}
 }
 
-// offerRestore adds the options and the form that restore body.State. exact names that state in
-// addresses. preview is the revision with which the page has compared it.
+// offerRestore adds the options and the form that restore body.State. exact is the value of the
+// parameter "since" that names this state: a revision, or an absolute time. preview is the revision
+// with which the page has compared the state.
 func (r *reader) offerRestore(ctx context.Context, body *changesPage, exact string, preview int64) {
 	s := body.Selection
 	if len(body.Rows) == 1 {
@@ -249,6 +250,8 @@ func (r *reader) offerRestore(ctx context.Context, body *changesPage, exact stri
 		return
 	}
 
+	// The form's address has all that restore needs to repeat this comparison. With "found",
+	// restore checks that "since" still leads to the same revision.
 	body.Button = r.say("Restore keys: %d", body.Writes)
 	body.Submit = r.addressOf(s, "changed", "since", exact, "found", formatNumber(body.State.Revision),
 		"preview", formatNumber(preview), "until", formatNumber(body.Until), "only", r.query.Get("only"),
@@ -293,8 +296,8 @@ func (r *reader) restore(ctx context.Context) (string, error) {
 	}
 	defer discard(state)
 
-	// The state must be the one that the preview has shown, whose revision is in the parameter
-	// "found".
+	// FindState has looked the state up anew, and a time may now lead to another revision than in
+	// the preview. The parameter "found" has the revision of the state that the user has seen.
 	if state.Revision != r.number("found") {
 		return "", refusal{http.StatusConflict, errors.New("the preview is outdated; open it again")}
 	}
@@ -323,7 +326,8 @@ var errDeleteAll = refusal{
 	http.StatusBadRequest, errors.New("the console does not delete all keys; choose a key or a folder"),
 }
 
-// readDelete is the preview of a deletion.
+// readDelete returns the page that lists the keys which a deletion would remove, with the button
+// that deletes them.
 func (r *reader) readDelete(ctx context.Context) (page, error) {
 	s := r.selectKeys()
 	p := r.newKeyPage(s.Name, "")
@@ -331,6 +335,8 @@ func (r *reader) readDelete(ctx context.Context) (page, error) {
 	if s.Name == "" {
 		return p, errDeleteAll
 	}
+
+	// A deletion is an undo to the state without keys. 0 starts from the current revision.
 	u, err := r.newUndo(ctx, s, withoutKeys(), 0)
 	if err != nil {
 		return p, err

@@ -98,6 +98,8 @@ func (r *reader) readLoad(ctx context.Context) (page, error) {
 	if err != nil {
 		return markUntold(p, err)
 	}
+
+	// The rows show requests and bytes per second. top.Seconds is 0 if the counting has just begun.
 	body, seconds := loadPage{TopPage: top}, max(top.Seconds, 1)
 	for _, list := range []struct {
 		Title     string
@@ -145,8 +147,9 @@ func (r *reader) readBackup(ctx context.Context) (page, error) {
 	return p, nil
 }
 
-// markUntold returns a page without a body that says why members do not tell its content. It passes
-// other errors on.
+// markUntold handles an error in reading the data of the page p. If the members withhold the data,
+// because they run etcd or the user is no administrator, it returns p with that reason in p.Error,
+// and no error. It returns other errors unchanged.
 func markUntold(p page, err error) (page, error) {
 	if !errors.Is(err, ErrNotDolmen) && !errors.Is(err, ErrNotAdministrator) {
 		return p, err
@@ -227,6 +230,8 @@ type leasePage struct {
 	MoreKeys  int
 }
 
+// readLease returns the page with the remaining time of a lease and up to maxLeaseKeys of its keys.
+// The parameter "id" has the ID of the lease in hexadecimal.
 func (r *reader) readLease(ctx context.Context) (page, error) {
 	id, err := strconv.ParseInt(r.query.Get("id"), 16, 64)
 	if err != nil {

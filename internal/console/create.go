@@ -39,12 +39,15 @@ var errRegistry = refusal{
 	errors.New("the console creates no keys among the objects of Kubernetes; use kubectl, or restore a deleted object from its versions"),
 }
 
-// checkCreatable returns errRegistry if a key or prefix is in a folder where Kubernetes keeps its
-// objects. Other programs may use the names in registryFolders too. So a folder belongs to
-// Kubernetes only if one of its first keys has such an object. If the folder is empty or the user
-// may not read it, it belongs to Kubernetes only if name begins with one of registryFolders.
+// checkCreatable returns errRegistry if name, a key or a prefix, is in a folder where Kubernetes
+// keeps its objects.
+//
+// Such a folder ends in one of registryFolders, as /registry/ and /a/registry/ do. Other programs
+// may use these names too, so checkCreatable reads the first keys of the folder, and looks for an
+// object of Kubernetes. If the folder is empty or the user may not read it, checkCreatable guesses:
+// /registry/ belongs to Kubernetes, but a nested folder such as /a/registry/ does not.
 func (r *reader) checkCreatable(ctx context.Context, name string) error {
-	const inspected = 5
+	const inspected = 5 // how many keys of a folder are read
 	for _, folder := range registryFolders {
 		before, _, found := strings.Cut(name, folder)
 		if !found {

@@ -19,8 +19,8 @@ import (
 // editPage is the body of the pages that change a value: first the form with the value, and then
 // the difference, with the button that writes.
 type editPage struct {
-	// of the form. It has the key, because browsers change line breaks and invalid UTF-8 in the
-	// fields of a form
+	// Address is the address of the form. The key is in this address and not in a field, because
+	// browsers change line breaks and invalid UTF-8 in the fields of a form.
 	Address  string
 	Cancel   string // the address of the key
 	Reveal   string // the address of the button that shows a secret value, empty unless the value is hidden
@@ -32,9 +32,9 @@ type editPage struct {
 	// this revision, and never a newer one, so the next difference warns of all changes since.
 	Begun    int64
 	IsUnsent bool // Value is the user's text
-	IsSecret bool // the browser must keep no draft of the text
+	IsSecret bool // the text may be a secret, so the browser must keep no draft of it
 
-	IsRevealed bool  // the user has asked for the secret value, so the form asks for the difference to it too
+	IsRevealed bool  // the user has revealed the secret value, so the next page shows it too
 	Restored   int64 // the revision of the earlier version that the form has, 0 if it has the current one
 	BreaksJSON bool  // the current value is JSON, and the new one is not
 	ReadsInput bool  // the command of the page does not contain the value
@@ -63,12 +63,14 @@ const maxEditChanges = 10_000
 const maxCommandValue = 1000
 
 // newEditPage returns a page that changes the current version of a key to a value, and the body of
-// that page, for the caller to complete. current is empty if the key does not exist.
+// that page, for the caller to complete. current is empty if the key does not exist. The page also
+// shows the command that makes the same change.
 func (r *reader) newEditPage(key string, current *mvccpb.KeyValue, value string) (page, *editPage) {
 	put, arguments := "ctl put", []string{key}
 	if current.Lease != 0 {
-		put += " --ignore-lease"
+		put += " --ignore-lease" // the key keeps its lease
 	}
+
 	// A long or secret value stays out of the command line. The command then reads its input.
 	isValueInCommand := len(value) <= maxCommandValue && !r.inspect(key, []byte(value)).IsSecret
 	if isValueInCommand {
@@ -82,7 +84,7 @@ func (r *reader) newEditPage(key string, current *mvccpb.KeyValue, value string)
 		Revision:   current.ModRevision,
 		IsRevealed: r.isRevealed,
 		IsSecret:   r.isRevealed || isSecretKey(key),
-		ReadsInput: !isValueInCommand && p.Command != "", // some keys fit in no command line
+		ReadsInput: !isValueInCommand && p.Command != "", // some keys allow no command at all
 	}
 
 	// If the current value is a hidden secret, the page gets a button that reveals it.

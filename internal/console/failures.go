@@ -125,16 +125,23 @@ func chooseStatus(err error) int {
 // failedPage is the body of the page with an error.
 type failedPage struct {
 	IsReadDenied   bool // the user may not read the requested keys
-	IsClusterFault bool // the cluster has failed, and the page is not one of those that say why
+	IsClusterFault bool // the cluster has failed, so the page links to the overview
 	NeedsSignIn    bool // the session has ended, or the cluster wants to know the user
 }
 
-// writeFailure answers with an error instead of the page p.
+// writeFailure answers with the page "failed", which explains err. p is the page that could not be
+// read or written. Its body is replaced.
 func writeFailure(w http.ResponseWriter, r *http.Request, p page, err error) {
 	isAboutKeys := p.Parents != nil // only newKeyPage sets Parents
 	body := failedPage{IsReadDenied: isDenied(err) && isAboutKeys}
 	body.NeedsSignIn = needsSignIn(err) || errors.Is(err, errSessionEnded)
+
+	// chooseStatus returns StatusBadGateway for all errors that the request has not caused. The
+	// pages of the section "cluster" are about the cluster's state already, and get no link to the
+	// overview.
 	body.IsClusterFault = chooseStatus(err) == http.StatusBadGateway && p.Section != "cluster"
+
+	// Some errors have a more precise text than that of explain.
 	p.Body, p.Error = body, explain(err)
 	var endpoints *EndpointError
 	switch {

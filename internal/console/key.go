@@ -182,8 +182,9 @@ func (r *reader) readVersions(ctx context.Context) (page, error) {
 	}
 	r.offerChanges(ctx, body, key)
 
-	// After an undo, the address names the undone revision. The page confirms the undo only if the
-	// key has changed since that revision, or no longer exists.
+	// After an undo, the parameter "undone" has the revision that was taken back; otherwise it is
+	// 0. An address can claim any revision. So the page confirms the undo only if the key has
+	// changed since that revision, or no longer exists.
 	undone := r.number("undone")
 	hasChangedSince := len(body.Rows) == 0 || body.Rows[0].Revision > undone
 	if body.IsFirstPage && hasChangedSince {
@@ -193,9 +194,10 @@ func (r *reader) readVersions(ctx context.Context) (page, error) {
 	return p, nil
 }
 
-// findDeletions returns the newest revisions that have deleted a key, in ascending order. The
-// search ends at the revision last, or at the current revision if last is 0. findDeletions also
-// sets body.IsCompacted and body.IsIncomplete.
+// findDeletions searches the history from its beginning for the revisions that have deleted a key.
+// It returns the last ones that it finds, in ascending order. The search ends at the revision last,
+// or at the current revision if last is 0. If it reaches a bound before, newer deletions may be
+// missing, and findDeletions sets body.IsIncomplete. It also sets body.IsCompacted.
 func (r *reader) findDeletions(
 	ctx context.Context, body *versionsPage, key string, last int64,
 ) (revisions []int64, err error) {
@@ -251,8 +253,8 @@ func (r *reader) walkVersions(ctx context.Context, body *versionsPage, key strin
 			kv := res.Kvs[0]
 			row.Revision, row.Lease, row.Value = kv.ModRevision, kv.Lease, r.inspect(key, kv.Value)
 		}
-		// The last row of the page shows its changes since this version, even if the page ends
-		// without a row for this version.
+		// The row that was added last is the next newer version, and shows its difference to this
+		// one. It needs that difference even if the page ends below without adding row.
 		r.compareLast(body, row)
 
 		// If the key did not exist at this revision, the row stands for the preceding deletion.
@@ -275,7 +277,7 @@ func (r *reader) walkVersions(ctx context.Context, body *versionsPage, key strin
 			return nil
 		}
 		body.Rows = append(body.Rows, row)
-		at = row.Revision - 1
+		at = row.Revision - 1 // the next read finds the state before this row's change
 	}
 }
 
@@ -302,8 +304,9 @@ func (r *reader) offerDeletionSearch(body *versionsPage, key string, at int64) {
 	body.Deleted = r.address("versions", "key", key, "at", formatNumber(at), "deleted", "yes")
 }
 
-// compareLast sets the changes of the last row of a page, which follows an older version. older is
-// empty if that version is compacted.
+// compareLast completes the last row of a page with its difference to older, the preceding version
+// of the key. older is empty if that version is compacted. compareLast also sets whether the row is
+// hidden, and the revision at which its links read it.
 func (r *reader) compareLast(body *versionsPage, older *versionRow) {
 	if len(body.Rows) == 0 {
 		return
@@ -319,7 +322,9 @@ func (r *reader) compareLast(body *versionsPage, older *versionRow) {
 	row.Changes = compareValues(older.Value.bytes, row.Value.bytes)
 }
 
-// describeVersions adds times, users and addresses to the rows of a page.
+// describeVersions adds times, users and addresses to the rows of a page. If a row hides a secret
+// value, it also sets body.Reveal to the address of this same page, for the button that reveals the
+// values.
 func (r *reader) describeVersions(ctx context.Context, body *versionsPage, key string) {
 	var revisions []int64
 	for _, row := range body.Rows {

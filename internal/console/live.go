@@ -50,16 +50,23 @@ func (r *reader) readLive(ctx context.Context) (page, error) {
 }
 
 // findWatchable returns a tree with the keys that the user may watch below a prefix, and the
-// current revision. A watch needs the same permission as a range. The probe puts that range into
-// the branch of a transaction that does not run, so members check the permission but count no keys.
+// current revision. A watch needs the same permission as a read of its range, so findWatchable
+// tests the permission with a read.
 func (r *reader) findWatchable(ctx context.Context, prefix string) (t *tree, revision int64, err error) {
 	t, err = r.readTree(ctx, func(t *tree) error {
 		ranges := t.below(prefix)
 		if len(ranges) == 0 {
 			return rpctypes.ErrPermissionDenied
 		}
+
+		// One range is enough. At first the tree has all keys, so ranges[0] is the whole prefix. If
+		// that is denied, readTree tries again with only the ranges that the user's roles allow. An
+		// empty End means no upper bound, which etcd's API writes as firstKey.
 		probe := clientv3.OpGet(ranges[0].Start, clientv3.WithRange(cmp.Or(ranges[0].End, firstKey)),
 			clientv3.WithCountOnly())
+
+		// A transaction without conditions never runs its else branch. So members check the
+		// permission for the probe, but count no keys.
 		res, err := t.client.Do(ctx, clientv3.OpTxn(nil, nil, []clientv3.Op{probe}))
 		if err == nil {
 			revision = res.Txn().Header.Revision
@@ -143,7 +150,9 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 	w.Header().Set("Content-Type", "text/event-stream")
 	w.Header().Set("X-Accel-Buffering", "no") // nginx would keep the changes until its buffer is full
 
-	earliest := currentRevision - maxReplay // no watch goes further back
+	// No watch begins before earliest. If from is older, isCut tells the browser that changes are
+	// missing.
+	earliest := currentRevision - maxReplay
 	changes := &liveChanges{
 		reader: rd, filter: strings.ToLower(rd.query.Get("filter")), now: currentRevision,
 		replayBytes: maxReplayBytes, isCut: from < earliest, views: &s.liveViews,
@@ -157,12 +166,14 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 		rpc.LiveViewField, rand.Text()))
 	defer cancel()
 
-	// The first message tells the browser that all watches have begun, so the loop waits for each.
+	// Open a watch for each range that the user may read. The loop waits until each has begun,
+	// because the first message of streamEvents tells the browser that all have.
 	for _, keys := range watchable.below(prefix) {
 		begun := make(chan struct{})
 		signalBegun := sync.OnceFunc(func() { close(begun) }) // collect may call watch several times
 		watch := func(ctx context.Context, from int64) clientv3.WatchChan {
 			defer signalBegun()
+			// An empty End means no upper bound, which etcd's API writes as firstKey.
 			return c.API().Watch(ctx, keys.Start, clientv3.WithRange(cmp.Or(keys.End, firstKey)),
 				clientv3.WithRev(from))
 		}
@@ -191,14 +202,17 @@ type liveChanges struct {
 // watchFunc watches keys from a revision on.
 type watchFunc func(ctx context.Context, from int64) clientv3.WatchChan
 
-// collect watches from a revision on, until ctx or the watch ends. etcd's client buffers unread
-// events without a bound. So the watch is read at once, into a bounded backlog, and another
-// goroutine turns the events into rows.
+// collect watches from a revision on and adds the events to c, until ctx or the watch ends. It then
+// records the reason in c.ended, which ends the live view.
+//
+// etcd's client buffers unread events without a bound. So collect reads the watch without delay,
+// into a bounded backlog, and another goroutine turns the events into rows.
 func (c *liveChanges) collect(ctx context.Context, from int64, watch watchFunc) {
 	backlog := make(chan *eventBatch, maxBacklogBatches)
 	var adding sync.WaitGroup
 	adding.Go(func() {
 		for batch := range backlog {
+			// After ctx has ended, the remaining batches only have their memory released.
 			if ctx.Err() == nil {
 				c.add(batch.events)
 			}
@@ -206,8 +220,8 @@ func (c *liveChanges) collect(ctx context.Context, from int64, watch watchFunc) 
 		}
 	})
 
-	// If read gives up earlier changes, it returns the revision at which a new watch continues.
-	// The next message then tells the browser that changes are missing.
+	// read abandons a watch whose earlier changes are compacted or too large, and returns the
+	// revision at which a new watch continues. isCut tells the browser that changes are missing.
 	next, err := c.read(ctx, from, watch, backlog)
 	for next > 0 {
 		c.mu.Lock()

@@ -48,12 +48,16 @@ func abbreviateKey(key string) (beginning, sum string) {
 
 // expandKey reverses abbreviateKey. If the address has only the beginning of a long key and its
 // checksum, expandKey finds the whole key in the cluster, and stores it in the parameter "key". It
-// fails unless that key exists. A page must call it before it reads this parameter.
+// fails unless that key exists. It must run before any code reads this parameter, so readPage calls
+// it for all pages, and the handlers of forms call it themselves.
 func (r *reader) expandKey(ctx context.Context) error {
 	sum := r.query.Get("sum")
 	if sum == "" {
 		return nil
 	}
+
+	// Read the first keys with this beginning. The argument "" starts at the first key of the
+	// range.
 	res, err := withPrefix(r.query.Get("key")).get(ctx, r.keys(), "", clientv3.WithKeysOnly(),
 		clientv3.WithLimit(maxCandidates))
 	if err != nil {

@@ -205,16 +205,21 @@ func (r *reader) describeMember(m *diagnosis.Member, problems []Problem) memberC
 	return card
 }
 
-// describeData returns the size of a member's data, nil if it is unknown.
+// describeData returns the card with the size of a member's data, its quota and its number of keys.
+// It returns nil if the size is unknown. The level of the card also reflects the quota problems of
+// the whole cluster, which are among problems.
 func describeData(m *diagnosis.Member, problems []Problem) *dataCard {
+	// known returns the value of a metric, or 0 if the member does not report it (NaN) or it is
+	// negative.
 	known := func(metric string) int64 {
 		if n := m.Metrics.Value(metric); n > 0 {
 			return int64(n)
 		}
 		return 0
 	}
-	// Members of etcd count their whole file, and members of Dolmen only the bytes in use. Only
-	// Dolmen has the metric dolmen_backup_enabled.
+
+	// Members of etcd compare their whole file with the quota, and members of Dolmen only the bytes
+	// in use. The metric dolmen_backup_enabled tells them apart, because only Dolmen has it.
 	used := "etcd_mvcc_db_total_size_in_bytes"
 	if m.Metrics.Value("dolmen_backup_enabled").IsKnown() {
 		used = "etcd_mvcc_db_total_size_in_use_in_bytes"

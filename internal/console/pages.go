@@ -85,10 +85,12 @@ func writePage(w http.ResponseWriter, r *http.Request, status int, name string, 
 	_, _ = w.Write(b.Bytes()) // it fails if the browser has left
 }
 
-// servePage answers with a page about the cluster. If the cluster wants to know the user, it
-// answers with the form to sign in instead.
+// servePage reads the page of that name (see pageReaders) and sends it. If the cluster requires a
+// login, servePage sends the form to sign in instead. After any other error, it sends a page with
+// that error.
 func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *session, name string) {
-	// openReader may log in, which has its own timeout. So the page's timeout begins after it.
+	// openReader may log in, which has its own timeout. So the page's timeout begins afterwards.
+	// rd is not nil even after an error, but it may then lack a connection.
 	rd, signedIn, err := s.openReader(r, current)
 	ctx, end := s.beginRequest(r.Context(), name)
 	defer end()
@@ -102,8 +104,8 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 		p, err = rd.readPage(ctx, name)
 		p.User, p.IsStale = rd.cluster.API().Username, rd.isStale
 	case name == firstPage:
-		// The session has no connection, as when the login lacks a majority. The overview can still
-		// ask the members without a login.
+		// The session has no connection, as when the login lacks a majority. The first page is the
+		// overview, which can still ask the members without a login.
 		p, err = s.surveyInstead(ctx, rd, err)
 	}
 	p.CanSignIn, p.Separator = !signedIn, rd.separator
@@ -330,21 +332,25 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 	return p, nil
 }
 
-// offerFolderActions adds the addresses of the pages that read or change all keys with a prefix.
-// Reading roles goes through the cluster's log. So it checks the permission to write only if the
-// list had to read the roles anyway (t.isLimited). Otherwise the linked page does the check.
+// offerFolderActions adds to body the addresses of the pages that read or change all keys with a
+// prefix. It leaves out the pages that write if the console is read-only, if the cluster has not
+// confirmed the listed keys (r.isStale), or if the user is known to lack the permission.
 func (r *reader) offerFolderActions(ctx context.Context, body *keysPage, t *tree, prefix string) {
 	prefix = t.narrowPrefix(prefix)
 	body.Changed, body.Export = r.address("changed", "prefix", prefix), r.address("export", "prefix", prefix)
 	if r.isReadOnly || r.isStale {
 		return
 	}
+
+	// mayWriteRange reads the user's roles, which is costly because it goes through the raft log.
+	// So it is called only if the list of keys has needed the roles too (t.isLimited). For other
+	// users, the linked page checks the permission.
 	if t.isLimited && !r.mayWriteRange(ctx, withPrefix(prefix)) {
 		return
 	}
 
 	body.New, body.Import = r.address("new", "prefix", prefix), r.address("import", "prefix", prefix)
-	if prefix != "" {
+	if prefix != "" { // the console refuses to delete all keys
 		body.Delete = r.address("delete", "prefix", prefix)
 	}
 }

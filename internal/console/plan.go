@@ -136,7 +136,7 @@ type planRow struct {
 	Key, Address     string
 	Class, Kind      string // "created", "changed" or "deleted", and its text
 	Value            storedValue
-	IsHidden, IsOpen bool
+	IsHidden, IsOpen bool // IsHidden: a value is secret. IsOpen: the page shows Changes unfolded
 	Changes          diff.Difference
 	Skipped          string // why the key is left alone
 	Restore          string // the address that restores only this key
@@ -162,8 +162,11 @@ func (p *plan) count(s revert.Step) error {
 	return nil
 }
 
-// addStep adds a step to a preview.
+// addStep adds a step, the planned change of one key, to the preview p. It counts each step, but
+// only the first planRows steps get a row. It fails if the plan becomes too large.
 func (r *reader) addStep(p *plan, s revert.Step) error {
+	// The row shows the key changing from one state to another. A state is nil if the key does not
+	// exist in it, but at least one of the two is set.
 	from, to := s.Before, s.After
 	created, changed, deleted := r.say("to create"), r.say("to overwrite"), r.say("to delete")
 	if p.isPast { // the row shows the change that the step takes back
@@ -190,10 +193,13 @@ func (r *reader) addStep(p *plan, s revert.Step) error {
 		row.Class, row.Kind = "", r.say("stays")
 	}
 
+	// The row describes the value after the change, or for a deletion the deleted value. The page
+	// warns if a write has an object of Kubernetes on either side.
 	row.Value = r.inspect(key, cmp.Or(to, from).Value)
 	if !p.HasObjects && s.Skipped == "" {
 		p.HasObjects = row.Value.isOfKubernetes() || r.inspect(key, from.GetValue()).isOfKubernetes()
 	}
+
 	if len(p.Rows) == planRows {
 		p.More++
 	} else {
@@ -241,8 +247,9 @@ type bulkWriter interface {
 	Write(ctx context.Context, onSkip func(revert.Step)) (revert.Result, error)
 }
 
-// writePlan writes the steps of w, and returns the address of the page with the result. It goes on
-// if the browser leaves, so that a reload does not stop it halfway.
+// writePlan writes the steps of w, and returns the address of the page with the result (see
+// readDone). s contains the keys of all steps. writePlan ignores the end of ctx, so that a browser
+// that leaves or reloads the page does not stop the write halfway.
 func (r *reader) writePlan(ctx context.Context, w bulkWriter, s selection) (string, error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), bulkTimeout)
 	defer cancel()
@@ -253,7 +260,9 @@ func (r *reader) writePlan(ctx context.Context, w bulkWriter, s selection) (stri
 	}
 
 	if err != nil {
-		if _, isRefused := findRefusal(err); isRefused && result.Transactions == 0 { // nothing was written
+		// Only a refusal of the first transaction proves that nothing was written. After any other
+		// error, the user must learn that keys may have changed.
+		if _, isRefused := findRefusal(err); isRefused && result.Transactions == 0 {
 			return "", err
 		}
 		return "", errors.New(r.say("%s. At least %d keys were changed before. \"What changed?\" in their folder shows them",
@@ -264,6 +273,9 @@ func (r *reader) writePlan(ctx context.Context, w bulkWriter, s selection) (stri
 	// other clients wrote in between, that undo may take back their changes too. The parameter
 	// "own" is then the number of keys that this write has changed, so that the preview of the undo
 	// notices if it finds more.
+	//
+	// result.Previous is the revision before the first transaction, and each transaction adds one
+	// revision. So any further revision up to result.Revision is from another client.
 	var ownKeys int64 // stays 0 if all these revisions belong to this write
 	if othersHaveWritten := result.Revision-result.Previous > int64(result.Transactions); othersHaveWritten {
 		ownKeys = int64(result.Restored + result.Deleted)
@@ -343,8 +355,10 @@ func newFormHandler(submit func(*reader, context.Context) (string, error)) handl
 	}
 }
 
-// serveForm calls submit, and leads to the address that it returns. If that is empty, submit has
-// answered the request itself.
+// serveForm answers the posted form of that name. It calls submit, and redirects the browser to the
+// address that submit returns. An empty address means that submit has answered the request itself.
+// After an error, serveForm sends the form to sign in if the cluster requires a login, and
+// otherwise a page with the error.
 func (s *Server) serveForm(
 	w http.ResponseWriter, r *http.Request, current *session, name string,
 	submit func(*reader, context.Context) (string, error),

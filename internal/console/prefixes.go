@@ -18,11 +18,13 @@ type prefixRow struct {
 }
 
 // describePrefixes returns rows for the largest prefixes, and for those that are near their limits.
-// page may be nil.
+// It returns no rows if page is nil.
 func (r *reader) describePrefixes(page *diagnosis.PrefixPage) (rows []prefixRow) {
 	if page == nil {
 		return nil
 	}
+
+	// page.Prefixes is sorted by size. The first is the largest, and sets the scale of all bars.
 	for i, u := range page.Prefixes {
 		isNearLimit := u.Full || u.Share() >= diagnosis.PrefixWarningShare
 		if i >= largestPrefixes && !isNearLimit {
@@ -33,13 +35,16 @@ func (r *reader) describePrefixes(page *diagnosis.PrefixPage) (rows []prefixRow)
 			Name: link{Text: u.Label()}, Bar: formatPercent(u.Bytes, page.Prefixes[0].Bytes),
 			Size: formatSize(u.Bytes), Keys: u.Keys,
 		}
-		isSinglePrefix := !u.Shared && u.Prefix != "" // and not a sum of prefixes, or "other keys"
+
+		// Two kinds of rows get no link, because no page lists their keys: the sum of several
+		// prefixes (Shared), and the keys outside all other prefixes (an empty Prefix).
+		isSinglePrefix := !u.Shared && u.Prefix != ""
 		if isSinglePrefix {
 			row.Name.Address = r.address("keys", "prefix", prefix.Unescape(u.Prefix))
 		}
 		if u.Limit != nil {
 			row.Limit = u.Limit.String()
-			if u.Limit.Bytes > 0 || u.Limit.Keys > 0 { // only these limits have a share
+			if u.Limit.Bytes > 0 || u.Limit.Keys > 0 { // Share covers only limits on bytes and keys
 				row.Limit = r.say("%d%% of %s", int(100*u.Share()), row.Limit)
 			}
 		}

@@ -30,13 +30,14 @@ const (
 //
 // A member of etcd counts all keys up to the end of each range, whatever the limit. With ranges
 // that end at the last key, the time of a scan would be quadratic. So each request asks only for a
-// window: the keys that begin with the first bytes of from. The responses adjust its width.
+// window: the keys that begin with from[:shared]. The scan adjusts shared after each response. A
+// higher number makes the window narrower.
 type scan struct {
 	withValues bool
 	visit      func(*mvccpb.KeyValue) (isFull bool) // isFull ends the page after this key
 
 	from    string
-	shared  int   // how many bytes of from the keys in the window have; 0 for all keys
+	shared  int   // the length of the window's prefix; with 0, the window has all keys
 	counted int64 // how many keys the first window has
 	seen    int64 // how many keys were visited
 	values  int   // how many keys the next request for values has
@@ -74,8 +75,9 @@ func (s *scan) run(ctx context.Context, t *tree, prefix string) (isDone bool, er
 	return true, nil
 }
 
-// runRange visits the keys of a range from s.from on, one window after the other. It reports
-// whether it has reached the end of the range before the end of the page.
+// runRange visits the keys of a range from s.from on, one window (see scan) after the other. isDone
+// is true if it has reached the end of the range. Otherwise the page has ended first, and s.from is
+// the key at which the next page continues.
 func (s *scan) runRange(ctx context.Context, c clientv3.KV, keys keyRange) (isDone bool, err error) {
 	// A window with few keys makes the prefix of the next window shorter by shortenBy bytes. This
 	// number doubles each time, so that the scan crosses sparse keys quickly.
@@ -85,6 +87,7 @@ func (s *scan) runRange(ctx context.Context, c clientv3.KV, keys keyRange) (isDo
 			return false, nil
 		}
 
+		// List the names in the window, from the first unvisited key on.
 		from := max(s.from, keys.Start)
 		windowPrefix := from[:min(s.shared, len(from))]
 		window := keys.intersect(withPrefix(windowPrefix))
@@ -93,8 +96,11 @@ func (s *scan) runRange(ctx context.Context, c clientv3.KV, keys keyRange) (isDo
 		if err != nil {
 			return false, err
 		}
+
+		// On the first page of a scan, the first window is the whole range. Its count saves
+		// continueScan a request for the total number of keys.
 		if s.seen == 0 {
-			s.counted = res.Count // continueScan may take this as the total
+			s.counted = res.Count
 		}
 		if res.More { // the window has more keys than one request lists, so the next one is narrower
 			s.shared, shortenBy = narrowWindow(s.shared, res), 1
@@ -133,8 +139,11 @@ func narrowWindow(before int, res *clientv3.GetResponse) int {
 	return shared
 }
 
-// visitNames visits listed keys, and returns those that are left for the next page. Keys may be
-// written or deleted before their values are read.
+// visitNames calls s.visit for the keys in names, which are sorted and have no values. It advances
+// s.from past the visited keys. If the page ends first, it returns the remaining names.
+//
+// A scan with values reads the keys again, and visits those that exist then. They can differ from
+// names, because other clients may have created or deleted keys meanwhile.
 func (s *scan) visitNames(
 	ctx context.Context, c clientv3.KV, names []*mvccpb.KeyValue,
 ) (rest []*mvccpb.KeyValue, err error) {
@@ -212,14 +221,19 @@ func (p progress) Percent() int64 { return min(100*p.Seen/max(p.Total, 1), 99) }
 // address. If further pages follow, the progress also has the total number of keys, which the first
 // page counts.
 func (r *reader) continueScan(ctx context.Context, s *scan) (p progress, err error) {
+	// On the first page, the parameters of the position are missing, and so empty or 0. "shared" is
+	// bounded so that it fits into an int on every platform.
 	prefix := r.query.Get("prefix")
 	s.from, s.shared, p.Total = r.query.Get("from"), int(min(r.number("shared"), math.MaxInt32)), r.number("total")
+
 	t, err := r.readTree(ctx, func(t *tree) (err error) {
 		p.IsDone, err = s.run(ctx, t, prefix)
+
+		// An unfinished scan needs the total number of keys, to show how far it is.
 		switch {
 		case err != nil || p.IsDone: // no total is needed
 		case p.Total > 0: // an earlier page has counted the keys
-		case t.isLimited: // the keys may be in several ranges
+		case t.isLimited: // the readable keys may be in several ranges; s.counted covers only one
 			p.Total, err = t.count(ctx, prefix)
 		default: // the first request of the first page has covered the whole prefix, and counted it
 			p.Total = s.counted
@@ -249,13 +263,16 @@ type sizePage struct {
 	Bytes int64 // of the keys and values that were read
 }
 
+// readSize returns the page that sums the number and size of the keys with the parameter "prefix".
+// A large prefix takes several pages. Each one adds to the sum of the earlier pages, which it gets
+// in the parameter "bytes".
 func (r *reader) readSize(ctx context.Context) (page, error) {
 	p := r.newKeyPage(r.query.Get("prefix"), "")
 	p.Title = "Number and size of keys"
 	body := sizePage{Bytes: r.number("bytes")}
 	s := &scan{withValues: true, visit: func(kv *mvccpb.KeyValue) bool {
 		body.Bytes += int64(len(kv.Key) + len(kv.Value))
-		return false
+		return false // the page lists no keys, so it is never full
 	}}
 	var err error
 	body.progress, err = r.continueScan(ctx, s)
@@ -275,10 +292,17 @@ type searchPage struct {
 	Found   int64 // on this page and those before it
 }
 
+// readSearch returns the page that searches the keys with the parameter "prefix" for the parameter
+// "text", ignoring the case of ASCII letters. It searches the values, or with in=names the names.
+// Without a text, the page has only the form. A long search takes several pages, and the parameter
+// "found" has the number of matches on the earlier ones.
 func (r *reader) readSearch(ctx context.Context) (page, error) {
 	prefix := r.query.Get("prefix")
 	body := searchPage{Text: r.query.Get("text"), InNames: r.query.Get("in") == "names"}
-	get, grep := "ctl get --prefix", "grep -a -i -F -B1" // the line before a value has its key
+
+	// The page shows the same search for a terminal, as "get | grep". get prints each key on the
+	// line before its value, so -B1 adds the key to a matching value.
+	get, grep := "ctl get --prefix", "grep -a -i -F -B1"
 	if body.InNames {
 		get, grep = get+" --keys-only", "grep -a -i -F"
 	}
@@ -287,13 +311,16 @@ func (r *reader) readSearch(ctx context.Context) (page, error) {
 	if body.Text == "" {
 		return p, nil
 	}
+
 	wanted := lowerASCII([]byte(body.Text))
 	s := &scan{withValues: !body.InNames}
 	s.visit = func(kv *mvccpb.KeyValue) bool {
 		if row, isMatch := r.match(kv, wanted, body.InNames); isMatch {
 			body.Rows = append(body.Rows, row)
 		}
-		// Decoding objects takes longer than reading them, so the time is checked after each value.
+		// The page ends when it has all its rows, or its time is used up. The scan checks the time
+		// only between requests. But decoding objects of Kubernetes takes longer than reading them,
+		// so a search of values also checks it after each key.
 		isLate := !body.InNames && s.endsPage()
 		return len(body.Rows) == pageEntries || isLate
 	}
@@ -301,9 +328,13 @@ func (r *reader) readSearch(ctx context.Context) (page, error) {
 	if body.progress, err = r.continueScan(ctx, s); err != nil {
 		return p, err
 	}
+
+	// The command is built again with the prefix of the scan, which is longer if the user may read
+	// only a part of the keys. The command is empty if no command line can contain that prefix.
 	if p.Command = r.cluster.Command(get, body.prefix); p.Command != "" {
 		p.Command += " | " + grep + " -e " + r.cluster.Quote(body.Text)
 	}
+
 	body.Found = r.number("found") + int64(len(body.Rows))
 	r.linkNext(&body.progress, s, "search", "text", body.Text, "in", r.query.Get("in"), "found",
 		formatNumber(body.Found))

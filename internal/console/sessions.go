@@ -136,9 +136,9 @@ func (ss *sessions) add(s *session) *session {
 	return s
 }
 
-// chooseEvicted returns the least recently used session of the owners that have the most. So a user
-// with many sessions ends only its own, and so do browsers without a user. The caller must hold
-// ss.mu.
+// chooseEvicted returns the session to evict. It finds the owners with the most sessions, and
+// chooses the least recently used of their sessions. So a user that opens many sessions evicts only
+// its own. All sessions without a user count as those of one owner. The caller must hold ss.mu.
 func (ss *sessions) chooseEvicted() (chosen *session) {
 	owned := map[string]int{}
 	for _, s := range ss.all {

@@ -13,20 +13,26 @@ import (
 
 // admit returns the session of a request for the page of that name. If it returns nil, it has
 // answered the request.
+//
+// A console that runs as a program of its own admits only browsers with the cookie of a session. A
+// browser gets this cookie for a one-time key, which the console prints in its terminal.
 func (s *Server) admit(w http.ResponseWriter, r *http.Request, name string) *session {
 	if s.Member != nil {
 		return s.admitAtMember(w, r, name)
 	}
-	// The console's root address with a one-time key opens a session.
+
+	// The console's root address, whose name is empty, opens a session if it has a one-time key.
 	if key := r.URL.Query().Get("key"); name == "" && key != "" && r.Method == http.MethodGet {
 		s.redeemKey(w, r, key)
 		return nil
 	}
+
 	current := s.findSession(r, name)
 	if current == nil {
 		p := page{Title: "This browser has no session", Body: ownAddress(r)}
 		r.Body = http.MaxBytesReader(w, r.Body, maxForm)
 		// If the session has ended during an edit, the page keeps the text that the user has sent.
+		// keepUnsent only reads the form, so its reader needs no connection.
 		if r.Method == http.MethodPost && name == "edit" && parseForm(r) == nil {
 			p.Unsent = newReader(nil, r.Form, english).keepUnsent()
 		}
@@ -41,25 +47,32 @@ func (s *Server) admit(w http.ResponseWriter, r *http.Request, name string) *ses
 func (s *Server) admitAtMember(w http.ResponseWriter, r *http.Request, name string) *session {
 	// A browser also sends its certificate with a request that another site has caused. Such a
 	// request must not read from the cluster. "same-site" is foreign too: it means another origin
-	// in the same domain. If the user has followed a link, the response makes the browser load the
-	// page again, now from the console's own origin.
+	// in the same domain. The answer is the page "opened", which has no data and only forwards to
+	// the requested address. So a user that has followed a link still gets the page, by a second
+	// request from the console's own origin.
 	if site := r.Header.Get("Sec-Fetch-Site"); site == "cross-site" || site == "same-site" {
 		// Without "./", a browser would take the text before a colon for a scheme.
 		writePage(w, r, http.StatusOK, "opened", page{Title: "Dolmen", Body: "./" + ownAddress(r)})
 		return nil
 	}
+
 	current := s.findSession(r, name)
-	if current == nil {
+	if current == nil { // the browser has not signed in, so find or add its shared session
 		key := sessionKey{client: host.ClientOf(r), certificate: host.CertificateOf(r)}
 		if current = s.sessions.find(key, true); current == nil {
 			current = s.sessions.add(&session{key: key, owner: key.certificate, browser: s.Member.NewBrowser(r)})
 		}
 	}
+
+	// The session's requests to the member carry the browser's address, for the audit log and the
+	// limits. This address may have changed since the session began.
 	current.browser.SetAddress(r.RemoteAddr)
 	return current
 }
 
-// findSession returns the session that the cookie of a request names, nil if there is none.
+// findSession returns the session that the cookie of a request names, nil if there is none. It
+// restarts the session's idle time, except for some requests that pages send by themselves. name is
+// the requested page.
 func (s *Server) findSession(r *http.Request, name string) *session {
 	cookie, err := r.Cookie(s.cookie)
 	if err != nil || cookie.Value == "" {
@@ -72,9 +85,9 @@ func (s *Server) findSession(r *http.Request, name string) *session {
 		return nil
 	}
 
-	// A live view and the overview repeat their requests by themselves, so these requests do not
-	// restart the idle time. The exception is the overview in a session that began without a user,
-	// so that it can stay on a screen on a wall.
+	// A live view and the overview (firstPage) repeat their requests without an action of the user,
+	// so these requests do not keep a session alive. The overview does so only in a session that
+	// began without a user, so that it can be left open on a wall display.
 	isLiveView := name == "events"
 	isRenewal := name == firstPage && r.URL.Query().Has("renew")
 	hasUser := found.owner != ""
@@ -95,7 +108,9 @@ func (s *Server) openSession(w http.ResponseWriter, r *http.Request, opened *ses
 	})
 }
 
-// redeemKey opens a session if the one-time key is right, and prints the key for the next browser.
+// redeemKey answers a request with a one-time key. If the key is right, it opens a session, and
+// replaces the key by a new one, which it prints for the next browser. It refuses any other key,
+// unless the browser has a session already.
 func (s *Server) redeemKey(w http.ResponseWriter, r *http.Request, key string) {
 	s.mu.Lock()
 	isRight := subtle.ConstantTimeCompare([]byte(key), []byte(s.key)) == 1
@@ -104,12 +119,14 @@ func (s *Server) redeemKey(w http.ResponseWriter, r *http.Request, key string) {
 	}
 	next := s.key
 	s.mu.Unlock()
+
 	switch {
 	case isRight:
 		s.PrintKey(next, false)
 		s.openSession(w, r, &session{})
-		// The next page is loaded by this one. After a redirect, a browser would not send the
-		// cookie if the address was opened from another site.
+		// The page "opened" makes the browser load firstPage. An HTTP redirect would not work if
+		// the user came from another site: the browser would then omit the cookie, which has
+		// SameSite=Strict.
 		writePage(w, r, http.StatusOK, "opened", page{Title: "Dolmen", Body: firstPage})
 	case s.findSession(r, "") != nil: // the browser has used the key already, for example when a tab is restored
 		redirect(w, firstPage)
@@ -118,8 +135,9 @@ func (s *Server) redeemKey(w http.ResponseWriter, r *http.Request, key string) {
 	}
 }
 
-// serveSignIn answers the form with name and password. The user gets a new session, so that an ID
-// that was known before is worthless.
+// serveSignIn answers the form with name and password. After a successful login, it redirects to
+// the page in the field "to", or else to the list of keys. The user gets a new session instead of
+// current, so that a session ID that an attacker knew before does not gain the user's rights.
 func (s *Server) serveSignIn(w http.ResponseWriter, r *http.Request, current *session) {
 	next := "keys"
 	if to := r.PostFormValue("to"); isOwnPage(to) {
@@ -128,12 +146,15 @@ func (s *Server) serveSignIn(w http.ResponseWriter, r *http.Request, current *se
 	refuse := func(status int, reason error) {
 		writePage(w, r, status, "sign-in", page{Title: "Sign in", Error: explain(reason), Body: next})
 	}
+
+	// The attempt counts as a failure of this client, until attempts.succeed takes that back.
 	client := host.ClientOf(r)
 	if !s.attempts.begin(client, time.Now()) {
 		refuse(http.StatusTooManyRequests,
 			errors.New("too many attempts from this address have failed; wait for a minute"))
 		return
 	}
+
 	opened := &session{owner: r.PostFormValue("name"), signedIn: true}
 	if s.Member != nil {
 		opened.browser = s.Member.NewBrowser(r)
@@ -149,7 +170,10 @@ func (s *Server) serveSignIn(w http.ResponseWriter, r *http.Request, current *se
 		return
 	}
 	s.attempts.succeed(client)
-	if current.key.id != "" { // browsers share a session without an ID, so that one must stay
+
+	// End the browser's previous session. A session without an ID must stay, because other browsers
+	// may share it (see admitAtMember).
+	if current.key.id != "" {
 		s.sessions.end(current)
 	}
 	s.openSession(w, r, opened)
@@ -158,17 +182,21 @@ func (s *Server) serveSignIn(w http.ResponseWriter, r *http.Request, current *se
 
 // logIn returns a connection with the rights of a user whose password the cluster has verified.
 func (s *Server) logIn(ctx context.Context, b *host.Browser, name, password string) (Cluster, error) {
-	if name == "" || password == "" { // the user would get the rights of the certificate or of the console's flags
+	// Without credentials, Connect would give the user the rights of the browser's certificate or
+	// of the console's flags.
+	if name == "" || password == "" {
 		return nil, errors.New("name and password are needed")
 	}
 	c, err := s.Connect(b, name, password)
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, pageTimeout)
 	defer cancel()
 	// While authentication is off, Connect succeeds with any password, so that case is refused
-	// here. An error of AuthStatus does not fail the login.
+	// here. An error of AuthStatus is ignored, because a user without the role root may not be
+	// allowed to call it.
 	if status, err := c.API().AuthStatus(ctx); err == nil && !status.Enabled {
 		_ = c.Close() // it has no request in flight
 		return nil, errors.New("authentication is off, so all pages are open without a user")

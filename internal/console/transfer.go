@@ -242,6 +242,10 @@ func (r *reader) planImport(
 		Client: r.bulkClient(), Keys: revert.WithPrefix(r.query.Get("prefix")), Revision: revision,
 		Overwrite: r.isOn("overwrite"), Leased: r.isOn("leased"), WithoutLease: r.isOn("unleased"),
 	}
+
+	// The import skips keys at which it would put another value in place of an object of
+	// Kubernetes, or among such objects. Refuse cannot return an error, so guard.err keeps the
+	// error of a failed check.
 	guard := registryGuard{reader: r, isRegistry: map[string]bool{}}
 	i.Refuse = func(c revert.Change) string { return guard.findReason(ctx, c) }
 
@@ -260,6 +264,9 @@ func (r *reader) readImport(ctx context.Context) (page, error) {
 	p.Title = "Import"
 	body := &importPage{Upload: r.addressOf(s, "upload")}
 	p.Body = body
+
+	// The form reads no keys, so without checkReadable it would not ask a browser to sign in. If
+	// the check passes and no file is uploaded yet, the page is complete.
 	if err := r.checkReadable(ctx, s.Name); err != nil || !r.query.Has("file") {
 		return p, err
 	}
@@ -268,6 +275,7 @@ func (r *reader) readImport(ctx context.Context) (page, error) {
 	if err != nil {
 		return p, err
 	}
+
 	command := "import" + r.leaseFlags()
 	if s.Name != "" {
 		command += " --prefix=" + r.cluster.Quote(s.Name)
@@ -277,6 +285,8 @@ func (r *reader) readImport(ctx context.Context) (page, error) {
 	}
 	p.Command = r.cluster.Command(command, file.name)
 
+	// The preview compares the file with the current revision (0). planImport stores that revision
+	// in i.Revision, and the form passes it on to importFile.
 	body.plan, body.File = &plan{Cancel: r.showAddress(s)}, file.name
 	i, found, err := r.planImport(ctx, file, 0, func(step revert.Step) error { return r.addStep(body.plan, step) })
 	defer discard(i)
@@ -285,6 +295,7 @@ func (r *reader) readImport(ctx context.Context) (page, error) {
 	}
 	body.Preview = found
 
+	// An option is shown if keys are skipped without it, or if it is on and can be switched off.
 	if body.skips[transfer.Exists] || r.isOn("overwrite") {
 		body.Options = append(body.Options,
 			r.newOption("import", "overwrite", r.say("Overwrite keys that have another value.")))
@@ -298,10 +309,13 @@ func (r *reader) readImport(ctx context.Context) (page, error) {
 	return p, nil
 }
 
-// importFile writes the keys that readImport has shown, unless they have changed since.
+// importFile writes the keys that readImport has shown, except those that have changed since. It
+// returns the address of the page with the result.
 func (r *reader) importFile(ctx context.Context) (string, error) {
 	preview, err := r.previewed()
 	if err == nil {
+		// With this check, a browser that has signed out is asked to sign in. Otherwise it would
+		// only learn that the file is gone.
 		err = r.checkReadable(ctx, r.query.Get("prefix"))
 	}
 	if err != nil {
@@ -319,5 +333,8 @@ func (r *reader) importFile(ctx context.Context) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
+	// found.Prefix is the longest prefix of all keys to write, so the result page and its undo
+	// cover as few other keys as possible.
 	return r.writePlan(ctx, i, selection{Name: found.Prefix})
 }

@@ -73,8 +73,8 @@ type tree struct {
 	until     time.Time  // when to end a page, even if it has few entries
 
 	slowest time.Duration // of the requests for the page
-	// a list asks for the keys before this one first, so that members count only those. Empty for
-	// none
+	// split is a key at which list divides its ranges, or empty. The first requests then end at
+	// this key, so a member of etcd need not count the keys after it.
 	split string
 }
 
@@ -249,9 +249,9 @@ func (r *reader) readTree(ctx context.Context, read func(*tree) error) (*tree, e
 	return t, read(t)
 }
 
-// readAllowedRanges returns the ranges for which the roles of the user allow an access, READ or
-// WRITE, in order. It joins ranges that touch, because members accept requests for keys of several
-// ranges only then.
+// readAllowedRanges returns the sorted ranges in which the user's roles allow access, which is READ
+// or WRITE. It joins ranges that overlap or touch, because a member accepts a request that spans
+// several permissions if they leave no gap. The role root gets one range with all keys.
 func readAllowedRanges(ctx context.Context, c *clientv3.Client, access authpb.Permission_Type) ([]keyRange, error) {
 	user, err := c.UserGet(ctx, c.Username)
 	if err != nil {

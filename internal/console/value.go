@@ -237,7 +237,8 @@ type preview struct {
 	Show                 string // the address of the whole value
 }
 
-// newPreview returns the preview of a key's value at a revision, 0 for now, without its text.
+// newPreview returns the preview of a key's value at a revision. Revision 0 means the current one.
+// The caller sets the text (Before, Match and After).
 func (r *reader) newPreview(key string, revision int64, v storedValue) preview {
 	return preview{storedValue: v, Show: r.address("key", "key", key, "revision", formatNumber(revision))}
 }

@@ -33,16 +33,19 @@ type yamlWriter struct {
 	text   strings.Builder
 }
 
-// writeValue writes the next value, with depth as the indent of its further lines. The line has
-// been begun with a key (afterKey) or a dash. omitted is the path of a field within the value that
-// is left out, empty for none.
+// writeValue reads the next JSON value and writes it as YAML, including its final line break. The
+// value continues the current line. If afterKey is set, that line ends with "key:". Otherwise it
+// ends with the "- " of a list item, or is empty for the outermost value.
+//
+// depth is the number of indents before the value's further lines. omitted is the path of a field
+// to leave out, relative to this value. It is empty if all fields are written.
 func (w *yamlWriter) writeValue(depth int, afterKey bool, omitted []string) error {
 	token, err := w.tokens.Token()
 	if err != nil {
 		return err
 	}
 	opening, isNested := token.(json.Delim)
-	if isNested && w.tokens.More() {
+	if isNested && w.tokens.More() { // a list or an object with at least one item
 		return w.writeItems(opening == '[', depth, afterKey, omitted)
 	}
 	if afterKey {
@@ -54,7 +57,8 @@ func (w *yamlWriter) writeValue(depth int, afterKey bool, omitted []string) erro
 		fmt.Fprintf(&w.text, "%v%v\n", token, closing)
 		return err
 	case string:
-		return w.writeString(token, max(depth, 1)) // the lines of a block are indented even at the top
+		// A string with several lines needs an indent, even as the outermost value (depth 0).
+		return w.writeString(token, max(depth, 1))
 	case nil:
 		w.text.WriteString("null\n")
 	default:
@@ -63,7 +67,8 @@ func (w *yamlWriter) writeValue(depth int, afterKey bool, omitted []string) erro
 	return nil
 }
 
-// writeItems writes the rest of a list or an object that is not empty.
+// writeItems writes the items of a list or the fields of an object, which must not be empty. The
+// caller has read the opening bracket. depth, afterKey and omitted are as in writeValue.
 func (w *yamlWriter) writeItems(isList bool, depth int, afterKey bool, omitted []string) error {
 	if afterKey {
 		w.text.WriteByte('\n')
@@ -74,7 +79,7 @@ func (w *yamlWriter) writeItems(isList bool, depth int, afterKey bool, omitted [
 
 	// After a dash, the first item continues that line. All other items need an indent.
 	for beginsLine := afterKey; w.tokens.More(); {
-		lead := "- "
+		lead := "- "               // the text before the item's value; in an object it is "key:"
 		var omittedInside []string // the rest of the omitted path, if it leads through this item
 		if !isList {
 			key, err := w.tokens.Token()

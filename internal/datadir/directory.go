@@ -243,12 +243,8 @@ func (d *Directory) memberPath(name string) string { return filepath.Join(d.memb
 func (d *Directory) has(name string) bool { return files.Exists(d.Files, d.memberPath(name)) }
 
 // checkForeign returns ErrForeign for the directory of an etcd proxy, for a directory with an
-// interrupted restore, and for one that has lost its FORMAT file.
-//
-// Dolmen writes FORMAT before its engine and its raft log. When it gives a directory back to etcd,
-// it keeps the file, as FORMAT.back, until its other files are removed. So without either name, a
-// directory with engineDir is incomplete or of unknown origin. This also holds during the takeover
-// of an etcd directory: the imported engine is renamed to engineDir only after FORMAT is written.
+// unfinished restore, and for data of unknown origin. It accepts a directory of Dolmen, that of an
+// etcd member, and a new one.
 func (d *Directory) checkForeign() error {
 	switch _, err := d.Files.Stat(filepath.Join(d.DataDir, "proxy")); {
 	case err == nil:
@@ -271,6 +267,12 @@ func (d *Directory) checkForeign() error {
 	if d.has(etcdDatabase) && !d.has(engineDir) {
 		return nil // the directory of an etcd member, which takeOver converts
 	}
+
+	// A raft log or an engine without FORMAT is of unknown origin, because Dolmen never leaves a
+	// directory in this state, even in a crash:
+	//   - A new member writes FORMAT before its engine and its log.
+	//   - A takeover from etcd writes FORMAT before it renames the imported engine to engineDir.
+	//   - A conversion to etcd keeps FORMAT.back until the engine is removed.
 	if d.HasLog() {
 		return fmt.Errorf(
 			"%w: %s is a raft log, but %s has no %s file, which says what wrote it, and no database of etcd: "+

@@ -56,7 +56,8 @@ func (d *Directory) findNewestSnapFile() (dir, newest string, err error) {
 		snapshots, _ := d.Files.ReadDir(d.memberPath(e.Name()))
 		for _, s := range snapshots {
 			// The names begin with term and index, so the greatest name is the newest file. If two
-			// directories have the same file, the one in member/snap is found first.
+			// directories have the same file, the first one wins. That is member/snap if it has the
+			// file, because ReadDir sorts "snap" before "snap.etcd".
 			if strings.HasSuffix(s.Name(), ".snap") && s.Name() > newest {
 				dir, newest = e.Name(), s.Name()
 			}

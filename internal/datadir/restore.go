@@ -365,10 +365,12 @@ func isSameOrBelow(path, dir string) bool {
 // removeInterrupted removes the files of an interrupted restore: its log, and everything in the
 // build directory except the lock.
 func (r *restore) removeInterrupted() error {
+	// The note of the interrupted restore, its file RESTORE, says where its log is. If the note is
+	// missing or incomplete, that restore has not created a log yet. interrupted then stays empty,
+	// and removeLog does nothing.
 	var interrupted restoreNote
 	b, err := files.ReadFile(r.Files, filepath.Join(r.buildDir(), restoreFile))
 	if err == nil {
-		// If the note is incomplete, the restore was interrupted before it created a log.
 		_ = json.Unmarshal(b, &interrupted)
 	} else if !errors.Is(err, fs.ErrNotExist) {
 		return err
@@ -395,10 +397,12 @@ func (r *restore) removeInterrupted() error {
 	return r.Files.RemoveAll(filepath.Join(r.buildDir(), restoreFile))
 }
 
-// removeLog removes the log of an incomplete restore, whose RESTORE file contains note. A log
-// within the build directory is removed with that directory. removeLog only removes a log with the
-// identity in the note, so never that of a member.
+// removeLog removes the raft log that an incomplete restore has written outside the member's
+// directory. note is the content of that restore's RESTORE file. removeLog only removes a log with
+// the identity in the note, so never that of a member.
 func (r *restore) removeLog(note restoreNote) error {
+	// Without a path, any log is within the build directory, which the caller clears. Without an
+	// identity, as in the notes of older versions, the log cannot be told from that of a member.
 	if note.WAL == "" || note.ID == "" {
 		return nil
 	}
@@ -425,20 +429,22 @@ func (r *restore) removeLog(note restoreNote) error {
 		}
 	}
 
-	// The identity is removed last, because it shows that the segments belong to this restore.
+	// The file ID shows that the segments belong to this restore. So it is removed only after the
+	// sync has made their removal durable.
 	if err := r.Files.SyncDir(note.WAL); err != nil {
 		return err
 	}
 	return r.Files.Remove(filepath.Join(note.WAL, idFile))
 }
 
-// buildMember writes all files of the member into the build directories. It chooses the ID of the
-// new cluster from the members and the data, so that all restored members choose the same.
+// buildMember writes all files of the member into the build directories (buildDir and buildLogDir).
+// It derives the ID of the new cluster from the members and the data, so that all restored members
+// get the same ID.
 func (r *restore) buildMember(ctx context.Context, file *etcdfile.File) (*Restored, error) {
 	// d is a Directory whose paths are the build directories instead of the final ones.
 	d := newDirectory(r.Options)
 	d.memberDir, d.logDir = r.buildDir(), r.buildLogDir()
-	eng, err := d.openEngineIn(engineDir, nil)
+	eng, err := d.openEngineIn(engineDir, nil) // nil: no callback for fatal errors of the engine
 	if err != nil {
 		return nil, err
 	}
@@ -448,7 +454,7 @@ func (r *restore) buildMember(ctx context.Context, file *etcdfile.File) (*Restor
 	}
 
 	restored := &Restored{Contents: contents}
-	if r.opts.Point != "" { // the data is a point of a backup archive
+	if r.opts.Point != "" { // the data is from a backup archive, and the point ID names its state
 		restored.Cluster = membership.PointClusterID(r.opts.Members, r.opts.Point)
 	} else {
 		// former has all members that the old cluster ever had. RestoredClusterID needs them to

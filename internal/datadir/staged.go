@@ -148,9 +148,10 @@ var errStagedIncomplete = errors.New("the staged engine was not completed")
 // has not. It returns the staged engine, which is now in use.
 //
 // It fails with errStagedIncomplete if the staged engine is incomplete although the log has
-// recorded the snapshot. Only older versions of Dolmen can leave this state: they could lose the
-// commit index of the record in a crash. The member then received the same snapshot again, and
-// another crash interrupted that.
+// recorded the snapshot. Only older versions of Dolmen can leave this state, after two crashes. The
+// first crash keeps the log's record of the snapshot, but loses the commit index without which the
+// record is ignored. So the member receives the same snapshot again, and the second crash
+// interrupts this transfer.
 func (d *Directory) finishInstall(index uint64, fatal func(error)) (engine.Engine, error) {
 	eng, err := d.openEngineIn(stagedName(index), fatal)
 	if err != nil {
@@ -166,7 +167,8 @@ func (d *Directory) finishInstall(index uint64, fatal func(error)) (engine.Engin
 		return nil, errors.Join(err, eng.Close())
 	}
 
-	// The returned function is not needed, because OpenEngine removes the previous engine.
+	// SwitchToStaged returns a function that removes the previous engine. It is not needed here,
+	// because OpenEngine removes all unused engines.
 	if _, err := d.SwitchToStaged(index); err != nil {
 		return nil, errors.Join(err, eng.Close())
 	}

@@ -23,8 +23,8 @@ import (
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
-// ConvertToEtcd gives the data directory of a stopped Dolmen member back to etcd. It is the reverse
-// of a takeover (takeover.go). A crash may come after each step:
+// A conversion gives the data directory of a stopped Dolmen member back to etcd. It is the reverse
+// of a takeover (takeover.go). ConvertToEtcd does it in five steps. A crash may come after each:
 //
 //  1. The raft log gets a snapshot record at the engine's applied index, from which etcd will read
 //     the log. Dolmen can read the log from there too.
@@ -36,6 +36,9 @@ import (
 //  4. FORMAT is renamed to FORMAT.back. From here on the directory belongs to etcd.
 //  5. The engine is removed, then FORMAT.back. After a crash, the next call completes this step. So
 //     does a start of Dolmen, which then takes the directory over again.
+
+// convertedFile is FORMAT.back, the name that FORMAT gets in step 4. If it exists and FORMAT does
+// not, the directory belongs to etcd, but step 5 is not complete.
 const convertedFile = formatFile + ".back"
 
 // errStaysSealed refuses to give a member of a sealed cluster back to etcd.
@@ -61,7 +64,9 @@ type EtcdData struct {
 }
 
 // ConvertToEtcd converts the data directory of a stopped member to one from which etcd starts, as
-// the same member of the same cluster. o.Engine is not used: the FORMAT file names the engine.
+// the same member of the same cluster. The steps are listed at the top of this file. o.Engine is
+// not used: the FORMAT file names the engine.
+//
 // After an error or a crash, either the directory is still that of a Dolmen member, or it belongs
 // to etcd. In the second case, another call completes the clean-up.
 func ConvertToEtcd(ctx context.Context, o Options, opts ConvertOptions) (_ *EtcdData, err error) {
@@ -99,7 +104,8 @@ func ConvertToEtcd(ctx context.Context, o Options, opts ConvertOptions) (_ *Etcd
 		return nil, err
 	}
 
-	// The conversion takes only one field of the directory's condition:
+	// The condition says in which state the member's last run has left the directory. The
+	// conversion uses its field Reached, and ignores Copied on purpose:
 	//
 	//   - Reached is an index that the log or the engine must have. With it, markLog detects a log
 	//     that has lost its end.
@@ -151,9 +157,10 @@ func (d *Directory) checkConvertible() error {
 		ErrForeign, filepath.Dir(d.memberDir))
 }
 
-// resumeConversion completes a call of ConvertToEtcd that was interrupted after step 4. The
-// directory already belongs to etcd, so only Dolmen's files remain to be removed. The field Ahead
-// of the result is always 0.
+// resumeConversion completes a call of ConvertToEtcd that was interrupted after step 4 of the list
+// at the top of this file. The directory already belongs to etcd, so only Dolmen's files remain to
+// be removed. resumeConversion then reads etcd's database to describe it in the result. It does not
+// read the raft log, so the field Ahead of the result is always 0.
 func (d *Directory) resumeConversion(ctx context.Context) (_ *EtcdData, err error) {
 	if err := d.finishConversion(); err != nil {
 		return nil, err
@@ -172,9 +179,11 @@ func (d *Directory) resumeConversion(ctx context.Context) (_ *EtcdData, err erro
 	return &EtcdData{Contents: contents}, err
 }
 
-// finishConversion removes Dolmen's files from a directory that was given back to etcd (step 5). It
-// does nothing in other directories, so a start can always call it.
+// finishConversion removes Dolmen's files from a directory that was given back to etcd (step 5 of
+// the list at the top of this file). It does nothing in other directories, so a start can always
+// call it.
 func (d *Directory) finishConversion() error {
+	// FORMAT.back marks a directory that was given back, unless there is also a FORMAT.
 	mark := d.memberPath(convertedFile)
 	if d.has(formatFile) || !d.has(convertedFile) {
 		return nil
@@ -214,9 +223,10 @@ func (d *Directory) finishConversion() error {
 	return nil
 }
 
-// removeLogID removes the file with Dolmen's identity from the raft log of a directory that was
-// given back. mark is the path of FORMAT.back, which contains the same identity. A log with another
-// identity belongs to other data and is not changed.
+// removeLogID removes the file with the identity (see log.go) from the raft log of a directory that
+// was given back to etcd. A later takeover would refuse a log that has an identity. mark is the
+// path of FORMAT.back, which says which identity the log of this data has. It is an error if that
+// log is missing, because its identity would then remain.
 func (d *Directory) removeLogID(mark string) error {
 	back, err := ReadFormat(d.Files, mark)
 	if err != nil {
@@ -235,6 +245,8 @@ func (d *Directory) removeLogID(mark string) error {
 	if err != nil {
 		return err
 	}
+	// An earlier call has removed the identity, or the log belongs to other data and must not be
+	// changed.
 	if id != back.Log {
 		return nil
 	}
@@ -288,10 +300,12 @@ func (e *etcdConversion) buildFiles(ctx context.Context) (data *EtcdData, err er
 	return data, err
 }
 
-// markLog writes a snapshot record for the last entry that etcd's database will contain. Etcd reads
-// the log from this record on. markLog returns how many requests follow it. If no entry was ever
-// applied, etcd reads the log from its beginning and needs no record. The error is ErrSealed if one
-// of the following requests seals the cluster.
+// markLog writes a checkpoint to the raft log, for the last entry that etcd's database will
+// contain. Etcd calls this a snapshot record, and reads the log from there on. If no entry was ever
+// applied, etcd reads the log from its beginning and needs no checkpoint.
+//
+// ahead is the number of requests in the log that the database will not contain. The error is
+// ErrSealed if one of these requests seals the cluster.
 func (e *etcdConversion) markLog() (ahead int, err error) {
 	if !e.HasLog() {
 		return 0, fmt.Errorf("%w: there is no raft log in %s; give the --wal-dir that the member had",

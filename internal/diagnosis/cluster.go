@@ -99,7 +99,7 @@ type Answer struct {
 	Error string `json:"error,omitempty"`
 	// Hangs says that the member accepts connections, but does not answer.
 	Hangs bool `json:"-"`
-	// Unread says why the metrics of a member that answers cannot be read.
+	// Unread says why the metrics or other HTTP pages of a member that answers cannot be read.
 	Unread string `json:"-"`
 
 	// Serves says that a linearizable read has succeeded. Otherwise ReadError says why it has
@@ -197,8 +197,10 @@ type Cluster struct {
 
 type alarmOf struct{ member, kind string }
 
-// NewCluster returns the cluster that most of the answers belong to. Members of other clusters
-// follow its members, and have no effect on their values.
+// NewCluster combines the answers to one Cluster. If they come from several clusters,
+// separateClusters chooses the one that the operator means. Members of the other clusters are added
+// at the end of Members, with IsForeign set. They do not affect the values of the chosen cluster's
+// members.
 func NewCluster(answers []Answer, now time.Time) *Cluster {
 	answers = slices.Clone(answers)
 	for i := range answers {
@@ -228,8 +230,9 @@ func NewCluster(answers []Answer, now time.Time) *Cluster {
 
 	for _, m := range c.Members {
 		m.connected = c.isConnected(m.ID)
-		// A member whose address is hidden from the operator was not asked. Only the connections of
-		// the other members show whether it runs.
+		// If the list of members is hidden, the address of a member may be unknown, so that the
+		// member was not asked. Only the connections of the other members then show whether it
+		// runs.
 		if c.isHidden && m.Address == "" && !m.connected {
 			m.Error = "no other member is connected to it"
 		}
@@ -248,8 +251,8 @@ func (a *Answer) complete() {
 	if a.Page != nil {
 		a.ID, a.Cluster = a.Page.Member, a.Page.Cluster
 		a.Top = cmp.Or(a.Top, a.Page.Top)
-		// A member that forwards reads does not count as serving. Its clients notice nothing, but
-		// the cluster has one sound member less.
+		// A member that forwards reads does not count as serving. Its clients notice nothing, but a
+		// member forwards only if it has a problem, such as a full disk.
 		if a.Page.Forwards && a.Serves {
 			a.Serves, a.ReadError = false, "it forwards them to another member"
 		}
@@ -257,7 +260,10 @@ func (a *Answer) complete() {
 	if series := a.Metrics["etcd_server_id"].GetMetric(); a.ID == "" && len(series) > 0 {
 		a.ID = labelOf(series[0], "server_id")
 	}
-	// A member that has metrics but has told no build is taken for a member of etcd.
+
+	// Dolmen tells its build on an HTTP page that etcd lacks. So a member without a build is taken
+	// for a member of etcd. The exception is a member whose pages could not be read (Unread): its
+	// build stays unknown.
 	if series := a.Metrics["etcd_server_version"].GetMetric(); a.Build == "" && a.Unread == "" && len(series) > 0 {
 		a.Build = "etcd " + labelOf(series[0], "server_version")
 	}
@@ -358,9 +364,9 @@ func (c *Cluster) add(a Answer) {
 	}
 }
 
-// addForeign adds the member of another cluster that has given an answer, unless it has answered at
-// another address too. It also marks a listed member as displaced if the answer came from that
-// member's address.
+// addForeign adds the member of another cluster that has given the answer a. A member that has
+// answered at several addresses is added only once. addForeign also marks a listed member as
+// displaced if that member has not answered, and a came from one of its client URLs.
 func (c *Cluster) addForeign(a Answer, now time.Time) {
 	for _, m := range c.Members {
 		if m.Error != "" && slices.Contains(m.Listed.GetClientURLs(), a.Address) {
@@ -372,10 +378,13 @@ func (c *Cluster) addForeign(a Answer, now time.Time) {
 	}
 
 	// Describe the member as a cluster of its own, so that this cluster's values do not affect it.
+	// The newest commit index of its real cluster is unknown, and so is its lag.
 	m := &Member{Answer: a, IsForeign: true}
 	alone := &Cluster{Members: []*Member{m}}
 	alone.readAlarms()
 	m.describe(alone, unknown, now)
+
+	// The member's name is in the list of its own cluster.
 	for _, l := range a.List {
 		if types.ID(l.GetID()).String() == a.ID {
 			m.Name = l.GetName()
@@ -540,13 +549,19 @@ func (c *Cluster) Missing() []*Member {
 	return slices.DeleteFunc(c.Voters(), func(m *Member) bool { return m.runs() && !m.Hangs })
 }
 
-// lacksWriters reports whether the cluster serves reads, but too few voters can store new data.
+// lacksWriters reports whether the cluster serves reads, but too few voters can store new data. It
+// is always false for a single voter, whose disk problem is reported only for that member.
 func (c *Cluster) lacksWriters() bool {
 	voters := c.Voters()
 
-	// able counts the voters that take part and whose disk is neither full nor stalled. roomy
-	// counts those whose disk is not even nearly full. Writes need a majority in both counts. An
-	// unknown value, NaN, fails each comparison, and so counts as healthy.
+	// A write that adds data needs a majority in each of two counts:
+	//
+	//   - able counts the voters that can commit the write: they take part in the cluster, and
+	//     their disks are neither full nor stalled.
+	//   - roomy counts the voters whose disks are not even nearly full, whether they take part or
+	//     not. Without such a majority, the members refuse the write (member.DiskLevels.Decide).
+	//
+	// An unknown metric is NaN, which fails each comparison, so the disk then counts as healthy.
 	able, roomy := 0, 0
 	for _, m := range voters {
 		level := m.Metrics.Value("dolmen_member_disk_level", "server_id", m.ID)

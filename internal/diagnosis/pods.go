@@ -23,8 +23,9 @@ func podNumber(m *Member) int {
 	return -1
 }
 
-// refineForPods adapts a problem if only the last pods of the Helm chart are missing. That is the
-// result of reducing the replicas without removing the members first.
+// refineForPods adapts the advice about missing members if they are those in the pods of the Helm
+// chart with the highest numbers. That is the result of reducing the chart's value replicas without
+// removing the members first. In all other cases it leaves p unchanged.
 func refineForPods(c *Cluster, p *Problem) {
 	missing := slices.DeleteFunc(c.own(), func(m *Member) bool { return m.Listed == nil || m.runs() })
 	isAboutMissing := p.Key == "quorum-lost" || p.Key == "member-down"
@@ -32,7 +33,8 @@ func refineForPods(c *Cluster, p *Problem) {
 		return
 	}
 
-	// These are the numbers of pods. firstMissing becomes -1 if a missing member is in no pod.
+	// firstMissing and lastMissing are the lowest and the highest pod number of the missing
+	// members. firstMissing becomes -1 if one of these members is in no pod.
 	firstMissing, lastMissing := podNumber(missing[0]), 0
 	var ids []string
 	for _, m := range missing {
@@ -40,8 +42,9 @@ func refineForPods(c *Cluster, p *Problem) {
 		firstMissing, lastMissing = min(firstMissing, podNumber(m)), max(lastMissing, podNumber(m))
 	}
 
-	// Pods are numbered from 0, so after a reduction, firstMissing is the number of replicas. The
-	// chart has only odd numbers of replicas, and runs no later pod.
+	// Pods are numbered from 0, so after a reduction, firstMissing is the new number of replicas. A
+	// reduction is not the cause if that number is not odd, because the chart allows only odd
+	// numbers. Nor is it the cause if a pod with a higher number still runs.
 	isOddCount := firstMissing > 0 && firstMissing%2 == 1
 	runsLaterPod := func(m *Member) bool { return m.runs() && podNumber(m) > firstMissing }
 	if !isOddCount || slices.ContainsFunc(c.own(), runsLaterPod) {

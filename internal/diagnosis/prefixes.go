@@ -113,17 +113,20 @@ func (p *PrefixPage) Summary() *PrefixPage {
 	return &summary
 }
 
-// Prefixes returns the summary of the cluster's prefixes, with the refusals of all members. It is
-// nil if the operator is no administrator, or if no member counts prefixes. If the rules of the
-// members differ, it has each prefix that is near its limit on one of them.
+// Prefixes returns the summary of the cluster's prefixes, with the refusals of all members. The
+// result is nil if the operator is no administrator, or if no member counts prefixes. If the
+// members have different rules, the result also has each prefix that is near its limit on any of
+// the members.
 func (c *Cluster) Prefixes() *PrefixPage {
+	// tellers are the members that have sent a summary of their prefixes.
 	tellers := slices.DeleteFunc(c.own(), func(m *Member) bool { return m.Page == nil || m.Page.Prefixes == nil })
 	if len(tellers) == 0 {
 		return nil
 	}
 
-	// Sizes are equal on all members that are up to date, but their rules may differ. Prefer a
-	// member that has finished counting, then one that serves, one with rules, and the leader.
+	// The result begins as a copy of one member's summary. Sizes are equal on all members that are
+	// up to date, but their rules may differ. Prefer a member that has finished counting, then one
+	// that serves, then one with rules, and then the leader.
 	best := slices.MaxFunc(tellers, func(a, b *Member) int {
 		pa, pb := a.Page.Prefixes, b.Page.Prefixes
 		return cmp.Or(compareBool(!pa.Counting, !pb.Counting), compareBool(a.Serves, b.Serves),
@@ -133,8 +136,9 @@ func (c *Cluster) Prefixes() *PrefixPage {
 	page.Prefixes = slices.Clone(page.Prefixes)
 
 	// Each member counts only its own refusals, so add those of the other members with the same
-	// rules. A refusal can also make a member report a prefix as full. That report is adopted only
-	// if the chosen page has the prefix near its limit too.
+	// rules. Full can differ between these members too: a prefix just below its limit counts as
+	// full only on a member that has refused new keys for it. Take over such a Full, unless page
+	// shows that the prefix is not even near its limit.
 	for _, m := range tellers {
 		if m == best || !slices.Equal(m.Page.Prefixes.Rules, page.Rules) {
 			continue
@@ -162,8 +166,10 @@ func (c *Cluster) Prefixes() *PrefixPage {
 	return &page
 }
 
-// adoptFuller adds those of another member's prefixes that are near their limits. Each replaces the
-// same prefix of the page, unless that is fuller.
+// adoptFuller merges the prefixes of a member with other rules into the page. It ignores those that
+// are not near their limits on that member. If the page has a prefix already, it keeps the fuller
+// of the two entries, with the refusals of both. Afterwards the page again begins with the largest
+// prefix.
 func (p *PrefixPage) adoptFuller(others []PrefixUsage) {
 	for _, theirs := range others {
 		if theirs.Share() < PrefixWarningShare {
@@ -177,6 +183,8 @@ func (p *PrefixPage) adoptFuller(others []PrefixUsage) {
 
 		u := &p.Prefixes[at]
 		refused := u.Refused + theirs.Refused
+		// A full entry wins over one that is not full. Otherwise the higher share of the limit
+		// wins.
 		theirsIsFuller := cmp.Or(compareBool(theirs.Full, u.Full), cmp.Compare(theirs.Share(), u.Share())) > 0
 		if theirsIsFuller {
 			*u = theirs

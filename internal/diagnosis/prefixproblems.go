@@ -22,6 +22,7 @@ const (
 	maxNamedPrefixes = 3
 )
 
+// prefixProblems returns the problems with the limits of --prefix-limits.
 func prefixProblems() []Problem {
 	isFull := func(u PrefixUsage) bool { return u.Full }
 	isNear := func(u PrefixUsage) bool { return !u.Full && u.Share() >= PrefixWarningShare }
@@ -74,6 +75,7 @@ func prefixProblems() []Problem {
 		Sentence: "{member} runs etcd or an older Dolmen, so --prefix-limits does not apply to its clients",
 		Advice:   "Install the newest version of Dolmen there. Until then, let clients use the other members",
 		found: func(c *Cluster, m *Member) bool {
+			// Each member that supports --prefix-limits has PrefixRulesMetric, also without rules.
 			hasRules := func(other *Member) bool { return other.Metrics.Value(PrefixRulesMetric) > 0 }
 			hasToldMetrics := m.Metrics != nil && m.Unread == ""
 			lacksFeature := hasToldMetrics && !m.Metrics.Value(PrefixRulesMetric).IsKnown()
@@ -100,13 +102,15 @@ func (c *Cluster) hidesPrefixes() bool {
 	})
 }
 
-// refineFullest adds the fullest prefixes that meet a condition to the sentence of p. It replaces
-// the advice by one that says how to make room in one of these prefixes, and how to raise the
-// limits of all. At least one prefix must meet the condition, and each that does must have a limit.
+// refineFullest adapts p to the prefixes that meet a condition. It names the fullest of them in the
+// sentence. The new advice says how to make room in one of these prefixes, and how to raise the
+// limit of each of them instead. At least one prefix must meet the condition, and each prefix that
+// meets it must have a limit.
 func (c *Cluster) refineFullest(p *Problem, condition func(PrefixUsage) bool) {
 	selected := c.selectPrefixes(condition)
+
 	// A prefix whose old revisions alone exceed its limit refuses updates too. The sentence says
-	// this once if it is true of all prefixes, and otherwise after each such prefix.
+	// this once if it is true of all selected prefixes, and otherwise after each such prefix.
 	allRefuseUpdates := !slices.ContainsFunc(selected, func(u PrefixUsage) bool { return !u.refusesUpdates() })
 	if allRefuseUpdates {
 		p.Sentence = strings.Replace(p.Sentence, "new keys", "new keys and updates", 1)
@@ -124,6 +128,8 @@ func (c *Cluster) refineFullest(p *Problem, condition func(PrefixUsage) bool) {
 	}
 	p.Sentence += ": " + strings.Join(named, "; ")
 
+	// raise is the last part of either advice below. It has the complete new value of
+	// --prefix-limits: the current rules, and a higher limit for each selected prefix.
 	rules := c.Prefixes().Rules
 	for _, u := range selected {
 		rules = prefix.Add(rules, u.raisedRule())
@@ -134,6 +140,7 @@ func (c *Cluster) refineFullest(p *Problem, condition func(PrefixUsage) bool) {
 	}
 
 	// Advise a compaction if it helps one of the prefixes, and the cluster has old revisions left.
+	// Contact is not nil, because a member that has sent its prefixes has also sent its metrics.
 	v := c.Contact().Metrics.Value
 	isCompacted := v("etcd_debugging_mvcc_compact_revision") >= v("etcd_debugging_mvcc_current_revision")
 	if at := slices.IndexFunc(selected, PrefixUsage.gainsByCompaction); at >= 0 && !isCompacted {
@@ -144,7 +151,8 @@ func (c *Cluster) refineFullest(p *Problem, condition func(PrefixUsage) bool) {
 		return
 	}
 
-	// A deleted key counts for a limit on bytes until it is compacted, but not for one on keys.
+	// Otherwise advise to delete keys in the fullest prefix. That is enough for a limit on keys.
+	// For a limit on bytes, a deleted key counts until it is compacted.
 	u, steps := selected[0], "stop its writer, and delete keys there"
 	if shareOf(u.Bytes, u.Limit.Bytes) >= PrefixWarningShare {
 		steps = "stop its writer, delete keys there, and compact"
@@ -223,16 +231,18 @@ func (m *Member) excessiveRule() *prefix.Rule {
 	return nil
 }
 
-// adviseOnGrowth adds the prefix that has grown most to the advice about the quota, and the rule
-// that would stop it.
+// adviseOnGrowth extends the advice of a problem with the quota. It names the prefix that has grown
+// most, or else the largest one, and a rule that would stop the growth of that prefix. It does
+// nothing if the prefixes or the quota are unknown.
 func (c *Cluster) adviseOnGrowth(m *Member, p *Problem) {
 	page := c.Prefixes()
 	if page == nil || len(page.Prefixes) == 0 || m.quota() == 0 {
 		return
 	}
 
-	// If no prefix has grown by a hundredth of the quota, the growth was before the measurement.
-	// Then the advice names the largest prefix instead.
+	// GrownBytes covers at most the last hour. If no prefix has grown by a hundredth of the quota
+	// in that time, the quota was filled earlier. Then the advice names the largest prefix, which
+	// is the first of the page.
 	u := slices.MinFunc(page.Prefixes, byGrowth) // byGrowth puts the highest growth first
 	if u.GrownBytes > m.quota()/100 {
 		p.Advice += fmt.Sprintf(". %s has grown most, by %s to %s", namePrefix(u), prefix.FormatSize(u.GrownBytes),
@@ -256,7 +266,7 @@ func namePrefix(u PrefixUsage) string {
 
 // stoppingRule returns a rule that refuses the writes by which a prefix has grown: new keys, or
 // also updates if the prefix has mostly old revisions. found is false if the prefix must not be
-// limited, or if its limit is already at most that of the new rule.
+// limited, or if it already has a limit on bytes that is at least as strict.
 func (u PrefixUsage) stoppingRule(quota int64) (rule prefix.Rule, found bool) {
 	isOtherKeys := u.Prefix == ""
 	isExempt := u.Limit != nil && *u.Limit == (prefix.Limit{}) // its rule says "unlimited"
@@ -264,13 +274,17 @@ func (u PrefixUsage) stoppingRule(quota int64) (rule prefix.Rule, found bool) {
 		return rule, false
 	}
 
-	// A limit below the size of the current revisions refuses new keys, and one below that of the
-	// old revisions refuses updates too. So choose a limit below the larger of the two. Keep it
-	// within a quarter of the quota, because "prefix-limit-high" warns from half of it on.
+	// The size of a prefix has two parts: current and old revisions. A limit below either part
+	// refuses new keys, and a limit below the old revisions refuses updates too. So the limit must
+	// be below the larger part. It must also be within a quarter of the quota, because the problem
+	// "prefix-limit-high" is reported from half of the quota on. And it must be at least 1, because
+	// 0 means no limit.
 	largerPart := max(u.OldBytes, u.Bytes-u.OldBytes)
 	most := max(min(largerPart-1, quota/4), 1)
 	lowered := int64(1) << (bits.Len64(uint64(most)) - 1) // rounded down to a power of two
 
+	// Start from the prefix's present limits, if it has any, so that those on keys and on the rate
+	// stay.
 	limit := *cmp.Or(u.Limit, &prefix.Limit{})
 	if limit.Bytes > 0 && limit.Bytes <= lowered {
 		return rule, false

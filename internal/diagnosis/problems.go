@@ -142,6 +142,7 @@ const (
 	backupPage  = "backup.md#archive-every-change"
 )
 
+// memberProblems returns the problems with reaching members, with the quorum and with the leader.
 func memberProblems() []Problem {
 	return []Problem{{
 		Key: "several-clusters", Severity: Critical, Page: "troubleshooting.md#several-clusters", OfCluster: true,
@@ -194,6 +195,8 @@ func memberProblems() []Problem {
 		Advice: "Correct --endpoints, or start the member. If it runs, start the others too, and read its log: " +
 			"a member without data, or of etcd, answers only when it has reached a majority. " +
 			"If the data of the majority is gone for good, continue with one member, or restore a backup",
+		// This is about addresses that belong to no listed member. For a listed member,
+		// "member-down" or "hangs" is reported.
 		found: func(_ *Cluster, m *Member) bool { return m.Listed == nil && (m.Hangs || !m.runs()) },
 	}, {
 		Key: "hangs", Severity: Warning,
@@ -233,6 +236,8 @@ func memberProblems() []Problem {
 		Advice:   "Name a user, or give the addresses of all members as --endpoints",
 		Command:  showAsUser,
 		found: func(c *Cluster, m *Member) bool {
+			// The member has given no answer, but is known to run, usually because other members
+			// are connected to it.
 			return c.isHidden && m.Listed != nil && m.Error != "" && m.runs()
 		},
 	}, {
@@ -267,6 +272,8 @@ func memberProblems() []Problem {
 		Sentence: "{member} knows no leader, so it takes no writes",
 		Advice:   "Check the network and firewalls between the peer URLs of the members",
 		found: func(c *Cluster, m *Member) bool {
+			// A successful read proves that the member has a leader, whatever its metrics say.
+			// Without a quorum, "quorum-lost" is reported instead.
 			return m.Metrics.Value("etcd_server_has_leader") == 0 && !m.Serves && c.HasQuorum()
 		},
 	}, {
@@ -312,7 +319,11 @@ func settingsProblems() []Problem {
 	}}
 }
 
-// upgradeProblems has what remains to be done after a member was added or upgraded.
+// upgradeProblems returns what remains to be done after a member was added or upgraded.
+//
+// A replacement adds its new member as a learner that has not run yet. So while a member is being
+// replaced, "never-ran" and "learner" are not reported. "learner" is also not reported while the
+// learner lags, because it cannot be promoted yet.
 func upgradeProblems() []Problem {
 	return []Problem{{
 		Key: "replacing", Severity: Warning, Page: replacePage,
@@ -343,6 +354,7 @@ func upgradeProblems() []Problem {
 	}}
 }
 
+// diskProblems returns the problems with disks that are full or slow, also those of the audit log.
 func diskProblems() []Problem {
 	const makeRoom = "Free some space there, or enlarge the volume. Delete nothing below member/"
 	hasLevel := func(level Number) func(*Cluster, *Member) bool {
@@ -382,6 +394,7 @@ func diskProblems() []Problem {
 	}}
 }
 
+// dataProblems returns the problems with alarms and with the quota.
 func dataProblems() []Problem {
 	return []Problem{{
 		Key: "nospace", Severity: Critical, Page: "troubleshooting.md#nospace-the-quota-is-used-up", OfCluster: true,
@@ -395,6 +408,7 @@ func dataProblems() []Problem {
 		found: hasAlarm("NOSPACE"),
 		refine: func(c *Cluster, m *Member, p *Problem) {
 			v := c.Contact().Metrics.Value
+			// If the cluster is compacted up to its current revision, a compaction frees nothing.
 			if v("etcd_debugging_mvcc_compact_revision") >= v("etcd_debugging_mvcc_current_revision") {
 				p.Advice = "Old revisions are removed already. Allow writes again. If this does not last, delete keys, " +
 					"or raise --quota-backend-bytes on all members"
@@ -420,7 +434,8 @@ func dataProblems() []Problem {
 		Command:   "{ctl} alarm list",
 		found: func(c *Cluster, _ *Member) bool {
 			return slices.ContainsFunc(c.alarms, func(a alarmOf) bool {
-				// The two problems above report NOSPACE, and CORRUPT for a single member.
+				// The two problems above report NOSPACE, and CORRUPT for a single member. This
+				// problem is for all other alarms, such as CORRUPT for member 0.
 				isOneMemberCorrupt := a.kind == "CORRUPT" && a.member != "0"
 				return a.kind != "NOSPACE" && !isOneMemberCorrupt
 			})
@@ -445,6 +460,7 @@ const (
 	floodRate = 2000
 )
 
+// loadProblems returns the problems of members that are overloaded or whose requests fail.
 func loadProblems() []Problem {
 	return []Problem{{
 		Key:      ApplyLag,
@@ -468,8 +484,9 @@ func loadProblems() []Problem {
 		Advice:   "Give it more memory, or lower --memory-budget. See which requests are large",
 		Command:  showTop,
 		found: func(_ *Cluster, m *Member) bool {
-			// The threshold is about nine tenths of the available memory. Go's soft limit is that
-			// amount minus the engine's memory outside Go, so the engine's memory is added again.
+			// A member sets Go's soft limit to about nine tenths of the available memory, minus the
+			// memory for the engine outside Go's heap. m.Memory is that of the whole process, so
+			// the engine's memory is added to the limit again.
 			threshold := m.Metrics.Value("go_gc_gomemlimit_bytes") + m.Metrics.Value("dolmen_engine_memory_bytes")
 			return m.Memory > threshold
 		},
@@ -509,6 +526,7 @@ func floods(p *telemetry.TopPage) bool {
 	return p.Clients[0].Requests > floodRate*max(p.Seconds, 1) && p.Clients[0].Requests > all/2
 }
 
+// certificateProblems returns the problems with TLS certificates and with clocks.
 func certificateProblems() []Problem {
 	const replace = "Replace {file} and its key. No restart is needed"
 	return []Problem{{
@@ -535,6 +553,7 @@ func certificateProblems() []Problem {
 	}}
 }
 
+// backupProblems returns the problems with the continuous backup.
 func backupProblems() []Problem {
 	return []Problem{{
 		Key: "no-backup", Severity: Note, Page: backupPage, OfCluster: true,
@@ -542,6 +561,8 @@ func backupProblems() []Problem {
 		Advice:   "Set --backup-to on all members. Until then, save snapshots",
 		Command:  "{ctl} snapshot save backup-" + timestamp + ".db",
 		found: func(c *Cluster, m *Member) bool {
+			// No member may have a backup, and m must say so itself. A member of etcd lacks the
+			// metric, so a cluster of only such members is not reported.
 			return m.Metrics.Value("dolmen_backup_enabled") == 0 &&
 				!slices.ContainsFunc(c.own(), func(other *Member) bool {
 					return other.Metrics.Value("dolmen_backup_enabled") > 0

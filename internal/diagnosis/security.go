@@ -63,9 +63,11 @@ type SecurityCheck struct {
 	// Page is the section below docs that says more.
 	Page string `json:"page"`
 
-	// told returns the result for a member that has told its facts and settings.
+	// told returns the result for a member that has told its facts and settings. In the settings,
+	// "" stands for the default of a flag.
 	told func(*Cluster, *Member, Settings, *SecurityFacts) Exposure
-	// seen returns the result for any other member. If it is nil, the result is Unknown.
+	// seen returns the result for any other member, from what can be seen from outside. If seen is
+	// nil, the result is Unknown.
 	seen func(*Member) Exposure
 }
 
@@ -86,12 +88,16 @@ func hasPlainURL(lists ...string) bool {
 	return slices.ContainsFunc(urls, func(u string) bool { return strings.HasPrefix(u, "http:") })
 }
 
+// portChecks returns the checks of TLS and certificates on the ports for clients, peers and
+// metrics.
 func portChecks() []SecurityCheck {
 	return []SecurityCheck{{
 		Key: "client-tls", Page: "tls.md",
 		Sentence: "clients can connect without TLS, or cannot verify the member",
 		Advice:   "Set --cert-file and --key-file, and only https URLs in --listen-client-urls and --listen-client-http-urls",
 		told: func(_ *Cluster, _ *Member, s Settings, f *SecurityFacts) Exposure {
+			// With --auto-tls and no --cert-file, the member generates a self-signed certificate,
+			// which clients cannot verify.
 			isGenerated := s["auto-tls"] != "" && s["cert-file"] == ""
 			return openIf(hasPlainURL(s["listen-client-urls"]) || hasPlainURL(f.HTTPURLs...) || isGenerated)
 		},
@@ -134,7 +140,9 @@ func portChecks() []SecurityCheck {
 	}}
 }
 
+// accessChecks returns the checks of authentication and of what --strict-security forbids.
 func accessChecks() []SecurityCheck {
+	// strict returns a check that is open unless the member has --strict-security.
 	strict := func(key, sentence string) SecurityCheck {
 		return SecurityCheck{
 			Key: key, Sentence: sentence, Page: "security.md#stricter-than-etcd",
@@ -144,8 +152,9 @@ func accessChecks() []SecurityCheck {
 		}
 	}
 
-	// --strict-security limits the debug paths to administrators. But each client is one while
-	// authentication is off, so this check needs both.
+	// --strict-security limits the debug paths to administrators. But while authentication is off,
+	// each client counts as an administrator. So this check is closed only with both the flag and
+	// authentication.
 	debugPaths := strict("debug-paths", "all clients can read /debug/vars, and /debug/pprof if it is on")
 	debugPaths.Advice += ", and turn authentication on"
 	debugPaths.told = func(_ *Cluster, _ *Member, s Settings, f *SecurityFacts) Exposure {
@@ -158,8 +167,10 @@ func accessChecks() []SecurityCheck {
 			Sentence: "requests need no user, so each client can read and change everything",
 			Advice:   "Add the user root with the role root, and run dolmen ctl auth enable",
 			told: func(_ *Cluster, m *Member, _ Settings, f *SecurityFacts) Exposure {
-				// A member that is cut off may have missed that authentication was turned off, or
-				// that members were added. A learner never serves reads, so it is not suspected.
+				// A member that serves no reads may be cut off from its cluster. It may have missed
+				// that authentication was turned off, or that members were added, which then go
+				// unchecked. So its answer cannot close the check. A learner never serves reads, so
+				// for a learner this is no sign of being cut off.
 				if f.Authentication && !m.Serves && m.Role != "learner" {
 					return Unknown
 				}
@@ -173,6 +184,8 @@ func accessChecks() []SecurityCheck {
 	}
 }
 
+// recordChecks returns the checks of the audit log and of the backup, and the check that the
+// members have equal settings.
 func recordChecks() []SecurityCheck {
 	recordsWrites := func(level string) bool {
 		return slices.Contains([]string{"write", "all"}, strings.ToLower(strings.TrimSpace(level)))
@@ -262,7 +275,8 @@ type SecurityResult struct {
 func (m *Member) Label() string { return cmp.Or(m.Name, m.ID, m.Address) }
 
 // CheckSecurity runs each check on each member, and returns one result for each check. A check is
-// Open if it is open on any member, Closed if it is closed on all, and otherwise Unknown.
+// Open if it is open on any member. It is Closed if it is closed on all members and the list of
+// members is known. Otherwise it is Unknown.
 func (c *Cluster) CheckSecurity() (results []SecurityResult) {
 	for _, check := range SecurityChecks() {
 		r := SecurityResult{
@@ -325,6 +339,9 @@ func (c *Cluster) ExplainUnknown(m *Member) string {
 	case m.Unread != "":
 		return "its pages cannot be read (" + m.Unread + "). Add a URL of its --listen-client-http-urls to --endpoints"
 	}
+
+	// The member has answered, but without the parts for administrators, although other members
+	// have sent theirs.
 	return "it did not accept the administrator. It may lag, or lack TLS: a password never goes from https to http"
 }
 

@@ -270,14 +270,15 @@ func withTLS(urls string) string {
 	return strings.Join(slices.Compact(all), ",")
 }
 
-// SettingsFor returns the flags that a new member with a name needs to agree with the running ones,
-// except its addresses. lost is the member that it replaces, or nil. known is false if no running
-// member has told its settings.
+// SettingsFor returns the flags that a new member needs to agree with the running ones. It leaves
+// out addresses, settings at their default, and settings that have no flag. name is the name of the
+// new member, and lost is the member that it replaces, or nil. known is false if no running member
+// has told its settings.
 func (c *Cluster) SettingsFor(name string, lost *Member) (all []Setting, known bool) {
 	running := c.running()
 	for _, rule := range settingRules() {
-		// Addresses are left out. They also do not count for known, because client URLs can come
-		// from the list of members instead of a member's settings.
+		// Addresses are skipped before they can set known. The client URLs can come from the list
+		// of members, so they do not show that a member has told its settings.
 		if rule.isAddress {
 			continue
 		}
@@ -288,8 +289,9 @@ func (c *Cluster) SettingsFor(name string, lost *Member) (all []Setting, known b
 			continue
 		}
 
-		// If a running member has another path for a file, the members do not share one path. The
-		// path of the lost member is then a better choice than one derived from another member's.
+		// For a file, value is a path that valueFor has copied or derived from another member's. If
+		// a running member uses a path other than value, the members do not share one path. The
+		// path that the lost member had, if it is known, is then the better choice.
 		value := rule.valueFor(name, prevailing, running)
 		hasOtherPath := func(m *Member) bool { return m.settings[rule.flag] != "" && m.settings[rule.flag] != value }
 		isFile := strings.HasSuffix(rule.flag, "-file")

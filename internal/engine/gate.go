@@ -133,9 +133,10 @@ type timedStats struct {
 	taken time.Time
 }
 
-// Get returns the cached stats if they are younger than statsAge. Otherwise it calls enter, which
-// must enter the gate g, gets new stats from measure, and leaves g. If enter returns an error,
-// because the engine is closed or has stopped, Get returns the cached stats however old they are.
+// Get returns the cached stats if they are younger than statsAge, and otherwise new stats from
+// measure. measure runs inside the gate g: Get calls enter, which must enter g, and later leaves g
+// itself. If enter returns an error, because the engine is closed or has stopped, Get returns the
+// cached stats however old they are, or zero stats if there are none.
 func (c *StatsCache) Get(g *Gate, enter func(op string) error, measure func() Stats) Stats {
 	last := c.newest.Load()
 	if last != nil && time.Since(last.taken) < statsAge {

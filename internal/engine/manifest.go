@@ -43,16 +43,23 @@ type ManifestResult struct {
 //
 // The crc is the masked CRC-32C of type and bytes. Integers are little-endian.
 //
-// A record begins wherever a header fits. If only the header fits, its first chunk is empty. Fewer
-// than 7 bytes at the end of a block are zeros. Checked in Pebble v2.1.7 (record/record.go:
-// Writer.Next, singleWriter.Write) and RocksDB (db/log_writer.cc at 02fd86f2: Writer::AddRecord).
+// The writer begins the next record in the current block if the 7 bytes of a header still fit
+// there. If only the header fits, the record's first chunk is empty. If fewer than 7 bytes are
+// left, the writer fills them with zeros. Checked in Pebble v2.1.7 (record/record.go: Writer.Next,
+// singleWriter.Write) and RocksDB (db/log_writer.cc at 02fd86f2: Writer::AddRecord).
 //
 // After a power cut, any part of the data that was written since the last sync may be lost, and
-// reads as zeros. Pebble syncs after each record (version_set.go: UpdateVersionLocked). So if a
-// record begins after a corrupt chunk, the chunk was synced, and the manifest is damaged. RocksDB
-// syncs after each change, which can have several records (db/version_set.cc:
-// VersionSet::ProcessManifestWrites). A chunk that continues a record proves nothing. Damage in the
-// data that was written last cannot be distinguished from a lost write.
+// reads as zeros. So a corrupt chunk proves damage only if it was synced. The number of records
+// that begin after it is the evidence for that:
+//
+//   - Pebble syncs after each record (version_set.go: UpdateVersionLocked). So a single later
+//     record proves damage.
+//   - RocksDB syncs after each change, which can have several records (db/version_set.cc:
+//     VersionSet::ProcessManifestWrites). So a few later records can belong to the lost change.
+//
+// Chunks that only continue a record are not counted, because they may belong to the same record as
+// the corrupt chunk. Damage in the data that was written last cannot be distinguished from a lost
+// write.
 func FindManifestCorruption(r io.Reader) (ManifestResult, error) {
 	buf := make([]byte, blockSize)
 	res := ManifestResult{CorruptOffset: -1}
@@ -77,7 +84,8 @@ func FindManifestCorruption(r io.Reader) (ManifestResult, error) {
 			res.StartsWithZeros = len(bytes.Trim(header, "\x00")) == 0
 		}
 
-		// After the corrupt chunk, the next valid chunk may begin at any offset.
+		// After the corrupt chunk, the next valid chunk may begin at any offset. Count the chunks
+		// that begin a record. The type of a chunk is at offset 6 of its header.
 		for at < n {
 			size := chunkSize(block, at)
 			if size == 0 { // no valid chunk begins here

@@ -307,8 +307,8 @@ func checkRemoved(key, _ []byte) error {
 	return err
 }
 
-// checkCluster checks a record of the bucket "cluster", which has the version of the cluster and
-// Dolmen's seal.
+// checkCluster checks a record of the bucket "cluster": the version of the cluster, the state of a
+// downgrade, or Dolmen's seal, which excludes members of etcd from the cluster.
 func checkCluster(key, value []byte) error {
 	switch string(key) {
 	case clusterVersionKey:
@@ -322,7 +322,7 @@ func checkCluster(key, value []byte) error {
 			return checkVersion([]byte(d.TargetVersion))
 		}
 		return nil
-	case sealKey:
+	case sealKey: // any value is valid, because only the existence of the record matters
 		return nil
 	}
 	return errUnknownRecord
@@ -358,8 +358,8 @@ func checkMeta(key, value []byte) error {
 	return errUnknownRecord
 }
 
-// checkFields returns errUnknownRecord if a record has fields that this version does not know. Only
-// a newer etcd writes them.
+// checkFields returns errUnknownRecord if a record has fields that this program does not know. Only
+// a newer etcd writes such fields. The record must have passed the check function of its bucket.
 func checkFields(bucket string, key, value []byte) error {
 	var m proto.Message
 	switch {
@@ -375,9 +375,9 @@ func checkFields(bucket string, key, value []byte) error {
 		m, value = &etcdserverpb.AlarmMember{}, key // an alarm is encoded in the key of its record
 	case bucket == "members":
 		return checkJSONFields(value, &membership.Member{})
-	case string(key) == downgradeKey: // in the bucket "cluster"
+	case string(key) == downgradeKey: // of the remaining buckets, only "cluster" allows this key
 		return checkJSONFields(value, &membership.Downgrade{})
-	default:
+	default: // the other records are plain values, or unused like the raft configuration
 		return nil
 	}
 

@@ -121,6 +121,9 @@ func (f *File) Scan(
 
 	// The scanner checks ctx each time its count of unchecked bytes reaches checkEvery. The count
 	// begins at this limit, so that ctx is already checked at the first record.
+	//
+	// The scanner adds the members to Conf. AutoLeave is false and not nil, as in the
+	// configurations that raft itself returns.
 	s := &scanner{
 		ctx:       ctx,
 		fn:        fn,
@@ -150,8 +153,8 @@ func (f *File) Scan(
 	delete(s.liveKeys, "")
 	c.Keys = len(s.liveKeys)
 
-	// The file has the members in the order of their IDs as text, without leading zeros. That is
-	// not the numerical order.
+	// Sort the IDs of the members by number. The file orders them as hexadecimal text without
+	// leading zeros, so that 111 comes before 22.
 	slices.Sort(c.Conf.Voters)
 	slices.Sort(c.Conf.Learners)
 

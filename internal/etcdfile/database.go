@@ -74,7 +74,8 @@ func (d *Database) Reader() io.Reader {
 	return &databaseReader{pages: p, layout: d.layout}
 }
 
-// writeMeta writes the meta page with the ID 0 or 1. pages.go shows its layout.
+// writeMeta writes the meta page with the ID 0 or 1. pages.go shows its layout. w.out must hold
+// exactly the preceding pages of the file.
 func (w *pageWriter) writeMeta(id uint64, layout fileLayout) {
 	const noElements, onePage = 0, 1
 	w.writeHeader(id, flagMeta, noElements, onePage)
@@ -95,7 +96,7 @@ func (w *pageWriter) writeMeta(id uint64, layout fileLayout) {
 	sum := fnv.New64a()
 	_, _ = sum.Write(w.out[begin:])
 	w.out = order.AppendUint64(w.out, sum.Sum64())
-	w.pad(int(id+1) * pageBytes)
+	w.pad(int(id+1) * pageBytes) // w.out begins with page 0, so this is the end of the page
 }
 
 // databasePages generates all pages after the first ones, in a single pass over the view.

@@ -239,6 +239,9 @@ func StorageVersion(sn engine.Snapshot) (string, error) {
 	if err != nil {
 		return "", fmt.Errorf("the cluster's version %q: %w: %w", value, engine.ErrCorrupt, err)
 	}
+
+	// A storage version has no patch number. Etcd before 3.6 has no storage version at all, and
+	// this program cannot write a format that is newer than newestVersion.
 	v.Patch = 0
 	if v.LessThan(firstVersioned) || isNewer(v.String()) {
 		return defaultVersion, nil

@@ -373,13 +373,16 @@ func Defragment(ctx context.Context, path string) (err error) {
 		return err
 	}
 
+	// The original is only read. But opening it for writing takes bbolt's exclusive lock, which
+	// keeps other processes out until the copy has replaced the file.
 	from, err := openDB(ctx, path, &bbolt.Options{})
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, from.Close()) }()
 
-	// If this process crashes, the next start of etcd removes files with this name.
+	// Create an empty file for the copy. If this process crashes, the next start of etcd removes
+	// files whose names begin with db.tmp.
 	f, err := os.CreateTemp(filepath.Dir(path), "db.tmp.*")
 	if err != nil {
 		return err
@@ -391,7 +394,8 @@ func Defragment(ctx context.Context, path string) (err error) {
 		}
 	}()
 
-	// copyDatabase syncs the copy, so it is durable before it replaces the original.
+	// f is closed unused, because copyDatabase opens the file by its name. copyDatabase also syncs
+	// the copy, so the copy is durable before it replaces the original.
 	if err := errors.Join(f.Close(), copyDatabase(f.Name(), from)); err != nil {
 		return err
 	}

@@ -149,9 +149,10 @@ func (in *importer) commit() error {
 }
 
 // finish writes the remaining records: those for ImportOptions.BumpRevision and
-// ImportOptions.Members, and the position in the raft log. The position comes last, because an
-// engine without it counts as empty. So an interrupted import is never used. finish also updates c
-// for a raised revision.
+// ImportOptions.Members, and the position in the raft log. The position is in the last batch, so
+// that the engine of an interrupted import does not claim to have applied any raft entry.
+//
+// c is the result of the file's scan. finish updates c if it raises the revision.
 func (in *importer) finish(c *Contents, opts ImportOptions) error {
 	at := opts.Position
 	if at == nil { // this is no restore, so the engine gets the position of the file
@@ -163,11 +164,13 @@ func (in *importer) finish(c *Contents, opts ImportOptions) error {
 
 	if opts.BumpRevision > 0 {
 		bumped := mvcc.Revision{Main: c.Revision + opts.BumpRevision}
-		if bumped.Main < c.Revision {
+		if bumped.Main < c.Revision { // the sum has overflowed
 			return fmt.Errorf("revision %d cannot be raised by %d: the sum is too large", c.Revision, opts.BumpRevision)
 		}
-		// As in etcd, a record without a key sets the revision, and a requested compaction covers
-		// everything before it.
+
+		// As in etcd, the new revision gets a record with an empty value, which changes no key. The
+		// second record requests a compaction at this revision, which covers all earlier ones.
+		// EngineKey(false) encodes the revision without the mark of a delete.
 		in.batch.Put(bumped.EngineKey(false), []byte{})
 		in.batch.Put(engine.TableKey(engine.TableMeta, []byte(scheduledKey)), bumped.EngineKey(false))
 		c.Revision, c.Scheduled = bumped.Main, bumped.Main

@@ -152,7 +152,10 @@ var ErrV2Keys = errors.New("clients have stored data with etcd's API v2, which D
 
 // DecodeMembers returns the membership in a raft snapshot of etcd 3.5 or 3.6. The data of such a
 // snapshot is a v2 store, see EncodeMembers. The error is ErrV2Keys if the store also has data of
-// clients. If snapshot is nil, there are no members yet.
+// clients. A nil snapshot stands for the beginning of the raft log, and gives an empty table.
+//
+// The caller can apply later membership changes of the log to the table. The table has etcd 3.5's
+// limit of learners, so that it rejects the same additions of learners as that version did.
 func DecodeMembers(snapshot *raftpb.Snapshot) (*membership.Table, error) {
 	s, err := decodeV2Store(snapshot)
 	if err != nil {

@@ -219,18 +219,24 @@ func (p *pageChecker) readPage(id uint64) ([]byte, error) {
 // checkFreelist checks the page with the list of free pages. Pages 0 and 1, the meta pages, cannot
 // be free. checkFreelist does not check that the free pages are unreferenced; bbolt's own check
 // does.
+//
+// After the page header, the list has the ID of each free page in 8 bytes.
 func (p *pageChecker) checkFreelist(id uint64) error {
 	b, err := p.readPage(id)
 	if err != nil {
 		return err
 	}
+
+	// The page header has the flags at offset 8, and the number of IDs at offset 10.
 	n := binary.NativeEndian
 	if n.Uint16(b[8:]) != flagFreelist {
 		return p.pageError(id, "it is no list of free pages")
 	}
 
+	// at is the offset of the first ID. A count of 0xFFFF says that the number is too large for the
+	// header. The number then takes the 8 bytes before the first ID.
 	count, at := uint64(n.Uint16(b[10:])), pageHeader
-	if count == 0xFFFF { // the number is too large for the header and stands before the list
+	if count == 0xFFFF {
 		count, at = n.Uint64(b[at:]), at+8
 	}
 	if count > uint64(len(b)-at)/8 {

@@ -105,7 +105,8 @@ func ReadFile(fsys System, name string) ([]byte, error) {
 // may be nil, when the new content is durable but the old file still exists. If ready returns an
 // error, the old file remains.
 func WriteAtomic(fsys System, path string, write func(io.Writer) error, ready func() error) error {
-	// Prefer a file without a name, which a program that copies the directory does not see.
+	// Prefer a file without a name, which a program that copies the directory does not see. Such a
+	// file has the name tmp only for a moment, in Replace.
 	tmp := path + ".tmp"
 	f, err := newUnnamed(fsys, tmp)
 	if errors.Is(err, errors.ErrUnsupported) {

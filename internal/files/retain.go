@@ -168,8 +168,9 @@ func (r *Retainer) run(ctx context.Context) {
 }
 
 // removeDue removes files many at a time. It does nothing until the oldest file has reached
-// maxRetention, or the files take too much space. It then removes all files that are older than
-// RetainFor, and younger ones too for as long as the rest takes too much space.
+// maxRetention, or the total size exceeds maxRetainedBytes or a limit of hasRoom. It then removes
+// all files that are older than RetainFor. It removes younger ones only while the remaining files
+// exceed a limit of hasRoom.
 //
 // The caller must call it once in each retainPoll, because it also samples the rate of writes.
 func (r *Retainer) removeDue(now time.Time) {
@@ -206,7 +207,7 @@ func (r *Retainer) removeDue(now time.Time) {
 }
 
 // removalDue reports whether it is time to remove files: the oldest has reached maxRetention, or
-// all of them take too much space.
+// their total size exceeds maxRetainedBytes or a limit of hasRoom.
 func (r *Retainer) removalDue(now time.Time) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -216,8 +217,8 @@ func (r *Retainer) removalDue(now time.Time) bool {
 	return now.Sub(r.mu.files[0].since) >= maxRetention || r.mu.bytes > maxRetainedBytes || !r.hasRoom(r.mu.bytes)
 }
 
-// nextDue returns the oldest file, and whether it must be removed now. A file whose removal has
-// just failed has the time now, and is not due.
+// nextDue returns the oldest file, and whether it must be removed now. A file whose time since
+// equals now is never due. removeDue gives this time to a file that it has failed to remove.
 func (r *Retainer) nextDue(now time.Time) (f retainedFile, due bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

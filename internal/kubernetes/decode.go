@@ -130,15 +130,18 @@ func (s *schema) decodeMessage(
 	return nil
 }
 
-// decodeField adds one record of a field to an object.
+// decodeField decodes one record of the field f, and adds its value to an object. A list has one
+// record for each element, and a map one for each entry, so these values accumulate in the object.
 func (s *schema) decodeField(object map[string]any, f field, r record, depth int) error {
 	// A field without a name is inlined: its fields belong to the same object.
 	if f.name == "" {
 		return s.decodeMessage(object, s.messages[f.kind], r.bytes, depth+1)
 	}
 
+	// The entry of a map is a message with the key as field 1, and the value as field 2. Continue
+	// with the record of the value, and keep the entry to read its key below.
 	entry := r.bytes
-	if f.isMap { // an entry is a message with the key as field 1, and the value as field 2
+	if f.isMap {
 		r = findRecord(entry, 2)
 	}
 
@@ -147,8 +150,9 @@ func (s *schema) decodeField(object map[string]any, f field, r record, depth int
 		return err
 	}
 
+	// Omit empty fields as the API server does. value is nil for a zero time and for empty JSON.
 	isZero := r.integer == 0 && len(r.bytes) == 0
-	isOmitted := value == nil || (f.omitsZero && isZero) // as in the JSON of the API server
+	isOmitted := value == nil || (f.omitsZero && isZero)
 	switch {
 	case f.isMap:
 		entries, exists := object[f.name].(map[string]any)
@@ -166,8 +170,9 @@ func (s *schema) decodeField(object map[string]any, f field, r record, depth int
 	return nil
 }
 
-// decodeValue returns the value of a record for encoding/json. Some messages of Kubernetes, such as
-// times, are scalars in JSON.
+// decodeValue converts a record to a value that encoding/json can encode. kind is the type of the
+// record's field in fieldTable, or "unknown" for a field that the table lacks. Some types, such as
+// times, are messages in protobuf but no objects in JSON. The table has special kinds for them.
 func (s *schema) decodeValue(kind string, r record, depth int) (any, error) {
 	switch kind {
 	case "string":
@@ -184,9 +189,9 @@ func (s *schema) decodeValue(kind string, r record, depth int) (any, error) {
 		return formatTime(r.bytes, time.RFC3339), nil
 	case "microtime":
 		return formatTime(r.bytes, "2006-01-02T15:04:05.000000Z07:00"), nil
-	case "duration":
+	case "duration": // field 1 has the nanoseconds
 		return time.Duration(findRecord(r.bytes, 1).integer).String(), nil
-	case "quantity":
+	case "quantity": // field 1 has the text, such as "500Mi"
 		return string(findBytes(r.bytes, 1)), nil
 	case "int-or-string":
 		// Field 1 says whether the value is the integer in field 2 (0) or the string in field 3.
@@ -194,9 +199,9 @@ func (s *schema) decodeValue(kind string, r record, depth int) (any, error) {
 			return int64(findRecord(r.bytes, 2).integer), nil
 		}
 		return string(findBytes(r.bytes, 3)), nil
-	case "json":
+	case "json": // field 1 has any JSON value
 		return embedJSON(findBytes(r.bytes, 1)), nil
-	case "strings":
+	case "strings": // a message that only wraps a list of strings
 		list := []string{}
 		for item, rest, ok := cutRecord(r.bytes); ok; item, rest, ok = cutRecord(rest) {
 			list = append(list, string(item.bytes))

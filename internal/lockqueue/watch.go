@@ -157,9 +157,11 @@ func (w *Watches) Open(ctx context.Context, key string, revision int64, opts ...
 	return watch, nil
 }
 
-// handleOpenError returns the error of Open for a watch that the server has not created. After a
-// refused token or a timeout, it gives up the watch's stream and returns ErrReread. It returns
-// other errors unchanged.
+// handleOpenError returns the error of Open for a watch that the server has not created. err is the
+// result of Watch.Check. It is ErrReread if Open has stopped waiting, after its timeout or because
+// another watch on the stream has failed. In that case, and if the server has refused the token,
+// handleOpenError marks the stream as failed and returns ErrReread. It returns other errors
+// unchanged.
 func (w *Watches) handleOpenError(ctx context.Context, watchStream *stream, err error) error {
 	refused := tokenRefused(err)
 	if !refused && !errors.Is(err, ErrReread) {

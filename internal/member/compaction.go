@@ -170,14 +170,15 @@ func (r *remover) stepPause() time.Duration {
 // records the compaction as complete.
 func (r *remover) step() error {
 	if !r.stepDue() {
-		return nil // a snapshot has replaced the state since the step was planned
+		return nil // a snapshot has ended the compaction since the step was planned
 	}
 
 	start := time.Now()
 
-	// Once an earlier step has found nothing left to remove, one last step records the compaction
-	// as complete. Add the checksum before that, so that the first view that shows the finished
-	// compaction also has its checksum. A checksum that members cannot compare is not kept.
+	// If an earlier step has found nothing left to remove, this step is the last one. stepDue then
+	// guarantees that r.hash is set, and RemoveCompacted below records the compaction as complete.
+	// Add the checksum first, so that every view that shows the finished compaction also has its
+	// checksum. A checksum that members cannot compare is not kept.
 	isLastStep := r.phase == removalEmpty
 	if isLastStep && r.job.HashComparable {
 		r.state.AddCompactionHash(*r.hash)
@@ -202,7 +203,7 @@ func (r *remover) step() error {
 	}
 
 	took := time.Since(start)
-	if result.Blocked { // a reader still uses the revisions
+	if result.Blocked { // a reader still uses the revisions, so try again after a whole pause
 		r.nextPause = r.pace.Pause
 	} else {
 		r.nextPause = r.pace.pauseAfter(looked, took)
@@ -210,10 +211,10 @@ func (r *remover) step() error {
 	}
 
 	r.removedCount += removed
-	if result.Empty {
+	if result.Empty { // nothing is left to remove
 		r.phase = removalEmpty
 	}
-	if result.Done {
+	if result.Done { // the last step has completed the compaction
 		r.finishCompaction(result.Finished)
 		r.phase = removalIdle
 		r.startNext() // a compaction may have been accepted in the meantime
@@ -352,6 +353,8 @@ type compactionMetrics struct {
 	keys                     prometheus.Counter
 }
 
+// newCompactionMetrics returns the metrics, with etcd's names and buckets. A histogram has count
+// buckets. The first ends at start milliseconds, and each further bound is twice the previous one.
 func newCompactionMetrics() *compactionMetrics {
 	histogram := func(name, help string, start float64, count int) prometheus.Histogram {
 		return prometheus.NewHistogram(prometheus.HistogramOpts{

@@ -168,8 +168,9 @@ type difference struct {
 }
 
 // PeriodicCheck compares this member, which must be the leader, with the others at the current
-// revision. If it finds a difference, it checks a second time, and raises the alarm if the same
-// difference is still there at the same compaction.
+// revision. The CORRUPT alarm stops writes, so a difference must be confirmed first: PeriodicCheck
+// compares a second time at once. It raises the alarm only if both comparisons find the same kind
+// of difference in the same member, and the store was not compacted in between.
 func (c *DataChecker) PeriodicCheck(ctx context.Context) error {
 	first, err := c.findDifferences(ctx)
 	if err != nil || len(first) == 0 {
@@ -194,7 +195,10 @@ func (c *DataChecker) PeriodicCheck(ctx context.Context) error {
 // findDifferences compares this member, the leader, with all others once. It computes the leader's
 // checksum before and after it fetches those of the followers. The first checksum gives the
 // revision to ask for. The second shows whether the leader's data has changed without a write, and
-// gives the revisions that no follower may exceed.
+// gives the current and the compacted revision, which no follower may exceed.
+//
+// findDifferences ignores followers that do not answer. If the leader was in the middle of a
+// compaction at either of its checksums, it compares nothing and returns no differences.
 func (c *DataChecker) findDifferences(ctx context.Context) (found []difference, err error) {
 	before, err := c.LocalHash(0) // at the current revision
 	if err != nil {
@@ -221,6 +225,8 @@ func (c *DataChecker) findDifferences(ctx context.Context) (found []difference, 
 		c.Logger.Warn(what, append(localFields(c.MemberID, before), fields...)...)
 		found = append(found, difference{what, member, before.Compacted})
 	}
+
+	// Without a write or a compaction in between, the leader's two checksums must be equal.
 	sameRevisions := after.Revision == before.Revision && after.Compacted == before.Compacted
 	if sameRevisions && after.Sum != before.Sum {
 		suspect("found hash mismatch", c.MemberID, zap.Uint32("hash-2", after.Sum))

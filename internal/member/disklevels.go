@@ -156,8 +156,10 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 
 	own := l.Own()
 
+	// The levels rise in the order DiskAmple, DiskLow, DiskFull. A voter at DiskLow accepts log
+	// entries, but writes that add data need a majority at DiskAmple. So there are separate counts.
 	var (
-		withRoom int // voters that have room for more data, connected or not
+		withRoom int // voters at DiskAmple, connected or not
 		writable int // connected voters whose disks are not full
 		full     int // voters whose disks are full, connected or not
 	)
@@ -252,8 +254,12 @@ func (m *DiskMonitor) ownReport() DiskReport {
 	return DiskReport{m.cfg.MemberID, m.mu.levels.Own()}
 }
 
-// sendReports sends a report to all connected members and waits for their responses. A member that
-// misses it gets a later report, or its last one expires.
+// sendReports sends this member's report to all connected members in parallel. It waits for their
+// responses, which are their own reports, and records them.
+//
+// A failed request is not retried. While this member's level is not DiskAmple, the next report
+// follows soon. If a member misses the final report of DiskAmple, the previous report expires there
+// after reportLifetime, which has the same effect.
 func (m *DiskMonitor) sendReports(ctx context.Context, own DiskReport) {
 	var sending sync.WaitGroup
 	for _, member := range m.cfg.Members() {

@@ -165,9 +165,13 @@ func (m *DiskMonitor) handOverIfDue(d DiskDecision, now time.Time) {
 	m.cfg.Consensus.HandOver(d.Successors)
 }
 
-// reportChange logs a new level of this member's disk, and wakes RunReports. If the disk has become
-// fuller, it asks for a flush of the engine, after which the raft log can be cut. known says that
-// the free space could be read.
+// reportChange reacts to a change of this member's disk level from before to own. It wakes
+// RunReports, which tells the other members. If the disk has become fuller, it asks for a flush of
+// the engine, after which the raft log can be cut.
+//
+// It logs only when the level leaves DiskAmple or returns to it. setHalted logs when a full disk
+// halts the member. known says that the free space could be read. Without it, DiskAmple is only
+// assumed, so the return is not logged.
 func (m *DiskMonitor) reportChange(before, own DiskLevel, known bool) {
 	Wake(m.changed)
 	free, reserve := zap.Int64("free-bytes", m.free.Load()), zap.Int64("reserve-bytes", m.reserve.Load())
@@ -337,15 +341,17 @@ func (m *DiskMonitor) AdmitSnapshot(more, total int64) error {
 		return nil // an unknown space is no reason to refuse
 	}
 
-	// The warning and the error must describe the volume that has caused the refusal. If the raft
-	// log has its own volume, Free and Reserve may describe that one. Unless it is full, the cause
-	// is then the engine's volume, which DataFree and DataReserve describe.
+	// The warning and the error must describe the volume that has caused the refusal. Free and
+	// Reserve usually describe the engine's volume, to which the snapshot is written. DataReserve
+	// is set only if they describe a separate volume of the raft log instead. That volume is the
+	// cause only if it is full. Otherwise take the engine's values from DataFree and DataReserve.
 	free, reserve := space.Free, space.Reserve
 	refersToLogVolume := space.DataReserve > 0
 	if refersToLogVolume && !space.IsFull() {
 		free, reserve = space.DataFree, space.DataReserve
 	}
 
+	// Record the refusal. The next update then sets this member's level to DiskFull.
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	firstRefusal := m.mu.snapshotUntil.IsZero()

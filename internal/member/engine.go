@@ -308,9 +308,10 @@ const (
 	// indexCheckInterval is how often Run checks whether the file should be renewed.
 	indexCheckInterval = time.Second
 
-	// The file is renewed at once after minIndexBytes of new revisions, which a starting member
-	// reads in a tenth of a second. In a large store, it also takes indexBytesPerRevision for each
-	// revision in the index. Writing the file then costs about a hundredth as much as these writes.
+	// The file is renewed at once when the size of the new revisions exceeds two thresholds. One is
+	// minIndexBytes, which a starting member reads in a tenth of a second. The other grows with the
+	// store: indexBytesPerRevision for each revision in the index. Writing the file then costs
+	// about a hundredth as much as writing the new revisions did.
 	minIndexBytes         = 128 << 20
 	indexBytesPerRevision = 512
 
@@ -412,7 +413,8 @@ func (k *KeyIndexWriter) Write() {
 }
 
 // writeTo writes the key index of a view to a file, unless the existing file has the same revision.
-// It returns the revision of the new file and its size in bytes, or 0 if it wrote none.
+// It returns the revision of the new file and its size in bytes. Both are 0 if the existing file is
+// up to date, and have no meaning after an error.
 func (k *KeyIndexWriter) writeTo(path string, v *state.View) (revision, size int64, err error) {
 	if v.KV.CurrentRevision() == k.fileRevision() {
 		return 0, 0, nil

@@ -32,8 +32,8 @@ type Evictor struct {
 const (
 	evictInterval = time.Second
 
-	// The hand rests while the values take at most restBytes, and at most 1/restShare of their
-	// memory. Evicting them would save little.
+	// The hand rests while the values take at most restBytes, and at most 1/restShare of the memory
+	// for values. Evicting them would save little.
 	restBytes = 64 << 20
 	restShare = 2
 
@@ -86,6 +86,8 @@ func (e *Evictor) advance() {
 		return // the memory for values is not limited
 	}
 
+	// Memory is low if the values take more than bound. The bound keeps a part of their limit free
+	// for new values, and may be lower still if the heap is close to Go's memory limit.
 	bound := min(limit-limit/spareShare, e.boundByHeap(resident, limit))
 	switch {
 	case resident > bound: // memory is low
@@ -94,7 +96,8 @@ func (e *Evictor) advance() {
 			resident, _ = v.KV.ResidentBytes()
 		}
 	case resident > min(restBytes, limit/restShare):
-		// At the normal pace, a round over all keys takes roundSteps intervals.
+		// At the normal pace, a round over all keys takes roundSteps intervals. The added 1 keeps
+		// the hand moving if there are fewer keys than that.
 		dueKeys := min(maxScannedKeys, int(v.KV.KeyCount()/roundSteps)+1)
 		e.nextKey, _ = v.KV.EvictUnread(e.nextKey, dueKeys)
 	}

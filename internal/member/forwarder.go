@@ -117,7 +117,8 @@ type forwardingView struct {
 	abandoned time.Time
 }
 
-// target is a sound member. age is the number of rounds since it sent progress.
+// target is a sound member: one that can serve forwarded calls, or whose only obstacle is that it
+// refuses the calls of the local member. age is the number of rounds since it sent progress.
 type target struct {
 	member   membership.Member
 	progress Progress
@@ -137,7 +138,7 @@ func NewForwarder(c ForwarderConfig) *Forwarder {
 // forwardingView, and logs when forwarding begins or ends.
 func (f *Forwarder) Run(ctx context.Context) error {
 	var lag lagDetector
-	var sound []target     // the result of findTargets in the latest round
+	var sound []target     // the sound members of the latest round, see target
 	wasForwarding := false // the result of IsForwarding that was logged last
 
 	round := func(time.Time) {
@@ -152,6 +153,8 @@ func (f *Forwarder) Run(ctx context.Context) error {
 				f.logRefusal(t.member, t.progress.Refusal)
 			}
 		}
+
+		// Log a change, except during a stop: the end of ctx may have cut this round short.
 		if forwarding := f.IsForwarding(); forwarding != wasForwarding && ctx.Err() == nil {
 			wasForwarding = forwarding
 			f.logChange(forwarding)
@@ -169,8 +172,8 @@ func (f *Forwarder) nextView(previous *forwardingView, sound []target, lag *lagD
 	next := *previous // a copy, because a published view is immutable
 	next.targets = slices.DeleteFunc(slices.Clone(sound), func(t target) bool { return !t.progress.CanServe })
 
-	// Compare with all sound members, not only with the targets. A member that refuses forwarded
-	// calls can still show that this member lags, and can still serve watches.
+	// Compare with all sound members, also with those that refuse forwarded calls and so are not in
+	// next.targets. They can still show that this member lags, and can still serve watches.
 	var highestApplied uint64
 	for _, t := range sound {
 		highestApplied = max(highestApplied, t.progress.Applied)
@@ -178,7 +181,8 @@ func (f *Forwarder) nextView(previous *forwardingView, sound []target, lag *lagD
 	lags, isStuck := lag.record(f.cfg.State.AppliedIndex(), highestApplied)
 	next.lags = lags
 
-	// This member is left behind if it receives no changes while a sound member continues.
+	// This member is left behind if it receives no changes while a sound member continues. Either
+	// it lags and has applied nothing for lagRounds (isStuck), or its disk is full.
 	leftBehind := len(sound) > 0 && (isStuck || f.cfg.Disks.IsLeftBehind())
 	next.setLeftBehind(leftBehind)
 	return &next
@@ -283,9 +287,9 @@ type lagDetector struct {
 	rounds [lagRounds]struct{ own, best uint64 }
 }
 
-// record records the applied index of this member and the highest one of the targets. lags says
-// that this member lacks entries that a target had applied lagRounds ago. stands says that it has
-// also applied nothing since.
+// record records the applied index of this member and the highest one of the sound members. lags
+// says that this member lacks entries that a sound member had applied lagRounds ago. stands says
+// that this member lags, and has also applied nothing since that round.
 func (d *lagDetector) record(own, best uint64) (lags, stands bool) {
 	oldest := d.rounds[0]
 	copy(d.rounds[:], d.rounds[1:])

@@ -37,9 +37,9 @@ func (o *Operator) Defragment() { o.Defragmenter.Start() }
 // steadyAfter is how long a connection must have been up to count for a quorum, as in etcd.
 const steadyAfter = 5 * time.Second
 
-// Reconfigure proposes a membership change and returns all members after it. It waits until the
-// change is applied on this member, by raft too. An impossible change is rejected with the errors
-// of membership.Table.Check; other errors are those of Proposer.Propose.
+// Reconfigure proposes a membership change and returns all members after it. It waits until both
+// the state and raft have applied the change on this member. An impossible change is rejected with
+// the errors of membership.Table.Check; other errors are those of Proposer.Propose.
 func (o *Operator) Reconfigure(ctx context.Context, c membership.Change) ([]membership.Member, error) {
 	if ctx.Err() != nil {
 		return nil, o.Proposer.contextError(ctx, time.Now(), false) // raft has not taken the change
@@ -91,8 +91,8 @@ func (o *Operator) readMatches(ctx context.Context) (map[uint64]uint64, error) {
 	case a := <-got:
 		return a.matches, a.err
 	case <-ctx.Done():
-		// With true, a timeout gets the error for its likely cause even if there is no leader, and
-		// not context.DeadlineExceeded. See proposalTimeoutError.
+		// Pass taken as true, although nothing was proposed. The error of a timeout then names its
+		// likely cause. With false, it would be context.DeadlineExceeded while there is no leader.
 		return nil, o.Proposer.contextError(ctx, begun, true)
 	}
 }
@@ -122,9 +122,9 @@ func (o *Operator) Connected(id uint64) membership.ConnectionState {
 }
 
 // PromoteByLeader asks the leader, another member, to promote a learner in the name of an
-// administrator. As in etcd it retries with the current leader until the request times out, unless
-// the error concerns the learner itself. It returns request.ErrNoLeader if there is no leader in
-// time.
+// administrator. As in etcd it retries with the current leader until the request times out. It does
+// not retry after an error about the learner or the caller's rights; see FinalPromotionErrors. It
+// returns request.ErrNoLeader if there is no leader in time.
 func (o *Operator) PromoteByLeader(
 	ctx context.Context, id uint64, by auth.ForwardedCaller,
 ) ([]membership.Member, error) {
@@ -297,8 +297,11 @@ func (o *Operator) ResignLeadership() {
 		if err = o.transferLeadership(target); err == nil {
 			return
 		}
+
+		// The transfer has failed. If this member has stepped down meanwhile, for example because
+		// it has lost the majority, it has no leadership left to offer to the next voter.
 		if !o.Role.IsLeader() {
-			break // this member has lost the majority
+			break
 		}
 	}
 
@@ -306,7 +309,8 @@ func (o *Operator) ResignLeadership() {
 }
 
 // transferCandidates returns the other voters that are connected, the one with the oldest
-// connection first. Those whose disks are full come last, because they do not take over.
+// connection first. Voters that are known to have a full disk come last, because a member ignores a
+// transfer while its disk is full and other members can lead.
 func (o *Operator) transferCandidates(st consensus.Status) (ids []uint64) {
 	since := map[uint64]time.Time{}
 	for _, id := range st.Voters {

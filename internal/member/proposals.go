@@ -521,8 +521,8 @@ func (p *pendingCalls) remove(id uint64) *call {
 }
 
 // fillRequests finds the entries that belong to pending calls. It gives each such entry the decoded
-// request of its call, and marks the call as inApplier. Only the applier may call fillRequests and
-// answerApplied.
+// request of its call, so that the state need not decode the entry. It also marks the call as
+// inApplier. Only the applier may call fillRequests and answerApplied.
 func (p *pendingCalls) fillRequests(entries []state.Entry) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -532,6 +532,8 @@ func (p *pendingCalls) fillRequests(entries []state.Entry) {
 
 	for i := range entries {
 		e := &entries[i]
+
+		// A membership change has the request ID in its ConfChange, any other entry in its data.
 		id := e.ConfChange.GetId()
 		if e.ConfChange == nil {
 			id = state.EntryID(e.Data)

@@ -147,8 +147,9 @@ func (f *forwards) add(to leadership, ids []int64) (r *forwardedRenewals, at int
 	f.Lock()
 	defer f.Unlock()
 
-	// The renewals join the last waiting request if it is for the same leader and has room. Each
-	// leadership has its own channel changed, so that channel identifies the leader.
+	// The renewals join the last waiting request if it is for the same leader and has room. The
+	// channel in leadership.changed is replaced at each change of leader, so equal channels mean
+	// the same leader.
 	if n := len(f.waiting); n > 0 {
 		last := f.waiting[n-1]
 		isSameLeader := last.to.changed == to.changed

@@ -127,9 +127,10 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 	return r.changeMembers(ctx, now, task, members)
 }
 
-// changeMembers makes the next membership change of a replacement, if it is due. If that change
-// removes the lost voter, changeMembers goes on to promote the learner. members are the current
-// members. The error says why the next change is not possible.
+// changeMembers makes the next membership change of a replacement, if it is due. After the removal
+// of a member, it goes on to the following change. So the learner is promoted right after the lost
+// voter is removed. members are the current members. The error says why the next change is not
+// possible.
 func (r *Replacer) changeMembers(
 	ctx context.Context, now time.Time, task membership.Replacement, members []membership.Member,
 ) error {
@@ -152,6 +153,9 @@ func (r *Replacer) changeMembers(
 			if now.Sub(r.vacantSince) < min(vacancyTime, r.After) {
 				return nil
 			}
+
+			// The learner has no name yet. Its ID is derived from the URLs and the time, without a
+			// cluster token, as for every member that is added later.
 			next.Member = membership.NewMember("", next.Member.PeerURLs, "", true, &now)
 			next.ID = next.Member.ID
 		}
@@ -174,14 +178,14 @@ func (r *Replacer) changeMembers(
 		}
 		r.vacantSince = time.Time{}
 
-		// After a removal, the loop goes on to promote the learner. After any other change, forget
+		// After a removal, the loop goes on to the following change. After any other change, forget
 		// the matches, so that a later check judges the members' health by new ones.
 		if next.Kind != membership.RemoveNode {
 			r.matches = nil
 			return nil
 		}
 		if task = r.findBegun(r.appliedMembers()); task.Lost == 0 {
-			return nil // no learner is left to promote
+			return nil // the removal has ended the replacement
 		}
 	}
 }
@@ -242,6 +246,11 @@ func (r *Replacer) findLost(now time.Time) (lost uint64) {
 
 // health returns the health of the member id, which must be in members. It judges by the
 // connection, the CORRUPT alarms, and how far the member's log matches that of this leader.
+//
+// A connected member is Healthy if its connection is stable, it has run, its log has caught up, and
+// it is not corrupt. Otherwise it is Lagging. So Lagging also stands for a corrupt member, which
+// runs but must not count as healthy. This leader and a member that is being replaced have their
+// own rules.
 func (r *Replacer) health(members []membership.Member, id uint64) membership.Health {
 	i := slices.IndexFunc(members, func(m membership.Member) bool { return m.ID == id })
 	leaderLast := r.matches[r.MemberID] // the last index of this leader's log

@@ -42,8 +42,8 @@ type leaseEntry struct {
 }
 
 // Record records the grants and revocations among the entries that this member appends as the
-// leader. It also forgets the recorded ones up to the index applied. Consensus calls it as
-// consensus.Config.OnLeaderAppend.
+// leader. applied is this member's applied index, and Record forgets the recorded entries up to it.
+// Consensus calls Record as consensus.Config.OnLeaderAppend.
 func (u *UnappliedLeases) Record(entries []*raftpb.Entry, applied uint64) {
 	u.mu.Lock()
 	defer u.mu.Unlock()

@@ -151,13 +151,14 @@ func (vm *VersionMonitor) Run(ctx context.Context) error {
 	}
 }
 
-// applyClusterVersion adopts the cluster version in the state. It logs a change and the sealing of
-// the cluster. It updates the metric and etcd's storage version. It returns ErrDowngrade if this
-// program is too old for the new version.
+// applyClusterVersion reads the cluster version from the state. If the version has changed, it logs
+// that, and updates the metric and etcd's storage version. It also logs when the cluster is sealed.
+// It returns ErrDowngrade if this program is too old for the new version.
 func (vm *VersionMonitor) applyClusterVersion() error {
 	v := vm.State.AcquireView()
 	defer v.Release()
 
+	// A seal is never lifted, so a difference means that the cluster is now sealed.
 	if sealed := v.Members.Sealed(); sealed != vm.sealed {
 		vm.sealed = sealed
 		vm.Logger.Info("the cluster is sealed: members of etcd can no longer join")

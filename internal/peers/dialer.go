@@ -40,8 +40,9 @@ func NewDialer(lg *zap.Logger, certificates *certs.Store, source netip.Addr) *Di
 }
 
 // connect opens a connection without TLS. network is "tcp" or "unix", and address is the host of a
-// URL that encodeSocketPath has returned. A TCP connection comes from d.source if that is set. If
-// that address is unusable, connect warns once and lets the system choose one.
+// URL that encodeSocketPath has returned. A TCP connection has the local address d.source, if that
+// is set. If d.source is unusable, the system chooses the local address, and connect logs a warning
+// the first time.
 func (d *Dialer) connect(ctx context.Context, network, address string, timeout time.Duration) (net.Conn, error) {
 	dialer := net.Dialer{Timeout: timeout}
 	if network == "unix" {
@@ -61,7 +62,8 @@ func (d *Dialer) connect(ctx context.Context, network, address string, timeout t
 		return conn, err
 	}
 
-	// The advertised address may belong to a NAT device, or to another address family.
+	// d.source is taken from this member's advertised peer URLs. So it may belong to a NAT device,
+	// or to another address family than the destination. Dial again without it.
 	d.warnSource.Do(func() {
 		d.lg.Warn("cannot connect to another member from the advertised peer address; the system chooses the address",
 			zap.Stringer("local-address", d.source), zap.Error(err),

@@ -114,17 +114,20 @@ func (c *Client) forwardToURL(
 	}
 	defer func() { _ = res.Body.Close() }()
 
+	// These statuses say that the call has not begun. The body gives the reason, which is only
+	// logged, so an error in reading the body does not matter.
 	switch res.StatusCode {
 	case statusRefused:
-		reason, _ := io.ReadAll(io.LimitReader(res.Body, 1<<10)) // it is only for the log
+		reason, _ := io.ReadAll(io.LimitReader(res.Body, 1<<10))
 		return result, request.Refusal(bytes.TrimSpace(reason))
 	case statusNotBegun, http.StatusNotFound, http.StatusPreconditionFailed:
 		// 404 comes from a member that lacks forwardPath, and 412 from a member of another cluster.
-		reason, _ := io.ReadAll(io.LimitReader(res.Body, 1<<10)) // it is only for the log
+		reason, _ := io.ReadAll(io.LimitReader(res.Body, 1<<10))
 		return result, fmt.Errorf("%w: %s", request.ErrNotForwarded, reason)
 	}
 
-	// readCallHeader fills all fields of result except the message, which is the body.
+	// The body is result.Message, whose length must be known in advance to reserve memory for it.
+	// readCallHeader fills the other fields of result.
 	isOKWithLength := res.StatusCode == http.StatusOK && res.ContentLength >= 0
 	if !isOKWithLength || readCallHeader(res.Header, &result) != nil {
 		return result, fmt.Errorf("forward a request: %s answers %d without a result", url, res.StatusCode)
@@ -198,8 +201,10 @@ func (c ForwardingConfig) serveCall(w http.ResponseWriter, r *http.Request) {
 		ctx, endHeartbeats = echo.ctx, echo.mute
 	}
 
+	// Log a panic here, because the HTTP server of the peer port discards its own log. Then panic
+	// again with ErrAbortHandler, which makes net/http abort the response.
 	defer func() {
-		if p := recover(); p != nil { // the server of the peer URLs logs no panics
+		if p := recover(); p != nil {
 			c.Logger.Error("a request failed because its handler panicked; the member continues, please report this",
 				zap.String("method", call.Method), zap.Any("panic", p), zap.Stack("stack"))
 			panic(http.ErrAbortHandler)

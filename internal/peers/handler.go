@@ -100,8 +100,12 @@ type HandlerConfig struct {
 
 type handler struct{ HandlerConfig }
 
-// RegisterHandlers registers the handlers for all requests that members make to each other, except
-// those of raft. It calls handle with each route.
+// RegisterHandlers registers handlers for the requests that members make to each other, by calling
+// handle with each route. Raft messages (Transport.Handler), forwarded calls (RegisterForwarding)
+// and versions (package httpapi) have their handlers elsewhere.
+//
+// Requests about leases, promotions and joins are refused until this member is running. The other
+// routes are also served while it starts.
 func RegisterHandlers(handle func(pattern string, h http.Handler), c HandlerConfig) {
 	h := handler{c}
 	handle(membersPath, allowMethod(http.MethodGet, h.serveMembers))

@@ -27,6 +27,7 @@ const (
 // withHeartbeats returns a copy of a request that sends heartbeats, and is canceled if they get no
 // answer. The caller must call stop after it has read the response.
 func withHeartbeats(req *http.Request) (_ *http.Request, stop func()) {
+	// The timer cancels the request. Each answer to a heartbeat (status 102) restarts the timer.
 	ctx, cancel := context.WithCancel(req.Context())
 	silence := time.AfterFunc(maxSilence, cancel)
 	req = req.WithContext(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
@@ -36,12 +37,16 @@ func withHeartbeats(req *http.Request) (_ *http.Request, stop func()) {
 		},
 	}))
 
-	// The body now has no known end, so the length of the message moves to a header. Without
-	// GetBody, net/http cannot send the body again.
+	// Append the heartbeats to the body. Its length is then unknown (-1), so lengthHeader tells
+	// where the message ends. GetBody is cleared, because net/http would use it to resend the
+	// request with the old body, which has no heartbeats.
 	req.Header.Set(lengthHeader, strconv.FormatInt(req.ContentLength, 10))
 	req.Body = io.NopCloser(io.MultiReader(req.Body, heartbeats{ctx.Done()}))
 	req.ContentLength, req.GetBody = -1, nil
-	req.Close = true // otherwise a server reads the body to its end before it responds
+
+	// If a connection is to be reused, a server of net/http by default reads the rest of the body
+	// before it responds. This body does not end, so ask the server to close the connection.
+	req.Close = true
 	return req, func() {
 		silence.Stop()
 		cancel()
@@ -78,12 +83,17 @@ type echo struct {
 }
 
 // startEcho starts a goroutine that answers the heartbeats of a request with the status 102. The
-// handler must have read the message from the body, so that only heartbeats remain. It must call
-// mute before it uses w, and finish before it returns.
+// context of the returned echo ends when the body ends, or no heartbeat arrives for maxSilence.
+//
+// The handler must have read the message from the body, so that only heartbeats remain. The handler
+// must call echo.mute before it uses w, and echo.finish before it returns.
 func startEcho(w http.ResponseWriter, r *http.Request) *echo {
 	ctx, cancel := context.WithCancel(r.Context())
 	e := &echo{ctx: ctx, control: http.NewResponseController(w)}
-	_ = e.control.EnableFullDuplex() // all servers of net/http can do it
+
+	// Heartbeats must stay readable while the response is written. The call cannot fail, because
+	// all servers of net/http support full duplex.
+	_ = e.control.EnableFullDuplex()
 
 	e.running.Go(func() {
 		defer cancel()

@@ -68,14 +68,17 @@ func (c *Client) Join(ctx context.Context, urls []string, own string) error {
 	return nil
 }
 
-// CheckJoiner returns an error unless a machine that wants to join a cluster answers at a peer URL.
-// isVerified says that its request has come with a certificate, and the URL must then use TLS.
+// CheckJoiner calls back a machine that has asked to join the cluster, at the peer URL from its
+// request. It returns an error unless a machine answers there and confirms that it wants to join.
+// isVerified says that the request has come with a verified certificate. The URL must then use TLS,
+// so that the machine has to show a certificate that is valid for a server at that URL.
 //
-// A learner fetches the log over connections that it opens itself. So without this check, a
-// certificate that is valid only for clients would be enough to get all data.
+// Without this check, a certificate that is valid only for clients would be enough to get all data,
+// because a learner fetches the log over connections that it opens itself.
 //
-// The joining machine logs the error, so its text must not vary between attempts. It must not quote
-// the answer either, because the requester has chosen the URL.
+// The error is sent to the joining machine. Its text must not vary between attempts, because the
+// machine logs a line whenever the text changes. The text must not quote the response from the URL
+// either: the requester chooses the URL, and could then read any server that this member reaches.
 func (c *Client) CheckJoiner(ctx context.Context, isVerified bool, peerURL string) error {
 	urls, err := types.NewURLs([]string{peerURL})
 	if err != nil {
@@ -86,7 +89,7 @@ func (c *Client) CheckJoiner(ctx context.Context, isVerified bool, peerURL strin
 		return CallBackError("the members use TLS, but " + peerURL + " does not; give the machine https peer URLs")
 	}
 
-	// The machine belongs to no cluster yet, so the client checks no cluster ID.
+	// The machine belongs to no cluster yet. InCluster(0, nil) turns off the check of cluster IDs.
 	q := get(CandidatePath)
 	q.limit = maxCandidateBytes
 	r, err := c.WithTimeout(callBackTimeout).InCluster(0, nil).askURL(ctx, peerURL, q)

@@ -24,7 +24,7 @@ const (
 	// bounds the bytes of the entries in flight.
 	maxQueuedMessages = 4096
 
-	// writeBytes is the amount of frames from which the writer collects no more for one write.
+	// writeBytes is the size at which writeSome stops adding frames to one write.
 	writeBytes = 256 << 10
 
 	// linkReadBytes is the size of the buffer from which frames are read.
@@ -194,8 +194,9 @@ func (l *link) wakeWriter() {
 	}
 }
 
-// writeSome passes the first messages to the connection in one write, and returns the others. It
-// does not block. The caller holds l.writing.
+// writeSome encodes messages from the front of msgs until their frames reach writeBytes or msgs
+// ends. It passes these frames to the connection in one write, and returns the remaining messages.
+// It does not block, because the socket buffers writes. The caller holds l.writing.
 func (l *link) writeSome(msgs []*raftpb.Message) (rest []*raftpb.Message, err error) {
 	b := l.buffer[:0]
 	for ; len(msgs) > 0 && len(b) < writeBytes; msgs = msgs[1:] {
@@ -230,7 +231,8 @@ func (l *link) run(receive func(*raftpb.Message)) error {
 	return l.mu.err
 }
 
-// readFrames reads frames until an error.
+// readFrames passes each message that arrives to receive. It returns when a read fails or a
+// snapshot message arrives.
 func (l *link) readFrames(receive func(*raftpb.Message)) error {
 	for {
 		m, size, err := l.frames.next()
@@ -239,6 +241,8 @@ func (l *link) readFrames(receive func(*raftpb.Message)) error {
 		}
 		l.metrics.receivedBytes.Add(float64(size))
 
+		// A correct peer sends snapshot messages only through rafthttp, together with their data.
+		// isSnapshot is false for nil.
 		if isSnapshot(m) {
 			return errors.New("a snapshot has arrived without its data")
 		}

@@ -352,16 +352,19 @@ func (ls *links) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	// before it has the response.
 	raw := socket.Find(conn)
 	if raw == nil || buffered.Reader.Buffered() > 0 {
-		_ = conn.Close() // no message was sent
+		_ = conn.Close() // its error does not matter, because nothing was written
 		return
 	}
 
+	// The listener has given conn only a write timeout, so add the read timeout here.
 	in := bufio.NewReaderSize(deadline.Limits{Read: ls.cfg.limits.Read}.Apply(conn), linkReadBytes)
 	l := newLink(conn, raw, in, ls.cfg.limits, newLinkMetrics(p.id))
+
+	// After Hijack, the response must be written to the connection directly.
 	const agreed = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: " + linkProtocol + "\r\n\r\n"
 	if _, err := io.WriteString(conn, agreed); err != nil {
 		l.close(err)
 		return
 	}
-	_ = ls.run(p, l, false) // the peer logs the error, and tries again
+	_ = ls.run(p, l, false) // if the greeting fails, the peer logs that and dials again
 }

@@ -240,7 +240,9 @@ func (c *Client) Promote(
 		return nil, request.ErrTimeout
 	}
 
-	// The status does not distinguish these errors, but their texts do.
+	// The other known errors share their statuses, so recognize them by their texts. Ignore the
+	// prefix "etcdserver: ", because the leader sends "membership: " in its place if the member is
+	// not a learner (see promotionErrorStatus).
 	for _, known := range member.FinalPromotionErrors() {
 		if strings.Contains(string(r.body), strings.TrimPrefix(rpctypes.ErrorDesc(known), "etcdserver: ")) {
 			return nil, known

@@ -144,7 +144,10 @@ type raftPools struct {
 
 // newRaftPools returns a pool for each kind of request, because each kind detects a silent peer in
 // its own way. A stream has heartbeats, so each of its reads has a timeout. A single message has a
-// timeout for its response. For a snapshot, sendSnapshot sets that timeout by the size.
+// timeout for its response. For a snapshot, sendSnapshot sets that timeout by the snapshot's size.
+//
+// The connections of streams and snapshots are not reused. Their read timeouts would keep running
+// after the request, and end the connection while it is idle or carries the next request.
 func newRaftPools(d *Dialer, dialTimeout time.Duration, t timeouts) *raftPools {
 	return &raftPools{
 		streams: newPool(d, poolConfig{dialTimeout: dialTimeout, limits: t.Limits, singleUse: true}),

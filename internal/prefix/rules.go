@@ -74,11 +74,12 @@ type Rules struct {
 	root node
 }
 
-// node is the set of rules whose patterns begin with the same names.
+// node is a node in the tree of patterns. Each edge is a name: the part of a pattern or key before
+// the next slash. So /a/*/ leads from the root over the names "", "a" and "*".
 type node struct {
-	rule     int              // the position of the rule that ends here, or NoRule
-	named    map[string]*node // by the next name
-	wildcard *node
+	rule     int              // the position in Rules.list of the rule that ends here, or NoRule
+	named    map[string]*node // the children, by their names as they appear in keys (unescaped)
+	wildcard *node            // the child for *, or nil
 }
 
 // NoRule is the result of Match for a key without a rule.
@@ -90,10 +91,14 @@ func NewRules(list []Rule) (*Rules, error) {
 	if len(list) == 0 {
 		return nil, nil
 	}
+
+	// Sort the rules, and drop exact duplicates. Rules that still share a pattern differ in their
+	// limits.
 	r := &Rules{list: slices.Clone(list), root: node{rule: NoRule}}
 	slices.SortStableFunc(r.list, func(a, b Rule) int { return strings.Compare(a.Pattern, b.Pattern) })
 	r.list = slices.Compact(r.list)
 
+	// Build the tree. Each rule is recorded in the node at which its pattern ends.
 	for i, rule := range r.list {
 		n := &r.root
 		for name := range strings.SplitSeq(strings.TrimSuffix(rule.Pattern, "/"), "/") {
@@ -117,6 +122,7 @@ func (n *node) child(name string) *node {
 		return n.wildcard
 	}
 
+	// Patterns are escaped, but match looks up the raw bytes of keys.
 	name = Unescape(name)
 	if n.named == nil {
 		n.named = map[string]*node{}
@@ -147,9 +153,12 @@ func Join(rules []Rule) string {
 	return strings.Join(texts, ",")
 }
 
-// Add returns a copy of list with a rule for one prefix, which replaces a rule with the same
-// pattern. The longer prefixes below it keep their own limits: a rule for /a/ would hide /*/b/, so
-// Add also adds a rule for /a/b/.
+// Add returns a copy of list with rule added, in place of any rule with the same pattern. The
+// pattern of rule must have no wildcard.
+//
+// Longer prefixes below the new one keep their limits. For example, a new rule for /a/ takes
+// precedence over an old rule for /*/b/ (see Match), so /a/b/ would lose its limit. Add therefore
+// also adds a rule for /a/b/, with the limit of /*/b/.
 func Add(list []Rule, rule Rule) []Rule {
 	result := slices.DeleteFunc(slices.Clone(list), func(r Rule) bool { return r.Pattern == rule.Pattern })
 	result = append(result, rule)
@@ -158,19 +167,22 @@ func Add(list []Rule, rule Rule) []Rule {
 	before, _ := NewRules(list)
 	depth := strings.Count(rule.Pattern, "/")
 	for _, other := range list {
-		// Replace the first names of the other pattern with the new prefix: /*/b/ becomes /a/b/.
+		// Replace the start of the other pattern with the new prefix: /*/b/ becomes /a/b/.
+		// parts[depth] is the rest of the other pattern after depth slashes, here "b/".
 		parts := strings.SplitAfterN(other.Pattern, "/", depth+1)
 		if len(parts) <= depth {
 			continue // the other pattern is shorter than the new one
 		}
+
+		// Skip a pattern that already has a rule. If the rest is empty, that is the new rule.
 		pattern := rule.Pattern + parts[depth]
 		if slices.ContainsFunc(result, func(r Rule) bool { return r.Pattern == pattern }) {
 			continue
 		}
 
-		// Look up the pattern in the old rules, as if it were a key. If an old rule matches its
-		// whole length, that prefix has had its own limit, which the new rule would hide. So the
-		// pattern gets a rule with the old limit.
+		// Find the old rule that has applied to the pattern, by matching the pattern as a key. A *
+		// in this key is an ordinary name, which the wildcards of the old rules match. If the old
+		// rule matches the whole key, the pattern has had a limit of its own, and keeps it.
 		key := []byte(Unescape(pattern))
 		if at, length := before.Match(key); at != NoRule && length == len(key) {
 			result = append(result, Rule{Pattern: pattern, Limit: before.list[at].Limit})
@@ -192,8 +204,10 @@ func (r *Rules) Match(key []byte) (rule, length int) {
 	return r.root.match(key, 0)
 }
 
-// match is Match for a key whose first bytes, up to at, have led to n.
+// match is Match for the subtree of n. The names in key[:at] have led from the root to n. If no
+// longer pattern matches, the result is the rule of n itself, which may be NoRule.
 func (n *node) match(key []byte, at int) (rule, length int) {
+	// No longer pattern can match if n has no children, or if the key has no further slash.
 	if n.named == nil && n.wildcard == nil {
 		return n.rule, at
 	}
@@ -203,6 +217,7 @@ func (n *node) match(key []byte, at int) (rule, length int) {
 	}
 	end := at + slash
 
+	// key[at:end] is the next name. Try its own child first, which is more specific than a *.
 	if next := n.named[string(key[at:end])]; next != nil {
 		if rule, length = next.match(key, end+1); rule != NoRule {
 			return rule, length

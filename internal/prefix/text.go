@@ -46,8 +46,8 @@ func Unescape(text string) string {
 	})
 }
 
-// CleanPattern returns the usual form of a pattern that an operator has typed. It adds a missing
-// last slash.
+// CleanPattern validates a pattern that an operator has typed, and returns its canonical form. That
+// form ends with a slash, and has exactly the escapes that Escape would write.
 func CleanPattern(text string) (string, error) {
 	if text == "" {
 		return "", errors.New("the prefix is missing; --quota-backend-bytes limits all keys together")
@@ -66,9 +66,11 @@ func CleanPattern(text string) (string, error) {
 			return "", errors.New(`the prefix has a quote or a backslash; remove it, or write it in hexadecimal, as in \x5c`)
 		case strings.Contains(Unescape(name), "/"):
 			return "", errors.New(`write / instead of \x2f`)
-		case name == "" && i > 0:
+		case name == "" && i > 0: // the first name is empty if the pattern begins with a slash
 			return "", errors.New("the prefix has two slashes in a row")
 		}
+
+		// Unescape first, so that different spellings of a name, such as a and \x61, become equal.
 		names[i] = Escape(Unescape(name))
 	}
 	return strings.Join(names, "/") + "/", nil

@@ -423,7 +423,10 @@ func (d *deliveries) endSlow(checked map[*Reservation]*pace) (ended int64) {
 
 		if slow, stuck := p.check(one.Progress()); slow {
 			one.Abort(stuck)
-			if !p.ended { // with grpc-go, the response may stay in the list until the next garbage collection
+
+			// Count each response only once. An aborted response can be found slow again: with
+			// grpc-go, it may stay in the list until the next garbage collection.
+			if !p.ended {
 				p.ended = true
 				ended++
 			}

@@ -53,8 +53,8 @@ type LimitListener struct {
 
 // NewLimitListener returns a LimitListener in front of a listener. The argument most limits the
 // number of open connections; 0 means no limit. Further connections wait: one in Accept, the others
-// in the listener's queue. onEvict is called with the address of each connection that it evicts; it
-// may be nil.
+// in the queue of ln. The LimitListener calls onEvict with the address of each connection that it
+// evicts. onEvict may be nil.
 func NewLimitListener(ln net.Listener, most int, onEvict func(client string)) *LimitListener {
 	l := &LimitListener{
 		Listener:           ln,
@@ -68,7 +68,8 @@ func NewLimitListener(ln net.Listener, most int, onEvict func(client string)) *L
 		l.onEvict = func(string) {}
 	}
 
-	// Pending connections may take half of the slots, and those of one address half of these.
+	// Each open connection takes a slot. Pending connections may take at most half of the slots,
+	// and the pending connections of one address at most a quarter. Neither limit falls below 1.
 	if most > 0 {
 		l.slots = make(chan struct{}, most)
 		l.pendingLimit = min(l.pendingLimit, max(most/2, 1))
@@ -169,10 +170,11 @@ func (l *LimitListener) releaseSlot() {
 	}
 }
 
-// addPending adds a pending connection to the lists. If there are too many, it evicts the oldest
-// one.
+// addPending adds a new connection to the queue of all pending connections, and to the queue of its
+// address. If the queue of the address was full, addPending evicts the oldest connection of that
+// address. Otherwise, if the queue of all was full, it evicts the oldest of any address.
 func (l *LimitListener) addPending(c *limitedConn) {
-	var oldest *limitedConn
+	var oldest *limitedConn // the connection to evict; stays nil if neither queue is full
 	l.mu.Lock()
 	ofClient := l.mu.by[c.client]
 	if ofClient == nil {

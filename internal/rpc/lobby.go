@@ -113,8 +113,10 @@ func (l *Lobby) admit(conn net.Conn) {
 	l.peeking.Go(func() { l.deliverIfMarked(conn) })
 }
 
-// deliverIfMarked waits for the first bytes of a connection in the lobby. If they contain the mark,
-// it takes the connection out of the lobby and passes it to the listener that Marked returns.
+// deliverIfMarked waits for the first bytes of a connection in the lobby. If they contain the mark
+// that NewLobby was given, it takes the connection out of the lobby and passes it to the listener
+// that Marked returns. The bytes are not decrypted, so a client with TLS must put the mark into its
+// ClientHello, for example as an application protocol.
 func (l *Lobby) deliverIfMarked(conn net.Conn) {
 	first := peek(conn)
 	if !bytes.Contains(first, l.mark) {

@@ -78,7 +78,11 @@ const (
 // checks, limits and metrics as those of remote clients. All services must be registered before.
 // Requests fail after Shutdown; the caller closes the connection.
 func (s *Server) DialLoopback() (*grpc.ClientConn, error) {
+	// Requests may arrive on this connection before Serve is called, so create their metrics here.
 	s.initMetrics()
+
+	// By default a gRPC client refuses responses above 4 MiB. Lift that limit, because the server
+	// sends larger ones.
 	ln := ListenLoopback(gatewayAddr, gatewayBuffer)
 	options := append(ln.DialOptions(), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)))
 	conn, err := grpc.NewClient("passthrough:///loopback", options...)
@@ -90,7 +94,7 @@ func (s *Server) DialLoopback() (*grpc.ClientConn, error) {
 	// ends the goroutine.
 	go func() {
 		if s.transport != nil {
-			_ = s.transport.Serve(ln, nil)
+			_ = s.transport.Serve(ln, nil) // nil: no handler for requests that are not gRPC
 		} else {
 			_ = s.grpc.Serve(ln)
 		}

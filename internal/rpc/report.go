@@ -300,8 +300,7 @@ func (q *reportQueue) enqueue(r *report) {
 
 // writeReports writes the reports of finished requests from the queue to the log, the tracer and
 // the top table, until the server has stopped. At intervals it also logs how many slow requests
-// were not logged, and which limits on clients have refused requests. At the same intervals it
-// calls Rotate, which the top table needs every few seconds.
+// were not logged, and which limits on clients have refused requests.
 func (s *Server) writeReports() {
 	defer close(s.reports.drained)
 	ticker := time.NewTicker(summaryInterval)
@@ -315,6 +314,9 @@ func (s *Server) writeReports() {
 		case <-ticker.C:
 			s.reports.logOmitted(s.cfg.Logger)
 			logRefusals(s.cfg.Logger, s.cfg.Clients, &told)
+
+			// The top table needs this call every few seconds. Otherwise its thresholds for slow
+			// and large requests could stay high, and keep new requests out.
 			if s.cfg.Top != nil {
 				s.cfg.Top.Rotate(time.Now())
 			}
@@ -375,17 +377,20 @@ func (s *Server) reportUnary(
 	return resp, err
 }
 
-// requestSummary is the log's summary of a request and its response. Fields that do not apply to
-// the kind of request are -1. Sizes are in bytes. The content leaves out values: they may be
-// secret, and they may be large.
+// requestSummary is the log's summary of a request and its response. Sizes are in bytes. The
+// content leaves out values: they may be secret, and they may be large.
 type requestSummary struct {
 	requestCount, responseCount int64
 	requestSize, responseSize   int
 	content                     string
 }
 
-// summarize returns the summary of a request and its response. It reads responses through their
-// getters, so that a Marshaler that has these getters is described too.
+// summarize returns the counts and sizes of a request and its response, and leaves the content
+// empty. It describes ranges, puts, deletes and transactions; a count that does not apply to one of
+// these is 0. For all other requests, each count and size is -1.
+//
+// A response may be a Marshaler instead of etcd's message type. So summarize reads it through
+// getters, which both can have.
 func summarize(req, resp any) requestSummary {
 	switch r := req.(type) {
 	case *pb.RangeRequest:

@@ -162,6 +162,9 @@ func (w *DeliveryWriter) Progress() request.Progress {
 // Abort implements request.Delivery. With net/http, the first call lets the write deadline expire,
 // which ends an HTTP/1.1 connection or resets an HTTP/2 stream. If the response has still not ended
 // at a further call, the socket is blocked, and Abort closes the connection.
+//
+// Only Dolmen's own transport uses closeConnection. With net/http, Progress has no data about the
+// connection, so the caller cannot know that it is stuck.
 func (w *DeliveryWriter) Abort(closeConnection bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -66,7 +66,8 @@ func (s *Server) Serve(ep Endpoint) error {
 	servers := s.protocolServers(ep, web)
 	var split *splitter // nil if one server serves all connections
 	if len(servers) > 1 {
-		// All branches must exist before Shutdown can find the splitter and before any server ends.
+		// Closing the splitter closes only the branches that exist by then. So add all of them now,
+		// before Shutdown or a server that ends can close the splitter.
 		split = newSplitter(ep.Listener, sniffProtocol)
 		for i, one := range servers {
 			servers[i].listener = split.addBranch(one.protocols...)
@@ -90,8 +91,8 @@ type protocolServer struct {
 	listener  net.Listener // the splitter's branch for it; nil without a splitter
 }
 
-// protocolServers returns a server for each kind of connection that an endpoint accepts:
-// connections with TLS, and without TLS those of gRPC and of other HTTP clients. web is the
+// protocolServers returns a server for each kind of connection that an endpoint accepts. There are
+// up to three kinds: TLS, plain gRPC, and plain HTTP. Plain means without TLS. web is the
 // endpoint's HTTP server, nil if the endpoint has only gRPC.
 func (s *Server) protocolServers(ep Endpoint, web *http.Server) (all []protocolServer) {
 	if ep.TLS != nil {

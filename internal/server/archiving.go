@@ -56,10 +56,13 @@ type activeArchive struct {
 	driller  *writer.Driller
 }
 
-// newArchiving opens the spool if there is a target, and otherwise removes the spool of an earlier
-// run. In both cases it removes the files that a drill has left. logged has the entries of the raft
-// log. applied is the index up to which the engine has applied them, and logTime is when the log
-// was last written. hasNetwork is false only in tests.
+// newArchiving prepares the continuous backup of a starting member. If there is a target, it opens
+// the spool, which keeps applied entries on the disk until they are archived. Otherwise it empties
+// the spool of an earlier run. In both cases it removes the files left by a drill, which is a test
+// restore of the archive.
+//
+// logged has the entries of the raft log. applied is the index up to which the engine has applied
+// them, and logTime is when the log was last written. hasNetwork is false only in tests.
 func newArchiving(m *Member, logged []*raftpb.Entry, logTime time.Time, applied uint64, hasNetwork bool) *archiving {
 	a := &archiving{member: m, reloaded: make(chan struct{}, 1), logTime: logTime, clock: &archive.TrustedClock{}}
 	if !hasNetwork {
@@ -79,7 +82,8 @@ func newArchiving(m *Member, logged []*raftpb.Entry, logTime time.Time, applied 
 	if a.isEnabled() {
 		a.open(logged, applied)
 	} else {
-		// The spool is left from a run that had a target. Open it only to remove its entries.
+		// The spool is left from a run that had a target. It is opened only to remove its
+		// entries, so it needs neither the raft log nor the applied index.
 		a.openSpool(nil, 0).Clear()
 	}
 	return a

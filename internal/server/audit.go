@@ -30,8 +30,9 @@ import (
 // stops.
 const auditCloseTimeout = 2 * time.Second
 
-// openAudit opens the audit log and records the start. Before the start, it records a restore or a
-// --force-new-cluster, if there was one. If auditing is off, openAudit does not create the file.
+// openAudit opens the audit log and records the start of the member. A restore or a
+// --force-new-cluster gets a line of its own, ahead of that of the start. If auditing is off, the
+// start is recorded only if the previous run was audited; see reportAuditTurnedOff.
 //
 // openAudit only queues these lines and does not wait until they are written. A member with a full
 // disk must still start, because it can vote.
@@ -114,7 +115,8 @@ func (m *Member) startEvent() *audit.Record {
 // auditRestore records the restore that created the data directory, unless an earlier run has
 // recorded it.
 func (m *Member) auditRestore() {
-	// The line of a restore precedes all other lines, so it is due only while the log is empty.
+	// The line of a restore precedes all other lines. Head is "" until the first line is written
+	// with this data directory, in this run or an earlier one.
 	if m.frontend.audit.Head() != "" {
 		return
 	}
@@ -189,8 +191,8 @@ func (m *Member) auditMemberChanges(entries []*raftpb.Entry, changes []confchang
 		return
 	}
 
-	// changes has one element for each entry with a membership change, in the same order. The
-	// entries are needed only for their indexes.
+	// changes has one element for each entry with a membership change, in the same order. So each
+	// such entry takes the next element, and supplies the log index that the element lacks.
 	for _, e := range entries {
 		if e.GetType() != raftpb.EntryConfChange || len(changes) == 0 {
 			continue
@@ -198,7 +200,8 @@ func (m *Member) auditMemberChanges(entries []*raftpb.Entry, changes []confchang
 		cc := changes[0]
 		changes = changes[1:]
 
-		// Only a rejected change can fail to parse, because the state has parsed the same bytes.
+		// The state has parsed the same bytes, and an error there would have stopped the member. So
+		// err is nil here.
 		change, err := membership.ParseChange(membership.ChangeKind(cc.GetType()), cc.GetNodeId(), cc.GetContext())
 		if err == nil && !cc.Rejected {
 			m.frontend.audit.Append(memberEvent(change, e.GetIndex()))

@@ -99,8 +99,10 @@ func (m *Member) compareClocks(ctx context.Context) error {
 	return m.monitors.clocks.run(ctx)
 }
 
-// checkData compares the data of all members at intervals, until ctx ends. There are two kinds of
-// checks, which flags enable. Only the leader makes them, so that they are made once in a cluster.
+// checkData compares the data of all members at intervals, until ctx ends. Flags enable two checks:
+// the periodic one computes checksums of the current data, and the other compares the checksums
+// that were computed at compactions. Only the leader runs the checks, so that a cluster runs each
+// of them once.
 func (m *Member) checkData(ctx context.Context) error {
 	defer m.peering.client.CloseIdleConnections()
 	checker := m.newDataChecker()
@@ -268,9 +270,10 @@ func (c *clocks) compare(ctx context.Context) {
 
 	// Update the clock for the backup only if the readings are reliable. They contradict each other
 	// if this machine's clock was set while they were taken. And without a leader, most members may
-	// not have answered. Update calls the function to read the clock of the backup's target if the
-	// members' clocks have no majority.
+	// not have answered.
 	if now := time.Now(); !wasSet(began, now) && c.cfg.HasLeader() {
+		// The count of members includes this one. If no majority of the readings agrees, Update
+		// calls the function, and counts the clock of the backup's target as a further reading.
 		c.cfg.Backup.Update(now, readings, len(members)+1, func() (archive.ClockReading, error) {
 			ctx, cancel := context.WithTimeout(ctx, clockTimeout)
 			defer cancel()

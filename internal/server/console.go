@@ -46,7 +46,8 @@ func (f *frontend) openConsole(cfg *config.Config, newConsole host.NewConsole) {
 		m.URLs = append(m.URLs, u.String())
 	}
 
-	// The console also accepts the hosts of this member's own client URLs.
+	// Without TLS, the console refuses a request whose Host header has an unknown name, to prevent
+	// DNS rebinding. Browsers use the names in this member's client URLs, so add those.
 	for _, u := range slices.Concat(cfg.AdvertiseClientURLs, cfg.ListenClientURLs, cfg.ListenClientHTTPURLs) {
 		m.Hosts = append(m.Hosts, u.Hostname())
 	}

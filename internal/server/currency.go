@@ -48,8 +48,9 @@ func (b currentBackup) Snapshot(ctx context.Context) (*snapshots.DatabaseFile, e
 	return b.Backup.Snapshot(ctx)
 }
 
-// askCommitted returns the index of the cluster's last committed entry. isConfirmed is false if no
-// majority answers within the time that an election takes.
+// askCommitted returns the index of the cluster's last committed entry. isConfirmed is false if the
+// request for the index fails, if ctx ends, or if no majority answers within two election timeouts.
+// raft's followers wait up to that long before they begin an election.
 func (m *Member) askCommitted(ctx context.Context) (index uint64, isConfirmed bool) {
 	type answer struct {
 		index uint64

@@ -23,16 +23,20 @@ import (
 // earlyTimeout limits a request of `dolmen status` to a member that is not ready.
 const earlyTimeout = 5 * time.Second
 
-// answerStatusUntilReady answers `dolmen status` on a client listener, and returns when the member
-// is ready or stops. The returned listener first yields the other connections that have arrived.
+// answerStatusUntilReady answers `dolmen status` on a client listener, and blocks until the member
+// is ready or stops. The caller must use the returned listener in place of l: it yields the
+// connections of other clients that have waited meanwhile, and then new ones.
+//
+// A lobby needs a deadline to interrupt Accept. If l supports none, it is returned at once.
 func (f *frontend) answerStatusUntilReady(m *Member, l *listener) net.Listener {
 	ln, ok := l.Listener.(rpc.DeadlineListener)
 	if !ok {
-		return l // a lobby must be able to interrupt Accept
+		return l
 	}
 
 	// The lobby passes the connections that have the mark of `dolmen status` to server. It holds
-	// all other connections until the member is ready.
+	// all other connections until the member is ready. For server, TLS offers only HTTP/1. As on
+	// all client listeners, it does not compare a client's address with its certificate.
 	lobby := rpc.NewLobby(ln, diagnosis.StatusMark, l.Plain, f.ClientTLSConfig(l, false, protocolHTTP1))
 
 	server := &http.Server{

@@ -143,16 +143,21 @@ func (f *frontend) buildServers(m *Member) (err error) {
 	services.Register(f.rpc)
 	services.RegisterNonBlocking(f.rpc)
 
-	// Lock and Election call the other services within this process. So the other services are
-	// registered with f.coordination, as with a gRPC server.
+	// f.coordination has the services Lock and Election, which call the other services within this
+	// process. So the other services are registered with it, as with a gRPC server. Lock and
+	// Election are then registered with the real server.
 	f.coordination = locks.New(f.lg, m.requests.proposer.CommitAsRoot)
 	services.Register(f.coordination)
 	f.coordination.Register(f.rpc)
 
-	// A trusted CA alone also makes the client port require a certificate.
+	// The executor must know whether the client port requires a certificate. The port does so with
+	// a trusted CA even if --client-cert-auth is off.
 	needsCertificate := m.cfg.ClientTLS.ClientCertAuth || m.cfg.ClientTLS.TrustedCAFile != ""
 	f.executor = etcdapi.NewExecutor(services, needsCertificate, m.storage.state.AppliedIndex, maxExecutedCalls())
+
+	// Calls of Lock and Election can be forwarded too. NewExecutor has added the other services.
 	f.coordination.Register(f.executor)
+
 	return f.buildHandlers(m, services)
 }
 
@@ -162,11 +167,12 @@ func (f *frontend) servePeers(m *Member) {
 	f.peerServer.ReadHeaderTimeout = peerHeaderTimeout
 	f.peerServer.IdleTimeout = peerIdleTimeout
 
-	// The limit listeners below must not evict a connection that has sent a request.
+	// Each listener below is wrapped in an rpc.LimitListener. At its limit, that listener evicts
+	// connections that have sent no request yet. So the server must report those that have.
 	rpc.ReportEstablished(&f.peerServer)
 
-	// rafthttp logs why it ends a connection, and then panics. The server would log the panic as
-	// well.
+	// rafthttp aborts a connection by a panic, after it has logged the reason. The server's own log
+	// is discarded, because it would report that panic as well.
 	f.peerServer.ErrorLog = log.New(io.Discard, "", 0)
 
 	countEvicted := func(address string) { m.serving.clients.CountRefusal(limit.SilentConnections, address) }

@@ -168,7 +168,10 @@ func (g *group) stopWithin(timeout time.Duration) bool {
 // requestTimeout, and the goroutines have no timeout.
 const failedStopTimeout = time.Second
 
-// shutdown stops the member. failed says that a part of the member has failed.
+// shutdown stops the member: it ends the requests and the goroutines, disconnects from the other
+// members, and closes the audit log and the data files. failed says that a part of the member has
+// failed. A goroutine may then hang and still use the data files. In that case shutdown returns
+// without closing them, and leaves that to closeLate.
 func (m *Member) shutdown(failed bool) {
 	m.lg.Info("closing etcd server", zap.String("name", m.cfg.Name), zap.String("data-dir", m.cfg.DataDir))
 

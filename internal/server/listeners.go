@@ -122,9 +122,9 @@ func socketOptions(cfg *config.Config) (options []int) {
 	return options
 }
 
-// bind binds the address of a URL, a TCP address or a unix socket. It removes a socket file that a
-// killed process has left behind, but fails if another process still uses the socket. options are
-// socket options for TCP.
+// bind binds the TCP address or the unix socket that u names. For a unix socket, it creates the
+// directory and removes a socket file that a killed process has left behind. It fails if another
+// process still uses the socket. options are socket options, and apply only to TCP.
 func bind(u url.URL, options []int) (net.Listener, error) {
 	if !strings.HasPrefix(u.Scheme, "unix") {
 		return bindTCP(u.Host, options)

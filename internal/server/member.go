@@ -179,7 +179,9 @@ func (m *Member) openParts(ctx context.Context, in environment) (err error) {
 	}
 
 	applied := m.storage.state.Applied()
-	// Read the time of the log's last write now, because bootstrap changes it.
+
+	// The backup uses the time of the log's last write as the time of the entries that are already
+	// in the log. Read it before bootstrap opens the log, which changes that time.
 	logTime := datadir.ReadLogTime(m.disk.FileSystem(), datadir.WALDir(m.cfg.DataDir, m.cfg.WALDir), time.Now())
 
 	// bootstrap determines the IDs of the member and its cluster. All later parts need them.
@@ -336,6 +338,7 @@ func (m *Member) startParts() {
 	}
 	m.life.startBackground("publish", m.publishAttributes)
 	if m.cfg.ReplaceAfter > 0 {
+		// The network is nil only in tests that replace it, and these do not set ReplaceAfter.
 		r := &member.Replacer{
 			Operator:      m.serving.operator,
 			After:         m.cfg.ReplaceAfter,

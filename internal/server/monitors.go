@@ -10,8 +10,9 @@ type monitors struct {
 	versions *member.VersionMonitor
 }
 
-// newMonitors returns the monitors. They watch the applier, the lessor and the flusher, which must
-// exist.
+// newMonitors creates the monitors of health, clocks and versions, but does not start them. They
+// use the parts that Member lists before them, so these must exist. The exception is the gRPC
+// server, which is built later: setServing looks it up only when it is called.
 func (m *Member) newMonitors() (monitors, error) {
 	health := &healthMonitor{
 		lg:                 m.lg,

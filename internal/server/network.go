@@ -55,6 +55,7 @@ type network struct {
 
 // openNetwork creates the network of the member with its transport, which connects to the other
 // members later, in updatePeers. It also removes the snapshots that an earlier run was receiving.
+// client has no cluster ID yet; the network gets a client that is derived from it and has one.
 // initialMembers are the members of a new cluster, or of the cluster that this member joins.
 // removed has the members whose removal is committed but not applied yet.
 func (m *Member) openNetwork(
@@ -77,7 +78,7 @@ func (m *Member) openNetwork(
 		ClusterID:   m.id.Cluster,
 		URLs:        types.URLs(m.cfg.AdvertisePeerURLs).StringSlice(),
 		Dialer:      m.frontend.PeerDialer,
-		DialTimeout: time.Second + m.cfg.ElectionTimeout, // etcd's
+		DialTimeout: time.Second + m.cfg.ElectionTimeout, // the same formula as in etcd
 		Dir:         dir,
 		Member:      n,
 		Logger:      m.lg,
@@ -249,7 +250,8 @@ func (n *network) ReportSnapshot(id uint64, failed bool) { n.m.cons.ReportSnapsh
 func (n *network) ActiveSince(id uint64) time.Time { return n.transport.ActiveSince(id) }
 
 // peerHandler returns the handler of the peer URLs. It adds two kinds of routes to mux: those for
-// raft messages, and those for the other requests that members make to each other.
+// raft messages, and those for the other requests that members make to each other. The handler
+// refuses raft requests from members of other clusters.
 func (m *Member) peerHandler(mux *httpapi.Mux, services *etcdapi.Services) http.Handler {
 	registerAudited(mux, services, peers.HandlerConfig{
 		ClusterID:         m.id.Cluster,
@@ -278,8 +280,9 @@ func (m *Member) peerHandler(mux *httpapi.Mux, services *etcdapi.Services) http.
 			// uses this to decide whether a learner should get its vote.
 			m.peering.lastJoinRequest.Store(time.Now().UnixNano())
 
-			// Check the limit before proposing. Machines ask every second, and each refusal would
-			// be in the raft log.
+			// services.Join proposes to add the machine as a learner. Check --max-learners first:
+			// a waiting machine asks every second, and each rejected proposal would add an entry
+			// to the raft log.
 			if countLearners(m.appliedMembers()) >= m.cfg.MaxLearners {
 				return membership.ErrTooManyLearners
 			}

@@ -31,10 +31,11 @@ type origin struct {
 	replayEnd uint64
 }
 
-// bootstrap opens or creates the raft log. from is the state from which consensus starts, and o has
-// the facts about this start that the member needs later. bootstrap returns an error if the flags
-// contradict the data. If --force-new-cluster is set, it makes this member the only one of its
-// cluster.
+// bootstrap opens or creates the raft log. It returns an error if the flags contradict the data. If
+// --force-new-cluster is set, it makes this member the only one of its cluster.
+//
+// applied identifies the last entry that the engine has applied. from is the state from which
+// consensus starts, and o has the facts about this start that the member needs later.
 //
 // Once the log is open, from contains it even if err is not nil. The caller must close the log.
 func (m *Member) bootstrap(
@@ -76,11 +77,12 @@ func (m *Member) bootstrap(
 		return from, o, err
 	}
 
-	// The log may have an old commit index after a crash, so the engine's applied index can be
-	// higher.
+	// committed is the last index that is known to be committed. Other members get the member list
+	// of this one only after it has applied the log that far, see knownMembers. After a crash the
+	// log may have an old commit index, so the engine's applied index can be higher.
 	committed := max(from.Consensus.HardState.GetCommit(), applied.Index)
 	if from.Consensus.HardState == nil {
-		// A new log begins with a committed entry for each initial member.
+		// The log is new. It begins with a committed entry for each member in Bootstrap.
 		committed = uint64(len(from.Consensus.Bootstrap))
 	}
 	o.firstRun, o.logged = from.FirstRun, state.ReadLoggedMembers(committed, from.Consensus.Entries)

@@ -180,14 +180,17 @@ const (
 	joinRequestAge = 30 * time.Second
 )
 
-// requestVote asks the leader to promote this member until it is a voter. It runs on members that
-// have joined the cluster as learners by themselves.
+// requestVote repeatedly asks the leader to promote this member from learner to voter. It asks only
+// once the member serves clients, and only while mayVote agrees. It returns when the member is a
+// voter or ctx ends. It runs on members that have joined the cluster by --join.
 func (m *Member) requestVote(ctx context.Context) error {
 	ticker := time.NewTicker(voteInterval)
 	defer ticker.Stop()
 
 	// logged is the text of the last logged refusal, so that a repeated one is not logged again.
 	logged := ""
+
+	// awaitMembership waits until the state lists this member, and is false only if ctx has ended.
 	for m.awaitMembership(ctx) {
 		v := m.storage.state.AcquireView()
 		members := v.Members.Members()

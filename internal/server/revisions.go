@@ -99,8 +99,9 @@ func (r *revisionHistory) run(ctx context.Context) error {
 	save := time.NewTicker(writersInterval)
 	defer save.Stop()
 
-	// Take the first sample at once, because the times of earlier writes cannot be looked up. The
-	// argument 0 makes sample record the revision even if it equals that of the last sample.
+	// Take the first sample at once: a write gets a time only if there is a sample shortly before
+	// it. The argument 0 makes sample record the revision even if it equals that of the last
+	// sample.
 	r.sample(ctx, 0)
 	for {
 		select {

@@ -119,7 +119,8 @@ func (s *sharedSettings) run(ctx context.Context) error {
 	return nil
 }
 
-// compare asks all other members at once for their settings, and logs new differences.
+// compare asks all other members in parallel for their settings, and replaces s.others with the
+// results. ask compares each answer with the settings of this member, and logs new differences.
 func (s *sharedSettings) compare(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, compareTimeout)
 	defer cancel()

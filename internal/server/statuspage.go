@@ -15,10 +15,13 @@ import (
 // statusPage returns the parts of the status page that the sender of a request may see. run is a
 // random text that identifies this start of the member.
 //
-// Any sender gets the IDs and the flags for problems. A user also gets the members and the head of
-// the audit log. If the query asks for the samples of the console's charts, a user gets them too,
-// with the name of the cluster. An administrator also gets the settings, the top requests, the
-// security facts and the summary of the key prefixes.
+// The sender's standing is one of these, and each includes the ones before it:
+//   - Any sender gets the IDs, and the booleans that report problems.
+//   - An authenticated user also gets the members, and the identifier of the last line of the audit
+//     log. If the query asks for the samples of the console's charts, the user gets them too, with
+//     the name of the cluster.
+//   - An administrator also gets the settings, the top requests, the security facts and the summary
+//     of the key prefixes. While authentication is off, every sender is an administrator.
 func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run string) *diagnosis.StatusPage {
 	standing := services.StandingOf(httpapi.WithPeer(r), r)
 	page := &diagnosis.StatusPage{

@@ -200,7 +200,8 @@ func dataDirOptions(cfg *config.Config, lg *zap.Logger) datadir.Options {
 		WAL:     wal.Options{UnsafeNoFsync: cfg.UnsafeNoFsync, MaxWALs: cfg.MaxWALs},
 	}
 
-	// DivideMemory needs the machine's memory only to choose a budget, and openWith has set one.
+	// The empty machine.Memory has no effect. DivideMemory reads it only to choose a budget if
+	// cfg.MemoryBudget is 0, and openWith has already stored the chosen budget in that field.
 	memory := machine.DivideMemory(cfg.MemoryBudget, machine.Memory{})
 	o.Engines = engines.Opener{
 		Logger:     lg,

@@ -256,17 +256,23 @@ func (r *Receiver) Receive(ctx context.Context, m *raftpb.Message, path string) 
 		}
 		return err
 	}
+
+	// Raft decides on the queued message even if the sender's request ends now. So the wait for
+	// that decision uses r.ctx, which only Stop ends.
 	return r.discardIfRejected(r.ctx, index)
 }
 
-// discardIfRejected removes the staged engine of a snapshot that raft has rejected, for example
-// because its sender no longer leads. Raft does not report whether it has accepted a snapshot. But
-// if it has, its commit index reaches the snapshot's index within two turns of the consensus loop.
-// discardIfRejected waits for these turns.
+// discardIfRejected waits until raft has processed the message of a snapshot, and removes the
+// staged engine if raft has rejected the snapshot, for example because its sender no longer leads.
+// The caller must have queued the message with Step. Raft does not report its decision. But if it
+// has accepted the snapshot, its commit index is at least the snapshot's index.
 func (r *Receiver) discardIfRejected(ctx context.Context, index uint64) error {
+	// Wait for two turns of the consensus loop. A turn processes the queued messages, then answers
+	// Matches, and only then publishes the status. So the first answer shows that raft has the
+	// message, and the second one that Status has the resulting commit index.
 	for range 2 {
 		turned := make(chan error, 1)
-		// Matches is called only to wait: it calls the function in the next turn of the loop.
+		// Matches is called only to wait: the loop calls the function in its next turn.
 		r.Consensus.Matches(func(_ map[uint64]uint64, err error) { turned <- err })
 		select {
 		case err := <-turned:

@@ -285,9 +285,11 @@ func (s *Sender) checkLeadsIn(m *raftpb.Message) error {
 	return nil
 }
 
-// runsDolmen reports whether a member is known to run Dolmen. In a sealed cluster, it returns an
-// error if the member does not confirm this: snapshots then have a format that stops members of
-// etcd. A member that the applied log lacks is not asked, and the result is false.
+// runsDolmen asks a member whether it runs Dolmen, and reports whether the member confirms this. A
+// member that is not in the applied member list is not asked: the result is false, with no error.
+//
+// In a sealed cluster, it is an error if the member was asked and has not confirmed. The snapshots
+// of such a cluster have Dolmen's own format, and a member of etcd would stop on receiving one.
 func (s *Sender) runsDolmen(ctx context.Context, id uint64) (bool, error) {
 	v := s.State.AcquireView()
 	members := v.Members

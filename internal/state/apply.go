@@ -55,11 +55,14 @@ func (s *State) Apply(entries []Entry) (*ApplyResult, error) {
 			return nil, fmt.Errorf("state: apply entry %d of term %d: %w", e.Index, e.Term, err)
 		}
 		s.applied.Index, s.applied.Term = e.Index, e.Term
+
+		// The store has one prefetched position for each entry, also for an entry without a key.
+		// Move on to the position of the next entry.
 		s.store.AdvancePrefetch()
 		t.AppliedEntries++
 
-		// End the turn early if the entry was committed in parts, or if batch and responses take
-		// too much memory.
+		// A turn is one call of Apply. End it early if the entry was so large that it was committed
+		// in parts (see commitPart), or if batch and responses take too much memory.
 		inParts := s.endEntry()
 		if inParts || s.batch.ByteSize()+t.responseBytes >= s.cfg.BatchBytes {
 			break
@@ -193,6 +196,8 @@ func hasPut(req *pb.TxnRequest) bool {
 // applyRequest checks and executes a request. An error is a rejection for the client, unless it is
 // a fatalError.
 func (s *State) applyRequest(req *pb.InternalRaftRequest) (request.Result, error) {
+	// Each check covers some kinds of requests and accepts all others. As in etcd, an alarm rejects
+	// a request before the user's access to its keys is checked.
 	if err := s.authorizeAdmin(req); err != nil {
 		return request.Result{}, err
 	}
@@ -224,6 +229,9 @@ func (s *State) applyRequest(req *pb.InternalRaftRequest) (request.Result, error
 		// Dolmen proposes no ranges, but an entry in etcd's format can have one.
 		s.step.ranges++ // counts the read for Metrics
 		s.metrics.addStep(&s.step)
+
+		// Unlike a published view, a transaction sees the earlier entries of this turn. It changes
+		// nothing here, so it needs no call of End.
 		res, err := s.store.BeginTxn().Range(RangeOptions(req.Range))
 		return request.Result{Revision: res.Revision, Response: res}, classifyError(err)
 	}
@@ -300,13 +308,15 @@ func (s *State) applyLeaseRevoke(req *pb.LeaseRevokeRequest) (request.Result, er
 
 	txn := s.store.BeginTxn()
 	for _, key := range keys {
+		// The nil end selects this one key. No callback has to detach the key from its lease,
+		// because the lease is gone.
 		if err := txn.DeleteRange([]byte(key), nil, nil); err != nil {
 			return request.Result{}, fatalError{err}
 		}
 		if err := s.commitPart(txn); err != nil {
 			return request.Result{}, fatalError{err}
 		}
-		s.step.deletes++
+		s.step.deletes++ // counts the delete for Metrics
 	}
 
 	s.metrics.addStep(&s.step)

@@ -313,15 +313,16 @@ func (s *State) BeginRemoval() (c mvcc.Compaction, due bool) { return s.store.Be
 
 // RemoveCompacted removes up to about limit revisions that a compaction has made unreadable, in a
 // batch of its own. The applier calls it between turns until nothing is left to remove. If finish
-// is set, the compaction is then recorded as complete. The applier sets it only when it has the
-// checksum of the compaction.
+// is set and nothing is left, RemoveCompacted records the compaction as complete. The applier sets
+// finish only when it has the checksum of the compaction.
 func (s *State) RemoveCompacted(limit int, finish bool) (RemovalResult, error) {
 	below, due := s.store.RemovalDue()
 	if !due {
 		return RemovalResult{}, nil
 	}
-	// The removal affects the revisions before below. It must wait while a reader of an older view
-	// may still request them.
+
+	// RemovalDue has returned the revision of the compaction. Only older revisions are removed.
+	// The removal must wait while a reader of a view from before the compaction may request them.
 	if s.views.oldestReadable() < below {
 		return RemovalResult{Blocked: true}, nil
 	}

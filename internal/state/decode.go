@@ -40,7 +40,9 @@ func (f *fieldReader) next(repeated, optional uint16) (field, bool) {
 
 	f.bad = true // until the field turns out to be canonical
 
-	// The tag must fit into one byte, field numbers must ascend, and only two wire types are known.
+	// A tag is a varint with the wire type in its low three bits, and the field number above them.
+	// It must fit into one byte, so it must be below 0x80. Field numbers must ascend, and only two
+	// wire types are known.
 	tag := f.rest[0]
 	wireType := protowire.Type(tag & 7)
 	got := field{number: tag >> 3, bytes: wireType == protowire.BytesType}
@@ -255,7 +257,8 @@ func decodeCompare(b []byte, c *pb.Compare) bool {
 			return false // a second operand, or an unknown field
 		}
 
-		// The results below say whether the field has the right wire type and a known value.
+		// Store the field in c, and accept it if it has the right wire type. The two enums must
+		// also have a known value: NOT_EQUAL and LEASE are their highest ones.
 		switch f.number {
 		case fieldResult:
 			c.Result = pb.Compare_CompareResult(f.value)

@@ -41,7 +41,9 @@ func (s *State) applyPut(req *pb.PutRequest) (request.Result, error) {
 	txn := s.store.BeginTxn()
 	if err := classifyError(checkPut(txn, s.leases, req)); err != nil {
 		if errors.Is(err, ErrKeyNotFound) {
-			// The put is rejected, but checkPut has read the key, which Metrics counts as a range.
+			// checkPut has read the key, and Metrics counts that read as a range although the put
+			// is rejected. s.step collects the counts of a request until addStep moves them to the
+			// metrics.
 			s.step.ranges++
 			s.metrics.addStep(&s.step)
 		}
@@ -65,8 +67,9 @@ func (s *State) executePut(txn *mvcc.Txn, req *pb.PutRequest) (*PutResponse, err
 		// the transaction, but an earlier operation of the transaction may have deleted it. Then
 		// old is the zero value, and the put keeps an empty value or no lease.
 		//
-		// This happens only after a delete up to the end of the key space. Members refuse to
-		// propose any other delete together with a put of the same key.
+		// Only a delete up to the end of the key space can cause this. Before the proposal, members
+		// refuse a transaction that deletes and puts the same key. But like etcd, their check
+		// misses such a delete.
 		old, _ := txn.Lookup(req.GetKey())
 		stored, err := old.KV()
 		if err != nil {
@@ -157,8 +160,9 @@ func (s *State) applyTxn(req *pb.TxnRequest) (request.Result, error) {
 		return request.Result{}, fatalError{err}
 	}
 
-	// The reads of the compares and checks count even if the transaction is rejected. They are the
-	// first of the two steps that Metrics describes.
+	// As in etcd, Metrics counts a transaction in two steps, each of which ends with addStep. The
+	// first step has the reads of the compares and of checkOps, and counts even if the transaction
+	// is rejected. The second step is the execution.
 	checkErr := p.checkOps(txn, s.leases, revisionLimits{s.store.CurrentRevision(), s.store.CompactedRevision()})
 	s.step.ranges = p.totalRanges()
 	s.metrics.addStep(&s.step)

@@ -244,8 +244,8 @@ func (c cancelable) Range(o mvcc.RangeOptions) (mvcc.RangeResult, error) {
 }
 
 // ReadTxn executes a transaction whose operations are all ranges, on the view and not through the
-// raft log. reserve and canceled are the options of this name in mvcc.RangeOptions. Both may be
-// nil.
+// raft log. The caller must have checked that both branches have only ranges. reserve and canceled
+// are Reserve and Canceled of mvcc.RangeOptions. Both may be nil.
 func (v *View) ReadTxn(req *pb.TxnRequest, reserve mvcc.Reserver, canceled func() bool) request.Result {
 	reader := cancelable{v, canceled}
 	p, err := planTxn(reader, req)
@@ -275,7 +275,9 @@ func (v *View) ReadTxn(req *pb.TxnRequest, reserve mvcc.Reserver, canceled func(
 		res.Ops = append(res.Ops, OpResponse{Revision: r.Revision, Range: &r})
 	}
 
-	if p.totalRanges()+int64(len(p.ops)) > 1 { // a single operation is not counted as a transaction, see Metrics
+	// Metrics.Txns counts the steps with more than one operation. As in etcd, the compares and the
+	// ranges of a transaction that only reads are a single step.
+	if p.totalRanges()+int64(len(p.ops)) > 1 {
 		v.metrics.Txns.Add(1)
 	}
 	return request.Result{Revision: v.KV.CurrentRevision(), Response: res}

@@ -200,15 +200,16 @@ func (l *Logger) openFile(path string, rotation *Rotation, stderr io.Writer) (za
 			Filename: path, MaxSize: rotation.MaxSize, MaxAge: rotation.MaxAge, MaxBackups: rotation.MaxBackups,
 			LocalTime: rotation.LocalTime, Compress: rotation.Compress,
 		}
-		// Writing nothing opens the file. After an error the member starts nevertheless, as in
-		// etcd, because each log line tries to open the file again.
+
+		// lumberjack opens the file at the first write, so an empty write shows whether it can. If
+		// it cannot, the member still starts, as in etcd: each log line tries to open the file.
 		if _, err := file.Write(nil); err != nil {
 			// If this write fails too, there is no other place to report it.
 			_, _ = fmt.Fprintf(stderr, "log lines are lost until the log file can be opened: %v\n", err)
 		}
 		files.InheritOwner(path)
 		l.files = append(l.files, file)
-		return zapcore.AddSync(file), nil
+		return zapcore.AddSync(file), nil // lumberjack has its own lock
 	}
 
 	file, err := os.OpenFile(path, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
@@ -270,8 +271,8 @@ func (w *journalWriter) Write(line []byte) (int, error) {
 	return len(line), nil
 }
 
-// journalPriority returns the priority for the name of a log level. It is that of an info line for
-// an unknown name.
+// journalPriority returns the journal's priority for the name of a log level. An unknown name
+// counts as info.
 func journalPriority(level string) journal.Priority {
 	parsed, err := zapcore.ParseLevel(level)
 	switch {
@@ -283,7 +284,7 @@ func journalPriority(level string) journal.Priority {
 		return journal.PriWarning
 	case parsed == zapcore.ErrorLevel:
 		return journal.PriErr
-	default:
+	default: // dpanic, panic and fatal
 		return journal.PriCrit
 	}
 }

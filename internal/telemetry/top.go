@@ -358,7 +358,8 @@ func QuoteUnprintable(name string) string {
 
 // Merge combines the pages of several members into one. It adds the numbers of each name, and lists
 // the numbers of each member in Members. If there are several pages of one member, because it has
-// several endpoints, Merge uses the first.
+// several endpoints, Merge uses the first. If only one page remains, Merge returns that page
+// unchanged, without Members.
 func Merge(pages []*TopPage) *TopPage {
 	// Members of older versions send no ID, so their pages never count as duplicates.
 	known := map[string]bool{}

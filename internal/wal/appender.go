@@ -113,7 +113,8 @@ func (a *appender) rewriteUnsynced(e logEnd) error {
 		}
 	}
 
-	// Write the records after the last certain sync again.
+	// The records between e.synced and the end of the log may not be on disk. Read them and write
+	// them back, one buffer at a time, so that the sync below includes them.
 	buf := make([]byte, min(windowBytes, e.offset-e.synced))
 	for at := e.synced; at < e.offset; at += int64(len(buf)) {
 		buf = buf[:min(int64(len(buf)), e.offset-at)]
@@ -197,7 +198,8 @@ func (a *appender) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) err
 			return err
 		}
 
-		// Zeros make later syncs faster, in this segment and in the next; see writeZerosAhead.
+		// Syncs are faster if records overwrite zeros, see writeZerosAhead. That call writes zeros
+		// to this segment, and noteGrowth makes the pipeline write them to the next one.
 		if !a.noSync {
 			a.pipeline.noteGrowth(begin, a.encoder.offset, a.previous)
 			if err := a.encoder.writeZerosAhead(begin); err != nil {
@@ -209,14 +211,16 @@ func (a *appender) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) err
 	return nil // only the commit index has changed
 }
 
-// writeCheckpoint writes and syncs the snapshot record s for an entry that the log has. If the log
-// does not have the commit index of hs yet, hs is written first. The record usually goes into the
-// current segment, but in a rare case it begins a new one, see replacedAbove.
+// writeCheckpoint writes and syncs a checkpoint, which etcd's format stores as the snapshot record
+// s. The log must have the entry at the index of s. If hs has a higher commit index than the log,
+// hs is written first. The record usually goes into the current segment, but in a rare case it
+// begins a new one, see replacedAbove.
 func (a *appender) writeCheckpoint(hs *raftpb.HardState, s *walpb.Snapshot) error {
 	if a.replacedAbove(s.GetIndex()) {
 		// With the record in the current segment, etcd would take replaced entries for valid ones.
-		// So write it to a new segment, where etcd then begins to read. installSnapshot does that.
-		// It loses no valid entry after the checkpoint, because the log ends there.
+		// installSnapshot writes the record to a new segment, where etcd then begins to read. That
+		// drops all entries after the checkpoint, but none of them is valid: replacedAbove is true
+		// only if the checkpoint is at the last entry.
 		return a.installSnapshot(hs, s)
 	}
 	if err := walpb.ValidateSnapshotForWrite(s); err != nil {
@@ -238,13 +242,14 @@ func (a *appender) writeCheckpoint(hs *raftpb.HardState, s *walpb.Snapshot) erro
 // replacedAbove reports whether etcd would take replaced entries for valid ones, if it started at a
 // snapshot record for index. index must not be above the last entry.
 //
-// Etcd begins to read at the newest segment whose name has no higher index (searchIndex in
+// Etcd begins to read at the newest segment with segment.first <= index (searchIndex in
 // storage/wal/util.go, v3.7.3), and ignores all entries up to index. For example, a log has the
 // entries 1 to 10, and then a new entry 8, which replaces 8 to 10. With index 8, etcd ignores the
 // new entry, and so keeps the old entries 9 and 10.
 func (a *appender) replacedAbove(index uint64) bool {
 	if index < a.last {
-		// Etcd reads the entry after index, which replaces all entries from its index on.
+		// The log has a valid entry at index+1, which etcd does not ignore. On reading that entry,
+		// etcd drops all entries above index that were written before it.
 		return false
 	}
 

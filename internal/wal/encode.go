@@ -70,8 +70,8 @@ func (e *encoder) encodeRecord(kind int64, front, back []byte) error {
 // three tags, and their values of at most one, five and ten bytes.
 const maxRecordHead = frameSize + 3 + 1 + 5 + 10
 
-// appendRecordHead appends everything that precedes a record's data, and returns the length of the
-// padding after the data.
+// appendRecordHead appends everything that precedes a record's data, which has size bytes. It also
+// returns the number of bytes of padding that the caller must write after the data.
 func appendRecordHead(b []byte, kind int64, crc uint32, size int) (head []byte, padding int) {
 	start := len(b)
 	b = append(b, make([]byte, frameSize)...) // the length field, which is filled in below
@@ -86,8 +86,9 @@ func appendRecordHead(b []byte, kind int64, crc uint32, size int) (head []byte, 
 	length := len(b) - start - frameSize + size
 	field := uint64(length)
 	if length%frameSize != 0 {
-		// Records are padded to a multiple of eight bytes, so that a crash never leaves a part of a
-		// length. The upper byte of the length has the size of the padding.
+		// Records are padded to a multiple of eight bytes. So a length field never spans two
+		// sectors, and a crash cannot tear it. In the upper byte of the field, the bit 0x80 says
+		// that there is padding, and the low bits have its size.
 		padding = frameSize - length%frameSize
 		field |= uint64(0x80|padding) << 56
 	}
@@ -217,8 +218,8 @@ func (p *pageWriter) writeZerosAhead(from int64) error {
 		return nil
 	}
 
-	// The zeros begin at the next page boundary, and end within the allocated file. Their number is
-	// also limited to at, so that a segment with few records gets few zeros.
+	// The zeros begin at the next page boundary, and end within the allocated file. They take no
+	// more bytes than precede them in the file, so that a segment with few records gets few zeros.
 	at := (p.offset + pageBytes - 1) / pageBytes * pageBytes
 	n := min(zeroBytes, at, p.size-at)
 	if n <= 0 { // the records have reached the end of the allocated file

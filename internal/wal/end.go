@@ -70,8 +70,9 @@ func (w *walker) examineEnd(r *reader, cause error) (logEnd, error) {
 	case r.offset%frameSize != 0: // all records are aligned
 		return corrupt("the record that ends here has a damaged length")
 	case w.copied:
-		// A copy is not searched for the two kinds of damage: its log ends here in any case. Any
-		// unsound record or other data that follows must be cut off.
+		// The log of a copy ends here in any case, so a proof of a later sync is ignored.
+		// findLaterSync is called only to learn whether data follows. Such data, or an unsound
+		// record, must be cut off.
 		_, hasData, err := r.findLaterSync()
 		e.torn = hasData || !endsAfterRecord
 		return e, err
@@ -115,8 +116,8 @@ func (r *reader) lengthDamaged() (bool, error) {
 	}
 	length := binary.LittleEndian.Uint64(frame)
 	if length == 0 && r.offset%sectorSize == sectorSize-frameSize {
-		// The length is at the end of a sector, and the record is in the next one. A crash may have
-		// lost only the first of these sectors.
+		// The length field is at the end of a sector, and the record begins in the next one. If a
+		// crash loses only the first sector, the length is zero although the record is complete.
 		return false, nil
 	}
 
@@ -153,10 +154,14 @@ type recordHead struct {
 	dataOffset, dataSize int64
 }
 
-// headAt reads the head of the record whose encoding begins at an offset. ok is false if there is
-// no record. All versions of etcd and Dolmen write these three fields in this order, and no others.
+// headAt reads the head of a record. offset is the position after the record's length field. ok is
+// false if the bytes there are not the head of a record, or if its data would exceed the file. It
+// is also false for a checksum record, which has no data field.
+//
+// headAt expects the fields type (1), checksum (2) and data (3) of walpb.Record. All versions of
+// etcd and Dolmen write them in this order, and write no others.
 func (r *reader) headAt(offset int64) (h recordHead, ok bool, err error) {
-	// The three fields are shorter than 32 bytes, see maxRecordHead.
+	// The head is shorter than 32 bytes, see maxRecordHead.
 	b, err := r.readBytes(offset, 32)
 	if err != nil {
 		return h, false, err
@@ -187,16 +192,19 @@ func (r *reader) headAt(offset int64) (h recordHead, ok bool, err error) {
 	return h, hasKind && hasCRC && hasSize && isKnownKind && fitsInFile, nil
 }
 
-// findLaterSync searches the file beyond the reader's position for proof that data there was
-// synced. The proof is a record that was written after another record beyond this position had been
-// synced. later is the offset of that record, 0 if there is none. hasData reports whether any byte
-// beyond the position is not zero.
+// findLaterSync searches the rest of the file for proof that the data at the reader's position was
+// synced. The proof consists of consecutive records whose order shows that there was a sync between
+// them, see syncTracker. That sync also covered all earlier data of the file.
 //
-// The search cannot mistake other data for records, because the checksum of a record includes that
-// of the record before.
+// later is the offset of the first record after that sync, 0 if there is no proof. hasData reports
+// whether any byte from the reader's position on is not zero.
+//
+// The search cannot mistake other data for consecutive records, because the checksum of a record
+// includes that of the record before.
 func (r *reader) findLaterSync() (later int64, hasData bool, err error) {
 	const chunk = 64 << 10
 	for at := r.offset; at < r.size; {
+		// Read up to the next multiple of chunk. Zeros contain no records, so skip them at once.
 		b, err := r.readBytes(at, chunk-at%chunk)
 		if err != nil {
 			return 0, hasData, err
@@ -206,14 +214,16 @@ func (r *reader) findLaterSync() (later int64, hasData bool, err error) {
 			continue
 		}
 
-		// The chunk has data. A record can begin at any aligned offset in it, so try each one, but
-		// skip the records that recordsAt has read.
+		// The chunk has data. A record can begin at any multiple of frameSize, so try each one.
 		hasData = true
 		for until := at + int64(len(b)); at < until; {
 			next, proof, err := r.recordsAt(at)
 			if err != nil || proof > 0 {
 				return proof, hasData, err
 			}
+
+			// Continue after the consecutive records that recordsAt has found. If it has found
+			// none, next is 0.
 			at = max(at+frameSize, next)
 		}
 	}
@@ -314,10 +324,11 @@ type syncTracker struct {
 	term, vote uint64
 }
 
-// addRecord processes the next record, which ends at an offset.
+// addRecord processes the next record, which ends at offset. If the record begins another append,
+// addRecord advances s.synced to s.pending, up to which the earlier appends had to sync.
 func (s *syncTracker) addRecord(rec record, offset int64) {
-	// Only an entry or a hard state can continue an append after an entry. If this record begins
-	// another append, the previous append was synced.
+	// The record begins another append if the previous append is known to be complete. It also does
+	// if it follows an entry but is neither an entry nor a hard state.
 	canFollowEntry := rec.kind == entryType || rec.kind == stateType
 	beginsAppend := s.ended || (s.afterEntry && !canFollowEntry)
 	if beginsAppend {
@@ -329,9 +340,10 @@ func (s *syncTracker) addRecord(rec record, offset int64) {
 	case entryType:
 		s.pending = offset
 	case stateType:
-		// The term and the vote are the fields 1 and 2 of raftpb.HardState.
+		// The term and the vote are the fields 1 and 2 of raftpb.HardState. The error is ignored:
+		// callers have verified the checksums of all records, except the first one of recordsAt.
 		var term, vote uint64
-		_ = decodeFields(rec.data, []*uint64{1: &term, 2: &vote}, 0, nil) // no error, because the checksum is right
+		_ = decodeFields(rec.data, []*uint64{1: &term, 2: &vote}, 0, nil)
 
 		// A hard state with a new term or vote is synced, and one with only a new commit index is
 		// not. The first hard state proves nothing, because there is no earlier one to compare.

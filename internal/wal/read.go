@@ -24,21 +24,23 @@ type logContents struct {
 
 // readNeededSegments reads the part of a log that an engine with this applied index needs. It also
 // returns the checkpoint after which the engine needs the entries. With Options.Retain, it skips
-// older segments, so that a member starts faster.
+// older segments, so that a member starts faster. A log with Options.Copied is always read whole.
 func readNeededSegments(dir string, applied uint64, opts Options) (*logContents, Checkpoint, error) {
 	all, err := listSegments(opts.Files, dir)
 	if err != nil {
 		return nil, Checkpoint{}, err
 	}
 
-	skippable := 0 // the number of oldest segments that the engine does not need
+	// skippable is the number of oldest segments whose entries the engine has all applied.
+	skippable := 0
 	if opts.Retain && !opts.Copied {
 		skippable = countReleasable(all, applied)
 	}
 
 	// The engine may be ahead of its last checkpoint, and the checkpoint may then be in a skippable
 	// segment. So each attempt begins further back, until one finds the checkpoint. extra is the
-	// number of skippable segments that an attempt reads nevertheless: 0, 1, 3, 7 and so on.
+	// number of skippable segments that an attempt reads nevertheless: 0, 1, 3, 7 and so on. The
+	// loop ends before an attempt would read all segments.
 	for extra := 0; extra < skippable; extra = 2*extra + 1 {
 		segments := all[skippable-extra:]
 		c, err := readSegments(dir, segments, applied, opts)
@@ -59,7 +61,7 @@ func readNeededSegments(dir string, applied uint64, opts Options) (*logContents,
 		}
 	}
 
-	// No segment can be skipped.
+	// No segment is skippable, or no attempt has succeeded. So read the whole log.
 	c, err := readSegments(dir, all, applied, opts)
 	if err != nil {
 		return nil, Checkpoint{}, err
@@ -78,14 +80,15 @@ func readLog(dir string, applied uint64, opts Options) (*logContents, error) {
 }
 
 // readSegments reads the given segments of a log, which must be consecutive. applied is the applied
-// index of the engine: the result omits the entries up to a checkpoint that the engine has reached.
+// index of the engine. If the segments have a committed checkpoint at or below applied, the result
+// omits the entries up to that checkpoint.
 func readSegments(dir string, all []segment, applied uint64, opts Options) (*logContents, error) {
 	c := &logContents{walker: newWalker(dir, all, opts), log: &LogicalLog{applied: applied}}
 	var state []byte // the newest hard state, decoded only after the walk
 	var err error
 	c.end, err = c.walker.walk(func(at recordPos, rec record) error {
 		if rec.kind == stateType {
-			state = append(state[:0], rec.data...)
+			state = append(state[:0], rec.data...) // a copy, because the walker reuses rec.data
 		}
 		return c.addRecord(at, rec)
 	})
@@ -100,6 +103,8 @@ func readSegments(dir string, all []segment, applied uint64, opts Options) (*log
 		return nil, fmt.Errorf("%w: its metadata cannot be decoded: %w", ErrCorrupt, err)
 	}
 
+	// If the segments have no hard state, state is empty, and decodes to a hard state whose fields
+	// are all 0. Such a hard state counts as none, so c.state stays nil.
 	hs := &raftpb.HardState{}
 	if err := proto.Unmarshal(state, hs); err != nil {
 		return nil, fmt.Errorf("%w: its state cannot be decoded: %w", ErrCorrupt, err)
@@ -111,12 +116,13 @@ func readSegments(dir string, all []segment, applied uint64, opts Options) (*log
 }
 
 // addRecord adds the next record of the log; at is its position. An error means that the record's
-// content is invalid.
+// content is invalid. c must then be discarded, because it may have a part of that content.
 func (c *logContents) addRecord(at recordPos, rec record) error {
 	switch rec.kind {
 	case crcType:
-		return nil
+		return nil // walkSegment has handled the checksum
 	case metadataType:
+		// Each segment repeats the same metadata.
 		if c.metadata != nil && !bytes.Equal(c.metadata, rec.data) {
 			return errors.New("the segment is of another member: its metadata differ")
 		}
@@ -137,6 +143,8 @@ func (c *logContents) addRecord(at recordPos, rec record) error {
 		if err != nil {
 			return err
 		}
+
+		// The appender later needs the highest index of each segment, see appender.replacedAbove.
 		s := &c.walker.segments[at.segment]
 		s.highest = max(s.highest, index)
 		return c.log.addEntry(index, entryPos{recordPos: at, term: term})
@@ -375,10 +383,11 @@ func (l *LogicalLog) Term(index uint64) (uint64, bool) {
 // if the log lacks entries before this one.
 func (l *LogicalLog) addEntry(index uint64, e entryPos) error {
 	// If the previous record was an uncommitted snapshot, this entry shows whether the snapshot was
-	// installed.
+	// installed. It was if the entry continues the snapshot: with the next index, and with a term
+	// that is not older.
 	if p := l.pendingInstall; p != nil {
 		l.pendingInstall = nil
-		if index == p.Index+1 && e.term >= p.Term { // the entry follows the snapshot, so the snapshot was installed
+		if index == p.Index+1 && e.term >= p.Term {
 			l.installSnapshot(*p)
 		}
 	}
@@ -387,9 +396,12 @@ func (l *LogicalLog) addEntry(index uint64, e entryPos) error {
 		return errors.New("there is no entry 0")
 	}
 
-	// The log begins anew with this entry in the three cases below. A detached first entry comes
-	// after a snapshot record, but its index does not follow that of the snapshot. This is no
-	// damage, because older segments may have been deleted.
+	// The log begins anew with this entry in three cases:
+	//
+	//   - No entry or snapshot record came before it.
+	//   - Its index is below that of the oldest entry, so it replaces all entries.
+	//   - It is the first entry, and is detached: there is a gap between it and the snapshot record
+	//     before it. The gap is no damage, because its entries may be in deleted segments.
 	isFirstRecord := l.first == 0
 	replacesAll := index < l.first
 	isDetachedFirstEntry := !l.begun && index != l.last+1
@@ -400,7 +412,8 @@ func (l *LogicalLog) addEntry(index uint64, e entryPos) error {
 	case index > l.last+1:
 		// The entry leaves a gap. That is valid only right after a checkpoint for l.last, and only
 		// if the replaced entries that l.entries still has above l.last fill the gap. Old versions
-		// of Dolmen have written such logs, see LogicalLog.
+		// of Dolmen have written such logs, see LogicalLog. index-l.first is the new entry's place
+		// in l.entries, so all places before it must exist.
 		isGapFilled := l.lastCheckpointed && index-l.first <= uint64(len(l.entries))
 		if !isGapFilled {
 			return fmt.Errorf("entries %d to %d are missing before it", l.last+1, index-1)
@@ -433,7 +446,7 @@ func (l *LogicalLog) setCommit(commit uint64) {
 func (l *LogicalLog) addCheckpoint(m Checkpoint) {
 	l.checkpoints = append(l.checkpoints, m)
 	if m.Index+1 < l.first {
-		return // the log no longer has the entries around this checkpoint
+		return // the log lacks the entry after m, so it cannot be read from m
 	}
 
 	// The log begins with m if m is its first record. It also does if m is for the entry just
@@ -450,11 +463,16 @@ func (l *LogicalLog) addCheckpoint(m Checkpoint) {
 	term, found := l.Term(m.Index)
 	switch {
 	case found && term == m.Term: // the log has the entry, so this is a checkpoint
+		// addEntry accepts a gap only after a checkpoint for the last entry. A further checkpoint,
+		// for an older entry, leaves the flag as it is.
 		l.lastCheckpointed = l.lastCheckpointed || m.Index == l.last
-		if m.Index <= min(l.applied, l.commit) { // the engine does not need these entries
+
+		// If the checkpoint is committed and the engine has reached it, a start needs only the
+		// entries after it.
+		if m.Index <= min(l.applied, l.commit) {
 			l.dropUpTo(m)
 		}
-	case m.Index <= l.commit: // an installed snapshot
+	case m.Index <= l.commit: // committed, but not an entry of the log: an installed snapshot
 		l.installSnapshot(m)
 	default:
 		// The snapshot is not committed yet, so the next record decides whether it was installed.

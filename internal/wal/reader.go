@@ -381,7 +381,8 @@ func (w *walker) walkSegment(i int, crc uint32, fn func(recordPos, record) error
 
 		if rec.kind == crcType {
 			// A checksum record repeats the checksum of the log before it. The first record of the
-			// walk cannot be checked, because the segment before it was deleted or skipped.
+			// walk cannot be checked, because the segment before it was deleted or skipped. The
+			// reader takes its checksum from that record, so that it can verify the next ones.
 			isFirstRecord := i == 0 && at.offset == 0
 			if !isFirstRecord && rec.crc != at.crc {
 				return logEnd{}, w.corruptionError(i, at.offset,
@@ -394,6 +395,9 @@ func (w *walker) walkSegment(i int, crc uint32, fn func(recordPos, record) error
 		if err := fn(at, rec); err != nil {
 			return logEnd{}, w.corruptionError(i, at.offset, err)
 		}
+
+		// examineEnd needs to know how much of the last segment was synced, and corruptionError
+		// names the last sound record.
 		if isLastSegment {
 			w.syncs.addRecord(rec, r.offset)
 		}

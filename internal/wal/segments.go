@@ -88,7 +88,8 @@ func lockNewestSegment(fsys files.System, dir string) (files.File, error) {
 		return nil, err
 	}
 
-	// Another process may have begun another segment and closed the log before f was locked.
+	// Between the listing and the lock, another process may have begun a newer segment and unlocked
+	// f. Then f is no longer the newest segment, and the log counts as in use by that process.
 	now, err := listSegments(fsys, dir)
 	if err == nil && now[len(now)-1].name != all[len(all)-1].name {
 		err = ErrLocked
@@ -166,7 +167,8 @@ func (s *segmentPipeline) run(ctx context.Context) {
 }
 
 // offerSegment waits until nextSegment takes the spare segment, and fills the segment with zeros
-// meanwhile. If ctx ends first, offerSegment discards the segment and returns false.
+// meanwhile. If ctx ends first, offerSegment discards the segment and returns false. next may have
+// an error in place of a file; nextSegment then gets that error.
 func (s *segmentPipeline) offerSegment(ctx context.Context, next spareSegment) (isTaken bool) {
 	for {
 		// If an append already waits for the segment, serve it first. The second select could
@@ -181,7 +183,8 @@ func (s *segmentPipeline) offerSegment(ctx context.Context, next spareSegment) (
 		case s.made <- next:
 			return true
 		case previous := <-s.grown: // the log has grown, so the spare segment gets more zeros
-			// Free as many cached pages of the previous segment as the zeros will take.
+			// The zeros take zeroBytes of the page cache. Free as much first, by evicting the same
+			// range of the previous segment, the one before the segment in use.
 			files.DropCache(previous, next.zeroed, zeroBytes)
 			if err := next.writeZeros(s.bytes); err != nil {
 				// A failed write makes the segment unusable, so another one replaces it. The error

@@ -341,8 +341,11 @@ func (h *Hub) startSetCatchUp(s *watcherSet, from, to int64) {
 }
 
 // dispatch queues events for the live watchers, and then sends them or wakes their streams. groups
-// has all events up to the revision last that are not dispatched yet.
+// has the events, one group for each revision. Afterwards, all revisions up to last count as
+// dispatched, including those without a group.
 func (h *Hub) dispatch(groups []revisionEvents, last int64) {
+	// This also fills h.sleepingStreams with the streams that got events while their goroutines
+	// sleep. The other streams find the events in their queues by themselves.
 	h.queueRevisions(groups, last)
 
 	// The hub itself sends to the first trySendStreams streams. It wakes the other streams before
@@ -485,7 +488,8 @@ func selectEvents(g *revisionEvents, matched []int32, f filter) eventBatch {
 			return eventBatch{g.events, g.bytes}
 		}
 		first, n := matched[0], int32(len(matched))
-		if matched[n-1] == first+n-1 { // matched is ascending, so it has no gap
+		// n ascending indexes are adjacent exactly if the last one is n-1 above the first.
+		if matched[n-1] == first+n-1 {
 			events := g.events[first : first+n : first+n]
 			return eventBatch{events, eventBytes(events)}
 		}

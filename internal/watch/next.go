@@ -22,15 +22,20 @@ func (s *Stream) Next(ctx context.Context) (Response, error) {
 		if err := ctx.Err(); err != nil {
 			return Response{}, err
 		}
+
+		// Responses that were already taken from the queue come first.
 		if s.returned < len(s.dequeued) {
 			return s.nextDequeued()
 		}
 
-		// The caller has sent the previous response, so its reservation can be released.
+		// The caller has sent the previous response. If that came from catchUp, release the memory
+		// that was reserved for it.
 		s.mu.Lock()
 		s.releaseReservation()
 		s.hasReservation = false
 
+		// Progress notifications may have to be queued if a watch has asked for them, or if some
+		// are due but did not fit into the queue earlier.
 		mayNeedProgress := len(s.mu.notify) > 0 || len(s.mu.due) > 0
 		if mayNeedProgress {
 			// queueProgress takes Hub.mu, which precedes Stream.mu in the lock order.
@@ -43,8 +48,9 @@ func (s *Stream) Next(ctx context.Context) (Response, error) {
 			return Response{}, ErrClosed
 		}
 
-		// The laggards (watchers that are catching up) and the queue take turns. Each case releases
-		// Stream.mu.
+		// The laggards (watchers that are catching up) and the queue take turns. s.mu.queued says
+		// that the queue has the next turn. If only one of the two is ready, it is served in any
+		// case. Each case releases Stream.mu.
 		laggard := s.nextLaggard()
 		queueIsNext := s.mu.queued && s.queueLen() > 0
 		switch {
@@ -97,9 +103,10 @@ const (
 )
 
 // dequeueResponses moves responses from the queue to Stream.dequeued, from where Next returns them
-// without the stream's lock. It moves several responses with events, up to the bounds above or the
-// next control response. It moves a single response if that is a control response, or while a watch
-// is catching up. Stream.mu is held, and the queue is not empty.
+// without the stream's lock. It moves responses up to the bounds above, or up to the next control
+// response (an answer to Create, Refuse, Cancel or RequestProgress). It moves only one response if
+// that is a control response, or while a watch is catching up. Stream.mu is held, and the queue is
+// not empty.
 func (s *Stream) dequeueResponses() {
 	s.dequeued, s.returned = s.dequeued[:0], 0
 	events, bytes := 0, 0
@@ -111,7 +118,7 @@ func (s *Stream) dequeueResponses() {
 		// While a watch catches up, Next alternates between that watch and the queue. So the queue
 		// may then supply only one response.
 		canTakeMore := s.queueLen() > 0 && len(s.mu.laggards) == 0
-		e.More = canTakeMore
+		e.More = canTakeMore // also if the loop ends below: Next then dequeues again at once
 		s.dequeued = append(s.dequeued, e.Response)
 		if !canTakeMore {
 			break
@@ -125,6 +132,7 @@ func (s *Stream) dequeueResponses() {
 		}
 	}
 
+	// For Stats, the events now count as returned, and no longer as queued.
 	s.hub.stats.pending.Add(-int64(events))
 	s.hub.stats.events.Add(int64(events))
 }
@@ -288,17 +296,21 @@ func (s *Stream) nextLaggard() *watcher {
 	return s.mu.laggards[0]
 }
 
-// catchUp reads the next response of w, the first laggard, from the history. The response begins at
-// revision from, and is limited in size. Therefore a watch may need several calls to catch up. ok
-// is false if there is no response to send, for example because the revisions that were read have
-// no events for the watch.
+// catchUp reads the next response of w, the first laggard, from the ring or the history, and
+// advances w beyond it. The response begins at revision from, and is limited in size. Therefore a
+// watch may need several calls to catch up. If revision from is compacted, catchUp ends the watch,
+// and the response tells the client so.
+//
+// ok is false if there is no response to send, for example because the revisions that were read
+// have no events for the watch.
 func (s *Stream) catchUp(w *watcher, from int64) (r Response, ok bool, err error) {
 	current, compactedRev := s.hub.history.Revisions()
 	if from < compactedRev {
 		return s.endCompacted(w, compactedRev)
 	}
 
-	// Reserve memory before reading. The granted bytes limit the response.
+	// Make a new memory reservation before reading. The budget may grant less than BatchBytes, and
+	// the granted bytes limit the response.
 	budget := s.hub.opts.Budget
 	reservation, granted := budget.GrowChunk(nil, int64(s.hub.opts.BatchBytes))
 	defer func() {
@@ -490,7 +502,8 @@ func (s *Stream) answerProgress(target, dispatched int64) bool {
 		return true
 	}
 
-	// The response must not have a lower revision than a header that the client already has.
+	// The response will have the revision dispatched. It must wait until that revision has reached
+	// target, and also s.mu.floor, which is the revision of a header that the client gets earlier.
 	if dispatched < max(target, s.mu.floor) {
 		return false
 	}

@@ -50,9 +50,12 @@ func newRing(limit int, high int64) *ring {
 	return r
 }
 
-// append adds the events of a turn. high is the newest revision. A revision is missing if this
-// member has received it in a snapshot, or if it was too large to keep its events. The ring then
-// drops its contents and restarts after the gap, and watchers read the missing events from the
+// append adds the events of one call of Hub.Publish, and then drops the oldest revisions until the
+// ring fits into its limit. high is the member's newest revision.
+//
+// events may lack revisions up to high: those that this member has received in a snapshot, and
+// those of transactions that were too large to keep their events. The ring must have no gap, so it
+// then drops its contents and restarts after the gap. Watchers read the missing events from the
 // history.
 func (r *ring) append(events []Event, high int64) {
 	r.mu.Lock()
@@ -68,7 +71,7 @@ func (r *ring) append(events []Event, high int64) {
 		events = events[n:]
 
 		if g.rev <= r.mu.high {
-			continue // published before
+			continue // the ring is already past this revision
 		}
 		if g.rev != r.mu.high+1 { // there is a gap, so drop all groups
 			r.dropOldest(len(r.mu.groups) - r.mu.head)
@@ -79,7 +82,9 @@ func (r *ring) append(events []Event, high int64) {
 		r.mu.high = g.rev
 	}
 
-	if high > r.mu.high { // the last revisions have no events here, so they are missing too
+	// If events ends before high, the gap is at the end. The ring is then empty, and restarts after
+	// high.
+	if high > r.mu.high {
 		r.dropOldest(len(r.mu.groups) - r.mu.head)
 		r.mu.low, r.mu.high = high+1, high
 	}

@@ -344,11 +344,14 @@ func (s *Stream) registerWatcher(w *watcher, current int64) {
 		s.mu.future[w.id] = w
 	}
 
-	// A start revision of 0 means the revision after the current one.
+	// The watcher must catch up if its start revision exists already. A start revision of 0 is no
+	// such case: it means the revision after the current one.
 	if w.startRevision != 0 && w.startRevision <= current {
 		s.startCatchUp(w, w.startRevision)
 		return
 	}
+
+	// A new watcher already has the state live, which is the zero value.
 	w.nextRevision = max(current+1, w.startRevision)
 	h.mu.index.add(w)
 }
@@ -441,9 +444,9 @@ func (s *Stream) removeWatcher(w *watcher) {
 		s.hub.mu.index.remove(w)
 		s.hub.stats.watchers.Add(-1)
 	case lagging:
-		// The watcher stays in the list of laggards until nextLaggard drops it, which saves a
-		// search. Canceled watchers cannot accumulate there. Each causes two responses (created and
-		// canceled) that the client must read, and Next calls nextLaggard before each of them.
+		// The watcher stays in the list of laggards, which saves a search. nextLaggard drops it
+		// when it reaches the front. A client cannot fill the list with canceled watchers: Cancel
+		// blocks unless the client reads its responses, and for these Next calls nextLaggard.
 		s.mu.unsynced--
 		s.hub.stats.slow.Add(-1)
 		s.hub.stats.watchers.Add(-1)

@@ -376,11 +376,12 @@ func merge(a, b *node) *node {
 	return b
 }
 
-// stab calls fn for each set below n whose span contains the key.
+// stab calls fn for each set in the subtree n whose span contains the key. It recurses into left
+// children and loops over right ones.
 func (t *tree) stab(n *node, key []byte, fn func(*watcherSet)) {
 	for n != nil {
 		if !n.maxOpen && n.maxHi <= string(key) {
-			return // all spans of the subtree end before the key
+			return // all spans of the subtree end before the key; an upper end is exclusive
 		}
 		t.stab(n.left, key, fn)
 		if n.set.span.lo > string(key) {

@@ -32,13 +32,15 @@ var (
 
 // Parse parses text, see Examples. Letter case and additional spaces do not matter.
 //
-//   - A time without a zone is in the zone of now. The name of a zone must be known to this
-//     machine.
+//   - A time without a zone is in the zone of the argument now. The name of a zone must be known to
+//     this machine.
 //   - A time without a date is the last such time that is not after now.
 //   - Times after now are accepted, because the clocks of a cluster may be ahead.
-//   - "now" is the time now. "latest" is the zero When. They differ if the backup archive lags
-//     behind.
+//   - Times before 1970 are refused.
+//   - The text "now" gives the argument now. "latest" gives the zero When, which names the latest
+//     state. The two differ if the backup archive lags behind.
 func Parse(text string, now time.Time) (When, error) {
+	// Normalize the text. A comma after a word is ignored, as in "Dec 19, 2026 2:03 PM".
 	words := strings.Fields(strings.ToLower(text))
 	for i, word := range words {
 		words[i] = strings.TrimSuffix(word, ",")
@@ -65,7 +67,8 @@ func Parse(text string, now time.Time) (When, error) {
 		return When{Revision: number}, nil
 	}
 
-	// The remaining forms are a time, a time with the name of another zone, and an age.
+	// The remaining forms are a time, a time with the name of another zone, and an age such as
+	// "10m". ok says that the text has one of these forms.
 	t, ok := parseTime(words, now)
 	if !ok {
 		t, ok = parseTimeInZone(words, now)

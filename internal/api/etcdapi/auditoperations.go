@@ -10,8 +10,11 @@ import (
 )
 
 // auditOperations returns the operations of a request for the audit log and its rules. There is at
-// least one: a request that is not known here counts as a read without keys. The result uses the
-// memory of buffer if it fits, which may be nil.
+// least one: an empty transaction, or a request that is not known here, counts as a read without
+// keys.
+//
+// buffer may be nil. If it has room for one operation, it saves an allocation for requests other
+// than transactions.
 func auditOperations(buffer []audit.Operation, req any) []audit.Operation {
 	if t, ok := req.(*pb.TxnRequest); ok {
 		if ops := txnOperations(t, nil); len(ops) > 0 {
@@ -118,9 +121,6 @@ func (a *txnAudit) failureMark(executed, inFailure bool) bool {
 // keyOperation describes a request about keys for the audit log. ok is false if req is another
 // request. The functions leaseOperation, memberOperation, authOperation and lockOperation do the
 // same for other kinds of requests.
-//
-// A snapshot reads all keys, but its line names none. So the keys are in From and To, which only
-// the rules of the log use. A snapshot also contains the users, so it is recorded at every level.
 func keyOperation(req any) (op audit.Operation, ok bool) {
 	switch r := req.(type) {
 	case *pb.RangeRequest:
@@ -132,6 +132,9 @@ func keyOperation(req any) (op audit.Operation, ok bool) {
 	case *pb.DeleteRangeRequest:
 		return audit.Operation{Level: audit.Write, Kind: "delete", Key: r.GetKey(), End: r.GetRangeEnd()}, true
 	case *pb.SnapshotRequest:
+		// A snapshot reads all keys, which etcd writes as one zero byte for both key and end. The
+		// line names no keys, so the range is in From and To, which only the rules of the log use.
+		// A snapshot also contains the users, so it has the lowest level that is recorded, Auth.
 		return audit.Operation{Level: audit.Auth, From: []byte{0}, To: []byte{0}}, true
 	case *pb.CompactionRequest:
 		return audit.Operation{Level: audit.Write, Compact: r.GetRevision()}, true
@@ -154,8 +157,8 @@ func leaseOperation(req any) (op audit.Operation, ok bool) {
 	return op, false
 }
 
-// memberOperation describes a request that changes the members of the cluster or one member, see
-// keyOperation.
+// memberOperation describes a request that changes the membership or the leader, or a request for
+// maintenance: alarms, defragmentation and downgrades. See keyOperation for the results.
 func memberOperation(req any) (op audit.Operation, ok bool) {
 	op.Level = audit.Write
 	switch r := req.(type) {
@@ -171,10 +174,10 @@ func memberOperation(req any) (op audit.Operation, ok bool) {
 		op.Member = r.GetTargetID()
 	case *pb.AlarmRequest:
 		op.Member = r.GetMemberID()
-		if r.GetAction() == pb.AlarmRequest_GET {
+		if r.GetAction() == pb.AlarmRequest_GET { // listing the alarms is a read
 			op.Level = audit.All
 		}
-	case *pb.DefragmentRequest, *pb.DowngradeRequest:
+	case *pb.DefragmentRequest, *pb.DowngradeRequest: // recorded without details
 	default:
 		return op, false
 	}
@@ -215,7 +218,8 @@ func authOperation(req any) (op audit.Operation, ok bool) {
 }
 
 // lockOperation describes a request about a lock or an election, see keyOperation. Such a request
-// writes keys in the name of the caller.
+// counts as a write, because the service writes keys in the name of the caller. The exception is
+// LeaderRequest, which only reads.
 func lockOperation(req any) (op audit.Operation, ok bool) {
 	op.Level = audit.Write
 	switch r := req.(type) {

@@ -30,6 +30,8 @@ const loginAttempts = 10
 // users, writes the login to the raft log without the password, and returns a token. If users or
 // roles change meanwhile, it tries again, up to loginAttempts times in all.
 func (s authServer) Authenticate(ctx context.Context, r *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
+	// The read is linearizable, so that it has all users and passwords that were set before the
+	// login. The users stay valid after the view is released.
 	v, err := s.member.Read(ctx, true)
 	if err != nil {
 		return nil, toStatus(err)
@@ -121,8 +123,10 @@ func (s authServer) UserAdd(ctx context.Context, r *pb.AuthUserAddRequest) (*pb.
 		return nil, toStatus(err)
 	}
 
+	// The clear password must not enter the log. A hash from the client is dropped too: a new user
+	// gets the hash that is computed here, or none with the option NoPassword.
 	password := r.GetPassword()
-	r.Password, r.HashedPassword = "", "" // neither may enter the log as the client sent it
+	r.Password, r.HashedPassword = "", ""
 	if !r.GetOptions().GetNoPassword() {
 		hashed, err := s.hashPassword(ctx, password)
 		if err != nil {
@@ -141,9 +145,10 @@ func (s authServer) UserDelete(ctx context.Context, r *pb.AuthUserDeleteRequest)
 	return &pb.AuthUserDeleteResponse{Header: header}, err
 }
 
-// UserChangePassword implements pb.AuthServer. If the field Password is empty, the client's
-// HashedPassword is stored, as in etcd. If both are empty, the user cannot log in with any
-// password.
+// UserChangePassword implements pb.AuthServer. It replaces the field Password by its hash before
+// the request enters the log. If Password is empty, the client's HashedPassword is stored, as in
+// etcd. If both are empty, the user cannot log in with any password. With --strict-security,
+// checkHashedPassword refuses a missing hash, and the hash of the empty password.
 func (s authServer) UserChangePassword(
 	ctx context.Context, r *pb.AuthUserChangePasswordRequest,
 ) (*pb.AuthUserChangePasswordResponse, error) {

@@ -69,6 +69,8 @@ func (s clusterServer) MemberAdd(ctx context.Context, r *pb.MemberAddRequest) (*
 func (s clusterServer) addMember(
 	ctx context.Context, urls types.URLs, isLearner bool,
 ) (m membership.Member, members []membership.Member, err error) {
+	// The new member has no name until it starts. Its ID is derived from the URLs and the time,
+	// without a cluster token, so that it differs from that of a removed member with these URLs.
 	now := time.Now()
 	m = membership.NewMember("", urls.StringSlice(), "", isLearner, &now)
 	if err := s.checkQuorumRule(ctx, func(v *membership.View, self uint64) error {
@@ -251,8 +253,9 @@ func protoMembers(members []membership.Member) []*pb.Member {
 	return all
 }
 
-// checkSeal returns an error if the cluster is sealed and a learner does not run Dolmen. In a
-// sealed cluster, members send each other messages that etcd cannot read.
+// checkSeal returns an error if the cluster is sealed and the learner with the given ID is not
+// known to run Dolmen. In a sealed cluster, members send each other messages that etcd cannot read.
+// An unknown ID is no error here, because the promotion itself is then rejected.
 func (s clusterServer) checkSeal(ctx context.Context, id uint64) error {
 	members, err := s.members(ctx, true)
 	if err != nil {

@@ -26,14 +26,17 @@ func ConsoleMetadata(address, certificate string) map[string]string {
 }
 
 // certificateName returns the common name of the verified certificate of a request's client, and
-// whether there is such a certificate. The client of the console's requests is the browser.
+// whether there is such a certificate. The console and a forwarding member make requests on behalf
+// of their own clients. For such a request, the result is the name that they have put into the
+// metadata.
 func certificateName(c rpc.CallMetadata) (name string, found bool) {
 	p := c.Peer()
 	if p == nil {
 		return "", false
 	}
 
-	// grpc-go wraps addresses, so a type assertion would not recognize ConsoleAddr.
+	// Only requests from ConsoleAddr may name a certificate in their metadata. The address is
+	// compared by its texts: grpc-go wraps addresses, so a type assertion would not recognize it.
 	if p.Addr != nil && p.Addr.Network() == ConsoleAddr.Network() && p.Addr.String() == ConsoleAddr.String() {
 		name, _ = url.QueryUnescape(c.LastField(metadataCertificate)) // empty after an error
 		return name, name != ""

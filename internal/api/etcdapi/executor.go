@@ -64,9 +64,13 @@ func NewExecutor(s *Services, needsCertificate bool, appliedIndex func() uint64,
 		services: s, needsCertificate: needsCertificate, appliedIndex: appliedIndex,
 		methods: map[string]unaryHandler{}, slots: make(chan struct{}, maxCalls),
 	}
+
+	// Register calls e.RegisterService for each service, which fills e.methods with the unary
+	// methods that can be forwarded.
 	s.Register(e)
 
-	// A forwarded keep-alive is a single call and not a stream.
+	// LeaseKeepAlive is a stream, so Register has not added it. Keep-alives are forwarded one at a
+	// time, as unary calls.
 	renew := unaryMethod(&pb.Lease_ServiceDesc, "LeaseKeepAlive", leaseServer.renewOnce)
 	e.addMethod(pb.Lease_LeaseKeepAlive_FullMethodName, renew, leaseServer{Services: s})
 
@@ -103,12 +107,14 @@ func (e *Executor) addMethod(name string, m grpc.MethodDesc, service any) {
 	}
 }
 
-// Execute executes a call and passes its result to respond. It returns an error instead if it does
-// not begin the call. isVerified says that the sender has a certificate from the cluster's CA.
+// Execute executes a call that another member, the sender, has forwarded, and passes the response
+// or the error of the call to respond. If Execute refuses the call before it has begun, it returns
+// an error and does not call respond.
 //
-// Execute trusts the client certificate that the sender reports only if the sender is verified.
-// Otherwise the call has the rights of its token, and is refused if a client could not have made it
-// without a certificate.
+// isVerified says that the sender has a certificate from the cluster's CA. Only then does Execute
+// trust the client certificate that the sender reports. A call of an unverified sender has only the
+// rights of its token. It is refused if this member's clients need a certificate, or if the
+// reported certificate is meant to identify the user.
 func (e *Executor) Execute(
 	ctx context.Context, call *request.ForwardedCall, isVerified bool, respond func(request.ForwardedResult),
 ) error {
@@ -158,6 +164,8 @@ func (e *Executor) Execute(
 		return err
 	}
 
+	// Applied tells the sender up to which log entry its client may now have seen the data. The
+	// memory that is reserved for the response is released after respond has sent it.
 	result := request.ForwardedResult{Applied: e.appliedIndex()}
 	if err == nil {
 		defer rpc.ReservationOf(res).Release()
@@ -218,8 +226,9 @@ func (s leaseServer) renewOnce(ctx context.Context, r *pb.LeaseKeepAliveRequest)
 	if err := s.authorizeLeases(ctx, auth.Write, r.GetID()); err != nil {
 		return nil, err
 	}
-	// The revision is read before the renewal: a client may conclude that the lease existed at this
-	// revision.
+
+	// The revision for the response header is read before the renewal. A client may conclude that
+	// the lease existed at this revision, and by a later one the lease may have been revoked.
 	revision, err := s.currentRevision(ctx)
 	if err != nil {
 		return nil, err
@@ -231,6 +240,7 @@ func (s leaseServer) renewOnce(ctx context.Context, r *pb.LeaseKeepAliveRequest)
 			return nil, err
 		}
 		if ttls[0] != lease.RenewLater {
+			// A LeaseKeepAliveResponse has the same encoding as a LeaseGrantResponse.
 			renewed := state.LeaseResponse{ID: r.GetID(), TTL: ttls[0]}
 			return &grantResponse{header: s.member.Header(), revision: revision, lease: renewed}, nil
 		}

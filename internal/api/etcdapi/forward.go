@@ -355,10 +355,10 @@ func (s *Services) adoptResponse(message []byte, memory reservationHolder) (*enc
 	}, nil
 }
 
-// followChanges arranges for end to be called when this member stops receiving changes while
-// another member still receives them. The caller must call stop, which returns false if end was
-// called. If this member has already stopped receiving changes, followChanges instead returns the
-// error with which a new watch stream is refused.
+// followChanges ends a watch stream that would fall silent. It arranges for end to be called when
+// this member stops receiving changes while another member still receives them. The caller must
+// call stop, which returns false if end was called. If this member has already stopped receiving
+// changes, followChanges instead returns the error with which the new stream is refused.
 func (s *Services) followChanges(ctx context.Context, end func()) (stop func() bool, err error) {
 	if s.options.Forwarder == nil {
 		return func() bool { return true }, nil
@@ -368,15 +368,19 @@ func (s *Services) followChanges(ctx context.Context, end func()) (stop func() b
 		return context.AfterFunc(following, end), nil
 	}
 
-	// This member receives no changes, so it refuses the stream. If it has only just ended its
-	// streams, one of their clients may be reconnecting. That client must not get ErrGRPCNoLeader,
-	// which would close all its watches although other endpoints are healthy.
+	// This member receives no changes, so the stream is refused with one of two errors. After
+	// errNotFollowing, clientv3 resumes its watches at another endpoint. After ErrGRPCNoLeader, it
+	// closes them all.
+	//
+	// For a few seconds after this member has ended its streams, their clients may reconnect here.
+	// They get errNotFollowing, so that they keep their watches if another endpoint is healthy.
 	if s.options.Forwarder.IsMovingWatches() {
 		return nil, errNotFollowing
 	}
 
-	// A client that requires a leader wants an error rather than silence. After errNotFollowing,
-	// clientv3 would silently retry forever if it has no other endpoint.
+	// Later, a client that requires a leader gets ErrGRPCNoLeader, because it wants an error rather
+	// than silence. After errNotFollowing, clientv3 would silently retry forever if it has no other
+	// endpoint.
 	if v, _ := rpc.CallMetadataOf(ctx).Field(rpctypes.MetadataRequireLeaderKey); v == rpctypes.MetadataHasLeader {
 		return nil, rpctypes.ErrGRPCNoLeader
 	}

@@ -58,7 +58,10 @@ func (s *Services) awaitToken(ctx context.Context) {
 	if !users.Enabled() {
 		return
 	}
-	if !request.MayBlock(ctx) { // identifyCaller leaves a request with an unknown token to a worker
+
+	// On the goroutine that reads the connection, the request must not wait. If its token is
+	// unknown, identifyCaller returns request.ErrWouldBlock, and a worker runs the request again.
+	if !request.MayBlock(ctx) {
 		return
 	}
 
@@ -72,9 +75,11 @@ func (s *Services) awaitToken(ctx context.Context) {
 		return
 	}
 
-	// Wait only if this member does not know the token yet. A token from before a restore can name
-	// an entry that the log does not have. AwaitAcknowledged does not wait for such an entry. This
-	// matters because a client logs in again after a refusal, but not after a timeout.
+	// Wait only if this member does not know the token yet.
+	//
+	// A token from before a restore can name a log entry that does not exist. AwaitAcknowledged
+	// returns early for such an entry, so the token is refused and the client logs in again. After
+	// a timeout, the client would keep using the token.
 	if _, err := s.credentials.Tokens.Identify(text, users.Revision(), time.Now()); err != nil {
 		_ = s.member.AwaitAcknowledged(ctx, index) // an unknown token is refused later
 	}
@@ -178,9 +183,13 @@ func (s *Services) adminCaller(ctx context.Context) (auth.Identity, error) {
 	return who, err
 }
 
-// freshCaller is like caller, for requests about users, roles and the member itself. It also
-// refuses an administrator's signed token that was issued before the administrator's password was
-// changed. etcd accepts such a token until it expires.
+// freshCaller is like caller, but stricter about the signed token (JWT) of an administrator. It
+// returns auth.ErrOldRevision for a token that is outdated according to auth.View.CheckToken, for
+// example because the password was changed since. It does the same if the token's auth revision is
+// higher than the cluster's. etcd accepts a token from before a change of the password until it
+// expires.
+//
+// Requests about users and roles, and those that need an administrator, use freshCaller.
 func (s *Services) freshCaller(ctx context.Context) (auth.Identity, *auth.View, error) {
 	who, users, err := s.caller(ctx)
 	if err != nil {
@@ -207,14 +216,15 @@ func (s *Services) freshCaller(ctx context.Context) (auth.Identity, *auth.View, 
 	return who, users, users.CheckToken(who)
 }
 
-// AuthorizeAdminPath returns an error unless the token of a request for an HTTP path belongs to an
-// administrator or auth is off. The audit log records the decision like a read, with the path as
-// its method.
+// AuthorizeAdminPath returns an error unless a request for an HTTP path comes from an administrator
+// or auth is off. token is "" if the request has none. The audit log records the decision with the
+// path as its method: for BackupNowPath like a snapshot, and otherwise like a read.
 func (s *Services) AuthorizeAdminPath(ctx context.Context, path, token string) error {
 	if token != "" {
 		ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(rpctypes.TokenFieldNameGRPC, token))
 	}
 
+	// The check has the form of a gRPC handler without a request, so that auditUnary can wrap it.
 	authorize := func(ctx context.Context, _ any) (any, error) { return nil, s.authorizeAdmin(ctx) }
 	var err error
 	if s.audit == nil {
@@ -223,6 +233,7 @@ func (s *Services) AuthorizeAdminPath(ctx context.Context, path, token string) e
 		_, err = s.auditUnary(ctx, nil, &grpc.UnaryServerInfo{FullMethod: path}, authorize)
 	}
 	if err != nil {
+		// The text becomes the body of the HTTP response, so the gRPC code is left out.
 		return errors.New(ErrorText(err))
 	}
 	return nil

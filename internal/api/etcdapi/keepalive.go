@@ -214,8 +214,8 @@ func (k *keepAliveStream) takeDue(
 		err = k.mu.err
 	}
 
-	// A refusal is counted once when the client reaches the limit, and not for each keep-alive that
-	// waits.
+	// The rate limit only delays keep-alives, but its metric counts refusals. One refusal is
+	// counted when the client reaches the limit, and none for further keep-alives that wait.
 	wasThrottled := k.throttled
 	if isThrottled && !wasThrottled {
 		k.options.Clients.CountRefusal(limit.Requests, k.client)
@@ -269,8 +269,8 @@ func (k *keepAliveStream) answer(ctx context.Context, due []lease.KeepAlive) ([]
 		return nil, nil, refused
 	}
 
-	// The revision is read before the renewal: a client may conclude that the lease existed at this
-	// revision.
+	// The revision for the response header is read before the renewal. A client may conclude that
+	// the lease existed at this revision, and by a later one the lease may have been revoked.
 	revision, err := k.currentRevision(ctx)
 	if err != nil {
 		return nil, nil, err
@@ -367,6 +367,8 @@ func (k *keepAliveStream) beginLines(ctx context.Context, l lease.KeepAlive) err
 // send sends the answer res to each waiting keep-alive of a lease. Before each answer it writes the
 // audit line of the keep-alive.
 func (k *keepAliveStream) send(ctx context.Context, l lease.KeepAlive, res *grantResponse) error {
+	// Take the lines out of k.lines, because answerAll writes all that are left there when the
+	// stream ends.
 	lines := k.lines[l.ID]
 	delete(k.lines, l.ID)
 	for i := range l.Requests {
@@ -377,8 +379,10 @@ func (k *keepAliveStream) send(ctx context.Context, l lease.KeepAlive, res *gran
 			}
 		}
 		if err := k.stream.SendMsg(res); err != nil {
+			// Put back the lines of the remaining keep-alives, so that answerAll writes them with
+			// the error.
 			if i+1 < len(lines) {
-				k.lines[l.ID] = lines[i+1:] // answerAll ends them with the error
+				k.lines[l.ID] = lines[i+1:]
 			}
 			k.metrics.countFailure(ctx, sending, apiLease, err)
 			return err

@@ -71,8 +71,10 @@ func (s leaseServer) timeToLive(ctx context.Context, r *pb.LeaseTimeToLiveReques
 		return nil, err
 	default:
 		res.TTL, res.GrantedTTL = int64(t.Remaining/time.Second), t.Granted // rounded toward zero, as in etcd
-		// In etcd, the largest Duration marks a lease that has no expiry yet. Another member
-		// reports it in whole seconds, so it may arrive up to a second shorter.
+
+		// The time comes from the leader, which may run etcd. There, the largest Duration marks a
+		// lease that has no expiry yet. Members exchange whole seconds, so the mark may arrive up
+		// to a second shorter. Such a lease still has its whole TTL.
 		hasNoExpiry := t.Remaining > time.Duration(math.MaxInt64)-time.Second
 		if hasNoExpiry {
 			res.TTL = t.Granted
@@ -102,7 +104,8 @@ func (s leaseServer) timeToLive(ctx context.Context, r *pb.LeaseTimeToLiveReques
 func (s leaseServer) encodeTimeToLive(
 	ctx context.Context, res *pb.LeaseTimeToLiveResponse, keys []string,
 ) (any, error) {
-	// Memory is reserved before the keys are copied.
+	// Memory is reserved before the keys are copied. The copies count both as allocated memory and
+	// as length of the response, so Reserve gets their size twice.
 	reserved := s.newReserver(ctx)
 	keyBytes := int64(0)
 	for _, k := range keys {
@@ -120,6 +123,9 @@ func (s leaseServer) encodeTimeToLive(
 		b, _ = proto.MarshalOptions{}.MarshalAppend(b, res)
 		return b
 	}}
+
+	// The reservation so far covers only the keys. It is resized to the whole message, and passed
+	// to the response. The transport releases it when the response is sent.
 	if err := reserved.resizeToMessage(answer.size); err != nil {
 		return nil, err
 	}
@@ -225,12 +231,14 @@ func (o *LeaseOwners) SetOwner(id int64, client string, maxLeases int) (undo fun
 	defer o.mu.Unlock()
 
 	if _, known := o.mu.of[id]; known {
-		// The lease exists or is being granted, so this grant will fail when it is applied.
+		// The lease exists or is being granted, so this grant adds no lease and is not counted. It
+		// is not refused here, because the applier rejects it with the error for a duplicate ID.
 		return func() {}, true
 	}
 	if maxLeases > 0 && len(o.mu.held[client]) >= maxLeases {
-		// The count may include leases that do not exist, so drop those before refusing. A recent
-		// grant may still create its lease, but not one that began two request timeouts ago.
+		// The client's count may include leases that do not exist, so these are dropped before the
+		// client is refused. Recent entries stay, because their grants may still be in flight. A
+		// grant that began more than two request timeouts ago is taken to have ended.
 		o.removeStale(client, time.Now().Add(-2*o.requestTimeout))
 		if len(o.mu.held[client]) >= maxLeases {
 			return nil, false

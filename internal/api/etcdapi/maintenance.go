@@ -247,7 +247,8 @@ func (s maintenanceServer) Downgrade(ctx context.Context, r *pb.DowngradeRequest
 
 // downgradeTarget parses text, the version that the client asks for, and returns it as a cluster
 // version, for example "3.6.0" for "3.6". It returns an error if the cluster cannot be downgraded
-// to this version. before is the current cluster version, "" if it is not decided yet.
+// to this version. before is the cluster version that this member knew when the request began, ""
+// if it knew none yet.
 func (s maintenanceServer) downgradeTarget(ctx context.Context, before, text string) (string, error) {
 	target, err := membership.ParseClusterVersion(text)
 	if err != nil {
@@ -257,6 +258,7 @@ func (s maintenanceServer) downgradeTarget(ctx context.Context, before, text str
 		return "", rpctypes.ErrGRPCClusterVersionUnavailable
 	}
 
+	// This member may lag, so before may be outdated. The remaining checks use a linearizable read.
 	members, err := s.members(ctx, true)
 	switch {
 	case err != nil:

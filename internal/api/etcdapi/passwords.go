@@ -68,9 +68,10 @@ func (s *Services) hashPassword(ctx context.Context, password string) (string, e
 	return base64.StdEncoding.EncodeToString(text), nil
 }
 
-// checkHashedPassword checks a password that the client has hashed itself. hashed is in base64.
-// With --strict-security, it returns an error if the hash is missing or is that of the empty
-// password. Before it verifies the hash, it checks that the caller is an administrator.
+// checkHashedPassword checks a new password of the user name, which the client has hashed itself.
+// hashed is in base64. Without --strict-security, it checks nothing. Otherwise it returns an error
+// if the hash is missing or is that of the empty password. It first checks that the caller is an
+// administrator, because a comparison with a hash takes as much CPU time as hashing.
 func (s *Services) checkHashedPassword(ctx context.Context, name, hashed string) error {
 	if !s.options.StrictSecurity {
 		return nil
@@ -82,8 +83,9 @@ func (s *Services) checkHashedPassword(ctx context.Context, name, hashed string)
 		return errEmptyPassword
 	}
 
-	// The hash is that of the empty password if a login with that password would succeed.
-	stored, _ := base64.StdEncoding.DecodeString(hashed) // the applier rejects other texts
+	// The hash is that of the empty password if a login with that password would succeed. An error
+	// of the decoding is ignored here, because the applier rejects a hash that is not base64.
+	stored, _ := base64.StdEncoding.DecodeString(hashed)
 	err := s.credentials.Passwords.Verify(ctx, s.passwordClient(ctx), name, stored, "")
 	switch {
 	case err == nil:

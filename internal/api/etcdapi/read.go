@@ -343,11 +343,11 @@ type chunkedRange struct {
 
 	o           mvcc.RangeOptions // for the next chunk
 	total, sent int64             // the number of keys that the client wants, and that were sent
-	revision    int64             // the revision of all chunks, 0 before the first one is read
+	revision    int64             // the current revision when the first chunk was read, 0 before
 }
 
-// sendChunks reads and sends one chunk after the other. linearizable applies to the first read. The
-// others read older data, at the revision of the first one.
+// sendChunks reads and sends one chunk after the other. linearizable applies only to the first
+// chunk. The later chunks are read at the revision of the first one, which this member already has.
 func (c *chunkedRange) sendChunks(linearizable bool) error {
 	for {
 		isFirst := c.revision == 0 // readChunk sets the revision
@@ -369,13 +369,16 @@ func (c *chunkedRange) sendChunks(linearizable bool) error {
 			return rpc.SendReserved(c.stream, last.reservation, last)
 		}
 
+		// More chunks follow, so the stream keeps its reservation, and adapts it for the next
+		// chunk.
 		size := int64(kvsSize(res.KVs))
 		c.growChunks(size)
 		if err := rpc.SendReserved(c.stream, c.reserved.reservation, chunkMessage(&res)); err != nil {
 			return err
 		}
 
-		// Set the start and the number of keys for the next chunk.
+		// Set the start and the number of keys for the next chunk. res.KVs is not empty, because a
+		// range that a limit has cut (res.More) returns at least one key-value.
 		kv, err := mvcc.DecodeKeyValue(res.KVs[len(res.KVs)-1])
 		if err != nil {
 			return err
@@ -426,9 +429,12 @@ func (c *chunkedRange) readChunk(linearizable bool) (res mvcc.RangeResult, err e
 
 	// The client may have named another sort target than the key, such as the version. But each
 	// later chunk continues after the last key of the previous one, which works only in key order.
-	// So if more chunks will follow, this chunk is read again in key order.
+	// So if more chunks will follow, the first chunk is read again in key order.
 	if o.Target != mvcc.SortByKey {
-		c.o.Target = mvcc.SortByKey // the later chunks are read in key order at once
+		c.o.Target = mvcc.SortByKey // so only the first chunk enters this block
+
+		// res.More is also set if the chunk already has all the keys that the client wants
+		// (c.total). Then the stream ends with this chunk.
 		reachesClientLimit := o.Limit >= c.total && int64(len(res.KVs)) >= o.Limit
 		moreChunksFollow := res.More && !reachesClientLimit
 		if moreChunksFollow {
@@ -439,7 +445,9 @@ func (c *chunkedRange) readChunk(linearizable bool) (res mvcc.RangeResult, err e
 		}
 	}
 
-	// The later chunks are read at the same revision as the first one.
+	// The later chunks must be read at the same revision as the first one. That is the revision
+	// that the client has named, or else the current one. res.Revision is the current revision in
+	// both cases, and is kept for the header of the last chunk.
 	if isFirst {
 		c.revision = res.Revision
 		if c.o.Revision <= 0 { // the client has named no revision

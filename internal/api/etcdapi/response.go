@@ -60,13 +60,16 @@ func (r *rangeResponse) Size() int { return r.size }
 func (r *rangeResponse) AppendTo(b []byte) []byte { return appendRange(b, &r.header, &r.result) }
 
 // NextPart implements rpc.PartMarshaler. It appends as much of the response to b as fits the
-// capacity of b, and continues there in the next call.
+// capacity of b, and continues there in the next call. b is empty and has room for at least 1 KiB.
+// The caller stops calling when it has received Size bytes.
 func (r *rangeResponse) NextPart(b []byte) []byte {
 	// Only the bytes of a key-value can be divided between two parts. The tag and length before it,
-	// and the fields after the last key-value, are appended only if b has room for minRoom bytes,
-	// which is enough for either.
+	// and the fields after the last key-value, are appended only if b has room for minRoom bytes.
+	// That is enough for either. It also leaves room for the first byte of the key-value, so
+	// kvOffset is 0 only while the tag and length are still missing.
 	const minRoom = 64
-	if r.encoded == nil {
+
+	if r.encoded == nil { // the first part begins with the header, which always fits
 		r.encoded = &encodedPart{}
 		b = appendHeader(b, &r.header, r.result.Revision)
 	}
@@ -342,9 +345,10 @@ func (s *Services) maxResponseBytes() int64 {
 	return cmp.Or(s.options.Live.Load().MaxResponseBytes, maxResponseSize)
 }
 
-// Reserve implements mvcc.Reserver. Errors: an error for the client if the response is too long or
-// if the process has too little memory for it, or rpctypes.ErrGRPCRequestTooManyRequests if other
-// responses use the budget.
+// Reserve implements mvcc.Reserver. memory is the number of bytes that are about to be allocated,
+// and returned is the part of them that adds to the length of the response. Errors: an error for
+// the client if the response is too long or if the process has too little memory for it, or
+// rpctypes.ErrGRPCRequestTooManyRequests if other responses use the budget.
 func (r *reserver) Reserve(memory, returned int64) error {
 	r.reservedBytes += memory
 	r.messageBytes += returned

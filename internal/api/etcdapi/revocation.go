@@ -74,7 +74,8 @@ type watchGuard struct {
 	// first watch.
 	checked *auth.View
 
-	// isStale says that the watches were authorized by different views.
+	// isStale says that a watch was authorized by another view than checked. So checked may not
+	// allow that watch, and all watches must be checked again.
 	isStale bool
 }
 
@@ -91,9 +92,10 @@ func (g *watchGuard) recordWatch(user streamUser, users *auth.View) {
 	g.isStale = g.isStale || g.checked != users
 }
 
-// hasLostAccess returns the user of the stream, and whether the stream must end. currentUsers
-// returns the present users and roles. With isStrict, the user must still be allowed to read each
-// range. The returned name is meaningful only if lost is true.
+// hasLostAccess returns the user of the stream, and whether the stream must end. It must end if its
+// user was deleted or, with isStrict, may no longer read the range of one of its watches.
+// currentUsers returns the present users and roles. The returned name is meaningful only if lost is
+// true.
 func (g *watchGuard) hasLostAccess(currentUsers func() *auth.View, isStrict bool) (user string, lost bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -107,6 +109,9 @@ func (g *watchGuard) hasLostAccess(currentUsers func() *auth.View, isStrict bool
 	if hasNoWatch || isAlreadyChecked {
 		return "", false
 	}
+
+	// The view is recorded before the checks below, so that later calls skip them until users or
+	// roles change. If a check fails, the stream ends and the record is not used again.
 	g.checked, g.isStale = users, false
 
 	g.user.recordExistence(users)

@@ -358,8 +358,13 @@ var (
 	unknownMethod    = status.Error(codes.Unknown, "etcdserver: unknown method")
 )
 
-// toStatus converts an error to the gRPC error that a client receives. etcd's clients recognize
-// these errors.
+// toStatus converts an error to the gRPC error that a client receives. The first rule that applies
+// decides:
+//
+//   - An error in the table statuses becomes the error that etcd's clients recognize.
+//   - An error of a context gets the code Canceled or DeadlineExceeded.
+//   - An error that has a gRPC status keeps it.
+//   - Any other error gets the code Unknown.
 func toStatus(err error) error {
 	if err == nil {
 		return nil

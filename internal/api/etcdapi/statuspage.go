@@ -28,8 +28,8 @@ const (
 // certificate. ctx must have the peer of the request.
 //
 // A password is verified against this member's users, without a login. So it works without a quorum
-// and adds nothing to the raft log. The limits on passwords apply, and the audit log records the
-// attempt like a login. It records other requests like reads.
+// and adds nothing to the raft log. The limits on passwords apply. The audit log records a request
+// with a password like a login, and a request without one like a read.
 func (s *Services) StandingOf(ctx context.Context, r *http.Request) Standing {
 	users := s.member.Users()
 	if !users.Enabled() {

@@ -36,7 +36,8 @@ func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 	ctx, cancel := context.WithCancelCause(call.Context())
 	defer cancel(nil)
 
-	// The stream ends if this member stops receiving the changes that other members receive.
+	// The stream ends if this member stops receiving the changes that other members receive. The
+	// client can then continue its watches at another member.
 	stopFollowing, err := s.followChanges(ctx, func() { cancel(nil) })
 	if err != nil {
 		return err
@@ -69,16 +70,20 @@ func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 	default:
 	}
 
-	// Several events end the stream by canceling ctx. Find out which one it was, because each has
-	// its own error for the client.
+	// Several causes end the stream by canceling ctx, and each has its own error for the client.
+	// The guard cancels ctx with rpc.ErrAccessLost.
 	if errors.Is(context.Cause(ctx), rpc.ErrAccessLost) {
 		return rpc.ErrAccessLost
 	}
 	if errors.Is(err, context.Canceled) || errors.Is(err, watch.ErrClosed) {
+		// The server ends a call with a cause of its own, for example when it stops or has no
+		// leader. A plain context.Canceled gives no reason.
 		if cause := context.Cause(call.Context()); cause != nil && !errors.Is(cause, context.Canceled) {
-			return toStatus(cause) // the server has ended the stream for this reason
+			return toStatus(cause)
 		}
-		// stopFollowing returns false if followChanges has ended the stream.
+
+		// stopFollowing is called here for its result, which is false if followChanges has canceled
+		// ctx. The deferred second call is harmless.
 		if !stopFollowing() {
 			return errNotFollowing
 		}
@@ -217,7 +222,8 @@ type watchMessage struct {
 	fragment bool          // another message with further events of response follows
 	size     int
 
-	// splits says that the client may have gRPC's default limit for messages, see maxEventBytes.
+	// splits says that the client may have gRPC's default limit for the size of a message. Longer
+	// responses are then split into several; see maxEventBytes.
 	splits bool
 
 	// batch collects the messages that the hub sends itself; nil if the goroutine of the stream
@@ -258,18 +264,21 @@ func (s watchServer) sendResponses(ctx context.Context, call grpc.ServerStream, 
 	// when it returns.
 	r := &watch.Response{}
 	isClientV3 := len(metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataClientAPIVersionKey)) > 0
-	m := &watchMessage{response: r, splits: !isClientV3} // other clients may limit the size of a message
+	m := &watchMessage{response: r, splits: !isClientV3} // clientv3 accepts messages of any size
 	resizeReservation := stream.ResizeReservation
 
 	if wrapper, ok := call.(*grpc.GenericServerStream[pb.WatchRequest, pb.WatchResponse]); ok {
 		call = wrapper.ServerStream // the stream of the transport, which TrySender needs
 	}
+
+	// A live view of the console needs no event at once, so its events are collected and sent
+	// together. All other streams get their events as early as possible.
 	isConsoleLiveView := len(metadata.ValueFromIncomingContext(ctx, rpc.LiveViewField)) > 0
 	if isConsoleLiveView {
 		stream.DelayEvents(liveViewPause)
 	} else if try := rpc.TrySender(call); try != nil {
-		// While this goroutine waits for a response, the hub itself may send responses, if that
-		// does not block.
+		// While this goroutine waits in Next, the hub itself may send responses, if that does not
+		// block. trySend collects them in s.sentEvents, and the hub flushes them with Send.
 		stream.SetTrySend(func(next watch.Response) bool { return s.trySend(try, m, next) }, s.sentEvents.Send)
 	}
 
@@ -323,18 +332,21 @@ func (s watchServer) trySend(try func(rpc.Marshaler) bool, m *watchMessage, next
 	return try(m)
 }
 
-// sendResponse sends the response in m. If the response is too large for one message, and the watch
-// allows fragments, sendResponse sends its events in several messages.
+// sendResponse sends the response in m, usually as one message. If the response is too large for
+// that, its events are sent in several messages. These are fragments if the watch allows fragments,
+// and otherwise complete responses (see sendRevisions).
 //
 // The hub has reserved memory for the whole response, but each message also reserves its own. To
 // avoid counting events twice, sendResponse calls resizeReservation before each message. This
-// lowers the hub's reservation to the size of the events that remain for later messages.
+// lowers the hub's reservation to the size of the events that remain for later messages, which is 0
+// before the last or only message.
 func (s watchServer) sendResponse(call grpc.ServerStream, m *watchMessage, resizeReservation func(bytes int)) error {
 	r := m.response
 	events := r.Events
 	if s.mustSplit(m, r) { // the client has not allowed fragments, and one message would be too long
 		return s.sendRevisions(call, m, resizeReservation)
 	}
+
 	// One message is sent if the client has not allowed fragments, or if there are too few events
 	// to divide.
 	if !r.Fragment || len(events) < 2 {
@@ -342,7 +354,8 @@ func (s watchServer) sendResponse(call grpc.ServerStream, m *watchMessage, resiz
 		return s.sendEvents(call, m, events, false)
 	}
 
-	// Fragments are allowed, but are used only if the response does not fit into one message.
+	// Fragments are allowed, but are used only if the response does not fit into one message. The
+	// header is encoded already here, because its length is part of the size.
 	m.setHeader(s.member.Header())
 	maxSize := min(s.options.Live.Load().MaxRequestBytes+grpcOverheadBytes, int(s.maxResponseBytes()))
 	sizeWithoutEvents := len(m.headerBytes) + watchSize(r, nil, false)

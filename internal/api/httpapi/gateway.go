@@ -198,14 +198,16 @@ type reservingConn struct {
 	budget *request.Budget
 }
 
-// Invoke implements grpc.ClientConnInterface. If the budget has too little memory left for the
-// response to a read, it returns an error instead.
+// Invoke implements grpc.ClientConnInterface. It makes the call, and then reserves memory for
+// converting a large response to JSON. If the call is a read and the budget has too little memory
+// left, Invoke drops the response and returns an error.
 func (c reservingConn) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
 	if err := c.ClientConnInterface.Invoke(ctx, method, args, reply, opts...); err != nil {
 		return err
 	}
 
-	// serveRequest has put the holder into the context, and releases the reservation in it.
+	// serveRequest has put holder into the context. When the HTTP request ends, serveRequest
+	// releases the reservation that is stored there. Without a holder, nothing would release it.
 	holder, hasHolder := ctx.Value(reservationKey{}).(*requestReservation)
 	m, isMessage := reply.(proto.Message)
 	if !hasHolder || !isMessage {
@@ -357,9 +359,13 @@ func receiveMessages(ctx context.Context, conn *websocket.Conn, into *io.PipeWri
 	}
 }
 
-// forwardHeaders copies the headers that identify the client from r, the request for a websocket. A
-// token in the subprotocol or in the cookie becomes the header Authorization. The cookie takes
-// precedence. A subprotocol without a token sets the header to "".
+// forwardHeaders sets the headers of the POST request that stands for a websocket. r is the request
+// that has opened the websocket. The rules are those of etcd's websocket proxy:
+//
+//   - Origin and Referer are copied. No other header is, not even Authorization.
+//   - A token in the subprotocol or in the cookie becomes the header Authorization. The cookie
+//     takes precedence.
+//   - A subprotocol without a token sets Authorization to "".
 func forwardHeaders(to http.Header, r *http.Request) {
 	for _, name := range []string{"Origin", "Referer"} {
 		if v := r.Header.Get(name); v != "" {

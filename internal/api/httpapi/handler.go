@@ -249,9 +249,10 @@ func listAllows(list []string, value string) bool {
 	return len(list) == 0 || slices.Contains(list, "*") || slices.Contains(list, value)
 }
 
-// ServeHTTP implements http.Handler. It refuses requests by the host name, the certificate and the
-// origin, in this order, and sets the CORS headers, by which a browser decides whether a page may
-// read the response.
+// ServeHTTP implements http.Handler. It refuses a request without TLS to an unlisted host name, a
+// request to the gateway whose certificate names a user, and a websocket from an origin that is not
+// allowed. It sets the CORS headers, by which a browser decides whether a page may read the
+// response. Then it answers OPTIONS itself, and passes other requests to the Mux.
 func (a *AccessControl) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	// /v3beta/ is the former path of the gateway.
 	if rest, found := strings.CutPrefix(r.URL.Path, "/v3beta/"); found {
@@ -271,13 +272,14 @@ func (a *AccessControl) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 	origin := r.Header.Get("Origin")
 	switch {
-	case listAllows(a.cfg.CORS, "*"):
+	case listAllows(a.cfg.CORS, "*"): // the list is empty or has "*", so all origins are allowed
 		addCORS(w, "*")
 	case listAllows(a.cfg.CORS, canonicalOrigin(origin)):
 		addCORS(w, origin)
 	case origin != "" && isWebsocketUpgrade(r) && !isSameOrigin(r, origin):
-		// The origin is not allowed. Without CORS headers, a browser does not let its pages read a
-		// normal response. But browsers ignore these headers for websockets, so a websocket must be
+		// The request comes from a page of another host, whose origin is not in the list. For a
+		// normal request it is enough to omit the CORS headers: the browser then hides the response
+		// from the page. But browsers ignore these headers for websockets, so a websocket must be
 		// refused here.
 		http.Error(w, "websockets are not allowed from "+origin+" (--cors)", http.StatusForbidden)
 		return

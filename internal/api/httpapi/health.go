@@ -153,8 +153,8 @@ func (h *health) unhealthyReason(r *http.Request) string {
 		return "ALARM UNKNOWN"
 	}
 
-	// Liveness probes set serializable. For them, neither a missing leader nor a failed check of
-	// Checks.Health makes the member unhealthy.
+	// Liveness probes set serializable=true. For them, a missing leader does not make the member
+	// unhealthy. The checks of Checks.Health still run for them, but their errors are ignored.
 	serializable := query.Get("serializable") == "true"
 	if !serializable && !h.cfg.HasLeader() {
 		return "RAFT NO LEADER"

@@ -114,9 +114,10 @@ func (s *Services) withStop(ctx context.Context) (context.Context, context.Cance
 // noLease is passed to runRecipe as the lease of a recipe that writes no keys.
 const noLease = -1
 
-// runRecipe runs a recipe for a call, in a session with the given lease. If lease is 0, runRecipe
-// grants a new one. If the recipe fails, it revokes the new lease, which also removes the keys of
-// the recipe. The caller could not do that, because it does not learn the ID of the lease.
+// runRecipe runs a recipe for a call of Lock or Election, in a session with the given lease. If
+// lease is 0, runRecipe grants a new lease, and revokes it again if the recipe fails. This also
+// removes the keys of the recipe. The client could not revoke that lease, because an error does not
+// tell it the ID.
 func runRecipe[T any](
 	ctx context.Context, s *Services, lease int64, recipe func(context.Context, *concurrency.Session) (T, error),
 ) (T, error) {
@@ -132,7 +133,10 @@ func runRecipe[T any](
 	if err != nil {
 		return none, callError(ctx, err)
 	}
-	session.Orphan() // the session must not send keep-alives, see unkeptLease
+
+	// Only the client keeps the lease alive (see unkeptLease). Orphan ends the session's goroutine
+	// for keep-alives, and does not revoke the lease.
+	session.Orphan()
 
 	res, err := recipe(ctx, session)
 	if err == nil {
@@ -140,7 +144,8 @@ func runRecipe[T any](
 	}
 
 	if lease == 0 { // NewSession has granted a lease for this call
-		// Retry until Stop is called. If this does not succeed, the lease expires later.
+		// The revocation uses c.Ctx(), because ctx may have ended. Temporary errors are retried
+		// until Stop is called. If the revocation fails, the lease expires later.
 		_, _ = lockqueue.Retry(s.running, func() (*clientv3.LeaseRevokeResponse, error) {
 			return c.Revoke(c.Ctx(), session.Lease())
 		})

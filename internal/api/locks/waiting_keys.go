@@ -165,8 +165,9 @@ func (k *waitingKeys) dropCall(key string, p *waitingKey, ownedRevision int64) (
 		return false // another call needs the key
 	}
 
-	// This was the last call. The key must go if a call on this member has created it and no caller
-	// owns it. A caller with a lower revision has owned an earlier key of the same name.
+	// This was the last call. The key must be removed if a call on this member has created it and
+	// no caller owns it. If p.owned is lower than p.revision, it is 0 or refers to an earlier key
+	// of the same name, which has been removed since.
 	isUnowned := p.revision > p.owned
 	if p.created && isUnowned {
 		p.removed = make(chan struct{})
@@ -254,6 +255,8 @@ func removeTxn(key []byte, revision, writes int64) *pb.TxnRequest {
 // createAndWait does the work of acquireKey, for a call that is registered in p: it creates the key
 // unless it exists, and waits until no other key below the name is older.
 func (s *Services) createAndWait(ctx context.Context, r waitRequest, p *waitingKey, key string) (acquiredKey, error) {
+	// One transaction creates the key or reads the existing one. In both cases it then reads the
+	// oldest key below the name.
 	client, prefix := r.session.Client(), r.name+"/"
 	oldest := clientv3.OpGet(prefix, clientv3.WithFirstCreate()...)
 	resp, err := s.create(ctx, p, key, func(ctx context.Context) (*clientv3.TxnResponse, error) {
@@ -285,8 +288,9 @@ func (s *Services) createAndWait(ctx context.Context, r waitRequest, p *waitingK
 		}
 	}
 
-	// The second response has the oldest key below the name. The caller needs no wait if that is
-	// its own key, or if there is no key. Otherwise it waits until the older keys are gone.
+	// If the oldest key is the caller's own, the call need not wait. Otherwise it waits until the
+	// older keys are gone. The check of the length is only a precaution: the caller's key is below
+	// the name, so the transaction has found at least that key.
 	first := resp.Responses[1].GetResponseRange().Kvs
 	if len(first) == 0 || first[0].CreateRevision == t.Revision {
 		return t, nil
@@ -312,7 +316,7 @@ func (s *Services) shareKey(
 	if err != nil {
 		return false, err
 	}
-	if wrote {
+	if wrote { // the write has raised the key's version, which removeTxn compares with p.writes
 		s.waitingKeys.recordWrite(p, found.Revision, false)
 	}
 	return true, nil
@@ -334,11 +338,13 @@ func (s *Services) create(
 
 	// create waits until signal is called, which happens in two cases. Package consensus calls it
 	// if the transaction may be lost. The goroutine below calls it when the transaction has ended.
+	// The end of ctx stops neither this wait nor the transaction, see localConn.Invoke.
 	lostOrEnded, signal := context.WithCancel(context.WithoutCancel(ctx))
 	ended := make(chan outcome, 1)
 
-	// The transaction records its timings for the log of slow requests. It may outlive the call, so
-	// it gets timings of its own, stages. They are copied to ctx if the transaction ends in time.
+	// A request records its timings in a request.Stages, for the log of slow requests. The
+	// transaction may outlive the call, so it must not write to the Stages of ctx, and gets its
+	// own. create copies them to ctx if it receives the outcome.
 	txnCtx, stages := request.WithStages(consensus.WithLostSignal(ctx, signal))
 	s.waitingKeys.addTransaction(p)
 

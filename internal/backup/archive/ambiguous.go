@@ -85,7 +85,8 @@ func newAmbiguousError(found []finding, until Until, w when.When) *AmbiguousErro
 }
 
 // spansToOffer returns the spans among which the user can choose: those that have the state. If
-// there are none, it returns the last span before the state, or else the first span.
+// there are none, it returns the last span before the state, or else the first span. For a cluster
+// without any span it returns a placeholder, so that the user still sees the cluster.
 func (f *finding) spansToOffer() []span {
 	switch {
 	case len(f.fitting) > 0:
@@ -96,7 +97,9 @@ func (f *finding) spansToOffer() []span {
 		return f.spans[:1]
 	}
 
-	// The cluster has no full snapshot yet, or they are gone. So it has no spans.
+	// The cluster has no spans, because it has no full snapshot yet or has lost all of them. The
+	// placeholder is the last archived position of its newest timeline. f.lines is not empty,
+	// because Catalog.find drops such findings.
 	newest := f.lines[len(f.lines)-1]
 	last, _ := newest.Last()
 	return []span{{Line: newest, Range: Range{From: last, To: last}}}
@@ -108,7 +111,8 @@ func explainMissing(found []finding, until Until, w when.When) *MissingError {
 	e := &MissingError{}
 	if wantsNewest := until == (Until{}); wantsNewest {
 		// For the newest state, the caller passes exactly one cluster, and its last span as the
-		// fitting one. Objects after that span are missing, so its end is the last restorable state.
+		// fitting one. Objects after that span are missing, so its end is the last restorable
+		// state.
 		e.Reachable = found[0].fitting[0].To
 		e.text = fmt.Sprintf(
 			"the newest state in the archive cannot be restored, because objects are missing; the last one before it is --at=%q",
@@ -161,8 +165,10 @@ func describeTime(t time.Time, w when.When) string {
 }
 
 // planByClocks is Plan for an archive in which clocks contradicted each other. It plans for a time
-// twice: by the clock that was most ahead, and by the clock that was most behind. If the plans do
-// not lead to the same state, the error is an AmbiguousError.
+// twice: by the clock that was most ahead, and by the clock that was most behind. If the state is
+// missing by both clocks, the error is a MissingError. If it is missing by one clock only, the plan
+// of that clock leads to the nearest earlier state. If the two plans do not lead to the same state,
+// the error is an AmbiguousError.
 func (c *Catalog) planByClocks(until Until, choice Choice, w when.When) (*Plan, error) {
 	if until.Time.IsZero() {
 		return c.plan(until, choice, w) // a revision or an index does not depend on clocks
@@ -241,15 +247,17 @@ func (c *Catalog) planBy(clock chosenClock, until Until, choice Choice, w when.W
 	return p, err
 }
 
-// archivedUntil converts the end of a plan that was made with the times of a clock. The result is
-// the same end in archived times. l is the timeline of the plan, as the archive has it.
+// archivedUntil converts p.Until for a replay, which sees the times that entries have in the
+// archive. p was planned with other times: those that the given clock showed, see Catalog.datedBy.
+// The result ends the replay at the same entry as p.Until, and names it by an archived time or by
+// its index. l is the timeline of the plan, with its archived times.
 func (p *Plan) archivedUntil(l *Line, clock chosenClock) Until {
 	if p.Until.Time.IsZero() {
 		return p.Until // an index or a revision does not depend on clocks
 	}
 
-	// Find the segment in which the replay ends. If there is none, the replay includes all
-	// segments.
+	// Find the first segment that ends after the wanted time. The replay ends inside that segment.
+	// If there is none, the replay includes all segments, and so ends at their last index.
 	after := p.Full.Index // the last entry that the replay is known to include
 	for _, s := range p.Segments {
 		if p.Until.IsBefore(s.Position) {

@@ -69,8 +69,9 @@ func ReadCatalog(ctx context.Context, t Target) (*Catalog, error) {
 	return c, err
 }
 
-// add adds an object to its timeline, which it creates with its first object. It ignores files that
-// are no part of an archive. Objects must come in the order of their names.
+// add adds an object to its timeline, and adds the timeline to the catalog if it is new. A label
+// belongs to a cluster instead, and goes to c.labels. add ignores files that are no part of an
+// archive. Objects must come in the order of their names.
 func (c *Catalog) add(o Object) {
 	name, isInside := strings.CutPrefix(o.Name, linesDir)
 	if !isInside {
@@ -294,9 +295,9 @@ func (f *follower) next(from Position) (farthest Segment, found bool) {
 var errEnough = errors.New("the listing has what is needed")
 
 // ReadEnds lists the new objects of an archive, without listing everything. ends are the names of
-// the newest segments that the caller has seen, in ascending order. There must be at least one, and
-// at most one of each timeline. The timeline of ends[0] is called the first timeline here. The
-// result has:
+// the newest segments that the caller has seen, in ascending order, and are unrelated to the type
+// End. There must be at least one, and at most one of each timeline. The timeline of ends[0] is
+// called the first timeline here. The result has:
 //   - of each timeline in ends, the given segment and the later ones
 //   - all other timelines that began after the first timeline
 //   - of the first timeline, the full snapshots from full on, or all of them if full is nil
@@ -305,7 +306,8 @@ var errEnough = errors.New("the listing has what is needed")
 func ReadEnds(ctx context.Context, t Target, full *Full, ends []string, audit bool) (*Catalog, error) {
 	c := &Catalog{}
 
-	// List the full snapshots first, because an audit begins at the newest one.
+	// List the full snapshots of the first timeline before its segments. If audit is set, the
+	// newest full snapshot decides where the listing of the segments begins.
 	after := "" // list all of them, unless full belongs to the first timeline
 	if full != nil && lineDir(full.Name()) == lineDir(ends[0]) {
 		after = nameBefore(full.Name())
@@ -317,8 +319,9 @@ func ReadEnds(ctx context.Context, t Target, full *Full, ends []string, audit bo
 		return nil, err
 	}
 
-	// Each listing begins at one of the ends, and stops at the timeline of the next end. So the
-	// older segments of that timeline are skipped.
+	// Make one listing for each segment in ends. It begins at that segment, and stops where the
+	// timeline of ends[i+1] begins. So the objects of that timeline before ends[i+1] are skipped.
+	// The last listing runs to the end of the archive.
 	for i, end := range ends {
 		after = nameBefore(end)
 		if i == 0 && audit {
@@ -327,7 +330,7 @@ func ReadEnds(ctx context.Context, t Target, full *Full, ends []string, audit bo
 		}
 		err := t.List(ctx, linesDir, after, func(o Object) error {
 			if i+1 < len(ends) && o.Name >= lineDir(ends[i+1]) {
-				return errEnough // the next listing continues from the end of that timeline
+				return errEnough // the next listing begins at ends[i+1]
 			}
 			c.add(o)
 			return nil
@@ -366,6 +369,7 @@ func ReadCluster(ctx context.Context, t Target, line string) (id string, err err
 		return "", err
 	}
 
+	// If name is that of another object than an origin, parseOrigin rejects it.
 	if origin, ok := parseOrigin(line, strings.TrimPrefix(name, originPrefix)); ok {
 		return origin.Cluster, nil
 	}

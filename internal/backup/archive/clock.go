@@ -278,8 +278,8 @@ func (l *Line) aheadAt(index uint64, clock chosenClock) time.Duration {
 type period struct{ from, to time.Time }
 
 // dateBy returns the time of a position. That is the archived time if a majority of clocks agreed
-// on it. Otherwise it is the time that the given clock showed, limited to the period in, during
-// which the timeline was written.
+// on it. Otherwise it is the time that the given clock showed. The argument in is the period during
+// which the entry can have been written, and the clock's time is clamped to this period.
 func (l *Line) dateBy(clock chosenClock, p Position, in period) time.Time {
 	i := l.findClockNote(p.Index)
 	if i < 0 || !l.Clocks[i].IsDisputed() {
@@ -287,7 +287,7 @@ func (l *Line) dateBy(clock chosenClock, p Position, in period) time.Time {
 	}
 
 	at := p.Time.Add(clock(l.Clocks[i]))
-	if i+1 < len(l.Clocks) { // the entry cannot be later than the next note, which follows it
+	if i+1 < len(l.Clocks) { // the entry precedes the next note, and so that note's latest time
 		at = earlier(at, l.Clocks[i+1].Latest)
 	}
 	if !in.to.IsZero() { // zero means that the end of the period is unknown
@@ -353,7 +353,8 @@ func (c *Catalog) datedBy(clock chosenClock) *Catalog {
 	for _, l := range c.Lines {
 		// Find the period in which l was written. It begins at the entry at which l branches off
 		// from its parent. If the parent had stopped before l began, the period begins only when
-		// the parent was last written.
+		// the parent was last written. The parent is older than l, so dated already has it, with
+		// the times of the clock.
 		var in period
 		for _, parent := range dated.Lines {
 			if !l.branchesOff(parent) {
@@ -369,7 +370,8 @@ func (c *Catalog) datedBy(clock chosenClock) *Catalog {
 		}
 
 		// The period ends with the earliest beginning of a timeline that has replaced l. in.to
-		// stays zero if there is none.
+		// stays zero if there is none. mostAhead gives the latest time at which a timeline can have
+		// begun, so this limit holds whichever clock was right.
 		for _, next := range c.Lines {
 			began := next.beganBy(mostAhead)
 			hasReplaced := next.branchesOff(l) && !l.wentOnBeside(next)

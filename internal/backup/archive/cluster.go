@@ -76,8 +76,10 @@ func (c *Catalog) identifyLines() []string {
 		}
 		ids[i] = l.ID // unless it belongs to the cluster of another timeline
 
-		// A restored timeline joins an older cluster only if there is exactly one. With several,
-		// nothing tells from which of them it was restored.
+		// l joins the cluster of the nearest assigned timeline with the same raft cluster ID. Two
+		// unknown IDs (0) count as the same. If there is no such timeline and l was restored, it
+		// joins the cluster of the older timelines, provided that they all belong to one cluster.
+		// With several clusters, nothing tells from which of them l was restored.
 		olderClusters := slices.Compact(slices.Sorted(slices.Values(ids[:i])))
 		isRestored := len(l.Fulls) > 0 && l.Fulls[0].Revision >= restoredRevision
 		hasSameRaftID := func(k int) bool { return ids[k] != "" && c.Lines[k].raft == l.raft }
@@ -227,9 +229,9 @@ type Choice struct {
 	AllowMissing bool
 }
 
-// selectLines begins a finding for each cluster that the choice permits, with the timelines in
-// which to look for a state. at is the time of the state, or zero if it is given by a revision or
-// an index.
+// selectLines returns a finding for each cluster that the choice permits. It sets only the cluster
+// and the timelines in which to look for a state, and Catalog.find fills in the rest. at is the
+// time of the wanted state, or zero if the state is not given by a time.
 func (c *Catalog) selectLines(choice Choice, at time.Time) ([]finding, error) {
 	clusters, err := FindClusters(c.Clusters(), choice.Cluster)
 	if err != nil {
@@ -241,8 +243,9 @@ func (c *Catalog) selectLines(choice Choice, at time.Time) ([]finding, error) {
 		all[i] = finding{Cluster: cluster, lines: cluster.Lines}
 		switch {
 		case choice.Current != "":
-			// Search only the history of the running cluster. Its other timelines are kept for
-			// finding.addAbandoned.
+			// Search only the history of the running cluster: its present timeline and those that
+			// have led to it. If at is set, cutHistory keeps only the one that was current then.
+			// The timelines outside this history are kept for finding.addAbandoned.
 			const onlyEnded = false
 			own := cluster.history(choice.Current, onlyEnded)
 			all[i].lines = cutHistory(own, at)
@@ -444,8 +447,9 @@ func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) [
 	// begins has the time of the first restorable state of each timeline, zero if there is none.
 	begins := make([]time.Time, len(lines))
 
-	// dated has the same timelines with the times of the clock that was most ahead. It serves only
-	// to compare times. The names must come from lines, because a name contains the archived time.
+	// dated has the same timelines with the times of the clock that was most ahead. The empty
+	// period puts no limits on these times. dated serves only to compare times. The names must come
+	// from lines, because a name contains the archived time.
 	dated := make([]*Line, len(lines))
 	for i, l := range lines {
 		dated[i] = l.datedBy(mostAhead, period{})
@@ -523,8 +527,9 @@ func (l *Line) appendAllNames(names []string) []string {
 }
 
 // appendNames appends the names of the objects that a full snapshot at an index makes superfluous.
-// These are the older ones among the given segments, and among all checks, clock notes and full
-// snapshots. Full snapshots come last: if the removal is interrupted, no segment is left without
+// These are the given segments that end at the index or earlier, and the timeline's checks, clock
+// notes and full snapshots before the index. A check at the index itself stays, because it verifies
+// the snapshot. Full snapshots come last: if the removal is interrupted, no segment is left without
 // the snapshot before it.
 func (l *Line) appendNames(names []string, segments []Segment, index uint64) []string {
 	for _, s := range segments {
@@ -540,7 +545,8 @@ func (l *Line) appendNames(names []string, segments []Segment, index uint64) []s
 	}
 
 	for i, n := range l.Clocks {
-		// The last note before the index still applies to later entries.
+		// A note applies up to the next one. So it is superfluous only if the next note is before
+		// the index too.
 		if i+1 < len(l.Clocks) && l.Clocks[i+1].Index < index {
 			names = append(names, n.Name())
 		}

@@ -43,7 +43,8 @@ func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 	}
 
 	// The cluster may have been restored since, so follow the branches to its newest timeline. Skip
-	// a branch that began while its predecessor was still written: it belongs to a copied cluster.
+	// a branch if entries were still added to its predecessor after the branch began. Such a branch
+	// belongs to a copy of the cluster.
 	newest := own
 	for _, l := range c.Lines {
 		if l.branchesOff(newest) && !newest.wentOnBeside(l) {
@@ -51,7 +52,9 @@ func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 		}
 	}
 
-	// shared is the last entry that log and archive certainly have in common.
+	// shared is the index of the last entry that log and archive certainly have in common. If
+	// neither case below applies, the archive reaches further in the log's last term. The whole log
+	// is then shared.
 	last, _ := newest.Last()
 	shared := log.Index
 	switch {
@@ -64,8 +67,9 @@ func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 		return Lead{}, nil
 	}
 
-	// The engine may lag behind the log. So the names of shared segments can show a higher revision
-	// than the engine's.
+	// Find the highest revision that the member is known to have. log.Revision is that of the
+	// engine, which may not have applied the whole log. So a segment that ends within the shared
+	// entries can have a higher revision in its name.
 	lead := Lead{Line: newest.ID, Last: last, Shared: log.Revision}
 	for _, s := range own.Segments {
 		if s.Index <= shared {
@@ -76,15 +80,17 @@ func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 }
 
 // FindAbandoned returns the newest abandoned timeline before the given one, nil if there is none. A
-// timeline is abandoned if no later timeline has its last changes of keys. A restore of an earlier
-// state leaves such a timeline behind, and so does --force-new-cluster on a member that lagged.
+// timeline is abandoned if later timelines branch off from it, but none of them has its last
+// changes of keys. A restore of an earlier state leaves such a timeline behind, and so does
+// --force-new-cluster on a member that lagged.
 func (c *Cluster) FindAbandoned(line string) *Line {
 	for _, l := range slices.Backward(c.Lines) {
 		if l.ID >= line {
 			continue // IDs are in the order in which timelines began, so l is not an earlier one
 		}
 
-		// kept is the last entry of l that a later timeline has, 0 if none branches off from l.
+		// kept is the index of the last entry of l that a later timeline has. It is 0 if no
+		// timeline branches off from l.
 		var kept uint64
 		for _, later := range c.Lines {
 			if later.branchesOff(l) {
@@ -95,9 +101,10 @@ func (c *Cluster) FindAbandoned(line string) *Line {
 			continue // without a branch, no later timeline has left l behind
 		}
 
-		// The names of objects have revisions only for the ends of segments. So take the first
-		// segment that reaches the entry kept and has a known revision (not 0). A higher revision
-		// in l proves that keys changed after the branch.
+		// l is abandoned if its revision rose after the index kept. But the names of segments tell
+		// only the revisions at their ends, and 0 if that is unknown. So use the first known
+		// revision at or after that index. If l has a still higher one, keys changed after the
+		// branch.
 		i := slices.IndexFunc(l.Segments, func(s Segment) bool { return s.Index >= kept && s.Revision != 0 })
 		if i >= 0 && l.Segments[i].Revision < l.HighestRevision() {
 			return l

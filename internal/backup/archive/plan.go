@@ -129,10 +129,13 @@ type finding struct {
 // write at least every few minutes, even without changes.
 const abandonedAfter = 30 * 24 * time.Hour
 
-// Plan finds what to read to restore a state. A revision means the state just before the next
-// revision. A time means the last revision at or before this time. The error is an [AmbiguousError]
-// if several histories have the state, or if a time may mean several states because clocks
-// contradicted each other. It is a [MissingError] if no history has the state.
+// Plan finds what to read to restore the state that w names. Entries that change no key keep the
+// revision, so a revision means the last state that has it. A time means the last revision at or
+// before this time. choice limits the clusters and timelines that are searched.
+//
+// The error is an [AmbiguousError] if several clusters or timelines have the state, or if a time
+// may mean several states because clocks contradicted each other. It is a [MissingError] if no
+// timeline has the state.
 func (c *Catalog) Plan(w when.When, choice Choice) (*Plan, error) {
 	until := Until{Revision: w.Revision, Time: w.Time}
 	if w.Point != "" {
@@ -146,7 +149,7 @@ func (c *Catalog) Plan(w when.When, choice Choice) (*Plan, error) {
 		}
 		until = Until{Index: p.Index}
 		choice.Line = p.Line
-		choice.Current = "" // it would take precedence over Line
+		choice.Current = "" // Current would take precedence over Line
 	}
 
 	hasDisputedTimes := func(l *Line) bool { return slices.ContainsFunc(l.Clocks, ClockNote.IsDisputed) }
@@ -196,8 +199,8 @@ func (c *Catalog) plan(until Until, choice Choice, w when.When) (*Plan, error) {
 	return nil, explainMissing(possible, until, w)
 }
 
-// find looks for a state in each cluster that the choice permits. It returns an error if none of
-// them has a full snapshot.
+// find looks for a state in each cluster that the choice permits, and returns one finding for each
+// of these clusters. It returns an error if none of the searched timelines has a full snapshot.
 func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 	chosen, err := c.selectLines(choice, until.Time)
 	if err != nil {
@@ -213,18 +216,19 @@ func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 
 		f.spans = listSpans(f.lines)
 		if len(f.spans) > 0 {
-			isRestorable = true
+			isRestorable = true // each span begins with a full snapshot
 
-			// Extend each timeline by the first segments of the timeline that continues it. A
-			// search by time must not do so, because a wrong clock can make the times of the two
-			// timelines overlap.
+			// In a search by revision or index, extend each timeline by the first segments of the
+			// timeline that continues it. A search by time must not do so, because a wrong clock
+			// can make the times of the two timelines overlap.
 			if until.Revision != 0 || until.Index != 0 {
 				f.joinSpans()
 			}
 			f.selectSpans(until)
 		}
 
-		// If several timelines in the history of a running cluster have the state, the newest wins.
+		// With choice.Current, f.lines has only the timeline of the running cluster and those that
+		// have led to it, oldest first. If several of them have the state, the newest wins.
 		if n := len(f.fitting); n > 1 && choice.Current != "" {
 			f.fitting = f.fitting[n-1:]
 		}
@@ -270,20 +274,24 @@ func (c *Catalog) explainNothing(line string) error {
 }
 
 // selectPossible returns the clusters that the user can mean. A cluster qualifies if one of its
-// spans has the wanted state, or if the cluster has had that state although the archive lacks it.
-// If several qualify, those that had stopped long before the wanted time are left out.
+// spans has the wanted state, or if the cluster may have had that state although the archive lacks
+// it. If several qualify, those that had stopped long before the wanted time are left out.
 func selectPossible(all []finding, until Until) []finding {
 	var possible []finding
 	for _, f := range all {
-		// The ID of a cluster is that of its first timeline. If the archive still has this
-		// timeline, it tells the beginning more exactly.
+		// began is when the cluster began. The cluster's ID is that of its first timeline, and
+		// contains this time. If the archive still has that timeline, its start is more exact.
 		began, _ := parseLineID(f.ID)
 		if first := f.Lines[0]; first.ID == f.ID {
 			began = first.start()
 		}
 
-		// A cluster has had the state if it existed at the wanted time, or has reached the wanted
-		// revision. If only one cluster was searched, it need not have reached the revision.
+		// In a search by time, a cluster may have had the state if it existed then. In a search by
+		// revision, it must have reached that revision. Each of the two tests passes in all other
+		// kinds of search.
+		//
+		// If only one cluster was searched, it qualifies even if it has not reached the revision.
+		// Choice.AllowMissing can then lead to its last state.
 		existed := until.Time.IsZero() || !began.After(until.Time)
 		hasReached := until.Revision == 0 || until.compare(f.highest()) >= 0
 		hadState := existed && (len(all) == 1 || hasReached)
@@ -292,6 +300,8 @@ func selectPossible(all []finding, until Until) []finding {
 		}
 	}
 
+	// Among several clusters, drop those that had stopped long before the wanted time. A search by
+	// revision or index has no such time, and at is then zero.
 	at := findWantedTime(all, until)
 	if len(possible) > 1 && !at.IsZero() {
 		hadStoppedLongBefore := func(f finding) bool { return at.Sub(f.seen) > abandonedAfter }
@@ -323,7 +333,8 @@ func (f *finding) highest() (p Position) {
 }
 
 // selectSpans sets f.fitting to the spans that have the wanted state, and f.before to the last span
-// that ends before it.
+// that ends before it. If no span has the wanted time, f.fitting gets the spans that end shortly
+// before that time.
 func (f *finding) selectSpans(until Until) {
 	if wantsNewest := until == (Until{}); wantsNewest {
 		f.selectLatest()
@@ -331,8 +342,8 @@ func (f *finding) selectSpans(until Until) {
 	}
 
 	// Both maps have at most one span of each timeline. The spans in fitting have the state. Those
-	// in nearly end so shortly before the wanted time that they probably have it. They count only
-	// if no span fits.
+	// in nearly probably have it: they end shortly before the wanted time, and none of their
+	// objects is known to be missing.
 	fitting, nearly := map[*Line]span{}, map[*Line]span{}
 	isByTime := !until.Time.IsZero()
 	for i, s := range f.spans {
@@ -341,8 +352,9 @@ func (f *finding) selectSpans(until Until) {
 		switch {
 		case until.compare(s.From) > 0: // the span begins after the state
 		case until.compare(s.To) >= 0, wasStillCurrent:
-			// If two spans of a timeline have the revision, the later one wins, because it is
-			// nearer to the next revision.
+			// The span has the state. If two spans of a timeline have the wanted revision, the
+			// later one overwrites the earlier, because a revision means the last state that has
+			// it.
 			fitting[s.Line] = s
 		default:
 			// The span ends before the state.
@@ -355,12 +367,13 @@ func (f *finding) selectSpans(until Until) {
 		}
 	}
 
+	// The spans in nearly count only if no span certainly has the state.
 	if len(fitting) == 0 {
 		fitting = withoutReplaced(nearly)
 	}
 
-	// Collect the spans of the map in their original order. Leave out a timeline that another one
-	// had already continued when the wanted state was current.
+	// Copy the spans from the map to f.fitting, in the order of f.spans. Leave out a timeline if
+	// the cluster had already moved on to the timeline that continues it, see isReplaced.
 	for _, s := range f.spans {
 		if fitting[s.Line] == s && !f.isReplaced(s.Line, until, fitting) {
 			f.fitting = append(f.fitting, s)
@@ -378,18 +391,24 @@ func withoutReplaced(spans map[*Line]span) map[*Line]span {
 	return kept
 }
 
-// addAbandoned adds spans of timelines that are not in the history of the running cluster. It does
-// so only if this history has a gap at the wanted time, or ends before it. Such a gap remains after
-// a wrong restore and a second restore from an earlier state: the timeline between the two restores
-// is abandoned, but clients saw its states at that time.
+// addAbandoned adds spans of f.otherLines to f.fitting. These are the timelines that have not led
+// to the running cluster, and they are set only with Choice.Current. addAbandoned does so only in a
+// search by time, and only if the timelines that have led to the running cluster are not known to
+// cover that time.
+//
+// For example, a wrong restore from timeline A begins B, and a second restore from A begins C,
+// which runs now. B is abandoned, and neither A nor C covers its time. But clients saw the states
+// of B then, so the user may mean one of them.
 func (f *finding) addAbandoned(until Until) {
-	// own is the span of the cluster's history that has the state, or else the last one before it.
+	// own is the span that selectSpans has found in the running cluster's timelines: the fitting
+	// one, or else the last one before the state.
 	own := f.before
 	if len(f.fitting) > 0 {
 		own = &f.fitting[0]
 	}
 
-	// Only a time after the known end of the cluster's own span can be in such a gap.
+	// Continue only if the wanted time is after the known end of own. That is possible for a
+	// fitting span too, because selectSpans also accepts one that ends shortly before the time.
 	if until.Time.IsZero() || own == nil {
 		return
 	}
@@ -398,7 +417,8 @@ func (f *finding) addAbandoned(until Until) {
 		return
 	}
 
-	// The own span stays a candidate, so that the user has to choose.
+	// Search the other timelines. If one of them has the state, own becomes a candidate beside it,
+	// so that the user has to choose.
 	other := finding{Cluster: f.Cluster, lines: f.otherLines, spans: listSpans(f.otherLines)}
 	other.selectSpans(until)
 	if len(other.fitting) > 0 {
@@ -489,10 +509,13 @@ func (l *Line) isOwnFull(full Full) bool {
 // state, and the last index that they reach. The last segment may pass the state, and the replay
 // then stops inside it.
 func (s *span) followSegments(from Position, until Until) (needed []Segment, lastIndex uint64) {
-	// If joinSpans has extended the span, its last segments are those of the next timeline.
+	// If joinSpans has extended the span, its last segments are the first ones of the timeline
+	// s.next. Otherwise s.next is nil, and adds no segments.
 	segments := newFollower(slices.Concat(s.Segments, s.next.beginning()), from.Index)
 
-	// If the state is given by an index, a segment that ends exactly there is enough.
+	// If the state is given by an index, stop as soon as a segment reaches that index. A revision
+	// or a time can also be that of further entries. So continue then until a segment passes the
+	// state, or until no segment follows.
 	isByIndex := until.Index != 0
 	at := from
 	for !isByIndex || at.Index < until.Index {

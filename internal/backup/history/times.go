@@ -84,6 +84,8 @@ func (ti *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 	ti.mu.Lock()
 	defer ti.mu.Unlock()
 
+	// The caller may have read its revision before a concurrent Refresh reported a newer one. So
+	// take the higher of the two. The sample then supersedes ti.latest.
 	at := now.UnixMilli()
 	if isRefreshed := at-ti.latest.to <= MaxGap.Milliseconds(); isRefreshed {
 		revision = max(revision, ti.latest.revision)
@@ -92,15 +94,16 @@ func (ti *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 
 	replaced = ti.dropRevisionsAbove(revision)
 
-	// A sample that is not after the last one shows that the clock was set back. After a small
-	// step, the sample is moved to just after the last one.
+	// A sample that is not later than the last one shows that the clock was set back. If the clock
+	// went back by less than maxStep, the sample gets a time just after the last one.
 	if n := len(ti.spans); n > 0 && at <= ti.spans[n-1].to {
 		lastAt := ti.spans[n-1].to
 		if isSmallStep := at > lastAt-maxStep.Milliseconds(); isSmallStep {
 			at = lastAt + 1
 		} else {
-			// After a large step, new samples are dropped. If that happens resetAfter times in a
-			// row, the clock counts as right, and the later times in the index are removed.
+			// The clock went back further, so the sample is dropped. If that happens resetAfter
+			// times in a row, the clock counts as right. The later times in the index are then
+			// removed instead.
 			ti.behind++
 			if ti.behind < resetAfter {
 				return false, replaced
@@ -170,12 +173,15 @@ func (ti *TimeIndex) Refresh(now time.Time, revision int64) {
 	if n := len(ti.spans); n > 0 {
 		last := ti.spans[n-1]
 		if revision < last.revision || at <= last.to-maxStep.Milliseconds() {
-			return // the store or the clock was set back, which the next Add decides
+			// The store has returned to an earlier revision, or the clock was set back by at least
+			// maxStep. Only Add handles these cases, because it may have to remove spans.
+			return
 		}
 		at = max(at, last.to) // the clock may have been set back by less than maxStep
 	}
 
-	// A lower revision than that of latest is out of date, and is ignored.
+	// Replace or extend ti.latest. A revision below that of ti.latest is out of date, and is
+	// ignored.
 	switch {
 	case revision > ti.latest.revision:
 		ti.latest = timeSpan{at, at, revision}
@@ -327,6 +333,9 @@ func (f *TimeFile) load() error {
 	if err != nil {
 		return err
 	}
+
+	// A valid file is not larger than maxFileBytes, so the limit only bounds the memory for a
+	// damaged one.
 	content, err := io.ReadAll(io.NewSectionReader(f.file, 0, min(info.Size(), maxFileBytes)))
 	if err != nil {
 		return err
@@ -336,6 +345,7 @@ func (f *TimeFile) load() error {
 		return f.rewrite()
 	}
 
+	// Add the records to the index, up to the first damaged one. f.size counts the valid bytes.
 	f.size = int64(len(magic))
 	for rest := content[len(magic):]; len(rest) >= recordBytes; rest = rest[recordBytes:] {
 		s, ok := decodeRecord(rest)
@@ -350,8 +360,8 @@ func (f *TimeFile) load() error {
 		return nil
 	}
 
-	// The truncation must be durable before the next record is written. Otherwise a start could
-	// read the old records after the damaged one again.
+	// Cut off the rest. The truncation must be durable before a new record overwrites the damaged
+	// one. Otherwise, after a crash, load could read on into the old records behind it.
 	if err := f.file.Truncate(f.size); err != nil {
 		return err
 	}

@@ -146,7 +146,8 @@ func (e *scratchEngine) reclaimSpace(ctx context.Context) error {
 		return nil
 	}
 
-	// Copy into a new file, so that all old files can be removed.
+	// Write out all values, as the valueReader below requires. Then begin a new file for the
+	// copies, so that all old files can be removed.
 	if err := e.values.flush(); err != nil {
 		return err
 	}
@@ -162,7 +163,8 @@ func (e *scratchEngine) reclaimSpace(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		// Values are copied in the order of their offsets, so the files before this one are done.
+		// Values are copied in the order of their offsets. So the files that end before this value
+		// have nothing left to copy.
 		if err := e.values.removeBefore(s.offset); err != nil {
 			return err
 		}
@@ -208,12 +210,14 @@ func (e *scratchEngine) seekRevision(rev mvcc.Revision) int {
 
 	isBelow := func(i int) bool { return compareRevisions(e.revisions[i].revision(), rev) < 0 }
 
-	// Most transactions change one key. So the difference to the last main revision is usually the
-	// distance from the last element.
+	// Most transactions change one key, so each main revision usually has one element. Then rev is
+	// as many elements before the last one as its main revision is lower. The limits keep the guess
+	// within the slice.
 	distance := min(max(e.revisions[n-1].main-rev.Main, 0), int64(n-1))
 	guess := n - 1 - int(distance)
 
-	// Move the window away from the guess in doubling steps, until from <= position <= to.
+	// Move the window away from the guess in doubling steps, until from <= position <= to. It moves
+	// up if the guessed element is below rev, and otherwise down.
 	from, to := guess, guess
 	if isBelow(guess) {
 		for step := 1; to < n && isBelow(to); step *= 2 {
@@ -227,6 +231,7 @@ func (e *scratchEngine) seekRevision(rev mvcc.Revision) int {
 		}
 	}
 
+	// The last step may have gone beyond an end of the slice.
 	from, to = max(from, 0), min(to, n)
 	return from + sort.Search(to-from, func(i int) bool { return !isBelow(from + i) })
 }

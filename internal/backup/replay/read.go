@@ -205,11 +205,14 @@ func (h *replayedHistory) passVersion(eng engine.Engine, key, value []byte, revi
 	return h.fn(Version{e, h.timeOf(revision), h.writers.Find(revision)})
 }
 
-// replaceLatest records a new version of the key name, and returns the version before, nil if there
-// is none. key is the engine's key of the new version.
+// replaceLatest records a new version of a client's key in h.latest, and returns the version
+// before, nil if there is none. name is the client's key, and key is the engine's key of the new
+// version. tombstone says that the new version is a deletion, so that the next one has no version
+// before it.
 //
-// The version before is still in the engine: a compaction keeps the last version of each key, and
-// compacted versions are removed only after passVersions.
+// The version before is still in the engine, for two reasons. If it was the key's newest version at
+// the last removal of compacted versions, that removal has kept it. And the next removal runs only
+// after passVersions.
 func (h *replayedHistory) replaceLatest(eng engine.Engine, key, name []byte, tombstone bool) (*mvccpb.KeyValue, error) {
 	before := h.latest[string(name)]
 	if tombstone {
@@ -249,6 +252,7 @@ func (t *revisionTimes) addEntry(e *archive.Entry) {
 		return
 	}
 
+	// An entry that does not raise the revision has written no key, and needs no time.
 	if e.Revision > t.last {
 		// Preceding entries with unknown revisions may have written the revisions after t.last. So
 		// record these with a zero time, which means unknown.
@@ -256,7 +260,8 @@ func (t *revisionTimes) addEntry(e *archive.Entry) {
 			t.times = append(t.times, revisionTime{revision: t.last + 1})
 		}
 
-		// Revisions within a second of the last recorded time share that time.
+		// Revisions within a second of the last recorded time share that time. An unknown time is
+		// never shared, because the zero time is far from any real one.
 		if n := len(t.times); n == 0 || e.Time.Sub(t.times[n-1].time).Abs() >= time.Second {
 			t.times = append(t.times, revisionTime{e.Revision, e.Time})
 		}

@@ -258,9 +258,10 @@ func Locate(ctx context.Context, o Options) (end archive.Position, err error) {
 }
 
 // LocateCandidates tries to resolve the error e for a time that is ambiguous because clocks
-// contradicted each other. It reads the archive to find the last entry of each candidate, and
-// stores its position in Candidate.Last. If both clocks lead to the same entry, it returns a plan
-// for that state, otherwise nil. It uses only Target and Files of the options.
+// contradicted each other. Such an error has a candidate for the clock that was most ahead, and one
+// for the clock that was most behind. LocateCandidates reads the archive to find the last entry of
+// each candidate, and stores its position in Candidate.Last. If both clocks lead to the same entry,
+// it returns a plan for that state, otherwise nil. It uses only Target and Files of the options.
 func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError) (same *archive.Plan, err error) {
 	for i := range e.Candidates {
 		c := &e.Candidates[i]
@@ -269,14 +270,16 @@ func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError)
 		}
 		o.Plan = c.Plan
 
-		// The position is always exact if the state is given by a time.
+		// The result exact can be ignored. It is false only for a state that is given by a
+		// revision.
 		if c.Last, _, err = o.locateEnd(ctx); err != nil {
 			return nil, err
 		}
 	}
 
-	// There are one or two candidates: one for each clock, unless the time is before the beginning
-	// of the archive by that clock. So a single candidate means that the clocks disagree too.
+	// A clock has no candidate if, by that clock, the time is before the beginning of the archive.
+	// The two clocks then do not lead to the same state. So two candidates are required, and they
+	// must end with the same entry.
 	first, last := e.Candidates[0], e.Candidates[len(e.Candidates)-1]
 	isSameState := first.Line == last.Line && first.Last.Index == last.Last.Index
 	if len(e.Candidates) > 1 && isSameState {
@@ -412,17 +415,18 @@ func (w *spaceWriter) Write(b []byte) (int, error) {
 // checkSpace returns an error if the volume of a directory is nearly full.
 func checkSpace(fsys files.System, dir string) error { return checkRoom(fsys, dir, 0) }
 
-// checkRoom returns an error if the volume of a directory has no room for a number of bytes beside
-// the reserve.
+// checkRoom returns errNoSpace unless the volume of dir has room for a number of bytes and for a
+// reserve. The reserve stays free for a member on the same volume, see reservedBytes.
 func checkRoom(fsys files.System, dir string, bytes int64) error {
 	size, free, err := fsys.Space(dir)
 	if errors.Is(err, errors.ErrUnsupported) {
-		return nil
+		return nil // the free space is unknown, so let the restore try
 	}
 	if err != nil {
 		return err
 	}
 
+	// The message rounds the free MiB down and the needed MiB up, so that they never look equal.
 	if need := bytes + min(reservedBytes, size/reservedShare); free < need {
 		return fmt.Errorf(
 			"%w: %s has %d MiB free, and the next step needs %d MiB; nothing was restored; make room there, or restore to another disk",

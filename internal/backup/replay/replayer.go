@@ -133,14 +133,16 @@ func (r *replayer) replaySegment(ctx context.Context, s *segment) (finished bool
 		return false, err
 	}
 
-	// The header names the previous segment. If that segment ends at the index of the last replayed
-	// entry, the checksum in its name must be that of the replayed entry.
+	// The header names the previous segment, unless s is the first of its timeline. If that segment
+	// ends at the index of the last replayed entry, the checksum in its name must be that of the
+	// replayed entry.
 	previous, isSegment := archive.ParseSegment(s.header.Previous)
 	if isSegment && previous.Index == r.last.Index && r.isOther(previous.Checksum) {
 		return false, r.refuseHistory(s)
 	}
 
-	// A segment of the timeline continues the full snapshot, so the snapshot belongs to it too.
+	// s belongs to the timeline and continues the replayed data. So the full snapshot, with which
+	// the replay began, belongs to the timeline too. finish checks this flag.
 	r.isOwn = true
 
 	for i := range s.entries {
@@ -167,7 +169,7 @@ func (r *replayer) replaySegment(ctx context.Context, s *segment) (finished bool
 		}
 	}
 
-	r.sum = s.Checksum
+	r.sum = s.Checksum // the next segment is checked against it
 	return false, ctx.Err()
 }
 
@@ -202,8 +204,9 @@ func (r *replayer) refuseHistory(s *segment) error {
 func (r *replayer) addEntry(ctx context.Context, s *segment, e *archive.Entry, request *pb.InternalRaftRequest) error {
 	before := r.last
 
-	// If the entry's revision is unknown, only the state after it shows whether it exceeds the
-	// wanted revision. Such an entry gets a turn of its own.
+	// If the last entry of the replay is not known (r.end is zero), the revisions decide where to
+	// stop. But the archive may lack this entry's revision (0). Then only applying the entry shows
+	// whether it exceeds the wanted revision, so it gets a turn of its own.
 	isUncertain := r.end.Index == 0 && e.Revision == 0
 	if isUncertain {
 		if err := r.applyTurn(ctx); err != nil {
@@ -237,6 +240,7 @@ func (r *replayer) addEntry(ctx context.Context, s *segment, e *archive.Entry, r
 	}
 
 	if isUncertain {
+		// The entry was applied above, so the state has the revision after it.
 		if now, _ := r.state.Revisions(); now > r.Plan.Until.Revision {
 			return &passedError{before}
 		}
@@ -247,17 +251,18 @@ func (r *replayer) addEntry(ctx context.Context, s *segment, e *archive.Entry, r
 	return nil
 }
 
-// applyTurn applies and commits the entries that addEntry has collected. If much has been written
-// since the last time, it also removes compacted revisions. It fails if the disk is nearly full.
+// applyTurn applies and commits the entries that addEntry has collected. It also removes compacted
+// revisions if the engine has grown much since their last removal. It fails if the disk is nearly
+// full.
 func (r *replayer) applyTurn(ctx context.Context) error {
-	for rest := r.turn; len(rest) > 0; { // Apply may take only a part of them
+	for rest := r.turn; len(rest) > 0; { // Apply may take only the first entries of rest
 		t, err := r.state.Apply(rest)
 		if err != nil {
 			return err
 		}
 		rest = rest[t.AppliedEntries:]
 	}
-	clear(r.turn)
+	clear(r.turn) // the reused slice must not keep the data of the entries in memory
 	r.turn, r.pendingBytes = r.turn[:0], 0
 
 	if r.isRemovalDue() {
@@ -324,10 +329,13 @@ func (r *replayer) openState(minTTL int64, maxLearners int) (err error) {
 	return nil
 }
 
-// finish applies the last turn, and removes all compacted revisions. It returns an error if the
-// archive ended too early, or if the full snapshot may belong to another timeline.
+// finish applies the last turn, removes all compacted revisions, and sets the final revision in
+// r.last. It returns an error if the archive ended too early, or if the full snapshot may belong to
+// another timeline.
 func (r *replayer) finish(ctx context.Context) error {
-	if r.state == nil { // there are no segments, and so no settings that matter
+	// Without segments, replaySegment has neither opened the state nor compared the data of the
+	// full snapshot, so do both here. The settings affect only entries, so zeros will do.
+	if r.state == nil {
 		if err := r.openState(0, 0); err != nil {
 			return err
 		}
@@ -339,6 +347,8 @@ func (r *replayer) finish(ctx context.Context) error {
 	if err := r.applyTurn(ctx); err != nil {
 		return err
 	}
+
+	// The replay must have reached r.end. If the end is not known, its index is 0 and this passes.
 	if r.last.Index < r.end.Index {
 		return fmt.Errorf(
 			"the archive ends at entry %d, before entry %d; list what it holds with: dolmen backup list %s",
@@ -363,7 +373,8 @@ func (r *replayer) finish(ctx context.Context) error {
 }
 
 // removeCompacted removes the revisions that compactions have made unreadable, and frees their
-// space. It passes them to the callback of ReadVersions first.
+// space. During ReadVersions, it first passes all new versions to the callback, because the removal
+// may delete some of them.
 func (r *replayer) removeCompacted(ctx context.Context) error {
 	if r.history != nil {
 		if err := r.history.passVersions(ctx, r.eng); err != nil {
@@ -384,7 +395,7 @@ func (r *replayer) removeCompacted(ctx context.Context) error {
 	if err := r.eng.reclaimSpace(ctx); err != nil {
 		return err
 	}
-	r.size = r.eng.size()
+	r.size = r.eng.size() // isRemovalDue measures the growth from here
 	return nil
 }
 

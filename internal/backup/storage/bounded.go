@@ -74,7 +74,8 @@ func (t *BoundedTarget) Clock(ctx context.Context) (time.Time, error) {
 // Open implements archive.Target. Reads of the content can hang too. So a goroutine makes them and
 // passes the content on through a pipe, whose reads end with the context.
 func (t *BoundedTarget) Open(ctx context.Context, name string) (io.ReadCloser, error) {
-	// The watch outlives this call, because it also times the reads. reader.Close ends it.
+	// w has the timers that report a silent target, and that end ctx if it stalls. They also time
+	// the reads of the content, so w outlives this call. reader.Close ends w.
 	ctx, w := t.calls.watch(ctx)
 	var object io.ReadCloser
 	err := t.calls.await(ctx, func() (err error) {
@@ -86,15 +87,17 @@ func (t *BoundedTarget) Open(ctx context.Context, name string) (io.ReadCloser, e
 		return err
 	})
 
-	// No response is expected until the caller reads, see reader.Read.
+	// The target owes no response until the caller reads. reader.Read then restarts the timers.
 	w.pause()
 	if err != nil {
 		w.end()
 		return nil, err
 	}
 
+	// When ctx ends, close the pipe, so that a waiting read returns even if passContent hangs in
+	// the target. CloseWithError never fails.
 	content, passed := io.Pipe()
-	context.AfterFunc(ctx, func() { _ = passed.CloseWithError(context.Cause(ctx)) }) // it never fails
+	context.AfterFunc(ctx, func() { _ = passed.CloseWithError(context.Cause(ctx)) })
 	go passContent(passed, object)
 	return &reader{content, ctx, w}, nil
 }
@@ -178,10 +181,12 @@ type outcome struct {
 	panic string // with the stack, empty if there was none
 }
 
-// await runs f in a goroutine and returns its error, or the cause for which ctx has ended. After an
-// error f may still be running, so the caller must not use variables that f sets. It first waits
-// until fewer calls run than the limit allows. If f panics, await panics too.
+// await waits until fewer calls run than the limit allows. It then runs f in a goroutine and
+// returns the error of f, or the cause for which ctx has ended. Once ctx has ended, await waits for
+// f for at most leaveTimeout. So after an error f may still be running, and the caller must not use
+// variables that f sets. If f panics, await panics too.
 func (c *Calls) await(ctx context.Context, f func() error) error {
+	// Take a place among the running calls. The goroutine frees it when f has ended.
 	select {
 	case c.room <- struct{}{}:
 	case <-ctx.Done():

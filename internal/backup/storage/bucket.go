@@ -163,10 +163,12 @@ func newTransport(secure bool, caFile string, stallTimeout time.Duration) (*http
 func (b *bucket) String() string { return strings.TrimSuffix("s3://"+b.name+"/"+b.prefix, "/") }
 
 // Create implements archive.Target. The write is conditional, so that it never replaces an object.
-// Create also asks before whether the object exists, because some servers do not know the
-// condition: Google's (cloud.google.com/storage/docs/request-preconditions), and older versions of
-// Ceph at the end of an upload in parts (github.com/ceph/ceph/pull/64830). If two requests create
-// the same object there at the same time, no harm is done: equal names have equal content.
+//
+// Some servers do not support the condition: Google's
+// (cloud.google.com/storage/docs/request-preconditions), and older versions of Ceph at the end of
+// an upload in parts (github.com/ceph/ceph/pull/64830). So Create also checks whether the object
+// exists before it uploads. On such a server, two concurrent uploads of one object can both
+// succeed. That does no harm, because objects with equal names have equal content.
 func (b *bucket) Create(ctx context.Context, name string, r io.Reader) error {
 	// Ask whether the object exists. If the server responds with an error, which is usually "not
 	// found", the upload proceeds.
@@ -314,6 +316,9 @@ func (b *bucket) List(ctx context.Context, prefix, after string, fn func(archive
 		if object.Err != nil {
 			return b.explain("list", prefix, object.Err)
 		}
+
+		// With StartAfter, the server should list only names greater than after. The comparison
+		// makes sure of it.
 		name := strings.TrimPrefix(object.Key, b.prefix)
 		isDirectory := strings.HasSuffix(name, "/") // some servers list directories too
 		if name <= after || isDirectory {
@@ -381,7 +386,9 @@ func (b *bucket) classify(err error) (text string, kind error) {
 		return "the secret key does not belong to the access key", archive.ErrForbidden
 	case "ExpiredToken":
 		return "the credentials have expired", archive.ErrForbidden
-	case "QuotaExceeded": // it has the status 403, as a missing permission
+	case "QuotaExceeded":
+		// This response has the status 403. Without this case, the check below would take it for a
+		// missing permission.
 		return "the quota of the bucket or of its user is used up; raise it, or keep less", archive.ErrUnavailable
 	}
 
@@ -417,12 +424,12 @@ func readRoots(file string) (*x509.CertPool, error) {
 	return roots, nil
 }
 
-// findCredentials returns the credentials for a value of Options.Credentials. It checks that they
-// exist, but not for InstanceCredentials: the metadata service of the machine is asked only with
-// the first request.
+// findCredentials returns the credentials for source, which is a value of Options.Credentials. It
+// fails if neither the environment nor AWS' file has any. For InstanceCredentials it checks
+// nothing, because the metadata service of the machine is asked only with the first request.
 func findCredentials(source string) (*credentials.Credentials, error) {
 	if source == InstanceCredentials {
-		return credentials.NewIAM(""), nil
+		return credentials.NewIAM(""), nil // "" selects the default endpoint
 	}
 	if source != "" {
 		return nil, fmt.Errorf("the source of credentials for backups must be %q or empty", InstanceCredentials)
@@ -441,6 +448,8 @@ func findCredentials(source string) (*credentials.Credentials, error) {
 
 	const advice = "there are no credentials for S3; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or write them into ~/.aws/credentials; " +
 		"for the role of a machine or of a pod (IRSA, Pod Identity), set --backup-s3-credentials=instance"
+
+	// A missing file needs only the advice. Any other error says what is wrong with the file.
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return nil, fmt.Errorf("%s: %w", advice, err)
 	}

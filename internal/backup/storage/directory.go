@@ -183,7 +183,9 @@ func (d *directory) selectEntries(dir, prefix, after string) ([]listed, error) {
 		name := dir + e.Name()
 		var isWanted bool
 		if e.IsDir() {
-			// The names of all objects in a subdirectory begin with its own name.
+			// The names of all objects in the subdirectory begin with name. So they can have the
+			// prefix if name has it, or if the prefix continues name, as a/b/c continues a/b/. They
+			// can be greater than after if name is, or if after lies inside the subdirectory.
 			name += "/"
 			mayHavePrefix := strings.HasPrefix(name, prefix) || strings.HasPrefix(prefix, name)
 			mayHaveGreaterNames := name > after || strings.HasPrefix(after, name)

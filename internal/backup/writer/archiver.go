@@ -210,12 +210,14 @@ func (a *Archiver) Run(ctx context.Context) error {
 			// A requested full snapshot does not wait for the backoff after a failure.
 			a.fulls.waiting, a.round.retryAt = append(a.fulls.waiting, order), time.Time{}
 		case <-a.Spool.Ready():
+			// The spool has enough entries for a segment of the maximum size. Ask step for a short
+			// round, see the type round.
 			a.round.isShort = true
 		case <-ticker.C:
 		}
 
 		a.step(ctx, time.Now())
-		a.round.isShort = false
+		a.round.isShort = false // a short round is requested for one step only
 	}
 }
 
@@ -223,8 +225,8 @@ func (a *Archiver) Run(ctx context.Context) error {
 // the status. If the round fails, the calls of TakeFull that wait for an upload to begin get the
 // error.
 func (a *Archiver) step(ctx context.Context, now time.Time) {
-	// The whole round works with the time in the argument now. dateEntries needs the present time,
-	// so it adds the time that has passed since round.began.
+	// The argument now stays fixed during the round. round.began lets dateEntries measure how long
+	// the round has run, and so advance now to the present time.
 	a.round.began = time.Now()
 	if a.round.started.IsZero() {
 		a.round.started = now
@@ -255,15 +257,18 @@ func (a *Archiver) step(ctx context.Context, now time.Time) {
 
 	answerAll(a.fulls.waiting, fullResult{err: err})
 	a.fulls.waiting = nil
-	a.duty.wanted = condition{} // no request for a full snapshot waits any longer
+
+	// The requests have got their answer, so the waiting time of the next one begins at zero.
+	a.duty.wanted = condition{}
 }
 
 // errCorrupt is the error of a member whose data may be wrong. It must not archive that data.
 var errCorrupt = errors.New(
 	"the alarm CORRUPT is raised for this member, which therefore archives nothing; see docs/troubleshooting.md")
 
-// archive runs a round. It lists the new objects of the archive, and decides whether this member
-// has to write. If so, it archives the missing entries, and starts a full snapshot if one is due.
+// archive runs a round if one is due. It lists the new objects of the archive, and decides whether
+// this member has to write. If so, it archives the missing entries, and starts a full snapshot if
+// one is due. Whether or not this member has to write, the round ends with writeEndIfDue.
 func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 	if a.Member.IsCorrupt() {
 		return errCorrupt
@@ -291,9 +296,11 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 		return nil // no round is due
 	}
 
-	// The survey lists the new objects of the archive. The next two steps run even if it fails.
-	// findMissing lets the status show the lag during an outage. saveProgress records where the
-	// archive ends, because the spool may drop the last archived entry during a long outage.
+	// The survey lists the new objects of the archive. findMissing and saveProgress run even if the
+	// survey fails. findMissing lets the status show the lag during an outage of the target.
+	// saveProgress records where the archive ends. A restarted member needs that record to
+	// recognise its timeline, if the spool has dropped the last archived entry during a long
+	// outage.
 	surveyErr := a.updateSurvey(ctx, now)
 	missing, err := a.findMissing(now)
 	if err = errors.Join(surveyErr, err, a.saveProgress(now)); err != nil {
@@ -305,7 +312,9 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 		return err
 	}
 	if !writes {
-		a.fulls.err = nil // full snapshots are the task of another member
+		// Another member uploads the full snapshots now. So remove the error of this member's last
+		// upload from the status.
+		a.fulls.err = nil
 		return a.writeEndIfDue(ctx, now)
 	}
 
@@ -389,8 +398,10 @@ func (a *Archiver) openTarget(ctx context.Context) error {
 	a.target, a.uploads = bound(), bound()
 	a.dated.Store(bound())
 
-	// Continue from the progress in the file. That file may be a minute old. So if the target is
-	// the same as before, keep the state of the recipients that is in memory.
+	// Continue from the progress in the file, which may be a minute old. The next survey updates
+	// the position in the archive, but a listing does not tell for which recipients objects were
+	// encrypted. So if the target is the same as before, keep Recipients and RenewAfter from
+	// memory.
 	current := saved
 	if a.known.Target == saved.Target {
 		current.Recipients, current.RenewAfter = a.known.Recipients, a.known.RenewAfter
@@ -398,7 +409,8 @@ func (a *Archiver) openTarget(ctx context.Context) error {
 	a.settings = *settings
 	a.known.progress, a.known.saved = current, saved
 
-	// The next survey finds the timeline anew.
+	// Forget what earlier rounds have learned about the timeline and the leader's target. The next
+	// round finds both anew.
 	a.line, a.survey, a.duty.leaderIdle = nil, survey{}, condition{}
 	return nil
 }

@@ -42,7 +42,7 @@ type DrillConfig struct {
 	AskMembers func(context.Context) ([]DrillReport, error)
 
 	// DataBytes returns the size of the member's data. FreeBytes returns how many bytes a restore
-	// may still write to the disk of Dir.
+	// may still write to the disk of Dir. That number is negative if the disk is already too full.
 	DataBytes, FreeBytes func() int64
 
 	// MemoryBytes limits the memory of a restore. FreeMemory returns how many bytes the member and

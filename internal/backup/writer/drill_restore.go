@@ -68,6 +68,8 @@ func (d *Driller) findObstacle() string {
 	case d.Settings().Recipients != "":
 		return "the backup is encrypted, and members do not have the private key; " + elsewhere
 	case free < need:
+		// free can be negative, see FreeBytes. The message rounds free down and need up, so that it
+		// never shows equal numbers.
 		return fmt.Sprintf("the disk has %d MiB left for it, and it takes %d MiB; make room, or %s", max(free, 0)>>20,
 			need>>20+1, elsewhere)
 	}
@@ -158,21 +160,27 @@ const (
 	heapShare = 75
 )
 
-// runProgram runs the program as a new process, and returns its standard output. The process is
-// killed if ctx ends, if it takes too much memory or disk space, or if this process ends. If it
-// does not end after that, d.leftover is set.
+// runProgram runs d.Program as a new process, and returns its standard output. args are those of
+// the command "backup verify". The process is killed if ctx ends, if it takes too much memory or
+// disk space, or if the member's process ends. If a killed process does not end within
+// leaveTimeout, runProgram sets d.leftover and returns.
 func (d *Driller) runProgram(ctx context.Context, args []string) ([]byte, error) {
 	ctx, kill := context.WithCancelCause(ctx)
 	defer kill(nil)
 
 	out, errs := &headWriter{}, &headWriter{}
 	cmd := exec.CommandContext(ctx, d.Program, args...)
-	cmd.Args[0] = "dolmen" // if the program is started under the name etcd, it does not have this command
+
+	// The program chooses its commands by its name. Under the name etcd, it lacks "backup verify".
+	cmd.Args[0] = "dolmen"
+
+	// The restore shares the machine with the member, so it gets one processor and a limited heap.
 	cmd.Env = append(os.Environ(), DrillVariable+"=1", "GOMAXPROCS=1",
 		"GOMEMLIMIT="+strconv.FormatInt(d.MemoryBytes/100*heapShare, 10))
 	cmd.Stdout, cmd.Stderr, cmd.WaitDelay, cmd.SysProcAttr = out, errs, leaveTimeout, newAttributes()
 
-	// Linux kills the process when the thread that started it ends, so this thread must stay.
+	// newAttributes asks Linux to kill the new process when its parent ends. For Linux, the parent
+	// is the thread that calls Start. Locking that thread keeps it alive during the restore.
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	if err := cmd.Start(); err != nil {
@@ -193,7 +201,7 @@ func (d *Driller) runProgram(ctx context.Context, args []string) ([]byte, error)
 		select {
 		case <-ended:
 			if ctx.Err() != nil {
-				return nil, context.Cause(ctx)
+				return nil, context.Cause(ctx) // the process was killed, and the cause says why
 			}
 			return out.text.Bytes(), explainExit(exit, errs.text.String())
 		case <-watch.C:

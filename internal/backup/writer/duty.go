@@ -91,12 +91,17 @@ func (c *condition) update(isTrue bool, now time.Time) (since time.Time) {
 }
 
 // isWriter reports whether this member has to write to the archive now. missing is how long the
-// oldest change has been missing there.
+// oldest change has been missing there. The first of these rules that applies decides:
+//   - A member does not write if checkRecipients or mustYield says that it must leave the archive
+//     to others.
+//   - If there is a timeline to continue, mayWrite decides. But a member always writes if an
+//     administrator has asked it for a full snapshot.
+//   - Without a timeline, only the leader or a member that acts for it begins one. If several
+//     members did, the archive would seem to have several clusters.
+//   - Any other member waits for that timeline. decideIfOverdue decides what happens if the wait
+//     takes too long.
 //
-// If an administrator has requested a full snapshot, any member writes, but only if there is a
-// timeline to continue. The leader begins a timeline: if several members did, the archive would
-// seem to have several clusters. If the leader has not begun one after takeoverAfter, the request
-// fails. If there is no leader, this member then begins the timeline.
+// An error says why this member cannot write, although a request or an overdue change needs it.
 func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Duration) (bool, error) {
 	a.checkRecipients()
 	leads := a.leads()
@@ -109,8 +114,8 @@ func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Dur
 	switch {
 	case a.duty.unfit != "": // checkRecipients has found that this member must not write
 		a.duty.waits = &Wait{Reason: a.duty.unfit}
-		// A request fails if this member has the wrong recipients. If it does not know those of the
-		// other members yet, the request keeps waiting.
+		// A request for a full snapshot fails if this member has the wrong recipients. If this
+		// member does not know the recipients of the others yet, the request keeps waiting.
 		if isWanted && a.duty.unfit == reasonOtherRecipients {
 			return false, errors.New(a.duty.unfit)
 		}
@@ -229,13 +234,15 @@ func (a *Archiver) findMissing(now time.Time) (time.Duration, error) {
 	}
 
 	if oldest == nil {
-		a.recordMissing(time.Time{}, now)
+		a.recordMissing(time.Time{}, now) // the zero time means that no change is missing
 		return 0, nil
 	}
 
-	// The time before the first round of this member does not count, because it could not have
-	// archived the change then.
+	// Entries are dated by the trusted clock, so their age is measured with that clock. The time
+	// before the first round does not count, because this member could archive nothing then.
 	missing := min(a.Clock.Time(now).Sub(oldest.Time), now.Sub(a.round.started))
+
+	// The status needs the beginning of that period by the clock of this machine.
 	a.recordMissing(now.Add(-missing), now)
 	return missing, nil
 }

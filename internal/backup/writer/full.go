@@ -68,8 +68,10 @@ var (
 // fullPause is how long to wait after a full snapshot has failed. Each attempt reads all data.
 const fullPause = time.Minute
 
-// startFull begins to upload a full snapshot if one is due and no other upload is in progress.
-// finishFull takes the result in a later step.
+// startFull begins to upload a full snapshot if one is due and no other upload is in progress. The
+// upload runs in a goroutine, and finishFull takes its result in a later step. The same goroutine
+// removes expired objects, and archives a checksum of the data after a successful upload. Errors of
+// these two tasks are only logged and counted.
 func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 	// After a failed upload, the next one waits until retryAt, unless an administrator requests it.
 	isRequested := len(a.fulls.waiting) > 0
@@ -100,8 +102,9 @@ func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 	job := &fullJob{done: make(chan fullResult, 1), cancel: cancel, waiting: a.fulls.waiting, size: a.known.Size}
 	a.fulls.job, a.fulls.waiting = job, nil
 
-	// Expired objects are usually removed before the upload. An urgent snapshot does not wait for
-	// that.
+	// Expired objects are usually removed before the upload. They are removed after it if the
+	// snapshot is urgent: if an administrator waits for it, or if the newest segments cannot be
+	// restored without it.
 	u := a.newUploader(a.uploads, a.line, now)
 	isUrgent := reason == dueOnRequest || reason == dueAsBase
 	a.fulls.running.Go(func() {
@@ -285,8 +288,9 @@ func (u *uploader) newFull(data *Snapshot) (archive.Full, error) {
 		Member:    u.Header.Member,
 	}
 
-	// Take the time and the checksum of the snapshot's last entry from the spool. The spool lacks
-	// this entry if it was archived long ago.
+	// Take the time and the checksum of the snapshot's last entry from the spool. If the spool no
+	// longer has that entry, the snapshot keeps the present time and the checksum 0, which means
+	// unknown.
 	u.Spool.Sync()     // the entry may still be in the spool's queue
 	const oneEntry = 1 // a limit in bytes; Read returns at least one entry
 	entries, err := u.Spool.Read(data.Index, oneEntry)
@@ -370,8 +374,9 @@ func (u *uploader) uploadCheck(ctx context.Context) error {
 // not permit removals, it only logs that: an operator can remove the objects with other
 // credentials.
 //
-// The retention period ends at the time of the previous full snapshot, and not now. So if the clock
-// was set to a wrong time in the future since then, nothing expires before the next full snapshot.
+// The retention period is counted back from the time of the previous full snapshot, and not from
+// the present time. Otherwise a clock that has jumped into the future since that snapshot would let
+// objects expire too early.
 func (u *uploader) removeExpired(ctx context.Context) error {
 	// Nothing expires without a retention period, without an earlier full snapshot, or while the
 	// time is uncertain.
@@ -379,7 +384,8 @@ func (u *uploader) removeExpired(ctx context.Context) error {
 		return nil
 	}
 
-	// A wrong clock may have dated the previous snapshot in the future.
+	// until is the time from which the retention period is counted back. It must not be after the
+	// present time, u.began, even if a wrong clock has dated the previous snapshot in the future.
 	until := u.previous.Time
 	if u.began.Before(until) {
 		until = u.began
@@ -391,7 +397,7 @@ func (u *uploader) removeExpired(ctx context.Context) error {
 	}
 	cluster := catalog.ClusterOf(u.end.Line)
 	if cluster == nil {
-		return nil
+		return nil // the archive no longer has the timeline
 	}
 
 	names := cluster.Expired(u.keep, until, u.end.Line)

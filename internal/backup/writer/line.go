@@ -72,10 +72,10 @@ func (a *Archiver) storeOrigin(ctx context.Context, o archive.Origin) error {
 // not see the timeline of the old one, and begins another.
 //
 // joinBeginnings gives the newer timeline a second origin, which says that it continues the older
-// timeline. Readers use the first origin in the listing. The second origin is listed first, because
-// its name has the ID of the older cluster.
+// timeline. Readers use the origin whose name sorts first, and that is the second one: the name
+// begins with the cluster's ID, and older IDs sort first.
 //
-// found is the newest timeline that this member's log continues, and must be in c. If it gets a
+// found is the newest timeline that this member's log continues, and must be in c. If found gets a
 // second origin, joinBeginnings also updates found.origin.
 func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found *line) error {
 	// No repair is needed if found is the oldest timeline.
@@ -99,8 +99,9 @@ func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found
 		origin := *l.Origin
 		claimsBeginning := origin.Cluster == l.ID // a cluster has the ID of its first timeline
 		if before != nil && claimsBeginning {
-			// Another member may still add objects to the previous timeline, up to the last applied
-			// entry. So the newer timeline branches off only there.
+			// The old leader may still add segments to the previous timeline, with entries up to
+			// the last applied one. So that entry becomes the point at which l branches off. Sync
+			// makes the spool's extent include the entries that are still queued.
 			a.Spool.Sync()
 			origin.Cluster = before.Cluster
 			origin.From = archive.PointID{Line: before.Line, Index: a.Spool.Extent().Last.Index}
@@ -215,14 +216,17 @@ func (a *Archiver) findEndKnownToOthers(ctx context.Context) archive.PointID {
 }
 
 // inferOrigin returns an origin for the timeline l, which has none because an early version of
-// Dolmen began it. This member's log continues l, so l belongs to the cluster that the member
-// knows. If the member knows none, the catalog tells the cluster. If the member has seen an older
-// timeline, l branches off from the end of the older one.
+// Dolmen began it. l must have a segment. The result is used only if this member's log continues l.
+//
+// So l belongs to the cluster that the member knows. If the member knows none, the catalog c tells
+// the cluster. l branches off at the point that the catalog has found. Without such a point, l
+// branches off from an older timeline that this member has seen, if there is one.
 func (a *Archiver) inferOrigin(c *archive.Catalog, l *archive.Line) archive.Origin {
 	line, cluster := l.ID, cmp.Or(a.known.Cluster, l.ID)
 
-	// The catalog finds the cluster in the headers of segments. It cannot read encrypted ones, so
-	// l then counts as the first timeline of its cluster.
+	// The catalog finds the cluster in the headers of segments, and cannot read encrypted segments.
+	// So in an encrypted archive, the default from above stays: l counts as the first timeline of
+	// its cluster, and gives the cluster its ID.
 	isEncrypted := a.settings.Recipients != ""
 	if a.known.Cluster == "" && !isEncrypted {
 		cluster = c.ClusterOf(line).ID
@@ -238,11 +242,14 @@ func (a *Archiver) inferOrigin(c *archive.Catalog, l *archive.Line) archive.Orig
 		return origin
 	}
 
+	// l branches off from the older timeline. The branch is not before last, the newest segment
+	// that this member has seen there.
 	origin.From = archive.PointID{Line: last.Line, Index: last.Index}
 	for _, before := range c.Lines {
 		if n := len(before.Segments); n > 0 && before.ID == last.Line {
-			// Other members may have extended the older timeline since this member saw it last.
-			// The branch is at its present end, but not after the first segment of l.
+			// Other members may have extended the older timeline beyond last, so move the branch to
+			// its present end. But l exists from its first segment on, so do not move the branch
+			// beyond the end of that segment.
 			olderEnd, firstSegmentEnd := before.Segments[n-1].Index, l.Segments[0].Index
 			origin.From.Index = max(last.Index, min(olderEnd, firstSegmentEnd))
 		}
@@ -331,7 +338,7 @@ func (a *Archiver) storeEnd(ctx context.Context, end archive.End, now time.Time)
 // false and no error.
 func (a *Archiver) confirmEnd(ctx context.Context) (bool, error) {
 	if a.load.isBusy {
-		return false, nil // there are always newer changes
+		return false, nil // a busy member always has changes that are not archived yet
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, confirmTimeout)
@@ -340,18 +347,21 @@ func (a *Archiver) confirmEnd(ctx context.Context) (bool, error) {
 		return false, nil // no majority of members has answered
 	}
 
+	// All committed entries have reached the spool now, but some may still be in its queue, where
+	// findOldestMissing does not look. Sync empties the queue.
 	a.Spool.Sync()
 	missing, err := a.findOldestMissing()
 	return missing == nil, err
 }
 
 // findHole looks for segments that are missing between the newest full snapshot and the end of the
-// timeline. Changes behind such a hole cannot be restored. found is this member's timeline. l is
-// its listing, which has at least one segment, and all segments since the newest full snapshot.
+// timeline. Changes after such a hole cannot be restored. found is this member's timeline, and l is
+// the listing of that timeline. l has at least one segment, and all segments that the archive has
+// since the newest full snapshot.
 //
-// findHole corrects found.first, the index from which on the segments have no gap. If there is a
-// hole, it moves that index to the beginning of the last segment, so that decideFull requires a new
-// full snapshot. It also logs and counts a new hole.
+// findHole corrects found.first, the index from which on the segments have no gap. After a hole,
+// that index makes decideFull require a new full snapshot. findHole also logs and counts a new
+// hole.
 func (a *Archiver) findHole(l *archive.Line, found *line) {
 	last, ranges := l.Segments[len(l.Segments)-1], l.Ranges()
 	if len(ranges) == 0 || found.full == nil {
@@ -365,6 +375,8 @@ func (a *Archiver) findHole(l *archive.Line, found *line) {
 		return
 	}
 
+	// There is a hole. The last segment begins after it, so with this value lacksBase sees a gap
+	// between the full snapshot and the segments.
 	found.first = last.First
 
 	// a.known.First is the value of found.first in the previous round. If that value already shows

@@ -94,9 +94,10 @@ func (a *Archiver) checkRecipients() {
 	others, asked := a.OtherRecipients()
 	a.duty.unfit, a.duty.standsIn = "", false
 
-	// The election needs the answers of the others. So wait until they were asked. A leader also
-	// waits if it has nothing to go by: an archive exists, but the leader knows no earlier election
-	// and no other member answers. It is connected to a majority, so it will soon have answers.
+	// The election needs the recipients of the other members, so wait until they were asked. Even
+	// then, its result may rest on this member's setting alone: an archive exists, but this member
+	// knows no earlier election, and no other member answers. A leader keeps waiting in that case,
+	// because it is connected to a majority and will soon have answers.
 	anyAnswers := slices.ContainsFunc(others, func(o Recipients) bool { return !o.IsSilent })
 	allSilent := len(others) > 0 && !anyAnswers
 	hasArchive := !a.survey.newestLine.IsZero()
@@ -106,9 +107,10 @@ func (a *Archiver) checkRecipients() {
 		return
 	}
 
-	// If the recipients change, all objects so far may be encrypted for the old ones. So a new full
-	// snapshot is needed after the highest index that the archive may have. a.known.Recipients is
-	// "" before the first election, which is no change.
+	// If the elected recipients change, all objects so far may be encrypted for the old ones. So a
+	// new full snapshot is needed after the highest index that the archive may have. That index is
+	// the highest of three: the last entry of the spool, the newest full snapshot, and the end of
+	// the timeline. a.known.Recipients is "" before the first election, which is no change.
 	elected := electRecipients(own, a.known.Recipients, others)
 	if a.known.Recipients != "" && a.known.Recipients != elected {
 		a.known.RenewAfter = max(a.Spool.Extent().Last.Index, a.known.Full)
@@ -124,8 +126,9 @@ func (a *Archiver) checkRecipients() {
 
 	a.duty.standsIn = mustStandIn(a.Header.Member, elected, others)
 
-	// A member that lacks the recipients may have written the last segment before it learned of the
-	// change. That segment may be encrypted for other recipients.
+	// A member that lacks the elected recipients may have written the last segment before it
+	// learned of the change. That segment may be encrypted for other recipients, so the new full
+	// snapshot must follow it too.
 	for _, o := range others {
 		wroteLast := a.line != nil && a.line.end.Member == o.Member
 		if wroteLast && !o.IsSilent && !hasRecipients(o.Keys, elected) {

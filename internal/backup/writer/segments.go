@@ -39,8 +39,8 @@ func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 		return a.appendEntry(ctx)
 	}
 
-	// The new timeline begins with the last entry of the spool. The full snapshot that follows
-	// covers the earlier ones.
+	// If there is no timeline, begin one with the last entry of the spool. The full snapshot that
+	// follows covers the earlier entries.
 	if a.line == nil {
 		if err := a.checkEmpty(ctx); err != nil {
 			return err
@@ -48,11 +48,13 @@ func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 		if err := a.beginLine(ctx, spooled.Last.Index, now); err != nil {
 			return err
 		}
-		// lostEnd is the end of the previous timeline if this member could not continue it, or 0.
+		// If this member lacked the entries to continue its previous timeline, a gap may lie
+		// between the two timelines. lostEnd is then the end of the previous one. Otherwise it is
+		// 0, and reportGap does nothing.
 		a.reportGap(a.survey.lostEnd, spooled.Last.Index)
 	}
 
-	a.load.measure(spooled.Last.Index, now)
+	a.load.measure(spooled.Last.Index, now) // sets load.isBusy, which turns compression off
 	if err := errors.Join(a.storeMissingOrigin(ctx), a.extendLine(ctx, spooled, now)); err != nil {
 		return err
 	}
@@ -123,16 +125,18 @@ func (a *Archiver) ArchiveRest(ctx context.Context) error {
 	spooled := a.Spool.Extent()
 	isWriter := a.duty.led || a.wroteLast()
 
-	// Write only if the last round could: it had a timeline and the time, it succeeded, and it did
-	// not leave writing to other members.
+	// isUsable says that the last round was able to write: it had a timeline and the trusted time,
+	// it succeeded, and it did not leave writing to other members.
 	lastRoundFailed := a.round.pause != 0
 	isUsable := a.line != nil && a.Clock.IsKnown() && !lastRoundFailed && a.duty.waits == nil
+
+	// Besides that, there must be entries to archive, and the member's data must not be suspect.
 	if !isWriter || !isUsable || spooled.IsEmpty() || a.Member.IsCorrupt() {
 		return nil
 	}
 
 	now := time.Now()
-	a.round.began = now
+	a.round.began = now // dateEntries measures from here, as in a round
 	if err := errors.Join(a.extendLine(ctx, spooled, now), a.writeProgress(now)); err != nil {
 		return err
 	}
@@ -261,8 +265,9 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 		return fmt.Errorf("the spool has lost entry %d", first)
 	}
 
-	// All entries of a segment must have been applied with the settings in its header. The segment
-	// should also end with a unique entry, see Run.UpToUnique.
+	// Shorten the run. All entries of a segment must have been applied with the settings in its
+	// header. The segment should also end with a unique entry, see Run.UpToUnique. At least one
+	// entry remains, because settingsEnd is above first, and UpToUnique never empties a run.
 	settings, settingsEnd := a.Spool.SettingsOf(first)
 	run = run.Before(settingsEnd).UpToUnique()
 	last := &run.Entries[len(run.Entries)-1]
@@ -438,23 +443,27 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 		return false, err
 	}
 
-	// A time counts as wrong if alignTimes has to change it by more than limit. While the last note
-	// says that times are uncertain, any change is enough.
+	// lastWrong, below, is the last entry whose time alignTimes changes by more than limit. Usually
+	// a small correction leaves a time certain. But if the timeline's last note says that times are
+	// uncertain (wasDisputed), the limit is 0. The uncertain period then includes every entry whose
+	// time was corrected.
 	wasDisputed, limit := a.clocks.noted.isDisputed(), archive.ClockTolerance
 	if wasDisputed {
 		limit = 0
 	}
 
-	// The argument now is the beginning of the round. The last entries may have been applied since
-	// then, and their times must not count as future ones.
+	// The argument now is the time at which the round began. The last entries may have been applied
+	// since then. So alignTimes needs the present time, or it would take their times for future
+	// ones.
 	present := now.Add(time.Since(a.round.began))
 	changed, lastWrong := alignTimes(entries, a.line.end.Time, a.Clock.Time(present), limit)
 
+	// Up to two notes follow: one that begins an uncertain period, and one that ends it.
 	uncertain := a.findUncertainty(entries, lastWrong, now)
-	if uncertain.last > 0 {
-		// An earlier attempt to write this segment may have written both notes already. The
-		// timeline's last note then says that times are certain again, and its index is not below
-		// uncertain.last. noted.next is that index plus one.
+	if uncertain.last > 0 { // some entries have uncertain times
+		// An earlier attempt may have written both notes, and then failed to store the segment. In
+		// that case, the timeline's last note says that times are certain again, and it lies at or
+		// after the last uncertain entry. noted.next is the index of that note plus one.
 		isAlreadyNoted := !wasDisputed && uncertain.last < a.clocks.noted.next
 		if isAlreadyNoted {
 			return changed, nil
@@ -471,7 +480,7 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 // uncertainty says that the first entries of a segment have uncertain times.
 type uncertainty struct {
 	last      uint64            // the index of the last such entry, 0 if there is none
-	needsNote bool              // the last note of the timeline does not describe their uncertainty
+	needsNote bool              // no stored note covers these entries; ignored if last is 0
 	note      archive.ClockNote // the note to write before the entries, if needsNote is set
 }
 
@@ -481,30 +490,39 @@ func (a *Archiver) findUncertainty(entries []archive.Entry, lastWrong uint64, no
 	first, last := entries[0].Index, entries[len(entries)-1].Index
 	noted, lineEnd := a.clocks.noted, a.line.end.Time
 
-	// note.Time is the time of the round, or the end of the timeline if that is in the future.
+	// Prepare a note that applies from the first entry on. note.Time serves as the present time
+	// below. It is the trusted time of the round, or the end of the timeline if that is later.
 	note := a.describeClocks(first-1, now)
 
 	switch {
 	case a.Clock.IsDisputed():
-		// All times are uncertain. The last note is enough if it covers the present disagreement.
+		// No majority of clocks agrees now, so the times of all entries are uncertain. A new note
+		// is needed unless the range in the timeline's last note covers the present disagreement.
 		return uncertainty{last: last, needsNote: !noted.covers(newClockNoted(note)), note: note}
 
 	case noted.isDisputed():
-		// A majority agrees again, but some entries may still have the time of a wrong clock. The
-		// last note applies to these entries too.
+		// A majority agrees again, but the first entries may still be dated by a wrong clock. The
+		// last note keeps applying to these entries, so no new one is needed.
+		//
+		// If that clock was ahead, alignTimes has found the entries, because their times were in
+		// the future. If it was behind, findBehind finds them. noted.latest is the most by which it
+		// can have been behind: the lead of the clock that was most ahead.
 		return uncertainty{last: max(lastWrong, findBehind(entries, note.Time, noted.latest))}
 
 	case !lineEnd.IsZero() && note.Time.Sub(lineEnd) > archive.ClockTolerance:
-		// The timeline ended long ago. If alignTimes has found wrong times, the clock was set after
-		// the entries had got them. These entries were applied at some time between the end of the
-		// timeline and now. So their corrected times can be off by this distance, either way.
+		// The last archived entry is older than ClockTolerance. If alignTimes has found wrong
+		// times, a clock was wrong when it dated the entries, and was set since. The true time of
+		// such an entry lies between the end of the timeline and now, and so does its corrected
+		// time. So the two can differ by that distance, in either direction.
+		//
+		// If alignTimes has found no wrong time, lastWrong is 0, and the caller writes no note.
 		distance := note.Time.Sub(lineEnd)
 		note.Earliest, note.Latest = lineEnd, note.Time.Add(distance)
 		return uncertainty{last: lastWrong, needsNote: true, note: note}
 	}
 
-	// The timeline is empty, or its end is at most ClockTolerance old. Corrected times then count
-	// as certain.
+	// If the last archived entry is at most ClockTolerance old, a corrected time is off by no more
+	// than that, and counts as certain. Times also count as certain if the timeline is still empty.
 	return uncertainty{}
 }
 

@@ -209,7 +209,8 @@ func (s *Spool) Run(ctx context.Context) error {
 func (s *Spool) Sync() { s.write(allEntries) }
 
 // write takes all queued turns into the store, and writes the selected entries to files. It then
-// makes the calls of CallWhenDurable that are due, and signals Ready if a segment is full.
+// calls the function that waits for these entries, see CallWhenDurable. It signals Ready if the
+// entries in memory fill a segment of the archive.
 func (s *Spool) write(selected selection) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -224,9 +225,9 @@ func (s *Spool) write(selected selection) {
 	s.publishExtent()
 	s.callWaiting()
 
-	// Signal Ready if the entries in memory fill a segment of the archive, whose size equals
-	// fileBytes. Require one chunk more, because store.trim may have left that many archived
-	// entries in memory.
+	// A full segment of the archive is as large as a file of the spool, fileBytes. But up to
+	// chunkBytes of the entries in memory may be archived already, see store.trim. So the threshold
+	// is higher by that size.
 	if s.store.recent.bytes >= int(s.store.fileBytes)+s.store.recent.chunkBytes {
 		select {
 		case s.ready <- struct{}{}:

@@ -210,9 +210,9 @@ func (s *store) write(turns []Turn, selected selection) {
 	}
 
 	if s.failed {
-		// After a loss, write all entries at once. If the disk still fails, entries that stayed in
-		// memory would soon be lost too. Meanwhile, the archiver might archive some of them after
-		// a gap.
+		// Entries were lost, and no write has succeeded since. Write all entries at once, so that
+		// the store stays empty if the disk still fails. Otherwise the archiver could archive a few
+		// entries from memory between any two losses, and each time leave a new gap in the archive.
 		selected = allEntries
 	}
 
@@ -544,9 +544,10 @@ type retiredFiles struct {
 // retireFiles drops the count oldest files from the store, and empties them. removeRetired removes
 // them later.
 //
-// If retireFiles empties all files, the next file may begin after a gap. Their entries must then
-// not come back after a crash. So retireFiles syncs the newest file after emptying it. One sync is
-// enough, because load removes all files up to the newest empty one.
+// If retireFiles empties all files, the next file may begin after a gap. A crash must then not
+// bring the content of the emptied files back, because load assumes that each file ends where the
+// next one begins. So retireFiles syncs the newest file after emptying it. One sync is enough,
+// because load removes all files up to the newest empty one.
 func (s *store) retireFiles(count int) {
 	if retiresAll := count >= len(s.segments); retiresAll {
 		_ = s.closeFile() // the bytes that it may fail to write are not needed

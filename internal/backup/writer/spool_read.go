@@ -160,13 +160,16 @@ func (s *store) read(b *Buffer, from uint64, maxBytes int) (Run, error) {
 		if err != nil {
 			return Run{}, err
 		}
-		// Stop if there are enough entries, or if only a part of this file was read.
+		// Stop if there are enough entries. Also stop if this file was not read to its end, because
+		// the entries of the next file would follow a gap.
 		if b.bytes >= maxBytes || b.next(from) < g.end {
 			return b.run(maxBytes), nil
 		}
 	}
 
-	// Continue with the chunks in memory. Allocate once for all of them.
+	// Continue with the chunks in memory. Allocate once for all of them: the bytes that are still
+	// wanted, but no more than the chunks have. The extra chunkBytes leave room for the last
+	// record, which may exceed maxBytes.
 	b.content = slices.Grow(b.content, min(s.recent.bytes, maxBytes-b.bytes+s.recent.chunkBytes))
 	for i := range s.recent.chunks {
 		c := &s.recent.chunks[i]
@@ -174,8 +177,8 @@ func (s *store) read(b *Buffer, from uint64, maxBytes int) (Run, error) {
 			part, end := c.selectPart(next, maxBytes-b.bytes)
 			records := b.grow(len(part))
 			copy(records, part)
-			// Records in memory cannot be damaged, so neither their checksums nor the result are
-			// checked.
+			// Records in memory cannot be damaged. So SplitRecord skips their checksums, and decode
+			// cannot report a missing entry.
 			b.decode(records, next, end, next, archive.SplitRecord)
 		}
 	}

@@ -170,28 +170,33 @@ func (a *Archiver) oldestFull() archive.Full {
 // have to be listed, it waits so much longer.
 const auditInterval = 10 * time.Minute
 
-// listArchive lists the objects that are new since the last survey. It lists everything if this
-// member has never seen the archive, or if the last segment that it has seen is gone. isAudit says
-// that the result has all segments since the newest full snapshot, so that findHole can look for
-// missing ones. The error is an errLost if the target has lost the member's timeline and has no
-// later one.
+// listArchive lists the objects that are new since the last survey. It lists the whole archive if
+// this member has never seen the archive, if the last segment that it has seen is gone, or if it
+// does not know the cluster of its timeline. The error is an errLost if the target has lost the
+// member's timeline and has no later one.
+//
+// From time to time, the listing is an audit: it also has all segments since the newest full
+// snapshot, so that findHole can look for missing ones. isAudit reports this. A listing of the
+// whole archive always counts as an audit.
 func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archive.Catalog, isAudit bool, err error) {
 	if a.known.Last == "" {
 		found, err = archive.ReadCatalog(ctx, a.target)
 		return found, true, err
 	}
 
-	// ends has the last known segment of each timeline, at which its listing begins. Full snapshots
-	// are listed from fullsFrom on, or all of them if fullsFrom is nil. If a.line ends with the
-	// last known segment, the listing can skip more: a.line has the ends of later timelines, and
-	// the newest full snapshot.
+	// Decide where the listing begins. ends has the names of segments, at most one per timeline,
+	// and the listing skips the older segments of these timelines. It also skips the full snapshots
+	// before fullsFrom, unless that is nil.
+	//
+	// The progress has only the last segment of this member's timeline. a.line also has the ends of
+	// later timelines and the newest full snapshot. These are used if a.line is up to date.
 	ends := []string{a.known.Last}
 	var fullsFrom *archive.Full
 	if a.line != nil && a.line.last() == a.known.Last {
 		ends, fullsFrom = append(ends, a.line.later...), a.line.full
 	}
 
-	// An audit is also due if the clock was set back.
+	// An audit is due when auditPause has passed since the last one, or if the clock was set back.
 	isAudit = now.Sub(a.survey.audited) >= a.survey.auditPause || now.Before(a.survey.audited)
 	if a.listsAllFulls(isAudit) {
 		fullsFrom = nil
@@ -201,10 +206,11 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 		return nil, false, err
 	}
 
-	// The partial listing is enough if it has the last known segment and the cluster is known.
+	// The partial listing is enough if it has the last known segment, and if this member knows the
+	// cluster and the origin of its timeline.
 	hasLast := func(l *archive.Line) bool {
 		isLast := func(s archive.Segment) bool { return s.Name() == a.known.Last }
-		knowsOrigin := l.Origin != nil || a.line != nil // a.line has it from an earlier survey
+		knowsOrigin := l.Origin != nil || a.line != nil // an earlier survey found a.line.origin
 		return l.ID == a.known.Line && knowsOrigin && slices.ContainsFunc(l.Segments, isLast)
 	}
 	if a.known.Cluster != "" && slices.ContainsFunc(found.Lines, hasLast) {
@@ -221,7 +227,7 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 	if !slices.ContainsFunc(found.Lines, isOwnOrLater) {
 		return nil, false, &errLost{a.target.String(), a.known.Last}
 	}
-	a.known.First = 0 // unknown: findRun finds it out from all segments
+	a.known.First = 0 // 0 means unknown, so findRun computes it from the listed segments
 	return found, true, nil
 }
 
@@ -242,7 +248,8 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 
 	if found != nil {
 		if err := a.joinBeginnings(ctx, catalog, found); err != nil {
-			// If writing fails repeatedly, the target may be full.
+			// joinBeginnings may have failed to store an origin. If the last round has failed too,
+			// the target may be full, so the leader removes expired objects.
 			lastRoundFailed := a.round.pause > 0
 			if lastRoundFailed && a.Member.IsLeader() {
 				a.makeRoom(ctx, found, now)
@@ -267,12 +274,19 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 		a.survey.auditPause = auditInterval * time.Duration(1+len(listed.Segments)/10_000) // see auditInterval
 	}
 
-	// The oldest full snapshot, which the status shows, is known only if all of them were listed.
+	// The status shows the oldest full snapshot, which is known only if all of them were listed.
+	// listed.Fulls is not empty, because found.full comes from there. newestFull lets listsAllFulls
+	// notice when another full snapshot was added.
 	if a.listsAllFulls(isAudit) && found.full != nil {
 		a.survey.oldest, a.survey.newestFull = listed.Fulls[0], a.known.Full
 	}
 
-	found.later = nameLaterEnds(catalog, found.end.Line) // the next listing skips what precedes them
+	// Remember the newest segments of later timelines, so that the next listing skips their older
+	// segments.
+	found.later = nameLaterEnds(catalog, found.end.Line)
+
+	// Record the end of the timeline as progress, and drop the archived entries from the spool.
+	// Then update the size of the entries that a restore would replay.
 	a.followLine()
 	a.measureReplay()
 	return nil
@@ -310,7 +324,10 @@ func (l *line) inheritReplayable(before *line) {
 // of the survey.
 func (a *Archiver) recordSurvey(catalog *archive.Catalog, d doubts, now time.Time) {
 	// Even if no timeline matches this member's log, one may be its own, because the member may
-	// lack the entries for the comparison. It then lets another member write first, see mustYield.
+	// lack the entries for the comparison. Either the spool has dropped the last entry of a
+	// timeline. Or the spool is empty: compareLine then takes 0 for the applied index, so that
+	// every timeline seems to be ahead. In both cases, the member lets another one write first, see
+	// mustYield.
 	a.survey.mayHaveLine = false
 	if a.line == nil {
 		lostLastEntry := d.lost

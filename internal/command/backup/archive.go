@@ -125,9 +125,10 @@ func (s *Source) FindState(ctx context.Context, a *Archive, at when.When, scratc
 	return point, err
 }
 
-// findPoint returns the point of a state. If the archive does not say where the state ends, it
-// replays the archive up to there. It also chooses the bump, by which a restore raises the
-// revisions. If at is a point ID, the bump of that ID is kept.
+// findPoint returns the point of the state that at names. If the archive does not say which log
+// entry is the last one of that state, findPoint finds the entry by a replay in the directory
+// scratch. It also chooses the bump, by which a restore raises the revisions. If at is a point ID,
+// the bump of that ID is kept.
 func (a *Archive) findPoint(ctx context.Context, at when.When, choice archive.Choice, scratch string) (*Point, error) {
 	if err := a.requireArchive(); err != nil {
 		return nil, err
@@ -188,9 +189,10 @@ func (p *Point) setReplayed(reached archive.Position) {
 	}
 }
 
-// replayState calls run with a plan for a state. If the full snapshot is damaged, it calls run
-// again with a plan that begins at an older one of the same timeline. Before that, it removes the
-// damaged snapshot from the catalog, records it in a.damaged, and prints a warning.
+// replayState calls run with a plan for a state. If run fails because the plan's full snapshot is
+// damaged, replayState removes that snapshot from the catalog, records it in a.damaged, and prints
+// a warning. It then calls run again, with a plan that begins at an older full snapshot of the same
+// timeline.
 func (a *Archive) replayState(
 	ctx context.Context, at when.When, choice archive.Choice, run func(*archive.Plan) error,
 ) error {
@@ -198,6 +200,7 @@ func (a *Archive) replayState(
 	for {
 		plan, err := a.plan(ctx, at, choice)
 		if err != nil && lastDamaged != nil {
+			// The previous attempt has set choice.Line to the timeline of the damaged snapshot.
 			return a.explainDamage(choice.Line,
 				fmt.Errorf("%w; no other full snapshot leads to this state: %w", lastDamaged, err))
 		}
@@ -370,9 +373,9 @@ func (a *Archive) ReadVersions(
 	return begin, err
 }
 
-// beginBefore makes the next restore of a point begin at a full snapshot that is not after since.
-// For that, it removes the later ones from the catalog. If no snapshot is that old, the restore
-// begins with the first one that leads to the point.
+// beginBefore makes the next restore of a point begin at a full snapshot that is not after since, a
+// time or a revision. For that, it removes later snapshots from the catalog. If no snapshot is that
+// old, the restore begins at the oldest one that leads to the point.
 func (a *Archive) beginBefore(p *Point, since archive.Until) error {
 	at := when.When{Point: p.ID.String()}
 	plan, err := a.Catalog.Plan(at, archive.Choice{})
@@ -383,6 +386,8 @@ func (a *Archive) beginBefore(p *Point, since archive.Until) error {
 		return nil // any snapshot is old enough
 	}
 
+	// While the plan's snapshot may be later than since, drop it, so that the catalog chooses an
+	// older one.
 	timeline := a.findTimeline(plan.Line)
 	for timeline.MayFollow(plan.Full, since) {
 		fulls := slices.Clone(timeline.Fulls)
@@ -405,8 +410,8 @@ const (
 )
 
 // OpenForRestore opens the archive at a URL for a command that restores. The command shows its
-// progress on standard error, unless its result is for programs. end erases the progress bar, and
-// must be called before the result is printed. It may be called again.
+// progress on standard error, unless form is JSON. end erases the progress bar, and must be called
+// before the result is printed. end may be called more than once.
 //
 // Until end is called, the garbage collector runs less often (see garbageShare), unless GOGC or
 // GOMEMLIMIT is set.
@@ -418,9 +423,10 @@ func (s *Source) OpenForRestore(
 		return nil, nil, err
 	}
 
+	// Notes and warnings go through the bar, which erases itself before it writes them.
 	bar := p.ProgressBar()
 	if form != command.FormatJSON {
-		bar.Lines = true
+		bar.Lines = true // without a terminal, show the progress as lines of text
 		a.Progress, a.Notes = bar.ProgressFunc(), bar
 	}
 	a.Warnings = bar

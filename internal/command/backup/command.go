@@ -268,8 +268,9 @@ func (s *Source) verify(ctx context.Context, p *command.Process, url string, for
 	o.Compare = next
 	restored, err := replay.Verify(ctx, o)
 
-	// If one of the two full snapshots is damaged, the other one still leads to the point. Data
-	// that differs from a member's does not count as such damage.
+	// If next is set, the replay reads two full snapshots: it begins at plan.Full, and compares the
+	// data with next. If one of them is damaged, the other one still leads to the point. A snapshot
+	// whose data differs from a member's (ErrDiffers) does not count as damaged here.
 	var damaged *replay.ObjectError
 	isFullDamaged := errors.As(err, &damaged) && damaged.Full && !errors.Is(err, replay.ErrDiffers)
 	usesTwoFulls := next != nil

@@ -289,6 +289,7 @@ func (s *Source) label(ctx context.Context, p *command.Process, url, name string
 		return err
 	}
 
+	// The archive is not empty, so findClusters returns at least one cluster or an error.
 	clusters, err := s.findClusters(a)
 	if err != nil {
 		return err
@@ -303,7 +304,7 @@ func (s *Source) label(ctx context.Context, p *command.Process, url, name string
 	}
 
 	// --cluster accepts labels and IDs, so the name must differ from the label and the ID of each
-	// other cluster.
+	// other cluster. An empty name only removes the label, and conflicts with nothing.
 	labelled := clusters[0]
 	conflicts := func(c *archive.Cluster) bool {
 		return c.ID != labelled.ID && name != "" && (c.Label == name || c.ID == name)

@@ -77,9 +77,11 @@ func IsFresh(first int64, now time.Time) bool {
 }
 
 // WarnOfUsedRevisions warns if a cluster that is restored from a point would repeat revisions, and
-// names a fresh ID of the same state. It does not refuse, because a machine may be restored while
-// the others already run and archive. If the point does not raise the revisions at all, it only
-// prints a note.
+// names a fresh ID of the same state. If the point does not raise the revisions at all, it prints
+// only a note.
+//
+// Used revisions are no error, because all machines of a cluster are restored from the same point
+// ID. The first ones may already run and archive such revisions when the last one is restored.
 //
 // isGiven says that the operator has supplied the point ID. In that case, UseOnceNote is printed if
 // there is no reason for a warning.
@@ -104,19 +106,24 @@ func (a *Archive) WarnOfUsedRevisions(p *Point, isGiven bool, now time.Time) {
 // explainUsedRevisions returns the strongest reason to believe that a cluster which is restored
 // from a point would repeat revisions, or "" if there is none.
 func explainUsedRevisions(p *Point, now time.Time) string {
+	// A timeline that branches off at this point ID proves an earlier restore.
 	for _, l := range p.Cluster.Lines {
 		if branchPoint := l.Before(); branchPoint == p.ID {
 			return "this point was restored before, as timeline " + l.ID
 		}
 	}
 
-	firstRevision := p.Revision + p.ID.Bump // of the restored cluster
+	// When the ID was chosen, chooseBump put the first revision of the restored cluster above all
+	// archived ones. So a timeline can have reached it only later. The newest such one is named.
+	firstRevision := p.Revision + p.ID.Bump
 	for _, l := range slices.Backward(p.Cluster.Lines) {
 		if highest := l.HighestRevision(); highest >= firstRevision {
 			return fmt.Sprintf("timeline %s has reached revision %d since this point ID was chosen", l.ID, highest)
 		}
 	}
 
+	// A restored cluster without a backup leaves no timeline, so only the age of the ID is left as
+	// a hint. firstRevision shows that age, because chooseBump derives it from the clock.
 	if !IsFresh(firstRevision, now) {
 		return "this point ID is old, and may have been restored before"
 	}

@@ -295,6 +295,7 @@ func (a *Archive) explainHistories(ctx context.Context, e *archive.AmbiguousErro
 func (a *Archive) explainClocks(e *archive.AmbiguousError) string {
 	// Keep only the first line of the error. The list below replaces the others.
 	text, _, _ := strings.Cut(e.Error(), "\n")
+
 	// There is one candidate for the clock that was most ahead, and one for the clock that was most
 	// behind. If only one of these clocks leads to a state, first and last are the same.
 	first, last := e.Candidates[0], e.Candidates[len(e.Candidates)-1]
@@ -305,6 +306,8 @@ func (a *Archive) explainClocks(e *archive.AmbiguousError) string {
 		if first.Cluster.ID != last.Cluster.ID {
 			text += ", of cluster " + DescribeCluster(c.Cluster)
 		}
+
+		// The time is ambiguous, so the command line names the state by its point ID instead.
 		id := archive.PointID{Line: c.Line, Index: c.Last.Index, Bump: a.chooseBump(c.Last.Revision, time.Now())}
 		flag, value := a.nameState(id.String())
 		text += "\n  dolmen " + command.ShellQuote(SetFlag(a.Args, flag, value))
@@ -402,13 +405,13 @@ func (a *Archive) readMembers(ctx context.Context, c *archive.Cluster) []string 
 }
 
 // AnnounceState writes which state a command is about to take, and up to when the archive has newer
-// changes. If the user has asked for the newest state, it also warns of an abandoned timeline with
-// changes that this state lacks.
+// changes. If the user has asked for the newest state, it also warns of an abandoned timeline: an
+// earlier one whose last changes are in no later timeline, so that this state lacks them.
 func (a *Archive) AnnounceState(p *Point) {
 	text := fmt.Sprintf("This is cluster %s at %s, its last change by then.", DescribeCluster(p.Cluster), p)
 
-	// Entries that change no key and follow within a second do not count as newer changes. The
-	// start of a member causes such entries, for example.
+	// A newer change has a higher revision, or is more than a second later. This ignores entries
+	// that change no key and follow at once, such as those that the start of a member causes.
 	if newest := newestChange(p.Cluster); newest.Revision > p.Revision || newest.Time.Sub(p.Time) > time.Second {
 		text += fmt.Sprintf(" Newer changes, up to %s, are left out.", DescribeState(newest.Revision, newest.Time))
 	}

@@ -105,7 +105,7 @@ func summarizeFailure(err error) string {
 	case failed.Part == server.PartCertificates:
 		return "the certificates cannot be loaded"
 	}
-	return dataDirUnusable
+	return dataDirUnusable // server.PartData is the only other part
 }
 
 const (

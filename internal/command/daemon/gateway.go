@@ -221,6 +221,8 @@ func checkServerCertificate(ctx context.Context, address string, trusted *x509.C
 	dialer := tls.Dialer{Config: &tls.Config{
 		InsecureSkipVerify: true, //nolint:gosec // the chain is verified below; a gateway's clients check the name
 		VerifyConnection: func(cs tls.ConnectionState) error {
+			// crypto/tls has refused a server without a certificate. The first certificate is the
+			// server's own, and the others are intermediate authorities.
 			chain := x509.VerifyOptions{Roots: trusted, Intermediates: x509.NewCertPool()}
 			for _, c := range cs.PeerCertificates[1:] {
 				chain.Intermediates.AddCert(c)

@@ -232,11 +232,12 @@ func (f *proxyFlags) openListeners(
 }
 
 // serveUntil runs the functions in serving, which serve one listener each, until ctx ends or one of
-// them fails. Then it shuts the proxy down.
+// them returns. Then it shuts the proxy down, and waits for all of them.
 func serveUntil(ctx context.Context, proxy *proxy.GRPCProxy, serving []func(*proxy.GRPCProxy) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 
+	// The first function that returns ends ctx, with its error as the cause.
 	var listeners sync.WaitGroup
 	for _, serve := range serving {
 		listeners.Go(func() { cancel(serve(proxy)) })

@@ -105,9 +105,9 @@ func (p *program) run() command.Outcome {
 	return outcome
 }
 
-// handleParseError handles the results of config.Parse that need no log: errors in the usage, and
-// the requests --help and --version, which are errors too. It returns done if the process should
-// exit with status.
+// handleParseError handles the errors of config.Parse that are printed and not logged: a wrong
+// usage, a malformed URL in the configuration file, and --help and --version, which Parse also
+// returns as errors. For these, done is true, and the process should exit with status.
 func (p *program) handleParseError(err error) (status int, done bool) {
 	var (
 		usage   *config.UsageError

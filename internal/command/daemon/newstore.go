@@ -71,7 +71,8 @@ func formerDataDirs(given *config.Config) (dirs []string) {
 	// no candidates, because they may belong to other members.
 	isUnnamed := given.Name == config.Default().Name
 	if isUnnamed && (len(given.Join) > 0 || given.File.Path != "") {
-		entries, _ := os.ReadDir(".") // the member needs no right to list its working directory
+		// The error is ignored: a member must start even if it may not list its working directory.
+		entries, _ := os.ReadDir(".")
 		for _, e := range entries {
 			dirs = append(dirs, e.Name())
 		}

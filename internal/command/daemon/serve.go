@@ -35,7 +35,7 @@ func serve(p *command.Process, level string, run func(context.Context, *zap.Logg
 			return run(ctx, lg.Logger)
 		})
 
-	if stopped == 0 {
+	if stopped == 0 { // no signal has arrived; Failure returns nil if err is nil
 		return command.Failure(err)
 	}
 	if err != nil {
@@ -44,8 +44,9 @@ func serve(p *command.Process, level string, run func(context.Context, *zap.Logg
 	return command.SignalError(stopped)
 }
 
-// openLog opens the log with the settings in cfg. The automatic format is readable text on a
-// terminal and JSON elsewhere. Under the name etcd it is always JSON, as in etcd.
+// openLog opens the log with the settings in cfg. The automatic format is readable text if stderr
+// is a terminal and no output of the log is a file. Otherwise it is JSON. If the program was
+// started under the name etcd, the automatic format is always JSON, as in etcd.
 func openLog(p *command.Process, cfg *config.Config) (*telemetry.Logger, error) {
 	o := telemetry.LogOptions{
 		Level:   cfg.Log.Level,

@@ -105,7 +105,8 @@ func (c *Client) findMembers(ctx context.Context) (*clientv3.MemberListResponse,
 		strings.Join(causes, ", "))
 }
 
-// connect creates a client for one URL, and keeps it if the cluster answers there.
+// connect creates a client for one URL, and returns the member list that it gets there. On success
+// the client stays in c.etcd. After an error c.etcd is nil.
 func (c *Client) connect(ctx context.Context, u string) (*clientv3.MemberListResponse, error) {
 	if err := c.checkListens(ctx, u); err != nil {
 		return nil, err
@@ -115,7 +116,7 @@ func (c *Client) connect(ctx context.Context, u string) (*clientv3.MemberListRes
 		Endpoints:       []string{u},
 		TLS:             c.tls,
 		DialTimeout:     requestTimeout,
-		MaxUnaryRetries: 2,
+		MaxUnaryRetries: 2, // clientv3's default is 100
 		Context:         ctx,
 		Logger:          zap.NewNop(),
 	}
@@ -399,7 +400,8 @@ func (c *Client) compareHashes(ctx context.Context, seen *Cluster) error {
 	return nil
 }
 
-// changeCluster executes the steps that are requests to the cluster.
+// changeCluster executes a step that is a request to the cluster. For a step with any other action
+// it does nothing.
 func (c *Client) changeCluster(ctx context.Context, s Step) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()

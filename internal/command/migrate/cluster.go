@@ -203,6 +203,8 @@ func (c *Cluster) afterStep(s Step) *Cluster {
 	case HandOver:
 		next.Leader = m.ID
 	case Remove:
+		// m points into the slice, so DeleteFunc moves the next member into *m. That member has
+		// been tested by then, and IDs are unique, so no second member is deleted.
 		next.Members = slices.DeleteFunc(next.Members, func(o MemberState) bool { return o.ID == m.ID })
 	}
 	return &next

@@ -173,8 +173,9 @@ func (r *Runner) compareVoters(ctx context.Context, seen *Cluster) (compared boo
 
 // trackProgress reports the progress of a member that was started and has not caught up yet. It
 // returns an error if the member has made no progress for the timeout of the plan. The timeout is
-// long, because a member shows no progress while it receives a snapshot. If this machine can reach
-// only the client URLs, the member shows none until it serves.
+// long, because progress is not always visible. Only Dolmen reports the bytes of a snapshot that it
+// receives, and only at its peer URL. A member of etcd, or one whose peer URL this machine cannot
+// reach, shows no progress until it serves clients.
 func (r *Runner) trackProgress(seen *Cluster, s Step) error {
 	m := seen.findMember(&s.Member) // not nil: only a member of the cluster is awaited
 	progress := progressOf(seen, s.Member.Name, m)
@@ -191,7 +192,7 @@ func (r *Runner) trackProgress(seen *Cluster, s Step) error {
 
 	limit, stalledFor := time.Duration(r.Plan.Timeout), time.Since(r.waits.since)
 	if stalledFor <= limit {
-		// The operator is told once about a long wait.
+		// A stall that lasts longer than ErrorTimeout is no error yet, but is printed once.
 		if stalledFor > r.ErrorTimeout && !r.waits.told {
 			r.waits.told = true
 			r.Print(fmt.Sprintf("%s: so far %s; this ends after %v", s, m.describeStall(r.ErrorTimeout), limit))
@@ -232,6 +233,9 @@ func (r *Runner) executeStep(ctx context.Context, seen *Cluster, s Step) error {
 			r.cleared[m.Name] = true
 		}
 	}
+
+	// Add and Remove were only prepared above. Like Promote and HandOver, they are requests to the
+	// cluster.
 	return r.Client.changeCluster(ctx, s)
 }
 
@@ -272,8 +276,9 @@ func runCommand(
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 
-	// The input is complete before the command starts. If this process were killed while it fills a
-	// pipe, the command would start the member without its settings.
+	// The input is a file, so that it is complete before the command starts. A pipe would be filled
+	// after the start. If this process were killed meanwhile, the command would start the member
+	// without its settings.
 	in, err := newUnnamedFile(strings.Join(settings, "\n") + "\n")
 	if err != nil {
 		return err

@@ -76,7 +76,7 @@ type Task struct {
 	// Command is the command line that continues the task. Errors suggest it to the operator.
 	Command string
 
-	// WantedKind is the program that the joining members must run.
+	// WantedKind is the program that the joining members must run. "" accepts any program.
 	WantedKind Kind
 
 	// Lost has the names of members that will not come back.
@@ -163,7 +163,7 @@ func (m *MemberState) isOlderThan(version string) bool {
 // order of the checks decides the order of the steps: a replacement that has begun is completed
 // before the next one begins.
 func (t *Task) NextStep(c *Cluster) (Step, error) {
-	// Lost members are removed first. The action is empty if none is left in the cluster.
+	// Lost members are removed first. s.Action is "" if the cluster has no lost member.
 	if s, err := t.removeLost(c); err != nil || s.Action != "" {
 		return s, err
 	}
@@ -174,12 +174,16 @@ func (t *Task) NextStep(c *Cluster) (Step, error) {
 	// The cluster has an extra voter if a replacement was promoted and the member that it replaces
 	// is still there. That member has to leave before another learner is promoted.
 	hasExtraVoter := c.countVoters() > t.wantedVoters(c)
+
+	// Look for a replacement that has begun. leaves and joins are nil if that member is not in the
+	// cluster. The cases without a statement go on to the next move.
 	for _, m := range t.Moves {
 		leaves, joins := c.findMember(&m.Leaves), c.findMember(&m.Joins)
 		switch {
 		case leaves == nil && !t.needsNoStop(m.Leaves.Name): // the member was removed, but may still run
 			return Step{Action: Stop, Member: m.Leaves}, nil
-		case leaves != nil && leaves.Learner: // the direction of the migration was reversed
+		case leaves != nil && leaves.Learner:
+			// An unfinished run in the opposite direction has added this learner. Undo that.
 			return Step{Action: Remove, Member: m.Leaves, ID: leaves.ID}, nil
 		case joins == nil: // the replacement has not been added yet, see nextToJoin below
 		case joins.Learner && hasExtraVoter: // the promotion has to wait for removalStep below

@@ -57,6 +57,7 @@ func (m *mirror) compareKeys(ctx context.Context, revision int64, maxPages int) 
 		keys += n
 
 		// The comparison ends when both pages are the last ones, or one cluster has no more keys.
+		// In both cases the page size cannot explain different lengths: one cluster has extra keys.
 		areLastPages := !old.More && !copied.More
 		if areLastPages || n == 0 {
 			if len(old.Kvs) != len(copied.Kvs) {
@@ -90,8 +91,9 @@ func differenceError(old, now *mvccpb.KeyValue) error {
 		now.GetModRevision(), now.GetCreateRevision(), now.GetVersion(), now.GetLease())
 }
 
-// readPage reads at most *pageKeys keys of a cluster, from a key on. If the response would be too
-// large, it lowers *pageKeys for this page and the next ones.
+// readPage reads at most *pageKeys keys of a cluster at a revision, beginning at the key from. If
+// the response exceeds pageBytes, it lowers *pageKeys for this page and the next ones. It returns
+// ErrCompacted if the cluster has compacted the revision.
 func (m *mirror) readPage(
 	ctx context.Context, client *clientv3.Client, revision int64, from []byte, pageKeys *int64,
 ) (*pb.RangeResponse, error) {
@@ -99,7 +101,7 @@ func (m *mirror) readPage(
 	defer cancel()
 	for {
 		maxBytes := pageBytes
-		if *pageKeys == 1 { // a page cannot be smaller
+		if *pageKeys == 1 { // a single key cannot be split, so accept any size
 			maxBytes = math.MaxInt32
 		}
 		res, err := clientv3.RetryKVClient(client).Range(ctx, &pb.RangeRequest{

@@ -24,8 +24,10 @@ func reconnectSoon(cfg clientv3.Config) clientv3.Config {
 	return cfg
 }
 
-// connect returns a client of a cluster, which name describes in errors. A client with a user logs
-// in at once, so connect waits up to startTimeout for a cluster that does not run yet.
+// connect returns a client of a cluster. name describes the cluster in errors.
+//
+// If cfg has a user, clientv3.New logs in, which fails while the cluster does not run yet. So
+// connect retries for up to startTimeout, and passes each failed attempt to report.
 func connect(ctx context.Context, cfg clientv3.Config, name string, report func(Progress)) (*clientv3.Client, error) {
 	deadline := time.Now().Add(startTimeout)
 	for {
@@ -33,6 +35,7 @@ func connect(ctx context.Context, cfg clientv3.Config, name string, report func(
 		if err == nil {
 			return client, nil
 		}
+		// Only a timeout or a temporary error is worth a retry.
 		if !errors.Is(err, context.DeadlineExceeded) && !lockqueue.IsTemporary(err) {
 			return nil, fmt.Errorf("%s: %w", name, err)
 		}

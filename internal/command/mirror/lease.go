@@ -201,7 +201,8 @@ func (k *leaseKeeper) openStream() (err error) {
 		return nil
 	}
 
-	// The stream outlives this call, so only the timer limits the wait, and not a deadline.
+	// A deadline on ctx would also end the stream, which outlives this call. So a timer limits the
+	// wait instead. WithRequireLeader makes the stream fail while its member has no leader.
 	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(context.Background()))
 	late := time.AfterFunc(k.responseTimeout, cancel)
 	defer late.Stop()
@@ -303,8 +304,8 @@ func (l *leaseMatcher) match(ctx context.Context) (differing int, err error) {
 		return 0, err
 	}
 
-	l.foreign.intersect(inNew) // forget the foreign leases that have ended
-	l.known = maps.Clone(inNew)
+	l.foreign.intersect(inNew)  // forget the foreign leases that have ended
+	l.known = maps.Clone(inNew) // endOnlyInNew takes the foreign leases out again
 
 	round := matchRound{inOld: inOld, inNew: inNew}
 	if err := l.grantOnlyInOld(ctx, &round); err != nil {
@@ -374,6 +375,9 @@ func (l *leaseMatcher) endOnlyInNew(ctx context.Context, round *matchRound) erro
 // grant grants a lease in the new cluster with its ID and TTL from the old one. If the lease has
 // ended in the old cluster, grant does nothing, unless needed says that a revision still attaches a
 // key to the lease. Then the lease gets endedTTL.
+//
+// It is no error if the new cluster has the lease already. In that case too, grant records the
+// lease as known and as not foreign, so that the keeper renews it.
 func (l *leaseMatcher) grant(ctx context.Context, id int64, needed bool) error {
 	if err := l.fence.ensureAbsent(ctx); err != nil {
 		return err
@@ -391,6 +395,7 @@ func (l *leaseMatcher) grant(ctx context.Context, id int64, needed bool) error {
 		ttl = endedTTL
 	}
 
+	// clientv3's Grant cannot choose the ID.
 	_, err = pb.NewLeaseClient(l.to.client.ActiveConnection()).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: id, TTL: ttl})
 	if err != nil && !errors.Is(rpctypes.Error(err), rpctypes.ErrLeaseExist) {
 		return err
@@ -450,9 +455,10 @@ func (m *mirror) grantMissingLeases(ctx context.Context, revisions []revision) {
 	}
 }
 
-// grantLeasesFor grants the leases to which a revision attaches keys, unless the new cluster has
-// them. After a temporary error, it pauses and continues with the next lease. If a lease is still
-// missing, the write of the revision fails and calls grantLeasesFor again.
+// grantLeasesFor grants each lease to which a revision attaches keys. That does no harm if the new
+// cluster has the lease already. After a temporary error, it pauses and continues with the next
+// lease. If a lease is still missing, the write of the revision fails, and writeRevision calls
+// grantLeasesFor again.
 func (m *mirror) grantLeasesFor(ctx context.Context, r revision) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()

@@ -222,7 +222,7 @@ func (m *mirror) checkCopy(ctx context.Context) error {
 		return err
 	}
 
-	m.sentRevision = m.revision
+	m.sentRevision = m.revision // no write is in flight yet
 	m.lag.addSample(oldRevision, time.Now())
 	if m.revision > oldRevision {
 		return divergedError(
@@ -247,9 +247,8 @@ func (m *mirror) checkCopy(ctx context.Context) error {
 		return err
 	}
 
-	// The first revision that the watch sends is m.revision, and verifyRevision compares only keys
-	// that this revision has changed. So compare one page of all keys here, which may reveal other
-	// differences right at the start.
+	// Compare the first page of keys, which may reveal a wrong copy right at the start. The check
+	// that follows when the watch begins (verifyRevision) covers only keys that m.revision changed.
 	if _, err := m.compareKeys(ctx, m.revision, 1); err != nil {
 		return err
 	}
@@ -272,8 +271,9 @@ func (m *mirror) awaitRevision(ctx context.Context, client *clientv3.Client, nam
 			return 0, fmt.Errorf("%s: %w", name, err)
 		}
 
-		// After the timeout, return the last error that pauseAfter has recorded. If the very first
-		// attempt has used up the timeout, there is no such error yet, and the loop runs once more.
+		// pauseAfter stores the error of each attempt in m.lastError, which is returned once ctx
+		// has ended. If ctx ends during the first attempt, m.lastError is still nil. Then
+		// pauseAfter stores this attempt's error, and the next iteration returns it.
 		if ctx.Err() != nil && m.lastError != nil {
 			return 0, m.lastError
 		}
@@ -357,7 +357,7 @@ func (m *mirror) followWatch(ctx context.Context, enough func() bool) error {
 	}
 }
 
-// writeRevisions writes the revisions that a watch has sent to the new cluster, and advances
+// writeRevisions writes a batch of revisions from the watch to the new cluster, and advances
 // m.revision. Afterwards it handles batch.err, the error of the watch: it returns the error if it
 // is final, and otherwise only records it.
 func (m *mirror) writeRevisions(ctx context.Context, batch watchBatch) error {
@@ -369,6 +369,7 @@ func (m *mirror) writeRevisions(ctx context.Context, batch watchBatch) error {
 		if err != nil {
 			return err
 		}
+		// Without an error, written is at least 1.
 		m.revision = rest[written-1].number
 		m.unverified = false // the first revision of the watch was verified or written
 		m.lastError = nil
@@ -399,8 +400,8 @@ func (m *mirror) writeFirstRevisions(ctx context.Context, revisions []revision) 
 
 // pollClusters compares the revisions and the leases of both clusters, counts m.quietPolls and
 // reports the progress. If a cluster does not answer, pollClusters records the error, and the next
-// poll tries again. It returns ErrDiverged if a cluster has an impossible revision, and errSilent
-// if the watch has missed changes for watchTimeout.
+// poll tries again. It returns final errors, such as ErrDiverged. It returns errSilent if the old
+// cluster is ahead and the watch has sent nothing for watchTimeout.
 func (m *mirror) pollClusters(ctx context.Context) error {
 	defer m.reportProgress()
 

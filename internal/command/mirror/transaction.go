@@ -20,15 +20,15 @@ import (
 const fanOut = 32
 
 // newTransaction returns a request that repeats the changes of a revision. It keeps their order,
-// which is part of a key's revision.
+// because a store numbers the changes within a revision (the sub revision).
 //
-// The request has the condition that the keys are as they were in the old cluster before the
-// revision. If there are many keys, only the first ones have a condition.
+// For each changed key, the request has the condition that the key is as it was in the old cluster
+// before the revision. If there are many keys, only the first ones have a condition.
 //
 // A copy of the request may arrive late, after a broken connection, and must not be applied again.
 // The condition of a put prevents that, because the put changes the key's version. The condition of
 // a deletion still holds after the deletion. So if the first change is a deletion, the request also
-// requires that the key exists.
+// requires that the deleted key exists.
 func newTransaction(r revision) *pb.TxnRequest {
 	t := &pb.TxnRequest{Success: nestOps(replayOps(r.events))}
 	if first := r.events[0]; first.GetType() == mvccpb.Event_DELETE {
@@ -40,7 +40,7 @@ func newTransaction(r revision) *pb.TxnRequest {
 		})
 	}
 
-	// The conditions count as operations of their level, so there must be at most fanOut. Two
+	// --max-txn-ops limits conditions like operations, so there must be at most fanOut of them. Two
 	// places are reserved: for the condition above, and for the one that pipelineTransactions adds.
 	for _, e := range r.events[:min(len(r.events), fanOut-2)] {
 		t.Compare = append(t.Compare, beforeCondition(e))
@@ -163,8 +163,9 @@ func countAdjacent(deletions []*mvccpb.Event, puts [][]byte, count countFunc) (i
 		return err == nil && keys == int64(n)
 	}
 
-	// The result is at least fit, and less than tooMany. Narrow these bounds by doubling fit first,
-	// because most ranges are very short or cover all deletions.
+	// fit is a number of deletions that can be replaced, and tooMany is a number that cannot. A
+	// single deletion needs no check. Most ranges are very short or cover all deletions, so the
+	// search begins by doubling fit.
 	fit, tooMany := min(1, len(deletions)), len(deletions)+1
 	for fit < len(deletions) {
 		n := min(2*fit, len(deletions))
@@ -203,15 +204,18 @@ const (
 // it was applied, so a transaction that arrives out of order changes nothing. The mirror then
 // writes the missing revisions one by one.
 type pipeline struct {
-	to     *clientv3.Client
-	cfg    clientv3.Config
+	to     *clientv3.Client // the mirror's usual client of the new cluster, here only for the login
+	cfg    clientv3.Config  // the configuration of that client, with all endpoints
 	client *clientv3.Client // nil before connect, and after a transaction has failed
 	member int              // the index of the endpoint to which connect goes next
 	window int              // how many transactions may be in flight; it shrinks after some were not applied
 }
 
-// connect connects to the next member unless there is a connection. It logs in itself and gives the
-// client the token, because a client with a password would log in for each transaction.
+// connect creates p.client, unless it exists. The client has only one endpoint of the new cluster,
+// and each new client gets the next one.
+//
+// A client with a password would log in for each transaction. So connect logs in once, and gives
+// p.client only the token.
 func (p *pipeline) connect(ctx context.Context) error {
 	if p.client != nil {
 		return nil
@@ -303,15 +307,18 @@ func (m *mirror) writePipelined(ctx context.Context, revisions []revision) (writ
 	defer cancel()
 	p := m.pipeline
 	all := pipelineTransactions(revisions[:min(p.window, len(revisions))])
-	// A single transaction gains nothing from the pipeline. The window still grows, because a
-	// window of one would otherwise stay so.
+	// A single transaction gains nothing from the pipeline. The window grows nevertheless: a window
+	// of one always leads here, so it would otherwise never grow again.
 	if len(all) < 2 {
 		p.window = min(p.window+1, maxPipeline)
 		return 0
 	}
 
+	// No revision may be written after another mirror has fenced the old cluster for a cut-over.
+	// Both errors can be dropped, because the caller then writes without the pipeline, checks the
+	// fence again, and reports its own errors.
 	if m.fence.ensureAbsent(ctx) != nil || p.connect(ctx) != nil {
-		return 0 // the caller's next request reports what is wrong
+		return 0
 	}
 
 	streams := m.sendPipelined(ctx, all, revisions)
@@ -329,9 +336,12 @@ func (m *mirror) writePipelined(ctx context.Context, revisions []revision) (writ
 	return written
 }
 
-// sendPipelined sends transactions without waiting for responses, and raises m.sentRevision.
-// txns[i] writes revisions[i]. It stops at the first error, and returns the calls that it has
-// opened, one stream for each transaction.
+// sendPipelined sends transactions without waiting for responses. txns[i] writes revisions[i]. It
+// returns one stream for each transaction that may have reached the cluster, and raises
+// m.sentRevision to the revision of the last one.
+//
+// It stops at the first error, but does not return it. The caller sees the failure as a missing
+// stream, or when it reads the response of the last stream.
 func (m *mirror) sendPipelined(ctx context.Context, txns []*pb.TxnRequest, revisions []revision) []grpc.ClientStream {
 	var streams []grpc.ClientStream
 	for i, t := range txns {

@@ -38,13 +38,17 @@ type writeFunc func(ctx context.Context, r revision) (at int64, done bool, err e
 // writeRevision writes the next revision to the new cluster. It retries until the revision is
 // applied or a retry cannot help.
 func (m *mirror) writeRevision(ctx context.Context, r revision) error {
-	// A revision can be written in three forms. forms[0] is the one in use. If the cluster refuses
-	// it as too large, the next one takes its place.
+	// A revision can be written in three forms: as a transaction with conditions, as the revocation
+	// of a lease, or as a short request without conditions. forms[0] is the form in use. If it
+	// fails as too large, the next one takes its place.
 	forms := []writeFunc{m.writeGuarded, m.writeRevoke, m.writeShort}
 	for {
+		// No revision may be written after another mirror has fenced the old cluster for a
+		// cut-over.
 		if err := m.awaitUnfenced(ctx); err != nil {
 			return err
 		}
+
 		requestCtx, cancel := context.WithTimeout(ctx, requestTimeout)
 		clusterRevision, wrote, err := forms[0](requestCtx, r)
 		cancel()
@@ -306,9 +310,12 @@ func (m *mirror) commitTxn(ctx context.Context, t *pb.TxnRequest) (int64, bool, 
 	return res.GetHeader().GetRevision(), res.GetSucceeded(), err
 }
 
-// writeRevoke revokes a lease if that has the same effect as the revision: the deletion of the
-// lease's keys, in their order. Otherwise it returns the error "too large", so that writeRevision
-// tries the next form.
+// writeRevoke writes a revision by revoking a lease in the new cluster. The end of a lease deletes
+// all its keys in one revision. That can be too large for a transaction, but a revocation is always
+// small.
+//
+// This works only if the revision deletes exactly the keys of one lease, in ascending order.
+// Otherwise writeRevoke returns the error "too large", so that writeRevision tries the next form.
 func (m *mirror) writeRevoke(ctx context.Context, r revision) (int64, bool, error) {
 	tooLarge := rpctypes.ErrGRPCRequestTooLarge
 	if countAscending(r.events) < len(r.events) { // a revocation only deletes, in the order of the keys

@@ -223,11 +223,13 @@ func (r *Report) checkDolmen(at datadir.Layout) error {
 		r.addNote("taking over the directory of an etcd member was interrupted; the next start completes it")
 	}
 
-	// The PROGRESS file shows whether the directory is a copy.
+	// ReadCondition reads the PROGRESS file, which shows whether the directory was copied while a
+	// member ran on it. The engine and the log of such a copy can be of different moments, so their
+	// checks need to know this.
 	condition, err := at.ReadCondition(files.OS())
 	switch {
 	case err == nil:
-	case !hasFormat: // ReadCondition reads FORMAT too, so its error may only repeat that finding
+	case !hasFormat: // the error may only repeat the finding about FORMAT, which is read again
 	case errors.Is(err, datadir.ErrForeign): // the directory is an incomplete copy
 		r.addFinding("PROGRESS", "Copy the directory again, or restore the member from a backup.", "%v", err)
 	default:
@@ -293,8 +295,10 @@ func (r *Report) checkDolmenLog(at datadir.Layout, condition datadir.Condition, 
 		return err
 	}
 
-	// r.checkLog has checked the records. options.CheckLog compares the identity of the log with
-	// the one in the FORMAT file, so its other errors count only if that file is intact.
+	// The records are checked now, but the log may belong to another directory. CheckLog compares
+	// the identity of the log with the one in the FORMAT file, and returns ErrMismatch if they
+	// differ. Without an intact FORMAT file, any other error is ignored, because that file is the
+	// likely cause and has a finding already.
 	options := datadir.Options{Files: files.OS(), DataDir: r.DataDir, WALDir: at.WAL}
 	if err := options.CheckLog(); errors.Is(err, datadir.ErrMismatch) {
 		r.addFinding("raft log", "Name the --wal-dir that belongs to the --data-dir.", "%v", err)
@@ -317,13 +321,14 @@ func (r *Report) noteUnapplied() {
 			"the next start applies them", plural(n, "entry"), english.PluralWord(n, "is", "are"), s.name)
 }
 
-// checkMember reports a finding if the store does not list the member that wrote the raft log as a
-// member of the cluster. The log may then belong to another directory. If members were removed from
-// the cluster, the member is probably one of them, which is only a note.
+// checkMember checks that the member that wrote the raft log is in the member list of the store
+// (the engine, or etcd's database). If it is not, the log may belong to another directory, which is
+// a finding. But if the cluster has removed members, this member is probably one of them, and
+// checkMember adds only a note.
 func (r *Report) checkMember() {
 	s := r.store()
 	if s.isUnreadable || r.Cluster.Member == "" || len(r.Cluster.Members) == 0 {
-		return // one of the two sides is unknown
+		return // the log's member or the store's member list is unknown
 	}
 	if slices.ContainsFunc(r.Cluster.Members, func(m ClusterMember) bool { return m.ID == r.Cluster.Member }) {
 		return

@@ -34,6 +34,9 @@ func (r *Report) checkEtcd(at datadir.Layout) error {
 		r.addFinding("raft log", restoreAdvice, "there is none in %s", at.WAL)
 		return nil
 	}
+
+	// The condition comes from the PROGRESS file, which etcd does not write. With the zero value,
+	// the log does not count as a copy, and needs to reach no recorded index.
 	if err := r.checkLog(at.WAL, datadir.Condition{}); err != nil {
 		return err
 	}
@@ -103,7 +106,9 @@ type databaseScan struct {
 func (d *databaseScan) addRecord(table byte, key, value []byte) error {
 	r := d.report
 	switch table {
-	case 0: // revisions come in order, so the newest revision of a key decides its lease
+	case 0:
+		// The record is one revision of a key. Revisions come in order, so the newest one decides
+		// the key's lease. The record of a deletion has no lease, so it detaches the key too.
 		kv, err := mvcc.DecodeKeyValue(value)
 		if err != nil {
 			return err
@@ -141,9 +146,11 @@ func (d *databaseScan) fillReport(c *etcdfile.Contents) {
 	r := d.report
 	r.Database = &Database{Bytes: c.Size, Version: c.Version, Applied: c.Index, AppliedTerm: c.Term}
 	r.Cluster.Version, r.Cluster.Removed = c.ClusterVersion, c.Removed
+
+	// c.Revision is the revision of the newest record. Scheduled and Finished are the revisions of
+	// the last requested and the last completed compaction. They are higher than c.Revision if a
+	// compaction has removed the newest records. An empty store is at revision 1.
 	r.Keys = &Keys{
-		// An empty store is at revision 1. A compaction may have removed the records of the newest
-		// revision.
 		Revision:  max(1, c.Revision, c.Scheduled, c.Finished),
 		Keys:      int64(c.Keys),
 		Revisions: int64(c.Revisions),
@@ -187,10 +194,12 @@ func databaseDataDir(path string) (dir string, ours bool) {
 }
 
 // HashKV returns the checksum of the history up to a revision, which members compare with each
-// other. Revision 0 is the newest. path names a snapshot, or the database of an etcd member. A
-// Dolmen member has no such database: the same path in its data directory stands for the content of
-// its engine, and the member must be stopped. HashKV waits until ctx ends for another process to
-// close the file. It needs as much memory as the index of the member.
+// other. Revision 0 is the newest. It needs as much memory as the index of the member.
+//
+// path names a snapshot, or the database of an etcd member. If another process has this file open
+// for writing, HashKV waits until the file is closed or ctx ends. A Dolmen member has no such
+// database: the same path in its data directory stands for the content of its engine, and the
+// member must be stopped.
 //
 // Errors: ErrInUse, mvcc.ErrCompacted, mvcc.ErrFuture, those of package etcdfile and of the file
 // system.

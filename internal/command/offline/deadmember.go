@@ -62,13 +62,14 @@ func exportMember(ctx context.Context, at datadir.Layout, scratch, file string) 
 		return err
 	}
 
+	// Recover the copy: open it as a start does, and bring its engine up to the end of its log.
 	o := dataDirOptions(scratch, "", format.Engine)
 	d, err := datadir.Open(ctx, o)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, d.Close()) }()
-	eng, err := d.OpenEngine(nil)
+	eng, err := d.OpenEngine(nil) // no callback for fatal errors; calls of the engine return them
 	if err != nil {
 		return err
 	}

@@ -35,7 +35,8 @@ const (
 )
 
 // RunEtcdutl runs etcdutl's commands and returns the exit status. Flags, texts, standard output and
-// statuses are etcdutl's. On standard error there are messages where etcdutl has lines of a log.
+// statuses are etcdutl's. Standard error differs: etcdutl writes log lines there, and these
+// commands write plain messages.
 func RunEtcdutl(p *command.Process) int {
 	cobra.EnablePrefixMatching = true // a global switch of cobra's, but this process runs no other command
 	root := etcdutlRoot(p)
@@ -290,9 +291,10 @@ func (e *etcdutlCall) defragment(ctx context.Context, dir string) error {
 	return etcdfile.Defragment(ctx, datadir.NewLayout(files.OS(), dir, "").EtcdDatabase)
 }
 
-// migrateCommand returns the command "etcdutl migrate". It changes no files: a Dolmen member's
-// directory is only compatible with one version of etcd, and the directory of an etcd member is
-// left to etcd's own etcdutl.
+// migrateCommand returns the command "etcdutl migrate", which never changes files here. It succeeds
+// only for the directory of a Dolmen member, and only if the target is the version of etcd that
+// Dolmen is compatible with (version.Version). For another target or the directory of an etcd
+// member, its error says which command to use instead.
 func (e *etcdutlCall) migrateCommand() *cobra.Command {
 	var (
 		dir, target string

@@ -100,15 +100,15 @@ func (c *logCheck) addProblem(format string, args ...any) {
 }
 
 // compareWithStore checks that log and store fit together, by the rules that a member applies at
-// its start. It is called after the last record. checkEntry has described only the first request
-// that cannot be decoded, so compareWithStore also reports the number of the others.
+// its start. It is called after the last record, so it also reports how many more requests than the
+// first one could not be decoded (see checkEntry).
 func (c *logCheck) compareWithStore() {
 	if c.unreadable > 1 {
 		c.addProblem("the requests in %d more entries cannot be decoded either", c.unreadable-1)
 	}
 
-	// checkpoint is nil if the log has no snapshot record from which a start could read. In the
-	// texts, "it" is the raft log, which the finding names.
+	// A start reads the log from a checkpoint, which the messages call a snapshot record.
+	// checkpoint is nil if the log has no usable one. In the messages, "it" is the raft log.
 	checkpoint := c.newestCheckpoint()
 	switch {
 	case c.metadata == nil:
@@ -119,6 +119,7 @@ func (c *logCheck) compareWithStore() {
 		c.addProblem("it has no state although the %s has applied index %d: it belongs to another member or was lost",
 			c.name, c.applied)
 	case checkpoint == nil && c.applied+1 < c.history.FirstIndex():
+		// The store needs the entry c.applied+1 next, but the log begins after that entry.
 		c.addProblem("it begins behind index %d but the %s has applied only up to %d: the %s is older than the log",
 			c.history.FirstIndex()-1, c.name, c.applied, c.name)
 	case checkpoint == nil:

@@ -91,15 +91,16 @@ func (f *restoreFlags) restoreMember(ctx context.Context, p *command.Process, cf
 		return err
 	}
 
-	// --as-member may have found no setting that names the cluster. m.restore then checks that the
-	// member was the only one of its former cluster.
+	// With --as-member, the member's settings should name the cluster, by an initial cluster or by
+	// --join. If neither they nor the flags do, the member becomes a cluster of its own.
+	// lacksSettings makes m.restore refuse this if the backup had several members.
 	settingsNameCluster := !cfg.InitialClusterOmitted || len(cfg.Join) > 0
 	m.lacksSettings = f.asMember && f.cluster == "" && !settingsNameCluster
 
-	// Only the founders, the initial members of the new cluster, get data. m.noFounder is the
-	// reason why this machine is none. Such a machine stops here, unless --at still has to be
-	// resolved to a point ID. In that case it continues up to demandPointID, whose error names the
-	// ID with which to restore the founders.
+	// Only the founders, the initial members of the new cluster, get data, so any other machine
+	// stops here. There is one exception: --at may still have to be resolved to a point ID, which
+	// names one state for all machines. Then the restore continues up to demandPointID, whose error
+	// tells the operator the ID with which to restore the founders.
 	isFounder, choosesPoint := m.noFounder == nil, f.choosesPoint(from)
 	if !isFounder && !choosesPoint {
 		return f.skipMember(p, m)
@@ -165,8 +166,9 @@ func (f *restoreFlags) prepareScratch(m newMember) (dir, file string, err error)
 	return dir, file, nil
 }
 
-// skipMember ends the restore of a member that joins the restored cluster. Its directory must be
-// empty, or it would start with its old data.
+// skipMember handles a machine that is no founder, and gets its data later by joining the restored
+// cluster. It restores nothing, and prints why. It returns an error if the data directory is not
+// empty, because the member would start with its old data.
 func (f *restoreFlags) skipMember(p *command.Process, m newMember) error {
 	// A machine that does not find its address in --join may be a founder nevertheless, for example
 	// behind NAT. If it were skipped, it would start without data.
@@ -333,21 +335,26 @@ func (f *restoreFlags) checkPointFlags(from string) error {
 	return nil
 }
 
-// restorePoint restores a state from the archive at a URL. It writes the state to a temporary
-// snapshot file in the data directory, and restores the member from that file. If other machines
-// need the same state and --at is no point ID, it restores nothing, and returns an error that names
-// the point ID to use.
+// restorePoint restores a member from the point (the archived state) that --at names in the archive
+// at a URL. It writes the state to a temporary snapshot file in the data directory, and restores
+// the member from that file.
+//
+// If other machines need the same state and --at is no point ID, it restores nothing, and returns
+// an error that names the point ID to use.
 func (f *restoreFlags) restorePoint(ctx context.Context, p *command.Process, m newMember, url string) error {
 	scratch, file, err := f.prepareScratch(m)
 	if err != nil {
 		return err
 	}
+
+	// end erases the progress bar. It may be called twice: the deferred call is for errors, and the
+	// one below comes before the result is printed.
 	a, end, err := f.source.OpenForRestore(ctx, p, url, f.format)
 	if err != nil {
 		return err
 	}
 	defer end()
-	a.AcceptsDifferences = f.skipHash
+	a.AcceptsDifferences = f.skipHash // accept data whose checksum differs from that of a member
 
 	start := time.Now()
 	point, err := f.source.Find(ctx, a, scratch)
@@ -372,7 +379,8 @@ func (f *restoreFlags) restorePoint(ctx context.Context, p *command.Process, m n
 	if err != nil {
 		return err
 	}
-	end() // erases the progress bar before the result is printed
+
+	end()
 	return f.writeRestoredPoint(p, url, m, point, restored, time.Since(start))
 }
 

@@ -63,8 +63,13 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 	}
 
 	o := datadir.RestoreOptions{Snapshot: file, SkipHashCheck: f.skipHash, BumpRevision: int64(f.bump)}
-	// others completes the advice "restore each other member ..." of describeCluster.
+
+	// others tells the operator how to restore the other members. describeCluster prints it as the
+	// end of the sentence "restore each other member ...".
 	others := "from the same file in the same way, which must print the same ID"
+
+	// With --at, the point ID of the file decides by how much the revisions are raised. Without it,
+	// --bump-revision does.
 	if f.source.HasPoint() {
 		id, err := f.findFilePoint(ctx, p, m, file)
 		if err != nil {
@@ -151,9 +156,14 @@ func (f *restoreFlags) noteFileRevisions(p *command.Process) {
 		condition, backup.RepeatsRevisions)
 }
 
-// prepareFile returns the path of a snapshot file with the data at from. For the directory of an
-// etcd member, this is its database. For the directory of a Dolmen member, it writes this file to
-// the scratch path of the new member. A member's data needs --skip-hash-check.
+// prepareFile returns the path of a snapshot file that has the data at the path from:
+//
+//   - If from is no member's data, it is returned unchanged.
+//   - For the data of an etcd member, the result is the member's database.
+//   - For the data of a Dolmen member, prepareFile exports it to a temporary file in the data
+//     directory of m. restoreAndClean removes that file.
+//
+// A member's data has no checksum, so it is refused without --skip-hash-check.
 func (f *restoreFlags) prepareFile(ctx context.Context, m newMember, from string) (string, error) {
 	dir, isMember := findMemberData(from)
 	if !isMember {

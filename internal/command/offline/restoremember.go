@@ -26,8 +26,9 @@ type newMember struct {
 	cfg     *config.Config
 	cluster config.InitialCluster
 
-	// noFounder wraps config.ErrNoFounder or config.ErrNotInJoin if the member gets no data. It can
-	// still choose the state for the others.
+	// noFounder is nil if the member is a founder, an initial member of the new cluster. Otherwise
+	// it wraps config.ErrNoFounder or config.ErrNotInJoin, and the member gets no data. Its restore
+	// can still find the point ID with which the founders are restored.
 	noFounder error
 
 	// lacksSettings says that --as-member has found no settings that name a cluster.
@@ -116,6 +117,9 @@ func (f *restoreFlags) config(environ []string) (cfg *config.Config, err error) 
 			return nil, errors.New("the member finds the others by discovery, which a restore does not ask; " +
 				"list all members with --initial-cluster=NAME=URL,NAME=URL")
 		}
+
+		// Set the defaults that depend on this machine, such as the advertised host, as the member
+		// does at its start.
 		cfg.Complete(netutil.GetDefaultHost)
 	} else if f.cluster == "" { // the member becomes a cluster of its own
 		cfg.InitialCluster = cfg.InitialClusterFromName()
@@ -161,9 +165,10 @@ func (m newMember) dirOptions() datadir.Options {
 func (m newMember) restore(ctx context.Context, o datadir.RestoreOptions) (*datadir.Restored, error) {
 	o.Members, o.Self, o.MaxLearners = m.cluster.Members, m.cluster.Self, m.cfg.MaxLearners
 
-	// A member with --join needs a FOUNDING file, as if it had founded the cluster itself. f.Name
-	// is its --name. f.Place has its name and peer URL in the cluster, where the name gets a number
-	// if several machines have the same --name. former has the members in the snapshot.
+	// A member with --join needs the FOUNDING file that it would have written when founding the
+	// cluster. With that file, it advertises its address in --join. Name is the member's --name.
+	// Place has the name and peer URL that it uses in the cluster. That name gets a number if the
+	// members in the snapshot (former) show that several machines have the same --name.
 	if len(m.cfg.Join) > 0 {
 		o.Founding = func(former []membership.Member) datadir.Founding {
 			f := datadir.Founding{ID: o.Self.ID, Name: m.cfg.Name, Expect: len(o.Members)}

@@ -80,7 +80,7 @@ whole and its structure checked, but not its checksum: see "verify" for that.`,
 				return fmt.Errorf("--write-out=%s is not a format; give fields, json, simple or table", format)
 			}
 			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
-				c, err := scanSnapshot(ctx, p, args[0], false)
+				c, err := scanSnapshot(ctx, p, args[0], false) // without verifying the checksum
 				if err != nil {
 					return err
 				}
@@ -89,7 +89,7 @@ whole and its structure checked, but not its checksum: see "verify" for that.`,
 		},
 	}
 	cmd.Flags().StringVarP(&format, "write-out", "w", "simple", "format: fields, json, simple or table")
-	command.AddJSONFlag(cmd.Flags(), cmd.Flags())
+	command.AddJSONFlag(cmd.Flags(), cmd.Flags()) // --json sets --write-out of the same flag set
 	return cmd
 }
 

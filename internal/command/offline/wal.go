@@ -308,7 +308,7 @@ func (l *dumpLine) MarshalJSON() ([]byte, error) {
 	if l.Term != nil {
 		object["term"] = *l.Term
 	}
-	if l.request != nil {
+	if l.request != nil { // the record is an entry, for which fillEntry also sets l.Bytes
 		object["kind"], object["bytes"] = l.request.Kind, *l.Bytes
 		object["request"] = jsonFields(l.request.fields)
 		if l.request.Err != nil {

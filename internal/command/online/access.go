@@ -78,7 +78,7 @@ const noVariableAnnotation = "no-variable"
 
 // readAccess reads the flags for the access to a cluster. A tool may have only some of them. As in
 // etcdctl, a flag that was not given is read from the environment, for example --endpoints from
-// ETCDCTL_ENDPOINTS.
+// ETCDCTL_ENDPOINTS. --user=NAME also gets the password from ETCDCTL_USER=NAME:PASSWORD.
 func readAccess(flags *pflag.FlagSet, environ []string) (*access, error) {
 	completeUserFlag(flags, environ)
 	for _, name := range accessFlags() {
@@ -107,8 +107,9 @@ func readAccess(flags *pflag.FlagSet, environ []string) (*access, error) {
 	return a, nil
 }
 
-// completeUserFlag gives --user=NAME the password in ETCDCTL_USER=NAME:PASSWORD. The commands in a
-// member's log name the user, because the member does not know the operator's environment.
+// completeUserFlag gives --user=NAME the password in ETCDCTL_USER=NAME:PASSWORD, unless --password
+// or ETCDCTL_PASSWORD is set. Members suggest commands with --user=root in their logs. Without this
+// step, that flag would hide the password in the operator's environment.
 func completeUserFlag(flags *pflag.FlagSet, environ []string) {
 	user := flags.Lookup("user")
 	if user == nil || !user.Changed || flags.Changed("password") || command.Getenv(environ, "ETCDCTL_PASSWORD") != "" {
@@ -184,7 +185,8 @@ func (a *access) tlsConfig() (*tls.Config, error) {
 	return cfg, nil
 }
 
-// clientConfig returns the configuration of a client with this access.
+// clientConfig returns the configuration of a gRPC client with this access. If the user's password
+// is missing, clientConfig prints a prompt to out and reads the password from in.
 func (a *access) clientConfig(in io.Reader, out io.Writer) (cfg clientv3.Config, err error) {
 	cfg = clientv3.Config{Endpoints: a.endpoints, DialTimeout: a.dialTimeout, Token: a.token, Logger: zap.NewNop()}
 	if a.usesTLS() {
@@ -192,9 +194,12 @@ func (a *access) clientConfig(in io.Reader, out io.Writer) (cfg clientv3.Config,
 			return cfg, err
 		}
 	}
-	if a.token == "" {
+	if a.token == "" { // a client that has a token needs no login
 		cfg.Username, cfg.Password, err = a.credentials(in, out)
 	}
+
+	// A console that a member serves reaches this member in memory, and the other members with this
+	// member's certificate.
 	if a.browser != nil {
 		a.browser.Configure(&cfg)
 	}
@@ -225,14 +230,18 @@ func (a *access) connect(in io.Reader, out io.Writer) (*clientv3.Client, error) 
 // logIn returns a token of a user, or "" while authentication is off. It logs in over gRPC, as
 // etcdctl does: the JSON gateway may be off, and it refuses clients whose certificates name a user.
 func (a *access) logIn(name, password string) (token string, err error) {
-	client, err := a.withoutUser().connect(nil, nil) // a client that logs in by itself does not return its token
+	// Connect without the user: clientv3 would log in by itself, but does not expose its token.
+	client, err := a.withoutUser().connect(nil, nil)
 	if err != nil {
 		return "", err
 	}
 	defer func() { _ = client.Close() }() // no request is in flight
+
 	ctx, cancel := context.WithTimeout(context.Background(), a.dialTimeout+a.timeout)
 	defer cancel()
-	// client.Authenticate would keep waiting for an endpoint that serves no gRPC.
+
+	// A plain gRPC call fails early if the endpoint serves no gRPC. client.Authenticate would wait
+	// for a working connection until the timeout.
 	answer, err := pb.NewAuthClient(client.ActiveConnection()).Authenticate(ctx, &pb.AuthenticateRequest{
 		Name:     name,
 		Password: password,

@@ -33,6 +33,8 @@ func AuditCommand(p *command.Process) *cobra.Command {
 	return cmd
 }
 
+// auditHeadCommand returns the command "audit head". The head of an audit log identifies its last
+// line.
 func auditHeadCommand(p *command.Process) *cobra.Command {
 	var form command.Format
 	cmd := &cobra.Command{
@@ -99,6 +101,7 @@ func fetchHeads(p *command.Process, cmd *cobra.Command) (heads []memberHead, err
 	return heads, nil
 }
 
+// auditVerifyCommand returns the command "audit verify".
 func auditVerifyCommand(p *command.Process) *cobra.Command {
 	var (
 		form     command.Format
@@ -127,6 +130,8 @@ func auditVerifyCommand(p *command.Process) *cobra.Command {
 			if expected.From < 0 {
 				return errors.New("--from must be a sequence number")
 			}
+
+			// --head may be repeated, and each of its values may list several heads.
 			for _, list := range heads {
 				texts := strings.FieldsFunc(list, separatesHeads)
 				if len(texts) == 0 {
@@ -203,7 +208,8 @@ func verifyFiles(
 		}
 
 		// If a member has rotated its file meanwhile, its head is in a new file at the same path.
-		// So add the paths again; add skips the files that it already has.
+		// So add the paths again; add skips the files that it already has. Only regular files are
+		// rotated, so pipes and standard input ("-") are not added again.
 		for _, path := range paths {
 			if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() && path != "-" {
 				_ = files.add(path) // after an error, the report says that the end is missing

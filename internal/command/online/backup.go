@@ -118,9 +118,8 @@ func backupStatusCommand(p *command.Process) *cobra.Command {
 	return cmd
 }
 
-// describeBackupStatus describes the status that the member at an address has returned. A member
-// that has just started or was restored knows what the archive has only after it has looked at the
-// target. Until then another member may be archiving.
+// describeBackupStatus returns the text of "backup status". s is the response of the member at
+// address.
 func describeBackupStatus(s *writer.Status, address string) string {
 	var text strings.Builder
 	line := func(name, format string, args ...any) {
@@ -135,9 +134,11 @@ func describeBackupStatus(s *writer.Status, address string) string {
 	line("member", "%s", address)
 	line("target", "%s", s.Target)
 
-	isKnown := s.Archived != nil // whether the member has looked at the target
+	// isKnown says that the member knows how far the archive reaches. After a start or a restore,
+	// the member must first read that from the target. Another member may be archiving meanwhile.
+	isKnown := s.Archived != nil
 	if isKnown {
-		if s.Cluster != "" { // an older version does not tell it
+		if s.Cluster != "" { // older versions of Dolmen do not report the cluster
 			line("cluster", "%s", s.Cluster)
 		}
 		line("timeline", "%s", s.Line)
@@ -148,7 +149,9 @@ func describeBackupStatus(s *writer.Status, address string) string {
 	} else {
 		line("archived up to", "not known yet to this member; another one may be archiving")
 	}
-	// A member that has not seen the target still shows its lag if archiving has failed.
+
+	// While the archive is unknown, a lag is shown only if archiving has failed. The full snapshot
+	// is then left out unless the member knows one, because "none" could be wrong.
 	if isKnown || s.Error != "" {
 		line("behind by", "%v", time.Duration(s.LagSeconds*float64(time.Second)).Round(100*time.Millisecond))
 	}

@@ -47,7 +47,9 @@ func requireShell(cmd *cobra.Command, args []string) error {
 	return nil
 }
 
-// writeScript writes the script of one of the shells that the command accepts.
+// writeScript writes the completion script for a shell to the output of root. shell is one of
+// shells(). The scripts show a description beside each proposal: the argument true asks cobra's
+// generators for that.
 func writeScript(root *cobra.Command, shell string) error {
 	var script bytes.Buffer
 	switch shell {
@@ -65,7 +67,7 @@ func writeScript(root *cobra.Command, shell string) error {
 		return err
 	case "fish":
 		return root.GenFishCompletion(root.OutOrStdout(), true)
-	default:
+	default: // powershell
 		return root.GenPowerShellCompletionWithDesc(root.OutOrStdout())
 	}
 }
@@ -161,12 +163,17 @@ var (
 
 // memberCommand returns a command with the flags of a member. It serves completion only.
 func memberCommand() *cobra.Command {
+	// A member takes only flags. So cobra must propose neither file names as arguments, nor its
+	// default subcommand "completion".
 	cmd := &cobra.Command{
 		Use: "dolmen", Run: func(*cobra.Command, []string) {}, ValidArgsFunction: cobra.NoFileCompletions,
 		CompletionOptions: cobra.CompletionOptions{DisableDefaultCmd: true},
 	}
+
 	for _, f := range config.Flags(engines.DescribeAll()) {
 		cmd.Flags().AddGoFlag(f.Flag)
+
+		// Choose the proposals for the flag's value.
 		var err error
 		switch {
 		case f.Choices != nil:

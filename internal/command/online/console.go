@@ -48,6 +48,9 @@ func ConsoleCommand(p *command.Process) *cobra.Command {
 			if c.access, err = readAccess(cmd.Flags(), p.Environ); err != nil {
 				return err
 			}
+
+			// Ask for a missing password now, and keep it. The connections for browsers are opened
+			// later, and cannot use the terminal.
 			if c.access.user, c.access.password, err = c.access.credentials(cmd.InOrStdin(), p.Stderr); err != nil {
 				return command.Failure(err)
 			}
@@ -190,10 +193,14 @@ func (c *consoleCall) connect(_ *host.Browser, name, password string) (console.C
 }
 
 // survey implements console.Config.Survey: it asks all members for their health, as "status" does.
-// Its client does not log in, because a login needs a majority.
+// It must work without a majority, which a login needs. So it does not log in beforehand, but sends
+// the password with its requests for status pages.
 func (c *consoleCall) survey(ctx context.Context) (*console.Status, error) {
+	// a keeps the user for statusCall, which still tries a login where the password is not enough,
+	// as with members of etcd.
 	a := *c.access
 	a.timeout = statusLoginTimeout
+
 	members, err := newMemberClient(a.withoutUser(), nil, nil)
 	if err != nil {
 		return nil, err
@@ -201,6 +208,7 @@ func (c *consoleCall) survey(ctx context.Context) (*console.Status, error) {
 	defer members.client.CloseIdleConnections()
 	members.token = a.token // a token from the flags needs no login
 
+	// s.flags become part of the commands that the page suggests.
 	s := &statusCall{access: &a, client: members, timeout: surveyTimeout, flags: c.tlsFlags}
 	if a.user != "" {
 		s.flags += repeatUserFlag(a.user)

@@ -49,15 +49,18 @@ func findBrowser(environ []string, system string) string {
 	return ""
 }
 
-// openBrowser starts a browser that goes to an address, and returns a function that removes its
-// traces. The address has a one-time key, and all users of a machine can read command lines. So the
-// browser gets a private file that leads to the address.
+// openBrowser starts the browser program, and makes it open an address. The address has a one-time
+// key, and all users of a machine can read command lines. So the browser's argument is a private
+// file that redirects to the address. The caller must call remove when the console ends, which
+// deletes that file.
 func openBrowser(program, address string, environ []string) (remove func(), err error) {
 	dir, err := os.MkdirTemp("", "dolmen-console-")
 	if err != nil {
 		return nil, err
 	}
-	remove = func() { _ = os.RemoveAll(dir) } // a file that is left has a key that is worthless now
+	// An error is ignored, because the key in the file is useless once the console has ended.
+	remove = func() { _ = os.RemoveAll(dir) }
+
 	file := filepath.Join(dir, "open.html")
 	page := fmt.Sprintf(
 		`<!doctype html><meta http-equiv="refresh" content="0; url=%[1]s"><a href="%[1]s">Dolmen console</a>`,

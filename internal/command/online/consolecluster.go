@@ -26,7 +26,7 @@ type consoleCluster struct {
 	archive  *consoleArchive // nil in the console of a member
 
 	mu       sync.Mutex // guards the fields administrator, silent, tellsWriters and withholdsWriters of the pastClient
-	loggedIn time.Time  // when the administrator was opened
+	loggedIn time.Time  // the time of the last successful login in openMembers
 }
 
 // tokenLifetime is how long the console uses a token for the HTTP pages of members. A login costs a
@@ -37,9 +37,12 @@ const tokenLifetime = time.Minute
 func (c *consoleCluster) API() *clientv3.Client { return c.Client.Client }
 
 // openMembers returns a client for the HTTP pages of members, with the rights of the user. It logs
-// in at the first call, and again after tokenLifetime. Each caller gets its own copy of the client.
+// in at the first call, and again after tokenLifetime. c.administrator keeps the client of the last
+// login, whether or not the user is an administrator.
+//
 // If the login fails, as it does without a majority, openMembers returns the error together with a
-// client that can still ask for status pages.
+// client that can still ask for status pages. The client is nil if the endpoints or the
+// certificates are unusable.
 func (c *consoleCluster) openMembers() (*memberClient, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -57,6 +60,8 @@ func (c *consoleCluster) openMembers() (*memberClient, error) {
 		}
 		c.administrator, c.loggedIn = m, time.Now()
 	}
+
+	// Each caller gets its own copy, because requestJSON reorders the URLs without a lock.
 	own := *c.administrator
 	own.urls = slices.Clone(own.urls)
 	return &own, nil

@@ -18,11 +18,11 @@ import (
 	"github.com/dolmen-io/dolmen/internal/console"
 )
 
-// warnOfAccess prints each endpoint at which no member answers, and a password that the cluster
-// refuses. The console runs anyway, because the cluster may start later.
+// warnOfAccess prints a warning for each endpoint at which no member answers. It also warns if the
+// user in the flags cannot log in. The console runs anyway, because the cluster may start later.
 func (c *consoleCall) warnOfAccess(ctx context.Context) {
 	warn := func(err error) {
-		if ctx.Err() == nil {
+		if ctx.Err() == nil { // otherwise the console is ending, which may have caused err
 			fmt.Fprintln(c.Stderr, "Warning:", command.PrintableLines(err.Error()))
 		}
 	}
@@ -81,13 +81,18 @@ func (a *access) checkEndpoints(ctx context.Context) error {
 	return a.checkConnection(ctx, client.ActiveConnection())
 }
 
-// checkConnection returns a console.EndpointError if conn reaches none of the endpoints. It sends
-// requests only to find the causes, so a connection that works adds nothing to the audit log.
+// checkConnection returns a console.EndpointError if conn reaches none of the endpoints. The error
+// has the cause for each endpoint. If conn works, checkConnection sends no request, and so adds
+// nothing to the audit log.
 func (a *access) checkConnection(ctx context.Context, conn *grpc.ClientConn) error {
+	// Wait until the attempt to connect has succeeded or failed.
 	if a.awaitState(ctx, conn, connectivity.Ready, connectivity.TransientFailure) == connectivity.Ready {
 		return nil
 	}
-	conn.ResetConnectBackoff() // the cluster may be back, and the backoff grows to two minutes
+
+	// The cluster may be back already, but gRPC waits up to two minutes between its attempts. Make
+	// it try again now, while explainEndpoints looks for the causes.
+	conn.ResetConnectBackoff()
 	causes, isAnswered, err := a.explainEndpoints(ctx)
 	if err != nil {
 		return err
@@ -118,7 +123,7 @@ func (a *access) awaitState(
 }
 
 // explainEndpoints returns each endpoint with the cause for which gRPC cannot connect to it, as
-// "status" finds it. isAnswered says that a member has answered at one of them.
+// "status" finds it. isAnswered says that a member has answered over HTTP at one of the endpoints.
 func (a *access) explainEndpoints(ctx context.Context) (causes []string, isAnswered bool, err error) {
 	members, err := newMemberClient(a.withoutUser(), nil, nil)
 	if err != nil {
@@ -133,6 +138,8 @@ func (a *access) explainEndpoints(ctx context.Context) (causes []string, isAnswe
 	call := &statusCall{access: a, client: members, timeout: surveyTimeout}
 	surveyed := call.survey(ctx).Members
 
+	// findFault returns why no member has answered at a URL, or "" if it knows no fault. The survey
+	// has no result for a malformed URL, because it has not asked there.
 	findFault := func(url string) string {
 		for _, m := range surveyed {
 			if m.Address == url {

@@ -48,8 +48,8 @@ func etcdctlRoot() *cobra.Command {
 }
 
 // CtlCommand returns the command "ctl". It passes all arguments after its name to etcdctl's
-// commands. They are in a command tree of their own, because they read the global flags, and the
-// name of the program for their texts, from their root.
+// commands. These commands read their global flags and the program's name from the root of their
+// tree. So they are not subcommands of dolmen's root, but form a separate tree (ctlRoot).
 func CtlCommand(p *command.Process) *cobra.Command {
 	return &cobra.Command{
 		Use:                CtlName + " COMMAND",

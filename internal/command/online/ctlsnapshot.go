@@ -13,8 +13,9 @@ import (
 	"github.com/dolmen-io/dolmen/internal/command"
 )
 
-// warnOutdatedSnapshot makes "snapshot save" warn if its member serves no linearizable reads. A
-// member without a majority sends its snapshot, and the protocol has no place for a warning.
+// warnOutdatedSnapshot makes "snapshot save" warn if its member serves no linearizable reads. Such
+// a member, for example one without a majority, still sends a snapshot, which may lack the last
+// writes. The response has no field for a warning, so the command checks the member beforehand.
 func warnOutdatedSnapshot(p *command.Process, root *cobra.Command) {
 	for _, group := range root.Commands() {
 		for _, cmd := range group.Commands() {

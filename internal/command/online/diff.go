@@ -105,7 +105,9 @@ type changeRecord struct {
 	After  *versionRecord `json:"after,omitempty"`
 }
 
-// printStep prints a change with the remarks of "undo", and counts it.
+// printStep prints the change of a key, as JSON or as text, and counts it. The text also has the
+// remarks that "undo" and "import" put into a step: why the key is skipped, and what happens to its
+// lease.
 func (l *changeList) printStep(s revert.Step) error {
 	c, skipped := s.Change, s.Skipped
 	sign := "~"
@@ -127,6 +129,7 @@ func (l *changeList) printStep(s revert.Step) error {
 			Encode(changeRecord{c.Key(), newVersionRecord(c.Before, l.values), newVersionRecord(c.After, l.values)})
 	}
 
+	// If the value is an object of Kubernetes, name the object. A deleted key has only c.Before.
 	remarks := ""
 	if o := kubernetes.Identify(cmp.Or(c.After, c.Before).Value); o != nil {
 		remarks = "  " + o.String()

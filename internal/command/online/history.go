@@ -176,8 +176,9 @@ func (l *versionList) print(ctx context.Context) error {
 	return nil
 }
 
-// addArchived adds the versions that the cluster has compacted, up to the revision compacted, from
-// the archive. Notes say which versions are still missing, and how to list them.
+// addArchived reads the versions that the cluster no longer has from the archive, and passes them
+// to l.add. compacted is the revision of the cluster's compaction, at which the reading ends.
+// addArchived also adds notes that say which versions are still missing, and how to list them.
 func (l *versionList) addArchived(ctx context.Context, compacted int64) error {
 	versions := backup.Versions{Range: newReplayRange(l.keys), Since: l.since, Previous: l.diffs}
 	found, err := l.client.archive.readVersions(ctx, compacted, versions, func(v replay.Version) error {
@@ -199,8 +200,9 @@ func (l *versionList) addArchived(ctx context.Context, compacted int64) error {
 			fmt.Sprintf("The archive ends at %v. Versions between that and revision %d are missing.",
 				found.end, compacted))
 	}
+
 	note := fmt.Sprintf("The archive was read from its full snapshot at %v on.", found.begin)
-	if found.hasOlder && l.since == (when.When{}) {
+	if found.hasOlder && l.since == (when.When{}) { // --since was not given
 		note += " If it has older versions, --since 7d lists them too."
 	}
 	if found.previousTimeline != "" {

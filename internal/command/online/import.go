@@ -69,7 +69,8 @@ command is interrupted, the same command writes the rest. Works with clusters of
 	return cmd
 }
 
-// run shows the changes, asks, and writes them.
+// run imports the file with the given name. It prints a preview of the changes, asks for
+// confirmation, and writes the keys.
 func (c *importCall) run(cmd *cobra.Command, name string) (err error) {
 	file := cmd.InOrStdin()
 	if name == standardStream {
@@ -90,6 +91,8 @@ func (c *importCall) run(cmd *cobra.Command, name string) (err error) {
 	if err != nil {
 		return c.access.explainFailure(cmd.Context(), err)
 	}
+
+	// Close, Client and Keys are those of the embedded transfer.Import.
 	defer func() { err = errors.Join(err, c.Close(), client.Close()) }()
 	c.Client, c.Keys = client.Client, revert.WithPrefix(c.prefix)
 
@@ -112,6 +115,7 @@ func (c *importCall) run(cmd *cobra.Command, name string) (err error) {
 		return c.printResult(preview, revert.Result{Skipped: preview.Skipped})
 	case c.dryRun:
 		fmt.Fprintln(messages, dryRunNote)
+		// Result.Restored counts the keys that get a value, in an import as in an undo.
 		planned := revert.Result{Restored: preview.Created + preview.Changed, Skipped: preview.Skipped}
 		return c.printResult(preview, planned)
 	case !c.yes:
@@ -127,11 +131,15 @@ func (c *importCall) run(cmd *cobra.Command, name string) (err error) {
 // printPreview prints the changes, and says how to write the keys that are left alone.
 func (c *importCall) printPreview(ctx context.Context, messages io.Writer, file io.Reader) (transfer.Preview, error) {
 	list := &changeList{out: messages, values: c.values}
-	left := map[string]int{} // the number of keys that are left alone, by the reason
+
+	// left counts the keys that are left alone, by the reason. The other keys are counted under the
+	// empty reason, which no hint uses.
+	left := map[string]int{}
 	preview, err := c.Steps(ctx, file, func(s revert.Step) error {
 		left[s.Skipped]++
 		if s.Skipped == revert.LeaseEnded {
-			// The usual text would mislead, because the lease may belong to another cluster.
+			// "Its lease has ended" would mislead: the file may come from another cluster, in which
+			// the lease is still alive.
 			s.Skipped = "the cluster does not have its lease"
 		}
 		return list.printStep(s)
@@ -160,7 +168,8 @@ func (c *importCall) printPreview(ctx context.Context, messages io.Writer, file 
 	return preview, nil
 }
 
-// write writes the keys of the preview. It prints its result also if it stops halfway.
+// write writes the keys of the preview. It prints its result also if it stops halfway. It returns
+// an error too if it had to skip keys that another import can write.
 func (c *importCall) write(ctx context.Context, messages io.Writer, preview transfer.Preview) error {
 	left := map[string]int{} // counts the keys that Write leaves alone after all, by the reason
 	result, err := c.Write(ctx, func(s revert.Step) {
@@ -175,6 +184,8 @@ func (c *importCall) write(ctx context.Context, messages io.Writer, preview tran
 		err = errors.Join(err, fmt.Errorf("%d keys were left out because their lease has ended since the preview; "+
 			"to write them as keys that never expire, add --without-lease", n))
 	}
+
+	// explainLeft advises to repeat the command. The "" says that this needs no further flags.
 	return errors.Join(err, c.printResult(preview, result), explainLeft(left, ""))
 }
 

@@ -195,11 +195,15 @@ func (f *migrateFlags) completeAccess(p *migrate.Plan) (password string, err err
 		return "", err
 	}
 
-	// A plan without https URLs ignores the certificates of the environment, which would turn on TLS
-	// for endpoints without a scheme. Without a file, the command drafts a plan. That has only
-	// --endpoints so far, which may lack a scheme, so the environment always applies.
+	// Certificates turn on TLS for endpoints without a scheme. So a plan from a file takes
+	// certificates from the environment only if the plan has https URLs.
+	//
+	// Without -f, "migrate plan" drafts a new plan, and p has only the addresses in --endpoints.
+	// These may lack a scheme even if the cluster uses TLS, so the environment always applies.
 	isDraft := f.file == ""
 	usesEnvironment := isDraft || p.UsesTLS()
+
+	// given is the value of the flag, or that of its environment variable if the flag is not set.
 	for _, setting := range []struct {
 		flag, given string
 		inPlan      *string
@@ -422,7 +426,7 @@ func (f *migrateFlags) printForecast(out io.Writer, m *migration, task *migrate.
 	steps, obstacle := task.Forecast(c)
 	w := forecast{
 		Cluster:      strconv.FormatUint(c.ID, 16),
-		SpareVoters:  max(0, c.SpareVoters()),
+		SpareVoters:  max(0, c.SpareVoters()), // SpareVoters is negative without a majority
 		Members:      migrate.DescribeMembers(m.plan, c),
 		Steps:        []string{},
 		LastOfEtcd36: task.LastOfEtcd36(c, steps),
@@ -430,6 +434,8 @@ func (f *migrateFlags) printForecast(out io.Writer, m *migration, task *migrate.
 	for _, step := range steps {
 		w.Steps = append(w.Steps, step.String())
 	}
+
+	// With an obstacle, the text has only the members. The obstacle is returned as the error.
 	text := fmt.Sprintf("Cluster %s, members: %d, voters that may fail: %d\n\n%s", w.Cluster, len(c.Members),
 		w.SpareVoters, formatMembers(w.Members))
 	switch {
@@ -443,6 +449,8 @@ func (f *migrateFlags) printForecast(out io.Writer, m *migration, task *migrate.
 	if w.LastOfEtcd36 != "" && obstacle == nil {
 		text += fmt.Sprintf(lastEtcd36Warning, w.LastOfEtcd36)
 	}
+
+	// An error of the output takes precedence over the obstacle.
 	return cmp.Or(f.format.Print(out, w, text), obstacle)
 }
 

@@ -87,6 +87,8 @@ func (f *clusterFlags) clientConfig() (cfg clientv3.Config, err error) {
 	case f.user != "" && f.password == "" && !strings.Contains(f.user, ":"):
 		return cfg, fmt.Errorf("--%s-user has no password; give name:password", f.name)
 	}
+
+	// A user has a password by now, so no input and output are needed to ask for one.
 	cfg, err = f.access.clientConfig(nil, nil)
 	cfg.DialKeepAliveTime, cfg.DialKeepAliveTimeout = pingInterval, pingTimeout
 	return cfg, err

@@ -122,8 +122,9 @@ func (f *pastFlags) runPast(cmd *cobra.Command, k revert.Keys, run func(*pastCli
 		running := c.backupStatus(cmd.Context())
 		f.archive.source.Follow(running.Cluster, running.Line)
 
-		// If the user's choice may differ from the running timeline, the cluster's own revisions
-		// may not belong to it. findState then reads earlier states only from the archive.
+		// With --cluster or --line, the user may have chosen a history whose revisions differ from
+		// those of the running cluster. That is ruled out only if --line names the running
+		// timeline. With isOther, findState reads earlier states only from the archive.
 		f.archive.isOther = f.archive.source.HasChoice() && !f.archive.source.NamesTimeline(running.Line)
 	}
 
@@ -142,9 +143,9 @@ func newFailure(err error) error {
 	return command.NewExitError(command.StatusOf(err), errors.New(trimRPCPrefix(err)))
 }
 
-// suggestPrefix returns a line that suggests --prefix, if a single key was named that does not
-// exist while longer keys begin with its name. It looks at the current keys and at the states.
-// Otherwise it returns "".
+// suggestPrefix returns a line that suggests --prefix, or "" if there is no reason for that hint.
+// The hint is for a single key that exists neither now nor in any of the states, while longer keys
+// that begin with its name exist now or in one of the states.
 func (c *pastClient) suggestPrefix(ctx context.Context, k revert.Keys, states ...*pastState) string {
 	if k.End != "" { // several keys were named
 		return ""

@@ -194,8 +194,9 @@ func (v *archivedVersions) describeTimelines(c *archive.Cluster, timeline string
 	}
 }
 
-// readVersions calls fn for the versions of keys up to the revision until, or up to the end of the
-// archive if that is earlier. found says which versions these were.
+// readVersions calls fn for the archived versions of the keys that v names. The versions begin at
+// the full snapshot that v.Since selects. They end at the revision until, or at the end of the
+// archive if that is earlier. found has both ends, and says where older versions may be.
 func (a *pastArchive) readVersions(ctx context.Context, until int64, v backup.Versions, fn func(replay.Version) error) (
 	found archivedVersions, err error,
 ) {
@@ -205,7 +206,7 @@ func (a *pastArchive) readVersions(ctx context.Context, until int64, v backup.Ve
 			return err
 		}
 		first, err := opened.ReadVersions(ctx, point, v, opened.scratch, func(v replay.Version) error {
-			opened.endProgress()
+			opened.endProgress() // fn may print the version, so the progress bar is erased first
 			return fn(v)
 		})
 		found.begin = revisionTime{Revision: first.Revision, Time: first.Time}

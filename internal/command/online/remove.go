@@ -88,10 +88,12 @@ replacement, a peer URL then stands for both the lost member and the new one at 
 	return cmd
 }
 
-// removeMembers removes members by their names, IDs or addresses, in this order, and returns the
-// names of the removed ones. It removes none unless all other voters answer. The cluster itself
-// refuses a removal that would cost it the majority. Each request has the given timeout.
-// ifNeeded is as in chooseMembers.
+// removeMembers removes the members that names stand for, one after the other. Each element of
+// names is a name, an ID or an address. It returns the names of the removed members, also together
+// with an error.
+//
+// It removes none unless all other voters answer. The cluster itself refuses a removal that would
+// cost it the majority. Each request has the given timeout. ifNeeded is as in chooseMembers.
 func removeMembers(
 	ctx context.Context, client *clientv3.Client, timeout time.Duration, names []string, ifNeeded bool,
 ) (removed []string, err error) {

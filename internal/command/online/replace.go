@@ -381,14 +381,15 @@ func describeMember(m membership.Member) string {
 // of the log.
 func (c *replaceCall) showProgress(ctx context.Context, v *clusterView) {
 	show := c.bar.ProgressFunc()
-	if show == nil {
+	if show == nil { // no progress is shown on this output
 		return
 	}
 
 	var joining peers.JoinProgress
 	committed := int64(v.contact.Metrics.Value("etcd_server_proposals_committed_total"))
 	for _, u := range c.successor.PeerURLs {
-		// An error is not reported, because the new member may not run yet.
+		// An error is not reported, because the new member may not run yet. After a failed request,
+		// joining still has the answer from an earlier URL, or is zero, so that no case applies.
 		err := c.client.getJSON(ctx, u+peers.JoinProgressPath, &joining)
 		switch {
 		case err == nil && joining.Received > 0: // it receives a snapshot of about the contact's size
@@ -413,7 +414,8 @@ func (c *replaceCall) choose(v *clusterView, name string) error {
 
 	switch {
 	case m.IsLearner && membership.MayLackVote(v.members):
-		// An earlier call may have removed the lost member, so that only the promotion is left.
+		// The cluster looks as if an earlier call had removed the lost member, and had ended before
+		// the promotion. So m is taken for the new member, and c.lost stays zero.
 		c.begun, c.target.PeerURLs = true, m.PeerURLs
 		return nil
 	case m.IsLearner:

@@ -45,7 +45,7 @@ type statusCall struct {
 	access  *access
 	client  *memberClient
 	timeout time.Duration // of the requests to one member
-	flags   string        // for the access, but not the endpoints, and quoted for a shell
+	flags   string        // the TLS and user flags for suggested commands, quoted for a shell
 
 	// prefersToken says that all requests carry the token that the client has already. The audit
 	// log then names the user of a console in each line.
@@ -145,8 +145,9 @@ func (c *statusCall) connect(cmd *cobra.Command) (err error) {
 		return err
 	}
 
-	// a.timeout bounds a login, and c.timeout the requests to one member. If flags give timeouts,
-	// their sum replaces both, and includes the time to connect.
+	// a.timeout bounds a login, and c.timeout the requests to one member. If --dial-timeout or
+	// --command-timeout is given, the sum of these flags replaces both limits. Clients add
+	// a.dialTimeout to their limit, so it is set to 0: the sum already includes it.
 	a.timeout, c.timeout = statusLoginTimeout, statusTimeout
 	if given := max(c.dialTimeout, 0) + max(c.commandTimeout, 0); given > 0 {
 		a.dialTimeout, a.timeout, c.timeout = 0, given, given
@@ -230,7 +231,10 @@ func (c *statusCall) report(cluster *diagnosis.Cluster) []reportedProblem {
 
 	all := []reportedProblem{}
 	for _, f := range cluster.Diagnose() {
+		// A finding always has a member, even if the problem is one of the whole cluster.
 		m := f.Member
+
+		// Values in sentences only have to be printable. In commands, they are quoted for a shell.
 		texts, commands := c.placeholders(cluster, m, plain), c.placeholders(cluster, m, command.Quote)
 		r := reportedProblem{
 			Problem:  f.Key,
@@ -262,8 +266,9 @@ func (c *statusCall) report(cluster *diagnosis.Cluster) []reportedProblem {
 	return all
 }
 
-// placeholders returns the values of the placeholders in the texts of a problem that a member has.
-// quote prepares a word for the kind of text.
+// placeholders returns a replacer that fills in the placeholders of a problem that member m has.
+// [diagnosis.Problem] says what each placeholder means. quote escapes the inserted names and
+// addresses: for a shell in a command, and for a terminal in a sentence.
 func (c *statusCall) placeholders(
 	cluster *diagnosis.Cluster, m *diagnosis.Member, quote func(string) string,
 ) *strings.Replacer {

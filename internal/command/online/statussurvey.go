@@ -150,7 +150,8 @@ func (s *survey) ask(whole context.Context, url string) (a diagnosis.Answer) {
 	a.Address, a.IsEndpoint = url, slices.Contains(s.client.urls, url)
 
 	// The client does not log in. tryRead needs no token, and a member that lags would have to
-	// apply the login before it could answer.
+	// apply the login before it could answer. Only a console sends the token that it already has,
+	// so that the audit log names its user.
 	one := s.access.withoutUser()
 	one.endpoints = []string{url}
 	if s.prefersToken && s.mayGetCredentials(url) {
@@ -164,8 +165,9 @@ func (s *survey) ask(whole context.Context, url string) (a diagnosis.Answer) {
 	defer func() { _ = client.Close() }() // no request is in flight
 	conn := client.ActiveConnection()
 
-	// The read runs while the pages are fetched. That can take longer than the timeout of ctx, so
-	// the read does not use ctx. awaitRead applies the timeout after the pages have arrived.
+	// The read runs while the metrics and the pages are fetched. Fetching the pages can outlast
+	// ctx, and the read may use that time too, so it has a context without the timeout. Afterwards,
+	// awaitRead waits for an unfinished read only until ctx ends.
 	reading, endRead := context.WithCancel(whole)
 	defer endRead()
 	read := make(chan error, 1)
@@ -273,9 +275,10 @@ func (s *survey) askPages(ctx context.Context, conn *grpc.ClientConn, a *diagnos
 // readStatusPage adds the status page of a member, and the members that it lists, to the answer.
 // The error is errNoPage if the member has no such page.
 func (s *survey) readStatusPage(ctx context.Context, a *diagnosis.Answer) error {
-	// The password is preferred to a login, which is a write and needs a majority. But the console
-	// that a member serves uses only tokens, and basic authentication cannot carry a user name with
-	// a colon. client.token becomes the Authorization header in either case.
+	// Choose the Authorization header, which client sends from its field token. Without a token at
+	// hand, sending the password is preferred to a login, which is a write and needs a majority.
+	// There are two exceptions: the console that a member serves uses only tokens, and basic
+	// authentication cannot carry a user name with a colon.
 	client, url := *s.anonymous, a.Address
 	isMemberConsole := s.access.browser != nil
 	usesPassword := s.access.user != "" && s.access.token == "" && !isMemberConsole

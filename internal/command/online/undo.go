@@ -264,15 +264,17 @@ func (f *undoFlags) preview(ctx context.Context, out io.Writer, u *revert.Undo, 
 	return list, nil
 }
 
-// write writes the changes that the preview has shown. It prints each key that it has to leave
-// alone after all.
+// write writes the changes that the preview has shown, and prints the result. It also prints each
+// key that it has to leave alone after all, and returns an error if another call can write such a
+// key. If the writing fails, the error says how to write the rest.
 func (f *undoFlags) write(ctx context.Context, u *revert.Undo, goal undoGoal) error {
-	left := map[string]int{}
+	left := map[string]int{} // counts the keys that are left alone, by the reason
 	result, err := u.Write(ctx, func(s revert.Step) {
 		left[s.Skipped]++
 		fmt.Fprintf(f.format.Messages(f.Process), "! %s  skipped: %s\n", quoteKey(s.Key()), s.Skipped)
 	})
 	if err != nil {
+		// The advice ends with "repeat the command", and the flag names the same states again.
 		return fmt.Errorf("after %s: %w\n%s with %s", countKeys(result.Restored+result.Deleted), err,
 			adviseOnRest(err), goal.flag())
 	}
@@ -283,7 +285,8 @@ func (f *undoFlags) write(ctx context.Context, u *revert.Undo, goal undoGoal) er
 }
 
 // explainLeft returns an error if keys were left alone that another call can write. left counts
-// these keys by the reason. repeatWith ends the advice to repeat the command.
+// these keys by the reason. repeatWith is empty, or a text like " with --to 1234". It is appended
+// to "repeat the command" in the advice for keys that are too large.
 func explainLeft(left map[string]int, repeatWith string) error {
 	var errs []error
 	if n := left[revert.Changed]; n > 0 {

@@ -50,14 +50,18 @@ type situation struct {
 	dataCluster uint64
 
 	// clusters has the IDs that the restored cluster can have.
-	clusters  []uint64
+	clusters []uint64
+
+	// hasStaged says that this pod has finished the first phase. A founder then has a staged
+	// directory. Any other pod has only checked that the archive has the point.
 	hasStaged bool
 
 	// wasUsed says that the record, the volume or an archive knows of a cluster that has run from
 	// the point.
 	wasUsed bool
 
-	// isCurrent says that the record has the point, and names the cluster of the volume's data.
+	// isCurrent says that the record (the release's ConfigMap) lists the point as restored, and
+	// names the cluster of the volume's data. That cluster comes from this restore or a later one.
 	isCurrent bool
 	others    []founder
 }
@@ -69,9 +73,12 @@ func (s situation) decide() (_ verdict, awaited []string) {
 	// restoredRuns says that another founder is already a member of the restored cluster.
 	restoredRuns := slices.ContainsFunc(s.others, func(f founder) bool { return f.cluster != 0 })
 	canFound := isFounder && s.hasStaged // this pod may become an initial member of that cluster
+
+	// The volume's data is of the restored cluster if it has one of the IDs in s.clusters.
+	// isCurrent also covers the cluster of a later restore, which has another ID.
 	hasRestoredData := s.isCurrent || slices.Contains(s.clusters, s.dataCluster)
 	switch {
-	case hasRestoredData: // the volume's data is of the restored cluster, or of a later one
+	case hasRestoredData:
 		return keepData, nil
 	case restoredRuns && !canFound: // this pod can only join the restored cluster
 		return startEmpty, nil
@@ -91,7 +98,8 @@ func (s situation) decide() (_ verdict, awaited []string) {
 // pod's member has never run. A founder that runs confirms that with its list of members. A founder
 // that does not run yet confirms it by reporting that it has staged the point too.
 //
-// A pod that is no founder waits until the restored cluster runs.
+// A pod that is no founder always waits here, for all founders. Its wait ends in decide, which
+// returns startEmpty as soon as the restored cluster runs.
 func (s situation) decideStaged() (_ verdict, awaited []string) {
 	isFounder := s.self != 0
 	isSelfBeforeFirstRun := func(m membership.Member) bool { return m.ID == s.self && !m.HasRun() }

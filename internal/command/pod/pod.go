@@ -122,8 +122,12 @@ func (p *Pod) checkCluster() error {
 		datadir.ErrMismatch, p.claim(), p.volume.nameCluster(id), recorded, p.cfg.Name, recordName(p.release()))
 }
 
-// leaveRemovedMember moves the data of a removed member away, so that the pod joins as a new one.
-// If the member has served in this pod, it blocks until ctx ends instead.
+// leaveRemovedMember moves the data of a removed member away, so that the pod joins the cluster as
+// a new member.
+//
+// If the removed member has served in this same pod, leaveRemovedMember blocks until ctx ends
+// instead. Such a pod is usually about to be deleted. If it joined again, it would leave a voter
+// behind that does not answer.
 func (p *Pod) leaveRemovedMember(ctx context.Context) error {
 	switch note := p.volume.note; {
 	case !note.Removed:

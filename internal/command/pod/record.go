@@ -106,7 +106,9 @@ func (p *Pod) writeRecord(ctx context.Context) error {
 	}
 	owners := []object{{"apiVersion": "v1", "kind": "Service", "name": owner, "uid": service.Metadata.UID}}
 
-	// Each key has its own field manager, so that a pod that omits a key does not remove it.
+	// Each request is a server-side apply, which also creates the ConfigMap if it is missing. An
+	// apply removes the keys that its field manager has set before and now omits. So each key has
+	// its own manager. force=true overwrites a key even if another manager has set it.
 	//
 	// The cluster is written before the points. Otherwise, a pod could see a new point together
 	// with the cluster from before the restore, and take its old data for restored.
@@ -174,6 +176,7 @@ func (c *apiClient) call(ctx context.Context, method, path string, patch object,
 		return err
 	}
 	request.Header.Set("Authorization", "Bearer "+c.token)
+	// This type selects a server-side apply. The body is JSON, which is also valid YAML.
 	request.Header.Set("Content-Type", "application/apply-patch+yaml")
 
 	response, err := c.client.Do(request)

@@ -21,7 +21,7 @@ var errUsed = errors.New("a cluster has run from the point, or from a later one"
 
 // stage restores the point to the staged directory. A pod that is no founder only checks that the
 // archive has the point. The error is errUsed if an archive shows that the point was restored
-// before.
+// before, or that the restored cluster would repeat revisions.
 func (r *restore) stage(ctx context.Context) error {
 	source, err := r.newSource()
 	if err != nil {
@@ -58,8 +58,9 @@ func (r *restore) stage(ctx context.Context) error {
 		return err
 	}
 
-	// The restore must not repeat a revision of the point's own cluster, or of a cluster in the
-	// archive of --backup-to. Bump is the number by which the restore raises the revision.
+	// The restore raises the point's revision by Bump, and the restored cluster begins at that sum.
+	// If a timeline has already reached the sum, clients would see revisions a second time. This
+	// applies to the timelines of the point's own cluster, and to those at --backup-to.
 	repeats := func(l *archive.Line) bool { return l.HighestRevision() >= point.Revision+r.point.Bump }
 	switch {
 	case slices.ContainsFunc(slices.Concat(point.Cluster.Lines, targetLines), repeats):

@@ -348,8 +348,9 @@ func (l callLog) logResponse(m any, err error) {
 		zap.NamedError("grpc.response.error", err))
 }
 
-// redactedJSON returns a message as JSON, without passwords and tokens. It returns "" if there was
-// an error, because there is no message then.
+// redactedJSON returns the message m as JSON for the log, with passwords and tokens hidden. It does
+// not change m. err is the result of receiving, producing or sending m. If err is not nil,
+// redactedJSON returns "", because m may be missing or incomplete.
 func redactedJSON(m any, err error) string {
 	message, ok := m.(proto.Message)
 	if err != nil || !ok {

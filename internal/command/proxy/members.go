@@ -89,8 +89,8 @@ func (g *GRPCProxy) openClients() []*clientv3.Client {
 	return all
 }
 
-// followMembers updates the endpoints from the member list until ctx ends. It logs an error only
-// once while it lasts.
+// followMembers updates the endpoints from the member list once per SyncInterval, until ctx ends.
+// If consecutive updates fail with the same error, it logs only the first failure.
 func (g *GRPCProxy) followMembers(ctx context.Context) {
 	ticker := time.NewTicker(g.cfg.SyncInterval)
 	defer ticker.Stop()

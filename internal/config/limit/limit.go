@@ -60,8 +60,9 @@ func (r *RateLimiter) AllowOrDelay(client string, now time.Time, perSecond int) 
 	}
 	full = full.Add(each) // this request takes one token
 
-	// An empty bucket is full again after refillTime. If the bucket would need longer, it has no
-	// token for this request yet.
+	// A bucket holds perSecond tokens, so an empty one is full again after a second (each is never
+	// longer). If the bucket would need more time than that, it has no token for this request yet.
+	// The excess is the time until it has one.
 	refillTime := max(time.Second, each)
 	if wait = full.Sub(now) - refillTime; wait > 0 {
 		return wait

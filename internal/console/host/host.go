@@ -151,15 +151,20 @@ func (b *Browser) RoundTrip(r *http.Request) (*http.Response, error) {
 	return (&http.Transport{TLSClientConfig: b.member.TLS(), DisableKeepAlives: true}).RoundTrip(r)
 }
 
-// askOwnMember calls the member's handler as if the browser had requested the path.
+// askOwnMember calls the member's handler as if the browser had requested the path, and returns the
+// recorded response.
 func (b *Browser) askOwnMember(r *http.Request, path string) (_ *http.Response, err error) {
-	defer rpc.CatchPanic(&err) // the caller may be a goroutine of its own, whose panic would end the member
+	// The caller may run outside the goroutine of the browser's request, where no server recovers a
+	// panic of the handler. Such a panic would end the member.
+	defer rpc.CatchPanic(&err)
+
 	// The values of r's context belong to the browser's request for a page, and the handler must
 	// not take a token or a peer from them. So the handler gets a new context without values, which
 	// is canceled together with r's.
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	defer context.AfterFunc(r.Context(), cancel)()
+	defer context.AfterFunc(r.Context(), cancel)() // registers cancel until the return
+
 	inner, err := http.NewRequestWithContext(ctx, http.MethodGet, path, nil)
 	if err != nil {
 		return nil, err

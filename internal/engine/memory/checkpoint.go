@@ -97,12 +97,14 @@ type checkpointWriter struct {
 	count      uint64 // the number of entries so far
 }
 
-// newCheckpointWriter writes the header of a checkpoint. The checkpoint holds the changes since
-// parent, or all entries if parent is zero.
+// newCheckpointWriter writes the header of a checkpoint to w, and returns the writer for its
+// entries. The checkpoint holds the changes since parent, or all entries if parent is zero.
 func newCheckpointWriter(w io.Writer, number uint64, parent checkpointFile) (*checkpointWriter, error) {
 	c := &checkpointWriter{w: w, block: newBlockBuffer()}
 
-	// Each of the two crcs covers all bytes before it. Format 1 ends at the first one.
+	// The layout is described at the top of this file. Each of the two crcs covers all bytes before
+	// it. There are two because the header of format 1 ends with the first crc, and all formats
+	// share that part.
 	h := make([]byte, 0, headerSize)
 	h = append(h, checkpointMagic...)
 	h = binary.LittleEndian.AppendUint32(h, formatVersion)
@@ -125,7 +127,8 @@ func (c *checkpointWriter) updateChecksum(b []byte) {
 	c.checksum = crc32.Update(c.checksum, castagnoli, b)
 }
 
-// add appends an entry. Keys must ascend.
+// add appends an entry, and writes the block when it is full. Keys must ascend. If removed is set,
+// the entry records that the key was removed, and value must be nil.
 func (c *checkpointWriter) add(key, value []byte, removed bool) error {
 	c.count++
 	c.block = binary.AppendUvarint(c.block, uint64(len(key)))
@@ -138,7 +141,8 @@ func (c *checkpointWriter) add(key, value []byte, removed bool) error {
 	c.block = append(c.block, key...)
 
 	if len(value) >= blockSize {
-		// The value is written without a copy, which would make the buffer as large as the value.
+		// Copying a large value into c.block would make that buffer as large as the value. So
+		// closeBlock writes the value directly, after the buffer.
 		return c.closeBlock(value)
 	}
 	c.block = append(c.block, value...)
@@ -183,8 +187,9 @@ func (c *checkpointWriter) closeBlock(tail []byte) error {
 	return err
 }
 
-// compressBlock returns the compressed block and the uncompressed size. If compression saves too
-// little, it returns the block unchanged and 0. Either way, out begins with room for the header.
+// compressBlock returns the block with compressed entries, and their uncompressed size. If the
+// block is too large or compression saves too little, it returns the block unchanged and 0. Either
+// way, out begins with room for the header.
 func (c *checkpointWriter) compressBlock() (out []byte, raw int) {
 	entries := c.block[blockHeader:]
 
@@ -198,6 +203,8 @@ func (c *checkpointWriter) compressBlock() (out []byte, raw int) {
 		c.compressed = make([]byte, blockHeader+maxPacked)
 	}
 
+	// The destination has room for maxPacked bytes, so Encode allocates nothing: packed lies in
+	// c.compressed, directly after the room for the header.
 	packed := s2.Encode(c.compressed[blockHeader:cap(c.compressed)], entries)
 	if len(packed) > len(entries)-len(entries)/minSaving {
 		return c.block, 0

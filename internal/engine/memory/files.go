@@ -319,10 +319,10 @@ func (l *checkpointLoader) currentVersion() *version {
 
 // removeObsolete removes unfinished checkpoints, and those that are not in the chain.
 //
-// Usually the files are retained for a while. While a copied directory is opened, they are removed
-// at once and durably. A copy can have a checkpoint that is newer than the loaded one, but lacks a
-// file on which it builds. The next start does not know that the directory was a copy, and would
-// fail on that checkpoint.
+// Usually the files are retained for a while. But while Open loads a copied directory (e.copied),
+// they are removed at once and durably. The reason is that a copy can have a checkpoint whose
+// parent is missing, so that an older checkpoint was loaded. The next start does not know that the
+// directory was a copy, and would fail if the newer checkpoint were still there.
 func (e *Engine) removeObsolete() error {
 	names, err := e.dir.List()
 	if err != nil {

@@ -225,11 +225,12 @@ func (e *Engine) encodeCheckpoint(out *meteredFile, v, old *version) (total uint
 const progressCheckEntries = 1024
 
 // forEachChange calls fn, in ascending order, for every key that was changed or removed between old
-// and v. old is an earlier version of the same engine. If fn returns an error, forEachChange stops
-// and returns it.
+// and v. A new key counts as changed. old is an earlier version of the same engine. If fn returns
+// an error, forEachChange stops and returns that error.
 //
-// The two versions share all nodes below which nothing has changed. So it compares only the leaves
-// that they do not share. The cost depends on the number of nodes that commits have made since old.
+// The two versions share all nodes below which nothing has changed. So forEachChange compares only
+// the leaves that are not shared. The cost depends on the number of nodes that commits have made
+// since old.
 func (v *version) forEachChange(old *version, fn func(key, value []byte, removed bool) error) error {
 	// Collect the leaves that only v has. This walk skips the subtrees that v shares with old, and
 	// records their roots in shared.
@@ -248,10 +249,12 @@ func (v *version) forEachChange(old *version, fn func(key, value []byte, removed
 		return isShared
 	})}
 
+	// Move each cursor to its first entry, or to its end. The root of an empty tree is a leaf
+	// without entries.
 	now.skipEmptyLeaves()
 	before.skipEmptyLeaves()
 
-	// Merge both lists in key order. now is the cursor in v, and before the cursor in old.
+	// Merge both lists in key order. The cursor "now" reads v, and the cursor "before" reads old.
 	for !now.done() || !before.done() {
 		order := now.compare(&before)
 		var err error

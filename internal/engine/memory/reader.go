@@ -211,8 +211,12 @@ func (c *checkpointReader) fillRound() (n int, last bool, err error) {
 
 // readBlock reads a block without decoding it. It returns false if the footer is next.
 //
-// It updates two checksums. c.checksum is the total of the file. b.crc is the block's own: it gets
-// the fields length and raw here, and decode adds the content and compares the result with b.want.
+// The header of a block has three fields of 4 bytes: length (the size of the stored content), raw
+// (the uncompressed size) and the block's crc.
+//
+// readBlock updates two checksums. c.checksum is the total checksum of the file. b.crc is that of
+// the block, and gets only length and raw here. decode adds the content, and compares the result
+// with the stored crc, b.want.
 func (c *checkpointReader) readBlock(b *block) (more bool, err error) {
 	h, err := c.readFixed(4)
 	if err != nil {
@@ -226,11 +230,15 @@ func (c *checkpointReader) readBlock(b *block) (more bool, err error) {
 		return false, nil
 	}
 	b.crc, b.raw = crc32.Checksum(h, castagnoli), 0
+
+	// The writer closes a block once it has blockSize bytes, so only the last entry goes beyond
+	// that size. A larger length means damage.
 	if length > maxEntrySize+blockSize {
 		return false, c.corruptError("block of %d bytes", length)
 	}
 
-	// The header continues with raw, the uncompressed size. Format 1 lacks this field.
+	// The header continues with raw. Format 1 lacks this field, so b.raw stays 0, which means not
+	// compressed. The writer never compresses more than 2*blockSize bytes, see compressBlock.
 	if c.format > formatV1 {
 		if h, err = c.readFixed(4); err != nil {
 			return false, err
@@ -319,14 +327,16 @@ func (c *checkpointReader) acceptBlock(b *block, take func(*decodedBlock)) error
 	return nil
 }
 
-// readFooter reads the footer after its first 4 bytes, and checks the number of entries, the total
-// checksum, and that the file ends there.
+// readFooter reads the rest of the footer, whose first 4 bytes readBlock has read as a length of
+// zero. It checks the number of entries and the total checksum, and that the file ends there.
 func (c *checkpointReader) readFooter() error {
 	f, err := c.readFixed(footerSize - 4)
 	if err != nil {
 		return err
 	}
 
+	// f has the number of entries at offset 0, and the total checksum at 8. That checksum covers
+	// the number of entries too.
 	c.updateChecksum(f[:8])
 	if n := binary.LittleEndian.Uint64(f); n != c.count {
 		return c.corruptError("%d entries, the footer says %d", c.count, n)
@@ -429,6 +439,8 @@ func (d *decodedBlock) appendEntry(key, value []byte) {
 		n = d.leaves[len(d.leaves)-1]
 	}
 	if n == nil || len(n.slots) == maxEntries {
+		// Allocate room for a full leaf, assuming that its other keys are as long as this one.
+		// longKey caps the estimate, so that one long key does not waste much memory.
 		n = &node{
 			gen:   loadedGen,
 			slots: make([]slot, 0, maxEntries),

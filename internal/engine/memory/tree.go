@@ -144,8 +144,8 @@ func (e *edit) insertEntry(n *node, key, value []byte) (right *node, bound []byt
 	return right, bytes.Clone(right.key(0))
 }
 
-// insertChild inserts a child at index i of n, and splits n if it is full. The results are those of
-// insertBelow.
+// insertChild inserts c at index i of n, and splits n if it is full. c is the right half of child
+// i-1, which was just split. The results are those of insertBelow.
 func (e *edit) insertChild(n *node, i int, c child) (right *node, bound []byte) {
 	if len(n.children) < maxEntries {
 		n.children = slices.Insert(n.children, i, c)
@@ -165,6 +165,9 @@ func (e *edit) insertChild(n *node, i int, c child) (right *node, bound []byte) 
 		right.children = slices.Insert(right.children, i-at, c)
 		right.insertHint = i - at + 1
 	}
+
+	// Only the bound of n's first child may be wrong, see child. That child has stayed in n,
+	// because i and at are at least 1. So the first child of right has a valid bound.
 	return right, right.children[0].bound
 }
 

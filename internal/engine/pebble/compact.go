@@ -57,6 +57,8 @@ func (e *Engine) startCompaction() *compaction {
 		}
 	}
 
+	// The context is not derived from e.ctx, which Close cancels while the scheduler still runs.
+	// Pebble would panic if the scheduler started a cancelled compaction.
 	ctx, cancel := context.WithCancel(context.Background())
 	c := &compaction{cancel: cancel, done: make(chan struct{})}
 	e.mu.compact = c
@@ -97,7 +99,7 @@ func (e *Engine) cancelCompaction() {
 	select {
 	case <-c.done:
 	case <-time.After(failedCloseTimeout):
-		e.events.markStuck()
+		e.events.markStuck() // Close must not close the database while Pebble's Compact waits
 	}
 }
 

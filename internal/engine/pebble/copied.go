@@ -56,8 +56,10 @@ func parseMarker(marker string) (number uint64, manifest string) {
 	return number, manifest
 }
 
-// findCompleteState returns a view of the newest state for which the copy in dir has all files. If
-// the directory has no manifest, the view shows the directory unchanged.
+// findCompleteState returns a file system (a view) that shows the copy in dir in the newest state
+// for which it has all files. If no state can be opened, the error wraps engine.ErrCorrupt. If
+// there is no state to try, because the directory has no manifest or only empty ones, the view
+// shows the directory unchanged.
 func (o Options) findCompleteState(fs vfs.FS, dir string) (copiedFS, error) {
 	names, err := fs.List(dir)
 	if err != nil {
@@ -75,12 +77,12 @@ func (o Options) findCompleteState(fs vfs.FS, dir string) (copiedFS, error) {
 
 	// Each record of a manifest leads to a state of the engine. Try the manifests from the newest
 	// to the oldest. Within each, try at most maxCopyAttempts records, from the last one backwards.
-	var firstErr error // the reason why the newest state cannot be opened
+	var firstErr error // why the newest state cannot be opened; nil until an attempt has failed
 	for i, marker := range markers {
 		_, manifest := parseMarker(marker)
 		view := copiedFS{FS: fs, dir: dir, hiddenMarkers: markers[:i], manifest: fs.PathJoin(dir, manifest)}
 		ends, err := recordEnds(fs, view.manifest)
-		if len(ends) == 0 { // the manifest is unreadable or empty
+		if len(ends) == 0 { // the manifest is unreadable (err says why) or empty (err is nil)
 			firstErr = cmp.Or(firstErr, err)
 			continue
 		}
@@ -102,8 +104,8 @@ func (o Options) findCompleteState(fs vfs.FS, dir string) (copiedFS, error) {
 	return copiedFS{FS: fs}, nil
 }
 
-// recordEnds returns the offsets at which the complete records of a manifest end. The copy may end
-// in the middle of the last record.
+// recordEnds returns the offsets at which the records of a manifest end. It stops without an error
+// at the first invalid record, because a copied manifest may end in the middle of a record.
 func recordEnds(fs vfs.FS, name string) (ends []int64, err error) {
 	f, err := fs.Open(name)
 	if err != nil {
@@ -111,7 +113,7 @@ func recordEnds(fs vfs.FS, name string) (ends []int64, err error) {
 	}
 	defer func() { err = errors.Join(err, f.Close()) }()
 
-	records := record.NewReader(f, 0)
+	records := record.NewReader(f, 0) // 0 is the log number, which manifests do not use
 	for {
 		r, err := records.Next()
 		if err == nil {

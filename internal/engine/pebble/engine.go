@@ -71,8 +71,9 @@ func (e *Engine) wrapError(op string, err error) error {
 	case errors.Is(err, pebble.ErrReadOnly):
 		return fmt.Errorf("pebble: %s: %w", op, engine.ErrReadOnly)
 	case pebble.IsCorruptionError(err) && !errors.Is(err, engine.ErrCorrupt):
-		// Pebble also reports damage to the event handler, which records it as the engine's
-		// failure. Prefer that error: it names the file, and err often does not.
+		// err reports damage, but does not wrap engine.ErrCorrupt yet. Pebble also reports damage
+		// to the event handler, which records it as the engine's failure. Prefer the recorded
+		// error: it names the file, and err often does not.
 		if failure := e.events.failure.Err(); errors.Is(failure, engine.ErrCorrupt) {
 			return fmt.Errorf("pebble: %s: %w", op, failure)
 		}
@@ -105,8 +106,8 @@ func (e *Engine) enter(op string) error {
 const maxBatchBytes = 2 << 30
 
 // Commit implements engine.Engine. It refuses a batch with an empty key, or with more than 2 GiB,
-// as a whole. While Options.MemTables bytes are not flushed, it waits for a flush. If flushes fail,
-// it waits for ever.
+// as a whole. If the unflushed data has reached Options.MemTables bytes, Commit waits for a flush.
+// If flushes keep failing, this wait never ends.
 func (e *Engine) Commit(b *engine.Batch) error {
 	if err := e.enter("commit"); err != nil {
 		return err
@@ -372,7 +373,8 @@ func (s *snapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value []byte) 
 	return s.engine.wrapError("scan", it.Close())
 }
 
-// Close implements engine.Snapshot.
+// Close implements engine.Snapshot. Unlike Get and Scan, it also works after an error has stopped
+// the engine. So it enters the gate directly, without Engine.enter.
 func (s *snapshot) Close() error {
 	if !s.engine.gate.Enter() {
 		return fmt.Errorf("pebble: close snapshot: %w", engine.ErrClosed)

@@ -28,8 +28,9 @@ func Open(dir string, opts Options) (*Engine, error) {
 		return nil, engine.WithAdvice(fmt.Errorf("pebble: create %s: %w", dir, err))
 	}
 
-	// An error of the operating system other than EAGAIN, such as a missing permission, is returned
-	// with advice. All remaining errors are taken to mean that the lock is held.
+	// If another process holds the lock, the error is EAGAIN. If this process holds it, the error
+	// is Pebble's own and has no errno. Any other errno has a different cause, such as a missing
+	// permission.
 	lock, err := pebble.LockDirectory(dir, fs)
 	if errno, ok := errors.AsType[syscall.Errno](err); ok && errno != syscall.EAGAIN {
 		return nil, fmt.Errorf("pebble: lock %s: %w", dir, engine.WithAdvice(err))
@@ -91,8 +92,9 @@ func (e *Engine) closeRetainer() {
 	}
 }
 
-// openDB opens the database on a separate goroutine. After a fatal error of Pebble this goroutine
-// never ends, but openDB returns the error. The process should then end.
+// openDB opens the database. It calls pebble.Open on a separate goroutine, because that call may
+// never return after a fatal error, see eventHandler.giveUp. openDB then returns the fatal error,
+// and the process should end.
 func (e *Engine) openDB(opts *pebble.Options) (*pebble.DB, error) {
 	type result struct {
 		db  *pebble.DB
@@ -146,12 +148,13 @@ func makeDirectory(fs vfs.FS, dir string) error {
 // has stopped the engine.
 const failedCloseTimeout = time.Second
 
-// Close implements engine.Engine. It waits for running calls, flushes and closes the database.
+// Close implements engine.Engine. It waits for running calls. Then it flushes the memtables,
+// cancels the compaction that Compact has begun, and closes the database.
 //
 // If an error has stopped the engine, Close returns this error, and does not flush. The process is
 // then about to end, so Close waits at most failedCloseTimeout for running calls. If they end in
 // time, Close still closes the database, because Pebble would otherwise repeat a failed flush again
-// and again.
+// and again. The database stays open if a call or a goroutine of Pebble is stuck.
 func (e *Engine) Close() error {
 	if !e.gate.Close() {
 		return fmt.Errorf("pebble: close: %w", engine.ErrClosed)
@@ -167,7 +170,8 @@ func (e *Engine) Close() error {
 
 	var result error // the error of the flush, or the failure of the engine
 	if e.events.failure.Err() == nil && !e.readOnly {
-		// Flush before cancelCompaction, because a flush may have to wait for compactions.
+		// A flush may have to wait for compactions. So it comes before cancelCompaction, and it
+		// stops waiting if a compaction fails.
 		result = e.flushMemtables(e.events.compactionFailed())
 	}
 	e.cancelCompaction()

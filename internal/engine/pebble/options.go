@@ -264,9 +264,9 @@ func (h *eventHandler) newListener() pebble.EventListener {
 	}
 }
 
-// backgroundError handles the error of a flush or a compaction. A failed compaction loses no data
-// and is retried. A failed flush stops the engine: the disk does not accept data that must be
-// written, and Pebble would retry without a pause for as long as the process runs.
+// backgroundError handles the error of a flush or a compaction. A failed compaction loses no data,
+// and Pebble retries it. A failed flush stops the engine: the disk does not accept data that must
+// be written, and Pebble would retry without a pause for as long as the process runs.
 func (h *eventHandler) backgroundError(err error) {
 	// Pebble does not say which work has failed. It was a flush if the last flush has ended with
 	// the same error.
@@ -285,13 +285,15 @@ func (h *eventHandler) backgroundError(err error) {
 		return
 	}
 
-	// The error is that of a compaction. Wake the callers that wait for one, see compactionFailed.
+	// Every other error counts as that of a compaction. Closing h.mu.failing wakes the calls of
+	// Compact and Close that wait for compactions. The new channel is for the next failure.
 	h.mu.Lock()
 	h.mu.failed = engine.WithAdvice(err)
 	close(h.mu.failing)
 	h.mu.failing = make(chan struct{})
 	h.mu.Unlock()
 
+	// Announce the retry only if the engine still runs. Damaged data, for example, has stopped it.
 	if h.failure.Err() == nil {
 		h.log.Error("background work failed and will be retried", zap.Error(err))
 	}
@@ -352,6 +354,8 @@ func (h *eventHandler) giveUp(err error) {
 	runtime.Goexit()
 }
 
+// markStuck records that a goroutine of Pebble may never finish its work. Engine.Close then leaves
+// the database open.
 func (h *eventHandler) markStuck() { h.stuckOnce.Do(func() { close(h.stuck) }) }
 
 // isStuck reports whether markStuck was called.

@@ -231,10 +231,10 @@ func (e *Engine) GetDurable(key []byte) ([]byte, error) {
 	return e.getValue("durable", e.persisted, key)
 }
 
-// getValue reads a value. The value must outlive the engine, so it is copied once, directly from
-// RocksDB's pinned memory.
+// getValue returns a copy of a value, because the result must stay valid after Close. RocksDB pins
+// the original bytes in its own memory until found.slice is destroyed, so one copy is enough.
 func (e *Engine) getValue(op string, options *C.rocksdb_readoptions_t, key []byte) ([]byte, error) {
-	if len(key) == 0 {
+	if len(key) == 0 { // Commit refuses empty keys
 		return nil, engine.ErrNotFound
 	}
 
@@ -343,9 +343,11 @@ func (e *Engine) Checkpoint(dir string) error {
 
 	name := C.CString(dir)
 	defer C.free(unsafe.Pointer(name))
-	// 0 means that memtables are always flushed first. This is necessary, because their data is in
-	// no log.
+	// The argument 0 makes RocksDB always flush the memtables first. RocksDB's own log is off, so
+	// the copy would otherwise lack their data.
 	C.rocksdb_checkpoint_create(checkpoint, name, 0, &cerr)
+
+	// A failed copy, for example because dir exists, must not stop the engine as wrapWrite would.
 	return e.wrapRead(op, cerr)
 }
 
@@ -389,6 +391,7 @@ func (e *Engine) releaseSnapshots() error {
 	e.snapshots.open = map[*snapshot]struct{}{}
 	e.snapshots.Unlock()
 
+	// Close each snapshot as snapshot.Close does. No call uses it, so release frees its C objects.
 	for s := range leaked {
 		if wasClosed := s.closed.Swap(true); !wasClosed {
 			s.release()
@@ -438,6 +441,7 @@ func (s *snapshot) leave() {
 	s.engine.gate.Leave()
 }
 
+// release subtracts one from s.users, and frees the snapshot's C objects if no user is left.
 func (s *snapshot) release() {
 	if s.users.Add(-1) == 0 {
 		C.rocksdb_readoptions_destroy(s.read)
@@ -470,8 +474,10 @@ func (s *snapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value []byte) 
 	return s.engine.scanRange("scan", options, lo, hi, reverse, fn)
 }
 
-// scanRange calls fn for the keys from lo up to hi, exclusive, until fn returns false. The slices
-// point to RocksDB's own memory, and are valid until fn returns. scanRange frees options.
+// scanRange calls fn for the keys from lo up to hi, exclusive, until fn returns false. An empty lo
+// or hi means no limit on that side. The arguments of fn point to RocksDB's own memory, and are
+// valid until fn returns. scanRange takes ownership of options: dolmen_scan_free frees them, or
+// dolmen_scan_new if it fails.
 func (e *Engine) scanRange(op string, options *C.rocksdb_readoptions_t, lo, hi []byte, reverse bool,
 	fn func(key, value []byte) bool,
 ) error {
@@ -494,7 +500,8 @@ func (e *Engine) scanRange(op string, options *C.rocksdb_readoptions_t, lo, hi [
 	return e.wrapRead(op, C.dolmen_scan_error(scan))
 }
 
-// Close implements engine.Snapshot.
+// Close implements engine.Snapshot. Unlike Get and Scan, it also works after an error has stopped
+// the engine. So it enters the gate directly, without Engine.enter.
 func (s *snapshot) Close() error {
 	if !s.engine.gate.Enter() {
 		return fmt.Errorf("rocksdb: close snapshot: %w", engine.ErrClosed)

@@ -239,8 +239,8 @@ func checkManifest(dir string) (path string, torn int64, err error) {
 	return path, found.CorruptOffset, nil
 }
 
-// openUntorn opens a database. If a power cut has torn the last change of its manifest, it removes
-// this change first.
+// openUntorn opens a database. If RocksDB reports damage, and a power cut has torn the last change
+// of the manifest, openUntorn cuts this change off and tries again.
 func openUntorn(dir string, opts Options, files *retainedFiles) (*C.rocksdb_t, error) {
 	// Refuse a manifest with damage that RocksDB might not notice. A torn change passes this check.
 	// RocksDB may ignore it by itself, so the first attempt uses the manifest as it is.
@@ -308,10 +308,13 @@ func appendFile(path string, tail []byte) error {
 	return errors.Join(err, f.Close())
 }
 
-// openUntornReadOnly is openUntorn for a database that must not be changed. If the last change of
-// the manifest is torn, it creates a directory with links to the files and with a copy of the
-// manifest without this change, and opens that. It returns the path of this directory as links. The
-// caller must remove the directory after it has closed the database.
+// openUntornReadOnly is openUntorn for a database that must not be changed. It first tries to open
+// dir as it is. If RocksDB reports damage, and the last change of the manifest is torn, it opens a
+// temporary directory instead. That directory has a copy of the manifest without the torn change,
+// and symbolic links to all other files.
+//
+// The result links is the path of the temporary directory, or empty if there is none. The caller
+// must remove that directory after closing the database.
 func openUntornReadOnly(dir string, opts Options) (db *C.rocksdb_t, links string, err error) {
 	path, torn, err := checkManifest(dir)
 	if err != nil {
@@ -326,7 +329,8 @@ func openUntornReadOnly(dir string, opts Options) (db *C.rocksdb_t, links string
 		return nil, "", err
 	}
 
-	// If this attempt fails too, the caller gets the first error, which names the original files.
+	// Try again without the torn change. If that fails too, the caller gets the first error, which
+	// names the original files.
 	links, retryErr := linkTruncated(dir, path, torn)
 	if retryErr == nil {
 		db, retryErr = openWith(links, opts, nil, true, compressedTables, uncompressedTables)

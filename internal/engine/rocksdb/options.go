@@ -54,8 +54,9 @@ func rocksOptions(o Options, compression string) string {
 	memTable, cache := cmp.Or(o.MemTables/memTableCount, DefaultMemTableBytes), cmp.Or(o.BlockCache, defaultCacheBytes)
 	table := []string{
 		fmt.Sprintf("block_cache=%d", cache),
-		// Values that are not resident are read by exact revision, which decompresses a block. The
-		// pebble engine's BenchmarkExactRead measures the cost of each block size.
+		// A value that the key index does not keep in memory is read by its revision, and such a
+		// read decompresses a whole block. The pebble engine's BenchmarkExactRead measures the cost
+		// of each block size.
 		"block_size=8192",
 		// Version 5 is the newest that RocksDB 7.8 writes; xxh3 is the fastest of its checksums.
 		"format_version=5",
@@ -69,7 +70,8 @@ func rocksOptions(o Options, compression string) string {
 
 	return strings.Join([]string{
 		"create_if_missing=true",
-		// In a copy, RocksDB opens the newest state whose tables are all there.
+		// A directory that was copied while its engine ran may lack tables. With this option,
+		// RocksDB opens the newest state whose tables are all there.
 		fmt.Sprintf("best_efforts_recovery=%t", o.Copied),
 		// Fail on a damaged block, on a table whose size differs from the manifest's, and on levels
 		// that contradict each other.
@@ -83,10 +85,11 @@ func rocksOptions(o Options, compression string) string {
 		"allow_concurrent_memtable_write=false",
 		// Obsolete files are removed by a thread of RocksDB and not by a reader.
 		"avoid_unnecessary_blocking_io=true",
-		// After an error that stops RocksDB it must not resume by itself, because the member has
-		// already been told.
+		// RocksDB must not resume by itself after an error has stopped it, because the engine
+		// reports that error to the member as a permanent failure.
 		"max_bgerror_resume_count=0",
-		// Close flushes, and after a failure nothing may be written.
+		// RocksDB must not flush when it closes, because nothing may be written after a failure.
+		// Without a failure, Engine.Close flushes the memtables itself.
 		"avoid_flush_during_shutdown=true",
 		// Tables have 64 MiB, and the base level holds eight of them. So a member of a few GiB has
 		// tens of files.

@@ -31,7 +31,8 @@ const (
 	propReaders   = "rocksdb.estimate-table-readers-mem\x00"
 )
 
-// intProperty returns an integer property of RocksDB, or 0 if it does not know the property.
+// intProperty returns an integer property of RocksDB, or 0 if RocksDB does not know the property.
+// name must end with a zero byte, because it is passed to C without a copy.
 func (e *Engine) intProperty(name string) uint64 {
 	var n C.uint64_t
 	if C.rocksdb_property_int(e.db, (*C.char)(unsafe.Pointer(unsafe.StringData(name))), &n) != 0 {
@@ -78,20 +79,22 @@ var _ engine.Monitored = (*Engine)(nil)
 // levels is how many levels RocksDB has by default.
 const levels = 7
 
-// Metrics implements engine.Monitored. It omits cache hits and stalls: RocksDB counts them only
-// with statistics enabled, which slow down each read.
+// Metrics implements engine.Monitored. It has no counters of cache hits and of past write stalls:
+// RocksDB counts them only with statistics enabled, which slow down each read.
 func (e *Engine) Metrics() []engine.Metric {
 	if e.enter("metrics") != nil {
 		return nil
 	}
 	defer e.gate.Leave()
 
+	// RocksDB reports the number of tables in a level only as text, which floatProperty parses.
 	var all []engine.Metric
 	for level := range levels {
 		all = append(all, engine.Metric{Name: "level_tables", Help: "Number of tables in each level.", Level: level,
 			Value: e.floatProperty("rocksdb.num-files-at-level" + strconv.Itoa(level))})
 	}
 
+	// The other properties are integers. Their names end with the zero byte that intProperty needs.
 	for _, f := range []struct{ name, help, property string }{
 		{"memtable_bytes", "Memory of memtables, including those kept for reuse.", propMemTables},
 		{"cache_bytes", "Memory of cached blocks.", propCache},

@@ -43,8 +43,11 @@ type Difference struct {
 	More  int // how many further lines differ
 }
 
-// Compare returns the difference between two values. A key that does not exist has the empty value.
-// maxLines must be positive. The result exceeds it only to complete a change.
+// Compare returns the difference between two values. For a key that does not exist, the caller
+// passes an empty value.
+//
+// maxLines limits the lines of the result, and must be positive. The last change may exceed the
+// limit, because its path, its removed line and its added line stay together.
 //
 // As in kubectl, the managedFields of an object of Kubernetes are left out, unless no other field
 // differs.
@@ -53,6 +56,8 @@ func Compare(before, after []byte, maxLines int) Difference {
 		return Difference{}
 	}
 
+	// Compare field by field first. With place set to the root, changes at the top level get no
+	// line with a path, unless they follow a change elsewhere.
 	w := &writer{maxLines: maxLines, place: rootPath, matcher: matcher{steps: maxSteps}}
 	w.compareDocuments(before, after)
 	if len(w.Lines) > 0 {
@@ -106,11 +111,14 @@ func (w *writer) compareBinary(before, after string) {
 	}
 }
 
-// compareText compares two texts line by line. path is that of the field that has the texts. If it
-// is empty, the texts are whole values, and the paths come from their indents.
+// compareText compares two texts line by line. If the texts are the values of a field, path is the
+// path of that field, and all changes are shown under it. If they are the whole values of a key,
+// path is empty. The path of each change is then derived from the indentation, as in YAML.
 func (w *writer) compareText(before, after, path string) {
 	a, b := splitLines(before), splitLines(after)
 	outlineA, outlineB := outline{lines: a}, outline{lines: b}
+
+	// locate returns the path under which a changed line is shown.
 	locate := func(o *outline, line int) string {
 		switch {
 		case path != "":
@@ -123,13 +131,14 @@ func (w *writer) compareText(before, after, path string) {
 		return o.findPath(line)
 	}
 
+	// align reports only the lines that differ. i is an index of a, and j of b.
 	w.align(a, b, func(i, j int) {
 		switch {
 		case j < 0: // only a has the line
 			w.writeWhole(locate(&outlineA, i), Removed, "", trimLineEnd(a[i]))
 		case i < 0: // only b has the line
 			w.writeWhole(locate(&outlineB, j), Added, "", trimLineEnd(b[j]))
-		default:
+		default: // b[j] has replaced a[i]
 			p := pair{path: locate(&outlineB, j), before: a[i], after: b[j], maxBytes: maxLineBytes}
 			// Line ends are shown only if they differ.
 			textA, textB := trimLineEnd(a[i]), trimLineEnd(b[j])

@@ -139,8 +139,9 @@ func (c *fieldComparison) compare(f field, a, b string) {
 	}
 }
 
-// compareContainers compares two objects or two lists, of which one may be missing. It returns
-// false if the values have to be compared as a whole.
+// compareContainers compares two objects field by field, or two lists item by item. One of the two
+// may be missing (""). If the values have to be compared as a whole, it writes nothing and returns
+// false. The first byte of a value tells its type, because the JSON has no spaces.
 func (c *fieldComparison) compareContainers(f field, a, b string) bool {
 	isOneMissing := a == "" || b == ""
 	present := max(a, b) // one of the values that exist, because "" is the smallest string
@@ -149,7 +150,9 @@ func (c *fieldComparison) compareContainers(f field, a, b string) bool {
 		return false
 	case !isOneMissing && a[0] != b[0]: // the values are not both objects or both lists
 		return false
-	case isOneMissing && f.depth > 0 && len(present) <= shortValue: // one line shows the value
+	case isOneMissing && f.depth > 0 && len(present) <= shortValue:
+		// A short value that was added or removed is shown in one line. The document itself, at
+		// depth 0, is taken apart even if it is short.
 		return false
 	}
 
@@ -164,6 +167,8 @@ func (c *fieldComparison) compareContainers(f field, a, b string) bool {
 	}
 	c.items -= len(itemsA) + len(itemsB)
 
+	// inner is the position of the fields or items, still without a name. Fields are matched by
+	// their names. So are the items of lists if nameItems finds names, and otherwise by position.
 	inner := field{parent: f.path(), isItem: present[0] == '[', depth: f.depth + 1}
 	if !inner.isItem {
 		c.compareNamed(inner, splitFields(itemsA), splitFields(itemsB))

@@ -35,16 +35,17 @@ type pair struct {
 	maxBytes      int // of a marked part
 }
 
-// writePair writes a line as it was and as it is. A long line is written once for each of its parts
-// that has changed.
+// writePair writes a changed line as a removed line and an added line, with the differing part
+// marked. If the changes spread over a long stretch, it writes two such lines for each changed
+// part.
 func (w *writer) writePair(p pair) {
 	if w.isFull() {
 		w.More += 2 // the removed and the added line
 		return
 	}
 
-	// whole reaches from the first differing character to the last. If it is long, it is split into
-	// the parts that have changed.
+	// whole reaches from the first differing character to the last. It is split into the parts that
+	// have changed if it is longer than a short line, or if cutting it at maxBytes would hide some.
 	whole := narrow(p.before, p.after, hunk{0, len(p.before), 0, len(p.after)})
 	parts := []hunk{whole}
 	if whole.size() > min(shortLine, p.maxBytes) {
@@ -52,6 +53,7 @@ func (w *writer) writePair(p pair) {
 	}
 
 	for _, h := range parts {
+		// If the difference is full, the loop goes on, so that begin counts the remaining lines.
 		if !w.begin(p.path, 2) {
 			continue
 		}
@@ -60,8 +62,8 @@ func (w *writer) writePair(p pair) {
 		removed := p.mark(Removed, p.before, h.fromA, h.toA, partA)
 		added := p.mark(Added, p.after, h.fromB, h.toB, partB)
 
-		// Escaping can make the lines look the same after their signs: one has a line break, for
-		// example, and the other a backslash and an n. Quoting then shows the difference.
+		// Escaping can make the two lines look the same: one has a line break, for example, and the
+		// other a backslash and an n. Quoting then shows the difference. [1:] skips the sign.
 		if removed.String()[1:] == added.String()[1:] {
 			removed.Marked, added.Marked = strconv.QuoteToASCII(partA), strconv.QuoteToASCII(partB)
 		}
@@ -84,14 +86,17 @@ func (p *pair) mark(sign, text string, from, to int, marked string) Line {
 	return l
 }
 
-// findParts compares the bytes of a hunk word by word, and returns the parts that differ. It joins
-// parts whose contexts would overlap, but only up to maxBytes: writePair cuts longer parts, which
-// would hide changes.
+// findParts compares before and after word by word within whole, and returns the parts that differ.
+// whole and the parts are ranges of bytes.
+//
+// A part is shown with its context: contextBytes of text on each side. findParts joins neighboring
+// parts whose contexts would overlap, unless the joined part would exceed maxBytes. writePair would
+// cut such a part, and so hide changes.
 func (w *writer) findParts(before, after string, whole hunk, maxBytes int) (parts []hunk) {
 	a, b := splitWords(before[whole.fromA:whole.toA]), splitWords(after[whole.fromB:whole.toB])
 	offsetA, offsetB := newOffsets(a, whole.fromA), newOffsets(b, whole.fromB)
 	for _, words := range w.findHunks(a, b) {
-		// findHunks counts words, and the parts count bytes.
+		// Convert the hunk from indexes of words to offsets of bytes.
 		h := hunk{offsetA(words.fromA), offsetA(words.toA), offsetB(words.fromB), offsetB(words.toB)}
 		last := len(parts) - 1
 		contextsOverlap := last >= 0 && h.fromA-parts[last].toA < 2*contextBytes
@@ -105,6 +110,7 @@ func (w *writer) findParts(before, after string, whole hunk, maxBytes int) (part
 		parts = append(parts, h)
 	}
 
+	// The parts consist of whole words so far. Drop the equal characters at their ends.
 	for i, h := range parts {
 		parts[i] = narrow(before, after, h)
 	}

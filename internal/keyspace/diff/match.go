@@ -69,8 +69,8 @@ func (m *matcher) search(a, b []string) (rounds [][]int) {
 		round := make([]int, d+1)
 		rounds = append(rounds, round)
 		for n := range round {
-			// x is the position in a, and y that in b. Besides the common items, the path has
-			// consumed n items of a by removals, and d-n items of b by additions.
+			// x is the path's position in a, and y its position in b. The path has removed n of the
+			// first x items of a, so the other x-n are in b too. It has also added d-n items of b.
 			x := 0
 			if d > 0 {
 				x, _ = extend(rounds[d-1], n)
@@ -87,7 +87,7 @@ func (m *matcher) search(a, b []string) (rounds [][]int) {
 			}
 
 			round[n] = x
-			if x >= len(a) && y >= len(b) {
+			if x >= len(a) && y >= len(b) { // the path has reached the end of both sequences
 				return rounds
 			}
 			if m.steps < 0 {
@@ -107,17 +107,19 @@ func extend(previous []int, n int) (x int, isRemoval bool) {
 	return previous[n-1] + 1, true
 }
 
-// traceBack returns the hunks on the path that search has found for sequences of two lengths. It
-// adds start to all positions.
+// traceBack returns the hunks on the path that search has found. It follows the path backward, from
+// the last edit to the first. lengthA and lengthB are the lengths of the sequences that search got.
+// start is the length of the common prefix that the caller has cut off before the search. The
+// positions in the hunks include this prefix.
 func traceBack(rounds [][]int, lengthA, lengthB, start int) (hunks []hunk) {
 	// As in search, a path has d edits, of which n are removals. For the whole path, n follows from
 	// removals+additions = edits and removals-additions = lengthA-lengthB.
 	edits := len(rounds) - 1
 	n := (lengthA - lengthB + edits) / 2
 	for d := edits; d > 0; d-- {
-		// x and y are the positions in a and b directly after edit d. Of the x items of a, n were
-		// removed, and the other x-n are in b too. Besides these, b has d-n added items. The common
-		// prefix is in both sequences, so y gets start through x.
+		// x and y are the positions in a and b directly after edit d. The path has removed n of the
+		// first x items of a. The other x-n, which include the common prefix, are in b too. The
+		// path has also added d-n items of b.
 		x, isRemoval := extend(rounds[d-1], n)
 		x += start
 		y := x - n + (d - n)

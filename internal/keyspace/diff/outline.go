@@ -44,7 +44,9 @@ func (o *outline) findPath(line int) string {
 	return path
 }
 
-// read closes the levels that end before a line, and opens those that it begins.
+// read updates o.open for a line: it closes the levels that end before the line, and opens those
+// that the line begins. Empty lines and comments change nothing. Once maxDepth levels are open,
+// read opens no more, so a deeper line gets the path of these outer levels.
 func (o *outline) read(line int) {
 	indent, text := splitIndent(o.lines[line])
 	if text == "" || text[0] == '#' {
@@ -69,12 +71,15 @@ func (o *outline) read(line int) {
 	o.openField(line, indent, text)
 }
 
-// closeLevels closes the levels that do not contain a line with an indent. If it closes an item
-// with the same indent, it returns the index of the next item of that list, and otherwise 0.
+// closeLevels closes the levels that end before a new line, innermost first. indent is the line's
+// indent, and isItem says that the line begins an item of a list. The result is the index that an
+// item on this line has in its list: one more than that of a closed item with the same indent, or 0
+// if there is no such item.
 func (o *outline) closeLevels(indent int, isItem bool) (index int) {
 	for last := len(o.open) - 1; last >= 0; last-- {
 		l := o.open[last]
-		// The items of a list may have the same indent as their field.
+		// A level contains the line if the line is indented further. A field also contains items at
+		// its own indent, because YAML does not require a list to be indented.
 		isFieldOfItem := l.indent == indent && isItem && !l.isItem
 		if l.indent < indent || isFieldOfItem {
 			break

@@ -82,8 +82,9 @@ func (c *Client) send(ctx context.Context, op clientv3.Op) (res clientv3.OpRespo
 	return res, err
 }
 
-// repeatAtRate sends a request, within the client's timeout. It repeats a request that a member has
-// refused because of a rate. That is safe for writes too: the refusal precedes the proposal.
+// repeatAtRate calls request, and retries while a member refuses it because of a rate limit. A
+// retry is safe for writes too, because the member refuses a write before it proposes it. All
+// attempts together have c.Timeout. If the time ends during a pause, the error is the last refusal.
 func (c *Client) repeatAtRate(ctx context.Context, request func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()

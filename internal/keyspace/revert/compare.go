@@ -142,11 +142,15 @@ type valueRead struct {
 }
 
 // load reads the values of the pending changes from the cluster, and passes the changes to fn.
+// Afterwards no change is pending.
 func (l *valueLoader) load(ctx context.Context) error {
 	size, err := l.readPending(ctx)
 	if err != nil {
 		return err
 	}
+
+	// The size of values is unknown until they are read. So these values decide the size of the
+	// next batch: small ones allow fewer requests, and large ones need smaller responses.
 	if size < smallResponse {
 		l.batchSize = min(2*l.batchSize, maxPending)
 	} else if size > largeResponse {
@@ -162,10 +166,12 @@ func (l *valueLoader) load(ctx context.Context) error {
 	return nil
 }
 
-// readPending replaces the key-values of the pending changes by those with values, and returns the
-// size of the values that it has read from the cluster.
+// readPending reads the values that the pending changes still lack, and stores them in the changes.
+// It returns the size of these values. If a transaction or its response is too large, readPending
+// retries with half as many reads, and keeps that limit for later calls.
 func (l *valueLoader) readPending(ctx context.Context) (total int, err error) {
-	// Each change has two sides. A side needs a read if the key exists there, in the cluster.
+	// Each change has two sides, Before and After. A side is nil if its state lacks the key, and
+	// then needs no read.
 	var reads []valueRead
 	for i := range l.pending {
 		for _, side := range []valueRead{{&l.pending[i].Before, l.from}, {&l.pending[i].After, l.to}} {
@@ -200,6 +206,8 @@ func (l *valueLoader) read(ctx context.Context, reads []valueRead) (size int, er
 	}
 	res, err := l.client.send(ctx, clientv3.OpTxn(nil, operations, nil))
 	if err != nil {
+		// explainCompaction needs a key to watch. Any of the keys will do, because a compaction
+		// applies to all of them.
 		return 0, l.client.explainCompaction(ctx, Keys{Start: string((*reads[0].kv).Key)}, lowestRevision(reads), err)
 	}
 	for i, r := range reads {

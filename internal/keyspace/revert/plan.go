@@ -79,8 +79,9 @@ func (p *Plan) Add(ctx context.Context, s Step, fn func(Step) error) error {
 // Close discards the steps.
 func (p *Plan) Close() error { return p.kept.close() }
 
-// checkLease decides about a key that has a lease at the preview or in the target, as Leased and
-// WithoutLease say. It sets s.Skipped or s.Note, and may remove an ended lease from s.After.
+// checkLease applies the options p.Leased and p.WithoutLease to a step whose key has a lease at the
+// preview (s.Before) or in the target (s.After, the state to write). It sets either s.Skipped or
+// s.Note, and may remove an ended lease from s.After.
 func (p *Plan) checkLease(ctx context.Context, s *Step) (err error) {
 	keepsLease := false // the lease in the target is alive
 	if s.After.GetLease() != 0 {
@@ -89,6 +90,8 @@ func (p *Plan) checkLease(ctx context.Context, s *Step) (err error) {
 		}
 	}
 	hasEnded := s.After.GetLease() != 0 && !keepsLease
+
+	// A lease at the preview counts as alive without a request: its end would have deleted the key.
 	hasLiveLease := keepsLease || s.Before.GetLease() != 0
 
 	switch {
@@ -172,21 +175,21 @@ func (p *Plan) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
 		return w.result, err
 	}
 
-	// w has written or skipped the first steps of p.kept, so their number is the position of the
-	// first remaining step. w.result.Skipped also includes the steps that Add has skipped, which
-	// are not in p.kept.
+	// A prefix has reached its limit on keys. Find the position in p.kept at which to continue: it
+	// is the number of steps that w has written or skipped. Subtract the steps that Add has
+	// skipped, because they are in w.result.Skipped but not in p.kept.
 	handled := w.result.Restored + w.result.Deleted + w.result.Skipped - p.skipped
 
-	// A prefix has reached its limit on keys. A member does not count the deletions of a
-	// transaction against its puts. So write the remaining deletions first to make room, and then
-	// the remaining puts.
+	// Write the remaining deletions to make room, and then the remaining puts. The deletions need
+	// transactions of their own, because a member checks the limit by a transaction's puts alone.
 	if err = p.writeSteps(ctx, &w, handled, func(s Step) bool { return s.After == nil }); err == nil {
 		err = p.writeSteps(ctx, &w, handled, func(s Step) bool { return s.After != nil })
 	}
 	return w.result, err
 }
 
-// writeSteps writes the steps from the position first on that meet a condition.
+// writeSteps writes those steps of p.kept for which condition returns true. It ignores the steps
+// before the index first. When it returns nil, w has no pending steps.
 func (p *Plan) writeSteps(ctx context.Context, w *stepWriter, first int, condition func(Step) bool) error {
 	for i, steps := 0, p.kept.read(); ; i++ {
 		var e mvccpb.Event
@@ -243,7 +246,11 @@ func (w *stepWriter) flush(ctx context.Context) error {
 
 // commit writes steps in one transaction. The transaction fails as a whole if one of the keys has
 // changed since the preview, if a lease has ended, or if a limit of the cluster is exceeded. Then
-// commit writes each half of the steps by itself. A single key that cannot be written is skipped.
+// commit writes each half of the steps by itself, to find the steps that cause the failure.
+//
+// A single step that is too large is tried again without a transaction. A single step whose lease
+// has ended is tried again without the lease, if w.withoutLease is set. If a single step still
+// fails for one of the three causes, commit skips it. Other errors are returned.
 func (w *stepWriter) commit(ctx context.Context, steps []Step) error {
 	if len(steps) == 0 {
 		return nil
@@ -308,10 +315,14 @@ func (w *stepWriter) writeTogether(ctx context.Context, steps []Step) (revision 
 
 // writeAlone writes a step without a transaction. The condition of a transaction takes room in the
 // request, so a transaction with a very large value is refused although a plain put of it is
-// accepted. Instead of the condition, writeAlone reads the revision of the key before and after the
-// write. It returns an error if another client has changed the key in between.
+// accepted.
+//
+// Two reads replace the condition. If the first shows that the key has changed since the preview,
+// writeAlone writes nothing, and written is false. The second follows the write, and shows whether
+// another client has changed the key between the first read and the write. That change is then
+// overwritten, so writeAlone returns an error although written is true.
 func (w *stepWriter) writeAlone(ctx context.Context, s Step) (revision int64, written bool, err error) {
-	before, err := w.readRevision(ctx, s, 0)
+	before, err := w.readRevision(ctx, s, 0) // at the current revision
 	if err != nil {
 		return 0, false, err
 	}
@@ -329,7 +340,8 @@ func (w *stepWriter) writeAlone(ctx context.Context, s Step) (revision int64, wr
 		revision = res.Del().Header.Revision
 	}
 
-	// The version that the write has replaced must be the one that was read before.
+	// At revision-1, the key has the version that the write has replaced. The first read must have
+	// seen the same version.
 	replaced, err := w.readRevision(ctx, s, revision-1)
 	if err == nil && replaced != before {
 		err = fmt.Errorf(

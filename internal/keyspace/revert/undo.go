@@ -35,7 +35,8 @@ type Undo struct {
 }
 
 // Steps calls fn for each key that differs between the preview and the target, in the order of the
-// keys. It keeps for Write what it has read.
+// keys. It leaves out the keys that u.DeletedOnly or u.Window exclude. fn also gets the steps that
+// are skipped. Steps keeps the others, with their values, for Write.
 func (u *Undo) Steps(ctx context.Context, fn func(Step) error) error {
 	u.plan = Plan{Client: u.Client, WithoutLease: u.WithoutLease, Leased: u.Leased, Dir: u.Dir}
 	var window *windowReader
@@ -50,7 +51,7 @@ func (u *Undo) Steps(ctx context.Context, fn func(Step) error) error {
 		if window != nil {
 			changedInWindow, changedAgain, err := window.check(ctx, c)
 			if err != nil || !changedInWindow {
-				return err
+				return err // nil for a key that did not change in the window: it gets no step
 			}
 			if changedAgain {
 				step.Skipped = ChangedAgain

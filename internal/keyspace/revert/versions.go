@@ -41,6 +41,8 @@ func (c *Client) ListVersions(
 		return 0, err
 	}
 	last := now.Revision
+
+	// Try to read the whole history, from revision 1. Without a compaction, this lists everything.
 	compacted, err = c.readEvents(ctx, k, 1, last, o.Previous, fn)
 	if err != nil || compacted == 0 {
 		return 0, err
@@ -219,9 +221,13 @@ func (r *eventReader) read(ctx context.Context) (compacted int64, err error) {
 	}
 }
 
-// readStream reads one stream until the last event has arrived or the stream fails. Every
-// progressInterval it asks the member whether it has sent all events, because the last event may be
-// older than r.until.
+// readStream opens one stream and passes its events to r.fn, until all events up to the revision
+// r.until have arrived. If the events are compacted, it returns the revision of the compaction. If
+// the stream fails, the error wraps errStream.
+//
+// The keys may have no event at r.until or later, so events alone cannot show that the list is
+// complete. Every progressInterval, readStream therefore sends a progress request. The answer has
+// the revision up to which the member has sent all events.
 func (r *eventReader) readStream(ctx context.Context) (compacted int64, err error) {
 	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(ctx))
 	defer cancel()
@@ -247,11 +253,13 @@ func (r *eventReader) readStream(ctx context.Context) (compacted int64, err erro
 			if finished, err := r.passEvents(res.Events, &arrived); finished || err != nil {
 				return 0, err
 			}
-			if progress.read(res) >= r.until {
+			if progress.read(res) >= r.until { // all wanted events have arrived
 				return 0, nil
 			}
-			// An old etcd answers progress requests too early, so asking it is useless. Without
-			// an event at r.until or later, the loop waits minutes for a regular notification.
+
+			// When the watch is created, progress knows whether the member answers progress
+			// requests too early, as an old etcd does. Such answers are useless, so stop asking.
+			// The loop may then wait minutes for a notification that the member sends by itself.
 			if res.Created && progress.isHasty {
 				ticker.Stop()
 				if r.client.OnSlowProgress != nil {
@@ -301,9 +309,9 @@ func progressRequest() *pb.WatchRequest {
 //
 // Members answer a progress request only when they have sent all events. But etcd before 3.5.8
 // answers at once, even if events are still to come. Such a member also answers a request that
-// comes before the watch, by which it is recognized. Of its responses only the regular ones count,
-// which members send by themselves: they name the watch, and come every 10 minutes by default, but
-// not in an interval with events.
+// comes before the watch exists. progressReader recognizes it by that answer, and ignores its later
+// answers. It then relies on events, and on the periodic notifications that members send by
+// themselves. These come every 10 minutes by default, but not in an interval with events.
 type progressReader struct {
 	hasWatch bool
 	isHasty  bool // the member answers progress requests too early
@@ -321,7 +329,9 @@ func (p *progressReader) read(res *pb.WatchResponse) int64 {
 		if !res.Fragment { // the response has all events of its last revision
 			return res.Events[len(res.Events)-1].Kv.ModRevision
 		}
-	case res.WatchId >= 0 || !p.isHasty: // a regular response, or an answer that did not come too early
+	case res.WatchId >= 0 || !p.isHasty:
+		// A periodic notification has the ID of the watch, and is always reliable. The answer to a
+		// progress request has the ID -1, and is reliable unless the member answers too early.
 		return res.Header.GetRevision()
 	}
 	return 0

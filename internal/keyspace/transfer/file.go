@@ -54,7 +54,9 @@ func (r *fileReader) readList() error {
 	return r.readItems("[", "]", func() error { return r.readObject(false) })
 }
 
-// readObject reads a key. At the top of a file, the object may be an export instead.
+// readObject reads a JSON object that describes one key, and passes the key to r.fn. isTop says
+// that the object is not inside a list. Such an object may instead be a whole export, as
+// Export.Write writes it. r.fn then gets each key of the export's list "keys".
 func (r *fileReader) readObject(isTop bool) error {
 	line, isExport := r.line, false
 	fields := map[string]string{} // the fields of a key; those of an export are not kept
@@ -66,7 +68,7 @@ func (r *fileReader) readObject(isTop bool) error {
 			isExport = true
 			return r.readList()
 		case isTop && name == "revision":
-			_, err = r.readNumber()
+			_, err = r.readNumber() // an import does not need the revision of the export
 		case isTop && name == "dolmen_export":
 			err = r.readVersion()
 		case name == "key", name == "key_base64", name == "value", name == "value_base64", name == "lease":

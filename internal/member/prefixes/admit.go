@@ -164,6 +164,8 @@ func (t *Tracker) judgeSize(tab *table, puts []limitedPut) *Refusal {
 	if g := first.group; g != nil {
 		has = g.usage()
 	}
+
+	// A limit of 0 means no limit. Adding nothing is allowed even if the prefix is over its limit.
 	exceeds := func(has, added, limit int64) bool { return limit > 0 && added > 0 && has+added > limit }
 
 	// Usually the puts fit even if all keys are new, and the keys need not be looked up.
@@ -176,7 +178,8 @@ func (t *Tracker) judgeSize(tab *table, puts []limitedPut) *Refusal {
 		return nil
 	}
 
-	// If the old revisions alone exceed the limit, all puts are refused, also updates.
+	// An update adds no key, but turns the previous value into an old revision. So if the old
+	// revisions alone exceed the limit, all puts are refused, also updates.
 	if limit.Bytes > 0 && has.OldBytes > limit.Bytes {
 		return tab.refuse(first, kindHistory, has.OldBytes, 0)
 	}
@@ -259,7 +262,8 @@ type Refusal struct {
 	kind kind
 	rule prefix.Rule
 
-	// name is the prefix. It is empty if the prefix shares the root of its rule.
+	// name is the prefix. It is empty if the prefix has no group of its own. All such prefixes of a
+	// rule are counted together in the rule's root group, and share one limit.
 	name string
 
 	// has is the usage of the prefix, and added that of the request, in the unit of kind.
@@ -302,15 +306,15 @@ func (r *Refusal) Unwrap() error {
 	return refusal.New(r.kind.reason(), cause, advice)
 }
 
-// explain returns the cause of the refusal, and what the user can do. They avoid the words of
+// explain returns the cause of the refusal, and advice for the user. Both texts avoid the words of
 // etcd's error for the quota, which would send operators to defragment.
 func (r *Refusal) explain() (cause, advice string) {
 	subject := "prefix " + prefix.Escape(r.name)
-	if r.name == "" {
+	if r.name == "" { // the limit is shared by the rule's prefixes that have no group of their own
 		subject = "the group of further prefixes " + r.rule.Pattern
 	}
 	limit := r.rule.Limit
-	maxBytes := prefix.Limit{Bytes: limit.Bytes}
+	maxBytes := prefix.Limit{Bytes: limit.Bytes} // prints as in a rule, such as "64MiB"
 
 	const compact = "compact to remove all old revisions"
 	var problem, usage string

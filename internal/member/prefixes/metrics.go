@@ -41,7 +41,8 @@ type shareCollector struct {
 func (c shareCollector) Describe(out chan<- *prometheus.Desc) { out <- c.desc }
 
 // Collect implements prometheus.Collector. It sends the shares of the maxSeries fullest prefixes.
-// If no prefix uses any of its limit, it sends one series with the value 0 and an empty label.
+// A share is the fraction of its limit that a prefix uses. If all shares are 0, Collect sends one
+// series with the value 0 and an empty label, so that the metric is never absent.
 func (c shareCollector) Collect(out chan<- prometheus.Metric) {
 	type series struct {
 		group *group

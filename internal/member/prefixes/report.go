@@ -84,12 +84,15 @@ func (t *Tracker) mark() {
 	t.logRefusalsLocked(refusing)
 }
 
-// logRefusalsLocked writes one line for all refusals since the last one.
+// logRefusalsLocked logs one line for all refusals since the previous line, if there were any.
+// prefixes are the labels of the groups that the line names. The caller holds t.mu.
 func (t *Tracker) logRefusalsLocked(prefixes []string) {
 	var all int64
 	for k := range t.refusals {
 		all += t.refusals[k].Load()
 	}
+
+	// Admit counts a refusal before it stores it, so last may still be nil at the first refusal.
 	last := t.lastRefusal.Load()
 	if all == t.mu.logged || last == nil {
 		return
@@ -114,12 +117,14 @@ func (t *Tracker) Page() *diagnosis.PrefixPage {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	tab := t.current.Load()
+
+	// The lists are never nil, so that JSON has [] for them instead of null.
 	page := &diagnosis.PrefixPage{
 		Counting: !t.hasWantedRules(tab),
 		Rules:    append([]prefix.Rule{}, t.live.Load().PrefixLimits.List()...),
 		Prefixes: []diagnosis.PrefixUsage{},
 	}
-	if tab == nil {
+	if tab == nil { // the keys are not counted yet
 		return page
 	}
 
@@ -132,6 +137,8 @@ func (t *Tracker) Page() *diagnosis.PrefixPage {
 			continue
 		}
 
+		// Several groups may share a row, and the first of them adds it. The row of a rule's root
+		// is Shared: it has the prefixes of the rule that have no group of their own.
 		shown := g.shownAs()
 		if _, known := rows[shown]; !known {
 			rows[shown] = len(page.Prefixes)
@@ -141,6 +148,7 @@ func (t *Tracker) Page() *diagnosis.PrefixPage {
 			})
 		}
 
+		// Add g to its row. Growth and rate are measured from the older of the two marks.
 		u := &page.Prefixes[rows[shown]]
 		u.Bytes += has.Bytes
 		u.OldBytes += has.OldBytes
@@ -148,7 +156,10 @@ func (t *Tracker) Page() *diagnosis.PrefixPage {
 		u.GrownBytes += has.Bytes - g.marks.bytes[0]
 		u.WritesPerSecond += float64(g.writes.Load()-g.marks.writes[0]) / seconds
 		u.Refused += g.refused.Load()
-		u.Full = g.isFull(u.Share()) // a group with a limit is the only one in its row
+
+		// This overwrites no result of another group. Only groups without a limit share a row, and
+		// they are never full.
+		u.Full = g.isFull(u.Share())
 	}
 
 	slices.SortFunc(page.Prefixes, func(a, b diagnosis.PrefixUsage) int {

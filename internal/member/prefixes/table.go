@@ -17,9 +17,10 @@ type bounds struct {
 	// the many prefixes of one rule would then force those of the others under one limit.
 	matched int
 
-	// Keys without a rule are grouped by their first two names. first and second are the numbers of
-	// groups with one and with two names. siblings is the number of the latter with the same first
-	// name: Kubernetes has one for each built-in resource and each API group.
+	// Keys without a rule are grouped by their first two names, such as a and b in /a/b/c. first
+	// and second are the numbers of groups with one name (/a/) and with two (/a/b/). siblings is
+	// the number of the latter with the same first name: Kubernetes has one for each built-in
+	// resource and each API group.
 	first, second, siblings int
 
 	// name is the length of a prefix in bytes, unless a rule spells it out.
@@ -69,6 +70,8 @@ type group struct {
 
 // pool limits the number of groups of one kind. Only the applier changes it.
 type pool struct {
+	// size is the maximum number of groups, and perParent that of groups with the same parent.
+	// maxName is the maximum length of their names in bytes.
 	size, perParent, maxName int
 
 	used int
@@ -102,7 +105,9 @@ type table struct {
 	writesAt, bytesAt [2]time.Duration
 }
 
-// newTable returns a table that has only the roots: one for each rule, and rest.
+// newTable returns a table that has only the roots, which are the groups without a parent. Each
+// rule has a root, and the root rest is for the keys without a rule. Each root gets the pool that
+// limits its children.
 func newTable(rules *prefix.Rules, b bounds) *table {
 	t := &table{
 		rules:      rules,
@@ -124,7 +129,8 @@ func newTable(rules *prefix.Rules, b bounds) *table {
 	return t
 }
 
-// Count implements mvcc.Counter.
+// Count implements mvcc.Counter. It adds a change in the usage of a key to the group of that key.
+// putAt is the revision if the change is a new put, and otherwise 0.
 func (t *table) Count(key []byte, change mvcc.Usage, putAt int64) {
 	g := t.groupOf(key)
 	if change.OldBytes != 0 {
@@ -133,14 +139,14 @@ func (t *table) Count(key []byte, change mvcc.Usage, putAt int64) {
 	if change.Keys != 0 {
 		g.keys.Add(change.Keys)
 	}
-	// The puts of a transaction share a revision, and count as one write. putAt is 0 without a put.
+	// The puts of a transaction share a revision, and count as one write.
 	if putAt > g.lastPut {
 		g.lastPut = putAt
 		g.writes.Add(1)
 	}
 
-	// If the group has no bytes left, it no longer counts keys in place of a child. So it may get
-	// new children again, or be removed if it has none.
+	// A group without bytes counts no keys, so none of its keys could move to a new child. The
+	// group may therefore get new children again (see closed), or be removed if it has none.
 	if g.bytes.Add(change.Bytes) == 0 {
 		g.closed.Store(false)
 		t.removeEmpty(g)
@@ -153,8 +159,8 @@ func (t *table) groupOf(key []byte) *group {
 		return t.childOf(&t.shared[rule], key[:length])
 	}
 
-	// A key without a rule is grouped by its first two names. first and second are the positions
-	// after these names, and 0 if the key lacks the name.
+	// A key without a rule is grouped by its first two names, each of which ends with a slash. For
+	// /a/b/c, key[:first] is /a/ and key[:second] is /a/b/. A position is 0 if the name is missing.
 	first := nameEnd(key, 1) // a slash at the beginning ends no name
 	if first == 0 {
 		return &t.rest
@@ -164,6 +170,7 @@ func (t *table) groupOf(key []byte) *group {
 		return t.childOf(&t.rest, key[:first])
 	}
 
+	// If the group exists, one lookup finds it, and its parent is not needed.
 	if g := t.find(key[:second]); g != nil {
 		return g
 	}
@@ -221,7 +228,9 @@ func (t *table) childOf(parent *group, name []byte) *group {
 	}
 
 	g := &group{hash: maphash.Bytes(t.seed, name), name: string(name), limit: parent.limit, parent: parent}
-	if parent == &t.rest { // only the first name of keys without a rule has children: second names
+
+	// A child of rest, such as /a/, can have children, such as /a/b/. No other child can.
+	if parent == &t.rest {
 		g.childPool = &t.secondPool
 	}
 	p.used++

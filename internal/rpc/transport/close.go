@@ -36,24 +36,30 @@ func (c *conn) closeStream(st *stream, why error) {
 	in := &st.inbox
 	c.mu.large.partial -= int64(len(in.incoming.data))
 
-	// Drop the received messages, unless a streaming call has finished: goroutines of its handler
-	// may still receive them.
+	// Drop the complete messages, unless this is a streaming call whose response has finished.
+	// Goroutines of its handler may still read them.
 	keepMessages := errors.Is(why, errFinished) && st.method != nil && st.method.unary == nil
 	if !keepMessages {
 		in.messages, in.first, in.queued = nil, [1]message{}, 0
 	}
+
+	// The incomplete message and any further data are dropped in every case.
 	in.incoming.data, in.discard = nil, true
-	if in.waitsForGrant { // the stream is in large.waiting
+
+	// A grant is extra flow-control window for a large message or body. The stream stops waiting
+	// for one, and releases the one that it has, so that other streams can get theirs.
+	if in.waitsForGrant {
 		in.waitsForGrant = false
 		c.mu.large.dropClosed()
 	}
-
 	st.releaseGrant()
-	st.discardQueued()
-	signal(in.ready) // wake nextMessage, which returns the reason
 
-	// Drop the header fields if no handler will read them, because the closed stream may stay in a
-	// queue for a while. Other requests may share the header, so change a copy.
+	st.discardQueued() // the unsent part of the response
+	signal(in.ready)   // wake nextMessage, which returns the reason
+
+	// The closed stream may stay in a queue for a while, so drop its header fields if no handler
+	// will read them. A handler on a worker has set handler.ctx, and a NonBlockingHandler has
+	// early.begun set. Other requests may share the header, so change a copy.
 	handlerBegun := st.handler.ctx != nil || st.early.begun
 	if !handlerBegun {
 		r := *st.request

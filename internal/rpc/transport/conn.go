@@ -330,6 +330,9 @@ func (c *conn) sendSettings() {
 	}
 
 	c.mu.out.appendSettings(settings)
+
+	// SETTINGS cannot change the window of the connection, which starts at initialWindow. An update
+	// for stream 0, which stands for the connection, raises it to connWindow.
 	c.mu.out.appendWindowUpdate(0, connWindow-initialWindow)
 }
 
@@ -342,12 +345,14 @@ func (c *conn) writeFrames() {
 		c.fillOutput()
 		b := c.mu.out.takeFrames()
 
-		// A client may ping again after each response that it receives. Renew that permission now
-		// that the response leaves, because a ping may have used it up while the response waited.
+		// After each response, the client may send one ping that pingPolicy does not hold against
+		// it. respondedSincePing was set for this when the response became ready, but a ping may
+		// have cleared it while the response waited. So set it again now that the response is sent.
 		if c.mu.hasResponse {
 			c.mu.respondedSincePing, c.mu.hasResponse = true, false
 		}
 
+		// Small messages are not reported to OnSent one by one. Report their sum.
 		if n := c.mu.out.messageBytes; n > 0 {
 			c.srv.cfg.OnSent(n)
 			c.mu.out.messageBytes = 0

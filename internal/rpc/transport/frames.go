@@ -67,8 +67,8 @@ func (c *conn) handleHeaders() error {
 	case h.id%2 == 0: // clients use odd IDs
 		return http2.ConnectionError(http2.ErrCodeProtocol)
 	case isOldID && h.endStream && h.isTrailer() && !c.mu.endedStreams.hasClientEnded(h.id):
-		// The server has closed the stream first. The client has sent this trailer before it
-		// learned of that, so the trailer is no error.
+		// This is a trailer for a stream that the server has closed while the client's side was
+		// still open. The client may have sent it before it learned of that, so it is no error.
 		c.mu.endedStreams.markClientEnded(h.id)
 		return c.flood.charge()
 	case isOldID: // a stream that has ended, or that the client has skipped
@@ -78,8 +78,8 @@ func (c *conn) handleHeaders() error {
 	// The ID counts as used even if the request is refused below.
 	c.lastStream = h.id
 
-	// A GOAWAY names out.lastStream. That ID is fixed once drain has sent its final GOAWAY, because
-	// a later GOAWAY must not name a higher one.
+	// out.lastStream is the stream ID that a GOAWAY names. It follows c.lastStream only until the
+	// final GOAWAY of a drain, because a later GOAWAY must not name a higher ID.
 	if !c.mu.finalGoAwaySent {
 		c.mu.out.lastStream = h.id
 	}
@@ -113,14 +113,17 @@ func (c *conn) isFull() bool {
 }
 
 // openStream creates the stream of a request and starts its handler, unless the handler has to wait
-// for the message. A request that is refused gets an error response at once, without a handler.
-// Called with the lock.
+// for the message. A request that is refused gets an error response at once, without a handler. The
+// result is always nil. Called with the lock.
 func (c *conn) openStream(h *headerBlock) error {
 	st := c.newStream(h.id, h.req, h.endStream)
 	st.outbox.window = c.mu.out.initialWindow
+
+	// The header and a fixed amount for the stream count against maxHeaders until closeStream.
 	st.weight = int64(h.size + streamWeight)
 	c.mu.headerBytes += st.weight
 
+	// Only a call of a registered gRPC method has st.method, and may be compressed.
 	refusal := c.refuseRequest(st.request)
 	if refusal == nil && st.method != nil {
 		refusal = st.chooseCompression() // refuses an unknown compressor
@@ -132,7 +135,7 @@ func (c *conn) openStream(h *headerBlock) error {
 		return nil
 	}
 
-	st.openBodyWindow()
+	st.openBodyWindow() // does nothing for gRPC
 
 	// The handler of a unary call starts only when the message has arrived, or when the request has
 	// ended without one.
@@ -155,7 +158,8 @@ func (c *conn) handleTrailers(st *stream) error {
 		return http2.StreamError{StreamID: h.id, Code: http2.ErrCodeProtocol}
 	}
 
-	// The trailer's fields are ignored. It acts as an empty DATA frame that ends the client's side.
+	// The trailer's fields are ignored. It acts as a DATA frame of length 0 that ends the client's
+	// side. start is true for a unary call whose handler has waited for a message until now.
 	start, err := st.receiveData(nil, 0, true)
 	if start {
 		c.srv.runOnWorker(st)
@@ -192,8 +196,9 @@ func (c *conn) handleWindowUpdate(f *http2.WindowUpdateFrame) error {
 	// The streams in the queue have data that waits to be sent.
 	if len(c.mu.out.queue.streams) > 0 {
 		if forConnection && n >= smallUpdate {
-			// Let the waiting streams use the new window now, before the writer runs. Otherwise the
-			// reader would use the window up, with responses to requests that follow this frame.
+			// Let the waiting streams use the connection's new window now, before the writer runs.
+			// Otherwise the reader would use the window up, with responses to requests that follow
+			// this frame. After a small update, or one for a stream, the writer fills the output.
 			c.fillOutput()
 		}
 		c.framesReady()
@@ -221,7 +226,9 @@ func (c *conn) handleReset(f *http2.RSTStreamFrame) error {
 		return c.flood.charge() // the stream has ended meanwhile
 	}
 
-	// Only the cancellation of a young request whose response has not begun is charged.
+	// A cancellation is charged only if it comes within quickCancelAge of the request, and the
+	// header of the response is not written yet. begunAt and lastRead are the times at which the
+	// request and this frame were read, both in nanoseconds since the connection began.
 	age := time.Duration(c.nc.lastRead.Load() - st.begunAt)
 	cancelledAtOnce := !st.outbox.headers && age < quickCancelAge
 	c.closeStream(st, errReset)
@@ -238,7 +245,8 @@ func (c *conn) handleSettings(f *http2.SettingsFrame) error {
 		return c.flood.charge()
 	}
 
-	// A frame that repeats a setting is charged twice.
+	// A frame may have the same setting several times, and the last value holds (RFC 9113, 6.5).
+	// Such a frame is accepted, but is charged here in addition to the charge at the end.
 	if f.HasDuplicates() {
 		if err := c.flood.charge(); err != nil {
 			return err

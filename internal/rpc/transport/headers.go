@@ -71,8 +71,8 @@ func (d *headerDecoder) begin(id uint32, endStream, dependsOnSelf bool) {
 }
 
 // decode decodes a fragment of the block that begin has started. last says that the fragment
-// completes the block. An error ends the connection: the state of the HPACK table is then unknown,
-// or the block is too large.
+// completes the block. An error ends the connection: either the block has too many bytes or frames,
+// or its encoding is invalid, which leaves the HPACK table in an unknown state.
 func (d *headerDecoder) decode(fragment []byte, last bool) error {
 	h := &d.block
 
@@ -104,7 +104,7 @@ func (d *headerDecoder) decode(fragment []byte, last bool) error {
 	if h.req == nil {
 		h.req = &requestHeader{contentLength: -1} // the block has no fields
 	}
-	h.req.checkBinary()
+	h.req.checkBinary() // sets req.malformed if a "-bin" field is not valid base64
 
 	// The cache must see even a block that it cannot keep. Such a block may have changed the HPACK
 	// table, and store then clears the cache.

@@ -317,8 +317,8 @@ func (o *output) appendResponseHeaders(contentType string) {
 	}
 }
 
-// appendStatusOK appends grpc-status 0. The first call adds the field to the HPACK table, which
-// raises the index of the content type by one.
+// appendStatusOK appends grpc-status 0. Unless the HPACK table is disabled, the first call adds the
+// field to the table, and later calls send only its index.
 func (o *output) appendStatusOK() {
 	table := &o.table
 	switch {
@@ -330,6 +330,9 @@ func (o *output) appendStatusOK() {
 		o.buf = append(o.buf, 0x40) // literal with incremental indexing and a new name
 		o.appendString([]byte("grpc-status"))
 		o.appendString([]byte("0"))
+
+		// A new field gets the lowest dynamic index. So the content type moves up by one, if it is
+		// in the table already.
 		table.statusOK = firstDynamic
 		if table.contentType > 0 {
 			table.contentType++

@@ -132,8 +132,8 @@ func (c *conn) handleFrameError(err error) error {
 		return err
 	}
 
-	// A refused stream is the server's decision and not an error of the client, so it is not
-	// charged.
+	// The client's errors count against the connection's flood limit. A refused stream does not
+	// count, because the refusal is the server's decision.
 	if fault.Code != http2.ErrCodeRefusedStream {
 		if err := c.flood.chargeCancellation(); err != nil {
 			return err
@@ -153,8 +153,8 @@ func (c *conn) handleFrameError(err error) error {
 		return http2.ConnectionError(fault.Code)
 	}
 
-	// Above maxUnsent, requests are refused, and each refusal adds a reset to the buffer. Twice the
-	// limit bounds these resets.
+	// While the output buffer exceeds maxUnsent, new requests are refused. Each refusal adds a
+	// reset to that buffer, so it could grow without end. End the connection at twice the limit.
 	if len(c.mu.out.buf) > 2*maxUnsent {
 		return errFlood // the client does not read, but goes on sending
 	}
@@ -299,7 +299,8 @@ func (c *conn) handleData(f dataFrame) error {
 	return err
 }
 
-// receiveData processes a DATA frame, and returns the stream if its handler can start.
+// receiveData processes a DATA frame. It returns the frame's stream if the caller must now start
+// the stream's handler, and otherwise nil.
 func (c *conn) receiveData(f dataFrame) (begin *stream, err error) {
 	n := int64(f.length)
 	c.mu.Lock()
@@ -312,7 +313,7 @@ func (c *conn) receiveData(f dataFrame) (begin *stream, err error) {
 		return nil, http2.ConnectionError(http2.ErrCodeFlowControl)
 	}
 	if c.unacknowledged >= connWindow/2 {
-		c.mu.out.appendWindowUpdate(0, c.unacknowledged)
+		c.mu.out.appendWindowUpdate(0, c.unacknowledged) // stream 0 is the connection
 		c.unacknowledged = 0
 		c.framesReady()
 	}
@@ -331,11 +332,12 @@ func (c *conn) receiveData(f dataFrame) (begin *stream, err error) {
 		case len(f.data) > 0: // the client still uploads a request that the server has closed
 			c.stopUpload(f.id)
 		}
-		return nil, c.flood.charge()
+		return nil, c.flood.charge() // a dropped frame counts against the flood limit
 	}
 
-	// Charge for empty frames and for small padded ones. Padding is returned to the client's
-	// window, so it must not be cheaper to send than data.
+	// Flow control does not limit empty frames, which use no window. Nor does it limit padding,
+	// whose window the server returns at once. So an empty frame counts against the flood limit,
+	// unless it ends the request. A padded frame with little data counts too.
 	useless := len(f.data) == 0 && !f.last
 	smallAndPadded := len(f.data) < smallUpdate && f.length > len(f.data)
 	if useless || smallAndPadded {

@@ -44,8 +44,9 @@ type outbox struct {
 
 	queued bool // the stream is in sendQueue.streams
 
-	// lastInPlace is output.takeCount + 1 at the time of the last message that sendInPlace encoded
-	// in place. Until takeCount grows, that message is still in the output buffer.
+	// lastInPlace is the number of the output buffer in which sendInPlace last encoded a message of
+	// this stream, or 0 if it has encoded none. The buffer that is being filled has the number
+	// output.takeCount + 1.
 	lastInPlace uint64
 
 	finished      bool           // the handler adds nothing more
@@ -123,18 +124,19 @@ func (st *stream) respondMarshaler(raw Marshaler) {
 		return
 	}
 
+	// Report the size here. The writer reports it only for a response that was encoded in place.
 	st.c.srv.cfg.OnSent(n)
 
 	// A long response is encoded part by part while it is sent. Only its gRPC prefix is queued now:
-	// a 0 for "not compressed", and the length.
+	// a 0 for "not compressed", and the length. One buffer from the pool holds each part in turn.
 	if long, ok := raw.(PartMarshaler); ok && n >= minInParts {
 		prefix := binary.BigEndian.AppendUint32([]byte{0}, uint32(n))
 		st.respondLater(prefix, ReservationOf(raw), st.c.srv.buffers.get(partSize), long, n)
 		return
 	}
 
-	// Any other response is encoded as a whole, after the same prefix, and waits on the stream. b
-	// is both the data and the buffer that returns to the pool.
+	// Any other response is encoded as a whole, after the same prefix, and is queued. b is passed
+	// twice: as the data to send, and as the buffer that returns to the pool afterwards.
 	b := append(st.c.srv.buffers.get(prefixSize+n), 0)
 	b = raw.AppendTo(binary.BigEndian.AppendUint32(b, uint32(n)))
 	st.respondLater(b, ReservationOf(raw), b, nil, 0)
@@ -191,10 +193,12 @@ func (st *stream) respondInPlace(raw Marshaler, n int) bool {
 		return false
 	}
 
-	// finish closes the stream, and early.unused then allows Call.Release to reuse its memory. That
-	// is unsafe while the send queue or largeMessages.waiting refers to the stream, because a
-	// closed stream leaves these queues only later. Compute inQueue before finish, which clears
-	// waitsForGrant.
+	// finish writes the status and closes the stream. If the connection then no longer refers to
+	// the stream, early.unused is set, which lets Call.Release return the stream to the pool.
+	//
+	// Two queues may still refer to the stream, because they drop closed streams only later: the
+	// send queue and largeMessages.waiting. Check them before finish, which clears waitsForGrant
+	// even if the stream stays in the second queue.
 	inQueue := st.outbox.queued || st.inbox.waitsForGrant
 	st.finish(nil)
 	st.early.unused = !inQueue
@@ -223,7 +227,7 @@ func (st *stream) sendInPlace(raw Marshaler) bool {
 	// with other frames behind it. It would then need a frame of its own, and some clients end a
 	// connection that has many small frames. So it is queued, to share a frame with later messages.
 	o := &st.c.mu.out
-	currentBuffer := o.takeCount + 1 // the number of the output buffer that is being filled
+	currentBuffer := o.takeCount + 1 // the buffer being filled; numbered from 1, so 0 means none
 	interleaved := st.outbox.lastInPlace == currentBuffer && !o.lastData.endsBuffer(st.id, len(o.buf))
 
 	encoded := !interleaved && st.encodeInPlace(raw, n)
@@ -233,13 +237,15 @@ func (st *stream) sendInPlace(raw Marshaler) bool {
 		return false // the stream's quota is used up
 	}
 
-	// Wake the writer, unless the message is to share a write with further messages.
+	// A Batchable message can share a write with later messages in two ways. If it has a batch,
+	// addTo keeps responseReady from waking the writer, and the batch wakes the writer when it is
+	// sent. If another message follows at once, responseReady is left to that message.
 	if batchable, ok := raw.(Batchable); ok {
 		if batch := batchable.Batch(); batch != nil {
 			st.c.addTo(batch)
 		}
 		if batchable.MoreFollows() {
-			// Record the response as responseReady does, but let the next message wake the writer.
+			// Allow the client another ping, as responseReady does.
 			st.c.mu.respondedSincePing, st.c.mu.hasResponse = true, true
 			return true
 		}

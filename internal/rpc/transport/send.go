@@ -155,9 +155,10 @@ func (st *stream) writeDataFrame(n int64) {
 	box.window -= n
 	o.window -= n
 
-	// The client may reply to data with frames such as window updates, which then do not count as a
-	// flood. A small frame that a window has cut short allows no replies. Otherwise a client could
-	// send tiny window updates without end.
+	// A client replies to data with frames such as window updates. Credit it with these frames, so
+	// that they do not count against the flood limit. A small frame earns no credit if it ends
+	// within an element of pending, which means that a window has cut it short. Otherwise each tiny
+	// window update would earn the credit for the next one, and the client could go on without end.
 	cutShort := n < smallPiece && !endsPiece
 	if !cutShort {
 		st.c.flood.earned.Add(repliesToData + n/bytesPerReply)
@@ -167,11 +168,13 @@ func (st *stream) writeDataFrame(n int64) {
 	st.dequeueBytes(n)
 }
 
-// moveTo moves n bytes from pending to the output buffer. When pending is empty, it encodes the
-// next part of the message. A piece is one element of pending. moveTo returns true if the n bytes
-// end at the end of a piece, and false if they end within one.
+// moveTo moves n bytes from pending to the output buffer. n must not exceed pendingBytes. A piece
+// is one element of pending. moveTo returns true if the n bytes end at the end of a piece, and
+// false if they end within one.
 func (box *outbox) moveTo(o *output, n int) (whole bool) {
 	for n > 0 {
+		// pendingBytes also counts the bytes that box.parts has not encoded yet. If pending is
+		// empty, the rest of the n bytes must be among those.
 		if len(box.pending) == 0 {
 			box.encodeNextPart()
 		}

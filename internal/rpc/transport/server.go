@@ -220,6 +220,8 @@ func (s *Server) Connections() int {
 // RegisterService adds a service. Like grpc-go's it panics if impl does not implement the service
 // or the name is already registered. It must not be called after the first Serve.
 func (s *Server) RegisterService(desc *grpc.ServiceDesc, impl any) {
+	// As in grpc-go, a nil impl is not checked. HandlerType is a nil pointer to the interface of
+	// the service, so Elem gives that interface.
 	if impl != nil {
 		if want := reflect.TypeOf(desc.HandlerType).Elem(); !reflect.TypeOf(impl).Implements(want) {
 			panic(fmt.Sprintf("transport: %T does not implement the service %s", impl, desc.ServiceName))

@@ -132,7 +132,7 @@ func (st *stream) receiveData(data []byte, n int, last bool) (start bool, err er
 	}
 
 	switch {
-	case in.discard: // the stream is closed, so the data is dropped
+	case in.discard: // not reached: only closed streams discard, and the callers pass open ones
 		in.queued = 0
 	case st.web:
 		st.appendBody(data)
@@ -143,19 +143,20 @@ func (st *stream) receiveData(data []byte, n int, last bool) (start bool, err er
 
 	in.ended = last
 
-	// The body is complete. Release its extra window for other streams now, because the response
-	// may take any length of time.
+	// An HTTP body is complete with the last frame, or when its whole content-length has arrived.
+	// The extra window from openBodyWindow counts against limits of the connection. Release it for
+	// other streams now, because the response may take any length of time.
 	if st.web && (last || in.bodyLeft == 0) {
 		st.releaseGrant()
 	}
 
-	// The client has ended its side within a message.
+	// prefixLen is positive while a message is incomplete. The request must not end there.
 	if last && in.incoming.prefixLen > 0 && in.err == nil {
 		in.err = io.ErrUnexpectedEOF
 	}
 
-	st.extendWindow()
-	signal(in.ready) // the handler waits for it in nextMessage
+	st.extendWindow() // the rest of an incomplete message may not fit the stream's window
+	signal(in.ready)  // wakes a handler that waits in nextMessage
 
 	// A unary handler starts once, as soon as it has a message, an error or the end of the request.
 	// Other handlers have started with the header.
@@ -339,8 +340,9 @@ func (st *stream) tryExtendWindow() bool {
 	return true
 }
 
-// returnWindow returns window to the client for data that the handler has taken, once at least half
-// of the window is free.
+// returnWindow lets the client send more data after the handler has taken some. To send few window
+// updates, it does nothing until the window can grow by at least half of its full size. Called with
+// the lock.
 func (st *stream) returnWindow() {
 	in := &st.inbox
 
@@ -352,8 +354,8 @@ func (st *stream) returnWindow() {
 		return
 	}
 
-	// room bounds the sum of the data that the stream keeps and the data that the client may still
-	// send.
+	// room is the full size of the window. The data that the stream keeps uses a part of it, and
+	// the data that the client may still send (in.window) uses another. The rest is free.
 	room := int64(streamWindow)
 	if st.web {
 		room += in.largeGrant // the extra window from openBodyWindow
@@ -466,9 +468,13 @@ func (c *conn) newStream(id uint32, r *requestHeader, endStream bool) *stream {
 	st.c, st.id, st.request, st.begunAt = c, id, r, c.nc.lastRead.Load()
 	st.inbox.window, st.inbox.ended, st.inbox.bodyLeft = streamWindow, endStream, r.contentLength
 
+	// The timeout is 0 if the request has none. refuseRequest answers an explicit timeout of 0.
 	if r.timeout > 0 {
 		st.deadline = time.Now().Add(r.timeout)
 	}
+
+	// If neither a gRPC method nor an HTTP handler serves the request, method stays nil and web
+	// stays false. refuseRequest answers such a request too.
 	if r.grpc {
 		st.method = c.srv.methods[r.path]
 	} else {

@@ -177,8 +177,9 @@ func (rec *Recorder) RecordProposal(r *pb.InternalRaftRequest, known bool, took 
 	rec.requests.observe(state.RequestKind(r), known, took)
 }
 
-// RecordRPC records the end of a gRPC request that does not go through the log. It ignores the
-// others, because RecordProposal records them.
+// RecordRPC records the duration of a finished gRPC request if it is a Range, a read-only Txn, a
+// Hash, a HashKV or a Snapshot. It ignores all other requests. RecordProposal records those that go
+// through the raft log, such as a Txn that writes.
 func (rec *Recorder) RecordRPC(e rpc.FinishedRequest) {
 	switch ok := !e.Failed; e.Method {
 	case pb.KV_Range_FullMethodName:

@@ -277,15 +277,20 @@ func (m *metricSet) addNetwork(t *peers.Transport, receiver *snapshots.Receiver)
 func (m *metricSet) addEtcdOnly() {
 	const help = "Always 0: only etcd has this."
 	zero := func() float64 { return 0 }
+
+	// newHistogram adds the histogram to m. The result is dropped, so the histogram stays empty.
 	for _, part := range []string{"rebalance", "spill"} {
 		m.newHistogram("etcd_debugging_disk_backend_commit_"+part+"_duration_seconds", help, 0.001, 14)
 	}
+
 	for _, name := range []string{
 		"etcd_debugging_store_expires_total", "etcd_debugging_store_watch_requests_total",
 		"etcd_grpc_proxy_events_coalescing_total",
 	} {
 		m.addCounterFunc(name, help, zero)
 	}
+
+	// These are gauges as in etcd, even those whose names end in _total.
 	for _, name := range []string{
 		"etcd_debugging_store_watchers", "etcd_grpc_proxy_cache_hits_total", "etcd_grpc_proxy_cache_keys_total",
 		"etcd_grpc_proxy_cache_misses_total", "etcd_grpc_proxy_watchers_coalescing_total",

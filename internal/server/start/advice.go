@@ -36,10 +36,14 @@ func (c Contact) Command(cfg *config.Config, words ...string) string {
 	return "`" + telemetry.ShellLine(words...) + "`"
 }
 
-// clientTLSFlags returns the flags that make a tool use the certificates of this member. It assumes
-// that the other members have the same CA, and the same rules for clients.
+// clientTLSFlags returns the TLS flags with which a command on this machine can reach the client
+// port of another member. It derives them from the TLS settings of this member, and so assumes that
+// the other members have the same CA and the same rules for clients.
 func clientTLSFlags(cfg *config.Config) (flags []string) {
 	own := cfg.ClientTLS
+
+	// First the flag for verifying the other member. No CA can verify a generated certificate. If
+	// the client port has no trusted CA, the CA of the peer port is taken as a guess.
 	isSelfSigned := own.AutoTLS && !own.HasCertificate()
 	authority := cmp.Or(own.TrustedCAFile, cfg.PeerTLS.TrustedCAFile)
 	switch {
@@ -49,7 +53,8 @@ func clientTLSFlags(cfg *config.Config) (flags []string) {
 		flags = append(flags, "--cacert="+absolute(authority))
 	}
 
-	// A trusted CA alone also makes the client port require a certificate.
+	// The command presents this member's certificate if the client port requires one. The port does
+	// so with a trusted CA even if --client-cert-auth is off.
 	needsCertificate := own.ClientCertAuth || own.TrustedCAFile != ""
 	if own.HasCertificate() && needsCertificate {
 		flags = append(flags,

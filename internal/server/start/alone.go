@@ -25,7 +25,8 @@ import (
 // flags describe the member as part of another cluster. The usual cause is a first start without
 // settings. Each such machine would serve a cluster of its own.
 //
-// A cluster that ever had another member passes: it was shrunk or forced, and has kept its flags.
+// A cluster that ever had another member passes the check. It has shrunk by removals or by
+// --force-new-cluster, and its last member may still have the old flags.
 //
 // CheckAlone first looks for a conflict in the flags themselves. It then asks the machines that the
 // flags name. If one of them belongs to another cluster, that is an error after a first start
@@ -33,7 +34,8 @@ import (
 func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result) error {
 	listed := s.listedMembers()
 
-	// Only a restarted member whose flags name other machines can be in conflict with them.
+	// Only a restarted member whose flags name other machines can be in conflict with its flags. A
+	// member that resumes its FirstRun is exempt, because its cluster has other members.
 	isRestart := from.Reopened && from.FirstRun == nil
 	hasJoin := len(s.Config.Join) > 0
 	namesMachines := hasJoin || len(listed) >= 2
@@ -51,8 +53,9 @@ func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 		return err
 	}
 
-	// flagURLs has the peer URLs of --initial-cluster, and those of --join both as resolved and as
-	// written.
+	// flagURLs has the peer URLs of --initial-cluster and of --join. JoinAddresses replaces a host
+	// name that has several machines by their IP addresses. The peer URL of this member may have
+	// either form, so flagURLs also has --join as it is written.
 	join, _ := s.Config.JoinAddresses(ctx, s.Resolver)
 	flagURLs := slices.Concat(listed, join, types.URLs(s.Config.Join).StringSlice())
 	lone := loneMember{

@@ -197,8 +197,9 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 	// A machine that holds a proposal makes and adopts no other one, so it only waits. If the
 	// proposal is committed, the machine starts as a founder instead, and the outlook is not used.
 	if c.Proposal != nil {
-		// The outlook names the reason for the wait. A member that has called this machine is such
-		// a reason, unless it belongs to the proposed cluster itself.
+		// The outlook only names a reason for the log, so the first caller stands for all. A caller
+		// is a reason unless it belongs to the proposed cluster itself. It has not answered:
+		// otherwise learnOutcome would have seen its cluster, and dropped the proposal.
 		calledByOtherCluster := len(c.Callers) > 0 && c.Callers[0].Cluster != c.Proposal.clusterID()
 		if calledByOtherCluster {
 			return c, Outlook{Wait: explainSilentCaller(c.Callers[0])}
@@ -226,7 +227,7 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 		return c, Outlook{Wait: "a few seconds, in which members of an existing cluster can call it"}
 	}
 
-	// Only the first machine proposes.
+	// machines is sorted by address and includes this machine. Only the first one proposes.
 	if machines[0].ID == c.ID {
 		return c.makeProposal(machines, answers, newToken)
 	}
@@ -345,9 +346,10 @@ func (p *Proposal) isAbandoned(v View) bool {
 		}
 	}
 
-	// Even so, news of a commit may still be in flight to a founder. A machine that has dropped the
-	// proposal then finds the new cluster by --join. That is certain only if --join keeps resolving
-	// to the same machines, so with v.Varies the machine keeps the proposal.
+	// A founder may still learn of a commit after it has answered, from a message that is in
+	// flight. The proposed cluster would then exist, and a machine that has dropped the proposal
+	// would have to find it by --join. That is certain only if --join keeps resolving to the same
+	// machines. So with v.Varies the proposal does not count as abandoned.
 	return proposerLostDisk && !v.Varies
 }
 

@@ -103,25 +103,39 @@ type rule struct {
 // one that fits.
 func rules() []rule {
 	return []rule{ // joins, relation, status, verdict, explain
-		// The flags ask for a new cluster.
+		// The flags ask for a new cluster, and the other member belongs to it. The row with
+		// anyStatus is left with unlisted: this member was an initial member, so it was removed.
 		{false, sameCluster, unclear, askAgain, nil},
 		{false, sameCluster, listed, takePart, nil},
 		{false, sameCluster, ran, refuse, intent.explainLostData},
 		{false, sameCluster, added, refuse, intent.explainAdded},
 		{false, sameCluster, called, refuse, intent.explainCalled},
 		{false, sameCluster, anyStatus, refuse, intent.explainRemoved},
+
+		// The other member has another cluster, but no token shows that the operator wants a new
+		// one in its place. This member must not run if it has run there, was added, or is called.
 		{false, sameToken, unclear, askAgain, nil},
 		{false, sameToken, ran, refuse, intent.explainLostData},
 		{false, sameToken, added, refuse, intent.explainAdded},
 		{false, sameToken, called, refuse, intent.explainCalled},
 		{false, sameToken, anyStatus, ignore, intent.explainOtherCluster},
+
+		// The operator wants a new cluster, so the past of this member in the other one does not
+		// matter. But an incomplete list may lack the member whose ID shows that the token is the
+		// same, see relationOf.
 		{false, otherToken, unclear, askAgain, nil},
 		{false, otherToken, anyStatus, ignore, intent.explainOtherCluster},
 
 		// The flags ask to join an existing cluster. relationOf never returns otherToken then.
+		// A member of that cluster that does not list this one may not have applied the entry of
+		// "member add" yet, so it is asked again.
 		{true, sameCluster, ran, refuse, intent.explainLostData},
 		{true, sameCluster, listed, takePart, nil},
 		{true, sameCluster, anyStatus, askAgain, nil},
+
+		// The other member has another cluster than the one that this member joins. If that cluster
+		// has added this member, the raft log of this member is from an earlier start and does not
+		// fit.
 		{true, sameToken, unclear, askAgain, nil},
 		{true, sameToken, added, refuse, intent.explainFoundedBefore},
 		{true, sameToken, anyStatus, ignore, intent.explainOtherCluster},
@@ -189,7 +203,7 @@ func (in intent) relationOf(running runningCluster) clusterRelation {
 func (in intent) findSelfIn(
 	running runningCluster, relation clusterRelation,
 ) (self membership.Member, status selfStatus) {
-	if running.isCaller {
+	if running.isCaller { // a call has no member list in which to look
 		return self, called
 	}
 
@@ -207,14 +221,16 @@ func (in intent) findSelfIn(
 	}
 
 	switch {
-	case found && self.HasRun():
+	case found && self.HasRun(): // even an incomplete list proves this
 		return self, ran
 	case !running.listComplete:
 		return self, unclear
 	case !found:
 		return self, unlisted
 	case self.ID != in.Self.ID && !self.Started():
-		// An added member has no name yet, while initial members have theirs from the beginning.
+		// The member was found by its URLs, and has no name yet (Started), so "member add" has
+		// added it. An initial member of a cluster with another token has another ID too, but it
+		// has its name from the beginning, and counts as listed.
 		return self, added
 	}
 	return self, listed

@@ -39,8 +39,9 @@ func (s Starter) initialCluster(ctx context.Context) (config.InitialCluster, err
 // normally does not need them any more. So they come from the stored Candidate (with --join) or
 // from --initial-cluster, and the result is empty if that flag is invalid by now.
 //
-// isTorn says that a crash has torn the first write of the log. Only then does the member need the
-// initial members again, and it asks the registry or DNS if the flags name one.
+// isTorn says that a crash has torn the first write of the log. A founder of a cluster must then
+// repeat that write, which has the initial members. Only in this case does it ask the registry or
+// DNS again, if the flags name one.
 func (s Starter) initialClusterOnRestart(ctx context.Context, isTorn bool) (config.InitialCluster, error) {
 	if len(s.Config.Join) > 0 {
 		c, err := ReadCandidate(s.Disk.FileSystem(), s.memberDir())
@@ -50,6 +51,8 @@ func (s Starter) initialClusterOnRestart(ctx context.Context, isTorn bool) (conf
 		return s.resumeGathered(c)
 	}
 
+	// A member that joins a cluster, or that --force-new-cluster makes the only one, does not write
+	// the initial members. So it needs no discovery even if its log is torn.
 	d := s.Config.Discovery
 	discovers := len(d.Endpoints) > 0 || d.SRVDomain != ""
 	founds := s.Config.InitialClusterState == config.ClusterNew && !s.Config.ForceNewCluster
@@ -338,9 +341,10 @@ func (r srvRecord) sharesMachine(other srvRecord) bool {
 	})
 }
 
-// lookUpService returns the records of one service. own has the advertised URLs of this member. If
-// a record of this member has another scheme than the advertised URL, lookUpService also returns an
-// error.
+// lookUpService returns the SRV records of one service, as peer URLs with the given scheme. own has
+// the advertised URLs of this member. A record that leads to the address and port of one of them
+// gets that URL in its field own. If the scheme of that URL differs, lookUpService returns an error
+// together with all records. After any other error it returns no records.
 func (q srvQuery) lookUpService(
 	ctx context.Context, r config.SRVResolver, scheme, service string, own []advertisedURL,
 ) ([]srvRecord, error) {
@@ -349,8 +353,8 @@ func (q srvQuery) lookUpService(
 		return nil, fmt.Errorf("error querying DNS SRV records for _%s %w", service, err)
 	}
 
-	// The resolver shuffles the records. They are sorted, so that the other members get the same
-	// numbers at each start.
+	// The resolver shuffles the records. Sort them, because nameMembers names the other members by
+	// their order, and these names should be the same at each start.
 	answers = slices.Clone(answers)
 	slices.SortFunc(answers, func(a, b *net.SRV) int {
 		return cmp.Or(strings.Compare(a.Target, b.Target), cmp.Compare(a.Port, b.Port))
@@ -365,6 +369,8 @@ func (q srvQuery) lookUpService(
 			return nil, fmt.Errorf("%w: _%s._tcp.%s lists %s:%s: %w", errUnresolved, service, q.Domain, host, port, err)
 		}
 
+		// Find out whether the record is one of this member. sharesPort compares only the field
+		// addrs.
 		mine := slices.IndexFunc(own, func(a advertisedURL) bool { return rec.sharesPort(srvRecord{addrs: a.addrs}) })
 		if mine >= 0 {
 			rec.own = &own[mine].url
@@ -382,19 +388,21 @@ func (q srvQuery) lookUpService(
 // groupRecords returns the records of each member, given the records of the services for https and
 // http. All members must come to the same result, because the IDs follow from the URLs.
 //
-// DNS may list a member under both schemes, but does not say whether it advertises both URLs. The
-// member keeps both records, except in two cases:
-//   - The local member has two records and advertises only one. The others are assumed to do the
-//     same.
+// DNS may list a member under both schemes, but does not say whether that member advertises both
+// URLs. groupRecords keeps both records of such a member, except in two cases:
+//   - The local member has two records and advertises only one of them. All other members are then
+//     assumed to advertise only one too.
 //   - Both records lead to the same port, which can serve only one scheme.
 //
-// In these cases the member keeps its https record if the local member advertises an https URL, and
-// otherwise its http record.
+// In these cases groupRecords keeps the https record if the local member advertises an https URL,
+// and otherwise the http record.
 func groupRecords(secure, plain []srvRecord) [][]srvRecord {
 	usesSecure := slices.ContainsFunc(secure, srvRecord.isAdvertised)
 	usesPlain := slices.ContainsFunc(plain, srvRecord.isAdvertised)
 	members := pairRecords(secure, plain, usesSecure && usesPlain)
 
+	// isAdvertised is true only for records of the local member. So two records for which it
+	// differs belong to the local member, which advertises exactly one of them.
 	localAdvertisesOneOfTwo := slices.ContainsFunc(members, func(records []srvRecord) bool {
 		return len(records) == 2 && records[0].isAdvertised() != records[1].isAdvertised()
 	})

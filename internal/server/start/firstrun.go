@@ -148,11 +148,14 @@ func (f *FirstRun) isOver() bool { return member.IsClosed(f.over) }
 // of them may lead. The first run takes long if the member joins a cluster with much data.
 const membersInterval = time.Second
 
-// askRepeatedly asks the member m until ctx ends, and sends its decisive answers to the channel
-// answers.
+// askRepeatedly asks the member m whether this member has run before, again and again until ctx
+// ends. It sends to the channel answers each confirmation that this member never ran, and each
+// reason why it must not run.
 func (f *FirstRun) askRepeatedly(ctx context.Context, m membership.Member, answers chan<- answer) {
 	ticker := time.NewTicker(askInterval)
 	defer ticker.Stop()
+
+	// If m is in strangers, checkNewCluster has already warned that it belongs to another cluster.
 	q := question{FirstRun: f, to: m, begun: time.Now(), warned: f.intent.strangers[m.ID]}
 
 	for {
@@ -188,8 +191,9 @@ type question struct {
 	answered bool // the member has confirmed that this one never ran
 }
 
-// ask asks the other member once. decided is true if the answer confirms that this member never
-// ran, or has the reason why it must not run. Otherwise the member has to be asked again.
+// ask asks the other member once whether this member has run before. decided is true if the answer
+// confirms that this member never ran, or has the reason why it must not run. Otherwise the caller
+// must disregard a, and ask again.
 func (q *question) ask(ctx context.Context) (a answer, decided bool) {
 	running, err := q.starter.askMember(ctx, q.to)
 	if err != nil {
@@ -202,8 +206,10 @@ func (q *question) ask(ctx context.Context) (a answer, decided bool) {
 		q.respondingSince = time.Now()
 	}
 
-	// The log of the other member may have the record of an earlier run of this one, so it must be
-	// applied first. Some members never report that they have applied their log, see settleTime.
+	// The log of the other member may have the record of an earlier run of this one. So its list of
+	// members can be trusted only after it has applied that log. Some members never report that
+	// they have done so, see settleTime. Without listComplete, decide returns askAgain unless the
+	// list already shows an earlier run.
 	hasApplied := running.logApplied || time.Since(q.respondingSince) >= settleTime
 	knowsMembers := len(running.members) > 0 // older versions send an empty list while they start
 	if hasApplied && knowsMembers {
@@ -213,7 +219,8 @@ func (q *question) ask(ctx context.Context) (a answer, decided bool) {
 	v, err := q.intent.decide(running)
 	switch v {
 	case takePart:
-		// The confirmation counts only if the other member has applied its log.
+		// The other member confirms that this one never ran. That counts only with hasApplied,
+		// because askCluster can set listComplete before the whole log is applied.
 		q.answered = hasApplied
 		return answer{from: q.to.ID, members: running.members}, hasApplied
 	case refuse:
@@ -333,9 +340,12 @@ type PeerListener struct {
 // which is about to found a cluster of one member. If they cannot know it, checkCallers does not
 // have to wait for them. This saves time in tests that start many members.
 //
-// Other members cannot know the address in three cases: the member listens at the default address,
-// it listens at a port that the system has chosen, or its peer URLs in the flags are all loopback
-// ports at which it does not listen.
+// The result is false in three cases:
+//   - The member listens only at the default address, localhost:2380, which other machines cannot
+//     reach.
+//   - The member listens at a port that the system has chosen for this start.
+//   - The peer URLs of self, which come from --initial-cluster, are all loopback ports at which the
+//     member does not listen. Calls to these URLs would not arrive.
 func mayBeCalled(cfg *config.Config, self membership.Member) bool {
 	defaults := config.Default().ListenPeerURLs
 	if slices.Equal(types.URLs(cfg.ListenPeerURLs).StringSlice(), types.URLs(defaults).StringSlice()) {
@@ -351,7 +361,9 @@ func mayBeCalled(cfg *config.Config, self membership.Member) bool {
 	}
 
 	if cfg.InitialClusterOmitted {
-		return true // the peer URLs of self may be defaults, which do not say where other members reach it
+		// The peer URLs of self may then be defaults, which do not say at which address other
+		// members know this one.
+		return true
 	}
 	for _, text := range self.PeerURLs {
 		u, err := url.Parse(text)

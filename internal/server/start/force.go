@@ -36,9 +36,12 @@ const (
 // have stayed in a unit file by mistake. A start without the flag allows the next forced start. A
 // datadir.ForceRecord in the data directory keeps this state between starts.
 //
-// forced says whether this start has forced the member. In this case ForceOnce has changed *from,
-// the state from which the member starts. eng has the data of the member, and revision is its
-// current revision.
+// ForceOnce returns an error if it refuses the flag (see leaveOldCluster). It also returns one if a
+// crash has interrupted an earlier forced start and this start cannot finish it.
+//
+// forced says whether this start has obeyed the flag. In this case ForceOnce has updated *from, the
+// state from which the member starts. eng has the data of the member, and revision is the current
+// revision of that data.
 func (s Starter) ForceOnce(
 	ctx context.Context, eng engine.Engine, revision int64, from *Result,
 ) (forced bool, err error) {
@@ -51,8 +54,9 @@ func (s Starter) ForceOnce(
 	switch {
 	case !s.Config.ForceNewCluster && interrupted:
 		// A crash has interrupted a forced start, and the operator has removed the flag since. The
-		// member cannot run until that start is finished. The record becomes ForceBegun, because
-		// with ForceSuspended the next start with the flag would be refused below.
+		// member cannot run until a start with the flag has finished the work. The record is
+		// ForceBegun or ForceSuspended, and the latter blocks such a start (see its case below).
+		// Writing ForceBegun allows it again.
 		if err := s.recordForce(datadir.ForceBegun); err != nil {
 			return false, err
 		}
@@ -62,7 +66,10 @@ func (s Starter) ForceOnce(
 		return false, datadir.RemoveForceRecord(s.Disk.FileSystem(), s.memberDir())
 	case !s.Config.ForceNewCluster: // an ordinary start
 		return false, nil
-	case record == datadir.ForceSuspended: // an interrupted start was tried again, but another member was running
+	case record == datadir.ForceSuspended:
+		// The flag is set in this case and the next. An earlier start has tried to finish an
+		// interrupted one, but has found that another member may run. A flag that merely stays set
+		// must not cause another attempt.
 		return false, fmt.Errorf(
 			"%w, of which one was running; replace this member: remove it from the cluster, remove its data, and add it again; or %s",
 			ErrForceInterrupted, forceAgainAdvice)
@@ -205,9 +212,13 @@ func MakeSoleMember(o Options, c consensus.Config) (consensus.Config, error) {
 	return (&forcing{o}).makeSoleMember(c)
 }
 
-// makeSoleMember does the work of MakeSoleMember. It keeps the entries that a majority may have
-// acknowledged, appends the entries after them again in a new term, and then appends the membership
-// changes that make this member the only one. All entries of the resulting log count as committed.
+// makeSoleMember does the work of MakeSoleMember. The resulting log has three parts, all of which
+// count as committed:
+//   - The kept entries, which stay as they are. Usually these are all entries of the old log.
+//   - The rewritten entries. They exist only if the old log has an entry that cannot be kept, such
+//     as an uncommitted removal of this member. They are copies of the entries after that one, in a
+//     new term.
+//   - The membership changes that make this member the only one.
 func (f *forcing) makeSoleMember(c consensus.Config) (consensus.Config, error) {
 	replayed, err := loadMembership(f.Engine, f.MaxLearners, f.MemberID, c)
 	if err != nil {
@@ -221,14 +232,17 @@ func (f *forcing) makeSoleMember(c consensus.Config) (consensus.Config, error) {
 			"restore the member from a backup", datadir.ErrMismatch, logEnd, knownCommit)
 	}
 
-	// Find the entries that stay as they are: c.Entries[:kept], which end at the index lastKept.
-	// countKept applies their membership changes to replayed. It also raises commit if this member
-	// was the only voter, which commits entries by writing them.
+	// Find the entries that stay as they are: c.Entries[:kept]. countKept applies their membership
+	// changes to replayed. It also raises commit over the entries that this member has written as
+	// the only voter, because those were committed at once.
 	commit := knownCommit
 	kept, err := replayed.countKept(c.Entries, c.Applied, &commit)
 	if err != nil {
 		return c, err
 	}
+
+	// lastKept is the index at which the unchanged part of the log ends. If kept is 0, LastIndex
+	// returns 0, and that part ends at commit, before the first of c.Entries.
 	lastKept := max(commit, consensus.LastIndex(c.Entries[:kept]))
 
 	// The entries after lastKept are written again in a new term, except those that

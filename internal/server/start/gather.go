@@ -183,13 +183,16 @@ type roundPlan struct {
 }
 
 // planRound asks the other machines for their states, and computes the next state of this machine
-// with Candidate.Step. It does not save that state. The error is that of ctx.
+// with Candidate.Step. It does not save that state. If the machines are ready to found a cluster,
+// planRound also checks that there is no backup of an earlier one. The error is that of ctx.
 func (g *gathering) planRound(ctx context.Context) (plan roundPlan, err error) {
 	plan.view.Join, plan.view.Varies = g.Config.JoinAddresses(ctx, g.Resolver)
 	plan.asked = g.candidate.Addresses(plan.view.Join)
 	plan.view.Answers, plan.failures = g.askMachines(ctx, plan.asked)
 
-	// Callers are members of a running cluster that have tried to connect to this machine.
+	// Callers are members of a running cluster that have tried to connect to this machine. Add
+	// those that have called since the last round. Listening says that it is too early to rule out
+	// further calls. Step founds no cluster in either case.
 	current := g.candidate
 	current.Callers, plan.view.Listening = g.calls.drain(current.Callers, plan.view.Answers)
 
@@ -203,7 +206,8 @@ func (g *gathering) planRound(ctx context.Context) (plan roundPlan, err error) {
 	}
 
 	// A new cluster must not take the place of one that has a backup. If there is a backup, or the
-	// check fails, this machine keeps its state and waits.
+	// check fails, this machine waits. It discards the result of Step, which may have made or
+	// adopted a proposal, and keeps its saved state g.candidate.
 	hasBackup, err := g.HasBackup(ctx)
 	switch {
 	case err != nil:
@@ -217,10 +221,13 @@ func (g *gathering) planRound(ctx context.Context) (plan roundPlan, err error) {
 	return plan, nil
 }
 
-// resumeGathered applies the outcome of a search by --join to s.Config: it sets the name and the
-// advertised URLs as far as the flags leave them open. If c is a founder of its cluster, the result
-// has the initial members. If c has joined a running cluster, the result is empty, and
-// InitialClusterState becomes "existing".
+// resumeGathered applies c, the outcome of a search by --join, to s.Config. It replaces 0.0.0.0 and
+// [::] in the advertised URLs by a host of this machine. If the machine has a cluster, s.Config
+// also gets the peer URL and the name that the machine has there.
+//
+// If the machine is a founder of its cluster, the result has the initial members. Otherwise the
+// result is empty, and if the machine has joined a running cluster, InitialClusterState becomes
+// "existing".
 func (s Starter) resumeGathered(c Candidate) (found config.InitialCluster, err error) {
 	// host replaces 0.0.0.0 and [::] in the advertised URLs. Once the machine has a cluster, host
 	// comes from the peer URL by which that cluster knows the machine.
@@ -232,7 +239,11 @@ func (s Starter) resumeGathered(c Candidate) (found config.InitialCluster, err e
 			return found, err
 		}
 		s.Config.AdvertisePeerURLs, host = []url.URL{*own}, own.Hostname()
-		if s.Config.Name == c.Name { // --name has not changed since
+
+		// c.Name is the --name at the time of the search. c.Place.Name differs from it if another
+		// machine had the same name. If the operator has changed --name since, the new flag
+		// applies.
+		if s.Config.Name == c.Name {
 			s.Config.Name = c.Place.Name
 		}
 	}
@@ -313,8 +324,8 @@ func (g *gathering) joinRunning(
 		return found, address + " to read its raft log", nil
 	}
 
-	// If the cluster lists the URL of this machine, it takes that place, unless a member has
-	// already run there.
+	// If a member of the cluster has the URL of this machine, the machine becomes that member. But
+	// if that member has already run, the machine lacks its data and has to wait.
 	for i, m := range running.members {
 		if !slices.Contains(m.PeerURLs, own) {
 			continue
@@ -353,8 +364,9 @@ func (g *gathering) joinRunning(
 			address)
 	}
 
-	// The cluster adds this machine as a learner. The stored Joins makes the member ask for its
-	// promotion later.
+	// Ask the cluster to add this machine as a learner. Joins must be saved before: the cluster
+	// calls the machine back, and adds it only if its state has Joins. Later, Joins also makes the
+	// member ask for its promotion.
 	next := g.candidate
 	next.Joins = true
 	if err := g.save(next); err != nil {
@@ -468,7 +480,8 @@ func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own
 	// The cluster has not added this machine. Find the most useful advice for the operator.
 	wait = fmt.Sprintf("%s to add it: %v", running.url, err)
 	if _, failed := errors.AsType[peers.CallBackError](err); failed {
-		// This machine has failed the check of its peer URL. No change of the cluster would help.
+		// The cluster has called this machine back at own, and that check has failed. No change of
+		// the cluster would help.
 		return wait
 	}
 	if errors.Is(err, peers.ErrJoinNeedsAdmin) {
@@ -485,9 +498,12 @@ func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own
 			lost.Label(), g.replaceCommand(running, *lost, own))
 	}
 
-	// The cluster may have refused because it has enough learners. This machine then waits for
-	// their promotion, and that reason replaces the advice above. A learner can postpone its
-	// promotion until another machine wants to join, so each learner gets the request to join too.
+	// The cluster may have refused because it has as many learners as it allows. This machine then
+	// waits for their promotion, and that reason replaces the advice above.
+	//
+	// A learner whose vote would make the number of voters even postpones its promotion until it
+	// learns that another machine wants to join (see mayVote in the package server). So each
+	// learner gets the request to join too, only to tell it about this machine.
 	for _, learner := range learnersAhead(running.members, lost) {
 		_ = client.Join(ctx, learner.PeerURLs, own) // the next attempt shows whether it has helped
 		wait = fmt.Sprintf("its turn to join, after %s. If that is lost, run %s", describeMember(learner),
@@ -623,15 +639,18 @@ func (g *gathering) serve() (stop func() error) {
 		if l.TLS != nil {
 			ln = tls.NewListener(ln, l.TLS)
 		}
-		// Serve normally ends with http.ErrServerClosed. If it fails earlier, this machine gets no
-		// answer at its own address, and the search keeps waiting.
+		// The error of Serve is ignored. It is normally http.ErrServerClosed. After any other
+		// error, requests to this listener get no answer. The search then waits, as it does for any
+		// machine of --join that does not answer.
 		serving.Go(func() { _ = server.Serve(ln) })
 	}
 
 	return func() error {
 		err := server.Close()
 		serving.Wait()
-		// Closing a borrowedListener has set a deadline. Clear it, so that the member can accept.
+
+		// server.Close has closed each borrowedListener, which only sets an expired deadline. Clear
+		// that deadline, so that the member can accept connections.
 		for _, l := range g.PeerListeners {
 			err = errors.Join(err, borrowedListener{l.Listener}.setDeadline(time.Time{}))
 		}

@@ -191,8 +191,9 @@ type memberMatch struct {
 	self membership.Member
 }
 
-// removePairs removes each pair of members with the same peer URLs from the two lists, and sets
-// mm.self if one pair is this member. It resolves host names until ctx ends.
+// removePairs looks for members that have the same peer URLs in mm.onlyRunning and mm.onlyInFlags,
+// and removes them from both lists. It sets mm.self if one of them is this member. URLs that differ
+// as text are compared again with resolved host names. If ctx has ended, no name is resolved.
 func (mm *memberMatch) removePairs(ctx context.Context) {
 	var unmatched []membership.Member
 	for _, m := range mm.onlyRunning {
@@ -388,8 +389,10 @@ func (s Starter) CheckRestartFlags(id uint64, v *membership.View) error {
 		return tooManyLearnersError(learners, s.Config.MaxLearners)
 	}
 
-	// Warn if the machines of --join are less than half of the members, and may still found a
-	// cluster. --expect can exceed the length of --join, because a name can have several addresses.
+	// With --expect, the machines of --join found a new cluster if they all lose their data, unless
+	// another member calls them. Warn about this risk once they are less than half of the members.
+	// Their number is at least --expect, which can exceed the length of --join because a host name
+	// can stand for several machines.
 	joinMachines := max(len(s.Config.Join), int(s.Config.Expect))
 	mayFound := s.Config.Expect > 0 && s.Config.InitialClusterState == config.ClusterNew
 	if mayFound && 2*joinMachines < len(v.Members()) {
@@ -409,8 +412,9 @@ func (s Starter) CheckRestartFlags(id uint64, v *membership.View) error {
 	if slices.Equal(advertised, types.URLs(config.Default().AdvertisePeerURLs).StringSlice()) {
 		return nil
 	}
-	// If --join has found the cluster, the advertised URL is the one that the search has stored in
-	// c.Place. It does not come from the flag, so a later "member update" needs no warning.
+	// If the member has got its place in the cluster by --join, resumeGathered has replaced the
+	// flag's value by the stored c.Place.URL. A difference then comes from a later "member update"
+	// and not from the flag, so it needs no warning.
 	if len(s.Config.Join) > 0 {
 		c, err := ReadCandidate(s.Disk.FileSystem(), s.memberDir())
 		if err != nil {

@@ -55,15 +55,18 @@ func (m *replayedMembership) replayRange(entries []*raftpb.Entry, after, last ui
 	return nil
 }
 
-// countKept returns how many entries of the log stay as they are when --force-new-cluster makes
-// this member the only one. The log keeps even entries that are not known to be committed, because
-// a majority may have acknowledged them. It keeps everything before the first uncommitted entry
-// that removes this member or has an unexpected type.
+// countKept returns how many of the entries, from the first on, stay as they are when
+// --force-new-cluster makes this member the only one. Even entries that are not known to be
+// committed stay, because a majority may have acknowledged them. The count stops at the first such
+// entry that removes this member, which must remain in its cluster, or that is neither a request
+// nor a ConfChange.
+//
+// m must be the membership after the entry with the index applied. countKept applies the later
+// membership changes among the kept entries to m.
 //
 // commit points to the index of the last entry that is known to be committed. countKept advances it
 // over entries that were appended while this member was the only voter, because such entries are
-// committed as soon as they are written. It also applies the membership changes of the kept entries
-// to m.
+// committed as soon as they are written.
 func (m *replayedMembership) countKept(entries []*raftpb.Entry, applied uint64, commit *uint64) (n int, err error) {
 	for n = 0; n < len(entries); n++ {
 		e := entries[n]
@@ -162,12 +165,16 @@ func LoggedMembers(
 	replayedUpTo := c.Applied
 
 	// It is unknown whether the changes after the commit index have taken effect. So the members
-	// before and after these changes are returned.
+	// are collected twice: after a replay up to the commit index, and after a replay of the rest of
+	// the log.
 	for _, last := range []uint64{c.HardState.GetCommit(), consensus.LastIndex(c.Entries)} {
 		if err := replayed.replayRange(c.Entries, replayedUpTo, last); err != nil {
 			return nil, err
 		}
+		// After a crash, the commit index can be below c.Applied. max keeps the second replay from
+		// repeating applied changes then.
 		replayedUpTo = max(replayedUpTo, last)
+
 		for _, other := range replayed.table.CurrentView().Members() {
 			if !seen[other.ID] {
 				seen[other.ID] = true

@@ -96,6 +96,7 @@ func Load(s engine.Snapshot) (*Table, error) {
 	)
 	lo, hi := engine.TableRange(engine.TableAlarm)
 	err := s.Scan(lo, hi, false, func(k, _ []byte) bool {
+		// The whole alarm is in the key, after the first byte, which names the table.
 		var a Alarm
 		if a, bad = decodeAlarm(k[1:]); bad != nil {
 			return false
@@ -109,6 +110,8 @@ func Load(s engine.Snapshot) (*Table, error) {
 	if bad != nil {
 		return nil, bad
 	}
+
+	// The keys hold varints, whose order as bytes is not the numeric order that a view needs.
 	slices.SortFunc(alarms, compareAlarms)
 	return &Table{view: newView(alarms)}, nil
 }

@@ -196,9 +196,12 @@ const (
 // to use bcrypt. After a match, the client's address counts as known for this user. Errors:
 // ErrInvalidCredentials if they do not match; ErrTooManyChecks; the context's.
 func (p *Passwords) Verify(ctx context.Context, c Client, user string, stored []byte, password string) error {
-	// A client with a token, or with an earlier login from its address, waits in the queue of known
-	// clients. Within a queue, the callers with the same name count as one client.
+	// login stands for this user at this address in p.mu.logins, the set of successful logins.
 	login := p.fingerprint([]byte(user), c.Address)
+
+	// Choose the queue in which this call waits for bcrypt, and its name there. Calls with the same
+	// name count as one client, and share that client's turns. A client is known if it has a token
+	// or a certificate (c.User), or if the user has logged in from its address before.
 	id := checkID{fingerprint: p.fingerprint(stored, password), queue: otherClients}
 	name := c.Address
 	switch {
@@ -208,6 +211,7 @@ func (p *Passwords) Verify(ctx context.Context, c Client, user string, stored []
 		id.queue, name = knownClients, loginPrefix+user
 	}
 
+	// Concurrent calls with the same id share one check. shared says that another caller ran it.
 	for {
 		shared, err := p.checks.do(ctx, id, func() error { return p.compare(ctx, id, name, stored, password) })
 		if err == nil {
@@ -218,8 +222,8 @@ func (p *Passwords) Verify(ctx context.Context, c Client, user string, stored []
 			return err // the error is about this call, and not about another caller's check
 		}
 
-		// The error comes from another caller's check of the same password. It applies to this
-		// call only if that check has run.
+		// The error is that of another caller with the same password. It applies to this call only
+		// if the other caller got as far as comparing the password.
 		checkRan := errors.Is(err, ErrInvalidCredentials) || errors.Is(err, errCheckPanicked)
 		if checkRan {
 			return err
@@ -229,8 +233,9 @@ func (p *Passwords) Verify(ctx context.Context, c Client, user string, stored []
 	}
 }
 
-// compare waits for a turn of the client with this name, and then compares a password with a stored
-// hash. It does not wait if the password is in the cache.
+// compare compares a password with a stored hash, and caches a match under id.fingerprint. Unless
+// the cache has the match already, compare first waits in id.queue for its turn to use bcrypt. name
+// identifies the client in that queue. Errors: as Verify.
 func (p *Passwords) compare(ctx context.Context, id checkID, name string, stored []byte, password string) error {
 	if p.has(&p.mu.verified, id.fingerprint) {
 		return nil
@@ -469,14 +474,16 @@ func (q *fairQueue) add(name string, c caller, most int) error {
 	}
 
 	if q.length >= most {
-		// The client with the most callers gives up one place, but only if it then still has as
-		// many callers as the client of the new caller.
+		// longest is the client with the most callers. It gives up one place, unless that would
+		// leave it with fewer callers than the new caller's client. One client loses a caller and
+		// the other gains one, so longest must be ahead by at least 2.
 		longest := slices.MaxFunc(q.clients, func(a, b *clientQueue) int { return len(a.callers) - len(b.callers) })
 		if len(longest.callers) < ownCallers+2 {
 			return ErrTooManyChecks
 		}
-		// The longest client keeps at least one caller. So it stays in q.clients, and the index at
-		// remains valid.
+
+		// longest keeps at least one caller, so q.remove leaves it in q.clients. The position that
+		// q.find returned above therefore remains valid.
 		replaced := longest.callers[len(longest.callers)-1]
 		q.remove(longest.name, replaced)
 		replaced <- ErrTooManyChecks

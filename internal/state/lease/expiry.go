@@ -377,9 +377,10 @@ func (e *Expiry) ExpiredLeases(now time.Time, limit int) []int64 {
 			break
 		}
 
-		// Queue the lease again for the retry. Its expiry stays, so it now counts as reported, see
-		// item.isReported. The retry is at least 1 ns away, so that this loop does not meet the
-		// lease again.
+		// Queue the lease again, for the time of the retry. it.expiry does not change, so the lease
+		// is now due later than it expires. By this, item.isReported recognizes a lease that is
+		// being revoked. The retry is at least 1 ns away, so that this loop does not meet the lease
+		// again.
 		ids = append(ids, it.ID)
 		q.scheduleItem(p, saturatingAdd(at, max(e.opts.RetryAfter, 1)))
 	}
@@ -429,10 +430,10 @@ func (e *Expiry) DueCheckpoints(now time.Time, limit int) []Checkpoint {
 	return due
 }
 
-// FinalCheckpoints returns the checkpoints that a leader proposes before it stops. Without them,
-// the next leader would restart the whole time to live of each lease. A lease that has its whole
-// time left, and no other checkpoint, needs none. An expired lease gets one second. On a member
-// that is not the leader there are no checkpoints.
+// FinalCheckpoints returns the checkpoints that a leader proposes before it stops, ordered by lease
+// ID. Without them, the next leader would restart the whole time to live of each lease. A lease
+// needs no checkpoint if it has its whole time left, unless an older checkpoint must be
+// overwritten. On a member that is not the leader there are no checkpoints.
 func (e *Expiry) FinalCheckpoints(now time.Time) []Checkpoint {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -444,12 +445,16 @@ func (e *Expiry) FinalCheckpoints(now time.Time) []Checkpoint {
 	var all []Checkpoint
 	for id, p := range e.mu.leases {
 		it := e.mu.arena.itemAt(p)
+
+		// An expired lease gets one second, because 0 would mean that it has no checkpoint.
 		remaining := max(roundUpSeconds(it.expiry-at), 1)
 		hasWholeTTL := remaining >= it.TTL
 		hasNoCheckpoint := it.RemainingTTL == 0 && it.pendingCheckpoints == 0
 		if hasWholeTTL && hasNoCheckpoint {
 			continue
 		}
+
+		// remaining can exceed the time to live, because Promote extends leases.
 		all = append(all, Checkpoint{ID: id, RemainingTTL: min(remaining, it.TTL)})
 		it.pendingCheckpoints++ // so that Renew knows of this checkpoint before it is applied
 	}
@@ -462,9 +467,12 @@ func (e *Expiry) FinalCheckpoints(now time.Time) []Checkpoint {
 // time it was promised.
 func roundUpSeconds(left time.Duration) int64 { return 1 + int64((left-1)/time.Second) }
 
-// ClearingCheckpoints returns checkpoints of 0 seconds, which clear older ones, for up to limit
-// leases that have a checkpoint stored or in flight. The leader proposes them if a member runs
-// etcd, which treats checkpoints differently. On a member that is not the leader there are none.
+// ClearingCheckpoints returns a checkpoint of 0 seconds for each lease that has a checkpoint stored
+// or in flight, but for at most limit leases. A checkpoint of 0 seconds clears the older one. On a
+// member that is not the leader, the result is empty.
+//
+// The leader proposes these checkpoints if a member runs etcd. By default, etcd never clears a
+// checkpoint. As the leader, it would renew a lease only for the checkpointed time.
 func (e *Expiry) ClearingCheckpoints(limit int) []Checkpoint {
 	e.mu.Lock()
 	defer e.mu.Unlock()

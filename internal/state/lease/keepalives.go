@@ -60,8 +60,8 @@ type streamLease struct {
 	retryAt time.Time // the earliest time at which the lease can be renewed; zero if it can be renewed at any time
 }
 
-// Add queues a keep-alive. It returns true if the queue is full. The caller should then call Take
-// until it has returned a lease, before it adds more.
+// Add queues a keep-alive for the lease id. It returns true if the queue is full. The caller should
+// then add no further keep-alive until a call of Take has returned a lease.
 func (a *KeepAlives) Add(id int64, now time.Time) (full bool) {
 	l := a.leaseEntry(id, now)
 
@@ -75,9 +75,10 @@ func (a *KeepAlives) Add(id int64, now time.Time) (full bool) {
 		a.insert(l, now.Add(left/2))
 	}
 
-	// A full queue makes the caller stop reading the stream, which can delay the keep-alive of a
-	// lease that is about to expire. So the limit on leases applies only if this call has added a
-	// lease to the queue. A repeated keep-alive takes no memory, and has a limit of its own.
+	// Report a full queue as rarely as possible: the caller then stops reading the stream, which
+	// can delay the keep-alive of a lease that is about to expire. A repeated keep-alive for a
+	// waiting lease takes no memory. So it is checked only against the limit for one lease, and not
+	// against the limit on the number of leases.
 	tooManyLeases := isFirst && len(a.waiting) >= maxWaitingKeepAlives
 	tooManyRepeats := l.queued >= maxWaitingKeepAlives
 	a.full = tooManyLeases || tooManyRepeats
@@ -120,14 +121,16 @@ func (a *KeepAlives) leaseEntry(id int64, now time.Time) *streamLease {
 }
 
 // Take removes the leases that are to be renewed now from the queue and returns them. wait is the
-// time until the next of the remaining leases can be renewed, or NothingWaits. The caller then
-// calls Take again, or earlier if it has added a keep-alive.
+// time until the next of the remaining leases can be renewed, or NothingWaits. The caller must call
+// Take again after wait, and also after it has added a keep-alive.
 //
-// Take calls delay for a lease that can still wait. If the client's rate of requests allows a
-// keep-alive now, delay counts it and returns 0. Otherwise delay returns the time until the next
-// keep-alive is allowed. If the queue is full, Take returns one lease without regard to the rate,
-// so that the caller can read the next keep-alive of the stream. It may be for a lease that is
-// about to expire.
+// A lease whose due time has not come is returned only if the client's rate of requests allows a
+// keep-alive. Take calls delay to find that out. If the rate allows a keep-alive now, delay counts
+// it and returns 0. Otherwise delay returns the time until the next keep-alive is allowed.
+//
+// If the queue is full, Take returns one lease without regard to the rate, so that the caller can
+// continue to read the stream. The next keep-alive on the stream may be for a lease that is about
+// to expire.
 func (a *KeepAlives) Take(now time.Time, delay func() time.Duration) (due []KeepAlive, wait time.Duration) {
 	// askRate calls delay until the client's rate is exhausted. From then on, the same delay holds
 	// for all further leases.

@@ -245,10 +245,11 @@ func ParseChangeContext(context []byte) (m Member, isPromote bool, err error) {
 	return c.Member, c.IsPromote, nil
 }
 
-// ParseChange parses a committed membership change. The initial members of a cluster are AddNode
-// changes too.
+// ParseChange parses a committed membership change. The arguments are the type, the node ID and the
+// context of its raftpb.ConfChange. The initial members of a cluster are AddNode changes too.
 //
-// Error: ErrCorrupt. No member writes such an entry, so this member must stop.
+// Error: ErrCorrupt if the kind is unknown, or if the context cannot be decoded or has a member
+// with another ID. No member proposes such a change, so this member must stop.
 func ParseChange(kind ChangeKind, id uint64, context []byte) (Change, error) {
 	c := Change{Kind: kind, ID: id}
 	switch kind {

@@ -59,13 +59,14 @@ func quorum(voters int) int { return voters/2 + 1 }
 // change, so they are not repeated when the change is applied. Their limits are those of etcd.
 
 // CheckAdd returns an error if adding a member could cost the cluster its quorum. The new member
-// may not start, so there must be a quorum without it. But a cluster of one member may always add
-// the second one, as after a restore. self is this member, and ask returns the state of its
-// connection to another one.
+// might never start, so there must be a quorum without it. But a cluster of one member may always
+// add the second one, as after a restore. isLearner says that the new member is a learner. self is
+// this member, and ask returns the state of its connection to another one.
 //
-// During a Replacement, a learner may be added if a majority of the voters is connected, or all
-// voters but one. The learner gets no vote before the lost member is removed. In a cluster of
-// three, etcd would refuse it.
+// During a Replacement, the rule for a learner is weaker: it is enough if a majority of the present
+// voters is connected, or all voters but one. This is safe because the learner gets no vote before
+// the lost member is removed. etcd has no such exception, and refuses the learner if one of three
+// voters is down.
 //
 // Errors: ErrNotEnoughStarted, only for a new voter; ErrUnhealthy.
 func (v *View) CheckAdd(isLearner bool, self uint64, ask func(id uint64) ConnectionState) error {
@@ -79,8 +80,10 @@ func (v *View) CheckAdd(isLearner bool, self uint64, ask func(id uint64) Connect
 		return nil
 	}
 
-	// The present voters alone must reach the quorum of a cluster with one more voter. A single
-	// voter never can, so it is exempt. Otherwise its cluster could not grow.
+	// The present voters alone must reach the quorum of a cluster with one more voter. That many
+	// voters must be connected, even if the new member is a learner. For a new voter, that many
+	// must also have started. A single voter can never reach that quorum, so it is exempt.
+	// Otherwise its cluster could not grow.
 	newQuorum := quorum(voters + 1)
 	hasSingleVoter := voters == 1
 	enoughStarted := started >= newQuorum || (hasSingleVoter && started == 1)
@@ -141,14 +144,14 @@ type Confirmations struct {
 	ran  []Member        // the members that have run before, as reported by the others
 }
 
-// Add records that the member with the ID from has confirmed. members is the member list of that
-// member. Add returns the members with which this member may exchange raft messages from now on.
-// While too few members have confirmed, there are none.
+// Add records that the member with the ID from has confirmed that this member never ran. members is
+// the member list in its answer. Once enough members have confirmed, Add returns the IDs of all
+// that have. This member may then exchange raft messages with them. Until then, Add returns nil.
 //
 // If no member has run before, the cluster is new, and one confirmation is enough. Otherwise this
-// member may have run, acknowledged writes together with any majority, and lost its data since. A
-// member that was not in this majority does not know that. So at least one member of each possible
-// majority must have confirmed.
+// member may have run as a part of any majority, acknowledged writes, and lost its data since.
+// Members outside that majority may not know of this run, and would confirm wrongly. So at least
+// one member of each possible majority must have confirmed.
 func (c *Confirmations) Add(from uint64, members []Member) (confirmed []uint64) {
 	if c.said == nil {
 		c.said = map[uint64]bool{}

@@ -114,8 +114,9 @@ func (m Member) unreachablePeerURLs() []string {
 	return urls
 }
 
-// Next returns the next change. members are those of the cluster, and health returns the health of
-// one of them. An added member has no ID yet.
+// Next returns the membership change that the caller must make next to continue the replacement.
+// members are the current members of the cluster, and health returns the health of one of them. A
+// change that adds the learner has the ID 0, because the new member has no ID yet.
 //
 // Errors: ErrReplaced, ErrNotLost, ErrVoterDown with the names of these voters, ErrLearnerNotReady,
 // and ErrTooManyLearners if it is unclear which learner is the new member.
@@ -138,7 +139,8 @@ func (r Replacement) Next(members []Member, health func(id uint64) Health) (Chan
 
 	// unused is the index of a learner that has never run and is down, -1 if there is none. For
 	// example, an earlier attempt may have added it with other peer URLs. If the lost member has no
-	// successor, this learner is removed before the new one is added.
+	// successor, this learner is removed before step 2, because by default a cluster accepts only
+	// one learner.
 	unused := slices.IndexFunc(members, func(m Member) bool {
 		return m.IsLearner && !m.HasRun() && health(m.ID) == Down
 	})
@@ -189,6 +191,8 @@ func (r Replacement) FindSuccessor(members []Member) (Member, error) {
 
 	var learners []Member
 	for _, m := range members {
+		// Another member can have the URLs of the lost one only after step 1 of the Replacement has
+		// freed them.
 		hasLostURLs := m.ID != lost.ID && lost.IsBeingReplaced() && slices.Equal(m.PeerURLs, lost.OriginalPeerURLs())
 		switch {
 		case hasLostURLs && (!urlsGiven || m.HasRun()):
@@ -212,8 +216,9 @@ func (r Replacement) FindSuccessor(members []Member) (Member, error) {
 	return Member{}, ErrTooManyLearners
 }
 
-// checkVoters returns ErrVoterDown unless all voters except the lost one are healthy. See also
-// OthersMayBeDown.
+// checkVoters returns ErrVoterDown unless all voters except the lost one are healthy. With
+// r.OthersMayBeDown, it also accepts voters that are down, if no other voter lags and a majority of
+// all voters is healthy.
 func (r Replacement) checkVoters(members []Member, health func(id uint64) Health) error {
 	var unhealthy []string // the labels of the voters that are down or lag
 	voters, healthy, lagging := 0, 0, 0
@@ -223,7 +228,7 @@ func (r Replacement) checkVoters(members []Member, health func(id uint64) Health
 		}
 		voters++
 		switch h := health(m.ID); {
-		case m.ID == r.Lost: // counts only as a voter
+		case m.ID == r.Lost: // counts for the size of the majority, but its health is ignored
 		case h == Healthy:
 			healthy++
 		case h == Lagging:

@@ -82,8 +82,11 @@ func VersionsCompatible(server, cluster string) bool {
 }
 
 // NextVersion returns the version that the leader should set for the cluster, or "" if it should
-// not change. This is the version of the oldest member, or the target of a downgrade in progress.
-// servers are the versions of all members, "" for an unknown one.
+// not change. servers are the versions of all members, "" for an unknown one.
+//
+// If all versions are known, the next version is that of the oldest member, or the target of a
+// downgrade in progress. Otherwise the version changes in only two cases: a cluster without a
+// version gets MinVersion, and a cluster that was taken over from etcd 3.5 rises to 3.6.
 //
 // Error: ErrInvalidVersion if the target of a downgrade is not the next lower minor version of both
 // the cluster and its oldest member. The leader then does not change the version.

@@ -69,9 +69,9 @@ func (s *Store) Compact(main int64) error {
 	s.compacted = main
 	s.batch.Put(scheduledKey, Revision{Main: main}.EngineKey(false))
 
-	// Begin the removal for main at once, so that a later compaction cannot be accepted first. The
-	// two compactions would then share one removal, and the one at main would get no checksum. The
-	// call does nothing while another removal is in progress.
+	// Begin the removal for main at once. Otherwise a later compaction could be accepted before
+	// this removal begins. The two compactions would then share one removal, and the one at main
+	// would get no checksum. The call does nothing while another removal is in progress.
 	s.BeginRemoval()
 	return nil
 }
@@ -115,9 +115,12 @@ type RemovalResult struct {
 	Finished int64
 }
 
-// RemoveCompacted continues the compaction in progress, and adds the deletes to the turn's batch.
-// limit bounds its work: each examined key and each removed revision counts as 1. If finish is set
-// and nothing is left to remove, it records that the compaction is complete.
+// RemoveCompacted continues the removal in progress, or begins the one that is due. It cuts
+// compacted versions from the index, and adds their deletes to the turn's batch. limit bounds its
+// work: each examined key and each removed revision counts as 1.
+//
+// If finish is set and nothing is left to remove, RemoveCompacted records that the compaction is
+// complete. The applier sets finish only when it has the checksum of the compaction.
 func (s *Store) RemoveCompacted(limit int, finish bool) (res RemovalResult) {
 	if _, due := s.BeginRemoval(); !due {
 		return res
@@ -125,14 +128,15 @@ func (s *Store) RemoveCompacted(limit int, finish bool) (res RemovalResult) {
 
 	r := &s.removal
 
-	// One search of the tree finds up to itemsPerSeek keys. unexamined has the rest of the last
-	// search's result, and room is its memory.
+	// One search of the tree finds up to itemsPerSeek keys, and stores their items in room.
+	// unexamined is the part of room that the loop has not examined yet.
 	var room [itemsPerSeek]*item
 	var unexamined []*item
 
 	// Each iteration either deletes one version from the engine, or examines one key.
 	for range limit {
-		// The versions that were cut from the previous key are deleted first.
+		// Before the next key is examined, delete the versions that cutKey has cut from the
+		// previous one. The oldest goes first, see removal.pending.
 		if n := len(r.pending); n > 0 {
 			s.deleteVersion(r.pending[n-1])
 			r.pending = r.pending[:n-1]
@@ -142,6 +146,8 @@ func (s *Store) RemoveCompacted(limit int, finish bool) (res RemovalResult) {
 
 		if len(unexamined) == 0 && !r.keysDone {
 			unexamined = s.tree.root.seekItems(r.nextKey, room[:0])
+			// Only for speed: load the versions into the processor's cache before cutKey reads
+			// them.
 			prefetchVersions(unexamined, (*item).newestVersion)
 		}
 		if len(unexamined) == 0 { // all keys are examined, and their compacted versions are deleted
@@ -185,10 +191,12 @@ func (s *Store) finishRemoval(res *RemovalResult) {
 // unreadable. It keeps the version that a read at main returns, and all newer ones. It appends the
 // others to removed, newest first.
 //
-// If the key was deleted before main, the delete is removed too. If that delete is the newest
-// version, gone is true: the key is no longer needed. The item then still has the delete, because
-// retained roots may refer to the item. A delete exactly at main is kept, because a watch from main
-// must still deliver it.
+// If the version at main is a delete from before main, that delete is appended to removed too. A
+// delete exactly at main is kept, because a watch from main must still deliver it.
+//
+// gone is true if all versions were appended to removed. The index then no longer needs the item.
+// But the item still has its newest version, the delete, because retained roots may refer to the
+// item.
 func (it *item) cutCompacted(main int64, removed []removedVersion) (_ []removedVersion, gone bool) {
 	// The loop visits the versions newest first. passedMain says that it has passed the version
 	// that the key has at main, so all further ones are unreadable.

@@ -46,16 +46,18 @@ func (s *Store) BeginCount(c Counter) {
 	s.counters = counters{complete: s.counters.complete, partial: c}
 }
 
-// ContinueCount counts more keys, with about limit versions in all. It reports whether the count
-// is complete. Turns may change the store between two calls. The versions that they add to the
-// remaining work raise the limit, so a count ends under any load.
+// ContinueCount continues the count that BeginCount has begun. It counts further keys in key order,
+// until they have about limit versions in all. It reports whether the count is complete.
+//
+// Writes may change the store between two calls. The limit rises by the number of versions that
+// they have added to uncounted keys, so a count ends under any load.
 func (s *Store) ContinueCount(limit int) (done bool) {
 	c := &s.counters
 	if c.partial == nil { // no count is in progress
 		return true
 	}
 
-	// Also count as many versions as writes have added to the uncounted keys since the last call.
+	// addedAhead is the number of versions that uncounted keys have gained since the last call.
 	limit += c.addedAhead
 	c.addedAhead = 0
 
@@ -66,7 +68,7 @@ func (s *Store) ContinueCount(limit int) (done bool) {
 			return false
 		}
 		usage, versions := it.usage()
-		c.partial.Count(it.key(), usage, 0)
+		c.partial.Count(it.key(), usage, 0) // 0 says that this is not a new put
 		limit -= versions
 		return true
 	})

@@ -178,7 +178,8 @@ func (w *indexWriter) add(it *item, main int64) {
 			continue
 		}
 
-		// The newest version has its main revision, and each other one the difference.
+		// The newest version is stored with its main revision. Each older version is stored with
+		// the distance from the main revision of the version before it in the file.
 		delta := v.main
 		if newerMain != 0 {
 			delta = newerMain - v.main
@@ -445,9 +446,10 @@ func (l *loader) readBlocks(x *indexFile, blocks []blockHandle) (*part, error) {
 	return p, nil
 }
 
-// addIndexed decodes a key with its versions, newest first, and adds it to the part. It leaves out
-// the versions that the compaction at finished has removed. The values stay in the engine. If the
-// data is damaged, it sets d.bad. The format is described at indexMagic.
+// addIndexed decodes one key of an index file with its versions, newest first, and adds it to the
+// part. finished is the revision of the last complete compaction: the versions that this compaction
+// has removed are left out. The values stay in the engine. If the data is damaged, addIndexed sets
+// d.bad. The format is described at indexMagic.
 func (p *part) addIndexed(d *decoder, slab *slab, finished int64) {
 	key := d.key()
 	versions := d.uvarint()
@@ -456,8 +458,8 @@ func (p *part) addIndexed(d *decoder, slab *slab, finished int64) {
 
 	main := int64(0)
 	for i := uint64(0); i < versions && !d.bad; i++ {
-		// The first version has its main revision, and each other one the difference to the
-		// previous one.
+		// The newest version is stored with its main revision. Each older version is stored with
+		// the distance from the main revision that was decoded last.
 		if i == 0 {
 			main = int64(d.uvarint())
 		} else {
@@ -465,7 +467,8 @@ func (p *part) addIndexed(d *decoder, slab *slab, finished int64) {
 		}
 		rev := Revision{Main: main, Sub: int64(uint32(d.uvarint()))}
 
-		// The lowest bit marks a tombstone, and the bits above it are the size.
+		// The lowest bit marks a tombstone, and the bits above it are the size. The mask keeps a
+		// damaged size from setting the flags in version.state.
 		sizeAndMark := d.uvarint()
 		stored := int64((sizeAndMark >> 1) & maxStored)
 		tombstone := sizeAndMark&1 != 0
@@ -474,7 +477,8 @@ func (p *part) addIndexed(d *decoder, slab *slab, finished int64) {
 			s = d.summary()
 		}
 
-		// The first version becomes the head of the item. The others become records of its past.
+		// The newest version (i == 0) becomes the head of the item, and only its lease matters. The
+		// older ones are collected in slab.records, from which newPast builds the past of the item.
 		p.revisions++
 		if i > 0 {
 			slab.records = appendRecord(slab.records, rev, stored, tombstone, s)
@@ -483,7 +487,7 @@ func (p *part) addIndexed(d *decoder, slab *slab, finished int64) {
 		p.leases = p.leases || s.lease != 0
 		it.head.Store(slab.makeNewest(key, rev, stored, tombstone, s))
 	}
-	if d.bad || versions == 0 {
+	if d.bad || versions == 0 { // WriteIndex writes no key without versions
 		d.bad = true
 		return
 	}

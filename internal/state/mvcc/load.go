@@ -95,6 +95,8 @@ func Load(eng engine.Engine, o LoadOptions) (_ *Store, err error) {
 	}
 	s.values.maxBytes = o.MaxValueBytes
 
+	// The engine has the revisions of the last complete (finished) and of the last accepted
+	// (scheduled) compaction, -1 for none. Reads are refused below the higher one.
 	if s.finished, err = readCompactionMark(sn, finishedKey); err != nil {
 		return nil, fmt.Errorf("mvcc: load: finished compaction: %w", err)
 	}
@@ -130,6 +132,9 @@ func Load(eng engine.Engine, o LoadOptions) (_ *Store, err error) {
 	// Some versions of etcd remove a delete at the compacted revision, so the newest stored
 	// revision can be below the compacted one.
 	s.current = max(s.current, s.compacted)
+
+	// The loaded tree is the first retained root. Reads at its revision use it after the store has
+	// changed.
 	s.retainRoot()
 
 	if o.Attach != nil {
@@ -323,6 +328,8 @@ func (p *part) add(key, value []byte) error {
 		return fmt.Errorf("%w: revision %d.%d holds version %d, created %d, modified %d",
 			ErrCorrupt, rev.Main, rev.Sub, kv.Version, kv.CreateRevision, kv.ModRevision)
 	}
+
+	// An item has no copy of its key, and reads it from the first field of these bytes.
 	if !bytes.Equal(keyFromKV(value), kv.Key) {
 		return fmt.Errorf("%w: value of revision %d.%d does not begin with its key", ErrCorrupt, rev.Main, rev.Sub)
 	}
@@ -349,15 +356,17 @@ func (p *part) add(key, value []byte) error {
 	return nil
 }
 
-// makeVersion returns the version for a revision that was read from the engine. The version is
-// cold, unless the engine has its bytes in memory anyway.
+// makeVersion returns the version for a revision that was read from the engine. value is the stored
+// record, and kv its decoded form. If the engine has its bytes in memory anyway, the version refers
+// to them. Otherwise a put gets the cold form, which has the key and the metadata but no value.
 func (p *part) makeVersion(rev Revision, tombstone bool, value []byte, kv *KeyValue) (*version, error) {
 	v, err := newVersion(rev, tombstone, value)
 	if err != nil {
 		return nil, err
 	}
 
-	// Unless the engine is stable, value is valid only during the scan.
+	// newVersion has kept a reference to value. But value is valid only during the scan, unless the
+	// engine keeps its bytes in memory (stable). So the last two cases replace the reference.
 	switch values := p.loader.values; {
 	case values.stable:
 		// The version keeps the engine's bytes. Tombstones do not count as resident values.
@@ -365,7 +374,7 @@ func (p *part) makeVersion(rev Revision, tombstone bool, value []byte, kv *KeyVa
 			values.bytes.Add(int64(len(value)))
 		}
 	case tombstone || len(value) == 0:
-		// These bytes hold at most the key, so they stay in memory.
+		// These bytes hold at most the key, so the version keeps a copy of all of them.
 		v.data.Store(exactCopy(value))
 	default:
 		v.data.Store(encodeCold(kv.Key, summary{create: kv.CreateRevision, ver: kv.Version, lease: kv.LeaseID}))
@@ -391,8 +400,9 @@ func (l *loader) joinParts(parts []*part) (*tree, []*item) {
 		return t, leasedItems(anyLease, existing)
 	}
 
-	// All items are divided among the stretches before the first stretch is joined. Dividing
-	// compares the keys of all items, and joinItems drops the key of each item that it merges.
+	// Divide all items among the stretches before any task begins to join. divideItems searches the
+	// keys of all items. It could not do so later, because joinItems merges the items of a key into
+	// the newest one, and the older items then no longer have the key.
 	l.run(partTasks(parts, (*part).flattenTree))
 	sourcesByStretch := divideItems(parts, keyBounds(parts))
 
@@ -420,8 +430,9 @@ func (l *loader) joinParts(parts []*part) (*tree, []*item) {
 	return buildTree(leaves), leased
 }
 
-// divideItems divides the items of each part at the given keys, into len(bounds)+1 stretches.
-// sources[i][j] has the items of part j that belong to stretch i.
+// divideItems divides the items of each part at the keys in bounds, into len(bounds)+1 stretches
+// (key ranges). bounds must be ascending. Stretch i ends before bounds[i]. sources[i][j] has the
+// items of part j that belong to stretch i.
 func divideItems(parts []*part, bounds [][]byte) (sources [][][]*item) {
 	sources = make([][][]*item, len(bounds)+1)
 	from := make([]int, len(parts)) // from[j] is the first item of part j that is in no stretch yet
@@ -430,6 +441,8 @@ func divideItems(parts []*part, bounds [][]byte) (sources [][][]*item) {
 		for j, p := range parts {
 			to := len(p.items) // the last stretch has no upper bound
 			if i < len(bounds) {
+				// With ascending bounds, countBelow is never less than from[j]. max is only a
+				// guard.
 				to = max(from[j], p.countBelow(bounds[i]))
 			}
 			sources[i][j] = p.items[from[j]:to]

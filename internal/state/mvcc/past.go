@@ -182,8 +182,8 @@ func (it *item) addPast(v *version, values *valueCache) {
 		return // a version without bytes has no value to replace, see version.summaryOf
 	}
 
-	// Swap, because a reader or the evictor may change the form at the same time. The old form says
-	// whether the value was counted as resident.
+	// Use Swap to learn the old form, which a reader or the evictor may change at the same time.
+	// values.bytes includes v only if that form is resident, and never includes tombstones.
 	data := v.data.Swap(exactCopy(s.appendTo(append(room[:0], formSummary))))
 	if _, resident := v.residentBytes(data); resident && !v.tombstone() {
 		values.bytes.Add(-v.size())

@@ -19,15 +19,16 @@ func (p *prefetched) forget() {
 	p.items = p.items[:0]
 }
 
-// Prefetch looks up keys ahead of their use. keys has the first key of each of the next
-// transactions, or nil if a transaction has none. Txn.get then finds the items in s.prefetched.
+// Prefetch looks up keys ahead of their use. keys[i] is the first key of the i-th of the next
+// transactions, or nil if that transaction has none. Txn.get then finds the items in s.prefetched.
 func (s *Store) Prefetch(keys [][]byte) {
 	p := &s.prefetched
 	p.items, p.next, p.leaves = p.items[:0], 0, p.leaves[:0]
 
 	// Each step runs for all keys before the next step begins, so that their cache misses overlap.
-	// The first step finds the leaves. It counts levels, because asking a node whether it is a leaf
-	// would wait for the leaf's memory.
+	//
+	// First find the leaves, and then load them into the processor's cache. The descent counts
+	// levels instead of calling n.leaf, which would read each leaf and wait for its memory.
 	height := s.tree.root.height()
 	for _, key := range keys {
 		n := s.tree.root
@@ -38,11 +39,11 @@ func (s *Store) Prefetch(keys [][]byte) {
 	}
 	prefetchLeaves(p.leaves)
 
-	// The next steps find the items in the leaves, and load their newest versions.
+	// Find the items in the leaves, and then load their newest versions into the cache.
 	for i, key := range keys {
 		p.items = append(p.items, p.leaves[i].findByHint(key))
 	}
-	clear(p.leaves)
+	clear(p.leaves) // the buffer must not keep leaves alive that the tree replaces later
 	prefetchVersions(p.items, (*item).newestVersion)
 }
 
@@ -98,9 +99,9 @@ func (it *item) newestVersion() *version { return it.head.Load() }
 // previousVersion returns the version that the current turn has replaced, nil if there is none.
 func (it *item) previousVersion() *version { return it.head.Load().prev.Load() }
 
-// prefetchVersions loads the version which(it) of each item into the processor's cache. It reads
-// the first byte of the version's data, and of a resident value also the last. Items may be nil.
-// The result has no meaning: it keeps the compiler from removing the reads.
+// prefetchVersions loads one version of each item into the processor's cache, with the parts of its
+// data that version.summary reads. which(it) selects the version, and may return nil. Items may be
+// nil too. The result has no meaning: it keeps the compiler from removing the reads.
 //
 //go:noinline
 func prefetchVersions(items []*item, which func(*item) *version) (sum byte) {
@@ -110,8 +111,11 @@ func prefetchVersions(items []*item, which func(*item) *version) (sum byte) {
 		}
 		v := which(it)
 		if v == nil || v.size() == 0 || v.tombstone() {
-			continue
+			continue // there is no data with a summary
 		}
+
+		// Reading the form loads the beginning of the data. In a resident KeyValue the lease
+		// follows the value, so load the end too.
 		data := v.data.Load()
 		isResident := *data != formSummary && *data != formCold
 		if isResident {

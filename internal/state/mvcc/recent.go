@@ -136,9 +136,11 @@ func (r *retainedRoots) addReplaced(replaced []replacedMemory) {
 	last.replaced = append(last.replaced, replaced...)
 }
 
-// addRoot retains a root of generation gen, which has the keys that exist at revision main. If no
-// key was created or deleted since the last retained root, the new root replaces the last one.
-// addRoot then drops or merges roots until they are within the limits.
+// addRoot retains a root of generation gen, which has the keys that exist at revision main. It then
+// drops or merges roots until they are within the limits.
+//
+// If no key was created or deleted since the previous root was retained, the same keys exist in
+// both roots. The new root then replaces the previous one, whose memory can be freed.
 func (r *retainedRoots) addRoot(main int64, root *node, gen uint64) {
 	hasPrevious := len(r.roots) > 0
 	previous := len(r.roots) - 1 // the position of the root before the new one, if hasPrevious
@@ -158,7 +160,7 @@ func (r *retainedRoots) addRoot(main int64, root *node, gen uint64) {
 	r.states = append(r.states, rootState{gen: gen})
 
 	if replacesPrevious {
-		// The new root takes the place of the previous one, so remove the previous one.
+		// Remove the previous root. Both functions also subtract the freed memory from r.bytes.
 		if previous == 0 { // mergeRoot cannot remove the first root
 			r.dropOldest(1)
 		} else {
@@ -223,14 +225,17 @@ func (r *retainedRoots) dropOldest(n int) {
 }
 
 // dropOldRoots drops the roots that no read at a revision of the last minute needs. It reports
-// whether there were any.
+// whether it has dropped any.
 func (r *retainedRoots) dropOldRoots(now time.Time) bool {
-	// Roots that were added since the last call are taken to be as old as this call.
+	// The store has no clock, so roots that were added since the last call have no time yet. Their
+	// age counts from now.
 	for i := len(r.states) - 1; i >= 0 && r.states[i].seenAt.IsZero(); i-- {
 		r.states[i].seenAt = now
 	}
 
-	old := 0 // the number of roots to drop: a root is needed until the next one is a minute old
+	// Count the roots to drop. A root serves the revisions up to the next root, so it is needed
+	// until the next root is a minute old.
+	old := 0
 	for old+1 < len(r.states) && now.Sub(r.states[old+1].seenAt) > rootRetention {
 		old++
 	}
@@ -302,6 +307,7 @@ type adjustedRoot struct {
 // rootAt returns the retained root that is nearest to a revision, with the changes between them. ok
 // is false if the revision is older than all retained roots.
 func (v *View) rootAt(main int64) (e adjustedRoot, ok bool) {
+	// Root i is the last one at or before main.
 	i := sort.Search(len(v.roots), func(i int) bool { return v.roots[i].main > main }) - 1
 	if i < 0 {
 		return e, false

@@ -259,15 +259,16 @@ func (p PreviousVersion) KV() ([]byte, error) {
 	return p.s.loadKV(p.v)
 }
 
-// get returns the item of a key, nil if there is none. It first tries the item of the last lookup,
-// and the prefetched item. Both are still in the index, because nothing is removed from it while a
-// transaction runs.
+// get returns the item of a key, nil if there is none. Before it searches the tree, it tries the
+// item of the last lookup and the item from Store.Prefetch. Both were found in this turn and are
+// still in the index: only RemoveCompacted removes items, and it runs in a turn of its own.
 func (t *Txn) get(key []byte) *item {
 	if t.lastItem != nil && bytes.Equal(t.lastItem.key(), key) {
 		return t.lastItem
 	}
 
-	// The prefetched item is for the transaction's first lookup.
+	// Only the transaction's first key was prefetched, so skip this step once lastItem is set.
+	// Prefetch compares only a part of the key, so its item may belong to another key.
 	if p := &t.s.prefetched; t.lastItem == nil && p.next < len(p.items) {
 		if it := p.items[p.next]; it != nil && bytes.Equal(it.key(), key) {
 			t.lastItem = it
@@ -398,8 +399,8 @@ type DeletedKey struct {
 }
 
 // DeleteRange deletes the keys from key up to end, in key order. end has the same meaning as in
-// RangeOptions. If each is not nil, DeleteRange calls it after every deleted key, and stops if each
-// returns an error.
+// RangeOptions. The callback each, which may be nil, is called after every deleted key. If the
+// callback returns an error, DeleteRange stops and returns that error.
 func (t *Txn) DeleteRange(key, end []byte, each func(DeletedKey) error) error {
 	s := t.s
 

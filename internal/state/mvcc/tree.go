@@ -244,9 +244,11 @@ func (n *node) insertItem(i int, key []byte, it *item, exists bool) {
 	}
 }
 
-// splitLeaf moves the upper half of a full leaf into a new leaf, because an item is to be inserted
-// at position at. If that is the end of the leaf, only the last item moves: keys are often created
-// in ascending order, and then leave full leaves behind. sep separates the keys of both leaves.
+// splitLeaf moves the upper half of the full leaf n into a new leaf, to make room for an item that
+// the caller will insert at position at. sep separates the keys of both leaves.
+//
+// If the position is the end of n, only the last item moves. Keys are often created in ascending
+// order, and a split in the middle would then leave all leaves half empty.
 func (t *tree) splitLeaf(n *node, at int) (right *node, sep string) {
 	cut := maxItems / 2
 	if at == maxItems {
@@ -266,7 +268,8 @@ func (t *tree) splitLeaf(n *node, at int) (right *node, sep string) {
 	first := right.items[0].key()
 	sep = separator(n.items[cut-1].key(), first)
 
-	// The keys of each half may share a longer prefix than those of the full leaf.
+	// The keys of each half may share a longer prefix than those of the full leaf. They are sorted,
+	// so the lowest and the highest key determine it. setPrefix also fills in the hints.
 	for _, half := range []*node{n, right} {
 		low, high := half.items[0].key(), half.items[len(half.items)-1].key()
 		half.setPrefix(string(low[:commonPrefixLen(low, high)]))
@@ -299,8 +302,8 @@ func (n *node) sumLive() (sum int) {
 	return sum
 }
 
-// setExists flips whether the item under key exists. The key must be in the tree and in the other
-// state.
+// setExists marks a key as existing or as deleted. The key must be in the tree, and its mark must
+// be the opposite of exists: setExists flips the key's bit without checking it.
 func (t *tree) setExists(key []byte, exists bool) {
 	delta := 1
 	if !exists {
@@ -365,8 +368,8 @@ func (t *tree) removeAt(n *node, key []byte) *node {
 	return n
 }
 
-// mergeChildren merges the children i and i+1 of n if they fit into one small node. It reports
-// whether it did.
+// mergeChildren merges the children i and i+1 of n if together they have at most maxMergedItems
+// items or children. It reports whether it did. n must be mutable, see mutableNode.
 func (t *tree) mergeChildren(n *node, i int) bool {
 	// Both nodes are leaves, which have only items, or inner nodes, which have only children.
 	l, r := n.children[i], n.children[i+1]
@@ -377,12 +380,14 @@ func (t *tree) mergeChildren(n *node, i int) bool {
 	l = t.mutableNode(l)
 	t.recordReplaced(r)
 	if l.leaf() {
+		// The hints of r are relative to its own prefix, but setPrefix computes all hints anew.
 		l.bits |= r.bits << len(l.items)
 		l.items = append(l.items, r.items...)
 		l.hints = append(l.hints, r.hints...)
 		l.setPrefix(l.prefix[:commonPrefixLen([]byte(l.prefix), []byte(r.prefix))])
 	} else {
-		// The parent's separator between the two nodes moves down into the merged node.
+		// The parent's separator between the two nodes moves down into the merged node. Copies of l
+		// share l.seps, but append does not modify it: setSeps has left it no spare capacity.
 		l.setSeps(append(append(l.seps, n.seps[i]), r.seps...))
 		l.children = append(l.children, r.children...)
 	}
