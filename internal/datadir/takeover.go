@@ -92,31 +92,22 @@ func (d *Directory) finishTakeOver(ctx context.Context) error {
 }
 
 // importNewerEtcd replaces the engine with etcd's database if the database has applied a later raft
-// entry. This happens if an etcd member has run on the directory after Dolmen took it over. A
-// database of etcd 3.5 is imported only if the engine cannot catch up from the raft log. The error
-// is ErrMismatch if engine and database have different histories.
+// entry, and the engine cannot catch up from the raft log. This happens if an etcd member has run on
+// the directory after Dolmen took it over. The error is ErrMismatch if engine and database have
+// different histories.
 func (d *Directory) importNewerEtcd(ctx context.Context) error {
 	at, err := d.enginePosition()
 	if err != nil {
 		return err
 	}
 
-	index, term, hasVersion, err := d.etcdPosition(ctx)
+	index, term, err := d.etcdPosition(ctx)
 	if err != nil {
 		return err
 	}
 
 	engineHasAll := index <= at.Index && term <= at.Term
 	if engineHasAll {
-		return nil
-	}
-
-	// Etcd 3.5, which writes no storage version, has built its database from the log alone. If the
-	// cluster began with a restored snapshot, that database lacks the snapshot's data. So keep the
-	// engine if the log continues from the engine's index. The member then applies all entries that
-	// etcd has added.
-	fromEtcd35 := !hasVersion
-	if fromEtcd35 && wal.Verify(d.Files, d.logDir, at.Index) == nil {
 		return nil
 	}
 
@@ -127,6 +118,13 @@ func (d *Directory) importNewerEtcd(ctx context.Context) error {
 			"%w: %s is at index %d of term %d, and the engine beside it at %d of %d, so they are of different histories: "+
 				"move the one away that is not this member's", ErrMismatch, d.memberPath(etcdDatabase), index, term,
 			at.Index, at.Term)
+	}
+
+	// etcd 3.5 and 3.6 may have built the database from the log alone. If the cluster began with a
+	// restored snapshot, that database lacks the snapshot's data. So keep the engine if the log
+	// continues from the engine's index. The member then applies all entries that etcd has added.
+	if wal.Verify(d.Files, d.logDir, at.Index) == nil {
+		return nil
 	}
 
 	if err := d.importEtcd(ctx); err != nil {
@@ -156,17 +154,14 @@ func (d *Directory) enginePosition() (state.Applied, error) {
 }
 
 // etcdPosition returns the index and the term of the last raft entry that etcd's database has
-// applied, both 0 if it is empty. hasVersion is false for a database of etcd 3.5.
-func (d *Directory) etcdPosition(ctx context.Context) (index, term uint64, hasVersion bool, err error) {
+// applied, both 0 if it is empty.
+func (d *Directory) etcdPosition(ctx context.Context) (index, term uint64, err error) {
 	file, err := d.openEtcd(ctx)
 	if file == nil {
-		return 0, 0, false, err
+		return 0, 0, err
 	}
 	index, term, err = file.Position()
-	if err == nil {
-		hasVersion, err = file.HasVersion()
-	}
-	return index, term, hasVersion, errors.Join(err, file.Close())
+	return index, term, errors.Join(err, file.Close())
 }
 
 // renameEtcdFiles renames the directory of etcd's files to the first free name of snap.etcd,

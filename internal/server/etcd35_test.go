@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/bbolt"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/snap"
 	etcdwal "go.etcd.io/etcd/server/v3/storage/wal"
 	"go.uber.org/zap"
@@ -123,6 +124,26 @@ func TestJoinAfterTakeOverOf35(t *testing.T) {
 	f.open(2)
 	f.awaitReady(2)
 	requireDataOf35(t, f.members[2])
+}
+
+// TestEtcd36AfterTakeOver: etcd 3.6 builds a database without the restored keys as 3.5 does, but
+// records its version in it. TestEtcd35AfterTakeOver describes the directory.
+func TestEtcd36AfterTakeOver(t *testing.T) {
+	cfg, dir := quietConfig(t, config.EngineMemory), t.TempDir()
+	unpackReleased(t, "etcd-3.5-restored", dir)
+	cfg.DataDir = filepath.Join(dir, "rebuilt")
+	db, err := bbolt.Open(databaseOf(cfg), 0o600, nil)
+	require.NoError(t, err)
+	require.NoError(t, db.Update(func(tx *bbolt.Tx) error {
+		return tx.Bucket([]byte("meta")).Put([]byte("storageVersion"), []byte("3.6.0"))
+	}))
+	require.NoError(t, db.Close())
+
+	m := serve(t, cfg)
+	for _, key := range []string{"old1", "after", "dolmen", "by35"} {
+		require.Equal(t, int64(1), versionOf(t, m, key), key)
+	}
+	stop(t, m)
 }
 
 // TestEtcd35AfterTakeOver uses two directories of a member that etcd 3.5.21 has restored with the
