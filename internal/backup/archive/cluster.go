@@ -362,10 +362,14 @@ func (l *Line) findShared(s Segment) uint64 {
 	}
 
 	// The name of s has no checksum for that entry, so the term and the raft cluster ID decide.
-	// The caller compares the IDs, which proves nothing if they are unknown (0). s may end in a later
-	// term, because a member began such a timeline right after it had become the leader.
+	// The caller compares the IDs, which proves nothing if they are unknown (0).
 	last := l.Segments[i-1]
-	if l.raft != 0 && last.Index >= s.First && last.Term <= s.Term {
+
+	// A member began such a timeline right after it had become the leader, so s may end in a later
+	// term. But so does the diverging log after --force-new-cluster. The wrong clock tells them
+	// apart: it has dated the end of l later than s.
+	followsWrongClock := last.Term < s.Term && last.Time.After(s.Time)
+	if l.raft != 0 && last.Index >= s.First && (last.Term == s.Term || followsWrongClock) {
 		return last.Index
 	}
 	return 0
