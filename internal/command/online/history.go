@@ -184,7 +184,11 @@ func (l *versionList) addArchived(ctx context.Context, compacted int64) error {
 	found, err := l.client.archive.readVersions(ctx, compacted, versions, func(v replay.Version) error {
 		return l.add(ctx, v)
 	})
-	if missing, ok := errors.AsType[*archive.MissingError](err); ok && missing.Next.Revision > compacted {
+
+	// The state is also reported as missing if the only full snapshot before it is damaged.
+	missing, isMissing := errors.AsType[*archive.MissingError](err)
+	isDamaged := errors.As(err, new(*replay.ObjectError))
+	if isMissing && !isDamaged && missing.Next.Revision > compacted {
 		// The backup was turned on after the compaction. The cluster still has the later versions.
 		l.notes = append(l.notes, fmt.Sprintf(
 			"The history before revision %d has been compacted, and the archive begins later, at revision %d.",

@@ -172,17 +172,19 @@ func (c *pastClient) explainAbsence(ctx context.Context, k revert.Keys, states .
 		return hint
 	}
 
-	// Only states of the cluster can be asked about, not those of an archive. Each one is asked,
-	// because an undo that selects some changes may find nothing between states that differ.
+	// Each state is asked about, because an undo that selects some changes may find nothing between
+	// states that differ.
 	request, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
-	live := slices.DeleteFunc(slices.Clone(states), func(s *pastState) bool { return s.saved != nil })
 	mayHaveKeys := func(s *pastState) bool {
+		if s.saved != nil { // the state is from an archive, so the cluster cannot tell
+			return true
+		}
 		res, err := c.Get(request, k.Start, clientv3.WithRange(k.End), clientv3.WithRev(s.Revision),
 			clientv3.WithKeysOnly(), clientv3.WithLimit(1))
 		return err != nil || len(res.Kvs) > 0 // the hint is optional, so an error is ignored
 	}
-	if len(live) == 0 || slices.ContainsFunc(live, mayHaveKeys) {
+	if slices.ContainsFunc(states, mayHaveKeys) {
 		return ""
 	}
 
