@@ -321,7 +321,9 @@ func (s *Server) watchLeader() {
 	ticker := time.NewTicker(s.cfg.ElectionTimeout)
 	defer ticker.Stop()
 
-	leaderless := 0
+	// leaderless counts the successive ticks without a leader. unreachable counts those of them at
+	// which renewals could not reach the leader through another member either.
+	leaderless, unreachable := 0, 0
 	for {
 		select {
 		case <-s.stopping:
@@ -330,11 +332,15 @@ func (s *Server) watchLeader() {
 		}
 
 		if s.cfg.Membership.HasLeader() {
-			leaderless = 0
+			leaderless, unreachable = 0, 0
 			continue
 		}
-		if leaderless++; leaderless >= leaderlessTicks {
-			s.streams.endLeaderless(s.admitsWithoutLeader(renewalStream))
+		leaderless++
+		if unreachable++; s.admitsWithoutLeader(renewalStream) {
+			unreachable = 0
+		}
+		if leaderless >= leaderlessTicks {
+			s.streams.endLeaderless(unreachable < leaderlessTicks)
 		}
 	}
 }
