@@ -16,14 +16,14 @@ settings() {
 	systemctl cat dolmen
 	systemctl cat dolmen | sed -n 's/^[[:space:]]*EnvironmentFile[[:space:]]*=[[:space:]]*-\{0,1\}//p' | while read -r pattern; do
 		# shellcheck disable=SC2086 # systemd expands wildcards in these names too
-		[ -z "$pattern" ] || cat $pattern 2>/dev/null || true
+		[ -z "$pattern" ] || grep -h '' $pattern 2>/dev/null || true # unlike cat, grep ends each last line
 	done
 }
 
 # names_others reports whether the settings name other members or a configuration file. Such a member is not restarted here, because an upgrade of
-# several machines at the same time would stop the whole cluster.
+# several machines at the same time would stop the whole cluster. A file whose name has a specifier or a space is not read, and may name others.
 names_others() {
-	settings | grep -qiE '^[^#]*(config.file|discovery|initial|join)'
+	settings | grep -qiE '^[^#]*(config.file|discovery|initial|join|EnvironmentFile *= *([^ ]*%|[^ ]+ +[^ ]))'
 }
 
 if [ -z "$running" ]; then

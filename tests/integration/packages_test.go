@@ -119,8 +119,10 @@ func TestPackages(t *testing.T) {
 			run(others + " >/etc/default/etcd; mkdir -p " + dropIns +
 				"; printf '[Service]\\nEnvironmentFile=-/etc/default/etcd\\n' >" + dropIns + "/etcd.conf")
 			require.Contains(t, install("v1.0.0"), waits)
-			run("rm -r " + dropIns + "; " + others + " >>/etc/dolmen/dolmen.env")
+			run("sed -i s,default/etcd,dolmen/%H.env, " + dropIns + "/etcd.conf")
 			require.Contains(t, install("v1.1.0"), waits)
+			run("rm -r " + dropIns + "; " + others + " >>/etc/dolmen/dolmen.env")
+			require.Contains(t, install("v1.0.0"), waits)
 			require.NotContains(t, m.takeCalls(), "restart")
 
 			const kept = "dolmen: the member's data is still in /var/lib/dolmen."
