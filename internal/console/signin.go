@@ -85,9 +85,9 @@ func (s *Server) findSession(r *http.Request, name string) *session {
 		return nil
 	}
 
-	// A live view and the overview (firstPage) repeat their requests without an action of the user,
-	// so these requests do not keep a session alive. The overview does so only in a session that
-	// began without a user, so that it can be left open on a wall display.
+	// Live views and renewals of the overview (firstPage) are sent without an action of the user, so
+	// they do not restart the idle time. There is one exception: in a session that began without a
+	// user, a renewal does restart it, so that the overview can stay open on a wall display.
 	isLiveView := name == "events"
 	isRenewal := name == firstPage && r.URL.Query().Has("renew")
 	hasUser := found.owner != ""

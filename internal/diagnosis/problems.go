@@ -481,7 +481,7 @@ func loadProblems() []Problem {
 	}, {
 		Key: "memory", Severity: Warning, Page: "limits.md#the-memory-budget",
 		Sentence: "{member} uses nearly all memory that it may have, and may be killed",
-		Advice:   "Give it more memory, or lower --memory-budget. See which requests are large",
+		Advice:   "Give it more memory, raise a GOMEMLIMIT that you have set, or lower --memory-budget. See which requests are large",
 		Command:  showTop,
 		found: func(_ *Cluster, m *Member) bool {
 			// A member sets Go's soft limit to about nine tenths of the available memory, minus the

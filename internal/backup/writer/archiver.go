@@ -225,9 +225,12 @@ func (a *Archiver) Run(ctx context.Context) error {
 // the status. If the round fails, the calls of TakeFull that wait for an upload to begin get the
 // error.
 func (a *Archiver) step(ctx context.Context, now time.Time) {
-	// The argument now stays fixed during the round. round.began lets dateEntries measure how long
-	// the round has run, and so advance now to the present time.
+	// The whole round uses the same value of now. dateEntries also needs the present time, which
+	// it gets by adding the time that has passed since round.began.
 	a.round.began = time.Now()
+
+	// round.started is the time of the first round. The time before it does not count as time in
+	// which entries were missing.
 	if a.round.started.IsZero() {
 		a.round.started = now
 	}

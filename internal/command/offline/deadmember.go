@@ -137,7 +137,9 @@ func applyLog(ctx context.Context, d *datadir.Directory, eng engine.Engine) erro
 }
 
 // copyTree copies a file or directory. It follows links, so that no change of the copy reaches the
-// original. It keeps the times of files, by which a start tells whether a member ran during a copy.
+// original. It preserves the modification times of files. Otherwise package datadir would take the
+// directory of a crashed member for one that was copied while the member ran, and would repair
+// damage that it must report (see Layout.ReadCondition).
 func copyTree(ctx context.Context, from, to string) error {
 	info, err := os.Stat(from)
 	if err = cmp.Or(err, ctx.Err()); err != nil {
