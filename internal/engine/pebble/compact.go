@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -64,6 +65,9 @@ func (e *Engine) startCompaction() *compaction {
 	e.mu.compact = c
 	go func() {
 		defer close(c.done)
+		e.events.scheduler.requested.Store(true)
+		defer e.events.scheduler.requested.Store(false)
+
 		// end is above every key of the engine: the highest keys begin with the byte of a table,
 		// see engine.TableMeta. nonEmptyKey(nil) is the lowest possible key.
 		end := bytes.Repeat([]byte{0xff}, 64)
@@ -105,8 +109,8 @@ func (e *Engine) cancelCompaction() {
 
 // scheduler starts compactions only after the engine is open. Pebble's own scheduler starts them
 // while Open runs. If Open then fails, it closes files that a compaction still uses, and the
-// process ends with a panic that hides the reason. Apart from that, both schedulers run as many
-// compactions at a time as the database allows.
+// process ends with a panic that hides the reason. Both schedulers run as many compactions at a
+// time as the database allows. This one gives each compaction a pacer.
 type scheduler struct {
 	db pebble.DBForCompaction
 
@@ -115,6 +119,9 @@ type scheduler struct {
 
 	// Unregister closes closed to stop run. run closes done when it returns.
 	closed, done chan struct{}
+
+	// requested is true while the compaction of Engine.Compact runs or waits for its turn.
+	requested atomic.Bool
 
 	// granting is held while grantCompactions starts compactions.
 	granting sync.Mutex
@@ -194,7 +201,7 @@ func (s *scheduler) grantCompactions() {
 	s.granting.Lock()
 	defer s.granting.Unlock()
 	for s.acquireSlot() {
-		if waiting, _ := s.db.GetWaitingCompaction(); !waiting || !s.db.Schedule(s) {
+		if waiting, _ := s.db.GetWaitingCompaction(); !waiting || !s.db.Schedule(&pacer{scheduler: s}) {
 			s.releaseSlot()
 			return
 		}
@@ -218,6 +225,20 @@ func (s *scheduler) releaseSlot() {
 	s.mu.running--
 }
 
+// isUrgent reports whether compactions must run without pauses. That is so if Engine.Compact or
+// Engine.Close waits for them, or if they have fallen behind the writes.
+func (s *scheduler) isUrgent() bool {
+	s.mu.Lock()
+	closing := !s.mu.allowed
+	s.mu.Unlock()
+
+	// Pebble allows more compactions at a time if L0 has 10 runs that no compaction works on, if a
+	// GiB waits for compactions, or if 40% of the data is deleted (v2.1.7, compaction_picker.go:
+	// getCompactionConcurrency).
+	behind := s.db.GetAllowedWithoutPermission() > minCompactions
+	return closing || behind || s.requested.Load()
+}
+
 // compactionEnded records the result of a compaction. If it has failed, a pause begins.
 func (s *scheduler) compactionEnded(err error) {
 	s.mu.Lock()
@@ -236,7 +257,7 @@ func (s *scheduler) TrySchedule() (bool, pebble.CompactionGrantHandle) {
 	case <-s.closed:
 		return false, nil
 	default:
-		return s.acquireSlot(), s
+		return s.acquireSlot(), &pacer{scheduler: s}
 	}
 }
 
@@ -254,18 +275,3 @@ func (s *scheduler) Unregister() {
 	close(s.closed)
 	<-s.done
 }
-
-// Done implements pebble.CompactionGrantHandle.
-func (s *scheduler) Done() {
-	s.releaseSlot()
-	s.UpdateGetAllowedWithoutPermission()
-}
-
-// Started implements pebble.CompactionGrantHandle. It does nothing.
-func (*scheduler) Started() {}
-
-// MeasureCPU implements pebble.CompactionGrantHandle. It does nothing.
-func (*scheduler) MeasureCPU(pebble.CompactionGoroutineKind) {}
-
-// CumulativeStats implements pebble.CompactionGrantHandle. It does nothing.
-func (*scheduler) CumulativeStats(pebble.CompactionGrantHandleStats) {}
