@@ -437,7 +437,7 @@ bench-store: ## storage of each engine against etcd's, as packages and as server
 	cd bench && $(GO) build -tags "$$(../.ci/rocksdb)" -o ../$(OUT)/bench-store ./store
 	$(OUT)/bench-store -json $(or $(JSON),$(OUT)/bench-store.json) $(ARGS)
 
-bench-large: ## 6 GB in turns with etcd, and whether 30 GB cost at most ten times as much as 3; about 45 minutes and 45 GB of disk; ARGS="-help" lists its flags
+bench-large: ## 6 GB in turns with etcd, and whether 30 GB cost at most ten times as much as 3; about 75 minutes and 45 GB of disk; ARGS="-help" lists its flags
 	@mkdir -p $(OUT)
 	cd bench && $(GO) build -o ../$(OUT)/bench-large ./large
 	$(GO) build -pgo=$(PGO) -o $(OUT)/bench-dolmen ./cmd/dolmen
@@ -475,7 +475,7 @@ PART_requests = $(REQUESTS_BENCH) -scenarios put,get,txn,page,put-1x1,watch,put-
 PART_large = $(OUT)/bench-large -dolmen $(OUT)/bench-dolmen -etcd $(OUT)/bench-etcd -parts compare
 
 # A part that fails does not stop the others. The pause lets the kernel finish the work of the previous one.
-bench-pages: bench-programs ## the figures of docs/performance.md and the READMEs, measured anew on this machine, which should do nothing else; about 16 minutes
+bench-pages: bench-programs ## the figures of docs/performance.md and the READMEs, measured anew on this machine, which should do nothing else; about 35 minutes
 	$(if $(filter large,$(PARTS)),cd bench && $(GO) build -o "$(abspath $(OUT))/bench-large" ./large)
 	@failed=; $(foreach part,$(PARTS),rm -f docs/performance/$(part).json; sync; sleep 2; \
 		$(PART_$(part)) -json docs/performance/$(part).json || failed="$$failed $(part)";) \

@@ -123,6 +123,9 @@ type scheduler struct {
 	// requested is true while the compaction of Engine.Compact runs or waits for its turn.
 	requested atomic.Bool
 
+	// commits counts the engine's completed commits, for the pacers.
+	commits atomic.Uint64
+
 	// granting is held while grantCompactions starts compactions.
 	granting sync.Mutex
 
@@ -225,18 +228,21 @@ func (s *scheduler) releaseSlot() {
 	s.mu.running--
 }
 
-// isUrgent reports whether compactions must run without pauses. That is so if Engine.Compact or
-// Engine.Close waits for them, or if they have fallen behind the writes.
+// isUrgent reports whether compactions must run without pauses although commits arrive. That is so
+// if Engine.Compact waits for them, or if they have fallen behind the writes.
 func (s *scheduler) isUrgent() bool {
+	// Pebble allows a further compaction if L0 has 10 runs that no compaction works on, if a GiB
+	// waits for compactions, or if 40% of the data is deleted (v2.1.7, compaction_picker.go:
+	// getCompactionConcurrency).
+	allowsFurther := s.db.GetAllowedWithoutPermission() > minCompactions
+
+	// Once the further compaction works on those runs, Pebble no longer counts them. But they are
+	// still a backlog until it ends.
 	s.mu.Lock()
-	closing := !s.mu.allowed
+	furtherIsRunning := s.mu.running > minCompactions
 	s.mu.Unlock()
 
-	// Pebble allows more compactions at a time if L0 has 10 runs that no compaction works on, if a
-	// GiB waits for compactions, or if 40% of the data is deleted (v2.1.7, compaction_picker.go:
-	// getCompactionConcurrency).
-	behind := s.db.GetAllowedWithoutPermission() > minCompactions
-	return closing || behind || s.requested.Load()
+	return s.requested.Load() || allowsFurther || furtherIsRunning
 }
 
 // compactionEnded records the result of a compaction. If it has failed, a pause begins.

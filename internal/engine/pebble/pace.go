@@ -8,16 +8,18 @@ import (
 
 const (
 	// pausePerWork is the pause after a step of a compaction, as a multiple of the step's duration.
-	// So a compaction takes about a quarter of a processor.
 	pausePerWork = 3
+
+	// minStep is the shortest step. Go's timers would round the pause after a shorter one up.
+	minStep = time.Millisecond
 
 	// maxPause limits one pause, because a compaction does not notice meanwhile that it has become
 	// urgent.
 	maxPause = 50 * time.Millisecond
 )
 
-// pacer is the permission for one compaction to run. It makes the compaction pause between its
-// steps, unless it is urgent.
+// pacer is the permission for one compaction to run. It makes the compaction work in steps, with
+// pauses in between.
 //
 // A compaction of the key space can delete revisions in nearly all tables. Pebble then rewrites
 // these tables, on all members at the same time. Without pauses, this takes a whole processor of
@@ -29,17 +31,34 @@ type pacer struct {
 
 	// stepBegan is the time at which the compaction began, or its last pause ended.
 	stepBegan time.Time
+
+	// commitsSeen is the value of scheduler.commits when the compaction or its last pause began.
+	commitsSeen uint64
 }
 
 // Started implements pebble.CompactionGrantHandle.
-func (p *pacer) Started() { p.stepBegan = time.Now() }
+func (p *pacer) Started() {
+	p.stepBegan, p.commitsSeen = time.Now(), p.scheduler.commits.Load()
+}
 
-// CumulativeStats implements pebble.CompactionGrantHandle. Pebble calls it after every 128 keys and
-// at the end of each table (v2.1.7, internal/compact/run.go), and allows it to block.
+// CumulativeStats implements pebble.CompactionGrantHandle. It ends the current step with a pause,
+// if one is due. Pebble calls it whenever the compaction has written 128 keys or a table (v2.1.7,
+// internal/compact/run.go), and allows it to block.
 func (p *pacer) CumulativeStats(pebble.CompactionGrantHandleStats) {
-	if !p.scheduler.isUrgent() {
-		time.Sleep(min(pausePerWork*time.Since(p.stepBegan), maxPause))
+	worked := time.Since(p.stepBegan)
+	if worked < minStep || p.scheduler.isUrgent() {
+		return
 	}
+
+	// Pause only while commits arrive. Without them, the member is idle, or something waits for
+	// this compaction: a stalled commit, Engine.Close, or writes that a full disk refuses.
+	commits := p.scheduler.commits.Load()
+	if commits == p.commitsSeen {
+		return
+	}
+	p.commitsSeen = commits
+
+	time.Sleep(min(pausePerWork*worked, maxPause))
 	p.stepBegan = time.Now()
 }
 

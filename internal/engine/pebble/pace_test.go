@@ -15,18 +15,25 @@ type keepingUp struct{ pebble.DBForCompaction }
 
 func (keepingUp) GetAllowedWithoutPermission() int { return minCompactions }
 
-// TestPausesOfCompactions checks the pauses that follow two equal steps of a compaction.
+// TestPausesOfCompactions checks the pauses of a compaction that reports its progress at equal
+// intervals.
 func TestPausesOfCompactions(t *testing.T) {
+	const ms = time.Millisecond
+	type pauses = []time.Duration
 	for _, c := range []struct {
-		name        string
-		db          pebble.DBForCompaction
-		closing     bool
-		step, pause time.Duration
+		name     string
+		db       pebble.DBForCompaction
+		others   int // the number of other compactions that run
+		commits  int // the number of intervals in which a commit arrives, from the first one
+		interval time.Duration
+		want     pauses
 	}{
-		{name: "short steps", db: keepingUp{}, step: time.Millisecond, pause: pausePerWork * time.Millisecond},
-		{name: "long steps", db: keepingUp{}, step: time.Second, pause: maxPause},
-		{name: "behind the writes", db: allowing{}, step: time.Millisecond},
-		{name: "closing", db: keepingUp{}, closing: true, step: time.Millisecond},
+		{name: "short steps", db: keepingUp{}, commits: 2, interval: ms, want: pauses{3 * ms, 3 * ms}},
+		{name: "long steps", db: keepingUp{}, commits: 2, interval: time.Second, want: pauses{maxPause, maxPause}},
+		{name: "frequent reports", db: keepingUp{}, commits: 4, interval: ms / 2, want: pauses{0, 3 * ms, 0, 3 * ms}},
+		{name: "commits end", db: keepingUp{}, commits: 1, interval: ms, want: pauses{3 * ms, 0, 0}},
+		{name: "behind the writes", db: allowing{}, commits: 2, interval: ms, want: pauses{0, 0}},
+		{name: "two compactions", db: keepingUp{}, others: 1, commits: 2, interval: ms, want: pauses{0, 0}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -35,17 +42,20 @@ func TestPausesOfCompactions(t *testing.T) {
 				s.mu.allowed = true
 				granted, handle := s.TrySchedule()
 				require.True(t, granted)
-				if c.closing {
-					s.stopCompactions()
-				}
+				setRunning(s, 1+c.others)
 
 				handle.Started()
-				for range 2 {
-					time.Sleep(c.step)
-					stepEnded := time.Now()
+				var got pauses
+				for i := range c.want {
+					time.Sleep(c.interval)
+					if i < c.commits {
+						s.commits.Add(1)
+					}
+					reported := time.Now()
 					handle.CumulativeStats(pebble.CompactionGrantHandleStats{})
-					require.Equal(t, c.pause, time.Since(stepEnded))
+					got = append(got, time.Since(reported))
 				}
+				require.Equal(t, c.want, got)
 			})
 		})
 	}
@@ -56,7 +66,7 @@ func TestPausesOfCompactions(t *testing.T) {
 func TestFullL0IsUrgent(t *testing.T) {
 	e, err := Open("engine", Options{FS: vfs.NewMem()})
 	require.NoError(t, err)
-	setRunning(e.events.scheduler, 100)
+	e.events.scheduler.stopCompactions()
 
 	for runs := 1; runs <= l0StopRuns/2; runs++ {
 		require.NoError(t, commitValue(e, []byte("value")))
@@ -66,6 +76,7 @@ func TestFullL0IsUrgent(t *testing.T) {
 		}
 	}
 	require.True(t, e.events.scheduler.isUrgent())
+	require.EqualValues(t, l0StopRuns/2, e.events.scheduler.commits.Load())
 	require.NoError(t, e.Close())
 }
 
