@@ -77,9 +77,10 @@ const (
 	// Tables of 64 MiB: a member of a few GiB has tens of files and not thousands.
 	tableBytes = 64 << 20
 
-	// A flush adds two tables to L0: one with revisions and one with all other keys. L0 is
-	// compacted after four flushes. Commits stall only at 24 runs, all of which a scan would have
-	// to merge.
+	// A flush adds two tables to L0: one with revisions and one with all other keys. The latter
+	// overlap, so each flush adds a run. A compaction of L0 is due at half of l0CompactionRuns,
+	// which is after two flushes (v2.1.7, compaction_picker.go: calculateL0FillFactor). Commits
+	// stall only at 24 runs, all of which a scan would have to merge.
 	l0CompactionTables = 8
 	l0CompactionRuns   = 4
 	l0StopRuns         = 24

@@ -97,7 +97,7 @@ func (f *steppedFS) Create(name string, category vfs.DiskWriteCategory) (vfs.Fil
 // TestCompactIsUrgent checks that compactions make no pauses while Compact waits for them.
 func TestCompactIsUrgent(t *testing.T) {
 	fs := &steppedFS{FS: vfs.NewMem(), creating: make(chan struct{}), proceed: make(chan struct{})}
-	e, err := Open("engine", Options{FS: fs})
+	e, err := Open("engine", Options{FS: fs, manualOnly: true})
 	require.NoError(t, err)
 	for range 2 {
 		require.NoError(t, commitValue(e, []byte("value")))
