@@ -145,9 +145,9 @@ func TestObserveDeadLeader(t *testing.T) {
 	require.NoError(t, succeeded(t, next).Resign(ctx))
 }
 
-// TestWithEtcdsElection: both kinds campaign in one election.
+// TestWithEtcdsElection: both kinds campaign in one election. It does not run in parallel, because
+// etcd's Observe ends when another test compacts.
 func TestWithEtcdsElection(t *testing.T) {
-	t.Parallel()
 	ctx, name := testContext(t), t.Name()
 	s := ownSession(t, ttl)
 	theirs, err := etcd.NewSession(dial(t, endpoint), etcd.WithTTL(30))

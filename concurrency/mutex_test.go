@@ -326,9 +326,9 @@ func TestTryLock(t *testing.T) {
 	require.NoError(t, held.Release(ctx))
 }
 
-// TestWithEtcdsMutex: both kinds stand in one line.
+// TestWithEtcdsMutex: both kinds stand in one line. It does not run in parallel, because etcd's
+// Lock can fail when another test compacts.
 func TestWithEtcdsMutex(t *testing.T) {
-	t.Parallel()
 	ctx, name := testContext(t), t.Name()
 	s := ownSession(t, ttl)
 	theirs, err := etcd.NewSession(dial(t, endpoint), etcd.WithTTL(30))

@@ -357,6 +357,6 @@ func securityProblems() []Problem {
 		Key: "failed-logins", Severity: Warning, Alert: "DolmenFailedLogins", Page: "users.md#many-wrong-passwords",
 		Sentence: "many logins fail at {member}",
 		Advice: "A client has an outdated password, or guesses passwords. " +
-			"The audit log, if there is one, has its address and the user",
+			"An audit log that records logins has its address and the user",
 	}}
 }

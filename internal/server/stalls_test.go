@@ -322,13 +322,26 @@ func stallGRPC(secure bool, calls ...call) func(context.Context, *Member) (*stal
 		if err != nil {
 			return nil, err
 		}
+		budget := m.serving.responseBudget
+		wantEnded := budget.EndedDeliveries()
 		stalled := make([]grpc.ClientStream, len(calls))
 		for i, c := range calls {
 			if stalled[i], err = c.open(ctx, conn); err != nil {
 				return nil, fmt.Errorf("%s: %w", c.method, err)
 			}
+			if !c.lasts {
+				wantEnded++
+			}
 		}
 		return &stalledResponse{companions: companions, close: func() { _ = conn.Close() }, readOn: func() error {
+			// A small response can outlive the large one by a period of checks, if the first check
+			// came before it had filled its window. Reading it now would complete it.
+			for poll := time.Tick(10 * time.Millisecond); budget.EndedDeliveries() < wantEnded; <-poll {
+				if ctx.Err() != nil {
+					return fmt.Errorf("%d responses were not ended", wantEnded-budget.EndedDeliveries())
+				}
+			}
+
 			for i, c := range calls {
 				err = errors.Join(err, c.readOn(stalled[i]))
 			}

@@ -340,9 +340,9 @@ func (s *Services) newReserver(ctx context.Context) *reserver {
 }
 
 // maxResponseBytes returns the length of the longest response that is allowed: the value of
-// --max-response-bytes, or the limit of gRPC.
+// --max-response-bytes, but at most the limit of gRPC.
 func (s *Services) maxResponseBytes() int64 {
-	return cmp.Or(s.options.Live.Load().MaxResponseBytes, maxResponseSize)
+	return min(cmp.Or(s.options.Live.Load().MaxResponseBytes, maxResponseSize), maxResponseSize)
 }
 
 // Reserve implements mvcc.Reserver. memory is the number of bytes that are about to be allocated,

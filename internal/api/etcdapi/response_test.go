@@ -132,6 +132,15 @@ func (f *fixture) limitResponse(bytes int64) {
 	f.services.options.Live.Store(&settings)
 }
 
+// TestResponseLimitAboveGRPCs: --max-response-bytes does not allow more than a message of gRPC can
+// hold.
+func TestResponseLimitAboveGRPCs(t *testing.T) {
+	f := newFixture(t)
+	f.limitResponse(8 << 30)
+	reserved := f.services.makeReserver()
+	require.ErrorContains(t, reserved.Reserve(0, 2<<30), "trying to send message larger than max")
+}
+
 // awaitUsed waits until used accepts the memory in use, while the transports finish their work.
 func awaitUsed(t *testing.T, b *request.Budget, used func(int64) bool) {
 	t.Helper()

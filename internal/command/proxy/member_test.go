@@ -165,7 +165,7 @@ func (m *fakeMember) Watch(stream pb.Watch_WatchServer) error {
 // startProxy starts a proxy before a member and returns its address.
 func startProxy(t *testing.T, m *fakeMember, cfg proxy.GRPCConfig) (address string) {
 	t.Helper()
-	cfg.Members.Endpoints = []string{m.address}
+	cfg.Members.Endpoints = append(cfg.Members.Endpoints, m.address)
 	cfg.Logger, cfg.RequestBytes, cfg.ResponseBytes = cmp.Or(cfg.Logger, zap.NewNop()), cmp.Or(cfg.RequestBytes, 1<<20),
 		cmp.Or(cfg.ResponseBytes, 1<<20)
 	proxy, err := proxy.NewGRPC(cfg)

@@ -73,6 +73,25 @@ func TestMetricsAfterSilence(t *testing.T) {
 	}
 }
 
+// TestMetricsBehindSilentMember: the proxy returns the metrics of the second member if the first
+// one does not answer.
+func TestMetricsBehindSilentMember(t *testing.T) {
+	t.Parallel() // the proxy waits five seconds for the first member
+	silent, err := (&net.ListenConfig{}).Listen(t.Context(), "tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	defer func() { require.NoError(t, silent.Close()) }()
+	member := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
+	defer member.Close()
+
+	address := startProxy(t, &fakeMember{address: member.Listener.Addr().String()}, proxy.GRPCConfig{
+		Members: clientv3.Config{Endpoints: []string{silent.Addr().String()}},
+	})
+	res, err := http.Get("http://" + address + "/metrics")
+	require.NoError(t, err)
+	require.NoError(t, res.Body.Close())
+	require.Equal(t, http.StatusOK, res.StatusCode)
+}
+
 // silentConn is a connection to a member on which the end of the client's data never arrives.
 type silentConn struct{ net.Conn }
 

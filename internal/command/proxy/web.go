@@ -117,10 +117,11 @@ func (g *GRPCProxy) requestWatch(ctx context.Context) error {
 
 // memberMetrics responds with the metrics of the first member that returns them.
 func (g *GRPCProxy) memberMetrics(w http.ResponseWriter, r *http.Request) {
-	ctx, cancel := context.WithTimeout(r.Context(), metricsTimeout)
-	defer cancel()
 	for _, endpoint := range g.client.Endpoints() {
+		// Each member has its own timeout, so that a silent one leaves time for the next.
+		ctx, cancel := context.WithTimeout(r.Context(), metricsTimeout)
 		body, err := g.fetchURL(ctx, g.webURL(endpoint)+"/metrics")
+		cancel()
 		if err != nil {
 			continue
 		}
