@@ -350,17 +350,22 @@ func (r *reader) describeVersions(ctx context.Context, body *versionsPage, key s
 func (r *reader) offerChanges(ctx context.Context, body *versionsPage, key string) {
 	mayWrite := sync.OnceValue(func() bool { return r.mayWrite(ctx, key) })
 	isCreatable := sync.OnceValue(func() bool { return r.checkCreatable(ctx, key) == nil })
+	isCurrentEditable := sync.OnceValue(func() bool {
+		_, err := r.readEditable(ctx, key, 0)
+		return err == nil
+	})
+
 	for i, row := range body.Rows {
 		isNewest := i == 0 && body.IsFirstPage
 		isEarlierValue := !isNewest && !row.IsDeleted
 		switch {
 		case isNewest && row.Revision == r.number("written") && mayWrite(): // the user has just written it
 			body.Undo = r.address("edit", "key", key)
-		case isEarlierValue && row.Value.checkEditable() == nil && mayWrite() && isCreatable():
+		case isEarlierValue && row.Value.checkEditable() == nil && mayWrite() && isCreatable() && isCurrentEditable():
 			row.Restore = r.address("edit", "key", key, "revision", formatNumber(row.readAt))
 		case isEarlierValue && mayWrite():
-			// The editor cannot write this value, or may not create the key. So the link leads to
-			// the page "What changed?" instead, which restores the stored bytes.
+			// The editor refuses this value or the current one, or may not create the key. So the
+			// link leads to the page "What changed?" instead, which restores the stored bytes.
 			row.Restore = r.address("changed", "key", key, "since", formatNumber(row.readAt))
 		}
 	}

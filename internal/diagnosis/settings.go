@@ -303,6 +303,20 @@ func (c *Cluster) SettingsFor(name string, lost *Member) (all []Setting, known b
 	return all, known
 }
 
+// SettingsWithoutFlag returns what a new member needs in addition to SettingsFor: the settings of
+// the running members that protect the cluster and have no flag. Each text says what to do.
+func (c *Cluster) SettingsWithoutFlag() (texts []string) {
+	for _, rule := range settingRules() {
+		if !rule.protects || rule.manual == "" {
+			continue
+		}
+		if prevailing, _ := rule.prevailing(c.running()); prevailing != "" {
+			texts = append(texts, rule.manual)
+		}
+	}
+	return texts
+}
+
 // ServesClientsWithTLS reports whether a running member accepts clients only with TLS.
 func (c *Cluster) ServesClientsWithTLS() bool {
 	return slices.ContainsFunc(c.running(), func(m *Member) bool {

@@ -77,3 +77,14 @@ func TestSettingsFor(t *testing.T) {
 	_, known := testCluster(nil).SettingsFor("c", nil)
 	require.False(t, known)
 }
+
+// TestSettingsWithoutFlag: a new member is told about allowed common names of clients, which its
+// command line cannot have.
+func TestSettingsWithoutFlag(t *testing.T) {
+	require.Empty(t, testCluster(nil).SettingsWithoutFlag())
+
+	c := clusterWith("client-cert-allowed-cn", [3]string{"app", "app", "app"}, func([]Answer) {})
+	texts := c.SettingsWithoutFlag()
+	require.Len(t, texts, 1)
+	require.Contains(t, texts[0], "client-transport-security.allowed-cn")
+}

@@ -34,6 +34,9 @@ func (c *replaceCall) tellStart(v *clusterView) {
 	if slices.ContainsFunc(settings, func(s diagnosis.Setting) bool { return strings.HasSuffix(s.Flag, "-file") }) {
 		hint += "The machine needs these files, with certificates for its own address.\n"
 	}
+	for _, text := range v.SettingsWithoutFlag() {
+		hint += "One setting has no flag, so the member needs a --config-file instead:\n" + text + ".\n"
+	}
 	if !isComplete {
 		hint += "The members do not tell their settings. Add their flags for TLS, tokens, quota and backup.\n"
 	}
