@@ -183,6 +183,21 @@ func TestDelete(t *testing.T) {
 	require.Equal(t, before, readAll(t, c))
 }
 
+// TestRestoreOverBinaryValue: an earlier text can be restored although the editor refuses the
+// current value.
+func TestRestoreOverBinaryValue(t *testing.T) {
+	endpoint, c := newCluster(t)
+	put(t, c, "/a", "text")
+	put(t, c, "/a", "\x00\xff")
+	b := startConsole(t, "--endpoints="+endpoint)
+	b.open("")
+
+	b.confirm(b.follow(b.get(http.StatusOK, "versions?key=/a"), "Restore"))
+	res, err := c.Get(t.Context(), "/a")
+	require.NoError(t, err)
+	require.Equal(t, "text", string(res.Kvs[0].Value))
+}
+
 // TestDeletedObject: a deleted object of Kubernetes comes back byte for byte, and no text takes its
 // place.
 func TestDeletedObject(t *testing.T) {
