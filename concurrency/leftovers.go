@@ -145,7 +145,7 @@ func (s *Session) removeLater(l *leftover) {
 	}
 }
 
-// removeLeftovers runs until no leftovers remain or the session ends.
+// removeLeftovers removes the leftovers as they become due, until none remain or the session ends.
 func (s *Session) removeLeftovers() {
 	for {
 		due, next := s.leftovers.dueKeys(time.Now())

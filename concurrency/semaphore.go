@@ -93,7 +93,7 @@ func repeatUntilTaken(ctx context.Context, slot *ticket, attempt func() error) e
 func (s *Semaphore) moveToSlot(ctx context.Context, watches *lockqueue.Watches, t, slot *ticket) error {
 	client := s.session.client
 
-	// Both branches read the keys of the taken slots. The second one also reads their values.
+	// Read the keys of the taken slots. If the waiter's key is gone, slotOf needs their values too.
 	resp, err := client.Txn(ctx).If(t.ExistsCmp()).Then(s.takenSlotsOp()).Else(s.slotOwnersOp()).Commit()
 	if err != nil {
 		return err

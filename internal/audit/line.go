@@ -88,8 +88,8 @@ func (r *Record) appendPart(b []byte, part int, operations []Operation) (_ []byt
 	return append(o.b, '}', '\n'), rest
 }
 
-// appendOperations appends the first operation, and further ones while they end before the offset
-// end. It returns the others.
+// appendOperations appends the first operation, and further ones as long as o.b stays within end
+// bytes. It returns the operations that did not fit. Keys are cut to keyLimit bytes.
 func (o *jsonObject) appendOperations(operations []Operation, keyLimit, end int) (rest []Operation) {
 	if len(operations) == 0 {
 		return nil

@@ -270,10 +270,10 @@ func (f *rotatedFile) readLast() (last Head) {
 	}
 
 	for _, path := range paths {
-		// After a failed sync, the writer writes the same lines again. If the member stopped during
-		// that write, the file ends with an older line than its newest. So take the line with the
-		// highest sequence number among those of the file's last chain. Such a write repeats one
-		// chunk, and 4*maxChunk bytes have room for a chunk with the fields of the chain.
+		// The last line of the file may not be its newest: after a failed sync the writer repeats a
+		// chunk, and the member may have stopped in the middle of the repetition. So take the line
+		// with the highest sequence number in the file's last chain. 4*maxChunk bytes reach back to
+		// that line, because they hold a whole chunk with the fields of the chain.
 		for text := range bytes.Lines(readEnd(path, 4*maxChunk)) {
 			for line := range parseText(text) {
 				isNewer := line.Chain != last.Chain || line.Sequence > last.Sequence

@@ -236,7 +236,8 @@ func (v *verifier) reportStray(f *fileState) {
 	}
 }
 
-// finishFile returns the error of reading a file, or notes what it has besides the lines of chains.
+// finishFile returns the error with which reading f has failed, if any. Otherwise it adds a note to
+// the report for each kind of line that was skipped in f.
 func (v *verifier) finishFile(f *fileState) error {
 	if err := f.scanner.Err(); err != nil {
 		return fmt.Errorf("read %s after line %d: %w", f.name, f.number, err)

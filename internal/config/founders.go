@@ -200,8 +200,9 @@ func (c *Config) listensAt(ctx context.Context, resolver SRVResolver, u url.URL,
 	return false, nil
 }
 
-// RestoredName returns the name under which a restored founder runs. It is --name, with a number if
-// the members in the backup, former, show that several machines have this name.
+// RestoredName returns the name of this member in a restored cluster. founders are the initial
+// members of that cluster, and former lists the members in the backup. The name is --name. If
+// former shows that several machines share --name, all founders but the first add a number to it.
 func (c *Config) RestoredName(founders InitialCluster, former []membership.Member) string {
 	// If machines shared the name, the backup has a member with the first numbered form, NAME-2.
 	second := UniqueName(c.Name, map[string]bool{c.Name: true})

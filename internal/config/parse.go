@@ -32,9 +32,9 @@ import (
 //
 // engines are the storage engines that the program contains, the default first.
 //
-// The error is [ErrHelp], [ErrVersion], [*UsageError], [*FileURLError] or [*ShadowedError]. The
-// program reports any other error as "failed to verify flags" with exit status 1. The caller logs
-// the notices, also after an error.
+// The errors [ErrHelp], [ErrVersion], [*UsageError], [*FileURLError] and [*ShadowedError] need
+// their own handling. The program reports any other error as "failed to verify flags" with exit
+// status 1. The caller logs the notices, also after an error.
 func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notices, error) {
 	cfg := defaultWith(engines)
 	t := newOptionTable(cfg)
@@ -376,16 +376,16 @@ func variableNames(flagName string) (ours, theirs string) {
 // returns the names of all flags that were set in either way.
 //
 // If a flag is on the command line, a variable for it must have the same value. Otherwise the error
-// is a ShadowedError. The function repeats makes this comparison: it gets the name of the flag and
-// the value of the variable.
+// is a ShadowedError. repeats(name, value) reports whether a variable's value equals the value of
+// the named flag on the command line.
 func (t *optionTable) readEnvironment(
 	env *environment, notices *Notices, repeats func(name, value string) bool,
 ) (map[string]bool, error) {
 	given := map[string]bool{} // by the name of the flag
 
 	// used and shadowed are sets of variable names, for checkUnused. used has the variables that
-	// need no report. shadowed has the names that belong to a flag on the command line and do not
-	// repeat its value. It is an error if the environment has a variable with such a name.
+	// need no report. shadowed has both variable names of each flag on the command line, except a
+	// variable that repeats the flag's value. A variable in shadowed is an error only if it exists.
 	used, shadowed := map[string]bool{}, map[string]bool{}
 
 	// Visit only sees the flags on the command line.
@@ -460,8 +460,8 @@ func repeatsFlag(args []string, engines engine.Descriptions, name, value string)
 
 // checkUnused reports the variables whose names are not in used. If such a name is in shadowed, the
 // variable contradicts its flag on the command line, and checkUnused returns a ShadowedError, as
-// etcd does. The other variables are unknown or empty, or are named VERSION after their prefix.
-// checkUnused adds a warning for each of them, except for an empty VERSION.
+// etcd does. Any other variable is unknown, empty, ETCD_VERSION or DOLMEN_VERSION. It gets a
+// warning, unless it is one of the last two and has no value.
 func (e *environment) checkUnused(used, shadowed map[string]bool, notices *Notices) error {
 	for _, name := range e.names {
 		value := e.values[name]

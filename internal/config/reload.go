@@ -19,8 +19,8 @@ import (
 // defaultQuota is etcd's quota when none is given.
 const defaultQuota = 2 << 30
 
-// LiveSettings returns the settings that may change while a member runs. It does not include the
-// log level, which the code that has made the logger changes itself.
+// LiveSettings returns the settings that may change while a member runs. The result lacks the log
+// level, because the owner of the logger applies that setting.
 func (c *Config) LiveSettings() (live.Settings, error) {
 	rules, err := audit.ParseRules(c.Audit.Level, c.Audit.Rules)
 	if err != nil {

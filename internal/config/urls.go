@@ -234,8 +234,8 @@ func CheckSeparators(list []string, isEntry func(part string) bool) error {
 	return nil
 }
 
-// checkSeparators calls CheckSeparators for all settings that are lists, unless their Set method
-// has already done so.
+// checkSeparators calls CheckSeparators for the list settings whose Set method does not call it.
+// Allowed common names are not checked, because they may contain spaces and semicolons.
 func (c *Config) checkSeparators() error {
 	for _, l := range []struct {
 		flag    string

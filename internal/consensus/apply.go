@@ -116,9 +116,10 @@ func (q *applyQueue) snapshotBatch() Batch {
 // isSnapshotNext reports whether a snapshot waits, and all entries before it are in batches.
 func (q *applyQueue) isSnapshotNext() bool { return q.snapshot != nil && q.beforeSnapshot == 0 }
 
-// nextBatch returns the next batch for the applier: all entries that wait, up to the first conf
-// change or snapshot. It returns false if there is no batch now. That is so after a conf change
-// until the applier has acknowledged it, because the ConfState of the next batch depends on it.
+// nextBatch returns the next batch for the applier, or false if there is none now. A batch is
+// either a snapshot or the waiting entries. The entries end with the first conf change, or before a
+// waiting snapshot. After a conf change or a snapshot, there is no batch until the applier has
+// acknowledged it, because the next batch needs the resulting ConfState.
 func (q *applyQueue) nextBatch() (Batch, bool) {
 	if q.awaitingConf {
 		return Batch{}, false

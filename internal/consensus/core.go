@@ -310,9 +310,9 @@ func (c *core) installSnapshot(meta *raftpb.SnapshotMetadata) {
 }
 
 // finishApply tells raft that a batch is applied. changes holds the applier's decision on the conf
-// change at the end of the batch, if there is one. raft learns from the batch's responses that the
-// entries are applied. It must get the conf change first, because it relies on having the
-// configuration of all applied entries.
+// change at the end of the batch, if there is one. finishApply first passes raft the conf change,
+// and then the batch's responses, which mark the entries as applied. raft relies on this order: it
+// assumes that its configuration reflects all applied entries.
 func (c *core) finishApply(b Batch, changes []confchange.Change) error {
 	if err := c.applied.ackBatch(b, changes); err != nil {
 		return err
@@ -327,7 +327,7 @@ func (c *core) finishApply(b Batch, changes []confchange.Change) error {
 			continue // raft already has the configuration of a snapshot that includes this change
 		}
 
-		// NextConfState returns an error for a change on which raft would panic, so it comes first.
+		// Check the change before raft gets it: NextConfState fails where raft would panic.
 		next, err := confchange.NextConfState(c.conf, cc)
 		if err != nil {
 			return fmt.Errorf("apply the conf change at index %d: %w", b.lastIndex(), err)
@@ -342,7 +342,8 @@ func (c *core) finishApply(b Batch, changes []confchange.Change) error {
 		}
 		if isSoleMember(c.conf, c.id) && !isSoleMember(was, c.id) {
 			// This member has become the only one. The removed members may have applied entries up
-			// to the commit index, so reads need a read-index round until it is applied here too.
+			// to the commit index. Until this member has applied those entries too, reads need a
+			// read-index round.
 			c.othersApplied = c.rn.BasicStatus().GetCommit()
 		}
 	}

@@ -64,8 +64,8 @@ type diskState struct {
 func (d *diskState) mayCampaign() bool { return !d.stalled && !d.yields && d.abdicationTicks == 0 }
 
 // fitToDisk returns the part of a message that raft may see, or nil if the message is dropped. It
-// returns the whole message unless this member's disk is full, or this leader abdicates because the
-// disks of others are (see loop.abdicateIfBlocked).
+// returns the whole message unless this member's disk is full, or this leader abdicates because
+// other voters have full disks (see loop.abdicateIfBlocked).
 func (c *core) fitToDisk(m *raftpb.Message) *raftpb.Message {
 	isAcknowledgement := m.GetType() == raftpb.MsgHeartbeatResp || m.GetType() == raftpb.MsgAppResp
 	if c.disk.abdicationTicks > 0 && isAcknowledgement {
@@ -161,8 +161,9 @@ func (l *loop) abdicateIfBlocked() {
 	}
 }
 
-// isBlockedBy reports whether this member leads, has committed no entry of its term, and the full
-// voters that lack a part of its log are a majority.
+// isBlockedBy reports whether full disks keep this leader from committing the first entry of its
+// term: a majority of the voters have full disks and lack that entry. full lists the other voters
+// with full disks. isBlockedBy returns false if this member does not lead.
 func (c *core) isBlockedBy(full []uint64) bool {
 	if len(full) == 0 || !c.leadsIn(c.term) || c.applied.committedTerm == c.term {
 		return false

@@ -12,8 +12,9 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// validateMessage returns an error for a message of another member on which raft would panic, or
-// which it must not see. Only a broken member sends such messages, and it must not break this one.
+// validateMessage returns an error for a message of another member that raft must not see, for
+// example because raft would panic. Only a broken member sends such a message, and the receiver
+// must survive it.
 func validateMessage(m *raftpb.Message) error {
 	switch {
 	case m == nil:

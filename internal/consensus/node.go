@@ -338,10 +338,10 @@ func (cfg *Config) validate() (*raftpb.HardState, error) {
 	return hs, nil
 }
 
-// Propose queues an entry for the log. Without a leader, proposals wait for one. It returns ErrBusy
-// if too many proposals wait or too much of the log is not flushed, ErrDiskFull (see SetDiskFull),
-// ErrStopped after the end of Run, or another error for a malformed proposal. Dropped is then not
-// called.
+// Propose queues an entry for the log. If there is no leader, the proposal waits for one. Propose
+// returns ErrBusy if too many proposals wait or too much of the log is not flushed, ErrDiskFull
+// (see SetDiskFull), ErrStopped after the end of Run, or another error for a malformed proposal. If
+// Propose returns an error, p.Dropped is not called.
 func (n *Node) Propose(p Proposal) error {
 	switch p.Type {
 	case raftpb.EntryNormal:

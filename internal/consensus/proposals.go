@@ -210,8 +210,8 @@ func (l *loop) offerProposals(ps []waitingProposal) (v verdict, replaced []int, 
 // apply. It takes at most one conf change, because raft accepts no second one before the first is
 // applied.
 //
-// more says that a turn should follow at once. If taken is empty, kept may be incomplete and must
-// be ignored.
+// The third result says that the next turn should follow at once. If taken is empty, kept may be
+// incomplete and must be ignored.
 func (l *loop) selectProposals() (taken, kept []waitingProposal, more bool) {
 	mayTakeConfChange := !l.core.hasPendingConfChange()
 	room := l.core.proposalRoom()
@@ -235,7 +235,8 @@ func (l *loop) selectProposals() (taken, kept []waitingProposal, more bool) {
 		exceedsTurn := bytes > maxTurnBytes && len(taken) > 0
 		if exceedsRoom || exceedsTurn {
 			if len(taken) == 0 {
-				return nil, nil, false // without copying kept: this may repeat for many turns
+				// raft may lack room for many turns, so avoid copying the queue into kept in each.
+				return nil, nil, false
 			}
 			// If raft has room left, the next turn follows at once. Otherwise the rest waits until
 			// entries are applied.
@@ -302,7 +303,7 @@ func (l *loop) stepMessages(msgs []*raftpb.Message) {
 	for _, m := range msgs {
 		l.succession.hear(l.now, m.GetFrom())
 		if m.GetType() == raftpb.MsgTimeoutNow && l.applier.isStalled() {
-			continue // the leader asks this member to take over, but its applier hangs
+			continue // this member's applier hangs, so ignore the leader's request to take over
 		}
 		if m.GetType() == raftpb.MsgProp {
 			// A leader, or a member without a leader, handles the proposal itself. A follower that

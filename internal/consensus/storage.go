@@ -179,8 +179,8 @@ func (s *raftStorage) compact(index, keep uint64) {
 		return
 	}
 
-	// lastDropped is the index of the last entry to drop. It leaves keep entries up to index. If it
-	// stays at s.prev.index, no entry is dropped.
+	// lastDropped is the index of the last entry to drop: index-keep, but at least s.prev.index,
+	// which means that no entry is dropped.
 	lastDropped := s.prev.index
 	if keep < index { // otherwise index-keep would be 0 or wrap around
 		lastDropped = max(lastDropped, index-keep)

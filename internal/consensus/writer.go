@@ -133,6 +133,8 @@ func (w *logWriter) tick() {
 	}
 }
 
+// newLogWriter returns a writer that does not run yet. hs is the hard state with which the member
+// starts.
 func newLogWriter(
 	log Log, transport Transport, self uint64, in *inbox, counters *Counters, hs *raftpb.HardState,
 ) *logWriter {
@@ -182,8 +184,8 @@ func (w *logWriter) addMessages(msgs []*raftpb.Message) {
 
 	needsWrite := false // at least one message does more than move the commit index
 	for _, m := range msgs {
-		// Only a message with a hard state has a term. The writer syncs its commit index if no
-		// further hard state arrives for quietTicks, see tick.
+		// Only a message with a hard state has a term. If no further hard state arrives for
+		// quietTicks, the writer syncs the commit index of this message; see tick.
 		if m.GetTerm() != 0 {
 			w.mu.quiet = 1 // starts the count of ticks; 0 would mean that no sync is pending
 		}
@@ -314,8 +316,8 @@ func (w *logWriter) writeMessages(msgs []*raftpb.Message) error {
 			if err := w.log.Install(meta.GetIndex(), meta.GetTerm(), meta.GetConfState()); err != nil {
 				return fmt.Errorf("record in the raft log a snapshot at index %d: %w", meta.GetIndex(), err)
 			}
-			// A queued checkpoint below the snapshot's index is of the engine that the snapshot
-			// replaces, and must not be written.
+			// A queued checkpoint below the snapshot's index belongs to the replaced engine.
+			// Raising lastCheckpoint makes writeQueued skip such a checkpoint.
 			w.lastCheckpoint.position = position{meta.GetIndex(), meta.GetTerm()}
 		}
 
@@ -368,7 +370,8 @@ func (w *logWriter) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) er
 	return nil
 }
 
-// sendResponses sends the responses to other members, which had to wait for this member's disk.
+// sendResponses sends the responses in msgs that are addressed to other members. msgs must be
+// durable. The responses to this member reach the loop through the inbox instead.
 func (w *logWriter) sendResponses(msgs []*raftpb.Message) {
 	if w.transport == nil {
 		return

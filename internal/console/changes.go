@@ -106,8 +106,9 @@ func (r *reader) newRestore(
 
 	u.DeletedOnly = r.isOn("only")
 	if until := r.number("until"); until > 0 {
-		// Keys that have changed again after until are left alone. To find those that were deleted
-		// since, the undo needs the complete history from until on.
+		// The undo leaves a key alone if it has changed again after the revision until. If the key
+		// was created and deleted again in that time, only the history shows the change. So
+		// listDeleted fails if a compaction has removed a part of this history.
 		listDeleted := func(ctx context.Context, fn func(key []byte)) error {
 			compacted, err := u.Client.ListDeleted(ctx, u.Keys, until, u.Preview, fn)
 			if err == nil && compacted > 0 {
@@ -157,8 +158,9 @@ func (r *reader) readChanges(ctx context.Context) (page, error) {
 	}
 	defer discard(body.State)
 
-	// The command and the links name a state of the cluster by its revision. A state of the archive
-	// keeps the user's time, because an archive may have a revision twice after a restore.
+	// The command and the links name a state from the cluster by its revision, but a state from the
+	// archive as the user did. If the cluster was once restored from a backup, the archive may have
+	// two states with the same revision.
 	stateName := exactSince
 	if isInCluster := body.State.Saved == nil; isInCluster {
 		stateName = formatNumber(body.State.Revision)

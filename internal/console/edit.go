@@ -84,7 +84,7 @@ func (r *reader) newEditPage(key string, current *mvccpb.KeyValue, value string)
 		Revision:   current.ModRevision,
 		IsRevealed: r.isRevealed,
 		IsSecret:   r.isRevealed || isSecretKey(key),
-		ReadsInput: !isValueInCommand && p.Command != "", // some keys allow no command at all
+		ReadsInput: !isValueInCommand && p.Command != "", // "" if no command can have this key
 	}
 
 	// If the current value is a hidden secret, the page gets a button that reveals it.

@@ -195,9 +195,10 @@ func (r *reader) readVersions(ctx context.Context) (page, error) {
 }
 
 // findDeletions searches the history from its beginning for the revisions that have deleted a key.
-// It returns the last ones that it finds, in ascending order. The search ends at the revision last,
-// or at the current revision if last is 0. If it reaches a bound before, newer deletions may be
-// missing, and findDeletions sets body.IsIncomplete. It also sets body.IsCompacted.
+// It returns the newest ones that it finds, in ascending order. The search ends at the revision
+// last, or at the current revision if last is 0. If deletionsTimeout or maxDeletions ends the
+// search early, newer deletions may be missing, and findDeletions sets body.IsIncomplete. If a part
+// of the history is compacted, findDeletions sets body.IsCompacted.
 func (r *reader) findDeletions(
 	ctx context.Context, body *versionsPage, key string, last int64,
 ) (revisions []int64, err error) {
@@ -253,8 +254,8 @@ func (r *reader) walkVersions(ctx context.Context, body *versionsPage, key strin
 			kv := res.Kvs[0]
 			row.Revision, row.Lease, row.Value = kv.ModRevision, kv.Lease, r.inspect(key, kv.Value)
 		}
-		// The row that was added last is the next newer version, and shows its difference to this
-		// one. It needs that difference even if the page ends below without adding row.
+		// The page's last row so far shows its difference to row, the next older version. So the
+		// two are compared even if row is not added to this page.
 		r.compareLast(body, row)
 
 		// If the key did not exist at this revision, the row stands for the preceding deletion.
@@ -348,6 +349,7 @@ func (r *reader) describeVersions(ctx context.Context, body *versionsPage, key s
 // offerChanges adds the addresses that undo the newest version of a page and restore earlier ones,
 // if the user may write the key.
 func (r *reader) offerChanges(ctx context.Context, body *versionsPage, key string) {
+	// These checks may ask the cluster, so each runs at most once, and only if a row needs it.
 	mayWrite := sync.OnceValue(func() bool { return r.mayWrite(ctx, key) })
 	isCreatable := sync.OnceValue(func() bool { return r.checkCreatable(ctx, key) == nil })
 	isCurrentEditable := sync.OnceValue(func() bool {

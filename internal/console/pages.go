@@ -290,8 +290,8 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 	var next string
 	t, err := r.readTree(ctx, func(t *tree) (err error) {
 		// A member of etcd counts all keys up to the end of a requested range, so a short range is
-		// faster. The previous page has therefore guessed that all keys of this page begin with the
-		// first "shared" bytes of from. t.split makes the list request those keys first.
+		// faster. The previous page has therefore guessed that all keys of this page begin with
+		// from[:shared]. With t.split, the first requests cover only the keys with that prefix.
 		guessedPrefix := from[:min(r.number("shared"), int64(len(from)))]
 		t.split = withPrefix(guessedPrefix).End
 		entries, next, err = t.listPage(ctx, prefix, from)
@@ -336,6 +336,7 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 // prefix. It leaves out the pages that write if the console is read-only, if the cluster has not
 // confirmed the listed keys (r.isStale), or if the user is known to lack the permission.
 func (r *reader) offerFolderActions(ctx context.Context, body *keysPage, t *tree, prefix string) {
+	// If the user may read only one longer prefix, the linked pages are about that prefix.
 	prefix = t.narrowPrefix(prefix)
 	body.Changed, body.Export = r.address("changed", "prefix", prefix), r.address("export", "prefix", prefix)
 	if r.isReadOnly || r.isStale {

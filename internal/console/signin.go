@@ -85,7 +85,7 @@ func (s *Server) findSession(r *http.Request, name string) *session {
 		return nil
 	}
 
-	// Live views and renewals of the overview (firstPage) are sent without an action of the user, so
+	// Live views and renewals (automatic reloads of the overview) need no action of the user, so
 	// they do not restart the idle time. There is one exception: in a session that began without a
 	// user, a renewal does restart it, so that the overview can stay open on a wall display.
 	isLiveView := name == "events"

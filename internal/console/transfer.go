@@ -243,9 +243,9 @@ func (r *reader) planImport(
 		Overwrite: r.isOn("overwrite"), Leased: r.isOn("leased"), WithoutLease: r.isOn("unleased"),
 	}
 
-	// The import skips keys at which it would put another value in place of an object of
-	// Kubernetes, or among such objects. Refuse cannot return an error, so guard.err keeps the
-	// error of a failed check.
+	// A value that is not an object of Kubernetes must neither replace such an object nor be
+	// created in a folder of Kubernetes. The guard makes the import skip these keys. i.Refuse
+	// cannot return an error, so guard.err keeps the error of a failed check.
 	guard := registryGuard{reader: r, isRegistry: map[string]bool{}}
 	i.Refuse = func(c revert.Change) string { return guard.findReason(ctx, c) }
 

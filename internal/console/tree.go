@@ -199,6 +199,7 @@ func (t *tree) listPage(ctx context.Context, prefix, from string) (entries []ent
 	}
 
 	for joined := 0; joined < maxJoined && !t.isLate(); joined++ {
+		// One entry is enough, because innerNext tells whether the folder has more.
 		inner, innerNext, err := t.list(ctx, entries[0].Key, "", 1)
 		if err != nil {
 			return nil, "", err

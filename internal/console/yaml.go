@@ -77,7 +77,8 @@ func (w *yamlWriter) writeItems(isList bool, depth int, afterKey bool, omitted [
 		}
 	}
 
-	// After a dash, the first item continues that line. All other items need an indent.
+	// beginsLine says that the item needs an indent. The first item needs one only after a key.
+	// Otherwise it follows a dash on the same line, or begins the whole text.
 	for beginsLine := afterKey; w.tokens.More(); {
 		lead := "- "               // the text before the item's value; in an object it is "key:"
 		var omittedInside []string // the rest of the omitted path, if it leads through this item
@@ -102,8 +103,8 @@ func (w *yamlWriter) writeItems(isList bool, depth int, afterKey bool, omitted [
 			w.text.WriteString(strings.Repeat(indent, depth))
 		}
 		w.text.WriteString(lead)
-		// The size is checked before the value, because the indents of nested values grow
-		// quadratically.
+		// Check the size before each descent, because the total size of the indents grows with the
+		// square of the depth.
 		if w.text.Len() > maxText {
 			return bytes.ErrTooLarge
 		}

@@ -144,8 +144,8 @@ func (d *Directory) repairCopiedLog(log *wal.Log, r *wal.Restored, at state.Appl
 	if found && term == at.Term {
 		return nil // the log has the entry
 	}
-	// If the log has committed an entry of another term at this index, the time between the copies
-	// is not the cause, because a committed entry is never replaced.
+	// A committed entry is never replaced. So if the log's entry is committed, the terms cannot
+	// differ merely because the engine was copied later than the log.
 	if found && r.HardState.GetCommit() >= at.Index {
 		return fmt.Errorf(
 			"%w: entry %d is of term %d in the raft log and of term %d in the engine, so they are of different members",

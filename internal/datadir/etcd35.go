@@ -24,9 +24,9 @@ import (
 // if there is no raft log.
 //
 // The database of etcd 3.5 can list promoted learners as learners, and can still list removed
-// members (etcd#19557). That version takes the membership from its v2 store instead. A file *.snap
-// has this store for each checkpoint of the raft log. EtcdMembers applies the later changes in the
-// log to it.
+// members (etcd#19557). etcd 3.5 takes the membership from its v2 store instead, and saves this
+// store in a file *.snap at each checkpoint of the raft log. EtcdMembers reads the members from
+// such a file, and then applies the membership changes that follow in the log.
 //
 // The error is etcdfile.ErrV2Keys if clients have stored data in the v2 store.
 func EtcdMembers(lg *zap.Logger, fsys files.System, at Layout, file *etcdfile.File) (*membership.View, error) {
@@ -152,7 +152,7 @@ func decodeMemberChange(e *raftpb.Entry) (c memberChange, err error) {
 // apply applies the change to a table. As in etcd, an invalid change of the raft configuration has
 // no effect.
 func (c memberChange) apply(t *membership.Table) error {
-	var unused engine.Batch // the caller stores the whole table later
+	var unused engine.Batch // never committed, because only the table in memory is needed
 	switch {
 	case c.conf != nil:
 		change, err := membership.ParseChange(membership.ChangeKind(c.conf.GetType()), c.conf.GetNodeId(),

@@ -117,7 +117,8 @@ func (d *Directory) checkLog() error {
 
 	if !d.HasLog() {
 		// There was a log if FORMAT names one, or if the member has received a snapshot, which only
-		// a member with a log does. The engine of a snapshot is named in FORMAT or is still staged.
+		// a member with a log does. A snapshot gets an engine of its own. That engine is either in
+		// use (format.Directory) or staged beside the one in use.
 		receivedSnapshot := format.Directory != "" || len(staged) > 0
 		if format.Log != "" || receivedSnapshot {
 			return fmt.Errorf(
@@ -158,9 +159,9 @@ func (d *Directory) logMismatchError() error {
 // --wal-dir names a different log. Restores by etcdutl and by older versions of Dolmen always write
 // the log into the member's directory.
 //
-// The log of a restore has only the entries that add the initial members. A log with other entries
-// in the member's directory is ignored: the operator has copied it to --wal-dir and left the
-// original behind.
+// The log of such a restore has no entries except those that add the initial members. A log with
+// other entries in the member's directory is ignored: the operator has copied it to --wal-dir and
+// left the original behind.
 func (d *Directory) hasRestoredLog() bool {
 	own := d.memberPath(walDir)
 	if d.sameFile(d.logDir, own) || !wal.Exist(d.Files, own) {
@@ -244,8 +245,8 @@ func (d *Directory) assignLogID() error {
 		return nil
 	}
 
-	// The file ID is written before FORMAT. If it exists already, a crash has interrupted an
-	// earlier call between the two files.
+	// The log's identity is written before FORMAT. If the log has an identity already, a crash has
+	// interrupted an earlier call between the two writes, and this call completes the work.
 	id, err := readLogID(d.Files, d.logDir)
 	if err != nil {
 		return err

@@ -429,8 +429,8 @@ func (r *restore) removeLog(note restoreNote) error {
 		}
 	}
 
-	// The file ID shows that the segments belong to this restore. So it is removed only after the
-	// sync has made their removal durable.
+	// The file named ID shows that the segments belong to this restore. So this file is removed
+	// only after the removal of the segments is durable.
 	if err := r.Files.SyncDir(note.WAL); err != nil {
 		return err
 	}
@@ -596,9 +596,9 @@ func (r *restore) commit() error {
 	return r.Files.Remove(filepath.Join(MemberDir(r.DataDir), restoreFile))
 }
 
-// placeLog moves the files of a log outside the member's directory from the build directory to the
-// final one. The identity comes first. If a crash interrupts placeLog, the next restore recognizes
-// the other files by it.
+// placeLog moves the files of the log from buildLogDir to their final directory, which is outside
+// the member's directory. It moves the file with the log's identity first. If a crash interrupts
+// placeLog, that file tells the next restore that it may remove the segments there.
 func (r *restore) placeLog() error {
 	// A restore into another data directory may have written its log there meanwhile.
 	if err := r.checkEmpty("wal-dir", r.note.WAL); err != nil {

@@ -225,8 +225,8 @@ func (d *Directory) finishConversion() error {
 
 // removeLogID removes the file with the identity (see log.go) from the raft log of a directory that
 // was given back to etcd. A later takeover would refuse a log that has an identity. mark is the
-// path of FORMAT.back, which says which identity the log of this data has. It is an error if that
-// log is missing, because its identity would then remain.
+// path of FORMAT.back, which records the identity to remove. removeLogID fails if d.logDir has no
+// log, because the log may then be elsewhere and still have its identity.
 func (d *Directory) removeLogID(mark string) error {
 	back, err := ReadFormat(d.Files, mark)
 	if err != nil {

@@ -102,10 +102,10 @@ func (c *Cluster) hidesPrefixes() bool {
 	})
 }
 
-// refineFullest adapts p to the prefixes that meet a condition. It names the fullest of them in the
-// sentence. The new advice says how to make room in one of these prefixes, and how to raise the
-// limit of each of them instead. At least one prefix must meet the condition, and each prefix that
-// meets it must have a limit.
+// refineFullest adapts p to the prefixes that meet a condition. The sentence names up to
+// maxNamedPrefixes of them, the fullest first. The advice says how to make room in one of them, and
+// how to raise the limits of all of them instead. At least one prefix must meet the condition, and
+// each prefix that meets it must have a limit.
 func (c *Cluster) refineFullest(p *Problem, condition func(PrefixUsage) bool) {
 	selected := c.selectPrefixes(condition)
 
@@ -276,9 +276,9 @@ func (u PrefixUsage) stoppingRule(quota int64) (rule prefix.Rule, found bool) {
 
 	// The size of a prefix has two parts: current and old revisions. A limit below either part
 	// refuses new keys, and a limit below the old revisions refuses updates too. So the limit must
-	// be below the larger part. It must also be within a quarter of the quota, because the problem
-	// "prefix-limit-high" is reported from half of the quota on. And it must be at least 1, because
-	// 0 means no limit.
+	// be below the larger part. It is also capped at a quarter of the quota, which is well below
+	// the half at which the problem "prefix-limit-high" begins. And it is at least 1, because 0
+	// means no limit.
 	largerPart := max(u.OldBytes, u.Bytes-u.OldBytes)
 	most := max(min(largerPart-1, quota/4), 1)
 	lowered := int64(1) << (bits.Len64(uint64(most)) - 1) // rounded down to a power of two

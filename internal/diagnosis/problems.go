@@ -172,7 +172,7 @@ func memberProblems() []Problem {
 			"stay stopped, stop {member}, and start it once with --force-new-cluster (in /etc/dolmen/dolmen.env: " +
 			"DOLMEN_FORCE_NEW_CLUSTER=true), which can lose the last writes",
 		Command: "dolmen status --endpoints={url}{flags}",
-		// The advice continues with {member} alone, so it must name the member with the most data.
+		// --force-new-cluster keeps only the data of {member}, so choose the most current member.
 		found: func(c *Cluster, m *Member) bool { return !c.HasQuorum() && m == c.mostCurrent() },
 	}, {
 		Key: "no-writes", Severity: Critical, OfCluster: true,
@@ -401,8 +401,8 @@ func dataProblems() []Problem {
 		Sentence: "the quota is used up (NOSPACE), so writes that add data are refused",
 		Advice: "Save a snapshot, remove old revisions, and allow writes again. If this does not last, delete keys, or raise --quota-backend-bytes on all " +
 			"members",
-		// The compaction fails if another one has overtaken it, which must not leave the alarm
-		// raised.
+		// "compact" fails if the cluster has meanwhile been compacted to this revision or beyond.
+		// The alarm must be disarmed then too, so ";" follows "compact" instead of "&&".
 		Command: "{ctl} snapshot save before-" + timestamp +
 			".db && ({ctl} compact --physical {revision}; {ctl} alarm disarm)",
 		found: hasAlarm("NOSPACE"),
@@ -561,8 +561,8 @@ func backupProblems() []Problem {
 		Advice:   "Set --backup-to on all members. Until then, save snapshots",
 		Command:  "{ctl} snapshot save backup-" + timestamp + ".db",
 		found: func(c *Cluster, m *Member) bool {
-			// No member may have a backup, and m must say so itself. A member of etcd lacks the
-			// metric, so a cluster of only such members is not reported.
+			// m reports that its backup is off, and no member reports that its backup is on.
+			// Members of etcd lack the metric, so a cluster of only such members is not reported.
 			return m.Metrics.Value("dolmen_backup_enabled") == 0 &&
 				!slices.ContainsFunc(c.own(), func(other *Member) bool {
 					return other.Metrics.Value("dolmen_backup_enabled") > 0

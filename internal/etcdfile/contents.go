@@ -164,8 +164,8 @@ func (f *File) Scan(
 	return c, nil
 }
 
-// checkFormatVersion returns ErrVersion for a file from before etcd 3.5 or from a newer etcd than
-// this program knows.
+// checkFormatVersion returns ErrVersion if the file is from before etcd 3.5, or if its version is
+// newer than nextVersion.
 func (c *Contents) checkFormatVersion() error {
 	if c.Version == "" {
 		// etcd before 3.6 wrote no version, and before 3.5 no term either. A file without any data
@@ -248,7 +248,8 @@ type scanner struct {
 
 // scanTx reads all buckets of a bbolt file.
 func (s *scanner) scanTx(tx *bbolt.Tx) error {
-	// The version decides how records are checked, but its bucket comes last. So it is read first.
+	// Read the storage version in advance. It decides how records are checked, but the loop below
+	// reaches the bucket "meta" last.
 	if meta := tx.Bucket([]byte(bucketMeta)); meta != nil {
 		s.newer = isNewer(string(meta.Get([]byte(storageVersionKey))))
 	}

@@ -147,7 +147,7 @@ func (p *databasePages) writeMore() error {
 	}
 
 	if complete {
-		// Add the bucket to the root bucket. Its value begins with the ID of its own root page.
+		// The root bucket gets a record for b, whose value begins with the ID of b's root page.
 		value := binary.NativeEndian.AppendUint64(nil, p.records.finish())
 		value = binary.NativeEndian.AppendUint64(value, 0) // the bucket's sequence number, which etcd does not use
 		p.names.add([]byte(b.name), value, flagBucketLeaf)

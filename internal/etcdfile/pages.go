@@ -80,8 +80,8 @@ func (p *pageChecker) readLayout() (root, freelist uint64, used int64, err error
 }
 
 // checkPages checks the list of free pages, and all pages that can be reached from the root page.
-// It returns the size of the database in bytes according to the meta page, which includes free
-// pages. The caller must call it before bbolt reads the file.
+// It returns the size of the database in bytes, including free pages, as the meta page states it.
+// The caller must call checkPages before bbolt reads the file.
 func checkPages(r io.ReaderAt, size int64, pageSize int) (int64, error) {
 	p := &pageChecker{r: r, size: size, pageSize: int64(pageSize)}
 	root, freelist, used, err := p.readLayout()
@@ -106,8 +106,8 @@ func checkPages(r io.ReaderAt, size int64, pageSize int) (int64, error) {
 }
 
 // readMeta reads the two meta pages and uses the newest valid one. It returns the IDs of the root
-// page and of the list of free pages, and sets p.end. One damaged meta page is no error, because
-// bbolt writes the two alternately.
+// page and of the list of free pages, and sets p.end. One damaged meta page is no error: bbolt
+// writes the two alternately, so if a crash tears one, the other has the previous transaction.
 func (p *pageChecker) readMeta() (root, freelist uint64, err error) {
 	var newest uint64 // the highest transaction number in a valid meta page
 	found := false

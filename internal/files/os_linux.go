@@ -18,7 +18,7 @@ func (osSystem) CreateUnnamed(dir string) (File, error) {
 	}
 	f, err := fileutil.TryLockFile(dir, os.O_RDWR|unix.O_TMPFILE, FileMode)
 	// Kernels that do not know O_TMPFILE return EISDIR. File systems that do not support it return
-	// one of the others.
+	// EOPNOTSUPP or EINVAL.
 	for _, unsupported := range []error{unix.EOPNOTSUPP, unix.EISDIR, unix.EINVAL} {
 		if errors.Is(err, unsupported) {
 			return nil, errors.ErrUnsupported

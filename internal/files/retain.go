@@ -217,8 +217,8 @@ func (r *Retainer) removalDue(now time.Time) bool {
 	return now.Sub(r.mu.files[0].since) >= maxRetention || r.mu.bytes > maxRetainedBytes || !r.hasRoom(r.mu.bytes)
 }
 
-// nextDue returns the oldest file, and whether it must be removed now. A file whose time since
-// equals now is never due. removeDue gives this time to a file that it has failed to remove.
+// nextDue returns the oldest file, and whether it must be removed now. A file is never due if
+// f.since equals now. removeDue relies on that to skip a file that it has just failed to remove.
 func (r *Retainer) nextDue(now time.Time) (f retainedFile, due bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -158,10 +158,9 @@ func (w *Watches) Open(ctx context.Context, key string, revision int64, opts ...
 }
 
 // handleOpenError returns the error of Open for a watch that the server has not created. err is the
-// result of Watch.Check. It is ErrReread if Open has stopped waiting, after its timeout or because
-// another watch on the stream has failed. In that case, and if the server has refused the token,
-// handleOpenError marks the stream as failed and returns ErrReread. It returns other errors
-// unchanged.
+// result of Watch.Check, and is ErrReread if Open has timed out or another watch on the stream has
+// failed. If err is ErrReread or a refusal of the token, handleOpenError marks the stream as failed
+// and returns ErrReread. Other errors are returned unchanged.
 func (w *Watches) handleOpenError(ctx context.Context, watchStream *stream, err error) error {
 	refused := tokenRefused(err)
 	if !refused && !errors.Is(err, ErrReread) {

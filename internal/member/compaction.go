@@ -170,7 +170,7 @@ func (r *remover) stepPause() time.Duration {
 // records the compaction as complete.
 func (r *remover) step() error {
 	if !r.stepDue() {
-		return nil // a snapshot has ended the compaction since the step was planned
+		return nil // the compaction was abandoned after this step was planned
 	}
 
 	start := time.Now()
@@ -306,8 +306,8 @@ func (h *hasher) run(ctx context.Context) error {
 }
 
 // computeHash computes the checksum of a job in batches, with pauses, and sends it to job.done. It
-// signals job.begun as soon as it no longer needs the revisions that the applier removes. If ctx
-// ends or the job is abandoned, it returns nil without sending a checksum.
+// signals job.begun as soon as it has a snapshot of the engine to read from. If ctx ends or the job
+// is abandoned, computeHash returns nil without sending a checksum.
 func (h *hasher) computeHash(ctx context.Context, job *hashJob) (err error) {
 	v := h.state.AcquireView()
 	sum, err := v.KV.NewCompactionHash(job.Compaction)

@@ -300,11 +300,10 @@ func (m hashMismatch) suspectIDs(clusterSize int) (ids []uint64) {
 	return sortIDs(ids)
 }
 
-// CompactHashCheck compares the checksums that the members computed at the same compactions. It
-// begins with the newest compaction, and stops at one where all members are equal. All members
-// compact to the same revisions, so the check computes no checksums. It skips members that do not
-// answer or have not finished a compaction. It raises the alarm if two checks in a row find the
-// same difference at the same compaction.
+// CompactHashCheck compares the checksums that the members have stored at their compactions, and
+// computes no new ones. It begins with the newest compaction, and stops at one where all members
+// are equal. It skips members that do not answer or have not finished that compaction. It raises
+// the CORRUPT alarm if two checks in a row find the same difference at the same compaction.
 func (c *DataChecker) CompactHashCheck(ctx context.Context) error {
 	others := c.PeerCount()
 	if others == 0 {

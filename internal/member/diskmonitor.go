@@ -169,9 +169,8 @@ func (m *DiskMonitor) handOverIfDue(d DiskDecision, now time.Time) {
 // RunReports, which tells the other members. If the disk has become fuller, it asks for a flush of
 // the engine, after which the raft log can be cut.
 //
-// It logs only when the level leaves DiskAmple or returns to it. setHalted logs when a full disk
-// halts the member. known says that the free space could be read. Without it, DiskAmple is only
-// assumed, so the return is not logged.
+// reportChange logs only changes from and to DiskAmple; setHalted logs a full disk. known is false
+// if the free space could not be read. DiskAmple is then only assumed, and is not logged.
 func (m *DiskMonitor) reportChange(before, own DiskLevel, known bool) {
 	Wake(m.changed)
 	free, reserve := zap.Int64("free-bytes", m.free.Load()), zap.Int64("reserve-bytes", m.reserve.Load())

@@ -91,8 +91,8 @@ func (o *Operator) readMatches(ctx context.Context) (map[uint64]uint64, error) {
 	case a := <-got:
 		return a.matches, a.err
 	case <-ctx.Done():
-		// Pass taken as true, although nothing was proposed. The error of a timeout then names its
-		// likely cause. With false, it would be context.DeadlineExceeded while there is no leader.
+		// Nothing was proposed, but pass true for the parameter taken. A timeout without a leader
+		// then yields request.ErrTimeout or one of its variants, not context.DeadlineExceeded.
 		return nil, o.Proposer.contextError(ctx, begun, true)
 	}
 }

@@ -138,8 +138,8 @@ func (pr *Proposer) proposeInTerm(
 // is dropped if the term ends before it is in the log. dropped, if not nil, is called if the entry
 // never gets into the log.
 func (pr *Proposer) ProposeAsLeader(req *pb.InternalRaftRequest, term uint64, dropped func()) {
-	// The caller passes term 0 if this member no longer leads. Drop the proposal here, because for
-	// consensus term 0 means that it may be forwarded to any leader.
+	// The caller passes term 0 if this member no longer leads. Drop the proposal here, because
+	// consensus would forward a proposal with term 0 to any leader.
 	if term == 0 {
 		if dropped != nil {
 			dropped()
@@ -309,8 +309,8 @@ func RunTimeouts(ctx context.Context, pr *Proposer, reader *Reader) error {
 	Every(ctx, timeoutPoll, func(now time.Time) {
 		reader.queue.endExpired(now)
 
-		// With a full disk, this member applies no more entries. Its writes then time out sooner,
-		// because other members can answer the clients.
+		// With a full disk, this member applies no more entries, and so gets no results for its
+		// writes. End these writes sooner, so that their clients can turn to other members.
 		patience := pr.cfg.RequestTimeout
 		if pr.cfg.Disks.IsHalted() {
 			patience = pr.cfg.ElectionTimeout

@@ -91,8 +91,8 @@ func startEcho(w http.ResponseWriter, r *http.Request) *echo {
 	ctx, cancel := context.WithCancel(r.Context())
 	e := &echo{ctx: ctx, control: http.NewResponseController(w)}
 
-	// Heartbeats must stay readable while the response is written. The call cannot fail, because
-	// all servers of net/http support full duplex.
+	// Heartbeats must stay readable while the response is written. EnableFullDuplex cannot fail,
+	// because all servers of net/http support it.
 	_ = e.control.EnableFullDuplex()
 
 	e.running.Go(func() {

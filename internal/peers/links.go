@@ -280,7 +280,7 @@ func (ls *links) dial(p *linkPeer, peerURL string) (*link, error) {
 	if err != nil {
 		return nil, err
 	}
-	closeConn := func() { _ = conn.Close() } // no message was sent
+	closeConn := func() { _ = conn.Close() } // ignore the error: no raft message was sent
 
 	// upgrade takes no context, so the end of p.ctx interrupts it by closing the connection.
 	stopWatching := context.AfterFunc(p.ctx, closeConn)

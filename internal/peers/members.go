@@ -147,8 +147,8 @@ const CandidatePath = "/dolmen/candidate"
 
 // Candidate asks the machine at a peer URL for its start.Candidate, and decodes it from JSON into
 // candidate. cluster is the ID of the cluster to which the machine belongs, 0 if it is still
-// looking for one. Members of etcd and of older versions have no candidate, which then stays
-// unchanged.
+// looking for one. For members of etcd and of older versions, Candidate returns only the cluster
+// and leaves candidate unchanged.
 func (c *Client) Candidate(ctx context.Context, url string, candidate any) (cluster uint64, err error) {
 	r, err := c.askURL(ctx, url, get(CandidatePath))
 	if err != nil {

@@ -174,7 +174,7 @@ func Add(list []Rule, rule Rule) []Rule {
 			continue // the other pattern is shorter than the new one
 		}
 
-		// Skip a pattern that already has a rule. If the rest is empty, that is the new rule.
+		// Skip a pattern that already has a rule. An empty rest gives rule.Pattern, which has one.
 		pattern := rule.Pattern + parts[depth]
 		if slices.ContainsFunc(result, func(r Rule) bool { return r.Pattern == pattern }) {
 			continue

@@ -316,13 +316,14 @@ func (s *streamSet) endLeaderless(keepsRenewals bool) {
 }
 
 // watchLeader ends the streams that require a leader after leaderlessTicks election timeouts
-// without one. It runs until the server stops.
+// without one. Streams that renew leases end only if their renewals could not be forwarded to
+// another member for that long either. watchLeader runs until the server stops.
 func (s *Server) watchLeader() {
 	ticker := time.NewTicker(s.cfg.ElectionTimeout)
 	defer ticker.Stop()
 
-	// leaderless counts the successive ticks without a leader. unreachable counts those of them at
-	// which renewals could not reach the leader through another member either.
+	// leaderless counts the successive ticks without a leader. unreachable counts the successive
+	// ticks at which there was no leader and renewals could not be forwarded.
 	leaderless, unreachable := 0, 0
 	for {
 		select {

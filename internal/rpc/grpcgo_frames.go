@@ -199,7 +199,8 @@ func (c *frameConn) Write(p []byte) (int, error) {
 
 // onWritten notes how much of each response has been sent, and how much more the connection may
 // send. part is the next piece of the frame's payload. In a reset that Abort has caused, onWritten
-// overwrites the error code in part with ENHANCE_YOUR_CALM, which clients understand.
+// overwrites the error code in part with ENHANCE_YOUR_CALM, which clientv3 reports as
+// codes.ResourceExhausted.
 func (c *frameConn) onWritten(f *frameScanner, part []byte) {
 	// DATA uses up the connection's flow-control window. A frame may come in several parts, so
 	// subtract its whole length at the first part.

@@ -154,8 +154,9 @@ func (s *Server) limitWebConns(web *http.Server) {
 		return context.WithValue(ctx, webConnKey{}, c)
 	}
 
-	// The HTTP server never reports the end of a hijacked connection. So the handler releases such
-	// a connection when it returns, and finds it in the context of the request.
+	// The HTTP server never reports the end of a hijacked connection. So stop counting such a
+	// connection when its handler returns. ConnContext has put the connection into the context of
+	// the request for this purpose.
 	web.Handler = http.HandlerFunc(func(rw http.ResponseWriter, r *http.Request) {
 		defer func() {
 			if c, ok := r.Context().Value(webConnKey{}).(net.Conn); ok {

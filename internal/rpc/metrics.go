@@ -104,7 +104,8 @@ func registerTransportMetrics(registry prometheus.Registerer, t *transport.Serve
 	return nil
 }
 
-// countRequest counts a request. The strings must be valid UTF-8.
+// countRequest counts a request. kind and version become label values, so they must be valid UTF-8:
+// Prometheus panics otherwise.
 func (m *metrics) countRequest(kind, version string) {
 	if len(version) > maxVersionLength {
 		version = otherVersion

@@ -163,8 +163,8 @@ func (w *DeliveryWriter) Progress() request.Progress {
 // which ends an HTTP/1.1 connection or resets an HTTP/2 stream. If the response has still not ended
 // at a further call, the socket is blocked, and Abort closes the connection.
 //
-// Only Dolmen's own transport uses closeConnection. With net/http, Progress has no data about the
-// connection, so the caller cannot know that it is stuck.
+// With net/http, Abort ignores closeConnection: Progress then has no data about the connection, so
+// the caller cannot detect a stuck connection.
 func (w *DeliveryWriter) Abort(closeConnection bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -94,7 +94,7 @@ func (a *archiving) isEnabled() bool        { return a.settings().To != "" }
 
 // open creates the spool, the archiver and the driller, and stores them in a.current. From then on
 // the applier adds entries to the spool. open starts no goroutines: the method archive does that.
-// logged and applied are passed to writer.OpenSpool.
+// logged and applied have the same meaning as in newArchiving.
 func (a *archiving) open(logged []*raftpb.Entry, applied uint64) {
 	m, spool := a.member, a.openSpool(logged, applied)
 	archiver := writer.NewArchiver(writer.ArchiverConfig{
@@ -216,9 +216,9 @@ func (a *archiving) reload() {
 	member.Wake(a.reloaded)
 }
 
-// record adds the entries of a turn to the spool, each with the revision of the store after it. A
-// turn has at least one entry. record does nothing without a target. The applier calls record, so
-// it must not wait.
+// record adds the entries of a turn to the spool, each with the revision of the store after that
+// entry. A turn has at least one entry. record does nothing without a target. It must not block,
+// because the applier calls it.
 func (a *archiving) record(entries []*raftpb.Entry, t *state.ApplyResult, now time.Time) {
 	c := a.current.Load()
 	if c == nil {

@@ -146,8 +146,8 @@ const (
 	clockInterval = 10 * time.Second
 
 	// clockStep is how often run checks whether the clock of this machine was set. If it was, run
-	// compares the clocks at once. It also compares them at each step as long as the time for the
-	// backup is unknown.
+	// compares the clocks at once. run also compares them at each step until the backup's clock
+	// (clocksConfig.Backup) knows the time.
 	clockStep = time.Second
 
 	// clockTimeout is the timeout for reading the clock of one member.
@@ -211,8 +211,8 @@ func (c *clocks) run(ctx context.Context) error {
 
 	var lastCompared time.Time
 	for {
-		// A comparison does not wait for the interval while the time for the backup is unknown, or
-		// after the clock of this machine was set.
+		// Compare before the interval has passed in two cases: the backup's clock does not know the
+		// time yet, or the clock of this machine was set since the last comparison.
 		now := time.Now()
 		isDue := now.Sub(lastCompared) >= clockInterval
 		if isDue || !c.cfg.Backup.IsKnown() || wasSet(lastCompared, now) {
@@ -236,9 +236,10 @@ func wasSet(from, to time.Time) bool {
 	return (wallTime - monotonicTime).Abs() > maxClockDifference
 }
 
-// compare compares the clock of this machine with the clock of each other member. It updates the
-// metric, logs a difference that has become too large or small again, and updates the clock for the
-// backup. Members that do not answer have no metric.
+// compare compares the clock of this machine with the clock of each other member, and updates the
+// metric and the clock for the backup. It logs a line when a difference rises above
+// maxClockDifference or falls below it again. A member that does not answer is removed from the
+// metric.
 func (c *clocks) compare(ctx context.Context) {
 	began := time.Now()
 	members := c.cfg.OtherMembers()

@@ -27,16 +27,18 @@ const earlyTimeout = 5 * time.Second
 // is ready or stops. The caller must use the returned listener in place of l: it yields the
 // connections of other clients that have waited meanwhile, and then new ones.
 //
-// A lobby needs a deadline to interrupt Accept. If l supports none, it is returned at once.
+// A lobby needs a deadline to interrupt Accept. If l supports no deadlines, answerStatusUntilReady
+// returns l at once.
 func (f *frontend) answerStatusUntilReady(m *Member, l *listener) net.Listener {
 	ln, ok := l.Listener.(rpc.DeadlineListener)
 	if !ok {
 		return l
 	}
 
-	// The lobby passes the connections that have the mark of `dolmen status` to server. It holds
-	// all other connections until the member is ready. For server, TLS offers only HTTP/1. As on
-	// all client listeners, it does not compare a client's address with its certificate.
+	// The lobby passes the connections that have the mark of `dolmen status` to the HTTP server
+	// below, and holds all others until the member is ready. The TLS configuration is for the
+	// marked connections. As on all client listeners, the argument false turns off the check of a
+	// client's address against its certificate.
 	lobby := rpc.NewLobby(ln, diagnosis.StatusMark, l.Plain, f.ClientTLSConfig(l, false, protocolHTTP1))
 
 	server := &http.Server{

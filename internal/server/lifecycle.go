@@ -170,8 +170,8 @@ const failedStopTimeout = time.Second
 
 // shutdown stops the member: it ends the requests and the goroutines, disconnects from the other
 // members, and closes the audit log and the data files. failed says that a part of the member has
-// failed. A goroutine may then hang and still use the data files. In that case shutdown returns
-// without closing them, and leaves that to closeLate.
+// failed. If a goroutine then does not end in time, it may still use the data files. So shutdown
+// leaves the files open, and closeLate closes them later.
 func (m *Member) shutdown(failed bool) {
 	m.lg.Info("closing etcd server", zap.String("name", m.cfg.Name), zap.String("data-dir", m.cfg.DataDir))
 

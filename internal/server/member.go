@@ -32,7 +32,7 @@ import (
 )
 
 // Member is a running member. Open sets its fields in the order in which they stand here, and each
-// part is built from earlier ones. Only log changes afterwards.
+// part is built from earlier ones. Only the field log changes afterwards.
 type Member struct {
 	lg       *zap.Logger
 	metrics  *metrics.Recorder

@@ -10,9 +10,9 @@ type monitors struct {
 	versions *member.VersionMonitor
 }
 
-// newMonitors creates the monitors of health, clocks and versions, but does not start them. They
-// use the parts that Member lists before them, so these must exist. The exception is the gRPC
-// server, which is built later: setServing looks it up only when it is called.
+// newMonitors creates the monitors of health, clocks and versions, but does not start them. All
+// fields of Member above the field monitors must be set. Only the gRPC server may be missing,
+// because setServing looks the server up at each call.
 func (m *Member) newMonitors() (monitors, error) {
 	health := &healthMonitor{
 		lg:                 m.lg,

@@ -70,10 +70,10 @@ func dropReplayedLogins(changes []auth.Change, replayEnd uint64) []auth.Change {
 	})
 }
 
-// applyChanges applies the changes of users and roles in a turn to tokens and verified passwords.
-// table has the users and roles after the turn. The applier calls it before it answers the turn's
-// requests, so that a removed user, for example, cannot use a token any more. It also logs when
-// authentication is enabled or disabled.
+// applyChanges updates the tokens and the verified passwords with the changes that a turn has made
+// to users and roles. It also logs when authentication is enabled or disabled. table has the users
+// and roles after the turn. The applier calls applyChanges before it answers the turn's requests,
+// so that a removed user, for example, cannot use a token any more.
 func (u *users) applyChanges(changes []auth.Change, table *auth.View, now time.Time) {
 	if len(changes) > 0 {
 		u.tokens.ApplyChanges(changes, now)

@@ -406,7 +406,8 @@ func (r *Receiver) Install(b consensus.Batch) error {
 		return errors.Join(err, eng.Close())
 	}
 
-	// Replace calls the function when the previous engine is closed, which waits for its readers.
+	// Replace returns at once. It closes the previous engine after the last reader has finished,
+	// and then calls the function.
 	r.Engine.Replace(eng, func(closeErr error) {
 		if err := errors.Join(closeErr, removePrevious()); err != nil {
 			r.Logger.Warn("could not remove the engine that a snapshot has replaced; the next start removes it",

@@ -327,11 +327,11 @@ type PeerSnapshot struct {
 // OpenSnapshot returns a snapshot of the current data for another member. The data has the form of
 // etcd's database file. In a sealed cluster it has a smaller format, which only Dolmen can read.
 //
-// patient says that the receiver accepts long pauses during the transfer. Then the database file is
-// made while it is read, if the engine is not in memory. Otherwise it is first written to the disk.
-// A member of etcd is not patient: it aborts a transfer if no byte arrives for 5 seconds (server
-// v3.7.3, embed/etcd.go). Making the file can take longer between two bytes, because gigabytes of
-// removed revisions may have to be skipped.
+// patient says that the receiver accepts long pauses during the transfer. For a patient receiver
+// and an engine on disk, the database file is made while it is read. That can cause such pauses,
+// because gigabytes of removed revisions may have to be skipped. In all other cases the file is
+// first written to the disk. A member of etcd is not patient: it aborts a transfer if no byte
+// arrives for 5 seconds (server v3.7.3, embed/etcd.go).
 //
 // The error is files.ErrNoRoom if the disk has no room for a copy of the data.
 func (s *Sender) OpenSnapshot(ctx context.Context, patient bool) (_ *PeerSnapshot, err error) {

@@ -240,8 +240,8 @@ func (f *snapshotFile) retain(view engine.Snapshot) (release func() error, err e
 // returns the size of the file.
 type exportFunc func(ctx context.Context, view engine.Snapshot, path string) (int64, error)
 
-// writeFile writes a view of the engine to a new file on the disk, with export. Each concurrent
-// transfer needs another name for its file. The caller must have checked that the disk has room.
+// writeFile calls export to write a view of the engine to a new file on the disk. name must differ
+// from the file names of concurrent transfers. The caller must have checked that the disk has room.
 func (s *Source) writeFile(
 	ctx context.Context, view engine.Snapshot, name string, export exportFunc,
 ) (*snapshotFile, error) {

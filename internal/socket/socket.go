@@ -140,8 +140,8 @@ func (t *transfer) tryRead(fd uintptr) bool {
 	}
 }
 
-// Write implements net.Conn. After BufferWrites it never blocks, and keeps the data that the kernel
-// does not accept for Flush.
+// Write implements net.Conn. After BufferWrites it never blocks: data that the kernel does not
+// accept stays in memory until Flush sends it.
 func (c *Conn) Write(p []byte) (int, error) {
 	w := &c.writer
 	w.Lock()

@@ -153,8 +153,9 @@ func decodeHeaderID(header []byte) uint64 {
 	return id
 }
 
-// EntryLease returns the ID of the lease that an encoded request grants or revokes. ok is false for
-// all other requests. It does not decode them: a leader calls it for each entry.
+// EntryLease returns the ID of the lease that an encoded request grants or revokes, and whether the
+// request is a revocation. ok is false for all other requests. EntryLease skips those without
+// decoding them, which saves time because a leader calls it for each entry.
 func EntryLease(b []byte) (id int64, revokes, ok bool) {
 	for len(b) > 0 {
 		num, typ, tagSize := protowire.ConsumeTag(b)
@@ -380,8 +381,8 @@ type LoggedMembers struct {
 }
 
 // ReadLoggedMembers finds the members that have published their client URLs in the given entries of
-// the log. It ignores entries up to the index committed, because LoggedMembers.Members finds their
-// effect in the state.
+// the log. committed is the commit index at the start. Entries up to that index are ignored,
+// because LoggedMembers.Members finds their effect in the state.
 func ReadLoggedMembers(committed uint64, entries []*raftpb.Entry) LoggedMembers {
 	l := LoggedMembers{committed: committed, published: map[uint64]*pb.InternalRaftRequest{}}
 	for _, e := range entries {

@@ -231,8 +231,8 @@ func (s *State) Reload() (*View, error) {
 	s.publishedLeases.Store(s.leases)
 	v := s.publishView()
 
-	// This must follow publishView, which adds the last view of the old state to s.views.retired if
-	// it has readers. Only then does that list have all views that still read the old engine.
+	// markReplaced needs all views that still read the old engine. s.views.retired has them only
+	// after publishView, which has added the last view of the old state if that view has readers.
 	replaced.markReplaced(s.views.retired)
 
 	// Readers of the old engine must not delay compactions of the new one.

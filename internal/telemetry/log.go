@@ -204,7 +204,7 @@ func (l *Logger) openFile(path string, rotation *Rotation, stderr io.Writer) (za
 		// lumberjack opens the file at the first write, so an empty write shows whether it can. If
 		// it cannot, the member still starts, as in etcd: each log line tries to open the file.
 		if _, err := file.Write(nil); err != nil {
-			// If this write fails too, there is no other place to report it.
+			// If writing to stderr fails too, there is no other place for the warning.
 			_, _ = fmt.Fprintf(stderr, "log lines are lost until the log file can be opened: %v\n", err)
 		}
 		files.InheritOwner(path)

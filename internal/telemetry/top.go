@@ -190,9 +190,9 @@ func (t *TopTable) Add(now time.Time, r TopRequest) {
 	}
 }
 
-// currentSlice returns the slice to which the time now belongs. If an older slice is still in its
-// place, currentSlice replaces that by an empty one. It then also resets the limits of IsNotable.
-// t.mu must be held.
+// currentSlice returns the slice that covers the given time. If that slice has not begun yet,
+// currentSlice begins it, in place of an old slice of the ring. The lists of a new slice are empty,
+// so the limits of IsNotable drop to 0. t.mu must be held.
 func (t *TopTable) currentSlice(now time.Time) *timeSlice {
 	number := now.UnixNano() / int64(sliceLength)
 	s := &t.mu.slices[number%sliceCount]

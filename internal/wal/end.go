@@ -38,10 +38,10 @@ type logEnd struct {
 // The reader stops at the first lost sector. It also stops at two kinds of damage that look
 // similar:
 //
-//   - A bit of a record's length was flipped. The record then seems longer than the file, or its
-//     length zero. But the encoding of a record also contains the size of its data. So if the
-//     record is complete and its checksum is right, its length was damaged later. A crash cannot
-//     lose a part of the length, because lengths are aligned to eight bytes.
+//   - A bit of a record's length was flipped. The length is then zero, or reaches beyond the file.
+//     But the encoding of a record also contains the size of its data. So if the record is complete
+//     and its checksum is right, its length was damaged later. A crash cannot lose a part of the
+//     length, because lengths are aligned to eight bytes.
 //   - The disk has lost a page that was synced. If records beyond the page were written after that
 //     sync, the page was not lost in a crash.
 //
@@ -352,8 +352,9 @@ func (s *syncTracker) addRecord(rec record, offset int64) {
 			s.pending, s.ended = offset, true
 		}
 
-		// A hard state after entries ends their append, or is an append of its own: the log does
-		// not show which. In the second case it may not be synced, so it does not advance pending.
+		// After entries and a hard state, the append of the entries is complete. But the hard state
+		// may be a separate append that needed no sync. So s.pending stays at the end of the
+		// entries, unless the term or the vote has changed.
 		if s.afterEntry {
 			s.ended = true
 		}

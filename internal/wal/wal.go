@@ -325,9 +325,10 @@ func (l *Log) Committed() uint64 { return l.committed.Load() }
 // front of a change commits the previous change.
 //
 // With two changes above the commit index, a member would restart with a configuration that is two
-// changes old. It could campaign with it, because raft refuses that only if a change is committed
-// and not applied (raft.go of v3.7.0: hasUnappliedConfChanges). Majorities of configurations that
-// are two changes apart need not overlap, so two leaders could acknowledge writes.
+// changes old. The member could still campaign, because raft prevents a campaign only if a change
+// is committed and not applied (raft.go of v3.7.0: hasUnappliedConfChanges). Majorities of
+// configurations that are two changes apart need not overlap, so two leaders could acknowledge
+// writes.
 //
 // The first write of a new cluster is not split. It has a membership change for each initial
 // member, and its hard state comes last. If a crash cuts it off, the log has no hard state, and the

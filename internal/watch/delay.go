@@ -24,8 +24,8 @@ type eventDelay struct {
 // joinResponses joins successive responses with events of the same watch, in place. It schedules a
 // pause if there are any events.
 //
-// It does not join responses that need values from the history, because the limits of the queue do
-// not count these values.
+// It does not join responses that must read previous values from the history. The limits of the
+// queue do not count these values, so the joined response could become very large.
 func (d *eventDelay) joinResponses(all []Response) []Response {
 	if d.pause == 0 { // DelayEvents was not called
 		return all

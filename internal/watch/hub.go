@@ -271,8 +271,8 @@ func (h *Hub) readHistory(from, to int64) (groups []revisionEvents, last int64, 
 	last = to
 
 	// The filter below drops the events that no live watcher wants. A watcher that became live
-	// during the read would miss them. Setting h.mu.reading first prevents that: a watcher must now
-	// catch up to this revision by itself before it becomes live.
+	// during the read would miss them. Setting h.mu.reading first prevents that: before a watcher
+	// becomes live, it must read all events up to h.mu.reading by itself.
 	h.mu.Lock()
 	h.mu.reading = to
 	h.mu.Unlock()
@@ -344,8 +344,8 @@ func (h *Hub) startSetCatchUp(s *watcherSet, from, to int64) {
 // has the events, one group for each revision. Afterwards, all revisions up to last count as
 // dispatched, including those without a group.
 func (h *Hub) dispatch(groups []revisionEvents, last int64) {
-	// This also fills h.sleepingStreams with the streams that got events while their goroutines
-	// sleep. The other streams find the events in their queues by themselves.
+	// queueRevisions also fills h.sleepingStreams with the streams that got events while their
+	// goroutines sleep. The other streams find the events in their queues by themselves.
 	h.queueRevisions(groups, last)
 
 	// The hub itself sends to the first trySendStreams streams. It wakes the other streams before

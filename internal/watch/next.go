@@ -49,8 +49,8 @@ func (s *Stream) Next(ctx context.Context) (Response, error) {
 		}
 
 		// The laggards (watchers that are catching up) and the queue take turns. s.mu.queued says
-		// that the queue has the next turn. If only one of the two is ready, it is served in any
-		// case. Each case releases Stream.mu.
+		// that the queue has the next turn. If only one of the two is ready, that one is served.
+		// Each case of the switch releases Stream.mu.
 		laggard := s.nextLaggard()
 		queueIsNext := s.mu.queued && s.queueLen() > 0
 		switch {
@@ -353,7 +353,7 @@ func (s *Stream) collectResponse(c *collector, from, current int64) (r Response,
 	}
 
 	next := to + 1
-	if c.nextRevision != 0 { // the response was full before revision to
+	if c.nextRevision != 0 { // the response became full before the end of the scan
 		next = c.nextRevision
 	}
 	next = max(next, from) // the watcher never moves back, even if from is beyond current
@@ -502,8 +502,8 @@ func (s *Stream) answerProgress(target, dispatched int64) bool {
 		return true
 	}
 
-	// The response will have the revision dispatched. It must wait until that revision has reached
-	// target, and also s.mu.floor, which is the revision of a header that the client gets earlier.
+	// The response reports the dispatched revision, which must be at least target. That revision
+	// must not be below s.mu.floor either, or the client would see the header revision go back.
 	if dispatched < max(target, s.mu.floor) {
 		return false
 	}

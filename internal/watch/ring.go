@@ -113,8 +113,8 @@ func (r *ring) dropOldest(n int) {
 	}
 	r.mu.head += n
 
-	// Moving the remaining groups only when half of the slice is free costs one move per group on
-	// average.
+	// Move the remaining groups to the front only when more than half of the slice is free. Each
+	// dropped group then costs at most one move on average.
 	if 2*r.mu.head > len(r.mu.groups) {
 		kept := copy(r.mu.groups, r.mu.groups[r.mu.head:])
 		clear(r.mu.groups[kept:])

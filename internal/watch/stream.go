@@ -163,8 +163,9 @@ func (h *Hub) NewStream() *Stream { return h.NewLimitedStream(nil) }
 
 // NewLimitedStream opens a stream with a Limiter, which may be nil. The caller must close it.
 func (h *Hub) NewLimitedStream(a Limiter) *Stream {
-	// The fractional parts of multiples of the golden ratio are evenly distributed. So streams that
-	// are opened together do not tick together, without a source of random numbers.
+	// Lengthen the interval by up to 10 %, so that streams that are opened together send their
+	// progress notifications at different times. The jitter needs no random numbers: the fractional
+	// parts of multiples of the golden ratio are spread evenly between 0 and 1.
 	_, jitter := math.Modf(float64(h.streams.Add(1)) * math.Phi)
 	interval := h.opts.ProgressInterval
 	interval += time.Duration(jitter * float64(interval) / 10)
@@ -446,7 +447,8 @@ func (s *Stream) removeWatcher(w *watcher) {
 	case lagging:
 		// The watcher stays in the list of laggards, which saves a search. nextLaggard drops it
 		// when it reaches the front. A client cannot fill the list with canceled watchers: Cancel
-		// blocks unless the client reads its responses, and for these Next calls nextLaggard.
+		// blocks unless the client reads its responses, and Next calls nextLaggard before it takes
+		// a response from the queue.
 		s.mu.unsynced--
 		s.hub.stats.slow.Add(-1)
 		s.hub.stats.watchers.Add(-1)

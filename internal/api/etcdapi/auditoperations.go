@@ -132,9 +132,9 @@ func keyOperation(req any) (op audit.Operation, ok bool) {
 	case *pb.DeleteRangeRequest:
 		return audit.Operation{Level: audit.Write, Kind: "delete", Key: r.GetKey(), End: r.GetRangeEnd()}, true
 	case *pb.SnapshotRequest:
-		// A snapshot reads all keys, which etcd writes as one zero byte for both key and end. The
-		// line names no keys, so the range is in From and To, which only the rules of the log use.
-		// A snapshot also contains the users, so it has the lowest level that is recorded, Auth.
+		// A snapshot reads all keys. In etcd's notation, that range has one zero byte as both key
+		// and end. The rules of the log use From and To, but the line does not show these fields.
+		// The level is Auth, like that of a change of users, because a snapshot contains the users.
 		return audit.Operation{Level: audit.Auth, From: []byte{0}, To: []byte{0}}, true
 	case *pb.CompactionRequest:
 		return audit.Operation{Level: audit.Write, Compact: r.GetRevision()}, true

@@ -227,8 +227,9 @@ func (s leaseServer) renewOnce(ctx context.Context, r *pb.LeaseKeepAliveRequest)
 		return nil, err
 	}
 
-	// The revision for the response header is read before the renewal. A client may conclude that
-	// the lease existed at this revision, and by a later one the lease may have been revoked.
+	// The revision for the response header is read before the renewal, because a client may
+	// conclude that the lease existed at this revision. A revision that is read after the renewal
+	// could already include a revocation of the lease.
 	revision, err := s.currentRevision(ctx)
 	if err != nil {
 		return nil, err

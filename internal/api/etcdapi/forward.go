@@ -228,8 +228,8 @@ func (s *Services) forward(ctx context.Context, method string, req proto.Message
 		}
 	}()
 
-	// Forward calls the function to reserve memory before it reads the response. If that fails,
-	// Forward returns the same error. reserveErr tells this error from other ones.
+	// The callback reserves memory before Forwarder.Forward reads the response. If the reservation
+	// fails, both reserveErr and err have its error.
 	var reserveErr error
 	res, err := s.options.Forwarder.Forward(ctx, call, func(bytes int64) error {
 		reserveErr = reserveForwarded(reserved, req, bytes)
@@ -242,8 +242,8 @@ func (s *Services) forward(ctx context.Context, method string, req proto.Message
 	case errors.Is(err, request.ErrNotForwarded): // no other member has accepted the call
 		return nil, err
 	case err != nil && isLocalRead(req) && ctx.Err() == nil:
-		// A serializable read has got no answer, and its client still waits. Such a read may be
-		// stale, so the caller answers it from this member's own data.
+		// A serializable read has got no answer, and its client still waits. Such a read is allowed
+		// to return stale data, so ErrNotForwarded lets this member answer it from its own data.
 		return nil, request.ErrNotForwarded
 	case errors.Is(err, request.ErrNoSlot):
 		return nil, rpctypes.ErrGRPCRequestTooManyRequests

@@ -78,8 +78,8 @@ func (s *Services) awaitToken(ctx context.Context) {
 	// Wait only if this member does not know the token yet.
 	//
 	// A token from before a restore can name a log entry that does not exist. AwaitAcknowledged
-	// returns early for such an entry, so the token is refused and the client logs in again. After
-	// a timeout, the client would keep using the token.
+	// does not wait for such an entry, so the token is refused and the client logs in again. If the
+	// request timed out instead, the client would keep using the token.
 	if _, err := s.credentials.Tokens.Identify(text, users.Revision(), time.Now()); err != nil {
 		_ = s.member.AwaitAcknowledged(ctx, index) // an unknown token is refused later
 	}
@@ -184,10 +184,9 @@ func (s *Services) adminCaller(ctx context.Context) (auth.Identity, error) {
 }
 
 // freshCaller is like caller, but stricter about the signed token (JWT) of an administrator. It
-// returns auth.ErrOldRevision for a token that is outdated according to auth.View.CheckToken, for
-// example because the password was changed since. It does the same if the token's auth revision is
-// higher than the cluster's. etcd accepts a token from before a change of the password until it
-// expires.
+// returns auth.ErrOldRevision if the token's auth revision is higher than the cluster's, or if
+// auth.View.CheckToken finds the token outdated, for example after a change of the password. In
+// contrast, etcd accepts the token after such a change until the token expires.
 //
 // Requests about users and roles, and those that need an administrator, use freshCaller.
 func (s *Services) freshCaller(ctx context.Context) (auth.Identity, *auth.View, error) {

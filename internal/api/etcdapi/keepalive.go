@@ -189,7 +189,8 @@ func (k *keepAliveStream) await(ctx context.Context, wait time.Duration) error {
 }
 
 // takeDue returns the leases that are due to be renewed. If there are none, wait is the time until
-// one is due. If no keep-alive waits at all, err is the error of receive.
+// one is due. err is the error with which receive has ended, but stays nil while any keep-alive
+// waits.
 //
 // takeDue first passes renewed and ttls, the results of the last renewals, to recordRenewals.
 func (k *keepAliveStream) takeDue(
@@ -269,8 +270,9 @@ func (k *keepAliveStream) answer(ctx context.Context, due []lease.KeepAlive) ([]
 		return nil, nil, refused
 	}
 
-	// The revision for the response header is read before the renewal. A client may conclude that
-	// the lease existed at this revision, and by a later one the lease may have been revoked.
+	// The revision for the response header is read before the renewal, because a client may
+	// conclude that the lease existed at this revision. A revision that is read after the renewal
+	// could already include a revocation of the lease.
 	revision, err := k.currentRevision(ctx)
 	if err != nil {
 		return nil, nil, err

@@ -289,7 +289,8 @@ func checkConflicts(ops []*pb.RequestOp) (*writeSet, error) {
 		w.deletes.Insert(interval, struct{}{})
 	}
 
-	// Nested transactions add deletes too, so they precede the puts of this branch.
+	// Nested transactions can delete keys too. So their writes are added before the puts of this
+	// branch are checked.
 	for _, op := range ops {
 		if t := op.GetRequestTxn(); t != nil {
 			if err := w.addTxn(t); err != nil {

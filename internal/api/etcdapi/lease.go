@@ -72,9 +72,9 @@ func (s leaseServer) timeToLive(ctx context.Context, r *pb.LeaseTimeToLiveReques
 	default:
 		res.TTL, res.GrantedTTL = int64(t.Remaining/time.Second), t.Granted // rounded toward zero, as in etcd
 
-		// The time comes from the leader, which may run etcd. There, the largest Duration marks a
-		// lease that has no expiry yet. Members exchange whole seconds, so the mark may arrive up
-		// to a second shorter. Such a lease still has its whole TTL.
+		// t.Remaining comes from the leader, which may run etcd. etcd uses the largest Duration for
+		// a lease that has no expiry yet, and so still has its whole TTL. Members exchange whole
+		// seconds, so that value may arrive up to a second shorter.
 		hasNoExpiry := t.Remaining > time.Duration(math.MaxInt64)-time.Second
 		if hasNoExpiry {
 			res.TTL = t.Granted

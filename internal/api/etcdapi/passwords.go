@@ -46,10 +46,10 @@ func isWrongPassword(err error) bool {
 	return errors.Is(err, auth.ErrInvalidCredentials) || errors.Is(err, auth.ErrNoPasswordUser)
 }
 
-// hashPassword returns the hash of a new password, in base64 for the log. It first checks that the
-// caller is an administrator, because hashing takes more CPU time than any other request. As in
-// etcd, the length is checked before that, so all callers can get the error for a password that is
-// too long.
+// hashPassword returns the hash of a new password, in base64 for the raft log. The caller must be
+// an administrator, which is checked before the hashing because that takes more CPU time than any
+// other request. As in etcd, a password that is too long is refused first, whatever the caller's
+// rights.
 func (s *Services) hashPassword(ctx context.Context, password string) (string, error) {
 	if err := auth.ValidatePasswordLength(password); err != nil {
 		return "", err

@@ -63,10 +63,10 @@ func (r *rangeResponse) AppendTo(b []byte) []byte { return appendRange(b, &r.hea
 // capacity of b, and continues there in the next call. b is empty and has room for at least 1 KiB.
 // The caller stops calling when it has received Size bytes.
 func (r *rangeResponse) NextPart(b []byte) []byte {
-	// Only the bytes of a key-value can be divided between two parts. The tag and length before it,
-	// and the fields after the last key-value, are appended only if b has room for minRoom bytes.
-	// That is enough for either. It also leaves room for the first byte of the key-value, so
-	// kvOffset is 0 only while the tag and length are still missing.
+	// Only the bytes of a key-value can be divided between two parts. Its tag and length must fit
+	// into b whole, and so must the fields after the last key-value. minRoom bytes are enough in
+	// both cases. After a tag and length, they also leave room for the first byte of the key-value.
+	// So kvOffset is 0 only while the tag and length are still missing.
 	const minRoom = 64
 
 	if r.encoded == nil { // the first part begins with the header, which always fits

@@ -118,7 +118,8 @@ func grantBody(r *pb.LeaseGrantRequest) request.Body {
 // applied.
 func (w *write) reserveResponse(ctx context.Context, who auth.Identity) error {
 	// A DeleteRange that returns several keys is estimated like a transaction of that one
-	// operation. txn stays nil for other writes, which return at most one key-value.
+	// operation. For a Put or any other DeleteRange, txn is nil: these return at most one
+	// key-value.
 	txn := w.req.Txn
 	if d := w.req.DeleteRange; d.GetPrevKv() && len(d.GetRangeEnd()) > 0 {
 		txn = &pb.TxnRequest{

@@ -269,9 +269,9 @@ type revisionOrTime struct {
 	time     time.Time
 }
 
-// parseRevisionsOrTimes parses texts that are revisions, RFC 3339 times or "now", which stands for
-// the time now. It accepts no other forms of times, because clients without any permission send
-// them, so parsing must be fast.
+// parseRevisionsOrTimes parses texts that are revisions, RFC 3339 times or the word "now". That
+// word stands for the argument now. No other forms of times are accepted: parsing must be fast,
+// because clients without any permission can send these texts.
 func parseRevisionsOrTimes(texts []string, now time.Time) ([]revisionOrTime, error) {
 	if len(texts) == 0 || len(texts) > maxRevisions {
 		return nil, fmt.Errorf("give 1 to %d times or revisions, as in /revision?at=2026-12-19T14:03:00Z", maxRevisions)

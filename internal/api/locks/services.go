@@ -115,9 +115,9 @@ func (s *Services) withStop(ctx context.Context) (context.Context, context.Cance
 const noLease = -1
 
 // runRecipe runs a recipe for a call of Lock or Election, in a session with the given lease. If
-// lease is 0, runRecipe grants a new lease, and revokes it again if the recipe fails. This also
-// removes the keys of the recipe. The client could not revoke that lease, because an error does not
-// tell it the ID.
+// lease is 0, runRecipe grants a new lease. If the recipe then fails, runRecipe revokes that lease,
+// which also removes the recipe's keys. The remote caller could not revoke the lease, because an
+// error response does not contain its ID.
 func runRecipe[T any](
 	ctx context.Context, s *Services, lease int64, recipe func(context.Context, *concurrency.Session) (T, error),
 ) (T, error) {
@@ -134,8 +134,8 @@ func runRecipe[T any](
 		return none, callError(ctx, err)
 	}
 
-	// Only the client keeps the lease alive (see unkeptLease). Orphan ends the session's goroutine
-	// for keep-alives, and does not revoke the lease.
+	// Only the remote caller keeps the lease alive (see unkeptLease). Orphan ends the session's
+	// goroutine for keep-alives, and does not revoke the lease.
 	session.Orphan()
 
 	res, err := recipe(ctx, session)

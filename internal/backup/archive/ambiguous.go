@@ -98,8 +98,8 @@ func (f *finding) spansToOffer() []span {
 	}
 
 	// The cluster has no spans, because it has no full snapshot yet or has lost all of them. The
-	// placeholder is the last archived position of its newest timeline. f.lines is not empty,
-	// because Catalog.find drops such findings.
+	// placeholder is the last archived position of its newest timeline. Catalog.find returns only
+	// findings with at least one timeline, so f.lines is not empty.
 	newest := f.lines[len(f.lines)-1]
 	last, _ := newest.Last()
 	return []span{{Line: newest, Range: Range{From: last, To: last}}}

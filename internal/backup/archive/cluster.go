@@ -365,9 +365,10 @@ func (l *Line) findShared(s Segment) uint64 {
 	// The caller compares the IDs, which proves nothing if they are unknown (0).
 	last := l.Segments[i-1]
 
-	// A member began such a timeline right after it had become the leader, so s may end in a later
-	// term. But so does the diverging log after --force-new-cluster. The wrong clock tells them
-	// apart: it has dated the end of l later than s.
+	// s may also end in a later term than l, in two cases. In the first, a new leader has continued
+	// l in a new timeline, because a wrong clock had dated the end of l in the future. In the
+	// second, --force-new-cluster has begun a diverging log, which need not have that entry. The
+	// times tell the cases apart: in the first, l ends at a later time than s.
 	followsWrongClock := last.Term < s.Term && last.Time.After(s.Time)
 	if l.raft != 0 && last.Index >= s.First && (last.Term == s.Term || followsWrongClock) {
 		return last.Index
@@ -426,8 +427,8 @@ func (f *finding) joinSpans() {
 // Some objects stay longer:
 //   - the newest state that can be restored, and everything after it
 //   - the last state of a timeline, until the next timeline is older than keep
-//   - the newest segment of a timeline, for the same time, because members recognise their archive
-//     by it
+//   - the newest segment of a timeline, also until the next timeline is older than keep, because
+//     members recognise their archive by this segment
 //
 // current is the timeline that the calling member writes, or empty. If it is given, only this
 // timeline and those that have led to it expire. Other clusters that still write their own

@@ -96,9 +96,9 @@ func (s *SegmentWriter) Write(w io.Writer, h SegmentHeader, records []byte) erro
 }
 
 // ReadSegment calls fn for each entry of a segment in order, and verifies all checksums. fn may
-// keep the entry's data, but neither of its arguments. An error of fn or r ends the reading and is
-// returned unchanged. If the segment is damaged, the error is ErrDamaged, but fn may already have
-// been called for the entries before the damage. A segment of a newer format is refused with
+// keep Entry.Data, but not the two pointers that it gets. An error of fn or r ends the reading and
+// is returned unchanged. If the segment is damaged, the error is ErrDamaged, but fn may already
+// have been called for the entries before the damage. A segment of a newer format is refused with
 // another error.
 func ReadSegment(r io.Reader, fn func(*SegmentHeader, *Entry) error) error {
 	d, err := newDecoder(r)

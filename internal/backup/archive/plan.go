@@ -391,10 +391,10 @@ func withoutReplaced(spans map[*Line]span) map[*Line]span {
 	return kept
 }
 
-// addAbandoned adds spans of f.otherLines to f.fitting. These are the timelines that have not led
-// to the running cluster, and they are set only with Choice.Current. addAbandoned does so only in a
-// search by time, and only if the timelines that have led to the running cluster are not known to
-// cover that time.
+// addAbandoned adds to f.fitting the spans of abandoned timelines that have the wanted state. These
+// timelines, f.otherLines, have not led to the running cluster, and are set only with
+// Choice.Current. They count only in a search by time, and only if the running cluster's own
+// timelines are not known to cover that time.
 //
 // For example, a wrong restore from timeline A begins B, and a second restore from A begins C,
 // which runs now. B is abandoned, and neither A nor C covers its time. But clients saw the states

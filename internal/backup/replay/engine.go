@@ -200,8 +200,8 @@ func (e *scratchEngine) findRevision(key []byte) (i int, found bool, err error) 
 }
 
 // seekRevision returns the position of the first element of e.revisions that is not below rev. It
-// guesses the position, finds a window near the guess that contains it, and makes a binary search
-// in this window.
+// guesses the position, moves a window from the guess until the position is inside, and makes a
+// binary search in this window.
 func (e *scratchEngine) seekRevision(rev mvcc.Revision) int {
 	n := len(e.revisions)
 	if n == 0 {
@@ -210,9 +210,9 @@ func (e *scratchEngine) seekRevision(rev mvcc.Revision) int {
 
 	isBelow := func(i int) bool { return compareRevisions(e.revisions[i].revision(), rev) < 0 }
 
-	// Most transactions change one key, so each main revision usually has one element. Then rev is
-	// as many elements before the last one as its main revision is lower. The limits keep the guess
-	// within the slice.
+	// Most transactions change one key, so each main revision usually has one element. If rev.Main
+	// is k below the last main revision, rev is then k elements before the last element. min and
+	// max keep the guess within the slice.
 	distance := min(max(e.revisions[n-1].main-rev.Main, 0), int64(n-1))
 	guess := n - 1 - int(distance)
 

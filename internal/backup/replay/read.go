@@ -69,7 +69,7 @@ func ReadKeys(ctx context.Context, o Options, r Range, fn func(*mvccpb.KeyValue)
 				page.Key = append(bytes.Clone(kv.Key), 0) // the next page begins right after this key
 			}
 
-			// A range without an end is a single key, so it has no next page.
+			// An empty r.End means a single key, which has no next page.
 			if !res.More || len(r.End) == 0 {
 				return nil
 			}

@@ -248,7 +248,8 @@ func Locate(ctx context.Context, o Options) (end archive.Position, err error) {
 		return end, err
 	}
 
-	// The archive lacks the revisions of the entries near the end, so only a replay can find it.
+	// The archive lacks the revisions of the entries near the end, so only a replay can find the
+	// last entry.
 	release, err := lockScratch(o.Files, o.Dir)
 	if err != nil {
 		return end, err
@@ -270,8 +271,8 @@ func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError)
 		}
 		o.Plan = c.Plan
 
-		// The result exact can be ignored. It is false only for a state that is given by a
-		// revision.
+		// The position can be inexact only if a plan ends at a revision. The plan of a candidate
+		// ends at a time or at an index.
 		if c.Last, _, err = o.locateEnd(ctx); err != nil {
 			return nil, err
 		}

@@ -348,7 +348,7 @@ func (r *replayer) finish(ctx context.Context) error {
 		return err
 	}
 
-	// The replay must have reached r.end. If the end is not known, its index is 0 and this passes.
+	// The replay must have reached r.end. An unknown end has index 0, and so counts as reached.
 	if r.last.Index < r.end.Index {
 		return fmt.Errorf(
 			"the archive ends at entry %d, before entry %d; list what it holds with: dolmen backup list %s",
@@ -361,9 +361,9 @@ func (r *replayer) finish(ctx context.Context) error {
 
 	r.last.Revision, _ = r.state.Revisions() // the archive may lack the revision of the last entry
 
-	// The full snapshot may have been copied here from another timeline. Either of two things rules
-	// that out: isOwn, which object names or a continuing segment have set, or a checksum of this
-	// timeline that the replayed data has matched.
+	// The full snapshot may have been copied here from another timeline. That is ruled out if
+	// r.isOwn is set (see runOnce and replaySegment), or if the replayed data has matched a
+	// checksum of this timeline.
 	isProvenOwn := r.isOwn || r.checksums > 0
 	if !isProvenOwn {
 		return r.handleDifference(r.newDifference(r.last.Revision,

@@ -317,8 +317,8 @@ func (b *bucket) List(ctx context.Context, prefix, after string, fn func(archive
 			return b.explain("list", prefix, object.Err)
 		}
 
-		// With StartAfter, the server should list only names greater than after. The comparison
-		// makes sure of it.
+		// StartAfter asks the server to list only greater names. Check the names here too, in case
+		// the server ignores it.
 		name := strings.TrimPrefix(object.Key, b.prefix)
 		isDirectory := strings.HasSuffix(name, "/") // some servers list directories too
 		if name <= after || isDirectory {
@@ -329,7 +329,7 @@ func (b *bucket) List(ctx context.Context, prefix, after string, fn func(archive
 		}
 	}
 
-	// A listing that ctx has ended may be incomplete.
+	// If ctx has ended, the listing may be incomplete.
 	return ctx.Err()
 }
 

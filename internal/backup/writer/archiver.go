@@ -363,8 +363,8 @@ func (a *Archiver) openTarget(ctx context.Context) error {
 	}
 
 	if a.opening == nil || *settings != a.tried {
-		// New settings get their own calls, so that a hanging call with the old ones does not block
-		// them.
+		// a.opening runs one call at a time. Replace it when the settings change, so that a call
+		// that hangs with the old settings does not block the next call.
 		a.opening, a.tried = storage.NewCalls(1, a.reportSilence), *settings
 	}
 	var t archive.Target

@@ -218,9 +218,9 @@ func (a *Archiver) findEndKnownToOthers(ctx context.Context) archive.PointID {
 // inferOrigin returns an origin for the timeline l, which has none because an early version of
 // Dolmen began it. l must have a segment. The result is used only if this member's log continues l.
 //
-// So l belongs to the cluster that the member knows. If the member knows none, the catalog c tells
-// the cluster. l branches off at the point that the catalog has found. Without such a point, l
-// branches off from an older timeline that this member has seen, if there is one.
+// The cluster of l is therefore this member's cluster. If the member does not know its cluster, the
+// catalog c supplies it. l branches off at the point that the catalog has found. Without such a
+// point, l branches off from an older timeline that this member has seen, if there is one.
 func (a *Archiver) inferOrigin(c *archive.Catalog, l *archive.Line) archive.Origin {
 	line, cluster := l.ID, cmp.Or(a.known.Cluster, l.ID)
 
@@ -247,9 +247,9 @@ func (a *Archiver) inferOrigin(c *archive.Catalog, l *archive.Line) archive.Orig
 	origin.From = archive.PointID{Line: last.Line, Index: last.Index}
 	for _, before := range c.Lines {
 		if n := len(before.Segments); n > 0 && before.ID == last.Line {
-			// Other members may have extended the older timeline beyond last, so move the branch to
-			// its present end. But l exists from its first segment on, so do not move the branch
-			// beyond the end of that segment.
+			// Other members may have extended the older timeline since, so move the branch to the
+			// present end of that timeline. But l has already branched off when its first segment
+			// ends, so move the branch no further than that.
 			olderEnd, firstSegmentEnd := before.Segments[n-1].Index, l.Segments[0].Index
 			origin.From.Index = max(last.Index, min(olderEnd, firstSegmentEnd))
 		}
@@ -289,8 +289,8 @@ func (a *Archiver) writeEndIfDue(ctx context.Context, now time.Time) error {
 		return nil
 	}
 
-	// The End gets the present time only if the archive has all committed changes. Otherwise it
-	// keeps the time of its entry.
+	// The End gets the present time only if the archive has all committed changes. Otherwise the
+	// End keeps the time of the timeline's last entry.
 	switch isComplete, err := a.confirmEnd(ctx); {
 	case err != nil:
 		return err

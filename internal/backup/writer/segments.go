@@ -224,7 +224,8 @@ func (a *Archiver) beginLine(ctx context.Context, entry uint64, now time.Time) e
 		}
 	}
 
-	// Members find a new timeline only if its name sorts after all others. A name has whole seconds.
+	// Members find a new timeline only if its ID sorts after all others. An ID starts with the time
+	// in whole seconds, so the new timeline needs a later second than the newest one.
 	began := a.Clock.Time(now).Truncate(time.Second)
 	if !began.After(a.survey.newestLine) {
 		began = a.survey.newestLine.Add(time.Second)
@@ -452,9 +453,9 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 		limit = 0
 	}
 
-	// The argument now is the time at which the round began. The last entries may have been applied
-	// since then. So alignTimes needs the present time, or it would take their times for future
-	// ones.
+	// The value of now is the time at which the round began, and the last entries may have been
+	// applied later. alignTimes needs the present time, or it would treat the times of those
+	// entries as being in the future.
 	present := now.Add(time.Since(a.round.began))
 	changed, lastWrong := alignTimes(entries, a.line.end.Time, a.Clock.Time(present), limit)
 
@@ -504,9 +505,9 @@ func (a *Archiver) findUncertainty(entries []archive.Entry, lastWrong uint64, no
 		// A majority agrees again, but the first entries may still be dated by a wrong clock. The
 		// last note keeps applying to these entries, so no new one is needed.
 		//
-		// If that clock was ahead, alignTimes has found the entries, because their times were in
-		// the future. If it was behind, findBehind finds them. noted.latest is the most by which it
-		// can have been behind: the lead of the clock that was most ahead.
+		// If the wrong clock was ahead, it dated entries in the future, and lastWrong is the last
+		// of them. If it was behind, findBehind finds the last entry that it dated. The clock was
+		// behind by at most noted.latest, which is the lead of the clock that was most ahead.
 		return uncertainty{last: max(lastWrong, findBehind(entries, note.Time, noted.latest))}
 
 	case !lineEnd.IsZero() && note.Time.Sub(lineEnd) > archive.ClockTolerance:

@@ -178,7 +178,7 @@ func (s *Spool) Skip(index uint64) {
 // Run takes queued turns and writes entries to files, until ctx ends.
 func (s *Spool) Run(ctx context.Context) error {
 	s.setRunning(true)
-	defer s.Sync() // writes the last entries, and makes the calls of CallWhenDurable that wait for them
+	defer s.Sync() // writes the last entries, and calls the waiting function, see CallWhenDurable
 	defer s.setRunning(false)
 
 	ticker, retire := time.NewTicker(syncInterval), time.NewTicker(retireInterval)

@@ -42,8 +42,8 @@ func (s *segment) selectPart(from uint64, maxBytes int) (begin, end mark) {
 		begin = s.marks[next-1]
 	}
 
-	// The wanted entry begins before the mark next. So it is enough to read up to the first mark
-	// that is at least maxBytes after that one.
+	// The wanted entry begins before s.marks[next]. So it is enough to read up to the first mark
+	// that is at least maxBytes after s.marks[next].
 	if next < len(s.marks) {
 		limit := s.marks[next].offset + int64(maxBytes)
 		if i := sort.Search(len(s.marks), func(i int) bool { return s.marks[i].offset >= limit }); i < len(s.marks) {

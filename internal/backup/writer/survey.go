@@ -265,7 +265,8 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 		return nil
 	}
 
-	// listed is the catalog's listing of the timeline. It exists, because found comes from there.
+	// listed is the catalog's listing of the timeline. findLine took the timeline from the catalog,
+	// so the search succeeds.
 	i := slices.IndexFunc(catalog.Lines, func(l *archive.Line) bool { return l.ID == found.end.Line })
 	listed := catalog.Lines[i]
 	if isAudit {
@@ -274,9 +275,9 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 		a.survey.auditPause = auditInterval * time.Duration(1+len(listed.Segments)/10_000) // see auditInterval
 	}
 
-	// The status shows the oldest full snapshot, which is known only if all of them were listed.
-	// listed.Fulls is not empty, because found.full comes from there. newestFull lets listsAllFulls
-	// notice when another full snapshot was added.
+	// The status shows the oldest full snapshot, which is known only if all full snapshots were
+	// listed. found.full is one of listed.Fulls, so that slice is not empty. listsAllFulls compares
+	// survey.newestFull with known.Full to notice a new full snapshot.
 	if a.listsAllFulls(isAudit) && found.full != nil {
 		a.survey.oldest, a.survey.newestFull = listed.Fulls[0], a.known.Full
 	}
@@ -407,11 +408,11 @@ func (a *Archiver) findLine(ctx context.Context, c *archive.Catalog) (*line, dou
 // compareLine decides whether this member's raft log continues a timeline. It compares the last
 // entry of the newest segment with the member's own entry.
 //
-// Equal entries prove it only if the entry is unique, because another cluster in the same target
-// can have the same empty entry. Otherwise compareLine also compares the segments before, back to
-// one that ends with a unique entry or that the member has recognised before. If the member no
-// longer has these entries, compareLine reads the newest segment, and compares its last unique
-// entry.
+// Equal entries are a proof only if the entry is unique, because another cluster in the same target
+// can have the same empty entry. If the entry is not unique, compareLine also compares the earlier
+// segments, back to one that ends with a unique entry or that the member has recognised before. If
+// the member no longer has their last entries, compareLine reads the newest segment, and compares
+// its last unique entry.
 func (a *Archiver) compareLine(ctx context.Context, l *archive.Line) (logMatch, error) {
 	applied := a.Spool.Extent().Last.Index
 	for i, end := range slices.Backward(l.Segments) {
@@ -433,7 +434,7 @@ func (a *Archiver) compareLine(ctx context.Context, l *archive.Line) (logMatch, 
 		}
 	}
 
-	// The names of the segments have not decided it. Only the content of the newest one can.
+	// The names of the segments prove nothing, so compare the content of the newest segment.
 	if len(l.Segments) == 0 {
 		return matchLost, nil
 	}

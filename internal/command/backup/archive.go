@@ -127,8 +127,10 @@ func (s *Source) FindState(ctx context.Context, a *Archive, at when.When, scratc
 
 // findPoint returns the point of the state that at names. If the archive does not say which log
 // entry is the last one of that state, findPoint finds the entry by a replay in the directory
-// scratch. It also chooses the bump, by which a restore raises the revisions. If at is a point ID,
-// the bump of that ID is kept.
+// scratch.
+//
+// The point's ID includes the bump, the amount by which a restore raises the revisions. If at is a
+// point ID, its bump is kept. Otherwise findPoint chooses a new one.
 func (a *Archive) findPoint(ctx context.Context, at when.When, choice archive.Choice, scratch string) (*Point, error) {
 	if err := a.requireArchive(); err != nil {
 		return nil, err

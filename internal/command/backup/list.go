@@ -84,8 +84,8 @@ func (g gapRecord) String() string {
 		describe(g.Before), g.Line)
 }
 
-// listGaps returns the gaps of a timeline. A zero position means that no state can be restored on
-// that side of a gap.
+// listGaps returns the gaps of a timeline. If no state can be restored on one side of a gap,
+// Line.Gaps has a zero position for that side, and the record has nil.
 func listGaps(l *archive.Line) (gaps []gapRecord) {
 	for _, r := range l.Gaps() {
 		gap := gapRecord{Line: l.ID}
@@ -313,7 +313,7 @@ func (s *Source) label(ctx context.Context, p *command.Process, url, name string
 		return fmt.Errorf("another cluster of the archive has the name %s", name)
 	}
 
-	// The object is empty, because its name contains the whole label.
+	// A label is stored in the name of an object, so the object needs no content.
 	label := archive.Label{Cluster: labelled.ID, Time: time.Now(), Text: name}
 	if err := a.Target.Create(ctx, label.Name(), strings.NewReader("")); err != nil {
 		return fmt.Errorf("write the name of the cluster: %w", err)

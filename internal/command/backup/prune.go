@@ -121,8 +121,8 @@ func describePruned(clusters []*archive.Cluster, names []string, dryRun bool) st
 	return text
 }
 
-// findOldest returns the time of the oldest state that can be restored when the objects with the
-// names in without are gone. It is zero if no state can.
+// findOldest returns the time of the oldest state that can be restored after some objects are
+// removed, or zero if there is no such state. without has the names of these objects.
 func findOldest(clusters []*archive.Cluster, without []string) (oldest time.Time) {
 	removed := make(map[string]bool, len(without))
 	for _, name := range without {

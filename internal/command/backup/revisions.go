@@ -80,8 +80,9 @@ func IsFresh(first int64, now time.Time) bool {
 // names a fresh ID of the same state. If the point does not raise the revisions at all, it prints
 // only a note.
 //
-// Used revisions are no error, because all machines of a cluster are restored from the same point
-// ID. The first ones may already run and archive such revisions when the last one is restored.
+// Used revisions are no error, because a correct restore can find them too. All machines of a
+// cluster are restored from the same point ID, and the first machines may already archive new
+// revisions before the last machine is restored.
 //
 // isGiven says that the operator has supplied the point ID. In that case, UseOnceNote is printed if
 // there is no reason for a warning.
@@ -113,8 +114,9 @@ func explainUsedRevisions(p *Point, now time.Time) string {
 		}
 	}
 
-	// When the ID was chosen, chooseBump put the first revision of the restored cluster above all
-	// archived ones. So a timeline can have reached it only later. The newest such one is named.
+	// When the point ID was chosen, chooseBump put firstRevision above all archived revisions. So a
+	// timeline that has reached firstRevision was written to after that choice. The result names
+	// the newest such timeline.
 	firstRevision := p.Revision + p.ID.Bump
 	for _, l := range slices.Backward(p.Cluster.Lines) {
 		if highest := l.HighestRevision(); highest >= firstRevision {

@@ -214,15 +214,16 @@ func filterVerified(
 }
 
 // checkServerCertificate connects to a server and returns why its certificate is not trusted. The
-// result is nil if the certificate is trusted, or if the server does not show one.
+// result is nil if the certificate is trusted. It is also nil if the connection fails before a
+// certificate arrives, for example because the server is down.
 func checkServerCertificate(ctx context.Context, address string, trusted *x509.CertPool) (why error) {
 	ctx, cancel := context.WithTimeout(ctx, verifyTimeout)
 	defer cancel()
 	dialer := tls.Dialer{Config: &tls.Config{
 		InsecureSkipVerify: true, //nolint:gosec // the chain is verified below; a gateway's clients check the name
 		VerifyConnection: func(cs tls.ConnectionState) error {
-			// crypto/tls has refused a server without a certificate. The first certificate is the
-			// server's own, and the others are intermediate authorities.
+			// crypto/tls calls this function only if the server has sent a certificate. The first
+			// one is the server's own, and the others are intermediate authorities.
 			chain := x509.VerifyOptions{Roots: trusted, Intermediates: x509.NewCertPool()}
 			for _, c := range cs.PeerCertificates[1:] {
 				chain.Intermediates.AddCert(c)

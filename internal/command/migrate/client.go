@@ -142,7 +142,8 @@ func (c *Client) listMembers(ctx context.Context) (*clientv3.MemberListResponse,
 	return c.etcd.MemberList(ctx)
 }
 
-// checkListens connects to a URL and returns an error if nothing listens there.
+// checkListens connects to a URL and returns an error if nothing listens there. The check keeps
+// later requests from waiting for a server that is down. A Unix socket is not checked.
 func (c *Client) checkListens(ctx context.Context, text string) error {
 	if !strings.Contains(text, "://") {
 		text = "http://" + text
@@ -152,7 +153,7 @@ func (c *Client) checkListens(ctx context.Context, text string) error {
 		return err
 	}
 	if !strings.HasPrefix(u.Scheme, "http") {
-		return nil // a unix socket needs no check, because a connection to it fails at once
+		return nil // if nothing listens at a Unix socket, connecting fails at once anyway
 	}
 
 	d := net.Dialer{Timeout: connectTimeout}

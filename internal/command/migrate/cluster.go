@@ -203,8 +203,9 @@ func (c *Cluster) afterStep(s Step) *Cluster {
 	case HandOver:
 		next.Leader = m.ID
 	case Remove:
-		// m points into the slice, so DeleteFunc moves the next member into *m. That member has
-		// been tested by then, and IDs are unique, so no second member is deleted.
+		// m points into the slice, so m.ID becomes the next member's ID when DeleteFunc closes the
+		// gap. That is harmless: DeleteFunc has already kept that member, and no later member has
+		// the same ID.
 		next.Members = slices.DeleteFunc(next.Members, func(o MemberState) bool { return o.ID == m.ID })
 	}
 	return &next

@@ -263,13 +263,14 @@ const (
 	stopTimeout = 5 * time.Second
 )
 
-// runCommand runs a command of the plan, for at most limit. what is the command's name in the plan.
-// The command gets the member's settings in its environment and on its standard input, from which
-// it can pass them to another machine. If it fails, the error is a *CommandError.
+// runCommand runs a command of the plan, for at most limit. what is the command's name in the plan,
+// such as "start". The command gets the member's settings in its environment and on its standard
+// input, from which it can pass them to another machine. If the command fails, the error is a
+// *CommandError.
 //
-// The command may leave a member running. So its output goes to a file, which needs no reader. It
-// also runs in its own session, so that a signal that interrupts this program does not reach the
-// member.
+// The command may start a member that outlives this program. So the command's output goes to a
+// file, which unlike a pipe needs no reader. The command also runs in its own session, so that a
+// signal that interrupts this program does not reach the member.
 func runCommand(
 	ctx context.Context, m *PlannedMember, what, command string, settings []string, limit time.Duration,
 ) (err error) {

@@ -171,9 +171,9 @@ func (k *leaseKeeper) dueLeases(ctx context.Context, now time.Time, all bool) (b
 	return batch, nil
 }
 
-// sendRenewals renews the leases of a batch, which were due at now. It fails when no response has
-// arrived for k.responseTimeout. If all is set, it renews the whole batch. Otherwise it stops once
-// requestTimeout has passed since now.
+// sendRenewals renews the leases of a batch. now is the time at which they were found to be due.
+// sendRenewals fails when no response has arrived for k.responseTimeout. If all is set, it renews
+// the whole batch. Otherwise it stops after requestTimeout, counted from that time.
 func (k *leaseKeeper) sendRenewals(batch []int64, now time.Time, all bool) error {
 	if err := k.openStream(); err != nil {
 		return err

@@ -214,8 +214,8 @@ type pipeline struct {
 // connect creates p.client, unless it exists. The client has only one endpoint of the new cluster,
 // and each new client gets the next one.
 //
-// A client with a password would log in for each transaction. So connect logs in once, and gives
-// p.client only the token.
+// A client with a password logs in for each new stream, and sendPipelined opens a stream for each
+// transaction. So connect logs in once, and gives p.client only the token.
 func (p *pipeline) connect(ctx context.Context) error {
 	if p.client != nil {
 		return nil

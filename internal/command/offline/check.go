@@ -229,7 +229,7 @@ func (r *Report) checkDolmen(at datadir.Layout) error {
 	condition, err := at.ReadCondition(files.OS())
 	switch {
 	case err == nil:
-	case !hasFormat: // the error may only repeat the finding about FORMAT, which is read again
+	case !hasFormat: // ReadCondition reads FORMAT too, whose damage already has a finding
 	case errors.Is(err, datadir.ErrForeign): // the directory is an incomplete copy
 		r.addFinding("PROGRESS", "Copy the directory again, or restore the member from a backup.", "%v", err)
 	default:
@@ -366,7 +366,7 @@ func (r *Report) checkEngine(dir, name string, copied bool) error {
 		r.addFinding("engine", restoreAdvice, "%v", err)
 	}
 
-	// An error of Close may only be a consequence of damage that was already reported.
+	// If damage was already reported, an error of Close is ignored: the damage may have caused it.
 	if err := eng.Close(); err != nil && len(r.Findings) == 0 {
 		r.addFinding("engine", restoreAdvice, "%v", err)
 	}

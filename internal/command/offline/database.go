@@ -35,8 +35,8 @@ func (r *Report) checkEtcd(at datadir.Layout) error {
 		return nil
 	}
 
-	// The condition comes from the PROGRESS file, which etcd does not write. With the zero value,
-	// the log does not count as a copy, and needs to reach no recorded index.
+	// etcd writes no PROGRESS file, from which a Condition is read. The zero Condition means that
+	// the log is not a copy, and sets no minimum for its last index.
 	if err := r.checkLog(at.WAL, datadir.Condition{}); err != nil {
 		return err
 	}

@@ -100,9 +100,9 @@ func (c *logCheck) addProblem(format string, args ...any) {
 }
 
 // compareWithStore checks that log and store fit together, by the rules that a member applies at
-// its start. It is called after the last record, so it also reports how many more requests than the
-// first one could not be decoded (see checkEntry).
+// its start. It must be called after the last record.
 func (c *logCheck) compareWithStore() {
+	// checkEntry has described the first request that cannot be decoded, and only counted the rest.
 	if c.unreadable > 1 {
 		c.addProblem("the requests in %d more entries cannot be decoded either", c.unreadable-1)
 	}

@@ -166,9 +166,10 @@ func (m newMember) restore(ctx context.Context, o datadir.RestoreOptions) (*data
 	o.Members, o.Self, o.MaxLearners = m.cluster.Members, m.cluster.Self, m.cfg.MaxLearners
 
 	// A member with --join needs the FOUNDING file that it would have written when founding the
-	// cluster. With that file, it advertises its address in --join. Name is the member's --name.
-	// Place has the name and peer URL that it uses in the cluster. That name gets a number if the
-	// members in the snapshot (former) show that several machines have the same --name.
+	// cluster. The file makes the member advertise the address that --join lists for it.
+	//
+	// f.Place has the member's name and peer URL in the cluster. f.Place.Name is --name, with a
+	// number added if the members in the snapshot (former) show that several machines share --name.
 	if len(m.cfg.Join) > 0 {
 		o.Founding = func(former []membership.Member) datadir.Founding {
 			f := datadir.Founding{ID: o.Self.ID, Name: m.cfg.Name, Expect: len(o.Members)}

@@ -150,8 +150,8 @@ func describeBackupStatus(s *writer.Status, address string) string {
 		line("archived up to", "not known yet to this member; another one may be archiving")
 	}
 
-	// While the archive is unknown, a lag is shown only if archiving has failed. The full snapshot
-	// is then left out unless the member knows one, because "none" could be wrong.
+	// Without isKnown, the lag is shown only if archiving has failed. The line "full snapshot" is
+	// shown only if the member knows such a snapshot, because "none" could be wrong.
 	if isKnown || s.Error != "" {
 		line("behind by", "%v", time.Duration(s.LagSeconds*float64(time.Second)).Round(100*time.Millisecond))
 	}

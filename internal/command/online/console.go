@@ -196,11 +196,12 @@ func (c *consoleCall) connect(_ *host.Browser, name, password string) (console.C
 // It must work without a majority, which a login needs. So it does not log in beforehand, but sends
 // the password with its requests for status pages.
 func (c *consoleCall) survey(ctx context.Context) (*console.Status, error) {
-	// a keeps the user for statusCall, which still tries a login where the password is not enough,
-	// as with members of etcd.
+	// statusCall gets an access with the user, because it still tries a login where the password is
+	// not enough, as with members of etcd.
 	a := *c.access
 	a.timeout = statusLoginTimeout
 
+	// With a user, newMemberClient would log in.
 	members, err := newMemberClient(a.withoutUser(), nil, nil)
 	if err != nil {
 		return nil, err

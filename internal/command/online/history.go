@@ -185,7 +185,9 @@ func (l *versionList) addArchived(ctx context.Context, compacted int64) error {
 		return l.add(ctx, v)
 	})
 
-	// The state is also reported as missing if the only full snapshot before it is damaged.
+	// A MissingError says that the archive cannot restore the revision of the compaction. That is
+	// no failure if the archive begins later. But a damaged full snapshot can cause a MissingError
+	// too, and damage must be reported.
 	missing, isMissing := errors.AsType[*archive.MissingError](err)
 	isDamaged := errors.As(err, new(*replay.ObjectError))
 	if isMissing && !isDamaged && missing.Next.Revision > compacted {

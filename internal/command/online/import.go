@@ -168,8 +168,8 @@ func (c *importCall) printPreview(ctx context.Context, messages io.Writer, file 
 	return preview, nil
 }
 
-// write writes the keys of the preview. It prints its result also if it stops halfway. It returns
-// an error too if it had to skip keys that another import can write.
+// write writes the keys of the preview, and prints the result even if the writing stops halfway. A
+// skipped key is an error too if repeating the import can write that key.
 func (c *importCall) write(ctx context.Context, messages io.Writer, preview transfer.Preview) error {
 	left := map[string]int{} // counts the keys that Write leaves alone after all, by the reason
 	result, err := c.Write(ctx, func(s revert.Step) {

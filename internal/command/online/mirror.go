@@ -88,7 +88,8 @@ func (f *clusterFlags) clientConfig() (cfg clientv3.Config, err error) {
 		return cfg, fmt.Errorf("--%s-user has no password; give name:password", f.name)
 	}
 
-	// A user has a password by now, so no input and output are needed to ask for one.
+	// The nil arguments are the input and the output for a password prompt. No prompt is needed,
+	// because a user without a password was refused above.
 	cfg, err = f.access.clientConfig(nil, nil)
 	cfg.DialKeepAliveTime, cfg.DialKeepAliveTimeout = pingInterval, pingTimeout
 	return cfg, err

@@ -172,8 +172,8 @@ func (c *pastClient) explainAbsence(ctx context.Context, k revert.Keys, states .
 		return hint
 	}
 
-	// Each state is asked about, because an undo that selects some changes may find nothing between
-	// states that differ.
+	// The keys are looked up in each state, because the states may still differ: an undo with
+	// --deleted-only or --changed-between ignores some differences.
 	request, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
 	mayHaveKeys := func(s *pastState) bool {

@@ -31,7 +31,7 @@ type pastArchive struct {
 	scratch string // the directory for temporary files; empty means the system's
 	typed   []typedValue
 	cluster uint64          // states must be of the cluster for which raft uses this ID; 0 allows any cluster
-	isOther bool            // the user has chosen a history, which may not be that of the running cluster
+	isOther bool            // the user has chosen a history, which may differ from that of the running cluster
 	format  *command.Format // of the command's result
 	// leavesSignals says that the process handles signals itself, also after the read.
 	leavesSignals bool
@@ -113,9 +113,9 @@ func (a *pastArchive) readState(ctx context.Context, f stateFlag, k revert.Keys)
 	var point *backup.Point
 	saved := revert.NewSavedKeys(a.scratch)
 	err := a.use(ctx, func(ctx context.Context, opened *openedArchive) (err error) {
-		// An error may suggest a command line with another state. NameState returns the flag and
-		// the value for that line. If the flag names two states, as --changed-between does,
-		// f.before or f.after has the one that stays.
+		// An error may suggest a command line with another state in place of f. NameState returns
+		// the flag and its value for that line. If the flag names two states, as --changed-between
+		// does, f.before or f.after supplies the unchanged half of the value.
 		opened.NameState = func(state string) (string, string) { return f.name, f.before + state + f.after }
 		if point, err = a.source.FindState(ctx, opened.Archive, f.when, opened.scratch); err != nil {
 			return err

@@ -20,7 +20,7 @@ import (
 // stateFlag is a flag that names a state of the cluster.
 type stateFlag struct {
 	name, text    string
-	before, after string // the value of the flag is before+text+after: if it names two states, these have the other one
+	before, after string // if the flag names two states, the rest of its value around text; otherwise empty
 	when          when.When
 	isCurrent     bool      // the state is that of the cluster when it is read, whatever its revision is then
 	parsedAt      time.Time // the time that when.Parse took for now
@@ -268,8 +268,8 @@ func (c *pastClient) findLiveState(ctx context.Context, f stateFlag, k revert.Ke
 	return &pastState{revisionTime: resolved}, nil
 }
 
-// resolve returns the revision of the cluster that a flag names. It asks members for the revision
-// at a time.
+// resolve translates a flag into a revision of the running cluster. If the flag names a time,
+// resolve asks the members which revision was current then.
 func (c *pastClient) resolve(ctx context.Context, f stateFlag) (revisionTime, error) {
 	switch {
 	case f.when.Revision > c.current:

@@ -219,7 +219,8 @@ type finalError struct{ error }
 // the command. Afterwards the command waits until the error is gone.
 func (c *replaceCall) run(ctx context.Context, name string) error {
 	defer c.bar.Clear()
-	// Waiting for the new member is normal. Other errors are timed from the last such wait.
+	// lastNormal is the start of the command, or the last time that it waited for the new member.
+	// Errors are retried silently until replacePatience has passed since then.
 	lastNormal := time.Now()
 	for {
 		err := c.advance(ctx, name)

@@ -454,8 +454,8 @@ func tabulate(members []*diagnosis.Member) [][]string {
 	for _, m := range members {
 		build := m.Build
 		if len(build) > maxBuild {
-			// The name of a build that is no release ends with the commit. Git abbreviates commits
-			// to seven characters.
+			// Show only the commit, which ends the name of a build that is no release. The commit
+			// is cut to seven characters, as Git does.
 			build = build[strings.LastIndex(build, "-")+1:]
 			build = build[:min(len(build), 7)]
 		}

@@ -165,16 +165,16 @@ func (s *survey) ask(whole context.Context, url string) (a diagnosis.Answer) {
 	defer func() { _ = client.Close() }() // no request is in flight
 	conn := client.ActiveConnection()
 
-	// The read runs while the metrics and the pages are fetched. Fetching the pages can outlast
-	// ctx, and the read may use that time too, so it has a context without the timeout. Afterwards,
-	// awaitRead waits for an unfinished read only until ctx ends.
+	// The read runs while the metrics and the pages are fetched, which can outlast ctx. The read
+	// may use that extra time too, so its context has no timeout. After the fetching, awaitRead
+	// waits for an unfinished read only until ctx ends.
 	reading, endRead := context.WithCancel(whole)
 	defer endRead()
 	read := make(chan error, 1)
 	s.requests.Go(func() { read <- tryRead(reading, conn) })
 
-	// A member that has sent its metrics is alive. So askPages gives it a new timeout, which it
-	// derives from the context of the whole survey.
+	// A member that has sent its metrics is alive, and gets a new timeout for its pages. So
+	// askPages is called with whole instead of ctx.
 	servesHTTP := s.askMetrics(ctx, conn, &a)
 	if servesHTTP {
 		s.askPages(whole, conn, &a)
@@ -275,10 +275,10 @@ func (s *survey) askPages(ctx context.Context, conn *grpc.ClientConn, a *diagnos
 // readStatusPage adds the status page of a member, and the members that it lists, to the answer.
 // The error is errNoPage if the member has no such page.
 func (s *survey) readStatusPage(ctx context.Context, a *diagnosis.Answer) error {
-	// Choose the Authorization header, which client sends from its field token. Without a token at
-	// hand, sending the password is preferred to a login, which is a write and needs a majority.
-	// There are two exceptions: the console that a member serves uses only tokens, and basic
-	// authentication cannot carry a user name with a colon.
+	// The switch sets client.token, which is sent as the Authorization header. If there is no token
+	// yet, the password is sent, because a login is a write and needs a majority. There are two
+	// exceptions: the console that a member serves uses only tokens, and basic authentication
+	// cannot carry a user name with a colon.
 	client, url := *s.anonymous, a.Address
 	isMemberConsole := s.access.browser != nil
 	usesPassword := s.access.user != "" && s.access.token == "" && !isMemberConsole
@@ -384,8 +384,8 @@ func explainReadError(err error) string {
 // readMetrics adds the metrics of a member to its answer, and the time at which its certificate
 // expires. It records that time also if the certificate is invalid.
 func (s *survey) readMetrics(ctx context.Context, url string, a *diagnosis.Answer) (err error) {
-	// expfmt panics on some damaged pages, and this goroutine may be in a member that serves a
-	// console.
+	// expfmt panics on some damaged pages. The console of a member runs this code too, so an
+	// uncaught panic could crash that member.
 	defer rpc.CatchPanic(&err)
 
 	resp, err := s.anonymous.send(ctx, http.MethodGet, url+"/metrics", nil)

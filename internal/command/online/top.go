@@ -107,7 +107,9 @@ func (f *topFlags) showTop(p *command.Process, m *memberClient) error {
 // minInterval is the shortest refresh interval. It keeps "top" itself from loading the member.
 const minInterval = 100 * time.Millisecond
 
-// refreshWindow shows one page after the other until a key quits it or ctx ends.
+// refreshWindow draws a new page in w once per interval. next returns the text of that page for the
+// present size of w. refreshWindow returns nil when the user quits or ctx ends, and otherwise the
+// first error.
 func refreshWindow(
 	ctx context.Context, w *command.Window, interval time.Duration,
 	next func(ctx context.Context, width, height int) (string, error),

@@ -84,7 +84,7 @@ func (s situation) decide() (_ verdict, awaited []string) {
 		return startEmpty, nil
 	case !s.hasStaged && s.wasUsed:
 		// A cluster has run from the point, so the point must not be restored again. That cluster
-		// may only be out of reach, so the verdict holds for this start alone.
+		// may still exist although no founder answers for it now. So the next start decides again.
 		return skipPoint, nil
 	case !s.hasStaged:
 		return stage, nil

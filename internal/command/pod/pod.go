@@ -201,7 +201,8 @@ func (p *Pod) Attend(ctx context.Context, m Member) error {
 		<-m.Done()
 	}
 
-	// A member that has stopped without an error and without being asked to was removed.
+	// Err is nil after a requested stop and after a removal. Before a requested stop, the caller
+	// ends ctx.
 	wasRemoved := ctx.Err() == nil && m.Err() == nil
 	if !wasRemoved {
 		return nil

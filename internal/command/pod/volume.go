@@ -123,9 +123,9 @@ func (v *volume) moveRemoved() error {
 	return v.update(func(n *note) { n.Removed, n.ServedIn = false, "" })
 }
 
-// settle ends the restore of a point on this volume, with the data that a verdict names. The note
-// commits this: if a crash follows, openVolume moves the directories. recorded is the cluster that
-// the record names.
+// settle carries out the verdict about a point's restore on this volume. Writing the note commits
+// the verdict: after a later crash, openVolume finishes moving the directories. recorded is the
+// cluster that the record (the release's ConfigMap) names.
 func (v *volume) settle(point string, by verdict, recorded string) error {
 	// Once the note lists the point, its staged directory replaces the data directory. So the
 	// staged directory gets its final form first:

@@ -60,9 +60,9 @@ func (r *RateLimiter) AllowOrDelay(client string, now time.Time, perSecond int) 
 	}
 	full = full.Add(each) // this request takes one token
 
-	// A bucket holds perSecond tokens, so an empty one is full again after a second (each is never
-	// longer). If the bucket would need more time than that, it has no token for this request yet.
-	// The excess is the time until it has one.
+	// A bucket holds perSecond tokens, so an empty bucket is full again after refillTime, which is
+	// always one second. If full lies further ahead than that, the bucket has no token for this
+	// request yet. The excess is the time until the next token arrives.
 	refillTime := max(time.Second, each)
 	if wait = full.Sub(now) - refillTime; wait > 0 {
 		return wait

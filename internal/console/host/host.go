@@ -163,7 +163,7 @@ func (b *Browser) askOwnMember(r *http.Request, path string) (_ *http.Response, 
 	// is canceled together with r's.
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	defer context.AfterFunc(r.Context(), cancel)() // registers cancel until the return
+	defer context.AfterFunc(r.Context(), cancel)() // registers cancel now, unregisters it on return
 
 	inner, err := http.NewRequestWithContext(ctx, http.MethodGet, path, nil)
 	if err != nil {

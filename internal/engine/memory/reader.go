@@ -141,7 +141,8 @@ func (c *checkpointReader) readHeader(number uint64) error {
 	}
 
 	// The rest of the header has the parent's number at offset 0, the parent's total checksum at 8,
-	// and the second crc at 12. That crc covers all bytes before it, as c.checksum does so far.
+	// and the second crc at 12. That crc covers the file from its first byte up to the crc, so
+	// c.checksum must equal it after the parent's two fields are added.
 	if h, err = c.readFixed(headerSize - sharedHeader); err != nil {
 		return err
 	}

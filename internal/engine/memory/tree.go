@@ -166,8 +166,8 @@ func (e *edit) insertChild(n *node, i int, c child) (right *node, bound []byte) 
 		right.insertHint = i - at + 1
 	}
 
-	// Only the bound of n's first child may be wrong, see child. That child has stayed in n,
-	// because i and at are at least 1. So the first child of right has a valid bound.
+	// Of n's children, only the first may have a wrong bound (see the type child). It is still the
+	// first child of n, because i and at are at least 1. So all bounds in right are valid.
 	return right, right.children[0].bound
 }
 

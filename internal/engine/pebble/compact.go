@@ -68,8 +68,8 @@ func (e *Engine) startCompaction() *compaction {
 		e.events.scheduler.requested.Store(true)
 		defer e.events.scheduler.requested.Store(false)
 
-		// end is above every key of the engine: the highest keys begin with the byte of a table,
-		// see engine.TableMeta. nonEmptyKey(nil) is the lowest possible key.
+		// The range covers all keys. nonEmptyKey(nil) is the lowest possible key, and no key of a
+		// member begins with 0xff (see the key space at engine.TableMeta).
 		end := bytes.Repeat([]byte{0xff}, 64)
 		const parallelize = false
 		c.err = e.db.Compact(ctx, nonEmptyKey(nil), end, parallelize)

@@ -161,7 +161,8 @@ func (e *Engine) Close() error {
 	}
 	defer e.closeRetainer()
 
-	// Make calls of Compact return. Then wait for all running calls, unless the engine fails first.
+	// e.cancel ends the waiting calls of Compact. Then wait for all running calls, unless the
+	// engine fails first.
 	e.cancel()
 	select {
 	case <-e.gate.Drained():

@@ -117,7 +117,7 @@ func (o Options) pebbleOptions(events *eventHandler) *pebble.Options {
 
 	p := &pebble.Options{
 		FS: o.FS,
-		// Pebble charges memtables to the cache, so they would otherwise evict the blocks.
+		// Pebble charges memtables to the cache. Without extra room, they would evict blocks.
 		CacheSize:                   cacheBytes + unflushedBytes,
 		DisableWAL:                  true,
 		DisableAutomaticCompactions: o.manualOnly,

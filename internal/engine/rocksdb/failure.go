@@ -112,8 +112,8 @@ func (e *Engine) checkStopped(op string) error {
 const watchInterval = time.Second
 
 // watchFailures looks for errors in the background until the engine closes or has stopped. It also
-// logs when commits have to wait, passes removed files to the retainer, and gives new files the
-// owner of the directory.
+// logs when commits have to wait, schedules the delayed removal of obsolete files (see
+// retainedFiles), and gives new files the owner of the directory.
 func (e *Engine) watchFailures() {
 	defer close(e.watched)
 	ticker := time.NewTicker(watchInterval)

@@ -243,7 +243,7 @@ func checkManifest(dir string) (path string, torn int64, err error) {
 // of the manifest, openUntorn cuts this change off and tries again.
 func openUntorn(dir string, opts Options, files *retainedFiles) (*C.rocksdb_t, error) {
 	// Refuse a manifest with damage that RocksDB might not notice. A torn change passes this check.
-	// RocksDB may ignore it by itself, so the first attempt uses the manifest as it is.
+	// RocksDB may skip the torn change by itself, so the first attempt uses the manifest as it is.
 	if _, _, err := checkManifest(dir); err != nil {
 		return nil, engine.WithAdvice(fmt.Errorf("rocksdb: open %s: %w", dir, err))
 	}

@@ -307,7 +307,7 @@ func unquote(value string) (text string, ok bool) {
 }
 
 // splitItems returns the items of a list, or the fields of an object with their names. It returns
-// false if there are more than most.
+// false if their number exceeds the limit most.
 func splitItems(container string, most int) (items []string, ok bool) {
 	if len(container) <= len("{}") {
 		return nil, true

@@ -37,8 +37,8 @@ func (c Change) isSame() bool {
 // differs from that in the first.
 func (c *Client) Compare(ctx context.Context, k Keys, from, to State, fn func(Change) error) error {
 	before, after := c.newCursor(k, from), c.newCursor(k, to)
-	// The cursors read the cluster's keys without values. So the loader gets each key that may have
-	// changed, and the comparison of the values decides.
+	// The cursors read the cluster's keys without values. The loader reads the values of each key
+	// that may have changed, so that isSame can tell whether it has.
 	values := c.newValueLoader(from, to, func(change Change) error {
 		if change.isSame() {
 			return nil

@@ -111,7 +111,7 @@ func (r *windowReader) check(ctx context.Context, c Change) (inside, again bool,
 	}
 
 	// The key exists neither at the end of the window nor at the preview. But it may have been
-	// created and deleted in between.
+	// created and deleted between these two states, which counts as another change.
 	if r.deleted == nil {
 		r.deleted = map[uint64]struct{}{}
 		addDeleted := func(key []byte) { r.deleted[maphash.Bytes(r.seed, key)] = struct{}{} }

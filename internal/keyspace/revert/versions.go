@@ -59,8 +59,8 @@ func (c *Client) ListVersions(
 	return compacted, c.readRest(ctx, k, o, compacted, last, fn)
 }
 
-// listKept calls fn for the version of a single key that was current at the compaction, which keeps
-// it. It lists nothing for a range.
+// listKept calls fn for the version that a single key had at the revision compacted. A compaction
+// does not remove that version. If k is a range, listKept lists nothing.
 func (c *Client) listKept(ctx context.Context, k Keys, compacted int64, fn func(*mvccpb.Event) error) error {
 	if k.End != "" {
 		return nil
@@ -337,8 +337,8 @@ func (p *progressReader) read(res *pb.WatchResponse) int64 {
 	return 0
 }
 
-// receiveResponses receives the responses of a stream, one at a time, until the stream fails or ctx
-// ends.
+// receiveResponses starts a goroutine that passes the responses of a stream to the channel
+// responses, until the stream fails or ctx ends. The channel failed gets the error of the stream.
 func receiveResponses(
 	ctx context.Context, stream pb.Watch_WatchClient,
 ) (responses chan *pb.WatchResponse, failed chan error) {

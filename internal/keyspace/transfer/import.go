@@ -47,8 +47,9 @@ type Preview struct {
 // batchKeys and batchBytes bound the keys of a file that are compared with the cluster together.
 const batchKeys, batchBytes = 1000, 4 << 20
 
-// Steps reads a file, and calls fn for each key that the cluster lacks or has with another value.
-// It writes nothing, and keeps the values for Write. A mistake in the file is a *FileError.
+// Steps reads a file, and calls fn for each key that the cluster lacks, has with another value, or
+// has with a lease although the key has none in the file. Steps writes nothing, and keeps the
+// values for Write. A mistake in the file is a *FileError.
 func (i *Import) Steps(ctx context.Context, file io.Reader, fn func(revert.Step) error) (Preview, error) {
 	i.plan = revert.Plan{Client: i.Client, Leased: i.Leased, WithoutLease: i.WithoutLease, Dir: i.Dir}
 

@@ -70,7 +70,7 @@ func (t *Tracker) Admit(req *pb.InternalRaftRequest, who auth.Identity, users *a
 	if !users.Enabled() || r.isVisibleTo(who, users) {
 		return r
 	}
-	// The caller may not learn the usage. lastRefusal still has it for the log, so change a copy.
+	// Hide the usage from this caller. Change a copy, because the log reads r through lastRefusal.
 	censored := *r
 	censored.hidesUsage = true
 	return &censored
@@ -178,8 +178,8 @@ func (t *Tracker) judgeSize(tab *table, puts []limitedPut) *Refusal {
 		return nil
 	}
 
-	// An update adds no key, but turns the previous value into an old revision. So if the old
-	// revisions alone exceed the limit, all puts are refused, also updates.
+	// Each update of an existing key leaves an old revision behind. To bound this growth, refuse
+	// all puts once the old revisions alone exceed the limit.
 	if limit.Bytes > 0 && has.OldBytes > limit.Bytes {
 		return tab.refuse(first, kindHistory, has.OldBytes, 0)
 	}

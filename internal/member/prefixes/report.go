@@ -47,7 +47,8 @@ func (t *Tracker) Run(ctx context.Context) error {
 	return nil
 }
 
-// mark sets the marks of all groups, and logs the refusals since the last call.
+// mark saves the current counts of each group as marks, from which Page measures rates and growth.
+// It also logs the refusals since the last call, and requests a new count if the table is stale.
 func (t *Tracker) mark() {
 	t.mu.Lock()
 	defer t.mu.Unlock()

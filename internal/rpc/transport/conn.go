@@ -345,9 +345,9 @@ func (c *conn) writeFrames() {
 		c.fillOutput()
 		b := c.mu.out.takeFrames()
 
-		// After each response, the client may send one ping that pingPolicy does not hold against
-		// it. respondedSincePing was set for this when the response became ready, but a ping may
-		// have cleared it while the response waited. So set it again now that the response is sent.
+		// pingPolicy always allows the client's first ping after a response. responseReady has set
+		// respondedSincePing for that ping, but an earlier ping may have cleared the flag while the
+		// response waited in the buffer. So set the flag again when the response leaves.
 		if c.mu.hasResponse {
 			c.mu.respondedSincePing, c.mu.hasResponse = true, false
 		}

@@ -289,9 +289,10 @@ func (c *conn) applySetting(s http2.Setting) error {
 	return nil
 }
 
-// resizeWindows changes the windows of all open streams by grown bytes after the client has changed
-// the initial window size (RFC 9113, 6.9.2). It charges the floodLimiter in proportion to the
-// number of streams. Called with the lock.
+// resizeWindows adjusts the send windows of all open streams after the client has changed the
+// initial window size (RFC 9113, 6.9.2). grown is the change in bytes, and may be negative.
+// resizeWindows charges the floodLimiter in proportion to the number of streams. Called with the
+// lock.
 func (c *conn) resizeWindows(grown int64) error {
 	if grown == 0 {
 		return nil

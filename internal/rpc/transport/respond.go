@@ -179,9 +179,9 @@ func (st *stream) releaseResponse() {
 	st.outbox.reservation = nil
 }
 
-// respondInPlace encodes a response of n bytes directly in the output buffer, if flow control
-// allows sending it at once. Otherwise it returns false. It also ends the response with the status
-// OK. For a closed stream it sends nothing and returns true.
+// respondInPlace encodes a response of n bytes directly in the output buffer, followed by the
+// status OK. It returns false if the response cannot be sent at once; see encodeInPlace. For a
+// closed stream it sends nothing and returns true.
 func (st *stream) respondInPlace(raw Marshaler, n int) bool {
 	st.c.mu.Lock()
 	defer st.c.mu.Unlock()
@@ -284,8 +284,9 @@ func appendFramed(b []byte, raw Marshaler, n int) []byte {
 	return raw.AppendTo(binary.BigEndian.AppendUint32(append(b, 0), uint32(n)))
 }
 
-// encodeInPlace encodes a message of n bytes directly in the output buffer. It returns false if the
-// message may not be sent at once. Called with the lock.
+// encodeInPlace encodes a message of n bytes directly in the output buffer. It does nothing and
+// returns false if the message has to wait: for earlier data of the stream, for a flow-control
+// window, or for room in the buffer. Called with the lock.
 func (st *stream) encodeInPlace(raw Marshaler, n int) bool {
 	o, size := &st.c.mu.out, int64(n)+prefixSize
 	earlierDataWaits := st.outbox.pendingBytes > 0 // the message must not overtake that data

@@ -468,7 +468,8 @@ func (c *conn) newStream(id uint32, r *requestHeader, endStream bool) *stream {
 	st.c, st.id, st.request, st.begunAt = c, id, r, c.nc.lastRead.Load()
 	st.inbox.window, st.inbox.ended, st.inbox.bodyLeft = streamWindow, endStream, r.contentLength
 
-	// The timeout is 0 if the request has none. refuseRequest answers an explicit timeout of 0.
+	// r.timeout is 0 if the request has no timeout. A gRPC request with an explicit timeout of 0
+	// needs no deadline either, because refuseRequest fails it at once.
 	if r.timeout > 0 {
 		st.deadline = time.Now().Add(r.timeout)
 	}

@@ -214,9 +214,9 @@ func (s Starter) findOrigin() (loneOrigin, error) {
 // machine that belongs to a cluster, "" if there is none. foundSelf says whether one of the
 // addresses leads to this machine.
 //
-// The IDs of two clusters of one member can be equal, so this machine recognizes itself by a random
-// number. It answers requests while it asks, so that machines that start at the same time see each
-// other.
+// Two single-member clusters can have the same ID, so this machine recognizes its own answer by a
+// random Candidate.ID. It also answers requests while it asks, so that machines that start at the
+// same time see each other.
 func (s Starter) findOtherCluster(
 	ctx context.Context, cluster uint64, addresses []string,
 ) (other string, foundSelf bool, err error) {

@@ -198,8 +198,8 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 	// proposal is committed, the machine starts as a founder instead, and the outlook is not used.
 	if c.Proposal != nil {
 		// The outlook only names a reason for the log, so the first caller stands for all. A caller
-		// is a reason unless it belongs to the proposed cluster itself. It has not answered:
-		// otherwise learnOutcome would have seen its cluster, and dropped the proposal.
+		// from the proposed cluster is no reason to wait. Any other caller is silent: if it had
+		// answered with its cluster, learnOutcome would have dropped the proposal.
 		calledByOtherCluster := len(c.Callers) > 0 && c.Callers[0].Cluster != c.Proposal.clusterID()
 		if calledByOtherCluster {
 			return c, Outlook{Wait: explainSilentCaller(c.Callers[0])}

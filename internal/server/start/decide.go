@@ -103,8 +103,9 @@ type rule struct {
 // one that fits.
 func rules() []rule {
 	return []rule{ // joins, relation, status, verdict, explain
-		// The flags ask for a new cluster, and the other member belongs to it. The row with
-		// anyStatus is left with unlisted: this member was an initial member, so it was removed.
+		// The flags ask for a new cluster, and the other member belongs to it. Only the status
+		// unlisted reaches the row with anyStatus. The cluster began with this member, so it must
+		// have removed this member since.
 		{false, sameCluster, unclear, askAgain, nil},
 		{false, sameCluster, listed, takePart, nil},
 		{false, sameCluster, ran, refuse, intent.explainLostData},
@@ -120,9 +121,9 @@ func rules() []rule {
 		{false, sameToken, called, refuse, intent.explainCalled},
 		{false, sameToken, anyStatus, ignore, intent.explainOtherCluster},
 
-		// The operator wants a new cluster, so the past of this member in the other one does not
-		// matter. But an incomplete list may lack the member whose ID shows that the token is the
-		// same, see relationOf.
+		// The operator wants a new cluster, so the past of this member in the other cluster does
+		// not matter. But otherToken is certain only with a complete list of members, because
+		// relationOf compares the tokens by the IDs in that list.
 		{false, otherToken, unclear, askAgain, nil},
 		{false, otherToken, anyStatus, ignore, intent.explainOtherCluster},
 

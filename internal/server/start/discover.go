@@ -369,8 +369,8 @@ func (q srvQuery) lookUpService(
 			return nil, fmt.Errorf("%w: _%s._tcp.%s lists %s:%s: %w", errUnresolved, service, q.Domain, host, port, err)
 		}
 
-		// Find out whether the record is one of this member. sharesPort compares only the field
-		// addrs.
+		// Find out whether the record leads to this member. sharesPort reads only addrs, so its
+		// argument needs no other field.
 		mine := slices.IndexFunc(own, func(a advertisedURL) bool { return rec.sharesPort(srvRecord{addrs: a.addrs}) })
 		if mine >= 0 {
 			rec.own = &own[mine].url

@@ -190,9 +190,9 @@ func (g *gathering) planRound(ctx context.Context) (plan roundPlan, err error) {
 	plan.asked = g.candidate.Addresses(plan.view.Join)
 	plan.view.Answers, plan.failures = g.askMachines(ctx, plan.asked)
 
-	// Callers are members of a running cluster that have tried to connect to this machine. Add
-	// those that have called since the last round. Listening says that it is too early to rule out
-	// further calls. Step founds no cluster in either case.
+	// Add the members of running clusters that have called this machine since the last round. Step
+	// founds no cluster while there are callers, or while it is too early to rule out a call
+	// (Listening).
 	current := g.candidate
 	current.Callers, plan.view.Listening = g.calls.drain(current.Callers, plan.view.Answers)
 

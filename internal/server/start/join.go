@@ -34,9 +34,9 @@ const (
 	resolveTimeout = 30 * time.Second
 )
 
-// findSelf asks the running cluster that this member joins for its members. It returns an intent in
-// which Self is this member as the cluster knows it, and all members. The cluster must have added
-// this member before. findSelf also checks that this program can join the cluster.
+// findSelf asks the running cluster that this member joins for its members. It returns those
+// members, and an intent in which Self is this member as the cluster knows it. The cluster must
+// have added this member before. findSelf also checks that this program can join the cluster.
 func (s Starter) findSelf(ctx context.Context, flags config.InitialCluster) (intent, []membership.Member, error) {
 	running, err := s.findCluster(ctx, flags)
 	if err != nil {

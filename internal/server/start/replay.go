@@ -55,11 +55,10 @@ func (m *replayedMembership) replayRange(entries []*raftpb.Entry, after, last ui
 	return nil
 }
 
-// countKept returns how many of the entries, from the first on, stay as they are when
-// --force-new-cluster makes this member the only one. Even entries that are not known to be
-// committed stay, because a majority may have acknowledged them. The count stops at the first such
-// entry that removes this member, which must remain in its cluster, or that is neither a request
-// nor a ConfChange.
+// countKept returns how many of the leading entries stay as they are when --force-new-cluster makes
+// this member the only one. Even an entry that is not known to be committed stays, because a
+// majority may have acknowledged it. But the count stops at such an entry if it removes this
+// member, which must remain in its cluster, or if it is neither a request nor a ConfChange.
 //
 // m must be the membership after the entry with the index applied. countKept applies the later
 // membership changes among the kept entries to m.

@@ -374,8 +374,9 @@ func (t *Table) RoleGrantPermission(b *engine.Batch, name string, p *Permission)
 			return nil
 		}
 
-		// The order of equal keys decides which permission the next grant replaces, so it must be
-		// the same on all members. That needs etcd's sort, which is not stable.
+		// The order of equal keys decides which permission the next grant replaces, so that order
+		// must be the same on all members. sort.Sort is not stable, but it is the function that
+		// members of etcd use.
 		r.permissions = append(r.permissions, *p)
 		sort.Sort(byKey(r.permissions))
 		return nil

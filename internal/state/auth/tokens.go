@@ -239,9 +239,9 @@ func newSimpleTokens(cfg TokenConfig) *simpleTokens {
 
 // NewPrefix returns random letters.
 func (s *simpleTokens) NewPrefix() (string, error) {
-	// A random byte is reduced to a letter by a modulo. Bytes from the largest multiple of
-	// len(tokenLetters) on are dropped, because they would make the first letters more likely than
-	// others.
+	// A random byte is reduced to a letter by a modulo. fair is the largest multiple of
+	// len(tokenLetters) up to 256. Bytes at or above fair are dropped, because they would make the
+	// first letters more likely than the others.
 	const fair = 256 / len(tokenLetters) * len(tokenLetters)
 
 	prefix := make([]byte, 0, prefixLength)

@@ -471,8 +471,9 @@ func roundUpSeconds(left time.Duration) int64 { return 1 + int64((left-1)/time.S
 // or in flight, but for at most limit leases. A checkpoint of 0 seconds clears the older one. On a
 // member that is not the leader, the result is empty.
 //
-// The leader proposes these checkpoints if a member runs etcd. By default, etcd never clears a
-// checkpoint. As the leader, it would renew a lease only for the checkpointed time.
+// The leader proposes these checkpoints if another member runs etcd. By default, etcd never clears
+// a checkpoint. If that member became the leader, it would renew a lease only for the checkpointed
+// time.
 func (e *Expiry) ClearingCheckpoints(limit int) []Checkpoint {
 	e.mu.Lock()
 	defer e.mu.Unlock()

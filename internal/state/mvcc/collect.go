@@ -86,8 +86,8 @@ func (c *rangeCollector) grow(more int) error {
 	return nil
 }
 
-// add adds a key to the list, and counts the memory that the range will need for it. It reserves
-// this memory once for keysPerReserve keys.
+// add adds a key to the list, and counts the memory that the range will need for it. After every
+// keysPerReserve keys, it reserves the memory counted so far. The caller must reserve the rest.
 func (c *rangeCollector) add(f foundKey) error {
 	// A full list doubles, and grows by at least 16 keys.
 	if len(c.list) == cap(c.list) {
@@ -138,7 +138,7 @@ func (c *rangeCollector) reserve() error {
 // memory for the response. The first key always stays.
 func (c *rangeCollector) truncateList(list []foundKey) ([]foundKey, error) {
 	if c.returnsAll {
-		return list, nil // add has reserved the memory
+		return list, nil // reader.collectKeys has already reserved the memory
 	}
 
 	bytes := int64(0)

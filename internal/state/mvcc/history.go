@@ -312,9 +312,9 @@ func (v *View) hashUntil(ended func() error, revision int64) (Hash, error) {
 	}
 
 	// Of the revisions up to the compaction, the checksum includes only the puts that are still the
-	// newest version of their key at revision (isKept). If no key exists at revision, it instead
-	// includes the puts that a read at the compacted revision returns (survivesCompaction). These
-	// are the rules of etcd, see historyHasher.
+	// newest version of their key at the requested revision (isKept). If no key exists at the
+	// requested revision, the checksum instead includes the puts that a read at the compacted
+	// revision returns (survivesCompaction). These are the rules of etcd, see historyHasher.
 	isKept := func(ver *version) bool { return !ver.tombstone() }
 	survivesCompaction := func(it *item, rev Revision) bool {
 		if it == nil {

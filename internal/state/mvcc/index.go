@@ -477,8 +477,9 @@ func (p *part) addIndexed(d *decoder, slab *slab, finished int64) {
 			s = d.summary()
 		}
 
-		// The newest version (i == 0) becomes the head of the item, and only its lease matters. The
-		// older ones are collected in slab.records, from which newPast builds the past of the item.
+		// The older versions are collected in slab.records, from which newPast builds the past of
+		// the item. The newest version (i == 0) becomes the head. Only the head can attach the key
+		// to a lease, so the older versions do not set p.leases.
 		p.revisions++
 		if i > 0 {
 			slab.records = appendRecord(slab.records, rev, stored, tombstone, s)

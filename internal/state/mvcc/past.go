@@ -65,7 +65,7 @@ func (p *past) append(records []byte) *past {
 		copy(p.bytes()[pastHeader:], old)
 	}
 
-	// Write the records before the new end, because readers read everything below the end.
+	// Copy the records first and raise p.end afterwards: readers read everything below p.end.
 	copy(p.bytes()[end-len(records):], records)
 	p.end.Store(int64(end))
 	return p
@@ -231,7 +231,8 @@ func (it *item) versions(yield func(*version) bool) {
 	}
 
 	for v := range it.past.Load().all {
-		// Skip versions that the first loop has yielded and the applier has since moved here.
+		// The applier may meanwhile have moved versions that the first loop has yielded into the
+		// past. Do not yield them twice.
 		isOlder := v.main < last.main || (v.main == last.main && v.sub < last.sub)
 		if !isOlder {
 			continue
