@@ -111,9 +111,13 @@ GOARCH  ?= $(shell $(GO) env GOARCH)
 
 STATIC_LDFLAGS = -s -w -buildid= -X go.etcd.io/etcd/api/v3/version.GitSHA=$$(git rev-parse --short=7 HEAD 2>/dev/null || echo unknown)
 
-# The packages of `make test` and of `make test-rest`. The tests of pemfile need openssl, and those of testkit test other tests.
-QUICK_PACKAGES = $(shell $(GO) list ./... | grep -v -e /internal/server$$ -e /pemfile$$ -e /internal/testkit/) ./internal/testkit/lint
-OTHER_PACKAGES = ./internal/certs/pemfile $(shell $(GO) list ./internal/testkit/... | grep -v -e /lint$$ -e /sim$$)
+# Backups, the console and the commands for operators. Most of their tests link and start whole members, which is too slow for `make test`.
+TOOL_PACKAGES := ./internal/backup/... ./internal/console ./internal/etcdfile ./internal/keyspace/... \
+	$(addprefix ./internal/command/,backup migrate mirror offline online proxy)
+
+# The packages of `make test-rest` and of `make test`. The tests of pemfile need openssl, and those of testkit test other tests.
+OTHER_PACKAGES = $(shell $(GO) list $(TOOL_PACKAGES) ./internal/certs/pemfile ./internal/testkit/... | grep -v -e /lint$$ -e /sim$$)
+QUICK_PACKAGES = $(filter-out $(OTHER_PACKAGES) %/internal/server %/internal/testkit/sim,$(shell $(GO) list ./...))
 
 # The tests of whole members that `make test` runs: one or two for each subject.
 QUICK_NODE := '^Test(Archiving|AutoCompaction|Crash|GiveBack|Guards|JoinFounds|Learner|LeaseOfReplacedLeader|LeasesOnFollowers|OneDiskFills|Quota|ReleasedDirectories|Restore|SecureClients|SnapshotForALaggingMember|StopUnderLoad|TakeOver|ThreeMembers|WritesWhileLeadershipMoves)$$'
@@ -201,14 +205,15 @@ deps: ## installs the Debian packages that the longer suites need; run it as roo
 .PHONY: test test-rest cover vet lint docs
 
 # Tests wait much, so more packages run at a time than there are processors.
-test: ## the short tests of the product; needs only Go
+test: ## the short tests of the server and its libraries; needs only Go
 	@mkdir -p $(OUT)
 	$(GO) test -short -vet=off -p 4 -timeout 15m $(call coverage,quick) $(QUICK_PACKAGES)
 	$(GO) test -short -vet=off -parallel 8 -timeout 15m $(call coverage,node-quick,$(NODE_COVERS)) ./internal/server -run $(QUICK_NODE)
-	@echo "Left out: most tests of whole members, RocksDB, the race detector, and the comparisons with etcd."
+	@echo "Left out: backups, the console, the commands for operators, most tests of whole members, RocksDB,"
+	@echo "the race detector, and the comparisons with etcd."
 	@echo "make test-rest runs those, and make help lists the long suites."
 
-test-rest: ## the other short tests: of whole members, of processes, with etcd, RocksDB and the race detector; about 20 minutes
+test-rest: ## the other short tests: of backups, console and commands, of whole members, of processes, with etcd, RocksDB and the race detector; about 20 minutes
 	@mkdir -p $(OUT)
 	$(GO) test -short -vet=off -p 4 -timeout 15m $(call coverage,rest) $(OTHER_PACKAGES)
 	$(GO) test -short -vet=off -parallel 8 -timeout 15m $(call coverage,node,$(NODE_COVERS)) ./internal/server -skip $(QUICK_NODE)

@@ -364,7 +364,7 @@ func (f *File) readMeta() (c Contents, err error) {
 const defragmentBytes = 64 << 20
 
 // Defragment replaces the database of a stopped etcd member by a copy without unused pages. If
-// another process has the file open, Defragment waits until ctx ends. After an error the file is
+// another process has the file open, Defragment waits until ctx ends. After an error the records are
 // unchanged. Errors: ErrLocked, ErrDamaged, ErrVersion for a packed file, those of the file system.
 func Defragment(ctx context.Context, path string) (err error) {
 	defer func() { err = wrapPath(path, err) }()
@@ -373,8 +373,9 @@ func Defragment(ctx context.Context, path string) (err error) {
 		return err
 	}
 
-	// The original is only read. But opening it for writing takes bbolt's exclusive lock, which
-	// keeps other processes out until the copy has replaced the file.
+	// Opening the original for writing takes bbolt's exclusive lock, which keeps other processes
+	// out until the copy has replaced the file. bbolt may add a list of free pages, but changes no
+	// record.
 	from, err := openDB(ctx, path, &bbolt.Options{})
 	if err != nil {
 		return err
