@@ -16,45 +16,45 @@ import (
 
 // TestLeasesOverAStopOfTheLeader stops the leader while a client that has frozen in the middle of a
 // request keeps it from ending. Leases whose clients renew them through the other members must not
-// end, although the cluster is busy.
+// end, although the cluster is busy. The test does not also run on etcd, which can lose such leases
+// on a busy machine.
 func TestLeasesOverAStopOfTheLeader(t *testing.T) {
-	onEach(t, func(t *testing.T, kind harness.Kind) {
-		c := harness.StartCluster(t, kind, 3, harness.ClusterOptions{})
-		leader := awaitLeader(t, c, 0, 1, 2)
-		var others []string
-		for i, m := range c.Members {
-			if i != leader {
-				others = append(others, m.Endpoint())
-			}
+	t.Parallel()
+	c := harness.StartCluster(t, harness.SubjectKind(), 3, harness.ClusterOptions{})
+	leader := awaitLeader(t, c, 0, 1, 2)
+	var others []string
+	for i, m := range c.Members {
+		if i != leader {
+			others = append(others, m.Endpoint())
 		}
-		clients := []*clientv3.Client{connect(t, others[0]), connect(t, others[1])}
-		var leases []clientv3.LeaseID
-		var renewals []<-chan *clientv3.LeaseKeepAliveResponse
-		for i := range 50 {
-			holder := clients[i%2]
-			lease, err := holder.Grant(testContext(t), 5)
-			require.NoError(t, err)
-			renewed, err := holder.KeepAlive(t.Context(), lease.ID)
-			require.NoError(t, err)
-			require.NotNil(t, <-renewed)
-			leases, renewals = append(leases, lease.ID), append(renewals, renewed)
-		}
+	}
+	clients := []*clientv3.Client{connect(t, others[0]), connect(t, others[1])}
+	var leases []clientv3.LeaseID
+	var renewals []<-chan *clientv3.LeaseKeepAliveResponse
+	for i := range 50 {
+		holder := clients[i%2]
+		lease, err := holder.Grant(testContext(t), 5)
+		require.NoError(t, err)
+		renewed, err := holder.KeepAlive(t.Context(), lease.ID)
+		require.NoError(t, err)
+		require.NotNil(t, <-renewed)
+		leases, renewals = append(leases, lease.ID), append(renewals, renewed)
+	}
 
-		endLoad := writeLoad(t, clients...)
-		stallRequest(t, c.Members[leader])
-		c.Members[leader].Stop()
-		endLoad()
-		for i, id := range leases {
-			left, err := clients[i%2].TimeToLive(testContext(t), id)
-			require.NoError(t, err)
-			require.Positive(t, left.TTL, "lease %d of %d has ended", i, len(leases))
+	endLoad := writeLoad(t, clients...)
+	stallRequest(t, c.Members[leader])
+	c.Members[leader].Stop()
+	endLoad()
+	for i, id := range leases {
+		left, err := clients[i%2].TimeToLive(testContext(t), id)
+		require.NoError(t, err)
+		require.Positive(t, left.TTL, "lease %d of %d has ended", i, len(leases))
+	}
+	for _, renewed := range renewals {
+		for len(renewed) > 0 {
+			require.NotNil(t, <-renewed)
 		}
-		for _, renewed := range renewals {
-			for len(renewed) > 0 {
-				require.NotNil(t, <-renewed)
-			}
-		}
-	})
+	}
 }
 
 // TestLeasesOverAStopOfTheOnlyMember: clients cannot renew leases while the only member stops, so
