@@ -278,7 +278,8 @@ func (c *liveChanges) add(events []*mvccpb.Event) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, e := range events {
-		// A message has room for liveEvents without a filter, and for filteredEvents with one.
+		// Without a filter, a message has room for liveEvents. Every event passes then, so a
+		// further one can be counted without the cost of making its row.
 		if c.filter == "" && len(c.events) == liveEvents {
 			c.more++
 			continue
@@ -286,7 +287,7 @@ func (c *liveChanges) add(events []*mvccpb.Event) {
 
 		switch row := c.reader.describeEvent(e); {
 		case !strings.Contains(strings.ToLower(c.reader.formatRow(row)), c.filter): // the filter drops it
-		case len(c.events) == filteredEvents:
+		case len(c.events) == filteredEvents: // only a view with a filter gets this many
 			c.more++
 		default:
 			c.events = append(c.events, row)

@@ -582,7 +582,8 @@ func backupProblems() []Problem {
 	}, {
 		Key: "backup-gap", Severity: Warning, Alert: "DolmenBackupGap", Page: backupPage,
 		Sentence: "changes are missing in the backup",
-		Advice: "More changes than --backup-backlog waited, a member's disk lost them, or objects were removed. " +
+		Advice: "The backup was off, more changes waited than --backup-backlog or the disk allows, " +
+			"a member's disk lost them, or objects were removed. " +
 			"You cannot restore states of that time, but all from the next full snapshot on",
 	}, {
 		Key:       "backup-unsound",

@@ -183,7 +183,7 @@ type round struct {
 
 	lastOrdinary time.Time // when the last ordinary round began
 	examined     uint64    // up to this index, all changes are archived
-	started      time.Time // when the first round began
+	firstBegan   time.Time // when the first round began
 
 	retryAt time.Time     // after a failure, when the next round may begin
 	pause   time.Duration // how long to wait after the last failure, 0 if the last round succeeded
@@ -229,10 +229,10 @@ func (a *Archiver) step(ctx context.Context, now time.Time) {
 	// it gets by adding the time that has passed since round.began.
 	a.round.began = time.Now()
 
-	// round.started is the time of the first round. The time before it does not count as time in
-	// which entries were missing.
-	if a.round.started.IsZero() {
-		a.round.started = now
+	// This member could archive nothing before its first round, so findMissing measures the lag of
+	// the archive from then at the earliest.
+	if a.round.firstBegan.IsZero() {
+		a.round.firstBegan = now
 	}
 
 	a.duty.led = a.Member.IsLeader() // ArchiveRest needs this when the member stops
@@ -261,7 +261,8 @@ func (a *Archiver) step(ctx context.Context, now time.Time) {
 	answerAll(a.fulls.waiting, fullResult{err: err})
 	a.fulls.waiting = nil
 
-	// The requests have got their answer, so the waiting time of the next one begins at zero.
+	// No request waits any more. Without this reset, decideIfOverdue would add the wait of the
+	// failed requests to that of the next one, and find the leader overdue too early.
 	a.duty.wanted = condition{}
 }
 

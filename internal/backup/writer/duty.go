@@ -240,7 +240,7 @@ func (a *Archiver) findMissing(now time.Time) (time.Duration, error) {
 
 	// Entries are dated by the trusted clock, so their age is measured with that clock. The time
 	// before the first round does not count, because this member could archive nothing then.
-	missing := min(a.Clock.Time(now).Sub(oldest.Time), now.Sub(a.round.started))
+	missing := min(a.Clock.Time(now).Sub(oldest.Time), now.Sub(a.round.firstBegan))
 
 	// The status needs the beginning of that period by the clock of this machine.
 	a.recordMissing(now.Add(-missing), now)

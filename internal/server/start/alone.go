@@ -81,7 +81,8 @@ type loneMember struct {
 }
 
 // checkLoneFlags is the part of CheckAlone that finds conflicts in the flags alone, without asking
-// other machines.
+// other machines. The flags must name other machines: --join is set, or --initial-cluster has
+// several members.
 func (s Starter) checkLoneFlags(lone loneMember) error {
 	hasJoin := len(s.Config.Join) > 0
 	switch {
@@ -98,7 +99,8 @@ func (s Starter) checkLoneFlags(lone loneMember) error {
 			"with the member's --join and --expect. To keep it as a cluster of its own, start it with --expect=1",
 			datadir.ErrMismatch, s.Config.DataDir, strings.Join(lone.peerURLs, ","), s.Config.Expect)
 	case lone.origin == plainStart && !hasJoin && !lone.isListed:
-		// The operator has added --initial-cluster after a start with the default address.
+		// Without --join, it is --initial-cluster that names other machines, and it lacks this
+		// member's address. The operator has added it after a start with the default address.
 		_, override := s.machinesFlag()
 		return s.explainAlone("--initial-cluster describes another one", override)
 	}
