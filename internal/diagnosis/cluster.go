@@ -190,9 +190,9 @@ func (m *Member) isBeingReplaced() bool {
 type Cluster struct {
 	Members []*Member `json:"members"`
 	alarms  []alarmOf
-	// isHidden says that no answer had the list of members. The list is then taken from the metrics,
-	// without addresses, and stays unknown if they have none either.
-	isHidden bool
+	// isListHidden says that no answer had the list of members. The list is then taken from the
+	// metrics, without addresses, and stays unknown if they have none either.
+	isListHidden bool
 }
 
 type alarmOf struct{ member, kind string }
@@ -221,10 +221,11 @@ func NewCluster(answers []Answer, now time.Time) *Cluster {
 	c.readAlarms()
 
 	// The lag of each member is measured against the highest commit index of any member.
-	newest := unknown
+	highestCommit := unknown
 	for _, m := range c.Members {
-		if commit := m.Metrics.Value("etcd_server_proposals_committed_total"); commit > newest || !newest.IsKnown() {
-			newest = commit
+		commit := m.Metrics.Value("etcd_server_proposals_committed_total")
+		if commit > highestCommit || !highestCommit.IsKnown() {
+			highestCommit = commit
 		}
 	}
 
@@ -233,11 +234,11 @@ func NewCluster(answers []Answer, now time.Time) *Cluster {
 		// If the list of members is hidden, the address of a member may be unknown, so that the
 		// member was not asked. Only the connections of the other members then show whether it
 		// runs.
-		if c.isHidden && m.Address == "" && !m.connected {
+		if c.isListHidden && m.Address == "" && !m.connected {
 			m.Error = "no other member is connected to it"
 		}
 		m.settings = c.settingsOf(m)
-		m.describe(c, newest, now)
+		m.describe(c, highestCommit, now)
 	}
 
 	for _, a := range foreign {
@@ -270,11 +271,11 @@ func (a *Answer) complete() {
 }
 
 // addListed adds the members from the first answer that has a list of members. If no answer has a
-// list, it sets c.isHidden, and takes the IDs and names from the first metrics that have them.
+// list, it sets c.isListHidden, and takes the IDs and names from the first metrics with them.
 func (c *Cluster) addListed(answers []Answer) {
 	list := slices.Clone(firstList(answers))
 	if list == nil && len(answers) > 0 {
-		c.isHidden = true
+		c.isListHidden = true
 		for _, a := range answers {
 			if list = a.Metrics.members(); list != nil {
 				break
@@ -321,9 +322,8 @@ func (m Metrics) nameOf(id string) string {
 	return ""
 }
 
-// add assigns an answer to its member. If the member was asked at several addresses, the first
-// successful answer is kept. A member can serve gRPC and metrics at different addresses. It then
-// gets the answer that has the metrics, but the address that has gRPC.
+// add assigns an answer to its member. A member gets several answers if it was asked at several
+// addresses.
 func (c *Cluster) add(a Answer) {
 	// An answer without an ID is matched by its address. An answer that matches no member gets its
 	// own entry.
@@ -344,14 +344,22 @@ func (c *Cluster) add(a Answer) {
 	}
 	m.identified = m.identified || a.ID != ""
 
-	a.ID = m.ID // a may replace m.Answer below, and the member must keep its ID
+	a.ID = m.ID // a may replace m.Answer, and the member must keep its ID
+	m.mergeAnswer(a)
+}
+
+// mergeAnswer combines the member's answer so far with a, the answer at one of its addresses.
+// The first successful answer is kept. But a member can serve gRPC and metrics at different
+// addresses. It then gets the answer that has the metrics, and the address that has gRPC.
+func (m *Member) mergeAnswer(a Answer) {
 	servesAtAnyAddress := m.Serves || a.Serves
+	oldLacksMetrics, newLacksMetrics := m.Unread != "", a.Unread != ""
 	switch {
 	case m.Error != "": // the member has no successful answer yet
 		m.Answer = a
-	case a.Unread != "": // the new address has gRPC, but no metrics
+	case newLacksMetrics: // the new address has only gRPC
 		m.Address, m.ReadError = a.Address, a.ReadError
-	case m.Unread != "" && a.Error == "": // the new address has the missing metrics
+	case oldLacksMetrics && a.Error == "": // the old address has only gRPC
 		a.Address, a.ReadError = m.Address, m.ReadError
 		m.Answer = a
 	case a.Serves && !m.Serves: // a read has succeeded only at the new address
@@ -445,24 +453,25 @@ func (c *Cluster) readAlarms() {
 }
 
 // describe sets the fields of m that follow from its metrics, from the alarms of c, and from the
-// other members' measurements of its clock. newest is the index of the cluster's last committed
-// entry. A number that is computed from an unknown one, NaN, is unknown too.
-func (m *Member) describe(c *Cluster, newest Number, now time.Time) {
-	v := m.Metrics.Value
+// other members' measurements of its clock. highestCommit is the index of the cluster's last
+// committed entry. A number that is computed from an unknown one, NaN, is unknown too.
+func (m *Member) describe(c *Cluster, highestCommit Number, now time.Time) {
+	metric := m.Metrics.Value
 	m.Name = cmp.Or(m.Name, m.Metrics.nameOf(m.ID))
 	switch {
-	case v("etcd_server_is_leader") > 0:
+	case metric("etcd_server_is_leader") > 0:
 		m.Role = "leader"
-	case v("etcd_server_is_learner") > 0 || m.Listed.GetIsLearner():
+	case metric("etcd_server_is_learner") > 0 || m.Listed.GetIsLearner():
 		m.Role = "learner"
 	case m.Metrics != nil:
 		m.Role = "follower"
 	}
 
-	m.Lag = max(newest-v("etcd_server_proposals_applied_total"), 0)
-	m.DiskFree, m.Memory, m.BackupLag = v("dolmen_disk_free_bytes"), v("process_resident_memory_bytes"), unknown
-	if v("dolmen_backup_enabled") > 0 {
-		m.BackupLag = v("dolmen_backup_lag_seconds")
+	m.Lag = max(highestCommit-metric("etcd_server_proposals_applied_total"), 0)
+	m.DiskFree, m.Memory = metric("dolmen_disk_free_bytes"), metric("process_resident_memory_bytes")
+	m.BackupLag = unknown
+	if metric("dolmen_backup_enabled") > 0 {
+		m.BackupLag = metric("dolmen_backup_lag_seconds")
 	}
 
 	// A CORRUPT alarm for member 0 means that no majority has equal data, so it concerns all
@@ -478,16 +487,17 @@ func (m *Member) describe(c *Cluster, newest Number, now time.Time) {
 	}
 
 	// Find the certificate that expires first: the one seen at the address, or one in the metrics.
-	end := unknown
+	expiry := unknown
 	if !m.CertificateEnd.IsZero() {
-		end = Number(m.CertificateEnd.Unix())
+		expiry = Number(m.CertificateEnd.Unix())
 	}
 	for _, series := range m.Metrics["dolmen_tls_certificate_expiry_seconds"].GetMetric() {
-		if value := valueOf(series); value <= end || !end.IsKnown() {
-			end, m.CertificateFile = value, labelOf(series, "file")
+		if value := valueOf(series); value <= expiry || !expiry.IsKnown() {
+			expiry, m.CertificateFile = value, labelOf(series, "file")
 		}
 	}
-	m.CertificateDays = Number(math.Floor(float64(end-Number(now.Unix())) / (24 * 60 * 60)))
+	secondsLeft := float64(expiry) - float64(now.Unix())
+	m.CertificateDays = Number(math.Floor(secondsLeft / (24 * time.Hour).Seconds()))
 
 	m.Clock = c.clockOf(m.ID)
 }
@@ -522,7 +532,7 @@ func (c *Cluster) isListed() bool {
 
 // hasRun reports whether a member is listed, and is not known to have never run.
 func (c *Cluster) hasRun(m *Member) bool {
-	return m.Listed != nil && (m.Listed.GetName() != "" || c.isHidden)
+	return m.Listed != nil && (m.Listed.GetName() != "" || c.isListHidden)
 }
 
 // isReplacing reports whether a member is being replaced.
@@ -556,13 +566,13 @@ func (c *Cluster) lacksWriters() bool {
 
 	// A write that adds data needs a majority in each of two counts:
 	//
-	//   - able counts the voters that can commit the write: they take part in the cluster, and
-	//     their disks are neither full nor stalled.
-	//   - roomy counts the voters whose disks are not even nearly full, whether they take part or
-	//     not. Without such a majority, the members refuse the write (member.DiskLevels.Decide).
+	//   - canCommit counts the voters that take part in the cluster, and whose disks are neither
+	//     full nor stalled.
+	//   - haveRoom counts the voters whose disks are not even nearly full, whether they take part
+	//     or not. Without such a majority, the members refuse the write (member.DiskLevels.Decide).
 	//
 	// An unknown metric is NaN, which fails each comparison, so the disk then counts as healthy.
-	able, roomy := 0, 0
+	canCommit, haveRoom := 0, 0
 	for _, m := range voters {
 		level := m.Metrics.Value("dolmen_member_disk_level", "server_id", m.ID)
 		isFull, lacksRoom := level > diskLevelNearlyFull, level > diskLevelRoomy
@@ -570,15 +580,16 @@ func (c *Cluster) lacksWriters() bool {
 		onlyPeersReachIt := m.Error != "" && m.connected
 		takesPart := m.Serves || onlyPeersReachIt
 		if takesPart && !isFull && !isStalled {
-			able++
+			canCommit++
 		}
 		if !lacksRoom {
-			roomy++
+			haveRoom++
 		}
 	}
 
 	serves := slices.ContainsFunc(voters, func(m *Member) bool { return m.Serves })
-	return serves && len(voters) > 1 && min(able, roomy) <= len(voters)/2
+	majority := len(voters)/2 + 1
+	return serves && len(voters) > 1 && (canCommit < majority || haveRoom < majority)
 }
 
 // Contact returns the member to which commands for the cluster are sent, nil if none answers.
@@ -619,7 +630,9 @@ func (c *Cluster) haveDifferentBuilds() bool {
 }
 
 // NeedsUser reports whether members have withheld something from the operator for lack of a user.
-func (c *Cluster) NeedsUser() bool { return c.isHidden || c.hidesDifferences() || c.hidesPrefixes() }
+func (c *Cluster) NeedsUser() bool {
+	return c.isListHidden || c.hidesDifferences() || c.hidesPrefixes()
+}
 
 // hidesDifferences reports whether the settings of members differ, but the operator may not see
 // how.

@@ -33,21 +33,21 @@ func refineForPods(c *Cluster, p *Problem) {
 		return
 	}
 
-	// firstMissing and lastMissing are the lowest and the highest pod number of the missing
-	// members. firstMissing becomes -1 if one of these members is in no pod.
-	firstMissing, lastMissing := podNumber(missing[0]), 0
 	var ids []string
+	var pods []int
 	for _, m := range missing {
-		ids = append(ids, m.ID)
-		firstMissing, lastMissing = min(firstMissing, podNumber(m)), max(lastMissing, podNumber(m))
+		ids, pods = append(ids, m.ID), append(pods, podNumber(m))
+	}
+	firstMissing, lastMissing := slices.Min(pods), slices.Max(pods)
+	if firstMissing < 0 { // one of the missing members is in no pod
+		return
 	}
 
 	// Pods are numbered from 0, so after a reduction, firstMissing is the new number of replicas. A
-	// reduction is not the cause if that number is not odd, because the chart allows only odd
-	// numbers. Nor is it the cause if a pod with a higher number still runs.
-	isOddCount := firstMissing > 0 && firstMissing%2 == 1
+	// reduction is not the cause if that number is even, because the chart allows only odd numbers.
+	// Nor is it the cause if a pod with a higher number still runs.
 	runsLaterPod := func(m *Member) bool { return m.runs() && podNumber(m) > firstMissing }
-	if !isOddCount || slices.ContainsFunc(c.own(), runsLaterPod) {
+	if firstMissing%2 == 0 || slices.ContainsFunc(c.own(), runsLaterPod) {
 		return
 	}
 

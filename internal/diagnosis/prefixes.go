@@ -118,16 +118,16 @@ func (p *PrefixPage) Summary() *PrefixPage {
 // members have different rules, the result also has each prefix that is near its limit on any of
 // the members.
 func (c *Cluster) Prefixes() *PrefixPage {
-	// tellers are the members that have sent a summary of their prefixes.
-	tellers := slices.DeleteFunc(c.own(), func(m *Member) bool { return m.Page == nil || m.Page.Prefixes == nil })
-	if len(tellers) == 0 {
+	// reporters are the members that have sent a summary of their prefixes.
+	reporters := slices.DeleteFunc(c.own(), func(m *Member) bool { return m.Page == nil || m.Page.Prefixes == nil })
+	if len(reporters) == 0 {
 		return nil
 	}
 
 	// The result begins as a copy of one member's summary. Sizes are equal on all members that are
 	// up to date, but their rules may differ. Prefer a member that has finished counting, then one
 	// that serves, then one with rules, and then the leader.
-	best := slices.MaxFunc(tellers, func(a, b *Member) int {
+	best := slices.MaxFunc(reporters, func(a, b *Member) int {
 		pa, pb := a.Page.Prefixes, b.Page.Prefixes
 		return cmp.Or(compareBool(!pa.Counting, !pb.Counting), compareBool(a.Serves, b.Serves),
 			compareBool(len(pa.Rules) > 0, len(pb.Rules) > 0), compareBool(a.Role == "leader", b.Role == "leader"))
@@ -135,35 +135,40 @@ func (c *Cluster) Prefixes() *PrefixPage {
 	page := *best.Page.Prefixes
 	page.Prefixes = slices.Clone(page.Prefixes)
 
-	// Each member counts only its own refusals, so add those of the other members with the same
-	// rules. Full can differ between these members too: a prefix just below its limit counts as
-	// full only on a member that has refused new keys for it. Take over such a Full, unless page
-	// shows that the prefix is not even near its limit.
-	for _, m := range tellers {
-		if m == best || !slices.Equal(m.Page.Prefixes.Rules, page.Rules) {
-			continue
-		}
-		for _, theirs := range m.Page.Prefixes.Prefixes {
-			at := slices.IndexFunc(page.Prefixes, func(u PrefixUsage) bool { return u.Prefix == theirs.Prefix })
-			if at >= 0 {
-				u := &page.Prefixes[at]
-				u.Refused += theirs.Refused
-				if theirs.Full && u.Share() >= PrefixWarningShare {
-					u.Full = true
-				}
-			}
+	for _, m := range reporters {
+		if m != best && slices.Equal(m.Page.Prefixes.Rules, page.Rules) {
+			page.addRefusals(m.Page.Prefixes.Prefixes)
 		}
 	}
 
 	// A member with other rules can have a lower limit, and then refuses the writes of its clients.
 	// A member that serves no reads may be outdated, so it counts only if best serves none either.
-	for _, m := range tellers {
+	for _, m := range reporters {
 		isAsCurrent := m.Serves || !best.Serves
 		if isAsCurrent && !slices.Equal(m.Page.Prefixes.Rules, page.Rules) {
 			page.adoptFuller(m.Page.Prefixes.Prefixes)
 		}
 	}
 	return &page
+}
+
+// addRefusals adds the refusals of another member with the same rules to the page, because each
+// member counts only its own. It ignores prefixes that the page lacks.
+func (p *PrefixPage) addRefusals(others []PrefixUsage) {
+	for _, theirs := range others {
+		at := slices.IndexFunc(p.Prefixes, func(u PrefixUsage) bool { return u.Prefix == theirs.Prefix })
+		if at < 0 {
+			continue
+		}
+		u := &p.Prefixes[at]
+		u.Refused += theirs.Refused
+
+		// A prefix just below its limit counts as full only on a member that has refused new keys
+		// for it. Take that over, unless the page shows that the prefix is not even near its limit.
+		if theirs.Full && u.Share() >= PrefixWarningShare {
+			u.Full = true
+		}
+	}
 }
 
 // adoptFuller merges the prefixes of a member with other rules into the page. It ignores those that

@@ -108,7 +108,13 @@ func (c *Cluster) hidesPrefixes() bool {
 // each prefix that meets it must have a limit.
 func (c *Cluster) refineFullest(p *Problem, condition func(PrefixUsage) bool) {
 	selected := c.selectPrefixes(condition)
+	p.listPrefixes(selected)
+	c.adviseOnRoom(p, selected)
+}
 
+// listPrefixes appends the usage of the first maxNamedPrefixes prefixes to the sentence. Each
+// prefix must have a limit.
+func (p *Problem) listPrefixes(selected []PrefixUsage) {
 	// A prefix whose old revisions alone exceed its limit refuses updates too. The sentence says
 	// this once if it is true of all selected prefixes, and otherwise after each such prefix.
 	allRefuseUpdates := !slices.ContainsFunc(selected, func(u PrefixUsage) bool { return !u.refusesUpdates() })
@@ -127,7 +133,12 @@ func (c *Cluster) refineFullest(p *Problem, condition func(PrefixUsage) bool) {
 		named = append(named, "and more")
 	}
 	p.Sentence += ": " + strings.Join(named, "; ")
+}
 
+// adviseOnRoom sets the advice of p: how to make room in one of the selected prefixes, and how to
+// raise the limits of all of them instead. selected begins with the fullest prefix, and must not be
+// empty. Each prefix must have a limit.
+func (c *Cluster) adviseOnRoom(p *Problem, selected []PrefixUsage) {
 	// raise is the last part of either advice below. It has the complete new value of
 	// --prefix-limits: the current rules, and a higher limit for each selected prefix.
 	rules := c.Prefixes().Rules
@@ -141,8 +152,8 @@ func (c *Cluster) refineFullest(p *Problem, condition func(PrefixUsage) bool) {
 
 	// Advise a compaction if it helps one of the prefixes, and the cluster has old revisions left.
 	// Contact is not nil, because a member that has sent its prefixes has also sent its metrics.
-	v := c.Contact().Metrics.Value
-	isCompacted := v("etcd_debugging_mvcc_compact_revision") >= v("etcd_debugging_mvcc_current_revision")
+	metric := c.Contact().Metrics.Value
+	isCompacted := metric("etcd_debugging_mvcc_compact_revision") >= metric("etcd_debugging_mvcc_current_revision")
 	if at := slices.IndexFunc(selected, PrefixUsage.gainsByCompaction); at >= 0 && !isCompacted {
 		u := selected[at]
 		p.Advice = fmt.Sprintf("Old revisions take %s of %s. Stop its writer if that runs away. The command saves "+
@@ -280,8 +291,8 @@ func (u PrefixUsage) stoppingRule(quota int64) (rule prefix.Rule, found bool) {
 	// the half at which the problem "prefix-limit-high" begins. And it is at least 1, because 0
 	// means no limit.
 	largerPart := max(u.OldBytes, u.Bytes-u.OldBytes)
-	most := max(min(largerPart-1, quota/4), 1)
-	lowered := int64(1) << (bits.Len64(uint64(most)) - 1) // rounded down to a power of two
+	ceiling := max(min(largerPart-1, quota/4), 1)
+	lowered := int64(1) << (bits.Len64(uint64(ceiling)) - 1) // rounded down to a power of two
 
 	// Start from the prefix's present limits, if it has any, so that those on keys and on the rate
 	// stay.

@@ -222,7 +222,7 @@ func memberProblems() []Problem {
 			"--advertise-client-urls. If they reach it elsewhere, add that address to --endpoints",
 		found: func(c *Cluster, m *Member) bool {
 			// A hidden address, a hang and an expired certificate are problems of their own.
-			isExplained := c.isHidden || m.Hangs || m.CertificateDays < 0
+			isExplained := c.isListHidden || m.Hangs || m.CertificateDays < 0
 			return c.hasRun(m) && m.runs() && !m.answersClients && !isExplained
 		},
 		refine: func(_ *Cluster, m *Member, p *Problem) {
@@ -238,7 +238,7 @@ func memberProblems() []Problem {
 		found: func(c *Cluster, m *Member) bool {
 			// The member has given no answer, but is known to run, usually because other members
 			// are connected to it.
-			return c.isHidden && m.Listed != nil && m.Error != "" && m.runs()
+			return c.isListHidden && m.Listed != nil && m.Error != "" && m.runs()
 		},
 	}, {
 		Key: NoMetrics, Severity: Warning,
@@ -255,7 +255,7 @@ func memberProblems() []Problem {
 		Sentence: "only users may see all members",
 		Advice:   "Name a user",
 		Command:  showAsUser,
-		found:    func(c *Cluster, _ *Member) bool { return c.isHidden && c.HasQuorum() },
+		found:    func(c *Cluster, _ *Member) bool { return c.isListHidden && c.HasQuorum() },
 		refine: func(c *Cluster, _ *Member, p *Problem) {
 			// The list is hidden, but the metrics may still name the members. Then each member was
 			// checked, or has a problem of its own.
@@ -407,9 +407,9 @@ func dataProblems() []Problem {
 			".db && ({ctl} compact --physical {revision}; {ctl} alarm disarm)",
 		found: hasAlarm("NOSPACE"),
 		refine: func(c *Cluster, m *Member, p *Problem) {
-			v := c.Contact().Metrics.Value
+			metric := c.Contact().Metrics.Value
 			// If the cluster is compacted up to its current revision, a compaction frees nothing.
-			if v("etcd_debugging_mvcc_compact_revision") >= v("etcd_debugging_mvcc_current_revision") {
+			if metric("etcd_debugging_mvcc_compact_revision") >= metric("etcd_debugging_mvcc_current_revision") {
 				p.Advice = "Old revisions are removed already. Allow writes again. If this does not last, delete keys, " +
 					"or raise --quota-backend-bytes on all members"
 				p.Command = "{ctl} alarm disarm"

@@ -323,7 +323,7 @@ func (c *Cluster) exposureOf(m *Member, check *SecurityCheck) Exposure {
 
 // ExplainUnknown says why checks of a member have no result, and what to do.
 func (c *Cluster) ExplainUnknown(m *Member) string {
-	isListFromMetrics := c.isHidden && c.isListed() // the operator may not see the real list
+	isListFromMetrics := c.isListHidden && c.isListed() // the operator may not see the real list
 	switch {
 	case m.IsForeign:
 		return "it belongs to another cluster. Correct --endpoints"

@@ -33,7 +33,8 @@ type settingRule struct {
 	manual string
 }
 
-// settingRules returns the rules of all shared settings.
+// settingRules returns the rules of all shared settings. A rule's essence is the part of a value
+// on which the members must agree.
 func settingRules() (rules []settingRule) {
 	// add appends a copy of rule for each flag.
 	add := func(rule settingRule, flags ...string) {
@@ -166,6 +167,7 @@ func (s Setting) Line() string {
 // values, it prefers one that is not the default, and then the first. known is false if no member
 // has told its value.
 func (rule settingRule) prevailing(members []*Member) (value string, known bool) {
+	// Each member votes for the essence of its value: the part on which members must agree.
 	essence := rule.essence
 	if essence == nil { // members need not agree on this setting, so whole values get the votes
 		essence = func(value string) string { return value }
@@ -187,10 +189,11 @@ func (rule settingRule) prevailing(members []*Member) (value string, known bool)
 	if rule.protects {
 		votes[""] = 0
 	}
-	return slices.MaxFunc(values, func(a, b string) int {
+	byVotes := func(a, b string) int {
 		a, b = essence(a), essence(b)
-		return cmp.Or(cmp.Compare(votes[a], votes[b]), cmp.Compare(presenceOf(a), presenceOf(b)))
-	}), true
+		return cmp.Or(cmp.Compare(votes[a], votes[b]), compareBool(a != "", b != "")) // "" is the default
+	}
+	return slices.MaxFunc(values, byVotes), true
 }
 
 // valueFor returns the value of this setting that the operator should give the member called name.

@@ -144,11 +144,11 @@ func (c *Client) listMembers(ctx context.Context) (*clientv3.MemberListResponse,
 
 // checkListens connects to a URL and returns an error if nothing listens there. The check keeps
 // later requests from waiting for a server that is down. A Unix socket is not checked.
-func (c *Client) checkListens(ctx context.Context, text string) error {
-	if !strings.Contains(text, "://") {
-		text = "http://" + text
+func (c *Client) checkListens(ctx context.Context, endpoint string) error {
+	if !strings.Contains(endpoint, "://") {
+		endpoint = "http://" + endpoint
 	}
-	u, err := url.Parse(text)
+	u, err := url.Parse(endpoint)
 	if err != nil {
 		return err
 	}
@@ -248,28 +248,28 @@ func (c *Client) queryMember(ctx context.Context, s *MemberState) *clientv3.Stat
 			continue
 		}
 
-		says, err := c.requestStatus(ctx, u)
+		status, err := c.requestStatus(ctx, u)
 		if err != nil {
 			s.StatusError = err.Error()
 			continue
 		}
-		if says.Header.GetMemberId() != s.ID {
+		if status.Header.GetMemberId() != s.ID {
 			s.OtherMemberAnswers = true
 			continue
 		}
 
 		s.Answers, s.AnswerURL, s.OtherMemberAnswers = true, u, false
 		s.MemberStatus = MemberStatus{
-			Version:  says.Version,
-			Leader:   says.Leader,
-			Term:     says.RaftTerm,
-			Index:    says.RaftIndex,
-			Applied:  says.RaftAppliedIndex,
-			Revision: says.Header.GetRevision(),
-			Size:     says.DbSize,
+			Version:  status.Version,
+			Leader:   status.Leader,
+			Term:     status.RaftTerm,
+			Index:    status.RaftIndex,
+			Applied:  status.RaftAppliedIndex,
+			Revision: status.Header.GetRevision(),
+			Size:     status.DbSize,
 		}
 		s.Kind, s.Sealed = c.detectKind(ctx, u)
-		return says
+		return status
 	}
 
 	// A member that listens for peers but serves no clients may still be receiving its data.
@@ -317,9 +317,9 @@ func (c *Client) detectKind(ctx context.Context, u string) (kind Kind, sealed bo
 
 	switch resp.StatusCode {
 	case http.StatusOK:
-		var says struct{ Sealed bool }
-		err := json.NewDecoder(io.LimitReader(resp.Body, maxResponse)).Decode(&says)
-		return Dolmen, err == nil && says.Sealed
+		var answer struct{ Sealed bool }
+		err := json.NewDecoder(io.LimitReader(resp.Body, maxResponse)).Decode(&answer)
+		return Dolmen, err == nil && answer.Sealed
 	case http.StatusNotFound: // only Dolmen serves versionPath
 		return Etcd, false
 	}
@@ -340,15 +340,15 @@ func (c *Client) queryJoining(ctx context.Context, s *MemberState) {
 	if resp.StatusCode != http.StatusOK {
 		return
 	}
-	var says struct {
+	var answer struct {
 		Received int64
 		Applied  uint64
 	}
-	if err := json.NewDecoder(io.LimitReader(resp.Body, maxResponse)).Decode(&says); err != nil {
+	if err := json.NewDecoder(io.LimitReader(resp.Body, maxResponse)).Decode(&answer); err != nil {
 		return
 	}
 	s.Kind = Dolmen // only Dolmen serves joiningPath
-	s.Received, s.Applied = says.Received, says.Applied
+	s.Received, s.Applied = answer.Received, answer.Applied
 }
 
 // compareHashes compares the checksums of all voters that answer, at a revision that all of them
@@ -370,28 +370,24 @@ func (c *Client) compareHashes(ctx context.Context, seen *Cluster) error {
 		}
 	}
 
-	type sum struct {
-		hash    uint32
-		compact int64
-	}
-	var first sum // that of firstMember, with which the others are compared
-	var firstMember *MemberState
+	// Each voter is compared with the first one. A checksum covers the history since the last
+	// compaction, so two checksums are comparable only if their compactions are equal.
+	var first *clientv3.HashKVResponse
 	for _, m := range voters {
-		says, err := c.etcd.HashKV(ctx, m.AnswerURL, revision)
+		sum, err := c.etcd.HashKV(ctx, m.AnswerURL, revision)
 		if err != nil {
 			return fmt.Errorf("ask %s for the checksum of revision %d: %w", m.Name, revision, err)
 		}
-		own := sum{says.Hash, says.CompactRevision}
 		switch {
-		case firstMember == nil:
-			first, firstMember = own, m
-		case own.compact != first.compact:
-			return fmt.Errorf("%s is compacted to revision %d and %s to %d", firstMember.Name, first.compact,
-				m.Name, own.compact)
-		case own.hash != first.hash:
+		case first == nil:
+			first = sum
+		case sum.CompactRevision != first.CompactRevision:
+			return fmt.Errorf("%s is compacted to revision %d and %s to %d", voters[0].Name, first.CompactRevision,
+				m.Name, sum.CompactRevision)
+		case sum.Hash != first.Hash:
 			return &BlockedError{
 				Problem: fmt.Sprintf("%s and %s have different data at revision %d",
-					firstMember.Name, m.Name, revision),
+					voters[0].Name, m.Name, revision),
 				Remedy: "find out which is right with `dolmen ctl endpoint hashkv --cluster` " +
 					"before anything is replaced",
 				final: true,

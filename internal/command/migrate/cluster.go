@@ -120,7 +120,7 @@ func leaderOf(members []MemberState) (leader uint64) {
 // describeLag describes why a member that answers does not follow the others. It returns "" if the
 // member follows. A member that lags, because its disk hangs or it is cut off, counts as down.
 func (c *Cluster) describeLag(m *MemberState) string {
-	switch index := c.leaderIndex(); {
+	switch index := c.highestIndex(); {
 	case m.Leader == 0:
 		return "answers but knows no leader"
 	case m.Applied+maxPromotionLag < index:
@@ -165,8 +165,8 @@ func (c *Cluster) leaderSize() int64 {
 	return 0
 }
 
-// leaderIndex returns the highest log index that any member knows.
-func (c *Cluster) leaderIndex() (index uint64) {
+// highestIndex returns the highest log index that any member knows.
+func (c *Cluster) highestIndex() (index uint64) {
 	for i := range c.Members {
 		index = max(index, c.Members[i].Index)
 	}
@@ -197,16 +197,14 @@ func (c *Cluster) afterStep(s Step) *Cluster {
 			MemberState{ID: next.freeID(), PeerURLs: s.Member.PeerURLs, ClientURLs: s.Member.ClientURLs, Learner: true})
 	case Start, Await: // the member runs and has caught up
 		m.Name, m.Listens, m.Answers = s.Member.Name, true, true
-		m.Leader, m.Applied = next.Leader, next.leaderIndex()
+		m.Leader, m.Applied = next.Leader, next.highestIndex()
 	case Promote:
 		m.Learner = false
 	case HandOver:
 		next.Leader = m.ID
 	case Remove:
-		// m points into the slice, so m.ID becomes the next member's ID when DeleteFunc closes the
-		// gap. That is harmless: DeleteFunc has already kept that member, and no later member has
-		// the same ID.
-		next.Members = slices.DeleteFunc(next.Members, func(o MemberState) bool { return o.ID == m.ID })
+		removed := m.ID
+		next.Members = slices.DeleteFunc(next.Members, func(o MemberState) bool { return o.ID == removed })
 	}
 	return &next
 }
@@ -274,7 +272,7 @@ func (c *Cluster) newRow(name string, m *MemberState, state string) Row {
 	case m.ID == c.Leader:
 		r.Role = "leader"
 	}
-	if index := c.leaderIndex(); m.Answers && m.Applied < index {
+	if index := c.highestIndex(); m.Answers && m.Applied < index {
 		r.Behind = index - m.Applied
 	}
 

@@ -30,7 +30,7 @@ func progressOf(seen *Cluster, name string, m *MemberState) Progress {
 	if m.Received > 0 {
 		return Progress{name, m.Received, seen.leaderSize(), true}
 	}
-	return Progress{Name: name, Done: int64(m.Applied), Total: int64(seen.leaderIndex())}
+	return Progress{Name: name, Done: int64(m.Applied), Total: int64(seen.highestIndex())}
 }
 
 // Runner executes the steps of a task.
@@ -54,10 +54,11 @@ type Runner struct {
 	compared map[uint64]bool // IDs of voters whose data was compared and equal
 	cleared  map[string]bool // names of members whose clear command has run
 
-	waits struct {
-		since time.Time // zero if the run is not waiting
-		last  Progress
-		told  bool // whether Print was called to say that the wait is long
+	// stall is the time without progress, while the run waits for a joining member.
+	stall struct {
+		since     time.Time // zero if the run is not waiting
+		progress  Progress  // of the member at that time
+		isPrinted bool      // whether Print was called to say that the stall is long
 	}
 
 	failingSince time.Time // when the present series of errors began; zero if there is none
@@ -125,16 +126,14 @@ func (r *Runner) runStep(ctx context.Context) (Step, error) {
 		return s, err
 	}
 
-	if s.Action == Add || s.Action == Remove {
-		if compared, err := r.compareVoters(ctx, seen); compared || err != nil {
-			return s, err
-		}
+	if (s.Action == Add || s.Action == Remove) && r.hasUncomparedVoter(seen) {
+		return s, r.compareVoters(ctx, seen)
 	}
 	if s.Action == Await {
 		return s, r.trackProgress(seen, s)
 	}
 
-	r.waits.since = time.Time{} // the run is not waiting
+	r.stall.since = time.Time{} // the run is not waiting
 
 	// A step that is retried after an error is printed only once.
 	if line := s.String(); line != r.lastLine && s.Action != Done {
@@ -149,18 +148,20 @@ func (r *Runner) runStep(ctx context.Context) (Step, error) {
 	return s, nil
 }
 
-// compareVoters compares the data of the voters that answer, unless all of them were compared
-// before. It reports whether it had to compare.
-func (r *Runner) compareVoters(ctx context.Context, seen *Cluster) (compared bool, err error) {
-	needsComparison := func(m MemberState) bool { return !m.Learner && m.Answers && !r.compared[m.ID] }
-	if !slices.ContainsFunc(seen.Members, needsComparison) {
-		return false, nil
-	}
+// hasUncomparedVoter reports whether a voter answers whose data was not compared yet.
+func (r *Runner) hasUncomparedVoter(seen *Cluster) bool {
+	return slices.ContainsFunc(seen.Members, func(m MemberState) bool {
+		return !m.Learner && m.Answers && !r.compared[m.ID]
+	})
+}
 
+// compareVoters compares the data of the voters that answer. If it is equal, compareVoters records
+// these voters in r.compared.
+func (r *Runner) compareVoters(ctx context.Context, seen *Cluster) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Duration(r.Plan.Timeout))
 	defer cancel()
 	if err := r.Client.compareHashes(ctx, seen); err != nil {
-		return true, err
+		return err
 	}
 
 	// compareHashes has covered exactly the voters that answer. A voter that was compared earlier
@@ -168,7 +169,7 @@ func (r *Runner) compareVoters(ctx context.Context, seen *Cluster) (compared boo
 	for _, m := range seen.Members {
 		r.compared[m.ID] = !m.Learner && m.Answers
 	}
-	return true, nil
+	return nil
 }
 
 // trackProgress reports the progress of a member that was started and has not caught up yet. It
@@ -186,15 +187,15 @@ func (r *Runner) trackProgress(seen *Cluster, s Step) error {
 	}
 
 	// The timeout starts when the wait begins, and again after each progress.
-	if r.waits.since.IsZero() || progress.Done != r.waits.last.Done {
-		r.waits.since, r.waits.last, r.waits.told = time.Now(), progress, false
+	if r.stall.since.IsZero() || progress.Done != r.stall.progress.Done {
+		r.stall.since, r.stall.progress, r.stall.isPrinted = time.Now(), progress, false
 	}
 
-	limit, stalledFor := time.Duration(r.Plan.Timeout), time.Since(r.waits.since)
+	limit, stalledFor := time.Duration(r.Plan.Timeout), time.Since(r.stall.since)
 	if stalledFor <= limit {
 		// A stall that lasts longer than ErrorTimeout is no error yet, but is printed once.
-		if stalledFor > r.ErrorTimeout && !r.waits.told {
-			r.waits.told = true
+		if stalledFor > r.ErrorTimeout && !r.stall.isPrinted {
+			r.stall.isPrinted = true
 			r.Print(fmt.Sprintf("%s: so far %s; this ends after %v", s, m.describeStall(r.ErrorTimeout), limit))
 		}
 		return nil
@@ -263,16 +264,16 @@ const (
 	stopTimeout = 5 * time.Second
 )
 
-// runCommand runs a command of the plan, for at most limit. what is the command's name in the plan,
-// such as "start". The command gets the member's settings in its environment and on its standard
-// input, from which it can pass them to another machine. If the command fails, the error is a
-// *CommandError.
+// runCommand runs a command of the plan, for at most limit. purpose is the command's name in the
+// plan, such as "start". The command gets the member's settings in its environment and on its
+// standard input, from which it can pass them to another machine. If the command fails, the error
+// is a *CommandError.
 //
 // The command may start a member that outlives this program. So the command's output goes to a
 // file, which unlike a pipe needs no reader. The command also runs in its own session, so that a
 // signal that interrupts this program does not reach the member.
 func runCommand(
-	ctx context.Context, m *PlannedMember, what, command string, settings []string, limit time.Duration,
+	ctx context.Context, m *PlannedMember, purpose, command string, settings []string, limit time.Duration,
 ) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
@@ -304,7 +305,7 @@ func runCommand(
 		if ctx.Err() != nil {
 			err = fmt.Errorf("it did not end within %v: %w", limit, err)
 		}
-		return &CommandError{m.Name, what, command, outputTail(out), err}
+		return &CommandError{Name: m.Name, Purpose: purpose, Command: command, Output: outputTail(out), Err: err}
 	}
 	return nil
 }

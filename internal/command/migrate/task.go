@@ -132,22 +132,26 @@ const withoutEtcd36 = "3.7.0"
 // cluster without etcd 3.6. After that step etcd 3.6 cannot join again. The result is "" if the
 // cluster has no member of etcd 3.6, if it keeps one, or if the joining members do not run Dolmen.
 func (t *Task) LastOfEtcd36(c *Cluster, steps []Step) (last string) {
-	// left has the members of etcd 3.6 that no step has removed yet.
-	left := map[uint64]bool{}
+	if t.WantedKind != Dolmen {
+		return ""
+	}
+
+	// remaining has the members of etcd 3.6 that no step has removed yet.
+	remaining := map[uint64]bool{}
 	for i := range c.Members {
 		if m := &c.Members[i]; m.isOlderThan(withoutEtcd36) {
-			left[m.ID] = true
+			remaining[m.ID] = true
 		}
 	}
 
 	for _, s := range steps {
-		if m := c.findMember(&s.Member); s.Action == Remove && m != nil && left[m.ID] {
+		if m := c.findMember(&s.Member); s.Action == Remove && m != nil && remaining[m.ID] {
 			last = s.Member.Name
-			delete(left, m.ID)
+			delete(remaining, m.ID)
 		}
 	}
 
-	if len(left) > 0 || t.WantedKind != Dolmen {
+	if len(remaining) > 0 {
 		return ""
 	}
 	return last
@@ -176,20 +180,24 @@ func (t *Task) NextStep(c *Cluster) (Step, error) {
 	hasExtraVoter := c.countVoters() > t.wantedVoters(c)
 
 	// Look for a replacement that has begun. leaves and joins are nil if that member is not in the
-	// cluster. The cases without a statement go on to the next move.
+	// cluster.
 	for _, m := range t.Moves {
 		leaves, joins := c.findMember(&m.Leaves), c.findMember(&m.Joins)
-		switch {
-		case leaves == nil && !t.needsNoStop(m.Leaves.Name): // the member was removed, but may still run
+		if leaves == nil && !t.needsNoStop(m.Leaves.Name) { // the member was removed, but may still run
 			return Step{Action: Stop, Member: m.Leaves}, nil
-		case leaves != nil && leaves.Learner:
+		}
+		if leaves != nil && leaves.Learner {
 			// An unfinished run in the opposite direction has added this learner. Undo that.
 			return Step{Action: Remove, Member: m.Leaves, ID: leaves.ID}, nil
-		case joins == nil: // the replacement has not been added yet, see nextToJoin below
-		case joins.Learner && hasExtraVoter: // the promotion has to wait for removalStep below
-		case joins.Learner: // the replacement needs a start, its data or its vote
-			return t.promotionStep(c, &m.Joins, joins)
-		case !joins.Answers: // the replacement is a voter, but is down
+		}
+		if joins == nil { // the replacement has not been added yet
+			continue
+		}
+
+		// A learner and a voter that does not answer may both need a start, and time to catch up.
+		isDueForVote := joins.Learner && !hasExtraVoter
+		isSilentVoter := !joins.Learner && !joins.Answers
+		if isDueForVote || isSilentVoter {
 			return t.promotionStep(c, &m.Joins, joins)
 		}
 	}
@@ -271,6 +279,7 @@ func (t *Task) checkCluster(c *Cluster) error {
 func (t *Task) checkMember(c *Cluster, m *MemberState) error {
 	planned := findMemberAt(t.plannedMembers(), m.PeerURLs) // nil if the plan does not name m
 	isJoining := planned != nil && !t.isLeaving(planned.Name)
+	isLaggingVoter := m.Answers && !m.Learner && c.describeLag(m) != ""
 	switch {
 	case planned == nil && m.Learner:
 		return blockedf("promote it or remove it with `dolmen ctl member`",
@@ -290,7 +299,7 @@ func (t *Task) checkMember(c *Cluster, m *MemberState) error {
 	case m.Answers && t.WantedKind == Dolmen && m.isOlderThan(oldestVersion):
 		return blockedf("bring all members to etcd 3.6 first, or copy the data with `dolmen mirror`",
 			"%s runs etcd %s", m.Name, m.Version)
-	case m.Answers && !m.Learner && c.describeLag(m) != "": // a voter does not follow the leader
+	case isLaggingVoter:
 		return t.lagError(c, m, planned)
 	case !m.Answers:
 		return t.checkSilentMember(m, planned)
@@ -384,7 +393,7 @@ func (t *Task) promotionStep(c *Cluster, m *PlannedMember, seen *MemberState) (S
 			"correct its start command, stop it, put its data directory aside, and run `%s --lost %s`",
 			t.Command, m.Name),
 			"%s runs %s and not %s", m.Name, seen.Kind, t.WantedKind)
-	case seen.Applied+maxPromotionLag < c.leaderIndex(): // the learner has not caught up yet
+	case seen.Applied+maxPromotionLag < c.highestIndex(): // the learner has not caught up yet
 		s.Action = Await
 	default:
 		s.Action = Promote

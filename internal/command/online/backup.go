@@ -134,10 +134,10 @@ func describeBackupStatus(s *writer.Status, address string) string {
 	line("member", "%s", address)
 	line("target", "%s", s.Target)
 
-	// isKnown says that the member knows how far the archive reaches. After a start or a restore,
-	// the member must first read that from the target. Another member may be archiving meanwhile.
-	isKnown := s.Archived != nil
-	if isKnown {
+	// After a start or a restore, the member must first read from the target how far the archive
+	// reaches. Another member may be archiving meanwhile.
+	knowsArchive := s.Archived != nil
+	if knowsArchive {
 		if s.Cluster != "" { // older versions of Dolmen do not report the cluster
 			line("cluster", "%s", s.Cluster)
 		}
@@ -150,12 +150,12 @@ func describeBackupStatus(s *writer.Status, address string) string {
 		line("archived up to", "not known yet to this member; another one may be archiving")
 	}
 
-	// Without isKnown, the lag is shown only if archiving has failed. The line "full snapshot" is
-	// shown only if the member knows such a snapshot, because "none" could be wrong.
-	if isKnown || s.Error != "" {
+	// Until the member knows the archive, its lag matters only if archiving has failed. And "none"
+	// for the full snapshot could be wrong, so that line needs a known snapshot.
+	if knowsArchive || s.Error != "" {
 		line("behind by", "%v", time.Duration(s.LagSeconds*float64(time.Second)).Round(100*time.Millisecond))
 	}
-	if isKnown || s.LastFull != nil {
+	if knowsArchive || s.LastFull != nil {
 		line("full snapshot", "%s", point(s.LastFull))
 	}
 

@@ -89,7 +89,7 @@ func (c *consoleCall) serve(ctx context.Context) error {
 	}
 
 	// Each browser needs a one-time key to enter the console. console.New calls printKey with the
-	// first key before it returns, which sets firstLink.
+	// first key before it returns. That sets firstLink, which leadToConsole opens in a browser.
 	var firstLink string
 	printKey := func(key string, isFirst bool) {
 		text := "For another browser:"

@@ -25,7 +25,7 @@ type consoleCluster struct {
 	tlsFlags string
 	archive  *consoleArchive // nil in the console of a member
 
-	mu       sync.Mutex // guards the fields administrator, silent, tellsWriters and withholdsWriters of the pastClient
+	mu       sync.Mutex // guards the fields userClient, silent, tellsWriters and withholdsWriters of the pastClient
 	loggedIn time.Time  // the time of the last successful login in openMembers
 }
 
@@ -37,8 +37,8 @@ const tokenLifetime = time.Minute
 func (c *consoleCluster) API() *clientv3.Client { return c.Client.Client }
 
 // openMembers returns a client for the HTTP pages of members, with the rights of the user. It logs
-// in at the first call, and again after tokenLifetime. c.administrator keeps the client of the last
-// login, whether or not the user is an administrator.
+// in at the first call, and again after tokenLifetime. c.userClient keeps the client of the last
+// login.
 //
 // If the login fails, as it does without a majority, openMembers returns the error together with a
 // client that can still ask for status pages. The client is nil if the endpoints or the
@@ -52,17 +52,17 @@ func (c *consoleCluster) openMembers() (*memberClient, error) {
 			// The console that a member serves can identify the user only by a token, so it reuses
 			// that of its last login. "dolmen console" needs no token: it sends the password with
 			// its request for a status page, and members verify that even without a majority.
-			isMemberConsole, hasLastToken := c.access.browser != nil, c.administrator != nil
+			isMemberConsole, hasLastToken := c.access.browser != nil, c.userClient != nil
 			if m != nil && isMemberConsole && hasLastToken {
-				m.token = c.administrator.token
+				m.token = c.userClient.token
 			}
 			return m, err
 		}
-		c.administrator, c.loggedIn = m, time.Now()
+		c.userClient, c.loggedIn = m, time.Now()
 	}
 
 	// Each caller gets its own copy, because requestJSON reorders the URLs without a lock.
-	own := *c.administrator
+	own := *c.userClient
 	own.urls = slices.Clone(own.urls)
 	return &own, nil
 }
@@ -82,21 +82,7 @@ func (c *consoleCluster) FindOrigins(ctx context.Context, revisions []int64) map
 		return nil
 	}
 
-	var writers map[int64]*history.Writer
-	isWithheld := false
-	// openMembers renews the login in c.administrator, which findWriters uses. If the login fails,
-	// the result has only the times.
-	if _, err := c.openMembers(); err == nil {
-		c.mu.Lock()
-		defer c.mu.Unlock()
-
-		// findWriters remembers which members were silent or have refused. That is reset, so that
-		// each page of the console asks all members again.
-		clear(c.silent)
-		c.withholdsWriters = false
-		writers = c.findWriters(ctx, revisions)
-		isWithheld = c.withholdsWriters
-	}
+	writers, isWithheld := c.findWritersAnew(ctx, revisions)
 
 	found := map[int64]console.Origin{}
 	for _, revision := range revisions {
@@ -110,6 +96,25 @@ func (c *consoleCluster) FindOrigins(ctx context.Context, revisions []int64) map
 		found[revision] = o
 	}
 	return found
+}
+
+// findWritersAnew is findWriters for one page of the console: it also asks the members that were
+// silent or have refused for an earlier page. isWithheld says that a member has refused because the
+// user is no administrator. If the login fails, no writer is found.
+func (c *consoleCluster) findWritersAnew(
+	ctx context.Context, revisions []int64,
+) (writers map[int64]*history.Writer, isWithheld bool) {
+	// openMembers renews the login in c.userClient, which findWriters uses.
+	if _, err := c.openMembers(); err != nil {
+		return nil, false
+	}
+
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	clear(c.silent)
+	c.withholdsWriters = false
+	writers = c.findWriters(ctx, revisions)
+	return writers, c.withholdsWriters
 }
 
 // ReadStatus implements console.Cluster. Like the command, it goes on without a login if the

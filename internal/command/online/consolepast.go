@@ -30,7 +30,7 @@ func (a *consoleArchive) addFlags(flags *pflag.FlagSet, p *command.Process) {
 	quiet, form := *p, command.Format(command.FormatJSON) // this format has no progress bar
 	quiet.Stdout, quiet.Stderr, quiet.Terminal = io.Discard, io.Discard, false
 	quiet.StopSignals = func() <-chan os.Signal { return nil } // the console ends its pages itself
-	a.process, a.format, a.leavesSignals = &quiet, &form, true
+	a.process, a.format, a.processOwnsSignals = &quiet, &form, true
 	a.reading = make(chan struct{}, 1)
 
 	a.flags = pflag.NewFlagSet("archive", pflag.ContinueOnError)
@@ -55,9 +55,9 @@ func (a *consoleArchive) repeatFlags() string {
 // FindState implements console.Cluster. It looks for the state in the cluster, and then in the
 // archive that --backup names.
 func (c *consoleCluster) FindState(ctx context.Context, k revert.Keys, at when.When) (*console.State, error) {
-	// An archive does not check permissions. So a read at the cluster's current revision (0) first
+	// An archive does not check permissions. So a read at the cluster's current revision first
 	// proves that the user may read the keys.
-	now, err := c.ReadHeader(ctx, k, 0)
+	now, err := c.ReadHeader(ctx, k, currentRevision)
 	if err != nil {
 		return nil, err
 	}
@@ -80,7 +80,7 @@ func (c *consoleCluster) FindState(ctx context.Context, k revert.Keys, at when.W
 	}
 
 	// The cluster does not have the state. Its backup status names the archive that may have it.
-	if past.administrator, err = c.openMembers(); err != nil {
+	if past.userClient, err = c.openMembers(); err != nil {
 		return nil, err
 	}
 	status := past.backupStatus(ctx)

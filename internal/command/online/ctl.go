@@ -263,6 +263,12 @@ func clusterCommand(p *command.Process) *cobra.Command {
 		Short:   "Cluster related commands that etcd does not have",
 		GroupID: etcdctl.NewClusterMaintenanceGroup().ID,
 	}
+	cmd.AddCommand(sealCommand(p))
+	return cmd
+}
+
+// sealCommand returns the command "cluster seal".
+func sealCommand(p *command.Process) *cobra.Command {
 	var yes bool
 	seal := &cobra.Command{
 		Use:   "seal",
@@ -299,8 +305,7 @@ The command fails if any member runs etcd or does not respond.`,
 		},
 	}
 	seal.Flags().BoolVarP(&yes, "yes", "y", false, "do not ask")
-	cmd.AddCommand(seal)
-	return cmd
+	return seal
 }
 
 // sealCluster excludes members of etcd from the cluster that the flags name. The request is a

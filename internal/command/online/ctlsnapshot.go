@@ -19,23 +19,27 @@ import (
 func warnOutdatedSnapshot(p *command.Process, root *cobra.Command) {
 	for _, group := range root.Commands() {
 		for _, cmd := range group.Commands() {
-			if group.Name() != "snapshot" || cmd.Name() != "save" {
-				continue
-			}
-			cmd.PreRun = func(cmd *cobra.Command, args []string) {
-				a, err := readAccess(copyAccessFlags(cmd.Flags()), p.Environ)
-				if err != nil || len(args) != 1 || len(a.endpoints) != 1 {
-					return // the command reports what is wrong with its arguments
-				}
-				if cmd.Flags().Changed("discovery-srv") {
-					return // the member comes from DNS, and not from a.endpoints
-				}
-				if err := checkCurrent(a); err != nil {
-					fmt.Fprintf(p.Stderr, "Warning: the member at %s cannot confirm that it has the last writes (%s), "+
-						"so a snapshot from it may lack them\n", a.endpoints[0], explainReadError(err))
-				}
+			if group.Name() == "snapshot" && cmd.Name() == "save" {
+				cmd.PreRun = func(cmd *cobra.Command, args []string) { checkSnapshotSource(p, cmd, args) }
 			}
 		}
+	}
+}
+
+// checkSnapshotSource prints a warning if the member that a call of "snapshot save" names may have
+// outdated data.
+func checkSnapshotSource(p *command.Process, cmd *cobra.Command, args []string) {
+	a, err := readAccess(copyAccessFlags(cmd.Flags()), p.Environ)
+	isValidCall := err == nil && len(args) == 1 && len(a.endpoints) == 1 // one file and one member
+	if !isValidCall {
+		return // the command itself reports the mistake
+	}
+	if cmd.Flags().Changed("discovery-srv") {
+		return // the member comes from DNS, and not from a.endpoints
+	}
+	if err := checkCurrent(a); err != nil {
+		fmt.Fprintf(p.Stderr, "Warning: the member at %s cannot confirm that it has the last writes (%s), "+
+			"so a snapshot from it may lack them\n", a.endpoints[0], explainReadError(err))
 	}
 }
 

@@ -62,7 +62,8 @@ func DiffCommand(p *command.Process) *cobra.Command {
 	return cmd
 }
 
-// printDiff prints the keys that differ between two states of the cluster.
+// printDiff prints the keys that differ between two states of the cluster. If none differs, and the
+// user may have named the wrong keys, it adds a hint.
 func (f *pastFlags) printDiff(ctx context.Context, c *pastClient, k revert.Keys, from, to stateFlag) (err error) {
 	before, err := c.find(ctx, from, k)
 	if err != nil {
@@ -74,18 +75,20 @@ func (f *pastFlags) printDiff(ctx context.Context, c *pastClient, k revert.Keys,
 		return err
 	}
 	defer func() { err = errors.Join(err, after.close()) }()
-	fmt.Fprintf(f.format.Messages(f.Process), "From %v to %v:\n", before, after)
+
+	messages := f.format.Messages(f.Process)
+	fmt.Fprintf(messages, "From %v to %v:\n", before, after)
 	list := changeList{out: f.Stdout, asJSON: f.format == command.FormatJSON, values: f.values}
-	if err := c.Compare(ctx, k, before.state(), after.state(), func(c revert.Change) error {
-		return list.printStep(revert.Step{Change: c})
+	if err := c.Compare(ctx, k, before.state(), after.state(), func(change revert.Change) error {
+		return list.printStep(revert.Step{Change: change})
 	}); err != nil {
 		return err
 	}
-	if _, err := fmt.Fprintln(f.format.Messages(f.Process), list.summary()); err != nil {
+	if _, err := fmt.Fprintln(messages, list.summary()); err != nil {
 		return err
 	}
 	if list.isEmpty() {
-		fmt.Fprint(f.format.Messages(f.Process), c.explainAbsence(ctx, k, before, after))
+		fmt.Fprint(messages, c.explainAbsence(ctx, k, before, after))
 	}
 	return nil
 }

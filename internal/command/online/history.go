@@ -178,10 +178,11 @@ func (l *versionList) print(ctx context.Context) error {
 
 // addArchived reads the versions that the cluster no longer has from the archive, and passes them
 // to l.add. compacted is the revision of the cluster's compaction, at which the reading ends.
-// addArchived also adds notes that say which versions are still missing, and how to list them.
+// addArchived also adds notes that say which versions are still missing, and how to list them. If
+// the archive begins after the compaction, the error is revert.ErrNoOlder.
 func (l *versionList) addArchived(ctx context.Context, compacted int64) error {
-	versions := backup.Versions{Range: newReplayRange(l.keys), Since: l.since, Previous: l.diffs}
-	found, err := l.client.archive.readVersions(ctx, compacted, versions, func(v replay.Version) error {
+	wanted := backup.Versions{Range: newReplayRange(l.keys), Since: l.since, Previous: l.diffs}
+	found, err := l.client.archive.readVersions(ctx, compacted, wanted, func(v replay.Version) error {
 		return l.add(ctx, v)
 	})
 
@@ -190,7 +191,8 @@ func (l *versionList) addArchived(ctx context.Context, compacted int64) error {
 	// too, and damage must be reported.
 	missing, isMissing := errors.AsType[*archive.MissingError](err)
 	isDamaged := errors.As(err, new(*replay.ObjectError))
-	if isMissing && !isDamaged && missing.Next.Revision > compacted {
+	beginsLater := isMissing && missing.Next.Revision > compacted
+	if beginsLater && !isDamaged {
 		// The backup was turned on after the compaction. The cluster still has the later versions.
 		l.notes = append(l.notes, fmt.Sprintf(
 			"The history before revision %d has been compacted, and the archive begins later, at revision %d.",
@@ -300,7 +302,7 @@ func (l *versionList) complete(ctx context.Context) {
 // printHeader prints the heads of the columns. There is a column with users if the cluster tells
 // them to this user, or if one of the first versions has a user.
 func (l *versionList) printHeader() {
-	l.showsUsers = l.client.tellsWriters && l.client.administrator.token != "" ||
+	l.showsUsers = l.client.tellsWriters && l.client.userClient.token != "" ||
 		slices.ContainsFunc(l.pending, func(v replay.Version) bool { return v.Writer != nil && v.Writer.User != "" })
 	header := fmt.Sprintf("%-*s  %-19s  %-8s  %s", l.revisionWidth(), "REVISION", "TIME", "SIZE", "LEASE")
 	if l.showsUsers {
@@ -339,8 +341,10 @@ func (l *versionList) printVersion(v replay.Version) error {
 	if l.asJSON {
 		return json.NewEncoder(l.out).Encode(r)
 	}
+
 	at, size, lease := "-", "deleted", "-"
 	if !written.IsZero() {
+		// The time is rounded up, so that --to with the printed time includes this version.
 		at = nextSecond(written).Local().Format(time.DateTime)
 	}
 	if !r.Deleted {

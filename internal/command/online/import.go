@@ -132,11 +132,11 @@ func (c *importCall) run(cmd *cobra.Command, name string) (err error) {
 func (c *importCall) printPreview(ctx context.Context, messages io.Writer, file io.Reader) (transfer.Preview, error) {
 	list := &changeList{out: messages, values: c.values}
 
-	// left counts the keys that are left alone, by the reason. The other keys are counted under the
-	// empty reason, which no hint uses.
-	left := map[string]int{}
+	// skipped counts the keys that are left alone, by the reason. The other keys are counted under
+	// the empty reason, which no hint uses.
+	skipped := map[string]int{}
 	preview, err := c.Steps(ctx, file, func(s revert.Step) error {
-		left[s.Skipped]++
+		skipped[s.Skipped]++
 		if s.Skipped == revert.LeaseEnded {
 			// "Its lease has ended" would mislead: the file may come from another cluster, in which
 			// the lease is still alive.
@@ -155,10 +155,10 @@ func (c *importCall) printPreview(ctx context.Context, messages io.Writer, file 
 		text string
 	}{
 		{preview.Outside, "Left out because they do not begin with the prefix: %d.\n"},
-		{left[transfer.Exists], "Left alone because they exist: %d. To replace their values, add --overwrite.\n"},
-		{left[revert.Leased], "Left alone because they have a live lease: %d. Such keys can be locks, which would " +
+		{skipped[transfer.Exists], "Left alone because they exist: %d. To replace their values, add --overwrite.\n"},
+		{skipped[revert.Leased], "Left alone because they have a live lease: %d. Such keys can be locks, which would " +
 			"get two holders. To write them too, add --include-leased.\n"},
-		{left[revert.LeaseEnded], "Left out because the cluster does not have their lease: %d. To write them as " +
+		{skipped[revert.LeaseEnded], "Left out because the cluster does not have their lease: %d. To write them as " +
 			"keys that never expire, add --without-lease.\n"},
 	} {
 		if hint.keys > 0 {
@@ -168,25 +168,26 @@ func (c *importCall) printPreview(ctx context.Context, messages io.Writer, file 
 	return preview, nil
 }
 
-// write writes the keys of the preview, and prints the result even if the writing stops halfway. A
-// skipped key is an error too if repeating the import can write that key.
+// write writes the keys of the preview, and prints the result even if the writing stops halfway. It
+// prints each key that it has to skip after all. If another import could write such a key, write
+// returns an error that says how.
 func (c *importCall) write(ctx context.Context, messages io.Writer, preview transfer.Preview) error {
-	left := map[string]int{} // counts the keys that Write leaves alone after all, by the reason
+	skipped := map[string]int{} // counts the keys that Write leaves alone after all, by the reason
 	result, err := c.Write(ctx, func(s revert.Step) {
-		left[s.Skipped]++
+		skipped[s.Skipped]++
 		fmt.Fprintf(messages, "! %s  skipped: %s\n", quoteKey(s.Key()), s.Skipped)
 	})
 	if err != nil {
 		err = fmt.Errorf("the import has stopped after %d of %s: %w\n%s", result.Restored,
 			countKeys(preview.Created+preview.Changed), c.access.explainFailure(ctx, err), adviseOnRest(err))
 	}
-	if n := left[revert.LeaseEndedLate]; n > 0 {
+	if n := skipped[revert.LeaseEndedLate]; n > 0 {
 		err = errors.Join(err, fmt.Errorf("%d keys were left out because their lease has ended since the preview; "+
 			"to write them as keys that never expire, add --without-lease", n))
 	}
 
-	// explainLeft advises to repeat the command. The "" says that this needs no further flags.
-	return errors.Join(err, c.printResult(preview, result), explainLeft(left, ""))
+	const repeatWith = "" // a repeated import needs no further flags
+	return errors.Join(err, c.printResult(preview, result), explainLeft(skipped, repeatWith))
 }
 
 // importRecord is the result of an import, in JSON.

@@ -104,7 +104,7 @@ Nothing is changed.`,
 					return f.draftPlan(ctx)
 				}
 				return f.withPlan(ctx, func(m *migration) error {
-					return f.printForecast(p.Stdout, m, f.newTask(m.plan, false))
+					return f.printForecast(p.Stdout, m, f.newTask(m.plan, toDolmen))
 				})
 			})
 		},
@@ -127,7 +127,7 @@ A member that is down prevents all steps. If it will not return, name it with --
 its replacement joins next.`,
 		Example: "  dolmen migrate run -f migration.yaml\n  dolmen migrate run -f migration.yaml --lost c",
 		Args:    command.OnlyFlags("file"),
-		RunE:    func(cmd *cobra.Command, _ []string) error { return f.runPlan(cmd.Context(), false) },
+		RunE:    func(cmd *cobra.Command, _ []string) error { return f.runPlan(cmd.Context(), toDolmen) },
 	}
 	f.addCommonFlags(cmd, command.FormatSimple, command.FormatJSON)
 	f.addChangeFlags(cmd)
@@ -264,6 +264,9 @@ func (f *migrateFlags) draftPlan(ctx context.Context) error {
 	})
 }
 
+// The values of the argument back of newTask and runPlan.
+const toDolmen, backToEtcd = false, true
+
 // newTask returns the task that replaces the members of a plan, or the task that brings the old
 // members back if back is set.
 func (f *migrateFlags) newTask(p *migrate.Plan, back bool) *migrate.Task {
@@ -349,7 +352,7 @@ func (f *migrateFlags) replaceMembers(ctx context.Context, r *migrate.Runner) er
 // migrateBackCommand returns the command "migrate back".
 func migrateBackCommand(p *command.Process) *cobra.Command {
 	f := migrateFlags{Process: p}
-	var at offline.DataDirFlags
+	var dataDir offline.DataDirFlags
 	cmd := &cobra.Command{
 		Use:   "back",
 		Short: "Go back to etcd: a running cluster by its plan, or a stopped member in place",
@@ -375,16 +378,16 @@ Exit status: 0 etcd is back; 1 it is not, and the message says why; 2 the comman
 				return errors.New(
 					"say what goes back: a running cluster by its plan with -f, or a stopped member with --data-dir")
 			case byPlan:
-				return f.runPlan(cmd.Context(), true)
+				return f.runPlan(cmd.Context(), backToEtcd)
 			}
 			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
-				return offline.ConvertToEtcd(ctx, p, at, f.format)
+				return offline.ConvertToEtcd(ctx, p, dataDir, f.format)
 			})
 		},
 	}
 	f.addCommonFlags(cmd, command.FormatSimple, command.FormatJSON)
 	f.addChangeFlags(cmd)
-	at.AddFlags(cmd)
+	dataDir.AddFlags(cmd)
 	return cmd
 }
 
@@ -424,7 +427,7 @@ type forecast struct {
 func (f *migrateFlags) printForecast(out io.Writer, m *migration, task *migrate.Task) error {
 	c := m.cluster
 	steps, obstacle := task.Forecast(c)
-	w := forecast{
+	result := forecast{
 		Cluster:      strconv.FormatUint(c.ID, 16),
 		SpareVoters:  max(0, c.SpareVoters()), // SpareVoters is negative without a majority
 		Members:      migrate.DescribeMembers(m.plan, c),
@@ -432,26 +435,26 @@ func (f *migrateFlags) printForecast(out io.Writer, m *migration, task *migrate.
 		LastOfEtcd36: task.LastOfEtcd36(c, steps),
 	}
 	for _, step := range steps {
-		w.Steps = append(w.Steps, step.String())
+		result.Steps = append(result.Steps, step.String())
 	}
 
 	// With an obstacle, the text has only the members. The obstacle is returned as the error.
-	text := fmt.Sprintf("Cluster %s, members: %d, voters that may fail: %d\n\n%s", w.Cluster, len(c.Members),
-		w.SpareVoters, formatMembers(w.Members))
+	text := fmt.Sprintf("Cluster %s, members: %d, voters that may fail: %d\n\n%s", result.Cluster, len(c.Members),
+		result.SpareVoters, formatMembers(result.Members))
 	switch {
 	case obstacle != nil:
-		w.Obstacle = obstacle.Error()
+		result.Obstacle = obstacle.Error()
 	case len(steps) == 0:
 		text += "\nNothing is to be done.\n"
 	default:
-		text += fmt.Sprintf("\nSteps:\n  %s\n", strings.Join(w.Steps, "\n  "))
+		text += fmt.Sprintf("\nSteps:\n  %s\n", strings.Join(result.Steps, "\n  "))
 	}
-	if w.LastOfEtcd36 != "" && obstacle == nil {
-		text += fmt.Sprintf(lastEtcd36Warning, w.LastOfEtcd36)
+	if result.LastOfEtcd36 != "" && obstacle == nil {
+		text += fmt.Sprintf(lastEtcd36Warning, result.LastOfEtcd36)
 	}
 
 	// An error of the output takes precedence over the obstacle.
-	return cmp.Or(f.format.Print(out, w, text), obstacle)
+	return cmp.Or(f.format.Print(out, result, text), obstacle)
 }
 
 // formatMembers returns the table of a cluster's members.
@@ -460,10 +463,11 @@ func formatMembers(rows []migrate.Row) string {
 	w := tabwriter.NewWriter(&text, 0, 0, 2, ' ', 0)
 	fmt.Fprintln(w, "MEMBER\tKIND\tVERSION\tROLE\tDATA\tBEHIND\tSTATE")
 	for _, r := range rows {
-		cells := []string{r.Name, string(r.Kind), r.Version, r.Role, "", "", r.State}
+		var size, behind string
 		if r.Answers {
-			cells[4], cells[5] = command.FormatBytes(r.Size), fmt.Sprint(r.Behind)
+			size, behind = command.FormatBytes(r.Size), fmt.Sprint(r.Behind)
 		}
+		cells := []string{r.Name, string(r.Kind), r.Version, r.Role, size, behind, r.State}
 		for i, cell := range cells {
 			cells[i] = cmp.Or(telemetry.ReplaceUnprintable(cell), "-")
 		}

@@ -48,15 +48,18 @@ func (f *pastFlags) parseKeys(cmd *cobra.Command, args []string) (revert.Keys, e
 	return revert.Keys{Start: key}, err
 }
 
+// currentRevision is the revision that stands for the current one in a read.
+const currentRevision = 0
+
 // pastClient reads earlier states of a cluster.
 type pastClient struct {
 	*revert.Client
 	access  *access
 	archive *pastArchive
 	members *memberClient // for the times of revisions, which etcd's API does not have
-	// administrator requests what members tell only administrators. It is nil until
-	// openAdministrator is called.
-	administrator    *memberClient
+	// userClient is logged in as the user, if there is one. It requests what members tell only
+	// administrators. It is nil until openUserClient is called.
+	userClient       *memberClient
 	tellsWriters     bool // a member has answered findWriters
 	withholdsWriters bool // a member has refused to tell them, because the user is no administrator
 	// the URLs of members that have not answered findWriters; it does not ask them again
@@ -82,7 +85,8 @@ func (f *pastFlags) openClient(cmd *cobra.Command, k revert.Keys) (*pastClient, 
 		fmt.Fprintln(f.Stderr,
 			"Note: this member is an etcd before 3.5.8, which may take 20 minutes to say that it has sent all changes")
 	}
-	now, err := c.ReadHeader(cmd.Context(), k, 0)
+
+	now, err := c.ReadHeader(cmd.Context(), k, currentRevision)
 	if err != nil {
 		err = a.explainFailure(cmd.Context(), fmt.Errorf("asking %v: %w", a.endpoints, err))
 		return nil, errors.Join(err, c.Close())
@@ -123,9 +127,9 @@ func (f *pastFlags) runPast(cmd *cobra.Command, k revert.Keys, run func(*pastCli
 		f.archive.source.Follow(running.Cluster, running.Line)
 
 		// With --cluster or --line, the user may have chosen a history whose revisions differ from
-		// those of the running cluster. That is ruled out only if --line names the running
-		// timeline. With isOther, findState reads earlier states only from the archive.
-		f.archive.isOther = f.archive.source.HasChoice() && !f.archive.source.NamesTimeline(running.Line)
+		// those of the running cluster. Earlier states must then come only from the archive.
+		choseRunningTimeline := f.archive.source.NamesTimeline(running.Line)
+		f.archive.isOtherHistory = f.archive.source.HasChoice() && !choseRunningTimeline
 	}
 
 	err = run(c)
@@ -174,13 +178,13 @@ func (c *pastClient) explainAbsence(ctx context.Context, k revert.Keys, states .
 
 	// The keys are looked up in each state, because the states may still differ: an undo with
 	// --deleted-only or --changed-between ignores some differences.
-	request, cancel := context.WithTimeout(ctx, c.Timeout)
+	readCtx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
 	mayHaveKeys := func(s *pastState) bool {
 		if s.saved != nil { // the state is from an archive, so the cluster cannot tell
 			return true
 		}
-		res, err := c.Get(request, k.Start, clientv3.WithRange(k.End), clientv3.WithRev(s.Revision),
+		res, err := c.Get(readCtx, k.Start, clientv3.WithRange(k.End), clientv3.WithRev(s.Revision),
 			clientv3.WithKeysOnly(), clientv3.WithLimit(1))
 		return err != nil || len(res.Kvs) > 0 // the hint is optional, so an error is ignored
 	}
@@ -267,17 +271,17 @@ func formatRevisions(revisions []int64) []string {
 	return texts
 }
 
-// openAdministrator returns a client for what members tell only administrators. The first call logs
-// in if there is a user, and later calls return the same client.
-func (c *pastClient) openAdministrator() (*memberClient, error) {
-	if c.administrator != nil {
-		return c.administrator, nil
+// openUserClient returns a client for the HTTP pages of members, with the rights of the user. The
+// first call logs in if there is a user, and later calls return the same client.
+func (c *pastClient) openUserClient() (*memberClient, error) {
+	if c.userClient != nil {
+		return c.userClient, nil
 	}
 	a := *c.access
 	a.user, a.password = c.Username, c.Password // the user may have typed the password, and is not asked again
 	m, err := newMemberClient(&a, nil, nil)
 	if err == nil {
-		c.administrator = m
+		c.userClient = m
 	}
 	return m, err
 }
@@ -286,7 +290,7 @@ func (c *pastClient) openAdministrator() (*memberClient, error) {
 // to this user. Each member is asked for the revisions that the members before it do not know.
 // findWriters records in c.silent, c.tellsWriters and c.withholdsWriters how the members answered.
 func (c *pastClient) findWriters(ctx context.Context, revisions []int64) map[int64]*history.Writer {
-	m, err := c.openAdministrator()
+	m, err := c.openUserClient()
 	if err != nil {
 		return nil
 	}

@@ -31,10 +31,12 @@ type pastArchive struct {
 	scratch string // the directory for temporary files; empty means the system's
 	typed   []typedValue
 	cluster uint64          // states must be of the cluster for which raft uses this ID; 0 allows any cluster
-	isOther bool            // the user has chosen a history, which may differ from that of the running cluster
 	format  *command.Format // of the command's result
-	// leavesSignals says that the process handles signals itself, also after the read.
-	leavesSignals bool
+	// isOtherHistory says that the user has chosen a history with --cluster or --line, which may
+	// differ from that of the running cluster.
+	isOtherHistory bool
+	// processOwnsSignals says that the process handles signals itself, also after the read.
+	processOwnsSignals bool
 }
 
 // typedValue is the exact value of a flag that names states. It means the same when it is typed
@@ -69,7 +71,7 @@ func (a *pastArchive) use(ctx context.Context, read func(context.Context, *opene
 	}
 	// RunInterruptible catches signals, and they stay caught after it returns. So their default
 	// action is restored here, except in a process that handles them itself, such as the console.
-	if !a.leavesSignals {
+	if !a.processOwnsSignals {
 		defer signal.Reset(os.Interrupt, syscall.SIGTERM)
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(scratch)) }()
@@ -113,10 +115,11 @@ func (a *pastArchive) readState(ctx context.Context, f stateFlag, k revert.Keys)
 	var point *backup.Point
 	saved := revert.NewSavedKeys(a.scratch)
 	err := a.use(ctx, func(ctx context.Context, opened *openedArchive) (err error) {
-		// An error may suggest a command line with another state in place of f. NameState returns
-		// the flag and its value for that line. If the flag names two states, as --changed-between
-		// does, f.before or f.after supplies the unchanged half of the value.
-		opened.NameState = func(state string) (string, string) { return f.name, f.before + state + f.after }
+		// An error may suggest a command line with another state in place of f. If the flag names
+		// two states, as --changed-between does, the other one stays in its value.
+		opened.NameState = func(state string) (flag, value string) {
+			return f.name, f.textBefore + state + f.textAfter
+		}
 		if point, err = a.source.FindState(ctx, opened.Archive, f.when, opened.scratch); err != nil {
 			return err
 		}
@@ -140,9 +143,10 @@ func (a *pastArchive) readState(ctx context.Context, f stateFlag, k revert.Keys)
 // requireCluster returns an error if a timeline belongs to another cluster than a.cluster, to which
 // "undo" writes the keys. The header of the timeline's last segment has the ID of its cluster.
 func (a *pastArchive) requireCluster(ctx context.Context, opened *openedArchive, timeline string) error {
-	// No check is needed if any cluster is allowed (0), or if the history is that of the running
-	// cluster.
-	if a.cluster == 0 || a.source.Follows(opened.Archive) {
+	if a.cluster == 0 { // any cluster is allowed
+		return nil
+	}
+	if a.source.Follows(opened.Archive) { // the running cluster itself writes this history
 		return nil
 	}
 	i := slices.IndexFunc(opened.Catalog.Lines, func(l *archive.Line) bool {
@@ -152,6 +156,7 @@ func (a *pastArchive) requireCluster(ctx context.Context, opened *openedArchive,
 		return fmt.Errorf(
 			"the archive does not tell which cluster line %s is of; if it is the right one, add --line=%[1]s", timeline)
 	}
+
 	segments := opened.Catalog.Lines[i].Segments
 	switch h, err := archive.ReadSegmentHeader(ctx, opened.Target, segments[len(segments)-1]); {
 	case err != nil:
@@ -205,9 +210,9 @@ func (a *pastArchive) readVersions(ctx context.Context, until int64, v backup.Ve
 		if err != nil {
 			return err
 		}
-		first, err := opened.ReadVersions(ctx, point, v, opened.scratch, func(v replay.Version) error {
+		first, err := opened.ReadVersions(ctx, point, v, opened.scratch, func(version replay.Version) error {
 			opened.endProgress() // fn may print the version, so the progress bar is erased first
-			return fn(v)
+			return fn(version)
 		})
 		found.begin = revisionTime{Revision: first.Revision, Time: first.Time}
 		found.end = revisionTime{Revision: point.Revision, Time: point.Time}
@@ -248,35 +253,36 @@ func (a *pastArchive) writeExactTimes(args []string) []string {
 // cluster writes. So backupStatus asks the members at the endpoints, and then all others, until one
 // of them knows the timeline. If none does, it returns the first status that has the target and the
 // ID of the cluster, or else the first one with the target.
-func (c *pastClient) backupStatus(ctx context.Context) (known writer.Status) {
-	m, err := c.openAdministrator()
+func (c *pastClient) backupStatus(ctx context.Context) writer.Status {
+	m, err := c.openUserClient()
 	if err != nil {
-		return known
+		return writer.Status{}
 	}
+	best := m.improveBackupStatus(ctx, m.urls, writer.Status{})
+	if best.Line == "" { // no member at the endpoints knows the timeline
+		best = m.improveBackupStatus(ctx, c.listOtherURLs(ctx, m.urls), best)
+	}
+	return best
+}
 
-	// ask asks the members at urls until one knows the timeline, and reports whether one does. It
-	// keeps the best status so far in known.
-	ask := func(urls []string) bool {
-		for _, url := range urls {
-			var s writer.Status
-			if err := m.getJSON(ctx, url+httpapi.BackupStatusPath, &s); err != nil {
-				continue
-			}
-			if s.Line != "" { // the member knows the timeline
-				known = s
-				return true
-			}
-			addsCluster := known.Cluster == "" && s.Cluster != ""
-			if known.Target == "" || addsCluster {
-				known = s
-			}
+// improveBackupStatus asks the members at urls in turn, and returns the first status that has the
+// timeline. If there is none, it returns best, or a status with the target or the cluster that best
+// lacks.
+func (m *memberClient) improveBackupStatus(ctx context.Context, urls []string, best writer.Status) writer.Status {
+	for _, url := range urls {
+		var s writer.Status
+		if err := m.getJSON(ctx, url+httpapi.BackupStatusPath, &s); err != nil {
+			continue
 		}
-		return false
+		if s.Line != "" { // the member knows the timeline
+			return s
+		}
+		addsCluster := best.Cluster == "" && s.Cluster != ""
+		if best.Target == "" || addsCluster {
+			best = s
+		}
 	}
-	if hasTimeline := ask(m.urls); !hasTimeline {
-		ask(c.listOtherURLs(ctx, m.urls))
-	}
-	return known
+	return best
 }
 
 // listOtherURLs returns the client URLs of the cluster's members, without the known ones.

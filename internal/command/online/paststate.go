@@ -19,11 +19,11 @@ import (
 
 // stateFlag is a flag that names a state of the cluster.
 type stateFlag struct {
-	name, text    string
-	before, after string // if the flag names two states, the rest of its value around text; otherwise empty
-	when          when.When
-	isCurrent     bool      // the state is that of the cluster when it is read, whatever its revision is then
-	parsedAt      time.Time // the time that when.Parse took for now
+	name, text            string
+	textBefore, textAfter string // the rest of the value if the flag names two states; otherwise empty
+	when                  when.When
+	isCurrent             bool      // the state is that of the cluster when it is read, whatever its revision is then
+	parsedAt              time.Time // the time that when.Parse took for now
 }
 
 // parseState parses the value of a flag like "--to 14:03". It also records the exact value, for
@@ -71,9 +71,9 @@ func (a *pastArchive) parseStates(name, text string) ([]stateFlag, error) {
 
 	// Errors suggest command lines with the whole value of the flag. So each state keeps the text
 	// of the other one.
-	begin.after = "," + end.exactText()
-	end.before = begin.exactText() + ","
-	a.typed = append(a.typed, typedValue{name, begin.exactText() + begin.after})
+	begin.textAfter = "," + end.exactText()
+	end.textBefore = begin.exactText() + ","
+	a.typed = append(a.typed, typedValue{name, begin.exactText() + begin.textAfter})
 	return []stateFlag{begin, end}, nil
 }
 
@@ -220,11 +220,11 @@ func (c *pastClient) find(ctx context.Context, f stateFlag, k revert.Keys) (*pas
 // findState looks for a state in the cluster, and then in the archive. If the user has chosen
 // another history than that of the running cluster, it looks only in the archive.
 func (c *pastClient) findState(ctx context.Context, f stateFlag, k revert.Keys) (*pastState, error) {
-	// Both "now" and "latest" set f.isCurrent. "now" always means the running cluster, while
+	// A flag can name the newest state in two ways. "now" always means the running cluster, while
 	// "latest" means the end of the history that the user has chosen.
 	isLatest := f.when == when.When{}
-	isNow := f.isCurrent && !isLatest
-	isOfOtherHistory := c.archive.isOther && !isNow
+	isNow := f.isCurrent && !isLatest // isCurrent is set for both
+	isOfOtherHistory := c.archive.isOtherHistory && !isNow
 	isPointID := f.when.Point != "" // only archives have point IDs
 	mayBeInCluster := !isPointID && !isOfOtherHistory
 	if mayBeInCluster {
@@ -245,7 +245,7 @@ func (c *pastClient) findState(ctx context.Context, f stateFlag, k revert.Keys) 
 
 	// Reading the archive may have taken minutes. The revision c.current may be compacted by now,
 	// so it is replaced by the cluster's present one.
-	now, err := c.ReadHeader(ctx, k, 0)
+	now, err := c.ReadHeader(ctx, k, currentRevision)
 	if err != nil {
 		return nil, errors.Join(err, s.close())
 	}

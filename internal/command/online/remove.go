@@ -40,7 +40,7 @@ replacement, a peer URL then stands for both the lost member and the new one at 
 		Example: "  dolmen cluster remove d e\n  dolmen cluster remove 10.0.0.4",
 		Args:    cobra.MinimumNArgs(1),
 		RunE: func(cmd *cobra.Command, names []string) error {
-			const none = "There is no such member\n"
+			const noSuchMember = "There is no such member\n"
 
 			// With --if-needed, the check comes before the login, which needs a healthy cluster.
 			ifNeeded = ifNeeded || command.Getenv(p.Environ, ifNeededVariable) == "true"
@@ -50,7 +50,7 @@ replacement, a peer URL then stands for both the lost member and the new one at 
 					return command.Failure(err)
 				}
 				if !needed {
-					return form.Print(p.Stdout, map[string][]string{"removed": {}}, none)
+					return form.Print(p.Stdout, map[string][]string{"removed": {}}, noSuchMember)
 				}
 			}
 
@@ -70,7 +70,7 @@ replacement, a peer URL then stands for both the lost member and the new one at 
 				return a.explainFailure(ctx, err)
 			})
 
-			text := none
+			text := noSuchMember
 			if len(removed) > 0 {
 				text = "Removed " + strings.Join(removed, ", ") + "\n"
 			}
@@ -93,21 +93,15 @@ replacement, a peer URL then stands for both the lost member and the new one at 
 // with an error.
 //
 // It removes none unless all other voters answer. The cluster itself refuses a removal that would
-// cost it the majority. Each request has the given timeout. ifNeeded is as in chooseMembers.
+// cost it the majority. Each request has the given timeout. With ifNeeded, a peer URL may stand for
+// both a lost member and its successor; see chooseMembers.
 func removeMembers(
 	ctx context.Context, client *clientv3.Client, timeout time.Duration, names []string, ifNeeded bool,
 ) (removed []string, err error) {
-	request := func(send func(context.Context) error) error {
-		ctx, cancel := context.WithTimeout(ctx, timeout)
-		defer cancel()
-		return send(ctx)
-	}
-
-	var list *clientv3.MemberListResponse
-	if err := request(func(ctx context.Context) (err error) {
-		list, err = client.MemberList(ctx)
-		return err
-	}); err != nil {
+	listCtx, cancel := context.WithTimeout(ctx, timeout)
+	list, err := client.MemberList(listCtx)
+	cancel()
+	if err != nil {
 		return nil, fmt.Errorf("list the members: %w", err)
 	}
 
@@ -143,8 +137,13 @@ func removeMembers(
 	client.SetEndpoints(preferTLS(staying)...)
 
 	for _, r := range leaving {
-		remove := func(ctx context.Context) error { _, err := client.MemberRemove(ctx, r.id); return err }
-		if err := retryRemoval(ctx, func() error { return request(remove) }); err != nil {
+		remove := func() error {
+			ctx, cancel := context.WithTimeout(ctx, timeout)
+			defer cancel()
+			_, err := client.MemberRemove(ctx, r.id)
+			return err
+		}
+		if err := retryRemoval(ctx, remove); err != nil {
 			return removed, fmt.Errorf("remove member %s: %w", r.name, err)
 		}
 		removed = append(removed, r.name)

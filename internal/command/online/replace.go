@@ -126,26 +126,26 @@ func (c *replaceCall) look(ctx context.Context) (*clusterView, error) {
 				"or if their data is lost, see `%s`", nameMembers(v.Missing()), c.access.commandLine("status", c.flags))
 	}
 
-	v.contact = diagnosis.ChooseContact(slices.DeleteFunc(v.Voters(), func(m *diagnosis.Member) bool {
-		return strings.HasPrefix(m.Build, "etcd ")
-	}))
+	isEtcd := func(m *diagnosis.Member) bool { return strings.HasPrefix(m.Build, "etcd ") }
+	v.contact = diagnosis.ChooseContact(slices.DeleteFunc(v.Voters(), isEtcd))
 	if v.contact == nil || !v.contact.Serves {
 		return nil, fmt.Errorf("no member of Dolmen serves requests; check --endpoints, and see `%s`",
 			c.access.commandLine("status", c.flags))
 	}
 
-	list := func(ctx context.Context, cluster pb.ClusterClient) ([]*pb.Member, error) {
+	listMembers := func(ctx context.Context, cluster pb.ClusterClient) ([]*pb.Member, error) {
 		r, err := cluster.MemberList(ctx, &pb.MemberListRequest{Linearizable: true})
 		return r.GetMembers(), err
 	}
-	err := c.request(ctx, v, list)
+	err := c.request(ctx, v, listMembers)
 
-	// With --user, the changes need a token of that user. After an error, the token may have
-	// expired. After a success there may still be none, if a client certificate was enough.
+	// With --user, the membership changes that follow need a token of that user. So log in and ask
+	// again if the request has failed, perhaps because the token has expired. Do that also if there
+	// is no token yet: a client certificate may have been enough for the list.
 	needsToken := err != nil || c.client.token == ""
 	if c.access.user != "" && needsToken {
 		if err = c.logIn(v.contact.Address); err == nil {
-			err = c.request(ctx, v, list)
+			err = c.request(ctx, v, listMembers)
 		}
 	}
 	return v, err
@@ -206,9 +206,10 @@ func (c *replaceCall) change(ctx context.Context, v *clusterView, next membershi
 		case next.Kind == membership.UpdateNode:
 			r, err := cluster.MemberUpdate(ctx, &pb.MemberUpdateRequest{ID: next.ID, PeerURLs: next.Member.PeerURLs})
 			return r.GetMembers(), err
+		default: // membership.RemoveNode
+			r, err := cluster.MemberRemove(ctx, &pb.MemberRemoveRequest{ID: next.ID})
+			return r.GetMembers(), err
 		}
-		r, err := cluster.MemberRemove(ctx, &pb.MemberRemoveRequest{ID: next.ID})
-		return r.GetMembers(), err
 	})
 }
 
@@ -333,12 +334,13 @@ func (c *replaceCall) explain(ctx context.Context, v *clusterView, err error) er
 			Text: fmt.Sprintf("Member %s has the vote of the lost member now.", describeMember(c.successor)),
 		})
 		return err
-	case errors.Is(err, membership.ErrLearnerNotReady) && c.successor.HasRun() &&
-		v.health(c.successor.ID) == membership.Down:
-		return fmt.Errorf(
-			"the new member %s does not answer; start it, or if its data is lost too, run `%s`",
-			describeMember(c.successor), c.removeCommand(c.successor))
 	case errors.Is(err, membership.ErrLearnerNotReady):
+		hasStoppedAgain := c.successor.HasRun() && v.health(c.successor.ID) == membership.Down
+		if hasStoppedAgain {
+			return fmt.Errorf(
+				"the new member %s does not answer; start it, or if its data is lost too, run `%s`",
+				describeMember(c.successor), c.removeCommand(c.successor))
+		}
 		c.tellStart(v)
 		c.showProgress(ctx, v)
 		return err
@@ -431,9 +433,9 @@ func (c *replaceCall) choose(v *clusterView, name string) error {
 	// not begin while another one is under way, or while m still answers.
 	c.begun = m.IsBeingReplaced()
 	if at := slices.IndexFunc(v.members, membership.Member.IsBeingReplaced); at >= 0 && !c.begun {
-		first := v.members[at].Label()
+		unfinished := v.members[at].Label()
 		return fmt.Errorf("members are replaced one after the other; first complete the replacement of %s with `%s`",
-			first, c.access.commandLine("cluster replace "+command.Quote(first), c.flags))
+			unfinished, c.access.commandLine("cluster replace "+command.Quote(unfinished), c.flags))
 	}
 	seen := v.find(m.ID)
 	answers := seen != nil && seen.Error == ""
@@ -445,12 +447,17 @@ func (c *replaceCall) choose(v *clusterView, name string) error {
 	if c.address == "" { // by default, the new member has the address of the lost one
 		return nil
 	}
-	if c.target.PeerURLs, err = completeAddress(c.address, m.OriginalPeerURLs()); err != nil {
+	return c.chooseAddress(v)
+}
+
+// chooseAddress sets the peer URLs of the new member from --address. The address must not be that
+// of a voter other than c.lost. It may be that of a learner, which then becomes the successor.
+func (c *replaceCall) chooseAddress(v *clusterView) (err error) {
+	if c.target.PeerURLs, err = completeAddress(c.address, c.lost.OriginalPeerURLs()); err != nil {
 		return err
 	}
-	// The address must not be that of another voter. A learner there can become the successor.
 	for _, other := range v.members {
-		if other.ID != m.ID && !other.IsLearner && slices.Equal(other.PeerURLs, c.target.PeerURLs) {
+		if other.ID != c.lost.ID && !other.IsLearner && slices.Equal(other.PeerURLs, c.target.PeerURLs) {
 			return fmt.Errorf("--address=%s is the address of member %s", c.address, other.Label())
 		}
 	}
@@ -470,13 +477,12 @@ func findMember(members []membership.Member, text string) (membership.Member, er
 		func(m membership.Member) bool { return isNamed(m, text) },
 	} {
 		found := slices.DeleteFunc(slices.Clone(members), func(m membership.Member) bool { return !fits(m) })
-		switch len(found) {
-		case 0:
-			continue
-		case 1:
+		if len(found) == 1 {
 			return found[0], nil
 		}
-		return membership.Member{}, newAmbiguityError(text, found)
+		if len(found) > 1 {
+			return membership.Member{}, newAmbiguityError(text, found)
+		}
 	}
 
 	// No member fits, so the error lists all of them.
@@ -527,22 +533,22 @@ func isNamed(m membership.Member, text string) bool {
 // completeAddress returns the peer URL for an address that may lack the scheme and the port. They
 // are then taken from lost, the peer URLs of the lost member.
 func completeAddress(address string, lost []string) ([]string, error) {
-	modelURL := "http://:2380" // the default scheme and peer port
+	defaultsURL := "http://:2380" // the default scheme and peer port
 	if len(lost) > 0 {
-		modelURL = lost[0]
+		defaultsURL = lost[0]
 	}
-	model, err := neturl.Parse(modelURL)
+	defaults, err := neturl.Parse(defaultsURL)
 	if err != nil {
 		return nil, err
 	}
 
 	trimmed := strings.TrimSuffix(strings.TrimSpace(address), "/")
-	scheme, host, found := strings.Cut(trimmed, "://")
-	if !found {
-		scheme, host = model.Scheme, trimmed
+	scheme, host, hasScheme := strings.Cut(trimmed, "://")
+	if !hasScheme {
+		scheme, host = defaults.Scheme, trimmed
 	}
 	if _, _, err := net.SplitHostPort(host); err != nil { // the address has no port
-		host = net.JoinHostPort(strings.Trim(host, "[]"), model.Port())
+		host = net.JoinHostPort(strings.Trim(host, "[]"), defaults.Port())
 	}
 	urls, err := types.NewURLs([]string{scheme + "://" + host})
 	if err != nil {

@@ -21,33 +21,36 @@ func (c *replaceCall) tellStart(v *clusterView) {
 		return
 	}
 
-	settings, isComplete := c.startSettings(v)
-	args, lines := []string{"dolmen"}, []string{}
+	settings, membersToldSettings := c.startSettings(v)
+
+	// The settings are shown twice: as a command line, and as lines of an environment file.
+	args, environment := []string{"dolmen"}, []string{}
 	for _, s := range settings {
-		args, lines = append(args, "--"+s.Flag+"="+s.Value), append(lines, s.Line())
+		args, environment = append(args, "--"+s.Flag+"="+s.Value), append(environment, s.Line())
 	}
 
 	hint := "If the machine already runs with an empty directory, leave it alone: it takes the place by itself. That\n" +
 		"is so if it waits with --join, or if systemd restarts it with flags that name the present members.\n\n" +
 		"With systemd, put these lines into " + environmentFile + " in place of the lost member's, and run\n" +
-		"systemctl restart dolmen:\n\n    " + strings.Join(lines, "\n    ") + "\n\n"
+		"systemctl restart dolmen:\n\n    " + strings.Join(environment, "\n    ") + "\n\n"
 	if slices.ContainsFunc(settings, func(s diagnosis.Setting) bool { return strings.HasSuffix(s.Flag, "-file") }) {
 		hint += "The machine needs these files, with certificates for its own address.\n"
 	}
 	for _, text := range v.SettingsWithoutFlag() {
 		hint += "One setting has no flag, so the member needs a --config-file instead:\n" + text + ".\n"
 	}
-	if !isComplete {
+	if !membersToldSettings {
 		hint += "The members do not tell their settings. Add their flags for TLS, tokens, quota and backup.\n"
 	}
-	if slices.Equal(c.successor.PeerURLs, c.lost.OriginalPeerURLs()) {
+	hasLostAddress := slices.Equal(c.successor.PeerURLs, c.lost.OriginalPeerURLs())
+	if hasLostAddress {
 		hint += "With the flags of the lost member, add --initial-cluster-state=existing unless they have --join.\n"
 	}
 
 	c.tell(replaceEvent{
 		Step:    "start",
 		Text:    fmt.Sprintf("Start the new member %s with an empty data directory:", types.ID(c.successor.ID)),
-		Command: command.ShellQuote(args), Environment: lines,
+		Command: command.ShellQuote(args), Environment: environment,
 		Hint: hint + "This command waits until the new member has all data. You can interrupt and repeat it.\n",
 	})
 }
@@ -69,20 +72,20 @@ func (c *replaceCall) startSettings(v *clusterView) (all []diagnosis.Setting, is
 
 	// The new member finds its own address in --join, and listens there. That works if it uses
 	// peerScheme, and all members have its peer port. Otherwise it also needs --listen-peer-urls.
-	own, _ := neturl.Parse(c.successor.PeerURLs[0]) // the cluster has checked the URLs
-	addresses, haveOwnPort := joinAddresses(v.members, peerScheme, own.Port())
-	joinIsEnough := own.Scheme == peerScheme && haveOwnPort
+	peerURL, _ := neturl.Parse(c.successor.PeerURLs[0]) // the cluster has checked the URLs
+	addresses, allHaveItsPort := joinAddresses(v.members, peerScheme, peerURL.Port())
+	joinIsEnough := peerURL.Scheme == peerScheme && allHaveItsPort
 	all = []diagnosis.Setting{
 		diagnosis.NewSetting("name", name), diagnosis.NewSetting("join", strings.Join(addresses, ",")),
 	}
 	if !joinIsEnough {
-		all = append(all, diagnosis.NewSetting("listen-peer-urls", listenURL(*own)))
+		all = append(all, diagnosis.NewSetting("listen-peer-urls", listenURL(*peerURL)))
 	}
 
-	client := c.successorClientURL(v, own.Hostname(), clientScheme)
-	isDefaultClientURL := client.Port() == "2379" && client.Scheme == clientScheme
+	clientURL := c.successorClientURL(v, peerURL.Hostname(), clientScheme)
+	isDefaultClientURL := clientURL.Port() == "2379" && clientURL.Scheme == clientScheme
 	if !isDefaultClientURL {
-		all = append(all, diagnosis.NewSetting("listen-client-urls", listenURL(client)))
+		all = append(all, diagnosis.NewSetting("listen-client-urls", listenURL(clientURL)))
 	}
 	return append(all, shared...), isComplete
 }

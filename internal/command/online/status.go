@@ -192,7 +192,7 @@ func (c *statusCall) run(ctx context.Context) (exit int, err error) {
 		return command.StatusOK, refreshWindow(ctx, window, statusInterval,
 			func(ctx context.Context, _, _ int) (string, error) {
 				cluster := c.survey(ctx)
-				return c.describe(cluster, c.report(cluster), false), c.checkPassword()
+				return c.describe(cluster, c.report(cluster), withoutAdvice), c.checkPassword()
 			})
 	}
 
@@ -202,13 +202,14 @@ func (c *statusCall) run(ctx context.Context) (exit int, err error) {
 	}
 
 	problems := c.report(cluster)
+	exit = command.StatusOK
 	if slices.ContainsFunc(problems, func(p reportedProblem) bool { return p.Severity != diagnosis.Note }) {
 		exit = command.StatusFailed
 	}
 	return exit, c.form.Print(c.Stdout, struct {
 		*diagnosis.Cluster
 		Problems []reportedProblem `json:"problems"`
-	}{cluster, problems}, c.describe(cluster, problems, true))
+	}{cluster, problems}, c.describe(cluster, problems, withAdvice))
 }
 
 // reportedProblem is a problem of the cluster as JSON.
@@ -227,7 +228,7 @@ type reportedProblem struct {
 // report describes what is wrong with a cluster. It fills in the placeholders, so the commands are
 // ready to run. A problem without a command of its own gets "dolmen status".
 func (c *statusCall) report(cluster *diagnosis.Cluster) []reportedProblem {
-	plain := telemetry.ReplaceUnprintable
+	printable := telemetry.ReplaceUnprintable
 
 	all := []reportedProblem{}
 	for _, f := range cluster.Diagnose() {
@@ -235,14 +236,15 @@ func (c *statusCall) report(cluster *diagnosis.Cluster) []reportedProblem {
 		m := f.Member
 
 		// Values in sentences only have to be printable. In commands, they are quoted for a shell.
-		texts, commands := c.placeholders(cluster, m, plain), c.placeholders(cluster, m, command.Quote)
+		inSentence := c.placeholders(cluster, m, printable)
+		inCommand := c.placeholders(cluster, m, command.Quote)
 		r := reportedProblem{
 			Problem:  f.Key,
 			Severity: f.Severity,
 			Page:     f.Page,
-			Sentence: texts.Replace(f.Sentence),
-			Advice:   texts.Replace(f.Advice),
-			Command:  cmp.Or(commands.Replace(f.Command), c.access.commandLine("status", c.flags)),
+			Sentence: inSentence.Replace(f.Sentence),
+			Advice:   inSentence.Replace(f.Advice),
+			Command:  cmp.Or(inCommand.Replace(f.Command), c.access.commandLine("status", c.flags)),
 		}
 		if !f.OfCluster {
 			r.Member = cmp.Or(m.Name, m.ID)
@@ -259,7 +261,7 @@ func (c *statusCall) report(cluster *diagnosis.Cluster) []reportedProblem {
 			r.Settings = cluster.Corrections(m)
 		}
 		if reason != "" {
-			r.Sentence += " (" + plain(reason) + ")"
+			r.Sentence += " (" + printable(reason) + ")"
 		}
 		all = append(all, r)
 	}
@@ -372,6 +374,9 @@ const environmentFile = "/etc/dolmen/dolmen.env"
 // begin returns the sentence with a capital letter.
 func (p *reportedProblem) begin() string { return strings.ToUpper(p.Sentence[:1]) + p.Sentence[1:] }
 
+// The values of the argument advise of describe.
+const withAdvice, withoutAdvice = true, false
+
 // describe returns the table of the members and the problems. If advise is set, each problem has
 // its advice and its command.
 func (c *statusCall) describe(cluster *diagnosis.Cluster, problems []reportedProblem, advise bool) string {
@@ -387,6 +392,7 @@ func (c *statusCall) describe(cluster *diagnosis.Cluster, problems []reportedPro
 			continue
 		}
 
+		// "dolmen status" solves nothing. It only shows whether the advice has helped.
 		check := ""
 		if strings.HasPrefix(p.Command, "dolmen status ") {
 			check = " Then check:"
@@ -481,7 +487,8 @@ func writeMembers(out io.Writer, members []*diagnosis.Member) {
 
 	// Each column is as wide as its widest cell, and two spaces follow it. Only the address is cut
 	// to fit the table into statusWidth.
-	const address = 1
+	const address = 1 // the index of that column
+	const gap = 2
 	widths := make([]int, len(rows[0]))
 	otherColumnsWidth := 0
 	for column := range widths {
@@ -489,16 +496,16 @@ func writeMembers(out io.Writer, members []*diagnosis.Member) {
 			widths[column] = max(widths[column], utf8.RuneCountInString(row[column]))
 		}
 		if column != address {
-			otherColumnsWidth += widths[column] + 2
+			otherColumnsWidth += widths[column] + gap
 		}
 	}
-	widths[address] = min(widths[address], max(statusWidth-otherColumnsWidth-2, minName))
+	widths[address] = min(widths[address], max(statusWidth-otherColumnsWidth-gap, minName))
 
 	for _, row := range rows {
 		row[address] = cutText(row[address], widths[address])
 		line := ""
 		for column, cell := range row {
-			line += fmt.Sprintf("%-*s  ", widths[column], cell)
+			line += fmt.Sprintf("%-*s", widths[column], cell) + strings.Repeat(" ", gap)
 		}
 		fmt.Fprintln(out, strings.TrimRight(line, " "))
 	}

@@ -122,10 +122,10 @@ func (c *statusCall) probe(ctx context.Context, m *diagnosis.Member) (p diagnosi
 // would prove nothing, because the operator's certificate may name a user. The request AuthStatus
 // is not used, because it adds an entry to the raft log.
 func (c *statusCall) probeAuthentication(ctx context.Context, url string) diagnosis.Exposure {
-	one := c.access.withoutUser()
-	one.endpoints = []string{url}
-	one.token = diagnosis.StatusMark // a fixed text that is no valid token
-	client, err := one.connect(nil, nil)
+	withBadToken := c.access.withoutUser()
+	withBadToken.endpoints = []string{url}
+	withBadToken.token = diagnosis.StatusMark // a fixed text that is no valid token
+	client, err := withBadToken.connect(nil, nil)
 	if err != nil {
 		return diagnosis.Unknown
 	}
@@ -172,10 +172,11 @@ func newSecurityReport(cluster *diagnosis.Cluster, accepted []string) *securityR
 
 		// --accept excuses only the state Open. A member that could not be checked still makes the
 		// report Unknown, unless the report is already Open.
+		isIncomplete := r.State == diagnosis.Unknown || len(r.Unknown) > 0
 		switch {
 		case r.State == diagnosis.Open && !result.Accepted:
 			report.State = diagnosis.Open
-		case report.State == diagnosis.Closed && (r.State == diagnosis.Unknown || len(r.Unknown) > 0):
+		case isIncomplete && report.State != diagnosis.Open:
 			report.State = diagnosis.Unknown
 		}
 	}

@@ -142,22 +142,22 @@ func (s *survey) mayGetCredentials(url string) bool {
 }
 
 // ask asks the member at a URL about itself and its cluster, and tries a linearizable read there.
-// It also starts to ask the members that the answer lists. whole is the context of the whole
-// survey.
-func (s *survey) ask(whole context.Context, url string) (a diagnosis.Answer) {
-	ctx, cancel := context.WithTimeout(whole, s.timeout)
+// It also starts to ask the members that the answer lists. surveyCtx is the context of the
+// whole survey.
+func (s *survey) ask(surveyCtx context.Context, url string) (a diagnosis.Answer) {
+	ctx, cancel := context.WithTimeout(surveyCtx, s.timeout)
 	defer cancel()
 	a.Address, a.IsEndpoint = url, slices.Contains(s.client.urls, url)
 
 	// The client does not log in. tryRead needs no token, and a member that lags would have to
 	// apply the login before it could answer. Only a console sends the token that it already has,
 	// so that the audit log names its user.
-	one := s.access.withoutUser()
-	one.endpoints = []string{url}
+	thisMember := s.access.withoutUser()
+	thisMember.endpoints = []string{url}
 	if s.prefersToken && s.mayGetCredentials(url) {
-		one.token = s.client.token
+		thisMember.token = s.client.token
 	}
-	client, err := one.connect(nil, nil)
+	client, err := thisMember.connect(nil, nil)
 	if err != nil {
 		a.Error = err.Error()
 		return a
@@ -168,25 +168,25 @@ func (s *survey) ask(whole context.Context, url string) (a diagnosis.Answer) {
 	// The read runs while the metrics and the pages are fetched, which can outlast ctx. The read
 	// may use that extra time too, so its context has no timeout. After the fetching, awaitRead
 	// waits for an unfinished read only until ctx ends.
-	reading, endRead := context.WithCancel(whole)
+	readCtx, endRead := context.WithCancel(surveyCtx)
 	defer endRead()
-	read := make(chan error, 1)
-	s.requests.Go(func() { read <- tryRead(reading, conn) })
+	readResult := make(chan error, 1)
+	s.requests.Go(func() { readResult <- tryRead(readCtx, conn) })
 
 	// A member that has sent its metrics is alive, and gets a new timeout for its pages. So
-	// askPages is called with whole instead of ctx.
+	// askPages is called with surveyCtx instead of ctx.
 	servesHTTP := s.askMetrics(ctx, conn, &a)
 	if servesHTTP {
-		s.askPages(whole, conn, &a)
+		s.askPages(surveyCtx, conn, &a)
 	}
 	if a.Error != "" {
 		return a
 	}
 	for _, m := range a.List {
-		s.start(whole, m.GetClientURLs())
+		s.start(surveyCtx, m.GetClientURLs())
 	}
 
-	err = awaitRead(ctx, read)
+	err = awaitRead(ctx, readResult)
 	a.Serves = err == nil
 	// A URL that serves only HTTP pages cannot answer a read, which is no problem of the member.
 	servesOnlyHTTP := err != nil && servesHTTP && lacksGRPC(err)
@@ -218,7 +218,7 @@ func awaitRead(ctx context.Context, read <-chan error) error {
 
 // askMetrics adds the metrics of a member to its answer, or why they are missing. It reports
 // whether the address serves HTTP pages. If it does not, askMetrics asks over gRPC instead.
-func (s *survey) askMetrics(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer) bool {
+func (s *survey) askMetrics(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer) (servesHTTP bool) {
 	// The trace records whether a connection was established. A member that hangs accepts the
 	// connection, unlike a member that cannot be reached.
 	var connected atomic.Bool
@@ -275,25 +275,11 @@ func (s *survey) askPages(ctx context.Context, conn *grpc.ClientConn, a *diagnos
 // readStatusPage adds the status page of a member, and the members that it lists, to the answer.
 // The error is errNoPage if the member has no such page.
 func (s *survey) readStatusPage(ctx context.Context, a *diagnosis.Answer) error {
-	// The switch sets client.token, which is sent as the Authorization header. If there is no token
-	// yet, the password is sent, because a login is a write and needs a majority. There are two
-	// exceptions: the console that a member serves uses only tokens, and basic authentication
-	// cannot carry a user name with a colon.
-	client, url := *s.anonymous, a.Address
-	isMemberConsole := s.access.browser != nil
-	usesPassword := s.access.user != "" && s.access.token == "" && !isMemberConsole
-	switch {
-	case !s.mayGetCredentials(url): // the request stays anonymous
-	case s.prefersToken && s.client.token != "":
-		client.token = s.client.token
-	case usesPassword && !strings.Contains(s.access.user, ":"):
-		client.token = "Basic " + base64.StdEncoding.EncodeToString([]byte(s.access.user+":"+s.access.password))
-	default: // the existing token, that of a new login, or "" without a user
-		client.token = s.logIn()
-	}
+	client := *s.anonymous
+	client.token = s.chooseAuthorization(a.Address)
 
 	page := &diagnosis.StatusPage{}
-	if err := client.getJSON(ctx, url+diagnosis.StatusPath+s.query, page); err != nil {
+	if err := client.getJSON(ctx, a.Address+diagnosis.StatusPath+s.query, page); err != nil {
 		return err
 	}
 	a.Page = page
@@ -302,6 +288,27 @@ func (s *survey) readStatusPage(ctx context.Context, a *diagnosis.Answer) error 
 			&pb.Member{ID: m.ID, Name: m.Name, PeerURLs: m.PeerURLs, ClientURLs: m.ClientURLs, IsLearner: m.IsLearner})
 	}
 	return nil
+}
+
+// chooseAuthorization returns the Authorization header for the status page at a URL, or "" if the
+// request stays anonymous. It may log in.
+func (s *survey) chooseAuthorization(url string) string {
+	if !s.mayGetCredentials(url) {
+		return ""
+	}
+	if s.prefersToken && s.client.token != "" {
+		return s.client.token
+	}
+
+	// The password is better than a login, which is a write and needs a majority. But the console
+	// that a member serves uses only tokens, and basic authentication cannot carry a user name with
+	// a colon.
+	needsLogin := s.access.user != "" && s.access.token == ""
+	isMemberConsole := s.access.browser != nil
+	if needsLogin && !isMemberConsole && !strings.Contains(s.access.user, ":") {
+		return "Basic " + base64.StdEncoding.EncodeToString([]byte(s.access.user+":"+s.access.password))
+	}
+	return s.logIn() // the existing token, that of a new login, or "" without a user
 }
 
 // askMemberList asks a member without a status page for the list of members over gRPC, and adds it
@@ -417,7 +424,7 @@ func readStatus(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer)
 		return err
 	}
 
-	one := func(is bool) float64 {
+	asGauge := func(is bool) float64 {
 		if is {
 			return 1
 		}
@@ -425,9 +432,9 @@ func readStatus(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer)
 	}
 	a.ID, a.Cluster = types.ID(st.GetHeader().GetMemberId()).String(), types.ID(st.GetHeader().GetClusterId()).String()
 	a.Metrics = diagnosis.NewMetrics(map[string]float64{
-		"etcd_server_has_leader":                one(st.GetLeader() != 0),
-		"etcd_server_is_leader":                 one(st.GetLeader() == st.GetHeader().GetMemberId()),
-		"etcd_server_is_learner":                one(st.GetIsLearner()),
+		"etcd_server_has_leader":                asGauge(st.GetLeader() != 0),
+		"etcd_server_is_leader":                 asGauge(st.GetLeader() == st.GetHeader().GetMemberId()),
+		"etcd_server_is_learner":                asGauge(st.GetIsLearner()),
 		"etcd_server_proposals_committed_total": float64(st.GetRaftIndex()),
 		"etcd_server_proposals_applied_total":   float64(st.GetRaftAppliedIndex()),
 	})

@@ -84,7 +84,7 @@ func (f *topFlags) showTop(p *command.Process, m *memberClient) error {
 				if err != nil {
 					return "", err
 				}
-				fitted := truncateLists(page, distributeLines(page, height))
+				fitted := fitToWindow(page, height)
 				nameWidth := max(width-numbersWidth, minName)
 				var text bytes.Buffer
 				err = writeTop(&text, fitted, nameWidth)
@@ -205,10 +205,9 @@ func truncateLists(p *telemetry.TopPage, rows func(length int) int) *telemetry.T
 	return &page
 }
 
-// distributeLines distributes the lines of a window with this height among the lists. Each list in
-// turn gets one more row while there is room. The returned function is for truncateLists, which
-// calls it once for each list, in the same order.
-func distributeLines(p *telemetry.TopPage, height int) func(int) int {
+// fitToWindow returns a page whose lists are cut to fit into a window with this height. Each list
+// in turn gets one more row while there is room.
+func fitToWindow(p *telemetry.TopPage, height int) *telemetry.TopPage {
 	lengths := listLengths(p)
 	rows := make([]int, len(lengths)) // how many rows of each list are shown
 
@@ -228,12 +227,13 @@ func distributeLines(p *telemetry.TopPage, height int) func(int) int {
 		}
 	}
 
+	// truncateLists visits the lists in the order of rows.
 	nextList := 0
-	return func(int) int {
+	return truncateLists(p, func(int) int {
 		shown := rows[nextList]
 		nextList++
 		return shown
-	}
+	})
 }
 
 // listLengths returns the length of each list of a page, in the order of truncateLists.

@@ -119,7 +119,7 @@ func TestShareLines(t *testing.T) {
 		24:  {8, 2, 7},
 		100: {20, 2, 20},
 	} {
-		s := truncateLists(p, distributeLines(p, height))
+		s := fitToWindow(p, height)
 		require.Equal(t, want, [3]int{len(s.Prefixes), len(s.Methods), len(s.Slowest)}, height)
 		var text bytes.Buffer
 		require.NoError(t, writeTop(&text, s, minName))

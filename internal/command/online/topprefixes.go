@@ -27,7 +27,8 @@ const (
 	minPrefixName = 32
 )
 
-// showPrefixes is showTop for "top --prefixes".
+// showPrefixes shows the page of "top --prefixes", and refreshes it in the window until the user
+// quits. If the output is no terminal, or with --once or --json, it prints a single page.
 func (f *topFlags) showPrefixes(p *command.Process, m *memberClient) error {
 	if window := command.WindowOf(p.Stdout); window != nil && !f.once && f.format != command.FormatJSON {
 		return p.RunInterruptible(context.Background(), func(ctx context.Context) error {
@@ -36,7 +37,8 @@ func (f *topFlags) showPrefixes(p *command.Process, m *memberClient) error {
 				if err != nil {
 					return "", err
 				}
-				page.Prefixes = page.Prefixes[:min(len(page.Prefixes), max(height-prefixOtherLines, 1))]
+				rows := max(height-prefixOtherLines, 1)
+				page.Prefixes = page.Prefixes[:min(len(page.Prefixes), rows)]
 				var text bytes.Buffer
 				err = writePrefixes(&text, page, max(width-prefixNumbersWidth, minPrefixName))
 				return text.String(), err
@@ -67,8 +69,8 @@ func (m *memberClient) fetchPrefixes(ctx context.Context) (page *diagnosis.Prefi
 	return page, err
 }
 
-// writePrefixes writes a page as text. name is the width of the prefixes in characters.
-func writePrefixes(out io.Writer, p *diagnosis.PrefixPage, name int) error {
+// writePrefixes writes a page as text. nameWidth is the width of the prefixes in characters.
+func writePrefixes(out io.Writer, p *diagnosis.PrefixPage, nameWidth int) error {
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
 	counting := ""
 	if p.Counting {
@@ -91,8 +93,9 @@ func writePrefixes(out io.Writer, p *diagnosis.PrefixPage, name int) error {
 		} else if share := u.Share(); share > 0 {
 			used = fmt.Sprintf("%.0f%%", math.Floor(100*share))
 		}
-		fmt.Fprintf(w, "%s\t%s\t%s\t%d\t%.1f\t%d\t%s\t%s\n", truncateName(u.Label(), name), prefix.FormatSize(u.Bytes),
-			prefix.FormatSize(u.OldBytes), u.Keys, u.WritesPerSecond, u.Refused, used, limit)
+		fmt.Fprintf(w, "%s\t%s\t%s\t%d\t%.1f\t%d\t%s\t%s\n", truncateName(u.Label(), nameWidth),
+			prefix.FormatSize(u.Bytes), prefix.FormatSize(u.OldBytes), u.Keys, u.WritesPerSecond, u.Refused,
+			used, limit)
 	}
 	return w.Flush()
 }

@@ -135,10 +135,9 @@ func (g undoGoal) close() error {
 // except while an archive is read and while keys are written.
 func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, states []stateFlag) (err error) {
 	// Require that a state from an archive belongs to the running cluster. The exception is a
-	// history that the user has chosen with a point ID, --cluster or --line. c.archive points to
-	// f.archive.
-	namesPoint := states[0].when.Point != ""
-	if c.archive.url != "" && !namesPoint && !f.archive.source.HasChoice() {
+	// history that the user has chosen with a point ID, --cluster or --line.
+	userChoseHistory := states[0].when.Point != "" || c.archive.source.HasChoice()
+	if c.archive.url != "" && !userChoseHistory {
 		c.archive.cluster = c.clusterID
 	}
 	goal, err := c.findGoal(cmd.Context(), states, k)
@@ -324,13 +323,13 @@ func (f *undoFlags) printResult(r revert.Result) error {
 	}
 
 	// The command that takes the undo back must leave out some flags of this one.
-	flagsToDrop := []string{"--to"}
+	goalFlag := "--to"
 	if f.between != "" {
-		flagsToDrop[0] = "--changed-between " + f.between
+		goalFlag = "--changed-between " + f.between
 	}
 	// The revisions in the advice are those of the running cluster. --cluster and --line could
 	// choose another history.
-	flagsToDrop = append(flagsToDrop, f.archive.source.ChoiceFlags()...)
+	flagsToDrop := append([]string{goalFlag}, f.archive.source.ChoiceFlags()...)
 	if f.deletedOnly { // this flag would prevent the deletion of the restored keys
 		flagsToDrop = append(flagsToDrop, "--deleted-only")
 	}

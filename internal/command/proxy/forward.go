@@ -84,50 +84,52 @@ func newRewrite[Q, S proto.Message](toMember func(Q), toClient func(S)) rewrite 
 
 // forwardingDesc returns a copy of a member's service description whose handlers forward to
 // members.
-func (f *forwarder) forwardingDesc(member *grpc.ServiceDesc) (*grpc.ServiceDesc, error) {
+func (f *forwarder) forwardingDesc(service *grpc.ServiceDesc) (*grpc.ServiceDesc, error) {
 	// The handlers do not call the registered server, so HandlerType is an interface that any value
 	// implements.
-	own := &grpc.ServiceDesc{ServiceName: member.ServiceName, HandlerType: (*any)(nil), Metadata: member.Metadata}
-	for _, m := range member.Methods {
-		change, err := f.rewriteOf(member.ServiceName, m.MethodName)
+	forwarding := &grpc.ServiceDesc{
+		ServiceName: service.ServiceName, HandlerType: (*any)(nil), Metadata: service.Metadata,
+	}
+	for _, m := range service.Methods {
+		rw, err := f.rewriteOf(service.ServiceName, m.MethodName)
 		if err != nil {
 			return nil, err
 		}
-		m.Handler = f.unaryHandler("/"+member.ServiceName+"/"+m.MethodName, &change)
-		own.Methods = append(own.Methods, m)
+		m.Handler = f.unaryHandler("/"+service.ServiceName+"/"+m.MethodName, &rw)
+		forwarding.Methods = append(forwarding.Methods, m)
 	}
 
-	for _, s := range member.Streams {
-		change, err := f.rewriteOf(member.ServiceName, s.StreamName)
+	for _, s := range service.Streams {
+		rw, err := f.rewriteOf(service.ServiceName, s.StreamName)
 		if err != nil {
 			return nil, err
 		}
-		s.Handler = f.streamHandler("/"+member.ServiceName+"/"+s.StreamName, s.ClientStreams, &change)
-		own.Streams = append(own.Streams, s)
+		s.Handler = f.streamHandler("/"+service.ServiceName+"/"+s.StreamName, s.ClientStreams, &rw)
+		forwarding.Streams = append(forwarding.Streams, s)
 	}
-	return own, nil
+	return forwarding, nil
 }
 
 // rewriteOf returns the rewrite of a method. If the log needs all messages decoded, the rewrite
 // decodes them into their own types.
 func (f *forwarder) rewriteOf(service, method string) (rewrite, error) {
-	change, found := f.rewrites["/"+service+"/"+method]
+	rw, found := f.rewrites["/"+service+"/"+method]
 	if !found {
-		change = forwardUnchanged()
+		rw = forwardUnchanged()
 	}
 	if !f.decodeAll {
-		return change, nil
+		return rw, nil
 	}
-	return change, change.useMessageTypes(service, method)
+	return rw, rw.useMessageTypes(service, method)
 }
 
 // unaryHandler returns the handler of a unary method. It forwards each call to a member. Only
 // requests for the member list are answered by listMembers, if it is set.
-func (f *forwarder) unaryHandler(method string, change *rewrite) grpc.MethodHandler {
+func (f *forwarder) unaryHandler(method string, rw *rewrite) grpc.MethodHandler {
 	return func(
 		srv any, ctx context.Context, decode func(any) error, interceptor grpc.UnaryServerInterceptor,
 	) (any, error) {
-		req := change.newRequest()
+		req := rw.newRequest()
 		if err := decode(req); err != nil {
 			return nil, err
 		}
@@ -136,7 +138,7 @@ func (f *forwarder) unaryHandler(method string, change *rewrite) grpc.MethodHand
 			if method == pb.Cluster_MemberList_FullMethodName && f.listMembers != nil {
 				return f.listMembers(outgoingContext(ctx)), nil
 			}
-			return f.forwardCall(outgoingContext(ctx), method, change, req.(proto.Message))
+			return f.forwardCall(outgoingContext(ctx), method, rw, req.(proto.Message))
 		}
 
 		if interceptor == nil {
@@ -149,17 +151,17 @@ func (f *forwarder) unaryHandler(method string, change *rewrite) grpc.MethodHand
 // forwardCall forwards a unary call to a member and returns the response. It rewrites both
 // messages, req in place.
 func (f *forwarder) forwardCall(
-	ctx context.Context, method string, change *rewrite, req proto.Message,
+	ctx context.Context, method string, rw *rewrite, req proto.Message,
 ) (proto.Message, error) {
-	change.toMember(req)
+	rw.toMember(req)
 
-	members := f.members
+	conn := f.members
 	if waitsForOthers(method) {
-		members = f.longLived
+		conn = f.longLived
 	}
 	invoke := func() (proto.Message, error) {
-		resp := change.newResponse()
-		if err := members.Invoke(ctx, method, req, resp, f.options...); err != nil {
+		resp := rw.newResponse()
+		if err := conn.Invoke(ctx, method, req, resp, f.options...); err != nil {
 			return nil, err
 		}
 		return resp, nil
@@ -175,7 +177,7 @@ func (f *forwarder) forwardCall(
 			return nil, err
 		}
 	}
-	change.toClient(resp)
+	rw.toClient(resp)
 	return resp, nil
 }
 
@@ -183,7 +185,7 @@ func (f *forwarder) forwardCall(
 // send more than one request. Each stream of a client has its own stream to a member. If the
 // member's stream ends, the handler ends the client's too, and does not reconnect: the client
 // itself resumes its watches, from the revisions that it has reached.
-func (f *forwarder) streamHandler(method string, clientStreams bool, change *rewrite) grpc.StreamHandler {
+func (f *forwarder) streamHandler(method string, clientStreams bool, rw *rewrite) grpc.StreamHandler {
 	return func(_ any, client grpc.ServerStream) error {
 		ctx, cancel := context.WithCancelCause(outgoingContext(client.Context()))
 		defer cancel(nil)
@@ -197,16 +199,18 @@ func (f *forwarder) streamHandler(method string, clientStreams bool, change *rew
 			go func() {
 				// Only an error cancels the stream. After a normal end of the requests, the member
 				// can still respond.
-				if err := change.sendRequests(client, member); err != nil {
+				if err := rw.sendRequests(client, member); err != nil {
 					cancel(err)
 				}
 			}()
-		} else if err := change.sendRequest(client, member); err != nil {
+		} else if err := rw.sendRequest(client, member); err != nil {
 			return err
 		}
 
-		err = change.sendResponses(member, client)
-		rpc.Repanic(context.Cause(ctx)) // a panic of sendRequests fails this call
+		err = rw.sendResponses(member, client)
+		// sendRequests returns its panic as an error, which then is the cause of ctx. Raise it
+		// again in this goroutine, so that it fails the call like a panic of any handler.
+		rpc.Repanic(context.Cause(ctx))
 		return err
 	}
 }

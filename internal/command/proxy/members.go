@@ -94,7 +94,7 @@ func (g *GRPCProxy) openClients() []*clientv3.Client {
 func (g *GRPCProxy) followMembers(ctx context.Context) {
 	ticker := time.NewTicker(g.cfg.SyncInterval)
 	defer ticker.Stop()
-	reported := "" // the last error, if the last update has failed
+	lastError := "" // empty if the last update has succeeded
 	for {
 		select {
 		case <-ctx.Done():
@@ -105,15 +105,15 @@ func (g *GRPCProxy) followMembers(ctx context.Context) {
 		err := g.updateEndpoints(ctx)
 		switch {
 		case err == nil:
-			reported = ""
-		case ctx.Err() != nil || err.Error() == reported: // nothing new to log
+			lastError = ""
+		case ctx.Err() != nil || err.Error() == lastError: // nothing new to log
 		case errors.Is(err, rpctypes.ErrUserEmpty):
-			reported = err.Error()
+			lastError = err.Error()
 			g.cfg.Logger.Warn(
 				"cannot update the endpoints from the member list, because authentication is on; name a user for the proxy with --user",
 				zap.Error(err))
 		default:
-			reported = err.Error()
+			lastError = err.Error()
 			g.cfg.Logger.Warn("cannot update the endpoints from the member list; trying again",
 				zap.Duration("interval", g.cfg.SyncInterval), zap.Error(err))
 		}
@@ -140,18 +140,18 @@ func (g *GRPCProxy) updateEndpoints(ctx context.Context) error {
 			endpoints = append(endpoints, m.ClientURLs...)
 		}
 	}
+	if len(endpoints) == 0 { // the old endpoints stay, or the proxy would have none
+		return nil
+	}
 
 	level := zap.InfoLevel
 	if slices.Equal(endpoints, g.client.Endpoints()) { // nothing new
 		level = zap.DebugLevel
 	}
-	// An empty list would leave the proxy without endpoints, so the old ones stay.
-	if len(endpoints) > 0 {
-		for _, c := range g.openClients() {
-			c.SetEndpoints(endpoints...)
-		}
-		g.cfg.Logger.Log(level, "set etcd endpoints by autoSync", zap.Strings("endpoints", endpoints))
+	for _, c := range g.openClients() {
+		c.SetEndpoints(endpoints...)
 	}
+	g.cfg.Logger.Log(level, "set etcd endpoints by autoSync", zap.Strings("endpoints", endpoints))
 	return nil
 }
 
@@ -223,10 +223,10 @@ func (g *GRPCProxy) keepRegistered(ctx context.Context) {
 				g.cfg.Logger.Warn("cannot register this proxy; retrying",
 					zap.String("prefix", g.cfg.Registration.Prefix), zap.Error(err))
 			}
-			if command.Sleep(ctx, registerInterval) {
-				continue
+			if !command.Sleep(ctx, registerInterval) { // ctx has ended
+				return
 			}
-			return
+			continue
 		}
 
 		g.cfg.Logger.Info("registered this proxy", zap.String("prefix", g.cfg.Registration.Prefix),

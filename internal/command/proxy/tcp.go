@@ -61,7 +61,7 @@ type TCPProxy struct {
 	mu struct {
 		sync.Mutex
 		endpoints []*endpoint
-		turn      int // rotates the endpoints without weights
+		turn      int // the index of the next endpoint to come first among those without weights
 	}
 }
 
@@ -89,7 +89,8 @@ func (t *TCPProxy) Serve(ctx context.Context, ln net.Listener) error {
 	// Deferred calls run in reverse order: cancel ends the goroutines before Wait waits for them.
 	defer forwarding.Wait()
 	defer cancel()
-	defer context.AfterFunc(ctx, func() { _ = ln.Close() })()
+	stopWatching := context.AfterFunc(ctx, func() { _ = ln.Close() }) // closing ends a blocked Accept
+	defer stopWatching()
 	forwarding.Go(func() { t.retryDown(ctx) })
 
 	pause := minAcceptBackoff
@@ -120,13 +121,15 @@ func (t *TCPProxy) forwardConn(ctx context.Context, client net.Conn) {
 		return
 	}
 	defer func() { _ = member.Close() }()
-	// Closing the connections ends both copies.
-	defer context.AfterFunc(ctx, func() { _, _ = client.Close(), member.Close() })()
 
-	var back sync.WaitGroup
-	back.Go(func() { copyAndClose(client, member) })
+	// When ctx ends, closing the connections ends both copies.
+	stopWatching := context.AfterFunc(ctx, func() { _, _ = client.Close(), member.Close() })
+	defer stopWatching()
+
+	var toClient sync.WaitGroup
+	toClient.Go(func() { copyAndClose(client, member) })
 	copyAndClose(member, client)
-	back.Wait()
+	toClient.Wait()
 }
 
 // copyAndClose copies data from src to dst, and then closes the write side of dst, so that its peer
@@ -231,12 +234,13 @@ func (t *TCPProxy) orderEndpoints() []*endpoint {
 			// The rank is random, and exponentially distributed with the weight as the rate. So
 			// the chance of having the lowest rank is proportional to the weight.
 			ranks[e] = rand.ExpFloat64() / max(float64(e.weight), zeroWeight)
-		} else { // endpoints without weights take turns
-			ranks[e] = float64((i + t.mu.turn) % len(all))
+		} else {
+			// Endpoints without weights take turns: the rank is the distance from the index turn,
+			// counted forward around the list.
+			ranks[e] = float64((i - t.mu.turn + len(all)) % len(all))
 		}
 	}
-	// turn counts down, modulo len(all), so that the next call gives rank 0 to the next endpoint.
-	t.mu.turn = (t.mu.turn + len(all) - 1) % len(all)
+	t.mu.turn = (t.mu.turn + 1) % len(all)
 
 	slices.SortFunc(all, func(a, b *endpoint) int {
 		switch {

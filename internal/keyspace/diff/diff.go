@@ -56,9 +56,11 @@ func Compare(before, after []byte, maxLines int) Difference {
 		return Difference{}
 	}
 
-	// Compare field by field first. With place set to the root, changes at the top level get no
-	// line with a path, unless they follow a change elsewhere.
-	w := &writer{maxLines: maxLines, place: rootPath, matcher: matcher{steps: maxSteps}}
+	// The writer adds a line with the path whenever the path changes. It starts at the root, so
+	// that first changes at the top level get no such line.
+	w := &writer{maxLines: maxLines, lastPath: rootPath, matcher: matcher{steps: maxSteps}}
+
+	// Compare field by field first.
 	w.compareDocuments(before, after)
 	if len(w.Lines) > 0 {
 		return w.Difference
@@ -80,7 +82,7 @@ type writer struct {
 	Difference
 	matcher
 	maxLines int
-	place    string // the path of the last line
+	lastPath string // the path of the last line
 }
 
 // begin prepares a change of some lines at a path. If the difference is full, begin only counts the
@@ -90,8 +92,8 @@ func (w *writer) begin(path string, lines int) bool {
 		w.More += lines
 		return false
 	}
-	if path != w.place {
-		w.place = path
+	if path != w.lastPath {
+		w.lastPath = path
 		w.Lines = append(w.Lines, Line{Sign: Place, Before: escape(cutEnd(path, maxLineBytes), false)})
 	}
 	return true

@@ -2,6 +2,7 @@ package diff
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"strconv"
 	"strings"
@@ -69,7 +70,7 @@ func (w *writer) compareDocuments(before, after []byte) {
 		return
 	}
 
-	c := fieldComparison{writer: w, items: maxItems, omitsManaged: isObjectA || isObjectB}
+	c := fieldComparison{writer: w, itemsLeft: maxItems, omitsManaged: isObjectA || isObjectB}
 	if c.compare(field{}, a, b); len(w.Lines) == 0 && c.omitsManaged {
 		c.omitsManaged = false
 		c.compare(field{}, a, b)
@@ -80,7 +81,7 @@ func (w *writer) compareDocuments(before, after []byte) {
 // field that does not exist.
 type fieldComparison struct {
 	*writer
-	items        int // how many more fields and items may be taken apart
+	itemsLeft    int // how many more fields and items may be taken apart
 	omitsManaged bool
 }
 
@@ -144,7 +145,7 @@ func (c *fieldComparison) compare(f field, a, b string) {
 // false. The first byte of a value tells its type, because the JSON has no spaces.
 func (c *fieldComparison) compareContainers(f field, a, b string) bool {
 	isOneMissing := a == "" || b == ""
-	present := max(a, b) // one of the values that exist, because "" is the smallest string
+	present := cmp.Or(a, b) // the first value that exists
 	switch {
 	case !isContainer(present) || f.depth >= maxDepth:
 		return false
@@ -156,16 +157,15 @@ func (c *fieldComparison) compareContainers(f field, a, b string) bool {
 		return false
 	}
 
-	// c.items limits how many fields and items are still taken apart.
-	itemsA, fits := splitItems(a, c.items)
+	itemsA, fits := splitItems(a, c.itemsLeft)
 	if !fits {
 		return false
 	}
-	itemsB, fits := splitItems(b, c.items-len(itemsA))
+	itemsB, fits := splitItems(b, c.itemsLeft-len(itemsA))
 	if !fits {
 		return false
 	}
-	c.items -= len(itemsA) + len(itemsB)
+	c.itemsLeft -= len(itemsA) + len(itemsB)
 
 	// inner is the position of the fields or items, still without a name. Fields are matched by
 	// their names. So are the items of lists if nameItems finds names, and otherwise by position.
@@ -240,31 +240,33 @@ func (c *fieldComparison) compareTexts(f field, a, b string) bool {
 // nameItems returns the items of two lists with their names, if each is an object with a field
 // "name", as containers are. ok is also false if b repeats a name, or if the order has changed,
 // which a comparison by names would not show.
-func nameItems(a, b []string) (x, y []named, ok bool) {
-	if x, ok = findNames(a); !ok {
+func nameItems(a, b []string) (namedA, namedB []named, ok bool) {
+	if namedA, ok = findNames(a); !ok {
 		return nil, nil, false
 	}
-	if y, ok = findNames(b); !ok {
+	if namedB, ok = findNames(b); !ok {
 		return nil, nil, false
 	}
 
-	positions := make(map[string]int, len(y))
-	for j, item := range y {
-		positions[item.name] = j
+	positionsInB := make(map[string]int, len(namedB))
+	for j, item := range namedB {
+		positionsInB[item.name] = j
 	}
-	hasUniqueNames := len(positions) == len(y)
+	if len(positionsInB) < len(namedB) { // b repeats a name
+		return nil, nil, false
+	}
 
 	// The shared names must come in the same order in both lists.
-	last := -1
-	for _, item := range x {
-		if j, isShared := positions[item.name]; isShared {
-			if j <= last {
+	previous := -1
+	for _, item := range namedA {
+		if j, isShared := positionsInB[item.name]; isShared {
+			if j <= previous {
 				return nil, nil, false
 			}
-			last = j
+			previous = j
 		}
 	}
-	return x, y, hasUniqueNames
+	return namedA, namedB, true
 }
 
 // maxNamedFields bounds the size of the objects in which findNames looks for a name.
@@ -307,8 +309,8 @@ func unquote(value string) (text string, ok bool) {
 }
 
 // splitItems returns the items of a list, or the fields of an object with their names. It returns
-// false if their number exceeds the limit most.
-func splitItems(container string, most int) (items []string, ok bool) {
+// false if their number exceeds limit.
+func splitItems(container string, limit int) (items []string, ok bool) {
 	if len(container) <= len("{}") {
 		return nil, true
 	}
@@ -324,7 +326,7 @@ func splitItems(container string, most int) (items []string, ok bool) {
 		case depth > 0 && (c == '}' || c == ']'):
 			depth--
 		case depth == 0 && (c == ',' || i == len(container)-1):
-			if len(items) >= most {
+			if len(items) >= limit {
 				return nil, false
 			}
 			items, start = append(items, container[start:i]), i+1

@@ -63,8 +63,8 @@ func (w *writer) writePair(p pair) {
 		added := p.mark(Added, p.after, h.fromB, h.toB, partB)
 
 		// Escaping can make the two lines look the same: one has a line break, for example, and the
-		// other a backslash and an n. Quoting then shows the difference. [1:] skips the sign.
-		if removed.String()[1:] == added.String()[1:] {
+		// other a backslash and an n. Quoting then shows the difference.
+		if strings.TrimPrefix(removed.String(), Removed) == strings.TrimPrefix(added.String(), Added) {
 			removed.Marked, added.Marked = strconv.QuoteToASCII(partA), strconv.QuoteToASCII(partB)
 		}
 		w.Lines = append(w.Lines, removed, added)
@@ -93,9 +93,9 @@ func (p *pair) mark(sign, text string, from, to int, marked string) Line {
 // parts whose contexts would overlap, unless the joined part would exceed maxBytes. writePair would
 // cut such a part, and so hide changes.
 func (w *writer) findParts(before, after string, whole hunk, maxBytes int) (parts []hunk) {
-	a, b := splitWords(before[whole.fromA:whole.toA]), splitWords(after[whole.fromB:whole.toB])
-	offsetA, offsetB := newOffsets(a, whole.fromA), newOffsets(b, whole.fromB)
-	for _, words := range w.findHunks(a, b) {
+	wordsA, wordsB := splitWords(before[whole.fromA:whole.toA]), splitWords(after[whole.fromB:whole.toB])
+	offsetA, offsetB := newOffsets(wordsA, whole.fromA), newOffsets(wordsB, whole.fromB)
+	for _, words := range w.findHunks(wordsA, wordsB) {
 		// Convert the hunk from indexes of words to offsets of bytes.
 		h := hunk{offsetA(words.fromA), offsetA(words.toA), offsetB(words.fromB), offsetB(words.toB)}
 		last := len(parts) - 1

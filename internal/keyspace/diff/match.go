@@ -62,20 +62,22 @@ func (m *matcher) findHunks(a, b []string) []hunk {
 
 // search finds the fewest edits that turn a into b, with the greedy algorithm of Myers (An O(ND)
 // Difference Algorithm and Its Variations, 1986). An edit removes an item of a or adds one of b.
-// rounds[d][n] is the furthest position in a that a path reaches with d edits, of which n are
-// removals. search returns nil if it needs more than maxEdits edits, or has used up m.steps.
+// rounds[edits][removals] is the furthest position in a that a path reaches with that many edits,
+// of which that many are removals. search returns nil if it needs more than maxEdits edits, or has
+// used up m.steps.
 func (m *matcher) search(a, b []string) (rounds [][]int) {
-	for d := 0; d <= maxEdits; d++ {
-		round := make([]int, d+1)
+	for edits := 0; edits <= maxEdits; edits++ {
+		round := make([]int, edits+1)
 		rounds = append(rounds, round)
-		for n := range round {
-			// x is the path's position in a, and y its position in b. The path has removed n of the
-			// first x items of a, so the other x-n are in b too. It has also added d-n items of b.
+		for removals := range round {
+			// x is the path's position in a, and y its position in b. The items of a before x that
+			// were not removed are common to both sequences.
 			x := 0
-			if d > 0 {
-				x, _ = extend(rounds[d-1], n)
+			if edits > 0 {
+				x, _ = extend(rounds[edits-1], removals)
 			}
-			y := x - n + (d - n)
+			common, additions := x-removals, edits-removals
+			y := common + additions
 			m.steps--
 
 			// Follow the common items, which need no edits.
@@ -86,7 +88,7 @@ func (m *matcher) search(a, b []string) (rounds [][]int) {
 				}
 			}
 
-			round[n] = x
+			round[removals] = x
 			if x >= len(a) && y >= len(b) { // the path has reached the end of both sequences
 				return rounds
 			}
@@ -112,21 +114,22 @@ func extend(previous []int, n int) (x int, isRemoval bool) {
 // start is the length of the common prefix that the caller has cut off before the search. The
 // positions in the hunks include this prefix.
 func traceBack(rounds [][]int, lengthA, lengthB, start int) (hunks []hunk) {
-	// As in search, a path has d edits, of which n are removals. For the whole path, n follows from
-	// removals+additions = edits and removals-additions = lengthA-lengthB.
-	edits := len(rounds) - 1
-	n := (lengthA - lengthB + edits) / 2
-	for d := edits; d > 0; d-- {
-		// x and y are the positions in a and b directly after edit d. The path has removed n of the
-		// first x items of a. The other x-n, which include the common prefix, are in b too. The
-		// path has also added d-n items of b.
-		x, isRemoval := extend(rounds[d-1], n)
+	// The removals of the whole path follow from removals+additions = allEdits and
+	// removals-additions = lengthA-lengthB.
+	allEdits := len(rounds) - 1
+	removals := (lengthA - lengthB + allEdits) / 2
+	for edits := allEdits; edits > 0; edits-- {
+		// x and y are the positions in a and b directly after the last of these edits. The items of
+		// a before x that were not removed are common to both sequences.
+		x, isRemoval := extend(rounds[edits-1], removals)
 		x += start
-		y := x - n + (d - n)
-		edit := hunk{x, x, y - 1, y} // an addition
+		common, additions := x-removals, edits-removals
+		y := common + additions
+
+		edit := hunk{fromA: x, toA: x, fromB: y - 1, toB: y} // the addition of b[y-1]
 		if isRemoval {
-			edit = hunk{x - 1, x, y, y}
-			n--
+			edit = hunk{fromA: x - 1, toA: x, fromB: y, toB: y} // the removal of a[x-1]
+			removals--
 		}
 
 		// The hunks are collected from the end. An edit directly before a hunk extends that hunk.

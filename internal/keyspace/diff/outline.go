@@ -64,9 +64,12 @@ func (o *outline) read(line int) {
 
 	// A dash begins an item only below a field. Elsewhere it may be a bullet in plain text.
 	if isItem && len(o.open) > 0 {
-		spaces, rest := splitIndent(text[1:])
 		o.open = append(o.open, level{indent: indent, line: line, isItem: true, index: index, name: o.findName(line)})
-		indent, text = indent+1+spaces, rest // a field may follow the dash
+
+		// A field may follow the dash. Its indent is the column in which its name begins.
+		spaces, afterDash := splitIndent(text[len("-"):])
+		o.openField(line, indent+len("-")+spaces, afterDash)
+		return
 	}
 	o.openField(line, indent, text)
 }

@@ -210,6 +210,8 @@ func (l *valueLoader) read(ctx context.Context, reads []valueRead) (size int, er
 		// applies to all of them.
 		return 0, l.client.explainCompaction(ctx, Keys{Start: string((*reads[0].kv).Key)}, lowestRevision(reads), err)
 	}
+
+	// Each r.kv points to the field Before or After of a pending change.
 	for i, r := range reads {
 		*r.kv = nil
 		if found := res.Txn().Responses[i].GetResponseRange().Kvs; len(found) > 0 {

@@ -83,25 +83,25 @@ func (p *Plan) Close() error { return p.kept.close() }
 // preview (s.Before) or in the target (s.After, the state to write). It sets either s.Skipped or
 // s.Note, and may remove an ended lease from s.After.
 func (p *Plan) checkLease(ctx context.Context, s *Step) (err error) {
-	keepsLease := false // the lease in the target is alive
+	targetLeaseLives := false
 	if s.After.GetLease() != 0 {
-		if keepsLease, err = p.leaseExists(ctx, s.After.Lease); err != nil {
+		if targetLeaseLives, err = p.leaseExists(ctx, s.After.Lease); err != nil {
 			return err
 		}
 	}
-	hasEnded := s.After.GetLease() != 0 && !keepsLease
+	targetLeaseEnded := s.After.GetLease() != 0 && !targetLeaseLives
 
 	// A lease at the preview counts as alive without a request: its end would have deleted the key.
-	hasLiveLease := keepsLease || s.Before.GetLease() != 0
+	hasLiveLease := targetLeaseLives || s.Before.GetLease() != 0
 
 	switch {
 	case hasLiveLease && !p.Leased:
 		s.Skipped = Leased
-	case hasEnded && !p.WithoutLease:
+	case targetLeaseEnded && !p.WithoutLease:
 		s.Skipped = LeaseEnded
-	case hasEnded:
+	case targetLeaseEnded:
 		s.After.Lease, s.Note = 0, "without its lease, so it never expires"
-	case keepsLease:
+	case targetLeaseLives:
 		s.Note = fmt.Sprintf("with lease %016x, whose owner is not asked", s.After.Lease)
 	default: // the key has a lease only at the preview
 		s.Note = fmt.Sprintf("taken from the owner of lease %016x", s.Before.Lease)
@@ -170,29 +170,34 @@ func (p *Plan) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
 		batchSize:    maxSteps,
 		result:       Result{Skipped: p.skipped},
 	}
-	err := p.writeSteps(ctx, &w, 0, func(Step) bool { return true })
+	all := func(Step) bool { return true }
+	err := p.writeSteps(ctx, &w, 0, all)
 	if refusal.ReasonOf(err) != refusal.PrefixKeys {
 		return w.result, err
 	}
 
-	// A prefix has reached its limit on keys. Find the position in p.kept at which to continue: it
-	// is the number of steps that w has written or skipped. Subtract the steps that Add has
-	// skipped, because they are in w.result.Skipped but not in p.kept.
-	handled := w.result.Restored + w.result.Deleted + w.result.Skipped - p.skipped
+	// A prefix has reached its limit on keys. Continue after the steps of p.kept that w has written
+	// or skipped. The steps that Add has skipped are not in p.kept.
+	skippedByWriter := w.result.Skipped - p.skipped
+	handled := w.result.Restored + w.result.Deleted + skippedByWriter
 
 	// Write the remaining deletions to make room, and then the remaining puts. The deletions need
 	// transactions of their own, because a member checks the limit by a transaction's puts alone.
-	if err = p.writeSteps(ctx, &w, handled, func(s Step) bool { return s.After == nil }); err == nil {
-		err = p.writeSteps(ctx, &w, handled, func(s Step) bool { return s.After != nil })
+	isDeletion := func(s Step) bool { return s.After == nil }
+	isPut := func(s Step) bool { return s.After != nil }
+	if err := p.writeSteps(ctx, &w, handled, isDeletion); err != nil {
+		return w.result, err
 	}
+	err = p.writeSteps(ctx, &w, handled, isPut)
 	return w.result, err
 }
 
 // writeSteps writes those steps of p.kept for which condition returns true. It ignores the steps
 // before the index first. When it returns nil, w has no pending steps.
 func (p *Plan) writeSteps(ctx context.Context, w *stepWriter, first int, condition func(Step) bool) error {
-	for i, steps := 0, p.kept.read(); ; i++ {
-		var e mvccpb.Event
+	steps := p.kept.read()
+	for i := 0; ; i++ {
+		var e mvccpb.Event // the form in which p.kept stores a step
 		more, err := steps.next(&e)
 		if err != nil {
 			return err
@@ -200,10 +205,13 @@ func (p *Plan) writeSteps(ctx context.Context, w *stepWriter, first int, conditi
 		if !more {
 			return w.flush(ctx)
 		}
-		if s := (Step{Change: Change{Before: e.PrevKv, After: e.Kv}}); i >= first && condition(s) {
-			if err := w.add(ctx, s); err != nil {
-				return err
-			}
+
+		s := Step{Change: Change{Before: e.PrevKv, After: e.Kv}}
+		if i < first || !condition(s) {
+			continue
+		}
+		if err := w.add(ctx, s); err != nil {
+			return err
 		}
 	}
 }

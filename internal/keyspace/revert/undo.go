@@ -50,8 +50,11 @@ func (u *Undo) Steps(ctx context.Context, fn func(Step) error) error {
 		step := Step{Change: c}
 		if window != nil {
 			changedInWindow, changedAgain, err := window.check(ctx, c)
-			if err != nil || !changedInWindow {
-				return err // nil for a key that did not change in the window: it gets no step
+			if err != nil {
+				return err
+			}
+			if !changedInWindow {
+				return nil
 			}
 			if changedAgain {
 				step.Skipped = ChangedAgain
@@ -97,7 +100,7 @@ func (c *Client) newWindowReader(k Keys, w *Window) *windowReader {
 // check reports whether a key changed in the window, and whether it changed again between the end
 // of the window and the preview. The window begins at the target of the undo: c.After is the key
 // there, and c.Before is the key at the preview.
-func (r *windowReader) check(ctx context.Context, c Change) (inside, again bool, err error) {
+func (r *windowReader) check(ctx context.Context, c Change) (changedInWindow, changedAgain bool, err error) {
 	atTarget, atPreview := c.After, c.Before
 	atEnd, err := r.find(ctx, c.Key())
 	if err != nil {
@@ -119,8 +122,8 @@ func (r *windowReader) check(ctx context.Context, c Change) (inside, again bool,
 			return false, false, err
 		}
 	}
-	_, again = r.deleted[maphash.Bytes(r.seed, c.Key())]
-	return true, again, nil
+	_, changedAgain = r.deleted[maphash.Bytes(r.seed, c.Key())]
+	return true, changedAgain, nil
 }
 
 // find returns a key at the end of the window, without its value, or nil if it does not exist

@@ -112,7 +112,8 @@ func (c *Client) listWithOlder(
 		return err
 	}
 
-	for events := later.read(); ; {
+	events := later.read()
+	for {
 		e := &mvccpb.Event{}
 		more, err := events.next(e)
 		if err != nil || !more {
@@ -137,10 +138,10 @@ type eventReader struct {
 	previous bool // whether each event has the version before it
 	filters  []pb.WatchCreateRequest_FilterType
 	fn       func(*mvccpb.Event) error
-	// next is the revision to continue with. fn was already called for the first done events of
-	// this revision.
-	next int64
-	done int
+	// next is the revision to continue with. passed is how many events of this revision fn has
+	// already got.
+	next   int64
+	passed int
 }
 
 // errStream marks errors of a stream, after which another one may continue.
@@ -205,15 +206,15 @@ func (c *Client) readDeletions(
 // the compaction, or errCompactedMeanwhile if r.fn has already got some of them.
 func (r *eventReader) read(ctx context.Context) (compacted int64, err error) {
 	for {
-		next, done := r.next, r.done
+		nextBefore, passedBefore := r.next, r.passed
 		compacted, err := r.readStream(ctx)
-		hasAdvanced := r.next != next || r.done != done
+		hasAdvanced := r.next != nextBefore || r.passed != passedBefore
 		switch {
 		case ctx.Err() != nil:
 			return 0, ctx.Err()
 		case errors.Is(err, errStream) && hasAdvanced:
 			continue // with a new stream, which may reach another member
-		case compacted != 0 && r.done > 0: // fn has got some events, and the rest is compacted
+		case compacted != 0 && r.passed > 0: // fn has got some events, and the rest is compacted
 			return 0, errCompactedMeanwhile
 		default:
 			return compacted, err
@@ -257,10 +258,10 @@ func (r *eventReader) readStream(ctx context.Context) (compacted int64, err erro
 				return 0, nil
 			}
 
-			// When the watch is created, progress knows whether the member answers progress
-			// requests too early, as an old etcd does. Such answers are useless, so stop asking.
-			// The loop may then wait minutes for a notification that the member sends by itself.
-			if res.Created && progress.isHasty {
+			// An old etcd answers progress requests before it has sent all events. That is known
+			// once the watch is created. Its answers are useless, so stop asking. The loop may then
+			// wait minutes for a notification that the member sends by itself.
+			if res.Created && progress.answersTooEarly {
 				ticker.Stop()
 				if r.client.OnSlowProgress != nil {
 					r.client.OnSlowProgress()
@@ -313,8 +314,8 @@ func progressRequest() *pb.WatchRequest {
 // answers. It then relies on events, and on the periodic notifications that members send by
 // themselves. These come every 10 minutes by default, but not in an interval with events.
 type progressReader struct {
-	hasWatch bool
-	isHasty  bool // the member answers progress requests too early
+	hasWatch        bool
+	answersTooEarly bool // the member answers progress requests too early
 }
 
 // read returns the revision up to which the stream has brought all events, or 0 if this response
@@ -324,12 +325,12 @@ func (p *progressReader) read(res *pb.WatchResponse) int64 {
 	case res.Created:
 		p.hasWatch = true
 	case !p.hasWatch: // the answer to the progress request that was sent before the watch
-		p.isHasty = true
+		p.answersTooEarly = true
 	case len(res.Events) > 0:
 		if !res.Fragment { // the response has all events of its last revision
 			return res.Events[len(res.Events)-1].Kv.ModRevision
 		}
-	case res.WatchId >= 0 || !p.isHasty:
+	case res.WatchId >= 0 || !p.answersTooEarly:
 		// A periodic notification has the ID of the watch, and is always reliable. The answer to a
 		// progress request has the ID -1, and is reliable unless the member answers too early.
 		return res.Header.GetRevision()
@@ -364,7 +365,7 @@ func receiveResponses(
 // wanted revision has arrived.
 //
 // A stream that continues another one sends the events of the revision r.next again, although fn
-// has got the first r.done of them. To leave those out, passEvents counts in arrived how many
+// has got the first r.passed of them. To leave those out, passEvents counts in arrived how many
 // events of r.next the current stream has brought.
 func (r *eventReader) passEvents(events []*mvccpb.Event, arrived *int) (finished bool, err error) {
 	for _, e := range events {
@@ -373,17 +374,17 @@ func (r *eventReader) passEvents(events []*mvccpb.Event, arrived *int) (finished
 			return true, nil
 		}
 		if revision > r.next { // a new revision begins
-			r.next, r.done, *arrived = revision, 0, 0
+			r.next, r.passed, *arrived = revision, 0, 0
 		}
 
 		*arrived++
-		if *arrived <= r.done { // an earlier stream has passed this event to fn
+		if *arrived <= r.passed { // an earlier stream has passed this event to fn
 			continue
 		}
 		if err := r.fn(e); err != nil {
 			return false, err
 		}
-		r.done++
+		r.passed++
 	}
 	return false, nil
 }
