@@ -100,7 +100,8 @@ func (e *Entry) Token() int64 { return e.round.end }
 // the two ended.
 func (b *DoubleBarrier) Enter(ctx context.Context) (e *Entry, err error) {
 	err = b.session.runInSession(ctx, prefixChecked, func(ctx context.Context) error {
-		// createTicket requires a read operation. Enter does not use its response.
+		// Create the caller's key. t.remove will also call removeDoor, so that the last participant
+		// cleans up. createTicket requires a read, whose response is not used.
 		t, _, err := b.session.createTicket(ctx, b.participantPrefix, "", b.removeDoor,
 			clientv3.OpGet(b.doorKey, clientv3.WithKeysOnly()))
 		if err != nil {
@@ -144,24 +145,32 @@ func (b *DoubleBarrier) awaitRound(ctx context.Context, t *ticket) (round, error
 		// The round of t has not ended. t counts itself and the waiters that arrived before it. If
 		// these are too few, t waits until a later participant opens the door. After the wait or
 		// the write, the next iteration reads the door again.
-		participants, lastEnd := resp.Responses[1].GetResponseRange().Kvs, rounds.lastEnd()
-		if countWaiting(participants, lastEnd, t.Revision) < b.n {
+		participants := resp.Responses[1].GetResponseRange().Kvs
+		if countWaiting(participants, rounds.lastEnd(), t.Revision) < b.n {
 			err = watches.AwaitEvent(ctx, b.doorKey, resp.Header.Revision+1, clientv3.WithFilterDelete())
 		} else {
-			// Open the door, unless t's key is gone or another participant has opened the door
-			// since the read. lastEnd is the door's modification revision at that read, or 0 if
-			// there was no door. The revision of the put becomes the end of t's round. The value
-			// keeps the earlier ends that are still needed.
-			isUnchanged := clientv3.Compare(clientv3.ModRevision(b.doorKey), "=", lastEnd)
-			_, err = lockqueue.Retry(ctx, func() (*clientv3.TxnResponse, error) {
-				return client.Txn(ctx).If(t.ExistsCmp(), isUnchanged).
-					Then(clientv3.OpPut(b.doorKey, rounds.pruneEnds(participants).String())).Commit()
-			})
+			err = b.openDoor(ctx, t, rounds, participants)
 		}
 		if err != nil {
 			return round{}, err
 		}
 	}
+}
+
+// openDoor ends the round of the participant t by writing the door's key. ended and participants
+// are the results of the last read. openDoor does nothing if t's key is gone, or if another
+// participant has opened the door since that read.
+func (b *DoubleBarrier) openDoor(ctx context.Context, t *ticket, ended rounds, participants []*mvccpb.KeyValue) error {
+	// The last end is the door's modification revision at the read, or 0 if there was no door.
+	isUnchanged := clientv3.Compare(clientv3.ModRevision(b.doorKey), "=", ended.lastEnd())
+
+	// The revision of the put becomes the end of t's round. The value keeps the earlier ends that
+	// are still needed.
+	put := clientv3.OpPut(b.doorKey, ended.pruneEnds(participants).String())
+	_, err := lockqueue.Retry(ctx, func() (*clientv3.TxnResponse, error) {
+		return b.session.client.Txn(ctx).If(t.ExistsCmp(), isUnchanged).Then(put).Commit()
+	})
+	return err
 }
 
 // countWaiting counts the participants whose keys were created after the revision ended, up to and

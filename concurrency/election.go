@@ -124,8 +124,8 @@ func (e *Election) readLeader(ctx context.Context) (leader Leader, revision int6
 		if err != nil {
 			return err
 		}
-		for _, kv := range resp.Kvs { // at most one key: the oldest, which is the leader's
-			leader = leaderOf(kv)
+		if len(resp.Kvs) > 0 { // the only result is the oldest key, which is the leader's
+			leader = leaderOf(resp.Kvs[0])
 		}
 		revision = resp.Header.Revision
 		return nil
@@ -172,6 +172,8 @@ func leaderOf(kv *mvccpb.KeyValue) Leader {
 func (o *observation) run(ctx context.Context) {
 	watches := lockqueue.NewWatches(o.election.session.client)
 	for {
+		// watchLeader always ends with an error. ErrReread is the normal one: the leader may have
+		// changed. Retry calls watchLeader again after a temporary error.
 		_, err := lockqueue.Retry(ctx, func() (struct{}, error) { return struct{}{}, o.watchLeader(ctx, watches) })
 		if !errors.Is(err, lockqueue.ErrReread) {
 			return // ctx has ended, or the store can no longer be read
@@ -220,7 +222,7 @@ func (o *observation) watchLeader(ctx context.Context, watches *lockqueue.Watche
 			if err := watch.Check(resp, ok); err != nil {
 				return err
 			}
-			if o.handleEvents(resp.Events) {
+			if mayHaveNewLeader := o.handleEvents(resp.Events); mayHaveNewLeader {
 				return lockqueue.ErrReread
 			}
 		}

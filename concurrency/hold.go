@@ -49,7 +49,9 @@ func (h *Hold) Release(ctx context.Context) error {
 	return describe(h.ticket.release(ctx), "release %s", h.ticket.Key)
 }
 
-// release deletes the ticket's key, as Hold.Release describes it.
+// release deletes the ticket's key. It retries temporary errors until gracePeriod after ctx has
+// ended. If it fails while the session lasts, the session continues to delete the key in the
+// background. The error is ErrNotHeld if the key was already gone, or is lost with the session.
 func (t *ticket) release(ctx context.Context) error {
 	s := t.session
 	if s.lost() {
@@ -62,11 +64,11 @@ func (t *ticket) release(ctx context.Context) error {
 		return removalError(remove(ctx))
 	}
 
-	lasting, done := s.graceContext(ctx)
+	graceCtx, done := s.graceContext(ctx)
 	defer done()
 	lastAttemptFailed := false
-	found, err := lockqueue.Retry(lasting, func() (bool, error) {
-		found, err := remove(lasting)
+	found, err := lockqueue.Retry(graceCtx, func() (bool, error) {
+		found, err := remove(graceCtx)
 		if err == nil && lastAttemptFailed {
 			// The failed attempt may have deleted the key, so a missing key counts as released.
 			found = true
@@ -93,26 +95,26 @@ func removalError(found bool, err error) error {
 }
 
 // acquire joins a queue and waits for the caller's turn. It creates a key below prefix with the
-// given value, and returns when no key below the prefix ahead is older than the new key. If the
-// wait fails, acquire removes the new key.
+// given value, and returns when no key below blockingPrefix is older than the new key. If the wait
+// fails, acquire removes the new key.
 //
 // The two prefixes differ only for an RWMutex: a reader waits for writers, and a writer for both
 // kinds of keys.
-func (s *Session) acquire(ctx context.Context, prefix, ahead, value string) (h *Hold, err error) {
-	err = s.runInSession(ctx, ahead, func(ctx context.Context) error {
-		// The transaction that creates the key also reads the oldest key below ahead, so that one
-		// request is enough if there is no contention.
+func (s *Session) acquire(ctx context.Context, prefix, blockingPrefix, value string) (h *Hold, err error) {
+	err = s.runInSession(ctx, blockingPrefix, func(ctx context.Context) error {
+		// The transaction that creates the key also reads the oldest key below blockingPrefix, so
+		// that one request is enough if there is no contention.
 		t, oldest, err := s.createTicket(ctx, prefix, value, nil,
-			clientv3.OpGet(ahead, append(clientv3.WithFirstCreate(), clientv3.WithKeysOnly())...))
+			clientv3.OpGet(blockingPrefix, append(clientv3.WithFirstCreate(), clientv3.WithKeysOnly())...))
 		if err != nil {
 			return err
 		}
 
 		// The caller's turn has come if its own key is the oldest, or if there is no key below
-		// ahead. The second case occurs for a reader, whose own key is not below ahead.
+		// blockingPrefix. The second case occurs for a reader, whose own key has another prefix.
 		mustWait := len(oldest.Kvs) > 0 && string(oldest.Kvs[0].Key) != t.Key
 		if mustWait {
-			if err := t.awaitTurn(ctx, ahead); err != nil {
+			if err := t.awaitTurn(ctx, blockingPrefix); err != nil {
 				s.removeKey(ctx, noLateKey, t.remove)
 				return err
 			}
@@ -123,10 +125,10 @@ func (s *Session) acquire(ctx context.Context, prefix, ahead, value string) (h *
 	return h, err
 }
 
-// tryAcquire creates a key below prefix if there is no key below ahead.
-func (s *Session) tryAcquire(ctx context.Context, prefix, ahead string) (h *Hold, err error) {
-	err = s.runInSession(ctx, ahead, func(ctx context.Context) error {
-		none := clientv3.Compare(clientv3.CreateRevision(ahead), "=", 0).WithPrefix()
+// tryAcquire creates a key below prefix if there is no key below blockingPrefix.
+func (s *Session) tryAcquire(ctx context.Context, prefix, blockingPrefix string) (h *Hold, err error) {
+	err = s.runInSession(ctx, blockingPrefix, func(ctx context.Context) error {
+		none := clientv3.Compare(clientv3.CreateRevision(blockingPrefix), "=", 0).WithPrefix()
 		// createTicket requires a read operation. tryAcquire does not use its response.
 		t, _, err := s.createTicket(ctx, prefix, "", nil, clientv3.OpGet(prefix, clientv3.WithCountOnly()), none)
 		if err == nil {

@@ -60,8 +60,8 @@ type leftovers struct {
 	// goroutine ends when dueKeys has emptied keys, or with the session.
 	keys []*leftover
 
-	// more wakes the goroutine when keys are added. Its capacity is 1.
-	more chan struct{}
+	// wake wakes the goroutine when keys are added. Its capacity is 1.
+	wake chan struct{}
 }
 
 // createKey commits the transaction that txn builds, which creates key with the session's lease. If
@@ -75,8 +75,8 @@ func (s *Session) createKey(
 	}
 
 	// The request outlives ctx by gracePeriod, so that its outcome is usually known.
-	lasting, done := s.graceContext(ctx)
-	resp, err := txn(lasting).Commit()
+	graceCtx, done := s.graceContext(ctx)
+	resp, err := txn(graceCtx).Commit()
 	done()
 
 	switch {
@@ -98,10 +98,10 @@ func (s *Session) createKey(
 
 // graceContext returns a context that ends with the session, or gracePeriod after ctx has ended.
 func (s *Session) graceContext(ctx context.Context) (context.Context, context.CancelFunc) {
-	lasting, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	graceCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	stopSession := context.AfterFunc(s.ctx, cancel)
 	stopCaller := context.AfterFunc(ctx, func() { time.AfterFunc(gracePeriod, cancel) })
-	return lasting, func() {
+	return graceCtx, func() {
 		stopSession()
 		stopCaller()
 		cancel()
@@ -114,10 +114,10 @@ func (s *Session) graceContext(ctx context.Context) (context.Context, context.Ca
 // or appear, the session continues to remove it in the background.
 func (s *Session) removeKey(ctx context.Context, late string, remove removeFunc) {
 	since := time.Now()
-	lasting, done := s.graceContext(ctx)
+	graceCtx, done := s.graceContext(ctx)
 	defer done()
-	found, err := lockqueue.Retry(lasting, func() (bool, error) { return remove(lasting) })
-	if err != nil || !found && late != "" {
+	found, err := lockqueue.Retry(graceCtx, func() (bool, error) { return remove(graceCtx) })
+	if err != nil || !found && late != noLateKey {
 		s.removeLater(&leftover{remove: remove, lateKey: late, since: since, nextTry: time.Now()})
 	}
 }
@@ -134,13 +134,13 @@ func (s *Session) removeLater(l *leftover) {
 	s.leftovers.keys = append(s.leftovers.keys, l)
 
 	// The goroutine of removeLeftovers runs only while there are keys, so the first key starts it.
-	// A further key wakes it through the channel more, unless a wake-up is already pending.
+	// A further key wakes it, unless a wake-up is already pending.
 	if len(s.leftovers.keys) == 1 {
 		go s.removeLeftovers()
 		return
 	}
 	select {
-	case s.leftovers.more <- struct{}{}:
+	case s.leftovers.wake <- struct{}{}:
 	default:
 	}
 }
@@ -148,26 +148,26 @@ func (s *Session) removeLater(l *leftover) {
 // removeLeftovers removes the leftovers as they become due, until none remain or the session ends.
 func (s *Session) removeLeftovers() {
 	for {
-		due, next := s.leftovers.dueKeys(time.Now())
-		if next.IsZero() {
+		due, nextTry := s.leftovers.dueKeys(time.Now())
+		if nextTry.IsZero() {
 			return // no keys remain
 		}
 
-		if len(due) > 0 {
-			// removeDue reschedules the keys, so next is outdated. The loop calls dueKeys again at
-			// once, or after a pause if the servers did not answer.
-			next = time.Now()
-			if answered := s.removeDue(due); !answered {
-				next = next.Add(unansweredPause)
-			}
+		// removeDue reschedules the keys. So if it gets its answers, the pause stays 0, and the
+		// next iteration finds the new times.
+		var pause time.Duration
+		if len(due) == 0 {
+			pause = time.Until(nextTry)
+		} else if answered := s.removeDue(due); !answered {
+			pause = unansweredPause
 		}
 
-		timer := time.NewTimer(time.Until(next))
+		timer := time.NewTimer(pause)
 		select {
 		case <-s.ctx.Done():
 			timer.Stop()
 			return
-		case <-s.leftovers.more:
+		case <-s.leftovers.wake:
 		case <-timer.C:
 		}
 		timer.Stop()
@@ -214,16 +214,16 @@ func (l *leftovers) dueKeys(now time.Time) (due []*leftover, next time.Time) {
 // (lateKey), but which do not exist. To save a delete request for each of them, removeDue first
 // lists the keys of the session's lease, and skips the late keys that are not in the list.
 func (s *Session) removeDue(due []*leftover) (answered bool) {
-	// present is nil if the keys were not listed: no key needs the list, or the server refuses it.
-	var present map[string]bool
-	if slices.ContainsFunc(due, func(l *leftover) bool { return l.lateKey != "" }) {
-		if present, answered = s.attachedKeys(); !answered {
+	// attached is nil if the keys were not listed: no key needs the list, or the server refuses it.
+	var attached map[string]bool
+	if slices.ContainsFunc(due, func(l *leftover) bool { return l.lateKey != noLateKey }) {
+		if attached, answered = s.attachedKeys(); !answered {
 			return false
 		}
 	}
 
 	for _, l := range due {
-		isKnownAbsent := l.lateKey != "" && present != nil && !present[l.lateKey]
+		isKnownAbsent := l.lateKey != noLateKey && attached != nil && !attached[l.lateKey]
 		if isKnownAbsent {
 			l.scheduleNext(false, nil) // as after a removal that has found no key
 			continue
@@ -262,7 +262,7 @@ func (s *Session) attachedKeys() (keys map[string]bool, answered bool) {
 // certainly gone, the time is zero.
 func (l *leftover) scheduleNext(found bool, err error) {
 	age := time.Since(l.since)
-	if err == nil && (found || l.lateKey == "" || age > lateWriteWindow) {
+	if err == nil && (found || l.lateKey == noLateKey || age > lateWriteWindow) {
 		l.nextTry = time.Time{}
 		return
 	}

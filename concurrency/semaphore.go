@@ -44,19 +44,20 @@ func NewSemaphore(s *Session, name string, n int) (*Semaphore, error) {
 // queue, and the error says which of the two ended.
 func (s *Semaphore) Acquire(ctx context.Context) (*Hold, error) {
 	// Wait until the caller is the first in the queue.
-	first, err := s.session.acquire(ctx, s.queuePrefix, s.queuePrefix, "")
+	queueHold, err := s.session.acquire(ctx, s.queuePrefix, s.queuePrefix, "")
 	if err != nil {
 		return nil, describe(err, "acquire %s", s.slotPrefix)
 	}
 
-	// first is only the place in the queue. The caller gets a hold for the slot instead.
-	defer first.cancel(ErrReleased)
+	// queueHold is only the place in the queue. The caller gets a hold for the slot instead.
+	defer queueHold.cancel(ErrReleased)
 
-	// Move from the queue into a slot as soon as one is free. moveToSlot fills in slot.
-	waiter, slot := first.ticket, &ticket{session: s.session}
+	// Move from the queue into a slot as soon as one is free.
+	waiter := queueHold.ticket
+	var slot *ticket
 	watches := lockqueue.NewWatches(s.session.client)
-	err = s.session.runInSession(ctx, prefixChecked, func(ctx context.Context) error {
-		err := repeatUntilTaken(ctx, slot, func() error { return s.moveToSlot(ctx, watches, waiter, slot) })
+	err = s.session.runInSession(ctx, prefixChecked, func(ctx context.Context) (err error) {
+		slot, err = repeatUntilTaken(ctx, func() (*ticket, error) { return s.moveToSlot(ctx, watches, waiter) })
 		if err != nil {
 			// Leave the queue. A request of moveToSlot may still be in flight, but it creates a
 			// slot's key only while the waiter's key exists. leaveQueue deletes the waiter's key,
@@ -72,59 +73,62 @@ func (s *Semaphore) Acquire(ctx context.Context) (*Hold, error) {
 	return newHold(slot), nil
 }
 
-// repeatUntilTaken calls attempt until it has taken a slot, which it shows by setting
-// slot.Revision. Temporary errors are retried until ctx ends.
-func repeatUntilTaken(ctx context.Context, slot *ticket, attempt func() error) error {
-	for slot.Revision == 0 {
-		if _, err := lockqueue.Retry(ctx, func() (struct{}, error) { return struct{}{}, attempt() }); err != nil {
-			return err
+// repeatUntilTaken calls attempt until it returns a slot. Temporary errors are retried until ctx
+// ends.
+func repeatUntilTaken(ctx context.Context, attempt func() (slot *ticket, err error)) (*ticket, error) {
+	for {
+		if slot, err := lockqueue.Retry(ctx, attempt); slot != nil || err != nil {
+			return slot, err
 		}
 	}
-	return nil
 }
 
-// moveToSlot makes one attempt to move t, the first waiter of the queue, into a free slot. On
-// success, slot has the key and the create revision of that slot.
+// moveToSlot makes one attempt to move the first waiter of the queue into a free slot, and returns
+// that slot. If all slots are taken, it waits until one may be free.
 //
-// If slot.Revision is still 0 and the error is nil, the caller must try again: either all slots
-// were taken and moveToSlot has waited until one was released, or the keys have changed between the
-// read and the move. The caller may also retry after an error: the waiter is then still in the
-// queue, or already in its slot. The error is ErrNotHeld if the waiter is in neither.
-func (s *Semaphore) moveToSlot(ctx context.Context, watches *lockqueue.Watches, t, slot *ticket) error {
+// After that wait, or if the keys have changed between the read and the move, it returns nil and
+// no error. The caller must then try again. It may also retry after an error: the waiter is then
+// still in the queue, or already in its slot. The error is ErrNotHeld if the waiter is in neither.
+func (s *Semaphore) moveToSlot(ctx context.Context, watches *lockqueue.Watches, waiter *ticket) (*ticket, error) {
 	client := s.session.client
 
 	// Read the keys of the taken slots. If the waiter's key is gone, slotOf needs their values too.
-	resp, err := client.Txn(ctx).If(t.ExistsCmp()).Then(s.takenSlotsOp()).Else(s.slotOwnersOp()).Commit()
+	resp, err := client.Txn(ctx).If(waiter.ExistsCmp()).Then(s.takenSlotsOp()).Else(s.slotOwnersOp()).Commit()
 	if err != nil {
-		return err
+		return nil, err
 	}
 
-	slots := resp.Responses[0].GetResponseRange().Kvs
+	taken := resp.Responses[0].GetResponseRange().Kvs
 	if !resp.Succeeded {
 		// The waiter's key is gone. An earlier request without an answer may have moved the waiter.
-		got, found := slotOf(t, slots)
+		own, found := slotOf(waiter, taken)
 		if !found {
-			return ErrNotHeld
+			return nil, ErrNotHeld
 		}
-		slot.QueueKey = got
-		return nil
+		return s.slotTicket(own.Key, own.Revision), nil
 	}
 
-	slot.Key = s.freeSlot(slots)
-	if slot.Key == "" { // all slots are taken, so wait until the key of one is deleted
-		return watches.AwaitEvent(ctx, s.slotPrefix, resp.Header.Revision+1, clientv3.WithPrefix(),
+	key := s.freeSlot(taken)
+	if key == "" { // all slots are taken, so wait until the key of one is deleted
+		return nil, watches.AwaitEvent(ctx, s.slotPrefix, resp.Header.Revision+1, clientv3.WithPrefix(),
 			clientv3.WithFilterPut())
 	}
 
-	// Create the slot's key and delete the waiter's key in one transaction. slot.Revision is still
-	// 0, so slot.ExistsCmp requires that the slot's key does not exist. The value is t.Key, by
-	// which slotOf finds the slot if the response is lost.
-	moved, err := client.Txn(ctx).If(t.ExistsCmp(), slot.ExistsCmp()).
-		Then(clientv3.OpPut(slot.Key, t.Key, clientv3.WithLease(s.session.Lease())), clientv3.OpDelete(t.Key)).Commit()
-	if err == nil && moved.Succeeded {
-		slot.Revision = moved.Header.Revision
+	// Create the slot's key and delete the waiter's key in one transaction. The slot's value is the
+	// waiter's key, by which slotOf finds the slot if the response is lost.
+	isFree := clientv3.Compare(clientv3.CreateRevision(key), "=", 0)
+	moved, err := client.Txn(ctx).If(waiter.ExistsCmp(), isFree).Then(
+		clientv3.OpPut(key, waiter.Key, clientv3.WithLease(s.session.Lease())),
+		clientv3.OpDelete(waiter.Key)).Commit()
+	if err != nil || !moved.Succeeded {
+		return nil, err
 	}
-	return err
+	return s.slotTicket(key, moved.Header.Revision), nil
+}
+
+// slotTicket returns the ticket for a slot that the session has taken.
+func (s *Semaphore) slotTicket(key string, createRevision int64) *ticket {
+	return &ticket{session: s.session, QueueKey: lockqueue.QueueKey{Key: key, Revision: createRevision}}
 }
 
 // slotOf returns the slot that the waiter t has acquired. The value of a slot's key is the key that
@@ -157,9 +161,10 @@ func (s *Semaphore) leaveQueue(ctx context.Context, t *ticket) (found bool, err 
 // TryAcquire acquires a slot if one is free and the semaphore has no waiters. Otherwise the error
 // is ErrLocked.
 func (s *Semaphore) TryAcquire(ctx context.Context) (*Hold, error) {
-	slot := &ticket{session: s.session}
-	err := s.session.runInSession(ctx, prefixChecked, func(ctx context.Context) error {
-		return repeatUntilTaken(ctx, slot, func() error { return s.trySlot(ctx, slot) })
+	var slot *ticket
+	err := s.session.runInSession(ctx, prefixChecked, func(ctx context.Context) (err error) {
+		slot, err = repeatUntilTaken(ctx, func() (*ticket, error) { return s.trySlot(ctx) })
+		return err
 	})
 	if err != nil {
 		return nil, describe(err, "try to acquire %s", s.slotPrefix)
@@ -167,30 +172,31 @@ func (s *Semaphore) TryAcquire(ctx context.Context) (*Hold, error) {
 	return newHold(slot), nil
 }
 
-// trySlot acquires a free slot. If another client was faster, it leaves slot.Revision at 0, and the
-// caller tries again. The error is ErrLocked if no slot is free or the semaphore has waiters.
-func (s *Semaphore) trySlot(ctx context.Context, slot *ticket) error {
+// trySlot takes a free slot and returns it. If another client was faster, it returns nil and no
+// error, and the caller tries again. The error is ErrLocked if no slot is free or the semaphore has
+// waiters.
+func (s *Semaphore) trySlot(ctx context.Context) (*ticket, error) {
 	// Waiters come first, so the queue must be empty.
-	idle := clientv3.Compare(clientv3.CreateRevision(s.queuePrefix), "=", 0).WithPrefix()
-	resp, err := s.session.client.Txn(ctx).If(idle).Then(s.takenSlotsOp()).Commit()
+	noWaiters := clientv3.Compare(clientv3.CreateRevision(s.queuePrefix), "=", 0).WithPrefix()
+	resp, err := s.session.client.Txn(ctx).If(noWaiters).Then(s.takenSlotsOp()).Commit()
 	if err != nil {
-		return err
+		return nil, err
 	}
 	if !resp.Succeeded {
-		return ErrLocked
+		return nil, ErrLocked
 	}
 
-	slot.Key = s.freeSlot(resp.Responses[0].GetResponseRange().Kvs)
-	if slot.Key == "" {
-		return ErrLocked
+	key := s.freeSlot(resp.Responses[0].GetResponseRange().Kvs)
+	if key == "" {
+		return nil, ErrLocked
 	}
 
 	// If the outcome of take is unknown, createKey calls removeOwn. Another call may hold the slot
 	// by then. So the slot's key gets a unique value, owner, by which removeOwn recognizes it.
-	key, owner := slot.Key, s.session.newKey(s.queuePrefix)
+	owner := s.session.newKey(s.queuePrefix)
 	take := func(ctx context.Context) clientv3.Txn {
-		// slot.Revision is still 0, so slot.ExistsCmp requires that the slot's key does not exist.
-		return s.session.client.Txn(ctx).If(idle, slot.ExistsCmp()).
+		isFree := clientv3.Compare(clientv3.CreateRevision(key), "=", 0)
+		return s.session.client.Txn(ctx).If(noWaiters, isFree).
 			Then(clientv3.OpPut(key, owner, clientv3.WithLease(s.session.Lease())))
 	}
 	removeOwn := func(ctx context.Context) (bool, error) {
@@ -200,10 +206,10 @@ func (s *Semaphore) trySlot(ctx context.Context, slot *ticket) error {
 	}
 
 	taken, err := s.session.createKey(ctx, key, take, removeOwn)
-	if err == nil && taken.Succeeded {
-		slot.Revision = taken.Header.Revision
+	if err != nil || !taken.Succeeded {
+		return nil, err
 	}
-	return err
+	return s.slotTicket(key, taken.Header.Revision), nil
 }
 
 // takenSlotsOp returns the operation that reads the keys of the taken slots.

@@ -151,7 +151,7 @@ func NewSession(ctx context.Context, client *clientv3.Client, ttl time.Duration)
 	}
 
 	s := &Session{client: lockqueue.NewClient(client), inner: inner, ttl: time.Duration(lease.TTL) * time.Second}
-	s.leftovers.more = make(chan struct{}, 1)
+	s.leftovers.wake = make(chan struct{}, 1)
 	s.ctx, s.cancel = context.WithCancelCause(context.Background())
 
 	// The context of inner ends when the keep-alive stops. The session is then lost, unless Close
@@ -245,9 +245,9 @@ func (s *Session) runInSession(ctx context.Context, prefix string, f func(contex
 		return context.Cause(s.ctx)
 	}
 
-	both, done := s.joinContext(ctx)
+	joinedCtx, done := s.joinContext(ctx)
 	defer done()
-	err := f(both)
+	err := f(joinedCtx)
 
 	switch {
 	case err == nil:
@@ -256,7 +256,7 @@ func (s *Session) runInSession(ctx context.Context, prefix string, f func(contex
 		return context.Cause(s.ctx)
 	case errors.Is(err, rpctypes.ErrLeaseNotFound), s.client.Ctx().Err() != nil:
 		return ErrSessionLost // the lease is gone or the client is closed, and s.ctx has not ended yet
-	case ctx.Err() != nil && !errors.Is(err, ctx.Err()):
+	case ctx.Err() != nil && !errors.Is(err, ctx.Err()): // ctx has ended, but err does not say so
 		return fmt.Errorf("%w: %w", ctx.Err(), err)
 	default:
 		return err

@@ -27,11 +27,13 @@ func (l Limit) String() string {
 	var parts []string
 	if l.Bytes > 0 {
 		// Use the largest unit in which the size is a whole number.
-		n, units := l.Bytes, []string{"B", "KiB", "MiB", "GiB", "TiB"}
-		for n%1024 == 0 && len(units) > 1 {
-			n, units = n/1024, units[1:]
+		units := []string{"B", "KiB", "MiB", "GiB", "TiB"}
+		n, unit := l.Bytes, 0
+		for n%1024 == 0 && unit < len(units)-1 {
+			n /= 1024
+			unit++
 		}
-		parts = append(parts, strconv.FormatInt(n, 10)+units[0])
+		parts = append(parts, strconv.FormatInt(n, 10)+units[unit])
 	}
 	if l.Keys > 0 {
 		parts = append(parts, strconv.FormatInt(l.Keys, 10)+"keys")
@@ -163,32 +165,41 @@ func Add(list []Rule, rule Rule) []Rule {
 	result := slices.DeleteFunc(slices.Clone(list), func(r Rule) bool { return r.Pattern == rule.Pattern })
 	result = append(result, rule)
 
-	// If the old rules contradict each other, before is nil and matches no key.
-	before, _ := NewRules(list)
-	depth := strings.Count(rule.Pattern, "/")
+	// If the old rules contradict each other, oldRules is nil and matches no key.
+	oldRules, _ := NewRules(list)
 	for _, other := range list {
-		// Replace the start of the other pattern with the new prefix: /*/b/ becomes /a/b/.
-		// parts[depth] is the rest of the other pattern after depth slashes, here "b/".
-		parts := strings.SplitAfterN(other.Pattern, "/", depth+1)
-		if len(parts) <= depth {
-			continue // the other pattern is shorter than the new one
+		pattern, ok := replaceStart(other.Pattern, rule.Pattern)
+		if !ok || slices.ContainsFunc(result, func(r Rule) bool { return r.Pattern == pattern }) {
+			continue // other is shorter than the new pattern, or the pattern already has a rule
 		}
-
-		// Skip a pattern that already has a rule. An empty rest gives rule.Pattern, which has one.
-		pattern := rule.Pattern + parts[depth]
-		if slices.ContainsFunc(result, func(r Rule) bool { return r.Pattern == pattern }) {
-			continue
-		}
-
-		// Find the old rule that has applied to the pattern, by matching the pattern as a key. A *
-		// in this key is an ordinary name, which the wildcards of the old rules match. If the old
-		// rule matches the whole key, the pattern has had a limit of its own, and keeps it.
-		key := []byte(Unescape(pattern))
-		if at, length := before.Match(key); at != NoRule && length == len(key) {
-			result = append(result, Rule{Pattern: pattern, Limit: before.list[at].Limit})
+		if limit, found := oldRules.ownLimit(pattern); found {
+			result = append(result, Rule{Pattern: pattern, Limit: limit})
 		}
 	}
 	return result
+}
+
+// replaceStart replaces the first names of a pattern with those of start: /*/b/ with the start /a/
+// becomes /a/b/. ok is false if the pattern has fewer names than start.
+func replaceStart(pattern, start string) (replaced string, ok bool) {
+	depth := strings.Count(start, "/")
+	parts := strings.SplitAfterN(pattern, "/", depth+1)
+	if len(parts) <= depth {
+		return "", false
+	}
+	return start + parts[depth], true
+}
+
+// ownLimit returns the limit that each prefix of a pattern has for itself. found is false if these
+// prefixes have no rule, or share the limit of a shorter prefix.
+func (r *Rules) ownLimit(pattern string) (limit Limit, found bool) {
+	// Match the pattern as a key. A * in this key is an ordinary name, which wildcards match.
+	key := []byte(Unescape(pattern))
+	rule, length := r.Match(key)
+	if rule == NoRule || length != len(key) {
+		return Limit{}, false
+	}
+	return r.list[rule].Limit, true
 }
 
 // Match returns the position in List of the most specific rule for a key, and the length of the
@@ -204,32 +215,34 @@ func (r *Rules) Match(key []byte) (rule, length int) {
 	return r.root.match(key, 0)
 }
 
-// match is Match for the subtree of n. The names in key[:at] have led from the root to n. If no
-// longer pattern matches, the result is the rule of n itself, which may be NoRule.
-func (n *node) match(key []byte, at int) (rule, length int) {
+// match is Match for the subtree of n. The names in key[:matched] have led from the root to n. If
+// no longer pattern matches, the result is the rule of n itself, which may be NoRule.
+func (n *node) match(key []byte, matched int) (rule, length int) {
 	// No longer pattern can match if n has no children, or if the key has no further slash.
 	if n.named == nil && n.wildcard == nil {
-		return n.rule, at
+		return n.rule, matched
 	}
-	slash := bytes.IndexByte(key[at:], '/')
+	slash := bytes.IndexByte(key[matched:], '/')
 	if slash < 0 {
-		return n.rule, at
+		return n.rule, matched
 	}
-	end := at + slash
+	nameEnd := matched + slash
 
-	// key[at:end] is the next name. Try its own child first, which is more specific than a *.
-	if next := n.named[string(key[at:end])]; next != nil {
-		if rule, length = next.match(key, end+1); rule != NoRule {
+	// Try the child for the key's next name first, because a name is more specific than a *.
+	if next := n.named[string(key[matched:nameEnd])]; next != nil {
+		if rule, length = next.match(key, nameEnd+1); rule != NoRule {
 			return rule, length
 		}
 	}
-	// end is 0 for the empty name before the leading slash of a key. A * does not match that name.
-	if n.wildcard != nil && end > 0 {
-		if rule, length = n.wildcard.match(key, end+1); rule != NoRule {
+
+	// A * does not match the empty name before the leading slash of a key.
+	isLeadingSlash := nameEnd == 0
+	if n.wildcard != nil && !isLeadingSlash {
+		if rule, length = n.wildcard.match(key, nameEnd+1); rule != NoRule {
 			return rule, length
 		}
 	}
-	return n.rule, at
+	return n.rule, matched
 }
 
 // PermitsMore reports whether r has a higher limit than other for the pattern of one of their

@@ -71,7 +71,7 @@ func NewBudget(limit int64) *Budget {
 		limit:      limit,
 		begun:      time.Now(),
 		runGC:      runtime.GC,
-		deliveries: deliveries{wanted: make(chan struct{}, 1)},
+		deliveries: deliveries{newRefusal: make(chan struct{}, 1)},
 	}
 }
 
@@ -95,9 +95,9 @@ type Reservation struct {
 	isChunk bool // it counts in budget.streamBytes
 	size    atomic.Int64
 
-	// delivered is the reservation's position in the list of budget.deliveries, counted from 1. It
-	// is 0 if the reservation is not in the list. It changes only under deliveries.mu.
-	delivered atomic.Int64
+	// deliveryPosition is the reservation's position in the list of budget.deliveries, counted from
+	// 1. It is 0 if the reservation is not in the list. It changes only under deliveries.mu.
+	deliveryPosition atomic.Int64
 }
 
 // Reserve reserves n bytes for a response. The reservation is nil for a response of at most
@@ -109,8 +109,8 @@ func (b *Budget) Reserve(n int64) (*Reservation, error) { return b.Grow(nil, n) 
 // returns s unchanged if s already has n bytes, or if n is at most SmallResponse. If the response
 // does not fit into the budget, Grow returns s unchanged with the error of Reserve.
 func (b *Budget) Grow(s *Reservation, n int64) (*Reservation, error) {
-	before := s.Bytes()
-	if n <= before || n <= SmallResponse {
+	oldSize := s.Bytes()
+	if n <= oldSize || n <= SmallResponse {
 		return s, nil
 	}
 	if s != nil && s.isChunk { // chunks of streams are never refused
@@ -125,7 +125,7 @@ func (b *Budget) Grow(s *Reservation, n int64) (*Reservation, error) {
 	// Reserve before the check, so that concurrent calls cannot exceed the budget together.
 	b.setSize(grown, n)
 	if !b.fits() {
-		b.setSize(grown, before)
+		b.setSize(grown, oldSize)
 		b.recordRefusal()
 		return s, rpctypes.ErrGRPCRequestTooManyRequests
 	}
@@ -249,7 +249,7 @@ func (r *Reservation) Release() {
 		return
 	}
 	r.budget.setSize(r, 0)
-	if r.delivered.Load() != 0 {
+	if r.deliveryPosition.Load() != 0 {
 		r.budget.deliveries.remove(r)
 	}
 }
@@ -294,13 +294,13 @@ type Progress struct {
 
 // deliveries tracks the responses with a Reservation that are being sent to clients.
 type deliveries struct {
-	wanted chan struct{} // has an element if a response was refused
-	ended  atomic.Int64  // the number of responses that Run has aborted
+	newRefusal chan struct{} // has an element if a response was refused
+	ended      atomic.Int64  // the number of responses that Run has aborted
 
 	mu struct {
 		sync.Mutex
 
-		// list is unordered. Invariant: list[i].delivered == i+1.
+		// list is unordered. Invariant: list[i].deliveryPosition == i+1.
 		list []delivery
 	}
 }
@@ -313,7 +313,7 @@ type delivery struct {
 // Deliver registers the response of a reservation when it is ready to be sent, so that Run can end
 // it if its client reads too slowly. Only the first call has an effect. It does not block.
 func (r *Reservation) Deliver(d Delivery) {
-	if r == nil || r.delivered.Load() != 0 {
+	if r == nil || r.deliveryPosition.Load() != 0 {
 		return
 	}
 
@@ -321,7 +321,7 @@ func (r *Reservation) Deliver(d Delivery) {
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	all.mu.list = append(all.mu.list, delivery{r, d})
-	r.delivered.Store(int64(len(all.mu.list)))
+	r.deliveryPosition.Store(int64(len(all.mu.list)))
 }
 
 // remove removes the response of a reservation from the list, if it is there. The last response of
@@ -329,15 +329,16 @@ func (r *Reservation) Deliver(d Delivery) {
 func (d *deliveries) remove(s *Reservation) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	position := s.delivered.Swap(0) // counted from 1; 0 means that s is not in the list
+	position := s.deliveryPosition.Swap(0) // counted from 1; 0 means that s is not in the list
 	if position == 0 {
 		return
 	}
 
 	index, last := int(position-1), len(d.mu.list)-1
-	if moved := d.mu.list[last]; index != last {
+	if index != last {
+		moved := d.mu.list[last]
 		d.mu.list[index] = moved
-		moved.delivered.Store(position)
+		moved.deliveryPosition.Store(position)
 	}
 	d.mu.list[last] = delivery{}
 	d.mu.list = d.mu.list[:last]
@@ -354,7 +355,7 @@ func (r *Reservation) EndDelivery() {
 // requestChecks wakes Run to check for slow clients. It does not block.
 func (d *deliveries) requestChecks() {
 	select {
-	case d.wanted <- struct{}{}:
+	case d.newRefusal <- struct{}{}:
 	default:
 	}
 }
@@ -369,7 +370,7 @@ func (b *Budget) Run(ctx context.Context, lg *zap.Logger) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-b.deliveries.wanted:
+		case <-b.deliveries.newRefusal:
 		}
 		b.deliveries.checkWhileRefused(ctx, lg)
 	}
@@ -381,8 +382,8 @@ func (d *deliveries) checkWhileRefused(ctx context.Context, lg *zap.Logger) {
 	ticker := time.NewTicker(deliveryCheckInterval)
 	defer ticker.Stop()
 
-	checked := map[*Reservation]*pace{} // how fast the clients read, as far as earlier checks have seen
-	for quiet := 0; quiet < quietDeliveryChecks; quiet++ {
+	paces := map[*Reservation]*pace{} // how fast the clients read, as far as earlier checks have seen
+	for checksSinceRefusal := 0; checksSinceRefusal < quietDeliveryChecks; checksSinceRefusal++ {
 		select {
 		case <-ctx.Done():
 			return
@@ -390,12 +391,12 @@ func (d *deliveries) checkWhileRefused(ctx context.Context, lg *zap.Logger) {
 		}
 
 		select {
-		case <-d.wanted: // a response was refused since the last check
-			quiet = 0
+		case <-d.newRefusal: // a response was refused since the last check
+			checksSinceRefusal = 0
 		default:
 		}
 
-		if n := d.endSlow(checked); n > 0 {
+		if n := d.endSlow(paces); n > 0 {
 			d.ended.Add(n)
 			lg.Warn(
 				"aborted responses that clients read too slowly, because others were refused for lack of memory",
@@ -404,25 +405,25 @@ func (d *deliveries) checkWhileRefused(ctx context.Context, lg *zap.Logger) {
 	}
 }
 
-// endSlow checks each response once, and ends those that their clients read too slowly. checked has
+// endSlow checks each response once, and ends those that their clients read too slowly. paces has
 // the results of earlier checks, and is updated. ended is the number of responses that were ended.
-func (d *deliveries) endSlow(checked map[*Reservation]*pace) (ended int64) {
+func (d *deliveries) endSlow(paces map[*Reservation]*pace) (ended int64) {
 	// Work on a copy, so that the transport is called without the lock.
 	d.mu.Lock()
 	list := append([]delivery(nil), d.mu.list...)
 	d.mu.Unlock()
 
-	present := make(map[*Reservation]bool, len(list))
-	for _, one := range list {
-		present[one.Reservation] = true
-		p := checked[one.Reservation]
+	inList := make(map[*Reservation]bool, len(list))
+	for _, response := range list {
+		inList[response.Reservation] = true
+		p := paces[response.Reservation]
 		if p == nil {
 			p = &pace{}
-			checked[one.Reservation] = p
+			paces[response.Reservation] = p
 		}
 
-		if slow, stuck := p.check(one.Progress()); slow {
-			one.Abort(stuck)
+		if slow, stuck := p.check(response.Progress()); slow {
+			response.Abort(stuck)
 
 			// Count each response only once. An aborted response can be found slow again: with
 			// grpc-go, it may stay in the list until the next garbage collection.
@@ -434,9 +435,9 @@ func (d *deliveries) endSlow(checked map[*Reservation]*pace) (ended int64) {
 	}
 
 	// Forget the responses that have left the list.
-	for s := range checked {
-		if !present[s] {
-			delete(checked, s)
+	for reservation := range paces {
+		if !inList[reservation] {
+			delete(paces, reservation)
 		}
 	}
 	return ended
@@ -453,14 +454,14 @@ type pace struct {
 
 // check records the progress of a response. At the end of a period, slow reports whether the client
 // has read too little in it. stuck then reports whether the whole connection sends almost nothing.
-func (p *pace) check(now Progress) (slow, stuck bool) {
-	p.size = max(p.size, now.Unsent)
+func (p *pace) check(progress Progress) (slow, stuck bool) {
+	p.size = max(p.size, progress.Unsent)
 	p.checks++
 
 	// The first check begins a period. So does a check that finds no unsent data, because the
 	// client has then nothing to read.
-	if p.checks == 1 || now.Unsent == 0 {
-		p.since, p.checks = now, 1
+	if p.checks == 1 || progress.Unsent == 0 {
+		p.since, p.checks = progress, 1
 		return false, false
 	}
 	if p.checks <= slowChecks {
@@ -468,16 +469,16 @@ func (p *pace) check(now Progress) (slow, stuck bool) {
 	}
 
 	// The period is over. Measure its progress, and begin the next one.
-	least := max(MinDeliveryBytes, p.size/minDeliveryShare)
-	sent, byConnection := now.Sent-p.since.Sent, now.ConnectionSent-p.since.ConnectionSent
-	p.since, p.checks = now, 1
+	minSent := max(MinDeliveryBytes, p.size/minDeliveryShare)
+	sent, sentByConnection := progress.Sent-p.since.Sent, progress.ConnectionSent-p.since.ConnectionSent
+	p.since, p.checks = progress, 1
 
 	// A response that has sent too little is still not slow if it only waits for its turn on a
 	// connection that is busy with other responses.
-	awaitsBusyConnection := now.AwaitsConnection && byConnection >= least
-	if sent >= least || awaitsBusyConnection {
+	awaitsBusyConnection := progress.AwaitsConnection && sentByConnection >= minSent
+	if sent >= minSent || awaitsBusyConnection {
 		return false, false
 	}
-	stuck = now.AwaitsConnection && byConnection < MinDeliveryBytes
+	stuck = progress.AwaitsConnection && sentByConnection < MinDeliveryBytes
 	return true, stuck
 }

@@ -271,7 +271,7 @@ func TestDeliveriesAreForgotten(t *testing.T) {
 		all[at].Release()
 		require.Equal(t, len(all)-i-1, b.deliveries.count())
 		for place, d := range b.deliveries.mu.list {
-			require.EqualValues(t, place+1, d.delivered.Load())
+			require.EqualValues(t, place+1, d.deliveryPosition.Load())
 		}
 	}
 }

@@ -25,10 +25,10 @@ import (
 // entry: ApplyResult.AppliedEntries says how many were applied. After an error nothing is
 // published, and the member must stop.
 func (s *State) Apply(entries []Entry) (*ApplyResult, error) {
-	t := &ApplyResult{}
+	result := &ApplyResult{}
 	if !s.cfg.Unobserved {
 		// Reuse the memory that RecycleOutcomes has kept.
-		t.Outcomes, s.spareOutcomes = slices.Grow(s.spareOutcomes, len(entries)), nil
+		result.Outcomes, s.spareOutcomes = slices.Grow(s.spareOutcomes, len(entries)), nil
 	}
 	if err := s.beginTurn(len(entries)); err != nil {
 		return nil, err
@@ -51,7 +51,7 @@ func (s *State) Apply(entries []Entry) (*ApplyResult, error) {
 			return nil, fmt.Errorf("state: entry %d is a membership change but not the last of its turn", e.Index)
 		}
 
-		if err := s.applyEntry(t, e, requests[i%prefetchBatch]); err != nil {
+		if err := s.applyEntry(result, e, requests[i%prefetchBatch]); err != nil {
 			return nil, fmt.Errorf("state: apply entry %d of term %d: %w", e.Index, e.Term, err)
 		}
 		s.applied.Index, s.applied.Term = e.Index, e.Term
@@ -59,26 +59,28 @@ func (s *State) Apply(entries []Entry) (*ApplyResult, error) {
 		// The store has one prefetched position for each entry, also for an entry without a key.
 		// Move on to the position of the next entry.
 		s.store.AdvancePrefetch()
-		t.AppliedEntries++
+		result.AppliedEntries++
 
 		// A turn is one call of Apply. End it early if the entry was so large that it was committed
 		// in parts (see commitPart), or if batch and responses take too much memory.
 		inParts := s.endEntry()
-		if inParts || s.batch.ByteSize()+t.responseBytes >= s.cfg.BatchBytes {
+		if inParts || s.batch.ByteSize()+result.responseBytes >= s.cfg.BatchBytes {
 			break
 		}
 	}
 
-	t.Events, t.LeaseChanges, t.AuthChanges = s.store.TurnEvents(), s.leases.DrainChanges(), s.users.DrainChanges()
+	result.Events = s.store.TurnEvents()
+	result.LeaseChanges = s.leases.DrainChanges()
+	result.AuthChanges = s.users.DrainChanges()
 	view, err := s.commitTurn()
-	t.View = view
-	return t, err
+	result.View = view
+	return result, err
 }
 
 // RecycleOutcomes removes the outcomes from a result, so that the next call of Apply needs no new
 // memory for its own. The caller must not use them afterwards.
-func (s *State) RecycleOutcomes(t *ApplyResult) {
-	s.spareOutcomes, t.Outcomes = request.Recycle(t.Outcomes), nil
+func (s *State) RecycleOutcomes(result *ApplyResult) {
+	s.spareOutcomes, result.Outcomes = request.Recycle(result.Outcomes), nil
 }
 
 // prefetchBatch is the number of entries whose keys are prefetched together. The parts of the index
@@ -115,11 +117,11 @@ func firstKey(req *pb.InternalRaftRequest) []byte {
 	return nil
 }
 
-// applyEntry applies an entry and adds its outcome to t. req is the decoded request, or nil if it
-// must still be decoded. A rejection is a part of the outcome. An error stops the member.
-func (s *State) applyEntry(t *ApplyResult, e *Entry, req *pb.InternalRaftRequest) error {
+// applyEntry applies an entry and adds its outcome to result. req is the decoded request, or nil if
+// it must still be decoded. A rejection is a part of the outcome. An error stops the member.
+func (s *State) applyEntry(result *ApplyResult, e *Entry, req *pb.InternalRaftRequest) error {
 	if e.ConfChange != nil {
-		return s.applyConfChange(t, e.ConfChange)
+		return s.applyConfChange(result, e.ConfChange)
 	}
 
 	if req == nil {
@@ -135,25 +137,25 @@ func (s *State) applyEntry(t *ApplyResult, e *Entry, req *pb.InternalRaftRequest
 	// Compare with the quota before the request is applied. ExceedsQuota adds the estimated cost to
 	// the size of the store, and after applyRequest that size would already include the write.
 	overQuota := s.cfg.Quota != nil && ExceedsQuota(s.quotaBytes(), EstimateCost(req), s.cfg.Quota())
-	res, err := s.applyRequest(req)
+	answer, err := s.applyRequest(req)
 	if err != nil {
 		var fatal fatalError
 		if errors.As(err, &fatal) {
 			return fatal.error
 		}
-		res = request.Result{Err: err, Revision: s.store.CurrentRevision()}
+		answer = request.Result{Err: err, Revision: s.store.CurrentRevision()}
 	} else if overQuota {
 		// The write was applied all the same, because every member must apply the same writes, and
 		// the sizes of their stores differ. Only the client's answer and the request for an alarm
 		// depend on this member's quota.
-		res = request.Result{Err: ErrNoSpace, Revision: s.store.CurrentRevision()}
-		t.OverQuotaIndex = e.Index
+		answer = request.Result{Err: ErrNoSpace, Revision: s.store.CurrentRevision()}
+		result.OverQuotaIndex = e.Index
 	}
 
-	res.Index = e.Index
+	answer.Index = e.Index
 	if id := RequestID(req); id != 0 && !s.cfg.Unobserved {
-		t.Outcomes = append(t.Outcomes, Outcome{ID: id, Request: req, Result: res})
-		t.responseBytes += responseBytes(res.Response)
+		result.Outcomes = append(result.Outcomes, Outcome{ID: id, Request: req, Result: answer})
+		result.responseBytes += responseBytes(answer.Response)
 	}
 	return nil
 }
@@ -359,8 +361,9 @@ func (s *State) applyAlarm(req *pb.AlarmRequest) (request.Result, error) {
 }
 
 // applyConfChange applies a membership change, or rejects it if it is impossible with the present
-// members. A rejected change has no effect, neither here nor in raft. An error stops the member.
-func (s *State) applyConfChange(t *ApplyResult, cc *raftpb.ConfChange) error {
+// members. A rejected change has no effect, neither here nor in raft. In both cases the change and
+// its outcome are added to result. An error stops the member.
+func (s *State) applyConfChange(result *ApplyResult, cc *raftpb.ConfChange) error {
 	change, err := membership.ParseChange(membership.ChangeKind(cc.GetType()), cc.GetNodeId(), cc.GetContext())
 	if err != nil {
 		return err
@@ -369,6 +372,7 @@ func (s *State) applyConfChange(t *ApplyResult, cc *raftpb.ConfChange) error {
 	raftChange := confchange.Change{ConfChange: cc}
 	rejection := s.members.Check(change)
 	if rejection == nil {
+		// Change both the members and raft's configuration, which each batch stores.
 		next, err := confchange.NextConfState(s.applied.ConfState, raftChange)
 		if err != nil {
 			return err
@@ -384,11 +388,11 @@ func (s *State) applyConfChange(t *ApplyResult, cc *raftpb.ConfChange) error {
 
 	// Raft must also learn of a rejected change, see confchange.Change.ForRaft.
 	raftChange.Rejected = rejection != nil
-	t.ConfChanges = append(t.ConfChanges, raftChange)
+	result.ConfChanges = append(result.ConfChanges, raftChange)
 
 	// As with other entries, there is an outcome only if the entry has a request ID.
 	if id := cc.GetId(); id != 0 && !s.cfg.Unobserved {
-		t.Outcomes = append(t.Outcomes, Outcome{ID: id, Result: request.Result{
+		result.Outcomes = append(result.Outcomes, Outcome{ID: id, Result: request.Result{
 			Err: rejection, Response: MembersResponse{Members: s.members.CurrentView().Members()},
 		}})
 	}

@@ -124,10 +124,9 @@ func (s *State) commitPart(txn *mvcc.Txn) error {
 	s.applied.PartialRevision = txn.Revision()
 	var part engine.Batch
 	s.batch.MoveTo(&part, func(i int, key []byte) bool {
-		if i < s.entry.priorOps {
-			return true // a change of an earlier entry
-		}
-		return bytes.Compare(key, engine.RevisionsEnd) < 0 // whether the key is that of a revision
+		isOfEarlierEntry := i < s.entry.priorOps
+		isRevision := bytes.Compare(key, engine.RevisionsEnd) < 0
+		return isOfEarlierEntry || isRevision
 	})
 	part.Put(appliedKey, s.applied.encode(s.encodedConfState))
 
@@ -215,20 +214,27 @@ type Applied struct {
 	PartialRevision int64
 }
 
+// The layout of the value of appliedKey.
+const (
+	positionBytes = 8 + 8 // index and term
+	partialBytes  = 1 + 8 // partialMark and the revision
+	partialMark   = 0
+)
+
 // encode returns the value of appliedKey for this position. conf is the encoded ConfState.
 func (a Applied) encode(conf []byte) []byte {
-	b := make([]byte, 0, 16+1+8+len(conf))
+	b := make([]byte, 0, positionBytes+partialBytes+len(conf))
 	b = binary.BigEndian.AppendUint64(b, a.Index)
 	b = binary.BigEndian.AppendUint64(b, a.Term)
 	if a.PartialRevision != 0 {
-		b = binary.BigEndian.AppendUint64(append(b, 0), uint64(a.PartialRevision))
+		b = binary.BigEndian.AppendUint64(append(b, partialMark), uint64(a.PartialRevision))
 	}
 	return append(b, conf...)
 }
 
 // decodeApplied is the reverse of Applied.encode.
 func decodeApplied(b []byte) (Applied, error) {
-	if len(b) < 16 {
+	if len(b) < positionBytes {
 		return Applied{}, fmt.Errorf("state: the applied index is %d bytes long, want at least 16: %w", len(b),
 			engine.ErrCorrupt)
 	}
@@ -239,12 +245,13 @@ func decodeApplied(b []byte) (Applied, error) {
 		ConfState: &raftpb.ConfState{},
 	}
 
-	// A zero byte after index and term announces a PartialRevision, see appliedKey.
-	conf := b[16:]
-	if len(conf) > 8 && conf[0] == 0 {
-		a.PartialRevision, conf = int64(binary.BigEndian.Uint64(conf[1:])), conf[9:]
+	// A PartialRevision may precede the ConfState, see appliedKey.
+	rest := b[positionBytes:]
+	if len(rest) >= partialBytes && rest[0] == partialMark {
+		a.PartialRevision = int64(binary.BigEndian.Uint64(rest[1:]))
+		rest = rest[partialBytes:]
 	}
-	if err := proto.Unmarshal(conf, a.ConfState); err != nil {
+	if err := proto.Unmarshal(rest, a.ConfState); err != nil {
 		return Applied{}, fmt.Errorf("state: the configuration at index %d: %w: %w", a.Index, err, engine.ErrCorrupt)
 	}
 	return a, nil
@@ -316,14 +323,14 @@ func (s *State) BeginRemoval() (c mvcc.Compaction, due bool) { return s.store.Be
 // is set and nothing is left, RemoveCompacted records the compaction as complete. The applier sets
 // finish only when it has the checksum of the compaction.
 func (s *State) RemoveCompacted(limit int, finish bool) (RemovalResult, error) {
-	below, due := s.store.RemovalDue()
+	compactedAt, due := s.store.RemovalDue()
 	if !due {
 		return RemovalResult{}, nil
 	}
 
-	// RemovalDue has returned the revision of the compaction. Only older revisions are removed.
-	// The removal must wait while a reader of a view from before the compaction may request them.
-	if s.views.oldestReadable() < below {
+	// The removal must wait while a reader of an older view may still request revisions below
+	// compactedAt.
+	if s.views.oldestReadable() < compactedAt {
 		return RemovalResult{Blocked: true}, nil
 	}
 

@@ -16,10 +16,10 @@ import (
 
 // field is a field of a message in canonical form.
 type field struct {
-	number byte
-	bytes  bool   // whether the field is length-delimited; otherwise it is a varint
-	value  uint64 // unless bytes is set
-	data   []byte // if bytes is set
+	number  byte
+	isBytes bool   // whether the field is length-delimited; otherwise it is a varint
+	value   uint64 // unless isBytes is set
+	data    []byte // if isBytes is set
 }
 
 // fieldReader reads the fields of a message one after the other. bad is set when the message is not
@@ -29,6 +29,9 @@ type fieldReader struct {
 	last byte   // the number of the previous field
 	bad  bool
 }
+
+// noFields is the empty set of field numbers, see fieldReader.next.
+const noFields = 0
 
 // next returns the next field. It returns false at the end of the message, and if the message is
 // not in canonical form. repeated and optional are bit sets of field numbers: fields that may occur
@@ -45,11 +48,11 @@ func (f *fieldReader) next(repeated, optional uint16) (field, bool) {
 	// wire types are known.
 	tag := f.rest[0]
 	wireType := protowire.Type(tag & 7)
-	got := field{number: tag >> 3, bytes: wireType == protowire.BytesType}
+	got := field{number: tag >> 3, isBytes: wireType == protowire.BytesType}
 	bit := uint16(1) << got.number // stands for this field in repeated and optional
 	isRepetition := got.number == f.last && repeated&bit != 0
 	isInOrder := got.number > f.last || isRepetition
-	isKnownType := got.bytes || wireType == protowire.VarintType
+	isKnownType := got.isBytes || wireType == protowire.VarintType
 	if tag >= 0x80 || !isInOrder || !isKnownType {
 		return field{}, false
 	}
@@ -65,7 +68,7 @@ func (f *fieldReader) next(repeated, optional uint16) (field, bool) {
 	}
 	f.rest, f.last = f.rest[1+n:], got.number
 
-	if got.bytes {
+	if got.isBytes {
 		if v > uint64(len(f.rest)) { // the message ends within the field
 			return field{}, false
 		}
@@ -100,7 +103,7 @@ func decodeFields(b []byte, repeated, optional uint16, set func(field) bool) boo
 func decodeInto(b []byte, targets []any) bool {
 	f := fieldReader{rest: b}
 	for {
-		got, ok := f.next(0, 0)
+		got, ok := f.next(noFields, noFields)
 		if !ok {
 			return !f.bad
 		}
@@ -108,23 +111,26 @@ func decodeInto(b []byte, targets []any) bool {
 			return false
 		}
 
-		// Each case stores the field, and sets ok to whether the field fits the type of its target.
+		// The field is stored even if it has the wrong type. The caller then discards the result.
+		var fitsTarget bool
 		switch to := targets[got.number].(type) {
 		case *[]byte:
-			*to, ok = got.data, got.bytes
+			*to = got.data
+			fitsTarget = got.isBytes
 		case *string:
 			*to = string(got.data)
-			ok = got.bytes && utf8.ValidString(*to)
+			fitsTarget = got.isBytes && utf8.ValidString(*to)
 		case *int64:
-			*to, ok = int64(got.value), !got.bytes
+			*to = int64(got.value)
+			fitsTarget = !got.isBytes
 		case *uint64:
-			*to, ok = got.value, !got.bytes
+			*to = got.value
+			fitsTarget = !got.isBytes
 		case *bool: // canonical messages leave out false
-			*to, ok = true, !got.bytes && got.value == 1
-		default:
-			return false
+			*to = true
+			fitsTarget = !got.isBytes && got.value == 1
 		}
-		if !ok {
+		if !fitsTarget {
 			return false
 		}
 	}
@@ -198,8 +204,9 @@ type (
 	}
 )
 
-// DecodeTxn is DecodePut for a TxnRequest. t must be zero. It also returns false if the request
-// contains another transaction, a compare of a range, or a range that is sorted or filtered.
+// DecodeTxn decodes a TxnRequest into t, which must be zero. It returns false if protobuf must
+// decode the message: it is not in canonical form, or contains an unknown field, another
+// transaction, a compare of a range, or a range that is sorted or filtered.
 func DecodeTxn(b []byte, t *DecodedTxn) bool {
 	r := &t.Request
 
@@ -207,20 +214,13 @@ func DecodeTxn(b []byte, t *DecodedTxn) bool {
 	// the memory of t, which saves allocations.
 	const fieldCompare, fieldSuccess, fieldFailure = 1, 2, 3
 	const repeated = 1<<fieldCompare | 1<<fieldSuccess | 1<<fieldFailure
-	return decodeFields(b, repeated, 0, func(f field) bool {
-		if !f.bytes {
+	return decodeFields(b, repeated, noFields, func(f field) bool {
+		if !f.isBytes {
 			return false
 		}
 
 		if f.number == fieldCompare {
-			c := &t.compare
-			if r.Compare == nil {
-				r.Compare = t.compares[:0]
-			} else {
-				c = &pb.Compare{}
-			}
-			r.Compare = append(r.Compare, c)
-			return decodeCompare(f.data, c)
+			return decodeCompare(f.data, t.addCompare())
 		}
 
 		op := t.decodeOp(f.data) // nil if protobuf must decode it; the result is then false
@@ -242,6 +242,19 @@ func DecodeTxn(b []byte, t *DecodedTxn) bool {
 	})
 }
 
+// addCompare appends an empty compare to the request and returns it. The first one uses the memory
+// of t.
+func (t *DecodedTxn) addCompare() *pb.Compare {
+	r, c := &t.Request, &t.compare
+	if r.Compare == nil {
+		r.Compare = t.compares[:0]
+	} else {
+		c = &pb.Compare{}
+	}
+	r.Compare = append(r.Compare, c)
+	return c
+}
+
 // decodeCompare decodes a Compare of one key into c. It returns false if protobuf must decode the
 // message, for example because it compares a range.
 func decodeCompare(b []byte, c *pb.Compare) bool {
@@ -252,7 +265,7 @@ func decodeCompare(b []byte, c *pb.Compare) bool {
 	const fieldVersion, fieldCreate, fieldMod, fieldValue, fieldLease = 4, 5, 6, 7, 8
 	const operands = 1<<fieldVersion | 1<<fieldCreate | 1<<fieldMod | 1<<fieldValue | 1<<fieldLease
 
-	return decodeFields(b, 0, operands, func(f field) bool {
+	return decodeFields(b, noFields, operands, func(f field) bool {
 		if f.number >= fieldVersion && c.TargetUnion != nil {
 			return false // a second operand, or an unknown field
 		}
@@ -262,13 +275,13 @@ func decodeCompare(b []byte, c *pb.Compare) bool {
 		switch f.number {
 		case fieldResult:
 			c.Result = pb.Compare_CompareResult(f.value)
-			return !f.bytes && f.value <= uint64(pb.Compare_NOT_EQUAL)
+			return !f.isBytes && f.value <= uint64(pb.Compare_NOT_EQUAL)
 		case fieldTarget:
 			c.Target = pb.Compare_CompareTarget(f.value)
-			return !f.bytes && f.value <= uint64(pb.Compare_LEASE)
+			return !f.isBytes && f.value <= uint64(pb.Compare_LEASE)
 		case fieldKey:
 			c.Key = f.data
-			return f.bytes
+			return f.isBytes
 		case fieldVersion:
 			c.TargetUnion = &pb.Compare_Version{Version: int64(f.value)}
 		case fieldCreate:
@@ -277,13 +290,13 @@ func decodeCompare(b []byte, c *pb.Compare) bool {
 			c.TargetUnion = &pb.Compare_ModRevision{ModRevision: int64(f.value)}
 		case fieldValue:
 			c.TargetUnion = &pb.Compare_Value{Value: f.data}
-			return f.bytes
+			return f.isBytes
 		case fieldLease:
 			c.TargetUnion = &pb.Compare_Lease{Lease: int64(f.value)}
 		default:
 			return false
 		}
-		return !f.bytes // all operands except the value are numbers
+		return !f.isBytes // all operands except the value are numbers
 	})
 }
 
@@ -294,8 +307,8 @@ func (t *DecodedTxn) decodeOp(b []byte) *pb.RequestOp {
 	// An operation has exactly one of these fields. Its message may be empty.
 	const opRange, opPut, opDelete = 1, 2, 3
 	f := fieldReader{rest: b}
-	got, ok := f.next(0, 1<<opRange|1<<opPut|1<<opDelete)
-	if !ok || !got.bytes || len(f.rest) > 0 {
+	got, ok := f.next(noFields, 1<<opRange|1<<opPut|1<<opDelete)
+	if !ok || !got.isBytes || len(f.rest) > 0 {
 		return nil
 	}
 

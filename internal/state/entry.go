@@ -115,26 +115,25 @@ func appendVarintField(b []byte, field protowire.Number, v uint64) []byte {
 // it for each entry to find its own requests.
 func EntryID(b []byte) uint64 {
 	for len(b) > 0 {
-		num, typ, n := protowire.ConsumeTag(b)
-		if n < 0 {
+		num, typ, tagSize := protowire.ConsumeTag(b)
+		if tagSize < 0 {
 			return 0
 		}
-		b = b[n:]
+		b = b[tagSize:]
 
-		isHeader := num == fieldHeader && typ == protowire.BytesType
-		if !isHeader { // skip the field
-			if n = protowire.ConsumeFieldValue(num, typ, b); n < 0 {
+		if num == fieldHeader && typ == protowire.BytesType {
+			header, size := protowire.ConsumeBytes(b)
+			if size < 0 {
 				return 0
 			}
-			b = b[n:]
-			continue
+			return decodeHeaderID(header)
 		}
 
-		header, n := protowire.ConsumeBytes(b)
-		if n < 0 {
+		size := protowire.ConsumeFieldValue(num, typ, b)
+		if size < 0 {
 			return 0
 		}
-		return decodeHeaderID(header)
+		b = b[size:]
 	}
 	return 0
 }
@@ -210,14 +209,15 @@ func DecodeFrequent(data []byte) *pb.InternalRaftRequest {
 	return nil
 }
 
-// decodeEntry is DecodeFrequent for data that is not empty. ok is false if protobuf must decode the
-// entry.
+// decodeEntry decodes a put, a delete, a transaction or a lease grant in canonical form, with its
+// header. The request shares the memory of b. If ok is false, req must not be used, and protobuf
+// must decode the entry.
 func decodeEntry(b []byte) (req *pb.InternalRaftRequest, ok bool) {
 	// The request is the first field. The header follows it, and remains in f.rest.
 	const mayBeEmpty = 1<<fieldPut | 1<<fieldDelete | 1<<fieldTxn | 1<<fieldGrant
 	f := fieldReader{rest: b}
-	body, isCanonical := f.next(0, mayBeEmpty)
-	if !isCanonical || !body.bytes {
+	body, isCanonical := f.next(noFields, mayBeEmpty)
+	if !isCanonical || !body.isBytes {
 		return nil, false
 	}
 
@@ -342,8 +342,8 @@ func decodeRequest(data []byte) (*pb.InternalRaftRequest, error) {
 // decodeV2Fields returns the first four fields of etcd 3.5's message etcdserverpb.Request. The
 // writes that DecodeV2Request translates have no others.
 func decodeV2Fields(b []byte) (id uint64, method, path, value string, err error) {
-	// Field 1 is the ID, and the fields 2 to 4 are strings. Other fields are skipped.
-	texts := map[protowire.Number]*string{2: &method, 3: &path, 4: &value}
+	const v2ID, v2Method, v2Path, v2Value = 1, 2, 3, 4 // field numbers
+	stringFields := map[protowire.Number]*string{v2Method: &method, v2Path: &path, v2Value: &value}
 	for len(b) > 0 {
 		number, kind, n := protowire.ConsumeTag(b)
 		if n < 0 {
@@ -351,12 +351,12 @@ func decodeV2Fields(b []byte) (id uint64, method, path, value string, err error)
 		}
 		b = b[n:]
 
-		switch into := texts[number]; {
-		case number == 1 && kind == protowire.VarintType:
+		switch into := stringFields[number]; {
+		case number == v2ID && kind == protowire.VarintType:
 			id, n = protowire.ConsumeVarint(b)
 		case into != nil && kind == protowire.BytesType:
 			*into, n = protowire.ConsumeString(b)
-		default:
+		default: // skip the field
 			n = protowire.ConsumeFieldValue(number, kind, b)
 		}
 		if n < 0 {

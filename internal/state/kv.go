@@ -99,7 +99,7 @@ func (s *State) executePut(txn *mvcc.Txn, req *pb.PutRequest) (*PutResponse, err
 		}
 	}
 
-	res := withoutPrev // shared between puts, so it must not be changed
+	res := emptyPutResponse // shared between puts, so it must not be changed
 	if req.GetPrevKv() {
 		res = &PutResponse{}
 		if res.Prev, err = prev.KV(); err != nil {
@@ -109,8 +109,9 @@ func (s *State) executePut(txn *mvcc.Txn, req *pb.PutRequest) (*PutResponse, err
 	return res, s.commitPart(txn)
 }
 
-// withoutPrev answers all puts that do not ask for the previous key-value. It must not be changed.
-var withoutPrev = &PutResponse{}
+// emptyPutResponse answers all puts that do not ask for the previous key-value. It must not be
+// changed.
+var emptyPutResponse = &PutResponse{}
 
 // applyDeleteRange executes a delete, which is never rejected.
 func (s *State) applyDeleteRange(req *pb.DeleteRangeRequest) (request.Result, error) {
@@ -135,8 +136,8 @@ func (s *State) executeDelete(txn *mvcc.Txn, req *pb.DeleteRangeRequest) (*Delet
 	res := &DeleteResponse{}
 	return res, txn.DeleteRange(req.GetKey(), req.GetRangeEnd(), func(d mvcc.DeletedKey) error {
 		res.Deleted++
-		if d.Lease != 0 {
-			if err := s.moveToLease(string(d.Key), d.Lease, 0); err != nil {
+		if d.Lease != noLease {
+			if err := s.moveToLease(string(d.Key), d.Lease, noLease); err != nil {
 				return err
 			}
 		}
@@ -155,7 +156,7 @@ func (s *State) executeDelete(txn *mvcc.Txn, req *pb.DeleteRangeRequest) (*Delet
 // and executes them.
 func (s *State) applyTxn(req *pb.TxnRequest) (request.Result, error) {
 	txn := s.store.BeginTxn()
-	p, err := planTxn(txn, req)
+	plan, err := planTxn(txn, req)
 	if err != nil {
 		return request.Result{}, fatalError{err}
 	}
@@ -163,14 +164,15 @@ func (s *State) applyTxn(req *pb.TxnRequest) (request.Result, error) {
 	// As in etcd, Metrics counts a transaction in two steps, each of which ends with addStep. The
 	// first step has the reads of the compares and of checkOps, and counts even if the transaction
 	// is rejected. The second step is the execution.
-	checkErr := p.checkOps(txn, s.leases, revisionLimits{s.store.CurrentRevision(), s.store.CompactedRevision()})
-	s.step.ranges = p.totalRanges()
+	limits := revisionLimits{current: s.store.CurrentRevision(), compacted: s.store.CompactedRevision()}
+	checkErr := plan.checkOps(txn, s.leases, limits)
+	s.step.ranges = plan.totalRanges()
 	s.metrics.addStep(&s.step)
 	if checkErr != nil {
 		return request.Result{}, classifyError(checkErr)
 	}
 
-	res, err := s.executeTxn(txn, &p)
+	res, err := s.executeTxn(txn, &plan)
 	if err != nil {
 		// Some operations may have been executed, and they cannot be undone.
 		return request.Result{}, fatalError{err}
@@ -263,10 +265,13 @@ func (c *content) attachPendingKeys(id int64) error {
 	return nil
 }
 
-// moveToLease detaches a key from the lease from, and attaches it to the lease to. 0 stands for no
-// lease.
+// noLease is the lease ID of a key without a lease.
+const noLease = 0
+
+// moveToLease detaches a key from the lease from, and attaches it to the lease to. Each may be
+// noLease.
 func (c *content) moveToLease(key string, from, to int64) error {
-	if from != 0 {
+	if from != noLease {
 		switch err := c.leases.Detach(from, key); {
 		case errors.Is(err, lease.ErrNotFound): // the key was not attached yet, see unattached
 			c.unattached.remove(from, key)
@@ -275,7 +280,7 @@ func (c *content) moveToLease(key string, from, to int64) error {
 		}
 	}
 
-	if to != 0 {
+	if to != noLease {
 		if err := c.attachToLease(to, key); err != nil {
 			return fmt.Errorf("attach %q to lease %x: %w", key, to, err)
 		}

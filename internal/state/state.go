@@ -226,14 +226,14 @@ func (s *State) Reload() (*View, error) {
 			next.applied.Index, s.applied.Index)
 	}
 
-	replaced := s.viewEngine
+	oldEngine := s.viewEngine
 	s.content, s.compactionHashes = next, nil
 	s.publishedLeases.Store(s.leases)
 	v := s.publishView()
 
-	// markReplaced needs all views that still read the old engine. s.views.retired has them only
-	// after publishView, which has added the last view of the old state if that view has readers.
-	replaced.markReplaced(s.views.retired)
+	// Keep the old engine open until its last reader has left. This must follow publishView: only
+	// then does s.views.retired have all old views with readers, including the last one.
+	oldEngine.markReplaced(s.views.retired)
 
 	// Readers of the old engine must not delay compactions of the new one.
 	s.views.forgetRetired()
@@ -562,10 +562,11 @@ func RequestKind(r *pb.InternalRaftRequest) string {
 	}
 
 	// Other requests are rare, so reflection finds their field. Every request may also have an ID
-	// and a header, which are skipped. The ID is recognized by not being a message.
+	// and a header, which are skipped.
 	kind := "Unknown"
 	r.ProtoReflect().Range(func(d protoreflect.FieldDescriptor, _ protoreflect.Value) bool {
-		if d.Message() == nil || d.Name() == "header" {
+		isID := d.Message() == nil // the only field that is not a message
+		if isID || d.Name() == "header" {
 			return true
 		}
 		kind = strings.ToUpper(d.JSONName()[:1]) + d.JSONName()[1:]

@@ -455,10 +455,10 @@ func TestNextWaitsForTheHub(t *testing.T) {
 	}()
 	for asleep := false; !asleep; time.Sleep(time.Millisecond) {
 		st.mu.Lock()
-		asleep = st.mu.waiting && st.turn.TryLock()
+		asleep = st.mu.isSleeping && st.sendMu.TryLock()
 		st.mu.Unlock()
 	}
-	st.turn.Unlock()
+	st.sendMu.Unlock()
 	go func() {
 		hub.Publish(h.commit("k=v"), h.current)
 		if err := hub.dispatchPublished(t.Context()); err != nil {
@@ -535,10 +535,10 @@ func TestTrySendTwiceLosesNothing(t *testing.T) {
 		}
 
 		// The hub gets its turn twice before the stream's goroutine wakes.
-		st.turn.Unlock()
+		st.sendMu.Unlock()
 		st.trySendQueued()
 		st.trySendQueued()
-		st.turn.Lock()
+		st.sendMu.Lock()
 
 		for want := first; want < first+puts; want++ {
 			if r, err := st.Next(t.Context()); err != nil || r.Revision != want {

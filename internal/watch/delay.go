@@ -15,7 +15,7 @@ import (
 // It must be called before Next, and in place of SetTrySend.
 func (s *Stream) DelayEvents(pause time.Duration) { s.delay.pause = pause }
 
-// eventDelay is the state of DelayEvents. The zero value does nothing. Stream.turn guards it.
+// eventDelay is the state of DelayEvents. The zero value does nothing. Stream.sendMu guards it.
 type eventDelay struct {
 	pause      time.Duration
 	isPauseDue bool // events were sent since the last pause
@@ -57,7 +57,7 @@ func (s *Stream) pause(ctx context.Context) {
 	s.delay.isPauseDue, s.mu.isPausing = false, true
 	s.mu.Unlock()
 
-	// Unlike a sleep in Next, a pause keeps Stream.turn, so the hub cannot send meanwhile.
+	// Unlike a sleep in Next, a pause keeps Stream.sendMu, so the hub cannot send meanwhile.
 	s.awaitWake(ctx, s.delay.pause)
 
 	s.mu.Lock()

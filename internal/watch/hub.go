@@ -116,7 +116,7 @@ type Hub struct {
 	sleepingStreams []*Stream // streams whose goroutine sleeps, and for which dispatch has queued events
 	flushes         []func()  // the flush functions of streams on which the hub has sent since the last flush
 
-	// Lock order: Stream.turn, Hub.mu, Stream.mu, ring.mu.
+	// Lock order: Stream.sendMu, Hub.mu, Stream.mu, ring.mu.
 	mu struct {
 		sync.Mutex
 
@@ -126,10 +126,10 @@ type Hub struct {
 		// Run changes it, and it never decreases.
 		dispatched int64
 
-		// reading is the revision up to which readHistory reads events for the watchers that are
-		// live at that time. A watcher that catches up becomes live only when it has been given
+		// readingUpTo is the revision up to which readHistory reads events for the watchers that
+		// are live at that time. A watcher that catches up becomes live only when it has been given
 		// everything up to this revision.
-		reading int64
+		readingUpTo int64
 
 		awaiting []progressRequest
 		touched  []*watcherSet // scratch space of dispatchRevision
@@ -194,17 +194,17 @@ func (h *Hub) dispatchPublished(ctx context.Context) error {
 	buf := make([]revisionEvents, 0, maxDispatchRevisions)
 	from := h.dispatchedTo() + 1
 	for ctx.Err() == nil {
-		groups, low, high := h.ring.read(from, maxDispatchRevisions, buf[:0])
-		if from > high { // everything is dispatched
+		groups, ringFirst, ringLast := h.ring.read(from, maxDispatchRevisions, buf[:0])
+		if from > ringLast { // everything is dispatched
 			// Free old revisions of the ring, unless a watcher is catching up and may need them.
-			if h.stats.slow.Load() == 0 {
+			if h.stats.catchingUp.Load() == 0 {
 				h.ring.dropBelow(from - keptRevisions)
 			}
 			return nil
 		}
 
-		if from < low { // the ring has dropped the next events
-			last, err := h.dispatchDropped(from, low-1)
+		if from < ringFirst { // the ring has dropped the next events
+			last, err := h.dispatchDropped(from, ringFirst-1)
 			if err != nil {
 				return err
 			}
@@ -271,21 +271,21 @@ func (h *Hub) readHistory(from, to int64) (groups []revisionEvents, last int64, 
 	last = to
 
 	// The filter below drops the events that no live watcher wants. A watcher that became live
-	// during the read would miss them. Setting h.mu.reading first prevents that: before a watcher
-	// becomes live, it must read all events up to h.mu.reading by itself.
+	// during the read would miss them. Setting h.mu.readingUpTo first prevents that: before a
+	// watcher becomes live, it must read all events up to h.mu.readingUpTo by itself.
 	h.mu.Lock()
-	h.mu.reading = to
+	h.mu.readingUpTo = to
 	h.mu.Unlock()
 
-	var events []Event // the watched events of the revision that is being read
-	bytes := 0         // the size of groups
+	var currentEvents []Event // the watched events of the revision that is being read
+	bytes := 0                // the size of groups
 
 	key, end := all, all // the range of all keys
 	err = h.history.ReadEvents(from, to, key, end, func(e Event) bool {
 		// An event of the next revision completes the group of the previous one.
-		if n := len(events); n > 0 && events[n-1].Main != e.Main {
-			g := revisionEvents{rev: events[0].Main, bytes: eventBytes(events), events: events}
-			groups, events = append(groups, g), nil
+		if n := len(currentEvents); n > 0 && currentEvents[n-1].Main != e.Main {
+			g := newRevisionEvents(currentEvents)
+			groups, currentEvents = append(groups, g), nil
 			bytes += g.bytes
 			if bytes > h.opts.BatchBytes { // stop early; the next call reads e again
 				last = g.rev
@@ -293,12 +293,12 @@ func (h *Hub) readHistory(from, to int64) (groups []revisionEvents, last int64, 
 			}
 		}
 		if h.isWatched(e.Key) {
-			events = append(events, e)
+			currentEvents = append(currentEvents, e)
 		}
 		return true
 	})
-	if len(events) > 0 { // no later event has completed the last group
-		groups = append(groups, revisionEvents{rev: events[0].Main, bytes: eventBytes(events), events: events})
+	if len(currentEvents) > 0 { // no later event has completed the last group
+		groups = append(groups, newRevisionEvents(currentEvents))
 	}
 	return groups, last, err
 }
@@ -426,11 +426,10 @@ func (h *Hub) dispatchRevision(g *revisionEvents) {
 
 // dispatchSet queues the set's events of one revision for each watcher of the set. Watchers with
 // the same filter share the selected events. Hub.mu is held.
-func (h *Hub) dispatchSet(g *revisionEvents, s *watcherSet) {
-	// There are four filters. selected[f] has the events that pass filter f, once isSelected[f] is
-	// set.
-	var selected [4]eventBatch
-	var isSelected [4]bool
+func (h *Hub) dispatchSet(group *revisionEvents, set *watcherSet) {
+	// selected[f] has the events that pass filter f, once isSelected[f] is set.
+	var selected [filterCount]eventBatch
+	var isSelected [filterCount]bool
 
 	// locked is the stream whose lock is held. Watchers of one stream are mostly neighbours, so the
 	// lock is kept until a watcher of another stream follows.
@@ -438,15 +437,15 @@ func (h *Hub) dispatchSet(g *revisionEvents, s *watcherSet) {
 
 	// Iterate from the end: if a watcher leaves the set, the last one, which has been served
 	// already, takes its place.
-	for i := len(s.watchers) - 1; i >= 0; i-- {
-		w := s.watchers[i]
-		if w.nextRevision > g.rev {
+	for i := len(set.watchers) - 1; i >= 0; i-- {
+		w := set.watchers[i]
+		if w.nextRevision > group.rev {
 			continue // it already has this revision, or starts later
 		}
 
 		f := w.filter
 		if !isSelected[f] {
-			isSelected[f], selected[f] = true, selectEvents(g, s.matched, f)
+			isSelected[f], selected[f] = true, selectEvents(group, set.matched, f)
 		}
 		if len(selected[f].events) == 0 {
 			continue
@@ -459,7 +458,7 @@ func (h *Hub) dispatchSet(g *revisionEvents, s *watcherSet) {
 			locked = w.stream
 			locked.mu.Lock()
 		}
-		if !locked.queueEvents(w, g.rev, &selected[f]) {
+		if !locked.queueEvents(w, group.rev, &selected[f]) {
 			h.mu.index.remove(w) // the queue is full, and the watcher catches up later
 		}
 	}
@@ -467,9 +466,11 @@ func (h *Hub) dispatchSet(g *revisionEvents, s *watcherSet) {
 		locked.mu.Unlock()
 	}
 
-	// Free the slice after a huge transaction has matched.
-	if cap(s.matched) > 1024 {
-		s.matched = nil
+	// The next revision reuses set.matched, unless a huge transaction has made it too large to
+	// keep.
+	const maxKeptMatches = 1024
+	if cap(set.matched) > maxKeptMatches {
+		set.matched = nil
 	}
 }
 
@@ -483,14 +484,13 @@ type eventBatch struct {
 // g.events, in ascending order, and is not empty. If there is no filter and the matched events are
 // adjacent, the result shares the memory of g.events.
 func selectEvents(g *revisionEvents, matched []int32, f filter) eventBatch {
-	if f == 0 { // no filter
+	if f == noFilter {
 		if len(matched) == len(g.events) {
 			return eventBatch{g.events, g.bytes}
 		}
-		first, n := matched[0], int32(len(matched))
-		// n ascending indexes are adjacent exactly if the last one is n-1 above the first.
-		if matched[n-1] == first+n-1 {
-			events := g.events[first : first+n : first+n]
+		from, to := int(matched[0]), int(matched[len(matched)-1])+1
+		if areAdjacent := to-from == len(matched); areAdjacent {
+			events := g.events[from:to:to]
 			return eventBatch{events, eventBytes(events)}
 		}
 	}
@@ -506,11 +506,11 @@ func selectEvents(g *revisionEvents, matched []int32, f filter) eventBatch {
 
 // counters holds the values behind Stats. They are updated by the hub and by the streams.
 type counters struct {
-	streams  atomic.Int64
-	watchers atomic.Int64
-	slow     atomic.Int64
-	events   atomic.Int64
-	pending  atomic.Int64
+	streams    atomic.Int64
+	watchers   atomic.Int64
+	catchingUp atomic.Int64
+	events     atomic.Int64
+	pending    atomic.Int64
 }
 
 // Stats holds the counts of a hub.
@@ -530,7 +530,7 @@ func (h *Hub) Stats() Stats {
 		Behind:   max(current-h.dispatchedTo(), 0),
 		Streams:  h.stats.streams.Load(),
 		Watchers: h.stats.watchers.Load(),
-		Slow:     h.stats.slow.Load(),
+		Slow:     h.stats.catchingUp.Load(),
 		Events:   h.stats.events.Load(),
 		Pending:  h.stats.pending.Load(),
 	}

@@ -36,7 +36,7 @@ func (s *Stream) Next(ctx context.Context) (Response, error) {
 
 		// Progress notifications may have to be queued if a watch has asked for them, or if some
 		// are due but did not fit into the queue earlier.
-		mayNeedProgress := len(s.mu.notify) > 0 || len(s.mu.due) > 0
+		mayNeedProgress := len(s.mu.wantProgress) > 0 || len(s.mu.progressDue) > 0
 		if mayNeedProgress {
 			// queueProgress takes Hub.mu, which precedes Stream.mu in the lock order.
 			s.mu.Unlock()
@@ -48,14 +48,13 @@ func (s *Stream) Next(ctx context.Context) (Response, error) {
 			return Response{}, ErrClosed
 		}
 
-		// The laggards (watchers that are catching up) and the queue take turns. s.mu.queued says
-		// that the queue has the next turn. If only one of the two is ready, that one is served.
-		// Each case of the switch releases Stream.mu.
+		// The laggards (watchers that are catching up) and the queue take turns. If only one of the
+		// two is ready, that one is served. Each case of the switch releases Stream.mu.
 		laggard := s.nextLaggard()
-		queueIsNext := s.mu.queued && s.queueLen() > 0
+		queueIsNext := s.mu.queueHasTurn && s.queueLen() > 0
 		switch {
 		case laggard != nil && !queueIsNext:
-			s.mu.queued = true // the queue has the next turn
+			s.mu.queueHasTurn = true
 			from := laggard.nextRevision
 			s.mu.Unlock()
 			r, hasResponse, err := s.catchUp(laggard, from)
@@ -67,7 +66,7 @@ func (s *Stream) Next(ctx context.Context) (Response, error) {
 				return s.loadPrevValues(r)
 			}
 		case s.queueLen() > 0:
-			s.mu.queued = false // a laggard has the next turn
+			s.mu.queueHasTurn = false
 			s.dequeueResponses()
 			s.mu.Unlock()
 			s.dequeued = s.delay.joinResponses(s.dequeued) // the next iteration returns the first one
@@ -80,19 +79,19 @@ func (s *Stream) Next(ctx context.Context) (Response, error) {
 }
 
 // sleep blocks until the stream is woken or closed, ctx ends, or progress notifications are due.
-// Stream.mu is held, and sleep unlocks it. Stream.turn is free during the sleep, so that the hub
+// Stream.mu is held, and sleep unlocks it. Stream.sendMu is free during the sleep, so that the hub
 // can send in place of Next.
 func (s *Stream) sleep(ctx context.Context) {
-	s.mu.waiting = true
+	s.mu.isSleeping = true
 	var tick time.Duration // the time until the next progress notifications
-	if len(s.mu.notify) > 0 {
+	if len(s.mu.wantProgress) > 0 {
 		tick = max(1, time.Until(s.mu.nextTick)) // at least 1 ns, because 0 sets no timer
 	}
 	s.mu.Unlock()
 
-	s.turn.Unlock()
+	s.sendMu.Unlock()
 	s.awaitWake(ctx, tick)
-	s.turn.Lock()
+	s.sendMu.Lock()
 }
 
 // maxDequeuedResponses and maxDequeuedBytes bound how much Next takes from the queue at once, not
@@ -111,15 +110,15 @@ func (s *Stream) dequeueResponses() {
 	s.dequeued, s.returned = s.dequeued[:0], 0
 	events, bytes := 0, 0
 	for {
-		e := s.popResponse()
-		events += len(e.Events)
-		bytes += e.bytes
+		popped := s.popResponse()
+		events += len(popped.Events)
+		bytes += popped.bytes
 
 		// While a watch catches up, Next alternates between that watch and the queue. So the queue
 		// may then supply only one response.
 		canTakeMore := s.queueLen() > 0 && len(s.mu.laggards) == 0
-		e.More = canTakeMore // also if the loop ends below: Next then dequeues again at once
-		s.dequeued = append(s.dequeued, e.Response)
+		popped.More = canTakeMore // also if the loop ends below: Next then dequeues again at once
+		s.dequeued = append(s.dequeued, popped.Response)
 		if !canTakeMore {
 			break
 		}
@@ -127,7 +126,7 @@ func (s *Stream) dequeueResponses() {
 		// A control response is always dequeued alone.
 		next := &s.mu.queue[s.mu.head]
 		isFull := len(s.dequeued) == maxDequeuedResponses || bytes+next.bytes > maxDequeuedBytes
-		if e.control || next.control || isFull {
+		if popped.control || next.control || isFull {
 			break
 		}
 	}
@@ -154,10 +153,10 @@ func (s *Stream) nextDequeued() (Response, error) {
 // trySendQueued sends the queued responses on the hub's goroutine, while the goroutine that calls
 // Next sleeps. It returns false if that goroutine must be woken to send the rest.
 func (s *Stream) trySendQueued() (done bool) {
-	if !s.turn.TryLock() {
+	if !s.sendMu.TryLock() {
 		return false // Next is awake or in a pause, and sends the responses itself
 	}
-	defer s.turn.Unlock()
+	defer s.sendMu.Unlock()
 
 	// The hub cannot send without a function from SetTrySend. It must also not overtake responses
 	// that an earlier call has left in s.dequeued for Next.
@@ -178,14 +177,14 @@ func (s *Stream) trySendQueued() (done bool) {
 	for {
 		s.mu.Lock()
 		// The hub leaves catch-ups, progress notifications and the end of the stream to Next.
-		needsNext := s.mu.closed || len(s.mu.laggards) > 0 || len(s.mu.notify) > 0 || len(s.mu.due) > 0
+		needsNext := s.mu.closed || len(s.mu.laggards) > 0 || len(s.mu.wantProgress) > 0 || len(s.mu.progressDue) > 0
 		if needsNext {
-			s.mu.waiting = false // the caller wakes Next
+			s.mu.isSleeping = false // the caller wakes Next
 			s.mu.Unlock()
 			return false
 		}
 		if s.queueLen() == 0 {
-			s.mu.waiting = true // everything is sent, so Next continues to sleep
+			s.mu.isSleeping = true // everything is sent, so Next continues to sleep
 			s.mu.Unlock()
 			return true
 		}
@@ -306,7 +305,8 @@ func (s *Stream) nextLaggard() *watcher {
 func (s *Stream) catchUp(w *watcher, from int64) (r Response, ok bool, err error) {
 	current, compactedRev := s.hub.history.Revisions()
 	if from < compactedRev {
-		return s.endCompacted(w, compactedRev)
+		r, ok = s.endCompacted(w, compactedRev)
+		return r, ok, nil
 	}
 
 	// Make a new memory reservation before reading. The budget may grant less than BatchBytes, and
@@ -314,7 +314,7 @@ func (s *Stream) catchUp(w *watcher, from int64) (r Response, ok bool, err error
 	budget := s.hub.opts.Budget
 	reservation, granted := budget.GrowChunk(nil, int64(s.hub.opts.BatchBytes))
 	defer func() {
-		if !ok {
+		if !ok { // there is no response, also after an error or a panic
 			reservation.Release()
 			return
 		}
@@ -342,7 +342,8 @@ func (s *Stream) collectResponse(c *collector, from, current int64) (r Response,
 		// A compaction may have run since the check in catchUp, and removed the events. If the
 		// history reports no such compaction, the data is damaged, and the error is returned below.
 		if _, compactedRev := s.hub.history.Revisions(); from < compactedRev {
-			return s.endCompacted(c.w, compactedRev)
+			r, ok = s.endCompacted(c.w, compactedRev)
+			return r, ok, nil
 		}
 	}
 	if err != nil {
@@ -406,10 +407,10 @@ func (s *Stream) collectEvents(c *collector, from, to int64) error {
 
 // advanceLaggard records that a watcher that is catching up has all its events below revision next.
 // If the watcher has caught up, it becomes live: the hub serves it from then on. Otherwise it goes
-// to the end of the list of laggards. sent says whether the client gets a response, and current is
-// the revision in that response's header. advanceLaggard returns false if the watch was cancelled
+// to the end of the list of laggards. hasResponse says whether the client gets a response, and
+// current is the revision in that response's header. isOpen is false if the watch was cancelled
 // meanwhile.
-func (s *Stream) advanceLaggard(w *watcher, next, current int64, sent bool) bool {
+func (s *Stream) advanceLaggard(w *watcher, next, current int64, hasResponse bool) (isOpen bool) {
 	s.hub.mu.Lock()
 	defer s.hub.mu.Unlock()
 	s.mu.Lock()
@@ -420,16 +421,16 @@ func (s *Stream) advanceLaggard(w *watcher, next, current int64, sent bool) bool
 	}
 
 	w.nextRevision = next
-	if sent {
-		w.sent = true
-		s.mu.floor = max(s.mu.floor, current) // later progress responses must not have a lower revision
+	if hasResponse {
+		w.hadEvents = true
+		s.mu.minProgressRevision = max(s.mu.minProgressRevision, current)
 	}
 
 	s.mu.laggards = s.mu.laggards[1:] // w is the first laggard
 
 	// The hub gives a live watcher no revision that it has already dispatched or is reading from
 	// the history. So the watcher must catch up beyond these revisions, and beyond current.
-	isBehind := next <= max(s.hub.mu.dispatched, s.hub.mu.reading, current)
+	isBehind := next <= max(s.hub.mu.dispatched, s.hub.mu.readingUpTo, current)
 	if isBehind {
 		s.mu.laggards = append(s.mu.laggards, w)
 		return true
@@ -437,32 +438,32 @@ func (s *Stream) advanceLaggard(w *watcher, next, current int64, sent bool) bool
 
 	// Hub.mu is held, so the hub cannot dispatch between the check above and the insertion.
 	s.mu.unsynced--
-	s.hub.stats.slow.Add(-1)
+	s.hub.stats.catchingUp.Add(-1)
 	w.state = live
 	s.hub.mu.index.add(w)
 	return true
 }
 
 // endCompacted ends a watcher that was catching up, because a compaction at revision rev has
-// removed its next events. It returns the response that tells the client, or false if the watch has
-// ended meanwhile. As in etcd, the watch keeps its ID until the client cancels it.
-func (s *Stream) endCompacted(w *watcher, rev int64) (Response, bool, error) {
+// removed its next events. It returns the response that tells the client. ok is false if the watch
+// has ended meanwhile. As in etcd, the watch keeps its ID until the client cancels it.
+func (s *Stream) endCompacted(w *watcher, rev int64) (r Response, ok bool) {
 	s.hub.mu.Lock()
 	defer s.hub.mu.Unlock()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
 	if s.mu.closed || w.state != lagging {
-		return Response{}, false, nil
+		return Response{}, false
 	}
 
 	// s.mu.unsynced is not decremented: until the client cancels the watch, the stream answers no
 	// progress requests.
 	s.mu.laggards = s.mu.laggards[1:] // w is the first laggard
-	s.hub.stats.slow.Add(-1)
+	s.hub.stats.catchingUp.Add(-1)
 	s.hub.stats.watchers.Add(-1)
 	w.state = compacted
-	return Response{WatchID: w.id, Canceled: true, CompactRevision: rev}, true, nil
+	return Response{WatchID: w.id, Canceled: true, CompactRevision: rev}, true
 }
 
 // RequestProgress requests a progress response, which tells the client that it has received all
@@ -487,10 +488,10 @@ func (s *Stream) RequestProgress(ctx context.Context) error {
 }
 
 // answerProgress answers a progress request, or drops it in the cases that RequestProgress lists.
-// It returns true for both. target was the current revision at the time of the request. If the
-// answer must wait until the hub has dispatched more revisions, answerProgress returns false, and
-// the hub calls it again later. Hub.mu is held.
-func (s *Stream) answerProgress(target, dispatched int64) bool {
+// target was the current revision at the time of the request. done is false if the answer must wait
+// until the hub has dispatched more revisions. The hub then calls answerProgress again later.
+// Hub.mu is held.
+func (s *Stream) answerProgress(target, dispatched int64) (done bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
@@ -503,18 +504,19 @@ func (s *Stream) answerProgress(target, dispatched int64) bool {
 	}
 
 	// The response reports the dispatched revision, which must be at least target. That revision
-	// must not be below s.mu.floor either, or the client would see the header revision go back.
-	if dispatched < max(target, s.mu.floor) {
+	// must not be below s.mu.minProgressRevision either, or the client would see the header
+	// revision go back.
+	if dispatched < max(target, s.mu.minProgressRevision) {
 		return false
 	}
 
 	// A watch that starts after the dispatched revision suppresses the response.
-	for id, w := range s.mu.future {
+	for id, w := range s.mu.futureWatchers {
 		if w.startRevision > dispatched {
 			s.releaseControl()
 			return true
 		}
-		delete(s.mu.future, id) // this watch has begun
+		delete(s.mu.futureWatchers, id) // this watch has begun
 	}
 
 	s.pushControl(Response{WatchID: NoWatch, Revision: dispatched})
@@ -523,46 +525,46 @@ func (s *Stream) answerProgress(target, dispatched int64) bool {
 
 // addNotify adds a watcher to those that get progress notifications. Stream.mu is held.
 func (s *Stream) addNotify(w *watcher) {
-	if s.mu.notify == nil {
-		s.mu.notify = make(map[int64]*watcher)
+	if s.mu.wantProgress == nil {
+		s.mu.wantProgress = make(map[int64]*watcher)
 	}
-	if len(s.mu.notify) == 0 {
+	if len(s.mu.wantProgress) == 0 {
 		// While no watcher wanted notifications, nextTick was not updated. If it has passed, it
 		// moves to the next multiple of the interval.
 		if late := time.Since(s.mu.nextTick); late >= 0 {
 			s.mu.nextTick = s.mu.nextTick.Add(late - late%s.interval + s.interval)
 		}
 	}
-	s.mu.notify[w.id] = w
+	s.mu.wantProgress[w.id] = w
 }
 
-// listDueWatchers handles a progress tick that is due at the time now. It sets Stream.mu.due to the
-// watchers that want notifications and had no events since the previous tick, and schedules the
-// next tick. Stream.mu is held.
+// listDueWatchers handles a progress tick that is due at the time now. It sets
+// Stream.mu.progressDue to the watchers that want notifications and had no events since the
+// previous tick, and schedules the next tick. Stream.mu is held.
 func (s *Stream) listDueWatchers(now time.Time) {
 	// Several ticks may have passed, so nextTick moves beyond now by whole intervals.
 	late := now.Sub(s.mu.nextTick)
 	s.mu.nextTick = s.mu.nextTick.Add(late - late%s.interval + s.interval)
 
-	s.mu.due = s.mu.due[:0]
-	for _, w := range s.mu.notify {
-		if !w.sent {
-			s.mu.due = append(s.mu.due, w)
+	s.mu.progressDue = s.mu.progressDue[:0]
+	for _, w := range s.mu.wantProgress {
+		if !w.hadEvents {
+			s.mu.progressDue = append(s.mu.progressDue, w)
 		}
-		w.sent = false // a new interval begins
+		w.hadEvents = false // a new interval begins
 	}
-	slices.SortFunc(s.mu.due, func(a, b *watcher) int { return cmp.Compare(a.id, b.id) })
+	slices.SortFunc(s.mu.progressDue, func(a, b *watcher) int { return cmp.Compare(a.id, b.id) })
 }
 
 // queueProgress queues progress notifications if they are due: for each watch that has asked for
 // them and had no events since the last ones. If the queue is full, later calls queue the rest.
 func (s *Stream) queueProgress(now time.Time) {
 	s.mu.Lock()
-	isTickDue := len(s.mu.notify) > 0 && !now.Before(s.mu.nextTick)
+	isTickDue := len(s.mu.wantProgress) > 0 && !now.Before(s.mu.nextTick)
 	if isTickDue {
 		s.listDueWatchers(now)
 	}
-	canQueue := len(s.mu.due) > 0 && s.mu.responses < s.hub.opts.QueueResponses
+	canQueue := len(s.mu.progressDue) > 0 && s.mu.responses < s.hub.opts.QueueResponses
 	s.mu.Unlock()
 	if !canQueue {
 		return
@@ -575,16 +577,16 @@ func (s *Stream) queueProgress(now time.Time) {
 	defer s.mu.Unlock()
 
 	rev := s.hub.mu.dispatched
-	for len(s.mu.due) > 0 && s.mu.responses < s.hub.opts.QueueResponses {
-		w := s.mu.due[0]
-		s.mu.due = s.mu.due[1:]
-		if w.sent {
+	for len(s.mu.progressDue) > 0 && s.mu.responses < s.hub.opts.QueueResponses {
+		w := s.mu.progressDue[0]
+		s.mu.progressDue = s.mu.progressDue[1:]
+		if w.hadEvents {
 			continue // the watch had events since the tick, so it needs no notification
 		}
 
 		// A notification says that the client has all events of the watch up to rev. So the watch
 		// must be live and have begun, and the client must not have received a higher revision.
-		if w.state == live && rev >= w.startRevision && rev >= s.mu.floor {
+		if w.state == live && rev >= w.startRevision && rev >= s.mu.minProgressRevision {
 			s.mu.responses++
 			s.pushResponse(queuedResponse{Response: Response{WatchID: w.id, Revision: rev}})
 		}

@@ -25,6 +25,11 @@ type revisionEvents struct {
 	events []Event
 }
 
+// newRevisionEvents returns the group for events of one revision, of which there is at least one.
+func newRevisionEvents(events []Event) revisionEvents {
+	return revisionEvents{rev: events[0].Main, bytes: eventBytes(events), events: events}
+}
+
 // ring has the events of the newest revisions, as many as fit into its limit of bytes. It has every
 // revision from low to high, each with all its events. The applier appends revisions. The hub, and
 // watchers that are slightly behind, read them.
@@ -67,14 +72,14 @@ func (r *ring) append(events []Event, high int64) {
 		for n < len(events) && events[n].Main == events[0].Main {
 			n++
 		}
-		g := revisionEvents{rev: events[0].Main, bytes: eventBytes(events[:n]), events: events[:n:n]}
+		g := newRevisionEvents(events[:n:n])
 		events = events[n:]
 
 		if g.rev <= r.mu.high {
 			continue // the ring is already past this revision
 		}
-		if g.rev != r.mu.high+1 { // there is a gap, so drop all groups
-			r.dropOldest(len(r.mu.groups) - r.mu.head)
+		if g.rev != r.mu.high+1 { // there is a gap
+			r.dropAll()
 			r.mu.low = g.rev
 		}
 		r.mu.groups = append(r.mu.groups, g)
@@ -85,7 +90,7 @@ func (r *ring) append(events []Event, high int64) {
 	// If events ends before high, the gap is at the end. The ring is then empty, and restarts after
 	// high.
 	if high > r.mu.high {
-		r.dropOldest(len(r.mu.groups) - r.mu.head)
+		r.dropAll()
 		r.mu.low, r.mu.high = high+1, high
 	}
 
@@ -102,6 +107,9 @@ func (r *ring) dropBelow(rev int64) {
 		r.dropOldest(int(n))
 	}
 }
+
+// dropAll removes all groups. ring.mu is held.
+func (r *ring) dropAll() { r.dropOldest(len(r.mu.groups) - r.mu.head) }
 
 // dropOldest removes the oldest n groups. ring.mu is held.
 func (r *ring) dropOldest(n int) {

@@ -84,14 +84,14 @@ type Stream struct {
 	wake     chan struct{} // has an element if Next should look for responses
 	done     chan struct{} // closed by Close
 
-	// turn is held by the goroutine that calls Next, except while it sleeps. The hub may then take
-	// turn and send on its behalf. turn also guards trySend and flush.
-	// Lock order: turn, Hub.mu, mu.
-	turn    sync.Mutex
+	// sendMu is held by the goroutine that calls Next, except while it sleeps. The hub may then
+	// take sendMu and send on its behalf. sendMu also guards trySend and flush.
+	// Lock order: sendMu, Hub.mu, mu.
+	sendMu  sync.Mutex
 	trySend func(Response) bool // nil if all responses are returned by Next
 	flush   func()              // sends the responses that trySend has buffered
 
-	// The following fields are guarded by turn.
+	// The following fields are guarded by sendMu.
 	dequeued       []Response // taken from the queue; Next has yet to return dequeued[returned:]
 	returned       int
 	hasReservation bool // mu.sending belongs to the response that was returned last
@@ -99,9 +99,9 @@ type Stream struct {
 
 	mu struct {
 		sync.Mutex
-		closed    bool
-		waiting   bool // Next is sleeping
-		isPausing bool // Next is in a pause of DelayEvents
+		closed     bool
+		isSleeping bool // Next is sleeping
+		isPausing  bool // Next is in a pause of DelayEvents
 
 		// watchers has all watchers by ID, including those that a compaction has ended.
 		watchers map[int64]*watcher
@@ -124,21 +124,21 @@ type Stream struct {
 		// unsynced is the number of watchers that are lagging or compacted.
 		unsynced int
 
-		// queued says that the queue has the next turn. Next alternates between the queue and the
-		// laggards.
-		queued bool
+		// queueHasTurn says that the queue has the next turn. Next alternates between the queue and
+		// the laggards.
+		queueHasTurn bool
 
 		// sending is the reservation of the catch-up response that is being sent; nil without one.
 		sending *request.Reservation
 
-		// floor is the highest header revision of a response that confirmed a new watch or came
-		// from a catch-up. No progress response is queued with a lower revision.
-		floor int64
+		// minProgressRevision is the highest header revision of a response that confirmed a new
+		// watch or came from a catch-up. No progress response is queued with a lower revision.
+		minProgressRevision int64
 
-		future   map[int64]*watcher // watchers whose start was above the current revision
-		notify   map[int64]*watcher // watchers that want progress notifications
-		due      []*watcher         // watchers whose progress notification is due and not yet queued
-		nextTick time.Time          // when the next progress notifications are due
+		futureWatchers map[int64]*watcher // watchers whose start was above the current revision
+		wantProgress   map[int64]*watcher // watchers that want progress notifications
+		progressDue    []*watcher         // watchers whose progress notification is due and not yet queued
+		nextTick       time.Time          // when the next progress notifications are due
 	}
 }
 
@@ -162,7 +162,7 @@ type Limiter interface {
 func (h *Hub) NewStream() *Stream { return h.NewLimitedStream(nil) }
 
 // NewLimitedStream opens a stream with a Limiter, which may be nil. The caller must close it.
-func (h *Hub) NewLimitedStream(a Limiter) *Stream {
+func (h *Hub) NewLimitedStream(limiter Limiter) *Stream {
 	// Lengthen the interval by up to 10 %, so that streams that are opened together send their
 	// progress notifications at different times. The jitter needs no random numbers: the fractional
 	// parts of multiples of the golden ratio are spread evenly between 0 and 1.
@@ -172,13 +172,13 @@ func (h *Hub) NewLimitedStream(a Limiter) *Stream {
 
 	s := &Stream{
 		hub:      h,
-		limiter:  a,
+		limiter:  limiter,
 		interval: interval,
 		controls: make(chan struct{}, h.opts.QueueControls),
 		wake:     make(chan struct{}, 1),
 		done:     make(chan struct{}),
 	}
-	s.turn.Lock() // on behalf of the goroutine that will call Next
+	s.sendMu.Lock() // on behalf of the goroutine that will call Next
 	s.mu.watchers = make(map[int64]*watcher)
 	s.mu.nextTick = time.Now().Add(interval)
 	h.stats.streams.Add(1)
@@ -332,22 +332,22 @@ func (s *Stream) registerWatcher(w *watcher, current int64) {
 
 	// The confirmation has the revision current, so later progress responses must not have a lower
 	// one.
-	s.mu.floor = max(s.mu.floor, current)
+	s.mu.minProgressRevision = max(s.mu.minProgressRevision, current)
 	if w.notify {
 		s.addNotify(w)
 	}
 
 	// answerProgress drops progress requests as long as a watch starts in the future.
 	if w.startRevision > current {
-		if s.mu.future == nil {
-			s.mu.future = make(map[int64]*watcher)
+		if s.mu.futureWatchers == nil {
+			s.mu.futureWatchers = make(map[int64]*watcher)
 		}
-		s.mu.future[w.id] = w
+		s.mu.futureWatchers[w.id] = w
 	}
 
-	// The watcher must catch up if its start revision exists already. A start revision of 0 is no
-	// such case: it means the revision after the current one.
-	if w.startRevision != 0 && w.startRevision <= current {
+	// A start revision of 0 means the revision after the current one.
+	startsInPast := w.startRevision != 0 && w.startRevision <= current
+	if startsInPast {
 		s.startCatchUp(w, w.startRevision)
 		return
 	}
@@ -450,7 +450,7 @@ func (s *Stream) removeWatcher(w *watcher) {
 		// blocks unless the client reads its responses, and Next calls nextLaggard before it takes
 		// a response from the queue.
 		s.mu.unsynced--
-		s.hub.stats.slow.Add(-1)
+		s.hub.stats.catchingUp.Add(-1)
 		s.hub.stats.watchers.Add(-1)
 	case compacted: // endCompacted has already updated the hub's counts
 		s.mu.unsynced--
@@ -461,8 +461,8 @@ func (s *Stream) removeWatcher(w *watcher) {
 		s.limiter.Release()
 	}
 	delete(s.mu.watchers, w.id)
-	delete(s.mu.future, w.id)
-	delete(s.mu.notify, w.id)
+	delete(s.mu.futureWatchers, w.id)
+	delete(s.mu.wantProgress, w.id)
 }
 
 // closeChunk is how many watchers Close removes during one hold of the hub's lock.
@@ -484,7 +484,7 @@ func (s *Stream) Close() {
 		s.hub.stats.pending.Add(-int64(len(e.Events)))
 	}
 	s.mu.queue, s.mu.head = nil, 0
-	s.mu.laggards, s.mu.due = nil, nil
+	s.mu.laggards, s.mu.progressDue = nil, nil
 
 	watchers := make([]*watcher, 0, len(s.mu.watchers))
 	for _, w := range s.mu.watchers {
@@ -525,7 +525,7 @@ func (s *Stream) queueEvents(w *watcher, rev int64, b *eventBatch) bool {
 	}
 
 	w.nextRevision = rev + 1
-	w.sent = true
+	w.hadEvents = true
 	s.mu.responses++
 	s.hub.stats.pending.Add(int64(len(b.events)))
 	s.appendResponse(queuedResponse{Response: w.newResponse(rev, b.events), bytes: b.bytes})
@@ -533,8 +533,8 @@ func (s *Stream) queueEvents(w *watcher, rev int64, b *eventBatch) bool {
 	// The response would wait in the queue if Next sleeps, or if Next pauses and the pause must
 	// end. So list the stream for Hub.dispatch, which wakes Next or sends in its place once all
 	// events are queued. Clearing the two flags keeps the stream from being listed twice.
-	if s.mu.waiting || s.mustEndPause() {
-		s.mu.waiting, s.mu.isPausing = false, false
+	if s.mu.isSleeping || s.mustEndPause() {
+		s.mu.isSleeping, s.mu.isPausing = false, false
 		s.hub.sleepingStreams = append(s.hub.sleepingStreams, s)
 	}
 	return true
@@ -557,7 +557,7 @@ func (s *Stream) startCatchUp(w *watcher, next int64) {
 
 	s.mu.laggards = append(s.mu.laggards, w)
 	s.mu.unsynced++
-	s.hub.stats.slow.Add(1)
+	s.hub.stats.catchingUp.Add(1)
 	s.notifyNext()
 }
 
@@ -584,10 +584,10 @@ func (s *Stream) appendResponse(e queuedResponse) {
 
 // notifyNext wakes Next if it sleeps. Stream.mu is held.
 func (s *Stream) notifyNext() {
-	if !s.mu.waiting {
+	if !s.mu.isSleeping {
 		return
 	}
-	s.mu.waiting = false
+	s.mu.isSleeping = false
 	s.wakeUp()
 }
 

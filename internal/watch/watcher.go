@@ -10,7 +10,12 @@ type filter uint8
 const (
 	filterPut filter = 1 << iota
 	filterDelete
+
+	noFilter filter = 0
 )
+
+// filterCount is the number of combinations of filterPut and filterDelete.
+const filterCount = 4
 
 func (f filter) passes(e *Event) bool {
 	if e.Delete {
@@ -57,9 +62,9 @@ type watcher struct {
 	// before then are sent first. It is guarded by Stream.mu.
 	barrier uint64
 
-	// sent says that an event was queued or returned since the last progress tick. It is guarded by
-	// Stream.mu.
-	sent bool
+	// hadEvents says that an event was queued or returned since the last progress tick. It is
+	// guarded by Stream.mu.
+	hadEvents bool
 }
 
 // newResponse returns a response of this watch with the given events.
@@ -90,7 +95,9 @@ type collector struct {
 func (c *collector) add(e *Event) bool {
 	// A scan can pass many events that do not match, so check periodically whether the stream is
 	// closed.
-	if c.seen++; c.seen%1024 == 0 {
+	const eventsPerCloseCheck = 1024
+	c.seen++
+	if c.seen%eventsPerCloseCheck == 0 {
 		select {
 		case <-c.w.stream.done:
 			c.aborted = true
@@ -238,13 +245,14 @@ func (i *index) find(s span) *watcherSet {
 // empty then, it is removed from the index.
 func (i *index) remove(w *watcher) {
 	s, last := w.set, len(w.set.watchers)-1
-	s.watchers[w.setIndex] = s.watchers[last]
-	s.watchers[w.setIndex].setIndex = w.setIndex
+	moved := s.watchers[last] // may be w itself
+	s.watchers[w.setIndex] = moved
+	moved.setIndex = w.setIndex
 	s.watchers[last] = nil
 	s.watchers = s.watchers[:last]
 	w.set = nil
 
-	if last > 0 {
+	if len(s.watchers) > 0 {
 		return
 	}
 	if s.span.single {
@@ -359,7 +367,8 @@ func split(n *node, s *span) (below, rest *node) {
 	return below, n
 }
 
-// merge joins two trees. All spans of a must be below all spans of b.
+// merge joins two trees. All spans of a must be below all spans of b. The root with the higher
+// priority becomes the root of the result.
 func merge(a, b *node) *node {
 	switch {
 	case a == nil:

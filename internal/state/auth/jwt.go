@@ -47,9 +47,9 @@ type jwtTokens struct {
 
 	mu struct {
 		sync.Mutex
-		checked time.Time // when the files were last read
-		files   keyFiles  // their contents at the last successful read, even if unusable
-		failed  string    // the error text of the last read; empty if it succeeded
+		checked       time.Time // when the files were last read
+		files         keyFiles  // their contents at the last successful read, even if unusable
+		lastReadError string    // the error text of the last read; empty if it succeeded
 	}
 }
 
@@ -136,14 +136,14 @@ func (j *jwtTokens) Maintain(now time.Time) (reloaded bool, err error) {
 	j.mu.checked = now
 	files, err := j.readKeyFiles()
 	if err != nil {
-		if err.Error() == j.mu.failed { // the caller already knows this error
+		if err.Error() == j.mu.lastReadError { // the caller already knows this error
 			return false, nil
 		}
-		j.mu.failed = err.Error()
+		j.mu.lastReadError = err.Error()
 		return false, fmt.Errorf("auth: the previous keys stay in use: %w", err)
 	}
 
-	j.mu.failed = ""
+	j.mu.lastReadError = ""
 	if files.equal(j.mu.files) {
 		return false, nil
 	}
@@ -218,9 +218,10 @@ func (j *jwtTokens) Identify(token string, _ uint64, now time.Time) (Identity, e
 	}
 
 	who := Identity{user, uint64(revision)}
-	// Cache the token, so that its next use needs no verification.
-	if ends, err := claims.GetExpirationTime(); err == nil {
-		k.verified.add(token, who, ends)
+	// Cache the token, so that its next use needs no verification. A token without an expiry has a
+	// nil expiry and no error, and is cached too.
+	if expiry, err := claims.GetExpirationTime(); err == nil {
+		k.verified.add(token, who, expiry)
 	}
 	return who, nil
 }

@@ -137,7 +137,7 @@ func NewPasswords(cfg PasswordConfig) (*Passwords, error) {
 	p := &Passwords{
 		cost:  cfg.Cost,
 		key:   make([]byte, sha256.Size),
-		turns: turns{free: max(cfg.MaxConcurrent, 1), most: cfg.MaxWaiting},
+		turns: turns{free: max(cfg.MaxConcurrent, 1), maxWaiting: cfg.MaxWaiting},
 	}
 	if _, err := io.ReadFull(cfg.Random, p.key); err != nil {
 		return nil, fmt.Errorf("auth: make a key for verified passwords: %w", err)
@@ -199,17 +199,8 @@ func (p *Passwords) Verify(ctx context.Context, c Client, user string, stored []
 	// login stands for this user at this address in p.mu.logins, the set of successful logins.
 	login := p.fingerprint([]byte(user), c.Address)
 
-	// Choose the queue in which this call waits for bcrypt, and its name there. Calls with the same
-	// name count as one client, and share that client's turns. A client is known if it has a token
-	// or a certificate (c.User), or if the user has logged in from its address before.
-	id := checkID{fingerprint: p.fingerprint(stored, password), queue: otherClients}
-	name := c.Address
-	switch {
-	case c.User != "":
-		id.queue, name = knownClients, tokenPrefix+c.User
-	case p.has(&p.mu.logins, login):
-		id.queue, name = knownClients, loginPrefix+user
-	}
+	queue, name := p.chooseQueue(c, user, login)
+	id := checkID{fingerprint: p.fingerprint(stored, password), queue: queue}
 
 	// Concurrent calls with the same id share one check. shared says that another caller ran it.
 	for {
@@ -231,6 +222,19 @@ func (p *Passwords) Verify(ctx context.Context, c Client, user string, stored []
 		// The other caller got no turn or gave up. The password is still unchecked, so this call
 		// retries.
 	}
+}
+
+// chooseQueue returns the queue in which a login waits for bcrypt, and the client's name there.
+// Calls with the same name share their turns. login is the fingerprint of the user and the client's
+// address.
+func (p *Passwords) chooseQueue(c Client, user string, login fingerprint) (queue int, name string) {
+	switch {
+	case c.User != "": // the client has a token or a certificate
+		return knownClients, tokenPrefix + c.User
+	case p.has(&p.mu.logins, login): // the user has logged in from this address before
+		return knownClients, loginPrefix + user
+	}
+	return otherClients, c.Address
 }
 
 // compare compares a password with a stored hash, and caches a match under id.fingerprint. Unless
@@ -377,11 +381,11 @@ func (s *sharedChecks) awaitResult(ctx context.Context, other *check) (shared bo
 // which are served alternately. So unknown clients neither delay known ones for long nor fill their
 // queue.
 type turns struct {
-	mu     sync.Mutex // guards the fields below
-	free   int        // how many more callers may use bcrypt now; 0 while callers wait
-	most   int        // the maximum length of a queue
-	queues [2]fairQueue
-	last   int // the queue that had the last turn
+	mu         sync.Mutex // guards the fields below
+	free       int        // how many more callers may use bcrypt now; 0 while callers wait
+	maxWaiting int        // the maximum length of a queue
+	queues     [2]fairQueue
+	last       int // the queue that had the last turn
 }
 
 // The queues of turns.
@@ -418,26 +422,26 @@ func (t *turns) acquire(ctx context.Context, queue int, name string) error {
 		return nil
 	}
 
-	c := make(caller, 1)
-	err := t.queues[queue].add(name, c, t.most)
+	result := make(caller, 1)
+	err := t.queues[queue].add(name, result, t.maxWaiting)
 	t.mu.Unlock()
 	if err != nil {
 		return err
 	}
 
 	select {
-	case err := <-c:
+	case err := <-result:
 		return err
 	case <-ctx.Done():
 	}
 
-	// The context has ended. If the caller is no longer queued, c already has its result: callers
+	// The context has ended. If the caller is no longer queued, result already has a value: callers
 	// are dequeued and notified under mu.
 	t.mu.Lock()
-	wasQueued := t.queues[queue].remove(name, c)
+	wasQueued := t.queues[queue].remove(name, result)
 	t.mu.Unlock()
 	if !wasQueued {
-		if gotTurn := <-c == nil; gotTurn {
+		if err := <-result; err == nil {
 			t.release() // the turn arrived too late, so pass it on
 		}
 	}
@@ -463,17 +467,16 @@ func (q *fairQueue) find(name string) int {
 	return slices.IndexFunc(q.clients, func(c *clientQueue) bool { return c.name == name })
 }
 
-// add adds a caller of the client with this name. most is the maximum length of the queue. If the
-// queue is full, the new caller replaces another one as fairQueue describes, or add returns
-// ErrTooManyChecks.
-func (q *fairQueue) add(name string, c caller, most int) error {
-	at := q.find(name) // -1 if the client has no waiting callers
+// add adds a caller of the client with this name. If the queue is full, the new caller replaces
+// another one as fairQueue describes, or add returns ErrTooManyChecks.
+func (q *fairQueue) add(name string, c caller, maxLength int) error {
+	ownIndex := q.find(name) // -1 if the client has no waiting callers
 	ownCallers := 0
-	if at >= 0 {
-		ownCallers = len(q.clients[at].callers)
+	if ownIndex >= 0 {
+		ownCallers = len(q.clients[ownIndex].callers)
 	}
 
-	if q.length >= most {
+	if q.length >= maxLength {
 		// longest is the client with the most callers. It gives up one place, unless that would
 		// leave it with fewer callers than the new caller's client. One client loses a caller and
 		// the other gains one, so longest must be ahead by at least 2.
@@ -484,16 +487,16 @@ func (q *fairQueue) add(name string, c caller, most int) error {
 
 		// longest keeps at least one caller, so q.remove leaves it in q.clients. The position that
 		// q.find returned above therefore remains valid.
-		replaced := longest.callers[len(longest.callers)-1]
-		q.remove(longest.name, replaced)
-		replaced <- ErrTooManyChecks
+		evicted := longest.callers[len(longest.callers)-1]
+		q.remove(longest.name, evicted)
+		evicted <- ErrTooManyChecks
 	}
 
-	if at < 0 {
+	if ownIndex < 0 {
 		q.clients = append(q.clients, &clientQueue{name: name})
-		at = len(q.clients) - 1
+		ownIndex = len(q.clients) - 1
 	}
-	q.clients[at].callers = append(q.clients[at].callers, c)
+	q.clients[ownIndex].callers = append(q.clients[ownIndex].callers, c)
 	q.length++
 	return nil
 }

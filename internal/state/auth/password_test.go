@@ -173,7 +173,7 @@ func TestKnownClients(t *testing.T) {
 // TestTurns: the two queues take turns, and so do the clients in each.
 func TestTurns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		turns := turns{free: 1, most: 10}
+		turns := turns{free: 1, maxWaiting: 10}
 		require.NoError(t, turns.acquire(t.Context(), otherClients, "first"))
 		served := make(chan string, 10)
 		wait := func(queue int, name string) {

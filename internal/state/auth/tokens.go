@@ -112,10 +112,11 @@ func ParseTokenOptions(text string) (TokenOptions, error) {
 			return TokenOptions{}, fmt.Errorf("%w: %q in --auth-token is not of the form name=value",
 				ErrInvalidOptions, part)
 		}
-		if _, twice := o.values[pair[0]]; twice {
-			return TokenOptions{}, fmt.Errorf("%w: --auth-token has the option %q twice", ErrInvalidOptions, pair[0])
+		name, value := pair[0], pair[1]
+		if _, twice := o.values[name]; twice {
+			return TokenOptions{}, fmt.Errorf("%w: --auth-token has the option %q twice", ErrInvalidOptions, name)
 		}
-		o.values[pair[0]] = pair[1]
+		o.values[name] = value
 	}
 
 	switch o.kind {
@@ -239,10 +240,10 @@ func newSimpleTokens(cfg TokenConfig) *simpleTokens {
 
 // NewPrefix returns random letters.
 func (s *simpleTokens) NewPrefix() (string, error) {
-	// A random byte is reduced to a letter by a modulo. fair is the largest multiple of
-	// len(tokenLetters) up to 256. Bytes at or above fair are dropped, because they would make the
-	// first letters more likely than the others.
-	const fair = 256 / len(tokenLetters) * len(tokenLetters)
+	// A random byte is reduced to a letter by a modulo. unbiasedLimit is the largest multiple of
+	// len(tokenLetters) up to 256. Bytes at or above unbiasedLimit are dropped, because they would
+	// make the first letters more likely than the others.
+	const unbiasedLimit = 256 / len(tokenLetters) * len(tokenLetters)
 
 	prefix := make([]byte, 0, prefixLength)
 	var buf [prefixLength]byte
@@ -251,7 +252,7 @@ func (s *simpleTokens) NewPrefix() (string, error) {
 			return "", fmt.Errorf("auth: make a token: %w", err)
 		}
 		for _, c := range buf {
-			if int(c) < fair && len(prefix) < prefixLength {
+			if int(c) < unbiasedLimit && len(prefix) < prefixLength {
 				prefix = append(prefix, tokenLetters[int(c)%len(tokenLetters)])
 			}
 		}
@@ -288,16 +289,17 @@ func (s *simpleTokens) Identify(token string, revision uint64, now time.Time) (I
 		s.mu.RUnlock()
 		return Identity{}, ErrInvalidToken
 	}
-	r := *e.Value.(*simpleToken) // a copy, because recordUse writes lastUsed
+	stored := *e.Value.(*simpleToken) // a copy, because recordUse writes lastUsed
 	s.mu.RUnlock()
 
-	if s.expired(r.lastUsed, now) {
+	if s.expired(stored.lastUsed, now) {
 		return Identity{}, fmt.Errorf("%w: it was not used for %v", ErrInvalidToken, s.ttl)
 	}
-	if now.Sub(r.lastUsed) >= simpleResolution {
+	// Recording a use takes the write lock, so it happens at most once in simpleResolution.
+	if now.Sub(stored.lastUsed) >= simpleResolution {
 		s.recordUse(token, now)
 	}
-	return Identity{r.user, revision}, nil
+	return Identity{stored.user, revision}, nil
 }
 
 // expired reports whether a token has expired. used is the recorded time of its last use. The real

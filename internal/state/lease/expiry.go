@@ -97,20 +97,20 @@ func (e *Expiry) ApplyChanges(changes []Change, now time.Time) {
 		case Granted:
 			// ReloadLeases also passes grants of leases that already exist. They are replaced.
 			e.removeLease(c.Lease.ID)
-			p := e.mu.arena.add(item{Lease: c.Lease, expiry: forever})
-			e.mu.leases[c.Lease.ID] = p
+			index := e.mu.arena.add(item{Lease: c.Lease, expiry: forever})
+			e.mu.leases[c.Lease.ID] = index
 			if e.mu.primary {
-				e.scheduleExpiry(p, saturatingAdd(at, c.Lease.startTTL()))
-				e.scheduleCheckpoint(p, at)
+				e.scheduleExpiry(index, saturatingAdd(at, c.Lease.startTTL()))
+				e.scheduleCheckpoint(index, at)
 			}
 		case Revoked:
 			e.removeLease(c.Lease.ID)
 		case Checkpointed:
-			if p, it := e.findLease(c.Lease.ID); it != nil {
+			if index, it := e.findLease(c.Lease.ID); it != nil {
 				it.RemainingTTL = c.Lease.RemainingTTL
 				it.checkpointEnded(it.RemainingTTL) // the checkpoint is no longer in flight
 				if e.mu.primary {
-					e.scheduleCheckpoint(p, at)
+					e.scheduleCheckpoint(index, at)
 				}
 			}
 		}
@@ -139,41 +139,41 @@ func (e *Expiry) ReloadLeases(loaded []Change, now time.Time) {
 // findLease returns the item of a lease and its index in the arena. The item is nil if there is no
 // such lease. The caller must hold e.mu.
 func (e *Expiry) findLease(id int64) (itemIndex, *item) {
-	p, ok := e.mu.leases[id]
+	index, ok := e.mu.leases[id]
 	if !ok {
 		return 0, nil
 	}
-	return p, e.mu.arena.itemAt(p)
+	return index, e.mu.arena.itemAt(index)
 }
 
 // removeLease removes a lease from the queues and from the arena, if it exists. The caller must
 // hold e.mu.
 func (e *Expiry) removeLease(id int64) {
-	p, it := e.findLease(id)
+	index, it := e.findLease(id)
 	if it == nil {
 		return
 	}
 	delete(e.mu.leases, id)
-	e.mu.expire.remove(p)
-	e.mu.checkpoints.remove(p)
-	e.mu.arena.remove(p)
+	e.mu.expire.remove(index)
+	e.mu.checkpoints.remove(index)
+	e.mu.arena.remove(index)
 }
 
 // scheduleExpiry sets the expiry of a lease and queues the lease for that time. The caller must
 // hold e.mu.
-func (e *Expiry) scheduleExpiry(p itemIndex, expiry time.Duration) {
-	e.mu.arena.itemAt(p).expiry = expiry
-	e.mu.expire.scheduleItem(p, expiry)
+func (e *Expiry) scheduleExpiry(index itemIndex, expiry time.Duration) {
+	e.mu.arena.itemAt(index).expiry = expiry
+	e.mu.expire.scheduleItem(index, expiry)
 }
 
 // scheduleCheckpoint schedules the next checkpoint of a lease, CheckpointEvery after the time at. A
 // lease with less time left needs none. The caller must hold e.mu.
-func (e *Expiry) scheduleCheckpoint(p itemIndex, at time.Duration) {
-	if e.mu.arena.itemAt(p).startTTL() > e.opts.CheckpointEvery {
-		e.mu.checkpoints.scheduleItem(p, saturatingAdd(at, e.opts.CheckpointEvery))
+func (e *Expiry) scheduleCheckpoint(index itemIndex, at time.Duration) {
+	if e.mu.arena.itemAt(index).startTTL() > e.opts.CheckpointEvery {
+		e.mu.checkpoints.scheduleItem(index, saturatingAdd(at, e.opts.CheckpointEvery))
 		return
 	}
-	e.mu.checkpoints.remove(p)
+	e.mu.checkpoints.remove(index)
 }
 
 // saturatingAdd adds without overflow, which a lease with a time to live of MaxTTL would cause:
@@ -199,10 +199,11 @@ func (e *Expiry) Promote(now time.Time, extend time.Duration) {
 
 	at := e.itemTime(now)
 	all := make([]leaseExpiry, 0, len(e.mu.leases))
-	for id, p := range e.mu.leases {
-		it := e.mu.arena.itemAt(p)
+	for id, index := range e.mu.leases {
+		it := e.mu.arena.itemAt(index)
 		it.pendingCheckpoints, it.clearing = 0, false // checkpoints from earlier terms are applied by now, or lost
-		all = append(all, leaseExpiry{saturatingAdd(saturatingAdd(at, it.startTTL()), extend), id, p})
+		expiry := saturatingAdd(saturatingAdd(at, it.startTTL()), extend)
+		all = append(all, leaseExpiry{expiry: expiry, id: id, index: index})
 	}
 
 	slices.SortFunc(all, leaseExpiry.compare)
@@ -229,23 +230,24 @@ func (e *Expiry) Promote(now time.Time, extend time.Duration) {
 // them.
 func (e *Expiry) spreadExpiries(all []leaseExpiry) {
 	rate := max(1, 3*e.opts.RevokeRate/4)
-	start := all[0].expiry
-	end := saturatingAdd(start, time.Second)
-	n := 0 // the number of leases in the window
+	windowStart := all[0].expiry
+	windowEnd := saturatingAdd(windowStart, time.Second)
+	inWindow := 0 // the number of leases in the window
 
 	for i := range all {
 		l := &all[i]
-		if l.expiry > end { // this lease begins a new window
-			start, end, n = l.expiry, saturatingAdd(l.expiry, time.Second), 1
+		if l.expiry > windowEnd { // this lease begins a new window
+			windowStart, windowEnd = l.expiry, saturatingAdd(l.expiry, time.Second)
+			inWindow = 1
 			continue
 		}
 
-		n++
-		if n > rate {
-			// At the allowed rate, n leases need n/rate seconds to expire.
-			needed := time.Duration(float64(time.Second) * float64(n) / float64(rate))
-			l.expiry = max(l.expiry, saturatingAdd(start, needed))
-			end = max(end, l.expiry)
+		inWindow++
+		if inWindow > rate {
+			// At the allowed rate, the leases of the window need this long to expire.
+			needed := time.Duration(float64(time.Second) * float64(inWindow) / float64(rate))
+			l.expiry = max(l.expiry, saturatingAdd(windowStart, needed))
+			windowEnd = max(windowEnd, l.expiry)
 		}
 	}
 }
@@ -323,16 +325,16 @@ func (e *Expiry) Renew(id int64, now time.Time) (Renewal, error) {
 	if !e.mu.primary {
 		return Renewal{}, ErrNotPrimary
 	}
-	p, it := e.findLease(id)
+	index, it := e.findLease(id)
 	if it == nil {
 		return Renewal{}, ErrNotFound
 	}
-	if it.isReported() {
+	if it.isBeingRevoked() {
 		return Renewal{}, ErrExpired
 	}
 
 	// The expiry is extended even if the client must wait for a checkpoint to be cleared.
-	e.scheduleExpiry(p, saturatingAdd(e.itemTime(now), ttlDuration(it.TTL)))
+	e.scheduleExpiry(index, saturatingAdd(e.itemTime(now), ttlDuration(it.TTL)))
 	if it.clearing {
 		return Renewal{}, ErrClearing
 	}
@@ -371,18 +373,18 @@ func (e *Expiry) ExpiredLeases(now time.Time, limit int) []int64 {
 	var ids []int64
 	q := &e.mu.expire
 	for len(ids) < limit && len(q.items) > 0 {
-		p := q.items[0]
-		it := e.mu.arena.itemAt(p)
+		index := q.items[0]
+		it := e.mu.arena.itemAt(index)
 		if it.dueAt[expiryQueue] > at {
 			break
 		}
 
 		// Queue the lease again, for the time of the retry. it.expiry does not change, so the lease
-		// is now due later than it expires. By this, item.isReported recognizes a lease that is
+		// is now due later than it expires. By this, item.isBeingRevoked recognizes a lease that is
 		// being revoked. The retry is at least 1 ns away, so that this loop does not meet the lease
 		// again.
 		ids = append(ids, it.ID)
-		q.scheduleItem(p, saturatingAdd(at, max(e.opts.RetryAfter, 1)))
+		q.scheduleItem(index, saturatingAdd(at, max(e.opts.RetryAfter, 1)))
 	}
 	return ids
 }
@@ -404,26 +406,26 @@ func (e *Expiry) DueCheckpoints(now time.Time, limit int) []Checkpoint {
 	var due []Checkpoint
 	q := &e.mu.checkpoints
 	for len(due) < limit && len(q.items) > 0 {
-		p := q.items[0]
-		it := e.mu.arena.itemAt(p)
+		index := q.items[0]
+		it := e.mu.arena.itemAt(index)
 		if it.dueAt[checkpointQueue] > at {
 			break
 		}
 
 		left := it.expiry - at
 		if left <= 0 { // the lease is about to be revoked
-			q.remove(p)
+			q.remove(index)
 			continue
 		}
 
 		// The next checkpoint is at least 1 ns away, so that this loop does not meet the lease
 		// again.
-		q.scheduleItem(p, saturatingAdd(at, max(e.opts.CheckpointEvery, 1)))
+		q.scheduleItem(index, saturatingAdd(at, max(e.opts.CheckpointEvery, 1)))
 
 		// A lease that was just renewed, or extended past its time to live by Promote, needs no
 		// checkpoint.
-		if r := roundUpSeconds(left); r < it.TTL {
-			due = append(due, Checkpoint{ID: it.ID, RemainingTTL: r})
+		if remaining := roundUpSeconds(left); remaining < it.TTL {
+			due = append(due, Checkpoint{ID: it.ID, RemainingTTL: remaining})
 			it.pendingCheckpoints++
 		}
 	}
@@ -443,8 +445,8 @@ func (e *Expiry) FinalCheckpoints(now time.Time) []Checkpoint {
 
 	at := e.itemTime(now)
 	var all []Checkpoint
-	for id, p := range e.mu.leases {
-		it := e.mu.arena.itemAt(p)
+	for id, index := range e.mu.leases {
+		it := e.mu.arena.itemAt(index)
 
 		// An expired lease gets one second, because 0 would mean that it has no checkpoint.
 		remaining := max(roundUpSeconds(it.expiry-at), 1)
@@ -482,11 +484,11 @@ func (e *Expiry) ClearingCheckpoints(limit int) []Checkpoint {
 	}
 
 	var due []Checkpoint
-	for id, p := range e.mu.leases {
+	for id, index := range e.mu.leases {
 		if len(due) == limit {
 			break
 		}
-		if e.mu.arena.itemAt(p).hasCheckpoint() {
+		if e.mu.arena.itemAt(index).hasCheckpoint() {
 			due = append(due, Checkpoint{ID: id})
 		}
 	}
@@ -513,10 +515,10 @@ func (e *Expiry) CheckpointsDropped(checkpoints []Checkpoint) {
 func (e *Expiry) IDsByExpiry() []int64 {
 	e.mu.Lock()
 	all := make([]leaseExpiry, 0, len(e.mu.leases))
-	for id, p := range e.mu.leases {
+	for id, index := range e.mu.leases {
 		l := leaseExpiry{expiry: forever, id: id}
 		if e.mu.primary {
-			l.expiry = e.mu.arena.itemAt(p).expiry
+			l.expiry = e.mu.arena.itemAt(index).expiry
 		}
 		all = append(all, l)
 	}

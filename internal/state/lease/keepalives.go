@@ -131,7 +131,7 @@ func (a *KeepAlives) leaseEntry(id int64, now time.Time) *streamLease {
 // If the queue is full, Take returns one lease without regard to the rate, so that the caller can
 // continue to read the stream. The next keep-alive on the stream may be for a lease that is about
 // to expire.
-func (a *KeepAlives) Take(now time.Time, delay func() time.Duration) (due []KeepAlive, wait time.Duration) {
+func (a *KeepAlives) Take(now time.Time, delay func() time.Duration) (renewNow []KeepAlive, wait time.Duration) {
 	// askRate calls delay until the client's rate is exhausted. From then on, the same delay holds
 	// for all further leases.
 	var rateDelay time.Duration
@@ -143,35 +143,35 @@ func (a *KeepAlives) Take(now time.Time, delay func() time.Duration) (due []Keep
 	}
 
 	wait = NothingWaits
-	kept := a.waiting[:0]
+	stillWaiting := a.waiting[:0]
 	for _, l := range a.waiting {
-		var left time.Duration // how long this lease still has to wait
+		var leaseWait time.Duration // how long this lease still has to wait
 		untilRetry, untilDue := l.retryAt.Sub(now), l.due.Sub(now)
 		switch {
 		case untilRetry > 0: // Retry has postponed the lease
-			left = untilRetry
-		case untilDue <= 0, a.full:
-			// The lease is renewed now, without regard to the rate.
+			leaseWait = untilRetry
+		case untilDue <= 0, a.full: // the lease is renewed now, without regard to the rate
+			leaseWait = 0
 		default: // the lease waits until the rate allows a keep-alive, but not beyond its due time
-			left = min(untilDue, askRate())
+			leaseWait = min(untilDue, askRate())
 		}
 
-		if left > 0 {
-			kept = append(kept, l)
-			if wait == NothingWaits || left < wait {
-				wait = left
+		if leaseWait > 0 {
+			stillWaiting = append(stillWaiting, l)
+			if wait == NothingWaits || leaseWait < wait {
+				wait = leaseWait
 			}
 			continue
 		}
 
-		due = append(due, KeepAlive{ID: l.id, Requests: l.queued})
+		renewNow = append(renewNow, KeepAlive{ID: l.id, Requests: l.queued})
 		l.queued = 0
 		a.full = false // a full queue lets only one lease bypass the rate
 	}
 
-	clear(a.waiting[len(kept):])
-	a.waiting = kept
-	return due, wait
+	clear(a.waiting[len(stillWaiting):])
+	a.waiting = stillWaiting
+	return renewNow, wait
 }
 
 // Retry queues the keep-alives of a lease that could not be renewed yet. Take does not return the

@@ -46,9 +46,9 @@ func (it *item) checkpointEnded(remaining int64) {
 // hasCheckpoint reports whether a checkpoint with a remaining time is stored or in flight.
 func (it *item) hasCheckpoint() bool { return it.RemainingTTL > 0 || it.pendingCheckpoints > 0 }
 
-// isReported reports whether ExpiredLeases has returned the lease since its expiry was last set.
-// The lease is then being revoked.
-func (it *item) isReported() bool { return it.dueAt[expiryQueue] > it.expiry }
+// isBeingRevoked reports whether ExpiredLeases has returned the lease since its expiry was last
+// set. The lease is then being revoked.
+func (it *item) isBeingRevoked() bool { return it.dueAt[expiryQueue] > it.expiry }
 
 // itemIndex is the position of an item in the arena.
 type itemIndex int32

@@ -26,8 +26,11 @@ type ConnectionState struct {
 	Stable bool
 }
 
-// countVoters counts the voters other than except, and how many of them have started. An except of
-// 0 excludes no voter.
+// exceptNone is the argument of countVoters that excludes no voter.
+const exceptNone = 0
+
+// countVoters counts the voters other than the one with the ID except, and how many of them have
+// started.
 func (v *View) countVoters(except uint64) (all, started int) {
 	for _, m := range v.members {
 		if m.IsLearner || m.ID == except {
@@ -43,9 +46,9 @@ func (v *View) countVoters(except uint64) (all, started int) {
 
 // countConnected counts the voters to which the member self has a stable connection. It includes
 // self if that is a voter.
-func (v *View) countConnected(self uint64, ask func(id uint64) ConnectionState) (n int) {
+func (v *View) countConnected(self uint64, connection func(id uint64) ConnectionState) (n int) {
 	for _, m := range v.members {
-		if !m.IsLearner && (m.ID == self || ask(m.ID).Stable) {
+		if !m.IsLearner && (m.ID == self || connection(m.ID).Stable) {
 			n++
 		}
 	}
@@ -61,7 +64,7 @@ func quorum(voters int) int { return voters/2 + 1 }
 // CheckAdd returns an error if adding a member could cost the cluster its quorum. The new member
 // might never start, so there must be a quorum without it. But a cluster of one member may always
 // add the second one, as after a restore. isLearner says that the new member is a learner. self is
-// this member, and ask returns the state of its connection to another one.
+// this member, and connection returns the state of its connection to another one.
 //
 // During a Replacement, the rule for a learner is weaker: it is enough if a majority of the present
 // voters is connected, or all voters but one. This is safe because the learner gets no vote before
@@ -69,14 +72,14 @@ func quorum(voters int) int { return voters/2 + 1 }
 // voters is down.
 //
 // Errors: ErrNotEnoughStarted, only for a new voter; ErrUnhealthy.
-func (v *View) CheckAdd(isLearner bool, self uint64, ask func(id uint64) ConnectionState) error {
-	voters, started := v.countVoters(0) // 0 excludes no voter
+func (v *View) CheckAdd(isLearner bool, self uint64, connection func(id uint64) ConnectionState) error {
+	voters, started := v.countVoters(exceptNone)
 
 	// The learner of a replacement needs a connected majority. With two voters, one of which is
 	// lost, there can be no majority, so all voters but one are enough.
 	isForReplacement := isLearner && slices.ContainsFunc(v.members, Member.IsBeingReplaced)
 	enoughForReplacement := min(voters-1, quorum(voters))
-	if isForReplacement && v.countConnected(self, ask) >= enoughForReplacement {
+	if isForReplacement && v.countConnected(self, connection) >= enoughForReplacement {
 		return nil
 	}
 
@@ -90,7 +93,7 @@ func (v *View) CheckAdd(isLearner bool, self uint64, ask func(id uint64) Connect
 	if !isLearner && !enoughStarted {
 		return ErrNotEnoughStarted
 	}
-	if !hasSingleVoter && v.countConnected(self, ask) < newQuorum {
+	if !hasSingleVoter && v.countConnected(self, connection) < newQuorum {
 		return ErrUnhealthy
 	}
 	return nil
@@ -98,8 +101,8 @@ func (v *View) CheckAdd(isLearner bool, self uint64, ask func(id uint64) Connect
 
 // CheckRemove returns an error if removing a member could cost the cluster its quorum. A learner
 // may always be removed. An unknown ID is not an error here: the change is rejected when it is
-// applied. self and ask are those of CheckAdd. Errors: ErrNotEnoughStarted, ErrUnhealthy.
-func (v *View) CheckRemove(id, self uint64, ask func(id uint64) ConnectionState) error {
+// applied. self and connection are those of CheckAdd. Errors: ErrNotEnoughStarted, ErrUnhealthy.
+func (v *View) CheckRemove(id, self uint64, connection func(id uint64) ConnectionState) error {
 	if m, found := v.Member(id); found && m.IsLearner {
 		return nil
 	}
@@ -107,13 +110,14 @@ func (v *View) CheckRemove(id, self uint64, ask func(id uint64) ConnectionState)
 		return ErrNotEnoughStarted
 	}
 
-	if id != self && !ask(id).Connected {
+	if id != self && !connection(id).Connected {
 		return nil // the member is down, so the cluster does not lose a working voter
 	}
 
 	// The removal costs the cluster one voter, and one connected voter.
-	voters, _ := v.countVoters(0) // 0 excludes no voter
-	if v.countConnected(self, ask)-1 < quorum(voters-1) {
+	voters, _ := v.countVoters(exceptNone)
+	votersAfter, connectedAfter := voters-1, v.countConnected(self, connection)-1
+	if connectedAfter < quorum(votersAfter) {
 		return ErrUnhealthy
 	}
 	return nil
@@ -122,7 +126,7 @@ func (v *View) CheckRemove(id, self uint64, ask func(id uint64) ConnectionState)
 // CheckPromote returns ErrNotEnoughStarted if promoting a learner to a voter could cost the cluster
 // its quorum. The learner counts as started.
 func (v *View) CheckPromote() error {
-	all, started := v.countVoters(0)
+	all, started := v.countVoters(exceptNone)
 	if started+1 < quorum(all+1) {
 		return ErrNotEnoughStarted
 	}
@@ -140,8 +144,8 @@ func (v *View) isLastVoter(id uint64) bool {
 // then vote a second time, or lack writes that it has acknowledged. The zero value has no
 // confirmations. It is not safe for concurrent use.
 type Confirmations struct {
-	said map[uint64]bool // the IDs of the members that have confirmed it
-	ran  []Member        // the members that have run before, as reported by the others
+	confirmedBy map[uint64]bool // the IDs of the members that have confirmed it
+	ran         []Member        // the members that have run before, as reported by the others
 }
 
 // Add records that the member with the ID from has confirmed that this member never ran. members is
@@ -153,10 +157,10 @@ type Confirmations struct {
 // Members outside that majority may not know of this run, and would confirm wrongly. So at least
 // one member of each possible majority must have confirmed.
 func (c *Confirmations) Add(from uint64, members []Member) (confirmed []uint64) {
-	if c.said == nil {
-		c.said = map[uint64]bool{}
+	if c.confirmedBy == nil {
+		c.confirmedBy = map[uint64]bool{}
 	}
-	c.said[from] = true
+	c.confirmedBy[from] = true
 	for _, m := range members {
 		if m.HasRun() && !slices.ContainsFunc(c.ran, m.hasSameID) {
 			c.ran = append(c.ran, m)
@@ -168,7 +172,7 @@ func (c *Confirmations) Add(from uint64, members []Member) (confirmed []uint64) 
 		return nil
 	}
 
-	for id := range c.said {
+	for id := range c.confirmedBy {
 		confirmed = append(confirmed, id)
 	}
 	slices.Sort(confirmed)
@@ -202,7 +206,7 @@ func (c *Confirmations) overlapMajorities(members []Member) bool {
 			continue
 		}
 		voters++
-		if c.said[m.ID] {
+		if c.confirmedBy[m.ID] {
 			confirmed++
 		}
 	}

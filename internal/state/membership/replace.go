@@ -130,18 +130,18 @@ func (r Replacement) Next(members []Member, health func(id uint64) Health) (Chan
 
 	// If the lost member runs again, the replacement is undone.
 	if lostIsMember && health(lost.ID) != Down {
-		return returnPlace(lost, successor, health)
+		return undoReplacement(lost, successor, health)
 	}
 
 	if err := r.checkVoters(members, health); err != nil {
 		return Change{}, err
 	}
 
-	// unused is the index of a learner that has never run and is down, -1 if there is none. For
-	// example, an earlier attempt may have added it with other peer URLs. If the lost member has no
-	// successor, this learner is removed before step 2, because by default a cluster accepts only
-	// one learner.
-	unused := slices.IndexFunc(members, func(m Member) bool {
+	// staleLearner is the index of a learner that has never run and is down, -1 if there is none.
+	// For example, an earlier attempt may have added it with other peer URLs. If the lost member
+	// has no successor, this learner is removed before step 2, because by default a cluster accepts
+	// only one learner.
+	staleLearner := slices.IndexFunc(members, func(m Member) bool {
 		return m.IsLearner && !m.HasRun() && health(m.ID) == Down
 	})
 
@@ -149,8 +149,8 @@ func (r Replacement) Next(members []Member, health func(id uint64) Health) (Chan
 	switch {
 	case lostIsMember && !lost.IsBeingReplaced(): // step 1
 		return updateURLs(lost, lost.unreachablePeerURLs()), nil
-	case lostIsMember && !hasSuccessor && unused >= 0:
-		return Change{Kind: RemoveNode, ID: members[unused].ID}, nil
+	case lostIsMember && !hasSuccessor && staleLearner >= 0:
+		return Change{Kind: RemoveNode, ID: members[staleLearner].ID}, nil
 	case lostIsMember && !hasSuccessor: // step 2
 		urls := r.PeerURLs
 		if urls == nil {
@@ -249,9 +249,9 @@ func (r Replacement) checkVoters(members []Member, health func(id uint64) Health
 	return fmt.Errorf("%w: %s", ErrVoterDown, strings.Join(unhealthy, ", "))
 }
 
-// returnPlace returns the next change that ends a replacement because the lost member runs again. A
-// new member that has its URLs is removed first, unless it runs too.
-func returnPlace(lost, successor Member, health func(id uint64) Health) (Change, error) {
+// undoReplacement returns the next change that ends a replacement because the lost member runs
+// again. A new member that has its URLs is removed first, unless it runs too.
+func undoReplacement(lost, successor Member, health func(id uint64) Health) (Change, error) {
 	urls := lost.OriginalPeerURLs()
 	hasURL := slices.ContainsFunc(urls, func(u string) bool { return slices.Contains(successor.PeerURLs, u) })
 	switch {

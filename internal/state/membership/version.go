@@ -110,18 +110,8 @@ func (v *View) NextVersion(servers []string) (string, error) {
 		return "", err
 	}
 
-	if target := v.downgrade.TargetVersion; v.downgrade.Enabled {
-		switch {
-		case target == v.version: // an earlier call has already lowered the cluster's version
-			return "", nil
-		case !CanDowngrade(v.version, target):
-			return "", fmt.Errorf("%w: the cluster's version %s cannot be downgraded to %s", ErrInvalidVersion,
-				v.version, target)
-		case !CanDowngrade(oldest.String(), target):
-			return "", fmt.Errorf("%w: a member of version %s cannot be downgraded to %s", ErrInvalidVersion,
-				oldest, target)
-		}
-		return target, nil
+	if v.downgrade.Enabled {
+		return v.downgradedVersion(oldest)
 	}
 
 	// Without a downgrade, the version only rises, and only within its major version.
@@ -129,6 +119,23 @@ func (v *View) NextVersion(servers []string) (string, error) {
 		return oldest.String(), nil
 	}
 	return "", nil
+}
+
+// downgradedVersion returns the results of NextVersion while a downgrade is in progress. oldest is
+// the version of the oldest member.
+func (v *View) downgradedVersion(oldest semver.Version) (string, error) {
+	target := v.downgrade.TargetVersion
+	switch {
+	case target == v.version: // an earlier call has already lowered the cluster's version
+		return "", nil
+	case !CanDowngrade(v.version, target):
+		return "", fmt.Errorf("%w: the cluster's version %s cannot be downgraded to %s", ErrInvalidVersion,
+			v.version, target)
+	case !CanDowngrade(oldest.String(), target):
+		return "", fmt.Errorf("%w: a member of version %s cannot be downgraded to %s", ErrInvalidVersion,
+			oldest, target)
+	}
+	return target, nil
 }
 
 // isLeftAtV2 reports whether the cluster still has a version before 3.6, although none of the

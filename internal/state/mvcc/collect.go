@@ -141,17 +141,18 @@ func (c *rangeCollector) truncateList(list []foundKey) ([]foundKey, error) {
 		return list, nil // reader.collectKeys has already reserved the memory
 	}
 
-	bytes := int64(0)
+	total := int64(0)
 	for i := range list {
 		size := c.o.responseSize(&list[i])
-		if c.o.MaxBytes > 0 && i > 0 && bytes+size > c.o.MaxBytes {
+		exceedsMax := c.o.MaxBytes > 0 && total+size > c.o.MaxBytes
+		if exceedsMax && i > 0 {
 			list = list[:i]
 			break
 		}
-		bytes += size
+		total += size
 	}
 
-	c.countReturned(bytes)
+	c.countReturned(total)
 	return list, c.reserve()
 }
 

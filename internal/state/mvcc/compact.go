@@ -52,26 +52,26 @@ type removedVersion struct {
 // engineKey returns the key under which the engine has the version.
 func (v removedVersion) engineKey() []byte { return v.rev.EngineKey(v.tombstone) }
 
-// Compact accepts a compaction: reads at revisions before main fail from now on. RemoveCompacted
-// removes the data later. Errors: ErrFuture if main is above the current revision; ErrCompacted if
-// main is not above the last compaction.
-func (s *Store) Compact(main int64) error {
-	if main <= s.compacted {
+// Compact accepts a compaction: reads below the revision fail from now on. RemoveCompacted removes
+// the data later. Errors: ErrFuture if the revision is above the current one; ErrCompacted if it is
+// not above the last compaction.
+func (s *Store) Compact(revision int64) error {
+	if revision <= s.compacted {
 		return ErrCompacted
 	}
-	if main > s.current {
+	if revision > s.current {
 		return ErrFuture
 	}
 
 	// Members compare the checksums of a compaction only if the previous one was complete, see
 	// Compaction.HashComparable.
 	s.hashComparable = !s.removal.active && s.compacted == s.finished
-	s.compacted = main
-	s.batch.Put(scheduledKey, Revision{Main: main}.EngineKey(false))
+	s.compacted = revision
+	s.batch.Put(scheduledKey, mainRevisionKey(revision))
 
-	// Begin the removal for main at once. Otherwise a later compaction could be accepted before
-	// this removal begins. The two compactions would then share one removal, and the one at main
-	// would get no checksum. The call does nothing while another removal is in progress.
+	// Begin the removal at once. Otherwise a later compaction could be accepted first. The two
+	// would then share one removal, and this one would get no checksum. The call does nothing while
+	// another removal is in progress.
 	s.BeginRemoval()
 	return nil
 }
@@ -183,33 +183,33 @@ func (s *Store) cutKey(it *item) {
 func (s *Store) finishRemoval(res *RemovalResult) {
 	s.finished = s.removal.Revision
 	s.removal = removal{}
-	s.batch.Put(finishedKey, Revision{Main: s.finished}.EngineKey(false))
+	s.batch.Put(finishedKey, mainRevisionKey(s.finished))
 	res.Done, res.Finished = true, s.finished
 }
 
-// cutCompacted removes the versions of an item that a compaction at revision main has made
-// unreadable. It keeps the version that a read at main returns, and all newer ones. It appends the
-// others to removed, newest first.
+// cutCompacted removes the versions of an item that a compaction at revision compactedAt has made
+// unreadable. It keeps the version that a read at compactedAt returns, and all newer ones. It
+// appends the others to removed, newest first.
 //
-// If the version at main is a delete from before main, that delete is appended to removed too. A
-// delete exactly at main is kept, because a watch from main must still deliver it.
+// If the version at compactedAt is an earlier delete, that delete is appended to removed too. A
+// delete exactly at compactedAt is kept, because a watch from that revision must still deliver it.
 //
 // gone is true if all versions were appended to removed. The index then no longer needs the item.
 // But the item still has its newest version, the delete, because retained roots may refer to the
 // item.
-func (it *item) cutCompacted(main int64, removed []removedVersion) (_ []removedVersion, gone bool) {
-	// The loop visits the versions newest first. passedMain says that it has passed the version
-	// that the key has at main, so all further ones are unreadable.
-	kept, passedMain := 0, false
+func (it *item) cutCompacted(compactedAt int64, removed []removedVersion) (_ []removedVersion, gone bool) {
+	// The loop visits the versions newest first. All that follow the version at compactedAt are
+	// unreadable.
+	kept, restIsUnreadable := 0, false
 	for v := range it.versions {
-		isEarlierDelete := v.main < main && v.tombstone()
-		if passedMain || isEarlierDelete {
+		isEarlierDelete := v.main < compactedAt && v.tombstone()
+		if restIsUnreadable || isEarlierDelete {
 			removed = append(removed, removedVersion{rev: v.rev(), size: uint32(v.size()), tombstone: v.tombstone()})
 		} else {
 			kept++
 		}
-		if v.main <= main {
-			passedMain = true
+		if v.main <= compactedAt {
+			restIsUnreadable = true
 		}
 	}
 
@@ -233,7 +233,7 @@ const itemsPerSeek = 64
 
 // seekItems appends the items with the first keys at or after key, until the slice is full.
 func (n *node) seekItems(key []byte, items []*item) []*item {
-	n.ascend(span{lo: key, open: true}, false, func(it *item) bool {
+	n.ascend(span{lo: key, open: true}, includeDeleted, func(it *item) bool {
 		items = append(items, it)
 		return len(items) < cap(items)
 	})

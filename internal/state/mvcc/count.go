@@ -62,9 +62,10 @@ func (s *Store) ContinueCount(limit int) (done bool) {
 	c.addedAhead = 0
 
 	done = true
-	s.tree.root.ascend(span{lo: c.nextKey, open: true}, false, func(it *item) bool {
+	s.tree.root.ascend(span{lo: c.nextKey, open: true}, includeDeleted, func(it *item) bool {
 		if limit <= 0 {
-			c.nextKey, done = bytes.Clone(it.key()), false
+			c.nextKey = bytes.Clone(it.key()) // the next call continues here
+			done = false
 			return false
 		}
 		usage, versions := it.usage()

@@ -48,8 +48,7 @@ func (v *View) ReadEvents(from, to int64, key, end []byte, fn func(watch.Event) 
 	}
 
 	for _, r := range v.narrowRevisions(revisionRange{from, to}, key, end) {
-		err = sn.Scan(Revision{Main: r.first}.EngineKey(false), Revision{Main: r.last + 1}.EngineKey(false), false,
-			visit)
+		err = sn.Scan(mainRevisionKey(r.first), mainRevisionKey(r.last+1), false, visit)
 		if err = errors.Join(err, decodeErr); err != nil {
 			return fmt.Errorf("mvcc: history: %w", err)
 		}
@@ -105,9 +104,10 @@ func (v *View) narrowRevisions(all revisionRange, key, end []byte) []revisionRan
 	return parts
 }
 
-// decodeEvent returns the event of a stored revision, if its key is in the span.
-func (v *View) decodeEvent(sp span, k, value []byte) (watch.Event, bool, error) {
-	rev, tombstone, err := ParseEngineKey(k)
+// decodeEvent returns the event of a stored revision, if its key is in the span. engineKey and
+// value are the revision's record in the engine. The event shares no memory with them.
+func (v *View) decodeEvent(sp span, engineKey, value []byte) (_ watch.Event, inSpan bool, err error) {
+	rev, tombstone, err := ParseEngineKey(engineKey)
 	if err != nil {
 		return watch.Event{}, false, err
 	}
@@ -223,8 +223,9 @@ func (v *View) newHistoryHasher(
 	// The checksum begins with the name of etcd's bucket.
 	_, _ = h.crc.Write([]byte("key"))
 
-	// Search for one key that is kept, see anyKept.
-	v.root.ascend(span{open: true}, false, func(it *item) bool {
+	// The checksum follows another rule if isKept is true for no key, see anyKept. So search until
+	// one such key is found.
+	v.root.ascend(span{open: true}, includeDeleted, func(it *item) bool {
 		ver := it.at(last)
 		h.anyKept = ver != nil && isKept(ver)
 		return !h.anyKept
@@ -289,12 +290,12 @@ func (v *View) HashByRev(revision int64) (Hash, error) {
 // HashCurrent is HashByRev for the current revision. It fails soon after ctx has ended.
 func (v *View) HashCurrent(ctx context.Context) (Hash, error) { return v.hashUntil(ctx.Err, 0) }
 
-// hashCheckKeys is the number of revisions between two calls of hashUntil's argument ended.
+// hashCheckKeys is the number of revisions between two calls of hashUntil's argument checkCanceled.
 const hashCheckKeys = 1024
 
-// hashUntil is HashByRev, but calls ended periodically. If ended returns an error, hashUntil stops
-// and returns the error.
-func (v *View) hashUntil(ended func() error, revision int64) (Hash, error) {
+// hashUntil computes the checksum of the history up to a revision, see HashByRev. It calls
+// checkCanceled periodically, and stops if that returns an error.
+func (v *View) hashUntil(checkCanceled func() error, revision int64) (Hash, error) {
 	// Only 0 means the current revision. As in etcd, a negative revision is accepted, and lies
 	// before all history.
 	switch {
@@ -325,20 +326,20 @@ func (v *View) hashUntil(ended func() error, revision int64) (Hash, error) {
 	}
 	h := v.newHistoryHasher(v.compacted, revision, isKept, survivesCompaction)
 
-	var failed error
+	var visitErr error
 	scanned := 0
 	err = sn.Scan(nil, engine.RevisionsEnd, false, func(key, value []byte) bool {
 		if scanned%hashCheckKeys == 0 {
-			if failed = ended(); failed != nil {
+			if visitErr = checkCanceled(); visitErr != nil {
 				return false
 			}
 		}
 		scanned++
 		var more bool
-		more, failed = h.add(key, value)
-		return more && failed == nil
+		more, visitErr = h.add(key, value)
+		return more && visitErr == nil
 	})
-	if err = errors.Join(err, failed, sn.Close()); err != nil {
+	if err = errors.Join(err, visitErr, sn.Close()); err != nil {
 		return Hash{}, fmt.Errorf("mvcc: hash: %w", err)
 	}
 	return h.sum(), nil
@@ -376,7 +377,7 @@ const hashStepBytes = 512 << 10
 // AddRevisions adds up to limit revisions to the checksum, or fewer if they are large. It returns
 // their number, and whether the checksum is complete.
 func (c *CompactionHash) AddRevisions(limit int) (added int, done bool, err error) {
-	var failed error
+	var visitErr error
 	size := 0 // of the revisions that this call has added, in bytes
 	done = true
 	err = c.sn.Scan(c.next, engine.RevisionsEnd, false, func(key, value []byte) bool {
@@ -388,10 +389,10 @@ func (c *CompactionHash) AddRevisions(limit int) (added int, done bool, err erro
 		added++
 		size += len(key) + len(value)
 		var more bool
-		more, failed = c.h.add(key, value)
-		return more && failed == nil
+		more, visitErr = c.h.add(key, value)
+		return more && visitErr == nil
 	})
-	if err = errors.Join(err, failed); err != nil {
+	if err = errors.Join(err, visitErr); err != nil {
 		return 0, false, fmt.Errorf("mvcc: hash compaction %d: %w", c.h.last, err)
 	}
 	return added, done, nil

@@ -59,7 +59,7 @@ func (v *View) WriteIndex(w io.Writer) (err error) {
 	}
 
 	x := &indexWriter{w: bufio.NewWriterSize(w, 64<<10)}
-	v.root.ascend(span{open: true}, false, func(it *item) bool {
+	v.root.ascend(span{open: true}, includeDeleted, func(it *item) bool {
 		x.add(it, v.current)
 		return x.err == nil
 	})
@@ -131,7 +131,7 @@ func engineFingerprint(eng engine.Engine, main int64) (c historyFingerprint, err
 // revision up to main.
 func snapshotFingerprint(sn engine.Snapshot, main int64) (c historyFingerprint, err error) {
 	var failed error
-	err = sn.Scan(nil, Revision{Main: main + 1}.EngineKey(false), true, func(key, value []byte) bool {
+	err = sn.Scan(nil, mainRevisionKey(main+1), true, func(key, value []byte) bool {
 		c.rev, c.tombstone, failed = ParseEngineKey(key)
 		c.sum = crc32.Checksum(value, castagnoli)
 		return false
@@ -148,20 +148,21 @@ type indexWriter struct {
 	err          error // the first error of w; later writes are skipped
 }
 
-// add adds a key with its versions up to revision main to the current block. It writes the block
-// when it is large enough.
-func (w *indexWriter) add(it *item, main int64) {
-	// The applier may have added versions after main, because it shares the item with the view.
-	versions := 0
+// add adds a key with its versions up to revision upTo to the current block. It writes the block
+// when it is large enough. The format is described at indexMagic.
+func (w *indexWriter) add(it *item, upTo int64) {
+	// The applier may have added versions after upTo, because it shares the item with the view.
+	versionCount := 0
 	for v := range it.versions {
-		if v.main <= main {
-			versions++
+		if v.main <= upTo {
+			versionCount++
 		}
 	}
-	if versions == 0 {
+	if versionCount == 0 {
 		return
 	}
 
+	// Store only the part of the key that differs from the previous key.
 	key := it.key()
 	shared := commonPrefixLen(w.lastKey, key)
 	if len(w.block) == 0 {
@@ -171,10 +172,10 @@ func (w *indexWriter) add(it *item, main int64) {
 	b = binary.AppendUvarint(b, uint64(len(key)-shared))
 	b = append(b, key[shared:]...)
 
-	b = binary.AppendUvarint(b, uint64(versions))
+	b = binary.AppendUvarint(b, uint64(versionCount))
 	newerMain := int64(0) // the main revision of the version that was encoded last, 0 before the first
 	for v := range it.versions {
-		if v.main > main {
+		if v.main > upTo {
 			continue
 		}
 
@@ -304,9 +305,9 @@ func (l *loader) tryLoadIndexFile(s *Store) (*part, error) {
 	whole := &part{loader: l, current: x.revision, bytes: x.bytes}
 	var leaves []*node
 	for _, p := range parts {
-		whole.bytes -= p.bytes // the size of versions that were compacted since, see readBlocks
+		whole.bytes -= p.compactedBytes
 		whole.revisions += p.revisions
-		whole.leases = whole.leases || p.leases
+		whole.hasLeases = whole.hasLeases || p.hasLeases
 		leaves = append(leaves, buildLeaves(p.items)...)
 	}
 	whole.tree = buildTree(leaves)
@@ -356,30 +357,31 @@ func (l *loader) checkIndexFits(x *indexFile, s *Store) error {
 func openIndexFile(r *io.SectionReader) (*indexFile, error) {
 	damaged := func(what string) error { return fmt.Errorf("%w: %s", errIndexCorrupt, what) }
 
-	end := r.Size() - int64(trailerSize) // the offset at which the footer ends
-	if end < 0 {
+	footerEnd := r.Size() - int64(trailerSize)
+	if footerEnd < 0 {
 		return nil, damaged("it is too short")
 	}
 	trailer := make([]byte, trailerSize)
-	if _, err := r.ReadAt(trailer, end); err != nil {
+	if _, err := r.ReadAt(trailer, footerEnd); err != nil {
 		return nil, err
 	}
 	// The trailer has the footer's length in 4 bytes, its checksum in 4 bytes, and the magic text.
-	length := int64(binary.BigEndian.Uint32(trailer))
-	if string(trailer[8:]) != indexMagic || length > end {
+	footerLength := int64(binary.BigEndian.Uint32(trailer))
+	footerSum, magic := binary.BigEndian.Uint32(trailer[4:]), string(trailer[8:])
+	if magic != indexMagic || footerLength > footerEnd {
 		return nil, damaged("it does not end as one")
 	}
 
-	footer := make([]byte, length)
-	if _, err := r.ReadAt(footer, end-length); err != nil {
+	footer := make([]byte, footerLength)
+	if _, err := r.ReadAt(footer, footerEnd-footerLength); err != nil {
 		return nil, err
 	}
-	if crc32.Checksum(footer, castagnoli) != binary.BigEndian.Uint32(trailer[4:]) {
+	if crc32.Checksum(footer, castagnoli) != footerSum {
 		return nil, damaged("the checksum of its footer is wrong")
 	}
 
 	x := &indexFile{r: r}
-	if ok := x.decodeFooter(footer, end); !ok {
+	if ok := x.decodeFooter(footer, footerEnd); !ok {
 		return nil, damaged("its footer is wrong")
 	}
 	return x, nil
@@ -394,8 +396,9 @@ func (x *indexFile) decodeFooter(footer []byte, end int64) (ok bool) {
 	x.keys, x.bytes = int64(d.uvarint()), int64(d.uvarint())
 	x.fingerprint.rev = Revision{Main: int64(d.uvarint()), Sub: int64(d.uvarint())}
 	x.fingerprint.tombstone = string(d.next(1)) == "\x01"
-	// If the footer is too short, next returns nil, and the zeros prevent a panic.
-	x.fingerprint.sum = binary.BigEndian.Uint32(append(d.next(4), 0, 0, 0, 0))
+	if sum := d.next(4); sum != nil { // nil if the footer is too short; d.bad is then set
+		x.fingerprint.sum = binary.BigEndian.Uint32(sum)
+	}
 
 	blocksEnd := int64(0)
 	for left := d.uvarint(); left > 0 && !d.bad; left-- {
@@ -414,8 +417,7 @@ func (x *indexFile) decodeFooter(footer []byte, end int64) (ok bool) {
 }
 
 // readBlocks reads the keys of some blocks. It leaves out the versions that were compacted after
-// the file was written. The bytes field of the result is the size of the versions that were left
-// out. tryLoadIndexFile subtracts it from the total size that the file states.
+// the file was written, and counts their size in the result's compactedBytes.
 func (l *loader) readBlocks(x *indexFile, blocks []blockHandle) (*part, error) {
 	p := &part{loader: l}
 	var buf []byte
@@ -460,7 +462,8 @@ func (p *part) addIndexed(d *decoder, slab *slab, finished int64) {
 	for i := uint64(0); i < versions && !d.bad; i++ {
 		// The newest version is stored with its main revision. Each older version is stored with
 		// the distance from the main revision that was decoded last.
-		if i == 0 {
+		isNewest := i == 0
+		if isNewest {
 			main = int64(d.uvarint())
 		} else {
 			main -= int64(d.uvarint())
@@ -470,7 +473,7 @@ func (p *part) addIndexed(d *decoder, slab *slab, finished int64) {
 		// The lowest bit marks a tombstone, and the bits above it are the size. The mask keeps a
 		// damaged size from setting the flags in version.state.
 		sizeAndMark := d.uvarint()
-		stored := int64((sizeAndMark >> 1) & maxStored)
+		size := int64((sizeAndMark >> 1) & maxStored)
 		tombstone := sizeAndMark&1 != 0
 		var s summary
 		if !tombstone {
@@ -478,15 +481,15 @@ func (p *part) addIndexed(d *decoder, slab *slab, finished int64) {
 		}
 
 		// The older versions are collected in slab.records, from which newPast builds the past of
-		// the item. The newest version (i == 0) becomes the head. Only the head can attach the key
-		// to a lease, so the older versions do not set p.leases.
+		// the item. The newest version becomes the head. Only the head can attach the key to a
+		// lease, so the older versions do not set p.hasLeases.
 		p.revisions++
-		if i > 0 {
-			slab.records = appendRecord(slab.records, rev, stored, tombstone, s)
+		if !isNewest {
+			slab.records = appendRecord(slab.records, rev, size, tombstone, s)
 			continue
 		}
-		p.leases = p.leases || s.lease != 0
-		it.head.Store(slab.makeNewest(key, rev, stored, tombstone, s))
+		p.hasLeases = p.hasLeases || s.lease != 0
+		it.head.Store(slab.makeNewest(key, rev, size, tombstone, s))
 	}
 	if d.bad || versions == 0 { // WriteIndex writes no key without versions
 		d.bad = true
@@ -522,11 +525,11 @@ func (s *slab) makeNewest(key []byte, rev Revision, size int64, tombstone bool, 
 }
 
 // addCompactedItem adds a key to the part, without the versions that the compaction at main has
-// removed. It adds their size to p.bytes.
+// removed. It adds their size to p.compactedBytes.
 func (p *part) addCompactedItem(it *item, main int64) {
 	removed, gone := it.cutCompacted(main, nil)
 	for _, v := range removed {
-		p.bytes += int64(len(v.engineKey())) + int64(v.size)
+		p.compactedBytes += int64(len(v.engineKey())) + int64(v.size)
 		p.revisions--
 	}
 	if !gone {

@@ -37,6 +37,10 @@ func (r Revision) EngineKey(tombstone bool) []byte {
 	return r.appendKey(make([]byte, 0, tombstoneLen), tombstone)
 }
 
+// mainRevisionKey returns the lowest engine key of a main revision. It sorts after all changes of
+// earlier revisions, so it can be the bound of a scan.
+func mainRevisionKey(main int64) []byte { return Revision{Main: main}.EngineKey(false) }
+
 // ParseEngineKey is the inverse of EngineKey. It returns an error that describes the defect of a
 // malformed key.
 func ParseEngineKey(k []byte) (r Revision, tombstone bool, err error) {

@@ -175,14 +175,18 @@ type part struct {
 	tree  *tree
 	items []*item
 
-	// leases says that a version in the part has a lease.
-	leases bool
+	// hasLeases says that a version in the part has a lease.
+	hasLeases bool
 
 	// current is the newest main revision in the part.
 	current int64
 
 	// revisions is the number of stored revisions in the part, and bytes their size in the engine.
 	bytes, revisions int64
+
+	// compactedBytes is the size of the versions that an index file has, but that a later
+	// compaction has removed from the engine.
+	compactedBytes int64
 
 	// scannedBytes is the size of the revisions that were read from the engine.
 	scannedBytes int64
@@ -200,7 +204,7 @@ func (l *loader) readParts(s *Store) ([]*part, error) {
 	var parts []*part
 	if first := l.loadIndexFile(s); first != nil {
 		parts = append(parts, first)
-		lo = Revision{Main: first.current + 1}.EngineKey(false)
+		lo = mainRevisionKey(first.current + 1)
 	}
 
 	hi := l.endKey()
@@ -213,6 +217,7 @@ func (l *loader) readParts(s *Store) ([]*part, error) {
 		return parts, parts[0].read(lo, hi)
 	}
 
+	// Part i reads the revisions from bounds[i] up to bounds[i+1].
 	errs := make([]error, len(bounds)-1)
 	tasks := make([]func(), len(errs))
 	for i := range tasks {
@@ -227,7 +232,7 @@ func (l *loader) readParts(s *Store) ([]*part, error) {
 // endKey returns the engine key at which the history ends, exclusive.
 func (l *loader) endKey() []byte {
 	if l.BeforeRevision > 0 {
-		return Revision{Main: l.BeforeRevision}.EngineKey(false)
+		return mainRevisionKey(l.BeforeRevision)
 	}
 	return engine.RevisionsEnd
 }
@@ -249,7 +254,7 @@ func splitHistory(sn engine.Snapshot, lo, hi []byte, n int) (bounds [][]byte, re
 	if revisions > int64(n) {
 		perPart := revisions / int64(n)
 		for i := 1; i < n; i++ {
-			bounds = append(bounds, Revision{Main: oldest.Main + perPart*int64(i)}.EngineKey(false))
+			bounds = append(bounds, mainRevisionKey(oldest.Main+perPart*int64(i)))
 		}
 	}
 	return append(bounds, hi), revisions, nil
@@ -297,7 +302,7 @@ func (p *part) read(lo, hi []byte) error {
 // flattenTree replaces the part's tree by a sorted list of its items.
 func (p *part) flattenTree() {
 	p.items = make([]*item, 0, p.tree.size)
-	p.tree.root.ascend(span{open: true}, false, func(it *item) bool {
+	p.tree.root.ascend(span{open: true}, includeDeleted, func(it *item) bool {
 		p.items = append(p.items, it)
 		return true
 	})
@@ -320,7 +325,7 @@ func (p *part) add(key, value []byte) error {
 	p.bytes += int64(len(key) + len(value))
 	p.scannedBytes += int64(len(key) + len(value))
 	p.revisions++
-	p.leases = p.leases || kv.LeaseID != 0
+	p.hasLeases = p.hasLeases || kv.LeaseID != 0
 
 	// A tombstone has only a key. A revision without bytes is valid too, see version.summaryOf.
 	hasMetadata := !tombstone && len(value) > 0
@@ -391,12 +396,12 @@ const bulkNodeItems = 48
 // returns the items of the existing keys with a lease, in order. It divides the key space into key
 // ranges (stretches), and joins the stretches in parallel.
 func (l *loader) joinParts(parts []*part) (*tree, []*item) {
-	anyLease := slices.ContainsFunc(parts, func(p *part) bool { return p.leases })
+	anyLease := slices.ContainsFunc(parts, func(p *part) bool { return p.hasLeases })
 
 	// A single part already has the whole tree.
 	if len(parts) == 1 {
 		t := parts[0].tree
-		existing := func(yield func(*item) bool) { t.root.ascend(span{open: true}, true, yield) }
+		existing := func(yield func(*item) bool) { t.root.ascend(span{open: true}, skipDeleted, yield) }
 		return t, leasedItems(anyLease, existing)
 	}
 
@@ -494,42 +499,43 @@ func (p *part) countBelow(key []byte) int {
 // item, without their values and keys.
 func joinItems(sources [][]*item, values *valueCache) []*item {
 	total := 0
-	keys := make([][]byte, len(sources)) // keys[i] is the key of the first item left in sources[i]
+	nextKeys := make([][]byte, len(sources)) // the key of the first item left in each source
 	for i, items := range sources {
 		total += len(items)
 		if len(items) > 0 {
-			keys[i] = items[0].key()
+			nextKeys[i] = items[0].key()
 		}
 	}
 
 	joined := make([]*item, 0, total)
 	for {
-		var it *item
-		var key []byte
+		var newest *item
+		var lowestKey []byte
 
 		// Find the lowest next key. If several parts have it, the item of the newest part is used.
 		for i := len(sources) - 1; i >= 0; i-- {
-			if len(sources[i]) > 0 && (it == nil || bytes.Compare(keys[i], key) < 0) {
-				it, key = sources[i][0], keys[i]
+			if len(sources[i]) > 0 && (newest == nil || bytes.Compare(nextKeys[i], lowestKey) < 0) {
+				newest, lowestKey = sources[i][0], nextKeys[i]
 			}
 		}
-		if it == nil {
+		if newest == nil { // all sources are empty
 			return joined
 		}
 
 		// Take the key from each part that has it, newest first, as joinOlder requires.
 		for i := len(sources) - 1; i >= 0; i-- {
-			if len(sources[i]) == 0 || !bytes.Equal(keys[i], key) {
+			if len(sources[i]) == 0 || !bytes.Equal(nextKeys[i], lowestKey) {
 				continue
 			}
-			if older := sources[i][0]; older != it {
-				it.joinOlder(older, values)
+			if older := sources[i][0]; older != newest {
+				newest.joinOlder(older, values)
 			}
-			if sources[i] = sources[i][1:]; len(sources[i]) > 0 {
-				keys[i] = sources[i][0].key()
+			sources[i] = sources[i][1:]
+			if len(sources[i]) > 0 {
+				nextKeys[i] = sources[i][0].key()
 			}
 		}
-		joined = append(joined, it)
+		joined = append(joined, newest)
 	}
 }
 
@@ -573,7 +579,8 @@ func buildTree(leaves []*node) *tree {
 	for i, n := range leaves {
 		t.size += len(n.items)
 		if i > 0 {
-			seps[i-1] = separator(leaves[i-1].items[len(leaves[i-1].items)-1].key(), n.items[0].key())
+			before := leaves[i-1].items
+			seps[i-1] = separator(before[len(before)-1].key(), n.items[0].key())
 		}
 	}
 

@@ -177,15 +177,17 @@ func (p *past) newest(n int) *past {
 func (it *item) addPast(v *version, values *valueCache) {
 	var room [maxRecord]byte
 	s := v.summary()
-	it.past.Store(it.past.Load().append(appendRecord(room[:0], v.rev(), v.size(), v.tombstone(), s)))
+	record := appendRecord(room[:0], v.rev(), v.size(), v.tombstone(), s)
+	it.past.Store(it.past.Load().append(record))
 	if v.size() == 0 {
 		return // a version without bytes has no value to replace, see version.summaryOf
 	}
 
 	// Use Swap to learn the old form, which a reader or the evictor may change at the same time.
 	// values.bytes includes v only if that form is resident, and never includes tombstones.
-	data := v.data.Swap(exactCopy(s.appendTo(append(room[:0], formSummary))))
-	if _, resident := v.residentBytes(data); resident && !v.tombstone() {
+	summaryForm := exactCopy(s.appendTo(append(room[:0], formSummary)))
+	oldData := v.data.Swap(summaryForm)
+	if _, wasResident := v.residentBytes(oldData); wasResident && !v.tombstone() {
 		values.bytes.Add(-v.size())
 	}
 }

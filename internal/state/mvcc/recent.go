@@ -142,34 +142,40 @@ func (r *retainedRoots) addReplaced(replaced []replacedMemory) {
 // If no key was created or deleted since the previous root was retained, the same keys exist in
 // both roots. The new root then replaces the previous one, whose memory can be freed.
 func (r *retainedRoots) addRoot(main int64, root *node, gen uint64) {
-	hasPrevious := len(r.roots) > 0
-	previous := len(r.roots) - 1 // the position of the root before the new one, if hasPrevious
-	replacesPrevious := hasPrevious && len(r.openChanges) == 0
-	if replacesPrevious {
-		main = r.roots[previous].main // the new root also serves the revisions of the previous one
-	}
-
-	// Append the root to a copy of the list, because views share the list. The open changes lead
-	// from the previous root to the new one, so the previous root gets them.
-	roots := append(make([]retainedRoot, 0, len(r.roots)+1), r.roots...)
-	if hasPrevious {
-		roots[previous].changes = r.openChanges
-	}
-	r.roots = append(roots, retainedRoot{main: main, root: root})
-	r.openChanges = nil
-	r.states = append(r.states, rootState{gen: gen})
-
-	if replacesPrevious {
-		// Remove the previous root. Both functions also subtract the freed memory from r.bytes.
-		if previous == 0 { // mergeRoot cannot remove the first root
-			r.dropOldest(1)
-		} else {
-			r.mergeRoot(previous)
-		}
+	if hasSameKeys := len(r.roots) > 0 && len(r.openChanges) == 0; hasSameKeys {
+		r.replaceLastRoot(root, gen)
+	} else {
+		r.appendRoot(main, root, gen)
 	}
 
 	for len(r.roots) > 1 && (len(r.roots) > r.limits.maxRoots || r.bytes > r.limits.maxBytes) {
 		r.shrinkRoots()
+	}
+}
+
+// appendRoot appends a root to a copy of the list, because views share the list. The open changes
+// lead from the previous root to the new one, so the previous root gets them.
+func (r *retainedRoots) appendRoot(main int64, root *node, gen uint64) {
+	roots := append(make([]retainedRoot, 0, len(r.roots)+1), r.roots...)
+	if len(roots) > 0 {
+		roots[len(roots)-1].changes = r.openChanges
+	}
+	r.roots = append(roots, retainedRoot{main: main, root: root})
+	r.openChanges = nil
+	r.states = append(r.states, rootState{gen: gen})
+}
+
+// replaceLastRoot replaces the last root with one in which the same keys exist. The new root also
+// serves the revisions of the old one.
+func (r *retainedRoots) replaceLastRoot(root *node, gen uint64) {
+	old := len(r.roots) - 1
+	r.appendRoot(r.roots[old].main, root, gen)
+
+	// Remove the old root. Both functions also subtract the freed memory from r.bytes.
+	if old == 0 { // mergeRoot cannot remove the first root
+		r.dropOldest(1)
+	} else {
+		r.mergeRoot(old)
 	}
 }
 
@@ -179,10 +185,10 @@ func (r *retainedRoots) addRoot(main int64, root *node, gen uint64) {
 // instead.
 func (r *retainedRoots) shrinkRoots() {
 	// The first and the last root cannot be merged, so best is 0 only if there is no candidate.
-	best, least := 0, r.limits.maxChanges+1
+	best, fewestChanges := 0, r.limits.maxChanges+1
 	for i := 1; i < len(r.roots)-1; i++ {
-		if n := len(r.roots[i-1].changes) + len(r.roots[i].changes); n < least {
-			best, least = i, n
+		if n := len(r.roots[i-1].changes) + len(r.roots[i].changes); n < fewestChanges {
+			best, fewestChanges = i, n
 		}
 	}
 
@@ -306,24 +312,26 @@ type adjustedRoot struct {
 
 // rootAt returns the retained root that is nearest to a revision, with the changes between them. ok
 // is false if the revision is older than all retained roots.
-func (v *View) rootAt(main int64) (e adjustedRoot, ok bool) {
+func (v *View) rootAt(main int64) (adjusted adjustedRoot, ok bool) {
 	// Root i is the last one at or before main.
 	i := sort.Search(len(v.roots), func(i int) bool { return v.roots[i].main > main }) - 1
 	if i < 0 {
-		return e, false
+		return adjusted, false
 	}
 
-	between, next := v.openChanges, v.root // the changes after root i, and the root to which they lead
+	changes, nextRoot := v.openChanges, v.root // the changes after root i, and the root to which they lead
 	if i+1 < len(v.roots) {
-		between, next = v.roots[i].changes, v.roots[i+1].root
+		changes, nextRoot = v.roots[i].changes, v.roots[i+1].root
 	}
 
-	// The first n changes are at or before main. Start from the side with fewer changes to apply.
-	n := sort.Search(len(between), func(i int) bool { return between[i].revision() > main })
-	if n <= len(between)-n {
-		return adjustedRoot{root: v.roots[i].root, changes: between[:n]}, true
+	// The first upToMain changes are at or before main. Start from the side with fewer changes to
+	// apply.
+	upToMain := sort.Search(len(changes), func(i int) bool { return changes[i].revision() > main })
+	afterMain := len(changes) - upToMain
+	if upToMain <= afterMain {
+		return adjustedRoot{root: v.roots[i].root, changes: changes[:upToMain]}, true
 	}
-	return adjustedRoot{root: next, changes: between[n:], undo: true}, true
+	return adjustedRoot{root: nextRoot, changes: changes[upToMain:], undo: true}, true
 }
 
 // count returns the number of keys in the span.
@@ -350,7 +358,7 @@ func (r *adjustedRoot) count(sp span) int {
 func (r *adjustedRoot) ascend(sp span, main int64, fn func(*item, *version) bool) {
 	missing := r.missing(sp, main)
 	more := true
-	r.root.ascend(sp, true, func(it *item) bool {
+	r.root.ascend(sp, skipDeleted, func(it *item) bool {
 		// Emit the missing keys that sort before this one.
 		for len(missing) > 0 && bytes.Compare(missing[0].key(), it.key()) < 0 {
 			if more = fn(missing[0], missing[0].liveAt(main)); !more {

@@ -134,8 +134,8 @@ type turn struct {
 	// changedItems has an item for each change of the turn, so an item may occur more than once.
 	changedItems []*item
 
-	// queued is the number of changedItems that EvictWritten has visited.
-	queued int
+	// visitedByEvict is the number of changedItems that EvictWritten has visited.
+	visitedByEvict int
 }
 
 // BeginTurn starts a turn whose changes go into batch. The list of the turn's events is allocated
@@ -167,7 +167,7 @@ func (s *Store) Publish() *View {
 	// Evict other values only now, because dropping the overwritten ones may have made enough room.
 	s.EvictWritten()
 	clear(s.changedItems)
-	s.changedItems, s.queued = s.changedItems[:0], 0
+	s.changedItems, s.visitedByEvict = s.changedItems[:0], 0
 
 	s.retainRootIfDue()
 	return &View{
@@ -334,20 +334,21 @@ func (t *Txn) Put(key, value []byte, lease int64) (PreviousVersion, error) {
 		LeaseID:        lease,
 	}
 	var prev PreviousVersion
-	exists := old != nil && !old.tombstone()
-	if exists {
+	existed := old != nil && !old.tombstone()
+	if existed {
 		was := old.summary()
 		prev = PreviousVersion{s, old, was.lease}
 		kv.CreateRevision, kv.Version = was.create, was.ver+1
 	}
 
+	const isTombstone = false
 	stored := kv.Encode()
-	v, err := newVersion(t.rev, false, stored)
+	v, err := newVersion(t.rev, isTombstone, stored)
 	if err != nil {
 		return prev, err
 	}
 	s.values.bytes.Add(int64(len(stored)))
-	if exists && old.isHot() {
+	if existed && old.isHot() {
 		v.markRead() // clients that read the old value will probably read the new one
 	}
 
@@ -359,21 +360,21 @@ func (t *Txn) Put(key, value []byte, lease int64) (PreviousVersion, error) {
 		it = newItem(v)
 		s.tree.insert(it, true)
 		t.lastItem = it
-	case exists:
+	case existed: // an overwrite changes no node of the tree
 		it.head.Store(v)
 	default: // the key was deleted
 		it.head.Store(v)
 		s.tree.setExists(key, true)
 	}
 
-	if !exists {
+	if !existed {
 		s.keys++
 		s.retained.addChange(it, t.rev.Main, true)
 	}
 	s.counters.countVersion(key, v, old)
 
 	// The engine and the event of a put get the same bytes.
-	t.record(it, stored, stored, eventPrev(old, exists, t.rev.Main), false)
+	t.record(it, stored, stored, eventPrev(old, existed, t.rev.Main), isTombstone)
 	return prev, nil
 }
 
@@ -411,7 +412,7 @@ func (t *Txn) DeleteRange(key, end []byte, each func(DeletedKey) error) error {
 			items = append(items, it)
 		}
 	} else if sp := newSpan(key, end); !sp.empty() {
-		s.tree.root.ascend(sp, true, func(it *item) bool {
+		s.tree.root.ascend(sp, skipDeleted, func(it *item) bool {
 			items = append(items, it)
 			return true
 		})
@@ -440,8 +441,9 @@ func (t *Txn) DeleteRange(key, end []byte, each func(DeletedKey) error) error {
 // writeTombstone deletes an existing key: it adds a tombstone as the newest version. old is the
 // version before.
 func (t *Txn) writeTombstone(it *item, old *version, key []byte) error {
+	const isTombstone, existed = true, true
 	stored := (&KeyValue{Key: key}).Encode()
-	v, err := newVersion(t.rev, true, stored)
+	v, err := newVersion(t.rev, isTombstone, stored)
 	if err != nil {
 		return err
 	}
@@ -459,7 +461,7 @@ func (t *Txn) writeTombstone(it *item, old *version, key []byte) error {
 		// Unlike the stored tombstone, the event has the revision.
 		event = (&KeyValue{Key: key, ModRevision: t.rev.Main}).Encode()
 	}
-	t.record(it, stored, event, eventPrev(old, true, t.rev.Main), true)
+	t.record(it, stored, event, eventPrev(old, existed, t.rev.Main), isTombstone)
 	return nil
 }
 

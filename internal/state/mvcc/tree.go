@@ -245,13 +245,13 @@ func (n *node) insertItem(i int, key []byte, it *item, exists bool) {
 }
 
 // splitLeaf moves the upper half of the full leaf n into a new leaf, to make room for an item that
-// the caller will insert at position at. sep separates the keys of both leaves.
+// the caller will insert at position insertAt. sep separates the keys of both leaves.
 //
 // If the position is the end of n, only the last item moves. Keys are often created in ascending
 // order, and a split in the middle would then leave all leaves half empty.
-func (t *tree) splitLeaf(n *node, at int) (right *node, sep string) {
+func (t *tree) splitLeaf(n *node, insertAt int) (right *node, sep string) {
 	cut := maxItems / 2
-	if at == maxItems {
+	if insertAt == maxItems {
 		cut = maxItems - 1
 	}
 
@@ -286,7 +286,7 @@ func (t *tree) splitInner(n *node) (right *node, sep string) {
 		children: append(make([]*node, 0, maxItems+1), n.children[cut:]...),
 	}
 	right.setSeps(slices.Clone(n.seps[cut:]))
-	sep = n.seps[cut-1]
+	sep = n.seps[cut-1] // it lies between the children cut-1 and cut, so neither half keeps it
 
 	clear(n.children[cut:])
 	n.children = n.children[:cut]
@@ -372,28 +372,29 @@ func (t *tree) removeAt(n *node, key []byte) *node {
 // items or children. It reports whether it did. n must be mutable, see mutableNode.
 func (t *tree) mergeChildren(n *node, i int) bool {
 	// Both nodes are leaves, which have only items, or inner nodes, which have only children.
-	l, r := n.children[i], n.children[i+1]
-	if len(l.items)+len(r.items) > maxMergedItems || len(l.children)+len(r.children) > maxMergedItems {
+	left, right := n.children[i], n.children[i+1]
+	if len(left.items)+len(right.items) > maxMergedItems || len(left.children)+len(right.children) > maxMergedItems {
 		return false
 	}
 
-	l = t.mutableNode(l)
-	t.recordReplaced(r)
-	if l.leaf() {
-		// The hints of r are relative to its own prefix, but setPrefix computes all hints anew.
-		l.bits |= r.bits << len(l.items)
-		l.items = append(l.items, r.items...)
-		l.hints = append(l.hints, r.hints...)
-		l.setPrefix(l.prefix[:commonPrefixLen([]byte(l.prefix), []byte(r.prefix))])
+	left = t.mutableNode(left)
+	t.recordReplaced(right)
+	if left.leaf() {
+		// The hints of right are relative to its own prefix, but setPrefix computes all hints anew.
+		left.bits |= right.bits << len(left.items)
+		left.items = append(left.items, right.items...)
+		left.hints = append(left.hints, right.hints...)
+		left.setPrefix(left.prefix[:commonPrefixLen([]byte(left.prefix), []byte(right.prefix))])
 	} else {
-		// The parent's separator between the two nodes moves down into the merged node. Copies of l
-		// share l.seps, but append does not modify it: setSeps has left it no spare capacity.
-		l.setSeps(append(append(l.seps, n.seps[i]), r.seps...))
-		l.children = append(l.children, r.children...)
+		// The parent's separator between the two nodes moves down into the merged node. Copies of
+		// left share left.seps, but append does not modify it: setSeps has left it no spare
+		// capacity.
+		left.setSeps(append(append(left.seps, n.seps[i]), right.seps...))
+		left.children = append(left.children, right.children...)
 	}
-	l.live += r.live
+	left.live += right.live
 
-	n.children[i] = l
+	n.children[i] = left
 	n.children = slices.Delete(n.children, i+1, i+2)
 	n.setSeps(slices.Concat(n.seps[:i], n.seps[i+1:]))
 	return true
@@ -423,11 +424,17 @@ func (n *node) count(s span) int {
 	return n.rank(s.hi) - n.rank(s.lo)
 }
 
-// ascend calls fn for the items of the span in key order, until fn returns false. If existing is
-// set, it skips the items of deleted keys, and subtrees that have only such items. It returns false
-// if the walk is over: fn has returned false, or the span has ended.
-func (n *node) ascend(s span, existing bool, fn func(*item) bool) bool {
-	if existing && n.live == 0 {
+// The values of the argument onlyExisting of node.ascend.
+const (
+	includeDeleted = false
+	skipDeleted    = true
+)
+
+// ascend calls fn for the items of the span in key order, until fn returns false. If onlyExisting
+// is set, it skips the items of deleted keys, and subtrees that have only such items. It returns
+// false if the walk is over: fn has returned false, or the span has ended.
+func (n *node) ascend(s span, onlyExisting bool, fn func(*item) bool) bool {
+	if onlyExisting && n.live == 0 {
 		return true
 	}
 
@@ -437,7 +444,8 @@ func (n *node) ascend(s span, existing bool, fn func(*item) bool) bool {
 			if !s.endsAfter(n.items[i].key()) {
 				return false
 			}
-			if existing && n.bits&(1<<i) == 0 {
+			isDeleted := n.bits&(1<<i) == 0
+			if onlyExisting && isDeleted {
 				continue
 			}
 			if !fn(n.items[i]) {
@@ -447,6 +455,7 @@ func (n *node) ascend(s span, existing bool, fn func(*item) bool) bool {
 		return true
 	}
 
+	// Child c has the keys from n.seps[c-1] up to, but not including, n.seps[c].
 	for c := n.childIndex(s.lo); c < len(n.children); c++ {
 		if c > 0 && !s.endsAfterString(n.seps[c-1]) {
 			return false // the span ends before this child begins
@@ -455,7 +464,7 @@ func (n *node) ascend(s span, existing bool, fn func(*item) bool) bool {
 		if c < len(n.seps) && s.endsAfterString(n.seps[c]) {
 			childSpan.open = true // the whole child is below the end, so its keys need no comparison
 		}
-		if !n.children[c].ascend(childSpan, existing, fn) {
+		if !n.children[c].ascend(childSpan, onlyExisting, fn) {
 			return false
 		}
 	}

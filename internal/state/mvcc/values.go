@@ -86,7 +86,7 @@ func (v *View) EvictUnread(from []byte, limit int) (next []byte, freed int64) {
 	}
 
 	seen := 0
-	v.root.ascend(span{lo: from, open: true}, true, func(it *item) bool {
+	v.root.ascend(span{lo: from, open: true}, skipDeleted, func(it *item) bool {
 		if seen == limit {
 			next = append([]byte(nil), it.key()...)
 			return false

@@ -176,7 +176,8 @@ func (v *View) Range(o RangeOptions) (RangeResult, error) {
 		return res, nil
 	}
 
-	// A root for the revision gives the count without visiting the keys.
+	// The nodes of the key index count their keys. So if a root of the index is available for the
+	// revision, it gives the count without visiting the keys. Otherwise readRange counts them.
 	r.selectRoot()
 	if r.hasRoot {
 		res.Count = int64(r.root.count(sp))
@@ -189,7 +190,7 @@ func (v *View) Range(o RangeOptions) (RangeResult, error) {
 
 // newReader returns a reader for the requested revision.
 func (v *View) newReader(o *RangeOptions) (reader, error) {
-	r := reader{v: v, revision: v.current, lists: len(o.End) > 0}
+	r := reader{v: v, revision: v.current, isRange: len(o.End) > 0}
 	switch {
 	case o.Revision > v.current:
 		return r, ErrFuture
@@ -206,8 +207,8 @@ type reader struct {
 	v        *View
 	revision int64
 
-	// lists says that the reader reads a range and not a single key.
-	lists bool
+	// isRange says that the reader reads a range and not a single key.
+	isRange bool
 
 	// root has the keys that exist at the revision. hasRoot is false if the revision is too old.
 	// Then a range must examine all keys of its span, also to count them.
@@ -231,7 +232,7 @@ func (r reader) each(sp span, fn func(*item, *version) bool) {
 		r.root.ascend(sp, r.revision, fn)
 		return
 	}
-	r.v.root.ascend(sp, false, func(it *item) bool {
+	r.v.root.ascend(sp, includeDeleted, func(it *item) bool {
 		v := it.liveAt(r.revision)
 		return v == nil || fn(it, v)
 	})
@@ -365,15 +366,15 @@ func (r reader) collectKeys(sp span, collector *rangeCollector, res *RangeResult
 			res.Count++
 		}
 		if !collector.o.CountOnly && !collector.full() && collector.o.passes(v) {
-			err = collector.add(foundKey{it: it, v: v})
-		}
-		if err != nil {
-			return false
+			if err = collector.add(foundKey{it: it, v: v}); err != nil {
+				return false
+			}
 		}
 
 		// With a root, the walk ends when the list is full. Without one, it continues in order to
 		// count the remaining keys.
-		return !r.hasRoot || !collector.full()
+		isDone := r.hasRoot && collector.full()
+		return !isDone
 	})
 	if err != nil {
 		return err
@@ -424,7 +425,7 @@ func (r reader) loadKV(f *foundKey) ([]byte, error) {
 	// range of several keys only marks a value at its first read, and keeps it in memory at the
 	// second. A read of a single key keeps the value at once.
 	f.kv = kv
-	if r.lists && !f.v.wasRead() {
+	if r.isRange && !f.v.wasRead() {
 		f.v.markRead()
 	} else {
 		r.v.values.makeResident(f.v, kv)

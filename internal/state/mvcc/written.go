@@ -54,11 +54,11 @@ func (s *Store) EvictWritten() {
 		return // without a limit, all written values stay
 	}
 
-	for _, it := range s.changedItems[s.queued:] {
+	for _, it := range s.changedItems[s.visitedByEvict:] {
 		if v := it.head.Load(); !v.tombstone() {
 			s.written.add(v)
 		}
 	}
-	s.queued = len(s.changedItems)
+	s.visitedByEvict = len(s.changedItems)
 	s.written.trim(s.values)
 }
