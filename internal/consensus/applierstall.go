@@ -73,14 +73,14 @@ func (s *applierStall) addSuccessor(voter, applied uint64) {
 
 // updateApplierStall tells the applierStall about the batches that the applier has completed.
 func (l *loop) updateApplierStall() {
-	l.applier.update(l.core.applied.applied, len(l.core.applied.inFlight) > 0)
+	l.applierStall.update(l.core.applyQueue.applied, len(l.core.applyQueue.inFlight) > 0)
 }
 
 // checkApplierStall is called at each tick, and counts the ticks in which the applier has work but
 // completes none. It starts a leader transfer if the applier is stalled and another voter can take
 // over.
 func (l *loop) checkApplierStall() {
-	s := &l.applier
+	s := &l.applierStall
 	s.ticks++
 	l.updateApplierStall() // resets s if the applier is idle or has made progress
 
@@ -117,7 +117,7 @@ func (l *loop) checkApplierStall() {
 // stalled.
 func (l *loop) tickRaft() {
 	election := uint64(l.node.cfg.ElectionTicks)
-	isDelayed := l.applier.isStalled() && l.core.soft.RaftState != raft.StateLeader &&
+	isDelayed := l.applierStall.isStalled() && l.core.soft.RaftState != raft.StateLeader &&
 		l.succession.leaderlessFor(l.now) < campaignDelayElections*election
 	switch {
 	case !isDelayed:

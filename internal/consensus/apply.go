@@ -182,13 +182,13 @@ func (q *applyQueue) ackBatch(b Batch, changes []confchange.Change) error {
 			"%w: a batch of %d entries came back from the applier that was not the next one expected (applied: %d)",
 			ErrImpossible, len(b.Entries), q.applied)
 	}
-	want := 0
+	confChanges := 0 // in the batch; only its last entry can be one
 	if b.endsWithConfChange() {
-		want = 1
+		confChanges = 1
 	}
-	if len(changes) != want {
+	if len(changes) != confChanges {
 		return fmt.Errorf("%w: the applier decided on %d conf changes in the batch up to index %d, which has %d",
-			ErrImpossible, len(changes), b.lastIndex(), want)
+			ErrImpossible, len(changes), b.lastIndex(), confChanges)
 	}
 
 	for _, cc := range changes {

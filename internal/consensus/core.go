@@ -1,6 +1,7 @@
 package consensus
 
 import (
+	"cmp"
 	"fmt"
 	"math"
 	"slices"
@@ -52,9 +53,9 @@ type core struct {
 	term   uint64
 	commit uint64
 
-	applied applyQueue
+	applyQueue applyQueue
 
-	// conf is the configuration as raft has it. It can be ahead of applied.conf only while the
+	// conf is the configuration as raft has it. It can be ahead of applyQueue.conf only while the
 	// entries of a bootstrap are applied, or those before a snapshot.
 	conf *raftpb.ConfState
 
@@ -124,8 +125,15 @@ func newCore(cfg Config, storage *raftStorage) (c *core, err error) {
 	}()
 
 	initial := storage.hardState
-	c = &core{id: cfg.ID, storage: storage, term: initial.GetTerm(), commit: initial.GetCommit(), conf: storage.conf,
-		campaignAt: initial.GetCommit(), applied: applyQueue{applied: cfg.Applied, conf: storage.conf}}
+	c = &core{
+		id:         cfg.ID,
+		storage:    storage,
+		term:       initial.GetTerm(),
+		commit:     initial.GetCommit(),
+		conf:       storage.conf,
+		campaignAt: initial.GetCommit(),
+		applyQueue: applyQueue{applied: cfg.Applied, conf: storage.conf},
+	}
 	c.rn, err = raft.NewRawNode(&raft.Config{
 		ID:                        cfg.ID,
 		ElectionTick:              cfg.ElectionTicks,
@@ -186,7 +194,7 @@ func (c *core) tick() {
 // does not matter. Each turn calls maybeCampaign, but it acts only once, when the entries up to
 // campaignAt are applied.
 func (c *core) maybeCampaign() error {
-	if c.applied.applied < c.campaignAt {
+	if c.applyQueue.applied < c.campaignAt {
 		return nil
 	}
 	c.campaignAt = hasCampaigned
@@ -305,7 +313,7 @@ func (c *core) finishAppend(m *raftpb.Message) error {
 // responses of the MsgStorageAppend.
 func (c *core) installSnapshot(meta *raftpb.SnapshotMetadata) {
 	c.storage.resetAfter(position{meta.GetIndex(), meta.GetTerm()})
-	c.applied.addSnapshot(meta)
+	c.applyQueue.addSnapshot(meta)
 	c.conf = confchange.CloneConfState(meta.GetConfState())
 }
 
@@ -314,37 +322,20 @@ func (c *core) installSnapshot(meta *raftpb.SnapshotMetadata) {
 // and then the batch's responses, which mark the entries as applied. raft relies on this order: it
 // assumes that its configuration reflects all applied entries.
 func (c *core) finishApply(b Batch, changes []confchange.Change) error {
-	if err := c.applied.ackBatch(b, changes); err != nil {
+	if err := c.applyQueue.ackBatch(b, changes); err != nil {
 		return err
 	}
 
 	// If raft asks for a snapshot for another member, the storage offers the state after this
 	// batch.
-	c.storage.setSnapshotMeta(c.applied.applied, c.applied.conf)
+	c.storage.setSnapshotMeta(c.applyQueue.applied, c.applyQueue.conf)
 
 	for _, cc := range changes {
 		if b.lastIndex() <= c.snapshotIndex {
 			continue // raft already has the configuration of a snapshot that includes this change
 		}
-
-		// Check the change before raft gets it: NextConfState fails where raft would panic.
-		next, err := confchange.NextConfState(c.conf, cc)
-		if err != nil {
+		if err := c.applyConfChange(cc); err != nil {
 			return fmt.Errorf("apply the conf change at index %d: %w", b.lastIndex(), err)
-		}
-
-		// Now raft applies the change. It returns its new configuration, which equals next. raft
-		// v3.7.0 never returns nil here, so next is only a fallback.
-		was := c.conf
-		c.conf = next
-		if got := c.rn.ApplyConfChange(cc.ForRaft()); got != nil {
-			c.conf = got
-		}
-		if isSoleMember(c.conf, c.id) && !isSoleMember(was, c.id) {
-			// This member has become the only one. The removed members may have applied entries up
-			// to the commit index. Until this member has applied those entries too, reads need a
-			// read-index round.
-			c.othersApplied = c.rn.BasicStatus().GetCommit()
 		}
 	}
 
@@ -355,6 +346,27 @@ func (c *core) finishApply(b Batch, changes []confchange.Change) error {
 		if m.GetType() == raftpb.MsgStorageApplyResp {
 			c.proposed.uncommitted -= min(c.proposed.uncommitted, payloadSize(m.GetEntries()))
 		}
+	}
+	return nil
+}
+
+// applyConfChange passes raft a conf change that the applier has applied, and updates c.conf.
+func (c *core) applyConfChange(cc confchange.Change) error {
+	// Check the change before raft gets it: NextConfState fails where raft would panic.
+	next, err := confchange.NextConfState(c.conf, cc)
+	if err != nil {
+		return err
+	}
+
+	// raft returns its new configuration, which equals next. raft v3.7.0 never returns nil here, so
+	// next is only a fallback.
+	wasSoleMember := isSoleMember(c.conf, c.id)
+	c.conf = cmp.Or(c.rn.ApplyConfChange(cc.ForRaft()), next)
+
+	if !wasSoleMember && isSoleMember(c.conf, c.id) {
+		// The removed members may have applied entries up to the commit index. Until this member
+		// has applied those entries too, reads need a read-index round.
+		c.othersApplied = c.rn.BasicStatus().GetCommit()
 	}
 	return nil
 }
@@ -407,7 +419,7 @@ func (c *core) ready() effects {
 				c.omitResponses(m) // drops needless responses to the leader, see stepEmptyAppend
 				eff.write = append(eff.write, m)
 			case raft.LocalApplyThread:
-				c.applied.addCommitted(m)
+				c.applyQueue.addCommitted(m)
 			default:
 				eff.send = append(eff.send, m)
 			}

@@ -235,7 +235,7 @@ func (c *cluster) write(id uint64, print bool) bool {
 // apply hands out a batch and applies it, as the applier does.
 func (c *cluster) apply(id uint64, print bool) bool {
 	m := c.members[id]
-	b, ok := m.applied.nextBatch()
+	b, ok := m.applyQueue.nextBatch()
 	if !ok {
 		if print {
 			c.printf("nothing to apply\n")
@@ -261,7 +261,7 @@ func (c *cluster) apply(id uint64, print bool) bool {
 	if print {
 		c.printf("voters %v -> %v, learners %v\n", b.ConfState.GetVoters(), conf.GetVoters(), conf.GetLearners())
 	}
-	_, early := m.applied.nextBatch()
+	_, early := m.applyQueue.nextBatch()
 	require.False(c.t, early && b.endsWithConfChange(),
 		"a batch was handed out before the conf change ahead of it was taken")
 	m.engine.applied, m.engine.conf = b.lastIndex(), conf
@@ -311,7 +311,7 @@ func (c *cluster) status() {
 		m := c.members[id]
 		c.printf("%d: %v lead=%d term=%d commit=%d applied=%d last=%d voters=%v sole=%v\n", id, m.soft.RaftState,
 			m.soft.Lead, m.term,
-			m.commit, m.applied.applied, m.storage.lastIndex(), m.conf.GetVoters(), m.canReadLocally())
+			m.commit, m.applyQueue.applied, m.storage.lastIndex(), m.conf.GetVoters(), m.canReadLocally())
 	}
 }
 

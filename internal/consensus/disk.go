@@ -144,18 +144,24 @@ const (
 // of that new leader replaces the entries that exist only on members with room. The replaced
 // entries were never committed, because the new leader has the votes of a majority.
 func (l *loop) abdicateIfBlocked() {
-	d, election := &l.core.disk, uint64(l.node.cfg.ElectionTicks)
+	d := &l.core.disk
 	if d.abdicationTicks > 0 { // an abdication is in progress
 		d.abdicationTicks--
 		return
 	}
-	if full := l.node.fullVoters.Load(); full == nil || !l.core.isBlockedBy(*full) {
+
+	fullVoters := l.node.fullVoters.Load()
+	isBlocked := fullVoters != nil && l.core.isBlockedBy(*fullVoters)
+	if !isBlocked {
 		d.blockedTicks = 0
 		return
 	}
 
-	if d.blockedTicks++; d.blockedTicks >= blockedElections*election {
-		d.blockedTicks, d.abdicationTicks = 0, abdicationElections*election
+	electionTicks := uint64(l.node.cfg.ElectionTicks)
+	d.blockedTicks++
+	if d.blockedTicks >= blockedElections*electionTicks {
+		d.blockedTicks = 0
+		d.abdicationTicks = abdicationElections * electionTicks
 		l.node.cfg.Logger.Warn("giving up leadership, because a majority has no room for the entries of this member; " +
 			"free some space on their disks")
 	}
@@ -165,7 +171,8 @@ func (l *loop) abdicateIfBlocked() {
 // term: a majority of the voters have full disks and lack that entry. full lists the other voters
 // with full disks. isBlockedBy returns false if this member does not lead.
 func (c *core) isBlockedBy(full []uint64) bool {
-	if len(full) == 0 || !c.leadsIn(c.term) || c.applied.committedTerm == c.term {
+	isFirstEntryCommitted := c.applyQueue.committedTerm == c.term
+	if len(full) == 0 || !c.leadsIn(c.term) || isFirstEntryCommitted {
 		return false
 	}
 
@@ -219,7 +226,7 @@ func (c *core) mostCurrentVoter(eligible func(id uint64, p tracker.Progress) boo
 		return raft.None
 	}
 
-	best, match := raft.None, uint64(0)
+	best, bestMatch := raft.None, uint64(0)
 	c.rn.WithProgress(func(id uint64, kind raft.ProgressType, p tracker.Progress) {
 		isOtherVoter := id != c.id && kind == raft.ProgressTypePeer
 		if !isOtherVoter || !p.RecentActive || !eligible(id, p) {
@@ -227,9 +234,9 @@ func (c *core) mostCurrentVoter(eligible func(id uint64, p tracker.Progress) boo
 		}
 
 		// Among equal match indexes, the lowest ID wins.
-		winsTie := p.Match == match && id < best
-		if best == raft.None || p.Match > match || winsTie {
-			best, match = id, p.Match
+		winsTie := p.Match == bestMatch && id < best
+		if best == raft.None || p.Match > bestMatch || winsTie {
+			best, bestMatch = id, p.Match
 		}
 	})
 	return best
@@ -292,7 +299,7 @@ func (s *stallDetector) isStalled(now uint64) bool {
 
 // checkDiskStall updates core.disk.stalled, and logs when a stall begins or ends.
 func (l *loop) checkDiskStall() {
-	stalled := l.disk.isStalled(l.now)
+	stalled := l.diskStall.isStalled(l.now)
 	if stalled == l.core.disk.stalled {
 		return
 	}
@@ -306,7 +313,8 @@ func (l *loop) checkDiskStall() {
 	l.node.counters.DiskStalls.Add(1)
 	l.node.cfg.Logger.Warn(
 		"the disk of the raft log does not complete a write; until it does, this member transfers leadership and does not campaign",
-		zap.Duration("since", l.durationOf(l.now-l.disk.since)), zap.Int("writes-waiting", len(l.disk.waiting)))
+		zap.Duration("since", l.durationOf(l.now-l.diskStall.since)),
+		zap.Int("writes-waiting", len(l.diskStall.waiting)))
 }
 
 func (l *loop) durationOf(ticks uint64) time.Duration {
@@ -326,7 +334,7 @@ func (l *loop) transferIfStalled() {
 	l.nextStallTransfer = l.now + stallTransferPause*uint64(l.node.cfg.ElectionTicks)
 	l.node.counters.StallTransfers.Add(1)
 	l.node.cfg.Logger.Warn("transferring leadership because the disk stalls",
-		zap.Duration("since", l.durationOf(l.now-l.disk.since)),
+		zap.Duration("since", l.durationOf(l.now-l.diskStall.since)),
 		zap.String("transferee-member-id", strconv.FormatUint(to, 16)))
 	l.core.rn.TransferLeader(to)
 }

@@ -293,7 +293,7 @@ func TestCommitIndexAfterAStart(t *testing.T) {
 			ConfState: &raftpb.ConfState{Voters: []uint64{1, 2, 3}},
 		},
 	})
-	s := &n.loop.disk
+	s := &n.loop.diskStall
 	moved := &raftpb.Message{Term: hs.Term, Vote: hs.Vote, Commit: new(uint64(2))}
 	s.addWrites(1, []*raftpb.Message{moved})
 	require.Empty(t, s.waiting)

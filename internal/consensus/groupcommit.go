@@ -43,9 +43,9 @@ type groupCommit struct {
 	took     time.Duration // duration of the last write with entries; 0 if that reached maxGroupBytes
 	expected int           // the number of entries that the next write waits for
 
-	// skip is the number of waits that are still to be skipped. skipped is the value that skip got
-	// at the last timeout. It doubles with each timeout, and a successful wait resets it.
-	skip, skipped int
+	// backoff is the number of waits to skip after the last timeout. It doubles with each timeout,
+	// and a successful wait resets it. skipsLeft is how many of them are not skipped yet.
+	backoff, skipsLeft int
 }
 
 // maxGroupWait returns how long a write waits at most if the last one took this long.
@@ -55,7 +55,8 @@ func maxGroupWait(took time.Duration) time.Duration {
 
 // awaitGroup delays the next write until the expected entries are queued, so that one sync covers
 // them all. It waits at most for maxGroupWait. After a timeout it backs off and skips some of the
-// following waits.
+// following waits. An urgent message or a stop ends the wait too, because countQueuedEntries then
+// returns MaxInt.
 func (w *logWriter) awaitGroup() {
 	g := &w.group
 	if g.took < minGroupWrite || g.took > hungWrite {
@@ -64,8 +65,8 @@ func (w *logWriter) awaitGroup() {
 	if queued := w.countQueuedEntries(); queued == 0 || queued >= g.expected {
 		return // there are no entries to write, or enough
 	}
-	if g.skip > 0 {
-		g.skip--
+	if g.skipsLeft > 0 {
+		g.skipsLeft--
 		return // the writer is backing off, because a recent wait has timed out
 	}
 
@@ -85,13 +86,13 @@ func (w *logWriter) awaitGroup() {
 	for w.countQueuedEntries() < g.expected {
 		if time.Since(began) >= limit {
 			// The wait has timed out. Skip twice as many waits as after the last timeout.
-			g.skipped = min(max(2*g.skipped, 1), maxSkippedWaits)
-			g.skip = g.skipped
+			g.backoff = min(max(2*g.backoff, 1), maxSkippedWaits)
+			g.skipsLeft = g.backoff
 			return
 		}
 		<-w.wake // signaled when the group is complete, and by the timer at the limit
 	}
-	g.skipped = 0 // the wait has ended in time, so the backoff starts anew
+	g.backoff = 0 // the wait has ended in time
 }
 
 // recordWrite records how long the write of ents took, and computes how many entries the next write

@@ -28,9 +28,9 @@ type succession struct {
 	heard       uint64 // when the leader sent its last message, or when the leader changed
 	unreachable bool   // a message to the leader was lost since then
 
-	// handsOver says that the previous leader was alive to the end. It may still pass on proposals
-	// that it did not append.
-	handsOver bool
+	// previousMayForward says that the previous leader was alive to the end. It may still pass on
+	// proposals that it did not append.
+	previousMayForward bool
 
 	appliedTerm      uint64 // the newest term of which an entry is applied
 	appliedTermSince uint64 // when the first entry of appliedTerm was applied
@@ -95,7 +95,7 @@ func (s *succession) update(now, leader, term, appliedTerm uint64) {
 			// s.leader is still the previous leader. Unless it has fallen silent, it may yet
 			// forward proposals that it did not append. If it is this member, there are none: as
 			// the leader, it appended each proposal that raft accepted.
-			s.handsOver = s.leader != s.self && !s.isSilent(now)
+			s.previousMayForward = s.leader != s.self && !s.isSilent(now)
 		}
 		s.leader, s.heard, s.unreachable = leader, now, false
 	}
@@ -108,7 +108,7 @@ func (s *succession) update(now, leader, term, appliedTerm uint64) {
 	if s.appliedTerm != term {
 		s.appliedTerm, s.appliedTermSince = term, now
 	}
-	if !s.handsOver || now-s.appliedTermSince >= s.grace {
+	if !s.previousMayForward || now-s.appliedTermSince >= s.grace {
 		s.settled = term
 	}
 }
@@ -161,7 +161,10 @@ func (c *core) resignBeforeRemoval(ents []*raftpb.Entry) bool {
 	}
 
 	c.resigned.times++
-	otherVoter := voters[0] ^ voters[1] ^ c.id // c.id is one of the two, and cancels out
+	otherVoter := voters[0]
+	if otherVoter == c.id {
+		otherVoter = voters[1]
+	}
 	c.rn.TransferLeader(otherVoter)
 	return true
 }

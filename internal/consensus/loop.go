@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"runtime/debug"
+	"slices"
 	"time"
 
 	"go.etcd.io/raft/v3"
@@ -49,8 +50,8 @@ type loop struct {
 	// inbox.
 	arrivals arrivals
 
-	disk              stallDetector
-	applier           applierStall
+	diskStall         stallDetector
+	applierStall      applierStall
 	nextStallTransfer uint64 // the first tick at which leadership may be transferred again because of a stall
 
 	// matchQueries holds the callbacks of pending Matches calls. They arrive as commands, which are
@@ -74,8 +75,8 @@ func newLoop(n *Node, c *core, firstRound uint64, hs *raftpb.HardState) *loop {
 		requestTimeout: timeout,
 		reads:          readRounds{nextID: firstRound, retry: ticks(readRetryInterval), deadline: timeout},
 		succession:     newSuccession(c.id, n.cfg.ElectionTicks, n.cfg.HeartbeatTicks),
-		applier:        applierStall{bound: applierStallElections * uint64(n.cfg.ElectionTicks)},
-		disk:           stallDetector{bound: uint64(stallTicks), recorded: termVoteOf(hs)},
+		applierStall:   applierStall{bound: applierStallElections * uint64(n.cfg.ElectionTicks)},
+		diskStall:      stallDetector{bound: uint64(stallTicks), recorded: termVoteOf(hs)},
 	}
 }
 
@@ -213,7 +214,11 @@ func (l *loop) tick() {
 		l.endForLackOfLeader()
 	}
 	l.failReads(l.reads.removeExpired(l.now), ErrTimeout)
+	l.dropExpiredProposals()
+}
 
+// dropExpiredProposals drops the proposals that have waited for requestTimeout.
+func (l *loop) dropExpiredProposals() {
 	// Proposals are in arrival order, so the expired ones are the first n.
 	n := 0
 	for n < len(l.waiting) && l.now-l.waiting[n].since >= l.requestTimeout {
@@ -247,7 +252,7 @@ func (l *loop) processArrivals(in *arrivals) error {
 	l.node.counters.Turns.Add(1)
 
 	if len(in.written) > 0 {
-		l.disk.completeWrites(l.now, in.written)
+		l.diskStall.completeWrites(l.now, in.written)
 		l.checkDiskStall() // the finished writes may end a stall
 	}
 	for _, m := range in.written {
@@ -279,7 +284,7 @@ func (l *loop) processArrivals(in *arrivals) error {
 			l.succession.loseContact(c.member)
 		}
 		if c.kind == reportCaughtUp {
-			l.applier.addSuccessor(c.member, c.index)
+			l.applierStall.addSuccessor(c.member, c.index)
 		}
 	}
 
@@ -309,7 +314,7 @@ func (l *loop) processArrivals(in *arrivals) error {
 // not reveal a change that the status does not show yet.
 func (l *loop) executeEffects(eff effects) {
 	n := l.node
-	l.succession.update(l.now, l.core.soft.Lead, l.core.term, l.core.applied.appliedTerm)
+	l.succession.update(l.now, l.core.soft.Lead, l.core.term, l.core.applyQueue.appliedTerm)
 	n.settledTerm.Store(l.succession.settled)
 	l.publishStatus()
 
@@ -333,7 +338,7 @@ func (l *loop) executeEffects(eff effects) {
 	// or written.
 	if n.cfg.OnLeaderAppend != nil && l.core.soft.RaftState == raft.StateLeader {
 		for _, m := range eff.write {
-			n.cfg.OnLeaderAppend(m.GetEntries(), l.core.applied.applied)
+			n.cfg.OnLeaderAppend(m.GetEntries(), l.core.applyQueue.applied)
 		}
 	}
 
@@ -341,39 +346,50 @@ func (l *loop) executeEffects(eff effects) {
 		n.cfg.Transport.Send(eff.send)
 	}
 	if len(eff.write) > 0 {
-		l.disk.addWrites(l.now, eff.write)
+		l.diskStall.addWrites(l.now, eff.write)
 		n.entryTimes.Accepted.recordLast(eff.write, n.cfg.Now)
 		n.writer.addMessages(eff.write)
 	}
 
-	// Pass batches to the applier while its channel has room. Only this goroutine sends on the
-	// channel, so the send does not block.
-	for len(n.committed) < cap(n.committed) {
-		b, ok := l.core.applied.nextBatch()
-		if !ok {
-			break
-		}
-		n.committed <- b
-	}
-
-	// Answer the reads of the rounds that the leader has confirmed.
-	for _, rs := range eff.reads {
-		if id, ok := roundOf(rs); ok {
-			readers := l.reads.completeRound(id)
-			n.inbox.releaseRoom(0, 0, len(readers))
-			for _, r := range readers {
-				r.done(rs.Index, nil)
-			}
-		}
-	}
+	l.passBatchesToApplier()
+	l.answerReads(eff.reads)
 
 	// Requests may have waited for an event of this turn: a leader, the first commit of its term,
 	// or the end of a read-index round. They need another turn.
-	if len(l.reads.waiting) > 0 && len(l.reads.rounds) < maxReadRounds && l.core.canRead() {
+	canStartRound := len(l.reads.waiting) > 0 && len(l.reads.rounds) < maxReadRounds && l.core.canRead()
+	if canStartRound {
 		n.inbox.wakeLoop()
 	}
 	if eff.leaderChanged && len(l.waiting) > 0 {
 		n.inbox.wakeLoop()
+	}
+}
+
+// passBatchesToApplier sends committed batches to the applier while its channel has room. It does
+// not block, because only the loop sends on that channel.
+func (l *loop) passBatchesToApplier() {
+	committed := l.node.committed
+	for len(committed) < cap(committed) {
+		b, ok := l.core.applyQueue.nextBatch()
+		if !ok {
+			return
+		}
+		committed <- b
+	}
+}
+
+// answerReads gives the read index to the reads of each round that the leader has confirmed.
+func (l *loop) answerReads(confirmed []raft.ReadState) {
+	for _, rs := range confirmed {
+		id, ok := roundOf(rs)
+		if !ok {
+			continue
+		}
+		reads := l.reads.completeRound(id)
+		l.node.inbox.releaseRoom(0, 0, len(reads))
+		for _, r := range reads {
+			r.done(rs.Index, nil)
+		}
 	}
 }
 
@@ -385,16 +401,14 @@ func (l *loop) publishStatus() {
 		Lead:           c.soft.Lead,
 		Term:           c.term,
 		Commit:         c.commit,
-		Applied:        c.applied.applied,
+		Applied:        c.applyQueue.applied,
 		RaftState:      c.soft.RaftState,
 		Voters:         c.conf.GetVoters(),
+		IsLearner:      slices.Contains(c.conf.GetLearners(), c.id),
 		SoleMember:     c.canReadLocally(),
 		DiskStalled:    c.disk.stalled,
 		LeaderSilent:   l.succession.isSilent(l.now),
-		ApplierStalled: l.applier.isStalled(),
-	}
-	for _, id := range c.conf.GetLearners() {
-		s.IsLearner = s.IsLearner || id == c.id
+		ApplierStalled: l.applierStall.isStalled(),
 	}
 
 	// LeaderSince keeps its value until another leader is known.
@@ -478,7 +492,7 @@ func (s *Stepper) AppendPending() bool {
 	w := s.node.writer
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return len(w.mu.msgs) > 1 || len(w.mu.msgs) == 1 && !w.mu.idle
+	return len(w.mu.msgs) > 1 || len(w.mu.msgs) == 1 && !w.mu.lastIsCommitOnly
 }
 
 // WriteLog writes everything that is queued for the log, and sends the responses that had to wait

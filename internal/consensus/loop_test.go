@@ -454,7 +454,7 @@ func TestCheckpointAmidAnApply(t *testing.T) {
 		newRaftStorage(hs, &raftpb.ConfState{Voters: []uint64{1, 2, 3}}, position{}, ents))
 	require.NoError(t, err)
 	c.ready()
-	b, ok := c.applied.nextBatch()
+	b, ok := c.applyQueue.nextBatch()
 	require.True(t, ok)
 	require.Equal(t, uint64(3), b.lastIndex())
 	require.NoError(t, c.finishApply(b, changesIn(t, b)))
@@ -467,8 +467,8 @@ func TestCheckpointAmidAnApply(t *testing.T) {
 			c.ready()
 		}
 	})
-	for c.applied.applied < 6 {
-		b, ok := c.applied.nextBatch()
+	for c.applyQueue.applied < 6 {
+		b, ok := c.applyQueue.nextBatch()
 		require.True(t, ok)
 		require.NoError(t, c.finishApply(b, changesIn(t, b)))
 	}

@@ -36,8 +36,9 @@ func validateMessage(m *raftpb.Message) error {
 		return validateProposals(m.GetEntries())
 	case raftpb.MsgApp:
 		for i, e := range m.GetEntries() {
-			if e.GetIndex() != m.GetIndex()+1+uint64(i) {
-				return fmt.Errorf("entry %d follows on index %d", e.GetIndex(), m.GetIndex()+uint64(i))
+			previous := m.GetIndex() + uint64(i) // m.Index is the index before the first entry
+			if e.GetIndex() != previous+1 {
+				return fmt.Errorf("entry %d follows on index %d", e.GetIndex(), previous)
 			}
 		}
 	case raftpb.MsgReadIndex, raftpb.MsgReadIndexResp:

@@ -239,8 +239,8 @@ func Open(cfg Config) (*Node, error) {
 		return nil, fmt.Errorf("open consensus: %w", err)
 	}
 
-	var seed [8]byte // for the ID of the first read-index round, see newLoop below
-	if _, err := rand.Read(seed[:]); err != nil {
+	firstRound, err := randomRoundID()
+	if err != nil {
 		return nil, fmt.Errorf("open consensus: %w", err)
 	}
 
@@ -256,16 +256,22 @@ func Open(cfg Config) (*Node, error) {
 	if cfg.NewTimer != nil {
 		n.writer.newTimer = cfg.NewTimer
 	}
+	n.loop = newLoop(n, c, firstRound, hs)
 
-	// The IDs of read-index rounds begin at a random number. Otherwise, an answer to a round from
-	// before a restart could be taken for the answer to a new round. The shift leaves room for the
-	// IDs to grow without overflow.
-	n.loop = newLoop(n, c, binary.BigEndian.Uint64(seed[:])>>1, hs)
-
-	changed := make(chan struct{})
-	n.leader.Store(&changed)
+	leaderChanged := make(chan struct{})
+	n.leader.Store(&leaderChanged)
 	n.loop.publishStatus()
 	return n, nil
+}
+
+// randomRoundID returns the ID for the first read-index round. With a fixed ID, an answer to a
+// round from before a restart could be taken for the answer to a new round.
+func randomRoundID() (uint64, error) {
+	var seed [8]byte
+	if _, err := rand.Read(seed[:]); err != nil {
+		return 0, err
+	}
+	return binary.BigEndian.Uint64(seed[:]) >> 1, nil // the IDs can grow without overflow
 }
 
 // validate checks the configuration, and that log and engine fit together. It returns the hard
@@ -333,7 +339,7 @@ func (cfg *Config) validate() (*raftpb.HardState, error) {
 		// A crash has interrupted an append after its entries and before its hard state. The member
 		// was already in the term of the last entry, but had sent no message in it, so it has not
 		// voted in this term.
-		hs.Term, hs.Vote = &lastTerm, new(uint64)
+		hs.Term, hs.Vote = &lastTerm, new(raft.None)
 	}
 	return hs, nil
 }

@@ -105,24 +105,23 @@ func (l *loop) proposeWaiting() {
 		return
 	}
 
-	// raft is offered the proposals in taken. Those in kept wait for a later turn.
-	taken, kept, needsAnotherTurn := l.selectProposals()
-	if len(taken) == 0 {
+	selected, deferred, needsAnotherTurn := l.selectProposals()
+	if len(selected) == 0 {
 		return
 	}
 
 	// Proposals are marked before raft gets them, so that Withdraw cannot succeed for a proposal
 	// that raft has.
-	offered, withdrawn := markSubmitted(taken, l.core.rn.BasicStatus().GetTerm())
+	offered, withdrawn := markSubmitted(selected, l.core.rn.BasicStatus().GetTerm())
 	if len(withdrawn) > 0 {
 		// This frees their room in the inbox. Their proposers have already stopped waiting.
 		l.dropProposals(withdrawn, ErrTimeout)
 		if len(offered) == 0 {
-			l.waiting = kept
-			l.node.inbox.wakeLoop() // for the proposals in kept
+			l.waiting = deferred
+			l.node.inbox.wakeLoop() // for the deferred proposals
 			return
 		}
-		l.waiting = append(slices.Clone(offered), kept...) // the queue without the withdrawn proposals
+		l.waiting = append(slices.Clone(offered), deferred...) // the queue without the withdrawn proposals
 	}
 
 	// l.waiting stays empty while raft gets the proposals. Otherwise, after a panic of raft,
@@ -139,15 +138,16 @@ func (l *loop) proposeWaiting() {
 	case refused: // a leader transfer is in progress, or this member was removed
 		staying, dropped := splitRefused(offered, l.core.isTransferring())
 		markWaiting(staying)
-		l.waiting = append(staying, kept...)
+		l.waiting = append(staying, deferred...)
 		l.dropProposals(dropped, raft.ErrProposalDropped)
 	case accepted:
-		requeued := l.finishAccepted(offered, replaced, bytes)
+		// raft allows one pending conf change. Those that it has left out wait again.
+		confChanges := l.finishAccepted(offered, replaced, bytes)
 		switch {
-		case len(requeued) > 0:
-			l.waiting = append(requeued, kept...)
-		case len(kept) > 0:
-			l.waiting = kept
+		case len(confChanges) > 0:
+			l.waiting = append(confChanges, deferred...)
+		case len(deferred) > 0:
+			l.waiting = deferred
 		default:
 			l.waiting = request.Recycle(oldQueue) // an empty queue that reuses the memory of the old one
 		}
@@ -205,15 +205,15 @@ func (l *loop) offerProposals(ps []waitingProposal) (v verdict, replaced []int, 
 	return v, replaced, bytes
 }
 
-// selectProposals splits the waiting proposals into those that are offered to raft in this turn and
-// those that are kept. It takes no more bytes than raft has room for; the room grows with the next
-// apply. It takes at most one conf change, because raft accepts no second one before the first is
-// applied.
+// selectProposals splits the waiting proposals into those that are selected for raft in this turn
+// and those that are deferred to a later turn. It selects no more bytes than raft has room for; the
+// room grows with the next apply. It selects at most one conf change, because raft accepts no
+// second one before the first is applied.
 //
-// The third result says that the next turn should follow at once. If taken is empty, kept may be
-// incomplete and must be ignored.
-func (l *loop) selectProposals() (taken, kept []waitingProposal, more bool) {
-	mayTakeConfChange := !l.core.hasPendingConfChange()
+// needsAnotherTurn says that the next turn should follow at once. If selected is empty, deferred
+// may be incomplete and must be ignored.
+func (l *loop) selectProposals() (selected, deferred []waitingProposal, needsAnotherTurn bool) {
+	maySelectConfChange := !l.core.hasPendingConfChange()
 	room := l.core.proposalRoom()
 	if l.allWaitingFit(min(room, maxTurnBytes)) {
 		return l.waiting, nil, false
@@ -222,30 +222,28 @@ func (l *loop) selectProposals() (taken, kept []waitingProposal, more bool) {
 	bytes := 0
 	for i, p := range l.waiting {
 		if p.Type != raftpb.EntryNormal { // a conf change
-			if !mayTakeConfChange {
-				kept = append(kept, p)
+			if !maySelectConfChange {
+				deferred = append(deferred, p)
 				continue
 			}
-			mayTakeConfChange = false
+			maySelectConfChange = false
 		}
 		bytes += len(p.Data)
 
-		// maxTurnBytes does not apply to the first proposal, or a larger one would never be taken.
 		exceedsRoom := uint64(bytes) > room
-		exceedsTurn := bytes > maxTurnBytes && len(taken) > 0
-		if exceedsRoom || exceedsTurn {
-			if len(taken) == 0 {
-				// raft may lack room for many turns, so avoid copying the queue into kept in each.
-				return nil, nil, false
-			}
-			// If raft has room left, the next turn follows at once. Otherwise the rest waits until
-			// entries are applied.
-			more = !exceedsRoom
-			return taken, append(kept, l.waiting[i:]...), more
+		isFirst := len(selected) == 0
+		switch {
+		case exceedsRoom && isFirst:
+			// raft may lack room for many turns, so avoid copying the queue to deferred in each.
+			return nil, nil, false
+		case exceedsRoom: // the rest waits until entries are applied
+			return selected, append(deferred, l.waiting[i:]...), false
+		case bytes > maxTurnBytes && !isFirst: // a single proposal may exceed maxTurnBytes
+			return selected, append(deferred, l.waiting[i:]...), true
 		}
-		taken = append(taken, p)
+		selected = append(selected, p)
 	}
-	return taken, kept, false
+	return selected, deferred, false
 }
 
 // allWaitingFit reports whether all waiting proposals can be offered at once: they hold no conf
@@ -302,7 +300,7 @@ func (l *loop) dropProposals(ps []waitingProposal, err error) {
 func (l *loop) stepMessages(msgs []*raftpb.Message) {
 	for _, m := range msgs {
 		l.succession.hear(l.now, m.GetFrom())
-		if m.GetType() == raftpb.MsgTimeoutNow && l.applier.isStalled() {
+		if m.GetType() == raftpb.MsgTimeoutNow && l.applierStall.isStalled() {
 			continue // this member's applier hangs, so ignore the leader's request to take over
 		}
 		if m.GetType() == raftpb.MsgProp {
@@ -379,7 +377,7 @@ const (
 // If the verdict is accepted, it also returns the positions in ents of the conf changes that raft
 // has replaced by empty entries, because another conf change is pending. The caller may offer these
 // again when hasPendingConfChange returns false.
-func (c *core) proposeEntries(ents []*raftpb.Entry) (verdict, []int) {
+func (c *core) proposeEntries(ents []*raftpb.Entry) (_ verdict, replaced []int) {
 	// A leader of two voters transfers leadership before it proposes its own removal.
 	if c.resignBeforeRemoval(ents) {
 		return refused, nil // the transfer has just begun
@@ -405,10 +403,7 @@ func (c *core) proposeEntries(ents []*raftpb.Entry) (verdict, []int) {
 		return retry, nil
 	}
 
-	var replaced []int
-	hasConfChange := false
 	for i := range offered {
-		hasConfChange = hasConfChange || isConfChange(ents[i])
 		if offered[i] != ents[i] {
 			replaced = append(replaced, i)
 		}
@@ -416,7 +411,7 @@ func (c *core) proposeEntries(ents []*raftpb.Entry) (verdict, []int) {
 
 	// On the leader, further conf changes wait until this one is applied. Its index is not known
 	// yet: core.ready fills it in.
-	if hasConfChange && c.rn.BasicStatus().Lead == c.id {
+	if slices.ContainsFunc(ents, isConfChange) && c.rn.BasicStatus().Lead == c.id {
 		c.pendingConfIndex = noIndexYet
 	}
 	return accepted, replaced
@@ -432,4 +427,4 @@ func (c *core) isTransferring() bool {
 const noIndexYet = ^uint64(0)
 
 // hasPendingConfChange reports whether conf changes must wait until more is applied.
-func (c *core) hasPendingConfChange() bool { return c.applied.applied < c.pendingConfIndex }
+func (c *core) hasPendingConfChange() bool { return c.applyQueue.applied < c.pendingConfIndex }

@@ -126,7 +126,7 @@ func (r *readRounds) abandonRounds() []pendingRead {
 // other voters. But the commit index of a sole voter that has restarted can also be below writes
 // that it acknowledged earlier, until it has committed an entry of its new term.
 func (c *core) canRead() bool {
-	return c.hasLeader() && (c.soft.Lead != c.id || c.applied.committedTerm == c.term)
+	return c.hasLeader() && (c.soft.Lead != c.id || c.applyQueue.committedTerm == c.term)
 }
 
 // answersReads reports whether raft may see the read-index request of another member. As the only
@@ -135,15 +135,15 @@ func (c *core) canRead() bool {
 // committedEntryInCurrentTerm). A member that does not lead forwards the request.
 func (c *core) answersReads() bool {
 	st := c.rn.BasicStatus()
-	return st.RaftState != raft.StateLeader || c.applied.committedTerm == st.GetTerm() || !isSoleVoter(c.conf, c.id)
+	return st.RaftState != raft.StateLeader || c.applyQueue.committedTerm == st.GetTerm() || !isSoleVoter(c.conf, c.id)
 }
 
 // canReadLocally reports whether a read needs no round: this member leads, is the only member, and
 // has applied all writes that were acknowledged earlier. Any other member, even a learner, could
 // apply an entry before this member does and respond to its client.
 func (c *core) canReadLocally() bool {
-	return c.soft.RaftState == raft.StateLeader && isSoleMember(c.conf, c.id) && c.applied.appliedTerm == c.term &&
-		c.applied.applied >= c.othersApplied
+	return c.soft.RaftState == raft.StateLeader && isSoleMember(c.conf, c.id) && c.applyQueue.appliedTerm == c.term &&
+		c.applyQueue.applied >= c.othersApplied
 }
 
 // readIndex starts or repeats the read-index round with this id.

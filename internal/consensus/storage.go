@@ -96,6 +96,9 @@ func encodedSize(e *raftpb.Entry) uint64 { return uint64(len(e.GetData())) + 30 
 
 func (s *raftStorage) lastIndex() uint64 { return s.prev.index + uint64(len(s.entries)) }
 
+// offsetOf returns the place in s.entries for the entry at index, which must be above s.prev.index.
+func (s *raftStorage) offsetOf(index uint64) uint64 { return index - s.prev.index - 1 }
+
 // append adds entries that have become durable. They replace the entries at and above the index of
 // the first one. append fails if they would leave a gap or replace an entry that was dropped.
 func (s *raftStorage) append(ents []*raftpb.Entry) error {
@@ -109,7 +112,7 @@ func (s *raftStorage) append(ents []*raftpb.Entry) error {
 	}
 
 	// Remove the entries that are replaced.
-	keep := from - s.prev.index - 1
+	keep := s.offsetOf(from) // the number of entries that stay
 	for _, e := range s.entries[keep:] {
 		s.bytes -= entrySize(e)
 		if e.GetIndex() > s.flushed {
@@ -189,21 +192,25 @@ func (s *raftStorage) compact(index, keep uint64) {
 	// Drop more if the entries kept for lagging members exceed maxCatchUpBytes.
 	var keptBytes uint64
 	for i := index; i > lastDropped; i-- {
-		keptBytes += entrySize(s.entries[i-s.prev.index-1])
+		keptBytes += entrySize(s.entries[s.offsetOf(i)])
 		if keptBytes > maxCatchUpBytes {
 			lastDropped = i
 			break
 		}
 	}
 
-	n := lastDropped - s.prev.index
-	if n == 0 {
-		return
+	if lastDropped > s.prev.index {
+		s.dropUpTo(lastDropped)
 	}
+}
+
+// dropUpTo drops the entry at index, which must be in s.entries, and all earlier ones.
+func (s *raftStorage) dropUpTo(index uint64) {
+	n := s.offsetOf(index) + 1
 	for _, e := range s.entries[:n] {
 		s.bytes -= entrySize(e)
 	}
-	s.prev = position{index: lastDropped, term: s.entries[n-1].GetTerm()}
+	s.prev = position{index: index, term: s.entries[n-1].GetTerm()}
 
 	// Copy the rest to a new array. The old one can then be freed, and is unchanged as long as raft
 	// uses it. The new one has room for as many entries as the old one had, because about as many
@@ -227,7 +234,7 @@ func (s *raftStorage) Entries(lo, hi, maxSize uint64) ([]*raftpb.Entry, error) {
 		return nil, raft.ErrUnavailable
 	}
 
-	ents := s.entries[lo-s.prev.index-1 : hi-s.prev.index-1]
+	ents := s.entries[s.offsetOf(lo):s.offsetOf(hi)]
 	// As raft requires, the first entry is returned even if it exceeds maxSize.
 	var size uint64
 	for i, e := range ents {
@@ -250,7 +257,7 @@ func (s *raftStorage) Term(i uint64) (uint64, error) {
 	case i > s.lastIndex():
 		return 0, raft.ErrUnavailable
 	}
-	return s.entries[i-s.prev.index-1].GetTerm(), nil
+	return s.entries[s.offsetOf(i)].GetTerm(), nil
 }
 
 // LastIndex implements raft.Storage.

@@ -298,7 +298,7 @@ func TestConfChangeFromBeforeASnapshot(t *testing.T) {
 				newRaftStorage(hs, before, position{}, ents))
 			require.NoError(t, err)
 			c.ready()
-			change, ok := c.applied.nextBatch()
+			change, ok := c.applyQueue.nextBatch()
 			require.True(t, ok)
 			require.Equal(t, uint64(2), change.lastIndex())
 
@@ -321,8 +321,8 @@ func TestConfChangeFromBeforeASnapshot(t *testing.T) {
 				c.ready()
 			}
 			require.NoError(t, c.finishApply(change, []confchange.Change{{ConfChange: cc}}))
-			require.Equal(t, uint64(2), c.applied.applied)
-			require.Equal(t, []uint64{1, 2, 3}, c.applied.conf.GetVoters(),
+			require.Equal(t, uint64(2), c.applyQueue.applied)
+			require.Equal(t, []uint64{1, 2, 3}, c.applyQueue.conf.GetVoters(),
 				"the applier goes on from what it has applied")
 			if !installed {
 				for _, m := range write {
@@ -330,10 +330,10 @@ func TestConfChangeFromBeforeASnapshot(t *testing.T) {
 				}
 				c.ready()
 			}
-			snap, ok := c.applied.nextBatch()
+			snap, ok := c.applyQueue.nextBatch()
 			require.True(t, ok)
 			require.NoError(t, c.finishApply(snap, nil))
-			require.Equal(t, after.GetVoters(), c.applied.conf.GetVoters())
+			require.Equal(t, after.GetVoters(), c.applyQueue.conf.GetVoters())
 			require.Equal(t, after.GetVoters(), c.conf.GetVoters())
 			require.Equal(t, "(1 2 4)", c.rn.Status().Config.Voters.String(), "raft counts with the newest")
 		})

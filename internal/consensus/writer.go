@@ -97,9 +97,9 @@ type logWriter struct {
 		// msgs holds the queued MsgStorageAppend messages, in raft's order.
 		msgs []*raftpb.Message
 
-		// idle says that the last of msgs only moves the commit index; see
+		// lastIsCommitOnly says that the last of msgs only moves the commit index; see
 		// termVote.onlyMovesCommit.
-		idle bool
+		lastIsCommitOnly bool
 
 		// awaited is the number of queued entries at which addMessages wakes the writer, or 0 if
 		// the writer does not wait for a group; see awaitGroup.
@@ -192,13 +192,12 @@ func (w *logWriter) addMessages(msgs []*raftpb.Message) {
 
 		// onlyMovesCommit also stores the term and the vote of m in w.mu.recorded.
 		commitOnly := w.mu.recorded.onlyMovesCommit(m)
-		lastIsCommitOnly := w.mu.idle
-		if commitOnly && lastIsCommitOnly {
+		if commitOnly && w.mu.lastIsCommitOnly {
 			w.mu.msgs[len(w.mu.msgs)-1] = m // the newer commit index replaces the queued one
 			continue
 		}
 		w.mu.msgs = append(w.mu.msgs, m)
-		w.mu.idle = commitOnly
+		w.mu.lastIsCommitOnly = commitOnly
 		needsWrite = needsWrite || !commitOnly
 	}
 	if !needsWrite {
@@ -243,7 +242,7 @@ func (w *logWriter) takeQueued(spare []*raftpb.Message) (msgs []*raftpb.Message,
 	if sync = w.mu.quiet > quietTicks; sync {
 		w.mu.quiet = 0
 	}
-	w.mu.msgs, w.mu.idle, w.mu.awaited = spare[:0], false, 0
+	w.mu.msgs, w.mu.lastIsCommitOnly, w.mu.awaited = spare[:0], false, 0
 	return msgs, cp, sync, stopped
 }
 
@@ -274,12 +273,12 @@ func (w *logWriter) run() error {
 // writeQueued writes the queued messages and the queued checkpoint, and syncs the commit index if
 // tick has asked for it. It reports whether stop was called before.
 func (w *logWriter) writeQueued() (stopped bool, err error) {
-	msgs, cp, sync, stopped := w.takeQueued(w.spare)
-	w.spare = msgs
+	msgs, cp, mustSyncCommit, stopped := w.takeQueued(w.spare)
+	w.spare = msgs // the next takeQueued reuses its memory
 	if err := w.writeMessages(msgs); err != nil {
 		return stopped, err
 	}
-	if sync {
+	if mustSyncCommit {
 		if err := w.log.Sync(); err != nil {
 			return stopped, fmt.Errorf("write the commit index to the raft log: %w", err)
 		}
@@ -323,7 +322,7 @@ func (w *logWriter) writeMessages(msgs []*raftpb.Message) error {
 
 		// Entries that do not continue the collected ones need an Append of their own.
 		next := m.GetEntries()
-		if len(ents) > 0 && len(next) > 0 && next[0].GetIndex() != ents[len(ents)-1].GetIndex()+1 {
+		if len(ents) > 0 && len(next) > 0 && next[0].GetIndex() != LastIndex(ents)+1 {
 			if err := w.appendEntries(hs, ents); err != nil {
 				return err
 			}

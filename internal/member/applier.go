@@ -141,7 +141,7 @@ func (a *Applier) Run() error {
 	for {
 		var pause time.Duration // the delay of the next compaction step; 0 unless a step has just run
 		// Both channels are nil while no compaction is under way.
-		snapshotTaken, hashComputed := a.remover.hashChannels()
+		hasherHasSnapshot, hashComputed := a.remover.hashChannels()
 		select {
 		case b, ok := <-a.Consensus.Committed():
 			if !ok {
@@ -153,7 +153,7 @@ func (a *Applier) Run() error {
 			a.remover.startNext() // the batch may have had a compaction
 		case <-a.CountDue:
 			a.CountStep() // counts some more keys for the limits by prefix
-		case <-snapshotTaken:
+		case <-hasherHasSnapshot:
 			a.remover.hashBegun() // the removal may begin
 		case sum := <-hashComputed:
 			a.remover.hash = &sum // the last step of the compaction waits for it

@@ -186,16 +186,16 @@ func (r *remover) step() error {
 
 	// Work in slices, and check the clock after each. So every step runs at least one slice.
 	var (
-		looked, removed int                 // the revisions examined and removed in this step
-		result          state.RemovalResult // of the latest slice
+		examined, removed int                 // the revisions of this step
+		result            state.RemovalResult // of the latest slice
 	)
-	for looked < r.pace.Batch {
-		slice := min(sliceRevisions, r.pace.Batch-looked)
+	for examined < r.pace.Batch {
+		revisions := min(sliceRevisions, r.pace.Batch-examined)
 		var err error
-		if result, err = r.state.RemoveCompacted(slice, isLastStep); err != nil {
+		if result, err = r.state.RemoveCompacted(revisions, isLastStep); err != nil {
 			return err
 		}
-		looked += slice
+		examined += revisions
 		removed += result.Removed
 		if result.Empty || result.Blocked || time.Since(start) >= maxStepTime {
 			break
@@ -206,7 +206,7 @@ func (r *remover) step() error {
 	if result.Blocked { // a reader still uses the revisions, so try again after a whole pause
 		r.nextPause = r.pace.Pause
 	} else {
-		r.nextPause = r.pace.pauseAfter(looked, took)
+		r.nextPause = r.pace.pauseAfter(examined, took)
 		r.metrics.observeStep(removed, took)
 	}
 

@@ -22,6 +22,14 @@ var (
 	ErrOtherCluster = errors.New("cluster ID mismatch")
 )
 
+const (
+	// atCurrentRevision makes LocalHash compute the checksum up to the current revision.
+	atCurrentRevision = 0
+
+	// unknownMember is the member ID in a CORRUPT alarm if the corrupt member cannot be identified.
+	unknownMember = 0
+)
+
 // DataHash is a checksum, together with the state of the member that computed it.
 type DataHash struct {
 	mvcc.Hash
@@ -103,7 +111,7 @@ func (c *DataChecker) InitialCheck(ctx context.Context) error {
 
 	self := zap.String("local-member-id", hexID(c.MemberID))
 	c.Logger.Info("starting initial corruption check", self)
-	own, err := c.LocalHash(0) // at the current revision
+	own, err := c.LocalHash(atCurrentRevision)
 	if err != nil {
 		return fmt.Errorf("%s failed to fetch hash (%w)", hexID(c.MemberID), err)
 	}
@@ -160,11 +168,12 @@ func fetchErrorText(err error) string {
 	return "cannot fetch hash from remote peer"
 }
 
-// difference is one difference that PeriodicCheck has found.
+// difference is one difference that PeriodicCheck has found. Two values are equal if they are of
+// the same kind and member, and the store was not compacted between them.
 type difference struct {
-	what      string
-	member    uint64
-	compacted int64
+	what      string // the kind, as a log message
+	member    uint64 // the suspect
+	compacted int64  // the leader's compacted revision
 }
 
 // PeriodicCheck compares this member, which must be the leader, with the others at the current
@@ -200,7 +209,7 @@ func (c *DataChecker) PeriodicCheck(ctx context.Context) error {
 // findDifferences ignores followers that do not answer. If the leader was in the middle of a
 // compaction at either of its checksums, it compares nothing and returns no differences.
 func (c *DataChecker) findDifferences(ctx context.Context) (found []difference, err error) {
-	before, err := c.LocalHash(0) // at the current revision
+	before, err := c.LocalHash(atCurrentRevision)
 	if err != nil {
 		return nil, err
 	}
@@ -211,7 +220,7 @@ func (c *DataChecker) findDifferences(ctx context.Context) (found []difference, 
 	if err := c.AwaitCommitted(ctx); err != nil {
 		return nil, err
 	}
-	after, err := c.LocalHash(0)
+	after, err := c.LocalHash(atCurrentRevision)
 	if err != nil {
 		return nil, err
 	}
@@ -280,22 +289,19 @@ func (m hashMismatch) equal(g hashMismatch) bool {
 
 // suspectIDs returns the members whose checksum differs from that of the majority. If no checksum
 // has a majority of the cluster's members, the corrupt ones cannot be identified. suspectIDs then
-// returns only the ID 0.
+// returns only unknownMember.
 func (m hashMismatch) suspectIDs(clusterSize int) (ids []uint64) {
-	majority, found := uint32(0), false
-	for sum, group := range m.members {
-		if len(group) >= clusterSize/2+1 {
-			majority, found = sum, true
-		}
-	}
-	if !found {
-		return []uint64{0}
-	}
-
-	for sum, group := range m.members {
-		if sum != majority {
+	quorum := clusterSize/2 + 1
+	hasMajority := false
+	for _, group := range m.members {
+		if len(group) >= quorum {
+			hasMajority = true
+		} else {
 			ids = append(ids, group...)
 		}
+	}
+	if !hasMajority {
+		return []uint64{unknownMember}
 	}
 	return sortIDs(ids)
 }
@@ -354,7 +360,7 @@ func (c *DataChecker) compareCompaction(ctx context.Context, own mvcc.Hash) (sto
 
 	// Group the members by checksum. They mismatch only if there is more than one group. A checksum
 	// that begins at another compaction covers other revisions, and cannot be compared.
-	current := hashMismatch{hash: own, members: map[uint32][]uint64{own.Sum: {c.MemberID}}}
+	idsBySum := map[uint32][]uint64{own.Sum: {c.MemberID}}
 	checked := 0
 	for _, p := range peers {
 		if p.Err != nil || p.Compacted != own.Compacted {
@@ -363,11 +369,11 @@ func (c *DataChecker) compareCompaction(ctx context.Context, own mvcc.Hash) (sto
 			continue
 		}
 		checked++
-		current.members[p.Sum] = sortIDs(append(current.members[p.Sum], p.ID))
+		idsBySum[p.Sum] = sortIDs(append(idsBySum[p.Sum], p.ID))
 	}
 
 	// All members that answered agree.
-	if len(current.members) == 1 {
+	if len(idsBySum) == 1 {
 		delete(c.mismatches, own.Revision)
 		if checked < len(peers) {
 			c.Logger.Warn("skipped revision in compaction hash check; was not able to check all peers",
@@ -382,6 +388,7 @@ func (c *DataChecker) compareCompaction(ctx context.Context, own mvcc.Hash) (sto
 	}
 
 	// An alarm stops all writes, so the first sighting of a mismatch is only recorded.
+	current := hashMismatch{hash: own, members: idsBySum}
 	previous, seenBefore := c.mismatches[own.Revision]
 	c.mismatches[own.Revision] = current
 	if !seenBefore || !previous.equal(current) {
@@ -398,7 +405,7 @@ func (c *DataChecker) compareCompaction(ctx context.Context, own mvcc.Hash) (sto
 func (c *DataChecker) raiseAlarms(ctx context.Context, f hashMismatch, clusterSize int, fields []zap.Field) error {
 	var errs []error
 	for _, id := range f.suspectIDs(clusterSize) {
-		if id == 0 {
+		if id == unknownMember {
 			c.Logger.Error("Detected compaction hash mismatch but cannot identify the corrupted members, "+
 				"so intentionally set the memberID as 0", append(fields, zap.Any("members", formatMembers(f)))...)
 		} else {

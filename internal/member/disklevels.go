@@ -159,7 +159,7 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 	// The levels rise in the order DiskAmple, DiskLow, DiskFull. A voter at DiskLow accepts log
 	// entries, but writes that add data need a majority at DiskAmple. So there are separate counts.
 	var (
-		withRoom int // voters at DiskAmple, connected or not
+		ample    int // voters at DiskAmple, connected or not
 		writable int // connected voters whose disks are not full
 		full     int // voters whose disks are full, connected or not
 	)
@@ -167,7 +167,7 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 		level := l.Of(id, now)
 		connected := id == l.self || isConnected(id)
 		if level < DiskLow {
-			withRoom++
+			ample++
 		}
 		if level < DiskFull && connected {
 			writable++
@@ -190,7 +190,7 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 	// No other member can take over from the only voter. So it must still accept deletes and
 	// compactions, which make room.
 	if len(voters) == 1 && voters[0] == l.self {
-		return DiskDecision{RefuseData: withRoom == 0, MayLead: true}
+		return DiskDecision{RefuseData: ample == 0, MayLead: true}
 	}
 
 	// All writes are refused if the writable voters are no majority and at least one disk is full.
@@ -200,19 +200,19 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 	hasMajorityAfterReconnect := len(voters)-full >= quorum
 	d.RefuseAll = full > 0 && !hasWritableMajority
 	d.AwaitMembers = d.RefuseAll && hasMajorityAfterReconnect
-	d.RefuseData = withRoom < quorum || d.RefuseAll
+	d.RefuseData = ample < quorum || d.RefuseAll
 
 	// A member with a full disk must leave the leadership to a writable majority. If there is no
 	// such majority, a successor could not commit entries either. The member may then lead, so that
 	// the cluster can still serve reads.
 	d.Halt = own == DiskFull
-	d.MayLead = true
-	if d.Halt {
-		if hasWritableMajority {
-			d.MayLead = false
-		} else {
-			d.Successors = nil
-		}
+	switch {
+	case !d.Halt:
+		d.MayLead = true
+	case hasWritableMajority:
+		d.MayLead = false
+	default:
+		d.MayLead, d.Successors = true, nil
 	}
 	return d
 }
@@ -231,7 +231,7 @@ func (l DiskLevel) describe(member string) string {
 func (m *DiskMonitor) RunReports(ctx context.Context) error {
 	ticker := time.NewTicker(ReportInterval)
 	defer ticker.Stop()
-	told := DiskAmple // the level at the previous iteration
+	previous := DiskAmple // the level at the previous iteration
 	for {
 		select {
 		case <-ctx.Done():
@@ -241,10 +241,10 @@ func (m *DiskMonitor) RunReports(ctx context.Context) error {
 		}
 
 		own := m.ownReport()
-		if own.Level != DiskAmple || told != DiskAmple {
+		if own.Level != DiskAmple || previous != DiskAmple {
 			m.sendReports(ctx, own)
 		}
-		told = own.Level
+		previous = own.Level
 	}
 }
 

@@ -165,24 +165,24 @@ func (m *DiskMonitor) handOverIfDue(d DiskDecision, now time.Time) {
 	m.cfg.Consensus.HandOver(d.Successors)
 }
 
-// reportChange reacts to a change of this member's disk level from before to own. It wakes
+// reportChange reacts to a change of this member's disk level from before to after. It wakes
 // RunReports, which tells the other members. If the disk has become fuller, it asks for a flush of
 // the engine, after which the raft log can be cut.
 //
-// reportChange logs only changes from and to DiskAmple; setHalted logs a full disk. known is false
-// if the free space could not be read. DiskAmple is then only assumed, and is not logged.
-func (m *DiskMonitor) reportChange(before, own DiskLevel, known bool) {
+// reportChange logs only changes from and to DiskAmple; setHalted logs a full disk. spaceKnown is
+// false if the free space could not be read. DiskAmple is then only assumed, and is not logged.
+func (m *DiskMonitor) reportChange(before, after DiskLevel, spaceKnown bool) {
 	Wake(m.changed)
 	free, reserve := zap.Int64("free-bytes", m.free.Load()), zap.Int64("reserve-bytes", m.reserve.Load())
 	switch {
-	case own > before: // the disk has become fuller
+	case after > before: // the disk has become fuller
 		m.cfg.RequestFlush()
 		if before == DiskAmple {
 			m.cfg.Logger.Warn(
 				"the disk is nearly full; free some space on it: when it is full, this member takes no more writes",
 				free, reserve)
 		}
-	case own == DiskAmple && known:
+	case after == DiskAmple && spaceKnown:
 		m.cfg.Logger.Info("the disk has enough free space again", free, reserve)
 	}
 }
@@ -329,32 +329,23 @@ const (
 )
 
 // AdmitSnapshot returns files.ErrNoRoom if the next part of another member's snapshot would fill
-// the disk. more is the size of that part, and total the space that the whole snapshot needs as far
-// as it is known, both in bytes.
+// the disk. partBytes is the size of that part, and totalBytes the space that the whole snapshot
+// needs as far as it is known.
 //
-// After a refusal, this member counts as full until total bytes fit, but at most for
+// After a refusal, this member counts as full until totalBytes fit, but at most for
 // snapshotPatience. Meanwhile the leader sends no other snapshot.
-func (m *DiskMonitor) AdmitSnapshot(more, total int64) error {
+func (m *DiskMonitor) AdmitSnapshot(partBytes, totalBytes int64) error {
 	space, err := m.cfg.ReadSpace()
-	if err != nil || space.FitsData(more) {
+	if err != nil || space.FitsData(partBytes) {
 		return nil // an unknown space is no reason to refuse
 	}
-
-	// The warning and the error must describe the volume that has caused the refusal. Free and
-	// Reserve usually describe the engine's volume, to which the snapshot is written. DataReserve
-	// is set only if they describe a separate volume of the raft log instead. That volume is the
-	// cause only if it is full. Otherwise take the engine's values from DataFree and DataReserve.
-	free, reserve := space.Free, space.Reserve
-	refersToLogVolume := space.DataReserve > 0
-	if refersToLogVolume && !space.IsFull() {
-		free, reserve = space.DataFree, space.DataReserve
-	}
+	free, reserve := spaceOfRefusingVolume(space)
 
 	// Record the refusal. The next update then sets this member's level to DiskFull.
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	firstRefusal := m.mu.snapshotUntil.IsZero()
-	m.mu.snapshotBytes = max(m.mu.snapshotBytes, total)
+	m.mu.snapshotBytes = max(m.mu.snapshotBytes, totalBytes)
 	m.mu.snapshotUntil = time.Now().Add(snapshotPatience)
 
 	// Log only the first refusal: members of etcd and of older versions keep sending snapshots.
@@ -365,6 +356,18 @@ func (m *DiskMonitor) AdmitSnapshot(more, total int64) error {
 	}
 	return fmt.Errorf("%w of another member: %d bytes are free, and %d should be; free some space", files.ErrNoRoom,
 		free, reserve)
+}
+
+// spaceOfRefusingVolume returns the free bytes and the reserve of the volume that has caused the
+// refusal of a snapshot. That is the engine's volume, unless the raft log has a separate volume
+// that is full.
+func spaceOfRefusingVolume(s files.Space) (free, reserve int64) {
+	// DataFree and DataReserve are set only if Free and Reserve describe the log's separate volume.
+	describesLogVolume := s.DataReserve > 0
+	if describesLogVolume && !s.IsFull() {
+		return s.DataFree, s.DataReserve
+	}
+	return s.Free, s.Reserve
 }
 
 // snapshotLacksSpaceLocked reports whether there is still no room for a snapshot that was refused.

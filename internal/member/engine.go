@@ -339,8 +339,8 @@ func (k *KeyIndexWriter) writeIfDue(now time.Time) {
 	}
 }
 
-// isDue reports whether a new file would shorten the next start enough. A file older than the last
-// compaction is useless.
+// isDue reports whether a new key index file would shorten the next start enough. A start reads the
+// file, and then all revisions that are newer than it.
 func (k *KeyIndexWriter) isDue(now time.Time) bool {
 	v := k.applier.State.AcquireView()
 	defer v.Release()
@@ -351,7 +351,7 @@ func (k *KeyIndexWriter) isDue(now time.Time) bool {
 	// Count the bytes that were added since the last attempt. If the path has changed, a snapshot
 	// has replaced the store since then, and AddedBytes already counts from that snapshot.
 	added := v.KV.AddedBytes()
-	if k.lastTry.path == k.path() {
+	if isSameStore := k.lastTry.path == k.path(); isSameStore {
 		added -= k.lastTry.addedBytes
 	}
 
@@ -372,7 +372,8 @@ func (k *KeyIndexWriter) isDue(now time.Time) bool {
 	// A compaction beyond the revision of the file makes the file useless, so a start would read
 	// all revisions. That is worth a new file only in a large store.
 	isLarge := v.KV.KeyCount() > minIndexChanges || v.KV.StoredBytes() > minIndexBytes
-	return newRevisions > 0 && v.KV.CompactedRevision() > k.fileRevision() && isLarge
+	isFileUseless := v.KV.CompactedRevision() > k.fileRevision()
+	return newRevisions > 0 && isFileUseless && isLarge
 }
 
 // fileRevision returns the revision of the file beside the engine in use, 0 if there is none.

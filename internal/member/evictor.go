@@ -89,13 +89,14 @@ func (e *Evictor) advance() {
 	// Memory is low if the values take more than bound. The bound keeps a part of their limit free
 	// for new values, and may be lower still if the heap is close to Go's memory limit.
 	bound := min(limit-limit/spareShare, e.boundByHeap(resident, limit))
+	isWorthEvicting := resident > min(restBytes, limit/restShare)
 	switch {
 	case resident > bound: // memory is low
-		for seen := 0; seen < maxScannedKeys && resident > bound; seen += lowMemoryKeys {
+		for scanned := 0; scanned < maxScannedKeys && resident > bound; scanned += lowMemoryKeys {
 			e.nextKey, _ = v.KV.EvictUnread(e.nextKey, lowMemoryKeys)
 			resident, _ = v.KV.ResidentBytes()
 		}
-	case resident > min(restBytes, limit/restShare):
+	case isWorthEvicting:
 		// At the normal pace, a round over all keys takes roundSteps intervals. The added 1 keeps
 		// the hand moving if there are fewer keys than that.
 		dueKeys := min(maxScannedKeys, int(v.KV.KeyCount()/roundSteps)+1)

@@ -88,9 +88,9 @@ type Forwarder struct {
 	// response. It only grows.
 	shown atomic.Uint64
 
-	// timed and waiting are semaphores with one element for each call in flight. Calls that may
-	// wait have their own slots, so that they cannot starve the others.
-	timed, waiting chan struct{}
+	// timedSlots and untimedSlots are semaphores with one element for each call in flight. Calls
+	// without a timeout have their own slots, so that they cannot starve the others.
+	timedSlots, untimedSlots chan struct{}
 
 	mu struct {
 		sync.Mutex
@@ -128,7 +128,7 @@ type target struct {
 // NewForwarder returns a Forwarder that forwards nothing until Run has found a target.
 func NewForwarder(c ForwarderConfig) *Forwarder {
 	f, v := &Forwarder{cfg: c}, &forwardingView{}
-	f.timed, f.waiting = make(chan struct{}, c.Slots), make(chan struct{}, c.Slots)
+	f.timedSlots, f.untimedSlots = make(chan struct{}, c.Slots), make(chan struct{}, c.Slots)
 	v.following, v.abandon = context.WithCancel(context.Background())
 	f.view.Store(v)
 	return f
@@ -138,7 +138,7 @@ func NewForwarder(c ForwarderConfig) *Forwarder {
 // forwardingView, and logs when forwarding begins or ends.
 func (f *Forwarder) Run(ctx context.Context) error {
 	var lag lagDetector
-	var sound []target     // the sound members of the latest round, see target
+	var sound []target     // the result of findTargets in the latest round
 	wasForwarding := false // the result of IsForwarding that was logged last
 
 	round := func(time.Time) {
@@ -266,17 +266,18 @@ func rankTargets(targets []target) []target {
 		return !isSound || isOtherMember || t.age >= lagRounds
 	})
 
-	// The target with the lowest doubt comes first. age is below lagRounds here, so a member
-	// without a leader ranks behind all that know one.
-	doubt := func(t target) int {
-		if !t.progress.KnowsLeader {
-			return t.age + lagRounds
+	leaderRank := func(t target) int {
+		if t.progress.KnowsLeader {
+			return 0
 		}
-		return t.age
+		return 1
 	}
-
 	slices.SortFunc(targets, func(a, b target) int {
-		return cmp.Or(cmp.Compare(doubt(a), doubt(b)), cmp.Compare(b.progress.Applied, a.progress.Applied))
+		return cmp.Or(
+			cmp.Compare(leaderRank(a), leaderRank(b)),
+			cmp.Compare(a.age, b.age),
+			cmp.Compare(b.progress.Applied, a.progress.Applied),
+		)
 	})
 	return targets
 }
@@ -288,9 +289,9 @@ type lagDetector struct {
 }
 
 // record records the applied index of this member and the highest one of the sound members. lags
-// says that this member lacks entries that a sound member had applied lagRounds ago. stands says
+// says that this member lacks entries that a sound member had applied lagRounds ago. isStuck says
 // that this member lags, and has also applied nothing since that round.
-func (d *lagDetector) record(own, best uint64) (lags, stands bool) {
+func (d *lagDetector) record(own, best uint64) (lags, isStuck bool) {
 	oldest := d.rounds[0]
 	copy(d.rounds[:], d.rounds[1:])
 	d.rounds[lagRounds-1].own, d.rounds[lagRounds-1].best = own, best
@@ -299,6 +300,8 @@ func (d *lagDetector) record(own, best uint64) (lags, stands bool) {
 	return lags, lags && own == oldest.own
 }
 
+// isTroubled reports whether this member has a reason to forward calls: it lags, or its disk is
+// full or stalled.
 func (f *Forwarder) isTroubled(v *forwardingView) bool {
 	return v.lags || f.cfg.Disks.IsHalted() || f.cfg.Consensus.Status().DiskStalled
 }
@@ -358,9 +361,9 @@ func (f *Forwarder) Forward(
 
 	// Take a slot. Calls without a timeout have their own slots, so that they cannot starve the
 	// others.
-	slots := f.timed
+	slots := f.timedSlots
 	if call.MayWait {
-		slots = f.waiting
+		slots = f.untimedSlots
 	}
 	select {
 	case slots <- struct{}{}:

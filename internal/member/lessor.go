@@ -91,38 +91,21 @@ func (l *Lessor) Run(ctx context.Context) error {
 	ticker := time.NewTicker(l.CheckInterval)
 	defer ticker.Stop()
 
-	var term uint64 // Run's copy of primaryTerm; 0 while this member keeps no expiry times
 	var guard RevocationGuard
 	confirmed := make(chan error, 1) // the result of the confirmation that guard has asked for
 	for {
 		// Take the channel before reading the term, so that no change of leader is missed.
 		changed := l.Consensus.LeaderChanged()
-		leading := l.Role.LeadingTerm()
-
-		if term != 0 && leading != term {
-			// The term has ended, so drop the expiry times. They are outdated even if this member
-			// leads again in a later term, because another leader may have renewed leases.
-			term = 0
-			l.primaryTerm.Store(0)
-			l.Expiry.Demote()
-		}
-
-		// A new leader takes over the expiry times. Promote must know every checkpoint, so
-		// ReadIndex first waits until the entries of earlier terms are applied. If ReadIndex fails
-		// or the term ends meanwhile, the next iteration decides again.
-		isNewLeader := term == 0 && leading != 0
-		if isNewLeader && l.Reader.ReadIndex(ctx) == nil && l.Role.LeadingTerm() == leading {
-			term = leading
-			l.Expiry.Promote(time.Now(), l.ElectionTimeout)
-			l.primaryTerm.Store(term)
-		}
+		l.followLeadership(ctx)
+		term := l.primaryTerm.Load()
+		keepsExpiryTimes := term != 0
 
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-changed:
 		case now := <-ticker.C:
-			if term == 0 || l.isStopping() {
+			if !keepsExpiryTimes || l.isStopping() {
 				continue
 			}
 
@@ -137,10 +120,35 @@ func (l *Lessor) Run(ctx context.Context) error {
 			}
 		case err := <-confirmed:
 			expiredBy, mayRevoke := guard.Confirm(time.Now(), l.ElectionTimeout, err)
-			if mayRevoke && term != 0 && !l.isStopping() {
+			if mayRevoke && keepsExpiryTimes && !l.isStopping() {
 				l.revokeExpired(expiredBy, term)
 			}
 		}
+	}
+}
+
+// followLeadership makes this member keep the expiry times of leases when it has become the leader,
+// and drop them when its term has ended. It sets primaryTerm accordingly. Only Run may call it.
+func (l *Lessor) followLeadership(ctx context.Context) {
+	leadingTerm := l.Role.LeadingTerm() // 0 if this member does not lead
+
+	if l.IsPrimary() && l.primaryTerm.Load() != leadingTerm {
+		// The term has ended. Its expiry times are outdated even if this member leads again in a
+		// later term, because another leader may have renewed leases.
+		l.primaryTerm.Store(0)
+		l.Expiry.Demote()
+	}
+
+	isNewLeader := leadingTerm != 0 && !l.IsPrimary()
+	if !isNewLeader {
+		return
+	}
+
+	// Promote must know every checkpoint, so ReadIndex first waits until the entries of earlier
+	// terms are applied. If it fails or the term ends meanwhile, the next call decides again.
+	if l.Reader.ReadIndex(ctx) == nil && l.Role.LeadingTerm() == leadingTerm {
+		l.Expiry.Promote(time.Now(), l.ElectionTimeout)
+		l.primaryTerm.Store(leadingTerm)
 	}
 }
 
@@ -163,8 +171,9 @@ type RevocationGuard struct {
 	// took is how long the last confirmation took. On an overloaded cluster, all of them take long.
 	took time.Duration
 
-	// since and until bound the latest uninterrupted period in which revocations are postponed.
-	since, until time.Time
+	// postponedSince and postponedUntil bound the latest uninterrupted period in which revocations
+	// are postponed.
+	postponedSince, postponedUntil time.Time
 }
 
 // Check must be called at each check of the leases. If it returns true, the caller must request a
@@ -176,11 +185,12 @@ func (g *RevocationGuard) Check(now time.Time) (request bool) {
 	return request
 }
 
-// Confirm takes the result of the requested confirmation. If ok is true, the caller may revoke the
-// leases that had expired by the returned time.
+// Confirm takes the result of the requested confirmation; err is nil if a quorum has confirmed that
+// this member leads. If mayRevoke is true, the caller may revoke the leases that had expired by the
+// time expiredBy.
 func (g *RevocationGuard) Confirm(
 	now time.Time, electionTimeout time.Duration, err error,
-) (expired time.Time, ok bool) {
+) (expiredBy time.Time, mayRevoke bool) {
 	requested := g.requested
 	g.requested = time.Time{}
 
@@ -193,12 +203,12 @@ func (g *RevocationGuard) Confirm(
 	// A failed or slow confirmation postpones revocations, so that clients can retry their
 	// renewals. It begins a new postponement, or extends the one during which it was requested.
 	if err != nil || g.took > slowAfter {
-		if beginsPeriod := requested.After(g.until); beginsPeriod {
-			g.since = now
+		if requested.After(g.postponedUntil) {
+			g.postponedSince = now
 		}
-		g.until = now.Add(renewalRetry)
+		g.postponedUntil = now.Add(renewalRetry)
 	}
-	if postponed := now.Before(g.until); !postponed {
+	if !now.Before(g.postponedUntil) {
 		return requested, true
 	}
 
@@ -207,8 +217,10 @@ func (g *RevocationGuard) Confirm(
 	// allows revoking the leases that expired at least maxDelay ago. maxDelay covers a client's
 	// retry, and the two election timeouts for which a member can lead without a quorum.
 	maxDelay := 2*electionTimeout + renewalRetry
-	postponedFor := requested.Sub(g.since)
-	return requested.Add(-maxDelay), err == nil && postponedFor >= maxDelay
+	postponedFor := requested.Sub(g.postponedSince)
+	expiredBy = requested.Add(-maxDelay)
+	mayRevoke = err == nil && postponedFor >= maxDelay
+	return expiredBy, mayRevoke
 }
 
 // revokeExpired proposes to revoke the leases that had expired by the time at. It does not wait for
@@ -268,9 +280,8 @@ func (l *Lessor) CheckpointAll() {
 
 	// Wait by proposing an empty request. It follows the checkpoints in the log, so it is applied
 	// after them.
-	if _, err := l.Proposer.proposeInTerm(
-		ctx, &pb.InternalRaftRequest{LeaseCheckpoint: checkpointRequest(nil)}, term,
-	); err != nil {
+	empty := &pb.InternalRaftRequest{LeaseCheckpoint: checkpointRequest(nil)}
+	if _, err := l.Proposer.proposeInTerm(ctx, empty, term); err != nil {
 		l.Logger.Warn(
 			"could not save the remaining TTLs of all leases; the next leader gives some leases their full TTL",
 			zap.Error(err))

@@ -42,7 +42,7 @@ const steadyAfter = 5 * time.Second
 // the errors of membership.Table.Check; other errors are those of Proposer.Propose.
 func (o *Operator) Reconfigure(ctx context.Context, c membership.Change) ([]membership.Member, error) {
 	if ctx.Err() != nil {
-		return nil, o.Proposer.contextError(ctx, time.Now(), false) // raft has not taken the change
+		return nil, o.Proposer.contextError(ctx, time.Now(), notTakenByRaft)
 	}
 
 	changeContext, err := c.EncodeContext()
@@ -91,9 +91,9 @@ func (o *Operator) readMatches(ctx context.Context) (map[uint64]uint64, error) {
 	case a := <-got:
 		return a.matches, a.err
 	case <-ctx.Done():
-		// Nothing was proposed, but pass true for the parameter taken. A timeout without a leader
+		// Nothing was proposed, but choose the error as for a proposal. A timeout without a leader
 		// then yields request.ErrTimeout or one of its variants, not context.DeadlineExceeded.
-		return nil, o.Proposer.contextError(ctx, begun, true)
+		return nil, o.Proposer.contextError(ctx, begun, takenByRaft)
 	}
 }
 
@@ -107,7 +107,7 @@ func (o *Operator) Matches(ctx context.Context) (map[uint64]uint64, error) {
 	case err == nil:
 		return o.readMatches(ctx)
 	case ctx.Err() != nil:
-		return nil, o.Proposer.contextError(ctx, begun, true)
+		return nil, o.Proposer.contextError(ctx, begun, takenByRaft)
 	}
 	return nil, err
 }
@@ -137,13 +137,13 @@ func (o *Operator) PromoteByLeader(
 	askedBefore := false // an earlier attempt went to a leader, which may have executed it
 	for {
 		members, hasLeader, err := o.askToPromote(ctx, id, by)
-		if askedBefore && errors.Is(err, rpctypes.ErrGRPCMemberNotLearner) {
+		switch {
+		case !hasLeader: // no member was asked, so wait for a leader
+		case askedBefore && errors.Is(err, rpctypes.ErrGRPCMemberNotLearner):
 			return o.members(ctx) // an earlier attempt has promoted the learner, and the answer was lost
-		}
-		if hasLeader {
-			if err == nil || isFinalPromotionError(err) {
-				return members, err
-			}
+		case err == nil || isFinalPromotionError(err):
+			return members, err
+		default:
 			askedBefore = true
 		}
 
@@ -178,18 +178,18 @@ func isFinalPromotionError(err error) bool {
 	return errors.Is(err, membership.ErrNotFound) || slices.Contains(FinalPromotionErrors(), err)
 }
 
-// askToPromote asks the leader once, and gives up when the leader changes. found is false if there
-// is no leader.
+// askToPromote asks the leader once to promote the learner id, and returns all members after that.
+// It gives up when the leader changes. If hasLeader is false, no member was asked, and err is nil.
 func (o *Operator) askToPromote(
 	ctx context.Context, id uint64, by auth.ForwardedCaller,
-) (members []membership.Member, found bool, err error) {
+) (members []membership.Member, hasLeader bool, err error) {
 	changed := o.Consensus.LeaderChanged()
-	leader, found := o.Role.Leader()
-	if !found {
+	leader, hasLeader := o.Role.Leader()
+	if !hasLeader {
 		return nil, false, nil
 	}
 
-	ctx, end := o.Role.whileLeading(ctx, changed)
+	ctx, end := o.Role.whileLeading(ctx, changed) // ctx ends when the leader changes
 	defer end()
 	if members, err = o.Peers.Promote(ctx, leader, id, by); err != nil {
 		o.Logger.Debug("the leader did not promote a member", zap.Stringer("leader", types.ID(leader.ID)),
@@ -243,12 +243,12 @@ var errNoneConnected = errors.New("unhealthy cluster: no other voting member is 
 // leads. As in etcd, it waits until the client's context ends. Errors: request.ErrTransferTimeout
 // when the context ends, consensus.ErrStopped.
 func (o *Operator) MoveLeader(ctx context.Context, target uint64) error {
-	done := o.startTransfer(target)
+	logFinished := o.startTransfer(target)
 	for {
 		// Take the channel before reading the status, so that no change of leader is missed.
 		changed := o.Consensus.LeaderChanged()
 		if o.Consensus.Status().Lead == target {
-			done(target)
+			logFinished(target)
 			return nil
 		}
 		select {
@@ -262,8 +262,8 @@ func (o *Operator) MoveLeader(ctx context.Context, target uint64) error {
 }
 
 // startTransfer begins to transfer leadership from this member to another voter, and logs the
-// start. After a successful transfer, the caller must call done with the new leader to log the end.
-func (o *Operator) startTransfer(target uint64) (done func(leader uint64)) {
+// start. After a successful transfer, the caller must call logFinished with the new leader.
+func (o *Operator) startTransfer(target uint64) (logFinished func(leader uint64)) {
 	self, begun := types.ID(o.MemberID), time.Now()
 	o.Logger.Info("leadership transfer starting", zap.Stringer("local-member-id", self),
 		zap.Stringer("current-leader-member-id", self),
@@ -339,13 +339,13 @@ func (o *Operator) transferLeadership(target uint64) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*o.ElectionTimeout)
 	defer cancel()
 
-	done := o.startTransfer(target)
+	logFinished := o.startTransfer(target)
 	ticker := time.NewTicker(o.HeartbeatInterval)
 	defer ticker.Stop()
 	for {
 		changed := o.Consensus.LeaderChanged()
 		if leader := o.Consensus.Status().Lead; leader != 0 && leader != o.MemberID {
-			done(leader)
+			logFinished(leader)
 			return nil
 		}
 

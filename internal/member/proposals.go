@@ -117,7 +117,7 @@ func (pr *Proposer) proposeInTerm(
 	ctx context.Context, req *pb.InternalRaftRequest, term uint64,
 ) (request.Result, error) {
 	if ctx.Err() != nil {
-		return request.Result{}, pr.contextError(ctx, time.Now(), false) // raft has not taken the request
+		return request.Result{}, pr.contextError(ctx, time.Now(), notTakenByRaft)
 	}
 
 	if req.Header == nil {
@@ -235,7 +235,7 @@ func (pr *Proposer) proposeEntry(
 
 	// The goroutine that removes a call from pending also ends it. If the call is gone already,
 	// another goroutine has removed it and sends the result.
-	if pr.pending.remove(id) == nil {
+	if isGone := pr.pending.remove(id) == nil; isGone {
 		a := <-ended
 		return a.result, a.err
 	}
@@ -273,7 +273,7 @@ func (pr *Proposer) dropCall(id uint64, err error) {
 		return
 	}
 	if errors.Is(err, consensus.ErrTimeout) {
-		err = pr.proposalTimeoutError(c.begun, false)
+		err = pr.proposalTimeoutError(c.begun, notTakenByRaft)
 	}
 	pr.failCall(c, err)
 }
@@ -327,6 +327,9 @@ func RunTimeouts(ctx context.Context, pr *Proposer, reader *Reader) error {
 	return nil
 }
 
+// The values of the parameter taken of contextError and proposalTimeoutError.
+const takenByRaft, notTakenByRaft = true, false
+
 // contextError returns the error of a request whose context has ended. begun and taken are as for
 // proposalTimeoutError.
 func (pr *Proposer) contextError(ctx context.Context, begun time.Time, taken bool) error {
@@ -357,8 +360,10 @@ func timeoutCause(
 	begun time.Time, st *consensus.Status, election time.Duration, members []membership.Member,
 	activeSince func(id uint64) time.Time,
 ) error {
-	beganShortlyBeforeLeader := begun.After(st.LeaderSince.Add(-2*election)) && begun.Before(st.LeaderSince)
-	if beganShortlyBeforeLeader {
+	// The previous leader is to blame if the request began at most two election timeouts before
+	// the present leader became known.
+	beganDuringElection := begun.After(st.LeaderSince.Add(-2*election)) && begun.Before(st.LeaderSince)
+	if beganDuringElection {
 		return request.ErrTimeoutLeaderFail
 	}
 
@@ -404,22 +409,23 @@ func (pr *Proposer) WriteStages(index uint64, begun time.Time) (s request.Stages
 	}
 
 	// Each stage lasts from the end of the previous one to its own end.
-	log, previousEnd := pr.cfg.Consensus.EntryTimes(), begun
-	for _, stage := range []struct {
-		endOf func(index uint64) (time.Time, bool)
-		took  *time.Duration
-	}{
-		{log.Accepted.TimeOf, &s.Queue},
-		{log.Durable.TimeOf, &s.Fsync},
-		{pr.applyStarted.TimeOf, &s.Raft},
-		{pr.applyFinished.TimeOf, &s.Apply},
-	} {
-		// The recorded times need not be in the order of this list. A stage that has not ended
+	times := pr.cfg.Consensus.EntryTimes()
+	previousEnd := begun
+	stageEndingAt := func(ends *consensus.IndexTimes) time.Duration {
+		// The recorded times need not be in the order of the stages. A stage that has not ended
 		// after the previous one stays 0, so that no duration is negative.
-		if end, known := stage.endOf(index); known && end.After(previousEnd) {
-			*stage.took, previousEnd = end.Sub(previousEnd), end
+		end, known := ends.TimeOf(index)
+		if !known || !end.After(previousEnd) {
+			return 0
 		}
+		took := end.Sub(previousEnd)
+		previousEnd = end
+		return took
 	}
+	s.Queue = stageEndingAt(&times.Accepted)
+	s.Fsync = stageEndingAt(&times.Durable)
+	s.Raft = stageEndingAt(&pr.applyStarted)
+	s.Apply = stageEndingAt(&pr.applyFinished)
 	return s
 }
 
@@ -568,15 +574,16 @@ func (p *pendingCalls) answerApplied(outcomes []state.Outcome) {
 
 	// The removed calls now belong to this goroutine, so it answers them without the lock.
 	now := time.Now()
-	for i, e := range p.finished {
-		if e.request != nil { // nil for a membership change
-			p.ended(e.request, true, now.Sub(e.begun))
+	for i, c := range p.finished {
+		if c.request != nil { // nil for a membership change
+			const isResultKnown = true
+			p.ended(c.request, isResultKnown, now.Sub(c.begun))
 		}
-		e.proposer.Done(*e.result, nil, &p.answers)
-		if e.ctx == nil { // a call of TryPropose, which comes from the pool
-			p.memory.Release(e.call)
+		c.proposer.Done(*c.result, nil, &p.answers)
+		if c.ctx == nil { // a call of TryPropose, which comes from the pool
+			p.memory.Release(c.call)
 		}
-		if i%answerBatch == answerBatch-1 {
+		if (i+1)%answerBatch == 0 { // p.answers has collected enough responses
 			p.answers.Send()
 		}
 	}

@@ -137,22 +137,19 @@ func (q *Quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 
 	// The first caller proposes the alarm. The others wait for its proposal.
 	q.mu.Lock()
-	raising := q.mu.raising
-	first := raising == nil
-	if first {
-		raising = make(chan struct{})
-		q.mu.raising = raising
-	}
-	q.mu.Unlock()
-	if !first {
+	if inFlight := q.mu.raising; inFlight != nil {
+		q.mu.Unlock()
 		select {
-		case <-raising:
+		case <-inFlight:
 		case <-ctx.Done():
 		}
 		return
 	}
+	raising := make(chan struct{})
+	q.mu.raising = raising
+	q.mu.Unlock()
 
-	var abandoned bool // the result of proposeAlarm
+	var abandoned bool // ctx has ended before the proposal had a result
 	defer func() {
 		q.mu.Lock()
 		q.mu.raising = nil
@@ -162,7 +159,7 @@ func (q *Quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 		// The waiting callers have relied on this proposal, so Run must repeat it if it was
 		// abandoned. Wake Run only after the reset above, or it would just wait for this proposal.
 		if abandoned {
-			q.reportExceeded()
+			Wake(q.wake)
 		}
 	}()
 	if isRaised() { // another goroutine may have raised the alarm before this one took the lock

@@ -151,7 +151,7 @@ func (r *Reader) awaitIndex(ctx context.Context, index uint64) error {
 		return nil
 	case <-ctx.Done():
 		return readContextError(ctx)
-	case <-r.cfg.Disks.Halted():
+	case <-r.cfg.Disks.Halted(): // the disk is full, so this member takes no more entries
 		return consensus.ErrDiskFull
 	case <-r.cfg.Halted:
 		return consensus.ErrStopped
@@ -212,7 +212,7 @@ const maxQueuedReads = 16384
 type readQueue struct {
 	applied        *watermark
 	requestTimeout time.Duration
-	halted         func() <-chan struct{} // DiskMonitor.Halted
+	diskFull       func() <-chan struct{} // DiskMonitor.Halted
 	wake           chan struct{}          // signalled when ready gets a read; capacity 1
 
 	mu struct {
@@ -248,8 +248,8 @@ type queuedRead struct {
 	at   int // index in readQueue.mu.open
 }
 
-func newReadQueue(applied *watermark, patience time.Duration, halted func() <-chan struct{}) *readQueue {
-	return &readQueue{applied: applied, requestTimeout: patience, halted: halted, wake: make(chan struct{}, 1)}
+func newReadQueue(applied *watermark, patience time.Duration, diskFull func() <-chan struct{}) *readQueue {
+	return &readQueue{applied: applied, requestTimeout: patience, diskFull: diskFull, wake: make(chan struct{}, 1)}
 }
 
 // admit registers a read, for which the caller must arrange a call of setIndex. It returns nil if
@@ -375,7 +375,7 @@ func (r *readQueue) run(ctx context.Context) error {
 				err := r.awaitIndex(ctx, read, &answers)
 				r.answerRead(read, err, &answers)
 			}
-			if i%answerBatch == answerBatch-1 {
+			if (i+1)%answerBatch == 0 {
 				answers.Send()
 			}
 		}
@@ -403,7 +403,7 @@ func (r *readQueue) awaitIndex(ctx context.Context, read *queuedRead, answers *r
 	select {
 	case <-reached:
 		return nil
-	case <-r.halted():
+	case <-r.diskFull():
 		return consensus.ErrDiskFull
 	case <-timer.C:
 		return request.ErrTimeout

@@ -141,35 +141,30 @@ type forwardedRenewals struct {
 	err  error
 }
 
-// add appends renewals to the last waiting request, or to a new one. at is the offset of their
-// results in r.ttls. If start is true, the caller must start sendForwards.
-func (f *forwards) add(to leadership, ids []int64) (r *forwardedRenewals, at int, start bool) {
+// add appends renewals to the last waiting request, or to a new one. offset is the position of
+// their results in r.ttls. If needsSender is true, the caller must start sendForwards.
+func (f *forwards) add(to leadership, ids []int64) (r *forwardedRenewals, offset int, needsSender bool) {
 	f.Lock()
 	defer f.Unlock()
 
-	// The renewals join the last waiting request if it is for the same leader and has room. The
-	// channel in leadership.changed is replaced at each change of leader, so equal channels mean
-	// the same leader.
-	if n := len(f.waiting); n > 0 {
-		last := f.waiting[n-1]
-		isSameLeader := last.to.changed == to.changed
-		if isSameLeader && len(last.ids)+len(ids) <= maxForwarded {
-			r = last
-		}
+	if len(f.waiting) == 0 || !f.waiting[len(f.waiting)-1].accepts(to, len(ids)) {
+		f.waiting = append(f.waiting, &forwardedRenewals{to: to, done: make(chan struct{})})
 	}
-	if r == nil {
-		r = &forwardedRenewals{to: to, done: make(chan struct{})}
-		f.waiting = append(f.waiting, r)
-	}
-
-	at = len(r.ids)
+	r = f.waiting[len(f.waiting)-1]
+	offset = len(r.ids)
 	r.ids = append(r.ids, ids...)
 
-	start = f.underWay < maxForwards
-	if start {
+	needsSender = f.underWay < maxForwards
+	if needsSender {
 		f.underWay++
 	}
-	return r, at, start
+	return r, offset, needsSender
+}
+
+// accepts reports whether the request is for this leader, and has room for count more leases.
+func (r *forwardedRenewals) accepts(to leadership, count int) bool {
+	isSameLeader := r.to.changed == to.changed // the channel is replaced at each change of leader
+	return isSameLeader && len(r.ids)+count <= maxForwarded
 }
 
 // next returns the next request to send. If there is none, it returns nil and decrements underWay.
@@ -190,8 +185,8 @@ func (f *forwards) next() *forwardedRenewals {
 // forwardRenewals asks the leader to renew leases. The request also carries the waiting renewals of
 // other streams.
 func (l *Lessor) forwardRenewals(ctx context.Context, to leadership, ids []int64) ([]int64, error) {
-	r, at, start := l.forwards.add(to, ids)
-	if start {
+	r, offset, needsSender := l.forwards.add(to, ids)
+	if needsSender {
 		go l.sendForwards()
 	}
 
@@ -204,7 +199,7 @@ func (l *Lessor) forwardRenewals(ctx context.Context, to leadership, ids []int64
 	if r.err != nil {
 		return nil, r.err
 	}
-	return r.ttls[at : at+len(ids)], nil
+	return r.ttls[offset : offset+len(ids)], nil
 }
 
 // sendForwards sends renewals to the leader until none waits.
@@ -257,16 +252,16 @@ func (l *Lessor) withLeader(
 
 		// Take the channel before reading the leader, so that no change of leader is missed.
 		changed := l.Consensus.LeaderChanged()
-		switch leader, found := l.Role.Leader(); {
+		leader, hasLeader := l.Role.Leader()
+		switch {
 		case l.Role.IsLeader():
 			err = local(ctx)
 			if !errors.Is(err, lease.ErrNotPrimary) {
 				return err
 			}
-		case found:
-			to := leadership{leader, changed}
-			leading, endAttempt := l.Role.whileLeading(ctx, changed)
-			err = remote(leading, to)
+		case hasLeader:
+			attemptCtx, endAttempt := l.Role.whileLeading(ctx, changed)
+			err = remote(attemptCtx, leadership{leader, changed})
 			endAttempt()
 			if err == nil || errors.Is(err, lease.ErrNotFound) {
 				return err

@@ -48,9 +48,9 @@ type Replacer struct {
 	// one fails right after it has removed the lost voter.
 	lost, successor uint64
 
-	// matches and earlier are the results of Operator.Matches at the last two checks. They are nil
-	// while nothing is to be replaced.
-	matches, earlier map[uint64]uint64
+	// matches and previousMatches are the results of Operator.Matches at the last two checks.
+	// matches is nil while nothing is to be replaced.
+	matches, previousMatches map[uint64]uint64
 
 	logged string // the last logged error of this replacement
 }
@@ -94,8 +94,8 @@ func isUsualDuringReplacement(err error) bool {
 		errors.Is(err, membership.ErrNotLost)
 }
 
-// check makes the membership changes that are due. task is the result of findBegun. The error says
-// why the next change is not possible.
+// check makes the membership changes that are due to replace a lost voter. task is the replacement
+// in progress, or zero if there is none. The error says why the next change is not possible.
 func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Replacement) error {
 	// A replacement in progress comes before a new one. findLost runs in any case, because it
 	// records since when voters are disconnected.
@@ -119,8 +119,8 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 	}
 
 	// health compares the matches of two checks, so the first check only records them.
-	r.earlier, r.matches = r.matches, matches
-	isFirstCheck, hasLostLeadership := r.earlier == nil, matches == nil
+	r.previousMatches, r.matches = r.matches, matches
+	isFirstCheck, hasLostLeadership := r.previousMatches == nil, matches == nil
 	if isFirstCheck || hasLostLeadership {
 		return nil
 	}
@@ -154,19 +154,14 @@ func (r *Replacer) changeMembers(
 				return nil
 			}
 
-			// The learner has no name yet. Its ID is derived from the URLs and the time, without a
-			// cluster token, as for every member that is added later.
-			next.Member = membership.NewMember("", next.Member.PeerURLs, "", true, &now)
+			// The learner's ID is derived from the URLs and the time, as for every member that is
+			// added later.
+			const noName, noClusterToken, isLearner = "", "", true
+			next.Member = membership.NewMember(noName, next.Member.PeerURLs, noClusterToken, isLearner, &now)
 			next.ID = next.Member.ID
 		}
 
-		// No voter is replaced while the cluster has members of etcd, so ask the members which
-		// program they run. Leave out the lost voter and members that have never run, because they
-		// cannot answer.
-		others := slices.DeleteFunc(slices.Clone(members), func(m membership.Member) bool {
-			return m.ID == task.Lost || !m.HasRun()
-		})
-		if err := r.CheckAllDolmen(ctx, others); err != nil {
+		if err := r.checkNoEtcd(ctx, members, task.Lost); err != nil {
 			return err
 		}
 
@@ -188,6 +183,15 @@ func (r *Replacer) changeMembers(
 			return nil // the removal has ended the replacement
 		}
 	}
+}
+
+// checkNoEtcd returns an error if a member runs etcd or does not answer. No voter is replaced then.
+// It does not ask the lost voter, nor members that have never run, because they cannot answer.
+func (r *Replacer) checkNoEtcd(ctx context.Context, members []membership.Member, lost uint64) error {
+	asked := slices.DeleteFunc(slices.Clone(members), func(m membership.Member) bool {
+		return m.ID == lost || !m.HasRun()
+	})
+	return r.CheckAllDolmen(ctx, asked)
 }
 
 // appliedMembers returns the members as this member knows them.
@@ -266,7 +270,7 @@ func (r *Replacer) health(members []membership.Member, id uint64) membership.Hea
 		// The leader cannot connect to a member that is being replaced, because the peer URLs of
 		// that member lead nowhere. But if the member runs, it connects to the leader. It then has
 		// all entries, or has acknowledged more since the last check, or needs a snapshot first.
-		if match == leaderLast || match > r.earlier[id] || r.NeedsSnapshot(id) {
+		if match == leaderLast || match > r.previousMatches[id] || r.NeedsSnapshot(id) {
 			return membership.Healthy
 		}
 		return membership.Down
@@ -283,5 +287,5 @@ func (r *Replacer) health(members []membership.Member, id uint64) membership.Hea
 func (r *Replacer) isCorrupt(id uint64) bool {
 	v := r.State.AcquireView()
 	defer v.Release()
-	return v.Alarms.IsRaised(id, alarm.Corrupt) || v.Alarms.IsRaised(0, alarm.Corrupt)
+	return v.Alarms.IsRaised(id, alarm.Corrupt) || v.Alarms.IsRaised(unknownMember, alarm.Corrupt)
 }

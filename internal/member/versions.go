@@ -175,11 +175,18 @@ func (vm *VersionMonitor) applyClusterVersion() error {
 		vm.setClusterVersion(from, to)
 	}
 
+	vm.updateStorageVersion(to, v.Members)
+	return nil
+}
+
+// updateStorageVersion makes the storage version follow the cluster version to, with etcd's log
+// lines. members tells whether a downgrade is in progress.
+func (vm *VersionMonitor) updateStorageVersion(to string, members *membership.View) {
 	storage := vm.StorageVersion()
 	// MinVersion only says that the versions of the members are not known yet, so it does not
 	// become the storage version.
 	if to == membership.MinVersion || storage == to {
-		return nil
+		return
 	}
 
 	if storage != "" {
@@ -189,11 +196,10 @@ func (vm *VersionMonitor) applyClusterVersion() error {
 	vm.storageVersion.Store(&to)
 	vm.Logger.Info("updated storage version", zap.String("new-storage-version", to))
 
-	if d := v.Members.Downgrade(); d.Enabled {
+	if d := members.Downgrade(); d.Enabled {
 		vm.Logger.Info("The server is ready to downgrade", zap.String("target-version", d.TargetVersion),
 			zap.String("server-version", vm.ServerVersion))
 	}
-	return nil
 }
 
 // setClusterVersion records that the cluster version has changed from one value to another. from is

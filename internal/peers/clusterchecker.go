@@ -154,12 +154,12 @@ func (cc *clusterChecker) countingLogger() *zap.Logger {
 // mismatchCore is the zapcore.Core of countingLogger.
 type mismatchCore struct {
 	zapcore.Core
-	s *clusterChecker
+	checker *clusterChecker
 }
 
 // With implements zapcore.Core.
 func (c mismatchCore) With(fields []zapcore.Field) zapcore.Core {
-	return mismatchCore{c.Core.With(fields), c.s}
+	return mismatchCore{c.Core.With(fields), c.checker}
 }
 
 // Check implements zapcore.Core. Lines about mismatched cluster IDs or versions go to the method
@@ -190,7 +190,7 @@ func (c mismatchCore) Write(e zapcore.Entry, fields []zapcore.Field) error {
 	if e.Message == versionRefused || e.Message == versionIgnored {
 		subject, advice = "version of ", versionAdvice
 	} else {
-		c.s.sent.Add(1) // a request of this member has reached another cluster
+		c.checker.sent.Add(1) // a request of this member has reached another cluster
 	}
 
 	for _, f := range fields {
@@ -199,7 +199,7 @@ func (c mismatchCore) Write(e zapcore.Entry, fields []zapcore.Field) error {
 		}
 	}
 
-	if !c.s.logDue(subject) || !c.Enabled(e.Level) {
+	if !c.checker.logDue(subject) || !c.Enabled(e.Level) {
 		return nil
 	}
 	// rafthttp logs an error, but the cause is a wrong configuration and not a failure of this

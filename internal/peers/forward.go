@@ -114,16 +114,8 @@ func (c *Client) forwardToURL(
 	}
 	defer func() { _ = res.Body.Close() }()
 
-	// These statuses say that the call has not begun. The body gives the reason, which is only
-	// logged, so an error in reading the body does not matter.
-	switch res.StatusCode {
-	case statusRefused:
-		reason, _ := io.ReadAll(io.LimitReader(res.Body, 1<<10))
-		return result, request.Refusal(bytes.TrimSpace(reason))
-	case statusNotBegun, http.StatusNotFound, http.StatusPreconditionFailed:
-		// 404 comes from a member that lacks forwardPath, and 412 from a member of another cluster.
-		reason, _ := io.ReadAll(io.LimitReader(res.Body, 1<<10))
-		return result, fmt.Errorf("%w: %s", request.ErrNotForwarded, reason)
+	if err := notBegunError(res); err != nil {
+		return result, err
 	}
 
 	// The body is result.Message, whose length must be known in advance to reserve memory for it.
@@ -141,6 +133,23 @@ func (c *Client) forwardToURL(
 		return result, fmt.Errorf("read the answer of %s: %w", url, err)
 	}
 	return result, nil
+}
+
+// notBegunError returns an error that matches request.ErrNotForwarded if the status of a response
+// says that the call has not begun, and otherwise nil. The body gives the reason, which is only
+// logged, so an error in reading the body does not matter.
+func notBegunError(res *http.Response) error {
+	const maxReasonBytes = 1 << 10
+	switch res.StatusCode {
+	case statusRefused:
+		reason, _ := io.ReadAll(io.LimitReader(res.Body, maxReasonBytes))
+		return request.Refusal(bytes.TrimSpace(reason))
+	case statusNotBegun, http.StatusNotFound, http.StatusPreconditionFailed:
+		// 404 comes from a member that lacks forwardPath, and 412 from a member of another cluster.
+		reason, _ := io.ReadAll(io.LimitReader(res.Body, maxReasonBytes))
+		return fmt.Errorf("%w: %s", request.ErrNotForwarded, reason)
+	}
+	return nil
 }
 
 func setCallHeader(h http.Header, fields any) {

@@ -279,9 +279,9 @@ func (h handler) serveDiskReport(w http.ResponseWriter, r *http.Request) {
 
 // ClockDifference returns by how much the clock of another member is ahead of the clock of this
 // machine. It assumes that the member has read its clock halfway between request and response, so
-// the result can be wrong by up to doubt. Members of etcd answer too, because rafthttp has this
+// the result can be wrong by up to margin. Members of etcd answer too, because rafthttp has this
 // request to measure delays.
-func (c *Client) ClockDifference(ctx context.Context, m membership.Member) (ahead, doubt time.Duration, err error) {
+func (c *Client) ClockDifference(ctx context.Context, m membership.Member) (ahead, margin time.Duration, err error) {
 	start := time.Now()
 	r, err := c.ask(ctx, m.PeerURLs, get(rafthttp.ProbingPrefix))
 	if err != nil {
@@ -291,11 +291,12 @@ func (c *Client) ClockDifference(ctx context.Context, m membership.Member) (ahea
 		return 0, 0, r.statusError()
 	}
 
-	doubt = time.Since(start) / 2
+	margin = time.Since(start) / 2
+	halfway := start.Add(margin)
 
 	var probe struct{ Now time.Time }
 	if err := json.Unmarshal(r.body, &probe); err != nil || probe.Now.IsZero() {
 		return 0, 0, fmt.Errorf("the member tells no time: %.80q", r.body)
 	}
-	return probe.Now.Sub(start.Add(doubt)), doubt, nil
+	return probe.Now.Sub(halfway), margin, nil
 }

@@ -88,14 +88,21 @@ func (l *link) greet(hasDialed bool) error {
 	l.writing.Lock()
 	defer l.writing.Unlock()
 
-	for _, sends := range []bool{hasDialed, !hasDialed, hasDialed} {
-		var err error
-		if sends {
-			_, err = l.writeSome([]*raftpb.Message{nil}) // nil becomes an empty frame
-		} else {
-			_, _, err = l.frames.next()
-		}
-		if err != nil {
+	send := func() error {
+		_, err := l.writeSome([]*raftpb.Message{nil}) // nil becomes an empty frame
+		return err
+	}
+	receive := func() error {
+		_, _, err := l.frames.next()
+		return err
+	}
+
+	steps := []func() error{receive, send, receive}
+	if hasDialed {
+		steps = []func() error{send, receive, send}
+	}
+	for _, step := range steps {
+		if err := step(); err != nil {
 			return err
 		}
 	}

@@ -141,7 +141,7 @@ func (ls *links) find(id uint64) *link {
 // messages that rafthttp must carry: those for members without a link, and the heartbeats that
 // link.pickHeartbeat chooses. It does not block. If the queue of a link is full, it drops the
 // messages and reports the member as unreachable.
-func (ls *links) send(msgs []*raftpb.Message) (unlinked []*raftpb.Message) {
+func (ls *links) send(msgs []*raftpb.Message) (forRafthttp []*raftpb.Message) {
 	// With constant capacities, both slices stay on the stack unless they outgrow them.
 	served := make([]uint64, 0, 8)          // the members whose messages were handled
 	batch := make([]*raftpb.Message, 0, 16) // all messages for one member
@@ -160,7 +160,7 @@ func (ls *links) send(msgs []*raftpb.Message) (unlinked []*raftpb.Message) {
 
 		l := ls.find(to)
 		if l == nil {
-			unlinked = append(unlinked, batch...)
+			forRafthttp = append(forRafthttp, batch...)
 			continue
 		}
 
@@ -171,13 +171,17 @@ func (ls *links) send(msgs []*raftpb.Message) (unlinked []*raftpb.Message) {
 				zap.Stringer("message-type", first.GetType()), zap.Stringer("remote-peer-id", types.ID(to)))
 		}
 		if heartbeat := l.pickHeartbeat(batch); heartbeat != nil {
-			unlinked = append(unlinked, heartbeat)
+			forRafthttp = append(forRafthttp, heartbeat)
 		}
 	}
-	return unlinked
+	return forRafthttp
 }
 
+// The values of the parameter hasDialed of links.run.
+const dialedHere, dialedByPeer = true, false
+
 // run uses a link for a peer until it ends. It returns an error only if the link has never worked.
+// hasDialed says that this member has opened the connection, and so begins the greeting.
 func (ls *links) run(p *linkPeer, l *link, hasDialed bool) error {
 	// Close the link when the peer is removed or the transport stops.
 	stopWatching := context.AfterFunc(p.ctx, func() { l.close(net.ErrClosed) })
@@ -243,7 +247,7 @@ func (ls *links) keepLinked(p *linkPeer) {
 		urls := *p.urls.Load()
 		l, err := ls.dial(p, urls[failures%len(urls)])
 		if err == nil {
-			err = ls.run(p, l, true)
+			err = ls.run(p, l, dialedHere)
 		}
 		if err == nil { // the link has worked, and has now ended
 			pause = minLinkPause
@@ -366,5 +370,5 @@ func (ls *links) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		l.close(err)
 		return
 	}
-	_ = ls.run(p, l, false) // if the greeting fails, the peer logs that and dials again
+	_ = ls.run(p, l, dialedByPeer) // if the greeting fails, the peer logs that and dials again
 }

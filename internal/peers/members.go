@@ -268,10 +268,10 @@ func administrator(r *http.Request) auth.ForwardedCaller {
 // which is not the leader.
 func (h handler) servePromotion(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set(ClusterHeader, types.ID(h.ClusterID).String())
-	text := strings.TrimPrefix(r.URL.Path, promotePath)
-	id, err := strconv.ParseUint(text, 10, 64)
+	idText := strings.TrimPrefix(r.URL.Path, promotePath)
+	id, err := strconv.ParseUint(idText, 10, 64)
 	if err != nil {
-		http.Error(w, "member "+strconv.Quote(text)+" not found in cluster", http.StatusNotFound)
+		http.Error(w, "member "+strconv.Quote(idText)+" not found in cluster", http.StatusNotFound)
 		return
 	}
 

@@ -39,7 +39,10 @@ type appender struct {
 	files    []files.File
 
 	pipeline *segmentPipeline
-	previous string // the path of the segment that this process wrote before the last one, empty if there is none
+
+	// previousPath is the path of the segment that this process wrote before the last one, empty if
+	// there is none.
+	previousPath string
 }
 
 // newAppender returns an appender that has no segment yet. last is the index of the newest entry in
@@ -201,7 +204,7 @@ func (a *appender) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) err
 		// Syncs are faster if records overwrite zeros, see writeZerosAhead. That call writes zeros
 		// to this segment, and noteGrowth makes the pipeline write them to the next one.
 		if !a.noSync {
-			a.pipeline.noteGrowth(begin, a.encoder.offset, a.previous)
+			a.pipeline.noteGrowth(begin, a.encoder.offset, a.previousPath)
 			if err := a.encoder.writeZerosAhead(begin); err != nil {
 				return err
 			}
@@ -336,7 +339,7 @@ func (a *appender) beginSegment(seq, first uint64, s *walpb.Snapshot) error {
 	file := spare.file
 	next := segment{seq: seq, first: first, name: segmentName(seq, first)}
 	a.segments, a.files = append(a.segments, next), append(a.files, file)
-	a.previous = a.encoder.path
+	a.previousPath = a.encoder.path
 	a.encoder.file, a.encoder.path, a.encoder.offset = file, filepath.Join(a.dir, next.name), 0
 	a.encoder.size, a.encoder.zeroed = a.segmentBytes, spare.zeroed
 
@@ -392,6 +395,9 @@ func (a *appender) releaseSegments(index uint64) error {
 	a.segments, a.files = a.segments[n:], a.files[n:]
 	return err
 }
+
+// withoutSync is the argument of appender.close that discards the buffered data.
+const withoutSync = false
 
 // close unlocks all segments. If write is set, it first writes and syncs the buffered data.
 func (a *appender) close(write bool) error {

@@ -115,7 +115,8 @@ func (r *reader) lengthDamaged() (bool, error) {
 		return false, err
 	}
 	length := binary.LittleEndian.Uint64(frame)
-	if length == 0 && r.offset%sectorSize == sectorSize-frameSize {
+	endsSector := (r.offset+frameSize)%sectorSize == 0
+	if length == 0 && endsSector {
 		// The length field is at the end of a sector, and the record begins in the next one. If a
 		// crash loses only the first sector, the length is zero although the record is complete.
 		return false, nil
@@ -316,12 +317,12 @@ func (r *reader) recordsAt(offset int64) (next, proof int64, err error) {
 //
 // So if there is a record of a later append, the earlier append was synced.
 type syncTracker struct {
-	synced     int64 // the file was synced up to this offset
-	pending    int64 // the file is synced up to this offset before the next append begins
-	ended      bool  // the current append is complete, so the next record belongs to another one
-	afterEntry bool  // the last record is an entry
-	known      bool  // there was a hard state, which had this term and vote
-	term, vote uint64
+	synced      int64 // the file was synced up to this offset
+	pending     int64 // the file is synced up to this offset before the next append begins
+	appendEnded bool  // the current append is complete, so the next record belongs to another one
+	afterEntry  bool  // the last record is an entry
+	hasState    bool  // there was a hard state, which had this term and vote
+	term, vote  uint64
 }
 
 // addRecord processes the next record, which ends at offset. If the record begins another append,
@@ -330,11 +331,11 @@ func (s *syncTracker) addRecord(rec record, offset int64) {
 	// The record begins another append if the previous append is known to be complete. It also does
 	// if it follows an entry but is neither an entry nor a hard state.
 	canFollowEntry := rec.kind == entryType || rec.kind == stateType
-	beginsAppend := s.ended || (s.afterEntry && !canFollowEntry)
+	beginsAppend := s.appendEnded || (s.afterEntry && !canFollowEntry)
 	if beginsAppend {
 		s.synced = s.pending
 	}
-	s.ended = false
+	s.appendEnded = false
 
 	switch rec.kind {
 	case entryType:
@@ -347,20 +348,20 @@ func (s *syncTracker) addRecord(rec record, offset int64) {
 
 		// A hard state with a new term or vote is synced, and one with only a new commit index is
 		// not. The first hard state proves nothing, because there is no earlier one to compare.
-		changesTermOrVote := s.known && (term != s.term || vote != s.vote)
+		changesTermOrVote := s.hasState && (term != s.term || vote != s.vote)
 		if changesTermOrVote {
-			s.pending, s.ended = offset, true
+			s.pending, s.appendEnded = offset, true
 		}
 
 		// After entries and a hard state, the append of the entries is complete. But the hard state
 		// may be a separate append that needed no sync. So s.pending stays at the end of the
 		// entries, unless the term or the vote has changed.
 		if s.afterEntry {
-			s.ended = true
+			s.appendEnded = true
 		}
-		s.known, s.term, s.vote = true, term, vote
+		s.hasState, s.term, s.vote = true, term, vote
 	default: // a checkpoint, or the beginning of a segment
-		s.pending, s.ended = offset, true
+		s.pending, s.appendEnded = offset, true
 	}
 	s.afterEntry = rec.kind == entryType
 }

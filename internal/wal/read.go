@@ -196,6 +196,7 @@ func (c *logContents) entriesAfter(index uint64) (ents []*raftpb.Entry, err erro
 	if index >= log.last {
 		return nil, nil
 	}
+	// log.entries begins at log.first, and may have replaced entries above log.last.
 	wanted := log.entries[index+1-log.first : log.last+1-log.first]
 	ents = make([]*raftpb.Entry, 0, len(wanted))
 
@@ -321,9 +322,9 @@ type LogicalLog struct {
 	// are kept for the exception above.
 	entries []entryPos
 
-	// begun says that an entry was read. The first entry can have any index, because older segments
-	// may be deleted.
-	begun bool
+	// hasSeenEntry says that an entry was read. The first entry can have any index, because older
+	// segments may be deleted.
+	hasSeenEntry bool
 
 	lastCheckpointed bool         // there is a checkpoint for last, and no entry was written since
 	commit           uint64       // the commit index of the newest hard state
@@ -404,7 +405,7 @@ func (l *LogicalLog) addEntry(index uint64, e entryPos) error {
 	//     before it. The gap is no damage, because its entries may be in deleted segments.
 	isFirstRecord := l.first == 0
 	replacesAll := index < l.first
-	isDetachedFirstEntry := !l.begun && index != l.last+1
+	isDetachedFirstEntry := !l.hasSeenEntry && index != l.last+1
 
 	switch {
 	case isFirstRecord || replacesAll || isDetachedFirstEntry:
@@ -426,7 +427,7 @@ func (l *LogicalLog) addEntry(index uint64, e entryPos) error {
 	} else {
 		l.entries[at] = e
 	}
-	l.last, l.begun, l.lastCheckpointed = index, true, false
+	l.last, l.hasSeenEntry, l.lastCheckpointed = index, true, false
 	return nil
 }
 

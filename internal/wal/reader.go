@@ -97,7 +97,8 @@ func (r *reader) readBytes(offset, n int64) ([]byte, error) {
 		return nil, nil
 	}
 
-	if offset < r.windowStart || offset+n > r.windowStart+int64(len(r.window)) {
+	isInWindow := offset >= r.windowStart && offset+n <= r.windowStart+int64(len(r.window))
+	if !isInWindow {
 		want := min(max(n, windowBytes), r.size-offset)
 		if int64(cap(r.window)) < want {
 			r.window = make([]byte, want)
@@ -126,10 +127,10 @@ func (r *reader) nextRecord() (record, error) {
 	if err != nil {
 		return record{}, err
 	}
-	if len(frame) < frameSize {
-		if len(frame) == 0 {
-			return record{}, io.EOF
-		}
+	if len(frame) == 0 {
+		return record{}, io.EOF
+	}
+	if len(frame) < frameSize { // the file ends within the length field
 		return record{}, errTorn
 	}
 	length := binary.LittleEndian.Uint64(frame)

@@ -83,15 +83,16 @@ func lockNewestSegment(fsys files.System, dir string) (files.File, error) {
 	if err != nil {
 		return nil, err
 	}
-	f, err := lockSegment(fsys, filepath.Join(dir, all[len(all)-1].name))
+	newest := all[len(all)-1].name
+	f, err := lockSegment(fsys, filepath.Join(dir, newest))
 	if err != nil {
 		return nil, err
 	}
 
 	// Between the listing and the lock, another process may have begun a newer segment and unlocked
 	// f. Then f is no longer the newest segment, and the log counts as in use by that process.
-	now, err := listSegments(fsys, dir)
-	if err == nil && now[len(now)-1].name != all[len(all)-1].name {
+	relisted, err := listSegments(fsys, dir)
+	if err == nil && relisted[len(relisted)-1].name != newest {
 		err = ErrLocked
 	}
 	if err != nil {
@@ -403,7 +404,7 @@ func (p *purger) purge(index uint64) error {
 	}
 
 	for i, s := range all[:countReleasable(all, index)] {
-		if uint(len(all)-i) <= p.maxSegments {
+		if remaining := uint(len(all) - i); remaining <= p.maxSegments {
 			return nil
 		}
 		if err := p.discardSegment(s); err != nil {

@@ -204,12 +204,12 @@ func createLog(lg *zap.Logger, dir string, md Metadata, opts Options) (*Log, err
 	a := newAppender(lg, dir, data, 0, opts)
 	// Every log begins with a checkpoint at index 0.
 	if err := a.beginSegment(0, 0, &walpb.Snapshot{Index: new(uint64), Term: new(uint64)}); err != nil {
-		return nil, errors.Join(err, a.close(false))
+		return nil, errors.Join(err, a.close(withoutSync))
 	}
 
 	// The new directory is not durable until its parent is synced.
 	if err := files.SyncParent(fsys, dir); err != nil {
-		return nil, errors.Join(err, a.close(false))
+		return nil, errors.Join(err, a.close(withoutSync))
 	}
 	return newLog(a, opts), nil
 }
@@ -239,7 +239,7 @@ func openLog(lg *zap.Logger, dir string, applied uint64, opts Options) (_ *Log, 
 	var a *appender
 	defer func() {
 		if err != nil && a != nil {
-			err = errors.Join(err, a.close(false))
+			err = errors.Join(err, a.close(withoutSync))
 		} else if err != nil {
 			err = errors.Join(err, newest.Close())
 		}

@@ -24,15 +24,15 @@ type limitedPut struct {
 	key  []byte
 	size int64
 
-	// group counts the key. It is nil if the prefix has no data yet. length is the length of the
+	// group counts the key. It is nil if the prefix has no data yet. prefixLen is the length of the
 	// prefix in key, and 0 if the prefix shares the root of its rule.
-	group        *group
-	rule, length int
+	group           *group
+	rule, prefixLen int
 }
 
 // comparePrefix orders puts so that those with a common limit are adjacent.
 func (p *limitedPut) comparePrefix(other *limitedPut) int {
-	return cmp.Or(cmp.Compare(p.rule, other.rule), bytes.Compare(p.key[:p.length], other.key[:other.length]))
+	return cmp.Or(cmp.Compare(p.rule, other.rule), bytes.Compare(p.key[:p.prefixLen], other.key[:other.prefixLen]))
 }
 
 // Admit returns a *Refusal if a put of a request exceeds a limit, and otherwise nil. It judges a
@@ -80,16 +80,16 @@ func (t *Tracker) Admit(req *pb.InternalRaftRequest, who auth.Identity, users *a
 func (t *table) appendPut(puts []limitedPut, r *pb.PutRequest) []limitedPut {
 	key := r.GetKey()
 	rule, length := t.rules.Match(key)
-	if rule == prefix.NoRule || *t.shared[rule].limit == (prefix.Limit{}) {
+	if rule == prefix.NoRule || *t.ruleRoots[rule].limit == (prefix.Limit{}) {
 		return puts
 	}
 
 	g := t.find(key[:length])
-	if root := &t.shared[rule]; g == nil && root.takesKeysOf(key[:length]) {
+	if root := &t.ruleRoots[rule]; g == nil && root.takesKeysOf(key[:length]) {
 		g, length = root, 0
 	}
 	size := int64(len(key) + len(r.GetValue()) + recordOverhead)
-	return append(puts, limitedPut{key: key, size: size, group: g, rule: rule, length: length})
+	return append(puts, limitedPut{key: key, size: size, group: g, rule: rule, prefixLen: length})
 }
 
 // appendTxn is appendPut for all puts of a transaction, also of nested ones.
@@ -159,8 +159,8 @@ func prefixEnd(puts []limitedPut, from int) int {
 // judgeSize checks the puts into one prefix, sorted by key, against its limits on bytes and keys.
 func (t *Tracker) judgeSize(tab *table, puts []limitedPut) *Refusal {
 	first := &puts[0]
-	limit := tab.shared[first.rule].limit
-	var has mvcc.Usage
+	limit := tab.ruleRoots[first.rule].limit
+	var has mvcc.Usage // zero if the prefix has no data yet
 	if g := first.group; g != nil {
 		has = g.usage()
 	}
@@ -169,12 +169,12 @@ func (t *Tracker) judgeSize(tab *table, puts []limitedPut) *Refusal {
 	exceeds := func(has, added, limit int64) bool { return limit > 0 && added > 0 && has+added > limit }
 
 	// Usually the puts fit even if all keys are new, and the keys need not be looked up.
-	var added mvcc.Usage
+	var atMost mvcc.Usage
 	for i := range puts {
-		added.Bytes += puts[i].size
-		added.Keys++
+		atMost.Bytes += puts[i].size
+		atMost.Keys++
 	}
-	if !exceeds(has.Bytes, added.Bytes, limit.Bytes) && !exceeds(has.Keys, added.Keys, limit.Keys) {
+	if !exceeds(has.Bytes, atMost.Bytes, limit.Bytes) && !exceeds(has.Keys, atMost.Keys, limit.Keys) {
 		return nil
 	}
 
@@ -185,7 +185,7 @@ func (t *Tracker) judgeSize(tab *table, puts []limitedPut) *Refusal {
 	}
 
 	// Otherwise updates pass, and only the new keys must fit.
-	added = t.sumNewKeys(puts)
+	added := t.sumNewKeys(puts)
 	switch {
 	case exceeds(has.Keys, added.Keys, limit.Keys):
 		return tab.refuse(first, kindKeys, has.Keys, added.Keys)
@@ -283,7 +283,7 @@ func (t *table) refuse(p *limitedPut, k kind, has, added int64) *Refusal {
 			g.wanted.Store(added)
 		}
 	}
-	return &Refusal{kind: k, rule: t.rules.List()[p.rule], name: string(p.key[:p.length]), has: has, added: added}
+	return &Refusal{kind: k, rule: t.rules.List()[p.rule], name: string(p.key[:p.prefixLen]), has: has, added: added}
 }
 
 // isVisibleTo reports whether a user may read or write all keys that the usage is about.

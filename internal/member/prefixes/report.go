@@ -24,20 +24,27 @@ const (
 	maxLoggedPrefixes = 10
 )
 
-// marks are earlier values of the counts of a group, the older one first. They are 0 if the group
-// did not exist then.
+// markPair has the values that a count or a clock had at the last two marks.
+type markPair[T any] struct{ older, newer T }
+
+// newMarkPair returns a pair whose marks both have the value v.
+func newMarkPair[T any](v T) markPair[T] { return markPair[T]{older: v, newer: v} }
+
+// add records a new mark, and drops the older one.
+func (p *markPair[T]) add(v T) { p.older, p.newer = p.newer, v }
+
+// marks are earlier values of the counts of a group. They are 0 if the group did not exist then.
 type marks struct {
-	writes, bytes [2]int64
+	writes, bytes markPair[int64]
 	refused       int64 // at the last log line
 }
 
 // resetMarks makes the present counts the base of the rates and the growth. No other goroutine may
 // have the table yet.
 func (t *table) resetMarks(now time.Duration) {
-	t.writesAt, t.bytesAt = [2]time.Duration{now, now}, [2]time.Duration{now, now}
+	t.writesAt, t.bytesAt = newMarkPair(now), newMarkPair(now)
 	for g := range t.groups {
-		writes, bytes := g.writes.Load(), g.bytes.Load()
-		g.marks = marks{writes: [2]int64{writes, writes}, bytes: [2]int64{bytes, bytes}}
+		g.marks = marks{writes: newMarkPair(g.writes.Load()), bytes: newMarkPair(g.bytes.Load())}
 	}
 }
 
@@ -60,21 +67,20 @@ func (t *Tracker) mark() {
 		t.Wake() // the applier then counts the keys into a new table
 	}
 
-	// Each pair of marks moves on: the newer mark becomes the older one. The marks of the writes
-	// move at each call, and those of the bytes once in growthInterval.
+	// The writes get a mark at each call, and the bytes once in growthInterval.
 	now := t.uptime()
-	tab.writesAt = [2]time.Duration{tab.writesAt[1], now}
-	marksBytes := now-tab.bytesAt[1] >= growthInterval
-	if marksBytes {
-		tab.bytesAt = [2]time.Duration{tab.bytesAt[1], now}
+	tab.writesAt.add(now)
+	isBytesMarkDue := now-tab.bytesAt.newer >= growthInterval
+	if isBytesMarkDue {
+		tab.bytesAt.add(now)
 	}
 
-	var refusing []string
+	var refusing []string // the labels of groups with new refusals
 	for g := range tab.groups {
 		m := &g.marks
-		m.writes = [2]int64{m.writes[1], g.writes.Load()}
-		if marksBytes {
-			m.bytes = [2]int64{m.bytes[1], g.bytes.Load()}
+		m.writes.add(g.writes.Load())
+		if isBytesMarkDue {
+			m.bytes.add(g.bytes.Load())
 		}
 		refused := g.refused.Load()
 		if refused > m.refused && len(refusing) < maxLoggedPrefixes {
@@ -130,7 +136,7 @@ func (t *Tracker) Page() *diagnosis.PrefixPage {
 	}
 
 	// Rates are taken over at least a second, so that a few writes do not look like a flood.
-	seconds := max(t.uptime()-tab.writesAt[0], time.Second).Seconds()
+	seconds := max(t.uptime()-tab.writesAt.older, time.Second).Seconds()
 	rows := map[*group]int{} // the position of each shown group in page.Prefixes
 	for g := range tab.groups {
 		has := g.usage()
@@ -154,8 +160,8 @@ func (t *Tracker) Page() *diagnosis.PrefixPage {
 		u.Bytes += has.Bytes
 		u.OldBytes += has.OldBytes
 		u.Keys += has.Keys
-		u.GrownBytes += has.Bytes - g.marks.bytes[0]
-		u.WritesPerSecond += float64(g.writes.Load()-g.marks.writes[0]) / seconds
+		u.GrownBytes += has.Bytes - g.marks.bytes.older
+		u.WritesPerSecond += float64(g.writes.Load()-g.marks.writes.older) / seconds
 		u.Refused += g.refused.Load()
 
 		// This overwrites no result of another group. Only groups without a limit share a row, and
@@ -192,8 +198,8 @@ func (t *table) unmatchedPatterns() (patterns []string) {
 			hasData[g.limit] = true
 		}
 	}
-	for i := range t.shared {
-		if root := &t.shared[i]; !hasData[root.limit] {
+	for i := range t.ruleRoots {
+		if root := &t.ruleRoots[i]; !hasData[root.limit] {
 			patterns = append(patterns, root.name)
 		}
 	}

@@ -89,10 +89,10 @@ const bucketCount = 1 << 14
 type table struct {
 	rules *prefix.Rules
 
-	// shared has the root of each rule, and rest is that of the keys without a rule. secondPool is
-	// the childPool of the children of rest.
-	shared     []group
-	rest       group
+	// ruleRoots has the root of each rule, and noRuleRoot is that of the keys without a rule.
+	// secondPool is the childPool of the children of noRuleRoot.
+	ruleRoots  []group
+	noRuleRoot group
 	secondPool pool
 
 	seed    maphash.Seed
@@ -102,25 +102,25 @@ type table struct {
 	isStale atomic.Bool
 
 	// writesAt and bytesAt are the times of the groups' marks, as uptimes. Tracker.mu guards them.
-	writesAt, bytesAt [2]time.Duration
+	writesAt, bytesAt markPair[time.Duration]
 }
 
 // newTable returns a table that has only the roots, which are the groups without a parent. Each
-// rule has a root, and the root rest is for the keys without a rule. Each root gets the pool that
-// limits its children.
+// rule has a root, and one more is for the keys without a rule. Each root gets the pool that limits
+// its children.
 func newTable(rules *prefix.Rules, b bounds) *table {
 	t := &table{
 		rules:      rules,
-		shared:     make([]group, len(rules.List())),
+		ruleRoots:  make([]group, len(rules.List())),
 		secondPool: pool{size: b.second, perParent: b.siblings, maxName: b.name},
 		seed:       maphash.MakeSeed(),
 	}
-	t.rest.childPool = &pool{size: b.first, perParent: b.first, maxName: b.name, recounts: true}
+	t.noRuleRoot.childPool = &pool{size: b.first, perParent: b.first, maxName: b.name, recounts: true}
 
 	// A rule without wildcards matches one prefix, so its root always has room for that child.
 	spelledOut := &pool{size: math.MaxInt, perParent: 1, maxName: math.MaxInt}
 	for i, rule := range rules.List() {
-		root := &t.shared[i]
+		root := &t.ruleRoots[i]
 		root.name, root.limit, root.childPool = rule.Pattern, &rule.Limit, spelledOut
 		if rule.HasWildcard() {
 			root.childPool = &pool{size: b.matched, perParent: b.matched, maxName: b.name, recounts: true}
@@ -156,26 +156,26 @@ func (t *table) Count(key []byte, change mvcc.Usage, putAt int64) {
 // groupOf returns the group that counts a key, and adds it if necessary.
 func (t *table) groupOf(key []byte) *group {
 	if rule, length := t.rules.Match(key); rule != prefix.NoRule {
-		return t.childOf(&t.shared[rule], key[:length])
+		return t.childOf(&t.ruleRoots[rule], key[:length])
 	}
 
 	// A key without a rule is grouped by its first two names, each of which ends with a slash. For
 	// /a/b/c, key[:first] is /a/ and key[:second] is /a/b/. A position is 0 if the name is missing.
 	first := nameEnd(key, 1) // a slash at the beginning ends no name
 	if first == 0 {
-		return &t.rest
+		return &t.noRuleRoot
 	}
 	second := nameEnd(key, first)
 	if second == 0 {
-		return t.childOf(&t.rest, key[:first])
+		return t.childOf(&t.noRuleRoot, key[:first])
 	}
 
 	// If the group exists, one lookup finds it, and its parent is not needed.
 	if g := t.find(key[:second]); g != nil {
 		return g
 	}
-	parent := t.childOf(&t.rest, key[:first])
-	if parent == &t.rest { // there is no room for the first name
+	parent := t.childOf(&t.noRuleRoot, key[:first])
+	if parent == &t.noRuleRoot { // there is no room for the first name
 		return parent
 	}
 	return t.childOf(parent, key[:second])
@@ -229,8 +229,8 @@ func (t *table) childOf(parent *group, name []byte) *group {
 
 	g := &group{hash: maphash.Bytes(t.seed, name), name: string(name), limit: parent.limit, parent: parent}
 
-	// A child of rest, such as /a/, can have children, such as /a/b/. No other child can.
-	if parent == &t.rest {
+	// A child of noRuleRoot, such as /a/, can have children, such as /a/b/. No other child can.
+	if parent == &t.noRuleRoot {
 		g.childPool = &t.secondPool
 	}
 	p.used++
@@ -270,11 +270,11 @@ func (t *table) removeEmpty(g *group) {
 
 // groups calls yield for all groups, also for the roots.
 func (t *table) groups(yield func(*group) bool) {
-	if !yield(&t.rest) {
+	if !yield(&t.noRuleRoot) {
 		return
 	}
-	for i := range t.shared {
-		if !yield(&t.shared[i]) {
+	for i := range t.ruleRoots {
+		if !yield(&t.ruleRoots[i]) {
 			return
 		}
 	}
