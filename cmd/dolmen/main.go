@@ -202,18 +202,18 @@ func suggestCommand(p *command.Process, root *cobra.Command) string {
 		return "" // cobra runs the command, or prints its help or error
 	}
 
-	// args[next] is no command at its position. It may still be a command elsewhere, a typing
-	// error, or an argument of found. words is the name that the user may have meant.
-	words := args[:next+1]
+	// unknown is no command at its position. It may still be a command elsewhere, a typing error,
+	// or an argument of found. words is the name that the user may have meant.
+	unknown, words := args[next], args[:next+1]
 	switch {
-	case args[next] == "restore" && (found == root || found.Name() == "backup"):
+	case unknown == "restore" && (found == root || found.Name() == "backup"):
 		return suggestRestore(args[next+1:])
 	case isCtlCommand(p, words):
 		return fmt.Sprintf("%q is a command of dolmen ctl; type:\n  dolmen %s%s", strings.Join(words, " "),
 			helpPrefix, ctlCommandLine(p, args))
-	case found != root && found.HasSubCommands(): // found is a group that lacks the command args[next]
+	case found != root && found.HasSubCommands(): // found is a group that lacks this command
 		return unknownSubcommand(found, args[next:])
-	case found != root: // found is a command, and args[next] is its argument
+	case found != root: // found is a command, and unknown is its argument
 		return ""
 	case slices.Contains([]string{"start", "run", "serve", "server"}, args[0]):
 		return fmt.Sprintf("a member needs no command; type:\n  %s",
@@ -307,11 +307,11 @@ func suggestCtlSubcommand(p *command.Process, root *cobra.Command, args []string
 	path := append(groupNames, rest[0])
 
 	// The same words may name a command outside of ctl, such as "dolmen snapshot restore".
-	own, extra, err := root.Find(path)
-	isDolmenCommand := err == nil && own.HasParent() && len(extra) == 0
+	outsideCtl, extra, err := root.Find(path)
+	isDolmenCommand := err == nil && outsideCtl.HasParent() && len(extra) == 0
 	if isDolmenCommand {
 		return fmt.Sprintf("%q is no command of dolmen ctl; type:\n  %s", strings.Join(path, " "),
-			strings.TrimSpace(own.CommandPath()+" "+command.ShellQuote(rest[1:])))
+			strings.TrimSpace(outsideCtl.CommandPath()+" "+command.ShellQuote(rest[1:])))
 	}
 	switch {
 	case !group.HasParent(): // the group is "dolmen ctl" itself, which is the root of its own tree

@@ -38,8 +38,10 @@ import (
 // does not start on a copy either if the log ends before the index in PROGRESS, or if the copy was
 // made while a snapshot of another member replaced the engine.
 
-// startProgress records in PROGRESS that a member runs on the directory, and keeps the file up to
-// date. If the directory is a copy, the caller must have repaired it.
+// startProgress records in the file PROGRESS that a member runs on the directory, and keeps the
+// log's commit index in that file up to date. From PROGRESS, a later start learns whether the
+// directory was copied while a member ran, and whether writes are missing. If the directory is such
+// a copy now, the caller must have repaired it.
 func (d *Directory) startProgress(log *wal.Log) error {
 	if d.lock == nil || d.WAL.Inline {
 		return nil // the directory is being restored, or belongs to a simulation
@@ -62,17 +64,7 @@ func (d *Directory) startProgress(log *wal.Log) error {
 
 	// From here on, errors are only logged. On a full volume the member must still start, so that
 	// the operator can delete keys.
-
-	// The log's directory has a file named ID. A later start takes the log for a copy if this file
-	// lacks the modification time that a member gives it (see contentTime). Writing the file again
-	// sets this time.
-	idPath := filepath.Join(d.logDir, idFile)
-	if !hasContentTime(d.Files, idPath) {
-		w.logFailure(d.writeLogID(d.format.Log))
-	}
-
-	// The time is still missing if the file system does not store modification times.
-	keepsTimes := hasContentTime(d.Files, idPath)
+	keepsTimes := d.stampLogID(w.logFailure)
 	w.start(keepsTimes)
 	d.progress = w
 
@@ -84,6 +76,20 @@ func (d *Directory) startProgress(log *wal.Log) error {
 		w.logFailure(d.writeFormat(format))
 	}
 	return nil
+}
+
+// stampLogID gives the ID file in the log's directory its special modification time (see
+// contentTime), unless the file has it already. Without this time, a later start takes the log for
+// a copy. If stampLogID has to write the file, it passes the result of the write to logFailure.
+//
+// keepsTimes says whether the file now has the time. It is false on a file system that does not
+// store modification times.
+func (d *Directory) stampLogID(logFailure func(error)) (keepsTimes bool) {
+	path := filepath.Join(d.logDir, idFile)
+	if !hasContentTime(d.Files, path) {
+		logFailure(d.writeLogID(d.format.Log)) // writing the file sets its time
+	}
+	return hasContentTime(d.Files, path)
 }
 
 // copyOpener is an optional interface of Engines. It opens an engine that was copied while a member
@@ -135,55 +141,57 @@ func CheckStaged(path string, applied uint64) error {
 	return nil
 }
 
-// repairCopiedLog makes a copied raft log fit the engine. at is the last entry that the engine has
-// applied. If the engine was copied after the log, the log can lack this entry, or have another,
-// uncommitted entry at its index. repairCopiedLog then restarts the log after this entry, as after
-// a snapshot, and changes r accordingly.
-func (d *Directory) repairCopiedLog(log *wal.Log, r *wal.Restored, at state.Applied) error {
-	term, found := r.Term(at.Index)
-	if found && term == at.Term {
+// repairCopiedLog makes a copied raft log fit the engine. applied is the last entry that the engine
+// has applied. If the engine was copied after the log, the log can lack this entry, or have
+// another, uncommitted entry at its index. repairCopiedLog then restarts the log after this entry,
+// as after a snapshot. It also updates restored, the content that was read from the log.
+func (d *Directory) repairCopiedLog(log *wal.Log, restored *wal.Restored, applied state.Applied) error {
+	term, found := restored.Term(applied.Index)
+	if found && term == applied.Term {
 		return nil // the log has the entry
 	}
 	// A committed entry is never replaced. So if the log's entry is committed, the terms cannot
 	// differ merely because the engine was copied later than the log.
-	if found && r.HardState.GetCommit() >= at.Index {
+	if found && restored.HardState.GetCommit() >= applied.Index {
 		return fmt.Errorf(
 			"%w: entry %d is of term %d in the raft log and of term %d in the engine, so they are of different members",
-			ErrMismatch, at.Index, term, at.Term)
+			ErrMismatch, applied.Index, term, applied.Term)
 	}
 
 	// The engine has committed only a part of a large request. The rest is in a missing entry.
-	if at.PartialRevision != 0 {
+	if applied.PartialRevision != 0 {
 		return errors.New(
 			"the copy of the engine holds a part of a request that the copy of the raft log lacks; copy the directory again")
 	}
 
 	d.Logger.Info(
 		"the copied raft log ends before the last entry in the copied engine; the log restarts after that entry",
-		zap.Uint64("index", at.Index))
+		zap.Uint64("index", applied.Index))
 
 	hs := &raftpb.HardState{
-		Term:   new(r.HardState.GetTerm()),
-		Vote:   new(r.HardState.GetVote()),
-		Commit: new(r.HardState.GetCommit()),
+		Term:   new(restored.HardState.GetTerm()),
+		Vote:   new(restored.HardState.GetVote()),
+		Commit: new(restored.HardState.GetCommit()),
 	}
 
 	// The hard state must not have a lower term than the last entry. The vote is cleared, because
 	// it belongs to the older term.
-	if at.Term > hs.GetTerm() {
-		hs.Term, hs.Vote = new(at.Term), new(uint64)
+	if applied.Term > hs.GetTerm() {
+		hs.Term, hs.Vote = new(applied.Term), new(uint64(0))
 		if err := log.Append(hs, nil); err != nil {
 			return err
 		}
 	}
 
-	if err := log.Install(at.Index, at.Term, at.ConfState); err != nil {
+	if err := log.Install(applied.Index, applied.Term, applied.ConfState); err != nil {
 		return err
 	}
 
-	// Make r describe the log as it is now: committed up to the checkpoint, and without entries.
-	hs.Commit = new(at.Index)
-	r.HardState, r.Checkpoint, r.Entries = hs, wal.Checkpoint{Index: at.Index, Term: at.Term}, nil
+	// Make restored describe the log as it is now: committed up to the checkpoint, and empty.
+	hs.Commit = new(applied.Index)
+	restored.HardState = hs
+	restored.Checkpoint = wal.Checkpoint{Index: applied.Index, Term: applied.Term}
+	restored.Entries = nil
 	return nil
 }
 
@@ -292,6 +300,9 @@ func hasContentTime(fsys files.System, path string) bool {
 // damaged, or is missing although FORMAT says that it was written, the directory is taken for an
 // incomplete copy, and the error is ErrForeign. To start the member anyway and accept missing
 // writes, the operator replaces the content of PROGRESS with {}.
+//
+// A member gives PROGRESS and the log's ID file a special modification time (see contentTime). A
+// file that lacks this time is a copy.
 func (l Layout) ReadCondition(fsys files.System) (c Condition, err error) {
 	format, err := ReadFormat(fsys, l.Format)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {

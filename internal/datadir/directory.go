@@ -258,10 +258,10 @@ func (d *Directory) checkForeign() error {
 	if d.has(formatFile) || d.has(convertedFile) {
 		return nil
 	}
-	if left := d.findRestore(); len(left) > 0 {
+	if restoreFiles := d.findRestore(); len(restoreFiles) > 0 {
 		return fmt.Errorf(
 			"%w: a restore into %s has not ended, or was interrupted: wait for it, call it again, or remove %s to begin without the data",
-			ErrForeign, d.DataDir, strings.Join(left, " and "))
+			ErrForeign, d.DataDir, strings.Join(restoreFiles, " and "))
 	}
 
 	if d.has(etcdDatabase) && !d.has(engineDir) {

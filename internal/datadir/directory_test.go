@@ -223,7 +223,7 @@ func TestIndexNames(t *testing.T) {
 		"engine.index": "engine", "engine.12.index": "engine.12", "engine.index.tmp": "engine",
 		"engine": "", ".index": "", "FORMAT": "", "engine.tmp": "",
 	} {
-		got, ok := isIndex(name)
+		got, ok := engineOfKeyIndex(name)
 		require.Equal(t, want, got, name)
 		require.Equal(t, want != "", ok, name)
 	}

@@ -29,10 +29,13 @@ import (
 // such a file, and then applies the membership changes that follow in the log.
 //
 // The error is etcdfile.ErrV2Keys if clients have stored data in the v2 store.
-func EtcdMembers(lg *zap.Logger, fsys files.System, at Layout, file *etcdfile.File) (*membership.View, error) {
-	hasVersion, err := file.HasVersion() // true for a database of etcd 3.6 or later
-	if err != nil || hasVersion || !wal.Exist(fsys, at.WAL) {
+func EtcdMembers(lg *zap.Logger, fsys files.System, layout Layout, file *etcdfile.File) (*membership.View, error) {
+	is36OrLater, err := file.HasVersion()
+	if err != nil {
 		return nil, err
+	}
+	if is36OrLater || !wal.Exist(fsys, layout.WAL) {
+		return nil, nil
 	}
 
 	applied, _, err := file.Position()
@@ -41,12 +44,12 @@ func EtcdMembers(lg *zap.Logger, fsys files.System, at Layout, file *etcdfile.Fi
 	}
 
 	// Refuse a log that is damaged or does not fit the database, before any of its entries is used.
-	if err := wal.VerifyWith(at.WAL, applied, wal.Options{Files: fsys}); err != nil {
+	if err := wal.VerifyWith(layout.WAL, applied, wal.Options{Files: fsys}); err != nil {
 		return nil, err
 	}
 
 	// Start from the v2 store of the newest checkpoint that the database has applied.
-	checkpoints, err := wal.Checkpoints(at.WAL, wal.Options{Files: fsys})
+	checkpoints, err := wal.Checkpoints(layout.WAL, wal.Options{Files: fsys})
 	if err != nil {
 		return nil, err
 	}
@@ -58,7 +61,8 @@ func EtcdMembers(lg *zap.Logger, fsys files.System, at Layout, file *etcdfile.Fi
 	}
 	var snapshot *raftpb.Snapshot // nil if the log has all entries
 	if base.Index > 0 {
-		path := filepath.Join(filepath.Dir(at.EtcdDatabase), fmt.Sprintf("%016x-%016x.snap", base.Term, base.Index))
+		name := fmt.Sprintf("%016x-%016x.snap", base.Term, base.Index)
+		path := filepath.Join(filepath.Dir(layout.EtcdDatabase), name)
 		if snapshot, err = snap.Read(lg, path); err != nil {
 			return nil, fmt.Errorf("read the members from %s: %w", path, err)
 		}
@@ -68,7 +72,7 @@ func EtcdMembers(lg *zap.Logger, fsys files.System, at Layout, file *etcdfile.Fi
 		return nil, err
 	}
 
-	changes, err := readMemberChanges(fsys, at.WAL, base.Index, applied)
+	changes, err := readMemberChanges(fsys, layout.WAL, base.Index, applied)
 	if err != nil {
 		return nil, err
 	}

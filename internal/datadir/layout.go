@@ -110,15 +110,15 @@ type Layout struct {
 	EtcdDatabase string
 }
 
-// NewLayout returns the layout of a data directory. log is the directory of the raft log if that is
-// outside the data directory, otherwise empty. If the FORMAT file cannot be read, Engine is the
+// NewLayout returns the layout of a data directory. logDir is the directory of the raft log if that
+// is outside the data directory, otherwise empty. If the FORMAT file cannot be read, Engine is the
 // default directory.
-func NewLayout(fsys files.System, dataDir, log string) Layout {
+func NewLayout(fsys files.System, dataDir, logDir string) Layout {
 	member := MemberDir(dataDir)
-	eng := engineDir
+	engineName := engineDir
 	if f, err := ReadFormat(fsys, filepath.Join(member, formatFile)); err == nil {
 		if name, err := engineDirOf(f); err == nil {
-			eng = name
+			engineName = name
 		}
 	}
 
@@ -126,9 +126,9 @@ func NewLayout(fsys files.System, dataDir, log string) Layout {
 		Member:       member,
 		Format:       filepath.Join(member, formatFile),
 		Lock:         filepath.Join(member, lockFile),
-		Engine:       filepath.Join(member, eng),
+		Engine:       filepath.Join(member, engineName),
 		Imported:     filepath.Join(member, importDir),
-		WAL:          WALDir(dataDir, log),
+		WAL:          WALDir(dataDir, logDir),
 		EtcdDatabase: filepath.Join(member, etcdDatabase),
 	}
 }
@@ -238,9 +238,9 @@ func OpenIndex(fsys files.System, path string) (files.File, *io.SectionReader, e
 	return file, io.NewSectionReader(file, 0, info.Size()), nil
 }
 
-// isIndex reports whether a file is a key index, or the temporary file of one, and returns the name
-// of the engine's directory.
-func isIndex(name string) (engine string, ok bool) {
+// engineOfKeyIndex returns the name of the engine's directory to which a key index belongs. ok is
+// false unless name is that of a key index, or of its temporary file.
+func engineOfKeyIndex(name string) (engine string, ok bool) {
 	for _, suffix := range []string{indexSuffix, indexSuffix + ".tmp"} {
 		if engine, ok := strings.CutSuffix(name, suffix); ok && engine != "" {
 			return engine, true

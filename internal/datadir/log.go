@@ -128,22 +128,27 @@ func (d *Directory) checkLog() error {
 		return nil
 	}
 
-	// The log must have the identity that FORMAT names. An empty format.Log or id means that FORMAT
-	// or the log has no identity.
-	id, err := readLogID(d.Files, d.logDir)
+	return d.checkLogID(format.Log, isDolmen)
+}
+
+// checkLogID returns ErrMismatch if the existing raft log belongs to other data. want is the
+// identity that the FORMAT file names for the log, "" if it names none. isDolmen says that the
+// directory has a FORMAT file.
+func (d *Directory) checkLogID(want string, isDolmen bool) error {
+	id, err := readLogID(d.Files, d.logDir) // "" if the log has no identity
 	switch {
 	case err != nil:
 		return err
-	case format.Log != "" && id == "":
+	case want != "" && id == "":
 		return fmt.Errorf("%w; if it is this data's log and was copied there, copy its file %s too",
 			d.logMismatchError(), idFile)
-	case format.Log != "" && id != format.Log:
+	case want != "" && id != want:
 		return d.logMismatchError()
 	case !isDolmen && id != "":
 		// Only Dolmen gives a log an identity, but the data is not Dolmen's.
 		return fmt.Errorf("%w; if it is this data's log, which an etcd has used since, remove its file %s",
 			d.logMismatchError(), idFile)
-	case format.Log == "" && d.hasRestoredLog():
+	case want == "" && d.hasRestoredLog():
 		// A restore has left its log in the member's directory, but --wal-dir names another one.
 		return fmt.Errorf("%w; this data was restored, and %s is its log", d.logMismatchError(), d.memberPath(walDir))
 	}
@@ -163,14 +168,14 @@ func (d *Directory) logMismatchError() error {
 // other entries in the member's directory is ignored: the operator has copied it to --wal-dir and
 // left the original behind.
 func (d *Directory) hasRestoredLog() bool {
-	own := d.memberPath(walDir)
-	if d.sameFile(d.logDir, own) || !wal.Exist(d.Files, own) {
+	defaultLogDir := d.memberPath(walDir)
+	if d.sameFile(d.logDir, defaultLogDir) || !wal.Exist(d.Files, defaultLogDir) {
 		return false
 	}
 
 	// errFound ends the scan at the first entry that is not a membership change.
 	errFound := errors.New("an entry")
-	_, err := wal.Scan(own, wal.Options{Files: d.Files}, func(r wal.Record) error {
+	_, err := wal.Scan(defaultLogDir, wal.Options{Files: d.Files}, func(r wal.Record) error {
 		if r.Entry != nil && r.Entry.GetType() != raftpb.EntryConfChange {
 			return errFound
 		}
@@ -188,7 +193,8 @@ func (d *Directory) hasRestoredLog() bool {
 // than entries began with a restored snapshot, and the log that belongs to it has a checkpoint for
 // this snapshot.
 func (d *Directory) checkLogOrigin(applied uint64, revision int64) error {
-	if revision <= 1 || uint64(revision-1) <= applied {
+	addedRevisions := revision - 1
+	if addedRevisions <= 0 || uint64(addedRevisions) <= applied {
 		return nil // the entries alone can have produced all revisions
 	}
 
@@ -198,7 +204,8 @@ func (d *Directory) checkLogOrigin(applied uint64, revision int64) error {
 	}
 
 	// A checkpoint at index 0 is the beginning of an empty log, and stands for no snapshot.
-	if slices.ContainsFunc(checkpoints, func(c wal.Checkpoint) bool { return c.Index > 0 && c.Index <= applied }) {
+	isAppliedSnapshot := func(c wal.Checkpoint) bool { return c.Index > 0 && c.Index <= applied }
+	if slices.ContainsFunc(checkpoints, isAppliedSnapshot) {
 		return nil
 	}
 	return d.logMismatchError()
@@ -227,8 +234,8 @@ func newestRevision(eng engine.Engine) (revision int64, err error) {
 	defer func() { err = errors.Join(err, sn.Close()) }()
 
 	var parseErr error
-	// The scan runs in reverse order, so its first key is the newest revision.
-	err = sn.Scan(nil, engine.RevisionsEnd, true, func(key, _ []byte) bool {
+	const reverse = true // so the first key of the scan is the newest revision
+	err = sn.Scan(nil, engine.RevisionsEnd, reverse, func(key, _ []byte) bool {
 		var r mvcc.Revision
 		r, _, parseErr = mvcc.ParseEngineKey(key)
 		revision = r.Main

@@ -219,19 +219,20 @@ func newRestore(o Options, opts RestoreOptions) (r *restore, err error) {
 
 	// r.note becomes the RESTORE file, from which a later restore learns where an interrupted one
 	// has left its log. The path must be absolute, because the working directory may differ then.
-	log, err := filepath.Abs(o.WALDir)
+	logDir, err := filepath.Abs(o.WALDir)
 	if err != nil {
 		return nil, err
 	}
-	member, err := filepath.Abs(MemberDir(o.DataDir))
+	memberDir, err := filepath.Abs(MemberDir(o.DataDir))
 	if err != nil {
 		return nil, err
 	}
 
-	if inside, err := filepath.Rel(member, log); err == nil && filepath.IsLocal(inside) {
+	if inside, err := filepath.Rel(memberDir, logDir); err == nil && filepath.IsLocal(inside) {
 		r.relativeLogDir = inside // --wal-dir lies within the member's directory
 	} else {
-		r.relativeLogDir, r.note.WAL = "", log // --wal-dir lies outside
+		r.relativeLogDir = "" // --wal-dir lies outside
+		r.note.WAL = logDir
 	}
 	return r, nil
 }
@@ -299,7 +300,8 @@ func (r *restore) prepareTarget() (err error) {
 
 	defer func() {
 		if err != nil {
-			err = errors.Join(err, r.finish(true))
+			const failed = true
+			err = errors.Join(err, r.finish(failed))
 		}
 	}()
 
@@ -463,7 +465,8 @@ func (r *restore) buildMember(ctx context.Context, file *etcdfile.File) (*Restor
 		restored.Cluster = membership.RestoredClusterID(r.opts.Members, former, contents.Revision)
 	}
 
-	if err := errors.Join(r.createLog(d, restored.Cluster), r.writeBackupNote(), r.writeRecord(contents)); err != nil {
+	err = errors.Join(r.createLog(d, restored.Cluster), r.writeArchiveNotes(), r.writeRecord(contents))
+	if err != nil {
 		return nil, err
 	}
 	if r.opts.Founding != nil { // the member runs with --join
@@ -484,8 +487,8 @@ func (r *restore) writeRecord(contents *etcdfile.Contents) error {
 	return files.WriteJSON(r.Files, filepath.Join(r.buildDir(), restoredFile), record)
 }
 
-// writeBackupNote writes RestoreOptions.ArchiveNotes, if there are any.
-func (r *restore) writeBackupNote() error {
+// writeArchiveNotes writes RestoreOptions.ArchiveNotes, if there are any.
+func (r *restore) writeArchiveNotes() error {
 	if len(r.opts.ArchiveNotes) == 0 {
 		return nil
 	}
@@ -610,8 +613,9 @@ func (r *restore) placeLog() error {
 	if err != nil {
 		return err
 	}
-	for _, name := range append([]string{filepath.Join(from, idFile)}, segmentPaths(segments)...) {
-		if err := files.RenameDurably(r.Files, name, filepath.Join(r.note.WAL, filepath.Base(name))); err != nil {
+	paths := append([]string{filepath.Join(from, idFile)}, segmentPaths(segments)...)
+	for _, path := range paths {
+		if err := files.RenameDurably(r.Files, path, filepath.Join(r.note.WAL, filepath.Base(path))); err != nil {
 			return err
 		}
 	}

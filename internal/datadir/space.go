@@ -36,7 +36,7 @@ func segmentBytes(volume int64) int64 {
 // the result describes the one that has less left above its reserve.
 func (o Options) Space() (files.Space, error) {
 	dataDir, logDir := MemberDir(o.DataDir), WALDir(o.DataDir, o.WALDir)
-	size, free, err := o.Files.Space(dataDir)
+	dataSize, dataFree, err := o.Files.Space(dataDir)
 	if err != nil {
 		return files.Space{}, err
 	}
@@ -45,16 +45,16 @@ func (o Options) Space() (files.Space, error) {
 		return files.Space{}, err
 	}
 
-	// The engine must be flushed each time the log has grown by flushBytes. dataFull says that the
-	// engine's volume may have no room for such a flush.
-	flushBytes := min(segmentBytes(size), segmentBytes(logSize))
-	dataFull := free < segmentBytes(size)/flushShare
+	// The engine must be flushed each time the log has grown by flushBytes.
+	flushBytes := min(segmentBytes(dataSize), segmentBytes(logSize))
+	roomForFlush := segmentBytes(dataSize) / flushShare
+	dataFull := dataFree < roomForFlush
 
 	// Describe the two directories separately. The engine reserves the size of one segment for its
 	// flushes.
 	data := files.Space{
-		Free:        free,
-		Reserve:     segmentBytes(size),
+		Free:        dataFree,
+		Reserve:     segmentBytes(dataSize),
 		ExportBytes: o.exportBytes(),
 		FlushBytes:  flushBytes,
 		DataFull:    dataFull,
@@ -66,13 +66,13 @@ func (o Options) Space() (files.Space, error) {
 		DataFull:   dataFull,
 	}
 
-	// The directories share a volume if they report the same size, and also the same free space or
-	// the same device. The last two tests complement each other: subvolumes of btrfs share their
-	// free space but are different devices, and on one device a write can change the free space
-	// between the two measurements. If quotas make the sizes differ, there are two volumes.
-	oneVolume := size == logSize && (free == logFree || o.onSameDevice(dataDir, logDir))
+	// Find out whether the directories share a volume. Neither the device nor the free space shows
+	// this alone: subvolumes of btrfs share their free space but are different devices, and on one
+	// device a write can change the free space between the two measurements. If quotas make the
+	// sizes differ, there are two volumes.
+	oneVolume := dataSize == logSize && (dataFree == logFree || o.onSameDevice(dataDir, logDir))
 	if oneVolume {
-		data.Free = min(free, logFree)
+		data.Free = min(dataFree, logFree)
 		data.Reserve += log.Reserve
 		data.DataLow = data.IsLow()
 		return data, nil

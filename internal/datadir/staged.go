@@ -85,9 +85,9 @@ func (d *Directory) SwitchToStaged(index uint64) (remove func() error, err error
 // OpenEngine opens the engine in use, and removes all others. The engine in use is the one that
 // FORMAT names, with one exception: if the raft log has recorded the snapshot of another member,
 // but a crash came before FORMAT was written, OpenEngine writes FORMAT and opens the engine with
-// the snapshot.
+// the snapshot. The engine calls fatal after an error from which it cannot recover.
 func (d *Directory) OpenEngine(fatal func(error)) (engine.Engine, error) {
-	staged, err := d.otherStaged()
+	stagedIndexes, err := d.otherStaged()
 	if err != nil {
 		return nil, err
 	}
@@ -96,19 +96,19 @@ func (d *Directory) OpenEngine(fatal func(error)) (engine.Engine, error) {
 	if err != nil {
 		return nil, err
 	}
-	at, err := state.DurableApplied(eng)
+	applied, err := state.DurableApplied(eng)
 	if err != nil {
 		return nil, errors.Join(err, eng.Close())
 	}
 
 	// The raft log must belong to this engine. Usually an ID in FORMAT has shown that already. If
 	// FORMAT has no such ID yet, compare the log with the engine's data.
-	if err := d.checkUnidentifiedLog(eng, at.Index); err != nil {
+	if err := d.checkUnidentifiedLog(eng, applied.Index); err != nil {
 		return nil, errors.Join(err, eng.Close())
 	}
 
 	// Complete the installation of a snapshot that a crash has interrupted.
-	snapshotIndex, interrupted, err := d.recordedInstall(staged, at.Index)
+	snapshotIndex, interrupted, err := d.recordedInstall(stagedIndexes, applied.Index)
 	if err != nil {
 		return nil, errors.Join(err, eng.Close())
 	}
@@ -234,7 +234,7 @@ func (d *Directory) removeUnusedEngines() error {
 	for _, e := range entries {
 		_, isStaged := stagedIndex(e.Name())
 		isUnusedEngine := (isStaged || e.Name() == engineDir) && e.Name() != current
-		indexedEngine, isKeyIndex := isIndex(e.Name())
+		indexedEngine, isKeyIndex := engineOfKeyIndex(e.Name())
 		isUnusedKeyIndex := isKeyIndex && indexedEngine != current
 		if isUnusedEngine || isUnusedKeyIndex {
 			if err := d.Files.RemoveAll(filepath.Join(d.memberDir, e.Name())); err != nil {

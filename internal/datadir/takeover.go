@@ -60,10 +60,10 @@ func (d *Directory) takeOver(ctx context.Context) error {
 	return d.loadFormat() // writes the FORMAT file, because there is none yet
 }
 
-// finishTakeOver renames the imported engine and then the directory of etcd's files, unless an
-// earlier start has done it. These are steps 3 and 4 of the list at the top of this file. If an
-// etcd member has run on the directory after an earlier takeover, finishTakeOver imports its newer
-// data before step 4.
+// finishTakeOver completes the takeover of an etcd member's directory. It renames
+// member/engine.import to member/engine (step 3 of a takeover), and etcd's member/snap to
+// member/snap.etcd (step 4). It skips a step that an earlier start has done. If an etcd member has
+// run on the directory after an earlier takeover, its newer data is imported before step 4.
 func (d *Directory) finishTakeOver(ctx context.Context) error {
 	// Step 3 is due only if there is no engine yet: member/engine does not exist, and FORMAT names
 	// no other directory. If there is an engine, member/engine.import is left from an interrupted
@@ -96,34 +96,35 @@ func (d *Directory) finishTakeOver(ctx context.Context) error {
 // the directory after Dolmen took it over. The error is ErrMismatch if engine and database have
 // different histories.
 func (d *Directory) importNewerEtcd(ctx context.Context) error {
-	at, err := d.enginePosition()
+	engineAt, err := d.enginePosition()
 	if err != nil {
 		return err
 	}
 
-	index, term, err := d.etcdPosition(ctx)
+	etcdIndex, etcdTerm, err := d.etcdPosition(ctx)
 	if err != nil {
 		return err
 	}
 
-	engineHasAll := index <= at.Index && term <= at.Term
+	engineHasAll := etcdIndex <= engineAt.Index && etcdTerm <= engineAt.Term
 	if engineHasAll {
 		return nil
 	}
 
 	// Within one history, a later entry has a higher index and at least the same term.
-	databaseIsAhead := index > at.Index && term >= at.Term
+	databaseIsAhead := etcdIndex > engineAt.Index && etcdTerm >= engineAt.Term
 	if !databaseIsAhead {
 		return fmt.Errorf(
 			"%w: %s is at index %d of term %d, and the engine beside it at %d of %d, so they are of different histories: "+
-				"move the one away that is not this member's", ErrMismatch, d.memberPath(etcdDatabase), index, term,
-			at.Index, at.Term)
+				"move the one away that is not this member's", ErrMismatch, d.memberPath(etcdDatabase),
+			etcdIndex, etcdTerm, engineAt.Index, engineAt.Term)
 	}
 
 	// etcd 3.5 and 3.6 may have built the database from the log alone. If the cluster began with a
 	// restored snapshot, that database lacks the snapshot's data. So keep the engine if the log
 	// continues from the engine's index. The member then applies all entries that etcd has added.
-	if wal.Verify(d.Files, d.logDir, at.Index) == nil {
+	logContinuesEngine := wal.Verify(d.Files, d.logDir, engineAt.Index) == nil
+	if logContinuesEngine {
 		return nil
 	}
 
@@ -133,13 +134,14 @@ func (d *Directory) importNewerEtcd(ctx context.Context) error {
 
 	// The imported engine becomes the engine in use in the same way as a snapshot of another
 	// member, see staged.go.
-	if err := d.RemoveStaged(index); err != nil {
+	if err := d.RemoveStaged(etcdIndex); err != nil {
 		return err
 	}
-	if err := files.RenameDurably(d.Files, d.memberPath(importDir), d.memberPath(stagedName(index))); err != nil {
+	stagedPath := d.memberPath(stagedName(etcdIndex))
+	if err := files.RenameDurably(d.Files, d.memberPath(importDir), stagedPath); err != nil {
 		return err
 	}
-	_, err = d.SwitchToStaged(index) // OpenEngine removes the previous engine
+	_, err = d.SwitchToStaged(etcdIndex) // OpenEngine removes the previous engine
 	return err
 }
 
@@ -311,9 +313,9 @@ func (d *Directory) copyInto(
 	}})
 }
 
-// checkEtcdLog returns an error if the raft log does not fit the database c. After such an error
+// checkEtcdLog returns an error if the raft log does not fit etcd's database. After such an error
 // etcd can still start on the directory, because the takeover has not changed etcd's files yet.
-func (d *Directory) checkEtcdLog(c *etcdfile.Contents) error {
+func (d *Directory) checkEtcdLog(database *etcdfile.Contents) error {
 	if !d.HasLog() {
 		return fmt.Errorf("%w: there is no raft log in %s; give the --wal-dir that the etcd member had, "+
 			`or make a new member of %s alone with "dolmen snapshot restore --skip-hash-check"`, ErrMismatch, d.logDir,
@@ -321,20 +323,21 @@ func (d *Directory) checkEtcdLog(c *etcdfile.Contents) error {
 	}
 
 	// A received snapshot that is newer than the database is one that etcd has not installed yet.
-	received, err := d.receivedSnapshot()
+	receivedIndex, err := d.receivedSnapshot()
 	if err != nil {
 		return err
 	}
-	if received > c.Index {
+	if receivedIndex > database.Index {
 		return fmt.Errorf(
 			"%w: etcd was stopped while it took over a snapshot of its leader: %s is at index %d, the snapshot at %d; "+
-				"start etcd once more and stop it", ErrMismatch, d.memberPath(etcdDatabase), c.Index, received)
+				"start etcd once more and stop it", ErrMismatch, d.memberPath(etcdDatabase), database.Index,
+			receivedIndex)
 	}
 
-	if err := wal.Verify(d.Files, d.logDir, c.Index); err != nil {
+	if err := wal.Verify(d.Files, d.logDir, database.Index); err != nil {
 		return err
 	}
-	return d.checkLogOrigin(c.Index, c.Revision)
+	return d.checkLogOrigin(database.Index, database.Revision)
 }
 
 // receivedSnapshot returns the index of the newest snapshot that etcd has received from a leader

@@ -85,7 +85,8 @@ func ConvertToEtcd(ctx context.Context, o Options, opts ConvertOptions) (_ *Etcd
 	}
 	defer func() { err = errors.Join(err, d.Close()) }()
 
-	if d.has(convertedFile) && !d.has(formatFile) { // an earlier call was interrupted after step 4
+	if d.has(convertedFile) && !d.has(formatFile) {
+		// An earlier call has given the directory to etcd, but was interrupted during the clean-up.
 		return d.resumeConversion(ctx)
 	}
 
@@ -104,13 +105,10 @@ func ConvertToEtcd(ctx context.Context, o Options, opts ConvertOptions) (_ *Etcd
 		return nil, err
 	}
 
-	// The condition says in which state the member's last run has left the directory. The
-	// conversion uses its field Reached, and ignores Copied on purpose:
-	//
-	//   - Reached is an index that the log or the engine must have. With it, markLog detects a log
-	//     that has lost its end.
-	//   - Copied stays unset, so a directory that was copied from a running member is not repaired.
-	//     If it needs repairs, the conversion fails. The operator must first start Dolmen on it.
+	// With Reached, markLog detects a log that has lost its end. The other fields of d.condition
+	// stay unset on purpose, so that a directory that was copied from a running member is not
+	// repaired. If it needs repairs, the conversion fails, and the operator must first start Dolmen
+	// on it.
 	condition, err := NewLayout(o.Files, o.DataDir, o.WALDir).ReadCondition(o.Files)
 	if err != nil {
 		return nil, err
@@ -157,10 +155,10 @@ func (d *Directory) checkConvertible() error {
 		ErrForeign, filepath.Dir(d.memberDir))
 }
 
-// resumeConversion completes a call of ConvertToEtcd that was interrupted after step 4 of the list
-// at the top of this file. The directory already belongs to etcd, so only Dolmen's files remain to
-// be removed. resumeConversion then reads etcd's database to describe it in the result. It does not
-// read the raft log, so the field Ahead of the result is always 0.
+// resumeConversion completes a call of ConvertToEtcd that was interrupted after it had given the
+// directory to etcd. It removes Dolmen's remaining files, and then reads etcd's database to
+// describe it in the result. It does not read the raft log, so the field Ahead of the result is
+// always 0.
 func (d *Directory) resumeConversion(ctx context.Context) (_ *EtcdData, err error) {
 	if err := d.finishConversion(); err != nil {
 		return nil, err
@@ -183,13 +181,14 @@ func (d *Directory) resumeConversion(ctx context.Context) (_ *EtcdData, err erro
 // the list at the top of this file). It does nothing in other directories, so a start can always
 // call it.
 func (d *Directory) finishConversion() error {
-	// FORMAT.back marks a directory that was given back, unless there is also a FORMAT.
-	mark := d.memberPath(convertedFile)
-	if d.has(formatFile) || !d.has(convertedFile) {
+	// The conversion gives the directory back by renaming FORMAT to FORMAT.back (convertedFile).
+	wasGivenBack := !d.has(formatFile) && d.has(convertedFile)
+	if !wasGivenBack {
 		return nil
 	}
 
-	if err := d.removeLogID(mark); err != nil {
+	formatBackPath := d.memberPath(convertedFile)
+	if err := d.removeLogID(formatBackPath); err != nil {
 		return err
 	}
 
@@ -199,7 +198,7 @@ func (d *Directory) finishConversion() error {
 	}
 	for _, e := range entries {
 		_, isStagedEngine := stagedIndex(e.Name())
-		_, isKeyIndex := isIndex(e.Name())
+		_, isKeyIndex := engineOfKeyIndex(e.Name())
 		isOurs := slices.Contains([]string{
 			engineDir, importDir, exportDir, backupDir, ReceivedDir, forcedFile, firstRunFile, progressFile, TimesFile,
 			WritersFile, restoredFile, AuditFile, foundingFile,
@@ -215,7 +214,7 @@ func (d *Directory) finishConversion() error {
 	// files of Dolmen are obsolete.
 	err = d.Files.SyncDir(d.memberDir)
 	if err == nil {
-		err = errors.Join(d.Files.Remove(mark), d.Files.SyncDir(d.memberDir))
+		err = errors.Join(d.Files.Remove(formatBackPath), d.Files.SyncDir(d.memberDir))
 	}
 	if err != nil {
 		return fmt.Errorf("remove what is left of a directory that was given back to etcd: %w", err)
@@ -223,16 +222,16 @@ func (d *Directory) finishConversion() error {
 	return nil
 }
 
-// removeLogID removes the file with the identity (see log.go) from the raft log of a directory that
-// was given back to etcd. A later takeover would refuse a log that has an identity. mark is the
-// path of FORMAT.back, which records the identity to remove. removeLogID fails if d.logDir has no
-// log, because the log may then be elsewhere and still have its identity.
-func (d *Directory) removeLogID(mark string) error {
-	back, err := ReadFormat(d.Files, mark)
+// removeLogID removes the ID file from the raft log of a directory that was given back to etcd.
+// That file ties the log to Dolmen's data, so a later takeover would refuse a log that still has
+// it. The file at formatBackPath, the former FORMAT, records the identity to remove. removeLogID
+// fails if d.logDir has no log, because the log may then be elsewhere and still have its identity.
+func (d *Directory) removeLogID(formatBackPath string) error {
+	format, err := ReadFormat(d.Files, formatBackPath)
 	if err != nil {
 		return err
 	}
-	if back.Log == "" {
+	if format.Log == "" {
 		return nil // no identity was recorded for the log
 	}
 
@@ -247,7 +246,7 @@ func (d *Directory) removeLogID(mark string) error {
 	}
 	// An earlier call has removed the identity, or the log belongs to other data and must not be
 	// changed.
-	if id != back.Log {
+	if id != format.Log {
 		return nil
 	}
 	return errors.Join(d.Files.Remove(filepath.Join(d.logDir, idFile)), d.Files.SyncDir(d.logDir))
@@ -264,8 +263,9 @@ type etcdConversion struct {
 // next start of Dolmen removes it.
 func (e *etcdConversion) buildDir() string { return filepath.Join(e.memberPath(exportDir), snapDir) }
 
-// buildFiles prepares the raft log and builds etcd's files (steps 1 and 2). The engine stays, and
-// the directory still belongs to Dolmen. buildFiles fails with ErrSealed if the cluster is sealed.
+// buildFiles writes the checkpoint from which etcd will read the raft log, and builds etcd's files
+// in buildDir. It sets e.at to the engine's last applied entry. The engine stays, and the directory
+// still belongs to Dolmen. buildFiles fails with ErrSealed if the cluster is sealed.
 func (e *etcdConversion) buildFiles(ctx context.Context) (data *EtcdData, err error) {
 	eng, err := e.OpenEngine(nil)
 	if err != nil {
@@ -354,21 +354,22 @@ func (e *etcdConversion) exportDatabase(
 ) (*etcdfile.Contents, error) {
 	// The first pass computes the checksum. It also measures the data, for the check of the free
 	// space.
-	read := &countingSnapshot{Snapshot: sn, report: e.progressFunc("reading", estimate)}
-	sum, err := etcdfile.Hash(ctx, read)
+	counter := &countingSnapshot{Snapshot: sn, report: e.progressFunc("reading", estimate)}
+	sum, err := etcdfile.Hash(ctx, counter)
 	if err != nil {
 		return nil, err
 	}
+	dataBytes := counter.bytes
 
 	if err := e.Files.MkdirAll(e.buildDir(), files.DirMode); err != nil {
 		return nil, err
 	}
-	if err := CheckRoom(e.Files, e.memberDir, read.bytes); err != nil {
+	if err := CheckRoom(e.Files, e.memberDir, dataBytes); err != nil {
 		return nil, err
 	}
 
 	path := filepath.Join(e.buildDir(), filepath.Base(etcdDatabase))
-	reportWritten := e.progressFunc("writing", read.bytes)
+	reportWritten := e.progressFunc("writing", dataBytes)
 	// Export reads all records twice, so only half of the bytes that it reads count as progress.
 	reportRead := func(bytes int64) { reportWritten(bytes / 2) }
 	if _, err := etcdfile.Export(ctx, &countingSnapshot{Snapshot: sn, report: reportRead}, path); err != nil {
@@ -378,7 +379,7 @@ func (e *etcdConversion) exportDatabase(
 		return nil, err
 	}
 
-	contents, err := e.verifyDatabase(ctx, path, sum, read.bytes)
+	contents, err := e.verifyDatabase(ctx, path, sum, dataBytes)
 	return contents, errors.Join(err, e.syncFile(path), e.Files.SyncDir(e.buildDir()))
 }
 

@@ -191,11 +191,12 @@ func (a *archiving) archive(ctx context.Context) {
 		a.open(nil, 0)
 	}
 
-	c, parts := a.current.Load(), newGroup()
-	defer parts.stop()
-	a.member.life.startPart(&parts, "spool of the backup", c.spool.Run)
-	a.member.life.startPart(&parts, "backup", c.archiver.Run)
-	a.member.life.startPart(&parts, "drills of the backup", c.driller.Run)
+	active := a.current.Load()
+	goroutines := newGroup()
+	defer goroutines.stop()
+	a.member.life.startPart(&goroutines, "spool of the backup", active.spool.Run)
+	a.member.life.startPart(&goroutines, "backup", active.archiver.Run)
+	a.member.life.startPart(&goroutines, "drills of the backup", active.driller.Run)
 
 	for a.isEnabled() {
 		select {
@@ -205,10 +206,10 @@ func (a *archiving) archive(ctx context.Context) {
 		}
 	}
 
-	// The settings name no target any more. Stop the parts before their spool is cleared.
-	parts.stop()
+	// The settings name no target any more. Stop the goroutines before their spool is cleared.
+	goroutines.stop()
 	a.current.Store(nil)
-	c.spool.Clear()
+	active.spool.Clear()
 }
 
 // reload wakes run and archive after the settings have changed.
@@ -216,12 +217,12 @@ func (a *archiving) reload() {
 	member.Wake(a.reloaded)
 }
 
-// record adds the entries of a turn to the spool, each with the revision of the store after that
-// entry. A turn has at least one entry. record does nothing without a target. It must not block,
-// because the applier calls it.
-func (a *archiving) record(entries []*raftpb.Entry, t *state.ApplyResult, now time.Time) {
-	c := a.current.Load()
-	if c == nil {
+// record adds applied entries to the spool of the backup, each with the revision of the store after
+// that entry. The entries are one turn of the applier, so there is at least one. record does
+// nothing if the backup has no target. It must not block, because the applier calls it.
+func (a *archiving) record(entries []*raftpb.Entry, result *state.ApplyResult, now time.Time) {
+	active := a.current.Load()
+	if active == nil {
 		return
 	}
 
@@ -229,12 +230,13 @@ func (a *archiving) record(entries []*raftpb.Entry, t *state.ApplyResult, now ti
 
 	// Match the outcomes to the entries: both are in the same order, but some entries have no
 	// outcome. a.revision carries the revision from one entry to the next, also across turns.
-	outcomes := t.Outcomes
+	outcomes := result.Outcomes
 	for i, e := range entries {
 		hasOutcome := len(outcomes) > 0 && outcomes[0].Result.Index == e.GetIndex()
 		switch {
 		case hasOutcome:
-			a.revision, outcomes = outcomes[0].Result.Revision, outcomes[1:]
+			a.revision = outcomes[0].Result.Revision
+			outcomes = outcomes[1:]
 		case len(e.GetData()) > 0:
 			// The entry is a request without an ID, as old versions of etcd wrote them, or a
 			// membership change. Only an outcome would tell its revision.
@@ -246,9 +248,9 @@ func (a *archiving) record(entries []*raftpb.Entry, t *state.ApplyResult, now ti
 
 	// The revision after the last entry is always known, because it is that of the new view. This
 	// covers a membership change, which is always the last entry of its turn.
-	a.revision = t.View.KV.CurrentRevision()
+	a.revision = result.View.KV.CurrentRevision()
 	turn.Revisions[len(entries)-1] = a.revision
-	c.spool.Add(turn)
+	active.spool.Add(turn)
 }
 
 // skip tells the spool that a snapshot from another member has replaced the data, so that the
@@ -388,7 +390,7 @@ const (
 
 // newDriller returns a driller for the archive of an archiver. The driller periodically restores
 // the archive as a test, while the member runs.
-func (a *archiving) newDriller(of *writer.Archiver) *writer.Driller {
+func (a *archiving) newDriller(archiver *writer.Archiver) *writer.Driller {
 	m := a.member
 	return writer.NewDriller(writer.DrillConfig{
 		Logger:      m.lg,
@@ -396,7 +398,7 @@ func (a *archiving) newDriller(of *writer.Archiver) *writer.Driller {
 		Files:       m.disk.FileSystem(),
 		Dir:         datadir.BackupDir(m.cfg.DataDir),
 		Settings:    a.settings,
-		Archive:     of.Replayable,
+		Archive:     archiver.Replayable,
 		IsLeader:    a.IsLeader,
 		AskMembers:  a.askMembers,
 		DataBytes:   func() int64 { _, inUse := m.storage.databaseSizes(); return inUse },

@@ -251,14 +251,16 @@ func (m *Member) auditReceivedSnapshot(v *state.View) {
 	}))
 }
 
-// registerAudited is peers.RegisterHandlers, with lines in the audit log for joins and promotions.
-func registerAudited(mux *httpapi.Mux, services *etcdapi.Services, c peers.HandlerConfig) {
-	join, promote := c.Join, c.Promote
-	c.Join = func(ctx context.Context, isVerified bool, peerURL string) error {
+// registerAudited adds the routes for the requests of other members to mux. It wraps the handlers
+// Join and Promote, so that each of their calls gets a line in the audit log.
+func registerAudited(mux *httpapi.Mux, services *etcdapi.Services, handlers peers.HandlerConfig) {
+	join, promote := handlers.Join, handlers.Promote
+	handlers.Join = func(ctx context.Context, isVerified bool, peerURL string) error {
 		return services.AuditJoin(ctx, peerURL, func() error { return join(ctx, isVerified, peerURL) })
 	}
-	c.Promote = func(ctx context.Context, by auth.ForwardedCaller, id uint64) (members []membership.Member, err error) {
-		err = services.AuditPromotion(ctx, by, id, func() (err error) {
+	handlers.Promote = func(ctx context.Context, by auth.ForwardedCaller, id uint64) ([]membership.Member, error) {
+		var members []membership.Member
+		err := services.AuditPromotion(ctx, by, id, func() (err error) {
 			members, err = promote(ctx, by, id)
 			return err
 		})
@@ -266,9 +268,10 @@ func registerAudited(mux *httpapi.Mux, services *etcdapi.Services, c peers.Handl
 	}
 
 	// The audit log takes the address and the certificate of the sender from the request's context.
-	peers.RegisterHandlers(func(pattern string, h http.Handler) {
+	handleWithSender := func(pattern string, h http.Handler) {
 		mux.Handle(pattern, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			h.ServeHTTP(w, r.WithContext(httpapi.WithPeer(r)))
 		}))
-	}, c)
+	}
+	peers.RegisterHandlers(handleWithSender, handlers)
 }

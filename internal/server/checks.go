@@ -237,9 +237,9 @@ func wasSet(from, to time.Time) bool {
 }
 
 // compare compares the clock of this machine with the clock of each other member, and updates the
-// metric and the clock for the backup. It logs a line when a difference rises above
-// maxClockDifference or falls below it again. A member that does not answer is removed from the
-// metric.
+// metric of the differences. A member that does not answer is removed from the metric. compare logs
+// a line when a difference rises above maxClockDifference or falls below it again. It also passes
+// the readings to the backup's clock, which derives its time from the majority of the machines.
 func (c *clocks) compare(ctx context.Context) {
 	began := time.Now()
 	members := c.cfg.OtherMembers()
@@ -250,16 +250,16 @@ func (c *clocks) compare(ctx context.Context) {
 
 	for _, m := range members {
 		limited, cancel := context.WithTimeout(ctx, clockTimeout)
-		ahead, doubt, err := c.cfg.Difference(limited, m)
+		ahead, uncertainty, err := c.cfg.Difference(limited, m)
 		cancel()
 		if err != nil {
 			continue // not logged: the transport of raft messages logs that the member cannot be reached
 		}
 
 		answered[m.ID] = true
-		readings = append(readings, archive.ClockReading{Ahead: ahead, Doubt: doubt})
+		readings = append(readings, archive.ClockReading{Ahead: ahead, Doubt: uncertainty})
 		c.metric.WithLabelValues(types.ID(m.ID).String()).Set(ahead.Seconds())
-		c.recordDifference(m, ahead, doubt)
+		c.recordDifference(m, ahead, uncertainty)
 	}
 
 	// Remove the outdated metrics. c.differ has a key for each member that has ever answered.
@@ -272,24 +272,30 @@ func (c *clocks) compare(ctx context.Context) {
 	// Update the clock for the backup only if the readings are reliable. They contradict each other
 	// if this machine's clock was set while they were taken. And without a leader, most members may
 	// not have answered.
-	if now := time.Now(); !wasSet(began, now) && c.cfg.HasLeader() {
-		// The count of members includes this one. If no majority of the readings agrees, Update
-		// calls the function, and counts the clock of the backup's target as a further reading.
-		c.cfg.Backup.Update(now, readings, len(members)+1, func() (archive.ClockReading, error) {
-			ctx, cancel := context.WithTimeout(ctx, clockTimeout)
-			defer cancel()
-			return c.cfg.ReadTarget(ctx)
-		})
+	now := time.Now()
+	if wasSet(began, now) || !c.cfg.HasLeader() {
+		return
 	}
+
+	// If no majority of the readings agrees, Update counts the clock of the backup's target as a
+	// further reading.
+	readTargetClock := func() (archive.ClockReading, error) {
+		ctx, cancel := context.WithTimeout(ctx, clockTimeout)
+		defer cancel()
+		return c.cfg.ReadTarget(ctx)
+	}
+	clusterSize := len(members) + 1 // members lacks this one
+	c.cfg.Backup.Update(now, readings, clusterSize, readTargetClock)
 }
 
 // recordDifference records whether the clock of a member is certainly off by more than
-// maxClockDifference. It logs a line when this changes.
-func (c *clocks) recordDifference(m membership.Member, ahead, doubt time.Duration) {
-	differs := ahead.Abs()-doubt > maxClockDifference
-	differed := c.differ[m.ID]
-	c.differ[m.ID] = differs
-	if differs == differed {
+// maxClockDifference. It logs a line when this changes. ahead is the measured lead of that clock
+// over this machine's, and may be wrong by up to uncertainty.
+func (c *clocks) recordDifference(m membership.Member, ahead, uncertainty time.Duration) {
+	isOff := ahead.Abs()-uncertainty > maxClockDifference
+	wasOff := c.differ[m.ID]
+	c.differ[m.ID] = isOff
+	if isOff == wasOff {
 		return
 	}
 
@@ -297,7 +303,7 @@ func (c *clocks) recordDifference(m membership.Member, ahead, doubt time.Duratio
 		zap.Stringer("remote-member-id", types.ID(m.ID)), zap.String("remote-member-name", m.Name),
 		zap.Duration("ahead", ahead),
 	}
-	if differs {
+	if isOff {
 		c.cfg.Logger.Warn(
 			"the clock of another member differs from this member's clock; "+
 				"check that both machines synchronize their clocks", fields...)

@@ -27,7 +27,7 @@ const earlyTimeout = 5 * time.Second
 // is ready or stops. The caller must use the returned listener in place of l: it yields the
 // connections of other clients that have waited meanwhile, and then new ones.
 //
-// A lobby needs a deadline to interrupt Accept. If l supports no deadlines, answerStatusUntilReady
+// answerStatusUntilReady needs a deadline to interrupt Accept. If l supports no deadlines, it
 // returns l at once.
 func (f *frontend) answerStatusUntilReady(m *Member, l *listener) net.Listener {
 	ln, ok := l.Listener.(rpc.DeadlineListener)
@@ -37,9 +37,8 @@ func (f *frontend) answerStatusUntilReady(m *Member, l *listener) net.Listener {
 
 	// The lobby passes the connections that have the mark of `dolmen status` to the HTTP server
 	// below, and holds all others until the member is ready. The TLS configuration is for the
-	// marked connections. As on all client listeners, the argument false turns off the check of a
-	// client's address against its certificate.
-	lobby := rpc.NewLobby(ln, diagnosis.StatusMark, l.Plain, f.ClientTLSConfig(l, false, protocolHTTP1))
+	// marked connections.
+	lobby := rpc.NewLobby(ln, diagnosis.StatusMark, l.Plain, f.ClientTLSConfig(l, anyClientAddress, protocolHTTP1))
 
 	server := &http.Server{
 		Handler:      m.earlyHandler(f.handlers.Client),
@@ -86,12 +85,12 @@ func (m *Member) earlyHandler(next http.Handler) http.Handler {
 
 		// `dolmen status` treats a member that does not answer in time as waiting.
 		select {
-		case <-r.Context().Done():
 		case <-m.life.ready:
 			next.ServeHTTP(w, r)
-			return
+		case <-r.Context().Done():
+			panic(http.ErrAbortHandler) // net/http closes the connection without a response
 		case <-time.After(earlyTimeout):
+			panic(http.ErrAbortHandler)
 		}
-		panic(http.ErrAbortHandler) // net/http closes the connection without a response
 	})
 }

@@ -143,15 +143,15 @@ func (f *frontend) buildServers(m *Member) (err error) {
 	services.Register(f.rpc)
 	services.RegisterNonBlocking(f.rpc)
 
-	// f.coordination has the services Lock and Election, which call the other services within this
-	// process. So the other services are registered with it, as with a gRPC server. Lock and
-	// Election are then registered with the real server.
+	// f.coordination implements the services Lock and Election. These call the other services
+	// within this process, so f.coordination also acts as a server on which those are registered.
 	f.coordination = locks.New(f.lg, m.requests.proposer.CommitAsRoot)
 	services.Register(f.coordination)
-	f.coordination.Register(f.rpc)
+	f.coordination.Register(f.rpc) // serves Lock and Election to clients
 
-	// The executor must know whether the client port requires a certificate. The port does so with
-	// a trusted CA even if --client-cert-auth is off.
+	// The executor runs the calls that other members forward to this one. It must know whether the
+	// client port requires a certificate. The port does so with a trusted CA even if
+	// --client-cert-auth is off.
 	needsCertificate := m.cfg.ClientTLS.ClientCertAuth || m.cfg.ClientTLS.TrustedCAFile != ""
 	f.executor = etcdapi.NewExecutor(services, needsCertificate, m.storage.state.AppliedIndex, maxExecutedCalls())
 
@@ -180,8 +180,9 @@ func (f *frontend) servePeers(m *Member) {
 		ln := peers.LimitWrites(l)
 		ln = rpc.NewLimitListener(ln, machine.MaxConnections(machine.OpenFileLimit()), countEvicted)
 		if l.Secure {
-			secure := f.PeerTLS.ServerConfig(!m.cfg.PeerTLS.SkipClientSANVerification, protocolHTTP2, protocolHTTP1)
-			ln = rpc.NewTLSListener(ln, secure, f.PeerTLS, f.lg, "peer")
+			checkAddress := !m.cfg.PeerTLS.SkipClientSANVerification
+			tlsConfig := f.PeerTLS.ServerConfig(checkAddress, protocolHTTP2, protocolHTTP1)
+			ln = rpc.NewTLSListener(ln, tlsConfig, f.PeerTLS, f.lg, "peer")
 		}
 		f.goServe(&f.servingPeers, m, l, func() error { return ignoreClosed(f.peerServer.Serve(ln)) })
 	}
@@ -193,14 +194,14 @@ func (f *frontend) serveClients(m *Member) {
 	f.serveConsole(m)
 	for _, l := range f.Metrics {
 		// As in etcd, a listener for metrics checks that a client's address matches its
-		// certificate, unless a flag turns that off. The listeners for clients never check it, so
-		// the next two loops pass false to ClientTLSConfig.
+		// certificate, unless a flag turns that off. The listeners for clients never check it.
+		checkAddress := !m.cfg.ClientTLS.SkipClientSANVerification
 		ep := rpc.Endpoint{
 			Listener:  l,
 			Plain:     l.Plain,
 			Handler:   f.handlers.Metrics,
 			Unlimited: true,
-			TLS:       f.ClientTLSConfig(l, !m.cfg.ClientTLS.SkipClientSANVerification, protocolHTTP2, protocolHTTP1),
+			TLS:       f.ClientTLSConfig(l, checkAddress, protocolHTTP2, protocolHTTP1),
 		}
 		f.goServe(&f.serving, m, l, func() error { return f.rpc.Serve(ep) })
 	}
@@ -210,7 +211,7 @@ func (f *frontend) serveClients(m *Member) {
 			Listener: l,
 			Plain:    l.Plain,
 			Handler:  f.handlers.Client,
-			TLS:      f.ClientTLSConfig(l, false, protocolHTTP2, protocolHTTP1),
+			TLS:      f.ClientTLSConfig(l, anyClientAddress, protocolHTTP2, protocolHTTP1),
 		})
 	}
 
@@ -221,7 +222,7 @@ func (f *frontend) serveClients(m *Member) {
 				Listener: l,
 				Plain:    l.Plain,
 				GRPC:     true,
-				TLS:      f.ClientTLSConfig(l, false, protocolHTTP2),
+				TLS:      f.ClientTLSConfig(l, anyClientAddress, protocolHTTP2),
 			})
 			continue
 		}
@@ -230,7 +231,7 @@ func (f *frontend) serveClients(m *Member) {
 			Plain:    l.Plain,
 			GRPC:     true,
 			Handler:  f.handlers.Client,
-			TLS:      f.ClientTLSConfig(l, false, protocolHTTP2, protocolHTTP1),
+			TLS:      f.ClientTLSConfig(l, anyClientAddress, protocolHTTP2, protocolHTTP1),
 		})
 	}
 }
@@ -338,8 +339,8 @@ func (f *frontend) buildHandlers(m *Member, services *etcdapi.Services) error {
 		return err
 	}
 
-	// run is new at each start. On the status page, it tells two members with the same ID apart.
-	run := rand.Text()
+	// runID is new at each start. On the status page, it tells two members with the same ID apart.
+	runID := rand.Text()
 
 	// The log level debug also turns the profiles on, except with --strict-security.
 	servesPprof := m.cfg.EnablePprof || (f.lg.Core().Enabled(zap.DebugLevel) && !m.cfg.StrictSecurity)
@@ -371,7 +372,7 @@ func (f *frontend) buildHandlers(m *Member, services *etcdapi.Services) error {
 		Top:            func() any { return m.topPage(f.top) },
 		AuthorizeAdmin: services.AuthorizeAdminPath,
 		Backup:         &httpapi.Backup{Status: func() any { return m.archiving.status() }, Now: m.archiving.takeFull},
-		Status:         func(r *http.Request) any { return m.statusPage(r, services, run) },
+		Status:         func(r *http.Request) any { return m.statusPage(r, services, runID) },
 		Prefixes:       &httpapi.Prefixes{Page: func() any { return m.prefixPage() }, AreSecret: m.hasUsers},
 		Revisions:      m.history,
 		Pprof:          servesPprof,

@@ -100,8 +100,8 @@ type servingStatus struct {
 	streak    int // consecutive checks whose result contradicts unhealthy
 }
 
-// recordCheck records whether a check has found a fault, and reports whether this changes
-// unhealthy.
+// recordCheck records whether a health check has found a fault. It flips s.unhealthy once enough
+// checks in a row have contradicted it, and reports whether it has done so.
 func (s *servingStatus) recordCheck(faulty bool) (changed bool) {
 	if faulty == s.unhealthy { // the check confirms the current status
 		s.streak = 0

@@ -93,7 +93,7 @@ func (l *lifecycle) fail(err error) {
 }
 
 // supervise waits until a part fails or beginStop is called, and then calls shutdown. It closes
-// done when shutdown has returned.
+// l.done when shutdown has returned. l.err then has the failure, if a part has reported one.
 func (l *lifecycle) supervise(shutdown func(failed bool)) {
 	defer close(l.done)
 	select {

@@ -313,6 +313,10 @@ func serverName(cfg *config.Config, role string) string {
 	return ""
 }
 
+// anyClientAddress, as the argument checkAddress of ClientTLSConfig, accepts a client's certificate
+// from any address.
+const anyClientAddress = false
+
 // ClientTLSConfig returns the TLS configuration of a client listener, nil if the listener does not
 // use TLS. checkAddress says whether a client's address must match its certificate. protocols are
 // those offered in the TLS handshake.

@@ -113,14 +113,14 @@ type environment struct {
 
 // openWith is Open in a given environment. It opens the parts one after the other, and closes them
 // all if one fails. It then makes the initial check of the data, and starts the parts.
-func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, in environment) (*Member, error) {
-	if cfg.Console != config.ConsoleOff && in.newConsole == nil {
+func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, env environment) (*Member, error) {
+	if cfg.Console != config.ConsoleOff && env.newConsole == nil {
 		return nil, errNoConsole
 	}
 
 	m := &Member{lg: lg, metrics: metrics.NewRecorder(), life: newLifecycle(lg)}
 	var err error
-	if m.settings, err = newSettings(cfg, in.memory); err != nil {
+	if m.settings, err = newSettings(cfg, env.memory); err != nil {
 		return nil, err
 	}
 	if m.users, err = newUsers(cfg, lg); err != nil {
@@ -131,11 +131,15 @@ func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, in enviro
 	if err != nil {
 		return nil, asStartError(PartListeners, err)
 	}
-	m.frontend, m.cfg = front, front.WithBoundPorts(cfg)
-	m.cfg.MemoryBudget = m.settings.memory.Total
-	logMemory(lg, m.settings.memory, in.memory)
+	m.frontend = front
 
-	if err := m.openParts(ctx, in); err != nil {
+	// m.cfg has the values in effect where the flags leave the choice to the system: the ports that
+	// the listeners have got, and the memory budget.
+	m.cfg = front.WithBoundPorts(cfg)
+	m.cfg.MemoryBudget = m.settings.memory.Total
+	logMemory(lg, m.settings.memory, env.memory)
+
+	if err := m.openParts(ctx, env); err != nil {
 		return nil, errors.Join(asDataError(err), m.abortOpen())
 	}
 
@@ -151,15 +155,15 @@ func openWith(ctx context.Context, cfg *config.Config, lg *zap.Logger, in enviro
 		return nil, errors.Join(err, m.abortOpen())
 	}
 
-	m.frontend.openConsole(m.cfg, in.newConsole)
+	m.frontend.openConsole(m.cfg, env.newConsole)
 	m.startParts()
 	return m, nil
 }
 
 // openParts opens the storage and the raft log, and builds all parts of the member. startParts
 // starts them later.
-func (m *Member) openParts(ctx context.Context, in environment) (err error) {
-	if m.disk, err = in.disk(ctx, m.cfg, m.lg); err != nil {
+func (m *Member) openParts(ctx context.Context, env environment) (err error) {
+	if m.disk, err = env.disk(ctx, m.cfg, m.lg); err != nil {
 		return asStartError(PartData, err)
 	}
 	if err := m.frontend.LoadCertificates(m.cfg); err != nil {
@@ -184,30 +188,31 @@ func (m *Member) openParts(ctx context.Context, in environment) (err error) {
 	// in the log. Read it before bootstrap opens the log, which changes that time.
 	logTime := datadir.ReadLogTime(m.disk.FileSystem(), datadir.WALDir(m.cfg.DataDir, m.cfg.WALDir), time.Now())
 
-	// bootstrap determines the IDs of the member and its cluster. All later parts need them.
+	// bootstrap opens or creates the raft log. That determines the IDs of the member and its
+	// cluster, which all later parts need.
 	client := peers.NewClient(m.lg, m.settings.requestTimeout, m.frontend.PeerDialer)
 	defer client.CloseIdleConnections()
-	from, origin, err := m.bootstrap(ctx, client, in.resolver, applied)
-	m.log = from.Consensus.Log // set even after an error, so that abortOpen closes the log
+	opened, origin, err := m.bootstrap(ctx, client, env.resolver, applied)
+	m.log = opened.Consensus.Log // set even after an error, so that abortOpen closes the log
 	if err != nil {
 		return err
 	}
-	m.id, m.origin = from.Identity, origin
+	m.id, m.origin = opened.Identity, origin
 
 	m.shared = newSharedSettings(m)
-	hasNetwork := in.peers == nil // some tests replace the network by their own peers
-	m.archiving = newArchiving(m, from.Consensus.Entries, logTime, applied.Index, hasNetwork)
-	if m.peering, err = m.openPeering(in, client, from); err != nil {
+	hasNetwork := env.peers == nil // some tests replace the network by their own peers
+	m.archiving = newArchiving(m, opened.Consensus.Entries, logTime, applied.Index, hasNetwork)
+	if m.peering, err = m.openPeering(env, client, opened); err != nil {
 		return err
 	}
 	if m.peering.network != nil {
-		from.Consensus.Transport = m.peering.network.transport
+		opened.Consensus.Transport = m.peering.network.transport
 	}
 
-	if in.wrapLog != nil {
-		from.Consensus.Log = in.wrapLog(from.Consensus.Log)
+	if env.wrapLog != nil { // only in tests
+		opened.Consensus.Log = env.wrapLog(opened.Consensus.Log)
 	}
-	if err := m.openConsensus(from.Consensus); err != nil {
+	if err := m.openConsensus(opened.Consensus); err != nil {
 		return err
 	}
 	m.logStart(applied)
@@ -350,7 +355,7 @@ func (m *Member) startParts() {
 		m.life.startBackground("calls to absent machines", m.callAbsent)
 	}
 	if m.origin.candidate.Joins {
-		m.life.startBackground("promotion", m.requestVote)
+		m.life.startBackground("promotion", m.requestPromotion)
 	}
 
 	m.life.startBackground("revoked certificates", m.frontend.closeDistrusted)

@@ -94,8 +94,8 @@ func (m *Member) openNetwork(
 // openSnapshots creates the sender and the receiver of snapshots, by which members that lag behind
 // the log get all data. Consensus must be open.
 func (n *network) openSnapshots() error {
-	disk, able := n.m.disk.(snapshots.Disk)
-	if !able {
+	disk, ok := n.m.disk.(snapshots.Disk)
+	if !ok {
 		return errors.New("this disk cannot hold the snapshots of other members")
 	}
 
@@ -189,12 +189,12 @@ func (n *network) updatePeers(v *membership.View) error {
 // learns of its removal in one of two ways: it applies the removal from its own log, or another
 // member reports the removal when it refuses a message.
 func (n *network) watchRemoval(ctx context.Context) error {
-	var report error // set if another member has reported the removal
+	var reportedByPeer error // nil if this member has applied the removal itself
 	delay := time.Duration(0)
 	select {
 	case <-ctx.Done():
 		return nil
-	case report = <-n.transport.RemovalReported():
+	case reportedByPeer = <-n.transport.RemovalReported():
 	case <-n.selfRemoved:
 		delay = removalDelay // other members may still need messages of this one, for example to commit the removal
 	}
@@ -210,7 +210,7 @@ func (n *network) watchRemoval(ctx context.Context) error {
 
 	n.m.lg.Warn("the member has been permanently removed from the cluster",
 		zap.Stringer("local-member-id", types.ID(n.m.id.Member)),
-		zap.NamedError("told", report))
+		zap.NamedError("told", reportedByPeer))
 	n.m.lg.Warn("data-dir used by this member must be removed", zap.String("data-dir", n.m.cfg.DataDir))
 	n.m.life.beginStop()
 	return nil

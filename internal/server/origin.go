@@ -34,13 +34,13 @@ type origin struct {
 // bootstrap opens or creates the raft log. It returns an error if the flags contradict the data. If
 // --force-new-cluster is set, it makes this member the only one of its cluster.
 //
-// applied identifies the last entry that the engine has applied. from is the state from which
-// consensus starts, and o has the facts about this start that the member needs later.
+// applied identifies the last entry that the engine has applied. opened has the log and the state
+// from which consensus starts. facts has what the member needs to know later about this start.
 //
-// Once the log is open, from contains it even if err is not nil. The caller must close the log.
+// Once the log is open, opened contains it even if err is not nil. The caller must close the log.
 func (m *Member) bootstrap(
 	ctx context.Context, client *peers.Client, resolver config.SRVResolver, applied state.Applied,
-) (from start.Result, o origin, err error) {
+) (opened start.Result, facts origin, err error) {
 	backup := func() *live.Backup { return &m.settings.live.Load().Backup }
 	starter := start.Starter{
 		Config:        m.cfg,
@@ -52,40 +52,43 @@ func (m *Member) bootstrap(
 		HasBackup:     func(ctx context.Context) (bool, error) { return hasBackup(ctx, backup()) },
 		OpenBackup:    func() (archive.Target, error) { return openBackupTarget(backup()) },
 	}
-	if from, err = starter.OpenLog(ctx, applied); err != nil {
-		return start.Result{}, o, err
+	if opened, err = starter.OpenLog(ctx, applied); err != nil {
+		return start.Result{}, facts, err
 	}
 
-	if o.candidate, err = start.ReadCandidate(m.disk.FileSystem(), memberDirectory(m.cfg)); err != nil {
-		return from, o, err
+	if facts.candidate, err = start.ReadCandidate(m.disk.FileSystem(), memberDirectory(m.cfg)); err != nil {
+		return opened, facts, err
 	}
 
-	if from.Reopened {
+	if opened.Reopened {
 		v := m.storage.state.AcquireView()
-		err := starter.CheckRestartFlags(from.Identity.Member, v.Members)
+		err := starter.CheckRestartFlags(opened.Identity.Member, v.Members)
 		v.Release()
 		if err != nil {
-			return from, o, err
+			return opened, facts, err
 		}
 	}
-	if err := starter.CheckAlone(ctx, m.storage.eng, from); err != nil {
-		return from, o, err
+
+	// Refuse a cluster of one member if the flags make that member a part of another cluster.
+	if err := starter.CheckAlone(ctx, m.storage.eng, opened); err != nil {
+		return opened, facts, err
 	}
 
 	revision, _ := m.storage.state.Revisions()
-	if o.forced, err = starter.ForceOnce(ctx, m.storage.eng, revision, &from); err != nil {
-		return from, o, err
+	if facts.forced, err = starter.ForceOnce(ctx, m.storage.eng, revision, &opened); err != nil {
+		return opened, facts, err
 	}
 
 	// committed is the last index that is known to be committed. Other members get the member list
 	// of this one only after it has applied the log that far, see knownMembers. After a crash the
 	// log may have an old commit index, so the engine's applied index can be higher.
-	committed := max(from.Consensus.HardState.GetCommit(), applied.Index)
-	if from.Consensus.HardState == nil {
+	committed := max(opened.Consensus.HardState.GetCommit(), applied.Index)
+	if opened.Consensus.HardState == nil {
 		// The log is new. It begins with a committed entry for each member in Bootstrap.
-		committed = uint64(len(from.Consensus.Bootstrap))
+		committed = uint64(len(opened.Consensus.Bootstrap))
 	}
-	o.firstRun, o.logged = from.FirstRun, state.ReadLoggedMembers(committed, from.Consensus.Entries)
-	o.replayEnd = consensus.LastIndex(from.Consensus.Entries)
-	return from, o, nil
+	facts.logged = state.ReadLoggedMembers(committed, opened.Consensus.Entries)
+	facts.firstRun = opened.FirstRun
+	facts.replayEnd = consensus.LastIndex(opened.Consensus.Entries)
+	return opened, facts, nil
 }

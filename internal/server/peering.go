@@ -24,11 +24,11 @@ type peering struct {
 // openPeering returns the connections with the other members. from is the result of bootstrap.
 // client has no cluster ID yet, and openPeering derives a client that has one. The storage must be
 // open, and the member must know its ID.
-func (m *Member) openPeering(in environment, client *peers.Client, from start.Result) (*peering, error) {
-	if in.peers != nil { // a test replaces the network
+func (m *Member) openPeering(env environment, client *peers.Client, from start.Result) (*peering, error) {
+	if env.peers != nil { // a test replaces the network
 		ignoreMismatch := func(string, string) {}
 		client = client.InCluster(m.id.Cluster, ignoreMismatch)
-		return &peering{peers: in.peers, client: client, resolver: in.resolver}, nil
+		return &peering{peers: env.peers, client: client, resolver: env.resolver}, nil
 	}
 
 	removed, err := start.CommittedRemovals(m.storage.eng, m.cfg.MaxLearners, m.id.Member, from.Consensus)
@@ -39,7 +39,7 @@ func (m *Member) openPeering(in environment, client *peers.Client, from start.Re
 	if err != nil {
 		return nil, err
 	}
-	return &peering{peers: n, client: n.Client, network: n, resolver: in.resolver}, nil
+	return &peering{peers: n, client: n.Client, network: n, resolver: env.resolver}, nil
 }
 
 // stopTransport ends the exchange of raft messages.

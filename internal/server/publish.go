@@ -32,13 +32,13 @@ func (m *Member) publishAttributes(ctx context.Context) error {
 	for _, u := range m.cfg.AdvertiseClientURLs {
 		urls = append(urls, u.String())
 	}
-	request := func() *pb.InternalRaftRequest {
+	newRequest := func() *pb.InternalRaftRequest {
 		return &pb.InternalRaftRequest{ClusterMemberAttrSet: &membershippb.ClusterMemberAttrSetRequest{
 			Member_ID:        m.id.Member,
 			MemberAttributes: &membershippb.Attributes{Name: m.cfg.Name, ClientUrls: urls},
 		}}
 	}
-	published := func() bool {
+	stateHasAttributes := func() bool {
 		v := m.storage.state.AcquireView()
 		defer v.Release()
 		self, ok := v.Members.Member(m.id.Member)
@@ -62,14 +62,14 @@ func (m *Member) publishAttributes(ctx context.Context) error {
 	// them from an earlier run: the log may have later entries with other attributes, which are not
 	// applied yet.
 	for {
-		res, err := m.requests.proposer.Propose(ctx, request())
-		if err == nil && res.Err == nil && published() {
+		res, err := m.requests.proposer.Propose(ctx, newRequest())
+		if err == nil && res.Err == nil && stateHasAttributes() {
 			break
 		}
 
 		// Full disks may prevent the proposal. If an earlier run has published the same attributes,
 		// the member becomes ready nevertheless, so that it serves reads.
-		if m.awaitsRoom() && published() {
+		if m.awaitsRoom() && stateHasAttributes() {
 			becomeReady()
 		}
 		if !m.awaitRetry(ctx, task, errors.Join(err, res.Err)) {
@@ -124,7 +124,8 @@ func (m *Member) endFirstRun(ctx context.Context, task string) (ended bool, err 
 	}
 
 	for {
-		v, readErr := m.requests.reader.Read(ctx, true)
+		const linearizable = true
+		v, readErr := m.requests.reader.Read(ctx, linearizable)
 		if readErr == nil {
 			self, _ := v.Members.Member(m.id.Member)
 			v.Release()
@@ -180,18 +181,19 @@ const (
 	joinRequestAge = 30 * time.Second
 )
 
-// requestVote repeatedly asks the leader to promote this member from learner to voter. It asks only
-// once the member serves clients, and only while mayVote agrees. It returns when the member is a
-// voter or ctx ends. It runs on members that have joined the cluster by --join.
-func (m *Member) requestVote(ctx context.Context) error {
+// requestPromotion repeatedly asks the leader to promote this member from learner to voter. It asks
+// only once the member serves clients, and only while mayVote agrees. It returns when the member is
+// a voter or ctx ends. It runs on members that have joined the cluster by --join.
+func (m *Member) requestPromotion(ctx context.Context) error {
 	ticker := time.NewTicker(voteInterval)
 	defer ticker.Stop()
 
-	// logged is the text of the last logged refusal, so that a repeated one is not logged again.
-	logged := ""
+	lastRefusal := "" // a repeated refusal is not logged again
+	for {
+		if !m.awaitMembership(ctx) {
+			return nil // ctx has ended
+		}
 
-	// awaitMembership waits until the state lists this member, and is false only if ctx has ended.
-	for m.awaitMembership(ctx) {
 		v := m.storage.state.AcquireView()
 		members := v.Members.Members()
 		self, _ := v.Members.Member(m.id.Member)
@@ -206,8 +208,8 @@ func (m *Member) requestVote(ctx context.Context) error {
 			// runs Dolmen accepts this name only if this member has a peer certificate.
 			_, err := m.serving.operator.PromoteByLeader(ctx, m.id.Member, auth.ForwardedCaller{User: auth.RootUser})
 			isRefused := err != nil && ctx.Err() == nil // ctx ends when the member stops
-			if isRefused && err.Error() != logged {
-				logged = err.Error()
+			if isRefused && err.Error() != lastRefusal {
+				lastRefusal = err.Error()
 				m.logRefusedVote(err, members)
 			}
 		}
@@ -218,7 +220,6 @@ func (m *Member) requestVote(ctx context.Context) error {
 		case <-ticker.C:
 		}
 	}
-	return nil
 }
 
 // logRefusedVote logs why the leader has not promoted this member.

@@ -46,8 +46,8 @@ type revisionHistory struct {
 	closed bool              // close was called, or the file could not be opened
 }
 
-// newRevisionHistory returns the history of a starting member, with the writers that an earlier run
-// has saved.
+// newRevisionHistory returns the history of a starting member. It loads the writers, the users who
+// wrote each revision, from the file that an earlier run has saved.
 func newRevisionHistory(m *Member) *revisionHistory {
 	r := &revisionHistory{member: m, writers: history.WriterIndex{Limit: history.MaxSpans}}
 	if err := r.writers.Load(m.disk.FileSystem(), r.path(datadir.WritersFile)); err != nil {
@@ -56,12 +56,15 @@ func newRevisionHistory(m *Member) *revisionHistory {
 
 	v := m.storage.state.AcquireView()
 	defer v.Release()
+	current := v.KV.CurrentRevision()
 
-	// Remove the writers of revisions that the state does not have yet. The member records them
-	// again when it applies the log entries. If the data directory is a copy that was made while
-	// the member ran, these revisions may even get other contents now.
-	r.writers.Cut(v.KV.CurrentRevision())
-	r.writers.Skip(v.KV.CurrentRevision()) // the file may also lack the last revisions, whose writers are then unknown
+	// The file may be ahead of the state. Remove the writers of the later revisions: the member
+	// records them again when it applies the log entries. If the data directory is a copy that was
+	// made while the member ran, these revisions may even get other contents now.
+	r.writers.Cut(current)
+
+	// The file may also be behind the state. The writers of the missing revisions stay unknown.
+	r.writers.Skip(current)
 	return r
 }
 
@@ -100,9 +103,9 @@ func (r *revisionHistory) run(ctx context.Context) error {
 	defer save.Stop()
 
 	// Take the first sample at once: a write gets a time only if there is a sample shortly before
-	// it. The argument 0 makes sample record the revision even if it equals that of the last
-	// sample.
-	r.sample(ctx, 0)
+	// it. So it is recorded even if its revision equals that of the last sample.
+	const noMinInterval = 0
+	r.sample(ctx, noMinInterval)
 	for {
 		select {
 		case <-ctx.Done():
@@ -156,15 +159,15 @@ func (r *revisionHistory) close() {
 }
 
 // sample records the cluster's current revision with the present time. It records nothing if this
-// member is not up to date, or if it recorded the same revision less than idle ago.
-func (r *revisionHistory) sample(ctx context.Context, idle time.Duration) {
+// member is not up to date, or if it recorded the same revision less than minInterval ago.
+func (r *revisionHistory) sample(ctx context.Context, minInterval time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if !r.open() {
 		return
 	}
 
-	revision, ok := r.readRevision(ctx, &r.file.TimeIndex, idle)
+	revision, ok := r.readRevision(ctx, &r.file.TimeIndex, minInterval)
 	if !ok {
 		return // if this lasts, lookups report that the revisions of this time are unknown
 	}
@@ -176,19 +179,19 @@ func (r *revisionHistory) sample(ctx context.Context, idle time.Duration) {
 
 // readRevision returns the current revision of the cluster, by a linearizable read. ok is false if
 // the read fails. It also skips the read and returns false if a new sample would add little: the
-// last sample in times is younger than idle, and has the revision of this member's state.
+// last sample in times is younger than minInterval, and has the revision of this member's state.
 func (r *revisionHistory) readRevision(
-	ctx context.Context, times *history.TimeIndex, idle time.Duration,
+	ctx context.Context, times *history.TimeIndex, minInterval time.Duration,
 ) (revision int64, ok bool) {
 	begun := time.Now()
 	v := r.member.storage.state.AcquireView()
-	local := v.KV.CurrentRevision()
+	localRevision := v.KV.CurrentRevision()
 	v.Release()
 
 	lastTime, lastRevision := times.Last()
 	age := begun.Sub(lastTime)
-	isYoung := 0 <= age && age < idle // the age is negative if the clock was set back
-	if lastRevision == local && isYoung {
+	isRecent := 0 <= age && age < minInterval // the age is negative if the clock was set back
+	if lastRevision == localRevision && isRecent {
 		return 0, false
 	}
 
@@ -196,7 +199,8 @@ func (r *revisionHistory) readRevision(
 	// limits this uncertainty.
 	ctx, cancel := context.WithTimeout(ctx, revisionTimeInterval)
 	defer cancel()
-	v, err := r.member.requests.reader.Read(ctx, true)
+	const linearizable = true
+	v, err := r.member.requests.reader.Read(ctx, linearizable)
 	if err != nil {
 		return 0, false
 	}

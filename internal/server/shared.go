@@ -36,11 +36,11 @@ type sharedSettings struct {
 
 	// others has an entry for each other member. It is nil until they were asked once. Only run
 	// replaces the map, and a stored map never changes.
-	others atomic.Pointer[map[uint64]toldSettings]
+	others atomic.Pointer[map[uint64]reportedSettings]
 }
 
-// toldSettings is the result of asking another member for its settings.
-type toldSettings struct {
+// reportedSettings is the result of asking another member for its settings.
+type reportedSettings struct {
 	// settings come from the last response. Members of etcd and of older versions report none.
 	settings diagnosis.Settings
 
@@ -82,8 +82,8 @@ func (s *sharedSettings) own() diagnosis.Settings {
 	return own
 }
 
-// told returns the last results for the other members, nil before the first.
-func (s *sharedSettings) told() map[uint64]toldSettings {
+// lastReports returns the last results for the other members, nil before the first.
+func (s *sharedSettings) lastReports() map[uint64]reportedSettings {
 	if others := s.others.Load(); others != nil {
 		return *others
 	}
@@ -93,7 +93,7 @@ func (s *sharedSettings) told() map[uint64]toldSettings {
 // all returns the settings of this member and the last known ones of the others, by hexadecimal ID.
 func (s *sharedSettings) all() map[string]diagnosis.Settings {
 	all := map[string]diagnosis.Settings{types.ID(s.member.id.Member).String(): s.own()}
-	for id, other := range s.told() {
+	for id, other := range s.lastReports() {
 		if len(other.settings) > 0 {
 			all[types.ID(id).String()] = other.settings
 		}
@@ -104,7 +104,7 @@ func (s *sharedSettings) all() map[string]diagnosis.Settings {
 // differ reports whether a member that answers has other settings than this one.
 func (s *sharedSettings) differ() bool {
 	own := s.own()
-	for _, other := range s.told() {
+	for _, other := range s.lastReports() {
 		if other.answers && len(own.Differing(other.settings)) > 0 {
 			return true
 		}
@@ -125,15 +125,15 @@ func (s *sharedSettings) compare(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, compareTimeout)
 	defer cancel()
 
-	members, before := s.member.otherMembers(), s.told()
-	results := make([]toldSettings, len(members))
+	members, before := s.member.otherMembers(), s.lastReports()
+	results := make([]reportedSettings, len(members))
 	var requests sync.WaitGroup
 	for i, other := range members {
 		requests.Go(func() { results[i] = s.ask(ctx, other, before[other.ID]) })
 	}
 	requests.Wait()
 
-	after := map[uint64]toldSettings{}
+	after := map[uint64]reportedSettings{}
 	for i, other := range members {
 		after[other.ID] = results[i]
 	}
@@ -143,34 +143,34 @@ func (s *sharedSettings) compare(ctx context.Context) {
 // ask asks a member for its settings. before is the result of the last request. If the member does
 // not answer, its last known settings are kept. ask logs a warning when the set of differing
 // settings changes.
-func (s *sharedSettings) ask(ctx context.Context, other membership.Member, before toldSettings) toldSettings {
-	told := toldSettings{answers: true}
-	if err := s.member.peering.client.Settings(ctx, other, &told.settings); err != nil {
+func (s *sharedSettings) ask(ctx context.Context, other membership.Member, before reportedSettings) reportedSettings {
+	report := reportedSettings{answers: true}
+	if err := s.member.peering.client.Settings(ctx, other, &report.settings); err != nil {
 		before.answers = false
 		return before
 	}
 
-	told.logged = s.own().Differing(told.settings)
-	if len(told.logged) > 0 && !slices.Equal(told.logged, before.logged) {
+	report.logged = s.own().Differing(report.settings)
+	if len(report.logged) > 0 && !slices.Equal(report.logged, before.logged) {
 		s.member.lg.Warn("another member has other settings than this one; `dolmen status` says what to set where",
-			zap.String("member", other.Label()), zap.Strings("settings", told.logged))
+			zap.String("member", other.Label()), zap.Strings("settings", report.logged))
 	}
-	return told
+	return report
 }
 
 // recipients returns the --backup-recipients of the other members that may write to the same backup
 // target as this member: those that report this target, and those that do not answer. The latter
-// have their last known recipients. asked is false until all other members were asked.
-func (s *sharedSettings) recipients() (others []writer.Recipients, asked bool) {
-	told := s.told()
+// have their last known recipients. isComplete is false until all other members were asked.
+func (s *sharedSettings) recipients() (others []writer.Recipients, isComplete bool) {
+	reports := s.lastReports()
 	ownTarget := (*s.flags.Load())["backup-to"]
 
 	for _, other := range s.member.otherMembers() {
-		report, wasAsked := told[other.ID]
+		report, wasAsked := reports[other.ID]
 
-		// The result is incomplete until compare has asked this other member. The exception is a
-		// test without a network: compare never runs there, and the other members count as silent.
-		if !wasAsked && s.member.peering.network != nil {
+		// In a test without a network, no member is ever asked, and the others count as silent.
+		hasNetwork := s.member.peering.network != nil
+		if !wasAsked && hasNetwork {
 			return nil, false
 		}
 

@@ -12,7 +12,7 @@ import (
 	"github.com/dolmen-io/dolmen/internal/diagnosis"
 )
 
-// statusPage returns the parts of the status page that the sender of a request may see. run is a
+// statusPage returns the parts of the status page that the sender of a request may see. runID is a
 // random text that identifies this start of the member.
 //
 // The sender's standing is one of these, and each includes the ones before it:
@@ -22,12 +22,12 @@ import (
 //     the name of the cluster.
 //   - An administrator also gets the settings, the top requests, the security facts and the summary
 //     of the key prefixes. While authentication is off, every sender is an administrator.
-func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run string) *diagnosis.StatusPage {
+func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, runID string) *diagnosis.StatusPage {
 	standing := services.StandingOf(httpapi.WithPeer(r), r)
 	page := &diagnosis.StatusPage{
 		Cluster:        types.ID(m.id.Cluster).String(),
 		Member:         types.ID(m.id.Member).String(),
-		Run:            run,
+		Run:            runID,
 		SettingsDiffer: m.shared.differ(),
 		AuditBlocks:    m.frontend.audit.IsBlocking(),
 		Forwards:       m.serving.forwarder.IsForwarding(),
@@ -37,13 +37,13 @@ func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, run str
 	if standing >= etcdapi.User {
 		head := m.frontend.audit.Head()
 		page.AuditHead = &head
-		for _, l := range m.appliedMembers() {
+		for _, listed := range m.appliedMembers() {
 			page.Members = append(page.Members, diagnosis.ListedMember{
-				ID:         l.ID,
-				Name:       l.Name,
-				PeerURLs:   l.PeerURLs,
-				ClientURLs: l.ClientURLs,
-				IsLearner:  l.IsLearner,
+				ID:         listed.ID,
+				Name:       listed.Name,
+				PeerURLs:   listed.PeerURLs,
+				ClientURLs: listed.ClientURLs,
+				IsLearner:  listed.IsLearner,
 			})
 		}
 	}

@@ -213,6 +213,7 @@ func (r *Receiver) Receive(ctx context.Context, m *raftpb.Message, path string) 
 		return fmt.Errorf("%w: it is for member %x", ErrRefused, m.GetTo())
 	}
 
+	// Only one snapshot is processed at a time.
 	select {
 	case r.slot <- struct{}{}:
 	case <-r.ctx.Done():
@@ -284,7 +285,7 @@ func (r *Receiver) discardIfRejected(ctx context.Context, index uint64) error {
 		}
 	}
 
-	if r.Consensus.Status().Commit < index {
+	if isRejected := r.Consensus.Status().Commit < index; isRejected {
 		r.discardStaged(index)
 	}
 	return nil
@@ -351,7 +352,8 @@ func (r *Receiver) importSnapshot(meta *raftpb.SnapshotMetadata, path string) (e
 
 	// The engine will take about the size of the file. The file is already on the disk, so the
 	// snapshot needs twice that size in all.
-	if err := r.AdmitSnapshot(file.Size(), 2*file.Size()); err != nil {
+	engineBytes, totalBytes := file.Size(), 2*file.Size()
+	if err := r.AdmitSnapshot(engineBytes, totalBytes); err != nil {
 		return nil, err
 	}
 	r.Logger.Info("applying snapshot of another member: reading it", zap.Uint64("snapshot-index", index),

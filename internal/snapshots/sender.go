@@ -183,7 +183,8 @@ func (s *Sender) sendQueued(ctx context.Context, ticks <-chan time.Time) {
 		case <-ctx.Done():
 		case <-ticks:
 		}
-		s.reportOutcome(m.GetTo(), false)
+		const sent = false
+		s.reportOutcome(m.GetTo(), sent)
 	}
 }
 
@@ -223,7 +224,7 @@ func (s *Sender) sendSnapshot(ctx context.Context, request *raftpb.Message) erro
 	}
 
 	// Only a member that runs Dolmen accepts long pauses in the transfer, see OpenSnapshot.
-	patient, err := s.runsDolmen(ctx, to)
+	acceptsPauses, err := s.runsDolmen(ctx, to)
 	if err != nil {
 		return err
 	}
@@ -231,20 +232,20 @@ func (s *Sender) sendSnapshot(ctx context.Context, request *raftpb.Message) erro
 	// Retain the entries before OpenSnapshot reads the data, so that no entry after the snapshot is
 	// removed.
 	s.Consensus.RetainEntries(to, s.State.AppliedIndex())
-	content, err := s.OpenSnapshot(ctx, patient)
+	snapshot, err := s.OpenSnapshot(ctx, acceptsPauses)
 	if err != nil {
 		return err
 	}
 
 	if s.RecordExport != nil {
 		receiver.ID = to // the applied log may lack the member
-		if err := s.RecordExport(ctx, receiver, content.Message.GetMetadata().GetIndex()); err != nil {
-			return errors.Join(err, content.Close())
+		if err := s.RecordExport(ctx, receiver, snapshot.Message.GetMetadata().GetIndex()); err != nil {
+			return errors.Join(err, snapshot.Close())
 		}
 	}
 
 	if err := s.checkLeadsIn(request); err != nil { // the leader may have changed while the snapshot was made
-		return errors.Join(err, content.Close())
+		return errors.Join(err, snapshot.Close())
 	}
 
 	m := &raftpb.Message{
@@ -255,17 +256,17 @@ func (s *Sender) sendSnapshot(ctx context.Context, request *raftpb.Message) erro
 		LogTerm:  request.LogTerm,
 		Index:    request.Index,
 		Commit:   request.Commit,
-		Snapshot: content.Message,
+		Snapshot: snapshot.Message,
 	}
 
 	s.Logger.Info("sending a snapshot to a member that lags behind the log",
 		zap.Stringer("remote-peer-id", types.ID(to)),
-		zap.Uint64("snapshot-index", content.Message.GetMetadata().GetIndex()), zap.Int64("total-bytes", content.Size),
-		zap.Duration("took", time.Since(begun)))
-	s.Transport.SendSnapshot(m, content, content.Size, func(ok bool) {
+		zap.Uint64("snapshot-index", snapshot.Message.GetMetadata().GetIndex()),
+		zap.Int64("total-bytes", snapshot.Size), zap.Duration("took", time.Since(begun)))
+	s.Transport.SendSnapshot(m, snapshot, snapshot.Size, func(ok bool) {
 		if ok {
 			s.Logger.Info("sent database snapshot to writer", zap.Stringer("remote-peer-id", types.ID(to)),
-				zap.Int64("bytes", content.Size),
+				zap.Int64("bytes", snapshot.Size),
 				zap.Duration("took", time.Since(begun)))
 		}
 		s.reportOutcome(to, ok)
@@ -327,14 +328,14 @@ type PeerSnapshot struct {
 // OpenSnapshot returns a snapshot of the current data for another member. The data has the form of
 // etcd's database file. In a sealed cluster it has a smaller format, which only Dolmen can read.
 //
-// patient says that the receiver accepts long pauses during the transfer. For a patient receiver
-// and an engine on disk, the database file is made while it is read. That can cause such pauses,
+// acceptsPauses says that the receiver accepts long pauses during the transfer. If it does and the
+// engine is on disk, the database file is made while it is read. That can cause such pauses,
 // because gigabytes of removed revisions may have to be skipped. In all other cases the file is
-// first written to the disk. A member of etcd is not patient: it aborts a transfer if no byte
+// first written to the disk. A member of etcd accepts no pauses: it aborts a transfer if no byte
 // arrives for 5 seconds (server v3.7.3, embed/etcd.go).
 //
 // The error is files.ErrNoRoom if the disk has no room for a copy of the data.
-func (s *Sender) OpenSnapshot(ctx context.Context, patient bool) (_ *PeerSnapshot, err error) {
+func (s *Sender) OpenSnapshot(ctx context.Context, acceptsPauses bool) (_ *PeerSnapshot, err error) {
 	if err := s.checkRoomForCopy(); err != nil {
 		return nil, fmt.Errorf("make a snapshot of the data: %w", err)
 	}
@@ -355,7 +356,7 @@ func (s *Sender) OpenSnapshot(ctx context.Context, patient bool) (_ *PeerSnapsho
 		}
 	}()
 
-	at, err := state.SnapshotApplied(view)
+	applied, err := state.SnapshotApplied(view)
 	if err != nil {
 		return nil, err
 	}
@@ -371,7 +372,7 @@ func (s *Sender) OpenSnapshot(ctx context.Context, patient bool) (_ *PeerSnapsho
 		// The smaller format is always written to a file. The checksum is sent before the data, so
 		// without a file the data would be packed twice, which takes longer than writing it.
 		f, sum, err = s.writeSummed(ctx, view, etcdfile.Pack)
-	case patient && !s.InMemory: // etcd's database file, made while it is read
+	case acceptsPauses && !s.InMemory: // etcd's database file, made while it is read
 		f, sum, err = databaseWithSum(ctx, view)
 	default: // etcd's database file, written to the disk first
 		f, sum, err = s.writeSummed(ctx, view, etcdfile.Export)
@@ -397,9 +398,9 @@ func (s *Sender) OpenSnapshot(ctx context.Context, patient bool) (_ *PeerSnapsho
 		ReadCloser: data,
 		Size:       f.size,
 		Message: &raftpb.Snapshot{Data: members, Metadata: &raftpb.SnapshotMetadata{
-			Index:     &at.Index,
-			Term:      &at.Term,
-			ConfState: proto.Clone(at.ConfState).(*raftpb.ConfState),
+			Index:     &applied.Index,
+			Term:      &applied.Term,
+			ConfState: proto.Clone(applied.ConfState).(*raftpb.ConfState),
 		}},
 	}, nil
 }

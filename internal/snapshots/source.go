@@ -174,20 +174,20 @@ type transfers struct {
 
 // add adds a transfer to the set. The transfer leaves the set when it is closed. After abortAll,
 // add returns an error, and the caller must release the data itself.
-func (t *transfers) add(o *transfer) error {
+func (t *transfers) add(added *transfer) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.mu.ended != nil {
 		return t.mu.ended
 	}
 
-	t.mu.open = append(t.mu.open, o)
+	t.mu.open = append(t.mu.open, added)
 
 	// Wrap the transfer's release function, so that closing the transfer removes it from the set.
-	release := o.release
-	o.release = func() error {
+	release := added.release
+	added.release = func() error {
 		t.mu.Lock()
-		t.mu.open = slices.DeleteFunc(t.mu.open, func(other *transfer) bool { return other == o })
+		t.mu.open = slices.DeleteFunc(t.mu.open, func(other *transfer) bool { return other == added })
 		t.mu.Unlock()
 		return release()
 	}

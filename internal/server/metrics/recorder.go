@@ -140,12 +140,12 @@ func (r *leaseRecorder) Renewed() { r.renewed.Inc() }
 func (r *leaseRecorder) Expired() { r.expired.Inc() }
 
 // RecordTurn records a turn of the applier, which has applied a number of entries together in the
-// time took. If took is longer than slow, all entries of the turn count as slow. outcomes has the
+// time took. If took exceeds slowThreshold, all entries of the turn count as slow. outcomes has the
 // results of those entries that have a request ID. Only the applier calls RecordTurn. It also
 // counts the leases that the turn has granted and revoked.
-func (rec *Recorder) RecordTurn(outcomes []state.Outcome, entries int, took, slow time.Duration) {
+func (rec *Recorder) RecordTurn(outcomes []state.Outcome, entries int, took, slowThreshold time.Duration) {
 	rec.turns.Observe(float64(entries))
-	if took > slow {
+	if took > slowThreshold {
 		rec.slowApplies.Add(float64(entries))
 	}
 
@@ -181,13 +181,14 @@ func (rec *Recorder) RecordProposal(r *pb.InternalRaftRequest, known bool, took 
 // Hash, a HashKV or a Snapshot. It ignores all other requests. RecordProposal records those that go
 // through the raft log, such as a Txn that writes.
 func (rec *Recorder) RecordRPC(e rpc.FinishedRequest) {
-	switch ok := !e.Failed; e.Method {
+	succeeded := !e.Failed
+	switch e.Method {
 	case pb.KV_Range_FullMethodName:
-		rec.requests.observe("Range", ok, e.Took)
-		rec.ranges.observe("", ok, e.Took)
+		rec.requests.observe("Range", succeeded, e.Took)
+		rec.ranges.observe("", succeeded, e.Took) // this metric has no label for the kind
 	case pb.KV_Txn_FullMethodName:
 		if r, _ := e.Request.(*pb.TxnRequest); r != nil && etcdapi.IsReadOnly(r) {
-			rec.requests.observe("ReadonlyTxn", ok, e.Took)
+			rec.requests.observe("ReadonlyTxn", succeeded, e.Took)
 		}
 	case pb.Maintenance_Hash_FullMethodName:
 		rec.hash.Observe(e.Took.Seconds())
@@ -219,8 +220,8 @@ func newDurations(all *prometheus.HistogramVec, labels ...string) *durations {
 
 // observe adds the duration of an operation. kind is "" if the metric has no label for the kind.
 // Any goroutine may call observe.
-func (d *durations) observe(kind string, ok bool, took time.Duration) {
-	if ok {
+func (d *durations) observe(kind string, succeeded bool, took time.Duration) {
+	if succeeded {
 		if h := (*d.successes.Load())[kind]; h != nil {
 			h.Observe(took.Seconds())
 			return
@@ -232,13 +233,13 @@ func (d *durations) observe(kind string, ok bool, took time.Duration) {
 	if kind != "" {
 		labels = append(labels, kind)
 	}
-	h := d.all.WithLabelValues(append(labels, strconv.FormatBool(ok))...)
-	if ok {
-		next := maps.Clone(*d.successes.Load())
-		next[kind] = h
+	h := d.all.WithLabelValues(append(labels, strconv.FormatBool(succeeded))...)
+	if succeeded {
+		cache := maps.Clone(*d.successes.Load())
+		cache[kind] = h
 		// If another goroutine stores a map at the same time, one kind is missing in the cache
 		// until its next operation.
-		d.successes.Store(&next)
+		d.successes.Store(&cache)
 	}
 	h.Observe(took.Seconds())
 }

@@ -32,13 +32,13 @@ import (
 // flags name. If one of them belongs to another cluster, that is an error after a first start
 // without --join. After any other origin, such as a restore, it is logged as a warning.
 func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result) error {
-	listed := s.listedMembers()
+	initialClusterURLs := s.listedMembers()
 
 	// Only a restarted member whose flags name other machines can be in conflict with its flags. A
 	// member that resumes its FirstRun is exempt, because its cluster has other members.
 	isRestart := from.Reopened && from.FirstRun == nil
 	hasJoin := len(s.Config.Join) > 0
-	namesMachines := hasJoin || len(listed) >= 2
+	namesMachines := hasJoin || len(initialClusterURLs) >= 2
 	if !isRestart || !namesMachines {
 		return nil
 	}
@@ -56,8 +56,8 @@ func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 	// flagURLs has the peer URLs of --initial-cluster and of --join. JoinAddresses replaces a host
 	// name that has several machines by their IP addresses. The peer URL of this member may have
 	// either form, so flagURLs also has --join as it is written.
-	join, _ := s.Config.JoinAddresses(ctx, s.Resolver)
-	flagURLs := slices.Concat(listed, join, types.URLs(s.Config.Join).StringSlice())
+	joinAddresses, _ := s.Config.JoinAddresses(ctx, s.Resolver)
+	flagURLs := slices.Concat(initialClusterURLs, joinAddresses, types.URLs(s.Config.Join).StringSlice())
 	lone := loneMember{
 		peerURLs: self.PeerURLs,
 		origin:   origin,
@@ -67,7 +67,7 @@ func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 	if err := s.checkLoneFlags(lone); err != nil {
 		return err
 	}
-	return s.checkLoneAnswers(ctx, lone, from.Cluster, slices.Concat(join, listed))
+	return s.checkLoneAnswers(ctx, lone, from.Cluster, slices.Concat(joinAddresses, initialClusterURLs))
 }
 
 // loneMember describes this member, whose cluster has never had another one.
@@ -101,8 +101,8 @@ func (s Starter) checkLoneFlags(lone loneMember) error {
 	case lone.origin == plainStart && !hasJoin && !lone.isListed:
 		// Without --join, it is --initial-cluster that names other machines, and it lacks this
 		// member's address. The operator has added it after a start with the default address.
-		_, override := s.machinesFlag()
-		return s.explainAlone("--initial-cluster describes another one", override)
+		_, overrideAdvice := s.machinesFlag()
+		return s.explainAlone("--initial-cluster describes another one", overrideAdvice)
 	}
 	return nil
 }
@@ -111,24 +111,24 @@ func (s Starter) checkLoneFlags(lone loneMember) error {
 // cluster is the ID of this member's cluster. A conflict is an error only if a first start without
 // --join has founded the cluster, which may have been a mistake.
 func (s Starter) checkLoneAnswers(ctx context.Context, lone loneMember, cluster uint64, addresses []string) error {
-	other, foundSelf, err := s.findOtherCluster(ctx, cluster, addresses)
+	otherURL, foundSelf, err := s.findOtherCluster(ctx, cluster, addresses)
 	if err != nil {
 		return err
 	}
 
-	flag, override := s.machinesFlag()
-	foundOtherCluster := other != ""
+	flag, overrideAdvice := s.machinesFlag()
+	foundOtherCluster := otherURL != ""
 	flagsLeadHere := lone.isListed || foundSelf
 	switch {
 	case foundOtherCluster && lone.origin == plainStart:
-		return s.explainAlone(other+" of "+flag+" belongs to another one", override)
+		return s.explainAlone(otherURL+" of "+flag+" belongs to another one", overrideAdvice)
 	case foundOtherCluster: // as after a restore, while a member of the old cluster still runs
 		s.Logger.Warn("this member is a cluster of its own, but a machine in its flags belongs to another cluster; "+
-			"if that is the old one, stop the member there", zap.String("peer-url", other), zap.String("flag", flag))
+			"if that is the old one, stop the member there", zap.String("peer-url", otherURL), zap.String("flag", flag))
 	case lone.origin == plainStart && s.Config.Expect == 0 && !flagsLeadHere:
 		// The operator has set --join without --expect, and so wants this machine to join a cluster
 		// of other machines. Without --join, checkLoneFlags has already refused this case.
-		return s.explainAlone("--join has only other machines", override)
+		return s.explainAlone("--join has only other machines", overrideAdvice)
 	}
 	return nil
 }
@@ -176,7 +176,8 @@ const (
 	plainRestore                   // a restore without --join
 )
 
-// findOrigin returns the origin of this member's cluster, which has never had another member.
+// findOrigin returns how this member's cluster has begun: by a first start or by a restore, and
+// with or without --join. The cluster must never have had another member.
 func (s Starter) findOrigin() (loneOrigin, error) {
 	fsys := s.Disk.FileSystem()
 	candidate, err := ReadCandidate(fsys, s.memberDir())
@@ -197,7 +198,8 @@ func (s Starter) findOrigin() (loneOrigin, error) {
 
 	// Each new log begins with a checkpoint at index 0. A restore of one member, also by etcdutl,
 	// adds one at index 1. If the log no longer has its beginning, the origin is unknown.
-	hasLogStart, wasRestored := hasIndex(0), hasIndex(1)
+	hasLogStart := hasIndex(0)
+	wasRestored := hasIndex(1)
 
 	// A restore stores a Candidate if it has --join, and none otherwise.
 	hasCandidate := candidate.ID != 0

@@ -186,8 +186,10 @@ func (c Candidate) callerURLs() (urls []string) {
 	return urls
 }
 
-// Step returns the next state of the machine. newToken returns a random string. The caller must
-// make the next state durable before it reports it to other machines or follows the outlook.
+// Step returns the next state of a machine that looks for its cluster by --join, and what the
+// machine does next: join a running cluster, found one, or wait. Candidate describes the protocol.
+// newToken returns a random string. The caller must make the next state durable before it reports
+// it to other machines or follows the outlook.
 func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook Outlook) {
 	join, answers := v.Join, v.Answers
 	if c.Proposal != nil && !c.Committed {
@@ -197,20 +199,13 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 	// A machine that holds a proposal makes and adopts no other one, so it only waits. If the
 	// proposal is committed, the machine starts as a founder instead, and the outlook is not used.
 	if c.Proposal != nil {
-		// The outlook only names a reason for the log, so the first caller stands for all. A caller
-		// from the proposed cluster is no reason to wait. Any other caller is silent: if it had
-		// answered with its cluster, learnOutcome would have dropped the proposal.
-		calledByOtherCluster := len(c.Callers) > 0 && c.Callers[0].Cluster != c.Proposal.clusterID()
-		if calledByOtherCluster {
-			return c, Outlook{Wait: explainSilentCaller(c.Callers[0])}
-		}
-		return c, Outlook{Wait: c.explainOpenProposal(answers)}
+		return c, Outlook{Wait: c.explainHeldProposal(answers)}
 	}
 
 	// If a cluster exists, this machine joins it. The operator has chosen the machines of --join,
 	// so their cluster comes before that of a caller.
 	for _, addresses := range [][]string{join, c.callerURLs()} {
-		if outlook, found := findMember(addresses, answers); found {
+		if outlook, found := findClusterToJoin(addresses, answers); found {
 			return c, outlook
 		}
 	}
@@ -232,6 +227,19 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 		return c.makeProposal(machines, answers, newToken)
 	}
 	return c.adoptProposal(machines, answers)
+}
+
+// explainHeldProposal returns the reason to wait for a machine that still holds a proposal after
+// learnOutcome.
+func (c Candidate) explainHeldProposal(answers map[string]Answer) string {
+	// The reason is only logged, so the first caller stands for all. A caller from the proposed
+	// cluster is no reason to wait. Any other caller is silent: if it had answered with its
+	// cluster, learnOutcome would have dropped the proposal.
+	calledByOtherCluster := len(c.Callers) > 0 && c.Callers[0].Cluster != c.Proposal.clusterID()
+	if calledByOtherCluster {
+		return explainSilentCaller(c.Callers[0])
+	}
+	return c.explainOpenProposal(answers)
 }
 
 // makeProposal is the end of Step for the first of the machines of --join. It proposes a cluster of
@@ -275,23 +283,29 @@ func (c Candidate) adoptProposal(machines []Founder, answers map[string]Answer) 
 	return c, Outlook{Founders: founders, Wait: c.explainOpenProposal(answers)}
 }
 
-// findMember returns the outlook for a candidate if a machine at one of the addresses belongs to a
-// cluster. found is false if none does. If the machines belong to different clusters, the outlook
-// is to wait.
-func findMember(addresses []string, answers map[string]Answer) (outlook Outlook, found bool) {
-	member := "" // the first address whose machine belongs to a cluster
+// findClusterToJoin looks for a member of a cluster among the machines at the addresses. found is
+// false if there is none. Otherwise the outlook is to join the cluster at the first such member, or
+// to wait if the members belong to different clusters.
+func findClusterToJoin(addresses []string, answers map[string]Answer) (outlook Outlook, found bool) {
+	var members []string
 	for _, url := range addresses {
-		switch cluster := answers[url].Cluster; {
-		case cluster == 0: // the machine belongs to no cluster, or does not answer
-		case member == "":
-			member = url
-		case cluster != answers[member].Cluster:
+		if answers[url].Cluster != 0 { // 0 if the machine belongs to no cluster, or does not answer
+			members = append(members, url)
+		}
+	}
+	if len(members) == 0 {
+		return Outlook{}, false
+	}
+
+	first := members[0]
+	for _, other := range members[1:] {
+		if answers[other].Cluster != answers[first].Cluster {
 			return Outlook{
-				Wait: "a --join with members of one cluster: " + member + " and " + url + " belong to different ones",
+				Wait: "a --join with members of one cluster: " + first + " and " + other + " belong to different ones",
 			}, true
 		}
 	}
-	return Outlook{Join: member}, member != ""
+	return Outlook{Join: first}, true
 }
 
 // learnOutcome commits or drops the proposal of c if its outcome is known.
@@ -345,12 +359,16 @@ func (p *Proposal) isAbandoned(v View) bool {
 			proposerLostDisk = true
 		}
 	}
+	if !proposerLostDisk {
+		return false
+	}
 
 	// A founder may still learn of a commit after it has answered, from a message that is in
 	// flight. The proposed cluster would then exist, and a machine that has dropped the proposal
 	// would have to find it by --join. That is certain only if --join keeps resolving to the same
-	// machines. So with v.Varies the proposal does not count as abandoned.
-	return proposerLostDisk && !v.Varies
+	// machines.
+	joinIsStable := !v.Varies
+	return joinIsStable
 }
 
 // isWithdrawn reports whether an answer in v shows that the proposer no longer holds the proposal.
@@ -366,9 +384,11 @@ func (p *Proposal) isWithdrawn(v View) bool {
 }
 
 // decide settles the proposal that c has made. It commits the proposal if all machines have agreed.
-// It withdraws the proposal if one of them can no longer agree, if there is a cluster to join, or
-// if c has a caller. Withdrawing is safe, because no other machine commits before the proposer.
-// While other machines do not answer or have callers, it does neither.
+// While other machines do not answer or have callers, it leaves the proposal open.
+//
+// It withdraws the proposal if a member of a running cluster has called c or answers it, or if the
+// flags or the machines have changed. Withdrawing is safe, because no other machine commits before
+// the proposer.
 func (c Candidate) decide(v View) Candidate {
 	if len(c.Callers) > 0 {
 		c.Proposal = nil
@@ -455,13 +475,13 @@ func (c Candidate) findMachines(v View) (machines []Founder, wait string) {
 	takenNames, urlByID := map[string]bool{}, map[uint64]string{}
 	for _, url := range join {
 		a, answered := v.Answers[url]
-		other, twice := urlByID[a.ID]
+		earlierURL, isDuplicate := urlByID[a.ID]
 		switch {
 		case !answered:
 			silent = append(silent, url) // it may belong to a cluster
 			continue
-		case twice:
-			return nil, fmt.Sprintf("another --join: %s and %s are the same machine", other, url)
+		case isDuplicate:
+			return nil, fmt.Sprintf("another --join: %s and %s are the same machine", earlierURL, url)
 		case a.Expect != c.Expect:
 			return nil, fmt.Sprintf("the same --expect on all machines: %s has %d, this one has %d",
 				url, a.Expect, c.Expect)
@@ -469,7 +489,7 @@ func (c Candidate) findMachines(v View) (machines []Founder, wait string) {
 
 		name := config.UniqueName(a.Name, takenNames)
 		takenNames[name], urlByID[a.ID] = true, url
-		machines = append(machines, Founder{a.ID, Place{name, url}})
+		machines = append(machines, Founder{ID: a.ID, Place: Place{Name: name, URL: url}})
 	}
 
 	switch {

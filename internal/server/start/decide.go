@@ -99,47 +99,50 @@ type rule struct {
 	explain func(t intent, running runningCluster, self membership.Member) error
 }
 
-// rules returns the table of all decisions. The first rule that fits decides, and there is always
-// one that fits.
+// rules returns the table by which a member without data decides whether it may run, given the
+// answer of one other member. A row has the intent of the flags, the relation of the other member's
+// cluster to the intended one, and the status of this member in that cluster. The first row that
+// fits gives the verdict, and there is always one that fits.
 func rules() []rule {
-	return []rule{ // joins, relation, status, verdict, explain
+	const founding, joining = false, true // the values of rule.joins
+	return []rule{                        // joins, relation, status, verdict, explain
 		// The flags ask for a new cluster, and the other member belongs to it. Only the status
 		// unlisted reaches the row with anyStatus. The cluster began with this member, so it must
 		// have removed this member since.
-		{false, sameCluster, unclear, askAgain, nil},
-		{false, sameCluster, listed, takePart, nil},
-		{false, sameCluster, ran, refuse, intent.explainLostData},
-		{false, sameCluster, added, refuse, intent.explainAdded},
-		{false, sameCluster, called, refuse, intent.explainCalled},
-		{false, sameCluster, anyStatus, refuse, intent.explainRemoved},
+		{founding, sameCluster, unclear, askAgain, nil},
+		{founding, sameCluster, listed, takePart, nil},
+		{founding, sameCluster, ran, refuse, intent.explainLostData},
+		{founding, sameCluster, added, refuse, intent.explainAdded},
+		{founding, sameCluster, called, refuse, intent.explainCalled},
+		{founding, sameCluster, anyStatus, refuse, intent.explainRemoved},
 
 		// The other member has another cluster, but no token shows that the operator wants a new
 		// one in its place. This member must not run if it has run there, was added, or is called.
-		{false, sameToken, unclear, askAgain, nil},
-		{false, sameToken, ran, refuse, intent.explainLostData},
-		{false, sameToken, added, refuse, intent.explainAdded},
-		{false, sameToken, called, refuse, intent.explainCalled},
-		{false, sameToken, anyStatus, ignore, intent.explainOtherCluster},
+		{founding, sameToken, unclear, askAgain, nil},
+		{founding, sameToken, ran, refuse, intent.explainLostData},
+		{founding, sameToken, added, refuse, intent.explainAdded},
+		{founding, sameToken, called, refuse, intent.explainCalled},
+		{founding, sameToken, anyStatus, ignore, intent.explainOtherCluster},
 
 		// The operator wants a new cluster, so the past of this member in the other cluster does
 		// not matter. But otherToken is certain only with a complete list of members, because
 		// relationOf compares the tokens by the IDs in that list.
-		{false, otherToken, unclear, askAgain, nil},
-		{false, otherToken, anyStatus, ignore, intent.explainOtherCluster},
+		{founding, otherToken, unclear, askAgain, nil},
+		{founding, otherToken, anyStatus, ignore, intent.explainOtherCluster},
 
 		// The flags ask to join an existing cluster. relationOf never returns otherToken then.
 		// A member of that cluster that does not list this one may not have applied the entry of
 		// "member add" yet, so it is asked again.
-		{true, sameCluster, ran, refuse, intent.explainLostData},
-		{true, sameCluster, listed, takePart, nil},
-		{true, sameCluster, anyStatus, askAgain, nil},
+		{joining, sameCluster, ran, refuse, intent.explainLostData},
+		{joining, sameCluster, listed, takePart, nil},
+		{joining, sameCluster, anyStatus, askAgain, nil},
 
 		// The other member has another cluster than the one that this member joins. If that cluster
 		// has added this member, the raft log of this member is from an earlier start and does not
 		// fit.
-		{true, sameToken, unclear, askAgain, nil},
-		{true, sameToken, added, refuse, intent.explainFoundedBefore},
-		{true, sameToken, anyStatus, ignore, intent.explainOtherCluster},
+		{joining, sameToken, unclear, askAgain, nil},
+		{joining, sameToken, added, refuse, intent.explainFoundedBefore},
+		{joining, sameToken, anyStatus, ignore, intent.explainOtherCluster},
 	}
 }
 

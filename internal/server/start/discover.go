@@ -174,34 +174,35 @@ func (q srvQuery) LookUp(ctx context.Context, r config.SRVResolver, lg *zap.Logg
 	return cluster, nil
 }
 
-// findMembers does the work of LookUp. LookUp wraps its error in a DiscoveryError.
+// findMembers returns the members that the SRV records of the domain list, in the form of
+// --initial-cluster. It fails unless the records list each advertised URL of this member.
 func (q srvQuery) findMembers(ctx context.Context, r config.SRVResolver, lg *zap.Logger) (string, error) {
 	own, err := resolveAll(ctx, r, q.Advertised)
 	if err != nil {
 		return "", err
 	}
 
-	// services has the records for https, and then those for http. A domain may have only one of
-	// the two services. So most errors of the look-ups are collected in failures, and reported only
-	// if this member is not found.
-	var services [2][]srvRecord
+	// A domain may have only one of the two services. So most errors of the look-ups are collected
+	// in failures, and reported only if this member is not found.
+	recordsByScheme := map[string][]srvRecord{}
 	var failures []error
-	for i, s := range []struct{ scheme, service string }{{"https", "etcd-server-ssl"}, {"http", "etcd-server"}} {
+	for _, s := range []struct{ scheme, service string }{{"https", "etcd-server-ssl"}, {"http", "etcd-server"}} {
 		if q.Suffix != "" {
 			s.service += "-" + q.Suffix
 		}
-		services[i], err = q.lookUpService(ctx, r, s.scheme, s.service, own)
+		records, err := q.lookUpService(ctx, r, s.scheme, s.service, own)
 		lg.Info("get cluster for "+s.service+" SRV",
 			zap.String("service-scheme", s.scheme), zap.String("service-name", s.service),
 			zap.String("server-name", q.Name), zap.String("discovery-srv", q.Domain),
-			zap.Stringers("found-cluster", services[i]), zap.Error(err))
+			zap.Stringers("found-cluster", records), zap.Error(err))
 		if errors.Is(err, errUnresolved) {
 			return "", err // without one of its members, the cluster would get another ID
 		}
+		recordsByScheme[s.scheme] = records
 		failures = append(failures, err)
 	}
 
-	members, listedOwnURLs := q.nameMembers(groupRecords(services[0], services[1]))
+	members, listedOwnURLs := q.nameMembers(groupRecords(recordsByScheme["https"], recordsByScheme["http"]))
 
 	// The records must list each advertised URL of this member.
 	cluster := strings.Join(members, ",")
@@ -369,13 +370,12 @@ func (q srvQuery) lookUpService(
 			return nil, fmt.Errorf("%w: _%s._tcp.%s lists %s:%s: %w", errUnresolved, service, q.Domain, host, port, err)
 		}
 
-		// Find out whether the record leads to this member. sharesPort reads only addrs, so its
-		// argument needs no other field.
-		mine := slices.IndexFunc(own, func(a advertisedURL) bool { return rec.sharesPort(srvRecord{addrs: a.addrs}) })
-		if mine >= 0 {
-			rec.own = &own[mine].url
+		// Find out whether the record leads to this member.
+		sameListener := func(a advertisedURL) bool { return rec.sharesPort(srvRecord{addrs: a.addrs}) }
+		if i := slices.IndexFunc(own, sameListener); i >= 0 {
+			rec.own = &own[i].url
 		}
-		if rec.isOwn() && !rec.isAdvertised() {
+		if hasWrongScheme := rec.isOwn() && !rec.isAdvertised(); hasWrongScheme {
 			failures = append(failures,
 				fmt.Errorf("bootstrap at %s from DNS for %s has scheme mismatch with expected peer %s",
 					rec, service, rec.own))
@@ -397,9 +397,9 @@ func (q srvQuery) lookUpService(
 // In these cases groupRecords keeps the https record if the local member advertises an https URL,
 // and otherwise the http record.
 func groupRecords(secure, plain []srvRecord) [][]srvRecord {
-	usesSecure := slices.ContainsFunc(secure, srvRecord.isAdvertised)
-	usesPlain := slices.ContainsFunc(plain, srvRecord.isAdvertised)
-	members := pairRecords(secure, plain, usesSecure && usesPlain)
+	localUsesSecure := slices.ContainsFunc(secure, srvRecord.isAdvertised)
+	localUsesPlain := slices.ContainsFunc(plain, srvRecord.isAdvertised)
+	members := pairRecords(secure, plain, localUsesSecure && localUsesPlain)
 
 	// isAdvertised is true only for records of the local member. So two records for which it
 	// differs belong to the local member, which advertises exactly one of them.
@@ -411,14 +411,15 @@ func groupRecords(secure, plain []srvRecord) [][]srvRecord {
 		if len(records) != 2 {
 			continue
 		}
-		keepsOneRecord := localAdvertisesOneOfTwo || records[0].sharesPort(records[1])
+		secureRecord, plainRecord := records[0], records[1]
+		keepsOneRecord := localAdvertisesOneOfTwo || secureRecord.sharesPort(plainRecord)
 		if !keepsOneRecord {
 			continue
 		}
-		if usesSecure {
-			members[i] = records[:1] // the https record
+		if localUsesSecure {
+			members[i] = []srvRecord{secureRecord}
 		} else {
-			members[i] = records[1:] // the http record
+			members[i] = []srvRecord{plainRecord}
 		}
 	}
 	return members
@@ -437,8 +438,11 @@ func pairRecords(secure, plain []srvRecord, usesBoth bool) (members [][]srvRecor
 	unpaired := slices.Clone(plain)
 	pair := func(matches func(a, b srvRecord) bool) {
 		for i, records := range members {
+			if isPaired := len(records) == 2; isPaired {
+				continue
+			}
 			at := slices.IndexFunc(unpaired, func(rec srvRecord) bool { return matches(records[0], rec) })
-			if len(records) == 1 && at >= 0 {
+			if at >= 0 {
 				members[i] = append(records, unpaired[at])
 				unpaired = slices.Delete(unpaired, at, at+1)
 			}
@@ -455,7 +459,8 @@ func pairRecords(secure, plain []srvRecord, usesBoth bool) (members [][]srvRecor
 	// if the local member has two URLs too.
 	all := slices.Concat(secure, plain)
 	onOtherMachine := func(rec srvRecord) bool { return !rec.sharesMachine(all[0]) }
-	if usesBoth || slices.ContainsFunc(all, onOtherMachine) {
+	spansMachines := slices.ContainsFunc(all, onOtherMachine)
+	if spansMachines || usesBoth {
 		pair(srvRecord.sharesMachine)
 	}
 

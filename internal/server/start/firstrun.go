@@ -77,9 +77,9 @@ type answer struct {
 	err     error               // the reason why this member must not run, nil if there is none
 }
 
-// Run asks all other members until the first run ends, or until ctx ends. It returns an error if
-// this member must not run. As the confirmations arrive, it lets consensus exchange messages with
-// more members.
+// Run asks all other members whether this member, which has no data, has run before. It does so
+// until End has ended the first run, or until ctx ends. It returns an error if this member must not
+// run. As members confirm that it never ran, Run lets consensus exchange messages with them.
 func (f *FirstRun) Run(ctx context.Context) error {
 	defer f.starter.Client.CloseIdleConnections()
 
@@ -208,27 +208,26 @@ func (q *question) ask(ctx context.Context) (a answer, decided bool) {
 
 	// The log of the other member may have the record of an earlier run of this one. So its list of
 	// members can be trusted only after it has applied that log. Some members never report that
-	// they have done so, see settleTime. Without listComplete, decide returns askAgain unless the
-	// list already shows an earlier run.
+	// they have done so. They are trusted once they have responded for settleTime.
 	hasApplied := running.logApplied || time.Since(q.respondingSince) >= settleTime
 	knowsMembers := len(running.members) > 0 // older versions send an empty list while they start
 	if hasApplied && knowsMembers {
 		running.listComplete = true
 	}
 
-	v, err := q.intent.decide(running)
-	switch v {
+	verdict, reason := q.intent.decide(running)
+	switch verdict {
 	case takePart:
 		// The other member confirms that this one never ran. That counts only with hasApplied,
-		// because askCluster can set listComplete before the whole log is applied.
+		// because askMember may have set listComplete before the whole log was applied.
 		q.answered = hasApplied
 		return answer{from: q.to.ID, members: running.members}, hasApplied
 	case refuse:
-		return answer{err: err}, true
-	case ignore:
+		return answer{err: reason}, true
+	case ignore: // the other member belongs to another cluster
 		if !q.warned {
 			q.warned = true
-			q.starter.warnOtherCluster(err)
+			q.starter.warnOtherCluster(reason)
 		}
 	case askAgain:
 	}
@@ -290,25 +289,25 @@ func (s Starter) warnOtherCluster(err error) {
 // checkNewCluster returns an error if this member must not found the cluster that the flags
 // describe, because it belongs to a running one. It ignores members that do not answer. They may
 // not run yet, and FirstRun asks them again. It logs the members of other clusters, and adds them
-// to t.strangers.
-func (s Starter) checkNewCluster(ctx context.Context, t intent) error {
-	if len(t.Members) == 1 { // there is no other member to ask
-		return s.checkCallers(ctx, t)
+// to in.strangers.
+func (s Starter) checkNewCluster(ctx context.Context, in intent) error {
+	if len(in.Members) == 1 { // there is no other member to ask
+		return s.checkCallers(ctx, in)
 	}
 
-	for _, m := range t.Members {
-		if m.ID == t.Self.ID {
+	for _, m := range in.Members {
+		if m.ID == in.Self.ID {
 			continue
 		}
 		running, err := s.askMember(ctx, m)
 		if err != nil {
 			continue
 		}
-		switch v, reason := t.decide(running); v {
+		switch verdict, reason := in.decide(running); verdict {
 		case refuse:
 			return reason
 		case ignore:
-			t.strangers[m.ID] = true
+			in.strangers[m.ID] = true
 			s.warnOtherCluster(reason)
 		case takePart, askAgain:
 		}
@@ -398,31 +397,39 @@ func (s Starter) checkCallers(ctx context.Context, t intent) error {
 // awaitCallers accepts connections for the duration d. It returns an error as soon as a caller
 // shows that this member belongs to the caller's cluster. It clears the deadline of the listener
 // before it returns. If the listener supports no deadline, awaitCallers does nothing.
-func (l PeerListener) awaitCallers(ctx context.Context, d time.Duration, t intent) error {
-	withDeadline, able := l.Listener.(interface{ SetDeadline(time.Time) error })
-	if !able {
-		return nil
-	}
-	clearDeadline := func() error { return withDeadline.SetDeadline(time.Time{}) }
-
-	// finish clears the deadline, and returns the result for the error that has ended the wait.
-	finish := func(err error) error {
-		if errors.Is(err, os.ErrDeadlineExceeded) {
-			err = nil // the duration d has passed, which is the normal end
-		}
-		if err := errors.Join(err, clearDeadline()); err != nil {
-			return fmt.Errorf("listen for members that know this one: %w", err)
-		}
+func (l PeerListener) awaitCallers(ctx context.Context, d time.Duration, in intent) error {
+	withDeadline, ok := l.Listener.(interface{ SetDeadline(time.Time) error })
+	if !ok {
 		return nil
 	}
 
-	if err := withDeadline.SetDeadline(time.Now().Add(d)); err != nil {
-		return finish(err)
+	var refusal error
+	listenErr := withDeadline.SetDeadline(time.Now().Add(d))
+	if listenErr == nil {
+		refusal, listenErr = l.acceptUntilRefused(ctx, in)
 	}
+	clearErr := withDeadline.SetDeadline(time.Time{})
+
+	if refusal != nil {
+		return errors.Join(refusal, clearErr)
+	}
+	if errors.Is(listenErr, os.ErrDeadlineExceeded) {
+		listenErr = nil // the duration d has passed, which is the normal end
+	}
+	if err := errors.Join(listenErr, clearErr); err != nil {
+		return fmt.Errorf("listen for members that know this one: %w", err)
+	}
+	return nil
+}
+
+// acceptUntilRefused reads the requests of callers until one of them shows that this member must
+// not run. refusal then has the reason. It also returns if Accept fails, with that error in
+// acceptErr. If it finds before an Accept that ctx has ended, both results are nil.
+func (l PeerListener) acceptUntilRefused(ctx context.Context, in intent) (refusal, acceptErr error) {
 	for ctx.Err() == nil {
 		conn, err := l.Accept()
 		if err != nil {
-			return finish(err)
+			return nil, err
 		}
 		if l.TLS != nil {
 			conn = tls.Server(conn, l.TLS)
@@ -432,11 +439,11 @@ func (l PeerListener) awaitCallers(ctx context.Context, d time.Duration, t inten
 		if !isMember {
 			continue
 		}
-		if v, reason := t.decide(running); v == refuse {
-			return errors.Join(reason, clearDeadline())
+		if verdict, reason := in.decide(running); verdict == refuse {
+			return reason, nil
 		}
 	}
-	return finish(nil)
+	return nil, nil
 }
 
 // readCaller reads an HTTP request from a connection, and responds that the sender should try again

@@ -50,26 +50,15 @@ func (s Starter) ForceOnce(
 		return false, err
 	}
 
+	if !s.Config.ForceNewCluster {
+		return false, s.resetForce(record)
+	}
+
 	hasRecord, interrupted := record != "", record.Interrupted()
 	switch {
-	case !s.Config.ForceNewCluster && interrupted:
-		// A crash has interrupted a forced start, and the operator has removed the flag since. The
-		// member cannot run until a start with the flag has finished the work. The record is
-		// ForceBegun or ForceSuspended, and the latter blocks such a start (see its case below).
-		// Writing ForceBegun allows it again.
-		if err := s.recordForce(datadir.ForceBegun); err != nil {
-			return false, err
-		}
-		return false, fmt.Errorf("%w; %s", ErrForceInterrupted, finishForceAdvice)
-	case !s.Config.ForceNewCluster && hasRecord:
-		// This start without the flag allows the next forced start.
-		return false, datadir.RemoveForceRecord(s.Disk.FileSystem(), s.memberDir())
-	case !s.Config.ForceNewCluster: // an ordinary start
-		return false, nil
 	case record == datadir.ForceSuspended:
-		// The flag is set in this case and the next. An earlier start has tried to finish an
-		// interrupted one, but has found that another member may run. A flag that merely stays set
-		// must not cause another attempt.
+		// An earlier start has tried to finish an interrupted one, but has found that another
+		// member may run. A flag that merely stays set must not cause another attempt.
 		return false, fmt.Errorf(
 			"%w, of which one was running; replace this member: remove it from the cluster, remove its data, and add it again; or %s",
 			ErrForceInterrupted, forceAgainAdvice)
@@ -88,6 +77,26 @@ func (s Starter) ForceOnce(
 		}
 	}
 	return true, s.recordForce(datadir.ForceFollowed)
+}
+
+// resetForce handles the record of an earlier --force-new-cluster at a start without the flag, so
+// that the next start with the flag is obeyed. record is "" if there is none. resetForce returns
+// ErrForceInterrupted if a crash has interrupted the earlier forced start. The member then cannot
+// run until a start with the flag has finished the work.
+func (s Starter) resetForce(record datadir.ForceRecord) error {
+	if record == "" {
+		return nil
+	}
+	if !record.Interrupted() {
+		return datadir.RemoveForceRecord(s.Disk.FileSystem(), s.memberDir())
+	}
+
+	// The record is ForceBegun or ForceSuspended. Only ForceBegun lets a start with the flag finish
+	// the work.
+	if err := s.recordForce(datadir.ForceBegun); err != nil {
+		return err
+	}
+	return fmt.Errorf("%w; %s", ErrForceInterrupted, finishForceAdvice)
 }
 
 // leaveOldCluster checks that the member may be forced, makes it the only one of its cluster, and
@@ -212,8 +221,8 @@ func MakeSoleMember(o Options, c consensus.Config) (consensus.Config, error) {
 	return (&forcing{o}).makeSoleMember(c)
 }
 
-// makeSoleMember does the work of MakeSoleMember. The resulting log has three parts, all of which
-// count as committed:
+// makeSoleMember changes the raft log in c so that this member is the only one of its cluster, and
+// returns the updated c. The resulting log has three parts, all of which count as committed:
 //   - The kept entries, which stay as they are. Usually these are all entries of the old log.
 //   - The rewritten entries. They exist only if the old log has an entry that cannot be kept, such
 //     as an uncommitted removal of this member. They are copies of the entries after that one, in a
@@ -233,10 +242,9 @@ func (f *forcing) makeSoleMember(c consensus.Config) (consensus.Config, error) {
 	}
 
 	// Find the entries that stay as they are: c.Entries[:kept]. countKept applies their membership
-	// changes to replayed. It also raises commit over the entries that this member has written as
-	// the only voter, because those were committed at once.
-	commit := knownCommit
-	kept, err := replayed.countKept(c.Entries, c.Applied, &commit)
+	// changes to replayed. commit exceeds knownCommit by the entries that this member has written
+	// as the only voter, because those were committed at once.
+	kept, commit, err := replayed.countKept(c.Entries, c.Applied, knownCommit)
 	if err != nil {
 		return c, err
 	}

@@ -148,8 +148,11 @@ func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 			// A member of a running cluster is at this address.
 			var found config.InitialCluster
 			found, wait, err = g.joinRunning(ctx, address, plan.view)
-			if hasJoined := wait == ""; err != nil || hasJoined {
+			if err != nil {
 				return found, err
+			}
+			if hasJoined := wait == ""; hasJoined {
+				return found, nil
 			}
 			interval = joinInterval
 		} else {
@@ -221,9 +224,9 @@ func (g *gathering) planRound(ctx context.Context) (plan roundPlan, err error) {
 	return plan, nil
 }
 
-// resumeGathered applies c, the outcome of a search by --join, to s.Config. It replaces 0.0.0.0 and
-// [::] in the advertised URLs by a host of this machine. If the machine has a cluster, s.Config
-// also gets the peer URL and the name that the machine has there.
+// resumeGathered applies c, the stored outcome of a search by --join, to s.Config. It replaces
+// 0.0.0.0 and [::] in the advertised URLs by a host of this machine. If the machine has a cluster,
+// s.Config also gets the peer URL and the name that the machine has there.
 //
 // If the machine is a founder of its cluster, the result has the initial members. Otherwise the
 // result is empty, and if the machine has joined a running cluster, InitialClusterState becomes
@@ -318,7 +321,7 @@ func freeName(name string, members []membership.Member, id uint64) string {
 func (g *gathering) joinRunning(
 	ctx context.Context, address string, v View,
 ) (found config.InitialCluster, wait string, err error) {
-	own := g.ownURL(v)
+	ownURL := g.ownURL(v)
 	running, err := g.askCluster(ctx, address, newClusterTimeout)
 	if err != nil || len(running.members) == 0 { // the member is probably still starting
 		return found, address + " to read its raft log", nil
@@ -327,13 +330,13 @@ func (g *gathering) joinRunning(
 	// If a member of the cluster has the URL of this machine, the machine becomes that member. But
 	// if that member has already run, the machine lacks its data and has to wait.
 	for i, m := range running.members {
-		if !slices.Contains(m.PeerURLs, own) {
+		if !slices.Contains(m.PeerURLs, ownURL) {
 			continue
 		}
 		if m.HasRun() {
-			return found, g.explainLostMember(ctx, running, m, own), nil
+			return found, g.explainLostMember(ctx, running, m, ownURL), nil
 		}
-		return g.takePlace(ctx, running, i, own)
+		return g.takePlace(ctx, running, i, ownURL)
 	}
 
 	// The cluster does not list this machine. The machine asks to be added only if --join names the
@@ -348,7 +351,7 @@ func (g *gathering) joinRunning(
 	if lost := g.findSilent(ctx, running.members, isNamesake); lost != nil {
 		return found, fmt.Sprintf("%s at %s, which has the same name and does not answer. If this machine takes its "+
 			"place, run %s, and otherwise start this one with another --name",
-			lost.Name, strings.Join(lost.OriginalPeerURLs(), ","), g.replaceCommand(running, *lost, own)), nil
+			lost.Name, strings.Join(lost.OriginalPeerURLs(), ","), g.replaceCommand(running, *lost, ownURL)), nil
 	}
 
 	// Joining over the network needs a peer certificate or --insecure.
@@ -364,21 +367,22 @@ func (g *gathering) joinRunning(
 			address)
 	}
 
-	// Ask the cluster to add this machine as a learner. Joins must be saved before: the cluster
-	// calls the machine back, and adds it only if its state has Joins. Later, Joins also makes the
-	// member ask for its promotion.
+	// Ask the cluster to add this machine as a learner. Candidate.Joins must be saved first: the
+	// cluster calls the machine back, and adds it only if that field is set. Later, the field also
+	// makes the member ask for its promotion.
 	next := g.candidate
 	next.Joins = true
 	if err := g.save(next); err != nil {
 		return found, "", err
 	}
-	return found, g.askForPlace(ctx, running, own), nil
+	return found, g.askForPlace(ctx, running, ownURL), nil
 }
 
-// takePlace makes this machine the member running.members[i], which has never run. own is the peer
-// URL of this machine. The results are those of joinRunning.
+// takePlace makes this machine the member running.members[i], which has never run. It saves the
+// name and the peer URL of that member in the Candidate, and applies them to g.Config. found has
+// the members of the cluster. If wait is not empty, it is the reason to try again later.
 func (g *gathering) takePlace(
-	ctx context.Context, running runningCluster, i int, own string,
+	ctx context.Context, running runningCluster, i int, ownURL string,
 ) (found config.InitialCluster, wait string, err error) {
 	id := running.members[i].ID
 
@@ -388,13 +392,13 @@ func (g *gathering) takePlace(
 	}
 
 	next := g.candidate
-	next.Place = Place{freeName(g.Config.Name, running.members, id), own}
+	next.Place = Place{Name: freeName(g.Config.Name, running.members, id), URL: ownURL}
 	if err := g.save(next); err != nil {
 		return found, "", err
 	}
 
 	g.Logger.Info("joining a cluster", zap.Stringer("cluster-id", types.ID(running.id)),
-		zap.String("member", running.url), zap.String("peer-url", own))
+		zap.String("member", running.url), zap.String("peer-url", ownURL))
 
 	// resumeGathered sets the final name and the advertised URLs in g.Config. It returns no members
 	// for a machine that joins, so they come from the running cluster.
@@ -415,12 +419,12 @@ func (g *gathering) ignoreAdvice(running runningCluster) string {
 
 // explainLostMember returns the reason to wait for a machine that has lost its data. The text says
 // how the machine can return to its cluster, which depends on whether a majority of the voters
-// answers. lost is the member that this machine was, and own is the peer URL of this machine.
+// answers. lost is the member that this machine was.
 func (g *gathering) explainLostMember(
-	ctx context.Context, running runningCluster, lost membership.Member, own string,
+	ctx context.Context, running runningCluster, lost membership.Member, ownURL string,
 ) string {
 	cause := fmt.Sprintf("member %s had data at %s, which this machine lacks. If it has the data elsewhere, "+
-		"correct --data-dir%s", types.ID(lost.ID), own, g.ignoreAdvice(running))
+		"correct --data-dir%s", types.ID(lost.ID), ownURL, g.ignoreAdvice(running))
 
 	voters, answering := 0, 0
 	for _, m := range running.members {
@@ -434,12 +438,12 @@ func (g *gathering) explainLostMember(
 		}
 	}
 
-	if 2*answering <= voters { // without a majority, the cluster cannot replace a member
+	if hasMajority := 2*answering > voters; !hasMajority { // the cluster cannot replace a member then
 		return fmt.Sprintf("a majority of its cluster: %d of %d voters answer. Start the others. If their data is "+
 			"lost, %s says how to go on with --force-new-cluster. Also, %s",
 			answering, voters, running.contact(lost.ID).Command(g.Config, "status"), cause)
 	}
-	return g.replaceCommand(running, lost, own) + ": " + cause
+	return g.replaceCommand(running, lost, ownURL) + ": " + cause
 }
 
 // replaceCommand returns the command that replaces a lost member by this machine, which has the
@@ -469,10 +473,10 @@ func (g *gathering) findSilent(
 
 // askForPlace asks the cluster to add this machine as a learner, and returns the reason to wait.
 // The machine waits even if the request succeeds: it takes its place in a later round, when it
-// finds itself in the member list. own is the peer URL of this machine.
-func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own string) (wait string) {
+// finds itself in the member list.
+func (g *gathering) askForPlace(ctx context.Context, running runningCluster, ownURL string) (wait string) {
 	client := g.Client.WithTimeout(joinTimeout)
-	err := client.Join(ctx, []string{running.url}, own)
+	err := client.Join(ctx, []string{running.url}, ownURL)
 	if err == nil {
 		return running.url + " to add this machine"
 	}
@@ -480,22 +484,22 @@ func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own
 	// The cluster has not added this machine. Find the most useful advice for the operator.
 	wait = fmt.Sprintf("%s to add it: %v", running.url, err)
 	if _, failed := errors.AsType[peers.CallBackError](err); failed {
-		// The cluster has called this machine back at own, and that check has failed. No change of
-		// the cluster would help.
+		// The cluster has called this machine back at ownURL, and that check has failed. No change
+		// of the cluster would help.
 		return wait
 	}
 	if errors.Is(err, peers.ErrJoinNeedsAdmin) {
 		// The commands in the advice depend on whether the cluster has users. Older versions reveal
 		// that only by this error.
 		running.hasUsers = true
-		wait = g.explainAdminNeeded(running, own, err)
+		wait = g.explainAdminNeeded(running, ownURL, err)
 	}
 
 	// A voter that does not answer may be lost, and this machine may be meant to replace it.
 	lost := g.findSilent(ctx, running.members, func(m membership.Member) bool { return !m.IsLearner })
 	if lost != nil {
 		wait += fmt.Sprintf(". If this machine takes the place of %s, which does not answer, run %s",
-			lost.Label(), g.replaceCommand(running, *lost, own))
+			lost.Label(), g.replaceCommand(running, *lost, ownURL))
 	}
 
 	// The cluster may have refused because it has as many learners as it allows. This machine then
@@ -505,7 +509,7 @@ func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own
 	// learns that another machine wants to join (see mayVote in the package server). So each
 	// learner gets the request to join too, only to tell it about this machine.
 	for _, learner := range learnersAhead(running.members, lost) {
-		_ = client.Join(ctx, learner.PeerURLs, own) // the next attempt shows whether it has helped
+		_ = client.Join(ctx, learner.PeerURLs, ownURL) // the next attempt shows whether it has helped
 		wait = fmt.Sprintf("its turn to join, after %s. If that is lost, run %s", describeMember(learner),
 			running.contact(learner.ID).Command(g.Config, "ctl", "member", "remove", types.ID(learner.ID).String()))
 	}

@@ -49,8 +49,8 @@ func (s Starter) findSelf(ctx context.Context, flags config.InitialCluster) (int
 		}
 	}
 
-	t := intent{InitialCluster: flags, id: running.id, joins: true}
-	if v, reason := t.decide(running); v == refuse {
+	in := intent{InitialCluster: flags, id: running.id, joins: true}
+	if verdict, reason := in.decide(running); verdict == refuse {
 		return intent{}, nil, reason
 	}
 	if learners := running.learners(); learners > s.Config.MaxLearners {
@@ -59,7 +59,7 @@ func (s Starter) findSelf(ctx context.Context, flags config.InitialCluster) (int
 	if err := s.checkVersions(ctx, running.members, flags.Self.ID); err != nil {
 		return intent{}, nil, fmt.Errorf("incompatible with current running cluster: %w", err)
 	}
-	return t, running.members, nil
+	return in, running.members, nil
 }
 
 // otherURLs returns the sorted peer URLs of the other members.
@@ -84,7 +84,8 @@ func (s Starter) findCluster(ctx context.Context, flags config.InitialCluster) (
 			noAnswer, flags)
 	}
 
-	for until := time.Now().Add(startingTimeout); ; {
+	deadline := time.Now().Add(startingTimeout)
+	for {
 		running, reasons, starting := s.askAny(ctx, urls)
 		switch {
 		case len(running.members) > 0:
@@ -95,7 +96,7 @@ func (s Starter) findCluster(ctx context.Context, flags config.InitialCluster) (
 				noAnswer, flags, errors.Join(reasons...))
 		}
 
-		if err := sleep(ctx, askInterval); err != nil || time.Now().After(until) {
+		if err := sleep(ctx, askInterval); err != nil || time.Now().After(deadline) {
 			return runningCluster{}, fmt.Errorf(
 				"failed to get raft cluster member(s) from the given URLs: the other members are starting, and none "+
 					"of them has read its raft log yet; try again: %w", errors.Join(reasons...))
@@ -153,12 +154,12 @@ func (s Starter) matchMembers(
 	// The first pass compares the URLs as text, and the second one resolves host names. So the name
 	// of a stopped member, which may be gone from DNS, is resolved only if the two lists have
 	// different URLs for that member.
-	ended, cancel := context.WithCancel(ctx)
+	withoutResolver, cancel := context.WithCancel(ctx)
 	cancel() // with an ended context, URLStringsEqual asks no resolver
-	match.removePairs(ended)
-	resolving, cancel := context.WithTimeout(ctx, resolveTimeout)
+	match.removePairs(withoutResolver)
+	withResolver, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()
-	match.removePairs(resolving)
+	match.removePairs(withResolver)
 
 	self = match.self
 	if len(match.onlyRunning) > 0 {
@@ -232,7 +233,7 @@ func (s Starter) checkVersions(ctx context.Context, members []membership.Member,
 			continue
 		}
 
-		server, cluster, err := s.Client.WithTimeout(newClusterTimeout).Versions(ctx, m.PeerURLs)
+		serverVersion, clusterVersion, err := s.Client.WithTimeout(newClusterTimeout).Versions(ctx, m.PeerURLs)
 		if err != nil {
 			s.Logger.Warn("failed to get version of a member", zap.Stringer("remote-member-id", types.ID(m.ID)),
 				zap.Error(err))
@@ -240,21 +241,21 @@ func (s Starter) checkVersions(ctx context.Context, members []membership.Member,
 			continue
 		}
 
-		if membership.WritesV2Requests(server, cluster) {
+		if membership.WritesV2Requests(serverVersion, clusterVersion) {
 			return fmt.Errorf(
 				"%s runs etcd %s in a cluster of version %s: before version 3.6 its log holds requests that this program cannot apply; "+
-					"upgrade the whole cluster to etcd 3.6 first", describeMember(m), server, cluster)
+					"upgrade the whole cluster to etcd 3.6 first", describeMember(m), serverVersion, clusterVersion)
 		}
-		if cluster == "not_decided" {
+		if clusterVersion == "not_decided" {
 			reasons = append(reasons,
 				fmt.Errorf("%s says that the cluster has not decided its version yet", describeMember(m)))
 			continue
 		}
-		if !membership.VersionsCompatible(version.Version, cluster) {
+		if !membership.VersionsCompatible(version.Version, clusterVersion) {
 			return fmt.Errorf(
 				"%s says that the cluster has version %s, which this program of version %s does not serve; "+
-					"use a program of that version, or downgrade the cluster first", describeMember(m), cluster,
-				version.Version)
+					"use a program of that version, or downgrade the cluster first", describeMember(m),
+				clusterVersion, version.Version)
 		}
 		foundSupported = true
 	}

@@ -111,7 +111,8 @@ func sleep(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// join does the work of Registry.Join.
+// join registers this member, and waits until the registry has all members of the new cluster. It
+// returns them in the form of --initial-cluster.
 func (j *registryJoiner) join(ctx context.Context) (string, error) {
 	if err := j.retry(ctx, "connect", j.connect); err != nil {
 		return "", err

@@ -27,7 +27,7 @@ type replayedMembership struct {
 // entry. c is the state from which the member starts.
 func loadMembership(
 	eng engine.Engine, maxLearners int, self uint64, c consensus.Config,
-) (p *replayedMembership, err error) {
+) (_ *replayedMembership, err error) {
 	sn, err := eng.Snapshot()
 	if err != nil {
 		return nil, err
@@ -56,43 +56,41 @@ func (m *replayedMembership) replayRange(entries []*raftpb.Entry, after, last ui
 }
 
 // countKept returns how many of the leading entries stay as they are when --force-new-cluster makes
-// this member the only one. Even an entry that is not known to be committed stays, because a
-// majority may have acknowledged it. But the count stops at such an entry if it removes this
-// member, which must remain in its cluster, or if it is neither a request nor a ConfChange.
+// this member the only one. All committed entries stay. An entry that is not known to be committed
+// stays too, because a majority may have acknowledged it. But the count stops at such an entry if
+// it removes this member, which must remain in its cluster, or if it has an unexpected type.
 //
 // m must be the membership after the entry with the index applied. countKept applies the later
 // membership changes among the kept entries to m.
 //
-// commit points to the index of the last entry that is known to be committed. countKept advances it
-// over entries that were appended while this member was the only voter, because such entries are
-// committed as soon as they are written.
-func (m *replayedMembership) countKept(entries []*raftpb.Entry, applied uint64, commit *uint64) (n int, err error) {
-	for n = 0; n < len(entries); n++ {
-		e := entries[n]
-		if e.GetIndex() > *commit {
-			followsCommitted := e.GetIndex() == *commit+1
-			switch {
-			case m.isSoleVoter() && followsCommitted:
-				// The only voter needs no acknowledgement, so the entry is committed too.
-				*commit = e.GetIndex()
-			case e.GetType() == raftpb.EntryNormal:
-				// A request is kept, because a majority may have acknowledged it.
-			case e.GetType() == raftpb.EntryConfChange && !m.removesSelf(e):
-				// A membership change is kept for the same reason.
-			default:
-				// The entry removes this member, or has an unexpected type.
-				return n, nil
+// knownCommit is the last index that is known to be committed. The result commit is higher if the
+// next entries were appended while this member was the only voter. Such entries need no
+// acknowledgement, so they are committed as soon as they are written.
+func (m *replayedMembership) countKept(
+	entries []*raftpb.Entry, applied, knownCommit uint64,
+) (kept int, commit uint64, err error) {
+	commit = knownCommit
+	for i, e := range entries {
+		if e.GetIndex() == commit+1 && m.isSoleVoter() {
+			commit = e.GetIndex()
+		}
+
+		isChange := e.GetType() == raftpb.EntryConfChange
+		if isUncommitted := e.GetIndex() > commit; isUncommitted {
+			mayStay := e.GetType() == raftpb.EntryNormal || (isChange && !m.removesSelf(e))
+			if !mayStay {
+				return i, commit, nil
 			}
 		}
 
 		// m was loaded from the engine, so it lacks only the changes in entries after applied.
-		if e.GetIndex() > applied && e.GetType() == raftpb.EntryConfChange {
+		if isChange && e.GetIndex() > applied {
 			if err := m.replayChange(e); err != nil {
-				return 0, err
+				return 0, 0, err
 			}
 		}
 	}
-	return n, nil
+	return len(entries), commit, nil
 }
 
 // renumberEntries returns copies of the requests and membership changes among the entries, with the

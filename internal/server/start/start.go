@@ -156,7 +156,7 @@ func (s Starter) joinCluster(ctx context.Context, flags config.InitialCluster) (
 
 // createCluster creates the log of an initial member of a new cluster. It refuses if members of a
 // running cluster know this member.
-func (s Starter) createCluster(ctx context.Context, flags config.InitialCluster) (o Result, err error) {
+func (s Starter) createCluster(ctx context.Context, flags config.InitialCluster) (result Result, err error) {
 	// With DNS discovery or --join, the member has already found its own address in the list.
 	if s.Config.Discovery.SRVDomain == "" && len(s.Config.Join) == 0 {
 		if err := flags.CheckAdvertised(ctx, s.Config, s.Logger); err != nil {
@@ -167,28 +167,29 @@ func (s Starter) createCluster(ctx context.Context, flags config.InitialCluster)
 		return Result{}, err
 	}
 
-	t := intent{InitialCluster: flags, id: membership.ClusterID(flags.Members), strangers: map[uint64]bool{}}
-	if err := s.checkNewCluster(ctx, t); err != nil {
+	in := intent{InitialCluster: flags, id: membership.ClusterID(flags.Members), strangers: map[uint64]bool{}}
+	if err := s.checkNewCluster(ctx, in); err != nil {
 		return Result{}, err
 	}
 
-	o.InitialMembers = flags.Members
-	if o.Consensus.Bootstrap, err = bootstrapPeers(flags.Members); err != nil {
+	result.InitialMembers = flags.Members
+	if result.Consensus.Bootstrap, err = bootstrapPeers(flags.Members); err != nil {
 		return Result{}, err
 	}
-	err = s.createLog(&o, t)
-	return o, err
+	err = s.createLog(&result, in)
+	return result, err
 }
 
-// createLog creates the log of a member without data, and completes o. If the cluster has other
-// members, it first records on disk that the first run has begun. The member may be stopped before
-// the others have confirmed that it is new, and the next start must then ask them again.
-func (s Starter) createLog(o *Result, t intent) (err error) {
-	o.Identity = Identity{Member: t.Self.ID, Cluster: t.id}
-	if len(o.InitialMembers) > 1 {
-		o.Consensus.ConfirmedPeers = &consensus.ConfirmedPeers{}
-		o.FirstRun = s.newFirstRun(t, o.InitialMembers, o.Consensus.ConfirmedPeers)
-		err = datadir.FirstRun{Members: o.InitialMembers}.Write(s.Disk.FileSystem(), s.memberDir())
+// createLog creates the log of a member without data, and adds the log and the IDs to result. If
+// the cluster has other members, it first records on disk that the first run has begun (see
+// FirstRun). The member may be stopped before the others have confirmed that it is new, and the
+// next start must then ask them again.
+func (s Starter) createLog(result *Result, in intent) (err error) {
+	result.Identity = Identity{Member: in.Self.ID, Cluster: in.id}
+	if len(result.InitialMembers) > 1 {
+		result.Consensus.ConfirmedPeers = &consensus.ConfirmedPeers{}
+		result.FirstRun = s.newFirstRun(in, result.InitialMembers, result.Consensus.ConfirmedPeers)
+		err = datadir.FirstRun{Members: result.InitialMembers}.Write(s.Disk.FileSystem(), s.memberDir())
 	} else {
 		// An earlier start with other flags may have written the record.
 		err = datadir.RemoveFirstRun(s.Disk.FileSystem(), s.memberDir())
@@ -197,13 +198,13 @@ func (s Starter) createLog(o *Result, t intent) (err error) {
 		return err
 	}
 
-	o.Consensus.ID = o.Member
-	log, err := s.Disk.CreateLog(wal.Metadata{NodeID: o.Member, ClusterID: o.Cluster})
+	result.Consensus.ID = result.Member
+	log, err := s.Disk.CreateLog(wal.Metadata{NodeID: result.Member, ClusterID: result.Cluster})
 	if err != nil {
-		// o.Consensus.Log must stay nil. An interface that holds a nil *wal.Log is not nil.
+		// result.Consensus.Log must stay nil. An interface that holds a nil *wal.Log is not nil.
 		return err
 	}
-	o.Consensus.Log = log
+	result.Consensus.Log = log
 	return nil
 }
 
@@ -216,11 +217,11 @@ func (s Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, 
 		return Result{}, err
 	}
 
-	o := Result{
+	result := Result{
 		Reopened: true,
 		Identity: Identity{Member: restored.Metadata.NodeID, Cluster: restored.Metadata.ClusterID},
 	}
-	o.Consensus = consensus.Config{ID: o.Member, Log: log, Restored: consensus.Restored{
+	result.Consensus = consensus.Config{ID: result.Member, Log: log, Restored: consensus.Restored{
 		HardState: restored.HardState, Entries: restored.Entries,
 		PrevEntry: consensus.PrevEntry{Index: restored.Checkpoint.Index, Term: restored.Checkpoint.Term},
 		Applied:   applied.Index, ConfState: applied.ConfState,
@@ -233,25 +234,26 @@ func (s Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, 
 	}
 
 	// The initial members of the flags are used only if they result in the cluster ID of the log.
-	if s.Config.InitialClusterState == config.ClusterNew && membership.ClusterID(flags.Members) == o.Cluster {
+	founds := s.Config.InitialClusterState == config.ClusterNew
+	if founds && membership.ClusterID(flags.Members) == result.Cluster {
 		// Consensus uses Bootstrap only if the log is torn. The member then writes the initial
 		// members again.
-		o.InitialMembers = flags.Members
-		if o.Consensus.Bootstrap, err = bootstrapPeers(flags.Members); err != nil {
+		result.InitialMembers = flags.Members
+		if result.Consensus.Bootstrap, err = bootstrapPeers(flags.Members); err != nil {
 			return Result{}, errors.Join(err, log.Close())
 		}
 	}
 
-	if err := s.resumeFirstRun(&o, flags); err != nil {
+	if err := s.resumeFirstRun(&result, flags); err != nil {
 		return Result{}, errors.Join(err, log.Close())
 	}
-	return o, nil
+	return result, nil
 }
 
 // resumeFirstRun begins the first run again if the member was stopped before its end, see FirstRun.
 // The flags may have changed since. So the IDs of the member and its cluster come from the log, and
-// the other members come from the record of the first run. resumeFirstRun stores the run in o.
-func (s Starter) resumeFirstRun(o *Result, flags config.InitialCluster) error {
+// the other members come from the record of the first run. The run is stored in result.
+func (s Starter) resumeFirstRun(result *Result, flags config.InitialCluster) error {
 	record, err := datadir.ReadFirstRun(s.Disk.FileSystem(), s.memberDir())
 	if err != nil {
 		return err
@@ -261,13 +263,14 @@ func (s Starter) resumeFirstRun(o *Result, flags config.InitialCluster) error {
 	}
 
 	flags.Self = membership.Member{
-		ID:       o.Member,
+		ID:       result.Member,
 		Name:     s.Config.Name,
 		PeerURLs: sortedURLs(types.URLs(s.Config.AdvertisePeerURLs).StringSlice()),
 	}
-	t := intent{InitialCluster: flags, id: o.Cluster, joins: s.Config.InitialClusterState == config.ClusterExisting}
-	o.InitialMembers, o.Consensus.ConfirmedPeers = record.Members, &consensus.ConfirmedPeers{}
-	o.FirstRun = s.newFirstRun(t, record.Members, o.Consensus.ConfirmedPeers)
+	joins := s.Config.InitialClusterState == config.ClusterExisting
+	in := intent{InitialCluster: flags, id: result.Cluster, joins: joins}
+	result.InitialMembers, result.Consensus.ConfirmedPeers = record.Members, &consensus.ConfirmedPeers{}
+	result.FirstRun = s.newFirstRun(in, record.Members, result.Consensus.ConfirmedPeers)
 	return nil
 }
 
