@@ -130,14 +130,14 @@ func (f *File) Scan(
 		progress:  progress,
 		unchecked: checkEvery,
 		liveKeys:  map[string]struct{}{},
-		missing:   allBuckets(),
+		expected:  allBuckets(),
 		crc:       crc32.New(crc32.MakeTable(crc32.Castagnoli)),
 		stateCRC:  crc32.New(crc32.MakeTable(crc32.Castagnoli)),
 		tablesCRC: crc32.New(crc32.MakeTable(crc32.Castagnoli)),
 		contents:  Contents{Size: f.used, Conf: &raftpb.ConfState{AutoLeave: new(bool)}},
 	}
 
-	if f.db == nil { // the file has Dolmen's packed format, see packed.go
+	if f.isPacked() {
 		err = s.scanPacked(f.f, f.length)
 	} else {
 		err = f.db.View(s.scanTx)
@@ -234,16 +234,16 @@ type scanner struct {
 
 	liveKeys map[string]struct{} // the keys that exist at the revision of the last record
 
-	// newer says that the file has a newer version than newestVersion, so that its records can have
-	// unknown fields.
-	newer bool
+	// isFromNewerEtcd says that the file has a newer version than newestVersion, so that its
+	// records can have unknown fields.
+	isFromNewerEtcd bool
 
 	// unchecked is the number of bytes that were read since ctx was last checked and progress
 	// reported, see recordCost.
 	unchecked int
 
 	contents Contents
-	missing  []bucket // the buckets that have not been found yet
+	expected []bucket // the buckets that have not been found yet
 }
 
 // scanTx reads all buckets of a bbolt file.
@@ -251,7 +251,7 @@ func (s *scanner) scanTx(tx *bbolt.Tx) error {
 	// Read the storage version in advance. It decides how records are checked, but the loop below
 	// reaches the bucket "meta" last.
 	if meta := tx.Bucket([]byte(bucketMeta)); meta != nil {
-		s.newer = isNewer(string(meta.Get([]byte(storageVersionKey))))
+		s.isFromNewerEtcd = isNewer(string(meta.Get([]byte(storageVersionKey))))
 	}
 
 	err := tx.ForEach(func(name []byte, b *bbolt.Bucket) error {
@@ -272,18 +272,18 @@ func (s *scanner) scanTx(tx *bbolt.Tx) error {
 // an unknown one. The caller passes all buckets in the order of their names, and then calls
 // checkComplete.
 func (s *scanner) beginBucket(name []byte) (bucket, error) {
-	// s.missing is sorted, so its first bucket is the expected one. If name sorts after the
-	// expected bucket, the file has skipped that bucket.
-	if len(s.missing) > 0 && s.missing[0].name < string(name) {
-		return bucket{}, missingBucketError(s.missing[0].name)
+	// s.expected is sorted, so its first bucket must come next. If name sorts after that bucket,
+	// the file has skipped it.
+	if len(s.expected) > 0 && s.expected[0].name < string(name) {
+		return bucket{}, missingBucketError(s.expected[0].name)
 	}
-	isExpected := len(s.missing) > 0 && s.missing[0].name == string(name)
+	isExpected := len(s.expected) > 0 && s.expected[0].name == string(name)
 	if !isExpected {
 		return bucket{}, fmt.Errorf("%w: bucket %q %w; use a newer version", ErrVersion, name, errUnknownRecord)
 	}
 
-	kind := s.missing[0]
-	s.missing = s.missing[1:]
+	kind := s.expected[0]
+	s.expected = s.expected[1:]
 
 	// The checksums cover the names of buckets too, see Checksums.
 	_, _ = s.crc.Write(name)
@@ -296,8 +296,8 @@ func (s *scanner) beginBucket(name []byte) (bucket, error) {
 
 // checkComplete returns an error if a bucket is missing at the end of the file.
 func (s *scanner) checkComplete() error {
-	if len(s.missing) > 0 {
-		return missingBucketError(s.missing[0].name)
+	if len(s.expected) > 0 {
+		return missingBucketError(s.expected[0].name)
 	}
 	return nil
 }
@@ -321,7 +321,7 @@ func (s *scanner) scanRecord(kind bucket, key, value []byte) error {
 
 	// A record of a newer etcd may be valid, and still have fields that this program does not know.
 	err := kind.check(key, value)
-	if err == nil && s.newer {
+	if err == nil && s.isFromNewerEtcd {
 		err = checkFields(kind.name, key, value)
 	}
 	if err != nil {
@@ -460,7 +460,7 @@ func (f *File) HashKV(revision int64) (hash mvcc.Hash, err error) {
 		}
 	}()
 
-	if f.db == nil {
+	if f.isPacked() {
 		return hash, errPacked
 	}
 	if err := f.verifyPages(); err != nil {
@@ -523,11 +523,14 @@ func (s historySnapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value []
 		return nil
 	}
 
-	first := c.Prev // hi is excluded, so the scan begins at the key before it
-	if key, _ := c.Seek(hi); key == nil {
-		first = c.Last // all keys are below hi
+	// hi is excluded, so the scan begins at the last key below it.
+	key, value := c.Seek(hi)
+	if key == nil { // all keys are below hi
+		key, value = c.Last()
+	} else {
+		key, value = c.Prev()
 	}
-	for key, value := first(); key != nil && bytes.Compare(key, lo) >= 0; key, value = c.Prev() {
+	for ; key != nil && bytes.Compare(key, lo) >= 0; key, value = c.Prev() {
 		if !fn(key, value) {
 			return nil
 		}

@@ -125,7 +125,9 @@ func (p *databasePages) layout() fileLayout { return fileLayout{root: p.root, pa
 // last bucket it completes the file.
 func (p *databasePages) writeMore() error {
 	if len(p.remaining) == 0 {
-		p.root, p.complete = p.names.finish(), true
+		// The root bucket, which lists the names of all others, comes last.
+		p.root = p.names.finish()
+		p.complete = true
 		return nil
 	}
 

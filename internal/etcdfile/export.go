@@ -108,7 +108,9 @@ func (e *exporter) exportTable(b bucket, fn func(key, value []byte) error) error
 	// their order, and passes all records on to fn.
 	sorter := fileSorter{fn: fn}
 	var stopErr error // the error of ctx or fn that has ended the scan
-	err := e.sn.Scan(lo, hi, false, func(engineKey, value []byte) bool {
+	const reverse = false
+	err := e.sn.Scan(lo, hi, reverse, func(engineKey, value []byte) bool {
+		// Check ctx only once per checkEvery bytes.
 		e.unchecked += recordCost + len(engineKey) + len(value)
 		if e.unchecked >= checkEvery {
 			e.unchecked = 0

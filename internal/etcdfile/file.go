@@ -138,6 +138,9 @@ func Open(ctx context.Context, path string) (_ *File, err error) {
 	return file, nil
 }
 
+// isPacked reports whether the file has Dolmen's packed format (see packed.go), and not bbolt's.
+func (f *File) isPacked() bool { return f.db == nil }
+
 // openDB opens an existing file with bbolt, and waits for the file's lock until ctx ends. It sets
 // o.Timeout, so that bbolt returns regularly while it waits.
 func openDB(ctx context.Context, path string, o *bbolt.Options) (*bbolt.DB, error) {
@@ -168,7 +171,7 @@ func wrapPath(path string, err error) error {
 
 // Close closes the file.
 func (f *File) Close() error {
-	if f.db == nil {
+	if f.isPacked() {
 		return f.f.Close()
 	}
 	return errors.Join(f.db.Close(), f.f.Close())
@@ -187,7 +190,7 @@ func (f *File) HasTrailer() bool { return f.trailer != 0 }
 // CheckLength returns an error if the file is shorter than its header says, such as after an
 // incomplete copy. It reads only the header.
 func (f *File) CheckLength() error {
-	if f.db == nil {
+	if f.isPacked() {
 		return nil // the header of a packed file does not have its length; a missing end is found when the file is read
 	}
 	_, _, _, err := (&pageChecker{r: f.f, size: f.size, pageSize: int64(f.db.Info().PageSize)}).readLayout()
@@ -250,7 +253,7 @@ const maxPageErrors = 5
 // verifyPages checks all pages, first with pageChecker and then with bbolt's own check, which would
 // crash on some damaged files. It also sets f.used.
 func (f *File) verifyPages() error {
-	if f.db == nil {
+	if f.isPacked() {
 		f.used = f.size
 		return nil // a packed file has no pages, but a checksum that is verified when the file is read
 	}
@@ -263,17 +266,17 @@ func (f *File) verifyPages() error {
 
 	return f.db.View(func(tx *bbolt.Tx) error {
 		var errs []error
-		more := 0
+		omitted := 0
 		for err := range tx.Check() {
 			if len(errs) < maxPageErrors {
 				errs = append(errs, err)
 			} else {
-				more++
+				omitted++
 			}
 		}
 
-		if more > 0 {
-			errs = append(errs, fmt.Errorf("and %d more findings", more))
+		if omitted > 0 {
+			errs = append(errs, fmt.Errorf("and %d more findings", omitted))
 		}
 		if len(errs) > 0 {
 			return fmt.Errorf("%w: %w", ErrDamaged, errors.Join(errs...))
@@ -288,7 +291,7 @@ var errFoundRecord = errors.New("there is a record")
 // IsEmpty reports whether the file holds no record. etcd leaves such a database if it has found no
 // cluster to start or join.
 func (f *File) IsEmpty() (bool, error) {
-	if f.db == nil {
+	if f.isPacked() {
 		return false, nil // members pack only databases that have records
 	}
 
@@ -338,7 +341,7 @@ func (f *File) HasVersion() (bool, error) {
 // readMeta returns the position in the raft log and the storage version, without checking the whole
 // file.
 func (f *File) readMeta() (c Contents, err error) {
-	if f.db == nil {
+	if f.isPacked() {
 		return c, nil // a packed file is no member's database
 	}
 
@@ -409,7 +412,7 @@ func checkDatabase(ctx context.Context, path string) error {
 	if err != nil {
 		return err
 	}
-	if file.db == nil {
+	if file.isPacked() {
 		err = errPacked
 	} else {
 		err = file.verifyPages()

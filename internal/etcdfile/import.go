@@ -79,14 +79,16 @@ func requireEmpty(eng engine.Engine) (err error) {
 	}
 	defer func() { err = errors.Join(err, sn.Close()) }()
 
-	empty := true
-	if err := sn.Scan(nil, nil, false, func([]byte, []byte) bool {
-		empty = false
+	// Scan all keys, but stop at the first record.
+	const reverse = false
+	hasRecord := false
+	if err := sn.Scan(nil, nil, reverse, func(_, _ []byte) (more bool) {
+		hasRecord = true
 		return false
 	}); err != nil {
 		return err
 	}
-	if !empty {
+	if hasRecord {
 		return ErrNotEmpty
 	}
 	return nil

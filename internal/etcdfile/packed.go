@@ -91,7 +91,7 @@ func (p *packer) writeBuckets(e *exporter) error {
 		if _, err := e.exportBucket(b, func(key, value []byte) error {
 			p.bytes += int64(len(key) + len(value))
 			// The length of a key is written plus one, because 0 marks the end of the bucket.
-			return errors.Join(p.writePart(len(key)+1, key), p.writePart(len(value), value))
+			return errors.Join(p.writePart(len(key)+keyBias, key), p.writePart(len(value), value))
 		}); err != nil {
 			return fmt.Errorf("bucket %q: %w", b.name, err)
 		}
@@ -139,7 +139,7 @@ func (s *scanner) scanPacked(f io.ReaderAt, size int64) error {
 
 	u := &unpacker{r: bufio.NewReaderSize(z, packedBuffer)}
 	for {
-		name, err := u.readPart(nil, 0) // each bucket begins with its name
+		name, err := u.readPart(nil, noBias) // each bucket begins with its name
 		if err != nil {
 			return err
 		}
@@ -169,10 +169,10 @@ func (s *scanner) scanPacked(f io.ReaderAt, size int64) error {
 // readRecords calls fn for each record of a bucket. The bytes are valid only within the call.
 func (u *unpacker) readRecords(fn func(key, value []byte) error) (err error) {
 	for {
-		if u.key, err = u.readPart(u.key, 1); err != nil || u.key == nil { // nil is the end of the bucket
+		if u.key, err = u.readPart(u.key, keyBias); err != nil || u.key == nil { // nil is the end of the bucket
 			return err
 		}
-		if u.value, err = u.readPart(u.value, 0); err != nil {
+		if u.value, err = u.readPart(u.value, noBias); err != nil {
 			return err
 		}
 		if err := fn(u.key, u.value); err != nil {
@@ -181,20 +181,25 @@ func (u *unpacker) readRecords(fn func(key, value []byte) error) (err error) {
 	}
 }
 
+// The writer adds one of these numbers to each length that it stores. A key gets 1, so that a
+// stored 0 can mark the end of a bucket.
+const (
+	noBias  = 0 // for the name of a bucket, and for a value
+	keyBias = 1
+)
+
 // readPart reads a name, a key or a value, which writePart has written as a length and then bytes.
-// The result reuses the memory of b if that is large enough.
-//
-// added is the number that the writer has added to the length. It is 1 for a key, so that a stored
-// 0 can mark the end of a bucket; readPart then returns nil. It is 0 for a name or a value.
-func (u *unpacker) readPart(b []byte, added uint64) ([]byte, error) {
+// bias is the number that the writer has added to the length. The result is nil if a bucket ends
+// where a key is expected. Otherwise it reuses the memory of b if that is large enough.
+func (u *unpacker) readPart(b []byte, bias uint64) ([]byte, error) {
 	stored, err := binary.ReadUvarint(u.r)
 	if err != nil {
 		return nil, fmt.Errorf("%w: it ends too early: %w", ErrDamaged, err)
 	}
-	if endOfBucket := stored < added; endOfBucket {
+	if endOfBucket := stored < bias; endOfBucket {
 		return nil, nil
 	}
-	length := stored - added
+	length := stored - bias
 	if length > maxPackedPart {
 		return nil, fmt.Errorf("%w: a record of %d bytes", ErrDamaged, stored)
 	}

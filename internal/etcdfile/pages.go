@@ -34,6 +34,11 @@ const (
 	flagBucketLeaf = 0x01
 
 	noFreelist = ^uint64(0)
+
+	// The offsets of fields in the page header.
+	flagsOffset    = 8
+	countOffset    = 10
+	overflowOffset = 12
 )
 
 const (
@@ -89,8 +94,8 @@ func checkPages(r io.ReaderAt, size int64, pageSize int) (int64, error) {
 		return 0, err
 	}
 
-	p.seen = make([]uint64, p.end/64+1)
-	p.markSeen(0) // the two meta pages, to which nothing refers
+	p.seen = make([]uint64, p.end/64+1) // one bit for each page
+	p.markSeen(0)                       // the two meta pages, to which nothing refers
 	p.markSeen(1)
 
 	if freelist != noFreelist {
@@ -133,7 +138,7 @@ func (p *pageChecker) readMeta() (root, freelist uint64, err error) {
 	switch {
 	case !found:
 		return 0, 0, fmt.Errorf("%w: neither of its two first pages is whole", ErrDamaged)
-	case p.end < 3 || p.end > uint64(maxFileBytes/p.pageSize):
+	case p.end < metaPages+1 || p.end > uint64(maxFileBytes/p.pageSize):
 		// A file has at least the two meta pages and a root page.
 		return 0, 0, fmt.Errorf("%w: it claims to have %d pages", ErrDamaged, p.end)
 	}
@@ -184,8 +189,8 @@ func (p *pageChecker) markSeen(id uint64) bool {
 // spans. It returns an error if the header is wrong, or if an earlier reference led to one of these
 // pages. The bytes are valid until the next call.
 func (p *pageChecker) readPage(id uint64) ([]byte, error) {
-	// Pages 0 and 1 are the meta pages, to which nothing refers.
-	if id < 2 || id >= p.end {
+	// Nothing may refer to the meta pages, with which the file begins.
+	if id < metaPages || id >= p.end {
 		return nil, fmt.Errorf("%w: page %d is referred to, of %d pages", ErrDamaged, id, p.end)
 	}
 
@@ -197,7 +202,7 @@ func (p *pageChecker) readPage(id uint64) ([]byte, error) {
 		return nil, p.pageError(id, "it says that it is page %d", got)
 	}
 
-	span := uint64(binary.NativeEndian.Uint32(head[12:])) + 1 // the page itself and its overflow
+	span := uint64(binary.NativeEndian.Uint32(head[overflowOffset:])) + 1 // the page itself and its overflow
 	if span > p.end-id || span*uint64(p.pageSize) > maxPageBytes {
 		return nil, p.pageError(id, "it claims to span %d pages", span)
 	}
@@ -227,24 +232,23 @@ func (p *pageChecker) checkFreelist(id uint64) error {
 		return err
 	}
 
-	// The page header has the flags at offset 8, and the number of IDs at offset 10.
-	n := binary.NativeEndian
-	if n.Uint16(b[8:]) != flagFreelist {
+	order := binary.NativeEndian
+	if order.Uint16(b[flagsOffset:]) != flagFreelist {
 		return p.pageError(id, "it is no list of free pages")
 	}
 
 	// at is the offset of the first ID. A count of 0xFFFF says that the number is too large for the
 	// header. The number then takes the 8 bytes before the first ID.
-	count, at := uint64(n.Uint16(b[10:])), pageHeader
+	count, at := uint64(order.Uint16(b[countOffset:])), pageHeader
 	if count == 0xFFFF {
-		count, at = n.Uint64(b[at:]), at+8
+		count, at = order.Uint64(b[at:]), at+8
 	}
 	if count > uint64(len(b)-at)/8 {
 		return p.pageError(id, "it claims to list %d free pages", count)
 	}
 
 	for i := range int(count) {
-		if free := n.Uint64(b[at+8*i:]); free < 2 || free >= p.end {
+		if free := order.Uint64(b[at+8*i:]); free < metaPages || free >= p.end {
 			return p.pageError(id, "it lists page %d as free, of %d pages", free, p.end)
 		}
 	}
@@ -263,7 +267,7 @@ func (p *pageChecker) checkTree(id uint64, depth int, inRootBucket bool, lastKey
 		return err
 	}
 
-	switch flags := binary.NativeEndian.Uint16(b[8:]); flags {
+	switch flags := binary.NativeEndian.Uint16(b[flagsOffset:]); flags {
 	case flagBranch:
 		children, err := p.checkBranch(id, b)
 		if err != nil {
@@ -283,8 +287,9 @@ func (p *pageChecker) checkTree(id uint64, depth int, inRootBucket bool, lastKey
 		// A leaf of the root bucket refers to the trees of other buckets. The order of keys begins
 		// anew in each of them.
 		for _, root := range bucketRoots {
+			const isRootBucket = false
 			var lastKeyOfBucket []byte
-			if err := p.checkTree(root, depth+1, false, &lastKeyOfBucket); err != nil {
+			if err := p.checkTree(root, depth+1, isRootBucket, &lastKeyOfBucket); err != nil {
 				return err
 			}
 		}
@@ -297,8 +302,8 @@ func (p *pageChecker) checkTree(id uint64, depth int, inRootBucket bool, lastKey
 // checkBranch checks the branch page id, whose bytes are b, and returns the IDs of its children.
 // The layout at the beginning of this file shows the offsets.
 func (p *pageChecker) checkBranch(id uint64, b []byte) ([]uint64, error) {
-	n := binary.NativeEndian
-	count := int(n.Uint16(b[10:]))
+	order := binary.NativeEndian
+	count := int(order.Uint16(b[countOffset:]))
 	if count == 0 || pageHeader+count*elementSize > len(b) {
 		return nil, p.pageError(id, "it claims to have %d entries", count)
 	}
@@ -306,11 +311,11 @@ func (p *pageChecker) checkBranch(id uint64, b []byte) ([]uint64, error) {
 	children := make([]uint64, count)
 	for i := range count {
 		at := pageHeader + i*elementSize
-		keyOffset, keyLen := n.Uint32(b[at:]), n.Uint32(b[at+4:])
+		keyOffset, keyLen := order.Uint32(b[at:]), order.Uint32(b[at+4:])
 		if _, ok := elementBytes(b, at, keyOffset, keyLen); !ok {
 			return nil, p.pageError(id, "the key of entry %d lies outside of it", i)
 		}
-		children[i] = n.Uint64(b[at+8:])
+		children[i] = order.Uint64(b[at+8:])
 	}
 	return children, nil
 }
@@ -334,16 +339,16 @@ func elementBytes(b []byte, at int, offset, n uint32) ([]byte, bool) {
 // pages, for the caller to check. A small bucket has no root page, because its only page is inside
 // its record. checkLeaf checks such a bucket itself.
 func (p *pageChecker) checkLeaf(id uint64, b []byte, inRootBucket bool, lastKey *[]byte) (roots []uint64, err error) {
-	n := binary.NativeEndian
-	count := int(n.Uint16(b[10:]))
+	order := binary.NativeEndian
+	count := int(order.Uint16(b[countOffset:]))
 	if pageHeader+count*elementSize > len(b) {
 		return nil, p.pageError(id, "it claims to have %d records", count)
 	}
 
 	for i := range count {
 		at := pageHeader + i*elementSize
-		flags, keyOffset := n.Uint32(b[at:]), n.Uint32(b[at+4:])
-		keyLen, valueLen := n.Uint32(b[at+8:]), n.Uint32(b[at+12:])
+		flags, keyOffset := order.Uint32(b[at:]), order.Uint32(b[at+4:])
+		keyLen, valueLen := order.Uint32(b[at+8:]), order.Uint32(b[at+12:])
 		key, ok := elementBytes(b, at, keyOffset, keyLen)
 		if !ok || keyLen == 0 {
 			return nil, p.pageError(id, "the key of record %d lies outside of it", i)
@@ -371,7 +376,7 @@ func (p *pageChecker) checkLeaf(id uint64, b []byte, inRootBucket bool, lastKey 
 		if len(value) < bucketSize {
 			return nil, p.pageError(id, "bucket %q has a header of %d bytes", key, len(value))
 		}
-		if root := n.Uint64(value); root != 0 {
+		if root := order.Uint64(value); root != 0 {
 			roots = append(roots, root)
 		} else if err := p.checkInlineBucket(id, key, value[bucketSize:]); err != nil {
 			return nil, err
@@ -383,7 +388,7 @@ func (p *pageChecker) checkLeaf(id uint64, b []byte, inRootBucket bool, lastKey 
 // checkInlineBucket checks a small bucket whose only page, b, is stored inside the bucket's record
 // on page id.
 func (p *pageChecker) checkInlineBucket(id uint64, name, b []byte) error {
-	if len(b) < pageHeader || binary.NativeEndian.Uint16(b[8:]) != flagLeaf {
+	if len(b) < pageHeader || binary.NativeEndian.Uint16(b[flagsOffset:]) != flagLeaf {
 		return p.pageError(id, "bucket %q has no page", name)
 	}
 	_, err := p.checkLeaf(id, b, false, new([]byte))

@@ -172,9 +172,11 @@ func (t *Trimmer) Run(done <-chan struct{}) {
 // enough unused memory to be worth a collection.
 func (t *Trimmer) check() {
 	use := t.readHeap()
-	sinceLast := use.allocated - t.allocated
+
+	// The process is idle if it has allocated little before each of idleChecks checks in a row.
+	allocatedSinceCheck := use.allocated - t.allocated
 	t.allocated = use.allocated
-	if sinceLast > quietBytes {
+	if allocatedSinceCheck > quietBytes {
 		t.quietChecks = 0
 		return
 	}
@@ -186,8 +188,10 @@ func (t *Trimmer) check() {
 
 	// A collection is worthwhile only if the process has allocated enough since the last trim, and
 	// if enough resident memory is not live.
-	least := max(minUnusedBytes, use.live/minUnusedShare)
-	if use.allocated-t.trimmedAt < least || use.resident < use.live+least {
+	threshold := max(minUnusedBytes, use.live/minUnusedShare)
+	hasAllocatedEnough := use.allocated-t.trimmedAt >= threshold
+	hasEnoughUnused := use.resident >= use.live+threshold
+	if !hasAllocatedEnough || !hasEnoughUnused {
 		return
 	}
 

@@ -153,9 +153,9 @@ func (t *TopTable) Add(now time.Time, r TopRequest) {
 	defer t.mu.Unlock()
 	s := t.currentSlice(now)
 
-	// Only requests of the sample are counted. All requests compete for the slowest and the
-	// largest.
-	if r.Weight > 0 {
+	// Only a random sample of the requests is counted, and each of them stands for r.Weight
+	// requests. All requests compete for the slowest and the largest.
+	if isInSample := r.Weight > 0; isInSample {
 		count := func(in nameCounts, name string) {
 			if name != "" {
 				in.addCount(name, r.Weight, r.Bytes*r.Weight)
@@ -182,8 +182,8 @@ func (t *TopTable) Add(now time.Time, r TopRequest) {
 	s.slowest = insertRanked(s.slowest, one, bySlowest)
 	s.largest = insertRanked(s.largest, one, byLargest)
 
-	// Both lists have the same length. Once they are full, a request is notable only if it would
-	// replace an entry.
+	// Both lists have the same length. Once they are full, publish their last entries as the limits
+	// for IsNotable. Callers then skip a request outside the sample unless it would enter a list.
 	if len(s.slowest) == maxEntries {
 		t.slowest.Store(int64(s.slowest[maxEntries-1].Took))
 		t.largest.Store(s.largest[maxEntries-1].Bytes)

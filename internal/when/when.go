@@ -67,15 +67,7 @@ func Parse(text string, now time.Time) (When, error) {
 		return When{Revision: number}, nil
 	}
 
-	// The remaining forms are a time, a time with the name of another zone, and an age such as
-	// "10m". ok says that the text has one of these forms.
-	t, ok := parseTime(words, now)
-	if !ok {
-		t, ok = parseTimeInZone(words, now)
-	}
-	if age, isAge := ParseAge(clean); isAge {
-		t, ok = now.Add(-age), true
-	}
+	t, ok := parseAgeOrTime(words, now)
 	if !ok {
 		return When{}, explainInvalidTime(text, words, now)
 	}
@@ -147,6 +139,18 @@ func cutDayWords(words []string) (rest []string, day int, isNamed bool) {
 	return rest, day, isNamed
 }
 
+// parseAgeOrTime parses an age such as "10m", a time, or a time with the name of another zone. The
+// words are in lower case.
+func parseAgeOrTime(words []string, now time.Time) (time.Time, bool) {
+	if age, ok := ParseAge(strings.Join(words, " ")); ok {
+		return now.Add(-age), true
+	}
+	if t, ok := parseTime(words, now); ok {
+		return t, true
+	}
+	return parseTimeInZone(words, now)
+}
+
 // parseTime parses a time of day with or without a date, or with "today" or "yesterday". The words
 // are in lower case.
 func parseTime(words []string, now time.Time) (time.Time, bool) {
@@ -164,7 +168,8 @@ func parseTime(words []string, now time.Time) (time.Time, bool) {
 
 	// A time of day alone means the latest such time that is not after now. Its date can be
 	// tomorrow's if the text has another time zone, in which the next day has already begun.
-	for _, day := range []int{1, 0, -1} {
+	const tomorrow, today, yesterday = 1, 0, -1
+	for _, day := range []int{tomorrow, today, yesterday} {
 		if t, ok := parseOnDay(day); ok && !t.After(now) {
 			return t, true
 		}

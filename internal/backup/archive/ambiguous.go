@@ -109,7 +109,7 @@ func (f *finding) spansToOffer() []span {
 // states that can be restored instead. found has at least one cluster. w is the user's request.
 func explainMissing(found []finding, until Until, w when.When) *MissingError {
 	e := &MissingError{}
-	if wantsNewest := until == (Until{}); wantsNewest {
+	if until.isNewest() {
 		// For the newest state, the caller passes exactly one cluster, and its last span as the
 		// fitting one. Objects after that span are missing, so its end is the last restorable
 		// state.
@@ -124,22 +124,23 @@ func explainMissing(found []finding, until Until, w when.When) *MissingError {
 	// the state. Their index is 0 as long as no such span is found.
 	for _, f := range found {
 		for _, s := range f.spans {
-			endsBefore := until.compare(s.To) < 0
+			endsBefore := until.isAfter(s.To)
 			if endsBefore && (e.Reachable.Index == 0 || until.comparePositions(s.To, e.Reachable) > 0) {
 				e.Reachable = s.To
 			}
-			beginsAfter := until.compare(s.From) > 0
+			beginsAfter := until.IsBefore(s.From)
 			if beginsAfter && (e.Next.Index == 0 || until.comparePositions(s.From, e.Next) < 0) {
 				e.Next = s.From
 			}
 		}
 	}
 
+	hasEarlierState, hasLaterState := e.Reachable.Index != 0, e.Next.Index != 0
 	switch {
-	case e.Reachable.Index == 0:
+	case !hasEarlierState:
 		e.text = fmt.Sprintf("%s is before the first state in the archive; that is --at=%q", w,
 			describePosition(e.Next, w))
-	case e.Next.Index == 0:
+	case !hasLaterState:
 		e.text = fmt.Sprintf(
 			"%s is after the last state in the archive, and changes in between may be missing; that state is --at=%q",
 			w, describePosition(e.Reachable, w))
@@ -247,10 +248,11 @@ func (c *Catalog) planBy(clock chosenClock, until Until, choice Choice, w when.W
 	return p, err
 }
 
-// archivedUntil converts p.Until for a replay, which sees the times that entries have in the
-// archive. p was planned with other times: those that the given clock showed, see Catalog.datedBy.
-// The result ends the replay at the same entry as p.Until, and names it by an archived time or by
-// its index. l is the timeline of the plan, with its archived times.
+// archivedUntil returns an Until that ends a replay at the same entry as p.Until. A time in p.Until
+// is that of the given clock, because p was planned with the times that this clock showed (see
+// Catalog.datedBy). But a replay sees the times that entries have in the archive. So the result
+// names the end by an archived time or by an index. l is the timeline of the plan, with its
+// archived times.
 func (p *Plan) archivedUntil(l *Line, clock chosenClock) Until {
 	if p.Until.Time.IsZero() {
 		return p.Until // an index or a revision does not depend on clocks
@@ -258,14 +260,14 @@ func (p *Plan) archivedUntil(l *Line, clock chosenClock) Until {
 
 	// Find the first segment that ends after the wanted time. The replay ends inside that segment.
 	// If there is none, the replay includes all segments, and so ends at their last index.
-	after := p.Full.Index // the last entry that the replay is known to include
+	lastIncluded := p.Full.Index // the last entry that the replay is known to include
 	for _, s := range p.Segments {
 		if p.Until.IsBefore(s.Position) {
-			return l.limitEnd(p.Until.Time, clock, after, s.Index)
+			return l.limitEnd(p.Until.Time, clock, lastIncluded, s.Index)
 		}
-		after = s.Index
+		lastIncluded = s.Index
 	}
-	return Until{Index: after}
+	return Until{Index: lastIncluded}
 }
 
 // limitEnd returns the end of a replay in archived times for the time at of a clock. By this clock,
@@ -305,7 +307,10 @@ func (c *Catalog) explainClocks(candidates []Candidate, w when.When) string {
 	var difference time.Duration
 	for _, candidate := range candidates {
 		until, l := candidate.Plan.Until, findLine(c.Lines, candidate.Line)
-		endIndex := max(until.Before, until.Index) // at most one of the two is set
+
+		// A plan that ends at a disputed time has Until.Before, the last entry that it can include.
+		// A plan that ends at an entry has Until.Index instead.
+		endIndex := max(until.Before, until.Index)
 		if i := l.findClockNote(endIndex); i >= 0 {
 			difference = max(difference, l.Clocks[i].Latest.Sub(l.Clocks[i].Earliest))
 		}

@@ -269,16 +269,18 @@ func joinNumbers(numbers ...uint64) string {
 
 // splitName is the reverse of joinNumbers. It parses text, the last part of a name, and stores the
 // result in numbers, which the caller must pass zeroed. It returns false unless text consists of
-// len(numbers) numbers and the suffix end.
-func splitName(text, end string, numbers []uint64) bool {
-	// Each number takes 17 bytes: 16 digits and a dash. The last number has no dash.
-	text, found := strings.CutSuffix(text, end)
-	if !found || len(text) != 17*len(numbers)-1 {
+// len(numbers) hexadecimal numbers with dashes between them, followed by suffix.
+func splitName(text, suffix string, numbers []uint64) bool {
+	const digits = 16
+	const stride = digits + len("-")
+	text, found := strings.CutSuffix(text, suffix)
+	if !found || len(text) != stride*len(numbers)-1 { // no dash follows the last number
 		return false
 	}
 
 	for i := range numbers {
-		for _, digit := range []byte(text[17*i : 17*i+16]) {
+		begin := stride * i
+		for _, digit := range []byte(text[begin : begin+digits]) {
 			switch {
 			case '0' <= digit && digit <= '9':
 				digit -= '0'
@@ -289,7 +291,7 @@ func splitName(text, end string, numbers []uint64) bool {
 			}
 			numbers[i] = numbers[i]<<4 | uint64(digit)
 		}
-		if i > 0 && text[17*i-1] != '-' {
+		if i > 0 && text[begin-1] != '-' {
 			return false
 		}
 	}
@@ -389,30 +391,33 @@ func parseEnd(line, text string) (e End, ok bool) {
 	}, true
 }
 
-// parseOrigin parses text, the result of Origin.String for the timeline line. The text is
-// CLUSTER.RAFT, followed by the point of the branch if the timeline branches off from another one.
+// parseOrigin parses text, the result of Origin.String for the timeline line. The text has one of
+// three forms, in which RAFT is the raft cluster ID and the rest is a PointID:
+//
+//	CLUSTER.RAFT                  the timeline branches off from no other
+//	CLUSTER.RAFT.LINE.INDEX       it continues the raft log of LINE
+//	CLUSTER.RAFT.LINE.INDEX.BUMP  it was restored from LINE
 func parseOrigin(line, text string) (o Origin, ok bool) {
 	cluster, rest, _ := strings.Cut(text, ".")
-	raft, from, isBranch := strings.Cut(rest, ".")
-	var id [1]uint64
-	_, isLine := parseLineID(cluster) // a cluster has the ID of its first timeline
-	if !isLine || !splitName(raft, "", id[:]) {
+	raftText, point, isBranch := strings.Cut(rest, ".")
+	var raftID [1]uint64
+	_, isValidCluster := parseLineID(cluster) // a cluster has the ID of its first timeline
+	if !isValidCluster || !splitName(raftText, "", raftID[:]) {
 		return o, false
 	}
 
-	o = Origin{Line: line, Cluster: cluster, Raft: id[0]}
-	if isBranch {
-		// from is LINE.INDEX.BUMP after a restore, and otherwise LINE.INDEX.
-		o.IsRestored = strings.Count(from, ".") == 2
-		if !o.IsRestored {
-			from += ".0" // ParsePointID requires a BUMP
-		}
-		var err error
-		if o.From, err = ParsePointID(from); err != nil {
-			return o, false
-		}
+	o = Origin{Line: line, Cluster: cluster, Raft: raftID[0]}
+	if !isBranch {
+		return o, true
 	}
-	return o, true
+
+	hasBump := strings.Count(point, ".") == 2
+	if !hasBump {
+		point += ".0" // ParsePointID requires a BUMP
+	}
+	from, err := ParsePointID(point)
+	o.From, o.IsRestored = from, hasBump
+	return o, err == nil
 }
 
 // IsLabel reports whether a text can be the label of a cluster: it is short enough, and has only

@@ -294,43 +294,45 @@ func (f *follower) next(from Position) (farthest Segment, found bool) {
 // errEnough is returned by the callback of a listing to end it early.
 var errEnough = errors.New("the listing has what is needed")
 
-// ReadEnds lists the new objects of an archive, without listing everything. ends are the names of
-// the newest segments that the caller has seen, in ascending order, and are unrelated to the type
-// End. There must be at least one, and at most one of each timeline. The timeline of ends[0] is
-// called the first timeline here. The result has:
-//   - of each timeline in ends, the given segment and the later ones
+// ReadEnds lists the new objects of an archive, without listing everything. lastSeen has the names
+// of the newest segments that the caller has seen, in ascending order. There must be at least one,
+// and at most one of each timeline. The timeline of lastSeen[0] is called the first timeline here.
+// The result has:
+//   - of each timeline in lastSeen, the given segment and the later ones
 //   - all other timelines that began after the first timeline
 //   - of the first timeline, the full snapshots from full on, or all of them if full is nil
 //   - if audit is set, all segments of the first timeline since its newest full snapshot, so that
 //     the caller can see whether a segment is missing
-func ReadEnds(ctx context.Context, t Target, full *Full, ends []string, audit bool) (*Catalog, error) {
+func ReadEnds(ctx context.Context, t Target, full *Full, lastSeen []string, audit bool) (*Catalog, error) {
 	c := &Catalog{}
+	firstDir := lineDir(lastSeen[0])
 
 	// List the full snapshots of the first timeline before its segments. If audit is set, the
 	// newest full snapshot decides where the listing of the segments begins.
-	after := "" // list all of them, unless full belongs to the first timeline
-	if full != nil && lineDir(full.Name()) == lineDir(ends[0]) {
-		after = nameBefore(full.Name())
+	fullsAfter := "" // list all of them, unless full belongs to the first timeline
+	if full != nil && lineDir(full.Name()) == firstDir {
+		fullsAfter = nameBefore(full.Name())
 	}
-	if err := t.List(ctx, lineDir(ends[0])+fullDir+"/", after, func(o Object) error {
+	if err := t.List(ctx, firstDir+fullDir+"/", fullsAfter, func(o Object) error {
 		c.add(o)
 		return nil
 	}); err != nil {
 		return nil, err
 	}
 
-	// Make one listing for each segment in ends. It begins at that segment, and stops where the
-	// timeline of ends[i+1] begins. So the objects of that timeline before ends[i+1] are skipped.
+	// Make one listing for each segment in lastSeen. It begins at that segment, and stops where the
+	// timeline of the next such segment begins. So the older objects of that timeline are skipped.
 	// The last listing runs to the end of the archive.
-	for i, end := range ends {
-		after = nameBefore(end)
+	for i, segment := range lastSeen {
+		after := nameBefore(segment)
 		if i == 0 && audit {
 			// Begin at the newest full snapshot instead, if that is earlier.
-			after = min(after, lineDir(end)+c.nameSinceFull())
+			after = min(after, firstDir+c.nameSinceFull())
 		}
+		isLastListing := i == len(lastSeen)-1
 		err := t.List(ctx, linesDir, after, func(o Object) error {
-			if i+1 < len(ends) && o.Name >= lineDir(ends[i+1]) {
-				return errEnough // the next listing begins at ends[i+1]
+			if !isLastListing && o.Name >= lineDir(lastSeen[i+1]) {
+				return errEnough
 			}
 			c.add(o)
 			return nil

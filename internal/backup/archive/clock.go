@@ -102,8 +102,8 @@ func (c *TrustedClock) Range(at time.Time) (earliest, latest time.Time) {
 }
 
 // Update decides anew what time it is. readings has the clocks of the members that answer, as they
-// were when the clock of this machine showed at. The first reading is that of this machine. count
-// is the number of all members.
+// were when the clock of this machine showed at. The first reading is that of this machine.
+// memberCount is the number of all members.
 //
 // If more than half of the readings agree, and at least two, they decide. Otherwise Update calls
 // readTarget, and the clock of the target counts as one more. readTarget returns
@@ -114,7 +114,7 @@ func (c *TrustedClock) Range(at time.Time) (earliest, latest time.Time) {
 // Update must not be called while the cluster has no quorum. Most members do not answer then, so it
 // could guess for lack of readings.
 func (c *TrustedClock) Update(
-	at time.Time, readings []ClockReading, count int, readTarget func() (ClockReading, error),
+	at time.Time, readings []ClockReading, memberCount int, readTarget func() (ClockReading, error),
 ) {
 	if c.began.IsZero() {
 		c.began = at
@@ -127,7 +127,7 @@ func (c *TrustedClock) Update(
 
 	// The only member of a cluster needs the target's clock for a majority, but reads that clock
 	// only once per targetInterval. In between, the member's own clock decides.
-	own, isAlone := readings[0], count == 1
+	own, isAlone := readings[0], memberCount == 1
 	if isAlone && c.isConfirmed(own, at) {
 		c.setAgreed(at, own)
 		return
@@ -278,22 +278,23 @@ func (l *Line) aheadAt(index uint64, clock chosenClock) time.Duration {
 type period struct{ from, to time.Time }
 
 // dateBy returns the time of a position. That is the archived time if a majority of clocks agreed
-// on it. Otherwise it is the time that the given clock showed. The argument in is the period during
+// on it. Otherwise it is the time that the given clock showed. limits is the period during
 // which the entry can have been written, and the clock's time is clamped to this period.
-func (l *Line) dateBy(clock chosenClock, p Position, in period) time.Time {
+func (l *Line) dateBy(clock chosenClock, p Position, limits period) time.Time {
 	i := l.findClockNote(p.Index)
 	if i < 0 || !l.Clocks[i].IsDisputed() {
 		return p.Time
 	}
 
 	at := p.Time.Add(clock(l.Clocks[i]))
-	if i+1 < len(l.Clocks) { // the entry precedes the next note, and so that note's latest time
+	if i+1 < len(l.Clocks) {
+		// The entry was written before the next note, so no clock showed a later time for it.
 		at = earlier(at, l.Clocks[i+1].Latest)
 	}
-	if !in.to.IsZero() { // zero means that the end of the period is unknown
-		at = earlier(at, in.to)
+	if !limits.to.IsZero() { // zero means that the end of the period is unknown
+		at = earlier(at, limits.to)
 	}
-	return later(at, in.from)
+	return later(at, limits.from)
 }
 
 // beganBy returns when the timeline began, by the given clock if no majority of clocks agreed then.
@@ -319,27 +320,27 @@ func (l *Line) MayFollow(f Full, state Until) bool {
 // datedBy returns a copy of the timeline in which uncertain times are replaced by those of one
 // clock, see dateBy. The copy is for comparisons of times only: the name of an object contains its
 // time, so the archive does not have the names of the copied objects. If no time is uncertain, the
-// result is l itself.
-func (l *Line) datedBy(clock chosenClock, in period) *Line {
+// result is l itself. limits is the period during which the timeline can have been written.
+func (l *Line) datedBy(clock chosenClock, limits period) *Line {
 	if !slices.ContainsFunc(l.Clocks, ClockNote.IsDisputed) {
 		return l
 	}
 
 	dated := *l
 	dated.Fulls, dated.Segments, dated.Ends = slices.Clone(l.Fulls), slices.Clone(l.Segments), slices.Clone(l.Ends)
-	dated.began = later(l.beganBy(clock), in.from)
+	dated.began = later(l.beganBy(clock), limits.from)
 
 	for i := range dated.Fulls {
-		dated.Fulls[i].Time = l.dateBy(clock, l.Fulls[i].Position, in)
+		dated.Fulls[i].Time = l.dateBy(clock, l.Fulls[i].Position, limits)
 	}
 	for i := range dated.Ends {
-		dated.Ends[i].Time = l.dateBy(clock, Position{Index: l.Ends[i].Index, Time: l.Ends[i].Time}, in)
+		dated.Ends[i].Time = l.dateBy(clock, Position{Index: l.Ends[i].Index, Time: l.Ends[i].Time}, limits)
 	}
 
 	// Times never run backwards, so the time of each segment is the lower bound for the next one.
 	for i := range dated.Segments {
-		dated.Segments[i].Time = l.dateBy(clock, l.Segments[i].Position, in)
-		in.from = dated.Segments[i].Time
+		dated.Segments[i].Time = l.dateBy(clock, l.Segments[i].Position, limits)
+		limits.from = dated.Segments[i].Time
 	}
 	return &dated
 }
@@ -351,39 +352,44 @@ func (l *Line) datedBy(clock chosenClock, in period) *Line {
 func (c *Catalog) datedBy(clock chosenClock) *Catalog {
 	dated := &Catalog{labels: c.labels}
 	for _, l := range c.Lines {
-		// Find the period in which l was written. It begins at the entry at which l branches off
-		// from its parent. If the parent had stopped before l began, the period begins only when
-		// the parent was last written. The parent is older than l, so dated already has it, with
-		// the times of the clock.
-		var in period
-		for _, parent := range dated.Lines {
-			if !l.branchesOff(parent) {
-				continue
-			}
-			in.from = parent.timeBefore(l.Before().Index)
-
-			// l still has its archived times, so compare it with the parent's archived times.
-			archivedParent := findLine(c.Lines, parent.ID)
-			if !archivedParent.wentOnBeside(l) {
-				_, in.from = parent.lastKnown()
-			}
-		}
-
-		// The period ends with the earliest beginning of a timeline that has replaced l. in.to
-		// stays zero if there is none. mostAhead gives the latest time at which a timeline can have
-		// begun, so this limit holds whichever clock was right.
-		for _, next := range c.Lines {
-			began := next.beganBy(mostAhead)
-			hasReplaced := next.branchesOff(l) && !l.wentOnBeside(next)
-			isEarliest := in.to.IsZero() || began.Before(in.to)
-			if hasReplaced && isEarliest {
-				in.to = began
-			}
-		}
-
-		dated.Lines = append(dated.Lines, l.datedBy(clock, in))
+		limits := period{from: c.findEarliestWrite(l, dated.Lines), to: c.findReplacedAt(l)}
+		dated.Lines = append(dated.Lines, l.datedBy(clock, limits))
 	}
 	return dated
+}
+
+// findEarliestWrite returns the earliest time at which l can have been written, or zero if l has no
+// parent. The parent is the timeline from which l branches off. datedOlder has the timelines before
+// l, dated by one clock, and the result is a time of that clock.
+func (c *Catalog) findEarliestWrite(l *Line, datedOlder []*Line) time.Time {
+	parent := findLine(datedOlder, l.Before().Line)
+	if parent == nil {
+		return time.Time{}
+	}
+
+	// l still has its archived times, so compare it with the parent's archived times.
+	archivedParent := findLine(c.Lines, parent.ID)
+	if archivedParent.wentOnBeside(l) {
+		return parent.timeBefore(l.Before().Index) // only the branch limits the time
+	}
+	_, parentStopped := parent.lastKnown()
+	return parentStopped
+}
+
+// findReplacedAt returns when the first timeline began that has replaced l, or zero if none has. A
+// timeline has replaced l if it branches off from l, and l was not written any further.
+func (c *Catalog) findReplacedAt(l *Line) (replacedAt time.Time) {
+	for _, next := range c.Lines {
+		// mostAhead gives the latest time at which a timeline can have begun. So l had ended by
+		// then, whichever clock was right.
+		began := next.beganBy(mostAhead)
+		hasReplaced := next.branchesOff(l) && !l.wentOnBeside(next)
+		isEarliest := replacedAt.IsZero() || began.Before(replacedAt)
+		if hasReplaced && isEarliest {
+			replacedAt = began
+		}
+	}
+	return replacedAt
 }
 
 // earlier returns the earlier one of two times.

@@ -121,7 +121,10 @@ func (c *Catalog) readClusters(ctx context.Context, t Target) error {
 		if l.Origin != nil {
 			continue
 		}
-		for _, s := range l.Segments[max(len(l.Segments)-readAttempts, 0):] {
+
+		// One readable header is enough. Try only the newest few segments.
+		newest := l.Segments[max(len(l.Segments)-readAttempts, 0):]
+		for _, s := range newest {
 			h, err := ReadSegmentHeader(ctx, t, s)
 			if errors.Is(err, ErrUnavailable) || ctx.Err() != nil {
 				return fmt.Errorf("read the cluster from the header of %s: %w", s.Name(), err)
@@ -361,16 +364,24 @@ func (l *Line) findShared(s Segment) uint64 {
 		return 0
 	}
 
-	// The name of s has no checksum for that entry, so the term and the raft cluster ID decide.
-	// The caller compares the IDs, which proves nothing if they are unknown (0).
-	last := l.Segments[i-1]
+	last := l.Segments[len(l.Segments)-1]
+	if s.First > last.Index {
+		return 0 // s begins only after the last entry of l
+	}
+
+	// s has an entry with the index of l's last entry. Its name has no checksum for that entry, so
+	// the raft cluster ID and the term decide whether the entries are equal. The caller compares
+	// the IDs, which proves nothing if they are unknown.
+	if isRaftIDUnknown := l.raft == 0; isRaftIDUnknown {
+		return 0
+	}
 
 	// s may also end in a later term than l, in two cases. In the first, a new leader has continued
 	// l in a new timeline, because a wrong clock had dated the end of l in the future. In the
 	// second, --force-new-cluster has begun a diverging log, which need not have that entry. The
 	// times tell the cases apart: in the first, l ends at a later time than s.
 	followsWrongClock := last.Term < s.Term && last.Time.After(s.Time)
-	if l.raft != 0 && last.Index >= s.First && (last.Term == s.Term || followsWrongClock) {
+	if last.Term == s.Term || followsWrongClock {
 		return last.Index
 	}
 	return 0
@@ -444,13 +455,13 @@ func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) [
 		lines = c.history(current, onlyEnded)
 	}
 
-	newest := findNewestRestorable(lines)
-	if keep <= 0 || newest.IsZero() {
+	newestRestorable := findNewestRestorable(lines)
+	if keep <= 0 || newestRestorable.IsZero() {
 		return nil // retention is off, or no state can be restored
 	}
 
-	// begins has the time of the first restorable state of each timeline, zero if there is none.
-	begins := make([]time.Time, len(lines))
+	// restorableFrom has the time of each timeline's first restorable state, zero if there is none.
+	restorableFrom := make([]time.Time, len(lines))
 
 	// dated has the same timelines with the times of the clock that was most ahead. The empty
 	// period puts no limits on these times. dated serves only to compare times. The names must come
@@ -459,19 +470,19 @@ func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) [
 	for i, l := range lines {
 		dated[i] = l.datedBy(mostAhead, period{})
 		if len(l.Fulls) > 0 {
-			begins[i] = dated[i].positionOf(dated[i].Fulls[0]).Time
+			restorableFrom[i] = dated[i].positionOf(dated[i].Fulls[0]).Time
 		}
 	}
 
-	limit := earlier(until, newest).Add(-keep) // states after it stay restorable
+	limit := earlier(until, newestRestorable).Add(-keep) // states after it stay restorable
 	var names []string
 	for i, l := range lines {
 		// A timeline expires as a whole if it ended before the limit, and a later one was
 		// restorable before the limit.
-		isReplaced := slices.ContainsFunc(begins[i+1:], func(t time.Time) bool {
+		isReplaced := slices.ContainsFunc(restorableFrom[i+1:], func(t time.Time) bool {
 			return !t.IsZero() && t.Before(limit)
 		})
-		if _, seen := dated[i].lastKnown(); isReplaced && seen.Before(limit) {
+		if _, ended := dated[i].lastKnown(); isReplaced && ended.Before(limit) {
 			names = l.appendAllNames(names)
 			continue
 		}
@@ -500,7 +511,7 @@ func (l *Line) appendExpired(names []string, dated *Line, limit time.Time) []str
 	for _, f := range slices.Backward(dated.Fulls) {
 		if !dated.positionOf(f).Time.After(limit) {
 			allButNewest := l.Segments[:max(len(l.Segments)-1, 0)]
-			names = l.appendNames(names, allButNewest, f.Index)
+			names = l.appendSuperfluous(names, allButNewest, f.Index)
 			break
 		}
 	}
@@ -518,7 +529,7 @@ func (l *Line) appendExpired(names []string, dated *Line, limit time.Time) []str
 // cluster the timeline belongs, is removed last.
 func (l *Line) appendAllNames(names []string) []string {
 	last, _ := l.Last()
-	names = l.appendNames(names, l.Segments, last.Index+1)
+	names = l.appendSuperfluous(names, l.Segments, last.Index+1)
 	for _, e := range l.Ends {
 		names = append(names, e.Name())
 	}
@@ -531,12 +542,12 @@ func (l *Line) appendAllNames(names []string) []string {
 	return names
 }
 
-// appendNames appends the names of the objects that a full snapshot at an index makes superfluous.
-// These are the given segments that end at the index or earlier, and the timeline's checks, clock
-// notes and full snapshots before the index. A check at the index itself stays, because it verifies
-// the snapshot. Full snapshots come last: if the removal is interrupted, no segment is left without
-// the snapshot before it.
-func (l *Line) appendNames(names []string, segments []Segment, index uint64) []string {
+// appendSuperfluous appends the names of the objects that a full snapshot at an index makes
+// superfluous. These are the given segments that end at the index or earlier, and the timeline's
+// checks, clock notes and full snapshots before the index. A check at the index itself stays,
+// because it verifies the snapshot. Full snapshots come last: if the removal is interrupted, no
+// segment is left without the snapshot before it.
+func (l *Line) appendSuperfluous(names []string, segments []Segment, index uint64) []string {
 	for _, s := range segments {
 		if s.Index <= index {
 			names = append(names, s.Name())

@@ -52,19 +52,20 @@ func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 		}
 	}
 
-	// shared is the index of the last entry that log and archive certainly have in common. If
-	// neither case below applies, the archive reaches further in the log's last term. The whole log
-	// is then shared.
+	// Archived entries are committed. So the log has all entries of its own timeline if it ends in
+	// a later term, or reaches as far in the same term.
 	last, _ := newest.Last()
-	shared := log.Index
-	switch {
-	case newest != own, last.Term > log.Term:
-		// A later timeline or a later term may have replaced the uncommitted entries of the log.
-		shared = log.Committed
-	case last.Term < log.Term, last.Index <= log.Index:
-		// Archived entries are committed. So the log has all of them if it ends in a later term, or
-		// reaches as far in the same term.
+	reachesAsFar := log.Term > last.Term || (log.Term == last.Term && log.Index >= last.Index)
+	if newest == own && reachesAsFar {
 		return Lead{}, nil
+	}
+
+	// sharedIndex is the last entry that log and archive certainly have in common. That is the end
+	// of the log, unless a later timeline or a later term may have replaced its uncommitted
+	// entries.
+	sharedIndex := log.Index
+	if newest != own || last.Term > log.Term {
+		sharedIndex = log.Committed
 	}
 
 	// Find the highest revision that the member is known to have. log.Revision is that of the
@@ -72,7 +73,7 @@ func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 	// entries can have a higher revision in its name.
 	lead := Lead{Line: newest.ID, Last: last, Shared: log.Revision}
 	for _, s := range own.Segments {
-		if s.Index <= shared {
+		if s.Index <= sharedIndex {
 			lead.Shared = max(lead.Shared, s.Revision)
 		}
 	}
@@ -89,23 +90,22 @@ func (c *Cluster) FindAbandoned(line string) *Line {
 			continue // IDs are in the order in which timelines began, so l is not an earlier one
 		}
 
-		// kept is the index of the last entry of l that a later timeline has. It is 0 if no
+		// lastKept is the index of the last entry of l that a later timeline has. It is 0 if no
 		// timeline branches off from l.
-		var kept uint64
+		var lastKept uint64
 		for _, later := range c.Lines {
 			if later.branchesOff(l) {
-				kept = max(kept, later.Before().Index)
+				lastKept = max(lastKept, later.Before().Index)
 			}
 		}
-		if kept == 0 {
+		if lastKept == 0 {
 			continue // without a branch, no later timeline has left l behind
 		}
 
-		// l is abandoned if its revision rose after the index kept. But the names of segments tell
-		// only the revisions at their ends, and 0 if that is unknown. So use the first known
-		// revision at or after that index. If l has a still higher one, keys changed after the
-		// branch.
-		i := slices.IndexFunc(l.Segments, func(s Segment) bool { return s.Index >= kept && s.Revision != 0 })
+		// l is abandoned if its revision rose after lastKept. But the name of a segment tells only
+		// the revision at its end, and 0 if that is unknown. So use the first known revision at or
+		// after lastKept. If l has a still higher one, keys changed after the branch.
+		i := slices.IndexFunc(l.Segments, func(s Segment) bool { return s.Index >= lastKept && s.Revision != 0 })
 		if i >= 0 && l.Segments[i].Revision < l.HighestRevision() {
 			return l
 		}

@@ -56,7 +56,7 @@ const silence = time.Minute
 // it is after it.
 func (u Until) compare(p Position) int {
 	switch {
-	case u == (Until{}), u.After != 0 && p.Index <= u.After:
+	case u.isNewest(), u.After != 0 && p.Index <= u.After:
 		return -1
 	case u.Before != 0 && p.Index > u.Before:
 		return 1
@@ -66,6 +66,12 @@ func (u Until) compare(p Position) int {
 
 // IsBefore reports whether the replay ends before a position.
 func (u Until) IsBefore(p Position) bool { return u.compare(p) > 0 }
+
+// isAfter reports whether the replay ends after a position.
+func (u Until) isAfter(p Position) bool { return u.compare(p) < 0 }
+
+// isNewest reports whether u asks for the newest state.
+func (u Until) isNewest() bool { return u == Until{} }
 
 // comparePositions compares two positions by the field that is set in u: the index, the revision or
 // the time.
@@ -121,7 +127,7 @@ type finding struct {
 	spans      []span    // the spans of lines
 	fitting    []span    // the spans that have the state, at most one for each timeline
 	before     *span     // the last span that ends before the state, nil if there is none
-	seen       time.Time // the last time at which the cluster is known to have run
+	lastRan    time.Time // the last time at which the cluster is known to have run
 }
 
 // abandonedAfter decides between clusters that may have a state. A cluster that has written nothing
@@ -180,12 +186,13 @@ func (c *Catalog) plan(until Until, choice Choice, w when.When) (*Plan, error) {
 		return nil, c.explainNothing("") // the cluster has no full snapshot
 	}
 
-	// At most one span has the state. Without one, nearest is the last span before the state.
+	// At most one span has the state. nearest is that span, or else the last one before the state.
 	nearest := f.before
 	if len(f.fitting) == 1 {
 		nearest = &f.fitting[0]
-		isLost := until == (Until{}) && nearest.isCut // the newest state is wanted, but the last objects are missing
-		if !isLost {
+		// The span lacks the newest state after all if the objects that followed it are missing.
+		isNewestLost := until.isNewest() && nearest.isCut
+		if !isNewestLost {
 			return f.plan(nearest, until), nil
 		}
 	}
@@ -207,8 +214,8 @@ func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 		return nil, err
 	}
 
-	var all []finding
-	isRestorable := false
+	var findings []finding
+	hasFull := false
 	for _, f := range chosen {
 		if len(f.lines) == 0 {
 			continue // the chosen timeline is not in this cluster
@@ -216,7 +223,7 @@ func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 
 		f.spans = listSpans(f.lines)
 		if len(f.spans) > 0 {
-			isRestorable = true // each span begins with a full snapshot
+			hasFull = true // each span begins with a full snapshot
 
 			// In a search by revision or index, extend each timeline by the first segments of the
 			// timeline that continues it. A search by time must not do so, because a wrong clock
@@ -238,13 +245,13 @@ func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 		// Record when the cluster last ran, so that selectPossible can ignore a long dead one.
 		for _, l := range f.lines {
 			_, seen := l.lastKnown()
-			f.seen = later(f.seen, seen)
+			f.lastRan = later(f.lastRan, seen)
 		}
-		all = append(all, f)
+		findings = append(findings, f)
 	}
 
-	if isRestorable {
-		return all, nil
+	if hasFull {
+		return findings, nil
 	}
 	return nil, c.explainNothing(cmp.Or(choice.Current, choice.Line))
 }
@@ -279,23 +286,12 @@ func (c *Catalog) explainNothing(line string) error {
 func selectPossible(all []finding, until Until) []finding {
 	var possible []finding
 	for _, f := range all {
-		// began is when the cluster began. The cluster's ID is that of its first timeline, and
-		// contains this time. If the archive still has that timeline, its start is more exact.
-		began, _ := parseLineID(f.ID)
-		if first := f.Lines[0]; first.ID == f.ID {
-			began = first.start()
-		}
-
-		// In a search by time, a cluster may have had the state if it existed then. In a search by
-		// revision, it must have reached that revision. Each of the two tests passes in all other
-		// kinds of search.
-		//
-		// If only one cluster was searched, it qualifies even if it has not reached the revision.
-		// Choice.AllowMissing can then lead to its last state.
-		existed := until.Time.IsZero() || !began.After(until.Time)
-		hasReached := until.Revision == 0 || until.compare(f.highest()) >= 0
-		hadState := existed && (len(all) == 1 || hasReached)
-		if len(f.fitting) > 0 || hadState {
+		// If only one cluster was searched, it qualifies even if it has not reached the wanted
+		// revision. Choice.AllowMissing can then lead to its last state.
+		beganTooLate := !until.Time.IsZero() && f.findBeginning().After(until.Time)
+		lacksRevision := until.Revision != 0 && len(all) > 1 && until.isAfter(f.highest())
+		mayHaveHadState := !beganTooLate && !lacksRevision
+		if len(f.fitting) > 0 || mayHaveHadState {
 			possible = append(possible, f)
 		}
 	}
@@ -304,21 +300,31 @@ func selectPossible(all []finding, until Until) []finding {
 	// revision or index has no such time, and at is then zero.
 	at := findWantedTime(all, until)
 	if len(possible) > 1 && !at.IsZero() {
-		hadStoppedLongBefore := func(f finding) bool { return at.Sub(f.seen) > abandonedAfter }
+		hadStoppedLongBefore := func(f finding) bool { return at.Sub(f.lastRan) > abandonedAfter }
 		possible = slices.DeleteFunc(possible, hadStoppedLongBefore)
 	}
 	return possible
 }
 
+// findBeginning returns when the cluster began. The cluster's ID is that of its first timeline, and
+// contains this time. If the archive still has that timeline, its start is more exact.
+func (c *Cluster) findBeginning() time.Time {
+	if first := c.Lines[0]; first.ID == c.ID {
+		return first.start()
+	}
+	began, _ := parseLineID(c.ID)
+	return began
+}
+
 // findWantedTime returns the time of the wanted state, zero if the state is given by a revision or
 // an index. For the newest state, it is the last time at which any of the clusters has run.
 func findWantedTime(all []finding, until Until) time.Time {
-	if wantsNewest := until == (Until{}); !wantsNewest {
+	if !until.isNewest() {
 		return until.Time
 	}
 	var at time.Time
 	for _, f := range all {
-		at = later(at, f.seen)
+		at = later(at, f.lastRan)
 	}
 	return at
 }
@@ -336,46 +342,50 @@ func (f *finding) highest() (p Position) {
 // that ends before it. If no span has the wanted time, f.fitting gets the spans that end shortly
 // before that time.
 func (f *finding) selectSpans(until Until) {
-	if wantsNewest := until == (Until{}); wantsNewest {
+	if until.isNewest() {
 		f.selectLatest()
 		return
 	}
 
-	// Both maps have at most one span of each timeline. The spans in fitting have the state. Those
-	// in nearly probably have it: they end shortly before the wanted time, and none of their
-	// objects is known to be missing.
-	fitting, nearly := map[*Line]span{}, map[*Line]span{}
+	// Both maps have at most one span of each timeline. The spans in certain have the state. Those
+	// in probable end shortly before the wanted time, and none of their objects is known to be
+	// missing.
+	certain, probable := map[*Line]span{}, map[*Line]span{}
 	isByTime := !until.Time.IsZero()
 	for i, s := range f.spans {
+		if until.IsBefore(s.From) {
+			continue // the span begins after the state
+		}
+
 		// The last state of a span is also the state at any later time up to unchangedUntil.
+		reachesState := !until.isAfter(s.To)
 		wasStillCurrent := isByTime && !until.Time.After(s.unchangedUntil)
-		switch {
-		case until.compare(s.From) > 0: // the span begins after the state
-		case until.compare(s.To) >= 0, wasStillCurrent:
-			// The span has the state. If two spans of a timeline have the wanted revision, the
-			// later one overwrites the earlier, because a revision means the last state that has
-			// it.
-			fitting[s.Line] = s
-		default:
-			// The span ends before the state.
-			if f.before == nil || until.comparePositions(s.To, f.before.To) >= 0 {
-				f.before = &f.spans[i]
-			}
-			if isByTime && !s.isCut && until.Time.Sub(s.unchangedUntil) <= silence {
-				nearly[s.Line] = s
-			}
+		if reachesState || wasStillCurrent {
+			// If two spans of a timeline have the wanted revision, the later one overwrites the
+			// earlier, because a revision means the last state that has it.
+			certain[s.Line] = s
+			continue
+		}
+
+		// The span ends before the state.
+		if f.before == nil || until.comparePositions(s.To, f.before.To) >= 0 {
+			f.before = &f.spans[i]
+		}
+		endsShortlyBefore := isByTime && until.Time.Sub(s.unchangedUntil) <= silence
+		if endsShortlyBefore && !s.isCut {
+			probable[s.Line] = s
 		}
 	}
 
-	// The spans in nearly count only if no span certainly has the state.
-	if len(fitting) == 0 {
-		fitting = withoutReplaced(nearly)
+	selected := certain
+	if len(certain) == 0 {
+		selected = withoutReplaced(probable)
 	}
 
-	// Copy the spans from the map to f.fitting, in the order of f.spans. Leave out a timeline if
-	// the cluster had already moved on to the timeline that continues it, see isReplaced.
+	// Copy the selected spans to f.fitting, in the order of f.spans. Leave out a timeline if the
+	// cluster had already moved on to the timeline that continues it.
 	for _, s := range f.spans {
-		if fitting[s.Line] == s && !f.isReplaced(s.Line, until, fitting) {
+		if selected[s.Line] == s && !f.isReplaced(s.Line, until, selected) {
 			f.fitting = append(f.fitting, s)
 		}
 	}
@@ -412,7 +422,7 @@ func (f *finding) addAbandoned(until Until) {
 	if until.Time.IsZero() || own == nil {
 		return
 	}
-	isAfterOwn := until.compare(own.To) < 0 && until.Time.After(own.unchangedUntil)
+	isAfterOwn := until.isAfter(own.To) && until.Time.After(own.unchangedUntil)
 	if !isAfterOwn {
 		return
 	}

@@ -63,24 +63,25 @@ type TimeIndex struct {
 	// recorded.
 	latest timeSpan
 
-	// behind counts consecutive samples that were dropped because their times were before the last
-	// one.
-	behind int
+	// droppedInRow counts consecutive samples that were dropped because their times were before
+	// the last one.
+	droppedInRow int
 
-	// ended says that the last span must not be extended, because the member has restarted since.
-	// The same revision then does not prove that nothing was written meanwhile:
+	// lastSpanEnded says that the last span must not be extended, because the member has restarted
+	// since. The same revision then does not prove that nothing was written meanwhile:
 	// --force-new-cluster, or an old copy of the data directory, takes the cluster back to it.
-	ended bool
+	lastSpanEnded bool
 }
 
 // Add records a sample: revision is current at the time now. If Refresh has reported a higher
 // revision within the last MaxGap, Add records that revision instead.
 //
-// added is false if the sample was dropped, because the clock is behind the index. replaced tells a
-// TimeFile that appending a record is not enough, and that it must rewrite its file. That is so if
-// Add has removed earlier samples, because the store has returned to an earlier revision or the
-// clock was set back for good. It is also so if the sample begins a second span of a revision.
-func (ti *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
+// added is false if the sample was dropped, because the clock is behind the index. needsRewrite
+// tells a TimeFile that appending a record to its file is not enough. That is so in three cases:
+//   - Add has removed samples because the store has returned to an earlier revision.
+//   - Add has removed samples because the clock was set back for good.
+//   - The sample begins a second span of a revision. Only a rewrite separates the two in the file.
+func (ti *TimeIndex) Add(now time.Time, revision int64) (added, needsRewrite bool) {
 	ti.mu.Lock()
 	defer ti.mu.Unlock()
 
@@ -92,31 +93,30 @@ func (ti *TimeIndex) Add(now time.Time, revision int64) (added, replaced bool) {
 	}
 	ti.latest = timeSpan{}
 
-	replaced = ti.dropRevisionsAbove(revision)
+	hasRemoved := ti.dropRevisionsAbove(revision)
 
 	// A sample that is not later than the last one shows that the clock was set back. If the clock
 	// went back by less than maxStep, the sample gets a time just after the last one.
 	if n := len(ti.spans); n > 0 && at <= ti.spans[n-1].to {
 		lastAt := ti.spans[n-1].to
-		if isSmallStep := at > lastAt-maxStep.Milliseconds(); isSmallStep {
+		if isSmallStep := lastAt-at < maxStep.Milliseconds(); isSmallStep {
 			at = lastAt + 1
 		} else {
 			// The clock went back further, so the sample is dropped. If that happens resetAfter
 			// times in a row, the clock counts as right. The later times in the index are then
 			// removed instead.
-			ti.behind++
-			if ti.behind < resetAfter {
-				return false, replaced
+			ti.droppedInRow++
+			if ti.droppedInRow < resetAfter {
+				return false, hasRemoved
 			}
 			ti.dropTimesFrom(at)
-			replaced = true
+			hasRemoved = true
 		}
 	}
-	ti.behind = 0
+	ti.droppedInRow = 0
 
-	// Only a rewrite of a TimeFile writes the record that separates two spans of one revision.
 	isSecondSpan := ti.extendOrBegin(at, revision)
-	return true, replaced || isSecondSpan
+	return true, hasRemoved || isSecondSpan
 }
 
 // dropRevisionsAbove drops the spans of higher revisions, and reports whether there were any. They
@@ -128,7 +128,7 @@ func (ti *TimeIndex) dropRevisionsAbove(revision int64) (dropped bool) {
 	}
 	if dropped {
 		// The span that is now last must not be extended over the time of the dropped ones.
-		ti.ended = true
+		ti.lastSpanEnded = true
 	}
 	return dropped
 }
@@ -139,16 +139,16 @@ func (ti *TimeIndex) dropRevisionsAbove(revision int64) (dropped bool) {
 func (ti *TimeIndex) extendOrBegin(at, revision int64) (isSecondSpan bool) {
 	n := len(ti.spans)
 	hasSameRevision := n > 0 && ti.spans[n-1].revision == revision
-	if hasSameRevision && !ti.ended {
+	if hasSameRevision && !ti.lastSpanEnded {
 		ti.spans[n-1].to = at
 		return false
 	}
 
-	if n >= maxSpans {
+	if n >= maxSpans { // the index is full, so drop its oldest quarter
 		ti.spans = slices.Delete(ti.spans, 0, maxSpans/4)
 	}
 	ti.spans = append(ti.spans, timeSpan{at, at, revision})
-	ti.ended = false
+	ti.lastSpanEnded = false
 	return hasSameRevision
 }
 
@@ -201,7 +201,7 @@ func (ti *TimeIndex) length() int {
 
 // latestExtends reports whether latest continues the last recorded span.
 func (ti *TimeIndex) latestExtends() bool {
-	return len(ti.spans) > 0 && !ti.ended && ti.spans[len(ti.spans)-1].revision == ti.latest.revision
+	return len(ti.spans) > 0 && !ti.lastSpanEnded && ti.spans[len(ti.spans)-1].revision == ti.latest.revision
 }
 
 // span returns a span as lookups see it. The one after the recorded spans is latest.
@@ -249,15 +249,21 @@ func (ti *TimeIndex) RevisionAt(t, now time.Time) (int64, error) {
 			formatTime(time.UnixMilli(ti.span(0).from).In(t.Location())))
 	}
 
-	s, end := ti.span(next-1), now.UnixMilli() // end is when the next revision was seen first, or now
-	if next < ti.length() {
-		end = ti.span(next).from
+	// A time within a span has the revision of that span.
+	s := ti.span(next - 1)
+	if at <= s.to {
+		return s.revision, nil
 	}
 
-	// A time between two spans belongs to the earlier one, unless samples are missing there.
-	if at > s.to && end-s.to > MaxGap.Milliseconds() {
+	// t lies in the gap after s, which lasts until the next span or until now. The revision of s
+	// counts there too, unless the gap is so long that samples must be missing.
+	gapEnd := now.UnixMilli()
+	if next < ti.length() {
+		gapEnd = ti.span(next).from
+	}
+	if gapEnd-s.to > MaxGap.Milliseconds() {
 		return 0, fmt.Errorf("%w: it was not up to date between %s and %s", ErrUnknown,
-			formatTime(time.UnixMilli(s.to).In(t.Location())), formatTime(time.UnixMilli(end).In(t.Location())))
+			formatTime(time.UnixMilli(s.to).In(t.Location())), formatTime(time.UnixMilli(gapEnd).In(t.Location())))
 	}
 	return s.revision, nil
 }
@@ -322,7 +328,7 @@ func OpenTimes(fsys files.System, path string) (*TimeFile, error) {
 	if err := f.load(); err != nil {
 		return nil, errors.Join(fmt.Errorf("read the times of revisions: %w", err), file.Close())
 	}
-	f.ended = true
+	f.lastSpanEnded = true
 	return f, nil
 }
 
@@ -375,10 +381,10 @@ const maxFileBytes = int64(len(magic)) + (2*maxSpans+spareRecords+2)*recordBytes
 // was written after the clock had been corrected. So it replaces later ones at once.
 func (f *TimeFile) replay(s timeSpan) {
 	if s == f.written {
-		f.ended = true
+		f.lastSpanEnded = true
 		return
 	}
-	f.behind = resetAfter
+	f.droppedInRow = resetAfter
 	f.TimeIndex.Add(time.UnixMilli(s.to), s.revision)
 	f.written = s
 }
@@ -406,8 +412,8 @@ func castagnoli() *crc32.Table { return crc32.MakeTable(crc32.Castagnoli) } // c
 // last rewrite has failed.
 func (f *TimeFile) Add(now time.Time, revision int64) error {
 	lastSeen, lastRevision := f.Last()
-	added, replaced := f.TimeIndex.Add(now, revision)
-	if replaced || f.stale || f.size >= f.sizeLimit() {
+	added, needsRewrite := f.TimeIndex.Add(now, revision)
+	if needsRewrite || f.stale || f.size >= f.sizeLimit() {
 		return f.rewrite()
 	}
 

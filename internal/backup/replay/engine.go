@@ -155,7 +155,7 @@ func (e *scratchEngine) reclaimSpace(ctx context.Context) error {
 		return err
 	}
 
-	end := e.values.written // where the old files end
+	oldFilesEnd := e.values.written
 	old := valueReader{log: e.values, ahead: writeBytes}
 	for i := range e.revisions {
 		s := &e.revisions[i]
@@ -177,7 +177,7 @@ func (e *scratchEngine) reclaimSpace(ctx context.Context) error {
 	}
 
 	e.removedBytes = 0
-	return e.values.removeBefore(end)
+	return e.values.removeBefore(oldFilesEnd)
 }
 
 // checkInterval is how many values are copied between two checks of a context.
@@ -238,7 +238,7 @@ func (e *scratchEngine) seekRevision(rev mvcc.Revision) int {
 
 // Get implements engine.Engine.
 func (e *scratchEngine) Get(key []byte) ([]byte, error) {
-	if bytes.Compare(key, engine.RevisionsEnd) >= 0 {
+	if isRevision := bytes.Compare(key, engine.RevisionsEnd) < 0; !isRevision {
 		if value, found := e.tables[string(key)]; found {
 			return value, nil
 		}
@@ -299,7 +299,8 @@ func (s *scratchSnapshot) Close() error {
 
 // Scan implements engine.Snapshot. The keys of all revisions are below those of the other records.
 func (s *scratchSnapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value []byte) bool) error {
-	// Narrow both sorted lists to the keys from lo up to hi. A nil hi means no upper bound.
+	// Narrow the revisions and the keys of the other records (names) to the range from lo up to hi.
+	// Both lists are sorted. A nil hi means no upper bound.
 	revisions := s.revisions[countRevisionsBelow(s.revisions, lo):]
 	names := s.names[sort.SearchStrings(s.names, string(lo)):]
 	if hi != nil {
@@ -308,7 +309,8 @@ func (s *scratchSnapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value [
 	}
 
 	if !reverse {
-		if more, err := s.scanRevisions(revisions, writeBytes, fn); err != nil || !more {
+		const readAhead = writeBytes
+		if more, err := s.scanRevisions(revisions, readAhead, fn); err != nil || !more {
 			return err
 		}
 		for _, name := range names {
@@ -427,14 +429,14 @@ func (l *valueLog) append(value []byte) (offset int64, err error) {
 	return offset, err
 }
 
-// startWrite waits for the write in progress, and then begins to write the tail. If the last file
-// is large enough, the tail goes to a new one.
+// startWrite waits for the write in progress, and then begins to write the tail, the values that
+// are only in memory so far. If the last file is full, the tail goes to a new one.
 func (l *valueLog) startWrite() error {
 	if err := l.awaitWrite(); err != nil || len(l.tail) == 0 {
 		return err
 	}
 
-	if l.written-l.files[len(l.files)-1].begin >= l.fileBytes {
+	if lastFileBytes := l.written - l.files[len(l.files)-1].begin; lastFileBytes >= l.fileBytes {
 		if err := l.addFile(); err != nil {
 			return err
 		}

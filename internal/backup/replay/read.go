@@ -126,8 +126,9 @@ type replayedHistory struct {
 // decoded request of the entry, or nil if it was not decoded.
 func (h *replayedHistory) addEntry(e *archive.Entry, request *pb.InternalRaftRequest) {
 	// If the revisions of the preceding entries are unknown, one of those entries may have written
-	// this revision. Read the flag before revisionTimes.addEntry resets it.
-	isUncertain := h.isUnknown
+	// this revision, and so its writer is unknown. Read the flag before revisionTimes.addEntry
+	// resets it.
+	isWriterUnknown := h.followsUnknown
 	h.revisionTimes.addEntry(e)
 	if e.Revision <= h.writers.Last() {
 		return // the entry has written nothing, or its revision is unknown
@@ -136,11 +137,11 @@ func (h *replayedHistory) addEntry(e *archive.Entry, request *pb.InternalRaftReq
 	if request == nil {
 		request = &pb.InternalRaftRequest{}
 		if proto.Unmarshal(e.Data, request) != nil {
-			isUncertain = true // an entry of etcd 2, which had no users
+			isWriterUnknown = true // an entry of etcd 2, which had no users
 		}
 	}
 
-	if isUncertain {
+	if isWriterUnknown {
 		h.writers.Skip(e.Revision)
 		return
 	}
@@ -174,8 +175,10 @@ func (h *replayedHistory) passVersions(ctx context.Context, eng engine.Engine) (
 }
 
 // passVersion calls h.fn for one record of the engine, if the client's key in it is among h.keys.
-// key is the engine's key, which encodes the revision. value has the client's key and value.
-func (h *replayedHistory) passVersion(eng engine.Engine, key, value []byte, revision int64, tombstone bool) error {
+// engineKey encodes the revision. value has the client's key and value.
+func (h *replayedHistory) passVersion(
+	eng engine.Engine, engineKey, value []byte, revision int64, tombstone bool,
+) error {
 	stored, err := mvcc.DecodeKeyValue(value)
 	if err != nil {
 		return err
@@ -198,7 +201,7 @@ func (h *replayedHistory) passVersion(eng engine.Engine, key, value []byte, revi
 	}
 
 	if wantsPrevious := h.latest != nil; wantsPrevious {
-		if e.PrevKv, err = h.replaceLatest(eng, key, stored.Key, tombstone); err != nil {
+		if e.PrevKv, err = h.replaceLatest(eng, engineKey, stored.Key, tombstone); err != nil {
 			return fmt.Errorf("read the version before revision %d: %w", revision, err)
 		}
 	}
@@ -206,25 +209,26 @@ func (h *replayedHistory) passVersion(eng engine.Engine, key, value []byte, revi
 }
 
 // replaceLatest records a new version of a client's key in h.latest, and returns the version
-// before, nil if there is none. name is the client's key, and key is the engine's key of the new
-// version. tombstone says that the new version is a deletion, so that the next one has no version
-// before it.
+// before, nil if there is none. engineKey is the engine's key of the new version. tombstone says
+// that the new version is a deletion, so that the next one has no version before it.
 //
 // The version before is still in the engine, for two reasons. If it was the key's newest version at
 // the last removal of compacted versions, that removal has kept it. And the next removal runs only
 // after passVersions.
-func (h *replayedHistory) replaceLatest(eng engine.Engine, key, name []byte, tombstone bool) (*mvccpb.KeyValue, error) {
-	before := h.latest[string(name)]
+func (h *replayedHistory) replaceLatest(
+	eng engine.Engine, engineKey, clientKey []byte, tombstone bool,
+) (*mvccpb.KeyValue, error) {
+	previousEngineKey := h.latest[string(clientKey)]
 	if tombstone {
-		delete(h.latest, string(name))
+		delete(h.latest, string(clientKey))
 	} else {
-		h.latest[string(name)] = bytes.Clone(key)
+		h.latest[string(clientKey)] = bytes.Clone(engineKey)
 	}
 
-	if before == nil {
+	if previousEngineKey == nil {
 		return nil, nil
 	}
-	value, err := eng.Get(before)
+	value, err := eng.Get(previousEngineKey)
 	if err != nil {
 		return nil, err
 	}
@@ -234,9 +238,9 @@ func (h *replayedHistory) replaceLatest(eng engine.Engine, key, name []byte, tom
 
 // revisionTimes records when revisions were written, exact to a second.
 type revisionTimes struct {
-	times     []revisionTime // by ascending revisions
-	last      int64          // the last revision whose time was known
-	isUnknown bool           // the archive does not have the revision of the last entry
+	times          []revisionTime // by ascending revisions
+	last           int64          // the last revision whose time was known
+	followsUnknown bool           // the archive does not have the revision of the last entry
 }
 
 // revisionTime is the time of a revision and of all later ones up to the next revisionTime.
@@ -248,7 +252,7 @@ type revisionTime struct {
 // addEntry records the time of the revision that an entry has written.
 func (t *revisionTimes) addEntry(e *archive.Entry) {
 	if e.Revision == 0 { // the archive does not have the revision of this entry
-		t.isUnknown = true
+		t.followsUnknown = true
 		return
 	}
 
@@ -256,7 +260,7 @@ func (t *revisionTimes) addEntry(e *archive.Entry) {
 	if e.Revision > t.last {
 		// Preceding entries with unknown revisions may have written the revisions after t.last. So
 		// record these with a zero time, which means unknown.
-		if t.isUnknown {
+		if t.followsUnknown {
 			t.times = append(t.times, revisionTime{revision: t.last + 1})
 		}
 
@@ -267,7 +271,7 @@ func (t *revisionTimes) addEntry(e *archive.Entry) {
 		}
 		t.last = e.Revision
 	}
-	t.isUnknown = false
+	t.followsUnknown = false
 }
 
 // timeOf returns when a revision was written, zero if that is unknown.

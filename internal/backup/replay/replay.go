@@ -209,14 +209,14 @@ func (o *Options) runOnce(
 
 	full := &o.Plan.Full
 	r := &replayer{
-		Options: o,
-		eng:     eng,
-		end:     end,
-		last:    full.Position,
-		sum:     full.Checksum,
-		checks:  o.Plan.Checks,
-		size:    eng.size(),
-		isOwn:   isNamed || o.Plan.IsOwn,
+		Options:       o,
+		eng:           eng,
+		end:           end,
+		last:          full.Position,
+		endChecksum:   full.Checksum,
+		checks:        o.Plan.Checks,
+		sizeAtRemoval: eng.size(),
+		isFullOwn:     isNamed || o.Plan.IsOwn,
 	}
 	if err := r.replayAll(ctx); err != nil {
 		return nil, err
@@ -279,12 +279,13 @@ func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError)
 	}
 
 	// A clock has no candidate if, by that clock, the time is before the beginning of the archive.
-	// The two clocks then do not lead to the same state. So two candidates are required, and they
-	// must end with the same entry.
-	first, last := e.Candidates[0], e.Candidates[len(e.Candidates)-1]
-	isSameState := first.Line == last.Line && first.Last.Index == last.Last.Index
-	if len(e.Candidates) > 1 && isSameState {
-		return last.Plan, nil
+	// The two clocks then do not lead to the same state.
+	if len(e.Candidates) < 2 {
+		return nil, nil
+	}
+	ahead, behind := e.Candidates[0], e.Candidates[len(e.Candidates)-1]
+	if ahead.Line == behind.Line && ahead.Last.Index == behind.Last.Index {
+		return behind.Plan, nil
 	}
 	return nil, nil
 }
@@ -296,21 +297,24 @@ func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError)
 func (o *Options) locateEnd(ctx context.Context) (end archive.Position, exact bool, err error) {
 	end, exact = o.Plan.Full.Position, true
 	until := o.Plan.Until
+	isByRevision := until.Revision != 0
 	for _, s := range o.Plan.Segments {
 		// A segment need not be read if its name shows that it ends within the plan. Revision 0 in
 		// the name means unknown.
-		isUnknown := until.Revision != 0 && s.Revision == 0
-		if !isUnknown && !until.IsBefore(s.Position) {
-			end = end.Extend(s.Position) // the plan includes the whole segment
+		isUndecided := isByRevision && s.Revision == 0
+		isWhollyIncluded := !isUndecided && !until.IsBefore(s.Position)
+		if isWhollyIncluded {
+			end = end.Extend(s.Position)
 			continue
 		}
 
+		// Advance end through the segment. errFound stops the reading when end is final.
 		err := eachEntry(ctx, o.Target, s, func(_ *archive.SegmentHeader, e *archive.Entry) error {
 			at := e.Position()
 			switch {
 			case e.Index <= end.Index:
 				return nil // the full snapshot or an earlier segment has the entry
-			case until.Revision != 0 && e.Revision == 0:
+			case isByRevision && e.Revision == 0:
 				// The entry's revision is unknown, so it may or may not exceed the wanted one.
 				exact = false
 				return errFound

@@ -59,26 +59,26 @@ type replayer struct {
 	// last is the position of the last entry that was applied or is in turn.
 	last archive.Position
 
-	// sum is the checksum of the entry at which the last segment or the full snapshot ends, 0 if it
-	// is unknown.
-	sum uint32
+	// endChecksum is the checksum of the entry at which the last segment or the full snapshot ends,
+	// 0 if it is unknown.
+	endChecksum uint32
 
-	checks []archive.Check // the archived checksums that the replay has not reached yet
-	isOwn  bool            // it is certain that the full snapshot belongs to the timeline
+	checks    []archive.Check // the archived checksums that the replay has not reached yet
+	isFullOwn bool            // it is certain that the full snapshot belongs to the timeline
 
 	state *state.State // nil until configure has opened it
 	cfg   state.Config
 
-	turn         []state.Entry // entries that are not applied yet
-	pendingBytes int           // the size of their data
-	size         growth        // the size of the engine after the last removal of compacted revisions
+	turn          []state.Entry // entries that are not applied yet
+	pendingBytes  int           // the size of their data
+	sizeAtRemoval growth        // the size of the engine after the last removal of compacted revisions
 
-	// equal is the position of the last comparison that found no difference, zero if there was
+	// lastEqual is the position of the last comparison that found no difference, zero if there was
 	// none.
-	equal archive.Position
+	lastEqual archive.Position
 
-	checksums int  // see Point.Checksums
-	compared  bool // see Point.Compared
+	matchedChecks int  // see Point.Checksums
+	compared      bool // see Point.Compared
 }
 
 // replayAll applies the entries of all segments up to the end of the plan.
@@ -137,13 +137,13 @@ func (r *replayer) replaySegment(ctx context.Context, s *segment) (finished bool
 	// ends at the index of the last replayed entry, the checksum in its name must be that of the
 	// replayed entry.
 	previous, isSegment := archive.ParseSegment(s.header.Previous)
-	if isSegment && previous.Index == r.last.Index && r.isOther(previous.Checksum) {
+	if isSegment && previous.Index == r.last.Index && r.contradictsLast(previous.Checksum) {
 		return false, r.refuseHistory(s)
 	}
 
 	// s belongs to the timeline and continues the replayed data. So the full snapshot, with which
 	// the replay began, belongs to the timeline too. finish checks this flag.
-	r.isOwn = true
+	r.isFullOwn = true
 
 	for i := range s.entries {
 		e := &s.entries[i]
@@ -156,7 +156,7 @@ func (r *replayer) replaySegment(ctx context.Context, s *segment) (finished bool
 			// Segments can overlap. The repeated entry must have the term and the checksum of the
 			// last replayed one, as far as those are known.
 			isOtherTerm := r.last.Term != 0 && e.Term != r.last.Term
-			if isOtherTerm || r.isOther(archive.EntryChecksum(e)) {
+			if isOtherTerm || r.contradictsLast(archive.EntryChecksum(e)) {
 				return false, r.refuseHistory(s)
 			}
 			continue
@@ -169,7 +169,7 @@ func (r *replayer) replaySegment(ctx context.Context, s *segment) (finished bool
 		}
 	}
 
-	r.sum = s.Checksum // the next segment is checked against it
+	r.endChecksum = s.Checksum // the next segment is checked against it
 	return false, ctx.Err()
 }
 
@@ -182,9 +182,11 @@ func (r *replayer) isAfterEnd(e *archive.Entry) bool {
 	return e.Revision > r.Plan.Until.Revision
 }
 
-// isOther reports whether sum, which should be the checksum of the last replayed entry, is the
-// checksum of another entry.
-func (r *replayer) isOther(sum uint32) bool { return r.sum != 0 && sum != r.sum }
+// contradictsLast reports whether sum, which should be the checksum of the last replayed entry, is
+// known to be the checksum of another entry.
+func (r *replayer) contradictsLast(sum uint32) bool {
+	return r.endChecksum != 0 && sum != r.endChecksum
+}
 
 // refuseHistory returns the error for a segment that does not continue the replayed entries. This
 // happens if two copies of a member wrote to one timeline.
@@ -193,8 +195,9 @@ func (r *replayer) refuseHistory(s *segment) error {
 		fmt.Errorf("%w: it continues another history, in which entry %d differs", archive.ErrDamaged, r.last.Index))
 }
 
-// addEntry adds an entry to the turn. request is the decoded request of the entry, or nil if it was
-// not decoded. addEntry applies the turn at once in these cases:
+// addEntry adds an entry to the turn, the batch of entries that are applied together. request is
+// the decoded request of the entry, or nil if it was not decoded. addEntry applies the turn at once
+// in these cases:
 //   - The turn is full.
 //   - The entry is a membership change, which must be the last entry of a turn.
 //   - The data after the entry is to be compared.
@@ -204,11 +207,12 @@ func (r *replayer) refuseHistory(s *segment) error {
 func (r *replayer) addEntry(ctx context.Context, s *segment, e *archive.Entry, request *pb.InternalRaftRequest) error {
 	before := r.last
 
-	// If the last entry of the replay is not known (r.end is zero), the revisions decide where to
-	// stop. But the archive may lack this entry's revision (0). Then only applying the entry shows
-	// whether it exceeds the wanted revision, so it gets a turn of its own.
-	isUncertain := r.end.Index == 0 && e.Revision == 0
-	if isUncertain {
+	// If the last entry of the replay is not known, the revisions decide where to stop. But the
+	// archive may lack this entry's revision. Then only applying the entry shows whether it exceeds
+	// the wanted revision, so it gets a turn of its own.
+	isEndUnknown, isRevisionUnknown := r.end.Index == 0, e.Revision == 0
+	mayExceedRevision := isEndUnknown && isRevisionUnknown
+	if mayExceedRevision {
 		if err := r.applyTurn(ctx); err != nil {
 			return err
 		}
@@ -233,15 +237,15 @@ func (r *replayer) addEntry(ctx context.Context, s *segment, e *archive.Entry, r
 	reachesSnapshot := r.Compare != nil && r.Compare.Index == e.Index
 	isCompared := reachesChecksum || reachesSnapshot
 	isTurnFull := len(r.turn) == turnEntries || r.pendingBytes >= turnBytes
-	if isTurnFull || entry.ConfChange != nil || isCompared || isUncertain {
+	if isTurnFull || entry.ConfChange != nil || isCompared || mayExceedRevision {
 		if err := r.applyTurn(ctx); err != nil {
 			return err
 		}
 	}
 
-	if isUncertain {
+	if mayExceedRevision {
 		// The entry was applied above, so the state has the revision after it.
-		if now, _ := r.state.Revisions(); now > r.Plan.Until.Revision {
+		if revision, _ := r.state.Revisions(); revision > r.Plan.Until.Revision {
 			return &passedError{before}
 		}
 	}
@@ -279,8 +283,8 @@ func (r *replayer) applyTurn(ctx context.Context) error {
 // bytes.
 func (r *replayer) isRemovalDue() bool {
 	now, least := r.eng.size(), cmp.Or(r.removeEvery, defaultGrowth())
-	isLarger := now.revisions-r.size.revisions >= max(least.revisions, r.size.revisions) ||
-		now.bytes-r.size.bytes >= max(least.bytes, r.size.bytes/2)
+	isLarger := now.revisions-r.sizeAtRemoval.revisions >= max(least.revisions, r.sizeAtRemoval.revisions) ||
+		now.bytes-r.sizeAtRemoval.bytes >= max(least.bytes, r.sizeAtRemoval.bytes/2)
 	return isLarger && r.state.RemovalDue()
 }
 
@@ -336,7 +340,8 @@ func (r *replayer) finish(ctx context.Context) error {
 	// Without segments, replaySegment has neither opened the state nor compared the data of the
 	// full snapshot, so do both here. The settings affect only entries, so zeros will do.
 	if r.state == nil {
-		if err := r.openState(0, 0); err != nil {
+		const minTTL, maxLearners = 0, 0
+		if err := r.openState(minTTL, maxLearners); err != nil {
 			return err
 		}
 		if err := r.compareHere(ctx); err != nil {
@@ -361,10 +366,10 @@ func (r *replayer) finish(ctx context.Context) error {
 
 	r.last.Revision, _ = r.state.Revisions() // the archive may lack the revision of the last entry
 
-	// The full snapshot may have been copied here from another timeline. That is ruled out if
-	// r.isOwn is set (see runOnce and replaySegment), or if the replayed data has matched a
-	// checksum of this timeline.
-	isProvenOwn := r.isOwn || r.checksums > 0
+	// The full snapshot may have been copied here from another timeline. That is ruled out if names
+	// of objects or a segment that continues it have proven otherwise (r.isFullOwn), or if the
+	// replayed data has matched a checksum of this timeline.
+	isProvenOwn := r.isFullOwn || r.matchedChecks > 0
 	if !isProvenOwn {
 		return r.handleDifference(r.newDifference(r.last.Revision,
 			"the full snapshot may be of another timeline, because no other object continues it or has its checksum"))
@@ -395,7 +400,7 @@ func (r *replayer) removeCompacted(ctx context.Context) error {
 	if err := r.eng.reclaimSpace(ctx); err != nil {
 		return err
 	}
-	r.size = r.eng.size() // isRemovalDue measures the growth from here
+	r.sizeAtRemoval = r.eng.size() // isRemovalDue measures the growth from here
 	return nil
 }
 
@@ -408,7 +413,7 @@ func (r *replayer) point() *Point {
 		Position:  r.last,
 		Compacted: max(v.KV.CompactedRevision(), 0),
 		Keys:      v.KV.KeyCount(),
-		Checksums: r.checksums,
+		Checksums: r.matchedChecks,
 		Compared:  r.compared,
 	}
 }
@@ -417,8 +422,8 @@ func (r *replayer) point() *Point {
 // archived at the index of the last applied entry, if there are any.
 func (r *replayer) compareHere(ctx context.Context) error {
 	// Consume the archived checksums up to the last entry. Those of earlier entries are skipped,
-	// because the replayed data has moved on. compareChecksum counts each match in r.checksums.
-	matchedBefore := r.checksums
+	// because the replayed data has moved on. compareChecksum counts each match.
+	matchedBefore := r.matchedChecks
 	for ; len(r.checks) > 0 && r.checks[0].Index <= r.last.Index; r.checks = r.checks[1:] {
 		if c := r.checks[0]; c.Index == r.last.Index {
 			if err := r.compareChecksum(c); err != nil {
@@ -437,9 +442,9 @@ func (r *replayer) compareHere(ctx context.Context) error {
 	}
 
 	// Record the last position without a difference, for the text of a later DifferenceError.
-	if isSnapshotDue || r.checksums > matchedBefore {
-		r.equal = r.last
-		r.equal.Revision, _ = r.state.Revisions()
+	if isSnapshotDue || r.matchedChecks > matchedBefore {
+		r.lastEqual = r.last
+		r.lastEqual.Revision, _ = r.state.Revisions()
 	}
 	return nil
 }
@@ -470,13 +475,13 @@ func (r *replayer) compareChecksum(c archive.Check) error {
 		return r.handleDifference(r.newDifference(c.Revision, "the keys have checksum %08x, member %x had %08x",
 			sum.Sum, c.Member, c.Hash))
 	}
-	r.checksums++
+	r.matchedChecks++
 	return nil
 }
 
 // newDifference returns the error for a difference at a revision.
 func (r *replayer) newDifference(revision int64, format string, args ...any) *DifferenceError {
-	return &DifferenceError{Equal: r.equal, Revision: revision, Difference: fmt.Sprintf(format, args...)}
+	return &DifferenceError{Equal: r.lastEqual, Revision: revision, Difference: fmt.Sprintf(format, args...)}
 }
 
 // handleDifference passes a difference to AcceptDifference and returns nil. If that is not set, it

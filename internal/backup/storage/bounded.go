@@ -96,10 +96,10 @@ func (t *BoundedTarget) Open(ctx context.Context, name string) (io.ReadCloser, e
 
 	// When ctx ends, close the pipe, so that a waiting read returns even if passContent hangs in
 	// the target. CloseWithError never fails.
-	content, passed := io.Pipe()
-	context.AfterFunc(ctx, func() { _ = passed.CloseWithError(context.Cause(ctx)) })
-	go passContent(passed, object)
-	return &reader{content, ctx, w}, nil
+	pipeReader, pipeWriter := io.Pipe()
+	context.AfterFunc(ctx, func() { _ = pipeWriter.CloseWithError(context.Cause(ctx)) })
+	go passContent(pipeWriter, object)
+	return &reader{pipeReader, ctx, w}, nil
 }
 
 // passContent copies an object to a pipe, and closes both. The reader of the pipe gets the error of

@@ -201,10 +201,11 @@ func (b *bucket) Create(ctx context.Context, name string, r io.Reader) error {
 
 	// A server without conditional writes responds with NotImplemented. Set b.unconditional, so
 	// that later calls omit the condition. This call cannot retry, because it has consumed r.
-	isFirstRefusal := minio.ToErrorResponse(err).Code == minio.NotImplemented && !b.unconditional.Swap(true)
-	if isFirstRefusal {
-		return fmt.Errorf("%w: the server does not know conditional requests; the next attempt does without them",
-			archive.ErrUnavailable)
+	if minio.ToErrorResponse(err).Code == minio.NotImplemented {
+		if wasUnconditional := b.unconditional.Swap(true); !wasUnconditional {
+			return fmt.Errorf("%w: the server does not know conditional requests; the next attempt does without them",
+				archive.ErrUnavailable)
+		}
 	}
 	return b.explain("write", name, err)
 }

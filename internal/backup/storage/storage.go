@@ -223,7 +223,8 @@ func (s *sealed) Open(ctx context.Context, name string) (io.ReadCloser, error) {
 		if !errors.Is(err, archive.ErrNotFound) {
 			return content, err
 		}
-		return s.openEncrypted(ctx, name, err)
+		plainNotFound := err // the result if the encrypted object is missing too
+		return s.openEncrypted(ctx, name, plainNotFound)
 	}
 
 	// With keys, try the encrypted name first.

@@ -189,6 +189,9 @@ type round struct {
 	pause   time.Duration // how long to wait after the last failure, 0 if the last round succeeded
 }
 
+// lastFailed reports whether the last round has failed.
+func (r *round) lastFailed() bool { return r.pause > 0 }
+
 // Run archives until ctx ends. It may be called only once. It never fails: it logs errors of the
 // target and retries. It returns even if the target no longer answers. Before it returns, it writes
 // the progress file and waits for the upload of a full snapshot to end.
@@ -208,7 +211,8 @@ func (a *Archiver) Run(ctx context.Context) error {
 			return nil
 		case order := <-a.fulls.orders:
 			// A requested full snapshot does not wait for the backoff after a failure.
-			a.fulls.waiting, a.round.retryAt = append(a.fulls.waiting, order), time.Time{}
+			a.fulls.waiting = append(a.fulls.waiting, order)
+			a.round.retryAt = time.Time{}
 		case <-a.Spool.Ready():
 			// The spool has enough entries for a segment of the maximum size. Ask step for a short
 			// round, see the type round.
@@ -235,7 +239,7 @@ func (a *Archiver) step(ctx context.Context, now time.Time) {
 		a.round.firstBegan = now
 	}
 
-	a.duty.led = a.Member.IsLeader() // ArchiveRest needs this when the member stops
+	a.duty.wasLeader = a.Member.IsLeader() // ArchiveRest needs this when the member stops
 
 	// Collect a finished upload even during the backoff, so that TakeFull returns.
 	a.finishFull(now)
@@ -263,7 +267,7 @@ func (a *Archiver) step(ctx context.Context, now time.Time) {
 
 	// No request waits any more. Without this reset, decideIfOverdue would add the wait of the
 	// failed requests to that of the next one, and find the leader overdue too early.
-	a.duty.wanted = condition{}
+	a.duty.fullRequested = condition{}
 }
 
 // errCorrupt is the error of a member whose data may be wrong. It must not archive that data.
@@ -288,23 +292,19 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 	}
 	a.reportClock(now)
 
-	// Choose the kind of round. Run has set isShort if the spool has enough entries for a segment
-	// of the maximum size.
-	switch {
-	case a.isDue(now):
+	// Run has requested a short round if the spool has enough entries for a segment of the maximum
+	// size. Only the leader, or the member that stands in for it, runs short rounds.
+	if a.isDue(now) {
 		a.round.isShort = false // an ordinary round is due, which archives those entries too
-	case a.round.isShort && a.leads():
-		// Run a short round. This is the task of the leader, or of the member that stands in for
-		// it.
-	default:
-		return nil // no round is due
+	} else if runsShortRound := a.round.isShort && a.leads(); !runsShortRound {
+		return nil
 	}
 
-	// The survey lists the new objects of the archive. findMissing and saveProgress run even if the
-	// survey fails. findMissing lets the status show the lag during an outage of the target.
-	// saveProgress records where the archive ends. A restarted member needs that record to
-	// recognise its timeline, if the spool has dropped the last archived entry during a long
-	// outage.
+	// List the new objects of the archive. The next two steps run even if that fails, because they
+	// matter most during an outage of the target:
+	//   - findMissing lets the status show the lag.
+	//   - saveProgress records where the archive ends. The spool may have to drop the last archived
+	//     entry, and a restarted member then recognises its timeline only by this record.
 	surveyErr := a.updateSurvey(ctx, now)
 	missing, err := a.findMissing(now)
 	if err = errors.Join(surveyErr, err, a.saveProgress(now)); err != nil {
@@ -327,7 +327,7 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 	// error is returned last.
 	renewalErr := a.prepareRenewal(ctx)
 	if err := a.writeSegments(ctx, now); err != nil {
-		if a.round.pause > 0 { // the last round failed too, perhaps because the target is full
+		if a.round.lastFailed() { // failures in a row may mean that the target is full
 			a.makeRoom(ctx, a.line, now)
 		}
 		return err
@@ -345,12 +345,12 @@ type connection struct {
 	target   archive.Target // for rounds
 	uploads  archive.Target // the same target for full snapshots
 
-	// dated is the same target for ReadClock, which runs on another goroutine. It is nil until the
-	// target is open.
-	dated atomic.Pointer[storage.BoundedTarget]
+	// clockTarget is the same target for ReadClock, which runs on another goroutine. It is nil
+	// until the target is open.
+	clockTarget atomic.Pointer[storage.BoundedTarget]
 
-	opening *storage.Calls // runs the calls that open the target
-	tried   live.Backup    // the settings with which opening was created
+	opening     *storage.Calls // runs the calls that open the target
+	openingWith live.Backup    // the settings with which opening was created
 }
 
 // openTarget opens the target, unless it is open with the current settings. It reads this member's
@@ -363,10 +363,10 @@ func (a *Archiver) openTarget(ctx context.Context) error {
 		return nil
 	}
 
-	if a.opening == nil || *settings != a.tried {
+	if a.opening == nil || *settings != a.openingWith {
 		// a.opening runs one call at a time. Replace it when the settings change, so that a call
 		// that hangs with the old settings does not block the next call.
-		a.opening, a.tried = storage.NewCalls(1, a.reportSilence), *settings
+		a.opening, a.openingWith = storage.NewCalls(1, a.reportSilence), *settings
 	}
 	var t archive.Target
 	err := a.opening.Await(ctx, func(context.Context) (err error) {
@@ -397,10 +397,11 @@ func (a *Archiver) openTarget(ctx context.Context) error {
 		a.dropFull(errMoved)
 	}
 
-	// Each activity gets its own limit of one call, see connection.
+	// Rounds, uploads of full snapshots, and readings of the target's clock each get their own
+	// wrapper with a limit of one call. So a call that hangs blocks only its own activity.
 	bound := func() *storage.BoundedTarget { return storage.NewBounded(t, storage.NewCalls(1, a.reportSilence)) }
 	a.target, a.uploads = bound(), bound()
-	a.dated.Store(bound())
+	a.clockTarget.Store(bound())
 
 	// Continue from the progress in the file, which may be a minute old. The next survey updates
 	// the position in the archive, but a listing does not tell for which recipients objects were
@@ -415,7 +416,9 @@ func (a *Archiver) openTarget(ctx context.Context) error {
 
 	// Forget what earlier rounds have learned about the timeline and the leader's target. The next
 	// round finds both anew.
-	a.line, a.survey, a.duty.leaderIdle = nil, survey{}, condition{}
+	a.line = nil
+	a.survey = survey{}
+	a.duty.leaderIdle = condition{}
 	return nil
 }
 
@@ -424,7 +427,7 @@ var errNotOpen = fmt.Errorf("%w: this member has not opened it yet", archive.Err
 
 // ReadClock returns the time of the target.
 func (a *Archiver) ReadClock(ctx context.Context) (time.Time, error) {
-	t := a.dated.Load()
+	t := a.clockTarget.Load()
 	if t == nil {
 		return time.Time{}, errNotOpen
 	}
@@ -436,8 +439,8 @@ func (a *Archiver) isDue(now time.Time) bool {
 	// A round is due at once for a request, for a retry, and while this member waits for the other
 	// members' recipients. Otherwise it is due after surveyInterval.
 	since := now.Sub(a.survey.at)
-	hasFailed := a.round.pause > 0
-	if len(a.fulls.waiting) > 0 || hasFailed || since >= surveyInterval || a.duty.unfit == reasonUnknownRecipients {
+	awaitsRecipients := a.duty.unfitReason == reasonUnknownRecipients
+	if len(a.fulls.waiting) > 0 || a.round.lastFailed() || since >= surveyInterval || awaitsRecipients {
 		return true
 	}
 

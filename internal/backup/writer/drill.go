@@ -154,7 +154,7 @@ func (d *Driller) step(ctx context.Context, now time.Time) {
 	every := d.Settings().VerifyEvery
 	target, newest := d.Archive()
 	if every == 0 || target == "" {
-		d.skip("") // drills are off or there is no archive, so clear any earlier obstacle
+		d.setObstacle("") // drills are off or there is no archive, so clear any earlier obstacle
 		return
 	}
 
@@ -163,12 +163,12 @@ func (d *Driller) step(ctx context.Context, now time.Time) {
 	d.adoptResults(target, others)
 
 	if newest == "" || now.Before(d.dueAt(every)) {
-		d.skip("") // the archive allows no drill yet, or none is due
+		d.setObstacle("") // the archive allows no drill yet, or none is due
 		return
 	}
 
 	mustRun, obstacle := d.decideDrill(target, others, askErr, now)
-	d.skip(obstacle)
+	d.setObstacle(obstacle)
 	if mustRun && d.claim(ctx) {
 		d.try(ctx, target, newest, now)
 	}
@@ -234,8 +234,8 @@ func (d *Driller) try(ctx context.Context, target, point string, began time.Time
 
 	// Save a pause before the restore begins. If the member is killed during the drill, the pause
 	// stays in the file, and the drill does not begin again after each restart.
-	d.pause = pause{began.Add(retryInterval), interrupted}
-	d.saveResult(d.Status().DrillResult)
+	d.pause = pause{RetryAt: began.Add(retryInterval), Reason: interrupted}
+	d.saveResult(d.Status().DrillResult) // the file gets d.pause beside the unchanged result
 
 	start := time.Now()
 	restored, err := d.restore(ctx, target, point)
@@ -248,8 +248,8 @@ func (d *Driller) try(ctx context.Context, target, point string, began time.Time
 	case ctx.Err() != nil: // the member stops, or has got another target, so the earlier result still counts
 		result = d.Status().DrillResult
 	case errors.As(err, &skipped): // the drill says nothing about the archive
-		d.pause = pause{result.Ended.Add(retryInterval), skipped.Error()}
-		d.skip(skipped.Error())
+		d.pause = pause{RetryAt: result.Ended.Add(retryInterval), Reason: skipped.Error()}
+		d.setObstacle(skipped.Error())
 		result = d.Status().DrillResult
 	case err != nil:
 		// A failure keeps the state that an earlier drill has verified.
@@ -279,9 +279,9 @@ func (d *Driller) change(f func(*DrillStatus)) {
 	f(&d.status)
 }
 
-// skip records why no drill takes place although one is due, and logs each new reason. An empty
-// reason means that there is no obstacle.
-func (d *Driller) skip(reason string) {
+// setObstacle records why no drill takes place although one is due, and logs each new reason. An
+// empty reason means that there is no obstacle.
+func (d *Driller) setObstacle(reason string) {
 	if reason != "" && reason != d.Status().Skipped {
 		d.Logger.Warn("the drill of the backup is skipped", zap.String("reason", reason))
 	}
@@ -342,13 +342,13 @@ func (d *Driller) saveResult(r DrillResult) {
 // counts for the cluster. If this member's own result is about another archive than target, it is
 // dropped. A changed result is written to the file.
 func (d *Driller) adoptResults(target string, others []DrillReport) {
-	known := d.Status().DrillResult
-	if known.Target != target {
-		known, d.pause = DrillResult{Target: target}, pause{}
+	newest := d.Status().DrillResult
+	if newest.Target != target {
+		newest = DrillResult{Target: target}
+		d.pause = pause{} // the pause followed a drill of the other archive
 	}
 
 	// The newest drill may have failed. So it and the newest verified state are chosen separately.
-	newest := known
 	for _, o := range others {
 		r := o.Drill.DrillResult
 		if r.Target != target {

@@ -62,16 +62,17 @@ func (d *Driller) memoryReserve() int64 { return d.MemoryBytes / 4 }
 
 // findObstacle returns why this member cannot run a drill at present, "" if it can.
 func (d *Driller) findObstacle() string {
-	switch need, free := copies*d.DataBytes(), d.FreeBytes(); {
+	diskNeeded, diskFree := copies*d.DataBytes(), d.FreeBytes()
+	switch {
 	case d.Program == "":
 		return "this member runs inside another program, which cannot restore; " + elsewhere
 	case d.Settings().Recipients != "":
 		return "the backup is encrypted, and members do not have the private key; " + elsewhere
-	case free < need:
-		// free can be negative, see FreeBytes. The message rounds free down and need up, so that it
-		// never shows equal numbers.
-		return fmt.Sprintf("the disk has %d MiB left for it, and it takes %d MiB; make room, or %s", max(free, 0)>>20,
-			need>>20+1, elsewhere)
+	case diskFree < diskNeeded:
+		// diskFree can be negative, see FreeBytes. The message rounds the free MiB down and the
+		// needed MiB up, so that it never shows equal numbers.
+		return fmt.Sprintf("the disk has %d MiB left for it, and it takes %d MiB; make room, or %s",
+			max(diskFree, 0)>>20, diskNeeded>>20+1, elsewhere)
 	}
 
 	if need, free := d.MemoryBytes+d.memoryReserve(), d.FreeMemory(); free < need {

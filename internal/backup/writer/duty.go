@@ -51,18 +51,18 @@ const (
 
 // duty is the state that this member keeps between rounds to decide whether it writes.
 type duty struct {
-	led bool // this member was the leader in the last step
+	wasLeader bool // this member was the leader in the last step
 
-	lacks      condition // this member lacks entries that the archive needs next
-	leaderIdle condition // the leader has no target, and there is no timeline
-	wanted     condition // an administrator waits for a full snapshot, and there is no timeline
+	lacksEntries  condition // this member lacks entries that the archive needs next
+	leaderIdle    condition // the leader has no target, and there is no timeline
+	fullRequested condition // an administrator waits for a full snapshot, and there is no timeline
 
 	leaderless bool // this member begins the timeline because no member leads, see lacksLeader
 
-	unfit    string // why this member must not write with its recipients, "" if it may
-	standsIn bool   // this member writes in place of a leader that lacks the recipients
+	unfitReason string // why this member must not write with its recipients, "" if it may
+	standsIn    bool   // this member writes in place of a leader that lacks the recipients
 
-	waits *Wait // why this member leaves writing to others for a while, nil if it does not
+	waiting *Wait // why this member leaves writing to others for a while, nil if it does not
 }
 
 // errYields is the answer to a request for a full snapshot at a member that lacks entries.
@@ -105,45 +105,45 @@ func (c *condition) update(isTrue bool, now time.Time) (since time.Time) {
 func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Duration) (bool, error) {
 	a.checkRecipients()
 	leads := a.leads()
-	isWanted := len(a.fulls.waiting) > 0 // an administrator has requested a full snapshot
+	isRequested := len(a.fulls.waiting) > 0 // an administrator has requested a full snapshot
 
 	// Record since when a request has waited without a timeline, for decideIfOverdue.
-	a.duty.wanted.update(isWanted && a.line == nil, now)
+	a.duty.fullRequested.update(isRequested && a.line == nil, now)
 	a.duty.leaderless = false // decideIfOverdue sets it if the cluster has no leader
 
 	switch {
-	case a.duty.unfit != "": // checkRecipients has found that this member must not write
-		a.duty.waits = &Wait{Reason: a.duty.unfit}
+	case a.duty.unfitReason != "": // checkRecipients has found that this member must not write
+		a.duty.waiting = &Wait{Reason: a.duty.unfitReason}
 		// A request for a full snapshot fails if this member has the wrong recipients. If this
 		// member does not know the recipients of the others yet, the request keeps waiting.
-		if isWanted && a.duty.unfit == reasonOtherRecipients {
-			return false, errors.New(a.duty.unfit)
+		if isRequested && a.duty.unfitReason == reasonOtherRecipients {
+			return false, errors.New(a.duty.unfitReason)
 		}
 		return false, nil
 	case a.mustYield(now):
-		if isWanted {
+		if isRequested {
 			return false, errYields
 		}
 		return false, nil
 	case a.line != nil: // there is a timeline to continue
-		return isWanted || mayWrite(leads, a.wroteLast(), missing), nil
+		return isRequested || mayWrite(leads, a.wroteLast(), missing), nil
 	case leads || a.replacesLeader(ctx, now): // this member begins the timeline
 		return true, nil
 	}
-	return a.decideIfOverdue(ctx, now, missing, isWanted)
+	return a.decideIfOverdue(ctx, now, missing, isRequested)
 }
 
 // decideIfOverdue is isWriter for an archive without a timeline, which another member should begin.
 // This member waits until the leader is overdue: until a change or a request for a full snapshot
-// has waited for takeoverAfter. isWanted says that there is such a request.
+// has waited for takeoverAfter. isRequested says that there is such a request.
 func (a *Archiver) decideIfOverdue(
-	ctx context.Context, now time.Time, missing time.Duration, isWanted bool,
+	ctx context.Context, now time.Time, missing time.Duration, isRequested bool,
 ) (writes bool, err error) {
 	if leaderHasNoTarget := !a.duty.leaderIdle.since.IsZero(); leaderHasNoTarget {
 		return false, nil // this member waits for its turn, see replacesLeader
 	}
 
-	isRequestOverdue := isWanted && now.Sub(a.duty.wanted.since) >= takeoverAfter
+	isRequestOverdue := isRequested && now.Sub(a.duty.fullRequested.since) >= takeoverAfter
 	isLeaderOverdue := missing >= takeoverAfter || isRequestOverdue
 	if !isLeaderOverdue {
 		return false, nil
@@ -151,7 +151,7 @@ func (a *Archiver) decideIfOverdue(
 
 	// The leader is overdue. If the cluster has no leader at all, this member begins the timeline
 	// for the requested snapshot. Otherwise the leader probably cannot use this member's target.
-	if isWanted && a.lacksLeader(ctx) {
+	if isRequested && a.lacksLeader(ctx) {
 		a.duty.leaderless = true
 		return true, nil
 	}
@@ -173,15 +173,15 @@ func (a *Archiver) lacksLeader(ctx context.Context) bool {
 }
 
 // replacesLeader reports whether this member has to begin the first timeline now, because the
-// leader has no target. See decideBeginning. While this member waits for its turn, duty.waits says
-// so.
+// leader has no target. See decideBeginning. While this member waits for its turn, duty.waiting
+// says so.
 func (a *Archiver) replacesLeader(ctx context.Context, now time.Time) bool {
 	// A member that does not answer is ignored, because it probably begins no timeline either.
 	others, _ := a.AskMembers(ctx)
 	after, isIdle := decideBeginning(a.Header.Member, a.target.String(), others)
 	until := a.duty.leaderIdle.update(isIdle, now).Add(after)
 	if isIdle && now.Before(until) {
-		a.duty.waits = &Wait{
+		a.duty.waiting = &Wait{
 			Until:  until.UTC(),
 			Reason: "the leader archives nothing, because it runs etcd or has no target, and another member may begin",
 		}
@@ -198,17 +198,18 @@ func (a *Archiver) wroteLast() bool { return a.line != nil && a.line.end.Member 
 // members that have the missing entries would drop them.
 //
 // After yieldPeriod, mustYield returns false, because no other member seems to have the entries. It
-// sets duty.waits to the reason and the end of the wait, or to nil if there is no wait.
+// sets duty.waiting to the reason and the end of the wait, or to nil if there is no wait.
 func (a *Archiver) mustYield(now time.Time) bool {
 	// The only member of a cluster never yields, because no other member can have the entries.
 	shouldYield := a.lacksNextEntries() && !a.Member.IsAlone()
-	until := a.duty.lacks.update(shouldYield, now).Add(yieldPeriod)
+	yieldsSince := a.duty.lacksEntries.update(shouldYield, now)
+	until := yieldsSince.Add(yieldPeriod)
 	if !shouldYield || !now.Before(until) {
-		a.duty.waits = nil
+		a.duty.waiting = nil
 		return false
 	}
 
-	a.duty.waits = &Wait{
+	a.duty.waiting = &Wait{
 		Until:  until.UTC(),
 		Reason: "this member lacks changes that come next in the backup, and another one may have them",
 	}
@@ -234,7 +235,7 @@ func (a *Archiver) findMissing(now time.Time) (time.Duration, error) {
 	}
 
 	if oldest == nil {
-		a.recordMissing(time.Time{}, now) // the zero time means that no change is missing
+		a.recordCaughtUp(now)
 		return 0, nil
 	}
 
@@ -344,7 +345,12 @@ func decideFull(
 		return dueAsBase
 	case end.Index <= newest.Index:
 		return notDue // nothing has changed
-	case (end.Index-newest.Index)+uint64(size)/1024 >= maxReplay: // entries plus KiB, see maxReplay
+	}
+
+	// The effort of a replay counts one for each entry, and one more for each KiB.
+	entries, kibibytes := end.Index-newest.Index, uint64(size)/1024
+	switch {
+	case entries+kibibytes >= maxReplay:
 		return dueByReplay
 	case now.Sub(newest.Time) >= every:
 		return dueByTime
@@ -362,20 +368,21 @@ func lacksBase(first uint64, newest *archive.Full) bool {
 // without a gap. segments is ordered by last indexes, and may lack the older segments. known is the
 // first index of the run that includes segments[0], or 0 if the caller does not know it.
 func findRun(known uint64, segments []archive.Segment) (first uint64) {
-	first = known
+	if len(segments) == 0 {
+		return known
+	}
 
-	// end is the last index of the previous segment, 0 before the first one.
-	var end uint64
-	for _, s := range segments {
-		beginsFirstRun := end == 0 && first == 0
-		followsGap := end != 0 && s.First > end+1
-		switch {
-		case beginsFirstRun, followsGap:
+	first = segments[0].First
+	if known != 0 {
+		first = min(first, known)
+	}
+	for i := 1; i < len(segments); i++ {
+		s, previous := segments[i], segments[i-1]
+		if followsGap := s.First > previous.Index+1; followsGap {
 			first = s.First
-		case s.First < first: // segments can overlap, so a later one may reach further back
-			first = s.First
+		} else {
+			first = min(first, s.First) // segments can overlap, so a later one may reach further back
 		}
-		end = s.Index
 	}
 	return first
 }
@@ -397,13 +404,15 @@ func firstChange(entries []archive.Entry) *archive.Entry {
 // that of the previous entry gets that time. previous is the time of the entry before entries[0],
 // which another member may have dated.
 //
-// alignTimes reports whether it has changed a time. wrong is the index of the last entry whose time
-// changed by more than limit, 0 if there is none.
-func alignTimes(entries []archive.Entry, previous, now time.Time, limit time.Duration) (changed bool, wrong uint64) {
-	now = now.Truncate(time.Millisecond)
+// alignTimes reports whether it has changed a time. lastWrong is the index of the last entry whose
+// time changed by more than tolerance, 0 if there is none.
+func alignTimes(
+	entries []archive.Entry, previous, now time.Time, tolerance time.Duration,
+) (changed bool, lastWrong uint64) {
+	now = now.Truncate(time.Millisecond) // the precision of archived times
 	set := func(e *archive.Entry, at time.Time) {
-		if e.Time.Sub(at).Abs() > limit {
-			wrong = max(wrong, e.Index)
+		if e.Time.Sub(at).Abs() > tolerance {
+			lastWrong = max(lastWrong, e.Index)
 		}
 		e.Time, changed = at, true
 	}
@@ -425,5 +434,5 @@ func alignTimes(entries []archive.Entry, previous, now time.Time, limit time.Dur
 		}
 		previous = entries[i].Time
 	}
-	return changed, wrong
+	return changed, lastWrong
 }

@@ -81,15 +81,15 @@ func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 	}
 
 	a.measureReplay() // updates a.known.Size
-	reason := decideFull(a.line.first, a.line.end.Position, a.line.full, a.known.Size, a.settings.FullEvery,
-		a.Clock.Time(now))
+	reason := decideFull(a.line.gaplessFrom, a.line.end.Position, a.line.full, a.known.Size,
+		a.settings.FullEvery, a.Clock.Time(now))
 
 	switch {
 	case isRequested:
 		reason = dueOnRequest
 	case a.needsRenewal() && a.line.end.Index > a.known.RenewAfter:
-		// The recipients have changed. The snapshot for the new ones must have an index above
-		// RenewAfter, or needsRenewal would stay true.
+		// The public keys for which the archive is encrypted have changed. The snapshot for the new
+		// keys must have an index above RenewAfter, or needsRenewal would stay true.
 		reason = dueByKeys
 	}
 	if reason == notDue {
@@ -162,21 +162,9 @@ func (a *Archiver) finishFull(now time.Time) {
 	if r.err != nil {
 		a.fulls.retryAt = now.Add(fullPause)
 		a.Logger.Warn("could not upload a full snapshot to the backup", zap.Error(r.err))
-	} else if a.line != nil && a.line.end.Line == r.full.Line {
-		// The snapshot belongs to the timeline that this member still continues. If the timeline
-		// has an older full snapshot, a drill can now replay from that one to the new one.
-		a.line.isReplayable = a.line.isReplayable || isNewerFull(&r.full, a.line.full)
-		a.line.full = &r.full
-
-		// known.Size is the size of the entries that a restore must replay. Deduct the entries from
-		// before the upload, because the snapshot covers them. If known.Full is the snapshot's
-		// index, measureReplay or an earlier upload has already deducted them.
-		if a.known.Full != r.full.Index {
-			a.known.Full = r.full.Index
-			// The snapshot of another member may have reset known.Size during the upload.
-			a.known.Size = max(a.known.Size-a.fulls.job.size, 0)
-		}
-		a.recordMissing(time.Time{}, now) // nothing is missing now, unless the next round finds newer changes
+	} else if isInOwnLine := a.line != nil && a.line.end.Line == r.full.Line; isInOwnLine {
+		a.adoptFull(&r.full, a.fulls.job.size)
+		a.recordCaughtUp(now) // the next round finds newer changes, if there are any
 	}
 
 	a.status.setFull(r)
@@ -196,14 +184,32 @@ func (a *Archiver) dropFull(reason error) {
 	a.fulls.job = nil
 }
 
+// adoptFull makes a snapshot that this member has uploaded the newest one of its timeline.
+// coveredBytes is the value that known.Size had when the upload began.
+func (a *Archiver) adoptFull(full *archive.Full, coveredBytes int64) {
+	// If the timeline has an older full snapshot, a drill can now replay from that one to the new
+	// one.
+	a.line.isReplayable = a.line.isReplayable || isNewerFull(full, a.line.full)
+	a.line.full = full
+
+	// known.Size is the size of the entries that a restore must replay. Deduct the entries that the
+	// snapshot covers, unless measureReplay or an earlier upload has already done so.
+	if isDeducted := a.known.Full == full.Index; !isDeducted {
+		a.known.Full = full.Index
+		// The snapshot of another member may have reset known.Size during the upload.
+		a.known.Size = max(a.known.Size-coveredBytes, 0)
+	}
+}
+
 // TakeFull uploads a full snapshot and returns when it is archived. The upload continues if ctx
 // ends before. After Run has returned, TakeFull returns an error.
 func (a *Archiver) TakeFull(ctx context.Context) (archive.Full, error) {
+	// The order for Run is the channel on which it answers.
 	orders, answer := a.fulls.orders, make(chan fullResult, 1)
 	for {
 		select {
 		case orders <- answer:
-			orders = nil // Run has taken the order, so only the answer is awaited
+			orders = nil // a nil channel disables this case, so that the order is sent only once
 		case r := <-answer:
 			return r.full, r.err
 		case <-a.ended:

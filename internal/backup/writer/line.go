@@ -172,11 +172,12 @@ func (a *Archiver) findBranchPoint(ctx context.Context) (branchPoint, error) {
 
 	if last, ok := archive.ParseSegment(a.known.Last); ok {
 		// This member knows a timeline, but its log does not continue it. Either other members have
-		// extended the timeline to the entry lostEnd, which this member no longer has. Or lostEnd
-		// is 0, and the log differs because the member's data was restored to an earlier state.
+		// extended the timeline to the entry lostEnd, which this member no longer has. Or the log
+		// differs because the member's data was restored to an earlier state.
+		wasExtended := a.survey.lostEnd != 0
 		return branchPoint{
 			from:       archive.PointID{Line: last.Line, Index: max(last.Index, a.survey.lostEnd)},
-			isRestored: a.survey.lostEnd == 0,
+			isRestored: !wasExtended,
 			cluster:    a.known.Cluster,
 		}, nil
 	}
@@ -222,22 +223,24 @@ func (a *Archiver) findEndKnownToOthers(ctx context.Context) archive.PointID {
 // catalog c supplies it. l branches off at the point that the catalog has found. Without such a
 // point, l branches off from an older timeline that this member has seen, if there is one.
 func (a *Archiver) inferOrigin(c *archive.Catalog, l *archive.Line) archive.Origin {
-	line, cluster := l.ID, cmp.Or(a.known.Cluster, l.ID)
-
-	// The catalog finds the cluster in the headers of segments, and cannot read encrypted segments.
-	// So in an encrypted archive, the default from above stays: l counts as the first timeline of
-	// its cluster, and gives the cluster its ID.
+	var cluster string
 	isEncrypted := a.settings.Recipients != ""
-	if a.known.Cluster == "" && !isEncrypted {
-		cluster = c.ClusterOf(line).ID
+	switch {
+	case a.known.Cluster != "":
+		cluster = a.known.Cluster
+	case isEncrypted:
+		// The catalog finds the cluster in the headers of segments, which it cannot read here. So l
+		// counts as the first timeline of its cluster, and gives the cluster its ID.
+		cluster = l.ID
+	default:
+		cluster = c.ClusterOf(l.ID).ID
 	}
-
-	origin := archive.Origin{Line: line, Cluster: cluster, Raft: a.Header.Cluster, From: l.Before()}
+	origin := archive.Origin{Line: l.ID, Cluster: cluster, Raft: a.Header.Cluster, From: l.Before()}
 
 	// The origin is complete if the catalog has found the branch, or if this member knows no older
 	// timeline of its cluster.
 	last, ok := archive.ParseSegment(a.known.Last)
-	knowsOlderLine := ok && a.known.Cluster != "" && last.Line < line
+	knowsOlderLine := ok && a.known.Cluster != "" && last.Line < l.ID
 	if origin.From.Line != "" || !knowsOlderLine {
 		return origin
 	}
@@ -245,12 +248,12 @@ func (a *Archiver) inferOrigin(c *archive.Catalog, l *archive.Line) archive.Orig
 	// l branches off from the older timeline. The branch is not before last, the newest segment
 	// that this member has seen there.
 	origin.From = archive.PointID{Line: last.Line, Index: last.Index}
-	for _, before := range c.Lines {
-		if n := len(before.Segments); n > 0 && before.ID == last.Line {
+	for _, older := range c.Lines {
+		if n := len(older.Segments); n > 0 && older.ID == last.Line {
 			// Other members may have extended the older timeline since, so move the branch to the
 			// present end of that timeline. But l has already branched off when its first segment
 			// ends, so move the branch no further than that.
-			olderEnd, firstSegmentEnd := before.Segments[n-1].Index, l.Segments[0].Index
+			olderEnd, firstSegmentEnd := older.Segments[n-1].Index, l.Segments[0].Index
 			origin.From.Index = max(last.Index, min(olderEnd, firstSegmentEnd))
 		}
 	}
@@ -270,7 +273,8 @@ type endNotes struct {
 func (a *Archiver) writeEndIfDue(ctx context.Context, now time.Time) error {
 	// The leader writes Ends. The member that archived the last entry does so too, because the
 	// leader may have no target. Neither writes while it leaves the archive to other members.
-	if a.line == nil || a.duty.waits != nil {
+	leavesToOthers := a.duty.waiting != nil
+	if a.line == nil || leavesToOthers {
 		return nil
 	}
 	if !a.Member.IsLeader() && !a.wroteLast() {
@@ -359,9 +363,8 @@ func (a *Archiver) confirmEnd(ctx context.Context) (bool, error) {
 // the listing of that timeline. l has at least one segment, and all segments that the archive has
 // since the newest full snapshot.
 //
-// findHole corrects found.first, the index from which on the segments have no gap. After a hole,
-// that index makes decideFull require a new full snapshot. findHole also logs and counts a new
-// hole.
+// findHole corrects found.gaplessFrom. After a hole, that index makes decideFull require a new full
+// snapshot. findHole also logs and counts a new hole.
 func (a *Archiver) findHole(l *archive.Line, found *line) {
 	last, ranges := l.Segments[len(l.Segments)-1], l.Ranges()
 	if len(ranges) == 0 || found.full == nil {
@@ -371,17 +374,16 @@ func (a *Archiver) findHole(l *archive.Line, found *line) {
 	lastRestorable := ranges[len(ranges)-1].To.Index
 	if lastRestorable >= last.Index {
 		// Nothing is missing, so the segments have no gap at least since the full snapshot.
-		found.first = min(found.first, found.full.Index+1)
+		found.gaplessFrom = min(found.gaplessFrom, found.full.Index+1)
 		return
 	}
 
 	// There is a hole. The last segment begins after it, so with this value lacksBase sees a gap
 	// between the full snapshot and the segments.
-	found.first = last.First
+	found.gaplessFrom = last.First
 
-	// a.known.First is the value of found.first in the previous round. If that value already shows
-	// a hole, an earlier round has reported it.
-	if lacksBase(a.known.First, found.full) {
+	// a.known.First is the value of found.gaplessFrom in the previous round.
+	if isReported := lacksBase(a.known.First, found.full); isReported {
 		return
 	}
 

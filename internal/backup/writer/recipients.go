@@ -85,34 +85,42 @@ const (
 	reasonUnknownRecipients = "this member does not know yet which --backup-recipients the others have"
 )
 
-// checkRecipients decides whether this member has the recipients of the archive, and whether it
-// stands in for a leader that lacks them. It records both in the duty. It also records the elected
-// recipients in the progress, and raises RenewAfter if objects may have been written for other
-// ones.
-func (a *Archiver) checkRecipients() {
-	own := strings.Join(SplitRecipients(a.settings.Recipients), ",")
-	others, asked := a.OtherRecipients()
-	a.duty.unfit, a.duty.standsIn = "", false
-
-	// The election needs the recipients of the other members, so wait until they were asked. Even
-	// then, its result may rest on this member's setting alone: an archive exists, but this member
-	// knows no earlier election, and no other member answers. A leader keeps waiting in that case,
-	// because it is connected to a majority and will soon have answers.
+// wouldElectAlone reports whether this member's setting alone would decide the recipients of an
+// existing archive: the member knows no earlier election, and none of the others answers.
+func (a *Archiver) wouldElectAlone(others []Recipients) bool {
 	anyAnswers := slices.ContainsFunc(others, func(o Recipients) bool { return !o.IsSilent })
 	allSilent := len(others) > 0 && !anyAnswers
 	hasArchive := !a.survey.newestLine.IsZero()
-	hasNothingToGoBy := hasArchive && a.known.Recipients == "" && allSilent
-	if !asked || (hasNothingToGoBy && a.Member.IsLeader()) {
-		a.duty.unfit = reasonUnknownRecipients
+	return hasArchive && a.known.Recipients == "" && allSilent
+}
+
+// checkRecipients elects the recipients, the public keys for which the archive is encrypted. It
+// records the result in three places:
+//   - a.duty says whether this member must not write because it lacks these recipients, and whether
+//     it stands in for a leader that lacks them.
+//   - a.known.Recipients gets the elected recipients.
+//   - a.known.RenewAfter rises if objects may have been written for other recipients. A new full
+//     snapshot must follow that index.
+func (a *Archiver) checkRecipients() {
+	own := strings.Join(SplitRecipients(a.settings.Recipients), ",")
+	others, asked := a.OtherRecipients()
+	a.duty.unfitReason, a.duty.standsIn = "", false
+
+	// The election needs the recipients of the other members, so wait until they were asked. A
+	// leader also waits if it would decide alone, because it is connected to a majority and will
+	// soon have answers.
+	if !asked || (a.wouldElectAlone(others) && a.Member.IsLeader()) {
+		a.duty.unfitReason = reasonUnknownRecipients
 		return
 	}
 
 	// If the elected recipients change, all objects so far may be encrypted for the old ones. So a
 	// new full snapshot is needed after the highest index that the archive may have. That index is
 	// the highest of three: the last entry of the spool, the newest full snapshot, and the end of
-	// the timeline. a.known.Recipients is "" before the first election, which is no change.
+	// the timeline.
 	elected := electRecipients(own, a.known.Recipients, others)
-	if a.known.Recipients != "" && a.known.Recipients != elected {
+	isFirstElection := a.known.Recipients == ""
+	if !isFirstElection && elected != a.known.Recipients {
 		a.known.RenewAfter = max(a.Spool.Extent().Last.Index, a.known.Full)
 		if a.line != nil {
 			a.known.RenewAfter = max(a.known.RenewAfter, a.line.end.Index)
@@ -120,7 +128,7 @@ func (a *Archiver) checkRecipients() {
 	}
 	a.known.Recipients = elected
 	if !hasRecipients(own, elected) {
-		a.duty.unfit = reasonOtherRecipients
+		a.duty.unfitReason = reasonOtherRecipients
 		return
 	}
 

@@ -75,7 +75,7 @@ func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 	if a.round.isShort {
 		a.round.examined = a.line.end.Index
 	}
-	a.recordMissing(time.Time{}, now) // the zero time means that no change is missing
+	a.recordCaughtUp(now)
 	return a.saveProgress(now)
 }
 
@@ -103,8 +103,8 @@ func (a *Archiver) extendLine(ctx context.Context, spooled Extent, now time.Time
 	}
 
 	for ; next <= spooled.Last.Index; next = a.line.end.Index + 1 {
-		const always = false
-		if err := a.writeSegment(ctx, next, now, always); err != nil {
+		const evenIfUnchanged = false
+		if err := a.writeSegment(ctx, next, now, evenIfUnchanged); err != nil {
 			return err
 		}
 
@@ -123,12 +123,11 @@ func (a *Archiver) extendLine(ctx context.Context, spooled Extent, now time.Time
 // after Run has returned, while the spool is open.
 func (a *Archiver) ArchiveRest(ctx context.Context) error {
 	spooled := a.Spool.Extent()
-	isWriter := a.duty.led || a.wroteLast()
+	isWriter := a.duty.wasLeader || a.wroteLast()
 
 	// isUsable says that the last round was able to write: it had a timeline and the trusted time,
 	// it succeeded, and it did not leave writing to other members.
-	lastRoundFailed := a.round.pause != 0
-	isUsable := a.line != nil && a.Clock.IsKnown() && !lastRoundFailed && a.duty.waits == nil
+	isUsable := a.line != nil && a.Clock.IsKnown() && !a.round.lastFailed() && a.duty.waiting == nil
 
 	// Besides that, there must be entries to archive, and the member's data must not be suspect.
 	if !isWriter || !isUsable || spooled.IsEmpty() || a.Member.IsCorrupt() {
@@ -208,13 +207,13 @@ func (a *Archiver) checkEmpty(ctx context.Context) error {
 }
 
 // beginLine begins a new timeline. It stores the origin and a first segment, which begins with the
-// given entry. A full snapshot follows later.
+// entry at firstIndex. A full snapshot follows later.
 //
 // Members recognise their timeline by the last entry of a segment. So if another cluster can have
-// the given entry too, beginLine first appends a unique entry to the raft log. It omits this if the
+// that entry too, beginLine first appends a unique entry to the raft log. It omits this if the
 // cluster has no leader, because no entry can be appended then.
-func (a *Archiver) beginLine(ctx context.Context, entry uint64, now time.Time) error {
-	first, err := a.readSpooled(entry)
+func (a *Archiver) beginLine(ctx context.Context, firstIndex uint64, now time.Time) error {
+	first, err := a.readSpooled(firstIndex)
 	if err != nil {
 		return err
 	}
@@ -244,8 +243,8 @@ func (a *Archiver) beginLine(ctx context.Context, entry uint64, now time.Time) e
 	a.Logger.Info("beginning a new timeline in the backup", zap.Stringer("target", a.target), zap.String("line", id),
 		zap.String("cluster", origin.Cluster))
 	if err = a.storeMissingOrigin(ctx); err == nil {
-		const always = true // a timeline needs a first segment, even if its entries change nothing
-		err = a.writeSegment(ctx, entry, now, always)
+		const evenIfUnchanged = true // a timeline needs a first segment
+		err = a.writeSegment(ctx, firstIndex, now, evenIfUnchanged)
 	}
 	if err != nil {
 		a.line = before
@@ -255,9 +254,9 @@ func (a *Archiver) beginLine(ctx context.Context, entry uint64, now time.Time) e
 }
 
 // writeSegment archives a segment with the entry first and those that follow it. If no entry in the
-// rest of the spool changes anything, it writes nothing, unless always is set. After the upload, it
-// advances the timeline and trims the spool.
-func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time, always bool) error {
+// rest of the spool changes anything, it writes nothing, unless evenIfUnchanged is set. After the
+// upload, it advances the timeline and trims the spool.
+func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time, evenIfUnchanged bool) error {
 	run, err := a.Spool.ReadInto(&a.memory.read, first, segmentBytes)
 	if err != nil {
 		return err
@@ -273,15 +272,15 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 	run = run.Before(settingsEnd).UpToUnique()
 	last := &run.Entries[len(run.Entries)-1]
 	changesNothing := firstChange(run.Entries) == nil
-	if !always && changesNothing && last.Index == a.Spool.Extent().Last.Index {
+	if !evenIfUnchanged && changesNothing && last.Index == a.Spool.Extent().Last.Index {
 		return nil // the run reaches the end of the spool, so no later entry changes anything either
 	}
 
-	changed, err := a.dateEntries(ctx, run.Entries, now)
+	timesChanged, err := a.dateEntries(ctx, run.Entries, now)
 	if err != nil {
 		return err
 	}
-	if changed { // the records still have the old times
+	if timesChanged { // the records still have the old times
 		run.Records = archive.AppendRecords(nil, run.Entries)
 	}
 
@@ -306,7 +305,8 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 		return err
 	}
 
-	// Free the memory of a small segment, see retainedBytes.
+	// The memory is worth keeping for the next segment only if this one was large, or if the member
+	// is busy.
 	if size < retainedBytes && !a.load.isBusy {
 		a.memory = segmentMemory{}
 	}
@@ -314,8 +314,9 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 	// The segment is stored. Only now may the timeline advance, because followLine trims the spool.
 	a.status.addUpload(int64(size))
 	a.reportGap(a.line.end.Index, first)
-	if a.line.first == 0 || first > a.line.end.Index+1 {
-		a.line.first = first // the segment is the first of its timeline, or the first after a gap
+	beginsLine, followsGap := a.line.gaplessFrom == 0, first > a.line.end.Index+1
+	if beginsLine || followsGap {
+		a.line.gaplessFrom = first
 	}
 	a.line.end = s
 	a.followLine()
@@ -444,20 +445,19 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 		return false, err
 	}
 
-	// lastWrong, below, is the last entry whose time alignTimes changes by more than limit. Usually
-	// a small correction leaves a time certain. But if the timeline's last note says that times are
-	// uncertain (wasDisputed), the limit is 0. The uncertain period then includes every entry whose
-	// time was corrected.
-	wasDisputed, limit := a.clocks.noted.isDisputed(), archive.ClockTolerance
+	// A small correction usually leaves a time certain. But if the timeline's last note says that
+	// times are uncertain, the uncertain period includes every entry whose time is corrected.
+	wasDisputed := a.clocks.noted.isDisputed()
+	tolerance := archive.ClockTolerance
 	if wasDisputed {
-		limit = 0
+		tolerance = 0
 	}
 
 	// The value of now is the time at which the round began, and the last entries may have been
 	// applied later. alignTimes needs the present time, or it would treat the times of those
 	// entries as being in the future.
 	present := now.Add(time.Since(a.round.began))
-	changed, lastWrong := alignTimes(entries, a.line.end.Time, a.Clock.Time(present), limit)
+	changed, lastWrong := alignTimes(entries, a.line.end.Time, a.Clock.Time(present), tolerance)
 
 	// Up to two notes follow: one that begins an uncertain period, and one that ends it.
 	uncertain := a.findUncertainty(entries, lastWrong, now)
@@ -491,9 +491,11 @@ func (a *Archiver) findUncertainty(entries []archive.Entry, lastWrong uint64, no
 	first, last := entries[0].Index, entries[len(entries)-1].Index
 	noted, lineEnd := a.clocks.noted, a.line.end.Time
 
-	// Prepare a note that applies from the first entry on. note.Time serves as the present time
-	// below. It is the trusted time of the round, or the end of the timeline if that is later.
+	// Prepare a note that applies from the first entry on. Its time is the trusted time of the
+	// round, or the end of the timeline if that is later.
 	note := a.describeClocks(first-1, now)
+	present := note.Time
+	sinceLineEnd := present.Sub(lineEnd)
 
 	switch {
 	case a.Clock.IsDisputed():
@@ -508,17 +510,16 @@ func (a *Archiver) findUncertainty(entries []archive.Entry, lastWrong uint64, no
 		// If the wrong clock was ahead, it dated entries in the future, and lastWrong is the last
 		// of them. If it was behind, findBehind finds the last entry that it dated. The clock was
 		// behind by at most noted.latest, which is the lead of the clock that was most ahead.
-		return uncertainty{last: max(lastWrong, findBehind(entries, note.Time, noted.latest))}
+		return uncertainty{last: max(lastWrong, findBehind(entries, present, noted.latest))}
 
-	case !lineEnd.IsZero() && note.Time.Sub(lineEnd) > archive.ClockTolerance:
+	case !lineEnd.IsZero() && sinceLineEnd > archive.ClockTolerance:
 		// The last archived entry is older than ClockTolerance. If alignTimes has found wrong
 		// times, a clock was wrong when it dated the entries, and was set since. The true time of
 		// such an entry lies between the end of the timeline and now, and so does its corrected
-		// time. So the two can differ by that distance, in either direction.
+		// time. So the two can differ by sinceLineEnd, in either direction.
 		//
 		// If alignTimes has found no wrong time, lastWrong is 0, and the caller writes no note.
-		distance := note.Time.Sub(lineEnd)
-		note.Earliest, note.Latest = lineEnd, note.Time.Add(distance)
+		note.Earliest, note.Latest = lineEnd, present.Add(sinceLineEnd)
 		return uncertainty{last: lastWrong, needsNote: true, note: note}
 	}
 

@@ -46,11 +46,11 @@ type store struct {
 
 	written int64 // the size of all entries since the start
 
-	file     files.File // the newest file, open for writing; nil if the next entry begins a new file
-	unsynced bool       // file has bytes that are not durable
-	unnamed  bool       // a file was created or removed, and this is not durable
-	failed   bool       // entries were lost since the last successful write, and this was logged
-	dropping bool       // the limit is reached, and this was logged
+	file        files.File // the newest file, open for writing; nil if the next entry begins a new file
+	unsynced    bool       // file has bytes that are not durable
+	dirUnsynced bool       // a file was created or removed, and this is not durable
+	failed      bool       // entries were lost since the last successful write, and this was logged
+	dropping    bool       // the limit is reached, and this was logged
 }
 
 // segment is a file of the spool. It has the record of each entry, see archive.AppendRecord.
@@ -118,8 +118,10 @@ func (s *store) loadNewest() error {
 		}
 
 		last := &entries[len(entries)-1]
-		newest.end, s.last = last.Index+1, last.Position()
-		s.resumed = resumed{last.Index, archive.EntryChecksum(last)}
+		newest.end = last.Index + 1
+		s.last = last.Position()
+		// The member may apply this entry again. isReplaced then checks that it is still the same.
+		s.resumed = resumed{index: last.Index, checksum: archive.EntryChecksum(last)}
 		if err := s.syncOpened(newest.first); err != nil {
 			return fmt.Errorf("make the spool of the backup durable: %w", err)
 		}
@@ -148,7 +150,7 @@ func (s *store) syncOpened(first uint64) error {
 	if err != nil {
 		return err
 	}
-	s.unnamed = true
+	s.dirUnsynced = true
 	return errors.Join(f.SyncData(), f.Close())
 }
 
@@ -218,7 +220,7 @@ func (s *store) write(turns []Turn, selected selection) {
 
 	var err error
 	switch selected {
-	case noEntries:
+	case noEntries: // all entries stay in memory
 	case agedEntries:
 		err = s.writeChunks(s.recent.countAged())
 		s.recent.age()
@@ -238,9 +240,8 @@ func (s *store) write(turns []Turn, selected selection) {
 func (s *store) appendTurns(turns []Turn) error {
 	for _, t := range turns {
 		// A turn from Spool.Skip says that the member got the data up to t.skipped without the
-		// entries. That leaves a gap if the store ends earlier. An empty store (s.last.Index is 0)
-		// has no gap, because it can begin at any index.
-		if s.last.Index != 0 && s.last.Index < t.skipped {
+		// entries. That leaves a gap if the store ends earlier.
+		if s.hasGapBefore(t.skipped + 1) {
 			s.discard(fmt.Errorf("entries %d to %d are missing: another member has sent its data in their place",
 				s.last.Index+1, t.skipped))
 		}
@@ -257,7 +258,7 @@ func (s *store) appendTurns(turns []Turn) error {
 					index))
 			}
 
-			if s.last.Index != 0 && index != s.last.Index+1 {
+			if s.hasGapBefore(index) {
 				s.discard(fmt.Errorf("entries %d to %d are missing", s.last.Index+1, index-1))
 			}
 			entry := newEntry(e)
@@ -328,6 +329,10 @@ func (s *store) append(e *archive.Entry) error {
 	return nil
 }
 
+// hasGapBefore reports whether entries are missing between the end of the store and an index. An
+// empty store has no gap, because it can begin at any index.
+func (s *store) hasGapBefore(index uint64) bool { return s.last.Index != 0 && index > s.last.Index+1 }
+
 // writeChunks moves the first chunks from memory to files, and makes all files durable.
 func (s *store) writeChunks(count int) error {
 	for i := range count {
@@ -388,7 +393,7 @@ func (s *store) beginFile(first uint64) error {
 	if err != nil {
 		return err
 	}
-	s.file, s.unnamed = f, true
+	s.file, s.dirUnsynced = f, true
 	s.segments = append(s.segments, segment{first: first, end: first})
 	return nil
 }
@@ -411,11 +416,11 @@ func (s *store) sync() error {
 		}
 		s.unsynced = false
 	}
-	if s.unnamed {
+	if s.dirUnsynced {
 		if err := s.Files.SyncDir(s.Dir); err != nil {
 			return err
 		}
-		s.unnamed = false
+		s.dirUnsynced = false
 	}
 	return nil
 }
@@ -484,7 +489,7 @@ func (s *store) remove(g segment) {
 		s.Logger.Warn("could not remove a file of the backup's spool; remove it while the member is stopped",
 			zap.String("path", s.path(g.first)), zap.Error(err))
 	}
-	s.unnamed = true
+	s.dirUnsynced = true
 }
 
 // enforceLimit drops the oldest files while all files together are larger than the limit. The

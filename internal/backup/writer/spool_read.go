@@ -36,7 +36,7 @@ func (s *segment) addMark(index uint64) {
 func (s *segment) selectPart(from uint64, maxBytes int) (begin, end mark) {
 	// Start with the whole file, and narrow it down if the file has marks. next is the first mark
 	// after the wanted entry.
-	begin, end = mark{index: s.first}, mark{s.end, s.bytes}
+	begin, end = mark{index: s.first, offset: 0}, mark{index: s.end, offset: s.bytes}
 	next := sort.Search(len(s.marks), func(i int) bool { return s.marks[i].index > from })
 	if next > 0 {
 		begin = s.marks[next-1]
@@ -107,19 +107,19 @@ func (b *Buffer) reset() { b.content, b.begin, b.entries, b.bytes = b.content[:0
 // next returns the index of the next entry to read. from is the index of the first wanted entry.
 func (b *Buffer) next(from uint64) uint64 { return from + uint64(len(b.entries)) }
 
-// decode adds the entries in records to the buffer, except those with an index below from. records
-// must be the end of b.content, and should hold the entries from the index begin up to, but not
-// including, end. If an entry is missing or damaged, decode stops there and returns its index.
-// Otherwise it returns 0.
+// decode adds the entries in records to the buffer, from the index firstWanted on. records must be
+// the end of b.content, and should hold the entries from the index first up to, but not including,
+// end. If an entry is missing or damaged, decode stops there and returns its index. Otherwise it
+// returns 0.
 func (b *Buffer) decode(
-	records []byte, begin, end, from uint64, decodeRecord func([]byte) (archive.Entry, int),
+	records []byte, first, end, firstWanted uint64, decodeRecord func([]byte) (archive.Entry, int),
 ) (missing uint64) {
-	for index := begin; index < end; index++ {
+	for index := first; index < end; index++ {
 		e, size := decodeRecord(records)
 		if size == 0 || e.Index != index {
 			return index
 		}
-		if index >= from {
+		if index >= firstWanted {
 			if len(b.entries) == 0 {
 				b.begin = len(b.content) - len(records) // the offset of this record in b.content
 			}
@@ -173,7 +173,8 @@ func (s *store) read(b *Buffer, from uint64, maxBytes int) (Run, error) {
 	b.content = slices.Grow(b.content, min(s.recent.bytes, maxBytes-b.bytes+s.recent.chunkBytes))
 	for i := range s.recent.chunks {
 		c := &s.recent.chunks[i]
-		if next := b.next(from); next >= c.first && next < c.end && b.bytes < maxBytes {
+		next := b.next(from)
+		if hasNext := c.first <= next && next < c.end; hasNext && b.bytes < maxBytes {
 			part, end := c.selectPart(next, maxBytes-b.bytes)
 			records := b.grow(len(part))
 			copy(records, part)
@@ -267,23 +268,24 @@ const maxSpare = 16
 
 // append adds an entry and returns the size of its record.
 func (r *recent) append(e *archive.Entry) (size int) {
-	// Begin a new chunk if the last one takes no more entries. It gets spare memory if there is
-	// any.
 	n := len(r.chunks)
-	if n == 0 || r.chunks[n-1].aged || len(r.chunks[n-1].records) >= r.chunkBytes {
+	isLastOpen := n > 0 && !r.chunks[n-1].aged // an aged chunk takes no more entries
+	isLastFull := isLastOpen && len(r.chunks[n-1].records) >= r.chunkBytes
+	if !isLastOpen || isLastFull {
+		// Begin a new chunk. It gets spare memory if there is any.
 		next := chunk{first: e.Index}
 		if last := len(r.spare) - 1; last >= 0 {
 			next.records, r.spare = r.spare[last][:0], r.spare[:last]
-		} else if n > 0 && !r.chunks[n-1].aged {
-			// The last chunk has become full, so this one probably will too. The extra eighth is
-			// for the record that crosses chunkBytes.
+		} else if isLastFull {
+			// This chunk will probably become full too. The extra eighth is for the record that
+			// crosses chunkBytes.
 			next.records = make([]byte, 0, r.chunkBytes+r.chunkBytes/8)
 		}
-		r.chunks, n = append(r.chunks, next), n+1
-		r.peak = max(r.peak, n)
+		r.chunks = append(r.chunks, next)
+		r.peak = max(r.peak, len(r.chunks))
 	}
 
-	c := &r.chunks[n-1]
+	c := &r.chunks[len(r.chunks)-1]
 	before := len(c.records)
 	c.records, c.end = archive.AppendRecord(c.records, e), e.Index+1
 	size = len(c.records) - before
@@ -373,9 +375,9 @@ func (s *store) openSettings(applied uint64) error {
 	case n == 0:
 		s.periods = []period{{SpoolSettings: s.Settings}}
 	case s.periods[n-1].SpoolSettings != s.Settings:
-		s.periods = append(s.periods, period{applied + 1, s.Settings})
+		s.periods = append(s.periods, period{First: applied + 1, SpoolSettings: s.Settings})
 	}
-	s.periods = s.periods[max(0, len(s.periods)-maxPeriods):]
+	s.periods = s.periods[max(0, len(s.periods)-maxPeriods):] // keep only the newest ones
 
 	if !slices.Equal(known, s.periods) {
 		err = errors.Join(err, files.WriteJSON(s.Files, path, s.periods))

@@ -119,13 +119,13 @@ func DescribeFull(f archive.Full) TakenFull {
 
 // statusBoard has the status, which the archiver's goroutines update and any goroutine may read.
 type statusBoard struct {
-	// mu guards all fields. Only rounds write missing, so they may read it without mu.
-	mu      sync.Mutex
-	current Status
-	newest  string    // the name of the newest segment that this member has seen
-	point   string    // see Replayable
-	missing time.Time // when the oldest change that cannot be restored was applied, zero if there is none
-	failing bool      // the last round has failed, and this was logged
+	// mu guards all fields. Only rounds write missingSince, so they may read it without mu.
+	mu           sync.Mutex
+	current      Status
+	lastSegment  string    // the name of the newest segment that this member has seen
+	drillPoint   string    // the point ID of the state that a drill restores, see Replayable
+	missingSince time.Time // when the oldest change that cannot be restored was applied, zero if there is none
+	failing      bool      // the last round has failed, and this was logged
 }
 
 // change calls f, which may change the status, with the lock held.
@@ -145,16 +145,20 @@ func (b *statusBoard) addUpload(size int64) { b.change(func(s *Status) { s.Uploa
 // Archived segments without a full snapshot before them cannot be restored, so their changes count
 // as missing too. Until there is a full snapshot, the recorded time therefore stays the same.
 func (a *Archiver) recordMissing(since, now time.Time) {
-	if a.line != nil && lacksBase(a.line.first, a.line.full) {
-		before := a.status.missing // without the lock, because no other goroutine changes it
+	if a.line != nil && lacksBase(a.line.gaplessFrom, a.line.full) {
+		before := a.status.missingSince // without the lock, because no other goroutine changes it
 		if !before.IsZero() {
 			since = before
 		} else if since.IsZero() {
 			since = now
 		}
 	}
-	a.status.change(func(*Status) { a.status.missing = since })
+	a.status.change(func(*Status) { a.status.missingSince = since })
 }
+
+// recordCaughtUp records that no change waits to be archived. recordMissing describes why changes
+// may still count as missing.
+func (a *Archiver) recordCaughtUp(now time.Time) { a.recordMissing(time.Time{}, now) }
 
 // setFull records the result of an upload of a full snapshot.
 func (b *statusBoard) setFull(r fullResult) {
@@ -173,11 +177,11 @@ func (b *statusBoard) setFull(r fullResult) {
 func (a *Archiver) updateStatus(err error) {
 	a.status.change(func(s *Status) {
 		s.Errors = Errors{} // the errors that persist are set again below and in reportError
-		s.Waiting = a.duty.waits
+		s.Waiting = a.duty.waiting
 		s.Writer = a.wroteLast() && err == nil
 		s.UploadingFull = a.fulls.job != nil
-		a.status.newest = a.known.Last
-		a.status.point = "" // no drill is possible, unless a point is set below
+		a.status.lastSegment = a.known.Last
+		a.status.drillPoint = "" // no drill is possible, unless a point is set below
 
 		if a.line != nil {
 			s.Cluster, s.Line, s.Archived = a.line.origin.Cluster, a.line.end.Line, newPoint(a.line.end.Position)
@@ -190,7 +194,7 @@ func (a *Archiver) updateStatus(err error) {
 			// compares its data with the newest full snapshot on the way. So the snapshot must not
 			// be newer than the entry. isReplayable implies that a.line.full is not nil.
 			if a.line.isReplayable && a.line.full.Index <= a.line.end.Index {
-				a.status.point = a.line.point().String()
+				a.status.drillPoint = a.line.point().String()
 			}
 		}
 
@@ -237,8 +241,8 @@ func (a *Archiver) Status(now time.Time) Status {
 	if a.Clock.IsKnown() {
 		s.Clock = &ClockStatus{AheadSeconds: a.Clock.Ahead(now).Seconds(), Disputed: a.Clock.IsDisputed()}
 	}
-	if !a.status.missing.IsZero() {
-		s.LagSeconds = max(now.Sub(a.status.missing).Seconds(), 0)
+	if !a.status.missingSince.IsZero() {
+		s.LagSeconds = max(now.Sub(a.status.missingSince).Seconds(), 0)
 	}
 	return s
 }
@@ -248,7 +252,7 @@ func (a *Archiver) Status(now time.Time) Status {
 func (a *Archiver) Known() (target, newest string) {
 	a.status.mu.Lock()
 	defer a.status.mu.Unlock()
-	return a.status.current.Target, a.status.newest
+	return a.status.current.Target, a.status.lastSegment
 }
 
 // Replayable returns the input of a drill: the URL of the target without secrets, and the point ID
@@ -257,7 +261,7 @@ func (a *Archiver) Known() (target, newest string) {
 func (a *Archiver) Replayable() (target, point string) {
 	a.status.mu.Lock()
 	defer a.status.mu.Unlock()
-	return a.status.current.Target, a.status.point
+	return a.status.current.Target, a.status.drillPoint
 }
 
 // NewMetrics returns the metrics of the backup. Each of them calls status when it is read.

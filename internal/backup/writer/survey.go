@@ -92,7 +92,7 @@ type line struct {
 	end          archive.Segment // the newest segment
 	origin       archive.Origin  // says to which cluster the timeline belongs
 	hasOrigin    bool            // the archive has the object for origin
-	first        uint64          // the index from which on the segments have no gap
+	gaplessFrom  uint64          // the index from which on the segments have no gap
 	full         *archive.Full   // the newest full snapshot, nil if there is none
 	isReplayable bool            // there is an older full snapshot, from which a drill can replay to the newest one
 	later        []string        // the names of the newest segments of later timelines, which belong to other clusters
@@ -113,7 +113,7 @@ func (l *line) point() archive.PointID { return archive.PointID{Line: l.end.Line
 // and drops the archived entries from the spool.
 func (a *Archiver) followLine() {
 	a.known.Cluster, a.known.Line, a.known.Last, a.known.First = a.line.origin.Cluster, a.line.end.Line,
-		a.line.last(), a.line.first
+		a.line.last(), a.line.gaplessFrom
 	a.Spool.Trim(a.line.end.Index)
 }
 
@@ -206,20 +206,14 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 		return nil, false, err
 	}
 
-	// The partial listing is enough if it has the last known segment, and if this member knows the
-	// cluster and the origin of its timeline.
-	hasLast := func(l *archive.Line) bool {
-		isLast := func(s archive.Segment) bool { return s.Name() == a.known.Last }
-		knowsOrigin := l.Origin != nil || a.line != nil // an earlier survey found a.line.origin
-		return l.ID == a.known.Line && knowsOrigin && slices.ContainsFunc(l.Segments, isLast)
-	}
-	if a.known.Cluster != "" && slices.ContainsFunc(found.Lines, hasLast) {
+	if a.continuesKnownLine(found) {
 		return found, isAudit, nil
 	}
 
-	// Otherwise, list the whole archive. Either the last known segment is gone, because it is lost
-	// or has expired while this member was down. Or the cluster of the timeline is unknown, because
-	// an earlier version began it without an origin. Only the whole archive tells the cluster then.
+	// The partial listing is not enough, so list the whole archive. Either the last known segment
+	// is gone, because it is lost or has expired while this member was down. Or the cluster of the
+	// timeline is unknown, because an earlier version began it without an origin. Only the whole
+	// archive tells the cluster then.
 	if found, err = archive.ReadCatalog(ctx, a.target); err != nil {
 		return nil, false, err
 	}
@@ -229,6 +223,20 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 	}
 	a.known.First = 0 // 0 means unknown, so findRun computes it from the listed segments
 	return found, true, nil
+}
+
+// continuesKnownLine reports whether a partial listing is enough for a survey. It must have the
+// last segment that this member has seen, and the member must know the cluster and the origin of
+// that segment's timeline.
+func (a *Archiver) continuesKnownLine(listing *archive.Catalog) bool {
+	if a.known.Cluster == "" {
+		return false
+	}
+	isLastSeen := func(s archive.Segment) bool { return s.Name() == a.known.Last }
+	return slices.ContainsFunc(listing.Lines, func(l *archive.Line) bool {
+		knowsOrigin := l.Origin != nil || a.line != nil // an earlier survey found a.line.origin
+		return l.ID == a.known.Line && knowsOrigin && slices.ContainsFunc(l.Segments, isLastSeen)
+	})
 }
 
 // updateSurvey lists the new objects of the archive, and sets a.line to the timeline that this
@@ -250,8 +258,7 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 		if err := a.joinBeginnings(ctx, catalog, found); err != nil {
 			// joinBeginnings may have failed to store an origin. If the last round has failed too,
 			// the target may be full, so the leader removes expired objects.
-			lastRoundFailed := a.round.pause > 0
-			if lastRoundFailed && a.Member.IsLeader() {
+			if a.round.lastFailed() && a.Member.IsLeader() {
 				a.makeRoom(ctx, found, now)
 			}
 			return err
@@ -272,7 +279,10 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 	if isAudit {
 		a.findHole(listed, found)
 		a.survey.audited = now
-		a.survey.auditPause = auditInterval * time.Duration(1+len(listed.Segments)/10_000) // see auditInterval
+
+		// A longer listing costs more, so the next audit follows later.
+		const segmentsPerInterval = 10_000
+		a.survey.auditPause = auditInterval * time.Duration(1+len(listed.Segments)/segmentsPerInterval)
 	}
 
 	// The status shows the oldest full snapshot, which is known only if all full snapshots were
@@ -376,8 +386,9 @@ type doubts struct {
 	lostEnd uint64
 }
 
-// findLine returns the newest timeline that this member's raft log continues, nil if there is none,
-// and the doubts about newer timelines.
+// findLine returns the newest timeline that this member's raft log continues, nil if there is none.
+// The doubts say why newer timelines could not be compared with the log: one ends beyond the
+// applied entries, or the member no longer has the entry with which one ends.
 func (a *Archiver) findLine(ctx context.Context, c *archive.Catalog) (*line, doubts, error) {
 	var newer doubts
 	for _, l := range slices.Backward(c.Lines) {
@@ -527,7 +538,7 @@ func (a *Archiver) describeLine(c *archive.Catalog, l *archive.Line) *line {
 	if l.ID == a.known.Line {
 		knownFirst = a.known.First
 	}
-	found.first = findRun(knownFirst, l.Segments)
+	found.gaplessFrom = findRun(knownFirst, l.Segments)
 
 	// Take the newest full snapshot whose entry the timeline or this member has reached.
 	reached := max(last.Index, a.Spool.Extent().Last.Index)
@@ -536,7 +547,8 @@ func (a *Archiver) describeLine(c *archive.Catalog, l *archive.Line) *line {
 		n-- // a full snapshot that is ahead of the timeline was probably copied here from another one
 	}
 	if n > 0 {
-		found.full, found.isReplayable = &l.Fulls[n-1], n > 1
+		found.full = &l.Fulls[n-1]
+		found.isReplayable = n > 1 // a drill can replay from an older full snapshot to this one
 	}
 	return found
 }
