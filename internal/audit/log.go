@@ -212,14 +212,15 @@ func (l *Log) awaitSignal(ctx context.Context, timeout <-chan time.Time, signal 
 	case <-ctx.Done():
 		return ctx.Err()
 	case <-timeout:
+		return ErrStuck
 	case <-l.done:
 		select {
 		case <-signal: // the goroutine may have closed it just before it ended
 			return nil
 		default:
+			return ErrStuck
 		}
 	}
-	return ErrStuck
 }
 
 // Append queues a line and does not wait for it.
@@ -240,7 +241,8 @@ func (l *Log) Write(ctx context.Context, r *Record) error {
 	}
 
 	l.mu.Lock()
-	queued, written := l.queueLine(r), l.mu.queue.written
+	queued := l.queueLine(r)
+	written := l.mu.queue.written // is closed when the batch with this line is written
 	l.mu.Unlock()
 	if !queued {
 		return unqueuedError(r)
@@ -427,10 +429,10 @@ func (l *Log) Close(ctx context.Context) error {
 		return nil
 	}
 	l.mu.Lock()
-	again := l.mu.closed
+	wasClosed := l.mu.closed
 	l.mu.closed = true
 	l.mu.Unlock()
-	if again {
+	if wasClosed {
 		return nil
 	}
 

@@ -182,13 +182,13 @@ func (f *rotatedFile) rotate(info fs.FileInfo) error {
 	}
 
 	// The new name must have the latest time even if the clock was set back, because removeOld
-	// removes the files with the earliest times.
-	now := time.Now().UTC().Truncate(time.Millisecond)
-	if old := f.backups(); len(old) > 0 && !now.After(old[0].rotated) {
-		now = old[0].rotated.Add(time.Millisecond)
+	// removes the files with the earliest times. old[0] is the newest old file.
+	rotatedAt := time.Now().UTC().Truncate(time.Millisecond)
+	if old := f.backups(); len(old) > 0 && !rotatedAt.After(old[0].rotated) {
+		rotatedAt = old[0].rotated.Add(time.Millisecond)
 	}
 	ext := filepath.Ext(f.Path)
-	if err := os.Rename(f.Path, strings.TrimSuffix(f.Path, ext)+"-"+now.Format(backupTime)+ext); err != nil {
+	if err := os.Rename(f.Path, strings.TrimSuffix(f.Path, ext)+"-"+rotatedAt.Format(backupTime)+ext); err != nil {
 		return err
 	}
 	f.rotated = info

@@ -60,21 +60,21 @@ func ParseRules(general string, prefixes []string) (*Rules, error) {
 		if text == "" {
 			continue // an empty setting is a list with one empty text
 		}
-		at := strings.LastIndexByte(text, '=')
-		if at <= 0 {
+		separator := strings.LastIndexByte(text, '=')
+		if separator <= 0 { // there is no "=", or no prefix before it
 			return nil, fmt.Errorf("audit rule %q: want prefix=level", text)
 		}
-		level, err := parseLevel(text[at+1:])
+		level, err := parseLevel(text[separator+1:])
 		if err != nil {
 			return nil, fmt.Errorf("audit rule %q: %w", text, err)
 		}
 
-		one := prefixRule{prefix: []byte(text[:at]), level: level}
-		one.next = prefixEnd(one.prefix)
-		if slices.ContainsFunc(r.prefixes, func(p prefixRule) bool { return bytes.Equal(p.prefix, one.prefix) }) {
+		rule := prefixRule{prefix: []byte(text[:separator]), level: level}
+		rule.next = prefixEnd(rule.prefix)
+		if slices.ContainsFunc(r.prefixes, func(p prefixRule) bool { return bytes.Equal(p.prefix, rule.prefix) }) {
 			return nil, fmt.Errorf("audit rule %q: the prefix has a rule already", text)
 		}
-		r.prefixes = append(r.prefixes, one)
+		r.prefixes = append(r.prefixes, rule)
 	}
 
 	// LevelOf relies on this order: a longer prefix overrides a shorter one.
@@ -127,21 +127,19 @@ func (r *Rules) LevelOf(key, end []byte) Level {
 		return r.general
 	}
 
-	// level is that of the longest prefix that covers the whole range. within is the highest level
-	// of the prefixes that cover only a part of it. No prefix counts as covering the whole of a
-	// range with an open end. A single key, whose end is empty, cannot be covered in part.
-	open := request.IsOpenEnd(end)
-	level, within := r.general, None
+	isRange, hasOpenEnd := len(end) > 0, request.IsOpenEnd(end)
+	ofWhole := r.general // the level of the longest prefix that covers the key, or the whole range
+	ofParts := None      // the highest level of the prefixes that cover only a part of the range
 	for i := range r.prefixes {
 		p := &r.prefixes[i]
 		switch {
-		case !open && p.covers(key, end):
-			level = p.level // the rules are sorted, so this prefix is longer than earlier matches
-		case len(end) > 0 && p.overlaps(key, end, open):
-			within = max(within, p.level)
+		case !hasOpenEnd && p.covers(key, end): // a range with an open end is at most covered in part
+			ofWhole = p.level // the rules are sorted, so this prefix is longer than earlier matches
+		case isRange && p.overlaps(key, end, hasOpenEnd):
+			ofParts = max(ofParts, p.level)
 		}
 	}
-	return max(level, within)
+	return max(ofWhole, ofParts)
 }
 
 // covers reports whether all keys from key to end have the prefix. An empty end means a single key.

@@ -84,7 +84,8 @@ func Verify(sources []Source, expected Expected) (*Report, error) {
 			return nil, err
 		}
 	}
-	// With expected heads, files without a chain are a finding and not an error.
+	// It is an error if no file has a chain. But if heads are expected, checkHeads reports their
+	// chains as missing instead.
 	if len(unread) == 0 && len(expected.Heads) == 0 {
 		return nil, ErrNoChain
 	}
@@ -96,6 +97,7 @@ func Verify(sources []Source, expected Expected) (*Report, error) {
 		}
 		unread = slices.Delete(unread, i, i+1)
 	}
+	v.checkHeads()
 	v.finish()
 	return &v.report, nil
 }
@@ -174,33 +176,38 @@ func (v *verifier) chooseNext(unread []*fileState) int {
 
 	// Among the files with the lowest number of their chain, take one that begins or continues the
 	// chain. If all have a gap before them, take the one that begins earliest.
-	oldest := -1
+	earliest := -1 // the index of the earliest file with a gap so far
 	for i, f := range unread {
 		line := f.peek()
-		switch c := v.chains[line.Chain]; {
-		case line.Sequence != lowest[line.Chain]: // another file of this chain comes first
-		case line.Sequence == 1: // the file begins its chain
+		if line.Sequence != lowest[line.Chain] {
+			continue // another file of this chain comes first
+		}
+
+		c := v.chains[line.Chain] // nil if no line of the chain was read yet
+		beginsChain := line.Sequence == 1
+		continuesChain := c != nil && line.Sequence <= c.Last+1
+		if beginsChain || continuesChain {
 			return i
-		case c != nil && line.Sequence <= c.Last+1: // the file follows the lines read so far without a gap
-			return i
-		case oldest < 0 || line.time < unread[oldest].peek().time:
-			oldest = i
+		}
+		if earliest < 0 || line.time < unread[earliest].peek().time {
+			earliest = i
 		}
 	}
-	return oldest
+	return earliest
 }
 
 // readFile checks the rest of a file.
 func (v *verifier) readFile(f *fileState) error {
 	for line := f.skipToChain(); line != nil; line = f.skipToChain() {
-		// skipToChain has set f.stray if it has skipped audit lines that belong to no chain. Such
-		// lines are no finding if the member may have been stopped at that point, because an older
-		// version, which writes no chain, may have used the file meanwhile.
+		// f.stray is the first audit line without chain fields that skipToChain has just skipped.
+		// Such a line counts as inserted, unless the member may have been stopped at that point. An
+		// older version, which writes no chain, may then have written it.
 		if v.mayFollowStop(f, line) {
 			f.stray = place{}
+		} else {
+			v.reportStray(f)
 		}
-		v.reportStray(f)
-		f.stopped = line.event == Stopped // skipToChain ignores stray lines after a stop
+		f.stopped = line.event == Stopped // after a stop, skipToChain does not set f.stray
 
 		f.counts[chained]++
 		if isNew := v.checkLine(line, f.place()); !isNew {
@@ -229,6 +236,7 @@ func (v *verifier) continuesRun(line *parsedLine) bool {
 	return c != nil && !c.stopped && line.Sequence > c.Last
 }
 
+// reportStray adds a finding for the line f.stray, if there is one, and resets that field.
 func (v *verifier) reportStray(f *fileState) {
 	if f.stray.line != 0 {
 		v.addFinding("inserted", f.stray, "this line is not part of the chain; it was inserted or changed")
@@ -289,12 +297,14 @@ func (v *verifier) checkLine(line *parsedLine, at place) (isNew bool) {
 	c.Last, c.LastTime, c.lastPlace = line.Sequence, line.time, at
 	c.stopped = line.event == Stopped
 	c.hashes[line.Sequence] = line.Hash
-	delete(c.hashes, line.Sequence-rememberedLines)
+	delete(c.hashes, line.Sequence-rememberedLines) // only the newest hashes are kept, to bound memory
 	return true
 }
 
 // beginChain registers a chain at the first line that the files have of it, and returns its state.
-// If earlier lines are absent, it adds a finding or a note, as Expected.From says.
+// If earlier lines are absent, it adds a finding if the files should have them, and otherwise a
+// note. The files should begin at the sequence number v.From. If that is 0, they should begin with
+// a line that the member has marked as the first of a file.
 func (v *verifier) beginChain(line *parsedLine, at place) *chainState {
 	c := &chainState{hashes: map[int64]hash{}}
 	c.Chain, c.First, c.FirstTime = line.Chain, line.Sequence, line.time
@@ -304,7 +314,7 @@ func (v *verifier) beginChain(line *parsedLine, at place) *chainState {
 	case line.Sequence == 1: // the chain is complete at its beginning
 	case v.From > 0 && line.Sequence > v.From:
 		v.addFinding("missing", at, "%s missing before this line", describeRange(v.From, line.Sequence-1))
-	case v.From == 0 && !line.First: // without From, the lines must begin where a member's file began
+	case v.From == 0 && !line.First:
 		v.addFinding("missing", at, "the beginning is missing, up to sequence %d; if you have left it out on purpose, "+
 			"add --from=%d", line.Sequence-1, line.Sequence)
 	default:
@@ -359,8 +369,9 @@ func (v *verifier) compareWithHeads(c *chainState, line *parsedLine) {
 	}
 }
 
-// finish reports the heads that the files lack, and completes the report.
-func (v *verifier) finish() {
+// checkHeads adds a finding for each expected head whose line is missing from the files or has
+// another hash. All files must have been read.
+func (v *verifier) checkHeads() {
 	for _, head := range v.Heads {
 		// isSeen says that the files have a line with the head's chain and sequence number.
 		hashMatches, isSeen := v.seenHeads[head]
@@ -381,9 +392,14 @@ func (v *verifier) finish() {
 				head.Sequence, head.Chain)
 		}
 	}
+}
 
+// finish completes the report with a summary of each chain, and with the verdict.
+func (v *verifier) finish() {
 	for _, c := range v.order {
 		c.Head = Head{Chain: c.Chain, Sequence: c.Last, Hash: c.hashes[c.Last]}.String()
+
+		// These texts come from the files, which may be forged.
 		c.FirstTime, c.LastTime = escapeControls(c.FirstTime), escapeControls(c.LastTime)
 		for i, member := range c.Members {
 			c.Members[i] = escapeControls(member)

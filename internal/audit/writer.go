@@ -19,6 +19,9 @@ const (
 	idleInterval = time.Second
 	// dropPause is the pause between two writes if requests do not wait. It saves system calls.
 	dropPause = 2 * time.Millisecond
+	// maxSpare is the capacity of the largest buffer that is reused for the next batch. A buffer
+	// that has become larger under load is released.
+	maxSpare = maxQueued / 8
 )
 
 // writer is the goroutine of a Log. It links the queued lines into the chain and writes them.
@@ -27,9 +30,9 @@ type writer struct {
 	out      output
 	headFile headFile
 	chain    chain
-	// resumed says that this run has had a line, so that chain is valid.
-	resumed bool
-	linked  []byte // the memory of the last chunk
+	// hasHadLine says that this run has had a line to write, so that chain is valid.
+	hasHadLine bool
+	linked     []byte // the memory of the last chunk
 	// saveFailed says that the last head could not be saved.
 	saveFailed bool
 }
@@ -43,7 +46,8 @@ func newWriter(l *Log) *writer {
 	return w
 }
 
-// run writes the queued lines until Close is called.
+// run writes the queued lines until Close is called. It also wakes regularly without new lines, to
+// write a summary that is due, or to reopen a file that was removed.
 func (w *writer) run() {
 	defer close(w.done)
 	var spare []byte          // the buffer of the last batch, which the next queue reuses
@@ -62,7 +66,8 @@ func (w *writer) run() {
 			queuedMeanwhile, _ := w.takeBatch(nil)
 			w.notifyWaiters(b, ErrStuck)
 			w.notifyWaiters(queuedMeanwhile, ErrStuck)
-			w.closeOutput(false)
+			const isComplete = false
+			w.closeOutput(isComplete)
 			return
 		}
 
@@ -70,18 +75,20 @@ func (w *writer) run() {
 		close(b.written)
 		w.notifyWaiters(b, nil)
 		if isLast {
-			w.closeOutput(true)
+			const isComplete = true
+			w.closeOutput(isComplete)
 			return
 		}
 
-		if spare = b.lines; cap(spare) > maxQueued/8 {
-			spare = nil // release a buffer that became large under load
+		spare = b.lines
+		if cap(spare) > maxSpare {
+			spare = nil
 		}
-		if hasWrittenLine := w.resumed; hasWrittenLine && idle == nil {
+		if w.hasHadLine && idle == nil {
 			idle = time.Tick(idleInterval)
 		}
 		if !w.cfg.Block {
-			w.pause(dropPause)
+			w.pause(dropPause) // no request waits, so let lines accumulate for the next write
 		}
 	}
 }
@@ -100,16 +107,16 @@ func (w *writer) pause(d time.Duration) bool {
 // was called. Without lines, it only reopens the file if that was removed.
 func (w *writer) writeBatch(lines []byte) bool {
 	if len(lines) == 0 {
-		if !w.resumed {
+		if !w.hasHadLine {
 			return true // the output is not opened before the first line
 		}
 		return w.retry(nil, func() error { return w.prepare(0) })
 	}
 
 	// The first line of a run continues the chain of the run before.
-	if !w.resumed {
+	if !w.hasHadLine {
 		w.chain.head, w.chain.next = resumeChain(w.saved, w.out.readLast())
-		w.resumed = true
+		w.hasHadLine = true
 	}
 
 	// Linking adds the fields of the hash chain to each line. The output is prepared before that,
@@ -196,12 +203,12 @@ func (w *writer) commit(p *pendingWrite) error {
 		p.cut = false
 	}
 
-	// Only whole lines count as written.
+	// Only whole lines count as written. After a partial write, p.rest begins with the cut line.
 	for len(p.rest) > 0 {
 		n, err := w.out.write(p.rest)
-		whole := bytes.LastIndexByte(p.rest[:n], '\n') + 1
-		p.rest = p.rest[whole:]
-		p.cut = whole < n
+		endOfWholeLines := bytes.LastIndexByte(p.rest[:n], '\n') + 1
+		p.rest = p.rest[endOfWholeLines:]
+		p.cut = endOfWholeLines < n
 		if err != nil {
 			return err
 		}
@@ -240,7 +247,7 @@ func (w *writer) saveHead(s Saved) {
 // to w.closeErr.
 func (w *writer) closeOutput(isComplete bool) {
 	// Without a line in this run, nothing is open.
-	if !w.resumed {
+	if !w.hasHadLine {
 		return
 	}
 	if isComplete && !w.cfg.NoSync {

@@ -95,9 +95,9 @@ func (s *Store) CloseDistrusted() {
 	if s == nil {
 		return
 	}
-	have, now := s.checkFiles(), s.cfg.Now()
-	for _, conn := range s.takeUnchecked(have.generation, now) {
-		err := s.checkStillTrusted(have, conn, now)
+	current, now := s.checkFiles(), s.cfg.Now()
+	for _, conn := range s.takeUnchecked(current.generation, now) {
+		err := s.checkStillTrusted(current, conn, now)
 		if err == nil {
 			continue
 		}
@@ -132,9 +132,9 @@ func (s *Store) hasExpired(conn *trackedConn, now time.Time) bool {
 }
 
 // checkStillTrusted returns the reason for which an open connection must end, nil if there is none.
-// have is the present content of the store's files.
-func (s *Store) checkStillTrusted(have *fileSet, conn *trackedConn, now time.Time) error {
-	if err := s.checkRevoked(have, conn.shown, conn.verified); err != nil {
+// current is the present content of the store's files.
+func (s *Store) checkStillTrusted(current *fileSet, conn *trackedConn, now time.Time) error {
+	if err := s.checkRevoked(current, conn.shown, conn.verified); err != nil {
 		return err
 	}
 	if s.hasExpired(conn, now) {
@@ -142,7 +142,7 @@ func (s *Store) checkStillTrusted(have *fileSet, conn *trackedConn, now time.Tim
 	}
 
 	// Only a connection that was verified with TrustedCAFile can lose its authority.
-	hasTrustedCAFile := s.slots.trusted >= 0
+	hasTrustedCAFile := s.slots.trusted != noSlot
 	hasAuthority := hasTrustedCAFile && len(conn.verified) > 0
 	if !s.cfg.EndsWithAuthority || !hasAuthority {
 		return nil
@@ -150,7 +150,7 @@ func (s *Store) checkStillTrusted(have *fileSet, conn *trackedConn, now time.Tim
 
 	// One trusted certificate in any chain is enough. Search backward, because a chain ends with
 	// its authority, which vouchFor recognizes without verifying a signature.
-	trusted := have.states[s.slots.trusted].value.(*authorities)
+	trusted := current.authoritiesAt(s.slots.trusted)
 	for _, cert := range slices.Backward(slices.Concat(conn.verified...)) {
 		if trusted.vouchFor(cert) {
 			return nil

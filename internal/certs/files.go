@@ -182,7 +182,8 @@ func (a *authorities) vouchFor(cert *x509.Certificate) bool {
 	})
 }
 
-// parseKeyPair parses a certificate file and a key file. It returns a *keyPair.
+// parseKeyPair parses a certificate file and a key file, which paths and contents have in this
+// order. It returns a *keyPair.
 func parseKeyPair(paths []string, contents [][]byte) (any, error) {
 	chain, err := pemfile.ParseCertificates(contents[0])
 	if err != nil {
@@ -211,21 +212,24 @@ func orderChain(chain []*x509.Certificate, key crypto.PublicKey) ([]*x509.Certif
 		public, ok := c.PublicKey.(interface{ Equal(crypto.PublicKey) bool })
 		return ok && public.Equal(key)
 	})
-	switch own {
-	case -1:
+	if own < 0 {
 		return nil, errors.New("private key does not match public key: the certificate belongs to another key")
-	case 0:
+	}
+	if own == 0 {
 		return chain, nil
 	}
 
-	// Follow the issuers from the key's certificate. Certificates off this path come last.
-	rest, ordered := slices.Clone(chain), []*x509.Certificate(nil)
-	for next := own; next >= 0; {
-		last := rest[next]
-		ordered, rest = append(ordered, last), slices.Delete(rest, next, next+1)
-		next = slices.IndexFunc(rest, func(c *x509.Certificate) bool {
-			return bytes.Equal(c.RawSubject, last.RawIssuer)
-		})
+	// Move the key's certificate from rest to ordered, then its issuer, and so on, until rest has
+	// no issuer. The certificates that remain in rest come last.
+	var ordered []*x509.Certificate
+	rest := slices.Clone(chain)
+	for i := own; i >= 0; {
+		cert := rest[i]
+		ordered = append(ordered, cert)
+		rest = slices.Delete(rest, i, i+1)
+
+		isIssuer := func(c *x509.Certificate) bool { return bytes.Equal(c.RawSubject, cert.RawIssuer) }
+		i = slices.IndexFunc(rest, isIssuer)
 	}
 	return append(ordered, rest...), nil
 }

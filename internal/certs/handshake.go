@@ -33,11 +33,11 @@ func (s *Store) ServerConfig(checkAddress bool, protocols ...string) *tls.Config
 	// its own configuration, with the present contents of the files.
 	outer := base.Clone()
 	outer.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
-		have := s.checkFiles()
+		current := s.checkFiles()
 		cfg := base.Clone()
-		cfg.Certificates = []tls.Certificate{*have.certificateAt(s.slots.server)}
-		if s.slots.trusted >= 0 { // TrustedCAFile is set
-			cfg.ClientCAs = have.states[s.slots.trusted].value.(*authorities).pool
+		cfg.Certificates = []tls.Certificate{*current.certificateAt(s.slots.server)}
+		if s.slots.trusted != noSlot { // TrustedCAFile is set
+			cfg.ClientCAs = current.authoritiesAt(s.slots.trusted).pool
 		}
 
 		// crypto/tls also calls VerifyConnection when a session is resumed. So a revocation applies
@@ -54,7 +54,7 @@ func (s *Store) ServerConfig(checkAddress bool, protocols ...string) *tls.Config
 					return err
 				}
 			}
-			return s.checkRevoked(have, cs.PeerCertificates, cs.VerifiedChains)
+			return s.checkRevoked(current, cs.PeerCertificates, cs.VerifiedChains)
 		}
 		return cfg, nil
 	}
@@ -88,16 +88,16 @@ func (s *Store) ClientConfig() *tls.Config {
 	cfg.ServerName = s.cfg.ServerName
 	cfg.InsecureSkipVerify = s.cfg.TrustAnyServer //nolint:gosec // generated certificates cannot be verified
 
-	have := s.checkFiles()
-	if s.slots.trusted >= 0 { // TrustedCAFile is set; without it, the system's authorities apply
-		cfg.RootCAs = have.states[s.slots.trusted].value.(*authorities).pool
+	current := s.checkFiles()
+	if s.slots.trusted != noSlot { // TrustedCAFile is set; without it, the system's authorities apply
+		cfg.RootCAs = current.authoritiesAt(s.slots.trusted).pool
 	}
 	cfg.GetClientCertificate = s.clientCertificate
 	cfg.VerifyConnection = func(cs tls.ConnectionState) error {
 		if err := s.checkNames(cs.VerifiedChains); err != nil {
 			return err
 		}
-		return s.checkRevoked(have, cs.PeerCertificates, cs.VerifiedChains)
+		return s.checkRevoked(current, cs.PeerCertificates, cs.VerifiedChains)
 	}
 	return cfg
 }
@@ -122,7 +122,7 @@ func (s *Store) LoopbackConfig() *tls.Config {
 // each handshake.
 func (s *Store) clientCertificate(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 	slot := s.slots.server
-	if s.slots.client >= 0 {
+	if s.slots.client != noSlot {
 		slot = s.slots.client
 	}
 	return s.checkFiles().certificateAt(slot), nil
@@ -171,7 +171,7 @@ type Resolver interface {
 // texts are etcd's.
 func checkAddress(ctx context.Context, r Resolver, leaf *x509.Certificate, ip string) error {
 	if len(leaf.IPAddresses) > 0 {
-		err := leaf.VerifyHostname(ip)
+		err := leaf.VerifyHostname(ip) // compares an IP address only with leaf.IPAddresses
 		if err == nil {
 			return nil
 		}

@@ -19,30 +19,28 @@ func (s *Store) AcceptsClientsOf(other *Store, shown []*x509.Certificate, isClie
 	if len(s.cfg.AllowedCNs) > 0 && !slices.ContainsFunc(s.cfg.AllowedCNs, isClient) {
 		return false // s allows only certain common names, and none is that of a client
 	}
-	if s.slots.trusted < 0 {
+	if s.slots.trusted == noSlot {
 		return false // s has no authorities
 	}
 
-	// ours has the authorities of s, and the intermediate authorities that descend from them. These
-	// count because a client can send any of them with its certificate. They are looked for in all
-	// chains that are known here: that of the client, and the server chains of both stores.
+	// A client can send intermediate authorities with its certificate. So ours has the authorities
+	// of s, and also each intermediate authority in a known chain that descends from them.
 	ourFiles, theirFiles := s.checkFiles(), other.checkFiles()
-	ours := ourFiles.states[s.slots.trusted].value.(*authorities).withIntermediates(slices.Concat(
-		shown,
-		ourFiles.states[s.slots.server].value.(*keyPair).chain,
-		theirFiles.states[other.slots.server].value.(*keyPair).chain,
-	))
+	knownChains := slices.Concat(shown, ourFiles.chainAt(s.slots.server), theirFiles.chainAt(other.slots.server))
+	ours := ourFiles.authoritiesAt(s.slots.trusted).withIntermediates(knownChains)
 	if len(shown) > 0 && ours.vouchFor(shown[0]) {
 		return true // s would accept the certificate that the client has sent
 	}
-	if other.slots.trusted < 0 {
+	if other.slots.trusted == noSlot {
 		return false // other has no authorities to compare with
 	}
 
-	// s accepts clients of other in two cases: an authority in theirs is in ours or was signed by
-	// one in ours (vouchFor), or ours and theirs have an authority with the same key (haveKeyOf).
-	theirs := theirFiles.states[other.slots.trusted].value.(*authorities)
-	return slices.ContainsFunc(theirs.certs, ours.vouchFor) || slices.ContainsFunc(ours.certs, theirs.haveKeyOf)
+	theirs := theirFiles.authoritiesAt(other.slots.trusted)
+	if slices.ContainsFunc(theirs.certs, ours.vouchFor) {
+		return true // an authority of other is one of ours, or was signed by one of ours
+	}
+	// Authorities with the same key make the same signatures, even if their certificates differ.
+	return slices.ContainsFunc(ours.certs, theirs.haveKeyOf)
 }
 
 // withIntermediates returns the authorities and those among known that descend from them. The

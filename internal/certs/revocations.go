@@ -75,15 +75,20 @@ func (r revocations) checkIssued(verified [][]*x509.Certificate) error {
 			// The issuer is the next certificate of the chain. The chain ends with a trusted
 			// authority, which is treated as self-signed.
 			issuer := chain[min(i+1, len(chain)-1)]
-			for _, list := range r[string(cert.SerialNumber.Bytes())] {
-				if bytes.Equal(list.RawIssuer, cert.RawIssuer) &&
-					issuer.CheckSignature(list.SignatureAlgorithm, list.RawTBSRevocationList, list.Signature) == nil {
+			listsWithSerial := r[string(cert.SerialNumber.Bytes())]
+			for _, list := range listsWithSerial {
+				if bytes.Equal(list.RawIssuer, cert.RawIssuer) && isSignedBy(list, issuer) {
 					return revokedError(cert)
 				}
 			}
 		}
 	}
 	return nil
+}
+
+// isSignedBy reports whether a list has a valid signature by the key of issuer.
+func isSignedBy(list *x509.RevocationList, issuer *x509.Certificate) bool {
+	return issuer.CheckSignature(list.SignatureAlgorithm, list.RawTBSRevocationList, list.Signature) == nil
 }
 
 // revokedError returns the error for a revoked certificate, with etcd's text.
@@ -94,12 +99,12 @@ func revokedError(cert *x509.Certificate) error {
 // checkRevoked returns an error if the other side has shown a revoked certificate. verified are the
 // chains from that certificate to an authority.
 func (s *Store) checkRevoked(have *fileSet, shown []*x509.Certificate, verified [][]*x509.Certificate) error {
-	if s.slots.revoked >= 0 {
+	if s.slots.revoked != noSlot {
 		if err := have.states[s.slots.revoked].value.(revocations).checkSerials(shown); err != nil {
 			return err
 		}
 	}
-	if s.slots.otherRevoked < 0 {
+	if s.slots.otherRevoked == noSlot {
 		return nil
 	}
 	return have.states[s.slots.otherRevoked].value.(revocations).checkIssued(verified)

@@ -112,8 +112,10 @@ type expiry struct {
 // upgrade.
 const expiryNotice = 30 * 24 * time.Hour
 
-// slots holds the indexes of the units in Store.units, -1 for files that are not configured.
+// slots holds the indexes of the units in Store.units, noSlot for files that are not configured.
 type slots struct{ server, client, trusted, revoked, otherRevoked int }
+
+const noSlot = -1
 
 // fileSet is the contents of all files at one check. It is immutable.
 type fileSet struct {
@@ -134,7 +136,7 @@ func Open(cfg Config) (*Store, error) {
 
 	s := &Store{
 		cfg: cfg, checkLock: make(chan struct{}, 1), desc: newDescriptions(cfg.Role),
-		slots: slots{client: -1, trusted: -1, revoked: -1, otherRevoked: -1},
+		slots: slots{client: noSlot, trusted: noSlot, revoked: noSlot, otherRevoked: noSlot},
 		open:  openConns{all: map[*trackedConn]struct{}{}},
 	}
 
@@ -202,31 +204,31 @@ func (s *Store) checkFiles() *fileSet {
 	s.checkLock <- struct{}{}
 	defer func() { <-s.checkLock }()
 
-	have := s.latest.Load()
+	current := s.latest.Load()
 	if s.checksBegun.Load() > checksBefore {
-		return have // while this call waited for the lock, another goroutine has made a complete check
+		return current // another goroutine has made a complete check while this one waited for the lock
 	}
 
 	// A unit has a new state also after an error or a new modification time. Only new valid
 	// contents raise the generation.
 	s.checksBegun.Add(1)
-	next := &fileSet{generation: have.generation, states: make([]*unitState, len(s.units))}
+	next := &fileSet{generation: current.generation, states: make([]*unitState, len(s.units))}
 	hasNewState := false
 	for i, u := range s.units {
-		next.states[i] = u.loadState(have.states[i], s.cfg.Now)
-		hasNewState = hasNewState || next.states[i] != have.states[i]
-		if hasChanged(have.states[i], next.states[i]) {
+		next.states[i] = u.loadState(current.states[i], s.cfg.Now)
+		hasNewState = hasNewState || next.states[i] != current.states[i]
+		if hasChanged(current.states[i], next.states[i]) {
 			next.generation++
 		}
 	}
 
 	if hasNewState {
 		s.latest.Store(next)
-		s.logChanges(have, next)
-		have = next
+		s.logChanges(current, next)
+		current = next
 	}
 	s.warnExpired()
-	return have
+	return current
 }
 
 // trackExpiry records the certificates of a unit for warnExpired. The caller calls it whenever the
@@ -284,9 +286,9 @@ func (s *Store) logExpired(u unit, e *expiry) {
 
 // logChanges logs the changes that a check has found: new contents, new errors, and errors that
 // have ended. It also passes new contents to trackExpiry.
-func (s *Store) logChanges(have, next *fileSet) {
+func (s *Store) logChanges(before, after *fileSet) {
 	for i, u := range s.units {
-		was, is := have.states[i], next.states[i]
+		was, is := before.states[i], after.states[i]
 		fields := []zap.Field{zap.String("role", s.cfg.Role), zap.String("kind", u.name), zap.Strings("files", u.paths)}
 		switch {
 		case is.failure != "" && is.failure != was.failure:
@@ -304,8 +306,19 @@ func (s *Store) logChanges(have, next *fileSet) {
 // hasChanged reports whether the value of a unit has changed between two states.
 func hasChanged(was, is *unitState) bool { return is.good != was.good }
 
+// certificateAt returns the certificate of a unit that holds a key pair.
 func (s *fileSet) certificateAt(slot int) *tls.Certificate {
 	return s.states[slot].value.(*keyPair).tls
+}
+
+// chainAt returns the chain of a unit that holds a key pair.
+func (s *fileSet) chainAt(slot int) []*x509.Certificate {
+	return s.states[slot].value.(*keyPair).chain
+}
+
+// authoritiesAt returns the contents of the unit that holds the trusted authorities.
+func (s *fileSet) authoritiesAt(slot int) *authorities {
+	return s.states[slot].value.(*authorities)
 }
 
 // maxSeries is the maximum number of certificates of one file in the metrics. The metrics include
@@ -337,13 +350,13 @@ func (s *Store) Describe(out chan<- *prometheus.Desc) {
 // Collect implements prometheus.Collector. It checks the files, and sends the expiry of their
 // certificates and whether each file can be loaded.
 func (s *Store) Collect(out chan<- prometheus.Metric) {
-	have := s.checkFiles()
+	current := s.checkFiles()
 
 	// Prometheus refuses two series with the same labels, and labels that are not valid UTF-8.
 	seen := map[[3]string]bool{}
 	for i, u := range s.units {
 		file := strings.ToValidUTF8(u.paths[0], "?")
-		for _, cert := range firstToExpire(have.states[i].value) {
+		for _, cert := range firstToExpire(current.states[i].value) {
 			labels := [3]string{file, strings.ToValidUTF8(cert.Subject.String(), "?"), cert.SerialNumber.Text(16)}
 			if seen[labels] {
 				continue // the file is used for two purposes, or has the certificate twice
@@ -353,26 +366,28 @@ func (s *Store) Collect(out chan<- prometheus.Metric) {
 				float64(cert.NotAfter.Unix()), labels[:]...)
 		}
 	}
-	s.collectOutdated(have, out)
+	s.collectOutdated(current, out)
 }
 
-// collectOutdated sends one metric for each file: 1 if a unit with this file cannot be loaded,
-// otherwise 0. A file can belong to several units, and a valid unit must not reset the 1 of a
-// failed one.
-func (s *Store) collectOutdated(have *fileSet, out chan<- prometheus.Metric) {
-	files := map[string]float64{}
+// collectOutdated sends one metric for each file: 1 if a unit with this file cannot be loaded, so
+// that older contents are in use, otherwise 0.
+func (s *Store) collectOutdated(current *fileSet, out chan<- prometheus.Metric) {
+	// A file can belong to several units. One failed unit is enough.
+	isOutdated := map[string]bool{}
 	for i, u := range s.units {
+		hasFailed := current.states[i].failure != ""
 		for _, path := range u.paths {
-			file := strings.ToValidUTF8(path, "?")
-			if have.states[i].failure != "" {
-				files[file] = 1
-			} else if _, known := files[file]; !known {
-				files[file] = 0
-			}
+			file := strings.ToValidUTF8(path, "?") // Prometheus refuses invalid UTF-8
+			isOutdated[file] = isOutdated[file] || hasFailed
 		}
 	}
-	for file, outdated := range files {
-		out <- prometheus.MustNewConstMetric(s.desc.outdated, prometheus.GaugeValue, outdated, file)
+
+	for file, outdated := range isOutdated {
+		value := 0.0
+		if outdated {
+			value = 1
+		}
+		out <- prometheus.MustNewConstMetric(s.desc.outdated, prometheus.GaugeValue, value, file)
 	}
 }
 

@@ -27,7 +27,7 @@ func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
 	}
 
 	given := map[string]bool{}
-	options := append(newOptionTable(c).options, fileOnlyOptions(c)...)
+	options := allOptions(c)
 	noteUnknown(keys, options, notices)
 	if line := c.File.unreadLine(); line > 0 {
 		notices.warn(
@@ -53,6 +53,8 @@ func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
 		}
 		noteSeconds(o, raw, notices)
 	}
+
+	// An option of an older etcd also counts as the option that has replaced it.
 	if err := replaceFormer(given); err != nil {
 		return given, fmt.Errorf("configuration file %s: %w", path, err)
 	}
@@ -75,7 +77,7 @@ func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
 // the whole file. The parser reads only the first document. A document ends at a line that begins
 // further left than the first setting, or at "---".
 func (f File) unreadLine() int {
-	column := -1           // the indentation of the first setting, or -1 before that setting
+	firstIndent := -1      // the indentation of the first setting, or -1 before that setting
 	documentEnded := false // a separator has followed the first setting
 	number := 0
 	for line := range strings.Lines(f.Text) {
@@ -87,18 +89,18 @@ func (f File) unreadLine() int {
 		indent := strings.Index(line, content)
 		isSeparator := strings.HasPrefix(content, "---")
 
-		if column < 0 {
+		if firstIndent < 0 {
 			if content[0] == '{' {
 				return 0 // the file is JSON, in which indentation has no meaning
 			}
 			// A directive such as %YAML, or a separator, may precede the first setting.
 			if content[0] != '%' && !isSeparator {
-				column = indent
+				firstIndent = indent
 			}
 			continue
 		}
 
-		if documentEnded || indent < column {
+		if documentEnded || indent < firstIndent {
 			return number
 		}
 		documentEnded = indent == 0 && isSeparator
@@ -327,27 +329,27 @@ func (f File) noteUnquoted(o *option, raw json.RawMessage, notices *Notices) {
 		return
 	}
 
-	// note warns if YAML has read the value as a number or a boolean. The warning shows the line
-	// that the operator should write: linePrefix, and the value in quotes.
-	note := func(value any, linePrefix string) {
-		_, isText := value.(string)
-		if text, ok := formatScalar(value); ok && !isText {
-			notices.warn(
-				"an unquoted text in the configuration file is read as a number or a boolean; write it in quotes, in the form that is in use now",
-				zap.String("key", o.key), zap.String("quoted", linePrefix+`"`+hidePassword(o.Name, text)+`"`))
-		}
-	}
-
 	if list, ok := value.([]any); ok {
-		for _, one := range list {
-			note(one, "- ")
+		for _, element := range list {
+			o.noteIfNotText(element, "- ", notices)
 		}
 		return
 	}
 
-	// A single value needs no warning if YAML has not changed its text.
-	if text, _ := formatScalar(value); !f.hasValue(o.key, text) {
-		note(value, lastSegment(o.key)+": ")
+	text, _ := formatScalar(value)
+	if isUnchanged := f.hasValue(o.key, text); !isUnchanged {
+		o.noteIfNotText(value, lastSegment(o.key)+": ", notices)
+	}
+}
+
+// noteIfNotText adds a notice if YAML has read a value of the option as a number or a boolean. The
+// notice shows the line that the operator should write: linePrefix, and the value in quotes.
+func (o *option) noteIfNotText(value any, linePrefix string, notices *Notices) {
+	_, isText := value.(string)
+	if text, isScalar := formatScalar(value); isScalar && !isText {
+		notices.warn(
+			"an unquoted text in the configuration file is read as a number or a boolean; write it in quotes, in the form that is in use now",
+			zap.String("key", o.key), zap.String("quoted", linePrefix+`"`+hidePassword(o.Name, text)+`"`))
 	}
 }
 

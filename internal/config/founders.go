@@ -94,15 +94,15 @@ var ErrNotInJoin = errors.New("this machine has --expect, but is at no address o
 func (c *Config) RestoredFounders(
 	ctx context.Context, resolver SRVResolver, local []netip.Addr,
 ) (InitialCluster, error) {
-	addresses, varies := c.JoinAddresses(ctx, resolver)
+	addresses, isFromDNS := c.JoinAddresses(ctx, resolver)
 	expect := int(c.Expect)
 	if expect == 0 {
 		return InitialCluster{}, fmt.Errorf("%w, because it has no --expect", ErrNoFounder)
 	}
 
-	// If DNS supplies addresses (varies), two machines may see different parts of the list. If the
-	// list has room for two groups of expect machines, each group could then found its own cluster.
-	maySplit := varies && len(addresses) >= 2*expect
+	// If DNS supplies addresses, two machines may see different parts of the list. If the list has
+	// room for two groups of expect machines, each group could then found its own cluster.
+	maySplit := isFromDNS && len(addresses) >= 2*expect
 	if len(addresses) < expect || maySplit {
 		return InitialCluster{}, fmt.Errorf("--expect is %d, but --join stands for %s; correct the names in DNS, "+
 			"or list the machines in --join", expect, strings.Join(addresses, ", "))
@@ -205,8 +205,9 @@ func (c *Config) listensAt(ctx context.Context, resolver SRVResolver, u url.URL,
 // former shows that several machines share --name, all founders but the first add a number to it.
 func (c *Config) RestoredName(founders InitialCluster, former []membership.Member) string {
 	// If machines shared the name, the backup has a member with the first numbered form, NAME-2.
-	second := UniqueName(c.Name, map[string]bool{c.Name: true})
-	if !slices.ContainsFunc(former, func(m membership.Member) bool { return m.Name == second }) {
+	numbered := UniqueName(c.Name, map[string]bool{c.Name: true})
+	wasShared := slices.ContainsFunc(former, func(m membership.Member) bool { return m.Name == numbered })
+	if !wasShared {
 		return c.Name
 	}
 

@@ -35,19 +35,19 @@ type FeatureGate struct {
 // Dolmen.
 func KnownGates() []FeatureGate {
 	const (
-		always = "remaining times of leases are always kept"
-		none   = "Dolmen has nothing that this gate switches"
+		alwaysKept      = "remaining times of leases are always kept"
+		nothingToSwitch = "Dolmen has nothing that this gate switches"
 	)
 	return []FeatureGate{
 		{GateCompactHashCheck, "ALPHA", true, ""},
-		{"FastLeaseKeepAlive", "BETA", true, none},
+		{"FastLeaseKeepAlive", "BETA", true, nothingToSwitch},
 		{GateInitialCorruptCheck, "ALPHA", true, ""},
-		{GateLeaseCheckpoint, "ALPHA", false, always},
-		{GateLeaseCheckpointPersist, "ALPHA", false, always},
-		{"PriorityRequest", "ALPHA", false, none},
+		{GateLeaseCheckpoint, "ALPHA", false, alwaysKept},
+		{GateLeaseCheckpointPersist, "ALPHA", false, alwaysKept},
+		{"PriorityRequest", "ALPHA", false, nothingToSwitch},
 		{GateSetMemberLocalAddr, "ALPHA", false, ""},
-		{"StopGRPCServiceOnDefrag", "ALPHA", false, none},
-		{"TxnModeWriteWithSharedBuffer", "BETA", true, none},
+		{"StopGRPCServiceOnDefrag", "ALPHA", false, nothingToSwitch},
+		{"TxnModeWriteWithSharedBuffer", "BETA", true, nothingToSwitch},
 	}
 }
 
@@ -61,7 +61,8 @@ type FeatureGates struct {
 	byFlag map[string]bool
 }
 
-// Enabled returns the value of a gate. It returns false for an unknown gate.
+// Enabled returns the value of a gate. A gate that was not set itself has the value that was set
+// for its whole stage, as by AllAlpha=true, or else its default. An unknown gate is false.
 func (g *FeatureGates) Enabled(name string) bool {
 	if v, ok := g.set[name]; ok {
 		return v
@@ -70,8 +71,8 @@ func (g *FeatureGates) Enabled(name string) bool {
 		if gate.Name != name {
 			continue
 		}
-		if all, ok := g.set[StageGateName(gate.Stage)]; ok {
-			return all
+		if ofStage, ok := g.set[StageGateName(gate.Stage)]; ok {
+			return ofStage
 		}
 		return gate.Default
 	}

@@ -49,9 +49,9 @@ func ReadInitialCluster(cfg *Config) (InitialCluster, error) {
 func NewInitialCluster(name string, urls types.URLsMap, token string) (c InitialCluster, err error) {
 	c.Token = token
 	for memberName, peerURLs := range urls {
-		// The member is no learner (false). Its ID depends on no time (nil), so that all members
-		// compute the same ID.
-		m := membership.NewMember(memberName, peerURLs.StringSlice(), token, false, nil)
+		// No time (nil) enters the ID, so that all members compute the same one.
+		const isLearner = false
+		m := membership.NewMember(memberName, peerURLs.StringSlice(), token, isLearner, nil)
 		c.Members = append(c.Members, m)
 		if memberName == name {
 			c.Self = m
@@ -110,7 +110,7 @@ func (c InitialCluster) CheckAdvertised(ctx context.Context, cfg *Config, lg *za
 	}
 
 	// The rest only chooses the error that describes the difference best.
-	named := func(urls []string) string {
+	withName := func(urls []string) string {
 		list := make([]string, 0, len(urls))
 		for _, u := range urls {
 			list = append(list, cfg.Name+"="+u)
@@ -121,14 +121,14 @@ func (c InitialCluster) CheckAdvertised(ctx context.Context, cfg *Config, lg *za
 
 	if missing := missingURLs(c.Self.PeerURLs, advertised); len(missing) > 0 {
 		return fmt.Errorf("--initial-cluster has %s but missing from --initial-advertise-peer-urls=%s (%w); %s",
-			named(missing), strings.Join(advertised, ","), reason, advice)
+			withName(missing), strings.Join(advertised, ","), reason, advice)
 	}
 	if missing := missingURLs(advertised, c.Self.PeerURLs); len(missing) > 0 {
 		return fmt.Errorf("--initial-advertise-peer-urls has %s but missing from --initial-cluster=%s; %s",
-			strings.Join(missing, ","), named(c.Self.PeerURLs), advice)
+			strings.Join(missing, ","), withName(c.Self.PeerURLs), advice)
 	}
 	return fmt.Errorf("failed to resolve %s to match --initial-cluster=%s (%w); %s", strings.Join(advertised, ","),
-		named(c.Self.PeerURLs), reason, advice)
+		withName(c.Self.PeerURLs), reason, advice)
 }
 
 // missingURLs returns the strings of list that other lacks.

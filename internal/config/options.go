@@ -80,6 +80,12 @@ func newOptionTable(cfg *Config) *optionTable {
 	return t
 }
 
+// allOptions returns the options that have flags, and those that only a configuration file can set.
+// They are bound to the fields of cfg. Their order is the same for every Config.
+func allOptions(cfg *Config) []*option {
+	return append(newOptionTable(cfg).options, fileOnlyOptions(cfg)...)
+}
+
 // emptyOptionTable returns a table without options. Its flag set prints nothing, because the
 // program reports errors itself.
 func emptyOptionTable() *optionTable {

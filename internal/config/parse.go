@@ -288,9 +288,9 @@ var trailingComment = regexp.MustCompile(`\s+#.*|#\s.*`)
 // comments, so an existing member may depend on the whole value. In both cases it adds a warning to
 // e.notices. A variable that is unknown or may hold a password stays whole, without a warning.
 func (e *environment) cutComment(name, value string) string {
-	whole := strings.TrimSpace(value)
-	comment := trailingComment.FindStringIndex(whole)
-	isQuoted := trimQuotes(value) != whole // a "#" inside the quotes begins no comment
+	trimmed := strings.TrimSpace(value)
+	comment := trailingComment.FindStringIndex(trimmed)
+	isQuoted := trimQuotes(value) != trimmed // a "#" inside the quotes begins no comment
 	if comment == nil || isQuoted {
 		return value
 	}
@@ -304,14 +304,14 @@ func (e *environment) cutComment(name, value string) string {
 		return value
 	}
 
-	if mayBelongToValue := !o.excludesComment(whole); mayBelongToValue {
+	if mayBelongToValue := !o.excludesComment(trimmed); mayBelongToValue {
 		e.notices.warn("an environment variable seems to end with a comment, which is used as a part of its value",
 			zap.String("variable-name", name))
 		return value
 	}
 	e.notices.warn("an environment variable ends with a comment, which is dropped; put it on a line of its own",
 		zap.String("variable-name", name))
-	return whole[:comment[0]]
+	return trimmed[:comment[0]]
 }
 
 // excludesComment reports whether the comment at the end of value is certainly not a part of the
@@ -381,19 +381,21 @@ func variableNames(flagName string) (ours, theirs string) {
 func (t *optionTable) readEnvironment(
 	env *environment, notices *Notices, repeats func(name, value string) bool,
 ) (map[string]bool, error) {
+	// used and shadowed are sets of variable names. A variable in used needs no report. A variable
+	// in shadowed contradicts a flag on the command line.
+	used, shadowed := map[string]bool{}, map[string]bool{}
 	given := map[string]bool{} // by the name of the flag
 
-	// used and shadowed are sets of variable names, for checkUnused. used has the variables that
-	// need no report. shadowed has both variable names of each flag on the command line, except a
-	// variable that repeats the flag's value. A variable in shadowed is an error only if it exists.
-	used, shadowed := map[string]bool{}, map[string]bool{}
-
-	// Visit only sees the flags on the command line.
+	// Compare the flags on the command line with their variables. Visit sees only these flags.
 	t.flags.Visit(func(f *flag.Flag) {
 		given[f.Name] = true
 		ours, theirs := variableNames(f.Name)
 		for _, variable := range []string{ours, theirs} {
-			if value, found := env.values[variable]; found && repeats(f.Name, value) {
+			value, exists := env.values[variable]
+			if !exists {
+				continue
+			}
+			if repeats(f.Name, value) {
 				used[variable] = true
 			} else {
 				shadowed[variable] = true
@@ -401,8 +403,24 @@ func (t *optionTable) readEnvironment(
 		}
 	})
 
-	// Set the other flags from their variables. An error does not end the visit, so that the
-	// notices are complete.
+	// A shadowed variable is reported before an invalid one.
+	setErr := t.setFromVariables(env, given, used, notices)
+	if err := env.checkUnused(used, shadowed, notices); err != nil {
+		return given, err
+	}
+	if setErr != nil {
+		return given, setErr
+	}
+
+	// If a flag of an older etcd is given, the flag that has replaced it counts as given too.
+	// replaceFormer adds those names to given, and fails if both flags were set.
+	return given, replaceFormer(given)
+}
+
+// setFromVariables sets each flag that is not in given from its variable, if it has one. It adds
+// the flags that it has set to given, and the names of their variables to used. It continues after
+// an error, so that the notices are complete, and returns the last error.
+func (t *optionTable) setFromVariables(env *environment, given, used map[string]bool, notices *Notices) error {
 	var lastErr error
 	t.flags.VisitAll(func(f *flag.Flag) {
 		if given[f.Name] {
@@ -417,7 +435,7 @@ func (t *optionTable) readEnvironment(
 			return // no variable sets this flag
 		}
 
-		// Mark both names, so that checkUnused reports neither as unrecognized.
+		// Mark both names, even after an error, so that neither is reported as unrecognized.
 		ours, theirs := variableNames(f.Name)
 		used[ours], used[theirs] = true, true
 		if conflict != nil {
@@ -433,17 +451,7 @@ func (t *optionTable) readEnvironment(
 		notices.info("recognized and used environment variable",
 			zap.String("variable-name", variable), zap.String("variable-value", hidePassword(f.Name, value)))
 	})
-
-	if err := env.checkUnused(used, shadowed, notices); err != nil {
-		return given, err
-	}
-	if lastErr != nil {
-		return given, lastErr
-	}
-
-	// If a flag of an older etcd is given, the flag that has replaced it counts as given too.
-	// replaceFormer adds those names to given, and fails if both flags were set.
-	return given, replaceFormer(given)
+	return lastErr
 }
 
 // repeatsFlag reports whether setting a flag to value, after the valid command line args, changes
@@ -460,8 +468,7 @@ func repeatsFlag(args []string, engines engine.Descriptions, name, value string)
 
 // checkUnused reports the variables whose names are not in used. If such a name is in shadowed, the
 // variable contradicts its flag on the command line, and checkUnused returns a ShadowedError, as
-// etcd does. Any other variable is unknown, empty, ETCD_VERSION or DOLMEN_VERSION. It gets a
-// warning, unless it is one of the last two and has no value.
+// etcd does. The other variables have no effect and only get a warning.
 func (e *environment) checkUnused(used, shadowed map[string]bool, notices *Notices) error {
 	for _, name := range e.names {
 		value := e.values[name]
@@ -475,7 +482,7 @@ func (e *environment) checkUnused(used, shadowed map[string]bool, notices *Notic
 				notices.warn("cannot set special environment variable", zap.String("key", name),
 					zap.String("value", value))
 			}
-		default:
+		default: // the variable is unknown or empty
 			notices.warn("unrecognized environment variable",
 				zap.String("environment-variable", name+"="+hideVariable(name, value)))
 		}
@@ -541,23 +548,27 @@ func hideVariable(name, value string) string {
 // that are shown to clients need HideSecrets, which hides more.
 func HidePasswords(args []string) []string {
 	shown := make([]string, len(args))
-	openFlag := "" // the name of the previous argument, if that is a flag without "="
+	pendingFlag := "" // the name of the previous argument, if that is a flag without "="
 	for i, arg := range args {
 		name, value, hasValue := strings.Cut(strings.TrimPrefix(strings.TrimPrefix(arg, "-"), "-"), "=")
 		isFlag := strings.HasPrefix(arg, "-")
 
-		// arg is the value of openFlag unless it looks like a flag itself. But a password may begin
-		// with a dash, so the argument after a flag for a password always counts as its value.
-		isValue := openFlag != "" && (!isFlag || holdsPassword(openFlag))
+		// arg is the value of pendingFlag unless it looks like a flag itself. But a password may
+		// begin with a dash, so the argument after a password flag always counts as its value.
+		isValue := pendingFlag != "" && (!isFlag || holdsPassword(pendingFlag))
 		switch {
 		case isValue:
-			shown[i], openFlag = hidePassword(openFlag, arg), ""
+			shown[i] = hidePassword(pendingFlag, arg)
+			pendingFlag = ""
 		case isFlag && hasValue:
-			shown[i], openFlag = arg[:strings.IndexByte(arg, '=')+1]+hidePassword(name, value), ""
+			shown[i] = strings.TrimSuffix(arg, value) + hidePassword(name, value)
+			pendingFlag = ""
 		case isFlag:
-			shown[i], openFlag = arg, name
-		default:
-			shown[i], openFlag = hideSecretKeys(arg), ""
+			shown[i] = arg
+			pendingFlag = name
+		default: // a positional argument
+			shown[i] = hideSecretKeys(arg)
+			pendingFlag = ""
 		}
 	}
 	return shown

@@ -80,6 +80,7 @@ func (c Change) reducesProtection(before, after *live.Settings) bool {
 		return after.Backup.VerifyEvery == 0 // 0 turns the checks off
 	}
 
+	// Raising a limit weakens it.
 	isLimit := c.Key == "quota-backend-bytes" || strings.HasPrefix(c.Key, "max-")
 	return isLimit && limitValue(c.Key, c.To) > limitValue(c.Key, c.From)
 }
@@ -113,7 +114,7 @@ func quoteEmpty(value string) string {
 }
 
 // MergeFile computes how a changed configuration file affects a running member. c is the present
-// configuration, and file the one that the file describes. next is the configuration that the
+// configuration, and wanted the one that the file describes. next is the configuration that the
 // member uses from now on: c with those changes that need no restart. changed lists these changes,
 // and waiting lists the changes that need a restart.
 //
@@ -122,13 +123,13 @@ func quoteEmpty(value string) string {
 //   - The file has been emptied.
 //   - YAML would no longer read the file to its end.
 //   - next is invalid, because the changes that need no restart conflict with the other settings.
-func (c *Config) MergeFile(file *Config) (next *Config, changed, waiting []Change, err error) {
-	if c.File.hasSettings() && !file.File.hasSettings() {
+func (c *Config) MergeFile(wanted *Config) (next *Config, changed, waiting []Change, err error) {
+	if c.File.hasSettings() && !wanted.File.hasSettings() {
 		return nil, nil, nil, errors.New("there are no settings in it any more")
 	}
 	// Refuse a file that YAML does not read to its end, unless the member already runs with such a
 	// file. unreadLine is 0 if YAML reads the whole file.
-	if line := file.File.unreadLine(); line > 0 && c.File.unreadLine() == 0 {
+	if line := wanted.File.unreadLine(); line > 0 && c.File.unreadLine() == 0 {
 		return nil, nil, nil,
 			fmt.Errorf(
 				"it would be read up to line %d only; begin all settings in the same column, and have no --- between them", line-1)
@@ -136,12 +137,12 @@ func (c *Config) MergeFile(file *Config) (next *Config, changed, waiting []Chang
 
 	merged := *c
 	next = &merged
-	next.File = file.File
+	next.File = wanted.File
 
 	// Both lists have the same options in the same order. Those in nextOptions are bound to the
 	// fields of next, so setting one of them changes next.
-	nextOptions := append(newOptionTable(next).options, fileOnlyOptions(next)...)
-	wantedOptions := append(newOptionTable(file).options, fileOnlyOptions(file)...)
+	nextOptions := allOptions(next)
+	wantedOptions := allOptions(wanted)
 	for i, want := range wantedOptions {
 		from, to := nextOptions[i].Value.String(), want.Value.String()
 		if from == to {
@@ -174,8 +175,8 @@ func (c *Config) MergeFile(file *Config) (next *Config, changed, waiting []Chang
 // LiveChanges returns the settings that differ in next and need no restart, without passwords.
 func (c *Config) LiveChanges(next *Config) (changes []Change) {
 	before, after := *c, *next // a table of options is bound to the fields of its Config
-	have := append(newOptionTable(&before).options, fileOnlyOptions(&before)...)
-	for i, want := range append(newOptionTable(&after).options, fileOnlyOptions(&after)...) {
+	have := allOptions(&before)
+	for i, want := range allOptions(&after) {
 		if from, to := have[i].Value.String(), want.Value.String(); want.reloadable && from != to {
 			changes = append(changes, want.describeChange(from, to))
 		}
@@ -225,7 +226,8 @@ func fromFile(file File, engines engine.Descriptions) (cfg *Config, given map[st
 	}
 	cfg.setDurationDefaults()
 	cfg.completeURLs()
-	return cfg, given, notices, cfg.validate(false)
+	const fromFlags = false
+	return cfg, given, notices, cfg.validate(fromFlags)
 }
 
 // setDurationDefaults replaces a threshold of 0 for slow requests by the default, as etcd does.
@@ -251,9 +253,9 @@ func (c *Config) Complete(host func() (string, error)) Notices {
 	// The member can run without the address, so hostErr only leads to a notice below.
 	address, hostErr := host()
 	if hostErr == nil && address != "" {
-		peer := replaceDefaultHost(&c.AdvertisePeerURLs, defaultPeerURL, c.ListenPeerURLs, address)
-		client := replaceDefaultHost(&c.AdvertiseClientURLs, defaultClientURL, c.ListenClientURLs, address)
-		if peer || client {
+		peerReplaced := replaceDefaultHost(&c.AdvertisePeerURLs, defaultPeerURL, c.ListenPeerURLs, address)
+		clientReplaced := replaceDefaultHost(&c.AdvertiseClientURLs, defaultClientURL, c.ListenClientURLs, address)
+		if peerReplaced || clientReplaced {
 			notices.info("detected default host for advertise", zap.String("host", address))
 		}
 	}

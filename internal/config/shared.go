@@ -13,7 +13,7 @@ func (c *Config) FlagValues(names []string, reloaded *Config) map[string]string 
 		if cfg.QuotaBackendBytes == defaultQuota {
 			cfg.QuotaBackendBytes = 0
 		}
-		return append(newOptionTable(&cfg).options, fileOnlyOptions(&cfg)...)
+		return allOptions(&cfg)
 	}
 
 	// Every Config has the same options in the same order, so one index serves all three lists.

@@ -240,7 +240,7 @@ func (c *Config) checkSeparators() error {
 	for _, l := range []struct {
 		flag    string
 		list    []string
-		isEntry func(string) bool
+		isEntry func(string) bool // nil if no valid entry contains a separator
 	}{
 		{"audit-rules", c.Audit.Rules, isAuditRule},
 		{"backup-recipients", strings.Split(c.Backup.Recipients, ","), nil},
@@ -303,21 +303,25 @@ func BindAddress(u url.URL) string {
 // PeerSourceAddress returns the address from which this member connects to the others, or zero if
 // the system chooses it. With the gate SetMemberLocalAddr, it is the first IP address in the
 // advertised peer URLs. A loopback address counts only if there is no other.
-func (c *Config) PeerSourceAddress() (source netip.Addr) {
+func (c *Config) PeerSourceAddress() netip.Addr {
 	if !c.FeatureGates.Enabled(GateSetMemberLocalAddr) {
-		return source
+		return netip.Addr{}
 	}
+
+	var firstLoopback netip.Addr
 	for _, u := range c.AdvertisePeerURLs {
-		switch address, err := netip.ParseAddr(u.Hostname()); {
-		case err != nil || address.IsUnspecified() || isSocket(u):
-			// The URL has no IP address that could be the source.
-		case !address.IsLoopback():
+		address, err := netip.ParseAddr(u.Hostname())
+		if err != nil || address.IsUnspecified() || isSocket(u) {
+			continue // the URL has no IP address that could be the source
+		}
+		if !address.IsLoopback() {
 			return address
-		case !source.IsValid():
-			source = address // the first loopback address, in case no other address follows
+		}
+		if !firstLoopback.IsValid() {
+			firstLoopback = address
 		}
 	}
-	return source
+	return firstLoopback
 }
 
 // HasCertificate reports whether a certificate or key file is given.
@@ -398,7 +402,7 @@ func (c *Config) addTLSWarnings(notices *Notices) {
 
 	// The same checks apply to the peer listeners and to the client listeners. The strings are the
 	// parts in which their warnings differ.
-	for _, one := range []struct {
+	for _, side := range []struct {
 		role, scheme, flag, field string
 		tls                       *TLS
 		urls                      []url.URL
@@ -408,27 +412,27 @@ func (c *Config) addTLSWarnings(notices *Notices) {
 			slices.Concat(c.ListenClientURLs, c.ListenClientHTTPURLs)},
 	} {
 		switch {
-		case one.tls.AutoTLS && one.tls.HasCertificate():
-			notices.warn("ignoring " + one.role + " auto TLS since certs given")
-		case one.tls.AutoTLS && one.tls.restrictsClients():
+		case side.tls.AutoTLS && side.tls.HasCertificate():
+			notices.warn("ignoring " + side.role + " auto TLS since certs given")
+		case side.tls.AutoTLS && side.tls.restrictsClients():
 			notices.warn(
 				"a generated certificate serves everybody: ignoring authorities, allowed names and revocations of "+
-					one.role+" TLS; to demand certificates give the member its own", zap.String("role", one.role))
+					side.role+" TLS; to demand certificates give the member its own", zap.String("role", side.role))
 		}
 
-		for _, u := range one.urls {
+		for _, u := range side.urls {
 			if UsesTLS(u) {
 				continue
 			}
-			if one.tls.HasCertificate() || one.tls.AutoTLS {
-				notices.warn("scheme is "+one.scheme+
+			if side.tls.HasCertificate() || side.tls.AutoTLS {
+				notices.warn("scheme is "+side.scheme+
 					" while key and cert files are present; ignoring key and cert files",
-					zap.String(one.field, u.String()))
+					zap.String(side.field, u.String()))
 			}
-			if one.tls.ClientCertAuth {
-				notices.warn("scheme is "+one.scheme+" while "+one.flag+
+			if side.tls.ClientCertAuth {
+				notices.warn("scheme is "+side.scheme+" while "+side.flag+
 					" is enabled; ignoring client cert auth for this URL",
-					zap.String(one.field, u.String()))
+					zap.String(side.field, u.String()))
 			}
 		}
 	}

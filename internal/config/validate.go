@@ -54,10 +54,8 @@ func (c *Config) validate(fromFlags bool) error {
 	}
 	for _, check := range []func() error{
 		c.checkSeparators, c.Log.validate, c.checkListen, c.checkAdvertise, c.checkJoin, c.checkBootstrap,
-		c.checkTiming,
-		c.checkCompaction, c.checkGates, c.checkTLS, c.checkInitialMembers, c.checkEngine, c.checkBounds, c.checkAudit,
-		c.checkBackup,
-		c.checkPod,
+		c.checkTiming, c.checkCompaction, c.checkGates, c.checkTLS, c.checkInitialMembers, c.checkEngine,
+		c.checkBounds, c.checkAudit, c.checkBackup, c.checkPod,
 	} {
 		if err := check(); err != nil {
 			return err
@@ -215,7 +213,8 @@ func (c *Config) checkBootstrap() error {
 		return errConflictBootstrap
 	}
 
-	if (c.Discovery.Token != "") != (len(c.Discovery.Endpoints) > 0) {
+	hasToken, hasEndpoints := c.Discovery.Token != "", len(c.Discovery.Endpoints) > 0
+	if hasToken != hasEndpoints {
 		return errors.New("both --discovery-token and --discovery-endpoints must be set")
 	}
 	for _, endpoint := range c.Discovery.Endpoints {
@@ -223,7 +222,7 @@ func (c *Config) checkBootstrap() error {
 			return errors.New("--discovery-endpoints must not contain empty endpoints")
 		}
 	}
-	if len(c.Discovery.Endpoints) > 0 && c.Discovery.RequestTimeout <= 0 {
+	if hasEndpoints && c.Discovery.RequestTimeout <= 0 {
 		return fmt.Errorf("--discovery-request-timeout must be >0 (set to %v)", c.Discovery.RequestTimeout)
 	}
 	return nil

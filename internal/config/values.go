@@ -159,12 +159,13 @@ func (v pauseValue) String() string { return durationValue(v).String() }
 // less than a millisecond, so smaller numbers mean seconds.
 const minNanoseconds = 1_000_000
 
-// parseDuration parses a duration with units, or a number without a unit: see minNanoseconds.
+// parseDuration parses a duration with units, or a number without a unit. Such a number means
+// seconds if it is below minNanoseconds, and otherwise nanoseconds.
 func parseDuration(text string) (time.Duration, error) {
 	text = trimQuotes(text)
 	number, err := strconv.ParseFloat(text, 64)
 	switch {
-	case err != nil:
+	case err != nil: // the text is no plain number
 		return parseLooseDuration(text)
 	case math.Abs(number) < minNanoseconds:
 		return time.Duration(math.Round(number * float64(time.Second))), nil
@@ -292,8 +293,8 @@ func parseSize(text string) (int64, error) {
 		return 0, errSize
 	}
 	if unit != "" {
-		// K multiplies by 2^10, M by 2^20, and so on.
-		number = math.Ldexp(number, 10*(1+strings.Index(byteUnits, unit)))
+		powerOf1024 := 1 + strings.Index(byteUnits, unit) // 1 for K, 2 for M, and so on
+		number = math.Ldexp(number, 10*powerOf1024)
 	}
 	if number >= math.MaxInt64 {
 		return 0, errRange

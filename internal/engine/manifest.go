@@ -14,6 +14,10 @@ const (
 	fullChunkType  = 1 // a whole record
 	firstChunkType = 2
 	lastChunkType  = 4
+
+	// The header of a chunk begins with the crc. These are the offsets of its other fields.
+	lengthOffset = 4
+	typeOffset   = 6
 )
 
 // ManifestResult describes the first corrupt chunk of a manifest and the data after it.
@@ -72,32 +76,41 @@ func FindManifestCorruption(r io.Reader) (ManifestResult, error) {
 		if err != nil && !errors.Is(err, io.ErrUnexpectedEOF) {
 			return res, err
 		}
-		block, at := buf[:n], 0
+		block := buf[:n] // the last block may be short
 
-		// Up to the first corrupt chunk, each chunk begins where the previous one ends.
-		if res.CorruptOffset < 0 {
-			if at = skipValidChunks(block); at == n {
-				continue // the whole block is valid
-			}
-			res.CorruptOffset = int64(offset + at)
-			header := block[at:min(at+headerSize, n)]
-			res.StartsWithZeros = len(bytes.Trim(header, "\x00")) == 0
+		if isAfterCorruption := res.CorruptOffset >= 0; isAfterCorruption {
+			res.RecordsAfter += countRecords(block, 0)
+			continue
 		}
 
-		// After the corrupt chunk, the next valid chunk may begin at any offset. Count the chunks
-		// that begin a record. The type of a chunk is at offset 6 of its header.
-		for at < n {
-			size := chunkSize(block, at)
-			if size == 0 { // no valid chunk begins here
-				at++
-				continue
-			}
-			if chunkType := block[at+6]; chunkType == fullChunkType || chunkType == firstChunkType {
-				res.RecordsAfter++
-			}
-			at += size
+		corruptAt := skipValidChunks(block)
+		if corruptAt == len(block) {
+			continue // the whole block is valid
 		}
+		header := block[corruptAt:min(corruptAt+headerSize, len(block))]
+		res.CorruptOffset = int64(offset + corruptAt)
+		res.StartsWithZeros = len(bytes.Trim(header, "\x00")) == 0
+		res.RecordsAfter = countRecords(block, corruptAt)
 	}
+}
+
+// countRecords returns the number of valid chunks that begin a record, from the offset at to the
+// end of a block. It tries every offset, because a valid chunk may begin anywhere after a corrupt
+// one.
+func countRecords(block []byte, at int) int {
+	count := 0
+	for at < len(block) {
+		size := chunkSize(block, at)
+		if size == 0 { // no valid chunk begins here
+			at++
+			continue
+		}
+		if chunkType := block[at+typeOffset]; chunkType == fullChunkType || chunkType == firstChunkType {
+			count++
+		}
+		at += size
+	}
+	return count
 }
 
 // skipValidChunks returns the offset of the first corrupt chunk in a block, or the block's size if
@@ -124,9 +137,8 @@ func chunkSize(block []byte, at int) int {
 		return 0
 	}
 
-	// The header has the crc at offset 0, the length at 4 and the type at 6.
-	size := headerSize + int(binary.LittleEndian.Uint16(c[4:]))
-	chunkType := c[6]
+	size := headerSize + int(binary.LittleEndian.Uint16(c[lengthOffset:]))
+	chunkType := c[typeOffset]
 	if chunkType < fullChunkType || chunkType > lastChunkType || size > len(c) {
 		return 0
 	}
@@ -138,7 +150,7 @@ func chunkSize(block []byte, at int) int {
 	}
 
 	// The format stores the crc masked: rotated and increased by a constant, as in Snappy.
-	sum := crc32.Checksum(c[6:size], castagnoli)
+	sum := crc32.Checksum(c[typeOffset:size], castagnoli)
 	masked := (sum>>15 | sum<<17) + 0xa282ead8
 	if masked != binary.LittleEndian.Uint32(c) {
 		return 0

@@ -76,8 +76,8 @@ const maxDepth = 40
 var errDamaged = errors.New("the object is damaged")
 
 // Decode returns an object as JSON, with the fields that the API server would return. A field that
-// is newer than the table is named by its number, as in "#42". Of a kind that is newer than the
-// table, only the metadata has names. Decode returns an error if the value is no object.
+// fieldTable lacks is named by its number, as in "#42". Of a kind that fieldTable lacks, only the
+// metadata has names. Decode returns an error if the value is no object.
 func Decode(value []byte) ([]byte, error) {
 	o, message := openEnvelope(value)
 	if o == nil {
@@ -89,7 +89,8 @@ func Decode(value []byte) ([]byte, error) {
 	}
 
 	s := loadSchema()
-	fields := s.messages[s.kinds[[2]string{o.APIVersion, o.Kind}]]
+	messageName := s.kinds[[2]string{o.APIVersion, o.Kind}]
+	fields := s.messages[messageName]
 	if fields == nil { // the kind is newer than the table
 		fields = map[protowire.Number]field{1: {name: "metadata", kind: "meta/v1.ObjectMeta"}}
 	}
@@ -107,7 +108,8 @@ func Decode(value []byte) ([]byte, error) {
 	return bytes.TrimSpace(b.Bytes()), err
 }
 
-// decodeMessage adds the fields of a message to an object.
+// decodeMessage adds the fields of a protobuf message to a JSON object. fields describes the
+// message's type. depth is the number of messages that enclose it.
 func (s *schema) decodeMessage(
 	object map[string]any, fields map[protowire.Number]field, message []byte, depth int,
 ) error {
@@ -138,11 +140,8 @@ func (s *schema) decodeField(object map[string]any, f field, r record, depth int
 		return s.decodeMessage(object, s.messages[f.kind], r.bytes, depth+1)
 	}
 
-	// The entry of a map is a message with the key as field 1, and the value as field 2. Continue
-	// with the record of the value, and keep the entry to read its key below.
-	entry := r.bytes
 	if f.isMap {
-		r = findRecord(entry, 2)
+		return s.decodeMapEntry(object, f, r.bytes, depth)
 	}
 
 	value, err := s.decodeValue(f.kind, r, depth)
@@ -150,23 +149,35 @@ func (s *schema) decodeField(object map[string]any, f field, r record, depth int
 		return err
 	}
 
-	// Omit empty fields as the API server does. value is nil for a zero time and for empty JSON.
-	isZero := r.integer == 0 && len(r.bytes) == 0
-	isOmitted := value == nil || (f.omitsZero && isZero)
-	switch {
-	case f.isMap:
-		entries, exists := object[f.name].(map[string]any)
-		if !exists {
-			entries = map[string]any{}
-			object[f.name] = entries
-		}
-		entries[string(findBytes(entry, 1))] = value
-	case f.isList:
+	if f.isList {
 		list, _ := object[f.name].([]any) // nil for the first element
 		object[f.name] = append(list, value)
-	case !isOmitted:
+		return nil
+	}
+
+	// Omit empty fields as the API server does. value is nil for a zero time and for empty JSON.
+	isZero := r.integer == 0 && len(r.bytes) == 0
+	if isOmitted := value == nil || (f.omitsZero && isZero); !isOmitted {
 		object[f.name] = value
 	}
+	return nil
+}
+
+// decodeMapEntry decodes one entry of the map field f, and adds it to that map in the object.
+func (s *schema) decodeMapEntry(object map[string]any, f field, entry []byte, depth int) error {
+	// An entry is a message with these two fields.
+	const keyField, valueField = 1, 2
+	value, err := s.decodeValue(f.kind, findRecord(entry, valueField), depth)
+	if err != nil {
+		return err
+	}
+
+	entries, exists := object[f.name].(map[string]any)
+	if !exists {
+		entries = map[string]any{}
+		object[f.name] = entries
+	}
+	entries[string(findBytes(entry, keyField))] = value
 	return nil
 }
 

@@ -39,32 +39,32 @@ func (r *RateLimiter) AllowOrDelay(client string, now time.Time, perSecond int) 
 	if perSecond <= 0 {
 		return 0
 	}
-	each := time.Second / time.Duration(perSecond) // the time in which a bucket gets one token
+	perToken := time.Second / time.Duration(perSecond) // the time in which a bucket gets one token
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	// full is the time at which the client's bucket is full again. For a new client it is zero. If
-	// there is no room for a new client, it shares the bucket of overflowClient.
-	full, known := r.mu.full[client]
+	// fullAt is the time at which the client's bucket is full again. For a new client it is zero.
+	// If there is no room for a new client, it shares the bucket of overflowClient.
+	fullAt, known := r.mu.full[client]
 	if !known && len(r.mu.full) >= maxClients {
 		r.forgetIdle(now)
 		if len(r.mu.full) >= maxClients {
 			client = overflowClient
-			full = r.mu.full[client]
+			fullAt = r.mu.full[client]
 		}
 	}
 
-	if full.Before(now) { // the bucket is already full
-		full = now
+	if fullAt.Before(now) { // the bucket is already full
+		fullAt = now
 	}
-	full = full.Add(each) // this request takes one token
+	fullAt = fullAt.Add(perToken) // this request takes one token
 
-	// A bucket holds perSecond tokens, so an empty bucket is full again after refillTime, which is
-	// always one second. If full lies further ahead than that, the bucket has no token for this
-	// request yet. The excess is the time until the next token arrives.
-	refillTime := max(time.Second, each)
-	if wait = full.Sub(now) - refillTime; wait > 0 {
+	// A bucket holds perSecond tokens, so an empty bucket is full again after one second. If fullAt
+	// lies further ahead than that, the bucket has no token for this request yet. The excess is the
+	// time until the next token arrives.
+	const refillTime = time.Second
+	if wait = fullAt.Sub(now) - refillTime; wait > 0 {
 		return wait
 	}
 
@@ -72,7 +72,7 @@ func (r *RateLimiter) AllowOrDelay(client string, now time.Time, perSecond int) 
 	if r.mu.full == nil {
 		r.mu.full = map[string]time.Time{}
 	}
-	r.mu.full[client] = full
+	r.mu.full[client] = fullAt
 	return 0
 }
 
@@ -105,16 +105,16 @@ const (
 	tooManyOfClient
 )
 
-// acquire counts one more thing of a client, unless a limit is reached. all is the limit for all
-// clients together, and each the limit for one client. 0 is no limit.
-func (s *Slots) acquire(client string, all, each int) acquireResult {
+// acquire takes a slot for a client, unless a limit is reached. totalLimit applies to all clients
+// together, and clientLimit to each client. 0 is no limit.
+func (s *Slots) acquire(client string, totalLimit, clientLimit int) acquireResult {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
 	switch {
-	case all > 0 && s.mu.all >= all:
+	case totalLimit > 0 && s.mu.all >= totalLimit:
 		return tooManyOfAll
-	case each > 0 && s.mu.by[client] >= each:
+	case clientLimit > 0 && s.mu.by[client] >= clientLimit:
 		return tooManyOfClient
 	}
 

@@ -93,7 +93,8 @@ func (o Opener) Open(name, path string, fatal func(error)) (engine.Engine, error
 // anything, it calls check with the engine in this state, or with nil if the copy has no engine. If
 // check returns an error, OpenCopy returns it and leaves the copy unchanged.
 func (o Opener) OpenCopy(name, path string, check func(engine.Engine) error, fatal func(error)) (engine.Engine, error) {
-	readOnly, err := OpenReadOnly(name, path, true)
+	const copied = true
+	readOnly, err := OpenReadOnly(name, path, copied)
 	switch {
 	case errors.Is(err, fs.ErrNotExist) && !errors.Is(err, engine.ErrCorrupt):
 		// The copy has no engine at all. An engine that only lacks a file reports ErrCorrupt too,
@@ -109,7 +110,7 @@ func (o Opener) OpenCopy(name, path string, check func(engine.Engine) error, fat
 		}
 	}
 
-	return Open(name, path, o.engineOptions(true, fatal))
+	return Open(name, path, o.engineOptions(copied, fatal))
 }
 
 func (o Opener) engineOptions(copied bool, fatal func(error)) engine.Options {

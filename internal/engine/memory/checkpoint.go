@@ -159,20 +159,23 @@ func (c *checkpointWriter) closeBlock(tail []byte) error {
 		return nil
 	}
 
-	// raw is the size before compression, or 0 if the block is not compressed.
-	out, raw := c.block, 0
+	out, rawSize := c.block, 0 // rawSize stays 0 if the block is not compressed
 	if tail == nil {
-		out, raw = c.compressBlock()
+		out, rawSize = c.compressBlock()
 	}
 
-	// Fill in the block's header: length, raw and crc. The crc covers the first two fields and the
-	// content. The total checksum of the file then gets the block's header, but not its content.
-	binary.LittleEndian.PutUint32(out, uint32(len(out)-blockHeader+len(tail)))
-	binary.LittleEndian.PutUint32(out[4:], uint32(raw))
-	crc := crc32.Checksum(out[:8], castagnoli)
-	crc = crc32.Update(crc, castagnoli, out[blockHeader:])
-	binary.LittleEndian.PutUint32(out[8:], crc32.Update(crc, castagnoli, tail))
-	c.updateChecksum(out[:blockHeader])
+	// The block's header has three fields of 4 bytes: the length of the content, its size before
+	// compression, and a crc. The crc covers the first two fields and the content with its tail.
+	header, content := out[:blockHeader], out[blockHeader:]
+	binary.LittleEndian.PutUint32(header, uint32(len(content)+len(tail)))
+	binary.LittleEndian.PutUint32(header[4:], uint32(rawSize))
+	crc := crc32.Checksum(header[:8], castagnoli)
+	crc = crc32.Update(crc, castagnoli, content)
+	crc = crc32.Update(crc, castagnoli, tail)
+	binary.LittleEndian.PutUint32(header[8:], crc)
+
+	// The total checksum of the file covers the content only through this crc.
+	c.updateChecksum(header)
 
 	// out may share its memory with c.block, so the buffer is emptied only after the write.
 	_, err := c.w.Write(out)
@@ -190,7 +193,7 @@ func (c *checkpointWriter) closeBlock(tail []byte) error {
 // compressBlock returns the block with compressed entries, and their uncompressed size. If the
 // block is too large or compression saves too little, it returns the block unchanged and 0. Either
 // way, out begins with room for the header.
-func (c *checkpointWriter) compressBlock() (out []byte, raw int) {
+func (c *checkpointWriter) compressBlock() (out []byte, rawSize int) {
 	entries := c.block[blockHeader:]
 
 	// Large blocks stay uncompressed. maxPacked is negative if the entries are too large for S2,
@@ -206,7 +209,7 @@ func (c *checkpointWriter) compressBlock() (out []byte, raw int) {
 	// The destination has room for maxPacked bytes, so Encode allocates nothing: packed lies in
 	// c.compressed, directly after the room for the header.
 	packed := s2.Encode(c.compressed[blockHeader:cap(c.compressed)], entries)
-	if len(packed) > len(entries)-len(entries)/minSaving {
+	if saved := len(entries) - len(packed); saved < len(entries)/minSaving {
 		return c.block, 0
 	}
 	return c.compressed[:blockHeader+len(packed)], len(entries)

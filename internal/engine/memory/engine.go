@@ -118,7 +118,7 @@ func Open(dir string, opts Options) (*Engine, error) {
 
 	e.current.Store(v)
 	e.durable.Store(v)
-	e.writeToken <- struct{}{}
+	e.writeToken <- struct{}{} // a call that writes files takes the token as its lock
 	return e, nil
 }
 
@@ -273,7 +273,7 @@ func (s *snapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value []byte) 
 	}
 
 	if hi != nil && bytes.Compare(lo, hi) >= 0 {
-		return nil
+		return nil // the range is empty
 	}
 	if reverse {
 		v.root.descend(lo, hi, fn)
@@ -325,6 +325,6 @@ func OpenReadOnly(dir string, opts Options) (*Engine, error) {
 
 	e.current.Store(v)
 	e.durable.Store(v)
-	e.writeToken <- struct{}{}
+	e.writeToken <- struct{}{} // a call that writes files takes the token as its lock
 	return e, nil
 }

@@ -156,14 +156,7 @@ func (e *Engine) loadNewest() (*version, error) {
 
 	slices.Sort(complete)
 	e.number = complete[len(complete)-1]
-	numbers, err := e.chainNumbers(e.number)
-	if e.copied {
-		// A program that copies the directory of a running member may miss a file on which the
-		// newest checkpoint builds. Try the older checkpoints, until one has all its files.
-		for i := len(complete) - 2; err != nil && i >= 0; i-- {
-			numbers, err = e.chainNumbers(complete[i])
-		}
-	}
+	numbers, err := e.chooseChain(complete)
 	if err != nil {
 		return nil, err
 	}
@@ -187,6 +180,22 @@ func (e *Engine) loadNewest() (*version, error) {
 		zap.Int64("content-bytes", v.size),
 		zap.Duration("took", time.Since(l.begun)))
 	return v, nil
+}
+
+// chooseChain returns the numbers of the files to load, the full checkpoint first. checkpoints has
+// the numbers of all checkpoints in ascending order, and must not be empty.
+//
+// Usually only the newest checkpoint may be loaded. But a program that copies the directory of a
+// running member may miss a file on which that one builds. So in a copied directory, chooseChain
+// takes the newest checkpoint that has all its files.
+func (e *Engine) chooseChain(checkpoints []uint64) (numbers []uint64, err error) {
+	for _, number := range slices.Backward(checkpoints) {
+		numbers, err = e.chainNumbers(number)
+		if err == nil || !e.copied {
+			break
+		}
+	}
+	return numbers, err
 }
 
 // chainNumbers returns the numbers of the files that are needed to load a checkpoint, from the full
@@ -417,16 +426,17 @@ func (d *directory) Open(name string) (files.File, error) {
 // RemoveNow removes a file.
 func (d *directory) RemoveNow(name string) error { return d.fsys.Remove(filepath.Join(d.path, name)) }
 
-// Remove removes a file, now or after files.RetainFor.
+// Remove removes a file. If the directory has a retainer, the file stays for up to files.RetainFor,
+// so that a program that is copying the directory still finds it.
 func (d *directory) Remove(name string) error {
-	path := filepath.Join(d.path, name)
 	if d.retainer == nil {
 		return d.RemoveNow(name)
 	}
 	if d.retained[name] {
-		return nil
+		return nil // its removal is already scheduled
 	}
 
+	path := filepath.Join(d.path, name)
 	info, err := d.fsys.Stat(path)
 	if err != nil {
 		return err

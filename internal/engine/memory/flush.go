@@ -37,15 +37,16 @@ func (e *Engine) Compact() error {
 	}
 
 	v := e.current.Load()
-	if v.seq == e.durable.Load().seq && len(e.chain.files) < 2 && !e.chain.oldFormat {
-		// All commits are durable, and there is neither a file with changes nor one in the old
-		// format. So a new checkpoint would improve nothing.
-		return nil
+	isFlushed := v.seq == e.durable.Load().seq
+	hasFilesOfChanges := len(e.chain.files) > 1 // the first file is the full checkpoint
+	if isFlushed && !hasFilesOfChanges && !e.chain.oldFormat {
+		return nil // a new checkpoint would improve nothing
 	}
 	if need := e.chain.estimateFullBytes(v); !e.hasSpace(need) {
 		return fmt.Errorf("memory: compact %s: there is no room for another %d bytes", e.name, need)
 	}
-	return e.writeCheckpoint(v, true)
+	const full = true
+	return e.writeCheckpoint(v, full)
 }
 
 // checkWritable returns the reason why the engine must not be written, if there is one. The caller
@@ -61,25 +62,25 @@ func (e *Engine) checkWritable(what string) error {
 }
 
 // flushUpTo writes a checkpoint, unless the last one already includes the commit with the number
-// want. The checkpoint has all data or only the changes since the last one, see
-// chain.needsFullCheckpoint. The caller must hold the token.
-func (e *Engine) flushUpTo(want uint64) error {
-	if e.durable.Load().seq >= want {
+// seq. The checkpoint has all data or only the changes since the last one, see
+// chain.needsFullCheckpoint. The caller must hold e.writeToken.
+func (e *Engine) flushUpTo(seq uint64) error {
+	if e.durable.Load().seq >= seq {
 		return nil
 	}
 
 	v := e.current.Load()
-	whole := e.chain.needsFullCheckpoint(v)
+	full := e.chain.needsFullCheckpoint(v)
 
 	// Without room for a full checkpoint, write only the changes. That needs an earlier file in the
 	// current format.
 	canWriteChanges := len(e.chain.files) > 0 && !e.chain.oldFormat
-	if whole && canWriteChanges && !e.hasSpace(e.chain.estimateFullBytes(v)) {
+	if full && canWriteChanges && !e.hasSpace(e.chain.estimateFullBytes(v)) {
 		e.log.Warn("the disk has no room for a full checkpoint; writing a checkpoint of the changes instead",
 			zap.String("directory", e.name), zap.Int64("needed-bytes", e.chain.estimateFullBytes(v)+minFreeBytes))
-		whole = false
+		full = false
 	}
-	return e.writeCheckpoint(v, whole)
+	return e.writeCheckpoint(v, full)
 }
 
 // minFreeBytes is the free space that a full checkpoint must leave on the disk. The raft log needs
@@ -97,12 +98,12 @@ func (e *Engine) hasSpace(bytes int64) bool {
 	return err != nil || free >= bytes+minFreeBytes
 }
 
-// writeCheckpoint writes a checkpoint of v and makes v the durable version. If whole is set, the
+// writeCheckpoint writes a checkpoint of v and makes v the durable version. If full is set, the
 // checkpoint has all data and replaces the earlier files. Otherwise it has the changes since the
 // last checkpoint.
-func (e *Engine) writeCheckpoint(v *version, whole bool) error {
+func (e *Engine) writeCheckpoint(v *version, full bool) error {
 	old := e.durable.Load()
-	if whole {
+	if full {
 		old = nil // writeFile then writes all of v
 	}
 
@@ -115,7 +116,7 @@ func (e *Engine) writeCheckpoint(v *version, whole bool) error {
 	// The file and its name are durable, so GetDurable may return v and older files may be removed.
 	e.durable.Store(v)
 
-	if whole {
+	if full {
 		// The old files count as extraBytes until removeObsolete has removed them.
 		e.extraBytes.Add(e.chain.totalBytes())
 		e.chain = chain{files: []checkpointFile{f}, contentBytes: v.size}
@@ -151,7 +152,7 @@ func (e *Engine) writeFile(v, old *version) (_ checkpointFile, err error) {
 	out := &meteredFile{f: f, meter: &e.extraBytes}
 	defer out.subtractSize() // extraBytes has the size only while the file is written
 
-	total, err := e.encodeCheckpoint(out, v, old)
+	checksum, err := e.encodeCheckpoint(out, v, old)
 	if err != nil {
 		return checkpointFile{}, errors.Join(err, f.Discard())
 	}
@@ -167,12 +168,12 @@ func (e *Engine) writeFile(v, old *version) (_ checkpointFile, err error) {
 	if err := e.dir.Sync(); err != nil {
 		return checkpointFile{}, fmt.Errorf("sync the directory: %w", err)
 	}
-	return checkpointFile{number: e.number, checksum: total, size: out.written}, nil
+	return checkpointFile{number: e.number, checksum: checksum, size: out.written}, nil
 }
 
 // encodeCheckpoint writes the content of a checkpoint file to out and syncs it. The content is the
 // changes in v since old, or all of v if old is nil. It returns the checksum of the whole file.
-func (e *Engine) encodeCheckpoint(out *meteredFile, v, old *version) (total uint32, err error) {
+func (e *Engine) encodeCheckpoint(out *meteredFile, v, old *version) (checksum uint32, err error) {
 	var parent checkpointFile // the file on which the changes build; zero for a full checkpoint
 	if old != nil {
 		parent = e.chain.lastFile()
@@ -235,7 +236,7 @@ func (v *version) forEachChange(old *version, fn func(key, value []byte, removed
 	// Collect the leaves that only v has. This walk skips the subtrees that v shares with old, and
 	// records their roots in shared.
 	shared := map[*node]struct{}{}
-	now := leafCursor{leaves: v.root.collectLeaves(nil, func(n *node) (skip bool) {
+	inNew := leafCursor{leaves: v.root.collectLeaves(nil, func(n *node) (skip bool) {
 		if n.gen > old.seq { // a commit after old has made the node
 			return false
 		}
@@ -244,29 +245,29 @@ func (v *version) forEachChange(old *version, fn func(key, value []byte, removed
 	})}
 
 	// Collect the leaves that only old has, by skipping the same subtrees.
-	before := leafCursor{leaves: old.root.collectLeaves(nil, func(n *node) (skip bool) {
+	inOld := leafCursor{leaves: old.root.collectLeaves(nil, func(n *node) (skip bool) {
 		_, isShared := shared[n]
 		return isShared
 	})}
 
 	// Move each cursor to its first entry, or to its end. The root of an empty tree is a leaf
 	// without entries.
-	now.skipEmptyLeaves()
-	before.skipEmptyLeaves()
+	inNew.skipEmptyLeaves()
+	inOld.skipEmptyLeaves()
 
-	// Merge both lists in key order. The cursor "now" reads v, and the cursor "before" reads old.
-	for !now.done() || !before.done() {
-		order := now.compare(&before)
+	// Merge both lists in key order.
+	for !inNew.done() || !inOld.done() {
+		order := inNew.compare(&inOld)
 		var err error
 		switch {
 		case order > 0: // only old has the key
-			err = fn(before.key(), nil, true)
+			err = fn(inOld.key(), nil, true)
 		case order < 0: // only v has the key
-			err = fn(now.key(), now.slot().valueBytes(), false)
-		case now.slot().value != before.slot().value || now.slot().length != before.slot().length:
+			err = fn(inNew.key(), inNew.slot().valueBytes(), false)
+		case inNew.slot().value != inOld.slot().value || inNew.slot().length != inOld.slot().length:
 			// Both have the key, and it was overwritten. Values are immutable, so it is enough to
 			// compare their addresses and lengths.
-			err = fn(now.key(), now.slot().valueBytes(), false)
+			err = fn(inNew.key(), inNew.slot().valueBytes(), false)
 		}
 		if err != nil {
 			return err
@@ -274,10 +275,10 @@ func (v *version) forEachChange(old *version, fn func(key, value []byte, removed
 
 		// Advance each cursor that is at the key just handled.
 		if order <= 0 {
-			now.advance()
+			inNew.advance()
 		}
 		if order >= 0 {
-			before.advance()
+			inOld.advance()
 		}
 	}
 	return nil

@@ -43,14 +43,14 @@ type checkpointReader struct {
 // block is one block that is being read and decoded. Its buffers are reused in each round. While
 // decodeBlocks runs, one of its goroutines owns the block.
 type block struct {
-	stored   bytes.Buffer
-	raw      uint32 // the uncompressed size, 0 if the block is not compressed
-	want     uint32 // the checksum in the file
-	crc      uint32 // the computed checksum of the header, without the content
-	end      int64  // the offset behind the block
-	unpacked []byte
-	entries  decodedBlock
-	err      error
+	stored    bytes.Buffer
+	rawSize   uint32 // the uncompressed size, 0 if the block is not compressed
+	storedCRC uint32 // the checksum in the file
+	headerCRC uint32 // the computed checksum of the header, without the content
+	end       int64  // the offset behind the block
+	unpacked  []byte
+	entries   decodedBlock
+	err       error
 }
 
 // headerBuffer is the size in bytes of the buffer for the headers between blocks. The content of a
@@ -118,41 +118,56 @@ func (c *checkpointReader) readHeader(number uint64) error {
 		return err
 	}
 
-	// The magic is at offset 0, the format at 8, the number at 12 and the first crc at 20.
-	if string(h[:8]) != checkpointMagic {
-		return c.corruptError("not a checkpoint: it begins with %q", h[:8])
+	// The first part of the header is the same in all formats. Its crc covers the 20 bytes before.
+	magic := h[:8]
+	format := binary.LittleEndian.Uint32(h[8:])
+	storedNumber := binary.LittleEndian.Uint64(h[12:])
+	crc := binary.LittleEndian.Uint32(h[20:])
+
+	if string(magic) != checkpointMagic {
+		return c.corruptError("not a checkpoint: it begins with %q", magic)
 	}
-	if binary.LittleEndian.Uint32(h[20:]) != crc32.Checksum(h[:20], castagnoli) {
+	if crc != crc32.Checksum(h[:20], castagnoli) {
 		return c.corruptError("header checksum does not match")
 	}
 
-	c.format = binary.LittleEndian.Uint32(h[8:])
+	c.format = format
 	if c.format != formatV1 && c.format != formatVersion {
 		return fmt.Errorf("%w %d, this program reads up to %d: start the version that wrote it", errUnknownFormat,
 			c.format, formatVersion)
 	}
-	if n := binary.LittleEndian.Uint64(h[12:]); n != number {
-		return c.corruptError("it is checkpoint %d under the name of %d", n, number)
+	if storedNumber != number {
+		return c.corruptError("it is checkpoint %d under the name of %d", storedNumber, number)
 	}
 
 	c.updateChecksum(h)
 	if c.format == formatV1 {
-		return nil
+		return nil // this format has no parents
 	}
+	return c.readParent(number)
+}
 
-	// The rest of the header has the parent's number at offset 0, the parent's total checksum at 8,
-	// and the second crc at 12. That crc covers the file from its first byte up to the crc, so
-	// c.checksum must equal it after the parent's two fields are added.
-	if h, err = c.readFixed(headerSize - sharedHeader); err != nil {
+// readParent reads the second part of the header, which identifies the file whose entries this one
+// changes. It sets c.parent. number is that of this file.
+func (c *checkpointReader) readParent(number uint64) error {
+	h, err := c.readFixed(headerSize - sharedHeader)
+	if err != nil {
 		return err
 	}
-	c.updateChecksum(h[:12])
-	if binary.LittleEndian.Uint32(h[12:]) != c.checksum {
+
+	// The parent's number has 8 bytes, and its total checksum 4. A crc follows, which covers the
+	// file from its first byte. So the crc must equal the running checksum at this point.
+	parent, crc := h[:12], h[12:]
+	c.updateChecksum(parent)
+	if binary.LittleEndian.Uint32(crc) != c.checksum {
 		return c.corruptError("header checksum does not match")
 	}
-	c.updateChecksum(h[12:])
+	c.updateChecksum(crc)
 
-	c.parent = checkpointFile{number: binary.LittleEndian.Uint64(h), checksum: binary.LittleEndian.Uint32(h[8:])}
+	c.parent = checkpointFile{
+		number:   binary.LittleEndian.Uint64(parent),
+		checksum: binary.LittleEndian.Uint32(parent[8:]),
+	}
 	if c.parent.number >= number {
 		return c.corruptError("it changes checkpoint %d, which is not before it", c.parent.number)
 	}
@@ -177,7 +192,7 @@ func (c *checkpointReader) readBlocks(take func(*decodedBlock)) error {
 	for {
 		// The n blocks before a read error are decoded too. If one of them is damaged, its error is
 		// returned instead of readErr, because it comes first in the file.
-		n, last, readErr := c.fillRound()
+		n, isFooterNext, readErr := c.fillRound()
 		c.decodeBlocks(c.round[:n])
 		for _, b := range c.round[:n] {
 			if b.err != nil {
@@ -191,7 +206,7 @@ func (c *checkpointReader) readBlocks(take func(*decodedBlock)) error {
 		if readErr != nil {
 			return readErr
 		}
-		if last {
+		if isFooterNext {
 			return c.readFooter()
 		}
 	}
@@ -212,12 +227,12 @@ func (c *checkpointReader) fillRound() (n int, last bool, err error) {
 
 // readBlock reads a block without decoding it. It returns false if the footer is next.
 //
-// The header of a block has three fields of 4 bytes: length (the size of the stored content), raw
-// (the uncompressed size) and the block's crc.
+// The header of a block has three fields of 4 bytes: the length of the stored content, its
+// uncompressed size, and the block's crc.
 //
-// readBlock updates two checksums. c.checksum is the total checksum of the file. b.crc is that of
-// the block, and gets only length and raw here. decode adds the content, and compares the result
-// with the stored crc, b.want.
+// readBlock updates two checksums. c.checksum is the total checksum of the file. b.headerCRC covers
+// the first two fields. Later, decode adds the content to it and compares the result with
+// b.storedCRC.
 func (c *checkpointReader) readBlock(b *block) (more bool, err error) {
 	h, err := c.readFixed(4)
 	if err != nil {
@@ -230,7 +245,7 @@ func (c *checkpointReader) readBlock(b *block) (more bool, err error) {
 	if length == 0 {
 		return false, nil
 	}
-	b.crc, b.raw = crc32.Checksum(h, castagnoli), 0
+	b.headerCRC, b.rawSize = crc32.Checksum(h, castagnoli), 0
 
 	// The writer closes a block once it has blockSize bytes, so only the last entry goes beyond
 	// that size. A larger length means damage.
@@ -238,16 +253,16 @@ func (c *checkpointReader) readBlock(b *block) (more bool, err error) {
 		return false, c.corruptError("block of %d bytes", length)
 	}
 
-	// The header continues with raw. Format 1 lacks this field, so b.raw stays 0, which means not
-	// compressed. The writer never compresses more than 2*blockSize bytes, see compressBlock.
+	// The header continues with the uncompressed size. Format 1 lacks this field, so b.rawSize
+	// stays 0, which means not compressed. compressBlock compresses at most 2*blockSize bytes.
 	if c.format > formatV1 {
 		if h, err = c.readFixed(4); err != nil {
 			return false, err
 		}
 		c.updateChecksum(h)
-		b.crc = crc32.Update(b.crc, castagnoli, h)
-		if b.raw = binary.LittleEndian.Uint32(h); b.raw > 2*blockSize {
-			return false, c.corruptError("block of %d bytes, packed", b.raw)
+		b.headerCRC = crc32.Update(b.headerCRC, castagnoli, h)
+		if b.rawSize = binary.LittleEndian.Uint32(h); b.rawSize > 2*blockSize {
+			return false, c.corruptError("block of %d bytes, packed", b.rawSize)
 		}
 	}
 
@@ -256,7 +271,7 @@ func (c *checkpointReader) readBlock(b *block) (more bool, err error) {
 		return false, err
 	}
 	c.updateChecksum(h)
-	b.want = binary.LittleEndian.Uint32(h)
+	b.storedCRC = binary.LittleEndian.Uint32(h)
 
 	if err := c.readContent(&b.stored, int64(length)); err != nil {
 		return false, err
@@ -270,37 +285,42 @@ func (c *checkpointReader) readBlock(b *block) (more bool, err error) {
 
 // decodeBlocks decodes blocks concurrently.
 func (c *checkpointReader) decodeBlocks(blocks []*block) {
-	whole := c.parent.number == 0 // a full checkpoint has no parent
+	full := c.parent.number == 0 // a full checkpoint has no parent
 
 	// Each worker takes the next block until none is left. The calling goroutine is a worker too.
 	var next atomic.Int64
 	work := func() {
-		for i := next.Add(1) - 1; i < int64(len(blocks)); i = next.Add(1) - 1 {
-			blocks[i].decode(c.format, whole)
+		for {
+			i := next.Add(1) - 1
+			if i >= int64(len(blocks)) {
+				return
+			}
+			blocks[i].decode(c.format, full)
 		}
 	}
 
+	workers := min(runtime.GOMAXPROCS(0), len(blocks))
 	var others sync.WaitGroup
-	for range min(runtime.GOMAXPROCS(0), len(blocks)) - 1 {
+	for range workers - 1 {
 		others.Go(work)
 	}
 	work()
 	others.Wait()
 }
 
-// decode verifies, decompresses and decodes the content of the block. whole says that the
+// decode verifies, decompresses and decodes the content of the block. full says that the
 // checkpoint has all entries and not only changes. If the block is damaged, decode sets b.err.
-func (b *block) decode(format uint32, whole bool) {
+func (b *block) decode(format uint32, full bool) {
 	b.entries, b.err = decodedBlock{}, nil
 	content := b.stored.Bytes()
-	if crc32.Update(b.crc, castagnoli, content) != b.want {
+	if crc32.Update(b.headerCRC, castagnoli, content) != b.storedCRC {
 		b.err = corruptBefore(b.end, "block checksum does not match")
 		return
 	}
 
-	if b.raw > 0 { // the block is compressed
-		if n, err := s2.DecodedLen(content); err != nil || n != int(b.raw) {
-			b.err = corruptBefore(b.end, "packed block of %d bytes, not %d", n, b.raw)
+	if b.rawSize > 0 { // the block is compressed
+		if n, err := s2.DecodedLen(content); err != nil || n != int(b.rawSize) {
+			b.err = corruptBefore(b.end, "packed block of %d bytes, not %d", n, b.rawSize)
 			return
 		}
 		var err error
@@ -311,7 +331,7 @@ func (b *block) decode(format uint32, whole bool) {
 		content = b.unpacked
 	}
 
-	if err := b.entries.decodeEntries(content, format, whole); err != nil {
+	if err := b.entries.decodeEntries(content, format, full); err != nil {
 		b.err = corruptBefore(b.end, "%v", err)
 	}
 }
@@ -380,9 +400,9 @@ type decodedBlock struct {
 const loadedGen = 1
 
 // decodeEntries decodes the entries of a block into leaves, or into operations if the checkpoint
-// has only changes (whole is false). It copies each value, and the keys of leaves. Otherwise the
+// has only changes (full is false). It copies each value, and the keys of leaves. Otherwise the
 // whole block would stay in memory as long as one of its values.
-func (d *decodedBlock) decodeEntries(b []byte, format uint32, whole bool) error {
+func (d *decodedBlock) decodeEntries(b []byte, format uint32, full bool) error {
 	for len(b) > 0 {
 		klen, n := binary.Uvarint(b)
 		if n <= 0 {
@@ -414,7 +434,7 @@ func (d *decodedBlock) decodeEntries(b []byte, format uint32, whole bool) error 
 		switch {
 		case bytes.Compare(d.last, key) >= 0:
 			return errors.New("keys out of order")
-		case !whole:
+		case !full:
 			d.operations = append(d.operations, operation{key, value, removed})
 		case removed: // a full checkpoint lists only keys that exist
 			return errors.New("a removed key, and the checkpoint changes no other")
@@ -468,15 +488,15 @@ func buildVersion(leaves []*node, count int, size int64) *version {
 	// Each pass groups the nodes of a level under new parents, until only the root is left. The
 	// lower bound of a parent's keys is that of its first child.
 	for len(level) > 1 {
-		var above []child
+		var parents []child
 		for len(level) > 0 {
-			k := min(len(level), maxEntries)
+			groupSize := min(len(level), maxEntries)
 			n := &node{gen: loadedGen, children: make([]child, 0, maxEntries)}
-			n.children = append(n.children, level[:k]...)
-			above = append(above, child{n, level[0].bound})
-			level = level[k:]
+			n.children = append(n.children, level[:groupSize]...)
+			parents = append(parents, child{n, level[0].bound})
+			level = level[groupSize:]
 		}
-		level = above
+		level = parents
 	}
 
 	if len(level) == 1 { // without any leaves, v keeps its empty root

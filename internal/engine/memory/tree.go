@@ -113,8 +113,8 @@ func (e *edit) insertBelow(n *node, key, value []byte) (right *node, bound []byt
 	return e.insertChild(n, i+1, child{half, bound})
 }
 
-// insertEntry stores value under key in the leaf n, and splits the leaf if it is full. The results
-// are those of insertBelow.
+// insertEntry stores value under key in the leaf n, and splits the leaf if it is full. After a
+// split it returns the new right leaf and its lowest key, for the parent. Otherwise both are nil.
 func (e *edit) insertEntry(n *node, key, value []byte) (right *node, bound []byte) {
 	i, found := n.search(key)
 	if found {
@@ -145,7 +145,8 @@ func (e *edit) insertEntry(n *node, key, value []byte) (right *node, bound []byt
 }
 
 // insertChild inserts c at index i of n, and splits n if it is full. c is the right half of child
-// i-1, which was just split. The results are those of insertBelow.
+// i-1, which was just split. If n is split too, insertChild returns the new right node and the
+// lower bound of its keys, for the parent. Otherwise both results are nil.
 func (e *edit) insertChild(n *node, i int, c child) (right *node, bound []byte) {
 	if len(n.children) < maxEntries {
 		n.children = slices.Insert(n.children, i, c)
@@ -166,8 +167,8 @@ func (e *edit) insertChild(n *node, i int, c child) (right *node, bound []byte) 
 		right.insertHint = i - at + 1
 	}
 
-	// Of n's children, only the first may have a wrong bound (see the type child). It is still the
-	// first child of n, because i and at are at least 1. So all bounds in right are valid.
+	// The bound of a first child is usually not maintained (see the type child). But this one is
+	// valid: at is at least 1, so right begins with c or with a child that was not first in n.
 	return right, right.children[0].bound
 }
 
@@ -208,7 +209,8 @@ func (e *edit) removeBelow(n *node, key []byte) {
 	}
 
 	i := n.childIndex(key)
-	n.children[i].node = e.mutableNode(n.children[i].node, false)
+	const willGrow = false
+	n.children[i].node = e.mutableNode(n.children[i].node, willGrow)
 	e.removeBelow(n.children[i].node, key)
 	e.rebalanceChild(n, i)
 }
@@ -253,7 +255,8 @@ func (e *edit) joinChildren(n *node, left int) {
 		joined.appendFrom(leftNode, 0)
 		joined.appendFrom(rightNode, 0)
 	} else {
-		joined = e.mutableNode(leftNode, true)
+		const willGrow = true
+		joined = e.mutableNode(leftNode, willGrow)
 		firstMoved := len(joined.children)
 		joined.children = append(joined.children, rightNode.children...)
 		// The bound of a first child is not used, so it may be wrong. The first child of rightNode

@@ -65,6 +65,8 @@ func (e *Engine) startCompaction() *compaction {
 	e.mu.compact = c
 	go func() {
 		defer close(c.done)
+
+		// While requested is set, compactions run without pauses, see scheduler.isUrgent.
 		e.events.scheduler.requested.Store(true)
 		defer e.events.scheduler.requested.Store(false)
 

@@ -179,8 +179,8 @@ func (c copiedFS) truncateManifest() error {
 		return err
 	}
 
-	short := c.manifest + ".tmp"
-	to, err := c.Create(short, vfs.WriteCategoryUnspecified)
+	tempName := c.manifest + ".tmp"
+	to, err := c.Create(tempName, vfs.WriteCategoryUnspecified)
 	if err == nil {
 		_, err = io.Copy(to, from)
 		err = errors.Join(err, to.Sync(), to.Close())
@@ -189,7 +189,7 @@ func (c copiedFS) truncateManifest() error {
 		return err
 	}
 
-	return c.Rename(short, c.manifest)
+	return c.Rename(tempName, c.manifest)
 }
 
 // List implements vfs.FS.

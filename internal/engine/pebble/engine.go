@@ -126,7 +126,7 @@ func (e *Engine) Commit(b *engine.Batch) error {
 	err := fillBatch(batch, b.Ops())
 	if err == nil && !batch.Empty() {
 		err = batch.Commit(pebble.NoSync)
-		e.events.scheduler.commits.Add(1)
+		e.events.scheduler.commits.Add(1) // compactions pause only while this count rises, see pacer
 	}
 	return e.wrapError("commit", errors.Join(err, batch.Close()))
 }

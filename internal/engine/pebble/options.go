@@ -197,16 +197,16 @@ type eventHandler struct {
 	// flushes from those of compactions.
 	lastFlush atomic.Pointer[error]
 
-	// stalled is the number of times that a commit had to wait for flushes or compactions, and
-	// waited the total duration in nanoseconds. stallBegan is the time at which the current wait
-	// began, 0 if no commit waits. Only one commit waits at a time.
-	stalled, waited, stallBegan atomic.Int64
+	// stalls is the number of times that a commit had to wait for flushes or compactions, and
+	// stallNanos the total duration. stallBegan is the time at which the current wait began, 0 if
+	// no commit waits. Only one commit waits at a time.
+	stalls, stallNanos, stallBegan atomic.Int64
 }
 
 // stallStats returns how often commits have waited for flushes or compactions, and for how long,
 // including the current wait.
 func (h *eventHandler) stallStats() (n int64, waited time.Duration) {
-	n, waited = h.stalled.Load(), time.Duration(h.waited.Load())
+	n, waited = h.stalls.Load(), time.Duration(h.stallNanos.Load())
 	if began := h.stallBegan.Load(); began > 0 {
 		waited += time.Duration(time.Now().UnixNano() - began)
 	}
@@ -237,7 +237,7 @@ func (h *eventHandler) newListener() pebble.EventListener {
 			h.failure.RecordError(fmt.Errorf("pebble: %w: file %s: %w", engine.ErrCorrupt, info.Path, info.Details))
 		},
 		FlushEnd: func(info pebble.FlushInfo) {
-			h.lastFlush.Store(&info.Err)
+			h.lastFlush.Store(&info.Err) // backgroundError recognizes a failed flush by this error
 			h.log.Debug("flushed", zap.Stringer("flush", info))
 		},
 		CompactionEnd: func(info pebble.CompactionInfo) {
@@ -251,12 +251,12 @@ func (h *eventHandler) newListener() pebble.EventListener {
 			h.log.Warn("the disk is filling up", zap.Stringer("space", info))
 		},
 		WriteStallBegin: func(info pebble.WriteStallBeginInfo) {
-			h.stalled.Add(1)
+			h.stalls.Add(1)
 			h.stallBegan.Store(time.Now().UnixNano())
 			h.log.Warn("commits wait for flushes or compactions", zap.String("reason", info.Reason))
 		},
 		WriteStallEnd: func() {
-			h.waited.Add(time.Now().UnixNano() - h.stallBegan.Swap(0))
+			h.stallNanos.Add(time.Now().UnixNano() - h.stallBegan.Swap(0)) // 0: no stall is in progress
 			h.log.Info("commits have resumed")
 		},
 		PossibleAPIMisuse: func(info pebble.PossibleAPIMisuseInfo) {

@@ -46,18 +46,21 @@ func (p *pacer) Started() {
 // internal/compact/run.go), and allows it to block.
 func (p *pacer) CumulativeStats(pebble.CompactionGrantHandleStats) {
 	worked := time.Since(p.stepBegan)
-	if worked < minStep || p.scheduler.isUrgent() {
+	if worked < minStep {
 		return
 	}
 
 	// Pause only while commits arrive. Without them, the member is idle, or something waits for
 	// this compaction: a stalled commit, Engine.Close, or writes that a full disk refuses.
-	commits := p.scheduler.commits.Load()
-	if commits == p.commitsSeen {
+	if p.scheduler.commits.Load() == p.commitsSeen {
 		return
 	}
-	p.commitsSeen = commits
+	// This check comes last, because it takes the scheduler's lock.
+	if p.scheduler.isUrgent() {
+		return
+	}
 
+	p.commitsSeen = p.scheduler.commits.Load()
 	time.Sleep(min(pausePerWork*worked, maxPause))
 	p.stepBegan = time.Now()
 }

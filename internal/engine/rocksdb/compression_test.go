@@ -22,7 +22,7 @@ func TestCompressionThatIsMissing(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, 1, logged.Len())
 	e := newEngine(dir, db, Options{})
-	close(e.watched)
+	close(e.watchEnded)
 	require.NoError(t, e.Close())
 	_, err = openWith(dir, Options{}, nil, false, missing)
 	require.ErrorContains(t, err, "no compression that could be used")

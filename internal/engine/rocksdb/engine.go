@@ -51,13 +51,13 @@ type Engine struct {
 	files   *retainedFiles // nil without Options.Retain
 
 	// The following objects are allocated in C. freeObjects frees them once no call is running.
-	// write has the options of Commit. test has those of the empty commit with which checkStopped
+	// write has the options of Commit. probe has those of the empty commit with which checkStopped
 	// tests whether RocksDB still accepts writes. persisted has the options of GetDurable.
-	db          *C.rocksdb_t
-	write, test *C.rocksdb_writeoptions_t
-	read        *C.rocksdb_readoptions_t
-	persisted   *C.rocksdb_readoptions_t
-	flushing    *C.rocksdb_flushoptions_t
+	db           *C.rocksdb_t
+	write, probe *C.rocksdb_writeoptions_t
+	read         *C.rocksdb_readoptions_t
+	persisted    *C.rocksdb_readoptions_t
+	flushing     *C.rocksdb_flushoptions_t
 
 	// batch is for Commit. emptyBatch is for checkStopped, and always stays empty.
 	batch, emptyBatch *C.rocksdb_writebatch_t
@@ -71,9 +71,9 @@ type Engine struct {
 		open map[*snapshot]struct{}
 	}
 
-	// closing is closed when Close begins. watched is closed when watchFailures has returned, or at
-	// once in a read-only engine.
-	closing, watched chan struct{}
+	// closing is closed when Close begins. watchEnded is closed when watchFailures has returned, or
+	// at once in a read-only engine.
+	closing, watchEnded chan struct{}
 }
 
 var (
@@ -91,14 +91,14 @@ func newEngine(dir string, db *C.rocksdb_t, opts Options) *Engine {
 		failure:    engine.NewFailure(opts.Fatal),
 		db:         db,
 		write:      C.rocksdb_writeoptions_create(),
-		test:       C.rocksdb_writeoptions_create(),
+		probe:      C.rocksdb_writeoptions_create(),
 		read:       C.rocksdb_readoptions_create(),
 		persisted:  C.rocksdb_readoptions_create(),
 		flushing:   C.rocksdb_flushoptions_create(),
 		batch:      C.rocksdb_writebatch_create(),
 		emptyBatch: C.rocksdb_writebatch_create(),
 		closing:    make(chan struct{}),
-		watched:    make(chan struct{}),
+		watchEnded: make(chan struct{}),
 	}
 	if e.log == nil {
 		e.log = zap.NewNop()
@@ -108,11 +108,11 @@ func newEngine(dir string, db *C.rocksdb_t, opts Options) *Engine {
 
 	// No commit uses RocksDB's own log, because the raft log serves as one.
 	C.rocksdb_writeoptions_disable_WAL(e.write, 1)
-	C.rocksdb_writeoptions_disable_WAL(e.test, 1)
+	C.rocksdb_writeoptions_disable_WAL(e.probe, 1)
 
 	// The empty commit of checkStopped must not wait while commits are throttled or stalled. With
 	// this option it fails with "Result incomplete" instead.
-	C.rocksdb_writeoptions_set_no_slowdown(e.test, 1)
+	C.rocksdb_writeoptions_set_no_slowdown(e.probe, 1)
 
 	// GetDurable must not see memtables, which a crash loses.
 	C.rocksdb_readoptions_set_read_tier(e.persisted, persistedTier)
@@ -131,7 +131,7 @@ func (e *Engine) freeObjects() {
 	C.rocksdb_flushoptions_destroy(e.flushing)
 	C.rocksdb_readoptions_destroy(e.persisted)
 	C.rocksdb_readoptions_destroy(e.read)
-	C.rocksdb_writeoptions_destroy(e.test)
+	C.rocksdb_writeoptions_destroy(e.probe)
 	C.rocksdb_writeoptions_destroy(e.write)
 	C.rocksdb_close(e.db)
 	e.files.close()
@@ -303,7 +303,7 @@ func (e *Engine) Close() error {
 	close(e.closing)
 	C.rocksdb_disable_manual_compaction(e.db)
 	<-e.gate.Drained()
-	<-e.watched
+	<-e.watchEnded
 
 	err := e.releaseSnapshots()
 	if e.failure.Err() == nil && !e.readOnly {

@@ -45,7 +45,8 @@ func systemErrors() map[string]syscall.Errno {
 // the directory. It wraps an error of the operating system if the text has one.
 func (e *Engine) translateError(op, text string) error { return translateError(e.name, op, text) }
 
-// translateError is Engine.translateError for the database in dir.
+// translateError converts the text of an error of RocksDB to an error of the operation op on the
+// database in dir. The result wraps engine.ErrCorrupt or a system error, if the text reports one.
 func translateError(dir, op, text string) error {
 	// Some of RocksDB's texts do not say which directory or file they mean. Add the path to them.
 	text = strings.Replace(text, "While fsync: a directory", "While fsync: the directory "+dir, 1)
@@ -98,7 +99,7 @@ func (e *Engine) wrapWrite(op string, cerr *C.char) error {
 // the error of this commit.
 func (e *Engine) checkStopped(op string) error {
 	var cerr *C.char
-	C.rocksdb_write(e.db, e.test, e.emptyBatch, &cerr)
+	C.rocksdb_write(e.db, e.probe, e.emptyBatch, &cerr)
 	if cerr != nil && strings.HasPrefix(C.GoString(cerr), "Result incomplete: ") {
 		C.rocksdb_free(unsafe.Pointer(cerr)) // a commit would have to wait for flushes, but RocksDB would accept it
 		return nil
@@ -115,7 +116,7 @@ const watchInterval = time.Second
 // logs when commits have to wait, schedules the delayed removal of obsolete files (see
 // retainedFiles), and gives new files the owner of the directory.
 func (e *Engine) watchFailures() {
-	defer close(e.watched)
+	defer close(e.watchEnded)
 	ticker := time.NewTicker(watchInterval)
 	defer ticker.Stop()
 

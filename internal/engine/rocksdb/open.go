@@ -77,25 +77,25 @@ func OpenReadOnly(dir string, opts Options) (*Engine, error) {
 		return nil, fmt.Errorf("rocksdb: look at %s: %w", dir, err)
 	}
 
-	db, links, err := openUntornReadOnly(dir, opts)
+	db, linkDir, err := openUntornReadOnly(dir, opts)
 	if err != nil {
 		return nil, err
 	}
 
 	e := newEngine(dir, db, opts)
-	e.readOnly, e.linkDir = true, links
+	e.readOnly, e.linkDir = true, linkDir
 	e.failure.MarkServing()
-	close(e.watched) // watchFailures does not run, so Close must not wait for it
+	close(e.watchEnded) // watchFailures does not run, so Close must not wait for it
 	return e, nil
 }
 
 // openWith opens a database with the first of the given compressions that RocksDB's library
 // supports.
 func openWith(
-	dir string, opts Options, files *retainedFiles, readOnly bool, compressions ...string,
+	dir string, opts Options, retained *retainedFiles, readOnly bool, compressions ...string,
 ) (*C.rocksdb_t, error) {
 	for _, compression := range compressions {
-		db, err := openDB(dir, rocksOptions(opts, compression), readOnly, files)
+		db, err := openDB(dir, rocksOptions(opts, compression), readOnly, retained)
 		if err != nil && strings.Contains(err.Error(), "not linked with the binary") {
 			if opts.Logger != nil {
 				opts.Logger.Warn("RocksDB's library was built without a compression", zap.Error(err))
@@ -107,13 +107,13 @@ func openWith(
 	return nil, errors.New("rocksdb: the library has no compression that could be used")
 }
 
-// openDB opens the database in dir. text has the options in the form of RocksDB's OPTIONS files.
-// files may be nil.
-func openDB(dir, text string, readOnly bool, files *retainedFiles) (*C.rocksdb_t, error) {
+// openDB opens the database in dir. optionsText has the form of RocksDB's OPTIONS files. retained
+// may be nil.
+func openDB(dir, optionsText string, readOnly bool, retained *retainedFiles) (*C.rocksdb_t, error) {
 	defaults, options := C.rocksdb_options_create(), C.rocksdb_options_create()
 	defer C.rocksdb_options_destroy(defaults)
 	defer C.rocksdb_options_destroy(options)
-	name, settings := C.CString(dir), C.CString(text)
+	name, settings := C.CString(dir), C.CString(optionsText)
 	defer C.free(unsafe.Pointer(name))
 	defer C.free(unsafe.Pointer(settings))
 
@@ -123,7 +123,7 @@ func openDB(dir, text string, readOnly bool, files *retainedFiles) (*C.rocksdb_t
 		return nil, translateError(dir, "options", takeErrorText(cerr))
 	}
 
-	files.attachTo(options) // files that RocksDB removes are then retained for a while
+	retained.attachTo(options) // files that RocksDB removes are then retained for a while
 	var db *C.rocksdb_t
 	if readOnly {
 		const errorIfWALExists = 0
@@ -200,7 +200,7 @@ const notTorn = -1
 //
 // It is no error if the manifest cannot be found or opened. RocksDB reports that when it opens the
 // database.
-func checkManifest(dir string) (path string, torn int64, err error) {
+func checkManifest(dir string) (path string, tornAt int64, err error) {
 	current, err := os.ReadFile(filepath.Join(dir, currentFile))
 	if err != nil {
 		return "", notTorn, nil //nolint:nilerr // RocksDB creates a database or reports the error
@@ -241,14 +241,15 @@ func checkManifest(dir string) (path string, torn int64, err error) {
 
 // openUntorn opens a database. If RocksDB reports damage, and a power cut has torn the last change
 // of the manifest, openUntorn cuts this change off and tries again.
-func openUntorn(dir string, opts Options, files *retainedFiles) (*C.rocksdb_t, error) {
+func openUntorn(dir string, opts Options, retained *retainedFiles) (*C.rocksdb_t, error) {
 	// Refuse a manifest with damage that RocksDB might not notice. A torn change passes this check.
 	// RocksDB may skip the torn change by itself, so the first attempt uses the manifest as it is.
 	if _, _, err := checkManifest(dir); err != nil {
 		return nil, engine.WithAdvice(fmt.Errorf("rocksdb: open %s: %w", dir, err))
 	}
 
-	db, err := openWith(dir, opts, files, false, compressedTables, uncompressedTables)
+	const readOnly = false
+	db, err := openWith(dir, opts, retained, readOnly, compressedTables, uncompressedTables)
 	if !errors.Is(err, engine.ErrCorrupt) {
 		return db, err
 	}
@@ -256,25 +257,25 @@ func openUntorn(dir string, opts Options, files *retainedFiles) (*C.rocksdb_t, e
 	// RocksDB has reported damage. If the last change is torn, cut it off and try again. RocksDB
 	// locks the directory before it reads the manifest, so its report also shows that no other
 	// process uses the manifest.
-	path, torn, _ := checkManifest(dir) // after an error, torn is notTorn
-	if !hasEarlierState(torn) {
+	manifest, tornAt, _ := checkManifest(dir) // after an error, tornAt is notTorn
+	if !hasEarlierState(tornAt) {
 		return nil, err
 	}
-	tail, truncateErr := truncateFile(path, torn)
+	tail, truncateErr := truncateFile(manifest, tornAt)
 	if truncateErr != nil {
 		return nil, errors.Join(err, truncateErr)
 	}
 
-	db, retryErr := openWith(dir, opts, files, false, compressedTables, uncompressedTables)
+	db, retryErr := openWith(dir, opts, retained, readOnly, compressedTables, uncompressedTables)
 	if retryErr != nil {
 		// The torn change was not the only problem. Restore the manifest, and return the first
 		// error.
-		return nil, errors.Join(err, appendFile(path, tail))
+		return nil, errors.Join(err, appendFile(manifest, tail))
 	}
 
 	if opts.Logger != nil {
 		opts.Logger.Warn("a power cut has torn the last change of the engine's manifest, which was not in use yet",
-			zap.String("file", path))
+			zap.String("file", manifest))
 	}
 	return db, nil
 }
@@ -313,67 +314,68 @@ func appendFile(path string, tail []byte) error {
 // temporary directory instead. That directory has a copy of the manifest without the torn change,
 // and symbolic links to all other files.
 //
-// The result links is the path of the temporary directory, or empty if there is none. The caller
-// must remove that directory after closing the database.
-func openUntornReadOnly(dir string, opts Options) (db *C.rocksdb_t, links string, err error) {
-	path, torn, err := checkManifest(dir)
+// linkDir is the path of the temporary directory, or empty if there is none. The caller must remove
+// that directory after closing the database.
+func openUntornReadOnly(dir string, opts Options) (db *C.rocksdb_t, linkDir string, err error) {
+	manifest, tornAt, err := checkManifest(dir)
 	if err != nil {
 		return nil, "", engine.WithAdvice(fmt.Errorf("rocksdb: open %s: %w", dir, err))
 	}
 
-	db, err = openWith(dir, opts, nil, true, compressedTables, uncompressedTables)
+	const readOnly = true
+	db, err = openWith(dir, opts, nil, readOnly, compressedTables, uncompressedTables)
 	if !errors.Is(err, engine.ErrCorrupt) {
 		return db, "", err
 	}
-	if !hasEarlierState(torn) {
+	if !hasEarlierState(tornAt) {
 		return nil, "", err
 	}
 
 	// Try again without the torn change. If that fails too, the caller gets the first error, which
 	// names the original files.
-	links, retryErr := linkTruncated(dir, path, torn)
+	linkDir, retryErr := linkTruncated(dir, manifest, tornAt)
 	if retryErr == nil {
-		db, retryErr = openWith(links, opts, nil, true, compressedTables, uncompressedTables)
+		db, retryErr = openWith(linkDir, opts, nil, readOnly, compressedTables, uncompressedTables)
 	}
 	if retryErr != nil {
-		return nil, "", errors.Join(err, os.RemoveAll(links))
+		return nil, "", errors.Join(err, os.RemoveAll(linkDir))
 	}
-	return db, links, nil
+	return db, linkDir, nil
 }
 
 // linkTruncated creates a temporary directory with symbolic links to the files in dir. The file at
-// path is the exception: it is copied, up to the offset end. The result links is the path of the
-// new directory, which the caller must remove, also after an error.
-func linkTruncated(dir, path string, end int64) (links string, err error) {
+// path is the exception: it is copied, up to the offset end. linkDir is the path of the new
+// directory, which the caller must remove, also after an error.
+func linkTruncated(dir, path string, end int64) (linkDir string, err error) {
 	if dir, err = filepath.Abs(dir); err != nil {
 		return "", err
 	}
-	if links, err = os.MkdirTemp("", "dolmen-rocksdb-"); err != nil {
+	if linkDir, err = os.MkdirTemp("", "dolmen-rocksdb-"); err != nil {
 		return "", err
 	}
 
 	entries, err := os.ReadDir(dir)
 	if err != nil {
-		return links, err
+		return linkDir, err
 	}
 	for _, entry := range entries {
 		name := entry.Name()
 		if name == filepath.Base(path) {
 			continue // this file is copied below
 		}
-		if err := os.Symlink(filepath.Join(dir, name), filepath.Join(links, name)); err != nil {
-			return links, err
+		if err := os.Symlink(filepath.Join(dir, name), filepath.Join(linkDir, name)); err != nil {
+			return linkDir, err
 		}
 	}
 
 	from, err := os.Open(path)
 	if err != nil {
-		return links, err
+		return linkDir, err
 	}
-	to, err := os.Create(filepath.Join(links, filepath.Base(path)))
+	to, err := os.Create(filepath.Join(linkDir, filepath.Base(path)))
 	if err == nil {
 		_, err = io.CopyN(to, from, end)
 		err = errors.Join(err, to.Close())
 	}
-	return links, errors.Join(err, from.Close())
+	return linkDir, errors.Join(err, from.Close())
 }
