@@ -247,13 +247,13 @@ func sniffProtocol(conn net.Conn) (net.Conn, protocol, error) {
 	}
 
 	buf := make([]byte, len(preface))
-	n := 0
-	for n < len(preface) {
-		m, err := conn.Read(buf[n:])
-		n += m
+	filled := 0
+	for filled < len(preface) {
+		justRead, err := conn.Read(buf[filled:])
+		filled += justRead
 		// Bytes that differ from the preface decide the protocol, even if the read has also
 		// returned an error.
-		if !bytes.HasPrefix([]byte(preface), buf[:n]) {
+		if !bytes.HasPrefix([]byte(preface), buf[:filled]) {
 			break
 		}
 		if err != nil {
@@ -263,12 +263,12 @@ func sniffProtocol(conn net.Conn) (net.Conn, protocol, error) {
 
 	detected := protocolOther
 	switch {
-	case string(buf[:n]) == preface:
+	case string(buf[:filled]) == preface:
 		detected = protocolHTTP2
 	case buf[0] == handshakeRecord:
 		detected = protocolTLS
 	}
-	return &sniffedConn{Conn: conn, sniffed: buf[:n]}, detected, conn.SetReadDeadline(time.Time{})
+	return &sniffedConn{Conn: conn, sniffed: buf[:filled]}, detected, conn.SetReadDeadline(time.Time{})
 }
 
 // close ends run and the branches. It may be called more than once.
@@ -384,12 +384,12 @@ func (t *TLSListener) reject(conn *tls.Conn, err error) {
 
 	// Log the certificates that the other side has presented. If they have failed verification,
 	// take them from the error.
-	shown := state.PeerCertificates
+	presented := state.PeerCertificates
 	if invalid, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
-		shown = invalid.UnverifiedCertificates
+		presented = invalid.UnverifiedCertificates
 	}
-	if len(shown) > 0 {
-		leaf := shown[0]
+	if len(presented) > 0 {
+		leaf := presented[0]
 		addresses := make([]string, 0, len(leaf.IPAddresses))
 		for _, ip := range leaf.IPAddresses {
 			addresses = append(addresses, ip.String())
@@ -397,7 +397,7 @@ func (t *TLSListener) reject(conn *tls.Conn, err error) {
 		fields = append(fields, zap.Strings("ip-addresses", addresses), zap.Strings("dns-names", leaf.DNSNames))
 	}
 
-	log(t.rejectMessage, append(fields, certs.LogField(shown), zap.Error(err))...)
+	log(t.rejectMessage, append(fields, certs.LogField(presented), zap.Error(err))...)
 }
 
 // Accept implements net.Listener.

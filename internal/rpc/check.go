@@ -47,7 +47,8 @@ var ErrAccessLost = status.Error(codes.Unavailable, "dolmen: the user was delete
 func (s *Server) checkUnary(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
-	if transport.Checked(ctx) { // the request began on its connection's reader, which has checked it
+	// A request that HandleNonBlocking has left to its handler is checked and counted already.
+	if transport.Checked(ctx) {
 		return handler(ctx, req)
 	}
 
@@ -156,16 +157,16 @@ func (s *Server) checkStream(
 		return handler(srv, ss)
 	}
 
-	st, err := s.streams.register(ss, kind, needsLeader, isEndless(info))
+	cancelable, err := s.streams.register(ss, kind, needsLeader, isEndless(info))
 	if err != nil {
 		return err
 	}
-	defer s.streams.unregister(st)
+	defer s.streams.unregister(cancelable)
 
 	// If the server has ended the stream, the handler knows only that its context was canceled. The
 	// client needs the reason.
-	err = handler(srv, st)
-	if reason := st.endReason(); reason != nil {
+	err = handler(srv, cancelable)
+	if reason := cancelable.endReason(); reason != nil {
 		return reason
 	}
 	return err
@@ -322,9 +323,9 @@ func (s *Server) watchLeader() {
 	ticker := time.NewTicker(s.cfg.ElectionTimeout)
 	defer ticker.Stop()
 
-	// leaderless counts the successive ticks without a leader. unreachable counts the successive
-	// ticks at which there was no leader and renewals could not be forwarded.
-	leaderless, unreachable := 0, 0
+	// Both count successive ticks. ticksWithoutRenewals counts those at which there was no leader,
+	// and renewals could not be forwarded either.
+	ticksWithoutLeader, ticksWithoutRenewals := 0, 0
 	for {
 		select {
 		case <-s.stopping:
@@ -333,15 +334,20 @@ func (s *Server) watchLeader() {
 		}
 
 		if s.cfg.Membership.HasLeader() {
-			leaderless, unreachable = 0, 0
+			ticksWithoutLeader, ticksWithoutRenewals = 0, 0
 			continue
 		}
-		leaderless++
-		if unreachable++; s.admitsWithoutLeader(renewalStream) {
-			unreachable = 0
+
+		ticksWithoutLeader++
+		if forwardsRenewals := s.admitsWithoutLeader(renewalStream); forwardsRenewals {
+			ticksWithoutRenewals = 0
+		} else {
+			ticksWithoutRenewals++
 		}
-		if leaderless >= leaderlessTicks {
-			s.streams.endLeaderless(unreachable < leaderlessTicks)
+
+		if ticksWithoutLeader >= leaderlessTicks {
+			keepsRenewals := ticksWithoutRenewals < leaderlessTicks
+			s.streams.endLeaderless(keepsRenewals)
 		}
 	}
 }

@@ -78,14 +78,14 @@ func (c *codec) Marshal(v any) (data mem.BufferSlice, err error) {
 
 // encode encodes a message. A Marshaler encodes itself, and other messages go to grpc-go's codec.
 func (c *codec) encode(v any) (mem.BufferSlice, error) {
-	raw, ok := v.(Marshaler)
+	marshaler, ok := v.(Marshaler)
 	if !ok {
 		return c.proto.Marshal(v)
 	}
 
 	// grpc-go returns the buffer to its pool when the message is sent. So a large message that has
 	// reserved memory gets a pool of its own, which then releases the reservation.
-	size := raw.Size()
+	size := marshaler.Size()
 	pool := mem.DefaultBufferPool()
 	if reservation := ReservationOf(v); reservation != nil && size > request.SmallResponse {
 		pool = newReservedBuffer(reservation)
@@ -94,7 +94,7 @@ func (c *codec) encode(v any) (mem.BufferSlice, error) {
 	// Get returns a slice of size bytes, which AppendTo overwrites in place. So buf holds exactly
 	// the message, unless Size was wrong.
 	buf := pool.Get(size)
-	if b := raw.AppendTo((*buf)[:0]); len(b) != size {
+	if b := marshaler.AppendTo((*buf)[:0]); len(b) != size {
 		pool.Put(buf)
 		return nil, fmt.Errorf("rpc: %T said it has %d bytes and has %d", v, size, len(b))
 	}

@@ -35,10 +35,10 @@ type frameConn struct {
 	sent    atomic.Int64 // bytes written
 	writing atomic.Bool  // a Write is in progress
 
-	// followed is the number of elements in mu.responses, for reads without the lock. aborted is
-	// set once any response was aborted.
-	followed atomic.Int64
-	aborted  atomic.Bool
+	// responseCount is the number of elements in mu.responses, for reads without the lock. aborted
+	// is set once any response was aborted.
+	responseCount atomic.Int64
+	aborted       atomic.Bool
 
 	mu struct {
 		sync.Mutex
@@ -47,8 +47,8 @@ type frameConn struct {
 		woken     bool                      // the read deadline is set to let Read return a reset
 	}
 
-	// reset is the rest of an injected frame, which Read returns next. Only Read uses it.
-	reset []byte
+	// injected is the rest of an injected frame, which Read returns next. Only Read uses it.
+	injected []byte
 }
 
 func newFrameConn(conn net.Conn) *frameConn {
@@ -80,7 +80,7 @@ func (c *frameConn) follow(stream uint32, size int64) request.Delivery {
 	if d == nil {
 		d = &frameDelivery{conn: c, stream: stream}
 		c.mu.responses[stream] = d
-		c.followed.Add(1)
+		c.responseCount.Add(1)
 	}
 	d.size = size
 	return d
@@ -122,14 +122,14 @@ func (d *frameDelivery) Abort(closeConnection bool) {
 // so its error is not returned.
 func (c *frameConn) Read(p []byte) (int, error) {
 	for {
-		// c.reset is the unread rest of an injected frame. Such a frame must not split a frame of
-		// the client, and is returned completely before further bytes of the client.
-		if len(c.reset) == 0 && c.received.betweenFrames() {
-			c.reset = c.nextReset()
+		// c.injected is the unread rest of an injected frame. Such a frame must not split a frame
+		// of the client, and is returned completely before further bytes of the client.
+		if len(c.injected) == 0 && c.received.betweenFrames() {
+			c.injected = c.nextReset()
 		}
-		if len(c.reset) > 0 {
-			n := copy(p, c.reset)
-			c.reset = c.reset[n:]
+		if len(c.injected) > 0 {
+			n := copy(p, c.injected)
+			c.injected = c.injected[n:]
 			return n, nil
 		}
 
@@ -138,7 +138,7 @@ func (c *frameConn) Read(p []byte) (int, error) {
 
 		// If the deadline of Abort has interrupted the read, clear it and look for a reset again.
 		timedOut := n == 0 && errors.Is(err, os.ErrDeadlineExceeded)
-		if timedOut && c.clearWake() {
+		if interruptedByAbort := timedOut && c.clearWake(); interruptedByAbort {
 			continue
 		}
 		return n, err
@@ -198,9 +198,7 @@ func (c *frameConn) Write(p []byte) (int, error) {
 }
 
 // onWritten notes how much of each response has been sent, and how much more the connection may
-// send. part is the next piece of the frame's payload. In a reset that Abort has caused, onWritten
-// overwrites the error code in part with ENHANCE_YOUR_CALM, which clientv3 reports as
-// codes.ResourceExhausted.
+// send. part is the next piece of the frame's payload, which updateResponse may change.
 func (c *frameConn) onWritten(f *frameScanner, part []byte) {
 	// DATA uses up the connection's flow-control window. A frame may come in several parts, so
 	// subtract its whole length at the first part.
@@ -208,22 +206,10 @@ func (c *frameConn) onWritten(f *frameScanner, part []byte) {
 		c.window.Add(-int64(f.length))
 	}
 
-	if c.followed.Load() == 0 { // c.mu.responses is empty, so the lock is not needed
+	if c.responseCount.Load() == 0 { // c.mu.responses is empty, so the lock is not needed
 		return
 	}
-
-	c.mu.Lock()
-	if d := c.mu.responses[f.stream]; d != nil {
-		if f.kind == http2.FrameData {
-			d.sent += int64(len(part))
-		}
-		if f.kind == http2.FrameRSTStream && d.aborted {
-			// The payload of RST_STREAM is the error code, and part begins at f.offset in it.
-			code := binary.BigEndian.AppendUint32(nil, uint32(http2.ErrCodeEnhanceYourCalm))
-			copy(part, code[f.offset:])
-		}
-	}
-	c.mu.Unlock()
+	c.updateResponse(f, part)
 
 	// Forget the response after its last frame. END_STREAM has the same bit in DATA and HEADERS.
 	hasEndFlag := (f.kind == http2.FrameData || f.kind == http2.FrameHeaders) && f.flags.Has(http2.FlagDataEndStream)
@@ -234,16 +220,38 @@ func (c *frameConn) onWritten(f *frameScanner, part []byte) {
 	}
 }
 
+// updateResponse handles a part of a frame that is about to be written, if the response on its
+// stream is followed. It counts the bytes of DATA as sent. In a reset that Abort has caused, it
+// overwrites the error code in part with ENHANCE_YOUR_CALM, which clientv3 reports as
+// codes.ResourceExhausted.
+func (c *frameConn) updateResponse(f *frameScanner, part []byte) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	d := c.mu.responses[f.stream]
+	if d == nil {
+		return
+	}
+
+	switch {
+	case f.kind == http2.FrameData:
+		d.sent += int64(len(part))
+	case f.kind == http2.FrameRSTStream && d.aborted:
+		// The payload of RST_STREAM is the error code, and part begins at f.offset in it.
+		code := binary.BigEndian.AppendUint32(nil, uint32(http2.ErrCodeEnhanceYourCalm))
+		copy(part, code[f.offset:])
+	}
+}
+
 // forget stops following the response on a stream that has ended.
 func (c *frameConn) forget(stream uint32) {
-	if c.followed.Load() == 0 {
+	if c.responseCount.Load() == 0 {
 		return
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.mu.responses[stream] != nil {
 		delete(c.mu.responses, stream)
-		c.followed.Add(-1)
+		c.responseCount.Add(-1)
 	}
 }
 
@@ -251,8 +259,8 @@ func (c *frameConn) forget(stream uint32) {
 type frameScanner struct {
 	preface int // bytes before the first frame
 
-	header [frameHeaderSize]byte
-	have   int // bytes of header
+	header      [frameHeaderSize]byte
+	headerBytes int // how many bytes of header have arrived
 
 	// The frame whose payload follows, and the number of bytes of it that were seen.
 	kind           http2.FrameType
@@ -264,7 +272,7 @@ type frameScanner struct {
 
 // betweenFrames reports whether a frame may be inserted after the scanned bytes.
 func (f *frameScanner) betweenFrames() bool {
-	return f.preface == 0 && f.have == 0 && !f.inHeaderBlock
+	return f.preface == 0 && f.headerBytes == 0 && !f.inHeaderBlock
 }
 
 // scan scans further bytes of the connection. It calls visit for each part of a payload, and once
@@ -276,16 +284,16 @@ func (f *frameScanner) scan(p []byte, visit func(f *frameScanner, part []byte)) 
 	p = p[skipped:]
 
 	for len(p) > 0 {
-		if hasHeader := f.have == frameHeaderSize; hasHeader {
+		if hasHeader := f.headerBytes == frameHeaderSize; hasHeader {
 			p = f.scanPayload(p, visit)
 			continue
 		}
 
 		// Collect the header, which may be split over several calls.
-		n := copy(f.header[f.have:], p)
+		n := copy(f.header[f.headerBytes:], p)
 		p = p[n:]
-		f.have += n
-		if f.have < frameHeaderSize {
+		f.headerBytes += n
+		if f.headerBytes < frameHeaderSize {
 			return
 		}
 		f.beginFrame()
@@ -304,7 +312,7 @@ func (f *frameScanner) scanPayload(p []byte, visit func(f *frameScanner, part []
 	visit(f, part)
 	f.offset += len(part)
 	if f.offset == f.length {
-		f.have = 0 // the frame is complete, and the next header follows
+		f.headerBytes = 0 // the frame is complete, and the next header follows
 	}
 	return p[len(part):]
 }

@@ -43,19 +43,19 @@ type LimitListener struct {
 	onEvict func(client string)
 
 	// mu guards the queues of pending connections. Each pending connection is in all, and in the
-	// queue of its address in by.
+	// queue of its address in byClient.
 	mu struct {
 		sync.Mutex
-		all pendingQueue
-		by  map[string]*pendingQueue // by address
+		all      pendingQueue
+		byClient map[string]*pendingQueue // by address
 	}
 }
 
-// NewLimitListener returns a LimitListener in front of a listener. The argument most limits the
-// number of open connections; 0 means no limit. Further connections wait: one in Accept, the others
-// in the queue of ln. The LimitListener calls onEvict with the address of each connection that it
-// evicts. onEvict may be nil.
-func NewLimitListener(ln net.Listener, most int, onEvict func(client string)) *LimitListener {
+// NewLimitListener returns a LimitListener in front of a listener. maxConns limits the number of
+// open connections; 0 means no limit. Further connections wait: one in Accept, the others in the
+// queue of ln. The LimitListener calls onEvict with the address of each connection that it evicts.
+// onEvict may be nil.
+func NewLimitListener(ln net.Listener, maxConns int, onEvict func(client string)) *LimitListener {
 	l := &LimitListener{
 		Listener:           ln,
 		pendingLimit:       maxPendingConns,
@@ -70,13 +70,13 @@ func NewLimitListener(ln net.Listener, most int, onEvict func(client string)) *L
 
 	// Each open connection takes a slot. Pending connections may take at most half of the slots,
 	// and the pending connections of one address at most a quarter. Neither limit falls below 1.
-	if most > 0 {
-		l.slots = make(chan struct{}, most)
-		l.pendingLimit = min(l.pendingLimit, max(most/2, 1))
+	if maxConns > 0 {
+		l.slots = make(chan struct{}, maxConns)
+		l.pendingLimit = min(l.pendingLimit, max(maxConns/2, 1))
 		l.clientPendingLimit = min(l.clientPendingLimit, max(l.pendingLimit/2, 1))
 	}
 
-	l.mu.by = map[string]*pendingQueue{}
+	l.mu.byClient = map[string]*pendingQueue{}
 	return l
 }
 
@@ -112,10 +112,10 @@ type limitedConn struct {
 	// connection.
 	sentData, established atomic.Bool
 
-	// listener.mu guards inAll, inBy and evicted. inAll and inBy are the connection's elements in
-	// the listener's lists, nil if it is in none.
-	inAll, inBy *list.Element
-	evicted     bool
+	// listener.mu guards inAll, inClient and evicted. inAll and inClient are the connection's
+	// elements in the listener's lists, nil if it is in none.
+	inAll, inClient *list.Element
+	evicted         bool
 }
 
 // Accept implements net.Listener.
@@ -176,10 +176,10 @@ func (l *LimitListener) releaseSlot() {
 func (l *LimitListener) addPending(c *limitedConn) {
 	var oldest *limitedConn // the connection to evict; stays nil if neither queue is full
 	l.mu.Lock()
-	ofClient := l.mu.by[c.client]
+	ofClient := l.mu.byClient[c.client]
 	if ofClient == nil {
 		ofClient = &pendingQueue{}
-		l.mu.by[c.client] = ofClient
+		l.mu.byClient[c.client] = ofClient
 	}
 
 	switch {
@@ -189,7 +189,9 @@ func (l *LimitListener) addPending(c *limitedConn) {
 		oldest = l.mu.all.oldest()
 	}
 
-	c.inAll, c.inBy = l.mu.all.silent.PushBack(c), ofClient.silent.PushBack(c)
+	c.inAll = l.mu.all.silent.PushBack(c)
+	c.inClient = ofClient.silent.PushBack(c)
+
 	// Evict only after c was added. Otherwise the queue of its address could become empty and be
 	// deleted from the map.
 	l.markEvicted(oldest)
@@ -236,17 +238,15 @@ func (l *LimitListener) removePending(c *limitedConn) {
 
 	// The connection is in one of the two lists of each queue. Remove ignores elements of other
 	// lists, so try both.
-	ofClient := l.mu.by[c.client]
-	for _, from := range []*list.List{&l.mu.all.silent, &l.mu.all.sentData} {
-		from.Remove(c.inAll)
-	}
-	for _, from := range []*list.List{&ofClient.silent, &ofClient.sentData} {
-		from.Remove(c.inBy)
-	}
+	ofClient := l.mu.byClient[c.client]
+	l.mu.all.silent.Remove(c.inAll)
+	l.mu.all.sentData.Remove(c.inAll)
+	ofClient.silent.Remove(c.inClient)
+	ofClient.sentData.Remove(c.inClient)
 
-	c.inAll, c.inBy = nil, nil
+	c.inAll, c.inClient = nil, nil
 	if ofClient.len() == 0 {
-		delete(l.mu.by, c.client)
+		delete(l.mu.byClient, c.client)
 	}
 }
 
@@ -259,10 +259,10 @@ func (l *LimitListener) markSentData(c *limitedConn) {
 		return
 	}
 
-	by := l.mu.by[c.client]
+	by := l.mu.byClient[c.client]
 	l.mu.all.silent.Remove(c.inAll)
-	by.silent.Remove(c.inBy)
-	c.inAll, c.inBy = l.mu.all.sentData.PushBack(c), by.sentData.PushBack(c)
+	by.silent.Remove(c.inClient)
+	c.inAll, c.inClient = l.mu.all.sentData.PushBack(c), by.sentData.PushBack(c)
 }
 
 // Close implements net.Listener. Connections that have been accepted stay open.
@@ -304,7 +304,8 @@ func establishConn(conn net.Conn) bool {
 	for {
 		switch c := conn.(type) {
 		case *limitedConn:
-			if !c.established.Load() && !c.listener.establish(c) {
+			isEstablished := c.established.Load() || c.listener.establish(c)
+			if !isEstablished { // the listener has evicted the connection
 				return false
 			}
 			conn = c.Conn // continue, in case another LimitListener lies below this one

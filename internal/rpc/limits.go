@@ -146,10 +146,10 @@ type webConnKey struct{}
 
 // limitWebConns makes an HTTP server count its connections towards the limits.
 func (s *Server) limitWebConns(web *http.Server) {
-	w, next := &webConnLimiter{srv: s}, web.Handler
-	w.mu.leave, w.mu.hijacked = map[net.Conn]func(){}, map[net.Conn]bool{}
+	limiter := &webConnLimiter{srv: s}
+	limiter.mu.leave, limiter.mu.hijacked = map[net.Conn]func(){}, map[net.Conn]bool{}
 
-	web.ConnState = w.onConnState
+	web.ConnState = limiter.onConnState
 	web.ConnContext = func(ctx context.Context, c net.Conn) context.Context {
 		return context.WithValue(ctx, webConnKey{}, c)
 	}
@@ -157,10 +157,11 @@ func (s *Server) limitWebConns(web *http.Server) {
 	// The HTTP server never reports the end of a hijacked connection. So stop counting such a
 	// connection when its handler returns. ConnContext has put the connection into the context of
 	// the request for this purpose.
+	next := web.Handler
 	web.Handler = http.HandlerFunc(func(rw http.ResponseWriter, r *http.Request) {
 		defer func() {
 			if c, ok := r.Context().Value(webConnKey{}).(net.Conn); ok {
-				w.releaseHijacked(c)
+				limiter.releaseHijacked(c)
 			}
 		}()
 		next.ServeHTTP(rw, r)
@@ -252,15 +253,15 @@ func (s *throttledStream) RecvMsg(v any) error {
 		return err
 	}
 
-	slowed := false
+	isCounted := false
 	for {
 		wait := s.nextDelay(time.Now())
 		if wait == 0 {
 			return nil
 		}
 
-		if !slowed { // a delayed message counts as one refusal, however long it waits
-			slowed = true
+		if !isCounted { // a delayed message counts as one refusal, however long it waits
+			isCounted = true
 			s.srv.cfg.Clients.CountRefusal(limit.Requests, s.client)
 		}
 

@@ -126,10 +126,7 @@ func (l *Lobby) deliverIfMarked(conn net.Conn) {
 	// The connection keeps waiting if it has TLS on a port without TLS, or the reverse. first is
 	// not empty, because it contains the mark.
 	hasTLS := first[0] == handshakeRecord
-	isAllowed := l.plain
-	if hasTLS {
-		isAllowed = l.secure != nil
-	}
+	isAllowed := (hasTLS && l.secure != nil) || (!hasTLS && l.plain)
 	if !isAllowed {
 		return
 	}

@@ -164,12 +164,14 @@ type methodMetrics struct {
 	latency               prometheus.Observer // may be nil
 }
 
+// newCallMetrics returns the counters without any methods. extensive adds a histogram of the
+// latency of each method.
 func newCallMetrics(extensive bool) *callMetrics {
 	labels := []string{"grpc_type", "grpc_service", "grpc_method"}
 	counter := func(name, help string, labels ...string) *prometheus.CounterVec {
 		return prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, labels)
 	}
-	t := &callMetrics{
+	m := &callMetrics{
 		started: counter("grpc_server_started_total", "Started requests.", labels...),
 		handled: counter("grpc_server_handled_total", "Completed requests, by status code.",
 			append(labels, "grpc_code")...),
@@ -179,13 +181,13 @@ func newCallMetrics(extensive bool) *callMetrics {
 	}
 
 	if extensive {
-		t.latency = prometheus.NewHistogramVec(prometheus.HistogramOpts{
+		m.latency = prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name:    "grpc_server_handling_seconds",
 			Help:    "How long requests took.",
 			Buckets: prometheus.DefBuckets,
 		}, labels)
 	}
-	return t
+	return m
 }
 
 func (m *callMetrics) collectors() []prometheus.Collector {

@@ -79,8 +79,9 @@ type reportTargets struct {
 	level  zapcore.Level
 	logged bool
 
-	// parent is the context of the trace that the request belongs to; nil if it is not traced.
-	parent context.Context
+	// traceContext is the context of the trace that the request belongs to; nil if it is not
+	// traced.
+	traceContext context.Context
 
 	// sampleWeight is the number of requests that this one represents in the top table; 0 if it was
 	// not sampled. inTop is set if the table gets the request at all.
@@ -112,12 +113,12 @@ func (s *Server) selectTargets(c CallMetadata, took time.Duration, bytes int) (t
 	if s.cfg.Tracer != nil {
 		traceParent, _ := c.Field("traceparent")
 		traceState, _ := c.Field("tracestate")
-		targets.parent = s.cfg.Tracer.Sample(traceParent, traceState) // nil if the request is not traced
+		targets.traceContext = s.cfg.Tracer.Sample(traceParent, traceState) // nil if the request is not traced
 	}
 	return targets
 }
 
-func (r *reportTargets) selected() bool { return r.logged || r.parent != nil || r.inTop }
+func (r *reportTargets) selected() bool { return r.logged || r.traceContext != nil || r.inTop }
 
 // report is a finished request with the data for the log, the tracer and the top table.
 type report struct {
@@ -136,10 +137,10 @@ type report struct {
 // has decided.
 func (s *Server) writeReport(r *report) {
 	req, resp, stages := r.describe()
-	d := summarize(req, resp)
-	isTraced := r.parent != nil
+	summary := summarize(req, resp)
+	isTraced := r.traceContext != nil
 	if r.logged || isTraced { // the text is expensive, and the top table does not use it
-		d.content = redactedText(req)
+		summary.content = redactedText(req)
 	}
 	remote := "No remote client info." // etcd's text
 	if from := ClientAddr(r.CallMetadata); from != "" {
@@ -147,12 +148,12 @@ func (s *Server) writeReport(r *report) {
 	}
 
 	if r.logged {
-		r.log(s.cfg.Logger, remote, &d, &stages)
+		r.log(s.cfg.Logger, remote, &summary, &stages)
 	}
 
 	if isTraced {
 		service, method, _ := strings.Cut(r.method[1:], "/") // r.method is "/service/method"
-		s.cfg.Tracer.Record(r.parent, &telemetry.RequestSpan{
+		s.cfg.Tracer.Record(r.traceContext, &telemetry.RequestSpan{
 			Service: service,
 			Method:  method,
 			Client:  remote,
@@ -160,7 +161,7 @@ func (s *Server) writeReport(r *report) {
 			Took:    r.took,
 			Code:    int(r.code),
 			Failed:  r.errorText,
-			Content: d.content,
+			Content: summary.content,
 			Stages:  listStages(&stages, r.took),
 		})
 	}
@@ -173,7 +174,7 @@ func (s *Server) writeReport(r *report) {
 			User:   s.cfg.User(r.CallMetadata),
 			Key:    key,
 			End:    end,
-			Keys:   d.responseCount,
+			Keys:   summary.responseCount,
 			Bytes:  int64(r.bytes),
 			Took:   r.took,
 			Weight: r.sampleWeight,
@@ -182,19 +183,19 @@ func (s *Server) writeReport(r *report) {
 }
 
 // log writes the same "request stats" line as etcd, with the stages as an additional field.
-func (r *report) log(lg *zap.Logger, remote string, d *requestSummary, stages *request.Stages) {
+func (r *report) log(lg *zap.Logger, remote string, summary *requestSummary, stages *request.Stages) {
 	line := lg.Check(r.level, "request stats")
 	if line == nil {
 		return
 	}
 
-	failed := zap.Skip()
+	errorField := zap.Skip()
 	if r.errorText != "" {
-		failed = zap.String("error", r.errorText)
+		errorField = zap.String("error", r.errorText)
 	}
-	fields := make([]zap.Field, 0, 7) // six stages, and "send"
-	for _, one := range listStages(stages, r.took) {
-		fields = append(fields, zap.Duration(one.Name, one.Took))
+	stageFields := make([]zap.Field, 0, 7) // six stages, and "send"
+	for _, stage := range listStages(stages, r.took) {
+		stageFields = append(stageFields, zap.Duration(stage.Name, stage.Took))
 	}
 
 	line.Write(
@@ -202,13 +203,13 @@ func (r *report) log(lg *zap.Logger, remote string, d *requestSummary, stages *r
 		zap.Duration("time spent", r.took),
 		zap.String("remote", remote),
 		zap.String("response type", r.method),
-		zap.Int64("request count", d.requestCount),
-		zap.Int("request size", d.requestSize),
-		zap.Int64("response count", d.responseCount),
-		zap.Int("response size", d.responseSize),
-		zap.String("request content", d.content),
-		zap.Dict("stages", fields...),
-		failed,
+		zap.Int64("request count", summary.requestCount),
+		zap.Int("request size", summary.requestSize),
+		zap.Int64("response count", summary.responseCount),
+		zap.Int("response size", summary.responseSize),
+		zap.String("request content", summary.content),
+		zap.Dict("stages", stageFields...),
+		errorField,
 	)
 }
 
@@ -227,7 +228,7 @@ func keysOf(req any) (key, end []byte) {
 		if len(r.GetCompare()) > 0 {
 			return r.GetCompare()[0].GetKey(), r.GetCompare()[0].GetRangeEnd()
 		}
-		for _, op := range r.GetSuccess() {
+		for _, op := range r.GetSuccess() { // returns at the first operation that has content
 			switch o := op.GetRequest().(type) {
 			case *pb.RequestOp_RequestPut:
 				return keysOf(o.RequestPut)
@@ -306,14 +307,14 @@ func (s *Server) writeReports() {
 	ticker := time.NewTicker(summaryInterval)
 	defer ticker.Stop()
 
-	var told [limit.NumKinds]int64 // the numbers of refused requests that were logged so far
+	var loggedRefusals [limit.NumKinds]int64 // the numbers of refused requests that were logged so far
 	for {
 		select {
 		case r := <-s.reports.queue:
 			s.writeReport(r)
 		case <-ticker.C:
 			s.reports.logOmitted(s.cfg.Logger)
-			logRefusals(s.cfg.Logger, s.cfg.Clients, &told)
+			logRefusals(s.cfg.Logger, s.cfg.Clients, &loggedRefusals)
 
 			// The top table needs this call every few seconds. Otherwise its thresholds for slow
 			// and large requests could stay high, and keep new requests out.
@@ -321,7 +322,7 @@ func (s *Server) writeReports() {
 				s.cfg.Top.Rotate(time.Now())
 			}
 		case <-s.stopped:
-			for range len(s.reports.queue) {
+			for range len(s.reports.queue) { // the reports that are still queued
 				s.writeReport(<-s.reports.queue)
 			}
 			s.reports.logOmitted(s.cfg.Logger)
@@ -394,32 +395,32 @@ type requestSummary struct {
 func summarize(req, resp any) requestSummary {
 	switch r := req.(type) {
 	case *pb.RangeRequest:
-		d := requestSummary{requestSize: proto.Size(r), responseSize: encodedSize(resp)}
+		summary := requestSummary{requestSize: proto.Size(r), responseSize: encodedSize(resp)}
 		if c, ok := resp.(interface{ GetCount() int64 }); ok {
-			d.responseCount = c.GetCount()
+			summary.responseCount = c.GetCount()
 		}
-		return d
+		return summary
 	case *pb.PutRequest:
 		return requestSummary{requestCount: 1, requestSize: proto.Size(r), responseSize: encodedSize(resp)}
 	case *pb.DeleteRangeRequest:
-		d := requestSummary{requestSize: proto.Size(r), responseSize: encodedSize(resp)}
+		summary := requestSummary{requestSize: proto.Size(r), responseSize: encodedSize(resp)}
 		if c, ok := resp.(interface{ GetDeleted() int64 }); ok {
-			d.responseCount = c.GetDeleted()
+			summary.responseCount = c.GetDeleted()
 		}
-		return d
+		return summary
 	case *pb.TxnRequest:
-		d := requestSummary{responseSize: encodedSize(resp)}
+		summary := requestSummary{responseSize: encodedSize(resp)}
 
 		// Only the operations of the branch that was taken count.
 		taken := r.GetFailure()
 		if c, ok := resp.(interface{ GetSucceeded() bool }); ok && c.GetSucceeded() {
 			taken = r.GetSuccess()
 		}
-		d.requestCount = int64(len(taken))
+		summary.requestCount = int64(len(taken))
 		for _, op := range taken {
-			d.requestSize += proto.Size(op)
+			summary.requestSize += proto.Size(op)
 		}
-		return d
+		return summary
 	}
 	return requestSummary{requestCount: -1, responseCount: -1, requestSize: -1, responseSize: -1}
 }
@@ -456,8 +457,8 @@ func encodedSize(resp any) int {
 // encoding the response and handing it to the connection.
 func listStages(s *request.Stages, took time.Duration) []telemetry.Stage {
 	all := make([]telemetry.Stage, 0, 7) // six stages, and "send"
-	rest := took
-	for _, one := range []telemetry.Stage{
+	sendTime := took
+	for _, stage := range []telemetry.Stage{
 		{Name: "queue", Took: s.Queue},
 		{Name: "fsync", Took: s.Fsync},
 		{Name: "raft", Took: s.Raft},
@@ -465,10 +466,10 @@ func listStages(s *request.Stages, took time.Duration) []telemetry.Stage {
 		{Name: "read", Took: s.Read},
 		{Name: "compact", Took: s.Compact},
 	} {
-		if one.Took > 0 {
-			all = append(all, one)
-			rest -= one.Took
+		if stage.Took > 0 {
+			all = append(all, stage)
+			sendTime -= stage.Took
 		}
 	}
-	return append(all, telemetry.Stage{Name: "send", Took: max(rest, 0)})
+	return append(all, telemetry.Stage{Name: "send", Took: max(sendTime, 0)})
 }

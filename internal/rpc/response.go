@@ -177,7 +177,7 @@ func (w *DeliveryWriter) Abort(closeConnection bool) {
 		return
 	}
 
-	if w.mu.aborted && w.conn != nil {
+	if w.mu.aborted && w.conn != nil { // the deadline of an earlier call has not helped
 		_ = w.conn.Close() // net/http notices it
 		return
 	}

@@ -69,8 +69,8 @@ func (s *Server) Serve(ep Endpoint) error {
 		// Closing the splitter closes only the branches that exist by then. So add all of them now,
 		// before Shutdown or a server that ends can close the splitter.
 		split = newSplitter(ep.Listener, sniffProtocol)
-		for i, one := range servers {
-			servers[i].listener = split.addBranch(one.protocols...)
+		for i, server := range servers {
+			servers[i].listener = split.addBranch(server.protocols...)
 		}
 	}
 
@@ -143,24 +143,24 @@ func (s *Server) serveTLS(ln net.Listener, ep Endpoint, web *http.Server) error 
 // serveSplit runs the servers on the branches of split until the listener or one of the servers
 // ends, and returns the reason.
 func serveSplit(split *splitter, servers []protocolServer) error {
-	ends := make(chan error, len(servers))
+	serverErrors := make(chan error, len(servers))
 	var serving sync.WaitGroup
-	for _, one := range servers {
+	for _, server := range servers {
 		serving.Go(func() {
-			ends <- one.serve(one.listener)
+			serverErrors <- server.serve(server.listener)
 			_ = split.close() // the reason for the end matters, not an error of closing
 		})
 	}
 
 	err := split.run()
 	serving.Wait()
-	close(ends)
+	close(serverErrors)
 
 	// The first server to end has closed the splitter, so the errors of the splitter and of the
 	// other servers only say "closed". Prefer an error that gives the reason.
-	for end := range ends {
-		if !isClosedError(end) {
-			err = end
+	for serverErr := range serverErrors {
+		if !isClosedError(serverErr) {
+			err = serverErr
 		}
 	}
 	return err
@@ -199,16 +199,16 @@ func (s *Server) serveGRPC(ln net.Listener, handler http.Handler) error {
 // runs on grpc-go, the HTTP server also reads the gRPC requests that come with TLS, and passes them
 // on to grpc-go.
 func (s *Server) newHTTPServer(ep Endpoint) *http.Server {
-	streams := int(min(s.cfg.MaxConcurrentStreams, math.MaxInt32))
-	if streams == 0 {
-		streams = math.MaxInt32 // 0 means no limit in Config, but the default limit in net/http
+	maxStreams := int(min(s.cfg.MaxConcurrentStreams, math.MaxInt32))
+	if maxStreams == 0 {
+		maxStreams = math.MaxInt32 // 0 means no limit in Config, but the default limit in net/http
 	}
 
 	web := &http.Server{
 		Handler:           s.recoverHTTP(drainBody(ep.Handler)),
 		ReadHeaderTimeout: headerTimeout,
 		TLSConfig:         ep.TLS.Clone(), // a copy, because net/http changes it
-		HTTP2:             &http.HTTP2Config{MaxConcurrentStreams: streams},
+		HTTP2:             &http.HTTP2Config{MaxConcurrentStreams: maxStreams},
 		// net/http logs mistakes of clients here. They help to debug a client, and would be noise
 		// for the operator.
 		ErrorLog: debugLog(s.cfg.Logger),

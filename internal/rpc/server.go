@@ -256,8 +256,8 @@ func (s *Server) SetServing(yes bool) {
 // requests in progress and their reports. At ctx's deadline it cuts the remaining requests and
 // returns an error. Further calls do nothing.
 func (s *Server) Shutdown(ctx context.Context) error {
-	splits, web, first := s.beginShutdown()
-	if !first {
+	splits, web, isFirstCall := s.beginShutdown()
+	if !isFirstCall {
 		return nil
 	}
 

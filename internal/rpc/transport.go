@@ -124,13 +124,13 @@ type Room = transport.Room
 // HandleNonBlocking registers serve for a method, "/service/method": its requests begin on their
 // connections' readers, if the transport supports that. It must be called after the method's
 // service was registered and before the first Serve.
-func (s *Server) HandleNonBlocking(full string, room Room, serve NonBlockingHandler) {
+func (s *Server) HandleNonBlocking(method string, room Room, serve NonBlockingHandler) {
 	if s.transport == nil {
 		return // grpc-go is in use, which always runs the method's handler
 	}
 
-	m := s.metrics.grpc.methods[full]
-	s.transport.HandleNonBlocking(full, room, func(c *transport.Call) (taken bool) {
+	m := s.metrics.grpc.methods[method]
+	s.transport.HandleNonBlocking(method, room, func(c *transport.Call) (taken bool) {
 		if s.cfg.Membership.IsLearner() {
 			// A learner serves only some requests. Leave the decision to the checks of the handler.
 			return false

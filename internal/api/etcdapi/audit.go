@@ -57,20 +57,33 @@ func (s *Services) auditUnary(
 		return handler(ctx, req)
 	}
 
-	returned := false
+	// A handler that panics may still have executed the request, so its line is written too.
+	panicked := true
 	defer func() {
-		if !returned { // the handler has panicked, but may have executed the request
+		if panicked {
 			_ = line.finish(ctx, nil, errAuditedFailed)
 		}
 	}()
 
 	resp, err = handler(ctx, req)
-	returned = true
-	if auditErr := line.finish(ctx, resp, err); auditErr != nil && err == nil {
+	panicked = false
+
+	// An error of the handler takes precedence over one of the audit log.
+	auditErr := line.finish(ctx, resp, err)
+	if err == nil && auditErr != nil {
 		rpc.ReservationOf(resp).Release() // the response is dropped, so the transport will not release it
 		return nil, auditErr
 	}
 	return resp, err
+}
+
+// auditCheck runs check, which decides about a request that is not a gRPC call, and writes the
+// outcome to the audit log as auditUnary does. path is the method in the line. req is the gRPC
+// request that the line describes; nil counts as a read without keys.
+func (s *Services) auditCheck(ctx context.Context, path string, req any, check func(context.Context) error) error {
+	handler := func(ctx context.Context, _ any) (any, error) { return nil, check(ctx) }
+	_, err := s.auditUnary(ctx, req, &grpc.UnaryServerInfo{FullMethod: path}, handler)
+	return err
 }
 
 // auditStream is the equivalent of auditUnary for streams on which the client sends a single
@@ -84,16 +97,16 @@ func (s *Services) auditStream(
 		return handler(srv, stream)
 	}
 
-	a := &auditedStream{ServerStream: stream, services: s, method: info.FullMethod}
+	audited := &auditedStream{ServerStream: stream, services: s, method: info.FullMethod}
 	err := errAuditedFailed // for the audit line if the handler panics
 	defer func() {
-		if a.line != nil { // the request has arrived, and a rule selects it
+		if audited.line != nil { // the request has arrived, and a rule selects it
 			// An error of the audit log is ignored, because the client already has the responses.
-			_ = a.line.finish(stream.Context(), a.last, err)
+			_ = audited.line.finish(stream.Context(), audited.last, err)
 		}
 	}()
 
-	err = handler(srv, a)
+	err = handler(srv, audited)
 	return err
 }
 
@@ -159,7 +172,8 @@ func (s *Services) selectLine(ctx context.Context, method string, req any) *audi
 		return nil
 	}
 
-	line.services, line.request, line.needsLogin = s, req, s.member.Users().Enabled()
+	line.services, line.request = s, req
+	line.needsLogin = s.member.Users().Enabled()
 	line.Begun, line.Method = time.Now(), method
 	c := rpc.CallMetadataOf(ctx)
 	line.Certificate, line.Address = auditedCertificate(c), rpc.ClientAddr(c)
@@ -331,9 +345,10 @@ func (s *Services) auditPeerRequest(ctx context.Context, method string, req any,
 
 	// The user is final: finish must not try to identify the caller by the machine's certificate.
 	line.User, line.unidentified = user, false
-	err = run()
-	if auditErr := line.finish(ctx, nil, err); err == nil {
-		return auditErr
+	runErr := run()
+	auditErr := line.finish(ctx, nil, runErr)
+	if runErr != nil {
+		return runErr
 	}
-	return err
+	return auditErr
 }

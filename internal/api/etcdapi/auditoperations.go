@@ -75,30 +75,30 @@ func (a *txnAudit) addTxn(t *pb.TxnRequest, res *state.TxnResponse, mark, inFail
 // branch. executed says that the branch was executed, and res is then not nil. inFailure says that
 // the branch is a failure branch, or is nested in a failure branch.
 func (a *txnAudit) addBranch(ops []*pb.RequestOp, res *state.TxnResponse, executed, inFailure bool) {
-	mark := a.failureMark(executed, inFailure)
-	for i, o := range ops {
-		var op audit.Operation
-		switch r := o.GetRequest().(type) {
+	mark := a.failureMark(executed, inFailure) // the InFailureBranch of all operations of the branch
+	for i, op := range ops {
+		switch r := op.GetRequest().(type) {
 		case *pb.RequestOp_RequestRange:
-			op, _ = keyOperation(r.RequestRange)
+			a.addKeyOperation(r.RequestRange, mark)
 		case *pb.RequestOp_RequestPut:
-			op, _ = keyOperation(r.RequestPut)
+			a.addKeyOperation(r.RequestPut, mark)
 		case *pb.RequestOp_RequestDeleteRange:
-			op, _ = keyOperation(r.RequestDeleteRange)
+			a.addKeyOperation(r.RequestDeleteRange, mark)
 		case *pb.RequestOp_RequestTxn:
-			var inner *state.TxnResponse
+			var nestedResult *state.TxnResponse // nil if the nested transaction was not executed
 			if executed {
-				inner = res.Ops[i].Txn
+				nestedResult = res.Ops[i].Txn
 			}
-			a.addTxn(r.RequestTxn, inner, mark, inFailure)
-			continue
-		default:
-			continue
+			a.addTxn(r.RequestTxn, nestedResult, mark, inFailure)
 		}
-
-		op.InFailureBranch = mark
-		a.ops = append(a.ops, op)
 	}
+}
+
+// addKeyOperation adds a range, a put or a delete. mark is its InFailureBranch.
+func (a *txnAudit) addKeyOperation(req any, mark bool) {
+	op, _ := keyOperation(req)
+	op.InFailureBranch = mark
+	a.ops = append(a.ops, op)
 }
 
 // failureMark returns the InFailureBranch of the operations of a branch.
@@ -210,7 +210,7 @@ func authOperation(req any) (op audit.Operation, ok bool) {
 		op.Kind = r.GetPerm().GetPermType().String()
 	case *pb.AuthRoleRevokePermissionRequest:
 		op.Role, op.Key, op.End = r.GetRole(), r.GetKey(), r.GetRangeEnd()
-	case *pb.AuthEnableRequest, *pb.AuthDisableRequest:
+	case *pb.AuthEnableRequest, *pb.AuthDisableRequest: // recorded without details
 	default:
 		return op, false
 	}

@@ -32,7 +32,7 @@ const loginAttempts = 10
 func (s authServer) Authenticate(ctx context.Context, r *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
 	// The read is linearizable, so that it has all users and passwords that were set before the
 	// login. The users stay valid after the view is released.
-	v, err := s.member.Read(ctx, true)
+	v, err := s.member.Read(ctx, linearizableRead)
 	if err != nil {
 		return nil, toStatus(err)
 	}

@@ -22,6 +22,9 @@ type clusterServer struct {
 	*Services
 }
 
+// noRevision is the revision in the response headers of the Cluster service, as in etcd.
+const noRevision = 0
+
 // MemberList implements pb.ClusterServer. As in etcd, the response header has no revision.
 func (s clusterServer) MemberList(ctx context.Context, r *pb.MemberListRequest) (*pb.MemberListResponse, error) {
 	v, err := s.readView(ctx, r.GetLinearizable())
@@ -38,7 +41,7 @@ func (s clusterServer) MemberList(ctx context.Context, r *pb.MemberListRequest) 
 		return nil, toStatus(err)
 	}
 
-	return &pb.MemberListResponse{Header: s.responseHeader(0), Members: protoMembers(v.Members.Members())}, nil
+	return &pb.MemberListResponse{Header: s.responseHeader(noRevision), Members: protoMembers(v.Members.Members())}, nil
 }
 
 // readyThreshold is the fraction of the leader's log that a learner must have before it may be
@@ -61,7 +64,7 @@ func (s clusterServer) MemberAdd(ctx context.Context, r *pb.MemberAddRequest) (*
 		return nil, toStatus(err)
 	}
 	return &pb.MemberAddResponse{
-		Header: s.responseHeader(0), Member: protoMember(m), Members: protoMembers(members),
+		Header: s.responseHeader(noRevision), Member: protoMember(m), Members: protoMembers(members),
 	}, nil
 }
 
@@ -72,7 +75,8 @@ func (s clusterServer) addMember(
 	// The new member has no name until it starts. Its ID is derived from the URLs and the time,
 	// without a cluster token, so that it differs from that of a removed member with these URLs.
 	now := time.Now()
-	m = membership.NewMember("", urls.StringSlice(), "", isLearner, &now)
+	const noName, noToken = "", ""
+	m = membership.NewMember(noName, urls.StringSlice(), noToken, isLearner, &now)
 	if err := s.checkQuorumRule(ctx, func(v *membership.View, self uint64) error {
 		return v.CheckAdd(m.IsLearner, self, s.operator.Connected)
 	}); err != nil {
@@ -123,7 +127,7 @@ func (s clusterServer) checkQuorumRule(ctx context.Context, rule func(v *members
 	if !s.options.StrictReconfig {
 		return nil
 	}
-	members, err := s.members(ctx, false)
+	members, err := s.members(ctx, localRead)
 	if err != nil {
 		return err
 	}
@@ -143,7 +147,7 @@ func (s clusterServer) MemberRemove(ctx context.Context, r *pb.MemberRemoveReque
 	}
 
 	members, err := s.operator.Reconfigure(ctx, membership.Change{Kind: membership.RemoveNode, ID: r.GetID()})
-	return &pb.MemberRemoveResponse{Header: s.responseHeader(0), Members: protoMembers(members)}, toStatus(err)
+	return &pb.MemberRemoveResponse{Header: s.responseHeader(noRevision), Members: protoMembers(members)}, toStatus(err)
 }
 
 // MemberUpdate implements pb.ClusterServer. It checks the URLs; etcd accepts any text and fails on
@@ -159,7 +163,7 @@ func (s clusterServer) MemberUpdate(ctx context.Context, r *pb.MemberUpdateReque
 	members, err := s.operator.Reconfigure(ctx, membership.Change{
 		Kind: membership.UpdateNode, ID: r.GetID(), Member: membership.Member{ID: r.GetID(), PeerURLs: r.GetPeerURLs()},
 	})
-	return &pb.MemberUpdateResponse{Header: s.responseHeader(0), Members: protoMembers(members)}, toStatus(err)
+	return &pb.MemberUpdateResponse{Header: s.responseHeader(noRevision), Members: protoMembers(members)}, toStatus(err)
 }
 
 // MemberPromote implements pb.ClusterServer.
@@ -167,7 +171,8 @@ func (s clusterServer) MemberPromote(
 	ctx context.Context, r *pb.MemberPromoteRequest,
 ) (*pb.MemberPromoteResponse, error) {
 	members, err := s.promote(ctx, r.GetID())
-	return &pb.MemberPromoteResponse{Header: s.responseHeader(0), Members: protoMembers(members)}, toStatus(err)
+	header := s.responseHeader(noRevision)
+	return &pb.MemberPromoteResponse{Header: header, Members: protoMembers(members)}, toStatus(err)
 }
 
 // Promote promotes a learner on behalf of another member, which has received the request but is not
@@ -229,13 +234,15 @@ func (s clusterServer) promoteReady(
 		return nil, rpctypes.ErrGRPCLearnerNotReady
 	}
 
-	if err := s.checkQuorumRule(ctx, func(v *membership.View, _ uint64) error { return v.CheckPromote() }); err != nil {
+	keepsQuorum := func(v *membership.View, _ uint64) error { return v.CheckPromote() }
+	if err := s.checkQuorumRule(ctx, keepsQuorum); err != nil {
 		return nil, err
 	}
 	if err := s.checkSeal(ctx, id); err != nil {
 		return nil, err
 	}
 
+	// In raft, a learner is promoted by adding it again as a voter.
 	return s.operator.Reconfigure(ctx, membership.Change{
 		Kind: membership.AddNode, ID: id, Member: membership.Member{ID: id}, Promote: true,
 	})
@@ -257,7 +264,7 @@ func protoMembers(members []membership.Member) []*pb.Member {
 // known to run Dolmen. In a sealed cluster, members send each other messages that etcd cannot read.
 // An unknown ID is no error here, because the promotion itself is then rejected.
 func (s clusterServer) checkSeal(ctx context.Context, id uint64) error {
-	members, err := s.members(ctx, true)
+	members, err := s.members(ctx, linearizableRead)
 	if err != nil {
 		return err
 	}

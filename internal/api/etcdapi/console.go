@@ -37,7 +37,8 @@ func certificateName(c rpc.CallMetadata) (name string, found bool) {
 
 	// Only requests from ConsoleAddr may name a certificate in their metadata. The address is
 	// compared by its texts: grpc-go wraps addresses, so a type assertion would not recognize it.
-	if p.Addr != nil && p.Addr.Network() == ConsoleAddr.Network() && p.Addr.String() == ConsoleAddr.String() {
+	isConsole := p.Addr != nil && p.Addr.Network() == ConsoleAddr.Network() && p.Addr.String() == ConsoleAddr.String()
+	if isConsole {
 		name, _ = url.QueryUnescape(c.LastField(metadataCertificate)) // empty after an error
 		return name, name != ""
 	}

@@ -135,31 +135,7 @@ func (e *Executor) Execute(
 		return errors.New("this member stops, or has too many forwarded requests")
 	}
 
-	// The generated handler decodes the request and then calls intercept, which may still refuse
-	// it. begun tells such a refusal from an error of the call itself.
-	s, begun := e.services, false
-	decode := func(req any) error { return proto.Unmarshal(call.Message, req.(proto.Message)) }
-	intercept := func(
-		ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
-	) (any, error) {
-		if call.Audited && !s.isAudited(req) { // the sender would audit the call, but this member would not
-			return nil, errNotAudited
-		}
-		// For a serializable read, the sender sets MinIndex, so that its client does not get older
-		// data than it has already seen. Wait until this member has applied that entry.
-		if err := s.member.AwaitAcknowledged(ctx, call.MinIndex); err != nil {
-			return nil, err
-		}
-		begun = true
-		if call.Method == identifyMethod {
-			// The sender only asks for the user of a token. It serves the client's request itself,
-			// and so writes the audit line.
-			return handler(ctx, req)
-		}
-		return s.auditUnary(ctx, req, info, handler)
-	}
-
-	res, err := handle(clientContext(ctx, call, isVerified), decode, intercept)
+	res, begun, err := e.runHandler(clientContext(ctx, call, isVerified), call, handle)
 	if !begun {
 		return err
 	}
@@ -177,6 +153,42 @@ func (e *Executor) Execute(
 	result.Reason = string(refusal.ReasonOf(st.Err()))
 	respond(result)
 	return nil
+}
+
+// runHandler runs a forwarded call with handle, the handler of its method, and writes the audit
+// line. If begun is true, res and err are the outcome of the call. Otherwise the call had no
+// effect, and err says why it was refused.
+func (e *Executor) runHandler(
+	ctx context.Context, call *request.ForwardedCall, handle unaryHandler,
+) (res any, begun bool, err error) {
+	s := e.services
+	decode := func(req any) error { return proto.Unmarshal(call.Message, req.(proto.Message)) }
+
+	// handle decodes the request and passes it to intercept. The checks that need the decoded
+	// request are therefore made there.
+	intercept := func(
+		ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+	) (any, error) {
+		if call.Audited && !s.isAudited(req) { // the sender would audit the call, but this member would not
+			return nil, errNotAudited
+		}
+		// For a serializable read, the sender sets MinIndex, so that its client does not get older
+		// data than it has already seen. Wait until this member has applied that entry.
+		if err := s.member.AwaitAcknowledged(ctx, call.MinIndex); err != nil {
+			return nil, err
+		}
+
+		begun = true
+		if call.Method == identifyMethod {
+			// The sender only asks for the user of a token. It serves the client's request itself,
+			// and so writes the audit line.
+			return handler(ctx, req)
+		}
+		return s.auditUnary(ctx, req, info, handler)
+	}
+
+	res, err = handle(ctx, decode, intercept)
+	return res, begun, err
 }
 
 // Drain waits until the calls in flight have ended, or until ctx ends. Later calls are refused.
@@ -240,9 +252,9 @@ func (s leaseServer) renewOnce(ctx context.Context, r *pb.LeaseKeepAliveRequest)
 		if err != nil {
 			return nil, err
 		}
-		if ttls[0] != lease.RenewLater {
+		if ttl := ttls[0]; ttl != lease.RenewLater {
 			// A LeaseKeepAliveResponse has the same encoding as a LeaseGrantResponse.
-			renewed := state.LeaseResponse{ID: r.GetID(), TTL: ttls[0]}
+			renewed := state.LeaseResponse{ID: r.GetID(), TTL: ttl}
 			return &grantResponse{header: s.member.Header(), revision: revision, lease: renewed}, nil
 		}
 

@@ -4,12 +4,12 @@ package etcdapi
 func (o *LeaseOwners) count() int {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	return len(o.mu.of)
+	return len(o.mu.clientOf)
 }
 
 // countOf returns the number of leases of a client.
 func (o *LeaseOwners) countOf(client string) int {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	return len(o.mu.held[client])
+	return len(o.mu.leasesOf[client])
 }

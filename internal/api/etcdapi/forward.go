@@ -169,16 +169,16 @@ func (s *Services) identifyElsewhere(ctx context.Context, users *auth.View) (aut
 func (s *Services) forwardUnary(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
-	local := isLocalRead(req)
-	if !s.mustForward(ctx, local) || !isForwardable(info.FullMethod) {
+	wantsLocalData := isLocalRead(req)
+	if !s.mustForward(ctx, wantsLocalData) || !isForwardable(info.FullMethod) {
 		return handler(ctx, req)
 	}
 
 	// A health check asks about this member, so another one must not answer it. A serializable
 	// check is answered from the local data. A linearizable one fails, because a member that
-	// forwards calls is not healthy.
+	// forwards calls is not healthy. Its read is still made, because that error names the cause.
 	if isHealthCheck(req) {
-		if local {
+		if wantsLocalData {
 			return handler(ctx, req)
 		}
 		return nil, failHealthCheck(handler(ctx, req))
@@ -186,7 +186,7 @@ func (s *Services) forwardUnary(
 
 	res, err := s.forward(ctx, info.FullMethod, req.(proto.Message))
 	switch {
-	case errors.Is(err, request.ErrNotForwarded):
+	case errors.Is(err, request.ErrNotForwarded): // no other member has accepted the call
 		return handler(ctx, req)
 	case err != nil:
 		return nil, toStatus(err)
@@ -223,7 +223,7 @@ func (s *Services) forward(ctx context.Context, method string, req proto.Message
 	reserved := s.newReserver(ctx)
 	reserved.maxBytes = maxResponseSize
 	defer func() {
-		if err != nil {
+		if err != nil { // no response takes over the reservation
 			reserved.reservation.Release()
 		}
 	}()
@@ -239,22 +239,31 @@ func (s *Services) forward(ctx context.Context, method string, req proto.Message
 	switch {
 	case reserveErr != nil: // the client gets the error of the reservation
 		return nil, err
-	case errors.Is(err, request.ErrNotForwarded): // no other member has accepted the call
-		return nil, err
-	case err != nil && isLocalRead(req) && ctx.Err() == nil:
-		// A serializable read has got no answer, and its client still waits. Such a read is allowed
-		// to return stale data, so ErrNotForwarded lets this member answer it from its own data.
-		return nil, request.ErrNotForwarded
-	case errors.Is(err, request.ErrNoSlot):
-		return nil, rpctypes.ErrGRPCRequestTooManyRequests
-	case err != nil: // the other member may have executed the request
-		return nil, s.reportUnknownOutcome(ctx, method, req)
+	case err != nil:
+		return nil, s.handleNoAnswer(ctx, method, req, err)
 	case res.Reason != "": // the other member has refused the request because of a limit
 		return nil, refusal.FromMessage(refusal.Reason(res.Reason), res.Error)
 	case res.Code != uint32(codes.OK): // the other member has answered with another error
 		return nil, status.Error(codes.Code(res.Code), res.Error)
 	}
 	return s.adoptResponse(res.Message, reserved.reservationHolder)
+}
+
+// handleNoAnswer returns the error for a request that no other member has answered. err is the
+// error of Forwarder.Forward. The result is request.ErrNotForwarded if this member may still serve
+// the request itself. If the request may have been executed, handleNoAnswer also audits it.
+func (s *Services) handleNoAnswer(ctx context.Context, method string, req proto.Message, err error) error {
+	switch {
+	case errors.Is(err, request.ErrNotForwarded): // no other member has accepted the call
+		return err
+	case isLocalRead(req) && ctx.Err() == nil:
+		// The client of a serializable read still waits. Such a read is allowed to return stale
+		// data, so this member answers it from its own data.
+		return request.ErrNotForwarded
+	case errors.Is(err, request.ErrNoSlot):
+		return rpctypes.ErrGRPCRequestTooManyRequests
+	}
+	return s.reportUnknownOutcome(ctx, method, req) // the other member may have executed the request
 }
 
 // reserveForwarded reserves the memory for a response of another member. Only a read may be refused
@@ -333,56 +342,65 @@ func (s *Services) reportUnknownOutcome(ctx context.Context, method string, req 
 // Clients use that ID to tell which member is behind an endpoint. The argument memory holds the
 // reservation for message, and the result takes it over.
 func (s *Services) adoptResponse(message []byte, memory reservationHolder) (*encodedResponse, error) {
-	var header []byte
 	// The header is the first field, if there is one. Only it is decoded and replaced.
-	if field, kind, n := protowire.ConsumeTag(message); n > 0 && field == fieldHeader && kind == protowire.BytesType {
+	field, wireType, tagSize := protowire.ConsumeTag(message)
+	hasHeader := tagSize > 0 && field == fieldHeader && wireType == protowire.BytesType
+
+	var header []byte
+	otherFields := message
+	if hasHeader {
 		var theirs pb.ResponseHeader
-		encoded, length := protowire.ConsumeBytes(message[n:])
-		if length < 0 || proto.Unmarshal(encoded, &theirs) != nil {
+		encoded, valueSize := protowire.ConsumeBytes(message[tagSize:]) // the size is negative after an error
+		if valueSize < 0 || proto.Unmarshal(encoded, &theirs) != nil {
 			return nil, status.Error(codes.Internal, "dolmen: the response of another member is damaged")
 		}
+		otherFields = message[tagSize+valueSize:]
+
+		// The term and the revision stay those of the other member.
 		own := s.member.Header()
 		own.Term = theirs.GetRaftTerm()
-		header, message = appendHeader(nil, &own, theirs.GetRevision()), message[n+length:]
+		header = appendHeader(nil, &own, theirs.GetRevision())
 	}
 
 	return &encodedResponse{
 		reservationHolder: memory,
-		size:              len(header) + len(message),
+		size:              len(header) + len(otherFields),
 		appendTo: func(b []byte) []byte {
-			return append(append(b, header...), message...)
+			return append(append(b, header...), otherFields...)
 		},
 	}, nil
 }
 
-// followChanges ends a watch stream that would fall silent. It arranges for end to be called when
-// this member stops receiving changes while another member still receives them. The caller must
-// call stop, which returns false if end was called. If this member has already stopped receiving
-// changes, followChanges instead returns the error with which the new stream is refused.
-func (s *Services) followChanges(ctx context.Context, end func()) (stop func() bool, err error) {
+// followChanges keeps a watch stream from falling silent. It arranges for endStream to be called
+// when this member stops receiving changes while another member still receives them. The caller
+// must call stop, which returns false if endStream was called. If this member has already stopped
+// receiving changes, followChanges instead returns the error with which the new stream is refused.
+func (s *Services) followChanges(ctx context.Context, endStream func()) (stop func() bool, err error) {
 	if s.options.Forwarder == nil {
 		return func() bool { return true }, nil
 	}
-	following := s.options.Forwarder.Following()
-	if following.Err() == nil {
-		return context.AfterFunc(following, end), nil
+	following := s.options.Forwarder.Following() // a context that ends when the changes stop
+	if following.Err() != nil {
+		return nil, s.notFollowingError(ctx)
 	}
+	return context.AfterFunc(following, endStream), nil
+}
 
-	// This member receives no changes, so the stream is refused with one of two errors. After
-	// errNotFollowing, clientv3 resumes its watches at another endpoint. After ErrGRPCNoLeader, it
-	// closes them all.
-	//
+// notFollowingError returns the error that refuses a new watch stream while this member receives no
+// changes. After errNotFollowing, clientv3 resumes its watches at another endpoint. After
+// ErrGRPCNoLeader, it closes them all.
+func (s *Services) notFollowingError(ctx context.Context) error {
 	// For a few seconds after this member has ended its streams, their clients may reconnect here.
 	// They get errNotFollowing, so that they keep their watches if another endpoint is healthy.
 	if s.options.Forwarder.IsMovingWatches() {
-		return nil, errNotFollowing
+		return errNotFollowing
 	}
 
 	// Later, a client that requires a leader gets ErrGRPCNoLeader, because it wants an error rather
 	// than silence. After errNotFollowing, clientv3 would silently retry forever if it has no other
 	// endpoint.
 	if v, _ := rpc.CallMetadataOf(ctx).Field(rpctypes.MetadataRequireLeaderKey); v == rpctypes.MetadataHasLeader {
-		return nil, rpctypes.ErrGRPCNoLeader
+		return rpctypes.ErrGRPCNoLeader
 	}
-	return nil, errNotFollowing
+	return errNotFollowing
 }

@@ -8,7 +8,6 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
 	"github.com/dolmen-io/dolmen/internal/request"
@@ -65,9 +64,9 @@ func (s *Services) awaitToken(ctx context.Context) {
 		return
 	}
 
-	text, _ := tokenOf(rpc.CallMetadataOf(ctx))
-	index := s.credentials.Tokens.RequiredIndex(text)
-	if index == 0 { // the token depends on no log entry
+	token, _ := tokenOf(rpc.CallMetadataOf(ctx))
+	loginIndex := s.credentials.Tokens.RequiredIndex(token)
+	if loginIndex == 0 { // the token depends on no log entry
 		return
 	}
 	if s.missesLogin(ctx) {
@@ -75,14 +74,14 @@ func (s *Services) awaitToken(ctx context.Context) {
 		return
 	}
 
-	// Wait only if this member does not know the token yet.
-	//
+	if _, err := s.credentials.Tokens.Identify(token, users.Revision(), time.Now()); err == nil {
+		return // this member knows the token already
+	}
+
 	// A token from before a restore can name a log entry that does not exist. AwaitAcknowledged
 	// does not wait for such an entry, so the token is refused and the client logs in again. If the
 	// request timed out instead, the client would keep using the token.
-	if _, err := s.credentials.Tokens.Identify(text, users.Revision(), time.Now()); err != nil {
-		_ = s.member.AwaitAcknowledged(ctx, index) // an unknown token is refused later
-	}
+	_ = s.member.AwaitAcknowledged(ctx, loginIndex) // an unknown token is refused later
 }
 
 // readView calls awaitToken and returns the newest view, by which the caller of the request can
@@ -202,7 +201,7 @@ func (s *Services) freshCaller(ctx context.Context) (auth.Identity, *auth.View, 
 		// The token has a later auth revision than this member. Either the member lags, which the
 		// linearizable read corrects, or the token was issued before the cluster was restored from
 		// a backup.
-		v, readErr := s.member.Read(ctx, true)
+		v, readErr := s.member.Read(ctx, linearizableRead)
 		if readErr != nil {
 			return who, users, readErr
 		}
@@ -223,15 +222,7 @@ func (s *Services) AuthorizeAdminPath(ctx context.Context, path, token string) e
 		ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(rpctypes.TokenFieldNameGRPC, token))
 	}
 
-	// The check has the form of a gRPC handler without a request, so that auditUnary can wrap it.
-	authorize := func(ctx context.Context, _ any) (any, error) { return nil, s.authorizeAdmin(ctx) }
-	var err error
-	if s.audit == nil {
-		_, err = authorize(ctx, nil)
-	} else {
-		_, err = s.auditUnary(ctx, nil, &grpc.UnaryServerInfo{FullMethod: path}, authorize)
-	}
-	if err != nil {
+	if err := s.auditCheck(ctx, path, nil, s.authorizeAdmin); err != nil {
 		// The text becomes the body of the HTTP response, so the gRPC code is left out.
 		return errors.New(ErrorText(err))
 	}

@@ -71,10 +71,7 @@ type keepAliveStream struct {
 func (k *keepAliveStream) receive() {
 	var req pb.LeaseKeepAliveRequest
 	for {
-		err := func() (err error) {
-			defer rpc.CatchPanic(&err)
-			return k.stream.RecvMsg(&req)
-		}()
+		err := k.receiveOne(&req)
 
 		// enqueue also passes an error on to answerAll, which then ends the stream.
 		full := k.enqueue(req.GetID(), err)
@@ -91,6 +88,12 @@ func (k *keepAliveStream) receive() {
 			}
 		}
 	}
+}
+
+// receiveOne reads the next keep-alive into req. It returns a panic as an *rpc.PanicError.
+func (k *keepAliveStream) receiveOne(req *pb.LeaseKeepAliveRequest) (err error) {
+	defer rpc.CatchPanic(&err)
+	return k.stream.RecvMsg(req)
 }
 
 // signal puts an element into a channel with room for one, unless there is one already.
@@ -119,14 +122,14 @@ func (k *keepAliveStream) answerAll() error {
 
 	// outcome is the error for the audit log, which records a panic only as an unexpected failure.
 	outcome := err
-	if panicErr := (*rpc.PanicError)(nil); errors.As(err, &panicErr) {
+	if _, isPanic := errors.AsType[*rpc.PanicError](err); isPanic {
 		outcome = errAuditedFailed
 	}
 
 	// Write the audit lines of the keep-alives that were begun, but will get no answer now.
 	for _, lines := range k.lines {
 		for _, line := range lines {
-			if line != nil {
+			if line != nil { // nil if no rule selects the keep-alive
 				_ = line.finish(k.stream.Context(), nil, outcome) // the stream ends with err in any case
 			}
 		}
@@ -155,15 +158,14 @@ func (k *keepAliveStream) answerUntilEnd() (err error) {
 			k.metrics.countFailure(ctx, receiving, apiLease, receiveErr)
 			return receiveErr
 		}
-		renewed, ttls = nil, nil
 
-		if len(due) == 0 {
-			if err = k.await(ctx, wait); err != nil {
-				return err
-			}
-			continue
+		if len(due) > 0 {
+			renewed, ttls, err = k.answer(ctx, due)
+		} else {
+			renewed, ttls = nil, nil // takeDue must not record them again
+			err = k.await(ctx, wait)
 		}
-		if renewed, ttls, err = k.answer(ctx, due); err != nil {
+		if err != nil {
 			return err
 		}
 	}
@@ -188,14 +190,14 @@ func (k *keepAliveStream) await(ctx context.Context, wait time.Duration) error {
 	return nil
 }
 
-// takeDue returns the leases that are due to be renewed. If there are none, wait is the time until
-// one is due. err is the error with which receive has ended, but stays nil while any keep-alive
-// waits.
+// takeDue records the results of the last renewals in the queue: ttls has one for each lease in
+// renewed. It then takes the leases that are due to be renewed out of the queue.
 //
-// takeDue first passes renewed and ttls, the results of the last renewals, to recordRenewals.
+// If no lease is due, wait is the time until one is, or lease.NothingWaits if the queue is empty.
+// Only in that last case, receiveErr is set: to the error with which receive has ended, if it has.
 func (k *keepAliveStream) takeDue(
 	renewed []lease.KeepAlive, ttls []int64,
-) (due []lease.KeepAlive, wait time.Duration, err error) {
+) (due []lease.KeepAlive, wait time.Duration, receiveErr error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	now := time.Now()
@@ -212,17 +214,21 @@ func (k *keepAliveStream) takeDue(
 	case len(due) > 0: // the queue has room again, for which receive may be waiting
 		signal(k.taken)
 	case wait == lease.NothingWaits: // all keep-alives are answered, so the stream may end now
-		err = k.mu.err
+		receiveErr = k.mu.err
 	}
 
-	// The rate limit only delays keep-alives, but its metric counts refusals. One refusal is
-	// counted when the client reaches the limit, and none for further keep-alives that wait.
-	wasThrottled := k.throttled
-	if isThrottled && !wasThrottled {
+	k.recordThrottling(isThrottled)
+	return due, wait, receiveErr
+}
+
+// recordThrottling records whether the rate limit delays the client's keep-alives at present. The
+// metric of that limit counts refusals, although keep-alives are only delayed. One refusal is
+// counted when the client reaches the limit, and none for further keep-alives that wait.
+func (k *keepAliveStream) recordThrottling(isThrottled bool) {
+	if isThrottled && !k.throttled {
 		k.options.Clients.CountRefusal(limit.Requests, k.client)
 	}
 	k.throttled = isThrottled
-	return due, wait, err
 }
 
 // recordRenewals records the results of renewals in the queue. ttls has a result for each lease in
@@ -253,10 +259,13 @@ func (k *keepAliveStream) countMessage(now time.Time) time.Duration {
 	return k.options.Clients.Messages.AllowOrDelay(k.client, now, maxRate)
 }
 
-// answer renews the leases in due together, and answers their keep-alives. It returns the leases
-// and the results of their renewals, for takeDue. If a keep-alive is refused, answer still answers
-// those before it, and then returns an error, with which the stream ends.
-func (k *keepAliveStream) answer(ctx context.Context, due []lease.KeepAlive) ([]lease.KeepAlive, []int64, error) {
+// answer renews the leases in due together, and answers their keep-alives. ttls has the result for
+// each lease in renewed: its TTL, or lease.RenewLater if it got no answer and must be queued again.
+// If a keep-alive is refused, answer still answers those before it, and then returns an error, with
+// which the stream ends.
+func (k *keepAliveStream) answer(
+	ctx context.Context, due []lease.KeepAlive,
+) (renewed []lease.KeepAlive, ttls []int64, err error) {
 	// If this member does not know the client's token, another member checks and renews the leases.
 	// If no other member accepts the call, this member continues below.
 	if k.lacksLogin(ctx) {
@@ -265,9 +274,9 @@ func (k *keepAliveStream) answer(ctx context.Context, due []lease.KeepAlive) ([]
 		}
 	}
 
-	due, refused := k.admit(ctx, due) // due now ends before the first refused keep-alive
-	if len(due) == 0 {
-		return nil, nil, refused
+	admitted, refusalErr := k.admit(ctx, due) // admitted ends before the first refused keep-alive
+	if len(admitted) == 0 {
+		return nil, nil, refusalErr
 	}
 
 	// The revision for the response header is read before the renewal, because a client may
@@ -280,15 +289,15 @@ func (k *keepAliveStream) answer(ctx context.Context, due []lease.KeepAlive) ([]
 
 	header := k.member.Header()
 	k.ids = k.ids[:0]
-	for _, l := range due {
+	for _, l := range admitted {
 		k.ids = append(k.ids, l.ID)
 	}
-	ttls, err := k.leases.Renew(ctx, k.ids)
+	ttls, err = k.leases.Renew(ctx, k.ids)
 	if err != nil {
 		return nil, nil, err
 	}
 
-	for i, l := range due {
+	for i, l := range admitted {
 		if ttls[i] == lease.RenewLater { // takeDue queues it again
 			continue
 		}
@@ -298,7 +307,7 @@ func (k *keepAliveStream) answer(ctx context.Context, due []lease.KeepAlive) ([]
 			return nil, nil, err
 		}
 	}
-	return due, ttls, refused
+	return admitted, ttls, refusalErr
 }
 
 // forwardAll has another member renew the leases in due, one after the other, and answers their
@@ -309,22 +318,26 @@ func (k *keepAliveStream) forwardAll(ctx context.Context, due []lease.KeepAlive)
 		res, err := k.forward(ctx, pb.Lease_LeaseKeepAlive_FullMethodName, &pb.LeaseKeepAliveRequest{ID: l.ID})
 		// After ErrNotForwarded, the caller answers all keep-alives in due itself. If some are
 		// already answered, the client would get those answers twice, so the stream ends instead.
-		if errors.Is(err, request.ErrNotForwarded) && i > 0 {
+		if someAnswered := i > 0; someAnswered && errors.Is(err, request.ErrNotForwarded) {
 			err = request.ErrTimeoutConnectionLost
 		}
 		if err != nil {
 			return nil, err
 		}
 
+		// The response is decoded for its TTL. The encoded one is then no longer needed.
 		renewed := &pb.LeaseKeepAliveResponse{}
 		err = proto.Unmarshal(res.AppendTo(nil), renewed)
 		res.reservation.Release()
-		// One renewal answers all waiting keep-alives of the lease.
-		for n := 0; err == nil && n < l.Requests; n++ {
-			err = k.stream.SendMsg(renewed)
-		}
 		if err != nil {
 			return nil, err
+		}
+
+		// One renewal answers all waiting keep-alives of the lease.
+		for range l.Requests {
+			if err := k.stream.SendMsg(renewed); err != nil {
+				return nil, err
+			}
 		}
 		ttls = append(ttls, renewed.GetTTL())
 	}
@@ -334,16 +347,17 @@ func (k *keepAliveStream) forwardAll(ctx context.Context, due []lease.KeepAlive)
 // admit checks whether the client may renew the leases in due, and begins the audit lines of their
 // keep-alives. If a keep-alive is refused, admit returns those before it and the error.
 func (k *keepAliveStream) admit(ctx context.Context, due []lease.KeepAlive) ([]lease.KeepAlive, error) {
-	// callerErr is returned only after beginLines, so that the audit log records the refusal.
-	check, callerErr := k.leaseChecker(ctx, auth.Write)
+	// If the client is not signed in, identityErr refuses the first keep-alive. That happens only
+	// after beginLines, so that the audit log records the refusal.
+	checkLease, identityErr := k.leaseChecker(ctx, auth.Write)
 	for i, l := range due {
 		if err := k.beginLines(ctx, l); err != nil {
 			return due[:i], err
 		}
-		if callerErr != nil {
-			return due[:i], callerErr
+		if identityErr != nil {
+			return due[:i], identityErr
 		}
-		if err := check(l.ID); err != nil {
+		if err := checkLease(l.ID); err != nil {
 			return due[:i], err
 		}
 	}

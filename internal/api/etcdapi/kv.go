@@ -46,25 +46,31 @@ func kvServiceDesc() *grpc.ServiceDesc {
 // request.
 func (s *Services) RegisterNonBlocking(server *rpc.Server) {
 	server.HandleNonBlocking(pb.KV_Range_FullMethodName, rpc.Room{}, s.tryRange)
-	for method, decode := range writeDecoders() {
-		server.HandleNonBlocking(method, rpc.Room{Headroom: state.BodyHeadroom, Tailroom: state.BodyTailroom},
-			func(c rpc.NonBlockingCall) bool {
-				if len(c.Message()) > maxNonBlockingWrite {
-					return false
-				}
-				w := decode(c.Message())
-				if w == nil { // the request needs the protobuf library for decoding, or only reads
-					return false
-				}
 
-				// The log entry is later built around the client's message, in the same buffer. The
-				// rpc.Room above leaves the space for this before and after the message.
-				buffer, from := c.Buffer()
-				w.Services, w.call = s, c
-				w.body = request.Body{Buffer: buffer, From: from, To: from + len(c.Message())}
-				return w.tryHandle()
-			})
+	// The log entry of a write is built around the client's message, in the same buffer. So the
+	// transport must leave space before and after the message.
+	entryRoom := rpc.Room{Headroom: state.BodyHeadroom, Tailroom: state.BodyTailroom}
+	for method, decode := range writeDecoders() {
+		server.HandleNonBlocking(method, entryRoom, func(c rpc.NonBlockingCall) bool { return s.tryWrite(c, decode) })
 	}
+}
+
+// tryWrite decodes a small write with decode, one of writeDecoders, and begins it on the goroutine
+// that reads its connection. If tryWrite returns false, the gRPC handler executes the write.
+func (s *Services) tryWrite(c rpc.NonBlockingCall, decode func(message []byte) *earlyWrite) bool {
+	if len(c.Message()) > maxNonBlockingWrite {
+		return false
+	}
+	w := decode(c.Message())
+	if w == nil { // the request needs the protobuf library for decoding, or only reads
+		return false
+	}
+
+	// buffer has the message at the offset from, and room around it to build the log entry.
+	buffer, from := c.Buffer()
+	w.Services, w.call = s, c
+	w.body = request.Body{Buffer: buffer, From: from, To: from + len(c.Message())}
+	return w.tryHandle()
 }
 
 // unaryMethod returns the description of a unary method, as protoc-gen-go-grpc generates it, but
@@ -73,7 +79,7 @@ func (s *Services) RegisterNonBlocking(server *rpc.Server) {
 func unaryMethod[S any, R any](
 	desc *grpc.ServiceDesc, name string, call func(S, context.Context, *R) (any, error),
 ) grpc.MethodDesc {
-	info := grpc.UnaryServerInfo{FullMethod: "/" + desc.ServiceName + "/" + name}
+	sharedInfo := grpc.UnaryServerInfo{FullMethod: "/" + desc.ServiceName + "/" + name}
 	return grpc.MethodDesc{MethodName: name, Handler: func(
 		srv any, ctx context.Context, decode func(any) error, intercept grpc.UnaryServerInterceptor,
 	) (any, error) {
@@ -93,8 +99,8 @@ func unaryMethod[S any, R any](
 		if intercept == nil {
 			return handle(ctx, req)
 		}
-		// Concurrent calls share the outer info, so each sets Server in a copy.
-		info := info
+		// Concurrent calls share sharedInfo, so each sets Server in a copy.
+		info := sharedInfo
 		info.Server = srv
 		return intercept(ctx, req, &info, handle)
 	}}
@@ -141,7 +147,7 @@ func (s *Services) responseHeader(revision int64) *pb.ResponseHeader {
 
 // currentRevision returns the revision of the newest view.
 func (s *Services) currentRevision(ctx context.Context) (int64, error) {
-	v, err := s.member.Read(ctx, false)
+	v, err := s.member.Read(ctx, localRead)
 	if err != nil {
 		return 0, err
 	}
@@ -209,8 +215,8 @@ func (s *Services) checkTxn(ctx context.Context, r *pb.TxnRequest) error {
 // failure branch. The size must not exceed maxOps. The limit for each nested transaction is maxOps
 // minus this size.
 func checkOperations(r *pb.TxnRequest, maxOps int) error {
-	ops := max(len(r.GetCompare()), len(r.GetSuccess()), len(r.GetFailure()))
-	if ops > maxOps {
+	size := max(len(r.GetCompare()), len(r.GetSuccess()), len(r.GetFailure()))
+	if size > maxOps {
 		return rpctypes.ErrGRPCTooManyOps
 	}
 
@@ -222,7 +228,7 @@ func checkOperations(r *pb.TxnRequest, maxOps int) error {
 
 	for _, branch := range [][]*pb.RequestOp{r.GetSuccess(), r.GetFailure()} {
 		for _, op := range branch {
-			if err := checkOp(op, maxOps-ops); err != nil {
+			if err := checkOp(op, maxOps-size); err != nil {
 				return err
 			}
 		}
@@ -273,7 +279,7 @@ func (w *writeSet) addPut(key string, mayRepeat map[string]struct{}) error {
 // they could write a key twice. It uses etcd's interval tree, so it misses the same conflicts as
 // etcd, for example with a delete up to the end of the key space.
 func checkConflicts(ops []*pb.RequestOp) (*writeSet, error) {
-	w := &writeSet{puts: map[string]struct{}{}, deletes: adt.NewIntervalTree()}
+	writes := &writeSet{puts: map[string]struct{}{}, deletes: adt.NewIntervalTree()}
 
 	// The deletes are collected first, because a put conflicts with a delete at any position in the
 	// branch. Deletes may overlap each other.
@@ -286,14 +292,14 @@ func checkConflicts(ops []*pb.RequestOp) (*writeSet, error) {
 		if len(d.GetRangeEnd()) != 0 {
 			interval = adt.NewStringAffineInterval(string(d.GetKey()), string(d.GetRangeEnd()))
 		}
-		w.deletes.Insert(interval, struct{}{})
+		writes.deletes.Insert(interval, struct{}{})
 	}
 
 	// Nested transactions can delete keys too. So their writes are added before the puts of this
 	// branch are checked.
 	for _, op := range ops {
 		if t := op.GetRequestTxn(); t != nil {
-			if err := w.addTxn(t); err != nil {
+			if err := writes.addTxn(t); err != nil {
 				return nil, err
 			}
 		}
@@ -301,12 +307,12 @@ func checkConflicts(ops []*pb.RequestOp) (*writeSet, error) {
 
 	for _, op := range ops {
 		if p := op.GetRequestPut(); p != nil {
-			if err := w.addPut(string(p.GetKey()), nil); err != nil {
+			if err := writes.addPut(string(p.GetKey()), nil); err != nil {
 				return nil, err
 			}
 		}
 	}
-	return w, nil
+	return writes, nil
 }
 
 // addTxn adds the writes of a nested transaction. It returns an error if a key could be written

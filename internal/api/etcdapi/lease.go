@@ -63,29 +63,22 @@ func (s leaseServer) timeToLive(ctx context.Context, r *pb.LeaseTimeToLiveReques
 		return nil, err
 	}
 
-	res := &pb.LeaseTimeToLiveResponse{ID: r.GetID(), TTL: -1}
-	t, err := s.leases.TimeToLive(ctx, r.GetID())
+	res := &pb.LeaseTimeToLiveResponse{ID: r.GetID()}
+	found, err := s.leases.TimeToLive(ctx, r.GetID())
 	switch {
-	case errors.Is(err, lease.ErrNotFound): // the TTL stays -1
+	case errors.Is(err, lease.ErrNotFound):
+		res.TTL = -1
 	case err != nil:
 		return nil, err
 	default:
-		res.TTL, res.GrantedTTL = int64(t.Remaining/time.Second), t.Granted // rounded toward zero, as in etcd
-
-		// t.Remaining comes from the leader, which may run etcd. etcd uses the largest Duration for
-		// a lease that has no expiry yet, and so still has its whole TTL. Members exchange whole
-		// seconds, so that value may arrive up to a second shorter.
-		hasNoExpiry := t.Remaining > time.Duration(math.MaxInt64)-time.Second
-		if hasNoExpiry {
-			res.TTL = t.Granted
-		}
+		res.TTL, res.GrantedTTL = remainingSeconds(found), found.Granted
 	}
 
 	var keys []string
 	if r.GetKeys() {
 		// The permission is checked for exactly the returned keys, and not for the lease, which may
 		// have other keys by now.
-		keys = t.Keys
+		keys = found.Keys
 		if err := s.authorizeKeys(ctx, keys); err != nil {
 			return nil, err
 		}
@@ -97,6 +90,18 @@ func (s leaseServer) timeToLive(ctx context.Context, r *pb.LeaseTimeToLiveReques
 	}
 	res.Header = s.responseHeader(rev)
 	return s.encodeTimeToLive(ctx, res, keys)
+}
+
+// remainingSeconds returns the remaining time of a lease, rounded toward zero as in etcd.
+func remainingSeconds(t lease.TimeToLive) int64 {
+	// t.Remaining comes from the leader, which may run etcd. etcd uses the largest Duration for a
+	// lease that has no expiry yet, and so still has its whole TTL. Members exchange whole seconds,
+	// so that value may arrive up to a second shorter.
+	hasNoExpiry := t.Remaining > time.Duration(math.MaxInt64)-time.Second
+	if hasNoExpiry {
+		return t.Granted
+	}
+	return int64(t.Remaining / time.Second)
 }
 
 // encodeTimeToLive adds keys to res, and returns res as an *encodedResponse whose memory is
@@ -174,22 +179,23 @@ func (s leaseServer) LeaseLeases(ctx context.Context, _ *pb.LeaseLeasesRequest) 
 // caller does nothing, because LeaseOwners later forgets leases that do not exist. undo is nil if
 // leases are not limited.
 func (s *Services) admitLease(ctx context.Context, id int64) (undo func(), err error) {
-	limits, clients, owners := &s.options.Live.Load().ClientLimits, s.options.Clients, s.options.LeaseOwners
-	isUnlimited := limits[limit.Leases] == 0 && limits[limit.ClientLeases] == 0
-	if owners == nil || isUnlimited {
+	limits := &s.options.Live.Load().ClientLimits
+	maxLeases, maxClientLeases := limits[limit.Leases], limits[limit.ClientLeases] // 0 means no limit
+	owners := s.options.LeaseOwners
+	if owners == nil || (maxLeases == 0 && maxClientLeases == 0) {
 		return nil, nil
 	}
 
 	client := s.clientID(ctx)
-	if all := limits[limit.Leases]; all > 0 && owners.LeaseCount() >= all {
-		clients.CountRefusal(limit.Leases, client)
-		return nil, rpc.LimitError(all, "leases", "--max-leases")
+	if maxLeases > 0 && owners.LeaseCount() >= maxLeases {
+		s.options.Clients.CountRefusal(limit.Leases, client)
+		return nil, rpc.LimitError(maxLeases, "leases", "--max-leases")
 	}
 
-	undo, ok := owners.SetOwner(id, client, limits[limit.ClientLeases])
+	undo, ok := owners.SetOwner(id, client, maxClientLeases)
 	if !ok {
-		clients.CountRefusal(limit.ClientLeases, client)
-		return nil, rpc.LimitError(limits[limit.ClientLeases], "leases of one client", "--max-client-leases")
+		s.options.Clients.CountRefusal(limit.ClientLeases, client)
+		return nil, rpc.LimitError(maxClientLeases, "leases of one client", "--max-client-leases")
 	}
 	return undo, nil
 }
@@ -203,12 +209,13 @@ type LeaseOwners struct {
 	mu struct {
 		sync.Mutex
 
-		// of has the client of each lease, including leases whose grant is not applied yet.
-		of map[int64]string
+		// clientOf has the client of each lease, including leases whose grant is not applied yet.
+		clientOf map[int64]string
 
-		// held has the leases of each client, with the times at which their grants began.
-		// Invariant: of[id] == client if and only if held[client] has id. No inner map is empty.
-		held map[string]map[int64]time.Time
+		// leasesOf has the leases of each client, with the times at which their grants began.
+		// Invariant: clientOf[id] == client if and only if leasesOf[client] has id. No inner map is
+		// empty.
+		leasesOf map[string]map[int64]time.Time
 	}
 }
 
@@ -216,7 +223,7 @@ type LeaseOwners struct {
 // request.
 func NewLeaseOwners(s *state.State, requestTimeout time.Duration) *LeaseOwners {
 	o := &LeaseOwners{state: s, requestTimeout: requestTimeout}
-	o.mu.of, o.mu.held = map[int64]string{}, map[string]map[int64]time.Time{}
+	o.mu.clientOf, o.mu.leasesOf = map[int64]string{}, map[string]map[int64]time.Time{}
 	return o
 }
 
@@ -230,25 +237,26 @@ func (o *LeaseOwners) SetOwner(id int64, client string, maxLeases int) (undo fun
 	o.mu.Lock()
 	defer o.mu.Unlock()
 
-	if _, known := o.mu.of[id]; known {
+	if _, known := o.mu.clientOf[id]; known {
 		// The lease exists or is being granted, so this grant adds no lease and is not counted. It
 		// is not refused here, because the applier rejects it with the error for a duplicate ID.
 		return func() {}, true
 	}
-	if maxLeases > 0 && len(o.mu.held[client]) >= maxLeases {
+	if maxLeases > 0 && len(o.mu.leasesOf[client]) >= maxLeases {
 		// The client's count may include leases that do not exist, so these are dropped before the
 		// client is refused. Recent entries stay, because their grants may still be in flight. A
 		// grant that began more than two request timeouts ago is taken to have ended.
 		o.removeStale(client, time.Now().Add(-2*o.requestTimeout))
-		if len(o.mu.held[client]) >= maxLeases {
+		if len(o.mu.leasesOf[client]) >= maxLeases {
 			return nil, false
 		}
 	}
 
-	if o.mu.held[client] == nil {
-		o.mu.held[client] = map[int64]time.Time{}
+	if o.mu.leasesOf[client] == nil {
+		o.mu.leasesOf[client] = map[int64]time.Time{}
 	}
-	o.mu.of[id], o.mu.held[client][id] = client, time.Now()
+	o.mu.clientOf[id] = client
+	o.mu.leasesOf[client][id] = time.Now()
 	return func() {
 		o.mu.Lock()
 		defer o.mu.Unlock()
@@ -260,7 +268,7 @@ func (o *LeaseOwners) SetOwner(id int64, client string, maxLeases int) (undo fun
 // given time. Such a grant was never applied, or the lease has vanished because a snapshot has
 // replaced the state of this member. mu must be held.
 func (o *LeaseOwners) removeStale(client string, before time.Time) {
-	for id, since := range o.mu.held[client] {
+	for id, since := range o.mu.leasesOf[client] {
 		if since.Before(before) && !o.state.Leases().Exists(id) {
 			o.removeLease(id)
 		}
@@ -272,7 +280,7 @@ func (o *LeaseOwners) removeStale(client string, before time.Time) {
 func (o *LeaseOwners) RemoveRevoked(changes []lease.Change) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if len(o.mu.of) == 0 {
+	if len(o.mu.clientOf) == 0 {
 		return
 	}
 	for _, c := range changes {
@@ -284,13 +292,13 @@ func (o *LeaseOwners) RemoveRevoked(changes []lease.Change) {
 
 // removeLease removes a lease from its owner. mu must be held.
 func (o *LeaseOwners) removeLease(id int64) {
-	client, known := o.mu.of[id]
+	client, known := o.mu.clientOf[id]
 	if !known {
 		return
 	}
-	delete(o.mu.of, id)
-	delete(o.mu.held[client], id)
-	if len(o.mu.held[client]) == 0 {
-		delete(o.mu.held, client)
+	delete(o.mu.clientOf, id)
+	delete(o.mu.leasesOf[client], id)
+	if len(o.mu.leasesOf[client]) == 0 {
+		delete(o.mu.leasesOf, client)
 	}
 }

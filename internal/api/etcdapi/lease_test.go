@@ -153,7 +153,7 @@ func TestLeaseOwners(t *testing.T) {
 	own(2, "a")() // the other one was revoked, and this one is not granted
 	require.NotNil(t, own(3, "a"))
 	require.Nil(t, own(4, "a"))
-	o.mu.held["a"][3] = time.Now().Add(-time.Hour)
+	o.mu.leasesOf["a"][3] = time.Now().Add(-time.Hour)
 	require.NotNil(t, own(4, "a"), "nothing came of the other one")
 	require.Equal(t, 1, o.countOf("a"))
 	require.Equal(t, 1, o.count())

@@ -30,7 +30,7 @@ func (s maintenanceServer) Status(ctx context.Context, _ *pb.StatusRequest) (*pb
 		return nil, toStatus(err)
 	}
 
-	v, err := s.member.Read(ctx, false)
+	v, err := s.member.Read(ctx, localRead)
 	if err != nil {
 		return nil, toStatus(err)
 	}
@@ -93,7 +93,7 @@ func (s maintenanceServer) HashKV(ctx context.Context, r *pb.HashKVRequest) (*pb
 		return nil, toStatus(err)
 	}
 
-	v, err := s.member.Read(ctx, false)
+	v, err := s.member.Read(ctx, localRead)
 	if err != nil {
 		return nil, toStatus(err)
 	}
@@ -182,7 +182,7 @@ func (s maintenanceServer) MoveLeader(ctx context.Context, r *pb.MoveLeaderReque
 		return nil, rpctypes.ErrGRPCNotLeader
 	}
 
-	members, err := s.members(ctx, false)
+	members, err := s.members(ctx, localRead)
 	if err != nil {
 		return nil, toStatus(err)
 	}
@@ -206,30 +206,30 @@ func (s maintenanceServer) Defragment(ctx context.Context, _ *pb.DefragmentReque
 
 // Downgrade implements pb.MaintenanceServer. It only checks and records the request of the client.
 // The leader then lowers the cluster version, or raises it again after a canceled downgrade. The
-// response has the cluster version before the request.
+// response has the cluster version before the request. Downgrade also serves SealAction.
 func (s maintenanceServer) Downgrade(ctx context.Context, r *pb.DowngradeRequest) (*pb.DowngradeResponse, error) {
 	if err := s.authorizeAdmin(ctx); err != nil {
 		return nil, toStatus(err)
 	}
 
-	members, err := s.members(ctx, false)
+	members, err := s.members(ctx, localRead)
 	if err != nil {
 		return nil, toStatus(err)
 	}
-	before := members.ClusterVersion()
+	versionBefore := members.ClusterVersion()
 
 	switch r.GetAction() {
 	case pb.DowngradeRequest_VALIDATE:
-		_, err = s.downgradeTarget(ctx, before, r.GetVersion())
+		_, err = s.downgradeTarget(ctx, versionBefore, r.GetVersion())
 	case pb.DowngradeRequest_ENABLE:
 		var target string
-		if target, err = s.downgradeTarget(ctx, before, r.GetVersion()); err == nil {
+		if target, err = s.downgradeTarget(ctx, versionBefore, r.GetVersion()); err == nil {
 			err = s.setDowngrade(ctx, &membershippb.DowngradeInfoSetRequest{Enabled: true, Ver: target})
 		}
 	case pb.DowngradeRequest_CANCEL:
 		// As in etcd, the client gets no error if this fails.
 		_ = s.cancelDowngrade(ctx)
-	case SealAction:
+	case SealAction: // Dolmen's own action, which excludes members of etcd for good
 		err = s.sealCluster(ctx)
 	default:
 		err = unknownMethod
@@ -242,24 +242,24 @@ func (s maintenanceServer) Downgrade(ctx context.Context, r *pb.DowngradeRequest
 	if err != nil {
 		return nil, toStatus(err)
 	}
-	return &pb.DowngradeResponse{Header: s.responseHeader(rev), Version: version.Cluster(before)}, nil
+	return &pb.DowngradeResponse{Header: s.responseHeader(rev), Version: version.Cluster(versionBefore)}, nil
 }
 
-// downgradeTarget parses text, the version that the client asks for, and returns it as a cluster
-// version, for example "3.6.0" for "3.6". It returns an error if the cluster cannot be downgraded
-// to this version. before is the cluster version that this member knew when the request began, ""
-// if it knew none yet.
-func (s maintenanceServer) downgradeTarget(ctx context.Context, before, text string) (string, error) {
-	target, err := membership.ParseClusterVersion(text)
+// downgradeTarget returns the version that the client has requested as a cluster version, for
+// example "3.6.0" for "3.6". It returns an error if the cluster cannot be downgraded to this
+// version. knownVersion is the cluster version that this member knew when the request began, "" if
+// it knew none yet.
+func (s maintenanceServer) downgradeTarget(ctx context.Context, knownVersion, requested string) (string, error) {
+	target, err := membership.ParseClusterVersion(requested)
 	if err != nil {
 		return "", rpctypes.ErrGRPCWrongDowngradeVersionFormat
 	}
-	if before == "" {
+	if knownVersion == "" {
 		return "", rpctypes.ErrGRPCClusterVersionUnavailable
 	}
 
-	// This member may lag, so before may be outdated. The remaining checks use a linearizable read.
-	members, err := s.members(ctx, true)
+	// This member may lag, so the remaining checks use a fresh view instead of knownVersion.
+	members, err := s.members(ctx, linearizableRead)
 	switch {
 	case err != nil:
 		return "", err
@@ -273,7 +273,7 @@ func (s maintenanceServer) downgradeTarget(ctx context.Context, before, text str
 
 // cancelDowngrade ends a downgrade of the cluster, if there is one.
 func (s maintenanceServer) cancelDowngrade(ctx context.Context) error {
-	members, err := s.members(ctx, true)
+	members, err := s.members(ctx, linearizableRead)
 	if err != nil || !members.Downgrade().Enabled {
 		return err
 	}
@@ -294,7 +294,7 @@ const SealAction pb.DowngradeRequest_DowngradeAction = 100
 // sealCluster seals the cluster, unless it is sealed already. It returns an error if a member runs
 // etcd or does not answer.
 func (s maintenanceServer) sealCluster(ctx context.Context) error {
-	members, err := s.members(ctx, true)
+	members, err := s.members(ctx, linearizableRead)
 	if err != nil || members.Sealed() {
 		return err
 	}

@@ -24,21 +24,25 @@ func (s *Services) passwordClient(ctx context.Context) auth.Client {
 
 // checkLogin returns an error unless a user has this password, and counts the failed logins.
 func (s *Services) checkLogin(ctx context.Context, users *auth.View, name, password string) error {
-	stored, err := users.PasswordHash(name)
-	switch {
-	case err != nil: // the error is counted and returned below
-	case s.options.StrictSecurity && auth.IsEmptyPassword(password):
-		// An empty password gets the error of a wrong one, so that the client does not learn
-		// whether the user has this password.
-		err = auth.ErrInvalidCredentials
-	default:
-		err = s.credentials.Passwords.Verify(ctx, s.passwordClient(ctx), name, stored, password)
-	}
-
+	err := s.matchPassword(ctx, users, name, password)
 	if isWrongPassword(err) {
 		s.metrics.failedLogins.Inc()
 	}
 	return err
+}
+
+// matchPassword returns an error unless a user has this password.
+func (s *Services) matchPassword(ctx context.Context, users *auth.View, name, password string) error {
+	stored, err := users.PasswordHash(name)
+	if err != nil {
+		return err
+	}
+	if s.options.StrictSecurity && auth.IsEmptyPassword(password) {
+		// An empty password gets the error of a wrong one, so that the client does not learn
+		// whether the user has this password.
+		return auth.ErrInvalidCredentials
+	}
+	return s.credentials.Passwords.Verify(ctx, s.passwordClient(ctx), name, stored, password)
 }
 
 // isWrongPassword reports whether a login has failed because no user has its name and password.
@@ -61,11 +65,11 @@ func (s *Services) hashPassword(ctx context.Context, password string) (string, e
 		return "", errEmptyPassword
 	}
 
-	text, err := s.credentials.Passwords.Hash(ctx, s.passwordClient(ctx), password)
+	hash, err := s.credentials.Passwords.Hash(ctx, s.passwordClient(ctx), password)
 	if err != nil {
 		return "", err
 	}
-	return base64.StdEncoding.EncodeToString(text), nil
+	return base64.StdEncoding.EncodeToString(hash), nil
 }
 
 // checkHashedPassword checks a new password of the user name, which the client has hashed itself.
@@ -88,9 +92,9 @@ func (s *Services) checkHashedPassword(ctx context.Context, name, hashed string)
 	stored, _ := base64.StdEncoding.DecodeString(hashed)
 	err := s.credentials.Passwords.Verify(ctx, s.passwordClient(ctx), name, stored, "")
 	switch {
-	case err == nil:
+	case err == nil: // the empty password matches
 		return errEmptyPassword
-	case isWrongPassword(err):
+	case isWrongPassword(err): // the hash is that of another password
 		return nil
 	}
 	return err

@@ -54,14 +54,15 @@ func (s *Services) readRange(ctx context.Context, r *pb.RangeRequest, v *state.V
 	answer := s.ranges.Acquire()
 	answer.reserver, answer.header = s.makeReserver(), s.member.Header()
 	o := state.RangeOptions(r)
-	o.Buffer = answer.backing[:0]
+	o.Buffer = answer.backing[:0] // saves an allocation if the result has a single key-value
 
 	// A worker may run a long read, which stops when the request ends. The goroutine of the
 	// connection may read only a short response from memory.
 	if request.MayBlock(ctx) {
 		o.Canceled = func() bool { return ctx.Err() != nil }
 		if len(o.End) > 0 { // the response can be large
-			answer.memory = s.newMemoryCheck(ctx, true)
+			const inParts = true // a rangeResponse is an rpc.PartMarshaler
+			answer.memory = s.newMemoryCheck(ctx, inParts)
 		}
 	} else {
 		o.Cold = mvcc.ColdRefuse // the read fails at a value that is not in memory
@@ -127,13 +128,14 @@ func (s *Services) tryRange(c rpc.NonBlockingCall) bool {
 		}
 		return s.member.TryRead(&waitingRange{Services: s, call: c})
 	}
-	if err != nil {
-		// A nil *rangeResponse describes a failed call for the log of slow requests.
-		return s.respondRange(c, nil, err, (*rangeResponse)(nil))
-	}
-	defer v.Release()
 
-	answer, err := s.readRange(c.Call, &r, v)
+	// respondRange gets answer twice: as the response, and to describe the call for the log of slow
+	// requests. After an error answer is nil, which can still describe the call.
+	var answer *rangeResponse
+	if err == nil {
+		defer v.Release()
+		answer, err = s.readRange(c.Call, &r, v)
+	}
 	return s.respondRange(c, answer, err, answer)
 }
 
@@ -207,7 +209,7 @@ func (w *waitingRange) Done(err error, in *request.ResponseBatch) {
 func (w *waitingRange) readNow(c rpc.NonBlockingCall) (*rangeResponse, error) {
 	var r pb.RangeRequest
 	state.DecodeRange(c.Message(), &r) // succeeds, as in tryRange
-	v, err := w.member.Read(c.Call, false)
+	v, err := w.member.Read(c.Call, localRead)
 	if err != nil {
 		return nil, err
 	}
@@ -273,11 +275,11 @@ func (s kvServer) readTxn(ctx context.Context, r *pb.TxnRequest, v *state.View) 
 		return nil, res.Err
 	}
 
-	made := &kvResponse{}
-	if err := s.buildResponse(made, res, reserved.reservation); err != nil {
+	response := &kvResponse{}
+	if err := s.buildResponse(response, res, reserved.reservation); err != nil {
 		return nil, err
 	}
-	return made, nil
+	return response, nil
 }
 
 const (
@@ -310,13 +312,15 @@ func (s kvServer) rangeStream(r *pb.RangeRequest, stream grpc.ServerStream) erro
 
 	// If the client has set a sort order, it is ascending by key, which needs no sorting.
 	o.Order = mvcc.SortNone
-	c := chunkedRange{kvServer: s, stream: stream, reserved: s.newReserver(stream.Context()), o: o, total: o.Limit}
-	if c.total <= 0 { // the client has set no limit
-		c.total = math.MaxInt64
-	}
+	c := chunkedRange{kvServer: s, stream: stream, reserved: s.newReserver(stream.Context()), next: o}
 
-	// c.total keeps the client's limit for the whole stream. c.o now limits only the first chunk.
-	c.o.Limit, c.o.MaxBytes = min(firstChunkKeys, c.total), s.maxChunkBytes()
+	// The client's limit applies to the whole stream. Each chunk has smaller limits of its own.
+	c.wanted = o.Limit
+	if c.wanted <= 0 { // the client has set no limit
+		c.wanted = math.MaxInt64
+	}
+	c.next.Limit = min(firstChunkKeys, c.wanted)
+	c.next.MaxBytes = s.maxChunkBytes()
 
 	c.permit = s.permitStream(stream.Context(), o.Key, o.End)
 	// After success there is nothing to release, because sendChunks has given the reservation to
@@ -341,9 +345,9 @@ type chunkedRange struct {
 	reserved *reserver
 	permit   func(*auth.View) error // see permitStream
 
-	o           mvcc.RangeOptions // for the next chunk
-	total, sent int64             // the number of keys that the client wants, and that were sent
-	revision    int64             // the current revision when the first chunk was read, 0 before
+	next         mvcc.RangeOptions // the options for the next chunk
+	wanted, sent int64             // the number of keys that the client wants, and that were sent
+	revision     int64             // the current revision when the first chunk was read, 0 before
 }
 
 // sendChunks reads and sends one chunk after the other. linearizable applies only to the first
@@ -357,35 +361,39 @@ func (c *chunkedRange) sendChunks(linearizable bool) error {
 		}
 		c.sent += int64(len(res.KVs))
 
-		isLast := !res.More || c.sent >= c.total
-		if isLast {
-			last := c.lastMessage(&res)
-			if err := c.reserved.resizeToMessage(last.size); err != nil {
-				return err
-			}
-			// The last message takes over the reservation, which is released when the message is
-			// sent.
-			last.reservationHolder, c.reserved.reservation = c.reserved.reservationHolder, nil
-			return rpc.SendReserved(c.stream, last.reservation, last)
+		if isLast := !res.More || c.sent >= c.wanted; isLast {
+			return c.sendLast(&res)
 		}
 
 		// More chunks follow, so the stream keeps its reservation, and adapts it for the next
 		// chunk.
-		size := int64(kvsSize(res.KVs))
-		c.growChunks(size)
+		chunkBytes := int64(kvsSize(res.KVs))
+		c.growChunks(chunkBytes)
 		if err := rpc.SendReserved(c.stream, c.reserved.reservation, chunkMessage(&res)); err != nil {
 			return err
 		}
 
 		// Set the start and the number of keys for the next chunk. res.KVs is not empty, because a
 		// range that a limit has cut (res.More) returns at least one key-value.
-		kv, err := mvcc.DecodeKeyValue(res.KVs[len(res.KVs)-1])
+		lastKV, err := mvcc.DecodeKeyValue(res.KVs[len(res.KVs)-1])
 		if err != nil {
 			return err
 		}
-		c.o.Key = append(bytes.Clone(kv.Key), 0) // the first possible key after the last one that was sent
-		c.o.Limit = min(nextChunkKeys(c.o.Limit, size, c.o.MaxBytes), c.total-c.sent)
+		c.next.Key = append(bytes.Clone(lastKV.Key), 0) // the first possible key after the last one that was sent
+		c.next.Limit = min(nextChunkKeys(c.next.Limit, chunkBytes, c.next.MaxBytes), c.wanted-c.sent)
 	}
+}
+
+// sendLast sends the last chunk. Its message takes over the stream's reservation, which the
+// transport releases when the message is sent.
+func (c *chunkedRange) sendLast(res *mvcc.RangeResult) error {
+	last := c.lastMessage(res)
+	if err := c.reserved.resizeToMessage(last.size); err != nil {
+		return err
+	}
+	last.reservationHolder = c.reserved.reservationHolder
+	c.reserved.reservation = nil
+	return rpc.SendReserved(c.stream, last.reservation, last)
 }
 
 // maxChunkBytes returns the largest size of the key-values in one chunk. As in etcd, that is the
@@ -400,7 +408,7 @@ func (c *chunkedRange) growChunks(size int64) {
 	want := chunksInFlight * min(c.maxChunkBytes(), max(4*size, request.MinStreamChunk/chunksInFlight))
 	var granted int64
 	c.reserved.reservation, granted = c.reserved.budget.GrowChunk(c.reserved.reservation, want)
-	c.o.MaxBytes = granted / chunksInFlight
+	c.next.MaxBytes = granted / chunksInFlight
 }
 
 // readChunk checks the permission and reads the next chunk. If the first chunk is the whole
@@ -419,41 +427,40 @@ func (c *chunkedRange) readChunk(linearizable bool) (res mvcc.RangeResult, err e
 	// Only the first chunk reserves memory here, and so may be refused. growChunks reserves for the
 	// others.
 	isFirst := c.revision == 0
-	o := c.o // the options for this chunk only; changes of c.o apply to the later chunks
+	o := c.next
 	if isFirst {
 		o.Reserve = c.reserved
 	}
 	if res, err = v.Range(o); err != nil {
 		return res, err
 	}
+	if !isFirst {
+		return res, nil
+	}
 
 	// The client may have named another sort target than the key, such as the version. But each
 	// later chunk continues after the last key of the previous one, which works only in key order.
 	// So if more chunks will follow, the first chunk is read again in key order.
-	if o.Target != mvcc.SortByKey {
-		c.o.Target = mvcc.SortByKey // so only the first chunk enters this block
-
-		// res.More is also set if the chunk already has all the keys that the client wants
-		// (c.total). Then the stream ends with this chunk.
-		reachesClientLimit := o.Limit >= c.total && int64(len(res.KVs)) >= o.Limit
-		moreChunksFollow := res.More && !reachesClientLimit
-		if moreChunksFollow {
-			o.Target, o.Reserve = mvcc.SortByKey, nil // the read above has reserved the memory
-			if res, err = v.Range(o); err != nil {
-				return res, err
-			}
+	//
+	// res.More is also set if the chunk already has all the keys that the client wants. Then the
+	// stream ends with this chunk.
+	hasAllWanted := o.Limit >= c.wanted && int64(len(res.KVs)) >= o.Limit
+	moreChunksFollow := res.More && !hasAllWanted
+	if o.Target != mvcc.SortByKey && moreChunksFollow {
+		o.Target = mvcc.SortByKey
+		o.Reserve = nil // the read above has reserved the memory
+		if res, err = v.Range(o); err != nil {
+			return res, err
 		}
 	}
 
-	// The later chunks must be read at the same revision as the first one. That is the revision
-	// that the client has named, or else the current one. res.Revision is the current revision in
-	// both cases, and is kept for the header of the last chunk.
-	if isFirst {
-		c.revision = res.Revision
-		if c.o.Revision <= 0 { // the client has named no revision
-			c.o.Revision = c.revision
-		}
+	// The later chunks are read in key order, and at the same revision as the first one. That is
+	// the revision that the client has named, or else the current one.
+	c.next.Target = mvcc.SortByKey
+	if c.next.Revision <= 0 { // the client has named no revision
+		c.next.Revision = res.Revision
 	}
+	c.revision = res.Revision // always the current revision, for the header of the last chunk
 	return res, nil
 }
 

@@ -63,10 +63,10 @@ func (r *rangeResponse) AppendTo(b []byte) []byte { return appendRange(b, &r.hea
 // capacity of b, and continues there in the next call. b is empty and has room for at least 1 KiB.
 // The caller stops calling when it has received Size bytes.
 func (r *rangeResponse) NextPart(b []byte) []byte {
-	// Only the bytes of a key-value can be divided between two parts. Its tag and length must fit
-	// into b whole, and so must the fields after the last key-value. minRoom bytes are enough in
-	// both cases. After a tag and length, they also leave room for the first byte of the key-value.
-	// So kvOffset is 0 only while the tag and length are still missing.
+	// Only the bytes of a key-value can be divided between two parts. Its tag and length cannot,
+	// and neither can the fields after the last key-value. These are appended only if b has minRoom
+	// bytes left. That also leaves room for some bytes of the key-value, so a key-value that has
+	// begun never has the kvOffset 0.
 	const minRoom = 64
 
 	if r.encoded == nil { // the first part begins with the header, which always fits
@@ -74,24 +74,25 @@ func (r *rangeResponse) NextPart(b []byte) []byte {
 		b = appendHeader(b, &r.header, r.result.Revision)
 	}
 
-	done := r.encoded
-	for done.keys < len(r.result.KVs) {
-		kv := r.result.KVs[done.keys]
-		if done.kvOffset == 0 { // the key-value begins here
+	progress := r.encoded
+	for progress.keys < len(r.result.KVs) {
+		kv := r.result.KVs[progress.keys]
+		if progress.kvOffset == 0 { // the key-value begins here
 			if cap(b)-len(b) < minRoom {
 				return b
 			}
 			b = openMessage(b, fieldRangeKVs, len(kv))
 		}
 
-		part := kv[done.kvOffset:]
+		part := kv[progress.kvOffset:]
 		part = part[:min(len(part), cap(b)-len(b))]
 		b = append(b, part...)
-		done.kvOffset += len(part)
-		if done.kvOffset < len(kv) { // b is full
+		progress.kvOffset += len(part)
+		if progress.kvOffset < len(kv) { // b is full
 			return b
 		}
-		done.keys, done.kvOffset = done.keys+1, 0
+		progress.keys++
+		progress.kvOffset = 0
 	}
 
 	if cap(b)-len(b) < minRoom {
@@ -279,14 +280,17 @@ func (s *Services) newMemoryCheck(ctx context.Context, inParts bool) *memoryChec
 // check is called again while the response grows. Each of the two measurements is made only once.
 func (m *memoryCheck) check(bytes int64) error {
 	needed := m.copies * bytes
-	hasMeasured := m.spareBytes != 0
-	if needed > m.spareBytes && !hasMeasured {
-		if err := m.measure(false); err != nil {
+	if needed <= m.spareBytes { // an earlier measurement has found enough
+		return nil
+	}
+
+	if hasMeasured := m.spareBytes != 0; !hasMeasured {
+		if err := m.measure(withoutCollection); err != nil {
 			return err
 		}
 	}
 	if needed > m.spareBytes && !m.collected {
-		if err := m.measure(true); err != nil {
+		if err := m.measure(afterCollection); err != nil {
 			return err
 		}
 	}
@@ -298,6 +302,12 @@ func (m *memoryCheck) check(bytes int64) error {
 	}
 	return nil
 }
+
+// Values for the argument collect of memoryCheck.measure.
+const (
+	withoutCollection = false
+	afterCollection   = true
+)
 
 // measure sets spareBytes to the free memory. If collect is true, it first collects garbage.
 func (m *memoryCheck) measure(collect bool) error {
@@ -393,28 +403,35 @@ func (r *reserver) reserveTxn(v *mvcc.View, t *pb.TxnRequest) error {
 }
 
 // reserveBranch reserves memory for the responses to the operations of one branch of a transaction.
-func (r *reserver) reserveBranch(v *mvcc.View, ops []*pb.RequestOp) (err error) {
+func (r *reserver) reserveBranch(v *mvcc.View, ops []*pb.RequestOp) error {
 	for i, op := range ops {
-		switch t := op.GetRequest().(type) {
-		case *pb.RequestOp_RequestRange:
-			// A range returns the current data, and also what earlier puts of the branch write.
-			if err = r.reserveRange(v, state.RangeOptions(t.RequestRange)); err == nil {
-				err = r.reservePuts(t.RequestRange, ops[:i])
-			}
-		case *pb.RequestOp_RequestPut:
-			if p := t.RequestPut; p.GetPrevKv() {
-				err = r.reserveRange(v, mvcc.RangeOptions{Key: p.GetKey()})
-			}
-		case *pb.RequestOp_RequestDeleteRange:
-			if d := t.RequestDeleteRange; d.GetPrevKv() {
-				err = r.reserveRange(v, mvcc.RangeOptions{Key: d.GetKey(), End: d.GetRangeEnd()})
-			}
-		case *pb.RequestOp_RequestTxn:
-			err = r.reserveTxn(v, t.RequestTxn)
-		}
-		if err != nil {
+		if err := r.reserveOperation(v, op, ops[:i]); err != nil {
 			return err
 		}
+	}
+	return nil
+}
+
+// reserveOperation reserves memory for the key-values that one operation of a transaction returns.
+// earlier has the operations before it in its branch.
+func (r *reserver) reserveOperation(v *mvcc.View, op *pb.RequestOp, earlier []*pb.RequestOp) error {
+	switch t := op.GetRequest().(type) {
+	case *pb.RequestOp_RequestRange:
+		// A range returns the current data, and also what earlier puts of the branch write.
+		if err := r.reserveRange(v, state.RangeOptions(t.RequestRange)); err != nil {
+			return err
+		}
+		return r.reservePuts(t.RequestRange, earlier)
+	case *pb.RequestOp_RequestPut:
+		if p := t.RequestPut; p.GetPrevKv() {
+			return r.reserveRange(v, mvcc.RangeOptions{Key: p.GetKey()})
+		}
+	case *pb.RequestOp_RequestDeleteRange:
+		if d := t.RequestDeleteRange; d.GetPrevKv() {
+			return r.reserveRange(v, mvcc.RangeOptions{Key: d.GetKey(), End: d.GetRangeEnd()})
+		}
+	case *pb.RequestOp_RequestTxn:
+		return r.reserveTxn(v, t.RequestTxn)
 	}
 	return nil
 }
@@ -455,7 +472,8 @@ func countReturned(t *pb.TxnRequest) int {
 	return max(countReturnedBy(t.GetSuccess()), countReturnedBy(t.GetFailure()))
 }
 
-// countReturnedBy is countReturned for the operations of one branch.
+// countReturnedBy estimates how many key-values the operations of one branch can return. A range of
+// several keys counts as 2, because the caller only needs to know whether the sum is more than 1.
 func countReturnedBy(ops []*pb.RequestOp) (n int) {
 	for _, op := range ops {
 		switch t := op.GetRequest().(type) {

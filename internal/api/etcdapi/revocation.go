@@ -123,9 +123,8 @@ func (g *watchGuard) hasLostAccess(currentUsers func() *auth.View, isStrict bool
 		return "", false
 	}
 	who := users.Identity(g.user.name)
-	return g.user.name, slices.ContainsFunc(g.stream.Ranges(), func(r watch.Range) bool {
-		return users.CheckAccess(who, r.Key, r.End, auth.Read) != nil
-	})
+	isForbidden := func(r watch.Range) bool { return users.CheckAccess(who, r.Key, r.End, auth.Read) != nil }
+	return g.user.name, slices.ContainsFunc(g.stream.Ranges(), isForbidden)
 }
 
 // watchGuards has the guards of all open watch streams.

@@ -55,6 +55,12 @@ type Member interface {
 	Status() request.MemberStatus
 }
 
+// Values for the argument linearizable of Member.Read, and of the functions that call it.
+const (
+	linearizableRead = true  // includes all changes that were committed before the call
+	localRead        = false // has what this member has applied, which may be stale
+)
+
 // Leases serves the requests about leases that do not go through the log.
 type Leases interface {
 	NewID() int64

@@ -7,7 +7,6 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
 	"github.com/dolmen-io/dolmen/internal/state/auth"
@@ -43,15 +42,14 @@ func (s *Services) StandingOf(ctx context.Context, r *http.Request) Standing {
 		err = s.verifyPassword(ctx, r.URL.Path, users, name, password)
 	} else {
 		// freshCaller identifies the sender like the caller of a gRPC method, so the token goes
-		// into the metadata. auditUnary only adds the line for the audit log.
+		// into the metadata. It also returns the users by which it has done so, which may be newer.
 		if token := strings.TrimPrefix(r.Header.Get("Authorization"), bearer); token != "" {
 			ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(rpctypes.TokenFieldNameGRPC, token))
 		}
-		_, err = s.auditUnary(ctx, nil, &grpc.UnaryServerInfo{FullMethod: r.URL.Path},
-			func(ctx context.Context, _ any) (_ any, err error) {
-				who, users, err = s.freshCaller(ctx)
-				return nil, err
-			})
+		err = s.auditCheck(ctx, r.URL.Path, nil, func(ctx context.Context) (err error) {
+			who, users, err = s.freshCaller(ctx)
+			return err
+		})
 	}
 
 	switch {
@@ -67,9 +65,7 @@ func (s *Services) StandingOf(ctx context.Context, r *http.Request) Standing {
 
 // verifyPassword returns an error unless a user has this password. path is for the audit log.
 func (s *Services) verifyPassword(ctx context.Context, path string, users *auth.View, name, password string) error {
-	verify := func(ctx context.Context, _ any) (any, error) {
-		return nil, s.checkLogin(ctx, users, name, password)
-	}
-	_, err := s.auditUnary(ctx, &pb.AuthenticateRequest{Name: name}, &grpc.UnaryServerInfo{FullMethod: path}, verify)
-	return err
+	return s.auditCheck(ctx, path, &pb.AuthenticateRequest{Name: name}, func(ctx context.Context) error {
+		return s.checkLogin(ctx, users, name, password)
+	})
 }

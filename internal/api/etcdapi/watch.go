@@ -44,7 +44,7 @@ func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 	}
 	defer stopFollowing()
 
-	stream := s.hub.NewLimitedStream(&watchAllowance{s.Services, s.clientID(call.Context())})
+	stream := s.hub.NewLimitedStream(&watchAllowance{Services: s.Services, client: s.clientID(call.Context())})
 	defer stream.Close()
 
 	// The guard lets EndRevokedWatches end the stream if its user loses access.
@@ -52,10 +52,10 @@ func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 	s.watchGuards.add(guard)
 	defer s.watchGuards.remove(guard)
 
-	failed := make(chan error, 1)
+	receiveFailed := make(chan error, 1)
 	go func() {
 		if err := s.receiveRequests(ctx, call, guard); err != nil {
-			failed <- err
+			receiveFailed <- err
 			cancel(nil)
 		}
 	}()
@@ -65,31 +65,37 @@ func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 	// If receiveRequests has failed, sendResponses has only reported the canceled ctx. The error of
 	// receiveRequests is the real cause, and replaces it.
 	select {
-	case err = <-failed:
+	case err = <-receiveFailed:
 		rpc.Repanic(err)
 	default:
 	}
 
-	// Several causes end the stream by canceling ctx, and each has its own error for the client.
-	// The guard cancels ctx with rpc.ErrAccessLost.
-	if errors.Is(context.Cause(ctx), rpc.ErrAccessLost) {
+	return watchEndError(ctx, call, err, stopFollowing)
+}
+
+// watchEndError returns the error for the client of a watch stream that has ended with err. Several
+// causes end a stream by canceling ctx, a child of the call's context, and each has its own error.
+// stopFollowing is the result of followChanges.
+func watchEndError(ctx context.Context, call pb.Watch_WatchServer, err error, stopFollowing func() bool) error {
+	if errors.Is(context.Cause(ctx), rpc.ErrAccessLost) { // the watchGuard has canceled ctx
 		return rpc.ErrAccessLost
 	}
-	if errors.Is(err, context.Canceled) || errors.Is(err, watch.ErrClosed) {
-		// The server ends a call with a cause of its own, for example when it stops or has no
-		// leader. A plain context.Canceled gives no reason.
-		if cause := context.Cause(call.Context()); cause != nil && !errors.Is(cause, context.Canceled) {
-			return toStatus(cause)
-		}
-
-		// stopFollowing is called here for its result, which is false if followChanges has canceled
-		// ctx. The deferred second call is harmless.
-		if !stopFollowing() {
-			return errNotFollowing
-		}
-		return rpctypes.ErrGRPCWatchCanceled
+	wasCanceled := errors.Is(err, context.Canceled) || errors.Is(err, watch.ErrClosed)
+	if !wasCanceled {
+		return toStatus(err)
 	}
-	return toStatus(err)
+
+	// The server ends a call with a cause of its own, for example when it stops or has no leader. A
+	// plain context.Canceled gives no reason.
+	if cause := context.Cause(call.Context()); cause != nil && !errors.Is(cause, context.Canceled) {
+		return toStatus(cause)
+	}
+
+	// stopFollowing returns false if followChanges has canceled ctx. It may be called again later.
+	if receivesNoChanges := !stopFollowing(); receivesNoChanges {
+		return errNotFollowing
+	}
+	return rpctypes.ErrGRPCWatchCanceled
 }
 
 // receiveRequests handles the requests of a stream. It returns nil when the client has closed its
@@ -143,9 +149,9 @@ func (s watchServer) createWatch(ctx context.Context, guard *watchGuard, r *pb.W
 		return nil, err
 	})
 	switch {
-	case errors.Is(err, errUnaudited) || errors.Is(err, errAuditedLate):
+	case errors.Is(err, errUnaudited) || errors.Is(err, errAuditedLate): // the audit log cannot be written
 		return err
-	case err != nil:
+	case err != nil: // the permission check has failed
 		return guard.stream.Refuse(ctx, watchRefusal(err))
 	}
 
@@ -260,30 +266,19 @@ const liveViewPause = 50 * time.Millisecond
 // sendResponses sends the responses of a watch stream until the stream or ctx ends, or until the
 // client cannot be reached. It always returns an error.
 func (s watchServer) sendResponses(ctx context.Context, call grpc.ServerStream, stream *watch.Stream) (err error) {
-	// r and m are reused for all responses of the stream, because SendMsg has encoded a message
-	// when it returns.
-	r := &watch.Response{}
+	// One message and its response are reused for the whole stream, because SendMsg has encoded a
+	// message when it returns.
 	isClientV3 := len(metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataClientAPIVersionKey)) > 0
-	m := &watchMessage{response: r, splits: !isClientV3} // clientv3 accepts messages of any size
-	resizeReservation := stream.ResizeReservation
+	m := &watchMessage{response: &watch.Response{}, splits: !isClientV3} // clientv3 accepts messages of any size
+	resizeReservation := stream.ResizeReservation                        // bound once, and not for each response
 
 	if wrapper, ok := call.(*grpc.GenericServerStream[pb.WatchRequest, pb.WatchResponse]); ok {
-		call = wrapper.ServerStream // the stream of the transport, which TrySender needs
+		call = wrapper.ServerStream // the stream of the transport, which chooseDelivery needs
 	}
-
-	// A live view of the console needs no event at once, so its events are collected and sent
-	// together. All other streams get their events as early as possible.
-	isConsoleLiveView := len(metadata.ValueFromIncomingContext(ctx, rpc.LiveViewField)) > 0
-	if isConsoleLiveView {
-		stream.DelayEvents(liveViewPause)
-	} else if try := rpc.TrySender(call); try != nil {
-		// While this goroutine waits in Next, the hub itself may send responses, if that does not
-		// block. trySend collects them in s.sentEvents, and the hub flushes them with Send.
-		stream.SetTrySend(func(next watch.Response) bool { return s.trySend(try, m, next) }, s.sentEvents.Send)
-	}
+	s.chooseDelivery(ctx, call, stream, m)
 
 	for n := 0; ; n++ {
-		if *r, err = stream.Next(ctx); err != nil { // m.response points to r
+		if *m.response, err = stream.Next(ctx); err != nil {
 			return err
 		}
 
@@ -297,10 +292,35 @@ func (s watchServer) sendResponses(ctx context.Context, call grpc.ServerStream, 
 			return err
 		}
 		if isMeasured {
-			s.metrics.observeSend(r, time.Since(begun))
+			s.metrics.observeSend(m.response, time.Since(begun))
 		}
 	}
 }
+
+// chooseDelivery tells the hub how soon a stream needs its events. call is the stream of the
+// transport, and m the message that sendResponses reuses.
+func (s watchServer) chooseDelivery(
+	ctx context.Context, call grpc.ServerStream, stream *watch.Stream, m *watchMessage,
+) {
+	// A live view of the console needs no event at once, so its events are collected and sent
+	// together.
+	isConsoleLiveView := len(metadata.ValueFromIncomingContext(ctx, rpc.LiveViewField)) > 0
+	if isConsoleLiveView {
+		stream.DelayEvents(liveViewPause)
+		return
+	}
+
+	// All other streams get their events as early as possible. While sendResponses waits for the
+	// next response, the hub may send it itself, if the transport can do that without blocking.
+	// trySend collects such responses in s.sentEvents, and the hub flushes them with Send.
+	if try := rpc.TrySender(call); try != nil {
+		stream.SetTrySend(func(next watch.Response) bool { return s.trySend(try, m, next) }, s.sentEvents.Send)
+	}
+}
+
+// endsResponse is the value of the argument fragment for a message that no further fragment
+// follows.
+const endsResponse = false
 
 // fragmentFlagSize is the encoded size of the flag that marks a fragment of a response.
 const fragmentFlagSize = 2
@@ -316,7 +336,7 @@ func (s watchServer) trySend(try func(rpc.Marshaler) bool, m *watchMessage, next
 	}
 
 	*m.response = next
-	if err := s.prepareMessage(m, next.Events, false); err != nil {
+	if err := s.prepareMessage(m, next.Events, endsResponse); err != nil {
 		return false // sendResponses gets the same error, and ends the stream
 	}
 
@@ -351,35 +371,43 @@ func (s watchServer) sendResponse(call grpc.ServerStream, m *watchMessage, resiz
 	// to divide.
 	if !r.Fragment || len(events) < 2 {
 		resizeReservation(0)
-		return s.sendEvents(call, m, events, false)
+		return s.sendEvents(call, m, events, endsResponse)
 	}
 
 	// Fragments are allowed, but are used only if the response does not fit into one message. The
 	// header is encoded already here, because its length is part of the size.
 	m.setHeader(s.member.Header())
 	maxSize := min(s.options.Live.Load().MaxRequestBytes+grpcOverheadBytes, int(s.maxResponseBytes()))
-	sizeWithoutEvents := len(m.headerBytes) + watchSize(r, nil, false)
+	sizeWithoutEvents := len(m.headerBytes) + watchSize(r, nil, endsResponse)
 	if sizeWithoutEvents+eventsSize(events, r.PrevKV) < maxSize {
 		resizeReservation(0)
-		return s.sendEvents(call, m, events, false)
+		return s.sendEvents(call, m, events, endsResponse)
 	}
 
-	for {
-		// As in etcd, the size of the fragment flag counts also for the last message, which does
-		// not have the flag.
-		n := countFittingEvents(events, r.PrevKV, maxSize-sizeWithoutEvents-fragmentFlagSize)
-		current, later := events[:n], events[n:]
-		moreFollow := len(later) > 0
+	// As in etcd, the size of the fragment flag counts also for the last message, which does not
+	// have the flag.
+	return s.sendFragments(call, m, maxSize-sizeWithoutEvents-fragmentFlagSize, resizeReservation)
+}
 
-		resizeReservation(eventsSize(later, r.PrevKV))
-		if err := s.sendEvents(call, m, current, moreFollow); err != nil {
+// sendFragments sends the response in m as several fragments. The events of each take less than
+// room bytes, unless it has only one. Before each fragment, resizeReservation lowers the hub's
+// reservation to the size of the events that remain for later ones.
+func (s watchServer) sendFragments(
+	call grpc.ServerStream, m *watchMessage, room int, resizeReservation func(bytes int),
+) error {
+	unsent, prevKV := m.response.Events, m.response.PrevKV
+	for len(unsent) > 0 {
+		n := countFittingEvents(unsent, prevKV, room)
+		fragment := unsent[:n]
+		unsent = unsent[n:]
+
+		resizeReservation(eventsSize(unsent, prevKV))
+		moreFollow := len(unsent) > 0
+		if err := s.sendEvents(call, m, fragment, moreFollow); err != nil {
 			return err
 		}
-		if !moreFollow {
-			return nil
-		}
-		events = later
 	}
+	return nil
 }
 
 // countFittingEvents returns how many of the first events together take less than room bytes. The
@@ -429,7 +457,7 @@ func (s watchServer) sendRevisions(call grpc.ServerStream, m *watchMessage, resi
 		n := countWholeRevisions(events, prevKV, s.maxEventBytes(m))
 		unsent -= eventsSize(events[:n], prevKV)
 		resizeReservation(unsent)
-		if err := s.sendEvents(call, m, events[:n], false); err != nil {
+		if err := s.sendEvents(call, m, events[:n], endsResponse); err != nil {
 			return err
 		}
 		events = events[n:]

@@ -117,17 +117,9 @@ func grantBody(r *pb.LeaseGrantRequest) request.Body {
 // any more. If the caller lacks a permission, nothing is reserved: the write is rejected when it is
 // applied.
 func (w *write) reserveResponse(ctx context.Context, who auth.Identity) error {
-	// A DeleteRange that returns several keys is estimated like a transaction of that one
-	// operation. For a Put or any other DeleteRange, txn is nil: these return at most one
-	// key-value.
-	txn := w.req.Txn
-	if d := w.req.DeleteRange; d.GetPrevKv() && len(d.GetRangeEnd()) > 0 {
-		txn = &pb.TxnRequest{
-			Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: d}}},
-		}
-	}
 	// A single key-value is no longer than a request, and needs no reservation.
-	if countReturned(txn) < 2 {
+	txn := w.txnForEstimate()
+	if txn == nil || countReturned(txn) <= 1 {
 		return nil
 	}
 
@@ -135,7 +127,7 @@ func (w *write) reserveResponse(ctx context.Context, who auth.Identity) error {
 		return request.ErrWouldBlock
 	}
 
-	v, err := w.member.Read(ctx, false)
+	v, err := w.member.Read(ctx, localRead)
 	if err != nil {
 		return err
 	}
@@ -146,6 +138,17 @@ func (w *write) reserveResponse(ctx context.Context, who auth.Identity) error {
 
 	w.reserver = w.newReserver(ctx)
 	return w.reserver.reserveTxn(v.KV, txn)
+}
+
+// txnForEstimate returns the write as a transaction, from which the size of its response can be
+// estimated. It returns nil for a Put, and for a DeleteRange that returns at most one key-value.
+func (w *write) txnForEstimate() *pb.TxnRequest {
+	if d := w.req.DeleteRange; d.GetPrevKv() && len(d.GetRangeEnd()) > 0 {
+		return &pb.TxnRequest{
+			Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: d}}},
+		}
+	}
+	return w.req.Txn
 }
 
 // setResponse converts the result of a write to its response, and stores that in w.response. err is
@@ -199,7 +202,8 @@ func (w *write) handle(ctx context.Context) (any, error) {
 	if err := w.prepare(ctx); err != nil {
 		return nil, err
 	}
-	if err := w.setResponse(w.member.Propose(ctx, &w.req)); err != nil {
+	res, proposeErr := w.member.Propose(ctx, &w.req)
+	if err := w.setResponse(res, proposeErr); err != nil {
 		return nil, err
 	}
 	return w.response, nil
@@ -238,7 +242,8 @@ const maxNonBlockingWrite = 32 << 10
 // tryHandle begins the write on the goroutine that reads its connection. It returns false if that
 // would block, or if the write must be forwarded. The gRPC handler then executes the write.
 func (w *earlyWrite) tryHandle() bool {
-	if w.mustForward(w.call.Call, false) {
+	const wantsLocalData = false // only a serializable read does
+	if w.mustForward(w.call.Call, wantsLocalData) {
 		return false
 	}
 	if !w.audit.Off() {
@@ -260,14 +265,13 @@ func (w *earlyWrite) tryHandle() bool {
 		err = w.tryPropose()
 	}
 
-	if errors.Is(err, request.ErrWouldBlock) {
+	switch {
+	case err == nil: // the write is proposed; the applier calls Done, which answers the client
+		return true
+	case errors.Is(err, request.ErrWouldBlock):
 		return false
 	}
-	// After a successful proposal, the applier calls Done, which answers the client. A refused
-	// write is answered here.
-	if err != nil {
-		w.end(w.call, err, nil)
-	}
+	w.end(w.call, err, nil) // sends the refusal, without a batch
 	return true
 }
 
@@ -402,13 +406,18 @@ func writeDecoder[R any](
 ) func(message []byte) *earlyWrite {
 	pool := new(request.Pool[writeMemory[R]])
 	return func(message []byte) *earlyWrite {
-		m := pool.Acquire()
-		m.memory, m.pool = m, pool // with these, earlyWrite.respond returns m to the pool
-		set(&m.write, &m.request)
-		if !decode(message, &m.request) {
-			m.release()
+		pooled := pool.Acquire()
+
+		// earlyWrite.respond returns the write to the pool. It does not know the type R, so it
+		// finds the enclosing writeMemory through the field memory.
+		pooled.memory = pooled
+		pooled.pool = pool
+
+		set(&pooled.write, &pooled.request)
+		if !decode(message, &pooled.request) {
+			pooled.release()
 			return nil
 		}
-		return &m.earlyWrite
+		return &pooled.earlyWrite
 	}
 }

@@ -65,12 +65,12 @@ type Gateway struct {
 
 // NewGateway returns a gateway for all gRPC services. The caller must close it.
 func NewGateway(cfg GatewayConfig) (*Gateway, error) {
-	limit := func() int64 { return int64(cfg.MaxMessageBytes()) * jsonSizeFactor }
+	maxBodyBytes := func() int64 { return int64(cfg.MaxMessageBytes()) * jsonSizeFactor }
 	if cfg.ResponseBudget == nil {
 		cfg.ResponseBudget = request.NewBudget(0)
 	}
 
-	conn := reservingConn{cfg.Conn, cfg.ResponseBudget}
+	conn := reservingConn{ClientConnInterface: cfg.Conn, budget: cfg.ResponseBudget}
 
 	// The metadata passes the name in the client's certificate on to the audit log.
 	withCertName := runtime.WithMetadata(func(_ context.Context, r *http.Request) metadata.MD {
@@ -81,11 +81,11 @@ func NewGateway(cfg GatewayConfig) (*Gateway, error) {
 			MarshalOptions:   protojson.MarshalOptions{UseProtoNames: true},
 			UnmarshalOptions: protojson.UnmarshalOptions{DiscardUnknown: true},
 		}},
-		limit: limit,
+		limit: maxBodyBytes,
 	}
 
 	mux := runtime.NewServeMux(withCertName, runtime.WithMarshalerOption(runtime.MIMEWildcard, marshaler))
-	g := &Gateway{mux: mux, maxBodyBytes: limit}
+	g := &Gateway{mux: mux, maxBodyBytes: maxBodyBytes}
 	g.running, g.stop = context.WithCancel(context.Background())
 
 	ctx := context.Background() // the handlers stay registered for as long as the mux exists
@@ -218,13 +218,13 @@ func (c reservingConn) Invoke(ctx context.Context, method string, args, reply an
 		return nil
 	}
 
-	share, err := c.reserve(args, jsonMemoryFactor*size)
+	reservation, err := c.reserve(args, jsonMemoryFactor*size)
 	if err != nil {
 		proto.Reset(m) // frees the memory of the response
 		return err
 	}
-	holder.reservation = share
-	share.Deliver(holder.writer) // so that the response can be ended if the client reads it too slowly
+	holder.reservation = reservation
+	reservation.Deliver(holder.writer) // so that the response can be ended if the client reads it too slowly
 	return nil
 }
 
@@ -296,29 +296,30 @@ func (g *Gateway) serveSocket(w http.ResponseWriter, r *http.Request) {
 	// The stream ends with the request, or when the gateway is closed.
 	ctx, cancel := context.WithCancel(r.Context())
 	defer cancel()
-	defer context.AfterFunc(g.running, cancel)()
+	unregister := context.AfterFunc(g.running, cancel)
+	defer unregister()
 
-	body, messages := io.Pipe()
-	received := make(chan error, 1) // gets the result of the goroutine, which is an error only after a panic
+	body, bodyWriter := io.Pipe()
+	receiverPanic := make(chan error, 1) // gets the panic of the goroutine when it ends, or nil
 	go func() {
 		var err error
-		defer func() { received <- err }()
+		defer func() { receiverPanic <- err }()
 		defer cancel() // receiveMessages returns when the connection is closed, which ends the stream
 		defer rpc.CatchPanic(&err)
-		receiveMessages(ctx, conn, messages)
+		receiveMessages(ctx, conn, bodyWriter)
 	}()
 
 	// Close the connection and wait for the goroutine. This must also happen after a panic, because
 	// the HTTP server does not manage the connection any more.
 	defer func() {
-		_ = messages.CloseWithError(io.EOF)
+		_ = bodyWriter.CloseWithError(io.EOF)
 		_ = conn.CloseNow()
-		rpc.Repanic(<-received)
+		rpc.Repanic(<-receiverPanic)
 	}()
 
 	g.serveSocketStream(ctx, conn, r, body) // blocks until the stream ends
 
-	_ = messages.CloseWithError(io.EOF) // unblocks the reader of the pipe and the goroutine that writes to it
+	_ = bodyWriter.CloseWithError(io.EOF) // unblocks the reader of the pipe and the goroutine that writes to it
 	if ctx.Err() == nil {
 		// The stream has ended while the connection is still open, so send a close frame.
 		_ = conn.Close(websocket.StatusNormalClosure, "") // the client may have gone meanwhile
@@ -343,14 +344,14 @@ func (g *Gateway) serveSocketStream(ctx context.Context, conn *websocket.Conn, r
 
 // receiveMessages writes each message of the client as a line to the request body of the handler.
 // It returns when the connection is closed.
-func receiveMessages(ctx context.Context, conn *websocket.Conn, into *io.PipeWriter) {
+func receiveMessages(ctx context.Context, conn *websocket.Conn, body *io.PipeWriter) {
 	for {
 		_, message, err := conn.Read(ctx)
 		if err != nil {
-			_ = into.CloseWithError(io.EOF) // the request body ends here
+			_ = body.CloseWithError(io.EOF) // the request body ends here
 			return
 		}
-		if _, err := into.Write(append(message, '\n')); err != nil {
+		if _, err := body.Write(append(message, '\n')); err != nil {
 			// The handler has ended and closes the connection. The connection must be read until
 			// then, to complete the closing handshake.
 			<-conn.CloseRead(ctx).Done()

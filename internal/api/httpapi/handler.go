@@ -118,6 +118,17 @@ func New(cfg Config) (*Handlers, error) {
 	metricsURLs.Handle("/metrics", metrics)
 	healthChecks.installHandlers(metricsURLs)
 
+	client := newClientMux(cfg, healthChecks, all, metrics)
+
+	peer := &Mux{}
+	peer.Handle("/version", onlyGET(serveVersion(cfg)))
+	peer.Handle(peers.DolmenVersionPath, onlyGET(serveDolmenVersion(cfg)))
+	return &Handlers{Client: newAccessControl(cfg, client), Metrics: metricsURLs, Peer: peer}, nil
+}
+
+// newClientMux returns the routes of the client URLs, without access control. metrics is the
+// handler that serves all metrics of the gatherer all.
+func newClientMux(cfg Config, healthChecks *health, all mergedGatherer, metrics http.Handler) *Mux {
 	client := &Mux{}
 	if cfg.Prefixes != nil {
 		// This also registers /metrics, with a handler that can hide the names of the prefixes.
@@ -147,11 +158,7 @@ func New(cfg Config) (*Handlers, error) {
 	if cfg.Gateway != nil {
 		client.Handle("/v3/", cfg.Gateway)
 	}
-
-	peer := &Mux{}
-	peer.Handle("/version", onlyGET(serveVersion(cfg)))
-	peer.Handle(peers.DolmenVersionPath, onlyGET(serveDolmenVersion(cfg)))
-	return &Handlers{Client: newAccessControl(cfg, client), Metrics: metricsURLs, Peer: peer}, nil
+	return client
 }
 
 // onlyGET returns a handler that accepts only the method GET.
@@ -272,9 +279,9 @@ func (a *AccessControl) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 	origin := r.Header.Get("Origin")
 	switch {
-	case listAllows(a.cfg.CORS, "*"): // the list is empty or has "*", so all origins are allowed
+	case len(a.cfg.CORS) == 0 || slices.Contains(a.cfg.CORS, "*"): // all origins are allowed
 		addCORS(w, "*")
-	case listAllows(a.cfg.CORS, canonicalOrigin(origin)):
+	case slices.Contains(a.cfg.CORS, canonicalOrigin(origin)):
 		addCORS(w, origin)
 	case origin != "" && isWebsocketUpgrade(r) && !isSameOrigin(r, origin):
 		// The request comes from a page of another host, whose origin is not in the list. For a

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -119,13 +120,11 @@ type healthResponse struct {
 // serveHealth answers a request to /health, with etcd's status codes and body. It counts and logs
 // failures.
 func (h *health) serveHealth(w http.ResponseWriter, r *http.Request) {
-	v := healthResponse{Health: "true"}
-	if v.Reason = h.unhealthyReason(r); v.Reason != "" {
-		v.Health = "false"
-	}
-	body, _ := json.Marshal(v) // strings always encode
+	reason := h.unhealthyReason(r)
+	isHealthy := reason == ""
+	body, _ := json.Marshal(healthResponse{Health: strconv.FormatBool(isHealthy), Reason: reason}) // it cannot fail
 
-	if v.Reason != "" {
+	if !isHealthy {
 		h.failed.Inc()
 		http.Error(w, string(body), http.StatusServiceUnavailable)
 		h.cfg.Logger.Warn("/health error", zap.ByteString("output", body),
@@ -146,8 +145,7 @@ func (h *health) unhealthyReason(r *http.Request) string {
 		if slices.Contains(query["exclude"], a.Type.String()) {
 			continue
 		}
-		switch a.Type {
-		case alarm.NoSpace, alarm.Corrupt:
+		if a.Type == alarm.NoSpace || a.Type == alarm.Corrupt {
 			return "ALARM " + a.Type.String()
 		}
 		return "ALARM UNKNOWN"
@@ -252,21 +250,23 @@ func (h *health) writeResult(w http.ResponseWriter, r *http.Request, text string
 	_, _ = fmt.Fprint(w, text, "ok\n") // it fails only if the client has gone
 }
 
-// runChecks runs the checks and records the results in metrics. text has a line for each check, or
-// with quiet only for those that have failed. ok says whether all checks have passed.
+// runChecks runs the checks and records the results in metrics, with the label kind: "livez" or
+// "readyz". text has a line for each check, or with quiet only for those that have failed. ok says
+// whether all checks have passed.
 func (h *health) runChecks(ctx context.Context, kind string, checks []Check, quiet bool) (text string, ok bool) {
 	var lines strings.Builder
 	ok = true
 	for _, c := range checks {
-		status, value := "success", 1.0
+		status, gauge := "success", 1.0
 		if err := c.Run(ctx); err != nil {
-			status, value, ok = "error", 0, false
+			status, gauge = "error", 0
+			ok = false
 			fmt.Fprintf(&lines, "[-]%s failed: %v\n", c.Name, err)
 		} else if !quiet {
 			fmt.Fprintf(&lines, "[+]%s ok\n", c.Name)
 		}
 
-		h.result.WithLabelValues(kind, c.Name).Set(value)
+		h.result.WithLabelValues(kind, c.Name).Set(gauge)
 		h.runs.WithLabelValues(kind, c.Name, status).Inc()
 	}
 	return lines.String(), ok

@@ -67,11 +67,11 @@ func (g mergedGatherer) Gather() ([]*dto.MetricFamily, error) {
 // name.
 func serveVars(cfg Config) http.HandlerFunc {
 	return func(w http.ResponseWriter, _ *http.Request) {
-		text := map[string]string{}
-		expvar.Do(func(kv expvar.KeyValue) { text[kv.Key] = kv.Value.String() })
+		jsonByName := map[string]string{}
+		expvar.Do(func(kv expvar.KeyValue) { jsonByName[kv.Key] = kv.Value.String() })
 		// expvar's own cmdline would show secrets.
 		args, _ := json.Marshal(commandLine()) // strings always encode
-		text["cmdline"] = string(args)
+		jsonByName["cmdline"] = string(args)
 
 		for name, value := range cfg.Vars {
 			encoded, err := json.Marshal(value())
@@ -80,19 +80,19 @@ func serveVars(cfg Config) http.HandlerFunc {
 					zap.Error(err))
 				continue
 			}
-			text[name] = string(encoded)
+			jsonByName[name] = string(encoded)
 		}
 
 		// The values are JSON already, so the object around them is written by hand.
 		var body strings.Builder
 		body.WriteString("{\n")
-		for i, name := range slices.Sorted(maps.Keys(text)) {
+		for i, name := range slices.Sorted(maps.Keys(jsonByName)) {
 			if i > 0 {
 				body.WriteString(",\n")
 			}
 			quoted, _ := json.Marshal(name) // a string always encodes
 			body.Write(quoted)
-			body.WriteString(": " + text[name])
+			body.WriteString(": " + jsonByName[name])
 		}
 		body.WriteString("\n}\n")
 
@@ -205,20 +205,21 @@ func serveWriters(cfg Config) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		// The parser also accepts times, including the word "now", and gives them the revision 0.
 		// This path refuses all times, so the current time that the parser gets does not matter.
-		revisions, err := parseRevisionsOrTimes(r.URL.Query()["of"], time.Time{})
-		isTime := func(m revisionOrTime) bool { return m.revision == 0 }
-		if err == nil && slices.ContainsFunc(revisions, isTime) {
-			err = errors.New("give revisions, as in " + WritersPath + "?of=1377")
-		}
+		queries, err := parseRevisionsOrTimes(r.URL.Query()["of"], time.Time{})
 		if err != nil {
 			http.Error(w, err.Error(), http.StatusBadRequest)
 			return
 		}
+		isTime := func(q revisionOrTime) bool { return q.revision == 0 }
+		if slices.ContainsFunc(queries, isTime) {
+			http.Error(w, "give revisions, as in "+WritersPath+"?of=1377", http.StatusBadRequest)
+			return
+		}
 
-		results := make([]RevisionWriter, len(revisions))
-		for i, m := range revisions {
-			results[i] = RevisionWriter{Revision: m.revision}
-			if writer := cfg.Revisions.WriterOf(m.revision); writer != nil {
+		results := make([]RevisionWriter, len(queries))
+		for i, q := range queries {
+			results[i] = RevisionWriter{Revision: q.revision}
+			if writer := cfg.Revisions.WriterOf(q.revision); writer != nil {
 				results[i].Writer = *writer
 			} else {
 				results[i].Unknown = true
@@ -367,25 +368,28 @@ var pseudoVersion = regexp.MustCompile(`[-.]\d{14}-([0-9a-f]{12})(\+dirty)?$`)
 // commitFromBuild returns the commit of this module in a program's build information. If only a
 // release is known, it returns the tag of the release.
 func commitFromBuild(info *debug.BuildInfo) string {
+	const commitDigits = 7 // as many as etcd prints
+
 	// vcs.revision is the commit of the main module. That is another repository if the program only
 	// embeds a member.
 	if info.Main.Path == modulePath {
 		for _, setting := range info.Settings {
 			if setting.Key == "vcs.revision" {
-				return setting.Value[:min(7, len(setting.Value))] // etcd prints seven digits
+				return setting.Value[:min(commitDigits, len(setting.Value))]
 			}
 		}
 	}
 
 	// Otherwise the commit comes from the version of the module.
-	tag := versionFromBuild(info).Dolmen
-	if commit := pseudoVersion.FindStringSubmatch(tag); commit != nil {
-		return commit[1][:7]
+	version := versionFromBuild(info).Dolmen
+	if match := pseudoVersion.FindStringSubmatch(version); match != nil {
+		commit := match[1]
+		return commit[:commitDigits]
 	}
-	if tag == "devel" {
+	if version == "devel" {
 		return "unknown"
 	}
-	return tag // git accepts a tag instead of a commit
+	return version // the tag of a release, which git accepts instead of a commit
 }
 
 func serveDolmenVersion(cfg Config) http.HandlerFunc {

@@ -135,8 +135,8 @@ func (c *localConn) NewStream(
 	ctx, cancel := context.WithCancel(ctx)
 	p := &pipe{
 		ctx:        ctx,
-		up:         make(chan []byte, 1),
-		down:       make(chan []byte, 1),
+		toHandler:  make(chan []byte, 1),
+		toCaller:   make(chan []byte, 1),
 		sendClosed: make(chan struct{}),
 		done:       make(chan struct{}),
 	}
@@ -172,8 +172,8 @@ func (m *methodTable) recoverPanics(method string, call func() error) (err error
 // pipe is a gRPC stream between two goroutines of this process. It buffers one message in each
 // direction. Sending another one blocks.
 type pipe struct {
-	ctx      context.Context
-	up, down chan []byte // up goes to the handler, down to the caller
+	ctx                 context.Context
+	toHandler, toCaller chan []byte // encoded messages
 
 	closeOnce  sync.Once     // closes sendClosed
 	sendClosed chan struct{} // closed by CloseSend
@@ -202,7 +202,7 @@ func (e clientEnd) SendMsg(m any) error {
 	}
 
 	select {
-	case e.up <- b:
+	case e.toHandler <- b:
 		return nil
 	case <-e.done:
 		return io.EOF // RecvMsg returns the reason
@@ -215,13 +215,14 @@ func (e clientEnd) SendMsg(m any) error {
 // io.EOF if there is none.
 func (e clientEnd) RecvMsg(m any) error {
 	select {
-	case b := <-e.down:
+	case b := <-e.toCaller:
 		return decode(b, m)
 	case <-e.done:
 	}
 
+	// The handler has returned. Its last message may still be buffered, and comes before the error.
 	select {
-	case b := <-e.down: // sent before the handler returned
+	case b := <-e.toCaller:
 		return decode(b, m)
 	default:
 	}
@@ -255,7 +256,7 @@ func (e serverEnd) SendMsg(m any) error {
 	}
 
 	select {
-	case e.down <- b:
+	case e.toCaller <- b:
 		return nil
 	case <-e.ctx.Done():
 		return e.goneError()
@@ -265,15 +266,16 @@ func (e serverEnd) SendMsg(m any) error {
 // RecvMsg implements grpc.ServerStream. It returns io.EOF after the last message of the caller.
 func (e serverEnd) RecvMsg(m any) error {
 	select {
-	case b := <-e.up:
+	case b := <-e.toHandler:
 		return decode(b, m)
 	case <-e.ctx.Done():
 		return e.goneError()
 	case <-e.sendClosed:
 	}
 
+	// The caller has closed its side. Its last message may still be buffered, and comes first.
 	select {
-	case b := <-e.up: // sent before the client finished
+	case b := <-e.toHandler:
 		return decode(b, m)
 	default:
 		return io.EOF

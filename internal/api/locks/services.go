@@ -50,7 +50,7 @@ func New(lg *zap.Logger, commit Commit) *Services {
 	return &Services{
 		methods:     newMethodTable(lg),
 		commit:      commit,
-		waitingKeys: waitingKeys{byKey: map[string]*waitingKey{}, owned: map[int64]struct{}{}},
+		waitingKeys: waitingKeys{byKey: map[string]*waitingKey{}, ownedRevisions: map[int64]struct{}{}},
 		running:     running,
 		stop:        stop,
 	}
@@ -124,11 +124,11 @@ func runRecipe[T any](
 	var none T
 	ctx, cancel := s.withStop(ctx)
 	defer cancel(nil)
-	c, end := s.newClient(ctx, cancel)
-	defer end()
+	client, closeClient := s.newClient(ctx, cancel)
+	defer closeClient()
 
 	session, err := concurrency.NewSession(
-		c, concurrency.WithLease(clientv3.LeaseID(lease)), concurrency.WithContext(ctx),
+		client, concurrency.WithLease(clientv3.LeaseID(lease)), concurrency.WithContext(ctx),
 	)
 	if err != nil {
 		return none, callError(ctx, err)
@@ -144,10 +144,10 @@ func runRecipe[T any](
 	}
 
 	if lease == 0 { // NewSession has granted a lease for this call
-		// The revocation uses c.Ctx(), because ctx may have ended. Temporary errors are retried
-		// until Stop is called. If the revocation fails, the lease expires later.
+		// The revocation uses client.Ctx(), because ctx may have ended. Temporary errors are
+		// retried until Stop is called. If the revocation fails, the lease expires later.
 		_, _ = lockqueue.Retry(s.running, func() (*clientv3.LeaseRevokeResponse, error) {
-			return c.Revoke(c.Ctx(), session.Lease())
+			return client.Revoke(client.Ctx(), session.Lease())
 		})
 	}
 	return none, callError(ctx, err)
@@ -218,7 +218,7 @@ func (es elections) Campaign(
 	return runRecipe(ctx, es.Services, r.GetLease(),
 		func(ctx context.Context, session *concurrency.Session) (*v3electionpb.CampaignResponse, error) {
 			name, value := string(r.GetName()), string(r.GetValue())
-			t, err := es.acquireKey(ctx, waitRequest{
+			acquired, err := es.acquireKey(ctx, waitRequest{
 				session: session,
 				name:    name,
 				value:   value,
@@ -239,8 +239,8 @@ func (es elections) Campaign(
 				return nil, err
 			}
 
-			return &v3electionpb.CampaignResponse{Header: t.createHeader, Leader: &v3electionpb.LeaderKey{
-				Name: r.GetName(), Key: []byte(t.Key), Rev: t.Revision, Lease: int64(session.Lease()),
+			return &v3electionpb.CampaignResponse{Header: acquired.createHeader, Leader: &v3electionpb.LeaderKey{
+				Name: r.GetName(), Key: []byte(acquired.Key), Rev: acquired.Revision, Lease: int64(session.Lease()),
 			}}, nil
 		})
 }

@@ -17,8 +17,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// maxOwned limits the length of waitingKeys.owned, and so its memory to about 2 MiB. If a key is
-// dropped from this map too early, the next call for the key only makes one more write.
+// maxOwned limits the length of waitingKeys.ownedRevisions, and so its memory to about 2 MiB. If a
+// key is dropped from this map too early, the next call for the key only makes one more write.
 const maxOwned = 1 << 16
 
 // waitingKeys has the keys for which calls wait on this member, to decide which keys must be
@@ -41,10 +41,13 @@ type waitingKeys struct {
 	mu    sync.Mutex
 	byKey map[string]*waitingKey
 
-	// owned has the create revisions of keys that callers were told they own. No member removes
-	// these keys when a caller gives up.
-	owned map[int64]struct{}
+	// ownedRevisions has the create revisions of keys that callers were told they own. No member
+	// removes these keys when a caller gives up.
+	ownedRevisions map[int64]struct{}
 }
+
+// notOwned is the ownedRevision of a call that has not acquired its key.
+const notOwned = 0
 
 // waitingKey is a key for which calls wait on this member. The key can be removed and created again
 // meanwhile.
@@ -52,15 +55,15 @@ type waitingKey struct {
 	// calls is the number of calls, plus their transactions in flight.
 	calls int
 
-	// revision is the create revision of the newest key that the calls have written; 0 if they have
-	// written none.
-	revision int64
+	// createRevision is the create revision of the newest key that the calls have written; 0 if
+	// they have written none.
+	createRevision int64
 
 	created bool  // one of the calls has created the key with this revision
 	writes  int64 // how often the calls have written the key with this revision
 
-	// owned is the create revision of the newest key that a caller was told it owns.
-	owned int64
+	// ownedRevision is the create revision of the newest key that a caller was told it owns.
+	ownedRevision int64
 
 	// removed is nil until the removal of the key begins, and is closed when the removal ends.
 	removed chan struct{}
@@ -71,20 +74,20 @@ type waitingKey struct {
 func (k *waitingKeys) addCall(ctx context.Context, key string) (*waitingKey, error) {
 	for {
 		k.mu.Lock()
-		p := k.byKey[key]
-		if p == nil {
-			p = &waitingKey{}
-			k.byKey[key] = p
+		entry := k.byKey[key]
+		if entry == nil {
+			entry = &waitingKey{}
+			k.byKey[key] = entry
 		}
-		removed := p.removed
+		removed := entry.removed
 		if removed == nil { // no removal has begun
-			p.calls++
+			entry.calls++
 			k.mu.Unlock()
-			return p, nil
+			return entry, nil
 		}
 		k.mu.Unlock()
 
-		// The end of the removal drops p from byKey, so the next round gets a new waitingKey.
+		// The end of the removal drops entry from byKey, so the next round gets a new waitingKey.
 		select {
 		case <-removed:
 		case <-ctx.Done():
@@ -95,41 +98,47 @@ func (k *waitingKeys) addCall(ctx context.Context, key string) (*waitingKey, err
 
 // addTransaction counts a transaction of a call like a further call, because the transaction may
 // write the key after the call has ended. It is ended with endCall too.
-func (k *waitingKeys) addTransaction(p *waitingKey) {
+func (k *waitingKeys) addTransaction(entry *waitingKey) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	p.calls++
+	entry.calls++
 }
+
+// Values for the argument created of recordWrite.
+const (
+	createdKey = true
+	rewroteKey = false
+)
 
 // recordWrite records that a call has written the key that has the given create revision. created
 // says whether the write has created the key. Calls may record their writes in any order.
-func (k *waitingKeys) recordWrite(p *waitingKey, revision int64, created bool) {
+func (k *waitingKeys) recordWrite(entry *waitingKey, revision int64, created bool) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if revision > p.revision { // the key was removed and created again
-		p.revision, p.created, p.writes = revision, false, 0
+	if revision > entry.createRevision { // the key was removed and created again
+		entry.createRevision, entry.created, entry.writes = revision, false, 0
 	}
-	if revision == p.revision {
-		p.created = p.created || created
-		p.writes++
+	if revision == entry.createRevision {
+		entry.created = entry.created || created
+		entry.writes++
 	}
 }
 
 // isRetained reports whether no other member will remove the key with the given create revision:
 // either a call on this member has written the key, or a caller was told that it owns the key.
-func (k *waitingKeys) isRetained(p *waitingKey, revision int64) bool {
+func (k *waitingKeys) isRetained(entry *waitingKey, revision int64) bool {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	_, isOwned := k.owned[revision]
-	return isOwned || p.revision == revision
+	_, isOwned := k.ownedRevisions[revision]
+	return isOwned || entry.createRevision == revision
 }
 
 // endCall ends a call that waits for a key, and removes the key if no call needs it any more.
-// ownedRevision is the create revision of the key if the caller owns it now, or 0 if the call has
-// failed. remove must delete the key from the store if it still has the given create revision and
-// number of writes.
-func (k *waitingKeys) endCall(key string, p *waitingKey, ownedRevision int64, remove func(revision, writes int64)) {
-	if mustRemove := k.dropCall(key, p, ownedRevision); !mustRemove {
+// ownedRevision is the create revision of the key if the caller owns it now, or notOwned if the
+// call has failed. remove must delete the key from the store if it still has the given create
+// revision and number of writes.
+func (k *waitingKeys) endCall(key string, entry *waitingKey, ownedRevision int64, remove func(revision, writes int64)) {
+	if mustRemove := k.dropCall(key, entry, ownedRevision); !mustRemove {
 		return
 	}
 
@@ -137,40 +146,40 @@ func (k *waitingKeys) endCall(key string, p *waitingKey, ownedRevision int64, re
 	defer func() {
 		k.mu.Lock()
 		defer k.mu.Unlock()
-		close(p.removed)
+		close(entry.removed)
 		delete(k.byKey, key)
 	}()
 
-	// Reading p needs no lock, because no call changes it any more: new calls wait in addCall.
-	remove(p.revision, p.writes)
+	// Reading entry needs no lock, because no call changes it any more: new calls wait in addCall.
+	remove(entry.createRevision, entry.writes)
 }
 
-// dropCall ends a call and reports whether its key must be removed. In this case new calls for the
-// key wait until p.removed is closed. The arguments are those of endCall. It also records that the
-// caller owns the key, unless ownedRevision is 0.
-func (k *waitingKeys) dropCall(key string, p *waitingKey, ownedRevision int64) (remove bool) {
+// dropCall ends a call that waits for a key. ownedRevision is the create revision of the key if the
+// caller owns it now, and otherwise notOwned. dropCall reports whether the key must be removed from
+// the store. In this case new calls for the key wait until entry.removed is closed.
+func (k *waitingKeys) dropCall(key string, entry *waitingKey, ownedRevision int64) (remove bool) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 
-	if ownedRevision != 0 {
-		if len(k.owned) >= maxOwned { // a forgotten key only costs a later call one more write
-			clear(k.owned)
+	if ownedRevision != notOwned {
+		if len(k.ownedRevisions) >= maxOwned { // a forgotten key only costs a later call one more write
+			clear(k.ownedRevisions)
 		}
-		k.owned[ownedRevision] = struct{}{}
+		k.ownedRevisions[ownedRevision] = struct{}{}
 	}
 
-	p.owned = max(p.owned, ownedRevision)
-	p.calls--
-	if p.calls > 0 {
+	entry.ownedRevision = max(entry.ownedRevision, ownedRevision)
+	entry.calls--
+	if entry.calls > 0 {
 		return false // another call needs the key
 	}
 
 	// This was the last call. The key must be removed if a call on this member has created it and
-	// no caller owns it. If p.owned is lower than p.revision, it is 0 or refers to an earlier key
-	// of the same name, which has been removed since.
-	isUnowned := p.revision > p.owned
-	if p.created && isUnowned {
-		p.removed = make(chan struct{})
+	// no caller owns it. A lower ownedRevision means that no caller has owned the key, or only an
+	// earlier key of the same name, which has been removed since.
+	isUnowned := entry.ownedRevision < entry.createRevision
+	if entry.created && isUnowned {
+		entry.removed = make(chan struct{})
 		return true
 	}
 	delete(k.byKey, key) // only the record is dropped, and the key stays in the store
@@ -205,27 +214,27 @@ type waitRequest struct {
 // the key.
 func (s *Services) acquireKey(ctx context.Context, r waitRequest) (acquiredKey, error) {
 	key := fmt.Sprintf("%s/%x", r.name, r.session.Lease())
-	p, err := s.waitingKeys.addCall(ctx, key)
+	entry, err := s.waitingKeys.addCall(ctx, key)
 	if err != nil {
 		return acquiredKey{}, err
 	}
 
-	t, err := s.createAndWait(ctx, r, p, key)
+	acquired, err := s.createAndWait(ctx, r, entry, key)
 	if err == nil {
 		err = ctx.Err() // if the caller has given up meanwhile, it does not learn that it owns the key
 	}
 
-	ownedRevision := t.Revision
+	ownedRevision := acquired.Revision
 	if err != nil {
-		ownedRevision = 0 // the caller does not own the key, so endCall may remove it
+		ownedRevision = notOwned // so endCall may remove the key
 	}
-	s.endCall(ctx, key, p, ownedRevision)
-	return t, err
+	s.endCall(ctx, key, entry, ownedRevision)
+	return acquired, err
 }
 
 // endCall calls waitingKeys.endCall, with a function that removes the key from the store.
-func (s *Services) endCall(ctx context.Context, key string, p *waitingKey, ownedRevision int64) {
-	s.waitingKeys.endCall(key, p, ownedRevision, func(revision, writes int64) {
+func (s *Services) endCall(ctx context.Context, key string, entry *waitingKey, ownedRevision int64) {
+	s.waitingKeys.endCall(key, entry, ownedRevision, func(revision, writes int64) {
 		// Retry until Stop is called. If this does not succeed, the key is removed when its lease
 		// ends.
 		_, _ = lockqueue.Retry(s.running, func() (struct{}, error) {
@@ -252,23 +261,27 @@ func removeTxn(key []byte, revision, writes int64) *pb.TxnRequest {
 	}
 }
 
-// createAndWait does the work of acquireKey, for a call that is registered in p: it creates the key
-// unless it exists, and waits until no other key below the name is older.
-func (s *Services) createAndWait(ctx context.Context, r waitRequest, p *waitingKey, key string) (acquiredKey, error) {
+// createAndWait does the work of acquireKey, for a call that is registered in entry: it creates the
+// key unless it exists, and waits until no other key below the name is older.
+func (s *Services) createAndWait(
+	ctx context.Context, r waitRequest, entry *waitingKey, key string,
+) (acquiredKey, error) {
 	// One transaction creates the key or reads the existing one. In both cases it then reads the
-	// oldest key below the name.
+	// oldest key below the name. These are the positions of the two results in its response.
+	const ownKeyOp, oldestKeyOp = 0, 1
 	client, prefix := r.session.Client(), r.name+"/"
-	oldest := clientv3.OpGet(prefix, clientv3.WithFirstCreate()...)
-	resp, err := s.create(ctx, p, key, func(ctx context.Context) (*clientv3.TxnResponse, error) {
+	getOldest := clientv3.OpGet(prefix, clientv3.WithFirstCreate()...)
+	resp, err := s.create(ctx, entry, key, func(ctx context.Context) (*clientv3.TxnResponse, error) {
 		return client.Txn(ctx).If(clientv3.Compare(clientv3.CreateRevision(key), "=", 0)).
-			Then(clientv3.OpPut(key, r.value, clientv3.WithLease(r.session.Lease())), oldest).
-			Else(clientv3.OpGet(key), oldest).Commit()
+			Then(clientv3.OpPut(key, r.value, clientv3.WithLease(r.session.Lease())), getOldest).
+			Else(clientv3.OpGet(key), getOldest).Commit()
 	})
 	if err != nil {
 		return acquiredKey{}, err
 	}
 
-	t := acquiredKey{
+	// If the transaction has created the key, its revision is the key's create revision.
+	acquired := acquiredKey{
 		QueueKey:      lockqueue.QueueKey{Key: key, Revision: resp.Header.Revision},
 		createHeader:  resp.Header,
 		acquireHeader: resp.Header,
@@ -277,35 +290,35 @@ func (s *Services) createAndWait(ctx context.Context, r waitRequest, p *waitingK
 	// An earlier call with the same name and lease has created the key. This call shares it, and so
 	// its place in the queue.
 	if !resp.Succeeded {
-		existing := resp.Responses[0].GetResponseRange().Kvs[0]
-		t.Revision = existing.CreateRevision
-		stillExists, err := s.shareKey(ctx, r, p, t.QueueKey, existing)
+		existing := resp.Responses[ownKeyOp].GetResponseRange().Kvs[0]
+		acquired.Revision = existing.CreateRevision
+		stillExists, err := s.shareKey(ctx, r, entry, acquired.QueueKey, existing)
 		if err != nil {
 			return acquiredKey{}, err
 		}
 		if !stillExists { // the key was removed meanwhile, so this call begins again
-			return s.createAndWait(ctx, r, p, key)
+			return s.createAndWait(ctx, r, entry, key)
 		}
 	}
 
 	// If the oldest key is the caller's own, the call need not wait. Otherwise it waits until the
 	// older keys are gone. The check of the length is only a precaution: the caller's key is below
 	// the name, so the transaction has found at least that key.
-	first := resp.Responses[1].GetResponseRange().Kvs
-	if len(first) == 0 || first[0].CreateRevision == t.Revision {
-		return t, nil
+	oldest := resp.Responses[oldestKeyOp].GetResponseRange().Kvs
+	if len(oldest) == 0 || oldest[0].CreateRevision == acquired.Revision {
+		return acquired, nil
 	}
-	t.acquireHeader, err = t.AwaitFirst(ctx, lockqueue.NewClient(client), prefix)
-	return t, err
+	acquired.acquireHeader, err = acquired.AwaitFirst(ctx, lockqueue.NewClient(client), prefix)
+	return acquired, err
 }
 
 // shareKey lets the call r use found, a key that an earlier call has created. kv is the content of
 // that key. shareKey protects the key from removal by another member, and then calls r.onExisting.
 func (s *Services) shareKey(
-	ctx context.Context, r waitRequest, p *waitingKey, found lockqueue.QueueKey, kv *mvccpb.KeyValue,
+	ctx context.Context, r waitRequest, entry *waitingKey, found lockqueue.QueueKey, kv *mvccpb.KeyValue,
 ) (stillExists bool, err error) {
-	retained, err := s.retainKey(ctx, r.session.Client(), p, found)
-	if err != nil || !retained {
+	exists, err := s.retainKey(ctx, r.session.Client(), entry, found)
+	if err != nil || !exists {
 		return false, err
 	}
 	if r.onExisting == nil {
@@ -316,8 +329,8 @@ func (s *Services) shareKey(
 	if err != nil {
 		return false, err
 	}
-	if wrote { // the write has raised the key's version, which removeTxn compares with p.writes
-		s.waitingKeys.recordWrite(p, found.Revision, false)
+	if wrote { // the write has raised the key's version, which removeTxn compares with entry.writes
+		s.waitingKeys.recordWrite(entry, found.Revision, rewroteKey)
 	}
 	return true, nil
 }
@@ -329,40 +342,40 @@ func (s *Services) shareKey(
 // transaction runs in a goroutine of its own, and is registered like a further call until its
 // outcome is known.
 func (s *Services) create(
-	ctx context.Context, p *waitingKey, key string, commit func(context.Context) (*clientv3.TxnResponse, error),
+	ctx context.Context, entry *waitingKey, key string, commit func(context.Context) (*clientv3.TxnResponse, error),
 ) (*clientv3.TxnResponse, error) {
 	type outcome struct {
 		resp *clientv3.TxnResponse
 		err  error
 	}
 
-	// create waits until signal is called, which happens in two cases. Package consensus calls it
-	// if the transaction may be lost. The goroutine below calls it when the transaction has ended.
-	// The end of ctx stops neither this wait nor the transaction, see localConn.Invoke.
-	lostOrEnded, signal := context.WithCancel(context.WithoutCancel(ctx))
+	// create waits until stopWaiting is called, which happens in two cases. Package consensus calls
+	// it if the transaction may be lost. The goroutine below calls it when the transaction has
+	// ended. The end of ctx stops neither this wait nor the transaction, see localConn.Invoke.
+	lostOrEnded, stopWaiting := context.WithCancel(context.WithoutCancel(ctx))
 	ended := make(chan outcome, 1)
 
 	// A request records its timings in a request.Stages, for the log of slow requests. The
 	// transaction may outlive the call, so it must not write to the Stages of ctx, and gets its
 	// own. create copies them to ctx if it receives the outcome.
-	txnCtx, stages := request.WithStages(consensus.WithLostSignal(ctx, signal))
-	s.waitingKeys.addTransaction(p)
+	txnCtx, stages := request.WithStages(consensus.WithLostSignal(ctx, stopWaiting))
+	s.waitingKeys.addTransaction(entry)
 
 	go func() {
-		defer signal()
+		defer stopWaiting()
 		var o outcome
 		o.err = s.methods.recoverPanics("Txn", func() (err error) {
-			defer s.endCall(ctx, key, p, 0) // undoes addTransaction; 0 records no owner
+			defer s.endCall(ctx, key, entry, notOwned) // undoes addTransaction
 			if o.resp, err = commit(txnCtx); err == nil && o.resp.Succeeded {
-				s.waitingKeys.recordWrite(p, o.resp.Header.Revision, true)
+				s.waitingKeys.recordWrite(entry, o.resp.Header.Revision, createdKey)
 			}
 			return err
 		})
 		ended <- o
 	}()
 
-	// The goroutine sends its outcome before it signals. So an empty channel means that the signal
-	// came from consensus.
+	// The goroutine sends its outcome before it calls stopWaiting. So an empty channel means that
+	// consensus has called it.
 	<-lostOrEnded.Done()
 	select {
 	case o := <-ended:
@@ -378,9 +391,9 @@ func (s *Services) create(
 // retainKey prevents this by writing the key again, see waitingKeys. It returns false if the key no
 // longer exists.
 func (s *Services) retainKey(
-	ctx context.Context, client *clientv3.Client, p *waitingKey, found lockqueue.QueueKey,
-) (bool, error) {
-	if s.waitingKeys.isRetained(p, found.Revision) {
+	ctx context.Context, client *clientv3.Client, entry *waitingKey, found lockqueue.QueueKey,
+) (stillExists bool, err error) {
+	if s.waitingKeys.isRetained(entry, found.Revision) {
 		return true, nil
 	}
 
@@ -390,6 +403,6 @@ func (s *Services) retainKey(
 	if err != nil || !resp.Succeeded {
 		return false, err
 	}
-	s.waitingKeys.recordWrite(p, found.Revision, false)
+	s.waitingKeys.recordWrite(entry, found.Revision, rewroteKey)
 	return true, nil
 }

@@ -133,10 +133,9 @@ func (st *stream) receiveMessage(ctx context.Context) ([]byte, error) {
 
 	data := m.data
 
-	// The first byte of the gRPC prefix is 0 for a plain message, and 1 for a compressed one.
 	switch {
-	case m.compressed == 0:
-	case m.compressed > 1:
+	case m.compressed == formatPlain: // data is the message itself
+	case m.compressed != formatCompressed:
 		return nil, status.Errorf(codes.Internal, "grpc: received unexpected payload format %d", m.compressed)
 	case st.compressor == nil:
 		return nil, status.Error(codes.Internal, "grpc: compressed flag set with identity or empty encoding")
@@ -234,13 +233,14 @@ func (s *serverStream) RecvMsg(v any) error {
 	}
 
 	// The end of the request must follow the only message.
-	switch _, err := s.receiveMessage(); {
+	_, err = s.receiveMessage()
+	switch {
+	case errors.Is(err, io.EOF):
+		return nil
 	case err == nil:
 		return errSeveralRequests
-	case !errors.Is(err, io.EOF):
-		return err
 	}
-	return nil
+	return err
 }
 
 // receiveMessage returns the next message, or io.EOF after the last.

@@ -33,12 +33,31 @@ func (c *conn) closeStream(st *stream, why error) {
 	// The header and the incomplete message no longer count against the connection's limits.
 	delete(c.mu.streams, st.id)
 	c.mu.headerBytes -= st.weight
-	in := &st.inbox
-	c.mu.large.partial -= int64(len(in.incoming.data))
+	c.mu.large.partial -= int64(len(st.inbox.incoming.data))
 
-	// Drop the complete messages, unless this is a streaming call whose response has finished.
+	// The complete messages are kept only for a streaming call whose response has finished.
 	// Goroutines of its handler may still read them.
-	keepMessages := errors.Is(why, errFinished) && st.method != nil && st.method.unary == nil
+	isStreamingCall := st.method != nil && st.method.unary == nil
+	keepMessages := isStreamingCall && errors.Is(why, errFinished)
+	st.closeInbox(keepMessages)
+
+	st.discardQueued()     // the unsent part of the response
+	signal(st.inbox.ready) // wake nextMessage, which returns the reason
+
+	st.dropUnreadFields()
+	if st.handler.cancel != nil {
+		st.handler.cancel()
+	}
+
+	if c.mu.finalGoAwaySent && c.idleLocked() {
+		c.wakeWriter() // this was the last stream of a drained connection, which the writer ends
+	}
+}
+
+// closeInbox drops the received data of a stream that is being closed, and gives up its extra
+// flow-control window. keepMessages keeps the complete messages. Called with the lock.
+func (st *stream) closeInbox(keepMessages bool) {
+	in := &st.inbox
 	if !keepMessages {
 		in.messages, in.first, in.queued = nil, [1]message{}, 0
 	}
@@ -50,30 +69,23 @@ func (c *conn) closeStream(st *stream, why error) {
 	// for one, and releases the one that it has, so that other streams can get theirs.
 	if in.waitsForGrant {
 		in.waitsForGrant = false
-		c.mu.large.dropClosed()
+		st.c.mu.large.dropClosed()
 	}
 	st.releaseGrant()
+}
 
-	st.discardQueued() // the unsent part of the response
-	signal(in.ready)   // wake nextMessage, which returns the reason
-
-	// The closed stream may stay in a queue for a while, so drop its header fields if no handler
-	// will read them. A handler on a worker has set handler.ctx, and a NonBlockingHandler has
-	// early.begun set. Other requests may share the header, so change a copy.
-	handlerBegun := st.handler.ctx != nil || st.early.begun
-	if !handlerBegun {
-		r := *st.request
-		r.fields = nil
-		st.request = &r
+// dropUnreadFields frees the header fields of a closed stream if no handler will read them. The
+// stream itself may stay in a queue for a while. Called with the lock.
+func (st *stream) dropUnreadFields() {
+	// A handler on a worker has set handler.ctx, and a NonBlockingHandler has early.begun set.
+	if handlerBegun := st.handler.ctx != nil || st.early.begun; handlerBegun {
+		return
 	}
 
-	if st.handler.cancel != nil {
-		st.handler.cancel()
-	}
-
-	if c.mu.finalGoAwaySent && c.idleLocked() {
-		c.wakeWriter() // this was the last stream of a drained connection, which the writer ends
-	}
+	// Other requests may share the header, so change a copy.
+	header := *st.request
+	header.fields = nil
+	st.request = &header
 }
 
 var (
@@ -158,7 +170,7 @@ func (c *conn) stopUpload(id uint32) {
 		return
 	}
 	c.mu.endedStreams.toldToStop.add(id)
-	c.mu.out.appendPing(false, stopUploadPing(id))
+	c.mu.out.appendPing(pingRequest, stopUploadPing(id))
 	c.flood.earned.Add(1)
 	c.responseReady()
 }

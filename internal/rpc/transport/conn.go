@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"net"
 	"net/http"
 	"runtime"
@@ -181,7 +182,7 @@ func newConn(s *Server, nc net.Conn, state *tls.ConnectionState, web http.Handle
 	c.flood = newFloodLimiter(s.cfg.clock, newPingPolicy(s.cfg.KeepAlive.MinTime, unlimitedPings))
 	c.mu.streams = make(map[uint32]*stream)
 	c.mu.out.init(&s.buffers)
-	c.sendBatched = c.endBatched
+	c.sendBatched = c.endBatched // bound once, which saves an allocation for each batch
 	return c
 }
 
@@ -190,19 +191,20 @@ func newConn(s *Server, nc net.Conn, state *tls.ConnectionState, web http.Handle
 // After a GOAWAY they would also reconnect at once, whereas after a failed request they back off.
 const refusedFor = 2 * time.Second
 
-// serve runs the connection until it ends. If refused is not empty, each request gets it as its
-// error, and the connection ends after refusedFor.
-func (c *conn) serve(refused string) {
+// serve runs the connection until it ends. If refusalReason is not empty, each request gets it as
+// its error, and the connection ends after refusedFor.
+func (c *conn) serve(refusalReason string) {
 	c.preface.Do(c.sendSettings)
-	if refused != "" {
-		c.refused = status.New(codes.ResourceExhausted, refused)
-		timer := time.AfterFunc(refusedFor, func() { c.fail(&goAwayError{http2.ErrCodeEnhanceYourCalm, refused}) })
+	if refusalReason != notRefused {
+		c.refused = status.New(codes.ResourceExhausted, refusalReason)
+		goAway := &goAwayError{code: http2.ErrCodeEnhanceYourCalm, debug: refusalReason}
+		timer := time.AfterFunc(refusedFor, func() { c.fail(goAway) })
 		defer timer.Stop()
 	}
 
-	written := make(chan struct{})
+	writerDone := make(chan struct{})
 	go func() {
-		defer close(written)
+		defer close(writerDone)
 		c.writeFrames()
 	}()
 
@@ -213,7 +215,7 @@ func (c *conn) serve(refused string) {
 	// contexts of all handlers. The writer may still send the complete responses.
 	c.fail(err)
 	stopPinging()
-	c.closeRemaining(false)
+	c.closeRemaining(unfinishedStreams)
 	c.cancel(errConnectionEnded)
 
 	// Give the writer lingerTimeout for the last frames. This deadline is final, because
@@ -221,7 +223,7 @@ func (c *conn) serve(refused string) {
 	c.mu.Lock()
 	_ = c.nc.SetWriteDeadline(time.Now().Add(lingerTimeout)) // it fails only if the socket is gone
 	c.mu.Unlock()
-	<-written
+	<-writerDone
 
 	// Unless the client or the writer has closed the socket, the client may still send. Discard
 	// that data, because closing a socket with unread data could make the client lose the last
@@ -230,14 +232,20 @@ func (c *conn) serve(refused string) {
 	if !socketClosed {
 		c.nc.discardInput()
 	}
-	_ = c.nc.Close()       // the connection has failed, or everything was sent
-	c.closeRemaining(true) // also the streams whose complete responses were not sent
+	_ = c.nc.Close()             // the connection has failed, or everything was sent
+	c.closeRemaining(allStreams) // also those whose complete responses were not sent
 	close(c.done)
 
 	if !socketClosed {
 		c.srv.cfg.Logger.Debug("a client's connection ended", zap.Stringer("remote", c.nc.RemoteAddr()), zap.Error(err))
 	}
 }
+
+// Values for the argument all of closeRemaining.
+const (
+	unfinishedStreams = false
+	allStreams        = true
+)
 
 // closeRemaining closes the remaining streams. Unless all is set, it closes only those without a
 // complete response. These must be closed before their contexts end. Otherwise their handlers would
@@ -263,7 +271,8 @@ func (c *conn) fail(err error) {
 	c.failLocked(err)
 }
 
-// failLocked is fail, called with the lock. If err is nil, it counts as io.EOF.
+// failLocked ends the connection because of err; nil counts as io.EOF. It stops the reader, and has
+// the writer send the last frames. Only the first call has an effect. Called with the lock.
 func (c *conn) failLocked(err error) {
 	if c.mu.failed != nil {
 		return
@@ -325,7 +334,7 @@ func (c *conn) sendSettings() {
 	}
 
 	// Both 0 and the largest value mean no limit, which needs no setting.
-	if n := c.srv.cfg.MaxConcurrentStreams; n > 0 && n < 1<<32-1 {
+	if n := c.srv.cfg.MaxConcurrentStreams; n > 0 && n < math.MaxUint32 {
 		settings = append(settings, http2.Setting{ID: http2.SettingMaxConcurrentStreams, Val: n})
 	}
 
@@ -339,28 +348,9 @@ func (c *conn) sendSettings() {
 // writeFrames is the writer's loop: it sends the contents of out until the connection ends.
 func (c *conn) writeFrames() {
 	for {
-		// Take the ready frames under the lock, and write them without it. Meanwhile other
-		// goroutines add frames to a second buffer.
-		c.mu.Lock()
-		c.fillOutput()
-		b := c.mu.out.takeFrames()
-
-		// pingPolicy always allows the client's first ping after a response. responseReady has set
-		// respondedSincePing for that ping, but an earlier ping may have cleared the flag while the
-		// response waited in the buffer. So set the flag again when the response leaves.
-		if c.mu.hasResponse {
-			c.mu.respondedSincePing, c.mu.hasResponse = true, false
-		}
-
-		// Small messages are not reported to OnSent one by one. Report their sum.
-		if n := c.mu.out.messageBytes; n > 0 {
-			c.srv.cfg.OnSent(n)
-			c.mu.out.messageBytes = 0
-		}
-
-		ended := c.mu.failed != nil || (c.mu.finalGoAwaySent && c.idleLocked()) // failed or drained
-		c.renewWriteDeadline()
-		c.mu.Unlock()
+		// The frames are written without the lock. Meanwhile other goroutines add frames to a
+		// second buffer.
+		b, ended := c.takeReadyFrames()
 
 		// The writer ends only when it has nothing to send, so that the last frames leave.
 		if len(b) == 0 {
@@ -385,6 +375,34 @@ func (c *conn) writeFrames() {
 		c.mu.out.recycleBuffer(b)
 		c.mu.Unlock()
 	}
+}
+
+// takeReadyFrames returns the frames that the writer sends next, nil if there are none, and renews
+// the write deadline for them. ended says that the connection has failed or is drained.
+func (c *conn) takeReadyFrames() (frames []byte, ended bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.fillOutput()
+	frames = c.mu.out.takeFrames()
+
+	// pingPolicy always allows the client's first ping after a response. responseReady has set
+	// respondedSincePing for that ping, but an earlier ping may have cleared the flag while the
+	// response waited in the buffer. So set the flag again when the response leaves.
+	if c.mu.hasResponse {
+		c.mu.respondedSincePing = true
+		c.mu.hasResponse = false
+	}
+
+	// Small messages are not reported to OnSent one by one. Report their sum.
+	if n := c.mu.out.messageBytes; n > 0 {
+		c.srv.cfg.OnSent(n)
+		c.mu.out.messageBytes = 0
+	}
+
+	isDrained := c.mu.finalGoAwaySent && c.idleLocked()
+	ended = c.mu.failed != nil || isDrained
+	c.renewWriteDeadline()
+	return frames, ended
 }
 
 // write writes b, which must not be empty, to the socket. It renews the deadline after each
@@ -449,8 +467,8 @@ func (c *conn) drain() {
 	c.mu.goAwaySent = true
 
 	// The highest possible stream ID excludes no stream.
-	c.mu.out.appendGoAway(1<<31-1, http2.ErrCodeNo, drainReason)
-	c.mu.out.appendPing(false, drainPing)
+	c.mu.out.appendGoAway(maxStreamID, http2.ErrCodeNo, drainReason)
+	c.mu.out.appendPing(pingRequest, drainPing)
 	c.wakeWriter()
 	time.AfterFunc(drainTimeout, c.finishDrain)
 }
@@ -484,12 +502,12 @@ func (c *conn) keepAlive() (stop func()) {
 	interval, timeout := c.srv.cfg.KeepAlive.Interval, c.srv.cfg.KeepAlive.Timeout
 	c.nc.recordRead() // the idle time counts from now
 
-	// mu guards timer and pinged. It comes before the connection's lock in the lock order.
+	// mu guards timer and pingedAt. It comes before the connection's lock in the lock order.
 	var mu sync.Mutex
 	var timer *time.Timer
-	// pinged is the time of the last ping. It is zero if no ping waits for a reply. Any frame from
-	// the client counts as a reply.
-	pinged := time.Time{}
+	// pingedAt is the time of the last ping. It is zero if no ping waits for a reply. Any frame
+	// from the client counts as a reply.
+	var pingedAt time.Time
 
 	// The timer runs check when the client may have been idle for interval, and when the reply to
 	// a ping is due.
@@ -497,20 +515,20 @@ func (c *conn) keepAlive() (stop func()) {
 		mu.Lock()
 		defer mu.Unlock()
 		lastRead := c.nc.begun.Add(time.Duration(c.nc.lastRead.Load()))
-		pingUnanswered := !pinged.IsZero() && !lastRead.After(pinged)
+		pingUnanswered := !pingedAt.IsZero() && !lastRead.After(pingedAt)
 		switch idle := time.Since(lastRead); {
 		case pingUnanswered:
 			c.fail(errPingTimeout)
 			return
 		case idle >= interval:
-			pinged = time.Now()
+			pingedAt = time.Now()
 			c.mu.Lock()
-			c.mu.out.appendPing(false, [8]byte{})
+			c.mu.out.appendPing(pingRequest, [8]byte{})
 			c.mu.Unlock()
 			c.wakeWriter()
 			timer.Reset(timeout)
 		default: // the client was active within the interval
-			pinged = time.Time{}
+			pingedAt = time.Time{}
 			timer.Reset(interval - idle)
 		}
 	}

@@ -84,16 +84,16 @@ func (c *conn) handleHeaders() error {
 		c.mu.out.lastStream = h.id
 	}
 
-	fault := func(code http2.ErrCode) error { return http2.StreamError{StreamID: h.id, Code: code} }
+	streamError := func(code http2.ErrCode) error { return http2.StreamError{StreamID: h.id, Code: code} }
 	switch {
 	case h.tooLarge:
-		return fault(http2.ErrCodeFrameSize)
+		return streamError(http2.ErrCodeFrameSize)
 	case h.dependsOnSelf || !h.isRequest():
-		return fault(http2.ErrCodeProtocol)
+		return streamError(http2.ErrCodeProtocol)
 	case h.endStream && h.req.contentLength > 0: // it announces a body, but has none
-		return fault(http2.ErrCodeProtocol)
+		return streamError(http2.ErrCodeProtocol)
 	case c.mu.draining, c.isFull():
-		return fault(http2.ErrCodeRefusedStream)
+		return streamError(http2.ErrCodeRefusedStream)
 	}
 
 	return c.openStream(h)
@@ -139,8 +139,9 @@ func (c *conn) openStream(h *headerBlock) error {
 
 	// The handler of a unary call starts only when the message has arrived, or when the request has
 	// ended without one.
-	unary := st.method != nil && st.method.unary != nil
-	if !unary || h.endStream {
+	isUnary := st.method != nil && st.method.unary != nil
+	waitsForMessage := isUnary && !h.endStream
+	if !waitsForMessage {
 		st.handler.started = true
 		c.srv.runOnWorker(st)
 	}
@@ -160,7 +161,8 @@ func (c *conn) handleTrailers(st *stream) error {
 
 	// The trailer's fields are ignored. It acts as a DATA frame of length 0 that ends the client's
 	// side. start is true for a unary call whose handler has waited for a message until now.
-	start, err := st.receiveData(nil, 0, true)
+	const frameLength, endsClientSide = 0, true
+	start, err := st.receiveData(nil, frameLength, endsClientSide)
 	if start {
 		c.srv.runOnWorker(st)
 	}
@@ -170,13 +172,13 @@ func (c *conn) handleTrailers(st *stream) error {
 // handleWindowUpdate enlarges the send window of the connection or of a stream, and sends data that
 // has waited for it. Many small updates count as a flood.
 func (c *conn) handleWindowUpdate(f *http2.WindowUpdateFrame) error {
-	n := int64(f.Increment)
+	increment := int64(f.Increment)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
 	forConnection := f.StreamID == 0
 	if forConnection {
-		if c.mu.out.window += n; c.mu.out.window > maxWindow {
+		if c.mu.out.window += increment; c.mu.out.window > maxWindow {
 			return http2.ConnectionError(http2.ErrCodeFlowControl)
 		}
 	} else {
@@ -187,7 +189,7 @@ func (c *conn) handleWindowUpdate(f *http2.WindowUpdateFrame) error {
 			}
 			return c.flood.charge() // the stream has ended meanwhile
 		}
-		if st.outbox.window += n; st.outbox.window > maxWindow {
+		if st.outbox.window += increment; st.outbox.window > maxWindow {
 			return http2.StreamError{StreamID: f.StreamID, Code: http2.ErrCodeFlowControl}
 		}
 		st.requeue()
@@ -195,7 +197,7 @@ func (c *conn) handleWindowUpdate(f *http2.WindowUpdateFrame) error {
 
 	// The streams in the queue have data that waits to be sent.
 	if len(c.mu.out.queue.streams) > 0 {
-		if forConnection && n >= smallUpdate {
+		if forConnection && increment >= smallUpdate {
 			// Let the waiting streams use the connection's new window now, before the writer runs.
 			// Otherwise the reader would use the window up, with responses to requests that follow
 			// this frame. After a small update, or one for a stream, the writer fills the output.
@@ -204,7 +206,7 @@ func (c *conn) handleWindowUpdate(f *http2.WindowUpdateFrame) error {
 		c.framesReady()
 	}
 
-	if n < smallUpdate {
+	if increment < smallUpdate {
 		return c.flood.charge()
 	}
 	return nil
@@ -255,11 +257,11 @@ func (c *conn) handleSettings(f *http2.SettingsFrame) error {
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	before := c.mu.out.initialWindow
+	oldInitialWindow := c.mu.out.initialWindow
 	if err := f.ForeachSetting(c.applySetting); err != nil {
 		return err
 	}
-	if err := c.resizeWindows(c.mu.out.initialWindow - before); err != nil {
+	if err := c.resizeWindows(c.mu.out.initialWindow - oldInitialWindow); err != nil {
 		return err
 	}
 
@@ -290,21 +292,21 @@ func (c *conn) applySetting(s http2.Setting) error {
 }
 
 // resizeWindows adjusts the send windows of all open streams after the client has changed the
-// initial window size (RFC 9113, 6.9.2). grown is the change in bytes, and may be negative.
-// resizeWindows charges the floodLimiter in proportion to the number of streams. Called with the
-// lock.
-func (c *conn) resizeWindows(grown int64) error {
-	if grown == 0 {
+// initial window size (RFC 9113, 6.9.2). change is in bytes, and may be negative. resizeWindows
+// charges the floodLimiter in proportion to the number of streams. Called with the lock.
+func (c *conn) resizeWindows(change int64) error {
+	if change == 0 {
 		return nil
 	}
 
 	for _, st := range c.mu.streams {
-		if st.outbox.window += grown; st.outbox.window > maxWindow {
+		if st.outbox.window += change; st.outbox.window > maxWindow {
 			return http2.ConnectionError(http2.ErrCodeFlowControl)
 		}
 		st.requeue()
 	}
 
+	// Resizing resizedPerFrame streams costs the server about as much as one useless frame.
 	for range len(c.mu.streams) / resizedPerFrame {
 		if err := c.flood.charge(); err != nil {
 			return err
@@ -313,24 +315,17 @@ func (c *conn) resizeWindows(grown int64) error {
 	return nil
 }
 
-// handlePing answers a ping of the client, or processes an acknowledgement. An acknowledgement
-// shows that the client has read all frames before the server's ping. The server can then complete
-// a drain or reset a stream.
+// handlePing answers a ping of the client, or processes its acknowledgement of the server's ping.
+// It returns an error if the client pings too often.
 func (c *conn) handlePing(f *http2.PingFrame) error {
 	if f.IsAck() {
-		if f.Data == drainPing {
-			c.finishDrain()
-		}
-		// A ping of stopUpload has the ID of its stream in the last four bytes.
-		if id := binary.BigEndian.Uint32(f.Data[4:]); f.Data == stopUploadPing(id) {
-			c.resetAfterRead(id)
-		}
+		c.handlePingAck(f.Data)
 		return c.flood.charge()
 	}
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.mu.out.appendPing(true, f.Data)
+	c.mu.out.appendPing(pingAck, f.Data)
 	c.framesReady()
 
 	// A ping that follows a response is always allowed. The rate of other pings is limited.
@@ -343,4 +338,18 @@ func (c *conn) handlePing(f *http2.PingFrame) error {
 		return errFlood // the client does not read the acknowledgements
 	}
 	return c.flood.charge()
+}
+
+// handlePingAck processes the acknowledgement of a ping with the given data. It shows that the
+// client has read all frames before that ping. The server can then complete a drain or reset a
+// stream.
+func (c *conn) handlePingAck(data [8]byte) {
+	if data == drainPing {
+		c.finishDrain()
+	}
+
+	// A ping of stopUpload has the ID of its stream in the last four bytes.
+	if id := binary.BigEndian.Uint32(data[4:]); data == stopUploadPing(id) {
+		c.resetAfterRead(id)
+	}
 }

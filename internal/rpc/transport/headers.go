@@ -226,8 +226,9 @@ func (h *headerBlock) addField(f hpack.HeaderField) {
 		r.encoding = f.Value
 	case "grpc-timeout":
 		r.hasTimeout = true
-		var err error
-		if r.timeout, err = parseTimeout(f.Value); err != nil && r.malformed == nil {
+		timeout, err := parseTimeout(f.Value)
+		r.timeout = timeout
+		if err != nil && r.malformed == nil { // the first error is kept
 			r.malformed = fmt.Errorf("malformed grpc-timeout: %w", err)
 		}
 	case "host":
@@ -398,11 +399,11 @@ func percentEncode(s string) string {
 	}
 
 	const hex = "0123456789ABCDEF"
-	clean := func(b byte) bool { return b >= ' ' && b <= '~' && b != '%' }
+	isUnescaped := func(b byte) bool { return b >= ' ' && b <= '~' && b != '%' }
 
 	// Most messages need no escaping, and are returned without a copy.
 	at := 0
-	for at < len(s) && clean(s[at]) {
+	for at < len(s) && isUnescaped(s[at]) {
 		at++
 	}
 	if at == len(s) {
@@ -411,10 +412,10 @@ func percentEncode(s string) string {
 
 	b := append(make([]byte, 0, len(s)+16), s[:at]...)
 	for ; at < len(s); at++ {
-		if clean(s[at]) {
+		if isUnescaped(s[at]) {
 			b = append(b, s[at])
 		} else {
-			b = append(b, '%', hex[s[at]>>4], hex[s[at]&15])
+			b = append(b, '%', hex[s[at]>>4], hex[s[at]&0x0f])
 		}
 	}
 	return string(b)

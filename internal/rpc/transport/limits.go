@@ -11,7 +11,8 @@ import (
 const (
 	initialWindow = 65535 // RFC 9113, 6.9.2
 	maxWindow     = 1<<31 - 1
-	maxFrame      = 16384 // the largest frame that a client may send; RFC 9113's default
+	maxStreamID   = 1<<31 - 1 // the highest bit of the 32 is reserved
+	maxFrame      = 16384     // the largest frame that a client may send; RFC 9113's default
 
 	// streamWindow is how many bytes a client may send on a stream before the handler takes its
 	// messages. Most requests fit it entirely.

@@ -95,6 +95,10 @@ func (o *output) grow(n int) {
 
 func (o *output) empty() bool { return len(o.buf) == 0 }
 
+// bufferNumber returns the number of the buffer that is being filled. The first one has the number
+// 1, so 0 can stand for no buffer.
+func (o *output) bufferNumber() uint64 { return o.takeCount + 1 }
+
 // takeFrames returns the frames to send, nil if there are none. The caller returns the buffer with
 // recycleBuffer.
 func (o *output) takeFrames() []byte {
@@ -141,6 +145,12 @@ func (o *output) appendSettingsAck() {
 	o.appendFrameHeader(0, http2.FrameSettings, http2.FlagSettingsAck, 0)
 }
 
+// Values for the argument ack of appendPing.
+const (
+	pingRequest = false
+	pingAck     = true
+)
+
 func (o *output) appendPing(ack bool, data [8]byte) {
 	var flags http2.Flags
 	if ack {
@@ -181,18 +191,18 @@ func (o *output) beginFrame(t http2.FrameType, id uint32) (at int) {
 // client's frame size is split into CONTINUATION frames.
 func (o *output) endFrame(at int, flags http2.Flags) {
 	// Bytes 0 to 2 of a frame header are the length, byte 3 is the type, and byte 4 has the flags.
-	n := len(o.buf) - at - frameHeader
-	t := http2.FrameType(o.buf[at+3])
-	if t == http2.FrameHeaders && n > o.peerMaxFrame {
-		o.splitHeaders(at, flags)
-		return
-	}
-
-	if t == http2.FrameHeaders {
+	header := o.buf[at : at+frameHeader]
+	length := len(o.buf) - at - frameHeader
+	if http2.FrameType(header[3]) == http2.FrameHeaders {
+		if length > o.peerMaxFrame {
+			o.splitHeaders(at, flags)
+			return
+		}
 		flags |= http2.FlagHeadersEndHeaders
 	}
 
-	o.buf[at], o.buf[at+1], o.buf[at+2], o.buf[at+4] = byte(n>>16), byte(n>>8), byte(n), byte(flags)
+	header[0], header[1], header[2] = byte(length>>16), byte(length>>8), byte(length)
+	header[4] = byte(flags)
 }
 
 // beginData starts or continues a DATA frame for n bytes. It continues the last frame in buf if
@@ -229,7 +239,7 @@ func (o *output) splitHeaders(at int, flags http2.Flags) {
 	block := append([]byte(nil), o.buf[at+frameHeader:]...)
 	o.buf = o.buf[:at]
 
-	t := http2.FrameHeaders
+	frameType := http2.FrameHeaders
 	for len(block) > 0 {
 		part := block[:min(len(block), o.peerMaxFrame)]
 		block = block[len(part):]
@@ -237,9 +247,9 @@ func (o *output) splitHeaders(at int, flags http2.Flags) {
 			flags |= http2.FlagHeadersEndHeaders
 		}
 
-		o.appendFrameHeader(len(part), t, flags, id)
+		o.appendFrameHeader(len(part), frameType, flags, id)
 		o.buf = append(o.buf, part...)
-		t, flags = http2.FrameContinuation, 0 // only the HEADERS frame may end the stream
+		frameType, flags = http2.FrameContinuation, 0 // only the HEADERS frame may end the stream
 	}
 }
 
@@ -261,6 +271,10 @@ const (
 	staticStatus200   = 8
 	staticContentType = 31
 	firstDynamic      = 62
+
+	// addToTable marks a literal field that the client also adds to its table (RFC 7541, 6.2.1).
+	// The lower bits of its byte are the index of the name, or 0 if the name follows.
+	addToTable = 0x40
 )
 
 // setSize applies the client's SETTINGS_HEADER_TABLE_SIZE.
@@ -306,7 +320,7 @@ func (o *output) appendResponseHeaders(contentType string) {
 	case table.contentType > 0: // the table has the field
 		o.appendIndexed(table.contentType)
 	default:
-		o.buf = append(o.buf, 0x40|staticContentType) // literal with incremental indexing
+		o.buf = append(o.buf, addToTable|staticContentType)
 		o.appendString([]byte(grpcContentType))
 
 		// A new field gets the lowest dynamic index, and an older field moves up by one.
@@ -327,7 +341,7 @@ func (o *output) appendStatusOK() {
 	case table.statusOK > 0: // the table has the field
 		o.appendIndexed(table.statusOK)
 	default:
-		o.buf = append(o.buf, 0x40) // literal with incremental indexing and a new name
+		o.buf = append(o.buf, addToTable) // the name and the value follow
 		o.appendString([]byte("grpc-status"))
 		o.appendString([]byte("0"))
 

@@ -61,7 +61,7 @@ func (c *conn) readFrames() error {
 		return err
 	}
 
-	for first := true; ; first = false {
+	for isFirstFrame := true; ; isFirstFrame = false {
 		// The next read may block if no whole frame is buffered. So end the batch first, which lets
 		// the writer send the responses.
 		frame := c.frames.buffered()
@@ -75,9 +75,9 @@ func (c *conn) readFrames() error {
 
 		// Most DATA and HEADERS frames are handled directly in the read buffer. The Framer reads
 		// all other frames.
-		taken, err := c.handlePlainFrame(frame, first)
-		if !taken {
-			err = c.handleWithFramer(first)
+		handled, err := c.handlePlainFrame(frame, isFirstFrame)
+		if !handled {
+			err = c.handleWithFramer(isFirstFrame)
 		}
 
 		// An error from reading or from handling the frame may concern only one stream. The loop
@@ -127,14 +127,14 @@ func (c *conn) handleFrameError(err error) error {
 	if err == nil {
 		return nil
 	}
-	var fault http2.StreamError
-	if !errors.As(err, &fault) {
+	var streamErr http2.StreamError
+	if !errors.As(err, &streamErr) {
 		return err
 	}
 
 	// The client's errors count against the connection's flood limit. A refused stream does not
 	// count, because the refusal is the server's decision.
-	if fault.Code != http2.ErrCodeRefusedStream {
+	if streamErr.Code != http2.ErrCodeRefusedStream {
 		if err := c.flood.chargeCancellation(); err != nil {
 			return err
 		}
@@ -142,15 +142,15 @@ func (c *conn) handleFrameError(err error) error {
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	st := c.mu.streams[fault.StreamID]
+	st := c.mu.streams[streamErr.StreamID]
 
 	// RFC 9113, 6.4 forbids a reset of a stream that was never opened, so such an error ends the
 	// connection. The client has opened streams only with odd IDs up to lastStream. The stream of
 	// the latest header block always counts as opened, because its HEADERS frame has arrived.
-	inUsedIDs := fault.StreamID%2 == 1 && fault.StreamID <= c.lastStream
-	wasOpened := st != nil || inUsedIDs || fault.StreamID == c.headers.block.id
+	isUsedID := streamErr.StreamID%2 == 1 && streamErr.StreamID <= c.lastStream
+	wasOpened := st != nil || isUsedID || streamErr.StreamID == c.headers.block.id
 	if !wasOpened {
-		return http2.ConnectionError(fault.Code)
+		return http2.ConnectionError(streamErr.Code)
 	}
 
 	// While the output buffer exceeds maxUnsent, new requests are refused. Each refusal adds a
@@ -159,7 +159,7 @@ func (c *conn) handleFrameError(err error) error {
 		return errFlood // the client does not read, but goes on sending
 	}
 
-	c.resetLocked(fault.StreamID, fault.Code)
+	c.resetLocked(streamErr.StreamID, streamErr.Code)
 	if st != nil {
 		c.closeStream(st, errReset)
 	}
@@ -256,26 +256,28 @@ func (c *conn) handlePlainFrame(frame []byte, first bool) (taken bool, err error
 		return false, nil
 	}
 
+	// A frame header has three bytes of length, the type, the flags, and the stream ID.
+	kind, flags, id := http2.FrameType(frame[3]), http2.Flags(frame[4]), binary.BigEndian.Uint32(frame[5:])
+	payload := frame[frameHeader:]
+
 	// A plain frame has no padding and no priority, and its header block is complete. So DATA has
 	// no flag and HEADERS only END_HEADERS, apart from END_STREAM.
-	n := len(frame) - frameHeader
-	kind, flags, id := http2.FrameType(frame[3]), http2.Flags(frame[4]), binary.BigEndian.Uint32(frame[5:])
 	plainData := kind == http2.FrameData && flags&^http2.FlagDataEndStream == 0
 	plainHeaders := kind == http2.FrameHeaders && flags&^http2.FlagHeadersEndStream == http2.FlagHeadersEndHeaders
 	plain := plainData || plainHeaders
-	validID := id != 0 && id < 1<<31 // 0 is the connection, and the highest bit is reserved
-	if !plain || !validID || n > maxFrame {
+	validID := id != 0 && id <= maxStreamID // 0 is the connection
+	if !plain || !validID || len(payload) > maxFrame {
 		return false, nil
 	}
 
 	c.beginBatch()
-	payload := frame[frameHeader:]
 	last := flags&http2.FlagDataEndStream != 0 // END_STREAM is the same bit in DATA and HEADERS
 	if plainData {
-		err = c.handleData(dataFrame{id: id, data: payload, length: n, last: last})
+		err = c.handleData(dataFrame{id: id, data: payload, length: len(payload), last: last})
 	} else {
-		c.headers.begin(id, last, false)
-		err = c.receiveHeaders(payload, true)
+		const dependsOnSelf, endsBlock = false, true // as in each plain frame
+		c.headers.begin(id, last, dependsOnSelf)
+		err = c.receiveHeaders(payload, endsBlock)
 	}
 	_, _ = c.frames.buffer.Discard(len(frame)) // the frame is buffered, so Discard cannot fail
 	return true, err
@@ -301,15 +303,14 @@ func (c *conn) handleData(f dataFrame) error {
 
 // receiveData processes a DATA frame. It returns the frame's stream if the caller must now start
 // the stream's handler, and otherwise nil.
-func (c *conn) receiveData(f dataFrame) (begin *stream, err error) {
-	n := int64(f.length)
+func (c *conn) receiveData(f dataFrame) (toStart *stream, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
 	// The connection's window only limits the data in flight, because each stream limits the data
 	// that it keeps. So the window is extended as soon as half of it has arrived, without waiting
 	// for the handlers.
-	if c.unacknowledged += n; c.unacknowledged > connWindow {
+	if c.unacknowledged += int64(f.length); c.unacknowledged > connWindow {
 		return nil, http2.ConnectionError(http2.ErrCodeFlowControl)
 	}
 	if c.unacknowledged >= connWindow/2 {
@@ -318,21 +319,9 @@ func (c *conn) receiveData(f dataFrame) (begin *stream, err error) {
 		c.framesReady()
 	}
 
-	// The data of a stream that is not open is dropped. That is an error only if the stream was
-	// never opened, or if the client has ended it.
 	st := c.mu.streams[f.id]
 	if st == nil {
-		switch {
-		case f.id > c.lastStream:
-			return nil, http2.ConnectionError(http2.ErrCodeProtocol)
-		case c.mu.endedStreams.hasClientEnded(f.id):
-			return nil, http2.StreamError{StreamID: f.id, Code: http2.ErrCodeStreamClosed}
-		case f.last: // the server has closed the stream first, and the client now ends its side
-			c.mu.endedStreams.markClientEnded(f.id)
-		case len(f.data) > 0: // the client still uploads a request that the server has closed
-			c.stopUpload(f.id)
-		}
-		return nil, c.flood.charge() // a dropped frame counts against the flood limit
+		return nil, c.dropData(f)
 	}
 
 	// Flow control does not limit empty frames, which use no window. Nor does it limit padding,
@@ -346,9 +335,25 @@ func (c *conn) receiveData(f dataFrame) (begin *stream, err error) {
 		}
 	}
 
-	start, err := st.receiveData(f.data, int(n), f.last)
+	start, err := st.receiveData(f.data, f.length, f.last)
 	if !start {
 		return nil, err
 	}
 	return st, err
+}
+
+// dropData drops a DATA frame of a stream that is not open. That is an error only if the stream was
+// never opened, if the client has ended it, or if the client floods. Called with the lock.
+func (c *conn) dropData(f dataFrame) error {
+	switch {
+	case f.id > c.lastStream: // the stream was never opened
+		return http2.ConnectionError(http2.ErrCodeProtocol)
+	case c.mu.endedStreams.hasClientEnded(f.id):
+		return http2.StreamError{StreamID: f.id, Code: http2.ErrCodeStreamClosed}
+	case f.last: // the server has closed the stream first, and the client now ends its side
+		c.mu.endedStreams.markClientEnded(f.id)
+	case len(f.data) > 0: // the client still uploads a request that the server has closed
+		c.stopUpload(f.id)
+	}
+	return c.flood.charge() // a dropped frame counts against the flood limit
 }

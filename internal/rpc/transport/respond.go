@@ -45,8 +45,7 @@ type outbox struct {
 	queued bool // the stream is in sendQueue.streams
 
 	// lastInPlace is the number of the output buffer in which sendInPlace last encoded a message of
-	// this stream, or 0 if it has encoded none. The buffer that is being filled has the number
-	// output.takeCount + 1.
+	// this stream, or 0 if it has encoded none; see output.bufferNumber.
 	lastInPlace uint64
 
 	finished      bool           // the handler adds nothing more
@@ -74,17 +73,17 @@ func (st *stream) encodeMessage(v any) ([]byte, error) {
 	}
 	st.c.srv.cfg.OnSent(len(b) - prefixSize)
 
-	compressed := byte(0)
+	format := byte(formatPlain)
 	isEmpty := len(b) == prefixSize
 	if comp := st.compressor; comp != nil && !isEmpty {
 		if b, err = compress(comp, b[prefixSize:]); err != nil {
 			return nil, status.Errorf(codes.Internal, "grpc: error while compressing: %v", err)
 		}
-		compressed = 1
+		format = formatCompressed
 	}
 
 	// Fill in the prefix: the flag for compression, and the length of the message.
-	b[0] = compressed
+	b[0] = format
 	binary.BigEndian.PutUint32(b[1:], uint32(len(b)-prefixSize))
 	return b, nil
 }
@@ -110,7 +109,7 @@ func (st *stream) respond(v any) error {
 		ReservationOf(v).Release()
 		return err
 	}
-	st.respondLater(b, ReservationOf(v), nil, nil, 0)
+	st.respondLater(queuedResponse{data: b, reservation: ReservationOf(v)})
 	return nil
 }
 
@@ -127,44 +126,59 @@ func (st *stream) respondMarshaler(raw Marshaler) {
 	// Report the size here. The writer reports it only for a response that was encoded in place.
 	st.c.srv.cfg.OnSent(n)
 
-	// A long response is encoded part by part while it is sent. Only its gRPC prefix is queued now:
-	// a 0 for "not compressed", and the length. One buffer from the pool holds each part in turn.
+	// A long response is encoded part by part while it is sent. Only its gRPC prefix is queued now.
+	// One buffer from the pool holds each part in turn.
 	if long, ok := raw.(PartMarshaler); ok && n >= minInParts {
-		prefix := binary.BigEndian.AppendUint32([]byte{0}, uint32(n))
-		st.respondLater(prefix, ReservationOf(raw), st.c.srv.buffers.get(partSize), long, n)
+		prefix := binary.BigEndian.AppendUint32([]byte{formatPlain}, uint32(n))
+		st.respondLater(queuedResponse{
+			data:        prefix,
+			parts:       long,
+			partsBytes:  n,
+			reservation: ReservationOf(raw),
+			pooled:      st.c.srv.buffers.get(partSize),
+		})
 		return
 	}
 
-	// Any other response is encoded as a whole, after the same prefix, and is queued. b is passed
-	// twice: as the data to send, and as the buffer that returns to the pool afterwards.
-	b := append(st.c.srv.buffers.get(prefixSize+n), 0)
-	b = raw.AppendTo(binary.BigEndian.AppendUint32(b, uint32(n)))
-	st.respondLater(b, ReservationOf(raw), b, nil, 0)
+	// Any other response is encoded as a whole into a buffer from the pool, and is queued.
+	b := appendFramed(st.c.srv.buffers.get(prefixSize+n), raw, n)
+	st.respondLater(queuedResponse{data: b, reservation: ReservationOf(raw), pooled: b})
 }
 
-// respondLater queues a response with the status OK. The response consists of b, followed by rest
-// bytes that parts encodes. If b is the whole response, parts is nil and rest is 0.
-//
-// held is the memory that the response has reserved, and pooled is a buffer from the pool. Either
-// may be nil. Both are released when the response is sent, or at once if the stream is closed.
-func (st *stream) respondLater(b []byte, held *request.Reservation, pooled []byte, parts PartMarshaler, rest int) {
+// queuedResponse is a unary response that waits in its stream's outbox until it can be sent.
+type queuedResponse struct {
+	// data is the encoded message with its prefix. If parts is not nil, data is only the prefix,
+	// and parts encodes the partsBytes bytes that follow it.
+	data       []byte
+	parts      PartMarshaler
+	partsBytes int
+
+	// reservation is the memory that the response has reserved, and pooled is a buffer from the
+	// pool. Either may be nil.
+	reservation *request.Reservation
+	pooled      []byte
+}
+
+// respondLater queues a response with the status OK. Its reservation and its pooled buffer are
+// released when the response is sent, or at once if the stream is closed.
+func (st *stream) respondLater(r queuedResponse) {
 	st.c.mu.Lock()
 	defer st.c.mu.Unlock()
 
-	s := &st.outbox
-	s.reservation, s.pooled = held, pooled
+	box := &st.outbox
+	box.reservation, box.pooled = r.reservation, r.pooled
 	if st.closed != nil {
 		st.releaseResponse()
 		return
 	}
 
-	held.Deliver(st) // lets request.Budget abort the response if the client reads too slowly
-	s.parts = parts
-	st.queueData(b)
+	r.reservation.Deliver(st) // lets request.Budget abort the response if the client reads too slowly
+	box.parts = r.parts
+	st.queueData(r.data)
 
-	// queueData has counted only b. The bytes that are not encoded yet count as unsent too.
-	s.pendingBytes += int64(rest)
-	st.c.mu.out.queue.held += int64(rest)
+	// queueData has counted only r.data. The bytes that are not encoded yet count as unsent too.
+	box.pendingBytes += int64(r.partsBytes)
+	st.c.mu.out.queue.held += int64(r.partsBytes)
 	st.finish(nil)
 }
 
@@ -193,14 +207,11 @@ func (st *stream) respondInPlace(raw Marshaler, n int) bool {
 		return false
 	}
 
-	// finish writes the status and closes the stream. If the connection then no longer refers to
-	// the stream, early.unused is set, which lets Call.Release return the stream to the pool.
-	//
-	// Two queues may still refer to the stream, because they drop closed streams only later: the
-	// send queue and largeMessages.waiting. Check them before finish, which clears waitsForGrant
-	// even if the stream stays in the second queue.
+	// The stream can return to its pool (Call.Release) only if the connection no longer refers to
+	// it. Two queues may still do so, because they drop closed streams only later: the send queue
+	// and largeMessages.waiting. They are checked before finish, which clears waitsForGrant.
 	inQueue := st.outbox.queued || st.inbox.waitsForGrant
-	st.finish(nil)
+	st.finish(nil) // writes the status and closes the stream
 	st.early.unused = !inQueue
 	return true
 }
@@ -223,16 +234,8 @@ func (st *stream) sendInPlace(raw Marshaler) bool {
 		return false
 	}
 
-	// The message is interleaved if the stream's previous message is still in the output buffer,
-	// with other frames behind it. It would then need a frame of its own, and some clients end a
-	// connection that has many small frames. So it is queued, to share a frame with later messages.
-	o := &st.c.mu.out
-	currentBuffer := o.takeCount + 1 // the buffer being filled; numbered from 1, so 0 means none
-	interleaved := st.outbox.lastInPlace == currentBuffer && !o.lastData.endsBuffer(st.id, len(o.buf))
-
-	encoded := !interleaved && st.encodeInPlace(raw, n)
-	if encoded {
-		st.outbox.lastInPlace = currentBuffer
+	if !st.isInterleaved() && st.encodeInPlace(raw, n) {
+		st.outbox.lastInPlace = st.c.mu.out.bufferNumber()
 	} else if queued := st.queueSmall(raw, n); !queued {
 		return false // the stream's quota is used up
 	}
@@ -254,25 +257,37 @@ func (st *stream) sendInPlace(raw Marshaler) bool {
 	return true
 }
 
+// isInterleaved reports whether the stream's previous message is still in the output buffer, with
+// other frames behind it. The next message would then need a frame of its own, and some clients end
+// a connection that has many small frames. So that message is better queued, to share a frame with
+// later ones. Called with the lock.
+func (st *stream) isInterleaved() bool {
+	o := &st.c.mu.out
+	return st.outbox.lastInPlace == o.bufferNumber() && !o.lastData.endsBuffer(st.id, len(o.buf))
+}
+
 // queueSmall queues a message of n bytes on the stream if that stays within streamQuota. It appends
 // the message to the last queued piece if that has room for it. Called with the lock. The caller
 // wakes the writer.
 func (st *stream) queueSmall(raw Marshaler, n int) bool {
-	s, size := &st.outbox, n+prefixSize
-	if s.pendingBytes+int64(size) > streamQuota {
+	box := &st.outbox
+	size := n + prefixSize
+	if box.pendingBytes+int64(size) > streamQuota {
 		return false
 	}
 
-	last := len(s.pending) - 1
-	if last < 0 || cap(s.pending[last])-len(s.pending[last]) < size {
+	last := len(box.pending) - 1
+	fitsLastPiece := last >= 0 && cap(box.pending[last])-len(box.pending[last]) >= size
+	if fitsLastPiece {
+		box.pending[last] = appendFramed(box.pending[last], raw, n)
+	} else {
 		// Begin a new piece. Its capacity is at least the size of all queued data, so that many
 		// messages take few allocations.
-		s.pending = append(s.pending, appendFramed(make([]byte, 0, max(size, int(s.pendingBytes))), raw, n))
-	} else {
-		s.pending[last] = appendFramed(s.pending[last], raw, n)
+		piece := make([]byte, 0, max(size, int(box.pendingBytes)))
+		box.pending = append(box.pending, appendFramed(piece, raw, n))
 	}
 
-	s.pendingBytes += int64(size)
+	box.pendingBytes += int64(size)
 	st.c.mu.out.queue.held += int64(size)
 	st.c.mu.out.messageBytes += n
 	st.enqueue()
@@ -281,7 +296,7 @@ func (st *stream) queueSmall(raw Marshaler, n int) bool {
 
 // appendFramed appends a message of n bytes with its gRPC prefix.
 func appendFramed(b []byte, raw Marshaler, n int) []byte {
-	return raw.AppendTo(binary.BigEndian.AppendUint32(append(b, 0), uint32(n)))
+	return raw.AppendTo(binary.BigEndian.AppendUint32(append(b, formatPlain), uint32(n)))
 }
 
 // encodeInPlace encodes a message of n bytes directly in the output buffer. It does nothing and
@@ -301,25 +316,25 @@ func (st *stream) encodeInPlace(raw Marshaler, n int) bool {
 
 	// If encoding panics, remove the partial frame, so that the connection's other requests
 	// continue.
-	before, whole := len(o.buf), false
+	lengthBefore, isEncoded := len(o.buf), false
 	defer func() {
-		if !whole {
-			o.buf = o.buf[:before]
+		if !isEncoded {
+			o.buf = o.buf[:lengthBefore]
 		}
 	}()
 
-	// The gRPC prefix is a 0 for "not compressed", and the length.
 	at := o.beginData(st.id, int(size))
-	o.buf = append(o.buf, 0, byte(n>>24), byte(n>>16), byte(n>>8), byte(n))
+	o.buf = append(o.buf, formatPlain, byte(n>>24), byte(n>>16), byte(n>>8), byte(n)) // the gRPC prefix
 	o.buf = raw.AppendTo(o.buf)
 	o.endData(at)
-	whole = true
+	isEncoded = true
 
 	o.messageBytes += n
 	st.outbox.window -= size
 	o.window -= size
 
-	// Allow the client the frames that it may send in reply, such as window updates.
+	// A client replies to data with frames such as window updates. Credit it with these frames, so
+	// that they do not count against the flood limit.
 	st.c.flood.earned.Add(repliesToData + size/bytesPerReply)
 	return true
 }

@@ -102,7 +102,7 @@ func (o *output) passOverQueue() (progress bool) {
 		}
 
 		st.outbox.queued = false
-		if st.closed != nil {
+		if st.closed != nil { // closeStream has counted it
 			o.queue.closed--
 		}
 	}
@@ -171,7 +171,7 @@ func (st *stream) writeDataFrame(n int64) {
 // moveTo moves n bytes from pending to the output buffer. n must not exceed pendingBytes. A piece
 // is one element of pending. moveTo returns true if the n bytes end at the end of a piece, and
 // false if they end within one.
-func (box *outbox) moveTo(o *output, n int) (whole bool) {
+func (box *outbox) moveTo(o *output, n int) (endsPiece bool) {
 	for n > 0 {
 		// pendingBytes also counts the bytes that box.parts has not encoded yet. If pending is
 		// empty, the rest of the n bytes must be among those.
@@ -179,11 +179,11 @@ func (box *outbox) moveTo(o *output, n int) (whole bool) {
 			box.encodeNextPart()
 		}
 
-		b := box.pending[0]
-		part := b[:min(n, len(b))]
+		piece := box.pending[0]
+		part := piece[:min(n, len(piece))]
 		o.buf = append(o.buf, part...)
 		n -= len(part)
-		box.pending[0] = b[len(part):]
+		box.pending[0] = piece[len(part):]
 		if len(box.pending[0]) > 0 {
 			return false // n is used up within this piece
 		}
@@ -339,23 +339,23 @@ func (st *stream) writeTrailer() {
 // respondEarly sends a response that consists only of an error, without a handler. The error is
 // plain text if the request is for the HTTP handler (st.web), and otherwise a gRPC status. Called
 // with the lock.
-func (st *stream) respondEarly(e *earlyResponse) {
-	if e.http == http.StatusOK { // gRPC sends ordinary errors in the trailer, with HTTP status 200
-		st.finish(e.grpc)
+func (st *stream) respondEarly(early *earlyResponse) {
+	if early.http == http.StatusOK { // gRPC sends ordinary errors in the trailer, with HTTP status 200
+		st.finish(early.grpc)
 		return
 	}
 
 	o := &st.c.mu.out
 	at := o.beginFrame(http2.FrameHeaders, st.id)
 	o.beginHeaderBlock()
-	o.appendStatus(e.http)
+	o.appendStatus(early.http)
 
 	if st.web {
 		o.appendLiteral("content-type", "text/plain; charset=utf-8")
 		o.endFrame(at, 0)
 		st.outbox.headers = true
 		if st.request.method != http.MethodHead {
-			st.queueData([]byte(e.grpc.Message() + "\n"))
+			st.queueData([]byte(early.grpc.Message() + "\n"))
 		}
 		st.finish(nil)
 		return
@@ -363,7 +363,7 @@ func (st *stream) respondEarly(e *earlyResponse) {
 
 	// For gRPC, this one frame has the header and the status, and ends the stream.
 	o.appendLiteral("content-type", st.request.contentTypeOr(grpcContentType))
-	o.appendError(e.grpc)
+	o.appendError(early.grpc)
 	o.endFrame(at, http2.FlagHeadersEndStream)
 	st.outbox.headers = true
 	st.closeFinished()

@@ -29,9 +29,9 @@ import (
 func TestIdleWriterBuffers(t *testing.T) {
 	var o output
 	send := func() {
-		o.appendPing(true, [8]byte{})
+		o.appendPing(pingAck, [8]byte{})
 		b := o.takeFrames()
-		o.appendPing(true, [8]byte{})
+		o.appendPing(pingAck, [8]byte{})
 		o.recycleBuffer(b)
 		o.recycleBuffer(o.takeFrames())
 		require.Nil(t, o.takeFrames())

@@ -303,24 +303,32 @@ func (s *Server) serveConn(nc net.Conn, web http.Handler) {
 	}
 	defer s.untrackConn(c)
 
-	// A refused connection is served too, but only to tell its client the reason; see refusedFor.
-	refused := ""
-	if s.cfg.CountConnection != nil {
-		var leave func()
-		leave, refused = s.cfg.CountConnection(nc.RemoteAddr())
-		if refused == "" { // the connection is accepted
-			defer leave()
-		} else {
-			refusing := s.refusing.Add(1)
-			defer s.refusing.Add(-1)
-			if refusing > maxRefusing {
-				_ = nc.Close() // too many connections are being told the reason already
-				return
-			}
-		}
+	if s.cfg.CountConnection == nil {
+		c.serve(notRefused)
+		return
 	}
+	leave, refusalReason := s.cfg.CountConnection(nc.RemoteAddr())
+	if refusalReason != notRefused {
+		s.serveRefused(c, refusalReason)
+		return
+	}
+	defer leave()
+	c.serve(notRefused)
+}
 
-	c.serve(refused)
+// notRefused takes the place of the reason for a refusal if a connection is accepted.
+const notRefused = ""
+
+// serveRefused serves a refused connection, only to tell its client the reason; see refusedFor. If
+// too many connections are being told their reason already, it closes the connection at once.
+func (s *Server) serveRefused(c *conn, reason string) {
+	refusing := s.refusing.Add(1)
+	defer s.refusing.Add(-1)
+	if refusing > maxRefusing {
+		_ = c.nc.Close() // the client sees the connection end
+		return
+	}
+	c.serve(reason)
 }
 
 // maxRefusing is the maximum number of refused connections that are open at a time. Each stays open

@@ -110,15 +110,21 @@ type message struct {
 // four for the length.
 const prefixSize = 5
 
-// receiveData processes a DATA frame with the payload data. n is the frame's length, including
-// padding. last is true if the frame ends the client's side. receiveData reports whether the
-// stream's handler can start. Called by the reader, with the lock.
-func (st *stream) receiveData(data []byte, n int, last bool) (start bool, err error) {
+// Values of the compressed flag in the prefix of a gRPC message.
+const (
+	formatPlain      = 0
+	formatCompressed = 1
+)
+
+// receiveData processes a DATA frame with the payload data. frameLength also includes the padding.
+// last is true if the frame ends the client's side. start says that the caller must now start the
+// stream's handler. Called by the reader, with the lock.
+func (st *stream) receiveData(data []byte, frameLength int, last bool) (start bool, err error) {
 	in := &st.inbox
 	if in.ended {
 		return false, http2.StreamError{StreamID: st.id, Code: http2.ErrCodeStreamClosed}
 	}
-	if in.window -= int64(n); in.window < 0 {
+	if in.window -= int64(frameLength); in.window < 0 {
 		return false, http2.StreamError{StreamID: st.id, Code: http2.ErrCodeFlowControl}
 	}
 
@@ -139,7 +145,7 @@ func (st *stream) receiveData(data []byte, n int, last bool) (start bool, err er
 	default:
 		st.assembleMessages(data)
 	}
-	st.returnPadding(n - len(data))
+	st.returnPadding(frameLength - len(data))
 
 	in.ended = last
 
@@ -150,8 +156,9 @@ func (st *stream) receiveData(data []byte, n int, last bool) (start bool, err er
 		st.releaseGrant()
 	}
 
-	// prefixLen is positive while a message is incomplete. The request must not end there.
-	if last && in.incoming.prefixLen > 0 && in.err == nil {
+	// The request must not end within a message.
+	withinMessage := in.incoming.prefixLen > 0
+	if last && withinMessage && in.err == nil {
 		in.err = io.ErrUnexpectedEOF
 	}
 
@@ -202,12 +209,13 @@ func (st *stream) assembleMessages(data []byte) {
 		// The prefix may be split across frames too.
 		if m.prefixLen < prefixSize {
 			n := copy(m.prefix[m.prefixLen:], data)
-			m.prefixLen, data = m.prefixLen+n, data[n:]
-			if m.prefixLen < prefixSize {
+			m.prefixLen += n
+			data = data[n:]
+			if m.prefixLen < prefixSize { // the next frame continues the prefix
 				return
 			}
 
-			size := binary.BigEndian.Uint32(m.prefix[1:])
+			size := binary.BigEndian.Uint32(m.prefix[1:]) // the length follows the compressed flag
 			if limit := st.c.srv.cfg.MaxRecvBytes(); uint64(size) > uint64(limit) {
 				in.err = status.Errorf(codes.ResourceExhausted, "grpc: received message larger than max (%d vs. %d)",
 					size, limit)
@@ -235,16 +243,20 @@ func (st *stream) allocateMessage(arrived int) {
 	// A method may ask for free space before and after its message (Room). A message gets that
 	// space only if the current frame has all of it. incoming.data is then an empty slice of
 	// roomBuffer that begins after the headroom, so assembleMessages appends the message there.
-	if m := st.method; m != nil && m.room.Headroom > 0 && arrived >= length {
-		size := m.room.Headroom + length
-		in.roomBuffer = make([]byte, size, size+m.room.Tailroom)
-		in.incoming.data = in.roomBuffer[m.room.Headroom:m.room.Headroom]
+	wantsRoom := st.method != nil && st.method.room.Headroom > 0
+	if wantsRoom && arrived >= length {
+		room := st.method.room
+		size := room.Headroom + length
+		in.roomBuffer = make([]byte, size, size+room.Tailroom)
+		in.incoming.data = in.roomBuffer[room.Headroom:room.Headroom]
 		return
 	}
 
 	// A client may announce a length that it never sends, so allocate in proportion to the data
 	// that has arrived. If the whole message has arrived, the buffer has exactly its length.
-	in.roomBuffer, in.incoming.data = nil, make([]byte, 0, min(length, max(2*arrived, firstPartial)))
+	capacity := min(length, max(2*arrived, firstPartial))
+	in.incoming.data = make([]byte, 0, capacity)
+	in.roomBuffer = nil
 }
 
 // completeMessage moves the incoming message, which has arrived in full, to the handler's queue.
@@ -274,9 +286,9 @@ func (st *stream) releaseGrant() {
 	l.grantWaiting()
 }
 
-// grantWaiting extends the windows of the streams that wait for a grant, in arrival order, and
-// removes these streams from the queue. It stops at the first stream whose message does not fit
-// maxLarge. Called with the lock.
+// grantWaiting serves the streams that wait for a grant, which is extra flow-control window for a
+// large message. It extends their windows in arrival order, and removes them from the queue. It
+// stops at the first stream whose message does not fit maxLarge. Called with the lock.
 func (l *largeMessages) grantWaiting() {
 	for len(l.waiting) > 0 {
 		next := l.waiting[0]
@@ -286,7 +298,7 @@ func (l *largeMessages) grantWaiting() {
 		case next.inbox.ended: // the client sends no more, so the stream needs no window
 		default:
 			if !next.tryExtendWindow() {
-				return
+				return // the stream stays first in the queue
 			}
 		}
 		next.inbox.waitsForGrant = false
@@ -310,32 +322,35 @@ func (st *stream) extendWindow() {
 	}
 
 	// A stream must not overtake those that already wait.
-	if l := &st.c.mu.large; len(l.waiting) > 0 || !st.tryExtendWindow() {
-		in.waitsForGrant = true
-		l.waiting = append(l.waiting, st)
+	large := &st.c.mu.large
+	if len(large.waiting) == 0 && st.tryExtendWindow() {
+		return
 	}
+	in.waitsForGrant = true
+	large.waiting = append(large.waiting, st)
 }
 
 // tryExtendWindow extends the window to cover the rest of the incomplete message, if the limit
 // maxLarge allows it. It reports whether the window now covers the message.
 func (st *stream) tryExtendWindow() bool {
-	in, l := &st.inbox, &st.c.mu.large
-	rest := int64(in.incoming.missing()) - in.window
-	if rest <= 0 {
+	in, large := &st.inbox, &st.c.mu.large
+	shortfall := int64(in.incoming.missing()) - in.window
+	if shortfall <= 0 {
 		return true
 	}
 
-	// The limit does not apply if no other gRPC message has a grant, so that even a message above
-	// the limit can be completed. l.granted includes the grants for HTTP bodies.
-	anyMessageHasGrant := l.granted-l.bodies > 0
-	if anyMessageHasGrant && l.granted+rest > maxLarge {
+	// maxLarge limits the sum of the grants, which are the extra windows on this connection. It
+	// does not apply if no other gRPC message has a grant, so that even a message above the limit
+	// can be completed. large.granted includes the grants for HTTP bodies.
+	anyMessageHasGrant := large.granted-large.bodies > 0
+	if anyMessageHasGrant && large.granted+shortfall > maxLarge {
 		return false // releaseGrant tries again when another message is complete
 	}
 
-	l.granted += rest
-	in.largeGrant += rest
-	in.window += rest
-	st.c.mu.out.appendWindowUpdate(st.id, rest)
+	large.granted += shortfall
+	in.largeGrant += shortfall
+	in.window += shortfall
+	st.c.mu.out.appendWindowUpdate(st.id, shortfall)
 	st.c.wakeWriter()
 	return true
 }
@@ -354,15 +369,15 @@ func (st *stream) returnWindow() {
 		return
 	}
 
-	// room is the full size of the window. The data that the stream keeps uses a part of it, and
-	// the data that the client may still send (in.window) uses another. The rest is free.
-	room := int64(streamWindow)
+	// The data that the stream keeps uses a part of the full window, and the data that the client
+	// may still send (in.window) uses another. The rest is free.
+	fullWindow := int64(streamWindow)
 	if st.web {
-		room += in.largeGrant // the extra window from openBodyWindow
+		fullWindow += in.largeGrant // the extra window from openBodyWindow
 	}
 	kept := in.queued + int64(len(in.incoming.data))
-	free := room - kept - in.window
-	if free < room/2 {
+	free := fullWindow - kept - in.window
+	if free < fullWindow/2 {
 		return
 	}
 
@@ -374,26 +389,26 @@ func (st *stream) returnWindow() {
 // openBodyWindow extends the window of a request that is not gRPC, so that the client can send a
 // large body without waiting, if the limits of the connection allow it. Called with the lock.
 func (st *stream) openBodyWindow() {
-	in, l := &st.inbox, &st.c.mu.large
+	in, large := &st.inbox, &st.c.mu.large
 	if !st.web || in.ended {
 		return
 	}
 
-	size := int64(bodyWindow)
+	wantedWindow := int64(bodyWindow)
 	if in.bodyLeft >= 0 { // the request has a content-length
-		size = min(in.bodyLeft, maxBodyWindow)
+		wantedWindow = min(in.bodyLeft, maxBodyWindow)
 	}
-	more := size - in.window
-	withinLimits := l.bodies+more <= maxBodies && l.granted+more <= maxLarge
-	if more <= 0 || !withinLimits {
+	grant := wantedWindow - in.window
+	withinLimits := large.bodies+grant <= maxBodies && large.granted+grant <= maxLarge
+	if grant <= 0 || !withinLimits {
 		return
 	}
 
-	l.granted += more
-	l.bodies += more
-	in.largeGrant += more
-	in.window += more
-	st.c.mu.out.appendWindowUpdate(st.id, more)
+	large.granted += grant
+	large.bodies += grant
+	in.largeGrant += grant
+	in.window += grant
+	st.c.mu.out.appendWindowUpdate(st.id, grant)
 	st.c.wakeWriter()
 }
 
@@ -465,8 +480,11 @@ func (st *stream) inputEnd() error {
 // request. Called by the reader.
 func (c *conn) newStream(id uint32, r *requestHeader, endStream bool) *stream {
 	st := c.srv.streams.Acquire()
-	st.c, st.id, st.request, st.begunAt = c, id, r, c.nc.lastRead.Load()
-	st.inbox.window, st.inbox.ended, st.inbox.bodyLeft = streamWindow, endStream, r.contentLength
+	st.c, st.id, st.request = c, id, r
+	st.begunAt = c.nc.lastRead.Load()
+	st.inbox.window = streamWindow
+	st.inbox.ended = endStream
+	st.inbox.bodyLeft = r.contentLength
 
 	// r.timeout is 0 if the request has no timeout. A gRPC request with an explicit timeout of 0
 	// needs no deadline either, because refuseRequest fails it at once.
@@ -495,8 +513,8 @@ type earlyResponse struct {
 // request. The reason is a refused connection or an invalid header. Errors about headers have
 // grpc-go's texts.
 func (c *conn) refuseRequest(r *requestHeader) *earlyResponse {
-	bad := func(http int, code codes.Code, format string, args ...any) *earlyResponse {
-		return &earlyResponse{http, status.Newf(code, format, args...)}
+	refuse := func(httpStatus int, code codes.Code, format string, args ...any) *earlyResponse {
+		return &earlyResponse{httpStatus, status.Newf(code, format, args...)}
 	}
 
 	switch {
@@ -505,25 +523,25 @@ func (c *conn) refuseRequest(r *requestHeader) *earlyResponse {
 	case c.refused != nil:
 		return &earlyResponse{http.StatusTooManyRequests, c.refused}
 	case r.hosts > 1 || r.authorities > 1:
-		return bad(http.StatusBadRequest, codes.Internal,
+		return refuse(http.StatusBadRequest, codes.Internal,
 			"num values of :authority: %v, num values of host: %v, both must only have 1 value as per HTTP/2 spec",
 			r.authorities, r.hosts)
 	case !r.grpc && c.web != nil:
 		return nil // the HTTP handler serves the request; the remaining checks are for gRPC
 	case !r.grpc:
-		return bad(http.StatusUnsupportedMediaType, codes.InvalidArgument, "invalid gRPC request content-type %q",
+		return refuse(http.StatusUnsupportedMediaType, codes.InvalidArgument, "invalid gRPC request content-type %q",
 			r.contentType)
 	case r.malformed != nil:
 		return &earlyResponse{http.StatusBadRequest, status.New(codes.Internal, r.malformed.Error())}
 	case r.hosts+r.authorities == 0:
-		return bad(http.StatusBadRequest, codes.Internal, "no host or :authority header present")
+		return refuse(http.StatusBadRequest, codes.Internal, "no host or :authority header present")
 	case r.method != http.MethodPost:
-		return bad(http.StatusMethodNotAllowed, codes.Internal,
+		return refuse(http.StatusMethodNotAllowed, codes.Internal,
 			"Received a HEADERS frame with :method %q which should be POST", r.method)
 	case r.hasTimeout && r.timeout <= 0:
-		return bad(http.StatusOK, codes.DeadlineExceeded, "%v", context.DeadlineExceeded)
+		return refuse(http.StatusOK, codes.DeadlineExceeded, "%v", context.DeadlineExceeded)
 	case c.srv.methods[r.path] == nil:
-		return bad(http.StatusOK, codes.Unimplemented, "%s", c.srv.unknownMethodText(r.path))
+		return refuse(http.StatusOK, codes.Unimplemented, "%s", c.srv.unknownMethodText(r.path))
 	}
 	return nil
 }

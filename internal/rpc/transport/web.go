@@ -39,37 +39,24 @@ func (st *stream) serveWeb() {
 
 // webRequest converts the request to an *http.Request.
 func (st *stream) webRequest() (*http.Request, error) {
-	q := st.request
-	h := http.Header{}
-	for _, f := range q.fields {
-		switch f.Name {
-		case "host":
-			continue // net/http has the host in Request.Host, not in the header
-		case "cookie":
-			// HTTP/2 may split the cookies over several fields. Join them (RFC 9113, 8.2.3).
-			if c := h.Get("Cookie"); c != "" {
-				h.Set("Cookie", c+"; "+f.Value)
-				continue
-			}
-		}
-		h.Add(f.Name, f.Value)
-	}
+	decoded := st.request
+	header := webHeader(decoded)
 
 	// As for gRPC, a host field takes the place of a missing :authority.
-	host := q.authority
-	for _, f := range q.fields {
+	host := decoded.authority
+	for _, f := range decoded.fields {
 		if host == "" && f.Name == "host" {
 			host = f.Value
 		}
 	}
 
 	r := &http.Request{
-		Method: q.method, Proto: "HTTP/2.0", ProtoMajor: 2, Header: h, Host: host, RequestURI: q.path,
-		RemoteAddr: st.c.nc.RemoteAddr().String(), TLS: st.c.nc.tls, ContentLength: q.contentLength,
+		Method: decoded.method, Proto: "HTTP/2.0", ProtoMajor: 2, Header: header, Host: host, RequestURI: decoded.path,
+		RemoteAddr: st.c.nc.RemoteAddr().String(), TLS: st.c.nc.tls, ContentLength: decoded.contentLength,
 		Body: http.NoBody, URL: &url.URL{Host: host},
 	}
-	if q.method != http.MethodConnect { // CONNECT has no path
-		u, err := url.ParseRequestURI(q.path)
+	if decoded.method != http.MethodConnect { // CONNECT has no path
+		u, err := url.ParseRequestURI(decoded.path)
 		if err != nil {
 			return nil, err
 		}
@@ -78,17 +65,33 @@ func (st *stream) webRequest() (*http.Request, error) {
 
 	// The client may wait for "100 Continue" before it sends the body. webBody sends that at its
 	// first read, so the handler does not get the Expect field.
-	expects := httpguts.HeaderValuesContainsToken(h["Expect"], "100-continue")
-	if expects {
-		delete(h, "Expect")
+	expectsContinue := httpguts.HeaderValuesContainsToken(header["Expect"], "100-continue")
+	if expectsContinue {
+		delete(header, "Expect")
 	}
 
 	if st.hasNoBody() {
 		r.ContentLength = 0
 	} else {
-		r.Body = &webBody{st: st, expectsContinue: expects}
+		r.Body = &webBody{st: st, expectsContinue: expectsContinue}
 	}
 	return r.WithContext(st.handler.ctx), nil
+}
+
+// webHeader converts the fields of a request to an http.Header.
+func webHeader(req *requestHeader) http.Header {
+	h := http.Header{}
+	for _, f := range req.fields {
+		switch {
+		case f.Name == "host": // left out, because net/http has the host in Request.Host
+		case f.Name == "cookie" && h.Get("Cookie") != "":
+			// HTTP/2 may split the cookies over several fields. Join them (RFC 9113, 8.2.3).
+			h.Set("Cookie", h.Get("Cookie")+"; "+f.Value)
+		default:
+			h.Add(f.Name, f.Value)
+		}
+	}
+	return h
 }
 
 func (st *stream) hasNoBody() bool {
@@ -185,10 +188,10 @@ func (w *webWriter) hasBody() bool {
 
 func (w *webWriter) isHead() bool { return w.st.request.method == http.MethodHead }
 
-// completeHeader adds the header fields that the handler has not set. done is true if buf is the
-// whole body.
-func (w *webWriter) completeHeader(done bool) {
-	add := func(name, value string) {
+// completeHeader adds the header fields that the handler has not set. bodyComplete says that buf is
+// the whole body.
+func (w *webWriter) completeHeader(bodyComplete bool) {
+	setDefault := func(name, value string) {
 		if _, ok := w.finalHeader[name]; !ok {
 			w.finalHeader.Set(name, value)
 		}
@@ -197,27 +200,27 @@ func (w *webWriter) completeHeader(done bool) {
 	// Guess the content type from the first bytes of the body. The bytes of an encoded body, such
 	// as a compressed one, do not show its type.
 	if w.hasBody() && len(w.buf) > 0 && w.finalHeader.Get("Content-Encoding") == "" {
-		add("Content-Type", http.DetectContentType(w.buf))
+		setDefault("Content-Type", http.DetectContentType(w.buf))
 	}
 
 	// A handler may write no body for HEAD, so an empty one says nothing about the length.
 	emptyHead := w.isHead() && len(w.buf) == 0
-	if w.hasBody() && done && !emptyHead {
-		add("Content-Length", strconv.Itoa(len(w.buf)))
+	if w.hasBody() && bodyComplete && !emptyHead {
+		setDefault("Content-Length", strconv.Itoa(len(w.buf)))
 	}
-	add("Date", time.Now().UTC().Format(http.TimeFormat))
+	setDefault("Date", time.Now().UTC().Format(http.TimeFormat))
 }
 
-// sendHeader sends the status code and the header, once. done says that buf is the whole body. The
-// header ends the response if there is no body.
-func (w *webWriter) sendHeader(done bool) {
+// sendHeader sends the status code and the header, once. bodyComplete says that buf is the whole
+// body. The header ends the response if there is no body.
+func (w *webWriter) sendHeader(bodyComplete bool) {
 	w.WriteHeader(http.StatusOK) // it has no effect if the handler has set a code
 	if w.headerSent {
 		return
 	}
 
 	w.headerSent = true
-	w.completeHeader(done)
+	w.completeHeader(bodyComplete)
 
 	st := w.st
 	st.c.mu.Lock()
@@ -244,7 +247,7 @@ func (w *webWriter) sendHeader(done bool) {
 		}
 	}
 
-	emptyBody := done && len(w.buf) == 0
+	emptyBody := bodyComplete && len(w.buf) == 0
 	st.outbox.endedByHeader = w.isHead() || emptyBody
 	flags := http2.Flags(0)
 	if st.outbox.endedByHeader {
