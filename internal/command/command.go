@@ -68,10 +68,10 @@ func (p *Process) RunInterruptible(ctx context.Context, run func(context.Context
 
 // RunUntilSignal calls run and waits until it returns. If a signal arrives meanwhile,
 // RunUntilSignal calls announce with it, cancels the context of run, and returns the signal as
-// stopped. Otherwise stopped is 0.
+// stoppedBy. Otherwise stoppedBy is 0.
 func (p *Process) RunUntilSignal(
 	ctx context.Context, announce func(os.Signal), run func(context.Context) error,
-) (stopped syscall.Signal, err error) {
+) (stoppedBy syscall.Signal, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	result := make(chan error, 1)
@@ -81,10 +81,10 @@ func (p *Process) RunUntilSignal(
 	case sig := <-p.StopSignals():
 		announce(sig)
 		cancel()
-		stopped = sig.(syscall.Signal)
+		stoppedBy = sig.(syscall.Signal)
 		err = <-result
 	}
-	return stopped, err
+	return stoppedBy, err
 }
 
 // Sleep waits for a time, or until ctx ends. It reports whether ctx is still active.

@@ -42,25 +42,26 @@ func (k *KeyArguments) Parse(cmd *cobra.Command, args []string) (key string, isP
 	// The value of --prefix is a boolean only if there is a key besides it. An argument such as
 	// 14:30 does not count as that key: it is probably the second word of an unquoted time.
 	hasOneKey := len(args) == 1 && !IsClockTime(args[0])
-	switchValue, switchErr := strconv.ParseBool(k.prefix)
+	flagAsBool, boolErr := strconv.ParseBool(k.prefix)
+	keys := args // all keys and prefixes that were given; there must be exactly one
 	switch {
-	case hasOneKey && switchErr == nil: // etcdctl's form: KEY --prefix=true, or KEY --prefix=false
-		isPrefix = switchValue
-	case isPrefix && k.prefix != barePrefix: // --prefix KEYS/: the value is checked like a key argument
-		args = append([]string{k.prefix}, args...)
+	case hasOneKey && boolErr == nil: // KEY --prefix=BOOLEAN
+		isPrefix = flagAsBool
+	case isPrefix && k.prefix != barePrefix: // --prefix KEYS/
+		keys = append([]string{k.prefix}, args...)
 	}
 
 	switch {
-	case len(args) > 1 && slices.ContainsFunc(args, IsClockTime):
+	case len(keys) > 1 && slices.ContainsFunc(keys, IsClockTime):
 		return "", false, ErrUnquotedTime
-	case len(args) > 1:
+	case len(keys) > 1:
 		return "", false, fmt.Errorf("%s takes one key or --prefix; for several keys call it several times",
 			cmd.CommandPath())
-	case len(args) == 0, args[0] == "" && !isPrefix: // only a prefix may be empty
+	case len(keys) == 0, keys[0] == "" && !isPrefix: // only a prefix may be empty
 		return "", false, fmt.Errorf("the key is missing; type:\n  %[1]s KEY\n  %[1]s --prefix KEYS/",
 			cmd.CommandPath())
 	}
-	return args[0], isPrefix, nil
+	return keys[0], isPrefix, nil
 }
 
 // markBarePrefix returns the arguments of the program, with "=" and barePrefix appended to each
@@ -71,28 +72,27 @@ func (k *KeyArguments) Parse(cmd *cobra.Command, args []string) (key string, isP
 // only "-- KEY" follows it, or it is the last argument.
 func markBarePrefix(root *cobra.Command, args []string) []string {
 	cmd, _, err := root.Find(args)
-	if err != nil || cmd.Flags().Lookup(prefixFlag) == nil {
-		return args
-	}
-	if _, isMarked := cmd.Flags().Lookup(prefixFlag).Annotations[prefixAnnotation]; !isMarked {
+	if err != nil || !usesKeyArguments(cmd) {
 		return args
 	}
 	cmd.InitDefaultHelpFlag() // so that findFlag knows --help, which cobra would define only later
 
 	args = slices.Clone(args)
-	// The first positional arguments are the names of the command and of its parents, except the
-	// program. The key follows them.
-	commandNames := strings.Count(cmd.CommandPath(), " ")
-	positionals := 0
+	// The first positional arguments are the words that name the command, and the key follows them.
+	// CommandPath has a space before each of these words.
+	commandWords := strings.Count(cmd.CommandPath(), " ")
+	positionalsSeen := 0
 	for i := 0; i < len(args) && args[i] != "--"; i++ {
-		f, hasValue := findFlag(cmd.Flags(), args[i])
-		isAfterKey := positionals > commandNames
+		if !strings.HasPrefix(args[i], "-") {
+			positionalsSeen++
+			continue
+		}
+
+		f, hasOwnValue := findFlag(cmd.Flags(), args[i])
+		isSwitch := f != nil && f.NoOptDefVal != ""
+		isAfterKey := positionalsSeen > commandWords
 		switch {
-		case f == nil && !strings.HasPrefix(args[i], "-"):
-			positionals++
-		case f == nil || hasValue || f.NoOptDefVal != "":
-			// The next argument is no value of this flag: the flag is unknown, is written as
-			// --flag=value, or is a switch (NoOptDefVal).
+		case f == nil, hasOwnValue, isSwitch: // the next argument is no value of this flag
 		case f.Name == prefixFlag && (isAfterKey || endsFlag(cmd.Flags(), args[i+1:])):
 			args[i] += "=" + barePrefix
 		default:
@@ -100,6 +100,16 @@ func markBarePrefix(root *cobra.Command, args []string) []string {
 		}
 	}
 	return args
+}
+
+// usesKeyArguments reports whether a command has the flag --prefix of a KeyArguments.
+func usesKeyArguments(cmd *cobra.Command) bool {
+	f := cmd.Flags().Lookup(prefixFlag)
+	if f == nil {
+		return false
+	}
+	_, isMarked := f.Annotations[prefixAnnotation]
+	return isMarked
 }
 
 // endsFlag reports whether the arguments after a flag cannot begin with its value.

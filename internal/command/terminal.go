@@ -76,7 +76,7 @@ func QuitByKey(in *os.File, quit context.CancelFunc) (restore func(), err error)
 	if !term.IsTerminal(fd) {
 		return func() {}, nil
 	}
-	before, err := term.MakeRaw(fd)
+	previousMode, err := term.MakeRaw(fd)
 	if err != nil {
 		return nil, err
 	}
@@ -93,13 +93,13 @@ func QuitByKey(in *os.File, quit context.CancelFunc) (restore func(), err error)
 			case ctrlZ:
 				// Suspend the process group (PID 0), as the terminal does outside raw mode. Restore
 				// and MakeRaw fail only without a terminal.
-				_ = term.Restore(fd, before)
+				_ = term.Restore(fd, previousMode)
 				_ = syscall.Kill(0, syscall.SIGTSTP)
 				_, _ = term.MakeRaw(fd) // the shell has resumed the program
 			}
 		}
 	}()
-	return func() { _ = term.Restore(fd, before) }, nil
+	return func() { _ = term.Restore(fd, previousMode) }, nil
 }
 
 // RedrawLine replaces the line on which the cursor of a terminal is. It truncates a text at the

@@ -93,9 +93,11 @@ func (r *reader) newUndo(ctx context.Context, s selection, target revert.State, 
 	}, r.badNumber
 }
 
-// newRestore is newUndo for the page "What changed?", whose address has two more parameters. With
-// "only", the undo restores only deleted keys. With "until", it takes back only the changes up to
-// that revision.
+// newRestore returns the undo for the page "What changed?". It brings the selected keys from their
+// state at the revision preview to the state target. The caller must close it.
+//
+// With the parameter "only" in the page's address, the undo restores only deleted keys. With
+// "until", it takes back only the changes up to that revision.
 func (r *reader) newRestore(
 	ctx context.Context, s selection, target revert.State, preview int64,
 ) (*revert.Undo, error) {
@@ -110,9 +112,9 @@ func (r *reader) newRestore(
 		// was created and deleted again in that time, only the history shows the change. So
 		// listDeleted fails if a compaction has removed a part of this history.
 		listDeleted := func(ctx context.Context, fn func(key []byte)) error {
-			compacted, err := u.Client.ListDeleted(ctx, u.Keys, until, u.Preview, fn)
-			if err == nil && compacted > 0 {
-				return &revert.CompactedError{Revision: until, First: compacted}
+			compactedAt, err := u.Client.ListDeleted(ctx, u.Keys, until, u.Preview, fn)
+			if lacksHistory := compactedAt > 0; err == nil && lacksHistory {
+				return &revert.CompactedError{Revision: until, First: compactedAt}
 			}
 			return err
 		}
@@ -143,8 +145,11 @@ func (r *reader) readChanges(ctx context.Context) (page, error) {
 		plan: &plan{isPast: true, Cancel: r.showAddress(s)}, Selection: s, Until: r.number("until"),
 		Since: cmp.Or(r.query.Get("since"), defaultSince), Own: r.number("own"), Separator: r.separator,
 	}
-	for _, c := range [][2]string{{"10m", r.say("10 minutes")}, {"1h", r.say("1 hour")}, {"24h", r.say("1 day")}} {
-		body.Choices = append(body.Choices, link{c[1], r.addressOf(s, "changed", "since", c[0]), c[0] == body.Since})
+	for _, c := range []struct{ since, text string }{
+		{"10m", r.say("10 minutes")}, {"1h", r.say("1 hour")}, {"24h", r.say("1 day")},
+	} {
+		address := r.addressOf(s, "changed", "since", c.since)
+		body.Choices = append(body.Choices, link{Text: c.text, Address: address, IsCurrent: c.since == body.Since})
 	}
 	p.Retry = body // after an error, the page still offers to choose another time
 
@@ -167,7 +172,7 @@ func (r *reader) readChanges(ctx context.Context) (page, error) {
 	}
 	p.Command = r.undoCommand(s, stateName, body.State.Flags)
 
-	u, err := r.newRestore(ctx, s, body.State.State, 0) // 0 compares with the current revision
+	u, err := r.newRestore(ctx, s, body.State.State, latestRevision)
 	if err != nil {
 		return p, err
 	}
@@ -224,10 +229,10 @@ func (r *reader) addOrigins(ctx context.Context, rows []*planRow) {
 	}
 }
 
-// offerRestore adds the options and the form that restore body.State. exact is the value of the
+// offerRestore adds the options and the form that restore body.State. stateName is the value of the
 // parameter "since" that names this state: a revision, or an absolute time. preview is the revision
 // with which the page has compared the state.
-func (r *reader) offerRestore(ctx context.Context, body *changesPage, exact string, preview int64) {
+func (r *reader) offerRestore(ctx context.Context, body *changesPage, stateName string, preview int64) {
 	s := body.Selection
 	if len(body.Rows) == 1 {
 		body.Rows[0].IsOpen = true
@@ -236,7 +241,7 @@ func (r *reader) offerRestore(ctx context.Context, body *changesPage, exact stri
 	// If the page shows the oldest state instead of the requested one, it has no form. It only
 	// links to the page that restores the oldest state.
 	if body.Missing != nil {
-		body.Missing.Oldest = r.addressOf(s, "changed", "since", exact)
+		body.Missing.Oldest = r.addressOf(s, "changed", "since", stateName)
 		return
 	}
 
@@ -255,14 +260,14 @@ func (r *reader) offerRestore(ctx context.Context, body *changesPage, exact stri
 	// The form's address has all that restore needs to repeat this comparison. With "found",
 	// restore checks that "since" still leads to the same revision.
 	body.Button = r.say("Restore keys: %d", body.Writes)
-	body.Submit = r.addressOf(s, "changed", "since", exact, "found", formatNumber(body.State.Revision),
+	body.Submit = r.addressOf(s, "changed", "since", stateName, "found", formatNumber(body.State.Revision),
 		"preview", formatNumber(preview), "until", formatNumber(body.Until), "only", r.query.Get("only"),
 		"leased", r.query.Get("leased"), "unleased", r.query.Get("unleased"))
 
 	// If there are several keys, each one that can be restored links to a page for it alone.
 	for _, row := range body.Rows {
 		if len(body.Rows) > 1 && row.Skipped == "" {
-			row.Restore = r.address("changed", "key", row.Key, "since", exact)
+			row.Restore = r.address("changed", "key", row.Key, "since", stateName)
 		}
 	}
 }
@@ -338,8 +343,8 @@ func (r *reader) readDelete(ctx context.Context) (page, error) {
 		return p, errDeleteAll
 	}
 
-	// A deletion is an undo to the state without keys. 0 starts from the current revision.
-	u, err := r.newUndo(ctx, s, withoutKeys(), 0)
+	// A deletion is an undo to the state without keys.
+	u, err := r.newUndo(ctx, s, withoutKeys(), latestRevision)
 	if err != nil {
 		return p, err
 	}

@@ -34,25 +34,29 @@ func (r *reader) drawCharts(samples []diagnosis.Sample) (charts []chart, minutes
 	begin := end - int64(60*minutes)
 	samples = slices.DeleteFunc(samples, func(s diagnosis.Sample) bool { return s.Time < begin })
 
-	draw := func(title string, value func(diagnosis.Sample) float64, format func(float64) string) {
-		top := 0.0
+	draw := func(title string, value func(diagnosis.Sample) float64, format func(float64) string) chart {
+		highest := 0.0
 		for _, s := range samples {
-			top = max(top, value(s))
+			highest = max(highest, value(s))
 		}
-		top = roundUp(top)
+		top := roundUp(highest)
 		c := chart{Title: title, Last: format(value(samples[len(samples)-1])), Top: format(top)}
 		// In SVG, y grows downwards. So the value top is at y = 0, and the value 0 at chartHeight.
 		c.Line, c.Area = drawPaths(samples, func(s diagnosis.Sample) (x, y float64) {
 			return chartWidth * float64(s.Time-begin) / float64(end-begin), chartHeight * (1 - value(s)/top)
 		})
-		charts = append(charts, c)
+		return c
 	}
-	draw(r.say("Requests per second"), func(s diagnosis.Sample) float64 { return float64(s.Requests) }, formatAmount)
-	draw(r.say("Latency, 99th percentile"), func(s diagnosis.Sample) float64 { return 1000 * float64(s.Latency) },
-		formatLatency)
-	draw(r.say("Size of the data"), func(s diagnosis.Sample) float64 { return float64(s.Bytes) },
-		func(bytes float64) string { return formatSize(int64(bytes)) })
-	return charts, minutes
+
+	requests := func(s diagnosis.Sample) float64 { return float64(s.Requests) }
+	latencyMillis := func(s diagnosis.Sample) float64 { return 1000 * float64(s.Latency) }
+	size := func(s diagnosis.Sample) float64 { return float64(s.Bytes) }
+	formatBytes := func(bytes float64) string { return formatSize(int64(bytes)) }
+	return []chart{
+		draw(r.say("Requests per second"), requests, formatAmount),
+		draw(r.say("Latency, 99th percentile"), latencyMillis, formatLatency),
+		draw(r.say("Size of the data"), size, formatBytes),
+	}, minutes
 }
 
 // chooseSpan returns how many minutes a chart covers if its samples are spread over this many

@@ -102,18 +102,20 @@ func (r *reader) readLoad(ctx context.Context) (page, error) {
 	// The rows show requests and bytes per second. top.Seconds is 0 if the counting has just begun.
 	body, seconds := loadPage{TopPage: top}, max(top.Seconds, 1)
 	for _, list := range []struct {
-		Title     string
-		all       []telemetry.NameStats
-		hasPrefix bool
+		Title            string
+		stats            []telemetry.NameStats
+		namesArePrefixes bool
 	}{
-		{Title: "Busiest prefixes", all: top.Prefixes, hasPrefix: true}, {Title: "Busiest clients", all: top.Clients},
-		{Title: "Busiest users", all: top.Users}, {Title: "Busiest methods", all: top.Methods},
+		{Title: "Busiest prefixes", stats: top.Prefixes, namesArePrefixes: true},
+		{Title: "Busiest clients", stats: top.Clients},
+		{Title: "Busiest users", stats: top.Users},
+		{Title: "Busiest methods", stats: top.Methods},
 	} {
 		table := busiestTable{Title: list.Title}
-		for _, s := range list.all[:min(len(list.all), loadRows)] {
+		for _, s := range list.stats[:min(len(list.stats), loadRows)] {
 			name := link{Text: telemetry.QuoteUnprintable(s.Name)}
 			// Members replace the bytes that they cannot print, so a link would miss such a prefix.
-			if list.hasPrefix && !strings.ContainsRune(s.Name, unicode.ReplacementChar) {
+			if list.namesArePrefixes && !strings.ContainsRune(s.Name, unicode.ReplacementChar) {
 				name.Address = r.address("keys", "prefix", s.Name)
 			}
 			table.Rows = append(table.Rows,

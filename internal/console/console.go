@@ -107,11 +107,11 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set(name, value)
 	}
 	if !s.isKnownHost(r) {
-		flag := "Give the address with --url."
+		advice := "Give the address with --url."
 		if s.Member != nil {
-			flag = "Add the name to --host-whitelist, or use TLS."
+			advice = "Add the name to --host-whitelist, or use TLS."
 		}
-		http.Error(w, "The console does not know the host name of this address. "+flag, http.StatusMisdirectedRequest)
+		http.Error(w, "The console does not know the host name of this address. "+advice, http.StatusMisdirectedRequest)
 		return
 	}
 	if err := s.protection.Check(r); err != nil {
@@ -131,11 +131,11 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if s.IsReadOnly && changesKeys(r.Method, name) {
-		flag := "It was started with --read-only."
+		advice := "It was started with --read-only."
 		if s.Member != nil {
-			flag = "The member needs --console=write."
+			advice = "The member needs --console=write."
 		}
-		http.Error(w, "This console changes no values. "+flag, http.StatusForbidden)
+		http.Error(w, "This console changes no values. "+advice, http.StatusForbidden)
 		return
 	}
 

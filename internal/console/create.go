@@ -49,21 +49,21 @@ var errRegistry = refusal{
 func (r *reader) checkCreatable(ctx context.Context, name string) error {
 	const inspected = 5 // how many keys of a folder are read
 	for _, folder := range registryFolders {
-		before, _, found := strings.Cut(name, folder)
+		parent, _, found := strings.Cut(name, folder)
 		if !found {
 			continue
 		}
 
-		res, err := r.keys().Get(ctx, before+folder, clientv3.WithPrefix(), clientv3.WithLimit(inspected))
+		res, err := r.keys().Get(ctx, parent+folder, clientv3.WithPrefix(), clientv3.WithLimit(inspected))
 		if err != nil && !isDenied(err) {
 			return err
 		}
 		isObject := func(kv *mvccpb.KeyValue) bool { return r.inspect(string(kv.Key), kv.Value).isOfKubernetes() }
-		isRegistry := before == "" // the guess for a folder in which the user sees no keys
-		if err == nil && len(res.Kvs) > 0 {
-			isRegistry = slices.ContainsFunc(res.Kvs, isObject)
+		seesKeys := err == nil && len(res.Kvs) > 0
+		if seesKeys && slices.ContainsFunc(res.Kvs, isObject) {
+			return errRegistry
 		}
-		if isRegistry {
+		if isTopLevel := parent == ""; !seesKeys && isTopLevel {
 			return errRegistry
 		}
 	}

@@ -44,6 +44,9 @@ type editPage struct {
 // because browsers send CR LF in any case.
 func (p *editPage) HasCRLF() bool { return strings.Contains(p.Value, crlf) }
 
+// latestRevision stands for the current revision of the cluster, as in etcd's API.
+const latestRevision = 0
+
 // readEditable returns the version of a key at a revision, where 0 means the current one. If the
 // key does not exist, the version is empty. It is an error if the console does not change such a
 // value.
@@ -121,7 +124,7 @@ func (r *reader) readEdit(ctx context.Context) (page, error) {
 func (r *reader) readEditVersions(
 	ctx context.Context, key string, revision int64,
 ) (current, shown *mvccpb.KeyValue, err error) {
-	if current, err = r.readEditable(ctx, key, 0); err != nil {
+	if current, err = r.readEditable(ctx, key, latestRevision); err != nil {
 		return nil, nil, err
 	}
 	shown = current
@@ -129,7 +132,7 @@ func (r *reader) readEditVersions(
 		if shown, err = r.readEditable(ctx, key, revision); err != nil {
 			return nil, nil, err
 		}
-		if shown.ModRevision == 0 {
+		if existed := shown.ModRevision != 0; !existed {
 			return nil, nil, refusal{http.StatusNotFound, errors.New("the key did not exist at this revision")}
 		}
 	}
@@ -192,9 +195,10 @@ func (r *reader) writeIfAt(ctx context.Context, key string, revision int64, writ
 		if _, isRefused := findRefusal(err); isRefused { // nothing was written
 			return 0, err
 		}
-		return 0,
-			errors.New(
-				r.say("%s. If the cluster has not answered, the value may have been written: see the versions of the key", r.say(explain(err))))
+		reason := r.say(explain(err))
+		return 0, errors.New(r.say(
+			"%s. If the cluster has not answered, the value may have been written: see the versions of the key",
+			reason))
 	case !res.Succeeded:
 		return 0, nil
 	}
@@ -224,10 +228,10 @@ func (r *reader) keepUnsent() *editPage {
 	}
 }
 
-// edit handles the two forms that change a value. The editor's form leads to a page with the
-// difference between the user's text and the current value. The form on that page has the button
-// "write". It writes only if the key has not changed since; otherwise edit returns the new
-// difference. written is the revision of the write, 0 without one.
+// edit handles a form with a new value for a key. It writes the value if the user has confirmed it
+// with the button "write", and the key has not changed since the user saw it. written is then the
+// revision of the write. Otherwise written is 0, and p shows the difference between the user's text
+// and the current value, for the user to confirm.
 func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 	key, value := r.query.Get("key"), r.readText()
 	p = r.newKeyPage(key, "")
@@ -238,7 +242,7 @@ func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 	if err := cmp.Or(r.badNumber, r.inspect(key, []byte(value)).checkEditable()); err != nil {
 		return p, 0, err
 	}
-	current, err := r.readEditable(ctx, key, 0)
+	current, err := r.readEditable(ctx, key, latestRevision)
 	if err != nil {
 		return p, 0, err
 	}
@@ -248,16 +252,17 @@ func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 		}
 	}
 
-	if r.query.Has("write") && current.ModRevision == seenRevision {
+	isConfirmed, isUnchanged := r.query.Has("write"), current.ModRevision == seenRevision
+	if isConfirmed && isUnchanged {
 		write := clientv3.OpPut(key, value)
-		if seenRevision > 0 {
+		if exists := seenRevision > 0; exists {
 			write = clientv3.OpPut(key, value, clientv3.WithIgnoreLease()) // the key keeps its lease
 		}
 		if written, err := r.writeIfAt(ctx, key, seenRevision, write); err != nil || written > 0 {
 			return p, written, err
 		}
 		// Another client has just changed the key, so the difference needs its new version.
-		if current, err = r.readEditable(ctx, key, 0); err != nil {
+		if current, err = r.readEditable(ctx, key, latestRevision); err != nil {
 			return p, 0, err
 		}
 	}
@@ -272,9 +277,9 @@ func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 func (r *reader) newUnsentPage(key string, current *mvccpb.KeyValue, value string, seenRevision int64) (page, error) {
 	p, body := r.newEditPage(key, current, value)
 	body.Begun, body.IsUnsent = seenRevision, true
-	if r.query.Has("again") {
-		// The user has pressed "Change the text", which leads back to the editor. The value of this
-		// button is the revision on which the text is based.
+	if returnsToEditor := r.query.Has("again"); returnsToEditor {
+		// "again" is the button "Change the text". Its value is the revision on which the text is
+		// based.
 		body.Revision = r.number("again")
 		body.Reveal = "" // the editor has only the user's own text, so it hides nothing
 		return p, r.badNumber
@@ -292,6 +297,7 @@ func (r *reader) newUnsentPage(key string, current *mvccpb.KeyValue, value strin
 		p.Error = "The key has changed meanwhile. Nothing was written. This is the difference to its new value."
 	}
 
+	// The difference would show the current value, so it is left out while that is a hidden secret.
 	if isCurrentHidden := body.Reveal != ""; !isCurrentHidden {
 		body.Changes = diff.Compare(current.Value, []byte(value), maxEditChanges)
 		body.BreaksJSON = isJSON(current.Value) && !json.Valid([]byte(value))
@@ -306,7 +312,7 @@ func (r *reader) undo(ctx context.Context) error {
 	if r.badNumber != nil {
 		return r.badNumber
 	}
-	current, err := r.readEditable(ctx, key, 0)
+	current, err := r.readEditable(ctx, key, latestRevision)
 	if err != nil {
 		return err
 	}

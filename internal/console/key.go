@@ -69,21 +69,23 @@ func (r *reader) readKey(ctx context.Context) (page, error) {
 	if body.Key.Lease != 0 && isCurrent && !r.isStale {
 		body.Remaining = r.readRemaining(ctx, clientv3.LeaseID(body.Key.Lease))
 	}
-	address := func(view string) string {
+
+	// A view is a way to show the value, such as JSON or hex. Without a choice, the best is taken.
+	chosenView := r.query.Get("as")
+	viewAddress := func(view string) string {
 		return r.address("key", "key", key, "revision", formatNumber(revision), "as", view)
 	}
 	if r.isHidden(body.Value) {
 		// Neither the page nor its command shows a secret value. A button reveals it.
-		body.Reveal, body.Views = address(r.query.Get("as")), []link{
-			{Text: r.say("Value"), Address: address(""), IsCurrent: true},
-		}
+		body.Reveal = viewAddress(chosenView)
+		body.Views = []link{{Text: r.say("Value"), Address: viewAddress(""), IsCurrent: true}}
 		p.Command = r.cluster.Command(get+" --keys-only", key)
 		return p, nil
 	}
-	body.Shown = r.show(body.Value, r.query.Get("as"))
+	body.Shown = r.show(body.Value, chosenView)
 	for _, view := range body.Value.listViews() {
 		body.Views = append(body.Views,
-			link{Text: r.say(viewNames[view]), Address: address(view), IsCurrent: view == body.Shown.View})
+			link{Text: r.say(viewNames[view]), Address: viewAddress(view), IsCurrent: view == body.Shown.View})
 	}
 	return p, nil
 }
@@ -204,26 +206,31 @@ func (r *reader) findDeletions(
 ) (revisions []int64, err error) {
 	// Get returns the current revision. Unlike the watch below, it also checks the permission and
 	// renews an expired token.
-	now, err := r.cluster.API().Get(ctx, key, clientv3.WithCountOnly())
+	current, err := r.cluster.API().Get(ctx, key, clientv3.WithCountOnly())
 	if err != nil {
 		return nil, err
 	}
-	reading, cancel := context.WithTimeout(ctx, deletionsTimeout)
+	searchCtx, cancel := context.WithTimeout(ctx, deletionsTimeout)
 	defer cancel()
 	found := 0
-	last = min(cmp.Or(last, now.Header.Revision), now.Header.Revision) // the watch would wait for a future revision
-	compacted, err := r.cluster.ListDeletions(reading, key, last, func(revision int64) error {
-		// Keep only the newest deletions: those that fill a page, and one more.
-		revisions = append(revisions[max(len(revisions)-pageVersions, 0):], revision)
+	if last == 0 || last > current.Header.Revision { // the watch would wait for a future revision
+		last = current.Header.Revision
+	}
+	compactedAt, err := r.cluster.ListDeletions(searchCtx, key, last, func(revision int64) error {
+		// Keep only the newest deletions: those that fill a page, and one that begins the next.
+		revisions = append(revisions, revision)
+		if len(revisions) > pageVersions+1 {
+			revisions = revisions[1:]
+		}
 		if found++; found == maxDeletions {
 			cancel()
 		}
-		return reading.Err()
+		return searchCtx.Err()
 	})
-	body.IsCompacted = compacted > 0
+	body.IsCompacted = compactedAt > 0
 
 	// A search that has reached deletionsTimeout or maxDeletions has not failed.
-	hasReachedBound := reading.Err() != nil && ctx.Err() == nil
+	hasReachedBound := searchCtx.Err() != nil && ctx.Err() == nil
 	body.IsIncomplete = err != nil && hasReachedBound
 	if body.IsIncomplete {
 		return revisions, nil
@@ -232,10 +239,15 @@ func (r *reader) findDeletions(
 }
 
 // walkVersions adds rows to a page, from newer versions to older ones. It begins with the version
-// that the key had at the revision at, where 0 means the current revision. deletions has the known
-// revisions that have deleted the key, in ascending order. The walk ends when the page is full, at
-// a compaction, or at a revision at which the key did not exist and no earlier deletion is known.
-func (r *reader) walkVersions(ctx context.Context, body *versionsPage, key string, at int64, deletions []int64) error {
+// that the key had at the revision at, where 0 means the current revision. It takes one read for
+// each row. A read does not show when a missing key was deleted, so knownDeletions supplies these
+// revisions, in ascending order.
+//
+// The walk ends when the page is full, at a compaction, or at a revision at which the key did not
+// exist and no earlier deletion is known.
+func (r *reader) walkVersions(
+	ctx context.Context, body *versionsPage, key string, at int64, knownDeletions []int64,
+) error {
 	valueBytes, deadline := 0, time.Now().Add(listTime)
 	for {
 		res, err := r.keys().Get(ctx, key, clientv3.WithRev(at))
@@ -254,13 +266,13 @@ func (r *reader) walkVersions(ctx context.Context, body *versionsPage, key strin
 			kv := res.Kvs[0]
 			row.Revision, row.Lease, row.Value = kv.ModRevision, kv.Lease, r.inspect(key, kv.Value)
 		}
-		// The page's last row so far shows its difference to row, the next older version. So the
-		// two are compared even if row is not added to this page.
+		// Each row shows its difference to the next older version. So the previous row needs this
+		// one, even if this one no longer fits on the page.
 		r.compareLast(body, row)
 
 		// If the key did not exist at this revision, the row stands for the preceding deletion.
 		if row.IsDeleted {
-			deletedAt, isKnown := findLastDeletion(deletions, at)
+			deletedAt, isKnown := findLastDeletion(knownDeletions, at)
 			if !isKnown {
 				r.offerDeletionSearch(body, key, at)
 				return nil
@@ -353,15 +365,16 @@ func (r *reader) offerChanges(ctx context.Context, body *versionsPage, key strin
 	mayWrite := sync.OnceValue(func() bool { return r.mayWrite(ctx, key) })
 	isCreatable := sync.OnceValue(func() bool { return r.checkCreatable(ctx, key) == nil })
 	isCurrentEditable := sync.OnceValue(func() bool {
-		_, err := r.readEditable(ctx, key, 0)
+		_, err := r.readEditable(ctx, key, latestRevision)
 		return err == nil
 	})
 
 	for i, row := range body.Rows {
 		isNewest := i == 0 && body.IsFirstPage
 		isEarlierValue := !isNewest && !row.IsDeleted
+		isJustWritten := isNewest && row.Revision == r.number("written") // set by the redirect after an edit
 		switch {
-		case isNewest && row.Revision == r.number("written") && mayWrite(): // the user has just written it
+		case isJustWritten && mayWrite():
 			body.Undo = r.address("edit", "key", key)
 		case isEarlierValue && row.Value.checkEditable() == nil && mayWrite() && isCreatable() && isCurrentEditable():
 			row.Restore = r.address("edit", "key", key, "revision", formatNumber(row.readAt))

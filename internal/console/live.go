@@ -136,7 +136,7 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 		refuse(err)
 		return
 	}
-	from := cmp.Or(rd.number("from"), currentRevision+1)
+	from := cmp.Or(rd.number("from"), currentRevision+1) // by default, only future changes are sent
 	if rd.badNumber != nil {
 		refuse(rd.badNumber)
 		return
@@ -220,14 +220,14 @@ func (c *liveChanges) collect(ctx context.Context, from int64, watch watchFunc) 
 		}
 	})
 
-	// read abandons a watch whose earlier changes are compacted or too large, and returns the
-	// revision at which a new watch continues. isCut tells the browser that changes are missing.
-	next, err := c.read(ctx, from, watch, backlog)
-	for next > 0 {
+	// If old changes are compacted or too large, read skips them: it abandons its watch, and
+	// returns the revision at which a new one resumes. resumeAt is 0 if the watch has really ended.
+	resumeAt, err := c.read(ctx, from, watch, backlog)
+	for resumeAt > 0 {
 		c.mu.Lock()
-		c.isCut = true
+		c.isCut = true // tells the browser that changes are missing
 		c.mu.Unlock()
-		next, err = c.read(ctx, next, watch, backlog)
+		resumeAt, err = c.read(ctx, resumeAt, watch, backlog)
 	}
 	close(backlog)
 	adding.Wait()
@@ -244,14 +244,14 @@ func (c *liveChanges) collect(ctx context.Context, from int64, watch watchFunc) 
 // exceed c.replayBytes. It then returns the revision at which the caller must open the next watch.
 func (c *liveChanges) read(
 	ctx context.Context, from int64, watch watchFunc, backlog chan<- *eventBatch,
-) (next int64, err error) {
+) (resumeAt int64, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	var received int64 // the bytes of all events of this watch
+	var receivedBytes int64 // the bytes of all events of this watch
 	for res := range watch(ctx, from) {
 		// If the start of the watch is compacted, begin at the compaction instead. A compaction
 		// that overtakes a watch after its first events is an error.
-		if res.CompactRevision > from && received == 0 {
+		if res.CompactRevision > from && receivedBytes == 0 {
 			return res.CompactRevision, nil
 		}
 		err = cmp.Or(err, res.Err())
@@ -263,9 +263,9 @@ func (c *liveChanges) read(
 		if !c.views.enqueue(backlog, batch) {
 			c.skipped.Add(int64(len(res.Events)))
 		}
-		received += batch.bytes
+		receivedBytes += batch.bytes
 		isReplaying := res.Events[len(res.Events)-1].Kv.ModRevision < c.now
-		if isReplaying && received > c.replayBytes {
+		if isReplaying && receivedBytes > c.replayBytes {
 			return c.now + 1, nil // skip the remaining changes from before the stream began
 		}
 	}
@@ -285,13 +285,17 @@ func (c *liveChanges) add(events []*mvccpb.Event) {
 			continue
 		}
 
-		switch row := c.reader.describeEvent(e); {
-		case !strings.Contains(strings.ToLower(c.reader.formatRow(row)), c.filter): // the filter drops it
-		case len(c.events) == filteredEvents: // only a view with a filter gets this many
-			c.more++
-		default:
-			c.events = append(c.events, row)
+		row := c.reader.describeEvent(e)
+		if passesFilter := strings.Contains(strings.ToLower(c.reader.formatRow(row)), c.filter); !passesFilter {
+			continue
 		}
+
+		// With a filter, a message has room for filteredEvents.
+		if len(c.events) == filteredEvents {
+			c.more++
+			continue
+		}
+		c.events = append(c.events, row)
 	}
 }
 
@@ -320,17 +324,18 @@ func (r *reader) streamEvents(w http.ResponseWriter, changes *liveChanges) {
 	}
 	ticker := time.NewTicker(liveInterval)
 	defer ticker.Stop()
-	for sent := time.Now(); ; {
+	lastSent := time.Now()
+	for {
 		<-ticker.C
 		message := changes.take()
 		hasNews := len(message.Events) > 0 || message.More > 0 || message.IsCut || message.Error != ""
-		if !hasNews && time.Since(sent) <= liveHeartbeat {
+		if !hasNews && time.Since(lastSent) <= liveHeartbeat {
 			continue
 		}
 		if !message.send(w, r.language) || message.Error != "" {
 			return
 		}
-		sent = time.Now()
+		lastSent = time.Now()
 	}
 }
 

@@ -73,18 +73,19 @@ type backupCard struct {
 
 // readOverview returns the overview of the cluster, with charts of the members' samples.
 func (r *reader) readOverview(ctx context.Context) (page, error) {
-	status, err := r.cluster.ReadStatus(ctx, true)
+	const withSamples = true
+	status, err := r.cluster.ReadStatus(ctx, withSamples)
 	if err != nil {
 		return page{Section: firstPage}, err
 	}
 
-	// Members may withhold details from a browser that has no user. A trial read then shows whether
-	// the cluster demands a sign-in, and its error makes servePage show the form for that. Signing
-	// in needs a majority. So if no member serves reads, there is no trial read, and the page shows
-	// the details that members give to all clients.
+	// Members may withhold details from a browser that has no user. It is then asked to sign in,
+	// unless the cluster lacks the majority that a login needs.
 	contact := status.Cluster.Contact()
 	canSignIn := contact != nil && contact.Serves
-	if status.Cluster.NeedsUser() && r.cluster.API().Username == "" && canSignIn {
+	lacksUser := status.Cluster.NeedsUser() && r.cluster.API().Username == ""
+	if lacksUser && canSignIn {
+		// A trial read gets the cluster's own error, for which servePage shows the sign-in form.
 		if _, err := r.cluster.API().Get(ctx, firstKey, clientv3.WithCountOnly()); needsSignIn(err) {
 			return page{}, err
 		}
@@ -209,9 +210,8 @@ func (r *reader) describeMember(m *diagnosis.Member, problems []Problem) memberC
 // It returns nil if the size is unknown. The level of the card also reflects the quota problems of
 // the whole cluster, which are among problems.
 func describeData(m *diagnosis.Member, problems []Problem) *dataCard {
-	// known returns the value of a metric, or 0 if the member does not report it (NaN) or it is
-	// negative.
-	known := func(metric string) int64 {
+	// A metric that the member does not report is NaN. That counts as 0, like a negative value.
+	valueOrZero := func(metric string) int64 {
 		if n := m.Metrics.Value(metric); n > 0 {
 			return int64(n)
 		}
@@ -220,17 +220,17 @@ func describeData(m *diagnosis.Member, problems []Problem) *dataCard {
 
 	// Members of etcd compare their whole file with the quota, and members of Dolmen only the bytes
 	// in use. The metric dolmen_backup_enabled tells them apart, because only Dolmen has it.
-	used := "etcd_mvcc_db_total_size_in_bytes"
-	if m.Metrics.Value("dolmen_backup_enabled").IsKnown() {
-		used = "etcd_mvcc_db_total_size_in_use_in_bytes"
+	sizeMetric := "etcd_mvcc_db_total_size_in_bytes"
+	if isDolmen := m.Metrics.Value("dolmen_backup_enabled").IsKnown(); isDolmen {
+		sizeMetric = "etcd_mvcc_db_total_size_in_use_in_bytes"
 	}
-	if !m.Metrics.Value(used).IsKnown() {
+	if !m.Metrics.Value(sizeMetric).IsKnown() {
 		return nil
 	}
 
 	data := &dataCard{
-		Level: levelGood, Used: known(used), Quota: known("etcd_server_quota_backend_bytes"),
-		Keys: known("etcd_debugging_mvcc_keys_total"),
+		Level: levelGood, Used: valueOrZero(sizeMetric), Quota: valueOrZero("etcd_server_quota_backend_bytes"),
+		Keys: valueOrZero("etcd_debugging_mvcc_keys_total"),
 	}
 	isNearQuota := data.Quota > 0 && data.Percent() > warningPercent
 	if len(filterProblems(problems, noSpace)) > 0 {

@@ -226,8 +226,8 @@ func (r *reader) newKeyPage(name, command string) page {
 func (r *reader) address(page string, pairs ...string) string {
 	values := url.Values{}
 	for i := 0; i < len(pairs); i += 2 {
-		if pairs[i+1] != "" {
-			values.Set(pairs[i], pairs[i+1])
+		if name, value := pairs[i], pairs[i+1]; value != "" {
+			values.Set(name, value)
 		}
 	}
 	if beginning, sum := abbreviateKey(values.Get("key")); sum != "" {
@@ -290,9 +290,10 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 	var next string
 	t, err := r.readTree(ctx, func(t *tree) (err error) {
 		// A member of etcd counts all keys up to the end of a requested range, so a short range is
-		// faster. The previous page has therefore guessed that all keys of this page begin with
-		// from[:shared]. With t.split, the first requests cover only the keys with that prefix.
-		guessedPrefix := from[:min(r.number("shared"), int64(len(from)))]
+		// faster. So the previous page has guessed a prefix of all keys on this page, and passes
+		// its length as "shared". With t.split, the first requests end after that prefix.
+		guessedLength := min(r.number("shared"), int64(len(from)))
+		guessedPrefix := from[:guessedLength]
 		t.split = withPrefix(guessedPrefix).End
 		entries, next, err = t.listPage(ctx, prefix, from)
 		return err

@@ -253,8 +253,8 @@ type bulkWriter interface {
 func (r *reader) writePlan(ctx context.Context, w bulkWriter, s selection) (string, error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), bulkTimeout)
 	defer cancel()
-	var late int64 // the keys that are left alone although the preview would write them
-	result, err := w.Write(ctx, func(revert.Step) { late++ })
+	var skippedLate int64 // keys that the preview would write, but that are left alone after all
+	result, err := w.Write(ctx, func(revert.Step) { skippedLate++ })
 	if isDenied(err) {
 		err = errWriteDenied
 	}
@@ -269,19 +269,19 @@ func (r *reader) writePlan(ctx context.Context, w bulkWriter, s selection) (stri
 			r.say(explain(err)), result.Restored+result.Deleted))
 	}
 
-	// The result page offers to undo all revisions from the first transaction to the last one. If
-	// other clients wrote in between, that undo may take back their changes too. The parameter
-	// "own" is then the number of keys that this write has changed, so that the preview of the undo
-	// notices if it finds more.
-	//
-	// result.Previous is the revision before the first transaction, and each transaction adds one
-	// revision. So any further revision up to result.Revision is from another client.
-	var ownKeys int64 // stays 0 if all these revisions belong to this write
-	if othersHaveWritten := result.Revision-result.Previous > int64(result.Transactions); othersHaveWritten {
+	// result.Previous is the revision before the first transaction. Each transaction adds one
+	// revision, so any further one up to result.Revision is from another client.
+	revisionsSpanned := result.Revision - result.Previous
+	othersHaveWritten := revisionsSpanned > int64(result.Transactions)
+
+	// The result page offers to undo the whole span, which may include the changes of those
+	// clients. The preview of that undo notices them if it finds more keys than ownKeys.
+	var ownKeys int64 // 0 turns that check off
+	if othersHaveWritten {
 		ownKeys = int64(result.Restored + result.Deleted)
 	}
 	return r.addressOf(s, "done", "own", formatNumber(ownKeys), "written", formatNumber(int64(result.Restored)),
-		"deleted", formatNumber(int64(result.Deleted)), "late", formatNumber(late),
+		"deleted", formatNumber(int64(result.Deleted)), "late", formatNumber(skippedLate),
 		"since", formatNumber(result.Previous), "until", formatNumber(result.Revision),
 		"leased", r.query.Get("leased")), nil
 }

@@ -75,9 +75,13 @@ func (s *scan) run(ctx context.Context, t *tree, prefix string) (isDone bool, er
 	return true, nil
 }
 
-// runRange visits the keys of a range from s.from on, one window (see scan) after the other. isDone
-// is true if it has reached the end of the range. Otherwise the page has ended first, and s.from is
-// the key at which the next page continues.
+// runRange visits the keys of a range from s.from on. isDone is true if it has reached the end of
+// the range. Otherwise the page has ended first, and s.from is the key at which the next page
+// continues.
+//
+// etcd counts all keys of a requested range, whatever the limit. So each request covers only a
+// window: the keys that have the same first s.shared bytes as the next key to visit. runRange
+// narrows the window after a full response, and widens it after a nearly empty one.
 func (s *scan) runRange(ctx context.Context, c clientv3.KV, keys keyRange) (isDone bool, err error) {
 	// A window with few keys makes the prefix of the next window shorter by shortenBy bytes. This
 	// number doubles each time, so that the scan crosses sparse keys quickly.
@@ -148,32 +152,35 @@ func (s *scan) visitNames(
 	ctx context.Context, c clientv3.KV, names []*mvccpb.KeyValue,
 ) (rest []*mvccpb.KeyValue, err error) {
 	for len(names) > 0 && !s.endsPage() {
-		// part has the keys to visit now, and end is the first key after them. A scan with values
-		// visits only as many keys at a time as one request reads.
-		part, end := names, string(names[len(names)-1].Key)+"\x00"
+		// end is the first possible key after toVisit. A scan with values visits only as many keys
+		// at a time as one request reads.
+		toVisit, end := names, keyAfter(names[len(names)-1])
 		if s.withValues {
-			if part, end, err = s.readValues(ctx, c, names); err != nil {
+			if toVisit, end, err = s.readValues(ctx, c, names); err != nil {
 				return nil, err
 			}
 		}
-		for _, kv := range part {
+		for _, kv := range toVisit {
 			s.seen++
 			s.isFull = s.visit(kv)
 			if s.isFull {
-				end = string(kv.Key) + "\x00"
+				end = keyAfter(kv)
 				break
 			}
 		}
 
 		// All keys before end have been visited, so their names are dropped.
 		s.from = end
-		at, _ := slices.BinarySearchFunc(names, []byte(end), func(kv *mvccpb.KeyValue, key []byte) int {
+		firstUnvisited, _ := slices.BinarySearchFunc(names, []byte(end), func(kv *mvccpb.KeyValue, key []byte) int {
 			return bytes.Compare(kv.Key, key)
 		})
-		names = names[at:]
+		names = names[firstUnvisited:]
 	}
 	return names, nil
 }
+
+// keyAfter returns the lowest possible key after that of kv.
+func keyAfter(kv *mvccpb.KeyValue) string { return string(kv.Key) + "\x00" }
 
 // readValues reads the values for the first s.values keys in names, which has at least one key. It
 // reads them as the range from s.from to end, so part has the keys that are in this range now.
@@ -182,14 +189,15 @@ func (s *scan) readValues(
 	ctx context.Context, c clientv3.KV, names []*mvccpb.KeyValue,
 ) (part []*mvccpb.KeyValue, end string, err error) {
 	s.values = min(max(s.values, minScanValues), maxScanValues)
-	end = string(names[min(s.values, len(names))-1].Key) + "\x00"
+	wanted := names[:min(s.values, len(names))]
+	end = keyAfter(wanted[len(wanted)-1])
 	s.pause()
 	res, err := keyRange{s.from, end}.get(ctx, c, "", clientv3.WithLimit(int64(s.values)))
 	if err != nil {
 		return nil, "", err
 	}
 	if res.More { // keys were created in the range since it was listed
-		end = string(res.Kvs[len(res.Kvs)-1].Key) + "\x00"
+		end = keyAfter(res.Kvs[len(res.Kvs)-1])
 	}
 	size := 0
 	for _, kv := range res.Kvs {

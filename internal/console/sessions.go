@@ -123,7 +123,10 @@ func (ss *sessions) add(s *session) *session {
 		ss.all = map[sessionKey]*session{}
 	}
 	ss.uses++
-	ss.all[s.key], s.used, s.idle = s, ss.uses, time.AfterFunc(idleTimeout, func() { ss.end(s) })
+	s.used = ss.uses
+	s.idle = time.AfterFunc(idleTimeout, func() { ss.end(s) })
+	ss.all[s.key] = s
+
 	var evicted *session
 	if len(ss.all) > maxSessions {
 		evicted = ss.chooseEvicted()

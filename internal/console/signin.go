@@ -59,7 +59,8 @@ func (s *Server) admitAtMember(w http.ResponseWriter, r *http.Request, name stri
 	current := s.findSession(r, name)
 	if current == nil { // the browser has not signed in, so find or add its shared session
 		key := sessionKey{client: host.ClientOf(r), certificate: host.CertificateOf(r)}
-		if current = s.sessions.find(key, true); current == nil {
+		const restartIdleTime = true
+		if current = s.sessions.find(key, restartIdleTime); current == nil {
 			current = s.sessions.add(&session{key: key, owner: key.certificate, browser: s.Member.NewBrowser(r)})
 		}
 	}
@@ -80,7 +81,8 @@ func (s *Server) findSession(r *http.Request, name string) *session {
 	}
 	key := sessionKey{id: cookie.Value, certificate: host.CertificateOf(r)}
 
-	found := s.sessions.find(key, false) // this leaves the idle time running
+	const keepIdleTime, restartIdleTime = false, true
+	found := s.sessions.find(key, keepIdleTime)
 	if found == nil {
 		return nil
 	}
@@ -94,7 +96,7 @@ func (s *Server) findSession(r *http.Request, name string) *session {
 	if isLiveView || (isRenewal && hasUser) {
 		return found
 	}
-	return s.sessions.find(key, true) // this restarts the idle time
+	return s.sessions.find(key, restartIdleTime)
 }
 
 // openSession adds a session under a new ID, and sets its cookie.
@@ -122,7 +124,8 @@ func (s *Server) redeemKey(w http.ResponseWriter, r *http.Request, key string) {
 
 	switch {
 	case isRight:
-		s.PrintKey(next, false)
+		const isFirstKey = false
+		s.PrintKey(next, isFirstKey)
 		s.openSession(w, r, &session{})
 		// The page "opened" makes the browser load firstPage. An HTTP redirect would not work if
 		// the user came from another site: the browser would then omit the cookie, which has

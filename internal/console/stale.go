@@ -68,14 +68,14 @@ func (r *reader) keys() clientv3.KV { return staleKV{r.cluster.API(), r} }
 // leader, Get marks the page as stale. This read and all further ones are then serializable.
 func (kv staleKV) Get(ctx context.Context, key string, options ...clientv3.OpOption) (*clientv3.GetResponse, error) {
 	if r := kv.reader; !r.isStale {
-		confirming, cancel := context.WithTimeout(ctx, r.outage.chooseTimeout())
+		linearizableCtx, cancel := context.WithTimeout(ctx, r.outage.chooseTimeout())
 		defer cancel()
-		res, err := kv.KV.Get(confirming, key, options...)
+		res, err := kv.KV.Get(linearizableCtx, key, options...)
 		if ctx.Err() != nil { // the page itself has ended, which says nothing about the majority
 			return res, err
 		}
 
-		r.isStale = err != nil && (confirming.Err() != nil || isUnavailable(err))
+		r.isStale = err != nil && (linearizableCtx.Err() != nil || isUnavailable(err))
 		r.outage.record(!r.isStale)
 		if !r.isStale {
 			return res, err

@@ -38,7 +38,7 @@ func (r *reader) readExport(ctx context.Context) (page, error) {
 	body := exportPage{Cancel: r.showAddress(s)}
 
 	// The preview runs an export that writes no key. Its filter sees each key, and counts it.
-	count := func(kv *mvccpb.KeyValue) bool {
+	countAndOmit := func(kv *mvccpb.KeyValue) bool {
 		isSecret := r.inspect(string(kv.Key), kv.Value).IsSecret
 		if kv.Lease != 0 {
 			body.Leased++
@@ -48,9 +48,9 @@ func (r *reader) readExport(ctx context.Context) (page, error) {
 		} else if kv.Lease == 0 {
 			body.Keys, body.Bytes = body.Keys+1, body.Bytes+int64(len(kv.Key)+len(kv.Value))
 		}
-		return true // omits the key
+		return true
 	}
-	counted, err := transfer.Export{Client: r.bulkClient(), Keys: s.keys(), Leased: true, Omit: count}.
+	counted, err := transfer.Export{Client: r.bulkClient(), Keys: s.keys(), Leased: true, Omit: countAndOmit}.
 		Write(ctx, io.Discard)
 	body.Submit = r.addressOf(s, "export", "preview", formatNumber(counted.Revision))
 	p.Body = body
@@ -285,10 +285,11 @@ func (r *reader) readImport(ctx context.Context) (page, error) {
 	}
 	p.Command = r.cluster.Command(command, file.name)
 
-	// The preview compares the file with the current revision (0). planImport stores that revision
-	// in i.Revision, and the form passes it on to importFile.
+	// planImport stores the current revision in i.Revision, and the form passes it on to
+	// importFile.
 	body.plan, body.File = &plan{Cancel: r.showAddress(s)}, file.name
-	i, found, err := r.planImport(ctx, file, 0, func(step revert.Step) error { return r.addStep(body.plan, step) })
+	addToPreview := func(step revert.Step) error { return r.addStep(body.plan, step) }
+	i, found, err := r.planImport(ctx, file, latestRevision, addToPreview)
 	defer discard(i)
 	if err != nil {
 		return p, err
@@ -326,9 +327,9 @@ func (r *reader) importFile(ctx context.Context) (string, error) {
 		return "", err
 	}
 
-	// The steps of the preview were not kept, so find them again at its revision. The empty plan
-	// serves only to refuse an import that is too large.
-	i, found, err := r.planImport(ctx, file, preview, new(plan).count)
+	// The steps of the preview were not kept, so find them again at its revision.
+	refuseTooMany := new(plan).count
+	i, found, err := r.planImport(ctx, file, preview, refuseTooMany)
 	defer discard(i)
 	if err != nil {
 		return "", err

@@ -103,14 +103,16 @@ func (t *tree) narrowPrefix(prefix string) string {
 	return prefix
 }
 
-// list returns the entries for the keys that begin with prefix, starting at the key from. The
-// argument most limits their number. Once it has an entry, list also stops if the time of the page
-// is used up. next is where the next page begins, empty after the last one. After a folder, list
-// continues behind the folder's last key, so it need not read all keys of the folder.
-func (t *tree) list(ctx context.Context, prefix, from string, most int) (entries []entry, next string, err error) {
+// list returns up to maxEntries entries (keys and folders) for the keys that begin with prefix,
+// starting at the key from. Once it has an entry, list also stops if the time of the page is used
+// up. next is where the next page begins, empty after the last one. After a folder, list continues
+// behind the folder's last key, so it need not read all keys of the folder.
+func (t *tree) list(
+	ctx context.Context, prefix, from string, maxEntries int,
+) (entries []entry, next string, err error) {
 	for _, keys := range splitRanges(t.below(prefix), t.split) {
 		// from advances past each entry, so it is where the next request or page begins.
-		for more := true; more && !keys.endsBefore(max(keys.Start, from)); {
+		for !keys.endsBefore(max(keys.Start, from)) {
 			if len(entries) > 0 && t.isLate() {
 				return entries, max(keys.Start, from), nil
 			}
@@ -125,7 +127,7 @@ func (t *tree) list(ctx context.Context, prefix, from string, most int) (entries
 				if string(kv.Key) < from { // the key is in the folder that was just listed
 					continue
 				}
-				if len(entries) == most {
+				if len(entries) == maxEntries {
 					return entries, string(kv.Key), nil
 				}
 				e, after := t.newEntry(prefix, kv)
@@ -135,7 +137,9 @@ func (t *tree) list(ctx context.Context, prefix, from string, most int) (entries
 				}
 				from = after
 			}
-			more = res.More
+			if !res.More {
+				break // the range has no further keys
+			}
 		}
 	}
 	return entries, "", nil

@@ -161,12 +161,8 @@ func (r *reader) show(v storedValue, view string) shownValue {
 		view = views[0]
 	}
 	shown := shownValue{View: view}
-	most := maxText
-	switch view {
-	case viewHex:
-		most = maxHex
-		shown.Text = hex.Dump(v.bytes[:min(len(v.bytes), most)])
-	case viewObject, viewYAML, viewJSON:
+
+	if isStructured := view == viewObject || view == viewYAML || view == viewJSON; isStructured {
 		if shown.Text = r.formatStructure(v, view); shown.Text != "" {
 			if view == viewObject {
 				shown.Notes = append(shown.Notes,
@@ -174,16 +170,22 @@ func (r *reader) show(v storedValue, view string) shownValue {
 			}
 			return shown
 		}
+		// The value is shown as plain text instead.
 		shown.Notes = append(shown.Notes, r.say("The value is damaged, or too large to be formatted."))
-		fallthrough
-	default:
-		shown.Text = replaceHidden(v.bytes[:min(len(v.bytes), most)])
+	}
+
+	maxBytes := maxText
+	if view == viewHex {
+		maxBytes = maxHex
+		shown.Text = hex.Dump(v.bytes[:min(len(v.bytes), maxBytes)])
+	} else {
+		shown.Text = replaceHidden(v.bytes[:min(len(v.bytes), maxBytes)])
 		if !telemetry.IsText(v.bytes) {
 			shown.Notes = append(shown.Notes, r.say("Characters that cannot be shown are replaced by \uFFFD."))
 		}
 	}
-	if len(v.bytes) > most {
-		shown.Notes = append(shown.Notes, r.say("These are the first %d of %d bytes.", most, len(v.bytes)))
+	if len(v.bytes) > maxBytes {
+		shown.Notes = append(shown.Notes, r.say("These are the first %d of %d bytes.", maxBytes, len(v.bytes)))
 	}
 	return shown
 }
@@ -275,7 +277,7 @@ func indentJSON(value []byte) string {
 	for i := 0; i < len(value) && size <= maxText; i++ {
 		switch c := value[i]; {
 		case inString && c == '\\':
-			i++
+			i++ // skip the escaped character, which may be a quote
 		case c == '"':
 			inString = !inString
 		case inString:

@@ -46,7 +46,8 @@ func (w *yamlWriter) writeValue(depth int, afterKey bool, omitted []string) erro
 	}
 	opening, isNested := token.(json.Delim)
 	if isNested && w.tokens.More() { // a list or an object with at least one item
-		return w.writeItems(opening == '[', depth, afterKey, omitted)
+		isList := opening == '['
+		return w.writeItems(isList, depth, afterKey, omitted)
 	}
 	if afterKey {
 		w.text.WriteByte(' ')
@@ -79,7 +80,8 @@ func (w *yamlWriter) writeItems(isList bool, depth int, afterKey bool, omitted [
 
 	// beginsLine says that the item needs an indent. The first item needs one only after a key.
 	// Otherwise it follows a dash on the same line, or begins the whole text.
-	for beginsLine := afterKey; w.tokens.More(); {
+	beginsLine := afterKey
+	for w.tokens.More() {
 		lead := "- "               // the text before the item's value; in an object it is "key:"
 		var omittedInside []string // the rest of the omitted path, if it leads through this item
 		if !isList {
@@ -108,7 +110,8 @@ func (w *yamlWriter) writeItems(isList bool, depth int, afterKey bool, omitted [
 		if w.text.Len() > maxText {
 			return bytes.ErrTooLarge
 		}
-		if err := w.writeValue(depth+1, !isList, omittedInside); err != nil {
+		leadIsKey := !isList
+		if err := w.writeValue(depth+1, leadIsKey, omittedInside); err != nil {
 			return err
 		}
 		beginsLine = true

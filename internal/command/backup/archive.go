@@ -148,9 +148,8 @@ func (a *Archive) findPoint(ctx context.Context, at when.When, choice archive.Ch
 	}
 
 	point.ID.Index, point.ID.Bump = point.Index, a.chooseBump(point.Revision, time.Now())
-	// Parsing fails only if at is not a point ID.
-	if id, err := archive.ParsePointID(at.Point); err == nil {
-		point.ID.Bump = id.Bump
+	if givenID, err := archive.ParsePointID(at.Point); err == nil { // at is a point ID
+		point.ID.Bump = givenID.Bump
 	}
 	return point, nil
 }
@@ -309,21 +308,21 @@ func (a *Archive) replayOptions(plan *archive.Plan, scratch string) replay.Optio
 // older one. If no older one leads to the point, the result is the normal plan and a nil snapshot.
 func (a *Archive) planVerification(p *Point) (*archive.Plan, *archive.Full, error) {
 	at := when.When{Point: p.ID.String()}
-	direct, err := a.Catalog.Plan(at, archive.Choice{})
+	normalPlan, err := a.Catalog.Plan(at, archive.Choice{})
 	if err != nil {
 		return nil, nil, err
 	}
 
 	// Hide the snapshot of the normal plan for a moment, so that the catalog chooses an older one.
-	timeline := a.findTimeline(direct.Line)
-	fulls := slices.Clone(timeline.Fulls)
-	a.dropFull(direct.Line, direct.Full.Name())
-	longer, err := a.Catalog.Plan(at, archive.Choice{})
-	timeline.Fulls = fulls
+	timeline := a.findTimeline(normalPlan.Line)
+	allFulls := slices.Clone(timeline.Fulls)
+	a.dropFull(normalPlan.Line, normalPlan.Full.Name())
+	olderPlan, err := a.Catalog.Plan(at, archive.Choice{})
+	timeline.Fulls = allFulls
 	if err != nil {
-		return direct, nil, nil //nolint:nilerr // no older snapshot leads to the point
+		return normalPlan, nil, nil //nolint:nilerr // no older snapshot leads to the point
 	}
-	return longer, &direct.Full, nil
+	return olderPlan, &normalPlan.Full, nil
 }
 
 // ReadKeys calls fn for the keys of a range that exist at a point, in ascending order. scratch is a
@@ -436,9 +435,10 @@ func (s *Source) OpenForRestore(
 	if command.Getenv(p.Environ, "GOGC") != "" || command.Getenv(p.Environ, "GOMEMLIMIT") != "" {
 		return a, bar.Clear, nil // the user has decided how much memory the process may use
 	}
-	stop := machine.SetMinGarbage(min(machine.ReadMemory(os.DirFS("/")).Available()/garbageShare, maxGarbage))
+	availableBytes := machine.ReadMemory(os.DirFS("/")).Available()
+	resetCollector := machine.SetMinGarbage(min(availableBytes/garbageShare, maxGarbage))
 	return a, func() {
 		bar.Clear()
-		stop()
+		resetCollector()
 	}, nil
 }

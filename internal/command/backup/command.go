@@ -208,11 +208,11 @@ func markForDrill(p *command.Process, err error) error {
 	return err
 }
 
-// describeVerified describes a state that was restored on trial, for people. next is the full
-// snapshot with which it was compared. target has the arguments that name the archive, for the
-// command line that the text suggests.
+// describeVerified describes a state that was restored on trial, for people. comparedFull is the
+// full snapshot with which it was compared, if restored.Compared is set. target has the arguments
+// that name the archive, for the command line that the text suggests.
 func describeVerified(
-	target string, point *Point, restored *replay.Point, next *archive.Full, gaps []gapRecord,
+	target string, point *Point, restored *replay.Point, comparedFull *archive.Full, gaps []gapRecord,
 ) string {
 	text := fmt.Sprintf("The archive is sound up to %s.\n", point)
 	if len(gaps) > 0 {
@@ -226,7 +226,7 @@ func describeVerified(
 	switch {
 	case restored.Compared:
 		text += fmt.Sprintf("Compared: %d checksums of members, and the full snapshot at revision %d.\n",
-			restored.Checksums, next.Revision)
+			restored.Checksums, comparedFull.Revision)
 	case restored.Checksums > 0:
 		text += fmt.Sprintf("Compared: %d checksums of members.\n", restored.Checksums)
 	default:
@@ -244,7 +244,7 @@ func describeVerified(
 // full snapshot with which the state was compared, or nil if there was none. A damaged full
 // snapshot is an error even if another one leads to the state.
 func (s *Source) verify(ctx context.Context, p *command.Process, url string, form command.Format, scratch string) (
-	*Point, *replay.Point, *archive.Full, error,
+	point *Point, restored *replay.Point, comparedFull *archive.Full, err error,
 ) {
 	a, end, err := s.OpenForRestore(ctx, p, url, form)
 	if err != nil {
@@ -252,7 +252,7 @@ func (s *Source) verify(ctx context.Context, p *command.Process, url string, for
 	}
 	defer end()
 
-	point, err := s.Find(ctx, a, scratch)
+	point, err = s.Find(ctx, a, scratch)
 	if err != nil {
 		return nil, nil, nil, err
 	}
@@ -260,20 +260,20 @@ func (s *Source) verify(ctx context.Context, p *command.Process, url string, for
 		return nil, nil, nil, explainReplaced(point, a.damaged)
 	}
 
-	plan, next, err := a.planVerification(point)
+	plan, comparedFull, err := a.planVerification(point)
 	if err != nil {
 		return nil, nil, nil, err
 	}
 	o := a.replayOptions(plan, scratch)
-	o.Compare = next
-	restored, err := replay.Verify(ctx, o)
+	o.Compare = comparedFull
+	restored, err = replay.Verify(ctx, o)
 
-	// If next is set, the replay reads two full snapshots: it begins at plan.Full, and compares the
-	// data with next. If one of them is damaged, the other one still leads to the point. A snapshot
-	// whose data differs from a member's (ErrDiffers) does not count as damaged here.
+	// The replay may read two full snapshots: plan.Full, at which it begins, and comparedFull. If
+	// one of them is damaged, the other one still leads to the point. A snapshot whose data differs
+	// from a member's (ErrDiffers) does not count as damaged here.
 	var damaged *replay.ObjectError
 	isFullDamaged := errors.As(err, &damaged) && damaged.Full && !errors.Is(err, replay.ErrDiffers)
-	usesTwoFulls := next != nil
+	usesTwoFulls := comparedFull != nil
 	if isFullDamaged && usesTwoFulls {
 		return nil, nil, nil, explainReplaced(point, err)
 	}
@@ -282,7 +282,7 @@ func (s *Source) verify(ctx context.Context, p *command.Process, url string, for
 	}
 
 	point.setReplayed(restored.Position)
-	return point, restored, next, nil
+	return point, restored, comparedFull, nil
 }
 
 // explainReplaced adds to the error of a damaged full snapshot that another one leads to the point.

@@ -122,17 +122,16 @@ func describePruned(clusters []*archive.Cluster, names []string, dryRun bool) st
 }
 
 // findOldest returns the time of the oldest state that can be restored after some objects are
-// removed, or zero if there is no such state. without has the names of these objects.
-func findOldest(clusters []*archive.Cluster, without []string) (oldest time.Time) {
-	removed := make(map[string]bool, len(without))
-	for _, name := range without {
+// removed, or zero if there is no such state.
+func findOldest(clusters []*archive.Cluster, removedNames []string) (oldest time.Time) {
+	removed := make(map[string]bool, len(removedNames))
+	for _, name := range removedNames {
 		removed[name] = true
 	}
 
 	for _, c := range clusters {
 		for _, l := range c.Lines {
-			// left is the timeline without the removed objects.
-			left := archive.Line{
+			remaining := archive.Line{
 				ID: l.ID,
 				Fulls: slices.DeleteFunc(slices.Clone(l.Fulls), func(f archive.Full) bool {
 					return removed[f.Name()]
@@ -141,7 +140,7 @@ func findOldest(clusters []*archive.Cluster, without []string) (oldest time.Time
 					return removed[s.Name()]
 				}),
 			}
-			for _, r := range left.Ranges() {
+			for _, r := range remaining.Ranges() {
 				if oldest.IsZero() || r.From.Time.Before(oldest) {
 					oldest = r.From.Time
 				}

@@ -84,9 +84,9 @@ func IsFresh(first int64, now time.Time) bool {
 // cluster are restored from the same point ID, and the first machines may already archive new
 // revisions before the last machine is restored.
 //
-// isGiven says that the operator has supplied the point ID. In that case, UseOnceNote is printed if
-// there is no reason for a warning.
-func (a *Archive) WarnOfUsedRevisions(p *Point, isGiven bool, now time.Time) {
+// If the operator has supplied the point ID (isGivenID) and there is no reason for a warning,
+// WarnOfUsedRevisions prints UseOnceNote.
+func (a *Archive) WarnOfUsedRevisions(p *Point, isGivenID bool, now time.Time) {
 	freshID := p.ID
 	freshID.Bump = a.chooseBump(p.Revision, now)
 	if p.ID.Bump == 0 { // the restore does not raise the revisions
@@ -99,7 +99,7 @@ func (a *Archive) WarnOfUsedRevisions(p *Point, isGiven bool, now time.Time) {
 	case reason != "":
 		fmt.Fprintf(a.Warnings, "Warning: %s. Unless this machine completes that restore, it %s. "+
 			"For a new restore, give all machines the fresh ID --at=%s\n", reason, RepeatsRevisions, freshID)
-	case isGiven:
+	case isGivenID:
 		fmt.Fprintln(a.Warnings, UseOnceNote)
 	}
 }

@@ -168,22 +168,22 @@ func (s *Source) openTarget(p *command.Process, url string) (archive.Target, err
 }
 
 // setFlagsFromVariables sets each flag for S3 that was not given to the value of the member's
-// environment variable, if that is set. If several variables are wrong, it returns the last error.
-func (s *Source) setFlagsFromVariables(environ []string) (failed error) {
+// environment variable, if that is set. It returns an error if a variable is wrong.
+func (s *Source) setFlagsFromVariables(environ []string) (lastErr error) {
 	s.flags.VisitAll(func(f *pflag.Flag) {
 		if f.Changed || !strings.HasPrefix(f.Name, flagPrefix) {
 			return
 		}
 		variable, value, err := config.LookupVariable(environ, f.Name)
 		if err != nil {
-			failed = err
+			lastErr = err
 		} else if value != "" {
 			if err := f.Value.Set(value); err != nil {
-				failed = fmt.Errorf("%s: %w", variable, err)
+				lastErr = fmt.Errorf("%s: %w", variable, err)
 			}
 		}
 	})
-	return failed
+	return lastErr
 }
 
 // parallelCalls limits the concurrent calls to the target. No command makes so many.
@@ -254,8 +254,9 @@ func (s *Source) choiceFor(a *Archive) archive.Choice {
 func (a *Archive) explainPlan(ctx context.Context, err error, at when.When, choice archive.Choice) error {
 	var ambiguous *archive.AmbiguousError
 	if errors.As(err, &ambiguous) {
-		// Candidates have a plan only if the clocks of members contradicted each other.
-		if ambiguous.Candidates[0].Plan != nil {
+		// The candidates have plans if the clocks of members contradicted each other at that time.
+		// Otherwise the state is ambiguous because several clusters or timelines have it.
+		if isAboutClocks := ambiguous.Candidates[0].Plan != nil; isAboutClocks {
 			return command.NewExitError(command.StatusAmbiguous, errors.New(a.explainClocks(ambiguous)))
 		}
 		return command.NewExitError(command.StatusAmbiguous, errors.New(a.explainHistories(ctx, ambiguous)))
@@ -412,16 +413,18 @@ func (a *Archive) AnnounceState(p *Point) {
 
 	// A newer change has a higher revision, or is more than a second later. This ignores entries
 	// that change no key and follow at once, such as those that the start of a member causes.
-	if newest := newestChange(p.Cluster); newest.Revision > p.Revision || newest.Time.Sub(p.Time) > time.Second {
+	newest := newestChange(p.Cluster)
+	hasNewerChanges := newest.Revision > p.Revision || newest.Time.Sub(p.Time) > time.Second
+	if hasNewerChanges {
 		text += fmt.Sprintf(" Newer changes, up to %s, are left out.", DescribeState(newest.Revision, newest.Time))
 	}
 	fmt.Fprintln(a.Notes, text)
 
-	if l := p.Cluster.FindAbandoned(p.ID.Line); l != nil && p.isLatest {
-		last, _ := l.Last()
+	if abandoned := p.Cluster.FindAbandoned(p.ID.Line); abandoned != nil && p.isLatest {
+		last, _ := abandoned.Last()
 		fmt.Fprintf(a.Warnings, "Warning: this state lacks the last changes of the earlier timeline %s, up to %s. "+
 			"A restore or --force-new-cluster has left them behind. To take that state instead, add --line=%[1]s\n",
-			l.ID, DescribeState(l.HighestRevision(), last.Time))
+			abandoned.ID, DescribeState(abandoned.HighestRevision(), last.Time))
 	}
 }
 

@@ -126,13 +126,13 @@ func (p *program) logStartError(lg *zap.Logger, cfg *config.Config, err error) {
 		return
 	}
 
-	what := summarizeFailure(err)
-	if p.Name == command.EtcdName && what != discoveryFailed {
+	summary := summarizeFailure(err)
+	if p.Name == command.EtcdName && summary != discoveryFailed {
 		withoutStackTrace := zap.AddStacktrace(zapcore.InvalidLevel)
-		lg.WithOptions(withoutStackTrace).Error(what, zap.Error(err))
-		what = discoveryFailed
+		lg.WithOptions(withoutStackTrace).Error(summary, zap.Error(err))
+		summary = discoveryFailed
 	}
-	logFatal(lg, what, zap.Error(err))
+	logFatal(lg, summary, zap.Error(err))
 }
 
 // inspectDataDir logs what the data directory holds, in etcd's words. It returns an error if the

@@ -155,12 +155,12 @@ func (f *gatewayFlags) parseEndpoints() (all []*net.SRV, err error) {
 }
 
 // isListenAddress reports whether own, the address at which the gateway listens, is also that of
-// the member t. The gateway would then forward connections to itself.
-func (f *gatewayFlags) isListenAddress(ctx context.Context, own *net.TCPAddr, t *net.SRV) bool {
-	if int(t.Port) != own.Port {
+// a member. The gateway would then forward connections to itself.
+func (f *gatewayFlags) isListenAddress(ctx context.Context, own *net.TCPAddr, member *net.SRV) bool {
+	if int(member.Port) != own.Port {
 		return false
 	}
-	addrs, err := f.resolver.LookupNetIP(ctx, "ip", t.Target)
+	addrs, err := f.resolver.LookupNetIP(ctx, "ip", member.Target)
 	if err != nil {
 		return false // the name may be known later, when a connection needs it
 	}
@@ -180,17 +180,17 @@ func (f *gatewayFlags) isListenAddress(ctx context.Context, own *net.TCPAddr, t 
 // verifyTimeout limits the request for the certificate of one server.
 const verifyTimeout = 5 * time.Second
 
-// filterVerified removes the members whose certificate was signed by none of the authorities, and
-// returns an error if that removes all members. authorities is the path of --trusted-ca-file;
-// without it, all members stay. A member without TLS stays, and so does one that does not answer,
-// since it may come back. domain is used only in the error.
+// filterVerified removes the members whose certificate was signed by no authority in caFile, and
+// returns an error if that removes all members. If caFile is empty, all members stay. A member
+// without TLS stays, and so does one that does not answer, since it may come back. domain is used
+// only in the error.
 func filterVerified(
-	ctx context.Context, lg *zap.Logger, found []config.SRVEndpoint, domain, authorities string,
+	ctx context.Context, lg *zap.Logger, found []config.SRVEndpoint, domain, caFile string,
 ) (kept []config.SRVEndpoint, err error) {
-	if authorities == "" || len(found) == 0 {
+	if caFile == "" || len(found) == 0 {
 		return found, nil
 	}
-	pool, err := tlsutil.NewCertPool([]string{authorities})
+	pool, err := tlsutil.NewCertPool([]string{caFile})
 	if err != nil {
 		return nil, fmt.Errorf("--trusted-ca-file: %w", err)
 	}
@@ -208,7 +208,7 @@ func filterVerified(
 	}
 	if len(kept) == 0 {
 		return nil, fmt.Errorf("--trusted-ca-file=%s has the authority of no member that --discovery-srv=%s lists",
-			authorities, domain)
+			caFile, domain)
 	}
 	return kept, nil
 }
@@ -216,7 +216,7 @@ func filterVerified(
 // checkServerCertificate connects to a server and returns why its certificate is not trusted. The
 // result is nil if the certificate is trusted. It is also nil if the connection fails before a
 // certificate arrives, for example because the server is down.
-func checkServerCertificate(ctx context.Context, address string, trusted *x509.CertPool) (why error) {
+func checkServerCertificate(ctx context.Context, address string, trusted *x509.CertPool) (verifyErr error) {
 	ctx, cancel := context.WithTimeout(ctx, verifyTimeout)
 	defer cancel()
 	dialer := tls.Dialer{Config: &tls.Config{
@@ -228,16 +228,16 @@ func checkServerCertificate(ctx context.Context, address string, trusted *x509.C
 			for _, c := range cs.PeerCertificates[1:] {
 				chain.Intermediates.AddCert(c)
 			}
-			_, why = cs.PeerCertificates[0].Verify(chain)
-			return why
+			_, verifyErr = cs.PeerCertificates[0].Verify(chain)
+			return verifyErr
 		},
 	}}
 
-	// An error of the connection itself is ignored: only VerifyConnection sets why.
+	// An error of the connection itself is ignored: only VerifyConnection sets verifyErr.
 	if conn, err := dialer.DialContext(ctx, "tcp", address); err == nil {
 		_ = conn.Close() // only the certificate was needed
 	}
-	return why
+	return verifyErr
 }
 
 // trimScheme returns an address without its scheme.

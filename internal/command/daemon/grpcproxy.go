@@ -183,13 +183,13 @@ func (f *proxyFlags) run(ctx context.Context, lg *zap.Logger, hasEndpoints bool)
 	if f.proxy.Certificates, err = f.clients.openCertificates(f.listen, lg); err != nil {
 		return err
 	}
-	var secure *tls.Config // stays nil if the proxy serves without TLS
+	var clientTLS *tls.Config // stays nil if the proxy serves without TLS
 	if f.proxy.Certificates != nil {
 		const checkAddress = false // a client's certificate need not match the client's address
-		secure = f.proxy.Certificates.ServerConfig(checkAddress, "h2", "http/1.1")
+		clientTLS = f.proxy.Certificates.ServerConfig(checkAddress, "h2", "http/1.1")
 	}
 
-	ln, serving, err := f.openListeners(ctx, secure)
+	ln, serving, err := f.openListeners(ctx, clientTLS)
 	if err != nil {
 		return err
 	}
@@ -205,16 +205,16 @@ func (f *proxyFlags) run(ctx context.Context, lg *zap.Logger, hasEndpoints bool)
 }
 
 // openListeners listens at --listen-addr, and at --metrics-addr if that is set. It returns the
-// listener for clients, and for each listener a function that serves it. secure is the TLS
-// configuration for clients. The metrics use it only if their URL has the scheme https.
+// listener for clients, and for each listener a function that serves it. clientTLS is nil for
+// a proxy without TLS. The metrics use it only if their URL has the scheme https.
 func (f *proxyFlags) openListeners(
-	ctx context.Context, secure *tls.Config,
+	ctx context.Context, clientTLS *tls.Config,
 ) (clients net.Listener, serving []func(*proxy.GRPCProxy) error, err error) {
 	ln, err := listenTCP(ctx, "listen-addr", f.listen)
 	if err != nil {
 		return nil, nil, err
 	}
-	serving = append(serving, func(p *proxy.GRPCProxy) error { return p.Serve(ln, secure) })
+	serving = append(serving, func(p *proxy.GRPCProxy) error { return p.Serve(ln, clientTLS) })
 	if f.metrics == "" {
 		return ln, serving, nil
 	}
@@ -225,7 +225,7 @@ func (f *proxyFlags) openListeners(
 	}
 	var metricsTLS *tls.Config
 	if strings.HasPrefix(f.metrics, "https://") {
-		metricsTLS = secure
+		metricsTLS = clientTLS
 	}
 	serving = append(serving, func(p *proxy.GRPCProxy) error { return p.ServeMetrics(metrics, metricsTLS) })
 	return ln, serving, nil

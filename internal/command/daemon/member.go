@@ -137,7 +137,8 @@ func (p *program) runMember(
 	cfg *config.Config, notices config.Notices, parseErr error, log *telemetry.Logger,
 ) command.Outcome {
 	lg := log.Logger
-	defer redirectGlobalLogs(cfg, lg, p.Environ)()
+	restoreGlobalLogs := redirectGlobalLogs(cfg, lg, p.Environ)
+	defer restoreGlobalLogs()
 	notices.Log(lg)
 	lg.Info("Running: ", zap.Strings("args", append([]string{p.Name}, config.HidePasswords(p.Args)...)))
 
@@ -150,16 +151,16 @@ func (p *program) runMember(
 	// settings as they were read, without these defaults.
 	asRead := *cfg
 
-	// SIGHUP normally triggers a reload, so newTriggers installs a handler for it. But on a
-	// terminal and without a configuration file, SIGHUP has to end the member, as in etcd. The
-	// triggers then stay nil channels, which never fire.
-	var triggers reloadTriggers
+	// newTriggers installs a handler for SIGHUP, which then causes a reload. But on a terminal and
+	// without a configuration file, SIGHUP has to end the member, as in etcd.
+	var triggers reloadTriggers // the zero value never fires
 	endsOnHangup := cfg.File.Path == "" && p.Terminal
 	if !endsOnHangup {
 		triggers = p.newTriggers()
 	}
 
-	cfg.Complete(netutil.GetDefaultHost).Log(lg)
+	completionNotices := cfg.Complete(netutil.GetDefaultHost)
+	completionNotices.Log(lg)
 	if err := errors.Join(checkDefaultDataDir(&asRead, cfg.DataDir), inspectDataDir(cfg.DataDir, lg)); err != nil {
 		logFatal(lg, dataDirUnusable, zap.String("data-dir", cfg.DataDir), zap.Error(err))
 		return command.Outcome{Status: p.setupFailureStatus(err)}
@@ -175,27 +176,28 @@ func (p *program) openAndSupervise(
 ) command.Outcome {
 	lg := log.Logger
 
-	// Opening may take long, so a signal cancels it. sig is 0 if no signal has arrived.
+	// Opening may take long, so a signal cancels it.
 	var m runningMember
 	sig, err := p.RunUntilSignal(context.Background(), func(sig os.Signal) { logSignal(lg, sig) },
 		func(ctx context.Context) (err error) {
 			m, err = p.open(ctx, cfg, lg)
 			return err
 		})
-	switch {
-	case sig != 0 && err != nil:
+	switch wasSignaled := sig != 0; {
+	case wasSignaled && err != nil:
 		lg.Info("stopped before the member was open", zap.Error(err))
 		return command.Outcome{Signal: sig}
-	case sig != 0: // the signal came too late to keep the member from opening
+	case wasSignaled: // the signal came too late to keep the member from opening
 		return stopMember(m, sig, cfg.ShutdownTimeout, lg)
 	case err != nil:
 		p.logStartError(lg, cfg, err)
 		return command.Outcome{Status: p.openFailureStatus(err)}
 	}
 
-	// The trimmer and the reloader start now, and end when this function returns.
-	defer startTrimmer()()
-	defer startReloader(&reloader{lg: log, member: m, running: asRead}, triggers)()
+	stopTrimmer := startTrimmer() // it returns unused memory to the operating system
+	defer stopTrimmer()
+	stopReloader := startReloader(&reloader{lg: log, member: m, running: asRead}, triggers)
+	defer stopReloader()
 	return p.superviseMember(m, cfg.ShutdownTimeout, lg)
 }
 

@@ -37,8 +37,9 @@ func checkDefaultDataDir(given *config.Config, dir string) error {
 		}
 	}
 
-	// The cutset has a byte order mark, which an editor may leave in an empty file.
-	if given.File.Path != "" && strings.Trim(given.File.Text, " \t\r\n\ufeff") == "" {
+	const byteOrderMark = "\ufeff" // an editor may leave one in an empty file
+	hasEmptyFile := given.File.Path != "" && strings.Trim(given.File.Text, " \t\r\n"+byteOrderMark) == ""
+	if hasEmptyFile {
 		return fmt.Errorf("the configuration file is empty, so the member would begin without data. "+
 			"Put its settings back. To begin a new member, %s%s", howToSet, dir)
 	}
@@ -64,13 +65,13 @@ func formerDataDirs(given *config.Config) (dirs []string) {
 		dirs = append(dirs, name+".etcd")
 	}
 
-	// The default directory is named after the member, and an unnamed member may have had another
-	// name before. With --join it takes the host's name, which changes with each container. Or its
-	// configuration file may have lost the line with the name. In both cases, each entry of the
-	// working directory is a candidate. For a member that the operator has named, these entries are
-	// no candidates, because they may belong to other members.
+	// The default directory is NAME.etcd in the working directory. So if the member may have had
+	// another name, each entry there is a candidate. That is not assumed for a member that the
+	// operator has named, because the entries may belong to other members.
 	isUnnamed := given.Name == config.Default().Name
-	if isUnnamed && (len(given.Join) > 0 || given.File.Path != "") {
+	takesHostName := isUnnamed && len(given.Join) > 0     // which changes with each container
+	mayHaveLostName := isUnnamed && given.File.Path != "" // the file may have lost that line
+	if takesHostName || mayHaveLostName {
 		// The error is ignored: a member must start even if it may not list its working directory.
 		entries, _ := os.ReadDir(".")
 		for _, e := range entries {

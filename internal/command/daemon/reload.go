@@ -67,7 +67,7 @@ func readContent(path string) content {
 
 // startReloader starts a goroutine that applies changes of the configuration file to a member. The
 // returned function ends the goroutine, and waits at most reloadStopTimeout for it.
-func startReloader(r *reloader, when reloadTriggers) (end func()) {
+func startReloader(r *reloader, triggers reloadTriggers) (end func()) {
 	// The member has started with this text, so only a different text needs a reload.
 	r.lastTried = content{text: r.running.File.Text}
 	r.lastSeen = r.lastTried
@@ -76,7 +76,7 @@ func startReloader(r *reloader, when reloadTriggers) (end func()) {
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
-		r.run(ctx, when)
+		r.run(ctx, triggers)
 	}()
 	return func() {
 		cancel()
@@ -89,20 +89,20 @@ func startReloader(r *reloader, when reloadTriggers) (end func()) {
 
 // run reloads the file after each SIGHUP, and looks for changes of the file at each tick of the
 // clock, until ctx ends.
-func (r *reloader) run(ctx context.Context, when reloadTriggers) {
+func (r *reloader) run(ctx context.Context, triggers reloadTriggers) {
 	path := r.running.File.Path
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-when.hangups:
+		case <-triggers.hangups:
 			if path == "" {
 				r.lg.Warn(
 					"received SIGHUP, but there is nothing to reload: only settings from a --config-file can change while the member runs")
 				continue
 			}
 			r.reload(readContent(path))
-		case <-when.clock:
+		case <-triggers.clock:
 			if path != "" {
 				r.reloadIfChanged(readContent(path))
 			}
@@ -113,19 +113,19 @@ func (r *reloader) run(ctx context.Context, when reloadTriggers) {
 // reloadIfChanged reloads the file if it differs from the last one that was tried, and was the same
 // at the last look. A file that has just changed may be half written, so it is reloaded at the next
 // look.
-func (r *reloader) reloadIfChanged(now content) {
-	if now != r.lastTried && now == r.lastSeen {
-		r.reload(now)
+func (r *reloader) reloadIfChanged(current content) {
+	if current != r.lastTried && current == r.lastSeen {
+		r.reload(current)
 	}
-	r.lastSeen = now
+	r.lastSeen = current
 }
 
 // reload applies the present content of the file to the member and to the level of the log, and
 // logs the result. After an error the member keeps its configuration.
-func (r *reloader) reload(now content) {
-	r.lastTried, r.lastSeen = now, now
+func (r *reloader) reload(current content) {
+	r.lastTried, r.lastSeen = current, current
 	path := zap.String("path", r.running.File.Path)
-	next, changed, waiting, err := r.reloadMember(now)
+	next, changed, needRestart, err := r.reloadMember(current)
 	if err != nil {
 		r.lg.Warn("cannot reload the configuration file; nothing has changed", path, zap.Error(err))
 		return
@@ -138,7 +138,7 @@ func (r *reloader) reload(now content) {
 			r.lg.Warn("the reloaded configuration file reduces protection", path, zap.Stringers("weaker", weaker))
 		}
 		r.lg.Info("reloaded the configuration file", path, zap.Stringers("changed", changed),
-			zap.Stringers("needs-restart", waiting))
+			zap.Stringers("needs-restart", needRestart))
 	}
 
 	// A level above info would hide the result, so such a level is set after logging. Any other
@@ -155,19 +155,22 @@ func (r *reloader) reload(now content) {
 
 // reloadMember applies to the member those settings of a file that may change while it runs. next
 // is the member's configuration from now on. changed lists the settings that were applied, and
-// waiting those that need a restart.
-func (r *reloader) reloadMember(now content) (next *config.Config, changed, waiting []config.Change, err error) {
-	if now.failure != "" {
-		return nil, nil, nil, errors.New(now.failure)
+// needRestart those that differ but cannot change now.
+func (r *reloader) reloadMember(
+	current content,
+) (next *config.Config, changed, needRestart []config.Change, err error) {
+	if current.failure != "" {
+		return nil, nil, nil, errors.New(current.failure)
 	}
 
-	file, notices, err := config.FromFile(config.File{Path: r.running.File.Path, Text: now.text}, engines.DescribeAll())
+	file := config.File{Path: r.running.File.Path, Text: current.text}
+	fromFile, notices, err := config.FromFile(file, engines.DescribeAll())
 	notices.Log(r.lg.Logger)
 	if err != nil {
 		return nil, nil, nil, err
 	}
-	if next, changed, waiting, err = r.running.MergeFile(file); err != nil {
+	if next, changed, needRestart, err = r.running.MergeFile(fromFile); err != nil {
 		return nil, nil, nil, err
 	}
-	return next, changed, waiting, r.member.Reload(next)
+	return next, changed, needRestart, r.member.Reload(next)
 }

@@ -28,20 +28,21 @@ func serve(p *command.Process, level string, run func(context.Context, *zap.Logg
 		return command.Failure(err)
 	}
 	defer func() { _ = lg.Close() }() // this log writes to no file, so nothing can be lost
-	defer redirectGlobalLogs(cfg, lg.Logger, p.Environ)()
+	restoreGlobalLogs := redirectGlobalLogs(cfg, lg.Logger, p.Environ)
+	defer restoreGlobalLogs()
 
-	stopped, err := p.RunUntilSignal(context.Background(), func(sig os.Signal) { logSignal(lg.Logger, sig) },
+	stoppedBy, err := p.RunUntilSignal(context.Background(), func(sig os.Signal) { logSignal(lg.Logger, sig) },
 		func(ctx context.Context) error {
 			return run(ctx, lg.Logger)
 		})
 
-	if stopped == 0 { // no signal has arrived; Failure returns nil if err is nil
+	if stoppedBy == 0 { // no signal has arrived; Failure returns nil if err is nil
 		return command.Failure(err)
 	}
 	if err != nil {
 		lg.Warn("did not stop cleanly", zap.Error(err))
 	}
-	return command.SignalError(stopped)
+	return command.SignalError(stoppedBy)
 }
 
 // openLog opens the log with the settings in cfg. The automatic format is readable text if stderr

@@ -37,39 +37,40 @@ func (m *mirror) compareKeys(ctx context.Context, revision int64, maxPages int) 
 	defer func() { m.compared = 0 }() // later progress reports must not show this comparison
 
 	pageKeys := int64(firstPage)
-	next := []byte{0} // the key at which the next page begins; this is the lowest possible key
+	pageStart := []byte{0} // the lowest possible key
 	for range maxPages {
-		old, err := m.readPage(ctx, m.from, revision, next, &pageKeys)
+		oldPage, err := m.readPage(ctx, m.from, revision, pageStart, &pageKeys)
 		if err != nil {
 			return 0, fmt.Errorf("read the keys of the old cluster: %w", err)
 		}
-		copied, err := m.readPage(ctx, m.to, revision, next, &pageKeys)
+		newPage, err := m.readPage(ctx, m.to, revision, pageStart, &pageKeys)
 		if err != nil {
 			return 0, fmt.Errorf("read the keys of the new cluster: %w", err)
 		}
 
-		n := min(len(old.Kvs), len(copied.Kvs)) // readPage may have lowered pageKeys for the second page
-		for i, kv := range old.Kvs[:n] {
-			if !proto.Equal(kv, copied.Kvs[i]) {
-				return 0, differenceError(kv, copied.Kvs[i])
+		// The pages may differ in length, because readPage may have lowered pageKeys in between.
+		inBoth := min(len(oldPage.Kvs), len(newPage.Kvs))
+		for i, kv := range oldPage.Kvs[:inBoth] {
+			if !proto.Equal(kv, newPage.Kvs[i]) {
+				return 0, differenceError(kv, newPage.Kvs[i])
 			}
 		}
-		keys += n
+		keys += inBoth
 
-		// The comparison ends when both pages are the last ones, or one cluster has no more keys.
-		// In both cases the page size cannot explain different lengths: one cluster has extra keys.
-		areLastPages := !old.More && !copied.More
-		if areLastPages || n == 0 {
-			if len(old.Kvs) != len(copied.Kvs) {
+		// At the end of the keys, different lengths mean that one cluster has extra keys.
+		areLastPages := !oldPage.More && !newPage.More
+		isEitherEmpty := inBoth == 0
+		if areLastPages || isEitherEmpty {
+			if len(oldPage.Kvs) != len(newPage.Kvs) {
 				return 0, divergedError("at revision %d it has %d keys from %q on, and the old one %d", revision,
-					len(copied.Kvs), next, len(old.Kvs))
+					len(newPage.Kvs), pageStart, len(oldPage.Kvs))
 			}
 			return keys, nil
 		}
 
-		next = nextKey(old.Kvs[n-1].GetKey())
+		pageStart = nextKey(oldPage.Kvs[inBoth-1].GetKey())
 		// A page that is far below pageBytes has room for twice as many keys.
-		if proto.Size(copied) < pageBytes/8 {
+		if proto.Size(newPage) < pageBytes/8 {
 			pageKeys = min(2*pageKeys, maxPage)
 		}
 
@@ -131,33 +132,33 @@ func (m *mirror) readPage(
 func (m *mirror) compareUsers(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
-	old, err := describeAccounts(ctx, m.from)
+	inOld, err := describeAccounts(ctx, m.from)
 	if err != nil {
 		return fmt.Errorf("read the users of the old cluster: %w", err)
 	}
-	copied, err := describeAccounts(ctx, m.to)
+	inNew, err := describeAccounts(ctx, m.to)
 	if err != nil {
 		return fmt.Errorf("read the users of the new cluster: %w", err)
 	}
 
-	if m.CutOver && old[authentication] == "on" && copied[authentication] == "off" {
+	if m.CutOver && inOld[authentication] == "on" && inNew[authentication] == "off" {
 		return errors.New(
 			"authentication is on in the old cluster and off in the new one, where every client would have all permissions: restore it from a snapshot of the old one, " +
 				"which has the users, or make them there and call `dolmen ctl auth enable`")
 	}
 
-	for _, name := range slices.Sorted(maps.Keys(old)) {
-		if copied[name] != old[name] {
+	for _, name := range slices.Sorted(maps.Keys(inOld)) {
+		if inNew[name] != inOld[name] {
 			m.OnWarning(fmt.Sprintf(
 				"%s is %s in the old cluster and %s in the new one; change the new one with `dolmen ctl user`, `role` and `auth`",
-				name, cmp.Or(old[name], "missing"), cmp.Or(copied[name], "missing")))
+				name, cmp.Or(inOld[name], "missing"), cmp.Or(inNew[name], "missing")))
 		}
-		delete(copied, name)
+		delete(inNew, name)
 	}
 
 	// Only the entries that the old cluster lacks are left.
-	for _, name := range slices.Sorted(maps.Keys(copied)) {
-		m.OnWarning(fmt.Sprintf("%s is not in the old cluster, and %s in the new one", name, copied[name]))
+	for _, name := range slices.Sorted(maps.Keys(inNew)) {
+		m.OnWarning(fmt.Sprintf("%s is not in the old cluster, and %s in the new one", name, inNew[name]))
 	}
 	return nil
 }
@@ -200,12 +201,12 @@ func describeAccounts(ctx context.Context, client *clientv3.Client) (map[string]
 		if err != nil {
 			return nil, err
 		}
-		var may []string
+		var permissions []string
 		for _, p := range role.Perm {
-			may = append(may, fmt.Sprintf("%s %q to %q", p.GetPermType(), p.GetKey(), p.GetRangeEnd()))
+			permissions = append(permissions, fmt.Sprintf("%s %q to %q", p.GetPermType(), p.GetKey(), p.GetRangeEnd()))
 		}
-		slices.Sort(may)
-		all["role "+name] = "with the permissions " + strings.Join(may, ", ")
+		slices.Sort(permissions)
+		all["role "+name] = "with the permissions " + strings.Join(permissions, ", ")
 	}
 	return all, nil
 }

@@ -157,36 +157,36 @@ func (k *leaseKeeper) dueLeases(ctx context.Context, now time.Time, all bool) (b
 
 	// Rebuild k.due, so that it omits the leases that have ended. A lease that was not renewed yet
 	// gets the zero time, and so is due at once.
-	old := k.due
+	previousDue := k.due
 	k.due = make(map[int64]time.Time, len(ids))
 	for id := range ids {
 		if k.foreign.has(id) {
 			continue
 		}
-		k.due[id] = old[id]
-		if all || !now.Before(old[id]) {
+		k.due[id] = previousDue[id]
+		if all || !now.Before(previousDue[id]) {
 			batch = append(batch, id)
 		}
 	}
 	return batch, nil
 }
 
-// sendRenewals renews the leases of a batch. now is the time at which they were found to be due.
-// sendRenewals fails when no response has arrived for k.responseTimeout. If all is set, it renews
-// the whole batch. Otherwise it stops after requestTimeout, counted from that time.
-func (k *leaseKeeper) sendRenewals(batch []int64, now time.Time, all bool) error {
+// sendRenewals renews the leases of a batch, which were found to be due at the time began. It fails
+// when no response has arrived for k.responseTimeout. Unless mustFinish is set, it skips the rest
+// of the batch once requestTimeout has passed since began.
+func (k *leaseKeeper) sendRenewals(batch []int64, began time.Time, mustFinish bool) error {
 	if err := k.openStream(); err != nil {
 		return err
 	}
 
 	// The timer ends the stream if the member is silent. Each response resets the timer.
-	late := time.AfterFunc(k.responseTimeout, k.cancel)
-	defer late.Stop()
-	for some := range slices.Chunk(batch, renewBatch) {
-		if !all && time.Since(now) > requestTimeout {
+	silenceTimer := time.AfterFunc(k.responseTimeout, k.cancel)
+	defer silenceTimer.Stop()
+	for chunk := range slices.Chunk(batch, renewBatch) {
+		if !mustFinish && time.Since(began) > requestTimeout {
 			return nil // the next call renews the rest, together with the leases that have become due meanwhile
 		}
-		if err := k.exchangeKeepAlives(some, now, late); err != nil {
+		if err := k.exchangeKeepAlives(chunk, began, silenceTimer); err != nil {
 			return err
 		}
 	}
@@ -204,8 +204,8 @@ func (k *leaseKeeper) openStream() (err error) {
 	// A deadline on ctx would also end the stream, which outlives this call. So a timer limits the
 	// wait instead. WithRequireLeader makes the stream fail while its member has no leader.
 	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(context.Background()))
-	late := time.AfterFunc(k.responseTimeout, cancel)
-	defer late.Stop()
+	silenceTimer := time.AfterFunc(k.responseTimeout, cancel)
+	defer silenceTimer.Stop()
 	if k.stream, err = pb.NewLeaseClient(k.conn).LeaseKeepAlive(ctx); err != nil {
 		cancel()
 	}
@@ -214,8 +214,8 @@ func (k *leaseKeeper) openStream() (err error) {
 }
 
 // exchangeKeepAlives sends a keep-alive for each lease and reads the responses. Each response makes
-// its lease due after a third of its TTL. It also resets late, the timer that ends the stream.
-func (k *leaseKeeper) exchangeKeepAlives(ids []int64, now time.Time, late *time.Timer) error {
+// its lease due after a third of its TTL. It also resets silenceTimer, which ends the stream.
+func (k *leaseKeeper) exchangeKeepAlives(ids []int64, now time.Time, silenceTimer *time.Timer) error {
 	for _, id := range ids {
 		if err := k.stream.Send(&pb.LeaseKeepAliveRequest{ID: id}); err != nil {
 			return err
@@ -227,7 +227,7 @@ func (k *leaseKeeper) exchangeKeepAlives(ids []int64, now time.Time, late *time.
 		if err != nil {
 			return err
 		}
-		late.Reset(k.responseTimeout)
+		silenceTimer.Reset(k.responseTimeout)
 		k.due[resp.GetID()] = now.Add(time.Duration(resp.GetTTL()) * time.Second / 3)
 	}
 	return nil
@@ -339,8 +339,8 @@ func (l *leaseMatcher) grantOnlyInOld(ctx context.Context, round *matchRound) er
 			round.differing++
 		default:
 			round.changes++
-			const needed = false // the lease is skipped if it has ended since it was listed
-			if err := l.grant(ctx, id, needed); err != nil {
+			const evenIfEnded = false // the lease is skipped if it has ended since it was listed
+			if err := l.grant(ctx, id, evenIfEnded); err != nil {
 				return err
 			}
 		}
@@ -360,11 +360,11 @@ func (l *leaseMatcher) endOnlyInNew(ctx context.Context, round *matchRound) erro
 			round.differing++
 		default:
 			round.changes++
-			kept, err := l.endEmpty(ctx, id)
+			stillDiffers, err := l.endEmpty(ctx, id)
 			if err != nil {
 				return err
 			}
-			if kept {
+			if stillDiffers {
 				round.differing++
 			}
 		}
@@ -373,12 +373,12 @@ func (l *leaseMatcher) endOnlyInNew(ctx context.Context, round *matchRound) erro
 }
 
 // grant grants a lease in the new cluster with its ID and TTL from the old one. If the lease has
-// ended in the old cluster, grant does nothing, unless needed says that a revision still attaches a
-// key to the lease. Then the lease gets endedTTL.
+// ended in the old cluster, grant does nothing, unless evenIfEnded is set. That is for a lease to
+// which a revision still attaches a key. Such a lease gets endedTTL.
 //
 // It is no error if the new cluster has the lease already. In that case too, grant records the
 // lease as known and as not foreign, so that the keeper renews it.
-func (l *leaseMatcher) grant(ctx context.Context, id int64, needed bool) error {
+func (l *leaseMatcher) grant(ctx context.Context, id int64, evenIfEnded bool) error {
 	if err := l.fence.ensureAbsent(ctx); err != nil {
 		return err
 	}
@@ -386,10 +386,9 @@ func (l *leaseMatcher) grant(ctx context.Context, id int64, needed bool) error {
 	if err != nil {
 		return err
 	}
-	// The TTL is not positive if the lease has ended.
 	ttl := oldLease.GrantedTTL
-	if ttl <= 0 {
-		if !needed {
+	if hasEnded := ttl <= 0; hasEnded {
+		if !evenIfEnded {
 			return nil
 		}
 		ttl = endedTTL
@@ -406,12 +405,14 @@ func (l *leaseMatcher) grant(ctx context.Context, id int64, needed bool) error {
 	return nil
 }
 
-// endEmpty handles a lease of the new cluster that was missing from the old cluster's list. If the
-// lease exists in the old cluster after all, or still has keys in the new one, endEmpty changes
-// nothing and returns kept = true. Otherwise it revokes the lease, provided that this mirror has
-// seen it in the old cluster. A lease that the mirror has never seen there is marked as foreign
-// instead.
-func (l *leaseMatcher) endEmpty(ctx context.Context, id int64) (kept bool, err error) {
+// endEmpty handles a lease of the new cluster that was missing from the old cluster's list:
+//
+//   - If the lease exists in the old cluster after all, or still has keys in the new one, endEmpty
+//     changes nothing and returns stillDiffers = true.
+//   - If this mirror has never seen the lease in the old cluster, a client of the new one may own
+//     it. endEmpty marks it as foreign, so that the mirror neither renews nor revokes it.
+//   - Otherwise the lease has ended in the old cluster, and endEmpty revokes it in the new one.
+func (l *leaseMatcher) endEmpty(ctx context.Context, id int64) (stillDiffers bool, err error) {
 	// If several members share an address, the list may have come from one that lags. The leader
 	// answers TimeToLive, and a positive TTL means that the lease still exists.
 	oldLease, err := l.from.client.TimeToLive(ctx, clientv3.LeaseID(id))
@@ -462,15 +463,15 @@ func (m *mirror) grantMissingLeases(ctx context.Context, revisions []revision) {
 func (m *mirror) grantLeasesFor(ctx context.Context, r revision) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	asked := map[int64]bool{0: true} // lease 0 means that a key has none
+	tried := map[int64]bool{}
 	for _, e := range r.events {
 		id := e.GetKv().GetLease()
-		if asked[id] {
+		if id == int64(clientv3.NoLease) || tried[id] {
 			continue
 		}
-		asked[id] = true
-		const needed = true // the revision needs the lease even if it has ended in the old cluster
-		switch err := m.leases.grant(ctx, id, needed); {
+		tried[id] = true
+		const evenIfEnded = true // the revision needs the lease even if it has ended in the old cluster
+		switch err := m.leases.grant(ctx, id, evenIfEnded); {
 		case err == nil:
 		case errors.Is(err, errFenced): // the new cluster has refused nothing, so this needs no explanation
 			return err

@@ -247,9 +247,9 @@ func (m *mirror) checkCopy(ctx context.Context) error {
 		return err
 	}
 
-	// Compare the first page of keys, which may reveal a wrong copy right at the start. The check
-	// that follows when the watch begins (verifyRevision) covers only keys that m.revision changed.
-	if _, err := m.compareKeys(ctx, m.revision, 1); err != nil {
+	// Comparing all keys would take long, but the first page may already reveal a wrong copy.
+	const maxPages = 1
+	if _, err := m.compareKeys(ctx, m.revision, maxPages); err != nil {
 		return err
 	}
 	return m.compareUsers(ctx)
@@ -271,9 +271,8 @@ func (m *mirror) awaitRevision(ctx context.Context, client *clientv3.Client, nam
 			return 0, fmt.Errorf("%s: %w", name, err)
 		}
 
-		// pauseAfter stores the error of each attempt in m.lastError, which is returned once ctx
-		// has ended. If ctx ends during the first attempt, m.lastError is still nil. Then
-		// pauseAfter stores this attempt's error, and the next iteration returns it.
+		// When ctx has ended, err may say only that. So return the error of the previous attempt,
+		// which pauseAfter has stored in m.lastError. If there is none yet, go round once more.
 		if ctx.Err() != nil && m.lastError != nil {
 			return 0, m.lastError
 		}
@@ -328,8 +327,9 @@ func (m *mirror) followWatch(ctx context.Context, enough func() bool) error {
 	defer cancel()
 	m.lastHeard = time.Now()
 
-	// The watch normally begins with the first revision that the new cluster lacks. While
-	// m.revision is unverified, it begins one earlier, so that writeRevisions can verify it.
+	// The watch normally begins with the first revision that the new cluster lacks. At the mirror's
+	// start it begins one earlier, with m.revision. writeRevisions compares the keys of that
+	// revision in both clusters, as a proof that they have one history.
 	g := gatherer{next: m.revision + 1}
 	if m.unverified {
 		g = gatherer{next: m.revision, mayMiss: true}

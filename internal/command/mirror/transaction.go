@@ -101,7 +101,7 @@ type countFunc func(first, last []byte) (int64, error)
 // conditions, and deletes a range at once if the events delete every key in it. Its only errors are
 // those of count.
 func shortTransaction(r revision, count countFunc) (*pb.TxnRequest, error) {
-	var puts [][]byte
+	var puts [][]byte // the keys that the revision puts; no deleted range may contain one
 	for _, e := range r.events {
 		if e.GetType() == mvccpb.Event_PUT {
 			puts = append(puts, e.GetKv().GetKey())
@@ -111,21 +111,20 @@ func shortTransaction(r revision, count countFunc) (*pb.TxnRequest, error) {
 
 	var ops []*pb.RequestOp
 	for rest := r.events; len(rest) > 0; {
-		// Of the deletions at the beginning of rest, the first n can become one deletion of a
-		// range. deletions is empty if rest begins with a put.
-		deletions := rest[:countAscending(rest)]
-		n, err := countAdjacent(deletions, puts, count)
+		leadingDeletions := rest[:countAscending(rest)] // empty if rest begins with a put
+		joinable, err := countAdjacent(leadingDeletions, puts, count)
 		if err != nil {
 			return nil, err
 		}
 		// A put or a single deletion stays as it is.
-		if n < 2 {
+		if joinable < 2 {
 			ops = append(ops, replayOps(rest[:1])...)
 			rest = rest[1:]
 			continue
 		}
-		ops = append(ops, deleteOp(rest[0].GetKv().GetKey(), nextKey(rest[n-1].GetKv().GetKey())))
-		rest = rest[n:]
+		firstKey, lastKey := rest[0].GetKv().GetKey(), rest[joinable-1].GetKv().GetKey()
+		ops = append(ops, deleteOp(firstKey, nextKey(lastKey)))
+		rest = rest[joinable:]
 	}
 	return &pb.TxnRequest{Success: nestOps(ops)}, nil
 }
@@ -148,10 +147,10 @@ func countAscending(events []*mvccpb.Event) int {
 // range. The range must contain no other key, and the revision must put no key into it. puts has
 // the keys that the revision puts, sorted.
 func countAdjacent(deletions []*mvccpb.Event, puts [][]byte, count countFunc) (int, error) {
-	// isAlone reports whether the range of the first n deletions has no other key. After an error
+	// canJoin reports whether the range of the first n deletions has no other key. After an error
 	// of count it always returns false, which ends the search.
 	var countErr error
-	isAlone := func(n int) bool {
+	canJoin := func(n int) bool {
 		first, last := deletions[0].GetKv().GetKey(), deletions[n-1].GetKv().GetKey()
 		nextPut, _ := slices.BinarySearchFunc(puts, first, bytes.Compare)
 		hasPut := nextPut < len(puts) && bytes.Compare(puts[nextPut], last) <= 0
@@ -169,7 +168,7 @@ func countAdjacent(deletions []*mvccpb.Event, puts [][]byte, count countFunc) (i
 	fit, tooMany := min(1, len(deletions)), len(deletions)+1
 	for fit < len(deletions) {
 		n := min(2*fit, len(deletions))
-		if !isAlone(n) {
+		if !canJoin(n) {
 			tooMany = n
 			break
 		}
@@ -179,7 +178,7 @@ func countAdjacent(deletions []*mvccpb.Event, puts [][]byte, count countFunc) (i
 	// A binary search between the bounds works because a longer range contains all keys of a
 	// shorter one.
 	for fit+1 < tooMany {
-		if middle := (fit + tooMany + 1) / 2; isAlone(middle) {
+		if middle := (fit + tooMany + 1) / 2; canJoin(middle) {
 			fit = middle
 		} else {
 			tooMany = middle
@@ -207,8 +206,9 @@ type pipeline struct {
 	to     *clientv3.Client // the mirror's usual client of the new cluster, here only for the login
 	cfg    clientv3.Config  // the configuration of that client, with all endpoints
 	client *clientv3.Client // nil before connect, and after a transaction has failed
-	member int              // the index of the endpoint to which connect goes next
 	window int              // how many transactions may be in flight; it shrinks after some were not applied
+
+	nextEndpoint int // the index of the endpoint to which connect goes next
 }
 
 // connect creates p.client, unless it exists. The client has only one endpoint of the new cluster,
@@ -234,9 +234,9 @@ func (p *pipeline) connect(ctx context.Context) error {
 		}
 	}
 
-	next := p.member % len(p.cfg.Endpoints)
+	next := p.nextEndpoint % len(p.cfg.Endpoints)
 	cfg.Endpoints = p.cfg.Endpoints[next : next+1]
-	p.member++
+	p.nextEndpoint++
 	var err error
 	p.client, err = clientv3.New(cfg)
 	return err
@@ -254,7 +254,7 @@ func (p *pipeline) close() {
 // applied. The condition tests the key of the previous revision. After a put, the key has that
 // revision. After a deletion, the key is missing.
 func pipelineTransactions(revisions []revision) []*pb.TxnRequest {
-	var all []*pb.TxnRequest
+	var chain []*pb.TxnRequest
 	testedKeys := map[string]bool{} // the keys of the conditions that link the chain so far
 	for i, r := range revisions {
 		t := newTransaction(r)
@@ -278,14 +278,14 @@ func pipelineTransactions(revisions []revision) []*pb.TxnRequest {
 			t.Compare = append(t.Compare, appliedCondition(previous))
 		}
 
-		all = append(all, t)
+		chain = append(chain, t)
 		// A transaction with several operations ends the chain. A member checks it on another
 		// goroutine, so a later transaction could overtake it.
 		if len(r.events) > 1 {
 			break
 		}
 	}
-	return all
+	return chain
 }
 
 // appliedCondition returns the condition that an event was applied, and that its key has not
@@ -306,10 +306,10 @@ func (m *mirror) writePipelined(ctx context.Context, revisions []revision) (writ
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	p := m.pipeline
-	all := pipelineTransactions(revisions[:min(p.window, len(revisions))])
-	// A single transaction gains nothing from the pipeline. The window grows nevertheless: a window
-	// of one always leads here, so it would otherwise never grow again.
-	if len(all) < 2 {
+	txns := pipelineTransactions(revisions[:min(p.window, len(revisions))])
+	if len(txns) < 2 { // a single transaction gains nothing from the pipeline
+		// p.window limits the transactions in flight. It grows here too, or it would stay at 1
+		// for ever once it has shrunk that far.
 		p.window = min(p.window+1, maxPipeline)
 		return 0
 	}
@@ -321,14 +321,14 @@ func (m *mirror) writePipelined(ctx context.Context, revisions []revision) (writ
 		return 0
 	}
 
-	streams := m.sendPipelined(ctx, all, revisions)
+	streams := m.sendPipelined(ctx, txns, revisions)
 	written, anyFailed := readPipelined(streams, revisions)
-	if anyFailed || len(streams) < len(all) {
+	if anyFailed || len(streams) < len(txns) {
 		p.close() // the next call connects to the next member
 	}
 
 	// The window doubles after a full success, and otherwise shrinks to what was written.
-	if written == len(all) {
+	if written == len(txns) {
 		p.window = min(2*p.window, maxPipeline)
 	} else {
 		p.window = max(written, 1)

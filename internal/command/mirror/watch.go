@@ -157,35 +157,34 @@ type gatherer struct {
 // add takes the events of a response and returns the revisions that are complete. fragment says
 // that the last revision may continue in the next response. It is an error if a revision is missing
 // or too large, which no retry would change.
-func (g *gatherer) add(events []*mvccpb.Event, fragment bool) (whole []revision, err error) {
+func (g *gatherer) add(events []*mvccpb.Event, fragment bool) (complete []revision, err error) {
 	for _, e := range events {
 		number := e.GetKv().GetModRevision()
-		if len(g.partial.events) > 0 && number != g.partial.number {
-			whole = append(whole, g.takeRevision())
+		if endsPartial := len(g.partial.events) > 0 && number != g.partial.number; endsPartial {
+			complete = append(complete, g.takeRevision())
 		}
-		// If the event begins a revision, that revision must be the next one.
-		if len(g.partial.events) == 0 {
+		if beginsRevision := len(g.partial.events) == 0; beginsRevision {
 			if g.mayMiss && number == g.next+1 {
 				g.next++ // the first revision of the watch had no events
 			}
 			if number != g.next {
-				return whole, fmt.Errorf("the old cluster sent revision %d where %d was due", number, g.next)
+				return complete, fmt.Errorf("the old cluster sent revision %d where %d was due", number, g.next)
 			}
 			g.mayMiss = false
 		}
 
 		g.partial.number, g.partial.events = number, append(g.partial.events, e)
 		if g.bytes += proto.Size(e); g.bytes > maxRevisionBytes {
-			return whole, fmt.Errorf(
+			return complete, fmt.Errorf(
 				"revision %d of the old cluster changes more than %d MiB at once; restore a snapshot that was saved after it",
 				number, maxRevisionBytes>>20)
 		}
 	}
 
 	if !fragment && len(g.partial.events) > 0 {
-		whole = append(whole, g.takeRevision())
+		complete = append(complete, g.takeRevision())
 	}
-	return whole, nil
+	return complete, nil
 }
 
 func (g *gatherer) takeRevision() revision {

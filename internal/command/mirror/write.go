@@ -33,7 +33,7 @@ const (
 
 // writeFunc is one way to write the changes of a revision. It returns the new cluster's revision
 // afterwards, and whether the changes were applied.
-type writeFunc func(ctx context.Context, r revision) (at int64, done bool, err error)
+type writeFunc func(ctx context.Context, r revision) (clusterRevision int64, wrote bool, err error)
 
 // writeRevision writes the next revision to the new cluster. It retries until the revision is
 // applied or a retry cannot help.
@@ -161,14 +161,16 @@ func (m *mirror) findDifference(ctx context.Context, r revision) error {
 	// The keys that have a condition are among the first fanOut ones, see newTransaction.
 	for _, e := range r.events[:min(len(r.events), fanOut)] {
 		kv := e.GetKv()
-		got, err := m.readKey(ctx, kv.GetKey(), 0) // at the current revision
+		const currentRevision = 0
+		inNew, err := m.readKey(ctx, kv.GetKey(), currentRevision)
 		if err != nil {
 			return err
 		}
 		// A put raises the version by one. The getter returns version 0 for a missing key.
-		if e.GetType() == mvccpb.Event_PUT && got.GetVersion() != kv.GetVersion()-1 {
+		versionBefore := kv.GetVersion() - 1
+		if e.GetType() == mvccpb.Event_PUT && inNew.GetVersion() != versionBefore {
 			return divergedError("before revision %d the key %q has version %d in it, and had %d in the old one",
-				r.number, kv.GetKey(), got.GetVersion(), kv.GetVersion()-1)
+				r.number, kv.GetKey(), inNew.GetVersion(), versionBefore)
 		}
 	}
 	return divergedError("the keys of revision %d are not as they were in the old one", r.number)
@@ -282,15 +284,16 @@ func (m *mirror) writeGuarded(ctx context.Context, r revision) (int64, bool, err
 }
 
 // writeShort writes a revision in the smallest request, which has no conditions. writeRevision
-// tries it last.
-func (m *mirror) writeShort(ctx context.Context, r revision) (int64, bool, error) {
-	t, err := shortTransaction(r, func(first, last []byte) (int64, error) {
+// tries it last. It is a writeFunc.
+func (m *mirror) writeShort(ctx context.Context, r revision) (clusterRevision int64, wrote bool, err error) {
+	countKeys := func(first, last []byte) (int64, error) {
 		res, err := m.to.Get(ctx, string(first), clientv3.WithRange(string(nextKey(last))), clientv3.WithCountOnly())
 		if err != nil {
 			return 0, err
 		}
 		return res.Count, nil
-	})
+	}
+	t, err := shortTransaction(r, countKeys)
 	if err != nil {
 		return 0, false, err
 	}
@@ -316,10 +319,10 @@ func (m *mirror) commitTxn(ctx context.Context, t *pb.TxnRequest) (int64, bool, 
 //
 // This works only if the revision deletes exactly the keys of one lease, in ascending order.
 // Otherwise writeRevoke returns the error "too large", so that writeRevision tries the next form.
-func (m *mirror) writeRevoke(ctx context.Context, r revision) (int64, bool, error) {
-	tooLarge := rpctypes.ErrGRPCRequestTooLarge
+func (m *mirror) writeRevoke(ctx context.Context, r revision) (clusterRevision int64, wrote bool, err error) {
+	tryNextForm := rpctypes.ErrGRPCRequestTooLarge
 	if countAscending(r.events) < len(r.events) { // a revocation only deletes, in the order of the keys
-		return 0, false, tooLarge
+		return 0, false, tryNextForm
 	}
 
 	// If one lease has all these keys, it is that of the first key.
@@ -328,7 +331,7 @@ func (m *mirror) writeRevoke(ctx context.Context, r revision) (int64, bool, erro
 		return 0, false, err
 	}
 	if len(first.Kvs) == 0 || first.Kvs[0].GetLease() == 0 {
-		return 0, false, tooLarge
+		return 0, false, tryNextForm
 	}
 	id := clientv3.LeaseID(first.Kvs[0].GetLease())
 
@@ -342,7 +345,7 @@ func (m *mirror) writeRevoke(ctx context.Context, r revision) (int64, bool, erro
 	if !slices.EqualFunc(lease.Keys, r.events, func(key []byte, e *mvccpb.Event) bool {
 		return bytes.Equal(key, e.GetKv().GetKey())
 	}) {
-		return 0, false, tooLarge
+		return 0, false, tryNextForm
 	}
 
 	res, err := m.to.Revoke(ctx, id)

@@ -295,17 +295,18 @@ func (r *Report) checkDolmenLog(at datadir.Layout, condition datadir.Condition, 
 		return err
 	}
 
-	// The records are checked now, but the log may belong to another directory. CheckLog compares
-	// the identity of the log with the one in the FORMAT file, and returns ErrMismatch if they
-	// differ. Without an intact FORMAT file, any other error is ignored, because that file is the
-	// likely cause and has a finding already.
+	// Even an intact log may belong to another directory. datadir compares the identity of the log
+	// with the one in the FORMAT file.
 	options := datadir.Options{Files: files.OS(), DataDir: r.DataDir, WALDir: at.WAL}
-	if err := options.CheckLog(); errors.Is(err, datadir.ErrMismatch) {
+	err := options.CheckLog()
+	if errors.Is(err, datadir.ErrMismatch) {
 		r.addFinding("raft log", "Name the --wal-dir that belongs to the --data-dir.", "%v", err)
-	} else if err != nil && hasFormat {
-		return err
+		return nil
 	}
-	return nil
+	if !hasFormat {
+		return nil // the FORMAT file is the likely cause of any error, and has a finding already
+	}
+	return err
 }
 
 // noteUnapplied adds a note if the raft log has committed entries that the store, which is the
@@ -341,28 +342,28 @@ func (r *Report) checkMember() {
 		"it is that of member %s, which the %s does not list as a member", r.Cluster.Member, s.name)
 }
 
-// checkEngine reads the engine in dir. name is the kind of engine that the FORMAT file names, and
-// copied says that dir was copied while a member ran on it. Damage becomes a finding. An error
-// means that the engine could not be checked.
-func (r *Report) checkEngine(dir, name string, copied bool) error {
-	if name == "" { // FORMAT could not be read
+// checkEngine reads the engine in dir. engineName is from the FORMAT file, such as "pebble". copied
+// says that dir was copied while a member ran on it. Damage becomes a finding. An error means that
+// the engine could not be checked.
+func (r *Report) checkEngine(dir, engineName string, copied bool) error {
+	if engineName == "" { // FORMAT could not be read
 		return nil
 	}
-	eng, err := engines.OpenReadOnly(name, dir, copied)
+	eng, err := engines.OpenReadOnly(engineName, dir, copied)
 	switch {
 	case errors.Is(err, fs.ErrPermission), errors.Is(err, engines.ErrUnavailable):
 		return fmt.Errorf("check %s: %w", filepath.Dir(dir), err)
 	case errors.Is(err, fs.ErrNotExist) && !errors.Is(err, engine.ErrCorrupt):
 		// There is no engine yet. If an existing engine lacks a file, the error is also ErrCorrupt.
 		r.addNote("the engine has not been flushed yet: everything is in the raft log")
-		r.Engine = &Engine{Name: name}
+		r.Engine = &Engine{Name: engineName}
 		return nil
 	case err != nil:
 		r.addFinding("engine", restoreAdvice, "%v", err)
 		return nil
 	}
 
-	if err := r.readEngine(eng, name); err != nil {
+	if err := r.readEngine(eng, engineName); err != nil {
 		r.addFinding("engine", restoreAdvice, "%v", err)
 	}
 

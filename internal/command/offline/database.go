@@ -65,7 +65,7 @@ func (r *Report) checkDatabase(at datadir.Layout) (err error) {
 	defer func() { err = errors.Join(err, file.Close()) }()
 
 	scan := &databaseScan{report: r, leases: map[int64]bool{}, attached: map[string]int64{}}
-	c, err := file.Scan(context.Background(), nil, scan.addRecord)
+	scanned, err := file.Scan(context.Background(), nil, scan.addRecord)
 	switch {
 	case errors.Is(err, etcdfile.ErrDamaged):
 		r.addFinding("database", restoreAdvice, "%v", err)
@@ -81,14 +81,14 @@ func (r *Report) checkDatabase(at datadir.Layout) (err error) {
 		r.addFinding("members", "Correct this before Dolmen starts on the directory.", "%v", err)
 	}
 	if members != nil {
-		c.SetMembers(members)
+		scanned.SetMembers(members)
 		r.Cluster.Members = nil
 		for _, m := range members.Members() {
 			r.Cluster.Members = append(r.Cluster.Members, newClusterMember(m))
 		}
 	}
 
-	scan.fillReport(c)
+	scan.fillReport(scanned)
 	return nil
 }
 
@@ -101,12 +101,12 @@ type databaseScan struct {
 	attached map[string]int64 // for each existing key that names a lease: the ID of the lease
 }
 
-// addRecord adds a record to the figures. The scan has validated it. table is 0 for a key-value, or
-// one of the tables of package engine.
+// addRecord adds a record of etcd's database to the figures. The scan has validated it.
 func (d *databaseScan) addRecord(table byte, key, value []byte) error {
+	const keyValues = 0 // the other values of table are those of package engine
 	r := d.report
 	switch table {
-	case 0:
+	case keyValues:
 		// The record is one revision of a key. Revisions come in order, so the newest one decides
 		// the key's lease. The record of a deletion has no lease, so it detaches the key too.
 		kv, err := mvcc.DecodeKeyValue(value)

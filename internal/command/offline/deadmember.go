@@ -63,7 +63,8 @@ func exportMember(ctx context.Context, at datadir.Layout, scratch, file string) 
 	}
 
 	// Recover the copy: open it as a start does, and bring its engine up to the end of its log.
-	o := dataDirOptions(scratch, "", format.Engine)
+	const defaultWALDir = ""
+	o := dataDirOptions(scratch, defaultWALDir, format.Engine)
 	d, err := datadir.Open(ctx, o)
 	if err != nil {
 		return err
@@ -97,7 +98,7 @@ func applyLog(ctx context.Context, d *datadir.Directory, eng engine.Engine) erro
 	defer st.Close()
 	applied := st.Applied().Index
 
-	// OpenLog reads the entries into restored, so the log can be closed at once.
+	// OpenLog reads the entries into memory, so the log can be closed at once.
 	log, restored, err := d.OpenLog(applied)
 	if err != nil {
 		return err
@@ -106,7 +107,7 @@ func applyLog(ctx context.Context, d *datadir.Directory, eng engine.Engine) erro
 		return err
 	}
 
-	var rest []state.Entry
+	var unapplied []state.Entry
 	for _, e := range restored.Entries {
 		if e.GetIndex() <= applied {
 			continue
@@ -118,20 +119,20 @@ func applyLog(ctx context.Context, d *datadir.Directory, eng engine.Engine) erro
 				return fmt.Errorf("decode entry %d of the raft log: %w", e.GetIndex(), err)
 			}
 		}
-		rest = append(rest, entry)
+		unapplied = append(unapplied, entry)
 	}
 
-	for len(rest) > 0 && ctx.Err() == nil {
+	for len(unapplied) > 0 && ctx.Err() == nil {
 		// Apply accepts a membership change only as the last entry of a call.
-		end := len(rest)
-		if i := slices.IndexFunc(rest, func(e state.Entry) bool { return e.ConfChange != nil }); i >= 0 {
+		end := len(unapplied)
+		if i := slices.IndexFunc(unapplied, func(e state.Entry) bool { return e.ConfChange != nil }); i >= 0 {
 			end = i + 1
 		}
-		result, err := st.Apply(rest[:end])
+		result, err := st.Apply(unapplied[:end])
 		if err != nil {
 			return err
 		}
-		rest = rest[result.AppliedEntries:] // Apply stops early if its batch becomes too large
+		unapplied = unapplied[result.AppliedEntries:] // Apply stops early if its batch becomes too large
 	}
 	return ctx.Err()
 }

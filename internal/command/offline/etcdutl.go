@@ -121,7 +121,7 @@ func (e *etcdutlCall) restoreCommand() *cobra.Command {
 			if err := requireOneFile("restore", args); err != nil {
 				return err
 			}
-			if (f.bump > 0) != f.compacted { // the two flags must be given together
+			if bumps := f.bump > 0; bumps != f.compacted { // the two flags must be given together
 				return command.NewExitError(statusBadArgs,
 					errors.New("--mark-compacted required if --revision-bump > 0"))
 			}

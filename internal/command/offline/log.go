@@ -110,6 +110,7 @@ func (c *logCheck) compareWithStore() {
 	// A start reads the log from a checkpoint, which the messages call a snapshot record.
 	// checkpoint is nil if the log has no usable one. In the messages, "it" is the raft log.
 	checkpoint := c.newestCheckpoint()
+	nextToApply := c.applied + 1
 	switch {
 	case c.metadata == nil:
 		c.addProblem("it does not name its member: its segments have no metadata")
@@ -118,8 +119,7 @@ func (c *logCheck) compareWithStore() {
 	case c.hardState == nil && c.applied > 0:
 		c.addProblem("it has no state although the %s has applied index %d: it belongs to another member or was lost",
 			c.name, c.applied)
-	case checkpoint == nil && c.applied+1 < c.history.FirstIndex():
-		// The store needs the entry c.applied+1 next, but the log begins after that entry.
+	case checkpoint == nil && nextToApply < c.history.FirstIndex():
 		c.addProblem("it begins behind index %d but the %s has applied only up to %d: the %s is older than the log",
 			c.history.FirstIndex()-1, c.name, c.applied, c.name)
 	case checkpoint == nil:
@@ -179,7 +179,8 @@ func (c *logCheck) compareCopy(reached uint64) {
 
 // checkLog reads the log in dir and compares it with the store, which was read before. It adds the
 // log and the IDs of its member and cluster to the report. Damage becomes a finding. An error means
-// that the log could not be read.
+// that the log could not be read. condition says whether the log was copied while a member wrote
+// it, and up to which index it once had entries.
 func (r *Report) checkLog(dir string, condition datadir.Condition) error {
 	c := &logCheck{log: Log{Dir: dir}, store: r.store()}
 	segments, err := wal.SegmentFiles(files.OS(), dir)

@@ -47,9 +47,10 @@ type restoreFlags struct {
 	wroteScratch bool
 }
 
-// forgetDefaults sets f.emptyCluster. If the restore may read the member's settings from the
-// environment (see usesSettings), it also empties the flags that were not given. Their defaults
-// would otherwise override these settings.
+// forgetDefaults empties the flags that were not given, if the restore may read the member's
+// settings from the environment (see usesSettings). The defaults of the flags would otherwise
+// override these settings. In any case, it first records in f.emptyCluster whether the operator has
+// given an empty --initial-cluster, which is one of the reasons to read the settings.
 func (f *restoreFlags) forgetDefaults(flags *pflag.FlagSet) {
 	f.emptyCluster = flags.Changed("initial-cluster") && f.cluster == ""
 	mayUseSettings := f.asMember || f.join != "" || f.expect != "" || f.emptyCluster
@@ -84,25 +85,24 @@ func (f *restoreFlags) run(ctx context.Context, p *command.Process, from string)
 	return p.RunInterruptible(ctx, func(ctx context.Context) error { return f.restoreMember(ctx, p, cfg, from) })
 }
 
-// restoreMember does the work of run for the member with the configuration cfg.
+// restoreMember creates the data directory of the member that cfg describes, from the snapshot
+// file, member's data or archive at from. It skips a machine that will join the cluster later.
 func (f *restoreFlags) restoreMember(ctx context.Context, p *command.Process, cfg *config.Config, from string) error {
 	m, err := planMember(ctx, cfg)
 	if err != nil {
 		return err
 	}
 
-	// With --as-member, the member's settings should name the cluster, by an initial cluster or by
-	// --join. If neither they nor the flags do, the member becomes a cluster of its own.
-	// lacksSettings makes m.restore refuse this if the backup had several members.
-	settingsNameCluster := !cfg.InitialClusterOmitted || len(cfg.Join) > 0
-	m.lacksSettings = f.asMember && f.cluster == "" && !settingsNameCluster
+	// If neither the flags nor the settings list the members, this one becomes a cluster of its
+	// own. With --as-member, m.restore refuses that if the backup had several members.
+	areMembersListed := f.cluster != "" || !cfg.InitialClusterOmitted || len(cfg.Join) > 0
+	m.lacksSettings = f.asMember && !areMembersListed
 
-	// Only the founders, the initial members of the new cluster, get data, so any other machine
-	// stops here. There is one exception: --at may still have to be resolved to a point ID, which
-	// names one state for all machines. Then the restore continues up to demandPointID, whose error
-	// tells the operator the ID with which to restore the founders.
-	isFounder, choosesPoint := m.noFounder == nil, f.choosesPoint(from)
-	if !isFounder && !choosesPoint {
+	// Only the founders, the initial members of the new cluster, get data. Another machine goes on
+	// only if --at is no point ID yet. Its restore then ends with an error that tells the operator
+	// the ID with which to restore the founders.
+	isFounder, mustResolveAt := m.noFounder == nil, f.choosesPoint(from)
+	if !isFounder && !mustResolveAt {
 		return f.skipMember(p, m)
 	}
 
@@ -430,10 +430,13 @@ func dataDirOptions(data, wal, engine string) datadir.Options {
 // ConvertToEtcd converts the data directory of a stopped Dolmen member to one from which etcd
 // starts, and prints a description of the data.
 func ConvertToEtcd(ctx context.Context, p *command.Process, at DataDirFlags, form command.Format) error {
-	o := dataDirOptions(at.data, at.wal, "")
-	if record, err := datadir.ReadForceRecord(o.Files, datadir.MemberDir(at.data)); err != nil {
+	const existingEngine = ""
+	o := dataDirOptions(at.data, at.wal, existingEngine)
+	forcedStart, err := datadir.ReadForceRecord(o.Files, datadir.MemberDir(at.data))
+	if err != nil {
 		return err
-	} else if record.Interrupted() {
+	}
+	if forcedStart.Interrupted() {
 		return errors.New(
 			"a start with --force-new-cluster was interrupted: etcd could rejoin the old cluster with a log that disagrees; " +
 				"start the member with the flag again first, or replace it")

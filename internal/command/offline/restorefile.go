@@ -33,24 +33,24 @@ func isLatest(at string) bool { return strings.EqualFold(at, "latest") || string
 // makes a new point, whose bump depends on now. Any other value must be a point ID of this file.
 func chooseFilePoint(c *etcdfile.Contents, at string, now time.Time) (filePoint, error) {
 	// A compaction may have removed the records of the newest revision.
-	own := filePoint{hash: c.StateHash, revision: max(c.Revision, c.Scheduled, c.Finished)}
+	ofFile := filePoint{hash: c.StateHash, revision: max(c.Revision, c.Scheduled, c.Finished)}
 	if isLatest(at) {
-		own.bump = backup.ChooseFileBump(own.revision, now)
-		return own, nil
+		ofFile.bump = backup.ChooseFileBump(ofFile.revision, now)
+		return ofFile, nil
 	}
 
-	var id filePoint
+	var given filePoint
 	// Sscanf ignores trailing text, so the ID must also print as it was given.
-	_, err := fmt.Sscanf(at, filePointFormat, &id.hash, &id.revision, &id.bump)
+	_, err := fmt.Sscanf(at, filePointFormat, &given.hash, &given.revision, &given.bump)
 	switch {
-	case err != nil || id.String() != at || id.bump < 0:
-		return id, fmt.Errorf("--at=%s is no point ID of a snapshot file, which has only one state; "+
+	case err != nil || given.String() != at || given.bump < 0:
+		return given, fmt.Errorf("--at=%s is no point ID of a snapshot file, which has only one state; "+
 			"give --at=latest, or the whole ID that this has printed", at)
-	case id.hash != own.hash || id.revision != own.revision:
-		return id, fmt.Errorf("--at=%s is the ID of other data, at revision %d, and this file has revision %d; "+
-			"copy the same file to all machines", at, id.revision, own.revision)
+	case given.hash != ofFile.hash || given.revision != ofFile.revision:
+		return given, fmt.Errorf("--at=%s is the ID of other data, at revision %d, and this file has revision %d; "+
+			"copy the same file to all machines", at, given.revision, ofFile.revision)
 	}
-	return id, nil
+	return given, nil
 }
 
 // restoreFile makes the data directory of a member from a snapshot file, or from the data directory
@@ -64,9 +64,8 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 
 	o := datadir.RestoreOptions{Snapshot: file, SkipHashCheck: f.skipHash, BumpRevision: int64(f.bump)}
 
-	// others tells the operator how to restore the other members. describeCluster prints it as the
-	// end of the sentence "restore each other member ...".
-	others := "from the same file in the same way, which must print the same ID"
+	// describeCluster prints this as the end of the sentence "restore each other member ...".
+	howToRestoreOthers := "from the same file in the same way, which must print the same ID"
 
 	// With --at, the point ID of the file decides by how much the revisions are raised. Without it,
 	// --bump-revision does.
@@ -75,32 +74,33 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 		if err != nil {
 			return err
 		}
-		o.BumpRevision, o.Point, others = id.bump, id.String(), othersAt(id)
+		o.BumpRevision, o.Point, howToRestoreOthers = id.bump, id.String(), othersAt(id)
 	} else {
 		f.noteFileRevisions(p)
 	}
 
 	bar := p.ProgressBar()
 	o.Progress = bar.ProgressFunc()
-	c, err := m.restore(ctx, o)
+	restored, err := m.restore(ctx, o)
 	bar.Clear()
 	if err != nil {
 		return err
 	}
 
 	text := fmt.Sprintf("Restored %s to %s in %v: revision %d, %d keys, %d leases, %d users.\n",
-		from, m.cfg.DataDir, time.Since(start).Round(time.Millisecond), c.Revision, c.Keys, c.Leases, c.Users)
+		from, m.cfg.DataDir, time.Since(start).Round(time.Millisecond),
+		restored.Revision, restored.Keys, restored.Leases, restored.Users)
 	if o.Point != "" {
 		text += fmt.Sprintf("Point ID: %s\n", o.Point)
 	}
-	text += m.describeCluster(c, others)
+	text += m.describeCluster(restored, howToRestoreOthers)
 	if o.BumpRevision == 0 {
 		text += oldTokensText + "restore with --bump-revision and --mark-compacted.\n"
 	}
 	record := struct {
 		contents
 		Point string `json:"point_id,omitempty"`
-	}{newRestoredContents(from, m.cfg.DataDir, c), o.Point}
+	}{newRestoredContents(from, m.cfg.DataDir, restored), o.Point}
 	return f.format.Print(p.Stdout, record, text)
 }
 

@@ -113,7 +113,7 @@ func (f *restoreFlags) config(environ []string) (cfg *config.Config, err error) 
 	if usesSettings {
 		// config.Parse drops the default initial cluster if the settings have --join or use
 		// discovery. So without --join, an empty initial cluster means discovery.
-		if cfg.InitialCluster == "" && len(cfg.Join) == 0 {
+		if usesDiscovery := cfg.InitialCluster == "" && len(cfg.Join) == 0; usesDiscovery {
 			return nil, errors.New("the member finds the others by discovery, which a restore does not ask; " +
 				"list all members with --initial-cluster=NAME=URL,NAME=URL")
 		}
@@ -167,13 +167,13 @@ func (m newMember) restore(ctx context.Context, o datadir.RestoreOptions) (*data
 
 	// A member with --join needs the FOUNDING file that it would have written when founding the
 	// cluster. The file makes the member advertise the address that --join lists for it.
-	//
-	// f.Place has the member's name and peer URL in the cluster. f.Place.Name is --name, with a
-	// number added if the members in the snapshot (former) show that several machines share --name.
 	if len(m.cfg.Join) > 0 {
-		o.Founding = func(former []membership.Member) datadir.Founding {
+		o.Founding = func(snapshotMembers []membership.Member) datadir.Founding {
 			f := datadir.Founding{ID: o.Self.ID, Name: m.cfg.Name, Expect: len(o.Members)}
-			f.Place.Name, f.Place.URL = m.cfg.RestoredName(m.cluster, former), o.Self.PeerURLs[0]
+			// The member's name in the cluster is --name, with a number added if the members in
+			// the snapshot show that several machines share --name.
+			f.Place.Name = m.cfg.RestoredName(m.cluster, snapshotMembers)
+			f.Place.URL = o.Self.PeerURLs[0]
 			return f
 		}
 	}

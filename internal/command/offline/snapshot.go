@@ -36,8 +36,10 @@ member, and copies of an etcd member's own file (member/snap/db). No member need
 }
 
 // scanSnapshot reads a whole snapshot file and returns a summary of its contents. It shows a
-// progress bar meanwhile. If check is set, it also verifies the checksum at the end of the file.
-func scanSnapshot(ctx context.Context, p *command.Process, path string, check bool) (c *etcdfile.Contents, err error) {
+// progress bar meanwhile. With verifyChecksum, it also verifies the checksum at the file's end.
+func scanSnapshot(
+	ctx context.Context, p *command.Process, path string, verifyChecksum bool,
+) (c *etcdfile.Contents, err error) {
 	noWait, cancel := context.WithCancel(ctx)
 	cancel() // with a canceled context, Open does not wait for a file that a member has open
 	file, err := etcdfile.Open(noWait, path)
@@ -57,7 +59,7 @@ func scanSnapshot(ctx context.Context, p *command.Process, path string, check bo
 		return nil
 	}
 
-	if check {
+	if verifyChecksum {
 		if err := file.VerifyTrailer(ctx, step("checksum")); err != nil {
 			return nil, err
 		}
@@ -80,7 +82,8 @@ whole and its structure checked, but not its checksum: see "verify" for that.`,
 				return fmt.Errorf("--write-out=%s is not a format; give fields, json, simple or table", format)
 			}
 			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
-				c, err := scanSnapshot(ctx, p, args[0], false) // without verifying the checksum
+				const verifyChecksum = false
+				c, err := scanSnapshot(ctx, p, args[0], verifyChecksum)
 				if err != nil {
 					return err
 				}
@@ -107,14 +110,15 @@ the message says where.`,
 		Args:    command.OneArgument("file"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
-				found, err := scanSnapshot(ctx, p, args[0], !skipHash)
+				path, verifyChecksum := args[0], !skipHash
+				found, err := scanSnapshot(ctx, p, path, verifyChecksum)
 				if err != nil {
 					return err
 				}
 
-				c := newContents(found)
-				c.File, c.Checksum = args[0], new(!skipHash)
-				return form.Print(p.Stdout, c, describeSnapshot(args[0], found, !skipHash))
+				record := newContents(found)
+				record.File, record.Checksum = path, &verifyChecksum
+				return form.Print(p.Stdout, record, describeSnapshot(path, found, verifyChecksum))
 			})
 		},
 	}

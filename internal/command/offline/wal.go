@@ -88,13 +88,13 @@ func dumpCommand(p *command.Process) *cobra.Command {
 // dumpLog prints a raft log, and notes on standard error if its end may be incomplete. The exit
 // status is StatusFailed if the log is damaged, and statusUnknown if it cannot be read.
 func dumpLog(p *command.Process, dir string, o DumpOptions) error {
-	done, err := DumpLog(p.Stdout, dir, o)
-	if done.Running {
+	summary, err := DumpLog(p.Stdout, dir, o)
+	if summary.Running {
 		fmt.Fprintln(p.Stderr, "note: a member has this log open; its end may be incomplete")
 	}
-	if done.Torn != nil {
+	if summary.Torn != nil {
 		fmt.Fprintf(p.Stderr, "note: a crash has torn the end, %s at offset %d; a member's start cuts it off\n",
-			done.Torn.Path, done.Torn.Offset)
+			summary.Torn.Path, summary.Torn.Offset)
 	}
 	switch {
 	case errors.Is(err, wal.ErrCorrupt), errors.Is(err, ErrBadRequest):

@@ -66,12 +66,14 @@ type situation struct {
 	others    []founder
 }
 
-// decide returns what this pod does next. If the verdict is wait, awaited has the peer URLs of the
-// founders that the pod waits for.
+// decide returns what this pod does next about the restore of a point. The pod first stages the
+// point, which restores it beside the data directory. The founders, the pods of --join, then start
+// the restored cluster from their staged directories. If the verdict is wait, awaited has the peer
+// URLs of the founders that the pod waits for.
 func (s situation) decide() (_ verdict, awaited []string) {
 	isFounder := s.self != 0
-	// restoredRuns says that another founder is already a member of the restored cluster.
-	restoredRuns := slices.ContainsFunc(s.others, func(f founder) bool { return f.cluster != 0 })
+	// An answer has a cluster ID only if that founder is already a member of the restored cluster.
+	restoredClusterRuns := slices.ContainsFunc(s.others, func(f founder) bool { return f.cluster != 0 })
 	canFound := isFounder && s.hasStaged // this pod may become an initial member of that cluster
 
 	// The volume's data is of the restored cluster if it has one of the IDs in s.clusters.
@@ -80,7 +82,7 @@ func (s situation) decide() (_ verdict, awaited []string) {
 	switch {
 	case hasRestoredData:
 		return keepData, nil
-	case restoredRuns && !canFound: // this pod can only join the restored cluster
+	case restoredClusterRuns && !canFound: // this pod can only join the restored cluster
 		return startEmpty, nil
 	case !s.hasStaged && s.wasUsed:
 		// A cluster has run from the point, so the point must not be restored again. That cluster
@@ -98,19 +100,19 @@ func (s situation) decide() (_ verdict, awaited []string) {
 // pod's member has never run. A founder that runs confirms that with its list of members. A founder
 // that does not run yet confirms it by reporting that it has staged the point too.
 //
-// A pod that is no founder always waits here, for all founders. Its wait ends in decide, which
-// returns startEmpty as soon as the restored cluster runs.
+// A pod that is no founder has no directory to start from. It waits for all founders, until decide
+// finds that the restored cluster runs.
 func (s situation) decideStaged() (_ verdict, awaited []string) {
 	isFounder := s.self != 0
 	isSelfBeforeFirstRun := func(m membership.Member) bool { return m.ID == s.self && !m.HasRun() }
 	for _, f := range s.others {
 		hasList := f.members != nil
-		confirms := hasList || f.hasStaged
-		switch {
-		case hasList && !slices.ContainsFunc(f.members, isSelfBeforeFirstRun):
+		if hasList && !slices.ContainsFunc(f.members, isSelfBeforeFirstRun) {
 			// This pod's member has already run, or is not listed. The staged data is of no use.
 			return startEmpty, nil
-		case !isFounder || !confirms:
+		}
+		confirms := hasList || f.hasStaged
+		if !isFounder || !confirms {
 			awaited = append(awaited, f.url)
 		}
 	}

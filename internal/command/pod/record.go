@@ -84,13 +84,11 @@ func (p *Pod) writeRecord(ctx context.Context) error {
 		return fmt.Errorf("the log in %s does not name its cluster", p.volume.logDir)
 	}
 
+	// The list of points is written only if this volume adds one. A needless write could remove
+	// points that other pods have recorded meanwhile.
 	recorded := union(p.recordedPoints()) // without duplicates, so that the lengths can be compared
 	points := union(recorded, p.volume.note.Points, p.volume.note.Used)
-	if len(points) == len(recorded) {
-		// There is nothing to add. Without points, the loop below skips DOLMEN_POD_RESTORED. So it
-		// does not overwrite points that other pods have recorded meanwhile.
-		points = nil
-	}
+	addsPoints := len(points) > len(recorded)
 
 	api, err := p.connect()
 	if err != nil {
@@ -106,20 +104,21 @@ func (p *Pod) writeRecord(ctx context.Context) error {
 	}
 	owners := []object{{"apiVersion": "v1", "kind": "Service", "name": owner, "uid": service.Metadata.UID}}
 
+	// The cluster is written before the points. Otherwise, a pod could see a new point together
+	// with the cluster from before the restore, and take its old data for restored.
+	type configEntry struct{ manager, key, value string }
+	entries := []configEntry{
+		{"dolmen", "DOLMEN_INITIAL_CLUSTER_STATE", config.ClusterExisting},
+		{"dolmen-cluster", "DOLMEN_POD_CLUSTER", p.volume.nameCluster(cluster)},
+	}
+	if addsPoints {
+		entries = append(entries, configEntry{"dolmen-restore", "DOLMEN_POD_RESTORED", strings.Join(points, ",")})
+	}
+
 	// Each request is a server-side apply, which also creates the ConfigMap if it is missing. An
 	// apply removes the keys that its field manager has set before and now omits. So each key has
 	// its own manager. force=true overwrites a key even if another manager has set it.
-	//
-	// The cluster is written before the points. Otherwise, a pod could see a new point together
-	// with the cluster from before the restore, and take its old data for restored.
-	for _, entry := range []struct{ manager, key, value string }{
-		{"dolmen", "DOLMEN_INITIAL_CLUSTER_STATE", config.ClusterExisting},
-		{"dolmen-cluster", "DOLMEN_POD_CLUSTER", p.volume.nameCluster(cluster)},
-		{"dolmen-restore", "DOLMEN_POD_RESTORED", strings.Join(points, ",")},
-	} {
-		if entry.value == "" {
-			continue
-		}
+	for _, entry := range entries {
 		record := object{
 			"apiVersion": "v1", "kind": "ConfigMap", "data": object{entry.key: entry.value},
 			"metadata": object{"name": name, "ownerReferences": owners},
@@ -185,7 +184,7 @@ func (c *apiClient) call(ctx context.Context, method, path string, patch object,
 	}
 	defer func() { _ = response.Body.Close() }() // it was only read
 	decoder := json.NewDecoder(io.LimitReader(response.Body, maxResponseBytes))
-	if response.StatusCode < http.StatusMultipleChoices {
+	if isSuccess := response.StatusCode < http.StatusMultipleChoices; isSuccess {
 		return decoder.Decode(result)
 	}
 

@@ -46,16 +46,18 @@ type stagedAnswer struct {
 	Point string `json:"staged,omitempty"`
 }
 
-// restoreOnce blocks until the volume has the data with which the member starts. It does nothing if
-// the restore of the point has already ended on this volume.
+// restoreOnce restores the backup point that the flags name, together with the other pods. It waits
+// for a verdict on the data with which this pod starts (restored, empty or unchanged), and then
+// changes the volume accordingly. It does nothing if the restore of the point has already ended on
+// this volume.
 func (p *Pod) restoreOnce(ctx context.Context) (err error) {
-	text := p.cfg.Pod.RestorePoint
-	if p.volume.hasSettled(text) {
+	pointID := p.cfg.Pod.RestorePoint
+	if p.volume.hasSettled(pointID) {
 		return nil
 	}
 
 	r := &restore{Pod: p}
-	if r.point, err = archive.ParsePointID(text); err != nil {
+	if r.point, err = archive.ParsePointID(pointID); err != nil {
 		return err
 	}
 	known, err := r.plan()
@@ -68,20 +70,20 @@ func (p *Pod) restoreOnce(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	v, err := r.awaitVerdict(ctx, standby.Client, known)
+	decided, err := r.awaitVerdict(ctx, standby.Client, known)
 	if err := errors.Join(err, standby.Close()); err != nil {
 		return err
 	}
 
-	if v == keepData || v == skipPoint {
+	if keepsVolume := decided == keepData || decided == skipPoint; keepsVolume {
 		p.lg.Warn("the point is not restored, because a cluster has already run from it or from a later one",
-			zap.String("point-id", text), zap.String("advice", "for another restore, set restore.point to a new "+
+			zap.String("point-id", pointID), zap.String("advice", "for another restore, set restore.point to a new "+
 				"point ID, which `dolmen backup verify` prints"))
 	} else {
-		p.lg.Info("starting in the restored cluster", zap.String("point-id", text),
-			zap.Bool("founder", v == takeStaged), zap.String("old-data", p.volume.beforeDir(text)))
+		p.lg.Info("starting in the restored cluster", zap.String("point-id", pointID),
+			zap.Bool("founder", decided == takeStaged), zap.String("old-data", p.volume.beforeDir(pointID)))
 	}
-	return p.volume.settle(text, v, p.cfg.Pod.Cluster)
+	return p.volume.settle(pointID, decided, p.cfg.Pod.Cluster)
 }
 
 // plan sets r.founders and r.hasStaged, and returns what the flags and the volume say about the
@@ -127,8 +129,9 @@ func (r *restore) findFounders(point string) (founders config.InitialCluster, cl
 	return founders, clusterIDs, nil
 }
 
-// awaitVerdict stages the point if that is needed, and returns the verdict with which the member
-// starts. The only error is that of ctx.
+// awaitVerdict asks the other founders again and again, until decide returns the verdict with which
+// the member starts. If decide demands it meanwhile, awaitVerdict stages the point: it restores the
+// point beside the data directory. The only error is that of ctx.
 func (r *restore) awaitVerdict(ctx context.Context, client *peers.Client, s situation) (verdict, error) {
 	var logged []string       // the awaited pods that the log has named last
 	var nextAttempt time.Time // the earliest time for the next call of tryStage
@@ -168,9 +171,9 @@ func (r *restore) tryStage(ctx context.Context) (wasUsed bool) {
 	return false
 }
 
-// askFounders asks the other pods of --join. clusters has the IDs that the restored cluster can
-// have.
-func (r *restore) askFounders(ctx context.Context, client *peers.Client, clusters []uint64) (all []founder) {
+// askFounders asks each other pod of --join whether it has staged the point, or already runs in the
+// restored cluster. restoredIDs has the IDs that this cluster can have.
+func (r *restore) askFounders(ctx context.Context, client *peers.Client, restoredIDs []uint64) (all []founder) {
 	for _, m := range r.founders.Members {
 		if m.ID == r.founders.Self.ID {
 			continue
@@ -181,7 +184,7 @@ func (r *restore) askFounders(ctx context.Context, client *peers.Client, cluster
 		f.hasStaged = err == nil && answer.Point == r.point.String()
 
 		// cluster is 0 if the pod does not answer, or belongs to no cluster yet.
-		if slices.Contains(clusters, cluster) { // the pod runs a member of the restored cluster
+		if slices.Contains(restoredIDs, cluster) { // the pod runs a member of the restored cluster
 			f.cluster = cluster
 			// Its list shows which members have run only after it has applied its log.
 			if list, err := client.Members(ctx, f.url); err == nil && list.ID == cluster && list.LogApplied {

@@ -51,9 +51,9 @@ func (r *restore) stage(ctx context.Context) error {
 		return errUsed
 	}
 
-	staged := *r.cfg
-	staged.DataDir = r.volume.stagedDir(r.point.String())
-	point, err := source.Find(ctx, from, datadir.RestoreScratchPath(staged.DataDir))
+	stagedCfg := *r.cfg
+	stagedCfg.DataDir = r.volume.stagedDir(r.point.String())
+	point, err := source.Find(ctx, from, datadir.RestoreScratchPath(stagedCfg.DataDir))
 	if err != nil {
 		return err
 	}
@@ -61,16 +61,17 @@ func (r *restore) stage(ctx context.Context) error {
 	// The restore raises the point's revision by Bump, and the restored cluster begins at that sum.
 	// If a timeline has already reached the sum, clients would see revisions a second time. This
 	// applies to the timelines of the point's own cluster, and to those at --backup-to.
-	repeats := func(l *archive.Line) bool { return l.HighestRevision() >= point.Revision+r.point.Bump }
+	firstRevision := point.Revision + r.point.Bump
+	reachesFirstRevision := func(l *archive.Line) bool { return l.HighestRevision() >= firstRevision }
 	switch {
-	case slices.ContainsFunc(slices.Concat(point.Cluster.Lines, targetLines), repeats):
+	case slices.ContainsFunc(slices.Concat(point.Cluster.Lines, targetLines), reachesFirstRevision):
 		return errUsed
 	case r.founders.Self.ID == 0: // this pod is no founder
 		return nil
 	}
 
 	r.lg.Info("reading the point from the backup", zap.Stringer("point-id", r.point), zap.Stringer("state", point))
-	return offline.RestoreFounder(ctx, &staged, r.founders, from, point)
+	return offline.RestoreFounder(ctx, &stagedCfg, r.founders, from, point)
 }
 
 // newSource returns the source that chooses the point, with the member's settings for S3.

@@ -46,8 +46,10 @@ type note struct {
 	Removed bool `json:"removed,omitempty"`
 }
 
-// openVolume reads the note. It completes an interrupted call of settle, and removes what was
-// staged for a restore that the flags no longer ask for.
+// openVolume returns the pod's volume with its note, the file in which the pod keeps its own state.
+// It also cleans up the staged directories of earlier restores. If a crash came after the note had
+// committed a restore, its directory now becomes the data directory. A directory for a point that
+// the flags no longer ask for is removed.
 func openVolume(cfg *config.Config) (v *volume, err error) {
 	v = &volume{fsys: files.OS(), dir: filepath.Clean(cfg.DataDir), logDir: datadir.WALDir(cfg.DataDir, cfg.WALDir)}
 	if v.note, err = files.ReadJSON[note](v.fsys, v.notePath()); err != nil {
@@ -124,27 +126,27 @@ func (v *volume) moveRemoved() error {
 }
 
 // settle carries out the verdict about a point's restore on this volume. Writing the note commits
-// the verdict: after a later crash, openVolume finishes moving the directories. recorded is the
-// cluster that the record (the release's ConfigMap) names.
-func (v *volume) settle(point string, by verdict, recorded string) error {
+// the verdict: after a later crash, openVolume finishes moving the directories. recordedCluster is
+// the cluster that the record (the release's ConfigMap) names.
+func (v *volume) settle(point string, decided verdict, recordedCluster string) error {
 	// Once the note lists the point, its staged directory replaces the data directory. So the
 	// staged directory gets its final form first:
 	//   - takeStaged: it stays as it is, with the restored data.
 	//   - startEmpty: it becomes empty.
 	//   - keepData and skipPoint: it is removed, so that the present data stays.
 	staged := v.stagedDir(point)
-	if by != takeStaged {
+	if decided != takeStaged {
 		if err := errors.Join(v.fsys.RemoveAll(staged), files.SyncParent(v.fsys, staged)); err != nil {
 			return err
 		}
 	}
-	if by == startEmpty {
+	if decided == startEmpty {
 		if err := files.MkdirAllDurably(v.fsys, staged); err != nil {
 			return err
 		}
 	}
 
-	switch by {
+	switch decided {
 	case skipPoint: // the point is not added to n.Points, so the next start decides again
 		return v.update(func(n *note) { n.Used = union(n.Used, []string{point}) })
 	case keepData:
@@ -152,7 +154,7 @@ func (v *volume) settle(point string, by verdict, recorded string) error {
 	default: // takeStaged or startEmpty
 		if err := v.update(func(n *note) {
 			n.Points = append(n.Points, point)
-			n.NewerThan = recorded // checkCluster must accept the new data beside the old record
+			n.NewerThan = recordedCluster // checkCluster must accept the new data beside the old record
 		}); err != nil {
 			return err
 		}

@@ -42,7 +42,8 @@ func readFile(file io.Reader, fn func(*mvccpb.KeyValue) error) error {
 		case c == '[':
 			err = r.readList()
 		default:
-			err = r.readObject(true)
+			const isTop = true // so the object may be a whole export
+			err = r.readObject(isTop)
 		}
 		if err != nil {
 			return err

@@ -78,7 +78,9 @@ func (i *Import) Steps(ctx context.Context, file io.Reader, fn func(revert.Step)
 	return i.preview, err
 }
 
-// compare plans the steps for some keys of the file.
+// compare compares some keys of the file with the cluster at i.Revision. For each key that differs,
+// it adds a step to i.plan and calls fn with it. A step that must not be written has the reason in
+// Skipped. compare counts all these keys in i.preview.
 func (i *Import) compare(ctx context.Context, batch []*mvccpb.KeyValue, fn func(revert.Step) error) error {
 	if len(batch) == 0 {
 		return nil
@@ -132,7 +134,7 @@ func (p *Preview) count(s revert.Step) {
 
 	// The prefix begins as the first key, and shrinks to the part that each further key shares.
 	key := s.Key()
-	if p.Created+p.Changed == 1 {
+	if isFirstKey := p.Created+p.Changed == 1; isFirstKey {
 		p.Prefix = string(key)
 	}
 	common := 0

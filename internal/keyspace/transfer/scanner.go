@@ -129,8 +129,12 @@ func (s *scanner) readItems(opening, closing string, fn func() error) error {
 				return err
 			}
 		}
-		if mark, err := s.expect("," + closing); err != nil || mark != ',' {
+		mark, err := s.expect("," + closing) // either of the two
+		if err != nil {
 			return err
+		}
+		if mark == closing[0] {
+			return nil
 		}
 	}
 }
@@ -157,8 +161,9 @@ func (s *scanner) readString(expected string) (text string, err error) {
 		return "", s.failAt(expected)
 	}
 
-	var raw []byte // the string as the file has it, with both quotes
-	for isEscaped := false; ; {
+	var raw []byte     // the string as the file has it, with both quotes
+	isEscaped := false // whether a backslash applies to the next byte
+	for {
 		c, err := s.in.ReadByte()
 		switch {
 		case err != nil:
