@@ -120,7 +120,8 @@ func (f *forwarder) rewriteOf(service, method string) (rewrite, error) {
 	if !f.decodeAll {
 		return rw, nil
 	}
-	return rw, rw.useMessageTypes(service, method)
+	err := rw.useMessageTypes(service, method)
+	return rw, err
 }
 
 // unaryHandler returns the handler of a unary method. It forwards each call to a member. Only
