@@ -118,9 +118,10 @@ func (b *DoubleBarrier) Enter(ctx context.Context) (e *Entry, err error) {
 	return e, describe(err, "enter barrier %s", b.participantPrefix)
 }
 
-// awaitRound waits until the door opens for the participant t, and returns the round of t. If t
-// completes the number of participants, awaitRound itself opens the door, by writing the door's
-// key.
+// awaitRound waits until enough participants have arrived, and returns the round to which the
+// participant with the ticket t belongs. A write of the door's key lets the waiting participants
+// enter. If t completes their number, awaitRound makes that write itself. The error is ErrNotHeld
+// if the key of t is gone.
 func (b *DoubleBarrier) awaitRound(ctx context.Context, t *ticket) (round, error) {
 	client := b.session.client
 	watches := lockqueue.NewWatches(client)
@@ -142,9 +143,9 @@ func (b *DoubleBarrier) awaitRound(ctx context.Context, t *ticket) (round, error
 			return r, nil
 		}
 
-		// The round of t has not ended. t counts itself and the waiters that arrived before it. If
-		// these are too few, t waits until a later participant opens the door. After the wait or
-		// the write, the next iteration reads the door again.
+		// The door has not opened for t yet. t counts itself and the waiters that arrived before
+		// it. If they are enough, t opens the door. Otherwise it waits for another participant to
+		// do so. Either way, the next iteration reads the door again.
 		participants := resp.Responses[1].GetResponseRange().Kvs
 		if countWaiting(participants, rounds.lastEnd(), t.Revision) < b.n {
 			err = watches.AwaitEvent(ctx, b.doorKey, resp.Header.Revision+1, clientv3.WithFilterDelete())

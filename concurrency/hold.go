@@ -49,9 +49,12 @@ func (h *Hold) Release(ctx context.Context) error {
 	return describe(h.ticket.release(ctx), "release %s", h.ticket.Key)
 }
 
-// release deletes the ticket's key. It retries temporary errors until gracePeriod after ctx has
-// ended. If it fails while the session lasts, the session continues to delete the key in the
-// background. The error is ErrNotHeld if the key was already gone, or is lost with the session.
+// release deletes the ticket's key. The error is ErrNotHeld if the key was already gone, or is lost
+// with the session.
+//
+// While the session lasts, release retries temporary errors, even for gracePeriod after ctx has
+// ended. If it still fails, the session keeps trying in the background. If the session is already
+// closed, release makes a single attempt.
 func (t *ticket) release(ctx context.Context) error {
 	s := t.session
 	if s.lost() {
@@ -155,9 +158,10 @@ func (s *Session) newKey(prefix string) string {
 	return fmt.Sprintf("%s%x-%x", prefix, int64(s.Lease()), s.keyCount.Add(1))
 }
 
-// createTicket creates a key below prefix if the conditions are true. Otherwise the error is
-// ErrLocked. The same transaction then executes the operation read, whose response is the second
-// result. cleanup becomes ticket.cleanup, and may be nil.
+// createTicket creates a key below prefix with the session's lease, and returns its ticket. The
+// same transaction then executes read, a Get, whose response is the second result. If one of the
+// conditions is false, no key is created and the error is ErrLocked. cleanup is stored in the
+// ticket, and may be nil.
 //
 // After a temporary error, createTicket retries with a new key. The failed request may still create
 // the old key, which the session then removes (see createKey).

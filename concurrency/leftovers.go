@@ -64,9 +64,12 @@ type leftovers struct {
 	wake chan struct{}
 }
 
-// createKey commits the transaction that txn builds, which creates key with the session's lease. If
-// ctx has ended or the outcome is unknown, createKey returns an error and deletes the key with
-// remove. A transaction whose conditions fail is no error: the caller must check Succeeded.
+// createKey commits the transaction that txn builds, which creates key with the session's lease. A
+// transaction whose conditions fail is no error: the caller must check Succeeded.
+//
+// A failed call must not leave the key behind. So createKey deletes it with remove if the commit
+// fails but may have taken effect, or if it succeeds after ctx has ended. In both cases it returns
+// an error, and the deletion may continue in the background.
 func (s *Session) createKey(
 	ctx context.Context, key string, txn func(context.Context) clientv3.Txn, remove removeFunc,
 ) (*clientv3.TxnResponse, error) {
@@ -153,8 +156,8 @@ func (s *Session) removeLeftovers() {
 			return // no keys remain
 		}
 
-		// removeDue reschedules the keys. So if it gets its answers, the pause stays 0, and the
-		// next iteration finds the new times.
+		// There is no pause after a successful removeDue. It has changed the times of the keys, so
+		// nextTry is out of date and must be computed again.
 		var pause time.Duration
 		if len(due) == 0 {
 			pause = time.Until(nextTry)
@@ -207,12 +210,12 @@ func (l *leftovers) dueKeys(now time.Time) (due []*leftover, next time.Time) {
 	return due, next
 }
 
-// removeDue removes the keys that are due, and sets when to look for each of them again. It returns
-// false if the servers do not answer.
+// removeDue tries to delete each key in due, and schedules another attempt if the key may still
+// exist or appear. If a request gets no answer, it skips the remaining keys and returns false.
 //
-// After an outage there can be thousands of keys whose creating request may still be applied
-// (lateKey), but which do not exist. To save a delete request for each of them, removeDue first
-// lists the keys of the session's lease, and skips the late keys that are not in the list.
+// A key is late if the request that creates it may still be applied. An outage can leave thousands
+// of late keys that do not exist. To save a delete request for each of them, removeDue first lists
+// the keys of the session's lease, and skips the late keys that are not in the list.
 func (s *Session) removeDue(due []*leftover) (answered bool) {
 	// attached is nil if the keys were not listed: no key needs the list, or the server refuses it.
 	var attached map[string]bool

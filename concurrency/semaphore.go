@@ -191,8 +191,9 @@ func (s *Semaphore) trySlot(ctx context.Context) (*ticket, error) {
 		return nil, ErrLocked
 	}
 
-	// If the outcome of take is unknown, createKey calls removeOwn. Another call may hold the slot
-	// by then. So the slot's key gets a unique value, owner, by which removeOwn recognizes it.
+	// If the outcome of take is unknown, createKey calls removeOwn to undo it. removeOwn must not
+	// delete a slot that another call holds by then. So the slot's key gets a unique value, owner.
+	// newKey only supplies that value: no key is created in the queue.
 	owner := s.session.newKey(s.queuePrefix)
 	take := func(ctx context.Context) clientv3.Txn {
 		isFree := clientv3.Compare(clientv3.CreateRevision(key), "=", 0)

@@ -232,16 +232,19 @@ func (s *Session) lost() bool { return errors.Is(context.Cause(s.ctx), ErrSessio
 // prefixChecked is the argument prefix of runInSession if the prefix was checked earlier.
 const prefixChecked = ""
 
-// runInSession calls f with a context that ends with ctx or with the session. If that context ends,
-// the error says which of the two ended. runInSession refuses a prefix that is too long for a
-// request.
+// runInSession calls f with a context that ends with ctx or with the session. If f fails and the
+// session has ended, the error is ErrSessionLost or ErrSessionClosed. If f fails and only ctx has
+// ended, the error matches that of ctx.
+//
+// f is not called if the session has already ended, or if prefix is too long for a request. prefix
+// is the key prefix that f works on, or prefixChecked to skip that check.
 func (s *Session) runInSession(ctx context.Context, prefix string, f func(context.Context) error) error {
 	if err := checkPrefix(prefix); err != nil {
 		return err
 	}
 
 	if s.ctx.Err() != nil {
-		// joinContext would end its context only a moment later, when f may already have succeeded.
+		// joinContext cancels its context asynchronously, so f could still succeed.
 		return context.Cause(s.ctx)
 	}
 

@@ -188,9 +188,9 @@ func (m *Member) Close(ctx context.Context) error {
 	return nil
 }
 
-// withDefaults returns a copy of the configuration with defaults for empty fields. The name, the
-// engine and the listen URLs default to those of NewConfig. The advertised URLs default to the
-// listen URLs.
+// withDefaults returns a shallow copy of the configuration with defaults for empty fields. The
+// name, the engine and the listen URLs default to those of NewConfig. The advertised URLs default
+// to the listen URLs.
 func (c *Config) withDefaults() *Config {
 	full, def := *c, NewConfig()
 	full.Name = cmp.Or(c.Name, def.Name)

@@ -84,8 +84,9 @@ type chain struct {
 	next   marks // of the next line
 }
 
-// appendLinked appends lines to b, each with the fields of the chain. It advances c.head to the
-// last of them.
+// appendLinked appends lines to b, and links each into the hash chain: it adds fields such as the
+// line's sequence number and the hash of the line before it. Each line must be a JSON object
+// followed by a line break. Afterwards, c.head identifies the last line.
 func (c *chain) appendLinked(b, lines []byte) []byte {
 	for line := range bytes.Lines(lines) {
 		start := len(b)
@@ -167,7 +168,9 @@ func parseText(text []byte) iter.Seq[parsedLine] {
 	}
 }
 
-// parseLine parses a text that begins with lineStart.
+// parseLine classifies a text that begins with lineStart: as a line of a chain, an audit line
+// without valid chain fields, a line that was cut off, or the output of something else. Only for a
+// line of a chain does the result have more than its kind.
 func parseLine(text []byte) parsedLine {
 	var fields struct {
 		marks
@@ -194,7 +197,7 @@ func parseLine(text []byte) parsedLine {
 			event: Event(fields.Event),
 		}
 	case fields.Method == "" && fields.Event == "" && fields.LeftOut == 0:
-		// Each audit line describes a request, an event, or dropped lines.
+		// An audit line describes a request, an event, or dropped lines. This text does not.
 		return parsedLine{kind: foreign}
 	}
 	return parsedLine{kind: unchained}

@@ -24,8 +24,11 @@ type Saved struct {
 	Off    bool `json:"off"`
 }
 
-// resumeChain returns the head from which a run continues, and the marks of its first line. last is
-// the last line in the output, zero if there is none or the output cannot be read.
+// resumeChain decides where the hash chain continues when a member opens its audit log. It returns
+// the line to which the first new line links, and the crash marks for that new line.
+//
+// There are two sources. saved is the record in the data directory. last is the last line found in
+// the log's output, zero if there is none or the output cannot be read.
 func resumeChain(saved Saved, last Head) (Head, marks) {
 	head, err := ParseHead(saved.Head)
 	hasSavedHead, hasLastLine := err == nil, last.Sequence != 0

@@ -45,8 +45,8 @@ func (r *Record) appendLines(b []byte) []byte {
 	}
 }
 
-// appendPart appends one line, and returns the operations that need another one. part counts the
-// lines of the record from 1.
+// appendPart appends one line of the record to b, with as many of the operations as fit. rest has
+// the operations for the next line. part is the number of this line within the record, from 1.
 func (r *Record) appendPart(b []byte, part int, operations []Operation) (_ []byte, rest []Operation) {
 	start := len(b)
 	o := jsonObject{b: append(b, '{')}
@@ -223,9 +223,9 @@ func appendMicroseconds(b []byte, d time.Duration) []byte {
 	return b
 }
 
-// appendKey writes the first bytes of a key, up to limit. If the key is longer, it also writes the
-// length and the hash of the whole key. A key that is not valid UTF-8 is written in base64 and
-// under another name.
+// appendKey writes a field with up to limit bytes of a key, or nothing if the key is empty. If
+// these bytes are not valid UTF-8, the field is NAME_base64 instead. If the key was cut, NAME_bytes
+// and NAME_sha256 give the length and the hash of the whole key.
 func (o *jsonObject) appendKey(name string, key []byte, limit int) {
 	if len(key) == 0 {
 		return

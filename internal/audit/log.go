@@ -130,7 +130,8 @@ func (l *Log) Selects(level Level, key, end []byte) bool {
 	return l != nil && l.cfg.Rules().LevelOf(key, end) >= level
 }
 
-// CheckWritable returns an error if the file of the log cannot be opened. It creates the file.
+// CheckWritable returns an error if the file of the log cannot be opened. It creates the file if it
+// is missing. It checks nothing if the log goes to Config.Out or to a named pipe.
 func (l *Log) CheckWritable() error {
 	if l.cfg.File.Path == "" {
 		return nil
@@ -232,8 +233,11 @@ func (l *Log) Append(r *Record) {
 	}
 }
 
-// Write queues a line. If Config.Block is set, it returns when the line is written and synced. The
-// error is ErrStuck or the error of ctx. After an error the line may still be written.
+// Write queues a line. If Config.Block is set, it waits until the line is written and synced. It
+// then returns ErrStuck if that takes longer than Config.MaxWait or the log is closed, and the
+// error of ctx if ctx ends first. After an error the line may still be written.
+//
+// The line of an anonymous request may not be queued at all (see queueLine). That is no error.
 func (l *Log) Write(ctx context.Context, r *Record) error {
 	if !l.cfg.Block {
 		l.Append(r)
@@ -292,7 +296,8 @@ func unqueuedError(r *Record) error {
 	return ErrStuck
 }
 
-// queueWaiter queues a line and its waiter, and reports whether it has done so.
+// queueWaiter queues a line, and arranges that w is notified when the line is written or has timed
+// out. It returns false if the line is dropped or only counted. w is then not notified.
 func (l *Log) queueWaiter(r *Record, w Waiter, turn *request.ResponseBatch) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -347,8 +352,9 @@ func (l *Log) wakeWriter() {
 func (l *Log) queueLine(r *Record) bool {
 	q := l.mu.queue
 
-	// Callers without a login have a quota, and may use only the first half of the queue. Beyond
-	// that, their requests are only counted for a summary, so that other lines still have room.
+	// Lines of clients without a login have a quota, and may use only the first half of the queue.
+	// Beyond that, their requests are only counted for a summary, so that other lines still have
+	// room.
 	if r.Anonymous && (!l.mu.quota.hasRoom(time.Now()) || len(q.lines) >= maxQueued/2) {
 		l.mu.quota.count(r.Address, time.Now())
 		l.summarized.Add(1)

@@ -143,8 +143,9 @@ type rotatedFile struct {
 	nameSynced bool
 }
 
-// prepare implements output. It rotates the file if size more bytes do not fit. It opens the file
-// at the path if none is open, or if the open one is no longer there.
+// prepare implements output. It makes sure that the file at the path is open for a write of size
+// bytes, and reports whether that file is empty. It first rotates the file if the write would
+// exceed the size limit. If another program has removed or renamed the file, it opens a new one.
 func (f *rotatedFile) prepare(size int) (isEmpty bool, err error) {
 	info, statErr := os.Stat(f.Path)
 	exists := statErr == nil
@@ -261,8 +262,9 @@ func (f *rotatedFile) sync() error {
 	return err
 }
 
-// readLast implements output. If the file has no line of a chain, it reads the newest old file,
-// because a run may have ended just after a rotation.
+// readLast implements output. It returns the newest line of the hash chain that earlier runs have
+// written, or zero if it finds none. If the file has no such line, readLast tries the newest
+// rotated file, because a run may have ended just after a rotation.
 func (f *rotatedFile) readLast() (last Head) {
 	paths := []string{f.Path}
 	if old := f.backups(); len(old) > 0 {
@@ -270,10 +272,10 @@ func (f *rotatedFile) readLast() (last Head) {
 	}
 
 	for _, path := range paths {
-		// The last line of the file may not be its newest: after a failed sync the writer repeats a
-		// chunk, and the member may have stopped in the middle of the repetition. So take the line
-		// with the highest sequence number in the file's last chain. 4*maxChunk bytes reach back to
-		// that line, because they hold a whole chunk with the fields of the chain.
+		// The last line of the file may not be the newest. After a failed sync, the writer repeats
+		// all lines of that write, and the member may have stopped halfway through the repetition.
+		// So take the highest sequence number of the file's last chain. One write has about
+		// maxChunk bytes plus the chain's fields in each line, so it fits into 4*maxChunk.
 		for text := range bytes.Lines(readEnd(path, 4*maxChunk)) {
 			for line := range parseText(text) {
 				isNewer := line.Chain != last.Chain || line.Sequence > last.Sequence

@@ -29,7 +29,9 @@ type sourceReader struct {
 	pending []parsedLine // the rest of that line
 }
 
-// openSource recognizes the format of a source by its first bytes.
+// openSource returns a reader for the lines of s. It decompresses gzip and zstd, which it
+// recognizes by the first bytes. It returns an error with advice for xz, bzip2, zip and UTF-16, and
+// reads anything else as plain text.
 func openSource(s Source) (*sourceReader, error) {
 	buffered := bufio.NewReader(s)
 	magic, _ := buffered.Peek(4) // the scanner gets the error again

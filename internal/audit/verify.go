@@ -196,12 +196,13 @@ func (v *verifier) chooseNext(unread []*fileState) int {
 	return earliest
 }
 
-// readFile checks the rest of a file.
+// readFile checks the remaining lines of f against their chains, and adds its findings and notes to
+// the report. It returns an error only if f cannot be read.
 func (v *verifier) readFile(f *fileState) error {
 	for line := f.skipToChain(); line != nil; line = f.skipToChain() {
-		// f.stray is the first audit line without chain fields that skipToChain has just skipped.
-		// Such a line counts as inserted, unless the member may have been stopped at that point. An
-		// older version, which writes no chain, may then have written it.
+		// If audit lines without chain fields precede this line, f.stray is the place of the first.
+		// They are legitimate if the member may have been stopped here, because an older version
+		// that writes no chain may have run meanwhile. Otherwise they are reported as inserted.
 		if v.mayFollowStop(f, line) {
 			f.stray = place{}
 		} else {
@@ -301,10 +302,12 @@ func (v *verifier) checkLine(line *parsedLine, at place) (isNew bool) {
 	return true
 }
 
-// beginChain registers a chain at the first line that the files have of it, and returns its state.
-// If earlier lines are absent, it adds a finding if the files should have them, and otherwise a
-// note. The files should begin at the sequence number v.From. If that is 0, they should begin with
-// a line that the member has marked as the first of a file.
+// beginChain registers a chain of which line is the first one read, and returns its state.
+//
+// If line is not number 1, the earlier lines of the chain are absent. That is a finding if the
+// files begin later than expected, and otherwise only a note. The files are expected to begin at or
+// before the sequence number v.From. If v.From is 0, they are expected to begin with a line that
+// the member has marked as the first of a file.
 func (v *verifier) beginChain(line *parsedLine, at place) *chainState {
 	c := &chainState{hashes: map[int64]hash{}}
 	c.Chain, c.First, c.FirstTime = line.Chain, line.Sequence, line.time

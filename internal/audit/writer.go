@@ -119,9 +119,9 @@ func (w *writer) writeBatch(lines []byte) bool {
 		w.hasHadLine = true
 	}
 
-	// Linking adds the fields of the hash chain to each line. The output is prepared before that,
-	// because prepare may begin a new file. The first line of a file gets a mark, and the line's
-	// hash covers this mark.
+	// Write the lines in chunks. For each chunk, prepare the output first, which may begin a new
+	// file. Only then link the lines, that is, add the fields of the hash chain. The order matters,
+	// because the first line of a file gets a mark that its hash covers.
 	for len(lines) > 0 {
 		chunk := lines[:wholeLinesSize(lines, maxChunk)]
 		maxLinkedSize := len(chunk) + maxChainFields*bytes.Count(chunk, []byte{'\n'})
@@ -180,8 +180,10 @@ type pendingWrite struct {
 	isRetry bool
 }
 
-// commit writes the rest of a chunk, and syncs it if requests wait for that. If a line was written
-// only in part, for example because the disk was full, commit ends that line and writes it again.
+// commit makes one attempt to write the chunk of lines in p, and syncs it if requests wait for the
+// log (Config.Block). After an error, call it again with the same p to continue. If the failed
+// attempt has left half a line, for example on a full disk, commit adds a newline to it and writes
+// the whole line again.
 func (w *writer) commit(p *pendingWrite) error {
 	if p.isRetry {
 		// An operator may have moved the file away to make room. With a size of 0, prepare then
@@ -242,9 +244,10 @@ func (w *writer) saveHead(s Saved) {
 	w.saveFailed = err != nil
 }
 
-// closeOutput closes the output and the saved head. isComplete says that all lines were written.
-// Only then does it sync the output and save that the log was closed. An error of the output goes
-// to w.closeErr.
+// closeOutput closes the output, and the file in the data directory that has the head of the hash
+// chain. If all lines were written (isComplete), it first syncs the output unless NoSync is set. If
+// the output then closes without an error, it records a clean close in that file, so that the next
+// run does not assume a crash. An error of the output goes to w.closeErr.
 func (w *writer) closeOutput(isComplete bool) {
 	// Without a line in this run, nothing is open.
 	if !w.hasHadLine {

@@ -30,10 +30,11 @@ const (
 	serialBits = 128
 )
 
-// GenerateSelfSigned creates a self-signed certificate for --auto-tls. hosts are those of the
-// listen URLs, with or without a port, and years is the validity. GenerateSelfSigned writes the
-// certificate and its key to cert.pem and key.pem in dir. It reuses existing files until the
-// certificate expires.
+// GenerateSelfSigned creates a self-signed certificate for --auto-tls. It writes the certificate
+// and its key to cert.pem and key.pem in dir, and returns their absolute paths. hosts are those of
+// the listen URLs, with or without a port, and years is the validity.
+//
+// If dir already has a usable pair that has not expired, it is kept, even if hosts have changed.
 func GenerateSelfSigned(
 	dir string, hosts []string, years uint, now time.Time, lg *zap.Logger,
 ) (certFile, keyFile string, err error) {

@@ -166,9 +166,9 @@ type Resolver interface {
 	LookupHost(ctx context.Context, host string) (addresses []string, err error)
 }
 
-// checkAddress returns an error if a certificate has addresses or names and none of them matches
-// the IP address. A certificate without any is accepted from every address. The rules and error
-// texts are etcd's.
+// checkAddress returns an error unless a certificate may be used from the address ip. The
+// certificate must list ip, or one of its first maxNames DNS names must belong to ip. A certificate
+// with neither addresses nor names may be used from anywhere. The rules and error texts are etcd's.
 func checkAddress(ctx context.Context, r Resolver, leaf *x509.Certificate, ip string) error {
 	if len(leaf.IPAddresses) > 0 {
 		err := leaf.VerifyHostname(ip) // compares an IP address only with leaf.IPAddresses
@@ -194,9 +194,10 @@ func checkAddress(ctx context.Context, r Resolver, leaf *x509.Certificate, ip st
 	return fmt.Errorf("tls: %q does not match any of DNSNames %q", ip, leaf.DNSNames)
 }
 
-// matchesAddress reports whether one of the allowed names belongs to the IP address. It first looks
-// up the names of the address, which can match wildcards such as *.example.com, and then the
-// addresses of each name. The error is that of the last failed lookup.
+// matchesAddress reports whether one of the allowed DNS names belongs to the IP address. A name
+// belongs to it if a reverse lookup of ip returns the name, or if the name resolves to ip.
+// Wildcards such as *.example.com can match only in the reverse lookup. If no name matches, err is
+// the error of the last failed lookup, if any.
 func matchesAddress(ctx context.Context, r Resolver, ip string, allowed []string) (found bool, err error) {
 	var names, suffixes []string
 	for _, name := range allowed {

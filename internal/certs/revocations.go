@@ -11,9 +11,11 @@ import (
 // revocations has the lists that contain a serial number, by the number's big-endian bytes.
 type revocations map[string][]*x509.RevocationList
 
-// parseRevocations parses a file with a single revocation list in DER, the only form that etcd
-// accepts, or with any number of lists in PEM. contents has one element, the bytes of this file.
-// The result has the type revocations.
+// parseRevocations parses a file of certificate revocation lists. The file has either one list in
+// DER, the only form that etcd accepts, or any number of lists in PEM.
+//
+// All parsers of the Store share this signature. Here, contents[0] has the bytes of the only file,
+// and the result has the type revocations.
 func parseRevocations(_ []string, contents [][]byte) (any, error) {
 	lists, err := splitRevocationLists(contents[0])
 	if err != nil {

@@ -209,8 +209,8 @@ func (s *Store) checkFiles() *fileSet {
 		return current // another goroutine has made a complete check while this one waited for the lock
 	}
 
-	// A unit has a new state also after an error or a new modification time. Only new valid
-	// contents raise the generation.
+	// Load each unit (a file, or a certificate with its key). Its state is replaced even if only an
+	// error or a modification time is new. The generation rises only if its valid contents change.
 	s.checksBegun.Add(1)
 	next := &fileSet{generation: current.generation, states: make([]*unitState, len(s.units))}
 	hasNewState := false
@@ -369,8 +369,8 @@ func (s *Store) Collect(out chan<- prometheus.Metric) {
 	s.collectOutdated(current, out)
 }
 
-// collectOutdated sends one metric for each file: 1 if a unit with this file cannot be loaded, so
-// that older contents are in use, otherwise 0.
+// collectOutdated sends one metric for each file. It is 1 if older contents are in use, because the
+// file cannot be loaded, or the other file of its key pair cannot. Otherwise it is 0.
 func (s *Store) collectOutdated(current *fileSet, out chan<- prometheus.Metric) {
 	// A file can belong to several units. One failed unit is enough.
 	isOutdated := map[string]bool{}

@@ -156,9 +156,9 @@ type SignalError syscall.Signal
 
 func (e SignalError) Error() string { return "stopped by a signal: " + syscall.Signal(e).String() }
 
-// Run runs the command of the tree below root that args name, prints its error, and returns how the
-// process is to end. Any error that is neither a [SignalError] nor an [ExitError] is about wrong
-// arguments.
+// Run runs the subcommand of root that args select, and returns the exit status or the signal with
+// which the process must end. It prints the command's error. An error that is neither a
+// [SignalError] nor an [ExitError] counts as a usage error, and gets a hint to run --help.
 func (p *Process) Run(root *cobra.Command, args []string) Outcome {
 	root.SetArgs(markBarePrefix(root, args))
 	cmd, err := root.ExecuteC()
@@ -227,8 +227,8 @@ func suggestFlag(cmd *cobra.Command, err error) error {
 }
 
 // OnlyFlags refuses positional arguments. The error suggests a corrected command line, in which the
-// first argument is the value of flags[0], the second that of flags[1], and so on. The first
-// argument "help" is instead taken for a mistyped --help.
+// first argument is the value of flags[0], the second that of flags[1], and so on. If the
+// first argument is "help", the user is advised to type --help instead.
 func OnlyFlags(flags ...string) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		if len(args) == 0 {
@@ -291,8 +291,9 @@ func ShellQuote(args []string) string {
 	return telemetry.ShellLine(shown...)
 }
 
-// findOwningFlag returns the flag to which args[i] may belong, and the value for that flag. args[i]
-// is either a whole "--flag=value", or a value that follows "--flag". Otherwise flag is empty.
+// findOwningFlag guesses which flag args[i] gives a value to, and returns that flag and the value.
+// It recognizes "--flag=value" in args[i], and "--flag" in the argument before it. It does not know
+// which flags take values. For any other argument, flag is empty and value is args[i].
 func findOwningFlag(args []string, i int) (flag, value string) {
 	if flag, value, hasValue := strings.Cut(args[i], "="); hasValue && strings.HasPrefix(flag, "-") {
 		return flag, value

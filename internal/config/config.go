@@ -411,8 +411,8 @@ const (
 	defaultRotationJSON         = `{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}`
 )
 
-// Default returns the configuration of a member that is started without flags. The defaults are
-// those of etcd 3.7.
+// Default returns the configuration of a member that is started without flags. Settings that etcd
+// also has get the defaults of etcd 3.7.
 func Default() *Config {
 	return &Config{
 		Name:                       defaultName,

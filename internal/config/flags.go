@@ -297,7 +297,8 @@ func (t *optionTable) addPeerTLSOptions(s *TLS) {
 		"Do not check that a member's certificate matches its address.").withKey(in + "skip-client-san-verification")
 }
 
-// addMonitoringOptions adds the options for tokens, profiles and metrics.
+// addMonitoringOptions adds two groups of options: those for auth tokens and password hashes, and
+// those for profiles, the console and metrics.
 func (t *optionTable) addMonitoringOptions(c *Config) {
 	t.group = "Auth"
 	t.text(&c.Auth.Token, "auth-token",

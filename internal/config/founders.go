@@ -201,8 +201,8 @@ func (c *Config) listensAt(ctx context.Context, resolver SRVResolver, u url.URL,
 }
 
 // RestoredName returns the name of this member in a restored cluster. founders are the initial
-// members of that cluster, and former lists the members in the backup. The name is --name. If
-// former shows that several machines share --name, all founders but the first add a number to it.
+// members of that cluster, and former lists the members in the backup. The name is usually --name.
+// If former shows that several machines share --name, all founders but the first add a number.
 func (c *Config) RestoredName(founders InitialCluster, former []membership.Member) string {
 	// If machines shared the name, the backup has a member with the first numbered form, NAME-2.
 	numbered := UniqueName(c.Name, map[string]bool{c.Name: true})
@@ -211,8 +211,8 @@ func (c *Config) RestoredName(founders InitialCluster, former []membership.Membe
 		return c.Name
 	}
 
-	// The founders take the names in the order of their peer URLs, so each gets a different name
-	// without asking the others. Each founder before this one takes the next free name.
+	// The founders take NAME, NAME-2 and so on in the order of their peer URLs, so each gets a
+	// different name without asking the others. Skip the names of the founders before this one.
 	taken := map[string]bool{}
 	for _, m := range founders.Members {
 		if m.PeerURLs[0] < founders.Self.PeerURLs[0] {

@@ -24,11 +24,13 @@ const (
 // then.
 type peerListValue struct{ p *[]url.URL }
 
-// Set replaces the list.
+// Set replaces the list by the comma-separated addresses in text. It sorts them, and drops empty
+// and repeated ones.
 func (v peerListValue) Set(text string) error {
 	entries := strings.Split(trimQuotes(text), ",")
 
-	// An address can be a plain host name, so any word counts as an entry of its own.
+	// Refuse addresses that are separated by something other than commas. An address can be a plain
+	// host name, so any word counts as one.
 	isEntry := func(part string) bool { return part != "" }
 	if err := CheckSeparators(entries, isEntry); err != nil {
 		return err

@@ -105,7 +105,8 @@ func (t *optionTable) strayArgumentError(args []string) error {
 	return fmt.Errorf("%q is not a valid flag%s", t.flags.Arg(0), advice)
 }
 
-// parseFile is Parse for a configuration file.
+// parseFile returns the configuration in the file at path, and the notices that the caller must
+// log. Even after an error, the configuration is not nil.
 func parseFile(path string, engines engine.Descriptions) (*Config, Notices, error) {
 	text, err := os.ReadFile(path)
 	if err != nil {
@@ -259,7 +260,8 @@ type environment struct {
 	notices Notices           // about comments in values
 }
 
-// load adds the variables with one of the two prefixes.
+// load adds the variables of environ whose names begin with DOLMEN_ or ETCD_. environ consists of
+// "NAME=value" texts. A value may lose a comment at its end, see cutComment.
 func (e *environment) load(environ []string) {
 	for _, pair := range environ {
 		name, value, _ := strings.Cut(pair, "=")
@@ -314,8 +316,10 @@ func (e *environment) cutComment(name, value string) string {
 	return trimmed[:comment[0]]
 }
 
-// excludesComment reports whether the comment at the end of value is certainly not a part of the
-// option's value. It returns false for options that take free text, such as a name.
+// excludesComment reports whether it is safe to cut off the "# ..." at the end of value, because it
+// cannot be meant as a part of the option's value. This holds if the option's syntax allows no such
+// text, or if value is a path and the file system has no such name. It never holds for an option
+// that takes free text, such as a name.
 func (o *option) excludesComment(value string) bool {
 	// A "#" belongs to a path if the whole path exists, or if an existing parent directory has the
 	// "#" in its name.
@@ -477,7 +481,7 @@ func (e *environment) checkUnused(used, shadowed map[string]bool, notices *Notic
 		case shadowed[name]:
 			return &ShadowedError{Variable: name}
 		case name == prefixEtcd+"VERSION" || name == prefixDolmen+"VERSION":
-			// Container images set ETCD_VERSION, so readEnvironment does not take it for --version.
+			// Container images set ETCD_VERSION, so the variable is not taken for --version.
 			if value != "" {
 				notices.warn("cannot set special environment variable", zap.String("key", name),
 					zap.String("value", value))

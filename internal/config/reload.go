@@ -60,11 +60,12 @@ type Change struct {
 	ReducesProtection bool
 }
 
-// reducesProtection reports whether the change weakens a protection, as the field ReducesProtection
-// defines it. before and after are the member's settings around the change.
+// reducesProtection reports whether the change weakens a protection: the audit log records less, a
+// limit is higher, or the backup keeps, checks or encrypts less. before and after are the member's
+// settings without and with the change.
 func (c Change) reducesProtection(before, after *live.Settings) bool {
 	switch c.Key {
-	case "audit-level":
+	case "audit-level": // an earlier level in LevelNames records less
 		return slices.Index(audit.LevelNames(), c.To) < slices.Index(audit.LevelNames(), c.From)
 	case "audit-rules":
 		return after.Audit.LowersPrefix(before.Audit)
@@ -74,8 +75,8 @@ func (c Change) reducesProtection(before, after *live.Settings) bool {
 		return after.PrefixLimits.PermitsMore(before.PrefixLimits)
 	case "backup-keep":
 		keptAll := before.Backup.Keep == 0 // 0 keeps all states
-		expiresNow := after.Backup.Keep > 0
-		return expiresNow && (keptAll || after.Backup.Keep < before.Backup.Keep)
+		expiresStates := after.Backup.Keep > 0
+		return expiresStates && (keptAll || after.Backup.Keep < before.Backup.Keep)
 	case "backup-verify-every":
 		return after.Backup.VerifyEvery == 0 // 0 turns the checks off
 	}
@@ -237,13 +238,15 @@ func (c *Config) setDurationDefaults() {
 	}
 }
 
-// Complete sets the defaults that depend on the machine and on other settings:
+// Complete sets the defaults that depend on the machine and on other settings. It returns the
+// messages about them that the caller should log.
 //
-//   - The data directory is named after the member.
-//   - A member that listens on 0.0.0.0 advertises this machine's address instead of localhost. host
-//     returns this address.
+//   - With --join, the member is named after its host, and its URLs are derived from those of
+//     --join.
+//   - A member that listens on 0.0.0.0 advertises this machine's address instead of localhost. The
+//     function host returns this address.
 //   - The initial cluster consists of this member, under its name.
-//   - With --join, see completeJoin.
+//   - The data directory is named after the member.
 func (c *Config) Complete(host func() (string, error)) Notices {
 	var notices Notices
 	if len(c.Join) > 0 {

@@ -234,8 +234,9 @@ func CheckSeparators(list []string, isEntry func(part string) bool) error {
 	return nil
 }
 
-// checkSeparators calls CheckSeparators for the list settings whose Set method does not call it.
-// Allowed common names are not checked, because they may contain spaces and semicolons.
+// checkSeparators returns an error if the entries of a list setting are separated by spaces,
+// semicolons or bars instead of commas. It leaves out the lists whose Set method checks this
+// already, and the allowed common names, which may contain spaces and semicolons.
 func (c *Config) checkSeparators() error {
 	for _, l := range []struct {
 		flag    string

@@ -46,8 +46,9 @@ const (
 // another one.
 func (c *Config) Validate() error { return c.validate(true) }
 
-// validate implements Validate. fromFlags says that the settings come from flags and not from a
-// configuration file, which is not checked for --discovery-fallback=proxy.
+// validate returns an error for the first setting that is invalid or contradicts another one.
+// fromFlags is false if the settings come from a configuration file. The only difference is that
+// discovery-fallback=proxy is accepted in a file, but refused as a flag.
 func (c *Config) validate(fromFlags bool) error {
 	if fromFlags && c.Discovery.Fallback == fallbackProxy {
 		return fmt.Errorf("v2 proxy is deprecated, and --discovery-fallback can't be configured as %q", fallbackProxy)

@@ -258,11 +258,12 @@ const byteUnits = "KMGT"
 
 var sizeWithUnit = regexp.MustCompile(`^([0-9]+(?:\.[0-9]+)?) ?(?:([KMGT])I?)?B?$`)
 
-// Set implements flag.Value.
+// Set implements flag.Value. text is a number of bytes, or a size with a unit. It must not be
+// negative.
 func (v sizeValue) Set(text string) error {
 	text = trimQuotes(text)
 	n, err := parseInteger[int64](text)
-	if errors.Is(err, errNumber) {
+	if errors.Is(err, errNumber) { // the text is no plain integer, so it may have a unit
 		n, err = parseSize(strings.ToUpper(text))
 	}
 	switch {

@@ -77,21 +77,20 @@ func (l *loop) updateApplierStall() {
 }
 
 // checkApplierStall is called at each tick, and counts the ticks in which the applier has work but
-// completes none. It starts a leader transfer if the applier is stalled and another voter can take
-// over.
+// completes none. If this member leads and its applier is stalled, it transfers leadership to a
+// successor: a voter that has applied more during the stall.
 func (l *loop) checkApplierStall() {
 	s := &l.applierStall
 	s.ticks++
 	l.updateApplierStall() // resets s if the applier is idle or has made progress
 
 	if l.core.soft.RaftState != raft.StateLeader {
-		// Successors are the voters that have applied more than this leader during the stall. The
-		// list would be outdated by the time this member leads again.
+		// The list would be outdated by the time this member leads again.
 		s.successors = nil
 	}
 
-	// Node.ReportCaughtUp adds successors only during a stall. With the first one, it sets
-	// transferAt to twice the ticks that the stall had lasted by then.
+	// The transfer is due once the stall has lasted twice as long as when the first successor was
+	// reported. That voter's applier is then at least twice as fast, see Node.ReportCaughtUp.
 	isDue := len(s.successors) > 0 && s.ticks >= s.transferAt
 	transferredRecently := l.now < l.nextStallTransfer
 	if !isDue || transferredRecently {

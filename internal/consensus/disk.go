@@ -136,9 +136,10 @@ const (
 	abdicationElections = 10
 )
 
-// abdicateIfBlocked makes a leader step down if full disks keep it from committing the first entry
-// of its term. Such a leader serves no reads. Each tick calls abdicateIfBlocked, which only sets
-// abdicationTicks: core.fitToDisk then makes raft step down.
+// abdicateIfBlocked makes a leader step down once full disks have kept it from committing the first
+// entry of its term for blockedElections election timeouts. Such a leader serves no reads.
+// abdicateIfBlocked runs at each tick. It only starts the countdown abdicationTicks, during which
+// core.fitToDisk drops the followers' responses, so that raft steps down.
 //
 // The members with full disks then elect the one among them with the longest log. The first entry
 // of that new leader replaces the entries that exist only on members with room. The replaced
@@ -322,6 +323,8 @@ func (l *loop) durationOf(ticks uint64) time.Duration {
 }
 
 // transferIfStalled starts a leader transfer if the disk stalls and another member can take over.
+// Transfers are at least stallTransferPause election timeouts apart, so that leadership does not
+// keep moving when all disks are bad.
 func (l *loop) transferIfStalled() {
 	if !l.core.disk.stalled || l.now < l.nextStallTransfer {
 		return

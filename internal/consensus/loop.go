@@ -80,9 +80,11 @@ func newLoop(n *Node, c *core, firstRound uint64, hs *raftpb.HardState) *loop {
 	}
 }
 
-// Run runs the loop and the log writer until ctx ends or one of them fails. It returns nil in the
-// first case, and the error in the second. By then both have stopped, everything queued for the log
-// is written, and the Log and the channel of Committed are closed. Run can be called once.
+// Run runs the loop and the log writer until ctx ends or one of them fails. It returns their errors
+// and that of closing the Log. The end of ctx is no error. Run can be called once.
+//
+// When Run returns, both have stopped, and the Log and the channel of Committed are closed.
+// Everything queued for the log is written, unless the log writer has failed.
 func (n *Node) Run(ctx context.Context) error {
 	if !n.started.CompareAndSwap(false, true) {
 		return errors.New("run consensus: it runs or ran already")
@@ -310,8 +312,10 @@ func (l *loop) processArrivals(in *arrivals) error {
 	return nil
 }
 
-// executeEffects carries out the effects of a turn. It publishes the status first: an effect must
-// not reveal a change that the status does not show yet.
+// executeEffects carries out the effects of a turn: it announces a change of the leader, sends
+// raft's messages, passes work to the log writer and the applier, and answers reads. It publishes
+// the status before all that, because an effect must not reveal a change that the status does not
+// show yet.
 func (l *loop) executeEffects(eff effects) {
 	n := l.node
 	l.succession.update(l.now, l.core.soft.Lead, l.core.term, l.core.applyQueue.appliedTerm)

@@ -228,6 +228,7 @@ func Open(cfg Config) (*Node, error) {
 		cfg.Transport = confirmedTransport{cfg.Transport, cfg.ConfirmedPeers}
 	}
 
+	// Give raft its view of the log. If a member needs a snapshot, raft offers the applied state.
 	storage := newRaftStorage(hs, confchange.CloneConfState(cfg.ConfState),
 		position{cfg.PrevEntry.Index, cfg.PrevEntry.Term}, cfg.Entries)
 	storage.markFlushed(cfg.Applied) // the engine has these entries on disk
@@ -244,8 +245,8 @@ func Open(cfg Config) (*Node, error) {
 		return nil, fmt.Errorf("open consensus: %w", err)
 	}
 
-	// Committed has capacity 1: one batch waits while another is applied. Entries that are
-	// committed meanwhile enlarge the next batch.
+	// The channel committed has capacity 1: one batch waits while another is applied. Entries that
+	// are committed meanwhile enlarge the next batch.
 	n := &Node{
 		cfg:       cfg,
 		inbox:     newInbox(cmp.Or(cfg.QueuedProposals, maxQueuedProposals)),
@@ -275,8 +276,9 @@ func randomRoundID() (uint64, error) {
 }
 
 // validate checks the configuration, and that log and engine fit together. It returns the hard
-// state to start from: that of the log, with a commit index that is at least the engine's applied
-// index. After a crash, the log may have an older commit index.
+// state to start from. That is the log's, which a crash may have left out of date: so the commit
+// index is raised to the engine's applied index, and the term to that of the last entry. If the log
+// has no hard state, the result is empty.
 func (cfg *Config) validate() (*raftpb.HardState, error) {
 	switch {
 	case cfg.ID == raft.None, raft.IsLocalMsgTarget(cfg.ID):

@@ -176,8 +176,9 @@ func (l *loop) finishAccepted(offered []waitingProposal, replaced []int, bytes i
 	return requeued
 }
 
-// offerProposals makes entries of proposals and passes them to core.proposeEntries. v and replaced
-// are the results of that call. bytes is the size of the proposals' data.
+// offerProposals offers the proposals to raft as log entries, and returns one verdict for all of
+// them. If they are accepted, replaced has the positions in ps of the conf changes that raft has
+// left out because another one is pending. bytes is the total size of the proposals' data.
 func (l *loop) offerProposals(ps []waitingProposal) (v verdict, replaced []int, bytes int) {
 	// All entries live in one array, which reuses the memory of an earlier call. raft may keep the
 	// entries, so the loop gives up spareEntries here and takes it back below only if that is safe.
@@ -295,13 +296,14 @@ func (l *loop) dropProposals(ps []waitingProposal, err error) {
 	l.node.inbox.releaseRoom(len(ps), bytes, 0)
 }
 
-// stepMessages passes raft the messages that other members have sent, and records whether the
-// leader was heard. Proposals that raft does not accept now are queued, see proposeForwarded.
+// stepMessages passes the messages of other members to raft, and records when the leader was last
+// heard. If this member leads or knows no leader, it queues the forwarded proposals that raft does
+// not accept now. While its applier hangs, it ignores requests to take over leadership.
 func (l *loop) stepMessages(msgs []*raftpb.Message) {
 	for _, m := range msgs {
 		l.succession.hear(l.now, m.GetFrom())
 		if m.GetType() == raftpb.MsgTimeoutNow && l.applierStall.isStalled() {
-			continue // this member's applier hangs, so ignore the leader's request to take over
+			continue // a member whose applier hangs must not become the leader
 		}
 		if m.GetType() == raftpb.MsgProp {
 			// A leader, or a member without a leader, handles the proposal itself. A follower that

@@ -164,10 +164,12 @@ func (s *raftStorage) retainFor(member, index uint64) {
 
 func (s *raftStorage) releaseFor(member uint64) { delete(s.retained, member) }
 
-// compact frees memory after a flush of the engine. It drops the entries up to index, except the
-// last keep ones, which lagging members may need. If these take more than maxCatchUpBytes, it keeps
-// fewer. It never drops entries that are not flushed. It also keeps the entries that members need
-// after a snapshot in flight, as long as all entries together fit in maxRetained.
+// compact frees memory after a flush of the engine. It drops the entries up to index, except:
+//   - entries that are not flushed;
+//   - entries that follow a snapshot in flight, unless the whole log exceeds both s.maxRetained and
+//     minRetainedBytes;
+//   - the newest keep of the remaining entries, which lagging members may need. Fewer are kept if
+//     they exceed maxCatchUpBytes.
 func (s *raftStorage) compact(index, keep uint64) {
 	index = min(index, s.flushed)
 

@@ -184,8 +184,8 @@ func (w *logWriter) addMessages(msgs []*raftpb.Message) {
 
 	needsWrite := false // at least one message does more than move the commit index
 	for _, m := range msgs {
-		// Only a message with a hard state has a term. If no further hard state arrives for
-		// quietTicks, the writer syncs the commit index of this message; see tick.
+		// A message has a term only if it carries a hard state. Its commit index may not be synced
+		// at once, so restart the count of ticks after which the writer syncs it; see tick.
 		if m.GetTerm() != 0 {
 			w.mu.quiet = 1 // starts the count of ticks; 0 would mean that no sync is pending
 		}
@@ -270,8 +270,9 @@ func (w *logWriter) run() error {
 	return nil
 }
 
-// writeQueued writes the queued messages and the queued checkpoint, and syncs the commit index if
-// tick has asked for it. It reports whether stop was called before.
+// writeQueued writes the queued messages and the queued checkpoint. It also syncs the commit index
+// if no new hard state has come for quietTicks. stopped says that the writer has been told to stop,
+// so this write is its last.
 func (w *logWriter) writeQueued() (stopped bool, err error) {
 	msgs, cp, mustSyncCommit, stopped := w.takeQueued(w.spare)
 	w.spare = msgs // the next takeQueued reuses its memory
@@ -372,9 +373,10 @@ func (w *logWriter) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) er
 // sendResponses sends the responses in msgs that are addressed to other members. msgs must be
 // durable. The responses to this member reach the loop through the inbox instead.
 func (w *logWriter) sendResponses(msgs []*raftpb.Message) {
-	if w.transport == nil {
+	if w.transport == nil { // there are no other members
 		return
 	}
+
 	var out []*raftpb.Message
 	for _, m := range msgs {
 		for _, resp := range m.GetResponses() {

@@ -23,8 +23,8 @@ type chart struct {
 const chartWidth, chartHeight = 360, 100
 
 // drawCharts returns the charts of a cluster's samples, and how many minutes they cover. The
-// samples must be in the order of time. The charts end at the newest one, and chooseSpan sets their
-// length. drawCharts removes older samples from the caller's slice.
+// samples must be sorted oldest first. The charts end at the newest one. drawCharts drops the
+// samples before the start of the charts in place, so the caller must not use the slice afterwards.
 func (r *reader) drawCharts(samples []diagnosis.Sample) (charts []chart, minutes int) {
 	if len(samples) == 0 {
 		return nil, 0

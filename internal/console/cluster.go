@@ -96,7 +96,7 @@ func (r *reader) readLoad(ctx context.Context) (page, error) {
 	p := page{Title: "Load", Section: "cluster", Command: r.cluster.Command("top")}
 	top, err := r.cluster.ReadTop(ctx)
 	if err != nil {
-		return markUntold(p, err)
+		return markUntold(p, err) // if the members withhold the data, the page says why
 	}
 
 	// The rows show requests and bytes per second. top.Seconds is 0 if the counting has just begun.
@@ -114,7 +114,8 @@ func (r *reader) readLoad(ctx context.Context) (page, error) {
 		table := busiestTable{Title: list.Title}
 		for _, s := range list.stats[:min(len(list.stats), loadRows)] {
 			name := link{Text: telemetry.QuoteUnprintable(s.Name)}
-			// Members replace the bytes that they cannot print, so a link would miss such a prefix.
+			// A prefix links to its keys, unless the member has replaced unprintable bytes in it.
+			// Such a name is no longer the real prefix.
 			if list.namesArePrefixes && !strings.ContainsRune(s.Name, unicode.ReplacementChar) {
 				name.Address = r.address("keys", "prefix", s.Name)
 			}
@@ -371,9 +372,10 @@ func (p *usersPage) addRole(role roleRow) {
 	}
 }
 
-// describePermissions returns the permissions of a role as the page shows them. all has those that
-// the cluster lists for the role. The role root may read and write all keys, whatever all has.
-func (r *reader) describePermissions(role string, all []*authpb.Permission) (described []permission) {
+// describePermissions returns the permissions of a role as the page shows them. granted has those
+// that the cluster lists for the role. It is ignored for the role root, which may read and write
+// all keys.
+func (r *reader) describePermissions(role string, granted []*authpb.Permission) (described []permission) {
 	access := map[authpb.Permission_Type]string{
 		authpb.READ:      r.say("read"),
 		authpb.WRITE:     r.say("write"),
@@ -382,7 +384,7 @@ func (r *reader) describePermissions(role string, all []*authpb.Permission) (des
 	if role == rootRole {
 		return []permission{{access[authpb.READWRITE], r.describeRange(keyRange{})}}
 	}
-	for _, p := range all {
+	for _, p := range granted {
 		described = append(described,
 			permission{access[p.PermType], r.describeRange(parseRange(string(p.Key), string(p.RangeEnd)))})
 	}

@@ -101,14 +101,15 @@ var securityHeaders = map[string]string{
 var assets embed.FS
 
 // ServeHTTP implements [http.Handler]. It refuses unknown host names, requests from other sites and
-// unsupported methods. It serves assets without a session, and all other paths only with one.
+// unsupported methods. A read-only console also refuses the pages and forms that change keys.
+// ServeHTTP serves assets without a session, and pages and forms only with one.
 func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	for name, value := range securityHeaders {
 		w.Header().Set(name, value)
 	}
 	if !s.isKnownHost(r) {
 		advice := "Give the address with --url."
-		if s.Member != nil {
+		if s.Member != nil { // the console runs inside a member, which has other flags
 			advice = "Add the name to --host-whitelist, or use TLS."
 		}
 		http.Error(w, "The console does not know the host name of this address. "+advice, http.StatusMisdirectedRequest)

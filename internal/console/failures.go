@@ -64,8 +64,9 @@ func needsSignIn(err error) bool {
 		errors.Is(known, rpctypes.ErrAuthFailed)
 }
 
-// findRefusal returns the refusal for an error that the request has caused. ok is false if the
-// cluster or the connection to it has failed.
+// findRefusal returns the HTTP status and the text for an error that the request has caused, such
+// as a wrong password or a compacted revision. ok is false for all other errors, which count as
+// failures of the cluster or of the connection to it.
 func findRefusal(err error) (found refusal, ok bool) {
 	switch known := rpctypes.Error(err); {
 	case errors.As(err, &found): // err is a refusal already
@@ -147,7 +148,7 @@ func writeFailure(w http.ResponseWriter, r *http.Request, p page, err error) {
 	switch {
 	case body.IsReadDenied:
 		p.Error = "permission denied: your roles do not let you read these keys"
-	case body.NeedsSignIn && p.Unsent != nil:
+	case body.NeedsSignIn && p.Unsent != nil: // the user has tried to save a value
 		p.Error = "the session has ended, so nothing was written"
 	case errors.As(err, &endpoints):
 		p.Error = endpoints.describe(chooseLanguage(r))

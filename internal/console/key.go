@@ -358,8 +358,9 @@ func (r *reader) describeVersions(ctx context.Context, body *versionsPage, key s
 	}
 }
 
-// offerChanges adds the addresses that undo the newest version of a page and restore earlier ones,
-// if the user may write the key.
+// offerChanges adds restore and undo links to a page of versions, if the user may write the key.
+// Each earlier value gets a link that restores it. The newest version gets a link that undoes it,
+// but only if the user has just written it.
 func (r *reader) offerChanges(ctx context.Context, body *versionsPage, key string) {
 	// These checks may ask the cluster, so each runs at most once, and only if a row needs it.
 	mayWrite := sync.OnceValue(func() bool { return r.mayWrite(ctx, key) })

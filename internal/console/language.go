@@ -59,8 +59,8 @@ func parseLanguage(tag string) language {
 	return map[string]language{"en": english, "zh": chinese}[primary]
 }
 
-// chooseLanguage returns the language that the user has chosen, or else the one that the browser
-// prefers.
+// chooseLanguage returns the language for the response to r: the user's choice in the URL or in the
+// cookie, or else the supported language that the browser prefers. The default is English.
 func chooseLanguage(r *http.Request) language {
 	if l := parseLanguage(r.URL.Query().Get(languageParameter)); l != "" {
 		return l
@@ -68,6 +68,8 @@ func chooseLanguage(r *http.Request) language {
 	if cookie, err := r.Cookie(languageCookie); err == nil && parseLanguage(cookie.Value) != "" {
 		return parseLanguage(cookie.Value)
 	}
+
+	// The header looks like "zh-CN,en;q=0.8". The language with the highest weight q wins.
 	best, bestWeight := english, 0.0
 	for accepted := range strings.SplitSeq(r.Header.Get("Accept-Language"), ",") {
 		tag, quality, hasQuality := strings.Cut(accepted, ";")

@@ -240,8 +240,9 @@ func (c *liveChanges) collect(ctx context.Context, from int64, watch watchFunc) 
 // read opens a watch at the revision from, and puts its events into backlog. It skips and counts
 // the events for which backlog has no room. When the watch ends, read returns 0 and its error.
 //
-// read abandons the watch if from is compacted, or if the events from before the stream began
-// exceed c.replayBytes. It then returns the revision at which the caller must open the next watch.
+// read abandons the watch if from is compacted, or if the replay exceeds c.replayBytes. The replay
+// is the events up to c.now, the revision at which the live view was opened. read then returns the
+// revision at which the caller must open the next watch.
 func (c *liveChanges) read(
 	ctx context.Context, from int64, watch watchFunc, backlog chan<- *eventBatch,
 ) (resumeAt int64, err error) {
@@ -266,20 +267,20 @@ func (c *liveChanges) read(
 		receivedBytes += batch.bytes
 		isReplaying := res.Events[len(res.Events)-1].Kv.ModRevision < c.now
 		if isReplaying && receivedBytes > c.replayBytes {
-			return c.now + 1, nil // skip the remaining changes from before the stream began
+			return c.now + 1, nil // skip the rest of the replay
 		}
 	}
 	return 0, err
 }
 
-// add adds the events that pass the filter. It only counts those for which the next message has no
-// room.
+// add turns the events that pass the filter into rows for the next message. Once that message is
+// full, further such events are only counted, in c.more.
 func (c *liveChanges) add(events []*mvccpb.Event) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, e := range events {
-		// Without a filter, a message has room for liveEvents. Every event passes then, so a
-		// further one can be counted without the cost of making its row.
+		// Without a filter, a message is full at liveEvents rows. There is nothing to match, so the
+		// event can be counted without the cost of making its row.
 		if c.filter == "" && len(c.events) == liveEvents {
 			c.more++
 			continue
@@ -290,7 +291,7 @@ func (c *liveChanges) add(events []*mvccpb.Event) {
 			continue
 		}
 
-		// With a filter, a message has room for filteredEvents.
+		// With a filter, a message is full at filteredEvents rows.
 		if len(c.events) == filteredEvents {
 			c.more++
 			continue
@@ -299,7 +300,8 @@ func (c *liveChanges) add(events []*mvccpb.Event) {
 	}
 }
 
-// take removes the events, and returns them as a message.
+// take returns the next message for the browser, and resets the rows and counts that it reports. If
+// a watch has ended, the message has the reason as its Error.
 func (c *liveChanges) take() liveMessage {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -307,7 +309,7 @@ func (c *liveChanges) take() liveMessage {
 	skipped := int(c.skipped.Swap(0)) // events for which the backlog had no room
 	if c.filter == "" {
 		message.More += skipped
-	} else if skipped > 0 { // the filter has not seen these events, so they cannot be counted
+	} else if skipped > 0 { // it is unknown how many of them match the filter
 		message.IsCut = true
 	}
 	if c.ended != nil {
@@ -317,7 +319,9 @@ func (c *liveChanges) take() liveMessage {
 	return message
 }
 
-// streamEvents sends messages until the browser leaves or a watch ends.
+// streamEvents sends the collected changes to the browser every liveInterval. Without news, it only
+// sends an empty message after each liveHeartbeat. It returns when a send fails, or when it has
+// reported the end of a watch.
 func (r *reader) streamEvents(w http.ResponseWriter, changes *liveChanges) {
 	if !new(liveMessage).send(w, r.language) { // so that the browser knows that the stream has begun
 		return
@@ -352,7 +356,8 @@ func (r *reader) describeEvent(e *mvccpb.Event) keyRow {
 	v := r.inspect(key, e.Kv.Value)
 	row.Value = r.newPreview(key, row.Revision, v)
 	if !v.IsSecret && v.Object == "" && v.Encryption == "" {
-		// An event has no match to highlight, so Before and Match stay empty.
+		// A preview splits its text into Before, Match and After, to highlight a search result.
+		// An event has nothing to highlight, so all its text goes into After.
 		row.Value.After = flatten(v.bytes, 0, previewBytes)
 		if v.Size() > previewBytes {
 			row.Value.After += "…"

@@ -71,7 +71,8 @@ type backupCard struct {
 	Details      []string
 }
 
-// readOverview returns the overview of the cluster, with charts of the members' samples.
+// readOverview returns the overview of the cluster, with charts of the members' samples. If the
+// browser must sign in to see the details, it returns an error that leads to the sign-in form.
 func (r *reader) readOverview(ctx context.Context) (page, error) {
 	const withSamples = true
 	status, err := r.cluster.ReadStatus(ctx, withSamples)
@@ -164,7 +165,8 @@ func filterProblems(all []Problem, keyOrSeverity string) []Problem {
 	})
 }
 
-// describeHealth returns the words for the most severe problem of a cluster.
+// describeHealth returns the level, the headline and a sentence that sum up the state of the
+// cluster. They describe its most severe problem. A cluster that has only notes counts as healthy.
 func (r *reader) describeHealth(status *Status) health {
 	find := func(keyOrSeverity string) []Problem { return filterProblems(status.Problems, keyOrSeverity) }
 	c := status.Cluster
@@ -207,8 +209,8 @@ func (r *reader) describeMember(m *diagnosis.Member, problems []Problem) memberC
 }
 
 // describeData returns the card with the size of a member's data, its quota and its number of keys.
-// It returns nil if the size is unknown. The level of the card also reflects the quota problems of
-// the whole cluster, which are among problems.
+// It returns nil if the size is unknown. problems are those of the whole cluster. So the card can
+// show a full or nearly full quota even if m itself still has room.
 func describeData(m *diagnosis.Member, problems []Problem) *dataCard {
 	// A metric that the member does not report is NaN. That counts as 0, like a negative value.
 	valueOrZero := func(metric string) int64 {

@@ -290,8 +290,8 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 	var next string
 	t, err := r.readTree(ctx, func(t *tree) (err error) {
 		// A member of etcd counts all keys up to the end of a requested range, so a short range is
-		// faster. So the previous page has guessed a prefix of all keys on this page, and passes
-		// its length as "shared". With t.split, the first requests end after that prefix.
+		// faster. The previous page has guessed that all keys of this page begin with the first
+		// "shared" bytes of from. t.split makes the first requests cover only such keys.
 		guessedLength := min(r.number("shared"), int64(len(from)))
 		guessedPrefix := from[:guessedLength]
 		t.split = withPrefix(guessedPrefix).End

@@ -144,7 +144,9 @@ type planRow struct {
 	revision int64 // of the key's present value, 0 if it has none
 }
 
-// count counts a step, and fails if the plan becomes too large.
+// count adds a step to the plan's totals of writes, skipped keys and bytes, and records why a
+// skipped key is left alone. It returns errPlanTooLarge if the plan now exceeds maxPlanKeys or
+// maxPlanBytes. Skipped keys count towards both limits.
 func (p *plan) count(s revert.Step) error {
 	if s.Skipped == "" {
 		p.Writes++
@@ -247,10 +249,11 @@ type bulkWriter interface {
 	Write(ctx context.Context, onSkip func(revert.Step)) (revert.Result, error)
 }
 
-// writePlan writes the steps of w, and returns the address of the page with the result (see
-// readDone). s contains the keys of all steps. writePlan ignores the end of ctx, so that a browser
-// that leaves or reloads the page does not stop the write halfway.
-func (r *reader) writePlan(ctx context.Context, w bulkWriter, s selection) (string, error) {
+// writePlan writes the changes that w has planned, and returns the address of the result page (see
+// readDone). keys is the key or prefix that the plan covers. writePlan ignores the cancellation of
+// ctx, so that a browser that leaves or reloads the page does not stop the write halfway. It gives
+// up after bulkTimeout.
+func (r *reader) writePlan(ctx context.Context, w bulkWriter, keys selection) (string, error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), bulkTimeout)
 	defer cancel()
 	var skippedLate int64 // keys that the preview would write, but that are left alone after all
@@ -274,13 +277,14 @@ func (r *reader) writePlan(ctx context.Context, w bulkWriter, s selection) (stri
 	revisionsSpanned := result.Revision - result.Previous
 	othersHaveWritten := revisionsSpanned > int64(result.Transactions)
 
-	// The result page offers to undo the whole span, which may include the changes of those
-	// clients. The preview of that undo notices them if it finds more keys than ownKeys.
-	var ownKeys int64 // 0 turns that check off
+	// The result page offers to undo all of these revisions, which could also undo the changes of
+	// other clients. So pass on how many keys this write has changed. The preview of the undo
+	// compares that with the number of keys that it finds.
+	var ownKeys int64 // 0 turns the comparison off
 	if othersHaveWritten {
 		ownKeys = int64(result.Restored + result.Deleted)
 	}
-	return r.addressOf(s, "done", "own", formatNumber(ownKeys), "written", formatNumber(int64(result.Restored)),
+	return r.addressOf(keys, "done", "own", formatNumber(ownKeys), "written", formatNumber(int64(result.Restored)),
 		"deleted", formatNumber(int64(result.Deleted)), "late", formatNumber(skippedLate),
 		"since", formatNumber(result.Previous), "until", formatNumber(result.Revision),
 		"leased", r.query.Get("leased")), nil
@@ -293,9 +297,10 @@ type donePage struct {
 	Undo, Show             string // addresses
 }
 
-// readDone returns the page with the result of writePlan, which has put the numbers into the
-// address. If keys were written, "since" and "until" enclose their revisions, and the page offers
-// to undo them.
+// readDone returns the page that shows how many keys a write has changed, and offers to undo the
+// write. It takes all numbers from the address that writePlan has built. "since" is the revision
+// before the write, and "until" is the revision of its last transaction. If either is missing, the
+// page offers no undo.
 func (r *reader) readDone(context.Context) (page, error) {
 	s := r.selectKeys()
 	p := r.newKeyPage(s.Name, "")
@@ -355,10 +360,12 @@ func newFormHandler(submit func(*reader, context.Context) (string, error)) handl
 	}
 }
 
-// serveForm answers the posted form of that name. It calls submit, and redirects the browser to the
-// address that submit returns. An empty address means that submit has answered the request itself.
-// After an error, serveForm sends the form to sign in if the cluster requires a login, and
-// otherwise a page with the error.
+// serveForm handles a posted form. name is the name of its route, which selects the timeout. submit
+// carries out the form, and returns the address to which the browser is redirected. It returns ""
+// if it has written the response itself.
+//
+// If the request fails because the cluster requires a login, serveForm shows the sign-in page.
+// After any other error it shows an error page.
 func (s *Server) serveForm(
 	w http.ResponseWriter, r *http.Request, current *session, name string,
 	submit func(*reader, context.Context) (string, error),
@@ -368,7 +375,9 @@ func (s *Server) serveForm(
 	rd, signedIn, err := s.openReader(r, current)
 	ctx, end := s.beginRequest(r.Context(), name)
 	defer end()
-	var next, user string
+
+	// The address may have a long key in abbreviated form, and submit needs the whole key.
+	var next, user string // user is for the error page
 	if err == nil {
 		user, err = rd.cluster.API().Username, rd.expandKey(ctx)
 	}

@@ -182,9 +182,12 @@ func (s *scan) visitNames(
 // keyAfter returns the lowest possible key after that of kv.
 func keyAfter(kv *mvccpb.KeyValue) string { return string(kv.Key) + "\x00" }
 
-// readValues reads the values for the first s.values keys in names, which has at least one key. It
-// reads them as the range from s.from to end, so part has the keys that are in this range now.
-// readValues then adapts s.values, so that responses have about scanBytes.
+// readValues reads the next batch of keys with their values. names lists the unvisited keys and
+// must not be empty. s.values is the size of the batch, and is adjusted so that responses have
+// about scanBytes.
+//
+// part has all keys that now exist in [s.from, end). They differ from the first keys of names if
+// other clients have created or deleted keys since the listing.
 func (s *scan) readValues(
 	ctx context.Context, c clientv3.KV, names []*mvccpb.KeyValue,
 ) (part []*mvccpb.KeyValue, end string, err error) {
@@ -225,9 +228,9 @@ type progress struct {
 // may have been added since they were counted.
 func (p progress) Percent() int64 { return min(100*p.Seen/max(p.Total, 1), 99) }
 
-// continueScan runs a scan for one page, from the position that linkNext has put into the page's
-// address. If further pages follow, the progress also has the total number of keys, which the first
-// page counts.
+// continueScan runs s for one page, and returns the progress over all pages so far. The scan
+// resumes at the position in the page's query parameters, which linkNext has set on the previous
+// page. The total number of keys is counted only if the scan needs more than one page.
 func (r *reader) continueScan(ctx context.Context, s *scan) (p progress, err error) {
 	// On the first page, the parameters of the position are missing, and so empty or 0. "shared" is
 	// bounded so that it fits into an int on every platform.

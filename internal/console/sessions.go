@@ -106,8 +106,10 @@ func (ss *sessions) find(key sessionKey, isUsed bool) *session {
 	return found
 }
 
-// add adds the session s and returns it. If there is one with the same key, add returns that
-// instead. Above maxSessions, add evicts a session. If ss is closed, add ends s and returns it.
+// add stores s, starts its idle timer and returns it. If there are then more than maxSessions, add
+// evicts one. In two cases s is not stored:
+//   - If a session with the same key exists, add returns that session.
+//   - If ss is closed, add ends s before returning it, so that its requests fail.
 func (ss *sessions) add(s *session) *session {
 	ss.mu.Lock()
 	if ss.isClosed {

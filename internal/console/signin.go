@@ -41,9 +41,12 @@ func (s *Server) admit(w http.ResponseWriter, r *http.Request, name string) *ses
 	return current
 }
 
-// admitAtMember is admit for the console of a member, which is open to all its clients. Browsers
-// that have not signed in get no cookie. They share a session if they have the same address and
-// certificate, because they then have the same rights.
+// admitAtMember returns the session of a request for the named page, in a console that a member
+// serves. If another site has caused the request, it answers the request itself and returns nil.
+//
+// Such a console is open to all clients of the member. Browsers that have not signed in get no
+// cookie. They share a session if they have the same address and certificate, because they then
+// have the same rights.
 func (s *Server) admitAtMember(w http.ResponseWriter, r *http.Request, name string) *session {
 	// A browser also sends its certificate with a request that another site has caused. Such a
 	// request must not read from the cluster. "same-site" is foreign too: it means another origin

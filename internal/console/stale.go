@@ -94,24 +94,25 @@ func isUnavailable(err error) bool {
 	return code == codes.Unavailable || code == codes.DeadlineExceeded
 }
 
-// findReadable returns the ranges that the user may read. On a stale page, these are the last known
-// ones.
+// findReadable returns the key ranges that the user may read, and remembers them for an outage.
+// Reading roles needs a majority. So if the page is marked as stale, findReadable returns the
+// remembered ranges, or ErrPermissionDenied if they belong to another user.
 func (r *reader) findReadable(ctx context.Context) ([]keyRange, error) {
-	c, m := r.cluster.API(), r.outage
+	client, memory := r.cluster.API(), r.outage
 	if r.isStale {
-		m.mu.Lock()
-		defer m.mu.Unlock()
-		if m.user != c.Username { // no ranges of this user are known
+		memory.mu.Lock()
+		defer memory.mu.Unlock()
+		if memory.user != client.Username { // no ranges of this user are known
 			return nil, rpctypes.ErrPermissionDenied
 		}
-		return m.readable, nil
+		return memory.readable, nil
 	}
 
-	ranges, err := readAllowedRanges(ctx, c, authpb.READ)
+	ranges, err := readAllowedRanges(ctx, client, authpb.READ)
 	if err == nil {
-		m.mu.Lock()
-		defer m.mu.Unlock()
-		m.user, m.readable = c.Username, ranges
+		memory.mu.Lock()
+		defer memory.mu.Unlock()
+		memory.user, memory.readable = client.Username, ranges
 	}
 	return ranges, err
 }

@@ -29,15 +29,17 @@ type exportPage struct {
 	Submit, Cancel  string
 }
 
-// readExport returns the preview of an export, which counts the keys with a prefix. Its form names
-// the revision of this count, so that serveExport sends the same keys.
+// readExport returns the preview of an export: a page that counts the keys with the prefix in the
+// query. The form on the page carries the revision of the count, so that serveExport sends the keys
+// of that revision.
 func (r *reader) readExport(ctx context.Context) (page, error) {
 	s := selection{Name: r.query.Get("prefix")}
 	p := r.newKeyPage(s.Name, r.commandOf(s, "export"))
 	p.Title = "Export"
 	body := exportPage{Cancel: r.showAddress(s)}
 
-	// The preview runs an export that writes no key. Its filter sees each key, and counts it.
+	// To count the keys, run an export whose filter sees each key and omits it. Keys with a lease
+	// or a secret value are exported only on request, so body.Keys and body.Bytes exclude them.
 	countAndOmit := func(kv *mvccpb.KeyValue) bool {
 		isSecret := r.inspect(string(kv.Key), kv.Value).IsSecret
 		if kv.Lease != 0 {
@@ -57,9 +59,8 @@ func (r *reader) readExport(ctx context.Context) (page, error) {
 	return p, err
 }
 
-// serveExport sends the file that readExport has described. The file has the keys with secret
-// values only if the form asks for them. The response is the file itself, so serveForm gets no
-// address to lead to.
+// serveExport sends the export file, at the revision of its preview (see readExport). The file has
+// keys with a lease or a secret value only if the form asks for them.
 func (s *Server) serveExport(w http.ResponseWriter, r *http.Request, current *session, name string) {
 	r.Body = http.MaxBytesReader(w, r.Body, maxSmallForm)
 	s.serveForm(w, r, current, name, func(rd *reader, ctx context.Context) (string, error) {
@@ -76,7 +77,7 @@ func (s *Server) serveExport(w http.ResponseWriter, r *http.Request, current *se
 		if err != nil && file.hasBegun {
 			panic(http.ErrAbortHandler) // so that the browser marks the download as failed
 		}
-		return "", err
+		return "", err // no address to redirect to, because the response is the file itself
 	})
 }
 
@@ -256,8 +257,8 @@ func (r *reader) planImport(
 	return i, found, cmp.Or(err, guard.err)
 }
 
-// readImport returns the form that chooses a file. If the parameters name an uploaded file, it
-// returns the preview of its import.
+// readImport returns the import page. At first the page has only a form to upload a file. Once the
+// query names an uploaded file, the page also previews what its import would write and skip.
 func (r *reader) readImport(ctx context.Context) (page, error) {
 	s := selection{Name: r.query.Get("prefix")}
 	p := r.newKeyPage(s.Name, "")
@@ -276,6 +277,7 @@ func (r *reader) readImport(ctx context.Context) (page, error) {
 		return p, err
 	}
 
+	// The page shows the command line that does the same import.
 	command := "import" + r.leaseFlags()
 	if s.Name != "" {
 		command += " --prefix=" + r.cluster.Quote(s.Name)
@@ -285,8 +287,8 @@ func (r *reader) readImport(ctx context.Context) (page, error) {
 	}
 	p.Command = r.cluster.Command(command, file.name)
 
-	// planImport stores the current revision in i.Revision, and the form passes it on to
-	// importFile.
+	// Compare the file with the current keys. i.Revision is then the revision of this preview,
+	// which the submit address below passes on to importFile.
 	body.plan, body.File = &plan{Cancel: r.showAddress(s)}, file.name
 	addToPreview := func(step revert.Step) error { return r.addStep(body.plan, step) }
 	i, found, err := r.planImport(ctx, file, latestRevision, addToPreview)
@@ -313,7 +315,7 @@ func (r *reader) readImport(ctx context.Context) (page, error) {
 // importFile writes the keys that readImport has shown, except those that have changed since. It
 // returns the address of the page with the result.
 func (r *reader) importFile(ctx context.Context) (string, error) {
-	preview, err := r.previewed()
+	previewRevision, err := r.previewed()
 	if err == nil {
 		// With this check, a browser that has signed out is asked to sign in. Otherwise it would
 		// only learn that the file is gone.
@@ -327,9 +329,10 @@ func (r *reader) importFile(ctx context.Context) (string, error) {
 		return "", err
 	}
 
-	// The steps of the preview were not kept, so find them again at its revision.
+	// The preview was not kept, so compare the file with the keys again, at the same revision. The
+	// new plan only counts the keys, to refuse an import that exceeds the limits of a plan.
 	refuseTooMany := new(plan).count
-	i, found, err := r.planImport(ctx, file, preview, refuseTooMany)
+	i, found, err := r.planImport(ctx, file, previewRevision, refuseTooMany)
 	defer discard(i)
 	if err != nil {
 		return "", err

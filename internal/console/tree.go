@@ -291,7 +291,8 @@ func parseRange(key, end string) keyRange {
 	return keyRange{key, end}
 }
 
-// joinRanges sorts ranges and joins those that touch.
+// joinRanges returns the ranges in order, with those that overlap or touch joined into one. It
+// sorts its argument in place.
 func joinRanges(all []keyRange) []keyRange {
 	slices.SortFunc(all, func(a, b keyRange) int { return cmp.Compare(a.Start, b.Start) })
 	var joined []keyRange
@@ -302,9 +303,9 @@ func joinRanges(all []keyRange) []keyRange {
 		}
 		switch last := &joined[len(joined)-1]; {
 		case last.End == "": // last has all further keys
-		case last.End < r.Start:
+		case last.End < r.Start: // there is a gap between them
 			joined = append(joined, r)
-		case r.End == "" || r.End > last.End:
+		case r.End == "" || r.End > last.End: // r extends last
 			last.End = r.End
 		}
 	}

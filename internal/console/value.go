@@ -155,7 +155,9 @@ type shownValue struct {
 	Notes      []string // about the parts that the text omits or replaces
 }
 
-// show returns a value in a view. If the value has no such view, show chooses the best one.
+// show formats a value for display in a view, such as YAML, JSON or hex. If the view is not offered
+// for this value, show uses the first one that is. Plain text and hex dumps are cut if they are too
+// long. The notes of the result tell the user what was left out or replaced.
 func (r *reader) show(v storedValue, view string) shownValue {
 	if views := v.listViews(); !slices.Contains(views, view) {
 		view = views[0]
@@ -190,11 +192,12 @@ func (r *reader) show(v storedValue, view string) shownValue {
 	return shown
 }
 
-// formatStructure returns an object of Kubernetes or a JSON value in a view with indents. It
-// returns "" if the value is damaged, or the text too long.
+// formatStructure returns a Kubernetes object or a JSON value as indented text. The text is YAML
+// for viewYAML, YAML without metadata.managedFields for viewObject, and otherwise JSON. It returns
+// "" if the value is damaged, or the text too long.
 func (r *reader) formatStructure(v storedValue, view string) string {
 	value := v.bytes
-	if v.Object != "" {
+	if v.Object != "" { // a Kubernetes object, which is converted to JSON first
 		var err error
 		if value, err = r.cluster.DecodeObject(value); err != nil {
 			return ""

@@ -376,12 +376,13 @@ type progressWriter struct {
 	loop   sync.WaitGroup
 }
 
-// start writes PROGRESS and keeps it up to date until stop is called. keepsTimes says that the file
-// system of the raft log stores modification times. start makes the same check for the file system
-// of PROGRESS.
+// start writes PROGRESS and keeps it up to date until stop is called. PROGRESS says that a member
+// is running only if a later start can recognize a copy by its modification times. The file systems
+// of the raft log and of PROGRESS must both store these times. keepsTimes says whether that of the
+// log does.
 func (w *progressWriter) start(keepsTimes bool) {
-	// Write PROGRESS, and check that the file system has stored its modification time. If not,
-	// write it again with running unset. Otherwise the next start would take it for a copy.
+	// Test the file system of PROGRESS by writing the file. If its modification time was not
+	// stored, write it again with running unset. Otherwise the next start would take it for a copy.
 	w.running = keepsTimes
 	w.writeCurrent()
 	if keepsTimes && !hasContentTime(w.fsys, w.path) {

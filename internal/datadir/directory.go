@@ -140,8 +140,8 @@ func Open(ctx context.Context, o Options) (*Directory, error) {
 		return nil, err
 	}
 
-	// The condition is read under the lock, because the previous member writes PROGRESS when it
-	// stops.
+	// Find out how the last run has left the directory. This needs the lock, because the previous
+	// member still writes the file PROGRESS when it stops.
 	var err error
 	if d.condition, err = NewLayout(o.Files, o.DataDir, o.WALDir).ReadCondition(o.Files); err != nil {
 		return nil, errors.Join(err, d.Close())
@@ -151,7 +151,8 @@ func Open(ctx context.Context, o Options) (*Directory, error) {
 			zap.String("path", d.memberDir))
 	}
 
-	// Inline is set in simulations. They get no retainer, so replaced engines are removed at once.
+	// The retainer delays the removal of replaced engines. Simulations, which set Inline, get none
+	// and remove them at once.
 	if !o.WAL.Inline {
 		d.retainer = files.NewRetainer(o.Logger, o.Files.RemoveAll, o.FreeBytes)
 	}
@@ -194,6 +195,7 @@ func (d *Directory) Close() error {
 // that a crash has interrupted, and takes over the directory of an etcd member. It writes FORMAT in
 // a new directory, and removes files that the member cannot use.
 func (d *Directory) prepare(ctx context.Context) error {
+	// If a conversion back to etcd was interrupted, remove the rest of Dolmen's files.
 	if err := d.finishConversion(); err != nil {
 		return err
 	}
@@ -211,8 +213,8 @@ func (d *Directory) prepare(ctx context.Context) error {
 	}
 
 	if d.condition.Copied {
-		// In a copy, the key index and the entries for the backup can be newer than the raft log. A
-		// member can do without both.
+		// The directory was copied while a member ran on it. So the saved key index and the
+		// backup's spool can be newer than the raft log. Remove both: a member can do without them.
 		if err := errors.Join(d.Files.RemoveAll(d.IndexFile()),
 			d.Files.RemoveAll(d.memberPath(backupDir))); err != nil {
 			return err

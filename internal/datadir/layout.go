@@ -111,8 +111,8 @@ type Layout struct {
 }
 
 // NewLayout returns the layout of a data directory. logDir is the directory of the raft log if that
-// is outside the data directory, otherwise empty. If the FORMAT file cannot be read, Engine is the
-// default directory.
+// is outside the data directory, otherwise empty. Layout.Engine is the directory that the FORMAT
+// file names, or the default one if that file is unreadable or names no valid directory.
 func NewLayout(fsys files.System, dataDir, logDir string) Layout {
 	member := MemberDir(dataDir)
 	engineName := engineDir
@@ -184,7 +184,7 @@ func (d *Directory) loadFormat() error {
 			ErrMismatch, d.memberDir, got.Engine, got.Engine)
 	}
 
-	// Validate the name of the engine's directory here, because engineDirName does not.
+	// Refuse an invalid name of the engine's directory now. Later uses of d.format trust it.
 	if _, err := engineDirOf(got); err != nil {
 		return err
 	}

@@ -272,9 +272,10 @@ func (r *restore) buildLogDir() string {
 	return filepath.Join(r.note.WAL, buildPrefix+r.note.ID)
 }
 
-// prepareTarget creates the directory in which the member is built, and locks it. Then it removes
-// the files of an interrupted restore and checks that the data directory and the directory of the
-// log are empty. Last, it writes the RESTORE file. After a success, the caller must call finish.
+// prepareTarget gives this restore an empty, locked directory in which to build the member. It
+// removes the files of an interrupted restore, and fails if the data directory or the directory of
+// the log has other content. It also writes the file RESTORE, from which a later restore learns
+// where this one puts its log. After a success, the caller must call finish.
 func (r *restore) prepareTarget() (err error) {
 	// Refuse a directory that is in use before creating anything in it. If the build directory
 	// exists, another restore runs or was interrupted, and only the check under the lock decides.
@@ -400,11 +401,11 @@ func (r *restore) removeInterrupted() error {
 }
 
 // removeLog removes the raft log that an incomplete restore has written outside the member's
-// directory. note is the content of that restore's RESTORE file. removeLog only removes a log with
-// the identity in the note, so never that of a member.
+// directory. note is the content of that restore's RESTORE file, which has the path and the random
+// ID of its log. A log with another ID is left alone, because it may belong to a member.
 func (r *restore) removeLog(note restoreNote) error {
-	// Without a path, any log is within the build directory, which the caller clears. Without an
-	// identity, as in the notes of older versions, the log cannot be told from that of a member.
+	// If the note has no path, the log is within the build directory, which the caller clears. If
+	// it has no ID, an older version wrote it, and the log cannot be told from that of a member.
 	if note.WAL == "" || note.ID == "" {
 		return nil
 	}
@@ -487,7 +488,8 @@ func (r *restore) writeRecord(contents *etcdfile.Contents) error {
 	return files.WriteJSON(r.Files, filepath.Join(r.buildDir(), restoredFile), record)
 }
 
-// writeArchiveNotes writes RestoreOptions.ArchiveNotes, if there are any.
+// writeArchiveNotes writes the files that tell the new member's continuous backup from which
+// archived state it was restored. It does nothing unless the restore is from an archive.
 func (r *restore) writeArchiveNotes() error {
 	if len(r.opts.ArchiveNotes) == 0 {
 		return nil

@@ -31,9 +31,9 @@ func segmentBytes(volume int64) int64 {
 	return min(max(volume/segmentShare, minSegmentBytes), wal.DefaultSegmentBytes)
 }
 
-// Space returns the free space for the engine and the raft log, which may be on different volumes.
-// The error is errors.ErrUnsupported on systems that do not report the free space. Of two volumes,
-// the result describes the one that has less left above its reserve.
+// Space returns the free disk space for the engine and the raft log, and the reserve that must stay
+// free. If the two are on different volumes, the result describes the volume that has less left
+// above its reserve. The error is errors.ErrUnsupported on systems that do not report free space.
 func (o Options) Space() (files.Space, error) {
 	dataDir, logDir := MemberDir(o.DataDir), WALDir(o.DataDir, o.WALDir)
 	dataSize, dataFree, err := o.Files.Space(dataDir)
@@ -47,6 +47,8 @@ func (o Options) Space() (files.Space, error) {
 
 	// The engine must be flushed each time the log has grown by flushBytes.
 	flushBytes := min(segmentBytes(dataSize), segmentBytes(logSize))
+
+	// The engine's volume counts as full if a flush may not fit.
 	roomForFlush := segmentBytes(dataSize) / flushShare
 	dataFull := dataFree < roomForFlush
 

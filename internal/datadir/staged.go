@@ -193,8 +193,8 @@ func (d *Directory) otherStaged() (staged []uint64, err error) {
 }
 
 // recordedInstall returns the index of the staged engine that must replace the engine in use: the
-// newest one whose snapshot the raft log has recorded. staged has the indexes of all staged
-// engines. applied is the index that the engine in use has applied.
+// newest one whose snapshot the raft log has recorded. staged has the indexes of the staged engines
+// that are not in use. applied is the index that the engine in use has applied.
 //
 // The log records a snapshot as a checkpoint. Flushes of the engine write checkpoints too, but
 // never above applied. So a checkpoint above applied is that of a snapshot.

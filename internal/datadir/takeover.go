@@ -120,9 +120,10 @@ func (d *Directory) importNewerEtcd(ctx context.Context) error {
 			etcdIndex, etcdTerm, engineAt.Index, engineAt.Term)
 	}
 
-	// etcd 3.5 and 3.6 may have built the database from the log alone. If the cluster began with a
-	// restored snapshot, that database lacks the snapshot's data. So keep the engine if the log
-	// continues from the engine's index. The member then applies all entries that etcd has added.
+	// Keep the engine if the log has all entries after the engine's index: the member then catches
+	// up by applying them. That is safer than an import, because etcd 3.5 and 3.6 may have rebuilt
+	// their database from the log alone. If the cluster began with a restored snapshot, such a
+	// database lacks the snapshot's data.
 	logContinuesEngine := wal.Verify(d.Files, d.logDir, engineAt.Index) == nil
 	if logContinuesEngine {
 		return nil
@@ -269,8 +270,8 @@ func (d *Directory) openEtcd(ctx context.Context) (*etcdfile.File, error) {
 	return file, nil
 }
 
-// waitForEtcd opens etcd's database. If an etcd member has the database open, waitForEtcd logs that
-// it waits. After lockWarnAfter it logs a warning, and waits on until ctx ends.
+// waitForEtcd opens etcd's database. If an etcd member has it locked, waitForEtcd waits until the
+// lock is free or ctx ends. It logs when the wait begins, and warns once after lockWarnAfter.
 func (d *Directory) waitForEtcd(ctx context.Context) (*etcdfile.File, error) {
 	path := d.memberPath(etcdDatabase)
 

@@ -105,10 +105,10 @@ func ConvertToEtcd(ctx context.Context, o Options, opts ConvertOptions) (_ *Etcd
 		return nil, err
 	}
 
-	// With Reached, markLog detects a log that has lost its end. The other fields of d.condition
-	// stay unset on purpose, so that a directory that was copied from a running member is not
-	// repaired. If it needs repairs, the conversion fails, and the operator must first start Dolmen
-	// on it.
+	// Take only Reached from the directory's condition: with this index, opening the log fails if
+	// it has lost its end. Copied and LogCopied stay unset on purpose, so that a directory that was
+	// copied from a running member is not repaired. If it needs repairs, the conversion fails, and
+	// the operator must first start Dolmen on it.
 	condition, err := NewLayout(o.Files, o.DataDir, o.WALDir).ReadCondition(o.Files)
 	if err != nil {
 		return nil, err
@@ -223,9 +223,10 @@ func (d *Directory) finishConversion() error {
 }
 
 // removeLogID removes the ID file from the raft log of a directory that was given back to etcd.
-// That file ties the log to Dolmen's data, so a later takeover would refuse a log that still has
-// it. The file at formatBackPath, the former FORMAT, records the identity to remove. removeLogID
-// fails if d.logDir has no log, because the log may then be elsewhere and still have its identity.
+// That file ties the log to Dolmen's data, so Dolmen would refuse the log if it took the directory
+// over again. The file is removed only if its ID is the one in the former FORMAT file, which is at
+// formatBackPath. If FORMAT has an ID but d.logDir has no log, removeLogID fails, because the log
+// may be elsewhere and still have its ID file.
 func (d *Directory) removeLogID(formatBackPath string) error {
 	format, err := ReadFormat(d.Files, formatBackPath)
 	if err != nil {
@@ -244,8 +245,8 @@ func (d *Directory) removeLogID(formatBackPath string) error {
 	if err != nil {
 		return err
 	}
-	// An earlier call has removed the identity, or the log belongs to other data and must not be
-	// changed.
+	// The IDs differ if an earlier call has already removed the file, or if the log belongs to
+	// other data and must not be changed.
 	if id != format.Log {
 		return nil
 	}

@@ -322,11 +322,10 @@ func (m Metrics) nameOf(id string) string {
 	return ""
 }
 
-// add assigns an answer to its member. A member gets several answers if it was asked at several
-// addresses.
+// add merges an answer into its member in c.Members, or appends a new member if none matches. A
+// member gets several answers if it was asked at several addresses.
 func (c *Cluster) add(a Answer) {
-	// An answer without an ID is matched by its address. An answer that matches no member gets its
-	// own entry.
+	// Find the member by the ID in the answer, or by the address if the answer has no ID.
 	at := slices.IndexFunc(c.Members, func(m *Member) bool {
 		if a.ID != "" {
 			return a.ID == m.ID
@@ -348,9 +347,14 @@ func (c *Cluster) add(a Answer) {
 	m.mergeAnswer(a)
 }
 
-// mergeAnswer combines the member's answer so far with a, the answer at one of its addresses.
-// The first successful answer is kept. But a member can serve gRPC and metrics at different
-// addresses. It then gets the answer that has the metrics, and the address that has gRPC.
+// mergeAnswer merges a, the answer at one of the member's addresses, into m.Answer. Usually the
+// first successful answer is kept, with two exceptions:
+//
+//   - If the member serves gRPC and metrics at different addresses, m gets the answer that has the
+//     metrics, but the Address and ReadError of gRPC.
+//   - If a read has succeeded only in a, m gets the Address of a.
+//
+// m.Serves is true if a read has succeeded at any address.
 func (m *Member) mergeAnswer(a Answer) {
 	servesAtAnyAddress := m.Serves || a.Serves
 	oldLacksMetrics, newLacksMetrics := m.Unread != "", a.Unread != ""

@@ -23,9 +23,9 @@ func podNumber(m *Member) int {
 	return -1
 }
 
-// refineForPods adapts the advice about missing members if they are those in the pods of the Helm
-// chart with the highest numbers. That is the result of reducing the chart's value replicas without
-// removing the members first. In all other cases it leaves p unchanged.
+// refineForPods changes the advice of p if members seem to be down because the operator has reduced
+// the Helm chart's value replicas without removing them first. The sign of that is that the missing
+// members are those in the pods with the highest numbers. In all other cases it leaves p unchanged.
 func refineForPods(c *Cluster, p *Problem) {
 	missing := slices.DeleteFunc(c.own(), func(m *Member) bool { return m.Listed == nil || m.runs() })
 	isAboutMissing := p.Key == "quorum-lost" || p.Key == "member-down"

@@ -94,8 +94,9 @@ func byShare(a, b PrefixUsage) int { return cmp.Compare(b.Share(), a.Share()) }
 
 func byGrowth(a, b PrefixUsage) int { return cmp.Compare(b.GrownBytes, a.GrownBytes) }
 
-// Summary returns a copy of the page with only the largest, the fullest, the fastest growing and
-// the shared prefixes.
+// Summary returns a shallow copy of the page with fewer prefixes, in the same order. It keeps the
+// largest, the fullest and the fastest growing prefixes, summaryRows of each kind. It also keeps
+// all entries that are Shared.
 func (p *PrefixPage) Summary() *PrefixPage {
 	asListed := func(_, _ PrefixUsage) int { return 0 } // the page begins with the largest
 	kept := map[string]bool{}
@@ -152,8 +153,10 @@ func (c *Cluster) Prefixes() *PrefixPage {
 	return &page
 }
 
-// addRefusals adds the refusals of another member with the same rules to the page, because each
-// member counts only its own. It ignores prefixes that the page lacks.
+// addRefusals adds the requests that another member has refused to the counts of the page, because
+// each member counts only its own refusals. others are the prefixes of that member, which must have
+// the same rules. A prefix that is full there may become Full on the page too. Prefixes that the
+// page lacks are ignored.
 func (p *PrefixPage) addRefusals(others []PrefixUsage) {
 	for _, theirs := range others {
 		at := slices.IndexFunc(p.Prefixes, func(u PrefixUsage) bool { return u.Prefix == theirs.Prefix })

@@ -112,7 +112,8 @@ func (c *Cluster) refineFullest(p *Problem, condition func(PrefixUsage) bool) {
 	c.adviseOnRoom(p, selected)
 }
 
-// listPrefixes appends the usage of the first maxNamedPrefixes prefixes to the sentence. Each
+// listPrefixes appends the selected prefixes and their usage to p.Sentence, at most
+// maxNamedPrefixes of them. It also makes the sentence say which of them refuse updates. Each
 // prefix must have a limit.
 func (p *Problem) listPrefixes(selected []PrefixUsage) {
 	// A prefix whose old revisions alone exceed its limit refuses updates too. The sentence says

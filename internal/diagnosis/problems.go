@@ -94,7 +94,8 @@ type Finding struct {
 func (c *Cluster) Diagnose() (all []Finding) {
 	for _, p := range Problems() {
 		for _, m := range c.Members {
-			// A problem concerns either foreign members or own ones.
+			// A problem applies either to members of other clusters or to those of this one. Only
+			// Prometheus can detect a problem for which p.found is nil.
 			if p.found == nil || p.ofForeign != m.IsForeign {
 				continue
 			}
@@ -195,8 +196,8 @@ func memberProblems() []Problem {
 		Advice: "Correct --endpoints, or start the member. If it runs, start the others too, and read its log: " +
 			"a member without data, or of etcd, answers only when it has reached a majority. " +
 			"If the data of the majority is gone for good, continue with one member, or restore a backup",
-		// This is about addresses that belong to no listed member. For a listed member,
-		// "member-down" or "hangs" is reported.
+		// m stands for an address that belongs to no member in the cluster's member list. For a
+		// member in the list, "member-down" or "hangs" is reported instead.
 		found: func(_ *Cluster, m *Member) bool { return m.Listed == nil && (m.Hangs || !m.runs()) },
 	}, {
 		Key: "hangs", Severity: Warning,
@@ -226,7 +227,7 @@ func memberProblems() []Problem {
 			return c.hasRun(m) && m.runs() && !m.answersClients && !isExplained
 		},
 		refine: func(_ *Cluster, m *Member, p *Problem) {
-			if m.Error == "" { // it was checked at another address
+			if m.Error == "" { // the member has answered at another address
 				p.Severity = Note
 			}
 		},
@@ -246,7 +247,9 @@ func memberProblems() []Problem {
 		Advice:   "If it has --listen-client-http-urls, add such a URL to --endpoints. If it is only slow, try again",
 		found:    func(_ *Cluster, m *Member) bool { return m.Unread != "" },
 		refine: func(_ *Cluster, m *Member, p *Problem) {
-			if m.Serves || m.Role == "learner" { // a learner refuses the read
+			// Missing metrics are only a note if the member serves linearizable reads. A learner
+			// never serves them, so it does not have to pass this test.
+			if m.Serves || m.Role == "learner" {
 				p.Severity = Note
 			}
 		},
@@ -301,7 +304,7 @@ func refineMemberDown(c *Cluster, m *Member, p *Problem) {
 	}
 }
 
-// settingsProblems has the differences between the settings of members.
+// settingsProblems returns the problems with settings that differ between members.
 func settingsProblems() []Problem {
 	const page = "troubleshooting.md#settings-differ"
 	return []Problem{{
@@ -484,9 +487,9 @@ func loadProblems() []Problem {
 		Advice:   "Give it more memory, raise a GOMEMLIMIT that you have set, or lower --memory-budget. See which requests are large",
 		Command:  showTop,
 		found: func(_ *Cluster, m *Member) bool {
-			// A member sets Go's soft limit to about nine tenths of the available memory, minus the
-			// memory for the engine outside Go's heap. m.Memory is that of the whole process, so
-			// the engine's memory is added to the limit again.
+			// A member gives about nine tenths of the available memory to Go's soft limit and to
+			// the engine, which allocates outside Go's heap. m.Memory covers the whole process, so
+			// it is compared with the sum of both.
 			threshold := m.Metrics.Value("go_gc_gomemlimit_bytes") + m.Metrics.Value("dolmen_engine_memory_bytes")
 			return m.Memory > threshold
 		},
@@ -561,8 +564,8 @@ func backupProblems() []Problem {
 		Advice:   "Set --backup-to on all members. Until then, save snapshots",
 		Command:  "{ctl} snapshot save backup-" + timestamp + ".db",
 		found: func(c *Cluster, m *Member) bool {
-			// m reports that its backup is off, and no member reports that its backup is on.
-			// Members of etcd lack the metric, so a cluster of only such members is not reported.
+			// m reports that its backup is off, and no member reports that its backup is on. For
+			// members of etcd the metric is NaN, not 0, so a pure etcd cluster is not reported.
 			return m.Metrics.Value("dolmen_backup_enabled") == 0 &&
 				!slices.ContainsFunc(c.own(), func(other *Member) bool {
 					return other.Metrics.Value("dolmen_backup_enabled") > 0

@@ -321,9 +321,11 @@ func (c *Cluster) exposureOf(m *Member, check *SecurityCheck) Exposure {
 	return Unknown
 }
 
-// ExplainUnknown says why checks of a member have no result, and what to do.
+// ExplainUnknown returns a text for the operator that says why security checks of m are Unknown,
+// and what to do. At least one check must be Unknown for m.
 func (c *Cluster) ExplainUnknown(m *Member) string {
-	isListFromMetrics := c.isListHidden && c.isListed() // the operator may not see the real list
+	// If only the metrics have named the members, the operator lacks the permission to list them.
+	isListFromMetrics := c.isListHidden && c.isListed()
 	switch {
 	case m.IsForeign:
 		return "it belongs to another cluster. Correct --endpoints"
@@ -332,7 +334,8 @@ func (c *Cluster) ExplainUnknown(m *Member) string {
 	case m.Error != "":
 		return "it does not answer (" + m.Error + "). Start it, or correct --endpoints"
 	case m.TellsSecurity():
-		// For such a member, only the check "authentication" can be without a result.
+		// The member has sent all its facts and settings. Only the check "authentication" can still
+		// be Unknown, because it does not trust a member that may be cut off from its cluster.
 		return "it serves no linearizable reads, so its users may be outdated. dolmen status says more"
 	case m.isOlder():
 		return "it runs " + m.Build + ", which does not tell its settings. Check its flags yourself, or upgrade it"

@@ -47,9 +47,9 @@ func separateClusters(answers []Answer) (own, foreign []Answer) {
 	return own, foreign
 }
 
-// groupByCluster puts each answer into the first group in which it contradicts no other answer, or
-// else into a new group. Answers without a member's ID, such as those of addresses at which no
-// member runs, are returned as silent.
+// groupByCluster groups the answers by the cluster that they come from. Each answer joins the first
+// group with whose answers it can share a cluster, or else begins a new group. Answers without a
+// member's ID, such as those of addresses at which no member runs, are returned as silent.
 func groupByCluster(answers []Answer) (clusters [][]Answer, silent []Answer) {
 	for _, a := range answers {
 		if a.ID == "" {

@@ -196,10 +196,9 @@ func (rule settingRule) prevailing(members []*Member) (value string, known bool)
 	return slices.MaxFunc(values, byVotes), true
 }
 
-// valueFor returns the value of this setting that the operator should give the member called name.
-// It derives the result from value, which a member in others has. Only paths of files change. An
-// operator usually names a member's files after the member, so node1's /etc/tls/node1.crt becomes
-// /etc/tls/node2.crt for node2.
+// valueFor adapts value, which a member in others has for this setting, to the member called name.
+// Only paths of files change. An operator usually names a member's files after the member, so
+// node1's /etc/tls/node1.crt becomes /etc/tls/node2.crt for node2.
 func (rule settingRule) valueFor(name, value string, others []*Member) string {
 	if !strings.HasSuffix(rule.flag, "-file") || name == "" {
 		return value

@@ -186,8 +186,8 @@ const (
 // could break a promise to a client.
 var errUnknownRecord = errors.New("is a record this version does not know")
 
-// checkRevision checks a record of the bucket "key": one revision of one key, which is a put or a
-// delete (tombstone).
+// checkRevision checks a record of the bucket "key". Such a record is a put of one key, a delete of
+// one key (tombstone), or an empty record that only raises the revision.
 func checkRevision(key, value []byte) error {
 	rev, tombstone, err := mvcc.ParseEngineKey(key)
 	if err != nil {
@@ -212,7 +212,7 @@ func checkRevision(key, value []byte) error {
 		return nil
 	}
 
-	// All other records are puts.
+	// All other records are puts. A put needs a key, and revisions that agree with the record's.
 	if len(kv.Key) == 0 {
 		return errors.New("holds no key")
 	}

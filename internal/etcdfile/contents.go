@@ -164,8 +164,9 @@ func (f *File) Scan(
 	return c, nil
 }
 
-// checkFormatVersion returns ErrVersion if the file is from before etcd 3.5, or if its version is
-// newer than nextVersion.
+// checkFormatVersion returns ErrVersion if the file is too old or too new to be read: from before
+// etcd 3.5, or with a storage version above nextVersion. It returns ErrDamaged if the version
+// cannot be parsed.
 func (c *Contents) checkFormatVersion() error {
 	if c.Version == "" {
 		// etcd before 3.6 wrote no version, and before 3.5 no term either. A file without any data

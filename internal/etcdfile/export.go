@@ -85,12 +85,14 @@ func (e *exporter) exportBucket(b bucket, fn func(key, value []byte) error) (com
 	return true, nil
 }
 
-// exportTable calls fn for the records of the bucket's table in the engine. It begins at resumeKey
-// if that is set. If it pauses, it sets resumeKey.
+// exportTable calls fn for each record that the engine stores for bucket b, with the key that the
+// record has in etcd's file. If e.shouldPause asks for a pause, exportTable sets e.resumeKey and
+// returns nil. The next call continues at that key.
 func (e *exporter) exportTable(b bucket, fn func(key, value []byte) error) error {
-	prefixLen := 1 // an engine key begins with the byte of its table
+	// An engine key begins with the byte of its table, which the key in the file lacks.
+	prefixLen := 1
 	lo, hi := b.engineRange()
-	if b.table == 0 { // the revisions, which have no table
+	if b.table == 0 { // the keys of revisions have no such byte
 		prefixLen = 0
 		var err error
 		// The engine may already hold a part of the next raft entry, which does not belong to the
@@ -225,9 +227,10 @@ func (e *exporter) metaRecords() ([]record, error) {
 	return out, nil
 }
 
-// StorageVersion returns the version of the format for a file that is made from this view. It is
-// the version of the cluster, so that after a downgrade an older etcd accepts the file. If the
-// cluster has no version yet, or one outside 3.6 to 3.7, it is defaultVersion.
+// StorageVersion returns the storage version (etcd's version of the file format) for a file that is
+// exported from sn. It is the version of the cluster, so that after a downgrade an older etcd
+// accepts the file. If the cluster has no version yet, or one outside 3.6 to 3.7, it is
+// defaultVersion.
 func StorageVersion(sn engine.Snapshot) (string, error) {
 	value, err := sn.Get(engine.TableKey(engine.TableCluster, []byte(clusterVersionKey)))
 	if errors.Is(err, engine.ErrNotFound) {
@@ -297,8 +300,8 @@ func isPosition(bucket, key string) bool {
 	return bucket == bucketMeta && (key == indexKey || key == termKey || key == storageVersionKey)
 }
 
-// Export writes a view of an engine to a new file at path and returns its size in bytes. The file
-// is not synced. After an error there is no file.
+// Export writes the data of sn as etcd's database file to path, and returns the size in bytes. It
+// fails if path exists. The file is not synced. If writing fails, Export removes the file.
 func Export(ctx context.Context, sn engine.Snapshot, path string) (size int64, err error) {
 	f, err := files.OS().OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, files.FileMode)
 	if errors.Is(err, os.ErrExist) {

@@ -34,8 +34,9 @@ const (
 	maxPackedPart = 1 << 30 // the largest key or value that is read, in bytes; requests are far smaller
 )
 
-// Pack writes the content of a view of an engine to a packed file, which must not exist, and
-// returns its size in bytes. After an error there is no file.
+// Pack writes the content of an engine's snapshot to a new packed file at path, and returns the
+// size of the file in bytes. It fails if path exists. If writing fails, it removes the incomplete
+// file.
 func Pack(ctx context.Context, sn engine.Snapshot, path string) (size int64, err error) {
 	f, err := files.OS().OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, files.FileMode)
 	if err != nil {
@@ -188,9 +189,11 @@ const (
 	keyBias = 1
 )
 
-// readPart reads a name, a key or a value, which writePart has written as a length and then bytes.
-// bias is the number that the writer has added to the length. The result is nil if a bucket ends
-// where a key is expected. Otherwise it reuses the memory of b if that is large enough.
+// readPart reads a bucket name, a key or a value: a length, and then that many bytes. It reuses the
+// memory of b if that is large enough.
+//
+// bias is the number that the writer has added to the length. With keyBias, a stored 0 marks the
+// end of the bucket, and readPart returns nil without an error.
 func (u *unpacker) readPart(b []byte, bias uint64) ([]byte, error) {
 	stored, err := binary.ReadUvarint(u.r)
 	if err != nil {

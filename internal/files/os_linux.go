@@ -10,12 +10,16 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// CreateUnnamed implements unnamer. Opening a directory with O_TMPFILE creates a file without a
-// name on its volume. So TryLockFile locks and returns that new file, not dir.
+// CreateUnnamed implements unnamer. It creates an empty, locked file without a name on the volume
+// of dir. It returns errors.ErrUnsupported if the system cannot create such a file, or if /proc is
+// missing.
 func (osSystem) CreateUnnamed(dir string) (File, error) {
-	if _, err := os.Lstat(openFiles); err != nil { // Link needs this directory
+	if _, err := os.Lstat(openFiles); err != nil { // without it, Link could not name the file later
 		return nil, errors.ErrUnsupported
 	}
+
+	// Opening a directory with O_TMPFILE creates the file. So TryLockFile locks and returns that
+	// new file, not dir.
 	f, err := fileutil.TryLockFile(dir, os.O_RDWR|unix.O_TMPFILE, FileMode)
 	// Kernels that do not know O_TMPFILE return EISDIR. File systems that do not support it return
 	// EOPNOTSUPP or EINVAL.

@@ -167,12 +167,14 @@ func (r *Retainer) run(ctx context.Context) {
 	}
 }
 
-// removeDue removes files many at a time. It does nothing until the oldest file has reached
-// maxRetention, or the total size exceeds maxRetainedBytes or a limit of hasRoom. It then removes
-// all files that are older than RetainFor. It removes younger ones only while the remaining files
-// exceed a limit of hasRoom.
+// removeDue removes obsolete files in a batch. A batch is due when the oldest file has reached
+// maxRetention, or when the files take more than maxRetainedBytes. It includes all files that are
+// older than RetainFor.
 //
-// The caller must call it once in each retainPoll, because it also samples the rate of writes.
+// A batch is also due when the files exceed one of the limits for low free space and heavy writes
+// (see hasRoom). Younger files are then removed too, until the rest is within these limits.
+//
+// removeDue also samples the rate of writes, so the caller must call it once in each retainPoll.
 func (r *Retainer) removeDue(now time.Time) {
 	r.sampleWrites()
 	paused := !now.After(r.pausedUntil)

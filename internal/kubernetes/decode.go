@@ -75,13 +75,15 @@ const maxDepth = 40
 
 var errDamaged = errors.New("the object is damaged")
 
-// Decode returns an object as JSON, with the fields that the API server would return. A field that
-// fieldTable lacks is named by its number, as in "#42". Of a kind that fieldTable lacks, only the
-// metadata has names. Decode returns an error if the value is no object.
+// Decode returns a stored Kubernetes object as JSON, with the fields that the API server would
+// return. It returns an error if the value is damaged or is not such an object.
+//
+// A field that fieldTable lacks is named by its number, as in "#42". If the table lacks the
+// object's kind, this applies to all fields except the metadata.
 func Decode(value []byte) ([]byte, error) {
 	o, message := openEnvelope(value)
 	if o == nil {
-		// Without the envelope of protobuf, an object is JSON already.
+		// The value is not in Kubernetes' protobuf format. If it is an object, it is JSON already.
 		if Identify(value) == nil {
 			return nil, errors.New("the value is no object of Kubernetes")
 		}

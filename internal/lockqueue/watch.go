@@ -157,9 +157,11 @@ func (w *Watches) Open(ctx context.Context, key string, revision int64, opts ...
 	return watch, nil
 }
 
-// handleOpenError returns the error of Open for a watch that the server has not created. err is the
-// result of Watch.Check, and is ErrReread if Open has timed out or another watch on the stream has
-// failed. If err is ErrReread or a refusal of the token, handleOpenError marks the stream as failed
+// handleOpenError handles a watch that the server has not created, and returns the error for Open's
+// caller. err is the result of Watch.Check.
+//
+// The stream may be stuck if the server has refused the token, or if err is ErrReread: Open has
+// timed out, or another watch on the stream has failed. handleOpenError then abandons the stream
 // and returns ErrReread. Other errors are returned unchanged.
 func (w *Watches) handleOpenError(ctx context.Context, watchStream *stream, err error) error {
 	refused := tokenRefused(err)

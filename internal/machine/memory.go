@@ -109,11 +109,11 @@ type cgroupMount struct {
 //	35 31 0:32 / /sys/fs/cgroup/memory rw,relatime shared:1 - cgroup cgroup rw,memory
 //	           |          |                                      |            |
 //	          root        at                                    kind       options
-func cgroupMounts(root fs.FS) []cgroupMount {
+func cgroupMounts(fsys fs.FS) []cgroupMount {
 	var all []cgroupMount
 	// In paths, the kernel writes spaces, tabs, newlines and backslashes as octal escapes.
 	unescape := strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\134`, `\`)
-	for _, line := range readLines(root, "proc/self/mountinfo") {
+	for _, line := range readLines(fsys, "proc/self/mountinfo") {
 		before, after, _ := strings.Cut(line, " - ")
 		mount, filesystem := strings.Fields(before), strings.Fields(after)
 		if len(mount) < 5 || len(filesystem) < 3 {
@@ -187,10 +187,11 @@ type memoryGroup struct {
 }
 
 // memoryGroups returns the control groups that limit the memory of the process: its own group and
-// all groups above it that are visible. Both versions can be mounted at the same time.
-func memoryGroups(root fs.FS) (all []memoryGroup) {
-	groups := processCgroups(root)
-	for _, mount := range cgroupMounts(root) {
+// all visible groups above it. It searches all mounts, because cgroup v1 and v2 can be mounted at
+// the same time.
+func memoryGroups(fsys fs.FS) (all []memoryGroup) {
+	groups := processCgroups(fsys)
+	for _, mount := range cgroupMounts(fsys) {
 		group, files, found := mount.findMemoryGroup(groups)
 		if !found {
 			continue

@@ -165,9 +165,10 @@ func (r *remover) stepPause() time.Duration {
 	return r.nextPause
 }
 
-// step carries out the next step of the compaction. It examines up to pace.Batch revisions, and
-// stops early after maxStepTime. When nothing is left to remove and the checksum is known, it
-// records the compaction as complete.
+// step removes the next batch of compacted revisions, and sets the pause before the following step.
+// It examines up to pace.Batch revisions, and stops early after maxStepTime. Once nothing is left
+// to remove and the checksum is known, one last step records the compaction as complete and starts
+// the next one.
 func (r *remover) step() error {
 	if !r.stepDue() {
 		return nil // the compaction was abandoned after this step was planned
@@ -184,7 +185,8 @@ func (r *remover) step() error {
 		r.state.AddCompactionHash(*r.hash)
 	}
 
-	// Work in slices, and check the clock after each. So every step runs at least one slice.
+	// Divide the batch into slices of sliceRevisions. The clock is checked only after a slice, so
+	// even a slow step makes progress.
 	var (
 		examined, removed int                 // the revisions of this step
 		result            state.RemovalResult // of the latest slice
@@ -353,9 +355,10 @@ type compactionMetrics struct {
 	keys                     prometheus.Counter
 }
 
-// newCompactionMetrics returns the metrics, with etcd's names and buckets. A histogram has count
-// buckets. The first ends at start milliseconds, and each further bound is twice the previous one.
+// newCompactionMetrics returns the metrics of compactions, with etcd's names and buckets.
 func newCompactionMetrics() *compactionMetrics {
+	// histogram returns a histogram with count buckets. The first ends at start milliseconds, and
+	// each further bound is twice the previous one.
 	histogram := func(name, help string, start float64, count int) prometheus.Histogram {
 		return prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name: "etcd_debugging_mvcc_" + name, Help: help, Buckets: prometheus.ExponentialBuckets(start, 2, count),

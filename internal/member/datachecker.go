@@ -347,9 +347,10 @@ func (c *DataChecker) uncheckedHashes() []mvcc.Hash {
 	return hashes
 }
 
-// compareCompaction compares the checksums of all members at one compaction; own is this member's.
-// If the previous check has found the same mismatch, it raises the alarm. stop says that older
-// compactions need not be compared: all members are equal here, or the alarm is raised.
+// compareCompaction compares the checksums that the members have stored at one compaction. own is
+// this member's checksum. If they differ in the same way as in the previous check,
+// compareCompaction raises the CORRUPT alarm. stop says that older compactions need not be
+// compared: either all members have answered and agree, or the mismatch is confirmed.
 func (c *DataChecker) compareCompaction(ctx context.Context, own mvcc.Hash) (stop bool, err error) {
 	fields := []zap.Field{
 		zap.String("leader-id", hexID(c.MemberID)), zap.Int64("leader-revision", own.Revision),

@@ -187,8 +187,8 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 		}
 	}
 
-	// No other member can take over from the only voter. So it must still accept deletes and
-	// compactions, which make room.
+	// If this member is the only voter, no other can take over. So even with a full disk it must
+	// lead, and accept deletes and compactions, which make room.
 	if len(voters) == 1 && voters[0] == l.self {
 		return DiskDecision{RefuseData: ample == 0, MayLead: true}
 	}

@@ -109,8 +109,9 @@ func (m *DiskMonitor) Run(ctx context.Context) error {
 	return nil
 }
 
-// update checks the free space, and carries out the decision of DiskLevels.Decide. If the free
-// space cannot be read, the disk counts as having room.
+// update measures this member's free space, and reacts to the disk levels of all voters. It sets
+// which writes are refused and whether this member takes entries. On the leader, it may also start
+// a transfer of leadership. If the free space cannot be read, the disk counts as having room.
 func (m *DiskMonitor) update(now time.Time) {
 	space, err := m.cfg.ReadSpace() // after an error space is zero, which Measure takes for DiskAmple
 	spaceKnown := err == nil
@@ -124,12 +125,12 @@ func (m *DiskMonitor) update(now time.Time) {
 	before := m.mu.levels.Own()
 	m.mu.levels.Measure(space)
 	m.mu.levels.lacksSnapshot = m.snapshotLacksSpaceLocked(space, now)
-	own := m.mu.levels.Own()
+	after := m.mu.levels.Own()
 	d := m.mu.levels.Decide(st.Voters, m.cfg.IsConnected, now)
 	m.mu.Unlock()
 
-	if own != before {
-		m.reportChange(before, own, spaceKnown)
+	if after != before {
+		m.reportChange(before, after, spaceKnown)
 	}
 
 	m.cfg.Consensus.SetDiskFull(d.Halt, d.MayLead)
@@ -154,8 +155,9 @@ func (m *DiskMonitor) handOverIfDue(d DiskDecision, now time.Time) {
 		return
 	}
 
-	pause := handOverPause
+	pause := handOverPause // in election timeouts
 	if d.Halt {
+		// A leader with a full disk takes no writes, so it tries again sooner.
 		pause = fullHandOverPause
 	}
 	m.nextHandOver = now.Add(time.Duration(pause) * m.cfg.ElectionTimeout)
@@ -187,8 +189,9 @@ func (m *DiskMonitor) reportChange(before, after DiskLevel, spaceKnown bool) {
 	}
 }
 
-// setHalted closes the channel of Halted when this member stops taking entries, and replaces it by
-// an open one when this member takes entries again.
+// setHalted records whether this member has stopped taking entries because its disk is full, and
+// logs each change. A halt closes the channel that Halted returns. The end of the halt replaces
+// that channel by an open one.
 func (m *DiskMonitor) setHalted(halt bool) {
 	if m.IsHalted() == halt {
 		return

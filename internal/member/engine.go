@@ -104,8 +104,9 @@ func (f *Flusher) RequestFlush() {
 	Wake(f.wake)
 }
 
-// Run flushes the engine until ctx ends. It flushes after RequestFlush, and when writes have paused
-// for idleAfter.
+// Run flushes the engine after each RequestFlush. It also flushes when writes have paused for
+// idleAfter, if at least idleBytes were applied since the last flush. Each flush waits until the
+// disk has room for it. Run returns when ctx ends or a flush fails.
 func (f *Flusher) Run(ctx context.Context) error {
 	idle := time.NewTicker(idleAfter)
 	defer idle.Stop()
@@ -160,8 +161,8 @@ func (f *Flusher) awaitRoom(ctx context.Context) bool {
 	return true
 }
 
-// Flush makes the engine durable and cuts the log below that point. While Run runs, no other
-// goroutine may call Flush.
+// Flush makes the engine durable. It then has the raft log cut below the last entry that is durable
+// in the engine. While Run runs, no other goroutine may call Flush.
 func (f *Flusher) Flush() error {
 	start := time.Now()
 	if err := f.eng.Flush(); err != nil {
@@ -178,6 +179,7 @@ func (f *Flusher) Flush() error {
 		return nil
 	}
 
+	// Some entries stay in memory, so that members that lag can catch up without a snapshot.
 	keep := f.policy.CatchUpEntries
 	if c := durable.ConfState; len(c.GetVoters())+len(c.GetLearners()) == 1 {
 		keep = 0 // no other member can lag, and a joining member gets a snapshot
@@ -212,8 +214,8 @@ func NewDefragmenter(lg *zap.Logger, eng engine.Engine) *Defragmenter {
 	return &Defragmenter{lg: lg, eng: eng}
 }
 
-// Start begins to compact the engine, and does not block. It does nothing if a compaction is
-// running, or if the engine does not support compaction.
+// Start begins to compact the engine, and does not block. It starts nothing after Stop, while a
+// compaction is running, or if the engine does not support compaction.
 func (d *Defragmenter) Start() {
 	d.lg.Info("starting defragment")
 	compactor, able := d.eng.(engine.Compactor)
@@ -384,8 +386,9 @@ func (k *KeyIndexWriter) fileRevision() int64 {
 	return k.savedRevision
 }
 
-// Write renews the file if there are new revisions. It only logs a failure, because the next start
-// merely takes longer without the file.
+// Write saves the key index to its file, unless the file already has the current revision or a
+// compaction is under way. It only logs a failure, because the next start merely takes longer
+// without the file.
 func (k *KeyIndexWriter) Write() {
 	start := time.Now()
 

@@ -73,10 +73,12 @@ func (e *Evictor) Run(ctx context.Context) error {
 	return nil
 }
 
-// advance does the work of one evictInterval: it moves the hand of the clock algorithm (e.nextKey)
-// over some keys, and evicts those of their values that were not read. If memory is low, it
-// continues until there is room, or until it has scanned maxScannedKeys. It does nothing while
-// memory is not low and all values together take little of it; see restBytes.
+// advance does the work of one evictInterval. It moves the hand of the clock algorithm (e.nextKey)
+// over some keys, and evicts the values that were not read since the hand last passed them.
+//
+// If memory is low, it continues until there is room, or until it has scanned maxScannedKeys.
+// Otherwise it scans a small share of the keys, or none if the values take little memory (see
+// restBytes).
 func (e *Evictor) advance() {
 	v := e.state.AcquireView()
 	defer v.Release()

@@ -166,8 +166,9 @@ func (f *Forwarder) Run(ctx context.Context) error {
 	return nil
 }
 
-// nextView returns the view that succeeds previous, given the sound members of this round. It
-// records the round in lag, and cancels the context of Following if this member is left behind.
+// nextView decides, for one round of Run, which members can take forwarded calls and whether this
+// member lags. sound is the round's result of findTargets. nextView also records the round in lag,
+// and cancels the context of Following if this member no longer receives the cluster's changes.
 func (f *Forwarder) nextView(previous *forwardingView, sound []target, lag *lagDetector) *forwardingView {
 	next := *previous // a copy, because a published view is immutable
 	next.targets = slices.DeleteFunc(slices.Clone(sound), func(t target) bool { return !t.progress.CanServe })
@@ -255,9 +256,9 @@ func (f *Forwarder) findTargets(ctx context.Context, previous []target) []target
 	return rankTargets(targets)
 }
 
-// rankTargets removes the members that are not sound or whose progress is too old, and sorts the
-// others, best first. It prefers members that know a leader, then recent responses, then high
-// applied indexes.
+// rankTargets filters and sorts targets in place. It keeps a member if it is sound (see target) and
+// has reported its progress within lagRounds, under the expected member ID. The best member comes
+// first: it prefers members that know a leader, then recent reports, then high applied indexes.
 func rankTargets(targets []target) []target {
 	targets = slices.DeleteFunc(targets, func(t target) bool {
 		isSound := t.progress.CanServe || t.progress.Refusal != ""
@@ -351,8 +352,8 @@ func (f *Forwarder) Progress() Progress {
 // certainly not begun, so the call takes effect at most once. reserve is called with the size of
 // the response before it is read.
 //
-// The error is request.ErrNotForwarded, request.ErrNoSlot, the error of reserve,
-// or any other if the outcome is unknown.
+// request.ErrNotForwarded and request.ErrNoSlot mean that no member has begun the call. After any
+// other error, including one of reserve, the call may have taken effect.
 func (f *Forwarder) Forward(
 	ctx context.Context, call *request.ForwardedCall, reserve func(bytes int64) error,
 ) (request.ForwardedResult, error) {
@@ -386,9 +387,9 @@ func (f *Forwarder) Forward(
 		// The response may show the client entries that this member has not applied. Record their
 		// index, so that serializable reads are forwarded until this member has caught up.
 		//
-		// Two kinds of calls are exempt, and only they have a MinIndex. Serializable reads would
-		// keep raising the index for as long as writes continue. A call that asks for the user of a
-		// token shows the client no data.
+		// Serializable reads are exempt: if they raised the index, their forwarding might never end
+		// while writes continue. A lookup of a token's user is exempt because it shows the client
+		// no data. Callers mark both kinds with a MinIndex above 0.
 		isExempt := call.MinIndex != 0
 		if err == nil && !isExempt {
 			f.raiseShown(res.Applied)
@@ -398,8 +399,8 @@ func (f *Forwarder) Forward(
 	return request.ForwardedResult{}, request.ErrNotForwarded
 }
 
-// limitCall returns the context for a forwarded call. A call that may wait has no timeout, but ends
-// when this member begins to stop.
+// limitCall returns the context for a forwarded call, usually with a timeout. If mayWait is set,
+// the context has no timeout, and ends when this member begins to stop.
 func (f *Forwarder) limitCall(ctx context.Context, mayWait bool) (context.Context, context.CancelFunc) {
 	if !mayWait {
 		// Wait longer than the executing member does, so that its timeout comes first. The error of

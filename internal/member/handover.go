@@ -25,9 +25,9 @@ func (f *SuccessorFinder) Run(ctx context.Context) error {
 	return nil
 }
 
-// askVoters waits for each other voter to apply all committed entries, and reports the voter to
-// consensus as soon as it has. askVoters does nothing unless this member leads and its applier is
-// stalled.
+// askVoters looks for voters that can take over leadership. It waits for all other voters in
+// parallel, for at most RequestTimeout, and reports each one to consensus as soon as it has applied
+// all committed entries. It does nothing unless this member leads and its applier is stalled.
 func (f *SuccessorFinder) askVoters(ctx context.Context) {
 	st := f.Consensus.Status()
 	if !st.ApplierStalled || st.Lead != st.ID {

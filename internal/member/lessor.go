@@ -85,8 +85,9 @@ func (l *Lessor) IsPrimary() bool { return l.primaryTerm.Load() != 0 }
 // AllDolmen reports whether all members run Dolmen, as far as this member learned while it led.
 func (l *Lessor) AllDolmen() bool { return l.allDolmen.Load() }
 
-// Run revokes expired leases and checkpoints the remaining times of long ones while this member
-// leads. It returns when ctx ends.
+// Run revokes expired leases while this member leads. If all members run Dolmen, it also proposes
+// checkpoints, which store the remaining times of long leases for the next leader. It does neither
+// once the member has begun to stop. It returns when ctx ends.
 func (l *Lessor) Run(ctx context.Context) error {
 	ticker := time.NewTicker(l.CheckInterval)
 	defer ticker.Stop()
@@ -144,8 +145,9 @@ func (l *Lessor) followLeadership(ctx context.Context) {
 		return
 	}
 
-	// Promote must know every checkpoint, so ReadIndex first waits until the entries of earlier
-	// terms are applied. If it fails or the term ends meanwhile, the next call decides again.
+	// Promote computes the expiry times from the stored remaining times of the leases. These must
+	// be up to date, so ReadIndex first waits until the entries of earlier terms are applied. If it
+	// fails or the term ends meanwhile, the next call decides again.
 	if l.Reader.ReadIndex(ctx) == nil && l.Role.LeadingTerm() == leadingTerm {
 		l.Expiry.Promote(time.Now(), l.ElectionTimeout)
 		l.primaryTerm.Store(leadingTerm)
@@ -185,31 +187,32 @@ func (g *RevocationGuard) Check(now time.Time) (request bool) {
 	return request
 }
 
-// Confirm takes the result of the requested confirmation; err is nil if a quorum has confirmed that
-// this member leads. If mayRevoke is true, the caller may revoke the leases that had expired by the
-// time expiredBy.
+// Confirm decides which leases may be revoked, given the result of the confirmation that Check has
+// asked for. err is nil if a quorum has confirmed that this member leads. If mayRevoke is true, the
+// caller may revoke the leases that had expired by the time expiredBy. That is normally the time of
+// the request, and an earlier time while revocations are postponed.
 func (g *RevocationGuard) Confirm(
 	now time.Time, electionTimeout time.Duration, err error,
 ) (expiredBy time.Time, mayRevoke bool) {
-	requested := g.requested
+	requestedAt := g.requested
 	g.requested = time.Time{}
 
 	// The limit for a slow confirmation grows with the election timeout, because a long timeout is
 	// for networks with long round trips. It also grows with the duration of the previous
 	// confirmation, because all confirmations take long under overload.
 	slowAfter := max(slowConfirmation, electionTimeout/4, 2*g.took)
-	g.took = now.Sub(requested)
+	g.took = now.Sub(requestedAt)
 
 	// A failed or slow confirmation postpones revocations, so that clients can retry their
 	// renewals. It begins a new postponement, or extends the one during which it was requested.
 	if err != nil || g.took > slowAfter {
-		if requested.After(g.postponedUntil) {
+		if requestedAt.After(g.postponedUntil) {
 			g.postponedSince = now
 		}
 		g.postponedUntil = now.Add(renewalRetry)
 	}
 	if !now.Before(g.postponedUntil) {
-		return requested, true
+		return requestedAt, true
 	}
 
 	// Revocations are postponed. That may last for as long as the cluster is overloaded, but
@@ -217,8 +220,8 @@ func (g *RevocationGuard) Confirm(
 	// allows revoking the leases that expired at least maxDelay ago. maxDelay covers a client's
 	// retry, and the two election timeouts for which a member can lead without a quorum.
 	maxDelay := 2*electionTimeout + renewalRetry
-	postponedFor := requested.Sub(g.postponedSince)
-	expiredBy = requested.Add(-maxDelay)
+	postponedFor := requestedAt.Sub(g.postponedSince)
+	expiredBy = requestedAt.Add(-maxDelay)
 	mayRevoke = err == nil && postponedFor >= maxDelay
 	return expiredBy, mayRevoke
 }
@@ -306,14 +309,14 @@ func (l *Lessor) CheckKeys(users *auth.View, who auth.Identity, id int64, kind a
 const updateAllDolmenTimeout = time.Second
 
 // UpdateAllDolmen asks the other members whether they run Dolmen, and records the result for
-// AllDolmen. The leader calls it. If a member does not answer within patience, and none runs etcd,
+// AllDolmen. The leader calls it. If a member does not answer within timeout, and none runs etcd,
 // the previous result is kept.
 //
-// If a member runs etcd, UpdateAllDolmen also proposes to clear existing checkpoints (the stored
-// remaining times of leases). By default etcd never clears a checkpoint. As the leader, it would
-// renew a lease only for the checkpointed time, instead of its whole time to live.
-func (l *Lessor) UpdateAllDolmen(ctx context.Context, patience time.Duration) {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+// If a member runs etcd, UpdateAllDolmen also proposes to clear up to checkpointBatch checkpoints
+// (the stored remaining times of leases). By default etcd never clears a checkpoint. As the leader,
+// it would renew a lease only for the checkpointed time, instead of its whole time to live.
+func (l *Lessor) UpdateAllDolmen(ctx context.Context, timeout time.Duration) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 
 	v := l.State.AcquireView()

@@ -121,10 +121,12 @@ func (o *Operator) Connected(id uint64) membership.ConnectionState {
 	}
 }
 
-// PromoteByLeader asks the leader, another member, to promote a learner in the name of an
-// administrator. As in etcd it retries with the current leader until the request times out. It does
-// not retry after an error about the learner or the caller's rights; see FinalPromotionErrors. It
-// returns request.ErrNoLeader if there is no leader in time.
+// PromoteByLeader forwards the promotion of the learner id to the leader, and returns all members
+// after the promotion. by is the user who has requested it.
+//
+// As in etcd, it retries with the current leader until the request times out. The error is then
+// request.ErrTimeout, or request.ErrNoLeader if there is no leader. It does not retry after an
+// error about the learner or the rights of the user; see FinalPromotionErrors.
 func (o *Operator) PromoteByLeader(
 	ctx context.Context, id uint64, by auth.ForwardedCaller,
 ) ([]membership.Member, error) {
@@ -332,9 +334,11 @@ func (o *Operator) transferCandidates(st consensus.Status) (ids []uint64) {
 	return ids
 }
 
-// transferLeadership transfers leadership to a voter. It returns nil if any other member leads
-// after that, and errTransfereeGone if the voter disconnects. It waits for two election timeouts:
-// raft aborts a transfer after one, and the transferee may need one to win.
+// transferLeadership transfers leadership to the voter target. It returns nil as soon as another
+// member leads, even if that is not target. It returns errTransfereeGone if target disconnects.
+//
+// It returns request.ErrTransferTimeout after two election timeouts: raft aborts a transfer after
+// one, and target may need another to win.
 func (o *Operator) transferLeadership(target uint64) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*o.ElectionTimeout)
 	defer cancel()

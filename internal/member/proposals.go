@@ -111,8 +111,9 @@ func (pr *Proposer) CommitAsRoot(ctx context.Context, r *pb.TxnRequest) error {
 	return pr.Commit(ctx, &pb.InternalRaftRequest{Header: pr.rootHeader(), Txn: r})
 }
 
-// proposeInTerm is like Propose, but raises no alarm. If term is not 0, the entry is only accepted
-// while this member leads in that term.
+// proposeInTerm proposes a request and returns the result of applying it. If term is not 0, the
+// entry is only accepted while this member leads in that term. The errors are those of Propose, but
+// proposeInTerm raises no alarm if the quota is exceeded.
 func (pr *Proposer) proposeInTerm(
 	ctx context.Context, req *pb.InternalRaftRequest, term uint64,
 ) (request.Result, error) {
@@ -214,9 +215,9 @@ func (pr *Proposer) encodeRequest(req *pb.InternalRaftRequest, body request.Body
 	return id, entry, nil
 }
 
-// proposeEntry proposes an entry with the request ID and waits for its result. req is the request
-// in the entry, nil for a membership change. It also records the durations of the stages in the
-// request.Stages of ctx.
+// proposeEntry proposes p and waits for its result, or until ctx ends. id is the request ID in the
+// entry, and req is the decoded request, nil for a membership change. proposeEntry records in the
+// request.Stages of ctx how long each stage of the write took.
 func (pr *Proposer) proposeEntry(
 	ctx context.Context, id uint64, req *pb.InternalRaftRequest, p consensus.Proposal,
 ) (request.Result, error) {

@@ -65,12 +65,16 @@ func (q *Quota) logStart() {
 // wait for the alarm.
 const ampleQuota = 256 << 20
 
-// Admit returns state.ErrNoSpace if there is no room for the data that a request adds. If the space
-// quota is exceeded, Admit first raises this member's alarm. It returns request.ErrNoLeader while
-// writes are refused only until disconnected members reconnect.
+// Admit checks that the quota and the members' disks have room for a write. It returns
+// state.ErrNoSpace if the data that the write adds does not fit. If the quota is the reason, Admit
+// first raises this member's alarm.
 //
-// If the context must not block, Admit returns request.ErrWouldBlock unless there is ample room for
-// all requests in flight.
+// Two refusals apply even to writes that add no data. The error is request.ErrNoLeader while writes
+// are refused only until disconnected members reconnect. It is state.ErrNoSpace if full disks leave
+// no majority that could take the write.
+//
+// If ctx must not block, a write that adds data needs ampleQuota bytes to spare, and room on the
+// disks. Otherwise Admit returns request.ErrWouldBlock.
 func (q *Quota) Admit(ctx context.Context, req *pb.InternalRaftRequest) error {
 	switch {
 	case q.Disks.RefusesUntilReconnect():
@@ -127,9 +131,10 @@ func (q *Quota) ownAlarmRaised() bool { return q.State.Alarms().IsRaised(q.Membe
 // anyAlarmRaised reports whether any member has raised the alarm.
 func (q *Quota) anyAlarmRaised() bool { return q.State.Alarms().NoSpace }
 
-// raiseAlarm raises this member's NOSPACE alarm and waits until that is applied. It does nothing if
-// isRaised, which is ownAlarmRaised or anyAlarmRaised, returns true. Concurrent calls share one
-// proposal.
+// raiseAlarm proposes this member's NOSPACE alarm, and waits until the proposal or ctx has ended.
+// Concurrent calls share one proposal. It does nothing if isRaised returns true. With isRaised, the
+// caller chooses whether the alarm of another member is enough (anyAlarmRaised) or not
+// (ownAlarmRaised).
 func (q *Quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 	if isRaised() {
 		return

@@ -345,8 +345,8 @@ func (r *readQueue) takeReady(spare []*queuedRead) []*queuedRead {
 	return got
 }
 
-// run answers the reads whose index is known, each when that index is applied. It returns when ctx
-// ends.
+// run answers the reads whose read-index round has ended. If the round has failed, the read gets
+// its error. Otherwise the read is answered once its index is applied. run returns when ctx ends.
 func (r *readQueue) run(ctx context.Context) error {
 	defer r.stop()
 

@@ -27,11 +27,14 @@ func (l *Lessor) Renew(ctx context.Context, ids []int64) (ttls []int64, err erro
 	return ttls, err
 }
 
-// RenewLocally is Renew on the leader. It returns lease.ErrNotPrimary if this member does not keep
-// the expiry times of leases, or not yet.
+// RenewLocally renews leases on the leader, and returns their TTLs in the order of ids. It returns
+// lease.ErrNotPrimary if this member does not lead, or is a new leader that does not keep the
+// expiry times of leases yet.
 //
-// A lease must not end because the applier lags. So a renewal depends on the applier only if the
-// log has a grant or a revocation of its lease that is not applied yet.
+// A lease must not end because the applier lags, so most renewals do not wait for it. But if the
+// log has a grant or a revocation of a lease that is not applied yet, the result depends on that
+// entry. RenewLocally then waits briefly, and returns lease.RenewLater for the lease if that is not
+// enough.
 func (l *Lessor) RenewLocally(ctx context.Context, ids []int64) ([]int64, error) {
 	term := l.Role.LeadingTerm()
 	if term == 0 { // this member does not lead
@@ -141,8 +144,10 @@ type forwardedRenewals struct {
 	err  error
 }
 
-// add appends renewals to the last waiting request, or to a new one. offset is the position of
-// their results in r.ttls. If needsSender is true, the caller must start sendForwards.
+// add queues renewals that will be sent to the given leader. They join the last waiting request if
+// that is for the same leader and has room, and otherwise begin a new one. r is that request, and
+// offset the position of their results in r.ttls. If needsSender is true, add has already counted
+// one more sender, and the caller must start sendForwards in a goroutine.
 func (f *forwards) add(to leadership, ids []int64) (r *forwardedRenewals, offset int, needsSender bool) {
 	f.Lock()
 	defer f.Unlock()

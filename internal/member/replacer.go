@@ -118,7 +118,8 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 		return err
 	}
 
-	// health compares the matches of two checks, so the first check only records them.
+	// r.health compares the matches of two checks, so the first check only records them. Matches
+	// returns nil if this member no longer leads.
 	r.previousMatches, r.matches = r.matches, matches
 	isFirstCheck, hasLostLeadership := r.previousMatches == nil, matches == nil
 	if isFirstCheck || hasLostLeadership {
@@ -127,19 +128,20 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 	return r.changeMembers(ctx, now, task, members)
 }
 
-// changeMembers makes the next membership change of a replacement, if it is due. After the removal
-// of a member, it goes on to the following change. So the learner is promoted right after the lost
-// voter is removed. members are the current members. The error says why the next change is not
-// possible.
+// changeMembers makes the next membership change of the replacement task, if it is due. members are
+// the current members. The error says why the next change is not possible.
+//
+// Usually a call makes at most one change. Only after a removal does it go on at once, so that the
+// learner is promoted right after the lost voter is removed.
 func (r *Replacer) changeMembers(
 	ctx context.Context, now time.Time, task membership.Replacement, members []membership.Member,
 ) error {
 	for {
 		next, err := task.Next(members, func(id uint64) membership.Health { return r.health(members, id) })
 		if next.Kind != membership.AddLearnerNode {
-			// The place of the lost voter is vacant only while the next step is to add a learner.
-			// Reset its timer otherwise, also after an error. If an operator later removes the
-			// learner in favor of another machine, that machine has the whole vacancyTime to join.
+			// r.vacantSince measures how long the replacement has waited to add a learner, so reset
+			// it at any other step and after an error. If an operator later removes the learner in
+			// favor of another machine, the wait for that machine begins anew.
 			r.vacantSince = time.Time{}
 		}
 		if err != nil {
@@ -202,8 +204,10 @@ func (r *Replacer) appliedMembers() *membership.View {
 }
 
 // findBegun returns the replacement that is in progress, or the zero value if there is none. It
-// ignores learners that an operator has added for another purpose. It also updates r.lost and
-// r.successor.
+// ignores learners that an operator has added for another purpose.
+//
+// Once the lost voter is removed, the member list no longer shows the replacement. So findBegun
+// remembers the voter and its successor in r.lost and r.successor, until the replacement ends.
 func (r *Replacer) findBegun(v *membership.View) membership.Replacement {
 	members := v.Members()
 	if i := slices.IndexFunc(members, membership.Member.IsBeingReplaced); i >= 0 {
@@ -248,13 +252,14 @@ func (r *Replacer) findLost(now time.Time) (lost uint64) {
 	return lost
 }
 
-// health returns the health of the member id, which must be in members. It judges by the
-// connection, the CORRUPT alarms, and how far the member's log matches that of this leader.
+// health returns the health of the member id, which must be in members.
 //
-// A connected member is Healthy if its connection is stable, it has run, its log has caught up, and
-// it is not corrupt. Otherwise it is Lagging. So Lagging also stands for a corrupt member, which
-// runs but must not count as healthy. This leader and a member that is being replaced have their
-// own rules.
+// A member is Down if this leader is not connected to it. It is Healthy if its connection is
+// stable, it has run, its log has caught up, and it has no CORRUPT alarm. Otherwise it is Lagging,
+// even if only the alarm is at fault.
+//
+// There are two exceptions. This leader is judged only by the alarm. A member that is being
+// replaced is Healthy if it shows any sign of running, and otherwise Down.
 func (r *Replacer) health(members []membership.Member, id uint64) membership.Health {
 	i := slices.IndexFunc(members, func(m membership.Member) bool { return m.ID == id })
 	leaderLast := r.matches[r.MemberID] // the last index of this leader's log

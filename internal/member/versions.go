@@ -58,8 +58,9 @@ type VersionMonitor struct {
 	sealed         bool
 }
 
-// NewVersionMonitor returns a monitor that starts with the cluster version in the state. Run starts
-// it. Error: ErrDowngrade.
+// NewVersionMonitor returns a monitor that knows the cluster version of the current state. The
+// caller must call Run to keep it up to date. The error is ErrDowngrade if this program is too old
+// for the cluster version.
 func NewVersionMonitor(c VersionConfig) (*VersionMonitor, error) {
 	v := c.State.AcquireView()
 	defer v.Release()
@@ -111,9 +112,11 @@ func (vm *VersionMonitor) checkDowngrade(cluster string) error {
 	return nil
 }
 
-// Run follows the cluster version until ctx ends, and decides it while this member leads. The
-// leader also checks whether all members run Dolmen, and ends a downgrade that is complete. Error:
-// ErrDowngrade.
+// Run handles changes of the cluster version until ctx ends. It returns ErrDowngrade if this
+// program is too old for the cluster version.
+//
+// While this member leads, Run also proposes the cluster version that fits the members' versions,
+// checks whether all members run Dolmen, and ends a downgrade that is complete.
 func (vm *VersionMonitor) Run(ctx context.Context) error {
 	ticker := time.NewTicker(VersionInterval)
 	defer ticker.Stop()
@@ -179,22 +182,23 @@ func (vm *VersionMonitor) applyClusterVersion() error {
 	return nil
 }
 
-// updateStorageVersion makes the storage version follow the cluster version to, with etcd's log
-// lines. members tells whether a downgrade is in progress.
-func (vm *VersionMonitor) updateStorageVersion(to string, members *membership.View) {
+// updateStorageVersion sets the value that StorageVersion reports to clusterVersion, and logs a
+// change as etcd does. It changes nothing on disk. members tells whether a downgrade is in
+// progress, which adds a log line.
+func (vm *VersionMonitor) updateStorageVersion(clusterVersion string, members *membership.View) {
 	storage := vm.StorageVersion()
 	// MinVersion only says that the versions of the members are not known yet, so it does not
 	// become the storage version.
-	if to == membership.MinVersion || storage == to {
+	if clusterVersion == membership.MinVersion || storage == clusterVersion {
 		return
 	}
 
 	if storage != "" {
-		vm.Logger.Info("cluster version differs from storage version.", zap.String("cluster-version", to),
+		vm.Logger.Info("cluster version differs from storage version.", zap.String("cluster-version", clusterVersion),
 			zap.String("storage-version", storage))
 	}
-	vm.storageVersion.Store(&to)
-	vm.Logger.Info("updated storage version", zap.String("new-storage-version", to))
+	vm.storageVersion.Store(&clusterVersion)
+	vm.Logger.Info("updated storage version", zap.String("new-storage-version", clusterVersion))
 
 	if d := members.Downgrade(); d.Enabled {
 		vm.Logger.Info("The server is ready to downgrade", zap.String("target-version", d.TargetVersion),
@@ -231,8 +235,9 @@ func (vm *VersionMonitor) setClusterVersion(from, to string) {
 	}
 }
 
-// proposeClusterVersion proposes the newest version that all members support. If it fails, the next
-// tick retries it.
+// proposeClusterVersion asks all members for their versions, and proposes a new cluster version if
+// one is due. That is usually the version of the oldest member, or the target of a downgrade. After
+// a failure, Run calls it again at the next tick.
 func (vm *VersionMonitor) proposeClusterVersion(ctx context.Context) {
 	members, err := vm.readMembers(ctx)
 	if err != nil {

@@ -51,9 +51,9 @@ func newClusterChecker(lg *zap.Logger, id, cluster uint64) *clusterChecker {
 	return s
 }
 
-// logDue reports whether the caller should log a request from or to a member of another cluster.
-// It returns true at most once in mismatchLogInterval for each subject. subject identifies the
-// member and the direction of the request.
+// logDue reports whether the caller should log a mismatch of cluster IDs or versions now. It
+// returns true at most once in mismatchLogInterval for each subject. subject identifies the other
+// member and the kind of mismatch.
 func (cc *clusterChecker) logDue(subject string) bool {
 	cc.mu.Lock()
 	defer cc.mu.Unlock()

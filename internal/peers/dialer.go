@@ -39,10 +39,11 @@ func NewDialer(lg *zap.Logger, certificates *certs.Store, source netip.Addr) *Di
 	return &Dialer{lg: lg, certificates: certificates, source: source}
 }
 
-// connect opens a connection without TLS. network is "tcp" or "unix", and address is the host of a
-// URL that encodeSocketPath has returned. A TCP connection has the local address d.source, if that
-// is set. If d.source is unusable, the system chooses the local address, and connect logs a warning
-// the first time.
+// connect opens a connection without TLS. For the network "tcp", address is a host and a port. For
+// "unix", it is the name of a socket, or a path that encodeSocketPath has encoded as a host.
+//
+// A TCP connection has the local address d.source, if that is set. If d.source is unusable, the
+// system chooses the local address, and connect logs a warning the first time.
 func (d *Dialer) connect(ctx context.Context, network, address string, timeout time.Duration) (net.Conn, error) {
 	dialer := net.Dialer{Timeout: timeout}
 	if network == "unix" {

@@ -79,8 +79,9 @@ func (c *Client) Forward(
 	return request.ForwardedResult{}, notBegun
 }
 
-// forwardToURL is Forward for one URL of a member. The error matches request.ErrNotForwarded only
-// if the call has certainly not begun; a request.Refusal matches it too.
+// forwardToURL sends a call to one peer URL of a member, and returns its result. It calls reserve
+// with the size of the response before it reads it. The error matches request.ErrNotForwarded only
+// if the call has certainly not begun. Every request.Refusal matches that error.
 func (c *Client) forwardToURL(
 	ctx context.Context, url string, call *request.ForwardedCall, reserve func(bytes int64) error,
 ) (result request.ForwardedResult, err error) {

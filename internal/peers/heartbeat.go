@@ -24,8 +24,10 @@ const (
 	maxSilence = 5 * time.Second
 )
 
-// withHeartbeats returns a copy of a request that sends heartbeats, and is canceled if they get no
-// answer. The caller must call stop after it has read the response.
+// withHeartbeats returns a request like req whose body continues with heartbeats after the message.
+// The request is canceled if no heartbeat is answered for maxSilence. It shares the body and the
+// header with req, so req must not be sent any more. The caller must call stop after it has read
+// the response.
 func withHeartbeats(req *http.Request) (_ *http.Request, stop func()) {
 	// The timer cancels the request. Each answer to a heartbeat (status 102) restarts the timer.
 	ctx, cancel := context.WithCancel(req.Context())

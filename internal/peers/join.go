@@ -47,17 +47,18 @@ type CallBackError string
 // Error implements error.
 func (e CallBackError) Error() string { return string(e) }
 
-// Join asks the member at some URLs to add this machine to its cluster, with the peer URL own. The
-// machine must answer at CandidatePath of that URL meanwhile. Errors include ErrJoinNeedsAdmin and
-// CallBackError.
-func (c *Client) Join(ctx context.Context, urls []string, own string) error {
-	r, err := c.ask(ctx, urls, post(joinPath, "text/plain", []byte(own)))
+// Join asks a member to add this machine to its cluster as a learner. memberURLs are the peer URLs
+// of that member, and ownURL is the peer URL of this machine. The member calls back before it
+// answers, so this machine must already serve CandidatePath at ownURL. Errors include
+// ErrJoinNeedsAdmin and CallBackError.
+func (c *Client) Join(ctx context.Context, memberURLs []string, ownURL string) error {
+	r, err := c.ask(ctx, memberURLs, post(joinPath, "text/plain", []byte(ownURL)))
 	switch {
 	case err != nil:
 		return err
-	case r.status == http.StatusNotFound:
+	case r.status == http.StatusNotFound: // only Dolmen serves joinPath
 		return errors.New(
-			"it runs etcd; add this machine with `etcdctl member add NAME --learner --peer-urls=" + own + "`")
+			"it runs etcd; add this machine with `etcdctl member add NAME --learner --peer-urls=" + ownURL + "`")
 	case r.header.Get(callBackHeader) != "":
 		return CallBackError(fmt.Sprintf("%.1000s", strings.TrimSpace(string(r.body))))
 	case strings.Contains(string(r.body), rpctypes.ErrorDesc(rpctypes.ErrGRPCUserEmpty)): // the cluster wants a user

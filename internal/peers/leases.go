@@ -237,8 +237,10 @@ const (
 	singleRenewalTime = 500 * time.Millisecond
 )
 
-// Renew asks the leader to renew up to MaxRenewals leases, and returns the results of
-// member.Lessor.Renew. The error is lease.ErrNotPrimary if the member is not the leader.
+// Renew asks the leader to renew up to MaxRenewals leases. For each lease, it returns the time to
+// live in seconds, 0 if the lease does not exist, or lease.RenewLater if the caller must retry it.
+// If the leader refuses the request, for example because it no longer leads, the error wraps
+// lease.ErrNotPrimary.
 func (c *Client) Renew(ctx context.Context, leader membership.Member, ids []int64) (ttls []int64, err error) {
 	r, err := c.ask(ctx, leader.PeerURLs, post(renewAllPath, "application/octet-stream", encodeNumbers(ids)))
 	switch {

@@ -137,10 +137,12 @@ func (l *link) send(msgs []*raftpb.Message) bool {
 	return true
 }
 
-// pickHeartbeat returns a heartbeat among msgs that rafthttp must carry too, or nil. On a slow
-// network, the entries in front of a heartbeat can take longer than an election timeout. The
-// follower would give up its leader, and reads would wait for the entries. rafthttp has a separate
-// connection for heartbeats, and raft tolerates that one arrives twice.
+// pickHeartbeat returns a heartbeat from msgs that the caller should also send through rafthttp. It
+// returns nil if msgs has none, or if no copy is needed now.
+//
+// On a slow network, a heartbeat can wait behind the link's entries for longer than an election
+// timeout. The follower would then give up its leader, and reads would stall. The copy avoids the
+// wait, because rafthttp has a separate connection for heartbeats. raft tolerates the duplicate.
 func (l *link) pickHeartbeat(msgs []*raftpb.Message) *raftpb.Message {
 	at := slices.IndexFunc(msgs, func(m *raftpb.Message) bool { return m.GetType() == raftpb.MsgHeartbeat })
 	if at < 0 {
@@ -262,8 +264,9 @@ func (l *link) readFrames(receive func(*raftpb.Message)) error {
 // runWriter writes the queue until ended is closed or a write fails. It also sends empty frames,
 // because the other member closes a link that is silent for longer than its read timeout.
 func (l *link) runWriter(ended <-chan struct{}) error {
-	// The read timeout of the other member may be lower than that of this member, but not lower
-	// than the default. Send three empty frames within that time, so that one may be late.
+	// The other member's read timeout is unknown here, but is at least the default. Send three
+	// empty frames within the default, or within this link's timeout if that is shorter, so that
+	// one frame may be late.
 	emptyFrames := time.NewTicker(min(l.limits.Read, rafthttp.DefaultConnReadTimeout) / 3)
 	defer emptyFrames.Stop()
 

@@ -85,8 +85,9 @@ func newLinks(cfg linksConfig) *links {
 	return ls
 }
 
-// setPeer adds a peer, or changes its URLs. An open link stays, as rafthttp's streams do, because
-// its end would lose forwarded proposals. setPeer must not be called after stop.
+// setPeer adds a peer, or changes its URLs. New URLs apply only to the next link. An open link
+// stays open, as rafthttp's streams do, because closing it could lose forwarded proposals. setPeer
+// must not be called after stop.
 func (ls *links) setPeer(id types.ID, urls []string) {
 	urls = encodeSocketPaths(urls)
 	ls.mu.Lock()
@@ -180,8 +181,9 @@ func (ls *links) send(msgs []*raftpb.Message) (forRafthttp []*raftpb.Message) {
 // The values of the parameter hasDialed of links.run.
 const dialedHere, dialedByPeer = true, false
 
-// run uses a link for a peer until it ends. It returns an error only if the link has never worked.
-// hasDialed says that this member has opened the connection, and so begins the greeting.
+// run exchanges greetings on a new link, makes it the link for sending to the peer p, and receives
+// the peer's messages until the link ends. It returns an error only if the greeting fails.
+// hasDialed says that this member has opened the connection, and so greets first.
 func (ls *links) run(p *linkPeer, l *link, hasDialed bool) error {
 	// Close the link when the peer is removed or the transport stops.
 	stopWatching := context.AfterFunc(p.ctx, func() { l.close(net.ErrClosed) })

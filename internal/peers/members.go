@@ -111,8 +111,8 @@ type Cluster struct {
 	HasUsers bool
 }
 
-// Members asks the member at a peer URL for its cluster. The error is ErrStarting or that of the
-// request.
+// Members asks the member at a peer URL for the ID and the members of its cluster. The error wraps
+// ErrStarting if the member has not applied its log yet.
 func (c *Client) Members(ctx context.Context, url string) (Cluster, error) {
 	r, err := c.askURL(ctx, url, get(membersPath))
 	switch {

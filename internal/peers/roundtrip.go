@@ -69,9 +69,9 @@ func newPool(d *Dialer, cfg poolConfig) *pool {
 	return &pool{tcp: newTransport("tcp"), unix: newTransport("unix")}
 }
 
-// RoundTrip implements http.RoundTripper. If a connection that has worked before brings no
-// response, RoundTrip also closes the idle connections. They have probably gone silent too, and
-// each of them would fail another request.
+// RoundTrip implements http.RoundTripper. If a request on a reused connection times out, or fails
+// after suspectWait or longer, RoundTrip closes the idle connections. They have probably gone
+// silent too, and each of them would fail another request.
 func (p *pool) RoundTrip(req *http.Request) (*http.Response, error) {
 	var reused atomic.Bool
 	trace := &httptrace.ClientTrace{GotConn: func(c httptrace.GotConnInfo) { reused.Store(c.Reused) }}

@@ -105,9 +105,10 @@ type Reservation struct {
 // rpctypes.ErrGRPCRequestTooManyRequests.
 func (b *Budget) Reserve(n int64) (*Reservation, error) { return b.Grow(nil, n) }
 
-// Grow grows the reservation s to n bytes and returns it. s is nil if nothing is reserved yet. Grow
-// returns s unchanged if s already has n bytes, or if n is at most SmallResponse. If the response
-// does not fit into the budget, Grow returns s unchanged with the error of Reserve.
+// Grow grows the reservation s to n bytes and returns it. If s is nil, Grow creates the
+// reservation. It returns s unchanged if s already has at least n bytes, or if n is at most
+// SmallResponse. If n bytes do not fit into the budget, it returns s unchanged and
+// rpctypes.ErrGRPCRequestTooManyRequests.
 func (b *Budget) Grow(s *Reservation, n int64) (*Reservation, error) {
 	oldSize := s.Bytes()
 	if n <= oldSize || n <= SmallResponse {
@@ -452,8 +453,10 @@ type pace struct {
 	ended  bool     // whether the response was ended
 }
 
-// check records the progress of a response. At the end of a period, slow reports whether the client
-// has read too little in it. stuck then reports whether the whole connection sends almost nothing.
+// check records the progress of a response. Once in each period of slowChecks calls, it also judges
+// the client; the other calls return false. slow reports that the client has read too little during
+// the period. stuck reports that, in addition, the whole connection is blocked and has sent almost
+// nothing.
 func (p *pace) check(progress Progress) (slow, stuck bool) {
 	p.size = max(p.size, progress.Unsent)
 	p.checks++
@@ -468,7 +471,8 @@ func (p *pace) check(progress Progress) (slow, stuck bool) {
 		return false, false
 	}
 
-	// The period is over. Measure its progress, and begin the next one.
+	// The period is over. Measure its progress, and begin the next one. The larger the response,
+	// the more of it must have been sent.
 	minSent := max(MinDeliveryBytes, p.size/minDeliveryShare)
 	sent, sentByConnection := progress.Sent-p.since.Sent, progress.ConnectionSent-p.since.ConnectionSent
 	p.since, p.checks = progress, 1

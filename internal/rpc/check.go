@@ -94,9 +94,10 @@ func (k callKind) label() string {
 }
 
 // checkMetadata applies all checks that need only the request's metadata, and counts the request.
-// needsLeader reports whether the client requires a leader for as long as the request runs. Such a
-// request is refused while there is no leader, unless Config.Forwards or Config.MovesWatches
-// exempts it.
+// needsLeader reports whether the client requires a leader for as long as the request runs.
+//
+// While this member has no leader, such a request is refused, unless its handler can forward it or
+// move its client to another member.
 func (s *Server) checkMetadata(c CallMetadata, kind callKind, now time.Time) (needsLeader bool, err error) {
 	if err := s.admitRequest(c, now); err != nil {
 		return false, err
@@ -264,8 +265,9 @@ func newStreamSet() *streamSet {
 	return s
 }
 
-// register adds a stream and returns it with a context that the server can cancel. After endEndless
-// it refuses endless streams.
+// register adds a stream to the set, and returns it with a context that the server can cancel. The
+// caller must unregister it. An endless stream is one that lasts until its client ends it. Once the
+// shutdown has ended those (endEndless), register refuses new ones.
 func (s *streamSet) register(
 	ss grpc.ServerStream, kind callKind, needsLeader, endless bool,
 ) (*cancelableStream, error) {

@@ -143,9 +143,9 @@ func newReservedBuffer(r *request.Reservation) *reservedBuffer {
 // TLSListener, already after their handshake, or are plain.
 type listenerCredentials struct{}
 
-// ServerHandshake implements credentials.TransportCredentials. The handshake is over, so it only
-// returns the connection, as a frameConn, and its TLS state. A connection without TLS has no
-// AuthInfo.
+// ServerHandshake implements credentials.TransportCredentials. It performs no handshake, because
+// the listener has done that. It returns the connection as a frameConn, and its TLS state as the
+// AuthInfo, which is nil without TLS. It refuses a TLS connection that has not negotiated HTTP/2.
 func (listenerCredentials) ServerHandshake(conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	secure, ok := conn.(*tls.Conn)
 	if !ok {
@@ -263,8 +263,10 @@ func throttleBody(r *http.Request) *http.Request {
 	return r
 }
 
-// Read implements io.Reader. It returns either the prefix of a message, or as much of the message
-// as fits into p. Only one goroutine may call it, and p must have room for a prefix.
+// Read implements io.Reader. One call reads either the prefix of a message, or as much of the
+// message's remaining data as fits into p. Before it reads a prefix, it blocks until the handler
+// has received the previous message. Only one goroutine may call Read, and p must have room for a
+// prefix.
 func (b *throttledBody) Read(p []byte) (int, error) {
 	if b.remaining > 0 {
 		n, err := io.ReadFull(b.ReadCloser, p[:min(int64(len(p)), b.remaining)])
@@ -272,7 +274,7 @@ func (b *throttledBody) Read(p []byte) (int, error) {
 		return n, err
 	}
 
-	// A new message begins. Wait until the handler has received the previous one.
+	// A new message begins.
 	select {
 	case <-b.next:
 	case <-b.closed:

@@ -197,8 +197,9 @@ func (c *frameConn) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// onWritten notes how much of each response has been sent, and how much more the connection may
-// send. part is the next piece of the frame's payload, which updateResponse may change.
+// onWritten is called for each part of an outgoing frame's payload. It updates the connection's
+// flow-control window and the progress of the stream's response. It may overwrite part, see
+// updateResponse.
 func (c *frameConn) onWritten(f *frameScanner, part []byte) {
 	// DATA uses up the connection's flow-control window. A frame may come in several parts, so
 	// subtract its whole length at the first part.
@@ -220,10 +221,10 @@ func (c *frameConn) onWritten(f *frameScanner, part []byte) {
 	}
 }
 
-// updateResponse handles a part of a frame that is about to be written, if the response on its
-// stream is followed. It counts the bytes of DATA as sent. In a reset that Abort has caused, it
-// overwrites the error code in part with ENHANCE_YOUR_CALM, which clientv3 reports as
-// codes.ResourceExhausted.
+// updateResponse counts a part of an outgoing DATA frame as sent for the response on its stream. If
+// the frame is instead the reset of an aborted response, it overwrites the error code in part with
+// ENHANCE_YOUR_CALM, which clientv3 reports as codes.ResourceExhausted. It ignores streams that
+// have no response in c.mu.responses.
 func (c *frameConn) updateResponse(f *frameScanner, part []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

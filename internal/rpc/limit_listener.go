@@ -135,8 +135,9 @@ func (l *LimitListener) Accept() (net.Conn, error) {
 	return c, nil
 }
 
-// acquireSlot waits for a slot for an accepted connection. If all slots are taken, it evicts the
-// oldest pending connection.
+// acquireSlot counts an accepted connection against the limit of open connections. At the limit, it
+// makes room by evicting a pending connection, or waits if none is pending. It returns
+// net.ErrClosed if the listener is closed during the wait.
 func (l *LimitListener) acquireSlot() error {
 	if l.slots == nil { // the number of connections is not limited
 		return nil
@@ -170,9 +171,10 @@ func (l *LimitListener) releaseSlot() {
 	}
 }
 
-// addPending adds a new connection to the queue of all pending connections, and to the queue of its
-// address. If the queue of the address was full, addPending evicts the oldest connection of that
-// address. Otherwise, if the queue of all was full, it evicts the oldest of any address.
+// addPending records a new connection as pending, both in the queue of all connections and in the
+// queue of its address. If a queue was already full, addPending evicts one connection from it: the
+// oldest that has sent nothing, or else the oldest. If both were full, it evicts from the queue of
+// the address, which makes room in both.
 func (l *LimitListener) addPending(c *limitedConn) {
 	var oldest *limitedConn // the connection to evict; stays nil if neither queue is full
 	l.mu.Lock()
@@ -230,7 +232,8 @@ func (l *LimitListener) establish(c *limitedConn) bool {
 	return true
 }
 
-// removePending removes a connection from the lists. The caller must hold l.mu.
+// removePending removes a connection from the queues of pending connections, if it is still in
+// them. The caller must hold l.mu.
 func (l *LimitListener) removePending(c *limitedConn) {
 	if c.inAll == nil { // the connection is no longer pending
 		return

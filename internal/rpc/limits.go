@@ -190,8 +190,8 @@ func (w *webConnLimiter) releaseConn(c net.Conn) {
 	}
 }
 
-// onConnState is the ConnState function of an http.Server: it counts a connection from its
-// beginning to its end, or refuses it.
+// onConnState is the ConnState function of an http.Server. It counts a new connection towards the
+// limits, or closes it if a limit is reached. It stops counting a connection when that is closed.
 func (w *webConnLimiter) onConnState(c net.Conn, state http.ConnState) {
 	switch state {
 	case http.StateNew:
@@ -204,6 +204,8 @@ func (w *webConnLimiter) onConnState(c net.Conn, state http.ConnState) {
 		defer w.mu.Unlock()
 		w.mu.leave[c] = leave
 	case http.StateHijacked:
+		// No StateClosed will follow. Mark the connection, so that releaseHijacked stops counting
+		// it when its handler returns.
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		w.mu.hijacked[c] = true
@@ -247,21 +249,22 @@ func (s *throttledStream) nextDelay(now time.Time) time.Duration {
 	return s.srv.cfg.Clients.Messages.AllowOrDelay(s.client, now, most)
 }
 
-// RecvMsg implements grpc.ServerStream. While the client is above its limit, it delays the message.
+// RecvMsg implements grpc.ServerStream. It receives a message, but does not return it while the
+// client is above its limit of messages per second.
 func (s *throttledStream) RecvMsg(v any) error {
 	if err := s.ServerStream.RecvMsg(v); err != nil {
 		return err
 	}
 
-	isCounted := false
+	refusalCounted := false
 	for {
 		wait := s.nextDelay(time.Now())
 		if wait == 0 {
 			return nil
 		}
 
-		if !isCounted { // a delayed message counts as one refusal, however long it waits
-			isCounted = true
+		if !refusalCounted { // a delayed message counts as one refusal, however long it waits
+			refusalCounted = true
 			s.srv.cfg.Clients.CountRefusal(limit.Requests, s.client)
 		}
 

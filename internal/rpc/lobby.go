@@ -62,9 +62,11 @@ func NewLobby(ln DeadlineListener, mark string, plain bool, secure *tls.Config) 
 // while Run runs, or close it.
 func (l *Lobby) Marked() net.Listener { return l.marked }
 
-// Run accepts connections until ctx ends. If the listener fails, for example for lack of file
-// descriptors, further connections wait in the operating system.
+// Run accepts connections into the lobby until ctx ends. If the listener fails, for example for
+// lack of file descriptors, Run stops accepting but still returns only when ctx ends. Further
+// connections then wait in the backlog of the listener.
 func (l *Lobby) Run(ctx context.Context) {
+	// When ctx ends, an expired deadline interrupts Accept.
 	interrupted := make(chan struct{})
 	context.AfterFunc(ctx, func() {
 		_ = l.SetDeadline(time.Now()) // it fails only if the listener is closed
@@ -84,8 +86,8 @@ func (l *Lobby) Run(ctx context.Context) {
 	<-interrupted
 	_ = l.SetDeadline(time.Time{})
 
-	// Interrupt the goroutines that still peek. Then clear the deadlines for the server that
-	// accepts the connections next.
+	// Interrupt the goroutines that still wait for a connection's first bytes. Then clear the
+	// deadlines for the server that accepts the connections next.
 	l.setReadDeadlines(time.Now())
 	l.peeking.Wait()
 	l.setReadDeadlines(time.Time{})

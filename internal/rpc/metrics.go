@@ -104,8 +104,9 @@ func registerTransportMetrics(registry prometheus.Registerer, t *transport.Serve
 	return nil
 }
 
-// countRequest counts a request. kind and version become label values, so they must be valid UTF-8:
-// Prometheus panics otherwise.
+// countRequest counts a request by its kind and by the API version that the client has sent. Both
+// become label values, so they must be valid UTF-8: Prometheus panics otherwise. A version that is
+// too long for a label counts as otherVersion.
 func (m *metrics) countRequest(kind, version string) {
 	if len(version) > maxVersionLength {
 		version = otherVersion

@@ -215,7 +215,7 @@ func (r *report) log(lg *zap.Logger, remote string, summary *requestSummary, sta
 
 // keysOf returns the key range of a request. For a transaction it is the range of the first
 // comparison. A transaction without comparisons always succeeds, so keysOf then returns the range
-// of the first operation in Success.
+// of the first operation in Success. Both results are nil for a request without keys.
 func keysOf(req any) (key, end []byte) {
 	switch r := req.(type) {
 	case *pb.RangeRequest:
@@ -316,8 +316,8 @@ func (s *Server) writeReports() {
 			s.reports.logOmitted(s.cfg.Logger)
 			logRefusals(s.cfg.Logger, s.cfg.Clients, &loggedRefusals)
 
-			// The top table needs this call every few seconds. Otherwise its thresholds for slow
-			// and large requests could stay high, and keep new requests out.
+			// Apart from samples, the top table admits only requests that exceed its thresholds for
+			// duration or size. Rotate resets outdated thresholds, which could keep requests out.
 			if s.cfg.Top != nil {
 				s.cfg.Top.Rotate(time.Now())
 			}

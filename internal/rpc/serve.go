@@ -43,8 +43,8 @@ var errInvalidEndpoint = errors.New(
 	"rpc: an endpoint needs a listener, gRPC or a handler, and plain connections or TLS")
 
 // Serve serves the connections of an endpoint. It returns nil after Shutdown, and an error if the
-// listener fails. It closes the listener. If Shutdown was called before, Serve only closes the
-// listener.
+// listener fails. If Shutdown was called before, Serve returns at once. It always closes the
+// listener, except when it refuses an incomplete endpoint with errInvalidEndpoint.
 func (s *Server) Serve(ep Endpoint) error {
 	hasService := ep.GRPC || ep.Handler != nil
 	acceptsConnections := ep.Plain || ep.TLS != nil

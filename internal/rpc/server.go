@@ -253,8 +253,8 @@ func (s *Server) SetServing(yes bool) {
 }
 
 // Shutdown refuses new requests, ends endless streams such as watches, and waits for the other
-// requests in progress and their reports. At ctx's deadline it cuts the remaining requests and
-// returns an error. Further calls do nothing.
+// requests in progress. It also waits until the finished requests are logged and traced. When ctx
+// ends, it aborts the remaining requests and returns an error. Further calls do nothing.
 func (s *Server) Shutdown(ctx context.Context) error {
 	splits, web, isFirstCall := s.beginShutdown()
 	if !isFirstCall {

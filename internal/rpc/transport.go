@@ -121,9 +121,13 @@ type NonBlockingHandler func(NonBlockingCall) bool
 // Room is the free space that a NonBlockingHandler needs around a message; see transport.Room.
 type Room = transport.Room
 
-// HandleNonBlocking registers serve for a method, "/service/method": its requests begin on their
-// connections' readers, if the transport supports that. It must be called after the method's
-// service was registered and before the first Serve.
+// HandleNonBlocking registers serve as the fast path of a method, named "/service/method". serve
+// gets a request on the goroutine that reads the connection, and may leave it to the method's
+// normal handler. room is the free space that serve needs around the request's message. serve is
+// not called on a learner, or if grpc-go is the transport.
+//
+// HandleNonBlocking must be called after the method's service was registered and before the first
+// Serve.
 func (s *Server) HandleNonBlocking(method string, room Room, serve NonBlockingHandler) {
 	if s.transport == nil {
 		return // grpc-go is in use, which always runs the method's handler
@@ -207,11 +211,12 @@ func (c NonBlockingCall) Fail(err error, about CallDescriber) {
 	c.recordEnd(st.Code(), st.Message(), 0, about)
 }
 
-// recordEnd counts a call that has ended, and reports it to the targets that selectTargets chooses.
-// It returns true if it has made a report. The caller must then not reuse the call, because the
-// report refers to the call and may still be queued.
+// recordEnd updates the metrics for a call that has ended. A few calls, such as slow or sampled
+// ones, are also reported in the log, a trace or the table of top requests. describer supplies the
+// request and the response for that. If reported is true, the caller must not reuse the call,
+// because the report refers to it and may still be queued.
 func (c NonBlockingCall) recordEnd(
-	code codes.Code, errorText string, responseBytes int, about CallDescriber,
+	code codes.Code, errorText string, responseBytes int, describer CallDescriber,
 ) (reported bool) {
 	// The start is counted only now. Before its end, the call could still have been passed to the
 	// method's handler, and countUnary would then have counted it a second time.
@@ -237,8 +242,8 @@ func (c NonBlockingCall) recordEnd(
 		code:          code,
 		errorText:     errorText,
 		describe: func() (req, resp any, s request.Stages) {
-			req, resp = about.Describe(c)
-			return req, resp, about.Stages(c.start)
+			req, resp = describer.Describe(c)
+			return req, resp, describer.Stages(c.start)
 		},
 	}
 

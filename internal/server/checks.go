@@ -236,10 +236,12 @@ func wasSet(from, to time.Time) bool {
 	return (wallTime - monotonicTime).Abs() > maxClockDifference
 }
 
-// compare compares the clock of this machine with the clock of each other member, and updates the
-// metric of the differences. A member that does not answer is removed from the metric. compare logs
-// a line when a difference rises above maxClockDifference or falls below it again. It also passes
-// the readings to the backup's clock, which derives its time from the majority of the machines.
+// compare measures how far the clock of each other member differs from this machine's, and updates
+// the metric of the differences. A member that does not answer is removed from the metric. compare
+// logs when a difference rises above maxClockDifference or falls below it again.
+//
+// If the readings are reliable, compare also passes them to the backup's clock, which derives its
+// time from the majority of the machines.
 func (c *clocks) compare(ctx context.Context) {
 	began := time.Now()
 	members := c.cfg.OtherMembers()

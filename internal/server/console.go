@@ -27,8 +27,8 @@ type servedConsole struct {
 	listener *rpc.Loopback // accepts the console's connections to the gRPC server
 }
 
-// openConsole adds the console to the client URLs, if the flags enable it. The HTTP handlers must
-// exist.
+// openConsole creates the console and serves it at consolePath on the client URLs, if the flags
+// enable it. f.handlers must be set before.
 func (f *frontend) openConsole(cfg *config.Config, newConsole host.NewConsole) {
 	if cfg.Console == config.ConsoleOff {
 		return

@@ -143,8 +143,9 @@ func (g *group) stop() {
 	g.Wait()
 }
 
-// stopWithin is stop with a timeout. It is for a member that has failed, because a goroutine may
-// hang, for example in a failed engine. The result is whether all goroutines have ended.
+// stopWithin cancels the group's goroutines, waits at most timeout for them, and reports whether
+// all have ended. It is used after a member has failed, when a goroutine may hang, for example in a
+// failed engine.
 func (g *group) stopWithin(timeout time.Duration) bool {
 	g.cancel()
 	ended := make(chan struct{})

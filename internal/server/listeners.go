@@ -72,9 +72,9 @@ func (l *listener) enableScheme(u url.URL) {
 	}
 }
 
-// listen binds the addresses of all URLs that the flags give. The URLs of one flag share a listener
-// if they have the same address. Peer URLs must also have the same scheme for that. listen accepts
-// no connections.
+// listen binds the addresses of the --listen-* flags, but accepts no connections yet. URLs of the
+// same flag share a listener if they have the same address. A peer listener cannot serve both TLS
+// and plain connections, so peer URLs share one only if they also have the same scheme.
 func listen(cfg *config.Config, lg *zap.Logger) (l *listeners, err error) {
 	l = &listeners{lg: lg, registry: prometheus.NewRegistry()}
 	for _, group := range []struct {

@@ -53,11 +53,12 @@ type network struct {
 	receiver *snapshots.Receiver
 }
 
-// openNetwork creates the network of the member with its transport, which connects to the other
-// members later, in updatePeers. It also removes the snapshots that an earlier run was receiving.
-// client has no cluster ID yet; the network gets a client that is derived from it and has one.
-// initialMembers are the members of a new cluster, or of the cluster that this member joins.
-// removed has the members whose removal is committed but not applied yet.
+// openNetwork creates the network of the member, but does not connect to other members yet;
+// updatePeers does that. It also deletes the snapshots that an earlier run was receiving.
+//
+// The network makes its requests with client, bound to this member's cluster ID. initialMembers are
+// the members of a new cluster, or of the cluster that this member joins. removed has the IDs of
+// the members whose removal is committed but not applied yet.
 func (m *Member) openNetwork(
 	client *peers.Client, initialMembers []membership.Member, removed []uint64,
 ) (*network, error) {
@@ -131,7 +132,9 @@ func (n *network) checkRunsDolmen(ctx context.Context, m membership.Member) erro
 	return member.CheckRunsDolmen(ctx, &network{Client: n.WithTimeout(runsDolmenTimeout), transport: n.transport}, m)
 }
 
-// snapshotSource returns the data of this member, from which snapshots are made.
+// snapshotSource returns everything needed to make a snapshot of this member: its state and engine,
+// and two checks of the disk. CheckSpace fails if the disk is known to be nearly full. CheckRoom
+// fails if a copy of the given size would not fit.
 func (m *Member) snapshotSource() snapshots.Source {
 	return snapshots.Source{
 		Logger:   m.lg,
@@ -151,10 +154,10 @@ func (m *Member) snapshotSource() snapshots.Source {
 	}
 }
 
-// updatePeers connects to the members in v, the current members by the applied log, and disconnects
-// from all others. It also connects to the initial members that the applied log does not mention
-// yet. If v has the removal of this member, updatePeers closes selfRemoved. Only the applier calls
-// it.
+// updatePeers makes the transport's connections match v, the membership in the applied state. It
+// also connects to the initial members that v does not mention yet, and disconnects from all
+// others. If v says that this member was removed, updatePeers closes selfRemoved. Only the applier
+// calls it.
 func (n *network) updatePeers(v *membership.View) error {
 	if v.Removed(n.m.id.Member) && !member.IsClosed(n.selfRemoved) {
 		close(n.selfRemoved)

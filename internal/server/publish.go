@@ -110,14 +110,16 @@ func (m *Member) awaitMembership(ctx context.Context) bool {
 	}
 }
 
-// endFirstRun ends the first run of a member that has begun without data, see start.FirstRun. It
-// does nothing for other members. It first makes a linearizable read, to check that the cluster has
-// no record of an earlier run of this member. This must happen before publishAttributes writes the
-// attributes, because the attributes are that record.
+// endFirstRun checks that a member that has begun without data has never run before, and then lets
+// it take part in the cluster like any other (see start.FirstRun). It does nothing for other
+// members. It must be called before the member publishes its attributes, because the check takes
+// published attributes as proof of an earlier run.
 //
-// ended is true if the caller may go on. Otherwise err is nil if the member is stopping, or it is
-// the error of FirstRun.End, usually that the member has run before and has lost its data. task
-// names the caller's purpose in log lines.
+// The check needs a linearizable read, which is retried until it succeeds. task names the caller's
+// purpose in the log lines of the retries.
+//
+// ended is true if the caller may go on. If it is false, err is nil if the member is stopping.
+// Otherwise err usually says that the member has run before and has lost its data.
 func (m *Member) endFirstRun(ctx context.Context, task string) (ended bool, err error) {
 	if m.origin.firstRun == nil {
 		return true, nil

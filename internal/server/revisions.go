@@ -94,16 +94,17 @@ func (r *revisionHistory) saveWriters() {
 	}
 }
 
-// run records the current revision with its time (a sample) every second, until ctx ends. From time
-// to time it also saves which users wrote the revisions.
+// run keeps the history up to date until ctx ends, and then closes it. It takes a sample, the
+// current revision with its time, every second, or every two seconds while there are no writes.
+// Every writersInterval it saves which users wrote the revisions.
 func (r *revisionHistory) run(ctx context.Context) error {
 	ticker := time.NewTicker(revisionTimeInterval)
 	defer ticker.Stop()
 	save := time.NewTicker(writersInterval)
 	defer save.Stop()
 
-	// Take the first sample at once: a write gets a time only if there is a sample shortly before
-	// it. So it is recorded even if its revision equals that of the last sample.
+	// The time of a write is known only if a sample shortly precedes it. So take the first sample
+	// at once, even if the file already has a recent one with the same revision.
 	const noMinInterval = 0
 	r.sample(ctx, noMinInterval)
 	for {
@@ -158,8 +159,9 @@ func (r *revisionHistory) close() {
 	r.file = nil
 }
 
-// sample records the cluster's current revision with the present time. It records nothing if this
-// member is not up to date, or if it recorded the same revision less than minInterval ago.
+// sample adds the cluster's current revision and the present time to the file of times. It adds
+// nothing if the file cannot be opened, if the linearizable read of the revision fails, or if the
+// same revision was recorded less than minInterval ago.
 func (r *revisionHistory) sample(ctx context.Context, minInterval time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -169,7 +171,7 @@ func (r *revisionHistory) sample(ctx context.Context, minInterval time.Duration)
 
 	revision, ok := r.readRevision(ctx, &r.file.TimeIndex, minInterval)
 	if !ok {
-		return // if this lasts, lookups report that the revisions of this time are unknown
+		return // if reads keep failing, lookups report the revisions of that period as unknown
 	}
 
 	if err := r.file.Add(time.Now(), revision); err != nil {
@@ -208,9 +210,9 @@ func (r *revisionHistory) readRevision(
 	return v.KV.CurrentRevision(), true
 }
 
-// RefreshRevisions implements httpapi.RevisionFinder. It tells the index of times the cluster's
-// current revision. Unlike sample, it adds nothing to the file, because clients without any
-// permission can call it.
+// RefreshRevisions implements httpapi.RevisionFinder. It reads the cluster's current revision, so
+// that lookups by time find it before the next sample is taken. The revision is kept only in
+// memory: clients without any permission can cause this call, and must not make the file grow.
 func (r *revisionHistory) RefreshRevisions(ctx context.Context) {
 	times := r.times.Load()
 	if times == nil { // no sample was taken yet, or the history is closed

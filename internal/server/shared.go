@@ -119,8 +119,9 @@ func (s *sharedSettings) run(ctx context.Context) error {
 	return nil
 }
 
-// compare asks all other members in parallel for their settings, and replaces s.others with the
-// results. ask compares each answer with the settings of this member, and logs new differences.
+// compare asks all other members in parallel for their settings, and logs new differences from the
+// settings of this member. It replaces s.others with the results. A member that does not answer
+// within compareTimeout keeps its last known settings.
 func (s *sharedSettings) compare(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, compareTimeout)
 	defer cancel()
@@ -159,8 +160,9 @@ func (s *sharedSettings) ask(ctx context.Context, other membership.Member, befor
 }
 
 // recipients returns the --backup-recipients of the other members that may write to the same backup
-// target as this member: those that report this target, and those that do not answer. The latter
-// have their last known recipients. isComplete is false until all other members were asked.
+// target as this member. It uses the results of the last comparison, and sends no request. A member
+// that has answered is included if it reports this target. A silent member is always included, with
+// its last known recipients. If a member was not asked yet, the result is nil and false.
 func (s *sharedSettings) recipients() (others []writer.Recipients, isComplete bool) {
 	reports := s.lastReports()
 	ownTarget := (*s.flags.Load())["backup-to"]

@@ -219,8 +219,8 @@ func walDirectory(cfg *config.Config) string    { return datadir.WALDir(cfg.Data
 // another member.
 const diskReportTimeout = time.Second
 
-// newDiskMonitor returns the monitor of the free disk space of all members. Consensus and the
-// flusher must exist.
+// newDiskMonitor returns the monitor of the free disk space of all members. m.cons and m.flusher
+// must already be set.
 func (m *Member) newDiskMonitor() *member.DiskMonitor {
 	// Reports over the network get a short timeout. Only tests have peers without a network.
 	report := m.peering.peers.ReportDisk

@@ -152,8 +152,9 @@ func (b *Backup) openSnapshot(
 		return nil, err
 	}
 
-	// release frees the source of the data. That is the view, unless f.retain below replaces it by
-	// a file on disk. On success, the transfer calls release when it is closed.
+	// release frees the source of the data. At first that is the view. If the data is copied to a
+	// file on disk, f.retain below closes the view, and release then removes the file. release runs
+	// here after an error, and otherwise when the returned snapshot is closed.
 	release := view.Close
 	defer func() {
 		if err != nil {
@@ -258,8 +259,9 @@ type PositionedSnapshot struct {
 // they were read.
 var errViewReplaced = errors.New("the state has changed")
 
-// OpenPositioned returns a snapshot for the continuous backup. It does not count as one of the
-// maxBackups transfers to clients.
+// OpenPositioned returns the current data and its position in the log, for the continuous backup.
+// The data is a database file of etcd, followed by its SHA-256. The caller must close it. It does
+// not count as one of the maxBackups transfers to clients.
 func (b *Backup) OpenPositioned(ctx context.Context) (*PositionedSnapshot, error) {
 	for {
 		s := &PositionedSnapshot{}

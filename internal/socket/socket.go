@@ -120,8 +120,9 @@ func (c *Conn) Read(p []byte) (int, error) {
 	return r.done, c.describe("read", waitErr, r.err)
 }
 
-// tryRead is transfer.try for a read. It returns false if the socket has no data yet, and repeats
-// an interrupted call.
+// tryRead reads once from the socket into t.data, without blocking. It returns false if the socket
+// has no data yet. Otherwise the result is in t.done and t.err. An interrupted system call is
+// retried.
 func (t *transfer) tryRead(fd uintptr) bool {
 	for {
 		n, err := read(fd, t.data[:min(len(t.data), maxCallBytes)])
@@ -172,8 +173,9 @@ func (c *Conn) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// tryWrite is transfer.try for a write. It returns false if the kernel accepts no more data now,
-// and repeats an interrupted call.
+// tryWrite writes the rest of t.data to the socket without blocking, and advances t.done. It
+// returns false if the kernel accepts no more data now. It returns true when all data is written,
+// or after an error, which it stores in t.err. An interrupted system call is retried.
 func (t *transfer) tryWrite(fd uintptr) bool {
 	for t.done < len(t.data) {
 		n, err := write(fd, t.data[t.done:min(len(t.data), t.done+maxCallBytes)])

@@ -122,9 +122,10 @@ func (s *State) CheckLeaseKeys(users *auth.View, who auth.Identity, id int64, ki
 	return (&authorizer{users: users, leases: s.Leases(), identity: who}).authorizeLeaseKeys(id, kind)
 }
 
-// authorizeRequest checks whether the user of a request may access its keys and leases. It accepts
-// requests of other kinds. authorizeAdmin checks those that only administrators may make, and the
-// member that proposed the request has checked the rest.
+// authorizeRequest checks whether the user of a request may access the keys that it reads or
+// writes, including those attached to a lease that it puts a key on or revokes. It returns nil if
+// authentication is off, and for all other kinds of requests. Those are checked by authorizeAdmin,
+// or by the member that proposes them.
 func (s *State) authorizeRequest(req *pb.InternalRaftRequest) error {
 	users := s.users.CurrentView()
 	if !users.Enabled() {

@@ -119,8 +119,9 @@ func (s *State) commitPart(txn *mvcc.Txn) error {
 	// The events of so large an entry would take too much memory.
 	txn.DropEvents()
 
-	// The part stores the position of the previous entry, so it must contain all changes up to that
-	// entry. Of the current entry it takes only revisions, which a start after a crash can ignore.
+	// The part records the previous entry as the last applied one, so it must contain all changes
+	// up to that entry. Of the current entry it takes only the revisions. After a crash,
+	// PartialRevision tells the member to discard them.
 	s.applied.PartialRevision = txn.Revision()
 	var part engine.Batch
 	s.batch.MoveTo(&part, func(i int, key []byte) bool {
@@ -232,7 +233,8 @@ func (a Applied) encode(conf []byte) []byte {
 	return append(b, conf...)
 }
 
-// decodeApplied is the reverse of Applied.encode.
+// decodeApplied decodes the stored position of the last applied entry. appliedKey describes the
+// format. Errors wrap engine.ErrCorrupt.
 func decodeApplied(b []byte) (Applied, error) {
 	if len(b) < positionBytes {
 		return Applied{}, fmt.Errorf("state: the applied index is %d bytes long, want at least 16: %w", len(b),
@@ -318,10 +320,13 @@ func (s *State) RemovalDue() bool {
 // its checksum on the newest view, see mvcc.View.NewCompactionHash.
 func (s *State) BeginRemoval() (c mvcc.Compaction, due bool) { return s.store.BeginRemoval() }
 
-// RemoveCompacted removes up to about limit revisions that a compaction has made unreadable, in a
-// batch of its own. The applier calls it between turns until nothing is left to remove. If finish
-// is set and nothing is left, RemoveCompacted records the compaction as complete. The applier sets
-// finish only when it has the checksum of the compaction.
+// RemoveCompacted deletes some of the revisions that a compaction has made unreadable, and commits
+// the deletes as a batch of their own. limit bounds the work: each examined key and each deleted
+// revision counts as 1. The applier repeats the call between turns until nothing is left.
+//
+// If finish is set and nothing is left, RemoveCompacted records the compaction as complete. The
+// applier sets finish only after it has computed the checksum that members compare for this
+// compaction, so that the checksum is available once a view shows the compaction as complete.
 func (s *State) RemoveCompacted(limit int, finish bool) (RemovalResult, error) {
 	compactedAt, due := s.store.RemovalDue()
 	if !due {

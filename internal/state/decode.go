@@ -97,9 +97,9 @@ func decodeFields(b []byte, repeated, optional uint16, set func(field) bool) boo
 	}
 }
 
-// decodeInto stores the fields of a message. targets has a pointer for each known field, at the
-// index of the field's number. decodeInto reports whether the message is in canonical form and each
-// of its fields has a pointer of the right type.
+// decodeInto decodes the message b, and stores field number n through the pointer targets[n]. Byte
+// slices share the memory of b. It returns false if the message is not in canonical form, or if a
+// field has no target or does not fit the target's type.
 func decodeInto(b []byte, targets []any) bool {
 	f := fieldReader{rest: b}
 	for {

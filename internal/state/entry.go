@@ -55,9 +55,9 @@ func ensureRoom(b request.Body, before, after int) []byte {
 	return out[:0]
 }
 
-// EncodeEntry encodes a request for the log, as protobuf does. If body is set, it is the encoding
-// of r's put, delete, transaction or lease grant, which the client has sent. EncodeEntry then only
-// adds the parts around it. The entry may use the memory of body.
+// EncodeEntry returns the protobuf encoding of r, for the log. body is optional: it has r's put,
+// delete, transaction or lease grant as the client has encoded it. EncodeEntry then reuses these
+// bytes, and only adds their tag and length and r's header. The result may share body's buffer.
 func EncodeEntry(r *pb.InternalRaftRequest, body request.Body) ([]byte, error) {
 	if body.Buffer == nil {
 		return proto.Marshal(r)
@@ -177,7 +177,9 @@ func EntryLease(b []byte) (id int64, revokes, ok bool) {
 	return 0, false, false
 }
 
-// decodeLeaseID returns the results of EntryLease for a LeaseGrantRequest or a LeaseRevokeRequest.
+// decodeLeaseID returns the lease ID in body, which encodes a LeaseRevokeRequest if isRevocation is
+// set, and otherwise a LeaseGrantRequest. revokes repeats isRevocation. ok is false if body is
+// invalid.
 func decodeLeaseID(body []byte, isRevocation bool) (id int64, revokes, ok bool) {
 	if isRevocation {
 		r := &pb.LeaseRevokeRequest{}
@@ -185,7 +187,7 @@ func decodeLeaseID(body []byte, isRevocation bool) (id int64, revokes, ok bool) 
 		return r.GetID(), true, err == nil
 	}
 
-	// Try the fast decoder first. It needs a target for each field, also for the unused TTL.
+	// Try the fast decoder first. It needs a target at each field number, also for the unused TTL.
 	var ttl int64
 	if decodeInto(body, []any{1: &ttl, 2: &id}) {
 		return id, false, true
@@ -381,8 +383,8 @@ type LoggedMembers struct {
 }
 
 // ReadLoggedMembers finds the members that have published their client URLs in the given entries of
-// the log. committed is the commit index at the start. Entries up to that index are ignored,
-// because LoggedMembers.Members finds their effect in the state.
+// the log. committed is the commit index that this member knew when it started. Entries up to that
+// index are skipped, because LoggedMembers.Members gives no answer until they are applied.
 func ReadLoggedMembers(committed uint64, entries []*raftpb.Entry) LoggedMembers {
 	l := LoggedMembers{committed: committed, published: map[uint64]*pb.InternalRaftRequest{}}
 	for _, e := range entries {

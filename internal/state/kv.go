@@ -41,8 +41,7 @@ func (s *State) applyPut(req *pb.PutRequest) (request.Result, error) {
 	txn := s.store.BeginTxn()
 	if err := classifyError(checkPut(txn, s.leases, req)); err != nil {
 		if errors.Is(err, ErrKeyNotFound) {
-			// checkPut has read the key, and Metrics counts that read as a range although the put
-			// is rejected. s.step collects the counts of a request until addStep moves them to the
+			// The put is rejected, but checkPut's lookup of the key still counts as a range in the
 			// metrics.
 			s.step.ranges++
 			s.metrics.addStep(&s.step)
@@ -58,8 +57,9 @@ func (s *State) applyPut(req *pb.PutRequest) (request.Result, error) {
 	return request.Result{Revision: txn.End(), Response: res}, nil
 }
 
-// executePut executes a put that checkPut has accepted. It also moves the key to the lease of the
-// put, and commits a part of the entry if the batch has become too large.
+// executePut executes a put that checkPut has accepted, and moves the key to the lease of the put.
+// If the current log entry has grown to the size of a batch, it commits the entry's revisions so
+// far. The response may be shared, so the caller must not change it.
 func (s *State) executePut(txn *mvcc.Txn, req *pb.PutRequest) (*PutResponse, error) {
 	value, leaseID := req.GetValue(), req.GetLease()
 	if req.GetIgnoreValue() || req.GetIgnoreLease() {
@@ -273,7 +273,7 @@ const noLease = 0
 func (c *content) moveToLease(key string, from, to int64) error {
 	if from != noLease {
 		switch err := c.leases.Detach(from, key); {
-		case errors.Is(err, lease.ErrNotFound): // the key was not attached yet, see unattached
+		case errors.Is(err, lease.ErrNotFound): // the lease is not granted yet; see attachToLease
 			c.unattached.remove(from, key)
 		case err != nil:
 			return fmt.Errorf("detach %q from lease %x: %w", key, from, err)

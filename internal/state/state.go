@@ -511,8 +511,9 @@ type Metrics struct {
 // stepCounts counts the operations in one step of a request, see Metrics.
 type stepCounts struct{ ranges, puts, deletes, putBytes int64 }
 
-// addStep adds the operations of a finished step to the metrics, and sets s to zero for the next
-// step. A transaction has two steps, see Metrics.
+// addStep adds the operations counted in s to the metrics, and resets s. s covers one step: a whole
+// request, or for a transaction either its compares or its execution. As in etcd, any step with
+// more than one operation counts as a transaction, even if the request was not a Txn.
 func (m *Metrics) addStep(s *stepCounts) {
 	if s.ranges+s.puts+s.deletes > 1 {
 		m.Txns.Add(1)

@@ -158,9 +158,11 @@ func compareKV(c *pb.Compare, kv *mvcc.KeyValue) bool {
 // revisionLimits are the newest and the oldest revision at which a transaction may read.
 type revisionLimits struct{ current, compacted int64 }
 
-// checkOps rejects a transaction if one of its operations would fail. It runs before the first
-// change, because executed operations cannot be undone. It also adds the puts that read the
-// previous version of their key to p.ranges.
+// checkOps returns an error if an operation of the plan or of a nested plan would fail. It must run
+// before the first change, because executed operations cannot be undone.
+//
+// Checking a put may read the previous version of its key. checkOps counts each such put as a read
+// in p.ranges, for the metrics.
 func (p *txnPlan) checkOps(r rangeReader, leases *lease.Table, l revisionLimits) error {
 	nested := p.nested // the plans of the nested transactions that are not checked yet
 	for _, op := range p.ops {
@@ -243,9 +245,9 @@ func (c cancelable) Range(o mvcc.RangeOptions) (mvcc.RangeResult, error) {
 	return c.View.Range(o)
 }
 
-// ReadTxn executes a transaction whose operations are all ranges, on the view and not through the
-// raft log. The caller must have checked that both branches have only ranges. reserve and canceled
-// are Reserve and Canceled of mvcc.RangeOptions. Both may be nil.
+// ReadTxn executes a read-only transaction on the view, without the raft log. The caller must have
+// checked that both branches have only ranges. reserve reserves memory for the results of the
+// ranges, and canceled reports whether the request has been canceled. Both may be nil.
 func (v *View) ReadTxn(req *pb.TxnRequest, reserve mvcc.Reserver, canceled func() bool) request.Result {
 	reader := cancelable{v, canceled}
 	p, err := planTxn(reader, req)
@@ -275,8 +277,8 @@ func (v *View) ReadTxn(req *pb.TxnRequest, reserve mvcc.Reserver, canceled func(
 		res.Ops = append(res.Ops, OpResponse{Revision: r.Revision, Range: &r})
 	}
 
-	// Metrics.Txns counts the steps with more than one operation. As in etcd, the compares and the
-	// ranges of a transaction that only reads are a single step.
+	// For Metrics.Txns, the compares and the ranges of a read-only transaction are counted
+	// together, as in etcd. The metric rises if there is more than one of them.
 	if p.totalRanges()+int64(len(p.ops)) > 1 {
 		v.metrics.Txns.Add(1)
 	}

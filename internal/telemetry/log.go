@@ -221,8 +221,8 @@ func (l *Logger) openFile(path string, rotation *Rotation, stderr io.Writer) (za
 	return zapcore.Lock(file), nil
 }
 
-// newEncoder returns an encoder with the keys level, ts, caller and msg, which tools for etcd's
-// logs expect.
+// newEncoder returns the encoder of log lines: plain text if console is set, and otherwise JSON.
+// The JSON has the keys level, ts, caller and msg, which tools for etcd's logs expect.
 func newEncoder(console bool) zapcore.Encoder {
 	keys := zapcore.EncoderConfig{
 		LevelKey: "level", TimeKey: "ts", CallerKey: "caller", MessageKey: "msg",

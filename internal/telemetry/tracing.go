@@ -137,8 +137,8 @@ const (
 	argumentVariable = "OTEL_TRACES_SAMPLER_ARG"
 )
 
-// WithEnvironment returns the sampling that the environment variables select, or s if they are not
-// set.
+// WithEnvironment returns the sampling that OTEL_TRACES_SAMPLER and OTEL_TRACES_SAMPLER_ARG select.
+// It returns s if the first variable names no sampler.
 func (s Sampling) WithEnvironment(getenv func(string) string) (Sampling, error) {
 	name := strings.ToLower(strings.TrimSpace(getenv(samplerVariable)))
 	sampler, byParent := strings.CutPrefix(name, "parentbased_")

@@ -61,10 +61,11 @@ func newAppender(lg *zap.Logger, dir string, metadata []byte, last uint64, opts 
 	}
 }
 
-// resume continues an existing log with the contents c. newest is the log's newest segment, which
-// the caller has locked. checkpoint is the index of the checkpoint at which a restart begins.
-// resume locks the other segments that a restart needs, and makes the log's end durable, see
-// rewriteUnsynced.
+// resume prepares the appender to append to an existing log. It locks the segments that a restart
+// needs, and makes the end of the log durable.
+//
+// c is the result of reading the log. newest is the file of the newest segment, which the caller
+// has already locked. checkpoint is the index of the checkpoint at which a restart begins.
 func (a *appender) resume(newest files.File, c *logContents, checkpoint uint64) error {
 	a.state = c.state
 
@@ -201,8 +202,8 @@ func (a *appender) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) err
 			return err
 		}
 
-		// Syncs are faster if records overwrite zeros, see writeZerosAhead. That call writes zeros
-		// to this segment, and noteGrowth makes the pipeline write them to the next one.
+		// Later syncs are faster if their records overwrite zeros. So have the pipeline write zeros
+		// to the next segment, and write some after the end of this segment's records.
 		if !a.noSync {
 			a.pipeline.noteGrowth(begin, a.encoder.offset, a.previousPath)
 			if err := a.encoder.writeZerosAhead(begin); err != nil {
@@ -308,7 +309,7 @@ func (a *appender) sync() error {
 }
 
 // cut ends the current segment and begins the next one. first is the index in the name of the new
-// segment. If s is not nil, the new segment begins with this snapshot record.
+// segment. If s is not nil, this snapshot record is among the first records of the new segment.
 func (a *appender) cut(first uint64, s *walpb.Snapshot) error {
 	if err := a.encoder.flush(); err != nil {
 		return err

@@ -259,10 +259,12 @@ func (r *reader) probeRecord(offset int64) (h recordHead, end int64, ok bool, er
 	return h, dataEnd + padding, h.dataOffset+h.dataSize == dataEnd, nil
 }
 
-// recordsAt reads consecutive records that begin at an offset, if there are any, and searches them
-// for proof of a sync. next is the offset after the last record that it has read, 0 if there are
-// fewer than two. proof is the offset of the first record that was written after an earlier one of
-// them had been synced, 0 if there is none.
+// recordsAt reads the consecutive records that begin at offset, if there are any, and looks for
+// proof of a sync between two of them (see syncTracker).
+//
+// proof is the offset of the first record after such a sync, 0 if there is none. next is the offset
+// after the last record that was read. It is 0 unless there were at least two records, because a
+// single one cannot be verified.
 func (r *reader) recordsAt(offset int64) (next, proof int64, err error) {
 	first, firstEnd, ok, err := r.probeRecord(offset)
 	if err != nil || !ok {
@@ -325,11 +327,12 @@ type syncTracker struct {
 	term, vote  uint64
 }
 
-// addRecord processes the next record, which ends at offset. If the record begins another append,
-// addRecord advances s.synced to s.pending, up to which the earlier appends had to sync.
+// addRecord tells the tracker about the next record of the file, which ends at offset. If the
+// record begins a new append, the earlier appends have returned and their syncs are done. So
+// s.synced advances to s.pending.
 func (s *syncTracker) addRecord(rec record, offset int64) {
-	// The record begins another append if the previous append is known to be complete. It also does
-	// if it follows an entry but is neither an entry nor a hard state.
+	// An append that has entries continues only with entries or a hard state. So after an entry,
+	// any other record begins a new append.
 	canFollowEntry := rec.kind == entryType || rec.kind == stateType
 	beginsAppend := s.appendEnded || (s.afterEntry && !canFollowEntry)
 	if beginsAppend {
@@ -353,9 +356,8 @@ func (s *syncTracker) addRecord(rec record, offset int64) {
 			s.pending, s.appendEnded = offset, true
 		}
 
-		// After entries and a hard state, the append of the entries is complete. But the hard state
-		// may be a separate append that needed no sync. So s.pending stays at the end of the
-		// entries, unless the term or the vote has changed.
+		// Once a hard state follows entries, their append is complete. This alone does not move
+		// s.pending, because the hard state may be a separate append that needed no sync.
 		if s.afterEntry {
 			s.appendEnded = true
 		}

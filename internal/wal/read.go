@@ -82,8 +82,8 @@ func readLog(dir string, applied uint64, opts Options) (*logContents, error) {
 // readSegments reads the given segments of a log, which must be consecutive. applied is the applied
 // index of the engine. If the segments have a committed checkpoint at or below applied, the result
 // omits the entries up to that checkpoint.
-func readSegments(dir string, all []segment, applied uint64, opts Options) (*logContents, error) {
-	c := &logContents{walker: newWalker(dir, all, opts), log: &LogicalLog{applied: applied}}
+func readSegments(dir string, segments []segment, applied uint64, opts Options) (*logContents, error) {
+	c := &logContents{walker: newWalker(dir, segments, opts), log: &LogicalLog{applied: applied}}
 	var state []byte // the newest hard state, decoded only after the walk
 	var err error
 	c.end, err = c.walker.walk(func(at recordPos, rec record) error {
@@ -152,11 +152,13 @@ func (c *logContents) addRecord(at recordPos, rec record) error {
 	return fmt.Errorf("the record is of type %d, which is not known", rec.kind)
 }
 
-// chooseCheckpoint returns the newest checkpoint that is not above the applied index of the engine.
-// The engine needs only the entries after this checkpoint. It returns ErrNoCheckpoint if the log
-// has deleted entries that the engine still needs.
+// chooseCheckpoint returns the newest usable checkpoint that is not above the applied index of the
+// engine. The engine needs only the entries after this checkpoint. Errors: ErrCorrupt if the
+// segments have no snapshot record at all, ErrNoCheckpoint if none of these records qualifies, as
+// when the log has deleted entries that the engine still needs.
 func (c *logContents) chooseCheckpoint(applied uint64) (Checkpoint, error) {
-	// c.log.checkpoints has all snapshot records. Checkpoints, below, returns the usable ones.
+	// The field checkpoints has all snapshot records. The method Checkpoints, used below, returns
+	// only the usable ones: those that are committed, and from which the log can be read.
 	if len(c.log.checkpoints) == 0 {
 		return Checkpoint{}, fmt.Errorf("%w: it has no checkpoint, with which every log begins", ErrCorrupt)
 	}
@@ -273,7 +275,9 @@ func Verify(fsys files.System, dir string, applied uint64) error {
 	return nil
 }
 
-// verifyLog is Verify without the name of the log in errors.
+// verifyLog reads the whole log in dir, and returns an error if it is damaged or does not fit an
+// engine with this applied index. The log fits if it has a usable checkpoint at or below applied,
+// and does not end before applied.
 func verifyLog(fsys files.System, dir string, applied uint64) error {
 	lock, err := lockNewestSegment(fsys, dir)
 	if err != nil {
@@ -411,10 +415,10 @@ func (l *LogicalLog) addEntry(index uint64, e entryPos) error {
 	case isFirstRecord || replacesAll || isDetachedFirstEntry:
 		l.first, l.entries, l.baseTerm, l.baseKnown = index, nil, 0, false
 	case index > l.last+1:
-		// The entry leaves a gap. That is valid only right after a checkpoint for l.last, and only
-		// if the replaced entries that l.entries still has above l.last fill the gap. Old versions
-		// of Dolmen have written such logs, see LogicalLog. index-l.first is the new entry's place
-		// in l.entries, so all places before it must exist.
+		// The entry leaves a gap after l.last. Only old versions of Dolmen have written valid logs
+		// with such a gap: after a checkpoint for l.last, they took replaced entries back into the
+		// log and appended after them (see LogicalLog). l.entries still has these entries above
+		// l.last, and they must reach up to the new entry.
 		isGapFilled := l.lastCheckpointed && index-l.first <= uint64(len(l.entries))
 		if !isGapFilled {
 			return fmt.Errorf("entries %d to %d are missing before it", l.last+1, index-1)
@@ -442,8 +446,10 @@ func (l *LogicalLog) setCommit(commit uint64) {
 	}
 }
 
-// addCheckpoint adds a snapshot record. By the rules at LogicalLog, it is a checkpoint or the
-// record of an installed snapshot. If that is not clear yet, the next record decides.
+// addCheckpoint adds the snapshot record m. Such a record has one of two meanings. If the log has
+// an entry with its index and term, it is a checkpoint, which only marks that entry. Otherwise it
+// is a snapshot from the leader, which replaces the whole log if it was installed. If m is not
+// committed yet, the next record shows whether it was installed.
 func (l *LogicalLog) addCheckpoint(m Checkpoint) {
 	l.checkpoints = append(l.checkpoints, m)
 	if m.Index+1 < l.first {
@@ -464,8 +470,8 @@ func (l *LogicalLog) addCheckpoint(m Checkpoint) {
 	term, found := l.Term(m.Index)
 	switch {
 	case found && term == m.Term: // the log has the entry, so this is a checkpoint
-		// addEntry accepts a gap only after a checkpoint for the last entry. A further checkpoint,
-		// for an older entry, leaves the flag as it is.
+		// Remember a checkpoint for the last entry, because addEntry accepts a gap only after one.
+		// The flag stays set if a checkpoint for an older entry follows.
 		l.lastCheckpointed = l.lastCheckpointed || m.Index == l.last
 
 		// If the checkpoint is committed and the engine has reached it, a start needs only the

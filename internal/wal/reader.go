@@ -152,7 +152,8 @@ func (r *reader) nextRecord() (record, error) {
 
 	rec, crc, err := decodeAndVerify(data[:size], r.crc)
 	if err != nil {
-		// An invalid record counts as torn if one of its sectors is zero, and otherwise as damaged.
+		// A sector that a crash has kept from reaching the disk reads as zeros. So an invalid
+		// record counts as torn if it has such a sector, and otherwise as damaged.
 		if hasZeroSector(data, r.offset+frameSize) {
 			return record{}, errTorn
 		}
@@ -350,9 +351,12 @@ func (w *walker) segmentPath(segment int) string {
 	return filepath.Join(w.dir, w.segments[segment].name)
 }
 
-// walkSegment is walk for the segment at position i of w.segments. crc is the checksum at the end
-// of the segment before. Only the last segment may end with an incomplete record, which a crash can
-// leave: examineEnd decides about it.
+// walkSegment reads the segment w.segments[i], verifies its records, and calls fn for each. crc is
+// the checksum at the end of the previous segment. For the last segment, walkSegment returns where
+// the log ends. For an older one, the result has only the checksum at its end.
+//
+// Only the last segment may end with an incomplete record, which a crash can leave. examineEnd
+// decides whether that is a torn write or damage.
 func (w *walker) walkSegment(i int, crc uint32, fn func(recordPos, record) error) (_ logEnd, err error) {
 	f, err := files.Open(w.fsys, w.segmentPath(i))
 	if err != nil {

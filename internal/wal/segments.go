@@ -167,35 +167,35 @@ func (s *segmentPipeline) run(ctx context.Context) {
 	}
 }
 
-// offerSegment waits until nextSegment takes the spare segment, and fills the segment with zeros
-// meanwhile. If ctx ends first, offerSegment discards the segment and returns false. next may have
-// an error in place of a file; nextSegment then gets that error.
-func (s *segmentPipeline) offerSegment(ctx context.Context, next spareSegment) (isTaken bool) {
+// offerSegment waits until nextSegment takes spare, and fills it with zeros meanwhile. If ctx ends
+// first, offerSegment discards spare and returns false. spare may hold an error in place of a file;
+// nextSegment then gets that error.
+func (s *segmentPipeline) offerSegment(ctx context.Context, spare spareSegment) (isTaken bool) {
 	for {
 		// If an append already waits for the segment, serve it first. The second select could
 		// choose to write zeros instead.
 		select {
-		case s.made <- next:
+		case s.made <- spare:
 			return true
 		default:
 		}
 
 		select {
-		case s.made <- next:
+		case s.made <- spare:
 			return true
 		case previous := <-s.grown: // the log has grown, so the spare segment gets more zeros
-			// The zeros take zeroBytes of the page cache. Free as much first, by evicting the same
-			// range of the previous segment, the one before the segment in use.
-			files.DropCache(previous, next.zeroed, zeroBytes)
-			if err := next.writeZeros(s.bytes); err != nil {
+			// previous is the path of the segment before the one in use. Evict as much of it from
+			// the page cache as the zeros will take, so that the cache does not grow.
+			files.DropCache(previous, spare.zeroed, zeroBytes)
+			if err := spare.writeZeros(s.bytes); err != nil {
 				// A failed write makes the segment unusable, so another one replaces it. The error
 				// is dropped, because zeros are only an optimization. If the replacement fails too,
-				// next carries that error to nextSegment.
-				next = s.replaceSegment(next)
+				// spare carries that error to nextSegment.
+				spare = s.replaceSegment(spare)
 			}
 		case <-ctx.Done():
-			if next.err == nil {
-				_ = next.file.Discard() // if this fails, the next spare segment with this name replaces the file
+			if spare.err == nil {
+				_ = spare.file.Discard() // if this fails, the next spare segment with this name replaces the file
 			}
 			return false
 		}
@@ -414,7 +414,8 @@ func (p *purger) purge(index uint64) error {
 	return nil
 }
 
-// discardSegment deletes a segment, or passes it to the retainer.
+// discardSegment deletes a segment. If the purger has a retainer, it only hands the segment to the
+// retainer, which deletes it later.
 func (p *purger) discardSegment(s segment) error {
 	path := filepath.Join(p.dir, s.name)
 	if p.retainer == nil {

@@ -183,7 +183,8 @@ func Create(lg *zap.Logger, dir string, md Metadata, opts Options) (*Log, error)
 	return l, nil
 }
 
-// createLog is Create with complete options.
+// createLog makes a new log in dir and opens it, as described at Create. The defaults must already
+// be filled into opts.
 func createLog(lg *zap.Logger, dir string, md Metadata, opts Options) (*Log, error) {
 	fsys := opts.Files
 	if Exist(fsys, dir) {
@@ -227,7 +228,8 @@ func Open(lg *zap.Logger, dir string, applied uint64, opts Options) (*Log, *Rest
 	return l, r, nil
 }
 
-// openLog is Open with complete options.
+// openLog locks and reads the log in dir and prepares it for appends, as described at Open. The
+// defaults must already be filled into opts.
 func openLog(lg *zap.Logger, dir string, applied uint64, opts Options) (_ *Log, _ *Restored, err error) {
 	// The lock comes first, because a log that another process is writing would look damaged.
 	newest, err := lockNewestSegment(opts.Files, dir)
@@ -316,8 +318,9 @@ func (l *Log) Append(hs *raftpb.HardState, ents []*raftpb.Entry) error {
 // the log or in an installed snapshot. Any goroutine may call it.
 func (l *Log) Committed() uint64 { return l.committed.Load() }
 
-// appendBeforeChanges splits an append at its membership changes. In front of a change, it writes
-// the entries so far and a hard state with the commit index up to there. It returns the entries
+// appendBeforeChanges splits an append at the membership changes in ents. For each change, it
+// writes the entries that precede it, and then a hard state that commits as many of them as hs
+// does. It skips a change if that would not raise the log's commit index. It returns the entries
 // that it has not written, and the caller appends them.
 //
 // The purpose is that at most one change is above the log's commit index, wherever a crash cuts off

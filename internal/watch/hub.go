@@ -220,8 +220,9 @@ func (h *Hub) dispatchPublished(ctx context.Context) error {
 	return nil
 }
 
-// dispatchDropped dispatches the revisions [from, to], which the ring no longer has. It may stop
-// early, see readHistory. last is the revision up to which the events now count as dispatched.
+// dispatchDropped gives the live watchers the events of the revisions [from, to], which it reads
+// from the history because the ring has dropped them. One call may cover only a part of the range.
+// last is the last revision that it has covered, and the caller continues after it.
 func (h *Hub) dispatchDropped(from, to int64) (last int64, err error) {
 	if skipped := h.skipUnwatched(to); skipped {
 		return to, nil
@@ -261,11 +262,12 @@ func (h *Hub) dispatchedTo() int64 {
 	return h.mu.dispatched
 }
 
-// readHistory reads the events of the revisions [from, to], which the ring dropped before they were
-// dispatched. It reads them once for all live watchers, which is cheaper than one read for each. It
-// stops early when it has as much as a catch-up response may have; last is the last revision that
-// it has read. It keeps only events that have a watcher, because one revision can have millions of
-// events.
+// readHistory reads the events of the revisions [from, to] from the history, because the ring
+// dropped them before they were dispatched. One read serves all live watchers. groups has only the
+// events that have a watcher, because one revision can have millions of events.
+//
+// readHistory stops early after BatchRevisions revisions, or once the groups exceed BatchBytes.
+// last is the last revision that it has read completely.
 func (h *Hub) readHistory(from, to int64) (groups []revisionEvents, last int64, err error) {
 	to = min(to, from+int64(h.opts.BatchRevisions)-1)
 	last = to
@@ -424,10 +426,12 @@ func (h *Hub) dispatchRevision(g *revisionEvents) {
 	h.mu.touched = touched[:0]
 }
 
-// dispatchSet queues the set's events of one revision for each watcher of the set. Watchers with
-// the same filter share the selected events. Hub.mu is held.
+// dispatchSet queues events of one revision for each watcher of a set. set.matched says which
+// events of group concern the set. A watcher whose stream has a full queue leaves the set, and
+// catches up later. Hub.mu is held.
 func (h *Hub) dispatchSet(group *revisionEvents, set *watcherSet) {
-	// selected[f] has the events that pass filter f, once isSelected[f] is set.
+	// Watchers with the same filter share their events: selected[f] has those that pass filter f,
+	// once isSelected[f] is set.
 	var selected [filterCount]eventBatch
 	var isSelected [filterCount]bool
 

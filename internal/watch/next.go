@@ -101,11 +101,12 @@ const (
 	maxDequeuedBytes     = 64 << 10
 )
 
-// dequeueResponses moves responses from the queue to Stream.dequeued, from where Next returns them
-// without the stream's lock. It moves responses up to the bounds above, or up to the next control
-// response (an answer to Create, Refuse, Cancel or RequestProgress). It moves only one response if
-// that is a control response, or while a watch is catching up. Stream.mu is held, and the queue is
-// not empty.
+// dequeueResponses moves a batch of responses from the queue to Stream.dequeued, from where Next
+// returns them without the stream's lock. Stream.mu is held, and the queue is not empty.
+//
+// A batch has at least one response. maxDequeuedResponses and maxDequeuedBytes limit its size, and
+// it ends before a control response (an answer to Create, Refuse, Cancel or RequestProgress). A
+// response is moved alone if it is a control response, or while a watch is catching up.
 func (s *Stream) dequeueResponses() {
 	s.dequeued, s.returned = s.dequeued[:0], 0
 	events, bytes := 0, 0
@@ -164,7 +165,8 @@ func (s *Stream) trySendQueued() (done bool) {
 		return false
 	}
 
-	// trySend may only buffer the responses. The hub flushes them later, see Hub.flushSent.
+	// trySend may leave the responses in a buffer, so the hub must flush the stream afterwards, see
+	// Hub.flushSent.
 	s.hub.flushes = append(s.hub.flushes, s.flush)
 	defer func() {
 		if recover() != nil {
@@ -331,8 +333,12 @@ func (s *Stream) catchUp(w *watcher, from int64) (r Response, ok bool, err error
 	return s.collectResponse(&c, from, current)
 }
 
-// collectResponse fills c with the events of its watcher from revision from on, and advances the
-// watcher beyond them. current is the newest revision. The results are those of catchUp.
+// collectResponse builds the next response of c's watcher from its events at revision from and
+// later, and advances the watcher past them. current is the newest revision. If a compaction has
+// removed the events, the watch ends, and the response tells the client so.
+//
+// ok is false if there is no response, because the scanned revisions have no events for the watch
+// or the watch has ended meanwhile.
 func (s *Stream) collectResponse(c *collector, from, current int64) (r Response, ok bool, err error) {
 	// One call scans a limited number of revisions, so that a watch with few events does not delay
 	// the other watches of the stream.
@@ -380,8 +386,9 @@ func (s *Stream) storeReservation(r *request.Reservation) bool {
 	return true
 }
 
-// collectEvents reads the events of the revisions [from, to] into c. It reads them from the ring as
-// far as the ring has them, otherwise from the history.
+// collectEvents reads the events of the revisions [from, to] into c. It stops early if c is full or
+// the stream is closed. The events come from the hub's ring buffer as far as it has them, and
+// otherwise from the history.
 func (s *Stream) collectEvents(c *collector, from, to int64) error {
 	var buf [64]revisionEvents
 	for from <= to {
@@ -487,10 +494,12 @@ func (s *Stream) RequestProgress(ctx context.Context) error {
 	return nil
 }
 
-// answerProgress answers a progress request, or drops it in the cases that RequestProgress lists.
-// target was the current revision at the time of the request. done is false if the answer must wait
-// until the hub has dispatched more revisions. The hub then calls answerProgress again later.
-// Hub.mu is held.
+// answerProgress queues the response to a progress request, or drops the request if it must get
+// none (see RequestProgress). target was the current revision at the time of the request.
+// dispatched is the newest revision that the hub has passed to the live watchers. Hub.mu is held.
+//
+// done is false if the response must wait until the hub has dispatched more revisions. The hub then
+// calls answerProgress again.
 func (s *Stream) answerProgress(target, dispatched int64) (done bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -556,8 +565,9 @@ func (s *Stream) listDueWatchers(now time.Time) {
 	slices.SortFunc(s.mu.progressDue, func(a, b *watcher) int { return cmp.Compare(a.id, b.id) })
 }
 
-// queueProgress queues progress notifications if they are due: for each watch that has asked for
-// them and had no events since the last ones. If the queue is full, later calls queue the rest.
+// queueProgress queues the periodic progress notifications that are due. A watch gets one if it has
+// asked for them and had no events in the last interval. If the queue fills up, later calls queue
+// the rest.
 func (s *Stream) queueProgress(now time.Time) {
 	s.mu.Lock()
 	isTickDue := len(s.mu.wantProgress) > 0 && !now.Before(s.mu.nextTick)

@@ -178,7 +178,10 @@ func (h *Hub) NewLimitedStream(limiter Limiter) *Stream {
 		wake:     make(chan struct{}, 1),
 		done:     make(chan struct{}),
 	}
-	s.sendMu.Lock() // on behalf of the goroutine that will call Next
+
+	// The goroutine that calls Next holds sendMu from the start, and unlocks it only to sleep.
+	s.sendMu.Lock()
+
 	s.mu.watchers = make(map[int64]*watcher)
 	s.mu.nextTick = time.Now().Add(interval)
 	h.stats.streams.Add(1)
@@ -194,8 +197,10 @@ func (h *Hub) NewLimitedStream(limiter Limiter) *Stream {
 // some streams. SetTrySend must be called before Next.
 func (s *Stream) SetTrySend(send func(Response) bool, flush func()) { s.trySend, s.flush = send, flush }
 
-// acquireControl blocks until a control response can be queued, see Options.QueueControls.
-// popResponse releases the slot, or the caller does if it queues no response.
+// acquireControl reserves one of the Options.QueueControls slots for control responses, which
+// answer requests such as Create and Cancel. It blocks while all slots are taken. popResponse
+// releases the slot when the response leaves the queue. A caller that queues no response must call
+// releaseControl. Errors: ErrClosed, or the context's error.
 func (s *Stream) acquireControl(ctx context.Context) error {
 	select {
 	case <-s.done: // a closed stream refuses even if it has room
@@ -325,13 +330,13 @@ func (s *Stream) assignID(w *watcher) (reason string) {
 
 // registerWatcher starts to serve a new watcher. If the watcher starts in the past, it first
 // catches up from the history. Otherwise it is live at once. The response that confirms the watch
-// must already be queued. The locks of the hub and of the stream are held.
+// must already be queued, and current is the revision in that response. The locks of the hub and of
+// the stream are held.
 func (s *Stream) registerWatcher(w *watcher, current int64) {
 	h := s.hub
 	h.stats.watchers.Add(1)
 
-	// The confirmation has the revision current, so later progress responses must not have a lower
-	// one.
+	// Later progress responses must not have a lower revision than the confirmation.
 	s.mu.minProgressRevision = max(s.mu.minProgressRevision, current)
 	if w.notify {
 		s.addNotify(w)

@@ -367,8 +367,8 @@ func split(n *node, s *span) (below, rest *node) {
 	return below, n
 }
 
-// merge joins two trees. All spans of a must be below all spans of b. The root with the higher
-// priority becomes the root of the result.
+// merge joins two treaps, and returns the root of the result: the one of a and b with the higher
+// priority. All spans of a must sort before all spans of b (see spanLess).
 func merge(a, b *node) *node {
 	switch {
 	case a == nil:

@@ -343,16 +343,19 @@ func findZone(word string) *time.Location {
 	return nil
 }
 
-// parseTimeInZone parses a time with the name of a time zone other than that of now. The result is
-// in the zone of now.
+// parseTimeInZone parses a time in which one word names a time zone, such as "cet" or
+// "europe/berlin". The result is converted to the zone of now. It returns false if no word names a
+// zone that this machine knows, or if the time is invalid.
 func parseTimeInZone(words []string, now time.Time) (time.Time, bool) {
 	for i, word := range words {
 		zone := findZone(word)
 		if zone == nil {
 			continue
 		}
+
+		// parseTime accepts an abbreviation of the zone, but not the name of a region.
 		rest := words
-		if strings.Contains(word, "/") { // parseTime accepts the abbreviations of a zone, but not the name of a region
+		if strings.Contains(word, "/") {
 			rest = removeWord(words, i)
 		}
 		if t, ok := parseTime(rest, now.In(zone)); ok {

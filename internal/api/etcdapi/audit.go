@@ -86,10 +86,12 @@ func (s *Services) auditCheck(ctx context.Context, path string, req any, check f
 	return err
 }
 
-// auditStream is the equivalent of auditUnary for streams on which the client sends a single
-// message. auditedStream begins the line when that message arrives, and writes it before the first
-// response. auditStream writes the line again, with the outcome, when the stream ends. On other
-// streams each message is audited separately, by the services themselves.
+// auditStream is a grpc.StreamServerInterceptor. It audits streams on which the client sends a
+// single request, such as Snapshot. If a rule selects the request, its line is written before the
+// first response, and again with the outcome when the stream ends.
+//
+// Streams on which the client sends many messages pass through, because their services audit each
+// message themselves.
 func (s *Services) auditStream(
 	srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
 ) error {

@@ -13,8 +13,8 @@ import (
 // least one: an empty transaction, or a request that is not known here, counts as a read without
 // keys.
 //
-// buffer may be nil. If it has room for one operation, it saves an allocation for requests other
-// than transactions.
+// The result reuses the memory of buffer, which may be nil. The operations of a transaction get a
+// new slice instead.
 func auditOperations(buffer []audit.Operation, req any) []audit.Operation {
 	if t, ok := req.(*pb.TxnRequest); ok {
 		if ops := txnOperations(t, nil); len(ops) > 0 {
@@ -157,8 +157,8 @@ func leaseOperation(req any) (op audit.Operation, ok bool) {
 	return op, false
 }
 
-// memberOperation describes a request that changes the membership or the leader, or a request for
-// maintenance: alarms, defragmentation and downgrades. See keyOperation for the results.
+// memberOperation describes, for the audit log, a request that changes the membership or the
+// leader, or that concerns alarms, defragmentation or a downgrade. ok is false for other requests.
 func memberOperation(req any) (op audit.Operation, ok bool) {
 	op.Level = audit.Write
 	switch r := req.(type) {
@@ -184,8 +184,8 @@ func memberOperation(req any) (op audit.Operation, ok bool) {
 	return op, true
 }
 
-// authOperation describes a login, or a request that changes users, roles or authentication, see
-// keyOperation.
+// authOperation describes, for the audit log, a login or a request that changes users, roles or
+// authentication. ok is false for other requests.
 func authOperation(req any) (op audit.Operation, ok bool) {
 	op.Level = audit.Auth
 	switch r := req.(type) {
@@ -217,9 +217,9 @@ func authOperation(req any) (op audit.Operation, ok bool) {
 	return op, true
 }
 
-// lockOperation describes a request about a lock or an election, see keyOperation. Such a request
-// counts as a write, because the service writes keys in the name of the caller. The exception is
-// LeaderRequest, which only reads.
+// lockOperation describes, for the audit log, a request about a lock or an election. ok is false
+// for other requests. All but LeaderRequest count as writes, because the service writes keys on
+// behalf of the caller.
 func lockOperation(req any) (op audit.Operation, ok bool) {
 	op.Level = audit.Write
 	switch r := req.(type) {

@@ -169,7 +169,9 @@ func (e *Executor) runHandler(
 	intercept := func(
 		ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 	) (any, error) {
-		if call.Audited && !s.isAudited(req) { // the sender would audit the call, but this member would not
+		// Refuse a call that the sender would audit but this member would not, or its audit line
+		// would be lost.
+		if call.Audited && !s.isAudited(req) {
 			return nil, errNotAudited
 		}
 		// For a serializable read, the sender sets MinIndex, so that its client does not get older

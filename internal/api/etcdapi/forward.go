@@ -142,8 +142,9 @@ func (s *Services) missesLogin(ctx context.Context) bool {
 // member's newest data. It then forwards all serializable reads until this member has caught up.
 const lowestMinIndex = 1
 
-// identifyElsewhere asks another member for the user of a call's token. Errors:
-// auth.ErrInvalidToken, errUnknownLogin.
+// identifyElsewhere asks another member for the user of a call's token. It returns
+// auth.ErrInvalidToken if that member finds the token invalid. After any other failure the token
+// may still be valid, and the error is errUnknownLogin.
 func (s *Services) identifyElsewhere(ctx context.Context, users *auth.View) (auth.Identity, error) {
 	token, _ := tokenOf(rpc.CallMetadataOf(ctx))
 	call := &request.ForwardedCall{Method: identifyMethod, Token: []byte(token), MinIndex: lowestMinIndex}
@@ -210,8 +211,8 @@ func failHealthCheck(res any, err error) error {
 	return err
 }
 
-// forward sends a request to another member, which executes it. Errors: request.ErrNotForwarded, or
-// the error for the client.
+// forward has another member execute a request, and returns the response. If no member accepts the
+// request, the error is request.ErrNotForwarded. Any other error is meant for the client.
 func (s *Services) forward(ctx context.Context, method string, req proto.Message) (_ *encodedResponse, err error) {
 	call, err := s.describeCall(ctx, method, req)
 	if err != nil {
@@ -285,8 +286,8 @@ func (s *Services) describeCall(ctx context.Context, method string, req proto.Me
 	}
 	call := &request.ForwardedCall{Method: method, Message: message, MayWait: mayWait(req), Audited: s.isAudited(req)}
 	if isLocalRead(req) {
-		// The client must not get older data than it has already seen through this member. So the
-		// other member must first apply the log up to MissingIndex.
+		// This member may have forwarded responses that are newer than its own data, and the client
+		// must not get older data now. So the other member must first apply the log that far.
 		call.MinIndex = max(s.options.Forwarder.MissingIndex(), lowestMinIndex)
 	}
 
@@ -387,11 +388,11 @@ func (s *Services) followChanges(ctx context.Context, endStream func()) (stop fu
 }
 
 // notFollowingError returns the error that refuses a new watch stream while this member receives no
-// changes. After errNotFollowing, clientv3 resumes its watches at another endpoint. After
-// ErrGRPCNoLeader, it closes them all.
+// changes. The choice of the error decides how clientv3 reacts: errNotFollowing makes it resume its
+// watches at another endpoint, and ErrGRPCNoLeader makes it close them all.
 func (s *Services) notFollowingError(ctx context.Context) error {
-	// For a few seconds after this member has ended its streams, their clients may reconnect here.
-	// They get errNotFollowing, so that they keep their watches if another endpoint is healthy.
+	// This member ended its watch streams when it stopped receiving changes. Streams that arrive in
+	// the next few seconds may come from the same clients, which should keep their watches.
 	if s.options.Forwarder.IsMovingWatches() {
 		return errNotFollowing
 	}

@@ -190,11 +190,12 @@ func (k *keepAliveStream) await(ctx context.Context, wait time.Duration) error {
 	return nil
 }
 
-// takeDue records the results of the last renewals in the queue: ttls has one for each lease in
-// renewed. It then takes the leases that are due to be renewed out of the queue.
+// takeDue takes the leases that are due to be renewed out of the queue. Before that, it records the
+// results of the previous renewals in the queue: ttls[i] is the result for renewed[i].
 //
 // If no lease is due, wait is the time until one is, or lease.NothingWaits if the queue is empty.
-// Only in that last case, receiveErr is set: to the error with which receive has ended, if it has.
+// receiveErr is the error with which receiving from the client has ended. It stays nil until the
+// queue is empty, so that the queued keep-alives are still answered.
 func (k *keepAliveStream) takeDue(
 	renewed []lease.KeepAlive, ttls []int64,
 ) (due []lease.KeepAlive, wait time.Duration, receiveErr error) {
@@ -259,9 +260,11 @@ func (k *keepAliveStream) countMessage(now time.Time) time.Duration {
 	return k.options.Clients.Messages.AllowOrDelay(k.client, now, maxRate)
 }
 
-// answer renews the leases in due together, and answers their keep-alives. ttls has the result for
-// each lease in renewed: its TTL, or lease.RenewLater if it got no answer and must be queued again.
-// If a keep-alive is refused, answer still answers those before it, and then returns an error, with
+// answer renews the leases in due together, and answers their keep-alives. ttls[i] is the TTL of
+// renewed[i], or lease.RenewLater if that lease cannot be renewed yet. Its keep-alives then stay
+// unanswered, and the caller must queue them again.
+//
+// If a keep-alive is refused, answer still answers those before it. It then returns an error, with
 // which the stream ends.
 func (k *keepAliveStream) answer(
 	ctx context.Context, due []lease.KeepAlive,

@@ -275,9 +275,10 @@ func (w *writeSet) addPut(key string, mayRepeat map[string]struct{}) error {
 	return nil
 }
 
-// checkConflicts returns the keys and ranges that the operations of a branch write, or an error if
-// they could write a key twice. It uses etcd's interval tree, so it misses the same conflicts as
-// etcd, for example with a delete up to the end of the key space.
+// checkConflicts returns the keys that the operations of a branch put, and the ranges that they
+// delete, including those of nested transactions. It returns an error if a key could be put twice,
+// or both put and deleted. It uses etcd's interval tree, so it misses the same conflicts as etcd,
+// for example with a delete up to the end of the key space.
 func checkConflicts(ops []*pb.RequestOp) (*writeSet, error) {
 	writes := &writeSet{puts: map[string]struct{}{}, deletes: adt.NewIntervalTree()}
 
@@ -339,8 +340,8 @@ func (w *writeSet) addTxn(t *pb.TxnRequest) error {
 		}
 	}
 
-	// Union copies the intervals that overlap its second argument. An empty end means no upper
-	// bound.
+	// Add all deletes of both branches. Union copies only the intervals that overlap its second
+	// argument, so that argument covers all keys: its empty end means no upper bound.
 	allKeys := adt.NewStringAffineInterval("\x00", "")
 	w.deletes.Union(success.deletes, allKeys)
 	w.deletes.Union(failure.deletes, allKeys)

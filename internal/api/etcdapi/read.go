@@ -39,9 +39,12 @@ func (s *Services) rangeView(ctx context.Context, r *pb.RangeRequest) (*state.Vi
 	return s.readView(ctx, !r.GetSerializable())
 }
 
-// readRange checks the permission of the caller, and returns the response to a Range, with the data
-// of a view. If the request of ctx must not block, the error is request.ErrWouldBlock for a long
-// response or a value that is not in memory.
+// readRange checks the client's permission, and answers a Range from the view v.
+//
+// It runs on a worker, or on the goroutine that reads the connection, which must not block
+// (request.MayBlock tells which). That goroutine may read only a short response whose values are in
+// memory. For any other response it gets request.ErrWouldBlock, and must leave the request to a
+// worker.
 func (s *Services) readRange(ctx context.Context, r *pb.RangeRequest, v *state.View) (*rangeResponse, error) {
 	who, err := s.authorizeRead(ctx, v.Auth, r.GetKey(), r.GetRangeEnd())
 	if err != nil {
@@ -56,8 +59,7 @@ func (s *Services) readRange(ctx context.Context, r *pb.RangeRequest, v *state.V
 	o := state.RangeOptions(r)
 	o.Buffer = answer.backing[:0] // saves an allocation if the result has a single key-value
 
-	// A worker may run a long read, which stops when the request ends. The goroutine of the
-	// connection may read only a short response from memory.
+	// A read on a worker may take long, so it must stop when the request ends.
 	if request.MayBlock(ctx) {
 		o.Canceled = func() bool { return ctx.Err() != nil }
 		if len(o.End) > 0 { // the response can be large
@@ -86,7 +88,8 @@ func (s *Services) readRange(ctx context.Context, r *pb.RangeRequest, v *state.V
 	return nil, request.ErrWouldBlock
 }
 
-// rangeKeys is the handler of Range.
+// rangeKeys is the gRPC handler of Range. It runs on a worker, and answers the requests that
+// tryRange has not taken.
 func (s kvServer) rangeKeys(ctx context.Context, r *pb.RangeRequest) (any, error) {
 	v, err := s.rangeView(ctx, r)
 	if err != nil {
@@ -103,9 +106,10 @@ func (s kvServer) rangeKeys(ctx context.Context, r *pb.RangeRequest) (any, error
 	return answer, nil
 }
 
-// tryRange answers a Range on the goroutine that reads its connection, which must not block. If the
-// read has to wait for the leader or the applier, another goroutine answers it later, see
-// waitingRange. If tryRange returns false, the gRPC handler rangeKeys answers the Range.
+// tryRange is the fast path of a small Range. It runs on the goroutine that reads the connection,
+// and does not block. It returns true if it has answered the request, or has queued it because it
+// must wait for the leader or the applier (see waitingRange). It returns false to leave the request
+// to the gRPC handler, rangeKeys.
 func (s *Services) tryRange(c rpc.NonBlockingCall) bool {
 	var r pb.RangeRequest
 	if !state.DecodeRange(c.Message(), &r) || !isSmallRange(&r) {
@@ -293,9 +297,10 @@ const (
 	chunksInFlight = 2
 )
 
-// rangeStream is the handler of RangeStream, which sends a range in several messages. It refuses
-// revision filters, and any explicit sort order except ascending by key. A sort target without a
-// sort order is accepted, see readChunk.
+// rangeStream is the handler of RangeStream, which sends a range in several messages, the chunks.
+// It refuses revision filters, and any explicit sort order except ascending by key. It accepts a
+// sort target without a sort order, but sorts by that target only if the response is a single
+// chunk.
 func (s kvServer) rangeStream(r *pb.RangeRequest, stream grpc.ServerStream) error {
 	if err := checkRange(r); err != nil {
 		return err

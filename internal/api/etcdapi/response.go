@@ -165,10 +165,12 @@ type kvResponse struct {
 	size     int
 }
 
-// buildResponse sets *out to the response to a request that was executed with the result res.
-// reserved is the memory that was reserved for the response, nil if there is none. The only error
-// is that the response is too long for gRPC. --max-response-bytes does not apply, because the
-// request has already taken effect.
+// buildResponse sets *out to the response for res, the result of an executed request. It fails only
+// if the response is too long for gRPC. --max-response-bytes does not apply, because the request
+// has already taken effect.
+//
+// reserved is the memory that was reserved for the response, or nil. buildResponse takes it over:
+// the reservation is adjusted to the actual size and stored in out, or released after an error.
 func (s *Services) buildResponse(out *kvResponse, res request.Result, reserved *request.Reservation) error {
 	*out = kvResponse{header: s.member.Header(), revision: res.Revision, response: res.Response}
 	switch r := out.response.(type) {

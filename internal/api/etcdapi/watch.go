@@ -73,9 +73,10 @@ func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 	return watchEndError(ctx, call, err, stopFollowing)
 }
 
-// watchEndError returns the error for the client of a watch stream that has ended with err. Several
-// causes end a stream by canceling ctx, a child of the call's context, and each has its own error.
-// stopFollowing is the result of followChanges.
+// watchEndError returns the error that tells the client why its watch stream has ended. err is the
+// error from sending or receiving. Often it only says that ctx, the stream's context, was canceled.
+// watchEndError then finds the reason: the user has lost access, the server has ended the call, or
+// this member no longer receives changes. stopFollowing is the result of followChanges.
 func watchEndError(ctx context.Context, call pb.Watch_WatchServer, err error, stopFollowing func() bool) error {
 	if errors.Is(context.Cause(ctx), rpc.ErrAccessLost) { // the watchGuard has canceled ctx
 		return rpc.ErrAccessLost
@@ -91,7 +92,8 @@ func watchEndError(ctx context.Context, call pb.Watch_WatchServer, err error, st
 		return toStatus(cause)
 	}
 
-	// stopFollowing returns false if followChanges has canceled ctx. It may be called again later.
+	// stopFollowing returns false if followChanges has canceled ctx. The deferred second call in
+	// Watch is harmless.
 	if receivesNoChanges := !stopFollowing(); receivesNoChanges {
 		return errNotFollowing
 	}
@@ -266,11 +268,14 @@ const liveViewPause = 50 * time.Millisecond
 // sendResponses sends the responses of a watch stream until the stream or ctx ends, or until the
 // client cannot be reached. It always returns an error.
 func (s watchServer) sendResponses(ctx context.Context, call grpc.ServerStream, stream *watch.Stream) (err error) {
-	// One message and its response are reused for the whole stream, because SendMsg has encoded a
-	// message when it returns.
+	// clientv3 accepts messages of any size. Other clients may have gRPC's default limit, so
+	// responses above that limit are split for them.
 	isClientV3 := len(metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataClientAPIVersionKey)) > 0
-	m := &watchMessage{response: &watch.Response{}, splits: !isClientV3} // clientv3 accepts messages of any size
-	resizeReservation := stream.ResizeReservation                        // bound once, and not for each response
+
+	// One message and its response are reused for the whole stream. That is safe, because SendMsg
+	// has encoded a message when it returns.
+	m := &watchMessage{response: &watch.Response{}, splits: !isClientV3}
+	resizeReservation := stream.ResizeReservation // bound once, and not for each response
 
 	if wrapper, ok := call.(*grpc.GenericServerStream[pb.WatchRequest, pb.WatchResponse]); ok {
 		call = wrapper.ServerStream // the stream of the transport, which chooseDelivery needs
@@ -297,8 +302,9 @@ func (s watchServer) sendResponses(ctx context.Context, call grpc.ServerStream, 
 	}
 }
 
-// chooseDelivery tells the hub how soon a stream needs its events. call is the stream of the
-// transport, and m the message that sendResponses reuses.
+// chooseDelivery decides how a stream gets its events: collected over a short pause for a live view
+// of the console, and at once for all other clients. call is the stream of the transport, and m the
+// message that sendResponses reuses.
 func (s watchServer) chooseDelivery(
 	ctx context.Context, call grpc.ServerStream, stream *watch.Stream, m *watchMessage,
 ) {
@@ -310,9 +316,9 @@ func (s watchServer) chooseDelivery(
 		return
 	}
 
-	// All other streams get their events as early as possible. While sendResponses waits for the
-	// next response, the hub may send it itself, if the transport can do that without blocking.
-	// trySend collects such responses in s.sentEvents, and the hub flushes them with Send.
+	// If the transport can send without blocking, let the hub send responses itself while
+	// sendResponses is idle. That saves waking this goroutine. trySend collects these responses in
+	// s.sentEvents, and the hub flushes them by calling s.sentEvents.Send.
 	if try := rpc.TrySender(call); try != nil {
 		stream.SetTrySend(func(next watch.Response) bool { return s.trySend(try, m, next) }, s.sentEvents.Send)
 	}
@@ -325,10 +331,10 @@ const endsResponse = false
 // fragmentFlagSize is the encoded size of the flag that marks a fragment of a response.
 const fragmentFlagSize = 2
 
-// trySend sends the response next if that is possible without blocking, and reports whether it has
-// sent it. The hub calls trySend on its own goroutine, while the goroutine of the stream waits for
-// a response. If trySend returns false, sendResponses sends the response. try is the result of
-// rpc.TrySender.
+// trySend sends the response next if that takes a single message and does not block. It reports
+// whether it has done so; if not, sendResponses sends the response later. The hub calls trySend on
+// the hub's goroutine, and only while sendResponses is idle, so both can use m. try is the
+// transport's non-blocking send, from rpc.TrySender.
 func (s watchServer) trySend(try func(rpc.Marshaler) bool, m *watchMessage, next watch.Response) (sent bool) {
 	mayNeedFragments := next.Fragment && len(next.Events) > 1
 	if mayNeedFragments || s.mustSplit(m, &next) {

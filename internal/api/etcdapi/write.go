@@ -239,8 +239,9 @@ func (m *writeMemory[R]) release() { m.pool.Release(m) }
 // copying a larger one would delay the other requests of the connection.
 const maxNonBlockingWrite = 32 << 10
 
-// tryHandle begins the write on the goroutine that reads its connection. It returns false if that
-// would block, or if the write must be forwarded. The gRPC handler then executes the write.
+// tryHandle begins the write on the goroutine that reads its connection. It returns true if it has
+// proposed the write or refused it. It returns false if it would have to block, or if the write
+// must be forwarded to another member. The gRPC handler then executes the write.
 func (w *earlyWrite) tryHandle() bool {
 	const wantsLocalData = false // only a serializable read does
 	if w.mustForward(w.call.Call, wantsLocalData) {
@@ -255,8 +256,8 @@ func (w *earlyWrite) tryHandle() bool {
 
 	err := w.prepare(w.call.Call)
 	if w.line != nil {
-		// The audit line names the caller even if prepare has failed. prepare sets req.Header only
-		// after it has identified the caller.
+		// Fill in the audit line even if prepare has failed. If req.Header is still nil,
+		// prepare has failed before it knew the caller.
 		w.line.User = w.header.Username
 		w.line.unidentified = w.req.Header == nil
 	}

@@ -256,10 +256,11 @@ func listAllows(list []string, value string) bool {
 	return len(list) == 0 || slices.Contains(list, "*") || slices.Contains(list, value)
 }
 
-// ServeHTTP implements http.Handler. It refuses a request without TLS to an unlisted host name, a
-// request to the gateway whose certificate names a user, and a websocket from an origin that is not
-// allowed. It sets the CORS headers, by which a browser decides whether a page may read the
-// response. Then it answers OPTIONS itself, and passes other requests to the Mux.
+// ServeHTTP implements http.Handler. It sets the CORS headers, answers OPTIONS itself, and passes
+// other requests to the Mux. It refuses three kinds of requests first:
+//   - a request without TLS to a host name that HostWhitelist does not allow
+//   - a request to the JSON gateway whose certificate names a user, which the gateway would ignore
+//   - a websocket from an origin that is not allowed
 func (a *AccessControl) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	// /v3beta/ is the former path of the gateway.
 	if rest, found := strings.CutPrefix(r.URL.Path, "/v3beta/"); found {

@@ -365,8 +365,8 @@ func ReadCommit() string {
 // pseudoVersion matches the end of a Go pseudo-version, which names a commit without a tag.
 var pseudoVersion = regexp.MustCompile(`[-.]\d{14}-([0-9a-f]{12})(\+dirty)?$`)
 
-// commitFromBuild returns the commit of this module in a program's build information. If only a
-// release is known, it returns the tag of the release.
+// commitFromBuild returns the abbreviated commit of this module in a program's build information.
+// If only a release is known, it returns the tag of the release, and without either, "unknown".
 func commitFromBuild(info *debug.BuildInfo) string {
 	const commitDigits = 7 // as many as etcd prints
 

@@ -70,9 +70,9 @@ func unknownMethodError(method string) error {
 	return status.Errorf(codes.Unimplemented, "locks: no service has %s", method)
 }
 
-// Invoke implements grpc.ClientConnInterface. A transaction runs until its outcome is known, even
-// if the caller has given up. A recipe needs the outcome, because it removes only a key that it
-// knows it has created.
+// Invoke implements grpc.ClientConnInterface. A transaction is not canceled with ctx. It may create
+// the key of a lock or an election, and the caller needs its outcome to know whether it must remove
+// that key.
 func (c *localConn) Invoke(ctx context.Context, method string, args, reply any, _ ...grpc.CallOption) error {
 	call, found := c.methods.unary[method]
 	if !found {

@@ -154,9 +154,9 @@ func (k *waitingKeys) endCall(key string, entry *waitingKey, ownedRevision int64
 	remove(entry.createRevision, entry.writes)
 }
 
-// dropCall ends a call that waits for a key. ownedRevision is the create revision of the key if the
-// caller owns it now, and otherwise notOwned. dropCall reports whether the key must be removed from
-// the store. In this case new calls for the key wait until entry.removed is closed.
+// dropCall unregisters a call from entry, and reports whether the key must now be removed from the
+// store. If so, new calls for the key wait until entry.removed is closed. ownedRevision is the
+// create revision of the key if the call has acquired it, and otherwise notOwned.
 func (k *waitingKeys) dropCall(key string, entry *waitingKey, ownedRevision int64) (remove bool) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -175,8 +175,8 @@ func (k *waitingKeys) dropCall(key string, entry *waitingKey, ownedRevision int6
 	}
 
 	// This was the last call. The key must be removed if a call on this member has created it and
-	// no caller owns it. A lower ownedRevision means that no caller has owned the key, or only an
-	// earlier key of the same name, which has been removed since.
+	// no call has acquired it. The revisions are compared because the key may have been deleted and
+	// created again: an owner of the earlier key does not own the present one.
 	isUnowned := entry.ownedRevision < entry.createRevision
 	if entry.created && isUnowned {
 		entry.removed = make(chan struct{})
@@ -206,12 +206,13 @@ type waitRequest struct {
 }
 
 // acquireKey waits until the caller holds a lock or is elected: it creates a key below the name in
-// r, and waits until no other key below this name is older. If the caller gives up, the key is
-// removed.
+// r, and waits until no other key below this name is older. Calls with the same name and lease
+// share one key.
 //
-// In two cases the key is not removed, and remains until its lease ends: the cluster writes the key
-// so late that the member has given up its transaction, or a call on another member also waits for
-// the key.
+// If the call fails or the caller gives up, the key is removed, unless another call may need it or
+// has acquired it. The type waitingKeys has the exact conditions. The key also stays if the cluster
+// writes it late, after its transaction has already ended with an error. A key that stays is
+// deleted when its lease ends.
 func (s *Services) acquireKey(ctx context.Context, r waitRequest) (acquiredKey, error) {
 	key := fmt.Sprintf("%s/%x", r.name, r.session.Lease())
 	entry, err := s.waitingKeys.addCall(ctx, key)
@@ -335,12 +336,13 @@ func (s *Services) shareKey(
 	return true, nil
 }
 
-// create runs commit, the transaction that creates a key, and returns its result.
+// create runs commit, the transaction that creates a key, and returns its result. If the key was
+// created, create records that in entry.
 //
-// If the leader becomes unreachable, the transaction may be lost, and create returns an error
-// early. But the leader may come back and still write the key, which must then be removed. So the
-// transaction runs in a goroutine of its own, and is registered like a further call until its
-// outcome is known.
+// If the leader becomes unreachable, the transaction may be lost. create then returns
+// ErrTimeoutDueToLeaderFail without waiting for the outcome. But the leader may come back and still
+// write the key, which must then be removed. So the transaction runs in a goroutine of its own, and
+// counts as one more call in entry until it ends.
 func (s *Services) create(
 	ctx context.Context, entry *waitingKey, key string, commit func(context.Context) (*clientv3.TxnResponse, error),
 ) (*clientv3.TxnResponse, error) {

@@ -50,9 +50,9 @@ type MissingError struct {
 
 func (e *MissingError) Error() string { return e.text }
 
-// newAmbiguousError returns the error if several histories have the wanted state. Its text lists
-// them, each with the flag that selects it. found has the clusters that the user may mean, and w is
-// the user's request.
+// newAmbiguousError returns the error for a request that fits several clusters or timelines. Its
+// text lists them, each with the flag that selects it. found has the clusters that the user may
+// mean. w is the request as the user gave it, and until is the same request as the end of a replay.
 func newAmbiguousError(found []finding, until Until, w when.When) *AmbiguousError {
 	e := &AmbiguousError{}
 	var b strings.Builder
@@ -165,11 +165,13 @@ func describeTime(t time.Time, w when.When) string {
 	return when.When{Time: t.In(w.Time.Location())}.String()
 }
 
-// planByClocks is Plan for an archive in which clocks contradicted each other. It plans for a time
-// twice: by the clock that was most ahead, and by the clock that was most behind. If the state is
-// missing by both clocks, the error is a MissingError. If it is missing by one clock only, the plan
-// of that clock leads to the nearest earlier state. If the two plans do not lead to the same state,
-// the error is an AmbiguousError.
+// planByClocks plans a restore from an archive in which the members' clocks contradicted each
+// other. A time may then mean several states. So planByClocks plans twice: by the clock that was
+// most ahead, and by the one that was most behind. If the archive lacks the state by only one
+// clock, the nearest earlier state stands in for it.
+//
+// If both plans lead to the same state, planByClocks returns that plan. It returns a MissingError
+// if the archive lacks the state by both clocks, and otherwise an AmbiguousError.
 func (c *Catalog) planByClocks(until Until, choice Choice, w when.When) (*Plan, error) {
 	if until.Time.IsZero() {
 		return c.plan(until, choice, w) // a revision or an index does not depend on clocks
@@ -248,11 +250,12 @@ func (c *Catalog) planBy(clock chosenClock, until Until, choice Choice, w when.W
 	return p, err
 }
 
-// archivedUntil returns an Until that ends a replay at the same entry as p.Until. A time in p.Until
-// is that of the given clock, because p was planned with the times that this clock showed (see
-// Catalog.datedBy). But a replay sees the times that entries have in the archive. So the result
-// names the end by an archived time or by an index. l is the timeline of the plan, with its
-// archived times.
+// archivedUntil translates the end of the plan from the time of one clock to the times that are
+// stored in the archive, because a replay sees only those. The result ends a replay at the same
+// entry as p.Until, and names it by a stored time or by an index.
+//
+// p must have been planned with the times of clock (see Catalog.datedBy). l is the timeline of the
+// plan, with its stored times.
 func (p *Plan) archivedUntil(l *Line, clock chosenClock) Until {
 	if p.Until.Time.IsZero() {
 		return p.Until // an index or a revision does not depend on clocks

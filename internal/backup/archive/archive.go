@@ -317,8 +317,9 @@ func parseFull(line, text string) (f Full, ok bool) {
 	}, true
 }
 
-// parseSegment parses text, the name of a segment without its timeline and directory. The numbers
-// are in the order of Segment.Name.
+// parseSegment parses the name of a segment of the timeline line. text is the part of the name
+// below segmentDir: the three directories from groupSegments, and then the file name. The numbers
+// in the file name are in the order of Segment.Name.
 func parseSegment(line, text string) (s Segment, ok bool) {
 	if len(text) < groupBytes {
 		return s, false
@@ -392,7 +393,8 @@ func parseEnd(line, text string) (e End, ok bool) {
 }
 
 // parseOrigin parses text, the result of Origin.String for the timeline line. The text has one of
-// three forms, in which RAFT is the raft cluster ID and the rest is a PointID:
+// three forms. CLUSTER is the ID of the cluster's first timeline, and RAFT is the raft cluster ID.
+// The parts after RAFT are the PointID at which the timeline branches off:
 //
 //	CLUSTER.RAFT                  the timeline branches off from no other
 //	CLUSTER.RAFT.LINE.INDEX       it continues the raft log of LINE

@@ -242,9 +242,10 @@ func (l *Line) Ranges() []Range {
 	return all
 }
 
-// Gaps returns the parts of the timeline in which no state can be restored. From is the last
-// restorable state before a gap, and To the first one after it. A position is zero if there is no
-// such state. So To is zero if the end of the timeline is missing.
+// Gaps returns the parts of the timeline in which no state can be restored, except for the part
+// before the first full snapshot. From is the last restorable state before a gap, and To the first
+// one after it. To is zero if the gap reaches the end of the timeline. If nothing can be restored,
+// From is zero too.
 func (l *Line) Gaps() []Range {
 	var gaps []Range
 	var before Position
@@ -357,9 +358,9 @@ func (c *Catalog) nameSinceFull() string {
 	return segmentDir + "/" + groupSegments(index) + index
 }
 
-// ReadCluster returns the ID of the cluster to which a timeline belongs. The origin of the timeline
-// says it. Without an origin the result is the ID of the timeline itself, and "" if the archive
-// does not have the timeline.
+// ReadCluster returns the ID of the cluster to which the timeline with the ID line belongs. It
+// takes the ID from the name of the timeline's [Origin] object. If there is no valid origin, it
+// returns line itself. It returns "" if the archive does not have the timeline.
 func ReadCluster(ctx context.Context, t Target, line string) (id string, err error) {
 	// Look for an origin first. Without one, any other object proves that the timeline exists.
 	originPrefix := lineDir(line) + originDir + "/"
@@ -371,7 +372,7 @@ func ReadCluster(ctx context.Context, t Target, line string) (id string, err err
 		return "", err
 	}
 
-	// If name is that of another object than an origin, parseOrigin rejects it.
+	// name may belong to any kind of object. parseOrigin accepts only an origin.
 	if origin, ok := parseOrigin(line, strings.TrimPrefix(name, originPrefix)); ok {
 		return origin.Cluster, nil
 	}

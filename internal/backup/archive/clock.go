@@ -277,9 +277,10 @@ func (l *Line) aheadAt(index uint64, clock chosenClock) time.Duration {
 // tell. A time is zero if it is unknown.
 type period struct{ from, to time.Time }
 
-// dateBy returns the time of a position. That is the archived time if a majority of clocks agreed
-// on it. Otherwise it is the time that the given clock showed. limits is the period during
-// which the entry can have been written, and the clock's time is clamped to this period.
+// dateBy returns when the entry at p was written, assuming that the given clock was right. If a
+// majority of clocks agreed on the archived time, dateBy returns that time unchanged. Otherwise it
+// returns the time that the given clock showed, clamped to limits. limits is the period during
+// which the entry can have been written.
 func (l *Line) dateBy(clock chosenClock, p Position, limits period) time.Time {
 	i := l.findClockNote(p.Index)
 	if i < 0 || !l.Clocks[i].IsDisputed() {
@@ -317,10 +318,13 @@ func (l *Line) MayFollow(f Full, state Until) bool {
 	return state.IsBefore(at)
 }
 
-// datedBy returns a copy of the timeline in which uncertain times are replaced by those of one
-// clock, see dateBy. The copy is for comparisons of times only: the name of an object contains its
-// time, so the archive does not have the names of the copied objects. If no time is uncertain, the
-// result is l itself. limits is the period during which the timeline can have been written.
+// datedBy returns the timeline as it would be if the given clock was right whenever the clocks
+// disagreed. limits is the period during which the timeline can have been written, and bounds the
+// corrected times of its objects. The result is a shallow copy, or l itself if the clocks never
+// disagreed.
+//
+// Use the result only to compare times, not to read objects. The name of an object contains its
+// time, so a corrected time gives a name that is not in the archive.
 func (l *Line) datedBy(clock chosenClock, limits period) *Line {
 	if !slices.ContainsFunc(l.Clocks, ClockNote.IsDisputed) {
 		return l

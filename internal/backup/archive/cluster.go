@@ -108,13 +108,14 @@ func findNearest(i, n int, matches func(int) bool) int {
 	return -1
 }
 
-// readClusters determines the clusters of the timelines that have no origin, because early versions
-// wrote none or the object is lost. The header of a segment has the raft cluster ID, and usually a
-// copy of the origin. If there is only one timeline, readClusters reads nothing. It fails only if
-// the target is unavailable or ctx has ended.
+// readClusters finds out to which clusters the timelines without an origin belong. An origin is
+// missing if an early version wrote none, or if its object is lost. For each such timeline,
+// readClusters reads the header of a segment and sets Line.raft. If the header has a copy of the
+// origin, as most do, it sets Line.Origin too. It fails only if the target is unavailable or ctx
+// has ended.
 func (c *Catalog) readClusters(ctx context.Context, t Target) error {
 	if len(c.Lines) < 2 {
-		return nil
+		return nil // there are no timelines to tell apart
 	}
 
 	for _, l := range c.Lines {
@@ -232,9 +233,9 @@ type Choice struct {
 	AllowMissing bool
 }
 
-// selectLines returns a finding for each cluster that the choice permits. It sets only the cluster
-// and the timelines in which to look for a state, and Catalog.find fills in the rest. at is the
-// time of the wanted state, or zero if the state is not given by a time.
+// selectLines decides where to search for a wanted state. For each cluster that choice permits, it
+// returns a finding with the timelines to search. The search itself is left to Catalog.find. at is
+// the time of the wanted state, or zero if the state is not given by a time.
 func (c *Catalog) selectLines(choice Choice, at time.Time) ([]finding, error) {
 	clusters, err := FindClusters(c.Clusters(), choice.Cluster)
 	if err != nil {
@@ -248,7 +249,7 @@ func (c *Catalog) selectLines(choice Choice, at time.Time) ([]finding, error) {
 		case choice.Current != "":
 			// Search only the history of the running cluster: its present timeline and those that
 			// have led to it. If at is set, cutHistory keeps only the one that was current then.
-			// The timelines outside this history are kept for finding.addAbandoned.
+			// The cluster's other timelines are not searched, but finding.addAbandoned needs them.
 			const onlyEnded = false
 			own := cluster.history(choice.Current, onlyEnded)
 			all[i].lines = cutHistory(own, at)
@@ -344,7 +345,8 @@ func (c *Catalog) findContinued() {
 }
 
 // findShared returns the index of the last entry that l has in common with s, the first segment of
-// a later timeline. It is 0 if there is none.
+// a later timeline. It judges by the names of segments alone, and returns 0 if they show no common
+// entry. The caller must also check that both timelines have the same raft cluster ID.
 func (l *Line) findShared(s Segment) uint64 {
 	i, found := slices.BinarySearchFunc(l.Segments, s.Index, func(own Segment, index uint64) int {
 		return cmp.Compare(own.Index, index)
@@ -369,17 +371,17 @@ func (l *Line) findShared(s Segment) uint64 {
 		return 0 // s begins only after the last entry of l
 	}
 
-	// s has an entry with the index of l's last entry. Its name has no checksum for that entry, so
-	// the raft cluster ID and the term decide whether the entries are equal. The caller compares
-	// the IDs, which proves nothing if they are unknown.
+	// s has an entry at l's last index, but the name of s has no checksum for it. So the two
+	// entries count as equal if the raft cluster IDs and the terms are. Two unknown IDs would pass
+	// the caller's comparison without proving anything.
 	if isRaftIDUnknown := l.raft == 0; isRaftIDUnknown {
 		return 0
 	}
 
-	// s may also end in a later term than l, in two cases. In the first, a new leader has continued
-	// l in a new timeline, because a wrong clock had dated the end of l in the future. In the
-	// second, --force-new-cluster has begun a diverging log, which need not have that entry. The
-	// times tell the cases apart: in the first, l ends at a later time than s.
+	// A later term in s is accepted only if l ends at a later time than s. A wrong clock has then
+	// dated the end of l in the future, which made a new leader continue the log in a new timeline.
+	// Otherwise the later term may come from --force-new-cluster, whose log need not have the last
+	// entry of l.
 	followsWrongClock := last.Term < s.Term && last.Time.After(s.Time)
 	if last.Term == s.Term || followsWrongClock {
 		return last.Index
@@ -463,9 +465,9 @@ func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) [
 	// restorableFrom has the time of each timeline's first restorable state, zero if there is none.
 	restorableFrom := make([]time.Time, len(lines))
 
-	// dated has the same timelines with the times of the clock that was most ahead. The empty
-	// period puts no limits on these times. dated serves only to compare times. The names must come
-	// from lines, because a name contains the archived time.
+	// dated has the same timelines with the times of the clock that was most ahead. period{} means
+	// that these times are not limited. Use dated only to compare times, and take object names from
+	// lines: a name contains the time as it was archived.
 	dated := make([]*Line, len(lines))
 	for i, l := range lines {
 		dated[i] = l.datedBy(mostAhead, period{})
@@ -542,11 +544,11 @@ func (l *Line) appendAllNames(names []string) []string {
 	return names
 }
 
-// appendSuperfluous appends the names of the objects that a full snapshot at an index makes
-// superfluous. These are the given segments that end at the index or earlier, and the timeline's
-// checks, clock notes and full snapshots before the index. A check at the index itself stays,
-// because it verifies the snapshot. Full snapshots come last: if the removal is interrupted, no
-// segment is left without the snapshot before it.
+// appendSuperfluous appends the names of the objects that are not needed if restores begin at the
+// full snapshot at index. segments are those of the timeline that may be removed.
+//
+// The full snapshots are appended last. So if the removal is interrupted, no segment is left
+// without the snapshot before it.
 func (l *Line) appendSuperfluous(names []string, segments []Segment, index uint64) []string {
 	for _, s := range segments {
 		if s.Index <= index {
@@ -554,6 +556,8 @@ func (l *Line) appendSuperfluous(names []string, segments []Segment, index uint6
 		}
 	}
 
+	// A check is a checksum of the key space. The one at index stays, because it verifies the
+	// snapshot.
 	for _, check := range l.Checks {
 		if check.Index < index {
 			names = append(names, check.Name())
@@ -561,8 +565,8 @@ func (l *Line) appendSuperfluous(names []string, segments []Segment, index uint6
 	}
 
 	for i, n := range l.Clocks {
-		// A note applies up to the next one. So it is superfluous only if the next note is before
-		// the index too.
+		// A clock note applies up to the next one. So it is superfluous only if the next note is
+		// before index too.
 		if i+1 < len(l.Clocks) && l.Clocks[i+1].Index < index {
 			names = append(names, n.Name())
 		}

@@ -367,7 +367,9 @@ func CheckFull(r io.Reader, name string) (isNamed bool, err error) {
 	return checkName(bufio.NewReader(r), name)
 }
 
-// checkName is CheckFull for a buffered reader, from which it consumes nothing.
+// checkName checks that the full snapshot r begins with the given object name, as WriteFull writes
+// it. It consumes nothing from r. The error is ErrDamaged if r has another name. isNamed is false
+// if r has no name, because an early version wrote it.
 func checkName(r *bufio.Reader, name string) (isNamed bool, err error) {
 	const prefix = 8 // the magic and the length of the name
 	frame, err := r.Peek(prefix + len(name))
@@ -398,8 +400,8 @@ func ReadFull(r io.Reader, name string, w io.Writer) (isNamed bool, err error) {
 	return isNamed, decompress(in, w)
 }
 
-// decompress decompresses r and writes the result to w. The error is ErrDamaged, or an unchanged
-// error of r or w.
+// decompress decompresses the full snapshot r and writes the snapshot file to w. An empty result
+// counts as damage. The error is ErrDamaged, or an unchanged error of r or w.
 func decompress(r io.Reader, w io.Writer) error {
 	d, err := newDecoder(r)
 	if err != nil {
@@ -414,7 +416,7 @@ func decompress(r io.Reader, w io.Writer) error {
 		return to.err
 	case err != nil:
 		return d.explain(err)
-	case n == 0: // nothing follows the frame with the name
+	case n == 0: // r is empty, or ends after the object's name (see nameMagic)
 		return d.explain(io.EOF)
 	}
 	return nil

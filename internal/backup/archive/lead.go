@@ -25,12 +25,13 @@ type Lead struct {
 // ChangesKeys reports whether the entries may have changed keys.
 func (l Lead) ChangesKeys() bool { return l.Last.Revision != l.Shared }
 
-// Compare returns the entries that the archive has beyond the log of a member. It uses only the
-// names of objects, so it needs no key for an encrypted archive. It fails if the archive has no
-// timeline of the member's cluster.
+// Compare tells whether the archive has entries that the log of a member lacks. If so, the Lead
+// says how far they reach; otherwise it is zero. Compare uses only the names of objects, so it
+// needs no key for an encrypted archive. It fails if the archive has no timeline that may belong to
+// the member's cluster.
 func (c *Catalog) Compare(log MemberLog) (Lead, error) {
-	// Find the newest timeline with the member's raft cluster ID. If there is none, take the oldest
-	// one whose ID is unknown (0), because early versions wrote no origin.
+	// own is the member's timeline: the newest one with its raft cluster ID. If there is none, take
+	// the oldest one whose ID is unknown (0), because early versions did not record the ID.
 	var own *Line
 	for _, l := range c.Lines {
 		isFallback := l.raft == 0 && own == nil
@@ -80,13 +81,13 @@ func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 	return lead, nil
 }
 
-// FindAbandoned returns the newest abandoned timeline before the given one, nil if there is none. A
-// timeline is abandoned if later timelines branch off from it, but none of them has its last
-// changes of keys. A restore of an earlier state leaves such a timeline behind, and so does
-// --force-new-cluster on a member that lagged.
-func (c *Cluster) FindAbandoned(line string) *Line {
+// FindAbandoned returns the newest abandoned timeline that began before the timeline lineID, or nil
+// if there is none. A timeline is abandoned if later timelines branch off from it, but it changed
+// keys after the last of these branch points. A restore of an earlier state leaves such a timeline
+// behind, and so does --force-new-cluster on a member that lagged.
+func (c *Cluster) FindAbandoned(lineID string) *Line {
 	for _, l := range slices.Backward(c.Lines) {
-		if l.ID >= line {
+		if l.ID >= lineID {
 			continue // IDs are in the order in which timelines began, so l is not an earlier one
 		}
 

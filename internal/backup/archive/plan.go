@@ -107,7 +107,8 @@ func listSpans(lines []*Line) (spans []span) {
 			isCut := i+1 < len(ranges) || last > r.To.Index
 			s := span{Line: l, Range: r, unchangedUntil: r.To.Time, isCut: isCut}
 
-			// An End that is not beyond the range proves that no entry followed until its time.
+			// An End records the last entry of the timeline at some time. If that entry is not
+			// beyond the range, the range's last state was still the newest at that time.
 			for _, e := range l.Ends {
 				if e.Index <= r.To.Index && e.Time.After(s.unchangedUntil) {
 					s.unchangedUntil = e.Time
@@ -165,7 +166,9 @@ func (c *Catalog) Plan(w when.When, choice Choice) (*Plan, error) {
 	return c.plan(until, choice, w)
 }
 
-// plan is Plan for archived times that are certain. w is the user's request, which errors quote.
+// plan finds the one span that has the wanted state, and returns the objects that restore it. It
+// trusts the times in the archive. If no span has the state and choice.AllowMissing is set, it
+// plans for the last restorable state before it. w is the user's request, which errors quote.
 func (c *Catalog) plan(until Until, choice Choice, w when.When) (*Plan, error) {
 	findings, err := c.find(until, choice)
 	if err != nil {
@@ -256,8 +259,8 @@ func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 	return nil, c.explainNothing(cmp.Or(choice.Current, choice.Line))
 }
 
-// explainNothing returns the error for a choice of which nothing can be restored. line is the
-// chosen timeline, or empty if a cluster was chosen.
+// explainNothing returns the error for a search that has found no full snapshot to restore from.
+// line is the ID of the timeline that was searched, or empty if whole clusters were searched.
 func (c *Catalog) explainNothing(line string) error {
 	if len(c.Lines) == 0 {
 		return errors.New("there is no archive at this place; check the address")
@@ -286,8 +289,9 @@ func (c *Catalog) explainNothing(line string) error {
 func selectPossible(all []finding, until Until) []finding {
 	var possible []finding
 	for _, f := range all {
-		// If only one cluster was searched, it qualifies even if it has not reached the wanted
-		// revision. Choice.AllowMissing can then lead to its last state.
+		// A cluster cannot have had the state if it began after the wanted time, or has not reached
+		// the wanted revision. The revision is not tested if only one cluster was searched, so that
+		// Choice.AllowMissing can lead to its last state.
 		beganTooLate := !until.Time.IsZero() && f.findBeginning().After(until.Time)
 		lacksRevision := until.Revision != 0 && len(all) > 1 && until.isAfter(f.highest())
 		mayHaveHadState := !beganTooLate && !lacksRevision
@@ -297,10 +301,10 @@ func selectPossible(all []finding, until Until) []finding {
 	}
 
 	// Among several clusters, drop those that had stopped long before the wanted time. A search by
-	// revision or index has no such time, and at is then zero.
-	at := findWantedTime(all, until)
-	if len(possible) > 1 && !at.IsZero() {
-		hadStoppedLongBefore := func(f finding) bool { return at.Sub(f.lastRan) > abandonedAfter }
+	// revision or index has no such time.
+	wantedTime := findWantedTime(all, until)
+	if len(possible) > 1 && !wantedTime.IsZero() {
+		hadStoppedLongBefore := func(f finding) bool { return wantedTime.Sub(f.lastRan) > abandonedAfter }
 		possible = slices.DeleteFunc(possible, hadStoppedLongBefore)
 	}
 	return possible
@@ -401,10 +405,11 @@ func withoutReplaced(spans map[*Line]span) map[*Line]span {
 	return kept
 }
 
-// addAbandoned adds to f.fitting the spans of abandoned timelines that have the wanted state. These
-// timelines, f.otherLines, have not led to the running cluster, and are set only with
-// Choice.Current. They count only in a search by time, and only if the running cluster's own
-// timelines are not known to cover that time.
+// addAbandoned handles a wanted time that falls into an abandoned timeline, which is one that
+// has not led to the running cluster (f.otherLines, set only with Choice.Current). It then sets
+// f.fitting to the nearest span of the running cluster's history, followed by the abandoned spans
+// that have the state. It does nothing unless the search is by time, and that time is after the
+// known end of the nearest span.
 //
 // For example, a wrong restore from timeline A begins B, and a second restore from A begins C,
 // which runs now. B is abandoned, and neither A nor C covers its time. But clients saw the states
@@ -466,6 +471,7 @@ func (f *finding) selectLatest() {
 func (f *finding) plan(s *span, until Until) *Plan {
 	p := &Plan{Cluster: f.Cluster, Line: s.ID, Until: until}
 
+	// p.End tells the caller that the archive may lack the last changes of the wanted state.
 	if s.mayLackChanges(until) {
 		p.End = s.To
 	}
@@ -476,6 +482,7 @@ func (f *finding) plan(s *span, until Until) *Plan {
 	var lastIndex uint64
 	p.Segments, lastIndex = s.followSegments(p.Full.Position, until)
 
+	// Take the checksums of the entries from the snapshot to the end of the segments.
 	for _, check := range s.Checks {
 		if p.Full.Index <= check.Index && check.Index <= lastIndex {
 			p.Checks = append(p.Checks, check)
@@ -523,9 +530,9 @@ func (s *span) followSegments(from Position, until Until) (needed []Segment, las
 	// s.next. Otherwise s.next is nil, and adds no segments.
 	segments := newFollower(slices.Concat(s.Segments, s.next.beginning()), from.Index)
 
-	// If the state is given by an index, stop as soon as a segment reaches that index. A revision
-	// or a time can also be that of further entries. So continue then until a segment passes the
-	// state, or until no segment follows.
+	// An index names one entry, so the loop stops as soon as a segment reaches it. Several entries
+	// can share a revision or a time, and the last of them is wanted. So in those searches the loop
+	// continues until a segment passes the state, or until no segment follows.
 	isByIndex := until.Index != 0
 	at := from
 	for !isByIndex || at.Index < until.Index {

@@ -163,8 +163,10 @@ func (ti *TimeIndex) dropTimesFrom(at int64) {
 	}
 }
 
-// Refresh tells the index that a revision is current, so that lookups know it before the next Add.
-// It updates ti.latest and adds no sample to the spans, so it may be called any number of times.
+// Refresh tells the index that revision is current at the time now, so that lookups know it before
+// the next Add. It stores no sample and only updates ti.latest, so frequent calls do not make the
+// index grow. It ignores a revision below the newest known one, and a time that is maxStep or more
+// before the last sample.
 func (ti *TimeIndex) Refresh(now time.Time, revision int64) {
 	ti.mu.Lock()
 	defer ti.mu.Unlock()
@@ -404,12 +406,15 @@ func decodeRecord(in []byte) (s timeSpan, ok bool) {
 	return s, binary.BigEndian.Uint32(in[16:]) == crc32.Checksum(in[:16], castagnoli()) && at > 0 && s.revision > 0
 }
 
-func castagnoli() *crc32.Table { return crc32.MakeTable(crc32.Castagnoli) } // crc32 makes the table only once
+// castagnoli returns the table for CRC-32C. It is cheap, because crc32 builds the table only once.
+func castagnoli() *crc32.Table { return crc32.MakeTable(crc32.Castagnoli) }
 
-// Add adds a sample to the index, and writes it to the file if the revision has changed or the last
-// record is a minute old. It does not sync the file. After an error the sample is still in memory.
-// It rewrites the whole file if samples were replaced, if the file has grown too large, or if the
-// last rewrite has failed.
+// Add adds a sample to the index, and appends it to the file if the revision has changed or the
+// last record is a minute old. It does not sync what it appends. After an error the sample is still
+// in memory.
+//
+// Add rewrites and syncs the whole file instead if an appended record cannot express the change
+// (see TimeIndex.Add), if the file has grown too large, or if the last rewrite has failed.
 func (f *TimeFile) Add(now time.Time, revision int64) error {
 	lastSeen, lastRevision := f.Last()
 	added, needsRewrite := f.TimeIndex.Add(now, revision)

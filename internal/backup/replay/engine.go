@@ -297,7 +297,8 @@ func (s *scratchSnapshot) Close() error {
 	return nil
 }
 
-// Scan implements engine.Snapshot. The keys of all revisions are below those of the other records.
+// Scan implements engine.Snapshot. The keys of revisions sort before all other keys. So a forward
+// scan visits the revisions and then the records in s.tables, and a reverse scan does the opposite.
 func (s *scratchSnapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value []byte) bool) error {
 	// Narrow the revisions and the keys of the other records (names) to the range from lo up to hi.
 	// Both lists are sorted. A nil hi means no upper bound.
@@ -342,8 +343,9 @@ func countRevisionsBelow(revisions []storedRevision, limit []byte) int {
 	return sort.Search(len(revisions), func(i int) bool { return bytes.Compare(revisions[i].key(), limit) >= 0 })
 }
 
-// scanRevisions calls fn for each of the revisions that was not removed. It reads the log in pieces
-// of ahead bytes. more is false if fn has ended the scan.
+// scanRevisions calls fn with the key and value of each given revision, and skips removed ones. It
+// reads ahead bytes of the value log at a time, or a whole value if that is larger. more is false
+// if fn has ended the scan, or after an error.
 func (s *scratchSnapshot) scanRevisions(
 	revisions []storedRevision, ahead int64, fn func(key, value []byte) bool,
 ) (more bool, err error) {

@@ -148,8 +148,9 @@ func (h *replayedHistory) addEntry(e *archive.Entry, request *pb.InternalRaftReq
 	h.writers.Add(e.Revision, history.WriterOf(request))
 }
 
-// passVersions calls h.fn for the versions of the wanted keys that were written since the last
-// call. It then clears h.writers, the record of which users wrote them, to free memory.
+// passVersions calls h.fn for each version of the keys in h.keys that the engine has from revision
+// h.next on. It advances h.next, so that no version is passed twice. It also clears h.writers,
+// because the users that wrote these revisions are no longer needed.
 func (h *replayedHistory) passVersions(ctx context.Context, eng engine.Engine) (err error) {
 	defer h.writers.Forget()
 	sn, err := eng.Snapshot()

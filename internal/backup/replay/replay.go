@@ -179,13 +179,13 @@ func (o *Options) findEnd(ctx context.Context) (archive.Position, error) {
 	return point.Position, nil // no entry exceeds the revision
 }
 
-// runOnce replays the plan into a temporary engine, and calls use with this engine. The replay ends
-// with the entry at end.
+// runOnce loads the plan's full snapshot into a temporary engine, and applies the archived entries
+// up to and including the one at end. It then calls use with the engine, removes the engine, and
+// returns the point that the replay has reached.
 //
-// If end is zero, the last entry is not known yet. The replay then ends before the first entry with
-// a higher revision than the plan's. If the archive does not have the revision of this entry, the
-// replay finds it only by applying the entry, and the error is a passedError. That error has the
-// position before the entry.
+// A zero end tells runOnce to stop before the first entry that exceeds the plan's revision. If the
+// archive lacks the revision of that entry, the replay notices it only after applying it. runOnce
+// then does not call use, and returns a passedError with the position before the entry.
 func (o *Options) runOnce(
 	ctx context.Context, end archive.Position, use func(context.Context, engine.Engine) error,
 ) (point *Point, err error) {
@@ -202,7 +202,9 @@ func (o *Options) runOnce(
 	}
 	defer func() { err = describeSpace(errors.Join(err, eng.Close(), o.Files.RemoveAll(path)), o.Dir) }()
 
-	isNamed, err := o.importFull(ctx, eng)
+	// A snapshot that contains its own name in the archive certainly belongs to the plan's
+	// timeline. Snapshots of early versions lack the name.
+	containsName, err := o.importFull(ctx, eng)
 	if err != nil {
 		return nil, err
 	}
@@ -216,7 +218,7 @@ func (o *Options) runOnce(
 		endChecksum:   full.Checksum,
 		checks:        o.Plan.Checks,
 		sizeAtRemoval: eng.size(),
-		isFullOwn:     isNamed || o.Plan.IsOwn,
+		isFullOwn:     containsName || o.Plan.IsOwn,
 	}
 	if err := r.replayAll(ctx); err != nil {
 		return nil, err
@@ -258,11 +260,14 @@ func Locate(ctx context.Context, o Options) (end archive.Position, err error) {
 	return end, errors.Join(err, release())
 }
 
-// LocateCandidates tries to resolve the error e for a time that is ambiguous because clocks
-// contradicted each other. Such an error has a candidate for the clock that was most ahead, and one
-// for the clock that was most behind. LocateCandidates reads the archive to find the last entry of
-// each candidate, and stores its position in Candidate.Last. If both clocks lead to the same entry,
-// it returns a plan for that state, otherwise nil. It uses only Target and Files of the options.
+// LocateCandidates checks whether an ambiguous restore time leads to one state after all. A time is
+// ambiguous if the members' clocks contradicted each other. e then has one candidate for the clock
+// that was most ahead, and one for the clock that was most behind.
+//
+// LocateCandidates reads the archive to find the last entry of each candidate, and stores its
+// position in Candidate.Last. If both candidates end at the same entry, it returns a plan for that
+// state. It returns nil if they do not, or if e is not about clocks. It uses only o.Target and
+// o.Files.
 func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError) (same *archive.Plan, err error) {
 	for i := range e.Candidates {
 		c := &e.Candidates[i]

@@ -133,9 +133,9 @@ func (r *replayer) replaySegment(ctx context.Context, s *segment) (finished bool
 		return false, err
 	}
 
-	// The header names the previous segment, unless s is the first of its timeline. If that segment
-	// ends at the index of the last replayed entry, the checksum in its name must be that of the
-	// replayed entry.
+	// Check that s continues the replayed entries and not another history. Its header names the
+	// previous segment, unless s is the first of its timeline. That name has the index and the
+	// checksum of that segment's last entry.
 	previous, isSegment := archive.ParseSegment(s.header.Previous)
 	if isSegment && previous.Index == r.last.Index && r.contradictsLast(previous.Checksum) {
 		return false, r.refuseHistory(s)
@@ -334,8 +334,8 @@ func (r *replayer) openState(minTTL int64, maxLearners int) (err error) {
 }
 
 // finish applies the last turn, removes all compacted revisions, and sets the final revision in
-// r.last. It returns an error if the archive ended too early, or if the full snapshot may belong to
-// another timeline.
+// r.last. It returns an error if the archive ended too early. If the full snapshot may belong to
+// another timeline, finish reports a difference, which is an error unless AcceptDifference is set.
 func (r *replayer) finish(ctx context.Context) error {
 	// Without segments, replaySegment has neither opened the state nor compared the data of the
 	// full snapshot, so do both here. The settings affect only entries, so zeros will do.
@@ -366,9 +366,9 @@ func (r *replayer) finish(ctx context.Context) error {
 
 	r.last.Revision, _ = r.state.Revisions() // the archive may lack the revision of the last entry
 
-	// The full snapshot may have been copied here from another timeline. That is ruled out if names
-	// of objects or a segment that continues it have proven otherwise (r.isFullOwn), or if the
-	// replayed data has matched a checksum of this timeline.
+	// Check that the full snapshot belongs to this timeline and was not copied here from another
+	// one. r.isFullOwn is set if the names of objects show this, or if a segment has continued the
+	// snapshot. A match with a checksum of this timeline proves it too.
 	isProvenOwn := r.isFullOwn || r.matchedChecks > 0
 	if !isProvenOwn {
 		return r.handleDifference(r.newDifference(r.last.Revision,

@@ -86,7 +86,10 @@ func openBucket(address string, o Options) (*bucket, error) {
 	if err != nil {
 		return nil, err
 	}
-	// b.client is set below, before any request can ask for the credentials.
+
+	// datedTransport records the server's time from responses, and regionalTransport sends each
+	// request to the region for which it is signed. b.client is set below, before any request can
+	// ask for the credentials.
 	settings.Transport = datedTransport{regionalTransport{
 		RoundTripper: cmp.Or[http.RoundTripper](o.transport, transport),
 		credentials:  func() (credentials.Value, error) { return b.client.GetCreds() },
@@ -134,9 +137,12 @@ func parseServerEncryption(text string) (encrypt.ServerSide, error) {
 	return nil, fmt.Errorf("the server's encryption of backups is AES256, aws:kms or aws:kms:KEY, not %q", text)
 }
 
-// newTransport returns a transport that also trusts the certificate authorities in caFile, if it is
-// not empty. A request fails if the server accepts no data, or does not respond, for stallTimeout.
-// The upload of a snapshot has no other deadline.
+// newTransport returns the HTTP transport for requests to S3. secure says that the endpoint uses
+// HTTPS. In that case the transport also trusts the certificate authorities in caFile, if one is
+// given.
+//
+// A request fails if the server accepts no data, or does not respond, for stallTimeout. The upload
+// of a snapshot has no other deadline.
 func newTransport(secure bool, caFile string, stallTimeout time.Duration) (*http.Transport, error) {
 	transport, err := minio.DefaultTransport(secure)
 	if err != nil {
@@ -185,7 +191,8 @@ func (b *bucket) Create(ctx context.Context, name string, r io.Reader) error {
 		options.SetMatchETagExcept("*") // If-None-Match: store the object only if its name is free
 	}
 
-	// The first part decides between the two kinds of uploads, because the size of r is unknown.
+	// The size of r is unknown. Read up to one part, to learn whether the object can be uploaded in
+	// one request or must be uploaded in parts.
 	source := &archive.SourceReader{Context: ctx, Reader: r}
 	var first bytes.Buffer
 	_, err := io.CopyN(&first, source, partBytes)

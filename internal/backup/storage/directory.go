@@ -218,8 +218,9 @@ func (d *directory) checkRoot() error {
 	return nil
 }
 
-// explain returns the error for an operation on an object that has failed. It wraps one of the
-// errors of package archive.
+// explain turns err, the result of a file operation on the object name, into an error of the
+// archive. That error wraps archive.ErrNotFound, ErrForbidden or ErrUnavailable. If err is nil,
+// explain returns nil.
 func (d *directory) explain(operation, name string, err error) error {
 	if err == nil {
 		return nil
@@ -254,7 +255,8 @@ func (d *directory) Clock(context.Context) (time.Time, error) {
 	return written, d.explain("write", name, err)
 }
 
-// writeStamp writes a file, removes it, and returns its modification time.
+// writeStamp reads the clock of the file server. It writes a new file at path, returns the file's
+// modification time, and removes the file.
 func (d *directory) writeStamp(path string) (written time.Time, err error) {
 	f, err := d.fsys.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, files.FileMode)
 	if err != nil {

@@ -23,8 +23,9 @@ type regionalTransport struct {
 	credentials func() (credentials.Value, error)
 }
 
-// RoundTrip implements http.RoundTripper. If the request is signed for another region than
-// us-east-1 but addressed to the fallback host, RoundTrip sends a copy to the host of that region.
+// RoundTrip implements http.RoundTripper. If the S3 client does not know a region, it signs the
+// request for that region but addresses it to us-east-1. RoundTrip sends a copy of such a request
+// to the host of the right region. Other requests pass unchanged.
 func (t regionalTransport) RoundTrip(request *http.Request) (*http.Response, error) {
 	region := "" // stays empty if the request is not signed
 	if match := signedRegion.FindStringSubmatch(request.Header.Get("Authorization")); match != nil {

@@ -227,7 +227,7 @@ func (s *sealed) Open(ctx context.Context, name string) (io.ReadCloser, error) {
 		return s.openEncrypted(ctx, name, plainNotFound)
 	}
 
-	// With keys, try the encrypted name first.
+	// With keys, try the encrypted name first. No earlier "not found" error exists, so pass nil.
 	content, err := s.openEncrypted(ctx, name, nil)
 	if errors.Is(err, archive.ErrNotFound) {
 		return s.Target.Open(ctx, name)

@@ -265,8 +265,9 @@ func (a *Archiver) step(ctx context.Context, now time.Time) {
 	answerAll(a.fulls.waiting, fullResult{err: err})
 	a.fulls.waiting = nil
 
-	// No request waits any more. Without this reset, decideIfOverdue would add the wait of the
-	// failed requests to that of the next one, and find the leader overdue too early.
+	// fullRequested measures how long calls of TakeFull have waited, and none waits any more.
+	// Without the reset, the next call would inherit this time, and decideIfOverdue would find the
+	// leader overdue too early.
 	a.duty.fullRequested = condition{}
 }
 
@@ -276,7 +277,8 @@ var errCorrupt = errors.New(
 
 // archive runs a round if one is due. It lists the new objects of the archive, and decides whether
 // this member has to write. If so, it archives the missing entries, and starts a full snapshot if
-// one is due. Whether or not this member has to write, the round ends with writeEndIfDue.
+// one is due. In both cases it may then write an archive.End, which tells a restore how far the
+// archive reaches.
 func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 	if a.Member.IsCorrupt() {
 		return errCorrupt
@@ -292,8 +294,9 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 	}
 	a.reportClock(now)
 
-	// Run has requested a short round if the spool has enough entries for a segment of the maximum
-	// size. Only the leader, or the member that stands in for it, runs short rounds.
+	// Go on only if an ordinary round is due, or Run has requested a short one because the spool
+	// has enough entries for a full segment. Only the leader, or the member that stands in for it,
+	// runs short rounds.
 	if a.isDue(now) {
 		a.round.isShort = false // an ordinary round is due, which archives those entries too
 	} else if runsShortRound := a.round.isShort && a.leads(); !runsShortRound {
@@ -353,10 +356,10 @@ type connection struct {
 	openingWith live.Backup    // the settings with which opening was created
 }
 
-// openTarget opens the target, unless it is open with the current settings. It reads this member's
-// progress in the target, and creates the directory of a target that the member has never used. It
-// resets the timeline and the survey. If the target has moved, it cancels the upload of a full
-// snapshot.
+// openTarget opens the target, unless it is open with the current settings. It loads this member's
+// progress in that target, and creates the target's directory if the member has seen no segment
+// there yet. It discards the timeline and the last listing of the archive, so that the round finds
+// both anew. If the settings name another location, it cancels the upload of a full snapshot.
 func (a *Archiver) openTarget(ctx context.Context) error {
 	settings := a.Settings()
 	if a.target != nil && *settings == a.settings {
@@ -403,10 +406,10 @@ func (a *Archiver) openTarget(ctx context.Context) error {
 	a.target, a.uploads = bound(), bound()
 	a.clockTarget.Store(bound())
 
-	// Continue from the progress in the file, which may be a minute old. The next survey updates
-	// the position in the archive, but a listing does not tell for which recipients objects were
-	// encrypted. So if the target is the same as before, keep Recipients and RenewAfter from
-	// memory.
+	// Continue from the progress file, which may be a minute old. The next listing of the archive
+	// corrects the position in it. But no listing can correct Recipients and RenewAfter, because it
+	// does not show for whom objects were encrypted. So these two keep their values from memory if
+	// the target is the same as before.
 	current := saved
 	if a.known.Target == saved.Target {
 		current.Recipients, current.RenewAfter = a.known.Recipients, a.known.RenewAfter

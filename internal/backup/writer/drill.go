@@ -174,9 +174,10 @@ func (d *Driller) step(ctx context.Context, now time.Time) {
 	}
 }
 
-// decideDrill decides whether this member has to run a drill that is due. obstacle says why the
-// drill does not take place. It is empty if this member or another one can run the drill. others
-// and askErr are the results of AskMembers.
+// decideDrill decides whether this member has to run a drill that is due. If not, obstacle is the
+// reason to show in the status. It is empty if another member is running the drill, or if the
+// leader leaves the drill to a follower that reports no obstacle. others and askErr are the results
+// of AskMembers.
 func (d *Driller) decideDrill(
 	target string, others []DrillReport, askErr error, now time.Time,
 ) (mustRun bool, obstacle string) {
@@ -227,13 +228,14 @@ func (d *Driller) claim(ctx context.Context) bool {
 	return false
 }
 
-// try runs a drill and records its result. point is the point ID of the state to restore. claim
-// must have succeeded before. The result goes to the status and to the file.
+// try runs a drill that restores the state with the point ID point from the archive target. It
+// saves the result in the status and in resultFile. If the drill is canceled or skipped, the
+// previous result stays. claim must have set the status to running, and try resets it.
 func (d *Driller) try(ctx context.Context, target, point string, began time.Time) {
 	defer d.change(func(s *DrillStatus) { s.Running = false })
 
-	// Save a pause before the restore begins. If the member is killed during the drill, the pause
-	// stays in the file, and the drill does not begin again after each restart.
+	// Postpone the next drill on disk before the restore begins. Otherwise a drill that gets the
+	// member killed would begin again after each restart.
 	d.pause = pause{RetryAt: began.Add(retryInterval), Reason: interrupted}
 	d.saveResult(d.Status().DrillResult) // the file gets d.pause beside the unchanged result
 
@@ -338,9 +340,10 @@ func (d *Driller) saveResult(r DrillResult) {
 	}
 }
 
-// adoptResults takes over newer results that other members know, because a drill by any member
-// counts for the cluster. If this member's own result is about another archive than target, it is
-// dropped. A changed result is written to the file.
+// adoptResults updates this member's drill result with newer ones from the other members, because a
+// drill by any member counts for the cluster. Only results for the archive target count: if this
+// member's own is about another archive, it is dropped. A changed result is saved in the status and
+// in resultFile.
 func (d *Driller) adoptResults(target string, others []DrillReport) {
 	newest := d.Status().DrillResult
 	if newest.Target != target {

@@ -92,14 +92,16 @@ func (c *condition) update(isTrue bool, now time.Time) (since time.Time) {
 
 // isWriter reports whether this member has to write to the archive now. missing is how long the
 // oldest change has been missing there. The first of these rules that applies decides:
-//   - A member does not write if checkRecipients or mustYield says that it must leave the archive
-//     to others.
-//   - If there is a timeline to continue, mayWrite decides. But a member always writes if an
-//     administrator has asked it for a full snapshot.
-//   - Without a timeline, only the leader or a member that acts for it begins one. If several
-//     members did, the archive would seem to have several clusters.
-//   - Any other member waits for that timeline. decideIfOverdue decides what happens if the wait
-//     takes too long.
+//   - A member does not write until it knows that it has the encryption recipients that the members
+//     have elected. Nor does it write while it waits for another member to archive entries that it
+//     lacks.
+//   - The leader continues an existing timeline at once, and so does a member that an administrator
+//     has asked for a full snapshot. Any other member does so only if changes have been missing for
+//     some time.
+//   - Without a timeline, the leader or a member that acts for it begins one. If several members
+//     did, the archive would seem to have several clusters.
+//   - Any other member waits for that timeline. It begins one only for a requested full snapshot,
+//     if the cluster has no leader after a wait of takeoverAfter.
 //
 // An error says why this member cannot write, although a request or an overdue change needs it.
 func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Duration) (bool, error) {
@@ -133,9 +135,13 @@ func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Dur
 	return a.decideIfOverdue(ctx, now, missing, isRequested)
 }
 
-// decideIfOverdue is isWriter for an archive without a timeline, which another member should begin.
-// This member waits until the leader is overdue: until a change or a request for a full snapshot
-// has waited for takeoverAfter. isRequested says that there is such a request.
+// decideIfOverdue reports whether this member begins the first timeline, although that is the
+// leader's job. It does so only for a requested full snapshot, if the timeline is overdue and the
+// cluster has no leader. In other cases, an overdue timeline causes errNotShared, unless the leader
+// is known to have no target.
+//
+// The timeline is overdue once a change or the request has waited for takeoverAfter. missing is how
+// long the oldest change has waited, and isRequested says whether there is a request.
 func (a *Archiver) decideIfOverdue(
 	ctx context.Context, now time.Time, missing time.Duration, isRequested bool,
 ) (writes bool, err error) {
@@ -144,13 +150,13 @@ func (a *Archiver) decideIfOverdue(
 	}
 
 	isRequestOverdue := isRequested && now.Sub(a.duty.fullRequested.since) >= takeoverAfter
-	isLeaderOverdue := missing >= takeoverAfter || isRequestOverdue
-	if !isLeaderOverdue {
+	isOverdue := missing >= takeoverAfter || isRequestOverdue
+	if !isOverdue {
 		return false, nil
 	}
 
-	// The leader is overdue. If the cluster has no leader at all, this member begins the timeline
-	// for the requested snapshot. Otherwise the leader probably cannot use this member's target.
+	// Without a leader, no other member would begin the timeline that the request needs. If there
+	// is a leader, it probably cannot use this member's target.
 	if isRequested && a.lacksLeader(ctx) {
 		a.duty.leaderless = true
 		return true, nil
@@ -333,26 +339,28 @@ const (
 	dueOnRequest fullReason = "an administrator has asked for it"
 )
 
-// decideFull decides whether a timeline needs a full snapshot now, and returns the reason. The
-// segments from the index first to the position end have no gap. newest is the newest full
-// snapshot, or nil. size is the size in bytes of the entries after it. every is the interval that
-// the settings want.
+// decideFull returns why a timeline needs a full snapshot now, or notDue.
+//
+// The timeline ends at end, and its segments have no gap from the index gaplessFrom on. newest is
+// its newest full snapshot, or nil. replayBytes is the size of the entries after that snapshot.
+// interval is the configured time between full snapshots.
 func decideFull(
-	first uint64, end archive.Position, newest *archive.Full, size int64, every time.Duration, now time.Time,
+	gaplessFrom uint64, end archive.Position, newest *archive.Full, replayBytes int64,
+	interval time.Duration, now time.Time,
 ) fullReason {
 	switch {
-	case lacksBase(first, newest):
-		return dueAsBase
+	case lacksBase(gaplessFrom, newest):
+		return dueAsBase // there is no full snapshot, or a gap follows it
 	case end.Index <= newest.Index:
 		return notDue // nothing has changed
 	}
 
 	// The effort of a replay counts one for each entry, and one more for each KiB.
-	entries, kibibytes := end.Index-newest.Index, uint64(size)/1024
+	entries, kibibytes := end.Index-newest.Index, uint64(replayBytes)/1024
 	switch {
 	case entries+kibibytes >= maxReplay:
 		return dueByReplay
-	case now.Sub(newest.Time) >= every:
+	case now.Sub(newest.Time) >= interval:
 		return dueByTime
 	}
 	return notDue
@@ -364,17 +372,20 @@ func lacksBase(first uint64, newest *archive.Full) bool {
 	return newest == nil || newest.Index+1 < first
 }
 
-// findRun returns the first index of the newest run of a timeline. A run is a sequence of segments
-// without a gap. segments is ordered by last indexes, and may lack the older segments. known is the
-// first index of the run that includes segments[0], or 0 if the caller does not know it.
-func findRun(known uint64, segments []archive.Segment) (first uint64) {
+// findRun returns the raft index from which the segments of a timeline have no gap up to its end. A
+// run is such a sequence of segments without a gap.
+//
+// segments must be sorted by their last raft index. The list may omit older segments, so the run of
+// segments[0] may begin before the list does. knownFirst is the raft index at which that run
+// begins, or 0 if it is unknown.
+func findRun(knownFirst uint64, segments []archive.Segment) (first uint64) {
 	if len(segments) == 0 {
-		return known
+		return knownFirst
 	}
 
 	first = segments[0].First
-	if known != 0 {
-		first = min(first, known)
+	if knownFirst != 0 {
+		first = min(first, knownFirst)
 	}
 	for i := 1; i < len(segments); i++ {
 		s, previous := segments[i], segments[i-1]

@@ -80,7 +80,7 @@ func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 		return
 	}
 
-	a.measureReplay() // updates a.known.Size
+	a.measureReplay() // updates a.known.Size, the bytes of entries that a restore must replay
 	reason := decideFull(a.line.gaplessFrom, a.line.end.Position, a.line.full, a.known.Size,
 		a.settings.FullEvery, a.Clock.Time(now))
 
@@ -88,8 +88,8 @@ func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 	case isRequested:
 		reason = dueOnRequest
 	case a.needsRenewal() && a.line.end.Index > a.known.RenewAfter:
-		// The public keys for which the archive is encrypted have changed. The snapshot for the new
-		// keys must have an index above RenewAfter, or needsRenewal would stay true.
+		// The archive's encryption keys have changed, and the new keys need a full snapshot. It
+		// counts only if its index is above RenewAfter, so it waits for such an entry.
 		reason = dueByKeys
 	}
 	if reason == notDue {
@@ -162,7 +162,8 @@ func (a *Archiver) finishFull(now time.Time) {
 	if r.err != nil {
 		a.fulls.retryAt = now.Add(fullPause)
 		a.Logger.Warn("could not upload a full snapshot to the backup", zap.Error(r.err))
-	} else if isInOwnLine := a.line != nil && a.line.end.Line == r.full.Line; isInOwnLine {
+	} else if isSameTimeline := a.line != nil && a.line.end.Line == r.full.Line; isSameTimeline {
+		// The member still writes the timeline for which it began the upload.
 		a.adoptFull(&r.full, a.fulls.job.size)
 		a.recordCaughtUp(now) // the next round finds newer changes, if there are any
 	}
@@ -204,7 +205,7 @@ func (a *Archiver) adoptFull(full *archive.Full, coveredBytes int64) {
 // TakeFull uploads a full snapshot and returns when it is archived. The upload continues if ctx
 // ends before. After Run has returned, TakeFull returns an error.
 func (a *Archiver) TakeFull(ctx context.Context) (archive.Full, error) {
-	// The order for Run is the channel on which it answers.
+	// Run starts the upload. To request it, send Run a channel for the result.
 	orders, answer := a.fulls.orders, make(chan fullResult, 1)
 	for {
 		select {

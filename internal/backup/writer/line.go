@@ -71,9 +71,9 @@ func (a *Archiver) storeOrigin(ctx context.Context, o archive.Origin) error {
 // happens if the leader changes during the upload of the very first segment: the new leader does
 // not see the timeline of the old one, and begins another.
 //
-// joinBeginnings gives the newer timeline a second origin, which says that it continues the older
-// timeline. Readers use the origin whose name sorts first, and that is the second one: the name
-// begins with the cluster's ID, and older IDs sort first.
+// joinBeginnings stores a second origin for the newer timeline, which says that it continues the
+// older timeline. This origin overrides the first: readers use the origin whose name sorts first,
+// and the new name begins with the older cluster ID.
 //
 // found is the newest timeline that this member's log continues, and must be in c. If found gets a
 // second origin, joinBeginnings also updates found.origin.
@@ -83,8 +83,8 @@ func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found
 		return nil
 	}
 
-	// Walk through this cluster's timelines up to found, oldest first. before is the origin of the
-	// previous one.
+	// Walk through the timelines up to found, oldest first. Skip those that have no origin or do
+	// not match this member's log. before is the origin of the last one that was not skipped.
 	var before *archive.Origin
 	for _, l := range c.Lines {
 		match, err := a.compareLine(ctx, l)
@@ -119,9 +119,12 @@ func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found
 	return nil
 }
 
-// findOrigin returns the origin of a new timeline: its cluster, and the point from which it
-// branches off. If there is no such point, a new cluster begins. The raft cluster ID cannot
-// identify the cluster, because clusters with the same URLs and token have the same one.
+// findOrigin returns the origin of the new timeline with the ID line: its cluster, and the point
+// from which it branches off. The timeline begins a new cluster if there is no such point, or if
+// the point is in another archive.
+//
+// A cluster is identified by the ID of its first timeline. Raft's cluster ID would not do, because
+// it is equal for clusters with the same URLs and token.
 func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin, error) {
 	newCluster := archive.Origin{Line: line, Cluster: line, Raft: a.Header.Cluster}
 	branch, err := a.findBranchPoint(ctx)
@@ -159,8 +162,8 @@ type branchPoint struct {
 	cluster    string          // the cluster of from, "" if this member does not know it
 }
 
-// findBranchPoint returns the point from which a new timeline branches off. The first of these
-// sources that exists gives the point:
+// findBranchPoint returns the point from which a new timeline branches off. The point comes from
+// the first of these sources that exists, and is zero if none does:
 //   - the timeline that this member's log continues
 //   - the last segment that this member has seen
 //   - the last segment that another member has seen, or that a removed member has written
@@ -171,9 +174,9 @@ func (a *Archiver) findBranchPoint(ctx context.Context) (branchPoint, error) {
 	}
 
 	if last, ok := archive.ParseSegment(a.known.Last); ok {
-		// This member knows a timeline, but its log does not continue it. Either other members have
-		// extended the timeline to the entry lostEnd, which this member no longer has. Or the log
-		// differs because the member's data was restored to an earlier state.
+		// This member knows a timeline, but its log does not continue it. If lostEnd is set, other
+		// members have extended the timeline to that index, whose entry this member no longer has.
+		// Otherwise the member's data counts as restored to an earlier state.
 		wasExtended := a.survey.lostEnd != 0
 		return branchPoint{
 			from:       archive.PointID{Line: last.Line, Index: max(last.Index, a.survey.lostEnd)},
@@ -216,12 +219,12 @@ func (a *Archiver) findEndKnownToOthers(ctx context.Context) archive.PointID {
 	return end
 }
 
-// inferOrigin returns an origin for the timeline l, which has none because an early version of
-// Dolmen began it. l must have a segment. The result is used only if this member's log continues l.
+// inferOrigin works out to which cluster the timeline l belongs, and where it branches off from an
+// older timeline. This is needed if an early version of Dolmen began l and stored no origin. The
+// result's From is zero if neither the catalog c nor this member knows of a branch.
 //
-// The cluster of l is therefore this member's cluster. If the member does not know its cluster, the
-// catalog c supplies it. l branches off at the point that the catalog has found. Without such a
-// point, l branches off from an older timeline that this member has seen, if there is one.
+// l must have a segment. inferOrigin assumes that l belongs to this member's cluster, so the result
+// is valid only if this member's log continues l.
 func (a *Archiver) inferOrigin(c *archive.Catalog, l *archive.Line) archive.Origin {
 	var cluster string
 	isEncrypted := a.settings.Recipients != ""
@@ -237,8 +240,8 @@ func (a *Archiver) inferOrigin(c *archive.Catalog, l *archive.Line) archive.Orig
 	}
 	origin := archive.Origin{Line: l.ID, Cluster: cluster, Raft: a.Header.Cluster, From: l.Before()}
 
-	// The origin is complete if the catalog has found the branch, or if this member knows no older
-	// timeline of its cluster.
+	// l.Before is the branch point that the catalog has found. If there is none, this member may
+	// still remember a segment of an older timeline of its cluster. Timeline IDs sort by age.
 	last, ok := archive.ParseSegment(a.known.Last)
 	knowsOlderLine := ok && a.known.Cluster != "" && last.Line < l.ID
 	if origin.From.Line != "" || !knowsOlderLine {
@@ -271,12 +274,15 @@ type endNotes struct {
 // if the last segments are missing, and distinguishes a quiet cluster from one whose backup has
 // stopped.
 func (a *Archiver) writeEndIfDue(ctx context.Context, now time.Time) error {
-	// The leader writes Ends. The member that archived the last entry does so too, because the
-	// leader may have no target. Neither writes while it leaves the archive to other members.
+	// A member writes no End if it has no timeline, or is waiting for other members to write the
+	// archive.
 	leavesToOthers := a.duty.waiting != nil
 	if a.line == nil || leavesToOthers {
 		return nil
 	}
+
+	// The leader writes Ends. The member that archived the last entry does so too, because the
+	// leader may have no backup configured.
 	if !a.Member.IsLeader() && !a.wroteLast() {
 		return nil
 	}
@@ -358,13 +364,13 @@ func (a *Archiver) confirmEnd(ctx context.Context) (bool, error) {
 	return missing == nil, err
 }
 
-// findHole looks for segments that are missing between the newest full snapshot and the end of the
-// timeline. Changes after such a hole cannot be restored. found is this member's timeline, and l is
-// the listing of that timeline. l has at least one segment, and all segments that the archive has
-// since the newest full snapshot.
+// findHole checks that no segment is missing between the newest full snapshot and the end of this
+// member's timeline, found. Changes after such a hole cannot be restored. If there is a hole,
+// findHole sets found.gaplessFrom to an index after it, which makes a new full snapshot due. It
+// also logs and counts the hole, unless an earlier round knew of one.
 //
-// findHole corrects found.gaplessFrom. After a hole, that index makes decideFull require a new full
-// snapshot. findHole also logs and counts a new hole.
+// l is the archive's listing of the timeline. It must have at least one segment, and include all
+// stored segments since the newest full snapshot.
 func (a *Archiver) findHole(l *archive.Line, found *line) {
 	last, ranges := l.Segments[len(l.Segments)-1], l.Ranges()
 	if len(ranges) == 0 || found.full == nil {
@@ -373,16 +379,15 @@ func (a *Archiver) findHole(l *archive.Line, found *line) {
 
 	lastRestorable := ranges[len(ranges)-1].To.Index
 	if lastRestorable >= last.Index {
-		// Nothing is missing, so the segments have no gap at least since the full snapshot.
+		// Nothing is missing, so lower gaplessFrom to the first entry after the full snapshot.
 		found.gaplessFrom = min(found.gaplessFrom, found.full.Index+1)
 		return
 	}
 
-	// There is a hole. The last segment begins after it, so with this value lacksBase sees a gap
-	// between the full snapshot and the segments.
+	// There is a hole somewhere before the last segment, so only that segment counts as gapless.
 	found.gaplessFrom = last.First
 
-	// a.known.First is the value of found.gaplessFrom in the previous round.
+	// Report the hole only once. a.known.First is gaplessFrom as the previous round has left it.
 	if isReported := lacksBase(a.known.First, found.full); isReported {
 		return
 	}

@@ -32,9 +32,10 @@ func SplitRecipients(text string) []string {
 // unknown.
 const unencrypted = "none"
 
-// electRecipients decides for which keys the archive is encrypted, so that one key file restores
-// it even while the settings of members differ. own has the keys of this member, and before is the
-// result of the last election, "" if there was none. The result is unencrypted or a list of keys.
+// electRecipients decides for which keys the archive is encrypted, so that one key file restores it
+// even while the settings of members differ. own has the keys of this member, and before is the
+// result of the last election, "" if there was none. The result is a comma-separated list of keys,
+// or the constant unencrypted.
 //
 // Each member votes for its keys, and the most votes win. Members that do not answer vote for the
 // last result, if that was a list of keys. The last result also wins a tie. Members without keys
@@ -106,9 +107,9 @@ func (a *Archiver) checkRecipients() {
 	others, asked := a.OtherRecipients()
 	a.duty.unfitReason, a.duty.standsIn = "", false
 
-	// The election needs the recipients of the other members, so wait until they were asked. A
-	// leader also waits if it would decide alone, because it is connected to a majority and will
-	// soon have answers.
+	// The election needs the recipients of the other members, so this member must not write until
+	// they were asked. A leader also waits if none of them has answered and its own setting would
+	// decide for an existing archive. It is connected to a majority, so answers will come soon.
 	if !asked || (a.wouldElectAlone(others) && a.Member.IsLeader()) {
 		a.duty.unfitReason = reasonUnknownRecipients
 		return

@@ -117,10 +117,12 @@ func (a *Archiver) extendLine(ctx context.Context, spooled Extent, now time.Time
 	return nil
 }
 
-// ArchiveRest archives the entries that were applied since the last segment. A member that writes
-// to the archive calls it when it stops. So if the whole cluster is stopped, a restore loses
-// nothing. ArchiveRest also writes the progress file and an archive.End. It must be called
-// after Run has returned, while the spool is open.
+// ArchiveRest archives the entries that were applied since the last segment, so that a restore
+// loses nothing after the whole cluster has stopped. It also writes the progress file and an
+// archive.End. A stopping member calls it after Run has returned, while the spool is open.
+//
+// ArchiveRest does nothing unless this member is the archive's writer and its last round was able
+// to write. It also does nothing if the spool is empty or the member is corrupt.
 func (a *Archiver) ArchiveRest(ctx context.Context) error {
 	spooled := a.Spool.Extent()
 	isWriter := a.duty.wasLeader || a.wroteLast()
@@ -128,8 +130,6 @@ func (a *Archiver) ArchiveRest(ctx context.Context) error {
 	// isUsable says that the last round was able to write: it had a timeline and the trusted time,
 	// it succeeded, and it did not leave writing to other members.
 	isUsable := a.line != nil && a.Clock.IsKnown() && !a.round.lastFailed() && a.duty.waiting == nil
-
-	// Besides that, there must be entries to archive, and the member's data must not be suspect.
 	if !isWriter || !isUsable || spooled.IsEmpty() || a.Member.IsCorrupt() {
 		return nil
 	}
@@ -209,11 +209,12 @@ func (a *Archiver) checkEmpty(ctx context.Context) error {
 // beginLine begins a new timeline. It stores the origin and a first segment, which begins with the
 // entry at firstIndex. A full snapshot follows later.
 //
-// Members recognise their timeline by the last entry of a segment. So if another cluster can have
-// that entry too, beginLine first appends a unique entry to the raft log. It omits this if the
-// cluster has no leader, because no entry can be appended then.
+// Members recognise their timeline by the last entry of a segment, so the first segment should end
+// with an entry that no other cluster can have. Unless the entry at firstIndex is such an entry,
+// beginLine first appends one to the raft log. Without a leader it cannot append, and goes on
+// without one.
 func (a *Archiver) beginLine(ctx context.Context, firstIndex uint64, now time.Time) error {
-	first, err := a.readSpooled(firstIndex)
+	first, err := a.readSpooled(firstIndex) // nil if the spool lacks the entry; writeSegment then fails
 	if err != nil {
 		return err
 	}
@@ -253,9 +254,11 @@ func (a *Archiver) beginLine(ctx context.Context, firstIndex uint64, now time.Ti
 	return nil
 }
 
-// writeSegment archives a segment with the entry first and those that follow it. If no entry in the
-// rest of the spool changes anything, it writes nothing, unless evenIfUnchanged is set. After the
-// upload, it advances the timeline and trims the spool.
+// writeSegment archives one segment, which begins with the spool's entry at the index first. After
+// the upload, it advances the timeline and trims the spool.
+//
+// Unless evenIfUnchanged is set, it omits a segment that would reach the end of the spool and whose
+// entries change nothing.
 func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time, evenIfUnchanged bool) error {
 	run, err := a.Spool.ReadInto(&a.memory.read, first, segmentBytes)
 	if err != nil {
@@ -416,8 +419,9 @@ func (c clockNoted) covers(o clockNoted) bool {
 	return c.earliest-o.earliest <= archive.ClockTolerance && o.latest-c.latest <= archive.ClockTolerance
 }
 
-// readClockNote sets a.clocks.noted to the last note of the timeline. It reads the archive only if
-// another member may have written a note.
+// readClockNote sets a.clocks.noted to the timeline's last archive.ClockNote, which says whether
+// the times of the next entries are uncertain. It reads the archive unless this member knows that
+// note already.
 func (a *Archiver) readClockNote(ctx context.Context) error {
 	line := a.line.end.Line
 	if a.clocks.noted.line == line && a.wroteLast() {
@@ -445,26 +449,25 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 		return false, err
 	}
 
-	// A small correction usually leaves a time certain. But if the timeline's last note says that
-	// times are uncertain, the uncertain period includes every entry whose time is corrected.
+	// An entry's time counts as wrong if alignTimes corrects it by more than tolerance. While the
+	// timeline's last note says that times are uncertain, even the smallest correction counts.
 	wasDisputed := a.clocks.noted.isDisputed()
 	tolerance := archive.ClockTolerance
 	if wasDisputed {
 		tolerance = 0
 	}
 
-	// The value of now is the time at which the round began, and the last entries may have been
-	// applied later. alignTimes needs the present time, or it would treat the times of those
-	// entries as being in the future.
+	// now is the time at which the round began. Advance it to the present, or alignTimes would find
+	// that entries applied since then are dated in the future.
 	present := now.Add(time.Since(a.round.began))
 	changed, lastWrong := alignTimes(entries, a.line.end.Time, a.Clock.Time(present), tolerance)
 
 	// Up to two notes follow: one that begins an uncertain period, and one that ends it.
 	uncertain := a.findUncertainty(entries, lastWrong, now)
 	if uncertain.last > 0 { // some entries have uncertain times
-		// An earlier attempt may have written both notes, and then failed to store the segment. In
-		// that case, the timeline's last note says that times are certain again, and it lies at or
-		// after the last uncertain entry. noted.next is the index of that note plus one.
+		// An earlier attempt may have written both notes, and then failed to store the segment. The
+		// timeline's last note then says that times are certain, and its index (noted.next - 1) is
+		// at least that of the last uncertain entry.
 		isAlreadyNoted := !wasDisputed && uncertain.last < a.clocks.noted.next
 		if isAlreadyNoted {
 			return changed, nil
@@ -508,17 +511,17 @@ func (a *Archiver) findUncertainty(entries []archive.Entry, lastWrong uint64, no
 		// last note keeps applying to these entries, so no new one is needed.
 		//
 		// If the wrong clock was ahead, it dated entries in the future, and lastWrong is the last
-		// of them. If it was behind, findBehind finds the last entry that it dated. The clock was
-		// behind by at most noted.latest, which is the lead of the clock that was most ahead.
+		// of them. If it was behind, findBehind finds the last entry that it dated. noted.latest
+		// bounds how far it was behind: no clock was further ahead of the archived time.
 		return uncertainty{last: max(lastWrong, findBehind(entries, present, noted.latest))}
 
 	case !lineEnd.IsZero() && sinceLineEnd > archive.ClockTolerance:
-		// The last archived entry is older than ClockTolerance. If alignTimes has found wrong
-		// times, a clock was wrong when it dated the entries, and was set since. The true time of
-		// such an entry lies between the end of the timeline and now, and so does its corrected
-		// time. So the two can differ by sinceLineEnd, in either direction.
+		// The clocks agree, but one may have been wrong when it dated the entries up to lastWrong.
+		// The true and the corrected time of such an entry both lie between lineEnd and the
+		// present. So they can differ by sinceLineEnd in either direction, which is more than the
+		// tolerance.
 		//
-		// If alignTimes has found no wrong time, lastWrong is 0, and the caller writes no note.
+		// If lastWrong is 0, no time is uncertain, and the note is ignored.
 		note.Earliest, note.Latest = lineEnd, present.Add(sinceLineEnd)
 		return uncertainty{last: lastWrong, needsNote: true, note: note}
 	}
@@ -528,9 +531,10 @@ func (a *Archiver) findUncertainty(entries []archive.Entry, lastWrong uint64, no
 	return uncertainty{}
 }
 
-// endUncertainPeriod writes a note that times are certain again after the entry lastUncertain,
-// which is 0 if all entries have certain times. It writes nothing if the last note of the timeline
-// already says so, or if none of the entries has a certain time.
+// endUncertainPeriod writes a note that times are certain again, from the first of entries that has
+// a certain time. lastUncertain is the index of the last entry with an uncertain time, 0 if there
+// is none. Nothing is written if the timeline is in no uncertain period, or if the period covers
+// all of entries.
 func (a *Archiver) endUncertainPeriod(ctx context.Context, entries []archive.Entry, lastUncertain uint64) error {
 	first, last := entries[0].Index, entries[len(entries)-1].Index
 	firstCertain := max(lastUncertain+1, first)

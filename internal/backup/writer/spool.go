@@ -96,12 +96,12 @@ type Spool struct {
 	extent atomic.Pointer[Extent]
 }
 
-// OpenSpool opens the spool in a directory, and creates it if there is none. If its files cannot be
-// read, it is empty.
+// OpenSpool opens the spool in o.Dir, and creates it if there is none. If its files cannot be read,
+// the spool starts empty.
 //
-// logged has the entries of the raft log, and applied is the last entry whose effect the member
-// already has. After a crash, the spool may lack the newest entries. It takes those up to applied
-// from the log, because the member does not apply them again.
+// logged has the entries of the raft log, and applied is the index of the last entry that the
+// member has applied. After a crash, the spool may lack some applied entries, and the member does
+// not apply them again. So OpenSpool copies them from logged.
 func OpenSpool(o SpoolOptions, logged []*raftpb.Entry, applied uint64) *Spool {
 	o.fileBytes, o.Clock = cmp.Or(o.fileBytes, defaultFileBytes), cmp.Or(o.Clock, archive.NewLocalClock())
 	s := &Spool{
@@ -113,11 +113,11 @@ func OpenSpool(o SpoolOptions, logged []*raftpb.Entry, applied uint64) *Spool {
 		s.store.discard(err)
 	}
 
-	// Check that the log continues the spool, and record where the log ends, see store.entryTime.
+	// The spool must have no gap, so it starts over if the log begins too late to continue it. The
+	// store also needs the end of the log, to give the entries up to there the time o.LogTime.
 	if n := len(logged); n > 0 {
 		if s.store.last.Index+1 < logged[0].GetIndex() {
-			// Entries between the spool and the log are gone. They were archived, see isSafe, or
-			// the member got a snapshot instead of them.
+			// The missing entries were archived, or the member got a snapshot instead of them.
 			o.Logger.Info(
 				"restarting the spool of the backup, because the raft log no longer has the entries that follow it")
 			s.store.clear()
@@ -137,7 +137,7 @@ func OpenSpool(o SpoolOptions, logged []*raftpb.Entry, applied uint64) *Spool {
 }
 
 // Add queues a turn. It never waits for the disk. If the disk is so slow that the queue is full,
-// Add drops all queued turns.
+// Add drops the turns that are already queued, and keeps only t.
 func (s *Spool) Add(t Turn) {
 	if len(t.Entries) == 0 {
 		return
@@ -208,9 +208,9 @@ func (s *Spool) Run(ctx context.Context) error {
 // they are lost, and the spool is empty.
 func (s *Spool) Sync() { s.write(allEntries) }
 
-// write takes all queued turns into the store, and writes the selected entries to files. It then
-// calls the function that waits for these entries, see CallWhenDurable. It signals Ready if the
-// entries in memory fill a segment of the archive.
+// write moves all queued turns into the store, and writes the selected entries to files. It then
+// notifies a caller of CallWhenDurable whose entries the raft log may now drop. It signals Ready if
+// the entries in memory fill a segment of the archive.
 func (s *Spool) write(selected selection) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -225,9 +225,8 @@ func (s *Spool) write(selected selection) {
 	s.publishExtent()
 	s.callWaiting()
 
-	// A full segment of the archive is as large as a file of the spool, fileBytes. But up to
-	// chunkBytes of the entries in memory may be archived already, see store.trim. So the threshold
-	// is higher by that size.
+	// A segment of the archive is full at fileBytes. The threshold adds chunkBytes, because up to
+	// that many of the bytes in memory may be archived already (see store.trim).
 	if s.store.recent.bytes >= int(s.store.fileBytes)+s.store.recent.chunkBytes {
 		select {
 		case s.ready <- struct{}{}:

@@ -154,8 +154,8 @@ func (s *store) syncOpened(first uint64) error {
 	return errors.Join(f.SyncData(), f.Close())
 }
 
-// listSegments lists the files in the order of their indexes. Each ends where the next one begins,
-// and the end of the newest one is not known yet.
+// listSegments fills s.segments with the files in the directory, oldest first. It does not read
+// them: each file ends where the next one begins, and the end of the newest one stays unset.
 func (s *store) listSegments() error {
 	names, err := s.Files.ReadDir(s.Dir)
 	if err != nil {
@@ -212,9 +212,9 @@ func (s *store) write(turns []Turn, selected selection) {
 	}
 
 	if s.failed {
-		// Entries were lost, and no write has succeeded since. Write all entries at once, so that
-		// the store stays empty if the disk still fails. Otherwise the archiver could archive a few
-		// entries from memory between any two losses, and each time leave a new gap in the archive.
+		// Entries were lost, and the disk may still be failing. Entries that waited in memory could
+		// be archived before the next failure drops their successors. Each failure would then leave
+		// another gap in the archive. So write them now: if that fails, the store stays empty.
 		selected = allEntries
 	}
 
@@ -333,7 +333,8 @@ func (s *store) append(e *archive.Entry) error {
 // empty store has no gap, because it can begin at any index.
 func (s *store) hasGapBefore(index uint64) bool { return s.last.Index != 0 && index > s.last.Index+1 }
 
-// writeChunks moves the first chunks from memory to files, and makes all files durable.
+// writeChunks moves the count oldest chunks of entries from memory to files, and makes all files
+// durable.
 func (s *store) writeChunks(count int) error {
 	for i := range count {
 		if err := s.writeChunk(&s.recent.chunks[i]); err != nil {
@@ -546,8 +547,9 @@ type retiredFiles struct {
 	old    []uint64 // emptied before
 }
 
-// retireFiles drops the count oldest files from the store, and empties them. removeRetired removes
-// them later.
+// retireFiles drops the count oldest files from the store, and truncates them to free their space.
+// Their names stay until removeRetired removes them, so that a copy of the directory that is in
+// progress does not fail.
 //
 // If retireFiles empties all files, the next file may begin after a gap. A crash must then not
 // bring the content of the emptied files back, because load assumes that each file ends where the

@@ -186,15 +186,17 @@ func (s *store) read(b *Buffer, from uint64, maxBytes int) (Run, error) {
 	return b.run(maxBytes), nil
 }
 
-// readSegment reads the entries of a file from an index on into the buffer. It stops after
-// maxBytes, at the next mark. The error is errDamaged if the file does not have the entries.
-func (s *store) readSegment(b *Buffer, g *segment, from uint64, maxBytes int) error {
-	begin, end := g.selectPart(from, maxBytes)
+// readSegment adds entries of the file seg to the buffer, beginning at the index from. It reads at
+// least maxBytes of records, or else the rest of the file. It may read more, because a read ends
+// only at a mark or at the end of the file. The error is errDamaged if an entry is missing or
+// damaged.
+func (s *store) readSegment(b *Buffer, seg *segment, from uint64, maxBytes int) error {
+	begin, end := seg.selectPart(from, maxBytes)
 	records := b.grow(int(end.offset - begin.offset))
 
 	// A missing file and a short file are damage. They leave zeros in records, so that decode
 	// reports the first missing entry.
-	switch err := s.readPart(g, records, begin.offset); {
+	switch err := s.readPart(seg, records, begin.offset); {
 	case errors.Is(err, fs.ErrNotExist):
 		clear(records)
 	case err != nil && !errors.Is(err, io.EOF):
@@ -202,7 +204,7 @@ func (s *store) readSegment(b *Buffer, g *segment, from uint64, maxBytes int) er
 	}
 
 	if missing := b.decode(records, begin.index, end.index, from, archive.DecodeRecord); missing > 0 {
-		return fmt.Errorf("%w: %s lacks entry %d", errDamaged, s.path(g.first), missing)
+		return fmt.Errorf("%w: %s lacks entry %d", errDamaged, s.path(seg.first), missing)
 	}
 	return nil
 }
@@ -237,8 +239,10 @@ type chunk struct {
 	aged       bool // the chunk existed at the last call of age; it gets no more entries
 }
 
-// selectPart returns the records from the index from on, until they have at least maxBytes or the
-// chunk ends. It returns at least one record. end is the index after the last one.
+// selectPart returns the chunk's records, beginning with the entry at the index from. It stops
+// after the record with which their size reaches maxBytes, so the result may exceed maxBytes and
+// has at least one record. end is the index after the last returned entry. The chunk must have the
+// entry at from. records shares the chunk's memory.
 func (c *chunk) selectPart(from uint64, maxBytes int) (records []byte, end uint64) {
 	if from == c.first && len(c.records) <= maxBytes {
 		return c.records, c.end
@@ -266,19 +270,20 @@ func (c *chunk) selectPart(from uint64, maxBytes int) (records []byte, end uint6
 // maxSpare limits how many dropped chunks leave their memory for new ones.
 const maxSpare = 16
 
-// append adds an entry and returns the size of its record.
+// append encodes an entry into the last chunk, and returns the size of its record. It first begins
+// a new chunk if there is none, or if the last one is full or aged.
 func (r *recent) append(e *archive.Entry) (size int) {
 	n := len(r.chunks)
 	isLastOpen := n > 0 && !r.chunks[n-1].aged // an aged chunk takes no more entries
 	isLastFull := isLastOpen && len(r.chunks[n-1].records) >= r.chunkBytes
 	if !isLastOpen || isLastFull {
-		// Begin a new chunk. It gets spare memory if there is any.
+		// Begin a new chunk. Reuse the memory of a dropped chunk if there is any.
 		next := chunk{first: e.Index}
 		if last := len(r.spare) - 1; last >= 0 {
 			next.records, r.spare = r.spare[last][:0], r.spare[:last]
 		} else if isLastFull {
-			// This chunk will probably become full too. The extra eighth is for the record that
-			// crosses chunkBytes.
+			// The previous chunk has become full, so allocate the full size for this one at once.
+			// The extra eighth is for the record that crosses chunkBytes.
 			next.records = make([]byte, 0, r.chunkBytes+r.chunkBytes/8)
 		}
 		r.chunks = append(r.chunks, next)

@@ -190,9 +190,9 @@ func (a *Archiver) updateStatus(err error) {
 				s.LastFull, s.Oldest = newPoint(a.line.full.Position), newPoint(a.oldestFull().Position)
 			}
 
-			// Offer the last entry to drills, see Replayable. A drill replays up to that entry, and
-			// compares its data with the newest full snapshot on the way. So the snapshot must not
-			// be newer than the entry. isReplayable implies that a.line.full is not nil.
+			// Offer the last archived entry as the point for a drill (a trial restore), see
+			// Replayable. A drill compares its data with the newest full snapshot on the way to the
+			// point, so that snapshot must not be newer. isReplayable implies a.line.full != nil.
 			if a.line.isReplayable && a.line.full.Index <= a.line.end.Index {
 				a.status.drillPoint = a.line.point().String()
 			}
@@ -208,8 +208,9 @@ func (a *Archiver) updateStatus(err error) {
 	a.reportError(err)
 }
 
-// reportError records in the status why nothing can be archived at present. err is nil if archiving
-// works. It logs only the first of several errors in a row, and when archiving works again.
+// reportError records err in the status as the reason why nothing is archived. It logs a warning
+// for the first of several errors in a row. A nil err ends such a series, which is logged too. It
+// does not clear Status.Error; updateStatus does that.
 func (a *Archiver) reportError(err error) {
 	var wasFailing bool
 	a.status.change(func(s *Status) {

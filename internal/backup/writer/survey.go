@@ -170,26 +170,26 @@ func (a *Archiver) oldestFull() archive.Full {
 // have to be listed, it waits so much longer.
 const auditInterval = 10 * time.Minute
 
-// listArchive lists the objects that are new since the last survey. It lists the whole archive if
-// this member has never seen the archive, if the last segment that it has seen is gone, or if it
-// does not know the cluster of its timeline. The error is an errLost if the target has lost the
-// member's timeline and has no later one.
+// listArchive lists the archive for a survey. It usually skips older objects that this member has
+// seen already. It lists the whole archive if the member has never seen it, if the last segment
+// that the member has seen is gone, or if the cluster or origin of the member's timeline is
+// unknown. The error is an errLost if the target has lost that timeline and has no later one.
 //
-// From time to time, the listing is an audit: it also has all segments since the newest full
-// snapshot, so that findHole can look for missing ones. isAudit reports this. A listing of the
-// whole archive always counts as an audit.
+// isAudit reports that the listing has all segments since the newest full snapshot, so that the
+// caller can look for missing ones. This is the case from time to time, and whenever the whole
+// archive is listed.
 func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archive.Catalog, isAudit bool, err error) {
 	if a.known.Last == "" {
 		found, err = archive.ReadCatalog(ctx, a.target)
 		return found, true, err
 	}
 
-	// Decide where the listing begins. ends has the names of segments, at most one per timeline,
-	// and the listing skips the older segments of these timelines. It also skips the full snapshots
-	// before fullsFrom, unless that is nil.
+	// Skip the objects that this member has seen. In each timeline that has a segment in ends, the
+	// listing begins at that segment. Full snapshots are listed from fullsFrom on, or all of them
+	// if that is nil.
 	//
-	// The progress has only the last segment of this member's timeline. a.line also has the ends of
-	// later timelines and the newest full snapshot. These are used if a.line is up to date.
+	// The end of the member's own timeline is always known. If a.line is up to date, it also
+	// supplies the ends of later timelines and the newest full snapshot.
 	ends := []string{a.known.Last}
 	var fullsFrom *archive.Full
 	if a.line != nil && a.line.last() == a.known.Last {
@@ -241,8 +241,10 @@ func (a *Archiver) continuesKnownLine(listing *archive.Catalog) bool {
 
 // updateSurvey lists the new objects of the archive, and sets a.line to the timeline that this
 // member's raft log continues, or to nil if there is none. It also lets the spool drop archived
-// entries, and looks for missing segments from time to time. It may write an origin to the archive,
-// see joinBeginnings.
+// entries, and looks for missing segments from time to time.
+//
+// It may write to the archive: if two timelines both claim to begin this cluster, it stores a new
+// origin that links the newer one to the older one.
 func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 	catalog, isAudit, err := a.listArchive(ctx, now)
 	if err != nil {
@@ -285,9 +287,9 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 		a.survey.auditPause = auditInterval * time.Duration(1+len(listed.Segments)/segmentsPerInterval)
 	}
 
-	// The status shows the oldest full snapshot, which is known only if all full snapshots were
-	// listed. found.full is one of listed.Fulls, so that slice is not empty. listsAllFulls compares
-	// survey.newestFull with known.Full to notice a new full snapshot.
+	// Record the oldest full snapshot for the status, if the listing has all of them. listed.Fulls
+	// is not empty, because it contains found.full. Also record the newest known one, so that all
+	// are listed again when that changes.
 	if a.listsAllFulls(isAudit) && found.full != nil {
 		a.survey.oldest, a.survey.newestFull = listed.Fulls[0], a.known.Full
 	}
@@ -330,15 +332,16 @@ func (l *line) inheritReplayable(before *line) {
 	l.isReplayable = l.full != nil && hasOlderFull
 }
 
-// recordSurvey records the time of a survey, its doubts, and the newest timeline of the archive.
-// In an ordinary round, it also records the time of that round. a.line must already be the result
-// of the survey.
+// recordSurvey stores the results of a survey in a.survey: its time, what it found about the newest
+// timeline of the archive, and whether a timeline may be this cluster's although none has matched.
+// The caller must have updated a.line. Unless the round is a short one, recordSurvey also restarts
+// the wait for the next ordinary round.
 func (a *Archiver) recordSurvey(catalog *archive.Catalog, d doubts, now time.Time) {
-	// Even if no timeline matches this member's log, one may be its own, because the member may
-	// lack the entries for the comparison. Either the spool has dropped the last entry of a
-	// timeline. Or the spool is empty: compareLine then takes 0 for the applied index, so that
-	// every timeline seems to be ahead. In both cases, the member lets another one write first, see
-	// mustYield.
+	// A timeline may be this cluster's although none has matched, if the member lacks the entries
+	// for the comparison. It then lets another member write first (see mustYield). There are two
+	// such cases:
+	//   - The spool has dropped the last entry of a timeline.
+	//   - The spool is empty, so that every timeline seems to be ahead of this member.
 	a.survey.mayHaveLine = false
 	if a.line == nil {
 		lostLastEntry := d.lost
@@ -408,7 +411,7 @@ func (a *Archiver) findLine(ctx context.Context, c *archive.Catalog) (*line, dou
 			newer.ahead = true
 		case matchLost:
 			newer.lost = true
-			if l.ID == a.known.Line {
+			if l.ID == a.known.Line { // the progress shows that the timeline is this member's own
 				newer.lostEnd = found.end.Index
 			}
 		}
@@ -416,14 +419,14 @@ func (a *Archiver) findLine(ctx context.Context, c *archive.Catalog) (*line, dou
 	return nil, newer, nil
 }
 
-// compareLine decides whether this member's raft log continues a timeline. It compares the last
-// entry of the newest segment with the member's own entry.
+// compareLine decides whether this member's raft log continues a timeline. The name of a segment
+// identifies its last entry, so compareLine compares that with the same entry in the spool,
+// beginning with the newest segment. If that one does not match, the result says why.
 //
-// Equal entries are a proof only if the entry is unique, because another cluster in the same target
-// can have the same empty entry. If the entry is not unique, compareLine also compares the earlier
-// segments, back to one that ends with a unique entry or that the member has recognised before. If
-// the member no longer has their last entries, compareLine reads the newest segment, and compares
-// its last unique entry.
+// A match is a proof only if the entry is unique, or if the member has recognised the segment
+// before. Other entries, such as a new leader's empty one, can be equal in several clusters. So
+// compareLine goes back through the segments until it finds a proof or a mismatch. If it finds
+// neither, it reads the newest segment, and compares the last unique entry in it.
 func (a *Archiver) compareLine(ctx context.Context, l *archive.Line) (logMatch, error) {
 	applied := a.Spool.Extent().Last.Index
 	for i, end := range slices.Backward(l.Segments) {
@@ -474,9 +477,10 @@ func (a *Archiver) readSpooled(index uint64) (*archive.Entry, error) {
 	return &held[0], nil
 }
 
-// readUnique reads a segment from the archive, and describes it as if it ended with its last unique
-// entry. ok is false if it has none, or if this member cannot read the segment, for example because
-// it is encrypted.
+// readUnique reads a segment from the archive, and finds its last unique entry: the last one that
+// no other cluster can have. It returns the description that s would have if it ended with that
+// entry. ok is false if there is no such entry, or if this member cannot read the segment, for
+// example because it is encrypted.
 func (a *Archiver) readUnique(ctx context.Context, s archive.Segment) (unique archive.Segment, ok bool) {
 	object, err := a.target.Open(ctx, s.Name())
 	if err != nil {

@@ -125,9 +125,9 @@ func (s *Source) FindState(ctx context.Context, a *Archive, at when.When, scratc
 	return point, err
 }
 
-// findPoint returns the point of the state that at names. If the archive does not say which log
-// entry is the last one of that state, findPoint finds the entry by a replay in the directory
-// scratch.
+// findPoint resolves at, such as a time or a revision, to an exact point in the archive: a timeline
+// and the index of a log entry. If the archive does not tell that index, findPoint finds it by a
+// replay in the directory scratch.
 //
 // The point's ID includes the bump, the amount by which a restore raises the revisions. If at is a
 // point ID, its bump is kept. Otherwise findPoint chooses a new one.
@@ -139,7 +139,8 @@ func (a *Archive) findPoint(ctx context.Context, at when.When, choice archive.Ch
 	point := &Point{isLatest: at == when.When{}} // the zero value means the newest state
 	err := a.replayState(ctx, at, choice, func(plan *archive.Plan) (err error) {
 		point.Cluster, point.ID.Line = plan.Cluster, plan.Line
-		point.isLast = plan.End != archive.Position{} // End is set if later changes may be missing
+		// End is set if the archive ends with this state, and later changes may be missing.
+		point.isLast = plan.End != archive.Position{}
 		point.Position, err = replay.Locate(ctx, a.replayOptions(plan, scratch))
 		return err
 	})
@@ -190,10 +191,10 @@ func (p *Point) setReplayed(reached archive.Position) {
 	}
 }
 
-// replayState calls run with a plan for a state. If run fails because the plan's full snapshot is
-// damaged, replayState removes that snapshot from the catalog, records it in a.damaged, and prints
-// a warning. It then calls run again, with a plan that begins at an older full snapshot of the same
-// timeline.
+// replayState plans the replay of the state that at names, and calls run to carry the plan out. If
+// run fails because the plan's full snapshot is damaged, replayState tries again from an older full
+// snapshot of the same timeline. It removes the damaged snapshot from the catalog, records the
+// error in a.damaged, and prints a warning.
 func (a *Archive) replayState(
 	ctx context.Context, at when.When, choice archive.Choice, run func(*archive.Plan) error,
 ) error {

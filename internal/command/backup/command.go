@@ -239,10 +239,13 @@ func describeVerified(
 			point.ID, target, point.ID)
 }
 
-// verify restores the state that the flags name in the directory scratch, compares it with the
-// members' data, and discards it. It returns the state's point, the result of the replay, and the
-// full snapshot with which the state was compared, or nil if there was none. A damaged full
-// snapshot is an error even if another one leads to the state.
+// verify checks that the state which the flags select can be restored from the archive at url. It
+// replays the archive in the directory scratch, and compares the data with the checksums that
+// members have archived. A damaged full snapshot is an error even if another one leads to the
+// state.
+//
+// point identifies the state, and restored is the result of the replay. comparedFull is a newer
+// full snapshot on the way, with which the data was compared too, or nil if there was none.
 func (s *Source) verify(ctx context.Context, p *command.Process, url string, form command.Format, scratch string) (
 	point *Point, restored *replay.Point, comparedFull *archive.Full, err error,
 ) {

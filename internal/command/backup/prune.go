@@ -150,8 +150,9 @@ func findOldest(clusters []*archive.Cluster, removedNames []string) (oldest time
 	return oldest
 }
 
-// prune removes the objects that are older than the period keep, except those that a state of this
-// period needs. It returns the names of the removed objects. With dryRun it only returns the names.
+// prune removes expired objects and returns their names. With dryRun it only returns the names.
+// Every state of the retention period stays restorable. The period has the length keep, and ends at
+// a cluster's newest archived change, or at now if that is earlier.
 func (a *Archive) prune(
 	ctx context.Context, clusters []*archive.Cluster, keep time.Duration, now time.Time, dryRun bool,
 ) ([]string, error) {

@@ -76,16 +76,14 @@ func IsFresh(first int64, now time.Time) bool {
 	return first > now.Add(-freshFor).Unix()*revisionsPerSecond
 }
 
-// WarnOfUsedRevisions warns if a cluster that is restored from a point would repeat revisions, and
-// names a fresh ID of the same state. If the point does not raise the revisions at all, it prints
-// only a note.
+// WarnOfUsedRevisions warns if a cluster that is restored from p may reuse revision numbers that
+// clients have already seen. The warning offers a fresh point ID, which restores the same data at
+// higher revisions. If p does not raise the revisions at all, it prints only a note. If there is no
+// reason to warn, it prints UseOnceNote for an ID that the operator has supplied (isGivenID).
 //
 // Used revisions are no error, because a correct restore can find them too. All machines of a
 // cluster are restored from the same point ID, and the first machines may already archive new
 // revisions before the last machine is restored.
-//
-// If the operator has supplied the point ID (isGivenID) and there is no reason for a warning,
-// WarnOfUsedRevisions prints UseOnceNote.
 func (a *Archive) WarnOfUsedRevisions(p *Point, isGivenID bool, now time.Time) {
 	freshID := p.ID
 	freshID.Bump = a.chooseBump(p.Revision, now)

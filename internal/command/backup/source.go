@@ -249,8 +249,10 @@ func (s *Source) choiceFor(a *Archive) archive.Choice {
 	return choice
 }
 
-// explainPlan completes the error for a state that is ambiguous or missing, with the command lines
-// that choose a state. If the state is ambiguous, the process ends with StatusAmbiguous.
+// explainPlan adds advice to err, the error of planning a restore for at and choice. If several
+// states match, it lists the command line for each, and the error makes the process exit with
+// StatusAmbiguous. If the state is missing, it suggests --allow-missing, provided that this helps.
+// Other errors are returned unchanged.
 func (a *Archive) explainPlan(ctx context.Context, err error, at when.When, choice archive.Choice) error {
 	var ambiguous *archive.AmbiguousError
 	if errors.As(err, &ambiguous) {

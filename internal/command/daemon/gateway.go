@@ -110,8 +110,8 @@ func (f *gatewayFlags) run(ctx context.Context, lg *zap.Logger, hasEndpoints boo
 }
 
 // forwardTargets returns the members to which the gateway forwards connections: those that
-// --discovery-srv finds, or --endpoints if it finds none. hasEndpoints says that the user has set
-// --endpoints.
+// --discovery-srv finds, or else those of --endpoints. hasEndpoints says that the user has set
+// --endpoints. If it is false, a discovery that finds no usable member is an error.
 func (f *gatewayFlags) forwardTargets(
 	ctx context.Context, lg *zap.Logger, hasEndpoints bool,
 ) (all []*net.SRV, err error) {
@@ -154,8 +154,9 @@ func (f *gatewayFlags) parseEndpoints() (all []*net.SRV, err error) {
 	return all, nil
 }
 
-// isListenAddress reports whether own, the address at which the gateway listens, is also that of
-// a member. The gateway would then forward connections to itself.
+// isListenAddress reports whether member resolves to own, the address at which the gateway listens.
+// The gateway would then forward connections to itself. If own is 0.0.0.0 or ::, loopback addresses
+// match too, but the machine's other addresses are not recognized.
 func (f *gatewayFlags) isListenAddress(ctx context.Context, own *net.TCPAddr, member *net.SRV) bool {
 	if int(member.Port) != own.Port {
 		return false

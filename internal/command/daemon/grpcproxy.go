@@ -233,14 +233,14 @@ func (f *proxyFlags) openListeners(
 
 // serveUntil runs the functions in serving, which serve one listener each, until ctx ends or one of
 // them returns. Then it shuts the proxy down, and waits for all of them.
-func serveUntil(ctx context.Context, proxy *proxy.GRPCProxy, serving []func(*proxy.GRPCProxy) error) error {
+func serveUntil(ctx context.Context, grpcProxy *proxy.GRPCProxy, serving []func(*proxy.GRPCProxy) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 
 	// The first function that returns ends ctx, with its error as the cause.
 	var listeners sync.WaitGroup
 	for _, serve := range serving {
-		listeners.Go(func() { cancel(serve(proxy)) })
+		listeners.Go(func() { cancel(serve(grpcProxy)) })
 	}
 
 	<-ctx.Done()
@@ -252,7 +252,7 @@ func serveUntil(ctx context.Context, proxy *proxy.GRPCProxy, serving []func(*pro
 	// ctx has ended, so the shutdown needs a context of its own.
 	shutdownCtx, stop := context.WithTimeout(context.Background(), shutdownTimeout)
 	defer stop()
-	err = errors.Join(err, proxy.Shutdown(shutdownCtx))
+	err = errors.Join(err, grpcProxy.Shutdown(shutdownCtx))
 	listeners.Wait()
 	return err
 }

@@ -105,9 +105,10 @@ func (p *program) run() command.Outcome {
 	return outcome
 }
 
-// handleParseError handles the errors of config.Parse that are printed and not logged: a wrong
+// handleParseError prints those results of config.Parse that do not belong in the log: a wrong
 // usage, a malformed URL in the configuration file, and --help and --version, which Parse also
-// returns as errors. For these, done is true, and the process should exit with status.
+// returns as errors. done is then true, and the process should exit with status. For nil and all
+// other errors it does nothing.
 func (p *program) handleParseError(err error) (status int, done bool) {
 	var (
 		usage   *config.UsageError

@@ -68,8 +68,8 @@ func (c *Client) Close() {
 }
 
 // findMembers returns the member list from the first endpoint that answers, and leaves c.etcd
-// connected to it. It tries the endpoint that answered last, and then all URLs of the plan. The
-// cluster answers only if it has a majority.
+// connected to it. It tries the existing connection first, and then all endpoints and client URLs
+// of the plan. The cluster answers only if it has a majority.
 func (c *Client) findMembers(ctx context.Context) (*clientv3.MemberListResponse, error) {
 	// Without anyListens, the request would wait for an endpoint that is down.
 	if c.etcd != nil && c.anyListens(ctx, c.etcd.Endpoints()) {
@@ -191,9 +191,9 @@ func (c *Client) ReadCluster(ctx context.Context) (*Cluster, error) {
 	}
 	slices.SortFunc(list.Members, func(a, b *pb.Member) int { return strings.Compare(a.GetName(), b.GetName()) })
 
-	// A member's lag is measured against the highest log index of all members. The log grows while
-	// the members are asked one after the other, so those that are asked first would seem to lag.
-	// To prevent that, read an index before the loop, and cap each member's index at it.
+	// A member's lag is measured against the highest log index of all members. But the log grows
+	// while the members are asked one after the other, so those asked first would seem to lag.
+	// Therefore the loop ignores entries that are newer than firstStatus.
 	firstStatus, err := c.requestStatus(ctx, c.etcd.Endpoints()[0])
 	if err != nil {
 		return nil, fmt.Errorf("ask %s how it is: %w", c.etcd.Endpoints()[0], err)
@@ -237,9 +237,9 @@ func (c *Client) ReadCluster(ctx context.Context) (*Cluster, error) {
 	return seen, nil
 }
 
-// queryMember queries a member itself and records its answer in s. It tries the member's client
-// URLs in turn, and returns the status from the first one at which this member answers. The result
-// is nil if the member does not answer.
+// queryMember asks the member s directly for its state, and records in s the answer or the reason
+// for the lack of one. It tries the member's client URLs in turn, and returns the status from the
+// first one at which this member answers. The result is nil if there is no such URL.
 func (c *Client) queryMember(ctx context.Context, s *MemberState) *clientv3.StatusResponse {
 	s.Listens, s.ConnRefused = c.probeURLs(ctx, s.PeerURLs)
 

@@ -249,8 +249,8 @@ func DescribeMembers(p *Plan, c *Cluster) []Row {
 	return rows
 }
 
-// newRow describes a member, which is nil if it is not in the cluster. state says what the plan
-// does with the member.
+// newRow returns the table row for the named member. m is nil if that member is not in the cluster.
+// state says what the plan does with the member.
 func (c *Cluster) newRow(name string, m *MemberState, state string) Row {
 	if m == nil {
 		return Row{Name: name, State: state}
@@ -276,7 +276,8 @@ func (c *Cluster) newRow(name string, m *MemberState, state string) Row {
 		r.Behind = index - m.Applied
 	}
 
-	// A member that still joins reports only how much it has received.
+	// A member that does not answer reports no size. If it is still joining, the bytes that it has
+	// received so far take the place of the size.
 	if !m.Answers {
 		r.State += "; does not answer"
 		r.Size = m.Received

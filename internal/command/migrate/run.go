@@ -64,8 +64,9 @@ type Runner struct {
 	failingSince time.Time // when the present series of errors began; zero if there is none
 }
 
-// Run executes steps until the task is done. It returns early if ctx ends or an error lasts. The
-// cluster then stays as the last step left it, and another run continues from there.
+// Run executes steps until the task is done. After an error it tries again. It gives up if a retry
+// cannot help, if errors last longer than ErrorTimeout, or if ctx ends. The cluster then stays as
+// the last step left it, and another run continues from there.
 func (r *Runner) Run(ctx context.Context) error {
 	r.compared, r.cleared = map[uint64]bool{}, map[string]bool{}
 	for {
@@ -111,10 +112,12 @@ func isFinal(err error) bool {
 	return errors.As(err, &failed) || errors.As(err, &blocked) && blocked.final
 }
 
-// runStep looks at the cluster, executes one step and returns it. Before it adds or removes a
-// member, runStep compares the data of the voters if there is a voter that was not compared yet.
-// This may take minutes, so runStep then returns without executing the step, and the next call
-// decides from the new state of the cluster.
+// runStep reads the state of the cluster, executes the task's next step, and returns that step. For
+// an Await, it only checks the progress of the joining member, and does not wait.
+//
+// No member is added or removed while a voter answers whose data was not compared yet. runStep then
+// compares the voters' data instead of executing the step. The comparison may take minutes, so the
+// next call must choose the step anew.
 func (r *Runner) runStep(ctx context.Context) (Step, error) {
 	seen, err := r.Client.ReadCluster(ctx)
 	if err != nil {
@@ -180,8 +183,8 @@ func (r *Runner) compareVoters(ctx context.Context, seen *Cluster) error {
 func (r *Runner) trackProgress(seen *Cluster, s Step) error {
 	m := seen.findMember(&s.Member) // not nil: only a member of the cluster is awaited
 	progress := progressOf(seen, s.Member.Name, m)
-	// progress.Done counts bytes or entries. It is 0 before the member starts, and while the member
-	// installs a snapshot.
+	// progress.Done counts received bytes or applied entries. It is 0 while the member reports
+	// neither, and there is then nothing to show.
 	if r.Progress != nil && progress.Done > 0 {
 		r.Progress(progress)
 	}

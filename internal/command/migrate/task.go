@@ -194,7 +194,8 @@ func (t *Task) NextStep(c *Cluster) (Step, error) {
 			continue
 		}
 
-		// A learner and a voter that does not answer may both need a start, and time to catch up.
+		// Bring the replacement into service. A learner has to wait until an extra voter has left.
+		// A voter that does not answer may have to be started again.
 		isDueForVote := joins.Learner && !hasExtraVoter
 		isSilentVoter := !joins.Learner && !joins.Answers
 		if isDueForVote || isSilentVoter {
@@ -256,8 +257,9 @@ func (t *Task) removeLost(c *Cluster) (Step, error) {
 // oldestVersion is the oldest version of etcd with which Dolmen can share a cluster.
 const oldestVersion = "3.6.0"
 
-// checkCluster returns an error if the state of the cluster does not allow a change. A joining
-// member that does not answer is no error, because it still has to be started.
+// checkCluster returns an error if the state of the cluster does not allow a change, or if the plan
+// does not fit the cluster. A joining member that does not answer is no error, because it still has
+// to be started.
 func (t *Task) checkCluster(c *Cluster) error {
 	if c.Leader == 0 {
 		return blockedf("look at its members' logs", "the cluster has no leader")
@@ -337,10 +339,10 @@ func (t *Task) lagError(c *Cluster, m *MemberState, planned *PlannedMember) erro
 		"%s %s", planned.Name, c.describeLag(m))
 }
 
-// checkPlan returns an error if the plan does not fit the cluster. A member of the plan is missing
-// if neither it nor its replacement is in the cluster. That is an error only if a mistake in the
-// plan could explain it: the cluster has a member that the plan does not name, or all members of
-// the plan are missing. Otherwise the task continues, and adds the replacement.
+// checkPlan returns an error if the plan seems to be wrong. It looks for moves of which neither
+// member is in the cluster, although the leaving one was neither stopped by this run nor declared
+// lost. Such a move is an error if the cluster has a member that the plan does not name, or if all
+// moves are like that. Otherwise the task can continue, and add the replacement.
 func (t *Task) checkPlan(c *Cluster) error {
 	unplanned := t.unplannedMembers(c)
 	missing := 0
@@ -376,9 +378,10 @@ func (t *Task) isLeaving(name string) bool {
 // towards the majority.
 const maxPromotionLag = 1000
 
-// promotionStep returns the next step for a joining member: Start, Await or Promote. m is the
-// member in the plan, and seen is its state in the cluster. The member is either a learner, or a
-// voter that does not answer. Such a voter gets only Start or Await, from the first two cases.
+// promotionStep returns the next step that makes a joining member a working voter: Start, Await or
+// Promote. m is the member in the plan, and seen is its state in the cluster: a learner, or a voter
+// that does not answer. Such a voter gets only Start or Await. It is an error if the member runs
+// another program than t.WantedKind.
 func (t *Task) promotionStep(c *Cluster, m *PlannedMember, seen *MemberState) (Step, error) {
 	s := Step{Member: *m, ID: seen.ID}
 	isDown := !seen.Answers && !seen.Listens

@@ -123,12 +123,12 @@ func (m *mirror) readPage(
 	}
 }
 
-// compareUsers warns of users and roles that differ between the clusters. The new cluster has got
-// them from the snapshot, and a watch has no events for later changes. The mirror does not copy
-// them, because passwords cannot be read. For the same reason it does not notice a changed
-// password.
+// compareUsers warns of users and roles that differ between the clusters, and if authentication is
+// on in only one of them. They can differ because the new cluster has got them from the snapshot,
+// and a watch has no events for later changes. Passwords cannot be read, so the mirror can neither
+// copy such changes nor notice a changed password.
 //
-// Before a cut-over, it is an error if authentication is on only in the old cluster.
+// With m.CutOver, compareUsers returns an error if authentication is on only in the old cluster.
 func (m *mirror) compareUsers(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()

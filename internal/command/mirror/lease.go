@@ -213,9 +213,10 @@ func (k *leaseKeeper) openStream() (err error) {
 	return err
 }
 
-// exchangeKeepAlives sends a keep-alive for each lease and reads the responses. Each response makes
-// its lease due after a third of its TTL. It also resets silenceTimer, which ends the stream.
-func (k *leaseKeeper) exchangeKeepAlives(ids []int64, now time.Time, silenceTimer *time.Timer) error {
+// exchangeKeepAlives sends a keep-alive for each lease and reads the responses. It schedules the
+// next renewal of each lease for a third of its TTL after began. Each response restarts
+// silenceTimer, which would end the stream if it fired.
+func (k *leaseKeeper) exchangeKeepAlives(ids []int64, began time.Time, silenceTimer *time.Timer) error {
 	for _, id := range ids {
 		if err := k.stream.Send(&pb.LeaseKeepAliveRequest{ID: id}); err != nil {
 			return err
@@ -228,7 +229,7 @@ func (k *leaseKeeper) exchangeKeepAlives(ids []int64, now time.Time, silenceTime
 			return err
 		}
 		silenceTimer.Reset(k.responseTimeout)
-		k.due[resp.GetID()] = now.Add(time.Duration(resp.GetTTL()) * time.Second / 3)
+		k.due[resp.GetID()] = began.Add(time.Duration(resp.GetTTL()) * time.Second / 3)
 	}
 	return nil
 }
@@ -282,9 +283,10 @@ func (l *leaseMatcher) matchIfDue(ctx context.Context) (err error) {
 // the old one. A lease with keys in the new cluster stays until the mirror has written the
 // revisions that delete these keys. match returns how many leases still differ.
 //
-// It revokes only leases that this mirror has seen in the old cluster. Any other lease may belong
-// to a client of the new cluster, for example if --from and --to were swapped. The mirror does not
-// renew such a lease, so it expires unless a client keeps it alive.
+// It revokes only leases that this mirror has seen in the old cluster. Any other lease without keys
+// is marked as foreign: it may belong to a client of the new cluster, for example if --from and
+// --to were swapped. The mirror does not renew a foreign lease, so it expires unless a client keeps
+// it alive.
 func (l *leaseMatcher) match(ctx context.Context) (differing int, err error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
@@ -298,8 +300,8 @@ func (l *leaseMatcher) match(ctx context.Context) (differing int, err error) {
 		return 0, err
 	}
 
-	// The fence is checked even if no lease differs, so that a forgotten mirror ends after the
-	// cut-over of another one.
+	// A cut-over by another mirror leaves a fence (an alarm) in the old cluster, and this mirror
+	// must then end. So look for the fence even if no lease differs.
 	if err := l.fence.ensureAbsent(ctx); err != nil {
 		return 0, err
 	}
@@ -327,8 +329,9 @@ type matchRound struct {
 	differing    int            // how many leases are left for a later call
 }
 
-// grantOnlyInOld grants the leases that only the old cluster has, within the limit maxLeaseChanges.
-// It also records all leases of the old cluster in l.seen.
+// grantOnlyInOld gives the new cluster the leases that only the old one has. Once the round has
+// reached maxLeaseChanges, it only counts the remaining leases in round.differing. It also records
+// all leases of the old cluster in l.seen.
 func (l *leaseMatcher) grantOnlyInOld(ctx context.Context, round *matchRound) error {
 	for id := range round.inOld {
 		l.seen[id] = true
@@ -348,8 +351,9 @@ func (l *leaseMatcher) grantOnlyInOld(ctx context.Context, round *matchRound) er
 	return nil
 }
 
-// endOnlyInNew calls endEmpty for the leases that only the new cluster has, within the limit
-// maxLeaseChanges. It skips foreign leases.
+// endOnlyInNew revokes leases that only the new cluster has, if they have no keys and have ended in
+// the old cluster (see endEmpty). It leaves foreign leases alone. Once the round has reached
+// maxLeaseChanges, it only counts the remaining leases in round.differing.
 func (l *leaseMatcher) endOnlyInNew(ctx context.Context, round *matchRound) error {
 	for id := range round.inNew {
 		switch {
@@ -413,8 +417,8 @@ func (l *leaseMatcher) grant(ctx context.Context, id int64, evenIfEnded bool) er
 //     it. endEmpty marks it as foreign, so that the mirror neither renews nor revokes it.
 //   - Otherwise the lease has ended in the old cluster, and endEmpty revokes it in the new one.
 func (l *leaseMatcher) endEmpty(ctx context.Context, id int64) (stillDiffers bool, err error) {
-	// If several members share an address, the list may have come from one that lags. The leader
-	// answers TimeToLive, and a positive TTL means that the lease still exists.
+	// If several members share an address, the list may have come from one that lags. So ask again
+	// with TimeToLive, which the leader answers. GrantedTTL is positive if the lease exists.
 	oldLease, err := l.from.client.TimeToLive(ctx, clientv3.LeaseID(id))
 	if err != nil || oldLease.GrantedTTL > 0 {
 		return true, err

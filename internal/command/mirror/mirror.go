@@ -282,8 +282,8 @@ func (m *mirror) awaitRevision(ctx context.Context, client *clientv3.Client, nam
 
 // checkDistinct returns an error if --from and --to are the same cluster. It cannot compare cluster
 // IDs, which are made from names and addresses and may be equal in two clusters. So it grants a
-// lease in the new cluster, looks for it in the old one, and revokes it. If the mirror stops before
-// that, the lease ends after endedTTL, a minute.
+// lease in the new cluster, looks for it in the old one, and revokes it. If the mirror is stopped
+// in between, the lease expires after a minute (endedTTL).
 func (m *mirror) checkDistinct(ctx context.Context) error {
 	// The ID is random and positive: 0 would let the cluster choose one.
 	id := clientv3.LeaseID(rand.Int64N(1<<62) + 1)
@@ -320,8 +320,9 @@ func (m *mirror) followChanges(ctx context.Context, enough func() bool) error {
 // of its member hangs.
 var errSilent = errors.New("the watch of the old cluster is silent")
 
-// followWatch does the work of followChanges with a single watch. It returns errSilent if another
-// watch is needed.
+// followWatch opens one watch on the old cluster, and writes its changes to the new cluster. It
+// polls both clusters every pollInterval, and returns nil if enough returns true after a poll. It
+// returns errSilent if the watch has stalled; the caller should then open another one.
 func (m *mirror) followWatch(ctx context.Context, enough func() bool) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -358,8 +359,9 @@ func (m *mirror) followWatch(ctx context.Context, enough func() bool) error {
 }
 
 // writeRevisions writes a batch of revisions from the watch to the new cluster, and advances
-// m.revision. Afterwards it handles batch.err, the error of the watch: it returns the error if it
-// is final, and otherwise only records it.
+// m.revision. If the batch ends with an error of the watch, the revisions are still written. That
+// error is returned only if a retry cannot help (isFinal). Otherwise the watch continues, and the
+// error is kept in m.lastError.
 func (m *mirror) writeRevisions(ctx context.Context, batch watchBatch) error {
 	m.lastHeard = time.Now()
 	m.grantMissingLeases(ctx, batch.revisions)
@@ -371,7 +373,7 @@ func (m *mirror) writeRevisions(ctx context.Context, batch watchBatch) error {
 		}
 		// Without an error, written is at least 1.
 		m.revision = rest[written-1].number
-		m.unverified = false // the first revision of the watch was verified or written
+		m.unverified = false // only the first revision of a watch can need a comparison
 		m.lastError = nil
 		rest = rest[written:]
 	}
@@ -398,10 +400,12 @@ func (m *mirror) writeFirstRevisions(ctx context.Context, revisions []revision) 
 	return 1, m.writeRevision(ctx, first)
 }
 
-// pollClusters compares the revisions and the leases of both clusters, counts m.quietPolls and
-// reports the progress. If a cluster does not answer, pollClusters records the error, and the next
-// poll tries again. It returns final errors, such as ErrDiverged. It returns errSilent if the old
-// cluster is ahead and the watch has sent nothing for watchTimeout.
+// pollClusters checks whether the new cluster has caught up, and reports the progress. It also
+// keeps the leases of the new cluster up to date.
+//
+// It returns errSilent if the old cluster is ahead and the watch has sent nothing for watchTimeout.
+// It also returns errors that a retry cannot mend, such as ErrDiverged. Other errors are only kept
+// in m.lastError, and the next poll tries again.
 func (m *mirror) pollClusters(ctx context.Context) error {
 	defer m.reportProgress()
 
@@ -429,8 +433,10 @@ func (m *mirror) pollClusters(ctx context.Context) error {
 	return nil
 }
 
-// compareClusters checks the revisions of both clusters, and matches their leases if that is due.
-// It returns the revision of the old cluster. An impossible revision is a final ErrDiverged.
+// compareClusters returns the revision of the old cluster, after it has checked that both clusters
+// are at revisions that the mirror expects. An unexpected revision is an ErrDiverged, which ends
+// the mirror. Once per leaseInterval, it also grants and revokes leases in the new cluster to match
+// those of the old one.
 func (m *mirror) compareClusters(ctx context.Context) (int64, error) {
 	oldRevision, oldErr := revisionOf(ctx, m.from)
 	if oldErr == nil {

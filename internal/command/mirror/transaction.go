@@ -25,10 +25,10 @@ const fanOut = 32
 // For each changed key, the request has the condition that the key is as it was in the old cluster
 // before the revision. If there are many keys, only the first ones have a condition.
 //
-// A copy of the request may arrive late, after a broken connection, and must not be applied again.
-// The condition of a put prevents that, because the put changes the key's version. The condition of
-// a deletion still holds after the deletion. So if the first change is a deletion, the request also
-// requires that the deleted key exists.
+// After a broken connection, a duplicate of the request may arrive and must fail. If the first
+// change is a put, its condition ensures that, because the put raises the key's version. The
+// condition of a deletion is only that the key was last written before the revision, which also
+// holds for a missing key. So if the first change is a deletion, its key must also exist.
 func newTransaction(r revision) *pb.TxnRequest {
 	t := &pb.TxnRequest{Success: nestOps(replayOps(r.events))}
 	if first := r.events[0]; first.GetType() == mvccpb.Event_DELETE {
@@ -97,9 +97,9 @@ func nestOps(ops []*pb.RequestOp) []*pb.RequestOp {
 // countFunc returns how many keys the new cluster has from first to last, both included.
 type countFunc func(first, last []byte) (int64, error)
 
-// shortTransaction returns the smallest request that repeats the changes of a revision. It has no
-// conditions, and deletes a range at once if the events delete every key in it. Its only errors are
-// those of count.
+// shortTransaction returns a compact request that repeats the changes of a revision. The request
+// has no conditions. If consecutive events delete all keys of a range in ascending order, it has
+// one deletion of that range instead. The only errors are those of count.
 func shortTransaction(r revision, count countFunc) (*pb.TxnRequest, error) {
 	var puts [][]byte // the keys that the revision puts; no deleted range may contain one
 	for _, e := range r.events {
@@ -249,10 +249,12 @@ func (p *pipeline) close() {
 	}
 }
 
-// pipelineTransactions returns transactions for the first revisions, as many as can be in flight
-// together. They form a chain: each but the first has the condition that the previous one was
-// applied. The condition tests the key of the previous revision. After a put, the key has that
-// revision. After a deletion, the key is missing.
+// pipelineTransactions returns one transaction for each of the first revisions, as many as can be
+// in flight together. The result is empty if the first revision is too large.
+//
+// The transactions form a chain: each but the first has the condition that the previous one was
+// applied. If the previous one puts a key, the key must have the revision of that put. If it
+// deletes a key, the key must be missing.
 func pipelineTransactions(revisions []revision) []*pb.TxnRequest {
 	var chain []*pb.TxnRequest
 	testedKeys := map[string]bool{} // the keys of the conditions that link the chain so far
@@ -299,9 +301,10 @@ func appliedCondition(e *mvccpb.Event) *pb.Compare {
 		TargetUnion: &pb.Compare_ModRevision{ModRevision: revision}}
 }
 
-// writePipelined writes a prefix of revisions, without waiting for each response. It returns how
-// many revisions it has written. The result may be 0, for example if revisions has only one
-// element. The caller then writes the first revision without the pipeline.
+// writePipelined writes the first few of the revisions to the new cluster. It sends all their
+// transactions before it waits for the responses, and returns how many revisions it has written.
+// The result may be 0, for example after an error or if revisions has only one element. The caller
+// then writes the first revision without the pipeline.
 func (m *mirror) writePipelined(ctx context.Context, revisions []revision) (written int) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()

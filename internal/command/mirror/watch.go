@@ -51,9 +51,11 @@ func (b watchBatch) appendPending(more <-chan watchBatch) watchBatch {
 	return b
 }
 
-// watchChanges sends all changes of the old cluster, from the gatherer's next revision on, until
-// ctx ends or a final error occurs. It reads the gRPC stream itself, because etcd's client buffers
-// without limit.
+// watchChanges watches all keys of the old cluster from revision g.next on, and sends complete
+// revisions on the returned channel. If the watch fails, it sends the error too, and then resumes
+// the watch. It closes the channel when ctx ends, or after an error that no retry would change.
+//
+// It reads the gRPC stream itself, because etcd's client buffers without limit.
 func watchChanges(ctx context.Context, client *clientv3.Client, g gatherer) <-chan watchBatch {
 	out := make(chan watchBatch, readAhead)
 	go func() {
@@ -154,9 +156,11 @@ type gatherer struct {
 	bytes   int // the size of partial
 }
 
-// add takes the events of a response and returns the revisions that are complete. fragment says
-// that the last revision may continue in the next response. It is an error if a revision is missing
-// or too large, which no retry would change.
+// add takes the events of a watch response and returns the revisions that are now complete. If
+// fragment is set, the last revision may continue in the next response, so it stays in g.partial.
+//
+// add fails if a revision is missing or too large, which no retry would change. It then still
+// returns the revisions that were complete before the error.
 func (g *gatherer) add(events []*mvccpb.Event, fragment bool) (complete []revision, err error) {
 	for _, e := range events {
 		number := e.GetKv().GetModRevision()

@@ -134,7 +134,7 @@ func revisionError(at, due int64) error {
 }
 
 // readKey returns a key of the new cluster at a revision, or nil if the key did not exist. Revision
-// 0 is the current one. readKey retries until the cluster answers.
+// 0 is the current one. readKey retries after temporary errors, until ctx ends.
 func (m *mirror) readKey(ctx context.Context, key []byte, revision int64) (*mvccpb.KeyValue, error) {
 	for {
 		requestCtx, cancel := context.WithTimeout(ctx, requestTimeout)
@@ -283,9 +283,11 @@ func (m *mirror) writeGuarded(ctx context.Context, r revision) (int64, bool, err
 	return m.commitTxn(ctx, newTransaction(r))
 }
 
-// writeShort writes a revision in the smallest request, which has no conditions. writeRevision
-// tries it last. It is a writeFunc.
+// writeShort is the writeFunc of last resort, for a revision that is too large for the others. To
+// make the request as small as possible, it sends no conditions, and deletes whole ranges instead
+// of single keys where it can.
 func (m *mirror) writeShort(ctx context.Context, r revision) (clusterRevision int64, wrote bool, err error) {
+	// shortTransaction counts keys to check that a range has only keys that the revision deletes.
 	countKeys := func(first, last []byte) (int64, error) {
 		res, err := m.to.Get(ctx, string(first), clientv3.WithRange(string(nextKey(last))), clientv3.WithCountOnly())
 		if err != nil {

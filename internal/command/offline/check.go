@@ -430,7 +430,8 @@ func countRevisions(eng engine.Engine) (n int64, err error) {
 	return n, err
 }
 
-// describeState adds to the report what the state has: keys, members, leases, alarms and users.
+// describeState adds the state's keys, members, leases, alarms and users to the report. revisions
+// is the number of revisions that the engine stores.
 func (r *Report) describeState(st *state.State, revisions int64) {
 	v := st.AcquireView()
 	defer v.Release()

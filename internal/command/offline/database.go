@@ -225,7 +225,8 @@ func HashKV(ctx context.Context, path string, revision int64) (hash mvcc.Hash, e
 	return file.HashKV(revision)
 }
 
-// hashEngine is HashKV for the engine of a stopped Dolmen member.
+// hashEngine returns the checksum of the history up to a revision (0 is the newest) in the engine
+// of a Dolmen member. It locks the data directory, so the member must be stopped.
 func hashEngine(at datadir.Layout, revision int64) (hash mvcc.Hash, err error) {
 	unlock, err := lockAll(at)
 	if err != nil {

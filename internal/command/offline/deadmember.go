@@ -138,9 +138,11 @@ func applyLog(ctx context.Context, d *datadir.Directory, eng engine.Engine) erro
 }
 
 // copyTree copies a file or directory. It follows links, so that no change of the copy reaches the
-// original. It preserves the modification times of files. Otherwise package datadir would take the
-// directory of a crashed member for one that was copied while the member ran, and would repair
-// damage that it must report (see Layout.ReadCondition).
+// original.
+//
+// It preserves the modification times of files, because package datadir takes changed times as the
+// sign of a copy of a running member (see Layout.ReadCondition). In such a copy, datadir repairs
+// damage that it must report for a crashed member.
 func copyTree(ctx context.Context, from, to string) error {
 	info, err := os.Stat(from)
 	if err = cmp.Or(err, ctx.Err()); err != nil {

@@ -100,7 +100,8 @@ func (c *logCheck) addProblem(format string, args ...any) {
 }
 
 // compareWithStore checks that log and store fit together, by the rules that a member applies at
-// its start. It must be called after the last record.
+// its start. It also reports how many further requests could not be decoded after the first. It
+// must be called after checkRecord has seen all records.
 func (c *logCheck) compareWithStore() {
 	// checkEntry has described the first request that cannot be decoded, and only counted the rest.
 	if c.unreadable > 1 {

@@ -151,7 +151,8 @@ func (f formatter) addRequest(r *Request, m protoreflect.Message) {
 	})
 }
 
-// formatMessage returns the fields that are set, without those that are never shown.
+// formatMessage converts a message to the list of fields to print. It leaves out secrets such as
+// passwords (neverShown), and unset fields unless their zero value has a meaning (shownAtZero).
 func (f formatter) formatMessage(m protoreflect.Message) fieldList {
 	var fields fieldList
 	descriptors := m.Descriptor().Fields()
@@ -184,7 +185,9 @@ func shownAtZero(d protoreflect.FieldDescriptor) bool {
 	return d.Kind() == protoreflect.EnumKind && (in == "Compare" || in == "Permission")
 }
 
-// formatField renders a single value. Text that must stay hidden is replaced by its size.
+// formatField converts the value of the field d, or one element of a repeated field, to a type that
+// field.value can hold. Text that must stay hidden is replaced by its size. Enums become their
+// names, and IDs become hexadecimal.
 func (f formatter) formatField(d protoreflect.FieldDescriptor, v protoreflect.Value) any {
 	switch d.Kind() {
 	case protoreflect.MessageKind, protoreflect.GroupKind:
@@ -258,9 +261,10 @@ func formatValue(value any) string {
 	}
 }
 
-// jsonFields renders fields for encoding/json. Numbers become strings, because some JSON readers
-// round them. A hidden field shows its size, under its name with the suffix _bytes. Bytes that are
-// no text are quoted as in Go, under the suffix _quoted.
+// jsonFields converts fields to an object for encoding/json. Numbers in the fields become strings,
+// because some JSON readers round large ones. Two kinds of field get another name. Hidden text
+// appears as NAME_bytes, with its size as a JSON number. Text that is not valid UTF-8 appears as
+// NAME_quoted, in Go's quoted form.
 func jsonFields(fields []field) map[string]any {
 	object := make(map[string]any, len(fields))
 	for _, f := range fields {
@@ -280,7 +284,9 @@ func jsonFields(fields []field) map[string]any {
 	return object
 }
 
-// jsonValue renders the value of a field for encoding/json, see jsonFields.
+// jsonValue converts the value of a field, or an element of a list, to a value for encoding/json. A
+// message becomes an object, a list an array, and hidden text its size. Other text and numbers
+// become strings.
 func jsonValue(value any) any {
 	switch v := value.(type) {
 	case fieldList:

@@ -47,10 +47,9 @@ type restoreFlags struct {
 	wroteScratch bool
 }
 
-// forgetDefaults empties the flags that were not given, if the restore may read the member's
-// settings from the environment (see usesSettings). The defaults of the flags would otherwise
-// override these settings. In any case, it first records in f.emptyCluster whether the operator has
-// given an empty --initial-cluster, which is one of the reasons to read the settings.
+// forgetDefaults keeps the defaults of flags from overriding the member's settings in the
+// environment. If the restore may read these settings (see usesSettings), it empties those flags
+// for the member that were not given. It also sets f.emptyCluster.
 func (f *restoreFlags) forgetDefaults(flags *pflag.FlagSet) {
 	f.emptyCluster = flags.Changed("initial-cluster") && f.cluster == ""
 	mayUseSettings := f.asMember || f.join != "" || f.expect != "" || f.emptyCluster
@@ -98,9 +97,9 @@ func (f *restoreFlags) restoreMember(ctx context.Context, p *command.Process, cf
 	areMembersListed := f.cluster != "" || !cfg.InitialClusterOmitted || len(cfg.Join) > 0
 	m.lacksSettings = f.asMember && !areMembersListed
 
-	// Only the founders, the initial members of the new cluster, get data. Another machine goes on
-	// only if --at is no point ID yet. Its restore then ends with an error that tells the operator
-	// the ID with which to restore the founders.
+	// Only the founders, the initial members of the new cluster, get data, so other machines are
+	// skipped. The exception is an --at such as "latest", which still has to be resolved to a point
+	// ID. The restore then continues, only to fail with an error that tells the operator this ID.
 	isFounder, mustResolveAt := m.noFounder == nil, f.choosesPoint(from)
 	if !isFounder && !mustResolveAt {
 		return f.skipMember(p, m)
@@ -166,9 +165,10 @@ func (f *restoreFlags) prepareScratch(m newMember) (dir, file string, err error)
 	return dir, file, nil
 }
 
-// skipMember handles a machine that is no founder, and gets its data later by joining the restored
-// cluster. It restores nothing, and prints why. It returns an error if the data directory is not
-// empty, because the member would start with its old data.
+// skipMember tells the operator that nothing is restored on this machine: it is no founder, and
+// gets its data by joining the restored cluster. It returns an error instead if the machine cannot
+// find itself in --join, or if the data directory is not empty. The member would start with the old
+// data in it.
 func (f *restoreFlags) skipMember(p *command.Process, m newMember) error {
 	// A machine that does not find its address in --join may be a founder nevertheless, for example
 	// behind NAT. If it were skipped, it would start without data.

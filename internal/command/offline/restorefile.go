@@ -29,10 +29,13 @@ func (p filePoint) String() string {
 // isLatest reports whether the value of --at asks for a new point ID of a file.
 func isLatest(at string) bool { return strings.EqualFold(at, "latest") || strings.EqualFold(at, "now") }
 
-// chooseFilePoint returns the point that --at names in a file with the contents c. For "latest" it
-// makes a new point, whose bump depends on now. Any other value must be a point ID of this file.
+// chooseFilePoint returns the point ID for restoring a snapshot file with the contents c. at is the
+// value of --at. For "latest" or "now", it makes a new ID, whose bump (the amount by which the
+// restore raises the revision) depends on the time now. Any other value must be a point ID that was
+// made for the same data.
 func chooseFilePoint(c *etcdfile.Contents, at string, now time.Time) (filePoint, error) {
-	// A compaction may have removed the records of the newest revision.
+	// A compaction may have removed the records of the newest revision. So the revisions of the
+	// scheduled and the finished compaction count too.
 	ofFile := filePoint{hash: c.StateHash, revision: max(c.Revision, c.Scheduled, c.Finished)}
 	if isLatest(at) {
 		ofFile.bump = backup.ChooseFileBump(ofFile.revision, now)
@@ -122,7 +125,8 @@ func (f *restoreFlags) findFilePoint(
 		return id, err
 	}
 
-	// "latest" derives the bump from the clock, so each machine would get other revisions.
+	// With "latest", the clock decides how far the revision is raised. That would differ between
+	// machines.
 	if isLatest(f.source.At()) && f.needsPointID(m) {
 		return id, demandPointID(p, fmt.Sprintf("revision %d", id.revision), id)
 	}
@@ -156,12 +160,14 @@ func (f *restoreFlags) noteFileRevisions(p *command.Process) {
 		condition, backup.RepeatsRevisions)
 }
 
-// prepareFile returns the path of a snapshot file that has the data at the path from:
+// prepareFile returns the path of the snapshot file to restore. from is the path that the user has
+// given:
 //
-//   - If from is no member's data, it is returned unchanged.
+//   - If from is not the data of a member, it is taken to be a snapshot file and returned
+//     unchanged.
 //   - For the data of an etcd member, the result is the member's database.
-//   - For the data of a Dolmen member, prepareFile exports it to a temporary file in the data
-//     directory of m. restoreAndClean removes that file.
+//   - The data of a Dolmen member is exported to a temporary file in the data directory of m.
+//     restoreAndClean removes that file.
 //
 // A member's data has no checksum, so it is refused without --skip-hash-check.
 func (f *restoreFlags) prepareFile(ctx context.Context, m newMember, from string) (string, error) {

@@ -36,7 +36,7 @@ type newMember struct {
 }
 
 // planMember determines the initial members of the new cluster, and which of them this member is.
-// With --join, this machine may be none of them. That is no error: m.noFounder then has the reason.
+// With --join, this machine may be none of them. Then err is nil, and m.noFounder has the reason.
 func planMember(ctx context.Context, cfg *config.Config) (m newMember, err error) {
 	m.cfg = cfg
 	if len(m.cfg.Join) == 0 {
@@ -82,9 +82,9 @@ func (f *restoreFlags) usesSettings(environ []string) bool {
 	return f.asMember || f.join != "" || f.expect != "" || f.emptyCluster && slices.ContainsFunc(namesOthers, isSet)
 }
 
-// config returns the configuration of the restored member: the flags, completed by the member's
-// settings if usesSettings says so, and otherwise by the defaults. An empty flag counts as not
-// given.
+// config returns the configuration of the restored member. The restore's flags come first, and an
+// empty flag counts as not given. The other values are the defaults. With --as-member and in the
+// other cases of usesSettings, they are instead the member's own settings, read from environ.
 func (f *restoreFlags) config(environ []string) (cfg *config.Config, err error) {
 	cfg = config.Default()
 	usesSettings := f.usesSettings(environ)
@@ -128,8 +128,9 @@ func (f *restoreFlags) config(environ []string) (cfg *config.Config, err error) 
 	return cfg, nil
 }
 
-// readSettings returns the settings with which a member would start in an environment. --join and
-// --expect replace their variables.
+// readSettings parses the member's settings from the variables in environ, as the member does at
+// its start. The restore's flags --join and --expect override the corresponding variables. These
+// flags are an error if the variables name a configuration file.
 func (f *restoreFlags) readSettings(environ []string) (*config.Config, error) {
 	var args []string
 	for _, flag := range []struct{ name, value string }{{"join", f.join}, {"expect", f.expect}} {
@@ -178,6 +179,8 @@ func (m newMember) restore(ctx context.Context, o datadir.RestoreOptions) (*data
 		}
 	}
 
+	// If --as-member has found no settings that name a cluster, this member becomes a cluster of
+	// its own. Refuse that if the snapshot is from a cluster of several members.
 	if m.lacksSettings {
 		o.CheckFormer = m.checkWasAlone
 	}
@@ -197,10 +200,10 @@ func (m newMember) checkWasAlone(former []membership.Member) error {
 		listPeerURLs(former), command.Quote("--initial-cluster="+m.cfg.InitialClusterFromName()))
 }
 
-// describeCluster returns advice on the cluster of a restored member: how to clear its alarms, and
-// how to restore its other members. others ends the sentence "restore each other member ...": it
-// names the source and the flags for these restores.
-func (m newMember) describeCluster(r *datadir.Restored, others string) (text string) {
+// describeCluster returns advice for the operator after a restore: how to clear the cluster's
+// alarms, and how other members get the data. howToRestoreOthers completes the sentence "restore
+// each other member ..." with the source and the flags to use.
+func (m newMember) describeCluster(r *datadir.Restored, howToRestoreOthers string) (text string) {
 	text = describeAlarms(r.AlarmTypes)
 
 	// r.MemberList has the members in the backup, while r.Members counts those of the new cluster.
@@ -212,7 +215,7 @@ func (m newMember) describeCluster(r *datadir.Restored, others string) (text str
 
 	switch {
 	case r.Members > 1:
-		return text + fmt.Sprintf("It is of cluster %x: restore each other member %s.\n", r.Cluster, others)
+		return text + fmt.Sprintf("It is of cluster %x: restore each other member %s.\n", r.Cluster, howToRestoreOthers)
 	case len(m.cfg.Join) > 0:
 		return text + "It founds the new cluster alone. Other machines get the data when they start with --join " +
 			"and an empty directory.\n"

@@ -85,8 +85,9 @@ func dumpCommand(p *command.Process) *cobra.Command {
 	return cmd
 }
 
-// dumpLog prints a raft log, and notes on standard error if its end may be incomplete. The exit
-// status is StatusFailed if the log is damaged, and statusUnknown if it cannot be read.
+// dumpLog prints the raft log in dir to standard output. It adds a note on standard error if the
+// end of the log may be incomplete. Its error carries the exit status: StatusFailed if the log is
+// damaged or has a request that cannot be decoded, and statusUnknown for any other error.
 func dumpLog(p *command.Process, dir string, o DumpOptions) error {
 	summary, err := DumpLog(p.Stdout, dir, o)
 	if summary.Running {
@@ -153,9 +154,10 @@ var ErrBadRequest = errors.New("a request in the raft log cannot be read")
 // DumpLog prints the raft log in dir to w. etcd or Dolmen may have written the log. Only one record
 // is in memory at a time.
 //
-// Errors: ErrNoData if there is no log; wal.ErrCorrupt, as *wal.CorruptionError, after the records
-// before the damage are printed; ErrBadRequest after all records are printed; those of w and the
-// file system.
+// The error is ErrNoData if there is no log. If the log is damaged, DumpLog prints the records
+// before the damage and returns a *wal.CorruptionError, which matches wal.ErrCorrupt. If the
+// request of an entry cannot be decoded, it continues to the end and then returns ErrBadRequest. It
+// also returns errors of w and of the file system.
 func DumpLog(w io.Writer, dir string, o DumpOptions) (DumpSummary, error) {
 	d := &dumper{o: o, out: bufio.NewWriter(w)}
 	segments, err := wal.SegmentFiles(files.OS(), dir)
@@ -166,7 +168,8 @@ func DumpLog(w io.Writer, dir string, o DumpOptions) (DumpSummary, error) {
 		return d.DumpSummary, fmt.Errorf("%w: %s holds no file of a raft log", ErrNoData, dir)
 	}
 
-	// The lock only tells whether a member has the log open.
+	// A running member holds a lock on the last segment. Try to lock it, only to learn whether a
+	// member has the log open. The log is read in either case.
 	switch lock, err := shareLock(segments[len(segments)-1].Path); {
 	case errors.Is(err, ErrInUse):
 		d.Running = true
@@ -298,7 +301,8 @@ func (l *dumpLine) String() string {
 	return strings.TrimPrefix(b.String(), " ")
 }
 
-// MarshalJSON implements json.Marshaler.
+// MarshalJSON implements json.Marshaler. It returns one object with the position, the type and the
+// fields of the record. For an entry, the fields of its request are nested under "request".
 func (l *dumpLine) MarshalJSON() ([]byte, error) {
 	object := jsonFields(l.fields)
 	object["file"], object["offset"], object["record"] = l.File, l.Offset, l.Record

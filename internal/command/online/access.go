@@ -262,8 +262,9 @@ type memberClient struct {
 	token  string
 }
 
-// newMemberClient returns a client for the members at the endpoints. It logs in if there is a user.
-// If the login fails, it returns a client without a token together with the error.
+// newMemberClient returns an HTTP client for the members at the endpoints. It logs in if there is a
+// user but no token. If the password is missing, it prints a prompt to out and reads the password
+// from in. If the login fails, it returns a client without a token together with the error.
 func newMemberClient(a *access, in io.Reader, out io.Writer) (*memberClient, error) {
 	cfg, err := a.tlsConfig()
 	if err != nil {
@@ -276,7 +277,7 @@ func newMemberClient(a *access, in io.Reader, out io.Writer) (*memberClient, err
 		},
 		token: a.token,
 	}
-	if a.browser != nil {
+	if a.browser != nil { // a console that a member serves has its own transport to the members
 		m.client.Transport = a.browser
 	}
 
@@ -370,8 +371,8 @@ var (
 	errNoAdministrator = errors.New("name an administrator with --user")
 )
 
-// decodeResponse reads the body of resp, closes it, and decodes it into answer. The error for a
-// failed request says what to do.
+// decodeResponse reads the body of resp, closes it, and decodes its JSON into answer. Any status
+// other than 200 is an error, which wraps errNoPage for 404 and errNoAdministrator for 403.
 func decodeResponse(url string, resp *http.Response, answer any) error {
 	text, err := io.ReadAll(resp.Body)
 	if err = errors.Join(err, resp.Body.Close()); err != nil {

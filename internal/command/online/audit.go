@@ -69,7 +69,8 @@ type memberHead struct {
 	Head     string `json:"head"`
 }
 
-// fetchHeads asks each endpoint in the flags of a command for its head.
+// fetchHeads returns the head of the audit log of each member that the flags of cmd name as an
+// endpoint. A head identifies the last line of a log. It is an error if any member tells none.
 func fetchHeads(p *command.Process, cmd *cobra.Command) (heads []memberHead, err error) {
 	a, err := readAccess(cmd.Flags(), p.Environ)
 	if err != nil {
@@ -232,7 +233,8 @@ type auditFiles struct {
 	infos   []os.FileInfo
 }
 
-// add adds the file at a path, unless it is open already.
+// add opens the file at path and adds it to the sources, unless the same file is among them
+// already, under any name. The path "-" adds standard input, each time that it is given.
 func (a *auditFiles) add(path string) error {
 	if path == "-" {
 		a.sources = append(a.sources, audit.Source{Name: "standard input", Reader: a.stdin})

@@ -48,9 +48,9 @@ func requireShell(cmd *cobra.Command, args []string) error {
 }
 
 // writeScript writes the completion script for a shell to the output of root. shell is one of
-// shells(). The scripts show a description beside each proposal: the argument true asks cobra's
-// generators for that.
+// shells(). All scripts show a description beside each proposal.
 func writeScript(root *cobra.Command, shell string) error {
+	// For bash and fish, the argument true turns the descriptions on.
 	var script bytes.Buffer
 	switch shell {
 	case "bash":
@@ -62,7 +62,8 @@ func writeScript(root *cobra.Command, shell string) error {
 		if err := root.GenZshCompletion(&script); err != nil {
 			return err
 		}
-		// loadCompdef is inserted after the first line.
+		// The script needs zsh's function compdef. Load it in the second line, because the first
+		// one must stay first.
 		_, err := io.WriteString(root.OutOrStdout(), strings.Replace(script.String(), "\n", "\n"+loadCompdef, 1))
 		return err
 	case "fish":
@@ -131,7 +132,8 @@ func IsMemberCompletion(args []string) bool {
 }
 
 // CompleteMemberFlags writes the completions of the last argument of a command line that runs a
-// member.
+// member. It uses the format that cobra's scripts read: one proposal on each line, and then a colon
+// and the cobra.ShellCompDirective.
 func CompleteMemberFlags(out io.Writer, args []string) {
 	// A member's flags may have one dash or two, but cobra completes only those with two.
 	hasOneDash := func(arg string) bool { return len(arg) > 1 && arg[0] == '-' && arg[1] != '-' }

@@ -171,7 +171,8 @@ func (c *consoleCall) findURL(listening net.Addr) (*neturl.URL, error) {
 	return &neturl.URL{Scheme: "http", Host: net.JoinHostPort(urlHost, port), Path: "/"}, nil
 }
 
-// connect connects to the cluster as a user, or as the flags say if the name is empty.
+// connect connects to the cluster as the user with the given name and password. If name is empty,
+// it uses the credentials in the flags.
 func (c *consoleCall) connect(_ *host.Browser, name, password string) (console.Cluster, error) {
 	a := *c.access
 	if name != "" {
@@ -182,6 +183,8 @@ func (c *consoleCall) connect(_ *host.Browser, name, password string) (console.C
 			return nil, err
 		}
 	}
+
+	// There is no terminal to ask for a password, so in and out are nil.
 	client, err := newPastClient(&a, nil, nil)
 	if name == "" && errors.Is(err, rpctypes.ErrAuthFailed) { // the password in the flags is wrong
 		return nil, &console.EndpointError{Endpoints: strings.Join(a.endpoints, ","), RefusedUser: a.user}
@@ -196,12 +199,12 @@ func (c *consoleCall) connect(_ *host.Browser, name, password string) (console.C
 // It must work without a majority, which a login needs. So it does not log in beforehand, but sends
 // the password with its requests for status pages.
 func (c *consoleCall) survey(ctx context.Context) (*console.Status, error) {
-	// statusCall gets an access with the user, because it still tries a login where the password is
-	// not enough, as with members of etcd.
+	// statusCall gets the user, because it sends the password. It tries a short login only where
+	// the password is not enough, as with members of etcd.
 	a := *c.access
 	a.timeout = statusLoginTimeout
 
-	// With a user, newMemberClient would log in.
+	// The HTTP client gets no user, because newMemberClient would log in with it.
 	members, err := newMemberClient(a.withoutUser(), nil, nil)
 	if err != nil {
 		return nil, err

@@ -98,9 +98,10 @@ func (c *consoleCluster) FindOrigins(ctx context.Context, revisions []int64) map
 	return found
 }
 
-// findWritersAnew is findWriters for one page of the console: it also asks the members that were
-// silent or have refused for an earlier page. isWithheld says that a member has refused because the
-// user is no administrator. If the login fails, no writer is found.
+// findWritersAnew asks the members which users have written the revisions. It first forgets which
+// members have failed or refused to answer, so that each page of the console tries them again.
+// isWithheld says that a member has refused because the user is no administrator. If the login
+// fails, writers is nil.
 func (c *consoleCluster) findWritersAnew(
 	ctx context.Context, revisions []int64,
 ) (writers map[int64]*history.Writer, isWithheld bool) {
@@ -134,8 +135,9 @@ func (c *consoleCluster) ReadStatus(ctx context.Context, withSamples bool) (*con
 	return s.surveyForConsole(ctx, withSamples), nil
 }
 
-// surveyForConsole asks the members, and returns the table and the problems that "dolmen status"
-// would print. With withSamples, it also requests the samples for the console's charts.
+// surveyForConsole asks the members for their status, and returns the table and the problems that
+// "dolmen status" would print. With withSamples, it also requests the samples for the console's
+// charts.
 func (c *statusCall) surveyForConsole(ctx context.Context, withSamples bool) *console.Status {
 	if withSamples {
 		c.query = "?" + diagnosis.SamplesParameter

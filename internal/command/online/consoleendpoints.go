@@ -122,8 +122,9 @@ func (a *access) awaitState(
 	}
 }
 
-// explainEndpoints returns each endpoint with the cause for which gRPC cannot connect to it, as
-// "status" finds it. isAnswered says that a member has answered over HTTP at one of the endpoints.
+// explainEndpoints finds out why gRPC cannot connect. It asks the endpoints over HTTP, in the same
+// way as "dolmen status". causes has one text "endpoint (cause)" for each endpoint. isAnswered
+// reports whether a member has answered over HTTP at any of them.
 func (a *access) explainEndpoints(ctx context.Context) (causes []string, isAnswered bool, err error) {
 	members, err := newMemberClient(a.withoutUser(), nil, nil)
 	if err != nil {

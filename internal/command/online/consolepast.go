@@ -52,8 +52,9 @@ func (a *consoleArchive) repeatFlags() string {
 	return text.String()
 }
 
-// FindState implements console.Cluster. It looks for the state in the cluster, and then in the
-// archive that --backup names.
+// FindState implements console.Cluster. It returns the keys k as they were at a time or a revision.
+// If the cluster no longer has that state, it reads the archive that the console's --backup names.
+// Without that flag, the error is then a *console.MissingStateError.
 func (c *consoleCluster) FindState(ctx context.Context, k revert.Keys, at when.When) (*console.State, error) {
 	// An archive does not check permissions. So a read at the cluster's current revision first
 	// proves that the user may read the keys.
@@ -70,6 +71,8 @@ func (c *consoleCluster) FindState(ctx context.Context, k revert.Keys, at when.W
 	past := &pastClient{
 		Client: c.Client, access: c.access, members: c.members, archive: &pastArchive{}, current: now.Revision,
 	}
+
+	// findState is shared with commands, so it takes the time or revision in the form of a flag.
 	flag := stateFlag{name: "to", text: at.String(), when: at, parsedAt: time.Now()}
 	found, err := past.findState(ctx, flag, k)
 	if err == nil {
@@ -79,7 +82,8 @@ func (c *consoleCluster) FindState(ctx context.Context, k revert.Keys, at when.W
 		return nil, err
 	}
 
-	// The cluster does not have the state. Its backup status names the archive that may have it.
+	// The cluster does not have the state. Ask the members for the status of their backup, which
+	// names the archive and the timeline to which they write.
 	if past.userClient, err = c.openMembers(); err != nil {
 		return nil, err
 	}

@@ -131,10 +131,14 @@ func ctlRoot(p *command.Process, program *cobra.Command) *cobra.Command {
 		Annotations: map[string]string{cobra.CommandDisplayNameAnnotation: "dolmen " + CtlName},
 	}
 	addCtlCommands(root, ctlCompletionCommand(program), clusterCommand(p))
+
+	// Add what etcdctl lacks. These steps change existing commands, so the tree must be complete.
 	renameProgram(root)
 	addCtlJSONFlags(root)
 	warnExtraPutArgs(p, root)
 	warnOutdatedSnapshot(p, root)
+
+	// Before a command runs, resolve conflicts between its flags and the ETCDCTL_ variables.
 	root.PersistentPreRun = func(cmd *cobra.Command, _ []string) {
 		completeUserFlag(cmd.Flags(), p.Environ)
 		dropShadowedVariables(cmd.Flags())

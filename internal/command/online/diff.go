@@ -108,9 +108,9 @@ type changeRecord struct {
 	After  *versionRecord `json:"after,omitempty"`
 }
 
-// printStep prints the change of a key, as JSON or as text, and counts it. The text also has the
-// remarks that "undo" and "import" put into a step: why the key is skipped, and what happens to its
-// lease.
+// printStep prints the change of one key, as JSON or as text, and counts it for the summary. Only
+// the text shows s.Skipped (why "undo" or "import" skips the key) and s.Note (what happens to the
+// key's lease).
 func (l *changeList) printStep(s revert.Step) error {
 	c, skipped := s.Change, s.Skipped
 	sign := "~"

@@ -274,7 +274,8 @@ func (l *versionList) flush(ctx context.Context) error {
 	return nil
 }
 
-// complete asks members for the times and the users of the pending versions that lack them.
+// complete fills in when and by which user each version in l.pending was written. It asks the
+// members only for the values that are missing. A value that no member tells stays unset.
 func (l *versionList) complete(ctx context.Context) {
 	var withoutTime, withoutWriter []int64 // revisions
 	for _, v := range l.pending {

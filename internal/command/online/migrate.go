@@ -167,9 +167,9 @@ func (f *migrateFlags) withPlan(ctx context.Context, then func(*migration) error
 	return f.withCluster(ctx, p, then)
 }
 
-// withCluster connects to the cluster of a plan, reads its state, and calls then with both. The
-// connection is closed afterwards.
-func (f *migrateFlags) withCluster(ctx context.Context, p *migrate.Plan, then func(*migration) error) error {
+// withCluster connects to the cluster of a plan and reads its state. It calls fn with the plan, the
+// client and that state, and then closes the client. Access settings that p lacks are added to it.
+func (f *migrateFlags) withCluster(ctx context.Context, p *migrate.Plan, fn func(*migration) error) error {
 	password, err := f.completeAccess(p)
 	if err != nil {
 		return err
@@ -179,11 +179,11 @@ func (f *migrateFlags) withCluster(ctx context.Context, p *migrate.Plan, then fu
 		return err
 	}
 	defer client.Close()
-	seen, err := client.ReadCluster(ctx)
+	cluster, err := client.ReadCluster(ctx)
 	if err != nil {
 		return err
 	}
-	return then(&migration{p, client, seen})
+	return fn(&migration{p, client, cluster})
 }
 
 // completeAccess adds the access settings that the plan lacks, and returns the user's password. A
@@ -216,7 +216,9 @@ func (f *migrateFlags) completeAccess(p *migrate.Plan) (password string, err err
 	return f.completeUser(p, a)
 }
 
-// completeUser sets the user of a plan, and returns the password. It asks for a missing one.
+// completeUser decides as which user the migration logs in, sets p.User to that name, and returns
+// the password. a has the values of the flags or their environment variables. If there is a user
+// but no password, completeUser prompts for it.
 func (f *migrateFlags) completeUser(p *migrate.Plan, a *access) (password string, err error) {
 	name, password := a.user, a.password
 	if password == "" { // the user may be given as name:password

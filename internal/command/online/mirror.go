@@ -227,8 +227,9 @@ type progressLine struct {
 // errors.
 const logInterval = 5 * time.Second
 
-// showProgress writes the progress, and the error that holds the mirror up. A new step is always
-// written at once.
+// showProgress writes the progress of the mirror. On a terminal, each call redraws the line.
+// Elsewhere it writes a line if the step has changed or logInterval has passed. An error after
+// which the mirror retries gets its own line, at most once per logInterval.
 func (l *progressLine) showProgress(p mirror.Progress) {
 	if p.Err != nil && time.Since(l.lastTrouble) >= logInterval {
 		l.lastTrouble = time.Now()

@@ -62,8 +62,9 @@ type openedArchive struct {
 	endProgress func()
 }
 
-// use opens the archive and calls read. While read runs, a signal cancels its context, so that no
-// temporary files stay. Afterwards a signal ends the process at once again.
+// use opens the archive and calls read with it. The archive has a temporary directory, which use
+// removes afterwards. Until then, SIGINT and SIGTERM cancel the context of read instead of ending
+// the process, so that the directory is not left behind.
 func (a *pastArchive) use(ctx context.Context, read func(context.Context, *openedArchive) error) (err error) {
 	scratch, err := os.MkdirTemp(a.scratch, "dolmen-past-")
 	if err != nil {
@@ -265,9 +266,10 @@ func (c *pastClient) backupStatus(ctx context.Context) writer.Status {
 	return best
 }
 
-// improveBackupStatus asks the members at urls in turn, and returns the first status that has the
-// timeline. If there is none, it returns best, or a status with the target or the cluster that best
-// lacks.
+// improveBackupStatus asks the members at urls in turn for their backup status, and returns the
+// most complete one. best is the most complete status so far. A status that names the timeline is
+// returned at once. Any other status replaces best if best has no target, or if it adds the cluster
+// ID. Members that do not answer are skipped.
 func (m *memberClient) improveBackupStatus(ctx context.Context, urls []string, best writer.Status) writer.Status {
 	for _, url := range urls {
 		var s writer.Status

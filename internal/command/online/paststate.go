@@ -37,7 +37,8 @@ func (a *pastArchive) parseState(name, text string) (stateFlag, error) {
 }
 
 // parseStates parses the value of a flag that names two states, like "--changed-between
-// 14:00,14:05". If the second is a time of day without a date, it is the next one after the first.
+// 14:00,14:05". If the first is a time and the second has no date, the second falls into the 24
+// hours from the first. So "23:50,00:10" spans midnight.
 func (a *pastArchive) parseStates(name, text string) ([]stateFlag, error) {
 	texts, now := strings.Split(text, ","), time.Now()
 	if len(texts) != 2 {
@@ -217,8 +218,9 @@ func (c *pastClient) find(ctx context.Context, f stateFlag, k revert.Keys) (*pas
 	return s, when.ExplainDay(err, f.text, f.parsedAt)
 }
 
-// findState looks for a state in the cluster, and then in the archive. If the user has chosen
-// another history than that of the running cluster, it looks only in the archive.
+// findState returns the state that a flag names. It looks in the running cluster first, and in the
+// archive if the cluster lacks the state. It skips the cluster for a point ID, and if --cluster or
+// --line has chosen another history than the cluster's. "now" is an exception to the latter.
 func (c *pastClient) findState(ctx context.Context, f stateFlag, k revert.Keys) (*pastState, error) {
 	// A flag can name the newest state in two ways. "now" always means the running cluster, while
 	// "latest" means the end of the history that the user has chosen.

@@ -22,10 +22,10 @@ import (
 // because older programs ignore a variable.
 const ifNeededVariable = "ETCDCTL_IF_NEEDED"
 
-// needsRemoval reports whether a cluster may have one of the named members. It needs neither a
-// majority nor a user. If no member answers, it returns an error, unless each name is a URL whose
-// host does not exist. That exception lets a hook of the Helm chart run before the first
-// installation, when there are no pods yet.
+// needsRemoval reports whether one of the names may be that of a member of the cluster. It works
+// without a quorum and without a login. If no member answers, it returns an error, unless each name
+// is a URL whose host does not exist. That exception lets a hook of the Helm chart run before the
+// first installation, when there are no pods yet.
 func needsRemoval(ctx context.Context, p *command.Process, cmd *cobra.Command, names []string) (bool, error) {
 	// Get the cluster's list of members. The survey also returns endpoints that are not in that
 	// list; they are left out. A failure to connect is reported below, if it matters.

@@ -139,9 +139,9 @@ func (c *replaceCall) look(ctx context.Context) (*clusterView, error) {
 	}
 	err := c.request(ctx, v, listMembers)
 
-	// With --user, the membership changes that follow need a token of that user. So log in and ask
-	// again if the request has failed, perhaps because the token has expired. Do that also if there
-	// is no token yet: a client certificate may have been enough for the list.
+	// With --user, the membership changes that follow need a token of that user. A failed request
+	// may mean that the token has expired. A successful one does not prove that there is a token,
+	// because a client certificate may be enough for the list.
 	needsToken := err != nil || c.client.token == ""
 	if c.access.user != "" && needsToken {
 		if err = c.logIn(v.contact.Address); err == nil {
@@ -216,13 +216,14 @@ func (c *replaceCall) change(ctx context.Context, v *clusterView, next membershi
 // finalError is an error that ends the command at once.
 type finalError struct{ error }
 
-// run replaces the member that name names. Before the replacement has begun, a lasting error ends
-// the command. Afterwards the command waits until the error is gone.
+// run replaces the named member, and retries until the replacement is complete. A finalError or the
+// end of ctx ends it at once. If another error lasts for replacePatience, run gives up only if the
+// replacement has not begun. Otherwise it prints the error and keeps trying.
 func (c *replaceCall) run(ctx context.Context, name string) error {
 	defer c.bar.Clear()
-	// lastNormal is the start of the command, or the last time that it waited for the new member.
-	// Errors are retried silently until replacePatience has passed since then.
-	lastNormal := time.Now()
+	// Errors are retried silently for replacePatience after patientSince. Waiting for the new
+	// member is no fault, so it restarts that period.
+	patientSince := time.Now()
 	for {
 		err := c.advance(ctx, name)
 		var final finalError
@@ -234,8 +235,8 @@ func (c *replaceCall) run(ctx context.Context, name string) error {
 		case ctx.Err() != nil:
 			return errors.New("interrupted; the same command continues")
 		case errors.Is(err, membership.ErrLearnerNotReady):
-			lastNormal = time.Now()
-		case time.Since(lastNormal) < replacePatience: // the error may pass
+			patientSince = time.Now()
+		case time.Since(patientSince) < replacePatience: // the error may pass
 		case c.begun:
 			c.tell(replaceEvent{Step: "wait", Text: "Waiting: " + err.Error()})
 		default: // give up; if no endpoint is reachable, that is reported instead of err
@@ -391,8 +392,8 @@ func (c *replaceCall) showProgress(ctx context.Context, v *clusterView) {
 	var joining peers.JoinProgress
 	committed := int64(v.contact.Metrics.Value("etcd_server_proposals_committed_total"))
 	for _, u := range c.successor.PeerURLs {
-		// An error is not reported, because the new member may not run yet. After a failed request,
-		// joining still has the answer from an earlier URL, or is zero, so that no case applies.
+		// The new member may not run yet, so an error is not reported. If no URL has answered,
+		// joining is zero and nothing is shown.
 		err := c.client.getJSON(ctx, u+peers.JoinProgressPath, &joining)
 		switch {
 		case err == nil && joining.Received > 0: // it receives a snapshot of about the contact's size
@@ -405,10 +406,12 @@ func (c *replaceCall) showProgress(ctx context.Context, v *clusterView) {
 	}
 }
 
-// choose finds the member that the operator has named, and the address of the new one. It sets
-// c.lost, c.target and c.begun, and returns an error if the replacement must not begin.
+// choose decides which member is replaced, and at which address. name normally identifies the lost
+// member. If an interrupted call has already removed that member, name identifies the new one.
+// choose sets c.lost, c.target and c.begun. It returns an error if the replacement must not begin.
 func (c *replaceCall) choose(v *clusterView, name string) error {
-	// An operator has asked for this replacement, so a healthy majority is enough for it.
+	// The operator knows that the lost member will not be needed. So the replacement may continue
+	// while other voters are down, as long as a majority is healthy.
 	c.target.OthersMayBeDown = true
 	m, err := findMember(v.members, name)
 	if err != nil {
@@ -464,8 +467,8 @@ func (c *replaceCall) chooseAddress(v *clusterView) (err error) {
 	return nil
 }
 
-// findMember returns the member with a name, an ID or an address. It is an error if none fits, or
-// several do.
+// findMember returns the member that text identifies by its name, ID or address. It returns an
+// error if no member fits, or if several fit equally well.
 func findMember(members []membership.Member, text string) (membership.Member, error) {
 	text = strings.TrimSpace(text)
 	// The tests run from the most exact to the widest. The first one that fits any member decides.

@@ -61,7 +61,8 @@ func (c *replaceCall) startSettings(v *clusterView) (all []diagnosis.Setting, is
 	name := cmp.Or(c.lost.Name, types.ID(c.successor.ID).String())
 	shared, isComplete := v.SettingsFor(name, v.find(c.lost.ID))
 
-	// An address without a scheme means https if the shared settings have one of the flags for TLS.
+	// schemeBy returns the scheme that the new member assumes for an address without one: https if
+	// the shared settings have one of the given TLS flags.
 	schemeBy := func(flags ...string) string {
 		if slices.ContainsFunc(shared, func(s diagnosis.Setting) bool { return slices.Contains(flags, s.Flag) }) {
 			return "https"
@@ -90,11 +91,11 @@ func (c *replaceCall) startSettings(v *clusterView) (all []diagnosis.Setting, is
 	return append(all, shared...), isComplete
 }
 
-// joinAddresses returns the addresses for --join: those of all members except the lost one. An
-// address leaves out defaultScheme and the default port. havePort says that all these members have
-// the given peer port.
-func joinAddresses(members []membership.Member, defaultScheme, port string) (addresses []string, havePort bool) {
-	havePort = true
+// joinAddresses returns the addresses for --join: those of all members except any that is being
+// replaced. An address omits its scheme if that is defaultScheme, and its port if that is 2380.
+// allHavePort reports whether all the listed members use port as their peer port.
+func joinAddresses(members []membership.Member, defaultScheme, port string) (addresses []string, allHavePort bool) {
+	allHavePort = true
 	for _, m := range members {
 		u, err := neturl.Parse(m.PeerURLs[0])
 		if err != nil || m.IsBeingReplaced() {
@@ -106,10 +107,10 @@ func joinAddresses(members []membership.Member, defaultScheme, port string) (add
 		}
 		addresses = append(addresses, address)
 		if u.Port() != port {
-			havePort = false
+			allHavePort = false
 		}
 	}
-	return addresses, havePort
+	return addresses, allHavePort
 }
 
 // successorClientURL returns the URL at which clients reach the new member on its host. The scheme

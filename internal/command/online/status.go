@@ -106,7 +106,8 @@ func StatusCommand(p *command.Process) *cobra.Command {
 	return cmd
 }
 
-// execute runs the command. Its error has the exit status.
+// execute runs "dolmen status", with or without --security. Each error that it returns carries the
+// exit status of the process.
 func (c *statusCall) execute(cmd *cobra.Command) error {
 	if err := c.checkSecurityFlags(); err != nil {
 		return command.NewExitError(command.StatusUsage, err)
@@ -134,8 +135,9 @@ func (c *statusCall) execute(cmd *cobra.Command) error {
 	return nil
 }
 
-// connect reads the flags and, if needed, the password, and creates the client without a user. It
-// does not log in, because a login is a write and needs a majority.
+// connect reads the flags and, if needed, the password. It sets c.access, c.timeout, c.flags and
+// c.client. The client is anonymous: connect does not log in, because a login is a write and needs
+// a majority.
 func (c *statusCall) connect(cmd *cobra.Command) (err error) {
 	a, err := readAccess(cmd.Flags(), c.Environ)
 	if err != nil {
@@ -185,8 +187,11 @@ func (c *statusCall) surveyOnce(ctx context.Context) (*diagnosis.Cluster, error)
 	return cluster, nil
 }
 
-// run shows the cluster, and returns the exit status. With --watch on a terminal, it refreshes the
-// page until the user ends it.
+// run prints the members and the problems of the cluster, and returns the exit status. Any problem
+// except a note makes it StatusFailed.
+//
+// With --watch on a terminal, run instead refreshes the page until the user ends it, and problems
+// do not affect the exit status. --watch is ignored for JSON.
 func (c *statusCall) run(ctx context.Context) (exit int, err error) {
 	if window := command.WindowOf(c.Stdout); window != nil && c.watch && c.form != command.FormatJSON {
 		return command.StatusOK, refreshWindow(ctx, window, statusInterval,

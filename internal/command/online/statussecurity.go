@@ -42,7 +42,8 @@ type uncheckedMember struct {
 	Reason string `json:"reason"`
 }
 
-// checkSecurityFlags returns an error if the flags do not go together. It normalizes --accept.
+// checkSecurityFlags returns an error if --accept names an unknown check, or if the flags conflict.
+// It also trims the names in c.accepted and converts them to lower case.
 func (c *statusCall) checkSecurityFlags() error {
 	var keys []string
 	for _, check := range diagnosis.SecurityChecks() {
@@ -64,8 +65,8 @@ func (c *statusCall) checkSecurityFlags() error {
 	return nil
 }
 
-// runSecurity shows what is open, and returns the exit status. It probes the members that do not
-// tell their settings.
+// runSecurity runs "status --security": it checks the members for security gaps, prints the report,
+// and returns the exit status.
 func (c *statusCall) runSecurity(ctx context.Context) (int, error) {
 	cluster, err := c.surveyOnce(ctx)
 	if err != nil {
@@ -73,8 +74,8 @@ func (c *statusCall) runSecurity(ctx context.Context) (int, error) {
 	}
 
 	// A member of this cluster that does not report its security settings is probed from outside.
-	// The exception is a call without an administrator: the members then withhold these
-	// settings on purpose, and none is probed.
+	// No member is probed if the members withhold their settings because the user is not an
+	// administrator.
 	var probes sync.WaitGroup
 	for _, m := range cluster.Members {
 		if !m.TellsSecurity() && !m.IsForeign && !cluster.WithholdsSecurity() {
@@ -94,7 +95,9 @@ func (c *statusCall) runSecurity(ctx context.Context) (int, error) {
 	return exit, c.form.Print(c.Stdout, report, report.describe())
 }
 
-// probe finds out from outside what a member does not tell. Its requests change nothing.
+// probe tests from outside whether a member demands authentication, and whether its peer ports
+// accept a connection without a certificate or with the command's client certificate. Its requests
+// change nothing.
 func (c *statusCall) probe(ctx context.Context, m *diagnosis.Member) (p diagnosis.Probes) {
 	if m.Error != "" { // the member does not answer
 		return p
@@ -159,7 +162,8 @@ func (c *statusCall) peerPortAnswers(ctx context.Context, url string, cfg *tls.C
 	return client.getJSON(ctx, url+"/version", &version) == nil
 }
 
-// newSecurityReport checks a cluster. accepted has the keys of the checks that may be open.
+// newSecurityReport evaluates all security checks for a cluster. accepted has the keys of the
+// checks that --accept names. Such a check does not fail the report if it is open.
 func newSecurityReport(cluster *diagnosis.Cluster, accepted []string) *securityReport {
 	report := &securityReport{State: diagnosis.Closed, Unchecked: []uncheckedMember{}}
 	unknown := map[string]bool{}
@@ -189,7 +193,8 @@ func newSecurityReport(cluster *diagnosis.Cluster, accepted []string) *securityR
 	return report
 }
 
-// describe returns a table of the checks, and what to do about those that are open or unknown.
+// describe returns the report as text. It begins with a table of all checks. Then come advice for
+// each open check that is not accepted, and the reason for each member that was not fully checked.
 func (r *securityReport) describe() string {
 	names := func(labels []string) string {
 		if len(labels) == 0 {

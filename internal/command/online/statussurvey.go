@@ -54,9 +54,10 @@ type survey struct {
 	}
 }
 
-// survey asks all endpoints at once, and the other members as soon as an answer has listed them.
-// Each member has the whole timeout, so that a slow endpoint does not make the others look dead.
-// survey also sets c.loginErr.
+// survey asks each member about its state, and returns the cluster as the answers describe it. It
+// asks all endpoints at once, and the other members as soon as an answer has listed them. Each
+// member has the whole timeout, so that a slow endpoint does not make the others look dead. If a
+// login fails or the password is wrong, survey sets c.loginErr.
 func (c *statusCall) survey(ctx context.Context) *diagnosis.Cluster {
 	s := &survey{statusCall: c, anonymous: &memberClient{client: markForStatus(c.client.client)}}
 	defer s.anonymous.client.CloseIdleConnections()
@@ -216,8 +217,10 @@ func awaitRead(ctx context.Context, read <-chan error) error {
 	}
 }
 
-// askMetrics adds the metrics of a member to its answer, or why they are missing. It reports
-// whether the address serves HTTP pages. If it does not, askMetrics asks over gRPC instead.
+// askMetrics fetches the metrics of a member over HTTP, adds them to its answer, and reports
+// whether that has worked. If not, it asks over gRPC for the member list and the status instead.
+// The reason for the missing metrics is then stored in a.Unread if the member answers over gRPC,
+// and in a.Error if it does not.
 func (s *survey) askMetrics(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer) (servesHTTP bool) {
 	// The trace records whether a connection was established. A member that hangs accepts the
 	// connection, unlike a member that cannot be reached.
@@ -235,8 +238,7 @@ func (s *survey) askMetrics(ctx context.Context, conn *grpc.ClientConn, a *diagn
 		return true
 	}
 
-	// The member may still answer over gRPC. askMemberList adds its list of members to a, and
-	// readStatus adds values that stand in for the metrics.
+	// The member may still answer over gRPC. A refusal of the user counts as an answer.
 	reason := explainSilence(failure)
 	token := s.askMemberList(ctx, conn, a)
 	if err := readStatus(attachToken(ctx, token), conn, a); err == nil || isRefusal(err) {
@@ -311,9 +313,10 @@ func (s *survey) chooseAuthorization(url string) string {
 	return s.logIn() // the existing token, that of a new login, or "" without a user
 }
 
-// askMemberList asks a member without a status page for the list of members over gRPC, and adds it
-// to the answer if it gets one. It returns the user's token if the member has demanded a login, and
-// otherwise "".
+// askMemberList asks a member without a status page for the member list over gRPC. It adds the list
+// and the cluster ID to the answer, and ignores a failure. If the member refuses the anonymous
+// request and may get credentials, askMemberList repeats it with the user's token. It returns that
+// token for further requests, or "" if it has used none.
 func (s *survey) askMemberList(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer) (token string) {
 	cluster := pb.NewClusterClient(conn)
 	list, err := cluster.MemberList(ctx, &pb.MemberListRequest{})
@@ -417,7 +420,9 @@ func (s *survey) readMetrics(ctx context.Context, url string, a *diagnosis.Answe
 	return err
 }
 
-// readStatus asks over gRPC for some of the values that the metrics have.
+// readStatus is the fallback for a member whose metrics cannot be fetched. It calls Status over
+// gRPC, and fills the answer with the IDs of the member and its cluster, and with the few metrics
+// that follow from the response.
 func readStatus(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer) error {
 	st, err := pb.NewMaintenanceClient(conn).Status(ctx, &pb.StatusRequest{})
 	if err != nil {
@@ -443,8 +448,9 @@ func readStatus(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer)
 
 const noResponse = "no response in time"
 
-// explainSilence returns the reason of a failed request, without the URL, and which flag corrects
-// it.
+// explainSilence describes why an HTTP request to a member has failed, in a short text for the
+// operator. It drops the URL that net/http adds to its errors. For common TLS mistakes, the text
+// also says how to correct the command line.
 func explainSilence(err error) string {
 	var request *neturl.Error
 	var call *os.SyscallError

@@ -149,8 +149,9 @@ func refreshWindow(
 // slowestTimeout is how long fetchTop waits for other members after the first page has arrived.
 const slowestTimeout = 2 * time.Second
 
-// fetchTop returns the pages of all members as one. NotShown lists the members that do not answer.
-// It is an error if no member answers.
+// fetchTop asks all members for their pages in parallel, and merges them into one. After the first
+// page has arrived, it waits at most slowestTimeout for the others. The result's NotShown has the
+// URLs of the members that have failed or were too slow. fetchTop fails only if it gets no page.
 func (m *memberClient) fetchTop(ctx context.Context) (*telemetry.TopPage, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -161,11 +162,12 @@ func (m *memberClient) fetchTop(ctx context.Context) (*telemetry.TopPage, error)
 			page := &telemetry.TopPage{Report: &telemetry.Report{}}
 			if errs[i] = m.getJSON(ctx, url+"/debug/top", page); errs[i] == nil {
 				pages[i] = page
-				time.AfterFunc(slowestTimeout, cancel) // the others have to answer by then
+				time.AfterFunc(slowestTimeout, cancel) // ends the requests that are still running then
 			}
 		})
 	}
 	running.Wait()
+
 	var notShown []string
 	for i, err := range errs {
 		if err != nil {
@@ -246,7 +248,8 @@ func listLengths(p *telemetry.TopPage) (lengths []int) {
 	return lengths
 }
 
-// writeTop writes a page as text. nameWidth is the width of the names in characters.
+// writeTop writes a page as text: a summary line, and a table for each list that is not empty. In
+// the tables of request rates, it cuts names to nameWidth characters.
 func writeTop(out io.Writer, p *telemetry.TopPage, nameWidth int) error {
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
 	notShown := ""
@@ -256,6 +259,8 @@ func writeTop(out io.Writer, p *telemetry.TopPage, nameWidth int) error {
 	fmt.Fprintf(w, "%s, the last %d seconds; %d watches on %d streams, %d behind, %d events waiting%s\n",
 		telemetry.ReplaceUnprintable(p.Member), p.Seconds, p.Watches.Watches, p.Watches.Streams, p.Watches.Behind,
 		p.Watches.Waiting, notShown)
+
+	// The tables of request rates. The page has totals for p.Seconds, which may be 0.
 	seconds := max(p.Seconds, 1)
 	for _, list := range []struct {
 		title string
@@ -276,6 +281,8 @@ func writeTop(out io.Writer, p *telemetry.TopPage, nameWidth int) error {
 				command.FormatBytes(h.Bytes/seconds))
 		}
 	}
+
+	// The tables of single requests.
 	for _, list := range []struct {
 		title string
 		all   []telemetry.RequestStats

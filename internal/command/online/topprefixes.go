@@ -69,7 +69,8 @@ func (m *memberClient) fetchPrefixes(ctx context.Context) (page *diagnosis.Prefi
 	return page, err
 }
 
-// writePrefixes writes a page as text. nameWidth is the width of the prefixes in characters.
+// writePrefixes writes a page of "top --prefixes" as a summary and a table. A prefix longer than
+// nameWidth characters is cut to that length, and followed by "...".
 func writePrefixes(out io.Writer, p *diagnosis.PrefixPage, nameWidth int) error {
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
 	counting := ""

@@ -131,8 +131,11 @@ func (g undoGoal) close() error {
 	return errors.Join(g.to.close(), g.end.close())
 }
 
-// undo shows the changes, asks, and writes them. A signal ends the process at once, as usual,
-// except while an archive is read and while keys are written.
+// undo reverts the keys k. It shows the changes, asks for confirmation, and writes them. states has
+// the value of --to, or the two values of --changed-between.
+//
+// While undo reads an archive or writes keys, a signal cancels that work. At other times a signal
+// ends the process at once.
 func (f *undoFlags) undo(cmd *cobra.Command, c *pastClient, k revert.Keys, states []stateFlag) (err error) {
 	// Require that a state from an archive belongs to the running cluster. The exception is a
 	// history that the user has chosen with a point ID, --cluster or --line.
@@ -213,7 +216,8 @@ func (f *undoFlags) adviseOnNoRoom(err error, cmd *cobra.Command, c *pastClient,
 		err, f.exportCommand(cmd, c, u.Keys, u.Target.Revision))
 }
 
-// exportCommand returns the command that saves the keys as they were at a revision.
+// exportCommand returns a "dolmen export" command line for the user to copy. It saves the keys k as
+// they were at a revision, and connects to the cluster with the same flags as cmd.
 func (f *undoFlags) exportCommand(cmd *cobra.Command, c *pastClient, k revert.Keys, revision int64) string {
 	keys := command.Quote(k.Start)
 	if k.End != "" { // the keys were named with --prefix
@@ -231,8 +235,8 @@ func (f *undoFlags) exportCommand(cmd *cobra.Command, c *pastClient, k revert.Ke
 	return c.access.commandLine(export, flags)
 }
 
-// preview prints the changes that an undo will write, and explains which keys it leaves alone. It
-// returns the list of changes with their numbers.
+// preview prints the changes that an undo will write, and explains which keys it leaves alone. The
+// result has the counts of the created, changed, deleted and skipped keys.
 func (f *undoFlags) preview(ctx context.Context, out io.Writer, u *revert.Undo, goal undoGoal) (*changeList, error) {
 	fmt.Fprintf(out, "%v:\n", goal)
 	list := &changeList{out: out, values: f.values}
@@ -264,8 +268,9 @@ func (f *undoFlags) preview(ctx context.Context, out io.Writer, u *revert.Undo, 
 }
 
 // write writes the changes that the preview has shown, and prints the result. It also prints each
-// key that it has to leave alone after all, and returns an error if another call can write such a
-// key. If the writing fails, the error says how to write the rest.
+// key that it has to skip although the preview did not. It returns an error if it has skipped a key
+// that has changed since the preview or is too large. If the writing fails, the error says how to
+// write the rest.
 func (f *undoFlags) write(ctx context.Context, u *revert.Undo, goal undoGoal) error {
 	left := map[string]int{} // counts the keys that are left alone, by the reason
 	result, err := u.Write(ctx, func(s revert.Step) {
@@ -273,7 +278,8 @@ func (f *undoFlags) write(ctx context.Context, u *revert.Undo, goal undoGoal) er
 		fmt.Fprintf(f.format.Messages(f.Process), "! %s  skipped: %s\n", quoteKey(s.Key()), s.Skipped)
 	})
 	if err != nil {
-		// The advice ends with "repeat the command", and the flag names the same states again.
+		// The message ends like "repeat the command with --to 1234". It gives the exact goal,
+		// because a time such as "10m" would mean another revision in the next run.
 		return fmt.Errorf("after %s: %w\n%s with %s", countKeys(result.Restored+result.Deleted), err,
 			adviseOnRest(err), goal.flag())
 	}
@@ -283,9 +289,10 @@ func (f *undoFlags) write(ctx context.Context, u *revert.Undo, goal undoGoal) er
 	return explainLeft(left, " with "+goal.flag())
 }
 
-// explainLeft returns an error if keys were left alone that another call can write. left counts
-// these keys by the reason. repeatWith is empty, or a text like " with --to 1234". It is appended
-// to "repeat the command" in the advice for keys that are too large.
+// explainLeft returns an error with advice if keys were left alone because they have changed since
+// the preview or are too large. It ignores other reasons. left counts the keys by the reason.
+// repeatWith is empty, or a text like " with --to 1234". It is appended to "repeat the command" in
+// the advice for keys that are too large.
 func explainLeft(left map[string]int, repeatWith string) error {
 	var errs []error
 	if n := left[revert.Changed]; n > 0 {

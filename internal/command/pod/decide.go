@@ -66,18 +66,18 @@ type situation struct {
 	others    []founder
 }
 
-// decide returns what this pod does next about the restore of a point. The pod first stages the
-// point, which restores it beside the data directory. The founders, the pods of --join, then start
-// the restored cluster from their staged directories. If the verdict is wait, awaited has the peer
-// URLs of the founders that the pod waits for.
+// decide returns this pod's next step in restoring the cluster to a point of the backup. The
+// founders, the pods of --join, first stage the point: each restores it beside its data directory.
+// They then start the restored cluster from these directories, and the other pods join it. If the
+// verdict is wait, awaited has the peer URLs of the founders that this pod waits for.
 func (s situation) decide() (_ verdict, awaited []string) {
 	isFounder := s.self != 0
 	// An answer has a cluster ID only if that founder is already a member of the restored cluster.
 	restoredClusterRuns := slices.ContainsFunc(s.others, func(f founder) bool { return f.cluster != 0 })
 	canFound := isFounder && s.hasStaged // this pod may become an initial member of that cluster
 
-	// The volume's data is of the restored cluster if it has one of the IDs in s.clusters.
-	// isCurrent also covers the cluster of a later restore, which has another ID.
+	// The volume's data may already come from this restore: s.clusters has the IDs that the
+	// restored cluster can have. s.isCurrent also covers data from a later restore.
 	hasRestoredData := s.isCurrent || slices.Contains(s.clusters, s.dataCluster)
 	switch {
 	case hasRestoredData:
@@ -94,11 +94,12 @@ func (s situation) decide() (_ verdict, awaited []string) {
 	return s.decideStaged()
 }
 
-// decideStaged is decide for a pod that has staged the point.
+// decideStaged decides whether a pod that has staged the point starts from its staged directory,
+// joins the restored cluster without data, or waits for the founders in awaited.
 //
-// A founder may start from its staged directory only if each other founder confirms that this
-// pod's member has never run. A founder that runs confirms that with its list of members. A founder
-// that does not run yet confirms it by reporting that it has staged the point too.
+// A staged directory lacks any votes that the member has cast. So a founder may start from it only
+// if each other founder confirms that this member has never run. A running founder confirms that
+// with its list of members. One that does not run yet confirms it by having staged the point too.
 //
 // A pod that is no founder has no directory to start from. It waits for all founders, until decide
 // finds that the restored cluster runs.

@@ -48,10 +48,13 @@ type Member interface {
 	Err() error
 }
 
-// Prepare makes the volume ready for the member that cfg describes. It moves the data of a removed
-// member away, restores the point that cfg names, and refuses data of another cluster or of the
-// other setting for TLS. If cfg names a point, Prepare sets cfg.InitialClusterState to existing. It
-// blocks while the member must not start.
+// Prepare makes the pod's volume ready for the member that cfg describes:
+//   - If the volume has the data of a removed member, Prepare moves it away. If that member has
+//     served in this same pod, Prepare instead blocks until ctx ends.
+//   - If cfg names a restore point of the backup, Prepare restores it once. It also sets
+//     cfg.InitialClusterState to existing.
+//   - If the data belongs to another cluster, or TLS was switched on or off since it was written,
+//     Prepare returns an error.
 func Prepare(ctx context.Context, cfg *config.Config, lg *zap.Logger, environ []string) (*Pod, error) {
 	v, err := openVolume(cfg)
 	if err != nil {
@@ -81,9 +84,9 @@ func Prepare(ctx context.Context, cfg *config.Config, lg *zap.Logger, environ []
 				"configmap %s` and `kubectl delete pod --selector app=%s`", recordName(p.release()), p.release())))
 	}
 
-	// cfg.Pod.Cluster is the cluster that the record, a ConfigMap of the release, names at present.
-	// The volume is empty, so the data that the member now gets is newer than that record. The
-	// volume's note stores this fact, so that checkCluster accepts the data at later starts.
+	// A ConfigMap records the release's cluster, and cfg.Pod.Cluster is its present value. The
+	// volume is empty, so its future data will be newer than that value, and may be of another
+	// cluster. Remember this on the volume, so that checkCluster does not refuse the data later.
 	if v.note.NewerThan == cfg.Pod.Cluster { // an earlier start has stored it
 		return p, nil
 	}
@@ -95,9 +98,9 @@ func (p *Pod) release() string {
 	return cmp.Or(p.cfg.Pod.Release, strings.TrimSuffix(strings.TrimRight(p.cfg.Name, "0123456789"), "-"))
 }
 
-// checkCluster returns an error if the volume has missed a restore: the release's record (a
-// ConfigMap) names another cluster than the data, and the data is older than the record. Such
-// volumes could form a majority of their old cluster.
+// checkCluster returns an error if the volume has missed a restore. Such volumes could form a
+// majority of their old cluster. A ConfigMap, the record, names the cluster that the release runs.
+// The volume has missed a restore if its data is of another cluster and is older than the record.
 func (p *Pod) checkCluster() error {
 	recorded := p.cfg.Pod.Cluster
 	recordedDir, _, _ := strings.Cut(recorded, ":") // the form is DIRECTORY:ID
@@ -165,10 +168,10 @@ func (p *Pod) checkScheme() error {
 		return nil
 	}
 
-	// TLS was switched on or off. Older versions allowed that for a single member, which has no
-	// peers to call, and such a member must keep running. A new switch is refused even for a single
-	// member, because members that join later would get the old URL. The switch is new if the
-	// member still had the stored URL's scheme when it last served.
+	// TLS was switched on or off. That is refused even for a single member, because members that
+	// join later would get its old URL. The exception is a single member that has already served
+	// since the switch: older versions allowed that, and it must keep running. note.Scheme is the
+	// scheme with which the member last served.
 	isSingleMember := len(p.cfg.Join) == 1
 	isNewSwitch := p.volume.note.Scheme == storedURL.Scheme
 	if isSingleMember && !isNewSwitch {
@@ -182,9 +185,12 @@ func (p *Pod) checkScheme() error {
 // claim returns the name of this pod's PersistentVolumeClaim.
 func (p *Pod) claim() string { return "data-" + p.cfg.Name }
 
-// Attend writes the record, a ConfigMap which says that the cluster exists, when the member serves.
-// It notes on the volume if the member is removed, and returns when the member has stopped. The
-// caller must end ctx before it stops the member.
+// Attend tracks the member, and returns when it has stopped. Once the member serves, Attend notes
+// that on the volume, and writes the record: a ConfigMap which says that the cluster exists. If the
+// cluster removes the member, Attend notes that on the volume too, for the next start.
+//
+// The caller must end ctx before it stops the member. Otherwise Attend mistakes the stop for a
+// removal.
 func (p *Pod) Attend(ctx context.Context, m Member) error {
 	select {
 	case <-m.Done():
@@ -192,7 +198,8 @@ func (p *Pod) Attend(ctx context.Context, m Member) error {
 		err := p.volume.update(func(n *note) {
 			n.ServedIn = p.cfg.Pod.UID
 			n.Scheme = p.cfg.Join[0].Scheme
-			n.Used = union(n.Used, p.recordedPoints()) // the volume keeps these points if the record is deleted
+			// Copy the record's restore points, so that they stay ruled out if it is deleted.
+			n.Used = union(n.Used, p.recordedPoints())
 		})
 		if err != nil {
 			p.lg.Warn("failed to record that the member serves in this pod", zap.Error(err))
@@ -201,8 +208,7 @@ func (p *Pod) Attend(ctx context.Context, m Member) error {
 		<-m.Done()
 	}
 
-	// Err is nil after a requested stop and after a removal. Before a requested stop, the caller
-	// ends ctx.
+	// Err is nil both after a requested stop and after a removal, so only ctx tells them apart.
 	wasRemoved := ctx.Err() == nil && m.Err() == nil
 	if !wasRemoved {
 		return nil

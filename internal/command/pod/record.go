@@ -45,7 +45,8 @@ func (p *Pod) recordedPoints() []string {
 	return strings.Fields(strings.ReplaceAll(p.cfg.Pod.Restored, ",", " "))
 }
 
-// keepRecord tries to write the record until it succeeds, ctx ends or done is closed.
+// keepRecord records in the release's ConfigMap that the cluster exists. It retries with backoff
+// until it succeeds, ctx ends or done is closed.
 func (p *Pod) keepRecord(ctx context.Context, done <-chan struct{}) {
 	if p.cfg.Pod.Release == "" { // this pod is configured to write no record
 		return

@@ -86,11 +86,12 @@ func (p *Pod) restoreOnce(ctx context.Context) (err error) {
 	return p.volume.settle(pointID, decided, p.cfg.Pod.Cluster)
 }
 
-// plan sets r.founders and r.hasStaged, and returns what the flags and the volume say about the
-// restore.
+// plan collects the facts about the restore that this pod knows without asking other pods. They
+// come from the flags and the volume. It also sets r.founders, and sets r.hasStaged if an earlier
+// run has left the restored data on the volume.
 func (r *restore) plan() (s situation, err error) {
-	// The record is the ConfigMap of the release. It lists the points that were already restored,
-	// and names the cluster that runs (r.cfg.Pod.Cluster).
+	// The ConfigMap of the Helm release records which points were already restored. It also names
+	// the cluster that runs now (r.cfg.Pod.Cluster).
 	point := r.point.String()
 	isRecorded := slices.Contains(r.recordedPoints(), point)
 	s.dataCluster = r.volume.readCluster()
@@ -101,7 +102,9 @@ func (r *restore) plan() (s situation, err error) {
 	if r.founders, s.clusters, err = r.findFounders(point); err != nil {
 		return s, err
 	}
-	// If this pod is no founder, r.founders.Self and s.self stay zero.
+
+	// Find this pod among the founders. If it is not one of them, r.founders.Self and s.self stay
+	// zero.
 	for _, m := range r.founders.Members {
 		if m.PeerURLs[0] == r.cfg.AdvertisePeerURLs[0].String() {
 			r.founders.Self, s.self = m, m.ID
@@ -186,7 +189,8 @@ func (r *restore) askFounders(ctx context.Context, client *peers.Client, restore
 		// cluster is 0 if the pod does not answer, or belongs to no cluster yet.
 		if slices.Contains(restoredIDs, cluster) { // the pod runs a member of the restored cluster
 			f.cluster = cluster
-			// Its list shows which members have run only after it has applied its log.
+			// The member list tells which members have ever run, but only after the pod has applied
+			// its log. An earlier list is ignored.
 			if list, err := client.Members(ctx, f.url); err == nil && list.ID == cluster && list.LogApplied {
 				f.members = list.Members
 			}

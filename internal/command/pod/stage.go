@@ -19,9 +19,11 @@ import (
 // errUsed says that a restore of the point would hand out revisions a second time.
 var errUsed = errors.New("a cluster has run from the point, or from a later one")
 
-// stage restores the point to the staged directory. A pod that is no founder only checks that the
-// archive has the point. The error is errUsed if an archive shows that the point was restored
-// before, or that the restored cluster would repeat revisions.
+// stage restores the backup point r.point into a staging directory on the pod's volume, and leaves
+// the member's data unchanged. If this pod is not a founder (an initial member of the restored
+// cluster), stage only checks that the point exists and can be used. The error is errUsed if an
+// archive shows that the point was restored before, or that the restored cluster would repeat
+// revisions.
 func (r *restore) stage(ctx context.Context) error {
 	source, err := r.newSource()
 	if err != nil {
@@ -74,7 +76,8 @@ func (r *restore) stage(ctx context.Context) error {
 	return offline.RestoreFounder(ctx, &stagedCfg, r.founders, from, point)
 }
 
-// newSource returns the source that chooses the point, with the member's settings for S3.
+// newSource returns a backup.Source that opens archives and finds r.point in them. It uses the
+// member's settings for S3, and the pod's identity for decryption.
 func (r *restore) newSource() (*backup.Source, error) {
 	// A backup.Source takes its settings only from flags. So they are defined and set here, as if
 	// they came from a command line.

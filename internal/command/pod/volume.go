@@ -47,9 +47,11 @@ type note struct {
 }
 
 // openVolume returns the pod's volume with its note, the file in which the pod keeps its own state.
-// It also cleans up the staged directories of earlier restores. If a crash came after the note had
-// committed a restore, its directory now becomes the data directory. A directory for a point that
-// the flags no longer ask for is removed.
+//
+// It also handles the staged directories, in which earlier restores have prepared their data. If
+// the note lists the restore as ended, a crash has interrupted its last step, and the directory now
+// becomes the data directory. Any other staged directory is removed, unless the flags still ask for
+// its restore point.
 func openVolume(cfg *config.Config) (v *volume, err error) {
 	v = &volume{fsys: files.OS(), dir: filepath.Clean(cfg.DataDir), logDir: datadir.WALDir(cfg.DataDir, cfg.WALDir)}
 	if v.note, err = files.ReadJSON[note](v.fsys, v.notePath()); err != nil {
@@ -125,9 +127,10 @@ func (v *volume) moveRemoved() error {
 	return v.update(func(n *note) { n.Removed, n.ServedIn = false, "" })
 }
 
-// settle carries out the verdict about a point's restore on this volume. Writing the note commits
-// the verdict: after a later crash, openVolume finishes moving the directories. recordedCluster is
-// the cluster that the record (the release's ConfigMap) names.
+// settle carries out the pod's decision about the restore of a point: it keeps the data directory,
+// or replaces it with the restored data or an empty directory. Writing the note commits the
+// decision: after a later crash, openVolume finishes moving the directories. recordedCluster is the
+// cluster that the record (the Helm release's ConfigMap) names.
 func (v *volume) settle(point string, decided verdict, recordedCluster string) error {
 	// Once the note lists the point, its staged directory replaces the data directory. So the
 	// staged directory gets its final form first:

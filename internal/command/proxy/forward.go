@@ -124,8 +124,8 @@ func (f *forwarder) rewriteOf(service, method string) (rewrite, error) {
 	return rw, err
 }
 
-// unaryHandler returns the handler of a unary method. It forwards each call to a member. Only
-// requests for the member list are answered by listMembers, if it is set.
+// unaryHandler returns the handler of a unary method, which forwards each call to a member. The
+// exception is MemberList: if f.listMembers is set, that function answers the call instead.
 func (f *forwarder) unaryHandler(method string, rw *rewrite) grpc.MethodHandler {
 	return func(
 		srv any, ctx context.Context, decode func(any) error, interceptor grpc.UnaryServerInterceptor,
@@ -252,8 +252,8 @@ func (r *rewrite) forwardRequest(client grpc.ServerStream, member grpc.ClientStr
 	return nil // after io.EOF the member has ended the stream, and RecvMsg returns the reason
 }
 
-// sendResponses forwards the responses of a stream and returns the error with which the member
-// ended it.
+// sendResponses forwards the member's responses to the client until the member ends the stream. It
+// returns nil after a normal end. Otherwise it returns the error of receiving or sending.
 func (r *rewrite) sendResponses(member grpc.ClientStream, client grpc.ServerStream) error {
 	for {
 		resp := r.newResponse()

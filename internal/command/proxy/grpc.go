@@ -128,12 +128,13 @@ type GRPCProxy struct {
 func NewGRPC(cfg GRPCConfig) (*GRPCProxy, error) {
 	cfg.Members.Logger = cfg.Logger.Named("client")
 
-	// The client for the requests of the proxy itself logs in as its own user, and keeps the
-	// interceptors of clientv3.
+	// The proxy has three clients. p.own lists the members and registers the proxy. It logs in as
+	// cfg.User, and must not get the dial options below.
 	ownConfig := cfg.Members
 	ownConfig.Username, ownConfig.Password = cfg.User, cfg.Password
 
-	// The following options are for the two clients that forward calls.
+	// The following options are for the other two clients: client forwards short calls, and
+	// longLivedClient forwards long-lasting ones.
 	cfg.Members.DialOptions = append(cfg.Members.DialOptions,
 		grpc.WithConnectParams(grpc.ConnectParams{
 			MinConnectTimeout: connectTimeout,
@@ -165,9 +166,8 @@ func NewGRPC(cfg GRPCConfig) (*GRPCProxy, error) {
 		return nil, errors.Join(fmt.Errorf("connect to the members: %w", err), client.Close())
 	}
 
-	// The proxy also calls the methods of client itself, as in health checks, and useNamespace
-	// affects only these calls. Forwarded calls go directly to the gRPC connection, and get the
-	// namespace from their rewrites.
+	// Add the namespace to the calls that the proxy makes through the methods of client, such as
+	// health checks. Forwarded calls bypass these methods; forwarder.rewrites adds it to them.
 	useNamespace(client, cfg.Namespace)
 
 	ctx, cancel := context.WithCancel(context.Background())
@@ -256,7 +256,9 @@ func (g *GRPCProxy) newServer() (err error) {
 		},
 		decodeAll: g.cfg.LogCalls,
 	}
-	// ensureFresh needs decoded messages, so Ordered uses the rewrites even without a namespace.
+
+	// Ordered compares the revisions of responses. The forwarder decodes messages for their
+	// rewrites, so Ordered needs the rewrites even without a namespace.
 	if g.cfg.Namespace != "" || g.cfg.Ordered {
 		f.rewrites = namespace(g.cfg.Namespace).rewrites(g.cfg.Ordered)
 	}
@@ -268,11 +270,11 @@ func (g *GRPCProxy) newServer() (err error) {
 	}
 
 	for _, service := range forwardedServices() {
-		own, err := f.forwardingDesc(service)
+		desc, err := f.forwardingDesc(service)
 		if err != nil {
 			return err
 		}
-		g.rpc.RegisterService(own, f)
+		g.rpc.RegisterService(desc, f)
 	}
 	return nil
 }

@@ -214,9 +214,12 @@ func (t *TCPProxy) recordResult(e *endpoint, err error) {
 // requires a very small one.
 const zeroWeight = 0.01
 
-// orderEndpoints returns the endpoints in the order in which a new connection tries them. Endpoints
-// that are down come last. If all are down they are tried before their RetryDelay is over, so that
-// the next client finds a cluster that has restarted.
+// orderEndpoints returns all endpoints in the order in which a new connection tries them: those
+// that are up first, and among them the lowest priority first. Within a priority, the order is
+// random by weight, or rotates with each call if there are no weights.
+//
+// Endpoints that are down are included at the end. So a client finds a cluster that has restarted
+// without waiting for RetryDelay.
 func (t *TCPProxy) orderEndpoints() []*endpoint {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -235,8 +238,8 @@ func (t *TCPProxy) orderEndpoints() []*endpoint {
 			// the chance of having the lowest rank is proportional to the weight.
 			ranks[e] = rand.ExpFloat64() / max(float64(e.weight), zeroWeight)
 		} else {
-			// Endpoints without weights take turns: the rank is the distance from the index turn,
-			// counted forward around the list.
+			// Round robin: the endpoint at index t.mu.turn gets rank 0, the next one rank 1, and so
+			// on around the list.
 			ranks[e] = float64((i - t.mu.turn + len(all)) % len(all))
 		}
 	}

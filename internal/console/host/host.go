@@ -131,7 +131,8 @@ func (c browserCredentials) GetRequestMetadata(context.Context, ...string) (map[
 // RequireTransportSecurity implements credentials.PerRPCCredentials.
 func (browserCredentials) RequireTransportSecurity() bool { return false }
 
-// RoundTrip implements http.RoundTripper for the HTTP paths of all members. It only reads.
+// RoundTrip implements http.RoundTripper for requests to any member. It accepts only GET requests.
+// A request for the console's own member is served in this process, without a connection.
 func (b *Browser) RoundTrip(r *http.Request) (*http.Response, error) {
 	if r.Method != http.MethodGet {
 		return nil, fmt.Errorf("the console of a member sends no %s requests", r.Method)
@@ -142,8 +143,8 @@ func (b *Browser) RoundTrip(r *http.Request) (*http.Response, error) {
 		}
 	}
 
-	// The request is for another member. It must have a token, because that member could otherwise
-	// take the user from this member's certificate.
+	// The request is for another member. Without a token, that member could take the user from this
+	// member's certificate. So a request without a token gets an invalid one.
 	r = r.Clone(r.Context())
 	if r.Header.Get("Authorization") == "" {
 		r.Header.Set("Authorization", noUser)

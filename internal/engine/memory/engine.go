@@ -122,8 +122,8 @@ func Open(dir string, opts Options) (*Engine, error) {
 	return e, nil
 }
 
-// Commit implements engine.Engine. It refuses a batch with an empty key or with an entry too large
-// for a checkpoint, as a whole.
+// Commit implements engine.Engine. It refuses the whole batch if a put has an empty key, or if its
+// key or value is too large for a checkpoint.
 func (e *Engine) Commit(b *engine.Batch) error {
 	e.commitMu.Lock()
 	defer e.commitMu.Unlock()

@@ -295,7 +295,9 @@ func (l *checkpointLoader) loadFile(number uint64) error {
 	return nil
 }
 
-// addBlock adds the entries of a full checkpoint to the leaves, or applies changes to the tree.
+// addBlock adds a block of a checkpoint file to the version being loaded. A block of the full
+// checkpoint holds finished leaves, which are only collected. A block of a later file holds puts
+// and deletes, which are applied to the tree.
 func (l *checkpointLoader) addBlock(d *decodedBlock) {
 	if d.operations == nil { // the block is of the full checkpoint
 		l.leaves = append(l.leaves, d.leaves...)
@@ -446,8 +448,8 @@ func (d *directory) Remove(name string) error {
 	return nil
 }
 
-// List returns the names in the directory. It also updates d.retained: files that the retainer has
-// removed meanwhile are no longer in it.
+// List returns the names in the directory, including those of files whose removal is scheduled. It
+// also drops the files that are gone from d.retained.
 func (d *directory) List() ([]string, error) {
 	entries, err := d.fsys.ReadDir(d.path)
 	if err != nil {

@@ -225,14 +225,15 @@ func (c *checkpointReader) fillRound() (n int, last bool, err error) {
 	return n, false, nil
 }
 
-// readBlock reads a block without decoding it. It returns false if the footer is next.
+// readBlock reads the next block into b, without verifying or decoding its content. It returns
+// false if it finds the footer instead, and has then read the footer's first 4 bytes.
 //
 // The header of a block has three fields of 4 bytes: the length of the stored content, its
 // uncompressed size, and the block's crc.
 //
-// readBlock updates two checksums. c.checksum is the total checksum of the file. b.headerCRC covers
-// the first two fields. Later, decode adds the content to it and compares the result with
-// b.storedCRC.
+// The block's crc covers the first two fields and the content. readBlock computes it over these
+// fields, in b.headerCRC, and block.decode completes and checks it. readBlock also adds the header
+// to c.checksum, the total checksum of the file.
 func (c *checkpointReader) readBlock(b *block) (more bool, err error) {
 	h, err := c.readFixed(4)
 	if err != nil {

@@ -419,7 +419,8 @@ func (n *node) ascend(lo, hi []byte, fn func(key, value []byte) bool) bool {
 	return true
 }
 
-// descend is ascend in descending order.
+// descend calls fn for the entries in [lo, hi), from the highest key down, until fn returns false.
+// A nil hi means no limit. descend returns false if fn did.
 func (n *node) descend(lo, hi []byte, fn func(key, value []byte) bool) bool {
 	if n.leaf() {
 		end := len(n.slots) // the index after the last entry below hi

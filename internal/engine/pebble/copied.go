@@ -141,10 +141,11 @@ func (o Options) tryOpen(view copiedFS) error {
 	return db.Close()
 }
 
-// materialize changes the files of the copy to the state that the view shows: it cuts the manifest,
-// and removes the markers of newer manifests.
+// materialize changes the files on disk to match what c shows, so that the copy can be opened
+// without c. It truncates the manifest to c.manifestBytes, and removes the markers of newer
+// manifests.
 func (c copiedFS) materialize() error {
-	if c.manifest == "" { // the directory has no manifest, and the view shows it unchanged
+	if c.manifest == "" { // the directory has no manifest or only empty ones, so c hides nothing
 		return nil
 	}
 
@@ -171,9 +172,9 @@ func (c copiedFS) materialize() error {
 	return errors.Join(d.Sync(), d.Close())
 }
 
-// truncateManifest replaces the manifest by its visible part.
+// truncateManifest replaces the manifest file by a copy of its first c.manifestBytes bytes.
 func (c copiedFS) truncateManifest() error {
-	// copiedFS.Open shows only the visible part.
+	// c.Open returns a file that ends after c.manifestBytes.
 	from, err := c.Open(c.manifest)
 	if err != nil {
 		return err

@@ -60,8 +60,10 @@ var (
 
 const dirMode = 0o700
 
-// wrapError wraps an error of Pebble with the operation and the directory, and with
-// engine.ErrCorrupt if it reports damaged data.
+// wrapError adds the name of the operation op to an error of Pebble, and returns nil for nil. A
+// closed or read-only database and damaged data are reported as engine.ErrClosed,
+// engine.ErrReadOnly and engine.ErrCorrupt. Damage and other errors may also get advice for the
+// operator.
 func (e *Engine) wrapError(op string, err error) error {
 	switch {
 	case err == nil:
@@ -171,7 +173,8 @@ func (e *Engine) Get(key []byte) ([]byte, error) {
 	return e.getValue(e.db, key)
 }
 
-// getValue returns a copy of a value, because the original bytes belong to Pebble's cache.
+// getValue reads the value of a key from r, or returns engine.ErrNotFound. The result is a copy,
+// because Pebble owns the original bytes.
 func (e *Engine) getValue(r pebble.Reader, key []byte) ([]byte, error) {
 	if len(key) == 0 { // Commit refuses empty keys
 		return nil, engine.ErrNotFound

@@ -62,8 +62,8 @@ type orderedFS struct {
 // markerPrefix is the prefix of the names of Pebble's markers.
 const markerPrefix = "marker."
 
-// Create implements vfs.FS. It syncs the directory before it creates a marker. It wraps manifests
-// and tables, see manifestFile and tableFile.
+// Create implements vfs.FS. It syncs the directory before it creates a marker. A new manifest
+// refuses all writes after a write or a sync has failed. A new table buffers small writes.
 func (o orderedFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
 	if err := o.syncBeforeMarker(name); err != nil {
 		return nil, err

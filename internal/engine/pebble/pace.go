@@ -41,8 +41,9 @@ func (p *pacer) Started() {
 	p.stepBegan, p.commitsSeen = time.Now(), p.scheduler.commits.Load()
 }
 
-// CumulativeStats implements pebble.CompactionGrantHandle. It ends the current step with a pause,
-// if one is due. Pebble calls it whenever the compaction has written 128 keys or a table (v2.1.7,
+// CumulativeStats implements pebble.CompactionGrantHandle. It throttles the compaction by sleeping
+// in proportion to the time worked since the last pause. An urgent compaction is not throttled.
+// Pebble calls it whenever the compaction has written 128 keys or a table (v2.1.7,
 // internal/compact/run.go), and allows it to block.
 func (p *pacer) CumulativeStats(pebble.CompactionGrantHandleStats) {
 	worked := time.Since(p.stepBegan)

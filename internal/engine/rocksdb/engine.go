@@ -231,8 +231,8 @@ func (e *Engine) GetDurable(key []byte) ([]byte, error) {
 	return e.getValue("durable", e.persisted, key)
 }
 
-// getValue returns a copy of a value, because the result must stay valid after Close. RocksDB pins
-// the original bytes in its own memory until found.slice is destroyed, so one copy is enough.
+// getValue returns the value of a key, or engine.ErrNotFound. The value is a copy in Go's memory,
+// so it stays valid after Close. op names the operation in errors.
 func (e *Engine) getValue(op string, options *C.rocksdb_readoptions_t, key []byte) ([]byte, error) {
 	if len(key) == 0 { // Commit refuses empty keys
 		return nil, engine.ErrNotFound
@@ -246,6 +246,7 @@ func (e *Engine) getValue(op string, options *C.rocksdb_readoptions_t, key []byt
 		return nil, engine.ErrNotFound
 	}
 
+	// found.data points into RocksDB's memory, and is valid only until found.slice is destroyed.
 	value := bytes.Clone(bytesView(found.data, found.length))
 	C.rocksdb_pinnableslice_destroy(found.slice)
 	return value, nil
@@ -291,8 +292,10 @@ func (e *Engine) Compact() error {
 	return e.checkStopped("compact")
 }
 
-// Close implements engine.Engine. It ends compactions, waits for all other running calls, and
-// flushes. If an error has stopped the engine, Close does not flush, and returns this error.
+// Close implements engine.Engine. It aborts a running Compact, waits for all running calls, and
+// flushes the memtables unless the engine is read-only. If an error has stopped the engine, Close
+// does not flush, and returns this error. Snapshots that are still open are closed, and reported as
+// an error too.
 func (e *Engine) Close() error {
 	if !e.gate.Close() {
 		return fmt.Errorf("rocksdb: close: %w", engine.ErrClosed)
@@ -383,8 +386,8 @@ func (e *Engine) Snapshot() (engine.Snapshot, error) {
 	return s, nil
 }
 
-// releaseSnapshots releases the snapshots that were not closed, and returns an error if there were
-// any. No call may be running.
+// releaseSnapshots closes the snapshots that are still open, and reports them as leaked in its
+// error. All calls on the engine and its snapshots must have ended.
 func (e *Engine) releaseSnapshots() error {
 	e.snapshots.Lock()
 	leaked := e.snapshots.open

@@ -259,7 +259,7 @@ func openUntorn(dir string, opts Options, retained *retainedFiles) (*C.rocksdb_t
 	// process uses the manifest.
 	manifest, tornAt, _ := checkManifest(dir) // after an error, tornAt is notTorn
 	if !hasEarlierState(tornAt) {
-		return nil, err
+		return nil, err // nothing is torn, or nothing would remain of the manifest
 	}
 	tail, truncateErr := truncateFile(manifest, tornAt)
 	if truncateErr != nil {
@@ -309,10 +309,10 @@ func appendFile(path string, tail []byte) error {
 	return errors.Join(err, f.Close())
 }
 
-// openUntornReadOnly is openUntorn for a database that must not be changed. It first tries to open
-// dir as it is. If RocksDB reports damage, and the last change of the manifest is torn, it opens a
-// temporary directory instead. That directory has a copy of the manifest without the torn change,
-// and symbolic links to all other files.
+// openUntornReadOnly opens a database for reading, even if a power cut has torn the last change of
+// its manifest. It changes nothing in dir. If RocksDB reports damage and that change is torn, it
+// opens a temporary directory instead. That directory has a copy of the manifest without the torn
+// change, and symbolic links to all other files.
 //
 // linkDir is the path of the temporary directory, or empty if there is none. The caller must remove
 // that directory after closing the database.
@@ -328,7 +328,7 @@ func openUntornReadOnly(dir string, opts Options) (db *C.rocksdb_t, linkDir stri
 		return db, "", err
 	}
 	if !hasEarlierState(tornAt) {
-		return nil, "", err
+		return nil, "", err // nothing is torn, or nothing would remain of the manifest
 	}
 
 	// Try again without the torn change. If that fails too, the caller gets the first error, which

@@ -237,9 +237,10 @@ func (c *fieldComparison) compareTexts(f field, a, b string) bool {
 	return true
 }
 
-// nameItems returns the items of two lists with their names, if each is an object with a field
-// "name", as containers are. ok is also false if b repeats a name, or if the order has changed,
-// which a comparison by names would not show.
+// nameItems returns the items of two lists with their names, so that the lists can be compared by
+// name. That requires each item to be an object with a field "name", like the containers of a Pod.
+// ok is false otherwise. It is also false if b repeats a name, or if the shared names come in
+// another order, which a comparison by name would not show.
 func nameItems(a, b []string) (namedA, namedB []named, ok bool) {
 	if namedA, ok = findNames(a); !ok {
 		return nil, nil, false
@@ -272,8 +273,8 @@ func nameItems(a, b []string) (namedA, namedB []named, ok bool) {
 // maxNamedFields bounds the size of the objects in which findNames looks for a name.
 const maxNamedFields = 100
 
-// findNames returns the items with the values of their fields "name". ok is false unless each item
-// is an object with such a field.
+// findNames pairs each item of a list with the value of its field "name". ok is false unless each
+// item is an object with a name that is not empty, and with at most maxNamedFields fields.
 func findNames(items []string) (all []named, ok bool) {
 	for _, item := range items {
 		if item[0] != '{' {

@@ -37,7 +37,7 @@ type pair struct {
 
 // writePair writes a changed line as a removed line and an added line, with the differing part
 // marked. If the changes spread over a long stretch, it writes two such lines for each changed
-// part.
+// part. Once the output has reached w.maxLines, further lines are only counted in w.More.
 func (w *writer) writePair(p pair) {
 	if w.isFull() {
 		w.More += 2 // the removed and the added line
@@ -53,7 +53,8 @@ func (w *writer) writePair(p pair) {
 	}
 
 	for _, h := range parts {
-		// If the difference is full, the loop goes on, so that begin counts the remaining lines.
+		// begin returns false once the output is full. The loop goes on, so that begin counts the
+		// lines of the remaining parts too.
 		if !w.begin(p.path, 2) {
 			continue
 		}
@@ -205,8 +206,10 @@ func cutStart(text string, most int) string {
 	return ellipsis + text[start:]
 }
 
-// escape returns a text with Go's escape sequences for control characters and invalid bytes. In a
-// marked part, it also escapes tabs, joiners and other characters that readers cannot tell apart.
+// escape makes a text safe to print on one line. It writes Go's escape sequences for invalid bytes,
+// line ends, and characters that control a terminal or hide text. isMarked says that the text is
+// the highlighted part of a change. Tabs, joiners and other invisible characters are then escaped
+// too, so that the reader can see the change.
 func escape(text string, isMarked bool) string {
 	var b strings.Builder
 	for len(text) > 0 {

@@ -39,8 +39,9 @@ func (m *matcher) align(a, b []string, fn func(i, j int)) {
 	}
 }
 
-// findHunks returns the parts in which two sequences differ. If the search is too expensive, one
-// hunk reaches from the first difference to the last.
+// findHunks returns the parts in which two sequences differ, in order. If the search is too
+// expensive, one hunk reaches from the first difference to the last. Equal sequences yield one
+// empty hunk.
 func (m *matcher) findHunks(a, b []string) []hunk {
 	// Skip the common prefix and cut off the common suffix. If both sequences have items left,
 	// search for common ones among them.

@@ -113,7 +113,8 @@ func (o *outline) openField(line, indent int, text string) {
 // nameDistance is how many lines of an item are searched for its name.
 const nameDistance = 50
 
-// findName returns the field "name" of the item that begins at a line, "" if it has none.
+// findName returns the value of the field "name" of the list item that begins at a line. It returns
+// "" if that field is neither on this line nor on the next nameDistance lines of the item.
 func (o *outline) findName(line int) string {
 	// The first field of the item follows the dash.
 	dashIndent, item := splitIndent(o.lines[line])

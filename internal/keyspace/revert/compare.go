@@ -33,8 +33,9 @@ func (c Change) isSame() bool {
 		c.Before.Lease == c.After.Lease
 }
 
-// Compare calls fn, in the order of the keys, for each key whose value or lease in the second state
-// differs from that in the first.
+// Compare calls fn for each key that differs between the states from and to, in the order of the
+// keys. A key differs if only one state has it, or if its values or leases differ. k selects the
+// keys to read from the cluster. It does not filter saved keys.
 func (c *Client) Compare(ctx context.Context, k Keys, from, to State, fn func(Change) error) error {
 	before, after := c.newCursor(k, from), c.newCursor(k, to)
 	// The cursors read the cluster's keys without values. The loader reads the values of each key
@@ -287,7 +288,8 @@ func (c *cursor) peek(ctx context.Context) (*mvccpb.KeyValue, error) {
 	return c.page[0], nil
 }
 
-// readPage reads the next page of keys from the cluster, or the next saved key.
+// readPage refills c.page, and sets c.atEnd if no keys follow. A page from the cluster has up to
+// pageKeys keys, without values. A page of saved keys has a single key.
 func (c *cursor) readPage(ctx context.Context) error {
 	if c.saved != nil {
 		kv := &mvccpb.KeyValue{}
@@ -342,8 +344,8 @@ func (f *recordFile) add(record proto.Message) error {
 	return nil
 }
 
-// writeTail moves the records in memory to the file. It creates the file first if there is none,
-// and removes the file's name.
+// writeTail moves the records in f.tail to the end of the file. The first call creates the file and
+// unlinks it at once, so that it disappears however the process ends.
 func (f *recordFile) writeTail() error {
 	if f.file == nil {
 		file, err := os.CreateTemp(f.dir, "dolmen-")

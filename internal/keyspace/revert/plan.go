@@ -47,9 +47,11 @@ const (
 	TooLarge       = "it is larger than the cluster accepts (--max-request-bytes)"
 )
 
-// Add applies the rules for leases to a step, and calls fn with it. Unless the step is skipped, Add
-// also keeps it for Write. If the rules leave the step without an effect, Add drops it and does not
-// call fn. Each key may have only one step.
+// Add adds a step to the plan for Write, and reports it to fn. Each key may have only one step.
+//
+// If the key has a lease before or after the step, p.Leased and p.WithoutLease decide whether the
+// step is skipped or loses an ended lease. A skipped step is reported but never written. If a step
+// changes nothing without its ended lease, it is neither reported nor written.
 func (p *Plan) Add(ctx context.Context, s Step, fn func(Step) error) error {
 	hasLease := s.Before.GetLease() != 0 || s.After.GetLease() != 0
 	if s.Skipped == "" && hasLease {
@@ -192,8 +194,8 @@ func (p *Plan) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
 	return w.result, err
 }
 
-// writeSteps writes those steps of p.kept for which condition returns true. It ignores the steps
-// before the index first. When it returns nil, w has no pending steps.
+// writeSteps writes the steps of p.kept, beginning at the index first. It leaves out those for
+// which condition returns false. When it returns nil, w has no pending steps.
 func (p *Plan) writeSteps(ctx context.Context, w *stepWriter, first int, condition func(Step) bool) error {
 	steps := p.kept.read()
 	for i := 0; ; i++ {

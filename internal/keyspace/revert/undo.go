@@ -34,9 +34,11 @@ type Undo struct {
 	plan Plan
 }
 
-// Steps calls fn for each key that differs between the preview and the target, in the order of the
-// keys. It leaves out the keys that u.DeletedOnly or u.Window exclude. fn also gets the steps that
-// are skipped. Steps keeps the others, with their values, for Write.
+// Steps plans the undo without changing any key. It calls fn with a step for each key that differs
+// between the preview and the target, in the order of the keys. It leaves out the keys that
+// u.DeletedOnly or u.Window exclude. With u.WithoutLease, it also leaves out keys that differ only
+// by an ended lease. A step with Skipped set is only reported to fn. All other steps are also kept
+// for Write.
 func (u *Undo) Steps(ctx context.Context, fn func(Step) error) error {
 	u.plan = Plan{Client: u.Client, WithoutLease: u.WithoutLease, Leased: u.Leased, Dir: u.Dir}
 	var window *windowReader
@@ -97,10 +99,11 @@ func (c *Client) newWindowReader(k Keys, w *Window) *windowReader {
 	return &windowReader{Window: w, cursor: c.newCursor(k, w.End), seed: maphash.MakeSeed()}
 }
 
-// check reports whether a key changed in the window, and whether it changed again between the end
-// of the window and the preview. The window begins at the target of the undo: c.After is the key
-// there, and c.Before is the key at the preview.
+// check reports whether the key of c changed in the window, and if so, whether it changed again
+// afterwards. It compares the key in three states, from the oldest to the newest: the undo's target
+// (where the window begins), the end of the window, and the preview.
 func (r *windowReader) check(ctx context.Context, c Change) (changedInWindow, changedAgain bool, err error) {
+	// c is the change that the undo would make, so it leads backwards in time.
 	atTarget, atPreview := c.After, c.Before
 	atEnd, err := r.find(ctx, c.Key())
 	if err != nil {

@@ -31,8 +31,9 @@ var ErrNoOlder = errors.New("there are no older versions")
 
 var errCompactedMeanwhile = errors.New("the history was compacted while it was read; run the command again")
 
-// ListVersions calls fn for each version and each deletion of the keys, in the order of revisions.
-// It returns the revision of the compaction, 0 if there was none.
+// ListVersions calls fn for each put and deletion of the keys that the cluster still has, in the
+// order of revisions. It returns the revision at which the history is compacted, or 0 if it is
+// complete. For the time up to a compaction, see VersionOptions.Older.
 func (c *Client) ListVersions(
 	ctx context.Context, k Keys, o VersionOptions, fn func(*mvccpb.Event) error,
 ) (compacted int64, err error) {
@@ -92,12 +93,14 @@ func (c *Client) readRest(
 	return err
 }
 
-// listWithOlder lists the versions up to a compaction with o.Older, and then the events after it.
-// It reads these events first and keeps them: o.Older may take so long that the next compaction
-// removes them.
+// listWithOlder lists a history that is compacted at the revision compacted. o.Older lists the
+// versions up to that revision. If it has none, fn gets the version that the compaction has kept,
+// provided that k is a single key. Then fn gets the later events, up to the revision last.
 func (c *Client) listWithOlder(
 	ctx context.Context, k Keys, o VersionOptions, compacted, last int64, fn func(*mvccpb.Event) error,
 ) (err error) {
+	// Save the later events in a temporary file first. o.Older may take so long that the next
+	// compaction removes them from the cluster.
 	later := recordFile{dir: o.Dir}
 	defer func() { err = errors.Join(err, later.close()) }()
 	if err := c.readRest(ctx, k, o, compacted, last, func(e *mvccpb.Event) error { return later.add(e) }); err != nil {
@@ -318,8 +321,9 @@ type progressReader struct {
 	answersTooEarly bool // the member answers progress requests too early
 }
 
-// read returns the revision up to which the stream has brought all events, or 0 if this response
-// does not tell.
+// read takes the next response of the stream. It returns the revision up to which all events have
+// arrived, or 0 if this response does not tell. It must get every response in order, because the
+// first ones show whether the member's answers to progress requests can be trusted.
 func (p *progressReader) read(res *pb.WatchResponse) int64 {
 	switch {
 	case res.Created:

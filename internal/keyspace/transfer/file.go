@@ -111,7 +111,8 @@ func (r *fileReader) readVersion() error {
 	return err
 }
 
-// parseRecord converts the fields of a record. If they are wrong, it returns the reason.
+// parseRecord returns the key, value and lease of a record, which is the JSON object for one key.
+// fields maps the names in that object to their texts. If the record is invalid, reason says why.
 func parseRecord(fields map[string]string) (kv *mvccpb.KeyValue, reason string) {
 	kv = &mvccpb.KeyValue{}
 	if kv.Key, reason = parseBytes(fields, "key"); reason != "" {

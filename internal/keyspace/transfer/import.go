@@ -120,7 +120,8 @@ func (i *Import) compare(ctx context.Context, batch []*mvccpb.KeyValue, fn func(
 	})
 }
 
-// count adds a step to the preview.
+// count counts the key of a step as skipped, created or changed. Unless the key is skipped, count
+// also updates p.Prefix, the common prefix of the keys that will be written.
 func (p *Preview) count(s revert.Step) {
 	switch {
 	case s.Skipped != "":

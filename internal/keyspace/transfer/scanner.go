@@ -113,7 +113,8 @@ func (s *scanner) failAt(expected string) error {
 	return s.fail("found %q instead of %s; the file must be JSON, as dolmen export writes it", found, expected)
 }
 
-// readItems reads a list or an object between two marks. It calls fn at the start of each item.
+// readItems reads a JSON array or object, including its opening and closing bracket. It calls fn at
+// the start of each item, and fn must read that item. A comma after the last item is allowed.
 func (s *scanner) readItems(opening, closing string, fn func() error) error {
 	if _, err := s.expect(opening); err != nil {
 		return err
@@ -123,7 +124,7 @@ func (s *scanner) readItems(opening, closing string, fn func() error) error {
 		if err != nil {
 			return err
 		}
-		// The closing mark comes instead of an item if there are no items, or after a last comma.
+		// No item follows if the array or object is empty, or after a trailing comma.
 		if c != closing[0] {
 			if err := fn(); err != nil {
 				return err
@@ -153,7 +154,8 @@ func (s *scanner) readFields(fn func(name string) error) error {
 	})
 }
 
-// readString reads a string. expected describes it for the error if there is something else.
+// readString reads a JSON string and returns it decoded. expected describes the string for the
+// error that is returned if the input has no string here.
 func (s *scanner) readString(expected string) (text string, err error) {
 	if c, err := s.peek(); err != nil {
 		return "", err

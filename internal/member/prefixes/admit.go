@@ -35,13 +35,13 @@ func (p *limitedPut) comparePrefix(other *limitedPut) int {
 	return cmp.Or(cmp.Compare(p.rule, other.rule), bytes.Compare(p.key[:p.prefixLen], other.key[:other.prefixLen]))
 }
 
-// Admit returns a *Refusal if a put of a request exceeds a limit, and otherwise nil. It judges a
-// transaction by the puts of all its branches, because this member may lag, and so cannot tell
-// which branch will run. It does not block.
+// Admit checks the puts of a request against the limits of their prefixes. It returns a *Refusal if
+// they exceed one, and does not block. It judges a transaction by the puts of all its branches,
+// because this member may lag, and so cannot tell which branch will run.
 //
-// If the caller may not write one of the limited keys, Admit returns nil, and the request is
-// rejected when it is applied. So such a caller learns nothing about the prefix, and cannot use up
-// its rate.
+// who is the user that sends the request. If that user lacks the permission to write one of the
+// limited keys, Admit returns nil, and the request is rejected when it is applied. So such a user
+// learns nothing about the prefix, and cannot use up its rate.
 func (t *Tracker) Admit(req *pb.InternalRaftRequest, who auth.Identity, users *auth.View) error {
 	tab := t.current.Load()
 	if tab == nil || tab.rules == nil {
@@ -70,7 +70,8 @@ func (t *Tracker) Admit(req *pb.InternalRaftRequest, who auth.Identity, users *a
 	if !users.Enabled() || r.isVisibleTo(who, users) {
 		return r
 	}
-	// Hide the usage from this caller. Change a copy, because the log reads r through lastRefusal.
+	// The user has no access to some of the counted keys, and must not learn their usage. Change a
+	// copy, because the log reads r through lastRefusal.
 	censored := *r
 	censored.hidesUsage = true
 	return &censored
@@ -126,8 +127,9 @@ func (t *Tracker) judge(tab *table, puts []limitedPut) *Refusal {
 		from = to
 	}
 
-	// The request takes one token from each of its prefixes that has a limit on the rate. The
-	// tokens are kept in the group, so a prefix that has no group yet is not limited.
+	// The request takes one token from each of its prefixes that has a limit on the rate. If one
+	// prefix has none left, the request returns the tokens that it has taken. A prefix without data
+	// has no group to keep its tokens yet, so its rate is not limited.
 	for from := 0; from < len(puts); from = prefixEnd(puts, from) {
 		if g := puts[from].group; g != nil && g.limit.Rate > 0 && !g.takeToken(t.uptime()) {
 			returnTokens(puts[:from])
@@ -156,7 +158,9 @@ func prefixEnd(puts []limitedPut, from int) int {
 	return to
 }
 
-// judgeSize checks the puts into one prefix, sorted by key, against its limits on bytes and keys.
+// judgeSize checks puts against the limits on bytes and keys of their common prefix, and returns
+// nil if they pass. puts must be sorted by key. Only new keys have to fit. Updates of existing keys
+// are refused only if the old revisions alone exceed the limit on bytes.
 func (t *Tracker) judgeSize(tab *table, puts []limitedPut) *Refusal {
 	first := &puts[0]
 	limit := tab.ruleRoots[first.rule].limit
@@ -178,13 +182,12 @@ func (t *Tracker) judgeSize(tab *table, puts []limitedPut) *Refusal {
 		return nil
 	}
 
-	// Each update of an existing key leaves an old revision behind. To bound this growth, refuse
-	// all puts once the old revisions alone exceed the limit.
+	// Each update of an existing key leaves an old revision behind. This check bounds that growth.
 	if limit.Bytes > 0 && has.OldBytes > limit.Bytes {
 		return tab.refuse(first, kindHistory, has.OldBytes, 0)
 	}
 
-	// Otherwise updates pass, and only the new keys must fit.
+	// Look up which keys are new, and check only those.
 	added := t.sumNewKeys(puts)
 	switch {
 	case exceeds(has.Keys, added.Keys, limit.Keys):
@@ -306,8 +309,8 @@ func (r *Refusal) Unwrap() error {
 	return refusal.New(r.kind.reason(), cause, advice)
 }
 
-// explain returns the cause of the refusal, and advice for the user. Both texts avoid the words of
-// etcd's error for the quota, which would send operators to defragment.
+// explain returns the cause of the refusal, and advice for the user. Neither text may resemble
+// etcd's "database space exceeded": operators would then defragment, which does not help here.
 func (r *Refusal) explain() (cause, advice string) {
 	subject := "prefix " + prefix.Escape(r.name)
 	if r.name == "" { // the limit is shared by the rule's prefixes that have no group of their own
@@ -326,7 +329,7 @@ func (r *Refusal) explain() (cause, advice string) {
 		switch {
 		case r.added > limit.Bytes: // the request would not fit into an empty prefix
 			advice = "write less data there"
-		case r.fitsCompacted && !r.hidesUsage: // this advice would tell something about the usage
+		case r.fitsCompacted && !r.hidesUsage: // with hidesUsage, this advice would reveal too much
 			advice = compact
 		default:
 			advice = "delete keys there and compact"

@@ -54,8 +54,9 @@ func (t *Tracker) Run(ctx context.Context) error {
 	return nil
 }
 
-// mark saves the current counts of each group as marks, from which Page measures rates and growth.
-// It also logs the refusals since the last call, and requests a new count if the table is stale.
+// mark saves the current counts of each group. Page compares later counts with these saved values,
+// the marks, to compute write rates and growth. mark also logs the refusals since the last call,
+// and asks the applier to count the keys again if the table is stale.
 func (t *Tracker) mark() {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -117,11 +117,12 @@ func newTable(rules *prefix.Rules, b bounds) *table {
 	}
 	t.noRuleRoot.childPool = &pool{size: b.first, perParent: b.first, maxName: b.name, recounts: true}
 
-	// A rule without wildcards matches one prefix, so its root always has room for that child.
-	spelledOut := &pool{size: math.MaxInt, perParent: 1, maxName: math.MaxInt}
+	// A rule without wildcards matches only one prefix, so its root has at most one child. All such
+	// roots share a pool that never refuses that child.
+	literalPool := &pool{size: math.MaxInt, perParent: 1, maxName: math.MaxInt}
 	for i, rule := range rules.List() {
 		root := &t.ruleRoots[i]
-		root.name, root.limit, root.childPool = rule.Pattern, &rule.Limit, spelledOut
+		root.name, root.limit, root.childPool = rule.Pattern, &rule.Limit, literalPool
 		if rule.HasWildcard() {
 			root.childPool = &pool{size: b.matched, perParent: b.matched, maxName: b.name, recounts: true}
 		}
@@ -145,8 +146,8 @@ func (t *table) Count(key []byte, change mvcc.Usage, putAt int64) {
 		g.writes.Add(1)
 	}
 
-	// A group without bytes counts no keys, so none of its keys could move to a new child. The
-	// group may therefore get new children again (see closed), or be removed if it has none.
+	// A group is closed to new children while it counts keys that would belong to them. Without
+	// bytes it counts no keys, so it can reopen. If it has no children either, it is removed.
 	if g.bytes.Add(change.Bytes) == 0 {
 		g.closed.Store(false)
 		t.removeEmpty(g)
@@ -175,7 +176,7 @@ func (t *table) groupOf(key []byte) *group {
 		return g
 	}
 	parent := t.childOf(&t.noRuleRoot, key[:first])
-	if parent == &t.noRuleRoot { // there is no room for the first name
+	if parent == &t.noRuleRoot { // the first name has no group, so the second gets none
 		return parent
 	}
 	return t.childOf(parent, key[:second])
@@ -210,9 +211,10 @@ func (g *group) takesKeysOf(name []byte) bool {
 	return g.closed.Load() || len(name) > g.childPool.maxName
 }
 
-// childOf returns the child of parent with a name, and adds it if necessary. It returns parent
-// instead if the name is too long, if parent is closed, or if there is no room for the child. In
-// the last case it closes parent, which then counts the keys of all further children itself.
+// childOf returns the group for the prefix name, and adds it as a child of parent if necessary. If
+// it cannot add the group, it returns parent, which then counts the keys of that prefix. That
+// happens if the name is too long, if parent is closed to new children, or if the pool has no room
+// for the child. In the last case childOf closes parent.
 func (t *table) childOf(parent *group, name []byte) *group {
 	if g := t.find(name); g != nil {
 		return g

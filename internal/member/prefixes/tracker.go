@@ -89,11 +89,13 @@ func (t *Tracker) StateReplaced() {
 	t.Wake()
 }
 
-// CountStep begins or continues to count the keys, if that is necessary. Only the applier may call
-// it.
+// CountStep does one short step of counting the keys by prefix. It begins a new count if one is
+// needed, and does nothing if the present counts are up to date. After the last step, the new
+// counts and their rules take effect. Only the applier may call it.
 func (t *Tracker) CountStep() {
-	// A new count begins if there is no table yet or the rules have changed, even during a count.
-	// It also begins if the table is stale, but only while no count is in progress.
+	// Each count fills a new table. A count begins if there is no table yet or the rules have
+	// changed, even during another count. A stale table is less urgent, and waits until no count is
+	// in progress: its prefixes share a group although there is now room to count them apart.
 	newest := cmp.Or(t.next, t.current.Load())
 	isCounting := t.next != nil
 	isMissingOrOutdated := !t.hasWantedRules(newest)

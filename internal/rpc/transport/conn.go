@@ -385,9 +385,9 @@ func (c *conn) takeReadyFrames() (frames []byte, ended bool) {
 	c.fillOutput()
 	frames = c.mu.out.takeFrames()
 
-	// pingPolicy always allows the client's first ping after a response. responseReady has set
-	// respondedSincePing for that ping, but an earlier ping may have cleared the flag while the
-	// response waited in the buffer. So set the flag again when the response leaves.
+	// A client may ping once after it has received a response. respondedSincePing was set when the
+	// response entered the buffer, but a ping that arrived since then has cleared it. So set it
+	// again now that the response leaves.
 	if c.mu.hasResponse {
 		c.mu.respondedSincePing = true
 		c.mu.hasResponse = false

@@ -78,8 +78,9 @@ func (c *conn) handleHeaders() error {
 	// The ID counts as used even if the request is refused below.
 	c.lastStream = h.id
 
-	// out.lastStream is the stream ID that a GOAWAY names. It follows c.lastStream only until the
-	// final GOAWAY of a drain, because a later GOAWAY must not name a higher ID.
+	// A GOAWAY tells the client the highest stream ID that the server may have processed, which is
+	// out.lastStream. A later GOAWAY must not name a higher ID than an earlier one. So the ID stops
+	// rising once the server has sent the final GOAWAY of a graceful shutdown.
 	if !c.mu.finalGoAwaySent {
 		c.mu.out.lastStream = h.id
 	}
@@ -198,9 +199,9 @@ func (c *conn) handleWindowUpdate(f *http2.WindowUpdateFrame) error {
 	// The streams in the queue have data that waits to be sent.
 	if len(c.mu.out.queue.streams) > 0 {
 		if forConnection && increment >= smallUpdate {
-			// Let the waiting streams use the connection's new window now, before the writer runs.
-			// Otherwise the reader would use the window up, with responses to requests that follow
-			// this frame. After a small update, or one for a stream, the writer fills the output.
+			// Hand the connection's new window to the waiting streams right here. If that were left
+			// to the writer, this goroutine could first use the window up, with responses to
+			// requests that follow this frame. Other updates are left to the writer.
 			c.fillOutput()
 		}
 		c.framesReady()

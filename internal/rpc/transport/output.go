@@ -391,7 +391,8 @@ func (o *output) appendError(s *status.Status) {
 	}
 }
 
-// appendMetadata appends the metadata that a handler has set.
+// appendMetadata appends the metadata that a handler has set, as header fields sorted by name. As
+// gRPC requires, a value is encoded in base64 if its name ends in "-bin".
 func (o *output) appendMetadata(md metadata.MD) {
 	if len(md) == 0 {
 		return

@@ -245,11 +245,13 @@ func (c *conn) endWriteHold() {
 	}
 }
 
-// handlePlainFrame processes a buffered frame without the Framer if it is a plain DATA or HEADERS
-// frame, as most frames of requests are. It returns taken = false for all other frames, and for
-// invalid ones: the Framer reads and checks those. frame is nil if the buffer has only a part of
-// the next frame. first says that it is the first frame of the connection.
-func (c *conn) handlePlainFrame(frame []byte, first bool) (taken bool, err error) {
+// handlePlainFrame is the fast path for plain frames: DATA and HEADERS frames without padding,
+// priority or continuation. It processes such a frame directly in the read buffer and consumes it.
+// For any other frame it returns handled = false, and the caller must read it with the Framer.
+//
+// frame is the next frame, or nil if that is not completely buffered. first says that it is the
+// first frame of the connection.
+func (c *conn) handlePlainFrame(frame []byte, first bool) (handled bool, err error) {
 	// The Framer must see the first frame, which has to be SETTINGS, and any frame within a header
 	// block.
 	if first || c.headers.block.incomplete || frame == nil {
@@ -260,8 +262,8 @@ func (c *conn) handlePlainFrame(frame []byte, first bool) (taken bool, err error
 	kind, flags, id := http2.FrameType(frame[3]), http2.Flags(frame[4]), binary.BigEndian.Uint32(frame[5:])
 	payload := frame[frameHeader:]
 
-	// A plain frame has no padding and no priority, and its header block is complete. So DATA has
-	// no flag and HEADERS only END_HEADERS, apart from END_STREAM.
+	// Apart from END_STREAM, plain DATA has no flag, and plain HEADERS has exactly END_HEADERS. A
+	// frame with an invalid ID or size is left to the Framer, which checks it.
 	plainData := kind == http2.FrameData && flags&^http2.FlagDataEndStream == 0
 	plainHeaders := kind == http2.FrameHeaders && flags&^http2.FlagHeadersEndStream == http2.FlagHeadersEndHeaders
 	plain := plainData || plainHeaders

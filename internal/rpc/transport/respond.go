@@ -113,7 +113,8 @@ func (st *stream) respond(v any) error {
 	return nil
 }
 
-// respondMarshaler is respond for a message that encodes itself.
+// respondMarshaler sends the response of a unary call, uncompressed and followed by the status OK.
+// The size of the response decides when it is encoded, and into which buffer.
 func (st *stream) respondMarshaler(raw Marshaler) {
 	// A response that fits one frame goes directly into the output buffer, if flow control allows
 	// it.
@@ -240,9 +241,9 @@ func (st *stream) sendInPlace(raw Marshaler) bool {
 		return false // the stream's quota is used up
 	}
 
-	// A Batchable message can share a write with later messages in two ways. If it has a batch,
-	// addTo keeps responseReady from waking the writer, and the batch wakes the writer when it is
-	// sent. If another message follows at once, responseReady is left to that message.
+	// Wake the writer, unless the message can share a write with later ones. If the message belongs
+	// to a batch, the writer is woken when that batch is sent. If another message follows at once,
+	// that message wakes the writer.
 	if batchable, ok := raw.(Batchable); ok {
 		if batch := batchable.Batch(); batch != nil {
 			st.c.addTo(batch)
@@ -384,8 +385,8 @@ func compress(c encoding.Compressor, data []byte) ([]byte, error) {
 	return out.Bytes(), nil
 }
 
-// decompress returns the decompressed data. It fails if that is more than limit bytes, without
-// allocating more. The error texts are grpc-go's.
+// decompress returns the decompressed data. It fails if that is more than limit bytes, and then
+// stops without decompressing the rest. The error texts are grpc-go's.
 func decompress(c encoding.Compressor, data []byte, limit int) ([]byte, error) {
 	r, err := c.Decompress(bytes.NewReader(data))
 	if err != nil {

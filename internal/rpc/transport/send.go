@@ -156,9 +156,10 @@ func (st *stream) writeDataFrame(n int64) {
 	o.window -= n
 
 	// A client replies to data with frames such as window updates. Credit it with these frames, so
-	// that they do not count against the flood limit. A small frame earns no credit if it ends
-	// within an element of pending, which means that a window has cut it short. Otherwise each tiny
-	// window update would earn the credit for the next one, and the client could go on without end.
+	// that they do not count against the flood limit.
+	//
+	// A frame that a tiny window has cut short, in the middle of an element of box.pending, earns
+	// no credit. Otherwise each tiny window update would pay for the next one, without end.
 	cutShort := n < smallPiece && !endsPiece
 	if !cutShort {
 		st.c.flood.earned.Add(repliesToData + n/bytesPerReply)

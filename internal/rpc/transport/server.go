@@ -282,7 +282,8 @@ func (s *Server) Serve(ln net.Listener, web http.Handler) error {
 	}
 }
 
-// serveConn serves one connection until it ends, and closes it.
+// serveConn serves one connection until it ends, and closes it. If Config.CountConnection refuses
+// the connection, serveConn at most tells the client the reason.
 func (s *Server) serveConn(nc net.Conn, web http.Handler) {
 	var state *tls.ConnectionState
 	if secure, ok := nc.(*tls.Conn); ok {
@@ -394,7 +395,7 @@ func (s *Server) Shutdown(ctx context.Context) error {
 	defer close(s.stopped)
 
 	for ln := range s.mu.listeners {
-		_ = ln.Close() // Serve reports a failure of the listener
+		_ = ln.Close() // the listener is not used again, so its error does not matter
 	}
 	noConns := len(s.mu.conns) == 0
 	for c := range s.mu.conns {
@@ -438,8 +439,11 @@ func (s *Server) runOnWorker(st *stream) {
 	}
 }
 
-// workerLoop runs requests one after the other. Handlers have deep stacks, and growing a stack
-// costs more than a small request. Reusing the goroutine saves that cost.
+// workerLoop serves the request of st, and then further requests from s.work. It returns when it
+// has been idle for workerIdleTimeout, after maxWorkerRequests, or when the server has stopped.
+//
+// Handlers have deep stacks, and growing a stack costs more than a small request. Reusing the
+// goroutine saves that cost.
 func (s *Server) workerLoop(st *stream) {
 	st.serveRequest()
 

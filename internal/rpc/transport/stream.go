@@ -116,9 +116,11 @@ const (
 	formatCompressed = 1
 )
 
-// receiveData processes a DATA frame with the payload data. frameLength also includes the padding.
-// last is true if the frame ends the client's side. start says that the caller must now start the
-// stream's handler. Called by the reader, with the lock.
+// receiveData adds data, the payload of a DATA frame, to the stream's inbox. frameLength is the
+// length of the payload with its padding. last is true if the frame ends the client's side.
+//
+// If start is true, the caller must now start the stream's handler. The error is an
+// http2.StreamError, and means that the frame violates HTTP/2. Called by the reader, with the lock.
 func (st *stream) receiveData(data []byte, frameLength int, last bool) (start bool, err error) {
 	in := &st.inbox
 	if in.ended {
@@ -306,8 +308,10 @@ func (l *largeMessages) grantWaiting() {
 	}
 }
 
-// extendWindow extends the stream's window if the incomplete message does not fit it, or queues the
-// stream until there is room for that.
+// extendWindow lets the client send the rest of a gRPC message that does not fit the stream's
+// flow-control window. The extra window is called a grant, and maxLarge limits the sum of a
+// connection's grants. If the stream cannot get its grant now, it waits in a queue, which
+// grantWaiting serves.
 func (st *stream) extendWindow() {
 	in := &st.inbox
 
@@ -330,8 +334,9 @@ func (st *stream) extendWindow() {
 	large.waiting = append(large.waiting, st)
 }
 
-// tryExtendWindow extends the window to cover the rest of the incomplete message, if the limit
-// maxLarge allows it. It reports whether the window now covers the message.
+// tryExtendWindow gives the stream a grant, which is the extra flow-control window that the client
+// needs to send the rest of the incomplete message. It reports whether the window now covers the
+// message. If it returns false, the connection's grants would have exceeded maxLarge.
 func (st *stream) tryExtendWindow() bool {
 	in, large := &st.inbox, &st.c.mu.large
 	shortfall := int64(in.incoming.missing()) - in.window
@@ -339,9 +344,8 @@ func (st *stream) tryExtendWindow() bool {
 		return true
 	}
 
-	// maxLarge limits the sum of the grants, which are the extra windows on this connection. It
-	// does not apply if no other gRPC message has a grant, so that even a message above the limit
-	// can be completed. large.granted includes the grants for HTTP bodies.
+	// maxLarge does not apply if no other gRPC message has a grant, so that even a message above
+	// the limit can be completed. large.granted includes the grants for HTTP bodies.
 	anyMessageHasGrant := large.granted-large.bodies > 0
 	if anyMessageHasGrant && large.granted+shortfall > maxLarge {
 		return false // releaseGrant tries again when another message is complete
@@ -509,9 +513,10 @@ type earlyResponse struct {
 	grpc *status.Status
 }
 
-// refuseRequest returns the error response to a request that is not served, and nil for any other
-// request. The reason is a refused connection or an invalid header. Errors about headers have
-// grpc-go's texts.
+// refuseRequest returns the error response for a request that must be refused, or nil if the
+// request can be served. A request is refused if its whole connection is refused, its header is
+// invalid, its timeout is 0, or its gRPC method is unknown. Except for a refused connection, the
+// texts are those of grpc-go.
 func (c *conn) refuseRequest(r *requestHeader) *earlyResponse {
 	refuse := func(httpStatus int, code codes.Code, format string, args ...any) *earlyResponse {
 		return &earlyResponse{httpStatus, status.Newf(code, format, args...)}

@@ -139,10 +139,12 @@ func (r *leaseRecorder) Renewed() { r.renewed.Inc() }
 // Expired records that a lease has expired while this member led.
 func (r *leaseRecorder) Expired() { r.expired.Inc() }
 
-// RecordTurn records a turn of the applier, which has applied a number of entries together in the
-// time took. If took exceeds slowThreshold, all entries of the turn count as slow. outcomes has the
-// results of those entries that have a request ID. Only the applier calls RecordTurn. It also
-// counts the leases that the turn has granted and revoked.
+// RecordTurn records one turn of the applier, and the leases that the turn has granted and revoked.
+// Only the applier calls it.
+//
+// entries is the number of log entries in the turn, and outcomes has the results of those with a
+// request ID. took is the duration of the whole turn, and is recorded for each request in it. If
+// took exceeds slowThreshold, all entries count as slow.
 func (rec *Recorder) RecordTurn(outcomes []state.Outcome, entries int, took, slowThreshold time.Duration) {
 	rec.turns.Observe(float64(entries))
 	if took > slowThreshold {

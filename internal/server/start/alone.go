@@ -21,21 +21,22 @@ import (
 	"github.com/dolmen-io/dolmen/internal/wal"
 )
 
-// CheckAlone returns datadir.ErrMismatch if the data belongs to a cluster of one member, but the
-// flags describe the member as part of another cluster. The usual cause is a first start without
-// settings. Each such machine would serve a cluster of its own.
+// CheckAlone keeps a member from serving a cluster of its own by mistake. It returns
+// datadir.ErrMismatch if the data belongs to a cluster of one member, but the flags describe the
+// member as part of another cluster. The usual cause is that the machine was first started without
+// settings, and got its flags only later.
 //
 // A cluster that ever had another member passes the check. It has shrunk by removals or by
 // --force-new-cluster, and its last member may still have the old flags.
 //
-// CheckAlone first looks for a conflict in the flags themselves. It then asks the machines that the
-// flags name. If one of them belongs to another cluster, that is an error after a first start
-// without --join. After any other origin, such as a restore, it is logged as a warning.
+// CheckAlone first looks for a conflict in the flags themselves, and then asks the machines that
+// the flags name. Their answers cause an error only if a first start without --join has founded
+// this member's cluster. Otherwise, as after a restore, they cause at most a warning.
 func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result) error {
 	initialClusterURLs := s.listedMembers()
 
-	// Only a restarted member whose flags name other machines can be in conflict with its flags. A
-	// member that resumes its FirstRun is exempt, because its cluster has other members.
+	// Only a restarted member whose flags name other machines can be in conflict with its flags.
+	// FirstRun is set only in a cluster with other members, which passes the check anyway.
 	isRestart := from.Reopened && from.FirstRun == nil
 	hasJoin := len(s.Config.Join) > 0
 	namesMachines := hasJoin || len(initialClusterURLs) >= 2
@@ -80,9 +81,9 @@ type loneMember struct {
 	isListed bool
 }
 
-// checkLoneFlags is the part of CheckAlone that finds conflicts in the flags alone, without asking
-// other machines. The flags must name other machines: --join is set, or --initial-cluster has
-// several members.
+// checkLoneFlags returns datadir.ErrMismatch if the flags show that the operator did not want this
+// cluster of one member. It asks no other machine. The caller must have checked that --join is set,
+// or that --initial-cluster has several members.
 func (s Starter) checkLoneFlags(lone loneMember) error {
 	hasJoin := len(s.Config.Join) > 0
 	switch {
@@ -100,16 +101,19 @@ func (s Starter) checkLoneFlags(lone loneMember) error {
 			datadir.ErrMismatch, s.Config.DataDir, strings.Join(lone.peerURLs, ","), s.Config.Expect)
 	case lone.origin == plainStart && !hasJoin && !lone.isListed:
 		// Without --join, it is --initial-cluster that names other machines, and it lacks this
-		// member's address. The operator has added it after a start with the default address.
+		// member's address. The operator has added the flag after a start with the default address.
 		_, overrideAdvice := s.machinesFlag()
 		return s.explainAlone("--initial-cluster describes another one", overrideAdvice)
 	}
 	return nil
 }
 
-// checkLoneAnswers is the part of CheckAlone that asks the machines in the flags, at addresses.
-// cluster is the ID of this member's cluster. A conflict is an error only if a first start without
-// --join has founded the cluster, which may have been a mistake.
+// checkLoneAnswers asks the machines at addresses, which the flags name, and looks for two
+// conflicts: one of them belongs to another cluster, or --join is set without --expect and has only
+// other machines. cluster is the ID of this member's cluster.
+//
+// Both are errors if a first start without --join has founded this cluster, because that start may
+// have been a mistake. Otherwise the first is logged as a warning, and the second is ignored.
 func (s Starter) checkLoneAnswers(ctx context.Context, lone loneMember, cluster uint64, addresses []string) error {
 	otherURL, foundSelf, err := s.findOtherCluster(ctx, cluster, addresses)
 	if err != nil {
@@ -176,10 +180,13 @@ const (
 	plainRestore                   // a restore without --join
 )
 
-// findOrigin returns how this member's cluster has begun: by a first start or by a restore, and
-// with or without --join. The cluster must never have had another member.
+// findOrigin tells from the data directory whether this member's cluster began with a first start
+// or with a restore. It returns otherOrigin if that start or restore had --join, or if the log no
+// longer shows the origin. The cluster must never have had another member.
 func (s Starter) findOrigin() (loneOrigin, error) {
 	fsys := s.Disk.FileSystem()
+
+	// The Candidate is the record that a machine with --join keeps in its data directory.
 	candidate, err := ReadCandidate(fsys, s.memberDir())
 	if err != nil {
 		return otherOrigin, err
@@ -214,17 +221,18 @@ func (s Starter) findOrigin() (loneOrigin, error) {
 	return otherOrigin, nil
 }
 
-// findOtherCluster asks the machines at the given addresses. other is the address of another
-// machine that belongs to a cluster, "" if there is none. foundSelf says whether one of the
-// addresses leads to this machine.
+// findOtherCluster looks for another cluster among the machines at addresses. other is the address
+// of another machine that belongs to any cluster, "" if there is none. That cluster cannot be this
+// member's, which has no other members. foundSelf says whether one of the addresses leads to this
+// machine.
 //
-// Two single-member clusters can have the same ID, so this machine recognizes its own answer by a
-// random Candidate.ID. It also answers requests while it asks, so that machines that start at the
-// same time see each other.
+// While it asks, this machine answers the same question with cluster, the ID of its own cluster. So
+// machines that start at the same time see each other.
 func (s Starter) findOtherCluster(
 	ctx context.Context, cluster uint64, addresses []string,
 ) (other string, foundSelf bool, err error) {
-	// Until stop is called, this machine answers with the random ID and with its cluster.
+	// This machine answers until stop is called. It recognizes its own answer by a random
+	// Candidate.ID, because two clusters of one member can have the same cluster ID.
 	g := &gathering{Starter: s, candidate: Candidate{ID: rand.Uint64()}, cluster: cluster}
 	g.shown.Store(&g.candidate)
 	stop := g.serve()

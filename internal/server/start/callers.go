@@ -122,9 +122,10 @@ func explainForeignCaller(c Caller) string {
 		c.URL, types.ID(c.Cluster))
 }
 
-// CallAbsent calls the machines of --join that are not members of the cluster, until ctx ends. Such
-// a machine was removed, is being replaced, or was left out by a restore or by --force-new-cluster.
-// Without a call it could found a second cluster when it starts without data.
+// CallAbsent regularly tells the machines of --join that are not members that this cluster exists,
+// until ctx ends. Such a machine was removed, is being replaced, or was left out by a restore or by
+// --force-new-cluster. Without these calls it could found a second cluster when it starts without
+// data.
 func (s Starter) CallAbsent(ctx context.Context, cluster uint64, members func() []membership.Member) {
 	client := s.Client.WithTimeout(newClusterTimeout)
 	defer client.CloseIdleConnections()

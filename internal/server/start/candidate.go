@@ -197,7 +197,7 @@ func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook
 	}
 
 	// A machine that holds a proposal makes and adopts no other one, so it only waits. If the
-	// proposal is committed, the machine starts as a founder instead, and the outlook is not used.
+	// proposal is committed, the caller of Step ignores the outlook and starts a founding member.
 	if c.Proposal != nil {
 		return c, Outlook{Wait: c.explainHeldProposal(answers)}
 	}
@@ -242,9 +242,9 @@ func (c Candidate) explainHeldProposal(answers map[string]Answer) string {
 	return c.explainOpenProposal(answers)
 }
 
-// makeProposal is the end of Step for the first of the machines of --join. It proposes a cluster of
-// the first c.Expect machines, or waits while another machine still holds an earlier proposal.
-// machines comes from findMachines, which has checked that there are at least c.Expect.
+// makeProposal proposes a cluster of the first c.Expect machines, or waits while another machine
+// still holds an earlier proposal. machines must have at least c.Expect elements, and the first one
+// must be c. The results are those of Step.
 func (c Candidate) makeProposal(
 	machines []Founder, answers map[string]Answer, newToken func() string,
 ) (next Candidate, outlook Outlook) {
@@ -340,8 +340,10 @@ func (c Candidate) learnOutcome(v View) Candidate {
 	return c
 }
 
-// isAbandoned reports whether the proposer has withdrawn the proposal, or has lost its disk. The
-// caller must have checked that no answer in v shows a commit.
+// isAbandoned reports whether a machine that has adopted the proposal may drop it. It may if the
+// proposer has withdrawn it. It also may if the proposer has lost its disk, but only if all
+// founders answer and --join does not vary. The caller must have checked that no answer in v shows
+// a commit.
 func (p *Proposal) isAbandoned(v View) bool {
 	if p.isWithdrawn(v) {
 		return true
@@ -363,10 +365,9 @@ func (p *Proposal) isAbandoned(v View) bool {
 		return false
 	}
 
-	// A founder may still learn of a commit after it has answered, from a message that is in
-	// flight. The proposed cluster would then exist, and a machine that has dropped the proposal
-	// would have to find it by --join. That is certain only if --join keeps resolving to the same
-	// machines.
+	// A message in flight may still tell a founder of a commit, so the proposed cluster may yet
+	// start. Dropping the proposal is safe only if this machine is sure to find that cluster by
+	// --join. So --join must always resolve to the same machines.
 	joinIsStable := !v.Varies
 	return joinIsStable
 }
@@ -383,12 +384,12 @@ func (p *Proposal) isWithdrawn(v View) bool {
 	return false
 }
 
-// decide settles the proposal that c has made. It commits the proposal if all machines have agreed.
-// While other machines do not answer or have callers, it leaves the proposal open.
+// decide withdraws or commits the proposal that c has made, or leaves it open. It returns the next
+// state of c.
 //
 // It withdraws the proposal if a member of a running cluster has called c or answers it, or if the
-// flags or the machines have changed. Withdrawing is safe, because no other machine commits before
-// the proposer.
+// flags or the machines have changed. That is safe, because no other machine commits before the
+// proposer. Otherwise it commits once all machines agree and c no longer listens for callers.
 func (c Candidate) decide(v View) Candidate {
 	if len(c.Callers) > 0 {
 		c.Proposal = nil

@@ -137,9 +137,9 @@ func rules() []rule {
 		{joining, sameCluster, listed, takePart, nil},
 		{joining, sameCluster, anyStatus, askAgain, nil},
 
-		// The other member has another cluster than the one that this member joins. If that cluster
-		// has added this member, the raft log of this member is from an earlier start and does not
-		// fit.
+		// The flags ask to join, but the other member's cluster has another ID than intent.id. If
+		// that cluster has added this member, intent.id is from a raft log that does not fit: an
+		// earlier start wrote it when it began to found a cluster.
 		{joining, sameToken, unclear, askAgain, nil},
 		{joining, sameToken, added, refuse, intent.explainFoundedBefore},
 		{joining, sameToken, anyStatus, ignore, intent.explainOtherCluster},
@@ -170,10 +170,9 @@ func (in intent) findRule(running runningCluster) (r rule, self membership.Membe
 
 // relationOf compares the cluster of another member with the cluster that the flags describe.
 //
-// A member does not report its --initial-cluster-token. But the ID of each initial member is
-// derived from its peer URLs and the token. So the tokens are equal if the token in the flags
-// results in the ID of one of the members. If it does not, relationOf assumes that the tokens
-// differ.
+// If the cluster IDs differ, the result depends on --initial-cluster-token. It is otherToken only
+// if the operator has chosen a token for a new cluster, and nothing shows that the other cluster
+// has this token too. Otherwise it is sameToken.
 func (in intent) relationOf(running runningCluster) clusterRelation {
 	if running.id == in.id {
 		return sameCluster
@@ -187,11 +186,13 @@ func (in intent) relationOf(running runningCluster) clusterRelation {
 		return sameToken // the operator has not chosen a token to tell clusters apart
 	}
 	if running.isCaller && running.calledAs == in.Self.ID {
-		// A call has no member list. But it has the ID by which the caller knows this member, and
-		// that ID is derived from the token too.
+		// The other member has tried to connect to this one, under the ID that the token in the
+		// flags gives this member. So its cluster has that token.
 		return sameToken
 	}
 
+	// A member does not report its token. But the ID of an initial member is derived from its peer
+	// URLs and the token. So the tokens are equal if the token in the flags yields a member's ID.
 	hasIDFromToken := func(m membership.Member) bool {
 		return membership.NewMember("", m.PeerURLs, in.Token, false, nil).ID == m.ID
 	}
@@ -201,13 +202,14 @@ func (in intent) relationOf(running runningCluster) clusterRelation {
 	return otherToken
 }
 
-// findSelfIn returns this member as another member knows it, and its status. It looks for the ID
-// that the flags give this member, and then for its peer URLs, because "member add" gives a member
-// another ID. relation is the result of relationOf.
+// findSelfIn returns this member's entry in the member list of another member, and what the list
+// says about this member. self is zero if there is no such entry. findSelfIn looks for the ID that
+// the flags give this member, and then for its peer URLs, because "member add" assigns another ID.
+// relation says how the other member's cluster relates to the one in the flags.
 func (in intent) findSelfIn(
 	running runningCluster, relation clusterRelation,
 ) (self membership.Member, status selfStatus) {
-	if running.isCaller { // a call has no member list in which to look
+	if running.isCaller { // the other member has only tried to connect, and has sent no list
 		return self, called
 	}
 

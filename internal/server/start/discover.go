@@ -342,12 +342,14 @@ func (r srvRecord) sharesMachine(other srvRecord) bool {
 	})
 }
 
-// lookUpService returns the SRV records of one service, as peer URLs with the given scheme. own has
-// the advertised URLs of this member. A record that leads to the address and port of one of them
-// gets that URL in its field own. If the scheme of that URL differs, lookUpService returns an error
-// together with all records. After any other error it returns no records.
+// lookUpService returns the SRV records of one service, as peer URLs with the given scheme.
+// advertised has the peer URLs of this member. If a record has the address and port of one of them,
+// srvRecord.own is set to that URL.
+//
+// If this member advertises such an address with another scheme, lookUpService returns all records
+// together with an error. After any other error it returns no records.
 func (q srvQuery) lookUpService(
-	ctx context.Context, r config.SRVResolver, scheme, service string, own []advertisedURL,
+	ctx context.Context, r config.SRVResolver, scheme, service string, advertised []advertisedURL,
 ) ([]srvRecord, error) {
 	_, answers, err := r.LookupSRV(ctx, service, "tcp", q.Domain)
 	if err != nil {
@@ -372,8 +374,8 @@ func (q srvQuery) lookUpService(
 
 		// Find out whether the record leads to this member.
 		sameListener := func(a advertisedURL) bool { return rec.sharesPort(srvRecord{addrs: a.addrs}) }
-		if i := slices.IndexFunc(own, sameListener); i >= 0 {
-			rec.own = &own[i].url
+		if i := slices.IndexFunc(advertised, sameListener); i >= 0 {
+			rec.own = &advertised[i].url
 		}
 		if hasWrongScheme := rec.isOwn() && !rec.isAdvertised(); hasWrongScheme {
 			failures = append(failures,

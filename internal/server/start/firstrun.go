@@ -206,9 +206,9 @@ func (q *question) ask(ctx context.Context) (a answer, decided bool) {
 		q.respondingSince = time.Now()
 	}
 
-	// The log of the other member may have the record of an earlier run of this one. So its list of
-	// members can be trusted only after it has applied that log. Some members never report that
-	// they have done so. They are trusted once they have responded for settleTime.
+	// An earlier run of this member shows in the other's list of members, but only after the other
+	// has applied its log. etcd and older versions of Dolmen do not report when they have done so.
+	// So assume it of any member that has responded for settleTime.
 	hasApplied := running.logApplied || time.Since(q.respondingSince) >= settleTime
 	knowsMembers := len(running.members) > 0 // older versions send an empty list while they start
 	if hasApplied && knowsMembers {
@@ -218,8 +218,9 @@ func (q *question) ask(ctx context.Context) (a answer, decided bool) {
 	verdict, reason := q.intent.decide(running)
 	switch verdict {
 	case takePart:
-		// The other member confirms that this one never ran. That counts only with hasApplied,
-		// because askMember may have set listComplete before the whole log was applied.
+		// The list shows no earlier run. That is a confirmation only if the whole log is applied.
+		// The verdict does not ensure this: askMember already sets listComplete if the list has any
+		// member that has run.
 		q.answered = hasApplied
 		return answer{from: q.to.ID, members: running.members}, hasApplied
 	case refuse:

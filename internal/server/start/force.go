@@ -79,10 +79,11 @@ func (s Starter) ForceOnce(
 	return true, s.recordForce(datadir.ForceFollowed)
 }
 
-// resetForce handles the record of an earlier --force-new-cluster at a start without the flag, so
-// that the next start with the flag is obeyed. record is "" if there is none. resetForce returns
-// ErrForceInterrupted if a crash has interrupted the earlier forced start. The member then cannot
-// run until a start with the flag has finished the work.
+// resetForce runs at a start without --force-new-cluster, and makes sure that the next start with
+// the flag obeys it. record is the outcome of an earlier start with the flag, "" if there was none.
+//
+// If a crash has interrupted that start, resetForce returns ErrForceInterrupted. The member then
+// cannot run until a start with the flag has finished the work.
 func (s Starter) resetForce(record datadir.ForceRecord) error {
 	if record == "" {
 		return nil
@@ -91,8 +92,8 @@ func (s Starter) resetForce(record datadir.ForceRecord) error {
 		return datadir.RemoveForceRecord(s.Disk.FileSystem(), s.memberDir())
 	}
 
-	// The record is ForceBegun or ForceSuspended. Only ForceBegun lets a start with the flag finish
-	// the work.
+	// The record is ForceBegun or ForceSuspended. ForceOnce refuses the flag while the record is
+	// ForceSuspended, so set it back to ForceBegun.
 	if err := s.recordForce(datadir.ForceBegun); err != nil {
 		return err
 	}

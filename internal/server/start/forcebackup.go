@@ -20,10 +20,12 @@ var ErrBehindBackup = errors.New("--force-new-cluster would lose writes that the
 // target may be lost together with the other members.
 const backupSilence = 10 * time.Second
 
-// requireNotBehind returns ErrBehindBackup if the archive has key changes that the member lacks,
-// unless --accept-data-loss is set. revision is the revision of the member's engine. The refusal is
-// not recorded, so the next start with the flag compares again. If the comparison fails,
-// requireNotBehind only logs a warning, because the target may be lost too.
+// requireNotBehind keeps --force-new-cluster from losing writes that the backup has. It returns
+// ErrBehindBackup if the archive has key changes that the member lacks, unless --accept-data-loss
+// is set. revision is the revision of the member's engine, and from has its raft log.
+//
+// A refusal is not recorded, so the next start with --force-new-cluster compares again. If the
+// comparison fails, requireNotBehind only logs a warning, because the backup may be lost too.
 func (s Starter) requireNotBehind(ctx context.Context, revision int64, from *Result) error {
 	if s.Config.Backup.To == "" {
 		return nil

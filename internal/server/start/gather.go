@@ -417,9 +417,9 @@ func (g *gathering) ignoreAdvice(running runningCluster) string {
 	return ". To found a second cluster instead, add --ignore-cluster=" + types.ID(running.id).String()
 }
 
-// explainLostMember returns the reason to wait for a machine that has lost its data. The text says
-// how the machine can return to its cluster, which depends on whether a majority of the voters
-// answers. lost is the member that this machine was.
+// explainLostMember returns the reason why this machine has to wait after it has lost its data.
+// lost is the member that the machine was. The text says how the machine can return to its cluster,
+// which depends on whether a majority of the voters answers.
 func (g *gathering) explainLostMember(
 	ctx context.Context, running runningCluster, lost membership.Member, ownURL string,
 ) string {
@@ -548,8 +548,9 @@ func newToken() string {
 	return strconv.FormatUint(rand.Uint64(), 36) + strconv.FormatUint(rand.Uint64(), 36)
 }
 
-// explainBackup says how to restore the backup of an earlier cluster on this machine. founders are
-// the machines that could found a new one.
+// explainBackup returns the reason to wait when the backup has an earlier cluster. founders are the
+// machines that would otherwise found a new one. If this machine is one of them, the text has the
+// command that restores the backup here. Otherwise it only names the founders.
 func (g *gathering) explainBackup(founders []Founder) string {
 	var cluster, join []string
 	var own Place
@@ -573,7 +574,8 @@ func (g *gathering) explainBackup(founders []Founder) string {
 		g.Config.Backup.To, g.Config.DataDir, restore)
 }
 
-// askMachines asks machines for their states. Each address is in one of the two results.
+// askMachines asks the machines at the addresses for their states, in parallel. Each address
+// becomes a key of either answers or failures.
 func (s Starter) askMachines(
 	ctx context.Context, addresses []string,
 ) (answers map[string]Answer, failures map[string]error) {

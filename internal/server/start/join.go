@@ -34,9 +34,13 @@ const (
 	resolveTimeout = 30 * time.Second
 )
 
-// findSelf asks the running cluster that this member joins for its members. It returns those
-// members, and an intent in which Self is this member as the cluster knows it. The cluster must
-// have added this member before. findSelf also checks that this program can join the cluster.
+// findSelf prepares this member to join a running cluster, which must have added it before. It
+// fetches the cluster's members and returns them. The returned intent has the ID of the cluster,
+// and its Self is this member as the cluster knows it.
+//
+// findSelf fails if intent.decide refuses the start, if there are too many learners, or if the
+// cluster's version is not supported. Without --join, the members must also match
+// --initial-cluster.
 func (s Starter) findSelf(ctx context.Context, flags config.InitialCluster) (intent, []membership.Member, error) {
 	running, err := s.findCluster(ctx, flags)
 	if err != nil {
@@ -192,9 +196,9 @@ type memberMatch struct {
 	self membership.Member
 }
 
-// removePairs looks for members that have the same peer URLs in mm.onlyRunning and mm.onlyInFlags,
-// and removes them from both lists. It sets mm.self if one of them is this member. URLs that differ
-// as text are compared again with resolved host names. If ctx has ended, no name is resolved.
+// removePairs pairs each member of mm.onlyRunning with the member of mm.onlyInFlags that has the
+// same peer URLs, and removes both from their lists. It sets mm.self if it pairs this member. URLs
+// that differ as text are compared again with resolved host names, unless ctx has ended.
 func (mm *memberMatch) removePairs(ctx context.Context) {
 	var unmatched []membership.Member
 	for _, m := range mm.onlyRunning {
@@ -390,10 +394,10 @@ func (s Starter) CheckRestartFlags(id uint64, v *membership.View) error {
 		return tooManyLearnersError(learners, s.Config.MaxLearners)
 	}
 
-	// With --expect, the machines of --join found a new cluster if they all lose their data, unless
+	// With --expect, the machines of --join form a new cluster if they all lose their data, unless
 	// another member calls them. Warn about this risk once they are less than half of the members.
-	// Their number is at least --expect, which can exceed the length of --join because a host name
-	// can stand for several machines.
+	// A host name in --join can stand for several machines, so --expect may be the better count of
+	// them.
 	joinMachines := max(len(s.Config.Join), int(s.Config.Expect))
 	mayFound := s.Config.Expect > 0 && s.Config.InitialClusterState == config.ClusterNew
 	if mayFound && 2*joinMachines < len(v.Members()) {

@@ -246,8 +246,9 @@ type registration struct {
 	key, value string
 }
 
-// readRegistrations reads the size of the cluster and the registrations. It returns ErrRegistryFull
-// if enough other members have registered before this one.
+// readRegistrations reads the size of the new cluster and its registrations, the oldest first. It
+// logs and skips a registration that does not have the form name=URL. It returns ErrRegistryFull if
+// the members that have registered before this one already fill the cluster.
 func (j *registryJoiner) readRegistrations(ctx context.Context) (r registeredCluster, err error) {
 	if r.size, err = j.readSize(ctx); err != nil {
 		return r, err

@@ -93,9 +93,10 @@ func (m *replayedMembership) countKept(
 	return len(entries), commit, nil
 }
 
-// renumberEntries returns copies of the requests and membership changes among the entries, with the
-// given term and with consecutive indexes after last. It leaves out empty entries and removals of
-// this member. It also applies the copied membership changes to m.
+// renumberEntries rewrites the end of the log for --force-new-cluster. It returns a new entry for
+// each request and membership change in entries, with the given term and with consecutive indexes
+// after last. The new entries share their data with the old ones. Empty entries and removals of
+// this member are left out. The other membership changes are also applied to m.
 func (m *replayedMembership) renumberEntries(
 	entries []*raftpb.Entry, last, term uint64,
 ) (renumbered []*raftpb.Entry, err error) {

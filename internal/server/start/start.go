@@ -233,7 +233,8 @@ func (s Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, 
 		return Result{}, errors.Join(err, log.Close())
 	}
 
-	// The initial members of the flags are used only if they result in the cluster ID of the log.
+	// The flags may have changed since the cluster was founded. The cluster ID is derived from the
+	// initial members, so an equal ID shows that the flags still name them.
 	founds := s.Config.InitialClusterState == config.ClusterNew
 	if founds && membership.ClusterID(flags.Members) == result.Cluster {
 		// Consensus uses Bootstrap only if the log is torn. The member then writes the initial
@@ -250,9 +251,12 @@ func (s Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, 
 	return result, nil
 }
 
-// resumeFirstRun begins the first run again if the member was stopped before its end, see FirstRun.
-// The flags may have changed since. So the IDs of the member and its cluster come from the log, and
-// the other members come from the record of the first run. The run is stored in result.
+// resumeFirstRun handles a member that was stopped before the others had confirmed that it is new
+// (see FirstRun). It sets up result so that the member asks them again. For any other member it
+// does nothing.
+//
+// The flags may have changed since the first start. So the IDs of the member and its cluster come
+// from the log, and the other members from the record of the first run on disk.
 func (s Starter) resumeFirstRun(result *Result, flags config.InitialCluster) error {
 	record, err := datadir.ReadFirstRun(s.Disk.FileSystem(), s.memberDir())
 	if err != nil {

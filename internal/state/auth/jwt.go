@@ -254,7 +254,8 @@ func (v *verifiedTokens) find(token string, now time.Time) (Identity, bool) {
 	return t.Identity, ok && (t.ends.IsZero() || now.Before(t.ends))
 }
 
-// add adds a verified token to the cache. ends is nil if the token does not expire.
+// add caches a verified token, unless it is longer than maxVerifiedBytes. ends is the token's
+// expiry, or nil if it has none.
 func (v *verifiedTokens) add(token string, who Identity, ends *jwt.NumericDate) {
 	if len(token) > maxVerifiedBytes {
 		return
@@ -338,6 +339,7 @@ func (f keyFiles) parseKeys(method jwt.SigningMethod) (*signingKeys, error) {
 	case *jwt.SigningMethodEd25519:
 		return parseKeyPair[ed25519.PrivateKey, ed25519.PublicKey](f, jwt.ErrNotEdPrivateKey, jwt.ErrNotEdPublicKey)
 	case *jwt.SigningMethodHMAC:
+		// HMAC has no key pair. The private key file is the secret that both signs and verifies.
 		if len(f.private) == 0 {
 			return nil, fmt.Errorf("%w: sign-method %s needs priv-key in --auth-token", ErrMissingKey, m.Alg())
 		}

@@ -412,8 +412,9 @@ type clientQueue struct {
 // that ends its wait. The channel has room for one value, so that the sender never blocks.
 type caller chan error
 
-// acquire waits until the caller may use bcrypt. The caller must then call release. name identifies
-// the client to which the caller belongs. Errors: ErrTooManyChecks; the context's.
+// acquire waits until the caller may use bcrypt. If it returns nil, the caller must call release
+// afterwards. queue is knownClients or otherClients, and name identifies the caller's client in
+// that queue. Errors: ErrTooManyChecks; the context's.
 func (t *turns) acquire(ctx context.Context, queue int, name string) error {
 	t.mu.Lock()
 	if t.free > 0 {

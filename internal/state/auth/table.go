@@ -60,7 +60,7 @@ func (t *Table) commit(b *engine.Batch, next *View) {
 
 // Enable turns auth on and does not raise the revision. If it is on already, nothing changes.
 //
-// Errors: ErrRootUserNotFound, ErrRootRoleNotFound.
+// Errors: ErrRootUserNotFound; ErrRootRoleNotFound if the root user lacks the root role.
 func (t *Table) Enable(b *engine.Batch) error {
 	if t.view.enabled {
 		return nil
@@ -250,8 +250,9 @@ func (t *Table) UserRevokeRole(b *engine.Batch, name, role string) error {
 	})
 }
 
-// updateUser calls change with a copy of a user. It then stores the copy and makes it a part of the
-// view. If change returns an error, nothing is changed.
+// updateUser lets change modify a shallow copy of a user, and replaces the user with that copy.
+// change must clone a slice before modifying it, because older views share it. If change returns an
+// error, nothing is changed.
 func (t *Table) updateUser(b *engine.Batch, name string, change func(*user) error) error {
 	i, found := slices.BinarySearchFunc(t.view.users, name, compareUserName)
 	if !found {
@@ -319,8 +320,8 @@ func (t *Table) RoleDelete(b *engine.Batch, name string) error {
 	next.roles = slices.Delete(slices.Clone(next.roles), i, i+1)
 	next.users = slices.Clone(next.users)
 
-	// The users are collected in a separate batch, because b must not change if one of them cannot
-	// be encoded.
+	// Collect the changed users in a separate batch, because b must not change if one of them
+	// cannot be encoded.
 	changed := engine.Batch{}
 	for j, old := range next.users {
 		if !old.hasRole(name) {
@@ -408,8 +409,9 @@ func (t *Table) RoleRevokePermission(b *engine.Batch, name string, key, end []by
 	})
 }
 
-// updateRole calls change with a copy of a role. It then stores the copy, and updates the
-// permissions of the users that have the role. If change returns an error, nothing is changed.
+// updateRole lets change modify a shallow copy of a role, and replaces the role with that copy. It
+// also updates the permissions of the users that have the role. change must clone a slice before
+// modifying it, because older views share it. If change returns an error, nothing is changed.
 func (t *Table) updateRole(b *engine.Batch, name string, change func(*role) error) error {
 	i, found := slices.BinarySearchFunc(t.view.roles, name, compareRoleName)
 	if !found {

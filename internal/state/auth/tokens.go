@@ -238,7 +238,7 @@ func newSimpleTokens(cfg TokenConfig) *simpleTokens {
 	return s
 }
 
-// NewPrefix returns random letters.
+// NewPrefix returns the secret part of a new token: prefixLength random letters.
 func (s *simpleTokens) NewPrefix() (string, error) {
 	// A random byte is reduced to a letter by a modulo. unbiasedLimit is the largest multiple of
 	// len(tokenLetters) up to 256. Bytes at or above unbiasedLimit are dropped, because they would
@@ -281,7 +281,8 @@ func (s *simpleTokens) RequiredIndex(token string) uint64 {
 	return index + 1
 }
 
-// Identify finds the user of a token, and records the use of the token, so that it does not expire.
+// Identify returns the user of a token, and restarts the token's time to live. A simple token has
+// no auth revision of its own, so the identity gets revision, which is the current one.
 func (s *simpleTokens) Identify(token string, revision uint64, now time.Time) (Identity, error) {
 	s.mu.RLock()
 	e := s.mu.tokens[token]
@@ -318,7 +319,8 @@ func (s *simpleTokens) recordUse(token string, now time.Time) {
 	}
 }
 
-// ApplyChanges stores the tokens of logins, and removes those that a change of users ends.
+// ApplyChanges stores a token for each login. It removes a user's tokens when the user's
+// credentials change, and all tokens on a Reset.
 func (s *simpleTokens) ApplyChanges(changes []Change, now time.Time) {
 	if len(changes) == 0 {
 		return

@@ -299,14 +299,15 @@ func (v *View) PasswordHash(name string) ([]byte, error) {
 	return u.password, nil
 }
 
-// derivePermissions derives a user's permissions from the roles of the view. A user with a single
-// role shares the role's spans, so that a change of a role with thousands of users is cheap.
+// derivePermissions sets the keys that u may read and write to the union of those of its roles, and
+// sets u.root. A user with a single role shares the role's spans, so that a change of a role with
+// thousands of users is cheap.
 func (v *View) derivePermissions(u *user) {
 	u.root = u.hasRole(RootRole)
 	u.read, u.write = nil, nil
 	held := make([]*role, 0, len(u.roles))
 	for _, name := range u.roles {
-		if r := v.findRole(name); r != nil {
+		if r := v.findRole(name); r != nil { // RootRole can be granted without being created
 			held = append(held, r)
 		}
 	}
@@ -329,7 +330,7 @@ func (r *role) deriveSpans() {
 	var read, write []span
 	for _, p := range r.permissions {
 		s, ok := newSpan(p.Key, p.End)
-		if !ok {
+		if !ok { // the permission covers no keys
 			continue
 		}
 		if p.Access == Read || p.Access == ReadWrite {
@@ -393,9 +394,9 @@ func merge(all []span) spans {
 	return merged
 }
 
-// covers reports whether every key of a request's range is in the set. A range that is empty or
-// ends before its key is treated as its first key; see intervalTrees for the further check of such
-// a range.
+// covers reports whether every key of a request's range is in the set. An inverted range (see
+// isInverted) has no keys, and covers tests key alone. Such a range needs a further check; see
+// intervalTrees.
 func (ss spans) covers(key, end []byte) bool {
 	// Only the last span that begins at or before key can contain the range. After this binary
 	// search, left is the index of the first span that begins after key.

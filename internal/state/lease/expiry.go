@@ -117,8 +117,8 @@ func (e *Expiry) ApplyChanges(changes []Change, now time.Time) {
 	}
 }
 
-// ReloadLeases replaces all leases after a snapshot of another member has replaced the Table.
-// loaded are the first changes of the new Table: a grant for each lease.
+// ReloadLeases replaces all leases with those in loaded, which has a grant for each lease of a new
+// Table. It is called after a snapshot of another member has replaced the Table.
 func (e *Expiry) ReloadLeases(loaded []Change, now time.Time) {
 	known := make(map[int64]bool, len(loaded))
 	for _, c := range loaded {
@@ -269,10 +269,12 @@ const (
 	RenewalRetry = 50 * time.Millisecond
 )
 
-// RenewAll renews several leases, see Renew. For each lease it returns the time to live in seconds,
-// 0 if the lease does not exist, or RenewLater. RenewLater means that the lease is being revoked,
-// or that an older checkpoint must be cleared first. clearing has the checkpoints of 0 seconds that
-// clear the older ones, and the caller must propose them. Error: ErrNotPrimary.
+// RenewAll restarts the time to live of several leases. ttls has one result for each ID: the time
+// to live in seconds, 0 if the lease does not exist, or RenewLater. RenewLater means that the lease
+// is being revoked, or that its checkpoint must be cleared first.
+//
+// The caller must propose the checkpoints in clearing. Each has 0 seconds, which clears the
+// checkpoint of its lease. The only error is ErrNotPrimary.
 func (e *Expiry) RenewAll(ids []int64, now time.Time) (ttls []int64, clearing []Checkpoint, err error) {
 	ttls = make([]int64, len(ids))
 	for i, id := range ids {

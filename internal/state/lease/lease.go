@@ -365,7 +365,8 @@ type keySet struct {
 	many map[string]struct{}
 }
 
-// add adds a key, unless the set has it.
+// add adds a key, unless the set has it. Beyond maxSliceKeys keys, the set changes from a slice to
+// a map.
 func (s *keySet) add(key string) {
 	if s.many != nil {
 		s.many[key] = struct{}{}

@@ -99,9 +99,13 @@ func (v *View) CheckAdd(isLearner bool, self uint64, connection func(id uint64) 
 	return nil
 }
 
-// CheckRemove returns an error if removing a member could cost the cluster its quorum. A learner
-// may always be removed. An unknown ID is not an error here: the change is rejected when it is
-// applied. self and connection are those of CheckAdd. Errors: ErrNotEnoughStarted, ErrUnhealthy.
+// CheckRemove returns an error if removing the member id could cost the cluster its quorum. A
+// learner may always be removed. An unknown ID is not an error in itself: the change is rejected
+// when it is applied. self is this member, and connection returns the state of its connection to
+// another one.
+//
+// Errors: ErrNotEnoughStarted if too few of the remaining voters have started; ErrUnhealthy if too
+// few of them are connected.
 func (v *View) CheckRemove(id, self uint64, connection func(id uint64) ConnectionState) error {
 	if m, found := v.Member(id); found && m.IsLearner {
 		return nil

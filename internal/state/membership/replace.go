@@ -116,7 +116,8 @@ func (m Member) unreachablePeerURLs() []string {
 
 // Next returns the membership change that the caller must make next to continue the replacement.
 // members are the current members of the cluster, and health returns the health of one of them. A
-// change that adds the learner has the ID 0, because the new member has no ID yet.
+// change that adds the learner has the ID 0, because the new member has no ID yet. If the lost
+// member runs again, Next returns the changes that undo the replacement, and then ErrNotLost.
 //
 // Errors: ErrReplaced, ErrNotLost, ErrVoterDown with the names of these voters, ErrLearnerNotReady,
 // and ErrTooManyLearners if it is unclear which learner is the new member.
@@ -128,7 +129,6 @@ func (r Replacement) Next(members []Member, health func(id uint64) Health) (Chan
 	}
 	hasSuccessor := successor.ID != 0
 
-	// If the lost member runs again, the replacement is undone.
 	if lostIsMember && health(lost.ID) != Down {
 		return undoReplacement(lost, successor, health)
 	}

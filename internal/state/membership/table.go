@@ -89,7 +89,8 @@ func newTable(maxLearners int, v *View) *Table {
 }
 
 // WriteToBatch adds the records of the members, the removed members and the cluster version to a
-// batch, for an engine that has none of them.
+// batch. It is for an import into an engine without such records, so it deletes none. It does not
+// write the seal or a downgrade in progress.
 func (v *View) WriteToBatch(b *engine.Batch) error {
 	for _, m := range v.members {
 		value, err := encode(m)
@@ -254,7 +255,7 @@ func (t *Table) Apply(b *engine.Batch, c Change) error {
 	case c.Promote:
 		return t.update(b, c.ID, func(m *Member) { m.IsLearner = false })
 	case c.Kind == UpdateNode:
-		// An UpdateNode changes only the peer URLs, whatever else its context contains.
+		// An UpdateNode changes only the peer URLs. The other fields of c.Member are ignored.
 		return t.update(b, c.ID, func(m *Member) { m.PeerURLs = slices.Clone(c.Member.PeerURLs) })
 	}
 	return t.put(b, c.Member) // the change adds a member

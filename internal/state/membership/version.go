@@ -84,8 +84,10 @@ func VersionsCompatible(server, cluster string) bool {
 // NextVersion returns the version that the leader should set for the cluster, or "" if it should
 // not change. servers are the versions of all members, "" for an unknown one.
 //
-// If all versions are known, the next version is that of the oldest member, or the target of a
-// downgrade in progress. Otherwise the version changes in only two cases: a cluster without a
+// If all versions are known, the cluster rises to the version of its oldest member, but never to
+// another major version. During a downgrade, it gets the target version instead.
+//
+// If a version is unknown, the cluster's version changes in only two cases: a cluster without a
 // version gets MinVersion, and a cluster that was taken over from etcd 3.5 rises to 3.6.
 //
 // Error: ErrInvalidVersion if the target of a downgrade is not the next lower minor version of both

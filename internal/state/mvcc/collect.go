@@ -134,8 +134,9 @@ func (c *rangeCollector) reserve() error {
 	return c.o.reserve(memory, returned)
 }
 
-// truncateList cuts the sorted keys so that their key-values do not exceed o.MaxBytes, and reserves
-// memory for the response. The first key always stays.
+// truncateList returns the first keys of the sorted list whose key-values fit into o.MaxBytes, but
+// at least one key. A MaxBytes of 0 keeps all keys. It reserves the memory for their response,
+// unless that was done while they were collected.
 func (c *rangeCollector) truncateList(list []foundKey) ([]foundKey, error) {
 	if c.returnsAll {
 		return list, nil // reader.collectKeys has already reserved the memory

@@ -187,19 +187,16 @@ func (s *Store) finishRemoval(res *RemovalResult) {
 	res.Done, res.Finished = true, s.finished
 }
 
-// cutCompacted removes the versions of an item that a compaction at revision compactedAt has made
-// unreadable. It keeps the version that a read at compactedAt returns, and all newer ones. It
-// appends the others to removed, newest first.
+// cutCompacted removes the versions that a compaction at revision compactedAt has made unreadable,
+// and appends them to removed, newest first. It keeps all versions after compactedAt. It also keeps
+// the newest version at or before compactedAt, unless that is a delete before compactedAt. A delete
+// exactly at compactedAt stays, because a watch from that revision must still deliver it.
 //
-// If the version at compactedAt is an earlier delete, that delete is appended to removed too. A
-// delete exactly at compactedAt is kept, because a watch from that revision must still deliver it.
-//
-// gone is true if all versions were appended to removed. The index then no longer needs the item.
-// But the item still has its newest version, the delete, because retained roots may refer to the
-// item.
+// gone is true if all versions were appended to removed, so that the caller can drop the item from
+// the index. The item itself still holds its last delete, because retained roots may refer to it.
 func (it *item) cutCompacted(compactedAt int64, removed []removedVersion) (_ []removedVersion, gone bool) {
-	// The loop visits the versions newest first. All that follow the version at compactedAt are
-	// unreadable.
+	// The loop visits the versions newest first. Once it has passed one at or before compactedAt,
+	// the rest are unreadable.
 	kept, restIsUnreadable := 0, false
 	for v := range it.versions {
 		isEarlierDelete := v.main < compactedAt && v.tombstone()

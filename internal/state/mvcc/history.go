@@ -66,9 +66,10 @@ type revisionRange struct{ first, last int64 }
 // scan.
 const seekCost = 16
 
-// narrowRevisions returns the parts of a range of revisions that can have changes of the given
-// keys, in order. For a single key, the index has these revisions. The whole range is returned for
-// several keys, and if the key has so many versions that one scan is cheaper.
+// narrowRevisions returns the parts of the range all that must be scanned to find the changes of
+// the keys [key, end), oldest first. For a single key (end is empty), these are the revisions of
+// the key's versions in the index. It returns the whole range for several keys, or if the key has
+// so many versions that one scan is cheaper.
 func (v *View) narrowRevisions(all revisionRange, key, end []byte) []revisionRange {
 	if len(end) > 0 {
 		return []revisionRange{all}
@@ -210,8 +211,9 @@ type historyHasher struct {
 	survivesCompaction func(*item, Revision) bool
 }
 
-// newHistoryHasher returns a hasher to which no revisions were added yet. The parameters are its
-// fields of the same names.
+// newHistoryHasher returns an empty hasher for the history up to revision last. compacted is the
+// revision of the compaction that the checksum takes into account. isKept and survivesCompaction
+// select the revisions up to compacted that the checksum includes, see historyHasher.
 func (v *View) newHistoryHasher(
 	compacted, last int64, isKept func(*version) bool, survivesCompaction func(*item, Revision) bool,
 ) *historyHasher {
@@ -223,8 +225,8 @@ func (v *View) newHistoryHasher(
 	// The checksum begins with the name of etcd's bucket.
 	_, _ = h.crc.Write([]byte("key"))
 
-	// The checksum follows another rule if isKept is true for no key, see anyKept. So search until
-	// one such key is found.
+	// Set anyKept: search for a key whose newest version at revision last satisfies isKept. If
+	// there is none, the hasher selects revisions with survivesCompaction instead.
 	v.root.ascend(span{open: true}, includeDeleted, func(it *item) bool {
 		ver := it.at(last)
 		h.anyKept = ver != nil && isKept(ver)

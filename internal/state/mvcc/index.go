@@ -243,13 +243,10 @@ type indexFile struct {
 // blockHandle is the position of a block in the file.
 type blockHandle struct{ offset, length int64 }
 
-// loadIndexFile returns the content of the index file as the first part of the history. It returns
-// nil if there is no file or if the file does not fit the engine.
-//
-// The file fits if it has the same history as the engine, and if the engine was not compacted
-// beyond the revision of the index. A compaction up to this revision may have removed versions that
-// the index still has. They are removed from the index here. This requires that the compaction is
-// complete, so no file fits while a compaction is in progress.
+// loadIndexFile returns the content of the index file as the first part of the history, without the
+// versions that were compacted after the file was written. It returns nil if there is no file, or
+// if the file is unreadable or does not fit the engine (see checkIndexFits). It tells l.IndexRead
+// or l.IndexRefused whether an existing file was used.
 func (l *loader) loadIndexFile(s *Store) *part {
 	if l.IndexFile == nil {
 		return nil
@@ -270,8 +267,9 @@ func (l *loader) loadIndexFile(s *Store) *part {
 	return p
 }
 
-// tryLoadIndexFile is loadIndexFile, but returns an error if the file does not fit. The error's
-// text completes the sentence "the index file is ...".
+// tryLoadIndexFile decodes the index file into a part that has all its keys in one tree. It returns
+// an error if the file is unreadable or does not fit the engine. The texts of its own errors
+// complete the sentence "the index file is ...".
 func (l *loader) tryLoadIndexFile(s *Store) (*part, error) {
 	x, err := openIndexFile(l.IndexFile)
 	if err != nil {
@@ -500,8 +498,8 @@ func (p *part) addIndexed(d *decoder, slab *slab, finished int64) {
 	p.addCompactedItem(it, finished)
 }
 
-// makeNewest allocates a version in the form that the newest version of a key has while its value
-// is not in memory. size is the length of the version's bytes in the engine.
+// makeNewest allocates the newest version of a key, without its value, which stays in the engine.
+// size is the length of the version's bytes in the engine. about is ignored for a tombstone.
 func (s *slab) makeNewest(key []byte, rev Revision, size int64, tombstone bool, about summary) *version {
 	v := s.allocVersion()
 	v.main, v.sub = rev.Main, uint32(rev.Sub)

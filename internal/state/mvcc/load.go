@@ -237,9 +237,9 @@ func (l *loader) endKey() []byte {
 	return engine.RevisionsEnd
 }
 
-// splitHistory divides the history of [lo, hi) into n parts, and returns the n+1 engine keys that
-// bound them. A short history gets only one part. revisions is the number of main revisions from
-// the oldest to the newest one.
+// splitHistory divides the revisions with engine keys in [lo, hi) into n parts, or into one part if
+// they span at most n main revisions. Part i is [bounds[i], bounds[i+1]). revisions is the number
+// of main revisions from the oldest to the newest, including compacted ones in between.
 func splitHistory(sn engine.Snapshot, lo, hi []byte, n int) (bounds [][]byte, revisions int64, err error) {
 	oldest, newest, found, err := findHistoryEnds(sn, lo, hi)
 	if err != nil {
@@ -327,14 +327,15 @@ func (p *part) add(key, value []byte) error {
 	p.revisions++
 	p.hasLeases = p.hasLeases || kv.LeaseID != 0
 
-	// A tombstone has only a key. A revision without bytes is valid too, see version.summaryOf.
+	// Two kinds of records have no metadata to check: a tombstone, which has only a key, and the
+	// empty record that "snapshot restore --bump-revision" writes.
 	hasMetadata := !tombstone && len(value) > 0
 	if hasMetadata && (kv.Version <= 0 || kv.CreateRevision <= 0 || kv.ModRevision != rev.Main) {
 		return fmt.Errorf("%w: revision %d.%d holds version %d, created %d, modified %d",
 			ErrCorrupt, rev.Main, rev.Sub, kv.Version, kv.CreateRevision, kv.ModRevision)
 	}
 
-	// An item has no copy of its key, and reads it from the first field of these bytes.
+	// The index relies on the key being the first field of the record: item.key reads it there.
 	if !bytes.Equal(keyFromKV(value), kv.Key) {
 		return fmt.Errorf("%w: value of revision %d.%d does not begin with its key", ErrCorrupt, rev.Main, rev.Sub)
 	}
@@ -405,9 +406,9 @@ func (l *loader) joinParts(parts []*part) (*tree, []*item) {
 		return t, leasedItems(anyLease, existing)
 	}
 
-	// Divide all items among the stretches before any task begins to join. divideItems searches the
-	// keys of all items. It could not do so later, because joinItems merges the items of a key into
-	// the newest one, and the older items then no longer have the key.
+	// Assign all items to their stretches before the first join begins. divideItems needs the key
+	// of any item for its searches, and joinItems takes the key away from an older item when it
+	// merges that item into a newer one.
 	l.run(partTasks(parts, (*part).flattenTree))
 	sourcesByStretch := divideItems(parts, keyBounds(parts))
 

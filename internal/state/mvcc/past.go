@@ -183,8 +183,9 @@ func (it *item) addPast(v *version, values *valueCache) {
 		return // a version without bytes has no value to replace, see version.summaryOf
 	}
 
-	// Use Swap to learn the old form, which a reader or the evictor may change at the same time.
-	// values.bytes includes v only if that form is resident, and never includes tombstones.
+	// Drop the value, and deduct it from the cache's size if it was counted there. The cache counts
+	// only values that are in memory, and no tombstones. A reader may load the value or the evictor
+	// drop it at the same time, so only the result of Swap tells whether it was in memory.
 	summaryForm := exactCopy(s.appendTo(append(room[:0], formSummary)))
 	oldData := v.data.Swap(summaryForm)
 	if _, wasResident := v.residentBytes(oldData); wasResident && !v.tombstone() {
@@ -224,7 +225,7 @@ func (it *item) joinOlder(older *item, values *valueCache) {
 // versions calls yield for the versions of the key, newest first. A version is valid only during
 // the call, see past.all.
 func (it *item) versions(yield func(*version) bool) {
-	var last *version
+	var last *version // the oldest version yielded; the loop sets it, because every item has a head
 	for v := it.head.Load(); v != nil; v = v.prev.Load() {
 		if !yield(v) {
 			return

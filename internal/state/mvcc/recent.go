@@ -179,12 +179,12 @@ func (r *retainedRoots) replaceLastRoot(root *node, gen uint64) {
 	}
 }
 
-// shrinkRoots removes one of the retained roots, to limit their number and memory. It chooses the
-// root with the fewest changes between its two neighbours, and adds its changes to those of the
-// root before it. If that would exceed limits.maxChanges for every root, it drops the oldest root
-// instead.
+// shrinkRoots removes one of the retained roots, to limit their number and memory. It merges a root
+// into the one before it, which then has the changes of both. It chooses the pair with the fewest
+// changes. If no pair fits into limits.maxChanges, it drops the oldest root instead.
 func (r *retainedRoots) shrinkRoots() {
-	// The first and the last root cannot be merged, so best is 0 only if there is no candidate.
+	// best is the root to remove, or 0 if none is found. The first root has no root before it, and
+	// the last one stays because openChanges begin at it.
 	best, fewestChanges := 0, r.limits.maxChanges+1
 	for i := 1; i < len(r.roots)-1; i++ {
 		if n := len(r.roots[i-1].changes) + len(r.roots[i].changes); n < fewestChanges {
@@ -310,8 +310,9 @@ type adjustedRoot struct {
 	undo    bool
 }
 
-// rootAt returns the retained root that is nearest to a revision, with the changes between them. ok
-// is false if the revision is older than all retained roots.
+// rootAt returns the keys that exist at revision main, as a root and the changes between it and
+// main. The root is a retained one or the view's own, whichever is the fewest changes away. ok is
+// false if main is older than all retained roots.
 func (v *View) rootAt(main int64) (adjusted adjustedRoot, ok bool) {
 	// Root i is the last one at or before main.
 	i := sort.Search(len(v.roots), func(i int) bool { return v.roots[i].main > main }) - 1
@@ -334,7 +335,7 @@ func (v *View) rootAt(main int64) (adjusted adjustedRoot, ok bool) {
 	return adjustedRoot{root: nextRoot, changes: changes[upToMain:], undo: true}, true
 }
 
-// count returns the number of keys in the span.
+// count returns how many keys of the span exist at the revision that r describes.
 func (r *adjustedRoot) count(sp span) int {
 	n := r.root.count(sp)
 	for _, c := range r.changes {
@@ -353,9 +354,10 @@ func (r *adjustedRoot) count(sp span) int {
 }
 
 // ascend calls fn for the keys of the span that exist at revision main, in order, until fn returns
-// false. For this it merges the keys of the root with the keys that exist at main but may be
-// missing at the root.
+// false. fn also gets the key's version at main. r must be the result of rootAt(main).
 func (r *adjustedRoot) ascend(sp span, main int64, fn func(*item, *version) bool) {
+	// Merge two sorted sequences: the keys of the root, and the keys that the changes add to it.
+	// The root may lack the latter, so they are called missing.
 	missing := r.missing(sp, main)
 	more := true
 	r.root.ascend(sp, skipDeleted, func(it *item) bool {
@@ -367,7 +369,8 @@ func (r *adjustedRoot) ascend(sp span, main int64, fn func(*item, *version) bool
 			missing = missing[1:]
 		}
 		if len(missing) > 0 && missing[0] == it {
-			missing = missing[1:] // the root has this key after all, so it is emitted only below
+			// The changes remove this key of the root and add it again. Emit it only once, below.
+			missing = missing[1:]
 		}
 
 		// A key of the root may not exist at main.

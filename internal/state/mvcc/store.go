@@ -154,11 +154,13 @@ func (s *Store) TurnEvents() []watch.Event {
 	return s.events
 }
 
-// Publish ends the turn and returns its View. The turn's batch must have been committed. Publish
-// also evicts the values that the turn has overwritten, and calls EvictWritten: the engine has all
-// values now.
+// Publish ends the turn and returns a View with its changes. The turn's batch must have been
+// committed, because Publish evicts values from memory: those that the turn has overwritten, and
+// those of older writes if written values take too much room.
 func (s *Store) Publish() *View {
-	prefetchVersions(s.changedItems, (*item).previousVersion) // packOverwritten reads them
+	// Move the overwritten versions to the pasts of their items. Prefetch both for all items first,
+	// so that the cache misses overlap.
+	prefetchVersions(s.changedItems, (*item).previousVersion)
 	prefetchPasts(s.changedItems)
 	for _, it := range s.changedItems {
 		it.packOverwritten(s.values)
@@ -267,8 +269,8 @@ func (t *Txn) get(key []byte) *item {
 		return t.lastItem
 	}
 
-	// Only the transaction's first key was prefetched, so skip this step once lastItem is set.
-	// Prefetch compares only a part of the key, so its item may belong to another key.
+	// p.items[p.next] is Prefetch's guess for the first key of this transaction. If lastItem is
+	// set, this is not the first lookup. The guess may be wrong, so compare the whole key.
 	if p := &t.s.prefetched; t.lastItem == nil && p.next < len(p.items) {
 		if it := p.items[p.next]; it != nil && bytes.Equal(it.key(), key) {
 			t.lastItem = it
@@ -480,9 +482,11 @@ func (s *Store) newEngineKey(r Revision, tombstone bool) []byte {
 	return s.keyBlock[begin:len(s.keyBlock):len(s.keyBlock)]
 }
 
-// record adds a change to the turn's batch and events, and moves on to the next sub-revision.
-// stored is the value for the engine, event the KeyValue of the event, and prev the previous
-// version for the event, see eventPrev.
+// record writes a put or a deletion of one key to the turn's batch, and moves on to the next
+// sub-revision. It also adds the event for watchers, unless DropEvents was called.
+//
+// stored and event are encoded KeyValues, for the engine and for watchers. They differ only for a
+// deletion. prev is the version that the event reports as the previous one, or nil.
 func (t *Txn) record(it *item, stored, event []byte, prev *version, tombstone bool) {
 	s := t.s
 	key := s.newEngineKey(t.rev, tombstone)

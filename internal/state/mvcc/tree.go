@@ -141,8 +141,9 @@ func (t *tree) publish() *node {
 	return t.root
 }
 
-// mutableNode returns n if it belongs to the current generation. Otherwise readers may use n, and
-// mutableNode returns a copy that can be changed.
+// mutableNode returns a node that may be changed in place of n. That is n itself if it is not
+// published yet. Otherwise readers may use n, so the result is a copy, which the caller must link
+// into the tree. The copy shares the separators with n: replace them only with setSeps.
 func (t *tree) mutableNode(n *node) *node {
 	if n.gen == t.gen {
 		return n
@@ -335,8 +336,9 @@ func (t *tree) remove(key []byte) {
 	}
 }
 
-// removeAt removes an item below n. It returns n, or the copy that replaces it. The counts of
-// existing keys do not change, because the key was deleted before.
+// removeAt removes the item of a key from the subtree n, and merges nodes that become small. It
+// returns n, or the copy that replaces it. The key must be in the subtree and marked as deleted, so
+// the counts in node.live do not change.
 func (t *tree) removeAt(n *node, key []byte) *node {
 	n = t.mutableNode(n)
 	if n.leaf() {
@@ -346,8 +348,8 @@ func (t *tree) removeAt(n *node, key []byte) *node {
 		belowMask := uint64(1)<<i - 1
 		n.bits = (n.bits & belowMask) | ((n.bits >> 1) &^ belowMask)
 
-		// A retained root may still refer to the item, so the item's memory counts for the retained
-		// roots. The generation 0 stands for any of them, see replacedMemory.
+		// Retained roots may keep the item alive, so its memory is charged to them. An item has no
+		// generation, and gen 0 says that any of these roots may refer to it.
 		if hasRetainedRoots := t.retainedGen > 0; hasRetainedRoots {
 			t.replaced = append(t.replaced, replacedMemory{gen: 0, bytes: n.items[i].memorySize()})
 		}
@@ -380,7 +382,8 @@ func (t *tree) mergeChildren(n *node, i int) bool {
 	left = t.mutableNode(left)
 	t.recordReplaced(right)
 	if left.leaf() {
-		// The hints of right are relative to its own prefix, but setPrefix computes all hints anew.
+		// The merged leaf gets the prefix that both leaves share. The hints of right are appended
+		// only to lengthen the slice: setPrefix computes all hints anew.
 		left.bits |= right.bits << len(left.items)
 		left.items = append(left.items, right.items...)
 		left.hints = append(left.hints, right.hints...)

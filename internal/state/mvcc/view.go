@@ -296,7 +296,8 @@ func (o *RangeOptions) collectLimit() int64 {
 }
 
 // readRange collects the keys of a span, sorts them, cuts the list to o.Limit and o.MaxBytes, and
-// loads the values.
+// loads the values into res.KVs. With o.ReserveOnly, it only reserves the memory for the values. If
+// the reader has a root (see reader.root), the caller must have set res.Count.
 func (r reader) readRange(sp span, o RangeOptions, res RangeResult) (RangeResult, error) {
 	collector := newRangeCollector(&o)
 	if err := r.collectKeys(sp, &collector, &res); err != nil {
