@@ -1,4 +1,4 @@
-# A configuration file with every setting and its default: dolmen --config-file dolmen.yaml
+# A configuration file with the keys that have an effect, and their defaults: dolmen --config-file dolmen.yaml
 #
 # To change a setting, take away the # before its name. With such a file all other flags, and the environment, are ignored.
 # What is marked "Changes while running." follows the file and SIGHUP; the rest needs a restart. An unknown key is named in the log.
@@ -11,7 +11,7 @@
 # Name of this member, unique in the cluster.
 #name: default
 
-# Directory for everything this member stores. The default is ${name}.etcd.
+# Directory for this member's data, and for its raft log unless --wal-dir is set. The default is ${name}.etcd.
 #data-dir: ""
 
 # Separate directory for the raft log, best on its own disk.
@@ -39,7 +39,7 @@
 # Milliseconds without a leader after which a member campaigns; at least 5 heartbeats.
 #election-timeout: 1000
 
-# Number of raft log files to keep; 0 keeps all.
+# Number of raft log files to keep, or more if a restart needs them; 0 keeps all.
 #max-wals: 5
 
 # Lock the memory of this process in RAM.
@@ -63,7 +63,7 @@
 # a share of the machine's memory. Dolmen only.
 #memory-budget: 0
 
-# Maximum number of operations in a transaction. Changes while running.
+# Maximum number of comparisons in a transaction, and of operations in each branch. Changes while running.
 #max-txn-ops: 128
 
 # Maximum size of a request, in bytes or with a unit (1.5M). Changes while running.
@@ -176,7 +176,8 @@ socket-options:
 # Distinguishes clusters that are bootstrapped on the same addresses.
 #initial-cluster-token: etcd-cluster
 
-# This member's client URLs, as clients reach them. Required with --listen-client-urls.
+# This member's client URLs, as clients reach them. Required with --listen-client-urls, except with --join or
+# in a configuration file.
 #advertise-client-urls: http://localhost:2379
 
 # Refuse membership changes that would lose the quorum.
@@ -215,7 +216,8 @@ discovery-config:
 
     secure:
 
-      # Connect to the discovery service without TLS.
+      # Connect without TLS to discovery endpoints that have no scheme, unless another discovery flag
+      # configures TLS.
       #insecure-transport: true
 
       # Do not verify the discovery service's certificate; for tests.
@@ -291,10 +293,10 @@ client-transport-security:
 # Maximum TLS version: TLS1.2, TLS1.3, or empty for Go's default.
 #tls-max-version: ""
 
-# Origins allowed to send HTTP requests from a browser (CORS); empty or * allows all.
+# Origins allowed to send HTTP requests from a browser (CORS); empty or * allows all, except for the console.
 #cors: '*'
 
-# Host names allowed in HTTP requests without TLS; empty or * allows all.
+# Host names allowed in HTTP requests without TLS; empty or * allows all, except for the console.
 #host-whitelist: '*'
 
 # Refuse empty passwords and certificates that name no user, serve debug paths only to administrators, and end
@@ -411,7 +413,7 @@ peer-transport-security:
 # Days to keep rotated files; 0 means no limit. Dolmen only.
 #audit-max-age: 0
 
-# Number of rotated files to keep; 0 keeps all. Dolmen only.
+# Maximum number of rotated files to keep; 0 means no limit. Dolmen only.
 #audit-max-backups: 10
 
 
@@ -421,7 +423,8 @@ peer-transport-security:
 # 's3://bucket/prefix'. Dolmen only. Changes while running.
 #backup-to: ""
 
-# Time between two full snapshots, while there are changes. Dolmen only. Changes while running.
+# Time between two full snapshots, while there are changes; many changes shorten it. Dolmen only. Changes while
+# running.
 #backup-full-every: 6h0m0s
 
 # How long every state stays restorable, as in 30d; older data is removed. 0 keeps all. Dolmen only. Changes

@@ -21,7 +21,8 @@ const (
 func (t *optionTable) addMemberOptions(c *Config) {
 	t.group = "Member"
 	t.text(&c.Name, "name", "Name of this member, unique in the cluster.")
-	t.text(&c.DataDir, "data-dir", "Directory for everything this member stores.").withHelpDefault("${name}.etcd")
+	t.text(&c.DataDir, "data-dir",
+		"Directory for this member's data, and for its raft log unless --wal-dir is set.").withHelpDefault("${name}.etcd")
 	t.text(&c.WALDir, "wal-dir", "Separate directory for the raft log, best on its own disk.")
 	t.value(choiceValue{p: &c.StorageEngine, choices: c.engines.Names()}, "storage-engine", formText,
 		engineUsage(c.engines))
@@ -38,7 +39,8 @@ func (t *optionTable) addMemberOptions(c *Config) {
 		"Milliseconds without a leader after which a member campaigns; at least 5 heartbeats.")
 	t.bool(&c.InitialElectionTickAdvance, "initial-election-tick-advance", "No effect: "+noWait+".").noEffect(noWait)
 	t.uint(&c.MaxSnapshots, "max-snapshots", "No effect: "+noSnapshots+". Deprecated.").noEffect(noSnapshots)
-	t.uint(&c.MaxWALs, "max-wals", "Number of raft log files to keep; 0 keeps all.")
+	t.uint(&c.MaxWALs, "max-wals",
+		"Number of raft log files to keep, or more if a restart needs them; 0 keeps all.")
 	t.bool(&c.MemoryMlock, "memory-mlock", "Lock the memory of this process in RAM.")
 	t.text(&c.Backend.FreelistType, "backend-bbolt-freelist-type", "No effect: "+noBbolt+".").noEffect(noBbolt)
 	t.duration(&c.Backend.BatchInterval, "backend-batch-interval", "No effect: "+noBbolt+".").noEffect(noBbolt)
@@ -89,7 +91,8 @@ func (t *optionTable) addLimitOptions(c *Config) {
 	t.value(sizeValue{&c.MemoryBudget}, "memory-budget", formBytes,
 		"Memory for the engine, resident values and responses in flight, in bytes or with a unit (512M, "+
 			"2GiB); 0 uses a share of the machine's memory. Dolmen only.")
-	t.uint(&c.MaxTxnOps, "max-txn-ops", "Maximum number of operations in a transaction.").reloads()
+	t.uint(&c.MaxTxnOps, "max-txn-ops",
+		"Maximum number of comparisons in a transaction, and of operations in each branch.").reloads()
 	t.value(etcdSizeValue[uint]{&c.MaxRequestBytes}, "max-request-bytes", formBytes,
 		"Maximum size of a request, in bytes or with a unit (1.5M).").reloads()
 	t.uint(&c.MaxQueuedRequests, "max-queued-requests",
@@ -178,7 +181,7 @@ func (t *optionTable) addClusterOptions(c *Config) {
 	t.text(&c.InitialClusterToken, "initial-cluster-token",
 		"Distinguishes clusters that are bootstrapped on the same addresses.")
 	t.urls(&c.AdvertiseClientURLs, "advertise-client-urls",
-		"This member's client URLs, as clients reach them. Required with --listen-client-urls.")
+		"This member's client URLs, as clients reach them. Required with --listen-client-urls, except with --join or in a configuration file.")
 	t.bool(&c.StrictReconfigCheck, "strict-reconfig-check", "Refuse membership changes that would lose the quorum.")
 	t.bool(&c.PreVote, "pre-vote",
 		"Ask for votes before raising the term, so that a returning member does not interrupt the leader.")
@@ -206,7 +209,7 @@ func (t *optionTable) addDiscoveryOptions(d *Discovery) {
 	t.duration(&d.KeepAliveTimeout, "discovery-keepalive-timeout",
 		"Time to wait for the discovery service to respond to a ping.").withKey(in + "client.keepalive-timeout")
 	t.bool(&d.InsecureTransport, "discovery-insecure-transport",
-		"Connect to the discovery service without TLS.").withKey(in + "client.secure.insecure-transport")
+		"Connect without TLS to discovery endpoints that have no scheme, unless another discovery flag configures TLS.").withKey(in + "client.secure.insecure-transport")
 	t.bool(&d.InsecureSkipVerify, "discovery-insecure-skip-tls-verify",
 		"Do not verify the discovery service's certificate; for tests.").
 		withKey(in + "client.secure.insecure-skip-tls-verify")
@@ -252,9 +255,9 @@ func (t *optionTable) addSecurityOptions(c *Config) {
 	t.text(&c.TLSMinVersion, "tls-min-version", "Minimum TLS version: TLS1.2 or TLS1.3.")
 	t.text(&c.TLSMaxVersion, "tls-max-version", "Maximum TLS version: TLS1.2, TLS1.3, or empty for Go's default.")
 	t.value(originListValue{&c.CORS}, "cors", formWords,
-		"Origins allowed to send HTTP requests from a browser (CORS); empty or * allows all.")
+		"Origins allowed to send HTTP requests from a browser (CORS); empty or * allows all, except for the console.")
 	t.value(hostListValue{&c.HostWhitelist}, "host-whitelist", formWords,
-		"Host names allowed in HTTP requests without TLS; empty or * allows all.")
+		"Host names allowed in HTTP requests without TLS; empty or * allows all, except for the console.")
 	t.bool(&c.StrictSecurity, "strict-security",
 		"Refuse empty passwords and certificates that name no user, serve debug paths only to administrators, and "+
 			"end connections and watches that have lost their certificate, authority or permission. Dolmen only.")
@@ -351,7 +354,8 @@ func (t *optionTable) addAuditOptions(a *Audit) {
 		"If lines cannot be written: 'drop' and count them, or 'block' the requests that need one. Dolmen only.")
 	t.uint(&a.MaxSize, "audit-max-size", "Size in MB at which the audit log is rotated. Dolmen only.")
 	t.uint(&a.MaxAge, "audit-max-age", "Days to keep rotated files; 0 means no limit. Dolmen only.")
-	t.uint(&a.MaxBackups, "audit-max-backups", "Number of rotated files to keep; 0 keeps all. Dolmen only.")
+	t.uint(&a.MaxBackups, "audit-max-backups",
+		"Maximum number of rotated files to keep; 0 means no limit. Dolmen only.")
 }
 
 // addBackupOptions adds the options of the continuous backup.
@@ -360,7 +364,7 @@ func (t *optionTable) addBackupOptions(b *live.Backup) {
 	t.text(&b.To, "backup-to",
 		"Where to archive all changes: a directory that the members share, 'file:///mnt/backups', or 's3://bucket/prefix'. Dolmen only.").reloads()
 	t.duration(&b.FullEvery, "backup-full-every",
-		"Time between two full snapshots, while there are changes. Dolmen only.").reloads()
+		"Time between two full snapshots, while there are changes; many changes shorten it. Dolmen only.").reloads()
 	t.duration(&b.Keep, "backup-keep",
 		"How long every state stays restorable, as in 30d; older data is removed. 0 keeps all. Dolmen only.").
 		reloads()

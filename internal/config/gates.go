@@ -35,7 +35,7 @@ type FeatureGate struct {
 // Dolmen.
 func KnownGates() []FeatureGate {
 	const (
-		alwaysKept      = "remaining times of leases are always kept"
+		alwaysKept      = "remaining times of leases are kept without it, unless a member runs etcd"
 		nothingToSwitch = "Dolmen has nothing that this gate switches"
 	)
 	return []FeatureGate{

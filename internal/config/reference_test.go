@@ -74,11 +74,11 @@ A setting is given in one of three ways:
 | an environment variable | ` + "`DOLMEN_LOG_LEVEL=debug`" + `, ` + "`ETCD_LOG_LEVEL=debug`" +
 	` | refused if both are set to different values, or if the flag has another value on the command line |
 | a key in the file of ` + "`--config-file`" + ` | ` + "`log-level: debug`" +
-	` | YAML or JSON. All other flags and variables are ignored then. An unknown key has no effect, and the log names a similar one |
+	` | YAML or JSON. All other flags and variables are ignored then. An unknown key has no effect, and the log names it, with a similar key if there is one |
 
 A dot in a key of the file stands for a section: ` + "`client-transport-security.cert-file`" + ` is ` + "`cert-file`" +
 	` below ` + "`client-transport-security:`" + `.
-[deploy/dolmen.yaml](../deploy/dolmen.yaml) has all settings with their defaults.
+[deploy/dolmen.yaml](../deploy/dolmen.yaml) has the keys of the file with their defaults, except those without effect and those of etcd 3.5 and 3.6.
 
 Flags, variables and the file take the same forms of a value:
 
@@ -105,7 +105,8 @@ In the file, a text that looks like a number or a boolean needs quotes: YAML rea
 
 The last column says how a change of the setting in the configuration file takes effect while the member runs:
 
-* **yes**: a few seconds after the change, and at once on SIGHUP.
+* **yes**: a few seconds after the change, and at once on SIGHUP. With ` +
+	"`--grpc-transport=grpc-go`, `max-request-bytes`" + ` needs a restart.
 * *content*: the member reloads the named file when its content changes. Naming another file needs a restart.
 * empty: after a restart.
 
@@ -139,7 +140,7 @@ func renderReference() string {
 			reloadCell(o))
 	}
 	b.WriteString(
-		"\n## Feature gates\n\nFor `--feature-gates`, as in `A=true,B=false`. Each gate accepts both values.\n\n| gate | stage | default | no effect, because |\n|---|---|---|---|\n")
+		"\n## Feature gates\n\nFor `--feature-gates`, as in `A=true,B=false`. Each gate accepts both values, but `LeaseCheckpointPersist=true` needs `LeaseCheckpoint=true`.\n\n| gate | stage | default | no effect, because |\n|---|---|---|---|\n")
 	for _, gate := range KnownGates() {
 		fmt.Fprintf(&b, "| `%s` | %s | `%t` | %s |\n", gate.Name, strings.ToLower(gate.Stage), gate.Default,
 			gate.InertReason)
@@ -183,7 +184,7 @@ func writeWithoutEffect(b *strings.Builder) {
 		}
 	}
 	fmt.Fprintf(b,
-		"\n## Options of etcd without effect\n\nTheir values are checked and change nothing; the tables above say why.\n\n")
+		"\n## Options of etcd without effect\n\nThey change nothing; the tables above say why. Their values are still checked, except for `--backend-bbolt-freelist-type`, and for `v2-deprecation` in the file.\n\n")
 	for _, name := range names {
 		fmt.Fprintf(b, "* %s\n", name)
 	}
@@ -231,7 +232,7 @@ func kindCell(o *option) string {
 }
 
 //nolint:lll // the text of the sample file
-const sampleHead = `# A configuration file with every setting and its default: dolmen --config-file dolmen.yaml
+const sampleHead = `# A configuration file with the keys that have an effect, and their defaults: dolmen --config-file dolmen.yaml
 #
 # To change a setting, take away the # before its name. With such a file all other flags, and the environment, are ignored.
 # What is marked "Changes while running." follows the file and SIGHUP; the rest needs a restart. An unknown key is named in the log.
