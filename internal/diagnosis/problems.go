@@ -421,7 +421,7 @@ func dataProblems() []Problem {
 		},
 	}, {
 		Key: "corrupt", Severity: Critical, Page: "troubleshooting.md#corrupt-members-differ",
-		Sentence: "the data of {member} differs from that of the others (CORRUPT), so all writes are refused",
+		Sentence: "the data of {member} differs from that of the others (CORRUPT), so changes of keys and leases are refused",
 		Advice:   "Stop it and move its directory away. Then allow writes again, and replace the member",
 		Command:  "{ctl} alarm disarm && " + replaceIt,
 		found:    func(_ *Cluster, m *Member) bool { return slices.Contains(m.Alarms, "CORRUPT") },
