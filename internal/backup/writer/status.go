@@ -291,7 +291,7 @@ func NewMetrics(status func() Status) []prometheus.Collector {
 		}),
 		// The newest part of the backup is the last archived entry, see Status.Writer.
 		gauge("writer",
-			"Whether this member wrote the newest part of the backup. This is true of one member per cluster.",
+			"Whether this member wrote the newest part of the backup, and archiving does not fail on it.",
 			func(s *Status) float64 { return flag(s.Writer) }),
 		gauge("lag_seconds", "Age of the oldest change that is not in the backup yet.", func(s *Status) float64 {
 			return s.LagSeconds

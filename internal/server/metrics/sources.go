@@ -125,7 +125,7 @@ func (m *metricSet) addRaft(s *Sources) {
 // of the key index.
 func (m *metricSet) addStore(s *Sources) {
 	view := func(get func(*state.View) float64) func() float64 { return viewFunc(s.State, get) }
-	m.addGaugeFunc("etcd_server_quota_backend_bytes", "The quota in bytes.", func() float64 {
+	m.addGaugeFunc("etcd_server_quota_backend_bytes", "The quota in bytes, negative if it is off.", func() float64 {
 		return float64(s.Quota.Limit())
 	})
 	m.addGaugeFunc("etcd_mvcc_db_total_size_in_bytes",
@@ -188,7 +188,9 @@ func (m *metricSet) addOperations(w *state.Metrics) {
 	counter("etcd_mvcc_range_total", "Ranges that were read, also for compares and previous values.", &w.Ranges)
 	counter("etcd_mvcc_put_total", "Keys that were put.", &w.Puts)
 	counter("etcd_mvcc_delete_total", "Ranges that were deleted, one for each key of a lease.", &w.Deletes)
-	counter("etcd_mvcc_txn_total", "Transactions with more than one range, put or delete.", &w.Txns)
+	counter("etcd_mvcc_txn_total",
+		"Steps of requests with more than one range, put or delete. A transaction that writes has two steps: its compares and its operations.",
+		&w.Txns)
 	m.addGaugeFunc("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of the keys and values that were put.",
 		func() float64 { return float64(w.PutBytes.Load()) })
 }
@@ -209,13 +211,14 @@ func (m *metricSet) addDisk(s *Sources) {
 	m.addGaugeFunc("dolmen_disk_slowest_write_seconds",
 		"Duration of the slowest raft log write in the last 5 to 15 seconds, including its sync.",
 		func() float64 { return c.SlowestWrite.Add(time.Now(), 0).Seconds() }) // adding 0 only reads the maximum
-	m.addGaugeFunc("dolmen_disk_full", "Whether less than dolmen_disk_reserve_bytes is free on the disk.",
+	m.addGaugeFunc("dolmen_disk_full",
+		"Whether less than dolmen_disk_reserve_bytes is free on the disk, or a snapshot from another member does not fit. Snapshots being sent count as free space.",
 		func() float64 { return boolValue(s.Disks.Usage().Low) })
 	m.addGaugeFunc("dolmen_disk_free_bytes",
-		"Free space on the disk of the data or of the raft log, whichever has less.",
+		"Free space on the disk of the data or of the raft log, whichever has less above its reserve.",
 		func() float64 { return float64(s.Disks.Usage().Free) })
 	m.addGaugeFunc("dolmen_disk_reserve_bytes",
-		"Space that should stay free on the disk. With less than half of it free, the member refuses writes.",
+		"Space that should stay free on the disk. Writes that add data need a majority of the voters with that much free. With less than half of it free, a member stores no more entries, unless it is the only voter.",
 		func() float64 { return float64(s.Disks.Usage().Reserve) })
 	m.addGaugeFunc("os_fd_limit", "Maximum number of open file descriptors.", func() float64 {
 		return float64(machine.OpenFileLimit())
@@ -395,7 +398,7 @@ func raisedAlarms(st *state.State) seriesCollector {
 func diskLevels(disks *member.DiskMonitor) seriesCollector {
 	return seriesCollector{
 		prometheus.NewDesc("dolmen_member_disk_level",
-			"State of each member's disk: 0 if it has enough free space, 1 if it is nearly full, 2 if it is full.",
+			"State of each member's disk: 0 if it has enough free space, 1 if it is nearly full, 2 if it is full. Members of etcd and members that are down count as 0.",
 			[]string{"server_id", "name"}, nil),
 		func(add func(float64, ...string)) {
 			disks.EachLevel(func(m membership.Member, level member.DiskLevel) {
