@@ -1,7 +1,7 @@
 # A configuration file with the keys that have an effect, and their defaults: dolmen --config-file dolmen.yaml
 #
 # To change a setting, take away the # before its name. With such a file all other flags, and the environment, are ignored.
-# What is marked "Changes while running." follows the file and SIGHUP; the rest needs a restart. An unknown key is named in the log.
+# What is marked "Changes while running." follows the file and SIGHUP; the rest needs a restart. An unknown key with a value is named in the log.
 #
 # `make docs` writes this file.
 
@@ -39,7 +39,8 @@
 # Milliseconds without a leader after which a member campaigns; at least 5 heartbeats.
 #election-timeout: 1000
 
-# Number of raft log files to keep, or more if a restart needs them; 0 keeps all.
+# Number of raft log files to keep, or more if a restart needs them; 0 keeps all. Surplus files stay for up to
+# an hour.
 #max-wals: 5
 
 # Lock the memory of this process in RAM.
@@ -95,7 +96,8 @@
 # Time to wait for the response to a ping before closing the connection.
 #grpc-keepalive-timeout: 20s
 
-# How often the leader revokes expired leases; a lease may live this much longer than its TTL. Dolmen only.
+# How often the leader revokes expired leases; a lease may live this much longer than its TTL, and longer still
+# under overload or after a change of leader. Dolmen only.
 #lease-check-interval: 500ms
 
 # Maximum time for a clean shutdown, after which the process exits anyway. No acknowledged write is lost.
@@ -293,10 +295,12 @@ client-transport-security:
 # Maximum TLS version: TLS1.2, TLS1.3, or empty for Go's default.
 #tls-max-version: ""
 
-# Origins allowed to send HTTP requests from a browser (CORS); empty or * allows all, except for the console.
+# Origins allowed to send HTTP requests from a browser to client URLs (CORS); empty or * allows all, except for
+# the console.
 #cors: '*'
 
-# Host names allowed in HTTP requests without TLS; empty or * allows all, except for the console.
+# Host names allowed in HTTP requests to client URLs without TLS; empty or * allows all, except for the
+# console.
 #host-whitelist: '*'
 
 # Refuse empty passwords and certificates that name no user, serve debug paths only to administrators, and end
@@ -393,8 +397,8 @@ peer-transport-security:
 
 # ---- Audit log ----
 
-# Which requests to log: 'none', 'auth' (logins, users, roles), 'write' (all changes too) or 'all'. Dolmen
-# only. Changes while running.
+# Which requests to log: 'none', 'auth' (logins, users, roles, snapshots), 'write' (all changes too) or 'all'
+# (reads too). Dolmen only. Changes while running.
 #audit-level: none
 
 # Audit levels by key prefix, 'prefix=level,prefix=level'; the longest prefix wins. Dolmen only. Changes while
@@ -427,12 +431,12 @@ peer-transport-security:
 # running.
 #backup-full-every: 6h0m0s
 
-# How long every state stays restorable, as in 30d; older data is removed. 0 keeps all. Dolmen only. Changes
-# while running.
+# How long every archived state stays restorable, as in 30d; older data is removed with later full snapshots,
+# if the credentials allow deletes. 0 keeps all. Dolmen only. Changes while running.
 #backup-keep: 720h0m0s
 
-# Time between two drills, which restore the archive and compare it with the members' data; 0 turns them off.
-# Dolmen only. Changes while running.
+# Time between two drills, which restore the archive and compare it with the members' data; at most 24h after a
+# failed one. 0 turns them off. Dolmen only. Changes while running.
 #backup-verify-every: 168h0m0s
 
 # Maximum size of the backlog on a member's disk while the archive cannot be written, in bytes or with a unit

@@ -40,7 +40,7 @@ func (t *optionTable) addMemberOptions(c *Config) {
 	t.bool(&c.InitialElectionTickAdvance, "initial-election-tick-advance", "No effect: "+noWait+".").noEffect(noWait)
 	t.uint(&c.MaxSnapshots, "max-snapshots", "No effect: "+noSnapshots+". Deprecated.").noEffect(noSnapshots)
 	t.uint(&c.MaxWALs, "max-wals",
-		"Number of raft log files to keep, or more if a restart needs them; 0 keeps all.")
+		"Number of raft log files to keep, or more if a restart needs them; 0 keeps all. Surplus files stay for up to an hour.")
 	t.bool(&c.MemoryMlock, "memory-mlock", "Lock the memory of this process in RAM.")
 	t.text(&c.Backend.FreelistType, "backend-bbolt-freelist-type", "No effect: "+noBbolt+".").noEffect(noBbolt)
 	t.duration(&c.Backend.BatchInterval, "backend-batch-interval", "No effect: "+noBbolt+".").noEffect(noBbolt)
@@ -113,7 +113,7 @@ func (t *optionTable) addLimitOptions(c *Config) {
 	t.duration(&c.GRPC.KeepAliveTimeout, "grpc-keepalive-timeout",
 		"Time to wait for the response to a ping before closing the connection.")
 	t.duration(&c.LeaseCheckInterval, "lease-check-interval",
-		"How often the leader revokes expired leases; a lease may live this much longer than its TTL. Dolmen only.")
+		"How often the leader revokes expired leases; a lease may live this much longer than its TTL, and longer still under overload or after a change of leader. Dolmen only.")
 	t.duration(&c.ShutdownTimeout, "shutdown-timeout",
 		"Maximum time for a clean shutdown, after which the process exits anyway. No acknowledged write is "+
 			"lost. Dolmen only.")
@@ -255,9 +255,9 @@ func (t *optionTable) addSecurityOptions(c *Config) {
 	t.text(&c.TLSMinVersion, "tls-min-version", "Minimum TLS version: TLS1.2 or TLS1.3.")
 	t.text(&c.TLSMaxVersion, "tls-max-version", "Maximum TLS version: TLS1.2, TLS1.3, or empty for Go's default.")
 	t.value(originListValue{&c.CORS}, "cors", formWords,
-		"Origins allowed to send HTTP requests from a browser (CORS); empty or * allows all, except for the console.")
+		"Origins allowed to send HTTP requests from a browser to client URLs (CORS); empty or * allows all, except for the console.")
 	t.value(hostListValue{&c.HostWhitelist}, "host-whitelist", formWords,
-		"Host names allowed in HTTP requests without TLS; empty or * allows all, except for the console.")
+		"Host names allowed in HTTP requests to client URLs without TLS; empty or * allows all, except for the console.")
 	t.bool(&c.StrictSecurity, "strict-security",
 		"Refuse empty passwords and certificates that name no user, serve debug paths only to administrators, and "+
 			"end connections and watches that have lost their certificate, authority or permission. Dolmen only.")
@@ -345,7 +345,7 @@ func (t *optionTable) addLogOptions(c *Config) {
 func (t *optionTable) addAuditOptions(a *Audit) {
 	t.group = "Audit log"
 	t.value(choiceValue{p: &a.Level, choices: audit.LevelNames()}, "audit-level", formText,
-		"Which requests to log: 'none', 'auth' (logins, users, roles), 'write' (all changes too) or 'all'. "+
+		"Which requests to log: 'none', 'auth' (logins, users, roles, snapshots), 'write' (all changes too) or 'all' (reads too). "+
 			"Dolmen only.").reloads()
 	t.value(listValue{&a.Rules}, "audit-rules", formList,
 		"Audit levels by key prefix, 'prefix=level,prefix=level'; the longest prefix wins. Dolmen only.").reloads()
@@ -366,10 +366,10 @@ func (t *optionTable) addBackupOptions(b *live.Backup) {
 	t.duration(&b.FullEvery, "backup-full-every",
 		"Time between two full snapshots, while there are changes; many changes shorten it. Dolmen only.").reloads()
 	t.duration(&b.Keep, "backup-keep",
-		"How long every state stays restorable, as in 30d; older data is removed. 0 keeps all. Dolmen only.").
+		"How long every archived state stays restorable, as in 30d; older data is removed with later full snapshots, if the credentials allow deletes. 0 keeps all. Dolmen only.").
 		reloads()
 	t.duration(&b.VerifyEvery, "backup-verify-every",
-		"Time between two drills, which restore the archive and compare it with the members' data; 0 turns "+
+		"Time between two drills, which restore the archive and compare it with the members' data; at most 24h after a failed one. 0 turns "+
 			"them off. Dolmen only.").reloads()
 	t.value(sizeValue{&b.Backlog}, "backup-backlog", formBytes,
 		"Maximum size of the backlog on a member's disk while the archive cannot be written, in bytes or "+

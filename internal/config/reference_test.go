@@ -74,7 +74,7 @@ A setting is given in one of three ways:
 | an environment variable | ` + "`DOLMEN_LOG_LEVEL=debug`" + `, ` + "`ETCD_LOG_LEVEL=debug`" +
 	` | refused if both are set to different values, or if the flag has another value on the command line |
 | a key in the file of ` + "`--config-file`" + ` | ` + "`log-level: debug`" +
-	` | YAML or JSON. All other flags and variables are ignored then. An unknown key has no effect, and the log names it, with a similar key if there is one |
+	` | YAML or JSON. All other flags and variables are ignored then. An unknown key has no effect. If it has a value, the log names it, with a similar key if there is one |
 
 A dot in a key of the file stands for a section: ` + "`client-transport-security.cert-file`" + ` is ` + "`cert-file`" +
 	` below ` + "`client-transport-security:`" + `.
@@ -235,7 +235,7 @@ func kindCell(o *option) string {
 const sampleHead = `# A configuration file with the keys that have an effect, and their defaults: dolmen --config-file dolmen.yaml
 #
 # To change a setting, take away the # before its name. With such a file all other flags, and the environment, are ignored.
-# What is marked "Changes while running." follows the file and SIGHUP; the rest needs a restart. An unknown key is named in the log.
+# What is marked "Changes while running." follows the file and SIGHUP; the rest needs a restart. An unknown key with a value is named in the log.
 #
 # ` + "`make docs`" + ` writes this file.
 `
