@@ -327,8 +327,9 @@ func (m *memberClient) logInOverHTTP(name, password string) (string, error) {
 	return answer.Token, err
 }
 
-// requestJSON sends a request to one member after the other until one responds, and decodes the
-// response. The next request goes to this member first.
+// requestJSON sends a request to one member after the other, and decodes the first response. It
+// skips members that lack the page, such as those of etcd in a mixed cluster. The next request goes
+// first to the member that has responded.
 func (m *memberClient) requestJSON(ctx context.Context, method, path string, body []byte, answer any) error {
 	var failed []error
 	for i, url := range m.urls {
@@ -337,8 +338,14 @@ func (m *memberClient) requestJSON(ctx context.Context, method, path string, bod
 			failed = append(failed, err)
 			continue
 		}
+		err = decodeResponse(url+path, resp, answer)
+		if errors.Is(err, errNoPage) {
+			failed = append(failed, err)
+			continue
+		}
+
 		m.urls[0], m.urls[i] = m.urls[i], m.urls[0]
-		return decodeResponse(url+path, resp, answer)
+		return err
 	}
 	return errors.Join(failed...)
 }
@@ -367,7 +374,7 @@ func (m *memberClient) send(ctx context.Context, method, url string, body []byte
 
 // The errors of an HTTP page that a member does not have, or does not show to this user.
 var (
-	errNoPage          = errors.New("the member is etcd, or older than this program, or this is its peer port")
+	errNoPage          = errors.New("the member is etcd, or older than this program, or this is its peer port or a proxy")
 	errNoAdministrator = errors.New("name an administrator with --user")
 )
 

@@ -112,6 +112,23 @@ func TestBackup(t *testing.T) {
 }
 
 // TestBackupArguments: a target leads to the command that takes one, and an address to the flag.
+// TestBackupInMixedCluster: during a migration, the first endpoint can be a member of etcd, which
+// has no pages on the backup.
+func TestBackupInMixedCluster(t *testing.T) {
+	etcd := httptest.NewServer(http.NotFoundHandler())
+	defer etcd.Close()
+	member := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		require.NoError(t, json.NewEncoder(w).Encode(writer.Status{Enabled: true, Target: "/archive"}))
+	}))
+	defer member.Close()
+
+	out, _ := run(t, etcd.URL+","+member.URL, command.StatusOK, "backup", "status")
+	require.Regexp(t, `^member +`+member.URL+`\ntarget +/archive\n`, out)
+
+	_, errs := run(t, etcd.URL, command.StatusFailed, "backup", "status")
+	require.Contains(t, errs, "the member is etcd")
+}
+
 func TestBackupArguments(t *testing.T) {
 	for args, want := range map[string]string{
 		"status file:///mnt/prod":      "dolmen backup status asks a member, which knows its target; to see what is in a target, type:\n  dolmen backup list file:///mnt/prod\n",

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
 	"math"
@@ -58,14 +57,9 @@ func (f *topFlags) showPrefixes(p *command.Process, m *memberClient) error {
 
 // fetchPrefixes returns the page of the first member that has one. All members have the same keys,
 // so their pages are not added.
-func (m *memberClient) fetchPrefixes(ctx context.Context) (page *diagnosis.PrefixPage, err error) {
-	for range m.urls {
-		page = &diagnosis.PrefixPage{}
-		if err = m.requestJSON(ctx, http.MethodGet, diagnosis.PrefixesPath, nil, page); !errors.Is(err, errNoPage) {
-			break
-		}
-		m.urls = append(m.urls[1:], m.urls[0]) // the member that has answered is the first
-	}
+func (m *memberClient) fetchPrefixes(ctx context.Context) (*diagnosis.PrefixPage, error) {
+	page := &diagnosis.PrefixPage{}
+	err := m.requestJSON(ctx, http.MethodGet, diagnosis.PrefixesPath, nil, page)
 	return page, err
 }
 
