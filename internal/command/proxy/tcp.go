@@ -243,7 +243,6 @@ func (t *TCPProxy) orderEndpoints() []*endpoint {
 			ranks[e] = float64((i - t.mu.turn + len(all)) % len(all))
 		}
 	}
-	t.mu.turn = (t.mu.turn + 1) % len(all)
 
 	slices.SortFunc(all, func(a, b *endpoint) int {
 		switch {
@@ -254,6 +253,10 @@ func (t *TCPProxy) orderEndpoints() []*endpoint {
 		}
 		return cmp.Or(cmp.Compare(a.priority, b.priority), cmp.Compare(ranks[a], ranks[b]))
 	})
+
+	// The next turn is that of the endpoint after the chosen one. So the turns of skipped endpoints
+	// do not add to the share of their successor.
+	t.mu.turn = (slices.Index(t.mu.endpoints, all[0]) + 1) % len(all)
 	return all
 }
 

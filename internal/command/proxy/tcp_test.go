@@ -144,6 +144,25 @@ func TestTurns(t *testing.T) {
 	})
 }
 
+// TestTurnsAreEven: the turns of an endpoint that is down or has a higher priority do not go to its
+// successor.
+func TestTurnsAreEven(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := newNetwork(t)
+		defer n.serve(&net.SRV{Target: "a", Port: 1}, &net.SRV{Target: "down", Port: 1},
+			&net.SRV{Target: "spare", Port: 1, Priority: 1}, &net.SRV{Target: "b", Port: 1})()
+		n.setDown("down:1", true)
+		n.ask()
+		n.ask() // finds the endpoint down
+
+		counts := map[string]int{}
+		for range 12 {
+			counts[n.ask()]++
+		}
+		require.Equal(t, map[string]int{"a:1": 6, "b:1": 6}, counts)
+	})
+}
+
 // TestAllDown: if no endpoint can be reached, the client's connection is closed. The next client
 // gets an endpoint as soon as one is up.
 func TestAllDown(t *testing.T) {
