@@ -525,8 +525,8 @@ func (s historySnapshot) Scan(lo, hi []byte, reverse bool, fn func(key, value []
 	}
 
 	// hi is excluded, so the scan begins at the last key below it.
-	key, value := c.Seek(hi)
-	if key == nil { // all keys are below hi
+	var key, value []byte
+	if atOrAboveHi, _ := c.Seek(hi); atOrAboveHi == nil {
 		key, value = c.Last()
 	} else {
 		key, value = c.Prev()
