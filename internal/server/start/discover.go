@@ -210,10 +210,14 @@ func (q srvQuery) findMembers(ctx context.Context, r config.SRVResolver, lg *zap
 	case len(members) == 0: // neither service has a usable record
 		return "", errors.Join(failures...)
 	case len(listedOwnURLs) == 0: // the records list only other members
-		return "", fmt.Errorf(
+		notListed := fmt.Errorf(
 			"%w %q in SRV records: %s has %s, and none of them is at the addresses of --initial-advertise-peer-urls=%s; "+
-				"correct the records or the URLs: %w",
-			ErrNotListed, q.Name, q.Domain, cluster, joinURLs(q.Advertised), errors.Join(failures...))
+				"correct the records or the URLs",
+			ErrNotListed, q.Name, q.Domain, cluster, joinURLs(q.Advertised))
+		if failure := errors.Join(failures...); failure != nil {
+			return "", fmt.Errorf("%w: %w", notListed, failure)
+		}
+		return "", notListed
 	}
 	for _, u := range q.Advertised {
 		if !listedOwnURLs[u.String()] {

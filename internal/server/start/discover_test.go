@@ -128,6 +128,11 @@ func TestSRVRecords(t *testing.T) {
 			is:      ErrNotListed,
 			text:    `cannot find local etcd member "m" in SRV records: d has 0=http://a.d:2380,1=http://c.d:2380, and none of them`,
 		},
+		"not listed by either service": {
+			records: map[string][]*net.SRV{plain: records("a.d"), secure: records("c.d")},
+			self:    []string{"http://b.d:2380"},
+			is:      ErrNotListed,
+		},
 		"at another port": {
 			records: map[string][]*net.SRV{plain: records("a.d", "b.d")},
 			self:    []string{"http://b.d:1"},
@@ -172,6 +177,7 @@ func TestSRVRecords(t *testing.T) {
 				require.ErrorIs(t, err, tc.is)
 			}
 			require.ErrorContains(t, err, tc.text)
+			require.NotContains(t, err.Error(), "%!", "a verb of fmt has no operand")
 		})
 	}
 }
