@@ -276,9 +276,9 @@ func namePrefix(u PrefixUsage) string {
 	return "The prefix " + u.Label()
 }
 
-// stoppingRule returns a rule that refuses the writes by which a prefix has grown: new keys, or
-// also updates if the prefix has mostly old revisions. found is false if the prefix must not be
-// limited, or if it already has a limit on bytes that is at least as strict.
+// stoppingRule returns a limit on bytes that stops the growth of a prefix. It refuses new keys. It
+// always refuses updates too if the prefix has mostly old revisions, and may do so otherwise. found
+// is false if the prefix must not be limited, or already has a limit that is at least as strict.
 func (u PrefixUsage) stoppingRule(quota int64) (rule prefix.Rule, found bool) {
 	isOtherKeys := u.Prefix == ""
 	isExempt := u.Limit != nil && *u.Limit == (prefix.Limit{}) // its rule says "unlimited"
@@ -286,14 +286,16 @@ func (u PrefixUsage) stoppingRule(quota int64) (rule prefix.Rule, found bool) {
 		return rule, false
 	}
 
-	// The size of a prefix has two parts: current and old revisions. A limit below either part
-	// refuses new keys, and a limit below the old revisions refuses updates too. So the limit must
-	// be below the larger part. It is also capped at a quarter of the quota, which is well below
-	// the half at which the problem "prefix-limit-high" begins. And it is at least 1, because 0
-	// means no limit.
+	// A member refuses new keys while all revisions exceed the limit, and updates while the old
+	// revisions alone do. If most data is current, a limit below it still refuses new keys after a
+	// compaction. If most data is old, updates have caused the growth, and a limit below the old
+	// revisions stops them.
 	largerPart := max(u.OldBytes, u.Bytes-u.OldBytes)
+
+	// A limit of half the quota would raise the problem "prefix-limit-high", and 0 means no limit.
+	// A power of two gives the operator a round number, such as 512MiB.
 	ceiling := max(min(largerPart-1, quota/4), 1)
-	lowered := int64(1) << (bits.Len64(uint64(ceiling)) - 1) // rounded down to a power of two
+	lowered := int64(1) << (bits.Len64(uint64(ceiling)) - 1)
 
 	// Start from the prefix's present limits, if it has any, so that those on keys and on the rate
 	// stay.

@@ -74,14 +74,17 @@ func (l *Lessor) RenewLocally(ctx context.Context, ids []int64) ([]int64, error)
 // leadership. A result in ttls is lease.RenewLater if it depends on an entry that is not applied
 // yet. awaited is the index of the last such entry, or 0 if there is none.
 func (l *Lessor) renewInTerm(ids []int64, term uint64) (ttls []int64, awaited uint64, err error) {
-	// A new leader sets primaryTerm only after it has applied the entries of earlier terms.
-	keepsExpiryTimes := l.primaryTerm.Load() == term
+	// A new leader sets primaryTerm after it has applied the entries of earlier terms. Check it
+	// first, so that the applied index below covers those entries.
+	if l.primaryTerm.Load() != term {
+		return nil, 0, lease.ErrNotPrimary
+	}
 
 	// Get the grants and revocations that are in the log, but not applied yet. l.Unapplied discards
 	// them when a later term begins. So check only afterwards that this member still leads in the
 	// term, which proves that the list is complete.
 	unapplied := l.Unapplied.Since(l.Reader.applied.Load())
-	if !keepsExpiryTimes || l.Role.LeadingTerm() != term {
+	if l.Role.LeadingTerm() != term {
 		return nil, 0, lease.ErrNotPrimary
 	}
 

@@ -57,7 +57,8 @@ userSecret: ""
 # A role with which members record that the cluster exists. Without it, create and delete this record yourself, see docs/kubernetes.md.
 rbac: true
 
-# Further fields of the pods, such as nodeSelector, tolerations or serviceAccountName. A securityContext takes the place of the
+# These fields of the pods: imagePullSecrets, initContainers, nodeSelector, priorityClassName, securityContext,
+# serviceAccountName, tolerations and topologySpreadConstraints. A securityContext takes the place of the
 # user and the groups 65532; on OpenShift, give securityContext: {runAsNonRoot: true}.
 pod: {}
 

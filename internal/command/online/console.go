@@ -196,26 +196,25 @@ func (c *consoleCall) connect(_ *host.Browser, name, password string) (console.C
 }
 
 // survey implements console.Config.Survey: it asks all members for their health, as "status" does.
-// It must work without a majority, which a login needs. So it does not log in beforehand, but sends
-// the password with its requests for status pages.
+// It must work without a majority, which a login needs. So it sends the password with its requests
+// for status pages, and logs in only for members that need a token, such as those of etcd.
 func (c *consoleCall) survey(ctx context.Context) (*console.Status, error) {
-	// statusCall gets the user, because it sends the password. It tries a short login only where
-	// the password is not enough, as with members of etcd.
-	a := *c.access
-	a.timeout = statusLoginTimeout
+	withUser := *c.access
+	withUser.timeout = statusLoginTimeout // without a majority, a login would hold up the survey
 
-	// The HTTP client gets no user, because newMemberClient would log in with it.
-	members, err := newMemberClient(a.withoutUser(), nil, nil)
+	// With a user, newMemberClient would log in at once.
+	members, err := newMemberClient(withUser.withoutUser(), nil, nil)
 	if err != nil {
 		return nil, err
 	}
 	defer members.client.CloseIdleConnections()
-	members.token = a.token // a token from the flags needs no login
+	members.token = withUser.token // a token from the flags needs no login
 
-	// s.flags become part of the commands that the page suggests.
-	s := &statusCall{access: &a, client: members, timeout: surveyTimeout, flags: c.tlsFlags}
-	if a.user != "" {
-		s.flags += repeatUserFlag(a.user)
+	// s adds the password to the client's requests. Its flags are for the commands that the page
+	// suggests.
+	s := &statusCall{access: &withUser, client: members, timeout: surveyTimeout, flags: c.tlsFlags}
+	if withUser.user != "" {
+		s.flags += repeatUserFlag(withUser.user)
 	}
 	const withSamples = true
 	return s.surveyForConsole(ctx, withSamples), nil
