@@ -100,15 +100,18 @@ func (e *Entry) Token() int64 { return e.round.end }
 // the two ended.
 func (b *DoubleBarrier) Enter(ctx context.Context) (e *Entry, err error) {
 	err = b.session.runInSession(ctx, prefixChecked, func(ctx context.Context) error {
-		// Create the caller's key. t.remove will also call removeDoor, so that the last participant
-		// cleans up. createTicket requires a read, whose response is not used.
+		// Create the caller's key. Removing it later also calls removeDoor, which deletes the
+		// barrier's own key if no participant remains. createTicket requires a read operation, but
+		// Enter does not use its response.
 		t, _, err := b.session.createTicket(ctx, b.participantPrefix, "", b.removeDoor,
 			clientv3.OpGet(b.doorKey, clientv3.WithKeysOnly()))
 		if err != nil {
 			return err
 		}
+
 		entered, err := b.awaitRound(ctx, t)
 		if err != nil {
+			// Withdraw the caller, so that later participants do not count it.
 			b.session.removeKey(ctx, noLateKey, t.remove)
 			return err
 		}
@@ -118,10 +121,9 @@ func (b *DoubleBarrier) Enter(ctx context.Context) (e *Entry, err error) {
 	return e, describe(err, "enter barrier %s", b.participantPrefix)
 }
 
-// awaitRound waits until enough participants have arrived, and returns the round to which the
-// participant with the ticket t belongs. A write of the door's key lets the waiting participants
-// enter. If t completes their number, awaitRound makes that write itself. The error is ErrNotHeld
-// if the key of t is gone.
+// awaitRound waits until enough participants have arrived, and returns the round of the participant
+// with the ticket t. The participant that completes the number "opens the door": it writes the key
+// b.doorKey, which the others watch. The error is ErrNotHeld if the key of t is gone.
 func (b *DoubleBarrier) awaitRound(ctx context.Context, t *ticket) (round, error) {
 	client := b.session.client
 	watches := lockqueue.NewWatches(client)
@@ -143,9 +145,9 @@ func (b *DoubleBarrier) awaitRound(ctx context.Context, t *ticket) (round, error
 			return r, nil
 		}
 
-		// The door has not opened for t yet. t counts itself and the waiters that arrived before
-		// it. If they are enough, t opens the door. Otherwise it waits for another participant to
-		// do so. Either way, the next iteration reads the door again.
+		// The door has not opened for t yet. Count t and the participants that wait ahead of it. If
+		// they are too few, wait for a later participant to open the door. Otherwise open it.
+		// Either way, the next iteration checks whether the door has opened for t.
 		participants := resp.Responses[1].GetResponseRange().Kvs
 		if countWaiting(participants, rounds.lastEnd(), t.Revision) < b.n {
 			err = watches.AwaitEvent(ctx, b.doorKey, resp.Header.Revision+1, clientv3.WithFilterDelete())

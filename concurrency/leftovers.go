@@ -193,11 +193,11 @@ func (l *leftovers) dueKeys(now time.Time) (due []*leftover, next time.Time) {
 		}
 		kept = append(kept, k)
 
-		// A key is due when about half of the pause between two attempts is left. scheduleNext sets
-		// that pause to half of the key's age, so half of the pause is a quarter of the age.
+		// The pause between two attempts is half of the key's age (see scheduleNext). An attempt
+		// may be early by about half of that pause.
 		age := now.Sub(k.since)
-		halfPause := age / 4
-		if k.nextTry.Sub(now) <= halfPause {
+		maxEarly := age / 4
+		if k.nextTry.Sub(now) <= maxEarly {
 			due = append(due, k)
 		}
 		if next.IsZero() || k.nextTry.Before(next) {

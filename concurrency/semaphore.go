@@ -59,9 +59,9 @@ func (s *Semaphore) Acquire(ctx context.Context) (*Hold, error) {
 	err = s.session.runInSession(ctx, prefixChecked, func(ctx context.Context) (err error) {
 		slot, err = repeatUntilTaken(ctx, func() (*ticket, error) { return s.moveToSlot(ctx, watches, waiter) })
 		if err != nil {
-			// Leave the queue. A request of moveToSlot may still be in flight, but it creates a
-			// slot's key only while the waiter's key exists. leaveQueue deletes the waiter's key,
-			// so no key can appear afterwards (noLateKey).
+			// Leave the queue. removeKey need not wait for a key that appears late (noLateKey). A
+			// request of moveToSlot may still be in flight, but it cannot take a slot once
+			// leaveQueue has deleted the waiter's key.
 			leave := func(ctx context.Context) (bool, error) { return s.leaveQueue(ctx, waiter) }
 			s.session.removeKey(ctx, noLateKey, leave)
 		}

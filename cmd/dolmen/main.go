@@ -180,8 +180,8 @@ func versionCommand(p *command.Process) *cobra.Command {
 }
 
 // suggestCommand returns an error text if the arguments, after an optional "help", name no command.
-// The text suggests the command line that was probably meant. If the arguments name a command, the
-// text is empty.
+// The text suggests the command line that was probably meant. It is empty if the arguments name a
+// command, or if the error is left to cobra, as it always is under the name etcd.
 func suggestCommand(p *command.Process, root *cobra.Command) string {
 	if p.Name == command.EtcdName {
 		return "" // etcd's commands print the same errors as in etcd

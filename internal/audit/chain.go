@@ -103,7 +103,8 @@ func (c *chain) appendLinked(b, lines []byte) []byte {
 		}
 		b = append(o.b, '}')
 
-		// The hash covers the line without its line break. The marks apply to one line only.
+		// This line is the new head. Its hash does not cover the line break. The flags in c.next
+		// were meant for this line only, so they are cleared.
 		c.head.Sequence++
 		c.head.Hash, c.next = sha256.Sum256(b[start:]), marks{}
 		b = append(b, '\n')
@@ -137,10 +138,10 @@ type parsedLine struct {
 // quotes.
 const lineStart = `{"time":"`
 
-// parseText returns the audit lines in one line of text. It skips a prefix, such as a byte order
-// mark or the timestamp of a log collector. A line that a crash has cut off may be followed by the
-// next without a line break. Text without any audit line yields one foreign line, unless it is
-// blank.
+// parseText returns the audit lines in one line of text. There can be several: if a crash has cut
+// off an audit line, the next one may follow without a line break. parseText skips what precedes
+// the first audit line, such as a byte order mark or the timestamp of a log collector. Text without
+// any audit line yields one line of the kind foreign, unless it is blank.
 func parseText(text []byte) iter.Seq[parsedLine] {
 	return func(yield func(parsedLine) bool) {
 		// White space and zero bytes at the end are no part of a line, and must not enter its hash.

@@ -64,7 +64,7 @@ type headFile struct {
 
 // save replaces the content of the file. It creates the file if necessary, and does not sync it.
 func (h *headFile) save(s Saved) error {
-	if h.fsys == nil {
+	if h.fsys == nil { // this log does not save its head
 		return nil
 	}
 	if h.file == nil {

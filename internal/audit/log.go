@@ -297,8 +297,10 @@ func unqueuedError(r *Record) error {
 }
 
 // queueWaiter queues a line, and arranges that w is notified when the line is written or has timed
-// out. It returns false if the line is dropped or only counted. w is then not notified.
-func (l *Log) queueWaiter(r *Record, w Waiter, turn *request.ResponseBatch) bool {
+// out. It returns false if queueLine does not queue the line. w is then not notified.
+//
+// responses, which may be nil, collects the responses that the caller will send together.
+func (l *Log) queueWaiter(r *Record, w Waiter, responses *request.ResponseBatch) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if !l.queueLine(r) {
@@ -311,15 +313,14 @@ func (l *Log) queueWaiter(r *Record, w Waiter, turn *request.ResponseBatch) bool
 	}
 	q.waiters = append(q.waiters, w)
 
-	// turn collects the responses that the caller sends together. Without a turn, the writer is
-	// woken at once. With a turn, the wake-up is deferred until the caller sends the turn, so that
-	// the lines of all its responses share one sync. The queue q needs only one deferred wake-up.
+	// If the caller collects responses, wake the writer only when it sends them. All lines that the
+	// caller queues until then share one sync. One such deferred wake-up is enough for all of q.
 	switch {
-	case turn == nil:
+	case responses == nil:
 		l.wakeWriter()
 	case !q.wakeDeferred:
 		q.wakeDeferred = true
-		turn.Add(l.wakeWriter)
+		responses.Add(l.wakeWriter)
 	}
 	return true
 }
@@ -347,8 +348,9 @@ func (l *Log) wakeWriter() {
 	}
 }
 
-// queueLine queues a line. It returns false if the line is dropped or only counted instead. The
-// caller must hold l.mu.
+// queueLine queues the line of r, and reports whether it did. If r is anonymous and over its
+// limits, it is only counted for a summary. Otherwise its line is dropped if the log is closed, and
+// may be dropped if the queue is full. The caller must hold l.mu.
 func (l *Log) queueLine(r *Record) bool {
 	q := l.mu.queue
 
@@ -361,8 +363,8 @@ func (l *Log) queueLine(r *Record) bool {
 		return false
 	}
 
-	// If the queue is full, the line of a request is dropped, but that of an event is still queued.
-	// With Config.Block, the line of a request is queued too: AwaitRoom has admitted the request,
+	// A full queue drops the line, with two exceptions. It takes an event of the member (see
+	// NewEvent). With Config.Block, it also takes a request: AwaitRoom has admitted that request,
 	// and its line needs about as much memory as the request already holds.
 	isRequest := r.event == ""
 	overflows := !l.cfg.Block && isRequest && len(q.lines) >= maxQueued

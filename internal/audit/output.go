@@ -272,12 +272,12 @@ func (f *rotatedFile) readLast() (last Head) {
 	}
 
 	for _, path := range paths {
-		// The last line of the file may not be the newest. After a failed sync, the writer repeats
-		// all lines of that write, and the member may have stopped halfway through the repetition.
-		// So take the highest sequence number of the file's last chain. One write has about
-		// maxChunk bytes plus the chain's fields in each line, so it fits into 4*maxChunk.
+		// The last line may not be the newest. After a failed sync, the writer repeats the whole
+		// write, and may stop halfway: the file then ends with lines such as 7, 8, 9, 7. So search
+		// as many bytes as a write can have. 4*maxChunk leaves room for the chain's fields.
 		for text := range bytes.Lines(readEnd(path, 4*maxChunk)) {
 			for line := range parseText(text) {
+				// Sequence numbers count within one chain. A chain later in the file is newer.
 				isNewer := line.Chain != last.Chain || line.Sequence > last.Sequence
 				if line.kind == chained && isNewer {
 					last = line.Head

@@ -200,9 +200,9 @@ func (v *verifier) chooseNext(unread []*fileState) int {
 // the report. It returns an error only if f cannot be read.
 func (v *verifier) readFile(f *fileState) error {
 	for line := f.skipToChain(); line != nil; line = f.skipToChain() {
-		// If audit lines without chain fields precede this line, f.stray is the place of the first.
-		// They are legitimate if the member may have been stopped here, because an older version
-		// that writes no chain may have run meanwhile. Otherwise they are reported as inserted.
+		// skipToChain may have passed audit lines that belong to no chain; f.stray is the first.
+		// An older version of Dolmen writes such lines, and may have run while this member was
+		// stopped. So the lines are accepted where a stop is possible, and are otherwise reported.
 		if v.mayFollowStop(f, line) {
 			f.stray = place{}
 		} else {
@@ -326,7 +326,8 @@ func (v *verifier) beginChain(line *parsedLine, at place) *chainState {
 	return c
 }
 
-// checkLink checks that a line follows the last line of its chain.
+// checkLink checks that line continues the chain c: it must have the next sequence number, and name
+// the hash of the line with the number before its own. Violations are added to the report.
 func (v *verifier) checkLink(c *chainState, line *parsedLine, at place) {
 	previousHash, hasPrevious := c.hashes[line.Sequence-1]
 	switch {
@@ -347,9 +348,8 @@ func (v *verifier) checkLink(c *chainState, line *parsedLine, at place) {
 	}
 
 	if hasPrevious && previousHash != line.previous {
-		// The finding points at the line with the previous sequence number if that line was the
-		// last one read of the chain. The places of earlier lines are not kept, so the finding
-		// otherwise points at the present line.
+		// Point the finding at the previous line if its place is known, and otherwise at this line.
+		// A chain keeps only the place of the line that was read last.
 		changed := at
 		if c.Last == line.Sequence-1 {
 			changed = c.lastPlace

@@ -61,8 +61,8 @@ func (w *writer) run() {
 
 		b, isLast := w.takeBatch(spare)
 		if !w.writeBatch(b.lines) {
-			// The log is closed and cannot be written. The lines that were queued meanwhile are
-			// lost too.
+			// Close was called, and the output still fails. Give up this batch and the lines that
+			// were queued meanwhile.
 			queuedMeanwhile, _ := w.takeBatch(nil)
 			w.notifyWaiters(b, ErrStuck)
 			w.notifyWaiters(queuedMeanwhile, ErrStuck)
@@ -113,7 +113,7 @@ func (w *writer) writeBatch(lines []byte) bool {
 		return w.retry(nil, func() error { return w.prepare(0) })
 	}
 
-	// The first line of a run continues the chain of the run before.
+	// The first line after the member's start continues the hash chain from before that start.
 	if !w.hasHadLine {
 		w.chain.head, w.chain.next = resumeChain(w.saved, w.out.readLast())
 		w.hasHadLine = true

@@ -88,9 +88,13 @@ func (s *Store) Handshake(
 
 func compareExpiry(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) }
 
-// CloseDistrusted closes the connections of Handshake whose certificate is now revoked.
-// Config.EndsWithAuthority and Config.EndsAtExpiry add further reasons. All other connections stay
-// open, whatever has changed in the files. A nil Store does nothing.
+// CloseDistrusted closes each connection that Handshake has recorded if the certificate of the
+// other side:
+//   - is revoked,
+//   - has expired, with Config.EndsAtExpiry, or
+//   - has no authority in Config.TrustedCAFile any more, with Config.EndsWithAuthority.
+//
+// Other changes of the store's files close no connection. A nil Store does nothing.
 func (s *Store) CloseDistrusted() {
 	if s == nil {
 		return

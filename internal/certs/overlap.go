@@ -23,8 +23,10 @@ func (s *Store) AcceptsClientsOf(other *Store, shown []*x509.Certificate, isClie
 		return false // s has no authorities
 	}
 
-	// A client can send intermediate authorities with its certificate. So ours has the authorities
-	// of s, and also each intermediate authority in a known chain that descends from them.
+	// ours has the authorities whose signatures s accepts. Besides those that s trusts directly,
+	// these are the intermediate authorities below them, which a client can send with its
+	// certificate. The only intermediates known here are those in shown and in the server
+	// certificates of the two stores.
 	ourFiles, theirFiles := s.checkFiles(), other.checkFiles()
 	knownChains := slices.Concat(shown, ourFiles.chainAt(s.slots.server), theirFiles.chainAt(other.slots.server))
 	ours := ourFiles.authoritiesAt(s.slots.trusted).withIntermediates(knownChains)

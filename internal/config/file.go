@@ -64,7 +64,8 @@ func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
 		c.SelfSignedCertValidity = 1
 	}
 
-	// The default of InitialCluster would conflict with these ways to find the other members.
+	// Discovery and --join find the other members, and cannot be combined with InitialCluster.
+	// Clear its default value, so that it is not taken for a conflicting setting.
 	d := &c.Discovery
 	findsMembers := d.SRVDomain != "" || len(d.Endpoints) > 0 || len(c.Join) > 0
 	if findsMembers && c.InitialCluster == Default().InitialCluster {

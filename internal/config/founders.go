@@ -100,8 +100,9 @@ func (c *Config) RestoredFounders(
 		return InitialCluster{}, fmt.Errorf("%w, because it has no --expect", ErrNoFounder)
 	}
 
-	// If DNS supplies addresses, two machines may see different parts of the list. If the list has
-	// room for two groups of expect machines, each group could then found its own cluster.
+	// The list must have at least expect machines. A list from DNS must also have fewer than twice
+	// that many: machines may see different parts of it, so two separate groups of expect machines
+	// could each found a cluster.
 	maySplit := isFromDNS && len(addresses) >= 2*expect
 	if len(addresses) < expect || maySplit {
 		return InitialCluster{}, fmt.Errorf("--expect is %d, but --join stands for %s; correct the names in DNS, "+
@@ -136,8 +137,9 @@ func (c *Config) RestoredFounders(
 }
 
 // findOwnAddress returns the address among machines at which this member is reached: the one that
-// it advertises, or else the one at which it listens. If there is none although all names were
-// resolved, the error wraps ErrNotInJoin.
+// it advertises, or else the one at which it listens. local has the IP addresses of this machine.
+// It is an error if the member listens at several of the addresses, or at none. In the second case
+// the error wraps ErrNotInJoin, unless a name could not be resolved.
 func (c *Config) findOwnAddress(
 	ctx context.Context, resolver SRVResolver, machines types.URLs, local []netip.Addr,
 ) (url.URL, error) {

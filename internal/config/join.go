@@ -53,8 +53,9 @@ func (v peerListValue) Set(text string) error {
 
 func (v peerListValue) String() string { return urlListValue(v).String() }
 
-// parsePeer parses the address of another member. The same address in another spelling has the same
-// result, because the founders of a cluster compare their lists.
+// parsePeer parses an address of the form [scheme://]host[:port]. The port defaults to peerPort,
+// and a missing scheme stays empty. It normalizes the spelling, because the machines that found a
+// cluster compare their lists of addresses.
 func parsePeer(text string) (u url.URL, err error) {
 	address := strings.TrimRight(strings.ToLower(text), "/")
 	if scheme, rest, found := strings.Cut(address, "://"); found {
@@ -110,7 +111,8 @@ func (i clusterIDValue) String() string {
 	return types.ID(*i.p).String()
 }
 
-// checkJoin checks the settings of a member that finds its cluster by --join.
+// checkJoin returns an error if --join and --expect do not fit each other or the other flags.
+// Without --join, it only refuses --expect.
 func (c *Config) checkJoin() error {
 	hasHostName := slices.ContainsFunc(c.Join, func(u url.URL) bool {
 		_, err := netip.ParseAddr(u.Hostname())

@@ -270,9 +270,9 @@ func (e *environment) load(environ []string) {
 		}
 		value = e.cutComment(name, value)
 
-		// A line NAME="" in a file of variables can leave two quotes as the value. Replace them by
-		// the empty value, which counts as unset. INITIAL_CLUSTER keeps its quotes: if it counted
-		// as unset, its default would apply, and the member would found a cluster of its own.
+		// A value of only spaces or empty quotes becomes "", which counts as unset. Such quotes
+		// come from a line NAME="" in a file of variables. INITIAL_CLUSTER is exempt: its default
+		// would then apply, and the member would found a cluster of its own.
 		if trimQuotes(value) == "" && !strings.HasSuffix(name, "_INITIAL_CLUSTER") {
 			value = ""
 		}
@@ -316,10 +316,9 @@ func (e *environment) cutComment(name, value string) string {
 	return trimmed[:comment[0]]
 }
 
-// excludesComment reports whether it is safe to cut off the "# ..." at the end of value, because it
-// cannot be meant as a part of the option's value. This holds if the option's syntax allows no such
-// text, or if value is a path and the file system has no such name. It never holds for an option
-// that takes free text, such as a name.
+// excludesComment reports whether the "# ..." at the end of value cannot be a part of the option's
+// value, so that it is safe to cut it off. It is true for an option with a fixed syntax, and false
+// for one that takes free text, such as a name. For a path, the existing files decide.
 func (o *option) excludesComment(value string) bool {
 	// A "#" belongs to a path if the whole path exists, or if an existing parent directory has the
 	// "#" in its name.
@@ -329,14 +328,14 @@ func (o *option) excludesComment(value string) bool {
 		return !belongsToPath
 	}
 
-	// These options have a fixed syntax, in which no comment is valid.
+	// An option has a fixed syntax if it is a choice, or if its form or its name is listed here.
 	_, isChoice := o.Value.(choiceValue)
 	fixedForms := []form{formNumber, formBool, formDuration, formURLs, formBytes}
-	fixedWords := []string{
+	fixedNames := []string{
 		"join", "discovery-endpoints", "feature-gates", "auto-compaction-mode", "auto-compaction-retention",
 		"cipher-suites", "tls-min-version", "tls-max-version", "metrics", "logger", "log-level", "log-format",
 	}
-	return isChoice || slices.Contains(fixedForms, o.form) || slices.Contains(fixedWords, o.Name)
+	return isChoice || slices.Contains(fixedForms, o.form) || slices.Contains(fixedNames, o.Name)
 }
 
 // CutComment returns a text without the comment that a variable may have left at its end.
@@ -379,14 +378,14 @@ func variableNames(flagName string) (ours, theirs string) {
 // readEnvironment sets the options that the environment sets and the command line does not. It
 // returns the names of all flags that were set in either way.
 //
-// If a flag is on the command line, a variable for it must have the same value. Otherwise the error
-// is a ShadowedError. repeats(name, value) reports whether a variable's value equals the value of
-// the named flag on the command line.
+// If a flag is on the command line, a variable for it must have the same value, and even an empty
+// variable is compared. If they differ, the error is a ShadowedError. repeats(name, value) reports
+// whether a variable's value equals the value of the named flag on the command line.
 func (t *optionTable) readEnvironment(
 	env *environment, notices *Notices, repeats func(name, value string) bool,
 ) (map[string]bool, error) {
-	// used and shadowed are sets of variable names. A variable in used needs no report. A variable
-	// in shadowed contradicts a flag on the command line.
+	// used has the names of the variables that set a flag or agree with the command line. shadowed
+	// has the names of those that contradict the command line.
 	used, shadowed := map[string]bool{}, map[string]bool{}
 	given := map[string]bool{} // by the name of the flag
 
@@ -407,7 +406,8 @@ func (t *optionTable) readEnvironment(
 		}
 	})
 
-	// A shadowed variable is reported before an invalid one.
+	// Set the other flags from their variables. An error is held back, so that checkUnused still
+	// adds its warnings, and so that a ShadowedError takes precedence.
 	setErr := t.setFromVariables(env, given, used, notices)
 	if err := env.checkUnused(used, shadowed, notices); err != nil {
 		return given, err

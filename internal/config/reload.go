@@ -60,9 +60,10 @@ type Change struct {
 	ReducesProtection bool
 }
 
-// reducesProtection reports whether the change weakens a protection: the audit log records less, a
-// limit is higher, or the backup keeps, checks or encrypts less. before and after are the member's
-// settings without and with the change.
+// reducesProtection reports whether the change weakens a protection. It does so if the audit log
+// records less, a limit rises or is removed, or the backup keeps its states for less time. It also
+// does so if it turns off the backup, its encryption or its checks. before and after are the
+// member's settings without and with the change.
 func (c Change) reducesProtection(before, after *live.Settings) bool {
 	switch c.Key {
 	case "audit-level": // an earlier level in LevelNames records less
@@ -119,7 +120,7 @@ func quoteEmpty(value string) string {
 // member uses from now on: c with those changes that need no restart. changed lists these changes,
 // and waiting lists the changes that need a restart.
 //
-// MergeFile returns an error in three cases:
+// MergeFile returns an error if a new value cannot be parsed, and in these cases:
 //
 //   - The file has been emptied.
 //   - YAML would no longer read the file to its end.
@@ -128,8 +129,10 @@ func (c *Config) MergeFile(wanted *Config) (next *Config, changed, waiting []Cha
 	if c.File.hasSettings() && !wanted.File.hasSettings() {
 		return nil, nil, nil, errors.New("there are no settings in it any more")
 	}
-	// Refuse a file that YAML does not read to its end, unless the member already runs with such a
-	// file. unreadLine is 0 if YAML reads the whole file.
+
+	// The YAML parser can stop early without an error, for example at a "---", and so miss the
+	// settings below. unreadLine is then the first line that it misses, and otherwise 0. Such a
+	// file is refused, unless the member already runs with one.
 	if line := wanted.File.unreadLine(); line > 0 && c.File.unreadLine() == 0 {
 		return nil, nil, nil,
 			fmt.Errorf(
@@ -245,8 +248,8 @@ func (c *Config) setDurationDefaults() {
 //     --join.
 //   - A member that listens on 0.0.0.0 advertises this machine's address instead of localhost. The
 //     function host returns this address.
-//   - The initial cluster consists of this member, under its name.
-//   - The data directory is named after the member.
+//   - Without --initial-cluster, a member with its own name forms a cluster of one under that name.
+//   - Without --data-dir, the data directory is named after the member.
 func (c *Config) Complete(host func() (string, error)) Notices {
 	var notices Notices
 	if len(c.Join) > 0 {

@@ -401,8 +401,8 @@ func (c *Config) addTLSWarnings(notices *Notices) {
 			"--cipher-suites has no effect with --tls-min-version=TLS1.3, whose suites cannot be chosen; leave it out")
 	}
 
-	// The same checks apply to the peer listeners and to the client listeners. The strings are the
-	// parts in which their warnings differ.
+	// The same checks apply to the peer listeners and to the client listeners. role, scheme, flag
+	// and field only fill in the texts of the warnings; field is the name of the URL's log field.
 	for _, side := range []struct {
 		role, scheme, flag, field string
 		tls                       *TLS

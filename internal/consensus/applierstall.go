@@ -89,8 +89,9 @@ func (l *loop) checkApplierStall() {
 		s.successors = nil
 	}
 
-	// The transfer is due once the stall has lasted twice as long as when the first successor was
-	// reported. That voter's applier is then at least twice as fast, see Node.ReportCaughtUp.
+	// A successor may be only slightly faster than this member. So if the first one was reported
+	// after n ticks of the stall, wait until tick 2n (transferAt). If the stall still lasts then,
+	// that voter's applier is at least twice as fast.
 	isDue := len(s.successors) > 0 && s.ticks >= s.transferAt
 	transferredRecently := l.now < l.nextStallTransfer
 	if !isDue || transferredRecently {

@@ -228,6 +228,8 @@ func (c *core) step(m *raftpb.Message) {
 	if m = c.fitToDisk(m); m == nil {
 		return // the message is dropped because of a full disk, here or on other members
 	}
+
+	// A member must not become the leader while its disk is unfit for that, or while it abdicates.
 	if !c.disk.mayCampaign() {
 		switch m.GetType() {
 		case raftpb.MsgTimeoutNow, raftpb.MsgPreVoteResp, raftpb.MsgVoteResp:
@@ -358,14 +360,16 @@ func (c *core) applyConfChange(cc confchange.Change) error {
 		return err
 	}
 
+	wasSoleMember := isSoleMember(c.conf, c.id)
+
 	// raft returns its new configuration, which equals next. raft v3.7.0 never returns nil here, so
 	// next is only a fallback.
-	wasSoleMember := isSoleMember(c.conf, c.id)
 	c.conf = cmp.Or(c.rn.ApplyConfChange(cc.ForRaft()), next)
 
 	if !wasSoleMember && isSoleMember(c.conf, c.id) {
-		// The removed members may have applied entries up to the commit index. Until this member
-		// has applied those entries too, reads need a read-index round.
+		// A sole member reads without a read-index round (canReadLocally). But the removed members
+		// may have answered clients for entries up to the commit index, so it must first apply
+		// those entries.
 		c.othersApplied = c.rn.BasicStatus().GetCommit()
 	}
 	return nil
@@ -404,7 +408,8 @@ func (c *core) ready() effects {
 			c.term, c.commit = rd.GetTerm(), rd.GetCommit()
 		}
 		if n := len(rd.Entries); n > 0 && c.pendingConfIndex == noIndexYet {
-			// These entries include the conf change that proposeEntries has just proposed.
+			// proposeEntries has just proposed a conf change without knowing its index. It is among
+			// these entries, so the next conf change waits until the last of them is applied.
 			c.pendingConfIndex = rd.Entries[n-1].GetIndex()
 		}
 		eff.reads = append(eff.reads, rd.ReadStates...)

@@ -91,17 +91,17 @@ func (c *core) fitToDisk(m *raftpb.Message) *raftpb.Message {
 // trimAppend returns a copy of a MsgApp without the entries for which a full disk has no room, or
 // nil if the message is dropped.
 //
-// trimAppend cannot drop every MsgApp. raft must accept one from each leader, because its response
-// tells the leader up to which index the two logs are equal. Until the leader has that response, it
-// sends the same megabyte of entries with each heartbeat and each read. Once it has the response,
-// it sends each further entry only once. disk.matchedTerm is the term of the leader that was last
-// answered in this way.
+// Dropping every MsgApp would be simpler, but would waste bandwidth. A leader first probes for the
+// index up to which this log matches its own. Until a MsgApp is accepted, it sends the same batch
+// of entries again with each heartbeat and each read. Afterwards it sends each entry only once. So
+// trimAppend lets raft answer the probes, and records the leader's term in disk.matchedTerm when
+// one matches.
 func (c *core) trimAppend(m *raftpb.Message) *raftpb.Message {
 	continuesLog := c.hasEntry(m.GetIndex(), m.GetLogTerm()) // the log has the entry before those of m
-	leaderHasAnswer := c.disk.matchedTerm == m.GetTerm()
-	if !continuesLog && leaderHasAnswer {
-		// m follows on entries that were left out here. raft would reject it, and the leader would
-		// then send those entries again.
+	leaderKnowsMatch := c.disk.matchedTerm == m.GetTerm()
+	if !continuesLog && leaderKnowsMatch {
+		// m follows entries that an earlier call has cut off or dropped. raft would reject m, and
+		// the leader would then send those entries again.
 		return nil
 	}
 

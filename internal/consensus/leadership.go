@@ -83,18 +83,19 @@ func (s *succession) leaderlessFor(now uint64) uint64 {
 }
 
 // update records a change of the leader, and decides whether the proposals of earlier terms are
-// settled, that is, either applied or lost (see succession). They are settled as soon as an entry
-// of the current term is applied. If the previous leader was another member and had not fallen
-// silent, they are settled s.grace ticks later.
+// settled, that is, either applied or lost (see succession). They are not settled before an entry
+// of the current term is applied. If the previous leader may still forward proposals, update waits
+// another s.grace ticks after that.
 //
 // The loop calls update at the end of each turn. appliedTerm is the term of the newest applied
 // entry.
 func (s *succession) update(now, leader, term, appliedTerm uint64) {
 	if leader != s.leader {
 		if s.leader != raft.None {
-			// s.leader is still the previous leader. Unless it has fallen silent, it may yet
-			// forward proposals that it did not append. If it is this member, there are none: as
-			// the leader, it appended each proposal that raft accepted.
+			// s.leader is still the previous leader. Proposals may be on their way to it, and it
+			// will forward them to the new leader. They are not worth waiting for if it has fallen
+			// silent. If this member was the leader, it has appended its own proposals directly, so
+			// none is on its way.
 			s.previousMayForward = s.leader != s.self && !s.isSilent(now)
 		}
 		s.leader, s.heard, s.unreachable = leader, now, false
@@ -137,14 +138,15 @@ func (l *loop) endForLackOfLeader() {
 // removal: the other member may still have to apply an earlier change of the membership.
 const maxResignations = 3
 
-// resignBeforeRemoval transfers leadership before this leader, one of two voters, proposes its own
-// removal. It reports whether a transfer has begun. The proposal then waits for the next leader. If
-// the other voter does not take over, this leader proposes its removal itself.
+// resignBeforeRemoval begins to transfer leadership if this member leads a cluster of two voters,
+// and ents would remove it. It reports whether it has begun a transfer. The caller must then not
+// propose ents yet. It does nothing while a transfer is in progress, or after maxResignations
+// attempts in this term.
 //
-// A leader that commits its own removal steps down, and can no longer send entries that other
-// members have missed. Two or more remaining members elect another leader. A single remaining
-// member may not know yet that the removal is committed, and then waits for the vote of a member
-// that no longer exists.
+// The transfer lets the remaining voter commit the removal. Otherwise this leader would commit it
+// and step down, perhaps before the other voter has learned of the commit. That voter would then
+// wait for the vote of a member that no longer exists. Larger clusters need no transfer, because
+// the remaining voters are a majority without this one.
 func (c *core) resignBeforeRemoval(ents []*raftpb.Entry) bool {
 	st, voters := c.rn.BasicStatus(), c.conf.GetVoters()
 	canTransfer := st.RaftState == raft.StateLeader && st.LeadTransferee == raft.None

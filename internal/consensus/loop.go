@@ -64,6 +64,8 @@ type loop struct {
 func newLoop(n *Node, c *core, firstRound uint64, hs *raftpb.HardState) *loop {
 	ticks := func(d time.Duration) uint64 { return max(1, uint64(d/n.cfg.TickInterval)) }
 	timeout := ticks(baseRequestTimeout) + 2*uint64(n.cfg.ElectionTicks)
+
+	// By default, the disk counts as stalled after one election timeout.
 	stallTicks := n.cfg.StallTicks
 	if stallTicks == 0 {
 		stallTicks = n.cfg.ElectionTicks
@@ -434,6 +436,7 @@ func (l *loop) publishStatus() {
 // stop answers all waiting requests with ErrStopped, after the last turn. The inbox refuses further
 // ones.
 func (l *loop) stop() {
+	// Move the requests that are still in the inbox to the loop's queues, which are emptied below.
 	in := l.node.inbox.stop()
 	l.queueRequests(&in)
 
@@ -445,6 +448,7 @@ func (l *loop) stop() {
 	l.dropProposals(l.waiting, ErrStopped)
 	l.waiting = nil
 
+	// Fail the reads whose read-index round is in flight, and then those that have no round yet.
 	l.failReads(l.reads.abandonRounds(), ErrStopped)
 	waiting := l.reads.waiting
 	l.reads.waiting = nil

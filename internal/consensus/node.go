@@ -228,7 +228,8 @@ func Open(cfg Config) (*Node, error) {
 		cfg.Transport = confirmedTransport{cfg.Transport, cfg.ConfirmedPeers}
 	}
 
-	// Give raft its view of the log. If a member needs a snapshot, raft offers the applied state.
+	// Give raft its view of the log. If a follower needs a snapshot, raft offers it this member's
+	// applied state.
 	storage := newRaftStorage(hs, confchange.CloneConfState(cfg.ConfState),
 		position{cfg.PrevEntry.Index, cfg.PrevEntry.Term}, cfg.Entries)
 	storage.markFlushed(cfg.Applied) // the engine has these entries on disk
@@ -307,8 +308,9 @@ func (cfg *Config) validate() (*raftpb.HardState, error) {
 	hs := &raftpb.HardState{Term: new(cfg.HardState.GetTerm()), Vote: new(cfg.HardState.GetVote()),
 		Commit: new(max(cfg.HardState.GetCommit(), cfg.Applied))}
 
-	// A log without a hard state is new, or a crash has torn its first write. Then nothing can have
-	// been applied, and only Bootstrap can replace the entries.
+	// A log without a hard state is new, or a crash has torn its first write. In both cases nothing
+	// can have been applied. Open discards the entries of a torn write, and needs Bootstrap to
+	// create them again.
 	if raft.IsEmptyHardState(cfg.HardState) {
 		switch {
 		case cfg.Applied > 0:

@@ -211,8 +211,10 @@ func (l *loop) offerProposals(ps []waitingProposal) (v verdict, replaced []int, 
 // room grows with the next apply. It selects at most one conf change, because raft accepts no
 // second one before the first is applied.
 //
-// needsAnotherTurn says that the next turn should follow at once. If selected is empty, deferred
-// may be incomplete and must be ignored.
+// It also stops at maxTurnBytes. needsAnotherTurn is then true: raft has room for more, so the next
+// turn should follow at once.
+//
+// If selected is empty, all proposals keep waiting, and the caller must ignore deferred.
 func (l *loop) selectProposals() (selected, deferred []waitingProposal, needsAnotherTurn bool) {
 	maySelectConfChange := !l.core.hasPendingConfChange()
 	room := l.core.proposalRoom()
@@ -265,7 +267,8 @@ func (l *loop) dropStaleProposals() {
 	l.dropIf(func(p waitingProposal) bool { return p.Term != 0 && !l.core.leadsIn(p.Term) }, ErrLeaderChanged)
 }
 
-// dropIf drops the waiting proposals that satisfy a condition, with an error.
+// dropIf removes the proposals that satisfy condition from l.waiting, and reports err to their
+// proposers. It allocates nothing if there are none.
 func (l *loop) dropIf(condition func(waitingProposal) bool, err error) {
 	if !slices.ContainsFunc(l.waiting, condition) {
 		return
@@ -314,7 +317,8 @@ func (l *loop) stepMessages(msgs []*raftpb.Message) {
 			}
 		}
 		if m.GetType() == raftpb.MsgApp && len(m.GetEntries()) == 0 {
-			l.core.stepEmptyAppend(m) // the message needs no response if it raises the commit index
+			// This is core.step, but raft's response is omitted if m raises the commit index.
+			l.core.stepEmptyAppend(m)
 			continue
 		}
 		l.core.step(m)
@@ -394,9 +398,9 @@ func (c *core) proposeEntries(ents []*raftpb.Entry) (_ verdict, replaced []int) 
 	copy(offered, ents)
 	err := c.stepProposal(&raftpb.Message{Type: raftpb.MsgProp.Enum(), From: new(c.id), Entries: offered})
 	if err != nil {
-		// raft returns ErrProposalDropped for four reasons. A leader transfer and the removal of
-		// this leader are refusals. A lack of room or of a leader is temporary, so the proposals
-		// may be offered again. Any other error counts as a refusal too.
+		// ErrProposalDropped does not tell its reason, so raft's status has to. During a leader
+		// transfer, or if this leader was removed, the entries are refused. Otherwise raft only
+		// lacks room or a leader, and a retry can succeed. All other errors are refusals.
 		st := c.rn.BasicStatus()
 		isRemovedLeader := st.Lead == c.id && !isMember(c.conf, c.id)
 		if !errors.Is(err, raft.ErrProposalDropped) || c.isTransferring() || isRemovedLeader {

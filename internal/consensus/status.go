@@ -83,8 +83,9 @@ type RecentMax struct {
 	current, previous time.Duration
 }
 
-// Add records that an operation of the duration took has ended at the time at. It returns the
-// longest recent duration. A caller that only wants to read this maximum passes 0 for took.
+// Add records the duration of an operation, and returns the longest recent duration. at is the time
+// at which the operation ended. To only read the maximum, pass the current time and a duration of
+// 0.
 func (m *RecentMax) Add(at time.Time, took time.Duration) time.Duration {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -92,7 +93,9 @@ func (m *RecentMax) Add(at time.Time, took time.Duration) time.Duration {
 	const window = 5 * time.Second
 	if since := at.Sub(m.begun); since >= window {
 		m.previous = m.current
-		if since >= 2*window { // all durations of the ending window are more than 5 seconds old
+		// The old window got durations only in its first 5 seconds. After 10 seconds, each of them
+		// has counted for at least 5.
+		if since >= 2*window {
 			m.previous = 0
 		}
 		m.begun, m.current = at, 0

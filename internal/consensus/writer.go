@@ -184,10 +184,10 @@ func (w *logWriter) addMessages(msgs []*raftpb.Message) {
 
 	needsWrite := false // at least one message does more than move the commit index
 	for _, m := range msgs {
-		// A message has a term only if it carries a hard state. Its commit index may not be synced
-		// at once, so restart the count of ticks after which the writer syncs it; see tick.
-		if m.GetTerm() != 0 {
-			w.mu.quiet = 1 // starts the count of ticks; 0 would mean that no sync is pending
+		// The log need not sync the commit index of a hard state at once. The writer syncs it when
+		// no further hard state has come for quietTicks, so each one restarts that count; see tick.
+		if m.GetTerm() != 0 { // only a message with a hard state has a term
+			w.mu.quiet = 1 // no tick has passed yet; 0 would mean that no sync is pending
 		}
 
 		// onlyMovesCommit also stores the term and the vote of m in w.mu.recorded.
@@ -246,8 +246,8 @@ func (w *logWriter) takeQueued(spare []*raftpb.Message) (msgs []*raftpb.Message,
 	return msgs, cp, sync, stopped
 }
 
-// run writes until stop or an error of the log. Before a write, it can wait briefly for more
-// entries, to sync them together.
+// run writes the queue to the log each time the writer is woken, until stop is called or the log
+// fails. Before a write, it can wait briefly for more entries, to sync them together.
 func (w *logWriter) run() error {
 	defer func() {
 		if w.timer != nil {

@@ -163,9 +163,9 @@ func (r *reader) readChanges(ctx context.Context) (page, error) {
 	}
 	defer discard(body.State)
 
-	// The command and the links name a state from the cluster by its revision, but a state from the
-	// archive as the user did. If the cluster was once restored from a backup, the archive may have
-	// two states with the same revision.
+	// stateName identifies the state in the command and in the links. For a state from the cluster,
+	// it is the revision. In the archive a revision can be ambiguous, because revisions may repeat
+	// after a restore from a backup. There stateName stays the time or revision that the user gave.
 	stateName := exactSince
 	if isInCluster := body.State.Saved == nil; isInCluster {
 		stateName = formatNumber(body.State.Revision)

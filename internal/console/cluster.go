@@ -301,8 +301,8 @@ type permission struct {
 	Keys   link
 }
 
-// readUsers lists all users and roles. A user that may not list them sees only itself and its
-// roles.
+// readUsers returns the page with up to maxUsers users and maxRoles roles. A user that may not list
+// them sees only itself and its roles.
 func (r *reader) readUsers(ctx context.Context) (page, error) {
 	p := page{Title: "Users and roles", Section: "users", Command: r.cluster.Command("ctl user list")}
 	c := r.cluster.API()

@@ -65,9 +65,9 @@ const maxEditChanges = 10_000
 // command reads it from its input.
 const maxCommandValue = 1000
 
-// newEditPage returns a page that changes the current version of a key to a value, and the body of
-// that page, for the caller to complete. current is empty if the key does not exist. The page also
-// shows the command that makes the same change.
+// newEditPage returns a page on which the user can write value to key, and the body of that page,
+// for the caller to complete. current is the version that the write would replace, and is empty if
+// the key does not exist. The page also shows the command that makes the same change.
 func (r *reader) newEditPage(key string, current *mvccpb.KeyValue, value string) (page, *editPage) {
 	put, arguments := "ctl put", []string{key}
 	if current.Lease != 0 {
@@ -99,7 +99,9 @@ func (r *reader) newEditPage(key string, current *mvccpb.KeyValue, value string)
 	return p, body
 }
 
-// readEdit returns the form with the current value, or with that of an earlier revision.
+// readEdit returns the page with the editor for a key. The editor starts with the current value.
+// If the parameter "revision" is positive, it starts with the value at that revision instead, so
+// that the user can restore it.
 func (r *reader) readEdit(ctx context.Context) (page, error) {
 	key, revision := r.query.Get("key"), r.number("revision")
 	current, shown, err := r.readEditVersions(ctx, key, revision)
@@ -157,10 +159,12 @@ func (r *reader) mayWrite(ctx context.Context, key string) bool {
 	return r.mayWriteRange(ctx, parseRange(key, ""))
 }
 
-// mayWriteRange reports whether pages offer to change all keys of a range. They offer no changes in
-// a read-only console, or on a stale page, which was read while the cluster did not confirm reads.
-// If the roles of the user are unknown, mayWriteRange returns true, and the cluster decides on the
-// write.
+// mayWriteRange reports whether the console should offer to change the keys in wanted. It should if
+// the user's roles allow writing all of them, or if authentication is off. When it cannot find that
+// out, mayWriteRange returns true and leaves it to the cluster to refuse the write.
+//
+// The result is always false in a read-only console, and on a stale page (one that was read while
+// the cluster did not confirm reads).
 func (r *reader) mayWriteRange(ctx context.Context, wanted keyRange) bool {
 	if r.isReadOnly || r.isStale {
 		return false
@@ -231,7 +235,8 @@ func (r *reader) keepUnsent() *editPage {
 // edit handles a form with a new value for a key. It writes the value if the user has confirmed it
 // with the button "write", and the key has not changed since the user saw it. written is then the
 // revision of the write. Otherwise written is 0, and p shows the difference between the user's text
-// and the current value, for the user to confirm.
+// and the current value, for the user to confirm. If the user has asked to change the text again,
+// p is the editor instead.
 func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 	key, value := r.query.Get("key"), r.readText()
 	p = r.newKeyPage(key, "")
@@ -285,7 +290,8 @@ func (r *reader) newUnsentPage(key string, current *mvccpb.KeyValue, value strin
 		return p, r.badNumber
 	}
 
-	// An equal value is no conflict: the form may be sent again because the response was lost.
+	// Report a conflict if the key has changed since the user saw it, unless it now has the user's
+	// text. In that case the form may have been sent twice, because the first response was lost.
 	body.IsSame = current.ModRevision > 0 && value == string(current.Value)
 	switch {
 	case current.ModRevision == seenRevision || body.IsSame: // there is no conflict
@@ -346,8 +352,9 @@ func (r *reader) editOrUndo(ctx context.Context) (p page, written int64, err err
 	return r.edit(ctx)
 }
 
-// serveEdit answers the forms that change a value. After a write, it leads to the versions of the
-// key, which offer to undo it.
+// serveEdit answers the forms that edit a value or undo a write. An edit first gets a page with the
+// difference, on which the user confirms it or returns to the editor. Once the key is changed,
+// serveEdit redirects to the versions of the key, where the user can undo the edit.
 func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *session) {
 	// rd is usable even after an error, so that the page with the failure can keep the user's text.
 	rd, signedIn, err := s.openReader(r, current)
@@ -375,7 +382,7 @@ func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *sess
 		p.Title = "The change has failed"
 		p.Unsent = rd.keepUnsent()
 		writeFailure(w, r, p, err)
-	case written > 0 || rd.query.Has("undo"): // the key has been changed
+	case written > 0 || rd.query.Has("undo"): // an edit was written, or an undo has succeeded
 		redirect(w, rd.address("versions", "key", rd.query.Get("key"), "written", formatNumber(written), "undone",
 			formatNumber(rd.number("undo"))))
 	case rd.query.Has("again"): // the user goes back from the difference to the text

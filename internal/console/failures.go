@@ -137,12 +137,12 @@ func writeFailure(w http.ResponseWriter, r *http.Request, p page, err error) {
 	body := failedPage{IsReadDenied: isDenied(err) && isAboutKeys}
 	body.NeedsSignIn = needsSignIn(err) || errors.Is(err, errSessionEnded)
 
-	// chooseStatus returns StatusBadGateway for all errors that the request has not caused. The
-	// pages of the section "cluster" are about the cluster's state already, and get no link to the
-	// overview.
+	// An error that the request has not caused (StatusBadGateway) is blamed on the cluster, and the
+	// page then links to the overview. The section "cluster" needs no such link, because its pages
+	// are about the state of the cluster already.
 	body.IsClusterFault = chooseStatus(err) == http.StatusBadGateway && p.Section != "cluster"
 
-	// Some errors have a more precise text than that of explain.
+	// Begin with the general text for err, and replace it where a more precise one is known.
 	p.Body, p.Error = body, explain(err)
 	var endpoints *EndpointError
 	switch {

@@ -184,9 +184,9 @@ func (r *reader) readVersions(ctx context.Context) (page, error) {
 	}
 	r.offerChanges(ctx, body, key)
 
-	// After an undo, the parameter "undone" has the revision that was taken back; otherwise it is
-	// 0. An address can claim any revision. So the page confirms the undo only if the key has
-	// changed since that revision, or no longer exists.
+	// The redirect after an undo sets the parameter "undone" to the revision that was taken back.
+	// Any link can set it too, so the page reports the undo only if it is plausible: the key has a
+	// newer version, or no rows because the undo has deleted it.
 	undone := r.number("undone")
 	hasChangedSince := len(body.Rows) == 0 || body.Rows[0].Revision > undone
 	if body.IsFirstPage && hasChangedSince {
@@ -196,11 +196,13 @@ func (r *reader) readVersions(ctx context.Context) (page, error) {
 	return p, nil
 }
 
-// findDeletions searches the history from its beginning for the revisions that have deleted a key.
-// It returns the newest ones that it finds, in ascending order. The search ends at the revision
-// last, or at the current revision if last is 0. If deletionsTimeout or maxDeletions ends the
-// search early, newer deletions may be missing, and findDeletions sets body.IsIncomplete. If a part
-// of the history is compacted, findDeletions sets body.IsCompacted.
+// findDeletions returns the revisions at which a key was deleted, in ascending order. It watches
+// the history from its beginning up to the revision last (0 for the current one), and keeps as many
+// of the newest deletions as one page needs.
+//
+// The search stops early after deletionsTimeout or maxDeletions. Newer deletions may then be
+// missing, and findDeletions sets body.IsIncomplete. If a part of the history is compacted, it sets
+// body.IsCompacted.
 func (r *reader) findDeletions(
 	ctx context.Context, body *versionsPage, key string, last int64,
 ) (revisions []int64, err error) {

@@ -240,9 +240,10 @@ func (c *liveChanges) collect(ctx context.Context, from int64, watch watchFunc) 
 // read opens a watch at the revision from, and puts its events into backlog. It skips and counts
 // the events for which backlog has no room. When the watch ends, read returns 0 and its error.
 //
-// read abandons the watch if from is compacted, or if the replay exceeds c.replayBytes. The replay
-// is the events up to c.now, the revision at which the live view was opened. read then returns the
-// revision at which the caller must open the next watch.
+// In two cases read abandons the watch instead, and returns the revision for the caller's next one:
+//   - from is compacted. The next watch begins at the compaction.
+//   - The replay exceeds c.replayBytes. The replay consists of the changes up to c.now, which
+//     happened before the live view was opened. The next watch begins after them.
 func (c *liveChanges) read(
 	ctx context.Context, from int64, watch watchFunc, backlog chan<- *eventBatch,
 ) (resumeAt int64, err error) {
@@ -273,14 +274,14 @@ func (c *liveChanges) read(
 	return 0, err
 }
 
-// add turns the events that pass the filter into rows for the next message. Once that message is
-// full, further such events are only counted, in c.more.
+// add turns the events that pass the filter into rows for the next message. That message holds
+// liveEvents rows without a filter, and filteredEvents rows with one. Once it is full, further such
+// events are only counted, in c.more.
 func (c *liveChanges) add(events []*mvccpb.Event) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, e := range events {
-		// Without a filter, a message is full at liveEvents rows. There is nothing to match, so the
-		// event can be counted without the cost of making its row.
+		// Without a filter every event passes, so it can be counted without making its row.
 		if c.filter == "" && len(c.events) == liveEvents {
 			c.more++
 			continue
@@ -291,8 +292,7 @@ func (c *liveChanges) add(events []*mvccpb.Event) {
 			continue
 		}
 
-		// With a filter, a message is full at filteredEvents rows.
-		if len(c.events) == filteredEvents {
+		if len(c.events) == filteredEvents { // possible only with a filter
 			c.more++
 			continue
 		}

@@ -123,6 +123,7 @@ func (r *reader) newOverview(status *Status, now time.Time) page {
 	}
 	body.Health = r.describeHealth(status)
 
+	// All members are listed, but only those of this cluster count for the charts and the size.
 	var samples [][]diagnosis.Sample
 	for _, m := range status.Cluster.Members {
 		body.Members = append(body.Members, r.describeMember(m, body.Problems))

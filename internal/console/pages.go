@@ -87,7 +87,7 @@ func writePage(w http.ResponseWriter, r *http.Request, status int, name string, 
 
 // servePage reads the page of that name (see pageReaders) and sends it. If the cluster requires a
 // login, servePage sends the form to sign in instead. After any other error, it sends a page with
-// that error.
+// that error. Only the overview (firstPage) can be shown although the connection has failed.
 func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *session, name string) {
 	// openReader may log in, which has its own timeout. So the page's timeout begins afterwards.
 	// rd is not nil even after an error, but it may then lack a connection.
@@ -104,8 +104,8 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 		p, err = rd.readPage(ctx, name)
 		p.User, p.IsStale = rd.cluster.API().Username, rd.isStale
 	case name == firstPage:
-		// The session has no connection, as when the login lacks a majority. The first page is the
-		// overview, which can still ask the members without a login.
+		// Connecting can fail because the cluster has no quorum, which a login needs. The overview
+		// can then still ask each member for its status, without a login.
 		p, err = s.surveyInstead(ctx, rd, err)
 	}
 	p.CanSignIn, p.Separator = !signedIn, rd.separator
@@ -290,8 +290,9 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 	var next string
 	t, err := r.readTree(ctx, func(t *tree) (err error) {
 		// A member of etcd counts all keys up to the end of a requested range, so a short range is
-		// faster. The previous page has guessed that all keys of this page begin with the first
-		// "shared" bytes of from. t.split makes the first requests cover only such keys.
+		// faster. The link from the previous page has a guess in the parameter "shared": the number
+		// of leading bytes of from that all keys of this page have. The first requests cover only
+		// keys with that prefix. If they do not fill the page, the list continues after t.split.
 		guessedLength := min(r.number("shared"), int64(len(from)))
 		guessedPrefix := from[:guessedLength]
 		t.split = withPrefix(guessedPrefix).End

@@ -298,9 +298,7 @@ type donePage struct {
 }
 
 // readDone returns the page that shows how many keys a write has changed, and offers to undo the
-// write. It takes all numbers from the address that writePlan has built. "since" is the revision
-// before the write, and "until" is the revision of its last transaction. If either is missing, the
-// page offers no undo.
+// write. It does not ask the cluster: writePlan has put all numbers into the page's address.
 func (r *reader) readDone(context.Context) (page, error) {
 	s := r.selectKeys()
 	p := r.newKeyPage(s.Name, "")
@@ -308,6 +306,10 @@ func (r *reader) readDone(context.Context) (page, error) {
 	body := donePage{
 		Written: r.number("written"), Deleted: r.number("deleted"), Late: r.number("late"), Show: r.showAddress(s),
 	}
+
+	// The undo needs "since", the revision before the write, and "until", the revision of its last
+	// transaction. "own" is the number of keys that the write has changed. It is set only if other
+	// clients have written meanwhile, so that the preview of the undo can notice their keys.
 	if since, until := formatNumber(r.number("since")), formatNumber(r.number("until")); since != "" && until != "" {
 		body.Undo = r.addressOf(s, "changed", "since", since, "until", until, "leased", r.query.Get("leased"),
 			"own", formatNumber(r.number("own")))
@@ -361,8 +363,8 @@ func newFormHandler(submit func(*reader, context.Context) (string, error)) handl
 }
 
 // serveForm handles a posted form. name is the name of its route, which selects the timeout. submit
-// carries out the form, and returns the address to which the browser is redirected. It returns ""
-// if it has written the response itself.
+// carries out the form, and returns the address to which the browser is redirected. If submit has
+// written the response itself, it returns "".
 //
 // If the request fails because the cluster requires a login, serveForm shows the sign-in page.
 // After any other error it shows an error page.
@@ -370,8 +372,9 @@ func (s *Server) serveForm(
 	w http.ResponseWriter, r *http.Request, current *session, name string,
 	submit func(*reader, context.Context) (string, error),
 ) {
-	// openReader reads the form. It comes before beginRequest, so that a browser that sends its
-	// form slowly does not occupy one of the few turns for bulk requests.
+	// openReader reads the form, and returns a reader for the error page even if it fails. It comes
+	// before beginRequest, which gives a bulk request one of a few turns. Otherwise a browser that
+	// sends its form slowly would occupy a turn.
 	rd, signedIn, err := s.openReader(r, current)
 	ctx, end := s.beginRequest(r.Context(), name)
 	defer end()

@@ -101,8 +101,9 @@ func (s *scan) runRange(ctx context.Context, c clientv3.KV, keys keyRange) (isDo
 			return false, err
 		}
 
-		// On the first page of a scan, the first window is the whole range. Its count saves
-		// continueScan a request for the total number of keys.
+		// A scan begins with s.shared == 0, so its first window is the whole range. The count of
+		// that window saves continueScan a request for the total number of keys. The value is not
+		// used on later pages, where the first window may be narrower.
 		if s.seen == 0 {
 			s.counted = res.Count
 		}
@@ -143,8 +144,9 @@ func narrowWindow(before int, res *clientv3.GetResponse) int {
 	return shared
 }
 
-// visitNames calls s.visit for the keys in names, which are sorted and have no values. It advances
-// s.from past the visited keys. If the page ends first, it returns the remaining names.
+// visitNames calls s.visit for the keys in names, which is a sorted listing of keys without their
+// values. It advances s.from past the visited keys. If the page ends first, it returns the
+// remaining names.
 //
 // A scan with values reads the keys again, and visits those that exist then. They can differ from
 // names, because other clients may have created or deleted keys meanwhile.
@@ -183,14 +185,13 @@ func (s *scan) visitNames(
 func keyAfter(kv *mvccpb.KeyValue) string { return string(kv.Key) + "\x00" }
 
 // readValues reads the next batch of keys with their values. names lists the unvisited keys and
-// must not be empty. s.values is the size of the batch, and is adjusted so that responses have
-// about scanBytes.
+// must not be empty.
 //
-// part has all keys that now exist in [s.from, end). They differ from the first keys of names if
-// other clients have created or deleted keys since the listing.
+// batch has all keys that now exist in [s.from, end). Usually these are the first s.values keys of
+// names, but other clients may have created or deleted keys since names was listed.
 func (s *scan) readValues(
 	ctx context.Context, c clientv3.KV, names []*mvccpb.KeyValue,
-) (part []*mvccpb.KeyValue, end string, err error) {
+) (batch []*mvccpb.KeyValue, end string, err error) {
 	s.values = min(max(s.values, minScanValues), maxScanValues)
 	wanted := names[:min(s.values, len(names))]
 	end = keyAfter(wanted[len(wanted)-1])
@@ -202,6 +203,8 @@ func (s *scan) readValues(
 	if res.More { // keys were created in the range since it was listed
 		end = keyAfter(res.Kvs[len(res.Kvs)-1])
 	}
+
+	// Adjust the number of keys in the next batch, so that its values have about scanBytes.
 	size := 0
 	for _, kv := range res.Kvs {
 		size += len(kv.Value)
@@ -353,8 +356,9 @@ func (r *reader) readSearch(ctx context.Context) (page, error) {
 	return p, nil
 }
 
-// match returns the row of a key if its value contains wanted, or with inName, if its name does.
-// wanted must be in lower case.
+// match searches the value of kv for wanted, or the name of kv if inName is set. If it finds
+// wanted, it returns the row for the list of results. The case of ASCII letters is ignored, and
+// wanted must have them in lower case.
 func (r *reader) match(kv *mvccpb.KeyValue, wanted []byte, inName bool) (row keyRow, isMatch bool) {
 	key := string(kv.Key)
 	var v storedValue // stays empty in a search of names, which reads no values
@@ -372,7 +376,9 @@ func (r *reader) match(kv *mvccpb.KeyValue, wanted []byte, inName bool) (row key
 
 	row = keyRow{Key: key, Address: r.address("key", "key", key), Revision: kv.ModRevision}
 	row.Value = r.newPreview(key, 0, v)
-	if !inName && !v.IsSecret { // show the match with the text around it
+
+	// Show a match in a value with the text around it, unless that would reveal a secret.
+	if !inName && !v.IsSecret {
 		end := at + len(wanted)
 		row.Value.Before = flatten(text, at-previewBytes/3, at)
 		row.Value.Match = flatten(text, at, end)

@@ -48,12 +48,12 @@ func (s *Server) admit(w http.ResponseWriter, r *http.Request, name string) *ses
 // cookie. They share a session if they have the same address and certificate, because they then
 // have the same rights.
 func (s *Server) admitAtMember(w http.ResponseWriter, r *http.Request, name string) *session {
-	// A browser also sends its certificate with a request that another site has caused. Such a
-	// request must not read from the cluster. "same-site" is foreign too: it means another origin
-	// in the same domain. The answer is the page "opened", which has no data and only forwards to
-	// the requested address. So a user that has followed a link still gets the page, by a second
-	// request from the console's own origin.
+	// A request that another site has caused must not read from the cluster, because the browser
+	// sends the user's certificate with it. "same-site" means another origin in the same domain.
 	if site := r.Header.Get("Sec-Fetch-Site"); site == "cross-site" || site == "same-site" {
+		// The page "opened" has no data. It makes the browser request the address again, now from
+		// the console's own origin, so that links from other sites still work.
+		//
 		// Without "./", a browser would take the text before a colon for a scheme.
 		writePage(w, r, http.StatusOK, "opened", page{Title: "Dolmen", Body: "./" + ownAddress(r)})
 		return nil

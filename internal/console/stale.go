@@ -64,14 +64,15 @@ type staleKV struct {
 // keys returns the client with which the page reads keys.
 func (r *reader) keys() clientv3.KV { return staleKV{r.cluster.API(), r} }
 
-// Get implements clientv3.KV. It tries a linearizable read first. If that times out or finds no
-// leader, Get marks the page as stale. This read and all further ones are then serializable.
+// Get implements clientv3.KV. It tries a linearizable read first. If that times out or the member
+// is unavailable, for example without a leader, Get marks the page as stale and repeats the read as
+// a serializable one. All further reads of a stale page are serializable from the start.
 func (kv staleKV) Get(ctx context.Context, key string, options ...clientv3.OpOption) (*clientv3.GetResponse, error) {
 	if r := kv.reader; !r.isStale {
 		linearizableCtx, cancel := context.WithTimeout(ctx, r.outage.chooseTimeout())
 		defer cancel()
 		res, err := kv.KV.Get(linearizableCtx, key, options...)
-		if ctx.Err() != nil { // the page itself has ended, which says nothing about the majority
+		if ctx.Err() != nil { // the page's request has ended, which says nothing about the majority
 			return res, err
 		}
 

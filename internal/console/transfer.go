@@ -329,8 +329,9 @@ func (r *reader) importFile(ctx context.Context) (string, error) {
 		return "", err
 	}
 
-	// The preview was not kept, so compare the file with the keys again, at the same revision. The
-	// new plan only counts the keys, to refuse an import that exceeds the limits of a plan.
+	// The preview was not kept, so compare the file with the keys again, at the same revision.
+	// Nothing is shown this time. The callback only counts the keys, and fails if the import
+	// exceeds the limits of a plan.
 	refuseTooMany := new(plan).count
 	i, found, err := r.planImport(ctx, file, previewRevision, refuseTooMany)
 	defer discard(i)

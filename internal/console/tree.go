@@ -104,9 +104,11 @@ func (t *tree) narrowPrefix(prefix string) string {
 }
 
 // list returns up to maxEntries entries (keys and folders) for the keys that begin with prefix,
-// starting at the key from. Once it has an entry, list also stops if the time of the page is used
-// up. next is where the next page begins, empty after the last one. After a folder, list continues
-// behind the folder's last key, so it need not read all keys of the folder.
+// starting at the key from. next is the key at which the following page begins, empty after the
+// last page.
+//
+// Once it has an entry, list stops early if another request might end after the deadline t.until.
+// After a folder, it continues behind the folder's last key, so it need not read all keys in it.
 func (t *tree) list(
 	ctx context.Context, prefix, from string, maxEntries int,
 ) (entries []entry, next string, err error) {
@@ -233,10 +235,11 @@ func (t *tree) count(ctx context.Context, prefix string) (n int64, err error) {
 	return n, nil
 }
 
-// readTree calls read with the tree of all keys. If read fails with "permission denied" and the
-// user's name is known, readTree calls read again, with a tree that is limited to the ranges that
-// the user may read. It returns the tree of the last call. It fails without a second call if the
-// page has a prefix below which the user may read no key.
+// readTree runs read on the keys that the user may read, and returns the tree that read has used.
+//
+// It first tries a tree of all keys. If the cluster denies that and the user's name is known,
+// readTree limits the tree to the ranges that the user's roles allow, and calls read again. If no
+// such range has keys below the query parameter "prefix", it returns ErrPermissionDenied instead.
 func (r *reader) readTree(ctx context.Context, read func(*tree) error) (*tree, error) {
 	c := r.cluster.API()
 	t := &tree{client: r.keys(), ranges: []keyRange{{}}, separator: r.separator, until: time.Now().Add(listTime)}

@@ -142,16 +142,20 @@ func CheckStaged(path string, applied uint64) error {
 }
 
 // repairCopiedLog makes a copied raft log fit the engine. applied is the last entry that the engine
-// has applied. If the engine was copied after the log, the log can lack this entry, or have
-// another, uncommitted entry at its index. repairCopiedLog then restarts the log after this entry,
-// as after a snapshot. It also updates restored, the content that was read from the log.
+// has applied, and restored is the content that was read from the log.
+//
+// If the engine was copied after the log, the log can lack the applied entry, or have another,
+// uncommitted entry at its index. repairCopiedLog then discards the entries of the log and restarts
+// it after the applied entry, as after a snapshot. It updates restored to match. It returns an
+// error if log and engine are of different members, or if the engine needs the missing entry to
+// complete a request.
 func (d *Directory) repairCopiedLog(log *wal.Log, restored *wal.Restored, applied state.Applied) error {
 	term, found := restored.Term(applied.Index)
 	if found && term == applied.Term {
 		return nil // the log has the entry
 	}
-	// A committed entry is never replaced. So if the log's entry is committed, the terms cannot
-	// differ merely because the engine was copied later than the log.
+	// A committed entry is never replaced. So if the log's entry is committed and has another term,
+	// the log and the engine cannot be copies from the same member.
 	if found && restored.HardState.GetCommit() >= applied.Index {
 		return fmt.Errorf(
 			"%w: entry %d is of term %d in the raft log and of term %d in the engine, so they are of different members",
@@ -168,6 +172,7 @@ func (d *Directory) repairCopiedLog(log *wal.Log, restored *wal.Restored, applie
 		"the copied raft log ends before the last entry in the copied engine; the log restarts after that entry",
 		zap.Uint64("index", applied.Index))
 
+	// hs begins as a copy of the log's hard state.
 	hs := &raftpb.HardState{
 		Term:   new(restored.HardState.GetTerm()),
 		Vote:   new(restored.HardState.GetVote()),
@@ -296,13 +301,13 @@ func hasContentTime(fsys files.System, path string) bool {
 	return err == nil && info.ModTime().Equal(contentTime(content))
 }
 
-// ReadCondition derives the condition of the directory from its file PROGRESS. If that file is
-// damaged, or is missing although FORMAT says that it was written, the directory is taken for an
-// incomplete copy, and the error is ErrForeign. To start the member anyway and accept missing
-// writes, the operator replaces the content of PROGRESS with {}.
+// ReadCondition reports whether the directory was copied while a member ran on it, and which index
+// its data must reach. It learns both from the file PROGRESS. A member gives PROGRESS and the log's
+// ID file a special modification time (see contentTime), which a copy usually loses.
 //
-// A member gives PROGRESS and the log's ID file a special modification time (see contentTime). A
-// file that lacks this time is a copy.
+// The error is ErrForeign if PROGRESS is damaged, or is missing although FORMAT says that it was
+// written. The directory is then taken for an incomplete copy. To start the member anyway and
+// accept missing writes, the operator replaces the content of PROGRESS with {}.
 func (l Layout) ReadCondition(fsys files.System) (c Condition, err error) {
 	format, err := ReadFormat(fsys, l.Format)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -338,7 +343,8 @@ func (l Layout) ReadCondition(fsys files.System) (c Condition, err error) {
 		return Condition{Reached: p.Before}, nil
 	}
 
-	// PROGRESS has lost its modification time, so it was copied while a member ran.
+	// PROGRESS says that a member is running, but has lost its modification time. So it was copied
+	// while the member ran.
 	return Condition{
 		Copied: true, LogCopied: !hasContentTime(fsys, filepath.Join(l.WAL, idFile)), Reached: p.Before,
 	}, nil
@@ -376,16 +382,18 @@ type progressWriter struct {
 	loop   sync.WaitGroup
 }
 
-// start writes PROGRESS and keeps it up to date until stop is called. PROGRESS says that a member
-// is running only if a later start can recognize a copy by its modification times. The file systems
-// of the raft log and of PROGRESS must both store these times. keepsTimes says whether that of the
-// log does.
-func (w *progressWriter) start(keepsTimes bool) {
-	// Test the file system of PROGRESS by writing the file. If its modification time was not
-	// stored, write it again with running unset. Otherwise the next start would take it for a copy.
-	w.running = keepsTimes
+// start writes PROGRESS and keeps it up to date until stop is called. logKeepsTimes says whether
+// the file system of the raft log stores modification times.
+//
+// PROGRESS says that a member is running only if both that file system and its own store these
+// times. Otherwise a start after a crash would miss the times, and take the original files for
+// copies.
+func (w *progressWriter) start(logKeepsTimes bool) {
+	// The first write also tests the file system of PROGRESS. If the modification time was not
+	// stored, write the file again with running unset.
+	w.running = logKeepsTimes
 	w.writeCurrent()
-	if keepsTimes && !hasContentTime(w.fsys, w.path) {
+	if logKeepsTimes && !hasContentTime(w.fsys, w.path) {
 		w.running = false
 		w.writeCurrent()
 	}

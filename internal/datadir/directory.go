@@ -200,8 +200,8 @@ func (d *Directory) prepare(ctx context.Context) error {
 		return err
 	}
 
-	// The log is checked before the takeover, which writes FORMAT and so claims the directory for
-	// Dolmen.
+	// Check the log first. takeOver writes FORMAT, which claims the directory for Dolmen. That must
+	// not happen if the log belongs to other data.
 	if err := d.checkLog(); err != nil {
 		return err
 	}
@@ -213,8 +213,9 @@ func (d *Directory) prepare(ctx context.Context) error {
 	}
 
 	if d.condition.Copied {
-		// The directory was copied while a member ran on it. So the saved key index and the
-		// backup's spool can be newer than the raft log. Remove both: a member can do without them.
+		// The directory was copied while a member ran on it, so its files can be from different
+		// moments. The saved key index and the backup's spool may be newer than the raft log.
+		// Remove both: a member can do without them.
 		if err := errors.Join(d.Files.RemoveAll(d.IndexFile()),
 			d.Files.RemoveAll(d.memberPath(backupDir))); err != nil {
 			return err

@@ -97,7 +97,8 @@ func newLogID() (string, error) {
 func (o Options) CheckLog() error { return newDirectory(o).checkLog() }
 
 // checkLog returns ErrMismatch if the raft log belongs to other data, or if the data had a log that
-// is now missing. It compares the identity in the FORMAT file (format.Log) with that of the log.
+// is now missing. A log belongs to the data if it has the identity that the FORMAT file names.
+// checkLog also fails if FORMAT is unreadable or names an invalid directory for the engine.
 func (d *Directory) checkLog() error {
 	format, err := ReadFormat(d.Files, d.memberPath(formatFile))
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -105,7 +106,7 @@ func (d *Directory) checkLog() error {
 	}
 	isDolmen := err == nil // without FORMAT, the directory is new or belongs to etcd
 
-	// Refuse a FORMAT file with an invalid name of the engine's directory.
+	// Validate format.Directory, which is used below.
 	if _, err := engineDirOf(format); err != nil {
 		return err
 	}
@@ -116,9 +117,9 @@ func (d *Directory) checkLog() error {
 	}
 
 	if !d.HasLog() {
-		// There was a log if FORMAT names one, or if the member has received a snapshot, which only
-		// a member with a log does. A snapshot gets an engine of its own. That engine is either in
-		// use (format.Directory) or staged beside the one in use.
+		// The data had a log if FORMAT names one. It also had one if the member has received a
+		// snapshot, because only a member with a log receives snapshots. A snapshot is written to a
+		// new engine directory, which is either still staged or in use and named in FORMAT.
 		receivedSnapshot := format.Directory != "" || len(staged) > 0
 		if format.Log != "" || receivedSnapshot {
 			return fmt.Errorf(
@@ -189,9 +190,10 @@ func (d *Directory) hasRestoredLog() bool {
 // applied is the index up to which the engine has applied the log, and revision is its newest
 // revision.
 //
-// Data begins at revision 1, and an entry adds at most one revision. So data with more revisions
-// than entries began with a restored snapshot, and the log that belongs to it has a checkpoint for
-// this snapshot.
+// Data begins at revision 1, and an entry adds at most one revision. So data with more added
+// revisions than applied entries was restored from a snapshot. The log of restored data has a
+// checkpoint for that snapshot, at an index up to applied. A log without any checkpoint up to
+// applied therefore belongs to other data.
 func (d *Directory) checkLogOrigin(applied uint64, revision int64) error {
 	addedRevisions := revision - 1
 	if addedRevisions <= 0 || uint64(addedRevisions) <= applied {
@@ -304,9 +306,12 @@ func (d *Directory) logOptions() wal.Options {
 	return o
 }
 
-// OpenLog opens the raft log and reads it from the newest checkpoint that is not above applied, the
-// index that the engine has applied. It repairs a copied log, records in FORMAT which log belongs
-// to the data, and starts to write PROGRESS.
+// OpenLog opens the raft log, and returns it with its content from the newest checkpoint at or
+// below applied. applied is the index up to which the engine has applied the log.
+//
+// If the log was copied while a member ran on it, OpenLog makes it fit the engine. It also records
+// in the file FORMAT which log belongs to the data, and starts to keep the log's commit index in
+// the file PROGRESS.
 func (d *Directory) OpenLog(applied uint64) (*wal.Log, *wal.Restored, error) {
 	log, restored, err := wal.Open(d.Logger, d.logDir, applied, d.logOptions())
 	if err != nil {

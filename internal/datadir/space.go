@@ -45,7 +45,8 @@ func (o Options) Space() (files.Space, error) {
 		return files.Space{}, err
 	}
 
-	// The engine must be flushed each time the log has grown by flushBytes.
+	// Old segments of the log can be deleted only after a flush of the engine. So a flush is due
+	// each time the log has grown by one segment, as sized for the smaller volume.
 	flushBytes := min(segmentBytes(dataSize), segmentBytes(logSize))
 
 	// The engine's volume counts as full if a flush may not fit.
@@ -68,10 +69,10 @@ func (o Options) Space() (files.Space, error) {
 		DataFull:   dataFull,
 	}
 
-	// Find out whether the directories share a volume. Neither the device nor the free space shows
-	// this alone: subvolumes of btrfs share their free space but are different devices, and on one
-	// device a write can change the free space between the two measurements. If quotas make the
-	// sizes differ, there are two volumes.
+	// The directories share a volume if they report the same size, and either the same free space
+	// or the same device. Equal free space detects subvolumes of btrfs, which are different
+	// devices. The device is compared because a write between the two measurements can change the
+	// free space. Directories whose quotas give them different sizes count as two volumes.
 	oneVolume := dataSize == logSize && (dataFree == logFree || o.onSameDevice(dataDir, logDir))
 	if oneVolume {
 		data.Free = min(dataFree, logFree)

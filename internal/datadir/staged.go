@@ -82,10 +82,12 @@ func (d *Directory) SwitchToStaged(index uint64) (remove func() error, err error
 	}, nil
 }
 
-// OpenEngine opens the engine in use, and removes all others. The engine in use is the one that
-// FORMAT names, with one exception: if the raft log has recorded the snapshot of another member,
-// but a crash came before FORMAT was written, OpenEngine writes FORMAT and opens the engine with
-// the snapshot. The engine calls fatal after an error from which it cannot recover.
+// OpenEngine opens the engine in use. If there is a raft log, it also removes all other engines.
+// The engine calls fatal after an error from which it cannot recover.
+//
+// The engine in use is the one that FORMAT names, with one exception. A crash may have interrupted
+// the installation of another member's snapshot after the raft log recorded it, but before FORMAT
+// was written. OpenEngine then writes FORMAT, and opens the staged engine that has the snapshot.
 func (d *Directory) OpenEngine(fatal func(error)) (engine.Engine, error) {
 	stagedIndexes, err := d.otherStaged()
 	if err != nil {
@@ -147,11 +149,12 @@ var errStagedIncomplete = errors.New("the staged engine was not completed")
 // finishInstall completes the installation of a snapshot that the raft log has recorded, but FORMAT
 // has not. It returns the staged engine, which is now in use.
 //
-// It fails with errStagedIncomplete if the staged engine is incomplete although the log has
-// recorded the snapshot. Only older versions of Dolmen can leave this state, after two crashes. The
-// first crash keeps the log's record of the snapshot, but loses the commit index without which the
-// record is ignored. So the member receives the same snapshot again, and the second crash
-// interrupts this transfer.
+// It fails with errStagedIncomplete if the staged engine has not reached the snapshot's index. Only
+// older versions of Dolmen can leave this state, and it takes two crashes:
+//   - After the first, the log has the record of the snapshot, but not yet the commit index that
+//     makes the record valid. So the member ignores the record, and receives the same snapshot
+//     again.
+//   - The second crash interrupts that transfer, and leaves a partly written staged engine.
 func (d *Directory) finishInstall(index uint64, fatal func(error)) (engine.Engine, error) {
 	eng, err := d.openEngineIn(stagedName(index), fatal)
 	if err != nil {

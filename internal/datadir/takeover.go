@@ -323,7 +323,8 @@ func (d *Directory) checkEtcdLog(database *etcdfile.Contents) error {
 			d.memberPath(etcdDatabase))
 	}
 
-	// A received snapshot that is newer than the database is one that etcd has not installed yet.
+	// etcd stores a snapshot from its leader in a file, and replaces its database with that file
+	// later. If it has stopped in between, the database is out of date.
 	receivedIndex, err := d.receivedSnapshot()
 	if err != nil {
 		return err

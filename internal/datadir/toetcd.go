@@ -105,10 +105,12 @@ func ConvertToEtcd(ctx context.Context, o Options, opts ConvertOptions) (_ *Etcd
 		return nil, err
 	}
 
-	// Take only Reached from the directory's condition: with this index, opening the log fails if
-	// it has lost its end. Copied and LogCopied stay unset on purpose, so that a directory that was
-	// copied from a running member is not repaired. If it needs repairs, the conversion fails, and
-	// the operator must first start Dolmen on it.
+	// The conversion must fail if writes are missing at the end of the raft log. Opening the log
+	// checks that against Reached, an index that the log or the engine must have.
+	//
+	// The other fields of the condition stay unset on purpose. They would allow repairs of a
+	// directory that was copied from a running member. If such a copy needs repairs, the conversion
+	// fails, and the operator must first start Dolmen on it.
 	condition, err := NewLayout(o.Files, o.DataDir, o.WALDir).ReadCondition(o.Files)
 	if err != nil {
 		return nil, err
@@ -413,11 +415,12 @@ func (e *etcdConversion) saveMembers(sn engine.Snapshot) error {
 	}})
 }
 
-// verifyDatabase reads etcd's database back and checks that it has the same data as the engine,
-// because the engine will be removed. sum is the checksum of the engine's data. size is only for
-// the progress.
+// verifyDatabase reads the exported database at path back, and returns a summary of its contents.
+// It fails unless the database has the same data and applied entry as the engine, which will be
+// removed afterwards. engineSum is the checksum of the engine's data. dataBytes is the size of that
+// data, and serves only as the total in progress reports.
 func (e *etcdConversion) verifyDatabase(
-	ctx context.Context, path string, sum uint32, size int64,
+	ctx context.Context, path string, engineSum uint32, dataBytes int64,
 ) (_ *etcdfile.Contents, err error) {
 	file, err := etcdfile.Open(ctx, path)
 	if err != nil {
@@ -425,16 +428,16 @@ func (e *etcdConversion) verifyDatabase(
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
 
-	c, err := file.Scan(ctx, e.progressFunc("checking", size), nil)
+	c, err := file.Scan(ctx, e.progressFunc("checking", dataBytes), nil)
 	if err != nil {
 		return nil, err
 	}
 
-	if c.StateHash != sum || c.Index != e.at.Index || c.Term != e.at.Term {
+	if c.StateHash != engineSum || c.Index != e.at.Index || c.Term != e.at.Term {
 		return nil, fmt.Errorf(
 			"%w: it reads back with checksum %08x at index %d of term %d, the engine has %08x at %d of %d; "+
 				"the disk or the memory of this machine is at fault", etcdfile.ErrDamaged, c.StateHash, c.Index, c.Term,
-			sum, e.at.Index, e.at.Term)
+			engineSum, e.at.Index, e.at.Term)
 	}
 	return c, nil
 }

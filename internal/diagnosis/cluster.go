@@ -199,8 +199,8 @@ type alarmOf struct{ member, kind string }
 
 // NewCluster combines the answers to one Cluster. If they come from several clusters,
 // separateClusters chooses the one that the operator means. Members of the other clusters are added
-// at the end of Members, with IsForeign set. They do not affect the values of the chosen cluster's
-// members.
+// at the end of Members, with IsForeign set. Their metrics and alarms do not affect the members of
+// the chosen cluster.
 func NewCluster(answers []Answer, now time.Time) *Cluster {
 	answers = slices.Clone(answers)
 	for i := range answers {
@@ -337,6 +337,7 @@ func (c *Cluster) add(a Answer) {
 		return
 	}
 
+	// One answer is enough to set these two flags, even if mergeAnswer does not keep it.
 	m := c.Members[at]
 	if a.Error == "" && slices.Contains(m.Listed.GetClientURLs(), a.Address) {
 		m.answersClients = true
@@ -347,14 +348,14 @@ func (c *Cluster) add(a Answer) {
 	m.mergeAnswer(a)
 }
 
-// mergeAnswer merges a, the answer at one of the member's addresses, into m.Answer. Usually the
-// first successful answer is kept, with two exceptions:
+// mergeAnswer merges a, the answer at one of the member's addresses, into m.Answer. The first
+// answer without an Error is kept, with two exceptions:
 //
 //   - If the member serves gRPC and metrics at different addresses, m gets the answer that has the
-//     metrics, but the Address and ReadError of gRPC.
-//   - If a read has succeeded only in a, m gets the Address of a.
+//     metrics, but the Address and ReadError of the other answer.
+//   - Otherwise, if the linearizable read has succeeded only in a, m gets the Address of a.
 //
-// m.Serves is true if a read has succeeded at any address.
+// If that read has succeeded at any address, m.Serves is true and m.ReadError is empty.
 func (m *Member) mergeAnswer(a Answer) {
 	servesAtAnyAddress := m.Serves || a.Serves
 	oldLacksMetrics, newLacksMetrics := m.Unread != "", a.Unread != ""

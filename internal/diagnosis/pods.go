@@ -25,7 +25,8 @@ func podNumber(m *Member) int {
 
 // refineForPods changes the advice of p if members seem to be down because the operator has reduced
 // the Helm chart's value replicas without removing them first. The sign of that is that the missing
-// members are those in the pods with the highest numbers. In all other cases it leaves p unchanged.
+// members are those in the pods with the highest numbers. It changes only problems about a lost
+// quorum or a member that is down.
 func refineForPods(c *Cluster, p *Problem) {
 	missing := slices.DeleteFunc(c.own(), func(m *Member) bool { return m.Listed == nil || m.runs() })
 	isAboutMissing := p.Key == "quorum-lost" || p.Key == "member-down"
@@ -51,8 +52,9 @@ func refineForPods(c *Cluster, p *Problem) {
 		return
 	}
 
+	// The former value of replicas was odd too, and large enough for the last missing pod.
 	formerReplicas := lastMissing + 1
-	if formerReplicas%2 == 0 { // round up to an odd number
+	if formerReplicas%2 == 0 {
 		formerReplicas++
 	}
 	p.Page = "kubernetes.md#scaling"

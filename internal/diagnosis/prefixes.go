@@ -114,10 +114,11 @@ func (p *PrefixPage) Summary() *PrefixPage {
 	return &summary
 }
 
-// Prefixes returns the summary of the cluster's prefixes, with the refusals of all members. The
-// result is nil if the operator is no administrator, or if no member counts prefixes. If the
-// members have different rules, the result also has each prefix that is near its limit on any of
-// the members.
+// Prefixes merges the members' summaries of key prefixes into one for the cluster. It takes the
+// sizes and rules of one member, and adds the refused requests of members with the same rules. From
+// members with other rules, it takes only the prefixes that are near their limits there.
+//
+// The result is nil if the operator is no administrator, or if no member counts prefixes.
 func (c *Cluster) Prefixes() *PrefixPage {
 	// reporters are the members that have sent a summary of their prefixes.
 	reporters := slices.DeleteFunc(c.own(), func(m *Member) bool { return m.Page == nil || m.Page.Prefixes == nil })
@@ -136,14 +137,15 @@ func (c *Cluster) Prefixes() *PrefixPage {
 	page := *best.Page.Prefixes
 	page.Prefixes = slices.Clone(page.Prefixes)
 
+	// Each member counts only its own refusals. Add those of the other members with the same rules.
 	for _, m := range reporters {
 		if m != best && slices.Equal(m.Page.Prefixes.Rules, page.Rules) {
 			page.addRefusals(m.Page.Prefixes.Prefixes)
 		}
 	}
 
-	// A member with other rules can have a lower limit, and then refuses the writes of its clients.
-	// A member that serves no reads may be outdated, so it counts only if best serves none either.
+	// A member with other rules can have lower limits, so add the prefixes that are near their
+	// limits there. Skip a member that serves no reads while best does: its sizes may be outdated.
 	for _, m := range reporters {
 		isAsCurrent := m.Serves || !best.Serves
 		if isAsCurrent && !slices.Equal(m.Page.Prefixes.Rules, page.Rules) {

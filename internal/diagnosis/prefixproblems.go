@@ -116,8 +116,9 @@ func (c *Cluster) refineFullest(p *Problem, condition func(PrefixUsage) bool) {
 // maxNamedPrefixes of them. It also makes the sentence say which of them refuse updates. Each
 // prefix must have a limit.
 func (p *Problem) listPrefixes(selected []PrefixUsage) {
-	// A prefix whose old revisions alone exceed its limit refuses updates too. The sentence says
-	// this once if it is true of all selected prefixes, and otherwise after each such prefix.
+	// The sentence already says that "new keys" are refused if the prefixes are full. A prefix
+	// whose old revisions alone exceed its limit refuses updates too. Say this once if it is true
+	// of all selected prefixes, and otherwise after each such prefix.
 	allRefuseUpdates := !slices.ContainsFunc(selected, func(u PrefixUsage) bool { return !u.refusesUpdates() })
 	if allRefuseUpdates {
 		p.Sentence = strings.Replace(p.Sentence, "new keys", "new keys and updates", 1)
@@ -243,9 +244,9 @@ func (m *Member) excessiveRule() *prefix.Rule {
 	return nil
 }
 
-// adviseOnGrowth extends the advice of a problem with the quota. It names the prefix that has grown
-// most, or else the largest one, and a rule that would stop the growth of that prefix. It does
-// nothing if the prefixes or the quota are unknown.
+// adviseOnGrowth adds to the advice of p, a problem of member m that concerns its quota. It names
+// the prefix that has grown most, or else the largest one. If a rule would stop the growth of that
+// prefix, it adds the rule. It does nothing if the prefixes or the quota are unknown.
 func (c *Cluster) adviseOnGrowth(m *Member, p *Problem) {
 	page := c.Prefixes()
 	if page == nil || len(page.Prefixes) == 0 || m.quota() == 0 {
@@ -276,9 +277,10 @@ func namePrefix(u PrefixUsage) string {
 	return "The prefix " + u.Label()
 }
 
-// stoppingRule returns a limit on bytes that stops the growth of a prefix. It refuses new keys. It
-// always refuses updates too if the prefix has mostly old revisions, and may do so otherwise. found
-// is false if the prefix must not be limited, or already has a limit that is at least as strict.
+// stoppingRule returns a rule that stops the growth of the prefix, by a limit on bytes below its
+// present size. Under this rule, members refuse new keys. If the prefix has mostly old revisions,
+// they are certain to refuse updates too. found is false if the prefix must not be limited, or
+// already has a limit that is at least as strict.
 func (u PrefixUsage) stoppingRule(quota int64) (rule prefix.Rule, found bool) {
 	isOtherKeys := u.Prefix == ""
 	isExempt := u.Limit != nil && *u.Limit == (prefix.Limit{}) // its rule says "unlimited"
@@ -286,14 +288,15 @@ func (u PrefixUsage) stoppingRule(quota int64) (rule prefix.Rule, found bool) {
 		return rule, false
 	}
 
-	// A member refuses new keys while all revisions exceed the limit, and updates while the old
-	// revisions alone do. If most data is current, a limit below it still refuses new keys after a
-	// compaction. If most data is old, updates have caused the growth, and a limit below the old
-	// revisions stops them.
+	// A member refuses new keys while all revisions together exceed the limit. It refuses updates
+	// while the old revisions alone exceed it. The limit is chosen below the larger part of the
+	// data. If that is the current data, new keys are still refused after a compaction. If it is
+	// the old revisions, updates have caused the growth, and are refused.
 	largerPart := max(u.OldBytes, u.Bytes-u.OldBytes)
 
-	// A limit of half the quota would raise the problem "prefix-limit-high", and 0 means no limit.
-	// A power of two gives the operator a round number, such as 512MiB.
+	// The limit is at most a quarter of the quota, well below the half at which the problem
+	// "prefix-limit-high" is reported. It is at least 1, because 0 means no limit. It is rounded
+	// down to a power of two, so that the operator gets a round number such as 512MiB.
 	ceiling := max(min(largerPart-1, quota/4), 1)
 	lowered := int64(1) << (bits.Len64(uint64(ceiling)) - 1)
 

@@ -94,8 +94,8 @@ type Finding struct {
 func (c *Cluster) Diagnose() (all []Finding) {
 	for _, p := range Problems() {
 		for _, m := range c.Members {
-			// A problem applies either to members of other clusters or to those of this one. Only
-			// Prometheus can detect a problem for which p.found is nil.
+			// Skip a problem that only Prometheus can detect (p.found is nil). Also skip one that
+			// cannot apply to m: each is either for members of other clusters or for this one's.
 			if p.found == nil || p.ofForeign != m.IsForeign {
 				continue
 			}

@@ -50,9 +50,9 @@ func (s *Sampler) Run(ctx context.Context, durations prometheus.Collector, size 
 			return nil
 		case <-time.After(time.Until(time.Now().Truncate(SampleInterval).Add(SampleInterval))):
 		}
-		now := countRequests(registry, time.Now())
-		s.add(newSample(before, now, size()))
-		before = now
+		after := countRequests(registry, time.Now())
+		s.add(newSample(before, after, size()))
+		before = after
 	}
 }
 

@@ -45,13 +45,15 @@ func settingRules() (rules []settingRule) {
 	}
 	whole := func(value string) string { return value }
 
+	// Each member has its own URLs. Members must agree only on whether they use TLS.
 	add(settingRule{essence: encryptionOf, protects: true, isAddress: true},
 		"listen-client-urls", "advertise-client-urls", "listen-peer-urls")
-	// The files of two members may have different names.
+	// Members must agree only on whether these are set. Their file names, for example, may differ.
 	add(settingRule{essence: presenceOf, protects: true},
 		"cert-file", "key-file", "trusted-ca-file", "client-crl-file", "client-cert-allowed-hostname",
 		"peer-cert-file", "peer-key-file", "peer-trusted-ca-file", "peer-crl-file", "peer-cert-allowed-cn",
 		"peer-cert-allowed-hostname")
+	// The values of the next two groups must be equal on all members.
 	add(settingRule{essence: whole, protects: true},
 		"client-cert-auth", "peer-client-cert-auth", "tls-min-version", "audit-level", "audit-rules",
 		"backup-to", "backup-recipients", "backup-s3-encryption", "strict-security")
@@ -162,10 +164,11 @@ func (s Setting) Line() string {
 	return s.Variable + "=" + value
 }
 
-// prevailing returns the value of a setting that the members should have. That is the value of most
-// members, except that a protection prevails even if most members lack it. Of equally frequent
-// values, it prefers one that is not the default, and then the first. known is false if no member
-// has told its value.
+// prevailing returns the value of the setting that the members should have: normally the most
+// frequent one. Values with the same essence count as equal. An empty essence means that the
+// setting is off or at its default. It loses a tie, and with rule.protects it loses against any
+// other essence. Remaining ties go to the first member. known is false if no member has told its
+// value.
 func (rule settingRule) prevailing(members []*Member) (value string, known bool) {
 	// Each member votes for the essence of its value: the part on which members must agree.
 	essence := rule.essence
@@ -185,13 +188,13 @@ func (rule settingRule) prevailing(members []*Member) (value string, known bool)
 		return "", false
 	}
 
-	// Members that lack a protection get no vote, so a single member that has it prevails.
+	// Discard the votes of members that lack the protection, so that one member with it suffices.
 	if rule.protects {
 		votes[""] = 0
 	}
 	byVotes := func(a, b string) int {
 		a, b = essence(a), essence(b)
-		return cmp.Or(cmp.Compare(votes[a], votes[b]), compareBool(a != "", b != "")) // "" is the default
+		return cmp.Or(cmp.Compare(votes[a], votes[b]), compareBool(a != "", b != ""))
 	}
 	return slices.MaxFunc(values, byVotes), true
 }
@@ -279,8 +282,8 @@ func withTLS(urls string) string {
 func (c *Cluster) SettingsFor(name string, lost *Member) (all []Setting, known bool) {
 	running := c.running()
 	for _, rule := range settingRules() {
-		// Addresses are skipped before they can set known. The client URLs can come from the list
-		// of members, so they do not show that a member has told its settings.
+		// A new member has its own addresses. They must not set known either: a member's client
+		// URLs can come from the member list, even if that member has told no settings.
 		if rule.isAddress {
 			continue
 		}
@@ -291,9 +294,8 @@ func (c *Cluster) SettingsFor(name string, lost *Member) (all []Setting, known b
 			continue
 		}
 
-		// For a file, value is a path that valueFor has copied or derived from another member's. If
-		// a running member uses a path other than value, the members do not share one path. The
-		// path that the lost member had, if it is known, is then the better choice.
+		// If each member has its own path for a file, valueFor can only guess that of the new
+		// member. Prefer the lost member's path then, if it is known.
 		value := rule.valueFor(name, prevailing, running)
 		hasOtherPath := func(m *Member) bool { return m.settings[rule.flag] != "" && m.settings[rule.flag] != value }
 		isFile := strings.HasSuffix(rule.flag, "-file")

@@ -377,7 +377,7 @@ func checkFields(bucket string, key, value []byte) error {
 		return checkJSONFields(value, &membership.Member{})
 	case string(key) == downgradeKey: // of the remaining buckets, only "cluster" allows this key
 		return checkJSONFields(value, &membership.Downgrade{})
-	default: // the other records are plain values, or unused like the raft configuration
+	default: // the other records have no fields, except the raft configuration, which is not used
 		return nil
 	}
 

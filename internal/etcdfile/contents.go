@@ -320,7 +320,8 @@ func (s *scanner) scanRecord(kind bucket, key, value []byte) error {
 		}
 	}
 
-	// A record of a newer etcd may be valid, and still have fields that this program does not know.
+	// Check that the record is well formed. If a newer etcd has written the file, also refuse a
+	// record with fields that this program does not know.
 	err := kind.check(key, value)
 	if err == nil && s.isFromNewerEtcd {
 		err = checkFields(kind.name, key, value)

@@ -59,11 +59,14 @@ type exporter struct {
 	resumeKey []byte
 }
 
-// exportBucket calls fn for each record of a bucket, in the order of the file. The bytes are valid
-// only within the call. complete is false if the exporter has paused, see shouldPause. The caller
-// then calls exportBucket again for the following records of the same bucket.
+// exportBucket calls fn for each record of a bucket, in the order of the file: first those that the
+// engine stores, then those that are made for etcd. key and value are valid only until fn returns.
+//
+// If e.shouldPause asks for a pause, exportBucket returns early, and complete is false. The next
+// call must be for the same bucket, and continues with the following record.
 func (e *exporter) exportBucket(b bucket, fn func(key, value []byte) error) (complete bool, err error) {
-	// The bucket meta is not a copy of its table: metaRecords makes all its records.
+	// The table of the bucket "meta" is not scanned, because all records of that bucket come from
+	// extraRecords, below.
 	if b.name != bucketMeta {
 		if err := e.exportTable(b, fn); err != nil {
 			return false, err

@@ -170,8 +170,8 @@ func (in *importer) finish(c *Contents, opts ImportOptions) error {
 			return fmt.Errorf("revision %d cannot be raised by %d: the sum is too large", c.Revision, opts.BumpRevision)
 		}
 
-		// As in etcd, the new revision gets a record with an empty value, which changes no key. The
-		// second record requests a compaction at this revision, which covers all earlier ones.
+		// As in etcd, two records raise the revision. The first is the new revision itself, with an
+		// empty value that changes no key. The second schedules a compaction at that revision.
 		// EngineKey(false) encodes the revision without the mark of a delete.
 		in.batch.Put(bumped.EngineKey(false), []byte{})
 		in.batch.Put(engine.TableKey(engine.TableMeta, []byte(scheduledKey)), bumped.EngineKey(false))

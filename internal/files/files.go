@@ -301,10 +301,11 @@ func (f *PendingFile) Replace(name string) error {
 	if err := f.unnamed.Link(f.File, f.temporary); err != nil {
 		return err
 	}
-
 	if err := f.fsys.Rename(f.temporary, name); err != nil {
 		return err
 	}
+
+	// On Btrfs, a sync from before the file had a name does not make its content durable.
 	return f.syncNamed()
 }
 

@@ -167,17 +167,15 @@ func (r *Retainer) run(ctx context.Context) {
 	}
 }
 
-// removeDue removes obsolete files in a batch. A batch is due when the oldest file has reached
-// maxRetention, or when the files take more than maxRetainedBytes. It includes all files that are
-// older than RetainFor.
-//
-// A batch is also due when the files exceed one of the limits for low free space and heavy writes
-// (see hasRoom). Younger files are then removed too, until the rest is within these limits.
+// removeDue removes obsolete files in a batch. It does nothing until the oldest file has reached
+// maxRetention, the files together exceed maxRetainedBytes, or there is no room for them (see
+// hasRoom). It then removes all files that have been obsolete for RetainFor. While there is still
+// no room, it goes on with younger files.
 //
 // removeDue also samples the rate of writes, so the caller must call it once in each retainPoll.
 func (r *Retainer) removeDue(now time.Time) {
 	r.sampleWrites()
-	paused := !now.After(r.pausedUntil)
+	paused := !now.After(r.pausedUntil) // a removal has failed recently
 	if paused || !r.removalDue(now) {
 		return
 	}

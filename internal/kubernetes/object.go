@@ -35,8 +35,8 @@ func (o *Object) String() string {
 	return telemetry.QuoteUnprintable(o.Kind + " " + name)
 }
 
-// Identify returns the names in a value that the API server has written. It returns nil for other
-// values.
+// Identify returns the API version, kind, namespace and name of the Kubernetes object that value
+// encodes, in protobuf or JSON. It returns nil if value is not such an object.
 func Identify(value []byte) *Object {
 	if o, message := openEnvelope(value); o != nil {
 		// The metadata is field 1 of an object. In it, field 1 is the name and field 3 the
@@ -83,8 +83,8 @@ type record struct {
 	integer uint64
 }
 
-// cutRecord returns the first record of a message, and the rest. ok is false if the message is
-// empty or damaged.
+// cutRecord decodes the first field of a protobuf message, and returns it and the rest of the
+// message. ok is false if the message is empty or that field is damaged.
 func cutRecord(message []byte) (r record, rest []byte, ok bool) {
 	number, kind, n := protowire.ConsumeTag(message)
 	if n < 0 {

@@ -122,10 +122,11 @@ type Watch struct {
 //
 // The returned watch lasts at most rereadInterval. After that, Watch.Check returns ErrReread too.
 func (w *Watches) Open(ctx context.Context, key string, revision int64, opts ...clientv3.OpOption) (*Watch, error) {
-	// Etcd's client sends watches with equal metadata over one gRPC stream, so streamField selects
-	// the stream. Without WithRequireLeader, a member that is cut off from the others would not end
-	// the watch.
+	// Etcd's client sends watches with equal metadata over one gRPC stream. So putting the stream's
+	// name into the metadata selects the stream.
 	watchStream := w.nextStream()
+
+	// WithRequireLeader makes a member end the watch if it is cut off from the others.
 	streamCtx := metadata.AppendToOutgoingContext(clientv3.WithRequireLeader(ctx), streamField, watchStream.name)
 	watchCtx, cancel := context.WithCancelCause(streamCtx)
 	endWithReread := func() { cancel(ErrReread) }
@@ -157,19 +158,20 @@ func (w *Watches) Open(ctx context.Context, key string, revision int64, opts ...
 	return watch, nil
 }
 
-// handleOpenError handles a watch that the server has not created, and returns the error for Open's
-// caller. err is the result of Watch.Check.
+// handleOpenError returns the error for Open's caller after a watch was not created. err is the
+// reason, as Watch.Check reports it.
 //
-// The stream may be stuck if the server has refused the token, or if err is ErrReread: Open has
-// timed out, or another watch on the stream has failed. handleOpenError then abandons the stream
-// and returns ErrReread. Other errors are returned unchanged.
+// Two errors suggest that watchStream is stuck: a refused token, and ErrReread. ErrReread usually
+// means that Open has timed out, or that another watch on the stream has failed. For these two,
+// handleOpenError abandons the stream and returns ErrReread, with a pause after a refused token.
+// It returns other errors unchanged.
 func (w *Watches) handleOpenError(ctx context.Context, watchStream *stream, err error) error {
 	refused := tokenRefused(err)
 	if !refused && !errors.Is(err, ErrReread) {
 		return err // for example, ctx has ended or the cluster has no leader
 	}
 
-	// The stream may be stuck, so other watches must leave it too.
+	// End the waits of other Open calls on the stream, and keep new watches off it.
 	watchStream.fail()
 	w.ownStreams = true
 	w.failures++

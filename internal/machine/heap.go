@@ -186,8 +186,9 @@ func (t *Trimmer) check() {
 		return
 	}
 
-	// A collection is worthwhile only if the process has allocated enough since the last trim, and
-	// if enough resident memory is not live.
+	// A collection is worthwhile only if enough resident memory is not live. The process must also
+	// have allocated enough since the last trim. Otherwise memory that a trim cannot return would
+	// cause one collection after another.
 	threshold := max(minUnusedBytes, use.live/minUnusedShare)
 	hasAllocatedEnough := use.allocated-t.trimmedAt >= threshold
 	hasEnoughUnused := use.resident >= use.live+threshold

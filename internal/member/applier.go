@@ -270,8 +270,8 @@ func (a *Applier) replaceState(b consensus.Batch) error {
 		return err
 	}
 
-	// The order is that of applyTurn: the dependent parts learn of the new state before waiting
-	// requests are woken.
+	// Inform the parts that depend on the state first, so that the requests that are woken below
+	// find them up to date.
 	a.StateReplaced(view, time.Now())
 	a.Expiry.ReloadLeases(a.State.LoadedLeases(), time.Now())
 	a.Hub.Publish(nil, view.KV.CurrentRevision())
@@ -333,8 +333,8 @@ func (a *Applier) decodeEntries(in []*raftpb.Entry) (out []state.Entry, size int
 		}
 	}
 
-	// This member still has the requests that it has proposed itself, so they need no decoding. The
-	// state decodes the others when it applies them.
+	// Attach the requests that this member has proposed and still has in memory. The state then has
+	// to decode only the other entries.
 	a.Proposer.pending.fillRequests(out)
 	return out, size, nil
 }

@@ -166,9 +166,9 @@ func (r *remover) stepPause() time.Duration {
 }
 
 // step removes the next batch of compacted revisions, and sets the pause before the following step.
-// It examines up to pace.Batch revisions, and stops early after maxStepTime. Once nothing is left
-// to remove and the checksum is known, one last step records the compaction as complete and starts
-// the next one.
+// It examines up to pace.Batch revisions. It stops early after maxStepTime, or if a reader still
+// needs the revisions. Once nothing is left to remove and the checksum is known, one last step
+// records the compaction as complete and starts the next one.
 func (r *remover) step() error {
 	if !r.stepDue() {
 		return nil // the compaction was abandoned after this step was planned
@@ -176,13 +176,13 @@ func (r *remover) step() error {
 
 	start := time.Now()
 
-	// If an earlier step has found nothing left to remove, this step is the last one. stepDue then
-	// guarantees that r.hash is set, and RemoveCompacted below records the compaction as complete.
-	// Add the checksum first, so that every view that shows the finished compaction also has its
-	// checksum. A checksum that members cannot compare is not kept.
+	// If an earlier step has found nothing left to remove, this step is the last one.
 	isLastStep := r.phase == removalEmpty
+
+	// Keep the checksum if members can compare it. It is added before RemoveCompacted completes the
+	// compaction, so that every view that shows the finished compaction also has its checksum.
 	if isLastStep && r.job.HashComparable {
-		r.state.AddCompactionHash(*r.hash)
+		r.state.AddCompactionHash(*r.hash) // stepDue has checked that r.hash is set
 	}
 
 	// Divide the batch into slices of sliceRevisions. The clock is checked only after a slice, so

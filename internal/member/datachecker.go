@@ -102,8 +102,9 @@ func NewDataChecker(c DataCheckerConfig) *DataChecker {
 func hexID(id uint64) string { return strconv.FormatUint(id, 16) }
 
 // InitialCheck compares this member's data with the data of the others before this member serves
-// requests. Members that do not answer or whose checksum cannot be compared do not make the check
-// fail. The error is ErrInconsistent or the error of LocalHash.
+// requests. It returns ErrInconsistent if another member has a different checksum for the same
+// revisions. It ignores members that do not answer, or that are compacted at another revision. The
+// only other error is a failure to compute this member's checksum.
 func (c *DataChecker) InitialCheck(ctx context.Context) error {
 	if c.PeerCount() == 0 {
 		return nil
@@ -307,9 +308,12 @@ func (m hashMismatch) suspectIDs(clusterSize int) (ids []uint64) {
 }
 
 // CompactHashCheck compares the checksums that the members have stored at their compactions, and
-// computes no new ones. It begins with the newest compaction, and stops at one where all members
-// are equal. It skips members that do not answer or have not finished that compaction. It raises
-// the CORRUPT alarm if two checks in a row find the same difference at the same compaction.
+// computes no new ones. It raises the CORRUPT alarm if two calls in a row find the same difference
+// at the same compaction.
+//
+// It goes from the newest compaction to older ones. It stops at one where all members have answered
+// and agree, or where it raises the alarm. Each comparison leaves out the members that have no
+// comparable checksum or do not answer.
 func (c *DataChecker) CompactHashCheck(ctx context.Context) error {
 	others := c.PeerCount()
 	if others == 0 {

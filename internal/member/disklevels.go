@@ -156,8 +156,9 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 
 	own := l.Own()
 
-	// The levels rise in the order DiskAmple, DiskLow, DiskFull. A voter at DiskLow accepts log
-	// entries, but writes that add data need a majority at DiskAmple. So there are separate counts.
+	// Count the voters by level; the levels rise in the order DiskAmple, DiskLow, DiskFull. Any
+	// write needs a majority that accepts log entries, which voters at DiskLow still do. A write
+	// that adds data also needs a majority at DiskAmple.
 	var (
 		ample    int // voters at DiskAmple, connected or not
 		writable int // connected voters whose disks are not full

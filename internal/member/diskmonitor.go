@@ -111,7 +111,10 @@ func (m *DiskMonitor) Run(ctx context.Context) error {
 
 // update measures this member's free space, and reacts to the disk levels of all voters. It sets
 // which writes are refused and whether this member takes entries. On the leader, it may also start
-// a transfer of leadership. If the free space cannot be read, the disk counts as having room.
+// a transfer of leadership.
+//
+// If the free space cannot be read, the disk counts as having room, unless this member still waits
+// for room for a snapshot that it has refused.
 func (m *DiskMonitor) update(now time.Time) {
 	space, err := m.cfg.ReadSpace() // after an error space is zero, which Measure takes for DiskAmple
 	spaceKnown := err == nil

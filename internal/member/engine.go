@@ -141,8 +141,8 @@ func (f *Flusher) Run(ctx context.Context) error {
 // hasRoom reports whether a flush fits the disk.
 func (f *Flusher) hasRoom() bool { return f.policy.HasRoom == nil || f.policy.HasRoom() }
 
-// awaitRoom waits until a flush fits the disk. It returns false if ctx ends first. The log is not
-// cut meanwhile.
+// awaitRoom waits until the disk has room for a flush. It returns false if ctx ends first. The raft
+// log is cut only after a flush, so it is not cut during the wait.
 func (f *Flusher) awaitRoom(ctx context.Context) bool {
 	if f.hasRoom() {
 		return true
@@ -350,8 +350,9 @@ func (k *KeyIndexWriter) isDue(now time.Time) bool {
 		return false // no file can be written while a compaction is under way
 	}
 
-	// Count the bytes that were added since the last attempt. If the path has changed, a snapshot
-	// has replaced the store since then, and AddedBytes already counts from that snapshot.
+	// added is the size of the revisions since the last attempt to write the file. If a snapshot
+	// has replaced the store since then, the file has a new path and AddedBytes has restarted, so
+	// there is nothing to subtract.
 	added := v.KV.AddedBytes()
 	if isSameStore := k.lastTry.path == k.path(); isSameStore {
 		added -= k.lastTry.addedBytes

@@ -166,9 +166,11 @@ func (f *Forwarder) Run(ctx context.Context) error {
 	return nil
 }
 
-// nextView decides, for one round of Run, which members can take forwarded calls and whether this
-// member lags. sound is the round's result of findTargets. nextView also records the round in lag,
-// and cancels the context of Following if this member no longer receives the cluster's changes.
+// nextView returns the view that follows previous: which members can take forwarded calls, and
+// whether this member lags. sound has the members that findTargets has found in this round of Run.
+//
+// nextView records the round in lag. It also cancels the context that Following returns if this
+// member no longer receives the cluster's changes.
 func (f *Forwarder) nextView(previous *forwardingView, sound []target, lag *lagDetector) *forwardingView {
 	next := *previous // a copy, because a published view is immutable
 	next.targets = slices.DeleteFunc(slices.Clone(sound), func(t target) bool { return !t.progress.CanServe })
@@ -256,9 +258,12 @@ func (f *Forwarder) findTargets(ctx context.Context, previous []target) []target
 	return rankTargets(targets)
 }
 
-// rankTargets filters and sorts targets in place. It keeps a member if it is sound (see target) and
-// has reported its progress within lagRounds, under the expected member ID. The best member comes
-// first: it prefers members that know a leader, then recent reports, then high applied indexes.
+// rankTargets removes the unusable targets and sorts the others, in place. A target is unusable if
+// it is not sound (see target), if its progress is from another member, or if that progress is at
+// least lagRounds rounds old.
+//
+// The best target comes first. Members that know a leader are preferred, then those with newer
+// progress, then those with a higher applied index.
 func rankTargets(targets []target) []target {
 	targets = slices.DeleteFunc(targets, func(t target) bool {
 		isSound := t.progress.CanServe || t.progress.Refusal != ""
@@ -384,12 +389,14 @@ func (f *Forwarder) Forward(
 			continue
 		}
 
-		// The response may show the client entries that this member has not applied. Record their
-		// index, so that serializable reads are forwarded until this member has caught up.
+		// The response may reflect entries that this member has not applied. A later serializable
+		// read must not return older data. So record the other member's applied index: such reads
+		// are then forwarded until this member has reached it (see MissingIndex).
 		//
-		// Serializable reads are exempt: if they raised the index, their forwarding might never end
-		// while writes continue. A lookup of a token's user is exempt because it shows the client
-		// no data. Callers mark both kinds with a MinIndex above 0.
+		// Two kinds of calls do not raise that index, and callers mark both with a MinIndex above
+		// 0. One is the serializable read itself, whose forwarding might otherwise never end while
+		// writes continue. The other is the lookup of a token's user, which shows the client no
+		// data.
 		isExempt := call.MinIndex != 0
 		if err == nil && !isExempt {
 			f.raiseShown(res.Applied)

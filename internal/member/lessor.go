@@ -190,7 +190,7 @@ func (g *RevocationGuard) Check(now time.Time) (request bool) {
 // Confirm decides which leases may be revoked, given the result of the confirmation that Check has
 // asked for. err is nil if a quorum has confirmed that this member leads. If mayRevoke is true, the
 // caller may revoke the leases that had expired by the time expiredBy. That is normally the time of
-// the request, and an earlier time while revocations are postponed.
+// that call of Check, and an earlier time while revocations are postponed.
 func (g *RevocationGuard) Confirm(
 	now time.Time, electionTimeout time.Duration, err error,
 ) (expiredBy time.Time, mayRevoke bool) {
@@ -215,11 +215,13 @@ func (g *RevocationGuard) Confirm(
 		return requestedAt, true
 	}
 
-	// Revocations are postponed. That may last for as long as the cluster is overloaded, but
-	// abandoned leases must still end. So after maxDelay of postponement, a successful confirmation
-	// allows revoking the leases that expired at least maxDelay ago. maxDelay covers a client's
-	// retry, and the two election timeouts for which a member can lead without a quorum.
+	// maxDelay is how long a live client may need to get a renewal through: a member can lead
+	// without a quorum for two election timeouts, and then the client has to retry.
 	maxDelay := 2*electionTimeout + renewalRetry
+
+	// Revocations are postponed, and on an overloaded cluster they may stay so. Abandoned leases
+	// must still end. So once the postponement has lasted maxDelay, a successful confirmation
+	// allows revoking the leases that expired at least maxDelay before its request.
 	postponedFor := requestedAt.Sub(g.postponedSince)
 	expiredBy = requestedAt.Add(-maxDelay)
 	mayRevoke = err == nil && postponedFor >= maxDelay

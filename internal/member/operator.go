@@ -77,8 +77,8 @@ func (o *Operator) Reconfigure(ctx context.Context, c membership.Change) ([]memb
 }
 
 // readMatches returns, for each member, the index up to which its log matches the leader's. It
-// returns nil unless this member leads. The consensus loop first processes all earlier input, such
-// as applied batches.
+// returns nil unless this member leads. On any member, the consensus loop answers only after it has
+// processed all that was queued before the call, including the reports of applied entries.
 func (o *Operator) readMatches(ctx context.Context) (map[uint64]uint64, error) {
 	type answer struct {
 		matches map[uint64]uint64
@@ -91,8 +91,8 @@ func (o *Operator) readMatches(ctx context.Context) (map[uint64]uint64, error) {
 	case a := <-got:
 		return a.matches, a.err
 	case <-ctx.Done():
-		// Nothing was proposed, but choose the error as for a proposal. A timeout without a leader
-		// then yields request.ErrTimeout or one of its variants, not context.DeadlineExceeded.
+		// Nothing was proposed. takenByRaft only selects the error: a timeout without a leader then
+		// yields request.ErrTimeout or one of its variants, not context.DeadlineExceeded.
 		return nil, o.Proposer.contextError(ctx, begun, takenByRaft)
 	}
 }
@@ -280,7 +280,8 @@ func (o *Operator) startTransfer(target uint64) (logFinished func(leader uint64)
 }
 
 // ResignLeadership transfers leadership to another voter if this member leads. It tries the
-// connected voters in turn, the one with the oldest connection first.
+// connected voters in turn, in the order of transferCandidates, and blocks until another member
+// leads or it gives up. A failure is only logged.
 func (o *Operator) ResignLeadership() {
 	st := o.Consensus.Status()
 	self, leader := zap.Stringer("local-member-id", types.ID(st.ID)),

@@ -602,9 +602,10 @@ func (p *pendingCalls) removeTimedOut(now time.Time, patience time.Duration) []*
 	})
 }
 
-// removeLost removes and returns the calls whose proposals were lost with an earlier leader. If the
-// context of such a call has a consensus.LostSignal, removeLost calls that signal instead, and the
-// call keeps waiting. isLost is consensus.Node.IsLost.
+// removeLost removes and returns the calls whose proposals are presumed lost: they went to an
+// earlier leader, and were not committed before the first entry of the present one. If the context
+// of such a call has a consensus.LostSignal, removeLost calls that signal instead, and the call
+// keeps waiting. isLost is consensus.Node.IsLost.
 func (p *pendingCalls) removeLost(isLost func(*consensus.ProposalState) bool) []*call {
 	return p.removeIf(func(c *call) bool {
 		// An entry that has reached the applier is committed, and so not lost. isLost does not know

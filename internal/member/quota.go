@@ -65,16 +65,16 @@ func (q *Quota) logStart() {
 // wait for the alarm.
 const ampleQuota = 256 << 20
 
-// Admit checks that the quota and the members' disks have room for a write. It returns
-// state.ErrNoSpace if the data that the write adds does not fit. If the quota is the reason, Admit
-// first raises this member's alarm.
+// Admit checks that the quota and the members' disks have room for a write.
 //
-// Two refusals apply even to writes that add no data. The error is request.ErrNoLeader while writes
-// are refused only until disconnected members reconnect. It is state.ErrNoSpace if full disks leave
-// no majority that could take the write.
+// Full disks can stop all writes, even those that add no data. Admit then returns
+// request.ErrNoLeader if writes will resume when disconnected members reconnect, and otherwise
+// state.ErrNoSpace.
 //
-// If ctx must not block, a write that adds data needs ampleQuota bytes to spare, and room on the
-// disks. Otherwise Admit returns request.ErrWouldBlock.
+// A write that adds data also gets state.ErrNoSpace if it exceeds the quota, or if no majority of
+// the members has room for it. If the quota is the reason, Admit first raises this member's alarm.
+// If ctx must not block, Admit returns request.ErrWouldBlock in both cases, and also if the write
+// would leave less than ampleQuota bytes of the quota.
 func (q *Quota) Admit(ctx context.Context, req *pb.InternalRaftRequest) error {
 	switch {
 	case q.Disks.RefusesUntilReconnect():
@@ -161,8 +161,9 @@ func (q *Quota) raiseAlarm(ctx context.Context, isRaised func() bool) {
 		q.mu.Unlock()
 		close(raising)
 
-		// The waiting callers have relied on this proposal, so Run must repeat it if it was
-		// abandoned. Wake Run only after the reset above, or it would just wait for this proposal.
+		// An abandoned proposal may not have raised the alarm, and the waiting callers make none of
+		// their own. So Run tries again. It is woken only after q.mu.raising is cleared, or it
+		// would wait for the abandoned proposal instead of making a new one.
 		if abandoned {
 			Wake(q.wake)
 		}

@@ -384,11 +384,11 @@ func (r *readQueue) run(ctx context.Context) error {
 	}
 }
 
-// awaitIndex returns when a read's index is applied. Before it waits, it sends the responses that
-// are ready.
+// awaitIndex waits until a read's index is applied. It returns an error if the disk is full, the
+// read times out, or ctx ends. Before it waits, it sends the responses that are ready in answers.
 //
-// run can wait for one read after the other without delaying any. The reads come in the order of
-// their rounds, and a later round never has a lower index.
+// The wait does not delay the reads behind this one. They are in the order of their read-index
+// rounds, and a later round never has a lower index.
 func (r *readQueue) awaitIndex(ctx context.Context, read *queuedRead, answers *request.ResponseBatch) error {
 	if r.applied.Reached(read.index) {
 		return nil

@@ -80,10 +80,12 @@ func (l *Lessor) renewInTerm(ids []int64, term uint64) (ttls []int64, awaited ui
 		return nil, 0, lease.ErrNotPrimary
 	}
 
-	// Get the grants and revocations that are in the log, but not applied yet. l.Unapplied discards
-	// them when a later term begins. So check only afterwards that this member still leads in the
-	// term, which proves that the list is complete.
+	// Get the grants and revocations that are in the log, but not applied yet. This must precede
+	// RenewAll: an entry that is applied between the two calls would otherwise be missed by both.
 	unapplied := l.Unapplied.Since(l.Reader.applied.Load())
+
+	// l.Unapplied discards its entries when a later term begins. If this member still leads in the
+	// term now, that has not happened and the list is complete.
 	if l.Role.LeadingTerm() != term {
 		return nil, 0, lease.ErrNotPrimary
 	}
@@ -238,8 +240,9 @@ type leadership struct {
 // leads. Otherwise it calls remote, which asks the leader. The context of remote ends when the
 // leader changes, because a replaced leader may never answer.
 //
-// withLeader retries until the request times out: while there is no leader, if local returns
-// lease.ErrNotPrimary, and if remote returns any error but lease.ErrNotFound.
+// withLeader tries again if there is no leader, if local returns lease.ErrNotPrimary, or if remote
+// returns any error but lease.ErrNotFound. It gives up after l.RequestTimeout, when ctx ends, or
+// when the member stops.
 func (l *Lessor) withLeader(
 	ctx context.Context, local func(context.Context) error, remote func(context.Context, leadership) error,
 ) error {

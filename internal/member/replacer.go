@@ -139,9 +139,8 @@ func (r *Replacer) changeMembers(
 	for {
 		next, err := task.Next(members, func(id uint64) membership.Health { return r.health(members, id) })
 		if next.Kind != membership.AddLearnerNode {
-			// r.vacantSince measures how long the replacement has waited to add a learner, so reset
-			// it at any other step and after an error. If an operator later removes the learner in
-			// favor of another machine, the wait for that machine begins anew.
+			// No learner is to be added now, or Next has failed. Reset the timer of the wait below,
+			// so that a later vacancy gets the full time.
 			r.vacantSince = time.Time{}
 		}
 		if err != nil {
@@ -175,12 +174,14 @@ func (r *Replacer) changeMembers(
 		}
 		r.vacantSince = time.Time{}
 
-		// After a removal, the loop goes on to the following change. After any other change, forget
-		// the matches, so that a later check judges the members' health by new ones.
+		// Any change but a removal ends the call. Forget the matches from before the change, so
+		// that a later check judges the members' health by new ones.
 		if next.Kind != membership.RemoveNode {
 			r.matches = nil
 			return nil
 		}
+
+		// A member was removed. Go on with the replacement as it stands now.
 		if task = r.findBegun(r.appliedMembers()); task.Lost == 0 {
 			return nil // the removal has ended the replacement
 		}
@@ -203,8 +204,8 @@ func (r *Replacer) appliedMembers() *membership.View {
 	return v.Members
 }
 
-// findBegun returns the replacement that is in progress, or the zero value if there is none. It
-// ignores learners that an operator has added for another purpose.
+// findBegun returns the replacement that is in progress, or the zero value if there is none. A
+// learner alone is no sign of a replacement, because an operator may add one for another purpose.
 //
 // Once the lost voter is removed, the member list no longer shows the replacement. So findBegun
 // remembers the voter and its successor in r.lost and r.successor, until the replacement ends.
@@ -272,9 +273,10 @@ func (r *Replacer) health(members []membership.Member, id uint64) membership.Hea
 	case id == r.MemberID: // this member is corrupt
 		return membership.Lagging
 	case members[i].IsBeingReplaced():
-		// The leader cannot connect to a member that is being replaced, because the peer URLs of
-		// that member lead nowhere. But if the member runs, it connects to the leader. It then has
-		// all entries, or has acknowledged more since the last check, or needs a snapshot first.
+		// The replacement has made the member's peer URLs unreachable, so judge it by replication
+		// instead of by the connection. A running member still connects to the leader itself, and
+		// shows one of three signs: it has all entries, it has acknowledged more since the last
+		// check, or it waits for a snapshot.
 		if match == leaderLast || match > r.previousMatches[id] || r.NeedsSnapshot(id) {
 			return membership.Healthy
 		}

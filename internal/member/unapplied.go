@@ -51,8 +51,9 @@ func (u *UnappliedLeases) Record(entries []*raftpb.Entry, applied uint64) {
 	u.mu.entries = u.mu.entries.after(applied)
 	for _, e := range entries {
 		if e.GetTerm() != u.mu.term {
-			// A new term begins, and no renewal in it depends on the recorded entries. Either
-			// another leader has overwritten them, or this member applies them before it renews.
+			// This member leads in a new term, so the entries of its earlier term can go. Either
+			// another leader has overwritten them, or this member applies them before it renews any
+			// lease in the new term.
 			u.mu.term, u.mu.entries = e.GetTerm(), nil
 		}
 
@@ -77,10 +78,13 @@ func (entries LeaseEntries) after(index uint64) LeaseEntries {
 	return entries[sort.Search(len(entries), func(i int) bool { return entries[i].index > index }):]
 }
 
-// Withhold corrects the results of lease.Expiry.RenewAll that an unapplied entry contradicts, by
-// setting them to lease.RenewLater in ttls. ttls[i] is the result for ids[i]. A revocation
-// contradicts a time to live. A grant contradicts a zero, which says that the lease does not exist.
-// The caller must get the entries before it calls RenewAll.
+// Withhold keeps clients from getting renewal results that an unapplied entry contradicts. ttls[i]
+// is the result of lease.Expiry.RenewAll for the lease ids[i]. Withhold replaces it with
+// lease.RenewLater in two cases: the lease was renewed but an entry revokes it, or the lease was
+// not found (ttls[i] is 0) but an entry grants it.
+//
+// The caller must get the entries before it calls RenewAll. Otherwise an entry that is applied
+// between the two calls would be missed by both.
 //
 // Withhold returns the index of the last contradicting entry, 0 if there is none.
 func (entries LeaseEntries) Withhold(ids, ttls []int64) (last uint64) {

@@ -225,7 +225,8 @@ func (vm *VersionMonitor) setClusterVersion(from, to string) {
 	}
 	vm.metric.WithLabelValues(version.Cluster(to)).Set(1)
 
-	// The versions differ, so the change is a downgrade if from is at least as new as to.
+	// VersionsCompatible serves as the comparison from >= to here. The two versions differ, so
+	// from >= to means a downgrade.
 	fromIsAtLeastTo := membership.VersionsCompatible(from, to)
 	isDowngrade := from != "" && fromIsAtLeastTo
 	if isDowngrade {

@@ -93,9 +93,9 @@ func isRaftRequest(r *http.Request) bool {
 // raft request comes from another cluster, refuseMismatch responds with etcd's error and returns
 // true.
 //
-// Otherwise the caller must serve the request. A request for a checksum from another cluster is
-// counted and logged here, but refused by its own handler. As in etcd, all remaining requests are
-// served for members of any cluster.
+// If it returns false, the caller must pass the request to its handler. This includes a request
+// for a checksum from another cluster: refuseMismatch counts and logs the mismatch, but the handler
+// sends the refusal. Requests of all other kinds are not checked, as in etcd.
 func (cc *clusterChecker) refuseMismatch(w http.ResponseWriter, r *http.Request) (refused bool) {
 	// A raft request without a cluster ID counts as a mismatch. A request for a checksum may omit
 	// the ID, and is then not checked.

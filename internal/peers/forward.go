@@ -260,8 +260,9 @@ func (c ForwardingConfig) readCall(w http.ResponseWriter, r *http.Request) (call
 		call.MayWait, body = true, io.NopCloser(io.LimitReader(body, length))
 	}
 
-	// Read the message before any check. A response to an unread body would close the connection,
-	// and the sender might not learn that the call has not begun.
+	// Read the message before any check that can refuse the call. net/http may close the connection
+	// if a handler responds without reading the body. The sender could then miss the refusal, and
+	// would not know that the call has not begun.
 	if call.Message, err = io.ReadAll(http.MaxBytesReader(w, body, int64(c.MaxMessageBytes()))); err != nil {
 		return nil, fmt.Errorf("read a forwarded request: %w", err)
 	}

@@ -25,9 +25,10 @@ const (
 )
 
 // withHeartbeats returns a request like req whose body continues with heartbeats after the message.
-// The request is canceled if no heartbeat is answered for maxSilence. It shares the body and the
-// header with req, so req must not be sent any more. The caller must call stop after it has read
-// the response.
+// The new request is canceled if the server answers no heartbeat for maxSilence.
+//
+// The new request uses the body of req and changes its header, so req itself must not be sent any
+// more. The caller must call stop after it has read the response.
 func withHeartbeats(req *http.Request) (_ *http.Request, stop func()) {
 	// The timer cancels the request. Each answer to a heartbeat (status 102) restarts the timer.
 	ctx, cancel := context.WithCancel(req.Context())

@@ -139,7 +139,7 @@ func (h handler) leaseHandler(
 }
 
 // renewLease answers a request to renew one lease, which Client.renewOne or a member of etcd has
-// sent. It is an argument of leaseHandler.
+// sent. It returns the response or an error, and the HTTP status.
 func (h handler) renewLease(ctx context.Context, body []byte) (proto.Message, int, error) {
 	var req pb.LeaseKeepAliveRequest
 	if err := proto.Unmarshal(body, &req); err != nil {
@@ -181,14 +181,15 @@ func (h handler) awaitRenewal(ctx context.Context, id int64) (ttl int64, err err
 }
 
 // leaseTimeToLive answers a request for the remaining time of a lease, which Client.TimeToLive or a
-// member of etcd has sent. It is an argument of leaseHandler.
+// member of etcd has sent. It returns the response or an error, and the HTTP status.
 func (h handler) leaseTimeToLive(ctx context.Context, body []byte) (proto.Message, int, error) {
 	var req leasepb.LeaseInternalRequest
 	if err := proto.Unmarshal(body, &req); err != nil || req.GetLeaseTimeToLiveRequest() == nil {
 		return nil, http.StatusBadRequest, errBadRequest
 	}
 
-	// The lease may have been granted, or have received a key, just before the request.
+	// The lease may have been granted, or have received a key, just before the request. The answer
+	// must include that, so wait until this member has applied the committed entries.
 	if err := h.AwaitCommitted(ctx); err != nil {
 		return nil, http.StatusRequestTimeout, errors.New(leaseBehind)
 	}

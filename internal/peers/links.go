@@ -209,7 +209,8 @@ func (ls *links) run(p *linkPeer, l *link, hasDialed bool) error {
 
 	p.link.CompareAndSwap(l, nil) // a newer link may have replaced l
 	if p.ctx.Err() == nil {
-		// Messages may be lost. rafthttp warns if the peer is really gone.
+		// The link has ended although the peer is still wanted. Messages in flight may be lost, so
+		// tell raft. The log line is no warning, because rafthttp warns if the peer is really gone.
 		l.metrics.countFailure()
 		ls.cfg.Member.ReportUnreachable(uint64(p.id))
 		lg.Info("lost the link to another member", zap.Error(err))

@@ -45,7 +45,8 @@ const (
 	AnnounceHeader = "X-Dolmen-Announced-Cluster"
 )
 
-// Versions asks the member at some URLs for its own version and for the version of its cluster.
+// Versions asks a member for its own version and for the version of its cluster. urls are the peer
+// URLs of that member.
 func (c *Client) Versions(ctx context.Context, urls []string) (server, cluster string, err error) {
 	r, err := c.ask(ctx, urls, get("/version"))
 	if err != nil {
@@ -264,8 +265,8 @@ func administrator(r *http.Request) auth.ForwardedCaller {
 	return by
 }
 
-// servePromotion answers the request of Client.Promote: it promotes a learner for another member,
-// which is not the leader.
+// servePromotion answers the request of Client.Promote: it promotes a learner. Another member has
+// forwarded the request, because only the leader can promote.
 func (h handler) servePromotion(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set(ClusterHeader, types.ID(h.ClusterID).String())
 	idText := strings.TrimPrefix(r.URL.Path, promotePath)

@@ -99,7 +99,8 @@ type Transport struct {
 	}
 }
 
-// NewTransport returns a transport without peers. It fails if the URLs are invalid.
+// NewTransport returns a started transport without peers. It returns ErrBadURL if cfg.URLs is
+// invalid. As a side effect, it makes rafthttp refuse members of etcd 3.5 in the whole process.
 func NewTransport(cfg TransportConfig) (*Transport, error) {
 	urls, err := types.NewURLs(cfg.URLs)
 	if err != nil {

@@ -168,6 +168,8 @@ func Add(list []Rule, rule Rule) []Rule {
 	// If the old rules contradict each other, oldRules is nil and matches no key.
 	oldRules, _ := NewRules(list)
 	for _, other := range list {
+		// pattern is the candidate for an extra rule: /a/b/ if other is /*/b/ and rule is /a/. It
+		// gets one only if the old rules gave it a limit of its own.
 		pattern, ok := replaceStart(other.Pattern, rule.Pattern)
 		if !ok || slices.ContainsFunc(result, func(r Rule) bool { return r.Pattern == pattern }) {
 			continue // other is shorter than the new pattern, or the pattern already has a rule

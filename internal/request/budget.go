@@ -106,15 +106,17 @@ type Reservation struct {
 func (b *Budget) Reserve(n int64) (*Reservation, error) { return b.Grow(nil, n) }
 
 // Grow grows the reservation s to n bytes and returns it. If s is nil, Grow creates the
-// reservation. It returns s unchanged if s already has at least n bytes, or if n is at most
-// SmallResponse. If n bytes do not fit into the budget, it returns s unchanged and
-// rpctypes.ErrGRPCRequestTooManyRequests.
+// reservation. It returns s unchanged, even a nil one, if s already has at least n bytes or n is at
+// most SmallResponse.
+//
+// If a single response of n bytes does not fit into the budget, Grow returns s unchanged and
+// rpctypes.ErrGRPCRequestTooManyRequests. The reservation for a chunk of a stream is never refused.
 func (b *Budget) Grow(s *Reservation, n int64) (*Reservation, error) {
 	oldSize := s.Bytes()
 	if n <= oldSize || n <= SmallResponse {
 		return s, nil
 	}
-	if s != nil && s.isChunk { // chunks of streams are never refused
+	if s != nil && s.isChunk {
 		return b.setSize(s, n), nil
 	}
 

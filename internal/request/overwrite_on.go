@@ -28,8 +28,9 @@ func OverwriteBuffer(b []byte) {
 // references, because that memory may have other owners.
 func overwriteObject(v any) { overwriteValue(reflect.ValueOf(v).Elem()) }
 
-// overwriteValue fills v, and recursively its fields and array elements, with values that reveal a
-// use after the release. v must be settable.
+// overwriteValue fills v, and recursively its fields and array elements, with garbage or zeros. v
+// is part of an object that was released to its pool, so code that still uses the object reads
+// wrong values and fails its test. v must be settable.
 func overwriteValue(v reflect.Value) {
 	// Types of package sync stay intact. A goroutine that uses an overwritten lock after the
 	// release would block for ever.

@@ -42,9 +42,12 @@ func newAcceptor(ln net.Listener) *acceptor {
 	return a
 }
 
-// run prepares connections until close is called or the listener fails permanently, and returns the
-// reason. All goroutines have ended by then. prepare must call untrackConn when it is done with a
-// connection; its context ends when run does.
+// run accepts connections, and calls prepare for each on a new goroutine. It ends when close is
+// called or the listener fails permanently. It then cancels prepare's context, waits for all calls
+// of prepare, and returns the error that ended it.
+//
+// prepare must call untrackConn when it is done with a connection. Otherwise close would still
+// close that connection.
 func (a *acceptor) run(prepare func(context.Context, net.Conn)) error {
 	var preparing sync.WaitGroup
 	defer preparing.Wait()
@@ -108,7 +111,8 @@ func (a *acceptor) untrackConn(conn net.Conn) {
 	delete(a.mu.pending, conn)
 }
 
-// close ends run. It may be called more than once.
+// close closes the listener and the connections that are still being prepared, which ends run. It
+// may be called more than once.
 func (a *acceptor) close() error {
 	a.mu.Lock()
 	defer a.mu.Unlock()

@@ -83,8 +83,9 @@ func (c *codec) encode(v any) (mem.BufferSlice, error) {
 		return c.proto.Marshal(v)
 	}
 
-	// grpc-go returns the buffer to its pool when the message is sent. So a large message that has
-	// reserved memory gets a pool of its own, which then releases the reservation.
+	// A large message must keep its reserved memory until it is sent. grpc-go signals that moment
+	// by returning the buffer to its pool. So the message gets a pool of its own, whose Put
+	// releases the reservation.
 	size := marshaler.Size()
 	pool := mem.DefaultBufferPool()
 	if reservation := ReservationOf(v); reservation != nil && size > request.SmallResponse {

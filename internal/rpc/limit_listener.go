@@ -51,10 +51,11 @@ type LimitListener struct {
 	}
 }
 
-// NewLimitListener returns a LimitListener in front of a listener. maxConns limits the number of
-// open connections; 0 means no limit. Further connections wait: one in Accept, the others in the
-// queue of ln. The LimitListener calls onEvict with the address of each connection that it evicts.
-// onEvict may be nil.
+// NewLimitListener returns a LimitListener in front of ln. maxConns limits the number of open
+// connections; 0 means no limit. At that limit, a new connection evicts a pending one. If none is
+// pending, new connections wait: one in Accept, the others in the queue of ln.
+//
+// onEvict, if not nil, is called with the client's address for each evicted connection.
 func NewLimitListener(ln net.Listener, maxConns int, onEvict func(client string)) *LimitListener {
 	l := &LimitListener{
 		Listener:           ln,

@@ -159,12 +159,15 @@ func (w *DeliveryWriter) Progress() request.Progress {
 	return p
 }
 
-// Abort implements request.Delivery. With net/http, the first call lets the write deadline expire,
-// which ends an HTTP/1.1 connection or resets an HTTP/2 stream. If the response has still not ended
-// at a further call, the socket is blocked, and Abort closes the connection.
+// Abort implements request.Delivery. It cuts off a response that has not ended yet. Dolmen's own
+// transport does that itself, and gets the call unchanged.
 //
-// With net/http, Abort ignores closeConnection: Progress then has no data about the connection, so
-// the caller cannot detect a stuck connection.
+// With net/http, the first call lets the write deadline expire, which ends an HTTP/1.1 connection
+// or resets an HTTP/2 stream. If the response has still not ended at a further call, the socket is
+// blocked, and Abort closes the connection if it is known.
+//
+// closeConnection is ignored with net/http. Progress has no data about such a connection, so the
+// caller cannot tell whether it is stuck.
 func (w *DeliveryWriter) Abort(closeConnection bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -104,7 +104,9 @@ func (s *Server) protocolServers(ep Endpoint, web *http.Server) (all []protocolS
 	}
 
 	overGRPC := func(ln net.Listener) error { return s.serveGRPC(ln, ep.Handler) }
-	if web == nil { // only gRPC
+	if web == nil {
+		// Without an HTTP server, the gRPC server gets all plain connections, even those that are
+		// not HTTP/2.
 		return append(all, protocolServer{protocols: []protocol{protocolOther, protocolHTTP2}, serve: overGRPC})
 	}
 

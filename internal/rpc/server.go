@@ -288,8 +288,8 @@ func (s *Server) shutdownGRPC(ctx context.Context, web []*http.Server) error {
 	drained, webDone := make(chan struct{}), make(chan struct{})
 
 	// Stop both gRPC servers in the background; drained is closed when they have stopped.
-	// GracefulStop would cut the requests that net/http has read, so grpcOverHTTP stops only after
-	// the HTTP servers.
+	// grpcOverHTTP serves the gRPC requests that arrive through the HTTP servers in web. Its
+	// GracefulStop cuts them instead of waiting, so it is called only after web has shut down.
 	go func() {
 		defer close(drained)
 		s.grpc.GracefulStop()

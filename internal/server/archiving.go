@@ -94,7 +94,9 @@ func (a *archiving) isEnabled() bool        { return a.settings().To != "" }
 
 // open creates the spool, the archiver and the driller, and stores them in a.current. From then on
 // the applier adds entries to the spool. open starts no goroutines: the method archive does that.
-// logged and applied have the same meaning as in newArchiving.
+//
+// At a member's start, logged has the entries of the raft log, and applied is the index up to which
+// the engine has applied them. If the target is set later, they are nil and 0.
 func (a *archiving) open(logged []*raftpb.Entry, applied uint64) {
 	m, spool := a.member, a.openSpool(logged, applied)
 	archiver := writer.NewArchiver(writer.ArchiverConfig{

@@ -115,8 +115,8 @@ func (m *Member) startEvent() *audit.Record {
 // auditRestore records the restore that created the data directory, unless an earlier run has
 // recorded it.
 func (m *Member) auditRestore() {
-	// The line of a restore precedes all other lines. Head is "" until the first line is written
-	// with this data directory, in this run or an earlier one.
+	// A restore is the first line that a data directory gets. So if it has any line, the restore is
+	// already recorded. Head is "" until the first line is written, in this run or an earlier one.
 	if m.frontend.audit.Head() != "" {
 		return
 	}

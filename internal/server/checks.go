@@ -271,9 +271,9 @@ func (c *clocks) compare(ctx context.Context) {
 		}
 	}
 
-	// Update the clock for the backup only if the readings are reliable. They contradict each other
-	// if this machine's clock was set while they were taken. And without a leader, most members may
-	// not have answered.
+	// Update the backup's clock only if the readings are reliable. They are not in two cases:
+	//   - This machine's clock was set while they were taken, so they contradict each other.
+	//   - The cluster has no leader, so most members may have been unreachable.
 	now := time.Now()
 	if wasSet(began, now) || !c.cfg.HasLeader() {
 		return

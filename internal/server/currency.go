@@ -19,10 +19,12 @@ type currentBackup struct {
 	member *Member
 }
 
-// Snapshot waits until the member has applied all committed entries, and returns its data. If a
-// follower cannot catch up, the error names the leader. Without a majority, and on a leader that
-// cannot catch up, Snapshot warns and returns the data as it is, because there may be no better
-// copy.
+// Snapshot waits until the member has applied all committed entries, and returns its data.
+//
+// A follower that cannot catch up returns an error that names the leader, which the client can ask
+// instead. In two cases there may be no better copy, so Snapshot logs a warning and returns the
+// data as it is: if no majority confirms the commit index, and if the leader itself cannot catch
+// up.
 func (b currentBackup) Snapshot(ctx context.Context) (*snapshots.DatabaseFile, error) {
 	m := b.member
 	committed, isConfirmed := m.askCommitted(ctx)
@@ -50,7 +52,8 @@ func (b currentBackup) Snapshot(ctx context.Context) (*snapshots.DatabaseFile, e
 
 // askCommitted returns the index of the cluster's last committed entry. isConfirmed is false if the
 // request for the index fails, if ctx ends, or if no majority answers within two election timeouts.
-// raft's followers wait up to that long before they begin an election.
+// The limit is the longest time that raft's followers wait for a leader before they begin an
+// election.
 func (m *Member) askCommitted(ctx context.Context) (index uint64, isConfirmed bool) {
 	type answer struct {
 		index uint64

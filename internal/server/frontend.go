@@ -188,8 +188,8 @@ func (f *frontend) servePeers(m *Member) {
 	}
 }
 
-// serveClients starts to serve the listeners for metrics at once, and those for clients as soon as
-// the member is ready.
+// serveClients starts to serve all listeners except those for peers. It serves metrics and the gRPC
+// requests of the console at once, and clients as soon as the member is ready. It does not block.
 func (f *frontend) serveClients(m *Member) {
 	f.serveConsole(m)
 	for _, l := range f.Metrics {
@@ -245,8 +245,9 @@ func (f *frontend) goServe(group *sync.WaitGroup, m *Member, l *listener, serve 
 	})
 }
 
-// serveWhenReady serves a listener for clients as soon as the member is ready. If the member stops
-// before, it closes the listener. traffic names the protocols for log lines.
+// serveWhenReady starts a goroutine that serves clients at the listener l as soon as the member is
+// ready. ep says how to serve them. If the member stops first, the goroutine closes the listener.
+// traffic names the protocols for log lines.
 func (f *frontend) serveWhenReady(m *Member, l *listener, traffic string, ep rpc.Endpoint) {
 	f.goServe(&f.serving, m, l, func() error {
 		// A listener with HTTP answers `dolmen status` even before the member is ready.

@@ -154,10 +154,10 @@ func (m *Member) snapshotSource() snapshots.Source {
 	}
 }
 
-// updatePeers makes the transport's connections match v, the membership in the applied state. It
-// also connects to the initial members that v does not mention yet, and disconnects from all
-// others. If v says that this member was removed, updatePeers closes selfRemoved. Only the applier
-// calls it.
+// updatePeers tells the transport which members to be connected to: those of v, the membership in
+// the applied state, and the initial members that v does not mention yet. The transport disconnects
+// from any other member. If v says that this member was removed, updatePeers closes selfRemoved.
+// Only the applier calls it.
 func (n *network) updatePeers(v *membership.View) error {
 	if v.Removed(n.m.id.Member) && !member.IsClosed(n.selfRemoved) {
 		close(n.selfRemoved)
@@ -174,7 +174,7 @@ func (n *network) updatePeers(v *membership.View) error {
 		urls[m.ID] = m.PeerURLs
 	}
 	for _, m := range v.Members() {
-		// v may still list a member whose removal was already committed at the start.
+		// Leave out a member whose removal was committed before the start, but is not applied yet.
 		if !slices.Contains(n.removed, m.ID) {
 			urls[m.ID] = m.PeerURLs
 		}

@@ -79,14 +79,15 @@ func (m *Member) bootstrap(
 		return opened, facts, err
 	}
 
-	// committed is the last index that is known to be committed. Other members get the member list
-	// of this one only after it has applied the log that far, see knownMembers. After a crash the
-	// log may have an old commit index, so the engine's applied index can be higher.
+	// Find the last index that is known to be committed. After a crash the log may have an old
+	// commit index, so the engine's applied index can be higher.
 	committed := max(opened.Consensus.HardState.GetCommit(), applied.Index)
 	if opened.Consensus.HardState == nil {
 		// The log is new. It begins with a committed entry for each member in Bootstrap.
 		committed = uint64(len(opened.Consensus.Bootstrap))
 	}
+
+	// knownMembers withholds the member list from other members until committed is applied.
 	facts.logged = state.ReadLoggedMembers(committed, opened.Consensus.Entries)
 	facts.firstRun = opened.FirstRun
 	facts.replayEnd = consensus.LastIndex(opened.Consensus.Entries)

@@ -110,16 +110,17 @@ func (m *Member) awaitMembership(ctx context.Context) bool {
 	}
 }
 
-// endFirstRun checks that a member that has begun without data has never run before, and then lets
-// it take part in the cluster like any other (see start.FirstRun). It does nothing for other
-// members. It must be called before the member publishes its attributes, because the check takes
-// published attributes as proof of an earlier run.
+// endFirstRun lifts the restrictions on a member that has begun without data (see start.FirstRun).
+// It first checks that the member has never run before. For other members it does nothing and
+// returns true. It must be called before the member publishes its attributes, because the check
+// takes published attributes as proof of an earlier run.
 //
 // The check needs a linearizable read, which is retried until it succeeds. task names the caller's
 // purpose in the log lines of the retries.
 //
-// ended is true if the caller may go on. If it is false, err is nil if the member is stopping.
-// Otherwise err usually says that the member has run before and has lost its data.
+// ended is true if the caller may go on. A member that is stopping gets false and no error. An
+// error means that the member has run before and has lost its data, or that the record of the first
+// run could not be removed from the disk.
 func (m *Member) endFirstRun(ctx context.Context, task string) (ended bool, err error) {
 	if m.origin.firstRun == nil {
 		return true, nil
@@ -184,8 +185,9 @@ const (
 )
 
 // requestPromotion repeatedly asks the leader to promote this member from learner to voter. It asks
-// only once the member serves clients, and only while mayVote agrees. It returns when the member is
-// a voter or ctx ends. It runs on members that have joined the cluster by --join.
+// only once the member serves clients, and only while the cluster would benefit from another voter
+// (see mayVote). It returns when the member is a voter or ctx ends. It runs on members that have
+// joined the cluster by --join.
 func (m *Member) requestPromotion(ctx context.Context) error {
 	ticker := time.NewTicker(voteInterval)
 	defer ticker.Stop()

@@ -160,9 +160,11 @@ func (s *sharedSettings) ask(ctx context.Context, other membership.Member, befor
 }
 
 // recipients returns the --backup-recipients of the other members that may write to the same backup
-// target as this member. It uses the results of the last comparison, and sends no request. A member
-// that has answered is included if it reports this target. A silent member is always included, with
-// its last known recipients. If a member was not asked yet, the result is nil and false.
+// target as this member. These are the members that report this target, and the silent members,
+// whose present target is unknown. A silent member gets its last known recipients.
+//
+// recipients uses the results of the last call of compare, and sends no request. If that call has
+// not asked all present members, the result is nil and false.
 func (s *sharedSettings) recipients() (others []writer.Recipients, isComplete bool) {
 	reports := s.lastReports()
 	ownTarget := (*s.flags.Load())["backup-to"]
@@ -170,7 +172,8 @@ func (s *sharedSettings) recipients() (others []writer.Recipients, isComplete bo
 	for _, other := range s.member.otherMembers() {
 		report, wasAsked := reports[other.ID]
 
-		// In a test without a network, no member is ever asked, and the others count as silent.
+		// A test may run without a network. No member is asked then, so the result would never be
+		// complete. The other members count as silent there, because their report is zero.
 		hasNetwork := s.member.peering.network != nil
 		if !wasAsked && hasNetwork {
 			return nil, false

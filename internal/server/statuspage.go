@@ -63,9 +63,10 @@ func (m *Member) statusPage(r *http.Request, services *etcdapi.Services, runID s
 	return page
 }
 
-// securityFacts returns the facts that "dolmen status --security" cannot derive from the shared
-// settings. r is the request of a client. Its certificates help to find out whether the peer port
-// accepts certificates that are meant for the client port.
+// securityFacts returns the facts that "dolmen status --security" needs besides the settings on the
+// status page. One of them is whether the peer port accepts certificates that are meant for the
+// client port. r is the request for the page. Its certificate, if any, serves as an example of a
+// client's certificate.
 func (m *Member) securityFacts(r *http.Request) *diagnosis.SecurityFacts {
 	var presented []*x509.Certificate
 	if r.TLS != nil {

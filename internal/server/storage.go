@@ -200,8 +200,8 @@ func dataDirOptions(cfg *config.Config, lg *zap.Logger) datadir.Options {
 		WAL:     wal.Options{UnsafeNoFsync: cfg.UnsafeNoFsync, MaxWALs: cfg.MaxWALs},
 	}
 
-	// The empty machine.Memory has no effect. DivideMemory reads it only to choose a budget if
-	// cfg.MemoryBudget is 0, and openWith has already stored the chosen budget in that field.
+	// DivideMemory needs the machine's memory only to choose a budget in place of 0. A starting
+	// member has already chosen one and stored it in cfg.MemoryBudget, so an empty Memory will do.
 	memory := machine.DivideMemory(cfg.MemoryBudget, machine.Memory{})
 	o.Engines = engines.Opener{
 		Logger:     lg,

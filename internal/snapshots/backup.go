@@ -142,6 +142,8 @@ func (b *Backup) Snapshot(ctx context.Context) (*DatabaseFile, error) {
 func (b *Backup) openSnapshot(
 	ctx context.Context, inspect func(engine.Snapshot) error, onClose func(),
 ) (_ *DatabaseFile, err error) {
+	// At shutdown, Run waits for this lock before it aborts all transfers, so it does not miss this
+	// one.
 	b.opening.RLock()
 	defer b.opening.RUnlock()
 

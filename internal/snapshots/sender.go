@@ -165,8 +165,9 @@ func (s *Sender) Run(ctx context.Context) error {
 	}
 }
 
-// sendQueued begins a transfer for each queued request of raft, until ctx ends. After a failure it
-// waits for the next value from ticks.
+// sendQueued begins a transfer for each queued request of raft, until ctx ends. If a transfer
+// cannot begin, sendQueued waits for the next value from ticks, and then reports the failure to
+// raft.
 func (s *Sender) sendQueued(ctx context.Context, ticks <-chan time.Time) {
 	for m := s.nextRequest(); m != nil && ctx.Err() == nil; m = s.nextRequest() {
 		err := s.sendSnapshot(ctx, m)
@@ -237,6 +238,7 @@ func (s *Sender) sendSnapshot(ctx context.Context, request *raftpb.Message) erro
 		return err
 	}
 
+	// The snapshot is a copy of all data, so it may leave only after the audit log has recorded it.
 	if s.RecordExport != nil {
 		receiver.ID = to // the applied log may lack the member
 		if err := s.RecordExport(ctx, receiver, snapshot.Message.GetMetadata().GetIndex()); err != nil {
@@ -328,13 +330,14 @@ type PeerSnapshot struct {
 // OpenSnapshot returns a snapshot of the current data for another member. The data has the form of
 // etcd's database file. In a sealed cluster it has a smaller format, which only Dolmen can read.
 //
-// acceptsPauses says that the receiver accepts long pauses during the transfer. If it does and the
-// engine is on disk, the database file is made while it is read. That can cause such pauses,
-// because gigabytes of removed revisions may have to be skipped. In all other cases the file is
-// first written to the disk. A member of etcd accepts no pauses: it aborts a transfer if no byte
-// arrives for 5 seconds (server v3.7.3, embed/etcd.go).
+// The database file is either written to the disk first, or generated while it is sent. Generating
+// can pause the transfer, because gigabytes of removed revisions may have to be skipped. So it is
+// used only if the receiver tolerates long pauses (acceptsPauses). A member of etcd does not: it
+// aborts a transfer if no byte arrives for 5 seconds (server v3.7.3, embed/etcd.go). The memory
+// engine always writes the file, see Source.InMemory.
 //
-// The error is files.ErrNoRoom if the disk has no room for a copy of the data.
+// The error is files.ErrNoRoom if the disk has no room for a copy of the data. A generated file
+// needs that room too, because the engine retains removed data until the transfer ends.
 func (s *Sender) OpenSnapshot(ctx context.Context, acceptsPauses bool) (_ *PeerSnapshot, err error) {
 	if err := s.checkRoomForCopy(); err != nil {
 		return nil, fmt.Errorf("make a snapshot of the data: %w", err)
@@ -372,7 +375,7 @@ func (s *Sender) OpenSnapshot(ctx context.Context, acceptsPauses bool) (_ *PeerS
 		// The smaller format is always written to a file. The checksum is sent before the data, so
 		// without a file the data would be packed twice, which takes longer than writing it.
 		f, sum, err = s.writeSummed(ctx, view, etcdfile.Pack)
-	case acceptsPauses && !s.InMemory: // etcd's database file, made while it is read
+	case acceptsPauses && !s.InMemory: // etcd's database file, generated while it is sent
 		f, sum, err = databaseWithSum(ctx, view)
 	default: // etcd's database file, written to the disk first
 		f, sum, err = s.writeSummed(ctx, view, etcdfile.Export)

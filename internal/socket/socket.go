@@ -154,11 +154,13 @@ func (c *Conn) Write(p []byte) (int, error) {
 		return len(p), nil
 	}
 
-	// w.tryWrite writes w.data, and leaves its result in w.done and w.err. w.try is the same method
-	// as a stored function value, which raw.Write calls until it returns true.
+	// Both paths below call w.tryWrite, which writes w.data and leaves its result in w.done and
+	// w.err.
 	w.data, w.done, w.err = p, 0, nil
 	defer func() { w.data = nil }()
 	if !c.isBuffered {
+		// w.try is w.tryWrite, stored to avoid an allocation. raw.Write calls it until it returns
+		// true, and waits for the socket in between.
 		err := c.raw.Write(w.try)
 		return w.done, c.describe("write", err, w.err)
 	}

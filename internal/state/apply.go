@@ -145,9 +145,9 @@ func (s *State) applyEntry(result *ApplyResult, e *Entry, req *pb.InternalRaftRe
 		}
 		answer = request.Result{Err: err, Revision: s.store.CurrentRevision()}
 	} else if overQuota {
-		// The write was applied all the same, because every member must apply the same writes, and
-		// the sizes of their stores differ. Only the client's answer and the request for an alarm
-		// depend on this member's quota.
+		// The client gets an error, but the write stays applied. Stores differ in size, so members
+		// would diverge if each rejected the writes that exceed its own quota. OverQuotaIndex makes
+		// this member propose the alarm, after which all members reject such writes.
 		answer = request.Result{Err: ErrNoSpace, Revision: s.store.CurrentRevision()}
 		result.OverQuotaIndex = e.Index
 	}
@@ -372,7 +372,8 @@ func (s *State) applyConfChange(result *ApplyResult, cc *raftpb.ConfChange) erro
 	raftChange := confchange.Change{ConfChange: cc}
 	rejection := s.members.Check(change)
 	if rejection == nil {
-		// Change both the members and raft's configuration, which each batch stores.
+		// Update both the member list and the state's copy of raft's configuration. Every commit
+		// writes that configuration to the engine, from encodedConfState.
 		next, err := confchange.NextConfState(s.applied.ConfState, raftChange)
 		if err != nil {
 			return err
@@ -386,7 +387,7 @@ func (s *State) applyConfChange(result *ApplyResult, cc *raftpb.ConfChange) erro
 		}
 	}
 
-	// Raft must also learn of a rejected change, see confchange.Change.ForRaft.
+	// Raft must also get a rejected change, to learn that it is no longer pending.
 	raftChange.Rejected = rejection != nil
 	result.ConfChanges = append(result.ConfChanges, raftChange)
 

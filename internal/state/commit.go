@@ -107,9 +107,10 @@ func (s *State) queueRevisionDeletes(from []byte) (next []byte, err error) {
 	return next, closeErr
 }
 
-// commitPart commits the revisions that the current entry has created so far, if they have reached
-// the size of a batch. It also commits the changes of earlier entries in the turn. The other
-// changes of the current entry stay in the turn's batch.
+// commitPart keeps a large entry from overfilling the turn's batch. It acts once the entry has
+// added cfg.BatchBytes to the batch since its beginning or its last part. It then commits a part:
+// the revisions that the entry has created so far, and all changes of earlier entries in the turn.
+// The entry's other changes stay in the batch. Without a new revision, no part is committed.
 func (s *State) commitPart(txn *mvcc.Txn) error {
 	entryBytes := s.batch.ByteSize() - s.entry.startBytes
 	if entryBytes < s.cfg.BatchBytes || !txn.Changed() { // too small, or without new revisions

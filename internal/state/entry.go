@@ -215,8 +215,10 @@ func DecodeFrequent(data []byte) *pb.InternalRaftRequest {
 // header. The request shares the memory of b. If ok is false, req must not be used, and protobuf
 // must decode the entry.
 func decodeEntry(b []byte) (req *pb.InternalRaftRequest, ok bool) {
-	// The request is the first field. The header follows it, and remains in f.rest.
+	// Canonical form omits empty fields, but a request is encoded even if it is empty.
 	const mayBeEmpty = 1<<fieldPut | 1<<fieldDelete | 1<<fieldTxn | 1<<fieldGrant
+
+	// The request is the first field. The header follows it, and remains in f.rest.
 	f := fieldReader{rest: b}
 	body, isCanonical := f.next(noFields, mayBeEmpty)
 	if !isCanonical || !body.isBytes {

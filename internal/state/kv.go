@@ -161,11 +161,12 @@ func (s *State) applyTxn(req *pb.TxnRequest) (request.Result, error) {
 		return request.Result{}, fatalError{err}
 	}
 
-	// As in etcd, Metrics counts a transaction in two steps, each of which ends with addStep. The
-	// first step has the reads of the compares and of checkOps, and counts even if the transaction
-	// is rejected. The second step is the execution.
 	limits := revisionLimits{current: s.store.CurrentRevision(), compacted: s.store.CompactedRevision()}
 	checkErr := plan.checkOps(txn, s.leases, limits)
+
+	// As in etcd, the metrics count the checks and the execution of a transaction separately, each
+	// with one call of addStep. The reads of the checks count even if the transaction is rejected,
+	// so checkErr is handled only after the first call.
 	s.step.ranges = plan.totalRanges()
 	s.metrics.addStep(&s.step)
 	if checkErr != nil {

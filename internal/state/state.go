@@ -263,9 +263,9 @@ func loadContent(eng engine.Engine, cfg Config) (c content, err error) {
 	if c.applied, err = readApplied(sn.Get(appliedKey)); err != nil {
 		return c, err
 	}
-	// A crash may have left a part of a large entry in the engine. Move its revision out of
-	// c.applied, which then describes only complete entries. mvcc.Load skips the part, and
-	// beginTurn deletes it.
+	// A large entry is committed in parts, and a crash may have left only some of them in the
+	// engine. PartialRevision is then the revision of that entry. Keep it apart from c.applied,
+	// which describes only complete entries. mvcc.Load skips the parts, and beginTurn deletes them.
 	c.partialRevision, c.applied.PartialRevision = c.applied.PartialRevision, 0
 	if c.encodedConfState, err = proto.Marshal(c.applied.ConfState); err != nil {
 		return c, err

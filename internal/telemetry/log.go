@@ -94,8 +94,8 @@ func (l *Logger) Close() error {
 	return l.closeFiles()
 }
 
-// NewLogger opens the outputs. It fails if the journal cannot be reached, the level is unknown, or
-// a file without rotation cannot be opened.
+// NewLogger returns a logger that writes to the outputs in o. It fails if the journal cannot be
+// reached, the level is unknown, or a file without rotation cannot be opened.
 func NewLogger(o LogOptions) (*Logger, error) {
 	level, err := zapcore.ParseLevel(o.Level)
 	if err != nil {

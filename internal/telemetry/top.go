@@ -190,9 +190,9 @@ func (t *TopTable) Add(now time.Time, r TopRequest) {
 	}
 }
 
-// currentSlice returns the slice that covers the given time. If that slice has not begun yet,
-// currentSlice begins it, in place of an old slice of the ring. The lists of a new slice are empty,
-// so the limits of IsNotable drop to 0. t.mu must be held.
+// currentSlice returns the time slice that covers now. If the ring still has an old slice in that
+// place, currentSlice replaces it by an empty one. Any request can enter the empty lists of slowest
+// and largest requests, so it also resets the limits of IsNotable to 0. t.mu must be held.
 func (t *TopTable) currentSlice(now time.Time) *timeSlice {
 	number := now.UnixNano() / int64(sliceLength)
 	s := &t.mu.slices[number%sliceCount]
@@ -251,7 +251,8 @@ func insertRanked(all []RequestStats, one RequestStats, order func(a, b RequestS
 	return all[:min(len(all), maxEntries)]
 }
 
-// Report returns the report on the minute before now.
+// Report returns the report on about the last minute before now. The table forgets a whole slice at
+// a time, so the period varies between 50 and 60 seconds. It is shorter for a new table.
 func (t *TopTable) Report(now time.Time) *Report {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -265,7 +266,7 @@ func (t *TopTable) Report(now time.Time) *Report {
 	methods, clients, users, prefixes := nameCounts{}, nameCounts{}, nameCounts{}, nameCounts{}
 	for i := range t.mu.slices {
 		s := &t.mu.slices[i]
-		if s.number <= newest-sliceCount { // older than a minute
+		if s.number <= newest-sliceCount { // the slice is from before the covered period
 			continue
 		}
 		methods.merge(s.methods)
@@ -386,6 +387,7 @@ func Merge(pages []*TopPage) *TopPage {
 		all.Watches.Waiting += p.Watches.Waiting
 
 		// Each request has one method, so the sum over the methods is the member's total.
+		// It is too low if the member has served more methods than a page lists (maxEntries).
 		own := NameStats{Name: p.Member}
 		for _, method := range p.Methods {
 			own.Requests += method.Requests

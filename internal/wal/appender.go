@@ -69,8 +69,7 @@ func newAppender(lg *zap.Logger, dir string, metadata []byte, last uint64, opts 
 func (a *appender) resume(newest files.File, c *logContents, checkpoint uint64) error {
 	a.state = c.state
 
-	// A restart reads the entries from checkpoint+1 on. It needs the last segment that begins below
-	// this index, and all later ones.
+	// A restart needs the last segment that begins at or below checkpoint, and all later ones.
 	all := c.walker.segments
 	firstNeeded := countReleasable(all, checkpoint+1)
 	a.segments = all[firstNeeded:]
@@ -217,14 +216,15 @@ func (a *appender) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) err
 
 // writeCheckpoint writes and syncs a checkpoint, which etcd's format stores as the snapshot record
 // s. The log must have the entry at the index of s. If hs has a higher commit index than the log,
-// hs is written first. The record usually goes into the current segment, but in a rare case it
-// begins a new one, see replacedAbove.
+// hs is written first.
+//
+// The record usually goes into the current segment. It begins a new segment if etcd, starting from
+// the checkpoint, would otherwise read entries that raft has replaced.
 func (a *appender) writeCheckpoint(hs *raftpb.HardState, s *walpb.Snapshot) error {
 	if a.replacedAbove(s.GetIndex()) {
-		// With the record in the current segment, etcd would take replaced entries for valid ones.
-		// installSnapshot writes the record to a new segment, where etcd then begins to read. That
-		// drops all entries after the checkpoint, but none of them is valid: replacedAbove is true
-		// only if the checkpoint is at the last entry.
+		// installSnapshot puts the record into a new segment. etcd then begins to read there, and
+		// never sees the replaced entries in the older segments. No valid entry after the
+		// checkpoint is lost: replacedAbove is true only if the checkpoint is at the last entry.
 		return a.installSnapshot(hs, s)
 	}
 	if err := walpb.ValidateSnapshotForWrite(s); err != nil {

@@ -327,9 +327,9 @@ type syncTracker struct {
 	term, vote  uint64
 }
 
-// addRecord tells the tracker about the next record of the file, which ends at offset. If the
-// record begins a new append, the earlier appends have returned and their syncs are done. So
-// s.synced advances to s.pending.
+// addRecord tells the tracker about the next record of the file. offset is the end of that record.
+// If the record begins a new append, the earlier appends have finished their syncs, so s.synced
+// advances to s.pending.
 func (s *syncTracker) addRecord(rec record, offset int64) {
 	// An append that has entries continues only with entries or a hard state. So after an entry,
 	// any other record begins a new append.
@@ -344,8 +344,9 @@ func (s *syncTracker) addRecord(rec record, offset int64) {
 	case entryType:
 		s.pending = offset
 	case stateType:
-		// The term and the vote are the fields 1 and 2 of raftpb.HardState. The error is ignored:
-		// callers have verified the checksums of all records, except the first one of recordsAt.
+		// The term and the vote are the fields 1 and 2 of raftpb.HardState. A record with a
+		// verified checksum is expected to decode, so the error is ignored. (Only the first record
+		// that recordsAt passes is unverified.)
 		var term, vote uint64
 		_ = decodeFields(rec.data, []*uint64{1: &term, 2: &vote}, 0, nil)
 
@@ -356,8 +357,9 @@ func (s *syncTracker) addRecord(rec record, offset int64) {
 			s.pending, s.appendEnded = offset, true
 		}
 
-		// Once a hard state follows entries, their append is complete. This alone does not move
-		// s.pending, because the hard state may be a separate append that needed no sync.
+		// A hard state after entries shows that no more entries of their append follow. It may be
+		// the end of that append, or a separate append that needed no sync. The two look the same,
+		// so following an entry is no proof that the hard state was synced.
 		if s.afterEntry {
 			s.appendEnded = true
 		}

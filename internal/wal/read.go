@@ -31,7 +31,7 @@ func readNeededSegments(dir string, applied uint64, opts Options) (*logContents,
 		return nil, Checkpoint{}, err
 	}
 
-	// skippable is the number of oldest segments whose entries the engine has all applied.
+	// skippable counts the oldest segments, in which the engine has applied every entry.
 	skippable := 0
 	if opts.Retain && !opts.Copied {
 		skippable = countReleasable(all, applied)
@@ -456,12 +456,13 @@ func (l *LogicalLog) addCheckpoint(m Checkpoint) {
 		return // the log lacks the entry after m, so it cannot be read from m
 	}
 
-	// The log begins with m if m is its first record. It also does if m is for the entry just
-	// before the oldest one, and no earlier record has given the term of that entry.
+	// In two cases the log's entries begin right after m, and m supplies the term of the entry
+	// before them. Either m is the first record, or it is for the entry just before the oldest one
+	// and that term is still unknown.
 	isFirstRecord := l.first == 0
 	givesBaseTerm := m.Index+1 == l.first && !l.baseKnown
 	if isFirstRecord || givesBaseTerm {
-		l.dropUpTo(m) // the log now begins after m, and Term knows the term at m.Index
+		l.dropUpTo(m) // Term now knows the term at m.Index
 	}
 
 	// An earlier snapshot record that is still undecided does not count as installed.

@@ -329,8 +329,8 @@ func listSegments(fsys files.System, dir string) ([]segment, error) {
 // walk reads all segments and calls fn for each record. The record's data is valid during the call.
 // walk returns where the log ends.
 //
-// Errors: *CorruptionError for the first damaged record, and for an error of fn, which means that
-// the record's content is invalid. Errors of the file system are returned unchanged.
+// It returns a *CorruptionError if a segment is missing, a record is damaged, or fn fails. An error
+// of fn means that the record's content is invalid. File system errors are returned unchanged.
 func (w *walker) walk(fn func(recordPos, record) error) (logEnd, error) {
 	var crc uint32
 	for i, s := range w.segments {
@@ -376,7 +376,7 @@ func (w *walker) walkSegment(i int, crc uint32, fn func(recordPos, record) error
 		case err == nil: // the record is sound, and is processed below
 		case isReadError(err):
 			return logEnd{}, err
-		case isLastSegment:
+		case isLastSegment: // the log ends here: cleanly, with a torn write, or with damage
 			return w.examineEnd(r, err)
 		case errors.Is(err, io.EOF): // an older segment ends after a whole record
 			return logEnd{crc: r.crc}, nil

@@ -118,8 +118,9 @@ func Scan(dir string, opts Options, fn func(Record) error) (torn *TornWrite, err
 	case err != nil:
 		return nil, err
 	case !hasMetadata || !hasCheckpoint:
-		// A crash cannot be the reason: the first segment gets its name only after both were
-		// synced, and a log keeps them when it deletes segments.
+		// An intact log has its metadata and a checkpoint, even after a crash: the first segment
+		// gets its name only after both were synced, and the log keeps them when it deletes
+		// segments.
 		return nil, w.corruptionError(len(all)-1, end.offset,
 			errors.New("the log ends without the metadata of its member, or without a snapshot record to read from"))
 	case end.torn:

@@ -318,14 +318,13 @@ func (l *Log) Append(hs *raftpb.HardState, ents []*raftpb.Entry) error {
 // the log or in an installed snapshot. Any goroutine may call it.
 func (l *Log) Committed() uint64 { return l.committed.Load() }
 
-// appendBeforeChanges splits an append at the membership changes in ents. For each change, it
-// writes the entries that precede it, and then a hard state that commits as many of them as hs
-// does. It skips a change if that would not raise the log's commit index. It returns the entries
-// that it has not written, and the caller appends them.
+// appendBeforeChanges splits an append so that at most one membership change is above the log's
+// commit index, wherever a crash cuts off the log. It returns the entries that it has not written.
+// The caller appends them, together with hs.
 //
-// The purpose is that at most one change is above the log's commit index, wherever a crash cuts off
-// the log. Raft proposes a change only after it has applied the previous one, so the hard state in
-// front of a change commits the previous change.
+// In front of each change in ents, it writes the preceding entries and a hard state that commits as
+// many of them as hs does. That includes the previous change, because raft proposes a change only
+// after it has applied the previous one.
 //
 // With two changes above the commit index, a member would restart with a configuration that is two
 // changes old. The member could still campaign, because raft prevents a campaign only if a change

@@ -21,8 +21,9 @@ type eventDelay struct {
 	isPauseDue bool // events were sent since the last pause
 }
 
-// joinResponses joins successive responses with events of the same watch, in place. It schedules a
-// pause if there are any events.
+// joinResponses merges neighbouring responses into one if they belong to the same watch and both
+// have events. It overwrites the given slice with the result. If any response has events,
+// joinResponses also marks a pause as due.
 //
 // It does not join responses that must read previous values from the history. The limits of the
 // queue do not count these values, so the joined response could become very large.

@@ -115,10 +115,13 @@ func (s *Stream) dequeueResponses() {
 		events += len(popped.Events)
 		bytes += popped.bytes
 
-		// While a watch catches up, Next alternates between that watch and the queue. So the queue
-		// may then supply only one response.
+		// While a watch catches up, Next alternates between that watch and the queue. The batch
+		// then ends after one response.
 		canTakeMore := s.queueLen() > 0 && len(s.mu.laggards) == 0
-		popped.More = canTakeMore // also if the loop ends below: Next then dequeues again at once
+
+		// More says that another response is ready. It may be in this batch or in the following
+		// one, which Next dequeues without waiting.
+		popped.More = canTakeMore
 		s.dequeued = append(s.dequeued, popped.Response)
 		if !canTakeMore {
 			break
@@ -519,7 +522,8 @@ func (s *Stream) answerProgress(target, dispatched int64) (done bool) {
 		return false
 	}
 
-	// A watch that starts after the dispatched revision suppresses the response.
+	// The response is for all watches of the stream. So the request is also dropped if a watch has
+	// not begun at the dispatched revision.
 	for id, w := range s.mu.futureWatchers {
 		if w.startRevision > dispatched {
 			s.releaseControl()

@@ -342,7 +342,8 @@ func (s *Stream) registerWatcher(w *watcher, current int64) {
 		s.addNotify(w)
 	}
 
-	// answerProgress drops progress requests as long as a watch starts in the future.
+	// Record a watch that starts in the future. Until the hub reaches its start, the stream does
+	// not answer progress requests (see answerProgress).
 	if w.startRevision > current {
 		if s.mu.futureWatchers == nil {
 			s.mu.futureWatchers = make(map[int64]*watcher)
@@ -535,9 +536,9 @@ func (s *Stream) queueEvents(w *watcher, rev int64, b *eventBatch) bool {
 	s.hub.stats.pending.Add(int64(len(b.events)))
 	s.appendResponse(queuedResponse{Response: w.newResponse(rev, b.events), bytes: b.bytes})
 
-	// The response would wait in the queue if Next sleeps, or if Next pauses and the pause must
-	// end. So list the stream for Hub.dispatch, which wakes Next or sends in its place once all
-	// events are queued. Clearing the two flags keeps the stream from being listed twice.
+	// If Next sleeps, or is in a pause that must end now, it does not see the response by itself.
+	// So list the stream for Hub.dispatch, which wakes Next or sends in its place once all events
+	// are queued. Clearing the two flags keeps the stream from being listed twice.
 	if s.mu.isSleeping || s.mustEndPause() {
 		s.mu.isSleeping, s.mu.isPausing = false, false
 		s.hub.sleepingStreams = append(s.hub.sleepingStreams, s)
@@ -553,8 +554,9 @@ func (s *Stream) startCatchUp(w *watcher, next int64) {
 	w.nextRevision = next
 	w.barrier = s.mu.pushed // the responses that are queued now come first
 	if s.mu.closed {
-		// Close has not reached this watcher yet. End it here; removeWatcher then leaves the index
-		// and the counts alone.
+		// The stream is closing, so there is nothing to catch up for. Count the watcher as ended
+		// here. Close still calls removeWatcher for it, and the state gone keeps that call from
+		// removing it from the index and the counts a second time.
 		w.state = gone
 		s.hub.stats.watchers.Add(-1)
 		return

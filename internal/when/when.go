@@ -30,7 +30,8 @@ var (
 	pointID = regexp.MustCompile(`^[0-9]{8}t[0-9]{6}z-[0-9a-f]{8}[!-~]*$`)
 )
 
-// Parse parses text, see Examples. Letter case and additional spaces do not matter.
+// Parse parses text as a time, an age, a revision or a point ID, see Examples. Letter case and
+// additional spaces do not matter.
 //
 //   - A time without a zone is in the zone of the argument now. The name of a zone must be known to
 //     this machine.
@@ -151,10 +152,10 @@ func parseAgeOrTime(words []string, now time.Time) (time.Time, bool) {
 	return parseTimeInZone(words, now)
 }
 
-// parseTime parses a time of day with or without a date, or with "today" or "yesterday". The words
-// are in lower case.
+// parseTime parses a time of day that stands alone, or with a date, "today" or "yesterday". The
+// words are in lower case. A time without a zone is in the zone of now.
 func parseTime(words []string, now time.Time) (time.Time, bool) {
-	rest, namedDay, isNamed := cutDayWords(words)
+	rest, namedDayOffset, namesDay := cutDayWords(words)
 	text := strings.ToUpper(strings.Join(rest, " "))
 	text = strings.NewReplacer(" AM", "AM", " PM", "PM").Replace(text) // parseDate expects "3PM", not "3 PM"
 
@@ -162,8 +163,8 @@ func parseTime(words []string, now time.Time) (time.Time, bool) {
 	parseOnDay := func(day int) (time.Time, bool) {
 		return parseDate(now.AddDate(0, 0, day).Format("2006-01-02 ")+text, now.Location())
 	}
-	if isNamed {
-		return parseOnDay(namedDay)
+	if namesDay { // "today" or "yesterday"
+		return parseOnDay(namedDayOffset)
 	}
 
 	// A time of day alone means the latest such time that is not after now. Its date can be

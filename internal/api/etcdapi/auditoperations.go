@@ -29,6 +29,8 @@ func auditOperations(buffer []audit.Operation, req any) []audit.Operation {
 			return append(buffer[:0], op)
 		}
 	}
+
+	// Reads are logged only at the level All.
 	return append(buffer[:0], audit.Operation{Level: audit.All})
 }
 
@@ -71,9 +73,9 @@ func (a *txnAudit) addTxn(t *pb.TxnRequest, res *state.TxnResponse, mark, inFail
 	a.addBranch(t.GetFailure(), res, res != nil && !res.Succeeded, true)
 }
 
-// addBranch adds the operations of a branch. res is the result of the transaction that has the
-// branch. executed says that the branch was executed, and res is then not nil. inFailure says that
-// the branch is a failure branch, or is nested in a failure branch.
+// addBranch adds ops, the success or the failure branch of a transaction, to a.ops. executed says
+// that this branch has run. res is the result of that transaction, and is used only if executed is
+// true. inFailure says that the branch is a failure branch, or is nested in one.
 func (a *txnAudit) addBranch(ops []*pb.RequestOp, res *state.TxnResponse, executed, inFailure bool) {
 	mark := a.failureMark(executed, inFailure) // the InFailureBranch of all operations of the branch
 	for i, op := range ops {
@@ -132,9 +134,9 @@ func keyOperation(req any) (op audit.Operation, ok bool) {
 	case *pb.DeleteRangeRequest:
 		return audit.Operation{Level: audit.Write, Kind: "delete", Key: r.GetKey(), End: r.GetRangeEnd()}, true
 	case *pb.SnapshotRequest:
-		// A snapshot reads all keys. In etcd's notation, that range has one zero byte as both key
-		// and end. The rules of the log use From and To, but the line does not show these fields.
-		// The level is Auth, like that of a change of users, because a snapshot contains the users.
+		// A snapshot contains the users, so it has the level Auth. It also contains all keys, so
+		// the rules for all prefixes apply to it. From and To give the rules that range without
+		// showing it in the log line. In etcd's notation, a zero byte as both bounds is all keys.
 		return audit.Operation{Level: audit.Auth, From: []byte{0}, To: []byte{0}}, true
 	case *pb.CompactionRequest:
 		return audit.Operation{Level: audit.Write, Compact: r.GetRevision()}, true

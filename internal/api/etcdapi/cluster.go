@@ -220,8 +220,12 @@ func (s clusterServer) promoteAs(ctx context.Context, by auth.ForwardedCaller, i
 	return members, err
 }
 
-// promoteReady promotes a learner if it has nearly caught up with the log. This member must be the
-// leader. matches has for each member the index up to which that member has the log.
+// promoteReady makes the learner id a voter, and returns the resulting member list. It refuses if
+// the learner lags too far behind, if the promotion could cost the cluster its quorum, or if the
+// cluster is sealed and the learner is not known to run Dolmen.
+//
+// This member must be the leader. matches has raft's match index for each member ID: the index up
+// to which that member has the leader's log.
 func (s clusterServer) promoteReady(
 	ctx context.Context, id uint64, matches map[uint64]uint64,
 ) ([]membership.Member, error) {

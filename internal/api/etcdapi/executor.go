@@ -128,6 +128,7 @@ func (e *Executor) Execute(
 		return errUnverified
 	}
 
+	// No slot is free if too many calls are in flight, or if Drain has taken the slots.
 	select {
 	case e.slots <- struct{}{}:
 		defer func() { <-e.slots }()
@@ -140,10 +141,10 @@ func (e *Executor) Execute(
 		return err
 	}
 
-	// Applied tells the sender up to which log entry its client may now have seen the data. The
-	// memory that is reserved for the response is released after respond has sent it.
+	// Applied tells the sender the newest log entry that the response may reflect.
 	result := request.ForwardedResult{Applied: e.appliedIndex()}
 	if err == nil {
+		// The memory for the response stays reserved until respond has sent it.
 		defer rpc.ReservationOf(res).Release()
 		result.Message, err = encodeResponse(res)
 	}
@@ -164,8 +165,8 @@ func (e *Executor) runHandler(
 	s := e.services
 	decode := func(req any) error { return proto.Unmarshal(call.Message, req.(proto.Message)) }
 
-	// handle decodes the request and passes it to intercept. The checks that need the decoded
-	// request are therefore made there.
+	// handle calls decode, and then passes the request and the service's method (handler) to
+	// intercept. Only intercept sees the decoded request, so the checks are made there.
 	intercept := func(
 		ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 	) (any, error) {

@@ -229,8 +229,8 @@ func (s *Services) forward(ctx context.Context, method string, req proto.Message
 		}
 	}()
 
-	// The callback reserves memory before Forwarder.Forward reads the response. If the reservation
-	// fails, both reserveErr and err have its error.
+	// Forwarder.Forward calls the callback to reserve memory before it reads the response, and
+	// returns the callback's error. reserveErr tells that error from a failure to get an answer.
 	var reserveErr error
 	res, err := s.options.Forwarder.Forward(ctx, call, func(bytes int64) error {
 		reserveErr = reserveForwarded(reserved, req, bytes)

@@ -45,9 +45,10 @@ func tokenOf(c rpc.CallMetadata) (string, bool) {
 	return "", false
 }
 
-// awaitToken waits until this member knows the token of a request. If another member has issued the
-// token, this member knows it only after it has applied the log entry of the login. awaitToken
-// refuses no token: identifyCaller does that later.
+// awaitToken waits until this member has applied the login that issued the token of a request.
+// Until then, a valid token from another member would look unknown here. awaitToken does not wait
+// if the request must not block, or if this member will not apply the login soon. It refuses no
+// token: identifyCaller does that later.
 //
 // awaitToken must be called before the caller takes a view, for two reasons. The view must be new
 // enough to have the user. And a request with a forged token, which may wait until it times out,

@@ -120,17 +120,18 @@ func (k *keepAliveStream) enqueue(id int64, err error) (full bool) {
 func (k *keepAliveStream) answerAll() error {
 	err := k.answerUntilEnd()
 
-	// outcome is the error for the audit log, which records a panic only as an unexpected failure.
+	// outcome is the error for the audit log. It omits the details of a panic.
 	outcome := err
 	if _, isPanic := errors.AsType[*rpc.PanicError](err); isPanic {
 		outcome = errAuditedFailed
 	}
 
-	// Write the audit lines of the keep-alives that were begun, but will get no answer now.
+	// The keep-alives that still have audit lines will get no answer now. Write their lines. A
+	// failure to write is ignored, because the stream ends in any case.
 	for _, lines := range k.lines {
 		for _, line := range lines {
 			if line != nil { // nil if no rule selects the keep-alive
-				_ = line.finish(k.stream.Context(), nil, outcome) // the stream ends with err in any case
+				_ = line.finish(k.stream.Context(), nil, outcome)
 			}
 		}
 	}
@@ -171,8 +172,9 @@ func (k *keepAliveStream) answerUntilEnd() (err error) {
 	}
 }
 
-// await returns after the duration wait, or when receive has queued a keep-alive or has failed. It
-// returns an error if ctx ends first.
+// await blocks until there may be work: the duration wait has passed, or receive has queued a
+// keep-alive or has failed. If wait is lease.NothingWaits, there is no time limit. await returns an
+// error if ctx ends first.
 func (k *keepAliveStream) await(ctx context.Context, wait time.Duration) error {
 	var elapsed <-chan time.Time // nil if no keep-alive waits, so that only receive and ctx end the wait
 	if wait != lease.NothingWaits {
@@ -314,8 +316,11 @@ func (k *keepAliveStream) answer(
 }
 
 // forwardAll has another member renew the leases in due, one after the other, and answers their
-// keep-alives. It is used only if this member does not know the client's token, and so cannot check
-// its permissions. The error is request.ErrNotForwarded only if no keep-alive was answered.
+// keep-alives. ttls[i] is the TTL of due[i]. forwardAll is used only if this member does not know
+// the client's token, and so cannot check its permissions.
+//
+// The error request.ErrNotForwarded means that no other member took the first renewal. No
+// keep-alive is answered then.
 func (k *keepAliveStream) forwardAll(ctx context.Context, due []lease.KeepAlive) (ttls []int64, err error) {
 	for i, l := range due {
 		res, err := k.forward(ctx, pb.Lease_LeaseKeepAlive_FullMethodName, &pb.LeaseKeepAliveRequest{ID: l.ID})

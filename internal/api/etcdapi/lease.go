@@ -152,8 +152,8 @@ func (s leaseServer) authorizeKeys(ctx context.Context, keys []string) error {
 	return nil
 }
 
-// LeaseLeases implements pb.LeaseServer. The caller must be allowed to read all keys that are
-// attached to leases.
+// LeaseLeases implements pb.LeaseServer. It lists the IDs of all leases. The client must be allowed
+// to read every key that is attached to a lease.
 func (s leaseServer) LeaseLeases(ctx context.Context, _ *pb.LeaseLeasesRequest) (*pb.LeaseLeasesResponse, error) {
 	ids := s.leases.IDs()
 	if err := s.authorizeLeases(ctx, auth.Read, ids...); err != nil {

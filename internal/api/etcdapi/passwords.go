@@ -50,10 +50,11 @@ func isWrongPassword(err error) bool {
 	return errors.Is(err, auth.ErrInvalidCredentials) || errors.Is(err, auth.ErrNoPasswordUser)
 }
 
-// hashPassword returns the hash of a new password, in base64 for the raft log. The caller must be
-// an administrator, which is checked before the hashing because that takes more CPU time than any
-// other request. As in etcd, a password that is too long is refused first, whatever the caller's
-// rights.
+// hashPassword returns the hash of a new password, in base64 for the raft log. With
+// --strict-security, it refuses an empty password.
+//
+// Hashing takes much CPU time, so hashPassword checks beforehand that the client is an
+// administrator. As in etcd, a password that is too long is refused even before that check.
 func (s *Services) hashPassword(ctx context.Context, password string) (string, error) {
 	if err := auth.ValidatePasswordLength(password); err != nil {
 		return "", err

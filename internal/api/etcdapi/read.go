@@ -41,10 +41,10 @@ func (s *Services) rangeView(ctx context.Context, r *pb.RangeRequest) (*state.Vi
 
 // readRange checks the client's permission, and answers a Range from the view v.
 //
-// It runs on a worker, or on the goroutine that reads the connection, which must not block
-// (request.MayBlock tells which). That goroutine may read only a short response whose values are in
-// memory. For any other response it gets request.ErrWouldBlock, and must leave the request to a
-// worker.
+// It runs either on a worker or on the goroutine that reads the connection (request.MayBlock tells
+// which). The latter must not block, so it reads only short responses whose values are in memory.
+// For other responses, readRange returns request.ErrWouldBlock there, and the caller must leave the
+// request to a worker.
 func (s *Services) readRange(ctx context.Context, r *pb.RangeRequest, v *state.View) (*rangeResponse, error) {
 	who, err := s.authorizeRead(ctx, v.Auth, r.GetKey(), r.GetRangeEnd())
 	if err != nil {
@@ -59,8 +59,8 @@ func (s *Services) readRange(ctx context.Context, r *pb.RangeRequest, v *state.V
 	o := state.RangeOptions(r)
 	o.Buffer = answer.backing[:0] // saves an allocation if the result has a single key-value
 
-	// A read on a worker may take long, so it must stop when the request ends.
 	if request.MayBlock(ctx) {
+		// A read on a worker may take long, so it must stop when the request ends.
 		o.Canceled = func() bool { return ctx.Err() != nil }
 		if len(o.End) > 0 { // the response can be large
 			const inParts = true // a rangeResponse is an rpc.PartMarshaler
@@ -133,13 +133,14 @@ func (s *Services) tryRange(c rpc.NonBlockingCall) bool {
 		return s.member.TryRead(&waitingRange{Services: s, call: c})
 	}
 
-	// respondRange gets answer twice: as the response, and to describe the call for the log of slow
-	// requests. After an error answer is nil, which can still describe the call.
+	// If rangeView or readRange has failed, answer stays nil and respondRange handles err.
 	var answer *rangeResponse
 	if err == nil {
 		defer v.Release()
 		answer, err = s.readRange(c.Call, &r, v)
 	}
+
+	// The last argument describes the call for the log of slow requests. A nil answer can do that.
 	return s.respondRange(c, answer, err, answer)
 }
 
@@ -447,8 +448,8 @@ func (c *chunkedRange) readChunk(linearizable bool) (res mvcc.RangeResult, err e
 	// later chunk continues after the last key of the previous one, which works only in key order.
 	// So if more chunks will follow, the first chunk is read again in key order.
 	//
-	// res.More is also set if the chunk already has all the keys that the client wants. Then the
-	// stream ends with this chunk.
+	// res.More alone does not tell whether chunks will follow. It says that the range has further
+	// keys, but the stream also ends once the client's limit (c.wanted) is reached.
 	hasAllWanted := o.Limit >= c.wanted && int64(len(res.KVs)) >= o.Limit
 	moreChunksFollow := res.More && !hasAllWanted
 	if o.Target != mvcc.SortByKey && moreChunksFollow {

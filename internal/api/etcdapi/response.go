@@ -63,10 +63,12 @@ func (r *rangeResponse) AppendTo(b []byte) []byte { return appendRange(b, &r.hea
 // capacity of b, and continues there in the next call. b is empty and has room for at least 1 KiB.
 // The caller stops calling when it has received Size bytes.
 func (r *rangeResponse) NextPart(b []byte) []byte {
-	// Only the bytes of a key-value can be divided between two parts. Its tag and length cannot,
-	// and neither can the fields after the last key-value. These are appended only if b has minRoom
-	// bytes left. That also leaves room for some bytes of the key-value, so a key-value that has
-	// begun never has the kvOffset 0.
+	// The bytes of a key-value can be divided between two parts. Its tag and length cannot, and
+	// neither can the fields after the last key-value. These are appended only if b has minRoom
+	// bytes left.
+	//
+	// minRoom is more than a tag and a length need, so at least one byte of the key-value follows
+	// them in the same part. A kvOffset of 0 therefore means that they are not written yet.
 	const minRoom = 64
 
 	if r.encoded == nil { // the first part begins with the header, which always fits

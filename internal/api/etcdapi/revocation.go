@@ -114,6 +114,8 @@ func (g *watchGuard) hasLostAccess(currentUsers func() *auth.View, isStrict bool
 	// roles change. If a check fails, the stream ends and the record is not used again.
 	g.checked, g.isStale = users, false
 
+	// The user of a certificate may be created after the stream has begun. wasDeleted notices a
+	// deletion only once the user has been recorded as existing.
 	g.user.recordExistence(users)
 	if g.user.wasDeleted(users) {
 		return g.user.name, true

@@ -76,7 +76,10 @@ func (s watchServer) Watch(call pb.Watch_WatchServer) error {
 // watchEndError returns the error that tells the client why its watch stream has ended. err is the
 // error from sending or receiving. Often it only says that ctx, the stream's context, was canceled.
 // watchEndError then finds the reason: the user has lost access, the server has ended the call, or
-// this member no longer receives changes. stopFollowing is the result of followChanges.
+// this member no longer receives changes.
+//
+// stopFollowing comes from followChanges. It returns false if ctx was canceled because this member
+// no longer receives changes.
 func watchEndError(ctx context.Context, call pb.Watch_WatchServer, err error, stopFollowing func() bool) error {
 	if errors.Is(context.Cause(ctx), rpc.ErrAccessLost) { // the watchGuard has canceled ctx
 		return rpc.ErrAccessLost
@@ -92,8 +95,7 @@ func watchEndError(ctx context.Context, call pb.Watch_WatchServer, err error, st
 		return toStatus(cause)
 	}
 
-	// stopFollowing returns false if followChanges has canceled ctx. The deferred second call in
-	// Watch is harmless.
+	// Watch calls stopFollowing again when it returns, which is harmless.
 	if receivesNoChanges := !stopFollowing(); receivesNoChanges {
 		return errNotFollowing
 	}
@@ -287,6 +289,7 @@ func (s watchServer) sendResponses(ctx context.Context, call grpc.ServerStream, 
 			return err
 		}
 
+		// Only a sample of the sends is timed for the metrics, to keep their cost low.
 		isMeasured := n%watchSampleRate == 0
 		var begun time.Time
 		if isMeasured {
@@ -331,7 +334,7 @@ const endsResponse = false
 // fragmentFlagSize is the encoded size of the flag that marks a fragment of a response.
 const fragmentFlagSize = 2
 
-// trySend sends the response next if that takes a single message and does not block. It reports
+// trySend sends a response, next, if that takes a single message and does not block. It reports
 // whether it has done so; if not, sendResponses sends the response later. The hub calls trySend on
 // the hub's goroutine, and only while sendResponses is idle, so both can use m. try is the
 // transport's non-blocking send, from rpc.TrySender.

@@ -243,7 +243,7 @@ const maxNonBlockingWrite = 32 << 10
 // proposed the write or refused it. It returns false if it would have to block, or if the write
 // must be forwarded to another member. The gRPC handler then executes the write.
 func (w *earlyWrite) tryHandle() bool {
-	const wantsLocalData = false // only a serializable read does
+	const wantsLocalData = false // only a serializable read asks for this member's own data
 	if w.mustForward(w.call.Call, wantsLocalData) {
 		return false
 	}
@@ -272,7 +272,7 @@ func (w *earlyWrite) tryHandle() bool {
 	case errors.Is(err, request.ErrWouldBlock):
 		return false
 	}
-	w.end(w.call, err, nil) // sends the refusal, without a batch
+	w.end(w.call, err, nil) // send the error by itself, not in a batch of responses
 	return true
 }
 
@@ -375,9 +375,9 @@ func (w *write) method() string {
 	return pb.Lease_LeaseGrant_FullMethodName
 }
 
-// writeDecoders returns the decoders of write requests, by method. They are faster than protobuf,
-// but decode only requests in the usual encoding. A decoder returns nil for other messages, and for
-// a transaction that only reads.
+// writeDecoders returns the decoders of write requests, by gRPC method. They are faster than the
+// protobuf library, but accept only the canonical encoding: known fields, each once and in order. A
+// decoder returns nil for other messages, and for a transaction that only reads.
 func writeDecoders() map[string]func(message []byte) *earlyWrite {
 	decodeWritingTxn := func(message []byte, t *state.DecodedTxn) bool {
 		return state.DecodeTxn(message, t) && !IsReadOnly(&t.Request)

@@ -72,7 +72,7 @@ func NewGateway(cfg GatewayConfig) (*Gateway, error) {
 
 	conn := reservingConn{ClientConnInterface: cfg.Conn, budget: cfg.ResponseBudget}
 
-	// The metadata passes the name in the client's certificate on to the audit log.
+	// The audit log needs the name in the HTTP client's certificate, so add it to each gRPC call.
 	withCertName := runtime.WithMetadata(func(_ context.Context, r *http.Request) metadata.MD {
 		return metadata.New(etcdapi.GatewayMetadata(r.TLS))
 	})

@@ -137,8 +137,10 @@ func (h *health) serveHealth(w http.ResponseWriter, r *http.Request) {
 }
 
 // unhealthyReason returns the reason why /health fails, or "" if the member is healthy. For the
-// checks that etcd also has, the reason is the same text as in etcd. The query parameter exclude
-// names alarms and checks to ignore.
+// checks that etcd also has, the reason is the same text as in etcd.
+//
+// The query parameter exclude names alarms and checks to ignore. With serializable=true, which
+// liveness probes set, only an alarm or a failed local read makes the member unhealthy.
 func (h *health) unhealthyReason(r *http.Request) string {
 	query := r.URL.Query()
 	for _, a := range h.cfg.Alarms() {
@@ -151,8 +153,8 @@ func (h *health) unhealthyReason(r *http.Request) string {
 		return "ALARM UNKNOWN"
 	}
 
-	// Liveness probes set serializable=true. For them, a missing leader does not make the member
-	// unhealthy. The checks of Checks.Health still run for them, but their errors are ignored.
+	// A failed liveness probe restarts the member, which is no cure for a missing leader or a
+	// failed check. So with serializable, the checks run but their errors are ignored.
 	serializable := query.Get("serializable") == "true"
 	if !serializable && !h.cfg.HasLeader() {
 		return "RAFT NO LEADER"

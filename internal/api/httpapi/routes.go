@@ -40,8 +40,9 @@ func newMetricsHandler(cfg Config, all prometheus.Gatherer) http.Handler {
 // metrics with the process, and Dolmen's own metrics of the same names must replace them.
 type mergedGatherer []prometheus.Gatherer
 
-// Gather returns the metrics ordered by name. After an error it also returns the metrics that could
-// be gathered.
+// Gather returns the metrics of all sources, ordered by name. Of metrics with the same name, it
+// keeps only the first. If a source fails, Gather returns the error together with the metrics that
+// it could gather.
 func (g mergedGatherer) Gather() ([]*dto.MetricFamily, error) {
 	var (
 		all  []*dto.MetricFamily

@@ -145,8 +145,10 @@ func (c *localConn) NewStream(
 		defer cancel()
 		defer close(p.done)
 		p.err = c.methods.recoverPanics(path.Base(method), func() error { return handle(serverEnd{p}) })
-		// The user has lost access, and the member has ended the stream. The recipe would not pass
-		// this error on, so the whole call of Lock or Election is ended with it.
+
+		// ErrAccessLost means that the member has ended the stream because the user has lost
+		// access. The code that waits on the stream for a lock or an election would not return this
+		// error to the client. So cancel the client's whole call, with the error as the cause.
 		if errors.Is(p.err, rpc.ErrAccessLost) {
 			c.endCall(p.err)
 		}

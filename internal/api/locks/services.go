@@ -114,10 +114,12 @@ func (s *Services) withStop(ctx context.Context) (context.Context, context.Cance
 // noLease is passed to runRecipe as the lease of a recipe that writes no keys.
 const noLease = -1
 
-// runRecipe runs a recipe for a call of Lock or Election, in a session with the given lease. If
-// lease is 0, runRecipe grants a new lease. If the recipe then fails, runRecipe revokes that lease,
-// which also removes the recipe's keys. The remote caller could not revoke the lease, because an
-// error response does not contain its ID.
+// runRecipe serves a call of the Lock or Election service. recipe is the work of the call, such as
+// acquiring a lock, and runs in a session with the given lease.
+//
+// If lease is 0, runRecipe grants a new lease. If recipe then fails, runRecipe revokes that lease,
+// which also removes its keys. The remote caller could not revoke the lease, because an error
+// response does not contain its ID.
 func runRecipe[T any](
 	ctx context.Context, s *Services, lease int64, recipe func(context.Context, *concurrency.Session) (T, error),
 ) (T, error) {

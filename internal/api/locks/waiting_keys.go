@@ -133,10 +133,12 @@ func (k *waitingKeys) isRetained(entry *waitingKey, revision int64) bool {
 	return isOwned || entry.createRevision == revision
 }
 
-// endCall ends a call that waits for a key, and removes the key if no call needs it any more.
-// ownedRevision is the create revision of the key if the caller owns it now, or notOwned if the
-// call has failed. remove must delete the key from the store if it still has the given create
-// revision and number of writes.
+// endCall ends a call that waits for a key. ownedRevision is the create revision of the key if the
+// caller owns it now, or notOwned if the call has failed.
+//
+// The last call to end runs remove if this member has created the key and no caller owns it. remove
+// must delete the key from the store only if it still has the given create revision and its version
+// equals writes. Otherwise a call on another member may need the key.
 func (k *waitingKeys) endCall(key string, entry *waitingKey, ownedRevision int64, remove func(revision, writes int64)) {
 	if mustRemove := k.dropCall(key, entry, ownedRevision); !mustRemove {
 		return
@@ -315,6 +317,7 @@ func (s *Services) createAndWait(
 
 // shareKey lets the call r use found, a key that an earlier call has created. kv is the content of
 // that key. shareKey protects the key from removal by another member, and then calls r.onExisting.
+// It returns false if the key turns out to be deleted before it could be protected.
 func (s *Services) shareKey(
 	ctx context.Context, r waitRequest, entry *waitingKey, found lockqueue.QueueKey, kv *mvccpb.KeyValue,
 ) (stillExists bool, err error) {
@@ -390,8 +393,10 @@ func (s *Services) create(
 
 // retainKey ensures that no other member removes found, a key that an earlier call has created. If
 // that call was on another member and its caller gives up, the other member would remove the key.
-// retainKey prevents this by writing the key again, see waitingKeys. It returns false if the key no
-// longer exists.
+// But a member removes a key only if it has made all writes of the key itself. So retainKey writes
+// the key again, unless it is protected already.
+//
+// stillExists is false if that write finds that the key was deleted.
 func (s *Services) retainKey(
 	ctx context.Context, client *clientv3.Client, entry *waitingKey, found lockqueue.QueueKey,
 ) (stillExists bool, err error) {

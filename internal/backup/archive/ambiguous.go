@@ -311,8 +311,8 @@ func (c *Catalog) explainClocks(candidates []Candidate, w when.When) string {
 	for _, candidate := range candidates {
 		until, l := candidate.Plan.Until, findLine(c.Lines, candidate.Line)
 
-		// A plan that ends at a disputed time has Until.Before, the last entry that it can include.
-		// A plan that ends at an entry has Until.Index instead.
+		// endIndex is the last entry that the plan can include. That is Before if the plan ends at
+		// a time, and Index if it ends at an entry. The other field is 0.
 		endIndex := max(until.Before, until.Index)
 		if i := l.findClockNote(endIndex); i >= 0 {
 			difference = max(difference, l.Clocks[i].Latest.Sub(l.Clocks[i].Earliest))
@@ -322,8 +322,8 @@ func (c *Catalog) explainClocks(candidates []Candidate, w when.When) string {
 	var b strings.Builder
 	what, choose := "may mean several states", "choose one"
 
-	// By one clock, the time is before the archive begins, so the only candidate is the state by
-	// the other clock.
+	// A single candidate means that the time is before the archive's first state by one clock. The
+	// candidate is the state by the other clock.
 	if len(candidates) == 1 {
 		what, choose = "may be before the first state in the archive", "by the other clock it is this one"
 	}

@@ -354,8 +354,8 @@ func ParseSegment(name string) (s Segment, ok bool) {
 	return s, ok && s.Name() == name
 }
 
-// parseCheck parses text, the name of a checksum without its timeline and directory. The numbers
-// are in the order of Check.Name.
+// parseCheck parses the name of a Check of the timeline line, as Check.Name writes it. text is the
+// last part of that name, which has only the numbers.
 func parseCheck(line, text string) (c Check, ok bool) {
 	var n [5]uint64
 	if !splitName(text, "", n[:]) {

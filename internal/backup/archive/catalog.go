@@ -295,13 +295,14 @@ func (f *follower) next(from Position) (farthest Segment, found bool) {
 // errEnough is returned by the callback of a listing to end it early.
 var errEnough = errors.New("the listing has what is needed")
 
-// ReadEnds lists the new objects of an archive, without listing everything. lastSeen has the names
-// of the newest segments that the caller has seen, in ascending order. There must be at least one,
-// and at most one of each timeline. The timeline of lastSeen[0] is called the first timeline here.
-// The result has:
+// ReadEnds returns a partial catalog, from which the caller learns how an archive has grown without
+// listing all of it. lastSeen has the names of the newest segments that the caller has seen, in
+// ascending order. There must be at least one, and at most one of each timeline. The timeline of
+// lastSeen[0] is called the first timeline here. The result has:
 //   - of each timeline in lastSeen, the given segment and the later ones
 //   - all other timelines that began after the first timeline
-//   - of the first timeline, the full snapshots from full on, or all of them if full is nil
+//   - of the first timeline, the full snapshots from full on, or all of them if full is nil or
+//     belongs to another timeline
 //   - if audit is set, all segments of the first timeline since its newest full snapshot, so that
 //     the caller can see whether a segment is missing
 func ReadEnds(ctx context.Context, t Target, full *Full, lastSeen []string, audit bool) (*Catalog, error) {
@@ -321,9 +322,8 @@ func ReadEnds(ctx context.Context, t Target, full *Full, lastSeen []string, audi
 		return nil, err
 	}
 
-	// Make one listing for each segment in lastSeen. It begins at that segment, and stops where the
-	// timeline of the next such segment begins. So the older objects of that timeline are skipped.
-	// The last listing runs to the end of the archive.
+	// List the archive from lastSeen[0] to its end. On reaching the timeline of lastSeen[i+1], stop
+	// and begin a new listing at that segment, to skip the objects before it.
 	for i, segment := range lastSeen {
 		after := nameBefore(segment)
 		if i == 0 && audit {

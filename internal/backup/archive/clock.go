@@ -105,11 +105,13 @@ func (c *TrustedClock) Range(at time.Time) (earliest, latest time.Time) {
 // were when the clock of this machine showed at. The first reading is that of this machine.
 // memberCount is the number of all members.
 //
-// If more than half of the readings agree, and at least two, they decide. Otherwise Update calls
-// readTarget, and the clock of the target counts as one more. readTarget returns
-// errors.ErrUnsupported if the target has no clock. If there is still no majority, the last
-// decision stays. If there is no decision yet, and the first call is at least patience ago, Update
-// guesses.
+// A majority of clocks decides: more than half of them, and at least two. If the readings have no
+// majority, Update adds the clock of the backup's target, which it gets from readTarget. If there
+// is still none, the last decision stays. If there is no decision yet, Update guesses, but only
+// once patience has passed since its first call.
+//
+// readTarget must return errors.ErrUnsupported if the target has no clock. The only member of a
+// cluster then trusts its own clock.
 //
 // Update must not be called while the cluster has no quorum. Most members do not answer then, so it
 // could guess for lack of readings.
@@ -125,8 +127,9 @@ func (c *TrustedClock) Update(
 		return
 	}
 
-	// The only member of a cluster needs the target's clock for a majority, but reads that clock
-	// only once per targetInterval. In between, the member's own clock decides.
+	// The only member of a cluster needs the target's clock for a majority. It need not read that
+	// clock again for targetInterval, as long as its own clock agrees with an undisputed last
+	// decision.
 	own, isAlone := readings[0], memberCount == 1
 	if isAlone && c.isConfirmed(own, at) {
 		c.setAgreed(at, own)

@@ -108,11 +108,12 @@ func findNearest(i, n int, matches func(int) bool) int {
 	return -1
 }
 
-// readClusters finds out to which clusters the timelines without an origin belong. An origin is
-// missing if an early version wrote none, or if its object is lost. For each such timeline,
-// readClusters reads the header of a segment and sets Line.raft. If the header has a copy of the
-// origin, as most do, it sets Line.Origin too. It fails only if the target is unavailable or ctx
-// has ended.
+// readClusters reads the facts that identifyLines needs to assign a timeline without an origin to
+// its cluster. An origin is missing if an early version wrote none, or if its object is lost. For
+// each such timeline, readClusters sets Line.raft from the header of a segment. If the header has a
+// copy of the origin, as most do, it sets Line.Origin too.
+//
+// It fails only if the target is unavailable or ctx has ended.
 func (c *Catalog) readClusters(ctx context.Context, t Target) error {
 	if len(c.Lines) < 2 {
 		return nil // there are no timelines to tell apart
@@ -371,17 +372,17 @@ func (l *Line) findShared(s Segment) uint64 {
 		return 0 // s begins only after the last entry of l
 	}
 
-	// s has an entry at l's last index, but the name of s has no checksum for it. So the two
-	// entries count as equal if the raft cluster IDs and the terms are. Two unknown IDs would pass
-	// the caller's comparison without proving anything.
+	// s has an entry at l's last index, but the name of s has no checksum for that entry. Instead,
+	// the two entries count as equal if they have the same raft cluster ID and term. The caller
+	// compares the IDs, but its comparison proves nothing if both are unknown (0).
 	if isRaftIDUnknown := l.raft == 0; isRaftIDUnknown {
 		return 0
 	}
 
-	// A later term in s is accepted only if l ends at a later time than s. A wrong clock has then
-	// dated the end of l in the future, which made a new leader continue the log in a new timeline.
-	// Otherwise the later term may come from --force-new-cluster, whose log need not have the last
-	// entry of l.
+	// s can have a later term for two reasons. A wrong clock may have dated the end of l in the
+	// future, so that a new leader continued the same log in a new timeline. Then l ends at a later
+	// time than s, and the entry is shared. Or the term comes from --force-new-cluster, whose log
+	// need not have the last entry of l.
 	followsWrongClock := last.Term < s.Term && last.Time.After(s.Time)
 	if last.Term == s.Term || followsWrongClock {
 		return last.Index
@@ -444,12 +445,13 @@ func (f *finding) joinSpans() {
 //     members recognise their archive by this segment
 //
 // current is the timeline that the calling member writes, or empty. If it is given, only this
-// timeline and those that have led to it expire. Other clusters that still write their own
-// timelines, such as the original of a copied cluster, lose nothing.
+// timeline and those that have led to it expire. An older timeline that was still written after the
+// next one began is spared, and so are those before it. It may belong to a cluster that still runs,
+// such as the original of a copied cluster.
 //
 // until must be no later than the present, because a clock that was ahead may have dated entries in
-// the future. Where clocks contradicted each other, the times are those of the clock that was most
-// ahead, so that objects rather stay too long.
+// the future. Where the clocks disagreed, an object's age is taken from the clock that was most
+// ahead, so that no object expires too early.
 func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) []string {
 	lines := c.Lines
 	if current != "" {
@@ -505,20 +507,22 @@ func findNewestRestorable(lines []*Line) (newest time.Time) {
 }
 
 // appendExpired appends the names of the objects that are not needed to restore the timeline's
-// states after limit. dated is the same timeline with the times to compare, see datedBy.
+// states after limit. dated is l with its times corrected for clocks that disagreed (see datedBy).
+// It supplies the times to compare with limit, and l supplies the names.
 func (l *Line) appendExpired(names []string, dated *Line, limit time.Time) []string {
-	// The newest full snapshot from before the limit is needed to restore the states after the
-	// limit. Older objects are not. The newest segment stays, because members recognise their
-	// archive by it.
+	// Restoring the states after the limit needs the newest full snapshot from before the limit,
+	// but no older objects.
 	for _, f := range slices.Backward(dated.Fulls) {
 		if !dated.positionOf(f).Time.After(limit) {
+			// The newest segment always stays, because members recognise their archive by it.
 			allButNewest := l.Segments[:max(len(l.Segments)-1, 0)]
 			names = l.appendSuperfluous(names, allButNewest, f.Index)
 			break
 		}
 	}
 
-	// The newest End always stays, because it tells how far the timeline reached.
+	// An End records how far the timeline has reached. Those from before the limit expire, except
+	// the newest one.
 	for i, e := range l.Ends[:max(len(l.Ends)-1, 0)] {
 		if dated.Ends[i].Time.Before(limit) {
 			names = append(names, e.Name())

@@ -103,9 +103,10 @@ func (c *Cluster) FindAbandoned(lineID string) *Line {
 			continue // without a branch, no later timeline has left l behind
 		}
 
-		// l is abandoned if its revision rose after lastKept. But the name of a segment tells only
-		// the revision at its end, and 0 if that is unknown. So use the first known revision at or
-		// after lastKept. If l has a still higher one, keys changed after the branch.
+		// Keys changed after lastKept if l's revision rose after it. The revision at lastKept
+		// itself may be unknown, because a segment's name has only the revision at its end (or 0).
+		// The first known revision at or after lastKept stands in for it. So changes between
+		// lastKept and the end of that segment are not noticed.
 		i := slices.IndexFunc(l.Segments, func(s Segment) bool { return s.Index >= lastKept && s.Revision != 0 })
 		if i >= 0 && l.Segments[i].Revision < l.HighestRevision() {
 			return l

@@ -136,13 +136,15 @@ type finding struct {
 // write at least every few minutes, even without changes.
 const abandonedAfter = 30 * 24 * time.Hour
 
-// Plan finds what to read to restore the state that w names. Entries that change no key keep the
-// revision, so a revision means the last state that has it. A time means the last revision at or
-// before this time. choice limits the clusters and timelines that are searched.
+// Plan finds what to read to restore the state that w names. choice limits the clusters and
+// timelines that are searched.
+//
+// Several states can have the same revision, because only changes of keys raise it. A revision
+// means the last of these states. A time means the last revision at or before this time.
 //
 // The error is an [AmbiguousError] if several clusters or timelines have the state, or if a time
 // may mean several states because clocks contradicted each other. It is a [MissingError] if no
-// timeline has the state.
+// timeline has the state, unless choice.AllowMissing lets an earlier state stand in.
 func (c *Catalog) Plan(w when.When, choice Choice) (*Plan, error) {
 	until := Until{Revision: w.Revision, Time: w.Time}
 	if w.Point != "" {
@@ -228,9 +230,9 @@ func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 		if len(f.spans) > 0 {
 			hasFull = true // each span begins with a full snapshot
 
-			// In a search by revision or index, extend each timeline by the first segments of the
-			// timeline that continues it. A search by time must not do so, because a wrong clock
-			// can make the times of the two timelines overlap.
+			// The segments before a timeline's first full snapshot can be replayed only after the
+			// timeline that it continues, so add them to the last span of that one. A search by
+			// time must not do so, because a wrong clock can make the times of the two overlap.
 			if until.Revision != 0 || until.Index != 0 {
 				f.joinSpans()
 			}
@@ -285,13 +287,14 @@ func (c *Catalog) explainNothing(line string) error {
 
 // selectPossible returns the clusters that the user can mean. A cluster qualifies if one of its
 // spans has the wanted state, or if the cluster may have had that state although the archive lacks
-// it. If several qualify, those that had stopped long before the wanted time are left out.
+// it. If several qualify, those that had stopped long before the wanted time are left out, even if
+// none remains.
 func selectPossible(all []finding, until Until) []finding {
 	var possible []finding
 	for _, f := range all {
-		// A cluster cannot have had the state if it began after the wanted time, or has not reached
-		// the wanted revision. The revision is not tested if only one cluster was searched, so that
-		// Choice.AllowMissing can lead to its last state.
+		// Rule out a cluster that began after the wanted time, or has not reached the wanted
+		// revision. A single cluster stays even if it lacks the revision, because
+		// Choice.AllowMissing may then restore its last state instead.
 		beganTooLate := !until.Time.IsZero() && f.findBeginning().After(until.Time)
 		lacksRevision := until.Revision != 0 && len(all) > 1 && until.isAfter(f.highest())
 		mayHaveHadState := !beganTooLate && !lacksRevision
@@ -344,7 +347,7 @@ func (f *finding) highest() (p Position) {
 
 // selectSpans sets f.fitting to the spans that have the wanted state, and f.before to the last span
 // that ends before it. If no span has the wanted time, f.fitting gets the spans that end shortly
-// before that time.
+// before that time. A search for the newest state sets only f.fitting.
 func (f *finding) selectSpans(until Until) {
 	if until.isNewest() {
 		f.selectLatest()
@@ -352,7 +355,7 @@ func (f *finding) selectSpans(until Until) {
 	}
 
 	// Both maps have at most one span of each timeline. The spans in certain have the state. Those
-	// in probable end shortly before the wanted time, and none of their objects is known to be
+	// in probable end shortly before the wanted time, and no object after them is known to be
 	// missing.
 	certain, probable := map[*Line]span{}, map[*Line]span{}
 	isByTime := !until.Time.IsZero()
@@ -405,15 +408,14 @@ func withoutReplaced(spans map[*Line]span) map[*Line]span {
 	return kept
 }
 
-// addAbandoned handles a wanted time that falls into an abandoned timeline, which is one that
-// has not led to the running cluster (f.otherLines, set only with Choice.Current). It then sets
-// f.fitting to the nearest span of the running cluster's history, followed by the abandoned spans
-// that have the state. It does nothing unless the search is by time, and that time is after the
-// known end of the nearest span.
+// addAbandoned makes a search by time ambiguous if only an abandoned timeline covers that time. A
+// timeline is abandoned if it has not led to the running cluster. These timelines are in
+// f.otherLines, which is empty without Choice.Current.
 //
 // For example, a wrong restore from timeline A begins B, and a second restore from A begins C,
 // which runs now. B is abandoned, and neither A nor C covers its time. But clients saw the states
-// of B then, so the user may mean one of them.
+// of B then, so the user may mean one of them. f.fitting then gets the last span of A, followed by
+// the span of B.
 func (f *finding) addAbandoned(until Until) {
 	// own is the span that selectSpans has found in the running cluster's timelines: the fitting
 	// one, or else the last one before the state.

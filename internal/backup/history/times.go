@@ -68,8 +68,9 @@ type TimeIndex struct {
 	droppedInRow int
 
 	// lastSpanEnded says that the last span must not be extended, because the member has restarted
-	// since. The same revision then does not prove that nothing was written meanwhile:
-	// --force-new-cluster, or an old copy of the data directory, takes the cluster back to it.
+	// since, or spans of higher revisions were dropped. The same revision then does not prove that
+	// nothing was written meanwhile: --force-new-cluster, or an old copy of the data directory,
+	// takes the cluster back to it.
 	lastSpanEnded bool
 }
 
@@ -134,8 +135,11 @@ func (ti *TimeIndex) dropRevisionsAbove(revision int64) (dropped bool) {
 }
 
 // extendOrBegin stores a sample that is later than all others. It extends the last span if that has
-// the same revision and has not ended. Otherwise it begins a new span. isSecondSpan says that the
-// new span has the same revision as the one before. The caller holds mu.
+// the same revision. Otherwise it begins a new span. The caller holds mu.
+//
+// After a restart or a return to an earlier revision (ti.lastSpanEnded), other revisions may have
+// been current since the last span. The sample then begins a new span even if its revision is the
+// same, and isSecondSpan reports this case.
 func (ti *TimeIndex) extendOrBegin(at, revision int64) (isSecondSpan bool) {
 	n := len(ti.spans)
 	hasSameRevision := n > 0 && ti.spans[n-1].revision == revision
@@ -416,7 +420,8 @@ func castagnoli() *crc32.Table { return crc32.MakeTable(crc32.Castagnoli) }
 // Add rewrites and syncs the whole file instead if an appended record cannot express the change
 // (see TimeIndex.Add), if the file has grown too large, or if the last rewrite has failed.
 func (f *TimeFile) Add(now time.Time, revision int64) error {
-	lastSeen, lastRevision := f.Last()
+	// Remember the previous sample before the new one takes its place as the last.
+	previousAt, previousRevision := f.Last()
 	added, needsRewrite := f.TimeIndex.Add(now, revision)
 	if needsRewrite || f.stale || f.size >= f.sizeLimit() {
 		return f.rewrite()
@@ -431,12 +436,12 @@ func (f *TimeFile) Add(now time.Time, revision int64) error {
 		return nil
 	}
 
-	// The last sample of the previous revision may not be written yet. It says how long that
-	// revision was current.
-	hadSample := lastRevision != 0
-	isUnwritten := hadSample && lastSeen.UnixMilli() > f.written.to
-	if revision != lastRevision && isUnwritten {
-		if err := f.append(lastSeen.UnixMilli(), lastRevision); err != nil {
+	// If the revision has changed, the previous sample says how long the old one was current. Write
+	// that sample first, if the check above has skipped it in an earlier call.
+	hadSample := previousRevision != 0
+	isUnwritten := hadSample && previousAt.UnixMilli() > f.written.to
+	if revision != previousRevision && isUnwritten {
+		if err := f.append(previousAt.UnixMilli(), previousRevision); err != nil {
 			return err
 		}
 	}

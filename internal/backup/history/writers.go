@@ -154,9 +154,9 @@ type file struct {
 	Spans []span `json:"spans"`
 }
 
-// Save writes the index to a file, unless it is unchanged since the last call. It writes nothing
-// as long as the index has no auth user: a cluster that never used authentication needs no such
-// file.
+// Save writes the index to a file, unless it is unchanged since it was last loaded or saved. It
+// also writes nothing while no revision in the index names a user: a cluster that never used
+// authentication needs no such file.
 func (wi *WriterIndex) Save(fsys files.System, path string) error {
 	unsaved := wi.copyUnsaved()
 	if unsaved == nil {

@@ -343,13 +343,13 @@ func countRevisionsBelow(revisions []storedRevision, limit []byte) int {
 	return sort.Search(len(revisions), func(i int) bool { return bytes.Compare(revisions[i].key(), limit) >= 0 })
 }
 
-// scanRevisions calls fn with the key and value of each given revision, and skips removed ones. It
-// reads ahead bytes of the value log at a time, or a whole value if that is larger. more is false
-// if fn has ended the scan, or after an error.
+// scanRevisions calls fn with the key and value of each given revision, and skips removed ones.
+// Each read from the value log takes up to readAheadBytes, or a whole value if that is larger. more
+// is false if fn has ended the scan, or after an error.
 func (s *scratchSnapshot) scanRevisions(
-	revisions []storedRevision, ahead int64, fn func(key, value []byte) bool,
+	revisions []storedRevision, readAheadBytes int64, fn func(key, value []byte) bool,
 ) (more bool, err error) {
-	values := valueReader{log: s.values, ahead: ahead}
+	values := valueReader{log: s.values, ahead: readAheadBytes}
 	for _, r := range revisions {
 		if r.sub&removedBit != 0 {
 			continue

@@ -41,7 +41,7 @@ const (
 )
 
 // ReadKeys restores the data of a plan, calls fn for the keys of a range in ascending order, and
-// discards the data. It returns the restored state.
+// discards the data. The returned Point describes the state that the keys were read from.
 func ReadKeys(ctx context.Context, o Options, r Range, fn func(*mvccpb.KeyValue) error) (*Point, error) {
 	return o.run(ctx, func(ctx context.Context, eng engine.Engine) error {
 		s, err := state.Open(eng, state.Config{LoadOptions: mvcc.LoadOptions{MaxValueBytes: residentBytes}})
@@ -125,9 +125,9 @@ type replayedHistory struct {
 // addEntry records which revision an entry has written, when, and by which user. request is the
 // decoded request of the entry, or nil if it was not decoded.
 func (h *replayedHistory) addEntry(e *archive.Entry, request *pb.InternalRaftRequest) {
-	// If the revisions of the preceding entries are unknown, one of those entries may have written
-	// this revision, and so its writer is unknown. Read the flag before revisionTimes.addEntry
-	// resets it.
+	// e.Revision is the store's revision after the entry, even if the entry has written nothing. If
+	// the archive lacks the revision of the preceding entry, an earlier entry may therefore be the
+	// writer. Read followsUnknown first, because revisionTimes.addEntry changes it.
 	isWriterUnknown := h.followsUnknown
 	h.revisionTimes.addEntry(e)
 	if e.Revision <= h.writers.Last() {
@@ -213,9 +213,9 @@ func (h *replayedHistory) passVersion(
 // before, nil if there is none. engineKey is the engine's key of the new version. tombstone says
 // that the new version is a deletion, so that the next one has no version before it.
 //
-// The version before is still in the engine, for two reasons. If it was the key's newest version at
-// the last removal of compacted versions, that removal has kept it. And the next removal runs only
-// after passVersions.
+// The version before can be read from the engine even if it is compacted. The replay removes
+// compacted versions only after it has passed all versions so far to h.fn. A version in h.latest is
+// then the newest of its key, and a compaction keeps that one.
 func (h *replayedHistory) replaceLatest(
 	eng engine.Engine, engineKey, clientKey []byte, tombstone bool,
 ) (*mvccpb.KeyValue, error) {

@@ -183,9 +183,10 @@ func (o *Options) findEnd(ctx context.Context) (archive.Position, error) {
 // up to and including the one at end. It then calls use with the engine, removes the engine, and
 // returns the point that the replay has reached.
 //
-// A zero end tells runOnce to stop before the first entry that exceeds the plan's revision. If the
-// archive lacks the revision of that entry, the replay notices it only after applying it. runOnce
-// then does not call use, and returns a passedError with the position before the entry.
+// A zero end means that the last entry is not known yet. runOnce then stops before the first entry
+// that exceeds the plan's revision. If the archive lacks the revision of that entry, the replay
+// notices the excess only after applying the entry. runOnce then does not call use, and returns a
+// passedError with the position before the entry.
 func (o *Options) runOnce(
 	ctx context.Context, end archive.Position, use func(context.Context, engine.Engine) error,
 ) (point *Point, err error) {
@@ -202,8 +203,9 @@ func (o *Options) runOnce(
 	}
 	defer func() { err = describeSpace(errors.Join(err, eng.Close(), o.Files.RemoveAll(path)), o.Dir) }()
 
-	// A snapshot that contains its own name in the archive certainly belongs to the plan's
-	// timeline. Snapshots of early versions lack the name.
+	// The replay needs proof that the snapshot was not copied here from another timeline. One proof
+	// is that the snapshot contains the name under which it is archived. Snapshots of early
+	// versions do not. Plan.IsOwn is another proof.
 	containsName, err := o.importFull(ctx, eng)
 	if err != nil {
 		return nil, err
@@ -295,17 +297,19 @@ func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError)
 	return nil, nil
 }
 
-// locateEnd returns the position of the last entry of the plan. The names of segments tell in which
-// segment this entry is, and locateEnd reads that segment. exact is false if the plan ends at a
-// revision, and the revisions of the entries there are unknown, because they were recovered from a
-// raft log.
+// locateEnd finds the position of the last entry of the plan without a replay. It reads only the
+// segments whose names do not show that the plan includes all their entries.
+//
+// If the plan ends at a revision, the search can fail: entries that were recovered from a raft log
+// have no revision in the archive. locateEnd stops at the first such entry that it reads. exact is
+// then false, and end is only a lower bound.
 func (o *Options) locateEnd(ctx context.Context) (end archive.Position, exact bool, err error) {
 	end, exact = o.Plan.Full.Position, true
 	until := o.Plan.Until
 	isByRevision := until.Revision != 0
 	for _, s := range o.Plan.Segments {
-		// A segment need not be read if its name shows that it ends within the plan. Revision 0 in
-		// the name means unknown.
+		// A segment's name has the position of its last entry, with revision 0 if that is unknown.
+		// If the plan includes this position, it includes the whole segment.
 		isUndecided := isByRevision && s.Revision == 0
 		isWhollyIncluded := !isUndecided && !until.IsBefore(s.Position)
 		if isWhollyIncluded {
@@ -347,8 +351,8 @@ const (
 	revisionsDir = "revisions"
 )
 
-// lockScratch makes the directory for temporary files, and locks it against other restores. release
-// removes it.
+// lockScratch creates dir for the temporary files of a restore, and locks it against other
+// restores. release unlocks dir and removes it with those files.
 func lockScratch(fsys files.System, dir string) (release func() error, err error) {
 	if err := fsys.MkdirAll(dir, files.DirMode); err != nil {
 		return nil, describeSpace(fmt.Errorf("make the directory for temporary files: %w", err), dir)
@@ -425,8 +429,8 @@ func (w *spaceWriter) Write(b []byte) (int, error) {
 // checkSpace returns an error if the volume of a directory is nearly full.
 func checkSpace(fsys files.System, dir string) error { return checkRoom(fsys, dir, 0) }
 
-// checkRoom returns errNoSpace unless the volume of dir has room for a number of bytes and for a
-// reserve. The reserve stays free for a member on the same volume, see reservedBytes.
+// checkRoom returns errNoSpace if writing this many bytes to the volume of dir would leave too
+// little free space for a member on the same volume (see reservedBytes).
 func checkRoom(fsys files.System, dir string, bytes int64) error {
 	size, free, err := fsys.Space(dir)
 	if errors.Is(err, errors.ErrUnsupported) {

@@ -133,16 +133,18 @@ func (r *replayer) replaySegment(ctx context.Context, s *segment) (finished bool
 		return false, err
 	}
 
-	// Check that s continues the replayed entries and not another history. Its header names the
-	// previous segment, unless s is the first of its timeline. That name has the index and the
-	// checksum of that segment's last entry.
+	// Check that s continues the replayed entries and not another history. Unless s is the first
+	// segment of its timeline, its header has the name of the previous one, and that name contains
+	// the index and the checksum of its last entry. If the replay stands at that index, the
+	// checksums must agree. If s overlaps the replayed entries, the loop below checks it.
 	previous, isSegment := archive.ParseSegment(s.header.Previous)
 	if isSegment && previous.Index == r.last.Index && r.contradictsLast(previous.Checksum) {
 		return false, r.refuseHistory(s)
 	}
 
-	// s belongs to the timeline and continues the replayed data. So the full snapshot, with which
-	// the replay began, belongs to the timeline too. finish checks this flag.
+	// s belongs to the timeline. If it passes the checks above and below, it counts as proof that
+	// the full snapshot, with which the replay began, belongs there too. The flag can be set early,
+	// because a failed check ends the replay before finish reads it.
 	r.isFullOwn = true
 
 	for i := range s.entries {
@@ -200,10 +202,9 @@ func (r *replayer) refuseHistory(s *segment) error {
 // in these cases:
 //   - The turn is full.
 //   - The entry is a membership change, which must be the last entry of a turn.
-//   - The data after the entry is to be compared.
-//   - The entry may exceed the wanted revision.
-//
-// It then makes the comparison, or returns a passedError if the revision is exceeded.
+//   - A member has archived a checksum at this entry, or Options.Compare is a full snapshot at it.
+//     addEntry then compares the replayed data with these.
+//   - The entry may exceed the wanted revision. If it does, addEntry returns a passedError.
 func (r *replayer) addEntry(ctx context.Context, s *segment, e *archive.Entry, request *pb.InternalRaftRequest) error {
 	before := r.last
 
@@ -450,7 +451,8 @@ func (r *replayer) compareHere(ctx context.Context) error {
 }
 
 // compareChecksum compares the replayed keys with the checksum that a running member has computed
-// after the same entry. It counts the checksum if it is equal.
+// after the same entry. A match is counted in r.matchedChecks. A difference is an error unless
+// AcceptDifference is set. The checksum is skipped if the compacted revisions differ.
 func (r *replayer) compareChecksum(c archive.Check) error {
 	v := r.state.AcquireView()
 	defer v.Release()

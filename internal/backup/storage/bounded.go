@@ -71,8 +71,9 @@ func (t *BoundedTarget) Clock(ctx context.Context) (time.Time, error) {
 	return at, nil
 }
 
-// Open implements archive.Target. Reads of the content can hang too. So a goroutine makes them and
-// passes the content on through a pipe, whose reads end with the context.
+// Open implements archive.Target. A read of the object's content can hang just as the call can. So
+// a goroutine copies the content into a pipe, and the caller reads from that pipe. Such a read
+// returns when ctx ends or the target stalls.
 func (t *BoundedTarget) Open(ctx context.Context, name string) (io.ReadCloser, error) {
 	// w has the timers that report a silent target, and that end ctx if it stalls. They also time
 	// the reads of the content, so w outlives this call. reader.Close ends w.
@@ -87,7 +88,8 @@ func (t *BoundedTarget) Open(ctx context.Context, name string) (io.ReadCloser, e
 		return err
 	})
 
-	// The target owes no response until the caller reads. reader.Read then restarts the timers.
+	// Pause the timers until the caller reads, because only time spent waiting for the target
+	// counts. reader.Read restarts them.
 	w.pause()
 	if err != nil {
 		w.end()

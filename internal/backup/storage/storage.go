@@ -213,8 +213,8 @@ func (s *sealed) Create(ctx context.Context, name string, r io.Reader) error {
 	return s.Target.Create(ctx, name+encryptedEnd, encrypted)
 }
 
-// Open implements archive.Target. An object may be stored encrypted or not. The more likely name is
-// tried first.
+// Open implements archive.Target. A plain object is stored under name, and an encrypted one under
+// name with the suffix encryptedEnd. Open tries both names, and returns the plain content.
 func (s *sealed) Open(ctx context.Context, name string) (io.ReadCloser, error) {
 	// Without any key, the object is probably not encrypted, so try the plain name first. If only
 	// the encrypted object exists, openEncrypted fails with an error that asks for the key.

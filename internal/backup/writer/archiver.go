@@ -214,8 +214,8 @@ func (a *Archiver) Run(ctx context.Context) error {
 			a.fulls.waiting = append(a.fulls.waiting, order)
 			a.round.retryAt = time.Time{}
 		case <-a.Spool.Ready():
-			// The spool has enough entries for a segment of the maximum size. Ask step for a short
-			// round, see the type round.
+			// The spool has enough entries for a segment of the maximum size. Ask step to archive
+			// that segment without waiting for the next ordinary round.
 			a.round.isShort = true
 		case <-ticker.C:
 		}
@@ -277,8 +277,8 @@ var errCorrupt = errors.New(
 
 // archive runs a round if one is due. It lists the new objects of the archive, and decides whether
 // this member has to write. If so, it archives the missing entries, and starts a full snapshot if
-// one is due. In both cases it may then write an archive.End, which tells a restore how far the
-// archive reaches.
+// one is due. Even a member that archives no entries may write an archive.End, which tells a
+// restore how far the archive reaches.
 func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 	if a.Member.IsCorrupt() {
 		return errCorrupt
@@ -294,9 +294,9 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 	}
 	a.reportClock(now)
 
-	// Go on only if an ordinary round is due, or Run has requested a short one because the spool
-	// has enough entries for a full segment. Only the leader, or the member that stands in for it,
-	// runs short rounds.
+	// Go on if an ordinary round is due. Between ordinary rounds, Run sets round.isShort when the
+	// spool has enough entries for a full segment. Only the leader, or the member that stands in
+	// for it, then goes on to archive that segment.
 	if a.isDue(now) {
 		a.round.isShort = false // an ordinary round is due, which archives those entries too
 	} else if runsShortRound := a.round.isShort && a.leads(); !runsShortRound {
@@ -406,10 +406,10 @@ func (a *Archiver) openTarget(ctx context.Context) error {
 	a.target, a.uploads = bound(), bound()
 	a.clockTarget.Store(bound())
 
-	// Continue from the progress file, which may be a minute old. The next listing of the archive
-	// corrects the position in it. But no listing can correct Recipients and RenewAfter, because it
-	// does not show for whom objects were encrypted. So these two keep their values from memory if
-	// the target is the same as before.
+	// Continue from the progress file, which may be a minute old. An outdated position does no
+	// harm, because the next listing of the archive corrects it. A listing does not show for whom
+	// objects were encrypted, so it cannot correct Recipients and RenewAfter. Keep their newer
+	// values from memory, unless those belong to another target.
 	current := saved
 	if a.known.Target == saved.Target {
 		current.Recipients, current.RenewAfter = a.known.Recipients, a.known.RenewAfter

@@ -174,10 +174,11 @@ func (d *Driller) step(ctx context.Context, now time.Time) {
 	}
 }
 
-// decideDrill decides whether this member has to run a drill that is due. If not, obstacle is the
-// reason to show in the status. It is empty if another member is running the drill, or if the
-// leader leaves the drill to a follower that reports no obstacle. others and askErr are the results
-// of AskMembers.
+// decideDrill decides whether this member has to run a drill that is due. others are the reports of
+// the other members, and askErr names the members that did not answer.
+//
+// If mustRun is false, obstacle says what prevents the drill, for display in the status. It is
+// empty if nothing is wrong: another member is running the drill, or is expected to run it.
 func (d *Driller) decideDrill(
 	target string, others []DrillReport, askErr error, now time.Time,
 ) (mustRun bool, obstacle string) {
@@ -228,10 +229,12 @@ func (d *Driller) claim(ctx context.Context) bool {
 	return false
 }
 
-// try runs a drill that restores the state with the point ID point from the archive target. It
-// saves the result in the status and in resultFile. If the drill is canceled or skipped, the
-// previous result stays. claim must have set the status to running, and try resets it.
-func (d *Driller) try(ctx context.Context, target, point string, began time.Time) {
+// try runs one drill: it restores a state from the archive, and compares it with the members' data.
+// target is the URL of the archive, and pointID names the state. try saves the result in the status
+// and in resultFile. If the drill is canceled or skipped, the previous result stays.
+//
+// The caller must have set the status to running with claim. try clears that when it returns.
+func (d *Driller) try(ctx context.Context, target, pointID string, began time.Time) {
 	defer d.change(func(s *DrillStatus) { s.Running = false })
 
 	// Postpone the next drill on disk before the restore begins. Otherwise a drill that gets the
@@ -240,7 +243,7 @@ func (d *Driller) try(ctx context.Context, target, point string, began time.Time
 	d.saveResult(d.Status().DrillResult) // the file gets d.pause beside the unchanged result
 
 	start := time.Now()
-	restored, err := d.restore(ctx, target, point)
+	restored, err := d.restore(ctx, target, pointID)
 	took := time.Since(start)
 	d.pause = pause{} // the member has survived the drill
 

@@ -92,10 +92,14 @@ func (d *Driller) findObstacle() string {
 	return ""
 }
 
-// restore runs the command "backup verify" for a point of the archive. The command loads the second
-// newest full snapshot and replays the entries after it. At the position of the newest full
-// snapshot, it compares the replayed data with that snapshot. The error is a skipError if the drill
-// says nothing about the archive. The caller sets Restored.At.
+// restore tests that the archive at the URL target can be restored. point is the point ID of the
+// archive's newest state. restore returns the revision and the time of the restored state, and
+// leaves Restored.At to the caller. A skipError means that the test could not be completed, and
+// says nothing about the archive.
+//
+// The command "backup verify" does the work in a temporary directory. It loads the second newest
+// full snapshot and replays the entries after it. When the replay reaches the newest full snapshot,
+// the command compares the data with that snapshot.
 func (d *Driller) restore(ctx context.Context, target, point string) (*Restored, error) {
 	scratch := filepath.Join(d.Dir, scratchDir)
 	if err := errors.Join(RemoveScratch(d.Files, d.Dir), d.Files.MkdirAll(scratch, files.DirMode)); err != nil {
@@ -210,8 +214,8 @@ func (d *Driller) runProgram(ctx context.Context, args []string) ([]byte, error)
 				kill(skipError(excess))
 			}
 		case <-ctx.Done():
-			// exec.CommandContext kills the process. Wait only for a limited time, see
-			// leaveTimeout.
+			// exec.CommandContext kills the process. A process that is blocked in a file system
+			// does not end even then, so the wait is limited.
 			patience := time.NewTimer(leaveTimeout)
 			defer patience.Stop()
 			select {
@@ -238,9 +242,12 @@ func (d *Driller) findExcess(pid int) string {
 	return ""
 }
 
-// explainExit returns the error of a process that runProgram has not killed. err is the result of
-// waiting for it, and printed its error output. The error is a skipError if the process could not
-// test the archive. Otherwise the archive cannot be restored, or differs from the members' data.
+// explainExit turns the exit of "backup verify" into the error of the drill, nil after a success.
+// It is not meant for a process that runProgram has killed. err is the result of Cmd.Wait, and
+// printed is the text on the process's standard error.
+//
+// A skipError means that the process could not test the archive. Any other error means that the
+// archive cannot be restored, or differs from the members' data.
 func explainExit(err error, printed string) error {
 	var exit *exec.ExitError
 	switch {

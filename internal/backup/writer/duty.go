@@ -135,13 +135,13 @@ func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Dur
 	return a.decideIfOverdue(ctx, now, missing, isRequested)
 }
 
-// decideIfOverdue reports whether this member begins the first timeline, although that is the
-// leader's job. It does so only for a requested full snapshot, if the timeline is overdue and the
-// cluster has no leader. In other cases, an overdue timeline causes errNotShared, unless the leader
-// is known to have no target.
+// decideIfOverdue decides for a member that finds no timeline and waits for the leader to begin
+// one. It reports whether this member begins the timeline itself. missing is how long the oldest
+// change has waited, and isRequested says whether a request for a full snapshot waits.
 //
-// The timeline is overdue once a change or the request has waited for takeoverAfter. missing is how
-// long the oldest change has waited, and isRequested says whether there is a request.
+// The member keeps waiting if the leader is known to have no target, or if neither the change nor
+// the request has waited for takeoverAfter. Otherwise it begins the timeline if there is a request
+// and the cluster has no leader. In the remaining cases the error is errNotShared.
 func (a *Archiver) decideIfOverdue(
 	ctx context.Context, now time.Time, missing time.Duration, isRequested bool,
 ) (writes bool, err error) {

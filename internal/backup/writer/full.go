@@ -68,10 +68,12 @@ var (
 // fullPause is how long to wait after a full snapshot has failed. Each attempt reads all data.
 const fullPause = time.Minute
 
-// startFull begins to upload a full snapshot if one is due and no other upload is in progress. The
-// upload runs in a goroutine, and finishFull takes its result in a later step. The same goroutine
-// removes expired objects, and archives a checksum of the data after a successful upload. Errors of
-// these two tasks are only logged and counted.
+// startFull begins to upload a full snapshot if one is due, this member has a timeline to write,
+// and no other upload is in progress. The upload runs in a goroutine, and finishFull takes its
+// result in a later step.
+//
+// That goroutine also removes expired objects, and archives a checksum of the data after a
+// successful upload. Errors of these two tasks are only logged and counted.
 func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 	// After a failed upload, the next one waits until retryAt, unless an administrator requests it.
 	isRequested := len(a.fulls.waiting) > 0
@@ -88,8 +90,9 @@ func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 	case isRequested:
 		reason = dueOnRequest
 	case a.needsRenewal() && a.line.end.Index > a.known.RenewAfter:
-		// The archive's encryption keys have changed, and the new keys need a full snapshot. It
-		// counts only if its index is above RenewAfter, so it waits for such an entry.
+		// The encryption keys have changed, and objects up to the index RenewAfter may use the old
+		// ones. A restore with only the new keys needs a full snapshot above that index, so the
+		// upload is due once the timeline has passed it.
 		reason = dueByKeys
 	}
 	if reason == notDue {
@@ -165,7 +168,10 @@ func (a *Archiver) finishFull(now time.Time) {
 	} else if isSameTimeline := a.line != nil && a.line.end.Line == r.full.Line; isSameTimeline {
 		// The member still writes the timeline for which it began the upload.
 		a.adoptFull(&r.full, a.fulls.job.size)
-		a.recordCaughtUp(now) // the next round finds newer changes, if there are any
+
+		// The snapshot has archived the changes up to its index, so the backup counts as up to
+		// date. If newer changes are missing, the next round records that.
+		a.recordCaughtUp(now)
 	}
 
 	a.status.setFull(r)
@@ -315,7 +321,7 @@ func (u *uploader) newFull(data *Snapshot) (archive.Full, error) {
 	return full, nil
 }
 
-// uploadCompressed stores data as the full snapshot with a name, and returns the number of
+// uploadCompressed stores data in the target under the given name, and returns the number of
 // compressed bytes. A goroutine compresses the data and writes it into a pipe, from which the
 // upload reads, so the snapshot needs no disk space.
 func (u *uploader) uploadCompressed(ctx context.Context, name string, data io.Reader) (int64, error) {
@@ -377,9 +383,9 @@ func (u *uploader) uploadCheck(ctx context.Context) error {
 	return createNote(ctx, u.target, check.Name(), "")
 }
 
-// removeExpired removes the objects that are older than the retention period. If the credentials do
-// not permit removals, it only logs that: an operator can remove the objects with other
-// credentials.
+// removeExpired removes the objects that are no longer needed to restore the states within the
+// retention period. If the credentials do not permit removals, it only logs that: an operator can
+// remove the objects with other credentials.
 //
 // The retention period is counted back from the time of the previous full snapshot, and not from
 // the present time. Otherwise a clock that has jumped into the future since that snapshot would let

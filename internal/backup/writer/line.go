@@ -141,7 +141,7 @@ func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin,
 	}
 
 	// clusterInArchive is "" if the archive lacks the point's timeline. If this member has never
-	// seen a segment here either, its data was restored from another archive.
+	// seen a segment in this archive either, the point belongs to another archive.
 	_, hasSeenSegment := archive.ParseSegment(a.known.Last)
 	if clusterInArchive == "" && !hasSeenSegment {
 		return newCluster, nil
@@ -174,9 +174,10 @@ func (a *Archiver) findBranchPoint(ctx context.Context) (branchPoint, error) {
 	}
 
 	if last, ok := archive.ParseSegment(a.known.Last); ok {
-		// This member knows a timeline, but its log does not continue it. If lostEnd is set, other
-		// members have extended the timeline to that index, whose entry this member no longer has.
-		// Otherwise the member's data counts as restored to an earlier state.
+		// This member has seen a timeline, but cannot show that its log continues it. There are two
+		// explanations. If lostEnd is set, other members have extended the timeline to that index,
+		// and this member no longer has that entry to compare. Otherwise, assume that this member's
+		// data was restored to an earlier state.
 		wasExtended := a.survey.lostEnd != 0
 		return branchPoint{
 			from:       archive.PointID{Line: last.Line, Index: max(last.Index, a.survey.lostEnd)},
@@ -364,35 +365,36 @@ func (a *Archiver) confirmEnd(ctx context.Context) (bool, error) {
 	return missing == nil, err
 }
 
-// findHole checks that no segment is missing between the newest full snapshot and the end of this
-// member's timeline, found. Changes after such a hole cannot be restored. If there is a hole,
-// findHole sets found.gaplessFrom to an index after it, which makes a new full snapshot due. It
-// also logs and counts the hole, unless an earlier round knew of one.
+// findHole looks for a hole in this member's timeline: a missing segment after the newest full
+// snapshot. Changes after a hole cannot be restored. findHole records the result in
+// own.gaplessFrom, so that a new full snapshot is due if there is a hole. It also logs and counts
+// the hole, unless an earlier round knew of one.
 //
-// l is the archive's listing of the timeline. It must have at least one segment, and include all
-// stored segments since the newest full snapshot.
-func (a *Archiver) findHole(l *archive.Line, found *line) {
-	last, ranges := l.Segments[len(l.Segments)-1], l.Ranges()
-	if len(ranges) == 0 || found.full == nil {
+// own is the timeline, and listed is the archive's listing of it. listed must have at least one
+// segment, and include all stored segments since the newest full snapshot.
+func (a *Archiver) findHole(listed *archive.Line, own *line) {
+	last, ranges := listed.Segments[len(listed.Segments)-1], listed.Ranges()
+	if len(ranges) == 0 || own.full == nil {
 		return // there is no full snapshot, or this member has not reached its entry yet
 	}
 
 	lastRestorable := ranges[len(ranges)-1].To.Index
 	if lastRestorable >= last.Index {
-		// Nothing is missing, so lower gaplessFrom to the first entry after the full snapshot.
-		found.gaplessFrom = min(found.gaplessFrom, found.full.Index+1)
+		// Nothing is missing, so the segments have no gap at least from the full snapshot on.
+		own.gaplessFrom = min(own.gaplessFrom, own.full.Index+1)
 		return
 	}
 
 	// There is a hole somewhere before the last segment, so only that segment counts as gapless.
-	found.gaplessFrom = last.First
+	own.gaplessFrom = last.First
 
-	// Report the hole only once. a.known.First is gaplessFrom as the previous round has left it.
-	if isReported := lacksBase(a.known.First, found.full); isReported {
+	// Report the hole only once. a.known.First is the gaplessFrom of the previous round. If that
+	// already shows a gap after the full snapshot, the hole is not new.
+	if isReported := lacksBase(a.known.First, own.full); isReported {
 		return
 	}
 
 	a.status.addGap()
 	a.Logger.Warn("objects of the backup are missing; a full snapshot follows",
-		zap.Stringer("target", a.target), zap.String("line", l.ID), zap.Uint64("first-missing", lastRestorable+1))
+		zap.Stringer("target", a.target), zap.String("line", listed.ID), zap.Uint64("first-missing", lastRestorable+1))
 }

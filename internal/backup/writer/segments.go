@@ -29,13 +29,14 @@ type segmentMemory struct {
 // member always keeps it.
 const retainedBytes = 1 << 20
 
-// writeSegments archives the entries that the timeline lacks. If there is no timeline, or if its
-// end is in the future because of a wrong clock, it begins one. It ends by saving the progress, see
-// saveProgress.
+// writeSegments archives the entries that the timeline lacks, and saves the progress. It begins a
+// new timeline if there is none, or if a wrong clock has put the end of the current one into the
+// future. If the spool is empty, it only appends an entry to the raft log.
 func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 	spooled := a.Spool.Extent()
 	if spooled.IsEmpty() {
-		// A segment needs an entry. So append one to the raft log, which the next round archives.
+		// A segment needs at least one entry. The next round archives the one that is appended
+		// here.
 		return a.appendEntry(ctx)
 	}
 
@@ -210,9 +211,9 @@ func (a *Archiver) checkEmpty(ctx context.Context) error {
 // entry at firstIndex. A full snapshot follows later.
 //
 // Members recognise their timeline by the last entry of a segment, so the first segment should end
-// with an entry that no other cluster can have. Unless the entry at firstIndex is such an entry,
-// beginLine first appends one to the raft log. Without a leader it cannot append, and goes on
-// without one.
+// with a unique entry: one that no other cluster can have. If the entry at firstIndex is not
+// unique, beginLine first appends a unique one to the raft log. It skips this step if the cluster
+// has no leader.
 func (a *Archiver) beginLine(ctx context.Context, firstIndex uint64, now time.Time) error {
 	first, err := a.readSpooled(firstIndex) // nil if the spool lacks the entry; writeSegment then fails
 	if err != nil {
@@ -257,8 +258,8 @@ func (a *Archiver) beginLine(ctx context.Context, firstIndex uint64, now time.Ti
 // writeSegment archives one segment, which begins with the spool's entry at the index first. After
 // the upload, it advances the timeline and trims the spool.
 //
-// Unless evenIfUnchanged is set, it omits a segment that would reach the end of the spool and whose
-// entries change nothing.
+// If the segment would have all remaining entries of the spool, and none of them changes anything,
+// writeSegment writes nothing and returns nil. evenIfUnchanged makes it write that segment too.
 func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time, evenIfUnchanged bool) error {
 	run, err := a.Spool.ReadInto(&a.memory.read, first, segmentBytes)
 	if err != nil {
@@ -268,9 +269,9 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 		return fmt.Errorf("the spool has lost entry %d", first)
 	}
 
-	// Shorten the run. All entries of a segment must have been applied with the settings in its
-	// header. The segment should also end with a unique entry, see Run.UpToUnique. At least one
-	// entry remains, because settingsEnd is above first, and UpToUnique never empties a run.
+	// End the segment before the settings change, because its header has one set of settings for
+	// all its entries. If possible, end it with an entry that no other cluster can have, see
+	// Run.UpToUnique. Both cuts leave at least one entry.
 	settings, settingsEnd := a.Spool.SettingsOf(first)
 	run = run.Before(settingsEnd).UpToUnique()
 	last := &run.Entries[len(run.Entries)-1]
@@ -314,7 +315,8 @@ func (a *Archiver) writeSegment(ctx context.Context, first uint64, now time.Time
 		a.memory = segmentMemory{}
 	}
 
-	// The segment is stored. Only now may the timeline advance, because followLine trims the spool.
+	// The segment is stored, so the timeline advances to it. followLine then drops the archived
+	// entries from the spool.
 	a.status.addUpload(int64(size))
 	a.reportGap(a.line.end.Index, first)
 	beginsLine, followsGap := a.line.gaplessFrom == 0, first > a.line.end.Index+1
@@ -338,8 +340,8 @@ func (a *Archiver) encodeSegment(s archive.Segment, settings SpoolSettings, reco
 	content.Reset()
 	a.memory.writer.Stored = a.load.isBusy // a busy member does not compress
 	if a.load.isBusy {
-		// The size is known without compression. The extra bytes are for the headers of the segment
-		// and its blocks.
+		// Uncompressed content has a predictable size, so allocate it at once. The extra bytes are
+		// for the headers of the segment and its blocks.
 		content.Grow(len(records) + len(records)/1000 + 1000)
 	}
 	if err := a.memory.writer.Write(content, h, records); err != nil {
@@ -370,8 +372,9 @@ type clockWatch struct {
 	future   condition   // the timeline ends in the future
 }
 
-// reportClock logs when the clock of this machine begins to contradict the time of the archive, and
-// when it agrees again.
+// reportClock logs changes in the state of the clocks. It warns if no majority of clocks agrees, or
+// if the clock of this machine differs from the majority's time. It also logs when both faults have
+// ended.
 func (a *Archiver) reportClock(now time.Time) {
 	ahead, was := a.Clock.Ahead(now), a.clocks.reported
 	a.clocks.reported = clockReport{isWrong: ahead.Abs() > archive.ClockTolerance, isDisputed: a.Clock.IsDisputed()}
@@ -494,8 +497,8 @@ func (a *Archiver) findUncertainty(entries []archive.Entry, lastWrong uint64, no
 	first, last := entries[0].Index, entries[len(entries)-1].Index
 	noted, lineEnd := a.clocks.noted, a.line.end.Time
 
-	// Prepare a note that applies from the first entry on. Its time is the trusted time of the
-	// round, or the end of the timeline if that is later.
+	// Prepare a note that applies from first on. Its time serves as the present below: it is the
+	// trusted time of the round, or the end of the timeline if that is later.
 	note := a.describeClocks(first-1, now)
 	present := note.Time
 	sinceLineEnd := present.Sub(lineEnd)
@@ -503,23 +506,24 @@ func (a *Archiver) findUncertainty(entries []archive.Entry, lastWrong uint64, no
 	switch {
 	case a.Clock.IsDisputed():
 		// No majority of clocks agrees now, so the times of all entries are uncertain. A new note
-		// is needed unless the range in the timeline's last note covers the present disagreement.
+		// is needed unless the last one already allows for about as much disagreement.
 		return uncertainty{last: last, needsNote: !noted.covers(newClockNoted(note)), note: note}
 
 	case noted.isDisputed():
 		// A majority agrees again, but the first entries may still be dated by a wrong clock. The
 		// last note keeps applying to these entries, so no new one is needed.
 		//
-		// If the wrong clock was ahead, it dated entries in the future, and lastWrong is the last
-		// of them. If it was behind, findBehind finds the last entry that it dated. noted.latest
-		// bounds how far it was behind: no clock was further ahead of the archived time.
+		// A clock that was ahead has dated entries in the future, and lastWrong is the last of
+		// them. A clock that was behind has dated them too early, which findBehind detects. It can
+		// have been behind by up to noted.latest, the lead of the fastest clock over the archived
+		// time.
 		return uncertainty{last: max(lastWrong, findBehind(entries, present, noted.latest))}
 
 	case !lineEnd.IsZero() && sinceLineEnd > archive.ClockTolerance:
-		// The clocks agree, but one may have been wrong when it dated the entries up to lastWrong.
-		// The true and the corrected time of such an entry both lie between lineEnd and the
-		// present. So they can differ by sinceLineEnd in either direction, which is more than the
-		// tolerance.
+		// The clocks agree, but the entries up to lastWrong may have corrected times, which are
+		// guesses. Both the guess and the true time lie between lineEnd and the present, so the
+		// guess can be off by sinceLineEnd in either direction. The note says so with a range
+		// of sinceLineEnd around the present.
 		//
 		// If lastWrong is 0, no time is uncertain, and the note is ignored.
 		note.Earliest, note.Latest = lineEnd, present.Add(sinceLineEnd)
@@ -531,10 +535,10 @@ func (a *Archiver) findUncertainty(entries []archive.Entry, lastWrong uint64, no
 	return uncertainty{}
 }
 
-// endUncertainPeriod writes a note that times are certain again, from the first of entries that has
-// a certain time. lastUncertain is the index of the last entry with an uncertain time, 0 if there
-// is none. Nothing is written if the timeline is in no uncertain period, or if the period covers
-// all of entries.
+// endUncertainPeriod writes a note that the times of the entries after lastUncertain are certain
+// again. lastUncertain is the index of the last of entries with an uncertain time, 0 if there is
+// none. It writes nothing if the timeline's last note already says that times are certain, or if
+// all of entries have uncertain times.
 func (a *Archiver) endUncertainPeriod(ctx context.Context, entries []archive.Entry, lastUncertain uint64) error {
 	first, last := entries[0].Index, entries[len(entries)-1].Index
 	firstCertain := max(lastUncertain+1, first)
@@ -542,7 +546,7 @@ func (a *Archiver) endUncertainPeriod(ctx context.Context, entries []archive.Ent
 		return nil
 	}
 
-	// Equal times in a note mean that the clocks agree.
+	// A note applies to the entries after its index. Its equal times mean that the clocks agree.
 	at := entries[firstCertain-first].Time
 	return a.writeClockNote(ctx, archive.ClockNote{
 		Line:     a.line.end.Line,

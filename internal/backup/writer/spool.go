@@ -113,8 +113,7 @@ func OpenSpool(o SpoolOptions, logged []*raftpb.Entry, applied uint64) *Spool {
 		s.store.discard(err)
 	}
 
-	// The spool must have no gap, so it starts over if the log begins too late to continue it. The
-	// store also needs the end of the log, to give the entries up to there the time o.LogTime.
+	// The spool must have no gap, so it starts over if the log begins too late to continue it.
 	if n := len(logged); n > 0 {
 		if s.store.last.Index+1 < logged[0].GetIndex() {
 			// The missing entries were archived, or the member got a snapshot instead of them.
@@ -122,6 +121,8 @@ func OpenSpool(o SpoolOptions, logged []*raftpb.Entry, applied uint64) *Spool {
 				"restarting the spool of the backup, because the raft log no longer has the entries that follow it")
 			s.store.clear()
 		}
+
+		// Record where the log ends. The store gives the entries up to there the time o.LogTime.
 		s.store.logged = archive.Position{Index: logged[n-1].GetIndex(), Term: logged[n-1].GetTerm(), Time: o.LogTime}
 	}
 
@@ -175,10 +176,12 @@ func (s *Spool) Skip(index uint64) {
 	s.queue.turns = append(s.queue.turns, Turn{skipped: index})
 }
 
-// Run takes queued turns and writes entries to files, until ctx ends.
+// Run writes the entries of queued turns to files in the background, until ctx ends. Before it
+// returns, it writes all remaining entries. It also removes the files that the store emptied at
+// least retireInterval ago.
 func (s *Spool) Run(ctx context.Context) error {
 	s.setRunning(true)
-	defer s.Sync() // writes the last entries, and calls the waiting function, see CallWhenDurable
+	defer s.Sync() // also ends the wait of CallWhenDurable's callers
 	defer s.setRunning(false)
 
 	ticker, retire := time.NewTicker(syncInterval), time.NewTicker(retireInterval)
@@ -194,9 +197,9 @@ func (s *Spool) Run(ctx context.Context) error {
 		case <-s.wake:
 			s.write(noEntries) // only moves the queued turns into the store's memory
 		case <-ticker.C:
-			// Entries get their time when they leave the queue. So they stay there while the
-			// trusted time is unknown. If the queue reaches wakeBytes meanwhile, the case above
-			// takes them nevertheless.
+			// The store stamps entries with the trusted time when it takes them from the queue. So
+			// leave them queued while that time is unknown. Only a queue that reaches wakeBytes is
+			// emptied regardless, by the case above.
 			if s.store.Clock.IsKnown() {
 				s.write(agedEntries)
 			}
@@ -208,8 +211,8 @@ func (s *Spool) Run(ctx context.Context) error {
 // they are lost, and the spool is empty.
 func (s *Spool) Sync() { s.write(allEntries) }
 
-// write moves all queued turns into the store, and writes the selected entries to files. It then
-// notifies a caller of CallWhenDurable whose entries the raft log may now drop. It signals Ready if
+// write moves all queued turns into the store's memory, and writes the selected entries from there
+// to files. If a function given to CallWhenDurable is now due, write calls it. It signals Ready if
 // the entries in memory fill a segment of the archive.
 func (s *Spool) write(selected selection) {
 	s.mu.Lock()

@@ -212,9 +212,11 @@ func (s *store) write(turns []Turn, selected selection) {
 	}
 
 	if s.failed {
-		// Entries were lost, and the disk may still be failing. Entries that waited in memory could
-		// be archived before the next failure drops their successors. Each failure would then leave
-		// another gap in the archive. So write them now: if that fails, the store stays empty.
+		// After a failure, keep no entries in memory until a write to the disk has succeeded.
+		// Entries in memory can be archived. If the disk still failed, the archive would get some
+		// entries, lose the next ones, and so gain a gap with each failure. If all entries are
+		// written at once, the store stays empty while the disk fails, and the archive gets only
+		// one gap.
 		selected = allEntries
 	}
 

@@ -42,8 +42,8 @@ func (s *segment) selectPart(from uint64, maxBytes int) (begin, end mark) {
 		begin = s.marks[next-1]
 	}
 
-	// The wanted entry begins before s.marks[next]. So it is enough to read up to the first mark
-	// that is at least maxBytes after s.marks[next].
+	// The exact offset of the wanted entry is unknown, but it is below that of s.marks[next].
+	// Counting maxBytes from that mark therefore never yields too few bytes.
 	if next < len(s.marks) {
 		limit := s.marks[next].offset + int64(maxBytes)
 		if i := sort.Search(len(s.marks), func(i int) bool { return s.marks[i].offset >= limit }); i < len(s.marks) {
@@ -128,8 +128,8 @@ func (b *Buffer) decode(
 		records = records[size:]
 	}
 
-	// Bytes remain if a crash has left an incomplete record in the file. Cut them off, so that the
-	// records of the next read follow directly.
+	// Bytes remain if a crash has left an incomplete record in the file. Cut them off b.content, so
+	// that the records that are added next follow the last entry directly.
 	b.content = b.content[:len(b.content)-len(records)]
 	return 0
 }
@@ -144,8 +144,11 @@ func (b *Buffer) run(maxBytes int) Run {
 	return r
 }
 
-// read implements Spool.ReadInto. It reads older entries from files, and then the newest ones from
-// memory. If a file is damaged, it drops that file and all earlier ones, and returns errDamaged.
+// read returns consecutive entries from the index from on, for Spool.ReadInto. Their records have
+// at most maxBytes, unless the first one alone is larger. The result uses the memory of b.
+//
+// Older entries come from files, and the newest ones from memory. If a file is damaged, read drops
+// that file and all earlier ones, and returns errDamaged.
 func (s *store) read(b *Buffer, from uint64, maxBytes int) (Run, error) {
 	b.reset()
 	for i, g := range s.segments {
@@ -194,8 +197,8 @@ func (s *store) readSegment(b *Buffer, seg *segment, from uint64, maxBytes int) 
 	begin, end := seg.selectPart(from, maxBytes)
 	records := b.grow(int(end.offset - begin.offset))
 
-	// A missing file and a short file are damage. They leave zeros in records, so that decode
-	// reports the first missing entry.
+	// A missing or short file counts as damage. The bytes that could not be read are zeroed, here
+	// or by readPart, so that decode fails at the first missing entry.
 	switch err := s.readPart(seg, records, begin.offset); {
 	case errors.Is(err, fs.ErrNotExist):
 		clear(records)

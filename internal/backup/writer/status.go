@@ -171,9 +171,9 @@ func (b *statusBoard) setFull(r fullResult) {
 	})
 }
 
-// updateStatus records the result of a round in the status, together with the archiver's present
-// state. It logs when rounds begin to fail and when they succeed again. err is the error of the
-// round, nil if it succeeded.
+// updateStatus copies the archiver's present state into the status after a round of archiving. err
+// is the error of the round, nil if it succeeded. updateStatus logs when rounds begin to fail and
+// when they succeed again.
 func (a *Archiver) updateStatus(err error) {
 	a.status.change(func(s *Status) {
 		s.Errors = Errors{} // the errors that persist are set again below and in reportError
@@ -183,16 +183,17 @@ func (a *Archiver) updateStatus(err error) {
 		a.status.lastSegment = a.known.Last
 		a.status.drillPoint = "" // no drill is possible, unless a point is set below
 
-		if a.line != nil {
+		if a.line != nil { // the archive has a timeline that this member's log continues
 			s.Cluster, s.Line, s.Archived = a.line.origin.Cluster, a.line.end.Line, newPoint(a.line.end.Position)
 			s.Oldest = nil
 			if a.line.full != nil {
 				s.LastFull, s.Oldest = newPoint(a.line.full.Position), newPoint(a.oldestFull().Position)
 			}
 
-			// Offer the last archived entry as the point for a drill (a trial restore), see
-			// Replayable. A drill compares its data with the newest full snapshot on the way to the
-			// point, so that snapshot must not be newer. isReplayable implies a.line.full != nil.
+			// A drill (a trial restore) loads an older full snapshot and replays up to the last
+			// archived entry. On the way it compares its data with a.line.full, the newest full
+			// snapshot. So both snapshots must exist (isReplayable), and the archived entries must
+			// reach the newest one.
 			if a.line.isReplayable && a.line.full.Index <= a.line.end.Index {
 				a.status.drillPoint = a.line.point().String()
 			}

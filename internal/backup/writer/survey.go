@@ -210,10 +210,10 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 		return found, isAudit, nil
 	}
 
-	// The partial listing is not enough, so list the whole archive. Either the last known segment
-	// is gone, because it is lost or has expired while this member was down. Or the cluster of the
-	// timeline is unknown, because an earlier version began it without an origin. Only the whole
-	// archive tells the cluster then.
+	// The partial listing is not enough, so list the whole archive. There are two possible reasons:
+	//   - The last known segment is gone. It is lost, or has expired while this member was down.
+	//   - The cluster or the origin of the timeline is unknown, as when an earlier version of
+	//     Dolmen began the timeline without an origin.
 	if found, err = archive.ReadCatalog(ctx, a.target); err != nil {
 		return nil, false, err
 	}
@@ -258,8 +258,8 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 
 	if found != nil {
 		if err := a.joinBeginnings(ctx, catalog, found); err != nil {
-			// joinBeginnings may have failed to store an origin. If the last round has failed too,
-			// the target may be full, so the leader removes expired objects.
+			// The write of the origin may have failed because the target is full. If the previous
+			// round has failed too, the leader tries to free space by removing expired objects.
 			if a.round.lastFailed() && a.Member.IsLeader() {
 				a.makeRoom(ctx, found, now)
 			}
@@ -287,10 +287,9 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 		a.survey.auditPause = auditInterval * time.Duration(1+len(listed.Segments)/segmentsPerInterval)
 	}
 
-	// Record the oldest full snapshot for the status, if the listing has all of them. listed.Fulls
-	// is not empty, because it contains found.full. Also record the newest known one, so that all
-	// are listed again when that changes.
-	if a.listsAllFulls(isAudit) && found.full != nil {
+	// Only a listing of all full snapshots shows the oldest one, which the status reports.
+	// newestFull lets listsAllFulls ask for another such listing when a.known.Full changes.
+	if a.listsAllFulls(isAudit) && found.full != nil { // found.full is one of listed.Fulls
 		a.survey.oldest, a.survey.newestFull = listed.Fulls[0], a.known.Full
 	}
 
@@ -332,14 +331,15 @@ func (l *line) inheritReplayable(before *line) {
 	l.isReplayable = l.full != nil && hasOlderFull
 }
 
-// recordSurvey stores the results of a survey in a.survey: its time, what it found about the newest
-// timeline of the archive, and whether a timeline may be this cluster's although none has matched.
-// The caller must have updated a.line. Unless the round is a short one, recordSurvey also restarts
-// the wait for the next ordinary round.
+// recordSurvey stores in a.survey the time of a survey, what it found about the archive's newest
+// timeline, and whether this cluster may have a timeline that this member could not identify. The
+// caller must have updated a.line.
+//
+// In an ordinary round (see the type round), recordSurvey also restarts the wait for the next one.
 func (a *Archiver) recordSurvey(catalog *archive.Catalog, d doubts, now time.Time) {
-	// A timeline may be this cluster's although none has matched, if the member lacks the entries
-	// for the comparison. It then lets another member write first (see mustYield). There are two
-	// such cases:
+	// If no timeline has matched, the reason may be that this member lacks the entries for the
+	// comparison. It then lets another member write first (see mustYield). There are two such
+	// cases:
 	//   - The spool has dropped the last entry of a timeline.
 	//   - The spool is empty, so that every timeline seems to be ahead of this member.
 	a.survey.mayHaveLine = false
@@ -420,13 +420,17 @@ func (a *Archiver) findLine(ctx context.Context, c *archive.Catalog) (*line, dou
 }
 
 // compareLine decides whether this member's raft log continues a timeline. The name of a segment
-// identifies its last entry, so compareLine compares that with the same entry in the spool,
-// beginning with the newest segment. If that one does not match, the result says why.
+// identifies the segment's last entry. compareLine compares that entry with the spool's entry at
+// the same index, beginning with the newest segment.
 //
-// A match is a proof only if the entry is unique, or if the member has recognised the segment
-// before. Other entries, such as a new leader's empty one, can be equal in several clusters. So
-// compareLine goes back through the segments until it finds a proof or a mismatch. If it finds
-// neither, it reads the newest segment, and compares the last unique entry in it.
+// Equal entries are not always a proof: some entries, such as a new leader's empty one, occur in
+// several clusters. They are a proof if the entry is unique to one cluster, or if the member
+// already knows the segment as part of its own history (isRecognised). So compareLine goes back
+// through the segments until it finds a proof or a mismatch. If it finds neither, it downloads the
+// newest segment and compares the last unique entry in it.
+//
+// The result is matchAhead if the timeline ends after this member's last entry, and matchLost if
+// the member lacks the entries to decide.
 func (a *Archiver) compareLine(ctx context.Context, l *archive.Line) (logMatch, error) {
 	applied := a.Spool.Extent().Last.Index
 	for i, end := range slices.Backward(l.Segments) {
@@ -437,10 +441,10 @@ func (a *Archiver) compareLine(ctx context.Context, l *archive.Line) (logMatch, 
 		isRecognised, isNewest := a.isRecognised(end), i == len(l.Segments)-1
 		match := compareHistory(end, entry, isRecognised, applied)
 
-		// Two results decide nothing, so the loop continues with the previous segment. One is a
-		// match of an entry that another cluster can have too. The other is the loss of an older
-		// entry, after the newest segment has matched. entry is not nil in isWeakMatch, because
-		// only a recognised segment matches without an entry.
+		// Two results decide nothing, so the loop continues with the previous segment:
+		//   - The entries are equal, but another cluster can have this entry too. (entry is not nil
+		//     here, because only a recognised segment matches without one.)
+		//   - The newest segment had such a weak match, and the spool lacks this older entry.
 		isWeakMatch := match == matchYes && !isRecognised && !entry.IsUnique()
 		isOlderEntryLost := match == matchLost && !isNewest
 		if !isWeakMatch && !isOlderEntryLost {
@@ -521,8 +525,9 @@ func nameLaterEnds(c *archive.Catalog, line string) (names []string) {
 	return names
 }
 
-// describeLine returns the state that this member needs to continue the timeline l. l may have only
-// the newest objects of the timeline. It must have a segment.
+// describeLine returns what this member needs to continue a timeline: its end, its origin, the
+// index from which it has no gap, and its newest full snapshot. l is the timeline's listing in c.
+// It may lack older objects, but must have at least one segment.
 func (a *Archiver) describeLine(c *archive.Catalog, l *archive.Line) *line {
 	last := l.Segments[len(l.Segments)-1]
 	found := &line{end: last}
@@ -544,11 +549,12 @@ func (a *Archiver) describeLine(c *archive.Catalog, l *archive.Line) *line {
 	}
 	found.gaplessFrom = findRun(knownFirst, l.Segments)
 
-	// Take the newest full snapshot whose entry the timeline or this member has reached.
+	// Take the newest full snapshot, but skip those that are ahead of both the timeline and this
+	// member. They were probably copied here from another timeline.
 	reached := max(last.Index, a.Spool.Extent().Last.Index)
 	n := len(l.Fulls)
 	for n > 0 && l.Fulls[n-1].Index > reached {
-		n-- // a full snapshot that is ahead of the timeline was probably copied here from another one
+		n--
 	}
 	if n > 0 {
 		found.full = &l.Fulls[n-1]

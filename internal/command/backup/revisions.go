@@ -81,12 +81,13 @@ func IsFresh(first int64, now time.Time) bool {
 // higher revisions. If p does not raise the revisions at all, it prints only a note. If there is no
 // reason to warn, it prints UseOnceNote for an ID that the operator has supplied (isGivenID).
 //
-// Used revisions are no error, because a correct restore can find them too. All machines of a
-// cluster are restored from the same point ID, and the first machines may already archive new
-// revisions before the last machine is restored.
+// It only warns, because a correct restore can look like a repeated one. All machines of a cluster
+// are restored from the same point ID, and the first machines may already archive new revisions
+// before the last machine is restored.
 func (a *Archive) WarnOfUsedRevisions(p *Point, isGivenID bool, now time.Time) {
-	freshID := p.ID
+	freshID := p.ID // the same data, but with the bump that a restore would choose now
 	freshID.Bump = a.chooseBump(p.Revision, now)
+
 	if p.ID.Bump == 0 { // the restore does not raise the revisions
 		fmt.Fprintf(a.Warnings, "Note: if the cluster went on after this state, this restore %s.\n", RepeatsRevisions)
 		return

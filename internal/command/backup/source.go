@@ -310,7 +310,8 @@ func (a *Archive) explainClocks(e *archive.AmbiguousError) string {
 			text += ", of cluster " + DescribeCluster(c.Cluster)
 		}
 
-		// The time is ambiguous, so the command line names the state by its point ID instead.
+		// The time is ambiguous, so the command line names the state by its point ID instead. That
+		// ID also says by how much a restore raises the revisions (Bump).
 		id := archive.PointID{Line: c.Line, Index: c.Last.Index, Bump: a.chooseBump(c.Last.Revision, time.Now())}
 		flag, value := a.nameState(id.String())
 		text += "\n  dolmen " + command.ShellQuote(SetFlag(a.Args, flag, value))

@@ -152,8 +152,9 @@ func (p *program) runMember(
 	// settings as they were read, without these defaults.
 	asRead := *cfg
 
-	// newTriggers installs a handler for SIGHUP, which then causes a reload. But on a terminal and
-	// without a configuration file, SIGHUP has to end the member, as in etcd.
+	// SIGHUP usually causes a reload: newTriggers installs its handler. A member on a terminal and
+	// without a configuration file gets no handler, so that closing the terminal ends it, as it
+	// ends etcd.
 	var triggers reloadTriggers // the zero value never fires
 	endsOnHangup := cfg.File.Path == "" && p.Terminal
 	if !endsOnHangup {

@@ -46,15 +46,16 @@ func checkDefaultDataDir(given *config.Config, dir string) error {
 	return nil
 }
 
-// formerDataDirs returns the directories that this member may have used before its settings changed
-// or got lost.
+// formerDataDirs returns the paths at which this member may have kept its data before its settings
+// changed or got lost. They are guesses: a path need not exist or be a directory.
 func formerDataDirs(given *config.Config) (dirs []string) {
-	// A configuration file replaces all flags and variables, including --data-dir.
+	// A configuration file makes the member ignore --data-dir, which may have been in effect before
+	// the file was added.
 	if given.IgnoredDataDir != "" {
 		dirs = append(dirs, given.IgnoredDataDir)
 	}
 
-	// This working directory suggests that the systemd unit or the container image runs the member.
+	// The systemd unit and the container image run the member in the parent of packagedDataDir.
 	if wd, err := os.Getwd(); err == nil && wd == filepath.Dir(packagedDataDir) {
 		dirs = append(dirs, packagedDataDir)
 	}
@@ -65,9 +66,9 @@ func formerDataDirs(given *config.Config) (dirs []string) {
 		dirs = append(dirs, name+".etcd")
 	}
 
-	// The default directory is NAME.etcd in the working directory. So if the member may have had
-	// another name, each entry there is a candidate. That is not assumed for a member that the
-	// operator has named, because the entries may belong to other members.
+	// The default directory is NAME.etcd in the working directory. A member without a configured
+	// name may have had another name before, so every entry there is a candidate. A member with a
+	// configured name skips this search, because the entries may belong to other members.
 	isUnnamed := given.Name == config.Default().Name
 	takesHostName := isUnnamed && len(given.Join) > 0     // which changes with each container
 	mayHaveLostName := isUnnamed && given.File.Path != "" // the file may have lost that line

@@ -105,8 +105,8 @@ func (c *Client) findMembers(ctx context.Context) (*clientv3.MemberListResponse,
 		strings.Join(causes, ", "))
 }
 
-// connect creates a client for one URL, and returns the member list that it gets there. On success
-// the client stays in c.etcd. After an error c.etcd is nil.
+// connect connects c.etcd to the URL u, and returns the member list that it gets there. c.etcd must
+// be nil before the call, and is nil again after an error.
 func (c *Client) connect(ctx context.Context, u string) (*clientv3.MemberListResponse, error) {
 	if err := c.checkListens(ctx, u); err != nil {
 		return nil, err
@@ -193,7 +193,7 @@ func (c *Client) ReadCluster(ctx context.Context) (*Cluster, error) {
 
 	// A member's lag is measured against the highest log index of all members. But the log grows
 	// while the members are asked one after the other, so those asked first would seem to lag.
-	// Therefore the loop ignores entries that are newer than firstStatus.
+	// To prevent that, read one member's log index now. The loop caps all log indexes at this one.
 	firstStatus, err := c.requestStatus(ctx, c.etcd.Endpoints()[0])
 	if err != nil {
 		return nil, fmt.Errorf("ask %s how it is: %w", c.etcd.Endpoints()[0], err)

@@ -196,7 +196,8 @@ func (r *Runner) trackProgress(seen *Cluster, s Step) error {
 
 	limit, stalledFor := time.Duration(r.Plan.Timeout), time.Since(r.stall.since)
 	if stalledFor <= limit {
-		// A stall that lasts longer than ErrorTimeout is no error yet, but is printed once.
+		// Tell the user once why the run is still waiting. ErrorTimeout only serves as the delay of
+		// that message.
 		if stalledFor > r.ErrorTimeout && !r.stall.isPrinted {
 			r.stall.isPrinted = true
 			r.Print(fmt.Sprintf("%s: so far %s; this ends after %v", s, m.describeStall(r.ErrorTimeout), limit))
@@ -213,9 +214,11 @@ func (r *Runner) trackProgress(seen *Cluster, s Step) error {
 	}
 }
 
-// executeStep runs the member's command for a step, or changes the membership. Before it adds a
-// member, it runs the member's clear command once. A failed stop is only a warning, because the
-// member has been removed from the cluster before.
+// executeStep carries out one step. For Start and Stop it runs the member's command from the plan.
+// For Add, Remove, Promote and HandOver it sends a request to the cluster. Other steps do nothing.
+//
+// Before an Add, the member's clear command runs, unless it has succeeded in an earlier attempt. A
+// failed Stop is only a warning, because the member has already been removed from the cluster.
 func (r *Runner) executeStep(ctx context.Context, seen *Cluster, s Step) error {
 	m, limit := &s.Member, time.Duration(r.Plan.Timeout)
 	settings := r.Client.joinEnvironment(m, seen)

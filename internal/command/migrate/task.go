@@ -85,7 +85,8 @@ type Task struct {
 	started, stopped map[string]bool // names of the members that this run has started or stopped
 }
 
-// RecordStep records that a step was executed.
+// RecordStep records that a step was executed. It keeps what NextStep cannot see in the cluster:
+// which members this run has started or stopped, and which lost members it has removed.
 func (t *Task) RecordStep(s Step) {
 	if t.started == nil {
 		t.started, t.stopped = map[string]bool{}, map[string]bool{}
@@ -98,7 +99,7 @@ func (t *Task) RecordStep(s Step) {
 	case Remove:
 		delete(t.started, s.Member.Name) // if the member joins again, it needs another start
 		if slices.Contains(t.Lost, s.Member.Name) {
-			t.stopped[s.Member.Name] = true // a lost member does not have to be stopped
+			t.stopped[s.Member.Name] = true // so that no Stop step follows for a lost member
 
 			// The name leaves Lost, or the member would be removed again if it joins anew. The
 			// slice is cloned because Forecast's copy of the task shares it.
@@ -164,8 +165,8 @@ func (m *MemberState) isOlderThan(version string) bool {
 }
 
 // NextStep returns the next step for a cluster in this state. Its error is a *BlockedError. The
-// order of the checks decides the order of the steps: a replacement that has begun is completed
-// before the next one begins.
+// order of the checks decides the order of the steps: a move that has begun is completed before the
+// next one begins.
 func (t *Task) NextStep(c *Cluster) (Step, error) {
 	// Lost members are removed first. s.Action is "" if the cluster has no lost member.
 	if s, err := t.removeLost(c); err != nil || s.Action != "" {
@@ -179,8 +180,8 @@ func (t *Task) NextStep(c *Cluster) (Step, error) {
 	// is still there. That member has to leave before another learner is promoted.
 	hasExtraVoter := c.countVoters() > t.wantedVoters(c)
 
-	// Look for a replacement that has begun. leaves and joins are nil if that member is not in the
-	// cluster.
+	// Look for a move that has begun. leaves is the old member and joins its replacement. Each is
+	// nil if it is not in the cluster.
 	for _, m := range t.Moves {
 		leaves, joins := c.findMember(&m.Leaves), c.findMember(&m.Joins)
 		if leaves == nil && !t.needsNoStop(m.Leaves.Name) { // the member was removed, but may still run
@@ -339,10 +340,13 @@ func (t *Task) lagError(c *Cluster, m *MemberState, planned *PlannedMember) erro
 		"%s %s", planned.Name, c.describeLag(m))
 }
 
-// checkPlan returns an error if the plan seems to be wrong. It looks for moves of which neither
-// member is in the cluster, although the leaving one was neither stopped by this run nor declared
-// lost. Such a move is an error if the cluster has a member that the plan does not name, or if all
-// moves are like that. Otherwise the task can continue, and add the replacement.
+// checkPlan returns an error if the plan seems to have wrong peer URLs, or to be meant for another
+// cluster.
+//
+// The sign of both is a missing member: one that is to be replaced, but is gone for no known reason
+// and has no replacement in the cluster. It may simply have been removed earlier, so checkPlan
+// accepts it unless the cluster has a member that the plan does not name, or all members to be
+// replaced are missing.
 func (t *Task) checkPlan(c *Cluster) error {
 	unplanned := t.unplannedMembers(c)
 	missing := 0
@@ -404,8 +408,9 @@ func (t *Task) promotionStep(c *Cluster, m *PlannedMember, seen *MemberState) (S
 	return s, nil
 }
 
-// nextToJoin returns the next member to add, or nil. Replacements of lost members come first, and
-// the replacement of the leader comes last.
+// nextToJoin returns the next member to add, or nil if all have joined. A replacement comes first
+// if the member that it replaces has already left the cluster, as a lost one has. The replacement
+// of the leader comes last.
 func (t *Task) nextToJoin(c *Cluster) (next *PlannedMember) {
 	// The member with the lowest rank joins first.
 	const (

@@ -30,9 +30,11 @@ const (
 )
 
 // compareKeys compares the keys of both clusters at a revision, page by page, and returns how many
-// keys it has compared. It reads at most maxPages pages, and reports its progress after each one.
-// Errors: ErrDiverged if any field of a key differs, ErrCompacted if a cluster has compacted the
-// revision.
+// keys it has compared. It reports its progress between pages. After maxPages pages it stops
+// without an error, even if keys remain.
+//
+// Errors: ErrDiverged if only one cluster has a key or any field of a key differs, ErrCompacted if
+// a cluster has compacted the revision.
 func (m *mirror) compareKeys(ctx context.Context, revision int64, maxPages int) (keys int, err error) {
 	defer func() { m.compared = 0 }() // later progress reports must not show this comparison
 
@@ -48,7 +50,8 @@ func (m *mirror) compareKeys(ctx context.Context, revision int64, maxPages int) 
 			return 0, fmt.Errorf("read the keys of the new cluster: %w", err)
 		}
 
-		// The pages may differ in length, because readPage may have lowered pageKeys in between.
+		// Compare only as many keys as both pages have. Even with equal clusters the second page
+		// can be shorter, because readPage may have lowered pageKeys for it.
 		inBoth := min(len(oldPage.Kvs), len(newPage.Kvs))
 		for i, kv := range oldPage.Kvs[:inBoth] {
 			if !proto.Equal(kv, newPage.Kvs[i]) {
@@ -166,9 +169,9 @@ func (m *mirror) compareUsers(ctx context.Context) error {
 // authentication is the entry in accounts that tells whether authentication is on.
 const authentication = "authentication"
 
-// describeAccounts returns a description of each user and each role, and whether authentication is
-// on. The keys are "user NAME", "role NAME" and authentication. Equal accounts have equal
-// descriptions.
+// describeAccounts describes the users and roles of a cluster in texts that are equal for equal
+// accounts. The result maps "user NAME" to the user's roles, "role NAME" to the role's permissions,
+// and the constant authentication to "on" or "off".
 func describeAccounts(ctx context.Context, client *clientv3.Client) (map[string]string, error) {
 	status, err := client.AuthStatus(ctx)
 	if err != nil {

@@ -46,10 +46,10 @@ func (m *mirror) runCutOver(ctx context.Context) error {
 	return nil
 }
 
-// fenceAndCompare does the cut-over. It waits until the new cluster has nearly caught up, and
-// fences the old one unless NoFence is set, so that clients cannot write there. Then it waits until
-// the new cluster has everything, compares both, and renews the leases of the new one. After an
-// error it lifts its fence again.
+// fenceAndCompare does the cut-over. It waits until the new cluster has nearly caught up. Unless
+// NoFence is set, it then fences the old cluster: it raises a NOSPACE alarm there, so that puts are
+// refused. It waits until the new cluster has everything, compares the keys and users of both, and
+// renews the leases of the new one. After an error it lifts its fence again.
 func (m *mirror) fenceAndCompare(ctx context.Context) (res *Result, err error) {
 	m.step = "following before the cut-over"
 	isCloseEnough := func() bool {
@@ -170,7 +170,7 @@ func (f *fence) check(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	// Take the time before the request, because the fence may be set while the answer is in flight.
-	// Round(0) selects the wall clock, as in ensureAbsent.
+	// Round(0) selects the wall clock, which keeps counting while the machine is suspended.
 	asked := time.Now().Round(0)
 	alarms, err := f.cluster.AlarmList(ctx)
 	if err != nil {

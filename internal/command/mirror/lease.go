@@ -351,9 +351,10 @@ func (l *leaseMatcher) grantOnlyInOld(ctx context.Context, round *matchRound) er
 	return nil
 }
 
-// endOnlyInNew revokes leases that only the new cluster has, if they have no keys and have ended in
-// the old cluster (see endEmpty). It leaves foreign leases alone. Once the round has reached
-// maxLeaseChanges, it only counts the remaining leases in round.differing.
+// endOnlyInNew handles the leases that only the new cluster has. It skips those that are known to
+// be foreign. Each other lease is revoked, marked as foreign, or left for a later round (see
+// endEmpty), and counts as one of the round's maxLeaseChanges. The leases that are left, or exceed
+// that limit, are counted in round.differing.
 func (l *leaseMatcher) endOnlyInNew(ctx context.Context, round *matchRound) error {
 	for id := range round.inNew {
 		switch {
@@ -460,10 +461,12 @@ func (m *mirror) grantMissingLeases(ctx context.Context, revisions []revision) {
 	}
 }
 
-// grantLeasesFor grants each lease to which a revision attaches keys. That does no harm if the new
-// cluster has the lease already. After a temporary error, it pauses and continues with the next
-// lease. If a lease is still missing, the write of the revision fails, and writeRevision calls
-// grantLeasesFor again.
+// grantLeasesFor grants in the new cluster each lease to which revision r attaches keys. That does
+// no harm if the lease exists already.
+//
+// It returns only errors that a retry cannot mend. After a temporary error it skips the lease, so a
+// nil result does not mean that all leases exist. The write of r then fails, and writeRevision
+// calls grantLeasesFor again.
 func (m *mirror) grantLeasesFor(ctx context.Context, r revision) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
@@ -477,7 +480,7 @@ func (m *mirror) grantLeasesFor(ctx context.Context, r revision) error {
 		const evenIfEnded = true // the revision needs the lease even if it has ended in the old cluster
 		switch err := m.leases.grant(ctx, id, evenIfEnded); {
 		case err == nil:
-		case errors.Is(err, errFenced): // the new cluster has refused nothing, so this needs no explanation
+		case errors.Is(err, errFenced): // final too, but not a refusal by the new cluster
 			return err
 		case isFinal(err) || isRefused(err):
 			return m.explainRefusal(r, err)

@@ -133,11 +133,13 @@ func Run(ctx context.Context, o Options) error {
 	defer m.leases.disconnect()
 	defer m.pipeline.close()
 
-	// The leases are renewed as long as m runs, which may be longer than ctx.
+	// The keeper renews the leases of the new cluster until m.run returns. It ignores the end of
+	// ctx, because m.run may still be cleaning up then. When the keeper is stopped, it renews every
+	// lease a final time, so that the clients or the next mirror have the whole TTL to take over.
 	keeperCtx, stopKeeper := context.WithCancel(context.WithoutCancel(ctx))
 	var (
 		keeper   sync.WaitGroup
-		renewErr error // of the last renewal
+		renewErr error // of the final renewal
 	)
 	keeper.Go(func() { renewErr = newLeaseKeeper(to, m.leases.foreign).run(keeperCtx) })
 	err = m.run(ctx)
@@ -145,7 +147,7 @@ func Run(ctx context.Context, o Options) error {
 	keeper.Wait()
 
 	switch {
-	case err != nil: // an error of the mirror itself matters more than one of the last renewal
+	case err != nil: // an error of the mirror itself matters more than renewErr
 		return err
 	case renewErr == nil:
 		return nil
@@ -328,9 +330,10 @@ func (m *mirror) followWatch(ctx context.Context, enough func() bool) error {
 	defer cancel()
 	m.lastHeard = time.Now()
 
-	// The watch normally begins with the first revision that the new cluster lacks. At the mirror's
-	// start it begins one earlier, with m.revision. writeRevisions compares the keys of that
-	// revision in both clusters, as a proof that they have one history.
+	// The watch normally begins with the first revision that the new cluster lacks. Until the
+	// mirror has verified that both clusters have one history, it begins one earlier, so that
+	// writeRevisions can compare the keys of m.revision in both. That revision may have no events
+	// (mayMiss), because they were compacted or the store was empty.
 	g := gatherer{next: m.revision + 1}
 	if m.unverified {
 		g = gatherer{next: m.revision, mayMiss: true}

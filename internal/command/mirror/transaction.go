@@ -97,9 +97,10 @@ func nestOps(ops []*pb.RequestOp) []*pb.RequestOp {
 // countFunc returns how many keys the new cluster has from first to last, both included.
 type countFunc func(first, last []byte) (int64, error)
 
-// shortTransaction returns a compact request that repeats the changes of a revision. The request
-// has no conditions. If consecutive events delete all keys of a range in ascending order, it has
-// one deletion of that range instead. The only errors are those of count.
+// shortTransaction returns a compact request, without conditions, that repeats the changes of a
+// revision. If consecutive events delete all keys of a range in ascending order, one deletion of
+// that range replaces them. shortTransaction calls count to check that the range has no other keys
+// in the new cluster, and fails only if count does.
 func shortTransaction(r revision, count countFunc) (*pb.TxnRequest, error) {
 	var puts [][]byte // the keys that the revision puts; no deleted range may contain one
 	for _, e := range r.events {
@@ -266,7 +267,8 @@ func pipelineTransactions(revisions []revision) []*pb.TxnRequest {
 		}
 
 		if i > 0 {
-			// The previous revision has exactly one event, or the chain would have ended with it.
+			// The previous revision has exactly one event, because one with more ends the chain
+			// (see below).
 			previous := revisions[i-1].events[0]
 			key := string(previous.GetKv().GetKey())
 
@@ -301,25 +303,25 @@ func appliedCondition(e *mvccpb.Event) *pb.Compare {
 		TargetUnion: &pb.Compare_ModRevision{ModRevision: revision}}
 }
 
-// writePipelined writes the first few of the revisions to the new cluster. It sends all their
-// transactions before it waits for the responses, and returns how many revisions it has written.
-// The result may be 0, for example after an error or if revisions has only one element. The caller
-// then writes the first revision without the pipeline.
+// writePipelined writes the first few of the revisions to the new cluster, at most pipeline.window
+// of them. It sends all their transactions before it waits for the responses, and returns how many
+// revisions it has written. The result may be 0, for example after an error or if revisions has
+// only one element. The caller then writes the first revision without the pipeline.
 func (m *mirror) writePipelined(ctx context.Context, revisions []revision) (written int) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	p := m.pipeline
 	txns := pipelineTransactions(revisions[:min(p.window, len(revisions))])
 	if len(txns) < 2 { // a single transaction gains nothing from the pipeline
-		// p.window limits the transactions in flight. It grows here too, or it would stay at 1
-		// for ever once it has shrunk that far.
+		// A window of 1 always leads here. Widen it, or the pipeline would never be used again.
 		p.window = min(p.window+1, maxPipeline)
 		return 0
 	}
 
 	// No revision may be written after another mirror has fenced the old cluster for a cut-over.
-	// Both errors can be dropped, because the caller then writes without the pipeline, checks the
-	// fence again, and reports its own errors.
+	//
+	// An error of this check or of connect is dropped. The caller then writes without the pipeline,
+	// which checks the fence again and reports its own errors.
 	if m.fence.ensureAbsent(ctx) != nil || p.connect(ctx) != nil {
 		return 0
 	}
@@ -364,8 +366,11 @@ func (m *mirror) sendPipelined(ctx context.Context, txns []*pb.TxnRequest, revis
 }
 
 // readPipelined reads the responses to the calls of sendPipelined. It reads all of them, also after
-// a failure, so that no transaction stays in flight. written counts the transactions before the
-// first one that was not applied. anyFailed says that a call has returned an error.
+// a failure, so that no transaction stays in flight. streams[i] is the call for revisions[i].
+//
+// written is the number of leading transactions that have succeeded and created the expected
+// revision. anyFailed reports whether a call has returned an error. A transaction whose conditions
+// do not hold is no error.
 func readPipelined(streams []grpc.ClientStream, revisions []revision) (written int, anyFailed bool) {
 	for i, stream := range streams {
 		var res pb.TxnResponse

@@ -203,11 +203,13 @@ func (m *mirror) explainRefusal(r revision, err error) error {
 		r.number, err)
 }
 
-// awaitOutcome finds out whether a request without a response was applied, so that the caller does
-// not send it twice. It first waits a little, so that a request in flight arrives. Then it waits
-// until the new cluster has applied its log, in which a slow disk may still hold up the request.
+// awaitOutcome finds out whether the new cluster has applied r, after the request that writes r has
+// failed with an unknown outcome. If it returns false and no error, the caller may send r again.
+// If r was applied, err is the result of comparing its keys in both clusters.
 func (m *mirror) awaitOutcome(ctx context.Context, r revision) (applied bool, err error) {
 	for ctx.Err() == nil {
+		// The pause lets a request in flight arrive. The request may then still wait in the log of
+		// the new cluster, so readSettledRevision waits until that log is applied.
 		command.Sleep(ctx, retryPause)
 		clusterRevision, err := m.readSettledRevision(ctx)
 		switch {

@@ -216,20 +216,21 @@ func (r *Report) checkDolmen(at datadir.Layout) error {
 	}
 	r.Format = format.Format
 
-	// The Imported directory has the engine until the takeover of an etcd member is complete.
+	// When Dolmen takes over the directory of an etcd member, the engine is in at.Imported until
+	// the takeover is complete.
 	engineDir := at.Engine
 	if !fileExists(engineDir) && fileExists(at.Imported) {
 		engineDir = at.Imported
 		r.addNote("taking over the directory of an etcd member was interrupted; the next start completes it")
 	}
 
-	// ReadCondition reads the PROGRESS file, which shows whether the directory was copied while a
-	// member ran on it. The engine and the log of such a copy can be of different moments, so their
-	// checks need to know this.
+	// Find out from the PROGRESS file whether the directory was copied while a member ran on it.
+	// The checks below must know this, because the engine and the log of such a copy can have been
+	// copied at different moments.
 	condition, err := at.ReadCondition(files.OS())
 	switch {
 	case err == nil:
-	case !hasFormat: // ReadCondition reads FORMAT too, whose damage already has a finding
+	case !hasFormat: // the likely cause is FORMAT, which is read too and already has a finding
 	case errors.Is(err, datadir.ErrForeign): // the directory is an incomplete copy
 		r.addFinding("PROGRESS", "Copy the directory again, or restore the member from a backup.", "%v", err)
 	default:
@@ -367,7 +368,8 @@ func (r *Report) checkEngine(dir, engineName string, copied bool) error {
 		r.addFinding("engine", restoreAdvice, "%v", err)
 	}
 
-	// If damage was already reported, an error of Close is ignored: the damage may have caused it.
+	// An error of Close is reported only if there is no other finding, because damage that is
+	// already reported may have caused it.
 	if err := eng.Close(); err != nil && len(r.Findings) == 0 {
 		r.addFinding("engine", restoreAdvice, "%v", err)
 	}

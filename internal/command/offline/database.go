@@ -101,7 +101,9 @@ type databaseScan struct {
 	attached map[string]int64 // for each existing key that names a lease: the ID of the lease
 }
 
-// addRecord adds a record of etcd's database to the figures. The scan has validated it.
+// addRecord collects what the report needs from one record of etcd's database. Members and alarms
+// go straight into the report. Leases, the keys attached to them, and the auth revision are kept in
+// d for fillReport. etcdfile has already validated the record.
 func (d *databaseScan) addRecord(table byte, key, value []byte) error {
 	const keyValues = 0 // the other values of table are those of package engine
 	r := d.report

@@ -140,9 +140,10 @@ func applyLog(ctx context.Context, d *datadir.Directory, eng engine.Engine) erro
 // copyTree copies a file or directory. It follows links, so that no change of the copy reaches the
 // original.
 //
-// It preserves the modification times of files, because package datadir takes changed times as the
-// sign of a copy of a running member (see Layout.ReadCondition). In such a copy, datadir repairs
-// damage that it must report for a crashed member.
+// It preserves the modification times of files, so that the copy of a crashed member still counts
+// as a crashed member. Without these times, package datadir would assume that the files were copied
+// while the member ran (see Layout.ReadCondition). It would then repair damage instead of reporting
+// it.
 func copyTree(ctx context.Context, from, to string) error {
 	info, err := os.Stat(from)
 	if err = cmp.Or(err, ctx.Err()); err != nil {

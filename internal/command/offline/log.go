@@ -100,7 +100,7 @@ func (c *logCheck) addProblem(format string, args ...any) {
 }
 
 // compareWithStore checks that log and store fit together, by the rules that a member applies at
-// its start. It also reports how many further requests could not be decoded after the first. It
+// its start. If several requests could not be decoded, it also adds a problem with their number. It
 // must be called after checkRecord has seen all records.
 func (c *logCheck) compareWithStore() {
 	// checkEntry has described the first request that cannot be decoded, and only counted the rest.
@@ -178,10 +178,10 @@ func (c *logCheck) compareCopy(reached uint64) {
 	}
 }
 
-// checkLog reads the log in dir and compares it with the store, which was read before. It adds the
-// log and the IDs of its member and cluster to the report. Damage becomes a finding. An error means
-// that the log could not be read. condition says whether the log was copied while a member wrote
-// it, and up to which index it once had entries.
+// checkLog reads the log in dir and compares it with the store, which the report must already
+// describe. It adds the log and the IDs of its member and cluster to the report. Damage becomes a
+// finding. An error means that the log could not be read. condition says whether the log was copied
+// while a member wrote it, and which index the log or the store must reach.
 func (r *Report) checkLog(dir string, condition datadir.Condition) error {
 	c := &logCheck{log: Log{Dir: dir}, store: r.store()}
 	segments, err := wal.SegmentFiles(files.OS(), dir)

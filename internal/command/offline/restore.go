@@ -47,9 +47,11 @@ type restoreFlags struct {
 	wroteScratch bool
 }
 
-// forgetDefaults keeps the defaults of flags from overriding the member's settings in the
-// environment. If the restore may read these settings (see usesSettings), it empties those flags
-// for the member that were not given. It also sets f.emptyCluster.
+// forgetDefaults empties the flags that describe the member, such as --name, if the operator has
+// not given them. Their default values would otherwise override the member's settings in the
+// environment. It does so only if the flags allow the restore to read these settings (see
+// usesSettings). In any case, it records in f.emptyCluster whether --initial-cluster was given
+// empty.
 func (f *restoreFlags) forgetDefaults(flags *pflag.FlagSet) {
 	f.emptyCluster = flags.Changed("initial-cluster") && f.cluster == ""
 	mayUseSettings := f.asMember || f.join != "" || f.expect != "" || f.emptyCluster
@@ -97,9 +99,10 @@ func (f *restoreFlags) restoreMember(ctx context.Context, p *command.Process, cf
 	areMembersListed := f.cluster != "" || !cfg.InitialClusterOmitted || len(cfg.Join) > 0
 	m.lacksSettings = f.asMember && !areMembersListed
 
-	// Only the founders, the initial members of the new cluster, get data, so other machines are
-	// skipped. The exception is an --at such as "latest", which still has to be resolved to a point
-	// ID. The restore then continues, only to fail with an error that tells the operator this ID.
+	// Only the founders, the initial members of the new cluster, get data. Other machines are
+	// skipped, unless --at is a value such as "latest", which may mean another state on each
+	// machine. Their restore then continues until it has found the state, and fails with an error
+	// that names the point ID to use on all machines.
 	isFounder, mustResolveAt := m.noFounder == nil, f.choosesPoint(from)
 	if !isFounder && !mustResolveAt {
 		return f.skipMember(p, m)
@@ -167,17 +170,19 @@ func (f *restoreFlags) prepareScratch(m newMember) (dir, file string, err error)
 
 // skipMember tells the operator that nothing is restored on this machine: it is no founder, and
 // gets its data by joining the restored cluster. It returns an error instead if the machine cannot
-// find itself in --join, or if the data directory is not empty. The member would start with the old
-// data in it.
+// find itself in --join, or if the data directory is not empty.
 func (f *restoreFlags) skipMember(p *command.Process, m newMember) error {
 	// A machine that does not find its address in --join may be a founder nevertheless, for example
 	// behind NAT. If it were skipped, it would start without data.
 	if errors.Is(m.noFounder, config.ErrNotInJoin) {
 		return m.noFounder
 	}
+
+	// The directory must be empty, or the member would start with its old data instead of joining.
 	if err := datadir.CheckRestoreTarget(m.dirOptions()); err != nil {
 		return err
 	}
+
 	record := struct {
 		DataDir string `json:"data_dir"`
 		Joins   bool   `json:"joins"`
@@ -307,9 +312,11 @@ func RestoreSnapshot(ctx context.Context, cfg *config.Config, o datadir.RestoreO
 	return newMember{cfg: cfg, cluster: members}.restore(ctx, o)
 }
 
-// checkPointFlags refuses flags that do not fit each other, or the source of the data.
+// checkPointFlags returns an error if flags contradict each other, or do not suit the source from,
+// which is a file or an archive. Most checks concern --at, which names the point (the state) to
+// restore.
 func (f *restoreFlags) checkPointFlags(from string) error {
-	hasPoint := f.source.HasPoint()
+	hasPoint := f.source.HasPoint() // --at is given
 	switch {
 	case f.join != "" && f.cluster != "":
 		return errors.New("--join and --initial-cluster both name the members; give the one that the member runs with")
@@ -428,7 +435,8 @@ func dataDirOptions(data, wal, engine string) datadir.Options {
 }
 
 // ConvertToEtcd converts the data directory of a stopped Dolmen member to one from which etcd
-// starts, and prints a description of the data.
+// starts, and prints a description of the data. It refuses a member whose start with
+// --force-new-cluster was interrupted.
 func ConvertToEtcd(ctx context.Context, p *command.Process, at DataDirFlags, form command.Format) error {
 	const existingEngine = ""
 	o := dataDirOptions(at.data, at.wal, existingEngine)

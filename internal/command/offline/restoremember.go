@@ -82,9 +82,9 @@ func (f *restoreFlags) usesSettings(environ []string) bool {
 	return f.asMember || f.join != "" || f.expect != "" || f.emptyCluster && slices.ContainsFunc(namesOthers, isSet)
 }
 
-// config returns the configuration of the restored member. The restore's flags come first, and an
-// empty flag counts as not given. The other values are the defaults. With --as-member and in the
-// other cases of usesSettings, they are instead the member's own settings, read from environ.
+// config returns the configuration of the restored member. It starts from the defaults or, if
+// usesSettings says so (for example with --as-member), from the member's own settings in environ.
+// Each flag of the restore that is not empty then overrides its setting.
 func (f *restoreFlags) config(environ []string) (cfg *config.Config, err error) {
 	cfg = config.Default()
 	usesSettings := f.usesSettings(environ)

@@ -16,7 +16,7 @@ import (
 )
 
 // SnapshotCommand returns the command "snapshot", whose subcommands work on snapshot files without
-// a running member. They have etcdutl's flags and print the same figures.
+// a running member. "restore" and "status" have etcdutl's flags and print the same figures.
 func SnapshotCommand(p *command.Process) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "snapshot COMMAND",

@@ -76,9 +76,12 @@ func addAccessFlags(flags *pflag.FlagSet, names ...string) {
 // noVariableAnnotation marks a flag that readAccess does not read from the environment.
 const noVariableAnnotation = "no-variable"
 
-// readAccess reads the flags for the access to a cluster. A tool may have only some of them. As in
-// etcdctl, a flag that was not given is read from the environment, for example --endpoints from
-// ETCDCTL_ENDPOINTS. --user=NAME also gets the password from ETCDCTL_USER=NAME:PASSWORD.
+// readAccess returns the endpoints, credentials and timeouts with which a command reaches a
+// cluster. A command need not define all of these flags.
+//
+// As in etcdctl, a flag that was not given is set from the environment, for example --endpoints
+// from ETCDCTL_ENDPOINTS. A flag with noVariableAnnotation is not. If --user=NAME comes without a
+// password, it gets the one in ETCDCTL_USER=NAME:PASSWORD.
 func readAccess(flags *pflag.FlagSet, environ []string) (*access, error) {
 	completeUserFlag(flags, environ)
 	for _, name := range accessFlags() {
@@ -93,7 +96,7 @@ func readAccess(flags *pflag.FlagSet, environ []string) (*access, error) {
 		}
 	}
 
-	// The getters fail for a flag that the tool does not have. Its field then stays zero.
+	// The getters fail for a flag that the command does not have. Its field then stays zero.
 	text := func(name string) string {
 		value, _ := flags.GetString(name)
 		return value
@@ -308,7 +311,7 @@ func newMemberClient(a *access, in io.Reader, out io.Writer) (*memberClient, err
 	}
 
 	m.token, err = a.logIn(name, password)
-	// logIn uses gRPC. These codes may mean that the endpoint serves only HTTP.
+	// logIn uses gRPC. These codes may mean that the endpoint serves only HTTP, so try that.
 	if code := status.Code(err); code == codes.Unavailable || code == codes.Unimplemented {
 		m.token, err = m.logInOverHTTP(name, password)
 	}
@@ -327,9 +330,9 @@ func (m *memberClient) logInOverHTTP(name, password string) (string, error) {
 	return answer.Token, err
 }
 
-// requestJSON sends a request to one member after the other, and decodes the first response. It
-// skips members that lack the page, such as those of etcd in a mixed cluster. The next request goes
-// first to the member that has responded.
+// requestJSON tries the members in order until one responds, and decodes its response into answer.
+// It also moves on after a 404, because members of etcd in a mixed cluster lack Dolmen's paths. Any
+// other response is final, even an error, and the next call tries that member first.
 func (m *memberClient) requestJSON(ctx context.Context, method, path string, body []byte, answer any) error {
 	var failed []error
 	for i, url := range m.urls {

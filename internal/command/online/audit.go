@@ -184,8 +184,9 @@ func addHeads(expected *audit.Expected, texts ...string) error {
 }
 
 // verifyFiles verifies the audit log in the files at paths. With --endpoints, the files must also
-// contain the current heads of these members. The members go on writing, so verifyFiles fetches the
-// heads before it reads the files.
+// contain the current head (the last line) of the log of each of these members. The members go on
+// writing, so the heads are fetched before the files are read. A head that is fetched afterwards
+// could be newer than all lines that were read.
 func verifyFiles(
 	p *command.Process, cmd *cobra.Command, paths []string, expected audit.Expected,
 ) (*audit.Report, error) {
@@ -208,9 +209,9 @@ func verifyFiles(
 			}
 		}
 
-		// If a member has rotated its file meanwhile, its head is in a new file at the same path.
-		// So add the paths again; add skips the files that it already has. Only regular files are
-		// rotated, so pipes and standard input ("-") are not added again.
+		// If a member has rotated its file since it was opened above, its head may be in a new file
+		// at the same path. So add the paths again; add skips the files that it already has. Only
+		// regular files are rotated, so pipes and standard input ("-") are not added again.
 		for _, path := range paths {
 			if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() && path != "-" {
 				_ = files.add(path) // after an error, the report says that the end is missing

@@ -150,11 +150,13 @@ func describeBackupStatus(s *writer.Status, address string) string {
 		line("archived up to", "not known yet to this member; another one may be archiving")
 	}
 
-	// Until the member knows the archive, its lag matters only if archiving has failed. And "none"
-	// for the full snapshot could be wrong, so that line needs a known snapshot.
+	// Until the member knows the archive, its lag matters only if archiving has failed.
 	if knowsArchive || s.Error != "" {
 		line("behind by", "%v", time.Duration(s.LagSeconds*float64(time.Second)).Round(100*time.Millisecond))
 	}
+
+	// Print "none" only if the member knows the archive. Otherwise the archive may have a full
+	// snapshot that the member has not seen.
 	if knowsArchive || s.LastFull != nil {
 		line("full snapshot", "%s", point(s.LastFull))
 	}

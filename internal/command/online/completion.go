@@ -62,8 +62,8 @@ func writeScript(root *cobra.Command, shell string) error {
 		if err := root.GenZshCompletion(&script); err != nil {
 			return err
 		}
-		// The script needs zsh's function compdef. Load it in the second line, because the first
-		// one must stay first.
+		// The script calls zsh's function compdef, which may not be loaded. Insert the command that
+		// loads it after the first line, because zsh recognizes an installed script by that line.
 		_, err := io.WriteString(root.OutOrStdout(), strings.Replace(script.String(), "\n", "\n"+loadCompdef, 1))
 		return err
 	case "fish":

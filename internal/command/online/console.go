@@ -196,13 +196,15 @@ func (c *consoleCall) connect(_ *host.Browser, name, password string) (console.C
 }
 
 // survey implements console.Config.Survey: it asks all members for their health, as "status" does.
-// It must work without a majority, which a login needs. So it sends the password with its requests
-// for status pages, and logs in only for members that need a token, such as those of etcd.
+//
+// The survey must work in a cluster without a majority, where a login fails. So it sends the
+// password itself with each request for a status page. It logs in only for members that need a
+// token, such as those of etcd.
 func (c *consoleCall) survey(ctx context.Context) (*console.Status, error) {
 	withUser := *c.access
 	withUser.timeout = statusLoginTimeout // without a majority, a login would hold up the survey
 
-	// With a user, newMemberClient would log in at once.
+	// Create the client without the user, or newMemberClient would log in at once.
 	members, err := newMemberClient(withUser.withoutUser(), nil, nil)
 	if err != nil {
 		return nil, err
@@ -210,8 +212,8 @@ func (c *consoleCall) survey(ctx context.Context) (*console.Status, error) {
 	defer members.client.CloseIdleConnections()
 	members.token = withUser.token // a token from the flags needs no login
 
-	// s adds the password to the client's requests. Its flags are for the commands that the page
-	// suggests.
+	// s takes the user and the password from withUser. s.flags is added to the commands that the
+	// page suggests.
 	s := &statusCall{access: &withUser, client: members, timeout: surveyTimeout, flags: c.tlsFlags}
 	if withUser.user != "" {
 		s.flags += repeatUserFlag(withUser.user)

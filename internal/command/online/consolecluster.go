@@ -88,6 +88,7 @@ func (c *consoleCluster) FindOrigins(ctx context.Context, revisions []int64) map
 	for _, revision := range revisions {
 		o := console.Origin{IsWithheld: isWithheld}
 		if written := times[revision]; !written.IsZero() {
+			// Round up, so that the state at the displayed time includes the revision.
 			o.Time = nextSecond(written)
 		}
 		if w := writers[revision]; w != nil {

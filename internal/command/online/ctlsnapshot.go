@@ -57,9 +57,9 @@ func copyAccessFlags(given *pflag.FlagSet) *pflag.FlagSet {
 	return own
 }
 
-// checkCurrent returns an error if a member answers a serializable read, but no linearizable one.
-// Its data may then be outdated. It returns nil for a member that does not answer at all, and for a
-// learner, which never serves linearizable reads.
+// checkCurrent returns an error if the member at a's endpoint may have outdated data: it answers a
+// serializable read, but no linearizable one. It returns nil for a member that does not answer at
+// all, and for a learner, which never serves linearizable reads.
 func checkCurrent(a *access) error {
 	client, err := a.withoutUser().connect(nil, nil)
 	if err != nil {
@@ -75,7 +75,8 @@ func checkCurrent(a *access) error {
 		CountOnly:    true,
 		Serializable: true,
 	})
-	answers := err == nil || isRefusal(err) // a refusal because of the user is an answer too
+	// The client has not logged in, so a refusal for lack of permissions counts as an answer too.
+	answers := err == nil || isRefusal(err)
 	if !answers {
 		return nil
 	}

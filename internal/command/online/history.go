@@ -186,9 +186,9 @@ func (l *versionList) addArchived(ctx context.Context, compacted int64) error {
 		return l.add(ctx, v)
 	})
 
-	// A MissingError says that the archive cannot restore the revision of the compaction. That is
-	// no failure if the archive begins later. But a damaged full snapshot can cause a MissingError
-	// too, and damage must be reported.
+	// A MissingError says that the archive cannot restore the compaction's revision. missing.Next
+	// is the first later state that it can restore. If there is one, the archive just begins later,
+	// unless the cause is a damaged full snapshot. Damage must be reported as an error.
 	missing, isMissing := errors.AsType[*archive.MissingError](err)
 	isDamaged := errors.As(err, new(*replay.ObjectError))
 	beginsLater := isMissing && missing.Next.Revision > compacted

@@ -169,8 +169,8 @@ func (c *importCall) printPreview(ctx context.Context, messages io.Writer, file 
 }
 
 // write writes the keys of the preview, and prints the result even if the writing stops halfway. It
-// prints each key that it has to skip after all. If another import could write such a key, write
-// returns an error that says how.
+// also prints each key that the preview has planned but that must now be skipped. If such a key has
+// changed, has lost its lease or is too large, write returns an error with advice.
 func (c *importCall) write(ctx context.Context, messages io.Writer, preview transfer.Preview) error {
 	skipped := map[string]int{} // counts the keys that Write leaves alone after all, by the reason
 	result, err := c.Write(ctx, func(s revert.Step) {

@@ -168,7 +168,8 @@ func (f *migrateFlags) withPlan(ctx context.Context, then func(*migration) error
 }
 
 // withCluster connects to the cluster of a plan and reads its state. It calls fn with the plan, the
-// client and that state, and then closes the client. Access settings that p lacks are added to it.
+// client and that state, and then closes the client. It first updates the certificate files and the
+// user in p from the flags and the environment.
 func (f *migrateFlags) withCluster(ctx context.Context, p *migrate.Plan, fn func(*migration) error) error {
 	password, err := f.completeAccess(p)
 	if err != nil {
@@ -186,8 +187,9 @@ func (f *migrateFlags) withCluster(ctx context.Context, p *migrate.Plan, fn func
 	return fn(&migration{p, client, cluster})
 }
 
-// completeAccess adds the access settings that the plan lacks, and returns the user's password. A
-// flag takes precedence over the plan, and the plan over the environment.
+// completeAccess sets the certificate files and the user in p to those that the migration will use,
+// and returns the user's password. For each setting, a flag takes precedence over the plan, and the
+// plan over the environment.
 func (f *migrateFlags) completeAccess(p *migrate.Plan) (password string, err error) {
 	flags := f.cmd.Flags()
 	a, err := readAccess(flags, f.Environ)
@@ -195,8 +197,8 @@ func (f *migrateFlags) completeAccess(p *migrate.Plan) (password string, err err
 		return "", err
 	}
 
-	// Certificates turn on TLS for endpoints without a scheme. So a plan from a file takes
-	// certificates from the environment only if the plan has https URLs.
+	// Certificates turn on TLS for endpoints without a scheme, and those in the environment may be
+	// meant for another cluster. So a plan from a file takes them only if it has https URLs.
 	//
 	// Without -f, "migrate plan" drafts a new plan, and p has only the addresses in --endpoints.
 	// These may lack a scheme even if the cluster uses TLS, so the environment always applies.

@@ -176,8 +176,8 @@ func (c *pastClient) explainAbsence(ctx context.Context, k revert.Keys, states .
 		return hint
 	}
 
-	// The keys are looked up in each state, because the states may still differ: an undo with
-	// --deleted-only or --changed-between ignores some differences.
+	// Check whether any state has one of the keys. One state cannot stand for the others: with
+	// --deleted-only or --changed-between, an undo may find nothing to do although they differ.
 	readCtx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
 	mayHaveKeys := func(s *pastState) bool {
@@ -286,9 +286,11 @@ func (c *pastClient) openUserClient() (*memberClient, error) {
 	return m, err
 }
 
-// findWriters returns which users have written revisions, as far as members know that and tell it
-// to this user. Each member is asked for the revisions that the members before it do not know.
-// findWriters records in c.silent, c.tellsWriters and c.withholdsWriters how the members answered.
+// findWriters returns the writer of each revision, by revision. It asks one member after the other
+// for the writers that are still unknown. Failures are not reported: the result lacks the revisions
+// for which no member has named a writer, and is nil if the login fails.
+//
+// It records in c.silent, c.tellsWriters and c.withholdsWriters how the members answered.
 func (c *pastClient) findWriters(ctx context.Context, revisions []int64) map[int64]*history.Writer {
 	m, err := c.openUserClient()
 	if err != nil {

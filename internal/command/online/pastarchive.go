@@ -62,9 +62,9 @@ type openedArchive struct {
 	endProgress func()
 }
 
-// use opens the archive and calls read with it. The archive has a temporary directory, which use
-// removes afterwards. Until then, SIGINT and SIGTERM cancel the context of read instead of ending
-// the process, so that the directory is not left behind.
+// use opens the archive and calls read with it. It gives read a temporary directory, and removes
+// that directory afterwards. Meanwhile SIGINT and SIGTERM cancel the context of read instead of
+// ending the process, so that the directory is not left behind.
 func (a *pastArchive) use(ctx context.Context, read func(context.Context, *openedArchive) error) (err error) {
 	scratch, err := os.MkdirTemp(a.scratch, "dolmen-past-")
 	if err != nil {
@@ -91,9 +91,9 @@ func (a *pastArchive) use(ctx context.Context, read func(context.Context, *opene
 	})
 }
 
-// makeProgressEndable returns a function that erases the progress bar of an archive. It replaces
-// opened.Progress by a function that does nothing from then on, so that the bar is not drawn again
-// between the lines of the result.
+// makeProgressEndable returns a function that ends the progress bar of an archive for good, so that
+// the bar does not appear between the lines of the result. The first call of end erases the bar.
+// opened.Progress is wrapped so that it draws nothing after that call.
 func makeProgressEndable(opened *backup.Archive, erase func()) (end func()) {
 	isEnded := false
 	draw := opened.Progress // nil if no progress is shown
@@ -141,8 +141,9 @@ func (a *pastArchive) readState(ctx context.Context, f stateFlag, k revert.Keys)
 	}, nil
 }
 
-// requireCluster returns an error if a timeline belongs to another cluster than a.cluster, to which
-// "undo" writes the keys. The header of the timeline's last segment has the ID of its cluster.
+// requireCluster keeps "undo" from writing the keys of one cluster into another by mistake. It
+// returns an error if the timeline was not written by a.cluster, or if the archive does not tell
+// which cluster wrote it.
 func (a *pastArchive) requireCluster(ctx context.Context, opened *openedArchive, timeline string) error {
 	if a.cluster == 0 { // any cluster is allowed
 		return nil
@@ -150,6 +151,8 @@ func (a *pastArchive) requireCluster(ctx context.Context, opened *openedArchive,
 	if a.source.Follows(opened.Archive) { // the running cluster itself writes this history
 		return nil
 	}
+
+	// The header of a segment names the cluster that wrote it, so the timeline must have a segment.
 	i := slices.IndexFunc(opened.Catalog.Lines, func(l *archive.Line) bool {
 		return l.ID == timeline && len(l.Segments) > 0
 	})
@@ -267,9 +270,10 @@ func (c *pastClient) backupStatus(ctx context.Context) writer.Status {
 }
 
 // improveBackupStatus asks the members at urls in turn for their backup status, and returns the
-// most complete one. best is the most complete status so far. A status that names the timeline is
-// returned at once. Any other status replaces best if best has no target, or if it adds the cluster
-// ID. Members that do not answer are skipped.
+// first status that names the timeline. Members that do not answer are skipped.
+//
+// If no member knows the timeline, the result is best, the status that the caller already has. An
+// answer replaces best while best lacks the target, or if it has the cluster ID that best lacks.
 func (m *memberClient) improveBackupStatus(ctx context.Context, urls []string, best writer.Status) writer.Status {
 	for _, url := range urls {
 		var s writer.Status

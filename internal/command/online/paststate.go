@@ -60,8 +60,8 @@ func (a *pastArchive) parseStates(name, text string) ([]stateFlag, error) {
 		return nil, err
 	}
 
-	// Only two revisions or two times can be out of order. A mixed pair passes both tests, because
-	// the unused field of a When is zero.
+	// Check the order of two revisions, or of two times. A revision and a time cannot be compared
+	// here. Neither condition holds for such a pair, because the unused field of a When is zero.
 	first, last := begin.when, end.when
 	revisionsOutOfOrder := last.Revision > 0 && first.Revision >= last.Revision
 	timesOutOfOrder := !last.Time.IsZero() && !first.Time.Before(last.Time)
@@ -219,8 +219,10 @@ func (c *pastClient) find(ctx context.Context, f stateFlag, k revert.Keys) (*pas
 }
 
 // findState returns the state that a flag names. It looks in the running cluster first, and in the
-// archive if the cluster lacks the state. It skips the cluster for a point ID, and if --cluster or
-// --line has chosen another history than the cluster's. "now" is an exception to the latter.
+// archive if the cluster lacks the state. After reading the archive, it updates c.current.
+//
+// It looks only in the archive if the flag is a point ID, or if --cluster or --line has chosen
+// another history than the cluster's. But "now" is looked up in the cluster even with these flags.
 func (c *pastClient) findState(ctx context.Context, f stateFlag, k revert.Keys) (*pastState, error) {
 	// A flag can name the newest state in two ways. "now" always means the running cluster, while
 	// "latest" means the end of the history that the user has chosen.

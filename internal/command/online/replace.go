@@ -60,6 +60,7 @@ type replaceCall struct {
 	told            string // the last message
 }
 
+// replaceCommand returns the command "cluster replace".
 func replaceCommand(p *command.Process) *cobra.Command {
 	c := &replaceCall{statusCall: statusCall{Process: p}, bar: p.ProgressBar()}
 	cmd := &cobra.Command{
@@ -164,7 +165,8 @@ func (c *replaceCall) logIn(url string) (err error) {
 func (c *replaceCall) request(
 	ctx context.Context, v *clusterView, send func(context.Context, pb.ClusterClient) ([]*pb.Member, error),
 ) error {
-	// The client has no user, so that it does not log in again. It uses the token that look got.
+	// Connect to the contact only, with the token that c already has. The user is cleared, or the
+	// new client would log in again.
 	a := *c.access
 	a.endpoints, a.user, a.token = []string{v.contact.Address}, "", c.client.token
 	client, err := a.connect(nil, nil)
@@ -323,10 +325,12 @@ func (c *replaceCall) tell(e replaceEvent) {
 	_ = c.form.Print(c.Stdout, e, text) // a closed output must not end the replacement
 }
 
-// explain handles an error of membership.Replacement.Next, which says why there is no next change.
-// If the replacement is complete or waits for the new member to start or catch up, explain prints
-// that and returns err unchanged. For a fault that the operator can correct, it returns an error
-// with advice.
+// explain tells the operator why the replacement has no next change. err is the reason that
+// membership.Replacement.Next has given.
+//
+// If the replacement is complete, or waits for the new member to start or catch up, explain prints
+// that and returns err. For a fault that the operator can correct, such as a new member that has
+// stopped again, it returns an error with advice instead. It returns other errors unchanged.
 func (c *replaceCall) explain(ctx context.Context, v *clusterView, err error) error {
 	switch {
 	case errors.Is(err, membership.ErrReplaced):
@@ -488,7 +492,8 @@ func findMember(members []membership.Member, text string) (membership.Member, er
 		}
 	}
 
-	// No member fits, so the error lists all of them.
+	// No member fits, so the error lists all of them. An interrupted replacement may have removed
+	// the member that text names. If the cluster looks like that, a hint says how to continue.
 	var names []string
 	hint := ""
 	for _, m := range members {
@@ -533,12 +538,13 @@ func isNamed(m membership.Member, text string) bool {
 	})
 }
 
-// completeAddress returns the peer URL for an address that may lack the scheme and the port. They
-// are then taken from lost, the peer URLs of the lost member.
-func completeAddress(address string, lost []string) ([]string, error) {
+// completeAddress turns an address into a list of one peer URL. A missing scheme or port is taken
+// from the first of lostURLs, the peer URLs of the lost member. If lostURLs is empty, the defaults
+// are http and 2380.
+func completeAddress(address string, lostURLs []string) ([]string, error) {
 	defaultsURL := "http://:2380" // the default scheme and peer port
-	if len(lost) > 0 {
-		defaultsURL = lost[0]
+	if len(lostURLs) > 0 {
+		defaultsURL = lostURLs[0]
 	}
 	defaults, err := neturl.Parse(defaultsURL)
 	if err != nil {

@@ -61,8 +61,8 @@ func (c *replaceCall) startSettings(v *clusterView) (all []diagnosis.Setting, is
 	name := cmp.Or(c.lost.Name, types.ID(c.successor.ID).String())
 	shared, isComplete := v.SettingsFor(name, v.find(c.lost.ID))
 
-	// schemeBy returns the scheme that the new member assumes for an address without one: https if
-	// the shared settings have one of the given TLS flags.
+	// schemeBy returns the scheme that the new member assumes for an address that has none. It is
+	// https if the shared settings have any of the given TLS flags, and otherwise http.
 	schemeBy := func(flags ...string) string {
 		if slices.ContainsFunc(shared, func(s diagnosis.Setting) bool { return slices.Contains(flags, s.Flag) }) {
 			return "https"
@@ -71,8 +71,9 @@ func (c *replaceCall) startSettings(v *clusterView) (all []diagnosis.Setting, is
 	}
 	peerScheme, clientScheme := schemeBy("peer-cert-file", "peer-auto-tls"), schemeBy("cert-file", "auto-tls")
 
-	// The new member finds its own address in --join, and listens there. That works if it uses
-	// peerScheme, and all members have its peer port. Otherwise it also needs --listen-peer-urls.
+	// The new member normally derives its peer listener from --join. That is reliable only if its
+	// peer URL has peerScheme, and all members have the same peer port. Otherwise the settings name
+	// the listener with --listen-peer-urls.
 	peerURL, _ := neturl.Parse(c.successor.PeerURLs[0]) // the cluster has checked the URLs
 	addresses, allHaveItsPort := joinAddresses(v.members, peerScheme, peerURL.Port())
 	joinIsEnough := peerURL.Scheme == peerScheme && allHaveItsPort

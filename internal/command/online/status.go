@@ -135,9 +135,9 @@ func (c *statusCall) execute(cmd *cobra.Command) error {
 	return nil
 }
 
-// connect reads the flags and, if needed, the password. It sets c.access, c.timeout, c.flags and
-// c.client. The client is anonymous: connect does not log in, because a login is a write and needs
-// a majority.
+// connect prepares c for requests to members: it reads the flags and, if needed, the password, and
+// creates c.client. The client is anonymous: connect does not log in, because a login is a write
+// and needs a majority.
 func (c *statusCall) connect(cmd *cobra.Command) (err error) {
 	a, err := readAccess(cmd.Flags(), c.Environ)
 	if err != nil {
@@ -148,14 +148,15 @@ func (c *statusCall) connect(cmd *cobra.Command) (err error) {
 	}
 
 	// a.timeout bounds a login, and c.timeout the requests to one member. If --dial-timeout or
-	// --command-timeout is given, the sum of these flags replaces both limits. Clients add
-	// a.dialTimeout to their limit, so it is set to 0: the sum already includes it.
+	// --command-timeout is given, both limits become the sum of these flags. a.dialTimeout must
+	// then be 0, or it would count twice: clients wait for a.dialTimeout plus a.timeout.
 	a.timeout, c.timeout = statusLoginTimeout, statusTimeout
 	if given := max(c.dialTimeout, 0) + max(c.commandTimeout, 0); given > 0 {
 		a.dialTimeout, a.timeout, c.timeout = 0, given, given
 	}
 	c.access = a
 
+	// The commands that the report suggests repeat the operator's flags for TLS and the user.
 	c.flags = repeatTLSFlags(cmd.Flags())
 	if cmd.Flags().Changed("user") {
 		c.flags += repeatUserFlag(a.user)
@@ -262,7 +263,7 @@ func (c *statusCall) report(cluster *diagnosis.Cluster) []reportedProblem {
 			reason = m.Unread
 		case diagnosis.NoReads:
 			reason = m.ReadError
-		case diagnosis.SettingsDiffer:
+		case diagnosis.SettingsDiffer: // this problem also lists the settings to correct
 			r.Settings = cluster.Corrections(m)
 		}
 		if reason != "" {

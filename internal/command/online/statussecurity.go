@@ -104,8 +104,8 @@ func (c *statusCall) probe(ctx context.Context, m *diagnosis.Member) (p diagnosi
 	}
 	p.Authentication = c.probeAuthentication(ctx, m.Address)
 
-	// Each peer port with TLS is tried without a certificate, and then with that of the client. If
-	// that certificate cannot be loaded, the second probe is left out.
+	// Each peer port with TLS is first tried without a certificate. If that fails, it is tried with
+	// the command's client certificate, provided that one is given and can be loaded.
 	withCertificate, err := c.access.tlsConfig()
 	hasCertificate := err == nil && c.access.cert != ""
 	for _, url := range m.Listed.GetPeerURLs() {

@@ -69,8 +69,9 @@ func (c *statusCall) survey(ctx context.Context) *diagnosis.Cluster {
 	// All requests have ended, so s.mu needs no lock.
 	c.loginErr = s.mu.loginErr
 
-	// A member that lags may not know the newest password. So the password is wrong only if no
-	// member that serves reads has accepted it. A page lists the members only for a valid user.
+	// A member that lags may refuse a password that was changed recently. So a refusal counts only
+	// if no up-to-date member has accepted the password. A member is up to date if it has served
+	// the linearizable read. It has accepted the password if its status page lists the members.
 	isRefused := func(a diagnosis.Answer) bool { return a.Page != nil && a.Page.WrongPassword }
 	isAccepted := func(a diagnosis.Answer) bool { return a.Page != nil && a.Page.Members != nil && a.Serves }
 	if slices.ContainsFunc(s.mu.answers, isRefused) && !slices.ContainsFunc(s.mu.answers, isAccepted) {
@@ -150,9 +151,9 @@ func (s *survey) ask(surveyCtx context.Context, url string) (a diagnosis.Answer)
 	defer cancel()
 	a.Address, a.IsEndpoint = url, slices.Contains(s.client.urls, url)
 
-	// The client does not log in. tryRead needs no token, and a member that lags would have to
-	// apply the login before it could answer. Only a console sends the token that it already has,
-	// so that the audit log names its user.
+	// Connect without a login: tryRead needs no token, and a member that lags would have to apply
+	// the login before it could answer. A console (s.prefersToken) already has a token, and sends
+	// it so that the audit log names its user.
 	thisMember := s.access.withoutUser()
 	thisMember.endpoints = []string{url}
 	if s.prefersToken && s.mayGetCredentials(url) {
@@ -166,9 +167,9 @@ func (s *survey) ask(surveyCtx context.Context, url string) (a diagnosis.Answer)
 	defer func() { _ = client.Close() }() // no request is in flight
 	conn := client.ActiveConnection()
 
-	// The read runs while the metrics and the pages are fetched, which can outlast ctx. The read
-	// may use that extra time too, so its context has no timeout. After the fetching, awaitRead
-	// waits for an unfinished read only until ctx ends.
+	// Start the read in the background. It may run as long as askMetrics and askPages do, which can
+	// be longer than ctx lasts. So readCtx has no timeout, and awaitRead below enforces that of
+	// ctx.
 	readCtx, endRead := context.WithCancel(surveyCtx)
 	defer endRead()
 	readResult := make(chan error, 1)
@@ -302,12 +303,12 @@ func (s *survey) chooseAuthorization(url string) string {
 		return s.client.token
 	}
 
-	// The password is better than a login, which is a write and needs a majority. But the console
-	// that a member serves uses only tokens, and basic authentication cannot carry a user name with
-	// a colon.
-	needsLogin := s.access.user != "" && s.access.token == ""
+	// Prefer sending the password to logging in, because a login is a write and needs a majority.
+	// There are two exceptions: the console that a member serves uses only tokens, and basic
+	// authentication cannot carry a user name with a colon.
+	hasUserWithoutToken := s.access.user != "" && s.access.token == ""
 	isMemberConsole := s.access.browser != nil
-	if needsLogin && !isMemberConsole && !strings.Contains(s.access.user, ":") {
+	if hasUserWithoutToken && !isMemberConsole && !strings.Contains(s.access.user, ":") {
 		return "Basic " + base64.StdEncoding.EncodeToString([]byte(s.access.user+":"+s.access.password))
 	}
 	return s.logIn() // the existing token, that of a new login, or "" without a user

@@ -207,8 +207,8 @@ func truncateLists(p *telemetry.TopPage, rows func(length int) int) *telemetry.T
 	return &page
 }
 
-// fitToWindow returns a page whose lists are cut to fit into a window with this height. Each list
-// in turn gets one more row while there is room.
+// fitToWindow returns a page whose lists are cut to fit into a window of height lines. The lists
+// share the lines evenly: each in turn gets one more row while there is room.
 func fitToWindow(p *telemetry.TopPage, height int) *telemetry.TopPage {
 	lengths := listLengths(p)
 	rows := make([]int, len(lengths)) // how many rows of each list are shown
@@ -217,7 +217,7 @@ func fitToWindow(p *telemetry.TopPage, height int) *telemetry.TopPage {
 	for addedRow := true; addedRow; {
 		addedRow = false
 		for i, length := range lengths {
-			lines := 1 // that the next row of this list takes
+			lines := 1 // the lines that one more row of this list needs
 			if rows[i] == 0 {
 				lines = 3 // the first row also needs an empty line and the heads of the columns
 			}
@@ -229,7 +229,7 @@ func fitToWindow(p *telemetry.TopPage, height int) *telemetry.TopPage {
 		}
 	}
 
-	// truncateLists visits the lists in the order of rows.
+	// truncateLists calls the function once for each list, in the same order as in lengths.
 	nextList := 0
 	return truncateLists(p, func(int) int {
 		shown := rows[nextList]

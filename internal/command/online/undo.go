@@ -309,7 +309,8 @@ func explainLeft(left map[string]int, repeatWith string) error {
 	return errors.Join(errs...)
 }
 
-// printResult prints what an undo has written, and how to take that back.
+// printResult prints the result of an undo. As JSON, it prints the fields of r. As text, it prints
+// the counts and how to take the undo back, or nothing if no transaction was written.
 func (f *undoFlags) printResult(r revert.Result) error {
 	if f.format == command.FormatJSON {
 		return json.NewEncoder(f.Stdout).Encode(struct {
@@ -329,13 +330,15 @@ func (f *undoFlags) printResult(r revert.Result) error {
 		text += fmt.Sprintf("; skipped %d", r.Skipped)
 	}
 
-	// The command that takes the undo back must leave out some flags of this one.
+	// To take the undo back, the user repeats the command with a new --changed-between. That
+	// replaces the flag that has named the goal, and the other flags in flagsToDrop.
 	goalFlag := "--to"
 	if f.between != "" {
 		goalFlag = "--changed-between " + f.between
 	}
-	// The revisions in the advice are those of the running cluster. --cluster and --line could
-	// choose another history.
+
+	// --cluster and --line must go: they could choose another history, but the revisions in the
+	// advice are those of the running cluster.
 	flagsToDrop := append([]string{goalFlag}, f.archive.source.ChoiceFlags()...)
 	if f.deletedOnly { // this flag would prevent the deletion of the restored keys
 		flagsToDrop = append(flagsToDrop, "--deleted-only")

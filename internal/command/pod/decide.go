@@ -76,8 +76,8 @@ func (s situation) decide() (_ verdict, awaited []string) {
 	restoredClusterRuns := slices.ContainsFunc(s.others, func(f founder) bool { return f.cluster != 0 })
 	canFound := isFounder && s.hasStaged // this pod may become an initial member of that cluster
 
-	// The volume's data may already come from this restore: s.clusters has the IDs that the
-	// restored cluster can have. s.isCurrent also covers data from a later restore.
+	// Nothing is left to restore if the volume's data comes from this restore or a later one.
+	// Either the release's record says so, or the data has an ID of the restored cluster.
 	hasRestoredData := s.isCurrent || slices.Contains(s.clusters, s.dataCluster)
 	switch {
 	case hasRestoredData:
@@ -101,8 +101,8 @@ func (s situation) decide() (_ verdict, awaited []string) {
 // if each other founder confirms that this member has never run. A running founder confirms that
 // with its list of members. One that does not run yet confirms it by having staged the point too.
 //
-// A pod that is no founder has no directory to start from. It waits for all founders, until decide
-// finds that the restored cluster runs.
+// A pod that is no founder has no staged directory, and can only join. decide handles the case that
+// the restored cluster already runs, so here such a pod waits for all founders.
 func (s situation) decideStaged() (_ verdict, awaited []string) {
 	isFounder := s.self != 0
 	isSelfBeforeFirstRun := func(m membership.Member) bool { return m.ID == s.self && !m.HasRun() }

@@ -84,9 +84,9 @@ func Prepare(ctx context.Context, cfg *config.Config, lg *zap.Logger, environ []
 				"configmap %s` and `kubectl delete pod --selector app=%s`", recordName(p.release()), p.release())))
 	}
 
-	// A ConfigMap records the release's cluster, and cfg.Pod.Cluster is its present value. The
-	// volume is empty, so its future data will be newer than that value, and may be of another
-	// cluster. Remember this on the volume, so that checkCluster does not refuse the data later.
+	// The volume is empty, so any data that it gets is newer than the cluster that the ConfigMap
+	// names now (cfg.Pod.Cluster). Note that on the volume. If the pods form a new cluster and the
+	// member restarts before the ConfigMap is updated, checkCluster then accepts the data.
 	if v.note.NewerThan == cfg.Pod.Cluster { // an earlier start has stored it
 		return p, nil
 	}
@@ -98,9 +98,12 @@ func (p *Pod) release() string {
 	return cmp.Or(p.cfg.Pod.Release, strings.TrimSuffix(strings.TrimRight(p.cfg.Name, "0123456789"), "-"))
 }
 
-// checkCluster returns an error if the volume has missed a restore. Such volumes could form a
-// majority of their old cluster. A ConfigMap, the record, names the cluster that the release runs.
-// The volume has missed a restore if its data is of another cluster and is older than the record.
+// checkCluster returns an error if the volume has missed a restore: it still has the data of the
+// old cluster, while other pods have run the restored one. Several such volumes could form a
+// majority and revive the old cluster.
+//
+// The record, a ConfigMap, names the cluster that the Helm release runs. Data of another cluster is
+// accepted if it is newer than the record.
 func (p *Pod) checkCluster() error {
 	recorded := p.cfg.Pod.Cluster
 	recordedDir, _, _ := strings.Cut(recorded, ":") // the form is DIRECTORY:ID
@@ -169,12 +172,14 @@ func (p *Pod) checkScheme() error {
 	}
 
 	// TLS was switched on or off. That is refused even for a single member, because members that
-	// join later would get its old URL. The exception is a single member that has already served
-	// since the switch: older versions allowed that, and it must keep running. note.Scheme is the
-	// scheme with which the member last served.
+	// join later would get its old URL.
+	//
+	// Older versions of Dolmen allowed the switch for a single member, and such a member must keep
+	// running. So a single member is refused only if the note shows that it last served with the
+	// scheme of storedURL.
 	isSingleMember := len(p.cfg.Join) == 1
-	isNewSwitch := p.volume.note.Scheme == storedURL.Scheme
-	if isSingleMember && !isNewSwitch {
+	lastServedWithOldScheme := p.volume.note.Scheme == storedURL.Scheme
+	if isSingleMember && !lastServedWithOldScheme {
 		return nil
 	}
 	return fmt.Errorf("%w: the volume %s has a member at %s, but TLS was switched on or off since. To keep the data, "+
@@ -198,7 +203,8 @@ func (p *Pod) Attend(ctx context.Context, m Member) error {
 		err := p.volume.update(func(n *note) {
 			n.ServedIn = p.cfg.Pod.UID
 			n.Scheme = p.cfg.Join[0].Scheme
-			// Copy the record's restore points, so that they stay ruled out if it is deleted.
+			// The record lists the restore points that were already used. Keep a copy on the
+			// volume, so that they are not restored again if the record is deleted.
 			n.Used = union(n.Used, p.recordedPoints())
 		})
 		if err != nil {

@@ -46,7 +46,8 @@ func (p *Pod) recordedPoints() []string {
 }
 
 // keepRecord records in the release's ConfigMap that the cluster exists. It retries with backoff
-// until it succeeds, ctx ends or done is closed.
+// until it succeeds or done is closed. It also gives up if an attempt fails after ctx has ended,
+// but only done interrupts the wait between two attempts.
 func (p *Pod) keepRecord(ctx context.Context, done <-chan struct{}) {
 	if p.cfg.Pod.Release == "" { // this pod is configured to write no record
 		return
@@ -85,8 +86,8 @@ func (p *Pod) writeRecord(ctx context.Context) error {
 		return fmt.Errorf("the log in %s does not name its cluster", p.volume.logDir)
 	}
 
-	// The list of points is written only if this volume adds one. A needless write could remove
-	// points that other pods have recorded meanwhile.
+	// This pod knows the recorded points only as of its container's start. Writing the list would
+	// drop those that other pods have added since, so write it only if this volume adds a point.
 	recorded := union(p.recordedPoints()) // without duplicates, so that the lengths can be compared
 	points := union(recorded, p.volume.note.Points, p.volume.note.Used)
 	addsPoints := len(points) > len(recorded)

@@ -132,11 +132,12 @@ func (r *restore) findFounders(point string) (founders config.InitialCluster, cl
 	return founders, clusterIDs, nil
 }
 
-// awaitVerdict asks the other founders again and again, until decide returns the verdict with which
-// the member starts. If decide demands it meanwhile, awaitVerdict stages the point: it restores the
-// point beside the data directory. The only error is that of ctx.
+// awaitVerdict blocks until it is decided with which data this pod starts, and returns that
+// verdict. s has the facts that the pod knows by itself, and each round adds the answers of the
+// other founders. If a round calls for it, awaitVerdict stages the point: it restores the point
+// beside the data directory. The only error is that of ctx.
 func (r *restore) awaitVerdict(ctx context.Context, client *peers.Client, s situation) (verdict, error) {
-	var logged []string       // the awaited pods that the log has named last
+	var logged []string       // the pods that the last "waits for others" message named
 	var nextAttempt time.Time // the earliest time for the next call of tryStage
 	for {
 		s.others = r.askFounders(ctx, client, s.clusters)
@@ -174,8 +175,10 @@ func (r *restore) tryStage(ctx context.Context) (wasUsed bool) {
 	return false
 }
 
-// askFounders asks each other pod of --join whether it has staged the point, or already runs in the
-// restored cluster. restoredIDs has the IDs that this cluster can have.
+// askFounders asks the other founders, the initial members of the restored cluster, how far they
+// are with the restore. A founder may have staged the point, or already run in the restored
+// cluster. restoredIDs has the IDs that this cluster can have. The result has an element for each
+// other founder, even if it does not answer.
 func (r *restore) askFounders(ctx context.Context, client *peers.Client, restoredIDs []uint64) (all []founder) {
 	for _, m := range r.founders.Members {
 		if m.ID == r.founders.Self.ID {
@@ -189,8 +192,8 @@ func (r *restore) askFounders(ctx context.Context, client *peers.Client, restore
 		// cluster is 0 if the pod does not answer, or belongs to no cluster yet.
 		if slices.Contains(restoredIDs, cluster) { // the pod runs a member of the restored cluster
 			f.cluster = cluster
-			// The member list tells which members have ever run, but only after the pod has applied
-			// its log. An earlier list is ignored.
+			// decideStaged needs the member list to tell which members have ever run. The list may
+			// be outdated until the founder has applied its log, so it is ignored until then.
 			if list, err := client.Members(ctx, f.url); err == nil && list.ID == cluster && list.LogApplied {
 				f.members = list.Members
 			}

@@ -46,8 +46,9 @@ func (r *restore) stage(ctx context.Context) error {
 		targetLines = to.Catalog.Lines
 	}
 
-	// A timeline that branches off at the point shows that a cluster has run from it. This check
-	// precedes Find, because the point itself may have expired long ago.
+	// Each restored cluster begins a new timeline in its archive. So a timeline that branches off
+	// at the point shows that the point was restored before. Check this before Find, which would
+	// fail if the point has expired from the archive since then.
 	branchesAtPoint := func(l *archive.Line) bool { return l.Before() == r.point }
 	if slices.ContainsFunc(slices.Concat(from.Catalog.Lines, targetLines), branchesAtPoint) {
 		return errUsed

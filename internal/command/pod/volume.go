@@ -48,10 +48,10 @@ type note struct {
 
 // openVolume returns the pod's volume with its note, the file in which the pod keeps its own state.
 //
-// It also handles the staged directories, in which earlier restores have prepared their data. If
-// the note lists the restore as ended, a crash has interrupted its last step, and the directory now
-// becomes the data directory. Any other staged directory is removed, unless the flags still ask for
-// its restore point.
+// It also cleans up the staged directories, in which earlier restores have prepared their data:
+//   - If note.Points has the directory's restore point, the pod had decided to use the directory
+//     but crashed before renaming it. It now becomes the data directory.
+//   - Otherwise the directory is removed, unless the flags still ask for its restore point.
 func openVolume(cfg *config.Config) (v *volume, err error) {
 	v = &volume{fsys: files.OS(), dir: filepath.Clean(cfg.DataDir), logDir: datadir.WALDir(cfg.DataDir, cfg.WALDir)}
 	if v.note, err = files.ReadJSON[note](v.fsys, v.notePath()); err != nil {
@@ -129,11 +129,14 @@ func (v *volume) moveRemoved() error {
 
 // settle carries out the pod's decision about the restore of a point: it keeps the data directory,
 // or replaces it with the restored data or an empty directory. Writing the note commits the
-// decision: after a later crash, openVolume finishes moving the directories. recordedCluster is the
-// cluster that the record (the Helm release's ConfigMap) names.
+// decision: after a later crash, openVolume finishes moving the directories.
+//
+// recordedCluster is the cluster that the Helm release's ConfigMap names now. If settle replaces
+// the data, it stores that name in the note, so that checkCluster accepts the new data while the
+// ConfigMap still names the old cluster.
 func (v *volume) settle(point string, decided verdict, recordedCluster string) error {
-	// Once the note lists the point, its staged directory replaces the data directory. So the
-	// staged directory gets its final form first:
+	// Once note.Points has the point, a staged directory of that point replaces the data directory,
+	// even after a crash. So the staged directory gets its final form first:
 	//   - takeStaged: it stays as it is, with the restored data.
 	//   - startEmpty: it becomes empty.
 	//   - keepData and skipPoint: it is removed, so that the present data stays.
@@ -157,7 +160,7 @@ func (v *volume) settle(point string, decided verdict, recordedCluster string) e
 	default: // takeStaged or startEmpty
 		if err := v.update(func(n *note) {
 			n.Points = append(n.Points, point)
-			n.NewerThan = recordedCluster // checkCluster must accept the new data beside the old record
+			n.NewerThan = recordedCluster
 		}); err != nil {
 			return err
 		}

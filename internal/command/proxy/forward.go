@@ -401,8 +401,8 @@ func headerRevision(resp proto.Message) int64 {
 }
 
 // makeLinearizable makes req linearizable if it is a serializable range, or a transaction that
-// consists only of such ranges. It reports whether it has changed req. Any other request must not
-// be repeated: it is linearizable already, or it may write.
+// consists only of such ranges. It reports whether it has changed req. It leaves all other requests
+// unchanged, so a result of true also means that req writes nothing and is safe to send again.
 func makeLinearizable(req proto.Message) bool {
 	var reads []*pb.RangeRequest
 	switch r := req.(type) {
@@ -417,7 +417,7 @@ func makeLinearizable(req proto.Message) bool {
 		}
 	}
 
-	// A member serves a transaction from its own data if every operation is a serializable read.
+	// A transaction is serializable only if all its operations are serializable ranges.
 	for _, r := range reads {
 		if !r.GetSerializable() {
 			return false

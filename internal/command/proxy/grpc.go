@@ -128,13 +128,18 @@ type GRPCProxy struct {
 func NewGRPC(cfg GRPCConfig) (*GRPCProxy, error) {
 	cfg.Members.Logger = cfg.Logger.Named("client")
 
-	// The proxy has three clients. p.own lists the members and registers the proxy. It logs in as
-	// cfg.User, and must not get the dial options below.
+	// The proxy has three clients:
+	//
+	//   - p.own lists the members and registers the proxy. It logs in as cfg.User.
+	//   - client forwards short calls.
+	//   - longLivedClient forwards long-lasting calls.
+	//
+	// p.own is an ordinary clientv3 client, so its configuration is copied before the dial options
+	// for forwarding are added.
 	ownConfig := cfg.Members
 	ownConfig.Username, ownConfig.Password = cfg.User, cfg.Password
 
-	// The following options are for the other two clients: client forwards short calls, and
-	// longLivedClient forwards long-lasting ones.
+	// Add the dial options of the two clients that forward calls.
 	cfg.Members.DialOptions = append(cfg.Members.DialOptions,
 		grpc.WithConnectParams(grpc.ConnectParams{
 			MinConnectTimeout: connectTimeout,
@@ -257,8 +262,9 @@ func (g *GRPCProxy) newServer() (err error) {
 		decodeAll: g.cfg.LogCalls,
 	}
 
-	// Ordered compares the revisions of responses. The forwarder decodes messages for their
-	// rewrites, so Ordered needs the rewrites even without a namespace.
+	// Ordered needs the rewrites even without a namespace. It compares the revisions in responses,
+	// and a rewrite makes the forwarder decode a method's messages. The rewrites for Ordered also
+	// make each RangeStream linearizable.
 	if g.cfg.Namespace != "" || g.cfg.Ordered {
 		f.rewrites = namespace(g.cfg.Namespace).rewrites(g.cfg.Ordered)
 	}

@@ -38,7 +38,7 @@ type TCPConfig struct {
 	// be reached.
 	Endpoints []*net.SRV
 
-	// RetryDelay is how long an endpoint that could not be reached is skipped.
+	// RetryDelay is the time between attempts to reach an endpoint that is down.
 	RetryDelay time.Duration
 
 	Logger *zap.Logger
@@ -81,8 +81,9 @@ func NewTCP(cfg TCPConfig) *TCPProxy {
 	return p
 }
 
-// Serve forwards the connections of a listener until ctx ends, or until the listener fails. When
-// ctx ends, it closes the listener and all connections and returns nil.
+// Serve forwards the connections of a listener until ctx ends, or until Accept fails with an error
+// that is not temporary. In both cases it closes the listener and all connections. It returns nil
+// if ctx has ended.
 func (t *TCPProxy) Serve(ctx context.Context, ln net.Listener) error {
 	ctx, cancel := context.WithCancel(ctx)
 	var forwarding sync.WaitGroup
@@ -112,8 +113,9 @@ func (t *TCPProxy) Serve(ctx context.Context, ln net.Listener) error {
 	}
 }
 
-// forwardConn copies data between a client and a member until both have closed their sides or one
-// of them fails.
+// forwardConn connects a client to a member, and copies data between them until both have closed
+// their sides, one connection fails, or ctx ends. It always closes client, also if no member can be
+// reached.
 func (t *TCPProxy) forwardConn(ctx context.Context, client net.Conn) {
 	defer func() { _ = client.Close() }()
 	member := t.connectMember(ctx)
@@ -132,11 +134,9 @@ func (t *TCPProxy) forwardConn(ctx context.Context, client net.Conn) {
 	toClient.Wait()
 }
 
-// copyAndClose copies data from src to dst, and then closes the write side of dst, so that its peer
-// sees the end of the data. After an error it closes both connections.
-//
-// One call runs for each direction. The call that ends first sets a read deadline for the other
-// one, which may then be silent for halfClosedTimeout.
+// copyAndClose forwards one direction of a connection. It copies data from src to dst, and then
+// closes the write side of dst, so that its peer sees the end of the data. If dst cannot be
+// half-closed, it is closed entirely. After an error copyAndClose closes both connections.
 func copyAndClose(dst, src net.Conn) {
 	closeBoth := func() { _, _ = dst.Close(), src.Close() }
 	if err := copyUntilSilent(dst, src); err != nil {
@@ -144,7 +144,8 @@ func copyAndClose(dst, src net.Conn) {
 		return
 	}
 
-	// The call for the other direction reads from dst.
+	// The opposite direction may still be reading from dst. From now on it gives up if dst is
+	// silent for halfClosedTimeout, so that a half-closed connection does not stay open for ever.
 	_ = dst.SetReadDeadline(time.Now().Add(halfClosedTimeout))
 
 	closeWrite := dst.Close
@@ -254,8 +255,8 @@ func (t *TCPProxy) orderEndpoints() []*endpoint {
 		return cmp.Or(cmp.Compare(a.priority, b.priority), cmp.Compare(ranks[a], ranks[b]))
 	})
 
-	// The next turn is that of the endpoint after the chosen one. So the turns of skipped endpoints
-	// do not add to the share of their successor.
+	// Continue the round robin after the endpoint that came first. If turn only advanced by one, an
+	// endpoint would come first in its own turn and again in that of a predecessor that is down.
 	t.mu.turn = (slices.Index(t.mu.endpoints, all[0]) + 1) % len(all)
 	return all
 }

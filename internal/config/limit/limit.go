@@ -33,8 +33,9 @@ func (r *RateLimiter) Allow(client string, now time.Time, perSecond int) bool {
 	return r.AllowOrDelay(client, now, perSecond) == 0
 }
 
-// AllowOrDelay is Allow for a request that can wait. If the request may be served, AllowOrDelay
-// counts it and returns 0. Otherwise it returns the time after which the caller tries again.
+// AllowOrDelay counts a request of a client and returns 0 if the request may be served now.
+// Otherwise it counts nothing, and returns how long the caller should wait before it tries again.
+// perSecond is the rate, and also the number of requests that may come at once; 0 is no limit.
 func (r *RateLimiter) AllowOrDelay(client string, now time.Time, perSecond int) (wait time.Duration) {
 	if perSecond <= 0 {
 		return 0

@@ -88,10 +88,12 @@ func (o Opener) Open(name, path string, fatal func(error)) (engine.Engine, error
 	return Open(name, path, o.engineOptions(false, fatal))
 }
 
-// OpenCopy opens the copy of an engine that was in use while it was copied. Such a copy may lack
-// files, so it is opened in the newest state for which it has all files. Before OpenCopy changes
-// anything, it calls check with the engine in this state, or with nil if the copy has no engine. If
-// check returns an error, OpenCopy returns it and leaves the copy unchanged.
+// OpenCopy is like Open, for the copy of an engine that was in use while it was copied. Such a copy
+// may lack files, so it is opened in the newest state for which it has all files.
+//
+// Before OpenCopy changes anything, it calls check with a read-only engine in this state, or with
+// nil if the copy has no engine. If check returns an error, OpenCopy returns it and leaves the copy
+// unchanged.
 func (o Opener) OpenCopy(name, path string, check func(engine.Engine) error, fatal func(error)) (engine.Engine, error) {
 	const copied = true
 	readOnly, err := OpenReadOnly(name, path, copied)

@@ -196,8 +196,9 @@ func (c *checkpointWriter) closeBlock(tail []byte) error {
 func (c *checkpointWriter) compressBlock() (out []byte, rawSize int) {
 	entries := c.block[blockHeader:]
 
-	// Large blocks stay uncompressed. maxPacked is negative if the entries are too large for S2,
-	// and readBlock refuses a block that unpacks to more than 2*blockSize bytes.
+	// Large blocks stay uncompressed, because readBlock refuses a block that unpacks to more than
+	// 2*blockSize bytes. maxPacked is the worst-case compressed size, or negative if the entries
+	// are too large for S2.
 	maxPacked := s2.MaxEncodedLen(len(entries))
 	if maxPacked < 0 || len(entries) > 2*blockSize {
 		return c.block, 0

@@ -136,27 +136,29 @@ func (e *Engine) loadAndClean() (*version, error) {
 }
 
 // loadNewest loads the newest checkpoint and the checkpoints that it builds on. In a copied
-// directory, it loads the newest one that has all its files. It returns an empty version if there
-// is no checkpoint. It also sets the engine's chain and sizes, and sets e.number to the highest
-// number of a checkpoint, even if it loads an older one.
+// directory some of these may be missing, and it then falls back to an older checkpoint. It returns
+// an empty version if there is no checkpoint. It also sets the engine's chain, sizes and number.
 func (e *Engine) loadNewest() (*version, error) {
 	names, err := e.dir.List()
 	if err != nil {
 		return nil, fmt.Errorf("list: %w", err)
 	}
-	var complete []uint64 // the numbers of the complete checkpoints, which begin at 1
+	var finished []uint64 // the numbers of the fully written checkpoints; numbers begin at 1
 	for _, name := range names {
 		if n, ok := parseCheckpointName(name); ok && n > 0 {
-			complete = append(complete, n)
+			finished = append(finished, n)
 		}
 	}
-	if len(complete) == 0 {
+	if len(finished) == 0 {
 		return &version{root: &node{}}, nil
 	}
 
-	slices.Sort(complete)
-	e.number = complete[len(complete)-1]
-	numbers, err := e.chooseChain(complete)
+	// New checkpoints must not reuse a number. So they continue after the highest one, even if an
+	// older checkpoint is loaded.
+	slices.Sort(finished)
+	e.number = finished[len(finished)-1]
+
+	numbers, err := e.chooseChain(finished)
 	if err != nil {
 		return nil, err
 	}

@@ -28,7 +28,8 @@ func (e *Engine) Flush() error {
 }
 
 // Compact implements engine.Compactor. It writes a full checkpoint, which replaces all earlier
-// files.
+// files. It does nothing if one file in the current format already has all data. It fails if the
+// disk has no room for the new file beside the old ones.
 func (e *Engine) Compact() error {
 	<-e.writeToken
 	defer func() { e.writeToken <- struct{}{} }()
@@ -139,8 +140,8 @@ func (e *Engine) writeCheckpoint(v *version, full bool) error {
 // raft log shares the disk, and its small syncs would have to wait for a sync of a gigabyte.
 const syncIntervalBytes = 16 << 20
 
-// writeFile writes the checkpoint file with the current number. It has the changes in v since old,
-// or all of v if old is nil. The file gets its final name only when it is complete and synced.
+// writeFile writes the checkpoint file with the number e.number. The file has the changes from old
+// to v, or all of v if old is nil. It gets its final name only when it is complete and synced.
 func (e *Engine) writeFile(v, old *version) (_ checkpointFile, err error) {
 	name := checkpointName(e.number)
 
@@ -149,8 +150,10 @@ func (e *Engine) writeFile(v, old *version) (_ checkpointFile, err error) {
 		return checkpointFile{}, fmt.Errorf("create: %w", err)
 	}
 
+	// While the file is written, its size counts in e.extraBytes. Once it is complete, the caller
+	// adds it to e.chain, and it counts there.
 	out := &meteredFile{f: f, meter: &e.extraBytes}
-	defer out.subtractSize() // extraBytes has the size only while the file is written
+	defer out.subtractSize()
 
 	checksum, err := e.encodeCheckpoint(out, v, old)
 	if err != nil {

@@ -183,8 +183,8 @@ func (c *checkpointReader) fileRead(number uint64) checkpointFile {
 // is valid only if readBlocks returns nil, because the total checksum comes last. take may keep the
 // decoded data, except for the keys of operations, which are valid until take returns.
 func (c *checkpointReader) readBlocks(take func(*decodedBlock)) error {
-	// Blocks are read in rounds, and those of one round are decoded concurrently. c.round has the
-	// buffers, which all rounds reuse.
+	// Each round reads up to len(c.round) blocks and decodes them concurrently. Allocate the blocks
+	// here, so that all rounds reuse their buffers.
 	for range min(roundPerProcessor*runtime.GOMAXPROCS(0), maxRound) {
 		c.round = append(c.round, &block{})
 	}
@@ -400,9 +400,11 @@ type decodedBlock struct {
 // had made them.
 const loadedGen = 1
 
-// decodeEntries decodes the entries of a block into leaves, or into operations if the checkpoint
-// has only changes (full is false). It copies each value, and the keys of leaves. Otherwise the
-// whole block would stay in memory as long as one of its values.
+// decodeEntries decodes the entries in b, the content of a block. The entries of a full checkpoint
+// go into d.leaves. Those of a checkpoint that has only changes go into d.operations.
+//
+// All values and the keys in leaves are copies, so that the tree does not keep b in memory. The
+// keys of operations, d.first and d.last point into b.
 func (d *decodedBlock) decodeEntries(b []byte, format uint32, full bool) error {
 	for len(b) > 0 {
 		klen, n := binary.Uvarint(b)

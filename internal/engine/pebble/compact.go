@@ -58,8 +58,8 @@ func (e *Engine) startCompaction() *compaction {
 		}
 	}
 
-	// The context is not derived from e.ctx, which Close cancels while the scheduler still runs.
-	// Pebble would panic if the scheduler started a cancelled compaction.
+	// Pebble panics if the scheduler starts a compaction that is already cancelled. Close cancels
+	// e.ctx before it stops the scheduler, so the compaction needs a context of its own.
 	ctx, cancel := context.WithCancel(context.Background())
 	c := &compaction{cancel: cancel, done: make(chan struct{})}
 	e.mu.compact = c
@@ -79,11 +79,13 @@ func (e *Engine) startCompaction() *compaction {
 	return c
 }
 
-// cancelCompaction prevents further compactions. It cancels the compaction that startCompaction has
-// begun, and waits for its end. It stops waiting if a goroutine of Pebble may never end, see
-// eventHandler.stuck. If an error has stopped the engine, it waits at most failedCloseTimeout.
+// cancelCompaction prevents further compactions, cancels the one that startCompaction has begun, if
+// any, and waits for its end. It gives up waiting as soon as Pebble is marked as stuck (see
+// eventHandler.stuck), or failedCloseTimeout after it sees that an error has stopped the engine.
 func (e *Engine) cancelCompaction() {
+	// Stop the scheduler first: Pebble panics if it starts a compaction that is already cancelled.
 	e.events.scheduler.stopCompactions()
+
 	e.mu.Lock()
 	c := e.mu.compact
 	e.mu.Unlock()

@@ -107,9 +107,9 @@ func (e *Engine) enter(op string) error {
 // engine.Batch counts. internal/state commits larger changes in parts.
 const maxBatchBytes = 2 << 30
 
-// Commit implements engine.Engine. It refuses a batch with an empty key, or with more than 2 GiB,
-// as a whole. If the unflushed data has reached Options.MemTables bytes, Commit waits for a flush.
-// If flushes keep failing, this wait never ends.
+// Commit implements engine.Engine. It refuses the whole batch if it has a put with an empty key, or
+// more than 2 GiB. If the unflushed data has reached Options.MemTables bytes, Commit waits for a
+// flush. If flushes keep failing, this wait never ends.
 func (e *Engine) Commit(b *engine.Batch) error {
 	if err := e.enter("commit"); err != nil {
 		return err

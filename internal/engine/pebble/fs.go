@@ -62,8 +62,12 @@ type orderedFS struct {
 // markerPrefix is the prefix of the names of Pebble's markers.
 const markerPrefix = "marker."
 
-// Create implements vfs.FS. It syncs the directory before it creates a marker. A new manifest
-// refuses all writes after a write or a sync has failed. A new table buffers small writes.
+// Create implements vfs.FS. It treats three kinds of Pebble's files specially:
+//
+//   - Before it creates a marker, the file that names the current manifest, it syncs the directory.
+//     So a power cut cannot leave the marker without its manifest.
+//   - It wraps a manifest, so that the file refuses all writes once a write or a sync has failed.
+//   - It wraps an sstable, so that small writes are buffered.
 func (o orderedFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
 	if err := o.syncBeforeMarker(name); err != nil {
 		return nil, err

@@ -151,10 +151,10 @@ const failedCloseTimeout = time.Second
 // Close implements engine.Engine. It waits for running calls. Then it flushes the memtables,
 // cancels the compaction that Compact has begun, and closes the database.
 //
-// If an error has stopped the engine, Close returns this error, and does not flush. The process is
-// then about to end, so Close waits at most failedCloseTimeout for running calls. If they end in
-// time, Close still closes the database, because Pebble would otherwise repeat a failed flush again
-// and again. The database stays open if a call or a goroutine of Pebble is stuck.
+// If an error has stopped the engine, Close skips the flush and returns that error. It still tries
+// to close the database, because Pebble would otherwise keep retrying a failed flush. But it leaves
+// the database open if running calls do not end within failedCloseTimeout, or if a goroutine of
+// Pebble is stuck. That is acceptable, because the process is about to end.
 func (e *Engine) Close() error {
 	if !e.gate.Close() {
 		return fmt.Errorf("pebble: close: %w", engine.ErrClosed)
@@ -171,8 +171,8 @@ func (e *Engine) Close() error {
 
 	var result error // the error of the flush, or the failure of the engine
 	if e.events.failure.Err() == nil && !e.readOnly {
-		// A flush may have to wait for compactions. So it comes before cancelCompaction, and it
-		// stops waiting if a compaction fails.
+		// A flush may have to wait for compactions, so it must come before cancelCompaction, which
+		// stops them. For the same reason, it gives up if a compaction fails before it has begun.
 		result = e.flushMemtables(e.events.compactionFailed())
 	}
 	e.cancelCompaction()

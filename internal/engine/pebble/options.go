@@ -107,8 +107,11 @@ const (
 	deletionRate = 512 << 20
 )
 
-// pebbleOptions returns Pebble's options. There is no bloom filter: keys are read by exact
-// revision, nearly always one that is there, and an unknown one lies outside most tables' bounds.
+// pebbleOptions returns Pebble's options.
+//
+// They include no bloom filter, because it would save few reads. Keys are read by exact revision,
+// and that revision nearly always exists. A missing one lies outside the key range of most tables,
+// so Pebble skips these anyway.
 func (o Options) pebbleOptions(events *eventHandler) *pebble.Options {
 	cacheBytes := cmp.Or(o.BlockCache, defaultCacheBytes)
 	unflushedBytes := cmp.Or(o.MemTables, minMemTables*maxMemTableBytes) // of all memtables together

@@ -51,8 +51,9 @@ func (p *pacer) CumulativeStats(pebble.CompactionGrantHandleStats) {
 		return
 	}
 
-	// Pause only while commits arrive. Without them, the member is idle, or something waits for
-	// this compaction: a stalled commit, Engine.Close, or writes that a full disk refuses.
+	// Pause only if there was a commit since the last pause began. Otherwise a pause helps no
+	// write: either the member is idle, or something waits for this compaction (a stalled commit,
+	// Engine.Close, or writes that a full disk refuses).
 	if p.scheduler.commits.Load() == p.commitsSeen {
 		return
 	}

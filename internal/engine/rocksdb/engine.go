@@ -163,8 +163,8 @@ const (
 	maxKeptBytes = 1 << 20
 )
 
-// Commit implements engine.Engine. It refuses a batch with an empty key, or with more than 2 GiB,
-// as a whole. It waits while more than three memtables are not flushed.
+// Commit implements engine.Engine. It refuses the whole batch if the batch puts an empty key or has
+// more than 2 GiB. It waits while more than three memtables are not flushed.
 func (e *Engine) Commit(b *engine.Batch) error {
 	if err := e.enterWriting("commit"); err != nil {
 		return err
@@ -234,7 +234,7 @@ func (e *Engine) GetDurable(key []byte) ([]byte, error) {
 // getValue returns the value of a key, or engine.ErrNotFound. The value is a copy in Go's memory,
 // so it stays valid after Close. op names the operation in errors.
 func (e *Engine) getValue(op string, options *C.rocksdb_readoptions_t, key []byte) ([]byte, error) {
-	if len(key) == 0 { // Commit refuses empty keys
+	if len(key) == 0 { // Commit stores no value under an empty key
 		return nil, engine.ErrNotFound
 	}
 

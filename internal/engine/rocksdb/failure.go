@@ -112,9 +112,10 @@ func (e *Engine) checkStopped(op string) error {
 // until the next commit or flush.
 const watchInterval = time.Second
 
-// watchFailures looks for errors in the background until the engine closes or has stopped. It also
-// logs when commits have to wait, schedules the delayed removal of obsolete files (see
-// retainedFiles), and gives new files the owner of the directory.
+// watchFailures polls RocksDB for errors of its background work, such as flushes and compactions,
+// until the engine closes or has failed. At each poll it also logs when commits begin or cease to
+// wait, schedules the delayed removal of obsolete files (see retainedFiles), and gives new files
+// the owner of the directory.
 func (e *Engine) watchFailures() {
 	defer close(e.watchEnded)
 	ticker := time.NewTicker(watchInterval)

@@ -46,9 +46,10 @@ func Open(dir string, opts Options) (*Engine, error) {
 	e := newEngine(dir, db, opts)
 	e.files = retained
 
-	// checkStopped is called for its empty commit. Only after a first commit does RocksDB know that
-	// memtables hold data that no log has. Without the empty commit, a GetDurable that overlaps the
-	// first real commit might return data that is not on disk.
+	// GetDurable must ignore memtables, because they are not on disk. But RocksDB ignores them only
+	// once it has seen a commit that bypasses its write-ahead log. So a GetDurable during the very
+	// first commit might return that commit's data. checkStopped prevents this, because it commits
+	// an empty batch.
 	if err := e.checkStopped("open " + dir); err != nil {
 		e.freeObjects()
 		return nil, err
@@ -228,8 +229,9 @@ func checkManifest(dir string) (path string, tornAt int64, err error) {
 		}
 	}
 
-	// A power cut tears the last record, or leaves zeros that are followed only by the other
-	// records of the same change. Anything else is damage.
+	// Both readings have found a corrupt record. A power cut explains it in two cases: it is the
+	// last record, or it begins with zeros and so few records follow that they can belong to the
+	// same change. Anything else is damage.
 	tornAtEnd := found.RecordsAfter == 0
 	tornWithinChange := found.StartsWithZeros && found.RecordsAfter <= maxTornRecords
 	if !tornAtEnd && !tornWithinChange {

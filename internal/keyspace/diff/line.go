@@ -44,8 +44,8 @@ func (w *writer) writePair(p pair) {
 		return
 	}
 
-	// The hunk whole reaches from the first differing character to the last. Split it into its
-	// changed parts if it is longer than shortLine, or if a cut at maxBytes would hide changes.
+	// Begin with one part, from the first differing character to the last. Split it if it is longer
+	// than shortLine, or if a cut at maxBytes would hide changes.
 	whole := narrow(p.before, p.after, hunk{0, len(p.before), 0, len(p.after)})
 	parts := []hunk{whole}
 	if whole.size() > min(shortLine, p.maxBytes) {

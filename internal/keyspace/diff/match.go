@@ -115,13 +115,14 @@ func extend(previous []int, n int) (x int, isRemoval bool) {
 // start is the length of the common prefix that the caller has cut off before the search. The
 // positions in the hunks include this prefix.
 func traceBack(rounds [][]int, lengthA, lengthB, start int) (hunks []hunk) {
-	// The removals of the whole path follow from removals+additions = allEdits and
-	// removals-additions = lengthA-lengthB.
+	// removals counts the removals in the part of the path that is not traced back yet. Its first
+	// value follows from removals+additions = allEdits and removals-additions = lengthA-lengthB.
 	allEdits := len(rounds) - 1
 	removals := (lengthA - lengthB + allEdits) / 2
 	for edits := allEdits; edits > 0; edits-- {
-		// x and y are the positions in a and b directly after the last of these edits. The items of
-		// a before x that were not removed are common to both sequences.
+		// Find the last edit that is not traced back yet. x and y are the positions in a and b
+		// directly after it. The items of a before x that were not removed are common to both
+		// sequences.
 		x, isRemoval := extend(rounds[edits-1], removals)
 		x += start
 		common, additions := x-removals, edits-removals

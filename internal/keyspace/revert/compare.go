@@ -34,10 +34,13 @@ func (c Change) isSame() bool {
 }
 
 // Compare calls fn for each key that differs between the states from and to, in the order of the
-// keys. A key differs if only one state has it, or if its values or leases differ. k selects the
-// keys to read from the cluster. It does not filter saved keys.
+// keys. A key differs if only one state has it, or if its values or leases differ.
+//
+// k selects the keys of a state that is read from the cluster. If a state has its keys in
+// State.Saved instead, all of them are compared, even those outside k.
 func (c *Client) Compare(ctx context.Context, k Keys, from, to State, fn func(Change) error) error {
 	before, after := c.newCursor(k, from), c.newCursor(k, to)
+
 	// The cursors read the cluster's keys without values. The loader reads the values of each key
 	// that may have changed, so that isSame can tell whether it has.
 	values := c.newValueLoader(from, to, func(change Change) error {
@@ -46,8 +49,10 @@ func (c *Client) Compare(ctx context.Context, k Keys, from, to State, fn func(Ch
 		}
 		return fn(change)
 	})
-	// A key with equal revisions has not changed, but only if both states are of one history. Saved
-	// keys may be from before a restore, after which the cluster has used the same revisions again.
+
+	// If both states are read from the cluster, equal ModRevisions prove that a key is unchanged.
+	// Saved keys may be from before a restore, after which the cluster may have used the same
+	// revisions for other writes.
 	isOneHistory := from.Saved == nil && to.Saved == nil
 	for {
 		a, err := before.peek(ctx)

@@ -50,8 +50,9 @@ const (
 // Add adds a step to the plan for Write, and reports it to fn. Each key may have only one step.
 //
 // If the key has a lease before or after the step, p.Leased and p.WithoutLease decide whether the
-// step is skipped or loses an ended lease. A skipped step is reported but never written. If a step
-// changes nothing without its ended lease, it is neither reported nor written.
+// step is skipped. A skipped step is reported but never written. With p.WithoutLease, a key whose
+// lease has ended is restored without a lease. If the key is already in that state, the step is
+// neither reported nor written.
 func (p *Plan) Add(ctx context.Context, s Step, fn func(Step) error) error {
 	hasLease := s.Before.GetLease() != 0 || s.After.GetLease() != 0
 	if s.Skipped == "" && hasLease {
@@ -81,9 +82,10 @@ func (p *Plan) Add(ctx context.Context, s Step, fn func(Step) error) error {
 // Close discards the steps.
 func (p *Plan) Close() error { return p.kept.close() }
 
-// checkLease applies the options p.Leased and p.WithoutLease to a step whose key has a lease at the
-// preview (s.Before) or in the target (s.After, the state to write). It sets either s.Skipped or
-// s.Note, and may remove an ended lease from s.After.
+// checkLease decides whether a step is skipped because of a lease. The key must have a lease at the
+// preview (s.Before) or in the target (s.After, the state to write). A live lease requires
+// p.Leased. An ended lease in the target requires p.WithoutLease, and is then removed from s.After.
+// checkLease sets either s.Skipped or s.Note.
 func (p *Plan) checkLease(ctx context.Context, s *Step) (err error) {
 	targetLeaseLives := false
 	if s.After.GetLease() != 0 {
@@ -255,8 +257,8 @@ func (w *stepWriter) flush(ctx context.Context) error {
 }
 
 // commit writes steps in one transaction. The transaction fails as a whole if one of the keys has
-// changed since the preview, if a lease has ended, or if a limit of the cluster is exceeded. Then
-// commit writes each half of the steps by itself, to find the steps that cause the failure.
+// changed since the preview, if a lease has ended, or if the request is too large for the cluster.
+// Then commit writes each half of the steps by itself, to find the steps that cause the failure.
 //
 // A single step that is too large is tried again without a transaction. A single step whose lease
 // has ended is tried again without the lease, if w.withoutLease is set. If a single step still

@@ -34,11 +34,12 @@ type Undo struct {
 	plan Plan
 }
 
-// Steps plans the undo without changing any key. It calls fn with a step for each key that differs
-// between the preview and the target, in the order of the keys. It leaves out the keys that
-// u.DeletedOnly or u.Window exclude. With u.WithoutLease, it also leaves out keys that differ only
-// by an ended lease. A step with Skipped set is only reported to fn. All other steps are also kept
-// for Write.
+// Steps plans the undo without changing any key. It calls fn, in key order, with a step for each
+// key that differs between the revision u.Preview and the earlier state u.Target. It keeps these
+// steps for Write, except those that have Skipped set.
+//
+// There is no step for a key that u.DeletedOnly or u.Window excludes. With u.WithoutLease, there is
+// also none for a key that differs only by an ended lease.
 func (u *Undo) Steps(ctx context.Context, fn func(Step) error) error {
 	u.plan = Plan{Client: u.Client, WithoutLease: u.WithoutLease, Leased: u.Leased, Dir: u.Dir}
 	var window *windowReader

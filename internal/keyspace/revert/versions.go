@@ -261,9 +261,10 @@ func (r *eventReader) readStream(ctx context.Context) (compacted int64, err erro
 				return 0, nil
 			}
 
-			// An old etcd answers progress requests before it has sent all events. That is known
-			// once the watch is created. Its answers are useless, so stop asking. The loop may then
-			// wait minutes for a notification that the member sends by itself.
+			// etcd before 3.5.8 answers progress requests even if events are still to come, so its
+			// answers are useless. progress has recognized such a member by the time the watch is
+			// created. Stop asking it. The loop may then wait minutes for a notification that the
+			// member sends by itself.
 			if res.Created && progress.answersTooEarly {
 				ticker.Stop()
 				if r.client.OnSlowProgress != nil {
@@ -287,8 +288,8 @@ func (r *eventReader) openStream(ctx context.Context) (pb.Watch_WatchClient, err
 		return nil, err
 	}
 
-	// Only an old etcd answers a progress request before the watch exists. progressReader
-	// recognizes such a member by this answer.
+	// Send a progress request before the watch exists, to test the member. Only etcd before 3.5.8
+	// answers it. progressReader then knows that it cannot trust this member's later answers.
 	if err := stream.Send(progressRequest()); err != nil {
 		return nil, err
 	}

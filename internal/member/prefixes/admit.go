@@ -127,10 +127,10 @@ func (t *Tracker) judge(tab *table, puts []limitedPut) *Refusal {
 		from = to
 	}
 
-	// The request takes one token from each of its prefixes that has a limit on the rate. If one
-	// prefix has none left, the request returns the tokens that it has taken. A prefix without data
-	// has no group to keep its tokens yet, so its rate is not limited.
+	// Each prefix with a limit on the rate has a token bucket, from which the request takes one
+	// token. If a bucket is empty, the request returns the tokens that it has taken from others.
 	for from := 0; from < len(puts); from = prefixEnd(puts, from) {
+		// The bucket is in g. A prefix without data has no g yet, so its rate is not limited.
 		if g := puts[from].group; g != nil && g.limit.Rate > 0 && !g.takeToken(t.uptime()) {
 			returnTokens(puts[:from])
 			return tab.refuse(&puts[from], kindRate, 0, 0)
@@ -159,8 +159,8 @@ func prefixEnd(puts []limitedPut, from int) int {
 }
 
 // judgeSize checks puts against the limits on bytes and keys of their common prefix, and returns
-// nil if they pass. puts must be sorted by key. Only new keys have to fit. Updates of existing keys
-// are refused only if the old revisions alone exceed the limit on bytes.
+// nil if they pass. puts must be sorted by key. Only new keys have to fit, so a full prefix still
+// accepts updates. But if its old revisions alone exceed the limit on bytes, all puts are refused.
 func (t *Tracker) judgeSize(tab *table, puts []limitedPut) *Refusal {
 	first := &puts[0]
 	limit := tab.ruleRoots[first.rule].limit

@@ -54,16 +54,18 @@ func (t *Tracker) Run(ctx context.Context) error {
 	return nil
 }
 
-// mark saves the current counts of each group. Page compares later counts with these saved values,
-// the marks, to compute write rates and growth. mark also logs the refusals since the last call,
-// and asks the applier to count the keys again if the table is stale.
+// mark saves the current counts of each group of keys. Page compares later counts with these saved
+// values, the marks, to compute write rates and growth. mark also logs the writes that were refused
+// since the last call, and starts a new count of the keys if one is due.
 func (t *Tracker) mark() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	tab := t.current.Load()
-	if tab == nil {
+	if tab == nil { // the keys are not counted yet
 		return
 	}
+
+	// In a stale table, prefixes share a group although there is now room for a group each.
 	if tab.isStale.Load() {
 		t.Wake() // the applier then counts the keys into a new table
 	}
@@ -120,7 +122,8 @@ func (g *group) label() string {
 	return prefix.Escape(g.name)
 }
 
-// Page returns the usage of all prefixes, without the name of the member.
+// Page returns the usage of each prefix that has data, the largest first. It leaves the field
+// Member of the result empty.
 func (t *Tracker) Page() *diagnosis.PrefixPage {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -145,8 +148,9 @@ func (t *Tracker) Page() *diagnosis.PrefixPage {
 			continue
 		}
 
-		// Several groups may share a row, and the first of them adds it. The row of a rule's root
-		// is Shared: it has the prefixes of the rule that have no group of their own.
+		// Several groups may share a row, and the first of them adds it. A rule's root group counts
+		// the keys of all prefixes of that rule for which the table had no room. Its row is
+		// therefore marked as Shared.
 		shown := g.shownAs()
 		if _, known := rows[shown]; !known {
 			rows[shown] = len(page.Prefixes)
@@ -165,8 +169,7 @@ func (t *Tracker) Page() *diagnosis.PrefixPage {
 		u.WritesPerSecond += float64(g.writes.Load()-g.marks.writes.older) / seconds
 		u.Refused += g.refused.Load()
 
-		// This overwrites no result of another group. Only groups without a limit share a row, and
-		// they are never full.
+		// Full needs no merging: only groups without a limit share a row, and they are never full.
 		u.Full = g.isFull(u.Share())
 	}
 

@@ -146,8 +146,9 @@ func (t *table) Count(key []byte, change mvcc.Usage, putAt int64) {
 		g.writes.Add(1)
 	}
 
-	// A group is closed to new children while it counts keys that would belong to them. Without
-	// bytes it counts no keys, so it can reopen. If it has no children either, it is removed.
+	// A closed group accepts no new children, because it already counts keys that would belong to
+	// them. That reason ends when its last byte is gone, so the group reopens. It is also removed,
+	// unless it has children or is a root.
 	if g.bytes.Add(change.Bytes) == 0 {
 		g.closed.Store(false)
 		t.removeEmpty(g)
@@ -248,7 +249,8 @@ func (t *table) bucketOf(g *group) *atomic.Pointer[group] {
 	return &t.buckets[g.hash%bucketCount]
 }
 
-// removeEmpty removes a group that has neither data nor children, and then its parent likewise.
+// removeEmpty removes g if it has neither data nor children, and then its parent likewise. Roots
+// are never removed. If this frees enough room, removeEmpty marks the table as stale.
 func (t *table) removeEmpty(g *group) {
 	for ; g.parent != nil && g.children == 0 && g.bytes.Load() == 0; g = g.parent {
 		// Unlink g from its bucket. g.next stays set, because a reader without a lock may be at g,
@@ -262,8 +264,10 @@ func (t *table) removeEmpty(g *group) {
 		p := g.parent.childPool
 		p.used--
 		g.parent.children--
-		// The pool has overflowed earlier, and is half empty again. Prefixes that had no room could
-		// now get their own groups. That needs a new count of the keys, which isStale requests.
+
+		// Prefixes that found no room in the pool are counted in the parent group. Once the pool is
+		// half empty, they could get their own groups, but only if all keys are counted again.
+		// isStale requests that count.
 		if p.recounts && p.overflowed && p.used <= p.size/2 {
 			t.isStale.Store(true)
 		}

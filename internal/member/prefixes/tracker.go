@@ -93,9 +93,11 @@ func (t *Tracker) StateReplaced() {
 // needed, and does nothing if the present counts are up to date. After the last step, the new
 // counts and their rules take effect. Only the applier may call it.
 func (t *Tracker) CountStep() {
-	// Each count fills a new table. A count begins if there is no table yet or the rules have
-	// changed, even during another count. A stale table is less urgent, and waits until no count is
-	// in progress: its prefixes share a group although there is now room to count them apart.
+	// Each count fills a new table. There are two reasons to begin one:
+	//   - There is no table, or the newest one has outdated rules. Any count in progress is
+	//     abandoned.
+	//   - The current table is stale: it counts some prefixes together for lack of room, and there
+	//     is room again. This can wait until no count is in progress.
 	newest := cmp.Or(t.next, t.current.Load())
 	isCounting := t.next != nil
 	isMissingOrOutdated := !t.hasWantedRules(newest)

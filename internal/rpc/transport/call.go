@@ -179,7 +179,8 @@ func (s *serverStream) SetTrailer(md metadata.MD) { _ = s.st.SetTrailer(md) } //
 func (s *serverStream) Context() context.Context { return s.ctx }
 
 // SendMsg implements grpc.ServerStream. A small message is encoded directly in the connection's
-// output buffer if possible.
+// output buffer if possible. SendMsg releases the memory that is reserved for v when it returns,
+// also after an error.
 func (s *serverStream) SendMsg(v any) error {
 	defer ReservationOf(v).Release()
 	if raw, ok := v.(Marshaler); ok && s.st.sendInPlace(raw) {

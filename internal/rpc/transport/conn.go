@@ -345,7 +345,7 @@ func (c *conn) sendSettings() {
 	c.mu.out.appendWindowUpdate(0, connWindow-initialWindow)
 }
 
-// writeFrames is the writer's loop: it sends the contents of out until the connection ends.
+// writeFrames is the writer's loop: it sends the buffered frames until the connection ends.
 func (c *conn) writeFrames() {
 	for {
 		// The frames are written without the lock. Meanwhile other goroutines add frames to a
@@ -386,8 +386,8 @@ func (c *conn) takeReadyFrames() (frames []byte, ended bool) {
 	frames = c.mu.out.takeFrames()
 
 	// A client may ping once after it has received a response. respondedSincePing was set when the
-	// response entered the buffer, but a ping that arrived since then has cleared it. So set it
-	// again now that the response leaves.
+	// response entered the buffer, but a ping may have cleared it while the response waited there.
+	// So set it again now that the response leaves.
 	if c.mu.hasResponse {
 		c.mu.respondedSincePing = true
 		c.mu.hasResponse = false
@@ -451,12 +451,12 @@ func (c *conn) closeWriteSide() {
 // idleLocked reports whether all streams have ended and all frames were sent. Called with the lock.
 func (c *conn) idleLocked() bool { return len(c.mu.streams) == 0 && c.mu.out.empty() }
 
-// drain ends the connection once its open streams have ended (RFC 9113, 6.8). It sends a ping and a
-// first GOAWAY, which asks the client to open no further streams. That GOAWAY names no last stream,
-// because new streams may be in flight. finishDrain names the last stream when the reply to the
-// ping shows that the client has read the GOAWAY, or after drainTimeout.
+// drain ends the connection once its open streams have ended (RFC 9113, 6.8). It sends a first
+// GOAWAY, which asks the client to open no further streams, but still admits those in flight. A
+// ping follows, whose reply shows that the client has read the GOAWAY. After that reply, or after
+// drainTimeout, finishDrain sends the final GOAWAY, which names the last accepted stream.
 func (c *conn) drain() {
-	c.preface.Do(c.sendSettings)
+	c.preface.Do(c.sendSettings) // SETTINGS must be the first frame, even if serve has not begun
 
 	c.mu.Lock()
 	defer c.mu.Unlock()

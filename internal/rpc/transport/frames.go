@@ -229,9 +229,8 @@ func (c *conn) handleReset(f *http2.RSTStreamFrame) error {
 		return c.flood.charge() // the stream has ended meanwhile
 	}
 
-	// A cancellation is charged only if it comes within quickCancelAge of the request, and the
-	// header of the response is not written yet. begunAt and lastRead are the times at which the
-	// request and this frame were read, both in nanoseconds since the connection began.
+	// age is the time from reading the request to reading this frame. A cancellation is free if it
+	// comes late, or if the header of the response is already written.
 	age := time.Duration(c.nc.lastRead.Load() - st.begunAt)
 	cancelledAtOnce := !st.outbox.headers && age < quickCancelAge
 	c.closeStream(st, errReset)

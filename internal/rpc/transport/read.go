@@ -309,9 +309,9 @@ func (c *conn) receiveData(f dataFrame) (toStart *stream, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	// The connection's window only limits the data in flight, because each stream limits the data
-	// that it keeps. So the window is extended as soon as half of it has arrived, without waiting
-	// for the handlers.
+	// Count the frame against the connection's flow-control window. Extend the window as soon as
+	// half of it is used, without waiting for the handlers to read the data. That is safe because
+	// each stream has its own limit on unread data.
 	if c.unacknowledged += int64(f.length); c.unacknowledged > connWindow {
 		return nil, http2.ConnectionError(http2.ErrCodeFlowControl)
 	}

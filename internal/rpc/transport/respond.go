@@ -124,7 +124,8 @@ func (st *stream) respondMarshaler(raw Marshaler) {
 		return
 	}
 
-	// Report the size here. The writer reports it only for a response that was encoded in place.
+	// The writer reports the size of a response to OnSent only if it was encoded in place. This one
+	// was not, so report it here.
 	st.c.srv.cfg.OnSent(n)
 
 	// A long response is encoded part by part while it is sent. Only its gRPC prefix is queued now.
@@ -208,9 +209,9 @@ func (st *stream) respondInPlace(raw Marshaler, n int) bool {
 		return false
 	}
 
-	// The stream can return to its pool (Call.Release) only if the connection no longer refers to
-	// it. Two queues may still do so, because they drop closed streams only later: the send queue
-	// and largeMessages.waiting. They are checked before finish, which clears waitsForGrant.
+	// early.unused allows Call.Release to reuse the stream, so it must stay false while the stream
+	// is in the send queue or in largeMessages.waiting. Closing a stream does not remove it from
+	// these queues at once. It does clear waitsForGrant, so read the flags first.
 	inQueue := st.outbox.queued || st.inbox.waitsForGrant
 	st.finish(nil) // writes the status and closes the stream
 	st.early.unused = !inQueue
@@ -235,21 +236,21 @@ func (st *stream) sendInPlace(raw Marshaler) bool {
 		return false
 	}
 
+	// If the stream is interleaved with others, queue the message to avoid many small frames.
 	if !st.isInterleaved() && st.encodeInPlace(raw, n) {
-		st.outbox.lastInPlace = st.c.mu.out.bufferNumber()
+		st.outbox.lastInPlace = st.c.mu.out.bufferNumber() // for the next call of isInterleaved
 	} else if queued := st.queueSmall(raw, n); !queued {
 		return false // the stream's quota is used up
 	}
 
-	// Wake the writer, unless the message can share a write with later ones. If the message belongs
-	// to a batch, the writer is woken when that batch is sent. If another message follows at once,
-	// that message wakes the writer.
+	// Wake the writer, unless the message can share a write with later ones.
 	if batchable, ok := raw.(Batchable); ok {
 		if batch := batchable.Batch(); batch != nil {
-			st.c.addTo(batch)
+			st.c.addTo(batch) // responseReady now leaves the writer asleep until the batch is sent
 		}
 		if batchable.MoreFollows() {
-			// Allow the client another ping, as responseReady does.
+			// The next message wakes the writer. Only record that the client gets a response,
+			// which entitles it to another ping.
 			st.c.mu.respondedSincePing, st.c.mu.hasResponse = true, true
 			return true
 		}

@@ -102,7 +102,7 @@ func (o *output) passOverQueue() (progress bool) {
 		}
 
 		st.outbox.queued = false
-		if st.closed != nil { // closeStream has counted it
+		if st.closed != nil { // closeStream has counted it among the closed streams in the queue
 			o.queue.closed--
 		}
 	}
@@ -155,11 +155,12 @@ func (st *stream) writeDataFrame(n int64) {
 	box.window -= n
 	o.window -= n
 
-	// A client replies to data with frames such as window updates. Credit it with these frames, so
-	// that they do not count against the flood limit.
+	// A client replies to data with frames such as window updates. Give it credit for such replies,
+	// so that they do not count against the flood limit.
 	//
-	// A frame that a tiny window has cut short, in the middle of an element of box.pending, earns
-	// no credit. Otherwise each tiny window update would pay for the next one, without end.
+	// A small frame that ends within a piece of box.pending earns no credit, because a tiny window
+	// has cut it short. Otherwise a client could send tiny window updates without end: each would
+	// cause a frame whose credit pays for the next update.
 	cutShort := n < smallPiece && !endsPiece
 	if !cutShort {
 		st.c.flood.earned.Add(repliesToData + n/bytesPerReply)
@@ -169,9 +170,9 @@ func (st *stream) writeDataFrame(n int64) {
 	st.dequeueBytes(n)
 }
 
-// moveTo moves n bytes from pending to the output buffer. n must not exceed pendingBytes. A piece
-// is one element of pending. moveTo returns true if the n bytes end at the end of a piece, and
-// false if they end within one.
+// moveTo moves the next n unsent bytes to the output buffer. n must not exceed box.pendingBytes,
+// which the caller has to reduce. The bytes come from the slices in box.pending, called pieces.
+// endsPiece is false if the last piece was moved only in part.
 func (box *outbox) moveTo(o *output, n int) (endsPiece bool) {
 	for n > 0 {
 		// pendingBytes also counts the bytes that box.parts has not encoded yet. If pending is
@@ -310,8 +311,9 @@ func (st *stream) writeStreamEnd() {
 	st.closeFinished()
 }
 
-// writeTrailer writes the last frame of a gRPC response, with its status and trailer. The frame
-// also carries the response's header if that was not sent before. Called with the lock.
+// writeTrailer writes the last frame of a gRPC response, with its status and trailer. If the
+// response's header was not sent yet, it goes into the same frame, or into a frame before it if the
+// header has metadata. Called with the lock.
 func (st *stream) writeTrailer() {
 	st.meta.Lock()
 	defer st.meta.Unlock()

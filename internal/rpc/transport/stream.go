@@ -242,14 +242,15 @@ func (st *stream) assembleMessages(data []byte) {
 func (st *stream) allocateMessage(arrived int) {
 	in, length := &st.inbox, st.inbox.incoming.length
 
-	// A method may ask for free space before and after its message (Room). A message gets that
-	// space only if the current frame has all of it. incoming.data is then an empty slice of
-	// roomBuffer that begins after the headroom, so assembleMessages appends the message there.
+	// A method may ask for free space before and after its message (Room). Such a buffer has its
+	// full size from the start, so it is used only if the whole message is in the current frame.
 	wantsRoom := st.method != nil && st.method.room.Headroom > 0
 	if wantsRoom && arrived >= length {
 		room := st.method.room
 		size := room.Headroom + length
 		in.roomBuffer = make([]byte, size, size+room.Tailroom)
+
+		// The slice is empty, and assembleMessages appends the message to it, after the headroom.
 		in.incoming.data = in.roomBuffer[room.Headroom:room.Headroom]
 		return
 	}
@@ -344,8 +345,9 @@ func (st *stream) tryExtendWindow() bool {
 		return true
 	}
 
-	// maxLarge does not apply if no other gRPC message has a grant, so that even a message above
-	// the limit can be completed. large.granted includes the grants for HTTP bodies.
+	// While no gRPC message has a grant, this one gets its grant whatever the size. Otherwise a
+	// message above maxLarge could never be completed. Grants for HTTP bodies are part of
+	// large.granted, so they are subtracted.
 	anyMessageHasGrant := large.granted-large.bodies > 0
 	if anyMessageHasGrant && large.granted+shortfall > maxLarge {
 		return false // releaseGrant tries again when another message is complete

@@ -223,6 +223,7 @@ func newDurations(all *prometheus.HistogramVec, labels ...string) *durations {
 // observe adds the duration of an operation. kind is "" if the metric has no label for the kind.
 // Any goroutine may call observe.
 func (d *durations) observe(kind string, succeeded bool, took time.Duration) {
+	// Fast path: the histograms for successes are cached by kind.
 	if succeeded {
 		if h := (*d.successes.Load())[kind]; h != nil {
 			h.Observe(took.Seconds())

@@ -35,12 +35,12 @@ import (
 func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result) error {
 	initialClusterURLs := s.listedMembers()
 
-	// Only a restarted member whose flags name other machines can be in conflict with its flags.
-	// FirstRun is set only in a cluster with other members, which passes the check anyway.
-	isRestart := from.Reopened && from.FirstRun == nil
+	// A conflict needs data from an earlier start, and flags that name other machines. A member
+	// with a FirstRun is not alone, because only clusters of several members have one.
+	mayBeAloneWithData := from.Reopened && from.FirstRun == nil
 	hasJoin := len(s.Config.Join) > 0
 	namesMachines := hasJoin || len(initialClusterURLs) >= 2
-	if !isRestart || !namesMachines {
+	if !mayBeAloneWithData || !namesMachines {
 		return nil
 	}
 
@@ -54,9 +54,8 @@ func (s Starter) CheckAlone(ctx context.Context, eng engine.Engine, from Result)
 		return err
 	}
 
-	// flagURLs has the peer URLs of --initial-cluster and of --join. JoinAddresses replaces a host
-	// name that has several machines by their IP addresses. The peer URL of this member may have
-	// either form, so flagURLs also has --join as it is written.
+	// Find out whether --initial-cluster or --join lists this member. Its peer URL may have a host
+	// name or an IP address, so compare it with --join both as written and as resolved.
 	joinAddresses, _ := s.Config.JoinAddresses(ctx, s.Resolver)
 	flagURLs := slices.Concat(initialClusterURLs, joinAddresses, types.URLs(s.Config.Join).StringSlice())
 	lone := loneMember{
@@ -108,12 +107,13 @@ func (s Starter) checkLoneFlags(lone loneMember) error {
 	return nil
 }
 
-// checkLoneAnswers asks the machines at addresses, which the flags name, and looks for two
-// conflicts: one of them belongs to another cluster, or --join is set without --expect and has only
-// other machines. cluster is the ID of this member's cluster.
+// checkLoneAnswers asks the machines that the flags name, at addresses, to find out whether this
+// member was meant for another cluster. cluster is the ID of its own. There are two signs of that:
+//   - One of the machines belongs to another cluster.
+//   - --join lists only other machines, and --expect is not set.
 //
 // Both are errors if a first start without --join has founded this cluster, because that start may
-// have been a mistake. Otherwise the first is logged as a warning, and the second is ignored.
+// have been a mistake. Otherwise the first sign is logged as a warning, and the second is ignored.
 func (s Starter) checkLoneAnswers(ctx context.Context, lone loneMember, cluster uint64, addresses []string) error {
 	otherURL, foundSelf, err := s.findOtherCluster(ctx, cluster, addresses)
 	if err != nil {
@@ -130,8 +130,8 @@ func (s Starter) checkLoneAnswers(ctx context.Context, lone loneMember, cluster 
 		s.Logger.Warn("this member is a cluster of its own, but a machine in its flags belongs to another cluster; "+
 			"if that is the old one, stop the member there", zap.String("peer-url", otherURL), zap.String("flag", flag))
 	case lone.origin == plainStart && s.Config.Expect == 0 && !flagsLeadHere:
-		// The operator has set --join without --expect, and so wants this machine to join a cluster
-		// of other machines. Without --join, checkLoneFlags has already refused this case.
+		// --join is set here, because checkLoneFlags refuses an --initial-cluster that lacks this
+		// member. Without --expect, --join asks this machine to join an existing cluster.
 		return s.explainAlone("--join has only other machines", overrideAdvice)
 	}
 	return nil

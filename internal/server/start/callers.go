@@ -55,8 +55,8 @@ type callLog struct {
 	quietSince time.Time // the last call, or when the machine began to listen
 }
 
-// record adds the sender of a request to the callers, if it is a member of a cluster other than the
-// ignored one.
+// record adds the sender of a request to the callers, and restarts the wait of listenTime. It does
+// nothing unless the sender is a member of a cluster other than the ignored one.
 func (l *callLog) record(r *http.Request) {
 	// The calls of CallAbsent have the cluster ID in AnnounceHeader, and other requests of members
 	// have it in ClusterHeader.
@@ -77,10 +77,12 @@ func (l *callLog) record(r *http.Request) {
 	}
 }
 
-// drain returns the callers in known together with those that have called since the last drain, and
-// empties the log. answers has the states that machines have just reported, by URL. If a caller has
-// answered, the cluster in its answer replaces that of its call. drain drops the callers of the
-// ignored cluster, and those that report no cluster because they have lost their data too.
+// drain adds the callers in the log to those in known, returns the combined list, and empties the
+// log.
+//
+// answers has what machines have just reported about themselves, by peer URL. A caller with an
+// answer gets the cluster of that answer. It is left out if it now belongs to the ignored cluster,
+// or to none because it has lost its data too.
 //
 // listening says that the machine must still wait for calls: less than listenTime has passed since
 // the last call, or since the machine began to listen.
@@ -122,8 +124,8 @@ func explainForeignCaller(c Caller) string {
 		c.URL, types.ID(c.Cluster))
 }
 
-// CallAbsent regularly tells the machines of --join that are not members that this cluster exists,
-// until ctx ends. Such a machine was removed, is being replaced, or was left out by a restore or by
+// CallAbsent regularly announces this cluster to each machine of --join that is not a member, until
+// ctx ends. Such a machine was removed, is being replaced, or was left out by a restore or by
 // --force-new-cluster. Without these calls it could found a second cluster when it starts without
 // data.
 func (s Starter) CallAbsent(ctx context.Context, cluster uint64, members func() []membership.Member) {

@@ -308,7 +308,9 @@ func findClusterToJoin(addresses []string, answers map[string]Answer) (outlook O
 	return Outlook{Join: first}, true
 }
 
-// learnOutcome commits or drops the proposal of c if its outcome is known.
+// learnOutcome returns the next state of c, which holds a proposal that it has not committed. c
+// commits if another machine shows that the proposal is committed. Otherwise the proposer decides
+// the outcome itself, and any other machine keeps the proposal until it is safe to drop it.
 func (c Candidate) learnOutcome(v View) Candidate {
 	p := c.Proposal
 	cluster := p.clusterID()
@@ -365,9 +367,9 @@ func (p *Proposal) isAbandoned(v View) bool {
 		return false
 	}
 
-	// A message in flight may still tell a founder of a commit, so the proposed cluster may yet
-	// start. Dropping the proposal is safe only if this machine is sure to find that cluster by
-	// --join. So --join must always resolve to the same machines.
+	// The proposer may have reported a commit just before it lost its disk. If that answer is still
+	// in flight to a founder, the proposed cluster may yet start. This machine must then find that
+	// cluster by --join, and not found a second one. If --join varies, it may miss that founder.
 	joinIsStable := !v.Varies
 	return joinIsStable
 }
@@ -389,7 +391,8 @@ func (p *Proposal) isWithdrawn(v View) bool {
 //
 // It withdraws the proposal if a member of a running cluster has called c or answers it, or if the
 // flags or the machines have changed. That is safe, because no other machine commits before the
-// proposer. Otherwise it commits once all machines agree and c no longer listens for callers.
+// proposer. Otherwise it commits once all machines agree, and the time is over in which members of
+// an existing cluster may still call (v.Listening).
 func (c Candidate) decide(v View) Candidate {
 	if len(c.Callers) > 0 {
 		c.Proposal = nil
@@ -416,7 +419,7 @@ func (c Candidate) decide(v View) Candidate {
 		}
 	}
 
-	// A proposer that was restarted listens for callers again before it commits.
+	// Step proposes only after the time for calls is over, but that time begins anew at a restart.
 	if agreed == len(machines) && !v.Listening {
 		return c.commit()
 	}
@@ -463,9 +466,10 @@ func (c Candidate) findMachines(v View) (machines []Founder, wait string) {
 	if len(join) < c.Expect {
 		return nil, fmt.Sprintf("%d addresses in --join: there are only %s", c.Expect, strings.Join(join, ", "))
 	}
-	// If --join varies, different machines may choose different founders. That is safe only with
-	// fewer than 2*Expect machines: then any two groups of founders have a machine in common, and
-	// that machine agrees only once.
+
+	// If a name in --join has several addresses, each machine may see different ones, and so choose
+	// different founders. That is safe only with fewer than 2*Expect machines: then any two groups
+	// of founders have a machine in common, and that machine agrees to only one of them.
 	if v.Varies && len(join) >= 2*c.Expect {
 		return nil, fmt.Sprintf(
 			"a --join that lists %d machines: it has a name with several addresses, and of %d machines two groups could found clusters",
@@ -479,7 +483,7 @@ func (c Candidate) findMachines(v View) (machines []Founder, wait string) {
 		earlierURL, isDuplicate := urlByID[a.ID]
 		switch {
 		case !answered:
-			silent = append(silent, url) // it may belong to a cluster
+			silent = append(silent, url) // it may belong to a cluster, so no new one is founded
 			continue
 		case isDuplicate:
 			return nil, fmt.Sprintf("another --join: %s and %s are the same machine", earlierURL, url)

@@ -116,8 +116,9 @@ func rules() []rule {
 		{founding, sameCluster, called, refuse, intent.explainCalled},
 		{founding, sameCluster, anyStatus, refuse, intent.explainRemoved},
 
-		// The other member has another cluster, but no token shows that the operator wants a new
-		// one in its place. This member must not run if it has run there, was added, or is called.
+		// The other member belongs to another cluster, and the token does not show that the
+		// operator wants to replace that cluster. This member must not found a new one if it has
+		// run in the other cluster, was added to it, or gets connection attempts from it.
 		{founding, sameToken, unclear, askAgain, nil},
 		{founding, sameToken, ran, refuse, intent.explainLostData},
 		{founding, sameToken, added, refuse, intent.explainAdded},
@@ -203,9 +204,8 @@ func (in intent) relationOf(running runningCluster) clusterRelation {
 }
 
 // findSelfIn returns this member's entry in the member list of another member, and what the list
-// says about this member. self is zero if there is no such entry. findSelfIn looks for the ID that
-// the flags give this member, and then for its peer URLs, because "member add" assigns another ID.
-// relation says how the other member's cluster relates to the one in the flags.
+// says about this member. self is zero if there is no such entry. relation says how the other
+// member's cluster relates to the one in the flags.
 func (in intent) findSelfIn(
 	running runningCluster, relation clusterRelation,
 ) (self membership.Member, status selfStatus) {
@@ -214,8 +214,10 @@ func (in intent) findSelfIn(
 	}
 
 	self, found := running.member(in.Self.ID)
-	// A member that joins this cluster already has the ID from "member add", so it is not looked up
-	// by its URLs.
+
+	// The list may have this member under another ID than the flags give it, for example after
+	// "member add". So look for its peer URLs too. A member that joins this very cluster skips
+	// that, because in.Self.ID already is the ID that the cluster has assigned.
 	joinsThisCluster := in.joins && relation == sameCluster
 	if !found && !joinsThisCluster {
 		i := slices.IndexFunc(running.members, func(m membership.Member) bool {

@@ -35,9 +35,10 @@ func (s Starter) initialCluster(ctx context.Context) (config.InitialCluster, err
 	return config.ReadInitialCluster(s.Config)
 }
 
-// initialClusterOnRestart returns the initial members for a member that has a log. Such a member
-// normally does not need them any more. So they come from the stored Candidate (with --join) or
-// from --initial-cluster, and the result is empty if that flag is invalid by now.
+// initialClusterOnRestart returns the initial members for a member that has a log. With --join,
+// they come from the stored Candidate. Otherwise they come from --initial-cluster. If that flag has
+// become invalid, the result is empty and no error, because such a member normally does not need
+// the initial members any more.
 //
 // isTorn says that a crash has torn the first write of the log. A founder of a cluster must then
 // repeat that write, which has the initial members. Only in this case does it ask the registry or

@@ -191,9 +191,9 @@ type question struct {
 	answered bool // the member has confirmed that this one never ran
 }
 
-// ask asks the other member once whether this member has run before. decided is true if the answer
-// confirms that this member never ran, or has the reason why it must not run. Otherwise the caller
-// must disregard a, and ask again.
+// ask asks the other member once whether this member has run before. If decided is true, a either
+// confirms that this member never ran, or has in a.err the reason why it must not run. If decided
+// is false, the caller must disregard a and ask again.
 func (q *question) ask(ctx context.Context) (a answer, decided bool) {
 	running, err := q.starter.askMember(ctx, q.to)
 	if err != nil {
@@ -218,9 +218,9 @@ func (q *question) ask(ctx context.Context) (a answer, decided bool) {
 	verdict, reason := q.intent.decide(running)
 	switch verdict {
 	case takePart:
-		// The list shows no earlier run. That is a confirmation only if the whole log is applied.
-		// The verdict does not ensure this: askMember already sets listComplete if the list has any
-		// member that has run.
+		// The list shows no earlier run. But decide also trusts a list as soon as any member in it
+		// has run, even if the other member is still applying its log. An earlier run could be in
+		// the rest of that log, so the answer counts only if hasApplied is true.
 		q.answered = hasApplied
 		return answer{from: q.to.ID, members: running.members}, hasApplied
 	case refuse:
@@ -288,11 +288,13 @@ func (s Starter) warnOtherCluster(err error) {
 }
 
 // checkNewCluster returns an error if this member must not found the cluster that the flags
-// describe, because it belongs to a running one. It ignores members that do not answer. They may
-// not run yet, and FirstRun asks them again. It logs the members of other clusters, and adds them
-// to in.strangers.
+// describe, because it belongs to a running one. To find out, it asks each other initial member
+// once. It skips those that do not answer: they may not run yet, and FirstRun asks them again. If
+// one belongs to another cluster, checkNewCluster logs a warning and adds it to in.strangers.
 func (s Starter) checkNewCluster(ctx context.Context, in intent) error {
-	if len(in.Members) == 1 { // there is no other member to ask
+	if len(in.Members) == 1 {
+		// There is no other member to ask. Instead, wait briefly for members of a running cluster
+		// that try to connect to this one.
 		return s.checkCallers(ctx, in)
 	}
 
@@ -395,9 +397,12 @@ func (s Starter) checkCallers(ctx context.Context, t intent) error {
 	return ctx.Err()
 }
 
-// awaitCallers accepts connections for the duration d. It returns an error as soon as a caller
-// shows that this member belongs to the caller's cluster. It clears the deadline of the listener
-// before it returns. If the listener supports no deadline, awaitCallers does nothing.
+// awaitCallers listens for callers, which are members of a running cluster that try to connect to
+// this member. It listens for the duration d, and returns an error as soon as a request shows that
+// this member belongs to the caller's cluster.
+//
+// The wait is ended by a deadline on the listener, which awaitCallers clears before it returns. If
+// the listener supports no deadline, awaitCallers returns nil at once.
 func (l PeerListener) awaitCallers(ctx context.Context, d time.Duration, in intent) error {
 	withDeadline, ok := l.Listener.(interface{ SetDeadline(time.Time) error })
 	if !ok {
@@ -423,9 +428,10 @@ func (l PeerListener) awaitCallers(ctx context.Context, d time.Duration, in inte
 	return nil
 }
 
-// acceptUntilRefused reads the requests of callers until one of them shows that this member must
-// not run. refusal then has the reason. It also returns if Accept fails, with that error in
-// acceptErr. If it finds before an Accept that ctx has ended, both results are nil.
+// acceptUntilRefused accepts connections and reads one request from each. If a request shows that
+// this member must not run, it returns the reason as refusal. If Accept fails, it returns that
+// error as acceptErr. If ctx has ended, it returns two nils, but ctx does not interrupt a waiting
+// Accept.
 func (l PeerListener) acceptUntilRefused(ctx context.Context, in intent) (refusal, acceptErr error) {
 	for ctx.Err() == nil {
 		conn, err := l.Accept()

@@ -39,9 +39,9 @@ const (
 // ForceOnce returns an error if it refuses the flag (see leaveOldCluster). It also returns one if a
 // crash has interrupted an earlier forced start and this start cannot finish it.
 //
-// forced says whether this start has obeyed the flag. In this case ForceOnce has updated *from, the
-// state from which the member starts. eng has the data of the member, and revision is the current
-// revision of that data.
+// eng has the data of the member, and revision is the current revision of that data. *from is the
+// state from which the member starts; ForceOnce updates it if the member leaves an old cluster.
+// forced says whether this start has obeyed the flag, even if there was no cluster to leave.
 func (s Starter) ForceOnce(
 	ctx context.Context, eng engine.Engine, revision int64, from *Result,
 ) (forced bool, err error) {
@@ -124,7 +124,8 @@ func (s Starter) leaveOldCluster(
 		return err
 	}
 
-	// The first run is over, because there are no other members to ask.
+	// Forget the old members. If this member began without data, it may still be waiting for them
+	// to confirm that it never ran before (see FirstRun). That wait ends too.
 	from.InitialMembers, from.FirstRun, from.Consensus.ConfirmedPeers = nil, nil, nil
 	return datadir.RemoveFirstRun(s.Disk.FileSystem(), s.memberDir())
 }
@@ -413,13 +414,13 @@ func (s Starter) requireDown(ctx context.Context, peerURL string, cluster uint64
 
 	// Something listens at the address. It may be a machine that has lost its data and looks for a
 	// cluster by --join. Such a machine reports the cluster ID 0, and its member counts as down.
-	// Only the cluster ID of the answer is needed. After an error, askCluster below decides.
 	itsCluster, err := s.Client.WithTimeout(downTimeout).Candidate(ctx, peerURL, &Candidate{})
 	if err == nil && itsCluster == 0 {
 		return nil
 	}
 
-	// Otherwise the member counts as down only if the answer names another cluster.
+	// The machine belongs to a cluster, or the request has failed. Ask which cluster runs there.
+	// The member counts as down only if it is another one.
 	running, err := s.askCluster(ctx, peerURL, downTimeout)
 	switch {
 	case err != nil:

@@ -67,10 +67,10 @@ func ReadCandidate(fsys files.System, memberDir string) (Candidate, error) {
 	return c, nil
 }
 
-// gather finds the cluster of a member without data by --join, and returns the members of that
-// cluster. It blocks until the machines of --join have founded a cluster, or until a running
-// cluster lists this machine. It also sets the settings in s.Config that the flags have left open,
-// see resumeGathered.
+// gather uses --join to find the cluster for a machine without data, and returns the members of
+// that cluster. It blocks until the machines of --join have founded a cluster, or until this
+// machine has become a new member of a running one. It also updates s.Config with the name and the
+// advertised URLs that the machine has in that cluster.
 func (s Starter) gather(ctx context.Context) (config.InitialCluster, error) {
 	g := &gathering{Starter: s}
 	var err error
@@ -193,9 +193,9 @@ func (g *gathering) planRound(ctx context.Context) (plan roundPlan, err error) {
 	plan.asked = g.candidate.Addresses(plan.view.Join)
 	plan.view.Answers, plan.failures = g.askMachines(ctx, plan.asked)
 
-	// Add the members of running clusters that have called this machine since the last round. Step
-	// founds no cluster while there are callers, or while it is too early to rule out a call
-	// (Listening).
+	// A member of a running cluster calls the machines of its --join that are no members, to keep
+	// them from founding a second cluster. Record the calls since the last round. Step founds no
+	// cluster while there are Callers, or while a call may still come (Listening).
 	current := g.candidate
 	current.Callers, plan.view.Listening = g.calls.drain(current.Callers, plan.view.Answers)
 
@@ -417,9 +417,9 @@ func (g *gathering) ignoreAdvice(running runningCluster) string {
 	return ". To found a second cluster instead, add --ignore-cluster=" + types.ID(running.id).String()
 }
 
-// explainLostMember returns the reason why this machine has to wait after it has lost its data.
-// lost is the member that the machine was. The text says how the machine can return to its cluster,
-// which depends on whether a majority of the voters answers.
+// explainLostMember returns the reason to wait for a machine that has lost its data. lost is the
+// member that the machine was. If a majority of the voters answers, the text has the command that
+// replaces lost by this machine. Otherwise it says how to get a majority back.
 func (g *gathering) explainLostMember(
 	ctx context.Context, running runningCluster, lost membership.Member, ownURL string,
 ) string {
@@ -502,12 +502,12 @@ func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own
 			lost.Label(), g.replaceCommand(running, *lost, ownURL))
 	}
 
-	// The cluster may have refused because it has as many learners as it allows. This machine then
-	// waits for their promotion, and that reason replaces the advice above.
+	// The cluster may have refused because it has as many learners as it allows. So if there are
+	// learners, the reason to wait names the last of them, and replaces the advice above.
 	//
-	// A learner whose vote would make the number of voters even postpones its promotion until it
-	// learns that another machine wants to join (see mayVote in the package server). So each
-	// learner gets the request to join too, only to tell it about this machine.
+	// A learner may in turn be waiting for this machine: if its vote would make the number of
+	// voters even, it postpones its promotion until another machine wants to join (see mayVote in
+	// the package server). Sending it the request to join ends that wait.
 	for _, learner := range learnersAhead(running.members, lost) {
 		_ = client.Join(ctx, learner.PeerURLs, ownURL) // the next attempt shows whether it has helped
 		wait = fmt.Sprintf("its turn to join, after %s. If that is lost, run %s", describeMember(learner),

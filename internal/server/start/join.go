@@ -38,9 +38,9 @@ const (
 // fetches the cluster's members and returns them. The returned intent has the ID of the cluster,
 // and its Self is this member as the cluster knows it.
 //
-// findSelf fails if intent.decide refuses the start, if there are too many learners, or if the
-// cluster's version is not supported. Without --join, the members must also match
-// --initial-cluster.
+// findSelf fails if the rules in decide.go do not let this member join, if the cluster has more
+// learners than --max-learners allows, or if its version is not supported. Without --join, the
+// members must also match --initial-cluster.
 func (s Starter) findSelf(ctx context.Context, flags config.InitialCluster) (intent, []membership.Member, error) {
 	running, err := s.findCluster(ctx, flags)
 	if err != nil {
@@ -77,9 +77,10 @@ func otherURLs(c config.InitialCluster) (urls []string) {
 	return urls
 }
 
-// findCluster asks the other members of --initial-cluster for their cluster until one of them
-// returns its members. A starting member cannot do so before it has applied its raft log, so
-// findCluster asks again for up to startingTimeout.
+// findCluster returns the running cluster, as told by the first other member of --initial-cluster
+// that answers with a list of members. A starting member has no such list until it has applied its
+// raft log. If one is starting, findCluster retries for up to startingTimeout. Otherwise it fails
+// after it has asked each member once.
 func (s Starter) findCluster(ctx context.Context, flags config.InitialCluster) (runningCluster, error) {
 	const noAnswer = "could not retrieve cluster information from the given URLs"
 	urls := otherURLs(flags)
@@ -417,9 +418,9 @@ func (s Starter) CheckRestartFlags(id uint64, v *membership.View) error {
 	if slices.Equal(advertised, types.URLs(config.Default().AdvertisePeerURLs).StringSlice()) {
 		return nil
 	}
-	// If the member has got its place in the cluster by --join, resumeGathered has replaced the
-	// flag's value by the stored c.Place.URL. A difference then comes from a later "member update"
-	// and not from the flag, so it needs no warning.
+	// A member that has found its cluster by --join does not use the flag. It advertises the URL
+	// that it stored then (see resumeGathered). The difference thus comes from a later "member
+	// update", and a warning about the flag would mislead.
 	if len(s.Config.Join) > 0 {
 		c, err := ReadCandidate(s.Disk.FileSystem(), s.memberDir())
 		if err != nil {

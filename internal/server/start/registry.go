@@ -118,7 +118,7 @@ func (j *registryJoiner) join(ctx context.Context) (string, error) {
 		return "", err
 	}
 
-	// A member must not register if the cluster is full. readRegistrations fails in that case.
+	// Do not register if other members already fill the cluster. readRegistrations then fails.
 	if _, err := j.readRegistrations(ctx); err != nil {
 		return "", err
 	}
@@ -247,8 +247,8 @@ type registration struct {
 }
 
 // readRegistrations reads the size of the new cluster and its registrations, the oldest first. It
-// logs and skips a registration that does not have the form name=URL. It returns ErrRegistryFull if
-// the members that have registered before this one already fill the cluster.
+// logs and skips a registration that lacks the "=" of name=URL. It returns ErrRegistryFull if the
+// members that have registered before this one already fill the cluster.
 func (j *registryJoiner) readRegistrations(ctx context.Context) (r registeredCluster, err error) {
 	if r.size, err = j.readSize(ctx); err != nil {
 		return r, err

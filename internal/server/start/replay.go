@@ -56,12 +56,12 @@ func (m *replayedMembership) replayRange(entries []*raftpb.Entry, after, last ui
 }
 
 // countKept returns how many of the leading entries stay as they are when --force-new-cluster makes
-// this member the only one. All committed entries stay. An entry that is not known to be committed
-// stays too, because a majority may have acknowledged it. But the count stops at such an entry if
-// it removes this member, which must remain in its cluster, or if it has an unexpected type.
+// this member the only one. All committed entries stay. Later entries usually stay too, because a
+// majority may have acknowledged them. The count stops at the first of these later entries that has
+// an unexpected type, or that removes this member, which must remain in its cluster.
 //
-// m must be the membership after the entry with the index applied. countKept applies the later
-// membership changes among the kept entries to m.
+// applied is the index of the last entry that m reflects. countKept brings m up to date with the
+// membership changes in the kept entries after it.
 //
 // knownCommit is the last index that is known to be committed. The result commit is higher if the
 // next entries were appended while this member was the only voter. Such entries need no
@@ -93,10 +93,12 @@ func (m *replayedMembership) countKept(
 	return len(entries), commit, nil
 }
 
-// renumberEntries rewrites the end of the log for --force-new-cluster. It returns a new entry for
-// each request and membership change in entries, with the given term and with consecutive indexes
-// after last. The new entries share their data with the old ones. Empty entries and removals of
-// this member are left out. The other membership changes are also applied to m.
+// renumberEntries returns replacements for entries, the end of the log that --force-new-cluster
+// cannot keep as it is. Requests and membership changes are carried over, except removals of this
+// member. All other entries are dropped. The new entries have the given term and consecutive
+// indexes after last, and share their data with the old ones.
+//
+// renumberEntries also updates m with the membership changes that it carries over.
 func (m *replayedMembership) renumberEntries(
 	entries []*raftpb.Entry, last, term uint64,
 ) (renumbered []*raftpb.Entry, err error) {

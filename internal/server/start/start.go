@@ -116,7 +116,8 @@ func (s Starter) OpenLog(ctx context.Context, applied state.Applied) (Result, er
 	}
 
 	// In an earlier start with --join, this machine may have agreed to a proposal for a new
-	// cluster. The other machines rely on that agreement, and only a start with --join keeps it.
+	// cluster. The other machines rely on that agreement, and a start without --join would break
+	// it.
 	candidate, err := ReadCandidate(s.Disk.FileSystem(), s.memberDir())
 	if err != nil {
 		return Result{}, err
@@ -209,8 +210,9 @@ func (s Starter) createLog(result *Result, in intent) (err error) {
 }
 
 // reopenLog opens the existing log and returns the state from which consensus continues. The
-// --initial-* flags matter only in two cases: a crash has interrupted the creation of the log, or
-// the first run has not ended.
+// IDs come from the log. The --initial-* flags serve to finish what an earlier start has left
+// undone: writing and applying the entries that add the initial members, and getting the other
+// members to confirm that this one is new (see FirstRun).
 func (s Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, error) {
 	log, restored, err := s.Disk.OpenLog(applied.Index)
 	if err != nil {
@@ -233,13 +235,13 @@ func (s Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, 
 		return Result{}, errors.Join(err, log.Close())
 	}
 
-	// The flags may have changed since the cluster was founded. The cluster ID is derived from the
-	// initial members, so an equal ID shows that the flags still name them.
+	// A founder takes the initial members from the flags, but only if the flags still name the same
+	// members. The cluster ID is derived from the initial members, so an equal ID proves that.
 	founds := s.Config.InitialClusterState == config.ClusterNew
 	if founds && membership.ClusterID(flags.Members) == result.Cluster {
-		// Consensus uses Bootstrap only if the log is torn. The member then writes the initial
-		// members again.
 		result.InitialMembers = flags.Members
+
+		// Consensus uses Bootstrap only if the log is torn, to write the initial members again.
 		if result.Consensus.Bootstrap, err = bootstrapPeers(flags.Members); err != nil {
 			return Result{}, errors.Join(err, log.Close())
 		}

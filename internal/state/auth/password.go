@@ -193,8 +193,9 @@ const (
 )
 
 // Verify compares a password with the stored hash of the user's password. It may wait for its turn
-// to use bcrypt. After a match, the client's address counts as known for this user. Errors:
-// ErrInvalidCredentials if they do not match; ErrTooManyChecks; the context's.
+// to use bcrypt. After a match, later logins of this user from the same address wait in the queue
+// of known clients. Errors: ErrInvalidCredentials if the password is wrong; ErrTooManyChecks if too
+// many callers wait; the context's.
 func (p *Passwords) Verify(ctx context.Context, c Client, user string, stored []byte, password string) error {
 	// login stands for this user at this address in p.mu.logins, the set of successful logins.
 	login := p.fingerprint([]byte(user), c.Address)
@@ -326,9 +327,12 @@ type check struct {
 // errCheckPanicked is the result of a check that ended in a panic, for the callers that share it.
 var errCheckPanicked = errors.New("auth: the password could not be checked because of an internal error")
 
-// do calls f. If another caller is already running its f for the same ID, do waits for it instead
-// and returns its error. shared is then true. Errors besides those of f: ErrTooManyChecks;
-// errCheckPanicked; the context's.
+// do runs the password check f and returns its error. If another caller is already running a check
+// with the same ID, do waits for that check instead. It then returns shared as true, and the error
+// of that check, which is errCheckPanicked after a panic.
+//
+// The wait fails with ErrTooManyChecks if maxSharing callers wait already, and with the context's
+// error if ctx ends first. In both cases shared is false.
 func (s *sharedChecks) do(ctx context.Context, id checkID, f func() error) (shared bool, err error) {
 	s.mu.Lock()
 	if other := s.running[id]; other != nil {

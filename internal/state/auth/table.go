@@ -347,9 +347,9 @@ func (t *Table) RoleDelete(b *engine.Batch, name string) error {
 	return nil
 }
 
-// RoleGrantPermission adds a permission to a role, or replaces the permission for the same range.
-// This raises the revision even if the new permission equals the old one. p is nil if the request
-// has no permission. The table keeps the slices of p.
+// RoleGrantPermission adds a permission to a role. If the role's first permission with the same key
+// also has the same end, p replaces it. The revision rises even if p equals the replaced
+// permission. p is nil if the request has no permission. The table keeps the slices of p.
 //
 // Errors: ErrPermissionNotGiven; ErrInvalidManagement for an empty key or range; ErrRoleNotFound.
 func (t *Table) RoleGrantPermission(b *engine.Batch, name string, p *Permission) error {

@@ -281,8 +281,9 @@ func (s *simpleTokens) RequiredIndex(token string) uint64 {
 	return index + 1
 }
 
-// Identify returns the user of a token, and restarts the token's time to live. A simple token has
-// no auth revision of its own, so the identity gets revision, which is the current one.
+// Identify returns the user of a token, and restarts the token's time to live. revision is the
+// current auth revision. The identity carries it, because a simple token has none of its own.
+// Error: ErrInvalidToken if the token is unknown or has expired.
 func (s *simpleTokens) Identify(token string, revision uint64, now time.Time) (Identity, error) {
 	s.mu.RLock()
 	e := s.mu.tokens[token]

@@ -88,9 +88,9 @@ func (v *View) Revision() uint64 { return v.revision }
 // the member itself. The user need not exist.
 func (v *View) Identity(user string) Identity { return Identity{user, v.revision} }
 
-// CheckAccess returns an error unless the user may access all keys of a range. The range is given
-// as in requests: no end means one key, and an end of one zero byte means all keys from key on.
-// CheckAccess does not allocate, unless the end is not after the key.
+// CheckAccess returns an error unless the user may access all keys of a range, or authentication is
+// off. The range is given as in requests: no end means one key, and an end of one zero byte means
+// all keys from key on. CheckAccess may allocate only for an inverted range (see isInverted).
 //
 // Errors: ErrUserEmpty for a request that is not authenticated; ErrOldRevision;
 // ErrPermissionDenied, also for a deleted user.
@@ -165,8 +165,8 @@ func (v *View) WasDeleted(who Identity) bool {
 // HasUser reports whether a user exists.
 func (v *View) HasUser(name string) bool { return v.findUser(name) != nil }
 
-// CheckAdmin returns an error unless the user is an administrator. Unlike CheckAccess it accepts an
-// identity from before the last change of users and roles.
+// CheckAdmin returns an error unless the user has the role root, or authentication is off. Unlike
+// CheckAccess it accepts an identity from before the last change of users and roles.
 //
 // Errors: ErrUserEmpty, ErrUserNotFound, ErrPermissionDenied.
 func (v *View) CheckAdmin(who Identity) error {
@@ -312,7 +312,7 @@ func (v *View) derivePermissions(u *user) {
 		}
 	}
 
-	u.intervalTrees = &intervalTrees{roles: held}
+	u.intervalTrees = &intervalTrees{roles: held} // built on first use, for inverted ranges
 	if len(held) == 1 {
 		u.read, u.write = held[0].read, held[0].write
 		return
@@ -394,9 +394,9 @@ func merge(all []span) spans {
 	return merged
 }
 
-// covers reports whether every key of a request's range is in the set. An inverted range (see
-// isInverted) has no keys, and covers tests key alone. Such a range needs a further check; see
-// intervalTrees.
+// covers reports whether every key of a request's range is in the set. For an inverted range, whose
+// end is not after its key, it reports whether key is in the set. The caller must also check such a
+// range with intervalTrees.
 func (ss spans) covers(key, end []byte) bool {
 	// Only the last span that begins at or before key can contain the range. After this binary
 	// search, left is the index of the first span that begins after key.
@@ -443,8 +443,8 @@ func isInverted(key, end []byte) bool {
 	return len(end) > 0 && !request.IsOpenEnd(end) && bytes.Compare(key, end) >= 0
 }
 
-// buildTrees adds the permissions to the trees in the same order as etcd, so that the trees have
-// the same shape.
+// buildTrees builds t.read and t.write from the permissions of t.roles. It inserts them in the same
+// order as etcd, because the result for an inverted range depends on the shape of the tree.
 func (t *intervalTrees) buildTrees() {
 	t.read, t.write = adt.NewIntervalTree(), adt.NewIntervalTree()
 	for _, r := range t.roles {

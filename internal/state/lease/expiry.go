@@ -188,8 +188,10 @@ func saturatingAdd(at, d time.Duration) time.Duration {
 // Promote sets the expiry times of all leases when this member has become the leader. Each lease
 // gets the remaining time of its last checkpoint, or its whole time to live if it has no
 // checkpoint. extend is added to make up for the time without a leader, in which clients could not
-// renew their leases. If more than RevokeRate leases would expire within a second, some of them get
-// more time.
+// renew their leases.
+//
+// Leases with the same time to live would now all expire at once. So if there are at least
+// RevokeRate leases, some may get more time, which spreads their revocations (see spreadExpiries).
 func (e *Expiry) Promote(now time.Time, extend time.Duration) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -309,7 +311,8 @@ type Renewal struct {
 	ClearCheckpoint bool
 }
 
-// Renew restarts the time to live of a lease.
+// Renew restarts the time to live of a lease. If the result has ClearCheckpoint set, the caller
+// must propose a checkpoint of 0 seconds, and must not answer the client yet (see Renewal).
 //
 // An expired lease can still be renewed until ExpiredLeases has returned it: its keys exist, and
 // its client may have sent the keep-alive in time.
@@ -428,7 +431,7 @@ func (e *Expiry) DueCheckpoints(now time.Time, limit int) []Checkpoint {
 		// checkpoint.
 		if remaining := roundUpSeconds(left); remaining < it.TTL {
 			due = append(due, Checkpoint{ID: it.ID, RemainingTTL: remaining})
-			it.pendingCheckpoints++
+			it.pendingCheckpoints++ // so that Renew knows of this checkpoint before it is applied
 		}
 	}
 	return due
@@ -529,8 +532,8 @@ func (e *Expiry) IDsByExpiry() []int64 {
 	// Sort without the lock, so that renewals do not wait for it.
 	slices.SortFunc(all, leaseExpiry.compare)
 	ids := make([]int64, len(all))
-	for i, d := range all {
-		ids[i] = d.id
+	for i, l := range all {
+		ids[i] = l.id
 	}
 	return ids
 }

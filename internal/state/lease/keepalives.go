@@ -76,9 +76,9 @@ func (a *KeepAlives) Add(id int64, now time.Time) (full bool) {
 	}
 
 	// Report a full queue as rarely as possible: the caller then stops reading the stream, which
-	// can delay the keep-alive of a lease that is about to expire. A repeated keep-alive for a
-	// waiting lease takes no memory. So it is checked only against the limit for one lease, and not
-	// against the limit on the number of leases.
+	// can delay the keep-alive of a lease that is about to expire. maxWaitingKeepAlives limits both
+	// the number of waiting leases and the keep-alives of each. A repeated keep-alive adds no
+	// lease, so only the second limit applies to it.
 	tooManyLeases := isFirst && len(a.waiting) >= maxWaitingKeepAlives
 	tooManyRepeats := l.queued >= maxWaitingKeepAlives
 	a.full = tooManyLeases || tooManyRepeats

@@ -115,9 +115,12 @@ func (m Member) unreachablePeerURLs() []string {
 }
 
 // Next returns the membership change that the caller must make next to continue the replacement.
-// members are the current members of the cluster, and health returns the health of one of them. A
-// change that adds the learner has the ID 0, because the new member has no ID yet. If the lost
-// member runs again, Next returns the changes that undo the replacement, and then ErrNotLost.
+// members are the current members of the cluster, and health returns the health of one of them. In
+// a change that adds the learner, the member ID is still 0.
+//
+// If the lost member is not down, the replacement is undone instead: each call returns one change
+// that takes a step back. The error is ErrNotLost once nothing is left to undo, or if a successor
+// already runs at a URL of the lost member.
 //
 // Errors: ErrReplaced, ErrNotLost, ErrVoterDown with the names of these voters, ErrLearnerNotReady,
 // and ErrTooManyLearners if it is unclear which learner is the new member.

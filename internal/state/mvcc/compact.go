@@ -69,9 +69,9 @@ func (s *Store) Compact(revision int64) error {
 	s.compacted = revision
 	s.batch.Put(scheduledKey, mainRevisionKey(revision))
 
-	// Begin the removal at once. Otherwise a later compaction could be accepted first. The two
-	// would then share one removal, and this one would get no checksum. The call does nothing while
-	// another removal is in progress.
+	// Members compute one checksum for each removal. Begin this compaction's removal now, so that
+	// it does not share one with a later compaction and lose its own checksum. That can still
+	// happen if an earlier removal is in progress, because the call then does nothing.
 	s.BeginRemoval()
 	return nil
 }
@@ -187,13 +187,16 @@ func (s *Store) finishRemoval(res *RemovalResult) {
 	res.Done, res.Finished = true, s.finished
 }
 
-// cutCompacted removes the versions that a compaction at revision compactedAt has made unreadable,
-// and appends them to removed, newest first. It keeps all versions after compactedAt. It also keeps
-// the newest version at or before compactedAt, unless that is a delete before compactedAt. A delete
-// exactly at compactedAt stays, because a watch from that revision must still deliver it.
+// cutCompacted removes the versions that a compaction at revision compactedAt has made unreadable.
+// It returns them newest first in removed, which must be empty and only provides the memory.
 //
-// gone is true if all versions were appended to removed, so that the caller can drop the item from
-// the index. The item itself still holds its last delete, because retained roots may refer to it.
+// It keeps all versions after compactedAt. It also keeps the newest version at or before
+// compactedAt, unless that is a delete before compactedAt. A delete exactly at compactedAt stays,
+// because a watch from that revision must still deliver it.
+//
+// gone is true if all versions are unreadable, so that the caller can drop the item from the index.
+// The newest version, a delete, is then in removed but also stays in the item: retained roots may
+// still refer to the item, and need its key.
 func (it *item) cutCompacted(compactedAt int64, removed []removedVersion) (_ []removedVersion, gone bool) {
 	// The loop visits the versions newest first. Once it has passed one at or before compactedAt,
 	// the rest are unreadable.

@@ -49,15 +49,14 @@ func (s *Store) BeginCount(c Counter) {
 // ContinueCount continues the count that BeginCount has begun. It counts further keys in key order,
 // until they have about limit versions in all. It reports whether the count is complete.
 //
-// Writes may change the store between two calls. The limit rises by the number of versions that
-// they have added to uncounted keys, so a count ends under any load.
+// Writes may change the store between two calls. Each call raises limit by the number of versions
+// that uncounted keys have gained since the last call. So writes cannot outrun the count.
 func (s *Store) ContinueCount(limit int) (done bool) {
 	c := &s.counters
 	if c.partial == nil { // no count is in progress
 		return true
 	}
 
-	// addedAhead is the number of versions that uncounted keys have gained since the last call.
 	limit += c.addedAhead
 	c.addedAhead = 0
 

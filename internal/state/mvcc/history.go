@@ -66,16 +66,16 @@ type revisionRange struct{ first, last int64 }
 // scan.
 const seekCost = 16
 
-// narrowRevisions returns the parts of the range all that must be scanned to find the changes of
-// the keys [key, end), oldest first. For a single key (end is empty), these are the revisions of
-// the key's versions in the index. It returns the whole range for several keys, or if the key has
-// so many versions that one scan is cheaper.
+// narrowRevisions returns the ranges of revisions that must be scanned to find the changes of the
+// keys [key, end) within all, oldest first. For a single key (end is empty), the index tells which
+// revisions have changed it, so only these are returned. The result is the one range all if there
+// are several keys, or if the key has so many versions that one scan is cheaper.
 func (v *View) narrowRevisions(all revisionRange, key, end []byte) []revisionRange {
 	if len(end) > 0 {
 		return []revisionRange{all}
 	}
 	it := v.root.get(key)
-	if it == nil {
+	if it == nil { // the key has no history
 		return nil
 	}
 
@@ -376,19 +376,20 @@ func (v *View) NewCompactionHash(c Compaction) (*CompactionHash, error) {
 // amount takes a few milliseconds.
 const hashStepBytes = 512 << 10
 
-// AddRevisions adds up to limit revisions to the checksum, or fewer if they are large. It returns
-// their number, and whether the checksum is complete.
-func (c *CompactionHash) AddRevisions(limit int) (added int, done bool, err error) {
+// AddRevisions performs one step of the checksum. It scans the next limit revisions, or fewer if
+// they are large, and adds those that the checksum includes. It returns how many it has scanned,
+// and whether the checksum is complete.
+func (c *CompactionHash) AddRevisions(limit int) (scanned int, done bool, err error) {
 	var visitErr error
-	size := 0 // of the revisions that this call has added, in bytes
+	size := 0 // of the revisions that this call has scanned, in bytes
 	done = true
 	err = c.sn.Scan(c.next, engine.RevisionsEnd, false, func(key, value []byte) bool {
-		if added >= limit || size >= hashStepBytes {
+		if scanned >= limit || size >= hashStepBytes {
 			c.next, done = bytes.Clone(key), false // the next call continues here
 			return false
 		}
 
-		added++
+		scanned++
 		size += len(key) + len(value)
 		var more bool
 		more, visitErr = c.h.add(key, value)
@@ -397,7 +398,7 @@ func (c *CompactionHash) AddRevisions(limit int) (added int, done bool, err erro
 	if err = errors.Join(err, visitErr); err != nil {
 		return 0, false, fmt.Errorf("mvcc: hash compaction %d: %w", c.h.last, err)
 	}
-	return added, done, nil
+	return scanned, done, nil
 }
 
 // Sum returns the checksum of the revisions that were added so far.

@@ -243,10 +243,12 @@ type indexFile struct {
 // blockHandle is the position of a block in the file.
 type blockHandle struct{ offset, length int64 }
 
-// loadIndexFile returns the content of the index file as the first part of the history, without the
-// versions that were compacted after the file was written. It returns nil if there is no file, or
-// if the file is unreadable or does not fit the engine (see checkIndexFits). It tells l.IndexRead
-// or l.IndexRefused whether an existing file was used.
+// loadIndexFile returns the key index that the index file has stored, so that only newer revisions
+// have to be read from the engine. It leaves out the versions that were compacted after the file
+// was written. On success it calls l.IndexRead.
+//
+// It returns nil if there is no file. If the file is unreadable or does not fit the engine (see
+// checkIndexFits), it passes the reason to l.IndexRefused and also returns nil.
 func (l *loader) loadIndexFile(s *Store) *part {
 	if l.IndexFile == nil {
 		return nil
@@ -254,7 +256,7 @@ func (l *loader) loadIndexFile(s *Store) *part {
 
 	p, err := l.tryLoadIndexFile(s)
 	if err != nil {
-		l.readCount.Store(0) // the engine's revisions will be read from the beginning
+		l.readCount.Store(0) // reset the progress: the engine will be read from the beginning
 		if l.IndexRefused != nil {
 			l.IndexRefused(fmt.Errorf("mvcc: the index file is %w", err))
 		}
@@ -398,6 +400,8 @@ func (x *indexFile) decodeFooter(footer []byte, end int64) (ok bool) {
 		x.fingerprint.sum = binary.BigEndian.Uint32(sum)
 	}
 
+	// The footer ends with the number of blocks and their lengths. The blocks follow each other
+	// from the start of the file, so the lengths give their offsets.
 	blocksEnd := int64(0)
 	for left := d.uvarint(); left > 0 && !d.bad; left-- {
 		b := blockHandle{offset: blocksEnd, length: int64(d.uvarint())}
@@ -499,15 +503,15 @@ func (p *part) addIndexed(d *decoder, slab *slab, finished int64) {
 }
 
 // makeNewest allocates the newest version of a key, without its value, which stays in the engine.
-// size is the length of the version's bytes in the engine. about is ignored for a tombstone.
-func (s *slab) makeNewest(key []byte, rev Revision, size int64, tombstone bool, about summary) *version {
+// size is the length of the version's bytes in the engine. meta is ignored for a tombstone.
+func (s *slab) makeNewest(key []byte, rev Revision, size int64, tombstone bool, meta summary) *version {
 	v := s.allocVersion()
 	v.main, v.sub = rev.Main, uint32(rev.Sub)
 	v.state.Store(uint32(size))
 
-	// The data of a tombstone is its encoded key. The data of a put is the cold form, which has the
-	// key and the summary. A version of size 0 gets no data: a restore has written it only to raise
-	// the current revision, see version.summaryOf.
+	// A tombstone keeps its whole encoding in memory, which has only the key. A put keeps the key
+	// and the summary, but no value (the cold form). A version of size 0 keeps nothing: a restore
+	// has written it only to raise the current revision, see version.summaryOf.
 	var data []byte
 	switch {
 	case tombstone:
@@ -515,7 +519,7 @@ func (s *slab) makeNewest(key []byte, rev Revision, size int64, tombstone bool, 
 		kv := KeyValue{Key: key}
 		data = kv.appendTo(s.allocBytes(kv.size()))
 	case size > 0:
-		data = appendCold(s.allocBytes(maxColdSize(key)), key, about)
+		data = appendCold(s.allocBytes(maxColdSize(key)), key, meta)
 	}
 	s.consumeBytes(len(data))
 	v.data.Store(unsafe.SliceData(data))

@@ -495,9 +495,10 @@ func (p *part) countBelow(key []byte) int {
 	return sort.Search(len(p.items), func(i int) bool { return bytes.Compare(p.items[i].key(), key) >= 0 })
 }
 
-// joinItems merges the sorted items of several parts, which are given oldest first. If a key is in
-// several parts, joinItems moves the versions of the older parts to the past of the newest part's
-// item, without their values and keys.
+// joinItems merges the sorted items of several parts into one sorted list with one item per key.
+// sources has the items of each part, oldest part first. If several parts have a key, the item of
+// the newest part is kept, and receives the versions of the others as its past. The other items
+// must not be used afterwards.
 func joinItems(sources [][]*item, values *valueCache) []*item {
 	total := 0
 	nextKeys := make([][]byte, len(sources)) // the key of the first item left in each source

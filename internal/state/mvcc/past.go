@@ -167,13 +167,9 @@ func (p *past) newest(n int) *past {
 	return (*past)(nil).append(p.bytes()[from:end])
 }
 
-// addPast appends a record for v to the past of the item. It then frees the value of v: it replaces
-// v.data by the summary form, so the engine must already have the value. Only the owner of the item
+// addPast appends a record for v to the past of the item, and drops the value of v from memory.
+// v keeps only its summary, so the engine must already have the value. Only the owner of the item
 // may call addPast.
-//
-// The new record contains the summary form too, but v.data gets a separate copy. v may stay in
-// memory for long, because it can share a slab with versions in use. If v pointed into the past, it
-// would retain that allocation even after a larger past has replaced it.
 func (it *item) addPast(v *version, values *valueCache) {
 	var room [maxRecord]byte
 	s := v.summary()
@@ -183,10 +179,14 @@ func (it *item) addPast(v *version, values *valueCache) {
 		return // a version without bytes has no value to replace, see version.summaryOf
 	}
 
+	// v gets its own copy of the summary instead of a pointer into the new record. Such a pointer
+	// would keep the whole past in memory after a larger one has replaced it. That could last long,
+	// because v may share its allocation (a slab) with versions that are still in use.
+	summaryForm := exactCopy(s.appendTo(append(room[:0], formSummary)))
+
 	// Drop the value, and deduct it from the cache's size if it was counted there. The cache counts
 	// only values that are in memory, and no tombstones. A reader may load the value or the evictor
 	// drop it at the same time, so only the result of Swap tells whether it was in memory.
-	summaryForm := exactCopy(s.appendTo(append(room[:0], formSummary)))
 	oldData := v.data.Swap(summaryForm)
 	if _, wasResident := v.residentBytes(oldData); wasResident && !v.tombstone() {
 		values.bytes.Add(-v.size())

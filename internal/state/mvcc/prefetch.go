@@ -19,8 +19,9 @@ func (p *prefetched) forget() {
 	p.items = p.items[:0]
 }
 
-// Prefetch looks up keys ahead of their use. keys[i] is the first key of the i-th of the next
-// transactions, or nil if that transaction has none. Txn.get then finds the items in s.prefetched.
+// Prefetch speeds up the next transactions by loading the index items of their keys into the
+// processor's cache. keys[i] is the first key that the i-th transaction uses, or nil if it uses
+// none. Prefetch leaves the probable item of each key in s.prefetched, for Txn.get.
 func (s *Store) Prefetch(keys [][]byte) {
 	p := &s.prefetched
 	p.items, p.next, p.leaves = p.items[:0], 0, p.leaves[:0]
@@ -114,8 +115,9 @@ func prefetchVersions(items []*item, which func(*item) *version) (sum byte) {
 			continue // there is no data with a summary
 		}
 
-		// Reading the form loads the beginning of the data. In a resident KeyValue the lease
-		// follows the value, so load the end too.
+		// The first byte tells the form of the data, and reading it loads the beginning. In the
+		// resident form, the data is a whole encoded KeyValue. Its lease, which the summary needs,
+		// comes after the value, so load the last byte too.
 		data := v.data.Load()
 		isResident := *data != formSummary && *data != formCold
 		if isResident {

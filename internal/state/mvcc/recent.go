@@ -342,7 +342,8 @@ func (r *adjustedRoot) count(sp span) int {
 		if !sp.contains(c.it.key()) {
 			continue
 		}
-		// A change adds a key if it is a creation that is applied, or a delete that is undone.
+		// Each change is a creation or a delete. Applying a creation adds a key, and so does
+		// undoing a delete. The other two cases remove one.
 		addsKey := c.appeared() != r.undo
 		if addsKey {
 			n++
@@ -356,8 +357,8 @@ func (r *adjustedRoot) count(sp span) int {
 // ascend calls fn for the keys of the span that exist at revision main, in order, until fn returns
 // false. fn also gets the key's version at main. r must be the result of rootAt(main).
 func (r *adjustedRoot) ascend(sp span, main int64, fn func(*item, *version) bool) {
-	// Merge two sorted sequences: the keys of the root, and the keys that the changes add to it.
-	// The root may lack the latter, so they are called missing.
+	// Merge two sorted sequences: the keys of the root, and missing, the keys that the changes add.
+	// A key can be in both.
 	missing := r.missing(sp, main)
 	more := true
 	r.root.ascend(sp, skipDeleted, func(it *item) bool {

@@ -155,11 +155,11 @@ func (s *Store) TurnEvents() []watch.Event {
 }
 
 // Publish ends the turn and returns a View with its changes. The turn's batch must have been
-// committed, because Publish evicts values from memory: those that the turn has overwritten, and
-// those of older writes if written values take too much room.
+// committed, because Publish evicts values from memory, and readers then need them in the engine.
+// It evicts the values that the turn has overwritten and, to bound memory, those of older writes.
 func (s *Store) Publish() *View {
-	// Move the overwritten versions to the pasts of their items. Prefetch both for all items first,
-	// so that the cache misses overlap.
+	// Move the overwritten versions to item.past, which keeps only summaries of them. First
+	// prefetch the versions and item.past of all items, so that the CPU's cache misses overlap.
 	prefetchVersions(s.changedItems, (*item).previousVersion)
 	prefetchPasts(s.changedItems)
 	for _, it := range s.changedItems {
@@ -317,8 +317,8 @@ func (s *Store) loadKV(v *version) ([]byte, error) {
 }
 
 // Put stores value under key, attached to lease (0 for none). It copies both, and returns the
-// version that it has replaced. It fails only if the key-value or the transaction is too large for
-// a version.
+// version that it has replaced, or the zero value if the key did not exist. It fails only if the
+// encoded KeyValue exceeds maxStored, or the transaction has more changes than 32 bits can number.
 func (t *Txn) Put(key, value []byte, lease int64) (PreviousVersion, error) {
 	s := t.s
 	it := t.get(key)

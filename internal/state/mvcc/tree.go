@@ -187,9 +187,10 @@ func (t *tree) insert(it *item, exists bool) {
 	t.root = root
 }
 
-// insertAt inserts an item below n, and returns n or the copy that replaces it. exists is false if
-// the newest version of the key is a delete. If the node was split, right is its new right half,
-// and sep separates the keys of both.
+// insertAt inserts the item of a new key into the subtree n, and returns n or the copy that
+// replaces it. The caller passes false for exists if the newest version of the key is a delete. If
+// n had to be split, right is its new right half, and sep separates the keys of both halves.
+// Otherwise right is nil.
 func (t *tree) insertAt(n *node, key []byte, it *item, exists bool) (_, right *node, sep string) {
 	n = t.mutableNode(n)
 	if n.leaf() {

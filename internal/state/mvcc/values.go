@@ -48,7 +48,7 @@ func (c *valueCache) evictNewest(v *version) int64 {
 	}
 
 	// The swap fails if another goroutine has evicted or overwritten the version. That goroutine
-	// then adjusts the count.
+	// then subtracts the version's size from c.bytes.
 	if !v.data.CompareAndSwap(data, encodeCold(keyFromKV(kv), v.summaryOf(data))) {
 		return 0
 	}

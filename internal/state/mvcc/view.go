@@ -340,9 +340,11 @@ func (r reader) readRange(sp span, o RangeOptions, res RangeResult) (RangeResult
 	return res, nil
 }
 
-// collectKeys adds the keys of a span to the collector, and reserves their memory. If the reader
-// has a root for its revision (see reader.root), the caller must have set res.Count. Otherwise
-// collectKeys visits all keys of the span and counts them in res.Count.
+// collectKeys adds the keys of a span that pass the filters to the collector, until it is full, and
+// reserves their memory. With CountOnly it adds none.
+//
+// res.Count is the number of all keys in the span. If r.hasRoot is set, the caller must have taken
+// it from the root of the key index. Otherwise collectKeys visits all keys to count them.
 func (r reader) collectKeys(sp span, collector *rangeCollector, res *RangeResult) (err error) {
 	// If the number of keys is known, their list can be allocated at once.
 	if r.hasRoot && !collector.o.Filters() {
