@@ -206,18 +206,19 @@ func (r *reader) readVersions(ctx context.Context) (page, error) {
 func (r *reader) findDeletions(
 	ctx context.Context, body *versionsPage, key string, last int64,
 ) (revisions []int64, err error) {
-	// Get returns the current revision. Unlike the watch below, it also checks the permission and
-	// renews an expired token.
+	// ListDeletions reads a watch stream. This Get comes first for the current revision, and
+	// because the client renews an expired token for a Get, but not for that stream.
 	current, err := r.cluster.API().Get(ctx, key, clientv3.WithCountOnly())
 	if err != nil {
 		return nil, err
 	}
-	searchCtx, cancel := context.WithTimeout(ctx, deletionsTimeout)
-	defer cancel()
-	found := 0
 	if last == 0 || last > current.Header.Revision { // the watch would wait for a future revision
 		last = current.Header.Revision
 	}
+
+	searchCtx, cancel := context.WithTimeout(ctx, deletionsTimeout)
+	defer cancel()
+	found := 0
 	compactedAt, err := r.cluster.ListDeletions(searchCtx, key, last, func(revision int64) error {
 		// Keep only the newest deletions: those that fill a page, and one that begins the next.
 		revisions = append(revisions, revision)

@@ -27,7 +27,7 @@ func prefixProblems() []Problem {
 	isFull := func(u PrefixUsage) bool { return u.Full }
 	isNear := func(u PrefixUsage) bool { return !u.Full && u.Share() >= PrefixWarningShare }
 	isShared := func(u PrefixUsage) bool { return u.Shared }
-	const makeRoom = "Stop the writer, and then delete keys or compact. Or raise the limit in --prefix-limits on all members"
+	const makeRoom = "Stop the writer, delete unneeded keys, and compact. Or raise the limit in --prefix-limits on all members"
 
 	return []Problem{{
 		Key: "prefix-full", Severity: Warning, Page: prefixPage, OfCluster: true,

@@ -17,7 +17,8 @@ type Recipients struct {
 	// Keys has the public keys in the order of SplitRecipients, separated by commas.
 	Keys string
 
-	// IsSilent says that the member does not answer. Its target and its keys are unknown then.
+	// IsSilent says that the member does not answer. Keys are then the last ones that it has
+	// reported, if any, and its target may be another one.
 	IsSilent bool
 }
 

@@ -258,27 +258,31 @@ func (m *mirror) checkCopy(ctx context.Context) error {
 }
 
 // awaitRevision waits until a cluster answers, and returns its revision. name describes the cluster
-// in errors. If the cluster does not answer within startTimeout, it returns the last error, which
-// has the cause.
+// in errors. It gives up after startTimeout, or at once after an error that a retry cannot cure.
 func (m *mirror) awaitRevision(ctx context.Context, client *clientv3.Client, name string) (int64, error) {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
+
+	var cause error
 	for {
 		revision, err := revisionOf(ctx, client)
 		switch {
 		case err == nil:
-			m.lastError = nil
+			m.lastError = nil // progress reports no longer show an earlier attempt's error
 			return revision, nil
 		case isFinal(err):
 			return 0, fmt.Errorf("%s: %w", name, err)
 		}
 
-		// When ctx has ended, err may say only that. So return the error of the previous attempt,
-		// which pauseAfter has stored in m.lastError. If there is none yet, go round once more.
-		if ctx.Err() != nil && m.lastError != nil {
-			return 0, m.lastError
+		// After the timeout, err may name only the timeout. An earlier error is more useful then.
+		hasEnded := ctx.Err() != nil
+		if !hasEnded || cause == nil {
+			cause = fmt.Errorf("%s at %v does not answer: %w", name, client.Endpoints(), err)
 		}
-		m.pauseAfter(ctx, fmt.Errorf("%s at %v does not answer: %w", name, client.Endpoints(), err))
+		if hasEnded {
+			return 0, cause
+		}
+		m.pauseAfter(ctx, cause)
 	}
 }
 

@@ -110,7 +110,7 @@ func (f *FirstRun) Run(ctx context.Context) error {
 					// the present one, and not an earlier one.
 					return nil
 				}
-				return fmt.Errorf("%w; then remove the data directory %s, which this member has made without that",
+				return fmt.Errorf("%w; then remove the data directory %s, which this member has created meanwhile",
 					a.err, f.starter.Config.DataDir)
 			}
 

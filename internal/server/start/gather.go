@@ -378,9 +378,11 @@ func (g *gathering) joinRunning(
 	return found, g.askForPlace(ctx, running, ownURL), nil
 }
 
-// takePlace makes this machine the member running.members[i], which has never run. It saves the
-// name and the peer URL of that member in the Candidate, and applies them to g.Config. found has
-// the members of the cluster. If wait is not empty, it is the reason to try again later.
+// takePlace makes this machine the member running.members[i], which has never run. It chooses a
+// free name, and saves it in the Candidate with ownURL, this machine's peer URL. It sets both in
+// g.Config, and the name also in running.members[i].
+//
+// found has the members of the cluster. If wait is not empty, it is the reason to try again later.
 func (g *gathering) takePlace(
 	ctx context.Context, running runningCluster, i int, ownURL string,
 ) (found config.InitialCluster, wait string, err error) {
