@@ -40,7 +40,7 @@
 #election-timeout: 1000
 
 # Number of raft log files to keep, or more if a restart needs them; 0 keeps all. Surplus files stay for up to
-# an hour.
+# an hour, or longer after a restart.
 #max-wals: 5
 
 # Lock the memory of this process in RAM.
@@ -435,8 +435,8 @@ peer-transport-security:
 # if the credentials allow deletes. 0 keeps all. Dolmen only. Changes while running.
 #backup-keep: 720h0m0s
 
-# Time between two drills, which restore the archive and compare it with the members' data; at most 24h after a
-# failed one. 0 turns them off. Dolmen only. Changes while running.
+# Time between two drills, which restore the archive and compare it with the members' data; at most about 24h
+# after a failed one. 0 turns them off. Dolmen only. Changes while running.
 #backup-verify-every: 168h0m0s
 
 # Maximum size of the backlog on a member's disk while the archive cannot be written, in bytes or with a unit
