@@ -78,7 +78,8 @@ A setting is given in one of three ways:
 
 A dot in a key of the file stands for a section: ` + "`client-transport-security.cert-file`" + ` is ` + "`cert-file`" +
 	` below ` + "`client-transport-security:`" + `.
-[deploy/dolmen.yaml](../deploy/dolmen.yaml) has the keys of the file with their defaults, except those without effect and those of etcd 3.5 and 3.6.
+[deploy/dolmen.yaml](../deploy/dolmen.yaml) has the keys of the file with their defaults, except those without
+effect and those of etcd 3.5 and 3.6.
 
 Flags, variables and the file take the same forms of a value:
 
