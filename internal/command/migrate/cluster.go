@@ -242,7 +242,7 @@ func DescribeMembers(p *Plan, c *Cluster) []Row {
 		rows = append(rows, c.newRow(r.Name, old, oldState(old, successor, r.Successor.Name)),
 			c.newRow(r.Successor.Name, successor, newState(successor, r.Name)))
 	}
-	task := Task{Moves: p.Moves(false)}
+	task := Task{Moves: p.Moves(ToDolmen)}
 	for _, m := range task.unplannedMembers(c) {
 		rows = append(rows, c.newRow(m.Name, m, "stays"))
 	}

@@ -212,11 +212,20 @@ func namesHost(text string) bool {
 // Move is one replacement in the direction of a task.
 type Move struct{ Leaves, Joins PlannedMember }
 
-// Moves returns the replacements of the plan. If back is set, they are reversed.
-func (p *Plan) Moves(back bool) []Move {
+// Direction says which members of a plan replace which.
+type Direction int
+
+// The directions of a migration.
+const (
+	ToDolmen   Direction = iota // the successors replace the old members
+	BackToEtcd                  // the old members replace their successors
+)
+
+// Moves returns the replacements of the plan in a direction.
+func (p *Plan) Moves(direction Direction) []Move {
 	var all []Move
 	for _, r := range p.Members {
-		if back {
+		if direction == BackToEtcd {
 			all = append(all, Move{Leaves: r.Successor, Joins: r.PlannedMember})
 		} else {
 			all = append(all, Move{Leaves: r.PlannedMember, Joins: r.Successor})

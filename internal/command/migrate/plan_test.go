@@ -25,7 +25,7 @@ func TestRead(t *testing.T) {
 	p, err := ReadPlan(file)
 	require.NoError(t, err)
 	require.Equal(t, Duration(90*time.Second), p.Timeout)
-	forth, back := p.Moves(false), p.Moves(true)
+	forth, back := p.Moves(ToDolmen), p.Moves(BackToEtcd)
 	require.Equal(t, "a", forth[0].Leaves.Name)
 	require.Equal(t, []string{"http://127.0.0.1:2380"}, forth[0].Leaves.ListenPeerURLs, "as its own address")
 	require.Equal(t, []string{"http://0.0.0.0:2380"}, forth[0].Joins.ListenPeerURLs)

@@ -128,12 +128,13 @@ func newSite(t *testing.T) (*testSite, *Plan) {
 	return s, p
 }
 
-func newRunner(t *testing.T, p *Plan, back bool, lines *[]string) *Runner {
+func newRunner(t *testing.T, p *Plan, direction Direction, lines *[]string) *Runner {
 	t.Helper()
 	client, err := NewClient(p, "")
 	require.NoError(t, err)
 	t.Cleanup(client.Close)
-	return &Runner{Plan: p, Client: client, ErrorTimeout: patience, Task: &Task{Moves: p.Moves(back), Command: "again"},
+	task := &Task{Moves: p.Moves(direction), Command: "again"}
+	return &Runner{Plan: p, Client: client, ErrorTimeout: patience, Task: task,
 		Print: func(line string) { *lines = append(*lines, line) }, Progress: func(Progress) {}}
 }
 
@@ -149,13 +150,13 @@ func TestRun(t *testing.T) {
 	broken := *p
 	broken.Members = []Replacement{p.Members[0]}
 	broken.Members[0].Successor.Start = "echo no such host >&2; exit 3"
-	err = newRunner(t, &broken, false, &lines).Run(t.Context())
+	err = newRunner(t, &broken, ToDolmen, &lines).Run(t.Context())
 	var failed *CommandError
 	require.ErrorAs(t, err, &failed)
 	require.Equal(t, "no such host", failed.Output)
 	require.ErrorContains(t, err, "the start command of a2 failed: exit status 3")
 
-	r := newRunner(t, p, false, &lines)
+	r := newRunner(t, p, ToDolmen, &lines)
 	r.Task.WantedKind = Dolmen
 	require.NoError(t, r.Run(t.Context()))
 	require.Equal(t, []string{
@@ -164,7 +165,7 @@ func TestRun(t *testing.T) {
 		"hand leadership over to a2", "remove a from the cluster", "stop a",
 	}, lines, "the second run goes on where the first ended")
 
-	require.NoError(t, newRunner(t, p, true, &lines).Run(t.Context()))
+	require.NoError(t, newRunner(t, p, BackToEtcd, &lines).Run(t.Context()))
 	_, err = r.Client.ReadCluster(t.Context())
 	require.NoError(t, err)
 	_, err = pb.NewMaintenanceClient(r.Client.etcd.ActiveConnection()).Alarm(t.Context(),
@@ -212,7 +213,7 @@ func (c *growingCluster) Status(ctx context.Context, u string) (*clientv3.Status
 func TestLookAtBusyCluster(t *testing.T) {
 	_, p := newSite(t)
 	var lines []string
-	c := newRunner(t, p, false, &lines).Client
+	c := newRunner(t, p, ToDolmen, &lines).Client
 	_, err := c.ReadCluster(t.Context())
 	require.NoError(t, err)
 	b := &growingCluster{Cluster: c.etcd.Cluster, Maintenance: c.etcd.Maintenance}
@@ -260,7 +261,7 @@ func TestLookAgain(t *testing.T) {
 	cleared := filepath.Join(t.TempDir(), "cleared")
 	p.Members[0].Successor.Clear, p.Members[0].Successor.Start = "touch "+cleared, "true"
 	var lines []string
-	r, other := newRunner(t, p, false, &lines), newRunner(t, p, false, &lines)
+	r, other := newRunner(t, p, ToDolmen, &lines), newRunner(t, p, ToDolmen, &lines)
 	_, err := r.Client.ReadCluster(t.Context())
 	require.NoError(t, err)
 	r.Client.etcd.Maintenance = &hookedHashKV{Maintenance: r.Client.etcd.Maintenance, do: func() {
@@ -283,13 +284,13 @@ func TestLookAgain(t *testing.T) {
 func TestRunEnds(t *testing.T) {
 	_, p := newSite(t)
 	var lines []string
-	r := newRunner(t, p, false, &lines)
+	r := newRunner(t, p, ToDolmen, &lines)
 	r.ErrorTimeout = time.Millisecond
 	r.Task.Lost = []string{"a"}
 	require.ErrorContains(t, r.Run(t.Context()), "a answers and is not lost")
 
 	p.Members[0].Successor.Start = "true" // but nothing is started
-	r = newRunner(t, p, false, &lines)
+	r = newRunner(t, p, ToDolmen, &lines)
 	r.ErrorTimeout = time.Second
 	r.Print = func(line string) {
 		if strings.HasPrefix(line, "wait until a2 has all data: so far nothing listens at") {
@@ -305,7 +306,7 @@ func TestRunEnds(t *testing.T) {
 	silent.Start()
 	defer silent.Close()
 	p.Timeout = Duration(time.Millisecond)
-	require.ErrorContains(t, newRunner(t, p, false, &lines).Run(t.Context()),
+	require.ErrorContains(t, newRunner(t, p, ToDolmen, &lines).Run(t.Context()),
 		"it runs, but has got nothing new for 1ms")
 
 	ctx, cancel := context.WithCancel(t.Context())
@@ -327,7 +328,7 @@ func TestCompare(t *testing.T) {
 			require.NoError(t, err)
 		}
 		var lines []string
-		client = newRunner(t, p, false, &lines).Client
+		client = newRunner(t, p, ToDolmen, &lines).Client
 		c, err := client.ReadCluster(t.Context())
 		require.NoError(t, err)
 		require.NoError(t, client.compareHashes(t.Context(), c))

@@ -104,7 +104,7 @@ Nothing is changed.`,
 					return f.draftPlan(ctx)
 				}
 				return f.withPlan(ctx, func(m *migration) error {
-					return f.printForecast(p.Stdout, m, f.newTask(m.plan, toDolmen))
+					return f.printForecast(p.Stdout, m, f.newTask(m.plan, migrate.ToDolmen))
 				})
 			})
 		},
@@ -127,7 +127,7 @@ A member that is down prevents all steps. If it will not return, name it with --
 its replacement joins next.`,
 		Example: "  dolmen migrate run -f migration.yaml\n  dolmen migrate run -f migration.yaml --lost c",
 		Args:    command.OnlyFlags("file"),
-		RunE:    func(cmd *cobra.Command, _ []string) error { return f.runPlan(cmd.Context(), toDolmen) },
+		RunE:    func(cmd *cobra.Command, _ []string) error { return f.runPlan(cmd.Context(), migrate.ToDolmen) },
 	}
 	f.addCommonFlags(cmd, command.FormatSimple, command.FormatJSON)
 	f.addChangeFlags(cmd)
@@ -268,29 +268,25 @@ func (f *migrateFlags) draftPlan(ctx context.Context) error {
 	})
 }
 
-// The values of the argument back of newTask and runPlan.
-const toDolmen, backToEtcd = false, true
-
-// newTask returns the task that replaces the members of a plan, or the task that brings the old
-// members back if back is set.
-func (f *migrateFlags) newTask(p *migrate.Plan, back bool) *migrate.Task {
+// newTask returns the task that replaces the members of a plan in a direction.
+func (f *migrateFlags) newTask(p *migrate.Plan, direction migrate.Direction) *migrate.Task {
 	t := &migrate.Task{
-		Moves:      p.Moves(back),
+		Moves:      p.Moves(direction),
 		Command:    "dolmen migrate run -f " + command.Quote(f.file),
 		WantedKind: migrate.Dolmen,
 		Lost:       f.lost,
 	}
-	if back {
+	if direction == migrate.BackToEtcd {
 		t.Command, t.WantedKind = "dolmen migrate back -f "+command.Quote(f.file), migrate.Etcd
 	}
 	return t
 }
 
-// runPlan replaces the members of a plan, or brings the old members back if back is set. Until the
-// operator has confirmed the steps, a signal ends the process at once, as usual.
-func (f *migrateFlags) runPlan(ctx context.Context, back bool) error {
+// runPlan replaces the members of a plan in a direction. Until the operator has confirmed the
+// steps, a signal ends the process at once, as usual.
+func (f *migrateFlags) runPlan(ctx context.Context, direction migrate.Direction) error {
 	return command.Failure(f.withPlan(ctx, func(m *migration) error {
-		task := f.newTask(m.plan, back)
+		task := f.newTask(m.plan, direction)
 		if !f.yes {
 			if err := f.printForecast(f.Stdout, m, task); err != nil {
 				return err
@@ -382,7 +378,7 @@ Exit status: 0 etcd is back; 1 it is not, and the message says why; 2 the comman
 				return errors.New(
 					"say what goes back: a running cluster by its plan with -f, or a stopped member with --data-dir")
 			case byPlan:
-				return f.runPlan(cmd.Context(), backToEtcd)
+				return f.runPlan(cmd.Context(), migrate.BackToEtcd)
 			}
 			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {
 				return offline.ConvertToEtcd(ctx, p, dataDir, f.format)

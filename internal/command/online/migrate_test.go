@@ -99,7 +99,7 @@ func TestForecastOfEtcd36(t *testing.T) {
 		}}}
 		var out bytes.Buffer
 		var f migrateFlags
-		require.NoError(t, f.printForecast(&out, &migration{plan: p, cluster: c}, f.newTask(p, false)))
+		require.NoError(t, f.printForecast(&out, &migration{plan: p, cluster: c}, f.newTask(p, migrate.ToDolmen)))
 		require.Equal(t, told, strings.Contains(out.String(), "\na is the last member of etcd 3.6."), out.String())
 	}
 }
