@@ -63,3 +63,87 @@ func hideURLSecrets(text string) string {
 }
 
 var urlScheme = regexp.MustCompile(`^[\w+]+://`)
+
+// hiddenPassword replaces a password wherever settings are shown.
+const hiddenPassword = "***"
+
+// holdsPassword reports whether the value of a flag is a password or may contain one, as in
+// user:password. The flag may be that of a member or of a tool.
+func holdsPassword(flagName string) bool {
+	return strings.HasSuffix(flagName, "password") || strings.HasSuffix(flagName, "user") ||
+		flagName == "auth-jwt-token"
+}
+
+// hidePassword returns the value of a flag for a log line, without passwords and other secrets in
+// it.
+func hidePassword(flagName, value string) string {
+	switch {
+	case holdsPassword(flagName):
+		return hiddenPassword
+	case strings.HasPrefix(flagName, "backup-"):
+		value = hideURLUser(value)
+	}
+	return hideSecretKeys(value)
+}
+
+// secretKey matches private keys of age. An operator may give one by mistake instead of a public
+// key. The member refuses it, but logs the flags before. Inside a word or a path, only a key of
+// full length matches, so that a name such as /app/storage-secret-key stays.
+var secretKey = regexp.MustCompile(`(?i)(?:(^|[^\w/.-])AGE-SECRET-|AGE-SECRET-KEY-(?:PQ-)?1[0-9a-z]{58})[^\s,]*`)
+
+func hideSecretKeys(text string) string {
+	return secretKey.ReplaceAllString(text, "${1}"+hiddenPassword)
+}
+
+// hideURLUser returns a URL without the credentials in it. The member refuses a URL with
+// credentials, but logs the flags before.
+func hideURLUser(address string) string {
+	scheme, rest, found := strings.Cut(address, "://")
+	at := strings.LastIndexByte(rest, '@')
+	if !found || at < 0 {
+		return address
+	}
+	return scheme + "://" + hiddenPassword + rest[at:]
+}
+
+// hideVariable is hidePassword for environment variables that Dolmen does not read. Some images
+// pass passwords to their start scripts in such variables.
+func hideVariable(name, value string) string {
+	for _, word := range []string{"PASSWORD", "PASSWD", "SECRET"} {
+		if strings.Contains(strings.ToUpper(name), word) {
+			return hiddenPassword
+		}
+	}
+	return hideSecretKeys(value)
+}
+
+// HidePasswords returns the command-line arguments of a member or of a tool without the passwords
+// and age private keys in them. The result is for the operator, in logs and messages. Arguments
+// that are shown to clients need HideSecrets, which hides more.
+func HidePasswords(args []string) []string {
+	shown := make([]string, len(args))
+	pendingFlag := "" // the name of the previous argument, if that is a flag without "="
+	for i, arg := range args {
+		name, value, hasValue := strings.Cut(strings.TrimPrefix(strings.TrimPrefix(arg, "-"), "-"), "=")
+		isFlag := strings.HasPrefix(arg, "-")
+
+		// arg is the value of pendingFlag unless it looks like a flag itself. But a password may
+		// begin with a dash, so the argument after a password flag always counts as its value.
+		isValue := pendingFlag != "" && (!isFlag || holdsPassword(pendingFlag))
+		switch {
+		case isValue:
+			shown[i] = hidePassword(pendingFlag, arg)
+			pendingFlag = ""
+		case isFlag && hasValue:
+			shown[i] = strings.TrimSuffix(arg, value) + hidePassword(name, value)
+			pendingFlag = ""
+		case isFlag:
+			shown[i] = arg
+			pendingFlag = name
+		default: // a positional argument
+			shown[i] = hideSecretKeys(arg)
+			pendingFlag = ""
+		}
+	}
+	return shown
+}

@@ -1,0 +1,46 @@
+package diagnosis
+
+import (
+	dto "github.com/prometheus/client_model/go"
+)
+
+// Metrics are the metrics of a member by their names.
+type Metrics map[string]*dto.MetricFamily
+
+// NewMetrics returns metrics without labels.
+func NewMetrics(values map[string]float64) Metrics {
+	f := Metrics{}
+	for name, value := range values {
+		f[name] = &dto.MetricFamily{Metric: []*dto.Metric{{Gauge: &dto.Gauge{Value: &value}}}}
+	}
+	return f
+}
+
+// Value returns the largest value of a metric among the series with these labels, given as names
+// and values. It is NaN if there is none.
+func (m Metrics) Value(name string, labels ...string) Number {
+	largest := unknown
+	for _, series := range m[name].GetMetric() {
+		matches := true
+		for i := 0; i < len(labels); i += 2 {
+			matches = matches && labelOf(series, labels[i]) == labels[i+1]
+		}
+		if value := valueOf(series); matches && (value > largest || !largest.IsKnown()) {
+			largest = value
+		}
+	}
+	return largest
+}
+
+func valueOf(m *dto.Metric) Number {
+	return Number(m.GetGauge().GetValue() + m.GetCounter().GetValue() + m.GetUntyped().GetValue())
+}
+
+func labelOf(m *dto.Metric, name string) string {
+	for _, l := range m.GetLabel() {
+		if l.GetName() == name {
+			return l.GetValue()
+		}
+	}
+	return ""
+}

@@ -1,0 +1,247 @@
+package member
+
+import (
+	"bytes"
+	"context"
+	"sync"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/dolmen-io/dolmen/internal/consensus"
+	"github.com/dolmen-io/dolmen/internal/request"
+	"github.com/dolmen-io/dolmen/internal/state"
+)
+
+// call is a request that this member has proposed and that has not ended.
+type call struct {
+	// proposalState is shared with consensus, which records in it whether raft has the proposal.
+	proposalState consensus.ProposalState
+
+	// data is the encoded entry, and request the request in it, nil for a membership change. Both
+	// are immutable until proposer has the result.
+	data    []byte
+	request *pb.InternalRaftRequest
+
+	// inApplier is true once the applier has received the entry. pendingCalls.mu guards it.
+	//
+	// In rare cases, two members use the same request ID. The outcome of the other member's entry
+	// must not end this call, because the applier may still have to read request.
+	inApplier bool
+
+	begun time.Time
+
+	// deadline is the client's deadline for a call that no goroutine waits for; zero for none.
+	deadline time.Time
+
+	// ctx is the context of the waiting goroutine, or nil if none waits. Its consensus.LostSignal
+	// is looked up only for a lost call, because looking up a missing value allocates in the
+	// transport.
+	ctx context.Context
+
+	// proposer is called once, with the result or with an error.
+	proposer request.ResultReceiver
+}
+
+// resultChan is a request.ResultReceiver for a goroutine that waits for the result. It must have
+// capacity 1, so that Done does not block.
+type resultChan chan callResult
+
+type callResult struct {
+	result request.Result
+	err    error
+}
+
+// Done implements request.ResultReceiver.
+func (c resultChan) Done(res request.Result, err error, _ *request.ResponseBatch) {
+	c <- callResult{res, err}
+}
+
+// pendingCalls holds the calls of this member by request ID. Consensus limits their number: each is
+// in its queue, in the log, or about to be applied. The code that removes a call must also end it.
+type pendingCalls struct {
+	// ended is called when a request has ended; see NewProposer.
+	ended func(*pb.InternalRaftRequest, bool, time.Duration)
+
+	// memory pools the calls of TryPropose. A call returns to the pool only if it was answered with
+	// a result. Its entry was then in the log, so consensus no longer reads its ProposalState.
+	memory request.Pool[call]
+
+	mu struct {
+		sync.Mutex
+		calls   map[uint64]*call
+		stopped error // set by stop; calls stays empty from then on
+	}
+
+	// finished and answers are buffers of answerApplied. Only the applier uses them.
+	finished []finishedCall
+	answers  request.ResponseBatch
+}
+
+type finishedCall struct {
+	*call
+	result *request.Result
+}
+
+func newPendingCalls(ended func(*pb.InternalRaftRequest, bool, time.Duration)) *pendingCalls {
+	p := &pendingCalls{ended: ended}
+	p.mu.calls = map[uint64]*call{}
+	return p
+}
+
+// add registers a call. After stop it returns stop's error.
+func (p *pendingCalls) add(id uint64, c *call) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.mu.stopped != nil {
+		return p.mu.stopped
+	}
+	p.mu.calls[id] = c
+	return nil
+}
+
+// remove removes a call whose proposer has stopped waiting, or whose entry never got into the log.
+// It returns nil if the call has ended.
+func (p *pendingCalls) remove(id uint64) *call {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	c := p.mu.calls[id]
+	delete(p.mu.calls, id)
+	return c
+}
+
+// fillRequests finds the entries that belong to pending calls. It gives each such entry the decoded
+// request of its call, so that the state need not decode the entry. It also marks the call as
+// inApplier. Only the applier may call fillRequests and answerApplied.
+func (p *pendingCalls) fillRequests(entries []state.Entry) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if len(p.mu.calls) == 0 {
+		return
+	}
+
+	for i := range entries {
+		e := &entries[i]
+
+		// A membership change has the request ID in its ConfChange, any other entry in its data.
+		id := e.ConfChange.GetId()
+		if e.ConfChange == nil {
+			id = state.EntryID(e.Data)
+		}
+
+		// Compare the data too, because another member may have used the same ID. Only the first
+		// matching entry gets the request, because the proposer may reuse the request's memory once
+		// that entry is applied.
+		if c := p.mu.calls[id]; c != nil && !c.inApplier && bytes.Equal(c.data, e.Data) {
+			c.inApplier, e.Request = true, c.request
+		}
+	}
+}
+
+// answerBatch is how many responses are collected before connections send them. Collecting that
+// many takes about 0.1 ms.
+const answerBatch = 128
+
+// answerApplied ends the calls whose entries were applied in a turn.
+func (p *pendingCalls) answerApplied(outcomes []state.Outcome) {
+	p.mu.Lock()
+	for i := range outcomes {
+		// An equal ID is not enough, because another member may have used it too. The outcome
+		// belongs to the call only if fillRequests has given the call's request to the entry.
+		id := outcomes[i].ID
+		if c := p.mu.calls[id]; c != nil && c.inApplier && c.request == outcomes[i].Request {
+			delete(p.mu.calls, id)
+			p.finished = append(p.finished, finishedCall{c, &outcomes[i].Result})
+		}
+	}
+	p.mu.Unlock()
+
+	// The removed calls now belong to this goroutine, so it answers them without the lock.
+	now := time.Now()
+	for i, c := range p.finished {
+		if c.request != nil { // nil for a membership change
+			const isResultKnown = true
+			p.ended(c.request, isResultKnown, now.Sub(c.begun))
+		}
+		c.proposer.Done(*c.result, nil, &p.answers)
+		if c.ctx == nil { // a call of TryPropose, which comes from the pool
+			p.memory.Release(c.call)
+		}
+		if (i+1)%answerBatch == 0 { // p.answers has collected enough responses
+			p.answers.Send()
+		}
+	}
+
+	p.answers.Send()
+	clear(p.finished)
+	p.finished = p.finished[:0]
+}
+
+// removeTimedOut removes and returns the calls that have waited for patience, or whose deadline has
+// passed.
+func (p *pendingCalls) removeTimedOut(now time.Time, patience time.Duration) []*call {
+	return p.removeIf(func(c *call) bool {
+		return now.Sub(c.begun) >= patience || !c.deadline.IsZero() && !now.Before(c.deadline)
+	})
+}
+
+// removeLost removes and returns the calls whose proposals are presumed lost: they went to an
+// earlier leader, and were not committed before the first entry of the present one. If the context
+// of such a call has a consensus.LostSignal, removeLost calls that signal instead, and the call
+// keeps waiting. isLost is consensus.Node.IsLost.
+func (p *pendingCalls) removeLost(isLost func(*consensus.ProposalState) bool) []*call {
+	return p.removeIf(func(c *call) bool {
+		// An entry that has reached the applier is committed, and so not lost. isLost does not know
+		// which entries these are.
+		if c.inApplier || !isLost(&c.proposalState) {
+			return false
+		}
+		if c.ctx == nil { // a call of TryPropose has no context, and so no signal
+			return true
+		}
+
+		// The write may still be applied, if the earlier leader comes back and passes it on. A
+		// caller that has set a signal wants that late result, so its call stays.
+		if signal := consensus.LostSignal(c.ctx); signal != nil {
+			signal()
+			return false
+		}
+		return true
+	})
+}
+
+// removeIf removes and returns the calls that meet a condition. It calls condition with p.mu held.
+func (p *pendingCalls) removeIf(condition func(*call) bool) (all []*call) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for id, c := range p.mu.calls {
+		if condition(c) {
+			delete(p.mu.calls, id)
+			all = append(all, c)
+		}
+	}
+	return all
+}
+
+// stop ends all calls with an error, and makes later calls of add return it. Proposals that raft
+// does not have yet are withdrawn.
+func (p *pendingCalls) stop(err error) {
+	p.mu.Lock()
+	p.mu.stopped = err
+	calls := p.mu.calls
+	p.mu.calls = map[uint64]*call{}
+	p.mu.Unlock()
+
+	for _, c := range calls {
+		// A proposal that still waits for a leader must not be written after this error.
+		c.proposalState.Withdraw()
+		c.proposer.Done(request.Result{}, err, nil)
+	}
+}
+
+// size returns the number of calls.
+func (p *pendingCalls) size() int {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return len(p.mu.calls)
+}
