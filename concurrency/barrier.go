@@ -100,9 +100,9 @@ func (e *Entry) Token() int64 { return e.round.end }
 // the two ended.
 func (b *DoubleBarrier) Enter(ctx context.Context) (e *Entry, err error) {
 	err = b.session.runInSession(ctx, prefixChecked, func(ctx context.Context) error {
-		// Create the caller's key. Removing it later also calls removeDoor, which deletes the
-		// barrier's own key if no participant remains. createTicket requires a read operation, but
-		// Enter does not use its response.
+		// Create the caller's key. removeDoor runs when this key is removed, so that the last
+		// participant also deletes b.doorKey. The OpGet is there only because createTicket
+		// requires a read operation.
 		t, _, err := b.session.createTicket(ctx, b.participantPrefix, "", b.removeDoor,
 			clientv3.OpGet(b.doorKey, clientv3.WithKeysOnly()))
 		if err != nil {
@@ -121,9 +121,10 @@ func (b *DoubleBarrier) Enter(ctx context.Context) (e *Entry, err error) {
 	return e, describe(err, "enter barrier %s", b.participantPrefix)
 }
 
-// awaitRound waits until enough participants have arrived, and returns the round of the participant
-// with the ticket t. The participant that completes the number "opens the door": it writes the key
-// b.doorKey, which the others watch. The error is ErrNotHeld if the key of t is gone.
+// awaitRound blocks until b.n participants are waiting, including the one with the ticket t. It
+// returns their round, which identifies the participants that enter together. The last participant
+// to arrive "opens the door": it writes the key b.doorKey, which the others watch. The error is
+// ErrNotHeld if the key of t is gone.
 func (b *DoubleBarrier) awaitRound(ctx context.Context, t *ticket) (round, error) {
 	client := b.session.client
 	watches := lockqueue.NewWatches(client)

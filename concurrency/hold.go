@@ -52,9 +52,9 @@ func (h *Hold) Release(ctx context.Context) error {
 // release deletes the ticket's key. The error is ErrNotHeld if the key was already gone, if the
 // session is lost, or if the session ends while release is still trying.
 //
-// While the session lasts, release retries temporary errors until gracePeriod after ctx has ended.
-// If the deletion still fails, the session keeps trying in the background. If the session was
-// closed before the call, release makes a single attempt.
+// While the session lasts, release retries temporary errors, even for gracePeriod after ctx has
+// ended. If the deletion still fails, release returns the error, and the session keeps trying in
+// the background. If Session.Close has already ended the session, release makes a single attempt.
 func (t *ticket) release(ctx context.Context) error {
 	s := t.session
 	if s.lost() {

@@ -156,8 +156,8 @@ func (s *Session) removeLeftovers() {
 			return // no keys remain
 		}
 
-		// There is no pause after a successful removeDue. It has changed the times of the keys, so
-		// nextTry is out of date and must be computed again.
+		// Wait if no key is due, or if the servers do not answer. Otherwise go on at once to get a
+		// new nextTry, because removeDue has rescheduled the keys.
 		var pause time.Duration
 		if len(due) == 0 {
 			pause = time.Until(nextTry)

@@ -59,9 +59,9 @@ func (s *Semaphore) Acquire(ctx context.Context) (*Hold, error) {
 	err = s.session.runInSession(ctx, prefixChecked, func(ctx context.Context) (err error) {
 		slot, err = repeatUntilTaken(ctx, func() (*ticket, error) { return s.moveToSlot(ctx, watches, waiter) })
 		if err != nil {
-			// Leave the queue. removeKey need not wait for a key that appears late (noLateKey). A
-			// request of moveToSlot may still be in flight, but it cannot take a slot once
-			// leaveQueue has deleted the waiter's key.
+			// Leave the queue, or the slot if a request without a response has taken one. Such a
+			// request may still be in flight, but it fails once the waiter's key is gone. So no key
+			// can appear after the removal (noLateKey).
 			leave := func(ctx context.Context) (bool, error) { return s.leaveQueue(ctx, waiter) }
 			s.session.removeKey(ctx, noLateKey, leave)
 		}
@@ -191,9 +191,9 @@ func (s *Semaphore) trySlot(ctx context.Context) (*ticket, error) {
 		return nil, ErrLocked
 	}
 
-	// If the outcome of take is unknown, createKey calls removeOwn to undo it. removeOwn must not
-	// delete a slot that another call holds by then. So the slot's key gets a unique value, owner.
-	// newKey only supplies that value: no key is created in the queue.
+	// If createKey fails although take may have succeeded, it frees the slot with removeOwn. By
+	// then the slot may belong to another call. So take stores a unique value, owner, and removeOwn
+	// deletes the key only if it has that value. newKey only generates a name, and writes nothing.
 	owner := s.session.newKey(s.queuePrefix)
 	take := func(ctx context.Context) clientv3.Txn {
 		isFree := clientv3.Compare(clientv3.CreateRevision(key), "=", 0)

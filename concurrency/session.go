@@ -154,13 +154,12 @@ func NewSession(ctx context.Context, client *clientv3.Client, ttl time.Duration)
 	s.leftovers.wake = make(chan struct{}, 1)
 	s.ctx, s.cancel = context.WithCancelCause(context.Background())
 
-	// The context of inner ends when the keep-alive stops. The session is then lost, unless Close
-	// has stopped the keep-alive. Close cancels s.ctx with ErrSessionClosed first, and the first
-	// cause stays. The lease of a lost session is revoked, because the servers may still have it.
+	// The context of inner ends when the keep-alive stops. The session is then lost, unless it was
+	// closed.
 	context.AfterFunc(inner.Ctx(), func() {
-		s.cancel(ErrSessionLost)
+		s.cancel(ErrSessionLost) // no effect if Close has already set the cause ErrSessionClosed
 		if s.lost() {
-			s.revokeLost()
+			s.revokeLost() // the servers may still have the lease
 		}
 	})
 	return s, nil
@@ -233,8 +232,9 @@ func (s *Session) lost() bool { return errors.Is(context.Cause(s.ctx), ErrSessio
 const prefixChecked = ""
 
 // runInSession calls f with a context that ends with ctx or with the session. If f fails and the
-// session has ended, the error is ErrSessionLost or ErrSessionClosed. If f fails and only ctx has
-// ended, the error matches that of ctx.
+// session has ended, the error is ErrSessionLost or ErrSessionClosed. A missing lease or a closed
+// client also counts as a lost session. If f fails and only ctx has ended, the error matches that
+// of ctx.
 //
 // f is not called if the session has already ended, or if prefix is too long for a request. prefix
 // is the key prefix that f works on, or prefixChecked to skip that check.
@@ -243,8 +243,9 @@ func (s *Session) runInSession(ctx context.Context, prefix string, f func(contex
 		return err
 	}
 
+	// Without this check, f could succeed in a session that has already ended, because joinContext
+	// cancels its context asynchronously.
 	if s.ctx.Err() != nil {
-		// joinContext cancels its context asynchronously, so f could still succeed.
 		return context.Cause(s.ctx)
 	}
 

@@ -148,6 +148,8 @@ func runCommand(p *command.Process) command.Outcome {
 	if args[0] == "help" && len(args) > 1 && args[1] == online.CtlName {
 		args = append([]string{online.CtlName, "help"}, args[2:]...)
 	}
+
+	// The suggestion is based on p.Args, the arguments as the user has typed them.
 	if suggestion := suggestCommand(p, root); suggestion != "" {
 		fmt.Fprintf(p.Stderr, "Error: %s\n", suggestion)
 		return command.Outcome{Status: command.StatusUsage}
@@ -293,11 +295,12 @@ func ctlCommandLine(p *command.Process, args []string) string {
 
 // suggestCtlSubcommand returns an error text if the arguments of dolmen ctl name a group of
 // commands, such as "snapshot", and then a word that is no command of this group. The text suggests
-// the command that was probably meant, or lists the commands of the group.
+// the command that was probably meant, or lists the commands of the group. An unknown word directly
+// after "ctl" gets a text only if it is a command of dolmen. In all other cases the result is "".
 //
-// etcdctl does not report an error for such arguments. It prints the help of the group and exits
-// with status 0. A script with "etcdctl snapshot restore", for example, would go on as if it had
-// restored a backup.
+// etcdctl reports no error for an unknown word in a group: it prints the group's help and exits
+// with status 0. Dolmen differs on purpose, because a script with "etcdctl snapshot restore" would
+// otherwise go on as if it had restored a backup.
 func suggestCtlSubcommand(p *command.Process, root *cobra.Command, args []string) string {
 	group, rest := online.FindCtlGroup(p, args) // rest begins with the unknown word
 	if group == nil {
@@ -323,8 +326,8 @@ func suggestCtlSubcommand(p *command.Process, root *cobra.Command, args []string
 }
 
 // unknownSubcommand returns the error text for a word that is no command of a group. args begins
-// with this word. The text lists the commands of the group, and suggests a similar one if there is
-// any.
+// with this word. The text usually lists the commands of the group, and suggests a similar one if
+// there is any. If the word is a flag and the group has only one command, it suggests that command.
 func unknownSubcommand(group *cobra.Command, args []string) string {
 	var names []string
 	for _, child := range group.Commands() {

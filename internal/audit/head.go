@@ -25,7 +25,8 @@ type Saved struct {
 }
 
 // resumeChain decides where the hash chain continues when a member opens its audit log. It returns
-// the line to which the first new line links, and the crash marks for that new line.
+// the line to which the first new line links, and the marks by which that new line reports a crash
+// of the previous run.
 //
 // There are two sources. saved is the record in the data directory. last is the last line found in
 // the log's output, zero if there is none or the output cannot be read.

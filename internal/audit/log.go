@@ -297,7 +297,8 @@ func unqueuedError(r *Record) error {
 }
 
 // queueWaiter queues a line, and arranges that w is notified when the line is written or has timed
-// out. It returns false if queueLine does not queue the line. w is then not notified.
+// out. It returns false, and does not notify w, if the line is dropped or its request is only
+// counted for a summary.
 //
 // responses, which may be nil, collects the responses that the caller will send together.
 func (l *Log) queueWaiter(r *Record, w Waiter, responses *request.ResponseBatch) bool {
@@ -363,9 +364,9 @@ func (l *Log) queueLine(r *Record) bool {
 		return false
 	}
 
-	// A full queue drops the line, with two exceptions. It takes an event of the member (see
-	// NewEvent). With Config.Block, it also takes a request: AwaitRoom has admitted that request,
-	// and its line needs about as much memory as the request already holds.
+	// A full queue drops only lines of requests, never those of the member's events (see NewEvent).
+	// With Config.Block it drops none: AwaitRoom has already admitted the request, and its line
+	// needs about as much memory as the request itself.
 	isRequest := r.event == ""
 	overflows := !l.cfg.Block && isRequest && len(q.lines) >= maxQueued
 	if l.mu.closed || overflows {

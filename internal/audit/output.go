@@ -175,15 +175,15 @@ func (f *rotatedFile) prepare(size int) (isEmpty bool, err error) {
 	return info.Size() == 0 && info.Mode().IsRegular(), nil
 }
 
-// rotate closes the file and renames it to an old file, whose name has the time of the rotation.
-// info describes the file.
+// rotate closes the file and renames it by adding the time of the rotation to its name. info
+// describes the file. It is kept so that reopen can give the next file the same mode and owner.
 func (f *rotatedFile) rotate(info fs.FileInfo) error {
 	if err := f.close(); err != nil {
 		return err
 	}
 
 	// The new name must have the latest time even if the clock was set back, because removeOld
-	// removes the files with the earliest times. old[0] is the newest old file.
+	// removes the files with the earliest times. old[0] is the file that was rotated last.
 	rotatedAt := time.Now().UTC().Truncate(time.Millisecond)
 	if old := f.backups(); len(old) > 0 && !rotatedAt.After(old[0].rotated) {
 		rotatedAt = old[0].rotated.Add(time.Millisecond)
@@ -274,7 +274,8 @@ func (f *rotatedFile) readLast() (last Head) {
 	for _, path := range paths {
 		// The last line may not be the newest. After a failed sync, the writer repeats the whole
 		// write, and may stop halfway: the file then ends with lines such as 7, 8, 9, 7. So search
-		// as many bytes as a write can have. 4*maxChunk leaves room for the chain's fields.
+		// as many bytes as a write can have. That is maxChunk plus the fields that the hash chain
+		// adds to each line, for which the factor 4 leaves room.
 		for text := range bytes.Lines(readEnd(path, 4*maxChunk)) {
 			for line := range parseText(text) {
 				// Sequence numbers count within one chain. A chain later in the file is newer.

@@ -63,8 +63,9 @@ const (
 	rememberedLines = 1 << 19
 )
 
-// Verify checks the chains in files, which may be given in any order. It reads each file once. The
-// error is ErrNoChain, or says that a file cannot be read.
+// Verify checks the hash chains in the files of an audit log, and reports lines that are missing or
+// were changed. The files may be given in any order, and each is read once. The error is
+// ErrNoChain, or says that a file cannot be read.
 func Verify(sources []Source, expected Expected) (*Report, error) {
 	v := &verifier{Expected: expected, chains: map[string]*chainState{}, seenHeads: map[Head]bool{}}
 	v.report = Report{Chains: []ChainSummary{}, Findings: []Finding{}, Notes: []Finding{}}
@@ -175,7 +176,7 @@ func (v *verifier) chooseNext(unread []*fileState) int {
 	}
 
 	// Among the files with the lowest number of their chain, take one that begins or continues the
-	// chain. If all have a gap before them, take the one that begins earliest.
+	// chain. If all have a gap before them, take the one whose first line is the oldest.
 	earliest := -1 // the index of the earliest file with a gap so far
 	for i, f := range unread {
 		line := f.peek()
@@ -200,9 +201,9 @@ func (v *verifier) chooseNext(unread []*fileState) int {
 // the report. It returns an error only if f cannot be read.
 func (v *verifier) readFile(f *fileState) error {
 	for line := f.skipToChain(); line != nil; line = f.skipToChain() {
-		// skipToChain may have passed audit lines that belong to no chain; f.stray is the first.
-		// An older version of Dolmen writes such lines, and may have run while this member was
-		// stopped. So the lines are accepted where a stop is possible, and are otherwise reported.
+		// f.stray is the first audit line without a chain that skipToChain has passed, if any.
+		// Between two runs of the member such lines are harmless, because an older version of
+		// Dolmen may have run there and written them. Within a run they were inserted or changed.
 		if v.mayFollowStop(f, line) {
 			f.stray = place{}
 		} else {

@@ -180,14 +180,15 @@ type pendingWrite struct {
 	isRetry bool
 }
 
-// commit makes one attempt to write the chunk of lines in p, and syncs it if requests wait for the
-// log (Config.Block). After an error, call it again with the same p to continue. If the failed
-// attempt has left half a line, for example on a full disk, commit adds a newline to it and writes
-// the whole line again.
+// commit makes one attempt to write the chunk of lines in p. If requests wait for the log
+// (Config.Block), it also syncs the output, unless Config.NoSync is set.
+//
+// After an error, call it again with the same p to continue. If the failed attempt has left half a
+// line, for example on a full disk, commit adds a newline to it and writes the whole line again.
 func (w *writer) commit(p *pendingWrite) error {
 	if p.isRetry {
-		// An operator may have moved the file away to make room. With a size of 0, prepare then
-		// opens a new file, but never rotates. The new, empty file gets the whole chunk.
+		// An operator may have removed or emptied the file to make room. Then write the chunk from
+		// its start. prepare(0) opens a new file if the old one is gone, but never rotates.
 		isEmpty, err := w.out.prepare(0)
 		if err != nil {
 			return err
@@ -220,8 +221,8 @@ func (w *writer) commit(p *pendingWrite) error {
 		return nil
 	}
 
-	// After a failed sync, the system may have discarded the lines, and a second sync would
-	// succeed. So a retry writes the whole chunk again.
+	// If the sync fails, the retry must write the whole chunk again. The system may have discarded
+	// the lines, and a second sync would then succeed without them.
 	p.rest = p.all
 	return w.out.sync()
 }
@@ -244,10 +245,12 @@ func (w *writer) saveHead(s Saved) {
 	w.saveFailed = err != nil
 }
 
-// closeOutput closes the output, and the file in the data directory that has the head of the hash
-// chain. If all lines were written (isComplete), it first syncs the output unless NoSync is set. If
-// the output then closes without an error, it records a clean close in that file, so that the next
-// run does not assume a crash. An error of the output goes to w.closeErr.
+// closeOutput closes the output and the head file, which keeps the head of the hash chain in the
+// data directory. An error of the output goes to w.closeErr.
+//
+// isComplete says that all lines were written. Only then is the output synced, unless NoSync is
+// set. If it is also closed without an error, the head file records a clean close, so that the next
+// run does not assume a crash.
 func (w *writer) closeOutput(isComplete bool) {
 	// Without a line in this run, nothing is open.
 	if !w.hasHadLine {

@@ -347,8 +347,9 @@ func (s *Store) Describe(out chan<- *prometheus.Desc) {
 	out <- s.desc.outdated
 }
 
-// Collect implements prometheus.Collector. It checks the files, and sends the expiry of their
-// certificates and whether each file can be loaded.
+// Collect implements prometheus.Collector. It first reloads files that have changed. For each file,
+// it then sends whether reloading has failed, and when its certificates expire. Of a file with more
+// than maxSeries certificates, it sends only those that expire first.
 func (s *Store) Collect(out chan<- prometheus.Metric) {
 	current := s.checkFiles()
 

@@ -245,7 +245,8 @@ func OnlyFlags(flags ...string) cobra.PositionalArgs {
 	}
 }
 
-// OneArgument requires exactly one positional argument. what names it in errors.
+// OneArgument requires exactly one positional argument. The parameter what names the argument in
+// errors: "file" gives "the file is missing".
 func OneArgument(what string) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		switch len(args) {

@@ -52,7 +52,7 @@ func printUsage(cmd *cobra.Command) error {
 	return err
 }
 
-// writeCommands lists the subcommands of a command: first its groups, and then the others.
+// writeCommands lists the subcommands of parent, group by group. Those without a group come last.
 func writeCommands(out io.Writer, parent *cobra.Command) {
 	others := &cobra.Group{Title: "Commands"} // its empty ID matches the commands without a group
 	if len(parent.Groups()) > 0 {
@@ -63,8 +63,8 @@ func writeCommands(out io.Writer, parent *cobra.Command) {
 			return cmd.GroupID != group.ID || !isListed(cmd)
 		})
 
-		// AddGroup has stored the names of the group's commands in this annotation, in their order.
-		// Commands without a group have no such list, so the stable sort keeps cobra's order.
+		// Restore the order in which the commands were passed to this package's AddGroup, which has
+		// stored their names in the annotation. Commands without a group keep cobra's order.
 		order := strings.Fields(parent.Annotations[group.ID])
 		slices.SortStableFunc(commands, func(a, b *cobra.Command) int {
 			return slices.Index(order, a.Name()) - slices.Index(order, b.Name())

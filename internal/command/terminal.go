@@ -138,8 +138,9 @@ const (
 	lineInterval = 10 * time.Second
 )
 
-// ProgressFunc returns the function that a command calls with its progress, and that draws the bar
-// or writes the lines. It returns nil if nothing is to be written.
+// ProgressFunc returns the callback through which a command reports its progress. On a terminal,
+// the callback redraws the bar at most every barInterval. Elsewhere it prints a line at most every
+// lineInterval. If Out is no terminal and b.Lines is not set, ProgressFunc returns nil.
 func (b *ProgressBar) ProgressFunc() func(step string, done, total int64) {
 	interval, template := barInterval, barTemplate
 	if !b.Terminal {

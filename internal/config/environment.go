@@ -239,9 +239,9 @@ func repeatsFlag(args []string, engines engine.Descriptions, name, value string)
 	return err == nil && reflect.DeepEqual(with, without)
 }
 
-// checkUnused reports the variables whose names are not in used. If such a name is in shadowed, the
-// variable contradicts its flag on the command line, and checkUnused returns a ShadowedError, as
-// etcd does. The other variables have no effect and only get a warning.
+// checkUnused warns about the variables that have no effect: those whose names are not in used.
+// shadowed names the variables that contradict their flags on the command line. At the first of
+// these, checkUnused stops and returns a ShadowedError, because etcd refuses them too.
 func (e *environment) checkUnused(used, shadowed map[string]bool, notices *Notices) error {
 	for _, name := range e.names {
 		value := e.values[name]
@@ -250,7 +250,7 @@ func (e *environment) checkUnused(used, shadowed map[string]bool, notices *Notic
 		case shadowed[name]:
 			return &ShadowedError{Variable: name}
 		case name == prefixEtcd+"VERSION" || name == prefixDolmen+"VERSION":
-			// Container images set ETCD_VERSION, so the variable is not taken for --version.
+			// These never set --version: container images use ETCD_VERSION for their own version.
 			if value != "" {
 				notices.warn("cannot set special environment variable", zap.String("key", name),
 					zap.String("value", value))

@@ -80,7 +80,8 @@ func engineUsage(engines engine.Descriptions) string {
 		"Dolmen only."
 }
 
-// addLimitOptions adds the limits of requests, memory and connections.
+// addLimitOptions adds the limits of stored data, requests and memory. It also adds the options of
+// connections, the interval of lease checks and the shutdown timeout.
 func (t *optionTable) addLimitOptions(c *Config) {
 	t.value(etcdSizeValue[int64]{&c.QuotaBackendBytes}, "quota-backend-bytes", formBytes,
 		"Maximum size of the stored data, such as 8G; writes beyond it are refused. 0 means 2 GiB, and a "+
@@ -155,7 +156,7 @@ func clientLimits() []clientLimit {
 	}
 }
 
-// addClusterOptions adds the options about the cluster and its history.
+// addClusterOptions adds the options for forming and changing the cluster, and for auto-compaction.
 func (t *optionTable) addClusterOptions(c *Config) {
 	t.group = "Clustering"
 	t.value(peerListValue{&c.Join}, "join", formList,
@@ -228,7 +229,8 @@ func (t *optionTable) addDiscoveryOptions(d *Discovery) {
 	t.text(&d.SRVServiceName, "discovery-srv-name", "Suffix of the SRV service name.")
 }
 
-// addSecurityOptions adds the options for TLS with clients, and for HTTP requests from browsers.
+// addSecurityOptions adds the options for TLS with clients and for HTTP requests from browsers, and
+// --strict-security.
 func (t *optionTable) addSecurityOptions(c *Config) {
 	const in = "client-transport-security."
 	t.group = "Security"

@@ -21,8 +21,8 @@ import (
 const machinesTimeout = time.Second
 
 // JoinAddresses returns the sorted addresses of --join. A name that resolves to several machines is
-// replaced by their IP addresses. varies reports whether there is such a name.
-func (c *Config) JoinAddresses(ctx context.Context, resolver SRVResolver) (addresses []string, varies bool) {
+// replaced by their IP addresses. isFromDNS reports whether there is such a name.
+func (c *Config) JoinAddresses(ctx context.Context, resolver SRVResolver) (addresses []string, isFromDNS bool) {
 	for _, u := range c.Join {
 		machines := resolveMachines(ctx, resolver, u.Hostname())
 		if len(machines) < 2 {
@@ -31,7 +31,7 @@ func (c *Config) JoinAddresses(ctx context.Context, resolver SRVResolver) (addre
 			continue
 		}
 
-		varies = true
+		isFromDNS = true
 		for _, ip := range machines {
 			u.Host = net.JoinHostPort(ip.String(), u.Port())
 			addresses = append(addresses, u.String())
@@ -39,7 +39,7 @@ func (c *Config) JoinAddresses(ctx context.Context, resolver SRVResolver) (addre
 	}
 
 	slices.Sort(addresses)
-	return slices.Compact(addresses), varies
+	return slices.Compact(addresses), isFromDNS
 }
 
 // resolveMachines returns the sorted IP addresses of the machines behind a host name. If there are
@@ -101,8 +101,8 @@ func (c *Config) RestoredFounders(
 	}
 
 	// The list must have at least expect machines. A list from DNS must also have fewer than twice
-	// that many: machines may see different parts of it, so two separate groups of expect machines
-	// could each found a cluster.
+	// that many, because machines may see different parts of it. With a longer list, two separate
+	// groups of expect machines could each found a cluster.
 	maySplit := isFromDNS && len(addresses) >= 2*expect
 	if len(addresses) < expect || maySplit {
 		return InitialCluster{}, fmt.Errorf("--expect is %d, but --join stands for %s; correct the names in DNS, "+

@@ -155,8 +155,8 @@ func (c *Config) completeJoin() {
 		listenHost = "0.0.0.0"
 	}
 
-	// If all addresses of --join have the same port, the member uses it too. Otherwise it uses the
-	// default port.
+	// If all addresses of --join have the same port, the member listens for peers on that port.
+	// Otherwise it uses the default peer port.
 	port := c.Join[0].Port()
 	if slices.ContainsFunc(c.Join, func(u url.URL) bool { return u.Port() != c.Join[0].Port() }) {
 		port = peerPort

@@ -253,8 +253,8 @@ func (c *Config) checkTiming() error {
 	return nil
 }
 
-// checkCompaction checks the settings of automatic compaction, and two intervals of background
-// jobs.
+// checkCompaction checks the settings of automatic compaction. It also checks the intervals at
+// which members compare the hashes of compactions and remove expired auth tokens.
 func (c *Config) checkCompaction() error {
 	switch c.AutoCompactionMode {
 	case CompactionPeriodic, CompactionRevision:
@@ -378,6 +378,8 @@ func (c *Config) addWarnings(notices *Notices) {
 		notices.warn(
 			"Detected that checkpointing is enabled without persistence. Consider enabling feature gate LeaseCheckpointPersist")
 	}
+
+	// With --join, the host name takes the place of the default name (see completeJoin).
 	if c.Name == defaultName && len(c.Join) == 0 {
 		notices.warn("it isn't recommended to use default name, please set a value for --name. "+
 			"Note that etcd might run into issue when multiple members have the same default name",

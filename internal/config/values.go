@@ -225,8 +225,8 @@ func (v secondsValue) Set(text string) error {
 
 func (v secondsValue) String() string { return intValue[uint](v).String() }
 
-// parseUnitCount parses a time as a number of units, which are milliseconds or seconds. The text is
-// this number, or a duration that is a multiple of unit.
+// parseUnitCount parses a length of time, and returns it as a whole number of units. unit is
+// time.Millisecond or time.Second. With milliseconds, both "5000" and "5s" give 5000.
 func parseUnitCount(text string, unit time.Duration) (uint64, error) {
 	n, err := parseInteger[uint64](trimQuotes(text))
 	if errors.Is(err, errNumber) { // the text is no plain number, so try it as a duration
@@ -276,7 +276,8 @@ func (v sizeValue) Set(text string) error {
 	return nil
 }
 
-// parseSize parses a size with a unit. text is in upper case.
+// parseSize returns the number of bytes in a size such as "512B", "64M" or "1.5 GIB". text must be
+// in upper case. Units are powers of 1024, with or without the "I".
 func parseSize(text string) (int64, error) {
 	parts := sizeWithUnit.FindStringSubmatch(text)
 	if parts == nil {
@@ -284,7 +285,7 @@ func parseSize(text string) (int64, error) {
 	}
 	digits, unit := parts[1], parts[2] // unit is a letter of byteUnits, or empty for bytes
 
-	// A fraction needs a unit, because there are no fractions of a byte.
+	// A fraction needs a unit larger than a byte.
 	if unit == "" && strings.Contains(digits, ".") {
 		return 0, errSize
 	}

@@ -88,14 +88,13 @@ func (c *core) fitToDisk(m *raftpb.Message) *raftpb.Message {
 	}
 }
 
-// trimAppend returns a copy of a MsgApp without the entries for which a full disk has no room, or
-// nil if the message is dropped.
+// trimAppend filters a MsgApp while the disk is full. It returns a shallow copy of m that has no
+// entries with data, or nil if the message is dropped.
 //
 // Dropping every MsgApp would be simpler, but would waste bandwidth. A leader first probes for the
-// index up to which this log matches its own. Until a MsgApp is accepted, it sends the same batch
-// of entries again with each heartbeat and each read. Afterwards it sends each entry only once. So
-// trimAppend lets raft answer the probes, and records the leader's term in disk.matchedTerm when
-// one matches.
+// index up to which this log matches its own. Until this member accepts a probe, the leader resends
+// the same batch of entries with each heartbeat and each read. Afterwards it sends each entry only
+// once. So raft must see the probes, and answer them.
 func (c *core) trimAppend(m *raftpb.Message) *raftpb.Message {
 	continuesLog := c.hasEntry(m.GetIndex(), m.GetLogTerm()) // the log has the entry before those of m
 	leaderKnowsMatch := c.disk.matchedTerm == m.GetTerm()

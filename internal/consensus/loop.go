@@ -201,7 +201,7 @@ func (l *loop) tick() {
 	l.now++
 	l.node.writer.tick()
 
-	// The stall checks precede raft's tick, because a stall can stop raft's clock.
+	// Check for stalls first, because tickRaft may stop raft's clock while the applier is stalled.
 	l.checkDiskStall()
 	l.checkApplierStall()
 	l.tickRaft()
@@ -249,9 +249,9 @@ func (l *loop) queueRequests(in *arrivals) {
 	}
 }
 
-// processArrivals passes the arrivals of a turn and the waiting requests to raft, and carries out
-// the effects. Finished writes and applied batches come first, because they make room for further
-// proposals.
+// processArrivals does the work of a turn. It passes the input that has arrived to raft, then the
+// waiting proposals and reads, and carries out the effects. Finished log writes and applied batches
+// come first, because they make room for further proposals.
 func (l *loop) processArrivals(in *arrivals) error {
 	l.node.counters.Turns.Add(1)
 
@@ -315,9 +315,11 @@ func (l *loop) processArrivals(in *arrivals) error {
 }
 
 // executeEffects carries out the effects of a turn: it announces a change of the leader, sends
-// raft's messages, passes work to the log writer and the applier, and answers reads. It publishes
-// the status before all that, because an effect must not reveal a change that the status does not
-// show yet.
+// raft's messages, passes work to the log writer and the applier, and answers reads.
+//
+// It first updates what other goroutines see of the node: the status, the term that IsLost uses,
+// and whether the inbox is full. An effect must not reveal a change that the status does not show
+// yet.
 func (l *loop) executeEffects(eff effects) {
 	n := l.node
 	l.succession.update(l.now, l.core.soft.Lead, l.core.term, l.core.applyQueue.appliedTerm)
@@ -399,7 +401,7 @@ func (l *loop) answerReads(confirmed []raft.ReadState) {
 	}
 }
 
-// publishStatus stores the status if it has changed.
+// publishStatus makes the loop's current state visible to other goroutines, as the node's Status.
 func (l *loop) publishStatus() {
 	c := l.core
 	s := Status{
@@ -417,7 +419,7 @@ func (l *loop) publishStatus() {
 		ApplierStalled: l.applierStall.isStalled(),
 	}
 
-	// LeaderSince keeps its value until another leader is known.
+	// LeaderSince is reset when a leader becomes known, even if it is the previous one again.
 	old := l.node.status.Load() // nil at the first call
 	if old != nil {
 		s.LeaderSince = old.LeaderSince

@@ -277,9 +277,10 @@ func randomRoundID() (uint64, error) {
 }
 
 // validate checks the configuration, and that log and engine fit together. It returns the hard
-// state to start from. That is the log's, which a crash may have left out of date: so the commit
-// index is raised to the engine's applied index, and the term to that of the last entry. If the log
-// has no hard state, the result is empty.
+// state to start from, which is empty if the log has none.
+//
+// A crash may have left the log's hard state out of date. So the result's commit index is at least
+// the engine's applied index, and its term at least that of the last entry.
 func (cfg *Config) validate() (*raftpb.HardState, error) {
 	switch {
 	case cfg.ID == raft.None, raft.IsLocalMsgTarget(cfg.ID):

@@ -91,9 +91,12 @@ type waitingProposal struct {
 	forwarded bool
 }
 
-// proposeWaiting passes waiting proposals to raft in one message, once in each turn and up to the
-// limits of a turn. Proposals that raft does not accept now stay in l.waiting or are dropped. All
-// wait while no leader is known or the leader is silent.
+// proposeWaiting passes as many waiting proposals as one turn allows to raft, in one message. It
+// passes none while no leader is known or the leader is silent.
+//
+// Proposals that raft does not accept stay in l.waiting for a later turn, except those that
+// splitRefused drops. Stale and withdrawn proposals are dropped too, and so are this member's own
+// while its disk is full.
 func (l *loop) proposeWaiting() {
 	l.dropStaleProposals()
 	if l.core.disk.full {
@@ -208,8 +211,8 @@ func (l *loop) offerProposals(ps []waitingProposal) (v verdict, replaced []int, 
 
 // selectProposals splits the waiting proposals into those that are selected for raft in this turn
 // and those that are deferred to a later turn. It selects no more bytes than raft has room for; the
-// room grows with the next apply. It selects at most one conf change, because raft accepts no
-// second one before the first is applied.
+// room grows with the next apply. raft allows only one conf change that is not applied yet. So at
+// most one is selected, and none while an earlier one is pending.
 //
 // It also stops at maxTurnBytes. needsAnotherTurn is then true: raft has room for more, so the next
 // turn should follow at once.

@@ -93,8 +93,8 @@ func (m *RecentMax) Add(at time.Time, took time.Duration) time.Duration {
 	const window = 5 * time.Second
 	if since := at.Sub(m.begun); since >= window {
 		m.previous = m.current
-		// The old window got durations only in its first 5 seconds. After 10 seconds, each of them
-		// has counted for at least 5.
+		// After a pause in the calls, the window that ends here is outdated too: even its last
+		// duration was added at least five seconds ago.
 		if since >= 2*window {
 			m.previous = 0
 		}

@@ -168,8 +168,8 @@ func (s *raftStorage) releaseFor(member uint64) { delete(s.retained, member) }
 //   - entries that are not flushed;
 //   - entries that follow a snapshot in flight, unless the whole log exceeds both s.maxRetained and
 //     minRetainedBytes;
-//   - the newest keep of the remaining entries, which lagging members may need. Fewer are kept if
-//     they exceed maxCatchUpBytes.
+//   - the newest of the entries that would otherwise be dropped, because lagging members may need
+//     them. These are at most keep entries, and take at most maxCatchUpBytes.
 func (s *raftStorage) compact(index, keep uint64) {
 	index = min(index, s.flushed)
 

@@ -184,8 +184,8 @@ func (w *logWriter) addMessages(msgs []*raftpb.Message) {
 
 	needsWrite := false // at least one message does more than move the commit index
 	for _, m := range msgs {
-		// The log need not sync the commit index of a hard state at once. The writer syncs it when
-		// no further hard state has come for quietTicks, so each one restarts that count; see tick.
+		// Append may leave a new commit index unsynced. The writer syncs it quietTicks after the
+		// last hard state (see tick), so each hard state restarts the count of ticks.
 		if m.GetTerm() != 0 { // only a message with a hard state has a term
 			w.mu.quiet = 1 // no tick has passed yet; 0 would mean that no sync is pending
 		}

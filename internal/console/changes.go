@@ -108,9 +108,9 @@ func (r *reader) newRestore(
 
 	u.DeletedOnly = r.isOn("only")
 	if until := r.number("until"); until > 0 {
-		// The undo leaves a key alone if it has changed again after the revision until. If the key
-		// was created and deleted again in that time, only the history shows the change. So
-		// listDeleted fails if a compaction has removed a part of this history.
+		// The undo must skip keys that have changed after the revision until. A key that exists
+		// neither at until nor at the preview may have been created and deleted in between.
+		// listDeleted finds such keys in the history, and fails if a part of it is compacted.
 		listDeleted := func(ctx context.Context, fn func(key []byte)) error {
 			compactedAt, err := u.Client.ListDeleted(ctx, u.Keys, until, u.Preview, fn)
 			if lacksHistory := compactedAt > 0; err == nil && lacksHistory {
@@ -135,8 +135,8 @@ func (s *State) Close() error {
 	return s.Saved.Close()
 }
 
-// readChanges lists the keys that differ from an earlier state. It is also the preview of their
-// restore.
+// readChanges returns the page "What changed?", which lists the selected keys that differ from an
+// earlier state. The page is also the preview for restoring that state.
 func (r *reader) readChanges(ctx context.Context) (page, error) {
 	s := r.selectKeys()
 	p := r.newKeyPage(s.Name, "")
@@ -238,8 +238,8 @@ func (r *reader) offerRestore(ctx context.Context, body *changesPage, stateName 
 		body.Rows[0].IsOpen = true
 	}
 
-	// If the page shows the oldest state instead of the requested one, it has no form. It only
-	// links to the page that restores the oldest state.
+	// If the requested state is missing, body.State is the oldest state of the cluster. The user
+	// has not asked for that one, so the page has no form, only a link to a preview of it.
 	if body.Missing != nil {
 		body.Missing.Oldest = r.addressOf(s, "changed", "since", stateName)
 		return

@@ -181,8 +181,8 @@ type leaseRow struct {
 	Remaining, Address string
 }
 
-// readLeases returns a page with up to pageLeases leases. The parameter "from" is the position of
-// its first lease in the list of all leases.
+// readLeases returns a page with up to pageLeases leases. The URL parameter "from" is the number of
+// leases to skip.
 func (r *reader) readLeases(ctx context.Context) (page, error) {
 	p := page{Title: "Leases", Section: "leases", Command: r.cluster.Command("ctl lease list")}
 	all, err := r.cluster.API().Leases(ctx)
@@ -234,7 +234,7 @@ type leasePage struct {
 }
 
 // readLease returns the page with the remaining time of a lease and up to maxLeaseKeys of its keys.
-// The parameter "id" has the ID of the lease in hexadecimal.
+// The URL parameter "id" has the ID of the lease in hexadecimal.
 func (r *reader) readLease(ctx context.Context) (page, error) {
 	id, err := strconv.ParseInt(r.query.Get("id"), 16, 64)
 	if err != nil {

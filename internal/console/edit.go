@@ -120,9 +120,9 @@ func (r *reader) readEdit(ctx context.Context) (page, error) {
 	return p, nil
 }
 
-// readEditVersions returns the current version of a key, and the version whose value the form
-// shows: the one at a revision, or for revision 0, the current one. It returns an error if the user
-// cannot change or create the key in the console.
+// readEditVersions returns the current version of a key, and the version that the editor shows.
+// shown is the version at revision, or the current one if revision is 0. It is an error if the key
+// did not exist at a positive revision, or if the user cannot change or create it in the console.
 func (r *reader) readEditVersions(
 	ctx context.Context, key string, revision int64,
 ) (current, shown *mvccpb.KeyValue, err error) {
@@ -186,9 +186,10 @@ func (r *reader) mayWriteRange(ctx context.Context, wanted keyRange) bool {
 	return !isEnforced
 }
 
-// writeIfAt runs the operation write if the key's ModRevision equals revision. So revision 0
-// requires that the key does not exist. It returns the revision of the write, or 0 if the key has
-// changed meanwhile.
+// writeIfAt runs the operation write if the key's ModRevision equals revision. Revision 0 requires
+// that the key does not exist. It returns the revision of the write, or 0 if the key has changed
+// meanwhile. After an error other than a refusal, the write may still have taken effect, and the
+// error tells the user so.
 func (r *reader) writeIfAt(ctx context.Context, key string, revision int64, write clientv3.Op) (int64, error) {
 	res, err := r.cluster.API().Txn(ctx).If(clientv3.Compare(clientv3.ModRevision(key), "=", revision)).
 		Then(write).Commit()
@@ -284,7 +285,8 @@ func (r *reader) newUnsentPage(key string, current *mvccpb.KeyValue, value strin
 	body.Begun, body.IsUnsent = seenRevision, true
 	if returnsToEditor := r.query.Has("again"); returnsToEditor {
 		// "again" is the button "Change the text". Its value is the revision on which the text is
-		// based.
+		// based. The editor keeps that revision instead of the current one, so that the next
+		// difference still warns if the key has changed since.
 		body.Revision = r.number("again")
 		body.Reveal = "" // the editor has only the user's own text, so it hides nothing
 		return p, r.badNumber

@@ -206,8 +206,8 @@ func (r *reader) readVersions(ctx context.Context) (page, error) {
 func (r *reader) findDeletions(
 	ctx context.Context, body *versionsPage, key string, last int64,
 ) (revisions []int64, err error) {
-	// ListDeletions reads a watch stream. This Get comes first for the current revision, and
-	// because the client renews an expired token for a Get, but not for that stream.
+	// This Get returns the current revision. It also makes the client renew an expired token, which
+	// the client would not do for the watch stream of ListDeletions.
 	current, err := r.cluster.API().Get(ctx, key, clientv3.WithCountOnly())
 	if err != nil {
 		return nil, err
@@ -246,8 +246,9 @@ func (r *reader) findDeletions(
 // each row. A read does not show when a missing key was deleted, so knownDeletions supplies these
 // revisions, in ascending order.
 //
-// The walk ends when the page is full, at a compaction, or at a revision at which the key did not
-// exist and no earlier deletion is known.
+// The walk ends at a compaction, or at a revision at which the key did not exist and no earlier
+// deletion is known. It also ends at the page's limit of rows, bytes or time, and then sets
+// body.Older to the address of the next page.
 func (r *reader) walkVersions(
 	ctx context.Context, body *versionsPage, key string, at int64, knownDeletions []int64,
 ) error {
@@ -269,8 +270,8 @@ func (r *reader) walkVersions(
 			kv := res.Kvs[0]
 			row.Revision, row.Lease, row.Value = kv.ModRevision, kv.Lease, r.inspect(key, kv.Value)
 		}
-		// Each row shows its difference to the next older version. So the previous row needs this
-		// one, even if this one no longer fits on the page.
+		// Each row shows its difference to the next older version. So compare the page's last row
+		// with this version now, even if this version no longer fits on the page.
 		r.compareLast(body, row)
 
 		// If the key did not exist at this revision, the row stands for the preceding deletion.
@@ -338,9 +339,9 @@ func (r *reader) compareLast(body *versionsPage, older *versionRow) {
 	row.Changes = compareValues(older.Value.bytes, row.Value.bytes)
 }
 
-// describeVersions adds times, users and addresses to the rows of a page. If a row hides a secret
-// value, it also sets body.Reveal to the address of this same page, for the button that reveals the
-// values.
+// describeVersions gives each row of a page a link to its version and, if known, the time and the
+// user of its change. If a row hides a secret value, it also sets body.Reveal to the address of
+// this same page, for the button that reveals the values.
 func (r *reader) describeVersions(ctx context.Context, body *versionsPage, key string) {
 	var revisions []int64
 	for _, row := range body.Rows {
@@ -362,8 +363,8 @@ func (r *reader) describeVersions(ctx context.Context, body *versionsPage, key s
 }
 
 // offerChanges adds restore and undo links to a page of versions, if the user may write the key.
-// Each earlier value gets a link that restores it. The newest version gets a link that undoes it,
-// but only if the user has just written it.
+// Each earlier value gets a link that restores it, in the editor if possible. The page gets a link
+// that undoes the newest version, but only if the user has just written that version.
 func (r *reader) offerChanges(ctx context.Context, body *versionsPage, key string) {
 	// These checks may ask the cluster, so each runs at most once, and only if a row needs it.
 	mayWrite := sync.OnceValue(func() bool { return r.mayWrite(ctx, key) })

@@ -40,8 +40,8 @@ func (r *reader) readLive(ctx context.Context) (page, error) {
 	}
 
 	p.Command = r.cluster.Command("ctl watch --prefix", t.narrowPrefix(prefix))
-	// serveEvents enforces this limit, but a browser does not tell the script why a stream was
-	// refused. So the limit is also checked here, where the user sees the error.
+	// serveEvents refuses a stream beyond maxLiveViews, but a browser does not tell the script why
+	// a stream was refused. So the limit is also checked here, where the user sees the error.
 	if r.liveViews.streams.Load() >= maxLiveViews {
 		return p, errManyLiveViews
 	}
@@ -150,8 +150,8 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 	w.Header().Set("Content-Type", "text/event-stream")
 	w.Header().Set("X-Accel-Buffering", "no") // nginx would keep the changes until its buffer is full
 
-	// No watch begins before earliest. If from is older, isCut tells the browser that changes are
-	// missing.
+	// A replay goes back at most maxReplay revisions. If from is older, isCut tells the browser
+	// that changes are missing.
 	earliest := currentRevision - maxReplay
 	changes := &liveChanges{
 		reader: rd, filter: strings.ToLower(rd.query.Get("filter")), now: currentRevision,
@@ -160,8 +160,9 @@ func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *se
 	var watches sync.WaitGroup
 	defer watches.Wait() // runs after the deferred cancel below, which ends the watches
 
-	// The watches of a client share a stream if they have the same metadata, and a stream keeps its
-	// first token, which may have expired by now. A random field gives this view its own stream.
+	// etcd's client puts watches with the same metadata on one gRPC stream. That stream keeps the
+	// token with which it was opened, which may have expired by now. A random field in the metadata
+	// gives this view a new gRPC stream.
 	ctx, cancel := context.WithCancel(metadata.AppendToOutgoingContext(clientv3.WithRequireLeader(r.Context()),
 		rpc.LiveViewField, rand.Text()))
 	defer cancel()
@@ -266,6 +267,8 @@ func (c *liveChanges) read(
 			c.skipped.Add(int64(len(res.Events)))
 		}
 		receivedBytes += batch.bytes
+
+		// A batch that reaches c.now completes the replay, so nothing is left to skip.
 		isReplaying := res.Events[len(res.Events)-1].Kv.ModRevision < c.now
 		if isReplaying && receivedBytes > c.replayBytes {
 			return c.now + 1, nil // skip the rest of the replay

@@ -46,10 +46,13 @@ func abbreviateKey(key string) (beginning, sum string) {
 	return key[:maxWholeKey], hex.EncodeToString(hash[:])
 }
 
-// expandKey reverses abbreviateKey. If the address has only the beginning of a long key and its
-// checksum, expandKey finds the whole key in the cluster, and stores it in the parameter "key". It
-// fails unless that key exists. It must run before any code reads this parameter, so readPage calls
-// it for all pages, and the handlers of forms call it themselves.
+// expandKey restores a long key that abbreviateKey has shortened for a URL. If the query has the
+// checksum "sum", its parameter "key" has only the key's beginning. expandKey finds the whole key
+// in the cluster, and stores it in that parameter. It fails if the key is not among the first
+// maxCandidates keys with this beginning.
+//
+// expandKey must run before any code reads "key". readPage calls it for all pages, and the handlers
+// of forms call it themselves.
 func (r *reader) expandKey(ctx context.Context) error {
 	sum := r.query.Get("sum")
 	if sum == "" {

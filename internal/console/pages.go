@@ -280,8 +280,8 @@ type row struct {
 	Size          string // the address of the page with the number and size of a folder's keys
 }
 
-// readKeys returns the page that lists the keys and folders with the parameter "prefix". The list
-// begins at the parameter "from", which is empty on the first page.
+// readKeys returns the page that lists the keys and folders below a prefix. The query has the
+// prefix in "prefix", and the key at which the list begins in "from" (empty on the first page).
 func (r *reader) readKeys(ctx context.Context) (page, error) {
 	prefix, from := r.query.Get("prefix"), r.query.Get("from")
 	p := r.newKeyPage(prefix, "")
@@ -290,9 +290,9 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 	var next string
 	t, err := r.readTree(ctx, func(t *tree) (err error) {
 		// A member of etcd counts all keys up to the end of a requested range, so a short range is
-		// faster. The link from the previous page has a guess in the parameter "shared": the number
-		// of leading bytes of from that all keys of this page have. The first requests cover only
-		// keys with that prefix. If they do not fill the page, the list continues after t.split.
+		// faster. The link from the previous page guesses how short it can be: the keys of this
+		// page probably all begin with the first "shared" bytes of from. t.split makes the first
+		// requests end after such keys. If they do not fill the page, the list continues there.
 		guessedLength := min(r.number("shared"), int64(len(from)))
 		guessedPrefix := from[:guessedLength]
 		t.split = withPrefix(guessedPrefix).End

@@ -195,9 +195,10 @@ func (r *reader) addStep(p *plan, s revert.Step) error {
 		row.Class, row.Kind = "", r.say("stays")
 	}
 
-	// The row describes the value after the change, or for a deletion the deleted value. The page
-	// warns if a write has an object of Kubernetes on either side.
+	// The row describes the value after the change, or for a deletion the deleted value.
 	row.Value = r.inspect(key, cmp.Or(to, from).Value)
+
+	// The page warns if the plan writes, overwrites or deletes an object of Kubernetes.
 	if !p.HasObjects && s.Skipped == "" {
 		p.HasObjects = row.Value.isOfKubernetes() || r.inspect(key, from.GetValue()).isOfKubernetes()
 	}
@@ -372,10 +373,11 @@ func (s *Server) serveForm(
 	w http.ResponseWriter, r *http.Request, current *session, name string,
 	submit func(*reader, context.Context) (string, error),
 ) {
-	// openReader reads the form, and returns a reader for the error page even if it fails. It comes
-	// before beginRequest, which gives a bulk request one of a few turns. Otherwise a browser that
-	// sends its form slowly would occupy a turn.
+	// openReader reads the form. Even after an error it returns a reader, for the error page.
 	rd, signedIn, err := s.openReader(r, current)
+
+	// A bulk request takes one of a few slots here. The form was read first, so that a browser that
+	// sends it slowly does not occupy a slot.
 	ctx, end := s.beginRequest(r.Context(), name)
 	defer end()
 

@@ -79,9 +79,9 @@ func (s *scan) run(ctx context.Context, t *tree, prefix string) (isDone bool, er
 // the range. Otherwise the page has ended first, and s.from is the key at which the next page
 // continues.
 //
-// etcd counts all keys of a requested range, whatever the limit. So each request covers only a
-// window: the keys that have the same first s.shared bytes as the next key to visit. runRange
-// narrows the window after a full response, and widens it after a nearly empty one.
+// A request for a large range is slow in etcd, which counts all its keys whatever the limit. So
+// each request covers only a window: the keys that begin with the first s.shared bytes of s.from.
+// runRange narrows the window after a full response, and widens it after a nearly empty one.
 func (s *scan) runRange(ctx context.Context, c clientv3.KV, keys keyRange) (isDone bool, err error) {
 	// A window with few keys makes the prefix of the next window shorter by shortenBy bytes. This
 	// number doubles each time, so that the scan crosses sparse keys quickly.
@@ -101,9 +101,8 @@ func (s *scan) runRange(ctx context.Context, c clientv3.KV, keys keyRange) (isDo
 			return false, err
 		}
 
-		// A scan begins with s.shared == 0, so its first window is the whole range. The count of
-		// that window saves continueScan a request for the total number of keys. The value is not
-		// used on later pages, where the first window may be narrower.
+		// Keep the count of the page's first window with keys. On the first page that window is the
+		// whole range (s.shared is 0), so the count can serve as the total number of keys.
 		if s.seen == 0 {
 			s.counted = res.Count
 		}
@@ -154,8 +153,8 @@ func (s *scan) visitNames(
 	ctx context.Context, c clientv3.KV, names []*mvccpb.KeyValue,
 ) (rest []*mvccpb.KeyValue, err error) {
 	for len(names) > 0 && !s.endsPage() {
-		// end is the first possible key after toVisit. A scan with values visits only as many keys
-		// at a time as one request reads.
+		// A scan of names visits them all in one iteration, and a scan with values one batch. In
+		// both cases, toVisit has the keys from s.from up to end, exclusive.
 		toVisit, end := names, keyAfter(names[len(names)-1])
 		if s.withValues {
 			if toVisit, end, err = s.readValues(ctx, c, names); err != nil {
@@ -187,8 +186,9 @@ func keyAfter(kv *mvccpb.KeyValue) string { return string(kv.Key) + "\x00" }
 // readValues reads the next batch of keys with their values. names lists the unvisited keys and
 // must not be empty.
 //
-// batch has all keys that now exist in [s.from, end). Usually these are the first s.values keys of
-// names, but other clients may have created or deleted keys since names was listed.
+// batch has all keys that now exist in [s.from, end). Usually these are the first keys of names,
+// but other clients may have created or deleted keys since names was listed. readValues also
+// adapts the batch size, s.values, to the size of the values.
 func (s *scan) readValues(
 	ctx context.Context, c clientv3.KV, names []*mvccpb.KeyValue,
 ) (batch []*mvccpb.KeyValue, end string, err error) {
@@ -233,7 +233,7 @@ func (p progress) Percent() int64 { return min(100*p.Seen/max(p.Total, 1), 99) }
 
 // continueScan runs s for one page, and returns the progress over all pages so far. The scan
 // resumes at the position in the page's query parameters, which linkNext has set on the previous
-// page. The total number of keys is counted only if the scan needs more than one page.
+// page. p.Total stays 0 if the scan ends on its first page.
 func (r *reader) continueScan(ctx context.Context, s *scan) (p progress, err error) {
 	// On the first page, the parameters of the position are missing, and so empty or 0. "shared" is
 	// bounded so that it fits into an int on every platform.

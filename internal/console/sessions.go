@@ -141,9 +141,9 @@ func (ss *sessions) add(s *session) *session {
 	return s
 }
 
-// chooseEvicted returns the session to evict. It finds the owners with the most sessions, and
-// chooses the least recently used of their sessions. So a user that opens many sessions evicts only
-// its own. All sessions without a user count as those of one owner. The caller must hold ss.mu.
+// chooseEvicted returns the session to evict: the least recently used one among those of the owners
+// with the most sessions. So a user cannot push out the sessions of users that have fewer. All
+// sessions without a user count as those of one owner. The caller must hold ss.mu.
 func (ss *sessions) chooseEvicted() (chosen *session) {
 	owned := map[string]int{}
 	for _, s := range ss.all {

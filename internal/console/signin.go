@@ -186,7 +186,8 @@ func (s *Server) serveSignIn(w http.ResponseWriter, r *http.Request, current *se
 	redirect(w, next)
 }
 
-// logIn returns a connection with the rights of a user whose password the cluster has verified.
+// logIn has the cluster verify a user's password, and returns a connection with that user's rights.
+// It fails if the cluster reports that authentication is off.
 func (s *Server) logIn(ctx context.Context, b *host.Browser, name, password string) (Cluster, error) {
 	// Without credentials, Connect would give the user the rights of the browser's certificate or
 	// of the console's flags.

@@ -134,7 +134,8 @@ type uploads struct {
 	receiving atomic.Int64
 }
 
-// receive reads the file of a form, unless too many others are being received.
+// receive reads the file that the request uploads. It refuses the request if maxUploads other
+// uploads are in progress.
 func (us *uploads) receive(w http.ResponseWriter, r *http.Request) (*upload, error) {
 	defer us.receiving.Add(-1)
 	if us.receiving.Add(1) > maxUploads {
@@ -188,7 +189,8 @@ func (us *uploads) find(owner Cluster, id string) (*upload, error) {
 	return nil, refusal{http.StatusGone, errors.New("the console no longer has the file; choose it again")}
 }
 
-// serveUpload keeps the file of a form, and leads to the preview of its import.
+// serveUpload receives a file to import and keeps it in memory. It redirects the browser to the
+// preview of the import.
 func (s *Server) serveUpload(w http.ResponseWriter, r *http.Request, current *session, name string) {
 	r.Body = http.MaxBytesReader(w, r.Body, maxUpload)
 	s.serveForm(w, r, current, name, func(rd *reader, ctx context.Context) (string, error) {

@@ -193,8 +193,9 @@ func commonPrefixLen(a, b string) (n int) {
 // maxJoined is how many folders are joined to one entry.
 const maxJoined = 8
 
-// listPage returns a page of entries. If the whole list is a single folder, listPage joins it with
-// the single folders inside it: it shows /a/b/c/ instead of /a/ if all keys are in /a/b/c/.
+// listPage returns a page of the entries below prefix; from and next are as for list. If the whole
+// list is a single folder, listPage descends into it: it returns /a/b/c/ instead of /a/ if all keys
+// are in /a/b/c/. It descends at most maxJoined levels, and only while the page has time left.
 func (t *tree) listPage(ctx context.Context, prefix, from string) (entries []entry, next string, err error) {
 	entries, next, err = t.list(ctx, prefix, from, pageEntries)
 	if err != nil {

@@ -76,8 +76,9 @@ func findEncryption(value []byte) string {
 // maxEdit is the size of the largest value that can be changed, in bytes.
 const maxEdit = 256 << 10
 
-// checkEditable returns an error for values that a form would damage, and for objects of
-// Kubernetes, which only its API server may write.
+// checkEditable returns an error if the console must not edit the value. It refuses objects of
+// Kubernetes, which only its API server may write, values above maxEdit bytes, and values that a
+// browser's form would damage.
 func (v storedValue) checkEditable() error {
 	const status = http.StatusUnprocessableEntity
 	switch {
@@ -273,7 +274,8 @@ func replaceHidden(text []byte) string {
 }
 
 // indentJSON returns a JSON value with line breaks. It returns "" if the value is no JSON, or if
-// its text would exceed maxText: a small value that is deeply nested may need gigabytes.
+// the estimated size of the result exceeds maxText: the indents of a small but deeply nested value
+// may take gigabytes. Characters that cannot be shown are replaced.
 func indentJSON(value []byte) string {
 	// Estimate the size first: each bracket and comma outside a string adds a line with its indent.
 	size, depth, inString := len(value), 0, false

@@ -385,9 +385,10 @@ type progressWriter struct {
 // start writes PROGRESS and keeps it up to date until stop is called. logKeepsTimes says whether
 // the file system of the raft log stores modification times.
 //
-// PROGRESS says that a member is running only if both that file system and its own store these
-// times. Otherwise a start after a crash would miss the times, and take the original files for
-// copies.
+// A later start takes the directory for a copy if PROGRESS says "running" but lacks its special
+// modification time (see contentTime). It then tests the log's ID file in the same way. A file
+// system that stores no such times would make its files look copied after a crash. So PROGRESS says
+// "running" only if both its own file system and that of the log store them.
 func (w *progressWriter) start(logKeepsTimes bool) {
 	// The first write also tests the file system of PROGRESS. If the modification time was not
 	// stored, write the file again with running unset.

@@ -222,6 +222,8 @@ func (d *Directory) prepare(ctx context.Context) error {
 		}
 	}
 
+	// Complete a takeover that has begun above or before a crash: put the imported engine in its
+	// place, and etcd's files aside.
 	if err := d.finishTakeOver(ctx); err != nil {
 		return err
 	}

@@ -192,8 +192,8 @@ func (d *Directory) hasRestoredLog() bool {
 //
 // Data begins at revision 1, and an entry adds at most one revision. So data with more added
 // revisions than applied entries was restored from a snapshot. The log of restored data has a
-// checkpoint for that snapshot, at an index up to applied. A log without any checkpoint up to
-// applied therefore belongs to other data.
+// checkpoint for that snapshot, at an index up to applied. If the data was restored and the log has
+// no checkpoint in that range, the log belongs to other data.
 func (d *Directory) checkLogOrigin(applied uint64, revision int64) error {
 	addedRevisions := revision - 1
 	if addedRevisions <= 0 || uint64(addedRevisions) <= applied {
@@ -277,7 +277,8 @@ func (d *Directory) assignLogID() error {
 // HasLog reports whether a raft log was created.
 func (d *Directory) HasLog() bool { return wal.Exist(d.Files, d.logDir) }
 
-// CreateLog creates the raft log of a new member, with an identity, and starts to write PROGRESS.
+// CreateLog creates the raft log of a new member. It records in the file FORMAT that this log
+// belongs to the data, and starts to keep the log's commit index in the file PROGRESS.
 func (d *Directory) CreateLog(md wal.Metadata) (*wal.Log, error) {
 	if err := files.MkdirAllDurably(d.Files, d.logDir); err != nil {
 		return nil, fmt.Errorf("make the directory of the raft log: %w", err)
@@ -306,20 +307,22 @@ func (d *Directory) logOptions() wal.Options {
 	return o
 }
 
-// OpenLog opens the raft log, and returns it with its content from the newest checkpoint at or
-// below applied. applied is the index up to which the engine has applied the log.
+// OpenLog opens the raft log, and returns it with its content. applied is the index up to which the
+// engine has applied the log. The content begins at the newest checkpoint at or below that index.
 //
-// If the log was copied while a member ran on it, OpenLog makes it fit the engine. It also records
-// in the file FORMAT which log belongs to the data, and starts to keep the log's commit index in
-// the file PROGRESS.
+// A log that was copied from a running member may lack the engine's last applied entry. OpenLog
+// then discards the log's entries and restarts it after that entry.
+//
+// OpenLog records in the file FORMAT that this log belongs to the data, and starts to keep the
+// log's commit index in the file PROGRESS.
 func (d *Directory) OpenLog(applied uint64) (*wal.Log, *wal.Restored, error) {
 	log, restored, err := wal.Open(d.Logger, d.logDir, applied, d.logOptions())
 	if err != nil {
 		return nil, nil, err
 	}
 
-	// The repair comes first: startProgress records in PROGRESS that the directory is no longer a
-	// copy.
+	// Repair the log before startProgress records that the directory is no longer a copy. After
+	// that, no later start would repair it.
 	if d.condition.LogCopied {
 		if err := d.repairCopiedLog(log, restored, d.copiedApplied); err != nil {
 			return nil, nil, errors.Join(err, log.Close())

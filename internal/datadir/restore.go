@@ -206,8 +206,8 @@ type restoreNote struct {
 	ID string `json:"id"`
 }
 
-// newRestore prepares a restore without changing files. It decides whether the raft log is within
-// the member's directory or outside.
+// newRestore prepares a restore without changing files. It chooses the ID of the new raft log, and
+// finds out whether the log will be within the member's directory or outside.
 func newRestore(o Options, opts RestoreOptions) (r *restore, err error) {
 	r = &restore{Options: o, opts: opts, relativeLogDir: walDir}
 	if r.note.ID, err = newLogID(); err != nil {
@@ -440,9 +440,9 @@ func (r *restore) removeLog(note restoreNote) error {
 	return r.Files.Remove(filepath.Join(note.WAL, idFile))
 }
 
-// buildMember writes all files of the member into the build directories (buildDir and buildLogDir).
-// It derives the ID of the new cluster from the members and the data, so that all restored members
-// get the same ID.
+// buildMember writes all files of the member into temporary directories (buildDir and buildLogDir),
+// from which commit moves them into place. It derives the ID of the new cluster from the members
+// and the data, so that all restored members get the same ID.
 func (r *restore) buildMember(ctx context.Context, file *etcdfile.File) (*Restored, error) {
 	// d is a Directory whose paths are the build directories instead of the final ones.
 	d := newDirectory(r.Options)
@@ -515,7 +515,7 @@ func (r *restore) writeArchiveNotes() error {
 func (r *restore) importSnapshot(
 	ctx context.Context, file *etcdfile.File, eng engine.Engine,
 ) (*etcdfile.Contents, error) {
-	// As with etcdutl, the data gets one raft index for each initial member, see Restore.
+	// As with etcdutl, the applied index is the number of initial members, see Restore.
 	at := state.Applied{Index: uint64(len(r.opts.Members)), Term: restoredTerm, ConfState: r.confState()}
 	contents, err := file.Import(ctx, eng, etcdfile.ImportOptions{
 		Position:     &at,

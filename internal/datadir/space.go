@@ -69,10 +69,10 @@ func (o Options) Space() (files.Space, error) {
 		DataFull:   dataFull,
 	}
 
-	// The directories share a volume if they report the same size, and either the same free space
-	// or the same device. Equal free space detects subvolumes of btrfs, which are different
-	// devices. The device is compared because a write between the two measurements can change the
-	// free space. Directories whose quotas give them different sizes count as two volumes.
+	// The directories count as one volume if they report the same size, and also the same free
+	// space or the same device. Each of these two tests can miss a shared volume: a write between
+	// the measurements changes the free space, and subvolumes of btrfs are different devices.
+	// Directories whose quotas give them different sizes count as two volumes.
 	oneVolume := dataSize == logSize && (dataFree == logFree || o.onSameDevice(dataDir, logDir))
 	if oneVolume {
 		data.Free = min(dataFree, logFree)

@@ -87,7 +87,8 @@ func (d *Directory) SwitchToStaged(index uint64) (remove func() error, err error
 //
 // The engine in use is the one that FORMAT names, with one exception. A crash may have interrupted
 // the installation of another member's snapshot after the raft log recorded it, but before FORMAT
-// was written. OpenEngine then writes FORMAT, and opens the staged engine that has the snapshot.
+// was written. OpenEngine then opens the staged engine and names it in FORMAT, provided that it has
+// the whole snapshot.
 func (d *Directory) OpenEngine(fatal func(error)) (engine.Engine, error) {
 	stagedIndexes, err := d.otherStaged()
 	if err != nil {
@@ -134,7 +135,8 @@ func (d *Directory) OpenEngine(fatal func(error)) (engine.Engine, error) {
 		return nil, errors.Join(err, eng.Close())
 	}
 
-	// OpenLog needs the position of a copied engine to repair the copied log.
+	// If the directory was copied while a member ran on it, OpenLog may have to repair the log. It
+	// needs the engine's last applied entry for that.
 	if d.condition.Copied {
 		if d.copiedApplied, err = state.DurableApplied(eng); err != nil {
 			return nil, errors.Join(err, eng.Close())

@@ -225,8 +225,10 @@ func (d *Directory) finishConversion() error {
 }
 
 // removeLogID removes the ID file from the raft log of a directory that was given back to etcd.
-// That file ties the log to Dolmen's data, so Dolmen would refuse the log if it took the directory
-// over again. The file is removed only if its ID is the one in the former FORMAT file, which is at
+// That file ties the log to the data that the conversion removes. If it stayed, a later takeover by
+// Dolmen would refuse the log.
+//
+// The file is removed only if its ID is the one in the former FORMAT file, which is at
 // formatBackPath. If FORMAT has an ID but d.logDir has no log, removeLogID fails, because the log
 // may be elsewhere and still have its ID file.
 func (d *Directory) removeLogID(formatBackPath string) error {
@@ -350,8 +352,9 @@ func requestsAfter(entries []*raftpb.Entry, index uint64) (n int, sealed bool) {
 	return n, sealed
 }
 
-// exportDatabase writes etcd's files from a snapshot of the engine, reads the database back and
-// compares its checksum. estimate is the approximate size in bytes, for the progress.
+// exportDatabase writes etcd's database and membership file to buildDir, from a snapshot of the
+// engine. It reads the database back, checks it against the engine, and returns a summary of its
+// contents. estimate is the approximate size of the data in bytes, for progress reports.
 func (e *etcdConversion) exportDatabase(
 	ctx context.Context, sn engine.Snapshot, estimate int64,
 ) (*etcdfile.Contents, error) {

@@ -155,7 +155,7 @@ type Cluster struct {
 
 type alarmOf struct{ member, kind string }
 
-// NewCluster combines the answers to one Cluster. If they come from several clusters,
+// NewCluster combines the answers into one Cluster. If they come from several clusters,
 // separateClusters chooses the one that the operator means. Members of the other clusters are added
 // at the end of Members, with IsForeign set. Their metrics and alarms do not affect the members of
 // the chosen cluster.
@@ -170,7 +170,8 @@ func NewCluster(answers []Answer, now time.Time) *Cluster {
 	c := &Cluster{Members: []*Member{}}
 	c.addListed(own)
 
-	// If a member has answered at several addresses, this order decides which answer is kept.
+	// If a member has answered at several addresses, the result depends on the order of its
+	// answers. Sort them by address to make that order repeatable.
 	slices.SortFunc(own, func(a, b Answer) int { return cmp.Compare(a.Address, b.Address) })
 	for _, a := range own {
 		c.add(a)
@@ -220,9 +221,8 @@ func (a *Answer) complete() {
 		a.ID = labelOf(series[0], "server_id")
 	}
 
-	// Dolmen tells its build on an HTTP page that etcd lacks. So a member without a build is taken
-	// for a member of etcd. The exception is a member whose pages could not be read (Unread): its
-	// build stays unknown.
+	// Dolmen reports its build on an HTTP page that etcd lacks. If reading the pages did not fail
+	// (Unread is empty) and there is still no build, the member therefore runs etcd.
 	if series := a.Metrics["etcd_server_version"].GetMetric(); a.Build == "" && a.Unread == "" && len(series) > 0 {
 		a.Build = "etcd " + labelOf(series[0], "server_version")
 	}
@@ -295,7 +295,7 @@ func (c *Cluster) add(a Answer) {
 		return
 	}
 
-	// One answer is enough to set these two flags, even if mergeAnswer does not keep it.
+	// Update answersClients and identified from a itself, because mergeAnswer may discard a.
 	m := c.Members[at]
 	if a.Error == "" && slices.Contains(m.Listed.GetClientURLs(), a.Address) {
 		m.answersClients = true
@@ -306,23 +306,23 @@ func (c *Cluster) add(a Answer) {
 	m.mergeAnswer(a)
 }
 
-// mergeAnswer merges a, the answer at one of the member's addresses, into m.Answer. The first
-// answer without an Error is kept, with two exceptions:
+// mergeAnswer merges a, the answer at one of the member's addresses, into m.Answer. A member may
+// serve gRPC at one address and its HTTP pages, such as the metrics, at another.
 //
-//   - If the member serves gRPC and metrics at different addresses, m gets the answer that has the
-//     metrics, but the Address and ReadError of the other answer.
-//   - Otherwise, if the linearizable read has succeeded only in a, m gets the Address of a.
+// m keeps the first answer without an Error, unless its pages are missing (Unread) and a later
+// answer has them. Address is chosen separately, and should be the one that serves gRPC. That is
+// the latest address without pages. If all have pages, an address that serves reads is preferred.
 //
-// If that read has succeeded at any address, m.Serves is true and m.ReadError is empty.
+// If a read has succeeded at any address, m.Serves is true and m.ReadError is empty.
 func (m *Member) mergeAnswer(a Answer) {
 	servesAtAnyAddress := m.Serves || a.Serves
-	oldLacksMetrics, newLacksMetrics := m.Unread != "", a.Unread != ""
+	oldLacksPages, newLacksPages := m.Unread != "", a.Unread != ""
 	switch {
 	case m.Error != "": // the member has no successful answer yet
 		m.Answer = a
-	case newLacksMetrics: // the new address has only gRPC
+	case newLacksPages: // the new address has only gRPC
 		m.Address, m.ReadError = a.Address, a.ReadError
-	case oldLacksMetrics && a.Error == "": // the old address has only gRPC
+	case oldLacksPages && a.Error == "": // the old address has only gRPC
 		a.Address, a.ReadError = m.Address, m.ReadError
 		m.Answer = a
 	case a.Serves && !m.Serves: // a read has succeeded only at the new address

@@ -96,7 +96,7 @@ func byGrowth(a, b PrefixUsage) int { return cmp.Compare(b.GrownBytes, a.GrownBy
 
 // Summary returns a shallow copy of the page with fewer prefixes, in the same order. It keeps the
 // largest, the fullest and the fastest growing prefixes, summaryRows of each kind. It also keeps
-// all entries that are Shared.
+// each entry that is the sum of several prefixes (PrefixUsage.Shared).
 func (p *PrefixPage) Summary() *PrefixPage {
 	asListed := func(_, _ PrefixUsage) int { return 0 } // the page begins with the largest
 	kept := map[string]bool{}

@@ -22,7 +22,7 @@ const (
 	maxNamedPrefixes = 3
 )
 
-// prefixProblems returns the problems with the limits of --prefix-limits.
+// prefixProblems returns the definitions of the problems that concern --prefix-limits.
 func prefixProblems() []Problem {
 	isFull := func(u PrefixUsage) bool { return u.Full }
 	isNear := func(u PrefixUsage) bool { return !u.Full && u.Share() >= PrefixWarningShare }
@@ -75,7 +75,7 @@ func prefixProblems() []Problem {
 		Sentence: "{member} runs etcd or an older Dolmen, so --prefix-limits does not apply to its clients",
 		Advice:   "Install the newest version of Dolmen there. Until then, let clients use the other members",
 		found: func(c *Cluster, m *Member) bool {
-			// Each member that supports --prefix-limits has PrefixRulesMetric, also without rules.
+			// A member that supports --prefix-limits reports PrefixRulesMetric even without rules.
 			hasRules := func(other *Member) bool { return other.Metrics.Value(PrefixRulesMetric) > 0 }
 			hasToldMetrics := m.Metrics != nil && m.Unread == ""
 			lacksFeature := hasToldMetrics && !m.Metrics.Value(PrefixRulesMetric).IsKnown()
@@ -138,8 +138,8 @@ func (p *Problem) listPrefixes(selected []PrefixUsage) {
 }
 
 // adviseOnRoom sets the advice of p: how to make room in one of the selected prefixes, and how to
-// raise the limits of all of them instead. selected begins with the fullest prefix, and must not be
-// empty. Each prefix must have a limit.
+// raise the limits of all of them instead. If it advises a compaction, it also sets p.Command.
+// selected begins with the fullest prefix, and must not be empty. Each prefix must have a limit.
 func (c *Cluster) adviseOnRoom(p *Problem, selected []PrefixUsage) {
 	// raise is the last part of either advice below. It has the complete new value of
 	// --prefix-limits: the current rules, and a higher limit for each selected prefix.
@@ -152,9 +152,10 @@ func (c *Cluster) adviseOnRoom(p *Problem, selected []PrefixUsage) {
 		raise = "To raise the limits of all these prefixes instead, " + describeRules(rules)
 	}
 
-	// Advise a compaction if it helps one of the prefixes, and the cluster has old revisions left.
-	// Contact is not nil, because a member that has sent its prefixes has also sent its metrics.
+	// Contact is not nil here: at least the member that reported the prefixes has answered.
 	metric := c.Contact().Metrics.Value
+
+	// Advise a compaction if it helps one of the prefixes, and the cluster has old revisions left.
 	isCompacted := metric("etcd_debugging_mvcc_compact_revision") >= metric("etcd_debugging_mvcc_current_revision")
 	if at := slices.IndexFunc(selected, PrefixUsage.gainsByCompaction); at >= 0 && !isCompacted {
 		u := selected[at]
@@ -278,26 +279,30 @@ func namePrefix(u PrefixUsage) string {
 }
 
 // stoppingRule returns a rule that stops the growth of the prefix, by a limit on bytes below its
-// present size. Under this rule, members refuse new keys. If the prefix has mostly old revisions,
-// they are certain to refuse updates too. found is false if the prefix must not be limited, or
-// already has a limit that is at least as strict.
+// present size. The rule makes members refuse new keys, and also updates if the prefix has mostly
+// old revisions. found is false if the prefix must not be limited, or already has a limit that is
+// at least as strict.
 func (u PrefixUsage) stoppingRule(quota int64) (rule prefix.Rule, found bool) {
+	// The empty prefix stands for the keys in no other prefix.
 	isOtherKeys := u.Prefix == ""
 	isExempt := u.Limit != nil && *u.Limit == (prefix.Limit{}) // its rule says "unlimited"
 	if isOtherKeys || isExempt || hasHeartbeats(u.Prefix) {
 		return rule, false
 	}
 
-	// A member refuses new keys while all revisions together exceed the limit. It refuses updates
-	// while the old revisions alone exceed it. The limit is chosen below the larger part of the
-	// data. If that is the current data, new keys are still refused after a compaction. If it is
-	// the old revisions, updates have caused the growth, and are refused.
+	// The prefix consists of current data and old revisions. The limit must be below the larger of
+	// the two parts:
+	//   - If that is the current data, new keys caused the growth. Members refuse them while the
+	//     prefix exceeds the limit, which it then still does after a compaction.
+	//   - If that is the old revisions, updates caused the growth. Members refuse them only while
+	//     the old revisions alone exceed the limit.
 	largerPart := max(u.OldBytes, u.Bytes-u.OldBytes)
 
-	// The limit is at most a quarter of the quota, well below the half at which the problem
-	// "prefix-limit-high" is reported. It is at least 1, because 0 means no limit. It is rounded
-	// down to a power of two, so that the operator gets a round number such as 512MiB.
+	// Half of the quota would cause the problem "prefix-limit-high", so allow at most a quarter.
+	// The limit is at least 1, because 0 means no limit.
 	ceiling := max(min(largerPart-1, quota/4), 1)
+
+	// Round down to a power of two, so that the operator gets a round number such as 512MiB.
 	lowered := int64(1) << (bits.Len64(uint64(ceiling)) - 1)
 
 	// Start from the prefix's present limits, if it has any, so that those on keys and on the rate

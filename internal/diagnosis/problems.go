@@ -94,8 +94,8 @@ type Finding struct {
 func (c *Cluster) Diagnose() (all []Finding) {
 	for _, p := range Problems() {
 		for _, m := range c.Members {
-			// Skip a problem that only Prometheus can detect (p.found is nil). Also skip one that
-			// cannot apply to m: each is either for members of other clusters or for this one's.
+			// A problem without found is reported only by an alert or a health check. The ofForeign
+			// problems apply only to members of other clusters, and the rest only to our own.
 			if p.found == nil || p.ofForeign != m.IsForeign {
 				continue
 			}
@@ -487,9 +487,8 @@ func loadProblems() []Problem {
 		Advice:   "Give it more memory, raise a GOMEMLIMIT that you have set, or lower --memory-budget. See which requests are large",
 		Command:  showTop,
 		found: func(_ *Cluster, m *Member) bool {
-			// A member gives about nine tenths of the available memory to Go's soft limit and to
-			// the engine, which allocates outside Go's heap. m.Memory covers the whole process, so
-			// it is compared with the sum of both.
+			// Go's soft limit and the engine's memory outside Go's heap add up to about nine
+			// tenths of the available memory. A process that uses more has little left.
 			threshold := m.Metrics.Value("go_gc_gomemlimit_bytes") + m.Metrics.Value("dolmen_engine_memory_bytes")
 			return m.Memory > threshold
 		},

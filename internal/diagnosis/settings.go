@@ -239,7 +239,9 @@ func (rule settingRule) valueFor(name, value string, others []*Member) string {
 	return strings.Join(parts, "/")
 }
 
-// Corrections returns the settings that a running member needs to agree with the others.
+// Corrections returns the settings that m must change to agree with the other running members, with
+// their new values. For a setting without a flag, it returns instructions instead of a value. The
+// result is nil if m is not running.
 func (c *Cluster) Corrections(m *Member) (all []Setting) {
 	running := c.running()
 	if !slices.Contains(running, m) {
@@ -248,7 +250,8 @@ func (c *Cluster) Corrections(m *Member) (all []Setting) {
 
 	for _, rule := range settingRules() {
 		own, told := m.settings[rule.flag]
-		// m is among the running members, so wanted is known whenever told is true.
+		// prevailing finds no value only if no member has told one. The rule is then skipped below,
+		// because m has told none either.
 		wanted, _ := rule.prevailing(running)
 		mayDiffer := rule.essence == nil
 		if mayDiffer || !told || rule.essence(own) == rule.essence(wanted) {
@@ -294,8 +297,8 @@ func (c *Cluster) SettingsFor(name string, lost *Member) (all []Setting, known b
 			continue
 		}
 
-		// If each member has its own path for a file, valueFor can only guess that of the new
-		// member. Prefer the lost member's path then, if it is known.
+		// For a file, valueFor guesses the new member's path. If a running member uses another
+		// path, the members do not share one, and the lost member's path is the better guess.
 		value := rule.valueFor(name, prevailing, running)
 		hasOtherPath := func(m *Member) bool { return m.settings[rule.flag] != "" && m.settings[rule.flag] != value }
 		isFile := strings.HasSuffix(rule.flag, "-file")

@@ -338,8 +338,8 @@ func (f *File) HasVersion() (bool, error) {
 	return c.Version != "", err
 }
 
-// readMeta returns the position in the raft log and the storage version, without checking the whole
-// file.
+// readMeta returns Contents that have only the position in the raft log and the storage version. It
+// does not check the whole file. The result is empty for a packed file.
 func (f *File) readMeta() (c Contents, err error) {
 	if f.isPacked() {
 		return c, nil // a packed file is no member's database
@@ -351,8 +351,8 @@ func (f *File) readMeta() (c Contents, err error) {
 			return nil
 		}
 		for _, key := range []string{indexKey, termKey} {
-			// setMeta expects 8 bytes, and the record is not checked. Any other value counts as
-			// unknown.
+			// setMeta needs 8 bytes, but the file may be damaged. A value of another length is
+			// ignored, so its field stays 0.
 			if value := meta.Get([]byte(key)); len(value) == 8 {
 				c.setMeta(key, value)
 			}

@@ -85,8 +85,9 @@ func (p *pageChecker) readLayout() (root, freelist uint64, used int64, err error
 }
 
 // checkPages checks the list of free pages, and all pages that can be reached from the root page.
-// It returns the size of the database in bytes, including free pages, as the meta page states it.
-// The caller must call checkPages before bbolt reads the file.
+// size is the size of the file. The result is the size of the database as the meta page states it,
+// including free pages; the file may be larger. The caller must call checkPages before bbolt reads
+// the file, because damaged pages can crash bbolt.
 func checkPages(r io.ReaderAt, size int64, pageSize int) (int64, error) {
 	p := &pageChecker{r: r, size: size, pageSize: int64(pageSize)}
 	root, freelist, used, err := p.readLayout()

@@ -183,7 +183,8 @@ func InheritOwners(dir string) {
 	}
 }
 
-// MkdirAllOwned is os.MkdirAll with InheritOwner for each directory that it creates.
+// MkdirAllOwned creates a directory and its missing parents, like os.MkdirAll. If the process runs
+// as root, each new directory gets the owner and the group of its parent (see InheritOwner).
 func MkdirAllOwned(path string, perm fs.FileMode) error {
 	var missing []string // the directories that MkdirAll will create, the deepest first
 	for dir := filepath.Clean(path); ; dir = filepath.Dir(dir) {

@@ -152,8 +152,9 @@ func (w *Watches) Open(ctx context.Context, key string, revision int64, opts ...
 	}
 	w.failures = 0
 
-	// A stream of etcd's client can go silent. So reuse the timer to end the open watch after a
-	// random time, which makes the caller read its keys again.
+	// A stream of etcd's client can stop delivering events without an error. So the timer now ends
+	// the open watch, which makes the caller read its keys again. The random delay spreads out the
+	// reads of many waiters.
 	timer.Reset(rereadInterval/2 + rand.N(rereadInterval/2))
 	return watch, nil
 }
@@ -171,7 +172,8 @@ func (w *Watches) handleOpenError(ctx context.Context, watchStream *stream, err 
 		return err // for example, ctx has ended or the cluster has no leader
 	}
 
-	// End the waits of other Open calls on the stream, and keep new watches off it.
+	// End the waits of other Open calls on the stream, and keep new watches off it. From now on,
+	// each watch of this waiter gets a stream of its own.
 	watchStream.fail()
 	w.ownStreams = true
 	w.failures++

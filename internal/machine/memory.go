@@ -336,10 +336,13 @@ func (c *collector) collect(ctx context.Context) error {
 		return ctx.Err()
 	}
 	defer func() { <-c.lock }()
-	if c.begun.Load() > before { // while this call waited for the lock, another one has run a whole collection
+
+	// Another call may have run a whole collection while this one waited for the lock.
+	if c.begun.Load() > before {
 		return nil
 	}
 
+	// Wait out the pause after the previous collection.
 	select {
 	case <-time.After(time.Until(c.next)):
 	case <-ctx.Done():

@@ -147,8 +147,8 @@ type DiskDecision struct {
 	FullVoters []uint64
 }
 
-// Decide returns this member's reaction to the disk levels of all voters. Disconnected voters alone
-// are no reason to refuse writes.
+// Decide determines from the disk levels of all voters which writes this member refuses, and
+// whether it may lead. Disconnected voters alone are no reason to refuse writes.
 func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, now time.Time) (d DiskDecision) {
 	if len(voters) == 0 { // a starting member has not applied its own addition yet
 		voters = []uint64{l.self}
@@ -194,8 +194,8 @@ func (l *DiskLevels) Decide(voters []uint64, isConnected func(id uint64) bool, n
 		return DiskDecision{RefuseData: ample == 0, MayLead: true}
 	}
 
-	// All writes are refused if the writable voters are no majority and at least one disk is full.
-	// If no disk is full, the missing voters are merely disconnected.
+	// Without a writable majority, no write can be committed. But writes are refused here only if a
+	// disk is full. Otherwise the cause is lost connections, not a lack of room.
 	quorum := len(voters)/2 + 1
 	hasWritableMajority := writable >= quorum
 	hasMajorityAfterReconnect := len(voters)-full >= quorum

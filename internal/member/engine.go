@@ -237,7 +237,8 @@ func (d *Defragmenter) Start() {
 	d.running.Go(func() { d.compact(compactor) })
 }
 
-// compact compacts the engine and logs the result with etcd's messages.
+// compact compacts the engine, allows Start to begin the next compaction, and logs the result with
+// etcd's messages.
 func (d *Defragmenter) compact(c engine.Compactor) {
 	before, begun := d.eng.Stats().DiskBytes, time.Now()
 	err := c.Compact()
@@ -393,8 +394,8 @@ func (k *KeyIndexWriter) fileRevision() int64 {
 func (k *KeyIndexWriter) Write() {
 	start := time.Now()
 
-	// The view must belong to the engine beside which the file is written. The lock keeps a
-	// snapshot from replacing the engine between the two calls.
+	// Each engine has its own file, so the path and the view must belong to the same engine. The
+	// lock keeps a snapshot from replacing the engine between the two calls.
 	k.applier.replacing.Lock()
 	path, v := k.path(), k.applier.State.AcquireView()
 	k.applier.replacing.Unlock()

@@ -88,8 +88,8 @@ func (e *Evictor) advance() {
 		return // the memory for values is not limited
 	}
 
-	// Memory is low if the values take more than bound. The bound keeps a part of their limit free
-	// for new values, and may be lower still if the heap is close to Go's memory limit.
+	// Memory is low if the values take more than bound. bound is below limit, to leave room for new
+	// values. It may be lower still if the heap is close to Go's own memory limit.
 	bound := min(limit-limit/spareShare, e.boundByHeap(resident, limit))
 	isWorthEvicting := resident > min(restBytes, limit/restShare)
 	switch {

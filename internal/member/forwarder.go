@@ -167,10 +167,12 @@ func (f *Forwarder) Run(ctx context.Context) error {
 }
 
 // nextView returns the view that follows previous: which members can take forwarded calls, and
-// whether this member lags. sound has the members that findTargets has found in this round of Run.
+// whether this member lags. sound has the other members that can serve forwarded calls, or could if
+// they did not refuse this member's calls.
 //
-// nextView records the round in lag. It also cancels the context that Following returns if this
-// member no longer receives the cluster's changes.
+// nextView also records the applied indexes in lag, which compares them with those of earlier
+// calls. If this member no longer receives the cluster's changes, nextView cancels the context that
+// Following returns.
 func (f *Forwarder) nextView(previous *forwardingView, sound []target, lag *lagDetector) *forwardingView {
 	next := *previous // a copy, because a published view is immutable
 	next.targets = slices.DeleteFunc(slices.Clone(sound), func(t target) bool { return !t.progress.CanServe })
@@ -393,10 +395,9 @@ func (f *Forwarder) Forward(
 		// read must not return older data. So record the other member's applied index: such reads
 		// are then forwarded until this member has reached it (see MissingIndex).
 		//
-		// Two kinds of calls do not raise that index, and callers mark both with a MinIndex above
-		// 0. One is the serializable read itself, whose forwarding might otherwise never end while
-		// writes continue. The other is the lookup of a token's user, which shows the client no
-		// data.
+		// Serializable reads and lookups of a token's user are exempt; only these calls have a
+		// MinIndex. If the reads raised the recorded index, this member might never reach it while
+		// writes continue. The lookups show the client no data.
 		isExempt := call.MinIndex != 0
 		if err == nil && !isExempt {
 			f.raiseShown(res.Applied)

@@ -188,18 +188,20 @@ func (g *RevocationGuard) Check(now time.Time) (request bool) {
 }
 
 // Confirm decides which leases may be revoked, given the result of the confirmation that Check has
-// asked for. err is nil if a quorum has confirmed that this member leads. If mayRevoke is true, the
-// caller may revoke the leases that had expired by the time expiredBy. That is normally the time of
-// that call of Check, and an earlier time while revocations are postponed.
+// asked for. err is nil if a quorum has confirmed that this member leads.
+//
+// If mayRevoke is true, the caller may revoke the leases that had expired by the time expiredBy.
+// expiredBy is normally the time at which the confirmation was requested. It is earlier while
+// revocations are postponed.
 func (g *RevocationGuard) Confirm(
 	now time.Time, electionTimeout time.Duration, err error,
 ) (expiredBy time.Time, mayRevoke bool) {
 	requestedAt := g.requested
 	g.requested = time.Time{}
 
-	// The limit for a slow confirmation grows with the election timeout, because a long timeout is
-	// for networks with long round trips. It also grows with the duration of the previous
-	// confirmation, because all confirmations take long under overload.
+	// A confirmation that takes longer than slowAfter suggests that the leader had no quorum for a
+	// while. The limit allows for the other causes of delay: long round trips, which a long
+	// election timeout indicates, and overload, which has delayed the previous confirmation too.
 	slowAfter := max(slowConfirmation, electionTimeout/4, 2*g.took)
 	g.took = now.Sub(requestedAt)
 
@@ -261,9 +263,11 @@ func checkpointRequest(due []lease.Checkpoint) *pb.LeaseCheckpointRequest {
 
 // CheckpointAll checkpoints the remaining times of all leases before a leader stops. Otherwise the
 // next leader, for example after a restart of the cluster, would give each lease its whole time to
-// live again. It returns when the checkpoints are applied, or after two election timeouts. Clients
-// may renew leases meanwhile, which clears their checkpoints. It does nothing unless this member
-// leads and all members run Dolmen; see UpdateAllDolmen.
+// live again. It stores no times unless this member leads and all members run Dolmen; see
+// UpdateAllDolmen.
+//
+// CheckpointAll returns when the checkpoints are applied, or after two election timeouts. Clients
+// may renew leases meanwhile, which clears their checkpoints.
 func (l *Lessor) CheckpointAll() {
 	term := l.Role.LeadingTerm()
 	if !l.IsPrimary() || term == 0 {

@@ -77,8 +77,10 @@ func (o *Operator) Reconfigure(ctx context.Context, c membership.Change) ([]memb
 }
 
 // readMatches returns, for each member, the index up to which its log matches the leader's. It
-// returns nil unless this member leads. On any member, the consensus loop answers only after it has
-// processed all that was queued before the call, including the reports of applied entries.
+// returns nil unless this member leads.
+//
+// It also serves as a barrier, on any member: when it succeeds, the consensus loop has processed
+// all that was queued before the call, including the reports of applied entries.
 func (o *Operator) readMatches(ctx context.Context) (map[uint64]uint64, error) {
 	type answer struct {
 		matches map[uint64]uint64
@@ -91,8 +93,8 @@ func (o *Operator) readMatches(ctx context.Context) (map[uint64]uint64, error) {
 	case a := <-got:
 		return a.matches, a.err
 	case <-ctx.Done():
-		// Nothing was proposed. takenByRaft only selects the error: a timeout without a leader then
-		// yields request.ErrTimeout or one of its variants, not context.DeadlineExceeded.
+		// A timeout must yield request.ErrTimeout or one of its variants, even without a leader.
+		// takenByRaft selects these errors, although nothing was proposed.
 		return nil, o.Proposer.contextError(ctx, begun, takenByRaft)
 	}
 }
@@ -180,11 +182,13 @@ func isFinalPromotionError(err error) bool {
 	return errors.Is(err, membership.ErrNotFound) || slices.Contains(FinalPromotionErrors(), err)
 }
 
-// askToPromote asks the leader once to promote the learner id, and returns all members after that.
-// It gives up when the leader changes. If hasLeader is false, no member was asked, and err is nil.
+// askToPromote asks the leader once to promote the learner id for the user by, and returns all
+// members after the promotion. It gives up when the leader changes. If no leader is known, it asks
+// no member: hasLeader is then false, and err is nil.
 func (o *Operator) askToPromote(
 	ctx context.Context, id uint64, by auth.ForwardedCaller,
 ) (members []membership.Member, hasLeader bool, err error) {
+	// Take the channel before looking up the leader, so that no change of leader is missed.
 	changed := o.Consensus.LeaderChanged()
 	leader, hasLeader := o.Role.Leader()
 	if !hasLeader {
@@ -241,9 +245,9 @@ var errTransfereeGone = errors.New("the transferee disconnected during the trans
 // errNoneConnected is returned if no other voter can take over.
 var errNoneConnected = errors.New("unhealthy cluster: no other voting member is connected")
 
-// MoveLeader transfers leadership from this member to another voter, and returns when that member
-// leads. As in etcd, it waits until the client's context ends. Errors: request.ErrTransferTimeout
-// when the context ends, consensus.ErrStopped.
+// MoveLeader transfers leadership from this member to the voter target, and returns when target
+// leads. As in etcd, it has no timeout of its own. It returns request.ErrTransferTimeout if ctx
+// ends first, and consensus.ErrStopped if this member stops.
 func (o *Operator) MoveLeader(ctx context.Context, target uint64) error {
 	logFinished := o.startTransfer(target)
 	for {

@@ -157,6 +157,8 @@ func (pr *Proposer) ProposeAsLeader(req *pb.InternalRaftRequest, term uint64, dr
 	if dropped != nil {
 		dropped()
 	}
+
+	// Refusals are expected while the member stops or its disk is full, and need no warning.
 	isStoppedOrFull := errors.Is(err, consensus.ErrStopped) || errors.Is(err, consensus.ErrDiskFull)
 	if !isStoppedOrFull {
 		pr.cfg.Logger.Warn("could not propose to revoke or checkpoint leases; it will be retried", zap.Error(err))
@@ -214,8 +216,10 @@ func (pr *Proposer) encodeRequest(req *pb.InternalRaftRequest, body request.Body
 }
 
 // proposeEntry proposes p and waits for its result, or until ctx ends. id is the request ID in the
-// entry, and req is the decoded request, nil for a membership change. proposeEntry records in the
-// request.Stages of ctx how long each stage of the write took.
+// entry, and req is the decoded request, nil for a membership change.
+//
+// It records how long each stage of the write took in the request.Stages of ctx. It records nothing
+// if p cannot be submitted, or if ctx ends just as the result arrives.
 func (pr *Proposer) proposeEntry(
 	ctx context.Context, id uint64, req *pb.InternalRaftRequest, p consensus.Proposal,
 ) (request.Result, error) {

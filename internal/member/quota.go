@@ -73,8 +73,10 @@ const ampleQuota = 256 << 20
 //
 // A write that adds data also gets state.ErrNoSpace if it exceeds the quota, or if no majority of
 // the members has room for it. If the quota is the reason, Admit first raises this member's alarm.
-// If ctx must not block, Admit returns request.ErrWouldBlock in both cases, and also if the write
-// would leave less than ampleQuota bytes of the quota.
+//
+// If ctx must not block, a write that adds data gets request.ErrWouldBlock instead of these two
+// refusals. So does a write that would leave less than ampleQuota bytes of the quota. The caller
+// must then call Admit again with a context that may block.
 func (q *Quota) Admit(ctx context.Context, req *pb.InternalRaftRequest) error {
 	switch {
 	case q.Disks.RefusesUntilReconnect():
@@ -88,8 +90,8 @@ func (q *Quota) Admit(ctx context.Context, req *pb.InternalRaftRequest) error {
 		return nil // the request adds no data
 	}
 
-	// Raising the alarm blocks. So this path admits only writes with ample room, and leaves all
-	// others to a second call that may block.
+	// A write that exceeds the quota has to wait for the alarm, which this path cannot do. The
+	// margin ampleQuota covers the other writes in flight, which QuotaBytes does not count yet.
 	if !request.MayBlock(ctx) {
 		if q.Disks.RefusesData() || state.ExceedsQuota(q.State.QuotaBytes(), cost+ampleQuota, q.Limit()) {
 			return request.ErrWouldBlock

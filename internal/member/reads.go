@@ -79,7 +79,8 @@ func (r *Reader) ReadIndex(ctx context.Context) error {
 }
 
 // requestReadIndex returns the commit index of the leader, after a quorum has confirmed that it
-// still leads. It does not wait for the applier. Consensus ends a round that takes too long.
+// still leads. It does not wait until that index is applied. If the confirmation takes too long,
+// Consensus gives up, and the error is request.ErrTimeout.
 func (r *Reader) requestReadIndex(ctx context.Context) (uint64, error) {
 	type position struct {
 		index uint64

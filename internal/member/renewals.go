@@ -192,8 +192,8 @@ func (f *forwards) next() *forwardedRenewals {
 	return r
 }
 
-// forwardRenewals asks the leader to renew leases. The request also carries the waiting renewals of
-// other streams.
+// forwardRenewals asks the leader to renew leases, and returns their TTLs in the order of ids. The
+// renewals may share one request with those of concurrent calls.
 func (l *Lessor) forwardRenewals(ctx context.Context, to leadership, ids []int64) ([]int64, error) {
 	r, offset, needsSender := l.forwards.add(to, ids)
 	if needsSender {

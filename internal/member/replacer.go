@@ -97,8 +97,8 @@ func isUsualDuringReplacement(err error) bool {
 // check makes the membership changes that are due to replace a lost voter. task is the replacement
 // in progress, or zero if there is none. The error says why the next change is not possible.
 func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Replacement) error {
-	// A replacement in progress comes before a new one. findLost runs in any case, because it
-	// records since when voters are disconnected.
+	// Begin to replace a lost voter only if no replacement is in progress. findLost runs in any
+	// case, because it records since when voters are disconnected.
 	lost := r.findLost(now)
 	task.Lost = cmp.Or(task.Lost, lost)
 	if task.Lost == 0 { // no voter is to be replaced, so forget the state of the last replacement
@@ -118,8 +118,8 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 		return err
 	}
 
-	// r.health compares the matches of two checks, so the first check only records them. Matches
-	// returns nil if this member no longer leads.
+	// A member's health can depend on its progress between two checks. So the first check of a
+	// replacement, or after r.matches was cleared by a change, only records the matches.
 	r.previousMatches, r.matches = r.matches, matches
 	isFirstCheck, hasLostLeadership := r.previousMatches == nil, matches == nil
 	if isFirstCheck || hasLostLeadership {
@@ -139,16 +139,17 @@ func (r *Replacer) changeMembers(
 	for {
 		next, err := task.Next(members, func(id uint64) membership.Health { return r.health(members, id) })
 		if next.Kind != membership.AddLearnerNode {
-			// No learner is to be added now, or Next has failed. Reset the timer of the wait below,
-			// so that a later vacancy gets the full time.
+			// No learner can be added now. Reset the wait for a joining machine (below), so that it
+			// begins anew when one can.
 			r.vacantSince = time.Time{}
 		}
 		if err != nil {
 			return err
 		}
 
-		// A machine that waits to join may become the learner, so give it some time. If none has
-		// joined by then, add a learner with a new ID at the address of the lost voter.
+		// The next step adds a learner as the lost voter's successor. First leave the place vacant
+		// for a while, so that a machine that waits to join can take it. If none does, add a
+		// learner with a new ID at the address of the lost voter.
 		if next.Kind == membership.AddLearnerNode {
 			r.vacantSince = cmp.Or(r.vacantSince, now) // start the timer, unless it runs
 			if now.Sub(r.vacantSince) < min(vacancyTime, r.After) {

@@ -154,9 +154,9 @@ func (vm *VersionMonitor) Run(ctx context.Context) error {
 	}
 }
 
-// applyClusterVersion reads the cluster version from the state. If the version has changed, it logs
-// that, and updates the metric and etcd's storage version. It also logs when the cluster is sealed.
-// It returns ErrDowngrade if this program is too old for the new version.
+// applyClusterVersion brings the monitor's cluster version, its metric and the reported storage
+// version up to date with the state. It logs a new version, and the sealing of the cluster. It
+// returns ErrDowngrade if this program is too old for the new version.
 func (vm *VersionMonitor) applyClusterVersion() error {
 	v := vm.State.AcquireView()
 	defer v.Release()
@@ -182,9 +182,9 @@ func (vm *VersionMonitor) applyClusterVersion() error {
 	return nil
 }
 
-// updateStorageVersion sets the value that StorageVersion reports to clusterVersion, and logs a
-// change as etcd does. It changes nothing on disk. members tells whether a downgrade is in
-// progress, which adds a log line.
+// updateStorageVersion makes StorageVersion report clusterVersion, unless that is
+// membership.MinVersion. Nothing changes on disk. It logs a new version as etcd does, with one more
+// line if members shows a downgrade in progress.
 func (vm *VersionMonitor) updateStorageVersion(clusterVersion string, members *membership.View) {
 	storage := vm.StorageVersion()
 	// MinVersion only says that the versions of the members are not known yet, so it does not

@@ -58,6 +58,7 @@ func (cc *clusterChecker) logDue(subject string) bool {
 	cc.mu.Lock()
 	defer cc.mu.Unlock()
 
+	// Forget the subjects whose interval has passed, so that they can be logged again.
 	now := cc.now()
 	for other, at := range cc.mu.logged {
 		if now.Sub(at) >= mismatchLogInterval {
@@ -65,7 +66,7 @@ func (cc *clusterChecker) logDue(subject string) bool {
 		}
 	}
 
-	// When the map is full, all further members share the empty subject, and so one log line.
+	// When the map is full, new subjects are all treated as "", so they share one log line.
 	if _, found := cc.mu.logged[subject]; !found && len(cc.mu.logged) >= maxMismatchLogs {
 		subject = ""
 	}

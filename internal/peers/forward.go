@@ -50,10 +50,12 @@ func (c *Client) Progress(ctx context.Context, m membership.Member) (p member.Pr
 	return p, err
 }
 
-// Forward makes another member execute a call. reserve is called with the size of the response
-// before it is read. Only ctx limits the time, but a call that may wait also fails if its
-// connection goes silent. The error is request.ErrNotForwarded or a request.Refusal if the call has
-// certainly not begun.
+// Forward makes the member m execute a call. It calls reserve with the size of the response before
+// it reads the response. The error matches request.ErrNotForwarded if the call has certainly not
+// begun.
+//
+// Only ctx limits the duration. With call.MayWait, the call also fails if its connection goes
+// silent. With call.IsSecret, it is sent only over TLS or a Unix socket.
 func (c *Client) Forward(
 	ctx context.Context, m membership.Member, call *request.ForwardedCall, reserve func(bytes int64) error,
 ) (request.ForwardedResult, error) {

@@ -214,7 +214,7 @@ func (l *link) writeSome(msgs []*raftpb.Message) (rest []*raftpb.Message, err er
 		}
 	}
 	if cap(b) <= keptBufferBytes {
-		l.buffer = b
+		l.buffer = b // reuse the buffer, unless a large message has made it too large to keep
 	}
 
 	if _, err := l.conn.Write(b); err != nil {

@@ -218,8 +218,8 @@ func (ls *links) run(p *linkPeer, l *link, hasDialed bool) error {
 	return nil
 }
 
-// keepLinked opens a link to a peer whenever there is none, until the peer's context ends. It asks
-// only a peer that rafthttp has reached, which therefore has the right cluster and version.
+// keepLinked opens a link to a peer whenever there is none, until the peer's context ends. It dials
+// only while rafthttp is connected to the peer, which shows that its cluster and version are right.
 func (ls *links) keepLinked(p *linkPeer) {
 	ticker := time.NewTicker(minLinkPause)
 	defer ticker.Stop()

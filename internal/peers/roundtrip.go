@@ -142,9 +142,11 @@ type raftPools struct {
 	snapshotTimeout              time.Duration
 }
 
-// newRaftPools returns a pool for each kind of request, because each kind detects a silent peer in
-// its own way. A stream has heartbeats, so each of its reads has a timeout. A single message has a
-// timeout for its response. For a snapshot, sendSnapshot sets that timeout by the snapshot's size.
+// newRaftPools returns a pool for each kind of rafthttp's requests, because each kind detects a
+// silent peer in its own way:
+//   - A stream has heartbeats, so each of its reads has a timeout.
+//   - A single message has a fixed timeout for its response.
+//   - A snapshot has a timeout for its response that grows with its size. sendSnapshot sets it.
 //
 // The connections of streams and snapshots are not reused. Their read timeouts would keep running
 // after the request, and end the connection while it is idle or carries the next request.

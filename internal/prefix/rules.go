@@ -168,11 +168,11 @@ func Add(list []Rule, rule Rule) []Rule {
 	// If the old rules contradict each other, oldRules is nil and matches no key.
 	oldRules, _ := NewRules(list)
 	for _, other := range list {
-		// pattern is the candidate for an extra rule: /a/b/ if other is /*/b/ and rule is /a/. It
-		// gets one only if the old rules gave it a limit of its own.
+		// If other is /*/b/ and rule is /a/, pattern is /a/b/. It needs an extra rule only if it
+		// had a limit of its own, and did not just share that of a shorter prefix.
 		pattern, ok := replaceStart(other.Pattern, rule.Pattern)
 		if !ok || slices.ContainsFunc(result, func(r Rule) bool { return r.Pattern == pattern }) {
-			continue // other is shorter than the new pattern, or the pattern already has a rule
+			continue // other has fewer names than rule, or pattern already has a rule
 		}
 		if limit, found := oldRules.ownLimit(pattern); found {
 			result = append(result, Rule{Pattern: pattern, Limit: limit})
@@ -217,10 +217,11 @@ func (r *Rules) Match(key []byte) (rule, length int) {
 	return r.root.match(key, 0)
 }
 
-// match is Match for the subtree of n. The names in key[:matched] have led from the root to n. If
-// no longer pattern matches, the result is the rule of n itself, which may be NoRule.
+// match returns the most specific rule for key in the subtree of n, and the length of the key's
+// prefix that the rule matches. The names in key[:matched] have led from the root to n. If no rule
+// below n matches, the result is the rule of n itself, which may be NoRule.
 func (n *node) match(key []byte, matched int) (rule, length int) {
-	// No longer pattern can match if n has no children, or if the key has no further slash.
+	// The search ends at n if n has no children, or if the key has no further slash.
 	if n.named == nil && n.wildcard == nil {
 		return n.rule, matched
 	}

@@ -109,8 +109,8 @@ func (b *Budget) Reserve(n int64) (*Reservation, error) { return b.Grow(nil, n) 
 // reservation. It returns s unchanged, even a nil one, if s already has at least n bytes or n is at
 // most SmallResponse.
 //
-// If a single response of n bytes does not fit into the budget, Grow returns s unchanged and
-// rpctypes.ErrGRPCRequestTooManyRequests. The reservation for a chunk of a stream is never refused.
+// If n bytes do not fit into the budget, Grow returns s unchanged and
+// rpctypes.ErrGRPCRequestTooManyRequests. But if s is for a chunk of a stream, it always grows.
 func (b *Budget) Grow(s *Reservation, n int64) (*Reservation, error) {
 	oldSize := s.Bytes()
 	if n <= oldSize || n <= SmallResponse {

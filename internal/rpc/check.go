@@ -133,8 +133,10 @@ func (s *Server) admitsWithoutLeader(kind callKind) bool {
 	return s.cfg.MovesWatches != nil && s.cfg.MovesWatches()
 }
 
-// checkStream is the interceptor that checks streams before their handlers run. It registers the
-// streams that the server itself may end: those that need a leader, and endless ones.
+// checkStream is the interceptor for streams. It refuses a stream if its metadata fails the checks,
+// or if this member is a learner and the stream is no snapshot. It throttles client streams, and
+// registers the streams that the server itself may have to end. A stream that requires a leader
+// ends if there is none for too long. An endless stream, such as a watch, ends at shutdown.
 func (s *Server) checkStream(
 	srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
 ) error {
@@ -398,7 +400,8 @@ func (s *Server) reportPanic(what string, p any) {
 }
 
 // recoverHTTP reports panics of an HTTP handler. It then aborts the connection, or the stream of
-// HTTP/2, so that the client does not take a partial response for a complete one.
+// HTTP/2, so that the client does not take a partial response for a complete one. A panic with
+// http.ErrAbortHandler is a deliberate abort, and is not reported.
 func (s *Server) recoverHTTP(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		defer func() {

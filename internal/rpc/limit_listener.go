@@ -119,7 +119,8 @@ type limitedConn struct {
 	evicted         bool
 }
 
-// Accept implements net.Listener.
+// Accept implements net.Listener. The new connection is pending, and may evict an older pending
+// one. If established connections fill the limit of open ones, Accept blocks until one is closed.
 func (l *LimitListener) Accept() (net.Conn, error) {
 	conn, err := l.Listener.Accept()
 	if err != nil {

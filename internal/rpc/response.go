@@ -162,12 +162,10 @@ func (w *DeliveryWriter) Progress() request.Progress {
 // Abort implements request.Delivery. It cuts off a response that has not ended yet. Dolmen's own
 // transport does that itself, and gets the call unchanged.
 //
-// With net/http, the first call lets the write deadline expire, which ends an HTTP/1.1 connection
-// or resets an HTTP/2 stream. If the response has still not ended at a further call, the socket is
-// blocked, and Abort closes the connection if it is known.
-//
-// closeConnection is ignored with net/http. Progress has no data about such a connection, so the
-// caller cannot tell whether it is stuck.
+// With net/http, the caller cannot tell from Progress whether the connection is stuck, so Abort
+// ignores closeConnection and decides itself. The first call lets the write deadline expire, which
+// ends an HTTP/1.1 connection or resets an HTTP/2 stream. If the response has still not ended at a
+// further call, the socket is blocked, and Abort closes w.conn unless that is nil.
 func (w *DeliveryWriter) Abort(closeConnection bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -158,8 +158,8 @@ func serveSplit(split *splitter, servers []protocolServer) error {
 	serving.Wait()
 	close(serverErrors)
 
-	// The first server to end has closed the splitter, so the errors of the splitter and of the
-	// other servers only say "closed". Prefer an error that gives the reason.
+	// If the listener has failed, err is the reason. If a server has failed, it has closed the
+	// splitter, and only that server's error says more than "closed".
 	for serverErr := range serverErrors {
 		if !isClosedError(serverErr) {
 			err = serverErr

@@ -261,7 +261,8 @@ func (s *Server) Shutdown(ctx context.Context) error {
 		return nil
 	}
 
-	// At the end, closing stopped makes writeReports write the queued reports and return.
+	// Once the requests have ended, wait until they are logged and traced. Closing stopped tells
+	// writeReports to finish its queue and return.
 	defer func() {
 		close(s.stopped)
 		select {

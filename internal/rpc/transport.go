@@ -218,8 +218,8 @@ func (c NonBlockingCall) Fail(err error, about CallDescriber) {
 func (c NonBlockingCall) recordEnd(
 	code codes.Code, errorText string, responseBytes int, describer CallDescriber,
 ) (reported bool) {
-	// The start is counted only now. Before its end, the call could still have been passed to the
-	// method's handler, and countUnary would then have counted it a second time.
+	// Count the call's start here, not when it began. A call that is passed on to the method's
+	// handler is counted by countUnary, and would otherwise be counted twice.
 	c.metrics.countStart()
 	c.metrics.received.Inc()
 	c.srv.metrics.received.Add(float64(len(c.Message())))

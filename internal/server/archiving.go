@@ -219,9 +219,9 @@ func (a *archiving) reload() {
 	member.Wake(a.reloaded)
 }
 
-// record adds applied entries to the spool of the backup, each with the revision of the store after
-// that entry. The entries are one turn of the applier, so there is at least one. record does
-// nothing if the backup has no target. It must not block, because the applier calls it.
+// record adds the entries of one turn of the applier to the spool of the backup. entries must not
+// be empty. Each entry gets the revision of the store after it, or 0 if that is unknown. record
+// does nothing if the backup has no target. It must not block, because the applier calls it.
 func (a *archiving) record(entries []*raftpb.Entry, result *state.ApplyResult, now time.Time) {
 	active := a.current.Load()
 	if active == nil {
@@ -240,8 +240,8 @@ func (a *archiving) record(entries []*raftpb.Entry, result *state.ApplyResult, n
 			a.revision = outcomes[0].Result.Revision
 			outcomes = outcomes[1:]
 		case len(e.GetData()) > 0:
-			// The entry is a request without an ID, as old versions of etcd wrote them, or a
-			// membership change. Only an outcome would tell its revision.
+			// The entry is a membership change, whose outcome has no index and no revision. Or it
+			// is a request without an ID, which old versions of etcd wrote, and has no outcome.
 			a.revision = 0 // unknown
 		default: // an empty entry, which raft appends for a new leader, keeps the revision
 		}
@@ -476,8 +476,8 @@ func openBackupTarget(b *live.Backup) (archive.Target, error) {
 // hasBackupTimeout is the timeout for looking into the target of the backup.
 const hasBackupTimeout = 10 * time.Second
 
-// hasBackup reports whether the target of the backup has data of a cluster. Without a target, it
-// has none. hasBackup creates the directory of a file target if it is missing.
+// hasBackup reports whether the target of the backup has data of a cluster. It returns false if b
+// names no target. If the target is a directory that does not exist, hasBackup creates it.
 func hasBackup(ctx context.Context, b *live.Backup) (bool, error) {
 	if b.To == "" {
 		return false, nil

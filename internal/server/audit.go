@@ -115,8 +115,8 @@ func (m *Member) startEvent() *audit.Record {
 // auditRestore records the restore that created the data directory, unless an earlier run has
 // recorded it.
 func (m *Member) auditRestore() {
-	// A restore is the first line that a data directory gets. So if it has any line, the restore is
-	// already recorded. Head is "" until the first line is written, in this run or an earlier one.
+	// A restored member records the restore before any other event. So there is nothing to do if it
+	// has written any line with this data directory, in this run or an earlier one.
 	if m.frontend.audit.Head() != "" {
 		return
 	}
@@ -126,7 +126,7 @@ func (m *Member) auditRestore() {
 		return
 	}
 
-	// A record that cannot be read gets a line too, with the error.
+	// If the restore record cannot be read, the event is still logged, with the error.
 	event := audit.NewEvent(audit.Restored, audit.Details{
 		"at": r.Time, "snapshot": r.Snapshot, "point": r.Point, "revision": r.Revision,
 		"cluster": types.ID(m.id.Cluster).String(),
@@ -154,8 +154,9 @@ func (m *Member) closeAudit(failed bool) {
 	}
 }
 
-// auditReload records the changes of a new configuration before they take effect. rules are the new
-// audit rules. After an error the caller must keep the old settings.
+// auditReload records which settings a reload changes, before they take effect. cfg is the new
+// configuration, and rules are its audit rules. After an error the caller must keep the old
+// settings.
 func (m *Member) auditReload(cfg *config.Config, rules *audit.Rules) error {
 	log, changes := m.frontend.audit, audit.Details{}
 	for _, c := range m.settings.reloaded.LiveChanges(cfg) {
@@ -168,7 +169,7 @@ func (m *Member) auditReload(cfg *config.Config, rules *audit.Rules) error {
 		return nil
 	}
 
-	// The new rules turn auditing on, so do the steps that openAudit has skipped.
+	// If the new rules turn auditing on, prepare the log as a start with auditing does.
 	if log.Off() {
 		if err := log.CheckWritable(); err != nil {
 			return err
@@ -184,15 +185,17 @@ func (m *Member) auditReload(cfg *config.Config, rules *audit.Rules) error {
 	return nil
 }
 
-// auditMemberChanges records the accepted membership changes among the entries of a turn. Every
-// member records them. The request for a change is a separate line, on the member that received it.
+// auditMemberChanges records the accepted membership changes among the entries of a turn. changes
+// has one element for each entry with a membership change, in the same order.
+//
+// Every member records a change. The member that received the request for it also records that
+// request, in a separate line.
 func (m *Member) auditMemberChanges(entries []*raftpb.Entry, changes []confchange.Change) {
 	if m.frontend.audit.Off() {
 		return
 	}
 
-	// changes has one element for each entry with a membership change, in the same order. So each
-	// such entry takes the next element, and supplies the log index that the element lacks.
+	// A change does not have its log index, so pair it with its entry.
 	for _, e := range entries {
 		if e.GetType() != raftpb.EntryConfChange || len(changes) == 0 {
 			continue

@@ -22,9 +22,8 @@ type currentBackup struct {
 // Snapshot waits until the member has applied all committed entries, and returns its data.
 //
 // A follower that cannot catch up returns an error that names the leader, which the client can ask
-// instead. In two cases there may be no better copy, so Snapshot logs a warning and returns the
-// data as it is: if no majority confirms the commit index, and if the leader itself cannot catch
-// up.
+// instead. If no majority confirms the commit index, or if the leader itself cannot catch up, there
+// may be no better member to ask. Snapshot then logs a warning and returns the data as it is.
 func (b currentBackup) Snapshot(ctx context.Context) (*snapshots.DatabaseFile, error) {
 	m := b.member
 	committed, isConfirmed := m.askCommitted(ctx)
@@ -52,8 +51,7 @@ func (b currentBackup) Snapshot(ctx context.Context) (*snapshots.DatabaseFile, e
 
 // askCommitted returns the index of the cluster's last committed entry. isConfirmed is false if the
 // request for the index fails, if ctx ends, or if no majority answers within two election timeouts.
-// The limit is the longest time that raft's followers wait for a leader before they begin an
-// election.
+// Two election timeouts are the longest that a follower waits before it begins an election.
 func (m *Member) askCommitted(ctx context.Context) (index uint64, isConfirmed bool) {
 	type answer struct {
 		index uint64

@@ -127,8 +127,8 @@ func (m *healthMonitor) run(ctx context.Context) error {
 	return nil
 }
 
-// checkOnce checks the member once. It updates the status of gRPC's health service if enough checks
-// in a row have had a new result.
+// checkOnce checks whether the member is healthy. If enough checks in a row have contradicted the
+// status that gRPC's health service reports, it changes that status and logs the change.
 func (m *healthMonitor) checkOnce() {
 	st := m.status()
 	m.updateProgress(&st)
@@ -136,8 +136,8 @@ func (m *healthMonitor) checkOnce() {
 
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	// A single voter always counts as healthy. Its clients have no other member to use, so it is
-	// better that their requests wait.
+	// In a cluster with one voter, each member counts as healthy. Clients have no other voter to
+	// use, so it is better that their requests wait.
 	faulty := fault != nil && len(st.Voters) > 1
 	if changed := m.mu.serving.recordCheck(faulty); !changed {
 		return

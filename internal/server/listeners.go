@@ -130,7 +130,8 @@ func bind(u url.URL, options []int) (net.Listener, error) {
 		return bindTCP(u.Host, options)
 	}
 
-	// A socket file that accepts a connection belongs to a running process. Any other is stale.
+	// If path accepts a connection, a running process uses it. Otherwise the file at path is taken
+	// for a stale socket and removed, whatever its type.
 	path := config.BindAddress(u)
 	if c, err := net.Dial("unix", path); err == nil {
 		return nil, errors.Join(errors.New("the socket is in use"), c.Close())
@@ -236,7 +237,8 @@ func (l *listeners) openCertificates(
 		if err != nil {
 			return nil, fmt.Errorf("failed to get %s self-signed certs: %w", role, err)
 		}
-		// No trusted CA is set, because the certificates of other members are self-signed too.
+		// No CA has signed a generated certificate, so none is trusted. This member then does not
+		// verify the servers to which it connects (TrustAnyServer below).
 		t = config.TLS{CertFile: certFile, KeyFile: keyFile}
 	}
 

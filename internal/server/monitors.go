@@ -10,9 +10,9 @@ type monitors struct {
 	versions *member.VersionMonitor
 }
 
-// newMonitors creates the monitors of health, clocks and versions, but does not start them. All
-// fields of Member above the field monitors must be set. Only the gRPC server may be missing,
-// because setServing looks the server up at each call.
+// newMonitors creates the monitors of health, clocks and versions, but does not start them. The
+// monitors keep references to other parts of m, so these must exist already. Only the gRPC server
+// may be created later, because setServing looks it up at each call.
 func (m *Member) newMonitors() (monitors, error) {
 	health := &healthMonitor{
 		lg:                 m.lg,

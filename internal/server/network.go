@@ -40,7 +40,7 @@ type network struct {
 	// applier uses it.
 	initialMembers []membership.Member
 
-	// removed are the members whose removal was committed but not applied at the start. Their
+	// removed are the members whose removal was committed at the start, applied or not. Their
 	// messages are refused, because after --force-new-cluster they may have another log. The slice
 	// never changes.
 	removed []uint64
@@ -56,9 +56,9 @@ type network struct {
 // openNetwork creates the network of the member, but does not connect to other members yet;
 // updatePeers does that. It also deletes the snapshots that an earlier run was receiving.
 //
-// The network makes its requests with client, bound to this member's cluster ID. initialMembers are
-// the members of a new cluster, or of the cluster that this member joins. removed has the IDs of
-// the members whose removal is committed but not applied yet.
+// The network makes its requests with a copy of client that accepts only responses from this
+// member's cluster. initialMembers are the members of a new cluster, or of the cluster that this
+// member joins. removed has the IDs of members whose removal is committed, applied or not.
 func (m *Member) openNetwork(
 	client *peers.Client, initialMembers []membership.Member, removed []uint64,
 ) (*network, error) {
@@ -202,8 +202,8 @@ func (n *network) watchRemoval(ctx context.Context) error {
 		delay = removalDelay // other members may still need messages of this one, for example to commit the removal
 	}
 
-	// Waiting requests would time out, because the other members refuse the messages of this one.
-	// halt ends them with an error after which clients use another member.
+	// A removed member cannot complete requests. End the waiting ones now, with an error after
+	// which clients use another member, instead of letting them time out.
 	n.m.requests.halt()
 	select {
 	case <-time.After(delay):

@@ -69,7 +69,8 @@ func (m *Member) bootstrap(
 		}
 	}
 
-	// Refuse a cluster of one member if the flags make that member a part of another cluster.
+	// Refuse to start if the data is that of a one-member cluster, but the flags describe this
+	// member as part of another cluster.
 	if err := starter.CheckAlone(ctx, m.storage.eng, opened); err != nil {
 		return opened, facts, err
 	}
@@ -83,12 +84,15 @@ func (m *Member) bootstrap(
 	// commit index, so the engine's applied index can be higher.
 	committed := max(opened.Consensus.HardState.GetCommit(), applied.Index)
 	if opened.Consensus.HardState == nil {
-		// The log is new. It begins with a committed entry for each member in Bootstrap.
+		// The log is new, or a crash has torn its first write. Consensus will begin it with a
+		// committed entry for each member in Bootstrap.
 		committed = uint64(len(opened.Consensus.Bootstrap))
 	}
 
-	// knownMembers withholds the member list from other members until committed is applied.
+	// Until the entries up to committed are applied, this member's list of members may be outdated.
+	// facts.logged keeps that index, so that knownMembers can withhold the list until then.
 	facts.logged = state.ReadLoggedMembers(committed, opened.Consensus.Entries)
+
 	facts.firstRun = opened.FirstRun
 	facts.replayEnd = consensus.LastIndex(opened.Consensus.Entries)
 	return opened, facts, nil

@@ -25,8 +25,11 @@ import (
 var serverVersion = version.Version
 
 // publishAttributes writes the name and the client URLs of this member to the replicated
-// membership. From then on the other members know that this one has started. publishAttributes then
-// closes the channel of Ready, and the member begins to serve clients.
+// membership, which tells the other members that this one has started. It then closes the channel
+// of Ready, and the member begins to serve clients. With full disks, that may happen earlier.
+//
+// It retries until it succeeds, and also returns nil if the member stops first. It fails if the
+// member has run before and lost its data, or cannot remove the record of its first run.
 func (m *Member) publishAttributes(ctx context.Context) error {
 	urls := make([]string, 0, len(m.cfg.AdvertiseClientURLs))
 	for _, u := range m.cfg.AdvertiseClientURLs {
@@ -58,9 +61,9 @@ func (m *Member) publishAttributes(ctx context.Context) error {
 
 	becomeReady := sync.OnceFunc(func() { close(m.life.ready) })
 
-	// Propose the attributes until a proposal has succeeded. It is not enough that the state has
-	// them from an earlier run: the log may have later entries with other attributes, which are not
-	// applied yet.
+	// Propose the attributes even if the state has them from an earlier run: a log entry that is
+	// not applied yet may still replace them. Retry until a proposal succeeds and the state shows
+	// them.
 	for {
 		res, err := m.requests.proposer.Propose(ctx, newRequest())
 		if err == nil && res.Err == nil && stateHasAttributes() {
@@ -151,8 +154,9 @@ func (m *Member) awaitsRoom() bool {
 	return m.disks.IsHalted() || m.disks.RefusesAll() && !m.disks.RefusesUntilReconnect()
 }
 
-// awaitRetry logs why an attempt to do a task has failed, and returns true after proposeRetryDelay.
-// It returns false if the member stops.
+// awaitRetry waits proposeRetryDelay after an attempt at task has failed with err. It logs the
+// failure, unless a full disk caused it. It returns true if the caller should try again, and false
+// if the member stops.
 func (m *Member) awaitRetry(ctx context.Context, task string, err error) bool {
 	if ctx.Err() != nil || errors.Is(err, consensus.ErrStopped) {
 		return false

@@ -180,8 +180,8 @@ func (r *revisionHistory) sample(ctx context.Context, minInterval time.Duration)
 }
 
 // readRevision returns the current revision of the cluster, by a linearizable read. ok is false if
-// the read fails. It also skips the read and returns false if a new sample would add little: the
-// last sample in times is younger than minInterval, and has the revision of this member's state.
+// the read fails or is skipped. It is skipped if the last sample in times is still fresh: that
+// sample is younger than minInterval, and its revision equals this member's local one.
 func (r *revisionHistory) readRevision(
 	ctx context.Context, times *history.TimeIndex, minInterval time.Duration,
 ) (revision int64, ok bool) {
@@ -212,10 +212,10 @@ func (r *revisionHistory) readRevision(
 
 // RefreshRevisions implements httpapi.RevisionFinder. It reads the cluster's current revision, so
 // that lookups by time find it before the next sample is taken. The revision is kept only in
-// memory: clients without any permission can cause this call, and must not make the file grow.
+// memory, because clients without any permission can cause this call and must not fill the disk.
 func (r *revisionHistory) RefreshRevisions(ctx context.Context) {
 	times := r.times.Load()
-	if times == nil { // no sample was taken yet, or the history is closed
+	if times == nil { // the file with the times of revisions is not open
 		r.mu.Lock()
 		r.open() // sets r.times if it succeeds
 		r.mu.Unlock()

@@ -160,8 +160,9 @@ func (s *sharedSettings) ask(ctx context.Context, other membership.Member, befor
 }
 
 // recipients returns the --backup-recipients of the other members that may write to the same backup
-// target as this member. These are the members that report this target, and the silent members,
-// whose present target is unknown. A silent member gets its last known recipients.
+// target as this member. These are the members that report this target, and the silent ones: those
+// that did not answer the last request, and so may have any target. For a silent member, the result
+// has the recipients that it last reported.
 //
 // recipients uses the results of the last call of compare, and sends no request. If that call has
 // not asked all present members, the result is nil and false.

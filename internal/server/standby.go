@@ -27,8 +27,9 @@ type Standby struct {
 	serving sync.WaitGroup
 }
 
-// OpenStandby serves the handler peer at the peer URLs, with TLS where they ask for it. It serves
-// the handler metrics at the metrics URLs, always without TLS. It does not bind the client URLs.
+// OpenStandby binds the peer URLs and the metrics URLs of cfg, but not the client URLs, and serves
+// them in the background. peer handles the requests at the peer URLs, with TLS where a URL asks for
+// it. metrics handles those at the metrics URLs, always without TLS.
 func OpenStandby(cfg *config.Config, lg *zap.Logger, peer, metrics http.Handler) (*Standby, error) {
 	withoutClients := *cfg
 	withoutClients.ListenClientURLs, withoutClients.ListenClientHTTPURLs = nil, nil

@@ -24,8 +24,9 @@ type users struct {
 	enabled   bool          // whether authentication is enabled, as last logged; only the applier uses it
 }
 
-// newUsers returns the users for the settings of --auth-token and --bcrypt-cost. It reads the key
-// files of tokens. Errors: those of auth.ParseTokenOptions and auth.NewTokens.
+// newUsers sets up how this member issues tokens and verifies passwords, as cfg.Auth configures it.
+// It reads the key files that --auth-token names. An unknown option of that flag or an invalid
+// --bcrypt-cost causes only a warning.
 func newUsers(cfg *config.Config, lg *zap.Logger) (*users, error) {
 	opts, err := auth.ParseTokenOptions(cfg.Auth.Token)
 	if err != nil {

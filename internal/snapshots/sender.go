@@ -230,8 +230,8 @@ func (s *Sender) sendSnapshot(ctx context.Context, request *raftpb.Message) erro
 		return err
 	}
 
-	// Retain the entries before OpenSnapshot reads the data, so that no entry after the snapshot is
-	// removed.
+	// The receiver will need the log entries that follow the snapshot. Retain them before
+	// OpenSnapshot reads the data, so that none is removed in between.
 	s.Consensus.RetainEntries(to, s.State.AppliedIndex())
 	snapshot, err := s.OpenSnapshot(ctx, acceptsPauses)
 	if err != nil {
@@ -333,8 +333,8 @@ type PeerSnapshot struct {
 // The database file is either written to the disk first, or generated while it is sent. Generating
 // can pause the transfer, because gigabytes of removed revisions may have to be skipped. So it is
 // used only if the receiver tolerates long pauses (acceptsPauses). A member of etcd does not: it
-// aborts a transfer if no byte arrives for 5 seconds (server v3.7.3, embed/etcd.go). The memory
-// engine always writes the file, see Source.InMemory.
+// aborts a transfer if no byte arrives for 5 seconds (server v3.7.3, embed/etcd.go). With the
+// memory engine, the file is always written first (see Source.InMemory).
 //
 // The error is files.ErrNoRoom if the disk has no room for a copy of the data. A generated file
 // needs that room too, because the engine retains removed data until the transfer ends.
@@ -368,12 +368,13 @@ func (s *Sender) OpenSnapshot(ctx context.Context, acceptsPauses bool) (_ *PeerS
 		return nil, err
 	}
 
+	// The receiver gets the checksum before the data. So data that is not written to the disk must
+	// be generated twice: now for the checksum, and again for the transfer.
 	var f *snapshotFile
 	var sum [sha256.Size]byte
 	switch {
 	case table.CurrentView().Sealed():
-		// The smaller format is always written to a file. The checksum is sent before the data, so
-		// without a file the data would be packed twice, which takes longer than writing it.
+		// Packing the smaller format twice would take longer than writing it to the disk.
 		f, sum, err = s.writeSummed(ctx, view, etcdfile.Pack)
 	case acceptsPauses && !s.InMemory: // etcd's database file, generated while it is sent
 		f, sum, err = databaseWithSum(ctx, view)

@@ -58,10 +58,9 @@ func (s *State) beginTurn(events int) error {
 	return nil
 }
 
-// discardPartialEntry deletes the revisions of an entry whose other parts are missing after a
-// crash. There may be many, so it deletes them in several batches. Only the last batch clears
-// Applied.PartialRevision. So if another crash interrupts the deletion, the next start continues
-// it.
+// discardPartialEntry deletes the revisions that a large entry has left in the engine because a
+// crash interrupted its commit. There may be many, so it deletes them in several batches. Only the
+// last batch clears Applied.PartialRevision, so that the deletion is resumed after another crash.
 func (s *State) discardPartialEntry() error {
 	// next is the engine key at which the next batch begins, nil if nothing is left to delete.
 	next := mvcc.Revision{Main: s.partialRevision}.EngineKey(false)

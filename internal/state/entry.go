@@ -343,8 +343,8 @@ func decodeRequest(data []byte) (*pb.InternalRaftRequest, error) {
 	return v2, nil
 }
 
-// decodeV2Fields returns the first four fields of etcd 3.5's message etcdserverpb.Request. The
-// writes that DecodeV2Request translates have no others.
+// decodeV2Fields returns the first four fields of etcd 3.5's message etcdserverpb.Request, and
+// skips the others. It returns errNotV2Request if the encoding is invalid.
 func decodeV2Fields(b []byte) (id uint64, method, path, value string, err error) {
 	const v2ID, v2Method, v2Path, v2Value = 1, 2, 3, 4 // field numbers
 	stringFields := map[protowire.Number]*string{v2Method: &method, v2Path: &path, v2Value: &value}
@@ -384,9 +384,9 @@ type LoggedMembers struct {
 	published map[uint64]*pb.InternalRaftRequest
 }
 
-// ReadLoggedMembers finds the members that have published their client URLs in the given entries of
-// the log. committed is the commit index that this member knew when it started. Entries up to that
-// index are skipped, because LoggedMembers.Members gives no answer until they are applied.
+// ReadLoggedMembers finds the members that publish their client URLs in the log entries after
+// committed, the commit index that this member knew when it started. It skips earlier entries,
+// because [LoggedMembers.Members] reports the members as unknown until the state has applied those.
 func ReadLoggedMembers(committed uint64, entries []*raftpb.Entry) LoggedMembers {
 	l := LoggedMembers{committed: committed, published: map[uint64]*pb.InternalRaftRequest{}}
 	for _, e := range entries {

@@ -58,8 +58,8 @@ func (s *State) applyPut(req *pb.PutRequest) (request.Result, error) {
 }
 
 // executePut executes a put that checkPut has accepted, and moves the key to the lease of the put.
-// If the current log entry has grown to the size of a batch, it commits the entry's revisions so
-// far. The response may be shared, so the caller must not change it.
+// If the current log entry has written much data, executePut commits a part of it; see commitPart.
+// The response may be shared, so the caller must not change it.
 func (s *State) executePut(txn *mvcc.Txn, req *pb.PutRequest) (*PutResponse, error) {
 	value, leaseID := req.GetValue(), req.GetLease()
 	if req.GetIgnoreValue() || req.GetIgnoreLease() {

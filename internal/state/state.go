@@ -231,8 +231,8 @@ func (s *State) Reload() (*View, error) {
 	s.publishedLeases.Store(s.leases)
 	v := s.publishView()
 
-	// Keep the old engine open until its last reader has left. This must follow publishView: only
-	// then does s.views.retired have all old views with readers, including the last one.
+	// Keep the old engine open while its views have readers. s.views.retired lists these views, but
+	// the newest of them was added only by publishView, which must therefore come first.
 	oldEngine.markReplaced(s.views.retired)
 
 	// Readers of the old engine must not delay compactions of the new one.
@@ -263,6 +263,7 @@ func loadContent(eng engine.Engine, cfg Config) (c content, err error) {
 	if c.applied, err = readApplied(sn.Get(appliedKey)); err != nil {
 		return c, err
 	}
+
 	// A large entry is committed in parts, and a crash may have left only some of them in the
 	// engine. PartialRevision is then the revision of that entry. Keep it apart from c.applied,
 	// which describes only complete entries. mvcc.Load skips the parts, and beginTurn deletes them.

@@ -40,8 +40,9 @@ func (p *txnPlan) totalRanges() int64 {
 	return n
 }
 
-// planTxn evaluates the compares of a transaction and of the nested transactions on its path, and
-// returns the plan.
+// planTxn evaluates the compares of a transaction to choose its branch, and does the same for each
+// nested transaction in that branch. It executes no operation. Each evaluated compare counts as one
+// read in the plan's ranges, for the metrics.
 func planTxn(r rangeReader, req *pb.TxnRequest) (txnPlan, error) {
 	p := txnPlan{succeeded: true, ops: req.GetSuccess()}
 	for _, c := range req.GetCompare() {

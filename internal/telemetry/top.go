@@ -191,8 +191,7 @@ func (t *TopTable) Add(now time.Time, r TopRequest) {
 }
 
 // currentSlice returns the time slice that covers now. If the ring still has an old slice in that
-// place, currentSlice replaces it by an empty one. Any request can enter the empty lists of slowest
-// and largest requests, so it also resets the limits of IsNotable to 0. t.mu must be held.
+// place, currentSlice replaces it by an empty one. t.mu must be held.
 func (t *TopTable) currentSlice(now time.Time) *timeSlice {
 	number := now.UnixNano() / int64(sliceLength)
 	s := &t.mu.slices[number%sliceCount]
@@ -204,6 +203,8 @@ func (t *TopTable) currentSlice(now time.Time) *timeSlice {
 			users:    nameCounts{},
 			prefixes: nameCounts{},
 		}
+
+		// The new slice has no slowest or largest requests yet, so IsNotable must accept any.
 		t.slowest.Store(0)
 		t.largest.Store(0)
 	}

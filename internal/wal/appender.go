@@ -70,6 +70,7 @@ func (a *appender) resume(newest files.File, c *logContents, checkpoint uint64) 
 	a.state = c.state
 
 	// A restart needs the last segment that begins at or below checkpoint, and all later ones.
+	// countReleasable looks for one that begins strictly below its argument, hence the +1.
 	all := c.walker.segments
 	firstNeeded := countReleasable(all, checkpoint+1)
 	a.segments = all[firstNeeded:]
@@ -84,7 +85,7 @@ func (a *appender) resume(newest files.File, c *logContents, checkpoint uint64) 
 	}
 	a.files = append(a.files, newest)
 
-	// The next record follows the last sound one.
+	// Continue writing after the last valid record.
 	a.encoder.file, a.encoder.path, a.encoder.size = newest, c.end.path, c.end.size
 	a.encoder.offset, a.encoder.crc = c.end.offset, c.end.crc
 	return a.rewriteUnsynced(c.end)
@@ -308,8 +309,9 @@ func (a *appender) sync() error {
 	return nil
 }
 
-// cut ends the current segment and begins the next one. first is the index in the name of the new
-// segment. If s is not nil, this snapshot record is among the first records of the new segment.
+// cut syncs and ends the current segment, and begins the next one. first is the entry index at
+// which the new segment begins. If the snapshot record s is not nil, cut writes it at the head of
+// the new segment.
 func (a *appender) cut(first uint64, s *walpb.Snapshot) error {
 	if err := a.encoder.flush(); err != nil {
 		return err

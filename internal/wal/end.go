@@ -63,9 +63,9 @@ func (w *walker) examineEnd(r *reader, cause error) (logEnd, error) {
 	case !crashCanExplain && !w.copied: // such as a wrong checksum, without a lost sector
 		return logEnd{}, w.corruptionError(last, r.offset, cause)
 	case r.offset == 0:
-		// A segment gets its name only after its first records are synced. So a crash can take them
-		// away only if the log is written without syncing. The log cannot be continued, because a
-		// new record needs the checksum of the record before it.
+		// A segment gets its name only after its first records are synced, so a crash can lose them
+		// only if the log is written without syncing. Even then the log cannot be continued: a new
+		// record needs the checksum of the record before it.
 		return corrupt("the segment has lost its beginning")
 	case r.offset%frameSize != 0: // all records are aligned
 		return corrupt("the record that ends here has a damaged length")
@@ -122,8 +122,8 @@ func (r *reader) lengthDamaged() (bool, error) {
 		return false, nil
 	}
 
-	// Read the record by the size in its own head, without the length field. It is complete if it
-	// has data and the checksum of that data is right.
+	// Read the record by the size in its own head, without the length field. The checksum covers
+	// only the data, so it cannot show that a record without data is complete.
 	h, ok, err := r.headAt(r.offset + frameSize)
 	if err != nil {
 		return false, err
@@ -327,9 +327,9 @@ type syncTracker struct {
 	term, vote  uint64
 }
 
-// addRecord tells the tracker about the next record of the file. offset is the end of that record.
-// If the record begins a new append, the earlier appends have finished their syncs, so s.synced
-// advances to s.pending.
+// addRecord tells the tracker about the next record of the file, which ends at offset. If the
+// record begins a new append, the earlier appends have finished their syncs, and s.synced advances.
+// If the record makes its own append sync, s.pending advances to offset.
 func (s *syncTracker) addRecord(rec record, offset int64) {
 	// An append that has entries continues only with entries or a hard state. So after an entry,
 	// any other record begins a new append.

@@ -22,9 +22,12 @@ type logContents struct {
 	end      logEnd
 }
 
-// readNeededSegments reads the part of a log that an engine with this applied index needs. It also
-// returns the checkpoint after which the engine needs the entries. With Options.Retain, it skips
-// older segments, so that a member starts faster. A log with Options.Copied is always read whole.
+// readNeededSegments reads a log for an engine with this applied index. It also returns the
+// checkpoint after which the engine needs the entries. It fails if both the log and the engine end
+// before opts.Reached.
+//
+// With opts.Retain, it skips old segments that the engine does not need, so that a member starts
+// faster. Without it, or with opts.Copied, it reads all segments.
 func readNeededSegments(dir string, applied uint64, opts Options) (*logContents, Checkpoint, error) {
 	all, err := listSegments(opts.Files, dir)
 	if err != nil {
@@ -415,10 +418,10 @@ func (l *LogicalLog) addEntry(index uint64, e entryPos) error {
 	case isFirstRecord || replacesAll || isDetachedFirstEntry:
 		l.first, l.entries, l.baseTerm, l.baseKnown = index, nil, 0, false
 	case index > l.last+1:
-		// The entry leaves a gap after l.last. Only old versions of Dolmen have written valid logs
-		// with such a gap: after a checkpoint for l.last, they took replaced entries back into the
-		// log and appended after them (see LogicalLog). l.entries still has these entries above
-		// l.last, and they must reach up to the new entry.
+		// A gap after l.last is damage, with one exception. If the log ended with a checkpoint for
+		// l.last, old versions of Dolmen revived the replaced entries above it at a restart, and
+		// appended after them (see LogicalLog). l.entries still has these entries, so accept the
+		// new entry if they fill the gap.
 		isGapFilled := l.lastCheckpointed && index-l.first <= uint64(len(l.entries))
 		if !isGapFilled {
 			return fmt.Errorf("entries %d to %d are missing before it", l.last+1, index-1)
@@ -448,21 +451,21 @@ func (l *LogicalLog) setCommit(commit uint64) {
 
 // addCheckpoint adds the snapshot record m. Such a record has one of two meanings. If the log has
 // an entry with its index and term, it is a checkpoint, which only marks that entry. Otherwise it
-// is a snapshot from the leader, which replaces the whole log if it was installed. If m is not
-// committed yet, the next record shows whether it was installed.
+// is a snapshot from the leader, which replaces the whole log if it is committed. If it is not
+// committed yet, it waits in l.pendingInstall until the next record shows whether the member has
+// finished installing it.
 func (l *LogicalLog) addCheckpoint(m Checkpoint) {
 	l.checkpoints = append(l.checkpoints, m)
 	if m.Index+1 < l.first {
 		return // the log lacks the entry after m, so it cannot be read from m
 	}
 
-	// In two cases the log's entries begin right after m, and m supplies the term of the entry
-	// before them. Either m is the first record, or it is for the entry just before the oldest one
-	// and that term is still unknown.
+	// Make m the base of the log, which is the position just before the oldest entry. This applies
+	// if the log is still empty, or if m has the index of the base and the log lacks its term.
 	isFirstRecord := l.first == 0
 	givesBaseTerm := m.Index+1 == l.first && !l.baseKnown
 	if isFirstRecord || givesBaseTerm {
-		l.dropUpTo(m) // Term now knows the term at m.Index
+		l.dropUpTo(m) // drops no entry here, but lets Term below find m
 	}
 
 	// An earlier snapshot record that is still undecided does not count as installed.

@@ -184,8 +184,8 @@ func (s *segmentPipeline) offerSegment(ctx context.Context, spare spareSegment) 
 		case s.made <- spare:
 			return true
 		case previous := <-s.grown: // the log has grown, so the spare segment gets more zeros
-			// previous is the path of the segment before the one in use. Evict the byte range of it
-			// that is about to be zeroed in spare, so that the page cache does not grow.
+			// previous is the path of the segment before the one in use. Evict as many of its bytes
+			// from the page cache as the zeros will add, so that the cache does not grow.
 			files.DropCache(previous, spare.zeroed, zeroBytes)
 			if err := spare.writeZeros(s.bytes); err != nil {
 				// A failed write makes the segment unusable, so another one replaces it. The error

@@ -322,9 +322,9 @@ func (l *Log) Committed() uint64 { return l.committed.Load() }
 // commit index, wherever a crash cuts off the log. It returns the entries that it has not written.
 // The caller appends them, together with hs.
 //
-// In front of each change in ents, it writes the preceding entries and a hard state that commits as
-// many of them as hs does. That includes the previous change, because raft proposes a change only
-// after it has applied the previous one.
+// Before each change in ents, it writes the preceding entries and a hard state with the commit
+// index of hs, capped at the last entry before the change. This hard state commits the previous
+// change, because raft proposes a change only after it has applied the previous one.
 //
 // With two changes above the commit index, a member would restart with a configuration that is two
 // changes old. The member could still campaign, because raft prevents a campaign only if a change

@@ -22,8 +22,8 @@ type eventDelay struct {
 }
 
 // joinResponses merges neighbouring responses into one if they belong to the same watch and both
-// have events. It overwrites the given slice with the result. If any response has events,
-// joinResponses also marks a pause as due.
+// have events. It overwrites the given slice with the result. If any response has events, it sets
+// isPauseDue, so that the stream pauses after sending them. Without DelayEvents, it does nothing.
 //
 // It does not join responses that must read previous values from the history. The limits of the
 // queue do not count these values, so the joined response could become very large.

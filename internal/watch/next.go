@@ -299,10 +299,10 @@ func (s *Stream) nextLaggard() *watcher {
 	return s.mu.laggards[0]
 }
 
-// catchUp reads the next response of w, the first laggard, from the ring or the history, and
-// advances w beyond it. The response begins at revision from, and is limited in size. Therefore a
-// watch may need several calls to catch up. If revision from is compacted, catchUp ends the watch,
-// and the response tells the client so.
+// catchUp returns the next response for w, a watcher that has fallen behind, and advances w past
+// its events. w must be the first of s.mu.laggards. The response begins at revision from, and is
+// limited in size, so a watcher may need several calls to catch up. If revision from is compacted,
+// catchUp ends the watch, and the response tells the client so.
 //
 // ok is false if there is no response to send, for example because the revisions that were read
 // have no events for the watch.
@@ -437,8 +437,8 @@ func (s *Stream) advanceLaggard(w *watcher, next, current int64, hasResponse boo
 
 	s.mu.laggards = s.mu.laggards[1:] // w is the first laggard
 
-	// The hub gives a live watcher no revision that it has already dispatched or is reading from
-	// the history. So the watcher must catch up beyond these revisions, and beyond current.
+	// If the watcher became live now, it would miss the revisions that the hub has dispatched or is
+	// reading from the history. So it keeps catching up until it is past these and past current.
 	isBehind := next <= max(s.hub.mu.dispatched, s.hub.mu.readingUpTo, current)
 	if isBehind {
 		s.mu.laggards = append(s.mu.laggards, w)
@@ -466,8 +466,8 @@ func (s *Stream) endCompacted(w *watcher, rev int64) (r Response, ok bool) {
 		return Response{}, false
 	}
 
-	// s.mu.unsynced is not decremented: until the client cancels the watch, the stream answers no
-	// progress requests.
+	// The watcher stops catching up, but still counts in s.mu.unsynced. So the stream answers no
+	// progress requests until the client cancels the watch.
 	s.mu.laggards = s.mu.laggards[1:] // w is the first laggard
 	s.hub.stats.catchingUp.Add(-1)
 	s.hub.stats.watchers.Add(-1)

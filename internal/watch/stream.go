@@ -163,8 +163,8 @@ func (h *Hub) NewStream() *Stream { return h.NewLimitedStream(nil) }
 
 // NewLimitedStream opens a stream with a Limiter, which may be nil. The caller must close it.
 func (h *Hub) NewLimitedStream(limiter Limiter) *Stream {
-	// Lengthen the interval by up to 10 %, so that streams that are opened together send their
-	// progress notifications at different times. The jitter needs no random numbers: the fractional
+	// Lengthen the interval of progress notifications by up to 10 %, so that streams that are
+	// opened together send them at different times. This needs no random numbers: the fractional
 	// parts of multiples of the golden ratio are spread evenly between 0 and 1.
 	_, jitter := math.Modf(float64(h.streams.Add(1)) * math.Phi)
 	interval := h.opts.ProgressInterval
@@ -179,7 +179,7 @@ func (h *Hub) NewLimitedStream(limiter Limiter) *Stream {
 		done:     make(chan struct{}),
 	}
 
-	// The goroutine that calls Next holds sendMu from the start, and unlocks it only to sleep.
+	// Lock sendMu on behalf of the goroutine that will call Next. Next unlocks it only to sleep.
 	s.sendMu.Lock()
 
 	s.mu.watchers = make(map[int64]*watcher)
@@ -498,8 +498,8 @@ func (s *Stream) Close() {
 	}
 	s.mu.Unlock()
 
-	// Hub.mu precedes Stream.mu in the lock order, so Stream.mu was released above. The hub can
-	// dispatch between two chunks.
+	// Removing a watcher needs Hub.mu, which must be locked before Stream.mu. Remove the watchers
+	// in chunks, so that a stream with many of them does not block the hub for long.
 	for chunk := range slices.Chunk(watchers, closeChunk) {
 		s.hub.mu.Lock()
 		s.mu.Lock()

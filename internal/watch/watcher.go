@@ -110,7 +110,7 @@ func (c *collector) add(e *Event) bool {
 		return true
 	}
 
-	// The limits are checked only at the first event of a revision.
+	// Check the limits only when a new revision begins, so that a revision is never divided.
 	if e.Main != c.rev {
 		if c.revisionsLeft == 0 || c.bytesLeft <= 0 {
 			c.nextRevision = e.Main
@@ -131,8 +131,9 @@ func (c *collector) add(e *Event) bool {
 	}
 	c.events = append(c.events, *e)
 	if e.Main <= c.compacted {
-		// The compaction has removed the previous value. The ring may still have it, but other
-		// members may not, and all must send the same response.
+		// The previous value is older than the compacted revision, so the compaction removes it.
+		// This member's ring buffer of events may still have it. Omit it anyway, so that all
+		// members send the same response.
 		last := &c.events[len(c.events)-1]
 		last.Prev, last.PrevRef = nil, KVRef{}
 	}

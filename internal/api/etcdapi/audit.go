@@ -334,8 +334,9 @@ func (s *Services) AuditPromotion(ctx context.Context, by auth.ForwardedCaller, 
 	return s.auditPeerRequest(ctx, promoteMethod, &pb.MemberPromoteRequest{ID: id}, user, promote)
 }
 
-// auditPeerRequest calls run, which executes the request req of another machine, and writes its
-// audit line in the name of user. An error of run takes precedence over one of the audit log.
+// auditPeerRequest calls run, which executes the request req of another machine. If a rule selects
+// req, it writes an audit line in the name of user. An error of run takes precedence over one of
+// the audit log.
 func (s *Services) auditPeerRequest(ctx context.Context, method string, req any, user string, run func() error) error {
 	line, err := s.beginLine(ctx, method, req)
 	if err != nil {

@@ -30,7 +30,7 @@ func auditOperations(buffer []audit.Operation, req any) []audit.Operation {
 		}
 	}
 
-	// Reads are logged only at the level All.
+	// Any other request counts as a read, and reads are logged only at the level All.
 	return append(buffer[:0], audit.Operation{Level: audit.All})
 }
 
@@ -73,9 +73,9 @@ func (a *txnAudit) addTxn(t *pb.TxnRequest, res *state.TxnResponse, mark, inFail
 	a.addBranch(t.GetFailure(), res, res != nil && !res.Succeeded, true)
 }
 
-// addBranch adds ops, the success or the failure branch of a transaction, to a.ops. executed says
-// that this branch has run. res is the result of that transaction, and is used only if executed is
-// true. inFailure says that the branch is a failure branch, or is nested in one.
+// addBranch adds ops, the success or the failure branch of a transaction, to a.ops. If the branch
+// has run, executed is true and res is the transaction's result. inFailure says that the operations
+// are inside a failure branch, at any level of nesting.
 func (a *txnAudit) addBranch(ops []*pb.RequestOp, res *state.TxnResponse, executed, inFailure bool) {
 	mark := a.failureMark(executed, inFailure) // the InFailureBranch of all operations of the branch
 	for i, op := range ops {
@@ -135,8 +135,8 @@ func keyOperation(req any) (op audit.Operation, ok bool) {
 		return audit.Operation{Level: audit.Write, Kind: "delete", Key: r.GetKey(), End: r.GetRangeEnd()}, true
 	case *pb.SnapshotRequest:
 		// A snapshot contains the users, so it has the level Auth. It also contains all keys, so
-		// the rules for all prefixes apply to it. From and To give the rules that range without
-		// showing it in the log line. In etcd's notation, a zero byte as both bounds is all keys.
+		// the audit rules of every prefix apply to it. Two zero bytes are etcd's range of all keys.
+		// Unlike Key and End, From and To do not appear in the log line.
 		return audit.Operation{Level: audit.Auth, From: []byte{0}, To: []byte{0}}, true
 	case *pb.CompactionRequest:
 		return audit.Operation{Level: audit.Write, Compact: r.GetRevision()}, true

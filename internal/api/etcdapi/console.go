@@ -35,8 +35,8 @@ func certificateName(c rpc.CallMetadata) (name string, found bool) {
 		return "", false
 	}
 
-	// Only requests from ConsoleAddr may name a certificate in their metadata. The address is
-	// compared by its texts: grpc-go wraps addresses, so a type assertion would not recognize it.
+	// Both the console's requests and forwarded ones come from ConsoleAddr. Compare the address as
+	// text: grpc-go wraps addresses, so a type assertion would not recognize it.
 	isConsole := p.Addr != nil && p.Addr.Network() == ConsoleAddr.Network() && p.Addr.String() == ConsoleAddr.String()
 	if isConsole {
 		name, _ = url.QueryUnescape(c.LastField(metadataCertificate)) // empty after an error

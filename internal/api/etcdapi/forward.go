@@ -166,7 +166,8 @@ func (s *Services) identifyElsewhere(ctx context.Context, users *auth.View) (aut
 }
 
 // forwardUnary is a grpc.UnaryServerInterceptor that forwards the calls that this member cannot
-// serve. If no other member accepts such a call, this member handles it itself.
+// serve. If no other member accepts such a call, this member handles it itself. Health checks and
+// the methods that isForwardable excludes are never forwarded.
 func (s *Services) forwardUnary(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
@@ -176,8 +177,8 @@ func (s *Services) forwardUnary(
 	}
 
 	// A health check asks about this member, so another one must not answer it. A serializable
-	// check is answered from the local data. A linearizable one fails, because a member that
-	// forwards calls is not healthy. Its read is still made, because that error names the cause.
+	// check reads the local data. A linearizable one always fails, because a member that forwards
+	// calls is not healthy. The handler runs anyway, because its error may name the cause.
 	if isHealthCheck(req) {
 		if wantsLocalData {
 			return handler(ctx, req)
@@ -286,8 +287,8 @@ func (s *Services) describeCall(ctx context.Context, method string, req proto.Me
 	}
 	call := &request.ForwardedCall{Method: method, Message: message, MayWait: mayWait(req), Audited: s.isAudited(req)}
 	if isLocalRead(req) {
-		// This member may have forwarded responses that are newer than its own data, and the client
-		// must not get older data now. So the other member must first apply the log that far.
+		// This is a serializable read. It must not return older data than the client has already
+		// seen in forwarded responses, so the other member must first apply the log that far.
 		call.MinIndex = max(s.options.Forwarder.MissingIndex(), lowestMinIndex)
 	}
 
@@ -298,8 +299,8 @@ func (s *Services) describeCall(ctx context.Context, method string, req proto.Me
 		call.IsSecret = s.mayUseTLS(c.Peer())
 	}
 
-	// The certificate is always sent, for the audit log. It can identify the user only if the
-	// client has sent no token.
+	// The name in the client's certificate is always sent, for the audit log. It can identify the
+	// user only if the client has sent no token.
 	call.Certificate = auditedCertificate(c)
 	if token, given := tokenOf(c); given {
 		call.Token = append([]byte{}, token...) // an empty token is invalid, and differs from none
@@ -339,9 +340,9 @@ func (s *Services) reportUnknownOutcome(ctx context.Context, method string, req 
 	return outcome
 }
 
-// adoptResponse returns the response of another member with the ID of this member in its header.
-// Clients use that ID to tell which member is behind an endpoint. The argument memory holds the
-// reservation for message, and the result takes it over.
+// adoptResponse returns message, the encoded response of another member, with the ID of this member
+// in its header. Clients use that ID to tell which member is behind an endpoint. The result takes
+// over memory, which holds the reservation for message.
 func (s *Services) adoptResponse(message []byte, memory reservationHolder) (*encodedResponse, error) {
 	// The header is the first field, if there is one. Only it is decoded and replaced.
 	field, wireType, tagSize := protowire.ConsumeTag(message)

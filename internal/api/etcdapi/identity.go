@@ -183,10 +183,11 @@ func (s *Services) adminCaller(ctx context.Context) (auth.Identity, error) {
 	return who, err
 }
 
-// freshCaller is like caller, but stricter about the signed token (JWT) of an administrator. It
-// returns auth.ErrOldRevision if the token's auth revision is higher than the cluster's, or if
-// auth.View.CheckToken finds the token outdated, for example after a change of the password. In
-// contrast, etcd accepts the token after such a change until the token expires.
+// freshCaller returns the user that has sent a request, and the current users and roles. Unlike
+// Services.caller, it refuses an outdated signed token (JWT) of an administrator, with
+// auth.ErrOldRevision. A token is outdated if its auth revision is higher than the cluster's, or if
+// it fails auth.View.CheckToken, for example after a change of the password. After such a change,
+// etcd accepts the token for administration until it expires.
 //
 // Requests about users and roles, and those that need an administrator, use freshCaller.
 func (s *Services) freshCaller(ctx context.Context) (auth.Identity, *auth.View, error) {

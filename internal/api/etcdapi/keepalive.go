@@ -149,21 +149,21 @@ func (k *keepAliveStream) answerUntilEnd() (err error) {
 	ctx := k.stream.Context()
 
 	// Each iteration hands the results of the previous one to takeDue, which records them in the
-	// queue: renewed has the leases that answer has tried to renew, and ttls the result for each.
-	var renewed []lease.KeepAlive
+	// queue: tried has the leases that answer has tried to renew, and ttls the result for each.
+	var tried []lease.KeepAlive
 	var ttls []int64
 
 	for {
-		due, wait, receiveErr := k.takeDue(renewed, ttls)
+		due, wait, receiveErr := k.takeDue(tried, ttls)
 		if receiveErr != nil {
 			k.metrics.countFailure(ctx, receiving, apiLease, receiveErr)
 			return receiveErr
 		}
 
 		if len(due) > 0 {
-			renewed, ttls, err = k.answer(ctx, due)
+			tried, ttls, err = k.answer(ctx, due)
 		} else {
-			renewed, ttls = nil, nil // takeDue must not record them again
+			tried, ttls = nil, nil // takeDue must not record them again
 			err = k.await(ctx, wait)
 		}
 		if err != nil {
@@ -193,18 +193,18 @@ func (k *keepAliveStream) await(ctx context.Context, wait time.Duration) error {
 }
 
 // takeDue takes the leases that are due to be renewed out of the queue. Before that, it records the
-// results of the previous renewals in the queue: ttls[i] is the result for renewed[i].
+// results of the previous renewal attempts in the queue: ttls[i] is the result for tried[i].
 //
 // If no lease is due, wait is the time until one is, or lease.NothingWaits if the queue is empty.
 // receiveErr is the error with which receiving from the client has ended. It stays nil until the
 // queue is empty, so that the queued keep-alives are still answered.
 func (k *keepAliveStream) takeDue(
-	renewed []lease.KeepAlive, ttls []int64,
+	tried []lease.KeepAlive, ttls []int64,
 ) (due []lease.KeepAlive, wait time.Duration, receiveErr error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	now := time.Now()
-	k.recordRenewals(renewed, ttls, now)
+	k.recordRenewals(tried, ttls, now)
 
 	// Take calls the function to ask how long the client's rate limit delays a keep-alive.
 	isThrottled := false // the limit has delayed a keep-alive in this call
@@ -235,15 +235,15 @@ func (k *keepAliveStream) recordThrottling(isThrottled bool) {
 }
 
 // recordRenewals records the results of renewals in the queue. ttls has a result for each lease in
-// renewed. A lease that could not be renewed yet is queued again. The caller must hold k.mu.
-func (k *keepAliveStream) recordRenewals(renewed []lease.KeepAlive, ttls []int64, now time.Time) {
+// tried. A lease that could not be renewed yet is queued again. The caller must hold k.mu.
+func (k *keepAliveStream) recordRenewals(tried []lease.KeepAlive, ttls []int64, now time.Time) {
 	for i, ttl := range ttls {
 		if ttl == lease.RenewLater {
-			k.mu.waiting.Retry(renewed[i], now.Add(lease.RenewalRetry), now)
+			k.mu.waiting.Retry(tried[i], now.Add(lease.RenewalRetry), now)
 			continue
 		}
 		hasRateLimit := k.maxMessages() > 0
-		k.mu.waiting.Renewed(renewed[i].ID, time.Duration(ttl)*time.Second, now, hasRateLimit)
+		k.mu.waiting.Renewed(tried[i].ID, time.Duration(ttl)*time.Second, now, hasRateLimit)
 	}
 }
 
@@ -262,15 +262,15 @@ func (k *keepAliveStream) countMessage(now time.Time) time.Duration {
 	return k.options.Clients.Messages.AllowOrDelay(k.client, now, maxRate)
 }
 
-// answer renews the leases in due together, and answers their keep-alives. ttls[i] is the TTL of
-// renewed[i], or lease.RenewLater if that lease cannot be renewed yet. Its keep-alives then stay
-// unanswered, and the caller must queue them again.
+// answer renews the leases in due together, and answers their keep-alives. It returns the leases
+// that it has tried to renew. ttls[i] is the TTL of tried[i], or lease.RenewLater if that lease
+// cannot be renewed yet. Its keep-alives then stay unanswered, and the caller must requeue them.
 //
 // If a keep-alive is refused, answer still answers those before it. It then returns an error, with
 // which the stream ends.
 func (k *keepAliveStream) answer(
 	ctx context.Context, due []lease.KeepAlive,
-) (renewed []lease.KeepAlive, ttls []int64, err error) {
+) (tried []lease.KeepAlive, ttls []int64, err error) {
 	// If this member does not know the client's token, another member checks and renews the leases.
 	// If no other member accepts the call, this member continues below.
 	if k.lacksLogin(ctx) {
@@ -333,7 +333,7 @@ func (k *keepAliveStream) forwardAll(ctx context.Context, due []lease.KeepAlive)
 			return nil, err
 		}
 
-		// The response is decoded for its TTL. The encoded one is then no longer needed.
+		// Decode the response to learn its TTL, and release the memory reserved for its bytes.
 		renewed := &pb.LeaseKeepAliveResponse{}
 		err = proto.Unmarshal(res.AppendTo(nil), renewed)
 		res.reservation.Release()

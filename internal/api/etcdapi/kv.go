@@ -188,8 +188,9 @@ func checkDelete(r *pb.DeleteRangeRequest) error {
 	return nil
 }
 
-// checkTxn returns an error if a transaction is invalid whatever the data is. Errors:
-// request.ErrWouldBlock if the check would take long, or etcd's error for the client.
+// checkTxn returns etcd's error for the client if a transaction is invalid whatever the data is. It
+// returns request.ErrWouldBlock if ctx forbids blocking and a branch needs the slow search for
+// conflicting writes.
 func (s *Services) checkTxn(ctx context.Context, r *pb.TxnRequest) error {
 	if err := checkOperations(r, s.options.Live.Load().MaxTxnOps); err != nil {
 		return err
@@ -277,8 +278,8 @@ func (w *writeSet) addPut(key string, mayRepeat map[string]struct{}) error {
 
 // checkConflicts returns the keys that the operations of a branch put, and the ranges that they
 // delete, including those of nested transactions. It returns an error if a key could be put twice,
-// or both put and deleted. It uses etcd's interval tree, so it misses the same conflicts as etcd,
-// for example with a delete up to the end of the key space.
+// or both put and deleted. It follows etcd's algorithm and so misses the same conflicts, such as a
+// put inside a delete that reaches to the end of the key space.
 func checkConflicts(ops []*pb.RequestOp) (*writeSet, error) {
 	writes := &writeSet{puts: map[string]struct{}{}, deletes: adt.NewIntervalTree()}
 
@@ -316,9 +317,10 @@ func checkConflicts(ops []*pb.RequestOp) (*writeSet, error) {
 	return writes, nil
 }
 
-// addTxn adds the writes of a nested transaction. It returns an error if a key could be written
-// twice. Both branches of the transaction may put the same key, because only one of them will be
-// executed.
+// addTxn adds the writes of a nested transaction. It returns an error if a branch has a conflict
+// within itself, or puts a key that w already puts or deletes. The two branches do not conflict
+// with each other, because only one is executed. Their deletes are not checked against earlier puts
+// in w.
 func (w *writeSet) addTxn(t *pb.TxnRequest) error {
 	success, err := checkConflicts(t.GetSuccess())
 	if err != nil {

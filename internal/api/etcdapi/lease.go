@@ -232,7 +232,7 @@ func (o *LeaseOwners) LeaseCount() int { return o.state.Leases().Len() }
 
 // SetOwner records a client as the owner of a lease that is about to be granted. ok is false if the
 // client already has maxLeases leases; 0 means no limit. The caller must call undo if the lease is
-// not granted after all. A lease that already has an owner keeps it.
+// not granted after all. If the lease already has an owner, nothing changes and ok is true.
 func (o *LeaseOwners) SetOwner(id int64, client string, maxLeases int) (undo func(), ok bool) {
 	o.mu.Lock()
 	defer o.mu.Unlock()

@@ -245,10 +245,9 @@ func (s maintenanceServer) Downgrade(ctx context.Context, r *pb.DowngradeRequest
 	return &pb.DowngradeResponse{Header: s.responseHeader(rev), Version: version.Cluster(versionBefore)}, nil
 }
 
-// downgradeTarget returns the version that the client has requested as a cluster version, for
-// example "3.6.0" for "3.6". It returns an error if the cluster cannot be downgraded to this
-// version. knownVersion is the cluster version that this member knew when the request began, "" if
-// it knew none yet.
+// downgradeTarget checks that the cluster can be downgraded to the requested version now. It
+// returns that version in its full form, for example "3.6.0" for "3.6". knownVersion is the cluster
+// version that this member knew when the request began, "" if it knew none yet.
 func (s maintenanceServer) downgradeTarget(ctx context.Context, knownVersion, requested string) (string, error) {
 	target, err := membership.ParseClusterVersion(requested)
 	if err != nil {

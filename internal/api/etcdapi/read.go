@@ -140,7 +140,7 @@ func (s *Services) tryRange(c rpc.NonBlockingCall) bool {
 		answer, err = s.readRange(c.Call, &r, v)
 	}
 
-	// The last argument describes the call for the log of slow requests. A nil answer can do that.
+	// answer is passed twice: it also describes the call for the slow-request log, even if nil.
 	return s.respondRange(c, answer, err, answer)
 }
 

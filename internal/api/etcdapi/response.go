@@ -277,11 +277,13 @@ func (s *Services) newMemoryCheck(ctx context.Context, inParts bool) *memoryChec
 	return &memoryCheck{ctx: ctx, copies: rpc.ResponseCopies(ctx, inParts), freeMemory: s.options.FreeMemory}
 }
 
-// check returns an error if the process has too little memory for a response of the given size. It
-// first measures the free memory. If that is too little, it measures once more after a garbage
-// collection, which takes time. If the request ends meanwhile, check returns the context's error.
+// check returns an error if the process has too little memory for m.copies copies of a response of
+// the given size. It first measures the free memory. If that is too little, it measures once more
+// after a garbage collection, which takes time. If the request ends meanwhile, check returns the
+// context's error.
 //
-// check is called again while the response grows. Each of the two measurements is made only once.
+// The caller repeats check as the response grows. Later calls reuse the measurements, so a response
+// causes at most one garbage collection.
 func (m *memoryCheck) check(bytes int64) error {
 	needed := m.copies * bytes
 	if needed <= m.spareBytes { // an earlier measurement has found enough
@@ -476,7 +478,7 @@ func countReturned(t *pb.TxnRequest) int {
 	return max(countReturnedBy(t.GetSuccess()), countReturnedBy(t.GetFailure()))
 }
 
-// countReturnedBy estimates how many key-values the operations of one branch can return. A range of
+// countReturnedBy estimates how many key-values one branch of a transaction can return. A range of
 // several keys counts as 2, because the caller only needs to know whether the sum is more than 1.
 func countReturnedBy(ops []*pb.RequestOp) (n int) {
 	for _, op := range ops {

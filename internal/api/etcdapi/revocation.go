@@ -92,10 +92,10 @@ func (g *watchGuard) recordWatch(user streamUser, users *auth.View) {
 	g.isStale = g.isStale || g.checked != users
 }
 
-// hasLostAccess returns the user of the stream, and whether the stream must end. It must end if its
-// user was deleted or, with isStrict, may no longer read the range of one of its watches.
-// currentUsers returns the present users and roles. The returned name is meaningful only if lost is
-// true.
+// hasLostAccess reports whether the stream must end, and if so returns the name of its user. It
+// must end if the user was deleted or, with isStrict, may no longer read the range of one of its
+// watches. No stream loses access while authentication is off. currentUsers returns the present
+// users and roles.
 func (g *watchGuard) hasLostAccess(currentUsers func() *auth.View, isStrict bool) (user string, lost bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -23,8 +23,8 @@ const (
 	Administrator
 )
 
-// StandingOf identifies the sender of a request for the status page by a password, a token or a
-// certificate. ctx must have the peer of the request.
+// StandingOf returns which parts of the status page the sender of r may see. It identifies the
+// sender by a password, a token or a certificate. ctx must have the peer of the request.
 //
 // A password is verified against this member's users, without a login. So it works without a quorum
 // and adds nothing to the raft log. The limits on passwords apply. The audit log records a request
@@ -42,7 +42,7 @@ func (s *Services) StandingOf(ctx context.Context, r *http.Request) Standing {
 		err = s.verifyPassword(ctx, r.URL.Path, users, name, password)
 	} else {
 		// freshCaller identifies the sender like the caller of a gRPC method, so the token goes
-		// into the metadata. It also returns the users by which it has done so, which may be newer.
+		// into the metadata. It may consult a newer version of users, which then replaces ours.
 		if token := strings.TrimPrefix(r.Header.Get("Authorization"), bearer); token != "" {
 			ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(rpctypes.TokenFieldNameGRPC, token))
 		}

@@ -142,8 +142,8 @@ func (s watchServer) handleRequest(ctx context.Context, guard *watchGuard, req *
 }
 
 // createWatch adds a watch if the caller may read its range. Otherwise the client gets a response
-// that refuses the watch. createWatch returns an error only if the stream must end, because the hub
-// is closed or the audit log cannot be written.
+// that refuses the watch. createWatch returns an error only if the stream must end: it is closed,
+// ctx has ended, or the audit log cannot be written.
 func (s watchServer) createWatch(ctx context.Context, guard *watchGuard, r *pb.WatchCreateRequest) error {
 	var who auth.Identity
 	var users *auth.View
@@ -320,8 +320,8 @@ func (s watchServer) chooseDelivery(
 	}
 
 	// If the transport can send without blocking, let the hub send responses itself while
-	// sendResponses is idle. That saves waking this goroutine. trySend collects these responses in
-	// s.sentEvents, and the hub flushes them by calling s.sentEvents.Send.
+	// sendResponses is idle. That saves waking the goroutine of sendResponses. trySend collects
+	// these responses in s.sentEvents, and the hub flushes them by calling s.sentEvents.Send.
 	if try := rpc.TrySender(call); try != nil {
 		stream.SetTrySend(func(next watch.Response) bool { return s.trySend(try, m, next) }, s.sentEvents.Send)
 	}

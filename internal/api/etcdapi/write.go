@@ -40,9 +40,9 @@ type write struct {
 	undoAdmitLease func()
 }
 
-// prepare runs every check that precedes the proposal of a write, in etcd's order, and sets the
-// caller's name in the request. New checks of writes belong here. Errors: request.ErrWouldBlock, or
-// the error for the client.
+// prepare runs every check that precedes the proposal of a write, in etcd's order. It also puts the
+// user and the auth revision into the request's header. New checks of writes belong here. Errors:
+// request.ErrWouldBlock, or the error for the client.
 func (w *write) prepare(ctx context.Context) error {
 	// Space is checked first, as in etcd: if the request is invalid as well, the client gets
 	// ErrNoSpace.
@@ -114,10 +114,11 @@ func grantBody(r *pb.LeaseGrantRequest) request.Body {
 
 // reserveResponse reserves memory for the key-values that the write returns, estimated from the
 // current data. This must happen before the proposal, because a write in the log cannot be refused
-// any more. If the caller lacks a permission, nothing is reserved: the write is rejected when it is
-// applied.
+// any more. If the user lacks a permission, nothing is reserved: the write is rejected when it is
+// applied. It returns request.ErrWouldBlock if it needs an estimate and ctx forbids blocking.
 func (w *write) reserveResponse(ctx context.Context, who auth.Identity) error {
-	// A single key-value is no longer than a request, and needs no reservation.
+	// A write that returns at most one key-value needs no reservation, because the size limit of
+	// requests bounds that key-value. A nil txn means such a write too.
 	txn := w.txnForEstimate()
 	if txn == nil || countReturned(txn) <= 1 {
 		return nil

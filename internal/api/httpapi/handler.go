@@ -126,15 +126,16 @@ func New(cfg Config) (*Handlers, error) {
 	return &Handlers{Client: newAccessControl(cfg, client), Metrics: metricsURLs, Peer: peer}, nil
 }
 
-// newClientMux returns the routes of the client URLs, without access control. metrics is the
-// handler that serves all metrics of the gatherer all.
-func newClientMux(cfg Config, healthChecks *health, all mergedGatherer, metrics http.Handler) *Mux {
+// newClientMux returns the routes of the client URLs. The caller must wrap them with
+// newAccessControl. /metrics serves the metrics of gatherer: through metricsHandler, or through a
+// handler of cfg.Prefixes if that is set.
+func newClientMux(cfg Config, healthChecks *health, gatherer mergedGatherer, metricsHandler http.Handler) *Mux {
 	client := &Mux{}
 	if cfg.Prefixes != nil {
 		// This also registers /metrics, with a handler that can hide the names of the prefixes.
-		cfg.Prefixes.installHandlers(client, cfg, all)
+		cfg.Prefixes.installHandlers(client, cfg, gatherer)
 	} else {
-		client.Handle("/metrics", metrics)
+		client.Handle("/metrics", metricsHandler)
 	}
 	healthChecks.installHandlers(client)
 	client.Handle("/version", onlyGET(serveVersion(cfg)))

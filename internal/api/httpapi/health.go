@@ -154,7 +154,7 @@ func (h *health) unhealthyReason(r *http.Request) string {
 	}
 
 	// A failed liveness probe restarts the member, which is no cure for a missing leader or a
-	// failed check. So with serializable, the checks run but their errors are ignored.
+	// failed check. So with serializable, both are ignored.
 	serializable := query.Get("serializable") == "true"
 	if !serializable && !h.cfg.HasLeader() {
 		return "RAFT NO LEADER"
@@ -252,9 +252,9 @@ func (h *health) writeResult(w http.ResponseWriter, r *http.Request, text string
 	_, _ = fmt.Fprint(w, text, "ok\n") // it fails only if the client has gone
 }
 
-// runChecks runs the checks and records the results in metrics, with the label kind: "livez" or
-// "readyz". text has a line for each check, or with quiet only for those that have failed. ok says
-// whether all checks have passed.
+// runChecks runs the checks and records the results in metrics. kind, "livez" or "readyz", is the
+// value of their label "type". text has a line for each check, or with quiet only for those that
+// have failed. ok says whether all checks have passed.
 func (h *health) runChecks(ctx context.Context, kind string, checks []Check, quiet bool) (text string, ok bool) {
 	var lines strings.Builder
 	ok = true

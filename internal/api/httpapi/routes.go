@@ -200,8 +200,8 @@ type RevisionWriter struct {
 	history.Writer
 }
 
-// serveWriters returns the handler of WritersPath. The response has a RevisionWriter for each query
-// parameter "of".
+// serveWriters returns the handler that tells which users have written the given revisions. Each
+// query parameter "of" is a revision, and gets one RevisionWriter in the response.
 func serveWriters(cfg Config) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		// The parser also accepts times, including the word "now", and gives them the revision 0.

@@ -137,8 +137,9 @@ func (k *waitingKeys) isRetained(entry *waitingKey, revision int64) bool {
 // caller owns it now, or notOwned if the call has failed.
 //
 // The last call to end runs remove if this member has created the key and no caller owns it. remove
-// must delete the key from the store only if it still has the given create revision and its version
-// equals writes. Otherwise a call on another member may need the key.
+// gets the key's create revision, and the number of times that this member has written the key. It
+// must delete the key from the store only if the key's create revision and version equal these.
+// Otherwise a call on another member may need the key.
 func (k *waitingKeys) endCall(key string, entry *waitingKey, ownedRevision int64, remove func(revision, writes int64)) {
 	if mustRemove := k.dropCall(key, entry, ownedRevision); !mustRemove {
 		return
@@ -163,6 +164,8 @@ func (k *waitingKeys) dropCall(key string, entry *waitingKey, ownedRevision int6
 	k.mu.Lock()
 	defer k.mu.Unlock()
 
+	// Remember an owned key beyond the life of entry, so that later calls need not write the key to
+	// protect it (see retainKey).
 	if ownedRevision != notOwned {
 		if len(k.ownedRevisions) >= maxOwned { // a forgotten key only costs a later call one more write
 			clear(k.ownedRevisions)
@@ -283,15 +286,16 @@ func (s *Services) createAndWait(
 		return acquiredKey{}, err
 	}
 
-	// If the transaction has created the key, its revision is the key's create revision.
+	// Assume that the transaction has created the key. The revision of the response is then the
+	// key's create revision.
 	acquired := acquiredKey{
 		QueueKey:      lockqueue.QueueKey{Key: key, Revision: resp.Header.Revision},
 		createHeader:  resp.Header,
 		acquireHeader: resp.Header,
 	}
 
-	// An earlier call with the same name and lease has created the key. This call shares it, and so
-	// its place in the queue.
+	// If the key existed, an earlier call with the same name and lease has created it. This call
+	// then shares the key and its place in the queue.
 	if !resp.Succeeded {
 		existing := resp.Responses[ownKeyOp].GetResponseRange().Kvs[0]
 		acquired.Revision = existing.CreateRevision
@@ -391,10 +395,10 @@ func (s *Services) create(
 	}
 }
 
-// retainKey ensures that no other member removes found, a key that an earlier call has created. If
-// that call was on another member and its caller gives up, the other member would remove the key.
-// But a member removes a key only if it has made all writes of the key itself. So retainKey writes
-// the key again, unless it is protected already.
+// retainKey protects found, a key that an earlier call has created, from removal by another member.
+// A member removes a key when its callers give up, but only if it has made all writes of the key
+// itself. So retainKey writes the key once from this member. It skips the write if this member has
+// already written the key, or if a caller on this member has acquired it.
 //
 // stillExists is false if that write finds that the key was deleted.
 func (s *Services) retainKey(

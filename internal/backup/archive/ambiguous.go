@@ -84,9 +84,9 @@ func newAmbiguousError(found []finding, until Until, w when.When) *AmbiguousErro
 	return e
 }
 
-// spansToOffer returns the spans among which the user can choose: those that have the state. If
-// there are none, it returns the last span before the state, or else the first span. For a cluster
-// without any span it returns a placeholder, so that the user still sees the cluster.
+// spansToOffer returns the spans of this cluster among which the user can choose: those that have
+// the wanted state. If there are none, it returns the last span before that state, or else the
+// first span. Without any span it returns a placeholder, so that the user still sees the cluster.
 func (f *finding) spansToOffer() []span {
 	switch {
 	case len(f.fitting) > 0:
@@ -167,11 +167,11 @@ func describeTime(t time.Time, w when.When) string {
 
 // planByClocks plans a restore from an archive in which the members' clocks contradicted each
 // other. A time may then mean several states. So planByClocks plans twice: by the clock that was
-// most ahead, and by the one that was most behind. If the archive lacks the state by only one
-// clock, the nearest earlier state stands in for it.
+// most ahead, and by the one that was most behind. If the archive has the state by one clock but
+// not by the other, the other clock's plan leads to the nearest earlier state, if there is one.
 //
-// If both plans lead to the same state, planByClocks returns that plan. It returns a MissingError
-// if the archive lacks the state by both clocks, and otherwise an AmbiguousError.
+// It returns a MissingError if the archive lacks the state by both clocks. Otherwise it returns the
+// plan if both plans have the same timeline and the same Until, and an AmbiguousError if not.
 func (c *Catalog) planByClocks(until Until, choice Choice, w when.When) (*Plan, error) {
 	if until.Time.IsZero() {
 		return c.plan(until, choice, w) // a revision or an index does not depend on clocks
@@ -250,12 +250,10 @@ func (c *Catalog) planBy(clock chosenClock, until Until, choice Choice, w when.W
 	return p, err
 }
 
-// archivedUntil translates the end of the plan from the time of one clock to the times that are
-// stored in the archive, because a replay sees only those. The result ends a replay at the same
-// entry as p.Until, and names it by a stored time or by an index.
-//
-// p must have been planned with the times of clock (see Catalog.datedBy). l is the timeline of the
-// plan, with its stored times.
+// archivedUntil converts p.Until for use in a replay. p was planned with the times that clock
+// showed (see Catalog.datedBy), but a replay sees only the times stored in the archive. The result
+// ends at the same entry as p.Until, and names it by a stored time or by an index. l is the
+// timeline of the plan, with its stored times.
 func (p *Plan) archivedUntil(l *Line, clock chosenClock) Until {
 	if p.Until.Time.IsZero() {
 		return p.Until // an index or a revision does not depend on clocks

@@ -242,10 +242,10 @@ func (l *Line) Ranges() []Range {
 	return all
 }
 
-// Gaps returns the parts of the timeline in which no state can be restored, except for the part
-// before the first full snapshot. From is the last restorable state before a gap, and To the first
-// one after it. To is zero if the gap reaches the end of the timeline. If nothing can be restored,
-// From is zero too.
+// Gaps returns the parts of the timeline that cannot be restored: those between its Ranges, and
+// any part after the last range. From is the last restorable state before a gap, and To the first
+// one after it. To is zero if the gap reaches the end of the timeline. A timeline with entries but
+// without a full snapshot is a single gap, in which From is zero too.
 func (l *Line) Gaps() []Range {
 	var gaps []Range
 	var before Position

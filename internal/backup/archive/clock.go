@@ -292,7 +292,8 @@ func (l *Line) dateBy(clock chosenClock, p Position, limits period) time.Time {
 
 	at := p.Time.Add(clock(l.Clocks[i]))
 	if i+1 < len(l.Clocks) {
-		// The entry was written before the next note, so no clock showed a later time for it.
+		// The entry was written before the next note. So its time cannot be after the latest time
+		// that any clock showed when that note was written.
 		at = earlier(at, l.Clocks[i+1].Latest)
 	}
 	if !limits.to.IsZero() { // zero means that the end of the period is unknown

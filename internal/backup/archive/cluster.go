@@ -51,9 +51,10 @@ const restoredRevision = 1e15
 
 // identifyLines returns for each timeline the ID of its cluster.
 //
-// The origin of a timeline has this ID. Early versions of Dolmen wrote no origins. Their timelines
-// belong to the same cluster if they have the same raft cluster ID. A restore changes the raft
-// cluster ID, so a restored timeline is recognised by its high revisions instead.
+// Usually the timeline's origin names the cluster, but early versions of Dolmen wrote no origins.
+// A timeline without one is grouped with those that have the same raft cluster ID. That fails after
+// a restore, which changes this ID. A restored timeline joins the cluster of the older timelines,
+// if they all belong to the same one.
 func (c *Catalog) identifyLines() []string {
 	ids := make([]string, len(c.Lines)) // "" as long as the cluster of a timeline is unknown
 	for i, l := range c.Lines {
@@ -76,10 +77,9 @@ func (c *Catalog) identifyLines() []string {
 		}
 		ids[i] = l.ID // unless it belongs to the cluster of another timeline
 
-		// l joins the cluster of the nearest assigned timeline with the same raft cluster ID. Two
-		// unknown IDs (0) count as the same. If there is no such timeline and l was restored, it
-		// joins the cluster of the older timelines, provided that they all belong to one cluster.
-		// With several clusters, nothing tells from which of them l was restored.
+		// Prefer the nearest assigned timeline with the same raft cluster ID. Two unknown IDs (0)
+		// count as the same. Otherwise, very high revisions show that l was restored, but not from
+		// which cluster. So they help only if there is a single older cluster.
 		olderClusters := slices.Compact(slices.Sorted(slices.Values(ids[:i])))
 		isRestored := len(l.Fulls) > 0 && l.Fulls[0].Revision >= restoredRevision
 		hasSameRaftID := func(k int) bool { return ids[k] != "" && c.Lines[k].raft == l.raft }
@@ -124,7 +124,7 @@ func (c *Catalog) readClusters(ctx context.Context, t Target) error {
 			continue
 		}
 
-		// One readable header is enough. Try only the newest few segments.
+		// The first readable header is enough. Try only the last readAttempts segments.
 		newest := l.Segments[max(len(l.Segments)-readAttempts, 0):]
 		for _, s := range newest {
 			h, err := ReadSegmentHeader(ctx, t, s)
@@ -234,9 +234,10 @@ type Choice struct {
 	AllowMissing bool
 }
 
-// selectLines decides where to search for a wanted state. For each cluster that choice permits, it
-// returns a finding with the timelines to search. The search itself is left to Catalog.find. at is
-// the time of the wanted state, or zero if the state is not given by a time.
+// selectLines decides in which timelines to search for a wanted state. It returns a finding for
+// each cluster that choice permits, with the timelines but no results yet. at is the time of the
+// wanted state, or zero if the state is not given by a time. at matters only with choice.Current,
+// which also overrides choice.Line.
 func (c *Catalog) selectLines(choice Choice, at time.Time) ([]finding, error) {
 	clusters, err := FindClusters(c.Clusters(), choice.Cluster)
 	if err != nil {
@@ -372,17 +373,17 @@ func (l *Line) findShared(s Segment) uint64 {
 		return 0 // s begins only after the last entry of l
 	}
 
-	// s has an entry at l's last index, but the name of s has no checksum for that entry. Instead,
-	// the two entries count as equal if they have the same raft cluster ID and term. The caller
-	// compares the IDs, but its comparison proves nothing if both are unknown (0).
+	// s has an entry at l's last index, but the name of s describes only the last entry of s. So
+	// the entry counts as shared if both timelines have the same raft cluster ID, and s ends in the
+	// same term as l. The caller compares the IDs, which proves nothing if both are unknown (0).
 	if isRaftIDUnknown := l.raft == 0; isRaftIDUnknown {
 		return 0
 	}
 
-	// s can have a later term for two reasons. A wrong clock may have dated the end of l in the
-	// future, so that a new leader continued the same log in a new timeline. Then l ends at a later
-	// time than s, and the entry is shared. Or the term comes from --force-new-cluster, whose log
-	// need not have the last entry of l.
+	// If s has a later term, the times decide. If l ends at a later time than s, a wrong clock has
+	// dated it in the future. A new leader has then continued the same log in a new timeline, so
+	// the entry is shared. Otherwise the term may come from --force-new-cluster, whose log need not
+	// have the last entry of l.
 	followsWrongClock := last.Term < s.Term && last.Time.After(s.Time)
 	if last.Term == s.Term || followsWrongClock {
 		return last.Index
@@ -434,24 +435,24 @@ func (f *finding) joinSpans() {
 	}
 }
 
-// Expired returns the names of the objects that retention removes. Every state of the period keep
-// stays restorable. The period ends at until, or at the newest archived time if that is earlier: so
-// nothing expires while nothing is archived. If keep is 0, nothing expires.
+// Expired returns the names of the objects that retention removes. All states in the retention
+// period stay restorable. The period has the length keep. It ends at until, or at the time of the
+// newest restorable state if that is earlier. So the period does not move on while the backup is
+// stalled. If keep is 0, nothing expires.
 //
 // Some objects stay longer:
 //   - the newest state that can be restored, and everything after it
-//   - the last state of a timeline, until the next timeline is older than keep
-//   - the newest segment of a timeline, also until the next timeline is older than keep, because
-//     members recognise their archive by this segment
+//   - the last state and the newest segment of a timeline, until a later timeline is older than
+//     keep. Members recognise their archive by this segment.
 //
 // current is the timeline that the calling member writes, or empty. If it is given, only this
 // timeline and those that have led to it expire. An older timeline that was still written after the
-// next one began is spared, and so are those before it. It may belong to a cluster that still runs,
-// such as the original of a copied cluster.
+// next one began may belong to a cluster that still runs, such as the original of a copied cluster.
+// So it is spared, together with those before it.
 //
-// until must be no later than the present, because a clock that was ahead may have dated entries in
-// the future. Where the clocks disagreed, an object's age is taken from the clock that was most
-// ahead, so that no object expires too early.
+// A clock that was ahead may have dated the newest state in the future. The period must not
+// end there, so until must be no later than the present. Where clocks disagreed, an object's age is
+// taken from the clock that was most ahead, so that no object expires too early.
 func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) []string {
 	lines := c.Lines
 	if current != "" {

@@ -340,9 +340,9 @@ func (s *SourceReader) Read(p []byte) (n int, err error) {
 // because nothing else in a snapshot file names its cluster.
 const nameMagic = 0x184d2a5d
 
-// WriteFull compresses the snapshot file db and writes it to w. name is the name of the object in
-// the archive. It is written first, in a frame that decompressors skip (see nameMagic), so
-// `zstd -d` can decompress the object too.
+// WriteFull writes a full snapshot to w: first name, which is the object's name in the archive,
+// and then the compressed snapshot file db. The name is in a frame that decompressors skip (see
+// nameMagic), so `zstd -d` still yields the snapshot file.
 func WriteFull(w io.Writer, name string, db io.Reader) error {
 	frame := binary.LittleEndian.AppendUint32(nil, nameMagic)
 	frame = binary.LittleEndian.AppendUint32(frame, uint32(len(name)))

@@ -86,9 +86,9 @@ func Scrub(data []byte) []byte {
 	return scrubbed
 }
 
-// mayHoldSecret reports whether an encoded request may hold a password. To be fast, it reads only
-// the field numbers: nearly all entries are writes of keys, which have none of these fields. It
-// returns false for data that cannot be decoded.
+// mayHoldSecret reports whether an encoded request is a login, adds a user or changes a password.
+// It reads only the field numbers, so that the frequent writes of keys need not be decoded. It
+// returns false if it meets malformed data before it finds one of these fields.
 func mayHoldSecret(data []byte) bool {
 	for len(data) > 0 {
 		number, kind, tagBytes := protowire.ConsumeTag(data)

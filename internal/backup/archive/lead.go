@@ -26,9 +26,11 @@ type Lead struct {
 func (l Lead) ChangesKeys() bool { return l.Last.Revision != l.Shared }
 
 // Compare tells whether the archive has entries that the log of a member lacks. If so, the Lead
-// says how far they reach; otherwise it is zero. Compare uses only the names of objects, so it
-// needs no key for an encrypted archive. It fails if the archive has no timeline that may belong to
-// the member's cluster.
+// says how far they reach; otherwise it is zero. If the cluster has continued in a later timeline
+// than the member's, the archive always counts as ahead.
+//
+// Compare uses only the names of objects, so it needs no key for an encrypted archive. It fails if
+// the archive has no timeline that may belong to the member's cluster.
 func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 	// own is the member's timeline: the newest one with its raft cluster ID. If there is none, take
 	// the oldest one whose ID is unknown (0), because early versions did not record the ID.
@@ -53,8 +55,8 @@ func (c *Catalog) Compare(log MemberLog) (Lead, error) {
 		}
 	}
 
-	// Archived entries are committed. So the log has all entries of its own timeline if it ends in
-	// a later term, or reaches as far in the same term.
+	// The log has the last archived entry if it reaches as far in the same term. It also has it if
+	// it ends in a later term: archived entries are committed, so every later leader had them.
 	last, _ := newest.Last()
 	reachesAsFar := log.Term > last.Term || (log.Term == last.Term && log.Index >= last.Index)
 	if newest == own && reachesAsFar {
@@ -103,10 +105,10 @@ func (c *Cluster) FindAbandoned(lineID string) *Line {
 			continue // without a branch, no later timeline has left l behind
 		}
 
-		// Keys changed after lastKept if l's revision rose after it. The revision at lastKept
-		// itself may be unknown, because a segment's name has only the revision at its end (or 0).
-		// The first known revision at or after lastKept stands in for it. So changes between
-		// lastKept and the end of that segment are not noticed.
+		// l changed keys after lastKept if its revision rose after that entry. Only the revisions
+		// at the ends of segments are known, from their names (0 if a name has none). So compare
+		// with the first known revision at or after lastKept. This misses changes between those two
+		// points.
 		i := slices.IndexFunc(l.Segments, func(s Segment) bool { return s.Index >= lastKept && s.Revision != 0 })
 		if i >= 0 && l.Segments[i].Revision < l.HighestRevision() {
 			return l

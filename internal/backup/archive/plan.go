@@ -168,9 +168,10 @@ func (c *Catalog) Plan(w when.When, choice Choice) (*Plan, error) {
 	return c.plan(until, choice, w)
 }
 
-// plan finds the one span that has the wanted state, and returns the objects that restore it. It
-// trusts the times in the archive. If no span has the state and choice.AllowMissing is set, it
-// plans for the last restorable state before it. w is the user's request, which errors quote.
+// plan finds the one span that has the wanted state, and returns the objects that restore it.
+// Unlike planByClocks, it trusts the times in the archive. If the state cannot be restored and
+// choice.AllowMissing is set, it plans for the last restorable state before it. w is the user's
+// request, which errors quote.
 func (c *Catalog) plan(until Until, choice Choice, w when.When) (*Plan, error) {
 	findings, err := c.find(until, choice)
 	if err != nil {
@@ -195,7 +196,8 @@ func (c *Catalog) plan(until Until, choice Choice, w when.When) (*Plan, error) {
 	nearest := f.before
 	if len(f.fitting) == 1 {
 		nearest = &f.fitting[0]
-		// The span lacks the newest state after all if the objects that followed it are missing.
+		// A search for the newest state selects the last span even if it is cut. The newest state
+		// is then in the missing objects that followed the span.
 		isNewestLost := until.isNewest() && nearest.isCut
 		if !isNewestLost {
 			return f.plan(nearest, until), nil
@@ -211,8 +213,8 @@ func (c *Catalog) plan(until Until, choice Choice, w when.When) (*Plan, error) {
 	return nil, explainMissing(possible, until, w)
 }
 
-// find looks for a state in each cluster that the choice permits, and returns one finding for each
-// of these clusters. It returns an error if none of the searched timelines has a full snapshot.
+// find looks for a state in the timelines that choice permits, and returns one finding for each
+// cluster that has such a timeline. It returns an error if none of them has a full snapshot.
 func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 	chosen, err := c.selectLines(choice, until.Time)
 	if err != nil {
@@ -230,9 +232,9 @@ func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 		if len(f.spans) > 0 {
 			hasFull = true // each span begins with a full snapshot
 
-			// The segments before a timeline's first full snapshot can be replayed only after the
-			// timeline that it continues, so add them to the last span of that one. A search by
-			// time must not do so, because a wrong clock can make the times of the two overlap.
+			// If timeline B continues A, the segments before B's first full snapshot can be
+			// replayed only on top of A. So add them to A's last span. A search by time must not do
+			// this, because a wrong clock can make the times of A and B overlap.
 			if until.Revision != 0 || until.Index != 0 {
 				f.joinSpans()
 			}
@@ -346,8 +348,9 @@ func (f *finding) highest() (p Position) {
 }
 
 // selectSpans sets f.fitting to the spans that have the wanted state, and f.before to the last span
-// that ends before it. If no span has the wanted time, f.fitting gets the spans that end shortly
-// before that time. A search for the newest state sets only f.fitting.
+// that ends before it. If no span has the wanted time, a span also fits if it ends shortly before
+// that time and is not cut. A timeline does not fit if another one had already replaced it. A
+// search for the newest state sets only f.fitting.
 func (f *finding) selectSpans(until Until) {
 	if until.isNewest() {
 		f.selectLatest()
@@ -386,6 +389,8 @@ func (f *finding) selectSpans(until Until) {
 
 	selected := certain
 	if len(certain) == 0 {
+		// If one of these timelines began from another, for example by a restore, it replaces the
+		// other unless that was still written afterwards.
 		selected = withoutReplaced(probable)
 	}
 
@@ -423,12 +428,12 @@ func (f *finding) addAbandoned(until Until) {
 	if len(f.fitting) > 0 {
 		own = &f.fitting[0]
 	}
-
-	// Continue only if the wanted time is after the known end of own. That is possible for a
-	// fitting span too, because selectSpans also accepts one that ends shortly before the time.
 	if until.Time.IsZero() || own == nil {
 		return
 	}
+
+	// If own covers the wanted time, other timelines do not matter. A fitting span need not cover
+	// it, because selectSpans also accepts one that ends shortly before the time.
 	isAfterOwn := until.isAfter(own.To) && until.Time.After(own.unchangedUntil)
 	if !isAfterOwn {
 		return

@@ -466,10 +466,10 @@ func (f *TimeFile) append(at, revision int64) error {
 	return nil
 }
 
-// rewrite replaces the file by a new one that has only the first and the last sample of each span
-// in the index.
+// rewrite replaces the file by a new one that has only the first and the last sample of each of
+// f.spans. Such a span is a period during which the revision stayed the same.
 func (f *TimeFile) rewrite() error {
-	// The flag stays set if any step below fails.
+	// If a step below fails, f.stale stays set and makes the next Add try again.
 	f.stale = true
 
 	f.mu.Lock()

@@ -531,10 +531,12 @@ type valueReader struct {
 	begin  int64  // the offset of window in the log
 }
 
-// read returns the value at an offset. The result is valid until the next call. The offset must not
-// be lower than that of the previous call, because the window moves only forward.
+// read returns the value of size bytes at an offset in the log. The result points into the buffer
+// r.window, and is valid until the next call. The offset must not be lower than that of the
+// previous call, because the window moves only forward.
 func (r *valueReader) read(offset, size int64) ([]byte, error) {
-	// Move the window if the value ends after it. One read must not cross the end of a file.
+	// Move the window if the value ends after it. The log has several files, and readAt reads from
+	// only one, so the window must not extend beyond the value's file.
 	if offset+size > r.begin+int64(len(r.window)) {
 		_, end := r.log.fileAt(offset)
 		n := min(max(r.ahead, size), end-offset)

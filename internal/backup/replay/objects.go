@@ -33,9 +33,8 @@ func (o *Options) checkFull(ctx context.Context) error {
 // openFull downloads a full snapshot to a file in o.Dir, opens it and verifies its checksum. After
 // a success, the caller must call closeFull.
 //
-// A snapshot contains the name under which it was archived, which proves that it belongs to the
-// timeline in that name. Snapshots of early versions lack this proof, and isNamed is false for
-// them.
+// isNamed reports whether the snapshot contains its object name, which proves that it belongs to
+// the timeline in that name. Snapshots of early versions contain no name. A wrong name is an error.
 func (o *Options) openFull(ctx context.Context, full *archive.Full) (file *etcdfile.File, isNamed bool, err error) {
 	path := filepath.Join(o.Dir, fullFile)
 	err = readObject(ctx, o.Target, full.Name(), func(object io.Reader) (err error) {

@@ -125,10 +125,9 @@ type replayedHistory struct {
 // addEntry records which revision an entry has written, when, and by which user. request is the
 // decoded request of the entry, or nil if it was not decoded.
 func (h *replayedHistory) addEntry(e *archive.Entry, request *pb.InternalRaftRequest) {
-	// e.Revision is the store's revision after the entry, even if the entry has written nothing. If
-	// the archive lacks the revision of the preceding entry, an earlier entry may therefore be the
-	// writer. Read followsUnknown first, because revisionTimes.addEntry changes it.
-	isWriterUnknown := h.followsUnknown
+	// e.Revision is the store's revision after e, even if e has written nothing. If the archive
+	// lacks the revision of the preceding entry, an earlier entry may have written e.Revision.
+	isWriterUnknown := h.followsUnknown // read first, because the next call changes it
 	h.revisionTimes.addEntry(e)
 	if e.Revision <= h.writers.Last() {
 		return // the entry has written nothing, or its revision is unknown
@@ -213,9 +212,9 @@ func (h *replayedHistory) passVersion(
 // before, nil if there is none. engineKey is the engine's key of the new version. tombstone says
 // that the new version is a deletion, so that the next one has no version before it.
 //
-// The version before can be read from the engine even if it is compacted. The replay removes
-// compacted versions only after it has passed all versions so far to h.fn. A version in h.latest is
-// then the newest of its key, and a compaction keeps that one.
+// The version before is always still in the engine. The replay removes compacted versions only
+// when it has passed all versions to h.fn. At that moment h.latest has the newest version of each
+// key, which a compaction keeps.
 func (h *replayedHistory) replaceLatest(
 	eng engine.Engine, engineKey, clientKey []byte, tombstone bool,
 ) (*mvccpb.KeyValue, error) {

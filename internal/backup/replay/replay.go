@@ -203,14 +203,15 @@ func (o *Options) runOnce(
 	}
 	defer func() { err = describeSpace(errors.Join(err, eng.Close(), o.Files.RemoveAll(path)), o.Dir) }()
 
-	// The replay needs proof that the snapshot was not copied here from another timeline. One proof
-	// is that the snapshot contains the name under which it is archived. Snapshots of early
-	// versions do not. Plan.IsOwn is another proof.
 	containsName, err := o.importFull(ctx, eng)
 	if err != nil {
 		return nil, err
 	}
 
+	// The full snapshot could have been copied into this timeline from another one. isFullOwn says
+	// that this is already ruled out: the snapshot contains the name under which it is archived, or
+	// the names of other objects prove it. Otherwise the replayer looks for proof in the segments
+	// and checksums.
 	full := &o.Plan.Full
 	r := &replayer{
 		Options:       o,
@@ -278,15 +279,15 @@ func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError)
 		}
 		o.Plan = c.Plan
 
-		// The position can be inexact only if a plan ends at a revision. The plan of a candidate
-		// ends at a time or at an index.
+		// The ignored result, exact, is always true here. It can be false only for a plan that ends
+		// at a revision, and a candidate's plan ends at a time or at an index.
 		if c.Last, _, err = o.locateEnd(ctx); err != nil {
 			return nil, err
 		}
 	}
 
-	// A clock has no candidate if, by that clock, the time is before the beginning of the archive.
-	// The two clocks then do not lead to the same state.
+	// One of the two candidates is missing if its clock puts the time before the beginning of the
+	// archive. The clocks then disagree about the state.
 	if len(e.Candidates) < 2 {
 		return nil, nil
 	}
@@ -297,12 +298,12 @@ func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError)
 	return nil, nil
 }
 
-// locateEnd finds the position of the last entry of the plan without a replay. It reads only the
-// segments whose names do not show that the plan includes all their entries.
+// locateEnd finds the position of the last entry of the plan without a replay. It skips a segment
+// if its name shows that the plan includes all its entries, and reads it otherwise.
 //
-// If the plan ends at a revision, the search can fail: entries that were recovered from a raft log
-// have no revision in the archive. locateEnd stops at the first such entry that it reads. exact is
-// then false, and end is only a lower bound.
+// Entries that were recovered from a raft log have no revision in the archive. If the plan ends at
+// a revision, locateEnd stops at the first such entry that it reads. exact is then false, and end
+// is only a lower bound.
 func (o *Options) locateEnd(ctx context.Context) (end archive.Position, exact bool, err error) {
 	end, exact = o.Plan.Full.Position, true
 	until := o.Plan.Until

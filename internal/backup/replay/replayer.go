@@ -81,7 +81,8 @@ type replayer struct {
 	compared      bool // see Point.Compared
 }
 
-// replayAll applies the entries of all segments up to the end of the plan.
+// replayAll applies the entries of all segments up to the end of the plan. It then removes
+// compacted revisions and makes the final checks (see finish).
 func (r *replayer) replayAll(ctx context.Context) error {
 	all := r.remainingSegments()
 	var done, total int64
@@ -119,9 +120,10 @@ func (r *replayer) remainingSegments() (all []archive.Segment) {
 	return all
 }
 
-// replaySegment applies the entries of a segment that follow the last applied one. It reports
-// whether the end of the plan is reached. The error is an ObjectError if the segment does not
-// continue the replayed entries.
+// replaySegment replays the entries of a segment that follow r.last. The last of them may still
+// wait in r.turn when it returns. finished says that the segment goes beyond the end of the replay,
+// so no later segment is needed. The error is an ObjectError if the segment does not continue the
+// replayed entries.
 func (r *replayer) replaySegment(ctx context.Context, s *segment) (finished bool, err error) {
 	if err := r.configure(ctx, s); err != nil {
 		return false, err
@@ -306,9 +308,9 @@ func (r *replayer) configure(ctx context.Context, s *segment) error {
 	return r.openState(s.header.MinTTL, s.header.MaxLearners)
 }
 
-// openState opens the state machine on the engine, and closes the previous one. At the first call,
-// the engine has only the full snapshot. openState then also checks that the data has the revision
-// that the snapshot's name says.
+// openState opens the state machine on the engine with the given settings, and closes the previous
+// one, if any. At the first call, the engine has only the full snapshot. openState then also checks
+// that the data has the revision that the snapshot's name says.
 func (r *replayer) openState(minTTL int64, maxLearners int) (err error) {
 	isFirst := r.state == nil
 	if !isFirst {

@@ -75,9 +75,9 @@ func (t *BoundedTarget) Clock(ctx context.Context) (time.Time, error) {
 // a goroutine copies the content into a pipe, and the caller reads from that pipe. Such a read
 // returns when ctx ends or the target stalls.
 func (t *BoundedTarget) Open(ctx context.Context, name string) (io.ReadCloser, error) {
-	// w has the timers that report a silent target, and that end ctx if it stalls. They also time
-	// the reads of the content, so w outlives this call. reader.Close ends w.
-	ctx, w := t.calls.watch(ctx)
+	// The watchdog reports a target that is slow to answer, and later cancels ctx. It also times
+	// the reads of the content, so it lasts until the caller closes the reader.
+	ctx, watchdog := t.calls.watch(ctx)
 	var object io.ReadCloser
 	err := t.calls.await(ctx, func() (err error) {
 		object, err = t.Target.Open(ctx, name)
@@ -88,11 +88,11 @@ func (t *BoundedTarget) Open(ctx context.Context, name string) (io.ReadCloser, e
 		return err
 	})
 
-	// Pause the timers until the caller reads, because only time spent waiting for the target
-	// counts. reader.Read restarts them.
-	w.pause()
+	// Pause the watchdog until the caller reads, because only time spent waiting for the target
+	// counts. reader.Read restarts it.
+	watchdog.pause()
 	if err != nil {
-		w.end()
+		watchdog.end()
 		return nil, err
 	}
 
@@ -101,7 +101,7 @@ func (t *BoundedTarget) Open(ctx context.Context, name string) (io.ReadCloser, e
 	pipeReader, pipeWriter := io.Pipe()
 	context.AfterFunc(ctx, func() { _ = pipeWriter.CloseWithError(context.Cause(ctx)) })
 	go passContent(pipeWriter, object)
-	return &reader{pipeReader, ctx, w}, nil
+	return &reader{pipeReader, ctx, watchdog}, nil
 }
 
 // passContent copies an object to a pipe, and closes both. The reader of the pipe gets the error of

@@ -167,8 +167,9 @@ func (d *directory) list(ctx context.Context, dir, prefix, after string, fn func
 	return nil
 }
 
-// selectEntries returns the objects of a directory that have the prefix and are greater than after,
-// and the subdirectories that may contain such objects. They are in the order of their names.
+// selectEntries returns the entries of dir that a listing needs, sorted by name. These are the
+// objects whose names begin with prefix and are greater than after, and the subdirectories that
+// may contain such objects. Temporary files are left out. Names are relative to the root.
 func (d *directory) selectEntries(dir, prefix, after string) ([]listed, error) {
 	entries, err := d.fsys.ReadDir(filepath.Join(d.root, filepath.FromSlash(dir)))
 	if errors.Is(err, fs.ErrNotExist) {
@@ -183,9 +184,8 @@ func (d *directory) selectEntries(dir, prefix, after string) ([]listed, error) {
 		name := dir + e.Name()
 		var isWanted bool
 		if e.IsDir() {
-			// The names of all objects in the subdirectory begin with name. So they can have the
-			// prefix if name has it, or if the prefix continues name, as a/b/c continues a/b/. They
-			// can be greater than after if name is, or if after lies inside the subdirectory.
+			// Take the subdirectory a/b/ as an example. Its objects can match the prefix a/ as well
+			// as the prefix a/b/c. They can sort after a/a as well as after a/b/c.
 			name += "/"
 			mayHavePrefix := strings.HasPrefix(name, prefix) || strings.HasPrefix(prefix, name)
 			mayHaveGreaterNames := name > after || strings.HasPrefix(after, name)

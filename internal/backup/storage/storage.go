@@ -70,11 +70,11 @@ type Options struct {
 const addressForms = "give a directory, file:///directory or s3://bucket/prefix"
 
 // Open returns the target at an address: file:///directory, the path of a directory, or
-// s3://bucket/prefix. It checks the options, but does not access the directory or the server.
+// s3://bucket/prefix. The target encrypts and decrypts objects with the keys that o names, if any.
+// Open checks the options, but does not access the directory or the server.
 //
-// The target never creates its directory, which MakeDir does. While the directory is missing, the
-// methods of the target return archive.ErrUnavailable, because it may be a share that is not
-// mounted.
+// The target never creates its directory, because a missing one may be a share that is not mounted.
+// Its methods then return archive.ErrUnavailable. Use MakeDir to create the directory.
 func Open(address string, o Options) (archive.Target, error) {
 	keys, err := parseKeys(o)
 	if err != nil {
@@ -260,6 +260,7 @@ func (s *sealed) decrypt(stored io.ReadCloser) (io.ReadCloser, error) {
 			"the backup is encrypted; add --identity with the file of its private key, which age-keygen has written")
 	}
 
+	// source records read errors, so that a failure of the target is not reported as damage.
 	source := &archive.SourceReader{Context: context.Background(), Reader: stored}
 	plain, err := age.Decrypt(source, s.identities...)
 	var other *age.NoIdentityMatchError

@@ -229,8 +229,8 @@ func (a *Archiver) Run(ctx context.Context) error {
 // the status. If the round fails, the calls of TakeFull that wait for an upload to begin get the
 // error.
 func (a *Archiver) step(ctx context.Context, now time.Time) {
-	// The whole round uses the same value of now. dateEntries also needs the present time, which
-	// it gets by adding the time that has passed since round.began.
+	// now stays fixed during the round, which may take long. dateEntries needs the present time, so
+	// it adds the time that has passed since round.began.
 	a.round.began = time.Now()
 
 	// This member could archive nothing before its first round, so findMissing measures the lag of
@@ -417,8 +417,8 @@ func (a *Archiver) openTarget(ctx context.Context) error {
 	a.settings = *settings
 	a.known.progress, a.known.saved = current, saved
 
-	// Forget what earlier rounds have learned about the timeline and the leader's target. The next
-	// round finds both anew.
+	// Forget what was learned with the old settings: the timeline, the listing of the archive, and
+	// since when the leader has had no target.
 	a.line = nil
 	a.survey = survey{}
 	a.duty.leaderIdle = condition{}

@@ -149,10 +149,11 @@ func (d *Driller) choosePause() time.Duration {
 }
 
 // step runs a drill if one is due and it is this member's task. The leader leaves drills to a
-// follower, if one has the same target. If there is an obstacle, step records it in the status.
+// follower, if one uses the same archive. If an obstacle prevents a drill that is due, step records
+// it in the status.
 func (d *Driller) step(ctx context.Context, now time.Time) {
 	every := d.Settings().VerifyEvery
-	target, newest := d.Archive()
+	target, pointID := d.Archive()
 	if every == 0 || target == "" {
 		d.setObstacle("") // drills are off or there is no archive, so clear any earlier obstacle
 		return
@@ -162,7 +163,7 @@ func (d *Driller) step(ctx context.Context, now time.Time) {
 	others, askErr := d.AskMembers(ctx) // askErr names the members that do not answer
 	d.adoptResults(target, others)
 
-	if newest == "" || now.Before(d.dueAt(every)) {
+	if pointID == "" || now.Before(d.dueAt(every)) {
 		d.setObstacle("") // the archive allows no drill yet, or none is due
 		return
 	}
@@ -170,7 +171,7 @@ func (d *Driller) step(ctx context.Context, now time.Time) {
 	mustRun, obstacle := d.decideDrill(target, others, askErr, now)
 	d.setObstacle(obstacle)
 	if mustRun && d.claim(ctx) {
-		d.try(ctx, target, newest, now)
+		d.try(ctx, target, pointID, now)
 	}
 }
 
@@ -344,8 +345,8 @@ func (d *Driller) saveResult(r DrillResult) {
 }
 
 // adoptResults updates this member's drill result with newer ones from the other members, because a
-// drill by any member counts for the cluster. Only results for the archive target count: if this
-// member's own is about another archive, it is dropped. A changed result is saved in the status and
+// drill by any member counts for the cluster. target is the URL of the current archive. Results for
+// other archives are dropped, even this member's own. A changed result is saved in the status and
 // in resultFile.
 func (d *Driller) adoptResults(target string, others []DrillReport) {
 	newest := d.Status().DrillResult
@@ -354,7 +355,7 @@ func (d *Driller) adoptResults(target string, others []DrillReport) {
 		d.pause = pause{} // the pause followed a drill of the other archive
 	}
 
-	// The newest drill may have failed. So it and the newest verified state are chosen separately.
+	// The newest drill may have failed, so the newest verified state can come from another member.
 	for _, o := range others {
 		r := o.Drill.DrillResult
 		if r.Target != target {

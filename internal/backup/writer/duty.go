@@ -92,9 +92,9 @@ func (c *condition) update(isTrue bool, now time.Time) (since time.Time) {
 
 // isWriter reports whether this member has to write to the archive now. missing is how long the
 // oldest change has been missing there. The first of these rules that applies decides:
-//   - A member does not write until it knows that it has the encryption recipients that the members
-//     have elected. Nor does it write while it waits for another member to archive entries that it
-//     lacks.
+//   - The members elect the recipients, the public keys for which the archive is encrypted. A
+//     member does not write until it knows that it has these recipients.
+//   - A member that lacks the next entries waits some time for another one to archive them.
 //   - The leader continues an existing timeline at once, and so does a member that an administrator
 //     has asked for a full snapshot. Any other member does so only if changes have been missing for
 //     some time.
@@ -135,13 +135,13 @@ func (a *Archiver) isWriter(ctx context.Context, now time.Time, missing time.Dur
 	return a.decideIfOverdue(ctx, now, missing, isRequested)
 }
 
-// decideIfOverdue decides for a member that finds no timeline and waits for the leader to begin
-// one. It reports whether this member begins the timeline itself. missing is how long the oldest
-// change has waited, and isRequested says whether a request for a full snapshot waits.
+// decideIfOverdue reports whether this member stops waiting for the leader to begin a timeline,
+// and begins one itself. missing is how long the oldest change has waited, and isRequested says
+// whether a request for a full snapshot waits.
 //
-// The member keeps waiting if the leader is known to have no target, or if neither the change nor
-// the request has waited for takeoverAfter. Otherwise it begins the timeline if there is a request
-// and the cluster has no leader. In the remaining cases the error is errNotShared.
+// The timeline is overdue once the change or the request has waited for takeoverAfter. This member
+// then begins it if there is a request and the cluster has no leader, and otherwise returns
+// errNotShared. A timeline is never overdue while the leader is known to have no backup target.
 func (a *Archiver) decideIfOverdue(
 	ctx context.Context, now time.Time, missing time.Duration, isRequested bool,
 ) (writes bool, err error) {
@@ -155,8 +155,7 @@ func (a *Archiver) decideIfOverdue(
 		return false, nil
 	}
 
-	// Without a leader, no other member would begin the timeline that the request needs. If there
-	// is a leader, it probably cannot use this member's target.
+	// Without a leader, no other member would begin the timeline that the request needs.
 	if isRequested && a.lacksLeader(ctx) {
 		a.duty.leaderless = true
 		return true, nil
@@ -203,8 +202,8 @@ func (a *Archiver) wroteLast() bool { return a.line != nil && a.line.end.Member 
 // instead of the entries. If it wrote a later segment, the archive would have a gap, and the
 // members that have the missing entries would drop them.
 //
-// After yieldPeriod, mustYield returns false, because no other member seems to have the entries. It
-// sets duty.waiting to the reason and the end of the wait, or to nil if there is no wait.
+// The wait ends after yieldPeriod, because then no other member seems to have the entries. Each
+// call sets duty.waiting to the reason and the end of the wait, or to nil if there is no wait.
 func (a *Archiver) mustYield(now time.Time) bool {
 	// The only member of a cluster never yields, because no other member can have the entries.
 	shouldYield := a.lacksNextEntries() && !a.Member.IsAlone()
@@ -245,8 +244,8 @@ func (a *Archiver) findMissing(now time.Time) (time.Duration, error) {
 		return 0, nil
 	}
 
-	// Entries are dated by the trusted clock, so their age is measured with that clock. The time
-	// before the first round does not count, because this member could archive nothing then.
+	// Entries are dated by a.Clock, which can differ from now, so their age is measured with it.
+	// The time before the archiver's first round does not count: it could archive nothing then.
 	missing := min(a.Clock.Time(now).Sub(oldest.Time), now.Sub(a.round.firstBegan))
 
 	// The status needs the beginning of that period by the clock of this machine.

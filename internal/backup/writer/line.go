@@ -99,10 +99,10 @@ func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found
 		origin := *l.Origin
 		claimsBeginning := origin.Cluster == l.ID // a cluster has the ID of its first timeline
 		if before != nil && claimsBeginning {
-			// The old leader may still add segments to the previous timeline, with entries up to
-			// the last applied one. So that entry becomes the point at which l branches off. Sync
-			// makes the spool's extent include the entries that are still queued.
-			a.Spool.Sync()
+			// Make l a branch of the previous timeline. The old leader may still extend that
+			// timeline with entries that were applied by now. So the branch point is not its
+			// present end, but the last entry that this member has applied.
+			a.Spool.Sync() // the spool's extent omits applied entries that are still queued
 			origin.Cluster = before.Cluster
 			origin.From = archive.PointID{Line: before.Line, Index: a.Spool.Extent().Last.Index}
 			if err := a.storeOrigin(ctx, origin); err != nil {
@@ -140,8 +140,8 @@ func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin,
 		return archive.Origin{}, err
 	}
 
-	// clusterInArchive is "" if the archive lacks the point's timeline. If this member has never
-	// seen a segment in this archive either, the point belongs to another archive.
+	// The point belongs to another archive if this archive lacks its timeline (clusterInArchive is
+	// ""), and this member has never seen a segment here.
 	_, hasSeenSegment := archive.ParseSegment(a.known.Last)
 	if clusterInArchive == "" && !hasSeenSegment {
 		return newCluster, nil
@@ -174,9 +174,9 @@ func (a *Archiver) findBranchPoint(ctx context.Context) (branchPoint, error) {
 	}
 
 	if last, ok := archive.ParseSegment(a.known.Last); ok {
-		// This member has seen a timeline, but cannot show that its log continues it. There are two
-		// explanations. If lostEnd is set, other members have extended the timeline to that index,
-		// and this member no longer has that entry to compare. Otherwise, assume that this member's
+		// This member has seen a timeline, but cannot show that its log continues it. Other members
+		// may have extended the timeline to an entry that this member no longer has, and so cannot
+		// compare. lostEnd is then the index of that entry. If it is 0, assume that this member's
 		// data was restored to an earlier state.
 		wasExtended := a.survey.lostEnd != 0
 		return branchPoint{
@@ -300,8 +300,8 @@ func (a *Archiver) writeEndIfDue(ctx context.Context, now time.Time) error {
 		return nil
 	}
 
-	// The End gets the present time only if the archive has all committed changes. Otherwise the
-	// End keeps the time of the timeline's last entry.
+	// end.Time claims that nothing has changed until then. So it may advance from the time of the
+	// timeline's last entry to the present only if the archive has all committed changes.
 	switch isComplete, err := a.confirmEnd(ctx); {
 	case err != nil:
 		return err
@@ -345,8 +345,8 @@ func (a *Archiver) storeEnd(ctx context.Context, end archive.End, now time.Time)
 }
 
 // confirmEnd reports whether the archive has all changes that were committed before the call. It
-// asks a majority of members for the last committed entry. Without their response, the result is
-// false and no error.
+// asks a majority of members for the last committed entry, and returns false without an error if
+// they do not respond. Under a high write load, it returns false without asking.
 func (a *Archiver) confirmEnd(ctx context.Context) (bool, error) {
 	if a.load.isBusy {
 		return false, nil // a busy member always has changes that are not archived yet
@@ -388,8 +388,8 @@ func (a *Archiver) findHole(listed *archive.Line, own *line) {
 	// There is a hole somewhere before the last segment, so only that segment counts as gapless.
 	own.gaplessFrom = last.First
 
-	// Report the hole only once. a.known.First is the gaplessFrom of the previous round. If that
-	// already shows a gap after the full snapshot, the hole is not new.
+	// Report the hole only once. a.known.First is the gaplessFrom of the previous round. If it
+	// leaves entries missing after the full snapshot, that round already knew of a hole.
 	if isReported := lacksBase(a.known.First, own.full); isReported {
 		return
 	}

@@ -33,15 +33,15 @@ func SplitRecipients(text string) []string {
 // unknown.
 const unencrypted = "none"
 
-// electRecipients decides for which keys the archive is encrypted, so that one key file restores it
-// even while the settings of members differ. own has the keys of this member, and before is the
-// result of the last election, "" if there was none. The result is a comma-separated list of keys,
-// or the constant unencrypted.
+// electRecipients chooses the public keys for which the archive is encrypted. The members' settings
+// may differ, but one key file must restore the whole archive. own has the keys of this member, and
+// before is the result of the last election, "" if there was none. The result is a comma-separated
+// list of keys, or the constant unencrypted.
 //
-// Each member votes for its keys, and the most votes win. Members that do not answer vote for the
-// last result, if that was a list of keys. The last result also wins a tie. Members without keys
-// count only if no answering member has any: a member that has lost its flag must not reveal the
-// data.
+// Each member votes for its whole list of keys, and the most votes win. Members that do not answer
+// vote for the last result, if that was a list of keys. The last result also wins a tie. Members
+// without keys count only if no answering member has any: a member that has lost its flag must not
+// reveal the data.
 func electRecipients(own, before string, others []Recipients) string {
 	votes, silent := map[string]int{cmp.Or(own, unencrypted): 1}, 0
 	for _, o := range others {
@@ -109,8 +109,9 @@ func (a *Archiver) checkRecipients() {
 	a.duty.unfitReason, a.duty.standsIn = "", false
 
 	// The election needs the recipients of the other members, so this member must not write until
-	// they were asked. A leader also waits if none of them has answered and its own setting would
-	// decide for an existing archive. It is connected to a majority, so answers will come soon.
+	// they were asked. A leader also waits for a first answer, if its own setting would otherwise
+	// decide the recipients of an existing archive. It is connected to a majority, so an answer
+	// will come soon.
 	if !asked || (a.wouldElectAlone(others) && a.Member.IsLeader()) {
 		a.duty.unfitReason = reasonUnknownRecipients
 		return

@@ -61,7 +61,9 @@ func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 	}
 
 	// If the timeline ends in the future, its further entries would get that wrong time too,
-	// because times never run backwards in a timeline. So the leader begins a new timeline.
+	// because times never run backwards in a timeline. So the leader begins a new timeline, at the
+	// spool's last entry. It does not do so in a short round, which writes only one segment: the
+	// new timeline could skip entries that are not archived yet.
 	if !a.round.isShort && a.Member.IsLeader() && a.endsInFuture(now) {
 		a.Logger.Warn("the backup ends at a time in the future, because a clock was wrong; a new timeline follows",
 			zap.Stringer("target", a.target), zap.String("line", a.line.end.Line), zap.Time("end", a.line.end.Time))
@@ -70,8 +72,8 @@ func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 		}
 	}
 
-	// Record up to which entry all changes are archived. A short round writes only one segment, and
-	// leaves the later entries to the next round.
+	// Record up to which entry all changes are archived. A short round leaves the entries after its
+	// segment to the next round.
 	a.round.examined = spooled.Last.Index
 	if a.round.isShort {
 		a.round.examined = a.line.end.Index
@@ -141,7 +143,8 @@ func (a *Archiver) ArchiveRest(ctx context.Context) error {
 		return err
 	}
 
-	// Only the sole member of a cluster knows that there were no further changes until now.
+	// The sole member of a cluster knows that nothing has changed since the last entry, so its End
+	// can have the present time. A member of a larger cluster may have missed changes.
 	end := a.newEnd()
 	if a.Member.IsAlone() {
 		end.Time = a.unchangedUntil(now)
@@ -452,8 +455,9 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 		return false, err
 	}
 
-	// An entry's time counts as wrong if alignTimes corrects it by more than tolerance. While the
-	// timeline's last note says that times are uncertain, even the smallest correction counts.
+	// An entry's time counts as wrong if alignTimes corrects it by more than tolerance. During an
+	// uncertain period any correction counts, so that the period lasts until the last corrected
+	// entry.
 	wasDisputed := a.clocks.noted.isDisputed()
 	tolerance := archive.ClockTolerance
 	if wasDisputed {
@@ -497,8 +501,8 @@ func (a *Archiver) findUncertainty(entries []archive.Entry, lastWrong uint64, no
 	first, last := entries[0].Index, entries[len(entries)-1].Index
 	noted, lineEnd := a.clocks.noted, a.line.end.Time
 
-	// Prepare a note that applies from first on. Its time serves as the present below: it is the
-	// trusted time of the round, or the end of the timeline if that is later.
+	// Prepare a note for the entries from first on. Its time serves as the present below. It is
+	// the time of the round by a.Clock, or the end of the timeline if that is later.
 	note := a.describeClocks(first-1, now)
 	present := note.Time
 	sinceLineEnd := present.Sub(lineEnd)
@@ -535,10 +539,9 @@ func (a *Archiver) findUncertainty(entries []archive.Entry, lastWrong uint64, no
 	return uncertainty{}
 }
 
-// endUncertainPeriod writes a note that the times of the entries after lastUncertain are certain
-// again. lastUncertain is the index of the last of entries with an uncertain time, 0 if there is
-// none. It writes nothing if the timeline's last note already says that times are certain, or if
-// all of entries have uncertain times.
+// endUncertainPeriod writes a note that times are certain again after the entry at the index
+// lastUncertain. If lastUncertain is 0, the note applies to all the given entries. No note is
+// written if times already count as certain, or if no entry follows lastUncertain.
 func (a *Archiver) endUncertainPeriod(ctx context.Context, entries []archive.Entry, lastUncertain uint64) error {
 	first, last := entries[0].Index, entries[len(entries)-1].Index
 	firstCertain := max(lastUncertain+1, first)

@@ -113,8 +113,8 @@ func OpenSpool(o SpoolOptions, logged []*raftpb.Entry, applied uint64) *Spool {
 		s.store.discard(err)
 	}
 
-	// The spool must have no gap, so it starts over if the log begins too late to continue it.
 	if n := len(logged); n > 0 {
+		// The spool must have no gap, so it starts over if the log begins too late to continue it.
 		if s.store.last.Index+1 < logged[0].GetIndex() {
 			// The missing entries were archived, or the member got a snapshot instead of them.
 			o.Logger.Info(
@@ -126,8 +126,8 @@ func OpenSpool(o SpoolOptions, logged []*raftpb.Entry, applied uint64) *Spool {
 		s.store.logged = archive.Position{Index: logged[n-1].GetIndex(), Term: logged[n-1].GetTerm(), Time: o.LogTime}
 	}
 
-	// Add the applied entries of the log. The store ignores those that it already has. The others
-	// get revision 0, which means unknown.
+	// Add the applied entries of the log. The store ignores those that it already has. The log has
+	// no revisions, so they are all 0, which means unknown.
 	appliedCount := sort.Search(len(logged), func(i int) bool { return logged[i].GetIndex() > applied })
 	s.Add(Turn{Entries: logged[:appliedCount], Revisions: make([]int64, appliedCount), Time: o.LogTime})
 
@@ -176,9 +176,9 @@ func (s *Spool) Skip(index uint64) {
 	s.queue.turns = append(s.queue.turns, Turn{skipped: index})
 }
 
-// Run writes the entries of queued turns to files in the background, until ctx ends. Before it
-// returns, it writes all remaining entries. It also removes the files that the store emptied at
-// least retireInterval ago.
+// Run does the spool's background work until ctx ends. It writes the entries of queued turns to
+// files, and removes the files that the store emptied at least retireInterval ago. Before it
+// returns, it writes all remaining entries.
 func (s *Spool) Run(ctx context.Context) error {
 	s.setRunning(true)
 	defer s.Sync() // also ends the wait of CallWhenDurable's callers

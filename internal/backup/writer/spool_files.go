@@ -204,7 +204,8 @@ const (
 )
 
 // write adds the entries of turns to the store, writes the selected entries to files, and makes
-// them durable. After an error the store is empty.
+// them durable. It then drops the oldest files if the store exceeds its size limit. If writing
+// fails, it logs the loss and empties the store.
 func (s *store) write(turns []Turn, selected selection) {
 	if err := s.appendTurns(turns); err != nil {
 		s.discard(err)
@@ -212,11 +213,9 @@ func (s *store) write(turns []Turn, selected selection) {
 	}
 
 	if s.failed {
-		// After a failure, keep no entries in memory until a write to the disk has succeeded.
-		// Entries in memory can be archived. If the disk still failed, the archive would get some
-		// entries, lose the next ones, and so gain a gap with each failure. If all entries are
-		// written at once, the store stays empty while the disk fails, and the archive gets only
-		// one gap.
+		// The disk may still be failing, so write each entry at once. Entries that waited in memory
+		// could be archived before the next failed write discards the rest. The archive would then
+		// get a gap for each failed write, instead of one for the whole outage.
 		selected = allEntries
 	}
 
@@ -225,7 +224,7 @@ func (s *store) write(turns []Turn, selected selection) {
 	case noEntries: // all entries stay in memory
 	case agedEntries:
 		err = s.writeChunks(s.recent.countAged())
-		s.recent.age()
+		s.recent.age() // the entries that stay in memory now are written the next time
 	case allEntries:
 		err = s.writeChunks(len(s.recent.chunks))
 	}
@@ -237,8 +236,10 @@ func (s *store) write(turns []Turn, selected selection) {
 	s.enforceLimit()
 }
 
-// appendTurns adds the entries of applied turns to the entries in memory. If there would be a gap,
-// or if the older entries belong to another history, it empties the store first.
+// appendTurns adds the entries of applied turns to the entries in memory, and skips those that the
+// store already has. It empties the store first if an entry would leave a gap, or shows that the
+// stored entries are from another history of the log (see isReplaced). If the entries in memory
+// grow too large, it writes them to files, and returns any error of that write.
 func (s *store) appendTurns(turns []Turn) error {
 	for _, t := range turns {
 		// A turn from Spool.Skip says that the member got the data up to t.skipped without the
@@ -550,8 +551,8 @@ type retiredFiles struct {
 }
 
 // retireFiles drops the count oldest files from the store, and truncates them to free their space.
-// Their names stay until removeRetired removes them, so that a copy of the directory that is in
-// progress does not fail.
+// Their names stay until removeRetired removes them, so that a program that is copying the
+// directory still finds them. A file that cannot be truncated is removed at once.
 //
 // If retireFiles empties all files, the next file may begin after a gap. A crash must then not
 // bring the content of the emptied files back, because load assumes that each file ends where the
@@ -566,7 +567,7 @@ func (s *store) retireFiles(count int) {
 	for i, g := range s.segments[:count] {
 		isNewest := i == len(s.segments)-1
 		if err := s.emptyFile(g, isNewest); err != nil {
-			s.remove(g) // the file cannot be emptied, so it is removed at once
+			s.remove(g)
 			continue
 		}
 		s.retired.recent = append(s.retired.recent, g.first)

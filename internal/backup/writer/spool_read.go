@@ -31,8 +31,9 @@ func (s *segment) addMark(index uint64) {
 	}
 }
 
-// selectPart returns the marks between which a file must be read. That part has the entry with the
-// index from, and at least maxBytes of records from there on, or else the rest of the file.
+// selectPart returns the bounds of the part of the segment's file that must be read to get the
+// entries from the index from on. The part may begin before that entry. From that entry on, it has
+// at least maxBytes of records, unless the file ends first.
 func (s *segment) selectPart(from uint64, maxBytes int) (begin, end mark) {
 	// Start with the whole file, and narrow it down if the file has marks. next is the first mark
 	// after the wanted entry.
@@ -107,10 +108,12 @@ func (b *Buffer) reset() { b.content, b.begin, b.entries, b.bytes = b.content[:0
 // next returns the index of the next entry to read. from is the index of the first wanted entry.
 func (b *Buffer) next(from uint64) uint64 { return from + uint64(len(b.entries)) }
 
-// decode adds the entries in records to the buffer, from the index firstWanted on. records must be
-// the end of b.content, and should hold the entries from the index first up to, but not including,
-// end. If an entry is missing or damaged, decode stops there and returns its index. Otherwise it
-// returns 0.
+// decode decodes records, and appends the entries to b.entries. It skips those whose index is below
+// firstWanted. records must be a suffix of b.content. decodeRecord returns the first entry of its
+// argument and the size of its record, or size 0 if the record is damaged.
+//
+// records should have the entries with the indexes [first, end). decode stops at the first one that
+// is missing or damaged, and returns its index. It returns 0 if all are intact.
 func (b *Buffer) decode(
 	records []byte, first, end, firstWanted uint64, decodeRecord func([]byte) (archive.Entry, int),
 ) (missing uint64) {
@@ -364,13 +367,14 @@ const (
 	maxPeriods = 16
 )
 
-// openSettings sets s.periods from settingsFile at the start. If the settings have changed, a new
-// period begins after the index applied, because the member applies all later entries with the new
-// settings. openSettings writes the file if the periods have changed.
+// openSettings loads s.periods, which says with which settings the entries in the spool were
+// applied. applied is the member's applied index at its start. All later entries get the current
+// settings, so a new period begins there if these differ from the previous ones. openSettings
+// writes changed periods back to settingsFile.
 //
-// s.periods is valid even after an error. If the file cannot be read, the current settings become
-// the only period. The caller must then discard the stored entries, because their settings are
-// unknown.
+// s.periods is valid even after an error. If the file cannot be read, there is only one period,
+// with the current settings. The caller must then discard the stored entries, because their
+// settings are unknown.
 func (s *store) openSettings(applied uint64) error {
 	path := filepath.Join(s.Dir, settingsFile)
 	known, err := files.ReadJSON[[]period](s.Files, path) // err is returned at the end

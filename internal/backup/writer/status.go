@@ -232,7 +232,8 @@ func (a *Archiver) reportError(err error) {
 // reportSilence reports a target that does not answer, while the call is still in flight.
 func (a *Archiver) reportSilence() { a.reportError(storage.ErrSilent) }
 
-// Status returns the present status.
+// Status returns the status that the archiver has last recorded. It adds the present backlog, and
+// the lag and the clock's offset at the time now. Any goroutine may call it.
 func (a *Archiver) Status(now time.Time) Status {
 	backlog := a.Spool.Extent().Bytes
 

@@ -171,9 +171,9 @@ func (a *Archiver) oldestFull() archive.Full {
 const auditInterval = 10 * time.Minute
 
 // listArchive lists the archive for a survey. It usually skips older objects that this member has
-// seen already. It lists the whole archive if the member has never seen it, if the last segment
-// that the member has seen is gone, or if the cluster or origin of the member's timeline is
-// unknown. The error is an errLost if the target has lost that timeline and has no later one.
+// seen already. It lists the whole archive if the member knows no segment of its own timeline, if
+// the last one that it knows is gone, or if the cluster or origin of that timeline is unknown. The
+// error is an errLost if the target has lost that timeline and has no later one.
 //
 // isAudit reports that the listing has all segments since the newest full snapshot, so that the
 // caller can look for missing ones. This is the case from time to time, and whenever the whole
@@ -184,12 +184,10 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 		return found, true, err
 	}
 
-	// Skip the objects that this member has seen. In each timeline that has a segment in ends, the
-	// listing begins at that segment. Full snapshots are listed from fullsFrom on, or all of them
-	// if that is nil.
-	//
-	// The end of the member's own timeline is always known. If a.line is up to date, it also
-	// supplies the ends of later timelines and the newest full snapshot.
+	// Choose where the listing begins. ends has the newest known segments of some timelines, and
+	// ReadEnds skips the segments before them. It also skips the full snapshots before fullsFrom,
+	// unless that is nil. The progress has only the end of the member's own timeline. The previous
+	// survey (a.line) knows the rest, and is used if it agrees with the progress.
 	ends := []string{a.known.Last}
 	var fullsFrom *archive.Full
 	if a.line != nil && a.line.last() == a.known.Last {
@@ -241,10 +239,10 @@ func (a *Archiver) continuesKnownLine(listing *archive.Catalog) bool {
 
 // updateSurvey lists the new objects of the archive, and sets a.line to the timeline that this
 // member's raft log continues, or to nil if there is none. It also lets the spool drop archived
-// entries, and looks for missing segments from time to time.
+// entries. From time to time it runs an audit, which looks for missing segments.
 //
-// It may write to the archive: if two timelines both claim to begin this cluster, it stores a new
-// origin that links the newer one to the older one.
+// It may also write to the archive. If two timelines both claim to be the first of this cluster, it
+// stores a new origin that links the newer one to the older one.
 func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 	catalog, isAudit, err := a.listArchive(ctx, now)
 	if err != nil {
@@ -287,8 +285,8 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 		a.survey.auditPause = auditInterval * time.Duration(1+len(listed.Segments)/segmentsPerInterval)
 	}
 
-	// Only a listing of all full snapshots shows the oldest one, which the status reports.
-	// newestFull lets listsAllFulls ask for another such listing when a.known.Full changes.
+	// The status shows the oldest full snapshot, which only a listing of all of them reveals. It
+	// may expire when a new one is uploaded. newestFull lets listsAllFulls notice such an upload.
 	if a.listsAllFulls(isAudit) && found.full != nil { // found.full is one of listed.Fulls
 		a.survey.oldest, a.survey.newestFull = listed.Fulls[0], a.known.Full
 	}
@@ -331,17 +329,13 @@ func (l *line) inheritReplayable(before *line) {
 	l.isReplayable = l.full != nil && hasOlderFull
 }
 
-// recordSurvey stores in a.survey the time of a survey, what it found about the archive's newest
-// timeline, and whether this cluster may have a timeline that this member could not identify. The
-// caller must have updated a.line.
-//
-// In an ordinary round (see the type round), recordSurvey also restarts the wait for the next one.
+// recordSurvey stores the results of a survey in a.survey. catalog is the survey's listing, and d
+// says why timelines could not be compared with this member's log. The caller must have updated
+// a.line. Unless the current round is a short one, the wait for the next ordinary round restarts.
 func (a *Archiver) recordSurvey(catalog *archive.Catalog, d doubts, now time.Time) {
-	// If no timeline has matched, the reason may be that this member lacks the entries for the
-	// comparison. It then lets another member write first (see mustYield). There are two such
-	// cases:
-	//   - The spool has dropped the last entry of a timeline.
-	//   - The spool is empty, so that every timeline seems to be ahead of this member.
+	// A timeline may belong to this cluster although none has matched, because this member lacks
+	// the entries to compare: the spool has dropped them, or it is empty, so that every timeline
+	// seems to be ahead. The member then lets another member write first (see mustYield).
 	a.survey.mayHaveLine = false
 	if a.line == nil {
 		lostLastEntry := d.lost
@@ -390,13 +384,12 @@ type doubts struct {
 }
 
 // findLine returns the newest timeline that this member's raft log continues, nil if there is none.
-// The doubts say why newer timelines could not be compared with the log: one ends beyond the
-// applied entries, or the member no longer has the entry with which one ends.
+// If it has passed over timelines that it could not compare with the log, the doubts say why.
 func (a *Archiver) findLine(ctx context.Context, c *archive.Catalog) (*line, doubts, error) {
 	var newer doubts
 	for _, l := range slices.Backward(c.Lines) {
 		if len(l.Segments) == 0 {
-			continue // a timeline begins with a segment
+			continue // without a segment, there is nothing to compare with the log
 		}
 
 		found := a.describeLine(c, l)
@@ -419,18 +412,14 @@ func (a *Archiver) findLine(ctx context.Context, c *archive.Catalog) (*line, dou
 	return nil, newer, nil
 }
 
-// compareLine decides whether this member's raft log continues a timeline. The name of a segment
-// identifies the segment's last entry. compareLine compares that entry with the spool's entry at
-// the same index, beginning with the newest segment.
+// compareLine decides whether this member's raft log continues a timeline. The result is matchAhead
+// if the timeline ends after this member's last entry, and matchLost if it cannot be decided.
 //
-// Equal entries are not always a proof: some entries, such as a new leader's empty one, occur in
-// several clusters. They are a proof if the entry is unique to one cluster, or if the member
-// already knows the segment as part of its own history (isRecognised). So compareLine goes back
-// through the segments until it finds a proof or a mismatch. If it finds neither, it downloads the
-// newest segment and compares the last unique entry in it.
-//
-// The result is matchAhead if the timeline ends after this member's last entry, and matchLost if
-// the member lacks the entries to decide.
+// The name of a segment identifies its last entry, which is compared with the spool's entry at the
+// same index. Equal entries prove a common history only if no other cluster can have that entry (a
+// new leader's empty entry does not qualify), or if the member has matched the segment before
+// (isRecognised). So compareLine goes back from the newest segment until it finds such a proof or a
+// mismatch. If it finds neither, it downloads the newest segment to look for a unique entry there.
 func (a *Archiver) compareLine(ctx context.Context, l *archive.Line) (logMatch, error) {
 	applied := a.Spool.Extent().Last.Index
 	for i, end := range slices.Backward(l.Segments) {
@@ -442,9 +431,9 @@ func (a *Archiver) compareLine(ctx context.Context, l *archive.Line) (logMatch, 
 		match := compareHistory(end, entry, isRecognised, applied)
 
 		// Two results decide nothing, so the loop continues with the previous segment:
-		//   - The entries are equal, but another cluster can have this entry too. (entry is not nil
-		//     here, because only a recognised segment matches without one.)
-		//   - The newest segment had such a weak match, and the spool lacks this older entry.
+		//   - A weak match: the entries are equal, but another cluster can have this entry too.
+		//   - The spool lacks the entry of an older segment. The newest one was a weak match then.
+		// If the segment is not recognised, matchYes implies that entry is not nil.
 		isWeakMatch := match == matchYes && !isRecognised && !entry.IsUnique()
 		isOlderEntryLost := match == matchLost && !isNewest
 		if !isWeakMatch && !isOlderEntryLost {
@@ -481,10 +470,9 @@ func (a *Archiver) readSpooled(index uint64) (*archive.Entry, error) {
 	return &held[0], nil
 }
 
-// readUnique reads a segment from the archive, and finds its last unique entry: the last one that
-// no other cluster can have. It returns the description that s would have if it ended with that
-// entry. ok is false if there is no such entry, or if this member cannot read the segment, for
-// example because it is encrypted.
+// readUnique downloads s, and finds the last entry in it that no other cluster can have. It returns
+// s as if it ended with that entry, so that compareHistory can compare the entry. ok is false if
+// there is no such entry, or if s cannot be read, for example because it is encrypted.
 func (a *Archiver) readUnique(ctx context.Context, s archive.Segment) (unique archive.Segment, ok bool) {
 	object, err := a.target.Open(ctx, s.Name())
 	if err != nil {
@@ -525,9 +513,9 @@ func nameLaterEnds(c *archive.Catalog, line string) (names []string) {
 	return names
 }
 
-// describeLine returns what this member needs to continue a timeline: its end, its origin, the
-// index from which it has no gap, and its newest full snapshot. l is the timeline's listing in c.
-// It may lack older objects, but must have at least one segment.
+// describeLine returns what this member needs to continue a timeline: its end, its origin (which
+// names its cluster), the index from which it has no gap, and its newest full snapshot. l is the
+// timeline's listing in c. It may lack older objects, but must have at least one segment.
 func (a *Archiver) describeLine(c *archive.Catalog, l *archive.Line) *line {
 	last := l.Segments[len(l.Segments)-1]
 	found := &line{end: last}
@@ -541,8 +529,8 @@ func (a *Archiver) describeLine(c *archive.Catalog, l *archive.Line) *line {
 		found.origin = a.inferOrigin(c, l)
 	}
 
-	// The listing may lack older segments. The saved progress tells from which index on they have
-	// no gap, but only for the member's own timeline.
+	// Find the index from which the segments have no gap. The listing may lack older segments, so
+	// for the member's own timeline, start from the index that earlier surveys have found.
 	var knownFirst uint64
 	if l.ID == a.known.Line {
 		knownFirst = a.known.First

@@ -88,7 +88,7 @@ type Point struct {
 	archive.Position
 	ID       archive.PointID
 	Cluster  *archive.Cluster
-	isLast   bool // the archive has nothing after it, and changes that followed may be missing
+	isLast   bool // the archive ends or has a gap after it, so later changes may be missing
 	isLatest bool // the user has asked for the newest state
 }
 
@@ -139,7 +139,7 @@ func (a *Archive) findPoint(ctx context.Context, at when.When, choice archive.Ch
 	point := &Point{isLatest: at == when.When{}} // the zero value means the newest state
 	err := a.replayState(ctx, at, choice, func(plan *archive.Plan) (err error) {
 		point.Cluster, point.ID.Line = plan.Cluster, plan.Line
-		// End is set if the archive ends with this state, and later changes may be missing.
+		// plan.End is set only if changes after this state may be missing in the archive.
 		point.isLast = plan.End != archive.Position{}
 		point.Position, err = replay.Locate(ctx, a.replayOptions(plan, scratch))
 		return err
@@ -304,9 +304,10 @@ func (a *Archive) replayOptions(plan *archive.Plan, scratch string) replay.Optio
 	return o
 }
 
-// planVerification returns a plan for a point, and a full snapshot to compare the replayed data
-// with. That snapshot is the one at which a normal restore would begin, and the plan begins at an
-// older one. If no older one leads to the point, the result is the normal plan and a nil snapshot.
+// planVerification plans a replay up to p that also checks a full snapshot: the one at which a
+// normal restore of p would begin. It returns a plan that begins at an older snapshot, and the
+// snapshot to compare the replayed data with. If no older snapshot leads to p, it returns the
+// normal plan and a nil snapshot.
 func (a *Archive) planVerification(p *Point) (*archive.Plan, *archive.Full, error) {
 	at := when.When{Point: p.ID.String()}
 	normalPlan, err := a.Catalog.Plan(at, archive.Choice{})

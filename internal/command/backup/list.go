@@ -84,8 +84,9 @@ func (g gapRecord) String() string {
 		describe(g.Before), g.Line)
 }
 
-// listGaps returns the gaps of a timeline. If no state can be restored on one side of a gap,
-// Line.Gaps has a zero position for that side, and the record has nil.
+// listGaps returns the parts of a timeline that cannot be restored, each with the restorable states
+// around it. A gap follows the state After, and precedes the state Before. Either is nil if there
+// is no such state, which Line.Gaps reports as a zero position.
 func listGaps(l *archive.Line) (gaps []gapRecord) {
 	for _, r := range l.Gaps() {
 		gap := gapRecord{Line: l.ID}

@@ -76,14 +76,17 @@ func IsFresh(first int64, now time.Time) bool {
 	return first > now.Add(-freshFor).Unix()*revisionsPerSecond
 }
 
-// WarnOfUsedRevisions warns if a cluster that is restored from p may reuse revision numbers that
-// clients have already seen. The warning offers a fresh point ID, which restores the same data at
-// higher revisions. If p does not raise the revisions at all, it prints only a note. If there is no
-// reason to warn, it prints UseOnceNote for an ID that the operator has supplied (isGivenID).
+// WarnOfUsedRevisions tells the operator if a cluster that is restored from p may reuse revision
+// numbers that clients have already seen. It prints the first of these that applies:
 //
-// It only warns, because a correct restore can look like a repeated one. All machines of a cluster
-// are restored from the same point ID, and the first machines may already archive new revisions
-// before the last machine is restored.
+//   - a note, if the restore does not raise the revisions;
+//   - a warning, if the ID of p may have been restored before. The warning offers a fresh ID, which
+//     restores the same data at higher revisions;
+//   - UseOnceNote, if the operator has supplied the ID (isGivenID).
+//
+// It does not refuse the restore, because a correct one can look like a repeated one. All machines
+// of a cluster are restored from the same point ID, and the first machines may already archive new
+// revisions before the last machine is restored.
 func (a *Archive) WarnOfUsedRevisions(p *Point, isGivenID bool, now time.Time) {
 	freshID := p.ID // the same data, but with the bump that a restore would choose now
 	freshID.Bump = a.chooseBump(p.Revision, now)
@@ -113,9 +116,8 @@ func explainUsedRevisions(p *Point, now time.Time) string {
 		}
 	}
 
-	// When the point ID was chosen, chooseBump put firstRevision above all archived revisions. So a
-	// timeline that has reached firstRevision was written to after that choice. The result names
-	// the newest such timeline.
+	// The restored cluster begins at firstRevision, which was above all archived revisions when the
+	// point ID was chosen. Look for the newest timeline that has reached it since.
 	firstRevision := p.Revision + p.ID.Bump
 	for _, l := range slices.Backward(p.Cluster.Lines) {
 		if highest := l.HighestRevision(); highest >= firstRevision {
@@ -123,8 +125,8 @@ func explainUsedRevisions(p *Point, now time.Time) string {
 		}
 	}
 
-	// A restored cluster without a backup leaves no timeline, so only the age of the ID is left as
-	// a hint. firstRevision shows that age, because chooseBump derives it from the clock.
+	// An earlier restore has left no timeline if its cluster had no backup. The only hint is then
+	// the ID's age. firstRevision shows that age, because chooseBump derives it from the clock.
 	if !IsFresh(firstRevision, now) {
 		return "this point ID is old, and may have been restored before"
 	}

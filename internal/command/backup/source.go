@@ -145,8 +145,9 @@ func (s *Source) writeExactTime(args []string, now time.Time) []string {
 	return SetFlag(args, "at", at.String())
 }
 
-// openTarget opens the target at url with the settings of the command's flags. A flag that was not
-// given takes its value from the environment. The target's calls time out, see boundTarget.
+// openTarget opens the target at url with the settings of the command's flags. A flag for S3 that
+// was not given takes its value from the environment. The target's calls fail if the server is
+// silent for long.
 func (s *Source) openTarget(p *command.Process, url string) (archive.Target, error) {
 	if err := s.setFlagsFromVariables(p.Environ); err != nil {
 		return nil, err
@@ -167,8 +168,9 @@ func (s *Source) openTarget(p *command.Process, url string) (archive.Target, err
 	return boundTarget(t, p.Stderr), nil
 }
 
-// setFlagsFromVariables sets each flag for S3 that was not given to the value of the member's
-// environment variable, if that is set. It returns an error if a variable is wrong.
+// setFlagsFromVariables fills in the flags for S3 that the command line lacks. It reads the same
+// environment variables as a member does for these flags. If variables are invalid, it returns the
+// error of the last one.
 func (s *Source) setFlagsFromVariables(environ []string) (lastErr error) {
 	s.flags.VisitAll(func(f *pflag.Flag) {
 		if f.Changed || !strings.HasPrefix(f.Name, flagPrefix) {
@@ -249,15 +251,15 @@ func (s *Source) choiceFor(a *Archive) archive.Choice {
 	return choice
 }
 
-// explainPlan adds advice to err, the error of planning a restore for at and choice. If several
-// states match, it lists the command line for each, and the error makes the process exit with
-// StatusAmbiguous. If the state is missing, it suggests --allow-missing, provided that this helps.
+// explainPlan adds advice to err, the error of Catalog.Plan for at and choice. If several states
+// match, the result lists a command line for each, and has the exit status StatusAmbiguous. If the
+// archive lacks the state but can restore an earlier one, the result suggests --allow-missing.
 // Other errors are returned unchanged.
 func (a *Archive) explainPlan(ctx context.Context, err error, at when.When, choice archive.Choice) error {
 	var ambiguous *archive.AmbiguousError
 	if errors.As(err, &ambiguous) {
-		// The candidates have plans if the clocks of members contradicted each other at that time.
-		// Otherwise the state is ambiguous because several clusters or timelines have it.
+		// There are two causes: the members' clocks disagreed at the wanted time, or several
+		// clusters or timelines have the state. Only in the first case do candidates have a Plan.
 		if isAboutClocks := ambiguous.Candidates[0].Plan != nil; isAboutClocks {
 			return command.NewExitError(command.StatusAmbiguous, errors.New(a.explainClocks(ambiguous)))
 		}
@@ -414,8 +416,8 @@ func (a *Archive) readMembers(ctx context.Context, c *archive.Cluster) []string 
 func (a *Archive) AnnounceState(p *Point) {
 	text := fmt.Sprintf("This is cluster %s at %s, its last change by then.", DescribeCluster(p.Cluster), p)
 
-	// A newer change has a higher revision, or is more than a second later. This ignores entries
-	// that change no key and follow at once, such as those that the start of a member causes.
+	// Entries that change no key, such as those from the start of a member, do not raise the
+	// revision. They count as newer changes only if they are more than a second later than p.
 	newest := newestChange(p.Cluster)
 	hasNewerChanges := newest.Revision > p.Revision || newest.Time.Sub(p.Time) > time.Second
 	if hasNewerChanges {

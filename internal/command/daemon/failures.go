@@ -113,9 +113,11 @@ const (
 	discoveryFailed = "discovery failed"
 )
 
-// logStartError logs why the member could not be opened. etcd logs "discovery failed" for every
-// reason except a discovery token that is used up, and some tools look for this text. So if the
-// program runs under the name etcd, it logs the actual reason first, and then that text.
+// logStartError logs why the member could not be opened. A discovery token that is used up gets
+// etcd's two warnings. Any other reason gets a fatal line.
+//
+// etcd's fatal line says "discovery failed" whatever the reason, and some tools look for this text.
+// Under the name etcd, the program therefore uses that text too, after a line with the real reason.
 func (p *program) logStartError(lg *zap.Logger, cfg *config.Config, err error) {
 	err = files.ExplainAccess(err)
 	if errors.Is(err, start.ErrRegistryFull) {

@@ -181,10 +181,11 @@ func (f *gatewayFlags) isListenAddress(ctx context.Context, own *net.TCPAddr, me
 // verifyTimeout limits the request for the certificate of one server.
 const verifyTimeout = 5 * time.Second
 
-// filterVerified removes the members whose certificate was signed by no authority in caFile, and
-// returns an error if that removes all members. If caFile is empty, all members stay. A member
-// without TLS stays, and so does one that does not answer, since it may come back. domain is used
-// only in the error.
+// filterVerified connects to the members in found, and leaves out those whose certificate is not
+// trusted, for example because it has expired or no authority in caFile has signed it. It returns
+// an error if that removes all members. If caFile is empty, all members stay. A member without TLS
+// stays, and so does one that does not answer, since it may come back. domain is only for the
+// error.
 func filterVerified(
 	ctx context.Context, lg *zap.Logger, found []config.SRVEndpoint, domain, caFile string,
 ) (kept []config.SRVEndpoint, err error) {

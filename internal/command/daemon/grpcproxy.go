@@ -232,7 +232,8 @@ func (f *proxyFlags) openListeners(
 }
 
 // serveUntil runs the functions in serving, which serve one listener each, until ctx ends or one of
-// them returns. Then it shuts the proxy down, and waits for all of them.
+// them returns. Then it shuts the proxy down, and waits for all of them. It returns the error that
+// has ended the serving, unless that is context.Canceled, joined with any error of the shutdown.
 func serveUntil(ctx context.Context, grpcProxy *proxy.GRPCProxy, serving []func(*proxy.GRPCProxy) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)

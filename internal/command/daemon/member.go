@@ -132,8 +132,9 @@ func (p *program) handleParseError(err error) (status int, done bool) {
 	return 0, false
 }
 
-// runMember checks the configuration, opens a member and runs it until it ends. parseErr is the
-// error of reading the settings. If parseErr is not nil, runMember logs it and opens no member.
+// runMember completes the configuration, checks the data directory, opens a member and runs it
+// until it ends. parseErr is the error of reading the settings or of opening the log with them. If
+// it is not nil, runMember logs it and opens no member.
 func (p *program) runMember(
 	cfg *config.Config, notices config.Notices, parseErr error, log *telemetry.Logger,
 ) command.Outcome {
@@ -170,9 +171,9 @@ func (p *program) runMember(
 	return p.openAndSupervise(cfg, &asRead, triggers, log)
 }
 
-// openAndSupervise opens a member with the completed configuration cfg, and runs it until it ends.
-// Meanwhile a reloader looks at the configuration file whenever one of the triggers fires, and
-// compares the file with asRead, the settings as they were read.
+// openAndSupervise opens a member with cfg, and runs it until it ends. Whenever one of the triggers
+// fires meanwhile, it applies changes of the configuration file to the member. It finds the changes
+// by comparing the file with asRead, which is cfg without the defaults that Config.Complete adds.
 func (p *program) openAndSupervise(
 	cfg, asRead *config.Config, triggers reloadTriggers, log *telemetry.Logger,
 ) command.Outcome {

@@ -66,12 +66,15 @@ func formerDataDirs(given *config.Config) (dirs []string) {
 		dirs = append(dirs, name+".etcd")
 	}
 
-	// The default directory is NAME.etcd in the working directory. A member without a configured
-	// name may have had another name before, so every entry there is a candidate. A member with a
-	// configured name skips this search, because the entries may belong to other members.
+	// The default directory is NAME.etcd in the working directory, so it changes with the name. In
+	// two cases, a member without a configured name may have had another name before:
+	//   - With --join it is named after its host, whose name changes with each container.
+	//   - Its configuration file may have lost the line with the name.
+	// Every entry of the working directory is then a candidate. In other cases the entries are left
+	// out, because they may belong to other members.
 	isUnnamed := given.Name == config.Default().Name
-	takesHostName := isUnnamed && len(given.Join) > 0     // which changes with each container
-	mayHaveLostName := isUnnamed && given.File.Path != "" // the file may have lost that line
+	takesHostName := isUnnamed && len(given.Join) > 0
+	mayHaveLostName := isUnnamed && given.File.Path != ""
 	if takesHostName || mayHaveLostName {
 		// The error is ignored: a member must start even if it may not list its working directory.
 		entries, _ := os.ReadDir(".")

@@ -193,7 +193,7 @@ func (c *Client) ReadCluster(ctx context.Context) (*Cluster, error) {
 
 	// A member's lag is measured against the highest log index of all members. But the log grows
 	// while the members are asked one after the other, so those asked first would seem to lag.
-	// To prevent that, read one member's log index now. The loop caps all log indexes at this one.
+	// So read one member's log index first, and cap the others at it: later entries do not count.
 	firstStatus, err := c.requestStatus(ctx, c.etcd.Endpoints()[0])
 	if err != nil {
 		return nil, fmt.Errorf("ask %s how it is: %w", c.etcd.Endpoints()[0], err)
@@ -237,9 +237,9 @@ func (c *Client) ReadCluster(ctx context.Context) (*Cluster, error) {
 	return seen, nil
 }
 
-// queryMember asks the member s directly for its state, and records in s the answer or the reason
-// for the lack of one. It tries the member's client URLs in turn, and returns the status from the
-// first one at which this member answers. The result is nil if there is no such URL.
+// queryMember contacts the member s directly, and records in s whether it listens for peers, and
+// its status or the reason why there is none. It returns the status from the first client URL at
+// which the member answers with its own ID, or nil if there is no such URL.
 func (c *Client) queryMember(ctx context.Context, s *MemberState) *clientv3.StatusResponse {
 	s.Listens, s.ConnRefused = c.probeURLs(ctx, s.PeerURLs)
 

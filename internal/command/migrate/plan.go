@@ -106,8 +106,8 @@ func ReadPlan(path string) (*Plan, error) {
 	return p, nil
 }
 
-// parsePlan parses and validates the text of a plan. The error lists everything that is wrong with
-// it.
+// parsePlan parses and validates the text of a plan. If the text can be decoded, the error lists
+// all mistakes in the plan, not only the first.
 func parsePlan(text []byte) (*Plan, error) {
 	p := &Plan{Timeout: Duration(defaultTimeout)}
 	if err := yaml.UnmarshalStrict(text, p); err != nil {

@@ -343,10 +343,10 @@ func (t *Task) lagError(c *Cluster, m *MemberState, planned *PlannedMember) erro
 // checkPlan returns an error if the plan seems to have wrong peer URLs, or to be meant for another
 // cluster.
 //
-// The sign of both is a missing member: one that is to be replaced, but is gone for no known reason
-// and has no replacement in the cluster. It may simply have been removed earlier, so checkPlan
-// accepts it unless the cluster has a member that the plan does not name, or all members to be
-// replaced are missing.
+// Both mistakes show as a member to be replaced that is missing: neither it nor its replacement is
+// in the cluster. An earlier run may simply have removed it. So this is an error only if the
+// cluster has a member that the plan does not name, or if all members to be replaced are missing.
+// A member that this run has stopped, or that the operator has declared lost, is never missing.
 func (t *Task) checkPlan(c *Cluster) error {
 	unplanned := t.unplannedMembers(c)
 	missing := 0
@@ -355,7 +355,7 @@ func (t *Task) checkPlan(c *Cluster) error {
 			continue
 		}
 		if t.needsNoStop(m.Leaves.Name) {
-			continue // this run has stopped the member, or the operator has declared it lost
+			continue // stopped by this run, or declared lost
 		}
 		missing++
 

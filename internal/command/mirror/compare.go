@@ -60,7 +60,8 @@ func (m *mirror) compareKeys(ctx context.Context, revision int64, maxPages int) 
 		}
 		keys += inBoth
 
-		// At the end of the keys, different lengths mean that one cluster has extra keys.
+		// The comparison ends if neither cluster has more pages, or if one has no keys left. Pages
+		// of different lengths then mean that one cluster has extra keys.
 		areLastPages := !oldPage.More && !newPage.More
 		isEitherEmpty := inBoth == 0
 		if areLastPages || isEitherEmpty {
@@ -127,9 +128,9 @@ func (m *mirror) readPage(
 }
 
 // compareUsers warns of users and roles that differ between the clusters, and if authentication is
-// on in only one of them. They can differ because the new cluster has got them from the snapshot,
-// and a watch has no events for later changes. Passwords cannot be read, so the mirror can neither
-// copy such changes nor notice a changed password.
+// on in only one of them. The new cluster has the users of the snapshot that it was restored from.
+// The mirror does not copy later changes, because a watch does not report them and passwords cannot
+// be read. A changed password goes unnoticed.
 //
 // With m.CutOver, compareUsers returns an error if authentication is on only in the old cluster.
 func (m *mirror) compareUsers(ctx context.Context) error {

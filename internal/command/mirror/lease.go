@@ -125,8 +125,8 @@ func (k *leaseKeeper) renewAll(ctx context.Context) error {
 	}
 }
 
-// renew renews the leases that are due, or every lease if all is set. After an error the next call
-// uses another member, and waits longer for its responses.
+// renew renews the leases that are due, or every lease if all is set. It never renews foreign ones.
+// After an error the next call uses another member, and waits longer for its responses.
 func (k *leaseKeeper) renew(ctx context.Context, all bool) error {
 	now := time.Now()
 	batch, err := k.dueLeases(ctx, now, all)
@@ -283,10 +283,10 @@ func (l *leaseMatcher) matchIfDue(ctx context.Context) (err error) {
 // the old one. A lease with keys in the new cluster stays until the mirror has written the
 // revisions that delete these keys. match returns how many leases still differ.
 //
-// It revokes only leases that this mirror has seen in the old cluster. Any other lease without keys
-// is marked as foreign: it may belong to a client of the new cluster, for example if --from and
-// --to were swapped. The mirror does not renew a foreign lease, so it expires unless a client keeps
-// it alive.
+// A lease that this mirror has never seen in the old cluster may belong to a client of the new one,
+// for example if --from and --to were swapped. match never revokes such a lease, but marks it as
+// foreign if it has no keys. The mirror does not renew a foreign lease, so it expires unless a
+// client keeps it alive.
 func (l *leaseMatcher) match(ctx context.Context) (differing int, err error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
@@ -351,10 +351,10 @@ func (l *leaseMatcher) grantOnlyInOld(ctx context.Context, round *matchRound) er
 	return nil
 }
 
-// endOnlyInNew handles the leases that only the new cluster has. It skips those that are known to
-// be foreign. Each other lease is revoked, marked as foreign, or left for a later round (see
-// endEmpty), and counts as one of the round's maxLeaseChanges. The leases that are left, or exceed
-// that limit, are counted in round.differing.
+// endOnlyInNew revokes the leases that only the new cluster has, or marks them as foreign; endEmpty
+// decides which. It skips those that are already foreign, and examines the others until the round
+// has reached maxLeaseChanges. It counts in round.differing the leases that remain for a later
+// round: those beyond that limit, and those that cannot end yet.
 func (l *leaseMatcher) endOnlyInNew(ctx context.Context, round *matchRound) error {
 	for id := range round.inNew {
 		switch {
@@ -378,15 +378,17 @@ func (l *leaseMatcher) endOnlyInNew(ctx context.Context, round *matchRound) erro
 }
 
 // grant grants a lease in the new cluster with its ID and TTL from the old one. If the lease has
-// ended in the old cluster, grant does nothing, unless evenIfEnded is set. That is for a lease to
-// which a revision still attaches a key. Such a lease gets endedTTL.
+// ended in the old cluster, grant skips it, or grants it with endedTTL if evenIfEnded is set. The
+// mirror needs an ended lease to write an earlier revision that attaches a key to it.
 //
-// It is no error if the new cluster has the lease already. In that case too, grant records the
-// lease as known and as not foreign, so that the keeper renews it.
+// It is no error if the new cluster has the lease already. Unless grant skips the lease, it records
+// the lease as known and as not foreign, so that the keeper renews it.
 func (l *leaseMatcher) grant(ctx context.Context, id int64, evenIfEnded bool) error {
+	// If another mirror has cut over, this one must no longer change the new cluster.
 	if err := l.fence.ensureAbsent(ctx); err != nil {
 		return err
 	}
+
 	oldLease, err := l.from.client.TimeToLive(ctx, clientv3.LeaseID(id))
 	if err != nil {
 		return err
@@ -435,6 +437,7 @@ func (l *leaseMatcher) endEmpty(ctx context.Context, id int64) (stillDiffers boo
 		return false, nil
 	}
 
+	// If another mirror has cut over, this one must no longer change the new cluster.
 	if err := l.fence.ensureAbsent(ctx); err != nil {
 		return true, err
 	}
@@ -480,7 +483,8 @@ func (m *mirror) grantLeasesFor(ctx context.Context, r revision) error {
 		const evenIfEnded = true // the revision needs the lease even if it has ended in the old cluster
 		switch err := m.leases.grant(ctx, id, evenIfEnded); {
 		case err == nil:
-		case errors.Is(err, errFenced): // final too, but not a refusal by the new cluster
+		case errors.Is(err, errFenced):
+			// Another mirror has cut over. The next case would blame the new cluster for that.
 			return err
 		case isFinal(err) || isRefused(err):
 			return m.explainRefusal(r, err)

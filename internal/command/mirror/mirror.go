@@ -112,9 +112,11 @@ type mirror struct {
 	lastError  error
 }
 
-// Run mirrors the old cluster. With CutOver it returns after the cut-over, and it is an error if
-// ctx ends before. Otherwise it runs until ctx ends, which is no error. At any time the new cluster
-// is a copy of the old one at the new cluster's revision, so the next Run continues there.
+// Run copies the changes of the old cluster to the new one, revision by revision. If it is
+// interrupted, the next Run continues from the revision that the new cluster has reached.
+//
+// With o.CutOver, Run returns after the cut-over, and fails if ctx ends before that. Without it,
+// Run continues until ctx ends, which is not an error.
 func Run(ctx context.Context, o Options) error {
 	o.From, o.To = reconnectSoon(o.From), reconnectSoon(o.To)
 	from, err := connect(ctx, o.From, "the old cluster", o.OnProgress)
@@ -206,9 +208,9 @@ func (m *mirror) run(ctx context.Context) error {
 	return m.addAdvice(context.WithoutCancel(ctx), m.unlessStopped(ctx, err))
 }
 
-// checkCopy reads the revision of the new cluster, from which the mirror continues, and checks that
-// the cluster is a copy of the old one. It also refuses an old cluster that is fenced, and a new
-// one that has an alarm. It writes no revision.
+// checkCopy checks that the new cluster is a copy of the old one, and sets m.revision to the new
+// cluster's revision, from which the mirror continues. It also fails if a cut-over has fenced the
+// old cluster against writes, or if the new one has an alarm. It changes no keys.
 func (m *mirror) checkCopy(ctx context.Context) error {
 	// Wait until both clusters answer.
 	if _, err := m.awaitRevision(ctx, m.from, "the old cluster"); err != nil {
@@ -334,12 +336,12 @@ func (m *mirror) followWatch(ctx context.Context, enough func() bool) error {
 	defer cancel()
 	m.lastHeard = time.Now()
 
-	// The watch normally begins with the first revision that the new cluster lacks. Until the
-	// mirror has verified that both clusters have one history, it begins one earlier, so that
-	// writeRevisions can compare the keys of m.revision in both. That revision may have no events
-	// (mayMiss), because they were compacted or the store was empty.
+	// The watch normally begins with the first revision that the new cluster lacks.
 	g := gatherer{next: m.revision + 1}
 	if m.unverified {
+		// Begin one revision earlier, so that writeRevisions can compare that revision in both
+		// clusters and detect different histories. The watch may skip it, if its events were
+		// compacted or the store was empty.
 		g = gatherer{next: m.revision, mayMiss: true}
 	}
 	changes := watchChanges(ctx, m.from, g)
@@ -366,9 +368,10 @@ func (m *mirror) followWatch(ctx context.Context, enough func() bool) error {
 }
 
 // writeRevisions writes a batch of revisions from the watch to the new cluster, and advances
-// m.revision. If the batch ends with an error of the watch, the revisions are still written. That
-// error is returned only if a retry cannot help (isFinal). Otherwise the watch continues, and the
-// error is kept in m.lastError.
+// m.revision. If the batch begins with m.revision itself, that revision is only compared.
+//
+// The revisions are written even if the batch ends with an error of the watch. That error is
+// returned if a retry cannot help. Otherwise it is only kept in m.lastError.
 func (m *mirror) writeRevisions(ctx context.Context, batch watchBatch) error {
 	m.lastHeard = time.Now()
 	m.grantMissingLeases(ctx, batch.revisions)

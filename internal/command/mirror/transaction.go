@@ -22,15 +22,15 @@ const fanOut = 32
 // newTransaction returns a request that repeats the changes of a revision. It keeps their order,
 // because a store numbers the changes within a revision (the sub revision).
 //
-// For each changed key, the request has the condition that the key is as it was in the old cluster
-// before the revision. If there are many keys, only the first ones have a condition.
-//
-// After a broken connection, a duplicate of the request may arrive and must fail. If the first
-// change is a put, its condition ensures that, because the put raises the key's version. The
-// condition of a deletion is only that the key was last written before the revision, which also
-// holds for a missing key. So if the first change is a deletion, its key must also exist.
+// The request has conditions on the changed keys, or on the first ones if there are many. A key to
+// put must have the version that it had in the old cluster before the revision. A key to delete
+// must not have been written in or after the revision.
 func newTransaction(r revision) *pb.TxnRequest {
 	t := &pb.TxnRequest{Success: nestOps(replayOps(r.events))}
+
+	// After a broken connection, a duplicate of the request may arrive and must fail. A put ensures
+	// that, because it raises the key's version. But the condition of a deletion still holds once
+	// the key is gone. So if the first change is a deletion, also require that its key exists.
 	if first := r.events[0]; first.GetType() == mvccpb.Event_DELETE {
 		t.Compare = append(t.Compare, &pb.Compare{
 			Key:         first.GetKv().GetKey(),
@@ -145,8 +145,8 @@ func countAscending(events []*mvccpb.Event) int {
 }
 
 // countAdjacent returns how many of the first deletions can be replaced by the deletion of one
-// range. The range must contain no other key, and the revision must put no key into it. puts has
-// the keys that the revision puts, sorted.
+// range. The deletions are of one revision, in ascending key order. The range must contain no other
+// key in the new cluster, and none of puts, the sorted keys that the revision puts.
 func countAdjacent(deletions []*mvccpb.Event, puts [][]byte, count countFunc) (int, error) {
 	// canJoin reports whether the range of the first n deletions has no other key. After an error
 	// of count it always returns false, which ends the search.
@@ -164,8 +164,8 @@ func countAdjacent(deletions []*mvccpb.Event, puts [][]byte, count countFunc) (i
 	}
 
 	// fit is a number of deletions that can be replaced, and tooMany is a number that cannot. A
-	// single deletion needs no check. Most ranges are very short or cover all deletions, so the
-	// search begins by doubling fit.
+	// single deletion needs no check. The search begins by doubling fit, so that a short range
+	// needs few calls of count even if there are many deletions.
 	fit, tooMany := min(1, len(deletions)), len(deletions)+1
 	for fit < len(deletions) {
 		n := min(2*fit, len(deletions))

@@ -154,11 +154,12 @@ func (m *mirror) readKey(ctx context.Context, key []byte, revision int64) (*mvcc
 	}
 }
 
-// findDifference returns an ErrDiverged for a revision that was not written because the conditions
-// of its transaction did not hold. It looks for a key that the revision puts, and whose version
-// differs between the clusters before the revision. If it finds one, the error names that key.
+// findDifference explains why the conditions of the transaction for r did not hold. It looks for a
+// key that r puts, and whose version in the new cluster is not the one that the old cluster had
+// before r. It returns an ErrDiverged, which names the key if there is one, or the error of a read.
 func (m *mirror) findDifference(ctx context.Context, r revision) error {
-	// The keys that have a condition are among the first fanOut ones, see newTransaction.
+	// A transaction has at most fanOut conditions, all on its first keys. Later keys cannot have
+	// made it fail.
 	for _, e := range r.events[:min(len(r.events), fanOut)] {
 		kv := e.GetKv()
 		const currentRevision = 0
@@ -166,7 +167,8 @@ func (m *mirror) findDifference(ctx context.Context, r revision) error {
 		if err != nil {
 			return err
 		}
-		// A put raises the version by one. The getter returns version 0 for a missing key.
+
+		// A put raises the key's version by one. A missing key has version 0, also if inNew is nil.
 		versionBefore := kv.GetVersion() - 1
 		if e.GetType() == mvccpb.Event_PUT && inNew.GetVersion() != versionBefore {
 			return divergedError("before revision %d the key %q has version %d in it, and had %d in the old one",
@@ -285,9 +287,9 @@ func (m *mirror) writeGuarded(ctx context.Context, r revision) (int64, bool, err
 	return m.commitTxn(ctx, newTransaction(r))
 }
 
-// writeShort is the writeFunc of last resort, for a revision that is too large for the others. To
-// make the request as small as possible, it sends no conditions, and deletes whole ranges instead
-// of single keys where it can.
+// writeShort writes a revision with as small a request as possible: it sends no conditions, and
+// deletes whole ranges instead of single keys where it can. It is the last resort for a revision
+// that is too large for a transaction with conditions.
 func (m *mirror) writeShort(ctx context.Context, r revision) (clusterRevision int64, wrote bool, err error) {
 	// shortTransaction counts keys to check that a range has only keys that the revision deletes.
 	countKeys := func(first, last []byte) (int64, error) {
@@ -325,7 +327,9 @@ func (m *mirror) commitTxn(ctx context.Context, t *pb.TxnRequest) (int64, bool, 
 // Otherwise writeRevoke returns the error "too large", so that writeRevision tries the next form.
 func (m *mirror) writeRevoke(ctx context.Context, r revision) (clusterRevision int64, wrote bool, err error) {
 	tryNextForm := rpctypes.ErrGRPCRequestTooLarge
-	if countAscending(r.events) < len(r.events) { // a revocation only deletes, in the order of the keys
+
+	// A revocation deletes keys in ascending order, so all events must be such deletions.
+	if countAscending(r.events) < len(r.events) {
 		return 0, false, tryNextForm
 	}
 

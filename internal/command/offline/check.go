@@ -98,9 +98,9 @@ func CheckCommand(p *command.Process) *cobra.Command {
 // walDir is empty unless the raft log has a directory of its own. Check needs as much memory as the
 // member.
 //
-// Damage is part of the report and no error. Errors are ErrInUse, ErrNoData, datadir.ErrForeign for
-// a directory that a newer version wrote, and those of the file system. There is no report with an
-// error.
+// Check lists damage in the report. An error means that the directory could not be checked, and the
+// report is then nil. Errors are ErrInUse, ErrNoData, datadir.ErrForeign for a directory that a
+// newer version wrote, and those of the file system.
 func Check(dataDir, walDir string) (*Report, error) {
 	if err := datadir.CheckAccess(files.OS(), dataDir, walDir); err != nil {
 		return nil, err
@@ -230,7 +230,7 @@ func (r *Report) checkDolmen(at datadir.Layout) error {
 	condition, err := at.ReadCondition(files.OS())
 	switch {
 	case err == nil:
-	case !hasFormat: // the likely cause is FORMAT, which is read too and already has a finding
+	case !hasFormat: // ReadCondition also reads FORMAT, whose fault is already a finding
 	case errors.Is(err, datadir.ErrForeign): // the directory is an incomplete copy
 		r.addFinding("PROGRESS", "Copy the directory again, or restore the member from a backup.", "%v", err)
 	default:
@@ -376,8 +376,8 @@ func (r *Report) checkEngine(dir, engineName string, copied bool) error {
 	return nil
 }
 
-// readEngine adds the content of the engine to the report. An error means that the engine is
-// damaged.
+// readEngine reads all data of the engine, and adds a summary of it to the report. An error means
+// that the engine is damaged.
 func (r *Report) readEngine(eng engine.Engine, name string) error {
 	applied, err := state.DurableApplied(eng)
 	if err != nil {

@@ -195,13 +195,15 @@ func databaseDataDir(path string) (dir string, ours bool) {
 	return dir, filepath.Clean(path) == at.EtcdDatabase && fileExists(at.Format)
 }
 
-// HashKV returns the checksum of the history up to a revision, which members compare with each
-// other. Revision 0 is the newest. It needs as much memory as the index of the member.
+// HashKV returns the checksum of the history up to revision, or of the whole history if revision is
+// 0. Members compare their data by this checksum. HashKV needs as much memory as the member's key
+// index.
 //
 // path names a snapshot, or the database of an etcd member. If another process has this file open
-// for writing, HashKV waits until the file is closed or ctx ends. A Dolmen member has no such
-// database: the same path in its data directory stands for the content of its engine, and the
-// member must be stopped.
+// for writing, HashKV waits until the file is closed or ctx ends.
+//
+// A Dolmen member has no such database. If path is where etcd would keep it in that member's data
+// directory, HashKV reads the member's engine instead. The member must be stopped.
 //
 // Errors: ErrInUse, mvcc.ErrCompacted, mvcc.ErrFuture, those of package etcdfile and of the file
 // system.

@@ -49,8 +49,8 @@ type logCheck struct {
 	unreadable  int // the number of entries whose request cannot be decoded
 }
 
-// checkRecord checks one record of the log, and keeps what compareWithStore needs. Damage becomes a
-// problem and not an error, so that the following records are read too.
+// checkRecord checks that a record of the log fits those before it, and adds it to c's summary of
+// the log. It reports damage in c.problems and always returns nil, so that the scan continues.
 func (c *logCheck) checkRecord(r wal.Record) error {
 	switch {
 	case r.Metadata != nil:

@@ -166,8 +166,8 @@ func (r *Report) String() string {
 	return b.String()
 }
 
-// writeCluster adds the member, its cluster and the other members to the text of the report. line
-// adds one line.
+// writeCluster adds the IDs of the member and its cluster, the cluster version and the member list
+// to the text of the report. line adds one line.
 func (r *Report) writeCluster(line func(name, format string, args ...any)) {
 	c := r.Cluster
 	if c.ID != "" {

@@ -125,9 +125,9 @@ func (f formatter) decodeNormalEntry(data []byte) Request {
 // their fields.
 type formatter struct{ values bool }
 
-// addRequest adds to r the request that an InternalRaftRequest carries, in one of its fields. The
-// name of this field becomes the kind of the request. The fields of the header follow those of the
-// request.
+// addRequest fills r from m, which is an InternalRaftRequest. Such a message has one field for each
+// kind of request, and the name of the field that is set becomes r.Kind. r.fields gets the content
+// of that request, followed by the request's ID and its user, if m has them.
 func (f formatter) addRequest(r *Request, m protoreflect.Message) {
 	m.Range(func(d protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 		switch {

@@ -47,11 +47,9 @@ type restoreFlags struct {
 	wroteScratch bool
 }
 
-// forgetDefaults empties the flags that describe the member, such as --name, if the operator has
-// not given them. Their default values would otherwise override the member's settings in the
-// environment. It does so only if the flags allow the restore to read these settings (see
-// usesSettings). In any case, it records in f.emptyCluster whether --initial-cluster was given
-// empty.
+// forgetDefaults keeps the defaults of flags such as --name from overriding the member's settings
+// in the environment. If the restore may read these settings, each such flag that the operator has
+// not given is set to "". forgetDefaults also sets f.emptyCluster.
 func (f *restoreFlags) forgetDefaults(flags *pflag.FlagSet) {
 	f.emptyCluster = flags.Changed("initial-cluster") && f.cluster == ""
 	mayUseSettings := f.asMember || f.join != "" || f.expect != "" || f.emptyCluster
@@ -86,8 +84,9 @@ func (f *restoreFlags) run(ctx context.Context, p *command.Process, from string)
 	return p.RunInterruptible(ctx, func(ctx context.Context) error { return f.restoreMember(ctx, p, cfg, from) })
 }
 
-// restoreMember creates the data directory of the member that cfg describes, from the snapshot
-// file, member's data or archive at from. It skips a machine that will join the cluster later.
+// restoreMember creates the data directory of the member that cfg describes. from names the source:
+// a snapshot file, the data of a member, or an archive. Only founders, the initial members of the
+// new cluster, are restored. Other machines get the data when they join.
 func (f *restoreFlags) restoreMember(ctx context.Context, p *command.Process, cfg *config.Config, from string) error {
 	m, err := planMember(ctx, cfg)
 	if err != nil {
@@ -99,10 +98,9 @@ func (f *restoreFlags) restoreMember(ctx context.Context, p *command.Process, cf
 	areMembersListed := f.cluster != "" || !cfg.InitialClusterOmitted || len(cfg.Join) > 0
 	m.lacksSettings = f.asMember && !areMembersListed
 
-	// Only the founders, the initial members of the new cluster, get data. Other machines are
-	// skipped, unless --at is a value such as "latest", which may mean another state on each
-	// machine. Their restore then continues until it has found the state, and fails with an error
-	// that names the point ID to use on all machines.
+	// A machine that is no founder is skipped, unless --at is a value such as "latest", which may
+	// mean another state on each machine. The restore then goes on only to find that state, and
+	// fails with an error that names its point ID, to be used on all machines.
 	isFounder, mustResolveAt := m.noFounder == nil, f.choosesPoint(from)
 	if !isFounder && !mustResolveAt {
 		return f.skipMember(p, m)
@@ -118,7 +116,7 @@ func (f *restoreFlags) restoreMember(ctx context.Context, p *command.Process, cf
 
 // restoreAndClean restores a member from an archive or a file. Afterwards it removes the temporary
 // snapshot file that the restore may have written into the data directory. After an error it also
-// removes the data directory, if the restore has created it.
+// removes the data directory, if the restore has created it and it is empty.
 func (f *restoreFlags) restoreAndClean(ctx context.Context, p *command.Process, m newMember, from string) (err error) {
 	isNewDir := !fileExists(m.cfg.DataDir)
 	defer func() {
@@ -346,21 +344,20 @@ func (f *restoreFlags) checkPointFlags(from string) error {
 // at a URL. It writes the state to a temporary snapshot file in the data directory, and restores
 // the member from that file.
 //
-// If other machines need the same state and --at is no point ID, it restores nothing, and returns
-// an error that names the point ID to use.
+// If other machines may need the same state, --at must be a point ID. For any other value,
+// restorePoint restores nothing, and returns an error that names the point ID to use.
 func (f *restoreFlags) restorePoint(ctx context.Context, p *command.Process, m newMember, url string) error {
 	scratch, file, err := f.prepareScratch(m)
 	if err != nil {
 		return err
 	}
 
-	// end erases the progress bar. It may be called twice: the deferred call is for errors, and the
-	// one below comes before the result is printed.
-	a, end, err := f.source.OpenForRestore(ctx, p, url, f.format)
+	a, endProgress, err := f.source.OpenForRestore(ctx, p, url, f.format)
 	if err != nil {
 		return err
 	}
-	defer end()
+	defer endProgress() // for errors; a second call is harmless
+
 	a.AcceptsDifferences = f.skipHash // accept data whose checksum differs from that of a member
 
 	start := time.Now()
@@ -387,7 +384,7 @@ func (f *restoreFlags) restorePoint(ctx context.Context, p *command.Process, m n
 		return err
 	}
 
-	end()
+	endProgress() // erase the progress bar before the result is printed
 	return f.writeRestoredPoint(p, url, m, point, restored, time.Since(start))
 }
 

@@ -97,7 +97,7 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 		text += fmt.Sprintf("Point ID: %s\n", o.Point)
 	}
 	text += m.describeCluster(restored, howToRestoreOthers)
-	if o.BumpRevision == 0 {
+	if o.BumpRevision == 0 { // warn that fencing tokens go back with the revisions
 		text += oldTokensText + "restore with --bump-revision and --mark-compacted.\n"
 	}
 	record := struct {

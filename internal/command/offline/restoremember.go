@@ -128,9 +128,9 @@ func (f *restoreFlags) config(environ []string) (cfg *config.Config, err error) 
 	return cfg, nil
 }
 
-// readSettings parses the member's settings from the variables in environ, as the member does at
-// its start. The restore's flags --join and --expect override the corresponding variables. These
-// flags are an error if the variables name a configuration file.
+// readSettings parses the member's settings from the environment variables in environ, as the
+// member does at its start. The restore's flags --join and --expect override their variables. It is
+// an error to give either flag if the member has a configuration file.
 func (f *restoreFlags) readSettings(environ []string) (*config.Config, error) {
 	var args []string
 	for _, flag := range []struct{ name, value string }{{"join", f.join}, {"expect", f.expect}} {
@@ -139,7 +139,7 @@ func (f *restoreFlags) readSettings(environ []string) (*config.Config, error) {
 		}
 		args = append(args, "--"+flag.name+"="+flag.value)
 
-		// config.Parse refuses a setting that both a flag and a variable give.
+		// Drop the flag's variable, because config.Parse refuses a setting that is given both ways.
 		name := strings.ToUpper(flag.name) + "="
 		environ = slices.DeleteFunc(slices.Clone(environ), func(variable string) bool {
 			return strings.HasPrefix(variable, "DOLMEN_"+name) || strings.HasPrefix(variable, "ETCD_"+name)

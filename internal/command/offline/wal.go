@@ -199,8 +199,10 @@ type dumper struct {
 // dumpRecord prints a record as one line, if the options select it.
 func (d *dumper) dumpRecord(r wal.Record) error {
 	line := dumpLine{File: filepath.Base(r.Path), Offset: r.Offset, Record: r.TypeName()}
-	// The options select records by kind and index. The kind of an entry is that of its request.
-	// Only entries and snapshot records have an index.
+
+	// Fill in the line, and find the kind and index by which the options select records. kind is
+	// the type of the record or, for an entry, of its request. Only entries and snapshot records
+	// (r.Checkpoint) have an index.
 	kind, index := line.Record, uint64(0)
 	switch {
 	case r.Metadata != nil:

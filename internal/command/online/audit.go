@@ -70,7 +70,8 @@ type memberHead struct {
 }
 
 // fetchHeads returns the head of the audit log of each member that the flags of cmd name as an
-// endpoint. A head identifies the last line of a log. It is an error if any member tells none.
+// endpoint. A head identifies the last line of a log. fetchHeads fails unless every member reports
+// a head.
 func fetchHeads(p *command.Process, cmd *cobra.Command) (heads []memberHead, err error) {
 	a, err := readAccess(cmd.Flags(), p.Environ)
 	if err != nil {
@@ -184,9 +185,11 @@ func addHeads(expected *audit.Expected, texts ...string) error {
 }
 
 // verifyFiles verifies the audit log in the files at paths. With --endpoints, the files must also
-// contain the current head (the last line) of the log of each of these members. The members go on
-// writing, so the heads are fetched before the files are read. A head that is fetched afterwards
-// could be newer than all lines that were read.
+// contain the current head (the last line) of the log of each of these members.
+//
+// The members go on writing, so the order matters. The files are opened before the heads are
+// fetched, so that a rotation cannot take away a file that has a head. They are read afterwards, so
+// that no head is newer than the lines that were read.
 func verifyFiles(
 	p *command.Process, cmd *cobra.Command, paths []string, expected audit.Expected,
 ) (*audit.Report, error) {

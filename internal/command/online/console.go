@@ -164,8 +164,9 @@ func (c *consoleCall) findURL(listening net.Addr) (*neturl.URL, error) {
 	case name == "" || net.ParseIP(name).IsUnspecified(): // the console listens on all addresses
 		urlHost = "localhost"
 	case name == "localhost":
-		// The console listens on only one of the addresses 127.0.0.1 and ::1. Another user of the
-		// machine could listen on the other one, and receive the browser's one-time key.
+		// A browser may resolve "localhost" to 127.0.0.1 or ::1, but the console listens on only
+		// one of them. Another user of the machine could listen on the other one, and receive the
+		// browser's one-time key. So the URL names the IP address.
 		urlHost = boundIP
 	}
 	return &neturl.URL{Scheme: "http", Host: net.JoinHostPort(urlHost, port), Path: "/"}, nil
@@ -212,8 +213,8 @@ func (c *consoleCall) survey(ctx context.Context) (*console.Status, error) {
 	defer members.client.CloseIdleConnections()
 	members.token = withUser.token // a token from the flags needs no login
 
-	// s takes the user and the password from withUser. s.flags is added to the commands that the
-	// page suggests.
+	// The commands that the status page suggests must reach the cluster as the console does, so
+	// s.flags gives them the same TLS flags and user.
 	s := &statusCall{access: &withUser, client: members, timeout: surveyTimeout, flags: c.tlsFlags}
 	if withUser.user != "" {
 		s.flags += repeatUserFlag(withUser.user)

@@ -49,10 +49,10 @@ func findBrowser(environ []string, system string) string {
 	return ""
 }
 
-// openBrowser starts the browser program, and makes it open an address. The address has a one-time
-// key, and all users of a machine can read command lines. So the browser's argument is a private
-// file that redirects to the address. The caller must call remove when the console ends, which
-// deletes that file.
+// openBrowser starts the browser program, and makes it open an address. The address has a secret
+// one-time key, so it must not be on the command line, which all users of the machine can read.
+// The browser instead gets a private file that redirects to the address. remove deletes that file,
+// and the caller must call it when the console ends.
 func openBrowser(program, address string, environ []string) (remove func(), err error) {
 	dir, err := os.MkdirTemp("", "dolmen-console-")
 	if err != nil {

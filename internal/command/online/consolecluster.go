@@ -74,8 +74,8 @@ func (c *consoleCluster) userAccess() *access {
 	return &a
 }
 
-// FindOrigins implements console.Cluster. It returns when and by which user each revision was
-// written, as far as members tell that. It returns nil if no member tells times.
+// FindOrigins implements console.Cluster. It returns the time and the user of each revision's
+// write. A field is zero if no member reports it. The map is nil if the request for times fails.
 func (c *consoleCluster) FindOrigins(ctx context.Context, revisions []int64) map[int64]console.Origin {
 	times := c.members.findTimes(ctx, revisions)
 	if times == nil { // as with members of etcd, which do not record the writers either
@@ -167,7 +167,7 @@ func (c *consoleCluster) ReadTop(ctx context.Context) (*telemetry.TopPage, error
 	return page, classifyRefusal(err)
 }
 
-// ReadBackup implements console.Cluster.
+// ReadBackup implements console.Cluster. It asks a member for the status of the continuous backup.
 func (c *consoleCluster) ReadBackup(ctx context.Context) (*console.Backup, error) {
 	m, err := c.openMembers()
 	if err != nil {

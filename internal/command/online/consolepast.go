@@ -54,7 +54,7 @@ func (a *consoleArchive) repeatFlags() string {
 
 // FindState implements console.Cluster. It returns the keys k as they were at a time or a revision.
 // If the cluster no longer has that state, it reads the archive that the console's --backup names.
-// Without that flag, the error is then a *console.MissingStateError.
+// If it needs an archive and none is named, it returns a *console.MissingStateError.
 func (c *consoleCluster) FindState(ctx context.Context, k revert.Keys, at when.When) (*console.State, error) {
 	// An archive does not check permissions. So a read at the cluster's current revision first
 	// proves that the user may read the keys.
@@ -66,8 +66,8 @@ func (c *consoleCluster) FindState(ctx context.Context, k revert.Keys, at when.W
 		return nil, rpctypes.ErrFutureRev
 	}
 
-	// Pages of one session may run at once, so each has its own pastClient. Its archive is empty,
-	// so findState looks only in the cluster.
+	// Pages of one session may run at once, so each has its own pastClient. This one is given no
+	// archive to read, which makes findState look only in the cluster.
 	past := &pastClient{
 		Client: c.Client, access: c.access, members: c.members, archive: &pastArchive{}, current: now.Revision,
 	}

@@ -69,17 +69,17 @@ Keys with a lease, such as locks, are left out unless --include-leased is given.
 	return cmd
 }
 
-// export writes the file, and prints a summary of its content.
+// export writes the keys k to the output that the flags name, and prints a summary of them.
 func (f *exportFlags) export(ctx context.Context, c *pastClient, k revert.Keys) error {
 	if f.revision > c.current {
 		return fmt.Errorf("the cluster is only at revision %d; give an earlier --rev, or leave it out", c.current)
 	}
 
-	// If the named key does not exist but longer keys begin with it, the user has probably
-	// forgotten --prefix. The export then fails with a hint, instead of writing an empty file.
-	// Without --rev, f.revision is 0, which means the current revision.
-	exported := &pastState{revisionTime: revisionTime{Revision: f.revision}}
-	if hint := c.suggestPrefix(ctx, k, exported); hint != "" {
+	// If the named key exists neither now nor at --rev, but longer keys begin with it, the user has
+	// probably forgotten --prefix. The export then fails with a hint, instead of writing an empty
+	// file. Without --rev, f.revision is 0, which means the current revision.
+	stateAtRev := &pastState{revisionTime: revisionTime{Revision: f.revision}}
+	if hint := c.suggestPrefix(ctx, k, stateAtRev); hint != "" {
 		return errors.New(strings.TrimSpace(hint))
 	}
 

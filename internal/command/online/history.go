@@ -274,8 +274,8 @@ func (l *versionList) flush(ctx context.Context) error {
 	return nil
 }
 
-// complete fills in when and by which user each version in l.pending was written. It asks the
-// members only for the values that are missing. A value that no member tells stays unset.
+// complete fills in the missing times and writers (users) of the versions in l.pending, by asking
+// the members. A time or writer stays unset if no member reports it.
 func (l *versionList) complete(ctx context.Context) {
 	var withoutTime, withoutWriter []int64 // revisions
 	for _, v := range l.pending {

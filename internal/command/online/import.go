@@ -168,9 +168,10 @@ func (c *importCall) printPreview(ctx context.Context, messages io.Writer, file 
 	return preview, nil
 }
 
-// write writes the keys of the preview, and prints the result even if the writing stops halfway. It
-// also prints each key that the preview has planned but that must now be skipped. If such a key has
-// changed, has lost its lease or is too large, write returns an error with advice.
+// write writes the keys that the preview has listed as created or changed. It prints the result
+// even if the writing stops halfway. It also prints each key that must be skipped after all. If
+// the reason is a change since the preview, an ended lease or the key's size, write returns an
+// error with advice.
 func (c *importCall) write(ctx context.Context, messages io.Writer, preview transfer.Preview) error {
 	skipped := map[string]int{} // counts the keys that Write leaves alone after all, by the reason
 	result, err := c.Write(ctx, func(s revert.Step) {

@@ -197,11 +197,10 @@ func (f *migrateFlags) completeAccess(p *migrate.Plan) (password string, err err
 		return "", err
 	}
 
-	// Certificates turn on TLS for endpoints without a scheme, and those in the environment may be
-	// meant for another cluster. So a plan from a file takes them only if it has https URLs.
-	//
-	// Without -f, "migrate plan" drafts a new plan, and p has only the addresses in --endpoints.
-	// These may lack a scheme even if the cluster uses TLS, so the environment always applies.
+	// Decide whether certificates may come from the environment. They may be meant for another
+	// cluster, and would turn on TLS for endpoints without a scheme. So a plan from a file takes
+	// them only if it has https URLs. A draft ("migrate plan" without -f) always takes them,
+	// because its addresses from --endpoints may lack a scheme even if the cluster uses TLS.
 	isDraft := f.file == ""
 	usesEnvironment := isDraft || p.UsesTLS()
 
@@ -232,7 +231,7 @@ func (f *migrateFlags) completeUser(p *migrate.Plan, a *access) (password string
 	case f.cmd.Flags().Changed("user"), p.User == "":
 		p.User = name
 	case p.User != name && a.password == "":
-		// The password is part of ETCDCTL_USER, which names another user than the plan does.
+		// Any password came from ETCDCTL_USER, so it is not that of the plan's user.
 		password = ""
 	}
 

@@ -43,9 +43,9 @@ func (f *clusterFlags) addFlags(cmd *cobra.Command, name, cluster string, enviro
 	command.SetSection(flags, command.ConnectionFlags, name+"-cacert", name+"-cert", name+"-key", name+"-user")
 }
 
-// useEnvironment takes the endpoints, and all settings that the flags lack, from etcdctl's
-// environment. It does so only if ETCDCTL_ENDPOINTS is set and the flags name no endpoints.
-// Otherwise the environment may describe another cluster.
+// useEnvironment takes the endpoints from ETCDCTL_ENDPOINTS if the flags name none. In that case,
+// etcdctl's other variables also supply the TLS files and the user that the flags lack. They are
+// ignored in all other cases, because they may be meant for another cluster.
 func (f *clusterFlags) useEnvironment(environ []string) error {
 	if len(f.endpoints) > 0 || command.Getenv(environ, "ETCDCTL_ENDPOINTS") == "" {
 		return nil

@@ -112,9 +112,9 @@ func newPastClient(a *access, in io.Reader, out io.Writer) (*pastClient, error) 
 	}, nil
 }
 
-// runPast connects to the cluster and calls run with the client. An error of run is reported as a
-// failure, without advice on the arguments. If the cluster does not have a state that run needs,
-// and --backup was not given, the error suggests --backup.
+// runPast connects to the cluster, calls run with the client, and closes the client. k names the
+// keys that the command works on. A returned error carries the command's exit status. If the
+// cluster lacks a state that run needs, and --backup was not given, the error suggests --backup.
 func (f *pastFlags) runPast(cmd *cobra.Command, k revert.Keys, run func(*pastClient) error) error {
 	c, err := f.openClient(cmd, k)
 	if err != nil {
@@ -147,9 +147,9 @@ func newFailure(err error) error {
 	return command.NewExitError(command.StatusOf(err), errors.New(trimRPCPrefix(err)))
 }
 
-// suggestPrefix returns a line that suggests --prefix, or "" if there is no reason for that hint.
-// The hint is for a single key that exists neither now nor in any of the states, while longer keys
-// that begin with its name exist now or in one of the states.
+// suggestPrefix returns a line that suggests --prefix if k is a single key that does not exist,
+// while longer keys begin with its name. Otherwise it returns "". It looks at the current state and
+// at the given states, except those from an archive.
 func (c *pastClient) suggestPrefix(ctx context.Context, k revert.Keys, states ...*pastState) string {
 	if k.End != "" { // several keys were named
 		return ""
@@ -168,16 +168,16 @@ func (c *pastClient) suggestPrefix(ctx context.Context, k revert.Keys, states ..
 	return describePrefix(k.Start)
 }
 
-// explainAbsence returns a hint for a comparison of states that has found no difference. The user
-// may have forgotten --prefix, or may have named keys that none of the states has. It returns "" if
-// it finds neither mistake.
+// explainAbsence returns a hint for a diff or an undo that has found no changes between the states.
+// The user may have forgotten --prefix, or may have named keys that none of the states has. It
+// returns "" if it finds neither mistake.
 func (c *pastClient) explainAbsence(ctx context.Context, k revert.Keys, states ...*pastState) string {
 	if hint := c.suggestPrefix(ctx, k, states...); hint != "" {
 		return hint
 	}
 
-	// Check whether any state has one of the keys. One state cannot stand for the others: with
-	// --deleted-only or --changed-between, an undo may find nothing to do although they differ.
+	// Look for the keys in every state, because the states may differ although no changes were
+	// found. An undo with --deleted-only or --changed-between considers only some of the changes.
 	readCtx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
 	mayHaveKeys := func(s *pastState) bool {
@@ -286,11 +286,12 @@ func (c *pastClient) openUserClient() (*memberClient, error) {
 	return m, err
 }
 
-// findWriters returns the writer of each revision, by revision. It asks one member after the other
-// for the writers that are still unknown. Failures are not reported: the result lacks the revisions
-// for which no member has named a writer, and is nil if the login fails.
+// findWriters returns which user wrote each of the revisions. It asks one member after the other
+// for the revisions that are still unknown. Failures are not reported: the result lacks the
+// revisions for which no member has named a writer, and is nil if the login fails.
 //
-// It records in c.silent, c.tellsWriters and c.withholdsWriters how the members answered.
+// If a request fails, later calls skip that member (c.silent). findWriters also records whether any
+// member has answered (c.tellsWriters), or has refused the user (c.withholdsWriters).
 func (c *pastClient) findWriters(ctx context.Context, revisions []int64) map[int64]*history.Writer {
 	m, err := c.openUserClient()
 	if err != nil {
@@ -305,7 +306,8 @@ func (c *pastClient) findWriters(ctx context.Context, revisions []int64) map[int
 		var answer []httpapi.RevisionWriter
 		query := url.Values{"of": formatRevisions(remaining)}.Encode()
 		if err := m.getJSON(ctx, member+httpapi.WritersPath+"?"+query, &answer); err != nil {
-			// The member runs etcd or an older version, or the user is no administrator.
+			// The member may be down, or run etcd or an older version. Or the user is no
+			// administrator.
 			c.silent[member] = true
 			if errors.Is(err, errNoAdministrator) {
 				c.withholdsWriters = true

@@ -91,9 +91,9 @@ func (a *pastArchive) use(ctx context.Context, read func(context.Context, *opene
 	})
 }
 
-// makeProgressEndable returns a function that ends the progress bar of an archive for good, so that
-// the bar does not appear between the lines of the result. The first call of end erases the bar.
-// opened.Progress is wrapped so that it draws nothing after that call.
+// makeProgressEndable returns a function that erases the progress bar of an archive and keeps it
+// from being drawn again, for example between the lines of a command's output. To that end, it
+// replaces opened.Progress. end may be called more than once.
 func makeProgressEndable(opened *backup.Archive, erase func()) (end func()) {
 	isEnded := false
 	draw := opened.Progress // nil if no progress is shown
@@ -116,8 +116,9 @@ func (a *pastArchive) readState(ctx context.Context, f stateFlag, k revert.Keys)
 	var point *backup.Point
 	saved := revert.NewSavedKeys(a.scratch)
 	err := a.use(ctx, func(ctx context.Context, opened *openedArchive) (err error) {
-		// An error may suggest a command line with another state in place of f. If the flag names
-		// two states, as --changed-between does, the other one stays in its value.
+		// An error may suggest a command line that names a different state. NameState returns the
+		// flag for that line. A flag such as --changed-between names two states, so the text
+		// around the replaced state is kept.
 		opened.NameState = func(state string) (flag, value string) {
 			return f.name, f.textBefore + state + f.textAfter
 		}
@@ -130,7 +131,8 @@ func (a *pastArchive) readState(ctx context.Context, f stateFlag, k revert.Keys)
 		return opened.ReadKeys(ctx, point, newReplayRange(k), opened.scratch, saved.Add)
 	})
 	if err != nil {
-		// Errors of package archive name the state with --at, the flag of other commands.
+		// Errors of package archive mention --at, which other commands use to name a state. Replace
+		// it with the flag that the user has typed.
 		text := strings.ReplaceAll(err.Error(), "--at=", "--"+f.name+"=")
 		err = command.NewExitError(command.StatusOf(err), fmt.Errorf("--%s: reading the archive: %s", f.name, text))
 		return nil, errors.Join(err, saved.Close())
@@ -142,8 +144,8 @@ func (a *pastArchive) readState(ctx context.Context, f stateFlag, k revert.Keys)
 }
 
 // requireCluster keeps "undo" from writing the keys of one cluster into another by mistake. It
-// returns an error if the timeline was not written by a.cluster, or if the archive does not tell
-// which cluster wrote it.
+// returns an error unless the archive shows that the cluster with the ID a.cluster wrote the
+// timeline. It checks nothing if a.cluster is 0, or if the running cluster's own history is read.
 func (a *pastArchive) requireCluster(ctx context.Context, opened *openedArchive, timeline string) error {
 	if a.cluster == 0 { // any cluster is allowed
 		return nil
@@ -203,9 +205,10 @@ func (v *archivedVersions) describeTimelines(c *archive.Cluster, timeline string
 	}
 }
 
-// readVersions calls fn for the archived versions of the keys that v names. The versions begin at
-// the full snapshot that v.Since selects. They end at the revision until, or at the end of the
-// archive if that is earlier. found has both ends, and says where older versions may be.
+// readVersions calls fn for the archived versions of the keys in v.Range. It begins at a full
+// snapshot, which v.Since selects. It ends at the revision until, or at the last archived revision
+// before it. The archive may cover less than was asked for, so found has the span that was read.
+// found also says where older versions may be.
 func (a *pastArchive) readVersions(ctx context.Context, until int64, v backup.Versions, fn func(replay.Version) error) (
 	found archivedVersions, err error,
 ) {
@@ -272,8 +275,9 @@ func (c *pastClient) backupStatus(ctx context.Context) writer.Status {
 // improveBackupStatus asks the members at urls in turn for their backup status, and returns the
 // first status that names the timeline. Members that do not answer are skipped.
 //
-// If no member knows the timeline, the result is best, the status that the caller already has. An
-// answer replaces best while best lacks the target, or if it has the cluster ID that best lacks.
+// best is the most complete status that the caller has so far. If no member knows the timeline, the
+// result is best or an answer that has replaced it. An answer replaces best if best has no target,
+// or if only the answer has a cluster ID.
 func (m *memberClient) improveBackupStatus(ctx context.Context, urls []string, best writer.Status) writer.Status {
 	for _, url := range urls {
 		var s writer.Status

@@ -49,13 +49,13 @@ func (a *pastArchive) parseStates(name, text string) ([]stateFlag, error) {
 	if err != nil {
 		return nil, err
 	}
-	endText, latest := strings.TrimSpace(texts[1]), now
+	endText, notAfter := strings.TrimSpace(texts[1]), now
 	if !begin.when.Time.IsZero() && command.IsClockTime(endText) {
-		// parseStateAt takes the last such time of day that is not after latest. So the end falls
-		// into the 24 hours from the beginning.
-		latest = begin.when.Time.Add(24*time.Hour - time.Nanosecond)
+		// For a time without a date, parseStateAt chooses its last occurrence up to notAfter. So
+		// the end falls into the 24 hours from the beginning.
+		notAfter = begin.when.Time.Add(24*time.Hour - time.Nanosecond)
 	}
-	end, err := a.parseStateAt(name, endText, latest)
+	end, err := a.parseStateAt(name, endText, notAfter)
 	if err != nil {
 		return nil, err
 	}
@@ -162,8 +162,8 @@ func isMissing(err error) bool {
 }
 
 // listDeleted calls fn for the keys that were deleted after a state, up to the current revision. It
-// may call fn several times for a key. Deletions that the cluster has compacted are read from the
-// archive.
+// may call fn several times for a key. If the cluster has compacted some of the deletions, it reads
+// them from the archive. It fails if the archive lacks them, or if the state is not from there.
 func (c *pastClient) listDeleted(ctx context.Context, k revert.Keys, after *pastState, fn func(key []byte)) error {
 	compacted, err := c.ListDeleted(ctx, k, after.Revision, c.current, fn)
 	if err != nil {
@@ -174,7 +174,8 @@ func (c *pastClient) listDeleted(ctx context.Context, k revert.Keys, after *past
 	}
 
 	// The cluster has compacted the first deletions. List the later ones now, because reading the
-	// archive may take so long that the next compaction removes them too.
+	// archive may take so long that the next compaction removes them too. If a compaction has
+	// already overtaken the call, start again from its revision.
 	for {
 		newerCompaction, err := c.ListDeleted(ctx, k, compacted, c.current, fn)
 		if err != nil {
@@ -186,7 +187,8 @@ func (c *pastClient) listDeleted(ctx context.Context, k revert.Keys, after *past
 		compacted = newerCompaction
 	}
 
-	if after.saved == nil { // the state was found in the cluster, so the compaction came later
+	// A state that is not from the archive is read from the cluster, which has now compacted it.
+	if after.saved == nil {
 		return fmt.Errorf("the history was compacted while it was read: %w",
 			&revert.CompactedError{Revision: after.Revision, First: compacted})
 	}
@@ -221,8 +223,8 @@ func (c *pastClient) find(ctx context.Context, f stateFlag, k revert.Keys) (*pas
 // findState returns the state that a flag names. It looks in the running cluster first, and in the
 // archive if the cluster lacks the state. After reading the archive, it updates c.current.
 //
-// It looks only in the archive if the flag is a point ID, or if --cluster or --line has chosen
-// another history than the cluster's. But "now" is looked up in the cluster even with these flags.
+// It skips the cluster if the flag is a point ID, or if --cluster or --line has chosen another
+// history than the cluster's. But "now" is looked up in the cluster even with these two flags.
 func (c *pastClient) findState(ctx context.Context, f stateFlag, k revert.Keys) (*pastState, error) {
 	// A flag can name the newest state in two ways. "now" always means the running cluster, while
 	// "latest" means the end of the history that the user has chosen.

@@ -42,7 +42,8 @@ replacement, a peer URL then stands for both the lost member and the new one at 
 		RunE: func(cmd *cobra.Command, names []string) error {
 			const noSuchMember = "There is no such member\n"
 
-			// With --if-needed, the check comes before the login, which needs a healthy cluster.
+			// With --if-needed, first find out whether there is a member to remove. Unlike the
+			// login below, that works without a healthy cluster.
 			ifNeeded = ifNeeded || command.Getenv(p.Environ, ifNeededVariable) == "true"
 			if ifNeeded {
 				needed, err := needsRemoval(cmd.Context(), p, cmd, names)
@@ -74,7 +75,7 @@ replacement, a peer URL then stands for both the lost member and the new one at 
 			if len(removed) > 0 {
 				text = "Removed " + strings.Join(removed, ", ") + "\n"
 			}
-			// Members that were removed before an error are still reported.
+			// After an error, the result is printed only if some members were removed before it.
 			if err != nil && len(removed) == 0 {
 				return err
 			}
@@ -194,10 +195,11 @@ type removal struct {
 	name string
 }
 
-// chooseMembers returns the members that names stand for, each once. It is an error if a name fits
-// several members, with one exception. During a replacement, the lost member and its successor
-// can have the same peer URL. With ifNeeded, that URL chooses both, because the Helm chart is about
-// to stop their pod.
+// chooseMembers returns the members that names stand for, each once and in the order of removal. It
+// ignores a name that fits no member, and returns an error for a name that fits several.
+//
+// ifNeeded (--if-needed) makes one exception: a peer URL chooses all members that share it, such as
+// a lost member and its successor. The Helm chart needs this before it stops the pod at that URL.
 func chooseMembers(members []membership.Member, names []string, ifNeeded bool) (chosen []removal, err error) {
 	for _, text := range names {
 		found := slices.DeleteFunc(slices.Clone(members), func(m membership.Member) bool { return !isNamed(m, text) })

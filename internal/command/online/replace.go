@@ -114,8 +114,10 @@ func (v *clusterView) find(id uint64) *diagnosis.Member {
 }
 
 // look asks all members for their health, chooses one as the contact, and asks it for the list of
-// members. The contact is preferably the leader. It is never a member of etcd, because in a cluster
-// of three, etcd adds no member while one is down.
+// members. With --user, it also logs in if needed. It fails if the cluster has no quorum.
+//
+// The contact is the member that gets the membership changes, preferably the leader. It is never a
+// member that runs etcd, because etcd refuses to add a member while one of three is down.
 func (c *replaceCall) look(ctx context.Context) (*clusterView, error) {
 	v := &clusterView{Cluster: c.survey(ctx)}
 	if err := c.checkPassword(); err != nil {
@@ -219,12 +221,13 @@ func (c *replaceCall) change(ctx context.Context, v *clusterView, next membershi
 type finalError struct{ error }
 
 // run replaces the named member, and retries until the replacement is complete. A finalError or the
-// end of ctx ends it at once. If another error lasts for replacePatience, run gives up only if the
-// replacement has not begun. Otherwise it prints the error and keeps trying.
+// end of ctx ends it at once. Other errors are retried silently for replacePatience. After that,
+// run gives up if the cluster is still unchanged. If the replacement has begun, it prints the error
+// and keeps trying.
 func (c *replaceCall) run(ctx context.Context, name string) error {
 	defer c.bar.Clear()
-	// Errors are retried silently for replacePatience after patientSince. Waiting for the new
-	// member is no fault, so it restarts that period.
+	// replacePatience counts from patientSince. Waiting for the new member is not a failure, so it
+	// restarts the count.
 	patientSince := time.Now()
 	for {
 		err := c.advance(ctx, name)
@@ -385,8 +388,9 @@ func describeMember(m membership.Member) string {
 		strings.Join(m.PeerURLs, ", "))
 }
 
-// showProgress shows how much of the data the new member has: bytes of a snapshot, and then entries
-// of the log.
+// showProgress asks the new member how much of the data it has, and updates the progress bar. The
+// bar counts bytes while the member receives a snapshot, and otherwise applied entries of the log.
+// The totals come from the contact's metrics.
 func (c *replaceCall) showProgress(ctx context.Context, v *clusterView) {
 	show := c.bar.ProgressFunc()
 	if show == nil { // no progress is shown on this output
@@ -414,8 +418,8 @@ func (c *replaceCall) showProgress(ctx context.Context, v *clusterView) {
 // member. If an interrupted call has already removed that member, name identifies the new one.
 // choose sets c.lost, c.target and c.begun. It returns an error if the replacement must not begin.
 func (c *replaceCall) choose(v *clusterView, name string) error {
-	// The operator knows that the lost member will not be needed. So the replacement may continue
-	// while other voters are down, as long as a majority is healthy.
+	// An automatic replacement waits while other voters are down, because the cluster may yet need
+	// the lost member. Here the operator has given that member up, so a healthy majority is enough.
 	c.target.OthersMayBeDown = true
 	m, err := findMember(v.members, name)
 	if err != nil {
@@ -475,7 +479,7 @@ func (c *replaceCall) chooseAddress(v *clusterView) (err error) {
 // error if no member fits, or if several fit equally well.
 func findMember(members []membership.Member, text string) (membership.Member, error) {
 	text = strings.TrimSpace(text)
-	// The tests run from the most exact to the widest. The first one that fits any member decides.
+	// The rules are in order of preference. The first one that fits any member decides.
 	for _, fits := range []func(m membership.Member) bool{
 		// A member that is being replaced is preferred, because its successor can have the same
 		// name.

@@ -84,6 +84,7 @@ func (c *replaceCall) startSettings(v *clusterView) (all []diagnosis.Setting, is
 		all = append(all, diagnosis.NewSetting("listen-peer-urls", listenURL(*peerURL)))
 	}
 
+	// The client listener needs a flag only if its port or scheme differs from the default.
 	clientURL := c.successorClientURL(v, peerURL.Hostname(), clientScheme)
 	isDefaultClientURL := clientURL.Port() == "2379" && clientURL.Scheme == clientScheme
 	if !isDefaultClientURL {

@@ -148,8 +148,8 @@ func (c *statusCall) connect(cmd *cobra.Command) (err error) {
 	}
 
 	// a.timeout bounds a login, and c.timeout the requests to one member. If --dial-timeout or
-	// --command-timeout is given, both limits become the sum of these flags. a.dialTimeout must
-	// then be 0, or it would count twice: clients wait for a.dialTimeout plus a.timeout.
+	// --command-timeout is given, both limits become the sum of these flags. Clients add
+	// a.dialTimeout to a.timeout, so it is then cleared to keep the limit at that sum.
 	a.timeout, c.timeout = statusLoginTimeout, statusTimeout
 	if given := max(c.dialTimeout, 0) + max(c.commandTimeout, 0); given > 0 {
 		a.dialTimeout, a.timeout, c.timeout = 0, given, given
@@ -191,8 +191,8 @@ func (c *statusCall) surveyOnce(ctx context.Context) (*diagnosis.Cluster, error)
 // run prints the members and the problems of the cluster, and returns the exit status. Any problem
 // except a note makes it StatusFailed.
 //
-// With --watch on a terminal, run instead refreshes the page until the user ends it, and problems
-// do not affect the exit status. --watch is ignored for JSON.
+// With --watch on a terminal, run instead refreshes the page until the user ends it or the password
+// proves wrong. Problems then do not affect the exit status. --watch is ignored for JSON.
 func (c *statusCall) run(ctx context.Context) (exit int, err error) {
 	if window := command.WindowOf(c.Stdout); window != nil && c.watch && c.form != command.FormatJSON {
 		return command.StatusOK, refreshWindow(ctx, window, statusInterval,
@@ -492,7 +492,7 @@ func writeMembers(out io.Writer, members []*diagnosis.Member) {
 	rows := tabulate(members)
 
 	// Each column is as wide as its widest cell, and two spaces follow it. Only the address is cut
-	// to fit the table into statusWidth.
+	// to fit the table into statusWidth, but not below minName characters.
 	const address = 1 // the index of that column
 	const gap = 2
 	widths := make([]int, len(rows[0]))

@@ -163,7 +163,10 @@ func (c *statusCall) peerPortAnswers(ctx context.Context, url string, cfg *tls.C
 }
 
 // newSecurityReport evaluates all security checks for a cluster. accepted has the keys of the
-// checks that --accept names. Such a check does not fail the report if it is open.
+// checks that --accept names.
+//
+// The report is Open if a check that is not accepted has found a gap. Otherwise it is Unknown if
+// any check, even an accepted one, is incomplete. Otherwise it is Closed.
 func newSecurityReport(cluster *diagnosis.Cluster, accepted []string) *securityReport {
 	report := &securityReport{State: diagnosis.Closed, Unchecked: []uncheckedMember{}}
 	unknown := map[string]bool{}
@@ -174,8 +177,6 @@ func newSecurityReport(cluster *diagnosis.Cluster, accepted []string) *securityR
 			unknown[label] = true
 		}
 
-		// --accept excuses only the state Open. A member that could not be checked still makes the
-		// report Unknown, unless the report is already Open.
 		isIncomplete := r.State == diagnosis.Unknown || len(r.Unknown) > 0
 		switch {
 		case r.State == diagnosis.Open && !result.Accepted:

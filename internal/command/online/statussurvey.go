@@ -167,9 +167,9 @@ func (s *survey) ask(surveyCtx context.Context, url string) (a diagnosis.Answer)
 	defer func() { _ = client.Close() }() // no request is in flight
 	conn := client.ActiveConnection()
 
-	// Start the read in the background. It may run as long as askMetrics and askPages do, which can
-	// be longer than ctx lasts. So readCtx has no timeout, and awaitRead below enforces that of
-	// ctx.
+	// Try the read while the metrics and the pages are fetched. Fetching them can outlast ctx, and
+	// a read that succeeds meanwhile still counts. So readCtx has no timeout. Afterwards, awaitRead
+	// waits only until ctx ends.
 	readCtx, endRead := context.WithCancel(surveyCtx)
 	defer endRead()
 	readResult := make(chan error, 1)
@@ -314,10 +314,12 @@ func (s *survey) chooseAuthorization(url string) string {
 	return s.logIn() // the existing token, that of a new login, or "" without a user
 }
 
-// askMemberList asks a member without a status page for the member list over gRPC. It adds the list
-// and the cluster ID to the answer, and ignores a failure. If the member refuses the anonymous
-// request and may get credentials, askMemberList repeats it with the user's token. It returns that
-// token for further requests, or "" if it has used none.
+// askMemberList adds the member list and the cluster ID to the answer. It asks over gRPC, for a
+// member whose status page is not available, and ignores a failure.
+//
+// If the member refuses the request, askMemberList repeats it with the user's token, provided that
+// credentials may be sent to this address. It returns that token for further requests, or "" if it
+// has not repeated the request.
 func (s *survey) askMemberList(ctx context.Context, conn *grpc.ClientConn, a *diagnosis.Answer) (token string) {
 	cluster := pb.NewClusterClient(conn)
 	list, err := cluster.MemberList(ctx, &pb.MemberListRequest{})

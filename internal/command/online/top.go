@@ -122,7 +122,7 @@ func refreshWindow(
 	}
 	defer func() {
 		restore()
-		_, _ = io.WriteString(w, "\n") // below the page
+		_, _ = io.WriteString(w, "\n") // later output begins below the page
 	}()
 	ticker := time.NewTicker(max(interval, minInterval))
 	defer ticker.Stop()

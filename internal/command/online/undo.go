@@ -330,15 +330,15 @@ func (f *undoFlags) printResult(r revert.Result) error {
 		text += fmt.Sprintf("; skipped %d", r.Skipped)
 	}
 
-	// To take the undo back, the user repeats the command with a new --changed-between. That
-	// replaces the flag that has named the goal, and the other flags in flagsToDrop.
+	// To take the undo back, the user reverts the revisions that it has written. The advice gives
+	// them as a new --changed-between, which replaces the --to or --changed-between of this run.
 	goalFlag := "--to"
 	if f.between != "" {
 		goalFlag = "--changed-between " + f.between
 	}
 
-	// --cluster and --line must go: they could choose another history, but the revisions in the
-	// advice are those of the running cluster.
+	// The user must also drop --cluster and --line, if given. They could choose another history in
+	// the archive, but the revisions in the advice are those of the running cluster.
 	flagsToDrop := append([]string{goalFlag}, f.archive.source.ChoiceFlags()...)
 	if f.deletedOnly { // this flag would prevent the deletion of the restored keys
 		flagsToDrop = append(flagsToDrop, "--deleted-only")

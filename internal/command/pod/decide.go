@@ -66,18 +66,20 @@ type situation struct {
 	others    []founder
 }
 
-// decide returns this pod's next step in restoring the cluster to a point of the backup. The
-// founders, the pods of --join, first stage the point: each restores it beside its data directory.
-// They then start the restored cluster from these directories, and the other pods join it. If the
+// decide returns this pod's next step in restoring the cluster to a point of the backup. If the
 // verdict is wait, awaited has the peer URLs of the founders that this pod waits for.
+//
+// Pods first stage the point: a founder (a pod of --join) restores it beside its data directory,
+// and any other pod only checks that the archive has it. The founders then start the restored
+// cluster from their staged directories, and the other pods join it.
 func (s situation) decide() (_ verdict, awaited []string) {
 	isFounder := s.self != 0
 	// An answer has a cluster ID only if that founder is already a member of the restored cluster.
 	restoredClusterRuns := slices.ContainsFunc(s.others, func(f founder) bool { return f.cluster != 0 })
 	canFound := isFounder && s.hasStaged // this pod may become an initial member of that cluster
 
-	// Nothing is left to restore if the volume's data comes from this restore or a later one.
-	// Either the release's record says so, or the data has an ID of the restored cluster.
+	// Nothing is left to restore if the pod's data comes from this restore or a later one. Either
+	// the ConfigMap of the Helm release says so, or the data has an ID of the restored cluster.
 	hasRestoredData := s.isCurrent || slices.Contains(s.clusters, s.dataCluster)
 	switch {
 	case hasRestoredData:
@@ -94,15 +96,15 @@ func (s situation) decide() (_ verdict, awaited []string) {
 	return s.decideStaged()
 }
 
-// decideStaged decides whether a pod that has staged the point starts from its staged directory,
-// joins the restored cluster without data, or waits for the founders in awaited.
+// decideStaged returns the next step of a pod that has staged the point. The pod starts from its
+// staged directory, joins the restored cluster without data, or waits for the founders in awaited.
 //
 // A staged directory lacks any votes that the member has cast. So a founder may start from it only
 // if each other founder confirms that this member has never run. A running founder confirms that
 // with its list of members. One that does not run yet confirms it by having staged the point too.
 //
-// A pod that is no founder has no staged directory, and can only join. decide handles the case that
-// the restored cluster already runs, so here such a pod waits for all founders.
+// Only founders have a staged directory. Any other pod gets here only while no founder runs the
+// restored cluster. It has nothing to join yet, and waits for all founders.
 func (s situation) decideStaged() (_ verdict, awaited []string) {
 	isFounder := s.self != 0
 	isSelfBeforeFirstRun := func(m membership.Member) bool { return m.ID == s.self && !m.HasRun() }

@@ -49,8 +49,8 @@ type Member interface {
 }
 
 // Prepare makes the pod's volume ready for the member that cfg describes:
-//   - If the volume has the data of a removed member, Prepare moves it away. If that member has
-//     served in this same pod, Prepare instead blocks until ctx ends.
+//   - If the volume has the data of a removed member, Prepare moves it away, or fails if --wal-dir
+//     is set. But if that member has served in this same pod, Prepare blocks until ctx ends.
 //   - If cfg names a restore point of the backup, Prepare restores it once. It also sets
 //     cfg.InitialClusterState to existing.
 //   - If the data belongs to another cluster, or TLS was switched on or off since it was written,
@@ -84,9 +84,9 @@ func Prepare(ctx context.Context, cfg *config.Config, lg *zap.Logger, environ []
 				"configmap %s` and `kubectl delete pod --selector app=%s`", recordName(p.release()), p.release())))
 	}
 
-	// The volume is empty, so any data that it gets is newer than the cluster that the ConfigMap
-	// names now (cfg.Pod.Cluster). Note that on the volume. If the pods form a new cluster and the
-	// member restarts before the ConfigMap is updated, checkCluster then accepts the data.
+	// The pods may now form a new cluster, and this member may restart while the ConfigMap still
+	// names the old one (cfg.Pod.Cluster). checkCluster must accept the member's data then. So note
+	// on the empty volume that any data it gets is newer than that cluster.
 	if v.note.NewerThan == cfg.Pod.Cluster { // an earlier start has stored it
 		return p, nil
 	}
@@ -129,7 +129,7 @@ func (p *Pod) checkCluster() error {
 }
 
 // leaveRemovedMember moves the data of a removed member away, so that the pod joins the cluster as
-// a new member.
+// a new member. If the log has its own directory (--wal-dir), it returns an error instead.
 //
 // If the removed member has served in this same pod, leaveRemovedMember blocks until ctx ends
 // instead. Such a pod is usually about to be deleted. If it joined again, it would leave a voter
@@ -153,7 +153,8 @@ func (p *Pod) leaveRemovedMember(ctx context.Context) error {
 }
 
 // checkScheme returns an error if the volume was written with TLS and the flags have none, or the
-// other way round. The members would call each other at the URLs in their data, and never meet.
+// other way round. Members call each other at the URLs in their data, which have the old scheme. A
+// single member is accepted if an older version of Dolmen may already have made the switch.
 func (p *Pod) checkScheme() error {
 	c, err := start.ReadCandidate(files.OS(), datadir.MemberDir(p.cfg.DataDir))
 	if err != nil {

@@ -46,8 +46,8 @@ func (p *Pod) recordedPoints() []string {
 }
 
 // keepRecord records in the release's ConfigMap that the cluster exists. It retries with backoff
-// until it succeeds or done is closed. It also gives up if an attempt fails after ctx has ended,
-// but only done interrupts the wait between two attempts.
+// until it succeeds or the member stops, which closes done. It also gives up if an attempt fails
+// after ctx has ended.
 func (p *Pod) keepRecord(ctx context.Context, done <-chan struct{}) {
 	if p.cfg.Pod.Release == "" { // this pod is configured to write no record
 		return
@@ -106,8 +106,9 @@ func (p *Pod) writeRecord(ctx context.Context) error {
 	}
 	owners := []object{{"apiVersion": "v1", "kind": "Service", "name": owner, "uid": service.Metadata.UID}}
 
-	// The cluster is written before the points. Otherwise, a pod could see a new point together
-	// with the cluster from before the restore, and take its old data for restored.
+	// Write the cluster before the points. If a point is listed, a pod assumes that the recorded
+	// cluster is the restored one. In the other order, a pod could see a new point with the old
+	// cluster, and conclude that its old data is already restored.
 	type configEntry struct{ manager, key, value string }
 	entries := []configEntry{
 		{"dolmen", "DOLMEN_INITIAL_CLUSTER_STATE", config.ClusterExisting},

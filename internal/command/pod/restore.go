@@ -87,11 +87,11 @@ func (p *Pod) restoreOnce(ctx context.Context) (err error) {
 }
 
 // plan collects the facts about the restore that this pod knows without asking other pods. They
-// come from the flags and the volume. It also sets r.founders, and sets r.hasStaged if an earlier
-// run has left the restored data on the volume.
+// come from the flags, the volume and the ConfigMap of the Helm release. It also sets r.founders,
+// and sets r.hasStaged if an earlier run has left the restored data on the volume.
 func (r *restore) plan() (s situation, err error) {
-	// The ConfigMap of the Helm release records which points were already restored. It also names
-	// the cluster that runs now (r.cfg.Pod.Cluster).
+	// The ConfigMap and the volume each record the points that were already restored. The ConfigMap
+	// also names the cluster that runs now (r.cfg.Pod.Cluster).
 	point := r.point.String()
 	isRecorded := slices.Contains(r.recordedPoints(), point)
 	s.dataCluster = r.volume.readCluster()
@@ -153,7 +153,9 @@ func (r *restore) awaitVerdict(ctx context.Context, client *peers.Client, s situ
 			logged = awaited
 			r.lg.Info("this pod is prepared for the restore, and waits for others", zap.Strings("for", awaited))
 		case v == stage && time.Now().After(nextAttempt):
-			s.wasUsed = r.tryStage(ctx) // the next round decides again, with the result
+			// The attempt may find that a cluster has already run from the point. The next round
+			// then decides with that fact.
+			s.wasUsed = r.tryStage(ctx)
 			nextAttempt = time.Now().Add(stageInterval)
 		}
 		command.Sleep(ctx, askInterval)

@@ -127,16 +127,16 @@ func (v *volume) moveRemoved() error {
 	return v.update(func(n *note) { n.Removed, n.ServedIn = false, "" })
 }
 
-// settle carries out the pod's decision about the restore of a point: it keeps the data directory,
-// or replaces it with the restored data or an empty directory. Writing the note commits the
-// decision: after a later crash, openVolume finishes moving the directories.
+// settle carries out the pod's decision about a restore point: it keeps the data directory, or
+// replaces it with the restored data or an empty directory. The decision is committed once it is in
+// the note, the pod's state file. After a later crash, openVolume finishes moving the directories.
 //
 // recordedCluster is the cluster that the Helm release's ConfigMap names now. If settle replaces
 // the data, it stores that name in the note, so that checkCluster accepts the new data while the
 // ConfigMap still names the old cluster.
 func (v *volume) settle(point string, decided verdict, recordedCluster string) error {
-	// Once note.Points has the point, a staged directory of that point replaces the data directory,
-	// even after a crash. So the staged directory gets its final form first:
+	// The staged directory is where the restore has prepared its data. If it exists once the point
+	// is in note.Points, it replaces the data directory. So it gets its final form first:
 	//   - takeStaged: it stays as it is, with the restored data.
 	//   - startEmpty: it becomes empty.
 	//   - keepData and skipPoint: it is removed, so that the present data stays.
@@ -153,7 +153,7 @@ func (v *volume) settle(point string, decided verdict, recordedCluster string) e
 	}
 
 	switch decided {
-	case skipPoint: // the point is not added to n.Points, so the next start decides again
+	case skipPoint: // note the point as ruled out, but not as settled: the next start decides again
 		return v.update(func(n *note) { n.Used = union(n.Used, []string{point}) })
 	case keepData:
 		return v.update(func(n *note) { n.Points = append(n.Points, point) })

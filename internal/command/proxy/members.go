@@ -57,8 +57,8 @@ func (g *GRPCProxy) clientForItself(ctx context.Context) (*clientv3.Client, erro
 	}
 
 	cfg := o.cfg
-	// The client is used after ctx has ended. So it has a context of its own, which ctx cancels
-	// only during the login.
+	// The client is kept for later calls, so it must outlive ctx. It gets a context of its own,
+	// which ctx cancels only during the login.
 	lifetime, cancel := context.WithCancel(context.Background())
 	cfg.Context, cfg.DialTimeout = lifetime, ownTimeout
 	detach := context.AfterFunc(ctx, cancel)

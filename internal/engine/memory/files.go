@@ -114,7 +114,8 @@ func (c *chain) needsFullCheckpoint(v *version) bool {
 // progressInterval is the time between two log lines about the progress of a long operation.
 const progressInterval = 5 * time.Second
 
-// loadAndClean loads the newest checkpoint and removes all files that it does not need.
+// loadAndClean loads the data (see loadNewest), and removes the checkpoint files that were not
+// loaded.
 func (e *Engine) loadAndClean() (*version, error) {
 	v, err := e.loadNewest()
 	if err != nil {
@@ -129,8 +130,8 @@ func (e *Engine) loadAndClean() (*version, error) {
 	}
 
 	err = e.removeObsolete()
-	// While e.copied is set, removeObsolete removes files at once. Only this first call needs that.
-	// Later calls may retain obsolete files for programs that copy the directory.
+
+	// If the directory was a copy, it is now cleaned up and needs no more special treatment.
 	e.copied = false
 	return v, err
 }
@@ -257,7 +258,8 @@ type checkpointLoader struct {
 	edit *edit
 }
 
-// loadFile loads the next file of the chain, and adds it to the engine's chain.
+// loadFile adds the content of a checkpoint file to the version being loaded, and records the file
+// in the engine's chain. Files must be loaded in order, beginning with the full checkpoint.
 func (l *checkpointLoader) loadFile(number uint64) error {
 	r, closeFile, err := l.engine.openCheckpoint(number)
 	if err != nil {
@@ -307,8 +309,8 @@ func (l *checkpointLoader) addBlock(d *decodedBlock) {
 		return
 	}
 
-	// At the first block of changes, build the tree from the leaves of the full checkpoint. The
-	// edit has the generation of the loaded nodes, so it changes them in place.
+	// At the first block of changes, build the tree from the leaves of the full checkpoint. An edit
+	// copies only nodes of other generations, so with loadedGen it changes this tree in place.
 	if l.edit == nil {
 		l.edit = &edit{version: *l.currentVersion(), gen: loadedGen}
 	}
@@ -330,12 +332,12 @@ func (l *checkpointLoader) currentVersion() *version {
 	return buildVersion(l.leaves, l.count, l.size)
 }
 
-// removeObsolete removes unfinished checkpoints, and those that are not in the chain.
+// removeObsolete removes unfinished checkpoints, and those that are not in the chain. The directory
+// may delay the removal (see directory.Remove).
 //
-// Usually the files are retained for a while. But while Open loads a copied directory (e.copied),
-// they are removed at once and durably. The reason is that a copy can have a checkpoint whose
-// parent is missing, so that an older checkpoint was loaded. The next start does not know that the
-// directory was a copy, and would fail if the newer checkpoint were still there.
+// While Open loads a copied directory (e.copied), the files are removed at once and durably. In a
+// copy, Open may have skipped the newest checkpoint because its parent is missing. The next start
+// does not know that the directory was a copy, and would fail on that checkpoint.
 func (e *Engine) removeObsolete() error {
 	names, err := e.dir.List()
 	if err != nil {
@@ -451,7 +453,7 @@ func (d *directory) Remove(name string) error {
 }
 
 // List returns the names in the directory, including those of files whose removal is scheduled. It
-// also drops the files that are gone from d.retained.
+// also prunes d.retained, so that it names only files that still exist.
 func (d *directory) List() ([]string, error) {
 	entries, err := d.fsys.ReadDir(d.path)
 	if err != nil {

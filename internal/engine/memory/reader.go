@@ -111,7 +111,8 @@ func (c *checkpointReader) updateChecksum(b []byte) {
 	c.checksum = crc32.Update(c.checksum, castagnoli, b)
 }
 
-// readHeader reads and checks the header. number is the number in the file's name.
+// readHeader reads and checks the header, and sets c.format and c.parent. number is the number in
+// the file's name, which the header must repeat.
 func (c *checkpointReader) readHeader(number uint64) error {
 	h, err := c.readFixed(sharedHeader)
 	if err != nil {
@@ -142,7 +143,7 @@ func (c *checkpointReader) readHeader(number uint64) error {
 
 	c.updateChecksum(h)
 	if c.format == formatV1 {
-		return nil // this format has no parents
+		return nil // the header ends here: format 1 has only full checkpoints, without a parent
 	}
 	return c.readParent(number)
 }

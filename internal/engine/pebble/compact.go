@@ -11,8 +11,11 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// Compact implements engine.Compactor. If any compaction fails meanwhile, Compact returns the
-// error, and Pebble tries again later. Overlapping calls share one compaction.
+// Compact implements engine.Compactor. It compacts all data to reclaim space, and blocks until that
+// is done, or the engine fails or is closed. Overlapping calls share one compaction.
+//
+// If any compaction fails meanwhile, even one that Pebble has started itself, Compact returns that
+// error at once. Pebble retries the failed compaction later.
 func (e *Engine) Compact() error {
 	if err := e.enter("compact"); err != nil {
 		return err
@@ -80,8 +83,9 @@ func (e *Engine) startCompaction() *compaction {
 }
 
 // cancelCompaction prevents further compactions, cancels the one that startCompaction has begun, if
-// any, and waits for its end. It gives up waiting as soon as Pebble is marked as stuck (see
-// eventHandler.stuck), or failedCloseTimeout after it sees that an error has stopped the engine.
+// any, and waits for its end. It does not wait for a Pebble that is marked as stuck (see
+// eventHandler.stuck). If the engine has failed, it waits at most failedCloseTimeout more, and then
+// marks Pebble as stuck itself.
 func (e *Engine) cancelCompaction() {
 	// Stop the scheduler first: Pebble panics if it starts a compaction that is already cancelled.
 	e.events.scheduler.stopCompactions()

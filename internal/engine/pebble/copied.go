@@ -236,10 +236,10 @@ func checkFiles(fs vfs.FS, dir string) error {
 	return checkOptions(fs, dir, desc.OptionsFilename)
 }
 
-// checkMissingMarker is for a directory in which pebble.Peek has found no database. It returns
-// engine.ErrCorrupt if there are tables nevertheless: the directory has then lost its marker, the
-// file whose name tells which manifest is in use. Pebble would create a new database there and
-// remove the tables (v2.1.7, version_set.go: findCurrentManifest, and open.go: Open).
+// checkMissingMarker returns engine.ErrCorrupt if dir has tables, although pebble.Peek has found no
+// database there. The directory has then lost its marker, the file whose name tells which manifest
+// is in use. Pebble would create a new database and remove the tables (v2.1.7, version_set.go:
+// findCurrentManifest, and open.go: Open). Call it only after Peek has found no database.
 //
 // The marker is an empty file, which some copying programs leave out. A crash cannot be the reason,
 // because the first marker is durable before the first table is written.

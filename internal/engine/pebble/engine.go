@@ -234,8 +234,10 @@ func (e *Engine) Flush() error {
 }
 
 // flushMemtables flushes all memtables and waits until they are durable. It returns an error as
-// soon as the engine fails. It also gives up if compactionFailed, which may be nil, is closed
-// before the flush has begun.
+// soon as the engine fails.
+//
+// The flush may have to wait for compactions before it can begin. If compactionFailed is closed
+// during that wait, flushMemtables gives up with the compaction's error. The channel may be nil.
 func (e *Engine) flushMemtables(compactionFailed <-chan struct{}) error {
 	// AsyncFlush blocks while too many memtables wait for a flush, or too many tables for a
 	// compaction. If that work fails, it may block for ever. So it runs on a separate goroutine.
@@ -249,7 +251,8 @@ func (e *Engine) flushMemtables(compactionFailed <-chan struct{}) error {
 		begun <- result{flushed, err}
 	}()
 
-	// Wait until the flush has begun.
+	// Wait until the flush has begun. Giving up leaves the goroutine behind in Pebble, so markStuck
+	// then keeps Close from closing the database.
 	var flushed <-chan struct{}
 	select {
 	case r := <-begun:
@@ -258,7 +261,7 @@ func (e *Engine) flushMemtables(compactionFailed <-chan struct{}) error {
 		}
 		flushed = r.flushed
 	case <-compactionFailed:
-		e.events.markStuck() // the goroutine above may never end
+		e.events.markStuck()
 		return e.wrapError("flush", e.events.lastCompactionError())
 	case <-e.events.failure.Failed():
 		e.events.markStuck()
@@ -437,7 +440,7 @@ func (e *Engine) Metrics() []engine.Metric {
 	counter("cache_hits_total", "Blocks that were found in the cache.", float64(m.BlockCache.Hits))
 	counter("cache_misses_total", "Blocks that were read from files.", float64(m.BlockCache.Misses))
 	counter("flushes_total", "Flushes of memtables.", float64(m.Flush.Count))
-	// Flushes write only to L0. Pebble's total would add the bytes of all commits.
+	// Flushes write only to L0. total.TableBytesFlushed would also count the bytes of all commits.
 	counter("flushed_bytes_total", "Bytes of tables that flushes wrote.", float64(m.Levels[0].TableBytesFlushed))
 	counter("compactions_total", "Compactions of tables.", float64(m.Compact.Count))
 	counter("compacted_bytes_total", "Bytes of tables that compactions wrote.", float64(total.TableBytesCompacted))

@@ -171,8 +171,8 @@ func (e *Engine) Close() error {
 
 	var result error // the error of the flush, or the failure of the engine
 	if e.events.failure.Err() == nil && !e.readOnly {
-		// A flush may have to wait for compactions, so it must come before cancelCompaction, which
-		// stops them. For the same reason, it gives up if a compaction fails before it has begun.
+		// The flush may be unable to begin until compactions make room. So it must come before
+		// cancelCompaction stops them, and Close gives up if one fails while the flush waits.
 		result = e.flushMemtables(e.events.compactionFailed())
 	}
 	e.cancelCompaction()
@@ -233,6 +233,7 @@ func OpenReadOnly(dir string, opts Options) (*Engine, error) {
 		inner = vfs.Default
 	}
 	if opts.Copied {
+		// A copy may lack files of its latest state. Open the newest state that has all its files.
 		view, err := opts.findCompleteState(inner, dir)
 		if err != nil {
 			return nil, fmt.Errorf("pebble: look at %s: %w", dir, err)

@@ -526,8 +526,9 @@ func (s *snapshot) Close() error {
 // reads.
 const opHeader = 9
 
-// encodeOps encodes operations in the form that dolmen_write reads. So a batch is passed to C in
-// one call and contains no pointers. b must be empty; its memory is reused if it is large enough.
+// encodeOps packs operations into one buffer for dolmen_write. Unlike ops, the buffer contains no
+// Go pointers, so one call can pass the whole batch to C. b must be empty; its memory is reused if
+// it is large enough. A put with an empty key is an error, and so is an unknown kind of operation.
 func encodeOps(b []byte, ops []engine.Op) ([]byte, error) {
 	size := 0
 	for _, op := range ops {

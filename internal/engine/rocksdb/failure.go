@@ -113,9 +113,10 @@ func (e *Engine) checkStopped(op string) error {
 const watchInterval = time.Second
 
 // watchFailures polls RocksDB for errors of its background work, such as flushes and compactions,
-// until the engine closes or has failed. At each poll it also logs when commits begin or cease to
-// wait, schedules the delayed removal of obsolete files (see retainedFiles), and gives new files
-// the owner of the directory.
+// until the engine closes or has failed. Each poll also does three other jobs:
+//   - It schedules the delayed removal of obsolete files (see retainedFiles).
+//   - It gives new files the owner of the directory.
+//   - It logs the beginning and the end of a write stall.
 func (e *Engine) watchFailures() {
 	defer close(e.watchEnded)
 	ticker := time.NewTicker(watchInterval)

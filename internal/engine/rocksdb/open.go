@@ -61,8 +61,8 @@ func Open(dir string, opts Options) (*Engine, error) {
 	return e, nil
 }
 
-// OpenReadOnly opens the engine in dir for reading. It writes nothing and takes no lock, so the
-// caller must know that no other process writes to dir. Commit and Flush fail. The error wraps
+// OpenReadOnly opens the engine in dir for reading. It changes nothing in dir and takes no lock, so
+// the caller must know that no other process writes to dir. Commit and Flush fail. The error wraps
 // fs.ErrNotExist if there is no engine in dir, and engine.ErrCorrupt if the data that it reads is
 // damaged.
 func OpenReadOnly(dir string, opts Options) (*Engine, error) {
@@ -138,8 +138,9 @@ func openDB(dir, optionsText string, readOnly bool, retained *retainedFiles) (*C
 	return db, nil
 }
 
-// translateOpenError is translateError for errors of opening a database. It recognizes a locked
-// directory, and corrects two misleading reports of RocksDB.
+// translateOpenError converts the text with which RocksDB has failed to open dir to an error. It
+// explains why dir could not be locked, and corrects two misleading reports. The error wraps
+// engine.ErrCorrupt if data is damaged or the manifest is missing.
 func translateOpenError(dir, text string) error {
 	switch {
 	case strings.Contains(text, "While lock file") && strings.Contains(text, "Permission denied"):
@@ -256,9 +257,9 @@ func openUntorn(dir string, opts Options, retained *retainedFiles) (*C.rocksdb_t
 		return db, err
 	}
 
-	// RocksDB has reported damage. If the last change is torn, cut it off and try again. RocksDB
-	// locks the directory before it reads the manifest, so its report also shows that no other
-	// process uses the manifest.
+	// RocksDB has reported damage. If the last change is torn, cut it off and try again. No other
+	// process is writing that change: RocksDB would then have failed to lock dir, before it read
+	// the manifest.
 	manifest, tornAt, _ := checkManifest(dir) // after an error, tornAt is notTorn
 	if !hasEarlierState(tornAt) {
 		return nil, err // nothing is torn, or nothing would remain of the manifest

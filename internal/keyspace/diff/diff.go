@@ -56,8 +56,8 @@ func Compare(before, after []byte, maxLines int) Difference {
 		return Difference{}
 	}
 
-	// The writer adds a line with the path whenever the path changes. It starts at the root, so
-	// that first changes at the top level get no such line.
+	// The writer puts a heading with the path above a change if that path differs from lastPath.
+	// Starting with rootPath omits the heading if the first change is at the top level.
 	w := &writer{maxLines: maxLines, lastPath: rootPath, matcher: matcher{steps: maxSteps}}
 
 	// Compare field by field first.
@@ -66,7 +66,7 @@ func Compare(before, after []byte, maxLines int) Difference {
 		return w.Difference
 	}
 
-	// The values have no fields, or differ only in layout, order or encoding.
+	// One of the values has no fields, or they differ only in layout, order or encoding.
 	if isBinary(before) || isBinary(after) {
 		w.compareBinary(string(before), string(after))
 	} else {

@@ -119,7 +119,7 @@ func (c *fieldComparison) compare(f field, a, b string) {
 	if a == b {
 		return
 	}
-	// Leave out .metadata.managedFields. It has depth 2, so other depths need not build their path.
+	// Leave out .metadata.managedFields. The test of its depth only saves building other paths.
 	if c.omitsManaged && f.depth == 2 && f.path() == managedFieldsPath {
 		return
 	}
@@ -157,6 +157,7 @@ func (c *fieldComparison) compareContainers(f field, a, b string) bool {
 		return false
 	}
 
+	// The whole comparison may split off only maxItems fields and items, which bounds its work.
 	itemsA, fits := splitItems(a, c.itemsLeft)
 	if !fits {
 		return false
@@ -167,8 +168,8 @@ func (c *fieldComparison) compareContainers(f field, a, b string) bool {
 	}
 	c.itemsLeft -= len(itemsA) + len(itemsB)
 
-	// inner is the position of the fields or items, still without a name. Fields are matched by
-	// their names. So are the items of lists if nameItems finds names, and otherwise by position.
+	// inner describes a child of f, but has no name yet. Objects are compared by the names of their
+	// fields. Lists are compared by the names of their items, if nameItems finds such names.
 	inner := field{parent: f.path(), isItem: present[0] == '[', depth: f.depth + 1}
 	if !inner.isItem {
 		c.compareNamed(inner, splitFields(itemsA), splitFields(itemsB))
@@ -239,8 +240,8 @@ func (c *fieldComparison) compareTexts(f field, a, b string) bool {
 
 // nameItems returns the items of two lists with their names, so that the lists can be compared by
 // name. That requires each item to be an object with a field "name", like the containers of a Pod.
-// ok is false otherwise. It is also false if b repeats a name, or if the shared names come in
-// another order, which a comparison by name would not show.
+// ok is false otherwise. It is also false if a name of b occurs twice in either list, or if the
+// shared names come in another order, which a comparison by name would not show.
 func nameItems(a, b []string) (namedA, namedB []named, ok bool) {
 	if namedA, ok = findNames(a); !ok {
 		return nil, nil, false
@@ -309,8 +310,9 @@ func unquote(value string) (text string, ok bool) {
 	return text, err == nil
 }
 
-// splitItems returns the items of a list, or the fields of an object with their names. It returns
-// false if their number exceeds limit.
+// splitItems returns the items of a list, or the fields of an object in the form "name":value. It
+// returns false if their number exceeds limit. container is valid JSON without spaces, or "" for a
+// missing value, which has no items.
 func splitItems(container string, limit int) (items []string, ok bool) {
 	if len(container) <= len("{}") {
 		return nil, true

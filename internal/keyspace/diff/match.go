@@ -43,8 +43,7 @@ func (m *matcher) align(a, b []string, fn func(i, j int)) {
 // expensive, one hunk reaches from the first difference to the last. Equal sequences yield one
 // empty hunk.
 func (m *matcher) findHunks(a, b []string) []hunk {
-	// Skip the common prefix and cut off the common suffix. If both sequences have items left,
-	// search for common ones among them.
+	// Skip the common prefix and cut off the common suffix.
 	start := 0
 	for start < len(a) && start < len(b) && a[start] == b[start] {
 		start++
@@ -53,6 +52,7 @@ func (m *matcher) findHunks(a, b []string) []hunk {
 		a, b = a[:len(a)-1], b[:len(b)-1]
 	}
 
+	// If both sequences have items left, search for common ones among them.
 	if start < len(a) && start < len(b) {
 		if rounds := m.search(a[start:], b[start:]); rounds != nil {
 			return traceBack(rounds, len(a)-start, len(b)-start, start)

@@ -22,8 +22,8 @@ type level struct {
 	isBlock      bool // the lines of the field are a text, whose indents mean nothing
 }
 
-// findPath returns the path of the field or item that contains a line. The lines of successive
-// calls must not decrease.
+// findPath returns the path of the field or item that contains a line. It reads the text only
+// forwards, so line must not be smaller than in the previous call.
 func (o *outline) findPath(line int) string {
 	for ; o.next <= line; o.next++ {
 		o.read(o.next)
@@ -45,8 +45,8 @@ func (o *outline) findPath(line int) string {
 }
 
 // read updates o.open for a line: it closes the levels that end before the line, and opens those
-// that the line begins. Empty lines and comments change nothing. Once maxDepth levels are open,
-// read opens no more, so a deeper line gets the path of these outer levels.
+// that the line begins. Empty lines, comments and lines in a block of text change nothing. A line
+// that lies within maxDepth or more levels opens none, which limits the length of paths.
 func (o *outline) read(line int) {
 	indent, text := splitIndent(o.lines[line])
 	if text == "" || text[0] == '#' {

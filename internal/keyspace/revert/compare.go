@@ -191,7 +191,7 @@ func (l *valueLoader) readPending(ctx context.Context) (total int, err error) {
 		n := min(len(reads), l.maxReads)
 		size, err := l.read(ctx, reads[:n])
 		if IsTooLarge(err) && n > 1 {
-			l.maxReads = n / 2 // the cluster has lower limits than by default
+			l.maxReads = n / 2 // the values are large, or the cluster has low limits
 			continue
 		}
 		if err != nil {

@@ -49,10 +49,12 @@ const (
 
 // Add adds a step to the plan for Write, and reports it to fn. Each key may have only one step.
 //
-// If the key has a lease before or after the step, p.Leased and p.WithoutLease decide whether the
-// step is skipped. A skipped step is reported but never written. With p.WithoutLease, a key whose
-// lease has ended is restored without a lease. If the key is already in that state, the step is
-// neither reported nor written.
+// A skipped step is reported but never written. The caller can skip a step by setting s.Skipped.
+// Add also skips it if the key has a lease before or after the step, unless p.Leased (for a live
+// lease) or p.WithoutLease (for an ended one) allows the change.
+//
+// With p.WithoutLease, a key whose lease has ended is restored without a lease. If the key is
+// already in that state, the step is neither reported nor written.
 func (p *Plan) Add(ctx context.Context, s Step, fn func(Step) error) error {
 	hasLease := s.Before.GetLease() != 0 || s.After.GetLease() != 0
 	if s.Skipped == "" && hasLease {
@@ -70,7 +72,7 @@ func (p *Plan) Add(ctx context.Context, s Step, fn func(Step) error) error {
 		return fn(s)
 	}
 
-	// Of the key at the preview, Write needs only the revision, to notice a later change.
+	// Store s.Before without its value. Write needs only the revision, to notice a later change.
 	p.kept.dir = p.Dir
 	before := &mvccpb.KeyValue{Key: s.Key(), ModRevision: s.Before.GetModRevision()}
 	if err := p.kept.add(&mvccpb.Event{PrevKv: before, Kv: s.After}); err != nil {
@@ -162,10 +164,13 @@ const (
 	maxStepBytes = 1 << 20
 )
 
-// Write changes the keys of the steps, and calls onSkip for each key that it has to leave alone
-// after all. Many keys take several transactions, so clients may see some of the changes before the
-// others. The steps are written in their order, unless a prefix reaches its limit on keys: then the
-// remaining deletions come first. After an error the result counts what was written.
+// Write writes the steps that Add has not skipped. It calls onSkip for each one that cannot be
+// written, for example because its key has changed since the preview. After an error, the result
+// counts the steps written so far.
+//
+// A large plan takes several transactions, so clients may see some changes before the others. The
+// steps are written in the order of Add. If a prefix reaches its limit on keys, the remaining
+// deletions are written before the remaining puts.
 func (p *Plan) Write(ctx context.Context, onSkip func(Step)) (Result, error) {
 	w := stepWriter{
 		client:       p.Client,

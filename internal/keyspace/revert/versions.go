@@ -31,9 +31,10 @@ var ErrNoOlder = errors.New("there are no older versions")
 
 var errCompactedMeanwhile = errors.New("the history was compacted while it was read; run the command again")
 
-// ListVersions calls fn for each put and deletion of the keys that the cluster still has, in the
-// order of revisions. It returns the revision at which the history is compacted, or 0 if it is
-// complete. For the time up to a compaction, see VersionOptions.Older.
+// ListVersions calls fn for each put and deletion of the keys k, in the order of revisions, up to
+// the revision that is current when it begins. It returns the revision at which the history is
+// compacted, or 0 if it is complete. VersionOptions.Older says which versions up to a compaction
+// are listed.
 func (c *Client) ListVersions(
 	ctx context.Context, k Keys, o VersionOptions, fn func(*mvccpb.Event) error,
 ) (compacted int64, err error) {
@@ -261,10 +262,9 @@ func (r *eventReader) readStream(ctx context.Context) (compacted int64, err erro
 				return 0, nil
 			}
 
-			// etcd before 3.5.8 answers progress requests even if events are still to come, so its
-			// answers are useless. progress has recognized such a member by the time the watch is
-			// created. Stop asking it. The loop may then wait minutes for a notification that the
-			// member sends by itself.
+			// If the member has answered the test request of openStream, its answers cannot be
+			// trusted (etcd before 3.5.8), so stop asking. The loop may then wait minutes for the
+			// member's periodic progress notification.
 			if res.Created && progress.answersTooEarly {
 				ticker.Stop()
 				if r.client.OnSlowProgress != nil {
@@ -344,7 +344,8 @@ func (p *progressReader) read(res *pb.WatchResponse) int64 {
 }
 
 // receiveResponses starts a goroutine that passes the responses of a stream to the channel
-// responses, until the stream fails or ctx ends. The channel failed gets the error of the stream.
+// responses. If receiving fails, the goroutine sends the error to the channel failed and exits. If
+// ctx ends while it waits to pass a response, it exits without sending an error.
 func receiveResponses(
 	ctx context.Context, stream pb.Watch_WatchClient,
 ) (responses chan *pb.WatchResponse, failed chan error) {

@@ -82,7 +82,10 @@ func (r *fileReader) readObject(isTop bool) error {
 	if err != nil {
 		return err
 	}
-	if isExport && len(fields) == 0 { // readList has passed the export's keys to fn
+
+	// readList has already passed the keys of an export to r.fn. If the export has fields of a key
+	// beside its list, they are read as one more key.
+	if isExport && len(fields) == 0 {
 		return nil
 	}
 
@@ -91,7 +94,7 @@ func (r *fileReader) readObject(isTop bool) error {
 		return &FileError{line, reason}
 	}
 
-	// A key may occur only once. Hashes take less memory than the keys themselves.
+	// A key may occur only once in the file. To save memory, r.lines has only hashes of the keys.
 	sum := sha256.Sum256(kv.Key)
 	hash := [16]byte(sum[:])
 	if first, isRepeated := r.lines[hash]; isRepeated {
@@ -135,7 +138,9 @@ func parseRecord(fields map[string]string) (kv *mvccpb.KeyValue, reason string) 
 	return kv, ""
 }
 
-// parseBytes returns the key or the value of a record, from its text or from its base64.
+// parseBytes returns the key or the value of a record; name is "key" or "value". fields must have
+// it either as text under name, or encoded under name+"_base64". Otherwise reason says what is
+// wrong.
 func parseBytes(fields map[string]string, name string) (b []byte, reason string) {
 	text, hasText := fields[name]
 	encoded, hasEncoded := fields[name+"_base64"]

@@ -47,9 +47,10 @@ type Preview struct {
 // batchKeys and batchBytes bound the keys of a file that are compared with the cluster together.
 const batchKeys, batchBytes = 1000, 4 << 20
 
-// Steps reads a file, and calls fn for each key that the cluster lacks, has with another value, or
-// has with a lease although the key has none in the file. Steps writes nothing, and keeps the
-// values for Write. A mistake in the file is a *FileError.
+// Steps plans the import of a file without changing any key. It calls fn for each key of the file
+// that differs in the cluster: the key is missing there, has another value, or has a lease although
+// it has none in the file. Keys outside i.Keys are only counted. Steps keeps the values for Write.
+// A mistake in the file is a *FileError.
 func (i *Import) Steps(ctx context.Context, file io.Reader, fn func(revert.Step) error) (Preview, error) {
 	i.plan = revert.Plan{Client: i.Client, Leased: i.Leased, WithoutLease: i.WithoutLease, Dir: i.Dir}
 
@@ -80,7 +81,7 @@ func (i *Import) Steps(ctx context.Context, file io.Reader, fn func(revert.Step)
 
 // compare compares some keys of the file with the cluster at i.Revision. For each key that differs,
 // it adds a step to i.plan and calls fn with it. A step that must not be written has the reason in
-// Skipped. compare counts all these keys in i.preview.
+// Skipped. i.preview counts the keys, including those that do not differ.
 func (i *Import) compare(ctx context.Context, batch []*mvccpb.KeyValue, fn func(revert.Step) error) error {
 	if len(batch) == 0 {
 		return nil

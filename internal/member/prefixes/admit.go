@@ -41,7 +41,8 @@ func (p *limitedPut) comparePrefix(other *limitedPut) int {
 //
 // who is the user that sends the request. If that user lacks the permission to write one of the
 // limited keys, Admit returns nil, and the request is rejected when it is applied. So such a user
-// learns nothing about the prefix, and cannot use up its rate.
+// learns nothing about the prefix, and cannot use up its rate. A refusal tells the usage of the
+// prefix only to a user with access to all of its keys.
 func (t *Tracker) Admit(req *pb.InternalRaftRequest, who auth.Identity, users *auth.View) error {
 	tab := t.current.Load()
 	if tab == nil || tab.rules == nil {
@@ -70,8 +71,8 @@ func (t *Tracker) Admit(req *pb.InternalRaftRequest, who auth.Identity, users *a
 	if !users.Enabled() || r.isVisibleTo(who, users) {
 		return r
 	}
-	// The user has no access to some of the counted keys, and must not learn their usage. Change a
-	// copy, because the log reads r through lastRefusal.
+
+	// Hide the usage in a copy, because r is shared through lastRefusal, from which it is logged.
 	censored := *r
 	censored.hidesUsage = true
 	return &censored
@@ -182,7 +183,8 @@ func (t *Tracker) judgeSize(tab *table, puts []limitedPut) *Refusal {
 		return nil
 	}
 
-	// Each update of an existing key leaves an old revision behind. This check bounds that growth.
+	// Updates need not fit, but each leaves an old revision behind. Without this check they could
+	// make the prefix grow without bound.
 	if limit.Bytes > 0 && has.OldBytes > limit.Bytes {
 		return tab.refuse(first, kindHistory, has.OldBytes, 0)
 	}
@@ -200,13 +202,14 @@ func (t *Tracker) judgeSize(tab *table, puts []limitedPut) *Refusal {
 	return nil
 }
 
-// sumNewKeys returns the usage of those puts whose keys do not exist. It counts each key once.
+// sumNewKeys returns the usage of those puts whose keys do not exist. puts must be sorted by key.
+// Of several puts of one key, only the first counts.
 func (t *Tracker) sumNewKeys(puts []limitedPut) (added mvcc.Usage) {
 	v := t.state.AcquireView()
 	defer v.Release()
 
 	for i := range puts {
-		if i > 0 && bytes.Equal(puts[i].key, puts[i-1].key) { // puts is sorted by key
+		if i > 0 && bytes.Equal(puts[i].key, puts[i-1].key) {
 			continue
 		}
 		// Counting at the current revision reads only the index, and cannot fail.

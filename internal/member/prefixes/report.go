@@ -148,19 +148,21 @@ func (t *Tracker) Page() *diagnosis.PrefixPage {
 			continue
 		}
 
-		// Several groups may share a row, and the first of them adds it. A rule's root group counts
-		// the keys of all prefixes of that rule for which the table had no room. Its row is
-		// therefore marked as Shared.
+		// Several groups may share a row, and the first of them adds it.
 		shown := g.shownAs()
 		if _, known := rows[shown]; !known {
 			rows[shown] = len(page.Prefixes)
+
+			// A rule's root group counts the keys of all its prefixes for which the table has no
+			// room. These prefixes share one limit, so the row is marked as Shared.
 			isRootOfRule := shown.parent == nil && shown.limit != nil
 			page.Prefixes = append(page.Prefixes, diagnosis.PrefixUsage{
 				Prefix: shown.label(), Shared: isRootOfRule, Limit: shown.limit,
 			})
 		}
 
-		// Add g to its row. Growth and rate are measured from the older of the two marks.
+		// Add g to its row. Growth and rate compare the present counts with earlier ones that
+		// Tracker.mark has saved.
 		u := &page.Prefixes[rows[shown]]
 		u.Bytes += has.Bytes
 		u.OldBytes += has.OldBytes
@@ -169,7 +171,8 @@ func (t *Tracker) Page() *diagnosis.PrefixPage {
 		u.WritesPerSecond += float64(g.writes.Load()-g.marks.writes.older) / seconds
 		u.Refused += g.refused.Load()
 
-		// Full needs no merging: only groups without a limit share a row, and they are never full.
+		// Full can be overwritten: a row has several groups only if they have no limit, and such
+		// groups are never full.
 		u.Full = g.isFull(u.Share())
 	}
 

@@ -53,9 +53,9 @@ func (st *stream) finishWithError(err error) {
 	st.finish(StatusOf(err))
 }
 
-// beginHandler creates the handler's context. That context ends at the request's deadline, with the
-// connection, or when the stream closes. beginHandler returns false if the stream is already
-// closed.
+// beginHandler creates the handler's context and counts the handler as running, until endHandler.
+// The context ends at the request's deadline, with the connection, or when the stream closes.
+// beginHandler returns false if the stream is already closed, and the handler must then not run.
 func (st *stream) beginHandler() bool {
 	var ctx context.Context
 	var cancel context.CancelFunc

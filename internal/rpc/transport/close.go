@@ -30,7 +30,7 @@ func (c *conn) closeStream(st *stream, why error) {
 		c.mu.endedStreams.clientEnded.add(st.id)
 	}
 
-	// The header and the incomplete message no longer count against the connection's limits.
+	// Stop counting the stream, its header and its incomplete message against the limits.
 	delete(c.mu.streams, st.id)
 	c.mu.headerBytes -= st.weight
 	c.mu.large.partial -= int64(len(st.inbox.incoming.data))

@@ -323,7 +323,8 @@ func signal(ch chan struct{}) {
 	}
 }
 
-// sendSettings sends this side's SETTINGS and opens the connection's window.
+// sendSettings queues the server's first frames for the writer: its SETTINGS, and an update that
+// enlarges the connection's flow-control window.
 func (c *conn) sendSettings() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -348,8 +349,8 @@ func (c *conn) sendSettings() {
 // writeFrames is the writer's loop: it sends the buffered frames until the connection ends.
 func (c *conn) writeFrames() {
 	for {
-		// The frames are written without the lock. Meanwhile other goroutines add frames to a
-		// second buffer.
+		// Take the buffer out of the connection, so that it can be written without the lock.
+		// Meanwhile other goroutines add frames to a second buffer.
 		b, ended := c.takeReadyFrames()
 
 		// The writer ends only when it has nothing to send, so that the last frames leave.
@@ -405,8 +406,9 @@ func (c *conn) takeReadyFrames() (frames []byte, ended bool) {
 	return frames, ended
 }
 
-// write writes b, which must not be empty, to the socket. It renews the deadline after each
-// writeSize bytes.
+// write writes b, which must not be empty, to the socket in pieces of at most writeSize bytes. It
+// renews the write deadline between the pieces, so that a slow client that keeps reading does not
+// time out.
 func (c *conn) write(b []byte) error {
 	for {
 		n, err := c.nc.Write(b[:min(len(b), writeSize)])
@@ -492,8 +494,9 @@ func (c *conn) finishDrain() {
 	c.wakeWriter()
 }
 
-// keepAlive pings a client that has been idle for KeepAlive.Interval, and ends the connection if no
-// answer comes within KeepAlive.Timeout. It runs until stop is called.
+// keepAlive starts a timer that pings the client whenever it has been idle for KeepAlive.Interval,
+// and ends the connection if no answer comes within KeepAlive.Timeout. stop stops the timer.
+// keepAlive does nothing if pings are turned off.
 func (c *conn) keepAlive() (stop func()) {
 	if !c.srv.cfg.KeepAlive.Pings() {
 		return func() {}
@@ -505,8 +508,8 @@ func (c *conn) keepAlive() (stop func()) {
 	// mu guards timer and pingedAt. It comes before the connection's lock in the lock order.
 	var mu sync.Mutex
 	var timer *time.Timer
-	// pingedAt is the time of the last ping. It is zero if no ping waits for a reply. Any frame
-	// from the client counts as a reply.
+	// pingedAt is the time of the ping whose reply the next check expects, or zero. Any frame from
+	// the client counts as a reply.
 	var pingedAt time.Time
 
 	// The timer runs check when the client may have been idle for interval, and when the reply to

@@ -244,8 +244,10 @@ func (h *headerBlock) addField(f hpack.HeaderField) {
 // invalid.
 func (h *headerBlock) addPseudoField(f hpack.HeaderField) {
 	r := h.req
+
+	// A pseudo-header field must not follow a regular field (RFC 9113, 8.3).
 	if h.regular || !httpguts.ValidHeaderFieldValue(f.Value) {
-		h.invalid = true // RFC 9113, 8.3: pseudo-header fields come first
+		h.invalid = true
 	}
 
 	// markSeen records a field that may occur only once.
@@ -336,8 +338,9 @@ func parseTimeout(s string) (time.Duration, error) {
 	return time.Duration(n) * unit, nil
 }
 
-// metadata returns the fields as a handler sees them. As with grpc-go, a host field takes the place
-// of a missing :authority.
+// metadata returns the header as gRPC metadata for a handler, with the values of "-bin" fields
+// decoded from base64. As in grpc-go, a host field becomes :authority if that is missing, and is
+// dropped otherwise.
 func (r *requestHeader) metadata() metadata.MD {
 	md := make(metadata.MD, len(r.fields)+1)
 	if r.authorities > 0 {

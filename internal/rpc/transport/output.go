@@ -187,8 +187,8 @@ func (o *output) beginFrame(t http2.FrameType, id uint32) (at int) {
 	return at
 }
 
-// endFrame completes the frame that beginFrame has started. A header block that exceeds the
-// client's frame size is split into CONTINUATION frames.
+// endFrame fills in the length and the flags of the last frame, which begins at buf[at]. It also
+// marks the end of a header block, and splits a block that exceeds the client's frame size.
 func (o *output) endFrame(at int, flags http2.Flags) {
 	// Bytes 0 to 2 of a frame header are the length, byte 3 is the type, and byte 4 has the flags.
 	header := o.buf[at : at+frameHeader]
@@ -231,7 +231,7 @@ func (o *output) endStream(id uint32) {
 	o.appendFrameHeader(0, http2.FrameData, http2.FlagDataEndStream, id)
 }
 
-// splitHeaders replaces the HEADERS frame that begins at this offset of buf by smaller frames: one
+// splitHeaders replaces the HEADERS frame that begins at buf[at] by smaller frames: one
 // HEADERS frame, followed by CONTINUATION frames. The header block must not be empty.
 func (o *output) splitHeaders(at int, flags http2.Flags) {
 	// Take the frame out of buf. The block is copied, because the new frames overwrite it.
@@ -361,13 +361,13 @@ func (o *output) appendLiteral(name, value string) {
 	o.appendString([]byte(value))
 }
 
-// appendString appends a string literal without Huffman coding: RFC 7541, 5.2, with the integer of
-// 5.1.
+// appendString appends s as an HPACK string literal without Huffman coding: its length, and then
+// its bytes (RFC 7541, sections 5.1 and 5.2).
 func (o *output) appendString(s []byte) {
 	n := len(s)
 
-	// A length below 127 fits the first byte. Otherwise the rest follows in groups of 7 bits,
-	// lowest first, and the high bit says that another group follows.
+	// A length below 127 fits the first byte. Otherwise that byte is 127, and n-127 follows in
+	// groups of 7 bits, lowest first. The high bit says that another group follows.
 	if n < 127 {
 		o.buf = append(o.buf, byte(n))
 	} else {

@@ -168,7 +168,8 @@ func (c *conn) handleFrameError(err error) error {
 
 // readPreface reads the client's fixed preface. It sets a read deadline, which endPreface removes.
 func (c *conn) readPreface() error {
-	// If the connection has failed, keep the deadline in the past that failLocked has set.
+	// When a connection fails, failLocked ends its reads with an expired deadline. Do not overwrite
+	// that deadline.
 	c.mu.Lock()
 	err := c.mu.failed
 	if err == nil {

@@ -124,8 +124,8 @@ func (st *stream) respondMarshaler(raw Marshaler) {
 		return
 	}
 
-	// The writer reports the size of a response to OnSent only if it was encoded in place. This one
-	// was not, so report it here.
+	// Report the size to OnSent here. For a response that is encoded in place, the connection's
+	// writer does that.
 	st.c.srv.cfg.OnSent(n)
 
 	// A long response is encoded part by part while it is sent. Only its gRPC prefix is queued now.
@@ -209,9 +209,9 @@ func (st *stream) respondInPlace(raw Marshaler, n int) bool {
 		return false
 	}
 
-	// early.unused allows Call.Release to reuse the stream, so it must stay false while the stream
-	// is in the send queue or in largeMessages.waiting. Closing a stream does not remove it from
-	// these queues at once. It does clear waitsForGrant, so read the flags first.
+	// Record whether Call.Release may reuse the stream. It may not if the stream is in the send
+	// queue or in largeMessages.waiting, because it can remain there after it is closed. Check this
+	// first, because finish clears waitsForGrant.
 	inQueue := st.outbox.queued || st.inbox.waitsForGrant
 	st.finish(nil) // writes the status and closes the stream
 	st.early.unused = !inQueue
@@ -219,11 +219,11 @@ func (st *stream) respondInPlace(raw Marshaler, n int) bool {
 }
 
 // sendInPlace sends one message of a stream without blocking. It returns false if it has not taken
-// the message: the stream is closed, its quota is used up, or the message is large or must be
-// compressed.
+// the message: the stream is closed, or the message exceeds one frame, must be compressed, or would
+// take the stream's queue beyond streamQuota.
 //
-// It usually encodes the message directly in the output buffer, and otherwise queues it on the
-// stream.
+// It usually encodes the message directly in the output buffer. It queues the message on the stream
+// instead if the message has to wait, or can share a frame with later ones.
 func (st *stream) sendInPlace(raw Marshaler) bool {
 	n := raw.Size()
 	if n > maxFrame-prefixSize || st.compressor != nil {
@@ -236,7 +236,7 @@ func (st *stream) sendInPlace(raw Marshaler) bool {
 		return false
 	}
 
-	// If the stream is interleaved with others, queue the message to avoid many small frames.
+	// If other frames follow the stream's previous message, queue this one to avoid small frames.
 	if !st.isInterleaved() && st.encodeInPlace(raw, n) {
 		st.outbox.lastInPlace = st.c.mu.out.bufferNumber() // for the next call of isInterleaved
 	} else if queued := st.queueSmall(raw, n); !queued {
@@ -268,9 +268,9 @@ func (st *stream) isInterleaved() bool {
 	return st.outbox.lastInPlace == o.bufferNumber() && !o.lastData.endsBuffer(st.id, len(o.buf))
 }
 
-// queueSmall queues a message of n bytes on the stream if that stays within streamQuota. It appends
-// the message to the last queued piece if that has room for it. Called with the lock. The caller
-// wakes the writer.
+// queueSmall encodes a message of n bytes into the stream's queue, whose buffers are called pieces.
+// It does nothing and returns false if the queue would exceed streamQuota bytes. Called with the
+// lock. The caller wakes the writer.
 func (st *stream) queueSmall(raw Marshaler, n int) bool {
 	box := &st.outbox
 	size := n + prefixSize

@@ -77,9 +77,10 @@ func (c *conn) fillOutput() {
 	}
 }
 
-// passOverQueue gives each stream in the send queue one turn to send a frame. It stops early when
-// it has filled the buffer or used up the connection's window. It reports whether a stream has sent
-// something or left the queue. Called with the lock.
+// passOverQueue gives each stream in the send queue one turn to send a frame, and removes those
+// that are closed, done or waiting for their own window. It stops early when it has filled the
+// buffer or used up the connection's window. It reports whether a stream has sent something or left
+// the queue. Called with the lock.
 func (o *output) passOverQueue() (progress bool) {
 	// If the connection's window is used up from the start, the purpose of the pass is to remove
 	// closed streams. The lack of window must then not stop it.
@@ -172,7 +173,7 @@ func (st *stream) writeDataFrame(n int64) {
 
 // moveTo moves the next n unsent bytes to the output buffer. n must not exceed box.pendingBytes,
 // which the caller has to reduce. The bytes come from the slices in box.pending, called pieces.
-// endsPiece is false if the last piece was moved only in part.
+// endsPiece reports whether the n bytes end exactly at the end of a piece.
 func (box *outbox) moveTo(o *output, n int) (endsPiece bool) {
 	for n > 0 {
 		// pendingBytes also counts the bytes that box.parts has not encoded yet. If pending is

@@ -212,7 +212,7 @@ func (w *webWriter) completeHeader(bodyComplete bool) {
 }
 
 // sendHeader sends the status code and the header, once. bodyComplete says that buf is the whole
-// body. The header ends the response if there is no body.
+// body. The header ends the response if the whole body is empty or the method is HEAD.
 func (w *webWriter) sendHeader(bodyComplete bool) {
 	w.WriteHeader(http.StatusOK) // it has no effect if the handler has set a code
 	if w.headerSent {

@@ -226,8 +226,8 @@ func (s Starter) findOrigin() (loneOrigin, error) {
 // member's, which has no other members. foundSelf says whether one of the addresses leads to this
 // machine.
 //
-// While it asks, this machine answers the same question with cluster, the ID of its own cluster. So
-// machines that start at the same time see each other.
+// During the search, this machine also answers other machines, so that machines that start at the
+// same time see each other. cluster is the cluster ID that it reports to them.
 func (s Starter) findOtherCluster(
 	ctx context.Context, cluster uint64, addresses []string,
 ) (other string, foundSelf bool, err error) {

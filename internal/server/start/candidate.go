@@ -308,9 +308,9 @@ func findClusterToJoin(addresses []string, answers map[string]Answer) (outlook O
 	return Outlook{Join: first}, true
 }
 
-// learnOutcome returns the next state of c, which holds a proposal that it has not committed. c
-// commits if another machine shows that the proposal is committed. Otherwise the proposer decides
-// the outcome itself, and any other machine keeps the proposal until it is safe to drop it.
+// learnOutcome returns the next state of c, which holds a proposal that it has not committed. If an
+// answer shows that the proposal is committed, c commits too. Otherwise, if c is the proposer, it
+// decides the outcome itself. If it is not, it keeps the proposal until it is safe to drop it.
 func (c Candidate) learnOutcome(v View) Candidate {
 	p := c.Proposal
 	cluster := p.clusterID()
@@ -344,8 +344,8 @@ func (c Candidate) learnOutcome(v View) Candidate {
 
 // isAbandoned reports whether a machine that has adopted the proposal may drop it. It may if the
 // proposer has withdrawn it. It also may if the proposer has lost its disk, but only if all
-// founders answer and --join does not vary. The caller must have checked that no answer in v shows
-// a commit.
+// founders answer and no name in --join has several addresses. The caller must have checked that no
+// answer in v shows a commit.
 func (p *Proposal) isAbandoned(v View) bool {
 	if p.isWithdrawn(v) {
 		return true
@@ -367,9 +367,9 @@ func (p *Proposal) isAbandoned(v View) bool {
 		return false
 	}
 
-	// The proposer may have reported a commit just before it lost its disk. If that answer is still
-	// in flight to a founder, the proposed cluster may yet start. This machine must then find that
-	// cluster by --join, and not found a second one. If --join varies, it may miss that founder.
+	// A report of a commit may still be on its way from the proposer to a founder, which then
+	// starts the cluster. This machine must see that founder in v.Join, or it could found a second
+	// cluster. But if a name in --join has several addresses, v.Join may lack some of them.
 	joinIsStable := !v.Varies
 	return joinIsStable
 }
@@ -389,10 +389,9 @@ func (p *Proposal) isWithdrawn(v View) bool {
 // decide withdraws or commits the proposal that c has made, or leaves it open. It returns the next
 // state of c.
 //
-// It withdraws the proposal if a member of a running cluster has called c or answers it, or if the
+// It withdraws the proposal if a member of a running cluster has called or answered c, or if the
 // flags or the machines have changed. That is safe, because no other machine commits before the
-// proposer. Otherwise it commits once all machines agree, and the time is over in which members of
-// an existing cluster may still call (v.Listening).
+// proposer. Otherwise it commits once all machines agree and c no longer listens for calls.
 func (c Candidate) decide(v View) Candidate {
 	if len(c.Callers) > 0 {
 		c.Proposal = nil
@@ -419,7 +418,7 @@ func (c Candidate) decide(v View) Candidate {
 		}
 	}
 
-	// Step proposes only after the time for calls is over, but that time begins anew at a restart.
+	// c had finished listening for calls when it proposed, but it listens again after a restart.
 	if agreed == len(machines) && !v.Listening {
 		return c.commit()
 	}

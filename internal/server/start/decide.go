@@ -139,8 +139,8 @@ func rules() []rule {
 		{joining, sameCluster, anyStatus, askAgain, nil},
 
 		// The flags ask to join, but the other member's cluster has another ID than intent.id. If
-		// that cluster has added this member, intent.id is from a raft log that does not fit: an
-		// earlier start wrote it when it began to found a cluster.
+		// that cluster has added this member, then intent.id is wrong. It comes from the raft log
+		// of an earlier start, at which this member began to found a cluster of its own.
 		{joining, sameToken, unclear, askAgain, nil},
 		{joining, sameToken, added, refuse, intent.explainFoundedBefore},
 		{joining, sameToken, anyStatus, ignore, intent.explainOtherCluster},
@@ -203,9 +203,9 @@ func (in intent) relationOf(running runningCluster) clusterRelation {
 	return otherToken
 }
 
-// findSelfIn returns this member's entry in the member list of another member, and what the list
-// says about this member. self is zero if there is no such entry. relation says how the other
-// member's cluster relates to the one in the flags.
+// findSelfIn looks for this member in the member list that another member has sent. It returns the
+// entry, or a zero one if there is none, and this member's status in that cluster. relation says
+// how that cluster relates to the one in the flags.
 func (in intent) findSelfIn(
 	running runningCluster, relation clusterRelation,
 ) (self membership.Member, status selfStatus) {
@@ -236,9 +236,9 @@ func (in intent) findSelfIn(
 	case !found:
 		return self, unlisted
 	case self.ID != in.Self.ID && !self.Started():
-		// The member was found by its URLs, and has no name yet (Started), so "member add" has
-		// added it. An initial member of a cluster with another token has another ID too, but it
-		// has its name from the beginning, and counts as listed.
+		// An entry with another ID is either from "member add", or is an initial member of a
+		// cluster with another token. Started tells them apart, because it tests for a name: an
+		// initial member has one from the beginning, and an added member only after its start.
 		return self, added
 	}
 	return self, listed
@@ -299,8 +299,10 @@ func (in intent) explainCalled(running runningCluster, _ membership.Member) erro
 
 var errClusterIDMismatch = errors.New("cluster ID mismatch")
 
-// explainOtherCluster returns the error for a member of --initial-cluster that belongs to another
-// cluster. The probable cause depends on whether both clusters have the same peer URLs.
+// explainOtherCluster returns the error that says that another member belongs to a different
+// cluster than the flags describe. If the peer URLs of the two clusters differ, the error shows the
+// difference. If they are the same, it names the other possible causes: the token, or replaced
+// members.
 func (in intent) explainOtherCluster(running runningCluster, _ membership.Member) error {
 	isMissingInFlags := func(m membership.Member) bool {
 		return !slices.ContainsFunc(in.Members, func(own membership.Member) bool {

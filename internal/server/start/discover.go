@@ -36,13 +36,14 @@ func (s Starter) initialCluster(ctx context.Context) (config.InitialCluster, err
 }
 
 // initialClusterOnRestart returns the initial members for a member that has a log. With --join,
-// they come from the stored Candidate. Otherwise they come from --initial-cluster. If that flag has
-// become invalid, the result is empty and no error, because such a member normally does not need
-// the initial members any more.
+// they come from the Candidate, the stored result of its search for a cluster, and only a founder
+// has them. s.Config then also gets the stored name and peer URL. Without --join, they come from
+// --initial-cluster. An invalid flag gives an empty result and no error, because a member with a
+// log normally does not need the initial members any more.
 //
-// isTorn says that a crash has torn the first write of the log. A founder of a cluster must then
-// repeat that write, which has the initial members. Only in this case does it ask the registry or
-// DNS again, if the flags name one.
+// A founder does need them if a crash has torn its first write of the log (isTorn), because it must
+// repeat that write. If the flags name a discovery registry or a DNS domain, such a founder gets
+// the members from there again.
 func (s Starter) initialClusterOnRestart(ctx context.Context, isTorn bool) (config.InitialCluster, error) {
 	if len(s.Config.Join) > 0 {
 		c, err := ReadCandidate(s.Disk.FileSystem(), s.memberDir())
@@ -183,8 +184,8 @@ func (q srvQuery) findMembers(ctx context.Context, r config.SRVResolver, lg *zap
 		return "", err
 	}
 
-	// A domain may have only one of the two services. So most errors of the look-ups are collected
-	// in failures, and reported only if this member is not found.
+	// Look up the services for https and for http. A domain may have only one of them, so a failed
+	// look-up is reported only if this member is not found.
 	recordsByScheme := map[string][]srvRecord{}
 	var failures []error
 	for _, s := range []struct{ scheme, service string }{{"https", "etcd-server-ssl"}, {"http", "etcd-server"}} {
@@ -197,7 +198,7 @@ func (q srvQuery) findMembers(ctx context.Context, r config.SRVResolver, lg *zap
 			zap.String("server-name", q.Name), zap.String("discovery-srv", q.Domain),
 			zap.Stringers("found-cluster", records), zap.Error(err))
 		if errors.Is(err, errUnresolved) {
-			return "", err // without one of its members, the cluster would get another ID
+			return "", err // a listed host has no address; leaving it out would change the cluster ID
 		}
 		recordsByScheme[s.scheme] = records
 		failures = append(failures, err)

@@ -160,7 +160,7 @@ func (f *FirstRun) askRepeatedly(ctx context.Context, m membership.Member, answe
 
 	for {
 		if a, decided := q.ask(ctx); decided {
-			// From now on, m is asked less often, to learn of members that are added.
+			// m has answered. Keep asking it, but less often, to learn of members that are added.
 			ticker.Reset(membersInterval)
 			select {
 			case answers <- a:
@@ -191,15 +191,15 @@ type question struct {
 	answered bool // the member has confirmed that this one never ran
 }
 
-// ask asks the other member once whether this member has run before. If decided is true, a either
-// confirms that this member never ran, or has in a.err the reason why it must not run. If decided
-// is false, the caller must disregard a and ask again.
-func (q *question) ask(ctx context.Context) (a answer, decided bool) {
+// ask asks the other member once whether this member has run before. If decided is true, reply
+// either confirms that this member never ran, or has in reply.err the reason why it must not run.
+// If decided is false, the caller must disregard reply and ask again.
+func (q *question) ask(ctx context.Context) (reply answer, decided bool) {
 	running, err := q.starter.askMember(ctx, q.to)
 	if err != nil {
 		q.respondingSince = time.Time{}
 		q.reportSilence(err)
-		return a, false
+		return reply, false
 	}
 
 	if q.respondingSince.IsZero() {
@@ -218,9 +218,9 @@ func (q *question) ask(ctx context.Context) (a answer, decided bool) {
 	verdict, reason := q.intent.decide(running)
 	switch verdict {
 	case takePart:
-		// The list shows no earlier run. But decide also trusts a list as soon as any member in it
-		// has run, even if the other member is still applying its log. An earlier run could be in
-		// the rest of that log, so the answer counts only if hasApplied is true.
+		// The list shows no earlier run, but decide may have accepted it from a member that is
+		// still applying its log. The rest of that log could record an earlier run, so the answer
+		// counts only if hasApplied is true.
 		q.answered = hasApplied
 		return answer{from: q.to.ID, members: running.members}, hasApplied
 	case refuse:
@@ -232,7 +232,7 @@ func (q *question) ask(ctx context.Context) (a answer, decided bool) {
 		}
 	case askAgain:
 	}
-	return a, false
+	return reply, false
 }
 
 // silenceTime is how long a member may stay silent before a warning is logged. If a majority of the
@@ -287,10 +287,12 @@ func (s Starter) warnOtherCluster(err error) {
 		zap.Error(err))
 }
 
-// checkNewCluster returns an error if this member must not found the cluster that the flags
-// describe, because it belongs to a running one. To find out, it asks each other initial member
-// once. It skips those that do not answer: they may not run yet, and FirstRun asks them again. If
-// one belongs to another cluster, checkNewCluster logs a warning and adds it to in.strangers.
+// checkNewCluster returns an error if this member already belongs to a running cluster, and so must
+// not found the one that the flags describe. To find out, it asks each other initial member once.
+// It skips those that do not answer: they may not run yet, and FirstRun asks them again.
+//
+// An initial member that belongs to an unrelated cluster causes no error. checkNewCluster logs a
+// warning about it, and adds it to in.strangers.
 func (s Starter) checkNewCluster(ctx context.Context, in intent) error {
 	if len(in.Members) == 1 {
 		// There is no other member to ask. Instead, wait briefly for members of a running cluster

@@ -227,8 +227,8 @@ func MakeSoleMember(o Options, c consensus.Config) (consensus.Config, error) {
 // returns the updated c. The resulting log has three parts, all of which count as committed:
 //   - The kept entries, which stay as they are. Usually these are all entries of the old log.
 //   - The rewritten entries. They exist only if the old log has an entry that cannot be kept, such
-//     as an uncommitted removal of this member. They are copies of the entries after that one, in a
-//     new term.
+//     as an uncommitted removal of this member. They are copies, in a new term, of the requests
+//     and membership changes after that entry, without any removal of this member.
 //   - The membership changes that make this member the only one.
 func (f *forcing) makeSoleMember(c consensus.Config) (consensus.Config, error) {
 	replayed, err := loadMembership(f.Engine, f.MaxLearners, f.MemberID, c)
@@ -243,9 +243,11 @@ func (f *forcing) makeSoleMember(c consensus.Config) (consensus.Config, error) {
 			"restore the member from a backup", datadir.ErrMismatch, logEnd, knownCommit)
 	}
 
-	// Find the entries that stay as they are: c.Entries[:kept]. countKept applies their membership
-	// changes to replayed. commit exceeds knownCommit by the entries that this member has written
-	// as the only voter, because those were committed at once.
+	// Find the entries that stay as they are, c.Entries[:kept], and apply their membership changes
+	// to replayed.
+	//
+	// commit is the commit index of the old log. It exceeds knownCommit if this member wrote the
+	// next entries as the only voter, because such entries are committed at once.
 	kept, commit, err := replayed.countKept(c.Entries, c.Applied, knownCommit)
 	if err != nil {
 		return c, err
@@ -335,7 +337,7 @@ var errNotMember = errors.New("this member cannot be made the only one of its cl
 
 // confChangeEntries returns the entries that make this member the only one of its cluster, and the
 // IDs of the members that they remove. The first entry has the index after last. replayed is the
-// membership after the entry last.
+// membership after the entry last; confChangeEntries applies the new changes to its table.
 //
 // This member is added or promoted first, if necessary. The others are removed after that, because
 // the cluster must always have a voter.
@@ -431,9 +433,10 @@ func (s Starter) requireDown(ctx context.Context, peerURL string, cluster uint64
 	return nil // a member of another cluster runs at this address now
 }
 
-// isDownError reports whether the error of a connection attempt means that the machine is down or
-// that nothing listens at the address. Other errors say nothing about the member, because the cause
-// may be on this machine, for example a missing network, resolver or permission.
+// isDownError reports whether a failed connection attempt counts as a sign that a member is down:
+// its host name does not exist, its host is unreachable, nothing listens at the address, or the
+// attempt has timed out. Other errors say nothing about the member, because the cause may be on
+// this machine, for example a missing network, resolver or permission.
 func isDownError(err error) bool {
 	var dnsErr *net.DNSError
 	if errors.As(err, &dnsErr) {

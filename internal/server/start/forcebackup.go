@@ -95,8 +95,9 @@ func describeLead(lead archive.Lead) string {
 		last, when.When{Time: lead.Last.Time.Local()}, lead.Line, lead.Shared)
 }
 
-// readBackup lists the archive, and returns its address without secrets. A large archive takes long
-// to list, so readBackup gives up only if the target is silent for backupSilence.
+// readBackup returns the catalog of the archive, and the archive's address without secrets. A large
+// archive takes long to list, so there is no limit on the total time. The listing times out only if
+// the storage is silent for backupSilence.
 func (s Starter) readBackup(ctx context.Context) (_ *archive.Catalog, address string, err error) {
 	t, err := s.OpenBackup()
 	if err != nil {

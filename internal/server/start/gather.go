@@ -69,6 +69,8 @@ func ReadCandidate(fsys files.System, memberDir string) (Candidate, error) {
 // advertised URLs that the machine has in that cluster.
 func (s Starter) gather(ctx context.Context) (config.InitialCluster, error) {
 	g := &gathering{Starter: s}
+
+	// The candidate is this machine's state in the search for a cluster. It survives restarts.
 	var err error
 	if g.candidate, err = ReadCandidate(s.Disk.FileSystem(), s.memberDir()); err != nil {
 		return config.InitialCluster{}, err
@@ -77,8 +79,8 @@ func (s Starter) gather(ctx context.Context) (config.InitialCluster, error) {
 		return s.resumeGathered(g.candidate)
 	}
 
-	// An earlier start may have stored a candidate. It keeps its ID and its proposal, but takes the
-	// current flags.
+	// A candidate from an earlier start keeps its ID and its proposal for a new cluster. Its name
+	// and the number of founders come from the current flags.
 	next := g.candidate
 	if next.ID == 0 { // no candidate was stored
 		next.ID = rand.Uint64()
@@ -189,9 +191,9 @@ func (g *gathering) planRound(ctx context.Context) (plan roundPlan, err error) {
 	plan.asked = g.candidate.Addresses(plan.view.Join)
 	plan.view.Answers, plan.failures = g.askMachines(ctx, plan.asked)
 
-	// A member of a running cluster calls the machines of its --join that are no members, to keep
-	// them from founding a second cluster. Record the calls since the last round. Step founds no
-	// cluster while there are Callers, or while a call may still come (Listening).
+	// Members of a running cluster call the non-members in their --join, to keep them from
+	// founding a second cluster. Add the members that have called since the last round to Callers.
+	// Step founds no cluster while there are Callers, or while a call may still come (Listening).
 	current := g.candidate
 	current.Callers, plan.view.Listening = g.calls.drain(current.Callers, plan.view.Answers)
 

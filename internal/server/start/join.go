@@ -34,9 +34,9 @@ const (
 	resolveTimeout = 30 * time.Second
 )
 
-// findSelf prepares this member to join a running cluster, which must have added it before. It
-// fetches the cluster's members and returns them. The returned intent has the ID of the cluster,
-// and its Self is this member as the cluster knows it.
+// findSelf looks up this member in the running cluster that it wants to join, which must have added
+// it before. It returns an intent to join, whose Self is this member as the cluster knows it, and
+// all members of the cluster.
 //
 // findSelf fails if the rules in decide.go do not let this member join, if the cluster has more
 // learners than --max-learners allows, or if its version is not supported. Without --join, the
@@ -156,9 +156,8 @@ func (s Starter) matchMembers(
 		resolverErrs: map[uint64]error{},
 	}
 
-	// The first pass compares the URLs as text, and the second one resolves host names. So the name
-	// of a stopped member, which may be gone from DNS, is resolved only if the two lists have
-	// different URLs for that member.
+	// Pair the members with equal URLs first, and resolve host names only for the rest. The name of
+	// a stopped member may be gone from DNS, and looking it up could use up resolveTimeout.
 	withoutResolver, cancel := context.WithCancel(ctx)
 	cancel() // with an ended context, URLStringsEqual asks no resolver
 	match.removePairs(withoutResolver)
@@ -395,13 +394,13 @@ func (s Starter) CheckRestartFlags(id uint64, v *membership.View) error {
 		return tooManyLearnersError(learners, s.Config.MaxLearners)
 	}
 
-	// With --expect, the machines of --join form a new cluster if they all lose their data, unless
-	// another member calls them. Warn about this risk once they are less than half of the members.
-	// A host name in --join can stand for several machines, so --expect may be the better count of
-	// them.
+	// Count the machines of --join. One host name can stand for several, so --expect may be higher.
 	joinMachines := max(len(s.Config.Join), int(s.Config.Expect))
-	mayFound := s.Config.Expect > 0 && s.Config.InitialClusterState == config.ClusterNew
-	if mayFound && 2*joinMachines < len(v.Members()) {
+
+	// With --expect, these machines form a new cluster if they all lose their data, unless another
+	// member calls them. Warn about this risk once they are less than half of the members.
+	mayFormCluster := s.Config.Expect > 0 && s.Config.InitialClusterState == config.ClusterNew
+	if mayFormCluster && 2*joinMachines < len(v.Members()) {
 		s.Logger.Warn("the cluster has outgrown --join: if these machines lose their disks while no other member " +
 			"reaches them, they found a second cluster; list all members in --join, and remove --expect")
 	}

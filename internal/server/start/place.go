@@ -100,7 +100,8 @@ func (g *gathering) takePlace(
 ) (found config.InitialCluster, wait string, err error) {
 	id := running.members[i].ID
 
-	// A failed check is only a reason to wait, because a new cluster decides its version soon.
+	// The check also fails while a new cluster has not decided its version yet, or no member
+	// answers. Both can change, so any failure is reported as a reason to wait.
 	if err := g.checkVersions(ctx, running.members, id); err != nil {
 		return found, err.Error(), nil
 	}
@@ -216,14 +217,15 @@ func (g *gathering) askForPlace(ctx context.Context, running runningCluster, own
 			lost.Label(), g.replaceCommand(running, *lost, ownURL))
 	}
 
-	// The cluster may have refused because it has as many learners as it allows. So if there are
-	// learners, the reason to wait names the last of them, and replaces the advice above.
-	//
-	// A learner may in turn be waiting for this machine: if its vote would make the number of
-	// voters even, it postpones its promotion until another machine wants to join (see mayVote in
-	// the package server). Sending it the request to join ends that wait.
+	// The cluster may have refused because it has as many learners as it allows. This machine then
+	// has to wait for their promotion.
 	for _, learner := range learnersAhead(running.members, lost) {
+		// The learner may in turn be waiting for this machine: if its vote would make the number of
+		// voters even, it postpones its promotion until another machine wants to join (see mayVote
+		// in the package server). This request ends that wait.
 		_ = client.Join(ctx, learner.PeerURLs, ownURL) // the next attempt shows whether it has helped
+
+		// This replaces the advice above. Of several learners, the last one is named.
 		wait = fmt.Sprintf("its turn to join, after %s. If that is lost, run %s", describeMember(learner),
 			running.contact(learner.ID).Command(g.Config, "ctl", "member", "remove", types.ID(learner.ID).String()))
 	}

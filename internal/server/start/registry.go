@@ -313,9 +313,9 @@ func (j *registryJoiner) readSize(ctx context.Context) (int, error) {
 	return size, nil
 }
 
-// awaitChange returns when the registrations have changed after the given revision, or after
-// registryPoll. The caller then reads them again, so a failed watch only makes awaitChange take
-// longer. The error is that of ctx.
+// awaitChange waits until the registrations have changed after the given revision, but at most for
+// registryPoll. If its watch fails, it waits for that whole time, so that the caller falls back to
+// polling. It returns an error only if ctx has ended.
 func (j *registryJoiner) awaitChange(ctx context.Context, revision int64) error {
 	// The timeout also ends a watch that the registry does not answer.
 	limited, cancel := context.WithTimeout(ctx, registryPoll)

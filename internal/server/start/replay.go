@@ -151,8 +151,8 @@ func (m *replayedMembership) replayChange(e *raftpb.Entry) error {
 }
 
 // LoggedMembers returns the other members of a starting member's cluster, according to its state
-// and the later entries of its raft log. The result can have more members than the cluster, because
-// the last entries may not be committed.
+// and the later entries of its raft log. It includes members whose addition or removal is not known
+// to be committed, so the result can have more members than the cluster.
 func LoggedMembers(
 	eng engine.Engine, maxLearners int, self uint64, c consensus.Config,
 ) (others []membership.Member, err error) {
@@ -187,8 +187,8 @@ func LoggedMembers(
 
 // CommittedRemovals returns the members whose removal is committed in the raft log of a starting
 // member, even if the state has not applied it yet. The starting member must refuse their messages
-// at once: if --force-new-cluster has removed them, they may still run and have other entries in
-// their logs.
+// at once: if --force-new-cluster has removed them, they may still run, with logs that conflict
+// with its own.
 func CommittedRemovals(
 	eng engine.Engine, maxLearners int, self uint64, c consensus.Config,
 ) (removed []uint64, err error) {

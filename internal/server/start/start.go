@@ -235,8 +235,8 @@ func (s Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, 
 		return Result{}, errors.Join(err, log.Close())
 	}
 
-	// A founder takes the initial members from the flags, but only if the flags still name the same
-	// members. The cluster ID is derived from the initial members, so an equal ID proves that.
+	// A member that founds a cluster uses the configured initial members, unless they have changed
+	// since its first start. The cluster ID is derived from them, so it reveals a change.
 	founds := s.Config.InitialClusterState == config.ClusterNew
 	if founds && membership.ClusterID(flags.Members) == result.Cluster {
 		result.InitialMembers = flags.Members

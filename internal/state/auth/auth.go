@@ -206,7 +206,7 @@ func decodeUser(key, value []byte) (*user, error) {
 	}
 
 	roles := m.GetRoles()
-	slices.Sort(roles)
+	slices.Sort(roles) // a role is looked up by binary search
 	return &user{
 		name:         string(key),
 		password:     m.GetPassword(),

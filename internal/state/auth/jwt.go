@@ -53,7 +53,8 @@ type jwtTokens struct {
 	}
 }
 
-// newJWT reads the key files, and returns an error if the options or a key cannot be used.
+// newJWT returns a provider of JSON Web Tokens, with its keys loaded from the files that cfg names.
+// It fails if an option or a key cannot be used.
 func newJWT(cfg TokenConfig, now time.Time) (*jwtTokens, error) {
 	values := cfg.Options.values
 	method, err := signingMethod(values[optionMethod])
@@ -124,6 +125,9 @@ func (j *jwtTokens) readKey(option, name string) ([]byte, error) {
 
 // Maintain reads the key files if the last read was at least reloadInterval ago. If they have
 // changed, it replaces the keys, and tokens that were signed with the old keys become invalid.
+//
+// If the files cannot be read or parsed, the old keys stay in use. Maintain returns such an error
+// only once, and not at each later call.
 func (j *jwtTokens) Maintain(now time.Time) (reloaded bool, err error) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
@@ -321,7 +325,8 @@ func signingMethod(name string) (jwt.SigningMethod, error) {
 }
 
 // parseKeys parses the keys for a signing method. Errors: ErrMissingKey; ErrKeyMismatch;
-// ErrInvalidOptions if the key is not for this method; or an error of parsing.
+// ErrInvalidOptions for an unsupported method or an ECDSA key on the wrong curve; or a parse error,
+// also for a key of the wrong type.
 func (f keyFiles) parseKeys(method jwt.SigningMethod) (*signingKeys, error) {
 	switch m := method.(type) {
 	case *jwt.SigningMethodRSA, *jwt.SigningMethodRSAPSS:

@@ -250,7 +250,10 @@ func (p *Passwords) compare(ctx context.Context, id checkID, name string, stored
 		return err
 	}
 	defer p.turns.release()
-	if p.has(&p.mu.verified, id.fingerprint) { // a caller in the other queue has verified it meanwhile
+
+	// A caller in another queue may have verified the same password during the wait. (Verify merges
+	// concurrent checks only within one queue.)
+	if p.has(&p.mu.verified, id.fingerprint) {
 		return nil
 	}
 

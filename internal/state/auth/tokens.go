@@ -101,8 +101,9 @@ type TokenOptions struct {
 // IsSimple reports whether tokens are simple tokens: stored on each member instead of signed.
 func (o TokenOptions) IsSimple() bool { return o.kind == kindSimple }
 
-// ParseTokenOptions parses the value of --auth-token. It does not read the key files. Error:
-// ErrInvalidOptions with the reason.
+// ParseTokenOptions parses the value of --auth-token. It does not check the values of the options
+// or read the key files. Unknown options are no error: for the type jwt they are listed in Unknown,
+// and for the other types they are ignored. Error: ErrInvalidOptions with the reason.
 func ParseTokenOptions(text string) (TokenOptions, error) {
 	parts := strings.Split(text, ",")
 	o := TokenOptions{kind: parts[0], values: map[string]string{}}
@@ -122,7 +123,7 @@ func ParseTokenOptions(text string) (TokenOptions, error) {
 	switch o.kind {
 	case kindNone, kindSimple:
 		return o, nil
-	case kindJWT: // its options are checked below
+	case kindJWT: // its unknown options are collected below
 	default:
 		return TokenOptions{}, fmt.Errorf("%w: --auth-token has the unknown type %q; use simple or jwt",
 			ErrInvalidOptions, o.kind)

@@ -222,10 +222,10 @@ func (e *Expiry) Promote(now time.Time, extend time.Duration) {
 	}
 }
 
-// spreadExpiries delays expiries so that at most three quarters of RevokeRate leases expire in a
-// second. The rest of the rate is for leases that are granted or renewed later. No lease loses
-// time. The slice all must be sorted by expiry. It is changed in place, and remains sorted. The
-// algorithm is that of etcd's lessor.
+// spreadExpiries delays expiries so that, on average, leases expire at no more than three quarters
+// of RevokeRate. The rest of the rate is for leases that are granted or renewed later. The slice
+// all must not be empty, and must be sorted by expiry. It is changed in place, and remains sorted.
+// The algorithm is that of etcd's lessor.
 //
 // A window begins at the expiry of a lease and lasts a second. If too many leases expire in the
 // window, the surplus ones are delayed at even intervals, and the window is extended to include
@@ -384,11 +384,12 @@ func (e *Expiry) ExpiredLeases(now time.Time, limit int) []int64 {
 			break
 		}
 
-		// Queue the lease again, for the time of the retry. it.expiry does not change, so the lease
-		// is now due later than it expires. By this, item.isBeingRevoked recognizes a lease that is
-		// being revoked. The retry is at least 1 ns away, so that this loop does not meet the lease
-		// again.
 		ids = append(ids, it.ID)
+
+		// Queue the lease again for the retry, but leave it.expiry as it is. Being due later than
+		// it expires marks the lease as being revoked (see item.isBeingRevoked).
+		//
+		// The retry is at least 1 ns away, so that this loop does not meet the lease again.
 		q.scheduleItem(index, saturatingAdd(at, max(e.opts.RetryAfter, 1)))
 	}
 	return ids

@@ -75,10 +75,9 @@ func (a *KeepAlives) Add(id int64, now time.Time) (full bool) {
 		a.insert(l, now.Add(left/2))
 	}
 
-	// Report a full queue as rarely as possible: the caller then stops reading the stream, which
-	// can delay the keep-alive of a lease that is about to expire. maxWaitingKeepAlives limits both
-	// the number of waiting leases and the keep-alives of each. A repeated keep-alive adds no
-	// lease, so only the second limit applies to it.
+	// A full queue makes the caller stop reading the stream, which can delay an urgent keep-alive.
+	// So the limit of leases applies only to a keep-alive that adds a lease. Repeated keep-alives
+	// are limited for each lease.
 	tooManyLeases := isFirst && len(a.waiting) >= maxWaitingKeepAlives
 	tooManyRepeats := l.queued >= maxWaitingKeepAlives
 	a.full = tooManyLeases || tooManyRepeats
@@ -128,9 +127,9 @@ func (a *KeepAlives) leaseEntry(id int64, now time.Time) *streamLease {
 // keep-alive. Take calls delay to find that out. If the rate allows a keep-alive now, delay counts
 // it and returns 0. Otherwise delay returns the time until the next keep-alive is allowed.
 //
-// If the queue is full, Take returns one lease without regard to the rate, so that the caller can
-// continue to read the stream. The next keep-alive on the stream may be for a lease that is about
-// to expire.
+// If the queue is full, the caller has stopped reading the stream, whose next keep-alive may be
+// urgent. To make room, Take then returns one lease without regard to the rate. But it never
+// returns a lease that is still postponed by Retry.
 func (a *KeepAlives) Take(now time.Time, delay func() time.Duration) (renewNow []KeepAlive, wait time.Duration) {
 	// askRate calls delay until the client's rate is exhausted. From then on, the same delay holds
 	// for all further leases.

@@ -115,8 +115,8 @@ func (m Member) unreachablePeerURLs() []string {
 }
 
 // Next returns the membership change that the caller must make next to continue the replacement.
-// members are the current members of the cluster, and health returns the health of one of them. In
-// a change that adds the learner, the member ID is still 0.
+// members are the current members of the cluster, and health returns the health of one of them. A
+// change that adds the learner has no member ID yet.
 //
 // If the lost member is not down, the replacement is undone instead: each call returns one change
 // that takes a step back. The error is ErrNotLost once nothing is left to undo, or if a successor
@@ -140,10 +140,9 @@ func (r Replacement) Next(members []Member, health func(id uint64) Health) (Chan
 		return Change{}, err
 	}
 
-	// staleLearner is the index of a learner that has never run and is down, -1 if there is none.
-	// For example, an earlier attempt may have added it with other peer URLs. If the lost member
-	// has no successor, this learner is removed before step 2, because by default a cluster accepts
-	// only one learner.
+	// An earlier attempt with other peer URLs may have left a learner that has never run. It must
+	// be removed before step 2 adds the successor, because by default a cluster accepts only one
+	// learner. staleLearner is its index in members, or -1.
 	staleLearner := slices.IndexFunc(members, func(m Member) bool {
 		return m.IsLearner && !m.HasRun() && health(m.ID) == Down
 	})

@@ -134,12 +134,12 @@ func (c *rangeCollector) reserve() error {
 	return c.o.reserve(memory, returned)
 }
 
-// truncateList returns the first keys of the sorted list whose key-values fit into o.MaxBytes, but
-// at least one key. A MaxBytes of 0 keeps all keys. It reserves the memory for their response,
-// unless that was done while they were collected.
+// truncateList drops keys from the end of the sorted list until their key-values together fit into
+// o.MaxBytes (0 is no limit). It always keeps the first key. It reserves the memory for the
+// response, unless that was done while the keys were collected.
 func (c *rangeCollector) truncateList(list []foundKey) ([]foundKey, error) {
 	if c.returnsAll {
-		return list, nil // reader.collectKeys has already reserved the memory
+		return list, nil // there is no MaxBytes, and reader.collectKeys has reserved the memory
 	}
 
 	total := int64(0)

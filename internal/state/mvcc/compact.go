@@ -69,9 +69,9 @@ func (s *Store) Compact(revision int64) error {
 	s.compacted = revision
 	s.batch.Put(scheduledKey, mainRevisionKey(revision))
 
-	// Members compute one checksum for each removal. Begin this compaction's removal now, so that
-	// it does not share one with a later compaction and lose its own checksum. That can still
-	// happen if an earlier removal is in progress, because the call then does nothing.
+	// Begin the removal now. Otherwise the next compaction could arrive first, and one removal with
+	// one checksum would cover both. If an earlier removal is still in progress, the call does
+	// nothing, and this compaction has to wait.
 	s.BeginRemoval()
 	return nil
 }
@@ -115,9 +115,9 @@ type RemovalResult struct {
 	Finished int64
 }
 
-// RemoveCompacted continues the removal in progress, or begins the one that is due. It cuts
-// compacted versions from the index, and adds their deletes to the turn's batch. limit bounds its
-// work: each examined key and each removed revision counts as 1.
+// RemoveCompacted removes some of the versions that a compaction has made unreadable, and continues
+// where the last call stopped. It cuts them from the index, and adds their deletes to the store's
+// batch. limit bounds its work: each examined key and each removed version counts as 1.
 //
 // If finish is set and nothing is left to remove, RemoveCompacted records that the compaction is
 // complete. The applier sets finish only when it has the checksum of the compaction.

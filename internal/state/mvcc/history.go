@@ -66,13 +66,13 @@ type revisionRange struct{ first, last int64 }
 // scan.
 const seekCost = 16
 
-// narrowRevisions returns the ranges of revisions that must be scanned to find the changes of the
-// keys [key, end) within all, oldest first. For a single key (end is empty), the index tells which
-// revisions have changed it, so only these are returned. The result is the one range all if there
-// are several keys, or if the key has so many versions that one scan is cheaper.
-func (v *View) narrowRevisions(all revisionRange, key, end []byte) []revisionRange {
+// narrowRevisions returns the parts of a range of revisions that must be scanned to find the
+// changes of the keys [key, end), oldest first. For a single key (end is empty), these are the
+// revisions that have changed it, which the index knows. It returns the whole range if there are
+// several keys, or if the key has so many versions that one scan is cheaper.
+func (v *View) narrowRevisions(whole revisionRange, key, end []byte) []revisionRange {
 	if len(end) > 0 {
-		return []revisionRange{all}
+		return []revisionRange{whole}
 	}
 	it := v.root.get(key)
 	if it == nil { // the key has no history
@@ -83,21 +83,21 @@ func (v *View) narrowRevisions(all revisionRange, key, end []byte) []revisionRan
 	// as the cost of one scan of the whole range. Visiting a version costs 1, and each part costs
 	// seekCost. If the budget runs out, the one scan is cheaper.
 	var parts []revisionRange // the newest first
-	budget := all.last - all.first
+	budget := whole.last - whole.first
 	for ver := range it.versions {
-		if ver.main < all.first {
+		if ver.main < whole.first {
 			break
 		}
 		budget--
 
 		// Versions with the same main revision share one part.
 		hasPart := len(parts) > 0 && parts[len(parts)-1].first == ver.main
-		if ver.main <= all.last && !hasPart {
+		if ver.main <= whole.last && !hasPart {
 			parts = append(parts, revisionRange{ver.main, ver.main})
 			budget -= seekCost
 		}
 		if budget < 0 {
-			return []revisionRange{all}
+			return []revisionRange{whole}
 		}
 	}
 
@@ -235,8 +235,9 @@ func (v *View) newHistoryHasher(
 	return h
 }
 
-// add adds a stored revision to the checksum, if the checksum includes it. more is false if the
-// revision is after the last one that is included.
+// add adds a stored revision to the checksum. key and value are its record in the engine. Other
+// members may have removed revisions up to h.compacted, so only some of these count (see
+// historyHasher). more is false if the revision is after h.last, where the checksum ends.
 func (h *historyHasher) add(key, value []byte) (more bool, err error) {
 	rev, tombstone, err := ParseEngineKey(key)
 	if err != nil {

@@ -47,8 +47,10 @@ var ErrCompacting = errors.New("mvcc: a compaction is under way")
 // LoadOptions.IndexFile. It returns ErrCompacting if the view's last compaction is not complete.
 //
 // The caller must flush the engine before it puts the file where a start finds it. After a crash,
-// the engine might otherwise lack revisions that the file has. A later compaction does not disturb
-// WriteIndex, because its removal waits while the view is in use, see Store.RemovalDue.
+// the engine might otherwise lack revisions that the file has.
+//
+// A later compaction does not disturb WriteIndex: the compacted revisions are not removed while the
+// view is in use, see Store.RemovalDue.
 func (v *View) WriteIndex(w io.Writer) (err error) {
 	if v.finished != v.compacted {
 		return ErrCompacting

@@ -133,8 +133,8 @@ func (kv *KeyValue) appendTo(b []byte) []byte {
 	return appendIntField(b, fieldLease, kv.LeaseID)
 }
 
-// DecodeKeyValue reads an encoded mvccpb.KeyValue. Unknown fields are skipped; anything that is not
-// protobuf is an error. Nothing is copied.
+// DecodeKeyValue decodes an mvccpb.KeyValue. It skips unknown fields, and fails if b is not valid
+// protobuf. The Key and Value of the result point into b.
 func DecodeKeyValue(b []byte) (kv KeyValue, err error) {
 	for len(b) > 0 {
 		num, typ, n := protowire.ConsumeTag(b)

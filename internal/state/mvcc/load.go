@@ -351,7 +351,7 @@ func (p *part) add(key, value []byte) error {
 		return nil
 	}
 
-	// The key has older versions in this part. Make v the newest, and move the others to the past.
+	// The key has older versions in this part. Make v the newest, and pack the others into it.past.
 	existed := it.exists()
 	v.prev.Store(it.head.Load())
 	it.head.Store(v)
@@ -364,7 +364,8 @@ func (p *part) add(key, value []byte) error {
 
 // makeVersion returns the version for a revision that was read from the engine. value is the stored
 // record, and kv its decoded form. If the engine has its bytes in memory anyway, the version refers
-// to them. Otherwise a put gets the cold form, which has the key and the metadata but no value.
+// to them. Otherwise it gets its own copy of the key and, for a put, of the metadata. The value of
+// the put stays in the engine (the cold form).
 func (p *part) makeVersion(rev Revision, tombstone bool, value []byte, kv *KeyValue) (*version, error) {
 	v, err := newVersion(rev, tombstone, value)
 	if err != nil {
@@ -406,9 +407,9 @@ func (l *loader) joinParts(parts []*part) (*tree, []*item) {
 		return t, leasedItems(anyLease, existing)
 	}
 
-	// Assign all items to their stretches before the first join begins. divideItems needs the key
-	// of any item for its searches, and joinItems takes the key away from an older item when it
-	// merges that item into a newer one.
+	// Assign all items to their stretches before the first join begins. The binary searches of
+	// divideItems may read the key of any item, but an item loses its key when joinItems merges it
+	// into a newer one.
 	l.run(partTasks(parts, (*part).flattenTree))
 	sourcesByStretch := divideItems(parts, keyBounds(parts))
 
@@ -497,8 +498,8 @@ func (p *part) countBelow(key []byte) int {
 
 // joinItems merges the sorted items of several parts into one sorted list with one item per key.
 // sources has the items of each part, oldest part first. If several parts have a key, the item of
-// the newest part is kept, and receives the versions of the others as its past. The other items
-// must not be used afterwards.
+// the newest part is kept, and the versions of the other items become its older versions. The other
+// items must not be used afterwards.
 func joinItems(sources [][]*item, values *valueCache) []*item {
 	total := 0
 	nextKeys := make([][]byte, len(sources)) // the key of the first item left in each source

@@ -77,11 +77,11 @@ func newPast(records []byte) *past {
 		return nil
 	}
 
-	// Appending to a nil past allocates one of the right size, but with the records in the wrong
-	// order: a past stores the oldest first.
+	// This append serves only to allocate a past of the right size. It copies the records newest
+	// first, but a past stores the oldest first.
 	p := (*past)(nil).append(records)
 
-	// Overwrite them in reverse order. oldestFirst is a slice of p's own memory.
+	// Copy them again, in reverse order. oldestFirst shares p's memory, so the loop writes into p.
 	oldestFirst := p.records()[:0]
 	for end := len(records); end > 0; {
 		begin := end - int(records[end-1]) // the last byte of a record is its length
@@ -168,8 +168,8 @@ func (p *past) newest(n int) *past {
 }
 
 // addPast appends a record for v to the past of the item, and drops the value of v from memory.
-// v keeps only its summary, so the engine must already have the value. Only the owner of the item
-// may call addPast.
+// v keeps only its summary, so the engine must already have the value. Only one goroutine at a time
+// may call addPast for an item: the owner of the store, or one that is loading the index.
 func (it *item) addPast(v *version, values *valueCache) {
 	var room [maxRecord]byte
 	s := v.summary()

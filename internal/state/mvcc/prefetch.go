@@ -21,7 +21,10 @@ func (p *prefetched) forget() {
 
 // Prefetch speeds up the next transactions by loading the index items of their keys into the
 // processor's cache. keys[i] is the first key that the i-th transaction uses, or nil if it uses
-// none. Prefetch leaves the probable item of each key in s.prefetched, for Txn.get.
+// none.
+//
+// For each key, Prefetch stores the item that it has found, or nil, in s.prefetched for Txn.get.
+// The search does not compare whole keys, so the item may be that of another key.
 func (s *Store) Prefetch(keys [][]byte) {
 	p := &s.prefetched
 	p.items, p.next, p.leaves = p.items[:0], 0, p.leaves[:0]

@@ -269,8 +269,8 @@ func (t *Txn) get(key []byte) *item {
 		return t.lastItem
 	}
 
-	// p.items[p.next] is Prefetch's guess for the first key of this transaction. If lastItem is
-	// set, this is not the first lookup. The guess may be wrong, so compare the whole key.
+	// p.items[p.next] is Prefetch's guess for the first key of this transaction, so it is tried
+	// only while lastItem is nil. The guess may be wrong, so compare the whole key.
 	if p := &t.s.prefetched; t.lastItem == nil && p.next < len(p.items) {
 		if it := p.items[p.next]; it != nil && bytes.Equal(it.key(), key) {
 			t.lastItem = it
@@ -316,8 +316,8 @@ func (s *Store) loadKV(v *version) ([]byte, error) {
 	return readKV(s.eng, v.rev())
 }
 
-// Put stores value under key, attached to lease (0 for none). It copies both, and returns the
-// version that it has replaced, or the zero value if the key did not exist. It fails only if the
+// Put stores value under key, attached to lease (0 for none). It copies key and value. It returns
+// the replaced version, or the zero value if the key did not exist. It fails only if the
 // encoded KeyValue exceeds maxStored, or the transaction has more changes than 32 bits can number.
 func (t *Txn) Put(key, value []byte, lease int64) (PreviousVersion, error) {
 	s := t.s

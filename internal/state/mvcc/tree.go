@@ -312,7 +312,7 @@ func (t *tree) setExists(key []byte, exists bool) {
 		delta = -1
 	}
 
-	// The count changes in every node on the path to the leaf.
+	// The number of existing keys changes in every node on the path to the leaf.
 	t.root = t.mutableNode(t.root)
 	n := t.root
 	for {
@@ -349,8 +349,8 @@ func (t *tree) removeAt(n *node, key []byte) *node {
 		belowMask := uint64(1)<<i - 1
 		n.bits = (n.bits & belowMask) | ((n.bits >> 1) &^ belowMask)
 
-		// Retained roots may keep the item alive, so its memory is charged to them. An item has no
-		// generation, and gen 0 says that any of these roots may refer to it.
+		// Roots that are retained for reads at older revisions may still refer to the item, so its
+		// memory counts for them. An item's age is unknown: gen 0 stands for any of these roots.
 		if hasRetainedRoots := t.retainedGen > 0; hasRetainedRoots {
 			t.replaced = append(t.replaced, replacedMemory{gen: 0, bytes: n.items[i].memorySize()})
 		}

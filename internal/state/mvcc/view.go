@@ -254,7 +254,8 @@ func (r reader) findKey(key []byte) (f foundKey, ok bool) {
 	return f, f.v != nil
 }
 
-// readKey reads a single key. It adds the result to res.
+// readKey returns res with the count and the key-value of the single key o.Key. The key counts even
+// if the revision filter rejects it. With o.CountOnly or o.ReserveOnly, no key-value is returned.
 func (r reader) readKey(o RangeOptions, res RangeResult) (RangeResult, error) {
 	f, ok := r.findKey(o.Key)
 	if !ok {
@@ -295,9 +296,9 @@ func (o *RangeOptions) collectLimit() int64 {
 	return 0
 }
 
-// readRange collects the keys of a span, sorts them, cuts the list to o.Limit and o.MaxBytes, and
-// loads the values into res.KVs. With o.ReserveOnly, it only reserves the memory for the values. If
-// the reader has a root (see reader.root), the caller must have set res.Count.
+// readRange returns res with the key-values of a span, sorted and cut to o.Limit and o.MaxBytes.
+// With o.ReserveOnly, it reserves their memory but does not load them. If r.hasRoot is set, the
+// caller must have set res.Count. Otherwise readRange counts the keys.
 func (r reader) readRange(sp span, o RangeOptions, res RangeResult) (RangeResult, error) {
 	collector := newRangeCollector(&o)
 	if err := r.collectKeys(sp, &collector, &res); err != nil {
@@ -403,8 +404,9 @@ func (f *foundKey) withoutValue() KeyValue {
 	return KeyValue{Key: f.it.key(), CreateRevision: s.create, ModRevision: f.v.main, Version: s.ver, LeaseID: s.lease}
 }
 
-// loadKV returns the encoded key-value of a version, from memory or from the engine. It counts as a
-// read of the value, which may then stay in memory; see valueCache.
+// loadKV returns the encoded key-value of f, from memory or from the engine, and keeps it in f.kv
+// for later calls. The first call counts as a read for the value cache, which may then keep the
+// value in memory. The error is ErrCompacted if the engine no longer has the revision.
 func (r reader) loadKV(f *foundKey) ([]byte, error) {
 	if f.kv != nil {
 		return f.kv, nil
@@ -425,8 +427,8 @@ func (r reader) loadKV(f *foundKey) ([]byte, error) {
 	}
 
 	// Clients such as kube-apiserver list all keys once, and then follow them with a watch. So a
-	// range of several keys only marks a value at its first read, and keeps it in memory at the
-	// second. A read of a single key keeps the value at once.
+	// range caches a value only if it was read before: one such list must not fill the cache. A
+	// read of a single key caches the value at once.
 	f.kv = kv
 	if r.isRange && !f.v.wasRead() {
 		f.v.markRead()
