@@ -344,8 +344,8 @@ func (p *progressReader) read(res *pb.WatchResponse) int64 {
 }
 
 // receiveResponses starts a goroutine that passes the responses of a stream to the channel
-// responses. If receiving fails, the goroutine sends the error to the channel failed and exits. If
-// ctx ends while it waits to pass a response, it exits without sending an error.
+// responses. If receiving fails or ctx ends, the goroutine sends the error to the channel failed
+// and exits.
 func receiveResponses(
 	ctx context.Context, stream pb.Watch_WatchClient,
 ) (responses chan *pb.WatchResponse, failed chan error) {
@@ -360,6 +360,7 @@ func receiveResponses(
 			select {
 			case responses <- res:
 			case <-ctx.Done():
+				failed <- ctx.Err()
 				return
 			}
 		}

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -148,4 +149,21 @@ func TestHastyProgress(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, []string{"a"}, deleted)
 	require.Equal(t, 1, waits)
+}
+
+// endlessStream always has another response.
+type endlessStream struct{ pb.Watch_WatchClient }
+
+func (endlessStream) Recv() (*pb.WatchResponse, error) { return &pb.WatchResponse{}, nil }
+
+// TestInterruptedReader: a reader that is interrupted while a response waits for it gets an error,
+// and does not wait forever.
+func TestInterruptedReader(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithCancel(t.Context())
+		_, failed := receiveResponses(ctx, endlessStream{})
+		synctest.Wait() // the first response waits
+		cancel()
+		require.ErrorIs(t, <-failed, context.Canceled)
+	})
 }
