@@ -213,7 +213,8 @@ func (a *Archiver) findEndKnownToOthers(ctx context.Context) archive.PointID {
 	others, _ := a.AskMembers(ctx)
 	for _, o := range others {
 		s, ok := archive.ParseSegment(o.Newest)
-		if ok && o.Target == a.target.String() && s.Line >= end.Line {
+		isLater := s.Line > end.Line || (s.Line == end.Line && s.Index > end.Index) // IDs sort by age
+		if ok && o.Target == a.target.String() && isLater {
 			end = archive.PointID{Line: s.Line, Index: s.Index}
 		}
 	}
