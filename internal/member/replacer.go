@@ -49,7 +49,7 @@ type Replacer struct {
 	lost, successor uint64
 
 	// matches and previousMatches are the results of Operator.Matches at the last two checks.
-	// matches is nil while nothing is to be replaced.
+	// matches is nil while nothing is to be replaced, and after any membership change but a removal.
 	matches, previousMatches map[uint64]uint64
 
 	logged string // the last logged error of this replacement
@@ -118,8 +118,8 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 		return err
 	}
 
-	// A member's health can depend on its progress between two checks. So the first check of a
-	// replacement, or after r.matches was cleared by a change, only records the matches.
+	// The member that is being replaced counts as running if its match has risen since the previous
+	// check. So a decision needs the matches of two checks, and the first one only records them.
 	r.previousMatches, r.matches = r.matches, matches
 	isFirstCheck, hasLostLeadership := r.previousMatches == nil, matches == nil
 	if isFirstCheck || hasLostLeadership {

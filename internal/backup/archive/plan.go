@@ -418,12 +418,10 @@ func withoutReplaced(spans map[*Line]span) map[*Line]span {
 // f.otherLines, which is empty without Choice.Current.
 //
 // For example, a wrong restore from timeline A begins B, and a second restore from A begins C,
-// which runs now. B is abandoned, and neither A nor C covers its time. But clients saw the states
-// of B then, so the user may mean one of them. f.fitting then gets the last span of A, followed by
-// the span of B.
+// which runs now. For a time at which B ran, the user may mean the state that clients saw in B, or
+// the last state of A. So f.fitting gets both spans.
 func (f *finding) addAbandoned(until Until) {
-	// own is the span that selectSpans has found in the running cluster's timelines: the fitting
-	// one, or else the last one before the state.
+	// own is the best span in the running cluster's timelines (A in the example).
 	own := f.before
 	if len(f.fitting) > 0 {
 		own = &f.fitting[0]
@@ -432,15 +430,15 @@ func (f *finding) addAbandoned(until Until) {
 		return
 	}
 
-	// If own covers the wanted time, other timelines do not matter. A fitting span need not cover
-	// it, because selectSpans also accepts one that ends shortly before the time.
-	isAfterOwn := until.isAfter(own.To) && until.Time.After(own.unchangedUntil)
-	if !isAfterOwn {
+	// Other timelines do not matter if own reaches the wanted time, or if its last state is known
+	// to have lasted until then. Even a fitting span may end shortly before that time.
+	reachesTime := !until.isAfter(own.To)
+	lastedUntilTime := !until.Time.After(own.unchangedUntil)
+	if reachesTime || lastedUntilTime {
 		return
 	}
 
-	// Search the other timelines. If one of them has the state, own becomes a candidate beside it,
-	// so that the user has to choose.
+	// If an abandoned timeline (B) has the state, the user has to choose between it and own.
 	other := finding{Cluster: f.Cluster, lines: f.otherLines, spans: listSpans(f.otherLines)}
 	other.selectSpans(until)
 	if len(other.fitting) > 0 {

@@ -211,9 +211,9 @@ func (s *Spool) Run(ctx context.Context) error {
 // they are lost, and the spool is empty.
 func (s *Spool) Sync() { s.write(allEntries) }
 
-// write moves all queued turns into the store's memory, and writes the selected entries from there
-// to files. If a function given to CallWhenDurable is now due, write calls it. It signals Ready if
-// the entries in memory fill a segment of the archive.
+// write moves all queued turns into the store's memory, and the selected entries from there to
+// files. It then serves the callers of CallWhenDurable. It signals Ready if the entries that remain
+// in memory fill a segment of the archive.
 func (s *Spool) write(selected selection) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -228,9 +228,10 @@ func (s *Spool) write(selected selection) {
 	s.publishExtent()
 	s.callWaiting()
 
-	// A segment of the archive is full at fileBytes. The threshold adds chunkBytes, because up to
-	// that many of the bytes in memory may be archived already (see store.trim).
-	if s.store.recent.bytes >= int(s.store.fileBytes)+s.store.recent.chunkBytes {
+	// Up to one chunk of the bytes in memory may be archived already (see store.trim), so it does
+	// not count.
+	segmentBytes := int(s.store.fileBytes) // a segment is as large as a file of the spool
+	if s.store.recent.bytes-s.store.recent.chunkBytes >= segmentBytes {
 		select {
 		case s.ready <- struct{}{}:
 		default:

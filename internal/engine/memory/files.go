@@ -129,11 +129,13 @@ func (e *Engine) loadAndClean() (*version, error) {
 		return nil, fmt.Errorf("sync the directory: %w", err)
 	}
 
-	err = e.removeObsolete()
+	if err := e.removeObsolete(); err != nil {
+		return nil, err
+	}
 
 	// If the directory was a copy, it is now cleaned up and needs no more special treatment.
 	e.copied = false
-	return v, err
+	return v, nil
 }
 
 // loadNewest loads the newest checkpoint and the checkpoints that it builds on. In a copied
