@@ -59,13 +59,14 @@ func (t *Term) Proclaim(ctx context.Context, value string) error {
 	return describe(err, "proclaim %s", t.Key())
 }
 
-// tryProclaim replaces the leader's value, but only if the modification revision of the leader's
-// key is still the last known one. Otherwise it updates the known revision and returns false, and
-// the caller tries again.
+// tryProclaim replaces the leader's value if the term still lasts, and the modification revision of
+// the leader's key is still the last known one. If the term is over, it returns ErrNotHeld. If only
+// the revision differs, it updates the known revision and returns false, and the caller tries
+// again.
 //
-// The condition protects a later Proclaim from an earlier one whose request got no answer: the
-// servers may apply that request late. By then the revision has changed, so the late request has no
-// effect.
+// The check of the revision protects a later Proclaim from an earlier one whose request got no
+// answer: the servers may apply that request late. By then the revision has changed, so the late
+// request has no effect.
 func (t *Term) tryProclaim(ctx context.Context, value string) (proclaimed bool, err error) {
 	s, known := t.ticket.session, t.modRevision.Load()
 	resp, err := s.client.Txn(ctx).

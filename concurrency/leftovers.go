@@ -65,7 +65,8 @@ type leftovers struct {
 }
 
 // createKey commits the transaction that txn builds, which creates key with the session's lease. A
-// transaction whose conditions fail is no error: the caller must check Succeeded.
+// transaction whose conditions fail is no error: the caller must check Succeeded. After an error,
+// the caller must not use the response.
 //
 // A failed call must not leave the key behind. So createKey deletes it with remove if the commit
 // fails but may have taken effect, or if it succeeds after ctx has ended. In both cases it returns

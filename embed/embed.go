@@ -109,7 +109,7 @@ func Start(ctx context.Context, cfg *Config) (*Member, error) {
 	// Parse gets no environment (nil), because this package reads no environment variables.
 	cfg = cfg.withDefaults()
 	settings, notices, err := config.Parse(cfg.args(), nil, engines.DescribeAll())
-	notices.Log(lg)
+	notices.Log(lg) // Parse may return notices with an error too
 	if err != nil {
 		return nil, fmt.Errorf("embed: configuration: %w", err)
 	}

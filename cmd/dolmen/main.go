@@ -194,6 +194,9 @@ func suggestCommand(p *command.Process, root *cobra.Command) string {
 	if args[0] == "help" && len(args) > 1 {
 		helpPrefix, args = "help ", args[1:]
 	}
+
+	// The commands of dolmen ctl are not in root, so they have their own check. "help ctl ..." runs
+	// none of them and gets no suggestion: the code below takes the words for arguments of "ctl".
 	if args[0] == online.CtlName && helpPrefix == "" {
 		return suggestCtlSubcommand(p, root, args[1:])
 	}
@@ -209,6 +212,7 @@ func suggestCommand(p *command.Process, root *cobra.Command) string {
 	unknown, words := args[next], args[:next+1]
 	switch {
 	case unknown == "restore" && (found == root || found.Name() == "backup"):
+		// Neither "dolmen restore" nor "dolmen backup restore" exists.
 		return suggestRestore(args[next+1:])
 	case isCtlCommand(p, words):
 		return fmt.Sprintf("%q is a command of dolmen ctl; type:\n  dolmen %s%s", strings.Join(words, " "),

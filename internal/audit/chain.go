@@ -103,7 +103,7 @@ func (c *chain) appendLinked(b, lines []byte) []byte {
 		}
 		b = append(o.b, '}')
 
-		// This line is the new head. Its hash does not cover the line break. The flags in c.next
+		// This line is the new head. Its hash does not cover the line break. The marks in c.next
 		// were meant for this line only, so they are cleared.
 		c.head.Sequence++
 		c.head.Hash, c.next = sha256.Sum256(b[start:]), marks{}

@@ -15,7 +15,8 @@ import (
 // if the log cannot be read back, and lines that are removed while the member is stopped leave a
 // gap.
 type Saved struct {
-	// Head is the last line that was written, in the form of Head.String.
+	// Head is the last line that was written, in the form of Head.String. Unless Closed is set,
+	// the log may have later lines that were written just before a crash.
 	Head string `json:"head"`
 	// Path is the file of the log, "" for standard output.
 	Path string `json:"path"`
@@ -41,8 +42,8 @@ func resumeChain(saved Saved, last Head) (Head, marks) {
 		// The data directory is new, and the log has outlived the old one.
 		return last, marks{}
 	case last.Chain != head.Chain:
-		// The output has no line of the saved chain, or cannot be read back. After a crash, the
-		// saved head may be some lines too old, so sequence numbers may be used twice.
+		// The output ends in another chain, is empty, or cannot be read back. So only the saved
+		// head is known. After a crash it may be some lines too old, and their numbers then repeat.
 		return head, marks{AfterCrash: !saved.Closed, MayRepeat: !saved.Closed}
 	case last.Sequence > head.Sequence:
 		// The output has newer lines than the saved head, so the run before has crashed.
@@ -60,7 +61,7 @@ type headFile struct {
 	fsys files.System // nil if the head is not saved
 	path string
 	file files.File // nil before the first save
-	size int        // of the content
+	size int        // the length of the file; after a failed write, the file may be shorter
 }
 
 // save replaces the content of the file. It creates the file if necessary, and does not sync it.
@@ -81,7 +82,8 @@ func (h *headFile) save(s Saved) error {
 	}
 
 	// If the old content is longer, the new one is padded with spaces. So a single write replaces
-	// all of it, and the file need not be truncated.
+	// all of it, and the file need not be truncated. h.size is set even if the write fails, because
+	// a partial write may have made the file longer.
 	content, _ := json.Marshal(s) // strings always encode
 	content = append(content, strings.Repeat(" ", max(h.size-len(content), 0))...)
 	h.size = len(content)

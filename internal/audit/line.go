@@ -23,10 +23,11 @@ const (
 	// maxOperationsEnd is the offset in a line at which its operations must end. The fields after
 	// them fit into the rest.
 	maxOperationsEnd = maxLine - 4<<10
-	// maxRefusedEnd replaces maxOperationsEnd for a refused request.
+	// maxRefusedEnd replaces maxOperationsEnd for a refused or anonymous request.
 	maxRefusedEnd = 2 << 10
 	maxDetails    = 32 << 10
 
+	// Keys are cut to maxKey, or to maxRefusedKey for a refused or anonymous request.
 	maxKey        = 1024
 	maxRefusedKey = 256
 	// maxText limits names, addresses, URLs and errors.

@@ -17,8 +17,9 @@ import (
 )
 
 const (
-	// maxQueued is the maximum size of the lines that wait to be written. It has room for about
-	// 30,000 short lines, which a busy member produces while a disk hangs for a moment.
+	// maxQueued is the size in bytes at which the queue counts as full. That is about 30,000 short
+	// lines, which a busy member produces while a disk hangs for a moment. A full queue still
+	// accepts the member's events and, with Config.Block, the lines of admitted requests.
 	maxQueued = 8 << 20
 	// stuckAfter is the duration of a write after which the log counts as stuck. Before that, new
 	// requests are admitted, although they may have to wait for their lines.
@@ -167,7 +168,10 @@ func (l *Log) Dropped() int64 {
 
 // AwaitRoom waits until there is room for the line of another request. The server calls it before
 // it executes a request, so that no request takes effect without a line. If Config.Block is not
-// set, AwaitRoom returns at once. The error is ErrStuck after Config.MaxWait, or the error of ctx.
+// set, AwaitRoom returns at once.
+//
+// The wait fails with ErrStuck after Config.MaxWait, or when Close has ended the log's goroutine.
+// If ctx ends first, it fails with the error of ctx.
 func (l *Log) AwaitRoom(ctx context.Context) error {
 	if !l.cfg.Block {
 		return nil
@@ -237,7 +241,8 @@ func (l *Log) Append(r *Record) {
 // then returns ErrStuck if that takes longer than Config.MaxWait or the log is closed, and the
 // error of ctx if ctx ends first. After an error the line may still be written.
 //
-// The line of an anonymous request may not be queued at all (see queueLine). That is no error.
+// An anonymous request gets no line if such requests are over their limits (see queueLine), or if
+// the log is closed. In both cases Write returns nil.
 func (l *Log) Write(ctx context.Context, r *Record) error {
 	if !l.cfg.Block {
 		l.Append(r)
@@ -397,7 +402,8 @@ func (l *Log) takeBatch(spare []byte) (b *batch, isLast bool) {
 
 	now := time.Now()
 	if l.mu.unreported > 0 {
-		// The lines were dropped when the queue was full, so the report follows the queued lines.
+		// Lines are dropped once the queue is full or the log is closed. So the report belongs
+		// after the lines that were still queued.
 		b.lines = appendDropped(b.lines, now, l.mu.unreported)
 		l.mu.unreported = 0
 	}

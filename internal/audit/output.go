@@ -26,8 +26,8 @@ type output interface {
 	// write writes the beginning of lines: at least one whole line, unless it fails.
 	write(lines []byte) (int, error)
 	sync() error
-	// readLast returns the last line of a chain that earlier runs have written, zero if it finds
-	// none.
+	// readLast returns the newest line of the hash chain that earlier runs have written, zero if it
+	// finds none.
 	readLast() Head
 	close() error
 }
@@ -144,8 +144,11 @@ type rotatedFile struct {
 }
 
 // prepare implements output. It makes sure that the file at the path is open for a write of size
-// bytes, and reports whether that file is empty. It first rotates the file if the write would
-// exceed the size limit. If another program has removed or renamed the file, it opens a new one.
+// bytes. It first rotates the file if the write would exceed the size limit. If another program has
+// removed or renamed the file, it opens a new one.
+//
+// isEmpty says that the write will be the first in the file. A pipe or a device always has the size
+// 0, so it counts as empty only in the call that opens it.
 func (f *rotatedFile) prepare(size int) (isEmpty bool, err error) {
 	info, statErr := os.Stat(f.Path)
 	exists := statErr == nil
@@ -155,8 +158,8 @@ func (f *rotatedFile) prepare(size int) (isEmpty bool, err error) {
 		_ = f.close() // its lines are out of reach anyway
 	}
 
-	// An empty file is never rotated, nor is a pipe or a device. With a size of 0, the caller only
-	// wants the file to be open.
+	// An empty file is never rotated, nor is a pipe or a device. A call for a write of 0 bytes does
+	// not rotate either: it only makes sure that the file is open.
 	canRotate := exists && info.Mode().IsRegular() && info.Size() > 0
 	if canRotate && size > 0 && info.Size()+int64(size) > f.maxBytes() {
 		if err := f.rotate(info); err != nil {
@@ -171,7 +174,7 @@ func (f *rotatedFile) prepare(size int) (isEmpty bool, err error) {
 		return f.info.Size() == 0, nil
 	}
 
-	// The file stays open. Another program may have emptied it.
+	// The file stays open. If it is a regular file, another program may have emptied it.
 	return info.Size() == 0 && info.Mode().IsRegular(), nil
 }
 
@@ -303,7 +306,9 @@ func (f *rotatedFile) close() error {
 	return nil
 }
 
-// readEnd returns up to n bytes from the end of a regular file, nil if it cannot be read.
+// readEnd returns the last n bytes of a regular file, or all of a shorter one. It reports no
+// errors: it returns nil if the file is not regular or cannot be opened, and the bytes read so far
+// if the read fails.
 func readEnd(path string, n int64) []byte {
 	info, err := os.Stat(path)
 	if err != nil || !info.Mode().IsRegular() {

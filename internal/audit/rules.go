@@ -120,8 +120,10 @@ func (r *Rules) Off() bool {
 
 // LevelOf returns the level for a key or a range, which are given as in etcd's requests: an empty
 // end means a single key, and an end of one zero byte means that the range has no end. The longest
-// matching prefix wins. For a range, the result is the highest level that any key in it can have.
-// For an operation without a key, it is the general level.
+// matching prefix wins. For an operation without a key, the result is the general level.
+//
+// For a range, the result is at least the level of each key in it. It can be higher: the level that
+// applies to the range as a whole counts even if longer prefixes lower it for every key.
 func (r *Rules) LevelOf(key, end []byte) Level {
 	if len(key) == 0 && len(end) == 0 {
 		return r.general

@@ -106,9 +106,12 @@ func Verify(sources []Source, expected Expected) (*Report, error) {
 // verifier is the state of Verify.
 type verifier struct {
 	Expected
-	report    Report
-	chains    map[string]*chainState
-	order     []*chainState // by their first lines
+	report Report
+	chains map[string]*chainState
+	order  []*chainState // by their first lines
+
+	// seenHeads has an entry for each expected head whose chain and sequence number occur in the
+	// files. The entry is true if such a line also has the head's hash.
 	seenHeads map[Head]bool
 }
 
@@ -176,7 +179,8 @@ func (v *verifier) chooseNext(unread []*fileState) int {
 	}
 
 	// Among the files with the lowest number of their chain, take one that begins or continues the
-	// chain. If all have a gap before them, take the one whose first line is the oldest.
+	// chain. A file that overlaps the lines read so far also continues it, because it leaves no
+	// gap. If all have a gap before them, take the one whose first line is the oldest.
 	earliest := -1 // the index of the earliest file with a gap so far
 	for i, f := range unread {
 		line := f.peek()
@@ -308,7 +312,7 @@ func (v *verifier) checkLine(line *parsedLine, at place) (isNew bool) {
 // If line is not number 1, the earlier lines of the chain are absent. That is a finding if the
 // files begin later than expected, and otherwise only a note. The files are expected to begin at or
 // before the sequence number v.From. If v.From is 0, they are expected to begin with a line that
-// the member has marked as the first of a file.
+// the member has marked as the first of a file, or of a process's standard output.
 func (v *verifier) beginChain(line *parsedLine, at place) *chainState {
 	c := &chainState{hashes: map[int64]hash{}}
 	c.Chain, c.First, c.FirstTime = line.Chain, line.Sequence, line.time

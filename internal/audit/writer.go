@@ -62,7 +62,8 @@ func (w *writer) run() {
 		b, isLast := w.takeBatch(spare)
 		if !w.writeBatch(b.lines) {
 			// Close was called, and the output still fails. Give up this batch and the lines that
-			// were queued meanwhile.
+			// were queued meanwhile. Neither batch closes its written channel, because that would
+			// report success. Requests that wait on these channels fail when w.done is closed.
 			queuedMeanwhile, _ := w.takeBatch(nil)
 			w.notifyWaiters(b, ErrStuck)
 			w.notifyWaiters(queuedMeanwhile, ErrStuck)
@@ -248,9 +249,9 @@ func (w *writer) saveHead(s Saved) {
 // closeOutput closes the output and the head file, which keeps the head of the hash chain in the
 // data directory. An error of the output goes to w.closeErr.
 //
-// isComplete says that all lines were written. Only then is the output synced, unless NoSync is
-// set. If it is also closed without an error, the head file records a clean close, so that the next
-// run does not assume a crash.
+// isComplete says that all lines were written. In that case closeOutput first syncs the output,
+// unless NoSync is set. If the output then has no error, the head file records a clean close, so
+// that the next run does not assume a crash.
 func (w *writer) closeOutput(isComplete bool) {
 	// Without a line in this run, nothing is open.
 	if !w.hasHadLine {

@@ -30,7 +30,7 @@ type trackedConn struct {
 	// shown and verified are the certificates of the handshake, and their chains to an authority.
 	shown    []*x509.Certificate
 	verified [][]*x509.Certificate
-	// expires is the time at which the last of the verified chains expires, zero without one.
+	// expires is the latest expiry of the verified chains, zero if there is no chain.
 	expires time.Time
 	// checked is the generation of the files with which the connection was last compared. It begins
 	// at 0, because the files may change during the handshake. The lock of open guards it.
@@ -48,9 +48,10 @@ func (c *trackedConn) Close() error {
 	return c.Conn.Close()
 }
 
-// Handshake makes a TLS handshake on conn, and records the connection for CloseDistrusted. side is
-// tls.Server or tls.Client. A nil Store records nothing. Handshake also returns the connection
-// after an error, and the caller must always close it or its NetConn.
+// Handshake makes a TLS handshake on conn. side is tls.Server or tls.Client. If the other side
+// shows a certificate, Handshake records the connection for CloseDistrusted. A nil Store records
+// nothing. Handshake also returns the connection after an error, and the caller must always close
+// it or its NetConn.
 func (s *Store) Handshake(
 	ctx context.Context, conn net.Conn, side func(net.Conn, *tls.Config) *tls.Conn, cfg *tls.Config,
 ) (*tls.Conn, error) {
@@ -72,7 +73,7 @@ func (s *Store) Handshake(
 	}
 
 	// A chain expires as soon as one of its certificates does. The connection needs only one valid
-	// chain, so it expires with the last chain.
+	// chain, so it gets the latest expiry of all chains.
 	tracked.shown, tracked.verified = state.PeerCertificates, state.VerifiedChains
 	for _, chain := range tracked.verified {
 		if end := slices.MinFunc(chain, compareExpiry).NotAfter; end.After(tracked.expires) {

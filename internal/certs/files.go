@@ -39,20 +39,25 @@ func (u unit) String() string { return u.name + " " + strings.Join(u.paths, " an
 
 // unitState is the result of checking a unit. It is immutable.
 type unitState struct {
-	// value is the newest valid contents of the files. good is the digest of the files at that
-	// time.
+	// value was parsed from the newest valid contents of the files, and good is the digest of these
+	// contents. value is nil if the files have never been valid.
 	value any
 	good  [sha256.Size]byte
-	// seen is the digest of the files at the last check. failure is the error if they could not be
-	// read or parsed then, "" if there was none.
-	seen    [sha256.Size]byte
+
+	// seen is the digest of the contents that this check has read, valid or not. It is zero if a
+	// file could not be read.
+	seen [sha256.Size]byte
+
+	// failure is the error if the files could not be read or parsed, otherwise "".
 	failure string
-	stamps  []fileStamp // of each file at the last check
+
+	// stamps has a stamp for each path, in order. It ends before a file that could not be read.
+	stamps []fileStamp
 }
 
 // fileStamp detects a change of a file without reading it.
 type fileStamp struct {
-	info          os.FileInfo // nil if the file could not be read
+	info          os.FileInfo // of the file just before it was read
 	mtimeReliable bool        // see minMtimeAge
 }
 
@@ -64,8 +69,8 @@ func (s fileStamp) matches(now os.FileInfo) bool {
 
 // loadState checks the files of the unit and returns its new state. It reads and parses the files
 // only if necessary. last is the state after the previous check, nil at the first check. If the
-// files are unchanged, loadState returns last itself. If they are invalid, the new state keeps the
-// value of last.
+// stamps show that the files are unchanged, loadState returns last itself. If the files are
+// unreadable or invalid, the new state records the failure and keeps the value of last.
 func (u unit) loadState(last *unitState, now func() time.Time) *unitState {
 	if last != nil && u.unchanged(last) {
 		return last

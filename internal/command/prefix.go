@@ -37,10 +37,12 @@ func (k *KeyArguments) AddFlag(flags *pflag.FlagSet) {
 //	KEYS/ --prefix         a prefix, as the argument; the flag then has the value barePrefix
 //	KEY --prefix=BOOLEAN   a prefix if true, and a single key if false, as in etcdctl
 func (k *KeyArguments) Parse(cmd *cobra.Command, args []string) (key string, isPrefix bool, err error) {
+	// Any --prefix selects a prefix, except in KEY --prefix=false, which the switch below handles.
 	isPrefix = cmd.Flags().Changed(prefixFlag)
 
-	// The value of --prefix is a boolean only if there is a key besides it. An argument such as
-	// 14:30 does not count as that key: it is probably the second word of an unquoted time.
+	// A value of --prefix such as "true" or "0" counts as a boolean only if there is exactly one
+	// key besides it. Otherwise it is the prefix itself. An argument such as 14:30 does not count
+	// as that key: it is probably the second word of an unquoted time.
 	hasOneKey := len(args) == 1 && !IsClockTime(args[0])
 	flagAsBool, boolErr := strconv.ParseBool(k.prefix)
 	keys := args // all keys and prefixes that were given; there must be exactly one

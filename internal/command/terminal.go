@@ -123,7 +123,7 @@ type ProgressBar struct {
 	// Entries says that the total counts entries of a log. Otherwise it is in bytes.
 	Entries bool
 
-	last  time.Time // when the bar or a line was last written
+	last  time.Time // when the current interval began: at the last output, or in ProgressFunc
 	shown bool      // whether the bar is on the terminal, so that Clear has to erase it
 }
 

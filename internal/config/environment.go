@@ -39,9 +39,9 @@ func (e *environment) load(environ []string) {
 		}
 		value = e.cutComment(name, value)
 
-		// A value of only spaces or empty quotes becomes "", which counts as unset. Such quotes
-		// come from a line NAME="" in a file of variables. INITIAL_CLUSTER is exempt: its default
-		// would then apply, and the member would found a cluster of its own.
+		// A value of only spaces or empty quotes becomes "", which lookup ignores. Such quotes come
+		// from a line NAME="" in a file of variables. INITIAL_CLUSTER is an exception: if it were
+		// ignored, the member would use the default and create a cluster of its own.
 		if trimQuotes(value) == "" && !strings.HasSuffix(name, "_INITIAL_CLUSTER") {
 			value = ""
 		}
@@ -145,7 +145,8 @@ func variableNames(flagName string) (ours, theirs string) {
 }
 
 // readEnvironment sets the options that the environment sets and the command line does not. It
-// returns the names of all flags that were set in either way.
+// returns the names of all flags that were set in either way. It returns them also with an error,
+// because the caller completes the settings before it reports the error.
 //
 // If a flag is on the command line, a variable for it must have the same value, and even an empty
 // variable is compared. If they differ, the error is a ShadowedError. repeats(name, value) reports
@@ -153,8 +154,8 @@ func variableNames(flagName string) (ours, theirs string) {
 func (t *optionTable) readEnvironment(
 	env *environment, notices *Notices, repeats func(name, value string) bool,
 ) (map[string]bool, error) {
-	// used has the names of the variables that set a flag or agree with the command line. shadowed
-	// has the names of those that contradict the command line.
+	// used has the names of the variables that agree with the command line, and setFromVariables
+	// adds those that it handles. shadowed has the names of those that contradict the command line.
 	used, shadowed := map[string]bool{}, map[string]bool{}
 	given := map[string]bool{} // by the name of the flag
 
@@ -190,9 +191,12 @@ func (t *optionTable) readEnvironment(
 	return given, replaceFormer(given)
 }
 
-// setFromVariables sets each flag that is not in given from its variable, if it has one. It adds
-// the flags that it has set to given, and the names of their variables to used. It continues after
-// an error, so that the notices are complete, and returns the last error.
+// setFromVariables sets each flag that is not in given from its variable, if it has one, and adds
+// the flag to given. It continues after an error, so that the notices are complete, and returns the
+// last error.
+//
+// If such a flag has a variable, both of its names (DOLMEN_ and ETCD_) go into used, even if the
+// values conflict or are invalid. checkUnused then does not report them as unrecognized.
 func (t *optionTable) setFromVariables(env *environment, given, used map[string]bool, notices *Notices) error {
 	var lastErr error
 	t.flags.VisitAll(func(f *flag.Flag) {
@@ -208,7 +212,6 @@ func (t *optionTable) setFromVariables(env *environment, given, used map[string]
 			return // no variable sets this flag
 		}
 
-		// Mark both names, even after an error, so that neither is reported as unrecognized.
 		ours, theirs := variableNames(f.Name)
 		used[ours], used[theirs] = true, true
 		if conflict != nil {

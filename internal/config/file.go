@@ -19,6 +19,8 @@ import (
 // options that the file sets. Like etcd, it ignores unknown keys, because etcd's sample file
 // contains some. It adds notices for these keys, for lines that YAML does not read, and for values
 // that may be read differently than the operator means them.
+//
+// After an error, c may be partly set, and the returned names may be incomplete.
 func (c *Config) readFile(notices *Notices) (map[string]bool, error) {
 	path := c.File.Path
 	keys, err := flattenSettings([]byte(c.File.Text))

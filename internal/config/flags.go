@@ -81,7 +81,8 @@ func engineUsage(engines engine.Descriptions) string {
 }
 
 // addLimitOptions adds the limits of stored data, requests and memory. It also adds the options of
-// connections, the interval of lease checks and the shutdown timeout.
+// connections, the interval of lease checks and the shutdown timeout. In the help text, they all
+// continue the group of addMemberOptions.
 func (t *optionTable) addLimitOptions(c *Config) {
 	t.value(etcdSizeValue[int64]{&c.QuotaBackendBytes}, "quota-backend-bytes", formBytes,
 		"Maximum size of the stored data, such as 8G; writes beyond it are refused. 0 means 2 GiB, and a "+
@@ -194,7 +195,8 @@ func (t *optionTable) addClusterOptions(c *Config) {
 	t.value(v2StagesValue{}, "v2-deprecation", formText, "No effect. Deprecated.").withHelpDefault("write-only")
 }
 
-// addDiscoveryOptions adds the options for finding the other members.
+// addDiscoveryOptions adds the options for finding the other members. In the help text, they
+// continue the group of addClusterOptions.
 func (t *optionTable) addDiscoveryOptions(d *Discovery) {
 	const in = "discovery-config."
 	t.text(&d.Token, "discovery-token",
@@ -277,7 +279,8 @@ func fileOnlyOptions(c *Config) []*option {
 	return t.options
 }
 
-// addPeerTLSOptions adds the options for TLS between members.
+// addPeerTLSOptions adds the options for TLS between members. In the help text, they continue the
+// group of addSecurityOptions.
 func (t *optionTable) addPeerTLSOptions(s *TLS) {
 	const in = "peer-transport-security."
 	t.text(&s.CertFile, "peer-cert-file", "Certificate of the peer listeners.").withKey(in + "cert-file").reloadsFiles()

@@ -35,6 +35,8 @@ type FeatureGate struct {
 // Dolmen.
 func KnownGates() []FeatureGate {
 	const (
+		// The two lease gates never have an effect. Dolmen stores the remaining times of leases if
+		// all members run Dolmen, and otherwise it does not.
 		alwaysKept      = "remaining times of leases are kept without it, unless a member runs etcd"
 		nothingToSwitch = "Dolmen has nothing that this gate switches"
 	)
@@ -55,7 +57,8 @@ func KnownGates() []FeatureGate {
 // "A=true,B=false". AllAlpha and AllBeta stand for all gates of that stage that are not set by
 // name. Gates that are not set have their defaults, so the zero value has only defaults.
 type FeatureGates struct {
-	set map[string]bool // the values that were set, by the name of the gate
+	// set has the values that were set. A key is the name of a gate, AllAlpha or AllBeta.
+	set map[string]bool
 	// byFlag has the names in set that come from a flag of their own, such as
 	// --experimental-initial-corrupt-check, and not from --feature-gates.
 	byFlag map[string]bool
@@ -87,8 +90,9 @@ func StageGateName(stage string) string {
 	return "AllAlpha"
 }
 
-// Set adds the gates in text, such as "A=true,B=false". A value replaces an earlier one of the same
-// gate. After an error nothing has changed.
+// Set adds the gates in text, such as "A=true,B=false". A value replaces one that Set got earlier
+// for the same gate. It is an error if a flag of its own has already set the gate (see byFlag).
+// After an error nothing has changed.
 func (g *FeatureGates) Set(text string) error {
 	parsed := map[string]bool{}
 	// Quotes that no shell has removed may enclose the whole text, or each pair.

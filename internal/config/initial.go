@@ -45,12 +45,14 @@ func ReadInitialCluster(cfg *Config) (InitialCluster, error) {
 }
 
 // NewInitialCluster returns the initial cluster for the peer URLs of its members, by member name.
-// name is the name of this member. If urls lacks it, the error wraps ErrNameNotListed.
+// name is the name of this member. If urls lacks it, the error wraps ErrNameNotListed, and c is
+// complete except for Self.
 func NewInitialCluster(name string, urls types.URLsMap, token string) (c InitialCluster, err error) {
 	c.Token = token
 	for memberName, peerURLs := range urls {
-		// No time (nil) enters the ID, so that all members compute the same one.
 		const isLearner = false
+		// The last argument is a time that would be hashed into the ID. It is nil, so that all
+		// members compute the same ID.
 		m := membership.NewMember(memberName, peerURLs.StringSlice(), token, isLearner, nil)
 		c.Members = append(c.Members, m)
 		if memberName == name {

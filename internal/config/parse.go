@@ -17,10 +17,10 @@ import (
 // Parse returns the configuration for a command line and an environment. args has no program name,
 // and environ consists of "NAME=value" texts.
 //
-// A setting comes from its flag. Without the flag, it comes from the variable DOLMEN_NAME or
-// ETCD_NAME, in which dashes become underscores. An empty variable sets nothing. A variable must
-// not differ from its flag on the command line, see readEnvironment. If the flags or variables name
-// a configuration file, Parse reads only this file and ignores all other flags and variables.
+// A setting comes from its flag, such as --data-dir. Without the flag, it comes from the variable
+// DOLMEN_DATA_DIR or ETCD_DATA_DIR, unless that is empty. If the flag is given, its variable must
+// be absent or have the same value; here even an empty variable is compared. If the flags or
+// variables name a configuration file, all settings come from this file instead.
 //
 // The result is valid, see [Config.Validate]. After an error, it has the settings that were read
 // before the error, so that the caller can report the error according to the Log settings.
@@ -61,6 +61,8 @@ func Parse(args, environ []string, engines engine.Descriptions) (*Config, Notice
 		// lookup fails if DOLMEN_DATA_DIR and ETCD_DATA_DIR differ. That error is ignored, because
 		// neither variable sets the directory.
 		_, envDataDir, _ := env.lookup("data-dir")
+
+		// Even after an error, fileCfg is not nil, and the caller gets it with the notices.
 		fileCfg, fileNotices, err := parseFile(path, engines)
 		fileCfg.IgnoredDataDir = cmp.Or(cfg.DataDir, trimQuotes(envDataDir))
 		return fileCfg, append(fileNotices, env.notices...), err

@@ -54,9 +54,8 @@ func (c *Config) LiveSettings() (live.Settings, error) {
 // Change is a setting whose value in a configuration file differs from that of the running member.
 type Change struct {
 	Key, From, To string
-	// ReducesProtection says that the change weakens a protection: the audit log records less, a
-	// limit is higher, or the backup keeps or checks less. The member logs such a change as a
-	// warning.
+	// ReducesProtection says that the change weakens the audit log, a limit or the backup. The
+	// method reducesProtection lists the cases. The member logs such a change as a warning.
 	ReducesProtection bool
 }
 
@@ -120,7 +119,8 @@ func quoteEmpty(value string) string {
 // member uses from now on: c with those changes that need no restart. changed lists these changes,
 // and waiting lists the changes that need a restart.
 //
-// MergeFile returns an error if a new value cannot be parsed, and in these cases:
+// After an error the caller must ignore the other results. MergeFile fails if a new value cannot be
+// parsed, and in these cases:
 //
 //   - The file has been emptied.
 //   - YAML would no longer read the file to its end.

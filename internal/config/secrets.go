@@ -117,9 +117,10 @@ func hideVariable(name, value string) string {
 	return hideSecretKeys(value)
 }
 
-// HidePasswords returns the command-line arguments of a member or of a tool without the passwords
-// and age private keys in them. The result is for the operator, in logs and messages. Arguments
-// that are shown to clients need HideSecrets, which hides more.
+// HidePasswords returns the command-line arguments of a member or of a tool without passwords,
+// age private keys, and the credentials in the URLs of --backup-* flags. The result is for the
+// operator, in logs and messages. Arguments that are shown to clients need HideSecrets, which hides
+// more.
 func HidePasswords(args []string) []string {
 	shown := make([]string, len(args))
 	pendingFlag := "" // the name of the previous argument, if that is a flag without "="

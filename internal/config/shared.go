@@ -3,9 +3,11 @@ package config
 import "slices"
 
 // FlagValues returns the values of the named flags as a command line would have them, without
-// passwords. A flag with its default has the value "", and an unknown name has no entry. c is the
-// configuration with which the member started. reloaded has the present values of the settings that
-// can change at run time.
+// passwords. An unknown name has no entry. A flag with its default has the value "", so the result
+// does not distinguish it from a flag that was set to the empty string.
+//
+// c is the configuration with which the member started. Flags that can change at run time are read
+// from reloaded instead, which has their current values.
 func (c *Config) FlagValues(names []string, reloaded *Config) map[string]string {
 	optionsOf := func(cfg Config) []*option {
 		// The flag's default is 0, which selects defaultQuota. A member that spells this size out

@@ -92,7 +92,8 @@ func (v intValue[T]) String() string {
 }
 
 // parseInteger parses a number in Go's notation, such as 10 or 0x1f. The error is errRange if the
-// number does not fit into T, else errNumber.
+// number does not fit into T. It is errNumber if text is no integer, or has a sign although T is
+// unsigned.
 func parseInteger[T int | int64 | uint | uint32 | uint64](text string) (n T, err error) {
 	// The text is parsed into 64 bits. The number fits if the conversion to T preserves it.
 	var fits bool

@@ -89,10 +89,12 @@ func (l *loop) checkApplierStall() {
 		s.successors = nil
 	}
 
-	// A successor may be only slightly faster than this member. So if the first one was reported
-	// after n ticks of the stall, wait until tick 2n (transferAt). If the stall still lasts then,
+	// A successor may be only slightly faster than this member. So if addSuccessor added the first
+	// one after n ticks of the stall, it has set transferAt to 2n. If the stall still lasts then,
 	// that voter's applier is at least twice as fast.
 	isDue := len(s.successors) > 0 && s.ticks >= s.transferAt
+
+	// Keep a pause between transfers, so that leadership does not keep moving if all members stall.
 	transferredRecently := l.now < l.nextStallTransfer
 	if !isDue || transferredRecently {
 		return

@@ -75,6 +75,9 @@ type core struct {
 	// pendingConfIndex is the index up to which entries must be applied before conf changes are
 	// proposed again. raft keeps one conf change pending at a time and replaces a second one by an
 	// empty entry. Only a leader holds conf changes back.
+	//
+	// It is noIndexYet from the proposal of a conf change until ready sees the new entries. ready
+	// resets it to 0, which holds nothing back, when the leader changes.
 	pendingConfIndex uint64
 
 	// commitOnly holds the messages since the last ready that need no response; see
@@ -229,7 +232,7 @@ func (c *core) step(m *raftpb.Message) {
 		return // the message is dropped because of a full disk, here or on other members
 	}
 
-	// A member must not become the leader while its disk is unfit for that, or while it abdicates.
+	// Do not become the leader with a hung disk, a full one if others can lead, or when abdicating.
 	if !c.disk.mayCampaign() {
 		switch m.GetType() {
 		case raftpb.MsgTimeoutNow, raftpb.MsgPreVoteResp, raftpb.MsgVoteResp:

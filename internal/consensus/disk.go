@@ -49,18 +49,21 @@ type diskState struct {
 	full    bool // the disk has no room for entries; see Node.SetDiskFull
 	yields  bool // the disk is full, and other members can lead
 
-	// matchedTerm is the term of the leader that knows up to which index this log equals its own;
-	// see core.trimAppend.
+	// matchedTerm is the term of the last MsgApp that continued the log while the disk was full.
+	// From the response, the leader of that term knows up to which index this log equals its own.
+	// It is 0 if there was no such message since the disk became full. See core.trimAppend.
 	matchedTerm uint64
 
 	// blockedTicks is how long full disks have kept this leader from committing its first entry.
 	blockedTicks uint64
 
-	// abdicationTicks is how long this member still leaves leadership to the others.
+	// abdicationTicks counts down the ticks of an abdication, and is 0 at other times. During an
+	// abdication this member drops the responses of followers, so that raft steps down, and it does
+	// not campaign.
 	abdicationTicks uint64
 }
 
-// mayCampaign reports whether the disk would let this member lead.
+// mayCampaign reports whether the disk would let this member lead, and no abdication is under way.
 func (d *diskState) mayCampaign() bool { return !d.stalled && !d.yields && d.abdicationTicks == 0 }
 
 // fitToDisk returns the part of a message that raft may see, or nil if the message is dropped. It
@@ -137,8 +140,9 @@ const (
 
 // abdicateIfBlocked makes a leader step down once full disks have kept it from committing the first
 // entry of its term for blockedElections election timeouts. Such a leader serves no reads.
-// abdicateIfBlocked runs at each tick. It only starts the countdown abdicationTicks, during which
-// core.fitToDisk drops the followers' responses, so that raft steps down.
+//
+// abdicateIfBlocked runs at each tick. It sets abdicationTicks, and counts it down in later calls.
+// Meanwhile core.fitToDisk drops the followers' responses, which makes raft step down.
 //
 // The members with full disks then elect the one among them with the longest log. The first entry
 // of that new leader replaces the entries that exist only on members with room. The replaced

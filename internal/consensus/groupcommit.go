@@ -59,8 +59,11 @@ func maxGroupWait(took time.Duration) time.Duration {
 // returns MaxInt.
 func (w *logWriter) awaitGroup() {
 	g := &w.group
+
+	// A wait does not pay if the last write was very fast, or if the disk held it up. It does not
+	// pay after a large write either, for which recordWrite has set took to 0.
 	if g.took < minGroupWrite || g.took > hungWrite {
-		return // the last write was too fast to be worth a wait, or was held up by the disk
+		return
 	}
 	if queued := w.countQueuedEntries(); queued == 0 || queued >= g.expected {
 		return // there are no entries to write, or enough

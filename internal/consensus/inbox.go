@@ -115,8 +115,8 @@ func (in *inbox) wakeLoop() {
 	}
 }
 
-// addProposal queues a proposal. It returns ErrBusy if the queue has no room, and ErrStopped after
-// stop.
+// addProposal queues a proposal. It returns ErrBusy if the queue has no room, or if too much of the
+// log is not flushed (see setFull). It returns ErrStopped after stop.
 func (in *inbox) addProposal(p Proposal) error {
 	in.mu.Lock()
 	defer in.mu.Unlock()

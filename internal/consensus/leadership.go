@@ -22,14 +22,14 @@ import (
 type succession struct {
 	self    uint64
 	silence uint64 // the ticks without a message after which a leader counts as silent
-	grace   uint64 // the ticks that proposals get if the previous leader was alive to the end
+	grace   uint64 // the extra ticks for which proposals stay open if previousMayForward is set
 
 	leader      uint64
 	heard       uint64 // when the leader sent its last message, or when the leader changed
 	unreachable bool   // a message to the leader was lost since then
 
-	// previousMayForward says that the previous leader was alive to the end. It may still pass on
-	// proposals that it did not append.
+	// previousMayForward says that the previous leader was another member, and was not silent when
+	// its leadership ended. It may still forward proposals that it did not append.
 	previousMayForward bool
 
 	appliedTerm      uint64 // the newest term of which an entry is applied

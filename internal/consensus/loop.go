@@ -419,7 +419,8 @@ func (l *loop) publishStatus() {
 		ApplierStalled: l.applierStall.isStalled(),
 	}
 
-	// LeaderSince is reset when a leader becomes known, even if it is the previous one again.
+	// LeaderSince is set when this member learns of a leader, even if the same one returns after a
+	// time without a leader. Otherwise it keeps its value. Without Config.Now, it stays zero.
 	old := l.node.status.Load() // nil at the first call
 	if old != nil {
 		s.LeaderSince = old.LeaderSince

@@ -377,8 +377,8 @@ type verdict int
 
 const (
 	accepted verdict = iota // the entries are on their way into the log, here or at the leader
-	retry                   // not accepted, but they may be offered again
-	refused                 // not accepted: a leader transfer is in progress, or this member was removed
+	retry                   // not accepted for now: raft or the disk has no room, or no leader is known
+	refused                 // not accepted: a leader transfer, this member's removal, or an unexpected error of raft
 )
 
 // proposeEntries offers entries to raft in one message, and returns one verdict for all of them.
@@ -401,9 +401,9 @@ func (c *core) proposeEntries(ents []*raftpb.Entry) (_ verdict, replaced []int) 
 	copy(offered, ents)
 	err := c.stepProposal(&raftpb.Message{Type: raftpb.MsgProp.Enum(), From: new(c.id), Entries: offered})
 	if err != nil {
-		// ErrProposalDropped does not tell its reason, so raft's status has to. During a leader
-		// transfer, or if this leader was removed, the entries are refused. Otherwise raft only
-		// lacks room or a leader, and a retry can succeed. All other errors are refusals.
+		// The verdict is retry only if raft lacks room or a leader. The error is then
+		// ErrProposalDropped. But raft also returns that error during a leader transfer, and on a
+		// leader that was removed from the cluster. Its status tells these cases apart.
 		st := c.rn.BasicStatus()
 		isRemovedLeader := st.Lead == c.id && !isMember(c.conf, c.id)
 		if !errors.Is(err, raft.ErrProposalDropped) || c.isTransferring() || isRemovedLeader {
@@ -418,8 +418,8 @@ func (c *core) proposeEntries(ents []*raftpb.Entry) (_ verdict, replaced []int) 
 		}
 	}
 
-	// On the leader, further conf changes wait until this one is applied. Its index is not known
-	// yet: core.ready fills it in.
+	// If ents has a conf change, even a replaced one, the leader holds further ones back until ents
+	// are applied. Their indexes are not known yet, so core.ready sets pendingConfIndex later.
 	if slices.ContainsFunc(ents, isConfChange) && c.rn.BasicStatus().Lead == c.id {
 		c.pendingConfIndex = noIndexYet
 	}

@@ -84,7 +84,9 @@ type logWriter struct {
 	// A queued checkpoint is written only if its index is higher.
 	lastCheckpoint checkpoint
 
-	now     func() time.Time // may be nil
+	// durable records when entries became durable, by the clock now. If now is nil, it records
+	// nothing.
+	now     func() time.Time
 	durable *IndexTimes
 
 	newTimer func(func()) machine.Timer
@@ -105,24 +107,24 @@ type logWriter struct {
 		// the writer does not wait for a group; see awaitGroup.
 		awaited int
 
-		recorded   termVote
+		recorded   termVote   // of the newest hard state that was queued, or of the initial one
 		checkpoint checkpoint // the newest one queued; it stays here after it is written
 		stopped    bool
 
-		// quiet is 1 plus the ticks since the last message with a hard state. Above quietTicks the
-		// writer syncs the log and resets quiet to 0.
+		// quiet is 1 plus the ticks since the last message with a hard state, or 0 if no sync is
+		// pending. Above quietTicks the writer syncs the log and resets quiet to 0.
 		quiet int
 	}
 }
 
-// quietTicks is the number of ticks without a message after which the commit index is made durable.
-// This costs one fsync each time the log falls silent, and none while it is busy.
+// quietTicks is the number of ticks without a new hard state after which the commit index is made
+// durable. This costs one fsync each time the log falls silent, and none while it is busy.
 const quietTicks = 2
 
-// tick is called at each tick. If no message has come for quietTicks, it makes the writer sync the
-// newest commit index. Otherwise the log would not record that the last entries are committed until
-// further entries come. A member needs that record when it is started as a new cluster after all
-// members have crashed.
+// tick is called at each tick. If no new hard state has come for quietTicks, it makes the writer
+// sync the newest commit index. Otherwise the log would not record that the last entries are
+// committed until further entries come. A member needs that record when it is started as a new
+// cluster after all members have crashed.
 func (w *logWriter) tick() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -271,8 +273,8 @@ func (w *logWriter) run() error {
 }
 
 // writeQueued writes the queued messages and the queued checkpoint. It also syncs the commit index
-// if no new hard state has come for quietTicks. stopped says that the writer has been told to stop,
-// so this write is its last.
+// if no new hard state has come for quietTicks. stopped reports whether stop had been called when
+// the queue was taken, so that this write is the last. It is valid even with an error.
 func (w *logWriter) writeQueued() (stopped bool, err error) {
 	msgs, cp, mustSyncCommit, stopped := w.takeQueued(w.spare)
 	w.spare = msgs // the next takeQueued reuses its memory
@@ -295,9 +297,11 @@ func (w *logWriter) writeQueued() (stopped bool, err error) {
 	return stopped, nil
 }
 
-// writeMessages makes the content of MsgStorageAppend messages durable, and then sends their
-// responses. Messages whose entries are contiguous share one Append. If a message has a snapshot,
-// the snapshot's data is already durable outside the log, and the log only records its position.
+// writeMessages writes MsgStorageAppend messages to the log, and sends their responses once they
+// are durable. Only a new commit index may stay unsynced; see Log.Append.
+//
+// Messages whose entries are contiguous share one Append. If a message has a snapshot, the
+// snapshot's data is already durable outside the log, and the log only records its position.
 func (w *logWriter) writeMessages(msgs []*raftpb.Message) error {
 	if len(msgs) == 0 {
 		return nil

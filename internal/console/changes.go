@@ -44,14 +44,16 @@ type changesPage struct {
 	Choices   []link // other times
 	State     *State
 	Until     int64 // the end of the changes that an undo takes back; 0 means the current revision
-	// Own is how many keys the write has changed that an undo takes back. It is 0 unless other
-	// clients wrote between the transactions of that write.
+	// Own is for the undo of a write that the console has made in several transactions. If other
+	// clients wrote between them, Own is the number of keys that the console has changed. Otherwise
+	// it is 0.
 	Own int64
 	// Missing is set if the page begins later than the user has asked for.
 	Missing *missingState
 }
 
-// HasForeign reports whether an undo has more keys than the write that it takes back.
+// HasForeign reports whether the undo would write more keys than the console has changed (Own). The
+// additional keys were changed by other clients.
 func (p *changesPage) HasForeign() bool { return p.Own > 0 && int64(p.Writes) > p.Own }
 
 // missingState has the ways to go on without the requested state.
@@ -98,6 +100,9 @@ func (r *reader) newUndo(ctx context.Context, s selection, target revert.State, 
 //
 // With the parameter "only" in the page's address, the undo restores only deleted keys. With
 // "until", it takes back only the changes up to that revision.
+//
+// newRestore fails if a number that was read from the address is malformed. After an error, the
+// caller ignores the undo, which has nothing to close yet.
 func (r *reader) newRestore(
 	ctx context.Context, s selection, target revert.State, preview int64,
 ) (*revert.Undo, error) {
@@ -235,7 +240,7 @@ func (r *reader) addOrigins(ctx context.Context, rows []*planRow) {
 func (r *reader) offerRestore(ctx context.Context, body *changesPage, stateName string, preview int64) {
 	s := body.Selection
 	if len(body.Rows) == 1 {
-		body.Rows[0].IsOpen = true
+		body.Rows[0].IsOpen = true // a single key shows its difference unfolded
 	}
 
 	// If the requested state is missing, body.State is the oldest state of the cluster. The user

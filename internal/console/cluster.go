@@ -352,8 +352,8 @@ func (r *reader) readUsers(ctx context.Context) (page, error) {
 		body.addRole(roleRow{name, r.describePermissions(name, role.Perm)})
 	}
 
-	// Users can have the role root although it was never added to the cluster. The list of roles
-	// then lacks it, but the page still shows it.
+	// The page always shows the role root if a shown user has it. shownRoles may lack it, because
+	// users can have this role although it was never added to the cluster, or because of maxRoles.
 	hasRoot := func(user userRow) bool { return slices.Contains(user.Roles, rootRole) }
 	if !slices.Contains(shownRoles, rootRole) && slices.ContainsFunc(body.Users, hasRoot) {
 		body.addRole(roleRow{rootRole, r.describePermissions(rootRole, nil)})

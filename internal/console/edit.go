@@ -23,13 +23,14 @@ type editPage struct {
 	// browsers change line breaks and invalid UTF-8 in the fields of a form.
 	Address  string
 	Cancel   string // the address of the key
-	Reveal   string // the address of the button that shows a secret value, empty unless the value is hidden
+	Reveal   string // the address of the button that replaces the form if a secret is hidden
 	Value    string
-	Revision int64 // of the version that the difference is shown to, 0 if the key does not exist
+	Revision int64 // the ModRevision that the form expects the key to have, 0 for a new key
 	Changes  diff.Difference
-	IsSame   bool
-	// Begun is the revision on which the user's text is based. A form that shows the text again has
-	// this revision, and never a newer one, so the next difference warns of all changes since.
+	IsSame   bool // the key exists and has Value already
+	// Begun is the Revision of the form that has sent the user's text. If the user goes back from
+	// the difference to the editor, the editor gets Begun as its Revision, and not the key's
+	// current one. So the next difference still warns of all changes since Begun.
 	Begun    int64
 	IsUnsent bool // Value is the user's text
 	IsSecret bool // the text may be a secret, so the browser must keep no draft of it
@@ -101,7 +102,8 @@ func (r *reader) newEditPage(key string, current *mvccpb.KeyValue, value string)
 
 // readEdit returns the page with the editor for a key. The editor starts with the current value.
 // If the parameter "revision" is positive, it starts with the value at that revision instead, so
-// that the user can restore it.
+// that the user can restore it. With an error, the page has only the key's name and folders, for
+// the report of the failure.
 func (r *reader) readEdit(ctx context.Context) (page, error) {
 	key, revision := r.query.Get("key"), r.number("revision")
 	current, shown, err := r.readEditVersions(ctx, key, revision)
@@ -109,9 +111,11 @@ func (r *reader) readEdit(ctx context.Context) (page, error) {
 		return r.newKeyPage(key, ""), err
 	}
 	p, body := r.newEditPage(key, current, string(shown.Value))
+
+	// newEditPage has set Reveal if the current value is a hidden secret. The value to be edited
+	// may be an earlier one, so check it too. Its button must lead to the same revision.
 	hasValue := shown.ModRevision > 0
 	if hasValue && r.isHidden(r.inspect(key, shown.Value)) {
-		// The page has a button that reveals the secret value, instead of the value.
 		body.Value, body.Reveal = "", r.address("edit", "key", key, "revision", formatNumber(revision))
 	}
 	if revision > 0 {
@@ -238,6 +242,8 @@ func (r *reader) keepUnsent() *editPage {
 // revision of the write. Otherwise written is 0, and p shows the difference between the user's text
 // and the current value, for the user to confirm. If the user has asked to change the text again,
 // p is the editor instead.
+//
+// With an error, p serves only to report the failure. After a write, p is not meant to be shown.
 func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 	key, value := r.query.Get("key"), r.readText()
 	p = r.newKeyPage(key, "")
@@ -279,13 +285,14 @@ func (r *reader) edit(ctx context.Context) (p page, written int64, err error) {
 
 // newUnsentPage returns the page for a text of the user that has not been written. The page shows
 // the difference to the current version of the key, or the editor if the user goes back to it.
-// seenRevision is the revision of the version that the user has seen, 0 for a new key.
+// seenRevision is the key's ModRevision on the page that has sent the text, 0 for a new key. The
+// only error is a malformed number in the form.
 func (r *reader) newUnsentPage(key string, current *mvccpb.KeyValue, value string, seenRevision int64) (page, error) {
 	p, body := r.newEditPage(key, current, value)
 	body.Begun, body.IsUnsent = seenRevision, true
 	if returnsToEditor := r.query.Has("again"); returnsToEditor {
-		// "again" is the button "Change the text". Its value is the revision on which the text is
-		// based. The editor keeps that revision instead of the current one, so that the next
+		// "again" is the button "Change the text" below a difference, and its value is Begun of
+		// that page. The editor expects this revision instead of the current one, so that the next
 		// difference still warns if the key has changed since.
 		body.Revision = r.number("again")
 		body.Reveal = "" // the editor has only the user's own text, so it hides nothing
@@ -324,6 +331,9 @@ func (r *reader) undo(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
+	// Revision 0 names no write. It needs its own check, because it would match the ModRevision of
+	// a key that does not exist.
 	if revision == 0 || current.ModRevision != revision {
 		return errUndoConflict
 	}
@@ -358,7 +368,8 @@ func (r *reader) editOrUndo(ctx context.Context) (p page, written int64, err err
 // difference, on which the user confirms it or returns to the editor. Once the key is changed,
 // serveEdit redirects to the versions of the key, where the user can undo the edit.
 func (s *Server) serveEdit(w http.ResponseWriter, r *http.Request, current *session) {
-	// rd is usable even after an error, so that the page with the failure can keep the user's text.
+	// After an error, rd may have no connection. But it has the form, so the page with the
+	// failure can still keep the user's text.
 	rd, signedIn, err := s.openReader(r, current)
 
 	// A form with only the field "reveal" changes nothing. It asks for the editor with the secret

@@ -34,7 +34,8 @@ type keyPage struct {
 }
 
 // readKey returns the page with a key and its value. The parameter "revision" chooses the revision
-// at which the key is read. If it is missing or 0, the page shows the current value.
+// at which the key is read. If it is missing or 0, the page shows the current value. With an error,
+// readKey returns the page without its body, so that the error can be shown on it.
 func (r *reader) readKey(ctx context.Context) (page, error) {
 	key, revision := r.query.Get("key"), r.number("revision")
 	get := "ctl get"
@@ -65,7 +66,8 @@ func (r *reader) readKey(ctx context.Context) (page, error) {
 		return p, nil
 	}
 
-	// Only the leader knows the remaining time of a lease, so a stale page does not ask for it.
+	// The remaining time of a lease is a fact of the present, so an older revision does not show
+	// it. A stale page does not ask for it either, because only the leader knows it.
 	if body.Key.Lease != 0 && isCurrent && !r.isStale {
 		body.Remaining = r.readRemaining(ctx, clientv3.LeaseID(body.Key.Lease))
 	}
@@ -158,7 +160,8 @@ const (
 )
 
 // readVersions returns the page with the versions of a key, newest first. It begins at the revision
-// in the parameter "at", or at the current one if that is 0.
+// in the parameter "at", or at the current one if that is 0. With an error, it returns the page
+// without its body, so that the error can be shown on it.
 //
 // Each version takes one read, whose cost does not depend on the length of the history. But reads
 // cannot find the revision of a deletion. That takes a watch, for which a member may read its whole
@@ -186,7 +189,8 @@ func (r *reader) readVersions(ctx context.Context) (page, error) {
 
 	// The redirect after an undo sets the parameter "undone" to the revision that was taken back.
 	// Any link can set it too, so the page reports the undo only if it is plausible: the key has a
-	// newer version, or no rows because the undo has deleted it.
+	// newer version, or no rows because the undo has deleted it. Only the first page can tell,
+	// because it begins with the key's present state.
 	undone := r.number("undone")
 	hasChangedSince := len(body.Rows) == 0 || body.Rows[0].Revision > undone
 	if body.IsFirstPage && hasChangedSince {
@@ -200,9 +204,10 @@ func (r *reader) readVersions(ctx context.Context) (page, error) {
 // the history from its beginning up to the revision last (0 for the current one), and keeps as many
 // of the newest deletions as one page needs.
 //
-// The search stops early after deletionsTimeout or maxDeletions. Newer deletions may then be
-// missing, and findDeletions sets body.IsIncomplete. If a part of the history is compacted, it sets
-// body.IsCompacted.
+// If a part of the history is compacted, findDeletions sets body.IsCompacted. If the search stops
+// early, after deletionsTimeout or maxDeletions, it sets body.IsIncomplete and returns no error,
+// although newer deletions may be missing. After an error, the revisions and both flags must be
+// ignored.
 func (r *reader) findDeletions(
 	ctx context.Context, body *versionsPage, key string, last int64,
 ) (revisions []int64, err error) {
@@ -232,7 +237,8 @@ func (r *reader) findDeletions(
 	})
 	body.IsCompacted = compactedAt > 0
 
-	// A search that has reached deletionsTimeout or maxDeletions has not failed.
+	// If searchCtx has ended but ctx has not, the search has reached deletionsTimeout or
+	// maxDeletions. It is incomplete only if that has interrupted ListDeletions, which err shows.
 	hasReachedBound := searchCtx.Err() != nil && ctx.Err() == nil
 	body.IsIncomplete = err != nil && hasReachedBound
 	if body.IsIncomplete {
@@ -380,6 +386,7 @@ func (r *reader) offerChanges(ctx context.Context, body *versionsPage, key strin
 		isJustWritten := isNewest && row.Revision == r.number("written") // set by the redirect after an edit
 		switch {
 		case isJustWritten && mayWrite():
+			// The undo button posts to the editor's address, and adds the revision as field "undo".
 			body.Undo = r.address("edit", "key", key)
 		case isEarlierValue && row.Value.checkEditable() == nil && mayWrite() && isCreatable() && isCurrentEditable():
 			row.Restore = r.address("edit", "key", key, "revision", formatNumber(row.readAt))

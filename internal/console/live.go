@@ -59,9 +59,11 @@ func (r *reader) findWatchable(ctx context.Context, prefix string) (t *tree, rev
 			return rpctypes.ErrPermissionDenied
 		}
 
-		// One range is enough. At first the tree has all keys, so ranges[0] is the whole prefix. If
-		// that is denied, readTree tries again with only the ranges that the user's roles allow. An
-		// empty End means no upper bound, which etcd's API writes as firstKey.
+		// readTree calls this function at most twice, and each call needs to probe only one range.
+		// In the first call, the only range is the whole prefix. If that is denied, the second call
+		// gets the ranges that the user's roles allow, so any of them will do to get the revision.
+		//
+		// An empty End means no upper bound, which etcd's API writes as firstKey.
 		probe := clientv3.OpGet(ranges[0].Start, clientv3.WithRange(cmp.Or(ranges[0].End, firstKey)),
 			clientv3.WithCountOnly())
 
@@ -103,8 +105,8 @@ const (
 // liveMessage is one message of a live view.
 type liveMessage struct {
 	Events []keyRow
-	More   int
-	IsCut  bool // the filter has not searched some changes
+	More   int  // the number of further events that pass the filter, but have no row in Events
+	IsCut  bool // some changes were not searched: they are neither in Events nor counted in More
 	Error  string
 }
 
@@ -116,10 +118,13 @@ type keyRow struct {
 	Value        preview
 }
 
-// serveEvents sends the changes of the keys with a prefix as server-sent events, until the browser
-// leaves or the session ends. With the parameter "filter", it sends only the changes whose rows
-// contain that text. With the parameter "from", it first replays the changes since that revision.
-// The page uses this when the user sets a filter, so that earlier changes are searched too.
+// serveEvents sends the changes of the keys with a prefix as server-sent events. It returns when
+// the browser leaves or a watch ends. The watches use the session's connection, so they end when
+// the session closes it.
+//
+// With the parameter "filter", it sends only the changes whose rows contain that text. With the
+// parameter "from", it first replays the changes since that revision. The page asks for a replay
+// when the user sets a filter, so that earlier changes are searched too.
 func (s *Server) serveEvents(w http.ResponseWriter, r *http.Request, current *session) {
 	refuse := func(err error) { http.Error(w, explain(err), chooseStatus(err)) }
 	c, _, err := current.connection(s.Connect)
@@ -195,9 +200,9 @@ type liveChanges struct {
 
 	mu     sync.Mutex
 	events []keyRow // at most liveEvents or filteredEvents
-	more   int
-	isCut  bool
-	ended  error // the reason why the first watch has ended
+	more   int      // events that have passed the filter while events was full
+	isCut  bool     // a part of the replay was left out since the last message
+	ended  error    // the reason why the first watch has ended
 }
 
 // watchFunc watches keys from a revision on.
@@ -309,12 +314,16 @@ func (c *liveChanges) take() liveMessage {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	message := liveMessage{Events: c.events, More: c.more, IsCut: c.isCut}
-	skipped := int(c.skipped.Swap(0)) // events for which the backlog had no room
+
+	// The events for which the backlog had no room never reached the filter. Without a filter all
+	// of them would have passed, so they count as further events.
+	skipped := int(c.skipped.Swap(0))
 	if c.filter == "" {
 		message.More += skipped
 	} else if skipped > 0 { // it is unknown how many of them match the filter
 		message.IsCut = true
 	}
+
 	if c.ended != nil {
 		message.Error = explain(c.ended)
 	}

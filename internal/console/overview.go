@@ -77,7 +77,7 @@ func (r *reader) readOverview(ctx context.Context) (page, error) {
 	const withSamples = true
 	status, err := r.cluster.ReadStatus(ctx, withSamples)
 	if err != nil {
-		return page{Section: firstPage}, err
+		return page{Section: firstPage}, err // the error page marks this section in its header
 	}
 
 	// Members may withhold details from a browser that has no user. It is then asked to sign in,
@@ -86,7 +86,8 @@ func (r *reader) readOverview(ctx context.Context) (page, error) {
 	canSignIn := contact != nil && contact.Serves
 	lacksUser := status.Cluster.NeedsUser() && r.cluster.API().Username == ""
 	if lacksUser && canSignIn {
-		// A trial read gets the cluster's own error, for which servePage shows the sign-in form.
+		// Try a read. If the cluster demands a user, return its error, for which servePage shows
+		// the sign-in form. After any other result, show the overview with the details it has.
 		if _, err := r.cluster.API().Get(ctx, firstKey, clientv3.WithCountOnly()); needsSignIn(err) {
 			return page{}, err
 		}
@@ -142,6 +143,7 @@ func (r *reader) newOverview(status *Status, now time.Time) page {
 	body.Prefixes = r.describePrefixes(status.Cluster.Prefixes())
 	body.Charts, body.Minutes = r.drawCharts(diagnosis.MergeSamples(samples...))
 
+	// Name is shown in the title of the browser tab. Here it is the headline, not a key or prefix.
 	return page{Title: "Overview", Name: body.Health.Headline, Section: firstPage, Command: status.Command, Body: body}
 }
 
@@ -254,8 +256,9 @@ func (r *reader) describeBackup(status *Status, now time.Time) backupCard {
 		return 0 // also for an unknown value, which is NaN
 	}
 
-	// Take the highest lag and the latest times that any member reports. The times count from the
-	// Unix epoch, and stay 0 if no member reports one.
+	// Only a member that answers and has the backup turned on has a known BackupLag. Take the
+	// highest lag and the latest times among such members of this cluster. The times count from
+	// the Unix epoch, and stay 0 if no member reports one.
 	var lag, lastFull, lastVerified time.Duration
 	hasBackup := false
 	for _, m := range status.Cluster.Members {
@@ -268,6 +271,8 @@ func (r *reader) describeBackup(status *Status, now time.Time) backupCard {
 		lastVerified = max(lastVerified, seconds(m.Metrics.Value("dolmen_backup_last_verified_timestamp_seconds")))
 	}
 
+	// If no member reports a backup, the state is "None" only with the problem "no-backup": a
+	// member has said that its backup is off. Members that are down or run etcd say nothing.
 	card := backupCard{State: r.say("Unknown")}
 	if !hasBackup {
 		if len(filterProblems(status.Problems, "no-backup")) > 0 {

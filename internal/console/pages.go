@@ -87,7 +87,8 @@ func writePage(w http.ResponseWriter, r *http.Request, status int, name string, 
 
 // servePage reads the page of that name (see pageReaders) and sends it. If the cluster requires a
 // login, servePage sends the form to sign in instead. After any other error, it sends a page with
-// that error. Only the overview (firstPage) can be shown although the connection has failed.
+// that error. The overview (firstPage) is an exception: if the session cannot connect, servePage
+// tries to build that page from the status of the members.
 func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *session, name string) {
 	// openReader may log in, which has its own timeout. So the page's timeout begins afterwards.
 	// rd is not nil even after an error, but it may then lack a connection.
@@ -98,6 +99,7 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request, current *sess
 		err = rd.cluster.CheckConnection(ctx)
 	}
 
+	// writeFailure builds the error page from p, so the fields of p are also set after an error.
 	var p page
 	switch isConnected := err == nil; {
 	case isConnected:
@@ -282,6 +284,7 @@ type row struct {
 
 // readKeys returns the page that lists the keys and folders below a prefix. The query has the
 // prefix in "prefix", and the key at which the list begins in "from" (empty on the first page).
+// With an error, it returns the page without a body, from which the caller builds the error page.
 func (r *reader) readKeys(ctx context.Context) (page, error) {
 	prefix, from := r.query.Get("prefix"), r.query.Get("from")
 	p := r.newKeyPage(prefix, "")
@@ -290,9 +293,10 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 	var next string
 	t, err := r.readTree(ctx, func(t *tree) (err error) {
 		// A member of etcd counts all keys up to the end of a requested range, so a short range is
-		// faster. The link from the previous page guesses how short it can be: the keys of this
-		// page probably all begin with the first "shared" bytes of from. t.split makes the first
-		// requests end after such keys. If they do not fill the page, the list continues there.
+		// faster. The keys of this page probably all begin with guessedPrefix, whose length the
+		// previous page has put into its link as "shared" (see guessShared). So the first requests
+		// end at t.split, after the keys with guessedPrefix. If these keys do not fill the page,
+		// further requests continue from t.split.
 		guessedLength := min(r.number("shared"), int64(len(from)))
 		guessedPrefix := from[:guessedLength]
 		t.split = withPrefix(guessedPrefix).End
@@ -316,6 +320,8 @@ func (r *reader) readKeys(ctx context.Context) (page, error) {
 	}
 
 	// Rows are named relative to their folder, which is the prefix up to its last separator.
+	// If the prefix has no separator, or folders are off (r.separator is empty), rows show the
+	// whole key.
 	folderLength := 0
 	if at := strings.LastIndex(prefix, r.separator); at >= 0 && r.separator != "" {
 		folderLength = at + len(r.separator)

@@ -134,7 +134,7 @@ type plan struct {
 type planRow struct {
 	Origin
 	Key, Address     string
-	Class, Kind      string // "created", "changed" or "deleted", and its text
+	Class, Kind      string // "created", "changed", "deleted" or "" (the key stays), and its text
 	Value            storedValue
 	IsHidden, IsOpen bool // IsHidden: a value is secret. IsOpen: the page shows Changes unfolded
 	Changes          diff.Difference
@@ -285,6 +285,9 @@ func (r *reader) writePlan(ctx context.Context, w bulkWriter, keys selection) (s
 	if othersHaveWritten {
 		ownKeys = int64(result.Restored + result.Deleted)
 	}
+
+	// "leased" is the option to include keys with a lease. The undo gets it too, so that it does
+	// not skip such keys after this write has changed them.
 	return r.addressOf(keys, "done", "own", formatNumber(ownKeys), "written", formatNumber(int64(result.Restored)),
 		"deleted", formatNumber(int64(result.Deleted)), "late", formatNumber(skippedLate),
 		"since", formatNumber(result.Previous), "until", formatNumber(result.Revision),
@@ -309,8 +312,12 @@ func (r *reader) readDone(context.Context) (page, error) {
 	}
 
 	// The undo needs "since", the revision before the write, and "until", the revision of its last
-	// transaction. "own" is the number of keys that the write has changed. It is set only if other
-	// clients have written meanwhile, so that the preview of the undo can notice their keys.
+	// transaction. If the write has changed nothing, they are missing and no undo is offered.
+	//
+	// Two more parameters are passed on to the undo:
+	//   - "leased" is set if the user chose to include keys with a lease in the write.
+	//   - "own" is the number of keys that the write has changed. It is set only if other clients
+	//     have written meanwhile, so that the preview of the undo can notice their keys.
 	if since, until := formatNumber(r.number("since")), formatNumber(r.number("until")); since != "" && until != "" {
 		body.Undo = r.addressOf(s, "changed", "since", since, "until", until, "leased", r.query.Get("leased"),
 			"own", formatNumber(r.number("own")))
@@ -376,13 +383,15 @@ func (s *Server) serveForm(
 	// openReader reads the form. Even after an error it returns a reader, for the error page.
 	rd, signedIn, err := s.openReader(r, current)
 
-	// A bulk request takes one of a few slots here. The form was read first, so that a browser that
-	// sends it slowly does not occupy a slot.
+	// A request that may read many keys (see isBulk) waits here for one of maxBulkRequests slots,
+	// even if openReader has failed. The form was read first, so that a browser that sends it
+	// slowly does not occupy a slot.
 	ctx, end := s.beginRequest(r.Context(), name)
 	defer end()
 
-	// The address may have a long key in abbreviated form, and submit needs the whole key.
-	var next, user string // user is for the error page
+	// The error page shows the user's name, which rd has only if openReader has succeeded. The
+	// address may have a long key in abbreviated form, and expandKey finds the whole key.
+	var next, user string
 	if err == nil {
 		user, err = rd.cluster.API().Username, rd.expandKey(ctx)
 	}

@@ -38,9 +38,9 @@ type scan struct {
 
 	from    string
 	shared  int   // the length of the window's prefix; with 0, the window has all keys
-	counted int64 // how many keys the first window has
-	seen    int64 // how many keys were visited
-	values  int   // how many keys the next request for values has
+	counted int64 // the number of unvisited keys in the page's first window that had any
+	seen    int64 // how many keys this page has visited
+	values  int   // the wanted number of keys in the next request for values; readValues bounds it
 	sent    int   // how many requests this page has sent
 	until   time.Time
 	resumed time.Time // the end of the last pause; zero before the first request
@@ -192,6 +192,7 @@ func keyAfter(kv *mvccpb.KeyValue) string { return string(kv.Key) + "\x00" }
 func (s *scan) readValues(
 	ctx context.Context, c clientv3.KV, names []*mvccpb.KeyValue,
 ) (batch []*mvccpb.KeyValue, end string, err error) {
+	// s.values is 0 at first, and the last call may have doubled or halved it beyond the bounds.
 	s.values = min(max(s.values, minScanValues), maxScanValues)
 	wanted := names[:min(s.values, len(names))]
 	end = keyAfter(wanted[len(wanted)-1])
@@ -233,13 +234,15 @@ func (p progress) Percent() int64 { return min(100*p.Seen/max(p.Total, 1), 99) }
 
 // continueScan runs s for one page, and returns the progress over all pages so far. The scan
 // resumes at the position in the page's query parameters, which linkNext has set on the previous
-// page. p.Total stays 0 if the scan ends on its first page.
+// page. p.Total stays 0 if the scan ends on its first page. After an error, p is not valid.
 func (r *reader) continueScan(ctx context.Context, s *scan) (p progress, err error) {
 	// On the first page, the parameters of the position are missing, and so empty or 0. "shared" is
 	// bounded so that it fits into an int on every platform.
 	prefix := r.query.Get("prefix")
 	s.from, s.shared, p.Total = r.query.Get("from"), int(min(r.number("shared"), math.MaxInt32)), r.number("total")
 
+	// If the cluster denies a request, readTree may call the function again with only the ranges
+	// that the user may read. That call continues at s.from, so it visits no key twice.
 	t, err := r.readTree(ctx, func(t *tree) (err error) {
 		p.IsDone, err = s.run(ctx, t, prefix)
 
@@ -279,7 +282,7 @@ type sizePage struct {
 
 // readSize returns the page that sums the number and size of the keys with the parameter "prefix".
 // A large prefix takes several pages. Each one adds to the sum of the earlier pages, which it gets
-// in the parameter "bytes".
+// in the parameter "bytes". With an error, it returns the page without a body.
 func (r *reader) readSize(ctx context.Context) (page, error) {
 	p := r.newKeyPage(r.query.Get("prefix"), "")
 	p.Title = "Number and size of keys"
@@ -288,6 +291,8 @@ func (r *reader) readSize(ctx context.Context) (page, error) {
 		body.Bytes += int64(len(kv.Key) + len(kv.Value))
 		return false // the page lists no keys, so it is never full
 	}}
+
+	// After an error, linkNext has no effect on the page, because body is not used.
 	var err error
 	body.progress, err = r.continueScan(ctx, s)
 	r.linkNext(&body.progress, s, "size", "bytes", formatNumber(body.Bytes))

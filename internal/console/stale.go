@@ -42,8 +42,9 @@ func (m *outageMemory) chooseTimeout() time.Duration {
 	return confirmTimeout
 }
 
-// record records the result of a linearizable read. Further failures do not extend outagePeriod, so
-// a cluster that is only slow gets the whole timeout again.
+// record records the result of a linearizable read. isConfirmed is false only if the read has timed
+// out or the member was unavailable. Further such failures do not extend outagePeriod, so a cluster
+// that is only slow gets the whole timeout again.
 func (m *outageMemory) record(isConfirmed bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -76,6 +77,8 @@ func (kv staleKV) Get(ctx context.Context, key string, options ...clientv3.OpOpt
 			return res, err
 		}
 
+		// Only a timeout or an unavailable member counts as an outage. Any other error, such as a
+		// denied permission, is an answer: the read counts as confirmed, and is not repeated.
 		r.isStale = err != nil && (linearizableCtx.Err() != nil || isUnavailable(err))
 		r.outage.record(!r.isStale)
 		if !r.isStale {

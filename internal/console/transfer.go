@@ -24,14 +24,21 @@ import (
 
 // exportPage is the body of the preview of an export.
 type exportPage struct {
-	Keys, Bytes     int64 // of the keys that are exported in any case
-	Leased, Secrets int64 // the keys that are exported only on request
-	Submit, Cancel  string
+	Keys, Bytes int64 // of the keys that are exported in any case
+
+	// Leased counts the keys with a lease, and Secrets those with a secret value. A key can count
+	// in both. These keys are exported only on request.
+	Leased, Secrets int64
+
+	Submit, Cancel string
 }
 
 // readExport returns the preview of an export: a page that counts the keys with the prefix in the
 // query. The form on the page carries the revision of the count, so that serveExport sends the keys
 // of that revision.
+//
+// After an error, the page serves only as the frame for the error message. Its counts and its form
+// are then not valid.
 func (r *reader) readExport(ctx context.Context) (page, error) {
 	s := selection{Name: r.query.Get("prefix")}
 	p := r.newKeyPage(s.Name, r.commandOf(s, "export"))
@@ -261,6 +268,8 @@ func (r *reader) planImport(
 
 // readImport returns the import page. At first the page has only a form to upload a file. Once the
 // query names an uploaded file, the page also previews what its import would write and skip.
+//
+// After an error, the page is incomplete, and serves as the frame for the error message.
 func (r *reader) readImport(ctx context.Context) (page, error) {
 	s := selection{Name: r.query.Get("prefix")}
 	p := r.newKeyPage(s.Name, "")

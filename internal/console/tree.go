@@ -68,7 +68,7 @@ const (
 type tree struct {
 	client    clientv3.KV
 	ranges    []keyRange // that the user may read, in order
-	isLimited bool       // whether there are keys outside of ranges
+	isLimited bool       // whether ranges come from the user's roles, because a read was denied
 	separator string     // empty for a list without folders
 	until     time.Time  // when to end a page, even if it has few entries
 
@@ -237,10 +237,12 @@ func (t *tree) count(ctx context.Context, prefix string) (n int64, err error) {
 }
 
 // readTree runs read on the keys that the user may read, and returns the tree that read has used.
+// After an error, the caller must ignore the tree.
 //
 // It first tries a tree of all keys. If the cluster denies that and the user's name is known,
-// readTree limits the tree to the ranges that the user's roles allow, and calls read again. If no
-// such range has keys below the query parameter "prefix", it returns ErrPermissionDenied instead.
+// readTree limits the tree to the ranges that the user's roles allow, and calls read again with a
+// new deadline. If the query has a "prefix" that none of these ranges overlaps, readTree returns
+// ErrPermissionDenied instead of calling read again.
 func (r *reader) readTree(ctx context.Context, read func(*tree) error) (*tree, error) {
 	c := r.cluster.API()
 	t := &tree{client: r.keys(), ranges: []keyRange{{}}, separator: r.separator, until: time.Now().Add(listTime)}

@@ -39,6 +39,8 @@ type yamlWriter struct {
 //
 // depth is the number of indents before the value's further lines. omitted is the path of a field
 // to leave out, relative to this value. It is empty if all fields are written.
+//
+// After an error, w.text is incomplete and must be discarded.
 func (w *yamlWriter) writeValue(depth int, afterKey bool, omitted []string) error {
 	token, err := w.tokens.Token()
 	if err != nil {
@@ -123,6 +125,9 @@ func (w *yamlWriter) writeItems(isList bool, depth int, afterKey bool, omitted [
 // writeString writes a string. A text with several lines becomes a literal block ("|"), unless it
 // has unprintable characters, begins or ends with blanks or empty lines, or has a line that ends in
 // a space. All other strings become a scalar on one line.
+//
+// depth is the number of indents before each line of a block. If a block makes w.text longer than
+// maxText, writeString stops and returns bytes.ErrTooLarge.
 func (w *yamlWriter) writeString(s string, depth int) error {
 	body, endsLine := strings.CutSuffix(s, "\n")
 	isUnprintable := func(r rune) bool { return r != '\n' && !unicode.IsPrint(r) }

@@ -43,8 +43,10 @@ import (
 // directory was copied while a member ran, and whether writes are missing. If the directory is such
 // a copy now, the caller must have repaired it.
 func (d *Directory) startProgress(log *wal.Log) error {
+	// Two kinds of directories get no PROGRESS. A restore builds one without setting d.lock, and no
+	// member runs on it yet. A simulation sets WAL.Inline, and must run no background goroutines.
 	if d.lock == nil || d.WAL.Inline {
-		return nil // the directory is being restored, or belongs to a simulation
+		return nil
 	}
 
 	if d.condition.Copied {
@@ -216,7 +218,8 @@ func (d *Directory) dirSize(path string) (bytes int64, err error) {
 }
 
 // removeLater removes an obsolete file or directory after files.RetainFor, so that a program that
-// copies the directory still finds it. Without a retainer it removes the file at once.
+// copies the data directory still finds it. The retainer needs the size, because it removes files
+// earlier if they take too much space. Without a retainer, removeLater removes the file at once.
 func (d *Directory) removeLater(name string) error {
 	path := d.memberPath(name)
 	if d.retainer == nil {
@@ -252,8 +255,8 @@ func (d *Directory) removeLater(name string) error {
 
 // progress is the content of PROGRESS.
 type progress struct {
-	// Running says that a member runs on the directory, or has crashed there. It stays false on a
-	// file system that does not store modification times, see progressWriter.running.
+	// Running says that a member runs on the directory, or has crashed there. It stays false if
+	// PROGRESS or the log's ID file did not get its special time, see progressWriter.start.
 	Running bool `json:"running"`
 
 	// Committed is an index that the raft log had reached when the file was written.
@@ -371,8 +374,8 @@ type progressWriter struct {
 	// history has an index for each progressWriteInterval, the oldest first.
 	history []uint64
 
-	// running becomes progress.Running. It is also false if the file system does not store
-	// modification times: a start would otherwise take the directory for a copy.
+	// running is written as progress.Running. It is true from start to stop, but only if start has
+	// found the special modification time on both PROGRESS and the log's ID file.
 	running bool
 
 	written *progress // the content of PROGRESS, nil before the first write
@@ -385,13 +388,13 @@ type progressWriter struct {
 // start writes PROGRESS and keeps it up to date until stop is called. logKeepsTimes says whether
 // the file system of the raft log stores modification times.
 //
-// A later start takes the directory for a copy if PROGRESS says "running" but lacks its special
-// modification time (see contentTime). It then tests the log's ID file in the same way. A file
-// system that stores no such times would make its files look copied after a crash. So PROGRESS says
-// "running" only if both its own file system and that of the log store them.
+// If PROGRESS says "running", the next start of the member expects a special modification time (see
+// contentTime) on PROGRESS and on the log's ID file, and takes a lost time as the sign of a copy.
+// On a file system that does not store these times, a crash would look like a copy. So PROGRESS
+// says "running" only if the file systems of both files store them.
 func (w *progressWriter) start(logKeepsTimes bool) {
-	// The first write also tests the file system of PROGRESS. If the modification time was not
-	// stored, write the file again with running unset.
+	// The first write also tests whether the file system of PROGRESS stores the time. If the file
+	// lacks it, even if only because the write has failed, running stays false for this whole run.
 	w.running = logKeepsTimes
 	w.writeCurrent()
 	if logKeepsTimes && !hasContentTime(w.fsys, w.path) {

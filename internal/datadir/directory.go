@@ -251,6 +251,8 @@ func (d *Directory) has(name string) bool { return files.Exists(d.Files, d.membe
 // unfinished restore, and for data of unknown origin. It accepts a directory of Dolmen, that of an
 // etcd member, and a new one.
 func (d *Directory) checkForeign() error {
+	// A proxy keeps its data in the subdirectory "proxy". ENOTDIR means that DataDir is no
+	// directory, and so has no proxy either. Open reports that when it tries to create DataDir.
 	switch _, err := d.Files.Stat(filepath.Join(d.DataDir, "proxy")); {
 	case err == nil:
 		return fmt.Errorf("%w: %s holds the data of an etcd v2 proxy", ErrForeign, d.DataDir)

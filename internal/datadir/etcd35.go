@@ -84,8 +84,8 @@ func EtcdMembers(lg *zap.Logger, fsys files.System, layout Layout, file *etcdfil
 	return table.CurrentView(), nil
 }
 
-// memberChange is an entry of the raft log that changes the membership. Exactly one of the pointers
-// is set.
+// memberChange is the effect of an entry of the raft log on the membership. At most one of the
+// pointers is set. Both are nil if the entry does not change the membership.
 type memberChange struct {
 	index   uint64
 	conf    *raftpb.ConfChange
@@ -121,8 +121,8 @@ func readMemberChanges(fsys files.System, dir string, after, last uint64) (chang
 }
 
 // decodeMemberChange decodes an entry. For an entry that does not change the membership, both
-// pointers of the result are nil. The error is etcdfile.ErrV2Keys for a client's request of the v2
-// API.
+// pointers of c are nil. The error is etcdfile.ErrV2Keys for a client's request of the v2 API.
+// After any error, c is not valid.
 func decodeMemberChange(e *raftpb.Entry) (c memberChange, err error) {
 	c.index = e.GetIndex()
 	if e.GetType() != raftpb.EntryNormal {
@@ -153,8 +153,10 @@ func decodeMemberChange(e *raftpb.Entry) (c memberChange, err error) {
 	return c, nil
 }
 
-// apply applies the change to a table. As in etcd, an invalid change of the raft configuration has
-// no effect.
+// apply applies the change to a table. One of the pointers of c must be set.
+//
+// A change of the raft configuration that cannot be parsed is an error. One that the table rejects
+// is skipped, as in etcd.
 func (c memberChange) apply(t *membership.Table) error {
 	var unused engine.Batch // never committed, because only the table in memory is needed
 	switch {

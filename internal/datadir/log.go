@@ -151,6 +151,7 @@ func (d *Directory) checkLogID(want string, isDolmen bool) error {
 			d.logMismatchError(), idFile)
 	case want == "" && d.hasRestoredLog():
 		// A restore has left its log in the member's directory, but --wal-dir names another one.
+		// This matters only while FORMAT names no log. Afterwards, the identities decide.
 		return fmt.Errorf("%w; this data was restored, and %s is its log", d.logMismatchError(), d.memberPath(walDir))
 	}
 	return nil
@@ -289,6 +290,7 @@ func (d *Directory) CreateLog(md wal.Metadata) (*wal.Log, error) {
 		return nil, err
 	}
 
+	// startProgress runs even if assignLogID fails. Directory.Close stops its writer in any case.
 	if err := errors.Join(d.assignLogID(), d.startProgress(log)); err != nil {
 		return nil, errors.Join(err, log.Close())
 	}
@@ -328,6 +330,8 @@ func (d *Directory) OpenLog(applied uint64) (*wal.Log, *wal.Restored, error) {
 			return nil, nil, errors.Join(err, log.Close())
 		}
 	}
+
+	// startProgress runs even if assignLogID fails. Directory.Close stops its writer in any case.
 	if err := errors.Join(d.assignLogID(), d.startProgress(log)); err != nil {
 		return nil, nil, errors.Join(err, log.Close())
 	}

@@ -207,7 +207,8 @@ type restoreNote struct {
 }
 
 // newRestore prepares a restore without changing files. It chooses the ID of the new raft log, and
-// finds out whether the log will be within the member's directory or outside.
+// finds out whether the log will be within the member's directory or outside. After an error the
+// caller must not use r.
 func newRestore(o Options, opts RestoreOptions) (r *restore, err error) {
 	r = &restore{Options: o, opts: opts, relativeLogDir: walDir}
 	if r.note.ID, err = newLogID(); err != nil {
@@ -228,6 +229,7 @@ func newRestore(o Options, opts RestoreOptions) (r *restore, err error) {
 		return nil, err
 	}
 
+	// Rel fails if no relative path leads from memberDir to logDir. The log is then outside too.
 	if inside, err := filepath.Rel(memberDir, logDir); err == nil && filepath.IsLocal(inside) {
 		r.relativeLogDir = inside // --wal-dir lies within the member's directory
 	} else {
@@ -277,8 +279,8 @@ func (r *restore) buildLogDir() string {
 // the log has other content. It also writes the file RESTORE, from which a later restore learns
 // where this one puts its log. After a success, the caller must call finish.
 func (r *restore) prepareTarget() (err error) {
-	// Refuse a directory that is in use before creating anything in it. If the build directory
-	// exists, another restore runs or was interrupted, and only the check under the lock decides.
+	// Refuse a data directory with other content before creating anything in it. If the build
+	// directory exists, another restore runs or was interrupted. Then check only under the lock.
 	if !files.Exists(r.Files, r.buildDir()) {
 		if err := r.checkEmpty("data-dir", r.DataDir); err != nil {
 			return err
@@ -299,6 +301,8 @@ func (r *restore) prepareTarget() (err error) {
 		return fmt.Errorf("lock %s: %w", r.buildDir(), err)
 	}
 
+	// The caller does not call finish after an error. So if a step below fails, remove the build
+	// directory and release the lock here.
 	defer func() {
 		if err != nil {
 			const failed = true
@@ -333,8 +337,11 @@ func (r *restore) makeDir(path string) error {
 }
 
 // checkEmpty returns an error if dir exists and is not empty. flag is the name of the command's
-// flag for dir. These entries do not count: lost+found, the files of a restore, and a subdirectory
-// that leads to the directory of the log.
+// flag for dir. These entries do not count:
+//
+//   - lost+found
+//   - the temporary entries of any restore, which are named restoringDir or begin with buildPrefix
+//   - a subdirectory that is or contains the directory of the log (r.note.WAL)
 func (r *restore) checkEmpty(flag, dir string) error {
 	entries, err := r.Files.ReadDir(dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -441,8 +448,8 @@ func (r *restore) removeLog(note restoreNote) error {
 }
 
 // buildMember writes all files of the member into temporary directories (buildDir and buildLogDir),
-// from which commit moves them into place. It derives the ID of the new cluster from the members
-// and the data, so that all restored members get the same ID.
+// from which commit moves them into place. After an error the result is invalid, and finish
+// removes the files that were written.
 func (r *restore) buildMember(ctx context.Context, file *etcdfile.File) (*Restored, error) {
 	// d is a Directory whose paths are the build directories instead of the final ones.
 	d := newDirectory(r.Options)
@@ -456,16 +463,19 @@ func (r *restore) buildMember(ctx context.Context, file *etcdfile.File) (*Restor
 		return nil, err
 	}
 
+	// Each member is restored separately, but all must get the same cluster ID. So the ID is
+	// derived from the initial members and from the restored state.
 	restored := &Restored{Contents: contents}
-	if r.opts.Point != "" { // the data is from a backup archive, and the point ID names its state
+	if r.opts.Point != "" { // the point ID names the restored state
 		restored.Cluster = membership.PointClusterID(r.opts.Members, r.opts.Point)
 	} else {
-		// former has all members that the old cluster ever had. RestoredClusterID needs them to
+		// formerIDs has all members that the old cluster ever had. RestoredClusterID needs them to
 		// avoid the ID of that cluster.
-		former := slices.Concat(contents.Conf.GetVoters(), contents.Conf.GetLearners(), contents.RemovedIDs)
-		restored.Cluster = membership.RestoredClusterID(r.opts.Members, former, contents.Revision)
+		formerIDs := slices.Concat(contents.Conf.GetVoters(), contents.Conf.GetLearners(), contents.RemovedIDs)
+		restored.Cluster = membership.RestoredClusterID(r.opts.Members, formerIDs, contents.Revision)
 	}
 
+	// These three steps are independent, and each runs even if another has failed.
 	err = errors.Join(r.createLog(d, restored.Cluster), r.writeArchiveNotes(), r.writeRecord(contents))
 	if err != nil {
 		return nil, err
@@ -508,7 +518,8 @@ func (r *restore) writeArchiveNotes() error {
 }
 
 // importSnapshot copies the data of the snapshot into the engine, and adds the initial members
-// instead of the old ones. It flushes the engine.
+// instead of the old ones. It flushes the engine. After an error the caller must discard the engine
+// and the result, so it does no harm that the flush also follows a failed commit.
 //
 // In the result, the counts Members and Removed describe the new cluster. MemberList, RemovedIDs
 // and Conf still describe the cluster in which the snapshot was made.
@@ -602,10 +613,12 @@ func (r *restore) commit() error {
 }
 
 // placeLog moves the files of the log from buildLogDir to their final directory, which is outside
-// the member's directory. It moves the file with the log's identity first. If a crash interrupts
-// placeLog, that file tells the next restore that it may remove the segments there.
+// the member's directory. It moves idFile, which has the log's ID, before the segments. If a crash
+// interrupts placeLog, the next restore finds the same ID in idFile and in the RESTORE file, and so
+// knows that it may remove the moved segments.
 func (r *restore) placeLog() error {
-	// A restore into another data directory may have written its log there meanwhile.
+	// A restore into another data directory may have put its log into the same directory since
+	// prepareTarget checked it.
 	if err := r.checkEmpty("wal-dir", r.note.WAL); err != nil {
 		return err
 	}

@@ -54,7 +54,8 @@ func (o Options) Space() (files.Space, error) {
 	dataFull := dataFree < roomForFlush
 
 	// Describe the two directories separately. The engine reserves the size of one segment for its
-	// flushes.
+	// flushes. Only data has ExportBytes: exports (files that are being sent to members or clients)
+	// are in the data directory, so their removal frees no space on a separate volume of the log.
 	data := files.Space{
 		Free:        dataFree,
 		Reserve:     segmentBytes(dataSize),
@@ -85,8 +86,8 @@ func (o Options) Space() (files.Space, error) {
 	data.DataLow = data.IsLow()
 	log.DataLow = data.DataLow
 
-	// Return the volume with less room above its reserve. Exports (files that are being sent to
-	// members or clients) will soon be removed, so their space counts as free.
+	// Return the volume with less room above its reserve. Exports will soon be removed, so their
+	// space counts as free.
 	logAboveReserve := log.Free - log.Reserve
 	dataAboveReserve := data.Free + data.ExportBytes - data.Reserve
 	if logAboveReserve < dataAboveReserve {

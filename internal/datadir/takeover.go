@@ -253,7 +253,8 @@ func ContentFields(c *etcdfile.Contents) []zap.Field {
 }
 
 // openEtcd opens etcd's database. If an etcd member has the database open, openEtcd waits until
-// that member ends, or ctx does. The result is nil if the database is empty.
+// that member ends, or ctx does. It returns nil and no error if the database is empty: if its file
+// has no bytes, or is a valid database without data. Otherwise the caller must close the result.
 func (d *Directory) openEtcd(ctx context.Context) (*etcdfile.File, error) {
 	info, err := d.Files.Stat(d.memberPath(etcdDatabase))
 	if err != nil || info.Size() == 0 {

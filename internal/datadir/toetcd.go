@@ -120,6 +120,7 @@ func ConvertToEtcd(ctx context.Context, o Options, opts ConvertOptions) (_ *Etcd
 	conversion := &etcdConversion{Directory: d, opts: opts}
 	data, err := conversion.buildFiles(ctx)
 	if err != nil {
+		// The unfinished files are in member/export, which removeExports removes as a whole.
 		return nil, errors.Join(fmt.Errorf("give %s back to etcd, which is left as it was: %w", d.memberDir, err),
 			d.removeExports())
 	}
@@ -160,7 +161,7 @@ func (d *Directory) checkConvertible() error {
 // resumeConversion completes a call of ConvertToEtcd that was interrupted after it had given the
 // directory to etcd. It removes Dolmen's remaining files, and then reads etcd's database to
 // describe it in the result. It does not read the raft log, so the field Ahead of the result is
-// always 0.
+// always 0. The result is valid only if err is nil.
 func (d *Directory) resumeConversion(ctx context.Context) (_ *EtcdData, err error) {
 	if err := d.finishConversion(); err != nil {
 		return nil, err
@@ -228,16 +229,16 @@ func (d *Directory) finishConversion() error {
 // That file ties the log to the data that the conversion removes. If it stayed, a later takeover by
 // Dolmen would refuse the log.
 //
-// The file is removed only if its ID is the one in the former FORMAT file, which is at
-// formatBackPath. If FORMAT has an ID but d.logDir has no log, removeLogID fails, because the log
-// may be elsewhere and still have its ID file.
+// The file is removed only if it has the ID that FORMAT.back (at formatBackPath) records for the
+// log. If FORMAT.back records an ID but d.logDir has no log, removeLogID fails, because the log may
+// be elsewhere and still have its ID file.
 func (d *Directory) removeLogID(formatBackPath string) error {
 	format, err := ReadFormat(d.Files, formatBackPath)
 	if err != nil {
 		return err
 	}
 	if format.Log == "" {
-		return nil // no identity was recorded for the log
+		return nil // FORMAT.back records no ID
 	}
 
 	if !d.HasLog() {
@@ -270,7 +271,8 @@ func (e *etcdConversion) buildDir() string { return filepath.Join(e.memberPath(e
 
 // buildFiles writes the checkpoint from which etcd will read the raft log, and builds etcd's files
 // in buildDir. It sets e.at to the engine's last applied entry. The engine stays, and the directory
-// still belongs to Dolmen. buildFiles fails with ErrSealed if the cluster is sealed.
+// still belongs to Dolmen. buildFiles fails with ErrSealed if the cluster is sealed. data is valid
+// only if err is nil.
 func (e *etcdConversion) buildFiles(ctx context.Context) (data *EtcdData, err error) {
 	eng, err := e.OpenEngine(nil)
 	if err != nil {
@@ -309,15 +311,17 @@ func (e *etcdConversion) buildFiles(ctx context.Context) (data *EtcdData, err er
 // contain. Etcd calls this a snapshot record, and reads the log from there on. If no entry was ever
 // applied, etcd reads the log from its beginning and needs no checkpoint.
 //
-// ahead is the number of requests in the log that the database will not contain. The error is
-// ErrSealed if one of these requests seals the cluster.
+// ahead is the number of requests in the log that the database will not contain, and is valid only
+// if err is nil. If one of these requests seals the cluster, markLog writes no checkpoint and fails
+// with ErrSealed.
 func (e *etcdConversion) markLog() (ahead int, err error) {
 	if !e.HasLog() {
 		return 0, fmt.Errorf("%w: there is no raft log in %s; give the --wal-dir that the member had",
 			ErrMismatch, e.logDir)
 	}
 
-	// Refuse a log that does not fit the engine before Open can change it.
+	// Open may change the log, by cutting off a torn record. So first check, without writing, that
+	// the log is readable and reaches the engine's applied index.
 	if err := wal.Verify(e.Files, e.logDir, e.at.Index); err != nil {
 		return 0, err
 	}
@@ -353,8 +357,10 @@ func requestsAfter(entries []*raftpb.Entry, index uint64) (n int, sealed bool) {
 }
 
 // exportDatabase writes etcd's database and membership file to buildDir, from a snapshot of the
-// engine. It reads the database back, checks it against the engine, and returns a summary of its
+// engine. It checks the database against the engine, syncs it, and returns a summary of its
 // contents. estimate is the approximate size of the data in bytes, for progress reports.
+//
+// After an error, the summary must not be used, and buildDir is left for ConvertToEtcd to remove.
 func (e *etcdConversion) exportDatabase(
 	ctx context.Context, sn engine.Snapshot, estimate int64,
 ) (*etcdfile.Contents, error) {
@@ -385,6 +391,7 @@ func (e *etcdConversion) exportDatabase(
 		return nil, err
 	}
 
+	// The syncs also run if the check has failed. They are needless then, but harmless.
 	contents, err := e.verifyDatabase(ctx, path, sum, dataBytes)
 	return contents, errors.Join(err, e.syncFile(path), e.Files.SyncDir(e.buildDir()))
 }

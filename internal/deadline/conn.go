@@ -55,8 +55,8 @@ func (c *conn) Read(p []byte) (int, error) {
 	return c.Conn.Read(p)
 }
 
-// Write implements net.Conn. A large write on a slow connection may take longer than the limit, as
-// long as the other side accepts some data in each period.
+// Write implements net.Conn. It times out only if an attempt writes nothing within c.limits.Write.
+// So a large write on a slow connection may take longer than that in total.
 func (c *conn) Write(p []byte) (written int, err error) {
 	if c.limits.Write <= 0 {
 		return c.Conn.Write(p)

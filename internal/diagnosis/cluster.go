@@ -60,10 +60,9 @@ type Answer struct {
 	// Unread says why the metrics or other HTTP pages of a member that answers cannot be read.
 	Unread string `json:"-"`
 
-	// Serves says that a linearizable read has succeeded. Otherwise ReadError says why it has
-	// failed. A member that does not answer at all has neither, nor has an address that serves only
-	// HTTP.
-	// A learner refuses such reads.
+	// Serves says that the member itself has served a linearizable read. Otherwise ReadError says
+	// why not: the read has failed, as it does at a learner, or the member forwards reads to
+	// another one. Neither is set if the member does not answer, or the address serves only HTTP.
 	Serves    bool   `json:"serves"`
 	ReadError string `json:"-"`
 	// IsEndpoint says that the operator has named the address.
@@ -93,7 +92,8 @@ type Member struct {
 	Clock           Number   `json:"clock_difference_seconds"`
 	BackupLag       Number   `json:"backup_lag_seconds"`
 
-	// CertificateFile has the certificate that expires first.
+	// CertificateFile is the file of the certificate that expires first. It is empty if that
+	// certificate is not in the member's metrics.
 	CertificateFile string `json:"-"`
 	// Listed is the member in the cluster's list, nil for an address that is not in it.
 	Listed *pb.Member `json:"-"`
@@ -110,7 +110,8 @@ type Member struct {
 	// identified says that an answer had the ID of the member. An answer without one is assigned by
 	// its address, where a successor may run by now.
 	identified bool
-	// connected says that another member has a connection to this one.
+	// connected says that another member has a connection to this one. It is always false if
+	// isDisplaced is set.
 	connected bool
 	// corrupt says that the data of the member differs from that of the majority, or that no
 	// majority has equal data.
@@ -148,8 +149,8 @@ func (m *Member) isBeingReplaced() bool {
 type Cluster struct {
 	Members []*Member `json:"members"`
 	alarms  []alarmOf
-	// isListHidden says that no answer had the list of members. The list is then taken from the
-	// metrics, without addresses, and stays unknown if they have none either.
+	// isListHidden says that there are answers, but none has the list of members. The list is then
+	// taken from the metrics, without addresses, and stays unknown if they have none either.
 	isListHidden bool
 }
 
@@ -228,8 +229,9 @@ func (a *Answer) complete() {
 	}
 }
 
-// addListed adds the members from the first answer that has a list of members. If no answer has a
-// list, it sets c.isListHidden, and takes the IDs and names from the first metrics with them.
+// addListed adds the members from the first answer that has a list of members. If there are answers
+// but none has a list, it sets c.isListHidden. It then takes the IDs and names from the first
+// answer whose metrics mention members. Without answers it does nothing.
 func (c *Cluster) addListed(answers []Answer) {
 	list := slices.Clone(firstList(answers))
 	if list == nil && len(answers) > 0 {
@@ -309,23 +311,27 @@ func (c *Cluster) add(a Answer) {
 // mergeAnswer merges a, the answer at one of the member's addresses, into m.Answer. A member may
 // serve gRPC at one address and its HTTP pages, such as the metrics, at another.
 //
-// m keeps the first answer without an Error, unless its pages are missing (Unread) and a later
-// answer has them. Address is chosen separately, and should be the one that serves gRPC. That is
-// the latest address without pages. If all have pages, an address that serves reads is preferred.
+// An answer with an Error never changes a successful one. Of two successful answers, m keeps the
+// old one, unless only the new one has the pages. m.Address is chosen separately, because it should
+// be an address that serves gRPC.
 //
 // If a read has succeeded at any address, m.Serves is true and m.ReadError is empty.
 func (m *Member) mergeAnswer(a Answer) {
 	servesAtAnyAddress := m.Serves || a.Serves
 	oldLacksPages, newLacksPages := m.Unread != "", a.Unread != ""
 	switch {
-	case m.Error != "": // the member has no successful answer yet
+	case m.Error != "":
+		// The member has no successful answer yet.
 		m.Answer = a
-	case newLacksPages: // the new address has only gRPC
+	case newLacksPages:
+		// The new address has answered, but without pages, so it is taken for the one with gRPC.
 		m.Address, m.ReadError = a.Address, a.ReadError
-	case oldLacksPages && a.Error == "": // the old address has only gRPC
+	case oldLacksPages && a.Error == "":
+		// Only the new address has the pages. Take its answer, but keep the old address for gRPC.
 		a.Address, a.ReadError = m.Address, m.ReadError
 		m.Answer = a
-	case a.Serves && !m.Serves: // a read has succeeded only at the new address
+	case a.Serves && !m.Serves:
+		// Both addresses have the pages, but only the new one has served a read.
 		m.Address = a.Address
 	}
 
@@ -336,9 +342,10 @@ func (m *Member) mergeAnswer(a Answer) {
 }
 
 // addForeign adds the member of another cluster that has given the answer a. A member that has
-// answered at several addresses is added only once. addForeign also marks a listed member as
-// displaced if that member has not answered, and a came from one of its client URLs.
+// answered at several addresses is added only once.
 func (c *Cluster) addForeign(a Answer, now time.Time) {
+	// A listed member is displaced if it has not answered, and a came from one of its client URLs.
+	// Clear connected too, so that no connection counts as a sign that the displaced member runs.
 	for _, m := range c.Members {
 		if m.Error != "" && slices.Contains(m.Listed.GetClientURLs(), a.Address) {
 			m.Error, m.isDisplaced, m.connected = "a member of another cluster answers there", true, false
@@ -437,8 +444,8 @@ func (m *Member) describe(c *Cluster, highestCommit Number, now time.Time) {
 		m.BackupLag = metric("dolmen_backup_lag_seconds")
 	}
 
-	// A CORRUPT alarm for member 0 means that no majority has equal data, so it concerns all
-	// members.
+	// m.Alarms gets only the alarms that name m. m.corrupt is also set by a CORRUPT alarm for
+	// member 0, which means that no majority has equal data.
 	m.Alarms = []string{}
 	for _, a := range c.alarms {
 		if a.member == m.ID {

@@ -20,7 +20,8 @@ const (
 // PrefixWarningShare is the share of its limit from which on a prefix is reported.
 const PrefixWarningShare = 0.8
 
-// PrefixPage has the usage of the key prefixes, as one member has counted it.
+// PrefixPage has the usage of the key prefixes, as one member has counted it. Cluster.Prefixes
+// merges the pages of several members into one.
 type PrefixPage struct {
 	Member string `json:"member"`
 	// Counting says that the member has not yet counted all keys by Rules. Prefixes is then empty,
@@ -31,7 +32,8 @@ type PrefixPage struct {
 	Unmatched []string `json:"unmatched,omitempty"`
 	// Tracked is the number of prefixes, including those that Summary has left out.
 	Tracked int `json:"tracked"`
-	// Prefixes begins with the largest. Each key is in exactly one of them.
+	// Prefixes begins with the largest. On a member's complete page, each key is in exactly one of
+	// them. Summary leaves some prefixes out.
 	Prefixes []PrefixUsage `json:"prefixes"`
 }
 
@@ -53,6 +55,7 @@ type PrefixUsage struct {
 	// WritesPerSecond is the rate of applied requests with puts, through all members.
 	WritesPerSecond float64 `json:"writes_per_second"`
 	// Refused is the number of requests that the member has refused since it has counted the keys.
+	// In the result of Cluster.Prefixes, it is a sum over the members.
 	Refused int64 `json:"refused"`
 
 	// Limit is nil if no rule matches. Full says that new keys are refused.
@@ -118,7 +121,7 @@ func (p *PrefixPage) Summary() *PrefixPage {
 // sizes and rules of one member, and adds the refused requests of members with the same rules. From
 // members with other rules, it takes only the prefixes that are near their limits there.
 //
-// The result is nil if the operator is no administrator, or if no member counts prefixes.
+// The result is nil if no member has sent a summary. Members send theirs only to administrators.
 func (c *Cluster) Prefixes() *PrefixPage {
 	// reporters are the members that have sent a summary of their prefixes.
 	reporters := slices.DeleteFunc(c.own(), func(m *Member) bool { return m.Page == nil || m.Page.Prefixes == nil })

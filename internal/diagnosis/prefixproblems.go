@@ -75,8 +75,11 @@ func prefixProblems() []Problem {
 		Sentence: "{member} runs etcd or an older Dolmen, so --prefix-limits does not apply to its clients",
 		Advice:   "Install the newest version of Dolmen there. Until then, let clients use the other members",
 		found: func(c *Cluster, m *Member) bool {
-			// A member that supports --prefix-limits reports PrefixRulesMetric even without rules.
+			// The problem exists if some member has rules, and m does not support --prefix-limits.
 			hasRules := func(other *Member) bool { return other.Metrics.Value(PrefixRulesMetric) > 0 }
+
+			// A member that supports the flag reports PrefixRulesMetric even without rules. But a
+			// missing metric proves nothing if the metrics of m could not be read.
 			hasToldMetrics := m.Metrics != nil && m.Unread == ""
 			lacksFeature := hasToldMetrics && !m.Metrics.Value(PrefixRulesMetric).IsKnown()
 			return lacksFeature && slices.ContainsFunc(c.own(), hasRules)
@@ -283,9 +286,12 @@ func namePrefix(u PrefixUsage) string {
 // old revisions. found is false if the prefix must not be limited, or already has a limit that is
 // at least as strict.
 func (u PrefixUsage) stoppingRule(quota int64) (rule prefix.Rule, found bool) {
-	// The empty prefix stands for the keys in no other prefix.
+	// Three kinds of prefixes must not be limited:
+	//   - the empty one, which only stands for the keys in no other prefix;
+	//   - one that the operator has exempted with a rule that says "unlimited";
+	//   - one with heartbeats or leader elections of Kubernetes, which refused puts would break.
 	isOtherKeys := u.Prefix == ""
-	isExempt := u.Limit != nil && *u.Limit == (prefix.Limit{}) // its rule says "unlimited"
+	isExempt := u.Limit != nil && *u.Limit == (prefix.Limit{})
 	if isOtherKeys || isExempt || hasHeartbeats(u.Prefix) {
 		return rule, false
 	}

@@ -40,11 +40,11 @@ type Problem struct {
 	// Alert and Check name the alert and the health check that report the problem.
 	Alert, Check string
 	// OfCluster says that the whole cluster has the problem. It is reported once, with a member
-	// that answers.
+	// whose metrics could be read.
 	OfCluster bool
 
-	// found reports whether a member has the problem. It is nil if only changes over time show it,
-	// which Prometheus sees.
+	// found reports whether a member has the problem. It is nil if only an alert or a health check
+	// can detect the problem.
 	found func(*Cluster, *Member) bool
 	// refine, if it is not nil, adapts a copy of the problem to the member that has it.
 	refine func(*Cluster, *Member, *Problem)
@@ -211,7 +211,8 @@ func memberProblems() []Problem {
 		Advice: "Check that the network and firewalls let the other members reach it at {peer}. It then catches up " +
 			"by itself. Otherwise, read its log",
 		found: func(c *Cluster, m *Member) bool {
-			// Each of these causes is reported as a problem of its own.
+			// Each cause in isExplained is reported as a problem of its own. A learner is not
+			// reported either, because it never serves linearizable reads.
 			isExplained := !c.HasQuorum() || m.Metrics.Value("etcd_server_has_leader") == 0 ||
 				m.Metrics.Value("dolmen_member_disk_level", "server_id", m.ID) == diskLevelFull
 			return m.ReadError != "" && m.Role != "learner" && !isExplained

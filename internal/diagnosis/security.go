@@ -123,6 +123,8 @@ func portChecks() []SecurityCheck {
 		Sentence: "the peer port, which gives all data, needs no certificate of your authority",
 		Advice:   "Set --peer-trusted-ca-file, --peer-cert-file and --peer-key-file, and only https URLs in --listen-peer-urls",
 		told: bySettings(func(s Settings) bool {
+			// The authority counts only together with --peer-cert-file. Without that file, the
+			// member generates a certificate (--peer-auto-tls) and ignores the authority.
 			verifies := s["peer-trusted-ca-file"] != "" && s["peer-cert-file"] != ""
 			hasUnverifiedTLS := !verifies && strings.Contains(s["listen-peer-urls"], "https:")
 			return hasPlainURL(s["listen-peer-urls"]) || hasUnverifiedTLS

@@ -9,7 +9,8 @@ import (
 )
 
 // separateClusters divides answers into those of the cluster that the operator means, and those of
-// other clusters. In own, the most current answers come first. The function reorders answers.
+// other clusters. In own, the most current answers come first. Silent answers, which have no member
+// ID, go to the end of own or are dropped. The function reorders answers.
 func separateClusters(answers []Answer) (own, foreign []Answer) {
 	// The most current answers are from members that serve reads and have applied the most entries.
 	slices.SortStableFunc(answers, func(a, b Answer) int {
@@ -19,7 +20,7 @@ func separateClusters(answers []Answer) (own, foreign []Answer) {
 	})
 	clusters, silent := groupByCluster(answers)
 	if len(clusters) == 0 {
-		return silent, nil
+		return silent, nil // there is no cluster to choose, so keep all answers
 	}
 
 	// The operator means a cluster that answers at one of the named endpoints. Among several, the

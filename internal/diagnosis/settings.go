@@ -61,8 +61,10 @@ func settingRules() (rules []settingRule) {
 		"auto-tls", "peer-auto-tls", "peer-skip-client-san-verification", "quota-backend-bytes", "max-request-bytes",
 		"max-txn-ops", "max-learners", "auto-compaction-mode", "auto-compaction-retention", "replace-after",
 		"backup-keep", "backup-s3-endpoint", "prefix-limits")
+	// Members must agree on the kind of tokens and their signing method, and on the signing key.
 	add(settingRule{essence: tokenKindOf}, "auth-token")
 	add(settingRule{essence: whole, manual: "give it the key files of --auth-token that the others have"}, TokenKey)
+	// Only a configuration file can set this. Members must agree only on whether it is set.
 	add(settingRule{
 		essence: presenceOf, protects: true,
 		manual: "give it the client-transport-security.allowed-cn of the others' configuration files",
@@ -199,10 +201,11 @@ func (rule settingRule) prevailing(members []*Member) (value string, known bool)
 	return slices.MaxFunc(values, byVotes), true
 }
 
-// valueFor adapts value, which a member in others has for this setting, to the member called name.
-// Only paths of files change. An operator usually names a member's files after the member, so
-// node1's /etc/tls/node1.crt becomes /etc/tls/node2.crt for node2.
-func (rule settingRule) valueFor(name, value string, others []*Member) string {
+// valueFor adapts value, which one of members has for this setting, to the member called name. Only
+// paths of files change, and only if name is not empty. An operator usually names a member's files
+// after the member. So if node1 has the value /etc/tls/node1.crt, the result for the name node2 is
+// /etc/tls/node2.crt.
+func (rule settingRule) valueFor(name, value string, members []*Member) string {
 	if !strings.HasSuffix(rule.flag, "-file") || name == "" {
 		return value
 	}
@@ -210,7 +213,7 @@ func (rule settingRule) valueFor(name, value string, others []*Member) string {
 	// Collect the different paths in use, and find the member that uses value.
 	var owner string
 	values := map[string]bool{}
-	for _, m := range others {
+	for _, m := range members {
 		v := m.settings[rule.flag]
 		if v == "" {
 			continue
@@ -250,9 +253,7 @@ func (c *Cluster) Corrections(m *Member) (all []Setting) {
 
 	for _, rule := range settingRules() {
 		own, told := m.settings[rule.flag]
-		// prevailing finds no value only if no member has told one. The rule is then skipped below,
-		// because m has told none either.
-		wanted, _ := rule.prevailing(running)
+		wanted, _ := rule.prevailing(running) // always known if m has told its own value
 		mayDiffer := rule.essence == nil
 		if mayDiffer || !told || rule.essence(own) == rule.essence(wanted) {
 			continue
@@ -261,8 +262,8 @@ func (c *Cluster) Corrections(m *Member) (all []Setting) {
 		case rule.manual != "":
 			all = append(all, Setting{Flag: rule.flag, Manual: rule.manual})
 		case rule.isAddress:
-			// Addresses differ only in whether they have TLS, and TLS always prevails. So this
-			// member lacks TLS, and needs its own addresses with https.
+			// The addresses differ in whether they use TLS. TLS always prevails (rule.protects), so
+			// m is the member that lacks it. It keeps its own addresses, but switches to TLS.
 			all = append(all, NewSetting(rule.flag, withTLS(own)))
 		default:
 			all = append(all, NewSetting(rule.flag, rule.valueFor(m.Name, wanted, running)))
@@ -297,8 +298,9 @@ func (c *Cluster) SettingsFor(name string, lost *Member) (all []Setting, known b
 			continue
 		}
 
-		// For a file, valueFor guesses the new member's path. If a running member uses another
-		// path, the members do not share one, and the lost member's path is the better guess.
+		// For a file, valueFor can only guess the new member's path. If a running member has a path
+		// other than the guess, the members do not share one path. The lost member's path is then
+		// the better choice, if it is known.
 		value := rule.valueFor(name, prevailing, running)
 		hasOtherPath := func(m *Member) bool { return m.settings[rule.flag] != "" && m.settings[rule.flag] != value }
 		isFile := strings.HasSuffix(rule.flag, "-file")

@@ -134,9 +134,10 @@ type timedStats struct {
 }
 
 // Get returns the cached stats if they are younger than statsAge, and otherwise new stats from
-// measure. measure runs inside the gate g: Get calls enter, which must enter g, and later leaves g
-// itself. If enter returns an error, because the engine is closed or has stopped, Get returns the
-// cached stats however old they are, or zero stats if there are none.
+// measure. measure runs inside the gate g: Get calls enter before it, and g.Leave after it.
+//
+// enter must enter g, or return an error if the engine is closed or has stopped. After such an
+// error, Get returns the cached stats however old they are, or zero stats if there are none.
 func (c *StatsCache) Get(g *Gate, enter func(op string) error, measure func() Stats) Stats {
 	last := c.newest.Load()
 	if last != nil && time.Since(last.taken) < statsAge {

@@ -35,7 +35,7 @@ type ManifestResult struct {
 
 // FindManifestCorruption reads a manifest and finds its first corrupt chunk. With the result, the
 // caller can distinguish a manifest that is damaged from one whose end was lost in a power cut,
-// which is harmless.
+// which is harmless. An error comes from reading r, and the result is then incomplete.
 //
 // Pebble and RocksDB list their tables in a manifest. It has the log format that LevelDB defined:
 // records in blocks of 32 KiB. A record consists of one or more chunks, and a chunk never crosses

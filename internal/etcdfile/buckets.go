@@ -235,7 +235,9 @@ func checkLease(key, value []byte) error {
 	if err := proto.Unmarshal(value, &l); err != nil {
 		return fmt.Errorf("holds no lease: %w", err)
 	}
-	// The ID 0 stands for "no lease", so no lease may have it.
+
+	// The ID must not be 0, which stands for "no lease", and must be the same in key and value. A
+	// time to live above MaxTTL cannot have been granted.
 	if id == 0 || l.GetID() != id || l.GetTTL() > lease.MaxTTL {
 		return fmt.Errorf("holds lease %016x with a time to live of %d s", uint64(l.GetID()), l.GetTTL())
 	}

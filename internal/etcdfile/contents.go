@@ -41,8 +41,8 @@ type Contents struct {
 	// Bytes is the size of all records.
 	Size, Bytes int64
 
-	// Version is the version of the file's format. It is empty before etcd 3.6, which was the first
-	// to write it.
+	// Version is the storage version, which is etcd's term for the version of the file's format. It
+	// is empty before etcd 3.6, which was the first to write it.
 	Version string
 
 	// ClusterVersion is the version of the cluster, empty if the members had not agreed on one yet.
@@ -165,8 +165,8 @@ func (f *File) Scan(
 }
 
 // checkFormatVersion returns ErrVersion if the file is too old or too new to be read: from before
-// etcd 3.5, or with a storage version above nextVersion. It returns ErrDamaged if the version
-// cannot be parsed.
+// etcd 3.5, or with a storage version (c.Version) above nextVersion. It ignores the patch number.
+// It returns ErrDamaged if the version cannot be parsed.
 func (c *Contents) checkFormatVersion() error {
 	if c.Version == "" {
 		// etcd before 3.6 wrote no version, and before 3.5 no term either. A file without any data

@@ -182,6 +182,9 @@ var errViewChanged = errors.New("the engine's view has changed while a snapshot 
 // none. It returns io.EOF at the end of the file. The meta pages announce the layout that an
 // earlier pass over the view has computed. If the generated pages contradict that layout, nextBytes
 // returns errViewChanged.
+//
+// The caller adds the number of bytes that it consumes to r.read. It must ignore bytes that are
+// returned with an error.
 func (r *databaseReader) nextBytes() ([]byte, error) {
 	p := r.pages
 	// writeMore may generate no page in a call, so it is repeated until there are unread bytes.
@@ -249,7 +252,7 @@ const (
 type pageWriter struct {
 	next     uint64 // the ID of the next page
 	counting bool   // number the pages without writing them
-	out      []byte // the written pages that were not read yet
+	out      []byte // the written pages; databaseReader empties it when it has read all of them
 }
 
 // node is a page of a B+tree that is being filled.

@@ -24,7 +24,8 @@ import (
 // record is a key and its value in a bucket of etcd's file.
 type record struct{ key, value []byte }
 
-// defaultVersion is the storage version of the files that are written: that of etcd 3.7.
+// defaultVersion is the storage version of etcd 3.7. An exported file gets it if the version of the
+// cluster cannot be used (see StorageVersion).
 const defaultVersion = "3.7.0"
 
 // firstVersioned is the first version of etcd that stores the storage version in its file.
@@ -50,8 +51,8 @@ type exporter struct {
 	// includes records that etcd does not know.
 	packed bool
 
-	// shouldPause, if set, is called after each record. If it returns true, exportBucket returns
-	// early.
+	// shouldPause, if set, is called after each record from the engine, except while records with
+	// long keys are held back for sorting. If it returns true, exportBucket returns early.
 	shouldPause func() bool
 
 	// resumeKey is the engine key at which the next call of exportBucket continues. It is nil
@@ -88,9 +89,11 @@ func (e *exporter) exportBucket(b bucket, fn func(key, value []byte) error) (com
 	return true, nil
 }
 
-// exportTable calls fn for each record that the engine stores for bucket b, with the key that the
-// record has in etcd's file. If e.shouldPause asks for a pause, exportTable sets e.resumeKey and
-// returns nil. The next call continues at that key.
+// exportTable reads the records of bucket b from the engine, and passes them to fn in the form that
+// they have in the file. exportRecord does the conversion, and may leave a record out.
+//
+// If e.shouldPause asks for a pause, exportTable sets e.resumeKey and returns nil. The next call
+// continues at that key.
 func (e *exporter) exportTable(b bucket, fn func(key, value []byte) error) error {
 	// An engine key begins with the byte of its table, which the key in the file lacks.
 	prefixLen := 1
@@ -109,8 +112,8 @@ func (e *exporter) exportTable(b bucket, fn func(key, value []byte) error) error
 		lo, e.resumeKey = e.resumeKey, nil
 	}
 
-	// The sorter shortens keys that are too long for bbolt. It holds such records back to restore
-	// their order, and passes all records on to fn.
+	// Keys that are too long for bbolt are shortened, which can change their order. So the sorter
+	// holds records with long keys back, and sorts them before it passes them to fn.
 	sorter := fileSorter{fn: fn}
 	var stopErr error // the error of ctx or fn that has ended the scan
 	const reverse = false

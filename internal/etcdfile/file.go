@@ -46,7 +46,8 @@ import (
 var (
 	// ErrDamaged says that a file is not a valid database of etcd. The wrapping error says where.
 	ErrDamaged = errors.New("the file is damaged, use another copy or snapshot")
-	// ErrLocked says that another process has the file open for writing.
+	// ErrLocked says that another process holds bbolt's lock on the file. A writer blocks Open, and
+	// a reader or a writer blocks Defragment.
 	ErrLocked = errors.New("the file is in use by another process, which may be an etcd member; stop it first")
 	// ErrVersion says that the file is from a version of etcd that cannot be read.
 	ErrVersion = errors.New("the file is from a version of etcd that cannot be read")
@@ -68,17 +69,21 @@ var (
 // A File is read only. While it is open, a process that respects bbolt's locks does not write to
 // it.
 type File struct {
-	path   string
-	f      *os.File
-	db     *bbolt.DB // nil for a packed file
-	length int64     // the length of the file in bytes, with the trailer
+	path string
+	f    *os.File
+	db   *bbolt.DB // nil for a packed file
+
+	// length is the length of the whole file in bytes, before Open waited for bbolt's lock. It is
+	// used only to read packed files, which are not locked.
+	length int64
 
 	// size is the length without the trailer. For a packed file it is the size of all records.
 	size int64
 
 	trailer int64 // the length of the trailer, 0 if there is none
 
-	// used is the number of bytes in pages that bbolt has in use. verifyPages sets it.
+	// used is the number of bytes in pages that bbolt has in use. For a packed file it equals size.
+	// verifyPages sets it.
 	used int64
 }
 
@@ -125,7 +130,8 @@ func Open(ctx context.Context, path string) (_ *File, err error) {
 		return nil, err
 	}
 
-	// The file may have grown before bbolt had locked it. So its size is read again.
+	// A writer may have extended the file while openDB waited for the lock. So file.size comes from
+	// a new Stat, and not from file.length.
 	if info, err = f.Stat(); err != nil {
 		return nil, errors.Join(err, file.db.Close())
 	}

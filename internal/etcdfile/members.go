@@ -154,8 +154,8 @@ var ErrV2Keys = errors.New("clients have stored data with etcd's API v2, which D
 // snapshot is a v2 store, see EncodeMembers. The error is ErrV2Keys if the store also has data of
 // clients. A nil snapshot stands for the beginning of the raft log, and gives an empty table.
 //
-// The caller can apply later membership changes of the log to the table. The table has etcd 3.5's
-// limit of learners, so that it rejects the same additions of learners as that version did.
+// The table is meant for replaying the later membership changes in a log of etcd 3.5. So it always
+// has that version's limit of learners, and rejects the same additions of learners as etcd 3.5 did.
 func DecodeMembers(snapshot *raftpb.Snapshot) (*membership.Table, error) {
 	s, err := decodeV2Store(snapshot)
 	if err != nil {

@@ -10,7 +10,8 @@ import (
 )
 
 // A bbolt file consists of pages. A large page spans several. Numbers are in the machine's byte
-// order.
+// order. The offset of a key counts from the beginning of the element that states it. In a leaf,
+// the value follows its key.
 //
 //	page    | id 8 B | flags 2 B | count 2 B | overflow 4 B | ... |
 //	meta    | page | magic 4 B | version 4 B | page size 4 B | flags 4 B | root 16 B | freelist 8 B |
@@ -59,7 +60,7 @@ type pageChecker struct {
 	r        io.ReaderAt
 	size     int64 // the size of the file, in bytes
 	pageSize int64
-	end      uint64   // the ID of the first page after those in use
+	end      uint64   // the number of pages in the database, including free ones; all IDs are lower
 	seen     []uint64 // a bitmap with one bit for each page that was read, or that an earlier page spans
 	buf      []byte   // reused by readPage
 }
@@ -71,8 +72,8 @@ func (p *pageChecker) pageError(id uint64, format string, args ...any) error {
 }
 
 // readLayout reads the meta pages. It returns the IDs of the root page and of the page with the
-// list of free pages, and the number of bytes in use. If the file is shorter than that, the error
-// is ErrDamaged.
+// list of free pages. used is the size of the database in bytes, including its free pages. If the
+// file is shorter than that, the error is ErrDamaged.
 func (p *pageChecker) readLayout() (root, freelist uint64, used int64, err error) {
 	if root, freelist, err = p.readMeta(); err != nil {
 		return 0, 0, 0, err
@@ -85,9 +86,10 @@ func (p *pageChecker) readLayout() (root, freelist uint64, used int64, err error
 }
 
 // checkPages checks the list of free pages, and all pages that can be reached from the root page.
+// The caller must call it before bbolt reads the file, because damaged pages can crash bbolt.
+//
 // size is the size of the file. The result is the size of the database as the meta page states it,
-// including free pages; the file may be larger. The caller must call checkPages before bbolt reads
-// the file, because damaged pages can crash bbolt.
+// including free pages; the file may be larger. After an error, the caller must ignore the result.
 func checkPages(r io.ReaderAt, size int64, pageSize int) (int64, error) {
 	p := &pageChecker{r: r, size: size, pageSize: int64(pageSize)}
 	root, freelist, used, err := p.readLayout()
@@ -140,7 +142,8 @@ func (p *pageChecker) readMeta() (root, freelist uint64, err error) {
 	case !found:
 		return 0, 0, fmt.Errorf("%w: neither of its two first pages is whole", ErrDamaged)
 	case p.end < metaPages+1 || p.end > uint64(maxFileBytes/p.pageSize):
-		// A file has at least the two meta pages and a root page.
+		// A file has at least the two meta pages and a root page. The upper limit keeps the offsets
+		// of pages from overflowing.
 		return 0, 0, fmt.Errorf("%w: it claims to have %d pages", ErrDamaged, p.end)
 	}
 	return root, freelist, nil
@@ -188,9 +191,10 @@ func (p *pageChecker) markSeen(id uint64) bool {
 
 // readPage reads the page that a reference leads to, together with the following pages that it
 // spans. It returns an error if the header is wrong, or if an earlier reference led to one of these
-// pages. The bytes are valid until the next call.
+// pages. The bytes are valid until the next call, and must be ignored after an error.
 func (p *pageChecker) readPage(id uint64) ([]byte, error) {
-	// Nothing may refer to the meta pages, with which the file begins.
+	// A reference must lead past the meta pages, with which the file begins, and not past the end
+	// of the database.
 	if id < metaPages || id >= p.end {
 		return nil, fmt.Errorf("%w: page %d is referred to, of %d pages", ErrDamaged, id, p.end)
 	}
@@ -222,9 +226,9 @@ func (p *pageChecker) readPage(id uint64) ([]byte, error) {
 	return p.buf, err
 }
 
-// checkFreelist checks the page with the list of free pages. Pages 0 and 1, the meta pages, cannot
-// be free. checkFreelist does not check that the free pages are unreferenced; bbolt's own check
-// does.
+// checkFreelist checks the page with the list of free pages. Each listed page must lie after the
+// meta pages and within the database. checkFreelist does not check that the free pages are
+// unreferenced; bbolt's own check does.
 //
 // After the page header, the list has the ID of each free page in 8 bytes.
 func (p *pageChecker) checkFreelist(id uint64) error {
@@ -351,10 +355,10 @@ func (p *pageChecker) checkLeaf(id uint64, b []byte, inRootBucket bool, lastKey 
 		flags, keyOffset := order.Uint32(b[at:]), order.Uint32(b[at+4:])
 		keyLen, valueLen := order.Uint32(b[at+8:]), order.Uint32(b[at+12:])
 		key, ok := elementBytes(b, at, keyOffset, keyLen)
-		if !ok || keyLen == 0 {
+		if !ok || keyLen == 0 { // bbolt stores no empty keys, so a length of 0 is damage too
 			return nil, p.pageError(id, "the key of record %d lies outside of it", i)
 		}
-		value, ok := elementBytes(b, at, keyOffset+keyLen, valueLen)
+		value, ok := elementBytes(b, at, keyOffset+keyLen, valueLen) // the value follows the key
 		if !ok {
 			return nil, p.pageError(id, "the value of record %d, key %q, lies outside of it", i, key)
 		}

@@ -116,8 +116,8 @@ func WriteAtomic(fsys System, path string, write func(io.Writer) error, ready fu
 		return err
 	}
 
-	// The content must be durable before it replaces the old file. The new name is durable only
-	// after the directory is synced.
+	// The content must be durable before it replaces the old file. Sync also runs after a failed
+	// write, which is harmless: after any error, Close discards a file that still has no name.
 	err = errors.Join(write(f), f.Sync())
 	if err == nil && ready != nil {
 		err = ready()
@@ -128,6 +128,8 @@ func WriteAtomic(fsys System, path string, write func(io.Writer) error, ready fu
 	if err = errors.Join(err, f.Close()); err != nil {
 		return err
 	}
+
+	// The new name is durable only after the directory is synced.
 	return fsys.SyncDir(parentDir(path))
 }
 
@@ -145,7 +147,7 @@ func WriteWithModTime(fsys System, path string, content []byte, modified time.Ti
 
 // writeNamed is WriteAtomic for file systems without unnamed files. It writes the content to the
 // file tmp, and then renames this file to path. ready is called just before the rename, and may be
-// nil. If it returns an error, the old file at path remains.
+// nil. If ready returns an error, the old file at path remains.
 func writeNamed(fsys System, tmp, path string, write func(io.Writer) error, ready func() error) (err error) {
 	f, err := fsys.OpenFile(tmp, os.O_WRONLY|os.O_CREATE|os.O_TRUNC, FileMode)
 	if err != nil {
@@ -157,7 +159,8 @@ func writeNamed(fsys System, tmp, path string, write func(io.Writer) error, read
 		}
 	}()
 
-	// The content must be durable before the rename replaces the old file.
+	// The content must be durable before the rename replaces the old file. After a failed write,
+	// the file must still be closed, and the needless Sync does no harm.
 	err = write(f)
 	if err = errors.Join(err, f.Sync(), f.Close()); err != nil {
 		return err

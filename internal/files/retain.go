@@ -252,7 +252,8 @@ func (r *Retainer) hasRoom(bytes int64) bool {
 
 // RemoveLater truncates a file of the operating system's file system at once, to free its space. It
 // removes the empty file after RetainFor, so that a program that copies the directory still finds
-// the name.
+// the name. The empty file stays if the process ends before then, or if the removal fails. So the
+// caller must remove leftover files at its next start.
 func RemoveLater(path string) error {
 	if err := os.Truncate(path, 0); err != nil {
 		return err
@@ -267,7 +268,7 @@ func RemoveLater(path string) error {
 		// the modification time is compared too.
 		current, err := os.Stat(path)
 		if err == nil && os.SameFile(current, emptied) && current.ModTime().Equal(emptied.ModTime()) {
-			_ = os.Remove(path) // if this fails, the next start removes the file
+			_ = os.Remove(path) // a leftover file is empty, so it does no harm
 		}
 	})
 	return nil

@@ -29,7 +29,8 @@ import (
 //go:embed fields.txt
 var fieldTable string
 
-// field describes a field of a message.
+// field describes a field of a message. kind is its type in fieldTable without the prefixes [], {}
+// and ?, which set isList, isMap and omitsZero. It is not the kind of a Kubernetes object.
 type field struct {
 	name, kind               string
 	isList, isMap, omitsZero bool
@@ -111,7 +112,8 @@ func Decode(value []byte) ([]byte, error) {
 }
 
 // decodeMessage adds the fields of a protobuf message to a JSON object. fields describes the
-// message's type. depth is the number of messages that enclose it.
+// message's type. depth is the number of messages that enclose it. The error is errDamaged if a
+// record is malformed, or is nested deeper than maxDepth, which no valid object is.
 func (s *schema) decodeMessage(
 	object map[string]any, fields map[protowire.Number]field, message []byte, depth int,
 ) error {
@@ -157,7 +159,8 @@ func (s *schema) decodeField(object map[string]any, f field, r record, depth int
 		return nil
 	}
 
-	// Omit empty fields as the API server does. value is nil for a zero time and for empty JSON.
+	// Omit the fields that the API server omits. A zero time and empty JSON, which decode to nil,
+	// are always omitted. Other zero values are omitted only if fieldTable marks the field so.
 	isZero := r.integer == 0 && len(r.bytes) == 0
 	if isOmitted := value == nil || (f.omitsZero && isZero); !isOmitted {
 		object[f.name] = value
@@ -183,11 +186,14 @@ func (s *schema) decodeMapEntry(object map[string]any, f field, entry []byte, de
 	return nil
 }
 
-// decodeValue converts a record to a value that encoding/json can encode. kind is the type of the
-// record's field in fieldTable, or "unknown" for a field that the table lacks. Some types, such as
-// times, are messages in protobuf but no objects in JSON. The table has special kinds for them.
-func (s *schema) decodeValue(kind string, r record, depth int) (any, error) {
-	switch kind {
+// decodeValue converts a record to a value that encoding/json can encode. After an error the value
+// is incomplete, and the caller must discard it.
+//
+// fieldType is the type of the record's field in fieldTable, or "unknown" for a field that the
+// table lacks. Some values, such as times, are messages in protobuf but not objects in JSON. The
+// table has special types for them.
+func (s *schema) decodeValue(fieldType string, r record, depth int) (any, error) {
+	switch fieldType {
 	case "string":
 		return string(r.bytes), nil
 	case "bytes":
@@ -222,9 +228,9 @@ func (s *schema) decodeValue(kind string, r record, depth int) (any, error) {
 		return list, nil
 	}
 
-	// Any other kind is the name of a message.
+	// Any other type is the name of a message.
 	object := map[string]any{}
-	return object, s.decodeMessage(object, s.messages[kind], r.bytes, depth+1)
+	return object, s.decodeMessage(object, s.messages[fieldType], r.bytes, depth+1)
 }
 
 // guessValue returns the value of a field without a known type: a number, a text, or bytes.

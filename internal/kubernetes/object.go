@@ -78,13 +78,13 @@ func openEnvelope(value []byte) (o *Object, message []byte) {
 // record is one field in the encoding of a message.
 type record struct {
 	number  protowire.Number
-	isBytes bool
-	bytes   []byte
-	integer uint64
+	isBytes bool   // the field is length-delimited
+	bytes   []byte // the value if isBytes is set; it shares the memory of the message
+	integer uint64 // the value of a varint or fixed64 field, 0 for other wire types
 }
 
 // cutRecord decodes the first field of a protobuf message, and returns it and the rest of the
-// message. ok is false if the message is empty or that field is damaged.
+// message. ok is false if the message is empty or that field is damaged, and r then has no meaning.
 func cutRecord(message []byte) (r record, rest []byte, ok bool) {
 	number, kind, n := protowire.ConsumeTag(message)
 	if n < 0 {

@@ -117,7 +117,8 @@ type Watch struct {
 }
 
 // Open opens a watch of the events from a revision on, and returns when the server has created it.
-// If the server refuses the token or does not answer in time, the error is ErrReread. The caller
+// The error is ErrReread if the server refuses the token, does not answer in time or reports the
+// revision as compacted, or if another watch on the same stream fails to open meanwhile. The caller
 // then reads its keys again, which also shows whether it still has access.
 //
 // The returned watch lasts at most rereadInterval. After that, Watch.Check returns ErrReread too.
@@ -162,10 +163,11 @@ func (w *Watches) Open(ctx context.Context, key string, revision int64, opts ...
 // handleOpenError returns the error for Open's caller after a watch was not created. err is the
 // reason, as Watch.Check reports it.
 //
-// Two errors suggest that watchStream is stuck: a refused token, and ErrReread. ErrReread usually
-// means that Open has timed out, or that another watch on the stream has failed. For these two,
-// handleOpenError abandons the stream and returns ErrReread, with a pause after a refused token.
-// It returns other errors unchanged.
+// If the token was refused or err is ErrReread, watchStream may be stuck. handleOpenError then
+// abandons the stream and returns ErrReread. It returns other errors unchanged.
+//
+// A compacted revision also abandons the stream, although the stream works: Watch.Check reports it
+// with the same ErrReread as a timeout.
 func (w *Watches) handleOpenError(ctx context.Context, watchStream *stream, err error) error {
 	refused := tokenRefused(err)
 	if !refused && !errors.Is(err, ErrReread) {
@@ -194,8 +196,11 @@ func (w *Watches) nextStream() *stream {
 }
 
 // Check returns the reason why the watch has ended, or nil if it continues. response and ok are the
-// results of a receive from Responses. The error is ErrReread if the watch has lasted long enough
-// or its revision was compacted.
+// results of a receive from Responses. The error is ErrReread in these cases:
+//   - The server has not created the watch in time.
+//   - Another watch on the same stream has failed to open while this one was being opened.
+//   - The open watch has reached its time limit, which is at most rereadInterval.
+//   - The watch's revision was compacted.
 func (w *Watch) Check(response clientv3.WatchResponse, ok bool) error {
 	switch err := response.Err(); {
 	case errors.Is(context.Cause(w.ctx), ErrReread), errors.Is(err, rpctypes.ErrCompacted):

@@ -205,7 +205,7 @@ func (a *Applier) applyBatch(b consensus.Batch) error {
 // applyTurn applies as many of the entries as fit in one turn, and returns their number. entries is
 // the part of the batch that earlier turns have not applied. Once the new state is readable,
 // applyTurn informs the parts of the member that depend on it. It then answers the applied
-// requests.
+// requests. After an error the member must stop, and the number is of no use.
 func (a *Applier) applyTurn(b consensus.Batch, entries []state.Entry) (int, error) {
 	start := time.Now()
 	turn, err := a.State.Apply(entries)

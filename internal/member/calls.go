@@ -34,9 +34,9 @@ type call struct {
 	// deadline is the client's deadline for a call that no goroutine waits for; zero for none.
 	deadline time.Time
 
-	// ctx is the context of the waiting goroutine, or nil if none waits. Its consensus.LostSignal
-	// is looked up only for a lost call, because looking up a missing value allocates in the
-	// transport.
+	// ctx is the context of the waiting goroutine. It is nil only in a call of TryPropose, for
+	// which no goroutine waits. Its consensus.LostSignal is looked up only for a lost call, because
+	// looking up a missing value allocates in the transport.
 	ctx context.Context
 
 	// proposer is called once, with the result or with an error.
@@ -146,8 +146,8 @@ const answerBatch = 128
 func (p *pendingCalls) answerApplied(outcomes []state.Outcome) {
 	p.mu.Lock()
 	for i := range outcomes {
-		// An equal ID is not enough, because another member may have used it too. The outcome
-		// belongs to the call only if fillRequests has given the call's request to the entry.
+		// Another member may have used the same ID. So the applier must have received the call's
+		// own entry, and the outcome must have the request that fillRequests gave to that entry.
 		id := outcomes[i].ID
 		if c := p.mu.calls[id]; c != nil && c.inApplier && c.request == outcomes[i].Request {
 			delete(p.mu.calls, id)

@@ -35,8 +35,8 @@ const (
 	pausePerWork = 4
 )
 
-// pauseAfter returns the pause after a step. looked is the number of revisions that the step has
-// examined, and took is its duration.
+// pauseAfter returns the pause after a step. looked is the number of revisions and keys that the
+// step has examined, and took is its duration.
 func (p CompactionPace) pauseAfter(looked int, took time.Duration) time.Duration {
 	part := time.Duration(float64(p.Pause) * float64(looked) / float64(p.Batch))
 	return max(part, pausePerWork*took)
@@ -166,9 +166,10 @@ func (r *remover) stepPause() time.Duration {
 }
 
 // step removes the next batch of compacted revisions, and sets the pause before the following step.
-// It examines up to pace.Batch revisions. It stops early after maxStepTime, or if a reader still
-// needs the revisions. Once nothing is left to remove and the checksum is known, one last step
-// records the compaction as complete and starts the next one.
+// A batch is pace.Batch units of work: each examined key and each removed revision counts as 1.
+// step stops early after maxStepTime, or if a reader still needs the revisions. Once nothing is
+// left to remove and the checksum is known, one last step records the compaction as complete and
+// starts the next one.
 func (r *remover) step() error {
 	if !r.stepDue() {
 		return nil // the compaction was abandoned after this step was planned
@@ -188,16 +189,16 @@ func (r *remover) step() error {
 	// Divide the batch into slices of sliceRevisions. The clock is checked only after a slice, so
 	// even a slow step makes progress.
 	var (
-		examined, removed int                 // the revisions of this step
-		result            state.RemovalResult // of the latest slice
+		work, removed int                 // units of work (each slice counts in full); revisions
+		result        state.RemovalResult // of the latest slice
 	)
-	for examined < r.pace.Batch {
-		revisions := min(sliceRevisions, r.pace.Batch-examined)
+	for work < r.pace.Batch {
+		limit := min(sliceRevisions, r.pace.Batch-work)
 		var err error
-		if result, err = r.state.RemoveCompacted(revisions, isLastStep); err != nil {
+		if result, err = r.state.RemoveCompacted(limit, isLastStep); err != nil {
 			return err
 		}
-		examined += revisions
+		work += limit
 		removed += result.Removed
 		if result.Empty || result.Blocked || time.Since(start) >= maxStepTime {
 			break
@@ -208,7 +209,7 @@ func (r *remover) step() error {
 	if result.Blocked { // a reader still uses the revisions, so try again after a whole pause
 		r.nextPause = r.pace.Pause
 	} else {
-		r.nextPause = r.pace.pauseAfter(examined, took)
+		r.nextPause = r.pace.pauseAfter(work, took)
 		r.metrics.observeStep(removed, took)
 	}
 

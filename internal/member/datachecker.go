@@ -352,9 +352,12 @@ func (c *DataChecker) uncheckedHashes() []mvcc.Hash {
 }
 
 // compareCompaction compares the checksums that the members have stored at one compaction. own is
-// this member's checksum. If they differ in the same way as in the previous check,
-// compareCompaction raises the CORRUPT alarm. stop says that older compactions need not be
-// compared: either all members have answered and agree, or the mismatch is confirmed.
+// this member's checksum. A mismatch is confirmed if the last comparison of this compaction found
+// the same members with the same checksums. compareCompaction then raises the CORRUPT alarm.
+//
+// stop says that older compactions need not be compared: either all members have a comparable
+// checksum and agree, or a mismatch is confirmed. The only error is a failure to raise the alarm,
+// and stop is true then too.
 func (c *DataChecker) compareCompaction(ctx context.Context, own mvcc.Hash) (stop bool, err error) {
 	fields := []zap.Field{
 		zap.String("leader-id", hexID(c.MemberID)), zap.Int64("leader-revision", own.Revision),
@@ -363,8 +366,8 @@ func (c *DataChecker) compareCompaction(ctx context.Context, own mvcc.Hash) (sto
 
 	peers := c.FetchPeerHashes(ctx, own.Revision)
 
-	// Group the members by checksum. They mismatch only if there is more than one group. A checksum
-	// that begins at another compaction covers other revisions, and cannot be compared.
+	// Group the members by checksum. More than one group is a mismatch. Skip a peer that has not
+	// answered, or whose checksum begins at another compaction and so covers other revisions.
 	idsBySum := map[uint32][]uint64{own.Sum: {c.MemberID}}
 	checked := 0
 	for _, p := range peers {
@@ -377,7 +380,7 @@ func (c *DataChecker) compareCompaction(ctx context.Context, own mvcc.Hash) (sto
 		idsBySum[p.Sum] = sortIDs(append(idsBySum[p.Sum], p.ID))
 	}
 
-	// All members that answered agree.
+	// All members that were not skipped agree.
 	if len(idsBySum) == 1 {
 		delete(c.mismatches, own.Revision)
 		if checked < len(peers) {

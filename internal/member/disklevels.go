@@ -121,26 +121,28 @@ func (l *DiskLevels) Of(id uint64, now time.Time) DiskLevel {
 
 // DiskDecision says how a member reacts to the disk levels of its cluster.
 type DiskDecision struct {
-	// RefuseData says that writes that add data are refused, because too few voters have room for
-	// them.
+	// RefuseData says that writes that add data are refused, because no majority of the voters is
+	// at DiskAmple, or because RefuseAll is set.
 	RefuseData bool
 
-	// RefuseAll says that all writes are refused, because full disks leave no majority that could
-	// take them.
+	// RefuseAll says that all writes are refused: a voter's disk is full, and the connected voters
+	// whose disks are not full form no majority. The only voter of a cluster never sets it.
 	RefuseAll bool
 
 	// AwaitMembers says that such a majority will exist when disconnected members reconnect. It
 	// implies RefuseAll.
 	AwaitMembers bool
 
-	// Halt says that this member takes no more data, because its disk is full.
+	// Halt says that this member takes no more data, because its disk is full. The only voter of a
+	// cluster never halts.
 	Halt bool
 
-	// MayLead says that this member may lead. With a full disk it may lead only if the other
-	// members form no majority, so that the cluster can still serve reads.
+	// MayLead says that this member may lead. With a full disk it may lead only if the
+	// connected voters whose disks are not full form no majority.
 	MayLead bool
 
-	// Successors are the connected voters that should lead in place of this member.
+	// Successors are the connected voters that should lead in place of this member, because their
+	// disk level is lower. It is empty if Halt and MayLead are both set.
 	Successors []uint64
 
 	// FullVoters are the other voters that are connected and whose disks are full.

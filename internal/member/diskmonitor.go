@@ -116,7 +116,9 @@ func (m *DiskMonitor) Run(ctx context.Context) error {
 // If the free space cannot be read, the disk counts as having room, unless this member still waits
 // for room for a snapshot that it has refused.
 func (m *DiskMonitor) update(now time.Time) {
-	space, err := m.cfg.ReadSpace() // after an error space is zero, which Measure takes for DiskAmple
+	// After an error, space is zero and is used all the same. Measure takes it for DiskAmple,
+	// because the reserve is zero too. A refused snapshot does not fit into it.
+	space, err := m.cfg.ReadSpace()
 	spaceKnown := err == nil
 	if spaceKnown {
 		m.free.Store(space.Free)
@@ -339,7 +341,7 @@ const (
 // needs as far as it is known.
 //
 // After a refusal, this member counts as full until totalBytes fit, but at most for
-// snapshotPatience. Meanwhile the leader sends no other snapshot.
+// snapshotPatience. Meanwhile a leader of this version sends it no other snapshot.
 func (m *DiskMonitor) AdmitSnapshot(partBytes, totalBytes int64) error {
 	space, err := m.cfg.ReadSpace()
 	if err != nil || space.FitsData(partBytes) {
@@ -347,7 +349,8 @@ func (m *DiskMonitor) AdmitSnapshot(partBytes, totalBytes int64) error {
 	}
 	free, reserve := spaceOfRefusingVolume(space)
 
-	// Record the refusal. The next update then sets this member's level to DiskFull.
+	// Record the refusal. The next update then sets this member's level to DiskFull. If an earlier
+	// refusal is still in force, the larger size counts, and snapshotPatience begins anew.
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	firstRefusal := m.mu.snapshotUntil.IsZero()

@@ -36,7 +36,7 @@ type Flusher struct {
 	// reads it.
 	appliedBytes atomic.Int64
 
-	// checkpointIndex is the index of the newest checkpoint. It only grows, and only Flush uses it.
+	// checkpointIndex is the index of the last call of cutLog. It only grows. Only Flush uses it.
 	checkpointIndex uint64
 }
 
@@ -161,8 +161,9 @@ func (f *Flusher) awaitRoom(ctx context.Context) bool {
 	return true
 }
 
-// Flush makes the engine durable. It then has the raft log cut below the last entry that is durable
-// in the engine. While Run runs, no other goroutine may call Flush.
+// Flush makes the engine durable, and then asks for a checkpoint: the raft log is cut at the last
+// entry that is durable in the engine. The log message calls a checkpoint a snapshot, as etcd does.
+// While Run runs, no other goroutine may call Flush.
 func (f *Flusher) Flush() error {
 	start := time.Now()
 	if err := f.eng.Flush(); err != nil {
@@ -286,8 +287,9 @@ type KeyIndexWriter struct {
 	savedRevision int64
 	savedPath     string
 
-	// lastTry is the last attempt to write the file, or the start of the member. Failed attempts
-	// count too, so that they are not repeated at each check.
+	// lastTry is the last attempt to write the file. Failed attempts count too, so that they are
+	// not repeated at each check. A call of Write during a compaction does not count. Before the
+	// first attempt, lastTry has only a time: the start of the member.
 	lastTry indexAttempt
 }
 
@@ -351,11 +353,11 @@ func (k *KeyIndexWriter) isDue(now time.Time) bool {
 		return false // no file can be written while a compaction is under way
 	}
 
-	// added is the size of the revisions since the last attempt to write the file. If a snapshot
-	// has replaced the store since then, the file has a new path and AddedBytes has restarted, so
-	// there is nothing to subtract.
+	// added is the size of the revisions since the last attempt to write the file. Each engine has
+	// its own path and counts its own AddedBytes. So all of AddedBytes is new if this engine has
+	// had no attempt yet, as after a start or a snapshot.
 	added := v.KV.AddedBytes()
-	if isSameStore := k.lastTry.path == k.path(); isSameStore {
+	if isSameEngine := k.lastTry.path == k.path(); isSameEngine {
 		added -= k.lastTry.addedBytes
 	}
 
@@ -403,9 +405,10 @@ func (k *KeyIndexWriter) Write() {
 
 	revision, size, err := k.writeTo(path, v)
 	if errors.Is(err, mvcc.ErrCompacting) {
-		return // the next call tries again
+		return // lastTry stays as it is, so a file that was due is written after the compaction
 	}
 
+	// Record a failed attempt too, so that it is not repeated at the next check of isDue.
 	k.lastTry = indexAttempt{time: start, path: path, addedBytes: v.KV.AddedBytes()}
 	switch {
 	case err != nil:

@@ -395,9 +395,10 @@ func (f *Forwarder) Forward(
 		// read must not return older data. So record the other member's applied index: such reads
 		// are then forwarded until this member has reached it (see MissingIndex).
 		//
-		// Serializable reads and lookups of a token's user are exempt; only these calls have a
-		// MinIndex. If the reads raised the recorded index, this member might never reach it while
-		// writes continue. The lookups show the client no data.
+		// Besides naming an entry to wait for, a MinIndex above 0 marks the two kinds of calls that
+		// do not raise the recorded index:
+		//   - Serializable reads. Otherwise this member might never catch up while writes continue.
+		//   - Lookups of a token's user, which show the client no data.
 		isExempt := call.MinIndex != 0
 		if err == nil && !isExempt {
 			f.raiseShown(res.Applied)

@@ -269,6 +269,8 @@ func checkpointRequest(due []lease.Checkpoint) *pb.LeaseCheckpointRequest {
 // CheckpointAll returns when the checkpoints are applied, or after two election timeouts. Clients
 // may renew leases meanwhile, which clears their checkpoints.
 func (l *Lessor) CheckpointAll() {
+	// Run updates IsPrimary only some time after a change of the leader. So a new leader may have
+	// no expiry times yet, and a former leader (term is 0) may still have them.
 	term := l.Role.LeadingTerm()
 	if !l.IsPrimary() || term == 0 {
 		return

@@ -110,8 +110,9 @@ func (pr *Proposer) CommitAsRoot(ctx context.Context, r *pb.TxnRequest) error {
 }
 
 // proposeInTerm proposes a request and returns the result of applying it. If term is not 0, the
-// entry is only accepted while this member leads in that term. The errors are those of Propose, but
-// proposeInTerm raises no alarm if the quota is exceeded.
+// entry is only accepted while this member leads in that term. The errors are those of Propose, and
+// consensus.ErrLeaderChanged if that term is over. Unlike Propose, proposeInTerm raises no alarm if
+// the quota is exceeded.
 func (pr *Proposer) proposeInTerm(
 	ctx context.Context, req *pb.InternalRaftRequest, term uint64,
 ) (request.Result, error) {
@@ -134,8 +135,10 @@ func (pr *Proposer) proposeInTerm(
 // the work of the member itself.
 //
 // The request is based on the expiry times of leases, which only the leader keeps. So the proposal
-// is dropped if the term ends before it is in the log. dropped, if not nil, is called if the entry
-// never gets into the log.
+// is dropped if the term ends before it is in the log.
+//
+// dropped, if not nil, is called if the entry certainly never got into the log. It must not block.
+// It is not called for an entry that is in the log, and is then lost in a change of the leader.
 func (pr *Proposer) ProposeAsLeader(req *pb.InternalRaftRequest, term uint64, dropped func()) {
 	// The caller passes term 0 if this member no longer leads. Drop the proposal here, because
 	// consensus would forward a proposal with term 0 to any leader.
@@ -231,6 +234,7 @@ func (pr *Proposer) proposeEntry(
 
 	select {
 	case a := <-ended:
+		// A call that has failed without a result gets stages too. Its Index is 0.
 		*request.StagesOf(ctx) = pr.WriteStages(a.result.Index, c.begun)
 		return a.result, a.err
 	case <-ctx.Done():
@@ -427,7 +431,7 @@ func (pr *Proposer) WriteStages(index uint64, begun time.Time) (s request.Stages
 	}
 	s.Queue = stageEndingAt(&times.Accepted)
 	s.Fsync = stageEndingAt(&times.Durable)
-	s.Raft = stageEndingAt(&pr.applyStarted)
+	s.Raft = stageEndingAt(&pr.applyStarted) // the commit is taken to be when applying starts
 	s.Apply = stageEndingAt(&pr.applyFinished)
 	return s
 }

@@ -25,7 +25,8 @@ type Quota struct {
 	// propose proposes to activate the alarm and returns when that is applied.
 	propose func(context.Context, *pb.InternalRaftRequest) error
 
-	// wake wakes Run when a write has exceeded the quota. It has capacity 1.
+	// wake makes Run raise the alarm. It is signalled when a write has exceeded the quota, and when
+	// raiseAlarm has abandoned a proposal because its context ended. It has capacity 1.
 	wake chan struct{}
 
 	mu struct {
@@ -74,9 +75,9 @@ const ampleQuota = 256 << 20
 // A write that adds data also gets state.ErrNoSpace if it exceeds the quota, or if no majority of
 // the members has room for it. If the quota is the reason, Admit first raises this member's alarm.
 //
-// If ctx must not block, a write that adds data gets request.ErrWouldBlock instead of these two
-// refusals. So does a write that would leave less than ampleQuota bytes of the quota. The caller
-// must then call Admit again with a context that may block.
+// If ctx must not block, Admit accepts a write that adds data only if the disks have room and more
+// than ampleQuota bytes of the quota would remain. Otherwise it returns request.ErrWouldBlock, and
+// the caller must call Admit again with a context that may block.
 func (q *Quota) Admit(ctx context.Context, req *pb.InternalRaftRequest) error {
 	switch {
 	case q.Disks.RefusesUntilReconnect():
@@ -90,8 +91,10 @@ func (q *Quota) Admit(ctx context.Context, req *pb.InternalRaftRequest) error {
 		return nil // the request adds no data
 	}
 
-	// A write that exceeds the quota has to wait for the alarm, which this path cannot do. The
-	// margin ampleQuota covers the other writes in flight, which QuotaBytes does not count yet.
+	// The non-blocking path only accepts writes. It leaves a possible refusal to a second call,
+	// which may have to wait for the quota's alarm. That call also handles disks without room,
+	// because it checks the quota first. The margin ampleQuota covers the other writes in flight,
+	// which QuotaBytes does not count yet.
 	if !request.MayBlock(ctx) {
 		if q.Disks.RefusesData() || state.ExceedsQuota(q.State.QuotaBytes(), cost+ampleQuota, q.Limit()) {
 			return request.ErrWouldBlock
@@ -114,8 +117,9 @@ func (q *Quota) reportExceeded() {
 	Wake(q.wake)
 }
 
-// Run raises the alarm after reportExceeded. The proposer of the write cannot
-// be relied on to do so: it may have timed out or be another member.
+// Run raises the alarm after reportExceeded. The proposer of the write cannot be relied on to do
+// so: it may have timed out or be another member. Run also retries a proposal that raiseAlarm has
+// abandoned.
 func (q *Quota) Run(ctx context.Context) error {
 	for {
 		select {

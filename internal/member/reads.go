@@ -48,13 +48,14 @@ func (r *Reader) Stop() { r.queue.stop() }
 // consensus.ErrStopped or the context's. If the read has to wait and the context must not block,
 // the error is request.ErrWouldBlock.
 func (r *Reader) Read(ctx context.Context, linearizable bool) (*state.View, error) {
-	// The only member of a cluster has applied all acknowledged writes, and needs no read-index
-	// round.
+	// A linearizable read needs a read-index round, unless SoleMember is set. Then this member is
+	// the only one, leads, and has applied all acknowledged writes.
 	if linearizable && !r.cfg.Consensus.Status().SoleMember {
 		if !request.MayBlock(ctx) {
 			return nil, request.ErrWouldBlock
 		}
 
+		// Record how long the read has waited for the round and the applier, even if it has failed.
 		begun := time.Now()
 		err := r.ReadIndex(ctx)
 		request.StagesOf(ctx).Raft = time.Since(begun)
@@ -270,8 +271,9 @@ func (r *readQueue) admit(done request.WaitingRead) *queuedRead {
 	return read
 }
 
-// setIndex records the result of a read's read-index round, and passes the read to run. The result
-// is an error, or the index that must be applied before the read is answered.
+// setIndex records the result of a read's read-index round: err if the round has failed, otherwise
+// the index that must be applied before the read is answered. It then passes the read to run. If
+// the queue has stopped, run takes no more reads, so setIndex ends the read with ErrStopped.
 func (r *readQueue) setIndex(read *queuedRead, index uint64, err error) {
 	read.index, read.err = index, readIndexError(err)
 
@@ -385,8 +387,10 @@ func (r *readQueue) run(ctx context.Context) error {
 	}
 }
 
-// awaitIndex waits until a read's index is applied. It returns an error if the disk is full, the
-// read times out, or ctx ends. Before it waits, it sends the responses that are ready in answers.
+// awaitIndex waits until a read's index is applied. Before it waits, it sends the responses that
+// are ready in answers. It fails if a full disk keeps this member from taking entries, if the read
+// is older than requestTimeout, or if ctx ends. ctx is that of run, not the client's; endExpired
+// enforces the client's deadline.
 //
 // The wait does not delay the reads behind this one. They are in the order of their read-index
 // rounds, and a later round never has a lower index.

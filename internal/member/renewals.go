@@ -34,7 +34,8 @@ func (l *Lessor) Renew(ctx context.Context, ids []int64) (ttls []int64, err erro
 // A lease must not end because the applier lags, so most renewals do not wait for it. But if the
 // log has a grant or a revocation of a lease that is not applied yet, the result depends on that
 // entry. RenewLocally then waits briefly, and returns lease.RenewLater for the lease if that is not
-// enough.
+// enough. It also returns lease.RenewLater, without a wait, for a lease that has expired and is
+// being revoked, or whose checkpoint (its stored remaining time) must be cleared first.
 func (l *Lessor) RenewLocally(ctx context.Context, ids []int64) ([]int64, error) {
 	term := l.Role.LeadingTerm()
 	if term == 0 { // this member does not lead
@@ -71,8 +72,11 @@ func (l *Lessor) RenewLocally(ctx context.Context, ids []int64) ([]int64, error)
 }
 
 // renewInTerm renews leases as the leader of a term. The caller must have had a quorum confirm this
-// leadership. A result in ttls is lease.RenewLater if it depends on an entry that is not applied
-// yet. awaited is the index of the last such entry, or 0 if there is none.
+// leadership.
+//
+// ttls has the results of lease.Expiry.RenewAll, which can already be lease.RenewLater. A result
+// also becomes lease.RenewLater if a grant or a revocation that is not applied yet contradicts it.
+// awaited is the index of the last such entry, or 0 if there is none.
 func (l *Lessor) renewInTerm(ids []int64, term uint64) (ttls []int64, awaited uint64, err error) {
 	// A new leader sets primaryTerm after it has applied the entries of earlier terms. Check it
 	// first, so that the applied index below covers those entries.
@@ -90,14 +94,14 @@ func (l *Lessor) renewInTerm(ids []int64, term uint64) (ttls []int64, awaited ui
 		return nil, 0, lease.ErrNotPrimary
 	}
 
-	ttls, stale, err := l.Expiry.RenewAll(ids, time.Now())
+	ttls, clearing, err := l.Expiry.RenewAll(ids, time.Now())
 	if err != nil {
 		return nil, 0, err
 	}
 
-	// A renewal makes the checkpoint (the stored remaining time) of its lease stale, so propose to
-	// clear it. Consensus drops the proposal if the term ends first.
-	l.proposeCheckpoints(stale, term)
+	// A renewal outdates the checkpoint (the stored remaining time) of its lease, so propose the
+	// empty checkpoints that clear it. Consensus drops the proposal if the term ends first.
+	l.proposeCheckpoints(clearing, term)
 
 	// Change the results in ttls to lease.RenewLater where an unapplied entry contradicts them.
 	awaited = unapplied.Withhold(ids, ttls)

@@ -40,7 +40,8 @@ type Replacer struct {
 	// lostSince has the time at which this leader first saw each voter disconnected.
 	lostSince map[uint64]time.Time
 
-	// vacantSince is the time since which a lost voter has had no successor, or zero.
+	// vacantSince is when this leader began to wait for a joining machine to become the lost
+	// voter's successor. It is zero unless the next step of the replacement adds a learner.
 	vacantSince time.Time
 
 	// lost is the ID of the voter that is being replaced. successor is the ID of the learner that
@@ -49,7 +50,8 @@ type Replacer struct {
 	lost, successor uint64
 
 	// matches and previousMatches are the results of Operator.Matches at the last two checks.
-	// matches is nil while nothing is to be replaced, and after any membership change but a removal.
+	// matches is reset to nil while this member does not lead or has nothing to replace, and after
+	// it has made any membership change but a removal.
 	matches, previousMatches map[uint64]uint64
 
 	logged string // the last logged error of this replacement
@@ -66,14 +68,15 @@ func (r *Replacer) Run(ctx context.Context) error {
 			return
 		}
 
-		ctx, cancel := context.WithTimeout(ctx, r.RequestTimeout)
+		// Use the current time, because the time of the tick is old if the last check was slow.
+		checkCtx, cancel := context.WithTimeout(ctx, r.RequestTimeout)
 		defer cancel()
-		err := r.check(ctx, time.Now(), begun) // the tick may be old after a slow check
+		err := r.check(checkCtx, time.Now(), begun)
 
 		if err == nil || isUsualDuringReplacement(err) {
 			return
 		}
-		if ctx.Err() != nil { // the check was interrupted
+		if checkCtx.Err() != nil { // the check has timed out or Run is ending; neither is logged
 			return
 		}
 
@@ -119,10 +122,11 @@ func (r *Replacer) check(ctx context.Context, now time.Time, task membership.Rep
 	}
 
 	// The member that is being replaced counts as running if its match has risen since the previous
-	// check. So a decision needs the matches of two checks, and the first one only records them.
+	// check. So a decision needs the matches of two checks in a row. If r.matches was reset, this
+	// check only records them.
 	r.previousMatches, r.matches = r.matches, matches
-	isFirstCheck, hasLostLeadership := r.previousMatches == nil, matches == nil
-	if isFirstCheck || hasLostLeadership {
+	lacksPrevious, hasLostLeadership := r.previousMatches == nil, matches == nil
+	if lacksPrevious || hasLostLeadership {
 		return nil
 	}
 	return r.changeMembers(ctx, now, task, members)
@@ -139,8 +143,8 @@ func (r *Replacer) changeMembers(
 	for {
 		next, err := task.Next(members, func(id uint64) membership.Health { return r.health(members, id) })
 		if next.Kind != membership.AddLearnerNode {
-			// No learner can be added now. Reset the wait for a joining machine (below), so that it
-			// begins anew when one can.
+			// No learner can be added now: another step is due, or Next has failed and next is
+			// zero. In both cases, the wait for a joining machine (below) must later begin anew.
 			r.vacantSince = time.Time{}
 		}
 		if err != nil {
@@ -231,7 +235,10 @@ func (r *Replacer) findBegun(v *membership.View) membership.Replacement {
 }
 
 // findLost returns the ID of a voter that has been disconnected for long enough to replace it, 0 if
-// there is none. It also updates r.lostSince.
+// there is none. Of several such voters, it returns the last in the member list. It ignores a voter
+// whose replacement has begun, because findBegun reports that one.
+//
+// findLost also rebuilds r.lostSince, so a voter that has reconnected loses its entry.
 func (r *Replacer) findLost(now time.Time) (lost uint64) {
 	since := map[uint64]time.Time{}
 	for _, m := range r.appliedMembers().Members() {
@@ -257,10 +264,10 @@ func (r *Replacer) findLost(now time.Time) (lost uint64) {
 // health returns the health of the member id, which must be in members.
 //
 // A member is Down if this leader is not connected to it. It is Healthy if its connection is
-// stable, it has run, its log has caught up, and it has no CORRUPT alarm. Otherwise it is Lagging,
-// even if only the alarm is at fault.
+// stable, it has run, its log has caught up, and it is not corrupt. Otherwise it is Lagging, even
+// if its log is complete. It counts as corrupt if a CORRUPT alarm names it or names no member.
 //
-// There are two exceptions. This leader is judged only by the alarm. A member that is being
+// There are two exceptions. This leader is Healthy unless it is corrupt. A member that is being
 // replaced is Healthy if it shows any sign of running, and otherwise Down.
 func (r *Replacer) health(members []membership.Member, id uint64) membership.Health {
 	i := slices.IndexFunc(members, func(m membership.Member) bool { return m.ID == id })
@@ -290,8 +297,9 @@ func (r *Replacer) health(members []membership.Member, id uint64) membership.Hea
 	return membership.Lagging
 }
 
-// isCorrupt reports whether the data of a member differs from that of the majority, or no majority
-// has equal data. The copy of a lost member may then be the correct one.
+// isCorrupt reports whether a CORRUPT alarm names the member id, or names no member. In the first
+// case, the member's data differs from that of the majority. In the second, no majority has equal
+// data, and the copy of a lost member may be the correct one.
 func (r *Replacer) isCorrupt(id uint64) bool {
 	v := r.State.AcquireView()
 	defer v.Release()

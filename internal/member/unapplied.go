@@ -80,8 +80,9 @@ func (entries LeaseEntries) after(index uint64) LeaseEntries {
 
 // Withhold keeps clients from getting renewal results that an unapplied entry contradicts. ttls[i]
 // is the result of lease.Expiry.RenewAll for the lease ids[i]. Withhold replaces it with
-// lease.RenewLater in two cases: the lease was renewed but an entry revokes it, or the lease was
-// not found (ttls[i] is 0) but an entry grants it.
+// lease.RenewLater in two cases:
+//   - The lease was not found (ttls[i] is 0), but an entry grants it.
+//   - The lease was found (ttls[i] is a TTL, or RenewLater already), but an entry revokes it.
 //
 // The caller must get the entries before it calls RenewAll. Otherwise an entry that is applied
 // between the two calls would be missed by both.

@@ -161,7 +161,8 @@ func (vm *VersionMonitor) applyClusterVersion() error {
 	v := vm.State.AcquireView()
 	defer v.Release()
 
-	// A seal is never lifted, so a difference means that the cluster is now sealed.
+	// Log the seal once. vm.sealed begins as false and a seal is never lifted, so a difference
+	// means that the cluster is sealed. That may have happened before this member started.
 	if sealed := v.Members.Sealed(); sealed != vm.sealed {
 		vm.sealed = sealed
 		vm.Logger.Info("the cluster is sealed: members of etcd can no longer join")

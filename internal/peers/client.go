@@ -80,7 +80,7 @@ type peerRequest struct {
 	method, path string
 	header       http.Header
 	body         []byte
-	limit        int64 // limit of the response in bytes
+	limit        int64 // how many bytes of the response's body are read at most
 }
 
 func get(path string) peerRequest {
@@ -120,8 +120,11 @@ func (c *Client) ask(ctx context.Context, urls []string, q peerRequest) (r respo
 	return r, err
 }
 
-// askURL sends a request to one URL of a member and returns the response, whatever its status. It
-// returns an error if a member of another cluster responds.
+// askURL sends a request to one URL of a member and returns the response, whatever its status. A
+// body that is longer than q.limit is truncated without an error.
+//
+// If the client is bound to a cluster (see InCluster) and the response names another one, askURL
+// returns member.ErrOtherCluster. The response then comes with the error, but must not be used.
 func (c *Client) askURL(ctx context.Context, url string, q peerRequest) (response, error) {
 	target := encodeSocketPath(url) + q.path
 	shownURL := url + q.path // for errors and the log, with a socket's path still readable

@@ -200,9 +200,12 @@ func (c mismatchCore) Write(e zapcore.Entry, fields []zapcore.Field) error {
 		}
 	}
 
+	// Drop the line if a similar one was logged recently, or if the log level excludes its original
+	// level. Check passes these lines at any log level, so that all of them are counted.
 	if !c.checker.logDue(subject) || !c.Enabled(e.Level) {
 		return nil
 	}
+
 	// rafthttp logs an error, but the cause is a wrong configuration and not a failure of this
 	// member.
 	e.Level = zapcore.WarnLevel

@@ -111,8 +111,12 @@ func serverName(address string) string {
 // dialFunc is the type of the dial functions of an http.Transport.
 type dialFunc = func(ctx context.Context, network, address string) (net.Conn, error)
 
-// dialFuncs returns the functions with which an http.Transport opens connections on a network,
-// without and with TLS.
+// dialFuncs returns the functions with which an http.Transport opens connections, without and with
+// TLS. They always use network ("tcp" or "unix") and ignore their own network argument, because an
+// http.Transport passes "tcp" even for a Unix socket.
+//
+// timeout limits the time to connect, not counting the TLS handshake. limits applies to each read
+// and write on the connection.
 func (d *Dialer) dialFuncs(network string, timeout time.Duration, limits deadline.Limits) (plain, secure dialFunc) {
 	plain = func(ctx context.Context, _, address string) (net.Conn, error) {
 		conn, err := d.connect(ctx, network, address, timeout)

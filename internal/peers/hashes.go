@@ -133,6 +133,7 @@ const maxHashRequest = 4 << 10
 // revision. Members of etcd make this request too, so the error texts and status codes are those of
 // etcd.
 func (h handler) serveHashKV(w http.ResponseWriter, r *http.Request) {
+	// A request that names another cluster is refused. As in etcd, one that names none is served.
 	cluster := types.ID(h.ClusterID).String()
 	if theirs := r.Header.Get(ClusterHeader); theirs != "" && theirs != cluster {
 		refuseHash(w, member.ErrOtherCluster)

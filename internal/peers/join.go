@@ -71,11 +71,11 @@ func (c *Client) Join(ctx context.Context, memberURLs []string, ownURL string) e
 
 // CheckJoiner calls back a machine that has asked to join the cluster, at the peer URL from its
 // request. It returns an error unless a machine answers there and confirms that it wants to join.
-// isVerified says that the request has come with a verified certificate. The URL must then use TLS,
-// so that the machine has to show a certificate that is valid for a server at that URL.
 //
-// Without this check, a certificate that is valid only for clients would be enough to get all data,
-// because a learner fetches the log over connections that it opens itself.
+// isVerified says that the request has come with a verified certificate. The URL must then use TLS,
+// so that the machine has to show a certificate that is valid for a server at that URL. Otherwise a
+// certificate that is valid only for clients would be enough to join and get all data, because a
+// learner fetches the log over connections that it opens itself.
 //
 // The error is sent to the joining machine. Its text must not vary between attempts, because the
 // machine logs a line whenever the text changes. The text must not quote the response from the URL
@@ -90,7 +90,8 @@ func (c *Client) CheckJoiner(ctx context.Context, isVerified bool, peerURL strin
 		return CallBackError("the members use TLS, but " + peerURL + " does not; give the machine https peer URLs")
 	}
 
-	// The machine belongs to no cluster yet. InCluster(0, nil) turns off the check of cluster IDs.
+	// With the cluster ID 0, the client accepts a response from any cluster or none. A response
+	// from a member of a cluster is refused further below.
 	q := get(CandidatePath)
 	q.limit = maxCandidateBytes
 	r, err := c.WithTimeout(callBackTimeout).InCluster(0, nil).askURL(ctx, peerURL, q)

@@ -76,8 +76,9 @@ func (c *Client) TimeToLive(ctx context.Context, leader membership.Member, id in
 }
 
 // requestLease sends a request about a lease to the leader and decodes the response into res.
-// Errors: lease.ErrNotFound, lease.ErrNotPrimary, request.ErrApplyTimeout, and those of the
-// connection.
+// It returns lease.ErrNotFound if the lease does not exist, and request.ErrApplyTimeout if the
+// leader has not caught up with the log. Every other refusal counts as lease.ErrNotPrimary, because
+// that error has no HTTP status of its own. Errors of the connection are returned unchanged.
 func (c *Client) requestLease(
 	ctx context.Context, leader membership.Member, path string, req, res proto.Message,
 ) error {
@@ -94,7 +95,7 @@ func (c *Client) requestLease(
 		return lease.ErrNotFound
 	case r.status == http.StatusRequestTimeout:
 		return request.ErrApplyTimeout
-	case r.status != http.StatusOK: // lease.ErrNotPrimary has no status of its own
+	case r.status != http.StatusOK:
 		return fmt.Errorf("%w: %w", lease.ErrNotPrimary, r.statusError())
 	}
 
@@ -265,12 +266,12 @@ func (c *Client) Renew(ctx context.Context, leader membership.Member, ids []int6
 
 // renewSingly is Renew for a leader that runs etcd or an older version of Dolmen. It sends a
 // request for each lease. The result is lease.RenewLater for leases that it could not renew within
-// singleRenewalTime, or because a request has failed. It returns an error only if no request has
-// succeeded.
+// singleRenewalTime, or because a request has failed. It returns an error only if all requests that
+// it has sent have failed. The answer that a lease does not exist is not a failure.
 func (c *Client) renewSingly(ctx context.Context, leader membership.Member, ids []int64) ([]int64, error) {
 	end := time.Now().Add(singleRenewalTime)
 	ttls := make([]int64, len(ids))
-	var answered atomic.Int64                    // the number of requests that have succeeded
+	var answered atomic.Int64                    // the number of requests that have not failed
 	failures := make(chan error, singleRenewals) // at most one for each worker
 
 	// The workers share the leases. claimNext returns the next position in ids that no worker has.

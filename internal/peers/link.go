@@ -45,7 +45,7 @@ const (
 type link struct {
 	conn    net.Conn     // with TLS, if the peer URL has it
 	socket  *socket.Conn // below conn
-	frames  frameReader  // only run uses it
+	frames  frameReader  // only greet and then run use it
 	limits  deadline.Limits
 	metrics linkMetrics
 
@@ -61,7 +61,8 @@ type link struct {
 		queue []*raftpb.Message
 		err   error // the first reason for the end
 
-		// queued is when a message last had to queue, and copied when a heartbeat was last copied.
+		// queued is when send last could not write directly, and so queued or dropped its messages.
+		// copied is when pickHeartbeat last returned a heartbeat.
 		queued, copied time.Time
 	}
 }
@@ -180,7 +181,7 @@ func (l *link) writeDirectly(msgs []*raftpb.Message) bool {
 		}
 	}
 
-	// The writer goroutine sends the data that the kernel has not accepted.
+	// Wake the writer for data that the kernel has not accepted. That is harmless after an error.
 	if l.socket.HasUnsent() {
 		l.wakeWriter()
 	}
@@ -264,9 +265,9 @@ func (l *link) readFrames(receive func(*raftpb.Message)) error {
 // runWriter writes the queue until ended is closed or a write fails. It also sends empty frames,
 // because the other member closes a link that is silent for longer than its read timeout.
 func (l *link) runWriter(ended <-chan struct{}) error {
-	// The other member's read timeout is unknown here, but is at least the default. Send three
-	// empty frames within the default, or within this link's timeout if that is shorter, so that
-	// one frame may be late.
+	// Send three empty frames per read timeout, so that one may be late. The other member's timeout
+	// is unknown here, so assume the default, which is the least that --raft-read-timeout allows.
+	// If this link was given an even shorter timeout, as in a test, assume that one.
 	emptyFrames := time.NewTicker(min(l.limits.Read, rafthttp.DefaultConnReadTimeout) / 3)
 	defer emptyFrames.Stop()
 

@@ -140,8 +140,10 @@ func (ls *links) find(id uint64) *link {
 
 // send sends the messages for members with a link, all for one member together. It returns the
 // messages that rafthttp must carry: those for members without a link, and the heartbeats that
-// link.pickHeartbeat chooses. It does not block. If the queue of a link is full, it drops the
-// messages and reports the member as unreachable.
+// link.pickHeartbeat chooses. It does not block.
+//
+// If the queue of a link is full, send drops the messages for that member and reports it as
+// unreachable. A heartbeat among the dropped messages can still be chosen for rafthttp.
 func (ls *links) send(msgs []*raftpb.Message) (forRafthttp []*raftpb.Message) {
 	// With constant capacities, both slices stay on the stack unless they outgrow them.
 	served := make([]uint64, 0, 8)          // the members whose messages were handled

@@ -112,8 +112,12 @@ type Cluster struct {
 	HasUsers bool
 }
 
-// Members asks the member at a peer URL for the ID and the members of its cluster. The error wraps
-// ErrStarting if the member has not applied its log yet.
+// Members asks the member at a peer URL for the ID and the members of its cluster. If only the ID
+// cannot be read, Members returns the error together with a Cluster whose ID is 0.
+//
+// The error wraps ErrStarting if the member refuses because it has not applied its log yet. Members
+// of etcd and of older versions may answer even then, so the list can be outdated unless LogApplied
+// is set.
 func (c *Client) Members(ctx context.Context, url string) (Cluster, error) {
 	r, err := c.askURL(ctx, url, get(membersPath))
 	switch {

@@ -168,14 +168,17 @@ func Add(list []Rule, rule Rule) []Rule {
 	// If the old rules contradict each other, oldRules is nil and matches no key.
 	oldRules, _ := NewRules(list)
 	for _, other := range list {
-		// If other is /*/b/ and rule is /a/, pattern is /a/b/. It needs an extra rule only if it
-		// had a limit of its own, and did not just share that of a shorter prefix.
-		pattern, ok := replaceStart(other.Pattern, rule.Pattern)
-		if !ok || slices.ContainsFunc(result, func(r Rule) bool { return r.Pattern == pattern }) {
-			continue // other has fewer names than rule, or pattern already has a rule
+		// below is a pattern below the new prefix that may lose its limit. In the example, rule is
+		// for /a/, other is for /*/b/, and below is /a/b/.
+		below, ok := replaceStart(other.Pattern, rule.Pattern)
+		if !ok || slices.ContainsFunc(result, func(r Rule) bool { return r.Pattern == below }) {
+			continue // other has fewer names than rule, or below already has a rule
 		}
-		if limit, found := oldRules.ownLimit(pattern); found {
-			result = append(result, Rule{Pattern: pattern, Limit: limit})
+
+		// Add a rule only if the old rules gave below a limit of its own. They may instead have
+		// given it no limit, or counted it towards the limit of a shorter prefix.
+		if limit, found := oldRules.ownLimit(below); found {
+			result = append(result, Rule{Pattern: below, Limit: limit})
 		}
 	}
 	return result

@@ -451,7 +451,7 @@ func (d *deliveries) endSlow(paces map[*Reservation]*pace) (ended int64) {
 type pace struct {
 	size   int64    // the highest number of unsent bytes in any check
 	since  Progress // the progress at the beginning of the current period
-	checks int      // the number of checks in the current period
+	checks int      // checks in the current period, including the one that began it
 	ended  bool     // whether the response was ended
 }
 
@@ -469,7 +469,7 @@ func (p *pace) check(progress Progress) (slow, stuck bool) {
 		p.since, p.checks = progress, 1
 		return false, false
 	}
-	if p.checks <= slowChecks {
+	if p.checks <= slowChecks { // a period ends slowChecks checks after the one that began it
 		return false, false
 	}
 

@@ -144,7 +144,7 @@ type MemberStatus struct {
 type Stages struct {
 	Queue time.Duration // a write: until raft accepted the proposal
 	Fsync time.Duration // until the entry was durable on this member
-	Raft  time.Duration // a write: until the entry was committed; a read: until the index that it must see was known
+	Raft  time.Duration // a write: until the entry was committed; a read: until the index that it must see was applied
 	Apply time.Duration // until the entry was applied, together with the others of its batch
 	Read  time.Duration // reading the requested keys
 

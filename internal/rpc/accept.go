@@ -244,7 +244,11 @@ func negotiatedProtocol(conn net.Conn) (net.Conn, protocol, error) {
 }
 
 // sniffProtocol detects the protocol of a connection by its first bytes. It reads until they are
-// the HTTP/2 preface or differ from it. The returned connection yields these bytes again.
+// the HTTP/2 preface or differ from it. If they differ, the first byte tells TLS from any other
+// protocol.
+//
+// The returned connection yields these bytes again. After an error, the other results are of no use
+// and the caller must close conn.
 func sniffProtocol(conn net.Conn) (net.Conn, protocol, error) {
 	if err := conn.SetReadDeadline(time.Now().Add(sniffTimeout)); err != nil {
 		return nil, protocolOther, err
@@ -334,10 +338,11 @@ type TLSListener struct {
 	err   error // the reason for the end; valid once ended is closed
 }
 
-// NewTLSListener wraps a listener, which should be a LimitListener to bound the number of
-// concurrent handshakes. role names the other side in the log, "client" or "peer". NewTLSListener
-// starts a goroutine that ends with Close or when the listener fails. certificates, if not nil,
-// records the connections, to close them after a revocation.
+// NewTLSListener wraps ln, and starts a goroutine that ends with Close or when ln fails. ln must be
+// a LimitListener or be built on one, because nothing else bounds the concurrent handshakes.
+//
+// certificates, if not nil, records the connections, to close them after a revocation. role names
+// the other side in the log, "client" or "peer".
 func NewTLSListener(
 	ln net.Listener, cfg *tls.Config, certificates *certs.Store, lg *zap.Logger, role string,
 ) *TLSListener {

@@ -93,11 +93,12 @@ func (k callKind) label() string {
 	return "stream"
 }
 
-// checkMetadata applies all checks that need only the request's metadata, and counts the request.
-// needsLeader reports whether the client requires a leader for as long as the request runs.
+// checkMetadata applies all checks that need only the request's metadata. It counts the request in
+// the metrics once it has passed all checks but the last, which is for a leader.
 //
-// While this member has no leader, such a request is refused, unless its handler can forward it or
-// move its client to another member.
+// needsLeader reports whether the client requires a leader for as long as the request runs. Ignore
+// it if err is not nil. While this member has no leader, such a request is refused, unless its
+// handler can forward it or move its client to another member.
 func (s *Server) checkMetadata(c CallMetadata, kind callKind, now time.Time) (needsLeader bool, err error) {
 	if err := s.admitRequest(c, now); err != nil {
 		return false, err
@@ -134,9 +135,11 @@ func (s *Server) admitsWithoutLeader(kind callKind) bool {
 }
 
 // checkStream is the interceptor for streams. It refuses a stream if its metadata fails the checks,
-// or if this member is a learner and the stream is no snapshot. It throttles client streams, and
-// registers the streams that the server itself may have to end. A stream that requires a leader
-// ends if there is none for too long. An endless stream, such as a watch, ends at shutdown.
+// or if this member is a learner and the stream is no snapshot. It throttles the streams on which
+// the client can send several requests.
+//
+// It registers two kinds of streams, so that the server can end them. A stream that requires a
+// leader ends if there is none for too long. An endless stream, such as a watch, ends at shutdown.
 func (s *Server) checkStream(
 	srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
 ) error {

@@ -64,7 +64,7 @@ func (c *codec) Marshal(v any) (data mem.BufferSlice, err error) {
 	defer func() {
 		if p := recover(); p != nil {
 			c.onPanic(fmt.Sprintf("the encoding of a %T", v), p)
-			ReservationOf(v).Release()
+			ReservationOf(v).Release() // grpc-go gets no buffer whose return would release it, see encode
 			data, err = nil, errPanic
 		}
 	}()
@@ -83,9 +83,10 @@ func (c *codec) encode(v any) (mem.BufferSlice, error) {
 		return c.proto.Marshal(v)
 	}
 
-	// A large message must keep its reserved memory until it is sent. grpc-go signals that moment
-	// by returning the buffer to its pool. So the message gets a pool of its own, whose Put
-	// releases the reservation.
+	// A message must keep its reserved memory until it is sent. grpc-go signals that moment by
+	// returning the buffer to its pool. So a message with a reservation gets a pool of its own,
+	// whose Put releases the reservation. A message of at most SmallResponse bytes never needs one:
+	// Budget.Resize reserves nothing for that size.
 	size := marshaler.Size()
 	pool := mem.DefaultBufferPool()
 	if reservation := ReservationOf(v); reservation != nil && size > request.SmallResponse {

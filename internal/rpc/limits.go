@@ -263,7 +263,9 @@ func (s *throttledStream) RecvMsg(v any) error {
 			return nil
 		}
 
-		if !refusalCounted { // a delayed message counts as one refusal, however long it waits
+		// The message is only delayed, but the metric of the limit counts refusals. So count it as
+		// one refusal, however long it waits.
+		if !refusalCounted {
 			refusalCounted = true
 			s.srv.cfg.Clients.CountRefusal(limit.Requests, s.client)
 		}

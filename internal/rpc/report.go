@@ -411,7 +411,8 @@ func summarize(req, resp any) requestSummary {
 	case *pb.TxnRequest:
 		summary := requestSummary{responseSize: encodedSize(resp)}
 
-		// Only the operations of the branch that was taken count.
+		// Only the operations of the branch that was taken count. A transaction that ended with an
+		// error has no response, and is counted as if it had taken the branch Failure.
 		taken := r.GetFailure()
 		if c, ok := resp.(interface{ GetSucceeded() bool }); ok && c.GetSucceeded() {
 			taken = r.GetSuccess()

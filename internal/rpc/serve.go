@@ -34,8 +34,9 @@ type Endpoint struct {
 	GRPC    bool
 	Handler http.Handler
 
-	// Unlimited exempts the connections from the limits. It is for endpoints of the operator, such
-	// as metrics.
+	// Unlimited exempts the connections of the HTTP server from the limits that countConnection
+	// checks. Config.MaxConnections still applies. It is for endpoints of the operator,
+	// such as metrics.
 	Unlimited bool
 }
 

@@ -150,7 +150,8 @@ type Server struct {
 	reports     reportQueue
 	metricsOnce sync.Once
 
-	// mu guards the servers that Shutdown must stop. No server is added after stopped is set.
+	// mu guards the servers that Shutdown must stop. Shutdown sets mu.stopped when it begins, and
+	// no server is added after that.
 	mu struct {
 		sync.Mutex
 		stopped bool
@@ -159,7 +160,7 @@ type Server struct {
 	}
 
 	stopping chan struct{} // closed when Shutdown begins
-	stopped  chan struct{} // closed when it ends
+	stopped  chan struct{} // closed when Shutdown has waited for the requests, or has cut them
 }
 
 // New returns a server that has only the gRPC health service, with status SERVING. It starts
@@ -261,8 +262,8 @@ func (s *Server) Shutdown(ctx context.Context) error {
 		return nil
 	}
 
-	// Once the requests have ended, wait until they are logged and traced. Closing stopped tells
-	// writeReports to finish its queue and return.
+	// Once the requests have ended or were cut, wait until they are logged and traced. Closing
+	// s.stopped tells writeReports to finish its queue, and then to close s.reports.drained.
 	defer func() {
 		close(s.stopped)
 		select {

@@ -33,8 +33,9 @@ import (
 type archiving struct {
 	member *Member
 
-	// current is nil without a target. After the start, only the goroutine of run stores it. Any
-	// goroutine may load it.
+	// current is nil without a target. If the target is set or removed while the member runs,
+	// current changes only when the goroutine of run has noticed that. After the start, only that
+	// goroutine stores it. Any goroutine may load it.
 	current atomic.Pointer[activeArchive]
 
 	clock *archive.TrustedClock
@@ -477,7 +478,11 @@ func openBackupTarget(b *live.Backup) (archive.Target, error) {
 const hasBackupTimeout = 10 * time.Second
 
 // hasBackup reports whether the target of the backup has data of a cluster. It returns false if b
-// names no target. If the target is a directory that does not exist, hasBackup creates it.
+// names no target.
+//
+// hasBackup is for a machine that is about to found a cluster, and so knows of no earlier archive.
+// If the target's directory is missing, hasBackup assumes that the target is new, and creates the
+// directory. So a volume that is not mounted causes an error only if the parent is missing too.
 func hasBackup(ctx context.Context, b *live.Backup) (bool, error) {
 	if b.To == "" {
 		return false, nil

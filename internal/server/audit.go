@@ -195,7 +195,8 @@ func (m *Member) auditMemberChanges(entries []*raftpb.Entry, changes []confchang
 		return
 	}
 
-	// A change does not have its log index, so pair it with its entry.
+	// A change does not have its log index, so pair it with its entry. Each such entry has a
+	// change, so the test of len(changes) is only a safeguard.
 	for _, e := range entries {
 		if e.GetType() != raftpb.EntryConfChange || len(changes) == 0 {
 			continue

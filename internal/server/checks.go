@@ -191,8 +191,8 @@ type clocks struct {
 	// metric has the differences in seconds.
 	metric *prometheus.GaugeVec
 
-	// differ records for each compared member whether the difference exceeds maxClockDifference.
-	// Only the goroutine of run uses it.
+	// differ records for each member that has ever answered whether its last difference certainly
+	// exceeded maxClockDifference. Only the goroutine of run uses it.
 	differ map[uint64]bool
 }
 

@@ -37,7 +37,8 @@ func (b currentBackup) Snapshot(ctx context.Context) (*snapshots.DatabaseFile, e
 	err := m.requests.reader.AwaitIndex(ctx, committed)
 	applied, leader := m.storage.state.AppliedIndex(), m.cons.Status().Lead
 
-	// If ctx has ended, the wait has failed because the client gave up, which shows no lag.
+	// A failed wait does not show a lag in two cases: the client has given up (ctx has ended), or
+	// the member has caught up just after the wait. In both, err is ignored on purpose.
 	cannotCatchUp := err != nil && ctx.Err() == nil && applied < committed
 	if cannotCatchUp {
 		if leader != m.id.Member {

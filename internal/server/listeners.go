@@ -258,6 +258,10 @@ func (l *listeners) openCertificates(
 				t.CertFile, t.KeyFile, t.ClientCertFile, t.ClientKeyFile, t.TrustedCAFile,
 				t.ClientCertAuth, t.CRLFile)),
 		zap.Strings("cipher-suites", cfg.CipherSuites))
+
+	// EndsWithAuthority closes an open connection when its CA is no longer trusted, and
+	// EndsAtExpiry when its certificate expires. Peers get only the first rule. Clients get both
+	// with --strict-security, and otherwise neither. A revocation always closes the connection.
 	store, err := certs.Open(certs.Config{
 		Role: role,
 		Files: certs.Files{

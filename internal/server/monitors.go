@@ -13,6 +13,8 @@ type monitors struct {
 // newMonitors creates the monitors of health, clocks and versions, but does not start them. The
 // monitors keep references to other parts of m, so these must exist already. Only the gRPC server
 // may be created later, because setServing looks it up at each call.
+//
+// After an error, the result is incomplete and must not be used. It needs no cleanup.
 func (m *Member) newMonitors() (monitors, error) {
 	health := &healthMonitor{
 		lg:                 m.lg,

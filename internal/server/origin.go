@@ -14,8 +14,8 @@ import (
 
 // origin is the state from which this start began. It does not change afterwards.
 type origin struct {
-	// forced is true if this start has made the member the only one of its cluster
-	// (--force-new-cluster).
+	// forced is true if this start has obeyed --force-new-cluster, even if the member was new and
+	// had no cluster to leave.
 	forced bool
 
 	// firstRun is nil unless the member has started without data.
@@ -24,10 +24,12 @@ type origin struct {
 	// candidate says how the member has found its cluster, see --join.
 	candidate start.Candidate
 
-	// logged has the members according to the raft log that existed before the start.
+	// logged has the last index that was known to be committed at the start, and the names and
+	// client URLs that members have published in later entries of the raft log.
 	logged state.LoggedMembers
 
-	// replayEnd is the index of the last entry that the raft log had before the start.
+	// replayEnd is the index of the last entry with which consensus starts, 0 if there is none.
+	// These entries include those that --force-new-cluster has just written.
 	replayEnd uint64
 }
 
@@ -38,6 +40,7 @@ type origin struct {
 // from which consensus starts. facts has what the member needs to know later about this start.
 //
 // Once the log is open, opened contains it even if err is not nil. The caller must close the log.
+// After an error, facts is incomplete and must not be used.
 func (m *Member) bootstrap(
 	ctx context.Context, client *peers.Client, resolver config.SRVResolver, applied state.Applied,
 ) (opened start.Result, facts origin, err error) {

@@ -42,8 +42,8 @@ type revisionHistory struct {
 
 	// mu guards file and closed. It is held while a sample is taken.
 	mu     sync.Mutex
-	file   *history.TimeFile // nil until the first sample or lookup, and after an error
-	closed bool              // close was called, or the file could not be opened
+	file   *history.TimeFile // nil until open succeeds, and again after close
+	closed bool              // open must not try again: it has failed, or close was called
 }
 
 // newRevisionHistory returns the history of a starting member. It loads the writers, the users who
@@ -160,8 +160,8 @@ func (r *revisionHistory) close() {
 }
 
 // sample adds the cluster's current revision and the present time to the file of times. It adds
-// nothing if the file cannot be opened, if the linearizable read of the revision fails, or if the
-// same revision was recorded less than minInterval ago.
+// nothing if the file cannot be opened, or if the linearizable read of the revision fails. It also
+// adds nothing if the last sample is younger than minInterval and has this member's local revision.
 func (r *revisionHistory) sample(ctx context.Context, minInterval time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -171,7 +171,9 @@ func (r *revisionHistory) sample(ctx context.Context, minInterval time.Duration)
 
 	revision, ok := r.readRevision(ctx, &r.file.TimeIndex, minInterval)
 	if !ok {
-		return // if reads keep failing, lookups report the revisions of that period as unknown
+		// The read was skipped or has failed. If reads keep failing, lookups report the revisions
+		// of that period as unknown.
+		return
 	}
 
 	if err := r.file.Add(time.Now(), revision); err != nil {

@@ -34,7 +34,8 @@ type sharedSettings struct {
 	// changes.
 	flags atomic.Pointer[diagnosis.Settings]
 
-	// others has an entry for each other member. It is nil until they were asked once. Only run
+	// others has an entry for each member that the last call of compare has asked, so it lacks
+	// members that were added since. It is nil until the first call has ended. Only compare
 	// replaces the map, and a stored map never changes.
 	others atomic.Pointer[map[uint64]reportedSettings]
 }

@@ -89,7 +89,8 @@ func (s *storageParts) close() error {
 
 // openState loads the state from the engine. It loads the key index from its file if there is a
 // usable one, because that is much faster than reading all revisions from the engine.
-// keyIndexRevision is the revision of that file, 0 if it was not loaded.
+// keyIndexRevision is the revision of that file, 0 if it was not loaded. After an error the caller
+// must not use the other results.
 func openState(c storageConfig, eng *engine.Swappable) (loaded *state.State, keyIndexRevision int64, err error) {
 	o := mvcc.LoadOptions{
 		Parts:         runtime.GOMAXPROCS(0),

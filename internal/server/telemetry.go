@@ -38,6 +38,7 @@ func openTracer(c *config.Tracing, lg *zap.Logger) (*telemetry.Tracer, error) {
 
 	sampling := telemetry.Sampling{PerMillion: c.SamplingRate}
 	if c.SamplingRate == 0 {
+		// If the variables are invalid, WithEnvironment returns sampling unchanged.
 		var err error
 		if sampling, err = sampling.WithEnvironment(os.Getenv); err != nil {
 			lg.Warn("the trace sampling in the environment is ignored", zap.Error(err))

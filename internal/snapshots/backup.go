@@ -138,7 +138,7 @@ func (b *Backup) Snapshot(ctx context.Context) (*DatabaseFile, error) {
 
 // openSnapshot returns the current data as a database file of etcd. The file is made from a view of
 // the engine. openSnapshot first calls inspect with this view, and fails if inspect does. Closing
-// the returned snapshot calls onClose.
+// the returned snapshot calls onClose. If openSnapshot fails, onClose is never called.
 func (b *Backup) openSnapshot(
 	ctx context.Context, inspect func(engine.Snapshot) error, onClose func(),
 ) (_ *DatabaseFile, err error) {
@@ -176,6 +176,8 @@ func (b *Backup) openSnapshot(
 	if err != nil {
 		return nil, err
 	}
+
+	// retain returns a valid release even with an error, so the deferred call removes the file.
 	if release, err = f.retain(view); err != nil {
 		return nil, err
 	}
@@ -213,7 +215,8 @@ func (b *Backup) databaseFile(ctx context.Context, view engine.Snapshot) (*snaps
 }
 
 // acquireSlot waits until one more transfer to a client may begin. While it waits, it aborts
-// transfers whose clients have stopped reading.
+// transfers that were not read for contendedIdleTimeout, or whose engine was replaced. This also
+// applies to transfers for the continuous backup, although they hold no slot.
 func (b *Backup) acquireSlot(ctx context.Context) error {
 	if err := ctx.Err(); err != nil {
 		return err
@@ -271,8 +274,9 @@ func (b *Backup) OpenPositioned(ctx context.Context) (*PositionedSnapshot, error
 		releaseNothing := func() {} // this snapshot holds no slot
 		data, err := b.openSnapshot(ctx, setPosition, releaseNothing)
 		if errors.Is(err, errViewReplaced) && ctx.Err() == nil {
-			// The engine and the published state were at different log entries. Try again, because
-			// the applier publishes the state soon after it has changed the engine.
+			// The engine and the published state were at different log entries. The applier
+			// publishes the state soon after it has changed the engine, so try again until ctx
+			// ends.
 			continue
 		}
 		if err != nil {

@@ -132,8 +132,8 @@ func (r *Receiver) Stop() error {
 	return errors.Join(errs...)
 }
 
-// needsSnapshot reports whether the snapshot of an index is neither staged nor installed, and no
-// newer one is installed.
+// needsSnapshot reports whether the snapshot of an index is not staged yet, and is newer than any
+// snapshot that was installed or is being installed.
 func (r *Receiver) needsSnapshot(index uint64) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -206,7 +206,7 @@ func (r *Receiver) discardStaged(index uint64) {
 // Receive processes a snapshot message m, whose data is in the file at path. It imports the data
 // into a staged engine, and then passes the message to raft, which accepts or rejects the snapshot.
 // If raft rejects it, Receive removes the staged engine. If raft accepts it, the applier calls
-// Install later. A snapshot that is outdated or already staged is not imported.
+// Install later. A snapshot that the member does not need is not imported.
 func (r *Receiver) Receive(ctx context.Context, m *raftpb.Message, path string) error {
 	meta := m.GetSnapshot().GetMetadata()
 	if m.GetTo() != r.MemberID {
@@ -228,12 +228,15 @@ func (r *Receiver) Receive(ctx context.Context, m *raftpb.Message, path string) 
 		return consensus.ErrStopped
 	}
 
+	// Remove the staged engines that the applier has overtaken, so that they do not count towards
+	// maxStaged.
 	applied := r.State.AppliedIndex()
 	r.discardStale(applied)
 	index := meta.GetIndex()
 
-	// A snapshot that is outdated or already staged is not imported. Its message still goes to raft
-	// below, which answers the sender.
+	// Import the snapshot only if it is ahead of the applied entries, is newer than any snapshot
+	// being installed, and is not staged yet. Otherwise its message still goes to raft below, which
+	// answers the sender.
 	isNew := index > applied && r.needsSnapshot(index)
 	if isNew {
 		if r.countStaged() >= maxStaged {
@@ -252,7 +255,7 @@ func (r *Receiver) Receive(ctx context.Context, m *raftpb.Message, path string) 
 
 	// Raft gets the message only now, because the snapshot must be durable before raft accepts it.
 	if err := r.Consensus.Step(ctx, m); err != nil {
-		if isNew {
+		if isNew { // an engine that an earlier call has staged may still be installed, so it stays
 			r.discardStaged(index)
 		}
 		return err
@@ -315,8 +318,9 @@ func verifyChecksum(ctx context.Context, data []byte, path string) error {
 	return err
 }
 
-// verifyContents returns an error if the contents of a snapshot do not fit its message: the
-// position in the log and the members must be the same.
+// verifyContents returns ErrRefused unless the database of a snapshot, described by c, agrees with
+// the metadata in its message. Both must have the same index, term, voters and learners. The
+// database must also have at least one member.
 func verifyContents(meta *raftpb.SnapshotMetadata, c *etcdfile.Contents) error {
 	switch {
 	case c.Index != meta.GetIndex(), c.Term != meta.GetTerm():

@@ -345,25 +345,25 @@ func (s *Sender) OpenSnapshot(ctx context.Context, acceptsPauses bool) (_ *PeerS
 
 	eng, unpin := s.Engine.PinCurrent()
 	defer unpin()
-	view, err := eng.Snapshot()
+	engineSnap, err := eng.Snapshot()
 	if err != nil {
 		return nil, fmt.Errorf("make a snapshot of the data: %w", err)
 	}
 
-	// release frees the source of the data. That is the view, unless f.retain below replaces it by
-	// a file on disk. On success, the transfer calls release when it is closed.
-	release := view.Close
+	// release frees the source of the data, which is engineSnap at first. After an error, the
+	// deferred function calls it. Otherwise the transfer calls it when it is closed.
+	release := engineSnap.Close
 	defer func() {
 		if err != nil {
 			err = fmt.Errorf("make a snapshot of the data: %w", errors.Join(err, release()))
 		}
 	}()
 
-	applied, err := state.SnapshotApplied(view)
+	applied, err := state.SnapshotApplied(engineSnap)
 	if err != nil {
 		return nil, err
 	}
-	table, err := membership.Load(view, s.MaxLearners)
+	table, err := membership.Load(engineSnap, s.MaxLearners)
 	if err != nil {
 		return nil, err
 	}
@@ -375,17 +375,19 @@ func (s *Sender) OpenSnapshot(ctx context.Context, acceptsPauses bool) (_ *PeerS
 	switch {
 	case table.CurrentView().Sealed():
 		// Packing the smaller format twice would take longer than writing it to the disk.
-		f, sum, err = s.writeSummed(ctx, view, etcdfile.Pack)
+		f, sum, err = s.writeSummed(ctx, engineSnap, etcdfile.Pack)
 	case acceptsPauses && !s.InMemory: // etcd's database file, generated while it is sent
-		f, sum, err = databaseWithSum(ctx, view)
+		f, sum, err = databaseWithSum(ctx, engineSnap)
 	default: // etcd's database file, written to the disk first
-		f, sum, err = s.writeSummed(ctx, view, etcdfile.Export)
+		f, sum, err = s.writeSummed(ctx, engineSnap, etcdfile.Export)
 	}
 	if err != nil {
 		return nil, err
 	}
 
-	if release, err = f.retain(view); err != nil {
+	// If the data is in a file now, retain closes engineSnap, and the new release removes the file.
+	// retain returns that function even with an error, so the file is removed in that case too.
+	if release, err = f.retain(engineSnap); err != nil {
 		return nil, err
 	}
 

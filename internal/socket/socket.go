@@ -46,7 +46,8 @@ type transfer struct {
 	done int // bytes of data
 	err  error
 
-	// try makes system calls until one would block, and reports whether the transfer has ended.
+	// try is tryRead or tryWrite. It returns true if the transfer has ended, and false if it has to
+	// wait for the socket.
 	try func(fd uintptr) bool
 }
 

@@ -21,9 +21,12 @@ import (
 
 // Apply applies entries in order, commits their changes to the engine, and publishes the new state.
 // The entries must follow the last applied one without a gap, and only the last one may be a
-// membership change. If the changes become too large for one batch, Apply returns before the last
-// entry: ApplyResult.AppliedEntries says how many were applied. After an error nothing is
-// published, and the member must stop.
+// membership change. Apply stops before the last entry if the changes and the responses together
+// reach Config.BatchBytes, or if it has committed an entry in parts. ApplyResult.AppliedEntries
+// says how many were applied.
+//
+// After an error nothing is published, and the member must stop. The caller must then ignore the
+// result, even if it is not nil.
 func (s *State) Apply(entries []Entry) (*ApplyResult, error) {
 	result := &ApplyResult{}
 	if !s.cfg.Unobserved {
@@ -117,8 +120,10 @@ func firstKey(req *pb.InternalRaftRequest) []byte {
 	return nil
 }
 
-// applyEntry applies an entry and adds its outcome to result. req is the decoded request, or nil if
-// it must still be decoded. A rejection is a part of the outcome. An error stops the member.
+// applyEntry applies an entry. req is the decoded request, or nil if it must still be decoded.
+//
+// If the entry has a request ID, applyEntry adds its outcome to result, unless the state has no
+// clients (Config.Unobserved). A rejection is a part of the outcome. An error stops the member.
 func (s *State) applyEntry(result *ApplyResult, e *Entry, req *pb.InternalRaftRequest) error {
 	if e.ConfChange != nil {
 		return s.applyConfChange(result, e.ConfChange)
@@ -196,7 +201,7 @@ func hasPut(req *pb.TxnRequest) bool {
 }
 
 // applyRequest checks and executes a request. An error is a rejection for the client, unless it is
-// a fatalError.
+// a fatalError. After any error, the caller must ignore the result.
 func (s *State) applyRequest(req *pb.InternalRaftRequest) (request.Result, error) {
 	// Each check covers some kinds of requests and accepts all others. As in etcd, an alarm rejects
 	// a request before the user's access to its keys is checked.
@@ -247,7 +252,9 @@ func (s *State) applyRequest(req *pb.InternalRaftRequest) (request.Result, error
 
 // applyCluster executes requests about the cluster's version, the attributes of members, downgrades
 // and the seal. applyRequest calls it last, after it has ruled out all other known kinds of
-// requests. So if applyCluster does not know the request either, the member must stop.
+// requests. So if applyCluster does not know the request either, it returns an error.
+//
+// Every error is a fatalError: the member must stop, and the caller must ignore the result.
 func (s *State) applyCluster(req *pb.InternalRaftRequest) (request.Result, error) {
 	res := request.Result{Revision: s.store.CurrentRevision()}
 	switch {
@@ -332,8 +339,8 @@ func (s *State) applyLeaseCheckpoint(req *pb.LeaseCheckpointRequest) (request.Re
 	return request.Result{Revision: s.store.CurrentRevision()}, nil
 }
 
-// applyAlarm lists, raises or clears alarms. The response has the alarms that were listed or
-// changed.
+// applyAlarm lists, raises or clears alarms. The response has the listed alarms, the alarm that is
+// now raised, or the alarm that was cleared. It is empty if there was no alarm to clear.
 func (s *State) applyAlarm(req *pb.AlarmRequest) (request.Result, error) {
 	kind := alarm.Type(req.GetAlarm())
 	requested := []alarm.Alarm{{Member: req.GetMemberID(), Type: kind}}
@@ -361,8 +368,8 @@ func (s *State) applyAlarm(req *pb.AlarmRequest) (request.Result, error) {
 }
 
 // applyConfChange applies a membership change, or rejects it if it is impossible with the present
-// members. A rejected change has no effect, neither here nor in raft. In both cases the change and
-// its outcome are added to result. An error stops the member.
+// members. A rejected change has no effect, neither here nor in raft. In both cases the change is
+// added to result.ConfChanges. An error stops the member.
 func (s *State) applyConfChange(result *ApplyResult, cc *raftpb.ConfChange) error {
 	change, err := membership.ParseChange(membership.ChangeKind(cc.GetType()), cc.GetNodeId(), cc.GetContext())
 	if err != nil {
@@ -391,7 +398,8 @@ func (s *State) applyConfChange(result *ApplyResult, cc *raftpb.ConfChange) erro
 	raftChange.Rejected = rejection != nil
 	result.ConfChanges = append(result.ConfChanges, raftChange)
 
-	// As with other entries, there is an outcome only if the entry has a request ID.
+	// The outcome is for the client that has asked for the change. There is no such client if the
+	// entry has no request ID, or if the state is Unobserved.
 	if id := cc.GetId(); id != 0 && !s.cfg.Unobserved {
 		result.Outcomes = append(result.Outcomes, Outcome{ID: id, Result: request.Result{
 			Err: rejection, Response: MembersResponse{Members: s.members.CurrentView().Members()},

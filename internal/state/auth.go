@@ -166,7 +166,8 @@ func (s *State) authorizeAdmin(req *pb.InternalRaftRequest) error {
 }
 
 // applyAuth executes a request about authentication, users or roles. known is false for any other
-// request. index is the index of the entry, which becomes a part of simple tokens.
+// request. index is the index of the entry, which becomes a part of simple tokens. After an error,
+// the caller must discard res, whose Response may be set nevertheless.
 func (s *State) applyAuth(req *pb.InternalRaftRequest, index uint64) (res request.Result, known bool, err error) {
 	res.Revision = s.store.CurrentRevision()
 	switch {
@@ -191,7 +192,8 @@ func (s *State) applyAuth(req *pb.InternalRaftRequest, index uint64) (res reques
 	return res, true, classifyError(err)
 }
 
-// applyUsers executes a request about users. known is false for any other request.
+// applyUsers executes a request about users. known is false for any other request. A request that
+// reads sets res.Response, which is valid only if err is nil.
 func (s *State) applyUsers(req *pb.InternalRaftRequest, res *request.Result) (known bool, err error) {
 	b := &s.batch
 	switch {
@@ -219,7 +221,8 @@ func (s *State) applyUsers(req *pb.InternalRaftRequest, res *request.Result) (kn
 	return true, err
 }
 
-// applyRoles executes a request about roles. known is false for any other request.
+// applyRoles executes a request about roles. known is false for any other request. A request that
+// reads sets res.Response, which is valid only if err is nil.
 func (s *State) applyRoles(req *pb.InternalRaftRequest, res *request.Result) (known bool, err error) {
 	b := &s.batch
 	switch {

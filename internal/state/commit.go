@@ -108,11 +108,14 @@ func (s *State) queueRevisionDeletes(from []byte) (next []byte, err error) {
 
 // commitPart keeps a large entry from overfilling the turn's batch. It acts once the entry has
 // added cfg.BatchBytes to the batch since its beginning or its last part. It then commits a part:
-// the revisions that the entry has created so far, and all changes of earlier entries in the turn.
-// The entry's other changes stay in the batch. Without a new revision, no part is committed.
+// the entry's revisions that are in the batch, and all changes of earlier entries in the turn. The
+// entry's other changes stay in the batch.
+//
+// txn is the entry's transaction. Until it has changed a key, the entry has no revisions to commit,
+// and commitPart does nothing.
 func (s *State) commitPart(txn *mvcc.Txn) error {
 	entryBytes := s.batch.ByteSize() - s.entry.startBytes
-	if entryBytes < s.cfg.BatchBytes || !txn.Changed() { // too small, or without new revisions
+	if entryBytes < s.cfg.BatchBytes || !txn.Changed() {
 		return nil
 	}
 
@@ -327,6 +330,9 @@ func (s *State) BeginRemoval() (c mvcc.Compaction, due bool) { return s.store.Be
 // If finish is set and nothing is left, RemoveCompacted records the compaction as complete. The
 // applier sets finish only after it has computed the checksum that members compare for this
 // compaction, so that the checksum is available once a view shows the compaction as complete.
+//
+// An error is a failure of the engine, and the member must stop. The result then has no meaning,
+// because it may describe deletes that were not committed.
 func (s *State) RemoveCompacted(limit int, finish bool) (RemovalResult, error) {
 	compactedAt, due := s.store.RemovalDue()
 	if !due {

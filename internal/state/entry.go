@@ -154,7 +154,10 @@ func decodeHeaderID(header []byte) uint64 {
 
 // EntryLease returns the ID of the lease that an encoded request grants or revokes, and whether the
 // request is a revocation. ok is false for all other requests. EntryLease skips those without
-// decoding them, which saves time because a leader calls it for each entry.
+// decoding them, because a leader calls it for each entry.
+//
+// ok is also false if decoding fails, with one exception: a grant or revocation with an invalid
+// length counts as one of lease 0.
 func EntryLease(b []byte) (id int64, revokes, ok bool) {
 	for len(b) > 0 {
 		num, typ, tagSize := protowire.ConsumeTag(b)
@@ -164,6 +167,7 @@ func EntryLease(b []byte) (id int64, revokes, ok bool) {
 		b = b[tagSize:]
 
 		if typ == protowire.BytesType && (num == fieldGrant || num == fieldRevoke) {
+			// If the length is invalid, body is empty, which decodes as lease 0.
 			body, _ := protowire.ConsumeBytes(b)
 			return decodeLeaseID(body, num == fieldRevoke)
 		}
@@ -211,14 +215,14 @@ func DecodeFrequent(data []byte) *pb.InternalRaftRequest {
 	return nil
 }
 
-// decodeEntry decodes a put, a delete, a transaction or a lease grant in canonical form, with its
-// header. The request shares the memory of b. If ok is false, req must not be used, and protobuf
-// must decode the entry.
+// decodeEntry decodes an entry in canonical form that has a body and a header. The body must be a
+// put, a delete, a transaction or a lease grant. req shares the memory of b. If ok is false, req
+// must not be used, and protobuf must decode the entry.
 func decodeEntry(b []byte) (req *pb.InternalRaftRequest, ok bool) {
-	// Canonical form omits empty fields, but a request is encoded even if it is empty.
+	// Canonical form omits empty fields, except for a body: its field number tells its kind.
 	const mayBeEmpty = 1<<fieldPut | 1<<fieldDelete | 1<<fieldTxn | 1<<fieldGrant
 
-	// The request is the first field. The header follows it, and remains in f.rest.
+	// The body is the first field. The header follows it, and remains in f.rest.
 	f := fieldReader{rest: b}
 	body, isCanonical := f.next(noFields, mayBeEmpty)
 	if !isCanonical || !body.isBytes {
@@ -228,7 +232,7 @@ func decodeEntry(b []byte) (req *pb.InternalRaftRequest, ok bool) {
 	r := &struct { // one allocation for the request, its header and a put
 		pb.InternalRaftRequest
 		header pb.RequestHeader
-		put    pb.PutRequest // the most frequent request
+		put    pb.PutRequest // the most frequent body
 	}{}
 	switch body.number {
 	case fieldPut:
@@ -244,7 +248,7 @@ func decodeEntry(b []byte) (req *pb.InternalRaftRequest, ok bool) {
 	case fieldGrant:
 		r.LeaseGrant = &pb.LeaseGrantRequest{}
 		ok = DecodeGrant(body.data, r.LeaseGrant)
-	default: // any other request: ok stays false
+	default: // any other body: ok stays false
 	}
 
 	r.Header = &r.header
@@ -284,7 +288,8 @@ var (
 
 // DecodeV2Request translates a write to the v2 store that etcd 3.5 left in a log: the cluster's
 // version, or the name and client URLs of a member. It returns ErrV2Client for other requests of
-// the v2 store, and another error for entries of other kinds.
+// the v2 store. It returns errNotV2Request for entries of other kinds, and also if the attributes
+// of a member cannot be decoded.
 func DecodeV2Request(data []byte) (*pb.InternalRaftRequest, error) {
 	id, method, path, value, err := decodeV2Fields(data)
 	if err != nil {

@@ -59,7 +59,8 @@ func (s *State) applyPut(req *pb.PutRequest) (request.Result, error) {
 
 // executePut executes a put that checkPut has accepted, and moves the key to the lease of the put.
 // If the current log entry has written much data, executePut commits a part of it; see commitPart.
-// The response may be shared, so the caller must not change it.
+// The response may be shared, so the caller must not change it. After an error, the key may have
+// been written, and the caller must ignore the response.
 func (s *State) executePut(txn *mvcc.Txn, req *pb.PutRequest) (*PutResponse, error) {
 	value, leaseID := req.GetValue(), req.GetLease()
 	if req.GetIgnoreValue() || req.GetIgnoreLease() {
@@ -125,7 +126,8 @@ func (s *State) applyDeleteRange(req *pb.DeleteRangeRequest) (request.Result, er
 }
 
 // executeDelete deletes a range and detaches its keys from their leases. It commits a large delete
-// in parts. After an error, some of the keys may be deleted.
+// in parts. After an error, some of the keys may be deleted, and the caller must ignore the
+// response.
 func (s *State) executeDelete(txn *mvcc.Txn, req *pb.DeleteRangeRequest) (*DeleteResponse, error) {
 	s.step.deletes++
 	if req.GetPrevKv() {
@@ -164,9 +166,9 @@ func (s *State) applyTxn(req *pb.TxnRequest) (request.Result, error) {
 	limits := revisionLimits{current: s.store.CurrentRevision(), compacted: s.store.CompactedRevision()}
 	checkErr := plan.checkOps(txn, s.leases, limits)
 
-	// As in etcd, the metrics count the checks and the execution of a transaction separately, each
-	// with one call of addStep. The reads of the checks count even if the transaction is rejected,
-	// so checkErr is handled only after the first call.
+	// As in etcd, the metrics count a transaction as two steps. The first has the reads of the
+	// compares and of checkOps, and the second has the execution. The first step counts even if the
+	// transaction is rejected, so it is added before checkErr is handled.
 	s.step.ranges = plan.totalRanges()
 	s.metrics.addStep(&s.step)
 	if checkErr != nil {

@@ -244,8 +244,8 @@ func (s *State) Reload() (*View, error) {
 // applier may call Close, and it must not apply entries afterwards.
 func (s *State) Close() { s.viewEngine.markReplaced(append(s.views.retired, s.views.newest.Load())) }
 
-// loadContent loads the state from an engine. The engine stays open until the viewEngine of the
-// result is released.
+// loadContent loads the state from an engine. The engine stays open until c.viewEngine is released.
+// After an error, loadContent has already released it, and c must not be used.
 func loadContent(eng engine.Engine, cfg Config) (c content, err error) {
 	c = content{viewEngine: pinEngine(eng), unattached: unattached{}}
 	defer func() {

@@ -26,12 +26,13 @@ type txnPlan struct {
 	ops       []*pb.RequestOp // the operations of the chosen branch
 	nested    []txnPlan       // for the nested transactions among ops, in order
 
-	// ranges is the number of reads before the execution, for Metrics. checkOps adds the puts that
-	// read the previous version of their key.
+	// ranges is the number of reads before the execution, for Metrics. planTxn counts the evaluated
+	// compares, and checkOps adds the puts that read the previous version of their key.
 	ranges int64
 }
 
-// totalRanges returns the number of ranges of a plan and its nested plans.
+// totalRanges returns the number of reads before the execution, for a plan and its nested plans. It
+// does not count the range operations in ops.
 func (p *txnPlan) totalRanges() int64 {
 	n := p.ranges
 	for i := range p.nested {
@@ -42,7 +43,8 @@ func (p *txnPlan) totalRanges() int64 {
 
 // planTxn evaluates the compares of a transaction to choose its branch, and does the same for each
 // nested transaction in that branch. It executes no operation. Each evaluated compare counts as one
-// read in the plan's ranges, for the metrics.
+// read in the plan's ranges, for the metrics. After an error, the plan is incomplete and must not
+// be used.
 func planTxn(r rangeReader, req *pb.TxnRequest) (txnPlan, error) {
 	p := txnPlan{succeeded: true, ops: req.GetSuccess()}
 	for _, c := range req.GetCompare() {
@@ -278,8 +280,8 @@ func (v *View) ReadTxn(req *pb.TxnRequest, reserve mvcc.Reserver, canceled func(
 		res.Ops = append(res.Ops, OpResponse{Revision: r.Revision, Range: &r})
 	}
 
-	// For Metrics.Txns, the compares and the ranges of a read-only transaction are counted
-	// together, as in etcd. The metric rises if there is more than one of them.
+	// As in etcd, Metrics.Txns counts a read-only transaction if it has made more than one read.
+	// Its reads are the evaluated compares (totalRanges) and the operations of the branch (p.ops).
 	if p.totalRanges()+int64(len(p.ops)) > 1 {
 		v.metrics.Txns.Add(1)
 	}

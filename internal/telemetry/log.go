@@ -207,7 +207,7 @@ func (l *Logger) openFile(path string, rotation *Rotation, stderr io.Writer) (za
 			// If writing to stderr fails too, there is no other place for the warning.
 			_, _ = fmt.Fprintf(stderr, "log lines are lost until the log file can be opened: %v\n", err)
 		}
-		files.InheritOwner(path)
+		files.InheritOwner(path) // does nothing if the file could not be created
 		l.files = append(l.files, file)
 		return zapcore.AddSync(file), nil // lumberjack has its own lock
 	}

@@ -138,13 +138,14 @@ const (
 )
 
 // WithEnvironment returns the sampling that OTEL_TRACES_SAMPLER and OTEL_TRACES_SAMPLER_ARG select.
-// It returns s if the first variable names no sampler.
+// It returns s if OTEL_TRACES_SAMPLER is empty. For an unknown sampler or an invalid ratio, it
+// returns s together with the error, so that the caller can warn and continue with s.
 func (s Sampling) WithEnvironment(getenv func(string) string) (Sampling, error) {
 	name := strings.ToLower(strings.TrimSpace(getenv(samplerVariable)))
 	sampler, byParent := strings.CutPrefix(name, "parentbased_")
 	chosen := Sampling{IgnoreParents: !byParent}
 	switch sampler {
-	case "": // the variable names no sampler
+	case "": // the variable is empty, or has only the prefix
 		return s, nil
 	case "always_on":
 		chosen.PerMillion = million

@@ -64,8 +64,9 @@ func newAppender(lg *zap.Logger, dir string, metadata []byte, last uint64, opts 
 // resume prepares the appender to append to an existing log. It locks the segments that a restart
 // needs, and makes the end of the log durable.
 //
-// c is the result of reading the log. newest is the file of the newest segment, which the caller
-// has already locked. checkpoint is the index of the checkpoint at which a restart begins.
+// c is the result of reading the log. checkpoint is the index of the checkpoint at which a restart
+// begins. newest is the file of the newest segment, which the caller has already locked. The
+// appender owns it from now on, even if resume fails. The caller must then call close.
 func (a *appender) resume(newest files.File, c *logContents, checkpoint uint64) error {
 	a.state = c.state
 
@@ -79,7 +80,7 @@ func (a *appender) resume(newest files.File, c *logContents, checkpoint uint64) 
 	for _, s := range a.segments[:len(a.segments)-1] {
 		f, err := lockSegment(a.fsys, filepath.Join(a.dir, s.name))
 		if err != nil {
-			return errors.Join(err, newest.Close())
+			return errors.Join(err, newest.Close()) // close would miss it: it is not in a.files yet
 		}
 		a.files = append(a.files, f)
 	}
@@ -97,8 +98,9 @@ func (a *appender) resume(newest files.File, c *logContents, checkpoint uint64) 
 // next sync succeeds without writing them (wiki.postgresql.org/wiki/Fsync_Errors). So
 // rewriteUnsynced writes the data again.
 //
-// If a crash has left an incomplete record, rewriteUnsynced first cuts it off, and keeps a copy of
-// the segment.
+// If a crash has torn the end of the log, rewriteUnsynced first copies the segment and cuts that
+// end off. A full disk does not stop it: it then does without the copy, or without allocating the
+// rest of the segment again.
 func (a *appender) rewriteUnsynced(e logEnd) error {
 	f := a.encoder.file
 	if e.torn {
@@ -216,8 +218,9 @@ func (a *appender) appendEntries(hs *raftpb.HardState, ents []*raftpb.Entry) err
 }
 
 // writeCheckpoint writes and syncs a checkpoint, which etcd's format stores as the snapshot record
-// s. The log must have the entry at the index of s. If hs has a higher commit index than the log,
-// hs is written first.
+// s. The log must have the entry at the index of s. hs is the current hard state, and its commit
+// index must be at least the index of s. If the log has a lower commit index than hs, hs is written
+// first.
 //
 // The record usually goes into the current segment. It begins a new segment if etcd, starting from
 // the checkpoint, would otherwise read entries that raft has replaced.
@@ -287,7 +290,8 @@ func (a *appender) installSnapshot(hs *raftpb.HardState, s *walpb.Snapshot) erro
 	return nil
 }
 
-// sync writes the buffered records and makes them durable. It logs a warning if the disk is slow.
+// sync writes the buffered records and, unless noSync is set, makes them durable. It measures each
+// fdatasync, including one that fails, and logs a warning if it is slow.
 func (a *appender) sync() error {
 	if err := a.encoder.flush(); err != nil {
 		return err

@@ -83,16 +83,17 @@ func appendRecordHead(b []byte, kind int64, crc uint32, size int) (head []byte, 
 		b = protowire.AppendVarint(b, uint64(size))
 	}
 
+	// The length field counts the walpb.Record with its data, but neither itself nor the padding.
 	length := len(b) - start - frameSize + size
-	field := uint64(length)
+	lengthField := uint64(length)
 	if length%frameSize != 0 {
-		// Records are padded to a multiple of eight bytes. So a length field never spans two
-		// sectors, and a crash cannot tear it. In the upper byte of the field, the bit 0x80 says
-		// that there is padding, and the low bits have its size.
+		// Records are padded to a multiple of frameSize, the size of a length field. So a length
+		// field never spans two sectors, and a crash cannot tear it. In the upper byte of the
+		// field, the bit 0x80 says that there is padding, and the low bits have its size.
 		padding = frameSize - length%frameSize
-		field |= uint64(0x80|padding) << 56
+		lengthField |= uint64(0x80|padding) << 56
 	}
-	binary.LittleEndian.PutUint64(b[start:], field)
+	binary.LittleEndian.PutUint64(b[start:], lengthField)
 	return b, padding
 }
 
@@ -143,7 +144,7 @@ type pageWriter struct {
 	path    string // the final name of the file, which it gets after its first records are written
 	offset  int64  // the position in the file at which the buffer will be written
 	size    int64  // the size of the file, which is allocated in advance
-	zeroed  int64  // up to this position, records or zeros were written, see writeZerosAhead
+	zeroed  int64  // where the last write of zeros ended, or would have ended had it not failed
 	buf     []byte
 	metrics metrics
 }
@@ -226,7 +227,8 @@ func (p *pageWriter) writeZerosAhead(from int64) error {
 		return nil
 	}
 
-	// The zeros are only an optimization, so a full disk is no error here.
+	// The zeros are only an optimization, so a full disk is no error here. p.zeroed advances even
+	// then, so the next attempt waits until the records have passed this range.
 	p.zeroed = at + n
 	if _, err := p.file.WriteAt(zeros[:n], at); err != nil && !isNoSpace(err) {
 		return p.pathError("write zeros", err)

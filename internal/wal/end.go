@@ -23,7 +23,10 @@ type logEnd struct {
 	size   int64  // of the last segment
 	offset int64  // in the last segment, after the last sound record
 	crc    uint32 // the checksum over the data of all records
-	torn   bool   // a crash has left an incomplete record, or parts of later ones, at offset
+
+	// torn says that there is an unsound record at offset, or other data after it, which must be
+	// cut off. A crash has left it, or the log was copied while it was being written.
+	torn bool
 
 	// synced is the offset up to which the previous process certainly synced the segment, see
 	// syncTracker.
@@ -32,7 +35,7 @@ type logEnd struct {
 
 // examineEnd decides why the reader r has stopped in the last segment. The log ends there if a
 // crash can be the reason. Otherwise the log is damaged and examineEnd returns a *CorruptionError.
-// cause is the error of r.nextRecord.
+// cause is the error of r.nextRecord. The returned logEnd is valid only if the error is nil.
 //
 // A crash may lose any of the sectors that were written since the last sync. They are then zero.
 // The reader stops at the first lost sector. It also stops at two kinds of damage that look
@@ -42,11 +45,11 @@ type logEnd struct {
 //     But the encoding of a record also contains the size of its data. So if the record is complete
 //     and its checksum is right, its length was damaged later. A crash cannot lose a part of the
 //     length, because lengths are aligned to eight bytes.
-//   - The disk has lost a page that was synced. If records beyond the page were written after that
-//     sync, the page was not lost in a crash.
+//   - The disk has lost a sector that was synced. If records beyond the sector were written after
+//     that sync, the sector was not lost in a crash.
 //
 // In a copy that was made while the log was being written, both can occur without damage: the
-// copying program may read one page before it is written, and the next page after it is written.
+// copying program may read one sector before it is written, and the next one after it is written.
 // The copy has everything that was acknowledged before the copying began, so the log can end at the
 // first unsound record.
 func (w *walker) examineEnd(r *reader, cause error) (logEnd, error) {
@@ -87,7 +90,7 @@ func (w *walker) examineEnd(r *reader, cause error) (logEnd, error) {
 		return corrupt("the record has a damaged length")
 	}
 
-	// Rule out the second kind: a lost page that was synced. If the log was written without
+	// Rule out the second kind: a lost sector that was synced. If the log was written without
 	// syncing, a crash can leave holes anywhere, so later records prove nothing.
 	later, hasData, err := r.findLaterSync()
 	if err != nil {
@@ -162,7 +165,7 @@ type recordHead struct {
 // headAt expects the fields type (1), checksum (2) and data (3) of walpb.Record. All versions of
 // etcd and Dolmen write them in this order, and write no others.
 func (r *reader) headAt(offset int64) (h recordHead, ok bool, err error) {
-	// The head is shorter than 32 bytes, see maxRecordHead.
+	// 32 bytes cover the three tags and their varints. Any bytes after those are ignored.
 	b, err := r.readBytes(offset, 32)
 	if err != nil {
 		return h, false, err

@@ -24,7 +24,7 @@ type logContents struct {
 
 // readNeededSegments reads a log for an engine with this applied index. It also returns the
 // checkpoint after which the engine needs the entries. It fails if both the log and the engine end
-// before opts.Reached.
+// before opts.Reached. After an error, the caller must ignore the other results.
 //
 // With opts.Retain, it skips old segments that the engine does not need, so that a member starts
 // faster. Without it, or with opts.Copied, it reads all segments.
@@ -34,16 +34,17 @@ func readNeededSegments(dir string, applied uint64, opts Options) (*logContents,
 		return nil, Checkpoint{}, err
 	}
 
-	// skippable counts the oldest segments, in which the engine has applied every entry.
+	// skippable counts the oldest segments that the engine would not need if the log had a
+	// checkpoint exactly at applied.
 	skippable := 0
 	if opts.Retain && !opts.Copied {
 		skippable = countReleasable(all, applied)
 	}
 
-	// The engine may be ahead of its last checkpoint, and the checkpoint may then be in a skippable
-	// segment. So each attempt begins further back, until one finds the checkpoint. extra is the
-	// number of skippable segments that an attempt reads nevertheless: 0, 1, 3, 7 and so on. The
-	// loop ends before an attempt would read all segments.
+	// The real checkpoint may be below applied, and so in a skippable segment. Each attempt
+	// therefore begins further back, until one finds the checkpoint. extra is the number of
+	// skippable segments that an attempt reads nevertheless: 0, 1, 3, 7 and so on. The loop ends
+	// before an attempt would read all segments.
 	for extra := 0; extra < skippable; extra = 2*extra + 1 {
 		segments := all[skippable-extra:]
 		c, err := readSegments(dir, segments, applied, opts)
@@ -333,9 +334,12 @@ type LogicalLog struct {
 	// segments may be deleted.
 	hasSeenEntry bool
 
-	lastCheckpointed bool         // there is a checkpoint for last, and no entry was written since
-	commit           uint64       // the commit index of the newest hard state
-	checkpoints      []Checkpoint // all snapshot records, including unusable ones; see Checkpoints
+	// lastCheckpointed says that there is a checkpoint or an installed snapshot at the index last,
+	// and that no entry was written since. The exception above applies only then.
+	lastCheckpointed bool
+
+	commit      uint64       // the commit index of the newest hard state
+	checkpoints []Checkpoint // all snapshot records, including unusable ones; see Checkpoints
 
 	// pendingInstall is a snapshot that may have been installed. The next record shows whether it
 	// was.
@@ -449,19 +453,23 @@ func (l *LogicalLog) setCommit(commit uint64) {
 	}
 }
 
-// addCheckpoint adds the snapshot record m. Such a record has one of two meanings. If the log has
-// an entry with its index and term, it is a checkpoint, which only marks that entry. Otherwise it
-// is a snapshot from the leader, which replaces the whole log if it is committed. If it is not
-// committed yet, it waits in l.pendingInstall until the next record shows whether the member has
-// finished installing it.
+// addCheckpoint adds the snapshot record m. Such a record has one of two meanings:
+//
+//   - It is a checkpoint if its index and term are those of an entry in the log, or of the log's
+//     base, which is the position just before the oldest entry.
+//   - Otherwise it is a snapshot from the leader, which replaces the whole log if it is committed.
+//     If it is not committed yet, it waits in l.pendingInstall until the next record shows whether
+//     the member has finished installing it.
+//
+// A record with an index below the base is only listed in l.checkpoints.
 func (l *LogicalLog) addCheckpoint(m Checkpoint) {
 	l.checkpoints = append(l.checkpoints, m)
 	if m.Index+1 < l.first {
 		return // the log lacks the entry after m, so it cannot be read from m
 	}
 
-	// Make m the base of the log, which is the position just before the oldest entry. This applies
-	// if the log is still empty, or if m has the index of the base and the log lacks its term.
+	// Make m the base if the log is still empty, or if m has the index of the base and the log
+	// lacks its term. m then counts as a checkpoint below.
 	isFirstRecord := l.first == 0
 	givesBaseTerm := m.Index+1 == l.first && !l.baseKnown
 	if isFirstRecord || givesBaseTerm {
@@ -473,9 +481,9 @@ func (l *LogicalLog) addCheckpoint(m Checkpoint) {
 
 	term, found := l.Term(m.Index)
 	switch {
-	case found && term == m.Term: // the log has the entry, so this is a checkpoint
-		// Remember a checkpoint for the last entry, because addEntry accepts a gap only after one.
-		// The flag stays set if a checkpoint for an older entry follows.
+	case found && term == m.Term: // m matches an entry or the base, so it is a checkpoint
+		// After a checkpoint for the last entry, the next entry may revive the replaced entries
+		// above it (see LogicalLog). A later checkpoint for an older entry does not change that.
 		l.lastCheckpointed = l.lastCheckpointed || m.Index == l.last
 
 		// If the checkpoint is committed and the engine has reached it, a start needs only the

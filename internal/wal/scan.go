@@ -172,7 +172,7 @@ func decodeCheckpoint(data []byte) (m Checkpoint, err error) {
 
 // decodeEntry decodes an entry and copies its data. It does not use package proto, because a start
 // may decode hundreds of thousands of entries. decodeEntry allocates twice for each, package proto
-// five times.
+// five times. After an error, the returned entry is incomplete and must not be used.
 func decodeEntry(data []byte) (*raftpb.Entry, error) {
 	e := &struct { // the entry together with the values to which its fields point
 		raftpb.Entry
@@ -204,7 +204,9 @@ func decodeEntry(data []byte) (*raftpb.Entry, error) {
 			e.Data = append(make([]byte, 0, len(v)), v...)
 		}
 
-		if n < 0 { // an unknown field, which a later version may have written, or damage: package proto decides
+		// If the field is unknown or damaged, decode the whole entry again with package proto. It
+		// accepts unknown fields, which a later version may have written, and reports damage.
+		if n < 0 {
 			var other raftpb.Entry
 			return &other, proto.Unmarshal(data, &other)
 		}

@@ -128,7 +128,7 @@ type segmentPipeline struct {
 	taken int
 
 	made    chan spareSegment // unbuffered, so there is only one spare segment; nil with Options.Inline
-	grown   chan string       // gets the path of the previous segment each time the log has grown by zeroBytes
+	grown   chan string       // gets the previous segment's path, or "", per zeroBytes of growth
 	cancel  context.CancelFunc
 	running sync.WaitGroup
 }
@@ -168,8 +168,10 @@ func (s *segmentPipeline) run(ctx context.Context) {
 }
 
 // offerSegment waits until nextSegment takes spare, and fills it with zeros meanwhile. If ctx ends
-// first, offerSegment discards spare and returns false. spare may hold an error in place of a file;
-// nextSegment then gets that error.
+// first, offerSegment discards spare and returns false.
+//
+// spare may hold an error in place of a file. It is offered all the same, but gets no zeros.
+// nextSegment then tries once more, with the next spare segment.
 func (s *segmentPipeline) offerSegment(ctx context.Context, spare spareSegment) (isTaken bool) {
 	for {
 		// If an append already waits for the segment, serve it first. The second select could
@@ -184,8 +186,8 @@ func (s *segmentPipeline) offerSegment(ctx context.Context, spare spareSegment) 
 		case s.made <- spare:
 			return true
 		case previous := <-s.grown: // the log has grown, so the spare segment gets more zeros
-			// previous is the path of the segment before the one in use. Evict as many of its bytes
-			// from the page cache as the zeros will add, so that the cache does not grow.
+			// Evict as many bytes from the page cache as the zeros will add. They are taken from
+			// previous, the segment before the one in use. If there is none, "" evicts nothing.
 			files.DropCache(previous, spare.zeroed, zeroBytes)
 			if err := spare.writeZeros(s.bytes); err != nil {
 				// A failed write makes the segment unusable, so another one replaces it. The error

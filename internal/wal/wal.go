@@ -287,7 +287,7 @@ func (l *Log) write(operation string, run func() error) error {
 // Append writes a hard state (nil if unchanged) and entries. It syncs them, unless only the commit
 // index has changed. After an error, all later writes to the log fail with the same error.
 func (l *Log) Append(hs *raftpb.HardState, ents []*raftpb.Entry) error {
-	l.purger.countWritten(ents)
+	l.purger.countWritten(ents) // only estimates the write load, so a failed append may count too
 	return l.write("append to", func() error {
 		if hs == nil && len(ents) > 0 {
 			// Each append with entries ends with a hard state, even an unchanged one. So a reader

@@ -17,8 +17,11 @@ func (s *Stream) DelayEvents(pause time.Duration) { s.delay.pause = pause }
 
 // eventDelay is the state of DelayEvents. The zero value does nothing. Stream.sendMu guards it.
 type eventDelay struct {
-	pause      time.Duration
-	isPauseDue bool // events were sent since the last pause
+	pause time.Duration
+
+	// isPauseDue says that the stream has taken events from its queue since the last pause. It
+	// pauses when it has sent them all.
+	isPauseDue bool
 }
 
 // joinResponses merges neighbouring responses into one if they belong to the same watch and both

@@ -267,7 +267,8 @@ func (h *Hub) dispatchedTo() int64 {
 // events that have a watcher, because one revision can have millions of events.
 //
 // readHistory stops early after BatchRevisions revisions, or once the groups exceed BatchBytes.
-// last is the last revision that it has read completely.
+// last is the last revision that it has read completely. If err is not nil, groups may be
+// incomplete, and the caller must ignore groups and last.
 func (h *Hub) readHistory(from, to int64) (groups []revisionEvents, last int64, err error) {
 	to = min(to, from+int64(h.opts.BatchRevisions)-1)
 	last = to

@@ -154,7 +154,10 @@ func (s *Stream) nextDequeued() (Response, error) {
 }
 
 // trySendQueued sends the queued responses on the hub's goroutine, while the goroutine that calls
-// Next sleeps. It returns false if that goroutine must be woken to send the rest.
+// Next sleeps. It returns false if the caller must wake that goroutine to send the rest.
+//
+// Next still sleeps, but queueEvents has cleared s.mu.isSleeping to record that a wake-up is
+// pending. If everything is sent, the wake-up is not needed, and trySendQueued sets the flag again.
 func (s *Stream) trySendQueued() (done bool) {
 	if !s.sendMu.TryLock() {
 		return false // Next is awake or in a pause, and sends the responses itself
@@ -183,12 +186,12 @@ func (s *Stream) trySendQueued() (done bool) {
 		// The hub leaves catch-ups, progress notifications and the end of the stream to Next.
 		needsNext := s.mu.closed || len(s.mu.laggards) > 0 || len(s.mu.wantProgress) > 0 || len(s.mu.progressDue) > 0
 		if needsNext {
-			s.mu.isSleeping = false // the caller wakes Next
+			s.mu.isSleeping = false // a wake-up is pending: the caller wakes Next
 			s.mu.Unlock()
 			return false
 		}
 		if s.queueLen() == 0 {
-			s.mu.isSleeping = true // everything is sent, so Next continues to sleep
+			s.mu.isSleeping = true // Next sleeps on, and the next response must wake it
 			s.mu.Unlock()
 			return true
 		}
@@ -416,9 +419,11 @@ func (s *Stream) collectEvents(c *collector, from, to int64) error {
 
 // advanceLaggard records that a watcher that is catching up has all its events below revision next.
 // If the watcher has caught up, it becomes live: the hub serves it from then on. Otherwise it goes
-// to the end of the list of laggards. hasResponse says whether the client gets a response, and
-// current is the revision in that response's header. isOpen is false if the watch was cancelled
-// meanwhile.
+// to the end of the list of laggards.
+//
+// current is the revision that the store had before the events were read. hasResponse says that the
+// client gets a response with events, whose header has that revision. isOpen is false if the watch
+// was canceled or the stream was closed meanwhile.
 func (s *Stream) advanceLaggard(w *watcher, next, current int64, hasResponse bool) (isOpen bool) {
 	s.hub.mu.Lock()
 	defer s.hub.mu.Unlock()
@@ -431,14 +436,17 @@ func (s *Stream) advanceLaggard(w *watcher, next, current int64, hasResponse boo
 
 	w.nextRevision = next
 	if hasResponse {
+		// The watch is not idle, and later progress responses must not have a lower revision than
+		// this response.
 		w.hadEvents = true
 		s.mu.minProgressRevision = max(s.mu.minProgressRevision, current)
 	}
 
 	s.mu.laggards = s.mu.laggards[1:] // w is the first laggard
 
-	// If the watcher became live now, it would miss the revisions that the hub has dispatched or is
-	// reading from the history. So it keeps catching up until it is past these and past current.
+	// The hub gives a watcher that becomes live none of the revisions that it has dispatched or is
+	// reading from the history, so the watcher must be past these. It must also be past current:
+	// otherwise the limits of one scan have left revisions of the store unread.
 	isBehind := next <= max(s.hub.mu.dispatched, s.hub.mu.readingUpTo, current)
 	if isBehind {
 		s.mu.laggards = append(s.mu.laggards, w)

@@ -46,9 +46,9 @@ func (s *Stream) answerProgress(target, dispatched int64) (done bool) {
 		return true
 	}
 
-	// The response reports the dispatched revision, which must be at least target. That revision
-	// must not be below s.mu.minProgressRevision either, or the client would see the header
-	// revision go back.
+	// The response will report dispatched, so wait until that revision is high enough. It must
+	// reach target, because the client has asked for all events up to there. It must also reach
+	// minProgressRevision, or the client would see the header revision go back.
 	if dispatched < max(target, s.mu.minProgressRevision) {
 		return false
 	}
@@ -100,9 +100,10 @@ func (s *Stream) listDueWatchers(now time.Time) {
 	slices.SortFunc(s.mu.progressDue, func(a, b *watcher) int { return cmp.Compare(a.id, b.id) })
 }
 
-// queueProgress queues the periodic progress notifications that are due. A watch gets one if it has
-// asked for them and had no events in the last interval. If the queue fills up, later calls queue
-// the rest.
+// queueProgress queues the periodic progress notifications that are due. One is due for each watch
+// that has asked for them and had no events in the last interval. It is dropped if it would be
+// wrong, for example because the watch is catching up. If the queue fills up, later calls queue the
+// rest.
 func (s *Stream) queueProgress(now time.Time) {
 	s.mu.Lock()
 	isTickDue := len(s.mu.wantProgress) > 0 && !now.Before(s.mu.nextTick)
@@ -130,7 +131,8 @@ func (s *Stream) queueProgress(now time.Time) {
 		}
 
 		// A notification says that the client has all events of the watch up to rev. So the watch
-		// must be live and have begun, and the client must not have received a higher revision.
+		// must be live and have begun. Also, rev must have reached minProgressRevision, or the
+		// client would see the header revision go back. Otherwise the watch misses this tick.
 		if w.state == live && rev >= w.startRevision && rev >= s.mu.minProgressRevision {
 			s.mu.responses++
 			s.pushResponse(queuedResponse{Response: Response{WatchID: w.id, Revision: rev}})

@@ -99,9 +99,12 @@ type Stream struct {
 
 	mu struct {
 		sync.Mutex
-		closed     bool
-		isSleeping bool // Next is sleeping
-		isPausing  bool // Next is in a pause of DelayEvents
+		closed bool
+
+		// isSleeping says that Next sleeps, and isPausing that it is in a pause of DelayEvents.
+		// Both are false once a wake-up is pending, even if Next does not run yet.
+		isSleeping bool
+		isPausing  bool
 
 		// watchers has all watchers by ID, including those that a compaction has ended.
 		watchers map[int64]*watcher
@@ -446,6 +449,8 @@ func (s *Stream) Cancel(ctx context.Context, id int64) error {
 // removeWatcher removes a watcher that was canceled, or whose stream was closed. The caller holds
 // the locks of the hub and of the stream.
 func (s *Stream) removeWatcher(w *watcher) {
+	// The state says where the watcher is indexed and counted. The state gone needs no case: such a
+	// watcher fell behind while the stream was closing, and is no longer indexed or counted.
 	switch w.state {
 	case live:
 		s.hub.mu.index.remove(w)

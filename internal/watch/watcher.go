@@ -76,9 +76,9 @@ func (w *watcher) newResponse(rev int64, events []Event) Response {
 type collector struct {
 	w             *watcher
 	compacted     int64 // the revision of the last compaction
-	revisionsLeft int   // how many more revisions the response may have
+	revisionsLeft int   // how many more revisions with events in the span the response may cover
 	bytesLeft     int   // how many more bytes the response may have
-	rev           int64 // the revision of the last event
+	rev           int64 // the revision of the last event in the span, even if the filter dropped it
 	events        []Event
 	seen          int // the number of calls of add
 
@@ -110,7 +110,8 @@ func (c *collector) add(e *Event) bool {
 		return true
 	}
 
-	// Check the limits only when a new revision begins, so that a revision is never divided.
+	// Check the limits only when a new revision begins, so that a revision is never divided. The
+	// revision counts towards the limit even if the filter then drops all its events.
 	if e.Main != c.rev {
 		if c.revisionsLeft == 0 || c.bytesLeft <= 0 {
 			c.nextRevision = e.Main

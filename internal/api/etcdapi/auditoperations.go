@@ -209,7 +209,7 @@ func authOperation(req any) (op audit.Operation, ok bool) {
 		op.Role = r.GetRole()
 	case *pb.AuthRoleGrantPermissionRequest:
 		op.Role, op.Key, op.End = r.GetName(), r.GetPerm().GetKey(), r.GetPerm().GetRangeEnd()
-		op.Kind = r.GetPerm().GetPermType().String()
+		op.Kind = r.GetPerm().GetPermType().String() // here the access: READ, WRITE or READWRITE
 	case *pb.AuthRoleRevokePermissionRequest:
 		op.Role, op.Key, op.End = r.GetRole(), r.GetKey(), r.GetRangeEnd()
 	case *pb.AuthEnableRequest, *pb.AuthDisableRequest: // recorded without details

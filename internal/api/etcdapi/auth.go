@@ -86,7 +86,8 @@ func (s authServer) propose(ctx context.Context, req *pb.InternalRaftRequest) (r
 }
 
 // proposeChange proposes a request that changes users, roles or authentication. It returns the
-// response header and the error for the client.
+// response header and the error for the client. A handler may return both, because the client gets
+// no response if there is an error.
 func (s authServer) proposeChange(ctx context.Context, req *pb.InternalRaftRequest) (*pb.ResponseHeader, error) {
 	res, err := s.propose(ctx, req)
 	return s.responseHeader(res.Revision), toStatus(err)

@@ -68,7 +68,8 @@ func (s clusterServer) MemberAdd(ctx context.Context, r *pb.MemberAddRequest) (*
 	}, nil
 }
 
-// addMember adds a member. It returns the new member and the resulting member list.
+// addMember adds a member. It returns the new member and the resulting member list. After an error
+// the caller must ignore both.
 func (s clusterServer) addMember(
 	ctx context.Context, urls types.URLs, isLearner bool,
 ) (m membership.Member, members []membership.Member, err error) {

@@ -37,8 +37,9 @@ func certificateName(c rpc.CallMetadata) (name string, found bool) {
 
 	// Both the console's requests and forwarded ones come from ConsoleAddr. Compare the address as
 	// text: grpc-go wraps addresses, so a type assertion would not recognize it.
-	isConsole := p.Addr != nil && p.Addr.Network() == ConsoleAddr.Network() && p.Addr.String() == ConsoleAddr.String()
-	if isConsole {
+	isConsoleOrForwarded := p.Addr != nil &&
+		p.Addr.Network() == ConsoleAddr.Network() && p.Addr.String() == ConsoleAddr.String()
+	if isConsoleOrForwarded {
 		name, _ = url.QueryUnescape(c.LastField(metadataCertificate)) // empty after an error
 		return name, name != ""
 	}

@@ -175,8 +175,10 @@ func (e *Executor) runHandler(
 		if call.Audited && !s.isAudited(req) {
 			return nil, errNotAudited
 		}
+
 		// For a serializable read, the sender sets MinIndex, so that its client does not get older
-		// data than it has already seen. Wait until this member has applied that entry.
+		// data than it has already seen. Wait until this member has applied that entry, unless no
+		// member has acknowledged the entry yet. With MinIndex 0 there is no wait.
 		if err := s.member.AwaitAcknowledged(ctx, call.MinIndex); err != nil {
 			return nil, err
 		}

@@ -230,8 +230,9 @@ func (s *Services) forward(ctx context.Context, method string, req proto.Message
 		}
 	}()
 
-	// Forwarder.Forward calls the callback to reserve memory before it reads the response, and
-	// returns the callback's error. reserveErr tells that error from a failure to get an answer.
+	// Forward calls the callback to reserve memory before it reads the response. If the callback
+	// fails, Forward returns its error. The other member has answered in that case, so reserveErr
+	// keeps the error away from handleNoAnswer.
 	var reserveErr error
 	res, err := s.options.Forwarder.Forward(ctx, call, func(bytes int64) error {
 		reserveErr = reserveForwarded(reserved, req, bytes)
@@ -239,7 +240,7 @@ func (s *Services) forward(ctx context.Context, method string, req proto.Message
 	})
 
 	switch {
-	case reserveErr != nil: // the client gets the error of the reservation
+	case reserveErr != nil: // err is that same error, and the client gets it
 		return nil, err
 	case err != nil:
 		return nil, s.handleNoAnswer(ctx, method, req, err)
@@ -341,9 +342,11 @@ func (s *Services) reportUnknownOutcome(ctx context.Context, method string, req 
 }
 
 // adoptResponse returns message, the encoded response of another member, with the ID of this member
-// in its header. Clients use that ID to tell which member is behind an endpoint. The result takes
-// over memory, which holds the reservation for message.
-func (s *Services) adoptResponse(message []byte, memory reservationHolder) (*encodedResponse, error) {
+// in its header. Clients use that ID to tell which member is behind an endpoint.
+//
+// holder has the memory reservation for message. On success, the response owns the reservation.
+// After an error, the caller must release it.
+func (s *Services) adoptResponse(message []byte, holder reservationHolder) (*encodedResponse, error) {
 	// The header is the first field, if there is one. Only it is decoded and replaced.
 	field, wireType, tagSize := protowire.ConsumeTag(message)
 	hasHeader := tagSize > 0 && field == fieldHeader && wireType == protowire.BytesType
@@ -365,7 +368,7 @@ func (s *Services) adoptResponse(message []byte, memory reservationHolder) (*enc
 	}
 
 	return &encodedResponse{
-		reservationHolder: memory,
+		reservationHolder: holder,
 		size:              len(header) + len(otherFields),
 		appendTo: func(b []byte) []byte {
 			return append(append(b, header...), otherFields...)

@@ -185,9 +185,13 @@ func (s *Services) adminCaller(ctx context.Context) (auth.Identity, error) {
 
 // freshCaller returns the user that has sent a request, and the current users and roles. Unlike
 // Services.caller, it refuses an outdated signed token (JWT) of an administrator, with
-// auth.ErrOldRevision. A token is outdated if its auth revision is higher than the cluster's, or if
-// it fails auth.View.CheckToken, for example after a change of the password. After such a change,
-// etcd accepts the token for administration until it expires.
+// auth.ErrOldRevision. A token is outdated in two cases:
+//   - It was issued before the cluster was restored from a backup, and so has a higher auth
+//     revision than the cluster.
+//   - auth.View.CheckToken refuses it, for example because the password has changed since. etcd
+//     accepts such a token for administration until it expires.
+//
+// An identity that is returned with an error must not be used to authorize the request.
 //
 // Requests about users and roles, and those that need an administrator, use freshCaller.
 func (s *Services) freshCaller(ctx context.Context) (auth.Identity, *auth.View, error) {

@@ -192,10 +192,12 @@ func (k *keepAliveStream) await(ctx context.Context, wait time.Duration) error {
 	return nil
 }
 
-// takeDue takes the leases that are due to be renewed out of the queue. Before that, it records the
-// results of the previous renewal attempts in the queue: ttls[i] is the result for tried[i].
+// takeDue takes the leases that are to be renewed now out of the queue, and returns them as due.
+// These are the leases that cannot wait any longer, and those that the client's rate limit allows
+// (see lease.KeepAlives.Take). Before that, takeDue records the results of the previous renewal
+// attempts in the queue: ttls[i] is the result for tried[i].
 //
-// If no lease is due, wait is the time until one is, or lease.NothingWaits if the queue is empty.
+// If due is empty, wait is the time until the next try, or lease.NothingWaits for an empty queue.
 // receiveErr is the error with which receiving from the client has ended. It stays nil until the
 // queue is empty, so that the queued keep-alives are still answered.
 func (k *keepAliveStream) takeDue(
@@ -266,8 +268,8 @@ func (k *keepAliveStream) countMessage(now time.Time) time.Duration {
 // that it has tried to renew. ttls[i] is the TTL of tried[i], or lease.RenewLater if that lease
 // cannot be renewed yet. Its keep-alives then stay unanswered, and the caller must requeue them.
 //
-// If a keep-alive is refused, answer still answers those before it. It then returns an error, with
-// which the stream ends.
+// An error ends the stream, and the caller must then ignore tried and ttls. If a keep-alive is
+// refused, answer still handles the leases before it in due, and then returns the refusal.
 func (k *keepAliveStream) answer(
 	ctx context.Context, due []lease.KeepAlive,
 ) (tried []lease.KeepAlive, ttls []int64, err error) {
@@ -390,6 +392,9 @@ func (k *keepAliveStream) beginLines(ctx context.Context, l lease.KeepAlive) err
 
 // send sends the answer res to each waiting keep-alive of a lease. Before each answer it writes the
 // audit line of the keep-alive.
+//
+// If sending fails, the unwritten lines go back into k.lines. An error of auditLine.finish needs no
+// such care, because finish never fails for a keep-alive: it only queues the line.
 func (k *keepAliveStream) send(ctx context.Context, l lease.KeepAlive, res *grantResponse) error {
 	// Take the lines out of k.lines, because answerAll writes all that are left there when the
 	// stream ends.

@@ -67,7 +67,7 @@ func (s leaseServer) timeToLive(ctx context.Context, r *pb.LeaseTimeToLiveReques
 	found, err := s.leases.TimeToLive(ctx, r.GetID())
 	switch {
 	case errors.Is(err, lease.ErrNotFound):
-		res.TTL = -1
+		res.TTL = -1 // a regular response; found is empty, so no keys are added below
 	case err != nil:
 		return nil, err
 	default:
@@ -210,6 +210,7 @@ type LeaseOwners struct {
 		sync.Mutex
 
 		// clientOf has the client of each lease, including leases whose grant is not applied yet.
+		// It can also have stale entries, for leases that do not exist; see removeStale.
 		clientOf map[int64]string
 
 		// leasesOf has the leases of each client, with the times at which their grants began.
@@ -238,14 +239,14 @@ func (o *LeaseOwners) SetOwner(id int64, client string, maxLeases int) (undo fun
 	defer o.mu.Unlock()
 
 	if _, known := o.mu.clientOf[id]; known {
-		// The lease exists or is being granted, so this grant adds no lease and is not counted. It
-		// is not refused here, because the applier rejects it with the error for a duplicate ID.
+		// The ID is already counted for a client. Usually its lease exists or is being granted, and
+		// the applier rejects the second grant with the error for a duplicate ID. If the entry is
+		// stale instead, this grant succeeds and still counts for the earlier client.
 		return func() {}, true
 	}
 	if maxLeases > 0 && len(o.mu.leasesOf[client]) >= maxLeases {
-		// The client's count may include leases that do not exist, so these are dropped before the
-		// client is refused. Recent entries stay, because their grants may still be in flight. A
-		// grant that began more than two request timeouts ago is taken to have ended.
+		// Before refusing the client, drop its stale entries: those whose leases do not exist.
+		// Entries from the last two request timeouts stay, because their grants may be in flight.
 		o.removeStale(client, time.Now().Add(-2*o.requestTimeout))
 		if len(o.mu.leasesOf[client]) >= maxLeases {
 			return nil, false

@@ -191,6 +191,7 @@ func (s maintenanceServer) MoveLeader(ctx context.Context, r *pb.MoveLeaderReque
 		return nil, rpctypes.ErrGRPCBadLeaderTransferee
 	}
 
+	// If the transfer fails, the client gets only the error, and not the empty response.
 	return &pb.MoveLeaderResponse{}, toStatus(s.operator.MoveLeader(ctx, m.ID))
 }
 

@@ -265,7 +265,9 @@ func (s kvServer) txn(ctx context.Context, r *pb.TxnRequest) (any, error) {
 func (s kvServer) readTxn(ctx context.Context, r *pb.TxnRequest, v *state.View) (answer any, err error) {
 	reserved := s.newReserver(ctx)
 	defer func() {
-		if answer == nil { // after an error or a panic, no response takes over the reservation
+		// After an error or a panic, no response takes over the reservation. A failed buildResponse
+		// has already released it, but a second Release does nothing.
+		if answer == nil {
 			reserved.reservation.Release()
 		}
 	}()
@@ -329,8 +331,9 @@ func (s kvServer) rangeStream(r *pb.RangeRequest, stream grpc.ServerStream) erro
 	c.next.MaxBytes = s.maxChunkBytes()
 
 	c.permit = s.permitStream(stream.Context(), o.Key, o.End)
-	// After success there is nothing to release, because sendChunks has given the reservation to
-	// the last message.
+
+	// Release the reservation if the stream ends early. Otherwise sendLast has given it to the last
+	// message and set the field to nil, so that Release does nothing.
 	defer func() { c.reserved.reservation.Release() }()
 	return toStatus(c.sendChunks(!r.GetSerializable()))
 }
@@ -371,8 +374,8 @@ func (c *chunkedRange) sendChunks(linearizable bool) error {
 			return c.sendLast(&res)
 		}
 
-		// More chunks follow, so the stream keeps its reservation, and adapts it for the next
-		// chunk.
+		// More chunks follow, so the stream keeps its reservation. growChunks may enlarge it, and
+		// sets the byte limit of the next chunk.
 		chunkBytes := int64(kvsSize(res.KVs))
 		c.growChunks(chunkBytes)
 		if err := rpc.SendReserved(c.stream, c.reserved.reservation, chunkMessage(&res)); err != nil {
@@ -408,8 +411,9 @@ func (s *Services) maxChunkBytes() int64 {
 	return min(int64(s.options.Live.Load().MaxRequestBytes), s.maxResponseBytes()/2)
 }
 
-// growChunks sets the maximum size of the next chunk. It is up to four times the size of the last
-// chunk, as far as the budget has room.
+// growChunks enlarges the stream's reservation as far as the budget has room, and sets
+// c.next.MaxBytes to the next chunk's share of it. size is the bytes of the chunk that was just
+// read. It aims at chunks of four times that size, between a minimum and maxChunkBytes.
 func (c *chunkedRange) growChunks(size int64) {
 	want := chunksInFlight * min(c.maxChunkBytes(), max(4*size, request.MinStreamChunk/chunksInFlight))
 	var granted int64
@@ -448,8 +452,9 @@ func (c *chunkedRange) readChunk(linearizable bool) (res mvcc.RangeResult, err e
 	// later chunk continues after the last key of the previous one, which works only in key order.
 	// So if more chunks will follow, the first chunk is read again in key order.
 	//
-	// res.More alone does not tell whether chunks will follow. It says that the range has further
-	// keys, but the stream also ends once the client's limit (c.wanted) is reached.
+	// Chunks follow if the range has further keys (res.More), unless this chunk already has all the
+	// keys that the client wants. It has them if its key limit (o.Limit) is the client's limit, and
+	// the byte limit has not cut it shorter.
 	hasAllWanted := o.Limit >= c.wanted && int64(len(res.KVs)) >= o.Limit
 	moreChunksFollow := res.More && !hasAllWanted
 	if o.Target != mvcc.SortByKey && moreChunksFollow {

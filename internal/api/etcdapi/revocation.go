@@ -70,8 +70,8 @@ type watchGuard struct {
 	mu   sync.Mutex
 	user streamUser
 
-	// checked has the users and roles that allow all watches of the stream. It is nil before the
-	// first watch.
+	// checked has the users and roles by which hasLostAccess has last checked the stream. Until the
+	// first check, it has those that authorized the first watch. It is nil before the first watch.
 	checked *auth.View
 
 	// isStale says that a watch was authorized by another view than checked. So checked may not
@@ -92,10 +92,11 @@ func (g *watchGuard) recordWatch(user streamUser, users *auth.View) {
 	g.isStale = g.isStale || g.checked != users
 }
 
-// hasLostAccess reports whether the stream must end, and if so returns the name of its user. It
-// must end if the user was deleted or, with isStrict, may no longer read the range of one of its
-// watches. No stream loses access while authentication is off. currentUsers returns the present
-// users and roles.
+// hasLostAccess reports whether the stream must end. That is so if its user was deleted or, with
+// isStrict, may no longer read the range of one of its watches. No stream loses access before its
+// first watch, or while authentication is off. currentUsers returns the present users and roles.
+//
+// user is the name of the stream's user if lost is true. Otherwise the caller must ignore it.
 func (g *watchGuard) hasLostAccess(currentUsers func() *auth.View, isStrict bool) (user string, lost bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -105,7 +106,7 @@ func (g *watchGuard) hasLostAccess(currentUsers func() *auth.View, isStrict bool
 	users := currentUsers()
 
 	hasNoWatch := g.checked == nil
-	isAlreadyChecked := g.checked == users && !g.isStale // this view has allowed all watches
+	isAlreadyChecked := g.checked == users && !g.isStale // a new check would have the same result
 	if hasNoWatch || isAlreadyChecked {
 		return "", false
 	}

@@ -24,11 +24,14 @@ const (
 )
 
 // StandingOf returns which parts of the status page the sender of r may see. It identifies the
-// sender by a password, a token or a certificate. ctx must have the peer of the request.
+// sender by a password, a token or a certificate. ctx must have the peer of the request. While
+// authentication is off, every sender is an Administrator, and nothing is checked or audited.
 //
 // A password is verified against this member's users, without a login. So it works without a quorum
-// and adds nothing to the raft log. The limits on passwords apply. The audit log records a request
-// with a password like a login, and a request without one like a read.
+// and adds nothing to the raft log. Like a login, the check may wait for its turn to use bcrypt. If
+// too many checks are waiting, it fails, and the sender is Anonymous.
+//
+// The audit log records a request with a password like a login, and one without like a read.
 func (s *Services) StandingOf(ctx context.Context, r *http.Request) Standing {
 	users := s.member.Users()
 	if !users.Enabled() {

@@ -84,8 +84,11 @@ func watchEndError(ctx context.Context, call pb.Watch_WatchServer, err error, st
 	if errors.Is(context.Cause(ctx), rpc.ErrAccessLost) { // the watchGuard has canceled ctx
 		return rpc.ErrAccessLost
 	}
-	wasCanceled := errors.Is(err, context.Canceled) || errors.Is(err, watch.ErrClosed)
-	if !wasCanceled {
+
+	// Two errors do not say why the stream has ended: that of a canceled ctx, and that of a closed
+	// watch.Stream. Any other error is itself the reason.
+	lacksReason := errors.Is(err, context.Canceled) || errors.Is(err, watch.ErrClosed)
+	if !lacksReason {
 		return toStatus(err)
 	}
 
@@ -176,9 +179,12 @@ func (s watchServer) createWatch(ctx context.Context, guard *watchGuard, r *pb.W
 // watchInfo is an argument for auditUnary, which audits the creation of a watch like a unary call.
 var watchInfo = grpc.UnaryServerInfo{FullMethod: pb.Watch_Watch_FullMethodName}
 
-// authorizeWatch returns an error unless the caller of a WatchCreateRequest may read its range. It
-// also returns the caller, and the view of users and roles that the check has used. For a negative
-// start revision it checks nothing and returns a nil view, because the hub refuses such a watch.
+// authorizeWatch checks that the client may read the range of a watch. It returns the client's
+// identity, and the view of users and roles that the check has used. After an error, the caller
+// must ignore both.
+//
+// For a negative start revision it checks nothing and returns a nil view, because the hub refuses
+// such a watch.
 func (s watchServer) authorizeWatch(ctx context.Context, r *pb.WatchCreateRequest) (auth.Identity, *auth.View, error) {
 	if r.GetStartRevision() < 0 {
 		return auth.Identity{}, nil, nil
@@ -383,8 +389,8 @@ func (s watchServer) sendResponse(call grpc.ServerStream, m *watchMessage, resiz
 		return s.sendEvents(call, m, events, endsResponse)
 	}
 
-	// Fragments are allowed, but are used only if the response does not fit into one message. The
-	// header is encoded already here, because its length is part of the size.
+	// Fragments are used only if one message would reach maxSize: etcd's size for fragments, or the
+	// limit for responses if that is lower. The header is encoded now, because it counts too.
 	m.setHeader(s.member.Header())
 	maxSize := min(s.options.Live.Load().MaxRequestBytes+grpcOverheadBytes, int(s.maxResponseBytes()))
 	sizeWithoutEvents := len(m.headerBytes) + watchSize(r, nil, endsResponse)
@@ -451,7 +457,8 @@ func (s watchServer) maxEventBytes(m *watchMessage) int {
 	return int(limit) - otherFieldsBytes
 }
 
-// mustSplit reports whether a response has to be sent with sendRevisions.
+// mustSplit reports whether a response has to be sent with sendRevisions: its watch does not allow
+// fragments, and it has several events that together exceed maxEventBytes.
 func (s watchServer) mustSplit(m *watchMessage, r *watch.Response) bool {
 	return !r.Fragment && len(r.Events) > 1 && eventsSize(r.Events, r.PrevKV) > s.maxEventBytes(m)
 }

@@ -31,8 +31,8 @@ type write struct {
 	response rpc.Marshaler
 	answer   kvResponse // the memory of response, except for a grant
 
-	// reserver reserves the memory for the response; nil if the response is no longer than a
-	// request.
+	// reserver holds the memory that reserveResponse has reserved. It is nil if the write returns
+	// at most one key-value, or if its user lacks a permission.
 	reserver *reserver
 
 	// undoAdmitLease undoes admitLease if the lease is not granted; nil if there is nothing to
@@ -137,6 +137,8 @@ func (w *write) reserveResponse(ctx context.Context, who auth.Identity) error {
 		return nil // the applier rejects the write
 	}
 
+	// reserveTxn may fail after it has reserved a part. w.reserver stays set then, so that handle
+	// releases that part.
 	w.reserver = w.newReserver(ctx)
 	return w.reserver.reserveTxn(v.KV, txn)
 }
@@ -193,7 +195,9 @@ func hasCertainlyFailed(res request.Result, err error) bool {
 
 // handle executes the write in the gRPC handler and returns the response. It may block.
 func (w *write) handle(ctx context.Context) (any, error) {
-	// A response takes over the reserved memory. Without a response, the memory is released here.
+	// A response takes over the memory that prepare has reserved. After an error there is no
+	// response, so the memory is released here. If buildResponse has failed, it has released the
+	// memory already, and the second Release does nothing.
 	defer func() {
 		if w.response == nil && w.reserver != nil {
 			w.reserver.reservation.Release()

@@ -199,15 +199,17 @@ type reservingConn struct {
 }
 
 // Invoke implements grpc.ClientConnInterface. It makes the call, and then reserves memory for
-// converting a large response to JSON. If the call is a read and the budget has too little memory
-// left, Invoke drops the response and returns an error.
+// converting a large response to JSON. If the call only reads keys or leases and the budget has too
+// little memory left, Invoke drops the response and returns an error. Other calls may exceed the
+// budget.
 func (c reservingConn) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
 	if err := c.ClientConnInterface.Invoke(ctx, method, args, reply, opts...); err != nil {
 		return err
 	}
 
-	// serveRequest has put holder into the context. When the HTTP request ends, serveRequest
-	// releases the reservation that is stored there. Without a holder, nothing would release it.
+	// serveRequest puts holder into the context, and releases the reservation in it when the HTTP
+	// request ends. Reserve nothing without a holder, because the memory would never be released,
+	// or if the reply is no protobuf message, because its size is unknown.
 	holder, hasHolder := ctx.Value(reservationKey{}).(*requestReservation)
 	m, isMessage := reply.(proto.Message)
 	if !hasHolder || !isMessage {

@@ -154,7 +154,8 @@ func (h *health) unhealthyReason(r *http.Request) string {
 	}
 
 	// A failed liveness probe restarts the member, which is no cure for a missing leader or a
-	// failed check. So with serializable, both are ignored.
+	// failed check. So with serializable, both are ignored: the checks still run, but cannot make
+	// the member unhealthy.
 	serializable := query.Get("serializable") == "true"
 	if !serializable && !h.cfg.HasLeader() {
 		return "RAFT NO LEADER"

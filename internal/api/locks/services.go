@@ -212,8 +212,8 @@ type elections struct {
 }
 
 // Campaign implements v3electionpb.ElectionServer. It returns when the caller is elected. If the
-// caller gives up before, its key is removed. If an earlier call with the same name and lease has
-// created the key already, Campaign replaces the value of the key.
+// caller gives up before, its key is normally removed; acquireKey has the exceptions. Calls with
+// the same name and lease share one key, so if the key exists already, Campaign replaces its value.
 func (es elections) Campaign(
 	ctx context.Context, r *v3electionpb.CampaignRequest,
 ) (*v3electionpb.CampaignResponse, error) {
@@ -229,6 +229,7 @@ func (es elections) Campaign(
 						return false, nil
 					}
 					// Proclaim replaces the value of the key, even if the key is not the leader's.
+					// If it fails, acquireKey ignores wrote.
 					election := concurrency.ResumeElection(session, name, string(kv.Key), kv.CreateRevision)
 					return true, election.Proclaim(ctx, value)
 				},
@@ -306,7 +307,8 @@ func leaderResponse(res *clientv3.GetResponse) *v3electionpb.LeaderResponse {
 }
 
 // Observe implements v3electionpb.ElectionServer. It sends the current leader, and each later one.
-// As in etcd, the stream ends without an error if the leaders cannot be observed any more.
+// It returns an error if sending fails or the context of the call ends. If only the underlying
+// read or watch fails, the stream ends without an error, as in etcd.
 func (es elections) Observe(r *v3electionpb.LeaderRequest, stream v3electionpb.Election_ObserveServer) error {
 	_, err := runRecipe(stream.Context(), es.Services, noLease,
 		func(ctx context.Context, session *concurrency.Session) (struct{}, error) {

@@ -46,7 +46,8 @@ type waitingKeys struct {
 	ownedRevisions map[int64]struct{}
 }
 
-// notOwned is the ownedRevision of a call that has not acquired its key.
+// notOwned is the ownedRevision of a call that has not acquired its key, and of a transaction that
+// counts as a call (see addTransaction).
 const notOwned = 0
 
 // waitingKey is a key for which calls wait on this member. The key can be removed and created again
@@ -133,8 +134,9 @@ func (k *waitingKeys) isRetained(entry *waitingKey, revision int64) bool {
 	return isOwned || entry.createRevision == revision
 }
 
-// endCall ends a call that waits for a key. ownedRevision is the create revision of the key if the
-// caller owns it now, or notOwned if the call has failed.
+// endCall ends a call that addCall has registered, or a transaction that addTransaction counts as a
+// call. ownedRevision is the create revision of the key if the call has acquired it, and otherwise
+// notOwned.
 //
 // The last call to end runs remove if this member has created the key and no caller owns it. remove
 // gets the key's create revision, and the number of times that this member has written the key. It
@@ -212,7 +214,7 @@ type waitRequest struct {
 
 // acquireKey waits until the caller holds a lock or is elected: it creates a key below the name in
 // r, and waits until no other key below this name is older. Calls with the same name and lease
-// share one key.
+// share one key. After an error the caller must ignore the acquiredKey.
 //
 // If the call fails or the caller gives up, the key is removed, unless another call may need it or
 // has acquired it. The type waitingKeys has the exact conditions. The key also stays if the cluster
@@ -268,7 +270,8 @@ func removeTxn(key []byte, revision, writes int64) *pb.TxnRequest {
 }
 
 // createAndWait does the work of acquireKey, for a call that is registered in entry: it creates the
-// key unless it exists, and waits until no other key below the name is older.
+// key unless it exists, and waits until no other key below the name is older. After an error the
+// caller must ignore the acquiredKey, which may be partly filled.
 func (s *Services) createAndWait(
 	ctx context.Context, r waitRequest, entry *waitingKey, key string,
 ) (acquiredKey, error) {

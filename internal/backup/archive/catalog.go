@@ -53,7 +53,8 @@ type Catalog struct {
 	labels map[string]string
 }
 
-// Range is a part of a timeline in which every state can be restored.
+// Range is a part of a timeline between two positions. In a result of Line.Ranges, every state can
+// be restored. In a result of Line.Gaps, no state between From and To can.
 type Range struct{ From, To Position }
 
 // ReadCatalog lists an archive, and ignores other files. If there are several timelines, it also
@@ -248,17 +249,17 @@ func (l *Line) Ranges() []Range {
 // without a full snapshot is a single gap, in which From is zero too.
 func (l *Line) Gaps() []Range {
 	var gaps []Range
-	var before Position
+	var previousEnd Position
 	for i, r := range l.Ranges() {
-		if i > 0 {
-			gaps = append(gaps, Range{From: before, To: r.From})
+		if i > 0 { // the part before the first range does not count as a gap
+			gaps = append(gaps, Range{From: previousEnd, To: r.From})
 		}
-		before = r.To
+		previousEnd = r.To
 	}
 
 	// Another gap follows the last range if the timeline is known to have had later entries.
-	if last, _ := l.lastKnown(); last > before.Index {
-		gaps = append(gaps, Range{From: before})
+	if last, _ := l.lastKnown(); last > previousEnd.Index {
+		gaps = append(gaps, Range{From: previousEnd})
 	}
 	return gaps
 }

@@ -51,18 +51,20 @@ const restoredRevision = 1e15
 
 // identifyLines returns for each timeline the ID of its cluster.
 //
-// Usually the timeline's origin names the cluster, but early versions of Dolmen wrote no origins.
-// A timeline without one is grouped with those that have the same raft cluster ID. That fails after
-// a restore, which changes this ID. A restored timeline joins the cluster of the older timelines,
-// if they all belong to the same one.
+// Usually the timeline's origin names the cluster. A timeline may have no origin, because early
+// versions of Dolmen wrote none. It then belongs to the first of these clusters that exists:
+//   - the cluster of a timeline that branches off from it
+//   - the cluster of a timeline with the same raft cluster ID
+//   - the only older cluster, if the timeline was restored (a restore changes the raft cluster ID)
+//   - a new cluster, which gets the ID of the timeline
 func (c *Catalog) identifyLines() []string {
 	ids := make([]string, len(c.Lines)) // "" as long as the cluster of a timeline is unknown
 	for i, l := range c.Lines {
 		if l.Origin != nil {
 			ids[i] = l.Origin.Cluster
 
-			// The timeline from which l branches off belongs to the same cluster. It may have no
-			// origin that says so.
+			// The timeline from which l branches off belongs to the same cluster. This overrides
+			// that timeline's own origin, if it has one.
 			isParent := func(from *Line) bool { return from.ID == l.Origin.From.Line }
 			if k := slices.IndexFunc(c.Lines[:i], isParent); k >= 0 {
 				ids[k] = ids[i]
@@ -77,9 +79,11 @@ func (c *Catalog) identifyLines() []string {
 		}
 		ids[i] = l.ID // unless it belongs to the cluster of another timeline
 
-		// Prefer the nearest assigned timeline with the same raft cluster ID. Two unknown IDs (0)
-		// count as the same. Otherwise, very high revisions show that l was restored, but not from
-		// which cluster. So they help only if there is a single older cluster.
+		// Look for an assigned timeline with the same raft cluster ID, first among the older ones.
+		// Two unknown IDs (0) count as the same.
+		//
+		// If no timeline matches, l may have been restored. Very high revisions show a restore, but
+		// not its source. So they help only if there is a single older cluster.
 		olderClusters := slices.Compact(slices.Sorted(slices.Values(ids[:i])))
 		isRestored := len(l.Fulls) > 0 && l.Fulls[0].Revision >= restoredRevision
 		hasSameRaftID := func(k int) bool { return ids[k] != "" && c.Lines[k].raft == l.raft }
@@ -124,10 +128,12 @@ func (c *Catalog) readClusters(ctx context.Context, t Target) error {
 			continue
 		}
 
-		// The first readable header is enough. Try only the last readAttempts segments.
+		// One header is enough. Try the newest readAttempts segments until one is readable. If
+		// none is, l.raft stays 0 and l.Origin nil.
 		newest := l.Segments[max(len(l.Segments)-readAttempts, 0):]
 		for _, s := range newest {
 			h, err := ReadSegmentHeader(ctx, t, s)
+			// An ended ctx fails the call even if this read has succeeded.
 			if errors.Is(err, ErrUnavailable) || ctx.Err() != nil {
 				return fmt.Errorf("read the cluster from the header of %s: %w", s.Name(), err)
 			}
@@ -173,9 +179,8 @@ func (c *Cluster) history(line string, onlyEnded bool) []*Line {
 	return lines
 }
 
-// findBefore returns the timeline from which l branches off, nil if there is none. Early versions
-// of Dolmen did not record the branch. For their timelines, the result is the newest earlier
-// timeline that had ended when l began.
+// findBefore returns the timeline from which l branches off. It returns nil if there is none, or if
+// the cluster no longer has that timeline.
 func (c *Cluster) findBefore(l *Line) *Line {
 	if from := l.Before(); from.Line != "" {
 		if from.Line >= l.ID {
@@ -189,6 +194,8 @@ func (c *Cluster) findBefore(l *Line) *Line {
 		return nil
 	}
 
+	// The branch is unknown, because early versions of Dolmen did not record it. Assume that l
+	// follows the newest earlier timeline that had ended when l began.
 	for _, before := range slices.Backward(c.Lines[:slices.Index(c.Lines, l)]) {
 		if !before.wentOnBeside(l) {
 			return before
@@ -374,16 +381,17 @@ func (l *Line) findShared(s Segment) uint64 {
 	}
 
 	// s has an entry at l's last index, but the name of s describes only the last entry of s. So
-	// the entry counts as shared if both timelines have the same raft cluster ID, and s ends in the
-	// same term as l. The caller compares the IDs, which proves nothing if both are unknown (0).
+	// the two entries cannot be compared. The rules below infer that they are equal, which is valid
+	// only within one raft cluster. The caller's check does not prove that if both IDs are 0.
 	if isRaftIDUnknown := l.raft == 0; isRaftIDUnknown {
 		return 0
 	}
 
-	// If s has a later term, the times decide. If l ends at a later time than s, a wrong clock has
-	// dated it in the future. A new leader has then continued the same log in a new timeline, so
-	// the entry is shared. Otherwise the term may come from --force-new-cluster, whose log need not
-	// have the last entry of l.
+	// If s ends in the same term as l, one leader has written both, so the entry is shared.
+	//
+	// A later term may come from --force-new-cluster, whose log need not have the last entry of l.
+	// So it is accepted only if l ends at a later time than s. A wrong clock has then dated l in
+	// the future, which made a new leader continue the same log in a new timeline.
 	followsWrongClock := last.Term < s.Term && last.Time.After(s.Time)
 	if last.Term == s.Term || followsWrongClock {
 		return last.Index
@@ -435,24 +443,25 @@ func (f *finding) joinSpans() {
 	}
 }
 
-// Expired returns the names of the objects that retention removes. All states in the retention
-// period stay restorable. The period has the length keep. It ends at until, or at the time of the
-// newest restorable state if that is earlier. So the period does not move on while the backup is
-// stalled. If keep is 0, nothing expires.
+// Expired returns the names of the objects that retention removes. If keep is 0, nothing expires.
+//
+// All states in the retention period stay restorable. The period has the length keep. It ends at
+// the time of the newest restorable state, so it does not move on while the backup is stalled. But
+// it ends no later than until, because a wrong clock may have dated that state in the future. So
+// until must be no later than the present.
 //
 // Some objects stay longer:
 //   - the newest state that can be restored, and everything after it
-//   - the last state and the newest segment of a timeline, until a later timeline is older than
-//     keep. Members recognise their archive by this segment.
+//   - the last state and the newest segment of a timeline, until a later timeline has a restorable
+//     state from before the retention period. Members recognise their archive by this segment.
 //
 // current is the timeline that the calling member writes, or empty. If it is given, only this
 // timeline and those that have led to it expire. An older timeline that was still written after the
 // next one began may belong to a cluster that still runs, such as the original of a copied cluster.
 // So it is spared, together with those before it.
 //
-// A clock that was ahead may have dated the newest state in the future. The period must not
-// end there, so until must be no later than the present. Where clocks disagreed, an object's age is
-// taken from the clock that was most ahead, so that no object expires too early.
+// Where clocks disagreed, an object's age is taken from the clock that was most ahead, so that no
+// object expires too early.
 func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) []string {
 	lines := c.Lines
 	if current != "" {
@@ -468,18 +477,18 @@ func (c *Cluster) Expired(keep time.Duration, until time.Time, current string) [
 	// restorableFrom has the time of each timeline's first restorable state, zero if there is none.
 	restorableFrom := make([]time.Time, len(lines))
 
-	// dated has the same timelines with the times of the clock that was most ahead. period{} means
-	// that these times are not limited. Use dated only to compare times, and take object names from
-	// lines: a name contains the time as it was archived.
+	// dated has the same timelines with the times of the clock that was most ahead. Use dated only
+	// to compare times, and take object names from lines: a name contains the time as it was
+	// archived.
 	dated := make([]*Line, len(lines))
 	for i, l := range lines {
-		dated[i] = l.datedBy(mostAhead, period{})
+		dated[i] = l.datedBy(mostAhead, period{}) // period{} sets no bounds on the corrected times
 		if len(l.Fulls) > 0 {
 			restorableFrom[i] = dated[i].positionOf(dated[i].Fulls[0]).Time
 		}
 	}
 
-	limit := earlier(until, newestRestorable).Add(-keep) // states after it stay restorable
+	limit := earlier(until, newestRestorable).Add(-keep) // the start of the retention period
 	var names []string
 	for i, l := range lines {
 		// A timeline expires as a whole if it ended before the limit, and a later one was
@@ -549,11 +558,12 @@ func (l *Line) appendAllNames(names []string) []string {
 	return names
 }
 
-// appendSuperfluous appends the names of the objects that are not needed if restores begin at the
-// full snapshot at index. segments are those of the timeline that may be removed.
+// appendSuperfluous appends the names of the objects that are not needed to restore the states from
+// index on. index is that of a full snapshot, or is after the timeline's last entry if no state is
+// to stay. segments is l.Segments without those that the caller wants to keep in any case.
 //
-// The full snapshots are appended last. So if the removal is interrupted, no segment is left
-// without the snapshot before it.
+// The full snapshots are appended last. So an interrupted removal never takes a snapshot before the
+// superfluous segments that follow it.
 func (l *Line) appendSuperfluous(names []string, segments []Segment, index uint64) []string {
 	for _, s := range segments {
 		if s.Index <= index {
@@ -570,8 +580,8 @@ func (l *Line) appendSuperfluous(names []string, segments []Segment, index uint6
 	}
 
 	for i, n := range l.Clocks {
-		// A clock note applies up to the next one. So it is superfluous only if the next note is
-		// before index too.
+		// A clock note applies up to the next one. So the last note stays, and another one is
+		// superfluous only if its successor is before index.
 		if i+1 < len(l.Clocks) && l.Clocks[i+1].Index < index {
 			names = append(names, n.Name())
 		}

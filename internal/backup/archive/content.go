@@ -134,7 +134,8 @@ func ReadSegment(r io.Reader, fn func(*SegmentHeader, *Entry) error) error {
 		}
 	}
 
-	// The decoder verifies the checksum of the whole segment only when it reaches the end.
+	// Nothing may follow the last entry. Reading to the end also makes the decoder verify the
+	// checksum of the zstd frame, which only compressed segments have.
 	switch _, err := in.ReadByte(); {
 	case err == nil:
 		return d.explain(errors.New("something follows its last entry"))

@@ -28,8 +28,9 @@ type Plan struct {
 	Checks   []Check // checksums to compare the data with during the replay
 	Until    Until
 
-	// End is the last archived change if later changes may be missing in the archive. Otherwise it
-	// is zero.
+	// End is the last change that the plan restores, if the wanted state may have later changes
+	// that cannot be restored. So it is also set if Choice.AllowMissing has led to an earlier state
+	// than the wanted one. Otherwise it is zero.
 	End Position
 }
 
@@ -126,14 +127,15 @@ type finding struct {
 	lines      []*Line   // the timelines in which the state is looked for
 	otherLines []*Line   // the other timelines of the cluster, if Choice.Current is set
 	spans      []span    // the spans of lines
-	fitting    []span    // the spans that have the state, at most one for each timeline
+	fitting    []span    // the spans that have or probably have the state, at most one per timeline
 	before     *span     // the last span that ends before the state, nil if there is none
 	lastRan    time.Time // the last time at which the cluster is known to have run
 }
 
 // abandonedAfter decides between clusters that may have a state. A cluster that has written nothing
 // for this long before the wanted time is no candidate, if there are several. Running clusters
-// write at least every few minutes, even without changes.
+// write at least every few minutes, even without changes. It does not apply to abandoned timelines
+// within a cluster (finding.addAbandoned).
 const abandonedAfter = 30 * 24 * time.Hour
 
 // Plan finds what to read to restore the state that w names. choice limits the clusters and
@@ -241,8 +243,8 @@ func (c *Catalog) find(until Until, choice Choice) ([]finding, error) {
 			f.selectSpans(until)
 		}
 
-		// With choice.Current, f.lines has only the timeline of the running cluster and those that
-		// have led to it, oldest first. If several of them have the state, the newest wins.
+		// With choice.Current, all of f.lines belong to the history of the running cluster, oldest
+		// first. So the user need not choose if several of them have the state: the newest wins.
 		if n := len(f.fitting); n > 1 && choice.Current != "" {
 			f.fitting = f.fitting[n-1:]
 		}
@@ -348,9 +350,9 @@ func (f *finding) highest() (p Position) {
 }
 
 // selectSpans sets f.fitting to the spans that have the wanted state, and f.before to the last span
-// that ends before it. If no span has the wanted time, a span also fits if it ends shortly before
-// that time and is not cut. A timeline does not fit if another one had already replaced it. A
-// search for the newest state sets only f.fitting.
+// that ends before it. If no span has the wanted time, f.fitting gets the spans that probably have
+// it: they end shortly before that time and are not cut. A search for the newest state sets only
+// f.fitting.
 func (f *finding) selectSpans(until Until) {
 	if until.isNewest() {
 		f.selectLatest()
@@ -389,13 +391,13 @@ func (f *finding) selectSpans(until Until) {
 
 	selected := certain
 	if len(certain) == 0 {
-		// If one of these timelines began from another, for example by a restore, it replaces the
-		// other unless that was still written afterwards.
+		// Fall back on the probable spans. If timeline B among them began with the data of A, for
+		// example by a restore, drop A, unless A was still written after B had begun.
 		selected = withoutReplaced(probable)
 	}
 
-	// Copy the selected spans to f.fitting, in the order of f.spans. Leave out a timeline if the
-	// cluster had already moved on to the timeline that continues it.
+	// Copy the selected spans to f.fitting, in the order of f.spans. Leave out timeline A if its
+	// raft log goes on in timeline B, and B is selected too or had begun by the wanted time.
 	for _, s := range f.spans {
 		if selected[s.Line] == s && !f.isReplaced(s.Line, until, selected) {
 			f.fitting = append(f.fitting, s)
@@ -421,7 +423,9 @@ func withoutReplaced(spans map[*Line]span) map[*Line]span {
 // which runs now. For a time at which B ran, the user may mean the state that clients saw in B, or
 // the last state of A. So f.fitting gets both spans.
 func (f *finding) addAbandoned(until Until) {
-	// own is the best span in the running cluster's timelines (A in the example).
+	// own is the span in the running cluster's history that fits, or else the last one before the
+	// state (A in the example). Without such a span, the state stays missing: an abandoned timeline
+	// is offered only as an alternative to own.
 	own := f.before
 	if len(f.fitting) > 0 {
 		own = &f.fitting[0]
@@ -446,8 +450,9 @@ func (f *finding) addAbandoned(until Until) {
 	}
 }
 
-// isReplaced reports whether another timeline had continued l when the wanted state was current.
-// Only the other timeline counts then. fitting has the spans with the state.
+// isReplaced reports whether the raft log of l goes on in another timeline that takes precedence:
+// one that has a span in fitting, or had begun by the wanted time. l is not replaced if it has
+// entries of its own after the branch. fitting has the spans with the wanted state.
 func (f *finding) isReplaced(l *Line, until Until, fitting map[*Line]span) bool {
 	return slices.ContainsFunc(f.lines, func(next *Line) bool {
 		_, fits := fitting[next]

@@ -20,8 +20,9 @@ import (
 )
 
 const (
-	// MaxGap is the longest time between two samples with different revisions. If it is longer, the
-	// member was not running or not up to date, and the revision in between is unknown.
+	// MaxGap is the longest pause after a span that lookups accept, until the next span or until
+	// now. After a longer one, the member was not running or not up to date, and the revision in
+	// between is unknown. Add also ignores a revision that Refresh reported longer ago than this.
 	MaxGap = 3 * time.Second
 
 	// maxSpans bounds the memory to 3 MiB. A full index drops a quarter, so it has at least the
@@ -29,8 +30,8 @@ const (
 	maxSpans = 1 << 17
 
 	// resetAfter is the number of consecutive samples with times before the last one in the index
-	// after which the clock counts as corrected. The index drops the samples until then. Afterwards
-	// it drops its own later times, because they were wrong.
+	// after which the clock counts as corrected. The index rejects the samples until then.
+	// Afterwards it drops its own later times, because they were wrong.
 	resetAfter = 600
 
 	// maxStep is how far the clock may be set back without effect: a sample then gets the time a
@@ -63,8 +64,9 @@ type TimeIndex struct {
 	// recorded.
 	latest timeSpan
 
-	// droppedInRow counts consecutive samples that were dropped because their times were before
-	// the last one.
+	// droppedInRow counts consecutive samples that Add has rejected because their times were at
+	// least maxStep before the last one. TimeFile.replay sets it to resetAfter, so that Add rejects
+	// no record of the file.
 	droppedInRow int
 
 	// lastSpanEnded says that the last span must not be extended, because the member has restarted
@@ -77,10 +79,11 @@ type TimeIndex struct {
 // Add records a sample: revision is current at the time now. If Refresh has reported a higher
 // revision within the last MaxGap, Add records that revision instead.
 //
-// added is false if the sample was dropped, because the clock is behind the index. needsRewrite
-// tells a TimeFile that appending a record to its file is not enough. That is so in three cases:
-//   - Add has removed samples because the store has returned to an earlier revision.
-//   - Add has removed samples because the clock was set back for good.
+// added is false if Add has rejected the sample, because the clock is behind the index.
+// needsRewrite tells a TimeFile that appending a record to its file is not enough, in three cases:
+//   - Add has dropped spans of higher revisions, because the store has returned to an earlier one.
+//     It does so even if it rejects the sample.
+//   - Add has dropped later times from the index, because the clock was set back for good.
 //   - The sample begins a second span of a revision. Only a rewrite separates the two in the file.
 func (ti *TimeIndex) Add(now time.Time, revision int64) (added, needsRewrite bool) {
 	ti.mu.Lock()
@@ -94,30 +97,30 @@ func (ti *TimeIndex) Add(now time.Time, revision int64) (added, needsRewrite boo
 	}
 	ti.latest = timeSpan{}
 
-	hasRemoved := ti.dropRevisionsAbove(revision)
+	hasDropped := ti.dropRevisionsAbove(revision)
 
-	// A sample that is not later than the last one shows that the clock was set back. If the clock
-	// went back by less than maxStep, the sample gets a time just after the last one.
+	// Times in the index must ascend, even if the clock was set back. A sample that is at the time
+	// of the last one, or less than maxStep before it, gets a time just after the last one.
 	if n := len(ti.spans); n > 0 && at <= ti.spans[n-1].to {
 		lastAt := ti.spans[n-1].to
 		if isSmallStep := lastAt-at < maxStep.Milliseconds(); isSmallStep {
 			at = lastAt + 1
 		} else {
-			// The clock went back further, so the sample is dropped. If that happens resetAfter
-			// times in a row, the clock counts as right. The later times in the index are then
-			// removed instead.
+			// The clock went back further, so reject the sample. If that happens resetAfter times
+			// in a row, the clock counts as corrected. Then accept the sample, and drop the later
+			// times from the index.
 			ti.droppedInRow++
 			if ti.droppedInRow < resetAfter {
-				return false, hasRemoved
+				return false, hasDropped
 			}
 			ti.dropTimesFrom(at)
-			hasRemoved = true
+			hasDropped = true
 		}
 	}
 	ti.droppedInRow = 0
 
 	isSecondSpan := ti.extendOrBegin(at, revision)
-	return true, hasRemoved || isSecondSpan
+	return true, hasDropped || isSecondSpan
 }
 
 // dropRevisionsAbove drops the spans of higher revisions, and reports whether there were any. They
@@ -317,7 +320,7 @@ type TimeFile struct {
 	// The goroutine that calls Add and Close owns the following fields. mu does not guard them.
 	file    files.File
 	size    int64    // of the magic and the valid records in the file
-	written timeSpan // the sample in the last record
+	written timeSpan // its to and revision are those of the last record; invalid while stale is set
 
 	// stale says that the last rewrite has failed. No record may be appended before one succeeds.
 	stale bool
@@ -427,10 +430,12 @@ func (f *TimeFile) Add(now time.Time, revision int64) error {
 		return f.rewrite()
 	}
 
-	// The index may have adjusted the time and the revision of the sample.
+	// Continue with the sample as the index has stored it, perhaps with a later time or a higher
+	// revision.
 	at, revision := f.Last()
 
-	// While the revision stays the same, one record per extendInterval is enough.
+	// Write nothing if the index has rejected the sample. Nor if the file has a recent record of
+	// this revision: while the revision stays the same, one record per extendInterval is enough.
 	hasRecentRecord := revision == f.written.revision && at.UnixMilli()-f.written.to < extendInterval.Milliseconds()
 	if !added || hasRecentRecord {
 		return nil
@@ -469,7 +474,8 @@ func (f *TimeFile) append(at, revision int64) error {
 // rewrite replaces the file by a new one that has only the first and the last sample of each of
 // f.spans. Such a span is a period during which the revision stayed the same.
 func (f *TimeFile) rewrite() error {
-	// If a step below fails, f.stale stays set and makes the next Add try again.
+	// If the file cannot be replaced, f.stale stays set. The next Add then rewrites the file again
+	// and does not read f.written. So f.written can be set below before the file is written.
 	f.stale = true
 
 	f.mu.Lock()
@@ -480,7 +486,8 @@ func (f *TimeFile) rewrite() error {
 			content = encodeRecord(content, s.to, s.revision)
 		}
 
-		// A repeated record separates two spans of the same revision.
+		// load would join two spans of the same revision. Repeating the last record of the first
+		// span tells load that this span has ended.
 		if i+1 < len(f.spans) && f.spans[i+1].revision == s.revision {
 			content = encodeRecord(content, s.to, s.revision)
 		}

@@ -98,7 +98,8 @@ func (e *scratchEngine) Commit(b *engine.Batch) error {
 }
 
 // appendRevision adds a revision. key is the engine's key of the revision, which must be higher
-// than all others.
+// than all others. If writing to the log fails, the revision is still listed in e.revisions. That
+// does no harm, because the engine must not be used after an error.
 func (e *scratchEngine) appendRevision(key, value []byte) error {
 	rev, tombstone, err := mvcc.ParseEngineKey(key)
 	if err != nil {
@@ -139,6 +140,8 @@ func (e *scratchEngine) removeRevision(key []byte) error {
 // reclaimSpace frees the memory of removed revisions. If their values take more than a quarter of
 // the log, it also frees their disk space: it copies all other values to new files, and removes
 // each old file as soon as its values are copied.
+//
+// An error, also that of ctx, can leave the values partly copied. The engine must then not be used.
 func (e *scratchEngine) reclaimSpace(ctx context.Context) error {
 	e.revisions = slices.DeleteFunc(e.revisions, func(s storedRevision) bool { return s.sub&removedBit != 0 })
 
@@ -236,7 +239,8 @@ func (e *scratchEngine) seekRevision(rev mvcc.Revision) int {
 	return from + sort.Search(to-from, func(i int) bool { return !isBelow(from + i) })
 }
 
-// Get implements engine.Engine.
+// Get implements engine.Engine. A malformed revision key counts as not found, and the error then
+// wraps the parse error too. If reading the log fails, the returned value must be ignored.
 func (e *scratchEngine) Get(key []byte) ([]byte, error) {
 	if isRevision := bytes.Compare(key, engine.RevisionsEnd) < 0; !isRevision {
 		if value, found := e.tables[string(key)]; found {

@@ -31,7 +31,8 @@ func (o *Options) checkFull(ctx context.Context) error {
 }
 
 // openFull downloads a full snapshot to a file in o.Dir, opens it and verifies its checksum. After
-// a success, the caller must call closeFull.
+// a success, the caller must call closeFull. After an error, the file may stay in o.Dir until that
+// directory is cleaned up (see lockScratch).
 //
 // isNamed reports whether the snapshot contains its object name, which proves that it belongs to
 // the timeline in that name. Snapshots of early versions contain no name. A wrong name is an error.
@@ -116,6 +117,7 @@ func (o *Options) writeSnapshot(ctx context.Context, eng engine.Engine, path str
 		return fmt.Errorf("write %s: %w", path, err)
 	}
 
+	// Publish the file only if the copy has succeeded and ctx has not ended. Otherwise discard it.
 	err = copyWithChecksum(file, data.Reader(), o.newProgress("writing", data.Size()))
 	if err = errors.Join(err, ctx.Err()); err == nil {
 		err = o.publishSnapshot(file, path)
@@ -124,7 +126,8 @@ func (o *Options) writeSnapshot(ctx context.Context, eng engine.Engine, path str
 		return describeSpace(fmt.Errorf("write %s: %w", path, errors.Join(err, file.Discard())), filepath.Dir(path))
 	}
 
-	// The name is not durable until the directory is synced.
+	// The name is not durable until the directory is synced. If closing or syncing fails, remove
+	// the published file, so that a failed call leaves no snapshot at path.
 	if err := errors.Join(file.Close(), o.Files.SyncDir(filepath.Dir(path))); err != nil {
 		return fmt.Errorf("write %s: %w", path, errors.Join(err, o.Files.Remove(path)))
 	}
@@ -255,7 +258,7 @@ func newSegmentReader(ctx context.Context, target archive.Target, segments []arc
 
 // readAhead starts a goroutine for each further segment, until segmentsAhead segments are pending.
 // A segment is pending until segmentReader.next returns it. Its goroutine downloads it at once, but
-// decodes its requests only when it is the next to replay, because they take much memory.
+// decodes it only when it is the next to replay, because decoded requests take much memory.
 func (r *segmentReader) readAhead() {
 	for len(r.remaining) > 0 && len(r.pending) < segmentsAhead {
 		s := r.remaining[0]
@@ -268,6 +271,8 @@ func (r *segmentReader) readAhead() {
 		}
 
 		go func() {
+			// A failed download takes the same path as a complete one. The entries that have
+			// arrived are decoded, and the receiver finds the error in read.err.
 			read := readSegment(r.ctx, r.target, s)
 			select {
 			case <-p.isNext:

@@ -113,8 +113,8 @@ type replayedHistory struct {
 	keys Range
 	fn   func(Version) error
 
-	// latest has, for each key, the engine's key of its last version. It is nil if events need no
-	// previous version.
+	// latest maps a client's key to the engine's key of its last version that was passed to fn. A
+	// deleted key has no entry. The map is nil if events need no previous version.
 	latest map[string][]byte
 
 	next int64 // the first revision for which fn was not called yet
@@ -125,8 +125,8 @@ type replayedHistory struct {
 // addEntry records which revision an entry has written, when, and by which user. request is the
 // decoded request of the entry, or nil if it was not decoded.
 func (h *replayedHistory) addEntry(e *archive.Entry, request *pb.InternalRaftRequest) {
-	// e.Revision is the store's revision after e, even if e has written nothing. If the archive
-	// lacks the revision of the preceding entry, an earlier entry may have written e.Revision.
+	// e.Revision is the revision after e, even if e has written nothing. If the archive lacks the
+	// preceding entry's revision, either e or an earlier entry may have written e.Revision.
 	isWriterUnknown := h.followsUnknown // read first, because the next call changes it
 	h.revisionTimes.addEntry(e)
 	if e.Revision <= h.writers.Last() {
@@ -150,6 +150,9 @@ func (h *replayedHistory) addEntry(e *archive.Entry, request *pb.InternalRaftReq
 // passVersions calls h.fn for each version of the keys in h.keys that the engine has from revision
 // h.next on. It advances h.next, so that no version is passed twice. It also clears h.writers,
 // because the users that wrote these revisions are no longer needed.
+//
+// An error must end the replay: h.writers is cleared then too, and h.next may already be beyond
+// versions that were not passed.
 func (h *replayedHistory) passVersions(ctx context.Context, eng engine.Engine) (err error) {
 	defer h.writers.Forget()
 	sn, err := eng.Snapshot()
@@ -210,7 +213,8 @@ func (h *replayedHistory) passVersion(
 
 // replaceLatest records a new version of a client's key in h.latest, and returns the version
 // before, nil if there is none. engineKey is the engine's key of the new version. tombstone says
-// that the new version is a deletion, so that the next one has no version before it.
+// that the new version is a deletion, which removes the key from h.latest instead. The result is
+// valid only if the error is nil.
 //
 // The version before is always still in the engine. The replay removes compacted versions only
 // when it has passed all versions to h.fn. At that moment h.latest has the newest version of each

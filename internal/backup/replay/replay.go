@@ -135,7 +135,8 @@ func Verify(ctx context.Context, o Options) (*Point, error) {
 }
 
 // run restores the data of the plan into a temporary engine, and calls use with it. Then it removes
-// the engine and Dir.
+// the engine and Dir, and returns the restored point. After any error, even one of this cleanup,
+// the point is nil.
 func (o *Options) run(ctx context.Context, use func(context.Context, engine.Engine) error) (point *Point, err error) {
 	release, err := lockScratch(o.Files, o.Dir)
 	if err != nil {
@@ -181,7 +182,8 @@ func (o *Options) findEnd(ctx context.Context) (archive.Position, error) {
 
 // runOnce loads the plan's full snapshot into a temporary engine, and applies the archived entries
 // up to and including the one at end. It then calls use with the engine, removes the engine, and
-// returns the point that the replay has reached.
+// returns the point that the replay has reached. The point is also set if only use or the cleanup
+// has failed, so the caller must check the error first.
 //
 // A zero end means that the last entry is not known yet. runOnce then stops before the first entry
 // that exceeds the plan's revision. If the archive lacks the revision of that entry, the replay
@@ -240,10 +242,11 @@ func (o *Options) reportProgress(step string, done, total int64) {
 var errFound = errors.New("the end was found")
 
 // Locate returns the position of the last entry of a plan. If the archive does not tell which entry
-// this is, Locate replays the plan.
+// this is, Locate replays the plan. After an error, the caller must ignore end.
 func Locate(ctx context.Context, o Options) (end archive.Position, err error) {
-	// locateEnd takes the position of the full snapshot from its name in the archive. The
-	// snapshot's content repeats that name, so check first that the two agree.
+	// locateEnd trusts the position in the name of the full snapshot. So check first that the
+	// snapshot was not written under another name. Snapshots of early versions do not contain
+	// their name, and pass this check.
 	if err := o.checkFull(ctx); err != nil {
 		return end, err
 	}
@@ -267,10 +270,10 @@ func Locate(ctx context.Context, o Options) (end archive.Position, err error) {
 // ambiguous if the members' clocks contradicted each other. e then has one candidate for the clock
 // that was most ahead, and one for the clock that was most behind.
 //
-// LocateCandidates reads the archive to find the last entry of each candidate, and stores its
-// position in Candidate.Last. If both candidates end at the same entry, it returns a plan for that
-// state. It returns nil if they do not, or if e is not about clocks. It uses only o.Target and
-// o.Files.
+// Candidate.Last is at first an estimate from the names of objects. LocateCandidates reads the
+// archive, and replaces the estimate with the exact position. If both candidates end at the same
+// entry, it returns a plan for that state. It returns nil if they do not, or if e is not about
+// clocks. Of the options, it uses only o.Target.
 func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError) (same *archive.Plan, err error) {
 	for i := range e.Candidates {
 		c := &e.Candidates[i]
@@ -291,6 +294,8 @@ func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError)
 	if len(e.Candidates) < 2 {
 		return nil, nil
 	}
+
+	// An index identifies an entry only within one timeline, so the timelines must be equal too.
 	ahead, behind := e.Candidates[0], e.Candidates[len(e.Candidates)-1]
 	if ahead.Line == behind.Line && ahead.Last.Index == behind.Last.Index {
 		return behind.Plan, nil
@@ -299,7 +304,8 @@ func LocateCandidates(ctx context.Context, o Options, e *archive.AmbiguousError)
 }
 
 // locateEnd finds the position of the last entry of the plan without a replay. It skips a segment
-// if its name shows that the plan includes all its entries, and reads it otherwise.
+// if its name shows that the plan includes all its entries, and reads it otherwise. After an error,
+// the caller must ignore end.
 //
 // Entries that were recovered from a raft log have no revision in the archive. If the plan ends at
 // a revision, locateEnd stops at the first such entry that it reads. exact is then false, and end
@@ -309,10 +315,11 @@ func (o *Options) locateEnd(ctx context.Context) (end archive.Position, exact bo
 	until := o.Plan.Until
 	isByRevision := until.Revision != 0
 	for _, s := range o.Plan.Segments {
-		// A segment's name has the position of its last entry, with revision 0 if that is unknown.
-		// If the plan includes this position, it includes the whole segment.
-		isUndecided := isByRevision && s.Revision == 0
-		isWhollyIncluded := !isUndecided && !until.IsBefore(s.Position)
+		// A segment's name has the position of its last entry. If the plan includes this position,
+		// it includes the whole segment. The name cannot show that if the plan ends at a revision
+		// and the name has revision 0, which means unknown.
+		lacksNeededRevision := isByRevision && s.Revision == 0
+		isWhollyIncluded := !lacksNeededRevision && !until.IsBefore(s.Position)
 		if isWhollyIncluded {
 			end = end.Extend(s.Position)
 			continue

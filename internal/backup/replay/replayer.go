@@ -56,11 +56,13 @@ type replayer struct {
 	eng *scratchEngine
 	end archive.Position // the last entry to apply; zero if it is not known, see Options.runOnce
 
-	// last is the position of the last entry that was applied or is in turn.
+	// last is the position of the last replayed entry, which is applied or still waits in r.turn.
+	// Before the first entry, it is the position of the full snapshot.
 	last archive.Position
 
-	// endChecksum is the checksum of the entry at which the last segment or the full snapshot ends,
-	// 0 if it is unknown.
+	// endChecksum is the checksum of the last entry of the previous segment, or at first of the
+	// full snapshot. It is 0 if it is unknown. It belongs to the entry at r.last only until the
+	// current segment adds an entry.
 	endChecksum uint32
 
 	checks    []archive.Check // the archived checksums that the replay has not reached yet
@@ -120,10 +122,10 @@ func (r *replayer) remainingSegments() (all []archive.Segment) {
 	return all
 }
 
-// replaySegment replays the entries of a segment that follow r.last. The last of them may still
-// wait in r.turn when it returns. finished says that the segment goes beyond the end of the replay,
-// so no later segment is needed. The error is an ObjectError if the segment does not continue the
-// replayed entries.
+// replaySegment replays the entries of a segment that follow r.last. Some of them may still wait
+// in r.turn when it returns. Without an error, finished says that the segment goes beyond the end
+// of the replay, so no later segment is needed. The error is an ObjectError if the segment does not
+// continue the replayed entries.
 func (r *replayer) replaySegment(ctx context.Context, s *segment) (finished bool, err error) {
 	if err := r.configure(ctx, s); err != nil {
 		return false, err
@@ -187,7 +189,8 @@ func (r *replayer) isAfterEnd(e *archive.Entry) bool {
 }
 
 // contradictsLast reports whether sum, which should be the checksum of the last replayed entry, is
-// known to be the checksum of another entry.
+// known to be the checksum of another entry. It must be called before the current segment adds an
+// entry, because only then does r.endChecksum belong to the last replayed entry.
 func (r *replayer) contradictsLast(sum uint32) bool {
 	return r.endChecksum != 0 && sum != r.endChecksum
 }
@@ -421,8 +424,11 @@ func (r *replayer) point() *Point {
 	}
 }
 
-// compareHere compares the replayed data with the checksums and the full snapshot that members have
-// archived at the index of the last applied entry, if there are any.
+// compareHere compares the replayed data with the checksums that members have archived at the index
+// of r.last. It also compares it with the full snapshot r.Compare, if that has this index.
+//
+// The data must include the entry at r.last. So if a comparison is due, the caller must first apply
+// the entries that wait in r.turn.
 func (r *replayer) compareHere(ctx context.Context) error {
 	// Consume the archived checksums up to the last entry. Those of earlier entries are skipped,
 	// because the replayed data has moved on. compareChecksum counts each match.
@@ -444,7 +450,7 @@ func (r *replayer) compareHere(ctx context.Context) error {
 		r.compared = true
 	}
 
-	// Record the last position without a difference, for the text of a later DifferenceError.
+	// If the snapshot or a checksum has matched, record the position for a later DifferenceError.
 	if isSnapshotDue || r.matchedChecks > matchedBefore {
 		r.lastEqual = r.last
 		r.lastEqual.Revision, _ = r.state.Revisions()

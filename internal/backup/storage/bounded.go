@@ -89,7 +89,7 @@ func (t *BoundedTarget) Open(ctx context.Context, name string) (io.ReadCloser, e
 	})
 
 	// Pause the watchdog until the caller reads, because only time spent waiting for the target
-	// counts. reader.Read restarts it.
+	// counts. reader.Read restarts it. After an error there is no reader, so the watchdog ends.
 	watchdog.pause()
 	if err != nil {
 		watchdog.end()

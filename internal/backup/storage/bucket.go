@@ -139,7 +139,7 @@ func parseServerEncryption(text string) (encrypt.ServerSide, error) {
 
 // newTransport returns the HTTP transport for requests to S3. secure says that the endpoint uses
 // HTTPS. In that case the transport also trusts the certificate authorities in caFile, if one is
-// given.
+// given. If that file is unusable, it returns an error, and the transport must not be used.
 //
 // A request fails if the server accepts no data, or does not respond, for stallTimeout. The upload
 // of a snapshot has no other deadline.
@@ -168,9 +168,10 @@ func newTransport(secure bool, caFile string, stallTimeout time.Duration) (*http
 // String implements archive.Target.
 func (b *bucket) String() string { return strings.TrimSuffix("s3://"+b.name+"/"+b.prefix, "/") }
 
-// Create implements archive.Target. The write is conditional, so that it never replaces an object.
+// Create implements archive.Target. The write is conditional: it asks the server to store the
+// object only if its name is free.
 //
-// Some servers do not support the condition: Google's
+// Some servers ignore or reject this condition, such as Google's
 // (cloud.google.com/storage/docs/request-preconditions), and older versions of Ceph at the end of
 // an upload in parts (github.com/ceph/ceph/pull/64830). So Create also checks whether the object
 // exists before it uploads. On such a server, two concurrent uploads of one object can both
@@ -206,8 +207,11 @@ func (b *bucket) Create(ctx context.Context, name string, r io.Reader) error {
 		return source.Err // reading r has failed, which is no fault of the server
 	}
 
-	// A server without conditional writes responds with NotImplemented. Set b.unconditional, so
+	// A server that rejects the condition responds with NotImplemented. Set b.unconditional, so
 	// that later calls omit the condition. This call cannot retry, because it has consumed r.
+	//
+	// If b.unconditional was already set, the server may lack some other feature, so its own error
+	// is returned.
 	if minio.ToErrorResponse(err).Code == minio.NotImplemented {
 		if wasUnconditional := b.unconditional.Swap(true); !wasUnconditional {
 			return fmt.Errorf("%w: the server does not know conditional requests; the next attempt does without them",

@@ -184,8 +184,9 @@ func (d *directory) selectEntries(dir, prefix, after string) ([]listed, error) {
 		name := dir + e.Name()
 		var isWanted bool
 		if e.IsDir() {
-			// Take the subdirectory a/b/ as an example. Its objects can match the prefix a/ as well
-			// as the prefix a/b/c. They can sort after a/a as well as after a/b/c.
+			// The names of all objects in the subdirectory begin with name. If name is "a/b/":
+			//   - all of them match prefix "a/", and some may match prefix "a/b/c";
+			//   - all of them are greater if after is "a/a", and some may be if it is "a/b/c".
 			name += "/"
 			mayHavePrefix := strings.HasPrefix(name, prefix) || strings.HasPrefix(prefix, name)
 			mayHaveGreaterNames := name > after || strings.HasPrefix(after, name)
@@ -256,7 +257,8 @@ func (d *directory) Clock(context.Context) (time.Time, error) {
 }
 
 // writeStamp reads the clock of the file server. It writes a new file at path, returns the file's
-// modification time, and removes the file.
+// modification time, and removes the file. A failed removal is an error too. After any error, the
+// caller must ignore the time.
 func (d *directory) writeStamp(path string) (written time.Time, err error) {
 	f, err := d.fsys.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, files.FileMode)
 	if err != nil {

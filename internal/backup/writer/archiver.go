@@ -90,8 +90,8 @@ type ArchiverConfig struct {
 	// OpenTarget opens the target that the settings name.
 	OpenTarget func(*live.Backup) (archive.Target, error)
 
-	// CreateTarget creates the directory of a target in a file system. It is called only for a
-	// target that this member has never used.
+	// CreateTarget creates the directory of a target in a file system. It is called only if this
+	// member's progress file records no segment in that target.
 	CreateTarget func(*live.Backup) error
 
 	// Settings returns the current settings, which can change at run time.
@@ -176,20 +176,25 @@ const (
 
 // round has the times and the state of the archiver's rounds. There are two kinds. An ordinary
 // round archives all entries that the archive lacks. Under high load, the spool fills up between
-// two ordinary rounds: then a short round archives only one full segment.
+// two ordinary rounds: then a short round archives only one segment of the maximum size.
 type round struct {
-	began   time.Time // when the current round began, by the clock of this machine
-	isShort bool      // the current round is a short one
+	// began is when the current call of step began, by the clock of this machine. That call may or
+	// may not run a round.
+	began time.Time
+
+	// isShort limits the round of the current step, if it runs one, to a short round. Run sets it
+	// for one step. archive clears it if an ordinary round is due anyway.
+	isShort bool
 
 	lastOrdinary time.Time // when the last ordinary round began
 	examined     uint64    // up to this index, all changes are archived
-	firstBegan   time.Time // when the first round began
+	firstBegan   time.Time // when step was first called
 
 	retryAt time.Time     // after a failure, when the next round may begin
 	pause   time.Duration // how long to wait after the last failure, 0 if the last round succeeded
 }
 
-// lastFailed reports whether the last round has failed.
+// lastFailed reports whether the last round has failed. During a round, that is the previous one.
 func (r *round) lastFailed() bool { return r.pause > 0 }
 
 // Run archives until ctx ends. It may be called only once. It never fails: it logs errors of the
@@ -210,7 +215,7 @@ func (a *Archiver) Run(ctx context.Context) error {
 			}
 			return nil
 		case order := <-a.fulls.orders:
-			// A requested full snapshot does not wait for the backoff after a failure.
+			// A requested full snapshot does not wait for the pause after a failure.
 			a.fulls.waiting = append(a.fulls.waiting, order)
 			a.round.retryAt = time.Time{}
 		case <-a.Spool.Ready():
@@ -225,23 +230,23 @@ func (a *Archiver) Run(ctx context.Context) error {
 	}
 }
 
-// step runs a round if it is due and the pause after a failure is over. It records the result in
-// the status. If the round fails, the calls of TakeFull that wait for an upload to begin get the
-// error.
+// step calls archive, which runs a round if one is due, and then updates the status. It does
+// neither during the pause after a failure. If archive fails, step begins such a pause, and passes
+// the error to the calls of TakeFull that wait for an upload to begin.
 func (a *Archiver) step(ctx context.Context, now time.Time) {
 	// now stays fixed during the round, which may take long. dateEntries needs the present time, so
 	// it adds the time that has passed since round.began.
 	a.round.began = time.Now()
 
-	// This member could archive nothing before its first round, so findMissing measures the lag of
-	// the archive from then at the earliest.
+	// findMissing does not count the time before the first step as lag, because this member could
+	// archive nothing then.
 	if a.round.firstBegan.IsZero() {
 		a.round.firstBegan = now
 	}
 
 	a.duty.wasLeader = a.Member.IsLeader() // ArchiveRest needs this when the member stops
 
-	// Collect a finished upload even during the backoff, so that TakeFull returns.
+	// Collect a finished upload even during the pause, so that TakeFull returns.
 	a.finishFull(now)
 	if now.Before(a.round.retryAt) {
 		return
@@ -258,7 +263,7 @@ func (a *Archiver) step(ctx context.Context, now time.Time) {
 		return
 	}
 
-	// Back off exponentially.
+	// The pause doubles with each failure in a row.
 	a.round.pause = min(max(2*a.round.pause, minPause), maxPause)
 	a.round.retryAt = now.Add(a.round.pause)
 
@@ -294,11 +299,10 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 	}
 	a.reportClock(now)
 
-	// Go on if an ordinary round is due. Between ordinary rounds, Run sets round.isShort when the
-	// spool has enough entries for a full segment. Only the leader, or the member that stands in
-	// for it, then goes on to archive that segment.
+	// Choose the kind of round. An ordinary round runs whenever it is due. Otherwise a short round
+	// runs if Run has asked for one, and this member is the leader or stands in for it.
 	if a.isDue(now) {
-		a.round.isShort = false // an ordinary round is due, which archives those entries too
+		a.round.isShort = false // the ordinary round includes the work of a short one
 	} else if runsShortRound := a.round.isShort && a.leads(); !runsShortRound {
 		return nil
 	}
@@ -330,7 +334,8 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 	// error is returned last.
 	renewalErr := a.prepareRenewal(ctx)
 	if err := a.writeSegments(ctx, now); err != nil {
-		if a.round.lastFailed() { // failures in a row may mean that the target is full
+		// If the previous round has failed too, the target may be full.
+		if a.round.lastFailed() {
 			a.makeRoom(ctx, a.line, now)
 		}
 		return err

@@ -187,8 +187,8 @@ func (d *Driller) decideDrill(
 		return false, d.pause.Reason
 	}
 
-	// The leader leaves the drill to the first other member with the same target, and shows the
-	// obstacle of that follower.
+	// The leader runs no drill if a follower has the same target, because that follower can run it.
+	// The leader then shows the obstacle of the first such follower, if it has one.
 	follower := slices.IndexFunc(others, func(r DrillReport) bool { return r.Target == target })
 	if follower >= 0 && d.IsLeader() {
 		return false, others[follower].Drill.Skipped
@@ -234,6 +234,9 @@ func (d *Driller) claim(ctx context.Context) bool {
 // target is the URL of the archive, and pointID names the state. try saves the result in the status
 // and in resultFile. If the drill is canceled or skipped, the previous result stays.
 //
+// began is the time at which the drill counts as begun. Its end is recorded as began plus the
+// duration of the restore.
+//
 // The caller must have set the status to running with claim. try clears that when it returns.
 func (d *Driller) try(ctx context.Context, target, pointID string, began time.Time) {
 	defer d.change(func(s *DrillStatus) { s.Running = false })
@@ -243,15 +246,15 @@ func (d *Driller) try(ctx context.Context, target, pointID string, began time.Ti
 	d.pause = pause{RetryAt: began.Add(retryInterval), Reason: interrupted}
 	d.saveResult(d.Status().DrillResult) // the file gets d.pause beside the unchanged result
 
-	start := time.Now()
-	restored, err := d.restore(ctx, target, pointID)
-	took := time.Since(start)
+	restoreBegan := time.Now()
+	restored, err := d.restore(ctx, target, pointID) // restored is nil after an error
+	took := time.Since(restoreBegan)
 	d.pause = pause{} // the member has survived the drill
 
 	result := DrillResult{Target: target, Ended: began.Add(took), Verified: restored}
 	var skipped skipError
 	switch {
-	case ctx.Err() != nil: // the member stops, or has got another target, so the earlier result still counts
+	case ctx.Err() != nil: // canceled: the member stops, or the backup was turned off
 		result = d.Status().DrillResult
 	case errors.As(err, &skipped): // the drill says nothing about the archive
 		d.pause = pause{RetryAt: result.Ended.Add(retryInterval), Reason: skipped.Error()}

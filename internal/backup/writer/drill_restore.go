@@ -166,9 +166,11 @@ const (
 )
 
 // runProgram runs d.Program as a new process, and returns its standard output. args are those of
-// the command "backup verify". The process is killed if ctx ends, if it takes too much memory or
-// disk space, or if the member's process ends. If a killed process does not end within
-// leaveTimeout, runProgram returns anyway. d.leftover then prevents further drills until it ends.
+// the command "backup verify". If there is an error, the caller must ignore the output.
+//
+// The process is killed if ctx ends, if memory or disk space runs short (see findExcess), or, on
+// Linux, if the member's process ends. If a killed process does not end within leaveTimeout,
+// runProgram returns anyway. d.leftover then prevents further drills until it ends.
 func (d *Driller) runProgram(ctx context.Context, args []string) ([]byte, error) {
 	ctx, kill := context.WithCancelCause(ctx)
 	defer kill(nil)

@@ -279,7 +279,7 @@ type logMatch int
 
 const (
 	matchNo    logMatch = iota // no: the timeline belongs to another history
-	matchLost                  // unknown, because this member no longer has the entries to compare
+	matchLost                  // unknown: this member lacks the entries to compare, or they prove nothing
 	matchAhead                 // unknown, because this member has not applied the last entry of the timeline yet
 	matchYes
 )
@@ -409,15 +409,13 @@ func firstChange(entries []archive.Entry) *archive.Entry {
 }
 
 // alignTimes corrects the times of entries that a wrong clock has dated, so that times never run
-// backwards in a timeline. It changes the entries in place. An entry with a time later than now
-// gets the time of the next entry, or now if it is the last one. An entry with a time earlier than
-// that of the previous entry gets that time. previous is the time of the entry before entries[0],
-// which another member may have dated.
+// backwards in a timeline. It changes the entries in place. earliest is the lowest time that an
+// entry may have: that of the entry before entries[0], which another member may have dated.
 //
-// alignTimes reports whether it has changed a time. lastWrong is the index of the last entry whose
-// time changed by more than tolerance, 0 if there is none.
+// alignTimes reports whether it has changed a time. lastWrong is the raft index of the last entry
+// whose time either of the two passes below has moved by more than tolerance, 0 if there is none.
 func alignTimes(
-	entries []archive.Entry, previous, now time.Time, tolerance time.Duration,
+	entries []archive.Entry, earliest, now time.Time, tolerance time.Duration,
 ) (changed bool, lastWrong uint64) {
 	now = now.Truncate(time.Millisecond) // the precision of archived times
 	set := func(e *archive.Entry, at time.Time) {
@@ -427,7 +425,8 @@ func alignTimes(
 		e.Time, changed = at, true
 	}
 
-	// First correct the times that are in the future.
+	// First, an entry that is dated in the future gets the time of the next entry, or now if it is
+	// the last one.
 	next := now
 	for i := range slices.Backward(entries) {
 		if entries[i].Time.After(now) {
@@ -437,12 +436,12 @@ func alignTimes(
 	}
 
 	// Then raise each time to at least the one before it. This comes last, so the order holds even
-	// if previous is in the future.
+	// if earliest is in the future.
 	for i := range entries {
-		if entries[i].Time.Before(previous) {
-			set(&entries[i], previous)
+		if entries[i].Time.Before(earliest) {
+			set(&entries[i], earliest)
 		}
-		previous = entries[i].Time
+		earliest = entries[i].Time // the limit for the next entry
 	}
 	return changed, lastWrong
 }

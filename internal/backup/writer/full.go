@@ -105,9 +105,9 @@ func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 	job := &fullJob{done: make(chan fullResult, 1), cancel: cancel, waiting: a.fulls.waiting, size: a.known.Size}
 	a.fulls.job, a.fulls.waiting = job, nil
 
-	// Expired objects are usually removed before the upload. They are removed after it if the
-	// snapshot is urgent: if an administrator waits for it, or if the newest segments cannot be
-	// restored without it.
+	// Expired objects are usually removed before the upload. For an urgent snapshot they are
+	// removed afterwards, even if the upload has failed. A snapshot is urgent if an administrator
+	// waits for it, or if the newest segments cannot be restored without it.
 	u := a.newUploader(a.uploads, a.line, now)
 	isUrgent := reason == dueOnRequest || reason == dueAsBase
 	a.fulls.running.Go(func() {
@@ -236,8 +236,8 @@ type uploader struct {
 	target   archive.Target
 	keep     time.Duration   // how long every state stays restorable, 0 for ever
 	end      archive.Segment // the newest segment of the timeline
-	began    time.Time
-	previous *archive.Full // the newest full snapshot so far, nil if the timeline has none
+	began    time.Time       // the time of Archiver.Clock when the uploader was created
+	previous *archive.Full   // the newest full snapshot so far, nil if the timeline has none
 }
 
 func (a *Archiver) newUploader(target archive.Target, l *line, now time.Time) uploader {
@@ -265,7 +265,8 @@ func (u *uploader) recoverPanic(f func() error) (err error) {
 	return f()
 }
 
-// uploadFull uploads a full snapshot of the member's data.
+// uploadFull uploads a full snapshot of the member's data, and returns its description. After an
+// error, the description may be incomplete and must not be used.
 func (u *uploader) uploadFull(ctx context.Context) (full archive.Full, err error) {
 	data, err := u.Member.Snapshot(ctx)
 	if err != nil {
@@ -278,7 +279,7 @@ func (u *uploader) uploadFull(ctx context.Context) (full archive.Full, err error
 	}
 
 	size, err := u.uploadCompressed(ctx, full.Name(), data)
-	u.status.addUpload(size)
+	u.status.addUpload(size) // the bytes of a failed upload count too
 
 	// If the object exists, the archive already has a full snapshot of this state.
 	if err != nil && !errors.Is(err, archive.ErrExists) {
@@ -321,9 +322,11 @@ func (u *uploader) newFull(data *Snapshot) (archive.Full, error) {
 	return full, nil
 }
 
-// uploadCompressed stores data in the target under the given name, and returns the number of
-// compressed bytes. A goroutine compresses the data and writes it into a pipe, from which the
-// upload reads, so the snapshot needs no disk space.
+// uploadCompressed stores data in the target under the given name. It returns the number of
+// compressed bytes that it has passed to the target, even if the upload then failed.
+//
+// A goroutine compresses the data and writes it into a pipe, from which the upload reads, so the
+// snapshot needs no disk space.
 func (u *uploader) uploadCompressed(ctx context.Context, name string, data io.Reader) (int64, error) {
 	r, w := io.Pipe()
 	var size byteCount

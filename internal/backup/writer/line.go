@@ -83,8 +83,9 @@ func (a *Archiver) joinBeginnings(ctx context.Context, c *archive.Catalog, found
 		return nil
 	}
 
-	// Walk through the timelines up to found, oldest first. Skip those that have no origin or do
-	// not match this member's log. before is the origin of the last one that was not skipped.
+	// Walk through this member's own timelines, oldest first: those that match its log, and at last
+	// found, which is known to be its own. Skip timelines without an origin. before is the origin
+	// of the previous timeline that was not skipped.
 	var before *archive.Origin
 	for _, l := range c.Lines {
 		match, err := a.compareLine(ctx, l)
@@ -140,8 +141,9 @@ func (a *Archiver) findOrigin(ctx context.Context, line string) (archive.Origin,
 		return archive.Origin{}, err
 	}
 
-	// The point belongs to another archive if this archive lacks its timeline (clusterInArchive is
-	// ""), and this member has never seen a segment here.
+	// If this archive lacks the point's timeline (clusterInArchive is ""), the point belongs to
+	// another archive. The exception is that this member has seen a segment here. The point then
+	// comes from this archive, which has since lost the objects of the timeline.
 	_, hasSeenSegment := archive.ParseSegment(a.known.Last)
 	if clusterInArchive == "" && !hasSeenSegment {
 		return newCluster, nil
@@ -174,10 +176,11 @@ func (a *Archiver) findBranchPoint(ctx context.Context) (branchPoint, error) {
 	}
 
 	if last, ok := archive.ParseSegment(a.known.Last); ok {
-		// This member has seen a timeline, but cannot show that its log continues it. Other members
-		// may have extended the timeline to an entry that this member no longer has, and so cannot
-		// compare. lostEnd is then the index of that entry. If it is 0, assume that this member's
-		// data was restored to an earlier state.
+		// last belongs to a timeline that this member's log used to continue. The survey could not
+		// confirm that it still does. There are two cases:
+		//   - lostEnd is set: the timeline now ends at that index, but this member cannot compare
+		//     that end with its log. Assume that other members have extended the timeline.
+		//   - lostEnd is 0: assume that this member's data was restored to an earlier state.
 		wasExtended := a.survey.lostEnd != 0
 		return branchPoint{
 			from:       archive.PointID{Line: last.Line, Index: max(last.Index, a.survey.lostEnd)},
@@ -243,7 +246,8 @@ func (a *Archiver) inferOrigin(c *archive.Catalog, l *archive.Line) archive.Orig
 	origin := archive.Origin{Line: l.ID, Cluster: cluster, Raft: a.Header.Cluster, From: l.Before()}
 
 	// l.Before is the branch point that the catalog has found. If there is none, this member may
-	// still remember a segment of an older timeline of its cluster. Timeline IDs sort by age.
+	// still remember a segment of an older timeline (timeline IDs sort by age). That segment counts
+	// only if the member has also recorded its cluster, which earlier versions did not do.
 	last, ok := archive.ParseSegment(a.known.Last)
 	knowsOlderLine := ok && a.known.Cluster != "" && last.Line < l.ID
 	if origin.From.Line != "" || !knowsOlderLine {
@@ -347,7 +351,8 @@ func (a *Archiver) storeEnd(ctx context.Context, end archive.End, now time.Time)
 
 // confirmEnd reports whether the archive has all changes that were committed before the call. It
 // asks a majority of members for the last committed entry, and returns false without an error if
-// they do not respond. Under a high write load, it returns false without asking.
+// they do not respond. Under a high write load, it returns false without asking. After an
+// error, the caller must ignore the boolean.
 func (a *Archiver) confirmEnd(ctx context.Context) (bool, error) {
 	if a.load.isBusy {
 		return false, nil // a busy member always has changes that are not archived yet
@@ -366,17 +371,19 @@ func (a *Archiver) confirmEnd(ctx context.Context) (bool, error) {
 	return missing == nil, err
 }
 
-// findHole looks for a hole in this member's timeline: a missing segment after the newest full
-// snapshot. Changes after a hole cannot be restored. findHole records the result in
-// own.gaplessFrom, so that a new full snapshot is due if there is a hole. It also logs and counts
-// the hole, unless an earlier round knew of one.
+// findHole looks for a hole in this member's timeline: a gap in the segments that lies after the
+// newest full snapshot. Unlike an earlier gap, a hole makes the latest changes impossible to
+// restore. findHole records the result in own.gaplessFrom, so that a new full snapshot is due if
+// there is a hole. It also logs and counts the hole, unless an earlier round knew of one.
 //
 // own is the timeline, and listed is the archive's listing of it. listed must have at least one
 // segment, and include all stored segments since the newest full snapshot.
 func (a *Archiver) findHole(listed *archive.Line, own *line) {
 	last, ranges := listed.Segments[len(listed.Segments)-1], listed.Ranges()
 	if len(ranges) == 0 || own.full == nil {
-		return // there is no full snapshot, or this member has not reached its entry yet
+		// A hole lies after a full snapshot, but there is none. Either the listing has none (no
+		// ranges), or describeLine has skipped them all as probable copies from another timeline.
+		return
 	}
 
 	lastRestorable := ranges[len(ranges)-1].To.Index

@@ -101,8 +101,11 @@ func (a *Archiver) wouldElectAlone(others []Recipients) bool {
 //   - a.duty says whether this member must not write because it lacks these recipients, and whether
 //     it stands in for a leader that lacks them.
 //   - a.known.Recipients gets the elected recipients.
-//   - a.known.RenewAfter rises if objects may have been written for other recipients. A new full
-//     snapshot must follow that index.
+//   - a.known.RenewAfter gets the last index at which objects may have been written for other
+//     recipients. A new full snapshot must follow that index.
+//
+// If the election has to wait for the other members, a.known stays unchanged, and a.duty says that
+// this member must not write.
 func (a *Archiver) checkRecipients() {
 	own := strings.Join(SplitRecipients(a.settings.Recipients), ",")
 	others, asked := a.OtherRecipients()
@@ -139,7 +142,8 @@ func (a *Archiver) checkRecipients() {
 
 	// A member that lacks the elected recipients may have written the last segment before it
 	// learned of the change. That segment may be encrypted for other recipients, so the new full
-	// snapshot must follow it too.
+	// snapshot must follow it too. A silent member is skipped, because its keys may be outdated or
+	// unknown.
 	for _, o := range others {
 		wroteLast := a.line != nil && a.line.end.Member == o.Member
 		if wroteLast && !o.IsSilent && !hasRecipients(o.Keys, elected) {

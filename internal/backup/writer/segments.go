@@ -56,6 +56,9 @@ func (a *Archiver) writeSegments(ctx context.Context, now time.Time) error {
 	}
 
 	a.load.measure(spooled.Last.Index, now) // sets load.isBusy, which turns compression off
+
+	// Archive the entries even if the origin cannot be stored. The round then fails, and the next
+	// one tries the origin again.
 	if err := errors.Join(a.storeMissingOrigin(ctx), a.extendLine(ctx, spooled, now)); err != nil {
 		return err
 	}
@@ -101,8 +104,11 @@ func (a *Archiver) endsInFuture(now time.Time) bool {
 func (a *Archiver) extendLine(ctx context.Context, spooled Extent, now time.Time) error {
 	// If the spool has lost entries, the timeline continues after the gap.
 	next := max(a.line.end.Index+1, spooled.First)
+
+	// Free the memory for segments if no entry waits. A busy member keeps it, because more entries
+	// will come soon.
 	if next > spooled.Last.Index && !a.load.isBusy {
-		a.memory = segmentMemory{} // nothing is written at present, so the memory can be freed
+		a.memory = segmentMemory{}
 	}
 
 	for ; next <= spooled.Last.Index; next = a.line.end.Index + 1 {
@@ -124,8 +130,9 @@ func (a *Archiver) extendLine(ctx context.Context, spooled Extent, now time.Time
 // loses nothing after the whole cluster has stopped. It also writes the progress file and an
 // archive.End. A stopping member calls it after Run has returned, while the spool is open.
 //
-// ArchiveRest does nothing unless this member is the archive's writer and its last round was able
-// to write. It also does nothing if the spool is empty or the member is corrupt.
+// ArchiveRest does nothing unless this member is the archive's writer: it was the leader in the
+// last step, or it wrote the last segment. It also does nothing if the last round was unable to
+// write, if the spool is empty, or if the member is corrupt.
 func (a *Archiver) ArchiveRest(ctx context.Context) error {
 	spooled := a.Spool.Extent()
 	isWriter := a.duty.wasLeader || a.wroteLast()
@@ -139,6 +146,8 @@ func (a *Archiver) ArchiveRest(ctx context.Context) error {
 
 	now := time.Now()
 	a.round.began = now // dateEntries measures from here, as in a round
+
+	// Write the progress file even if extendLine fails, because it may have stored some segments.
 	if err := errors.Join(a.extendLine(ctx, spooled, now), a.writeProgress(now)); err != nil {
 		return err
 	}
@@ -397,11 +406,14 @@ func (a *Archiver) reportClock(now time.Time) {
 	}
 }
 
-// clockNoted describes the last archive.ClockNote of a timeline: by how much the clocks
-// contradicted the archived time.
+// clockNoted describes the last archive.ClockNote of a timeline: by how much the archived times
+// after that note may be wrong.
 type clockNoted struct {
-	line             string
-	earliest, latest time.Duration // differences from the archived time; both are zero if a majority of clocks agreed
+	line string // the ID of the timeline
+
+	// The true time of an entry lies between its archived time plus earliest and its archived time
+	// plus latest. Both are zero if the times are certain, or if the timeline has no note.
+	earliest, latest time.Duration
 
 	// next is the lowest index that the next note may have, because notes are ordered by their
 	// indexes.
@@ -417,6 +429,8 @@ func newClockNoted(n archive.ClockNote) clockNoted {
 	return noted
 }
 
+// isDisputed reports whether the times after the note are uncertain. Either no majority of clocks
+// agreed, or the archiver has replaced wrong times by guesses.
 func (c clockNoted) isDisputed() bool { return c.earliest != c.latest }
 
 // covers reports whether o is nearly as certain as c, or more. Then the note c also applies to the
@@ -430,8 +444,11 @@ func (c clockNoted) covers(o clockNoted) bool {
 // note already.
 func (a *Archiver) readClockNote(ctx context.Context) error {
 	line := a.line.end.Line
+
+	// The note in memory is up to date if it is of this timeline, and if this member wrote the last
+	// segment. If another member wrote that segment, it may have added notes too.
 	if a.clocks.noted.line == line && a.wroteLast() {
-		return nil // this member wrote the timeline's last segment, so it knows the last note
+		return nil
 	}
 
 	notes, err := archive.ReadClockNotes(ctx, a.target, line)
@@ -449,7 +466,7 @@ func (a *Archiver) readClockNote(ctx context.Context) error {
 // right, see alignTimes, and reports whether it has changed any. If the times of some entries are
 // uncertain, because clocks contradict each other or a clock was wrong, it writes an
 // archive.ClockNote before these entries. It writes another note where the times become certain
-// again.
+// again. After an error, the caller must ignore changed and must not archive the entries.
 func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now time.Time) (changed bool, err error) {
 	if err := a.readClockNote(ctx); err != nil {
 		return false, err
@@ -458,9 +475,9 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 	// An entry's time counts as wrong if alignTimes corrects it by more than tolerance. During an
 	// uncertain period any correction counts, so that the period lasts until the last corrected
 	// entry.
-	wasDisputed := a.clocks.noted.isDisputed()
+	wasUncertain := a.clocks.noted.isDisputed()
 	tolerance := archive.ClockTolerance
-	if wasDisputed {
+	if wasUncertain {
 		tolerance = 0
 	}
 
@@ -475,7 +492,7 @@ func (a *Archiver) dateEntries(ctx context.Context, entries []archive.Entry, now
 		// An earlier attempt may have written both notes, and then failed to store the segment. The
 		// timeline's last note then says that times are certain, and its index (noted.next - 1) is
 		// at least that of the last uncertain entry.
-		isAlreadyNoted := !wasDisputed && uncertain.last < a.clocks.noted.next
+		isAlreadyNoted := !wasUncertain && uncertain.last < a.clocks.noted.next
 		if isAlreadyNoted {
 			return changed, nil
 		}
@@ -496,13 +513,14 @@ type uncertainty struct {
 }
 
 // findUncertainty decides which entries of the next segment have uncertain times. lastWrong is the
-// index of the last entry whose time alignTimes has found wrong, 0 if there is none.
+// index of the last entry whose time alignTimes has found wrong, 0 if there is none. now is the
+// time at which the round began, by the clock of this machine.
 func (a *Archiver) findUncertainty(entries []archive.Entry, lastWrong uint64, now time.Time) uncertainty {
 	first, last := entries[0].Index, entries[len(entries)-1].Index
 	noted, lineEnd := a.clocks.noted, a.line.end.Time
 
-	// Prepare a note for the entries from first on. Its time serves as the present below. It is
-	// the time of the round by a.Clock, or the end of the timeline if that is later.
+	// Prepare a note for the entries from first on. The cases below take its time as the present.
+	// That time is a.Clock.Time(now), or the end of the timeline if that is later.
 	note := a.describeClocks(first-1, now)
 	present := note.Time
 	sinceLineEnd := present.Sub(lineEnd)
@@ -519,8 +537,8 @@ func (a *Archiver) findUncertainty(entries []archive.Entry, lastWrong uint64, no
 		//
 		// A clock that was ahead has dated entries in the future, and lastWrong is the last of
 		// them. A clock that was behind has dated them too early, which findBehind detects. It can
-		// have been behind by up to noted.latest, the lead of the fastest clock over the archived
-		// time.
+		// have been behind by up to noted.latest, which is how much later than the archived time
+		// the true time may be.
 		return uncertainty{last: max(lastWrong, findBehind(entries, present, noted.latest))}
 
 	case !lineEnd.IsZero() && sinceLineEnd > archive.ClockTolerance:

@@ -99,10 +99,10 @@ type Spool struct {
 // OpenSpool opens the spool in o.Dir, and creates it if there is none. If its files cannot be read,
 // the spool starts empty.
 //
-// logged has the entries of the raft log, and applied is the index of the last entry that the
+// raftLog has the entries of the raft log, and applied is the index of the last entry that the
 // member has applied. After a crash, the spool may lack some applied entries, and the member does
-// not apply them again. So OpenSpool copies them from logged.
-func OpenSpool(o SpoolOptions, logged []*raftpb.Entry, applied uint64) *Spool {
+// not apply them again. So OpenSpool copies them from raftLog.
+func OpenSpool(o SpoolOptions, raftLog []*raftpb.Entry, applied uint64) *Spool {
 	o.fileBytes, o.Clock = cmp.Or(o.fileBytes, defaultFileBytes), cmp.Or(o.Clock, archive.NewLocalClock())
 	s := &Spool{
 		wake:  make(chan struct{}, 1),
@@ -113,27 +113,29 @@ func OpenSpool(o SpoolOptions, logged []*raftpb.Entry, applied uint64) *Spool {
 		s.store.discard(err)
 	}
 
-	if n := len(logged); n > 0 {
+	if n := len(raftLog); n > 0 {
 		// The spool must have no gap, so it starts over if the log begins too late to continue it.
-		if s.store.last.Index+1 < logged[0].GetIndex() {
+		// An empty spool (last.Index is 0) also takes this branch, unless the log begins at 1.
+		if s.store.last.Index+1 < raftLog[0].GetIndex() {
 			// The missing entries were archived, or the member got a snapshot instead of them.
 			o.Logger.Info(
 				"restarting the spool of the backup, because the raft log no longer has the entries that follow it")
 			s.store.clear()
 		}
 
-		// Record where the log ends. The store gives the entries up to there the time o.LogTime.
-		s.store.logged = archive.Position{Index: logged[n-1].GetIndex(), Term: logged[n-1].GetTerm(), Time: o.LogTime}
+		// Record where the log ends. When the spool adds an entry of this log, it dates the entry
+		// o.LogTime, even if the member applies it only after this start.
+		s.store.logged = archive.Position{Index: raftLog[n-1].GetIndex(), Term: raftLog[n-1].GetTerm(), Time: o.LogTime}
 	}
 
-	// Add the applied entries of the log. The store ignores those that it already has. The log has
+	// Add the applied entries of the log. The spool ignores those that it already has. The log has
 	// no revisions, so they are all 0, which means unknown.
-	appliedCount := sort.Search(len(logged), func(i int) bool { return logged[i].GetIndex() > applied })
-	s.Add(Turn{Entries: logged[:appliedCount], Revisions: make([]int64, appliedCount), Time: o.LogTime})
+	appliedCount := sort.Search(len(raftLog), func(i int) bool { return raftLog[i].GetIndex() > applied })
+	s.Add(Turn{Entries: raftLog[:appliedCount], Revisions: make([]int64, appliedCount), Time: o.LogTime})
 
 	// If the spool still ends before applied, it drops its entries, because a gap would follow.
 	s.Skip(applied)
-	s.Sync() // also publishes the first extent
+	s.Sync() // also sets s.extent for the first time
 	return s
 }
 

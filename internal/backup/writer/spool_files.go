@@ -49,8 +49,14 @@ type store struct {
 	file        files.File // the newest file, open for writing; nil if the next entry begins a new file
 	unsynced    bool       // file has bytes that are not durable
 	dirUnsynced bool       // a file was created or removed, and this is not durable
-	failed      bool       // entries were lost since the last successful write, and this was logged
-	dropping    bool       // the limit is reached, and this was logged
+
+	// failed says that a loss of entries was logged, and that no entry has reached the disk since.
+	// The cause can be a failed write, a damaged file, a gap, or another history of the log.
+	failed bool
+
+	// dropping says that enforceLimit has logged that it drops files. It stays set until the files
+	// have shrunk to half the limit.
+	dropping bool
 }
 
 // segment is a file of the spool. It has the record of each entry, see archive.AppendRecord.
@@ -213,9 +219,10 @@ func (s *store) write(turns []Turn, selected selection) {
 	}
 
 	if s.failed {
-		// The disk may still be failing, so write each entry at once. Entries that waited in memory
-		// could be archived before the next failed write discards the rest. The archive would then
-		// get a gap for each failed write, instead of one for the whole outage.
+		// Entries were lost, and the disk may still be failing. Write all entries at once until a
+		// write succeeds. Otherwise entries that wait in memory could be archived between two
+		// failed writes. The archive would then get a gap for each failed write, instead of one for
+		// the whole outage.
 		selected = allEntries
 	}
 
@@ -224,7 +231,9 @@ func (s *store) write(turns []Turn, selected selection) {
 	case noEntries: // all entries stay in memory
 	case agedEntries:
 		err = s.writeChunks(s.recent.countAged())
-		s.recent.age() // the entries that stay in memory now are written the next time
+		// The entries that stay in memory are written the next time. After an error, marking them
+		// does no harm, because discard drops them below.
+		s.recent.age()
 	case allEntries:
 		err = s.writeChunks(len(s.recent.chunks))
 	}
@@ -242,8 +251,9 @@ func (s *store) write(turns []Turn, selected selection) {
 // grow too large, it writes them to files, and returns any error of that write.
 func (s *store) appendTurns(turns []Turn) error {
 	for _, t := range turns {
-		// A turn from Spool.Skip says that the member got the data up to t.skipped without the
-		// entries. That leaves a gap if the store ends earlier.
+		// A turn from Spool.Skip says that the member got the data up to the index t.skipped
+		// without the entries. That leaves a gap if the store ends earlier. In all other turns
+		// t.skipped is 0, which never makes a gap.
 		if s.hasGapBefore(t.skipped + 1) {
 			s.discard(fmt.Errorf("entries %d to %d are missing: another member has sent its data in their place",
 				s.last.Index+1, t.skipped))

@@ -166,8 +166,8 @@ func (s *store) read(b *Buffer, from uint64, maxBytes int) (Run, error) {
 		if err != nil {
 			return Run{}, err
 		}
-		// Stop if there are enough entries. Also stop if this file was not read to its end, because
-		// the entries of the next file would follow a gap.
+		// Stop if there are enough entries. Otherwise readSegment has read this file to its end.
+		// The second condition only makes sure of that, because the result must have no gap.
 		if b.bytes >= maxBytes || b.next(from) < g.end {
 			return b.run(maxBytes), nil
 		}
@@ -372,19 +372,19 @@ const (
 // settings, so a new period begins there if these differ from the previous ones. openSettings
 // writes changed periods back to settingsFile.
 //
-// s.periods is valid even after an error. If the file cannot be read, there is only one period,
-// with the current settings. The caller must then discard the stored entries, because their
-// settings are unknown.
+// If the file cannot be read, openSettings replaces it with a single period that has the current
+// settings, and returns the error. s.periods is valid after any error, but the caller must discard
+// the stored entries, because the record of their settings may be lost.
 func (s *store) openSettings(applied uint64) error {
 	path := filepath.Join(s.Dir, settingsFile)
-	known, err := files.ReadJSON[[]period](s.Files, path) // err is returned at the end
+	known, err := files.ReadJSON[[]period](s.Files, path) // if err is set, continue without periods
 
 	// A period that begins after applied is obsolete: the member applies its entries in this run,
 	// with the current settings.
 	s.periods = slices.DeleteFunc(slices.Clone(known), func(p period) bool { return p.First > applied })
 
 	switch n := len(s.periods); {
-	case n == 0:
+	case n == 0: // no earlier settings are known, so the current ones count for all entries
 		s.periods = []period{{SpoolSettings: s.Settings}}
 	case s.periods[n-1].SpoolSettings != s.Settings:
 		s.periods = append(s.periods, period{First: applied + 1, SpoolSettings: s.Settings})

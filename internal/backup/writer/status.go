@@ -18,8 +18,8 @@ type Status struct {
 	Enabled bool   `json:"enabled"`
 	Target  string `json:"target,omitempty"` // without secrets
 
-	// Writer says that this member has archived the last entry. It is true on one member of a
-	// cluster.
+	// Writer says that this member has archived the last entry that it knows of, and that its last
+	// round of archiving has succeeded. It is normally true on one member of a cluster.
 	Writer bool   `json:"writer"`
 	Line   string `json:"line,omitempty"` // the ID of the timeline
 

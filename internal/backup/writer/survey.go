@@ -177,17 +177,17 @@ const auditInterval = 10 * time.Minute
 //
 // isAudit reports that the listing has all segments since the newest full snapshot, so that the
 // caller can look for missing ones. This is the case from time to time, and whenever the whole
-// archive is listed.
+// archive is listed. isAudit means nothing after an error.
 func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archive.Catalog, isAudit bool, err error) {
 	if a.known.Last == "" {
 		found, err = archive.ReadCatalog(ctx, a.target)
 		return found, true, err
 	}
 
-	// Choose where the listing begins. ends has the newest known segments of some timelines, and
-	// ReadEnds skips the segments before them. It also skips the full snapshots before fullsFrom,
-	// unless that is nil. The progress has only the end of the member's own timeline. The previous
-	// survey (a.line) knows the rest, and is used if it agrees with the progress.
+	// ReadEnds skips the segments before those in ends, and the full snapshots before fullsFrom
+	// unless that is nil. a.known.Last is the end of this member's own timeline. If the previous
+	// survey (a.line) has the same end, use its newest full snapshot and its ends of later
+	// timelines to skip more.
 	ends := []string{a.known.Last}
 	var fullsFrom *archive.Full
 	if a.line != nil && a.line.last() == a.known.Last {
@@ -219,7 +219,10 @@ func (a *Archiver) listArchive(ctx context.Context, now time.Time) (found *archi
 	if !slices.ContainsFunc(found.Lines, isOwnOrLater) {
 		return nil, false, &errLost{a.target.String(), a.known.Last}
 	}
-	a.known.First = 0 // 0 means unknown, so findRun computes it from the listed segments
+
+	// Segments may have disappeared, so forget from which index the timeline had no gap. The
+	// listing is complete now, and describeLine computes that index from it.
+	a.known.First = 0
 	return found, true, nil
 }
 
@@ -285,9 +288,10 @@ func (a *Archiver) updateSurvey(ctx context.Context, now time.Time) error {
 		a.survey.auditPause = auditInterval * time.Duration(1+len(listed.Segments)/segmentsPerInterval)
 	}
 
-	// The status shows the oldest full snapshot, which only a listing of all of them reveals. It
-	// may expire when a new one is uploaded. newestFull lets listsAllFulls notice such an upload.
-	if a.listsAllFulls(isAudit) && found.full != nil { // found.full is one of listed.Fulls
+	// Record the oldest full snapshot for the status, if this survey has listed all of them and
+	// has found one. Save a.known.Full with it, so that listsAllFulls notices a new full snapshot,
+	// after which the oldest one may have expired.
+	if a.listsAllFulls(isAudit) && found.full != nil {
 		a.survey.oldest, a.survey.newestFull = listed.Fulls[0], a.known.Full
 	}
 
@@ -333,14 +337,14 @@ func (l *line) inheritReplayable(before *line) {
 // says why timelines could not be compared with this member's log. The caller must have updated
 // a.line. Unless the current round is a short one, the wait for the next ordinary round restarts.
 func (a *Archiver) recordSurvey(catalog *archive.Catalog, d doubts, now time.Time) {
-	// A timeline may belong to this cluster although none has matched, because this member lacks
-	// the entries to compare: the spool has dropped them, or it is empty, so that every timeline
-	// seems to be ahead. The member then lets another member write first (see mustYield).
+	// Even if no timeline has matched, one may belong to this cluster. Either it could not be
+	// compared, or the spool is empty, so that every timeline seems to be ahead. The member then
+	// lets another member write first (see mustYield).
 	a.survey.mayHaveLine = false
 	if a.line == nil {
-		lostLastEntry := d.lost
-		hasNothingToCompare := d.ahead && a.Spool.Extent().IsEmpty()
-		a.survey.mayHaveLine = lostLastEntry || hasNothingToCompare
+		couldNotCompare := d.lost
+		onlySeemsAhead := d.ahead && a.Spool.Extent().IsEmpty()
+		a.survey.mayHaveLine = couldNotCompare || onlySeemsAhead
 	}
 
 	a.survey.at, a.survey.lostEnd = now, d.lostEnd
@@ -376,17 +380,21 @@ func (a *Archiver) measureReplay() {
 // doubts says for which reasons it is unknown whether this member's raft log continues a timeline.
 type doubts struct {
 	ahead bool // a timeline ends after the last entry that this member has applied
-	lost  bool // a timeline ends at an entry that this member no longer has
 
-	// lostEnd is the index of the entry that this member no longer has, if it knows that the
-	// timeline is its own. Otherwise it is 0.
+	// lost says that a timeline cannot be compared (matchLost). This member no longer has the entry
+	// to compare, or has found no entry in the timeline that would prove a common history.
+	lost bool
+
+	// lostEnd is the last index of the timeline that cannot be compared, if the progress names that
+	// timeline as this member's own. Otherwise it is 0.
 	lostEnd uint64
 }
 
 // findLine returns the newest timeline that this member's raft log continues, nil if there is none.
-// If it has passed over timelines that it could not compare with the log, the doubts say why.
+// It skips timelines that are ahead of the log or cannot be compared with it, and reports that in
+// the doubts. They cover only timelines newer than the result, and mean nothing after an error.
 func (a *Archiver) findLine(ctx context.Context, c *archive.Catalog) (*line, doubts, error) {
-	var newer doubts
+	var skipped doubts
 	for _, l := range slices.Backward(c.Lines) {
 		if len(l.Segments) == 0 {
 			continue // without a segment, there is nothing to compare with the log
@@ -395,31 +403,33 @@ func (a *Archiver) findLine(ctx context.Context, c *archive.Catalog) (*line, dou
 		found := a.describeLine(c, l)
 		match, err := a.compareLine(ctx, l)
 		if err != nil {
-			return nil, newer, err
+			return nil, skipped, err
 		}
 		switch match {
 		case matchYes:
-			return found, newer, nil
+			return found, skipped, nil
 		case matchAhead:
-			newer.ahead = true
+			skipped.ahead = true
 		case matchLost:
-			newer.lost = true
-			if l.ID == a.known.Line { // the progress shows that the timeline is this member's own
-				newer.lostEnd = found.end.Index
+			skipped.lost = true
+			if l.ID == a.known.Line { // this member's log has continued the timeline before
+				skipped.lostEnd = found.end.Index
 			}
 		}
 	}
-	return nil, newer, nil
+	return nil, skipped, nil
 }
 
 // compareLine decides whether this member's raft log continues a timeline. The result is matchAhead
-// if the timeline ends after this member's last entry, and matchLost if it cannot be decided.
+// if the timeline ends after this member's last entry. It is matchLost if the spool no longer has
+// the entry to compare, or if no entry is found that would prove a common history.
 //
 // The name of a segment identifies its last entry, which is compared with the spool's entry at the
-// same index. Equal entries prove a common history only if no other cluster can have that entry (a
-// new leader's empty entry does not qualify), or if the member has matched the segment before
-// (isRecognised). So compareLine goes back from the newest segment until it finds such a proof or a
-// mismatch. If it finds neither, it downloads the newest segment to look for a unique entry there.
+// same index. Equal entries prove a common history only if the entry is unique, so that no other
+// cluster can have it, or if the member has matched the segment before (isRecognised). A new
+// leader's empty entry, for example, is not unique. So compareLine goes back from the newest
+// segment until it finds a proof or a mismatch. If it finds neither, it downloads the newest
+// segment to look for a unique entry there.
 func (a *Archiver) compareLine(ctx context.Context, l *archive.Line) (logMatch, error) {
 	applied := a.Spool.Extent().Last.Index
 	for i, end := range slices.Backward(l.Segments) {
@@ -431,12 +441,13 @@ func (a *Archiver) compareLine(ctx context.Context, l *archive.Line) (logMatch, 
 		match := compareHistory(end, entry, isRecognised, applied)
 
 		// Two results decide nothing, so the loop continues with the previous segment:
-		//   - A weak match: the entries are equal, but another cluster can have this entry too.
-		//   - The spool lacks the entry of an older segment. The newest one was a weak match then.
-		// If the segment is not recognised, matchYes implies that entry is not nil.
-		isWeakMatch := match == matchYes && !isRecognised && !entry.IsUnique()
+		//   - The entries are equal, but that is no proof. entry is not nil here, because
+		//     compareHistory matches a nil entry only with a recognised segment.
+		//   - The spool lacks the entry of an older segment. The newest segment has then matched
+		//     without proof, so its content can still decide after the loop.
+		matchesWithoutProof := match == matchYes && !isRecognised && !entry.IsUnique()
 		isOlderEntryLost := match == matchLost && !isNewest
-		if !isWeakMatch && !isOlderEntryLost {
+		if !matchesWithoutProof && !isOlderEntryLost {
 			return match, nil
 		}
 	}

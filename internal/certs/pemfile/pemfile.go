@@ -26,9 +26,11 @@ var beginBlock = []byte("-----BEGIN ")
 // HasBlock reports whether a file contains a PEM block.
 func HasBlock(content []byte) bool { return bytes.Contains(normalize(content), beginBlock) }
 
-// Decode returns the PEM blocks of a file, and ignores text around them. It returns an error if a
-// block is damaged or incomplete. Package encoding/pem skips such blocks, so that a half-written
-// file would look like a valid file with fewer certificates.
+// Decode returns the PEM blocks of a file, and ignores text around them. It returns at least one
+// block or an error, which is ErrNoBlock for a file without any.
+//
+// A damaged or incomplete block is an error too. Package encoding/pem skips such blocks, so that a
+// half-written file would look like a valid file with fewer certificates.
 func Decode(content []byte) ([]*pem.Block, error) {
 	content = normalize(content)
 	var blocks []*pem.Block

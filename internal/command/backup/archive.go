@@ -376,9 +376,9 @@ func (a *Archive) ReadVersions(
 	return begin, err
 }
 
-// beginBefore makes the next restore of a point begin at a full snapshot that is not after since, a
-// time or a revision. For that, it removes later snapshots from the catalog. If no snapshot is that
-// old, the restore begins at the oldest one that leads to the point.
+// beginBefore makes the next restore of p begin at a full snapshot that is not after since, a time
+// or a revision. For that, it removes snapshots that may be later from the catalog. If no snapshot
+// is that old, the restore begins at the oldest one that leads to p. A zero since removes nothing.
 func (a *Archive) beginBefore(p *Point, since archive.Until) error {
 	at := when.When{Point: p.ID.String()}
 	plan, err := a.Catalog.Plan(at, archive.Choice{})

@@ -271,11 +271,14 @@ func (s *Source) verify(ctx context.Context, p *command.Process, url string, for
 	o.Compare = comparedFull
 	restored, err = replay.Verify(ctx, o)
 
-	// The replay may read two full snapshots: plan.Full, at which it begins, and comparedFull. If
-	// one of them is damaged, the other one still leads to the point. A snapshot whose data differs
-	// from a member's (ErrDiffers) does not count as damaged here.
+	// If the first checksum that the replay compares differs (ErrDiffers), the replay suspects
+	// plan.Full and returns an ObjectError for it. That snapshot was readable, so the error is
+	// reported as a difference and not as damage.
 	var damaged *replay.ObjectError
 	isFullDamaged := errors.As(err, &damaged) && damaged.Full && !errors.Is(err, replay.ErrDiffers)
+
+	// The replay may read two full snapshots: plan.Full, at which it begins, and comparedFull. If
+	// one of them is damaged, the other one still leads to the point.
 	usesTwoFulls := comparedFull != nil
 	if isFullDamaged && usesTwoFulls {
 		return nil, nil, nil, explainReplaced(point, err)

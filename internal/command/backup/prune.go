@@ -152,7 +152,7 @@ func findOldest(clusters []*archive.Cluster, removedNames []string) (oldest time
 
 // prune removes expired objects and returns their names. With dryRun it only returns the names.
 // Every state of the retention period stays restorable. The period has the length keep, and ends at
-// a cluster's newest archived change, or at now if that is earlier.
+// the time of each cluster's newest restorable state, or at now if that is earlier.
 func (a *Archive) prune(
 	ctx context.Context, clusters []*archive.Cluster, keep time.Duration, now time.Time, dryRun bool,
 ) ([]string, error) {

@@ -107,9 +107,10 @@ func (a *Archive) WarnOfUsedRevisions(p *Point, isGivenID bool, now time.Time) {
 }
 
 // explainUsedRevisions returns the strongest reason to believe that a cluster which is restored
-// from a point would repeat revisions, or "" if there is none.
+// from p would repeat revisions, or "" if there is none. Call it only if p.ID.Bump is not 0: all
+// three checks assume that the restore raises the revisions.
 func explainUsedRevisions(p *Point, now time.Time) string {
-	// A timeline that branches off at this point ID proves an earlier restore.
+	// A timeline that branches off at this point ID, with the same bump, proves an earlier restore.
 	for _, l := range p.Cluster.Lines {
 		if branchPoint := l.Before(); branchPoint == p.ID {
 			return "this point was restored before, as timeline " + l.ID

@@ -72,15 +72,14 @@ type runningMember interface {
 	Stop(context.Context) error
 }
 
-// run reads the settings, opens the log and runs the member. If the settings are wrong, it still
-// opens the log and reports the error there, because operators look there first.
+// run reads the settings, opens the log and runs the member. It reports most errors in the settings
+// to the log, because operators look there first. handleParseError prints the others directly.
 func (p *program) run() command.Outcome {
 	// The first call installs the signal handler. From now on, SIGINT and SIGTERM wait in a channel
 	// instead of ending the process.
 	p.StopSignals()
 
 	// Even after an error, cfg has the settings that were read so far, so the log can be opened.
-	// handleParseError handles some errors at once, and runMember logs the others.
 	cfg, notices, settingsErr := config.Parse(p.Args, p.Environ, engines.DescribeAll())
 	if status, done := p.handleParseError(settingsErr); done {
 		return command.Outcome{Status: status}
@@ -88,7 +87,8 @@ func (p *program) run() command.Outcome {
 
 	lg, logErr := openLog(p.Process, cfg)
 	if logErr != nil {
-		// The settings of the log itself are wrong. A log with the default settings reports that.
+		// Open a log with the default settings instead, to which runMember reports one error. An
+		// error of Parse has priority over that of the log.
 		if settingsErr == nil {
 			settingsErr = &logError{logErr}
 		}
@@ -133,10 +133,10 @@ func (p *program) handleParseError(err error) (status int, done bool) {
 }
 
 // runMember completes the configuration, checks the data directory, opens a member and runs it
-// until it ends. parseErr is the error of reading the settings or of opening the log with them. If
-// it is not nil, runMember logs it and opens no member.
+// until it ends. settingsErr is the error of reading the settings or of opening the log with them.
+// If it is not nil, runMember logs it and opens no member.
 func (p *program) runMember(
-	cfg *config.Config, notices config.Notices, parseErr error, log *telemetry.Logger,
+	cfg *config.Config, notices config.Notices, settingsErr error, log *telemetry.Logger,
 ) command.Outcome {
 	lg := log.Logger
 	restoreGlobalLogs := redirectGlobalLogs(cfg, lg, p.Environ)
@@ -144,9 +144,9 @@ func (p *program) runMember(
 	notices.Log(lg)
 	lg.Info("Running: ", zap.Strings("args", append([]string{p.Name}, config.HidePasswords(p.Args)...)))
 
-	if parseErr != nil {
-		logConfigError(lg, parseErr)
-		return command.Outcome{Status: p.setupFailureStatus(parseErr)}
+	if settingsErr != nil {
+		logConfigError(lg, settingsErr)
+		return command.Outcome{Status: p.setupFailureStatus(settingsErr)}
 	}
 
 	// cfg.Complete below adds defaults to cfg. The reloader and checkDefaultDataDir need the

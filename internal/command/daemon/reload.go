@@ -156,6 +156,8 @@ func (r *reloader) reload(current content) {
 // reloadMember applies to the member those settings of a file that may change while it runs. next
 // is the member's configuration from now on. changed lists the settings that were applied, and
 // needRestart those that differ but cannot change now.
+//
+// After an error the member is unchanged, and the caller must ignore the other results.
 func (r *reloader) reloadMember(
 	current content,
 ) (next *config.Config, changed, needRestart []config.Change, err error) {

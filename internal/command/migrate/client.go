@@ -237,9 +237,12 @@ func (c *Client) ReadCluster(ctx context.Context) (*Cluster, error) {
 	return seen, nil
 }
 
-// queryMember contacts the member s directly, and records in s whether it listens for peers, and
-// its status or the reason why there is none. It returns the status from the first client URL at
-// which the member answers with its own ID, or nil if there is no such URL.
+// queryMember contacts the member s directly, and records in s whether it listens for peers and
+// what it answers. It returns the status from the first client URL at which the member answers with
+// its own ID, or nil if there is no such URL.
+//
+// s.StatusError gets the error of the last status request that failed. It stays set if the member
+// then answers at another URL, so it matters only if s.Answers is false.
 func (c *Client) queryMember(ctx context.Context, s *MemberState) *clientv3.StatusResponse {
 	s.Listens, s.ConnRefused = c.probeURLs(ctx, s.PeerURLs)
 

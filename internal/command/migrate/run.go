@@ -40,7 +40,8 @@ type Runner struct {
 	Client *Client
 
 	// ErrorTimeout is how long an error may last before Run returns it. A cluster needs some time
-	// after each change.
+	// after each change. It is also how long a joining member may make no progress before Print
+	// reports the stall.
 	ErrorTimeout time.Duration
 
 	// Print is called with a line before each step, and with a line for each failure that does not
@@ -112,12 +113,13 @@ func isFinal(err error) bool {
 	return errors.As(err, &failed) || errors.As(err, &blocked) && blocked.final
 }
 
-// runStep reads the state of the cluster, executes the task's next step, and returns that step. For
-// an Await, it only checks the progress of the joining member, and does not wait.
+// runStep reads the state of the cluster, chooses the task's next step, and executes it. For an
+// Await, it only checks the progress of the joining member, and does not wait. It returns the
+// chosen step, which the caller must ignore if there is an error.
 //
-// No member is added or removed while a voter answers whose data was not compared yet. runStep then
-// compares the voters' data instead of executing the step. The comparison may take minutes, so the
-// next call must choose the step anew.
+// An Add or a Remove requires that the data of all voters that answer has been compared. If it has
+// not, runStep only compares the data, and returns the step without executing it. The cluster can
+// change during the comparison, which may take minutes. So the next call chooses the step anew.
 func (r *Runner) runStep(ctx context.Context) (Step, error) {
 	seen, err := r.Client.ReadCluster(ctx)
 	if err != nil {
@@ -308,6 +310,8 @@ func runCommand(
 	cmd.WaitDelay = stopTimeout
 
 	if err := cmd.Run(); err != nil {
+		// ctx also ends if the run is interrupted. This text is then wrong, but Run discards the
+		// error and reports the interruption.
 		if ctx.Err() != nil {
 			err = fmt.Errorf("it did not end within %v: %w", limit, err)
 		}

@@ -82,7 +82,9 @@ type Task struct {
 	// Lost has the names of members that will not come back.
 	Lost []string
 
-	started, stopped map[string]bool // names of the members that this run has started or stopped
+	// started has the names of the members that this run has started, and not removed since.
+	// stopped has those that need no Stop step: this run has stopped them, or removed them as lost.
+	started, stopped map[string]bool
 }
 
 // RecordStep records that a step was executed. It keeps what NextStep cannot see in the cluster:
@@ -384,8 +386,10 @@ const maxPromotionLag = 1000
 
 // promotionStep returns the next step that makes a joining member a working voter: Start, Await or
 // Promote. m is the member in the plan, and seen is its state in the cluster: a learner, or a voter
-// that does not answer. Such a voter gets only Start or Await. It is an error if the member runs
-// another program than t.WantedKind.
+// that does not answer. Such a voter gets only Start or Await.
+//
+// It is an error if the member reports another program than t.WantedKind, and the step then has no
+// action. A member that does not report its program is accepted.
 func (t *Task) promotionStep(c *Cluster, m *PlannedMember, seen *MemberState) (Step, error) {
 	s := Step{Member: *m, ID: seen.ID}
 	isDown := !seen.Answers && !seen.Listens

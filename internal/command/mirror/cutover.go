@@ -124,8 +124,14 @@ func (m *mirror) awaitQuiet(ctx context.Context) error {
 // leases.
 type fence struct {
 	cluster *clientv3.Client // the old cluster
-	isOwn   bool             // whether this mirror has raised it
-	absent  time.Time        // when the old cluster last answered that it is not fenced
+
+	// isOwn says that this mirror has tried to raise the fence, and has not lifted it since. A
+	// failed attempt counts too, because the cluster may have applied the request.
+	isOwn bool
+
+	// absent is the last time at which the old cluster is known to have had no fence: the time just
+	// before check sent its last request that found none. It is zero until then.
+	absent time.Time
 }
 
 // set raises or clears the fence.
@@ -165,7 +171,7 @@ func (f *fence) ensureAbsent(ctx context.Context) error {
 }
 
 // check asks the old cluster whether it is fenced, and returns errFenced if it is. Otherwise it
-// records the time in f.absent. Each call adds an entry to the cluster's log.
+// sets f.absent to the time of the request. Each call adds an entry to the cluster's log.
 func (f *fence) check(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()

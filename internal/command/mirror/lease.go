@@ -39,7 +39,7 @@ type leaseKeeper struct {
 	memberConn
 
 	foreign *leaseSet           // leases that the keeper does not renew, see leaseMatcher; nil for none
-	due     map[int64]time.Time // when to renew each lease of the cluster
+	due     map[int64]time.Time // when to renew each lease of the cluster that is not foreign
 
 	// responseTimeout is how long the member may be silent. It begins with silenceTimeout and
 	// doubles after each failure, since all members may be slow.
@@ -48,7 +48,7 @@ type leaseKeeper struct {
 	// stream is the open keep-alive stream, or nil. It is kept, because a client with a password
 	// logs in for each stream.
 	stream pb.Lease_LeaseKeepAliveClient
-	cancel context.CancelFunc // of the stream
+	cancel context.CancelFunc // ends the stream; not used while stream is nil
 }
 
 func newLeaseKeeper(client *clientv3.Client, foreign *leaseSet) *leaseKeeper {
@@ -209,7 +209,7 @@ func (k *leaseKeeper) openStream() (err error) {
 	if k.stream, err = pb.NewLeaseClient(k.conn).LeaseKeepAlive(ctx); err != nil {
 		cancel()
 	}
-	k.cancel = cancel
+	k.cancel = cancel // harmless after an error, because k.stream is then nil
 	return err
 }
 
@@ -253,10 +253,13 @@ type leaseMatcher struct {
 	// the grants since.
 	known map[int64]bool
 
-	seen map[int64]bool // leases that the old cluster has had since this mirror began
+	// seen has the leases that match has found in the old cluster's list since this mirror began. A
+	// lease is removed once neither cluster lists it.
+	seen map[int64]bool
 
-	// foreign has the leases of the new cluster that have no keys, and that the old cluster has not
-	// had since this mirror began.
+	// foreign has the leases that may belong to a client of the new cluster: match found them only
+	// there, without keys, and they were not in seen. A lease is removed when it ends, when the old
+	// cluster lists it, or when the mirror grants it.
 	foreign *leaseSet
 
 	matched     time.Time // when the leases of the clusters were last compared
@@ -281,7 +284,8 @@ func (l *leaseMatcher) matchIfDue(ctx context.Context) (err error) {
 
 // match grants the leases of the old cluster in the new one, and revokes those that have ended in
 // the old one. A lease with keys in the new cluster stays until the mirror has written the
-// revisions that delete these keys. match returns how many leases still differ.
+// revisions that delete these keys. match returns how many leases still differ. After an error that
+// number is unknown, and match returns 0.
 //
 // A lease that this mirror has never seen in the old cluster may belong to a client of the new one,
 // for example if --from and --to were swapped. match never revokes such a lease, but marks it as
@@ -419,6 +423,8 @@ func (l *leaseMatcher) grant(ctx context.Context, id int64, evenIfEnded bool) er
 //   - If this mirror has never seen the lease in the old cluster, a client of the new one may own
 //     it. endEmpty marks it as foreign, so that the mirror neither renews nor revokes it.
 //   - Otherwise the lease has ended in the old cluster, and endEmpty revokes it in the new one.
+//
+// After an error stillDiffers is true, because the lease may still exist in the new cluster.
 func (l *leaseMatcher) endEmpty(ctx context.Context, id int64) (stillDiffers bool, err error) {
 	// If several members share an address, the list may have come from one that lags. So ask again
 	// with TimeToLive, which the leader answers. GrantedTTL is positive if the lease exists.

@@ -100,8 +100,9 @@ type mirror struct {
 	// without a response.
 	sentRevision int64
 
-	// unverified says that the keys of revision are still to be compared, as a proof that both
-	// clusters have one history.
+	// unverified is true until the mirror has handled its first revision from a watch. Until then,
+	// a watch begins at revision instead of after it. The mirror compares the keys of that revision
+	// in both clusters, to detect different histories.
 	unverified bool
 
 	step       string
@@ -109,7 +110,7 @@ type mirror struct {
 	compared   int       // how many keys the present comparison has compared
 	lastHeard  time.Time // when the watch last sent something, or began
 	quietPolls int       // how many polls in a row found both clusters at the same revision
-	lastError  error
+	lastError  error     // why the mirror makes no progress, for Progress.Err; nil if it does
 }
 
 // Run copies the changes of the old cluster to the new one, revision by revision. If it is
@@ -117,6 +118,9 @@ type mirror struct {
 //
 // With o.CutOver, Run returns after the cut-over, and fails if ctx ends before that. Without it,
 // Run continues until ctx ends, which is not an error.
+//
+// At the end, Run renews the leases of the new cluster a final time. If that fails, it returns the
+// error, or only warns if the cut-over has succeeded.
 func Run(ctx context.Context, o Options) error {
 	o.From, o.To = reconnectSoon(o.From), reconnectSoon(o.To)
 	from, err := connect(ctx, o.From, "the old cluster", o.OnProgress)
@@ -136,8 +140,8 @@ func Run(ctx context.Context, o Options) error {
 	defer m.pipeline.close()
 
 	// The keeper renews the leases of the new cluster until m.run returns. It ignores the end of
-	// ctx, because m.run may still be cleaning up then. When the keeper is stopped, it renews every
-	// lease a final time, so that the clients or the next mirror have the whole TTL to take over.
+	// ctx, because m.run may still be cleaning up then. stopKeeper starts the final renewal, which
+	// gives the clients or the next mirror the whole TTL to take over.
 	keeperCtx, stopKeeper := context.WithCancel(context.WithoutCancel(ctx))
 	var (
 		keeper   sync.WaitGroup
@@ -153,7 +157,7 @@ func Run(ctx context.Context, o Options) error {
 		return err
 	case renewErr == nil:
 		return nil
-	case o.CutOver: // the cut-over has succeeded, and the leases were renewed before
+	case o.CutOver: // the cut-over has succeeded, which included a renewal of the leases
 		o.OnWarning(fmt.Sprintf(
 			"the leases of the new cluster could not be renewed once more, so have the clients go over at once: %s",
 			status.Convert(renewErr).Message()))
@@ -209,8 +213,11 @@ func (m *mirror) run(ctx context.Context) error {
 }
 
 // checkCopy checks that the new cluster is a copy of the old one, and sets m.revision to the new
-// cluster's revision, from which the mirror continues. It also fails if a cut-over has fenced the
-// old cluster against writes, or if the new one has an alarm. It changes no keys.
+// cluster's revision, from which the mirror continues. It changes no keys.
+//
+// It also fails if a cut-over has fenced the old cluster against writes, if the new one has an
+// alarm, or if both are the same cluster. Different users only cause a warning. But with m.CutOver,
+// it is an error if authentication is on only in the old cluster.
 func (m *mirror) checkCopy(ctx context.Context) error {
 	// Wait until both clusters answer.
 	if _, err := m.awaitRevision(ctx, m.from, "the old cluster"); err != nil {
@@ -370,8 +377,9 @@ func (m *mirror) followWatch(ctx context.Context, enough func() bool) error {
 // writeRevisions writes a batch of revisions from the watch to the new cluster, and advances
 // m.revision. If the batch begins with m.revision itself, that revision is only compared.
 //
-// The revisions are written even if the batch ends with an error of the watch. That error is
-// returned if a retry cannot help. Otherwise it is only kept in m.lastError.
+// The watch sends revisions and errors in separate batches, but appendPending may have joined them.
+// The revisions are then written first. The watch's error is returned if a retry cannot help.
+// Otherwise the watch resumes by itself, and the error is only kept in m.lastError.
 func (m *mirror) writeRevisions(ctx context.Context, batch watchBatch) error {
 	m.lastHeard = time.Now()
 	m.grantMissingLeases(ctx, batch.revisions)
@@ -383,7 +391,7 @@ func (m *mirror) writeRevisions(ctx context.Context, batch watchBatch) error {
 		}
 		// Without an error, written is at least 1.
 		m.revision = rest[written-1].number
-		m.unverified = false // only the first revision of a watch can need a comparison
+		m.unverified = false // later watches begin after m.revision, and compare nothing
 		m.lastError = nil
 		rest = rest[written:]
 	}
@@ -410,8 +418,9 @@ func (m *mirror) writeFirstRevisions(ctx context.Context, revisions []revision) 
 	return 1, m.writeRevision(ctx, first)
 }
 
-// pollClusters checks whether the new cluster has caught up, and reports the progress. It also
-// keeps the leases of the new cluster up to date.
+// pollClusters checks whether the new cluster has caught up, and counts in m.quietPolls how many
+// polls in a row have found that. Through compareClusters, it also keeps the leases of the new
+// cluster up to date. Each poll reports the progress, even if it fails.
 //
 // It returns errSilent if the old cluster is ahead and the watch has sent nothing for watchTimeout.
 // It also returns errors that a retry cannot mend, such as ErrDiverged. Other errors are only kept
@@ -446,7 +455,7 @@ func (m *mirror) pollClusters(ctx context.Context) error {
 // compareClusters returns the revision of the old cluster, after it has checked that both clusters
 // are at revisions that the mirror expects. An unexpected revision is an ErrDiverged, which ends
 // the mirror. Once per leaseInterval, it also grants and revokes leases in the new cluster to match
-// those of the old one.
+// those of the old one. With any error, the caller must ignore the returned revision.
 func (m *mirror) compareClusters(ctx context.Context) (int64, error) {
 	oldRevision, oldErr := revisionOf(ctx, m.from)
 	if oldErr == nil {
@@ -462,7 +471,9 @@ func (m *mirror) compareClusters(ctx context.Context) (int64, error) {
 	// may be gone and clients write to the new one. The mirror then has to end, so that it does not
 	// keep their leases alive for ever.
 	newRevision, newErr := revisionOf(ctx, m.to)
-	// The new cluster must have all confirmed revisions, and none that the mirror has not sent.
+
+	// If the new cluster has answered, it must have all confirmed revisions, and none that the
+	// mirror has not sent.
 	isExpected := m.revision <= newRevision && newRevision <= m.sentRevision
 	if newErr == nil && !isExpected {
 		return 0, revisionError(newRevision, m.revision)

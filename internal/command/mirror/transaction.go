@@ -28,9 +28,10 @@ const fanOut = 32
 func newTransaction(r revision) *pb.TxnRequest {
 	t := &pb.TxnRequest{Success: nestOps(replayOps(r.events))}
 
-	// After a broken connection, a duplicate of the request may arrive and must fail. A put ensures
-	// that, because it raises the key's version. But the condition of a deletion still holds once
-	// the key is gone. So if the first change is a deletion, also require that its key exists.
+	// After a broken connection, a duplicate of the request may arrive and must fail. The condition
+	// on a put fails the second time, because the put has raised the key's version. The condition
+	// on a deletion still holds once the key is gone. One failing condition is enough, so only a
+	// revision that begins with a deletion needs another one: that the deleted key exists.
 	if first := r.events[0]; first.GetType() == mvccpb.Event_DELETE {
 		t.Compare = append(t.Compare, &pb.Compare{
 			Key:         first.GetKv().GetKey(),
@@ -147,9 +148,10 @@ func countAscending(events []*mvccpb.Event) int {
 // countAdjacent returns how many of the first deletions can be replaced by the deletion of one
 // range. The deletions are of one revision, in ascending key order. The range must contain no other
 // key in the new cluster, and none of puts, the sorted keys that the revision puts.
+// If count fails, countAdjacent returns its error, and the number must be ignored.
 func countAdjacent(deletions []*mvccpb.Event, puts [][]byte, count countFunc) (int, error) {
-	// canJoin reports whether the range of the first n deletions has no other key. After an error
-	// of count it always returns false, which ends the search.
+	// canJoin reports whether one range can replace the first n deletions. After an error of count
+	// it always returns false, so the search ends without further calls of count.
 	var countErr error
 	canJoin := func(n int) bool {
 		first, last := deletions[0].GetKv().GetKey(), deletions[n-1].GetKv().GetKey()
@@ -206,10 +208,10 @@ const (
 type pipeline struct {
 	to     *clientv3.Client // the mirror's usual client of the new cluster, here only for the login
 	cfg    clientv3.Config  // the configuration of that client, with all endpoints
-	client *clientv3.Client // nil before connect, and after a transaction has failed
+	client *clientv3.Client // nil before connect, and after close
 	window int              // how many transactions may be in flight; it shrinks after some were not applied
 
-	nextEndpoint int // the index of the endpoint to which connect goes next
+	nextEndpoint int // modulo len(cfg.Endpoints), the index of the next client's endpoint
 }
 
 // connect creates p.client, unless it exists. The client has only one endpoint of the new cluster,
@@ -258,7 +260,7 @@ func (p *pipeline) close() {
 // deletes a key, the key must be missing.
 func pipelineTransactions(revisions []revision) []*pb.TxnRequest {
 	var chain []*pb.TxnRequest
-	testedKeys := map[string]bool{} // the keys of the conditions that link the chain so far
+	changedKeys := map[string]bool{} // the keys that the revisions before the previous one change
 	for i, r := range revisions {
 		t := newTransaction(r)
 		// A large revision ends the chain. The caller writes it by itself.
@@ -272,13 +274,13 @@ func pipelineTransactions(revisions []revision) []*pb.TxnRequest {
 			previous := revisions[i-1].events[0]
 			key := string(previous.GetKv().GetKey())
 
-			// Suppose that the chain puts a key and then deletes it. The key is missing after both
-			// transactions, but also if neither was applied. So a condition on that deletion would
-			// prove nothing, and the chain ends here.
-			if previous.GetType() == mvccpb.Event_DELETE && testedKeys[key] {
+			// If previous deletes a key that an earlier revision of the chain has put, the key is
+			// missing after both, but may also be missing before both. The missing key would not
+			// prove that previous was applied, so the chain ends before r.
+			if previous.GetType() == mvccpb.Event_DELETE && changedKeys[key] {
 				break
 			}
-			testedKeys[key] = true
+			changedKeys[key] = true
 			t.Compare = append(t.Compare, appliedCondition(previous))
 		}
 
@@ -328,8 +330,11 @@ func (m *mirror) writePipelined(ctx context.Context, revisions []revision) (writ
 
 	streams := m.sendPipelined(ctx, txns, revisions)
 	written, anyFailed := readPipelined(streams, revisions)
+
+	// If a call has returned an error, or could not even be opened, the member may be down. Drop
+	// the client, so that connect tries the next endpoint.
 	if anyFailed || len(streams) < len(txns) {
-		p.close() // the next call connects to the next member
+		p.close()
 	}
 
 	// The window doubles after a full success, and otherwise shrinks to what was written.

@@ -27,8 +27,8 @@ const (
 	retryPause = 500 * time.Millisecond
 )
 
-// watchBatch has revisions from a watch, or the error that interrupted it. The watch goes on unless
-// the error is final, see isFinal.
+// watchBatch has revisions from a watch, the error that interrupted it, or both. The watch goes on
+// unless the error is final, see isFinal.
 type watchBatch struct {
 	revisions []revision
 	err       error
@@ -148,12 +148,14 @@ type revision struct {
 // response may continue in the next response if the response is a fragment.
 type gatherer struct {
 	next int64 // the next revision that the watch has to send
-	// mayMiss says that the first revision may have no events, because they were compacted or the
-	// store was empty.
+
+	// mayMiss allows the watch to begin at next+1. The revision at which the watch starts may have
+	// no events, because they were compacted or the store was empty. All later revisions have
+	// events, so the first event clears mayMiss.
 	mayMiss bool
 
-	partial revision
-	bytes   int // the size of partial
+	partial revision // the revision that is being gathered; it has no events between revisions
+	bytes   int      // the encoded size of the events in partial
 }
 
 // add takes the events of a watch response and returns the revisions that are now complete. If

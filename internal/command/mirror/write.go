@@ -158,8 +158,8 @@ func (m *mirror) readKey(ctx context.Context, key []byte, revision int64) (*mvcc
 // key that r puts, and whose version in the new cluster is not the one that the old cluster had
 // before r. It returns an ErrDiverged, which names the key if there is one, or the error of a read.
 func (m *mirror) findDifference(ctx context.Context, r revision) error {
-	// A transaction has at most fanOut conditions, all on its first keys. Later keys cannot have
-	// made it fail.
+	// newTransaction puts conditions only on the first keys of r, fewer than fanOut. Later keys
+	// cannot have made the transaction fail.
 	for _, e := range r.events[:min(len(r.events), fanOut)] {
 		kv := e.GetKv()
 		const currentRevision = 0
@@ -168,7 +168,8 @@ func (m *mirror) findDifference(ctx context.Context, r revision) error {
 			return err
 		}
 
-		// A put raises the key's version by one. A missing key has version 0, also if inNew is nil.
+		// Only a put tells the key's earlier version: it has raised that version by one. If the new
+		// cluster lacks the key, inNew is nil and GetVersion returns 0, a missing key's version.
 		versionBefore := kv.GetVersion() - 1
 		if e.GetType() == mvccpb.Event_PUT && inNew.GetVersion() != versionBefore {
 			return divergedError("before revision %d the key %q has version %d in it, and had %d in the old one",
@@ -211,7 +212,8 @@ func (m *mirror) explainRefusal(r revision, err error) error {
 func (m *mirror) awaitOutcome(ctx context.Context, r revision) (applied bool, err error) {
 	for ctx.Err() == nil {
 		// The pause lets a request in flight arrive. The request may then still wait in the log of
-		// the new cluster, so readSettledRevision waits until that log is applied.
+		// the new cluster, so readSettledRevision waits until that log is applied. For that it
+		// grants a lease, which the cluster can refuse like any write, such as when it is full.
 		command.Sleep(ctx, retryPause)
 		clusterRevision, err := m.readSettledRevision(ctx)
 		switch {

@@ -226,12 +226,13 @@ func (r *Report) checkDolmen(at datadir.Layout) error {
 
 	// Find out from the PROGRESS file whether the directory was copied while a member ran on it.
 	// The checks below must know this, because the engine and the log of such a copy can have been
-	// copied at different moments.
+	// copied at different moments. After a tolerated error, condition is zero, so the directory is
+	// checked as if it were no such copy.
 	condition, err := at.ReadCondition(files.OS())
 	switch {
 	case err == nil:
-	case !hasFormat: // ReadCondition also reads FORMAT, whose fault is already a finding
-	case errors.Is(err, datadir.ErrForeign): // the directory is an incomplete copy
+	case !hasFormat: // the error may come from FORMAT, which has a finding already
+	case errors.Is(err, datadir.ErrForeign): // PROGRESS is damaged or missing: an incomplete copy
 		r.addFinding("PROGRESS", "Copy the directory again, or restore the member from a backup.", "%v", err)
 	default:
 		return err
@@ -377,7 +378,8 @@ func (r *Report) checkEngine(dir, engineName string, copied bool) error {
 }
 
 // readEngine reads all data of the engine, and adds a summary of it to the report. An error means
-// that the engine is damaged.
+// that the engine is damaged. If the applied index was readable, r.Engine is set even then, so that
+// the raft log can still be compared with that index.
 func (r *Report) readEngine(eng engine.Engine, name string) error {
 	applied, err := state.DurableApplied(eng)
 	if err != nil {

@@ -74,8 +74,10 @@ func (r *Report) checkDatabase(at datadir.Layout) (err error) {
 		return err
 	}
 
-	// The member list in a database of etcd 3.5 can be wrong. For such a database, EtcdMembers
-	// returns the right list, which replaces the scanned one. Otherwise it returns nil.
+	// The member list in a database of etcd 3.5 can be wrong, so EtcdMembers rebuilds it from the
+	// raft log and its checkpoints. It returns nil if the database is newer, if there is no raft
+	// log, or if it fails. The report then keeps the scanned list. A failure becomes a finding, and
+	// the rest of the report is still filled in.
 	members, err := datadir.EtcdMembers(zap.NewNop(), files.OS(), at, file)
 	if err != nil {
 		r.addFinding("members", "Correct this before Dolmen starts on the directory.", "%v", err)

@@ -150,9 +150,11 @@ func copyTree(ctx context.Context, from, to string) error {
 		return err
 	}
 	if !info.IsDir() {
+		// Chtimes also runs after a failed copy. That is harmless: the caller discards the copy.
 		return errors.Join(copyFile(from, to), os.Chtimes(to, info.ModTime(), info.ModTime()))
 	}
 
+	// Likewise, the new directory is created even if ReadDir fails. The first error is returned.
 	entries, err := os.ReadDir(from)
 	if err = cmp.Or(err, files.MkdirAllOwned(to, files.DirMode)); err != nil {
 		return err

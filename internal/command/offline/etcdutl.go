@@ -113,7 +113,7 @@ func requireOneFile(name string, args []string) error {
 func (e *etcdutlCall) restoreCommand() *cobra.Command {
 	var f restoreFlags
 	def := config.Default()
-	f.engine = def.StorageEngine
+	f.engine = def.StorageEngine // etcdutl has no flag for the engine
 	cmd := &cobra.Command{
 		Use:   "restore <filename> --data-dir {output dir} [options]",
 		Short: "Restores an etcd member snapshot to an etcd directory",
@@ -121,7 +121,10 @@ func (e *etcdutlCall) restoreCommand() *cobra.Command {
 			if err := requireOneFile("restore", args); err != nil {
 				return err
 			}
-			if bumps := f.bump > 0; bumps != f.compacted { // the two flags must be given together
+
+			// --bump-revision and --mark-compacted must be given together. The message is
+			// etcdutl's, including its wrong name for the first flag.
+			if bumps := f.bump > 0; bumps != f.compacted {
 				return command.NewExitError(statusBadArgs,
 					errors.New("--mark-compacted required if --revision-bump > 0"))
 			}

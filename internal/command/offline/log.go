@@ -21,11 +21,15 @@ const restoreAdvice = "If the cluster has other members, remove this one from it
 type store struct {
 	name          string // "engine" or "database", for the report
 	applied, term uint64 // index and term of the last entry that the store has applied
-	isUnreadable  bool
+
+	// isUnreadable says that neither an engine nor a database could be read. The other fields are
+	// then zero, so the log is compared with a store that has applied nothing. The exception is
+	// newestCheckpoint, which then accepts any committed checkpoint.
+	isUnreadable bool
 }
 
-// store returns the store that the report describes. checkEngine or checkDatabase must have read it
-// before.
+// store returns the store that checkEngine or checkDatabase has added to the report. If the report
+// has none, the result has isUnreadable set.
 func (r *Report) store() store {
 	switch {
 	case r.Engine != nil:
@@ -101,15 +105,16 @@ func (c *logCheck) addProblem(format string, args ...any) {
 
 // compareWithStore checks that log and store fit together, by the rules that a member applies at
 // its start. If several requests could not be decoded, it also adds a problem with their number. It
-// must be called after checkRecord has seen all records.
+// must be called after checkRecord has seen all records. If the store could not be read, c.applied
+// is 0.
 func (c *logCheck) compareWithStore() {
 	// checkEntry has described the first request that cannot be decoded, and only counted the rest.
 	if c.unreadable > 1 {
 		c.addProblem("the requests in %d more entries cannot be decoded either", c.unreadable-1)
 	}
 
-	// A start reads the log from a checkpoint, which the messages call a snapshot record.
-	// checkpoint is nil if the log has no usable one. In the messages, "it" is the raft log.
+	// A start reads the log from a checkpoint. c.hasSnapshot and the messages use etcd's name for
+	// it, snapshot record. In the messages, "it" is the raft log.
 	checkpoint := c.newestCheckpoint()
 	nextToApply := c.applied + 1
 	switch {
@@ -132,7 +137,8 @@ func (c *logCheck) compareWithStore() {
 }
 
 // newestCheckpoint returns the snapshot record from which a start reads the log: the newest that is
-// committed and not ahead of the store.
+// committed and not ahead of the store. It returns nil if there is none. If the store could not be
+// read, the record only has to be committed.
 func (c *logCheck) newestCheckpoint() *wal.Checkpoint {
 	limit := c.hardState.GetCommit()
 	if !c.isUnreadable {
@@ -178,10 +184,12 @@ func (c *logCheck) compareCopy(reached uint64) {
 	}
 }
 
-// checkLog reads the log in dir and compares it with the store, which the report must already
-// describe. It adds the log and the IDs of its member and cluster to the report. Damage becomes a
-// finding. An error means that the log could not be read. condition says whether the log was copied
-// while a member wrote it, and which index the log or the store must reach.
+// checkLog reads the log in dir and compares it with the store. The caller must have tried to read
+// the store before; if that has failed, the store's applied index counts as 0. condition says
+// whether the log was copied while a member wrote it, and which index log or store must reach.
+//
+// checkLog adds the log and the IDs of its member and cluster to the report. Damage becomes a
+// finding. An error means that the log could not be read.
 func (r *Report) checkLog(dir string, condition datadir.Condition) error {
 	c := &logCheck{log: Log{Dir: dir}, store: r.store()}
 	segments, err := wal.SegmentFiles(files.OS(), dir)

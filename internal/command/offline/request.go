@@ -102,7 +102,8 @@ func (f formatter) decodeNormalEntry(data []byte) Request {
 
 	m := &pb.InternalRaftRequest{}
 	if err := proto.Unmarshal(data, m); err != nil {
-		// The entry may still have a request of etcd's API v2.
+		// The entry may be one of the few writes to etcd's v2 store that can be translated. If it
+		// is not, report the first error, which is about the usual format.
 		translated, v2Err := state.DecodeV2Request(data)
 		if v2Err != nil {
 			return Request{Kind: "unreadable", Err: err}

@@ -39,7 +39,8 @@ type restoreFlags struct {
 	asMember     bool
 	join, expect string
 
-	// emptyCluster says that --initial-cluster was given with an empty value.
+	// emptyCluster says that --initial-cluster was given with an empty value. The restore then also
+	// reads the member's settings if they may name other members, see usesSettings.
 	emptyCluster bool
 
 	// wroteScratch says that the temporary snapshot file in the data directory belongs to this

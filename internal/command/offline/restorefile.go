@@ -32,7 +32,7 @@ func isLatest(at string) bool { return strings.EqualFold(at, "latest") || string
 // chooseFilePoint returns the point ID for restoring a snapshot file with the contents c. at is the
 // value of --at. For "latest" or "now", it makes a new ID, whose bump (the amount by which the
 // restore raises the revision) depends on the time now. Any other value must be a point ID that was
-// made for the same data.
+// made for the same data. After an error the caller must not use the returned ID.
 func chooseFilePoint(c *etcdfile.Contents, at string, now time.Time) (filePoint, error) {
 	// A compaction may have removed the records of the newest revision. So the revisions of the
 	// scheduled and the finished compaction count too.
@@ -109,7 +109,8 @@ func (f *restoreFlags) restoreFile(ctx context.Context, p *command.Process, m ne
 
 // findFilePoint returns the point that --at names in a snapshot file. It reads the whole file, and
 // warns on standard error if the restored cluster may repeat revisions. If other machines need the
-// same point, it refuses --at=latest with an error that names the point ID to use.
+// same point, it refuses --at=latest with an error that names the point ID to use. After an
+// error the caller must not use the returned point.
 func (f *restoreFlags) findFilePoint(
 	ctx context.Context, p *command.Process, m newMember, file string,
 ) (filePoint, error) {
@@ -132,8 +133,8 @@ func (f *restoreFlags) findFilePoint(
 	}
 
 	// Nothing records earlier restores of a file. Only the clock keeps two restores from using the
-	// same revisions: the later a point ID is chosen, the higher its first revision. Warn where
-	// the clock does not guarantee unused revisions.
+	// same revisions: the restored cluster begins at id.revision+id.bump, which is higher the later
+	// the point ID was chosen. Warn where the clock does not guarantee unused revisions.
 	switch {
 	case backup.IsAheadOfClock(id.revision, now):
 		fmt.Fprintf(p.Stderr,

@@ -26,9 +26,10 @@ type newMember struct {
 	cfg     *config.Config
 	cluster config.InitialCluster
 
-	// noFounder is nil if the member is a founder, an initial member of the new cluster. Otherwise
-	// it wraps config.ErrNoFounder or config.ErrNotInJoin, and the member gets no data. Its restore
-	// can still find the point ID with which the founders are restored.
+	// noFounder is nil if the member is a founder, an initial member of the new cluster. It wraps
+	// config.ErrNoFounder if the member joins later, and config.ErrNotInJoin if its role is unknown
+	// because --join has none of its addresses. In both cases cluster is zero, and the member gets
+	// no data. Its restore can still find the point ID with which the founders are restored.
 	noFounder error
 
 	// lacksSettings says that --as-member has found no settings that name a cluster.
@@ -36,7 +37,8 @@ type newMember struct {
 }
 
 // planMember determines the initial members of the new cluster, and which of them this member is.
-// With --join, this machine may be none of them. Then err is nil, and m.noFounder has the reason.
+// With --join, it may not find this machine among them. That is no error: m.cluster is then zero,
+// and m.noFounder has the reason. If err is not nil, m must not be used.
 func planMember(ctx context.Context, cfg *config.Config) (m newMember, err error) {
 	m.cfg = cfg
 	if len(m.cfg.Join) == 0 {
@@ -206,13 +208,15 @@ func (m newMember) checkWasAlone(former []membership.Member) error {
 func (m newMember) describeCluster(r *datadir.Restored, howToRestoreOthers string) (text string) {
 	text = describeAlarms(r.AlarmTypes)
 
-	// r.MemberList has the members in the backup, while r.Members counts those of the new cluster.
-	before, now := listPeerURLs(r.MemberList), listPeerURLs(m.cluster.Members)
-	if len(r.MemberList) > 1 && before != now {
+	// r.MemberList has the members in the backup. If there were several, the operator may restore
+	// other machines too. So warn if the new cluster has other peer URLs than the old one.
+	oldURLs, newURLs := listPeerURLs(r.MemberList), listPeerURLs(m.cluster.Members)
+	if len(r.MemberList) > 1 && oldURLs != newURLs {
 		text += fmt.Sprintf("The backup had members at %s. The new cluster begins with %s, "+
-			"and no other machine may be restored with another list.\n", before, now)
+			"and no other machine may be restored with another list.\n", oldURLs, newURLs)
 	}
 
+	// Unlike r.MemberList, the count r.Members describes the new cluster.
 	switch {
 	case r.Members > 1:
 		return text + fmt.Sprintf("It is of cluster %x: restore each other member %s.\n", r.Cluster, howToRestoreOthers)

@@ -157,7 +157,8 @@ var ErrBadRequest = errors.New("a request in the raft log cannot be read")
 // The error is ErrNoData if there is no log. If the log is damaged, DumpLog prints the records
 // before the damage and returns a *wal.CorruptionError, which matches wal.ErrCorrupt. If the
 // request of an entry cannot be decoded, it continues to the end and then returns ErrBadRequest. It
-// also returns errors of w and of the file system.
+// also returns errors of w and of the file system. The summary is valid even with an error: it has
+// the facts that DumpLog has found until then.
 func DumpLog(w io.Writer, dir string, o DumpOptions) (DumpSummary, error) {
 	d := &dumper{o: o, out: bufio.NewWriter(w)}
 	segments, err := wal.SegmentFiles(files.OS(), dir)
@@ -183,8 +184,10 @@ func DumpLog(w io.Writer, dir string, o DumpOptions) (DumpSummary, error) {
 
 	d.Torn, err = wal.Scan(dir, wal.Options{}, d.dumpRecord)
 	if err == nil {
-		err = d.unreadable
+		err = d.unreadable // the error of the first request that could not be decoded, or nil
 	}
+
+	// Flush after an error too, so that the records before it are printed.
 	return d.DumpSummary, errors.Join(err, d.out.Flush())
 }
 

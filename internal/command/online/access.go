@@ -189,7 +189,8 @@ func (a *access) tlsConfig() (*tls.Config, error) {
 }
 
 // clientConfig returns the configuration of a gRPC client with this access. If the user's password
-// is missing, clientConfig prints a prompt to out and reads the password from in.
+// is missing, clientConfig prints a prompt to out and reads the password from in. After an error,
+// cfg is incomplete and must not be used.
 func (a *access) clientConfig(in io.Reader, out io.Writer) (cfg clientv3.Config, err error) {
 	cfg = clientv3.Config{Endpoints: a.endpoints, DialTimeout: a.dialTimeout, Token: a.token, Logger: zap.NewNop()}
 	if a.usesTLS() {
@@ -202,7 +203,7 @@ func (a *access) clientConfig(in io.Reader, out io.Writer) (cfg clientv3.Config,
 	}
 
 	// A console that a member serves reaches this member in memory, and the other members with this
-	// member's certificate.
+	// member's certificate. Configure only changes cfg, so it does no harm if err is set.
 	if a.browser != nil {
 		a.browser.Configure(&cfg)
 	}
@@ -267,7 +268,10 @@ type memberClient struct {
 
 // newMemberClient returns an HTTP client for the members at the endpoints. It logs in if there is a
 // user but no token. If the password is missing, it prints a prompt to out and reads the password
-// from in. If the login fails, it returns a client without a token together with the error.
+// from in.
+//
+// If reading the password or logging in fails, it returns the error together with a client that has
+// no token. That client can still ask for status pages. After any other error, the client is nil.
 func newMemberClient(a *access, in io.Reader, out io.Writer) (*memberClient, error) {
 	cfg, err := a.tlsConfig()
 	if err != nil {

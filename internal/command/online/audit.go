@@ -232,9 +232,9 @@ func verifyFiles(
 // auditFiles are the open files of "audit verify".
 type auditFiles struct {
 	stdin   io.Reader
-	sources []audit.Source
-	files   []*os.File
-	infos   []os.FileInfo
+	sources []audit.Source // the input of audit.Verify
+	files   []*os.File     // all opened files, including those that did not become a source
+	infos   []os.FileInfo  // of the files in sources, to recognize a file that is added again
 }
 
 // add opens the file at path and adds it to the sources, unless the same file is among them

@@ -134,8 +134,9 @@ func describeBackupStatus(s *writer.Status, address string) string {
 	line("member", "%s", address)
 	line("target", "%s", s.Target)
 
-	// After a start or a restore, the member must first read from the target how far the archive
-	// reaches. Another member may be archiving meanwhile.
+	// s.Archived is nil until the member has found the timeline in the archive that its log
+	// continues, for example just after a start or a restore. Another member may be archiving
+	// meanwhile.
 	knowsArchive := s.Archived != nil
 	if knowsArchive {
 		if s.Cluster != "" { // older versions of Dolmen do not report the cluster

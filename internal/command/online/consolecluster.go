@@ -75,10 +75,13 @@ func (c *consoleCluster) userAccess() *access {
 }
 
 // FindOrigins implements console.Cluster. It returns the time and the user of each revision's
-// write. A field is zero if no member reports it. The map is nil if the request for times fails.
+// write. Time and User are zero if no member reports them. If a member refuses to name writers
+// because the user is no administrator, IsWithheld is set for all revisions. The map is nil if
+// revisions is empty or the request for times fails.
 func (c *consoleCluster) FindOrigins(ctx context.Context, revisions []int64) map[int64]console.Origin {
 	times := c.members.findTimes(ctx, revisions)
-	if times == nil { // as with members of etcd, which do not record the writers either
+	if times == nil {
+		// Skip the writers too. Members of etcd, for example, know neither times nor writers.
 		return nil
 	}
 

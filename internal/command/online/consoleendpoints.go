@@ -132,16 +132,17 @@ func (a *access) explainEndpoints(ctx context.Context) (causes []string, isAnswe
 	}
 	defer members.client.CloseIdleConnections()
 
-	// The survey asks the URLs in members.urls, so the malformed ones are removed from that list.
+	// The survey asks the URLs in members.urls. Remove those for which explainMalformed already has
+	// a cause: malformed URLs, and Unix sockets, which the HTTP client cannot reach.
 	allURLs := members.urls // one for each of a.endpoints, in the same order
-	isMalformed := func(url string) bool { return explainMalformed(url) != "" }
-	members.urls = slices.DeleteFunc(slices.Clone(allURLs), isMalformed)
+	hasKnownCause := func(url string) bool { return explainMalformed(url) != "" }
+	members.urls = slices.DeleteFunc(slices.Clone(allURLs), hasKnownCause)
 	call := &statusCall{access: a, client: members, timeout: surveyTimeout}
 	surveyed := call.survey(ctx).Members
 
-	// findFault returns why no member has answered at a URL, or "" if it knows no fault. The survey
-	// has no result for a malformed URL, because it has not asked there.
-	findFault := func(url string) string {
+	// findCause returns why no member has answered at a URL, or "" if it knows no cause. The survey
+	// has no result for the URLs that were removed above.
+	findCause := func(url string) string {
 		for _, m := range surveyed {
 			if m.Address == url {
 				return m.Error
@@ -150,7 +151,7 @@ func (a *access) explainEndpoints(ctx context.Context) (causes []string, isAnswe
 		return explainMalformed(url)
 	}
 	for i, url := range allURLs {
-		cause := findFault(url)
+		cause := findCause(url)
 		if cause == "" { // a member has answered over HTTP, although gRPC cannot connect to it
 			isAnswered = true
 			cause = "it serves only HTTP: give one of the member's --listen-client-urls"
@@ -160,8 +161,9 @@ func (a *access) explainEndpoints(ctx context.Context) (causes []string, isAnswe
 	return causes, isAnswered, nil
 }
 
-// explainMalformed returns the fault in the URL of an endpoint, "" if it has none. Unlike HTTP,
-// gRPC has no default port.
+// explainMalformed returns why gRPC has failed to connect to a URL, if the URL alone tells that,
+// and otherwise "". A missing port is such a cause, because gRPC, unlike HTTP, has no default port.
+// A Unix socket always gets a cause, even if its URL is well-formed.
 func explainMalformed(url string) string {
 	u, err := neturl.Parse(url)
 	switch {

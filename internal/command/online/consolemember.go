@@ -26,8 +26,8 @@ func NewMemberConsole(m *host.Member) host.Console {
 			return nil, explainLogin(err)
 		}
 		if name == "" {
-			// No user has signed in, but the browser's certificate may name one. The name is only
-			// for the pages: a client without a password never logs in.
+			// No user has signed in, but the browser's certificate may name one. Set Username so
+			// that the pages can show that user. This causes no login, which needs a password too.
 			client.Username = b.User()
 		}
 		return &consoleCluster{pastClient: client}, nil

@@ -100,7 +100,9 @@ func (c *consoleCluster) FindState(ctx context.Context, k revert.Keys, at when.W
 		return nil, ctx.Err()
 	}
 
-	// The archive may have several clusters and timelines. Read those of the running cluster.
+	// The archive may have several clusters and timelines. Follow selects those of the running
+	// cluster, by their IDs in the archive. archive.cluster is another ID, the one that raft uses.
+	// It makes the read refuse a state of a different cluster.
 	archive := c.archive.pastArchive // a copy, because all pages share c.archive
 	archive.cluster = now.ClusterId
 	archive.source.Follow(status.Cluster, status.Line)

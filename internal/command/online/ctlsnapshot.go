@@ -58,12 +58,13 @@ func copyAccessFlags(given *pflag.FlagSet) *pflag.FlagSet {
 }
 
 // checkCurrent returns an error if the member at a's endpoint may have outdated data: it answers a
-// serializable read, but no linearizable one. It returns nil for a member that does not answer at
-// all, and for a learner, which never serves linearizable reads.
+// serializable read, but no linearizable one. It returns nil for a learner, which never serves
+// linearizable reads. It also returns nil if it cannot connect or the member answers neither read,
+// because that says nothing about the member's data.
 func checkCurrent(a *access) error {
 	client, err := a.withoutUser().connect(nil, nil)
 	if err != nil {
-		return nil //nolint:nilerr // the command fails with the same error
+		return nil //nolint:nilerr // "snapshot save" connects too, and reports the error
 	}
 	defer func() { _ = client.Close() }() // no request is in flight
 	conn := client.ActiveConnection()

@@ -143,6 +143,8 @@ func (l *changeList) printStep(s revert.Step) error {
 	if s.Note != "" {
 		remarks += "  " + s.Note
 	}
+
+	// Only an error in writing the key's line is returned. The values are printed regardless.
 	_, err := fmt.Fprintf(l.out, "%s %s  %s%s\n", sign, quoteKey(c.Key()), describeSizes(c), remarks)
 	if l.values {
 		printLines(l.out, diffValues(c.Before, c.After))

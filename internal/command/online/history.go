@@ -134,8 +134,8 @@ type versionList struct {
 	notes         []string         // printed after the versions
 	pending       []replay.Version // printed together, because their times and writers are requested together
 	pendingBytes  int
-	versions      int
-	showsUsers    bool
+	versions      int  // how many versions were printed
+	showsUsers    bool // the table has a column with users; printHeader sets it
 }
 
 // maxPendingVersions and maxPendingBytes limit how many versions are printed together.
@@ -330,8 +330,9 @@ func describeWriter(w history.Writer) string {
 	return "-"
 }
 
-// printVersion prints a version as JSON, or as a line. The value, or the lines that the version has
-// changed, follow if the flags ask for them.
+// printVersion prints a version as a JSON object, or as a row of the table. With --values, the
+// object contains the value, or the value follows the row. With --diff, the lines that the version
+// has changed follow the row.
 func (l *versionList) printVersion(v replay.Version) error {
 	e, written := v.Event, v.Written
 	r := newVersionRecord(e.Kv, l.values)
@@ -364,6 +365,9 @@ func (l *versionList) printVersion(v replay.Version) error {
 	if r.Object != nil {
 		line += "  " + r.Object.String()
 	}
+
+	// Only the row's write error is returned. The value and the diff are printed even after such an
+	// error, and their own write errors are ignored.
 	_, err := fmt.Fprintln(l.out, strings.TrimRight(line, " "))
 	if l.values && !r.Deleted {
 		printLines(l.out, valueLines(e.Kv.Value))

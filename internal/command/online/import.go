@@ -128,12 +128,13 @@ func (c *importCall) run(cmd *cobra.Command, name string) (err error) {
 	})
 }
 
-// printPreview prints the changes, and says how to write the keys that are left alone.
+// printPreview prints the changes that the import would make, and hints on how to write the keys
+// that it would skip. It returns the counts of the keys, which must not be used after an error.
 func (c *importCall) printPreview(ctx context.Context, messages io.Writer, file io.Reader) (transfer.Preview, error) {
 	list := &changeList{out: messages, values: c.values}
 
-	// skipped counts the keys that are left alone, by the reason. The other keys are counted under
-	// the empty reason, which no hint uses.
+	// skipped counts the skipped keys by the reason. The other keys are counted under the empty
+	// reason, which no hint uses.
 	skipped := map[string]int{}
 	preview, err := c.Steps(ctx, file, func(s revert.Step) error {
 		skipped[s.Skipped]++
@@ -202,7 +203,9 @@ type importRecord struct {
 	DryRun       bool  `json:"dry_run,omitempty"`
 }
 
-// printResult prints what an import has written, and the command that takes it back.
+// printResult prints the result r of an import. As JSON, it always prints the counts; in a dry run,
+// r has those of the planned writes. As text, it prints the number of written keys and the command
+// that takes the import back, or nothing if no transaction was written.
 func (c *importCall) printResult(preview transfer.Preview, r revert.Result) error {
 	text := ""
 	if r.Transactions > 0 {

@@ -231,7 +231,8 @@ func (f *migrateFlags) completeUser(p *migrate.Plan, a *access) (password string
 	case f.cmd.Flags().Changed("user"), p.User == "":
 		p.User = name
 	case p.User != name && a.password == "":
-		// Any password came from ETCDCTL_USER, so it is not that of the plan's user.
+		// The plan's user stays. A password that was cut from ETCDCTL_USER belongs to another user,
+		// so drop it. One from --password or ETCDCTL_PASSWORD names no user, and would be kept.
 		password = ""
 	}
 
@@ -421,8 +422,8 @@ type forecast struct {
 	Obstacle string `json:"in_the_way,omitempty"`
 }
 
-// printForecast prints the state of the cluster and the steps of the migration. It returns an error
-// if a problem prevents one of the steps.
+// printForecast prints the state of the cluster and the steps of the migration. If an obstacle
+// prevents one of the steps, it still prints the state, and returns the obstacle as the error.
 func (f *migrateFlags) printForecast(out io.Writer, m *migration, task *migrate.Task) error {
 	c := m.cluster
 	steps, obstacle := task.Forecast(c)
@@ -437,7 +438,8 @@ func (f *migrateFlags) printForecast(out io.Writer, m *migration, task *migrate.
 		result.Steps = append(result.Steps, step.String())
 	}
 
-	// With an obstacle, the text has only the members. The obstacle is returned as the error.
+	// The output is result in JSON, and otherwise text. With an obstacle, result has the steps
+	// before it, but text has neither steps nor the warning about their effect on etcd 3.6.
 	text := fmt.Sprintf("Cluster %s, members: %d, voters that may fail: %d\n\n%s", result.Cluster, len(c.Members),
 		result.SpareVoters, formatMembers(result.Members))
 	switch {

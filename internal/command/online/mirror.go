@@ -51,17 +51,19 @@ func (f *clusterFlags) useEnvironment(environ []string) error {
 		return nil
 	}
 
-	// None of these flags is set, so readAccess takes all their values from the environment.
-	flags := pflag.NewFlagSet("", pflag.ContinueOnError)
-	addAccessFlags(flags, "endpoints", "cacert", "cert", "key", "user", "password")
-	a, err := readAccess(flags, environ)
+	// readAccess fills unset flags from the environment. Give it a new flag set, in which all are
+	// unset, so that it returns only the environment's values.
+	unset := pflag.NewFlagSet("", pflag.ContinueOnError)
+	addAccessFlags(unset, "endpoints", "cacert", "cert", "key", "user", "password")
+	env, err := readAccess(unset, environ)
 	if err != nil {
 		return err
 	}
-	f.endpoints = a.endpoints
-	f.cacert, f.cert, f.key = cmp.Or(f.cacert, a.cacert), cmp.Or(f.cert, a.cert), cmp.Or(f.key, a.key)
+
+	f.endpoints = env.endpoints
+	f.cacert, f.cert, f.key = cmp.Or(f.cacert, env.cacert), cmp.Or(f.cert, env.cert), cmp.Or(f.key, env.key)
 	if f.user == "" {
-		f.user, f.password = a.user, a.password
+		f.user, f.password = env.user, env.password
 	}
 	return nil
 }
@@ -75,7 +77,8 @@ const (
 )
 
 // clientConfig returns the configuration of a client for the cluster. It returns an error if a flag
-// is missing or contradicts another one.
+// is missing or contradicts another one, or if a TLS file cannot be loaded. With an error, cfg is
+// incomplete and must not be used.
 func (f *clusterFlags) clientConfig() (cfg clientv3.Config, err error) {
 	switch {
 	case len(f.endpoints) == 0:

@@ -66,7 +66,7 @@ type openedArchive struct {
 // that directory afterwards. Meanwhile SIGINT and SIGTERM cancel the context of read instead of
 // ending the process, so that the directory is not left behind.
 func (a *pastArchive) use(ctx context.Context, read func(context.Context, *openedArchive) error) (err error) {
-	scratch, err := os.MkdirTemp(a.scratch, "dolmen-past-")
+	privateDir, err := os.MkdirTemp(a.scratch, "dolmen-past-")
 	if err != nil {
 		return fmt.Errorf("--scratch-dir: %w", err)
 	}
@@ -75,7 +75,7 @@ func (a *pastArchive) use(ctx context.Context, read func(context.Context, *opene
 	if !a.processOwnsSignals {
 		defer signal.Reset(os.Interrupt, syscall.SIGTERM)
 	}
-	defer func() { err = errors.Join(err, os.RemoveAll(scratch)) }()
+	defer func() { err = errors.Join(err, os.RemoveAll(privateDir)) }()
 	return a.process.RunInterruptible(ctx, func(ctx context.Context) error {
 		opened, eraseProgress, err := a.source.OpenForRestore(ctx, a.process, a.url, *a.format)
 		if err != nil {
@@ -85,9 +85,9 @@ func (a *pastArchive) use(ctx context.Context, read func(context.Context, *opene
 		endProgress := makeProgressEndable(opened, eraseProgress)
 		defer endProgress()
 
-		// A restore removes its directory and creates it again. So it gets a subdirectory of the
-		// private directory scratch, where no other user can take the name meanwhile.
-		return read(ctx, &openedArchive{opened, filepath.Join(scratch, "restore"), endProgress})
+		// A restore removes its directory and creates it again. So it gets a subdirectory of
+		// privateDir, where no other user can take the name meanwhile.
+		return read(ctx, &openedArchive{opened, filepath.Join(privateDir, "restore"), endProgress})
 	})
 }
 
@@ -116,9 +116,9 @@ func (a *pastArchive) readState(ctx context.Context, f stateFlag, k revert.Keys)
 	var point *backup.Point
 	saved := revert.NewSavedKeys(a.scratch)
 	err := a.use(ctx, func(ctx context.Context, opened *openedArchive) (err error) {
-		// An error may suggest a command line that names a different state. NameState returns the
-		// flag for that line. A flag such as --changed-between names two states, so the text
-		// around the replaced state is kept.
+		// An error may suggest repeating the command with a different state. NameState puts that
+		// state into the flag f. If the flag names two states, as --changed-between does, the
+		// one that is not being read is in textBefore or textAfter, and stays as it is.
 		opened.NameState = func(state string) (flag, value string) {
 			return f.name, f.textBefore + state + f.textAfter
 		}
@@ -208,7 +208,8 @@ func (v *archivedVersions) describeTimelines(c *archive.Cluster, timeline string
 // readVersions calls fn for the archived versions of the keys in v.Range. It begins at a full
 // snapshot, which v.Since selects. It ends at the revision until, or at the last archived revision
 // before it. The archive may cover less than was asked for, so found has the span that was read.
-// found also says where older versions may be.
+// found also says where older versions may be. After an error, found may be partly filled, and the
+// caller must ignore it.
 func (a *pastArchive) readVersions(ctx context.Context, until int64, v backup.Versions, fn func(replay.Version) error) (
 	found archivedVersions, err error,
 ) {

@@ -22,8 +22,13 @@ type stateFlag struct {
 	name, text            string
 	textBefore, textAfter string // the rest of the value if the flag names two states; otherwise empty
 	when                  when.When
-	isCurrent             bool      // the state is that of the cluster when it is read, whatever its revision is then
-	parsedAt              time.Time // the time that when.Parse took for now
+
+	// isCurrent says that the flag names the newest state, whatever its revision is when it is
+	// read. It is set for "now", for "latest", and for the second of two states if its time is
+	// still to come.
+	isCurrent bool
+
+	parsedAt time.Time // the time that when.Parse took for now
 }
 
 // parseState parses the value of a flag like "--to 14:03". It also records the exact value, for
@@ -38,7 +43,11 @@ func (a *pastArchive) parseState(name, text string) (stateFlag, error) {
 
 // parseStates parses the value of a flag that names two states, like "--changed-between
 // 14:00,14:05". If the first is a time and the second has no date, the second falls into the 24
-// hours from the first. So "23:50,00:10" spans midnight.
+// hours from the first. So "23:50,00:10" spans midnight. If the second time is still to come, it
+// names the current state.
+//
+// Like parseState, parseStates records the exact value in a.typed, for command lines that errors
+// suggest.
 func (a *pastArchive) parseStates(name, text string) ([]stateFlag, error) {
 	texts, now := strings.Split(text, ","), time.Now()
 	if len(texts) != 2 {
@@ -161,9 +170,11 @@ func isMissing(err error) bool {
 	return errors.As(err, new(*revert.CompactedError)) || errors.As(err, new(unknownTimeError))
 }
 
-// listDeleted calls fn for the keys that were deleted after a state, up to the current revision. It
-// may call fn several times for a key. If the cluster has compacted some of the deletions, it reads
-// them from the archive. It fails if the archive lacks them, or if the state is not from there.
+// listDeleted calls fn for the keys that were deleted after a state, up to the revision c.current.
+// It may call fn several times for a key.
+//
+// If the cluster has compacted some of these deletions, listDeleted reads them from the archive. In
+// that case it fails if the archive lacks them too, or if the state was found in the cluster.
 func (c *pastClient) listDeleted(ctx context.Context, k revert.Keys, after *pastState, fn func(key []byte)) error {
 	compacted, err := c.ListDeleted(ctx, k, after.Revision, c.current, fn)
 	if err != nil {
@@ -174,8 +185,8 @@ func (c *pastClient) listDeleted(ctx context.Context, k revert.Keys, after *past
 	}
 
 	// The cluster has compacted the first deletions. List the later ones now, because reading the
-	// archive may take so long that the next compaction removes them too. If a compaction has
-	// already overtaken the call, start again from its revision.
+	// archive may take so long that the next compaction removes them too. If ListDeleted reports
+	// yet another compaction, start again from the revision of that one.
 	for {
 		newerCompaction, err := c.ListDeleted(ctx, k, compacted, c.current, fn)
 		if err != nil {
@@ -187,7 +198,8 @@ func (c *pastClient) listDeleted(ctx context.Context, k revert.Keys, after *past
 		compacted = newerCompaction
 	}
 
-	// A state that is not from the archive is read from the cluster, which has now compacted it.
+	// A state that was found in the cluster has no saved copy. The cluster has compacted its
+	// revision since then, so its keys can no longer be read.
 	if after.saved == nil {
 		return fmt.Errorf("the history was compacted while it was read: %w",
 			&revert.CompactedError{Revision: after.Revision, First: compacted})
@@ -226,10 +238,10 @@ func (c *pastClient) find(ctx context.Context, f stateFlag, k revert.Keys) (*pas
 // It skips the cluster if the flag is a point ID, or if --cluster or --line has chosen another
 // history than the cluster's. But "now" is looked up in the cluster even with these two flags.
 func (c *pastClient) findState(ctx context.Context, f stateFlag, k revert.Keys) (*pastState, error) {
-	// A flag can name the newest state in two ways. "now" always means the running cluster, while
-	// "latest" means the end of the history that the user has chosen.
+	// f.isCurrent covers two cases. "latest" means the end of the history that the user has chosen.
+	// "now" always means the running cluster, and an end time in the future counts as "now".
 	isLatest := f.when == when.When{}
-	isNow := f.isCurrent && !isLatest // isCurrent is set for both
+	isNow := f.isCurrent && !isLatest
 	isOfOtherHistory := c.archive.isOtherHistory && !isNow
 	isPointID := f.when.Point != "" // only archives have point IDs
 	mayBeInCluster := !isPointID && !isOfOtherHistory
@@ -274,8 +286,9 @@ func (c *pastClient) findLiveState(ctx context.Context, f stateFlag, k revert.Ke
 	return &pastState{revisionTime: resolved}, nil
 }
 
-// resolve translates a flag into a revision of the running cluster. If the flag names a time,
-// resolve asks the members which revision was current then.
+// resolve translates a flag into a revision of the running cluster, at most c.current. The flag
+// must not be a point ID. For a time, unless f.isCurrent is set, resolve asks the members which
+// revision was current then. It returns an unknownTimeError if they cannot tell.
 func (c *pastClient) resolve(ctx context.Context, f stateFlag) (revisionTime, error) {
 	switch {
 	case f.when.Revision > c.current:

@@ -152,8 +152,9 @@ func removeMembers(
 	return removed, nil
 }
 
-// findAnsweringURL returns the first client URL at which a member answers within timeout. If there
-// is none, the error is that of the last URL.
+// findAnsweringURL returns the first client URL at which m answers. Each attempt has the given
+// timeout. If all fail, the error is that of the last URL. It also fails if m has no client URLs,
+// which a member publishes when it first runs.
 func findAnsweringURL(
 	ctx context.Context, client *clientv3.Client, timeout time.Duration, m membership.Member,
 ) (string, error) {

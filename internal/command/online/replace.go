@@ -24,11 +24,12 @@ import (
 )
 
 const (
-	// replaceInterval is the time between two surveys of the cluster, and replacePatience how long
-	// an error may last before the replacement has begun. A cluster adds a member only when the
-	// others have been connected for five seconds.
+	// replaceInterval is the time between two surveys of the cluster. replacePatience is how long
+	// run retries errors silently, before it gives up or prints them. Some errors pass by
+	// themselves: a cluster adds a member only when the others have been connected for five
+	// seconds.
 	replaceInterval, replacePatience = 500 * time.Millisecond, 15 * time.Second
-	// replaceTimeout is the timeout of a membership change.
+	// replaceTimeout is the timeout of a login, and of each request to the contact.
 	replaceTimeout = 10 * time.Second
 )
 
@@ -55,7 +56,7 @@ type replaceCall struct {
 	// unknown: lost if an earlier call has removed it, and successor until it is in the cluster.
 	lost, successor membership.Member
 	target          membership.Replacement
-	chosen          bool   // lost and target are set
+	chosen          bool   // choose has succeeded
 	begun           bool   // this call or an earlier one has changed the cluster
 	told            string // the last message
 }
@@ -114,10 +115,11 @@ func (v *clusterView) find(id uint64) *diagnosis.Member {
 }
 
 // look asks all members for their health, chooses one as the contact, and asks it for the list of
-// members. With --user, it also logs in if needed. It fails if the cluster has no quorum.
+// members. With --user, it also logs in if needed. It fails if the password is wrong, the cluster
+// has no quorum, or there is no contact. After an error, the caller must not use the view.
 //
-// The contact is the member that gets the membership changes, preferably the leader. It is never a
-// member that runs etcd, because etcd refuses to add a member while one of three is down.
+// The contact gets the membership changes. It is a voter that serves requests and runs Dolmen. A
+// member of etcd would refuse to add the new member while one of three voters is down.
 func (c *replaceCall) look(ctx context.Context) (*clusterView, error) {
 	v := &clusterView{Cluster: c.survey(ctx)}
 	if err := c.checkPassword(); err != nil {
@@ -181,6 +183,7 @@ func (c *replaceCall) request(
 	defer cancel()
 	list, err := send(ctx, pb.NewClusterClient(client.ActiveConnection()))
 	if err != nil {
+		// The operator reads this error, so gRPC's prefix with the status code is left out.
 		return errors.New(status.Convert(err).Message())
 	}
 
@@ -267,7 +270,8 @@ func (c *replaceCall) advance(ctx context.Context, name string) error {
 	}
 
 	for {
-		// An error is ignored here, because Next returns it too.
+		// Remember the new member. FindSuccessor may no longer find it once it is promoted, so a
+		// zero result does not overwrite it. An error is ignored here, because Next returns it too.
 		if successor, _ := c.target.FindSuccessor(v.members); successor.ID != 0 {
 			c.successor = successor
 		}
@@ -306,8 +310,8 @@ type replaceEvent struct {
 	Environment []string `json:"environment,omitempty"`
 }
 
-// tell prints a message with the IDs of the lost and the new member. It skips a message that
-// repeats the previous one.
+// tell prints a message, unless its text repeats the previous one. For the output in JSON, it adds
+// the IDs of the lost and the new member, as far as they are known.
 func (c *replaceCall) tell(e replaceEvent) {
 	if e.Text == c.told {
 		return
@@ -332,8 +336,9 @@ func (c *replaceCall) tell(e replaceEvent) {
 // membership.Replacement.Next has given.
 //
 // If the replacement is complete, or waits for the new member to start or catch up, explain prints
-// that and returns err. For a fault that the operator can correct, such as a new member that has
-// stopped again, it returns an error with advice instead. It returns other errors unchanged.
+// that and returns err. For a fault that the operator can correct, it returns a new error with
+// advice. That is a finalError if the command cannot succeed by waiting; otherwise run retries.
+// explain returns other errors unchanged.
 func (c *replaceCall) explain(ctx context.Context, v *clusterView, err error) error {
 	switch {
 	case errors.Is(err, membership.ErrReplaced):
@@ -343,6 +348,7 @@ func (c *replaceCall) explain(ctx context.Context, v *clusterView, err error) er
 		})
 		return err
 	case errors.Is(err, membership.ErrLearnerNotReady):
+		// A new member that is down and has never run is no fault: it has yet to be started.
 		hasStoppedAgain := c.successor.HasRun() && v.health(c.successor.ID) == membership.Down
 		if hasStoppedAgain {
 			return fmt.Errorf(
@@ -400,8 +406,9 @@ func (c *replaceCall) showProgress(ctx context.Context, v *clusterView) {
 	var joining peers.JoinProgress
 	committed := int64(v.contact.Metrics.Value("etcd_server_proposals_committed_total"))
 	for _, u := range c.successor.PeerURLs {
-		// The new member may not run yet, so an error is not reported. If no URL has answered,
-		// joining is zero and nothing is shown.
+		// The new member may not run yet, so an error is not reported. After an error, joining
+		// still has the answer from an earlier URL, and the second case may show its Applied. If no
+		// URL has answered, joining is zero and nothing is shown.
 		err := c.client.getJSON(ctx, u+peers.JoinProgressPath, &joining)
 		switch {
 		case err == nil && joining.Received > 0: // it receives a snapshot of about the contact's size
@@ -484,6 +491,8 @@ func findMember(members []membership.Member, text string) (membership.Member, er
 		// A member that is being replaced is preferred, because its successor can have the same
 		// name.
 		func(m membership.Member) bool { return m.IsBeingReplaced() && isNamed(m, text) },
+		// An exact name is preferred to what else isNamed accepts: a name in another letter case,
+		// an ID or an address.
 		func(m membership.Member) bool { return m.Name == text },
 		func(m membership.Member) bool { return isNamed(m, text) },
 	} {

@@ -42,6 +42,9 @@ func (c *replaceCall) tellStart(v *clusterView) {
 	if !membersToldSettings {
 		hint += "The members do not tell their settings. Add their flags for TLS, tokens, quota and backup.\n"
 	}
+
+	// At the address of the lost member, the user may reuse that member's flags. These can still
+	// say that the cluster is new.
 	hasLostAddress := slices.Equal(c.successor.PeerURLs, c.lost.OriginalPeerURLs())
 	if hasLostAddress {
 		hint += "With the flags of the lost member, add --initial-cluster-state=existing unless they have --join.\n"
@@ -100,6 +103,8 @@ func joinAddresses(members []membership.Member, defaultScheme, port string) (add
 	allHavePort = true
 	for _, m := range members {
 		u, err := neturl.Parse(m.PeerURLs[0])
+		// The cluster has checked the URLs, so err is not expected. A member that is being replaced
+		// has a placeholder URL at which no server listens.
 		if err != nil || m.IsBeingReplaced() {
 			continue
 		}

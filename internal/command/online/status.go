@@ -189,7 +189,7 @@ func (c *statusCall) surveyOnce(ctx context.Context) (*diagnosis.Cluster, error)
 }
 
 // run prints the members and the problems of the cluster, and returns the exit status. Any problem
-// except a note makes it StatusFailed.
+// except a note makes it StatusFailed. If err is not nil, the caller must ignore exit.
 //
 // With --watch on a terminal, run instead refreshes the page until the user ends it or the password
 // proves wrong. Problems then do not affect the exit status. --watch is ignored for JSON.
@@ -256,14 +256,15 @@ func (c *statusCall) report(cluster *diagnosis.Cluster) []reportedProblem {
 			r.Member = cmp.Or(m.Name, m.ID)
 		}
 
-		// The sentence ends with the error that shows the problem, if there is one.
+		// If an error explains the problem, it follows the sentence in parentheses. Two problems
+		// have an error field of their own. All others get m.Error, which is empty if m answers.
 		reason := m.Error
 		switch f.Key {
 		case diagnosis.NoMetrics:
 			reason = m.Unread
 		case diagnosis.NoReads:
 			reason = m.ReadError
-		case diagnosis.SettingsDiffer: // this problem also lists the settings to correct
+		case diagnosis.SettingsDiffer: // keeps m.Error, and also lists the settings to correct
 			r.Settings = cluster.Corrections(m)
 		}
 		if reason != "" {
@@ -275,8 +276,11 @@ func (c *statusCall) report(cluster *diagnosis.Cluster) []reportedProblem {
 }
 
 // placeholders returns a replacer that fills in the placeholders of a problem that member m has.
-// [diagnosis.Problem] says what each placeholder means. quote escapes the inserted names and
-// addresses: for a shell in a command, and for a terminal in a sentence.
+// [diagnosis.Problem] says what each placeholder means. There is one exception: if the operator's
+// user is no administrator, {flags} may name root instead, see flagsForCommands.
+//
+// quote escapes the inserted names and addresses: for a shell in a command, and for a terminal in a
+// sentence.
 func (c *statusCall) placeholders(
 	cluster *diagnosis.Cluster, m *diagnosis.Member, quote func(string) string,
 ) *strings.Replacer {

@@ -24,7 +24,8 @@ const statusUnchecked = 3
 
 // securityReport is the output of "status --security".
 type securityReport struct {
-	// State is the worst state of the checks that are not accepted.
+	// State is Open if a check that is not accepted has found a gap. Otherwise it is Unknown if any
+	// check is incomplete, even an accepted one, and Closed if all are complete.
 	State  diagnosis.Exposure `json:"state"`
 	Checks []securityResult   `json:"checks"`
 	// Unchecked has the members for which a check has no result.
@@ -66,7 +67,8 @@ func (c *statusCall) checkSecurityFlags() error {
 }
 
 // runSecurity runs "status --security": it checks the members for security gaps, prints the report,
-// and returns the exit status.
+// and returns the exit status. After an error, also one of printing, the caller ignores that status
+// and exits with statusUnchecked.
 func (c *statusCall) runSecurity(ctx context.Context) (int, error) {
 	cluster, err := c.surveyOnce(ctx)
 	if err != nil {
@@ -98,6 +100,9 @@ func (c *statusCall) runSecurity(ctx context.Context) (int, error) {
 // probe tests from outside whether a member demands authentication, and whether its peer ports
 // accept a connection without a certificate or with the command's client certificate. Its requests
 // change nothing.
+//
+// A member that has not answered the survey is not probed. The result is then the zero value, whose
+// Authentication is neither Open nor Closed.
 func (c *statusCall) probe(ctx context.Context, m *diagnosis.Member) (p diagnosis.Probes) {
 	if m.Error != "" { // the member does not answer
 		return p
@@ -177,6 +182,8 @@ func newSecurityReport(cluster *diagnosis.Cluster, accepted []string) *securityR
 			unknown[label] = true
 		}
 
+		// An Open check is incomplete too if it has no result for some member. And a check can be
+		// Unknown although r.Unknown is empty: without the member list, members may be missing.
 		isIncomplete := r.State == diagnosis.Unknown || len(r.Unknown) > 0
 		switch {
 		case r.State == diagnosis.Open && !result.Accepted:

@@ -41,8 +41,9 @@ type survey struct {
 	*statusCall
 	anonymous *memberClient // for the pages that need no user
 
-	// logIn returns the token of the user, "" if there is none. It logs in at most once. Only
-	// members of etcd and of older versions need that: the others verify the password themselves.
+	// logIn returns the token of the user, "" if there is none. It logs in at most once. Most
+	// surveys need no login, because the status page accepts the password. A login is needed for a
+	// member whose status page is not available, and for a user name with a colon.
 	logIn    func() string
 	requests sync.WaitGroup
 
@@ -153,7 +154,8 @@ func (s *survey) ask(surveyCtx context.Context, url string) (a diagnosis.Answer)
 
 	// Connect without a login: tryRead needs no token, and a member that lags would have to apply
 	// the login before it could answer. A console (s.prefersToken) already has a token, and sends
-	// it so that the audit log names its user.
+	// it so that the audit log names its user. It does not send the token to a URL without TLS if
+	// all endpoints have TLS.
 	thisMember := s.access.withoutUser()
 	thisMember.endpoints = []string{url}
 	if s.prefersToken && s.mayGetCredentials(url) {
@@ -260,7 +262,7 @@ func (s *survey) askPages(ctx context.Context, conn *grpc.ClientConn, a *diagnos
 
 	var version struct{ Dolmen string }
 	err := s.anonymous.getJSON(ctx, a.Address+peers.DolmenVersionPath, &version)
-	a.Build = version.Dolmen
+	a.Build = version.Dolmen // empty after an error
 	if err == nil {
 		err = s.readStatusPage(ctx, a)
 	}
@@ -395,7 +397,8 @@ func explainReadError(err error) string {
 }
 
 // readMetrics adds the metrics of a member to its answer, and the time at which its certificate
-// expires. It records that time also if the certificate is invalid.
+// expires. It records that time also if the certificate is invalid. If the page cannot be parsed,
+// readMetrics returns an error, and a.Metrics may have the metrics that were parsed until then.
 func (s *survey) readMetrics(ctx context.Context, url string, a *diagnosis.Answer) (err error) {
 	// expfmt panics on some damaged pages. The console of a member runs this code too, so an
 	// uncaught panic could crash that member.

@@ -240,7 +240,10 @@ func (f *undoFlags) exportCommand(cmd *cobra.Command, c *pastClient, k revert.Ke
 func (f *undoFlags) preview(ctx context.Context, out io.Writer, u *revert.Undo, goal undoGoal) (*changeList, error) {
 	fmt.Fprintf(out, "%v:\n", goal)
 	list := &changeList{out: out, values: f.values}
-	left := map[string]int{} // counts the keys that are left alone, by the reason
+
+	// left counts the keys that are left alone, by the reason. The keys to write have no reason, so
+	// they end up in left[""], which is not used.
+	left := map[string]int{}
 	if err := u.Steps(ctx, func(s revert.Step) error {
 		left[s.Skipped]++
 		return list.printStep(s)
@@ -248,6 +251,7 @@ func (f *undoFlags) preview(ctx context.Context, out io.Writer, u *revert.Undo, 
 		return nil, err
 	}
 	fmt.Fprintln(out, list.summary())
+
 	if n := left[revert.ChangedAgain]; n > 0 {
 		fmt.Fprintf(out,
 			"Left alone because of later changes: %d. To take one back with its later changes, give its name and --to %s\n", n, goal.to.exactName())

@@ -31,13 +31,16 @@ const (
 
 // founder is the answer of another pod of --join. Only url is set if it does not answer.
 type founder struct {
-	url       string
+	url string
+
+	// hasStaged says that the pod has staged the point, and has not started its member yet.
 	hasStaged bool
 
 	// cluster is the ID of the restored cluster if the pod is a member of that, and otherwise 0.
 	cluster uint64
 
-	// members is its list of members, nil while it cannot tell.
+	// members is the pod's list of the members of the restored cluster. It is nil unless the pod
+	// runs a member of that cluster, has applied its log, and has sent the list.
 	members []membership.Member
 }
 
@@ -74,9 +77,11 @@ type situation struct {
 // cluster from their staged directories, and the other pods join it.
 func (s situation) decide() (_ verdict, awaited []string) {
 	isFounder := s.self != 0
-	// An answer has a cluster ID only if that founder is already a member of the restored cluster.
 	restoredClusterRuns := slices.ContainsFunc(s.others, func(f founder) bool { return f.cluster != 0 })
-	canFound := isFounder && s.hasStaged // this pod may become an initial member of that cluster
+
+	// Only a founder that has staged the point has a directory to start from. It may still use that
+	// directory if other founders have started first, which decideStaged checks.
+	hasStagedDir := isFounder && s.hasStaged
 
 	// Nothing is left to restore if the pod's data comes from this restore or a later one. Either
 	// the ConfigMap of the Helm release says so, or the data has an ID of the restored cluster.
@@ -84,11 +89,12 @@ func (s situation) decide() (_ verdict, awaited []string) {
 	switch {
 	case hasRestoredData:
 		return keepData, nil
-	case restoredClusterRuns && !canFound: // this pod can only join the restored cluster
+	case restoredClusterRuns && !hasStagedDir: // this pod can only join the restored cluster
 		return startEmpty, nil
 	case !s.hasStaged && s.wasUsed:
-		// A cluster has run from the point, so the point must not be restored again. That cluster
-		// may still exist although no founder answers for it now. So the next start decides again.
+		// A cluster has already run from the point, so this pod must not begin to restore it again.
+		// (A pod that has staged the point goes on to decideStaged.) No founder answers for that
+		// cluster now, but one may do so later. So the next start decides again.
 		return skipPoint, nil
 	case !s.hasStaged:
 		return stage, nil
@@ -102,6 +108,7 @@ func (s situation) decide() (_ verdict, awaited []string) {
 // A staged directory lacks any votes that the member has cast. So a founder may start from it only
 // if each other founder confirms that this member has never run. A running founder confirms that
 // with its list of members. One that does not run yet confirms it by having staged the point too.
+// This pod waits for each founder that has done neither.
 //
 // Only founders have a staged directory. Any other pod gets here only while no founder runs the
 // restored cluster. It has nothing to join yet, and waits for all founders.

@@ -55,6 +55,8 @@ type Member interface {
 //     cfg.InitialClusterState to existing.
 //   - If the data belongs to another cluster, or TLS was switched on or off since it was written,
 //     Prepare returns an error.
+//
+// After an error the caller must not use the Pod, even if it is not nil.
 func Prepare(ctx context.Context, cfg *config.Config, lg *zap.Logger, environ []string) (*Pod, error) {
 	v, err := openVolume(cfg)
 	if err != nil {
@@ -176,8 +178,8 @@ func (p *Pod) checkScheme() error {
 	// join later would get its old URL.
 	//
 	// Older versions of Dolmen allowed the switch for a single member, and such a member must keep
-	// running. So a single member is refused only if the note shows that it last served with the
-	// scheme of storedURL.
+	// running. Its note has no scheme, or the new one. So a single member is refused only if the
+	// note has the scheme of storedURL, which shows that the switch is being made now.
 	isSingleMember := len(p.cfg.Join) == 1
 	lastServedWithOldScheme := p.volume.note.Scheme == storedURL.Scheme
 	if isSingleMember && !lastServedWithOldScheme {
@@ -193,7 +195,8 @@ func (p *Pod) claim() string { return "data-" + p.cfg.Name }
 
 // Attend tracks the member, and returns when it has stopped. Once the member serves, Attend notes
 // that on the volume, and writes the record: a ConfigMap which says that the cluster exists. If the
-// cluster removes the member, Attend notes that on the volume too, for the next start.
+// cluster removes the member, Attend notes that on the volume too, for the next start. It returns
+// an error only if that last write fails, and not if the member has failed.
 //
 // The caller must end ctx before it stops the member. Otherwise Attend mistakes the stop for a
 // removal.
@@ -215,7 +218,8 @@ func (p *Pod) Attend(ctx context.Context, m Member) error {
 		<-m.Done()
 	}
 
-	// Err is nil both after a requested stop and after a removal, so only ctx tells them apart.
+	// A member stops because it has failed (Err is not nil), because the caller has stopped it (ctx
+	// has ended), or else because it was removed.
 	wasRemoved := ctx.Err() == nil && m.Err() == nil
 	if !wasRemoved {
 		return nil

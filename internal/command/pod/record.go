@@ -86,8 +86,9 @@ func (p *Pod) writeRecord(ctx context.Context) error {
 		return fmt.Errorf("the log in %s does not name its cluster", p.volume.logDir)
 	}
 
-	// This pod knows the recorded points only as of its container's start. Writing the list would
-	// drop those that other pods have added since, so write it only if this volume adds a point.
+	// This pod knows the recorded points only as of its container's start. A write replaces the
+	// whole list, and so drops any points that other pods have added since. Take that risk only if
+	// this volume has a point to add.
 	recorded := union(p.recordedPoints()) // without duplicates, so that the lengths can be compared
 	points := union(recorded, p.volume.note.Points, p.volume.note.Used)
 	addsPoints := len(points) > len(recorded)
@@ -106,9 +107,9 @@ func (p *Pod) writeRecord(ctx context.Context) error {
 	}
 	owners := []object{{"apiVersion": "v1", "kind": "Service", "name": owner, "uid": service.Metadata.UID}}
 
-	// Write the cluster before the points. If a point is listed, a pod assumes that the recorded
-	// cluster is the restored one. In the other order, a pod could see a new point with the old
-	// cluster, and conclude that its old data is already restored.
+	// Write the cluster before the points. A pod regards its data as restored if the record lists
+	// the point and names the cluster of that data (see restore.plan). In the other order, the
+	// record would briefly have the new point and the old cluster, so old data would pass the test.
 	type configEntry struct{ manager, key, value string }
 	entries := []configEntry{
 		{"dolmen", "DOLMEN_INITIAL_CLUSTER_STATE", config.ClusterExisting},

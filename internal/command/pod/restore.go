@@ -90,8 +90,9 @@ func (p *Pod) restoreOnce(ctx context.Context) (err error) {
 // come from the flags, the volume and the ConfigMap of the Helm release. It also sets r.founders,
 // and sets r.hasStaged if an earlier run has left the restored data on the volume.
 func (r *restore) plan() (s situation, err error) {
-	// The ConfigMap and the volume each record the points that were already restored. The ConfigMap
-	// also names the cluster that runs now (r.cfg.Pod.Cluster).
+	// The ConfigMap lists the points that were already restored, and names the cluster that runs
+	// now (r.cfg.Pod.Cluster). The volume remembers the points that this pod has found to be used
+	// (note.Used), so that they stay ruled out if the ConfigMap is lost.
 	point := r.point.String()
 	isRecorded := slices.Contains(r.recordedPoints(), point)
 	s.dataCluster = r.volume.readCluster()
@@ -134,8 +135,11 @@ func (r *restore) findFounders(point string) (founders config.InitialCluster, cl
 
 // awaitVerdict blocks until it is decided with which data this pod starts, and returns that
 // verdict. s has the facts that the pod knows by itself, and each round adds the answers of the
-// other founders. If a round calls for it, awaitVerdict stages the point: it restores the point
-// beside the data directory. The only error is that of ctx.
+// other founders. If ctx ends first, awaitVerdict returns wait and the error of ctx.
+//
+// If a round's verdict is stage, awaitVerdict stages the point. A founder restores it beside its
+// data directory, and any other pod only checks that the archive has it. A failed attempt is
+// repeated after stageInterval.
 func (r *restore) awaitVerdict(ctx context.Context, client *peers.Client, s situation) (verdict, error) {
 	var logged []string       // the pods that the last "waits for others" message named
 	var nextAttempt time.Time // the earliest time for the next call of tryStage
@@ -194,8 +198,9 @@ func (r *restore) askFounders(ctx context.Context, client *peers.Client, restore
 		// cluster is 0 if the pod does not answer, or belongs to no cluster yet.
 		if slices.Contains(restoredIDs, cluster) { // the pod runs a member of the restored cluster
 			f.cluster = cluster
-			// decideStaged needs the member list to tell which members have ever run. The list may
-			// be outdated until the founder has applied its log, so it is ignored until then.
+			// decideStaged needs the member list to tell which members have ever run. The list
+			// comes from a second request, so check that it is from the same cluster. The founder
+			// must also have applied its log, because the list may be outdated until then.
 			if list, err := client.Members(ctx, f.url); err == nil && list.ID == cluster && list.LogApplied {
 				f.members = list.Members
 			}

@@ -78,7 +78,8 @@ func (r *restore) stage(ctx context.Context) error {
 }
 
 // newSource returns a backup.Source that opens archives and finds r.point in them. It uses the
-// member's settings for S3, and the pod's identity for decryption.
+// member's settings for S3, and the pod's identity for decryption. After an error, the returned
+// Source lacks a setting and must not be used.
 func (r *restore) newSource() (*backup.Source, error) {
 	// A backup.Source takes its settings only from flags. So they are defined and set here, as if
 	// they came from a command line.

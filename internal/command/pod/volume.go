@@ -27,13 +27,16 @@ type volume struct {
 
 // note is what a pod remembers besides the data of its member.
 type note struct {
-	// Points are the point IDs whose restore has ended on this volume.
+	// Points are the restore points that are settled: the pod has decided for good whether to keep
+	// or replace its data. settle adds a point before it moves any directory.
 	Points []string `json:"points,omitempty"`
 
-	// Used are point IDs that the record or an archive has ruled out. They outlive the record here.
+	// Used are restore points that the pod must not begin to restore, because the record (the Helm
+	// release's ConfigMap) or an archive has ruled them out. They stay here if the record is lost.
 	Used []string `json:"used,omitempty"`
 
-	// NewerThan is the cluster that the record named when the data directory was empty or restored.
+	// NewerThan is the cluster that the record named when the data directory was last found empty
+	// or replaced by settle. checkCluster accepts the data while the record names that cluster.
 	NewerThan string `json:"newer_than,omitempty"`
 
 	// ServedIn is the UID of the last pod in which the member has served clients.
@@ -52,6 +55,9 @@ type note struct {
 //   - If note.Points has the directory's restore point, the pod had decided to use the directory
 //     but crashed before renaming it. It now becomes the data directory.
 //   - Otherwise the directory is removed, unless the flags still ask for its restore point.
+//
+// If that fails for one directory, openVolume goes on with the others and joins the errors. After
+// an error the caller must not use the volume, even if it is not nil.
 func openVolume(cfg *config.Config) (v *volume, err error) {
 	v = &volume{fsys: files.OS(), dir: filepath.Clean(cfg.DataDir), logDir: datadir.WALDir(cfg.DataDir, cfg.WALDir)}
 	if v.note, err = files.ReadJSON[note](v.fsys, v.notePath()); err != nil {
@@ -131,9 +137,9 @@ func (v *volume) moveRemoved() error {
 // replaces it with the restored data or an empty directory. The decision is committed once it is in
 // the note, the pod's state file. After a later crash, openVolume finishes moving the directories.
 //
-// recordedCluster is the cluster that the Helm release's ConfigMap names now. If settle replaces
-// the data, it stores that name in the note, so that checkCluster accepts the new data while the
-// ConfigMap still names the old cluster.
+// recordedCluster is the cluster that the record, the Helm release's ConfigMap, names now. If
+// settle replaces the data, it stores that name in note.NewerThan, so that checkCluster accepts the
+// new data while the record still names the old cluster.
 func (v *volume) settle(point string, decided verdict, recordedCluster string) error {
 	// The staged directory is where the restore has prepared its data. If it exists once the point
 	// is in note.Points, it replaces the data directory. So it gets its final form first:

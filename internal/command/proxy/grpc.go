@@ -357,8 +357,10 @@ func (l callLog) logResponse(m any, err error) {
 }
 
 // redactedJSON returns the message m as JSON for the log, with passwords and tokens hidden. It does
-// not change m. err is the result of receiving, producing or sending m. If err is not nil,
-// redactedJSON returns "", because m may be missing or incomplete.
+// not change m. If m cannot be encoded, the log gets the text of the encoder's error instead.
+//
+// err is the result of receiving, producing or sending m. If err is not nil, m may be missing or
+// incomplete, so redactedJSON returns "". It also returns "" if m is not a protobuf message.
 func redactedJSON(m any, err error) string {
 	message, ok := m.(proto.Message)
 	if err != nil || !ok {

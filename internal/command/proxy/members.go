@@ -253,7 +253,8 @@ func (g *GRPCProxy) registerOnce(ctx context.Context) (*concurrency.Session, err
 	}
 
 	// The lease is granted here and not by NewSession, so that ctx can end the request. The session
-	// does not get ctx, because it must revoke the lease after ctx has ended.
+	// does not get ctx, because it must revoke the lease after ctx has ended. It uses the TTL only
+	// as the timeout of that revocation.
 	lease, err := client.Grant(ctx, int64(g.cfg.Registration.TTL))
 	if err != nil {
 		return nil, fmt.Errorf("grant a lease: %w", err)
@@ -264,6 +265,8 @@ func (g *GRPCProxy) registerOnce(ctx context.Context) (*concurrency.Session, err
 		return nil, fmt.Errorf("keep the lease alive: %w", err)
 	}
 
+	// The next two calls cannot fail here, so their error paths do not close the session: the
+	// metadata is one string, and NewManager only fails without a client or a prefix.
 	about, err := json.Marshal(proxyMetadata{Name: hostname()})
 	if err != nil {
 		return nil, err

@@ -271,6 +271,9 @@ func (t *TCPProxy) retryDown(ctx context.Context) {
 				if err == nil {
 					_ = conn.Close() // the connection was only a test
 				}
+
+				// If ctx has ended, it may have aborted the dial. The result then says nothing
+				// about the endpoint.
 				if ctx.Err() == nil {
 					t.recordResult(e, err)
 				}

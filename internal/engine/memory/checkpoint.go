@@ -98,7 +98,8 @@ type checkpointWriter struct {
 }
 
 // newCheckpointWriter writes the header of a checkpoint to w, and returns the writer for its
-// entries. The checkpoint holds the changes since parent, or all entries if parent is zero.
+// entries. The checkpoint holds the changes since parent, or all entries if parent is zero. After
+// an error from this function or from a method, the file is incomplete and must be abandoned.
 func newCheckpointWriter(w io.Writer, number uint64, parent checkpointFile) (*checkpointWriter, error) {
 	c := &checkpointWriter{w: w, block: newBlockBuffer()}
 
@@ -177,7 +178,8 @@ func (c *checkpointWriter) closeBlock(tail []byte) error {
 	// The total checksum of the file covers the content only through this crc.
 	c.updateChecksum(header)
 
-	// out may share its memory with c.block, so the buffer is emptied only after the write.
+	// out may share its memory with c.block, so the buffer is emptied only after the write. A
+	// failed write is never repeated, so its entries need not be kept either.
 	_, err := c.w.Write(out)
 	c.block = c.block[:blockHeader]
 	if cap(c.block) > 2*blockSize { // a large key has enlarged the buffer

@@ -60,7 +60,7 @@ type Engine struct {
 	commitMu sync.Mutex
 	closed   atomic.Bool
 
-	// readOnly refuses commits and flushes.
+	// readOnly makes Commit and Flush return an error. So current always equals durable.
 	readOnly bool
 
 	// copied says that the directory is a copy of a running engine, see engine.Options.Copied. Open
@@ -71,16 +71,18 @@ type Engine struct {
 	// a checkpoint, change dir, and use number and chain.
 	writeToken chan struct{}
 
-	// number is the number of the last checkpoint that was begun. A failed attempt uses up its
-	// number: its file may exist after a crash, and must not be overwritten.
+	// number is the number of the last checkpoint that was begun. It starts as the highest number
+	// of a finished checkpoint in the directory, or 0 if there is none. A failed attempt uses up
+	// its number: its file may exist after a crash, and must not be overwritten.
 	number uint64
 
 	// chain lists the files of the durable version.
 	chain chain
 
 	// chainBytes is the size of the chain's files. extraBytes is the size of the file being written
-	// and of files not yet removed. fullBytes is the size that a single file with all data would
-	// have. The holder of writeToken updates them; they are atomic because Stats reads them.
+	// and of the files of earlier chains that are not removed yet. fullBytes is the size that a
+	// single file with all data would have. The holder of writeToken updates them; they are atomic
+	// because Stats reads them.
 	chainBytes atomic.Int64
 	extraBytes atomic.Int64
 	fullBytes  atomic.Int64
@@ -135,7 +137,8 @@ func (e *Engine) Commit(b *engine.Batch) error {
 		return fmt.Errorf("memory: commit: %w", engine.ErrReadOnly)
 	}
 	// Report the size to the retainer, which keeps obsolete files for programs that copy the
-	// directory. It keeps fewer of them while writes are heavy.
+	// directory. It keeps fewer of them while writes are heavy. The size only serves to
+	// estimate the load, so it does no harm that a batch counts even if it is refused below.
 	e.dir.retainer.AddWritten(b.DataSize())
 
 	// Check all operations before the first one is applied.
@@ -203,8 +206,9 @@ func (e *Engine) Stats() engine.Stats {
 // memory. A key also keeps the other keys of its leaf, up to maxEntries.
 func (*Engine) StableScan() bool { return true }
 
-// Close implements engine.Engine. If the last flush fails, Close still unlocks the directory, and a
-// later Open loads the previous checkpoint.
+// Close implements engine.Engine. It flushes any commits that are not in a checkpoint yet. If
+// this flush fails, Close still unlocks the directory, and a later Open loads the last complete
+// checkpoint.
 func (e *Engine) Close() error {
 	<-e.writeToken
 	defer func() { e.writeToken <- struct{}{} }()

@@ -140,7 +140,8 @@ func (e *Engine) loadAndClean() (*version, error) {
 
 // loadNewest loads the newest checkpoint and the checkpoints that it builds on. In a copied
 // directory some of these may be missing, and it then falls back to an older checkpoint. It returns
-// an empty version if there is no checkpoint. It also sets the engine's chain, sizes and number.
+// an empty version if there is no checkpoint. It also sets e.chain, e.chainBytes, e.fullBytes and
+// e.number.
 func (e *Engine) loadNewest() (*version, error) {
 	names, err := e.dir.List()
 	if err != nil {
@@ -156,8 +157,8 @@ func (e *Engine) loadNewest() (*version, error) {
 		return &version{root: &node{}}, nil
 	}
 
-	// New checkpoints must not reuse a number. So they continue after the highest one, even if an
-	// older checkpoint is loaded.
+	// A new checkpoint must not get the name of a finished one. So the numbers continue after the
+	// highest finished checkpoint, even if an older one is loaded.
 	slices.Sort(finished)
 	e.number = finished[len(finished)-1]
 
@@ -268,7 +269,9 @@ func (l *checkpointLoader) loadFile(number uint64) error {
 		return err
 	}
 
-	// The parent must be the file that was loaded last. Both are zero for a full checkpoint.
+	// The header names the file's parent by number and checksum. The parent must be the file that
+	// was loaded last. A full checkpoint has no parent and is loaded first, so r.parent and
+	// c.lastFile() are then zero.
 	c := &l.engine.chain
 	if r.parent.number != c.lastFile().number || r.parent.checksum != c.lastFile().checksum {
 		return errors.Join(r.corruptError("it changes a checkpoint %d that is not the one in this directory",

@@ -150,8 +150,9 @@ func (e *Engine) writeFile(v, old *version) (_ checkpointFile, err error) {
 		return checkpointFile{}, fmt.Errorf("create: %w", err)
 	}
 
-	// While the file is written, its size counts in e.extraBytes. Once it is complete, the caller
-	// adds it to e.chain, and it counts there.
+	// The file counts in e.extraBytes only until writeFile returns. After a success, the caller
+	// adds it to e.chain, and it counts there. After an error, the file may stay on the disk
+	// uncounted, until removeObsolete removes it.
 	out := &meteredFile{f: f, meter: &e.extraBytes}
 	defer out.subtractSize()
 
@@ -237,7 +238,7 @@ const progressCheckEntries = 1024
 // since old.
 func (v *version) forEachChange(old *version, fn func(key, value []byte, removed bool) error) error {
 	// Collect the leaves that only v has. This walk skips the subtrees that v shares with old, and
-	// records their roots in shared.
+	// records their roots in shared. A node's gen is the seq of the version that created it.
 	shared := map[*node]struct{}{}
 	inNew := leafCursor{leaves: v.root.collectLeaves(nil, func(n *node) (skip bool) {
 		if n.gen > old.seq { // a commit after old has made the node

@@ -32,7 +32,7 @@ type checkpointReader struct {
 	r        *bufio.Reader
 	format   uint32
 	parent   checkpointFile   // the file whose entries this one changes; zero if this one has all entries
-	checksum uint32           // the total checksum of the bytes read so far
+	checksum uint32           // the file's total checksum so far; since format 2, without block contents
 	offset   int64            // the number of bytes that were read
 	head     [headerSize]byte // the buffer of readFixed
 	round    []*block
@@ -46,7 +46,7 @@ type block struct {
 	stored    bytes.Buffer
 	rawSize   uint32 // the uncompressed size, 0 if the block is not compressed
 	storedCRC uint32 // the checksum in the file
-	headerCRC uint32 // the computed checksum of the header, without the content
+	headerCRC uint32 // the computed checksum of the header's fields before storedCRC
 	end       int64  // the offset behind the block
 	unpacked  []byte
 	entries   decodedBlock
@@ -149,7 +149,7 @@ func (c *checkpointReader) readHeader(number uint64) error {
 }
 
 // readParent reads the second part of the header, which identifies the file whose entries this one
-// changes. It sets c.parent. number is that of this file.
+// changes. It sets c.parent, which is zero for a full checkpoint. number is that of this file.
 func (c *checkpointReader) readParent(number uint64) error {
 	h, err := c.readFixed(headerSize - sharedHeader)
 	if err != nil {
@@ -214,7 +214,8 @@ func (c *checkpointReader) readBlocks(take func(*decodedBlock)) error {
 }
 
 // fillRound reads the next n blocks: as many as the round may have, or fewer if the file has no
-// more. In this case last is true, and the footer is next.
+// more. Then last is true, and the footer is next. After an error, n blocks were read before it,
+// and last means nothing.
 func (c *checkpointReader) fillRound() (n int, last bool, err error) {
 	for n < len(c.round) {
 		more, err := c.readBlock(c.round[n])
@@ -229,12 +230,14 @@ func (c *checkpointReader) fillRound() (n int, last bool, err error) {
 // readBlock reads the next block into b, without verifying or decoding its content. It returns
 // false if it finds the footer instead, and has then read the footer's first 4 bytes.
 //
-// The header of a block has three fields of 4 bytes: the length of the stored content, its
-// uncompressed size, and the block's crc.
+// The header of a block has fields of 4 bytes: the length of the stored content, its uncompressed
+// size (not in format 1), and the block's crc.
 //
-// The block's crc covers the first two fields and the content. readBlock computes it over these
-// fields, in b.headerCRC, and block.decode completes and checks it. readBlock also adds the header
-// to c.checksum, the total checksum of the file.
+// readBlock works on two checksums:
+//   - The block's crc covers the fields before it and the content. readBlock computes the part for
+//     the fields, in b.headerCRC. block.decode adds the content and checks the result.
+//   - The file's total checksum, c.checksum, covers the whole header of the block. In format 1, it
+//     covers the content too.
 func (c *checkpointReader) readBlock(b *block) (more bool, err error) {
 	h, err := c.readFixed(4)
 	if err != nil {

@@ -49,8 +49,8 @@ func (e *edit) publish() *version {
 }
 
 // mutableNode returns n itself if the edit has made it, otherwise a copy that the edit may change.
-// The copy of an inner node always has room for maxEntries. The copy of a leaf has this room only
-// if willGrow is set.
+// The copy of an inner node always has capacity for maxEntries children. The copy of a leaf gets
+// spare capacity only if willGrow is set: maxEntries slots, and keyCapacity(n) bytes for keys.
 func (e *edit) mutableNode(n *node, willGrow bool) *node {
 	if n.gen == e.gen {
 		return n
@@ -167,8 +167,8 @@ func (e *edit) insertChild(n *node, i int, c child) (right *node, bound []byte) 
 		right.insertHint = i - at + 1
 	}
 
-	// The bound of a first child is usually not maintained (see the type child). But this one is
-	// valid: at is at least 1, so right begins with c or with a child that was not first in n.
+	// Only the first child of n may have had a wrong bound, and that child stays in n: splitAt
+	// returns the middle or i, and i is at least 1. So the first child of right has a valid bound.
 	return right, right.children[0].bound
 }
 
@@ -241,12 +241,14 @@ func (e *edit) rebalanceChild(n *node, i int) {
 	}
 }
 
-// joinChildren moves the content of child left+1 of n to child left.
+// joinChildren replaces the children left and left+1 of n by one node with the content of both. n
+// must belong to the edit. The two children need not, and together they must fit into one node.
 func (e *edit) joinChildren(n *node, left int) {
 	leftNode, rightNode := n.children[left].node, n.children[left+1].node
 	var joined *node
 	if leftNode.leaf() {
-		// Both leaves are copied into a new one, because the left leaf may have no spare capacity.
+		// A new leaf of the exact size copies each entry once. A copy from mutableNode could be too
+		// small for the keys of both leaves, and would then be copied again.
 		joined = &node{
 			gen: e.gen, insertHint: leftNode.insertHint,
 			keys:  make([]byte, 0, len(leftNode.keys)+len(rightNode.keys)),
@@ -317,8 +319,8 @@ type slot struct {
 }
 
 // child is a subtree of an inner node. bound is above every key of the child before, and not above
-// any key of this one. The bound of the first child is not used, because that of the parent
-// applies.
+// any key of this one. The bound of the first child may be nil or outdated. Searches do not use it,
+// because that of the parent applies.
 type child struct {
 	node  *node
 	bound []byte

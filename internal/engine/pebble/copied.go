@@ -34,7 +34,8 @@ type copiedFS struct {
 	hiddenMarkers []string
 
 	// manifest is the path of the manifest, of which only the first manifestBytes bytes are
-	// visible.
+	// visible. It is empty if the directory has no manifest or only empty ones. The view then shows
+	// the directory unchanged, and only FS is set.
 	manifest      string
 	manifestBytes int64
 }
@@ -180,6 +181,8 @@ func (c copiedFS) truncateManifest() error {
 		return err
 	}
 
+	// Both files must be closed even if a step fails. Syncing an incomplete copy is harmless,
+	// because only a complete one is renamed.
 	tempName := c.manifest + ".tmp"
 	to, err := c.Create(tempName, vfs.WriteCategoryUnspecified)
 	if err == nil {

@@ -110,6 +110,9 @@ const maxBatchBytes = 2 << 30
 // Commit implements engine.Engine. It refuses the whole batch if it has a put with an empty key, or
 // more than 2 GiB. If the unflushed data has reached Options.MemTables bytes, Commit waits for a
 // flush. If flushes keep failing, this wait never ends.
+//
+// Compactions pause only while commits arrive, see pacer. So Commit counts each batch that it hands
+// to Pebble, even if Pebble returns an error.
 func (e *Engine) Commit(b *engine.Batch) error {
 	if err := e.enter("commit"); err != nil {
 		return err
@@ -120,15 +123,15 @@ func (e *Engine) Commit(b *engine.Batch) error {
 		return fmt.Errorf("pebble: commit: batch of %d bytes, the limit is %d", b.ByteSize(), maxBatchBytes)
 	}
 
-	// Report the size to the retainer, which keeps obsolete files for programs that copy the
-	// directory. It keeps fewer of them while writes are heavy.
+	// The retainer keeps obsolete files for programs that copy the directory, but fewer while
+	// writes are heavy. It only estimates the load, so a batch that fails below may count too.
 	e.retainer.AddWritten(b.DataSize())
 
 	batch := e.db.NewBatchWithSize(b.ByteSize())
 	err := fillBatch(batch, b.Ops())
 	if err == nil && !batch.Empty() {
 		err = batch.Commit(pebble.NoSync)
-		e.events.scheduler.commits.Add(1) // compactions pause only while this count rises, see pacer
+		e.events.scheduler.commits.Add(1)
 	}
 	return e.wrapError("commit", errors.Join(err, batch.Close()))
 }
@@ -174,7 +177,7 @@ func (e *Engine) Get(key []byte) ([]byte, error) {
 }
 
 // getValue reads the value of a key from r, or returns engine.ErrNotFound. The result is a copy,
-// because Pebble owns the original bytes.
+// because Pebble owns the original bytes. The caller must ignore a value that comes with an error.
 func (e *Engine) getValue(r pebble.Reader, key []byte) ([]byte, error) {
 	if len(key) == 0 { // Commit refuses empty keys
 		return nil, engine.ErrNotFound
@@ -192,7 +195,8 @@ func (e *Engine) getValue(r pebble.Reader, key []byte) ([]byte, error) {
 }
 
 // GetDurable implements engine.Engine. It ignores memtables and reads only tables, whose entries in
-// the manifest are synced (v2.1.7, options.go: IterOptions.OnlyReadGuaranteedDurable).
+// the manifest are synced (v2.1.7, options.go: IterOptions.OnlyReadGuaranteedDurable). The caller
+// must ignore a value that comes with an error.
 func (e *Engine) GetDurable(key []byte) ([]byte, error) {
 	if err := e.enter("durable"); err != nil {
 		return nil, err

@@ -176,7 +176,8 @@ func (e *Engine) Commit(b *engine.Batch) error {
 	}
 
 	// Report the size to the retainer, which keeps obsolete files for programs that copy the
-	// directory. It keeps fewer of them while writes are heavy.
+	// directory. It keeps fewer of them while writes are heavy. The size only serves to
+	// estimate the load, so it does no harm that a batch counts even if it fails below.
 	e.files.addWritten(b.DataSize())
 
 	packed, err := encodeOps(e.encodedOps[:0], b.Ops())

@@ -154,7 +154,8 @@ func translateOpenError(dir, text string) error {
 			currentFile, syscall.EIO))
 	case strings.HasPrefix(text, "IO error: No such file"):
 		// The directory exists, so the missing file is the manifest. That is damage, but RocksDB
-		// does not report it as such. With this prefix, translateError wraps engine.ErrCorrupt.
+		// does not report it as such. Prepend "Corruption: ", so that translateError wraps
+		// engine.ErrCorrupt.
 		text = corruption + text
 	}
 	return translateError(dir, "open "+dir, text)
@@ -201,7 +202,7 @@ const notTorn = -1
 // remaining records of a block.
 //
 // It is no error if the manifest cannot be found or opened. RocksDB reports that when it opens the
-// database.
+// database. The caller needs path only for a torn manifest; otherwise it may be empty.
 func checkManifest(dir string) (path string, tornAt int64, err error) {
 	current, err := os.ReadFile(filepath.Join(dir, currentFile))
 	if err != nil {
@@ -230,9 +231,9 @@ func checkManifest(dir string) (path string, tornAt int64, err error) {
 		}
 	}
 
-	// Both readings have found a corrupt record. A power cut explains it in two cases: it is the
-	// last record, or it begins with zeros and so few records follow that they can belong to the
-	// same change. Anything else is damage.
+	// Both readings have found a corrupt chunk (a record is stored as one or more chunks). A power
+	// cut explains it in two cases: no record begins after it, or it begins with zeros and so few
+	// records follow that they can belong to the same change. Anything else is damage.
 	tornAtEnd := found.RecordsAfter == 0
 	tornWithinChange := found.StartsWithZeros && found.RecordsAfter <= maxTornRecords
 	if !tornAtEnd && !tornWithinChange {

@@ -125,7 +125,9 @@ func (w *writer) compareText(before, after, path string) {
 		switch {
 		case path != "":
 			return path
-		case before == "" || after == "": // the whole text is shown, with its own structure
+		case before == "" || after == "":
+			// One text is empty, so the other is shown from its first line on. Its indentation
+			// already shows where each line belongs.
 			return rootPath
 		case w.isFull(): // the line is only counted, and needs no path
 			return rootPath

@@ -81,7 +81,10 @@ func (w *writer) compareDocuments(before, after []byte) {
 // field that does not exist.
 type fieldComparison struct {
 	*writer
-	itemsLeft    int // how many more fields and items may be taken apart
+	itemsLeft int // how many more fields and items may be taken apart
+
+	// omitsManaged hides changes of .metadata.managedFields, the bookkeeping of Kubernetes. It is
+	// set for objects of Kubernetes. If nothing else differs, they are compared again without it.
 	omitsManaged bool
 }
 
@@ -119,7 +122,8 @@ func (c *fieldComparison) compare(f field, a, b string) {
 	if a == b {
 		return
 	}
-	// Leave out .metadata.managedFields. The test of its depth only saves building other paths.
+	// managedFieldsPath has depth 2. Testing the depth first avoids building the path of most
+	// other fields.
 	if c.omitsManaged && f.depth == 2 && f.path() == managedFieldsPath {
 		return
 	}
@@ -239,9 +243,10 @@ func (c *fieldComparison) compareTexts(f field, a, b string) bool {
 }
 
 // nameItems returns the items of two lists with their names, so that the lists can be compared by
-// name. That requires each item to be an object with a field "name", like the containers of a Pod.
-// ok is false otherwise. It is also false if a name of b occurs twice in either list, or if the
-// shared names come in another order, which a comparison by name would not show.
+// name, like the containers of a Pod. ok is false if:
+//   - an item is not an object, has no field "name" or an empty one, or exceeds maxNamedFields
+//   - b repeats a name, or a repeats a name that b has too
+//   - the shared names come in another order, which a comparison by name would not show
 func nameItems(a, b []string) (namedA, namedB []named, ok bool) {
 	if namedA, ok = findNames(a); !ok {
 		return nil, nil, false
@@ -258,7 +263,8 @@ func nameItems(a, b []string) (namedA, namedB []named, ok bool) {
 		return nil, nil, false
 	}
 
-	// The shared names must come in the same order in both lists.
+	// Going through a, the positions of the shared names in b must rise. A lower position means
+	// another order, and an equal one means that a repeats the name.
 	previous := -1
 	for _, item := range namedA {
 		if j, isShared := positionsInB[item.name]; isShared {

@@ -148,7 +148,8 @@ type valueRead struct {
 }
 
 // load reads the values of the pending changes from the cluster, and passes the changes to fn.
-// Afterwards no change is pending.
+// After a success no change is pending. After an error the loader must not be used again, because
+// the changes that fn has already received are still pending.
 func (l *valueLoader) load(ctx context.Context) error {
 	size, err := l.readPending(ctx)
 	if err != nil {
@@ -294,7 +295,8 @@ func (c *cursor) peek(ctx context.Context) (*mvccpb.KeyValue, error) {
 }
 
 // readPage refills c.page, and sets c.atEnd if no keys follow. A page from the cluster has up to
-// pageKeys keys, without values. A page of saved keys has a single key.
+// pageKeys keys, without values. A page of saved keys has a single key. After an error c.atEnd is
+// meaningless, and the cursor must not be used again.
 func (c *cursor) readPage(ctx context.Context) error {
 	if c.saved != nil {
 		kv := &mvccpb.KeyValue{}
@@ -351,6 +353,9 @@ func (f *recordFile) add(record proto.Message) error {
 
 // writeTail moves the records in f.tail to the end of the file. The first call creates the file and
 // unlinks it at once, so that it disappears however the process ends.
+//
+// If the write fails, f.tail is emptied all the same. The unwritten records are then lost, so the
+// caller must only close f after an error.
 func (f *recordFile) writeTail() error {
 	if f.file == nil {
 		file, err := os.CreateTemp(f.dir, "dolmen-")

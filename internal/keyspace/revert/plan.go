@@ -303,7 +303,8 @@ func (w *stepWriter) commit(ctx context.Context, steps []Step) error {
 	case keyChanged:
 		w.skip(step, Changed)
 	case leaseEnded && w.withoutLease && step.After.GetLease() != 0:
-		steps[0].After.Lease = 0 // try again without the lease
+		// Try again without the lease. The step then has none, so this case cannot repeat.
+		steps[0].After.Lease = 0
 		return w.commit(ctx, steps)
 	case leaseEnded:
 		w.skip(step, LeaseEndedLate)
@@ -336,14 +337,17 @@ func (w *stepWriter) writeTogether(ctx context.Context, steps []Step) (revision 
 //
 // Two reads replace the condition. If the first shows that the key has changed since the preview,
 // writeAlone writes nothing, and written is false. The second follows the write, and shows whether
-// another client has changed the key between the first read and the write. That change is then
-// overwritten, so writeAlone returns an error although written is true.
+// another client has changed the key between the first read and the write. The write has then
+// overwritten that change, and writeAlone reports this as an error.
+//
+// Once the write has succeeded, written is true and revision is that of the write, even with an
+// error.
 func (w *stepWriter) writeAlone(ctx context.Context, s Step) (revision int64, written bool, err error) {
-	before, err := w.readRevision(ctx, s, 0) // at the current revision
+	firstRead, err := w.readRevision(ctx, s, 0) // at the current revision
 	if err != nil {
 		return 0, false, err
 	}
-	if before != s.Before.GetModRevision() { // the key has changed since the preview
+	if firstRead != s.Before.GetModRevision() { // the key has changed since the preview
 		return 0, false, nil
 	}
 
@@ -360,7 +364,7 @@ func (w *stepWriter) writeAlone(ctx context.Context, s Step) (revision int64, wr
 	// At revision-1, the key has the version that the write has replaced. The first read must have
 	// seen the same version.
 	replaced, err := w.readRevision(ctx, s, revision-1)
-	if err == nil && replaced != before {
+	if err == nil && replaced != firstRead {
 		err = fmt.Errorf(
 			"the key %q was changed at the same moment, and that change was replaced at revision %d; to see it, read the key at revision %d",
 			s.Key(), revision, revision-1)

@@ -103,6 +103,9 @@ func (c *Client) newWindowReader(k Keys, w *Window) *windowReader {
 // check reports whether the key of c changed in the window, and if so, whether it changed again
 // afterwards. It compares the key in three states, from the oldest to the newest: the undo's target
 // (where the window begins), the end of the window, and the preview.
+//
+// Calls must come in key order. After an error, r must not be used again, because r.deleted may be
+// incomplete.
 func (r *windowReader) check(ctx context.Context, c Change) (changedInWindow, changedAgain bool, err error) {
 	// c is the change that the undo would make, so it leads backwards in time.
 	atTarget, atPreview := c.After, c.Before

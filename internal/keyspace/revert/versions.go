@@ -32,9 +32,11 @@ var ErrNoOlder = errors.New("there are no older versions")
 var errCompactedMeanwhile = errors.New("the history was compacted while it was read; run the command again")
 
 // ListVersions calls fn for each put and deletion of the keys k, in the order of revisions, up to
-// the revision that is current when it begins. It returns the revision at which the history is
-// compacted, or 0 if it is complete. VersionOptions.Older says which versions up to a compaction
-// are listed.
+// the revision that is current when it begins. VersionOptions.Older says which versions up to a
+// compaction are listed.
+//
+// compacted is the revision at which the history is compacted, or 0 if it is complete. After an
+// error the caller must ignore compacted, and fn may have got a part of the versions.
 func (c *Client) ListVersions(
 	ctx context.Context, k Keys, o VersionOptions, fn func(*mvccpb.Event) error,
 ) (compacted int64, err error) {
@@ -129,8 +131,8 @@ func (c *Client) listWithOlder(
 	}
 }
 
-// progressInterval is how often a member is asked whether it has sent all events of a watch. It
-// answers only then.
+// progressInterval is how often a member is asked whether it has sent all events of a watch. A
+// member that still has events to send does not answer (but see progressReader for old versions).
 const progressInterval = 50 * time.Millisecond
 
 // eventReader reads the events of keys up to a revision. It reads the gRPC stream itself, because
@@ -142,8 +144,9 @@ type eventReader struct {
 	previous bool // whether each event has the version before it
 	filters  []pb.WatchCreateRequest_FilterType
 	fn       func(*mvccpb.Event) error
-	// next is the revision to continue with. passed is how many events of this revision fn has
-	// already got.
+	// next is the revision from which a new stream must begin, and passed is how many events of
+	// this revision fn has got. next advances only together with an event for fn. So after a stream
+	// has ended, passed is 0 only if fn has failed or has never been called.
 	next   int64
 	passed int
 }
@@ -281,7 +284,8 @@ func (r *eventReader) readStream(ctx context.Context) (compacted int64, err erro
 	}
 }
 
-// openStream opens a stream and requests the watch, from the revision r.next.
+// openStream opens a stream and requests the watch, from the revision r.next. After an error the
+// caller must not use the stream. It must cancel ctx in any case, which releases the stream.
 func (r *eventReader) openStream(ctx context.Context) (pb.Watch_WatchClient, error) {
 	stream, err := pb.NewWatchClient(r.client.ActiveConnection()).Watch(ctx, grpc.MaxCallRecvMsgSize(math.MaxInt32))
 	if err != nil {

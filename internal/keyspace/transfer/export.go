@@ -42,7 +42,8 @@ type Exported struct {
 }
 
 // Write writes the file to w, with the keys in ascending order. It writes nothing unless the
-// revision can be read. After a later error, the file lacks its end, so Import refuses it.
+// revision can be read. After a later error, the file lacks its end, so Import refuses it. The
+// result then counts the keys that were read before the error, even if they have not reached w.
 func (e Export) Write(ctx context.Context, w io.Writer) (Exported, error) {
 	header, err := e.Client.ReadHeader(ctx, e.Keys, e.Revision)
 	if err != nil {

@@ -38,7 +38,7 @@ const Exists = "it exists with another value"
 // Preview counts the keys of a file.
 type Preview struct {
 	Created, Changed, Skipped int
-	Same                      int // keys that have their value already
+	Same                      int // keys that already have their value, and no lease to remove
 	Outside                   int // keys that are not among Import.Keys
 	// Prefix is the longest prefix of all keys that are created or changed.
 	Prefix string
@@ -50,7 +50,9 @@ const batchKeys, batchBytes = 1000, 4 << 20
 // Steps plans the import of a file without changing any key. It calls fn for each key of the file
 // that differs in the cluster: the key is missing there, has another value, or has a lease although
 // it has none in the file. Keys outside i.Keys are only counted. Steps keeps the values for Write.
-// A mistake in the file is a *FileError.
+//
+// A mistake in the file is a *FileError. After any error, the Preview is incomplete: it counts only
+// the keys that were handled before the error.
 func (i *Import) Steps(ctx context.Context, file io.Reader, fn func(revert.Step) error) (Preview, error) {
 	i.plan = revert.Plan{Client: i.Client, Leased: i.Leased, WithoutLease: i.WithoutLease, Dir: i.Dir}
 

@@ -160,8 +160,10 @@ func prefixEnd(puts []limitedPut, from int) int {
 }
 
 // judgeSize checks puts against the limits on bytes and keys of their common prefix, and returns
-// nil if they pass. puts must be sorted by key. Only new keys have to fit, so a full prefix still
-// accepts updates. But if its old revisions alone exceed the limit on bytes, all puts are refused.
+// nil if they pass. puts must be sorted by key, with the largest put of each key first.
+//
+// Only new keys have to fit, so a full prefix still accepts updates. But if its old revisions alone
+// exceed the limit on bytes, all puts are refused.
 func (t *Tracker) judgeSize(tab *table, puts []limitedPut) *Refusal {
 	first := &puts[0]
 	limit := tab.ruleRoots[first.rule].limit
@@ -171,9 +173,10 @@ func (t *Tracker) judgeSize(tab *table, puts []limitedPut) *Refusal {
 	}
 
 	// A limit of 0 means no limit. Adding nothing is allowed even if the prefix is over its limit.
-	exceeds := func(has, added, limit int64) bool { return limit > 0 && added > 0 && has+added > limit }
+	exceeds := func(used, extra, most int64) bool { return most > 0 && extra > 0 && used+extra > most }
 
-	// Usually the puts fit even if all keys are new, and the keys need not be looked up.
+	// Usually the puts fit even if all keys are new, and the keys need not be looked up. The old
+	// revisions are then within the limit too, because has.Bytes includes them.
 	var atMost mvcc.Usage
 	for i := range puts {
 		atMost.Bytes += puts[i].size
@@ -278,6 +281,8 @@ type Refusal struct {
 	// fitsCompacted says that a compaction alone makes room for the bytes of the request.
 	fitsCompacted bool
 
+	// hidesUsage keeps the usage of the prefix out of the message, also where the advice would
+	// imply it. It is set for a user who lacks access to some keys of the prefix.
 	hidesUsage bool
 }
 

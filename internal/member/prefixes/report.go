@@ -36,7 +36,7 @@ func (p *markPair[T]) add(v T) { p.older, p.newer = p.newer, v }
 // marks are earlier values of the counts of a group. They are 0 if the group did not exist then.
 type marks struct {
 	writes, bytes markPair[int64]
-	refused       int64 // at the last log line
+	refused       int64 // at the last call of Tracker.mark
 }
 
 // resetMarks makes the present counts the base of the rates and the growth. No other goroutine may
@@ -56,7 +56,7 @@ func (t *Tracker) Run(ctx context.Context) error {
 
 // mark saves the current counts of each group of keys. Page compares later counts with these saved
 // values, the marks, to compute write rates and growth. mark also logs the writes that were refused
-// since the last call, and starts a new count of the keys if one is due.
+// since the last call, and asks the applier to rebuild the table if that is stale.
 func (t *Tracker) mark() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -65,7 +65,8 @@ func (t *Tracker) mark() {
 		return
 	}
 
-	// In a stale table, prefixes share a group although there is now room for a group each.
+	// In a stale table, prefixes share a group although there is now room for a group each. The
+	// table stays in use until the new one is complete, so it still gets its marks.
 	if tab.isStale.Load() {
 		t.Wake() // the applier then counts the keys into a new table
 	}

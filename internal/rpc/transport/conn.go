@@ -149,8 +149,8 @@ type connShared struct {
 	// failed is the first error that ended the connection, or nil. It is set only once.
 	failed error
 
-	// respondedSincePing is true if a response was sent since the client's last ping. The client
-	// may then ping again.
+	// respondedSincePing is true if a response has become ready, or was taken by the writer, since
+	// the client's last ping. The next ping is then exempt from the rate limit, and clears this.
 	respondedSincePing bool
 
 	// hasResponse is true if a response became ready since the writer last took the frames of out.
@@ -387,8 +387,8 @@ func (c *conn) takeReadyFrames() (frames []byte, ended bool) {
 	frames = c.mu.out.takeFrames()
 
 	// A client may ping once after it has received a response. respondedSincePing was set when the
-	// response entered the buffer, but a ping may have cleared it while the response waited there.
-	// So set it again now that the response leaves.
+	// response became ready, but a ping may have cleared it since then. The client gets the
+	// response only now, so set it again.
 	if c.mu.hasResponse {
 		c.mu.respondedSincePing = true
 		c.mu.hasResponse = false

@@ -201,7 +201,8 @@ func (c *conn) handleWindowUpdate(f *http2.WindowUpdateFrame) error {
 		if forConnection && increment >= smallUpdate {
 			// Hand the connection's new window to the waiting streams right here. If that were left
 			// to the writer, this goroutine could first use the window up, with responses to
-			// requests that follow this frame. Other updates are left to the writer.
+			// requests that follow this frame. An update for a stream needs no such haste, because
+			// other streams cannot use its window. A small update is not worth the work here.
 			c.fillOutput()
 		}
 		c.framesReady()
@@ -223,8 +224,10 @@ func (c *conn) handleReset(f *http2.RSTStreamFrame) error {
 		return http2.ConnectionError(http2.ErrCodeProtocol)
 	}
 
+	// Remember that the client has ended the stream, so that further data on it is an error.
+	// markClientEnded is meant for closed streams; if this one is still open, it is closed below.
 	st := c.mu.streams[f.StreamID]
-	c.mu.endedStreams.markClientEnded(f.StreamID) // a reset also ends the client's side
+	c.mu.endedStreams.markClientEnded(f.StreamID)
 	if st == nil {
 		return c.flood.charge() // the stream has ended meanwhile
 	}

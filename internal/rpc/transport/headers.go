@@ -29,9 +29,12 @@ type requestHeader struct {
 	timeout    time.Duration
 	encoding   string
 
-	fields        []hpack.HeaderField // the fields that the transport does not use itself
-	contentLength int64               // -1 if the request has none
-	malformed     error               // an error in the header that gRPC answers with a status
+	// fields has the regular fields from which a handler's header is built. They include
+	// content-type, content-length and host, but not te and the fields that gRPC reserves.
+	fields []hpack.HeaderField
+
+	contentLength int64 // -1 if the request has none
+	malformed     error // an error in the header that gRPC answers with a status
 }
 
 // contentTypeOr returns the content type of a gRPC request, and other for any other request.
@@ -180,8 +183,9 @@ func (c *headerCache) store(last []byte, h *headerBlock) {
 	}
 }
 
-// addField processes one header field. It returns no error, because the HPACK decoder must see the
-// whole block to keep its table in sync, even if the header is invalid.
+// addField checks one header field and records it in h.req. It returns no error, because the HPACK
+// decoder must see the whole block to keep its table in sync. Instead it sets h.tooLarge, h.invalid
+// or h.req.malformed. h.req may then lack fields or hold invalid values.
 func (h *headerBlock) addField(f hpack.HeaderField) {
 	if h.req == nil {
 		h.req = &requestHeader{contentLength: -1} // the first field; -1 means no content-length

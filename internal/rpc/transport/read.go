@@ -69,7 +69,7 @@ func (c *conn) readFrames() error {
 			c.endBatch()
 			// Wait for more data. If that fails, the Framer's next read returns the error.
 			_, _ = c.frames.buffer.Peek(frameHeader)
-			c.nc.recordRead()
+			c.nc.recordRead() // harmless after a failure, because the connection then ends
 			frame = c.frames.buffered()
 		}
 
@@ -92,6 +92,8 @@ func (c *conn) readFrames() error {
 // handleWithFramer reads the next frame with the Framer, and processes it. first says that it is
 // the first frame of the connection.
 func (c *conn) handleWithFramer(first bool) error {
+	// Record the read even if it returns an error. After an error of a single stream, a frame has
+	// arrived and the connection continues. Any other error ends the connection.
 	f, err := c.frames.read()
 	c.nc.recordRead()
 	if err != nil {
@@ -305,7 +307,7 @@ func (c *conn) handleData(f dataFrame) error {
 }
 
 // receiveData processes a DATA frame. It returns the frame's stream if the caller must now start
-// the stream's handler, and otherwise nil.
+// the stream's handler, and otherwise nil. With an error, the stream is always nil.
 func (c *conn) receiveData(f dataFrame) (toStart *stream, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -327,9 +329,9 @@ func (c *conn) receiveData(f dataFrame) (toStart *stream, err error) {
 		return nil, c.dropData(f)
 	}
 
-	// Flow control does not limit empty frames, which use no window. Nor does it limit padding,
-	// whose window the server returns at once. So an empty frame counts against the flood limit,
-	// unless it ends the request. A padded frame with little data counts too.
+	// Charge the flood limit for frames that flow control cannot slow down. An empty frame uses no
+	// window, and is useless unless it ends the request. The server answers padding at once with a
+	// window update, so a padded frame is charged too unless it has smallUpdate bytes of data.
 	useless := len(f.data) == 0 && !f.last
 	smallAndPadded := len(f.data) < smallUpdate && f.length > len(f.data)
 	if useless || smallAndPadded {

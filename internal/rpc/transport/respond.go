@@ -57,7 +57,9 @@ type outbox struct {
 	quotaFreed chan struct{}
 }
 
-// encodeMessage encodes a message with its gRPC prefix, compressed if the client uses compression.
+// encodeMessage encodes a message with its gRPC prefix. If the client uses compression, it
+// compresses the message, except an empty one, which could only grow. It reports the uncompressed
+// size to OnSent.
 func (st *stream) encodeMessage(v any) ([]byte, error) {
 	b := make([]byte, prefixSize, prefixSize+64)
 	var err error
@@ -236,7 +238,7 @@ func (st *stream) sendInPlace(raw Marshaler) bool {
 		return false
 	}
 
-	// If other frames follow the stream's previous message, queue this one to avoid small frames.
+	// Queue the message if that avoids a small frame (isInterleaved), or if it has to wait anyway.
 	if !st.isInterleaved() && st.encodeInPlace(raw, n) {
 		st.outbox.lastInPlace = st.c.mu.out.bufferNumber() // for the next call of isInterleaved
 	} else if queued := st.queueSmall(raw, n); !queued {
@@ -268,9 +270,9 @@ func (st *stream) isInterleaved() bool {
 	return st.outbox.lastInPlace == o.bufferNumber() && !o.lastData.endsBuffer(st.id, len(o.buf))
 }
 
-// queueSmall encodes a message of n bytes into the stream's queue, whose buffers are called pieces.
-// It does nothing and returns false if the queue would exceed streamQuota bytes. Called with the
-// lock. The caller wakes the writer.
+// queueSmall encodes a message of n bytes at the end of outbox.pending, whose buffers are called
+// pieces. It does nothing and returns false if the pending data would exceed streamQuota bytes.
+// Called with the lock. The caller wakes the writer.
 func (st *stream) queueSmall(raw Marshaler, n int) bool {
 	box := &st.outbox
 	size := n + prefixSize
@@ -283,12 +285,13 @@ func (st *stream) queueSmall(raw Marshaler, n int) bool {
 	if fitsLastPiece {
 		box.pending[last] = appendFramed(box.pending[last], raw, n)
 	} else {
-		// Begin a new piece. Its capacity is at least the size of all queued data, so that many
+		// Begin a new piece. Its capacity is at least the size of all pending data, so that many
 		// messages take few allocations.
 		piece := make([]byte, 0, max(size, int(box.pendingBytes)))
 		box.pending = append(box.pending, appendFramed(piece, raw, n))
 	}
 
+	// Count the new bytes, and add the stream to those that wait for their turn to send.
 	box.pendingBytes += int64(size)
 	st.c.mu.out.queue.held += int64(size)
 	st.c.mu.out.messageBytes += n

@@ -150,7 +150,7 @@ func (st *stream) writeDataFrame(n int64) {
 	st.openResponse()
 	o.grow(frameHeader + int(n))
 	at := o.beginData(st.id, int(n))
-	endsPiece := box.moveTo(o, int(n))
+	endsSlice := box.moveTo(o, int(n))
 	o.endData(at)
 
 	box.window -= n
@@ -159,10 +159,10 @@ func (st *stream) writeDataFrame(n int64) {
 	// A client replies to data with frames such as window updates. Give it credit for such replies,
 	// so that they do not count against the flood limit.
 	//
-	// A small frame that ends within a piece of box.pending earns no credit, because a tiny window
-	// has cut it short. Otherwise a client could send tiny window updates without end: each would
-	// cause a frame whose credit pays for the next update.
-	cutShort := n < smallPiece && !endsPiece
+	// A frame earns no credit if it is small and ends in the middle of a slice of box.pending: a
+	// tiny window has then cut it short. Otherwise a client could send tiny window updates without
+	// end, because each would cause a frame whose credit pays for the next update.
+	cutShort := n < smallPiece && !endsSlice
 	if !cutShort {
 		st.c.flood.earned.Add(repliesToData + n/bytesPerReply)
 	}
@@ -171,10 +171,10 @@ func (st *stream) writeDataFrame(n int64) {
 	st.dequeueBytes(n)
 }
 
-// moveTo moves the next n unsent bytes to the output buffer. n must not exceed box.pendingBytes,
-// which the caller has to reduce. The bytes come from the slices in box.pending, called pieces.
-// endsPiece reports whether the n bytes end exactly at the end of a piece.
-func (box *outbox) moveTo(o *output, n int) (endsPiece bool) {
+// moveTo moves the next n unsent bytes from the slices in box.pending to the output buffer. n must
+// not exceed box.pendingBytes, and the caller must subtract n from that field. endsSlice reports
+// whether the n bytes end exactly at the end of one of the slices.
+func (box *outbox) moveTo(o *output, n int) (endsSlice bool) {
 	for n > 0 {
 		// pendingBytes also counts the bytes that box.parts has not encoded yet. If pending is
 		// empty, the rest of the n bytes must be among those.
@@ -182,13 +182,13 @@ func (box *outbox) moveTo(o *output, n int) (endsPiece bool) {
 			box.encodeNextPart()
 		}
 
-		piece := box.pending[0]
-		part := piece[:min(n, len(piece))]
-		o.buf = append(o.buf, part...)
-		n -= len(part)
-		box.pending[0] = piece[len(part):]
+		first := box.pending[0]
+		moved := first[:min(n, len(first))]
+		o.buf = append(o.buf, moved...)
+		n -= len(moved)
+		box.pending[0] = first[len(moved):]
 		if len(box.pending[0]) > 0 {
-			return false // n is used up within this piece
+			return false // n is used up within this slice
 		}
 		box.pending[0] = nil
 		box.pending = box.pending[1:]
@@ -218,11 +218,12 @@ func (st *stream) discardQueued() {
 }
 
 // sendData queues a message of a stream, and then blocks while more than streamQuota bytes of the
-// stream are unsent. It returns an error if the stream is closed, or if ctx ends during the wait.
+// stream are unsent. If the stream is closed, the message is dropped and sendData returns an error.
+// It also returns an error if ctx ends during the wait, but the message then stays queued.
 func (st *stream) sendData(ctx context.Context, b []byte) error {
 	c := st.c
 	c.mu.Lock()
-	st.queueData(b)
+	st.queueData(b) // does nothing if the stream is closed, which the loop reports
 
 	for { // each iteration begins with the lock held
 		if err := st.closed; err != nil {
@@ -344,7 +345,9 @@ func (st *stream) writeTrailer() {
 // plain text if the request is for the HTTP handler (st.web), and otherwise a gRPC status. Called
 // with the lock.
 func (st *stream) respondEarly(early *earlyResponse) {
-	if early.http == http.StatusOK { // gRPC sends ordinary errors in the trailer, with HTTP status 200
+	// Only gRPC requests are refused with HTTP status 200. Their error goes into the trailer, like
+	// that of a handler. Any other HTTP status needs the header that is written below.
+	if early.http == http.StatusOK {
 		st.finish(early.grpc)
 		return
 	}

@@ -70,17 +70,20 @@ type inbox struct {
 	hasMessage bool  // a complete message has arrived
 	bodyLeft   int64 // remaining bytes of the content-length; -1 if there is none
 
-	incoming      incomingMessage
-	roomBuffer    []byte // the buffer with the method's Room around the latest message; nil without one
-	largeGrant    int64  // the stream's part of largeMessages.granted
-	waitsForGrant bool   // the stream is in largeMessages.waiting
+	incoming   incomingMessage
+	roomBuffer []byte // the buffer with the method's Room around the latest message; nil without one
+	largeGrant int64  // the stream's part of largeMessages.granted
+
+	// waitsForGrant says that the stream is open and in largeMessages.waiting. Closing the stream
+	// clears it, although the stream may stay in that queue for a while.
+	waitsForGrant bool
 
 	// messages has the complete messages, oldest first. For a request that is not gRPC, it has at
 	// most one element: the unread part of the body.
 	messages []message
 
 	first   [1]message // backing array of messages for calls with a single message
-	queued  int64      // bytes in messages, with their prefixes
+	queued  int64      // bytes in messages, plus prefixSize for each if the request is gRPC
 	discard bool       // further data is dropped
 	err     error      // error to return in place of the next message
 
@@ -242,8 +245,8 @@ func (st *stream) assembleMessages(data []byte) {
 func (st *stream) allocateMessage(arrived int) {
 	in, length := &st.inbox, st.inbox.incoming.length
 
-	// A method may ask for free space before and after its message (Room). Such a buffer has its
-	// full size from the start, so it is used only if the whole message is in the current frame.
+	// A method with a Headroom wants free space around its message; a Tailroom alone is ignored.
+	// Such a buffer is allocated in full, so it is used only if this frame has the whole message.
 	wantsRoom := st.method != nil && st.method.room.Headroom > 0
 	if wantsRoom && arrived >= length {
 		room := st.method.room

@@ -100,7 +100,8 @@ func (st *stream) hasNoBody() bool {
 	return st.inbox.ended && len(st.inbox.messages) == 0
 }
 
-// webBody is the body of an *http.Request.
+// webBody is the body of an *http.Request. The stream queues the body as it does gRPC messages, but
+// each of these messages is just the next piece of the body.
 type webBody struct {
 	st              *stream
 	expectsContinue bool   // the client waits for "100 Continue"

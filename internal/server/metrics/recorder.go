@@ -182,6 +182,9 @@ func (rec *Recorder) RecordProposal(r *pb.InternalRaftRequest, known bool, took 
 // RecordRPC records the duration of a finished gRPC request if it is a Range, a read-only Txn, a
 // Hash, a HashKV or a Snapshot. It ignores all other requests. RecordProposal records those that go
 // through the raft log, such as a Txn that writes.
+//
+// e.Request is nil for a Txn that began on its connection's reader. Such a Txn always writes, so it
+// is ignored too.
 func (rec *Recorder) RecordRPC(e rpc.FinishedRequest) {
 	succeeded := !e.Failed
 	switch e.Method {

@@ -42,8 +42,9 @@ func (c Contact) Command(cfg *config.Config, words ...string) string {
 func clientTLSFlags(cfg *config.Config) (flags []string) {
 	own := cfg.ClientTLS
 
-	// First the flag for verifying the other member. No CA can verify a generated certificate. If
-	// the client port has no trusted CA, the CA of the peer port is taken as a guess.
+	// First the flag for verifying the other member. With AutoTLS and no configured certificate, a
+	// member generates a self-signed one, which no CA can verify. If the client port has no trusted
+	// CA, the CA of the peer port is taken as a guess.
 	isSelfSigned := own.AutoTLS && !own.HasCertificate()
 	authority := cmp.Or(own.TrustedCAFile, cfg.PeerTLS.TrustedCAFile)
 	switch {
@@ -53,8 +54,9 @@ func clientTLSFlags(cfg *config.Config) (flags []string) {
 		flags = append(flags, "--cacert="+absolute(authority))
 	}
 
-	// The command presents this member's certificate if the client port requires one. The port does
-	// so with a trusted CA even if --client-cert-auth is off.
+	// The client port requires a certificate with --client-cert-auth, and also with a trusted CA
+	// alone. The command then presents this member's certificate, if one is configured: the one for
+	// outgoing connections (ClientCertFile), or else the server's.
 	needsCertificate := own.ClientCertAuth || own.TrustedCAFile != ""
 	if own.HasCertificate() && needsCertificate {
 		flags = append(flags,

@@ -107,13 +107,14 @@ func (s Starter) checkLoneFlags(lone loneMember) error {
 	return nil
 }
 
-// checkLoneAnswers asks the machines that the flags name, at addresses, to find out whether this
-// member was meant for another cluster. cluster is the ID of its own. There are two signs of that:
+// checkLoneAnswers checks whether this member was meant for another cluster than its own, which has
+// the ID cluster. It asks the machines that the flags name, at addresses, and looks for two signs:
 //   - One of the machines belongs to another cluster.
 //   - --join lists only other machines, and --expect is not set.
 //
-// Both are errors if a first start without --join has founded this cluster, because that start may
-// have been a mistake. Otherwise the first sign is logged as a warning, and the second is ignored.
+// Both are errors if a first start without --join has founded this cluster (plainStart), because
+// that start may have been a mistake. Otherwise the first sign is logged as a warning, and the
+// second is ignored.
 func (s Starter) checkLoneAnswers(ctx context.Context, lone loneMember, cluster uint64, addresses []string) error {
 	otherURL, foundSelf, err := s.findOtherCluster(ctx, cluster, addresses)
 	if err != nil {
@@ -224,7 +225,7 @@ func (s Starter) findOrigin() (loneOrigin, error) {
 // findOtherCluster looks for another cluster among the machines at addresses. other is the address
 // of another machine that belongs to any cluster, "" if there is none. That cluster cannot be this
 // member's, which has no other members. foundSelf says whether one of the addresses leads to this
-// machine.
+// machine. If there is an error, the search may be incomplete, and the caller must ignore both.
 //
 // During the search, this machine also answers other machines, so that machines that start at the
 // same time see each other. cluster is the cluster ID that it reports to them.

@@ -51,8 +51,8 @@ type callLog struct {
 
 	// mu guards the fields below.
 	mu         sync.Mutex
-	callers    []Caller  // since the last call of drain
-	quietSince time.Time // the last call, or when the machine began to listen
+	callers    []Caller  // those recorded since drain last ran
+	quietSince time.Time // when a member last called, or else when the machine began to listen
 }
 
 // record adds the sender of a request to the callers, and restarts the wait of listenTime. It does
@@ -78,11 +78,11 @@ func (l *callLog) record(r *http.Request) {
 }
 
 // drain adds the callers in the log to those in known, returns the combined list, and empties the
-// log.
+// log. The list has no duplicates, and at most maxCallers entries.
 //
-// answers has what machines have just reported about themselves, by peer URL. A caller with an
-// answer gets the cluster of that answer. It is left out if it now belongs to the ignored cluster,
-// or to none because it has lost its data too.
+// answers has what machines have just reported about themselves, by peer URL. If a caller has
+// answered, the cluster in its answer replaces the recorded one. A caller is left out if it belongs
+// to the ignored cluster, or no longer belongs to any cluster.
 //
 // listening says that the machine must still wait for calls: less than listenTime has passed since
 // the last call, or since the machine began to listen.
@@ -102,6 +102,7 @@ func (l *callLog) drain(known []Caller, answers map[string]Answer) (callers []Ca
 	return callers, time.Since(l.quietSince) < listenTime
 }
 
+// addCaller appends c to callers, unless the list has it already or has maxCallers entries.
 func addCaller(callers []Caller, c Caller) []Caller {
 	if len(callers) == maxCallers || slices.Contains(callers, c) {
 		return callers

@@ -121,8 +121,10 @@ type Outlook struct {
 	// Join is the address of a member whose cluster this machine has to join, "" for none.
 	Join string
 
-	// Founders has the machines that found a new cluster now, if there is no backup of an earlier
-	// one. It is empty while they cannot.
+	// Founders has the founders of a new cluster if this machine has just made or adopted the
+	// proposal for it, or waits only for the first machine to make it. Wait is then set too.
+	// Founders asks the code that runs Step to look for a backup of an earlier cluster, and to
+	// discard the next state if there is one.
 	Founders []Founder
 
 	// Wait says what the machine is waiting for, and what an operator can do about it.
@@ -188,28 +190,30 @@ func (c Candidate) callerURLs() (urls []string) {
 
 // Step returns the next state of a machine that looks for its cluster by --join, and what the
 // machine does next: join a running cluster, found one, or wait. Candidate describes the protocol.
-// newToken returns a random string. The caller must make the next state durable before it reports
-// it to other machines or follows the outlook.
+// newToken returns a random string. The machine must make the next state durable before it reports
+// that state to other machines or follows the outlook.
 func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook Outlook) {
 	join, answers := v.Join, v.Answers
 	if c.Proposal != nil && !c.Committed {
 		c = c.learnOutcome(v)
 	}
 
-	// A machine that holds a proposal makes and adopts no other one, so it only waits. If the
-	// proposal is committed, the caller of Step ignores the outlook and starts a founding member.
+	// A machine that holds a proposal makes and adopts no other one. It waits while the proposal is
+	// open. Once c.Committed is set, it ignores the outlook and starts as a founder.
 	if c.Proposal != nil {
 		return c, Outlook{Wait: c.explainHeldProposal(answers)}
 	}
 
 	// If a cluster exists, this machine joins it. The operator has chosen the machines of --join,
-	// so their cluster comes before that of a caller.
+	// so their cluster comes before that of a member that has called this machine.
 	for _, addresses := range [][]string{join, c.callerURLs()} {
 		if outlook, found := findClusterToJoin(addresses, answers); found {
 			return c, outlook
 		}
 	}
-	// A member has called but does not answer now. Its cluster may still exist, so none is founded.
+
+	// A member has called, but does not answer as a member now. Its cluster may still exist, so no
+	// new one is founded.
 	if len(c.Callers) > 0 {
 		return c, Outlook{Wait: explainSilentCaller(c.Callers[0])}
 	}
@@ -244,7 +248,8 @@ func (c Candidate) explainHeldProposal(answers map[string]Answer) string {
 
 // makeProposal proposes a cluster of the first c.Expect machines, or waits while another machine
 // still holds an earlier proposal. machines must have at least c.Expect elements, and the first one
-// must be c. The results are those of Step.
+// must be c. The results are those of Step. After a new proposal, the outlook names the founders,
+// and says that c waits for the others to agree.
 func (c Candidate) makeProposal(
 	machines []Founder, answers map[string]Answer, newToken func() string,
 ) (next Candidate, outlook Outlook) {
@@ -308,9 +313,12 @@ func findClusterToJoin(addresses []string, answers map[string]Answer) (outlook O
 	return Outlook{Join: first}, true
 }
 
-// learnOutcome returns the next state of c, which holds a proposal that it has not committed. If an
-// answer shows that the proposal is committed, c commits too. Otherwise, if c is the proposer, it
-// decides the outcome itself. If it is not, it keeps the proposal until it is safe to drop it.
+// learnOutcome returns the next state of c, which holds a proposal but knows of no commit yet.
+//
+//   - If an answer shows that the proposal is committed, a founder sets Committed. Any other
+//     machine drops the proposal, and joins the new cluster later.
+//   - Otherwise the proposer decides the outcome itself.
+//   - A machine that has adopted the proposal keeps it until it is safe to drop it.
 func (c Candidate) learnOutcome(v View) Candidate {
 	p := c.Proposal
 	cluster := p.clusterID()
@@ -329,7 +337,7 @@ func (c Candidate) learnOutcome(v View) Candidate {
 	}
 
 	// c has adopted the proposal of another machine. It drops the proposal if there is another
-	// cluster to join, or if the proposal will not be committed.
+	// cluster to join, or if the proposer has withdrawn it or lost its disk (see isAbandoned).
 	for _, url := range slices.Concat(v.Join, c.callerURLs()) {
 		if v.Answers[url].Cluster != 0 {
 			c.Proposal = nil
@@ -351,8 +359,8 @@ func (p *Proposal) isAbandoned(v View) bool {
 		return true
 	}
 
-	// A proposer that has lost its disk may have committed before. So all founders must answer, and
-	// thereby show that they know of no commit.
+	// The proposer may have committed before it lost its disk. A silent founder may know of that
+	// commit and run the cluster, so all founders must answer.
 	proposerLostDisk := false
 	for _, f := range p.Founders {
 		a, answered := v.Answers[f.URL]
@@ -367,9 +375,10 @@ func (p *Proposal) isAbandoned(v View) bool {
 		return false
 	}
 
-	// A report of a commit may still be on its way from the proposer to a founder, which then
-	// starts the cluster. This machine must see that founder in v.Join, or it could found a second
-	// cluster. But if a name in --join has several addresses, v.Join may lack some of them.
+	// No founder has reported a commit, but an earlier answer of the proposer that shows one may
+	// still be in flight. The founder that gets it will start the cluster. Dropping the proposal is
+	// safe if that founder stays in v.Join: this machine then keeps asking it, and so founds no
+	// second cluster. If a name in --join has several addresses, v.Join may lack the founder.
 	joinIsStable := !v.Varies
 	return joinIsStable
 }

@@ -35,15 +35,16 @@ func (s Starter) initialCluster(ctx context.Context) (config.InitialCluster, err
 	return config.ReadInitialCluster(s.Config)
 }
 
-// initialClusterOnRestart returns the initial members for a member that has a log. With --join,
-// they come from the Candidate, the stored result of its search for a cluster, and only a founder
-// has them. s.Config then also gets the stored name and peer URL. Without --join, they come from
-// --initial-cluster. An invalid flag gives an empty result and no error, because a member with a
-// log normally does not need the initial members any more.
+// initialClusterOnRestart returns the initial members for a member that has a log. The result may
+// be empty, because most such members no longer need them. The exception is a founder (one of the
+// initial members) whose first write of the log was torn by a crash, as isTorn says. It must write
+// the initial members to its log again.
 //
-// A founder does need them if a crash has torn its first write of the log (isTorn), because it must
-// repeat that write. If the flags name a discovery registry or a DNS domain, such a founder gets
-// the members from there again.
+// The members come from the first of these sources that applies:
+//   - With --join, the stored result of the search for a cluster. It has them only for a founder.
+//     s.Config then also gets the stored name and peer URL; see resumeGathered.
+//   - For a founder with a torn log, the discovery registry or DNS domain that the flags name.
+//   - --initial-cluster. If that is invalid, the result is empty and there is no error.
 func (s Starter) initialClusterOnRestart(ctx context.Context, isTorn bool) (config.InitialCluster, error) {
 	if len(s.Config.Join) > 0 {
 		c, err := ReadCandidate(s.Disk.FileSystem(), s.memberDir())
@@ -184,8 +185,10 @@ func (q srvQuery) findMembers(ctx context.Context, r config.SRVResolver, lg *zap
 		return "", err
 	}
 
-	// Look up the services for https and for http. A domain may have only one of them, so a failed
-	// look-up is reported only if this member is not found.
+	// Look up the services for https and for http. A domain may have only one of them, so the
+	// search continues after any error except errUnresolved. These errors are returned only if no
+	// record has an advertised URL of this member. After a scheme mismatch, lookUpService returns
+	// records together with the error, and these records are used.
 	recordsByScheme := map[string][]srvRecord{}
 	var failures []error
 	for _, s := range []struct{ scheme, service string }{{"https", "etcd-server-ssl"}, {"http", "etcd-server"}} {
@@ -257,8 +260,8 @@ func (q srvQuery) nameMembers(groups [][]srvRecord) (members []string, listedOwn
 			case rec.isAdvertised():
 				listedOwnURLs[rec.own.String()] = true
 			case rec.isOwn():
-				// The record has the local address with the wrong scheme. lookUpService has
-				// reported this.
+				// The record has the address and port of the local member, but a scheme that the
+				// member does not advertise there. Leave it out.
 				continue
 			}
 			members = append(members, name+"="+rec.String())
@@ -457,8 +460,8 @@ func pairRecords(secure, plain []srvRecord, usesBoth bool) (members [][]srvRecor
 		}
 	}
 
-	// The most reliable criteria come first: two records lead to the same port, or the local member
-	// advertises both.
+	// The most reliable criteria come first: two records have the same address and port, or the
+	// local member advertises both.
 	pair(srvRecord.sharesPort)
 	pair(func(a, b srvRecord) bool { return a.isAdvertised() && b.isAdvertised() })
 
@@ -473,8 +476,8 @@ func pairRecords(secure, plain []srvRecord, usesBoth bool) (members [][]srvRecor
 	}
 
 	// Each scheme may have a network of its own, so that the records of a member share no address.
-	// The remaining records are then paired in their order: the first https record with the first
-	// http record, and so on.
+	// If the local member has a URL of each scheme, and both schemes have equally many records,
+	// assume that every member has one of each. Pair the remaining records in their order.
 	if usesBoth && len(secure) == len(plain) {
 		pair(func(_, _ srvRecord) bool { return true })
 	}

@@ -188,7 +188,11 @@ type question struct {
 
 	warned   bool // a warning was logged that the member belongs to another cluster
 	reported bool // a warning was logged that the member does not respond
-	answered bool // the member has confirmed that this one never ran
+
+	// answered says that the member has confirmed that this one never ran, so that its silence
+	// needs no warning. It becomes false again if the member later repeats the confirmation while
+	// it may still be applying its log, as after a restart.
+	answered bool
 }
 
 // ask asks the other member once whether this member has run before. If decided is true, reply
@@ -292,7 +296,7 @@ func (s Starter) warnOtherCluster(err error) {
 // It skips those that do not answer: they may not run yet, and FirstRun asks them again.
 //
 // An initial member that belongs to an unrelated cluster causes no error. checkNewCluster logs a
-// warning about it, and adds it to in.strangers.
+// warning about it, and adds it to in.strangers, which must not be nil here.
 func (s Starter) checkNewCluster(ctx context.Context, in intent) error {
 	if len(in.Members) == 1 {
 		// There is no other member to ask. Instead, wait briefly for members of a running cluster

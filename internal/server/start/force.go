@@ -31,17 +31,22 @@ const (
 	forceAgainAdvice = "if the majority is lost for good, stop the other members, start this one once without the flag and then with it"
 )
 
-// ForceOnce makes the member the only one of its cluster if --force-new-cluster is set. If an
-// earlier start has already obeyed or refused the flag, ForceOnce ignores it, because the flag may
-// have stayed in a unit file by mistake. A start without the flag allows the next forced start. A
-// datadir.ForceRecord in the data directory keeps this state between starts.
+// ForceOnce makes the member the only one of its cluster if --force-new-cluster is set. The flag
+// may stay in a unit file by mistake, so ForceOnce writes a datadir.ForceRecord when it obeys the
+// flag. Later starts then ignore the flag, until a start without it removes the record.
 //
-// ForceOnce returns an error if it refuses the flag (see leaveOldCluster). It also returns one if a
-// crash has interrupted an earlier forced start and this start cannot finish it.
+// ForceOnce refuses the flag and returns an error in these cases:
+//   - Another member may run. This is recorded too, so later starts ignore the flag.
+//   - The backup has writes that the member lacks. This is not recorded, so the next start with the
+//     flag tries again.
+//
+// If a crash has interrupted a forced start, ForceOnce fails until a start with the flag has
+// finished the work.
 //
 // eng has the data of the member, and revision is the current revision of that data. *from is the
 // state from which the member starts; ForceOnce updates it if the member leaves an old cluster.
-// forced says whether this start has obeyed the flag, even if there was no cluster to leave.
+// forced says whether this start has obeyed the flag, even if there was no cluster to leave. After
+// an error the member must not start, and forced has no meaning.
 func (s Starter) ForceOnce(
 	ctx context.Context, eng engine.Engine, revision int64, from *Result,
 ) (forced bool, err error) {
@@ -110,8 +115,8 @@ func (s Starter) leaveOldCluster(
 		return err
 	}
 
-	// An interrupted attempt has already compared the member with the backup, and has changed the
-	// log since.
+	// Only the first attempt compares the member with the backup. An interrupted attempt has passed
+	// this check, and may have changed the log afterwards.
 	if !interrupted {
 		if err := s.requireNotBehind(ctx, revision, from); err != nil {
 			return err

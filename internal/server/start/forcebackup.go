@@ -24,8 +24,11 @@ const backupSilence = 10 * time.Second
 // ErrBehindBackup if the archive has key changes that the member lacks, unless --accept-data-loss
 // is set. revision is the revision of the member's engine, and from has its raft log.
 //
-// A refusal is not recorded, so the next start with --force-new-cluster compares again. If the
-// comparison fails, requireNotBehind only logs a warning, because the backup may be lost too.
+// If the archive cannot be read or compared, requireNotBehind logs a warning and returns nil. The
+// backup may be lost together with the other members, and that must not prevent the start.
+//
+// A start that fails here writes no datadir.ForceRecord, which would make later starts ignore the
+// flag. So the next start with --force-new-cluster compares again.
 func (s Starter) requireNotBehind(ctx context.Context, revision int64, from *Result) error {
 	if s.Config.Backup.To == "" {
 		return nil
@@ -95,9 +98,11 @@ func describeLead(lead archive.Lead) string {
 		last, when.When{Time: lead.Last.Time.Local()}, lead.Line, lead.Shared)
 }
 
-// readBackup returns the catalog of the archive, and the archive's address without secrets. A large
-// archive takes long to list, so there is no limit on the total time. The listing times out only if
-// the storage is silent for backupSilence.
+// readBackup returns the catalog of the archive, and the archive's address without secrets. It also
+// returns the address if the listing fails, so that the caller can log it with the error.
+//
+// A large archive takes long to list, so there is no limit on the total time. The listing times out
+// only if the target is silent for backupSilence.
 func (s Starter) readBackup(ctx context.Context) (_ *archive.Catalog, address string, err error) {
 	t, err := s.OpenBackup()
 	if err != nil {

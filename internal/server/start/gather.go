@@ -66,7 +66,8 @@ func ReadCandidate(fsys files.System, memberDir string) (Candidate, error) {
 // gather uses --join to find the cluster for a machine without data, and returns the members of
 // that cluster. It blocks until the machines of --join have founded a cluster, or until this
 // machine has become a new member of a running one. It also updates s.Config with the name and the
-// advertised URLs that the machine has in that cluster.
+// advertised URLs that the machine has in that cluster. After an error, the caller must ignore the
+// members.
 func (s Starter) gather(ctx context.Context) (config.InitialCluster, error) {
 	g := &gathering{Starter: s}
 
@@ -93,8 +94,9 @@ func (s Starter) gather(ctx context.Context) (config.InitialCluster, error) {
 		return config.InitialCluster{}, err
 	}
 
-	// While this machine asks the others, it also answers them, and records in g.calls which
-	// members of a running cluster call it.
+	// While this machine asks the others, it also answers them. g.calls records which members of a
+	// running cluster call it, except for the cluster of --ignore-cluster. The machine agrees to a
+	// new cluster only after listenTime without such a call, and that time begins now.
 	g.calls.ignored, g.calls.quietSince = s.Config.IgnoreCluster, time.Now()
 	stop := g.serve()
 	found, err := g.run(ctx)
@@ -113,9 +115,12 @@ func (g *gathering) save(next Candidate) error {
 	return nil
 }
 
-// run asks the other machines for their states until the cluster is founded or found, and returns
-// its initial members. In each round it computes the next state of this machine, and writes that
-// state to the disk. Then it founds a cluster, joins a running one, or waits.
+// run asks the other machines for their states until this machine has a cluster. In each round it
+// computes the next state of this machine, and writes that state to the disk. Then it founds a
+// cluster, joins a running one, or waits.
+//
+// It returns the founders of the new cluster, or the current members of the joined one. After an
+// error, the caller must ignore them.
 func (g *gathering) run(ctx context.Context) (config.InitialCluster, error) {
 	// interval is the pause between two rounds. It grows to joinInterval once this machine waits
 	// for a running cluster or for the restore of a backup.

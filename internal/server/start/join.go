@@ -24,8 +24,8 @@ const (
 	// values are those of etcd.
 	joinTimeout       = 10 * time.Second
 	newClusterTimeout = time.Second
-	// startingTimeout is how long a joining member waits if all members of the cluster are starting
-	// and have not applied their raft logs yet.
+	// startingTimeout is how long a joining member keeps asking for the list of members, while no
+	// member sends it and at least one is still applying its raft log.
 	startingTimeout = 10 * time.Second
 	// askInterval is how often a member without data asks another one. rafthttp tries to connect to
 	// other members as often.
@@ -38,7 +38,7 @@ const (
 // it before. It returns an intent to join, whose Self is this member as the cluster knows it, and
 // all members of the cluster.
 //
-// findSelf fails if the rules in decide.go do not let this member join, if the cluster has more
+// findSelf fails if the cluster knows that this member has run before, if the cluster has more
 // learners than --max-learners allows, or if its version is not supported. Without --join, the
 // members must also match --initial-cluster.
 func (s Starter) findSelf(ctx context.Context, flags config.InitialCluster) (intent, []membership.Member, error) {
@@ -53,6 +53,8 @@ func (s Starter) findSelf(ctx context.Context, flags config.InitialCluster) (int
 		}
 	}
 
+	// A member that has run before has lost its data, and is refused. Any other verdict lets the
+	// start go on, because FirstRun asks the members again before it allows raft messages.
 	in := intent{InitialCluster: flags, id: running.id, joins: true}
 	if verdict, reason := in.decide(running); verdict == refuse {
 		return intent{}, nil, reason
@@ -132,14 +134,14 @@ func (s Starter) askAny(ctx context.Context, urls []string) (running runningClus
 }
 
 // matchMembers checks that --initial-cluster has the same members as the running cluster, by their
-// peer URLs. It returns this member as the running cluster knows it. Like etcd, it resolves host
-// names, so that different URLs can match.
-//
-// A member that is being replaced is left out of both lists. So its successor can start with the
-// old --initial-cluster, which has only one entry for the two of them.
+// peer URLs. Like etcd, it resolves host names, so that different URLs can match. It returns this
+// member as the running cluster knows it. After an error, the caller must ignore self.
 func (s Starter) matchMembers(
 	ctx context.Context, flags config.InitialCluster, running runningCluster,
 ) (self membership.Member, err error) {
+	// During a replacement, the cluster lists both the lost member and its successor. The lost one
+	// is marked by its peer URLs. --initial-cluster lacks this entry if it was written before
+	// the replacement, and may have it otherwise. Drop the entry from both lists to accept either.
 	flags.Members = slices.DeleteFunc(slices.Clone(flags.Members), membership.Member.IsBeingReplaced)
 	running.members = slices.DeleteFunc(slices.Clone(running.members), membership.Member.IsBeingReplaced)
 	if len(flags.Members) != len(running.members) {
@@ -384,7 +386,7 @@ func (c runningCluster) member(id uint64) (membership.Member, bool) {
 
 // CheckRestartFlags compares the flags of a restarted member with v, the membership in its state.
 // id is the ID of the member. It returns an error if the cluster has more learners than
-// --max-learners allows.
+// --max-learners allows, or if the state that --join has stored cannot be read.
 //
 // It logs a warning if the cluster has outgrown --join, and another if the member's peer URLs in v
 // differ from --initial-advertise-peer-urls. Different URLs are no error, because that flag has no
@@ -397,8 +399,9 @@ func (s Starter) CheckRestartFlags(id uint64, v *membership.View) error {
 	// Count the machines of --join. One host name can stand for several, so --expect may be higher.
 	joinMachines := max(len(s.Config.Join), int(s.Config.Expect))
 
-	// With --expect, these machines form a new cluster if they all lose their data, unless another
-	// member calls them. Warn about this risk once they are less than half of the members.
+	// If these machines all lose their data and no other member calls them, they form a cluster.
+	// That needs --expect and --initial-cluster-state=new; otherwise they only wait to join one.
+	// Warn about this risk once they are less than half of the members.
 	mayFormCluster := s.Config.Expect > 0 && s.Config.InitialClusterState == config.ClusterNew
 	if mayFormCluster && 2*joinMachines < len(v.Members()) {
 		s.Logger.Warn("the cluster has outgrown --join: if these machines lose their disks while no other member " +

@@ -94,7 +94,8 @@ func (g *gathering) joinRunning(
 // free name, and saves it in the Candidate with ownURL, this machine's peer URL. It sets both in
 // g.Config, and the name also in running.members[i].
 //
-// found has the members of the cluster. If wait is not empty, it is the reason to try again later.
+// If wait is not empty, it is the reason to try again later. found has the members of the cluster.
+// It is valid only if wait is empty and err is nil.
 func (g *gathering) takePlace(
 	ctx context.Context, running runningCluster, i int, ownURL string,
 ) (found config.InitialCluster, wait string, err error) {
@@ -116,7 +117,8 @@ func (g *gathering) takePlace(
 		zap.String("member", running.url), zap.String("peer-url", ownURL))
 
 	// resumeGathered sets the final name and the advertised URLs in g.Config. It returns no members
-	// for a machine that joins, so they come from the running cluster.
+	// for a machine that joins, so they come from the running cluster. If it fails, the start ends,
+	// so setting the name anyway does no harm.
 	_, err = g.resumeGathered(next)
 	running.members[i].Name = g.Config.Name
 	return config.InitialCluster{Members: running.members, Self: running.members[i]}, "", err
@@ -132,9 +134,12 @@ func (g *gathering) ignoreAdvice(running runningCluster) string {
 	return ". To found a second cluster instead, add --ignore-cluster=" + types.ID(running.id).String()
 }
 
-// explainLostMember returns the reason to wait for a machine that has lost its data. lost is the
-// member that the machine was. If a majority of the voters answers, the text has the command that
-// replaces lost by this machine. Otherwise it says how to get a majority back.
+// explainLostMember says what this machine must wait for if it has the peer URL of a member that
+// has run, but lacks its data. lost is that member.
+//
+// The cluster can replace a member only if a majority of its voters answers. In that case the text
+// has the command that replaces the member by this machine. Otherwise it says how to get a majority
+// back.
 func (g *gathering) explainLostMember(
 	ctx context.Context, running runningCluster, lost membership.Member, ownURL string,
 ) string {
@@ -153,7 +158,7 @@ func (g *gathering) explainLostMember(
 		}
 	}
 
-	if hasMajority := 2*answering > voters; !hasMajority { // the cluster cannot replace a member then
+	if hasMajority := 2*answering > voters; !hasMajority {
 		return fmt.Sprintf("a majority of its cluster: %d of %d voters answer. Start the others. If their data is "+
 			"lost, %s says how to go on with --force-new-cluster. Also, %s",
 			answering, voters, running.contact(lost.ID).Command(g.Config, "status"), cause)

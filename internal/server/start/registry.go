@@ -248,7 +248,8 @@ type registration struct {
 
 // readRegistrations reads the size of the new cluster and its registrations, the oldest first. It
 // logs and skips a registration that lacks the "=" of name=URL. It returns ErrRegistryFull if the
-// members that have registered before this one already fill the cluster.
+// members that have registered before this one already fill the cluster. After any error, the
+// caller must not use r.
 func (j *registryJoiner) readRegistrations(ctx context.Context) (r registeredCluster, err error) {
 	if r.size, err = j.readSize(ctx); err != nil {
 		return r, err

@@ -57,8 +57,9 @@ func (m *replayedMembership) replayRange(entries []*raftpb.Entry, after, last ui
 
 // countKept returns how many of the leading entries stay as they are when --force-new-cluster makes
 // this member the only one. All committed entries stay. Later entries usually stay too, because a
-// majority may have acknowledged them. The count stops at the first of these later entries that has
-// an unexpected type, or that removes this member, which must remain in its cluster.
+// majority may have acknowledged them. The count stops at the first of these later entries that
+// removes this member, which must remain in its cluster. It also stops at a later entry of the type
+// EntryConfChangeV2, which m cannot replay.
 //
 // applied is the index of the last entry that m reflects. countKept brings m up to date with the
 // membership changes in the kept entries after it.
@@ -185,10 +186,10 @@ func LoggedMembers(
 	return others, nil
 }
 
-// CommittedRemovals returns the members whose removal is committed in the raft log of a starting
-// member, even if the state has not applied it yet. The starting member must refuse their messages
-// at once: if --force-new-cluster has removed them, they may still run, with logs that conflict
-// with its own.
+// CommittedRemovals returns the members that the committed entries in c.Entries remove. The result
+// has every such removal that the state has not applied yet, and may have applied ones too. A
+// starting member must refuse messages from these members at once: if --force-new-cluster has
+// removed them, they may still run, with logs that conflict with its own.
 func CommittedRemovals(
 	eng engine.Engine, maxLearners int, self uint64, c consensus.Config,
 ) (removed []uint64, err error) {
@@ -209,8 +210,8 @@ func CommittedRemovals(
 		}
 		cc := &raftpb.ConfChange{}
 		if proto.Unmarshal(e.GetData(), cc) != nil {
-			// replayRange would have failed if this entry were after c.Applied. So the entry is
-			// applied, and the state already has any removal in it.
+			// This entry is applied, so the result does not need it. replayRange has decoded all
+			// committed changes that are not applied.
 			continue
 		}
 		if cc.GetType() == raftpb.ConfChangeRemoveNode && replayed.table.CurrentView().Removed(cc.GetNodeId()) {

@@ -156,9 +156,10 @@ func (s Starter) joinCluster(ctx context.Context, flags config.InitialCluster) (
 }
 
 // createCluster creates the log of an initial member of a new cluster. It refuses if members of a
-// running cluster know this member.
+// running cluster know this member. After an error, result is incomplete and must not be used.
 func (s Starter) createCluster(ctx context.Context, flags config.InitialCluster) (result Result, err error) {
-	// With DNS discovery or --join, the member has already found its own address in the list.
+	// Check that flags.Members lists this member with the peer URLs that it advertises. DNS
+	// discovery and --join need no check: with them, the member has found itself by its address.
 	if s.Config.Discovery.SRVDomain == "" && len(s.Config.Join) == 0 {
 		if err := flags.CheckAdvertised(ctx, s.Config, s.Logger); err != nil {
 			return Result{}, err
@@ -181,10 +182,12 @@ func (s Starter) createCluster(ctx context.Context, flags config.InitialCluster)
 	return result, err
 }
 
-// createLog creates the log of a member without data, and adds the log and the IDs to result. If
-// the cluster has other members, it first records on disk that the first run has begun (see
-// FirstRun). The member may be stopped before the others have confirmed that it is new, and the
-// next start must then ask them again.
+// createLog creates the log of a member without data, and adds the log and the IDs to result. The
+// caller must have set result.InitialMembers. After an error, result must not be used.
+//
+// If there are other members, they must confirm that this one is new. createLog sets up
+// result.FirstRun to ask them, and records on disk that the first run has begun. If the member is
+// stopped before they have confirmed, the record makes the next start ask them again.
 func (s Starter) createLog(result *Result, in intent) (err error) {
 	result.Identity = Identity{Member: in.Self.ID, Cluster: in.id}
 	if len(result.InitialMembers) > 1 {
@@ -192,7 +195,8 @@ func (s Starter) createLog(result *Result, in intent) (err error) {
 		result.FirstRun = s.newFirstRun(in, result.InitialMembers, result.Consensus.ConfirmedPeers)
 		err = datadir.FirstRun{Members: result.InitialMembers}.Write(s.Disk.FileSystem(), s.memberDir())
 	} else {
-		// An earlier start with other flags may have written the record.
+		// A sole member has no first run, but an earlier start with other flags may have left a
+		// record.
 		err = datadir.RemoveFirstRun(s.Disk.FileSystem(), s.memberDir())
 	}
 	if err != nil {
@@ -210,9 +214,11 @@ func (s Starter) createLog(result *Result, in intent) (err error) {
 }
 
 // reopenLog opens the existing log and returns the state from which consensus continues. The
-// IDs come from the log. The --initial-* flags serve to finish what an earlier start has left
-// undone: writing and applying the entries that add the initial members, and getting the other
-// members to confirm that this one is new (see FirstRun).
+// IDs come from the log.
+//
+// The member may have been stopped early in its first start, so the result also lets it finish that
+// start. A founder gets its initial members again, in case it has not written or applied the
+// entries that add them. A member that the others have not yet confirmed as new gets a FirstRun.
 func (s Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, error) {
 	log, restored, err := s.Disk.OpenLog(applied.Index)
 	if err != nil {
@@ -235,8 +241,8 @@ func (s Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, 
 		return Result{}, errors.Join(err, log.Close())
 	}
 
-	// A member that founds a cluster uses the configured initial members, unless they have changed
-	// since its first start. The cluster ID is derived from them, so it reveals a change.
+	// A founder uses flags.Members only if they are the members of its first start. The cluster ID
+	// in the log was derived from those, so a different ID reveals a change.
 	founds := s.Config.InitialClusterState == config.ClusterNew
 	if founds && membership.ClusterID(flags.Members) == result.Cluster {
 		result.InitialMembers = flags.Members
@@ -257,8 +263,8 @@ func (s Starter) reopenLog(ctx context.Context, applied state.Applied) (Result, 
 // (see FirstRun). It sets up result so that the member asks them again. For any other member it
 // does nothing.
 //
-// The flags may have changed since the first start. So the IDs of the member and its cluster come
-// from the log, and the other members from the record of the first run on disk.
+// The flags may have changed since the first start. So the IDs of the member and the cluster come
+// from the log, by way of result. The members to ask come from the first run's record on disk.
 func (s Starter) resumeFirstRun(result *Result, flags config.InitialCluster) error {
 	record, err := datadir.ReadFirstRun(s.Disk.FileSystem(), s.memberDir())
 	if err != nil {
@@ -268,6 +274,7 @@ func (s Starter) resumeFirstRun(result *Result, flags config.InitialCluster) err
 		return nil
 	}
 
+	// flags.Self may be empty or have another ID than the log, so describe this member anew.
 	flags.Self = membership.Member{
 		ID:       result.Member,
 		Name:     s.Config.Name,

@@ -257,6 +257,8 @@ func (p *Passwords) compare(ctx context.Context, id checkID, name string, stored
 		return nil
 	}
 
+	// bcrypt also fails if stored is not a valid hash. No password matches such a hash, so that
+	// counts as a wrong password too.
 	if err := bcrypt.CompareHashAndPassword(stored, []byte(password)); err != nil {
 		return ErrInvalidCredentials
 	}

@@ -39,8 +39,8 @@ type KeepAlives struct {
 	// leases has an entry for each lease in waiting, and for some leases that were renewed earlier.
 	leases map[int64]*streamLease
 
-	// sweepAt is the size of leases at which expired entries are removed. No sweep happens below
-	// maxWaitingKeepAlives.
+	// sweepAt is the size of leases at which leaseEntry removes the entries that are no longer
+	// needed. No sweep happens below maxWaitingKeepAlives.
 	sweepAt int
 
 	// waiting has the leases with waiting keep-alives, ordered by due. Invariant: a lease is in
@@ -70,14 +70,14 @@ func (a *KeepAlives) Add(id int64, now time.Time) (full bool) {
 	l.queued++
 	isFirst := l.queued == 1
 	if isFirst {
-		l.retryAt = time.Time{}
-		left := max(l.expires.Sub(now), 0) // 0 if the expiry is unknown
+		l.retryAt = time.Time{}            // an earlier Retry does not postpone this keep-alive
+		left := max(l.expires.Sub(now), 0) // 0 if the expiry has passed or is unknown
 		a.insert(l, now.Add(left/2))
 	}
 
-	// A full queue makes the caller stop reading the stream, which can delay an urgent keep-alive.
-	// So the limit of leases applies only to a keep-alive that adds a lease. Repeated keep-alives
-	// are limited for each lease.
+	// maxWaitingKeepAlives limits both the number of waiting leases and the keep-alives of each.
+	// A repeated keep-alive adds no lease, so only the second limit applies to it. Reporting a full
+	// queue needlessly would stop the reading of the stream, and could delay an urgent keep-alive.
 	tooManyLeases := isFirst && len(a.waiting) >= maxWaitingKeepAlives
 	tooManyRepeats := l.queued >= maxWaitingKeepAlives
 	a.full = tooManyLeases || tooManyRepeats
@@ -91,8 +91,8 @@ func (a *KeepAlives) insert(l *streamLease, due time.Time) {
 	a.waiting = slices.Insert(a.waiting, at, l)
 }
 
-// leaseEntry returns the entry of a lease, and creates it if there is none. It removes expired
-// leases before the map becomes too large.
+// leaseEntry returns the entry of a lease, and creates it if there is none. Before it adds to a
+// large map, it removes the entries that are no longer needed.
 func (a *KeepAlives) leaseEntry(id int64, now time.Time) *streamLease {
 	if l := a.leases[id]; l != nil {
 		return l
@@ -102,8 +102,8 @@ func (a *KeepAlives) leaseEntry(id int64, now time.Time) *streamLease {
 		a.leases = map[int64]*streamLease{}
 	}
 
-	// If the map is large, sweep it: remove the leases that have no waiting keep-alives and may
-	// have expired.
+	// An entry without waiting keep-alives serves only to remember the expiry of its lease. If that
+	// time has passed or is unknown (zero), the entry is no better than a new one, and can go.
 	if len(a.leases) >= max(a.sweepAt, maxWaitingKeepAlives) {
 		for oldID, old := range a.leases {
 			if old.queued == 0 && old.expires.Before(now) {

@@ -235,8 +235,8 @@ func encode(v any) ([]byte, error) {
 	return b, nil
 }
 
-// ParseChangeContext parses the context of a committed membership change. The context of an
-// UpdateNode has no promotion flag, so isPromote is false. Error: ErrCorrupt.
+// ParseChangeContext parses the context of a committed membership change. isPromote is the
+// context's promotion flag, or false if it has none. Error: ErrCorrupt.
 func ParseChangeContext(context []byte) (m Member, isPromote bool, err error) {
 	var c changeContext
 	if err := json.Unmarshal(context, &c); err != nil {

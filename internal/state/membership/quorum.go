@@ -62,9 +62,10 @@ func quorum(voters int) int { return voters/2 + 1 }
 // change, so they are not repeated when the change is applied. Their limits are those of etcd.
 
 // CheckAdd returns an error if adding a member could cost the cluster its quorum. The new member
-// might never start, so there must be a quorum without it. But a cluster of one member may always
-// add the second one, as after a restore. isLearner says that the new member is a learner. self is
-// this member, and connection returns the state of its connection to another one.
+// might never start, so there must be a quorum without it. But a single voter that has started may
+// always add a member, as after a restore. isLearner says that the new member is a learner. self is
+// this member, and connection returns the state of its connection to another one. A voter counts as
+// connected if it is self, or if its connection is Stable.
 //
 // During a Replacement, the rule for a learner is weaker: it is enough if a majority of the present
 // voters is connected, or all voters but one. This is safe because the learner gets no vote before
@@ -85,8 +86,8 @@ func (v *View) CheckAdd(isLearner bool, self uint64, connection func(id uint64) 
 
 	// The present voters alone must reach the quorum of a cluster with one more voter. That many
 	// voters must be connected, even if the new member is a learner. For a new voter, that many
-	// must also have started. A single voter can never reach that quorum, so it is exempt.
-	// Otherwise its cluster could not grow.
+	// must also have started. A single voter can never reach that quorum, but its cluster must be
+	// able to grow. So it need not be connected, and one started voter is enough.
 	newQuorum := quorum(voters + 1)
 	hasSingleVoter := voters == 1
 	enoughStarted := started >= newQuorum || (hasSingleVoter && started == 1)
@@ -105,7 +106,7 @@ func (v *View) CheckAdd(isLearner bool, self uint64, connection func(id uint64) 
 // another one.
 //
 // Errors: ErrNotEnoughStarted if too few of the remaining voters have started; ErrUnhealthy if too
-// few of them are connected.
+// few of them have a Stable connection. self counts as having one.
 func (v *View) CheckRemove(id, self uint64, connection func(id uint64) ConnectionState) error {
 	if m, found := v.Member(id); found && m.IsLearner {
 		return nil
@@ -114,14 +115,16 @@ func (v *View) CheckRemove(id, self uint64, connection func(id uint64) Connectio
 		return ErrNotEnoughStarted
 	}
 
+	// Another member without any connection is down, so its removal costs no working voter.
 	if id != self && !connection(id).Connected {
-		return nil // the member is down, so the cluster does not lose a working voter
+		return nil
 	}
 
-	// The removal costs the cluster one voter, and one connected voter.
+	// countConnected counts only self and Stable connections. One is subtracted for id even if its
+	// connection is not Stable yet. Then stableAfter is one too low, and the check is stricter.
 	voters, _ := v.countVoters(exceptNone)
-	votersAfter, connectedAfter := voters-1, v.countConnected(self, connection)-1
-	if connectedAfter < quorum(votersAfter) {
+	votersAfter, stableAfter := voters-1, v.countConnected(self, connection)-1
+	if stableAfter < quorum(votersAfter) {
 		return ErrUnhealthy
 	}
 	return nil

@@ -25,8 +25,9 @@ type Replacement struct {
 	// Lost is the ID of the lost member.
 	Lost uint64
 
-	// PeerURLs are those of the new member. If they are nil, the new member has those of the lost
-	// one.
+	// PeerURLs are those of the new member. If they are nil, Next adds the new member with the URLs
+	// of the lost one, unless the cluster already has a learner at any address. FindSuccessor says
+	// which existing member counts as the new one.
 	PeerURLs []string
 
 	// OthersMayBeDown lets the replacement continue while other voters are down, if a majority is

@@ -135,8 +135,10 @@ func (c *rangeCollector) reserve() error {
 }
 
 // truncateList drops keys from the end of the sorted list until their key-values together fit into
-// o.MaxBytes (0 is no limit). It always keeps the first key. It reserves the memory for the
-// response, unless that was done while the keys were collected.
+// o.MaxBytes (0 is no limit). It always keeps the first key.
+//
+// It reserves the memory for the response, unless that was done while the keys were collected. If
+// that fails, it returns the truncated list with the error, and the caller must not load values.
 func (c *rangeCollector) truncateList(list []foundKey) ([]foundKey, error) {
 	if c.returnsAll {
 		return list, nil // there is no MaxBytes, and reader.collectKeys has reserved the memory

@@ -63,8 +63,8 @@ func (s *Store) Compact(revision int64) error {
 		return ErrFuture
 	}
 
-	// Members compare the checksums of a compaction only if the previous one was complete, see
-	// Compaction.HashComparable.
+	// Members compare the checksums of this compaction only if the previous one is complete: no
+	// removal is in progress, and none waits to begin. See Compaction.HashComparable.
 	s.hashComparable = !s.removal.active && s.compacted == s.finished
 	s.compacted = revision
 	s.batch.Put(scheduledKey, mainRevisionKey(revision))
@@ -104,10 +104,11 @@ func (s *Store) BeginRemoval() (c Compaction, due bool) {
 
 // RemovalResult is the result of a call of RemoveCompacted.
 type RemovalResult struct {
-	// Removed is the number of removed revisions.
+	// Removed is the number of versions that the call has deleted from the engine.
 	Removed int
 
-	// Empty says that nothing is left to remove.
+	// Empty says that the call found nothing left to remove for the compaction in progress. It is
+	// false if there was no such compaction.
 	Empty bool
 
 	// Done says that this call completed a compaction. Finished is then its revision.
@@ -117,7 +118,8 @@ type RemovalResult struct {
 
 // RemoveCompacted removes some of the versions that a compaction has made unreadable, and continues
 // where the last call stopped. It cuts them from the index, and adds their deletes to the store's
-// batch. limit bounds its work: each examined key and each removed version counts as 1.
+// batch. limit bounds its work: each examined key and each removed version counts as 1. If all
+// compactions are complete, it does nothing and returns the zero result.
 //
 // If finish is set and nothing is left to remove, RemoveCompacted records that the compaction is
 // complete. The applier sets finish only when it has the checksum of the compaction.

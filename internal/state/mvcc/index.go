@@ -408,7 +408,8 @@ func (x *indexFile) decodeFooter(footer []byte, end int64) (ok bool) {
 	for left := d.uvarint(); left > 0 && !d.bad; left-- {
 		b := blockHandle{offset: blocksEnd, length: int64(d.uvarint())}
 		blocksEnd += b.length
-		// A block has at least its checksum of 4 bytes, and lies within the file.
+		// A block has at least its checksum of 4 bytes, and lies within the file. The length is
+		// compared with end too, because a huge length can make blocksEnd overflow.
 		if b.length < 4 || b.length > end || blocksEnd > end {
 			return false
 		}
@@ -485,13 +486,15 @@ func (p *part) addIndexed(d *decoder, slab *slab, finished int64) {
 		}
 
 		// The older versions are collected in slab.records, from which newPast builds the past of
-		// the item. The newest version becomes the head. Only the head can attach the key to a
-		// lease, so the older versions do not set p.hasLeases.
+		// the item. The newest version becomes the head.
 		p.revisions++
 		if !isNewest {
 			slab.records = appendRecord(slab.records, rev, size, tombstone, s)
 			continue
 		}
+
+		// joinParts searches for keys with a lease only if some part has hasLeases set. A key's
+		// lease is that of its newest version, so the older versions need not set the flag.
 		p.hasLeases = p.hasLeases || s.lease != 0
 		it.head.Store(slab.makeNewest(key, rev, size, tombstone, s))
 	}

@@ -81,6 +81,8 @@ func (o *LoadOptions) run(tasks []func()) {
 
 // Load builds a store from the revisions in the engine. It copies none of their values into memory.
 // If a compaction was accepted but is not complete, later calls of RemoveCompacted continue it.
+// After an error, the caller must not use the store, which is not nil if only closing the engine's
+// snapshot has failed.
 func Load(eng engine.Engine, o LoadOptions) (_ *Store, err error) {
 	sn, err := eng.Snapshot()
 	if err != nil {
@@ -133,8 +135,8 @@ func Load(eng engine.Engine, o LoadOptions) (_ *Store, err error) {
 	// revision can be below the compacted one.
 	s.current = max(s.current, s.compacted)
 
-	// The loaded tree is the first retained root. Reads at its revision use it after the store has
-	// changed.
+	// Retain the loaded tree, so that reads at its revision can use it after the store has changed.
+	// This does nothing with o.Unobserved, because the zero retained.limits allow no roots.
 	s.retainRoot()
 
 	if o.Attach != nil {
@@ -192,13 +194,14 @@ type part struct {
 	scannedBytes int64
 }
 
-// minPartRevisions is the maximum number of revisions after an index file that are added directly
-// to its part. More revisions are read as separate parts.
+// minPartRevisions decides how the revisions after an index file are read. They get parts of their
+// own only if they span more main revisions than this. Otherwise they are added to the file's part.
 const minPartRevisions = 100_000
 
 // readParts reads the history in parts of about equally many revisions, in parallel, and returns
 // the parts oldest first. If there is an index file, its content is the first part, and only newer
 // revisions are read from the engine. If these are few, they are added to the first part.
+// After an error, the parts are incomplete and must not be used.
 func (l *loader) readParts(s *Store) ([]*part, error) {
 	var lo []byte // the engine key at which reading begins; nil is the beginning of the history
 	var parts []*part
@@ -208,12 +211,12 @@ func (l *loader) readParts(s *Store) ([]*part, error) {
 	}
 
 	hi := l.endKey()
-	bounds, revisions, err := splitHistory(l.sn, lo, hi, min(max(l.Parts, 1), maxParts))
+	bounds, mainRevisions, err := splitHistory(l.sn, lo, hi, min(max(l.Parts, 1), maxParts))
 	if err != nil {
 		return nil, err
 	}
 	hasIndexFile := len(parts) > 0
-	if hasIndexFile && revisions <= cmp.Or(l.minPartRevisions, minPartRevisions) {
+	if hasIndexFile && mainRevisions <= cmp.Or(l.minPartRevisions, minPartRevisions) {
 		return parts, parts[0].read(lo, hi)
 	}
 
@@ -309,38 +312,39 @@ func (p *part) flattenTree() {
 	p.tree = nil
 }
 
-// add checks a stored revision and adds it to the part, as the newest version of its key. key and
-// value are the revision's record in the engine. Revisions must be added oldest first.
-func (p *part) add(key, value []byte) error {
-	rev, tombstone, err := ParseEngineKey(key)
+// add checks a stored revision and adds it to the part, as the newest version of its key. engineKey
+// encodes the revision's number. record is the encoded KeyValue that the engine stores under it.
+// Revisions must be added oldest first. After an error, the part must not be used.
+func (p *part) add(engineKey, record []byte) error {
+	rev, tombstone, err := ParseEngineKey(engineKey)
 	if err != nil {
 		return fmt.Errorf("%w: %w", ErrCorrupt, err)
 	}
-	kv, err := DecodeKeyValue(value)
+	kv, err := DecodeKeyValue(record)
 	if err != nil {
 		return fmt.Errorf("%w: value of revision %d.%d is not a KeyValue", ErrCorrupt, rev.Main, rev.Sub)
 	}
 
 	p.current = rev.Main
-	p.bytes += int64(len(key) + len(value))
-	p.scannedBytes += int64(len(key) + len(value))
+	p.bytes += int64(len(engineKey) + len(record))
+	p.scannedBytes += int64(len(engineKey) + len(record))
 	p.revisions++
 	p.hasLeases = p.hasLeases || kv.LeaseID != 0
 
 	// Two kinds of records have no metadata to check: a tombstone, which has only a key, and the
 	// empty record that "snapshot restore --bump-revision" writes.
-	hasMetadata := !tombstone && len(value) > 0
+	hasMetadata := !tombstone && len(record) > 0
 	if hasMetadata && (kv.Version <= 0 || kv.CreateRevision <= 0 || kv.ModRevision != rev.Main) {
 		return fmt.Errorf("%w: revision %d.%d holds version %d, created %d, modified %d",
 			ErrCorrupt, rev.Main, rev.Sub, kv.Version, kv.CreateRevision, kv.ModRevision)
 	}
 
-	// The index relies on the key being the first field of the record: item.key reads it there.
-	if !bytes.Equal(keyFromKV(value), kv.Key) {
+	// The index relies on kv.Key being the first field of the record: item.key reads it there.
+	if !bytes.Equal(keyFromKV(record), kv.Key) {
 		return fmt.Errorf("%w: value of revision %d.%d does not begin with its key", ErrCorrupt, rev.Main, rev.Sub)
 	}
 
-	v, err := p.makeVersion(rev, tombstone, value, &kv)
+	v, err := p.makeVersion(rev, tombstone, record, &kv)
 	if err != nil {
 		return fmt.Errorf("%w: revision %d.%d: %w", ErrCorrupt, rev.Main, rev.Sub, err)
 	}
@@ -362,27 +366,28 @@ func (p *part) add(key, value []byte) error {
 	return nil
 }
 
-// makeVersion returns the version for a revision that was read from the engine. value is the stored
-// record, and kv its decoded form. If the engine has its bytes in memory anyway, the version refers
-// to them. Otherwise it gets its own copy of the key and, for a put, of the metadata. The value of
-// the put stays in the engine (the cold form).
-func (p *part) makeVersion(rev Revision, tombstone bool, value []byte, kv *KeyValue) (*version, error) {
-	v, err := newVersion(rev, tombstone, value)
+// makeVersion returns the version for a revision that was read from the engine. record is the
+// encoded KeyValue, and kv its decoded form. If the engine keeps record in memory anyway, the
+// version refers to it. Otherwise the version gets its own copy of the key and, for a put, of the
+// metadata. The value of the put stays in the engine (the cold form).
+func (p *part) makeVersion(rev Revision, tombstone bool, record []byte, kv *KeyValue) (*version, error) {
+	v, err := newVersion(rev, tombstone, record)
 	if err != nil {
 		return nil, err
 	}
 
-	// newVersion has kept a reference to value. But value is valid only during the scan, unless the
-	// engine keeps its bytes in memory (stable). So the last two cases replace the reference.
+	// newVersion has kept a reference to record. But record is valid only during the scan, unless
+	// the engine keeps its bytes in memory (stable). So the last two cases replace the reference.
 	switch values := p.loader.values; {
 	case values.stable:
 		// The version keeps the engine's bytes. Tombstones do not count as resident values.
 		if !tombstone {
-			values.bytes.Add(int64(len(value)))
+			values.bytes.Add(int64(len(record)))
 		}
-	case tombstone || len(value) == 0:
-		// These bytes hold at most the key, so the version keeps a copy of all of them.
-		v.data.Store(exactCopy(value))
+	case tombstone || len(record) == 0:
+		// A tombstone has only a key, and "snapshot restore --bump-revision" writes an empty
+		// record. Neither has a value to leave in the engine, so the whole record is copied.
+		v.data.Store(exactCopy(record))
 	default:
 		v.data.Store(encodeCold(kv.Key, summary{create: kv.CreateRevision, ver: kv.Version, lease: kv.LeaseID}))
 	}

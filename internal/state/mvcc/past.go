@@ -18,8 +18,9 @@ import (
 // Numbers are varints, and summary is the summary form of version.data. The length of a record is
 // at its end, because readers begin with the newest.
 //
-// Only the owner of the store appends records. Readers may run at the same time. They read only
-// records below the end that they have loaded, and these never change.
+// Only one goroutine at a time appends records: the owner of the store, or one that is loading the
+// index. Readers may run at the same time. They read only records below the end that they have
+// loaded, and these never change.
 type past struct {
 	// end is the offset at which the records end, counted from the beginning of the header.
 	// Invariant: pastHeader <= end <= capacity.

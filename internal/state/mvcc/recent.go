@@ -357,21 +357,21 @@ func (r *adjustedRoot) count(sp span) int {
 // ascend calls fn for the keys of the span that exist at revision main, in order, until fn returns
 // false. fn also gets the key's version at main. r must be the result of rootAt(main).
 func (r *adjustedRoot) ascend(sp span, main int64, fn func(*item, *version) bool) {
-	// Merge two sorted sequences: the keys of the root, and missing, the keys that the changes add.
-	// A key can be in both.
-	missing := r.missing(sp, main)
+	// Merge two sorted sequences: the keys of the root, and the keys that the changes add and that
+	// exist at main. A key can be in both.
+	added := r.missing(sp, main)
 	more := true
 	r.root.ascend(sp, skipDeleted, func(it *item) bool {
-		// Emit the missing keys that sort before this one.
-		for len(missing) > 0 && bytes.Compare(missing[0].key(), it.key()) < 0 {
-			if more = fn(missing[0], missing[0].liveAt(main)); !more {
+		// Emit the added keys that sort before this one.
+		for len(added) > 0 && bytes.Compare(added[0].key(), it.key()) < 0 {
+			if more = fn(added[0], added[0].liveAt(main)); !more {
 				return false
 			}
-			missing = missing[1:]
+			added = added[1:]
 		}
-		if len(missing) > 0 && missing[0] == it {
+		if len(added) > 0 && added[0] == it {
 			// The changes remove this key of the root and add it again. Emit it only once, below.
-			missing = missing[1:]
+			added = added[1:]
 		}
 
 		// A key of the root may not exist at main.
@@ -381,14 +381,14 @@ func (r *adjustedRoot) ascend(sp span, main int64, fn func(*item, *version) bool
 		return more
 	})
 
-	// The remaining missing keys sort after all keys of the root.
-	for ; more && len(missing) > 0; missing = missing[1:] {
-		more = fn(missing[0], missing[0].liveAt(main))
+	// The remaining added keys sort after all keys of the root.
+	for ; more && len(added) > 0; added = added[1:] {
+		more = fn(added[0], added[0].liveAt(main))
 	}
 }
 
-// missing returns the keys of the span that exist at revision main and may be missing at the root,
-// in order.
+// missing returns the keys of the span that the changes add and that exist at revision main, in
+// order. The root lacks them, except for those that the changes remove and add again.
 func (r *adjustedRoot) missing(sp span, main int64) (items []*item) {
 	for _, c := range r.changes {
 		if c.appeared() != r.undo && sp.contains(c.it.key()) && c.it.liveAt(main) != nil {

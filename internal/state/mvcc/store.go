@@ -185,8 +185,9 @@ type Txn struct {
 	s   *Store
 	rev Revision // of the next change
 
-	// lastItem is the key that was looked up last, nil for none: most transactions compare the key
-	// that they then change.
+	// lastItem caches the item of the key that was looked up last, because most transactions
+	// compare a key and then change it. It is nil before the first lookup, and while the index
+	// lacks that key.
 	lastItem *item
 
 	// eventsDropped says that the changes of the transaction go into the turn's batches, but not
@@ -261,16 +262,18 @@ func (p PreviousVersion) KV() ([]byte, error) {
 	return p.s.loadKV(p.v)
 }
 
-// get returns the item of a key, nil if there is none. Before it searches the tree, it tries the
-// item of the last lookup and the item from Store.Prefetch. Both were found in this turn and are
-// still in the index: only RemoveCompacted removes items, and it runs in a turn of its own.
+// get returns the item of a key, nil if the index has none. A deleted key may still have an item.
+//
+// Before get searches the tree, it tries t.lastItem and the item from Store.Prefetch. Both are from
+// this turn, so they are still in the index: only RemoveCompacted removes items, and it runs in a
+// turn of its own.
 func (t *Txn) get(key []byte) *item {
 	if t.lastItem != nil && bytes.Equal(t.lastItem.key(), key) {
 		return t.lastItem
 	}
 
-	// p.items[p.next] is Prefetch's guess for the first key of this transaction, so it is tried
-	// only while lastItem is nil. The guess may be wrong, so compare the whole key.
+	// p.items[p.next] is Prefetch's guess for the transaction's first key, and may be another key's
+	// item. Skip it if lastItem is set: the first lookup is then over.
 	if p := &t.s.prefetched; t.lastItem == nil && p.next < len(p.items) {
 		if it := p.items[p.next]; it != nil && bytes.Equal(it.key(), key) {
 			t.lastItem = it
@@ -317,8 +320,10 @@ func (s *Store) loadKV(v *version) ([]byte, error) {
 }
 
 // Put stores value under key, attached to lease (0 for none). It copies key and value. It returns
-// the replaced version, or the zero value if the key did not exist. It fails only if the
-// encoded KeyValue exceeds maxStored, or the transaction has more changes than 32 bits can number.
+// the replaced version, or the zero value if the key did not exist.
+//
+// Put fails only if the encoded KeyValue exceeds maxStored, or the transaction has more changes
+// than 32 bits can number. It has then replaced nothing, and the caller must ignore the version.
 func (t *Txn) Put(key, value []byte, lease int64) (PreviousVersion, error) {
 	s := t.s
 	it := t.get(key)
@@ -402,8 +407,10 @@ type DeletedKey struct {
 }
 
 // DeleteRange deletes the keys from key up to end, in key order. end has the same meaning as in
-// RangeOptions. The callback each, which may be nil, is called after every deleted key. If the
-// callback returns an error, DeleteRange stops and returns that error.
+// RangeOptions. The callback each, which may be nil, is called after every deleted key.
+//
+// DeleteRange stops at the first error, and the keys that it has deleted so far stay deleted. The
+// error is that of the callback, or says that a tombstone exceeds the limits described at Put.
 func (t *Txn) DeleteRange(key, end []byte, each func(DeletedKey) error) error {
 	s := t.s
 

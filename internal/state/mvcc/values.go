@@ -75,11 +75,11 @@ func (c *valueCache) makeResident(v *version, kv []byte) {
 func (v *View) ResidentBytes() (bytes, most int64) { return v.values.bytes.Load(), v.values.maxBytes }
 
 // EvictUnread evicts values that were not read since it last visited them. It visits up to limit
-// keys, beginning with from, or with the first key if from is nil. It returns the key to continue
-// with, nil at the end, and the number of bytes that it evicted.
+// keys, beginning with from, or with the first key if from is nil. next is the key to continue
+// with, or nil if no key is left. freed is the number of bytes that it evicted.
 //
-// It must be called on the newest view and by one goroutine at a time. Readers and the applier may
-// run at the same time.
+// The caller must acquire the newest view for the call. The applier may write newer versions
+// meanwhile, and readers may run too. Only one goroutine at a time may call EvictUnread.
 func (v *View) EvictUnread(from []byte, limit int) (next []byte, freed int64) {
 	if v.values.stable { // the engine keeps all values in memory, so evicting would free nothing
 		return nil, 0

@@ -160,7 +160,7 @@ func (v *View) AddedBytes() int64 { return v.addedBytes }
 
 // Range reads a range at o.Revision. It returns ErrFuture and ErrCompacted for revisions that
 // cannot be read, and ErrCold and ErrCanceled if the options ask for them. Other errors are those
-// of o.Reserve and of the engine.
+// of o.Reserve and of the engine. With an error, only the Revision of the result is valid.
 func (v *View) Range(o RangeOptions) (RangeResult, error) {
 	res := RangeResult{Revision: v.current}
 	r, err := v.newReader(&o)
@@ -256,6 +256,7 @@ func (r reader) findKey(key []byte) (f foundKey, ok bool) {
 
 // readKey returns res with the count and the key-value of the single key o.Key. The key counts even
 // if the revision filter rejects it. With o.CountOnly or o.ReserveOnly, no key-value is returned.
+// With an error, only the Revision of the result is valid.
 func (r reader) readKey(o RangeOptions, res RangeResult) (RangeResult, error) {
 	f, ok := r.findKey(o.Key)
 	if !ok {
@@ -299,6 +300,8 @@ func (o *RangeOptions) collectLimit() int64 {
 // readRange returns res with the key-values of a span, sorted and cut to o.Limit and o.MaxBytes.
 // With o.ReserveOnly, it reserves their memory but does not load them. If r.hasRoot is set, the
 // caller must have set res.Count. Otherwise readRange counts the keys.
+//
+// With an error, the result may be partly filled, and only its Revision is valid.
 func (r reader) readRange(sp span, o RangeOptions, res RangeResult) (RangeResult, error) {
 	collector := newRangeCollector(&o)
 	if err := r.collectKeys(sp, &collector, &res); err != nil {
@@ -347,7 +350,7 @@ func (r reader) readRange(sp span, o RangeOptions, res RangeResult) (RangeResult
 // res.Count is the number of all keys in the span. If r.hasRoot is set, the caller must have taken
 // it from the root of the key index. Otherwise collectKeys visits all keys to count them.
 func (r reader) collectKeys(sp span, collector *rangeCollector, res *RangeResult) (err error) {
-	// If the number of keys is known, their list can be allocated at once.
+	// With a root the count is known, and without filters all keys pass: size the list in advance.
 	if r.hasRoot && !collector.o.Filters() {
 		n := res.Count
 		if collector.maxKeys > 0 { // 0 is no limit
@@ -426,9 +429,9 @@ func (r reader) loadKV(f *foundKey) ([]byte, error) {
 		return nil, err
 	}
 
-	// Clients such as kube-apiserver list all keys once, and then follow them with a watch. So a
-	// range caches a value only if it was read before: one such list must not fill the cache. A
-	// read of a single key caches the value at once.
+	// Clients such as kube-apiserver list all keys once, which must not fill the cache. So a range
+	// first only marks a value as read, and caches it if it finds that mark (View.EvictUnread
+	// clears the marks). A read of a single key caches the value at once.
 	f.kv = kv
 	if r.isRange && !f.v.wasRead() {
 		f.v.markRead()
