@@ -59,6 +59,7 @@ func (v urlListValue) String() string {
 
 func joinURLs(list []url.URL) string { return types.URLs(list).String() }
 
+// sortURLs sorts list in place, and returns it without repeated URLs.
 func sortURLs(list types.URLs) []url.URL {
 	list.Sort()
 	return slices.CompactFunc(list, func(a, b url.URL) bool { return a.String() == b.String() })

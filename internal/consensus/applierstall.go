@@ -60,7 +60,9 @@ func (s *applierStall) update(applied uint64, busy bool) {
 
 func (s *applierStall) isStalled() bool { return s.ticks >= s.bound }
 
-// addSuccessor implements Node.ReportCaughtUp.
+// addSuccessor records that a voter has applied more than the index applied. It ignores the voter
+// unless this member's applier is stalled at that index. The first successor sets transferAt to
+// twice the stall's present length. See Node.ReportCaughtUp.
 func (s *applierStall) addSuccessor(voter, applied uint64) {
 	if applied != s.applied || !s.isStalled() || slices.Contains(s.successors, voter) {
 		return
@@ -89,9 +91,8 @@ func (l *loop) checkApplierStall() {
 		s.successors = nil
 	}
 
-	// A successor may be only slightly faster than this member. So if addSuccessor added the first
-	// one after n ticks of the stall, it has set transferAt to 2n. If the stall still lasts then,
-	// that voter's applier is at least twice as fast.
+	// Only a stalled applier has successors. The first one may be just slightly faster than this
+	// member, so wait until the stall has lasted twice as long as when that one was reported.
 	isDue := len(s.successors) > 0 && s.ticks >= s.transferAt
 
 	// Keep a pause between transfers, so that leadership does not keep moving if all members stall.

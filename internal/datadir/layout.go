@@ -202,7 +202,7 @@ func (d *Directory) engineDirName() string {
 	return d.format.Directory
 }
 
-// writeFormat replaces the FORMAT file. A crash leaves the old one or the new one.
+// writeFormat replaces the FORMAT file, and sets d.format. A crash leaves the old or the new file.
 func (d *Directory) writeFormat(f Format) error {
 	if err := files.WriteJSON(d.Files, d.memberPath(formatFile), f); err != nil {
 		return fmt.Errorf("write the format of the data directory: %w", err)

@@ -149,7 +149,8 @@ type End struct {
 }
 
 // Origin says to which cluster a timeline belongs, and where it branches off from another one. The
-// content of its object is a text for people.
+// name of its object holds these fields. The content is JSON with the cluster's members, which only
+// helps people to recognize the cluster.
 type Origin struct {
 	Line string
 

@@ -253,8 +253,8 @@ type leaseMatcher struct {
 	// the grants since.
 	known map[int64]bool
 
-	// seen has the leases that match has found in the old cluster's list since this mirror began. A
-	// lease is removed once neither cluster lists it.
+	// seen has the leases that the old cluster has listed since this mirror began. grantOnlyInOld
+	// adds them, and match removes a lease once neither cluster lists it.
 	seen map[int64]bool
 
 	// foreign has the leases that may belong to a client of the new cluster: match found them only
@@ -356,9 +356,9 @@ func (l *leaseMatcher) grantOnlyInOld(ctx context.Context, round *matchRound) er
 }
 
 // endOnlyInNew revokes the leases that only the new cluster has, or marks them as foreign; endEmpty
-// decides which. It skips those that are already foreign, and examines the others until the round
-// has reached maxLeaseChanges. It counts in round.differing the leases that remain for a later
-// round: those beyond that limit, and those that cannot end yet.
+// decides which. It removes those that are already foreign from l.known, and examines the others
+// until the round has reached maxLeaseChanges. It counts in round.differing the leases that remain
+// for a later round: those beyond that limit, and those that cannot end yet.
 func (l *leaseMatcher) endOnlyInNew(ctx context.Context, round *matchRound) error {
 	for id := range round.inNew {
 		switch {

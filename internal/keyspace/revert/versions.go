@@ -265,9 +265,9 @@ func (r *eventReader) readStream(ctx context.Context) (compacted int64, err erro
 				return 0, nil
 			}
 
-			// If the member has answered the test request of openStream, its answers cannot be
-			// trusted (etcd before 3.5.8), so stop asking. The loop may then wait minutes for the
-			// member's periodic progress notification.
+			// Once the watch is created, the result of openStream's test request is known. If the
+			// member reports progress too early (etcd before 3.5.8), stop asking. The loop may then
+			// wait minutes for the member's periodic progress notification.
 			if res.Created && progress.answersTooEarly {
 				ticker.Stop()
 				if r.client.OnSlowProgress != nil {
@@ -284,7 +284,8 @@ func (r *eventReader) readStream(ctx context.Context) (compacted int64, err erro
 	}
 }
 
-// openStream opens a stream and requests the watch, from the revision r.next. After an error the
+// openStream opens a stream and requests the watch, from the revision r.next. Before that it sends
+// a test request, which reveals a member that reports progress too early. After an error the
 // caller must not use the stream. It must cancel ctx in any case, which releases the stream.
 func (r *eventReader) openStream(ctx context.Context) (pb.Watch_WatchClient, error) {
 	stream, err := pb.NewWatchClient(r.client.ActiveConnection()).Watch(ctx, grpc.MaxCallRecvMsgSize(math.MaxInt32))

@@ -188,18 +188,19 @@ func (c Candidate) callerURLs() (urls []string) {
 	return urls
 }
 
-// Step returns the next state of a machine that looks for its cluster by --join, and what the
-// machine does next: join a running cluster, found one, or wait. Candidate describes the protocol.
-// newToken returns a random string. The machine must make the next state durable before it reports
-// that state to other machines or follows the outlook.
+// Step returns the next state of a machine that looks for its cluster by --join. If next.Committed
+// is set, the machine founds a cluster. Otherwise the outlook says whether it joins a running
+// cluster or waits. Candidate describes the protocol. newToken returns a random string.
+//
+// The machine must make the next state durable before it acts on it or reports it to others.
 func (c Candidate) Step(v View, newToken func() string) (next Candidate, outlook Outlook) {
 	join, answers := v.Join, v.Answers
 	if c.Proposal != nil && !c.Committed {
 		c = c.learnOutcome(v)
 	}
 
-	// A machine that holds a proposal makes and adopts no other one. It waits while the proposal is
-	// open. Once c.Committed is set, it ignores the outlook and starts as a founder.
+	// A machine that holds a proposal makes and adopts no other one. Unless it has committed to
+	// the proposal, it waits.
 	if c.Proposal != nil {
 		return c, Outlook{Wait: c.explainHeldProposal(answers)}
 	}

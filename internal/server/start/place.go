@@ -90,9 +90,10 @@ func (g *gathering) joinRunning(
 	return found, g.askForPlace(ctx, running, ownURL), nil
 }
 
-// takePlace makes this machine the member running.members[i], which has never run. It chooses a
-// free name, and saves it in the Candidate with ownURL, this machine's peer URL. It sets both in
-// g.Config, and the name also in running.members[i].
+// takePlace makes this machine the member running.members[i], which has never run. It first checks
+// that the cluster's version allows this program. Then it chooses a free name, and saves it in the
+// Candidate with ownURL, this machine's peer URL. It sets both in g.Config, and the name also in
+// running.members[i].
 //
 // If wait is not empty, it is the reason to try again later. found has the members of the cluster.
 // It is valid only if wait is empty and err is nil.
@@ -116,9 +117,8 @@ func (g *gathering) takePlace(
 	g.Logger.Info("joining a cluster", zap.Stringer("cluster-id", types.ID(running.id)),
 		zap.String("member", running.url), zap.String("peer-url", ownURL))
 
-	// resumeGathered sets the final name and the advertised URLs in g.Config. It returns no members
-	// for a machine that joins, so they come from the running cluster. If it fails, the start ends,
-	// so setting the name anyway does no harm.
+	// resumeGathered copies the saved name and URL into g.Config. It returns no members for a
+	// machine that joins, so they come from the running cluster.
 	_, err = g.resumeGathered(next)
 	running.members[i].Name = g.Config.Name
 	return config.InitialCluster{Members: running.members, Self: running.members[i]}, "", err
