@@ -44,6 +44,10 @@ var (
 	// ErrUnavailable says that the target cannot be reached or used at present. A later attempt may
 	// succeed.
 	ErrUnavailable = errors.New("the backup target is not available")
+
+	// ErrUnsorted says that a listing has skipped objects, because the server does not sort them.
+	// The target sorts further listings itself.
+	ErrUnsorted = fmt.Errorf("%w: the server does not list objects in the order of their names", ErrUnavailable)
 )
 
 // ErrDamaged says that an object differs from the one that a member has written: it was truncated

@@ -61,11 +61,18 @@ type Range struct{ From, To Position }
 // reads segments of those without an origin, to find out their clusters.
 func ReadCatalog(ctx context.Context, t Target) (*Catalog, error) {
 	c := &Catalog{}
-	if err := t.List(ctx, linesDir, "", func(o Object) error { c.add(o); return nil }); err != nil {
+	add := func(o Object) error { c.add(o); return nil }
+	err := t.List(ctx, linesDir, "", add)
+	if errors.Is(err, ErrUnsorted) {
+		c = &Catalog{}
+		err = t.List(ctx, linesDir, "", add)
+	}
+	if err != nil {
 		return nil, err
 	}
+
 	c.dropEmptyLines()
-	err := c.readClusters(ctx, t)
+	err = c.readClusters(ctx, t)
 	c.findContinued()
 	return c, err
 }

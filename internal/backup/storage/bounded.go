@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"runtime/debug"
+	"sync/atomic"
 	"time"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
@@ -19,22 +20,43 @@ const slowestUpload = 128 << 10
 // not answered for a minute.
 type BoundedTarget struct {
 	archive.Target
-	calls *Calls
+	calls     *Calls
+	uploading atomic.Pointer[upload] // of the latest call of Create, nil if that has returned
 }
 
 // NewBounded returns a target that makes its calls through calls, which limits how many run at a
 // time.
-func NewBounded(t archive.Target, calls *Calls) *BoundedTarget { return &BoundedTarget{t, calls} }
+func NewBounded(t archive.Target, calls *Calls) *BoundedTarget {
+	return &BoundedTarget{Target: t, calls: calls}
+}
 
-// Create implements archive.Target. It has no timeout of its own, because the time depends on the
-// size: the caller sets a deadline. A target that takes too long is reported only if the size is
-// known, because r has a method Len, as a bytes.Reader.
+// Create implements archive.Target. It gives up if the upload stands still for some minutes, or
+// longer if it is large. A target that takes too long is reported if the size is known, because r
+// has a method Len, as a bytes.Reader. For other uploads, see CheckUpload.
 func (t *BoundedTarget) Create(ctx context.Context, name string, r io.Reader) error {
 	if sized, isSized := r.(interface{ Len() int }); isSized {
 		silent := time.AfterFunc(silence+time.Duration(sized.Len())*time.Second/slowestUpload, t.calls.report)
 		defer silent.Stop()
 	}
-	return t.calls.await(ctx, func() error { return t.Target.Create(ctx, name, r) })
+
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	stalled := time.AfterFunc(uploadTimeout, func() { cancel(errUploadStalled) })
+	defer stalled.Stop()
+	u := &upload{source: r, stalled: stalled, advanced: time.Now()}
+	t.uploading.Store(u)
+	defer t.uploading.CompareAndSwap(u, nil)
+
+	return t.calls.await(ctx, func() error { return t.Target.Create(withProgress(ctx, u.renew), name, u) })
+}
+
+// CheckUpload returns an error while the latest call of Create has stood still for 30 seconds or
+// more. It does not block.
+func (t *BoundedTarget) CheckUpload() error {
+	if u := t.uploading.Load(); u != nil && u.isSilent() {
+		return errUploadStalled
+	}
+	return nil
 }
 
 // List implements archive.Target. After an error fn may still be running. fn may call the target
@@ -42,12 +64,13 @@ func (t *BoundedTarget) Create(ctx context.Context, name string, r io.Reader) er
 func (t *BoundedTarget) List(ctx context.Context, prefix, after string, fn func(archive.Object) error) error {
 	ctx, w := t.calls.watch(ctx)
 	defer w.end()
+	ctx = withProgress(ctx, w.renew)
 	return t.calls.await(ctx, func() error {
 		return t.Target.List(ctx, prefix, after, func(o archive.Object) error {
 			if ctx.Err() != nil {
 				return context.Cause(ctx)
 			}
-			w.renew()
+			noteProgress(ctx)
 			return fn(o)
 		})
 	})

@@ -94,12 +94,40 @@ func TestHungUpload(t *testing.T) {
 	hang(t, func(t *testing.T, hung *hungTarget, to *BoundedTarget, reports *atomic.Int32) {
 		moved := errors.New("moved")
 		for range 3 {
-			ctx, cancel := context.WithTimeoutCause(t.Context(), time.Hour, moved)
+			ctx, cancel := context.WithTimeoutCause(t.Context(), time.Minute, moved)
 			require.ErrorIs(t, to.Create(ctx, "name", nil), moved)
 			cancel()
 		}
 		require.EqualValues(t, 1, hung.calls.Load())
 		require.Zero(t, reports.Load(), "it may be large")
+	})
+}
+
+// TestSlowSource: an upload is neither reported nor given up while it waits for its own content.
+func TestSlowSource(t *testing.T) {
+	dir, err := Open(t.TempDir(), Options{})
+	require.NoError(t, err)
+	synctest.Test(t, func(t *testing.T) {
+		to, reads := NewBounded(dir, NewCalls(1, nil)), 0
+		require.NoError(t, to.Create(t.Context(), "a", readerFunc(func([]byte) (int, error) {
+			time.Sleep(time.Hour)
+			if reads++; reads == 3 {
+				return 0, io.EOF
+			}
+			return 1, to.CheckUpload()
+		})))
+	})
+}
+
+// TestSilenceLimit: a listing goes on for as long as objects arrive.
+func TestSilenceLimit(t *testing.T) {
+	hang(t, func(t *testing.T, _ *hungTarget, to *BoundedTarget, _ *atomic.Int32) {
+		ctx, cancel := WithSilenceLimit(t.Context(), silence)
+		defer cancel()
+		objects := 0
+		err := to.List(ctx, "", "", func(archive.Object) error { objects++; return nil })
+		require.EqualError(t, err, "no answer for 5s")
+		require.Equal(t, 3, objects)
 	})
 }
 

@@ -51,6 +51,9 @@ type bucket struct {
 	// unconditional says that the server does not support conditional writes, which store an object
 	// only if its name is free.
 	unconditional atomic.Bool
+
+	// unsorted is true once the server has listed objects in another order than that of their names.
+	unsorted atomic.Bool
 }
 
 // openBucket returns the target at an address of the form s3://bucket/prefix. It does not connect
@@ -82,7 +85,8 @@ func openBucket(address string, o Options) (*bucket, error) {
 		settings.BucketLookup = minio.BucketLookupPath
 	}
 
-	transport, err := newTransport(settings.Secure, o.CAFile, cmp.Or(o.stallTimeout, timeout))
+	stallTimeout := cmp.Or(o.stallTimeout, timeout)
+	transport, err := newTransport(settings.Secure, o.CAFile, stallTimeout)
 	if err != nil {
 		return nil, err
 	}
@@ -91,7 +95,7 @@ func openBucket(address string, o Options) (*bucket, error) {
 	// request to the region for which it is signed. b.client is set below, before any request can
 	// ask for the credentials.
 	settings.Transport = datedTransport{regionalTransport{
-		RoundTripper: cmp.Or[http.RoundTripper](o.transport, transport),
+		RoundTripper: checkedTransport{cmp.Or[http.RoundTripper](o.transport, transport), stallTimeout},
 		credentials:  func() (credentials.Value, error) { return b.client.GetCreds() },
 	}}
 
@@ -141,8 +145,7 @@ func parseServerEncryption(text string) (encrypt.ServerSide, error) {
 // HTTPS. In that case the transport also trusts the certificate authorities in caFile, if one is
 // given. If that file is unusable, it returns an error, and the transport must not be used.
 //
-// A request fails if the server accepts no data, or does not respond, for stallTimeout. The upload
-// of a snapshot has no other deadline.
+// A request fails if the server accepts no data, or does not respond, for stallTimeout.
 func newTransport(secure bool, caFile string, stallTimeout time.Duration) (*http.Transport, error) {
 	transport, err := minio.DefaultTransport(secure)
 	if err != nil {
@@ -177,20 +180,10 @@ func (b *bucket) String() string { return strings.TrimSuffix("s3://"+b.name+"/"+
 // exists before it uploads. On such a server, two concurrent uploads of one object can both
 // succeed. That does no harm, because objects with equal names have equal content.
 func (b *bucket) Create(ctx context.Context, name string, r io.Reader) error {
-	// Ask whether the object exists. If the server responds with an error, which is usually "not
-	// found", the upload proceeds.
+	if err := b.checkFree(ctx, name); err != nil {
+		return err
+	}
 	key := b.prefix + name
-	switch _, err := b.client.StatObject(ctx, b.name, key, minio.StatObjectOptions{}); {
-	case err == nil:
-		return fmt.Errorf("write %s in %s: %w", name, b, archive.ErrExists)
-	case minio.ToErrorResponse(err).Code == "": // there was no answer
-		return b.explain("write", name, err)
-	}
-
-	options := minio.PutObjectOptions{ServerSideEncryption: b.sse, ContentType: "application/octet-stream"}
-	if !b.unconditional.Load() {
-		options.SetMatchETagExcept("*") // If-None-Match: store the object only if its name is free
-	}
 
 	// The size of r is unknown. Read up to one part, to learn whether the object can be uploaded in
 	// one request or must be uploaded in parts.
@@ -199,26 +192,57 @@ func (b *bucket) Create(ctx context.Context, name string, r io.Reader) error {
 	_, err := io.CopyN(&first, source, partBytes)
 	switch {
 	case errors.Is(err, io.EOF): // the object is smaller than one part
-		err = b.uploadWhole(ctx, key, first.Bytes(), options)
+		err = b.storeIfFree(func(o minio.PutObjectOptions) error { return b.uploadWhole(ctx, key, first.Bytes(), o) })
 	case err == nil:
-		err = b.uploadParts(ctx, key, first.Bytes(), source, options)
+		err = b.uploadParts(ctx, key, first.Bytes(), source)
 	}
 	if source.Err != nil {
 		return source.Err // reading r has failed, which is no fault of the server
 	}
+	return b.explain("write", name, err)
+}
 
-	// A server that rejects the condition responds with NotImplemented. Set b.unconditional, so
-	// that later calls omit the condition. This call cannot retry, because it has consumed r.
-	//
-	// If b.unconditional was already set, the server may lack some other feature, so its own error
-	// is returned.
-	if minio.ToErrorResponse(err).Code == minio.NotImplemented {
-		if wasUnconditional := b.unconditional.Swap(true); !wasUnconditional {
-			return fmt.Errorf("%w: the server does not know conditional requests; the next attempt does without them",
-				archive.ErrUnavailable)
+// checkFree returns archive.ErrExists if an object exists. If the server responds with an error,
+// which is usually "not found", the name counts as free.
+func (b *bucket) checkFree(ctx context.Context, name string) error {
+	if _, err := b.client.StatObject(ctx, b.name, b.prefix+name, minio.StatObjectOptions{}); err != nil {
+		if minio.ToErrorResponse(err).Code == "" { // there was no answer
+			return b.explain("write", name, err)
+		}
+		return nil
+	}
+
+	// A web page has the same headers as an object, and callers drop data that they believe to be
+	// archived. So a listing must confirm the object.
+	return b.listAsSent(ctx, name, "", func(o archive.Object) error {
+		if o.Name == name {
+			return fmt.Errorf("write %s in %s: %w", name, b, archive.ErrExists)
+		}
+		return nil
+	})
+}
+
+// putOptions returns the options of an unconditional upload.
+func (b *bucket) putOptions() minio.PutObjectOptions {
+	return minio.PutObjectOptions{ServerSideEncryption: b.sse, ContentType: objectType}
+}
+
+// storeIfFree calls store, which makes the request that gives an object its name, with the
+// condition that the name is free. If the server rejects the condition, it calls store without it.
+func (b *bucket) storeIfFree(store func(minio.PutObjectOptions) error) error {
+	if !b.unconditional.Load() {
+		o := b.putOptions()
+		o.SetMatchETagExcept("*") // If-None-Match
+		if err := store(o); minio.ToErrorResponse(err).Code != minio.NotImplemented {
+			return err
 		}
 	}
-	return b.explain("write", name, err)
+
+	err := store(b.putOptions())
+	if minio.ToErrorResponse(err).Code != minio.NotImplemented { // otherwise the server lacks another feature
+		b.unconditional.Store(true)
+	}
+	return err
 }
 
 // sumMD5 returns the checksum of an upload. Buckets that protect objects from removal require it.
@@ -243,13 +267,8 @@ func (b *bucket) uploadWhole(ctx context.Context, key string, content []byte, o 
 // uploadParts uploads a large object in parts. part is the first part, and has the length
 // partBytes. uploadParts reads each further part from rest, and overwrites part with it. After an
 // error, it aborts the upload.
-func (b *bucket) uploadParts(
-	ctx context.Context, key string, part []byte, rest *archive.SourceReader, o minio.PutObjectOptions,
-) (err error) {
-	// o may have the condition that the name must be free. That condition belongs to the request
-	// that completes the upload, so the request that begins it gets its own options.
-	begin := minio.PutObjectOptions{ServerSideEncryption: b.sse, ContentType: o.ContentType}
-	id, err := b.client.NewMultipartUpload(ctx, b.name, key, begin)
+func (b *bucket) uploadParts(ctx context.Context, key string, part []byte, rest *archive.SourceReader) (err error) {
+	id, err := b.client.NewMultipartUpload(ctx, b.name, key, b.putOptions())
 	if err != nil {
 		return err
 	}
@@ -288,8 +307,10 @@ func (b *bucket) uploadParts(
 		part = part[:n]
 	}
 
-	_, err = b.client.CompleteMultipartUpload(ctx, b.name, key, id, parts, o)
-	return err
+	return b.storeIfFree(func(o minio.PutObjectOptions) error {
+		_, err := b.client.CompleteMultipartUpload(ctx, b.name, key, id, parts, o)
+		return err
+	})
 }
 
 // Open implements archive.Target.
@@ -315,34 +336,6 @@ func (r *bucketReader) Read(p []byte) (int, error) {
 		err = r.bucket.explain("read", r.name, err)
 	}
 	return n, err
-}
-
-// List implements archive.Target.
-func (b *bucket) List(ctx context.Context, prefix, after string, fn func(archive.Object) error) error {
-	o := minio.ListObjectsOptions{Prefix: b.prefix + prefix, Recursive: true}
-	if after != "" {
-		o.StartAfter = b.prefix + after
-	}
-
-	for object := range b.client.ListObjectsIter(ctx, b.name, o) {
-		if object.Err != nil {
-			return b.explain("list", prefix, object.Err)
-		}
-
-		// StartAfter asks the server to list only greater names. Check the names here too, in case
-		// the server ignores it.
-		name := strings.TrimPrefix(object.Key, b.prefix)
-		isDirectory := strings.HasSuffix(name, "/") // some servers list directories too
-		if name <= after || isDirectory {
-			continue
-		}
-		if err := fn(archive.Object{Name: name, Size: object.Size}); err != nil {
-			return err
-		}
-	}
-
-	// If ctx has ended, the listing may be incomplete.
-	return ctx.Err()
 }
 
 // Remove implements archive.Target. S3 does not say whether there was an object.
@@ -373,7 +366,7 @@ func (b *bucket) classify(err error) (text string, kind error) {
 	response := minio.ToErrorResponse(err)
 	switch response.Code {
 	case "":
-		// Without a code, no server has responded.
+		// Without a code, no S3 server has responded.
 		return b.describeNetworkError(err), archive.ErrUnavailable
 	case minio.NoSuchKey:
 		return "", archive.ErrNotFound
@@ -410,8 +403,12 @@ func (b *bucket) classify(err error) (text string, kind error) {
 	return fmt.Sprintf("the server answered %s: %s", response.Code, response.Message), archive.ErrUnavailable
 }
 
-// describeNetworkError returns the text for a request to which no server has answered.
+// describeNetworkError returns the text for a request to which no S3 server has answered.
 func (b *bucket) describeNetworkError(err error) string {
+	var answer answerError
+	if errors.As(err, &answer) {
+		return fmt.Sprintf("the answer of %s %v", b.client.EndpointURL().Host, answer)
+	}
 	var authority x509.UnknownAuthorityError
 	if errors.As(err, &authority) {
 		return fmt.Sprintf("the certificate of %s is of an unknown authority; give its CA file",

@@ -13,6 +13,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -37,6 +38,9 @@ var servers = map[string]func(t *testing.T, dir, address string) *exec.Cmd{
 		return exec.Command(os.Getenv("VERSITYGW"), "--port", address, "--access", "key", "--secret",
 			"secret", "--quiet",
 			"posix", "--sidecar", filepath.Join(dir, "attributes"), filepath.Join(dir, "data"))
+	},
+	"rclone": func(_ *testing.T, dir, address string) *exec.Cmd {
+		return exec.Command(os.Getenv("RCLONE"), "serve", "s3", "--addr", address, "--auth-key", "key,secret", dir)
 	},
 	"radosgw": func(t *testing.T, dir, address string) *exec.Cmd {
 		return exec.Command(filepath.Join("..", "..", "..", "tests", "s3", "radosgw"), dir, address,
@@ -96,6 +100,14 @@ func checkServer(t *testing.T, name string) {
 		checkTarget(t, to)
 	})
 	t.Run("Large", func(t *testing.T) { checkLargeObjects(t, openServer(t, "s3://backups/large", options)) })
+	t.Run("Pages", func(t *testing.T) {
+		to, names := openServer(t, "s3://backups/pages", options), nameSegments(pageObjects+10)
+		for _, name := range slices.Backward(names) {
+			require.NoError(t, to.Create(t.Context(), name, strings.NewReader("a")))
+		}
+		require.Equal(t, names[5:], list(t, to, "", names[4]))
+		require.Equal(t, names, list(t, to, "", ""))
+	})
 	t.Run("OneWriterWins", func(t *testing.T) {
 		to := openServer(t, "s3://backups/race", options)
 		results := make(chan error)
@@ -110,7 +122,11 @@ func checkServer(t *testing.T, name string) {
 				require.ErrorIs(t, err, archive.ErrExists)
 			}
 		}
-		require.Equal(t, 1, created)
+		if name == "rclone" {
+			require.Positive(t, created, "it ignores conditions")
+		} else {
+			require.Equal(t, 1, created)
+		}
 	})
 	t.Run("Errors", func(t *testing.T) {
 		list := func(address string, o Options) error {
@@ -119,7 +135,7 @@ func checkServer(t *testing.T, name string) {
 		require.ErrorContains(t, list("s3://missing", options), "the bucket missing does not exist")
 		elsewhere := options
 		elsewhere.Region = "eu-north-1"
-		if name == "radosgw" {
+		if name != "versitygw" {
 			require.NoError(t, list("s3://backups", elsewhere), "it has no regions")
 		} else {
 			require.ErrorContains(t, list("s3://backups", elsewhere), "region")

@@ -349,9 +349,9 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 // rounds, full snapshots and ReadClock. Each of them makes only one call at a time. So a target
 // that hangs leaves at most four goroutines behind.
 type connection struct {
-	settings live.Backup    // the settings with which target was opened
-	target   archive.Target // for rounds
-	uploads  archive.Target // the same target for full snapshots
+	settings live.Backup            // the settings with which target was opened
+	target   archive.Target         // for rounds
+	uploads  *storage.BoundedTarget // the same target for full snapshots
 
 	// clockTarget is the same target for ReadClock, which runs on another goroutine. It is nil
 	// until the target is open.

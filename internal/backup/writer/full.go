@@ -11,6 +11,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/backup/storage"
 )
 
 // Snapshot is all data of a member at one position, as the file that `etcdctl snapshot save`
@@ -27,6 +28,9 @@ type fullJob struct {
 	cancel  context.CancelFunc
 	waiting []chan<- fullResult // the calls of TakeFull that get the result
 	size    int64               // the value of progress.Size when the upload began
+
+	target *storage.BoundedTarget
+	stall  error // not nil while the upload stands still
 }
 
 // fullResult is the result of an upload of a full snapshot.
@@ -102,7 +106,9 @@ func (a *Archiver) startFull(ctx context.Context, now time.Time) {
 	a.Logger.Info("uploading a full snapshot to the backup", zap.Stringer("target", a.target),
 		zap.String("reason", string(reason)))
 	ctx, cancel := context.WithCancel(ctx)
-	job := &fullJob{done: make(chan fullResult, 1), cancel: cancel, waiting: a.fulls.waiting, size: a.known.Size}
+	job := &fullJob{
+		done: make(chan fullResult, 1), cancel: cancel, waiting: a.fulls.waiting, size: a.known.Size, target: a.uploads,
+	}
 	a.fulls.job, a.fulls.waiting = job, nil
 
 	// Expired objects are usually removed before the upload. For an urgent snapshot they are
@@ -158,6 +164,7 @@ func (a *Archiver) finishFull(now time.Time) {
 	select {
 	case r = <-a.fulls.job.done:
 	default:
+		a.watchFull(a.fulls.job)
 		return // the upload is still in progress
 	}
 
@@ -177,6 +184,18 @@ func (a *Archiver) finishFull(now time.Time) {
 	a.status.setFull(r)
 	answerAll(a.fulls.job.waiting, r)
 	a.fulls.job = nil
+}
+
+// watchFull records whether an upload in progress stands still. It logs and counts the beginning of
+// such a stall, because the upload is given up only minutes later.
+func (a *Archiver) watchFull(job *fullJob) {
+	stall := job.target.CheckUpload()
+	if stall != nil && job.stall == nil {
+		a.status.addFailure()
+		a.Logger.Warn("the upload of a full snapshot to the backup has stalled; it is retried unless it continues",
+			zap.Error(stall))
+	}
+	job.stall = stall
 }
 
 // dropFull cancels the upload of a full snapshot, if there is one. The waiting calls of TakeFull

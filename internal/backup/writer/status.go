@@ -74,7 +74,8 @@ type Errors struct {
 	// Error says why nothing is archived.
 	Error string `json:"error,omitempty"`
 
-	// FullError says why the last full snapshot has failed. Changes may be archived nevertheless.
+	// FullError says why the last full snapshot has failed, or that its upload stands still.
+	// Changes may be archived nevertheless.
 	FullError string `json:"full-error,omitempty"`
 }
 
@@ -202,7 +203,9 @@ func (a *Archiver) updateStatus(err error) {
 		if err != nil {
 			s.Failures++
 		}
-		if a.fulls.err != nil {
+		if job := a.fulls.job; job != nil && job.stall != nil {
+			s.FullError = job.stall.Error()
+		} else if a.fulls.err != nil {
 			s.FullError = a.fulls.err.Error()
 		}
 	})

@@ -109,29 +109,13 @@ func (s Starter) readBackup(ctx context.Context) (_ *archive.Catalog, address st
 		return nil, "", err
 	}
 
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	silence := time.AfterFunc(backupSilence, func() { cancel(fmt.Errorf("no answer for %v", backupSilence)) })
-	defer silence.Stop()
+	ctx, cancel := storage.WithSilenceLimit(ctx, backupSilence)
+	defer cancel()
 
-	// watchedTarget restarts the timer with each listed object. The bounded target makes a call
-	// return when ctx ends, even if the target is a network file system that hangs.
+	// The bounded target makes a call return when ctx ends, even if the target is a network file
+	// system that hangs.
 	calls := storage.NewCalls(1, func() {}) // one call at a time, and no report of slow calls
-	bounded := storage.NewBounded(watchedTarget{t, silence}, calls)
+	bounded := storage.NewBounded(t, calls)
 	catalog, err := archive.ReadCatalog(ctx, bounded)
 	return catalog, t.String(), err
-}
-
-// watchedTarget is a target that restarts a timer with each object that it lists.
-type watchedTarget struct {
-	archive.Target
-	silence *time.Timer
-}
-
-// List implements archive.Target.
-func (t watchedTarget) List(ctx context.Context, prefix, after string, fn func(archive.Object) error) error {
-	return t.Target.List(ctx, prefix, after, func(o archive.Object) error {
-		t.silence.Reset(backupSilence)
-		return fn(o)
-	})
 }

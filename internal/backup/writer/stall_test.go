@@ -1,0 +1,55 @@
+package writer
+
+import (
+	"context"
+	"io"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/config/live"
+)
+
+// stallingTarget never confirms the first full snapshot.
+type stallingTarget struct {
+	archive.Target
+	hasStalled atomic.Bool
+}
+
+func (s *stallingTarget) Create(ctx context.Context, name string, r io.Reader) error {
+	if !strings.Contains(name, "/full/") || s.hasStalled.Swap(true) {
+		return s.Target.Create(ctx, name, r)
+	}
+	_, _ = io.Copy(io.Discard, r)
+	<-ctx.Done()
+	return ctx.Err()
+}
+
+// TestStalledFull: an upload that stands still is reported, given up and repeated.
+func TestStalledFull(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		c.now = time.Now()
+		m := c.addMember(true)
+		target := &stallingTarget{Target: c.target}
+		m.archiver.OpenTarget = func(*live.Backup) (archive.Target, error) { return target, nil }
+		c.write(1)
+		defer c.run()()
+
+		time.Sleep(time.Minute)
+		status := m.archiver.Status(time.Now())
+		require.True(t, status.UploadingFull)
+		require.EqualValues(t, 1, status.Failures)
+		require.Contains(t, status.FullError, "nor confirms the upload")
+
+		time.Sleep(5 * time.Minute)
+		status = m.archiver.Status(time.Now())
+		require.Empty(t, status.Errors)
+		require.NotNil(t, status.LastFull)
+	})
+}
