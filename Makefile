@@ -341,9 +341,11 @@ test-backup: versitygw ## restores of random revisions, outages, and an upgrade 
 			-args -clocks -time $(BACKUP_TIME) -seed $(SEED) -revisions $(REVISIONS) -store $$store); \
 	done
 
-test-s3: versitygw ## backups on two real S3 servers: versitygw, which is built first, and Ceph's, if it is installed
-	VERSITYGW=$$PWD/tests/bin/versitygw $(GO) test -tags s3 -count=1 -v -timeout 10m ./internal/backup/storage \
-		-run "^TestServer$$/^($$(echo versitygw $$(.ci/radosgw) | tr ' ' '|'))$$"
+test-s3: versitygw ## backups on real S3 servers: versitygw, which is built first, rclone's, and Ceph's, if it is installed; needs micromamba
+	.ci/chart-programs rclone
+	VERSITYGW=$$PWD/tests/bin/versitygw RCLONE=$$PWD/bin/programs/rclone/bin/rclone \
+		$(GO) test -tags s3 -count=1 -v -timeout 10m ./internal/backup/storage \
+		-run "^TestServer$$/^($$(echo versitygw rclone $$(.ci/radosgw) | tr ' ' '|'))$$"
 
 versitygw:
 	cd tests/s3 && $(GO) build -o ../bin/versitygw github.com/versity/versitygw/cmd/versitygw

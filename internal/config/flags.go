@@ -367,7 +367,7 @@ func (t *optionTable) addAuditOptions(a *Audit) {
 func (t *optionTable) addBackupOptions(b *live.Backup) {
 	t.group = "Backup"
 	t.text(&b.To, "backup-to",
-		"Where to archive all changes: a directory that the members share, 'file:///mnt/backups', or 's3://bucket/prefix'. Dolmen only.").reloads()
+		"Where to archive all changes: a directory that the members share, 'file:///mnt/backups/dolmen/prod', or 's3://bucket/prefix'. Dolmen only.").reloads()
 	t.duration(&b.FullEvery, "backup-full-every",
 		"Time between two full snapshots, while there are changes; many changes shorten it. Dolmen only.").reloads()
 	t.duration(&b.Keep, "backup-keep",

@@ -296,6 +296,9 @@ func (r *reader) describeBackup(status *Status, now time.Time) backupCard {
 	if len(filterProblems(status.Problems, "backup-lags")) > 0 {
 		card.Level = levelWarning
 	}
+	if len(filterProblems(status.Problems, "backup-fails")) > 0 {
+		card.Level, card.State = levelWarning, r.say("Cannot be written")
+	}
 	if len(filterProblems(status.Problems, "backup-unsound")) > 0 {
 		card.Level, card.State = levelCritical, r.say("Restore has failed")
 	}

@@ -580,8 +580,17 @@ func backupProblems() []Problem {
 	}, {
 		Key: "backup-fails", Severity: Warning, Alert: "DolmenBackupFails", Page: backupPage,
 		Sentence: "{member} cannot write the backup",
-		Advice: "Its log says why. Often the target is not mounted, refuses the credentials, " +
-			"or is behind a proxy that refuses large files",
+		Advice: "Often the target is full or not mounted, refuses the credentials, " +
+			"or is behind a proxy that refuses large files. See why",
+		Command: showBackup,
+		found:   isAbove("dolmen_backup_failing", 0),
+	}, {
+		// It is only a note, because another program may copy the archive to a safe place.
+		Key: "backup-beside-data", Severity: Note, Page: "backup.md#a-directory",
+		Sentence: "the backup target of {member} is on the same file system as its data",
+		Advice: "One failed disk loses both. If the target should be on a share, mount that. " +
+			"Otherwise set --backup-to to a share or a bucket",
+		found: isAbove("dolmen_backup_beside_data", 0),
 	}, {
 		Key: "backup-gap", Severity: Warning, Alert: "DolmenBackupGap", Page: backupPage,
 		Sentence: "changes are missing in the backup",

@@ -103,33 +103,13 @@ type cgroupMount struct {
 	options string
 }
 
-// cgroupMounts returns the mounted hierarchies of control groups from /proc/self/mountinfo, whose
-// lines are
-//
-//	35 31 0:32 / /sys/fs/cgroup/memory rw,relatime shared:1 - cgroup cgroup rw,memory
-//	           |          |                                      |            |
-//	          root        at                                    kind       options
-func cgroupMounts(fsys fs.FS) []cgroupMount {
-	var all []cgroupMount
-	// In paths, the kernel writes spaces, tabs, newlines and backslashes as octal escapes.
-	unescape := strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\134`, `\`)
-	for _, line := range readLines(fsys, "proc/self/mountinfo") {
-		before, after, _ := strings.Cut(line, " - ")
-		mount, filesystem := strings.Fields(before), strings.Fields(after)
-		if len(mount) < 5 || len(filesystem) < 3 {
-			continue
+// cgroupMounts returns the mounted hierarchies of control groups.
+func cgroupMounts(fsys fs.FS) (all []cgroupMount) {
+	for _, m := range readMounts(fsys) {
+		if m.kind == "cgroup" || m.kind == "cgroup2" {
+			at := strings.TrimPrefix(m.at, "/")
+			all = append(all, cgroupMount{kind: m.kind, root: m.root, at: at, options: m.options})
 		}
-		kind := filesystem[0]
-		if kind != "cgroup" && kind != "cgroup2" {
-			continue
-		}
-
-		all = append(all, cgroupMount{
-			kind:    kind,
-			root:    unescape.Replace(mount[3]),
-			at:      strings.TrimPrefix(unescape.Replace(mount[4]), "/"),
-			options: filesystem[2],
-		})
 	}
 	return all
 }

@@ -108,6 +108,7 @@ func (a *archiving) open(logged []*raftpb.Entry, applied uint64) {
 		Dir:             datadir.BackupDir(m.cfg.DataDir),
 		OpenTarget:      openBackupTarget,
 		CreateTarget:    func(b *live.Backup) error { return storage.MakeDir(b.To) },
+		IsBesideData:    func(b *live.Backup) bool { return storage.IsOnFileSystemOf(b.To, m.cfg.DataDir) },
 		Settings:        a.settings,
 		Random:          rand.Uint32,
 		AskMembers:      a.askMembers,
@@ -474,7 +475,7 @@ func openBackupTarget(b *live.Backup) (archive.Target, error) {
 	return t, nil
 }
 
-// hasBackupTimeout is the timeout for looking into the target of the backup.
+// hasBackupTimeout is how long hasBackup waits for an answer of the target.
 const hasBackupTimeout = 10 * time.Second
 
 // hasBackup reports whether the target of the backup has data of a cluster. It returns false if b
@@ -482,12 +483,13 @@ const hasBackupTimeout = 10 * time.Second
 //
 // hasBackup is for a machine that is about to found a cluster, and so knows of no earlier archive.
 // If the target's directory is missing, hasBackup assumes that the target is new, and creates the
-// directory. So a volume that is not mounted causes an error only if the parent is missing too.
-func hasBackup(ctx context.Context, b *live.Backup) (bool, error) {
+// directory. So a volume that is not mounted causes an error only if the system lists its mount, or
+// if the parent is missing too. The target is accessed through calls, because a share may hang.
+func hasBackup(ctx context.Context, b *live.Backup, calls *storage.Calls) (bool, error) {
 	if b.To == "" {
 		return false, nil
 	}
-	if err := storage.MakeDir(b.To); err != nil {
+	if err := calls.Await(ctx, func(context.Context) error { return storage.MakeDir(b.To) }); err != nil {
 		return false, err
 	}
 
@@ -496,9 +498,9 @@ func hasBackup(ctx context.Context, b *live.Backup) (bool, error) {
 		return false, err
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, hasBackupTimeout)
+	ctx, cancel := storage.WithSilenceLimit(ctx, hasBackupTimeout)
 	defer cancel()
-	return archive.HasLine(ctx, t) // a line is a timeline, one continuous history of a cluster
+	return archive.HasLine(ctx, storage.NewBounded(t, calls)) // a line is a timeline of a cluster
 }
 
 // checkBackupTarget returns an error if the address of the target or one of its settings is

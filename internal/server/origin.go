@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
+	"github.com/dolmen-io/dolmen/internal/backup/storage"
 	"github.com/dolmen-io/dolmen/internal/config"
 	"github.com/dolmen-io/dolmen/internal/config/live"
 	"github.com/dolmen-io/dolmen/internal/consensus"
@@ -45,6 +46,7 @@ func (m *Member) bootstrap(
 	ctx context.Context, client *peers.Client, resolver config.SRVResolver, applied state.Applied,
 ) (opened start.Result, facts origin, err error) {
 	backup := func() *live.Backup { return &m.settings.live.Load().Backup }
+	backupCalls := storage.NewCalls(1, func() {}) // the starter reports the errors
 	starter := start.Starter{
 		Config:        m.cfg,
 		Logger:        m.lg,
@@ -52,7 +54,7 @@ func (m *Member) bootstrap(
 		Client:        client,
 		Resolver:      resolver,
 		PeerListeners: m.frontend.PeerListeners(),
-		HasBackup:     func(ctx context.Context) (bool, error) { return hasBackup(ctx, backup()) },
+		HasBackup:     func(ctx context.Context) (bool, error) { return hasBackup(ctx, backup(), backupCalls) },
 		OpenBackup:    func() (archive.Target, error) { return openBackupTarget(backup()) },
 	}
 	if opened, err = starter.OpenLog(ctx, applied); err != nil {

@@ -48,7 +48,7 @@ const (
 )
 
 // shared is a directory that the machines of the pages share. A reader has one below its own.
-const shared = "/mnt/backups"
+const shared = "/mnt/backups/dolmen"
 
 // clientReady has the commands that are no members and go on all the same, and what they print when
 // the page continues. A page stops them by these names.
@@ -452,7 +452,7 @@ func TestRestorePageAfterGrowth(t *testing.T) {
 
 	//nolint:lll // a directive has one line
 	followPage(t, `
-<!-- machines a b c d DOLMEN_JOIN=localhost:2380 DOLMEN_EXPECT=1 DOLMEN_PEER_AUTO_TLS=true DOLMEN_BACKUP_TO=/mnt/backups/prod -->
+<!-- machines a b c d DOLMEN_JOIN=localhost:2380 DOLMEN_EXPECT=1 DOLMEN_PEER_AUTO_TLS=true DOLMEN_BACKUP_TO=/mnt/backups/dolmen/prod -->
 <!-- on a b c d -->
 <!-- run systemctl start dolmen -->
 <!-- on a -->

@@ -22,7 +22,7 @@ const (
 	home         = "/mnt/operator"
 	dataDir      = "/var/lib/dolmen/data"
 	settingsFile = "/etc/dolmen/dolmen.env"
-	archiveDir   = "/mnt/backups/prod"
+	archiveDir   = "/mnt/backups/dolmen/prod"
 	rootPassword = "secret"
 
 	// quota is small, so that a few large values fill it.

@@ -72,6 +72,7 @@ const (
 	stepOtherSettings step = "other-settings"
 	stepFullQuota     step = "full-quota"
 	stepFullPrefix    step = "full-prefix"
+	stepUnmounted     step = "unmounted-share"
 
 	stepGrow    step = "grow"
 	stepShrink  step = "shrink"
@@ -92,6 +93,9 @@ func (s setup) possibleSteps() []step {
 	}
 	if s.tls {
 		steps = append(steps, stepRenew)
+	}
+	if s.backup != noBackup {
+		steps = append(steps, stepUnmounted)
 	}
 	return steps
 }

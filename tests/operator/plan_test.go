@@ -19,8 +19,9 @@ func TestCoveringSeeds(t *testing.T) {
 		}
 	}
 
-	// 19 choices and 17 steps, but no certificates to renew without TLS.
-	require.Len(t, covered, 19*17-1)
+	// 19 choices and 18 steps, but no certificates to renew without TLS, and no share without a
+	// backup.
+	require.Len(t, covered, 19*18-2)
 	require.NotContains(t, covered, pair{"tls=false", stepRenew})
 	require.LessOrEqual(t, len(seeds), 12, "the run would take too long")
 }

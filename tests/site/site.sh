@@ -27,7 +27,7 @@ create_site() {
 		mount -t tmpfs site $dir
 	done
 	mkdir -p /etc/dolmen /var/lib/dolmen /var/log/dolmen /mnt/operator
-	install -d -o $MEMBER_USER -g $MEMBER_USER /mnt/backups
+	install -d -o $MEMBER_USER -g $MEMBER_USER /mnt/backups /mnt/backups/dolmen
 
 	ip link set lo up
 	ip link add name bridge type bridge

@@ -24,6 +24,32 @@ import (
 type directory struct {
 	fsys files.System
 	root string // absolute
+
+	// machine is the root directory of this machine, with its lists of mounts. If it is nil, mounts
+	// are not checked.
+	machine fs.FS
+}
+
+// openDirectory returns the target at an absolute path. It does not access the path.
+func openDirectory(root string) *directory {
+	return &directory{fsys: files.OS(), root: root, machine: os.DirFS("/")}
+}
+
+// makeRoot creates the root, unless that would be in the mount point of a missing share.
+func (d *directory) makeRoot() error {
+	if _, err := d.fsys.Stat(d.root); err != nil {
+		if err := d.checkMounted(); err != nil {
+			return err
+		}
+	}
+
+	switch err := d.fsys.Mkdir(d.root, files.DirMode); {
+	case errors.Is(err, fs.ErrNotExist):
+		return fmt.Errorf("create the directory for backups: %w; mount its disk, or make the directory above it", err)
+	case err != nil && !files.Exists(d.fsys, d.root):
+		return fmt.Errorf("create the directory for backups: %w", err)
+	}
+	return files.SyncParent(d.fsys, d.root)
 }
 
 // String implements archive.Target.
@@ -124,7 +150,20 @@ func (d *directory) List(ctx context.Context, prefix, after string, fn func(arch
 	if dir != "" && !fs.ValidPath(strings.TrimSuffix(dir, "/")) {
 		return fmt.Errorf("%q cannot begin the names of objects", prefix)
 	}
-	return d.list(ctx, dir, prefix, after, fn)
+
+	isEmpty := true
+	err := d.list(ctx, dir, prefix, after, func(o archive.Object) error {
+		isEmpty = false
+		return fn(o)
+	})
+
+	// An archive has one directory at its top. Callers take an empty listing of it for a new
+	// target.
+	isWholeArchive := after == "" && prefix == dir && strings.Count(dir, "/") <= 1
+	if err == nil && isEmpty && isWholeArchive {
+		return d.checkMounted()
+	}
+	return err
 }
 
 // listed is an object or a directory. The name of a directory ends with a slash, so that sorting it
@@ -209,6 +248,9 @@ func (d *directory) checkRoot() error {
 	info, err := d.fsys.Stat(d.root)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
+		if err := d.checkMounted(); err != nil {
+			return err
+		}
 		return fmt.Errorf("%w: the directory %s does not exist; perhaps it is not mounted",
 			archive.ErrUnavailable, d.root)
 	case err != nil:

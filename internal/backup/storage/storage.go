@@ -8,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"net/http"
 	"net/url"
 	"os"
@@ -19,7 +18,6 @@ import (
 	"filippo.io/age"
 
 	"github.com/dolmen-io/dolmen/internal/backup/archive"
-	"github.com/dolmen-io/dolmen/internal/files"
 )
 
 // InstanceCredentials is the value of Options.Credentials for the credentials of the machine's
@@ -86,7 +84,7 @@ func Open(address string, o Options) (archive.Target, error) {
 	case "", "file":
 		var path string
 		if path, err = parseDir(address); err == nil {
-			to = &directory{fsys: files.OS(), root: path}
+			to = openDirectory(path)
 		}
 	case "s3":
 		to, err = openBucket(address, o)
@@ -120,14 +118,7 @@ func MakeDir(address string) error {
 	if err != nil {
 		return nil // the address is not that of a directory
 	}
-	fsys := files.OS()
-	switch err := fsys.Mkdir(path, files.DirMode); {
-	case errors.Is(err, fs.ErrNotExist):
-		return fmt.Errorf("create the directory for backups: %w; mount its disk, or make the directory above it", err)
-	case err != nil && !files.Exists(fsys, path):
-		return fmt.Errorf("create the directory for backups: %w", err)
-	}
-	return files.SyncParent(fsys, path)
+	return openDirectory(path).makeRoot()
 }
 
 // parseDir returns the absolute path of a directory. address is the URL or the path of the
@@ -139,7 +130,7 @@ func parseDir(address string) (string, error) {
 		if err != nil || !isLocalFileURL(u) {
 			return "",
 				errors.New(
-					"the address of the backups is not the URL of a directory; it has three slashes, as in file:///mnt/backups")
+					"the address of the backups is not the URL of a directory; it has three slashes, as in file:///mnt/backups/dolmen/prod")
 		}
 		path = u.Path
 	}

@@ -94,6 +94,10 @@ type ArchiverConfig struct {
 	// member's progress file records no segment in that target.
 	CreateTarget func(*live.Backup) error
 
+	// IsBesideData reports whether the target is on the file system of the member's data. It may
+	// block. If it is nil, no target is.
+	IsBesideData func(*live.Backup) bool
+
 	// Settings returns the current settings, which can change at run time.
 	Settings func() *live.Backup
 
@@ -312,7 +316,10 @@ func (a *Archiver) archive(ctx context.Context, now time.Time) error {
 	//   - findMissing lets the status show the lag.
 	//   - saveProgress records where the archive ends. The spool may have to drop the last archived
 	//     entry, and a restarted member then recognises its timeline only by this record.
-	surveyErr := a.updateSurvey(ctx, now)
+	surveyErr := a.locateTarget(ctx)
+	if surveyErr == nil {
+		surveyErr = a.updateSurvey(ctx, now)
+	}
 	missing, err := a.findMissing(now)
 	if err = errors.Join(surveyErr, err, a.saveProgress(now)); err != nil {
 		return err
@@ -357,7 +364,7 @@ type connection struct {
 	// until the target is open.
 	clockTarget atomic.Pointer[storage.BoundedTarget]
 
-	opening     *storage.Calls // runs the calls that open the target
+	opening     *storage.Calls // runs the calls that open and locate the target
 	openingWith live.Backup    // the settings with which opening was created
 }
 
@@ -427,6 +434,30 @@ func (a *Archiver) openTarget(ctx context.Context) error {
 	a.line = nil
 	a.survey = survey{}
 	a.duty.leaderIdle = condition{}
+	return nil
+}
+
+// locateTarget records whether the target is on the file system of the data, and warns when that
+// begins. Each round calls it, because shares come and go. It fails only if the target hangs.
+func (a *Archiver) locateTarget(ctx context.Context) error {
+	if a.IsBesideData == nil {
+		return nil
+	}
+	var isBeside, wasBeside bool
+	settings := a.settings // the call may outlive this round
+	err := a.opening.Await(ctx, func(context.Context) error {
+		isBeside = a.IsBesideData(&settings)
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+
+	a.status.change(func(s *Status) { wasBeside, s.BesideData = s.BesideData, isBeside })
+	if isBeside && !wasBeside {
+		a.Logger.Warn("the backup target is on the same file system as the data; if it should be on a share, mount that",
+			zap.Stringer("target", a.target))
+	}
 	return nil
 }
 

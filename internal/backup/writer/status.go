@@ -18,6 +18,10 @@ type Status struct {
 	Enabled bool   `json:"enabled"`
 	Target  string `json:"target,omitempty"` // without secrets
 
+	// BesideData is true if the target is on the file system of this member's data, so that both
+	// would be lost together.
+	BesideData bool `json:"beside-data,omitempty"`
+
 	// Writer says that this member has archived the last entry that it knows of, and that its last
 	// round of archiving has succeeded. It is normally true on one member of a cluster.
 	Writer bool   `json:"writer"`
@@ -298,6 +302,10 @@ func NewMetrics(status func() Status) []prometheus.Collector {
 		gauge("writer",
 			"Whether this member wrote the newest part of the backup, and archiving does not fail on it.",
 			func(s *Status) float64 { return flag(s.Writer) }),
+		gauge("failing", "Whether archiving or the last full snapshot fails on this member. /backup/status says why.",
+			func(s *Status) float64 { return flag(s.Errors != Errors{}) }),
+		gauge("beside_data", "Whether the target of the backup is on the same file system as this member's data.",
+			func(s *Status) float64 { return flag(s.BesideData) }),
 		gauge("lag_seconds", "Age of the oldest change that is not in the backup yet.", func(s *Status) float64 {
 			return s.LagSeconds
 		}),

@@ -87,7 +87,7 @@ func fetchCommand(p *command.Process) *cobra.Command {
 			"file also has what changed before the next revision, such as leases and users.\n\n" +
 			"\"dolmen snapshot restore\" and \"etcdutl snapshot restore\" make members from the file.",
 		Example: "  dolmen backup fetch s3://bucket/prod --at 14:03 -o point.db\n" +
-			"  dolmen backup fetch /mnt/backups/prod --at 48211 -o point.db",
+			"  dolmen backup fetch /mnt/backups/dolmen/prod --at 48211 -o point.db",
 		Args: command.OneArgument("target"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if out == "" {
@@ -165,7 +165,7 @@ func verifyCommand(p *command.Process) *cobra.Command {
 			"plus half a GiB. At the end it says which state can be restored, and where the archive has gaps. " +
 			"The exit status\n" +
 			"is 1 if the state cannot be restored, or if something is damaged or different.",
-		Example: "  dolmen backup verify s3://bucket/prod\n  dolmen backup verify /mnt/backups/prod --at 14:03 --scratch-dir /var/tmp",
+		Example: "  dolmen backup verify s3://bucket/prod\n  dolmen backup verify /mnt/backups/dolmen/prod --at 14:03 --scratch-dir /var/tmp",
 		Args:    command.OneArgument("target"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {

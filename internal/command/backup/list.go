@@ -118,7 +118,7 @@ func listCommand(p *command.Process) *cobra.Command {
 			"history of one cluster; a restored cluster begins a new one. Two ranges of a timeline have a gap " +
 			"between them.\n\n" +
 			"The exit status is 1 if there is no archive.",
-		Example: "  dolmen backup list s3://bucket/prod\n  dolmen backup list /mnt/backups/prod --json | jq .lines",
+		Example: "  dolmen backup list s3://bucket/prod\n  dolmen backup list /mnt/backups/dolmen/prod --json | jq .lines",
 		Args:    command.OneArgument("target"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return p.RunInterruptible(cmd.Context(), func(ctx context.Context) error {

@@ -1,0 +1,56 @@
+package server
+
+import (
+	"context"
+	"os"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/stretchr/testify/require"
+	"go.uber.org/zap"
+	"go.uber.org/zap/zaptest/observer"
+
+	"github.com/dolmen-io/dolmen/internal/backup/writer"
+	"github.com/dolmen-io/dolmen/internal/config"
+	"github.com/dolmen-io/dolmen/internal/diagnosis"
+)
+
+// TestBackupHealth: the metrics that `dolmen status` reads show a failure of the backup for just as
+// long as `dolmen backup status` does.
+func TestBackupHealth(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cfg, target := archivingConfig(t, quietConfig(t, config.EngineMemory)), t.TempDir()
+		cfg.Backup.To = target
+		core, lines := observer.New(zap.WarnLevel)
+		m, err := openOn(t, cfg, zap.New(core), newCrashDisk(config.EngineMemory))
+		require.NoError(t, err)
+		defer m.Stop(context.Background())
+		<-m.Ready()
+
+		registry := prometheus.NewRegistry()
+		registry.MustRegister(writer.NewMetrics(m.archiving.status)...)
+		requireFailing := func(want int) {
+			t.Helper()
+			propose(t, m, "k", "v")
+			time.Sleep(30 * time.Second)
+			families, err := registry.Gather()
+			require.NoError(t, err)
+			metrics := diagnosis.Metrics{}
+			for _, f := range families {
+				metrics[f.GetName()] = f
+			}
+			require.Equal(t, want == 1, m.archiving.status().Error != "")
+			require.Equal(t, diagnosis.Number(want), metrics.Value("dolmen_backup_failing"), m.archiving.status().Errors)
+			require.Equal(t, diagnosis.Number(1), metrics.Value("dolmen_backup_beside_data"))
+		}
+
+		requireFailing(0)
+		require.NoError(t, os.Rename(target, target+".gone"))
+		requireFailing(1)
+		require.NoError(t, os.Rename(target+".gone", target))
+		requireFailing(0)
+		require.Equal(t, 1, lines.FilterMessageSnippet("on the same file system as the data").Len())
+	})
+}
