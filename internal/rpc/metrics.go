@@ -149,6 +149,7 @@ func (m *metrics) newSeries(key series) *requestCounter {
 // which dashboards for etcd use. The counters of a method are looked up once, not for each request.
 type callMetrics struct {
 	started, handled, received, sent *prometheus.CounterVec
+	outcomes                         *prometheus.CounterVec    // handled, by method and success only
 	latency                          *prometheus.HistogramVec  // nil unless metrics are extensive
 	methods                          map[string]*methodMetrics // by full name; complete before the first request
 }
@@ -162,6 +163,7 @@ type methodMetrics struct {
 	started               prometheus.Counter
 	received, sent        prometheus.Counter
 	handled               [codes.Unauthenticated + 1]prometheus.Counter
+	succeeded, failed     prometheus.Counter  // nil for streams that last until their client ends them
 	latency               prometheus.Observer // may be nil
 }
 
@@ -178,7 +180,10 @@ func newCallMetrics(extensive bool) *callMetrics {
 			append(labels, "grpc_code")...),
 		received: counter("grpc_server_msg_received_total", "Messages received from clients.", labels...),
 		sent:     counter("grpc_server_msg_sent_total", "Messages sent to clients.", labels...),
-		methods:  map[string]*methodMetrics{},
+		outcomes: counter("etcd_server_requests_total",
+			"Requests of clients, by method and by whether they ended without an error. Watches and keep-alives do not count.",
+			"type", "success"),
+		methods: map[string]*methodMetrics{},
 	}
 
 	if extensive {
@@ -192,7 +197,7 @@ func newCallMetrics(extensive bool) *callMetrics {
 }
 
 func (m *callMetrics) collectors() []prometheus.Collector {
-	all := []prometheus.Collector{m.started, m.handled, m.received, m.sent}
+	all := []prometheus.Collector{m.started, m.handled, m.received, m.sent, m.outcomes}
 	if m.latency != nil {
 		all = append(all, m.latency)
 	}
@@ -240,6 +245,10 @@ func (m *methodMetrics) createSeries() {
 	for code := range m.handled {
 		m.handled[code] = m.parent.handled.WithLabelValues(append(labels, codes.Code(code).String())...)
 	}
+	if m.kind == "unary" || m.kind == "server_stream" && strings.HasPrefix(m.service, "etcdserverpb.") {
+		m.succeeded = m.parent.outcomes.WithLabelValues(m.method, "true")
+		m.failed = m.parent.outcomes.WithLabelValues(m.method, "false")
+	}
 	if m.parent.latency != nil {
 		m.latency = m.parent.latency.WithLabelValues(labels...)
 	}
@@ -257,6 +266,13 @@ func (m *methodMetrics) countEnd(code codes.Code, took time.Duration) {
 		code = codes.Unknown
 	}
 	m.handled[code].Inc()
+	switch {
+	case m.succeeded == nil:
+	case code == codes.OK:
+		m.succeeded.Inc()
+	default:
+		m.failed.Inc()
+	}
 	if m.latency != nil {
 		m.latency.Observe(took.Seconds())
 	}

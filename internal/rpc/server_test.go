@@ -368,6 +368,18 @@ func TestClientVersion(t *testing.T) {
 	require.Equal(t, float64(maxVersionSeries+3+1), f.metric(t, name, "type=unary", "client_api_version=other"))
 }
 
+func TestRequestsByOutcome(t *testing.T) {
+	f := startBoth(t, nil)
+	require.NoError(t, f.put(t.Context()))
+	require.NoError(t, f.put(t.Context()))
+	f.member.leaderless.Store(true)
+	require.Error(t, f.put(requireLeader(t.Context())))
+
+	const name = "etcd_server_requests_total"
+	require.Equal(t, 2.0, f.metric(t, name, "type=Range", "success=true"))
+	require.Equal(t, 1.0, f.metric(t, name, "type=Range", "success=false"))
+}
+
 func requireLeader(ctx context.Context) context.Context {
 	return metadata.AppendToOutgoingContext(ctx, rpctypes.MetadataRequireLeaderKey, rpctypes.MetadataHasLeader)
 }

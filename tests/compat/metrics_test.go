@@ -48,7 +48,7 @@ func (r *Recorder) recordMetrics() {
 	}
 	var lines []string
 	for name, family := range families {
-		if strings.HasPrefix(name, "dolmen_") {
+		if strings.HasPrefix(name, "dolmen_") || name == "etcd_server_requests_total" { // etcd lacks them
 			continue
 		}
 		lines = append(lines, name+" "+strings.ToLower(family.GetType().String()))
